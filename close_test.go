@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"testing"
 	"time"
 
@@ -149,6 +150,16 @@ func TestAFailureOfTheLastFlushIsTold(t *testing.T) {
 		kit.Await(w, begun)
 		_ = m.Stop()
 		require.True(w, book.Has("the last flush failed"))
+	})
+}
+
+func TestAHandlerThatEndsItsGoroutineEndsRun(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		m := w.Handle(func(context.Context, *persistence.Partition) error {
+			runtime.Goexit()
+			return nil
+		}, nil)
+		require.EqualError(w, m.Wait(), "persistence: the handler of partition 0 of "+w.Input+" failed: it has called runtime.Goexit, as FailNow of a test does")
 	})
 }
 

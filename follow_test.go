@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"runtime"
 	"sync"
 	"testing"
 	"time"
@@ -176,5 +177,19 @@ func TestATablesSnapshotsAreItsReadersToKeep(t *testing.T) {
 		for i, h := range got {
 			require.True(t, h.Key == "mine" && bytes.Equal(h.Value, want[i].Value), "header %d is another one now", i)
 		}
+	})
+}
+
+func TestATableWhoseReaderEndsItsGoroutineIsNotReady(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		w.Seed()
+		ctx, stop := context.WithCancel(w.Ctx)
+		defer stop()
+		table := persistence.Table{Topic: w.State, Logger: w.Book().Logger(), Ready: stop, Forget: func(int32) {}, Each: func(int32, persistence.Snapshot) error {
+			runtime.Goexit()
+			return nil
+		}}
+		err := table.Follow(ctx, append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...)}, w.Opts...)...)
+		require.ErrorContains(w, err, "runtime.Goexit")
 	})
 }

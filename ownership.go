@@ -151,7 +151,7 @@ func (m *Module) own(p *Partition) {
 		m.mu.Unlock()
 		m.running.Store(p, nil)
 		if err = p.wipe(); err == nil {
-			err = handler(p.handlerCtx, p)
+			err = isolated(func() error { return handler(p.handlerCtx, p) })
 		}
 		m.running.Delete(p)
 		close(p.handlerDone)

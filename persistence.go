@@ -21,7 +21,7 @@ import (
 //
 // An error that is not about giving up (ErrRevoked, ErrLost, ErrFenced,
 // ErrClosed, ctx's own) ends Run, save one of RefusePartition. So does returning
-// nil while the partition is still owned.
+// nil while the partition is still owned, and runtime.Goexit, as by FailNow of a test.
 type Handler func(ctx context.Context, p *Partition) error
 
 // RefusePartition wraps why a handler leaves its partition alone. Returned from a Handler, only

@@ -30,6 +30,18 @@ func concurrently(fs ...func() error) error {
 	return cmp.Or(errs...)
 }
 
+// errExited is the error of the user's code where it has ended the goroutine that called it.
+var errExited = errors.New("it has called runtime.Goexit, as FailNow of a test does")
+
+// isolated calls the user's code in a goroutine of its own and waits for it, so that the caller outlives runtime.Goexit.
+func isolated(code func() error) error {
+	err := errExited
+	var running sync.WaitGroup
+	running.Go(func() { err = code() })
+	running.Wait()
+	return err
+}
+
 // every calls do at intervals, until ctx ends.
 func every(ctx context.Context, interval time.Duration, do func()) {
 	t := time.NewTicker(interval)
