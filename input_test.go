@@ -2,6 +2,7 @@ package persistence_test
 
 import (
 	"context"
+	"fmt"
 	"math/rand/v2"
 	"net"
 	"strconv"
@@ -11,6 +12,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -249,4 +251,24 @@ func TestAChangelogThatWasMovedHereIsNotReadBeforeJoining(t *testing.T) {
 		}
 		w.Fatal("it has not joined")
 	})
+}
+
+// What an operator is to do about an input that has grown depends on whether keys have moved between the old partitions.
+func TestTheLogGivesOneAdviceAboutAnInputThatHasGrown(t *testing.T) {
+	for to, stop := range map[int]bool{3: true, 4: false} {
+		t.Run(fmt.Sprint("from 2 to ", to), func(t *testing.T) {
+			inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+				book := w.Book()
+				m := w.Start(false, persistence.Logger(book.Logger()), persistence.Kafka(kgo.MetadataMaxAge(10*time.Second)))
+				m.OwnAll(2)
+				_, err := kadm.NewClient(w.Admin).UpdatePartitions(w.Ctx, to, w.Input)
+				require.NoError(w, err)
+				w.Eventually("all new partitions are refused", func() bool {
+					return book.Has("partition refused", "partition=2 ") && book.Has("partition refused", fmt.Sprintf("partition=%d ", to-1))
+				})
+				require.Equal(w, stop, book.Has("stop the service"))
+				require.Equal(w, !stop, book.Has("the old partitions go on"))
+			})
+		})
+	}
 }

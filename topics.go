@@ -151,10 +151,11 @@ func (t *topics) checkPartition(ctx context.Context, id int32) error {
 	}
 	inputs, snapshots := len(input.Partitions), len(snapshot.Partitions)
 	if t.count(inputs, snapshots) {
-		t.cfg.logger.Warn("the input topic has grown: keys have moved to other partitions than their snapshots are in; the old partitions go on, and the new ones wait until fencectl repartition has moved the states: look with --dry-run first",
-			"topic", t.input().Name, "partitions", inputs, "snapshot_partitions", snapshots)
 		if snapshots > 0 && inputs%snapshots != 0 {
 			t.cfg.logger.Error("the input has grown to no multiple of its partitions, so that keys have moved between the old ones, too, and begin anew there: stop the service until fencectl repartition has moved the states",
+				"topic", t.input().Name, "partitions", inputs, "snapshot_partitions", snapshots)
+		} else {
+			t.cfg.logger.Warn("the input topic has grown: keys have moved to other partitions than their snapshots are in; the old partitions go on, and the new ones wait until fencectl repartition has moved the states: look with --dry-run first",
 				"topic", t.input().Name, "partitions", inputs, "snapshot_partitions", snapshots)
 		}
 	}
