@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/wire"
@@ -36,24 +37,31 @@ func (in *inputTopic) log(ctx context.Context, partition int32) (span, error) {
 	return readSpan(ctx, in.list, in.Name, partition)
 }
 
-// logBelow is log for what a group has committed. A log that was cut below that, and has grown again, ends where it was
-// cut: the events behind it are others.
+// logBelow is log for what a group has committed: see cutBelow.
 func (in *inputTopic) logBelow(ctx context.Context, partition int32, committed wire.Commit) (span, error) {
 	log, err := in.log(ctx, partition)
-	if err != nil || committed.Epoch < 0 {
+	if err != nil {
 		return log, err
 	}
-	leader, epoch, err := in.consumer.PartitionLeader(in.Name, partition)
-	if err != nil || epoch <= committed.Epoch {
-		return log, nil
+	if leader, epoch, err := in.consumer.PartitionLeader(in.Name, partition); err == nil {
+		log = cutBelow(ctx, in.reader, kadm.PartitionDetail{Topic: in.Name, Partition: partition, Leader: leader, LeaderEpoch: epoch}, log, committed)
+	}
+	return log, nil
+}
+
+// cutBelow has a log that was cut below a committed offset, and has grown again, end where it was cut: the events behind
+// that are others. Where the leader does not tell, kgo finds out when it begins to fetch.
+func cutBelow(ctx context.Context, cl *kgo.Client, of kadm.PartitionDetail, log span, committed wire.Commit) span {
+	if committed.Epoch < 0 || of.LeaderEpoch <= committed.Epoch {
+		return log
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
 	defer cancel()
-	end, err := wire.EpochEnd(ctx, in.reader, leader, in.Name, partition, committed.Epoch)
-	if err == nil && end >= 0 && end < committed.Offset { // else kgo finds out, when it begins to fetch
+	end, err := wire.EpochEnd(ctx, cl, of.Leader, of.Topic, of.Partition, committed.Epoch)
+	if err == nil && end >= 0 && end < committed.Offset {
 		log.end = end
 	}
-	return log, nil
+	return log
 }
 
 // at looks up the first event that is as late as a timestamp, or where the next one will be.

@@ -48,7 +48,7 @@ func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
 		return nil, fmt.Errorf("persistence: Inspector: a Client, Group, Input and Snapshots are required, and no StallTimeout below 0; they are %t, %q, %q, %q and %v",
 			i.Client != nil, i.Group, i.Input, i.Snapshots, i.StallTimeout)
 	}
-	topics, err := kadm.NewClient(i.Client).ListTopics(ctx, i.Input, i.Snapshots)
+	topics, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), i.Input, i.Snapshots) // past kgo's cache
 	if err != nil {
 		return nil, fmt.Errorf("persistence: inspecting %s and %s: %w", i.Input, i.Snapshots, err)
 	}
@@ -61,11 +61,10 @@ func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
 	if len(partitions) == 0 {
 		partitions = topics[i.Input].Partitions.Numbers()
 	}
-	in := wire.Topic{Name: i.Input, ID: topics[i.Input].ID}
 	state := wire.Topic{Name: i.Snapshots, ID: topics[i.Snapshots].ID}
 	var found []Inspection
 	for _, id := range partitions {
-		one, err := i.partition(ctx, in, state, id)
+		one, err := i.partition(ctx, topics[i.Input], state, id)
 		if err != nil {
 			return found, fmt.Errorf("persistence: inspecting partition %d of %s and %s: %w", id, i.Input, i.Snapshots, err)
 		}
@@ -79,7 +78,8 @@ func Inspect(ctx context.Context, cl *kgo.Client, group, input, snapshots string
 	return Inspector{Client: cl, Group: group, Input: input, Snapshots: snapshots, Partitions: partitions}.Inspect(ctx)
 }
 
-func (i Inspector) partition(ctx context.Context, input, snapshots wire.Topic, partition int32) (Inspection, error) {
+func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots wire.Topic, partition int32) (Inspection, error) {
+	input := wire.Topic{Name: i.Input, ID: in.ID}
 	facts := takeoverFacts{input: input.Name, snapshotTopic: snapshots.Name, partition: partition, inputID: format.TopicID(input.ID), snapshotID: format.TopicID(snapshots.ID)}
 	list := wire.NewLister(i.Client)
 	var err error
@@ -107,6 +107,7 @@ func (i Inspector) partition(ctx context.Context, input, snapshots wire.Topic, p
 	if facts.inputLog, err = readSpan(ctx, list, input.Name, partition); err != nil {
 		return Inspection{}, err
 	}
+	facts.inputLog = cutBelow(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
 	found := Inspection{Agreement: facts.agreement(), Snapshots: r.info}
 	for _, f := range reconcile(facts, mistrust).findings {
 		found.Mismatches = append(found.Mismatches, f.Mismatch)

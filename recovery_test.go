@@ -686,6 +686,11 @@ func TestAnInputThatWasCutBackIsAnErrorAndNoReset(t *testing.T) {
 		err = w.Start(false).Wait()
 		require.ErrorIs(w, err, persistence.OffsetAboveInput)
 		require.ErrorContains(w, err, "OnMismatch(OffsetAboveInput, Rebuild)")
+
+		found, err := persistence.Inspect(w.Ctx, w.Admin, w.Group, w.Input, w.State)
+		require.NoError(w, err)
+		require.Contains(w, found[0].Mismatches, persistence.OffsetAboveInput, "an operator sees what the takeover does")
+		require.EqualValues(w, 1, found[0].InputEnd)
 	})
 }
 
