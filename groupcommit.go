@@ -101,6 +101,7 @@ type groupCommit struct {
 	address    string       // of the member
 	inputID    string       // the first input's id, for the commits
 	further    []wire.Topic // the other inputs
+	former     []string     // those that were taken away, for the commits
 	inherited  wire.Commit  // the group's commit at the takeover
 	maxWrites  int
 	maxBytes   int

@@ -41,7 +41,7 @@ type takeoverFacts struct {
 	scanned    *scan // nil: the snapshots have not been read
 
 	further []furtherFacts
-	isNew   bool // it is a further input, and nothing of it has been committed
+	isNew   bool // it is a further input, and the last owner did without it
 	first   string
 	wasID   string // of a further input, as the first one's commit has it
 }
@@ -61,10 +61,7 @@ func (f *takeoverFacts) each() []takeoverFacts {
 	for _, in := range f.further {
 		one := *f
 		one.first, one.input, one.committed, one.inputID, one.inputLog = f.input, in.input, in.committed, in.inputID, in.inputLog
-		i := slices.Index(meta.Further, in.input)
-		if one.isNew = ours && i < 0; i >= 0 && i < len(meta.FurtherIDs) {
-			one.wasID = meta.FurtherIDs[i]
-		}
+		one.isNew, one.wasID = ours && !slices.Contains(meta.Further, in.input), meta.IDOf(in.input)
 		if f.scanned != nil {
 			at, is := f.scanned.further[in.input]
 			if !is {
@@ -259,9 +256,9 @@ func (f *takeoverFacts) compare(found Agreement, report func(Mismatch) Choice) (
 func (f *takeoverFacts) compareFurther(found Agreement, report func(Mismatch) Choice) (needScan bool) {
 	meta, _ := format.ParseMetadata(f.committed.Metadata)
 	switch {
-	case f.isNew:
 	case otherTopic(f.wasID, f.inputID): // the offsets of a topic go with it
 		report(InputRecreated)
+	case f.isNew:
 	case meta.First != "":
 		if otherTopic(meta.Input, f.inputID) {
 			report(InputRecreated)

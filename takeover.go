@@ -198,6 +198,9 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 		inherited: t.last, seen: t.member, fatal: t.fenced,
 	}
 	t.commit.end.Store(end)
+	if before, hasState := format.ParseMetadata(t.last.Metadata); hasState && !plan.rebuild {
+		t.commit.former = before.FormerBeside(m.cfg.user.Topics)
+	}
 	if len(t.rebuild) > 0 {
 		t.commit.wiping = true
 		return nil

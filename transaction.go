@@ -77,7 +77,7 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 	a.named, a.session = g.takesPart()
 	g.named = cmp.Or(a.named, g.named) // it may commit whatever is said
 	send := func(m wire.Member) error {
-		named := format.Metadata{End: vouched, Owner: g.owner, Transaction: a.name, Input: g.inputID, Snapshots: g.snapshotID, Generation: m.Generation, Since: g.since, Address: g.address, Shared: a.named}
+		named := format.Metadata{End: vouched, Owner: g.owner, Transaction: a.name, Input: g.inputID, Snapshots: g.snapshotID, Generation: m.Generation, Since: g.since, Address: g.address, Shared: a.named, Former: g.former}
 		named.Further, named.FurtherIDs = g.furtherNames()
 		return by.commitOffsets(bounded, m, g.commits(a.pos, named))
 	}

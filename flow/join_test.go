@@ -135,28 +135,46 @@ func TestAnInputThatCannotBeReadHoldsUpOthersForAWhile(t *testing.T) {
 
 // The offsets of a topic go with it when it is made anew, and its events are others then.
 func TestAFurtherInputThatWasMadeAnewIsNoticed(t *testing.T) {
-	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
-		c.CreateInput("profiles")
-		run := consumes(countingInputs(), []string{c.Input(), "profiles"})
-		profile := func() *kgo.Record { return &kgo.Record{Topic: "profiles", Key: []byte("a")} }
-		m := c.Start(run)
-		c.Produce(keyed("a", "1"), profile(), profile(), profile())
-		c.Settle(m)
-		require.NoError(t, m.Stop())
-		ctx, adm := context.Background(), admin(t, c)
-		defer adm.Close()
-		_, err := adm.DeleteTopic(ctx, "profiles")
-		require.NoError(t, err)
-		_, err = adm.CreateTopic(ctx, 1, -1, nil, "profiles")
-		require.NoError(t, err)
-		cl, err := kgo.NewClient(c.Kafka()...)
-		require.NoError(t, err)
-		defer cl.Close()
-		for range 8 {
-			require.NoError(t, cl.ProduceSync(ctx, profile()).FirstErr())
-		}
-		require.ErrorIs(t, c.Start(run).Wait(), persistence.InputRecreated)
-	})
+	for name, without := range map[string]int{"at the next start": 0, "after two starts without it": 2} {
+		t.Run(name, func(t *testing.T) {
+			persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+				c.CreateInput("visits") // by its name it is not the first one
+				run := consumes(countingInputs(), []string{c.Input(), "visits"})
+				visit := func() *kgo.Record { return &kgo.Record{Topic: "visits", Key: []byte("a")} }
+				m := c.Start(run)
+				c.Produce(keyed("a", "1"), visit(), visit(), visit())
+				c.Settle(m)
+				require.NoError(t, m.Stop())
+				for range without {
+					m = c.Start(consumes(countingInputs(), []string{c.Input()}))
+					c.Produce(keyed("a", "1"))
+					c.Settle(m)
+					require.NoError(t, m.Stop())
+				}
+				ctx, adm := context.Background(), admin(t, c)
+				defer adm.Close()
+				_, err := adm.DeleteTopic(ctx, "visits")
+				require.NoError(t, err)
+				_, err = adm.CreateTopic(ctx, 1, -1, nil, "visits")
+				require.NoError(t, err)
+				cl, err := kgo.NewClient(c.Kafka()...)
+				require.NoError(t, err)
+				defer cl.Close()
+				for range 8 {
+					require.NoError(t, cl.ProduceSync(ctx, visit()).FirstErr())
+				}
+				require.ErrorIs(t, c.Start(run).Wait(), persistence.InputRecreated)
+
+				rebuild := consumes(countingInputs(), []string{c.Input(), "visits"}, persistence.OnMismatch(persistence.InputRecreated, persistence.Rebuild))
+				for _, run := range []persistencetest.Run{rebuild, run} { // the choice is needed once
+					m = c.Start(run)
+					c.Eventually("the new visits count", func() bool { return strings.Contains(c.State()["a"], `"visits":8`) })
+					c.Settle(m)
+					require.NoError(t, m.Stop())
+				}
+			})
+		})
+	}
 }
 
 // Where one input grows, its new partitions are served by nobody, and health says so.

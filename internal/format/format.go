@@ -169,8 +169,44 @@ type Metadata struct {
 	Shared string
 	// Further are the topics of all inputs but this, and FurtherIDs their ids, in the same order.
 	Further, FurtherIDs []string
+	// Former are topics that were further inputs and are none now, each as TOPIC:ID: see FormerBeside.
+	Former []string
 	// First is the topic of the first input, in a commit of a further one: see OfFurther.
 	First string
+}
+
+// maxFormer keeps the metadata within the 4,096 bytes that brokers allow by default, with the longest names.
+const maxFormer = 4
+
+// remembered are the further inputs and then the former ones, as TOPIC:ID. Those without an id are left out.
+func (m Metadata) remembered() (all []string) {
+	for i, id := range m.FurtherIDs {
+		if i < len(m.Further) && id != "" {
+			all = append(all, m.Further[i]+":"+id)
+		}
+	}
+	return append(all, m.Former...)
+}
+
+// IDOf is the id that a topic had when it last was a further input; empty if that is not known.
+func (m Metadata) IDOf(topic string) string {
+	for _, in := range m.remembered() {
+		if name, id, _ := strings.Cut(in, ":"); name == topic {
+			return id
+		}
+	}
+	return ""
+}
+
+// FormerBeside is Former for the commits that follow this one and have these inputs: what was taken away last comes
+// first. States go on naming offsets of such a topic, which are other events if it is made anew before it comes back.
+func (m Metadata) FormerBeside(inputs []string) (former []string) {
+	for _, in := range m.remembered() {
+		if name, _, _ := strings.Cut(in, ":"); !slices.Contains(inputs, name) && len(former) < maxFormer {
+			former = append(former, in)
+		}
+	}
+	return former
 }
 
 // OfFurther is the metadata for the commits of further inputs, which have the facts of the ownership beside them in
@@ -239,6 +275,10 @@ func (m Metadata) String() string {
 		b = append(b, ";ids="...)
 		b = append(b, strings.Join(m.FurtherIDs, ",")...)
 	}
+	if len(m.Former) > 0 {
+		b = append(b, ";former="...)
+		b = append(b, strings.Join(m.Former, ",")...)
+	}
 	if m.First != "" {
 		b = append(b, ";first="...)
 		b = append(b, m.First...)
@@ -275,6 +315,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Further = strings.Split(value, ",")
 		case "ids":
 			m.FurtherIDs = strings.Split(value, ",")
+		case "former":
+			m.Former = strings.Split(value, ",")
 		case "first":
 			m.First = value
 		case "since":

@@ -91,6 +91,7 @@ func TestMetadataRoundTrip(t *testing.T) {
 		"persistence:1;end=0":                   {End: 0},
 		"persistence:1;end=9;own=o;in=i;snap=s": {End: 9, Owner: "o", Input: "i", Snapshots: "s"},
 		"persistence:1;end=9;further=a,b":       {End: 9, Further: []string{"a", "b"}},
+		"persistence:1;end=9;former=a:x,b:y":    {End: 9, Former: []string{"a:x", "b:y"}},
 		OfFurther("orders", "i"):                {End: math.MaxInt64, Input: "i", First: "orders"},
 	} {
 		require.Equal(t, want, m.String(), "the wire form is a promise")
@@ -102,6 +103,15 @@ func TestMetadataRoundTrip(t *testing.T) {
 	got, ok := ParseMetadata("persistence:1;new=x;end=9;txn=a")
 	require.True(t, ok, "unknown fields are skipped")
 	require.Equal(t, Metadata{End: 9, Transaction: "a"}, got)
+}
+
+func TestInputsThatWereTakenAwayLastAreRemembered(t *testing.T) {
+	m := Metadata{Further: []string{"a", "b", "empty", "missing"}, FurtherIDs: []string{"1", "2", ""}, Former: []string{"c:3", "d:4", "e:5"}}
+	require.Equal(t, []string{"b:2", "c:3", "e:5"}, m.FormerBeside([]string{"a", "d"}))
+	require.Equal(t, []string{"a:1", "b:2", "c:3", "d:4"}, m.FormerBeside(nil))
+	for topic, id := range map[string]string{"b": "2", "e": "5", "empty": "", "missing": "", "never": ""} {
+		require.Equal(t, id, m.IDOf(topic), topic)
+	}
 }
 
 func TestMetadataOfOthersIsNotOurs(t *testing.T) {
