@@ -146,15 +146,7 @@ func (m *Module) own(p *Partition) {
 			p = m.takeoverFailed(p, err)
 			continue
 		}
-		m.mu.Lock()
-		handler := m.mu.handler
-		m.mu.Unlock()
-		m.running.Store(p, nil)
-		if err = p.wipe(); err == nil {
-			err = isolated(func() error { return handler(p.handlerCtx, p) })
-		}
-		m.running.Delete(p)
-		close(p.handlerDone)
+		unlessExited(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, errExited) })
 		if _, refused := errors.AsType[*partitionRefusal](err); !refused {
 			m.handlerReturned(p, err)
 		} else if p.giveUpReason() == nil && m.refuse(p, err) {
@@ -163,6 +155,20 @@ func (m *Module) own(p *Partition) {
 		}
 		p = m.retake(p)
 	}
+}
+
+// runHandler calls the handler of a partition that was taken over.
+func (m *Module) runHandler(p *Partition) error {
+	m.mu.Lock()
+	handler := m.mu.handler
+	m.mu.Unlock()
+	m.running.Store(p, nil)
+	defer close(p.handlerDone)
+	defer m.running.Delete(p)
+	if err := p.wipe(); err != nil {
+		return err
+	}
+	return handler(p.handlerCtx, p)
 }
 
 // handlerReturned decides what the end of a handler means.

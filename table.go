@@ -240,16 +240,20 @@ func (f *follower) catchUp(ctx context.Context, partitions []int32) {
 		ctx, cancel := context.WithCancel(ctx)
 		over := make(chan struct{})
 		f.known[id] = func() { cancel(); <-over }
-		f.reading.Go(func() {
+		read := func() {
 			defer close(over)
 			defer cancel()
-			err := isolated(func() error { return f.recover(ctx, topic, id) })
-			if errors.Is(err, cursor.ErrRecreated) {
+			at, err := f.recover(ctx, topic, id)
+			if err == nil {
+				f.caughtUp(id)
+				f.consumer.AddConsumePartitions(map[string]map[int32]kgo.Offset{f.Topic: {id: at}})
+			} else if errors.Is(err, cursor.ErrRecreated) {
 				f.outdated.Store(true) // look begins anew with all
-			} else if err != nil && ctx.Err() == nil {
+			} else if ctx.Err() == nil {
 				f.fail(err)
 			}
-		})
+		}
+		f.reading.Go(func() { unlessExited(read, func() { f.fail(errExited) }) })
 	}
 }
 
@@ -259,17 +263,11 @@ func (f *follower) caughtUp(id int32) {
 	}
 }
 
-// recover reads a partition to its end, and has the consumer go on from there.
-func (f *follower) recover(ctx context.Context, topic wire.Topic, id int32) error {
+func (f *follower) recover(ctx context.Context, topic wire.Topic, id int32) (kgo.Offset, error) {
 	r := newReading(f.reader, topic, id, f.StallTimeout, f.Logger.With("topic", f.Topic, "partition", id))
 	r.keep, r.slots, r.readers = keepCopies, f.slots, f.readers
 	err := r.run(ctx, noPosition, func(rec *kgo.Record) error { return f.deliver(id, rec) }, func() { f.Forget(id) })
-	if err != nil {
-		return err
-	}
-	f.caughtUp(id)
-	f.consumer.AddConsumePartitions(map[string]map[int32]kgo.Offset{f.Topic: {id: kgo.NewOffset().At(r.info.Position).WithEpoch(r.epoch)}})
-	return nil
+	return kgo.NewOffset().At(r.info.Position).WithEpoch(r.epoch), err
 }
 
 func (f *follower) deliver(id int32, rec *kgo.Record) error {

@@ -33,13 +33,20 @@ func concurrently(fs ...func() error) error {
 // errExited is the error of the user's code where it has ended the goroutine that called it.
 var errExited = errors.New("it has called runtime.Goexit, as FailNow of a test does")
 
-// isolated calls the user's code in a goroutine of its own and waits for it, so that the caller outlives runtime.Goexit.
-func isolated(code func() error) error {
-	err := errExited
-	var running sync.WaitGroup
-	running.Go(func() { err = code() })
-	running.Wait()
-	return err
+// unlessExited calls f, and exited if the user's code in it calls runtime.Goexit. A panic is not taken for that: it ends
+// the process, and nothing is to blame anything else before.
+func unlessExited(f, exited func()) {
+	returned := false
+	defer func() {
+		if v := recover(); v != nil {
+			panic(v)
+		}
+		if !returned {
+			exited()
+		}
+	}()
+	f()
+	returned = true
 }
 
 // every calls do at intervals, until ctx ends.
