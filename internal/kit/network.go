@@ -31,6 +31,9 @@ type Network struct {
 	todo []*Fault
 	open map[*conn]struct{}
 	cut  bool
+
+	bandwidth int // bytes per second and connection; 0: unlimited
+	emptying  []emptying
 }
 
 // Exchange is one request, in the order of sending, and its answer.
@@ -207,10 +210,10 @@ func (f *Fault) TryDeliver() error {
 	return deliver()
 }
 
-// Heal ends all faults, and a Cut. What was delayed is lost.
+// Heal ends all faults, a Cut and a bandwidth limit. What was delayed is lost.
 func (n *Network) Heal() {
 	n.mu.Lock()
-	n.cut = false
+	n.cut, n.bandwidth, n.emptying = false, 0, nil
 	all := slices.Clone(n.todo)
 	n.mu.Unlock()
 	for _, f := range all {
@@ -315,7 +318,7 @@ func (c *conn) Write(b []byte) (int, error) {
 	switch f.do {
 	case Hold:
 		f.met()
-		if err := c.writing.wait(c, f, "write"); err != nil {
+		if err := c.writing.wait(c, f.release, "write"); err != nil {
 			return 0, err
 		}
 		return c.forward(b, correlation, req)
@@ -385,6 +388,7 @@ func (c *conn) Read(b []byte) (int, error) {
 	if c.frame.Len() == 0 {
 		answer, err := readFrame(c.Conn)
 		var f *Fault
+		var delay time.Duration
 		c.n.mu.Lock()
 		broken := c.broken
 		if err == nil {
@@ -397,6 +401,7 @@ func (c *conn) Read(b []byte) (int, error) {
 				delete(c.asked, correlation)
 				e := &c.n.log[i]
 				e.Answer = parseAnswer(e.Request, answer)
+				answer, delay = c.n.degrade(e.Request, answer)
 			}
 		}
 		final := c.final
@@ -411,11 +416,14 @@ func (c *conn) Read(b []byte) (int, error) {
 			return 0, reset("read")
 		}
 		if f != nil {
-			if err := c.reading.wait(c, f, "read"); err != nil {
+			if err := c.reading.wait(c, f.release, "read"); err != nil {
 				return 0, err
 			}
 		}
 		if err != nil {
+			return 0, err
+		}
+		if err := c.delayRead(delay); err != nil {
 			return 0, err
 		}
 		c.frame.Write(answer)
@@ -440,7 +448,7 @@ func (d *deadline) set(at time.Time) {
 	}
 }
 
-func (d *deadline) wait(c *conn, f *Fault, op string) error {
+func (d *deadline) wait(c *conn, release <-chan struct{}, op string) error {
 	for {
 		d.mu.Lock()
 		if d.changed == nil {
@@ -455,7 +463,7 @@ func (d *deadline) wait(c *conn, f *Fault, op string) error {
 			over = t.C
 		}
 		select {
-		case <-f.release:
+		case <-release:
 			return nil
 		case <-c.closed:
 			return reset(op)
@@ -533,15 +541,21 @@ func parseAnswer(req kmsg.Request, b []byte) kmsg.Response {
 	default:
 		return nil
 	}
-	body := b[8:]
+	_, answer := parseResponse(req, b)
+	return answer
+}
+
+// parseResponse splits a frame into its header and a decoded copy of its body.
+func parseResponse(req kmsg.Request, frame []byte) (header []byte, resp kmsg.Response) {
+	header = frame[:8]
 	if req.IsFlexible() {
-		body = body[1:]
+		header = frame[:9]
 	}
-	answer := req.ResponseKind()
-	if err := answer.ReadFrom(bytes.Clone(body)); err != nil {
+	resp = req.ResponseKind()
+	if err := resp.ReadFrom(bytes.Clone(frame[len(header):])); err != nil {
 		panic(err)
 	}
-	return answer
+	return header, resp
 }
 
 // OffsetError is what an offset commit in a transaction was answered.
