@@ -32,7 +32,13 @@ type Snapshot struct {
 	Timestamp time.Time
 
 	rebuild bool   // a tombstone of a rebuild
+	partial bool   // the rebuild needs more transactions after this one
 	of      string // the topic of SourceOffset; empty: not known
+}
+
+// isPartialRebuild reports whether a rebuild is still incomplete once the batch has committed.
+func isPartialRebuild(batch []*write) bool {
+	return len(batch) > 0 && len(batch[0].snapshots) > 0 && batch[0].snapshots[0].partial
 }
 
 // NewSnapshot is a key's state after an input event, which may be nil if there was none. A nil

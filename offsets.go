@@ -5,6 +5,8 @@ import (
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/streamtime"
 )
 
 // position is an input offset to commit: the next to read, and the leader epoch
@@ -22,6 +24,8 @@ func after(r *kgo.Record) position { return position{r.Offset + 1, r.LeaderEpoch
 // offsets is the committable offset of one ownership: before the next event, as far as
 // the input has been read, that the handler has not advanced past. It never goes back.
 type offsets struct {
+	streamTime streamtime.Index
+
 	mu struct {
 		sync.Mutex
 		committable position
@@ -84,6 +88,7 @@ func (o *offsets) committable() position {
 
 // settled notes that the group's committed offset is at least p.
 func (o *offsets) settled(p position) {
+	o.streamTime.Trim(p.offset)
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.raise(p)

@@ -106,6 +106,18 @@ func AppendRebuild(hs []kgo.RecordHeader) []kgo.RecordHeader {
 	return append(hs, kgo.RecordHeader{Key: Rebuild, Value: []byte("1")})
 }
 
+const partial = "partial"
+
+// AppendPartialRebuild marks a tombstone of a rebuild that needs more transactions after this one.
+func AppendPartialRebuild(hs []kgo.RecordHeader) []kgo.RecordHeader {
+	return append(hs, kgo.RecordHeader{Key: Rebuild, Value: []byte(partial)})
+}
+
+// IsPartialRebuild reports whether AppendPartialRebuild marked the record.
+func IsPartialRebuild(hs []kgo.RecordHeader) bool {
+	return slices.ContainsFunc(hs, func(h kgo.RecordHeader) bool { return h.Key == Rebuild && string(h.Value) == partial })
+}
+
 // IsRebuild reports whether the record is a tombstone of a rebuild.
 func IsRebuild(hs []kgo.RecordHeader) bool {
 	return slices.ContainsFunc(hs, func(h kgo.RecordHeader) bool { return h.Key == Rebuild })
@@ -173,6 +185,15 @@ type Metadata struct {
 	Former []string
 	// First is the topic of the first input, in a commit of a further one: see OfFurther.
 	First string
+	// PrimaryEnd repeats, in the commit of a secondary input, the End of the primary input's commit. It
+	// is 0 if there were no snapshots, or if an earlier release made the commit.
+	PrimaryEnd int64
+	// StreamTime is the input's stream time at the committed offset, in milliseconds since 1970; 0 if
+	// it has none.
+	StreamTime int64
+	// Rebuilding is set while a rebuild has deleted only some of the snapshots. End is then written as
+	// the largest offset, so that releases which do not know this field refuse the partition.
+	Rebuilding bool
 }
 
 // maxFormer keeps the metadata within the 4,096 bytes that brokers allow by default, with the longest names.
@@ -216,6 +237,12 @@ func OfFurther(first string, inputID string) string {
 	return Metadata{End: math.MaxInt64, Input: inputID, First: first}.String()
 }
 
+// ForSecondary returns the metadata of a secondary input's commit, given that of the primary input in
+// the same transaction. It repeats enough to check the snapshot log if the primary's offset is lost.
+func (m Metadata) ForSecondary(primary, inputID string, streamTime int64) Metadata {
+	return Metadata{End: math.MaxInt64, First: primary, Input: inputID, Snapshots: m.Snapshots, PrimaryEnd: max(m.End, 0), StreamTime: streamTime}
+}
+
 // TopicID writes a topic id in metadata; empty for none.
 func TopicID(id [16]byte) string {
 	if id == [16]byte{} {
@@ -231,6 +258,9 @@ const metadataV1 = "persistence:1"
 func (m Metadata) String() string {
 	b := make([]byte, 0, 128)
 	b = append(b, metadataV1...)
+	if m.Rebuilding {
+		m.End = math.MaxInt64
+	}
 	if m.End != Unknown {
 		b = append(b, ";end="...)
 		b = strconv.AppendInt(b, m.End, 10)
@@ -283,6 +313,17 @@ func (m Metadata) String() string {
 		b = append(b, ";first="...)
 		b = append(b, m.First...)
 	}
+	if m.PrimaryEnd > 0 {
+		b = append(b, ";firstend="...)
+		b = strconv.AppendInt(b, m.PrimaryEnd, 10)
+	}
+	if m.StreamTime > 0 {
+		b = append(b, ";time="...)
+		b = strconv.AppendInt(b, m.StreamTime, 10)
+	}
+	if m.Rebuilding {
+		b = append(b, ";rebuilding=1"...)
+	}
 	return string(b)
 }
 
@@ -319,6 +360,12 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Former = strings.Split(value, ",")
 		case "first":
 			m.First = value
+		case "firstend":
+			m.PrimaryEnd = max(offset([]byte(value)), 0)
+		case "time":
+			m.StreamTime = max(offset([]byte(value)), 0)
+		case "rebuilding":
+			m.Rebuilding = true
 		case "since":
 			m.Since = max(offset([]byte(value)), 0)
 		case "gen":
@@ -326,6 +373,9 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 				m.Generation = max(int32(n), 0)
 			}
 		}
+	}
+	if m.Rebuilding {
+		m.End = math.MaxInt64
 	}
 	return m, m.End != Unknown
 }

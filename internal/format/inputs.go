@@ -1,0 +1,90 @@
+package format
+
+import (
+	"bytes"
+	"fmt"
+	"strconv"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+const (
+	// StreamTime is the header beside CommittableOffset that holds an input's stream time at that
+	// offset: MILLISECONDS for the primary input, TOPIC=MILLISECONDS for a secondary one.
+	StreamTime = "persistence.stream-time"
+	// FlowSources is the header in which package flow stores the source offsets of secondary inputs,
+	// as TOPIC=OFFSET&TOPIC=OFFSET. Topic names never need escaping.
+	FlowSources = "flow.sources"
+)
+
+// idPrefix marks an InputID header of the form TOPIC=id:ID. Earlier releases skip such a header,
+// because the part after the equals sign is not an offset.
+const idPrefix = "id:"
+
+// Primary stands for the primary input where a topic name is expected. Snapshots do not name it.
+const Primary = ""
+
+// AppendInputID adds the topic ID of a secondary input, after AppendInput. An empty ID is left out.
+func AppendInputID(hs []kgo.RecordHeader, topic, id string) []kgo.RecordHeader {
+	if id == "" {
+		return hs
+	}
+	return append(hs, kgo.RecordHeader{Key: InputID, Value: []byte(topic + "=" + idPrefix + id)})
+}
+
+// AppendStreamTime adds the stream time of Primary or of a secondary input. A time of 0 is left out.
+func AppendStreamTime(hs []kgo.RecordHeader, topic string, millis int64) []kgo.RecordHeader {
+	switch {
+	case millis <= 0:
+		return hs
+	case topic == Primary:
+		return append(hs, kgo.RecordHeader{Key: StreamTime, Value: strconv.AppendInt(nil, millis, 10)})
+	}
+	return append(hs, kgo.RecordHeader{Key: StreamTime, Value: fmt.Appendf(nil, "%s=%d", topic, millis)})
+}
+
+// InputSummary accumulates per-input header values over the records of a snapshot partition. The
+// maps are keyed by topic and are nil until they have an entry.
+type InputSummary struct {
+	IDs         map[string]string // newest topic ID of each secondary input
+	Sources     map[string]int64  // highest source offset of each secondary input
+	StreamTimes map[string]int64  // highest stream time of each input, including Primary
+}
+
+// Add reads the headers of the next record. It skips malformed values and keeps no reference to hs.
+func (s *InputSummary) Add(hs []kgo.RecordHeader) {
+	for _, h := range hs {
+		switch h.Key {
+		case InputID:
+			if topic, id, ok := bytes.Cut(h.Value, []byte("="+idPrefix)); ok && s.IDs[string(topic)] != string(id) {
+				if s.IDs == nil {
+					s.IDs = make(map[string]string)
+				}
+				s.IDs[string(topic)] = string(id)
+			}
+		case StreamTime:
+			s.StreamTimes = raise(s.StreamTimes, h.Value)
+		case FlowSources:
+			for pair := range bytes.SplitSeq(h.Value, []byte("&")) {
+				s.Sources = raise(s.Sources, pair)
+			}
+		}
+	}
+}
+
+// raise parses TOPIC=NUMBER, or NUMBER for Primary, and keeps the highest number of each topic.
+func raise(highest map[string]int64, pair []byte) map[string]int64 {
+	topic, number, named := bytes.Cut(pair, []byte("="))
+	if !named {
+		topic, number = nil, pair
+	}
+	n := offset(number)
+	if old, ok := highest[string(topic)]; n == Unknown || ok && old >= n {
+		return highest
+	}
+	if highest == nil {
+		highest = make(map[string]int64)
+	}
+	highest[string(topic)] = n
+	return highest
+}
