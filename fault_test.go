@@ -41,11 +41,10 @@ func values(w *kit.World, topic string, partition int32) []string {
 }
 
 func forEachError(t *testing.T, errs []*kerr.Error, test func(t *testing.T, c *kfake.Cluster, w *kit.World, err *kerr.Error)) {
-	c, backend := newCluster(t, 2)
 	for _, err := range errs {
 		t.Run(err.Message, func(t *testing.T) {
 			t.Parallel()
-			test(t, c, kit.NewWorld(t, backend, 1), err)
+			onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) { test(t, c, w, err) })
 		})
 	}
 }
@@ -160,42 +159,42 @@ func TestABatchIsWholeWhateverAProduceIsAnswered(t *testing.T) {
 		{kerr.PolicyViolation, always, kerr.PolicyViolation},
 		{kerr.TopicAuthorizationFailed, always, kerr.TopicAuthorizationFailed},
 	}
-	c, backend := newCluster(t, 2)
 	for _, tc := range cases {
 		t.Run(tc.err.Message, func(t *testing.T) {
 			t.Parallel()
-			w := kit.NewWorld(t, backend, 1)
-			out := w.Input + "-out"
-			w.CreateTopic(out, 4, nil)
-			w.Produce(0, "a", "b", "c", "d")
-			o := w.StartKafka(false, []kgo.Opt{kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10 * time.Millisecond)}, persistence.CommitInterval(time.Hour)).Own()
-			events := o.Events(w, 4)
-			var want []string
-			committed := o.Resume()
-			for k := range int32(4) {
-				fault := c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Produce}, Topic: out, Partitions: []int32{k}, Err: tc.err, Count: tc.count})
-				name := fmt.Sprint("batch ", k)
-				b := persistence.Batch{Snapshots: []persistence.Snapshot{value(name)}, Through: events[k]}
+			onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+				out := w.Input + "-out"
+				w.CreateTopic(out, 4, nil)
+				w.Produce(0, "a", "b", "c", "d")
+				o := w.StartKafka(false, []kgo.Opt{kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10 * time.Millisecond)}, persistence.CommitInterval(time.Hour)).Own()
+				events := o.Events(w, 4)
+				var want []string
+				committed := o.Resume()
+				for k := range int32(4) {
+					fault := c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Produce}, Topic: out, Partitions: []int32{k}, Err: tc.err, Count: tc.count})
+					name := fmt.Sprint("batch ", k)
+					b := persistence.Batch{Snapshots: []persistence.Snapshot{value(name)}, Through: events[k]}
+					for p := range int32(4) {
+						b.Outputs = append(b.Outputs, &kgo.Record{Topic: out, Partition: p, Value: []byte(name)})
+					}
+					err := o.Apply(w.Ctx, b)
+					require.Positive(t, fault.Hits())
+					fault.Remove()
+					if tc.want != nil {
+						require.ErrorIs(t, err, tc.want)
+						require.NotErrorIs(t, err, persistence.ErrUnknownOutcome)
+					} else {
+						require.NoError(t, err)
+						want, committed = append(want, name), events[k].Offset+1
+					}
+				}
+				require.NoError(t, o.Write(w.Ctx, value("last")))
+				require.Equal(t, append(slices.Clone(want), "last"), values(w, w.State, 0))
 				for p := range int32(4) {
-					b.Outputs = append(b.Outputs, &kgo.Record{Topic: out, Partition: p, Value: []byte(name)})
+					require.ElementsMatch(t, want, values(w, out, p), "partition %d", p)
 				}
-				err := o.Apply(w.Ctx, b)
-				require.Positive(t, fault.Hits())
-				fault.Remove()
-				if tc.want != nil {
-					require.ErrorIs(t, err, tc.want)
-					require.NotErrorIs(t, err, persistence.ErrUnknownOutcome)
-				} else {
-					require.NoError(t, err)
-					want, committed = append(want, name), events[k].Offset+1
-				}
-			}
-			require.NoError(t, o.Write(w.Ctx, value("last")))
-			require.Equal(t, append(slices.Clone(want), "last"), values(w, w.State, 0))
-			for p := range int32(4) {
-				require.ElementsMatch(t, want, values(w, out, p), "partition %d", p)
-			}
-			require.Equal(t, committed, w.Committed(0).Offset)
+				require.Equal(t, committed, w.Committed(0).Offset)
+			})
 		})
 	}
 }
@@ -208,22 +207,22 @@ func TestAWriteRidesOutABusyCoordinator(t *testing.T) {
 		if version < 2 {
 			keys = append(keys, kmsg.AddOffsetsToTxn, kmsg.AddPartitionsToTxn)
 		}
-		c, backend := newCluster(t, version)
 		for _, key := range keys {
 			for _, err := range []*kerr.Error{kerr.ConcurrentTransactions, kerr.CoordinatorLoadInProgress, kerr.NotCoordinator, kerr.CoordinatorNotAvailable} {
 				t.Run(fmt.Sprintf("%d/%s/%s", version, key.Name(), err.Message), func(t *testing.T) {
 					t.Parallel()
-					w := kit.NewWorld(t, backend, 1)
-					n := w.NewNetwork()
-					o := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.TransactionTimeout(10*time.Second)).Own()
-					require.NoError(t, o.Write(w.Ctx, value("1")))
-					mark := n.Mark()
-					fault := c.Fault(kfake.Fault{Keys: []kmsg.Key{key}, TxnID: w.Prefix + "-snapshot-0", Err: err, Count: 3})
-					require.NoError(t, o.Write(w.Ctx, value("2")))
-					require.Positive(t, fault.Hits(), "%d sent", n.Count(mark, key))
-					fault.Remove()
-					require.NoError(t, o.Write(w.Ctx, value("3")))
-					require.Equal(t, []string{"1", "2", "3"}, values(w, w.State, 0))
+					onCluster(t, version, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+						n := w.NewNetwork()
+						o := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.TransactionTimeout(10*time.Second)).Own()
+						require.NoError(t, o.Write(w.Ctx, value("1")))
+						mark := n.Mark()
+						fault := c.Fault(kfake.Fault{Keys: []kmsg.Key{key}, TxnID: w.Prefix + "-snapshot-0", Err: err, Count: 3})
+						require.NoError(t, o.Write(w.Ctx, value("2")))
+						require.Positive(t, fault.Hits(), "%d sent", n.Count(mark, key))
+						fault.Remove()
+						require.NoError(t, o.Write(w.Ctx, value("3")))
+						require.Equal(t, []string{"1", "2", "3"}, values(w, w.State, 0))
+					})
 				})
 			}
 		}
@@ -264,22 +263,22 @@ func TestAWriteRidesOutACoordinatorThatIsBusyWithAnotherBroker(t *testing.T) {
 }
 
 func TestAWriteFailsByNameWhenTheCoordinatorStaysBusy(t *testing.T) {
-	c, backend := newCluster(t, 2)
 	for key, stage := range map[kmsg.Key]string{kmsg.TxnOffsetCommit: "committing the offset", kmsg.EndTxn: "ending the transaction"} {
 		for _, err := range []*kerr.Error{kerr.ConcurrentTransactions, kerr.CoordinatorLoadInProgress, kerr.NotCoordinator} {
 			t.Run(key.Name()+"/"+err.Message, func(t *testing.T) {
 				t.Parallel()
-				w := kit.NewWorld(t, backend, 1)
-				o := w.Start(false, persistence.TransactionTimeout(time.Second)).Own()
-				fault := c.Fault(kfake.Fault{Keys: []kmsg.Key{key}, TxnID: w.Prefix + "-snapshot-0", Err: err, Count: -1})
-				failed := o.Write(w.Ctx, value("busy"))
-				require.ErrorContains(t, failed, stage)
-				fault.Remove()
-				require.NoError(t, o.Write(w.Ctx, value("2")))
-				want := []string{"2"}
-				if got := values(w, w.State, 0); !errors.Is(failed, persistence.ErrUnknownOutcome) || len(got) == 1 {
-					require.Equal(t, want, got)
-				}
+				onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+					o := w.Start(false, persistence.TransactionTimeout(time.Second)).Own()
+					fault := c.Fault(kfake.Fault{Keys: []kmsg.Key{key}, TxnID: w.Prefix + "-snapshot-0", Err: err, Count: -1})
+					failed := o.Write(w.Ctx, value("busy"))
+					require.ErrorContains(t, failed, stage)
+					fault.Remove()
+					require.NoError(t, o.Write(w.Ctx, value("2")))
+					want := []string{"2"}
+					if got := values(w, w.State, 0); !errors.Is(failed, persistence.ErrUnknownOutcome) || len(got) == 1 {
+						require.Equal(t, want, got)
+					}
+				})
 			})
 		}
 	}
@@ -299,23 +298,23 @@ func TestATakeoverRidesOutABusyCoordinator(t *testing.T) {
 // context that ends with it: what is lost before its transaction ends was
 // certainly not written.
 func TestAWriteUnderTheHandlersContextHearsThatThePartitionIsLost(t *testing.T) {
-	c, backend := newCluster(t, 2)
-	w := kit.NewWorld(t, backend, 1)
-	n := w.NewNetwork()
-	m := w.StartKafka(false, []kgo.Opt{n.Opt(), kgo.HeartbeatInterval(100 * time.Millisecond)})
-	for range 3 {
-		o := m.Own()
-		held := n.Next(kmsg.Produce, kit.Hold)
-		result := make(chan error, 1)
-		go func() { result <- o.Write(o.Ctx, value("never")) }()
-		held.Await()
-		c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Heartbeat}, TopLevel: true, Err: kerr.UnknownMemberID, When: heartbeatOf(w.Group)})
-		err := kit.Await(w, result)
-		require.ErrorIs(t, err, persistence.ErrLost)
-		require.NotErrorIs(t, err, persistence.ErrUnknownOutcome)
-		held.Release()
-	}
-	require.Empty(t, values(w, w.State, 0))
+	onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+		n := w.NewNetwork()
+		m := w.StartKafka(false, []kgo.Opt{n.Opt(), kgo.HeartbeatInterval(100 * time.Millisecond)})
+		for range 3 {
+			o := m.Own()
+			held := n.Next(kmsg.Produce, kit.Hold)
+			result := make(chan error, 1)
+			go func() { result <- o.Write(o.Ctx, value("never")) }()
+			held.Await()
+			c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Heartbeat}, TopLevel: true, Err: kerr.UnknownMemberID, When: heartbeatOf(w.Group)})
+			err := kit.Await(w, result)
+			require.ErrorIs(t, err, persistence.ErrLost)
+			require.NotErrorIs(t, err, persistence.ErrUnknownOutcome)
+			held.Release()
+		}
+		require.Empty(t, values(w, w.State, 0))
+	})
 }
 
 // heartbeatOf picks a group's heartbeats: a fault at the top level does not
@@ -347,28 +346,28 @@ func TestPartitionsAreLostWhenAHeartbeatSaysSo(t *testing.T) {
 		{"classic", classic, kmsg.Heartbeat, kerr.IllegalGeneration},
 		{"KIP-848", next, kmsg.ConsumerGroupHeartbeat, kerr.FencedMemberEpoch},
 	}
-	c, backend := newCluster(t, 2)
 	for _, tc := range cases {
 		t.Run(tc.name+"/"+tc.err.Message, func(t *testing.T) {
 			t.Parallel()
-			w := kit.NewWorld(t, backend, 3)
-			m := w.StartKafka(true, tc.kafka, persistence.CommitInterval(time.Hour))
-			owners := m.OwnAll(3)
-			for id, o := range owners {
-				w.Produce(id, "a")
-				require.NoError(t, o.Write(w.Ctx, value("1")))
-				require.NoError(t, o.Advance(o.Events(w, 1)[0]))
-			}
-			c.Fault(kfake.Fault{Keys: []kmsg.Key{tc.key}, TopLevel: true, Err: tc.err, When: heartbeatOf(w.Group)})
-			for _, o := range owners {
-				kit.Await(w, o.Ctx.Done())
-				require.ErrorIs(t, context.Cause(o.Ctx), persistence.ErrLost)
-			}
-			for id, o := range m.OwnAll(3) {
-				require.Zero(t, o.Resume(), "nothing is sent for what is lost")
-				require.Equal(t, map[string]string{"k": "1"}, o.State)
-				require.ErrorIs(t, owners[id].Write(w.Ctx, value("old")), persistence.ErrLost)
-			}
+			onCluster(t, 2, 3, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+				m := w.StartKafka(true, tc.kafka, persistence.CommitInterval(time.Hour))
+				owners := m.OwnAll(3)
+				for id, o := range owners {
+					w.Produce(id, "a")
+					require.NoError(t, o.Write(w.Ctx, value("1")))
+					require.NoError(t, o.Advance(o.Events(w, 1)[0]))
+				}
+				c.Fault(kfake.Fault{Keys: []kmsg.Key{tc.key}, TopLevel: true, Err: tc.err, When: heartbeatOf(w.Group)})
+				for _, o := range owners {
+					kit.Await(w, o.Ctx.Done())
+					require.ErrorIs(t, context.Cause(o.Ctx), persistence.ErrLost)
+				}
+				for id, o := range m.OwnAll(3) {
+					require.Zero(t, o.Resume(), "nothing is sent for what is lost")
+					require.Equal(t, map[string]string{"k": "1"}, o.State)
+					require.ErrorIs(t, owners[id].Write(w.Ctx, value("old")), persistence.ErrLost)
+				}
+			})
 		})
 	}
 }

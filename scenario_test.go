@@ -5,11 +5,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"go.uber.org/goleak"
 
+	"github.com/kafkafence/persistence/internal/faketest"
 	"github.com/kafkafence/persistence/internal/kit"
 	"github.com/kafkafence/persistence/internal/scenario"
 )
@@ -24,22 +24,32 @@ func TestScenariosInProcess(t *testing.T) {
 			if version < 2 && testing.Short() {
 				t.Skip("-short: transaction.version 2 has all the stories")
 			}
-			_, backend := newCluster(t, version)
-			scenario.Run(t, backend, stories)
+			t.Parallel()
+			scenario.RunInProcess(t, func(t *testing.T) kit.Backend {
+				_, backend := newCluster(t, version)
+				return backend
+			}, stories)
 		})
 	}
+}
+
+// onCluster runs test in virtual time on a cluster from newCluster.
+func onCluster(t *testing.T, transactionVersion int, partitions int32, test func(t *testing.T, c *kfake.Cluster, w *kit.World)) {
+	t.Helper()
+	faketest.Bubble(t, func(t *testing.T) {
+		c, backend := newCluster(t, transactionVersion)
+		test(t, c, kit.NewWorld(t, backend, partitions))
+	})
 }
 
 // newCluster starts an in-process cluster at a transaction.version, and fails
 // the test if this library sends it an offset commit that it could not fence.
 func newCluster(t *testing.T, transactionVersion int) (*kfake.Cluster, kit.Backend) {
-	c, err := kfake.NewCluster(kfake.NumBrokers(3), kfake.BrokerConfigs(map[string]string{
+	b, c := kit.Virtual(t, kfake.BrokerConfigs(map[string]string{
 		"group.min.session.timeout.ms":         "1000",
 		"group.consumer.heartbeat.interval.ms": "300",
 	}))
-	require.NoError(t, err)
-	t.Cleanup(c.Close)
-	b := kit.Backend{Brokers: c.ListenAddrs(), TransactionVersion: transactionVersion}
+	b.TransactionVersion = transactionVersion
 	if transactionVersion < 2 {
 		b.LowerTransactionVersion(t, transactionVersion)
 	}

@@ -4,6 +4,7 @@ package faketest
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -17,6 +18,16 @@ func Seeds(n uint64) uint64 {
 		return max(1, n/10)
 	}
 	return n
+}
+
+// Bubble runs test in virtual time, like synctest.Test. After the test's cleanups it lets the clock run
+// on, so that a goroutine in its last backoff or dial is not reported as a leak.
+func Bubble(t *testing.T, test func(*testing.T)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		t.Cleanup(func() { time.Sleep(time.Second) })
+		test(t)
+	})
 }
 
 // Bench is a test with its cluster, and a context that bounds it to a minute.

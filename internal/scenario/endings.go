@@ -33,7 +33,7 @@ import (
 // column, for the tests that have some.
 var endingStories = append(everyEnding(),
 	Story{Name: "DiagnoseSaysWhatTheProducerKnows", Tell: diagnosedLikeTheProducer, Partitions: 3},
-	Story{Name: "RecoveryOfEveryCompressionInOneLog", Tell: everyCompression})
+	Story{Name: "RecoveryOfEveryCompressionInOneLog", Tell: everyCompression, RealTime: true})
 
 // logEndings are the rows. delivers is what a recovery delivers, in order; held
 // is where the record of the state's transaction is among them.

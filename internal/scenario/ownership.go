@@ -63,10 +63,10 @@ var protocols = []protocol{
 func forProtocols() (all []Story) {
 	for _, p := range protocols {
 		all = append(all,
-			Story{Name: "WritersLiveThroughARebalanceUnder" + p.name, Tell: p.writersLiveOn, Partitions: 2},
+			Story{Name: "WritersLiveThroughARebalanceUnder" + p.name, Tell: p.writersLiveOn, Partitions: 2, RealTime: true},
 			Story{Name: "ARevokeFlushesWhatIsQueuedUnder" + p.name, Tell: p.revokeFlushes, Partitions: 4},
-			Story{Name: "EveryEventCountsOnceThroughChurnUnder" + p.name, Tell: p.everyEventCountsOnce, Partitions: 4},
-			Story{Name: "EveryEventCountsOnceWithoutStateUnder" + p.name, Tell: p.everyEventCountsOnceWithoutState, Partitions: 4},
+			Story{Name: "EveryEventCountsOnceThroughChurnUnder" + p.name, Tell: p.everyEventCountsOnce, Partitions: 4, RealTime: true},
+			Story{Name: "EveryEventCountsOnceWithoutStateUnder" + p.name, Tell: p.everyEventCountsOnceWithoutState, Partitions: 4, RealTime: true},
 		)
 	}
 	return all

@@ -28,7 +28,7 @@ var recoveryStories = slices.Concat([]Story{
 	{Name: "RecoveryLeavesOutWhatIsAppendedAfterItBegan", Tell: appendedAfterTheTarget},
 	{Name: "RecoveryDeliversDeletionsAndSkipsKeylessRecords", Tell: tombstonesAndKeyless},
 	{Name: "RecoveryReturnsHeadersAndSourceOffsets", Tell: headersComeBack},
-	{Name: "RecoveryReadsWhatEveryClientMayWrite", Tell: everyEncoding},
+	{Name: "RecoveryReadsWhatEveryClientMayWrite", Tell: everyEncoding, RealTime: true},
 	{Name: "RecoveryIncludesWhatItsOwnHandleWrote", Tell: recoverAgain},
 	{Name: "RecoveryDoesNotWaitForTheAnswerToAnother", Tell: recoverSideBySide, Partitions: 6},
 	{Name: "RecoveryEndsWithItsReceiverAndItsContext", Tell: recoveryEndsEarly},

@@ -5,6 +5,7 @@ package scenario
 import (
 	"testing"
 
+	"github.com/kafkafence/persistence/internal/faketest"
 	"github.com/kafkafence/persistence/internal/kit"
 )
 
@@ -26,6 +27,10 @@ type Story struct {
 	BothProtocols bool
 	// AnyTransactionVersion is set for a story that is the same with each: of what a recovery reads.
 	AnyTransactionVersion bool
+	// RealTime keeps a story out of virtual time. Set it if the story relies on requests that overlap by
+	// accident, because requests take no virtual time, or if it uses zstd, because the finalizer of kgo's
+	// zstd decoder crashes the process when the decoder was created in a synctest bubble.
+	RealTime bool
 }
 
 // Run tells stories on a cluster, side by side.
@@ -37,6 +42,26 @@ func Run(t *testing.T, b kit.Backend, stories []Story) {
 		t.Run(s.Name, func(t *testing.T) {
 			t.Parallel()
 			s.Tell(On(kit.NewWorld(t, b, max(s.Partitions, 1))))
+		})
+	}
+}
+
+// RunInProcess runs stories in parallel, each on an in-process cluster of its own, and in virtual time
+// unless RealTime is set. It calls start inside the story's synctest bubble. Stories that need a real
+// broker are left out.
+func RunInProcess(t *testing.T, start func(*testing.T) kit.Backend, stories []Story) {
+	for _, s := range stories {
+		if s.Cleaner || s.BothProtocols {
+			continue
+		}
+		run := func(t *testing.T) { s.Tell(On(kit.NewWorld(t, start(t), max(s.Partitions, 1)))) }
+		t.Run(s.Name, func(t *testing.T) {
+			t.Parallel()
+			if s.RealTime {
+				run(t)
+			} else {
+				faketest.Bubble(t, run)
+			}
 		})
 	}
 }

@@ -22,7 +22,7 @@ import (
 
 // What a transaction makes visible: all of a batch or nothing, once.
 var transactionStories = append([]Story{
-	{Name: "TwoServicesWithOnePrefixAreToldSo", Tell: twoServices},
+	{Name: "TwoServicesWithOnePrefixAreToldSo", Tell: twoServices, RealTime: true},
 	{Name: "AProducerFencedFromOutsideIsReplaced", Tell: fencedFromOutside},
 	{Name: "ATransactionHeldPastItsTimeoutIsFollowedByAGoodOne", Tell: heldPastTimeout},
 	{Name: "ABatchIsNeverCommittedInPart", Tell: batchInPart, Partitions: 4},
