@@ -38,8 +38,6 @@ func afterFetch(position, target int64, b cursor.Batch) step {
 		return stepOnward
 	case b.LogStart > position:
 		return stepRestart
-	case b.Empty && b.LastStableOffset >= target:
-		return stepDone // the rest is compacted away
 	default:
 		return stepWait
 	}
@@ -172,7 +170,8 @@ func (f *fetcher) run(ctx context.Context) {
 			return
 		default:
 			s = stepWait
-			if !errors.Is(err, cursor.ErrThrottled) {
+			expired := last != nil && f.clock.left(time.Now()) <= 0 // the earlier error says more than a timeout
+			if !expired && !errors.Is(err, cursor.ErrThrottled) {
 				last = err
 			}
 		}

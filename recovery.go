@@ -23,8 +23,7 @@ import (
 //	until the position reaches the target
 //	  fetch (committed records, and the position behind everything returned)
 //	    progress: the stall deadline starts again
-//	    nothing, and the last stable offset has reached the target: done
-//	    nothing, and it has not: a transaction is open; ask again
+//	    nothing: a transaction is open, or the broker cannot read now; ask again
 //	    another leader epoch: its log must still have the target
 //	    out of range: below the log start, begin again and let the receiver
 //	    forget; above the log end, the log was truncated

@@ -22,8 +22,8 @@ func TestWhatAFetchMeansForARecovery(t *testing.T) {
 		{"up to one below the target", cursor.Batch{Next: 19, LastStableOffset: 20, HighWatermark: 20}, stepOnward},
 		{"exactly to the target: the tail is a marker or a record", cursor.Batch{Next: 20, LastStableOffset: 20, HighWatermark: 20}, stepDone},
 		{"a batch that crosses the target", cursor.Batch{Next: 27, LastStableOffset: 30, HighWatermark: 30}, stepDone},
-		{"nothing left, the rest is compacted away", cursor.Batch{Next: 10, Empty: true, LastStableOffset: 20, HighWatermark: 20}, stepDone},
-		{"nothing left, and the log went on", cursor.Batch{Next: 10, Empty: true, LastStableOffset: 25, HighWatermark: 30}, stepDone},
+		{"an empty response proves nothing", cursor.Batch{Next: 10, Empty: true, LastStableOffset: 20, HighWatermark: 20}, stepWait},
+		{"an empty response from a log that has grown", cursor.Batch{Next: 10, Empty: true, LastStableOffset: 25, HighWatermark: 30}, stepWait},
 		{"a transaction is open at the position", cursor.Batch{Next: 10, Empty: true, LastStableOffset: 10, HighWatermark: 20}, stepWait},
 		{"a transaction is open just below the target", cursor.Batch{Next: 10, Empty: true, LastStableOffset: 19, HighWatermark: 20}, stepWait},
 		{"a replica that has not caught up", cursor.Batch{Next: 10, Empty: true, LastStableOffset: 12, HighWatermark: 12}, stepWait},
@@ -69,7 +69,7 @@ func TestNoFetchEndsARecoveryBelowItsTarget(t *testing.T) {
 		b.Empty = b.Next == position && rng.IntN(4) > 0
 		switch afterFetch(position, target, b) {
 		case stepDone:
-			require.True(t, b.Next >= target || b.Empty && b.LastStableOffset >= target && b.LogStart <= position, "%d %d %+v", position, target, b)
+			require.True(t, b.Next >= target, "%d %d %+v", position, target, b)
 		case stepOnward:
 			require.Greater(t, b.Next, position)
 			require.Less(t, b.Next, target)

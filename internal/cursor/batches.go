@@ -2,6 +2,7 @@ package cursor
 
 import (
 	"encoding/binary"
+	"iter"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
@@ -17,12 +18,13 @@ const inflation = 8
 
 // header is the fixed beginning of a record batch.
 type header struct {
-	size       int // of the whole batch
-	first      int64
-	last       int64
-	producer   int64
-	compressed bool
-	control    bool
+	size         int // of the whole batch
+	first        int64
+	last         int64
+	producer     int64
+	maxTimestamp int64
+	compressed   bool
+	control      bool
 }
 
 // readHeader reads the batch at the start of in. ok is false if there is none
@@ -33,6 +35,7 @@ func readHeader(in []byte) (h header, ok bool) {
 		magicAt      = 16
 		attributesAt = 21
 		lastDeltaAt  = 23
+		maxTimeAt    = 35
 		producerAt   = 43
 		headerSize   = 61
 	)
@@ -47,9 +50,19 @@ func readHeader(in []byte) (h header, ok bool) {
 	h.first = int64(binary.BigEndian.Uint64(in))
 	h.last = h.first + int64(int32(binary.BigEndian.Uint32(in[lastDeltaAt:])))
 	h.producer = int64(binary.BigEndian.Uint64(in[producerAt:]))
+	h.maxTimestamp = int64(binary.BigEndian.Uint64(in[maxTimeAt:]))
 	h.compressed = attributes&0b111 != 0
 	h.control = attributes&0b10_0000 != 0
 	return h, true
+}
+
+// headers iterates over the complete batches at the start of in.
+func headers(in []byte) iter.Seq[header] {
+	return func(yield func(header) bool) {
+		for h, ok := readHeader(in); ok && yield(h); h, ok = readHeader(in) {
+			in = in[h.size:]
+		}
+	}
 }
 
 // split cuts off the batches that are decoded next: at least one, if there is
@@ -82,9 +95,8 @@ func split(in []byte) (part, rest []byte) {
 // says.
 func lastOffset(in []byte) int64 {
 	last := int64(-1)
-	for h, ok := readHeader(in); ok; h, ok = readHeader(in) {
+	for h := range headers(in) {
 		last = h.last
-		in = in[h.size:]
 	}
 	return last
 }

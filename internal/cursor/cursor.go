@@ -44,7 +44,8 @@ type Cursor struct {
 	buffers   *buffers // nil: none is used again
 	hooks     []kgo.HookFetchBatchRead
 
-	rest *response // of the last answer, not decoded yet
+	rest  *response // of the last answer, not decoded yet
+	tally tally
 
 	aheadCtx context.Context // nil: no reading ahead
 	ahead    *request
@@ -130,7 +131,7 @@ type Batch struct {
 	Records []*kgo.Record // committed ones, unless Raw; their bytes are the caller's
 	Next    int64         // the position after everything in the part
 	Bytes   int           // as they came over the wire
-	Empty   bool          // the broker had nothing at or after the position
+	Empty   bool          // the response had no batches; only Next says how far the log is read
 
 	HighWatermark    int64
 	LastStableOffset int64
@@ -161,14 +162,18 @@ var ErrRecreated = errors.New("the topic was deleted and created again while it 
 // Fetch returns what follows position, without waiting for more to be written.
 // It decodes an answer of the leader part by part, so that what a batch inflates
 // to is in memory for one part at a time, and asks again when it has
-// returned all of it. After an error the leader is looked up anew next time.
+// returned all of it. After an error the leader is looked up again next time.
+//
+// Batch.Next passes only offsets that were read or are proven to hold no record. An empty response
+// without such proof is ErrEmptyResponse.
 func (c *Cursor) Fetch(ctx context.Context, position int64) (Batch, error) {
 	b, err := c.fetch(ctx, position)
 	if err != nil {
 		c.rest = nil
 		c.forget(err)
+		return Batch{}, err
 	}
-	return b, err
+	return b, nil
 }
 
 // forget makes the next request look the leader up, since this one failed.
@@ -202,6 +207,18 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 	}
 	if b.Empty { // Asked again for what it does not have, it may lead no more without having heard of it.
 		c.known, c.lacks = c.known && c.lacks != position, position
+	}
+	end := rp.LastStableOffset
+	if c.raw {
+		end = rp.HighWatermark
+	}
+	if b.Empty && position < end {
+		if position < rp.LogStartOffset {
+			return Batch{}, kerr.OffsetOutOfRange
+		}
+		var err error
+		b.Next, err = c.skipEmpty(ctx, rp, end)
+		return b, err
 	}
 	rp.RecordBatches = part
 	opts := c.decoding(position, kgo.ReadCommitted())
@@ -394,6 +411,11 @@ func (c *Cursor) Fate(ctx context.Context, offset int64) (Fate, error) {
 		}
 		if len(fp.Records) > 0 && fp.Records[0].Offset == offset {
 			return seen.fate, nil
+		}
+	}
+	if lastOffset(rp.RecordBatches) < offset {
+		if _, err := c.skipEmpty(ctx, rp, rp.LastStableOffset); err != nil {
+			return Open, err
 		}
 	}
 	return Gone, nil
