@@ -42,6 +42,7 @@ type config struct {
 	sharing          Sharing
 	linger           time.Duration
 	mergeWait        time.Duration
+	tieOrder         []string
 	create           bool
 	replication      int16
 	topicConfigs     map[string]string
@@ -255,12 +256,25 @@ func SharedTransactions(s Sharing) Option { return option(func(c *config) { c.sh
 // milliseconds. Corresponds to linger.ms.
 func TransactionLinger(d time.Duration) Option { return option(func(c *config) { c.linger = d }) }
 
-// MergeWait bounds how long events wait for those of another input that were written before them. Poll merges the
-// events of several inputs by their timestamps, so that a profile that was written before an order comes before it. An
-// input that has nothing more costs no such wait, but a request. The limit counts where a producer's transaction stays
-// open, or a broker does not answer. Of producers whose clocks differ, an event can come too early by the difference. At
-// most 1 min; 0 merges what has been fetched. The default is 200 ms.
+// MergeWait limits how long events wait for an open transaction on another input. Poll merges several inputs by
+// timestamp, so that a profile that was written before an order comes before it. When the limit expires, Poll
+// continues without the records that the transaction blocks, logs a warning and calls Trace.MergeWaitExpired.
+//
+// The limit does not apply to committed records: Poll waits for them however slow the network is, and while their
+// leader is unavailable. PartitionHealth.Merge shows the input that Poll waits for.
+//
+// At most 1 min; the default is 200 ms. 0 disables all waiting: Poll merges only what has been fetched, so the order
+// across inputs depends on timing.
 func MergeWait(d time.Duration) Option { return option(func(c *config) { c.mergeWait = d }) }
+
+// MergeTieOrder sets the order of events from different inputs that have the same timestamp, which Kafka stores in
+// milliseconds. The listed inputs come first, in this order. The others follow in the default order: the primary
+// input (Partition.Topic), then by name. List the table side of a join, as in MergeTieOrder("profiles"). New rejects
+// a topic that is not an input or is listed twice.
+func MergeTieOrder(topics ...string) Option {
+	topics = slices.Clone(topics)
+	return option(func(c *config) { c.tieOrder = topics })
+}
 
 // TransactionTimeout is when the broker aborts a transaction on its own, and
 // also how long a write is retried before it fails, or up to twice that behind others. At least 1 s and at most the
@@ -444,6 +458,13 @@ func newConfig(opts []Option) (config, error) {
 		case c.revokeTimeout < 0 || c.revokeTimeout >= limit:
 			fault("RevokeTimeout %v: more than 0 and less than %v is allowed, the shorter of the group's rebalance timeout (%v) and session timeout (%v)",
 				c.revokeTimeout, limit, user.RebalanceTimeout, user.SessionTimeout)
+		}
+		for i, topic := range c.tieOrder {
+			if !slices.Contains(user.Topics, topic) {
+				fault("MergeTieOrder %q: not an input; kgo.ConsumeTopics has %q", topic, user.Topics)
+			} else if slices.Contains(c.tieOrder[:i], topic) {
+				fault("MergeTieOrder %q: listed twice; list each input at most once", topic)
+			}
 		}
 		if slices.Contains(user.Topics, c.snapshotTopic) {
 			fault("SnapshotTopic %q: it is an input topic; snapshots need a topic of their own", c.snapshotTopic)
