@@ -1,0 +1,99 @@
+// Package placement checks that keys are in the partitions that an assumed partitioner gives them, and
+// identifies the partitioner that fits when they are not.
+package placement
+
+import (
+	"hash/crc32"
+	"hash/fnv"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// Func returns the partition of a key among n partitions, or Unknown.
+type Func = kgo.PartitionerHasher
+
+// Unknown means that the key does not determine its partition.
+const Unknown = -1
+
+// Partitioner is the default partitioner of a family of Kafka clients.
+type Partitioner struct {
+	Name    string // in messages
+	Flag    string // value of fencectl's --partitioner
+	Symbol  string // function in package persistence
+	Clients string
+	Place   Func
+}
+
+// Known are the partitioners that a Sample can identify.
+var Known = []*Partitioner{
+	{"murmur2", "murmur2", "Murmur2", "Java, franz-go", Murmur2},
+	{"CRC32", "crc32", "CRC32", "librdkafka", CRC32},
+	{"FNV-1a", "fnv1a", "FNV1a", "Sarama", FNV1a},
+}
+
+// kgo does not export its murmur2. This partitioner keeps no state for records with a key.
+var murmur2 = kgo.StickyKeyPartitioner(nil).ForTopic("")
+
+// Murmur2 is the Java client's partitioner: the hash without its sign bit, modulo n.
+func Murmur2(key []byte, n int) int {
+	if key == nil {
+		key = []byte{}
+	}
+	return murmur2.Partition(&kgo.Record{Key: key}, n)
+}
+
+// CRC32 is librdkafka's consistent_random partitioner: the unsigned IEEE checksum, modulo n.
+func CRC32(key []byte, n int) int { return int(crc32.ChecksumIEEE(key) % uint32(n)) }
+
+// FNV1a is Sarama's NewHashPartitioner: the absolute value of the signed hash, modulo n.
+func FNV1a(key []byte, n int) int {
+	h := fnv.New32a()
+	h.Write(key)
+	p := int(int32(h.Sum32())) % n
+	return max(p, -p)
+}
+
+// FromProducer returns how a producer's partitioner would place the keys of a topic. It falls back to Murmur2 for a
+// partitioner that does not decide by the key. The result is not safe for concurrent use.
+func FromProducer(producer kgo.Partitioner, topic func() string) Func {
+	var by kgo.TopicPartitioner
+	var record kgo.Record
+	place := Checked(func(key []byte, n int) int {
+		if name := topic(); by == nil || name != record.Topic {
+			by, record.Topic = producer.ForTopic(name), name
+		}
+		record.Key, record.Partition = key, Unknown // which kgo.ManualPartitioner returns
+		if !by.RequiresConsistency(&record) {
+			return Unknown
+		}
+		if by, ok := by.(kgo.TopicBackupPartitioner); ok {
+			return by.PartitionByBackup(&record, n, noBacklog{})
+		}
+		return by.Partition(&record, n)
+	})
+	return func(key []byte, n int) int {
+		if p := place(key, n); p != Unknown {
+			return p
+		}
+		return Murmur2(key, n)
+	}
+}
+
+// noBacklog tells a partitioner that no records are buffered.
+type noBacklog struct{}
+
+func (noBacklog) Rem() int           { return 0 }
+func (noBacklog) Next() (int, int64) { return 0, 0 }
+
+// Checked turns a panic or a result out of range into Unknown. A user's partitioner may have been written only for
+// outputs, or for one partition count, and a check must not crash the service.
+func Checked(place Func) Func {
+	return func(key []byte, n int) (p int) {
+		defer func() {
+			if recover() != nil || p < 0 || p >= n {
+				p = Unknown
+			}
+		}()
+		return place(key, n)
+	}
+}

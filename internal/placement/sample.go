@@ -1,0 +1,145 @@
+package placement
+
+import (
+	"fmt"
+	"math"
+	"math/bits"
+)
+
+const (
+	sampleSize = 64   // distinct keys of each kind; a set of them fits a uint64
+	maxChance  = 1e-5 // a match that is less likely than this is no coincidence
+	maxResizes = 4    // other partition counts that a topic's keys may stem from
+)
+
+// Sample collects distinct keys of one topic. The zero value is empty. It is not safe for concurrent use.
+type Sample struct {
+	matching  map[string]bool
+	misplaced map[string]int // the partition in which each key was found
+}
+
+// Add records that a key was found in one of n partitions, and reports whether that changed the sample. It copies
+// the key.
+func (s *Sample) Add(assumed Func, key []byte, partition, n int) (changed bool) {
+	if len(key) == 0 || n < 2 || len(s.misplaced) == sampleSize { // librdkafka places empty keys at random
+		return false
+	}
+	if s.matching == nil {
+		s.matching, s.misplaced = make(map[string]bool), make(map[string]int)
+	}
+	switch assumed(key, n) {
+	case Unknown:
+		return false
+	case partition:
+		if len(s.misplaced) > 0 || len(s.matching) == sampleSize || s.matching[string(key)] {
+			return false
+		}
+		s.matching[string(key)] = true
+	default:
+		if _, seen := s.misplaced[string(key)]; seen {
+			return false
+		}
+		s.misplaced[string(key)] = partition
+	}
+	return true
+}
+
+// Misplaced is the number of distinct keys that were found outside their assumed partition, up to the sample's size.
+func (s *Sample) Misplaced() int { return len(s.misplaced) }
+
+// Confirmed reports whether all keys match the assumption, and too many for a coincidence.
+func (s *Sample) Confirmed(n int) bool {
+	return len(s.misplaced) == 0 && significant(len(s.matching), n)
+}
+
+func significant(keys, n int) bool { return math.Pow(float64(n), -float64(keys)) <= maxChance }
+
+// Mismatch is evidence that producers use another partitioner than the assumed one.
+type Mismatch struct {
+	Fits *Partitioner // nil: no known one
+}
+
+func (m *Mismatch) String() string {
+	if m.Fits == nil {
+		return "they fit none of murmur2, CRC32 and FNV-1a alone"
+	}
+	return fmt.Sprintf("they fit %s (%s)", m.Fits.Name, m.Fits.Clients)
+}
+
+// Remedy says how to configure a service for the keys.
+func (m *Mismatch) Remedy() string {
+	if m.Fits == nil {
+		return "give persistence.InputPartitioner the producers' function, or persistence.AnyPartition"
+	}
+	return fmt.Sprintf("set persistence.InputPartitioner(persistence.%s)", m.Fits.Symbol)
+}
+
+// Mismatch returns nil if no key is misplaced, too few are to tell why, or added partitions explain them.
+func (s *Sample) Mismatch(assumed Func, n int) *Mismatch {
+	if !significant(len(s.misplaced), n) {
+		return nil
+	}
+	var keys sightings
+	for key, partition := range s.misplaced {
+		keys = append(keys, sighting{[]byte(key), partition})
+	}
+	for _, p := range Known {
+		if keys.placedBy(p.Place, n) == keys.all() {
+			return &Mismatch{p}
+		}
+	}
+	if keys.fitAfterResizes(assumed, n) {
+		return nil
+	}
+	for _, p := range Known {
+		if len(keys) == sampleSize && keys.fitAfterResizes(p.Place, n) {
+			return &Mismatch{p}
+		}
+	}
+	return &Mismatch{}
+}
+
+type sighting struct {
+	key       []byte
+	partition int
+}
+
+// sightings are at most 64, so that a subset is a bit mask.
+type sightings []sighting
+
+func (s sightings) all() uint64 { return 1<<len(s) - 1 }
+
+func (s sightings) placedBy(place Func, n int) (set uint64) {
+	for i, k := range s {
+		if place(k.key, n) == k.partition {
+			set |= 1 << i
+		}
+	}
+	return set
+}
+
+// fitAfterResizes reports whether a few partition counts account for all keys. Counts above n are tried too, since
+// producers may learn of added partitions before the consumer does.
+func (s sightings) fitAfterResizes(place Func, n int) bool {
+	var sets []uint64
+	for count := 1; count <= max(8*n, 256); count++ {
+		if set := s.placedBy(place, count); set != 0 {
+			sets = append(sets, set)
+		}
+	}
+	return covers(sets, s.all(), maxResizes)
+}
+
+// covers reports whether the union of at most limit sets contains want.
+func covers(sets []uint64, want uint64, limit int) bool {
+	if want == 0 || limit == 0 {
+		return want == 0
+	}
+	for _, set := range sets {
+		// One of the sets must contain at least an equal share.
+		if bits.OnesCount64(set&want)*limit >= bits.OnesCount64(want) && covers(sets, want&^set, limit-1) {
+			return true
+		}
+	}
+	return false
+}

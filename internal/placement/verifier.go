@@ -1,0 +1,72 @@
+package placement
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	refreshInterval = time.Minute // between samples, once the assumption is confirmed
+	sampleTimeout   = 2 * time.Second
+)
+
+// Verifier extends a Monitor's evidence to other members' partitions by sampling the snapshot topic. A member's own
+// partitions prove nothing while they have few keys. It is safe for concurrent use.
+type Verifier struct {
+	monitor *Monitor
+	tail    func() *Tail
+	turn    chan struct{}             // held while sampling
+	started atomic.Int64              // number of samples begun
+	done    int64                     // number of the last successful sample; guarded by turn
+	tried   atomic.Pointer[time.Time] // when a sample last ended
+}
+
+// NewVerifier returns a Verifier. tail must always return the same Tail of the snapshot topic.
+func NewVerifier(m *Monitor, tail func() *Tail) *Verifier {
+	return &Verifier{monitor: m, tail: tail, turn: make(chan struct{}, 1)}
+}
+
+// Verify returns nil if no key is known to be outside its assumed partition. It samples the snapshot topic on
+// each call until the assumption is confirmed, and then once per refreshInterval. Concurrent calls share a sample.
+func (v *Verifier) Verify(ctx context.Context) error {
+	confirmed, err := v.monitor.status()
+	if err != nil || v.monitor.cfg.Snapshots == "" || v.monitor.cfg.Partitions() < 2 {
+		return err
+	}
+	if last := v.tried.Load(); confirmed && last != nil && (time.Since(*last) < refreshInterval || len(v.turn) > 0) {
+		return nil
+	}
+	failure := v.sample(ctx)
+	if confirmed, err = v.monitor.status(); err == nil && !confirmed && failure != nil {
+		return fmt.Errorf("%w: too few keys confirm it, and sampling more failed: %w", ErrPartitioner, failure)
+	}
+	return err
+}
+
+func (v *Verifier) sample(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, sampleTimeout)
+	defer cancel()
+	before := v.started.Load()
+	select {
+	case v.turn <- struct{}{}:
+		defer func() { <-v.turn }()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	if v.done > before {
+		return nil
+	}
+	number := v.started.Add(1)
+	keys, err := v.tail().Read(ctx)
+	for partition, found := range keys {
+		v.monitor.ObserveStates(int32(partition), maps.Keys(found))
+	}
+	v.tried.Store(new(time.Now()))
+	if err == nil {
+		v.done = number
+	}
+	return err
+}
