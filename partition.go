@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -39,6 +40,8 @@ type Partition struct {
 	beside   atomic.Pointer[beside]
 	found    piece    // of work beside Poll, the last one that stood still; the watchdog's own
 	rebuild  [][]byte // keys to delete before the handler starts
+
+	rebuilding atomic.Bool // those keys are being deleted, and nothing else may be written
 
 	// ctx is the ownership's own: its I/O runs under it until it is over.
 	// takeoverCtx ends as soon as the ownership is to be given up, and
@@ -240,6 +243,32 @@ func (p *Partition) Advance(r *kgo.Record) error {
 	in.offsets.advance(after(r))
 	p.moves()
 	return nil
+}
+
+// SetStreamTime declares the stream time of r's input once everything up to and including r is done:
+// normally the highest timestamp of those records. The time is stored, in milliseconds, by every
+// commit of an offset past r, so call it before Advance or Apply. Stream time never goes back. The
+// call does not block, and fails only for a record of another partition.
+func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
+	in, err := p.inputOf(r)
+	if err != nil {
+		return fmt.Errorf("persistence: SetStreamTime: %w", err)
+	}
+	in.offsets.streamTime.Raise(r.Offset+1, t.UnixMilli())
+	return nil
+}
+
+// StreamTime returns an input's stream time at its committable offset, as this owner or an earlier
+// one declared it with SetStreamTime. Call it after Recover, which restores the time from the
+// snapshots if the last commit had none. It is zero if no time is known, after a Rebuild, and for a
+// topic that is not an input. It does not block.
+func (p *Partition) StreamTime(topic string) time.Time {
+	if in, err := p.inputOf(&kgo.Record{Topic: topic, Partition: p.id}); err == nil {
+		if millis := in.offsets.streamTime.At(in.offsets.committable().offset); millis > 0 {
+			return time.UnixMilli(millis)
+		}
+	}
+	return time.Time{}
 }
 
 // Poll returns the partition's next input records, in order, and blocks until

@@ -149,13 +149,13 @@ func (w *worker[S]) try(ctx context.Context, c *call[S], policy Poison, code fun
 		return goOn
 	}
 	c.attempts, c.err = policy.attempt(pause, func() error {
-		if c.broken = w.decode(c, w.keeps); c.broken != nil {
-			return nil
-		}
 		if c.began.Load() == 0 { // again
 			c.began.Store(time.Now().UnixNano())
 		}
 		defer c.began.Store(0)
+		if c.broken = w.decode(c, w.keeps); c.broken != nil {
+			return c.broken // retried, but never a dead letter: the event is not at fault
+		}
 		c.k = w.keyFor(c)
 		err := guard(func() error { return code(c.k) })
 		if err == nil && w.keeps {
@@ -166,6 +166,9 @@ func (w *worker[S]) try(ctx context.Context, c *call[S], policy Poison, code fun
 		}
 		return err
 	})
+	if c.attempts <= policy.retries {
+		c.broken = nil // if decoding failed, a revoke cut the retries short, and the next owner continues
+	}
 	if doubt != nil && c.err == nil && c.broken == nil && doubt.again(c.k.outputs, c.k.hasEffect() && !c.k.looked()) {
 		c.undo(w)
 		sure := *doubt

@@ -1,6 +1,7 @@
 package flow
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"math"
@@ -488,14 +489,11 @@ func (w *worker[S]) snapshot(ch *change[S]) (persistence.Snapshot, error) {
 	if !e.exists() {
 		return s, nil
 	}
-	if ch.encoded == nil {
-		if e.stored != nil { // only its timers or its source have changed
-			c := w.newCall(ch.key, e)
-			if err := w.decode(c, w.keeps); err != nil {
-				return s, err
-			}
-			w.found(c)
-		}
+	switch {
+	case ch.encoded != nil:
+	case e.stored != nil: // only its timers or its source have changed, so the codec is not needed
+		ch.encoded, ch.version = bytes.Clone(e.stored.data), e.stored.version
+	default:
 		err := guard(func() (err error) {
 			ch.encoded, ch.version, err = encode(w.spec.Codec, *e.state, w.newer[e])
 			return err

@@ -94,7 +94,7 @@ func (t *transaction[S]) pass() {
 	t.done = nil
 	t.through = t.last
 	if t.low.offset <= t.last.offset {
-		t.through = place{t.low.offset - 1, t.low.epoch}
+		t.through = place{t.low.offset - 1, t.low.epoch, t.low.streamTime}
 	}
 	if t.through.offset < t.d.order.begin {
 		t.through = place{offset: -1}
@@ -112,10 +112,16 @@ func (t *transaction[S]) pass() {
 
 func (t *transaction[S]) empty() bool { return len(t.parts)+len(t.loose)+len(t.outputs) == 0 }
 
-// upTo is where the inputs are done with the transaction.
+// upTo is where the inputs are done with the transaction. It also declares the stream times of those offsets,
+// which are valid whether or not the transaction commits.
 func (t *transaction[S]) upTo() (events []*kgo.Record, done []int64) {
 	if t.done == nil {
 		t.events, t.done = t.d.order.upTo(t.d.p.ID(), t.through)
+		if t.d.f.spec.Clock == StreamClock {
+			for _, e := range t.events {
+				_ = t.d.p.SetStreamTime(e, e.Timestamp) // fails only for a record of another partition
+			}
+		}
 	}
 	return t.events, t.done
 }

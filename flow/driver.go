@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -83,6 +84,7 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	if err := d.recover(ctx); err != nil {
 		return refusal(err)
 	}
+	d.restoreStreamTime()
 	work, cancel := context.WithCancel(ctx)
 	defer f.figures.serve(d.figures)()
 	defer d.running.Wait()
@@ -235,6 +237,8 @@ func (d *driver[S]) recover(ctx context.Context) error {
 		return fmt.Errorf("flow: the topic of dead letters %q has the service's snapshots: name another one", topic)
 	}
 	for _, w := range d.workers {
+		deleted := read.Tombstones / int64(len(d.workers))
+		w.keys, w.further, w.alarms = shrink(w.keys, deleted), shrink(w.further, deleted), append(alarms(nil), w.alarms...)
 		for key, e := range w.keys {
 			if err := e.check(d.f.spec.Codec, key); err != nil {
 				return err
@@ -250,6 +254,32 @@ func (d *driver[S]) recover(ctx context.Context) error {
 		slices.SortFunc(w.tombstones, func(a, b tombstone) int { return cmp.Compare(a.until, b.until) })
 	}
 	return nil
+}
+
+// restoreStreamTime sets the clock to the highest committed stream time of all inputs, before the workers start.
+func (d *driver[S]) restoreStreamTime() {
+	if d.f.spec.Clock != StreamClock {
+		return
+	}
+	for _, in := range d.order.inputs {
+		d.clock = max(d.clock, d.p.StreamTime(in.Topic).UnixMilli())
+	}
+	if at := time.UnixMilli(d.clock); time.Until(at) > time.Hour {
+		d.p.Logger().Warn("the committed stream time is in the future, so current events look late; check the producers' clocks, and see docs/operations.md for how to reset it", "stream_time", at)
+	}
+	for _, w := range d.workers {
+		w.clock = d.clock
+	}
+}
+
+// shrink copies a map that has lost most of its entries, because a Go map never releases its buckets.
+func shrink[K comparable, V any](m map[K]V, deleted int64) map[K]V {
+	if deleted <= int64(len(m)) {
+		return m
+	}
+	small := make(map[K]V, len(m))
+	maps.Copy(small, m)
+	return small
 }
 
 // poll polls ahead of the driver, by one batch.
@@ -415,11 +445,11 @@ func (d *driver[S]) handOut(events []*kgo.Record) {
 	}
 	for _, e := range events {
 		key, fault := d.f.keyOf(e)
-		d.clock = max(d.clock, e.Timestamp.UnixMilli())
 		i := shard(key, len(d.workers))
 		at, of := d.order.add(e)
+		at.streamTime, d.clock = d.clock, max(d.clock, e.Timestamp.UnixMilli())
 		shares[i] = append(shares[i], task{e, at, of, key, d.clock, sizeOf(e), fault})
-		d.last = at
+		d.last = place{at.offset, at.epoch, d.clock}
 	}
 	d.handed += int64(len(events))
 	for i, w := range d.workers {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -19,6 +20,9 @@ import (
 type place struct {
 	offset int64
 	epoch  int32
+	// streamTime is the stream time before the event, or after it if the place is the inclusive end of a range
+	// (driver.last, transaction.through). It is used with a single input; order.out has the times of several.
+	streamTime int64
 }
 
 var nowhere = place{offset: math.MaxInt64}
@@ -36,6 +40,12 @@ type origin struct {
 	input  int32
 }
 
+// pendingEvent is an event that the committed offset has not passed.
+type pendingEvent struct {
+	origin
+	timestamp int64
+}
+
 // order gives events their places, and knows up to where in the inputs a place comes.
 type order struct {
 	inputs []persistence.Input
@@ -44,8 +54,8 @@ type order struct {
 
 	mu   sync.Mutex
 	next int64
-	out  []origin // with several inputs: of the places that are not passed, from first on
-	done []int64  // by input: the last offset that was passed, at least that before where it began
+	out  []pendingEvent // with several inputs: of the places that are not passed, from first on
+	done []int64        // by input: the last offset that was passed, at least that before where it began
 }
 
 func newOrder(inputs []persistence.Input) *order {
@@ -70,34 +80,35 @@ func (o *order) index(topic string) int {
 func (o *order) add(event *kgo.Record) (place, origin) {
 	of := origin{offset: event.Offset, epoch: event.LeaderEpoch}
 	if !o.several() {
-		return place{event.Offset, event.LeaderEpoch}, of
+		return place{offset: event.Offset, epoch: event.LeaderEpoch}, of
 	}
 	of.input = int32(o.index(event.Topic))
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.out = append(o.out, of)
+	o.out = append(o.out, pendingEvent{of, event.Timestamp.UnixMilli()})
 	o.next++
 	return place{offset: o.next - 1}, of
 }
 
 // upTo returns the last event of each input up to a place, as far as there is one that was not passed, and all
-// inputs' last offsets up to there.
+// inputs' last offsets up to there. Each event's Timestamp is the highest of its input up to that event.
 func (o *order) upTo(partition int32, through place) (events []*kgo.Record, done []int64) {
 	if !o.several() {
 		if through.offset < 0 {
 			return nil, o.done
 		}
-		return []*kgo.Record{{Topic: o.inputs[0].Topic, Partition: partition, Offset: through.offset, LeaderEpoch: through.epoch}}, []int64{through.offset}
+		return []*kgo.Record{{Topic: o.inputs[0].Topic, Partition: partition, Offset: through.offset, LeaderEpoch: through.epoch, Timestamp: time.UnixMilli(through.streamTime)}}, []int64{through.offset}
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	done = slices.Clone(o.done)
-	last := make(map[int32]origin)
+	last := make(map[int32]pendingEvent)
 	for _, of := range o.out[:o.count(through)] {
+		of.timestamp = max(of.timestamp, last[of.input].timestamp)
 		last[of.input], done[of.input] = of, of.offset
 	}
 	for _, i := range slices.Sorted(maps.Keys(last)) {
-		events = append(events, &kgo.Record{Topic: o.inputs[i].Topic, Partition: partition, Offset: last[i].offset, LeaderEpoch: last[i].epoch})
+		events = append(events, &kgo.Record{Topic: o.inputs[i].Topic, Partition: partition, Offset: last[i].offset, LeaderEpoch: last[i].epoch, Timestamp: time.UnixMilli(last[i].timestamp)})
 	}
 	return events, done
 }
@@ -109,7 +120,7 @@ func (o *order) at(place int64) origin {
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return o.out[place-o.next+int64(len(o.out))]
+	return o.out[place-o.next+int64(len(o.out))].origin
 }
 
 // count is how many of out are up to a place.

@@ -29,7 +29,8 @@ func Stop() Poison { return Poison{} }
 // Retry folds the event again, up to retries times, after backoff, which doubles
 // each time, and then goes on as then says. The key's other events wait, and their worker; other
 // partitions do not. What brokers have refused is not tried again. The retries of a Retry in then
-// are added.
+// are added. A Decode of the key's state that fails is retried in the same way; if it keeps failing, Run
+// ends even with DeadLetters, because the event is not at fault.
 func Retry(retries int, backoff time.Duration, then Poison) Poison {
 	then.retries, then.backoff = then.retries+retries, backoff
 	return then

@@ -98,8 +98,10 @@ const (
 	MachineClock Clock = iota
 	// StreamClock is the latest timestamp of the partition's events so far, and stands still while
 	// no events come. A timer is called before the first event that is later, so a replay gives the
-	// same result whenever it is made, if events are in the order of their time. Each takeover begins
-	// anew with the next event's: if that comes late, the clock goes back.
+	// same result whenever it is made, if events are in the order of their time. The time is committed
+	// with the input offset, so a restart or a rebalance continues from it. Only a Rebuild resets it.
+	// With several inputs it is the highest of their times, and so depends on the order in which
+	// late events are merged.
 	//
 	// A timer that sets itself again from Key.Now is called for each interval of a gap between two
 	// events: millions of times if one timestamp is years ahead. Set it in Fold to have one call.

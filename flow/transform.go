@@ -561,7 +561,7 @@ func (d *transforming) handOut(events []*kgo.Record) {
 	}
 	for i, e := range events {
 		j := &jobs[i]
-		j.event, j.topic, j.place, j.key, j.bytes = e, e.Topic, place{e.Offset, e.LeaderEpoch}, e.Key, len(e.Key)+len(e.Value)
+		j.event, j.topic, j.place, j.key, j.bytes = e, e.Topic, place{offset: e.Offset, epoch: e.LeaderEpoch}, e.Key, len(e.Key)+len(e.Value)
 		d.bytes += j.bytes
 		n := d.next
 		if len(e.Key) > 0 {

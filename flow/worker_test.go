@@ -38,7 +38,7 @@ func workerOf(spec Spec[counts]) *worker[counts] {
 func tasks(keys ...string) (all []task) {
 	for i, k := range keys {
 		e := &kgo.Record{Topic: "in", Key: []byte(k), Offset: int64(i)}
-		all = append(all, task{event: e, place: place{e.Offset, e.LeaderEpoch}, of: origin{offset: e.Offset}, key: e.Key})
+		all = append(all, task{event: e, place: place{offset: e.Offset, epoch: e.LeaderEpoch}, of: origin{offset: e.Offset}, key: e.Key})
 	}
 	return all
 }
