@@ -30,14 +30,17 @@ func (p *preflight) orderInputs(ctx context.Context, partitions int) error {
 	if err != nil {
 		return fmt.Errorf("persistence: asking for the offsets of group %s: %w", p.cfg.user.Group, err)
 	}
-	first, err := firstInput(p.cfg.user.Topics, commits)
+	first, certain, err := firstInput(p.cfg.user.Topics, commits)
 	if err != nil {
 		return err
 	}
-	if first == "" && !p.cfg.stateless {
-		if first, err = p.firstOfSnapshots(ctx, partitions); err != nil {
+	if !certain && !p.cfg.stateless {
+		stored, err := p.firstOfSnapshots(ctx, partitions)
+		if err != nil {
 			return err
 		}
+		// If no snapshot has an input offset, any input can be the primary one.
+		first, p.primaryUnproven = cmp.Or(stored, first), stored == ""
 	}
 	ordered := slices.Clone(inputs)
 	slices.SortStableFunc(ordered, func(a, b *inputTopic) int {
@@ -89,23 +92,66 @@ func (p *preflight) rideOut(ctx context.Context, try func(context.Context) error
 	}
 }
 
-// firstInput finds the first input by the metadata of the group's commits; empty: they say nothing.
-func firstInput(inputs []string, commits map[string][]string) (first string, err error) {
-	latest := int64(-1)
+// firstInput finds the primary input in the metadata of the group's commits, or returns "". If several
+// inputs were committed as the primary one, it returns the most recent, which is not certain.
+func firstInput(inputs []string, commits map[string][]string) (first string, certain bool, err error) {
+	latest, candidates := int64(-1), make(map[string]bool)
 	for _, topic := range inputs {
 		for _, text := range commits[topic] {
 			meta, _ := format.ParseMetadata(text)
 			switch {
 			case meta.First != "" && !slices.Contains(inputs, meta.First):
-				return "", notFirst(topic, meta.First)
+				return "", false, notFirst(topic, meta.First)
 			case meta.First != "":
-				return meta.First, nil
-			case meta.Owner != "" && meta.Since > latest:
-				first, latest = topic, meta.Since
+				return meta.First, true, nil
+			case meta.Owner != "":
+				if candidates[topic] = true; meta.Since > latest {
+					first, latest = topic, meta.Since
+				}
 			}
 		}
 	}
-	return first, nil
+	return first, len(candidates) == 1, nil
+}
+
+// primaryCandidates returns the inputs that the primary offsets of the snapshots can belong to: the
+// one with the stored topic ID, or else all that the snapshots do not name as secondary inputs.
+func primaryCandidates(inputs []wire.Topic, seen scan) []wire.Topic {
+	for _, in := range inputs {
+		if seen.inputID != "" && format.TopicID(in.ID) == seen.inputID {
+			return []wire.Topic{in}
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(inputs), func(in wire.Topic) bool {
+		stored := seen.ofInput(1, in.Name)
+		return stored.committable >= 0 || stored.source >= 0
+	})
+}
+
+// hasPrimaryOffsets reports whether the snapshots depend on which input is the primary one.
+func (s *scan) hasPrimaryOffsets() bool { return s.committable >= 0 || s.source > 0 }
+
+// checkPrimary verifies that a partition's snapshots allow inputs[0] as the primary input. If no other
+// evidence chose that input (unproven), the snapshots must rule out all others.
+func checkPrimary(inputs []wire.Topic, seen scan, unproven bool) error {
+	candidates := primaryCandidates(inputs, seen)
+	if !seen.hasPrimaryOffsets() || slices.Contains(candidates, inputs[0]) && (len(candidates) == 1 || !unproven) {
+		return nil
+	}
+	return unknownPrimary(candidates)
+}
+
+func unknownPrimary(candidates []wire.Topic) error {
+	const operation = "persistence: determining the primary input: "
+	if len(candidates) == 0 {
+		return errors.New(operation + "the snapshots name every configured input as a secondary one; also consume the input that the service began with")
+	}
+	var names []string
+	for _, in := range candidates {
+		names = append(names, in.Name)
+	}
+	return fmt.Errorf(operation+"the group's commits do not show it, and the offsets in the snapshots may belong to any of %q; "+
+		"start once with only the inputs that the snapshots were written with, then add the others", names)
 }
 
 // notFirst refuses a service that does without the first input.
@@ -138,6 +184,7 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 		}
 	}
 	slices.SortFunc(written, func(a, b int32) int { return cmp.Compare(logs[b].end, logs[a].end) })
+	candidates, needed := p.all(), false
 	for _, id := range written { // an idle one may name a topic that is gone, or none if its snapshots were moved here
 		r := newReading(p.reader, p.snapshot, id, p.cfg.stallTimeout, slog.New(slog.DiscardHandler))
 		r.newest = newestSnapshots
@@ -145,9 +192,15 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 		if err != nil {
 			return "", err
 		}
-		if i := slices.IndexFunc(p.inputs(), func(in *inputTopic) bool { return format.TopicID(in.ID) == seen.inputID }); i >= 0 {
-			return p.inputs()[i].Name, nil
+		if !seen.hasPrimaryOffsets() {
+			continue
 		}
+		if candidates, needed = primaryCandidates(candidates, seen), true; len(candidates) == 1 {
+			return candidates[0].Name, nil
+		}
+	}
+	if needed {
+		return "", unknownPrimary(candidates)
 	}
 	return "", nil
 }

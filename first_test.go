@@ -32,21 +32,23 @@ func TestWhatPassesAtTheStartIsRiddenOut(t *testing.T) {
 func TestTheGroupsCommitsSayWhichInputIsFirst(t *testing.T) {
 	const own, later, further = "persistence:1;end=4;own=a;since=10", "persistence:1;end=4;own=b;since=20", "persistence:1;end=9223372036854775807;in=i;first="
 	for name, c := range map[string]struct {
-		commits map[string][]string
-		first   string
-		fails   bool
+		commits   map[string][]string
+		first     string
+		fails     bool
+		uncertain bool
 	}{
 		"there are none":                     {},
 		"of somebody else":                   {commits: map[string][]string{"b": {"by hand"}}},
 		"one input had all":                  {commits: map[string][]string{"b": {"", own}}, first: "b"},
-		"two were services of their own":     {commits: map[string][]string{"a": {own}, "b": {later}}, first: "b"},
+		"two were services of their own":     {commits: map[string][]string{"a": {own}, "b": {later}}, first: "b", uncertain: true},
 		"a further one says it":              {commits: map[string][]string{"a": {further + "b"}, "b": {own}}, first: "b"},
 		"the first one is no input any more": {commits: map[string][]string{"a": {further + "gone"}}, fails: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			first, err := firstInput([]string{"a", "b"}, c.commits)
+			first, certain, err := firstInput([]string{"a", "b"}, c.commits)
 			require.Equal(t, c.fails, err != nil)
 			require.Equal(t, c.first, first)
+			require.Equal(t, c.first != "" && !c.uncertain, certain)
 		})
 	}
 }

@@ -1,9 +1,12 @@
 package persistence
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -15,9 +18,12 @@ import (
 
 // Inspection is what Inspect found about one partition.
 type Inspection struct {
+	// Agreement describes the primary input.
 	Agreement
-	// Mismatches are what a takeover would find now; none if all agree.
+	// Mismatches are what a takeover would find now, in any input; none if all agree.
 	Mismatches []Mismatch
+	// Errors has the details of each element of Mismatches, including its input.
+	Errors []*MismatchError
 	// Snapshots says what was read.
 	Snapshots Recovered
 }
@@ -27,7 +33,7 @@ type Inspection struct {
 type Inspector struct {
 	Client    *kgo.Client // any of the cluster that consumes nothing; the caller closes it
 	Group     string
-	Input     string // topic; of several inputs that of Partition.Topic
+	Input     string // topic; the primary one (Partition.Topic): secondary inputs are found in the stored data
 	Snapshots string // topic
 	// Partitions are those to look at; the default is all of the input.
 	Partitions []int32
@@ -39,7 +45,7 @@ type Inspector struct {
 // Inspect looks at one partition after another, and reads all snapshots for it. It changes
 // nothing and joins no group. What it finds of a running service may be outdated at once, so that
 // a mismatch counts only if it is there again the next time. It blocks until everything is read.
-// ACLs: Read on the snapshot topic, Describe on the input topic and the group.
+// ACLs: Read on the snapshot topic, Describe on the input topics and the group.
 //
 // The error is about the look-ups: the topics and the group, or a *RecoveryStalledError. What was
 // found before it is returned, too.
@@ -80,7 +86,7 @@ func Inspect(ctx context.Context, cl *kgo.Client, group, input, snapshots string
 
 func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots wire.Topic, partition int32) (Inspection, error) {
 	input := wire.Topic{Name: i.Input, ID: in.ID}
-	facts := takeoverFacts{input: input.Name, snapshotTopic: snapshots.Name, partition: partition, inputID: format.TopicID(input.ID), snapshotID: format.TopicID(snapshots.ID)}
+	facts := takeoverFacts{inputFacts: inputFacts{input: input.Name, inputID: format.TopicID(input.ID)}, snapshotTopic: snapshots.Name, partition: partition, snapshotID: format.TopicID(snapshots.ID)}
 	list := wire.NewLister(i.Client)
 	var err error
 	if facts.committed, err = wire.StableOffset(ctx, i.Client, i.Group, input, partition); err != nil {
@@ -98,6 +104,12 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 		return Inspection{}, err
 	}
 	facts.scanned = &seen
+	if err := checkPrimary([]wire.Topic{input}, seen, false); err != nil {
+		return Inspection{}, err
+	}
+	if facts.further, err = i.secondaryInputs(ctx, list, facts); err != nil {
+		return Inspection{}, err
+	}
 	// Once more, since the commit vouches for its transaction's marker, which a broker
 	// may have written after it answered: all that was open is over now.
 	if facts.snapshots, err = readSpan(ctx, list, snapshots.Name, partition); err != nil {
@@ -108,11 +120,38 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 		return Inspection{}, err
 	}
 	facts.inputLog = cutBelow(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
-	found := Inspection{Agreement: facts.agreement(), Snapshots: r.info}
+	found := Inspection{Agreement: facts.checks()[0].Agreement, Snapshots: r.info}
 	for _, f := range reconcile(facts, mistrust).findings {
-		found.Mismatches = append(found.Mismatches, f.Mismatch)
+		found.Mismatches, found.Errors = append(found.Mismatches, f.Mismatch), append(found.Errors, f.MismatchError)
 	}
 	return found, nil
+}
+
+// secondaryInputs looks up the secondary inputs that the last commit names or, without a commit of this
+// library, the newest snapshots.
+func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts takeoverFacts) (all []inputFacts, err error) {
+	meta, ours := format.ParseMetadata(facts.committed.Metadata)
+	names := meta.Further
+	if !ours {
+		names = slices.Sorted(maps.Keys(facts.scanned.newest))
+	}
+	for _, name := range names {
+		topics, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), name) // past kgo's cache
+		if err = cmp.Or(err, topics[name].Err); err != nil {
+			return nil, fmt.Errorf("secondary input %s: %w", name, err)
+		}
+		topic := topics[name]
+		in := inputFacts{input: name, inputID: format.TopicID(topic.ID)}
+		if in.committed, err = wire.StableOffset(ctx, i.Client, i.Group, wire.Topic{Name: name, ID: topic.ID}, facts.partition); err != nil {
+			return nil, err
+		}
+		if in.inputLog, err = readSpan(ctx, list, name, facts.partition); err != nil {
+			return nil, err
+		}
+		in.inputLog = cutBelow(ctx, i.Client, topic.Partitions[facts.partition], in.inputLog, in.committed)
+		all = append(all, in)
+	}
+	return all, nil
 }
 
 // mistrust leaves no mismatch out.

@@ -51,6 +51,14 @@ const (
 	// snapshot at all. Accept is right for the latter if the service has never had
 	// any state there: it is new and begins at an offset that was set for it.
 	SnapshotsEmptied
+	// ForeignSnapshots: another program wrote snapshots after this library's last commit, and
+	// the input has unprocessed events. If that program folded them, as after a temporary return to
+	// an old service, they would be counted twice. Accept is right for manual corrections. Tombstones
+	// alone do not cause it.
+	ForeignSnapshots
+	// RebuildInterrupted: an earlier owner stopped while a Rebuild was deleting the
+	// snapshots. By default the rebuild continues.
+	RebuildInterrupted
 )
 
 // Choice is what a takeover does about a Mismatch.
@@ -63,10 +71,11 @@ const (
 	Accept
 	// Resume goes on from the highest committable offset that the snapshots
 	// which are there account for: events are replayed, and none is left out.
+	// Only the input with the mismatch moves, unless snapshots were lost.
 	// A fold must leave out those at or below its key's SourceOffset.
 	Resume
 	// Rebuild deletes the partition's snapshots and starts with the first event
-	// that the input log still has, in one transaction. State from events that
+	// that the input log still has. The next owner continues an interrupted rebuild. State from events that
 	// retention has removed is lost. All keys are in memory meanwhile. Not for an input
 	// that has grown: what a key had before is in another partition's events.
 	Rebuild
@@ -98,32 +107,38 @@ type mismatchFacts struct {
 // which the default is (the first).
 var mismatches = [...]mismatchFacts{
 	OffsetMissing: {"OffsetMissing", "there are snapshots, but the group has no committed offset: it expired or was deleted, or the group is new",
-		"Nothing is lost",
+		"Only the snapshot headers can show which events were processed",
 		[]Choice{Resume, Fail, Accept, Rebuild, Refuse}, "starts as kgo.ConsumeStartOffset says, and events that this skips stay out of the state"},
 	OffsetAhead: {"OffsetAhead", "a tool or another program has set the group's offset past what the snapshots contain",
-		"Nothing is lost yet, but the events in between are in no state",
+		"The events in between may be missing from the state",
 		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "goes on at the group's offset, and the events in between stay out of the state"},
 	OffsetBehind: {"OffsetBehind", "a tool or another program has set the group's offset, and no snapshot shows that this leaves events out",
-		"Nothing is lost",
+		"Snapshots without source offsets are correct only if this offset is exact",
 		[]Choice{Accept, Fail, Resume, Rebuild, Refuse}, "goes on at the group's offset and replays, and outputs of events that are in no snapshot go out again"},
 	OffsetBelowInput: {"OffsetBelowInput", "events were deleted from the input log before they were processed, by retention or by hand",
-		"They are lost, and no state is",
+		"Those events are missing from the state",
 		[]Choice{Fail, Accept, Rebuild, Refuse}, "goes on with the first event that is left"},
 	OffsetAboveInput: {"OffsetAboveInput", "the input log ends below the offset to resume from: it was truncated, or the topic was made anew",
-		"The input has lost events, and no state is lost, but new events would be skipped",
+		"New events below that offset would be skipped",
 		[]Choice{Fail, Rebuild, Refuse}, ""},
 	InputRecreated: {"InputRecreated", "the group's offset or the snapshots are of another input topic, which was deleted or is another cluster's",
-		"No state is lost, but the same offsets are other events here",
-		[]Choice{Fail, Accept, Rebuild, Refuse}, "takes the offsets for this topic's, which is right for a copy that has kept them, and leaves events out otherwise"},
+		"The stored offsets may refer to different events in this topic",
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "takes the offsets for this topic's, which is right for a copy that has kept them, and otherwise skips events or counts them twice"},
 	SourceAboveInput: {"SourceAboveInput", "a snapshot contains an event beyond the end of the input log: that was truncated, or the snapshots come from elsewhere",
-		"No state is lost, but its keys' new events up to that one would be taken for old ones",
+		"New events of that key up to that offset would be skipped as replays",
 		[]Choice{Fail, Accept, Rebuild, Refuse}, "leaves the snapshots as they are, and such events out"},
 	SnapshotsTruncated: {"SnapshotsTruncated", "acknowledged snapshots are gone, by an unclean leader election or a lost disk, or because the snapshot topic was made anew or is another one",
-		"State is lost",
+		"State may be missing",
 		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "goes on at the group's offset without the state that is lost"},
 	SnapshotsEmptied: {"SnapshotsEmptied", "events were processed, and the snapshots of that time are gone",
-		"State is lost, unless there never was any",
+		"State is missing, unless there never was any",
 		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "goes on at the group's offset with what is there, which is right for a service that has had no state"},
+	ForeignSnapshots: {"ForeignSnapshots", "another program has written snapshots since this service last committed",
+		"They may already contain events that are about to be processed",
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "processes those events, which is right only if the other program did not"},
+	RebuildInterrupted: {"RebuildInterrupted", "a rebuild stopped after deleting only some of the snapshots",
+		"The remaining snapshots are incomplete",
+		[]Choice{Rebuild, Fail, Refuse}, ""},
 }
 
 func (m Mismatch) known() bool { return m >= 0 && int(m) < len(mismatches) }
@@ -159,6 +174,7 @@ type Agreement struct {
 	VouchedEnd  int64 // the snapshot log's end that the commit vouches for
 	Committable int64 // the highest committable offset that the snapshots give
 	Source      int64 // the highest source offset of the snapshots
+	Foreign     int64 // the number of snapshots that another program wrote after this library's last one; 0 if not looked up
 
 	// Topic ids as the metadata has them, empty if not known or not looked up.
 	InputID     string
@@ -173,19 +189,37 @@ type MismatchError struct {
 	Agreement
 }
 
-func (e *MismatchError) Error() string {
-	var b strings.Builder
-	fmt.Fprintf(&b, "persistence: partition %d of %s", e.Partition, e.Topic)
-	if e.SnapshotTopic != "" {
-		fmt.Fprintf(&b, ", snapshots in %s", e.SnapshotTopic)
-	}
-	if _, held := format.HeldFrom(e.Metadata); held && e.Mismatch == SnapshotsTruncated {
-		b.WriteString(": fencectl repartition is moving states to more partitions, or was ended before it was through. Nothing is lost. Stop all members and run it again, which goes on; no choice but Refuse is safe before (SnapshotsTruncated)")
-		return b.String()
-	}
-	fmt.Fprintf(&b, ": %s: %s", e.Mismatch.String(), e.Mismatch.Error())
+// summary describes the mismatch without giving advice.
+func (e *MismatchError) summary() string {
+	text := fmt.Sprintf("%s: %s: %s", e.subject(), e.Mismatch.String(), e.Mismatch.Error())
 	if !e.Mismatch.known() {
-		return b.String()
+		return text
+	}
+	return fmt.Sprintf("%s (%s). %s", text, e.numbers(), mismatches[e.Mismatch].lost)
+}
+
+func (e *MismatchError) subject() string {
+	text := fmt.Sprintf("persistence: partition %d of %s", e.Partition, e.Topic)
+	if e.SnapshotTopic != "" {
+		text += ", snapshots in " + e.SnapshotTopic
+	}
+	return text
+}
+
+// failoverAdvice is the only advice for a mirrored cluster.
+const failoverAdvice = "follow docs/failover.md, because offsets that a mirror has translated are not exact"
+
+func (e *MismatchError) Error() string {
+	meta, _ := format.ParseMetadata(e.Metadata)
+	_, held := format.HeldFrom(e.Metadata)
+	switch {
+	case !e.Mismatch.known():
+		return e.summary()
+	case held && e.Mismatch == SnapshotsTruncated:
+		return e.subject() + ": fencectl repartition is moving states to more partitions, or was ended before it was through. Stop all members and run it again, which goes on; no choice but Refuse is safe before (SnapshotsTruncated)"
+	case otherTopic(meta.Input, e.InputID) && otherTopic(meta.Snapshots, e.SnapshotsID):
+		return fmt.Sprintf("%s: %s: the group's offset was committed for an input topic and a snapshot topic with other topic IDs, as on a mirror of another cluster (%s). To fail over, %s",
+			e.subject(), e.Mismatch.String(), e.numbers(), failoverAdvice)
 	}
 	var choices []string
 	for _, c := range mismatches[e.Mismatch].choices {
@@ -193,9 +227,8 @@ func (e *MismatchError) Error() string {
 			choices = append(choices, fmt.Sprintf("OnMismatch(%s, %v) %s", e.Mismatch.String(), c, does))
 		}
 	}
-	fmt.Fprintf(&b, " (%s). %s. To repair it, %s. Or start once with a choice, in the program or by %s=%s=CHOICE in its environment: %s",
-		e.numbers(), mismatches[e.Mismatch].lost, e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "; "))
-	return b.String()
+	return fmt.Sprintf("%s. To repair it, %s. Or start once with a choice, in the program or by %s=%s=CHOICE in its environment: %s",
+		e.summary(), e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "; "))
 }
 
 // effect is what a choice does, and empty for Fail.
@@ -206,8 +239,14 @@ func (e *MismatchError) effect(c Choice) string {
 	}
 	switch c {
 	case Accept:
+		if e.Mismatch == OffsetAhead && e.Foreign > 0 {
+			return "continues at the group's offset, which is right if the other program stopped there"
+		}
 		return mismatches[e.Mismatch].accept
 	case Resume:
+		if e.Foreign > 0 || e.Committable < 0 && e.Mismatch == OffsetMissing {
+			return "cannot tell which events were processed, and may process some twice"
+		}
 		return "replays from what the snapshots account for, so that no event is left out, and outputs of events that are in no snapshot go out again"
 	case Rebuild:
 		return wipes + "begins with the first event that the input still has, so that " + loses + "all outputs go out again"
@@ -221,7 +260,13 @@ func (e *MismatchError) effect(c Choice) string {
 // repair is what a person can do outside of the program. Each was carried out as it
 // is written here: see internal/scenario.
 func (e *MismatchError) repair() string {
-	switch e.Mismatch {
+	cause := e.Mismatch
+	if otherTopic(e.SourceID, e.InputID) && cause != RebuildInterrupted {
+		cause = InputRecreated // no offset in the snapshots is worth recommending
+	}
+	switch cause {
+	case RebuildInterrupted:
+		return "start the service with the default choice, which completes the rebuild"
 	case SnapshotsTruncated, SnapshotsEmptied:
 		return "stop all members, make the snapshot topic anew from a backup of its committed records, headers included, and delete the group's offsets: " +
 			"it resumes from what the backup accounts for"
@@ -231,8 +276,11 @@ func (e *MismatchError) repair() string {
 		if e.SnapshotTopic == "" {
 			return "stop all members and set the group's offset to the next event to process"
 		}
-		return "stop all members, copy the snapshots to a new snapshot topic, without the headers flow.sources and those that begin with persistence., and set the group's offsets to the first events that are not in them: " +
+		return "on a mirrored cluster " + failoverAdvice + "; on the original cluster, stop all members, copy the snapshots to a new snapshot topic, without the headers flow.sources and those that begin with persistence., and set the group's offsets to the first events that are not in them: " +
 			"the state is kept, and goes on with this input's events"
+	}
+	if e.Foreign > 0 {
+		return "stop the other program and all members, make sure that the group has the offsets at which that program stopped, and start once with OnMismatch(OffsetAhead, Accept)"
 	}
 	if e.Committable < 0 {
 		return "stop all members and set the group's offset to the first event that is not in the snapshots"
@@ -252,7 +300,12 @@ func (e *MismatchError) numbers() string {
 	input := fmt.Sprintf("the input log holds offsets %d to %d", e.InputStart, e.InputEnd)
 	snapshots := fmt.Sprintf("the snapshot log holds offsets %d to %d", e.Start, e.End)
 	switch e.Mismatch {
-	case OffsetMissing, OffsetAhead, OffsetBehind:
+	case RebuildInterrupted:
+		return snapshots
+	case OffsetMissing, OffsetAhead, OffsetBehind, ForeignSnapshots:
+		if e.Foreign > 0 {
+			return fmt.Sprintf("%s, and another program wrote the newest %d snapshots", commit, e.Foreign)
+		}
 		if e.Committable < 0 {
 			return commit + ", and no snapshot says what it accounts for"
 		}

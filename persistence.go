@@ -136,7 +136,7 @@ func (m *Module) Partition(id int32) (*Partition, error) {
 	if refused != nil {
 		return nil, refused
 	}
-	if p == nil || !p.isOwned() {
+	if p == nil || !p.isOwned() || p.rebuilding.Load() {
 		return nil, fmt.Errorf("persistence: %s: %w", m.topics.input().name(id), ErrNotOwned)
 	}
 	return p, nil

@@ -1,6 +1,7 @@
 package persistence
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 
@@ -8,95 +9,128 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// At a takeover the committed offset, the snapshots and the input log must agree.
-// reconcile compares them and decides where to resume; the takeover looks up and
-// carries out.
+// At a takeover, the committed offsets, the snapshots and the input logs must agree. reconcile
+// compares them and decides where each input resumes. It does no I/O.
 //
-// Each disagreement has a name and a choice, and none passes in silence. Where
-// several come together, the most careful choice counts: failing before refusing the
-// partition before rebuilding before resuming earlier before going on.
+// Each input is checked separately, and a mismatch of one input moves only that input. Lost
+// snapshots and a rebuild affect all inputs. If there are several mismatches, the most careful
+// choice wins: Fail, Refuse, Rebuild, Resume, Accept.
 //
-// Who committed the offset last decides what can vouch for the rest. Metadata of the
-// library's names the topics and the snapshots' end. A tool's says nothing, so the
-// snapshots are asked, whose headers name their input; and where there are none at
-// all, an offset that is past events needs somebody who says that they left no state.
-//
-// What the snapshots account for is the highest committable offset in their
-// headers: each is the offset that the snapshot's own transaction committed, so
-// everything below it has its effect in the log up to there. To know it, all of
-// the partition has to be read, which is done only where it decides something.
+// A commit made by this library records the topic IDs and the end of the snapshot log, so it can be
+// checked without reading the snapshots. An offset that is missing, or that a tool has set, is
+// compared with the highest committable offset in the snapshot headers: every event below that
+// offset has its effect in the log. Finding it takes a scan of the snapshot partition.
 
-// takeoverFacts are what a takeover has looked up.
+// takeoverFacts holds the results of a takeover's lookups.
 type takeoverFacts struct {
 	stateless     bool // there is no snapshot topic
-	input         string
 	snapshotTopic string
+	snapshotID    string // as in commit metadata
 	partition     int32
+	snapshots     span
+	scanned       *scan // the whole snapshot log; nil if it has not been read
+	tail          *scan // the snapshot log after the last commit; nil if it has not been read
 
-	committed  wire.Commit
-	inputID    string // as in the metadata
-	snapshotID string // likewise
-	inputLog   span
-	snapshots  span
-	scanned    *scan // nil: the snapshots have not been read
-
-	further []furtherFacts
-	isNew   bool // it is a further input, and the last owner did without it
-	first   string
-	wasID   string // of a further input, as the first one's commit has it
+	inputFacts // of the primary input
+	further    []inputFacts
 }
 
-// furtherFacts are those of a further input.
-type furtherFacts struct {
+// inputFacts describes one partition of one input.
+type inputFacts struct {
 	input     string
+	inputID   string // as in commit metadata
 	committed wire.Commit
-	inputID   string
 	inputLog  span
 }
 
-// each are the facts of each input: of a further one its own, and what the snapshots say of it.
-func (f *takeoverFacts) each() []takeoverFacts {
-	all := []takeoverFacts{*f}
-	meta, ours := format.ParseMetadata(f.committed.Metadata)
-	for _, in := range f.further {
-		one := *f
-		one.first, one.input, one.committed, one.inputID, one.inputLog = f.input, in.input, in.committed, in.inputID, in.inputLog
-		one.isNew, one.wasID = ours && !slices.Contains(meta.Further, in.input), meta.IDOf(in.input)
-		if f.scanned != nil {
-			at, is := f.scanned.further[in.input]
-			if !is {
-				at = noPosition
+// inputs returns the facts of all inputs, the primary one first.
+func (f *takeoverFacts) inputs() []inputFacts {
+	return append([]inputFacts{f.inputFacts}, f.further...)
+}
+
+// hasNoSnapshots reports whether the partition is known to hold no snapshot.
+func (f *takeoverFacts) hasNoSnapshots() bool {
+	return f.snapshots.empty() || f.scanned != nil && f.scanned.records == 0
+}
+
+// isUnscanned reports whether there are snapshots that have not been read.
+func (f *takeoverFacts) isUnscanned() bool { return f.scanned == nil && !f.snapshots.empty() }
+
+// inputCheck is one input's part of a reconciliation.
+type inputCheck struct {
+	Agreement
+	commit     wire.Commit
+	meta       format.Metadata
+	ours       bool   // this library made the commit
+	consumed   bool   // the commit of another input shows that the service consumed this one
+	added      bool   // a secondary input that the previous owner did not consume
+	recordedID string // the input's topic ID according to the commits
+	streamTime int64  // according to the snapshots
+	rewind     bool   // resume from the snapshots instead of the commit
+}
+
+// checks prepares the check of each input, the primary one first.
+func (f *takeoverFacts) checks() []*inputCheck {
+	seen := cmp.Or(f.scanned, &unscanned)
+	var all []*inputCheck
+	for i, in := range f.inputs() {
+		c := &inputCheck{commit: in.committed, Agreement: Agreement{
+			Topic: in.input, SnapshotTopic: f.snapshotTopic, Partition: f.partition,
+			Committed: in.committed.Offset, Metadata: in.committed.Metadata, InputStart: in.inputLog.start, InputEnd: in.inputLog.end,
+			Start: f.snapshots.start, End: f.snapshots.end, VouchedEnd: noPosition, InputID: in.inputID, SnapshotsID: f.snapshotID,
+		}}
+		all = append(all, c)
+		stored := seen.ofInput(i, in.input)
+		c.Committable, c.Source, c.SourceID, c.streamTime = stored.committable, stored.source, stored.id, stored.streamTime
+		c.meta, c.ours = format.ParseMetadata(in.committed.Metadata)
+		c.recordedID = c.meta.Input
+		if i == 0 {
+			if c.ours {
+				c.VouchedEnd = c.meta.End
 			}
-			one.scanned = &scan{records: f.scanned.records, committable: at, source: noPosition}
-			one.isNew = one.isNew || !ours && !is
+			c.Foreign = f.foreignSnapshots(c.VouchedEnd)
+			continue
 		}
-		all = append(all, one)
+		primary := all[0]
+		c.Foreign = primary.Foreign
+		c.ours = c.meta.First != ""
+		c.recordedID = cmp.Or(primary.meta.IDOf(in.input), c.recordedID)
+		c.consumed = slices.Contains(primary.meta.Further, in.input)
+		primary.consumed = primary.consumed || c.ours
+		if primary.ours || primary.meta.Owner != "" {
+			c.added = !c.consumed
+			continue
+		}
+		// Snapshots of this library name every input. Those of another program may contain any.
+		c.added = !c.ours && primary.Committable >= 0 && c.Committable < 0 && c.Foreign == 0
+		if c.meta.PrimaryEnd > 0 {
+			c.VouchedEnd = c.meta.PrimaryEnd
+		}
 	}
 	return all
 }
 
-func (f *takeoverFacts) agreement() Agreement {
-	a := Agreement{Topic: f.input, SnapshotTopic: f.snapshotTopic, Partition: f.partition,
-		Committed: f.committed.Offset, Metadata: f.committed.Metadata, InputStart: f.inputLog.start, InputEnd: f.inputLog.end,
-		Start: f.snapshots.start, End: f.snapshots.end, VouchedEnd: noPosition, Committable: noPosition, Source: noPosition,
-		InputID: f.inputID, SnapshotsID: f.snapshotID}
-	if meta, ours := format.ParseMetadata(f.committed.Metadata); ours {
-		a.VouchedEnd = meta.End
+// foreignSnapshots counts the snapshots that another program wrote after this library's last commit,
+// or after its last snapshot if recordedEnd is unknown.
+func (f *takeoverFacts) foreignSnapshots(recordedEnd int64) int64 {
+	seen := cmp.Or(f.scanned, f.tail, &unscanned)
+	if seen.lastForeign < recordedEnd || recordedEnd < 0 && seen.committable < 0 {
+		return 0
 	}
-	if f.scanned != nil {
-		a.Committable, a.Source, a.SourceID = f.scanned.committable, f.scanned.source, f.scanned.inputID
-	}
-	return a
+	return seen.foreign
 }
 
-// plan is what a takeover is to do.
+// plan is the decision of reconcile.
 type plan struct {
-	needScan bool // read the snapshots and ask again
-	findings []finding
-	resume   []position // of each input; noPosition: as the start policy says
-	from     string     // where the first is from
-	rebuild  bool
-	err      error // a *refusal if only this partition is to be left out
+	needScan    bool // set takeoverFacts.scanned and call reconcile again
+	needTail    bool // set takeoverFacts.tail, read from tailFrom, and call reconcile again
+	tailFrom    int64
+	findings    []finding
+	resume      []position // of each input; noPosition: use the start policy
+	streamTimes []int64    // of each input at its resume offset
+	from        string     // the origin of the primary input's resume offset
+	rebuild     bool
+	err         error // a *refusal if the member keeps serving its other partitions
 }
 
 type finding struct {
@@ -104,190 +138,212 @@ type finding struct {
 	choice Choice
 }
 
-// refusal is why a partition is not taken over while the others go on.
+// refusal is the error of a partition that is not taken over while the member serves the others.
 type refusal struct {
 	error
-	facts takeoverFacts // as they were
+	facts takeoverFacts // at the time of the refusal
 }
 
 func (r *refusal) Unwrap() error { return r.error }
 
-func reconcile(f takeoverFacts, choice func(Mismatch) Choice) (p plan) {
-	if _, held := format.HeldFrom(f.committed.Metadata); held {
-		users := choice
-		choice = func(m Mismatch) Choice { // half of its states may be elsewhere
-			if m == SnapshotsTruncated && users(m) != Refuse {
-				return Fail
-			}
-			return users(m)
-		}
-	}
-	report := func(m Mismatch, found Agreement) Choice {
-		p.findings = append(p.findings, finding{&MismatchError{m, found}, choice(m)})
-		return choice(m)
-	}
-	has := func(c Choice) bool {
-		return slices.ContainsFunc(p.findings, func(f finding) bool { return f.choice == c })
-	}
+// reconciler collects the findings of one call of reconcile.
+type reconciler struct {
+	*takeoverFacts
+	plan
+	choice        func(Mismatch) Choice
+	checks        []*inputCheck
+	snapshotsLost bool
+}
 
-	inputs := f.each()
-	for _, in := range inputs {
-		found := in.agreement()
-		if in.compare(found, func(m Mismatch) Choice { return report(m, found) }) {
-			return plan{needScan: true}
-		}
+func reconcile(f takeoverFacts, choice func(Mismatch) Choice) plan {
+	r := &reconciler{takeoverFacts: &f, choice: choice, checks: f.checks()}
+	primary := r.checks[0]
+	if primary.meta.Rebuilding || !primary.ours && f.scanned != nil && f.scanned.partial {
+		r.report(RebuildInterrupted, primary) // the remaining snapshots and offsets mean nothing
+		return r.finish()
 	}
-	// These are decided before there is a handler.
+	for _, c := range r.checks {
+		r.checkCommit(c)
+	}
+	// Recover checks source offsets too, but too late for these two choices.
 	early := choice(SourceAboveInput) == Rebuild || choice(SourceAboveInput) == Refuse
-	if (early || has(Resume)) && f.scanned == nil && !f.snapshots.empty() {
+	if (r.needScan || early || r.has(Resume)) && f.isUnscanned() {
 		return plan{needScan: true}
 	}
-	if f.scanned != nil && f.scanned.source > 0 && f.scanned.source >= f.inputLog.end {
-		report(SourceAboveInput, f.agreement())
-	}
-	for i, in := range inputs {
-		resume, from := in.resume(has(Resume))
-		if found := in.agreement(); !has(Rebuild) && resume.offset >= 0 {
-			found.Committed = resume.offset
-			switch {
-			case resume.offset < in.inputLog.start:
-				if report(OffsetBelowInput, found) == Accept {
-					resume = position{in.inputLog.start, noEpoch}
-				}
-			case resume.offset > in.inputLog.end:
-				report(OffsetAboveInput, found)
-			}
-		}
-		if p.resume = append(p.resume, resume); i == 0 {
-			p.from = from
+	r.needScan = false
+	for _, c := range r.checks {
+		if isSourceAbove(c.Source, c.InputEnd) {
+			r.report(SourceAboveInput, c)
 		}
 	}
-	if has(Rebuild) {
-		p.rebuild, p.from = true, fromStart
-		for i, in := range inputs {
-			p.resume[i] = position{in.inputLog.start, noEpoch}
+	for _, c := range r.checks {
+		r.chooseResume(c)
+	}
+	if pending := r.exposedToForeignSnapshots(); pending != nil {
+		if f.isUnscanned() && f.tail == nil && f.snapshots.end > primary.VouchedEnd {
+			return plan{needTail: true, tailFrom: primary.VouchedEnd}
+		}
+		if pending.Foreign > 0 {
+			r.report(ForeignSnapshots, pending)
 		}
 	}
-	if has(Fail) {
-		p.err = p.over(Fail)
-	} else if has(Refuse) {
-		p.err = &refusal{p.over(Refuse), f}
-	}
-	return p
+	return r.finish()
 }
 
-// resume is where an input goes on, and what says so. again: not later than the snapshots account for.
-func (f *takeoverFacts) resume(again bool) (at position, from string) {
-	committable := f.agreement().Committable
-	_, ours := format.ParseMetadata(f.committed.Metadata)
-	switch {
-	case again && committable >= 0:
-		return position{committable, noEpoch}, fromSnapshots
-	case again && !f.isNew && (ours || f.hasNone()): // nothing that is left accounts for any event
-		return position{f.inputLog.start, noEpoch}, fromStart
-	case f.committed.Offset < 0:
-		return position{noPosition, noEpoch}, fromPolicy
+// isSourceAbove reports whether a source offset lies outside the input log. A source offset of 0
+// proves nothing, because a writer that does not use source offsets leaves it at 0.
+func isSourceAbove(source, inputEnd int64) bool { return source > 0 && source >= inputEnd }
+
+// report records a mismatch of an input and returns the choice for it.
+func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
+	choice := r.choice(m)
+	if _, held := format.HeldFrom(c.Metadata); held && m == SnapshotsTruncated && choice != Refuse {
+		choice = Fail // a repartition may have moved only some of the snapshots
 	}
-	return position{f.committed.Offset, f.committed.Epoch}, fromCommit
+	r.findings = append(r.findings, finding{&MismatchError{m, c.Agreement}, choice})
+	lost := m == SnapshotsTruncated || m == SnapshotsEmptied
+	r.snapshotsLost = r.snapshotsLost || lost
+	if choice == Resume {
+		for _, other := range r.checks {
+			// Without the primary input's commit, an earlier release's secondary commit cannot show
+			// that the snapshots are complete.
+			unverifiable := c == r.checks[0] && other.ours && other.VouchedEnd < 0 && !r.hasNoSnapshots()
+			other.rewind = other.rewind || other == c || lost || unverifiable
+		}
+	}
+	return choice
 }
 
-// compare reports what does not agree between the commit and the snapshots, or returns
-// true if those have to be read for it.
-func (f *takeoverFacts) compare(found Agreement, report func(Mismatch) Choice) (needScan bool) {
-	meta, ours := format.ParseMetadata(f.committed.Metadata)
+func (r *reconciler) has(c Choice) bool {
+	return slices.ContainsFunc(r.findings, func(f finding) bool { return f.choice == c })
+}
+
+// checkCommit compares an input's commit with the input topic and the snapshots.
+func (r *reconciler) checkCommit(c *inputCheck) {
+	recreated := otherTopic(c.recordedID, c.InputID)
+	if recreated && r.report(InputRecreated, c) != Accept && !c.ours {
+		return // the offsets belong to different topics and cannot be compared
+	}
+	if c.ours && !r.stateless {
+		r.checkSnapshotLog(c)
+	}
+	if c.ours || c.added {
+		return
+	}
+	if r.isUnscanned() {
+		r.needScan = true
+		return
+	}
+	if c.Committed < 0 && (c.consumed || !r.hasNoSnapshots()) {
+		r.report(OffsetMissing, c)
+	}
+	if c.recordedID == "" && otherTopic(c.SourceID, c.InputID) && r.report(InputRecreated, c) != Accept {
+		return
+	}
+	if c.Committed >= 0 && !r.stateless {
+		r.checkOffsetSetByTool(c)
+	}
+}
+
+// checkOffsetSetByTool compares an offset that this library did not commit with the snapshots.
+func (r *reconciler) checkOffsetSetByTool(c *inputCheck) {
+	if c.isAhead() {
+		r.report(OffsetAhead, c)
+		return
+	}
+	choice := r.report(OffsetBehind, c)
+	// A commit of this library, even one made with Stateless, accounts for an empty snapshot log.
+	accounted := slices.ContainsFunc(r.checks, func(c *inputCheck) bool { return c.VouchedEnd >= 0 || c.meta.Owner != "" })
+	if choice != Resume && choice != Rebuild && r.hasNoSnapshots() && !accounted && c.Committed > c.InputStart {
+		r.report(SnapshotsEmptied, c)
+	}
+}
+
+// isAhead reports whether a tool has set the offset past the highest committable offset.
+func (c *inputCheck) isAhead() bool {
+	return !c.ours && c.Committable >= 0 && c.Committed > c.Committable
+}
+
+// checkSnapshotLog verifies that the snapshot log still holds the range that a commit recorded.
+func (r *reconciler) checkSnapshotLog(c *inputCheck) {
 	switch {
-	case f.first != "":
-		return f.compareFurther(found, report)
-	case f.stateless:
-		if otherTopic(meta.Input, f.inputID) {
-			report(InputRecreated)
-		}
-	case f.committed.Offset < 0:
-		if f.snapshots.empty() {
-			break
-		}
-		if f.scanned == nil {
-			return true
-		}
-		if f.scanned.records > 0 {
-			report(OffsetMissing)
-		}
-		if otherTopic(f.scanned.inputID, f.inputID) { // the offsets of a topic go with it
-			report(InputRecreated)
-		}
-	case !ours:
-		if f.scanned == nil && !f.snapshots.empty() {
-			return true
-		}
-		if f.scanned != nil && otherTopic(f.scanned.inputID, f.inputID) && report(InputRecreated) != Accept {
-			break // and the two offsets cannot be compared
-		}
-		if f.committed.Offset > found.Committable && found.Committable >= 0 {
-			report(OffsetAhead)
-			break
-		}
-		again := report(OffsetBehind)
-		stateless := meta.Owner != "" // the service committed it when it had no state
-		if again != Resume && again != Rebuild && f.hasNone() && !stateless && f.committed.Offset > f.inputLog.start {
-			report(SnapshotsEmptied)
-		}
+	case c.VouchedEnd <= 0 || r.snapshotsLost:
+	case c.End < c.VouchedEnd:
+		r.report(SnapshotsTruncated, c)
+	case c.Start >= c.VouchedEnd && r.isUnscanned():
+		r.needScan = true
+	case c.Start >= c.VouchedEnd && (r.hasNoSnapshots() || c.Committable != c.Committed):
+		// The recorded end is a lower bound, so the commit's own snapshots may lie above it.
+		r.report(SnapshotsEmptied, c)
+	case otherTopic(c.meta.Snapshots, c.SnapshotsID):
+		r.report(SnapshotsTruncated, c)
+	}
+}
+
+// chooseResume adds an input's resume offset to the plan and checks that the input log has it.
+func (r *reconciler) chooseResume(c *inputCheck) {
+	at, from, streamTime := position{c.commit.Offset, c.commit.Epoch}, fromCommit, c.streamTime
+	switch {
+	case c.rewind && c.Committable >= 0:
+		at, from = position{c.Committable, noEpoch}, fromSnapshots
+	case c.rewind && !c.added && (c.ours || c.consumed || r.hasNoSnapshots()): // no snapshot accounts for any event
+		at, from = position{c.InputStart, noEpoch}, fromStart
+	case c.Committed < 0:
+		at, from = position{noPosition, noEpoch}, fromPolicy
 	default:
-		if otherTopic(meta.Input, f.inputID) {
-			report(InputRecreated)
-		}
-		switch {
-		case meta.End == 0: // there were none
-		case f.snapshots.end < meta.End:
-			report(SnapshotsTruncated)
-		case f.snapshots.start >= meta.End && f.scanned == nil && !f.snapshots.empty():
-			return true
-		case f.snapshots.start >= meta.End && (f.hasNone() || f.scanned.committable != f.committed.Offset):
-			// What is there now was put there since; the commit's own may be above what it vouches for.
-			report(SnapshotsEmptied)
-		case otherTopic(meta.Snapshots, f.snapshotID):
-			report(SnapshotsTruncated)
-		}
+		streamTime = max(streamTime, c.meta.StreamTime)
 	}
-	return false
-}
-
-// compareFurther compares what a further input's offset and log say. Whether the snapshots are complete is compared with
-// the first one, whose commits say where they end.
-func (f *takeoverFacts) compareFurther(found Agreement, report func(Mismatch) Choice) (needScan bool) {
-	meta, _ := format.ParseMetadata(f.committed.Metadata)
+	resuming := *c
+	resuming.Committed = at.offset
 	switch {
-	case otherTopic(f.wasID, f.inputID): // the offsets of a topic go with it
-		report(InputRecreated)
-	case f.isNew:
-	case meta.First != "":
-		if otherTopic(meta.Input, f.inputID) {
-			report(InputRecreated)
+	case r.has(Rebuild) || at.offset < 0:
+	case at.offset < c.InputStart:
+		if r.report(OffsetBelowInput, &resuming) == Accept {
+			at = position{c.InputStart, noEpoch}
 		}
-	case f.stateless || f.snapshots.empty():
-	case f.scanned == nil:
-		return true
-	case f.committed.Offset < 0:
-		report(OffsetMissing)
-	case f.committed.Offset > found.Committable && found.Committable >= 0:
-		report(OffsetAhead)
-	default:
-		report(OffsetBehind)
+	case at.offset > c.InputEnd:
+		r.report(OffsetAboveInput, &resuming)
 	}
-	return false
+	r.resume, r.streamTimes, r.from = append(r.resume, at), append(r.streamTimes, streamTime), cmp.Or(r.from, from)
 }
 
-// hasNone reports whether there is no snapshot, as far as it was looked.
-func (f *takeoverFacts) hasNone() bool {
-	return f.snapshots.empty() || f.scanned != nil && f.scanned.records == 0
+// exposedToForeignSnapshots returns an input with unprocessed events that the snapshots of another
+// program could already contain, or nil. Offsets that were moved ahead with those snapshots are the
+// other program's own, and OffsetAhead decides about them.
+func (r *reconciler) exposedToForeignSnapshots() *inputCheck {
+	if r.stateless || r.snapshotsLost || r.has(Rebuild) || r.has(Fail) || r.has(Refuse) {
+		return nil
+	}
+	movedAhead := slices.ContainsFunc(r.checks, (*inputCheck).isAhead)
+	for i, c := range r.checks {
+		setByOtherProgram := movedAhead && !c.ours && !c.rewind && c.Committed >= max(c.Committable, 0)
+		if !setByOtherProgram && max(r.resume[i].offset, c.InputStart) < c.InputEnd {
+			return c
+		}
+	}
+	return nil
 }
 
-// otherTopic reports whether a commit or a snapshot names another topic than there is.
-func otherTopic(named, present string) bool { return named != "" && present != "" && named != present }
+// finish applies the choices that affect the whole partition.
+func (r *reconciler) finish() plan {
+	if r.has(Rebuild) {
+		r.rebuild, r.from, r.resume, r.streamTimes = true, fromStart, nil, make([]int64, len(r.checks))
+		for _, c := range r.checks {
+			r.resume = append(r.resume, position{c.InputStart, noEpoch})
+		}
+	}
+	if r.has(Fail) {
+		r.err = r.join(Fail)
+	} else if r.has(Refuse) {
+		r.err = &refusal{r.join(Refuse), *r.takeoverFacts}
+	}
+	return r.plan
+}
 
-// over joins the mismatches with this choice.
-func (p *plan) over(c Choice) error {
+// join returns the mismatches that have the given choice as one error.
+func (r *reconciler) join(c Choice) error {
 	var all []error
-	for _, f := range p.findings {
+	for _, f := range r.findings {
 		if f.choice == c {
 			all = append(all, f.MismatchError)
 		}
@@ -295,7 +351,10 @@ func (p *plan) over(c Choice) error {
 	return errors.Join(all...)
 }
 
-// What TakeoverInfo.ResumeFrom says.
+// otherTopic reports whether two topic IDs are both known and differ.
+func otherTopic(named, present string) bool { return named != "" && present != "" && named != present }
+
+// Values of TakeoverInfo.ResumeFrom.
 const (
 	fromCommit    = "committed"
 	fromSnapshots = "snapshots"

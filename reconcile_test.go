@@ -13,9 +13,12 @@ import (
 // agreeing are the facts of a takeover at which all is well.
 func agreeing() takeoverFacts {
 	return takeoverFacts{
-		input: "orders", snapshotTopic: "orders-state", partition: 3, inputID: "here", snapshotID: "kept",
-		committed: wire.Commit{Offset: 40, Epoch: 7, Metadata: format.Metadata{End: 100, Owner: "o", Input: "here", Snapshots: "kept"}.String()},
-		inputLog:  span{10, 60},
+		snapshotTopic: "orders-state", partition: 3, snapshotID: "kept",
+		inputFacts: inputFacts{
+			input: "orders", inputID: "here",
+			committed: wire.Commit{Offset: 40, Epoch: 7, Metadata: format.Metadata{End: 100, Owner: "o", Input: "here", Snapshots: "kept"}.String()},
+			inputLog:  span{10, 60},
+		},
 		snapshots: span{0, 100},
 	}
 }
@@ -245,7 +248,7 @@ func TestTakeoversAgree(t *testing.T) {
 			want:    want{found: []Mismatch{SnapshotsTruncated}, resume: position{10, -1}, from: fromStart},
 		},
 		"more snapshots than vouched for": {
-			change: func(f *takeoverFacts) { f.snapshots.end = 200 },
+			change: func(f *takeoverFacts) { f.snapshots.end, f.tail = 200, &unscanned },
 			want:   want{resume: committed, from: fromCommit},
 		},
 		"the snapshots were wiped": {
@@ -401,7 +404,7 @@ func TestFurtherInputsAgree(t *testing.T) {
 		"it is new, and begins somewhere": {first: first(), further: tool, resume: []position{{40, 7}, {5, -1}}},
 		"its offset is gone":              {first: first("profiles"), further: none, scan: true},
 		"its offset is gone, and the snapshots have it": {first: first("profiles"), further: none, scanned: seen(map[string]int64{"profiles": 9}),
-			found: []Mismatch{OffsetMissing}, resume: []position{{30, -1}, {9, -1}}},
+			found: []Mismatch{OffsetMissing}, resume: []position{{40, 7}, {9, -1}}},
 		"a tool has set it ahead": {first: first("profiles"), further: wire.Commit{Offset: 11, Epoch: -1}, scanned: seen(map[string]int64{"profiles": 9}),
 			choices: map[Mismatch]Choice{OffsetAhead: Accept}, found: []Mismatch{OffsetAhead}, resume: []position{{40, 7}, {11, -1}}},
 		"a tool has set it back": {first: first("profiles"), further: tool, scanned: seen(map[string]int64{"profiles": 9}),
@@ -420,7 +423,7 @@ func TestFurtherInputsAgree(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f := agreeing()
 			f.committed, f.scanned = c.first, c.scanned
-			f.further = []furtherFacts{{input: "profiles", committed: c.further, inputID: "there", inputLog: span{2, 20}}}
+			f.further = []inputFacts{{input: "profiles", committed: c.further, inputID: "there", inputLog: span{2, 20}}}
 			var cfg config
 			for m, choice := range c.choices {
 				cfg.onMismatch = append(cfg.onMismatch, mismatchChoice{m, choice})

@@ -17,7 +17,32 @@ type scan struct {
 	source      int64 // noPosition: none has the header
 	inputID     string
 	further     map[string]int64 // the highest committable offsets of further inputs, by topic
+	newest      map[string]int64 // the same, of the newest transaction only
 	rebuild     bool             // the last one was a tombstone of a rebuild
+	partial     bool             // that rebuild needed more transactions
+	foreign     int64            // snapshots of another program after the last one of this library, without tombstones
+	lastForeign int64            // the log offset of the newest of them
+	inputs      format.InputSummary
+}
+
+// storedInput holds the header values of one input. Unknown offsets are noPosition.
+type storedInput struct {
+	committable, source, streamTime int64
+	id                              string
+}
+
+// ofInput returns the header values of the input with the given index; 0 is the primary input.
+func (s *scan) ofInput(index int, topic string) storedInput {
+	if index == 0 {
+		return storedInput{s.committable, s.source, s.inputs.StreamTimes[format.Primary], s.inputID}
+	}
+	offset := func(byTopic map[string]int64) int64 {
+		if at, ok := byTopic[topic]; ok {
+			return at
+		}
+		return noPosition
+	}
+	return storedInput{offset(s.further), offset(s.inputs.Sources), s.inputs.StreamTimes[topic], s.inputs.IDs[topic]}
 }
 
 var unscanned = scan{committable: noPosition, source: noPosition}
@@ -27,9 +52,19 @@ func (s *scan) add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 	user, source, committable := format.SplitHeaders(rec.Headers)
 	if s.rebuild = format.IsRebuild(rec.Headers); s.rebuild {
 		*s = unscanned
-		s.rebuild = true
+		s.rebuild, s.partial = true, format.IsPartialRebuild(rec.Headers)
 	}
+	switch {
+	case committable >= 0:
+		s.foreign, s.partial = 0, s.partial && s.rebuild
+	case source < 0 && rec.Value != nil:
+		s.foreign, s.lastForeign = s.foreign+1, rec.Offset
+	}
+	s.inputs.Add(rec.Headers)
 	id, further := format.InputsOf(rec.Headers)
+	if committable >= 0 {
+		s.newest = further
+	}
 	if id != "" {
 		s.inputID = id
 	}

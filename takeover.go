@@ -139,17 +139,34 @@ func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 // agree carries out what reconcile decides.
 func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 	decided := reconcile(facts, t.m.cfg.choice)
-	if decided.needScan {
+	for decided.needScan || decided.needTail {
 		// Not under the takeover's deadline: reading has its own.
-		seen, err := t.newRecovery().scan(t.takeoverCtx, facts.snapshots.end)
+		reading := t.newRecovery()
+		if decided.needTail {
+			reading.newest = facts.snapshots.end - decided.tailFrom
+		}
+		seen, err := reading.scan(t.takeoverCtx, facts.snapshots.end)
 		if err != nil {
 			return plan{}, err
 		}
-		facts.scanned = &seen
+		if decided.needTail {
+			facts.tail = &seen
+		} else {
+			facts.scanned = &seen
+		}
 		decided = reconcile(facts, t.m.cfg.choice)
 	}
+	if facts.scanned != nil && !decided.rebuild {
+		if err := checkPrimary(t.m.topics.all(), *facts.scanned, t.m.topics.primaryUnproven); err != nil {
+			return plan{}, err
+		}
+	}
 	for _, f := range decided.findings {
-		t.reportMismatch(f.MismatchError, f.choice)
+		if decided.err == nil {
+			t.reportMismatch(f.MismatchError, f.choice)
+		} else { // no choice takes effect, so none is logged
+			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: f.MismatchError, Choice: f.choice})
+		}
 	}
 	if decided.err != nil {
 		return plan{}, decided.err
@@ -167,7 +184,7 @@ func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 // reportMismatch tells what was found and what is done about it.
 func (p *Partition) reportMismatch(e *MismatchError, c Choice) {
 	if c != Fail && c != Refuse { // else it is the error of Run, or of the partition
-		p.log.Warn("committed offset, snapshots and input do not agree", "mismatch", e.Mismatch.String(), "choice", c, "error", e)
+		p.log.Warn("committed offset, snapshots and input do not agree", "mismatch", e.Mismatch.String(), "choice", c, "error", e.summary(), "effect", e.effect(c))
 	}
 	p.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: e, Choice: c})
 }
@@ -179,10 +196,11 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	ctx, cancel := t.bound()
 	defer cancel()
 	var offsets progress
-	for i, facts := range facts.each() {
+	for i, facts := range facts.inputs() {
 		if err := t.beginAt(ctx, t.inputs[i], plan.resume[i], facts.inputLog); err != nil {
 			return err
 		}
+		t.inputs[i].offsets.streamTime.Raise(0, plan.streamTimes[i])
 		offsets = append(offsets, &t.inputs[i].offsets)
 	}
 	end := facts.snapshots.end
@@ -203,6 +221,7 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	}
 	if len(t.rebuild) > 0 {
 		t.commit.wiping = true
+		t.rebuilding.Store(true)
 		return nil
 	}
 	return t.rideOut(ctx, "committing the offset to begin at", func() error { return t.commit.claim(ctx) })
@@ -246,22 +265,84 @@ func (t *takeover) startOffset(ctx context.Context, in *inputPartition, log span
 	return in.topic.at(ctx, in.id, policy.Timestamp)
 }
 
-// wipe deletes the snapshots of a partition that is to be rebuilt. One
-// transaction carries all tombstones and the offset to start again from, so that
-// a crash leaves either the old state or none.
+// wipe deletes the snapshots of a partition that is to be rebuilt, in transactions that are small
+// enough to finish under a quota. All but the last mark the rebuild as incomplete, in the commit and in
+// the tombstones, so that the next owner continues it after a crash: see RebuildInterrupted.
 func (p *Partition) wipe() error {
-	if len(p.rebuild) == 0 {
+	keys, total := p.rebuild, len(p.rebuild)
+	if total == 0 {
 		return nil
 	}
-	tombstones := make([]Snapshot, len(p.rebuild))
-	for i, k := range p.rebuild {
-		tombstones[i] = Snapshot{Key: k, SourceOffset: noPosition, rebuild: true}
-	}
 	p.rebuild = nil
-	if err := p.Apply(p.handlerCtx, Batch{Snapshots: tombstones}); err != nil {
-		return fmt.Errorf("deleting the snapshots before they are rebuilt: %w", err)
+	for budget := firstWipeBytes; len(keys) > 0; {
+		if err := p.giveUpReason(); err != nil {
+			return err
+		}
+		n := 0
+		budget = min(budget, p.m.cfg.maxBytes)
+		for bytes := 0; n < min(len(keys), p.m.cfg.maxWrites) && bytes < budget; n++ {
+			bytes += len(keys[n]) + ownHeaders
+		}
+		tombstones := make([]Snapshot, n)
+		for i := range tombstones {
+			tombstones[i] = Snapshot{Key: keys[i], SourceOffset: noPosition, rebuild: true, partial: n < len(keys)}
+		}
+		began := time.Now()
+		if err := p.Apply(p.handlerCtx, Batch{Snapshots: tombstones}); err != nil {
+			return fmt.Errorf("deleting the snapshots before they are rebuilt: %w", err)
+		}
+		keys, budget = keys[n:], nextWipeBytes(budget, time.Since(began), p.m.cfg.txnTimeout)
 	}
-	p.log.Warn("all snapshots were deleted, to be rebuilt", "keys", len(tombstones), "resume", p.Resume())
+	p.rebuilding.Store(false)
+	p.log.Warn("all snapshots were deleted, to be rebuilt", "keys", total, "resume", p.Resume())
+	return nil
+}
+
+// firstWipeBytes is the size of the first transaction of a rebuild, and the smallest one.
+const firstWipeBytes = 64 << 10
+
+// nextWipeBytes sizes the next transaction of a rebuild to take a small part of the transaction timeout.
+func nextWipeBytes(bytes int, took, timeout time.Duration) int {
+	switch {
+	case took < timeout/16:
+		return bytes * 2
+	case took > timeout/4:
+		return max(bytes/2, firstWipeBytes)
+	}
+	return bytes
+}
+
+// checkRecovered restores each input's stream time from the recovered snapshots, in case the last
+// commit had none, and verifies that their source offsets lie within the input logs.
+func (p *Partition) checkRecovered(ctx context.Context, seen *scan) error {
+	timeout := p.m.cfg.stallTimeout
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("all snapshots are read, but where the input ends was not told within %v (RecoveryStallTimeout)", timeout))
+	defer cancel()
+	for i, in := range p.inputs {
+		stored := seen.ofInput(i, in.topic.Name)
+		in.offsets.streamTime.Raise(0, stored.streamTime)
+		if !isSourceAbove(stored.source, in.end) {
+			continue
+		}
+		var log span // may have grown since the takeover
+		err := p.rideOut(ctx, "looking up the input log", func() (err error) {
+			log, err = in.topic.log(ctx, p.id)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		if !isSourceAbove(stored.source, log.end) {
+			continue
+		}
+		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.topic.Name, SnapshotTopic: p.m.topics.snapshot.Name, Partition: p.id,
+			InputStart: log.start, InputEnd: log.end, Source: stored.source,
+			Committed: in.resume().offset, Start: noPosition, End: noPosition, VouchedEnd: noPosition, Committable: noPosition}}
+		c := p.m.cfg.choice(SourceAboveInput)
+		if p.reportMismatch(e, c); c == Fail {
+			return e
+		}
+	}
 	return nil
 }
 

@@ -25,7 +25,9 @@ type topics struct {
 	list     wire.Lister
 	ordered  atomic.Pointer[[]*inputTopic] // see inputs
 	snapshot wire.Topic                    // its id is known once preflight has passed
-	counts   struct {
+	// primaryUnproven is set by preflight if neither commits nor recent snapshots determined the primary input.
+	primaryUnproven bool
+	counts          struct {
 		sync.Mutex
 		inputs, snapshots int // see partitions
 	}
@@ -177,8 +179,8 @@ func evenOut(input, snapshots int) string {
 
 // lookUpFacts is what a takeover compares, without what the snapshots say.
 func (t *topics) lookUpFacts(ctx context.Context, partition int32, committed wire.Commit) (takeoverFacts, error) {
-	f := takeoverFacts{stateless: t.cfg.stateless, input: t.input().Name, snapshotTopic: t.snapshot.Name, partition: partition,
-		committed: committed, inputID: format.TopicID(t.input().ID), snapshotID: format.TopicID(t.snapshot.ID)}
+	f := takeoverFacts{stateless: t.cfg.stateless, snapshotTopic: t.snapshot.Name, partition: partition,
+		inputFacts: inputFacts{input: t.input().Name, inputID: format.TopicID(t.input().ID), committed: committed}, snapshotID: format.TopicID(t.snapshot.ID)}
 	err := concurrently(func() (err error) {
 		if !t.cfg.stateless {
 			f.snapshots, err = readSpan(ctx, t.list, t.snapshot.Name, partition)
@@ -196,9 +198,9 @@ func (t *topics) lookUpFacts(ctx context.Context, partition int32, committed wir
 
 // lookUpFurther does so for the inputs but the first. One transaction commits the offsets of all inputs, so theirs are
 // final once the first one's is.
-func (t *topics) lookUpFurther(ctx context.Context, partition int32) (all []furtherFacts, err error) {
+func (t *topics) lookUpFurther(ctx context.Context, partition int32) (all []inputFacts, err error) {
 	for _, in := range t.inputs()[1:] {
-		f := furtherFacts{input: in.Name, inputID: format.TopicID(in.ID)}
+		f := inputFacts{input: in.Name, inputID: format.TopicID(in.ID)}
 		if f.committed, err = in.committed.Stable(ctx, partition); err != nil {
 			return nil, err
 		}
