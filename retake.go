@@ -180,7 +180,7 @@ func (m *Module) lookAgain(ctx context.Context, before takeoverFacts) error {
 		return err
 	}
 	if now.snapshots == before.snapshots {
-		now.scanned = before.scanned
+		now.scanned, now.tail = before.scanned, before.tail
 	}
 	return reconcile(now, m.cfg.choice).err
 }

@@ -37,6 +37,7 @@ type attempt struct {
 	err        error
 	refused    map[*write]error // that can never be made; one at least, with the verdict refused
 	forgetful  bool             // the committed offset could not be relied on when it began: see distrust
+	rebuilding bool             // the transaction deletes some snapshots for a rebuild, and more must follow
 }
 
 // attempt runs one transaction.
@@ -65,7 +66,7 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 	for _, w := range batch {
 		snapshots += len(w.snapshots)
 	}
-	a.by = in
+	a.by, a.rebuilding = in, isPartialRebuild(batch)
 	before := g.endBefore(in)
 	a.end = before + int64(snapshots)
 	vouched := g.vouched(a.end)
@@ -78,6 +79,7 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 	g.named = cmp.Or(a.named, g.named) // it may commit whatever is said
 	send := func(m wire.Member) error {
 		named := format.Metadata{End: vouched, Owner: g.owner, Transaction: a.name, Input: g.inputID, Snapshots: g.snapshotID, Generation: m.Generation, Since: g.since, Address: g.address, Shared: a.named, Former: g.former}
+		named.Rebuilding = a.rebuilding
 		named.Further, named.FurtherIDs = g.furtherNames()
 		return by.commitOffsets(bounded, m, g.commits(a.pos, named))
 	}
@@ -127,11 +129,25 @@ func (g *groupCommit) commits(at []position, named format.Metadata) []wire.Commi
 	for i, pos := range at {
 		all[i] = wire.Commit{Offset: pos.offset, Epoch: pos.epoch}
 	}
+	named.StreamTime = g.offsets[0].streamTime.At(at[0].offset)
 	all[0].Metadata = named.String()
 	for i, in := range g.further {
-		all[i+1].Metadata = format.OfFurther(g.topic, format.TopicID(in.ID))
+		all[i+1].Metadata = named.ForSecondary(g.topic, format.TopicID(in.ID), g.offsets[i+1].streamTime.At(at[i+1].offset)).String()
 	}
 	return all
+}
+
+// appendProgress adds the headers that only the last snapshot of a transaction has: the committed
+// offset, topic ID and stream time of each input.
+func (g *groupCommit) appendProgress(hs []kgo.RecordHeader, at []position) []kgo.RecordHeader {
+	hs = format.AppendLast(hs, at[0].offset, g.inputID)
+	hs = format.AppendStreamTime(hs, format.Primary, g.offsets[0].streamTime.At(at[0].offset))
+	for i, in := range g.further {
+		hs = format.AppendInput(hs, in.Name, at[i+1].offset)
+		hs = format.AppendInputID(hs, in.Name, format.TopicID(in.ID))
+		hs = format.AppendStreamTime(hs, in.Name, g.offsets[i+1].streamTime.At(at[i+1].offset))
+	}
+	return hs
 }
 
 func (g *groupCommit) furtherNames() (names, ids []string) {
@@ -269,7 +285,7 @@ func (g *groupCommit) fenced(info FenceInfo) error {
 
 // landed notes what a committed transaction moved.
 func (g *groupCommit) landed(a attempt) {
-	g.wiping = false
+	g.wiping = a.rebuilding
 	g.session, g.named, g.lastBy, g.answered = a.session, a.named, a.by, time.Now()
 	g.offsets.settled(a.pos)
 	if a.by == g.markedBy {
@@ -548,14 +564,13 @@ func (rs *outgoing) make(yield func(*kgo.Record) bool) {
 		for i := range w.snapshots {
 			s, r := &w.snapshots[i], next()
 			r.Topic, r.Partition, r.Key, r.Value, r.Headers = rs.g.snapshots, rs.g.partition, s.Key, s.Value, headers.Of(s.Headers, s.SourceOffset)
-			if s.rebuild {
+			if s.partial {
+				r.Headers = format.AppendPartialRebuild(r.Headers)
+			} else if s.rebuild {
 				r.Headers = format.AppendRebuild(r.Headers)
 			}
 			if snapshots--; snapshots == 0 {
-				r.Headers = format.AppendLast(r.Headers, rs.committable[0].offset, rs.g.inputID)
-				for i, in := range rs.g.further {
-					r.Headers = format.AppendInput(r.Headers, in.Name, rs.committable[i+1].offset)
-				}
+				r.Headers = rs.g.appendProgress(r.Headers, rs.committable)
 			}
 			r.Offset = made
 			made++
