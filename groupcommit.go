@@ -156,7 +156,7 @@ func (g *groupCommit) run(ctx context.Context) {
 		due := g.offsetDue.Swap(false) || last
 		g.parting = last
 		switch {
-		case len(batch) > 0 || !g.wiping && (due && g.offsets.dirty() || last && g.named != ""):
+		case len(batch) > 0 || !g.wiping && (due && g.offsets.dirty() || last && (g.named != "" || g.address != "")):
 			g.inFlight.Store(int64(len(batch)))
 			g.commit(ctx, batch)
 			g.inFlight.Store(0)

@@ -80,6 +80,9 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 	send := func(m wire.Member) error {
 		named := format.Metadata{End: vouched, Owner: g.owner, Transaction: a.name, Input: g.inputID, Snapshots: g.snapshotID, Generation: m.Generation, Since: g.since, Address: g.address, Shared: a.named, Former: g.former}
 		named.Rebuilding = a.rebuilding
+		if g.parting {
+			named.Address = "" // another process may get this address, and must not be sent queries
+		}
 		named.Further, named.FurtherIDs = g.furtherNames()
 		return by.commitOffsets(bounded, m, g.commits(a.pos, named))
 	}
