@@ -23,8 +23,9 @@ type PartitionsFunc = func(context.Context, *kgo.Client, map[string][]int32)
 
 // User is what the module needs to know of the user's kgo options.
 type User struct {
-	Topics            []string // of the input, sorted
-	Balancers         []string // names of those that the user has chosen; none: the library chooses
+	Topics            []string            // of the input, sorted
+	Balancers         []string            // names of those that the user has chosen; none: the library chooses
+	GroupBalancers    []kgo.GroupBalancer // the balancers that Balancers names
 	BalanceRacks      bool
 	Group             string
 	InstanceID        *string
@@ -171,6 +172,7 @@ func Read(opts []kgo.Opt) (User, error) {
 	for _, b := range balancers {
 		if _, unset := b.(unsetBalancer); !unset {
 			u.Balancers = append(u.Balancers, b.ProtocolName())
+			u.GroupBalancers = append(u.GroupBalancers, b)
 		}
 	}
 	// Only these give a member the same partitions of all topics.
