@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/placement"
 )
 
 // Stage is how far a member has come with a partition.
@@ -48,6 +50,10 @@ type Health struct {
 	Partitions []PartitionHealth // those assigned to it, in order
 	Err        error             // why Run ended, or is ending; nil while it runs, and after Close
 	Missing    string            // what Ready says; empty: it is ready
+
+	// Partitioner is an ErrPartitioner if sampled keys contradict InputPartitioner, and names the partitioner that
+	// fits. It fails Ready only if two inputs use different partitioners, which makes joins wrong.
+	Partitioner error `json:",omitempty"`
 }
 
 // PartitionHealth is the state of one assigned partition.
@@ -98,6 +104,7 @@ func (m *Module) Health() Health {
 	m.mu.Unlock()
 	slices.SortFunc(h.Partitions, func(a, b PartitionHealth) int { return cmp.Compare(a.Partition, b.Partition) })
 	h.Err = byText(h.Err)
+	h.Partitioner = byText(m.placement.monitor.Mismatch())
 	for i := range h.Partitions {
 		p := &h.Partitions[i]
 		if p.Err != nil {
@@ -151,6 +158,9 @@ func (h Health) Ready() error {
 		return errors.New("not a member of the group now")
 	}
 	var missing []error
+	if errors.Is(h.Partitioner, placement.ErrNotCopartitioned) {
+		missing = append(missing, h.Partitioner)
+	}
 	for _, p := range h.Partitions {
 		switch r := p.Recovery; {
 		case p.Stage == StageServing:

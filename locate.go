@@ -2,20 +2,25 @@ package persistence
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"iter"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/address"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/placement"
 )
 
 const maxAddress = 255
 
-// Address is what others can reach this member by, such as the host and port of an endpoint of yours. It
-// travels in the offset commits of its partitions, so that Locate gives it in all members of the group, some
-// milliseconds after a takeover. At most 255 characters without ';'.
+// Address is where other members reach this one: HOST:PORT or a URL. It is stored in the offset commits of the
+// member's partitions from the takeover until their release, so that Locate returns it on all members. At most 255
+// characters without ';'. New logs a warning if other hosts could not reach it, such as ":8080".
 func Address(address string) Option {
 	return option(func(c *config) { c.address = address })
 }
@@ -27,12 +32,46 @@ func checkAddress(address string) error {
 	return nil
 }
 
-// Location is who serves a partition, or did last.
+// warnIfUnreachable only logs: a single member works with any address.
+func (m *Module) warnIfUnreachable() {
+	seeds, _ := m.reader.OptValue(kgo.SeedBrokers).([]string)
+	if err := address.Check(m.cfg.address, seeds); err != nil {
+		m.cfg.logger.Warn("other members cannot reach this member's Address, so forwarded queries will fail; set it to a routable HOST:PORT",
+			"address", m.cfg.address, "error", err)
+	}
+}
+
+// InputPartitioner sets how the inputs' producers choose a key's partition: Murmur2, CRC32, FNV1a, AnyPartition, or a
+// pure function that does not retain the key. Locate and queries rely on it; it does not affect outputs. The default,
+// also for nil, is kgo.RecordPartitioner if that decides by the key, and otherwise Murmur2. Incoming keys are sampled
+// against it: see Health.Partitioner.
+func InputPartitioner(partitioner kgo.PartitionerHasher) Option {
+	return option(func(c *config) { c.inputPartitioner = partitioner })
+}
+
+// Murmur2 is the default partitioner of the Java client and franz-go.
+func Murmur2(key []byte, partitions int) int { return placement.Murmur2(key, partitions) }
+
+// CRC32 is the default partitioner of librdkafka and the clients built on it.
+func CRC32(key []byte, partitions int) int { return placement.CRC32(key, partitions) }
+
+// FNV1a is the default partitioner of Sarama and goka.
+func FNV1a(key []byte, partitions int) int { return placement.FNV1a(key, partitions) }
+
+// AnyPartition tells InputPartitioner that a key does not determine its partition. Keys are not checked, and queries
+// search all partitions. It returns -1.
+func AnyPartition([]byte, int) int { return placement.Unknown }
+
+// ErrPartitioner means that a key may be in another partition than InputPartitioner gives it. To find the key, ask
+// all members that Locations returns.
+var ErrPartitioner = placement.ErrPartitioner
+
+// Location identifies the member that serves a partition. After a crash, it is the crashed member until the takeover.
 type Location struct {
 	Topic     string
 	Partition int32
 	Here      bool      // it is this member, now
-	Address   string    // its Address; empty: it has none, or there was nobody yet
+	Address   string    // its Address; empty: it has none, or the partition has no owner
 	Since     time.Time // when it took the partition over, by its own clock; zero: not known
 }
 
@@ -40,15 +79,19 @@ type Location struct {
 // blocks until that has answered or ctx ends. What it says may be over when it is read, as while a partition
 // changes hands: whoever is asked there has to know whether the partition is his.
 //
-// The key's partition is that which the user's kgo.RecordPartitioner gives it, by default Kafka's own. The
-// error says so where it gives none.
+// The key's partition is the one that InputPartitioner gives it. The error is ErrPartitioner if that gives none, or
+// if Health.Partitioner reports a mismatch.
 func (m *Module) Locate(ctx context.Context, key []byte) (Location, error) {
-	id, ok := m.topics.partitionOf(key)
-	if !ok {
-		return Location{Topic: m.topics.input().Name, Partition: id},
-			fmt.Errorf("persistence: the partition of key %q is not known: the module does not run, or kgo.RecordPartitioner does not go by keys", key)
+	id, err := m.placement.PartitionOf(key), m.placement.monitor.Mismatch()
+	switch {
+	case m.placement.Partitions() == 0:
+		err = errors.New("the module is not running")
+	case id < 0:
+		err = ErrPartitioner
+	case err == nil:
+		return m.locate(ctx, id)
 	}
-	return m.locate(ctx, id)
+	return Location{Topic: m.topics.input().Name, Partition: placement.Unknown}, fmt.Errorf("persistence: the partition of key %q is not known: %w", key, err)
 }
 
 // Locations says who serves each partition, as Locate does. There are none before the module runs.
@@ -67,8 +110,11 @@ func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 
 func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	at := Location{Topic: m.topics.input().Name, Partition: id}
-	if p, _ := m.assigned.find(id); p != nil && p.served() {
+	switch p, refused := m.assigned.find(id); {
+	case p != nil && p.served():
 		at.Here, at.Address = true, m.cfg.address
+		return at, nil
+	case p != nil || refused != nil: // the last commit names a former owner
 		return at, nil
 	}
 	last, err := m.topics.input().committed.Latest(ctx, id)
@@ -82,29 +128,61 @@ func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	return at, nil
 }
 
-// partitionOf is where the events of a key are.
-func (t *topics) partitionOf(key []byte) (id int32, ok bool) {
-	n, _ := t.partitions()
-	by, of := t.cfg.user.Partitioner.ForTopic(t.input().Name), &kgo.Record{Topic: t.input().Name, Key: key}
-	if n == 0 || !by.RequiresConsistency(of) {
-		return noPartition, false
-	}
-	if by, ok := by.(kgo.TopicBackupPartitioner); ok { // as kgo's own are, which have no use for the rest then
-		return int32(by.PartitionByBackup(of, n, noBacklog{})), true
-	}
-	return int32(by.Partition(of, n)), true
+// HasKey reports whether InputPartitioner gives a key this partition.
+func (p *Partition) HasKey(key []byte) bool { return p.m.placement.PartitionOf(key) == p.id }
+
+// Placement is a module's knowledge of where keys are, for handlers that answer queries. Package flow uses it; its
+// users need not. Its methods are safe for concurrent use.
+type Placement struct {
+	topics   *topics
+	monitor  *placement.Monitor
+	verifier *placement.Verifier
 }
 
-// noBacklog tells a partitioner that nothing waits for any partition.
-type noBacklog struct{}
-
-func (noBacklog) Rem() int           { return 0 }
-func (noBacklog) Next() (int, int64) { return 0, 0 }
-
-const noPartition int32 = -1
-
-// HasKey reports whether the events of a key are in this partition, by the user's kgo.RecordPartitioner.
-func (p *Partition) HasKey(key []byte) bool {
-	id, ok := p.m.topics.partitionOf(key)
-	return ok && id == p.id
+func newPlacement(cfg *config, t *topics) *Placement {
+	assumed := placement.FromProducer(cfg.user.Partitioner, func() string { return t.input().Name })
+	if cfg.inputPartitioner != nil {
+		assumed = placement.Checked(cfg.inputPartitioner)
+	}
+	p := &Placement{topics: t}
+	p.monitor = placement.NewMonitor(placement.Config{Assumed: assumed, Inputs: cfg.user.Topics, Snapshots: cfg.snapshotTopic, Partitions: p.Partitions, Log: cfg.logger})
+	p.verifier = placement.NewVerifier(p.monitor, sync.OnceValue(func() *placement.Tail {
+		_, partitions := t.partitions()
+		tail := placement.NewTail(t.reader, t.snapshot, partitions)
+		tail.Tombstones = true
+		return tail
+	}))
+	if cfg.stateless && len(cfg.user.Topics) == 1 && cfg.address == "" && cfg.inputPartitioner == nil {
+		p.IgnoreRecordKeys() // nothing depends on where they are
+	}
+	return p
 }
+
+// Placement returns the module's Placement.
+func (m *Module) Placement() *Placement { return m.placement }
+
+// Placement returns the Placement of the partition's module.
+func (p *Partition) Placement() *Placement { return p.m.placement }
+
+// Partitions returns the inputs' partition count, or 0 before the module runs.
+func (p *Placement) Partitions() int {
+	n, _ := p.topics.partitions()
+	return n
+}
+
+// PartitionOf returns the partition that InputPartitioner gives a key, or -1.
+func (p *Placement) PartitionOf(key []byte) int32 { return int32(p.monitor.PartitionOf(key)) }
+
+// Observe checks keys that have a state in a partition against InputPartitioner. Call it after a recovery.
+func (p *Placement) Observe(partition int32, keys iter.Seq[string]) {
+	p.monitor.ObserveStates(partition, keys)
+}
+
+// IgnoreRecordKeys turns off the sampling of input records, for a handler whose states have other keys. Call it
+// before the first Poll.
+func (p *Placement) IgnoreRecordKeys() { p.monitor.IgnoreRecords() }
+
+// Verify returns nil if a key that is missing from its assumed partition can be reported as absent, and otherwise
+// ErrPartitioner. It samples the newest snapshots of all partitions, which blocks for up to 2 s: on each call until
+// enough keys (17 at most) have confirmed the partitioner, and then once a minute.
+func (p *Placement) Verify(ctx context.Context) error { return p.verifier.Verify(ctx) }

@@ -54,6 +54,7 @@ type config struct {
 	stuckChoice      StuckChoice
 	watched          bool // HandlerTimeout was given
 	address          string
+	inputPartitioner kgo.PartitionerHasher
 	logger           *slog.Logger
 	trace            Trace
 }

@@ -295,6 +295,7 @@ func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
 		records, err := p.take(ctx)
 		p.moves()
 		if len(records) > 0 || err != nil {
+			p.m.placement.monitor.ObserveRecords(records)
 			return records, err
 		}
 		select {

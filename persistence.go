@@ -56,6 +56,7 @@ type Module struct {
 	cfg        config
 	limits     *limits
 	topics     *topics
+	placement  *Placement
 	group      *membership
 	assigned   *assignments
 	here       copartitions
@@ -117,6 +118,8 @@ func New(opts ...Option) (*Module, error) {
 	m.readers = newReaders(m.reader, newReader)
 	m.limits = &limits{cfg: &m.cfg}
 	m.topics = newTopics(&m.cfg, m.group.client, m.reader)
+	m.placement = newPlacement(&m.cfg, m.topics)
+	m.warnIfUnreachable()
 	m.poller = &poller{cfg: &m.cfg, client: m.group.client, assigned: m.assigned, fail: m.fail}
 	m.producers = newProducers(&m.cfg, m.limits, m.topics)
 	m.shared = m.newShared()
