@@ -7,6 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/interleave"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -17,6 +18,7 @@ type inputTopic struct {
 	reader    *kgo.Client
 	list      wire.Lister
 	committed wire.CommittedOffsets // of the group, once the topic's id is known
+	listers   interleave.Listers    // for the merge
 }
 
 // name is a partition's, for people.
@@ -30,6 +32,14 @@ func (in *inputTopic) pause(partitions ...int32) {
 
 func (in *inputTopic) resume(partitions ...int32) {
 	in.consumer.ResumeFetchPartitions(map[string][]int32{in.Name: partitions})
+}
+
+// mergeLog answers the merge's queries about a partition.
+func (in *inputTopic) mergeLog(partition int32) *interleave.Log {
+	return &interleave.Log{Client: in.reader, Topic: in.Topic, Partition: partition, Lister: func() wire.Lister {
+		leader, _, _ := in.consumer.PartitionLeader(in.Name, partition)
+		return in.listers.For(in.reader, leader)
+	}}
 }
 
 // log looks up where a partition's log begins and ends.

@@ -217,18 +217,18 @@ func (in *inputPartition) take() ([]*kgo.Record, error) {
 	return in.next(), nil
 }
 
-// takeAll is take, and has all that waits.
-func (in *inputPartition) takeAll() ([]*kgo.Record, error) {
+// takeAll is take for all buffered events. It also returns the offset up to which the input has been read.
+func (in *inputPartition) takeAll() (all []*kgo.Record, position int64, err error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if len(in.mu.batches) == 0 {
-		return nil, in.mu.err
+		return nil, in.mu.next, in.mu.err
 	}
-	all := in.next()
+	all = in.next()
 	for len(in.mu.batches) > 0 {
 		all = append(all, in.next()...)
 	}
-	return all, nil
+	return all, in.mu.next, nil
 }
 
 // next is called with the lock.
@@ -244,13 +244,6 @@ func (in *inputPartition) next() []*kgo.Record {
 		in.topic.resume(in.id)
 	}
 	return next.records
-}
-
-// isReadUpTo reports whether all events below an offset were taken.
-func (in *inputPartition) isReadUpTo(end int64) bool {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	return len(in.mu.batches) == 0 && in.mu.next >= end
 }
 
 // backlog is how many records wait, and since when there are some.

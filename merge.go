@@ -1,159 +1,202 @@
 package persistence
 
 import (
+	"cmp"
 	"context"
+	"fmt"
+	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/wire"
+	"github.com/kafkafence/persistence/internal/interleave"
 )
 
-// merge puts the events of several inputs in the order of their time.
-//
-// The client hands them out topic by topic, and does not say that a topic has nothing more. So where one input has
-// events and another none, the other's log is asked where it ends, after the events have come: whatever was written
-// before them is below that. Once the other is read up to there, they are next. The end is the high watermark, since
-// what was written in a transaction is visible only a little later. The wait has a limit: a transaction may stay open,
-// and a broker may be away.
+// MergeHealth is the state of the timestamp merge of a partition with several inputs.
+type MergeHealth struct {
+	Waits       []MergeWaitInfo // the inputs that Poll is waiting for; short waits are normal
+	Expired     int64           // how often MergeWait has expired during this ownership
+	LastExpired *MergeWaitInfo  // the latest of those waits, or nil
+}
+
+// MergeWaitInfo describes an input partition that holds up the events of the other inputs.
+type MergeWaitInfo struct {
+	Topic     string
+	Partition int32
+	// Reason is "log end" until the leader has reported where the log ends, "fetch" while records below that end are
+	// being fetched, and "open transaction" while a transaction blocks them. MergeWait limits only the last.
+	Reason   string
+	Position int64 // the next offset to read
+	End      int64 // the offset to reach; -1 if it is not known yet
+	Waited   time.Duration
+}
+
+var mergeReasons = [...]string{interleave.LogEnd: "log end", interleave.Fetch: "fetch", interleave.Transaction: "open transaction"}
+
+// mergeLogInterval is the minimum time between two warnings of one kind about a partition's merge.
+const mergeLogInterval = time.Minute
+
+// merge connects a partition's inputs, Health and Trace to an interleave.Merger.
 type merge struct {
-	mu    sync.Mutex
-	heads []head       // of each input
-	clock int          // counts what was taken
-	since time.Time    // the events wait for another input; zero: they do not
-	left  atomic.Int64 // events in the heads, for who has no lock
+	mu     sync.Mutex         // never held during I/O or while user code runs
+	merger *interleave.Merger // nil before the first Poll
+	inputs []*inputPartition  // in tie order, as the merger numbers them
+	logs   []*interleave.Log  // one for each of inputs
+
+	waits       []interleave.Wait // of the last step
+	expired     int64
+	lastExpired MergeWaitInfo
+
+	polling      sync.Mutex // serializes take, and guards the fields below
+	expiryLogged time.Time
+	stallLogged  time.Time
 }
 
-// head is what was taken from an input and not handed out.
-type head struct {
-	records []*kgo.Record
-	came    int   // when, by the merge's clock
-	asked   int   // when the log ended at end, if it was asked then
-	end     int64 // while there are no records
-}
-
-// take returns the next events, or what ended the reading; neither if there is nothing yet.
+// take returns the next events, or the error that ended the reading; neither if there is nothing yet. It blocks while
+// events wait for another input, until ctx ends or the partition is revoked.
 func (p *Partition) take(ctx context.Context) ([]*kgo.Record, error) {
 	if len(p.inputs) == 1 {
 		return p.input.take()
 	}
-	p.merge.mu.Lock()
-	defer p.merge.mu.Unlock()
-	p.merging.Store(true)
+	p.merge.polling.Lock()
+	defer p.merge.polling.Unlock()
 	defer p.merging.Store(false)
 	for {
-		some, err := p.fillHeads()
-		if !some || err != nil {
-			return nil, err
+		step, err := p.mergeStep()
+		for _, w := range step.Expired {
+			p.reportMergeExpiry(p.merge.describe(w))
 		}
-		if p.merge.since.IsZero() {
-			p.merge.since = time.Now()
+		if len(step.Waits) == 0 {
+			return step.Records, err
 		}
-		left := p.m.cfg.mergeWait - time.Since(p.merge.since)
-		if left <= 0 || p.certain(ctx, left) {
-			p.merge.since = time.Time{}
-			return p.merge.next(), nil
+		p.merging.Store(true)
+		for _, q := range step.Queries {
+			go p.runMergeQuery(q)
 		}
-		t := time.NewTimer(left)
+		if err := p.mergeStall(); err != nil && time.Since(p.merge.stallLogged) >= mergeLogInterval {
+			p.merge.stallLogged = time.Now()
+			p.log.Warn("the merge of the inputs is stalled", "error", err)
+		}
+		var timer <-chan time.Time
+		if !step.Wake.IsZero() {
+			timer = time.After(time.Until(step.Wake))
+		}
 		select {
 		case <-p.wake:
-		case <-t.C:
+		case <-timer:
 		case <-p.takeoverCtx.Done():
-			t.Stop()
 			return nil, nil
 		case <-ctx.Done():
-			t.Stop()
 			return nil, nil
 		}
-		t.Stop()
 	}
 }
 
-// fillHeads takes from the inputs whose heads are empty, and reports whether there is an event at all.
-func (p *Partition) fillHeads() (some bool, err error) {
+// mergeStep refills the merger and asks it for the next step. Draining an input resumes its fetching, so the merge
+// never waits for an input that backpressure has paused.
+func (p *Partition) mergeStep() (interleave.Step, error) {
 	m := &p.merge
-	if m.heads == nil {
-		m.heads = make([]head, len(p.inputs))
-	}
-	for i, in := range p.inputs {
-		h := &m.heads[i]
-		if len(h.records) == 0 {
-			if h.records, err = in.takeAll(); err != nil { // so that they wait for others once, however they came
-				return false, err
-			}
-			if len(h.records) > 0 {
-				m.clock++
-				h.came, m.since = m.clock, time.Time{}
-			}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.merger == nil {
+		m.merger, m.inputs = interleave.New(len(p.inputs), p.m.cfg.mergeWait), inTieOrder(p.inputs, p.m.cfg.tieOrder)
+		for _, in := range m.inputs {
+			m.logs = append(m.logs, in.topic.mergeLog(p.id))
 		}
-		some = some || len(h.records) > 0
 	}
-	return some, nil
+	now := time.Now()
+	for i, in := range m.inputs {
+		if m.merger.Empty(i) {
+			records, position, err := in.takeAll()
+			if err != nil {
+				return interleave.Step{}, err
+			}
+			m.merger.Add(i, records, position, now)
+		}
+	}
+	step := m.merger.Next(now)
+	m.waits = step.Waits
+	return step, nil
 }
 
-// certain reports whether no input without a head has an event that was written before the others' came.
-func (p *Partition) certain(ctx context.Context, patience time.Duration) bool {
+// inTieOrder returns the inputs of the listed topics, followed by the others.
+func inTieOrder(inputs []*inputPartition, topics []string) []*inputPartition {
+	rank := func(in *inputPartition) int {
+		if i := slices.Index(topics, in.topic.Name); i >= 0 {
+			return i
+		}
+		return len(topics)
+	}
+	return slices.SortedStableFunc(slices.Values(inputs), func(a, b *inputPartition) int { return cmp.Compare(rank(a), rank(b)) })
+}
+
+// runMergeQuery outlives the Poll that started it, so that Polls with short deadlines still make progress.
+func (p *Partition) runMergeQuery(q interleave.Query) {
+	answer := p.merge.logs[q.Input].Run(p.takeoverCtx, q)
+	p.merge.mu.Lock()
+	p.merge.merger.Answer(q, answer, time.Now())
+	p.merge.mu.Unlock()
+	poke(p.wake)
+}
+
+func (m *merge) describe(w interleave.Wait) MergeWaitInfo {
+	in := m.inputs[w.Input]
+	return MergeWaitInfo{Topic: in.topic.Name, Partition: in.id, Reason: mergeReasons[w.Reason], Position: w.Position, End: w.End, Waited: time.Since(w.Since)}
+}
+
+func (p *Partition) reportMergeExpiry(w MergeWaitInfo) {
 	m := &p.merge
-	came := 0 // the last of the others
-	for _, h := range m.heads {
-		if len(h.records) > 0 {
-			came = max(came, h.came)
-		}
+	m.mu.Lock()
+	m.expired++
+	m.lastExpired = w
+	times := m.expired
+	m.mu.Unlock()
+	if time.Since(m.expiryLogged) >= mergeLogInterval {
+		m.expiryLogged = time.Now()
+		p.log.Warn("MergeWait expired: an open transaction blocks an input, and its records may be processed after newer events; raise MergeWait above the duration of the producer's transactions",
+			"input", w.Topic, "offset", w.Position, "merge_wait", p.m.cfg.mergeWait, "times", times)
 	}
-	var asking sync.WaitGroup
-	for i, in := range p.inputs {
-		if h := &m.heads[i]; len(h.records) == 0 && h.asked < came {
-			asking.Go(func() {
-				bounded, cancel := context.WithTimeout(ctx, patience)
-				defer cancel()
-				defer context.AfterFunc(p.takeoverCtx, cancel)()
-				if end, _, err := in.topic.list(bounded, in.topic.Name, in.id, wire.LogEnd, false); err == nil {
-					h.asked, h.end = m.clock, end
-				}
-			})
-		}
-	}
-	asking.Wait()
-	for i, in := range p.inputs {
-		if h := &m.heads[i]; len(h.records) == 0 && (h.asked < came || !in.isReadUpTo(h.end)) {
-			return false
-		}
-	}
-	return true
+	p.m.cfg.trace.MergeWaitExpired(w)
 }
 
-// next merges the heads until one of them is used up.
-func (m *merge) next() []*kgo.Record {
-	n, filled, last := 0, 0, 0
-	for i, h := range m.heads {
-		if len(h.records) > 0 {
-			n, filled, last = n+len(h.records), filled+1, i
+// mergeWaits returns what Poll is waiting for.
+func (p *Partition) mergeWaits() []interleave.Wait {
+	if !p.merging.Load() {
+		return nil
+	}
+	p.merge.mu.Lock()
+	defer p.merge.mu.Unlock()
+	return p.merge.waits
+}
+
+// mergeHealth returns nil for a partition with one input.
+func (p *Partition) mergeHealth() *MergeHealth {
+	if len(p.inputs) == 1 {
+		return nil
+	}
+	m, h := &p.merge, new(MergeHealth)
+	for _, w := range p.mergeWaits() {
+		h.Waits = append(h.Waits, m.describe(w))
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.expired > 0 {
+		h.Expired, h.LastExpired = m.expired, new(m.lastExpired)
+	}
+	return h
+}
+
+// mergeStall returns an error if Poll is waiting for an input that has made no progress for inputPatience, unless
+// MergeWait limits that wait.
+func (p *Partition) mergeStall() error {
+	for _, w := range p.mergeWaits() {
+		if idle := time.Since(w.Progressed); idle >= inputPatience && (w.Reason != interleave.Transaction || w.Err != nil) {
+			return join(fmt.Errorf("persistence: merging the inputs: %v has been at offset %d for %v (waiting for: %s) and holds up the other inputs; check its leader and the network",
+				p.merge.inputs[w.Input], w.Position, idle.Round(time.Second), mergeReasons[w.Reason]), w.Err)
 		}
 	}
-	if filled == 1 {
-		all := m.heads[last].records
-		m.heads[last].records = nil
-		m.left.Store(0)
-		return all
-	}
-	merged := make([]*kgo.Record, 0, n)
-	for {
-		first := -1
-		for i, h := range m.heads {
-			if len(h.records) > 0 && (first < 0 || h.records[0].Timestamp.Before(m.heads[first].records[0].Timestamp)) {
-				first = i
-			}
-		}
-		h := &m.heads[first]
-		merged = append(merged, h.records[0])
-		h.records[0] = nil
-		if h.records = h.records[1:]; len(h.records) == 0 {
-			m.left.Store(int64(n - len(merged)))
-			return merged
-		}
-	}
+	return nil
 }
 
 // backlog is how many records wait for the handler, and since when there are some.
@@ -165,5 +208,10 @@ func (p *Partition) backlog() (records int, since time.Time) {
 		}
 		records += n
 	}
-	return records + int(p.merge.left.Load()), since
+	p.merge.mu.Lock()
+	defer p.merge.mu.Unlock()
+	if p.merge.merger != nil {
+		records += p.merge.merger.Buffered()
+	}
+	return records, since
 }

@@ -11,14 +11,20 @@ import (
 // What Poll has taken from the inputs and not handed out yet waits for the handler, too.
 func TestEventsThatWaitToBeMergedAreABacklog(t *testing.T) {
 	cfg := defaults()
-	cfg.snapshotTopic = "state"
+	cfg.snapshotTopic, cfg.mergeWait = "state", 0
 	p := offline(cfg, "in", "more").newPartition(0)
 	at := func(second int64) *kgo.Record { return &kgo.Record{Timestamp: time.Unix(second, 0)} }
-	p.merge.heads = []head{{records: []*kgo.Record{at(1), at(2)}}, {records: []*kgo.Record{at(3), at(4), at(5)}}}
-	require.Len(t, p.merge.next(), 2)
+	p.inputs[0].put(inBatch{records: []*kgo.Record{at(1), at(2)}})
+	p.inputs[1].put(inBatch{records: []*kgo.Record{at(3), at(4), at(5)}})
+	take := func() []*kgo.Record {
+		records, err := p.take(t.Context())
+		require.NoError(t, err)
+		return records
+	}
+	require.Len(t, take(), 2)
 	records, _ := p.backlog()
 	require.Equal(t, 3, records)
-	require.Len(t, p.merge.next(), 3)
+	require.Len(t, take(), 3)
 	records, _ = p.backlog()
 	require.Zero(t, records)
 }

@@ -43,6 +43,8 @@ type Trace struct {
 	// snapshots or outputs: at a takeover, where a write has nothing else, and at a
 	// CommitInterval.
 	OffsetsCommitted func(OffsetsInfo)
+	// MergeWaitExpired is called each time Poll stops waiting for an open transaction on an input: see MergeWait.
+	MergeWaitExpired func(MergeWaitInfo)
 }
 
 // and tells both, and has a function in each field, so that nobody asks whether there is one.
@@ -60,6 +62,7 @@ func (t Trace) and(u Trace) Trace {
 		HandlerStuck:     both(t.HandlerStuck, u.HandlerStuck),
 		ProducerRenewed:  both(t.ProducerRenewed, u.ProducerRenewed),
 		OffsetsCommitted: both(t.OffsetsCommitted, u.OffsetsCommitted),
+		MergeWaitExpired: both(t.MergeWaitExpired, u.MergeWaitExpired),
 	}
 }
 

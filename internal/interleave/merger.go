@@ -1,0 +1,217 @@
+// Package interleave merges one partition of several topics in timestamp order.
+//
+// A consumer delivers records topic by topic, and never says that a topic has no more. So when one input has records
+// and another has none, the high watermark of the empty input is looked up after the records have arrived: everything
+// that was written before them is below it. The records are released when the empty input has been read up to there,
+// or has a record to compare them with. Only the wait for an open transaction has a time limit.
+//
+// Merger is a state machine without I/O, goroutines or a clock. Its caller runs the queries that it returns, with Log.
+package interleave
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// QueryKind selects what a Query asks for.
+type QueryKind int
+
+const (
+	// QueryEnd asks for Answer.End.
+	QueryEnd QueryKind = iota
+	// QueryBounds asks for Answer.End and Answer.Stable.
+	QueryBounds
+	// QueryScan asks for Answer.Next. The consumer skips aborted and compacted records without reporting its position,
+	// so a range that holds nothing else would be awaited forever.
+	QueryScan
+)
+
+// Query is a request for the leader of an input. Each must be answered once, with Merger.Answer.
+type Query struct {
+	Input    int
+	Kind     QueryKind
+	From, To int64 // the range of offsets to scan
+
+	arrivals int
+	issued   time.Time
+}
+
+// Answer is the result of a Query.
+type Answer struct {
+	End    int64 // high watermark
+	Stable int64 // last stable offset
+	Next   int64 // no committed record lies between Query.From and this offset; valid even with Err
+	Err    error
+}
+
+// Wait describes an input that holds up the others.
+type Wait struct {
+	Input      int
+	Reason     Reason
+	Position   int64     // next offset to read
+	End        int64     // offset to reach, or Unknown
+	Since      time.Time // when the wait began
+	Progressed time.Time // when Position last advanced, or Since
+	Err        error     // of the last lookup or scan
+}
+
+// Step is the result of Merger.Next. It has Records or Waits; neither if no input has records.
+type Step struct {
+	Records []*kgo.Record // the next records, in order; the caller owns them
+	Expired []Wait        // the open transactions that Records stopped waiting for
+
+	Waits   []Wait
+	Queries []Query   // to start now
+	Wake    time.Time // when to call Next again if nothing happens; zero: never
+}
+
+// Merger merges the inputs of one partition. It is not safe for concurrent use.
+type Merger struct {
+	limit    time.Duration
+	inputs   []input
+	arrivals int // number of calls of Add with records
+}
+
+type input struct {
+	progress
+	records []*kgo.Record
+	arrival int       // value of Merger.arrivals when records were added
+	since   time.Time // when this input began to hold up the others; zero if it does not
+}
+
+// New returns a Merger for inputs numbered from 0. The lower number wins a timestamp tie. limit bounds the wait for an
+// open transaction; 0 disables all waiting.
+func New(inputs int, limit time.Duration) *Merger {
+	m := &Merger{limit: limit, inputs: make([]input, inputs)}
+	for i := range m.inputs {
+		m.inputs[i].scanDelay = minScanDelay
+	}
+	return m
+}
+
+// Empty reports whether an input has no buffered records.
+func (m *Merger) Empty(input int) bool { return len(m.inputs[input].records) == 0 }
+
+// Buffered returns the number of records that were added and not yet released.
+func (m *Merger) Buffered() (n int) {
+	for i := range m.inputs {
+		n += len(m.inputs[i].records)
+	}
+	return n
+}
+
+// Add gives an Empty input its next records, if any, and takes ownership of the slice. position is the offset up to
+// which the input has been read, including these records.
+func (m *Merger) Add(input int, records []*kgo.Record, position int64, now time.Time) {
+	in := &m.inputs[input]
+	in.advance(position, now)
+	if len(records) > 0 {
+		m.arrivals++
+		in.records, in.arrival, in.since = records, m.arrivals, time.Time{}
+	}
+}
+
+// Answer records the result of a query. A failed query is repeated by a later Step.
+func (m *Merger) Answer(q Query, a Answer, now time.Time) {
+	m.inputs[q.Input].apply(q, a, m.limit, now)
+}
+
+// Next releases the records whose order is settled, or says what they wait for.
+func (m *Merger) Next(now time.Time) (s Step) {
+	newest := 0
+	for i := range m.inputs {
+		if !m.Empty(i) {
+			newest = max(newest, m.inputs[i].arrival)
+		}
+	}
+	if newest == 0 {
+		return s
+	}
+	var expired []Wait
+	for i := range m.inputs {
+		if !m.Empty(i) || m.limit == 0 {
+			continue
+		}
+		in := &m.inputs[i]
+		if in.since.IsZero() {
+			in.since, in.progressed = now, now
+		}
+		switch d := decide(in.progress, newest, now); {
+		case d.wait:
+			s.Waits = append(s.Waits, m.describe(i, d.reason))
+			m.schedule(&s, i, d, now)
+		case d.reason == Transaction && !in.target.reported:
+			expired = append(expired, m.describe(i, d.reason))
+		default:
+			in.since = time.Time{}
+		}
+	}
+	if len(s.Waits) > 0 {
+		return s
+	}
+	for _, w := range expired {
+		in := &m.inputs[w.Input]
+		in.target.reported, in.since = true, time.Time{}
+	}
+	return Step{Records: m.release(), Expired: expired}
+}
+
+func (m *Merger) describe(input int, why Reason) Wait {
+	in := &m.inputs[input]
+	w := Wait{Input: input, Reason: why, Position: in.position, End: in.target.end, Since: in.since, Progressed: in.progressed, Err: cmp.Or(in.lookupErr, in.scanErr)}
+	if why == LogEnd {
+		w.End = Unknown
+	}
+	return w
+}
+
+// schedule adds the queries of a decision that are due to a step, and sets Wake for the others.
+func (m *Merger) schedule(s *Step, input int, d decision, now time.Time) {
+	in := &m.inputs[input]
+	start := func(kind QueryKind, at time.Time, inFlight *bool) {
+		if at.IsZero() || at.After(now) {
+			s.Wake = earliest(s.Wake, at)
+			return
+		}
+		*inFlight = true
+		s.Queries = append(s.Queries, Query{Input: input, Kind: kind, From: in.position, To: min(in.target.end, in.target.stable), arrivals: m.arrivals, issued: now})
+	}
+	if d.reason == LogEnd {
+		start(QueryEnd, d.lookup, &in.lookingUp)
+		return
+	}
+	start(QueryBounds, d.lookup, &in.lookingUp)
+	start(QueryScan, d.scan, &in.scanning)
+}
+
+// release merges the buffered records until one input runs out, since its next record may precede the rest.
+func (m *Merger) release() []*kgo.Record {
+	heads := make([]*input, 0, 8)
+	for i := range m.inputs {
+		if !m.Empty(i) {
+			heads = append(heads, &m.inputs[i])
+		}
+	}
+	if len(heads) == 1 {
+		all := heads[0].records
+		heads[0].records = nil
+		return all
+	}
+	merged := make([]*kgo.Record, 0, m.Buffered())
+	for {
+		first := heads[0]
+		for _, in := range heads[1:] {
+			if in.records[0].Timestamp.Before(first.records[0].Timestamp) {
+				first = in
+			}
+		}
+		merged = append(merged, first.records[0])
+		first.records[0] = nil
+		if first.records = first.records[1:]; len(first.records) == 0 {
+			first.records = nil
+			return merged
+		}
+	}
+}
