@@ -37,8 +37,8 @@ func (m *Module) consumerOptions(ctx context.Context) []kgo.Opt {
 	}, m.cfg.balancers(func() { go m.group.client.ForceRebalance() }))
 }
 
-// fetchMaxWait bounds the user's with several inputs. A partition that begins to be read is not in the fetches that are
-// under way, and waits for them. Events of another input do not wait for longer than MergeWait.
+// fetchMaxWait caps the user's value when there are several inputs. A partition that starts or resumes is missing from
+// the fetches in flight, and the events of the other inputs wait until those have returned.
 func (c *config) fetchMaxWait() time.Duration {
 	if len(c.user.Topics) < 2 || c.mergeWait == 0 {
 		return c.user.FetchMaxWait
@@ -52,6 +52,8 @@ func (c *config) balancers(rebalance func()) []kgo.Opt {
 	u := &c.user
 	several := len(u.Topics) > 1
 	switch {
+	case len(u.Balancers) > 0 && !u.BalanceRacks && !u.ServerSide:
+		return []kgo.Opt{kgo.Balancers(copartition.AlignRange(u.GroupBalancers)...)}
 	case len(u.Balancers) > 0 || u.BalanceRacks:
 		return nil
 	case u.ServerSide && several:
@@ -60,6 +62,10 @@ func (c *config) balancers(rebalance func()) []kgo.Opt {
 		return nil
 	}
 	own := copartition.New(rebalance)
+	own.Unassigned = func(topic string, partitions []int32) {
+		c.logger.Warn("partitions of an input are not consumed, because members of the group have different, overlapping inputs; finish the deploy, or give each service its own group",
+			"group", u.Group, "topic", topic, "partitions", partitions)
+	}
 	return []kgo.Opt{kgo.Balancers(own, kgo.CooperativeStickyBalancer())}
 }
 

@@ -81,6 +81,27 @@ func (m *Module) incomplete() (waiting, lacking []int32) {
 	return waiting, lacking
 }
 
+// splitPartitions describes the partitions whose primary input is assigned here without all of the other inputs. No
+// member serves them. A secondary input alone is not reported: the member with the primary input serves the partition
+// or reports it.
+func (m *Module) splitPartitions() (split []PartitionHealth) {
+	waiting, _ := m.incomplete()
+	primary := m.topics.input().Name
+	for _, id := range waiting {
+		var missing []string
+		for _, in := range m.topics.inputs() {
+			if !m.here.has(in.Name, id) {
+				missing = append(missing, in.Name)
+			}
+		}
+		if leaving, _ := m.assigned.find(id); leaving == nil && len(missing) > 0 && missing[0] != primary {
+			split = append(split, PartitionHealth{Topic: primary, Partition: id, Stage: StageTakeover,
+				Err: fmt.Errorf("persistence: partition %d of %s is not served: the group has not assigned partition %d of %q to the same member; if this outlasts the rebalance, stop the members that consume a different set of inputs", id, primary, id, missing)})
+		}
+	}
+	return split
+}
+
 // onOffsetsFetched sees where kgo would start to consume.
 func (m *Module) onOffsetsFetched(_ context.Context, offsets map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
 	m.here.locate(m.topics.inputs(), offsets)

@@ -20,10 +20,14 @@ const numbers = "numbers"
 // Balancer is cooperative and sticky. It gives a member the same numbers of all topics that the member
 // subscribes to. One that subscribes to fewer than others has its numbers of those alone, and nobody has the
 // rest, as while a topic is added release by release. A number that topics do not all have is divided with those
-// that have it.
+// that have it. Members with disjoint subscriptions are balanced independently.
 type Balancer struct {
 	kgo.GroupBalancer // what members tell of themselves is what they tell kgo's cooperative one
 	stale             func()
+
+	// Unassigned, if set before the first rebalance, is called on the leader for each topic with partitions that
+	// nobody gets, because the members with those numbers do not subscribe to it.
+	Unassigned func(topic string, partitions []int32)
 
 	mu   sync.Mutex
 	plan *kgo.ConsumerBalancer // of the last rebalance that this member led, until it is carried out
@@ -71,7 +75,7 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 	if len(counts) < len(c.MemberTopics()) {
 		return got, nil // nobody knows yet
 	}
-	want := divide(c, counts).AsMemberIDMap()[c.Info().LeaderID]
+	want := divide(c, counts, nil).AsMemberIDMap()[c.Info().LeaderID]
 	for _, ids := range want {
 		slices.Sort(ids)
 	}
@@ -84,22 +88,33 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 // Balance is called by kgo. It never fails: an error would take everything from all members.
 func (b *Balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
 	b.note(nil)
-	return divide(c, topics)
+	return divide(c, topics, b.Unassigned)
 }
 
 // divide gives out the numbers, and then their partitions in all topics.
-func divide(c *kgo.ConsumerBalancer, topics map[string]int32) *kgo.BalancePlan {
+func divide(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func(string, []int32)) *kgo.BalancePlan {
 	plan := c.NewPlan()
-	given := give(c, topics)
-	c.EachMember(func(m *kmsg.JoinGroupResponseMember, meta *kmsg.ConsumerMemberMetadata) {
-		for _, topic := range meta.Topics {
-			for _, n := range given[m.MemberID] {
-				if n < topics[topic] {
-					plan.AddPartition(m, topic, n)
+	for _, f := range families(c, topics) {
+		given := give(f)
+		for topic, count := range f.topics {
+			var left []int32
+			for _, m := range f.members {
+				for _, n := range given[m.MemberID] {
+					switch {
+					case n >= count:
+					case slices.Contains(m.meta.Topics, topic):
+						plan.AddPartition(m.JoinGroupResponseMember, topic, n)
+					default:
+						left = append(left, n)
+					}
 				}
 			}
+			if len(left) > 0 && unassigned != nil {
+				slices.Sort(left)
+				unassigned(topic, left)
+			}
 		}
-	})
+	}
 	plan.AdjustCooperative(c) // what somebody else still has comes in the next round
 	c.EachMember(func(m *kmsg.JoinGroupResponseMember, meta *kmsg.ConsumerMemberMetadata) {
 		keepWhole(plan.AsMemberIDMap()[m.MemberID], meta.Topics, topics)
@@ -107,27 +122,24 @@ func divide(c *kgo.ConsumerBalancer, topics map[string]int32) *kgo.BalancePlan {
 	return plan
 }
 
-// give divides the numbers, by member.
-func give(c *kgo.ConsumerBalancer, topics map[string]int32) map[string][]int32 {
-	count := int32(0)
-	for _, n := range topics {
-		count = max(count, n)
-	}
+// give divides a family's numbers, by member.
+func give(f family) map[string][]int32 {
+	count := f.count()
 	sticky := kgo.StickyBalancer()
 	var members []kmsg.JoinGroupResponseMember
-	c.EachMember(func(m *kmsg.JoinGroupResponseMember, meta *kmsg.ConsumerMemberMetadata) {
+	for _, m := range f.members {
 		has := make(map[int32]struct{})
-		for _, owned := range meta.OwnedPartitions {
+		for _, owned := range m.meta.OwnedPartitions {
 			for _, n := range owned.Partitions {
 				if n < count {
 					has[n] = struct{}{}
 				}
 			}
 		}
-		member := *m
-		member.ProtocolMetadata = sticky.JoinGroupMetadata([]string{numbers}, map[string][]int32{numbers: slices.Sorted(maps.Keys(has))}, meta.Generation)
+		member := *m.JoinGroupResponseMember
+		member.ProtocolMetadata = sticky.JoinGroupMetadata([]string{numbers}, map[string][]int32{numbers: slices.Sorted(maps.Keys(has))}, m.meta.Generation)
 		members = append(members, member)
-	})
+	}
 	given := make(map[string][]int32)
 	balancer, _, err := sticky.MemberBalancer(members)
 	if err != nil {

@@ -224,3 +224,35 @@ func TestAStaticLeaderNoticesAnOldAssignment(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 1, stale, "a member that does not lead cannot tell")
 }
+
+// Services with disjoint inputs share a group, and each has members with and without its secondary input.
+func TestEachServiceOfAGroupGetsAllItsPartitions(t *testing.T) {
+	for seed := range uint64(100) {
+		r := rand.New(rand.NewPCG(seed, 2))
+		g := newGroup(t, 0)
+		for _, service := range []string{"a", "b", "c"} {
+			g.topics[service] = 1 + r.Int32N(12)
+			g.topics[service+"-table"] = g.topics[service]
+		}
+		reported := make(map[string]int)
+		g.balancer.Unassigned = func(topic string, partitions []int32) { reported[topic] = len(partitions) }
+		for range 15 {
+			if ids := slices.Sorted(maps.Keys(g.members)); len(ids) > 1 && r.IntN(3) == 0 {
+				delete(g.members, ids[r.IntN(len(ids))])
+			} else {
+				service := string(rune('a' + r.IntN(3)))
+				g.join([]string{service, service + "-table"}[:1+r.IntN(2)]...)
+			}
+			g.settle()
+			clear(reported)
+			require.Equal(t, 1, g.settle(), "seed %d: the assignment is stable", seed)
+			g.together()
+			for _, m := range g.members {
+				require.Zero(t, reported[m.topics[0]], "seed %d", seed)
+				for _, topic := range m.topics {
+					require.Len(t, g.numbers(topic), int(g.topics[topic])-reported[topic], "seed %d", seed)
+				}
+			}
+		}
+	}
+}
