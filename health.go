@@ -14,7 +14,8 @@ import (
 type Stage int
 
 const (
-	// StageTakeover: it was assigned, and is being taken over.
+	// StageTakeover: it was assigned, and is being taken over, or waits for the
+	// same partition of another input to be assigned; Err says so then.
 	StageTakeover Stage = iota
 	// StageRecovery: the handler is running, and has not asked for events yet:
 	// it recovers.
@@ -65,6 +66,7 @@ type PartitionHealth struct {
 	Recovery  *RecoveryInfo // the present or last recovery; nil if none began
 	Err       error         // why it was refused or interrupted, or its recovery failed, or that its handler is stuck
 	Why       string        // the text of Err
+	Merge     *MergeHealth  `json:",omitempty"` // the merge of several inputs; nil with one input
 }
 
 // texted is an error that JSON shows by its text. Most errors have nothing else to show, and one of a handler may have
@@ -93,6 +95,7 @@ func (m *Module) Health() Health {
 			h.Partitions = append(h.Partitions, a.handle.health())
 		}
 	})
+	h.Partitions = append(h.Partitions, m.splitPartitions()...)
 	_, lacking := m.incomplete()
 	for _, id := range lacking {
 		h.Partitions = append(h.Partitions, PartitionHealth{Topic: m.topics.input().Name, Partition: id, Stage: StageRefused,
@@ -122,14 +125,14 @@ func (m *Module) Health() Health {
 }
 
 func (p *Partition) health() PartitionHealth {
-	h := PartitionHealth{Topic: p.Topic(), Partition: p.id, Waiting: p.unanswered(), Recovery: p.recovery.Load()}
+	h := PartitionHealth{Topic: p.Topic(), Partition: p.id, Waiting: p.unanswered(), Recovery: p.recovery.Load(), Merge: p.mergeHealth()}
 	if h.Recovery != nil {
 		h.Err = h.Recovery.Err
 	}
 	if e := p.stuck.Load(); e != nil {
 		h.Err = e
 	}
-	var interrupted error
+	interrupted := p.mergeStall()
 	for _, in := range p.inputs {
 		interrupted = errors.Join(interrupted, in.interrupted())
 	}
