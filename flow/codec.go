@@ -5,11 +5,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/jsoncheck"
 )
 
 // Codec turns a state into bytes and back. Its methods are called by several
@@ -35,11 +37,16 @@ type Upgrade func(data []byte) ([]byte, error)
 // step each; without any, older versions are decoded as they are, which suits
 // fields that were added. A field that is added is a new version, since a release
 // that does not know it would drop it. See WriteOlder for how to deploy one.
+//
+// Unexported fields are not stored. New rejects a state that is or contains a struct
+// with no other fields, unless that struct marshals and unmarshals itself.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
-	return Using("json", version, func(s S) ([]byte, error) { return json.Marshal(s) }, func(data []byte) (s S, err error) {
-		err = json.Unmarshal(data, &s)
-		return s, err
-	}, upgrades...)
+	return codec[S]{id: "json", version: version, upgrades: upgrades, reflective: true,
+		encode: func(s S) ([]byte, error) { return json.Marshal(s) },
+		decode: func(data []byte) (s S, err error) {
+			err = json.Unmarshal(data, &s)
+			return s, err
+		}}
 }
 
 // Bytes is a codec of bytes as they are.
@@ -59,6 +66,8 @@ type codec[S any] struct {
 	encode   func(S) ([]byte, error)
 	decode   func([]byte) (S, error)
 	upgrades []Upgrade
+
+	reflective bool // encoding/json decides which fields are stored
 }
 
 func (c codec[S]) ID() string                 { return c.id }
@@ -157,6 +166,19 @@ func check[S any](c Codec[S]) error {
 			len(own.upgrades), own.version, max(own.version-1, 0)))
 	}
 	return errors.Join(faults...)
+}
+
+// checkLossless rejects a codec that would silently drop the state. Views do not need it, since they only decode.
+func checkLossless[S any](c Codec[S]) error {
+	if b, ok := c.(behind[S]); ok {
+		return checkLossless(b.Codec)
+	}
+	if own, ok := c.(codec[S]); ok && own.reflective {
+		if err := jsoncheck.Check(reflect.TypeFor[S]()); err != nil {
+			return fmt.Errorf("Codec: JSON: %w", err)
+		}
+	}
+	return nil
 }
 
 func (b behind[S]) check() error {

@@ -20,7 +20,7 @@ func URL(address string) (*url.URL, error) {
 		scheme, rest = "http", address
 	}
 	host, path, _ := strings.Cut(rest, "/")
-	if i := strings.LastIndexByte(host, ':'); strings.Count(host, ":") > 1 && host[0] != '[' {
+	if i := strings.LastIndexByte(host, ':'); strings.Count(host, ":") > 1 && !strings.ContainsAny(host, "[@") {
 		if _, err := netip.ParseAddr(host[:i]); err != nil {
 			return nil, errors.New("an IPv6 address needs brackets and a port, as in [fd00::7]:8080")
 		}

@@ -1,0 +1,102 @@
+// Package jsoncheck finds types whose content encoding/json drops without an error.
+package jsoncheck
+
+import (
+	"encoding"
+	"encoding/json"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+)
+
+// Check returns an error if a value of type t is or contains a struct of which nothing survives json.Marshal and
+// json.Unmarshal. Unexported fields beside exported ones pass, since they may be caches. Interfaces are not checked.
+func Check(t reflect.Type) error { return visited{}.check(value{t, false}, "State") }
+
+// value is a type in a position. json.Marshal calls pointer methods only on addressable values.
+type value struct {
+	reflect.Type
+	addressable bool
+}
+
+type visited map[value]bool
+
+// stateless are types with nothing to persist.
+var stateless = []reflect.Type{reflect.TypeFor[sync.Mutex](), reflect.TypeFor[sync.RWMutex](), reflect.TypeFor[sync.Once](), reflect.TypeFor[sync.WaitGroup]()}
+
+func (seen visited) check(v value, path string) error {
+	if seen[v] || slices.Contains(stateless, v.Type) {
+		return nil
+	}
+	seen[v] = true
+	pointer := reflect.PointerTo(v.Type)
+	marshals := isMarshaler(v.Type) || v.addressable && isMarshaler(pointer)
+	if marshals && isUnmarshaler(pointer) {
+		return nil
+	}
+	switch v.Kind() {
+	case reflect.Pointer:
+		return seen.check(value{v.Elem(), true}, path)
+	case reflect.Slice, reflect.Array, reflect.Map:
+		return seen.check(value{v.Elem(), v.Kind() == reflect.Slice || v.Kind() == reflect.Array && v.addressable}, path+"[]")
+	case reflect.Struct:
+	default:
+		return nil
+	}
+	stored, dropped := fields(v, nil)
+	for _, f := range stored {
+		if err := seen.check(f.value, path+"."+f.name); err != nil {
+			return err
+		}
+	}
+	switch {
+	case len(stored) > 0 || !dropped:
+		return nil
+	case marshals:
+		return fmt.Errorf("%s (%v) has only unexported fields, so it would not be restored; implement json.Unmarshaler", path, v.Type)
+	case isMarshaler(pointer):
+		return fmt.Errorf("%s (%v) would be stored as {}, because its marshal method has a pointer receiver; use %v, or a value receiver", path, v.Type, pointer)
+	}
+	return fmt.Errorf("%s (%v) has only unexported fields and would be stored as {}; export them, implement json.Marshaler and json.Unmarshaler, or tag fields that need not persist with `json:\"-\"`", path, v.Type)
+}
+
+type field struct {
+	value
+	name string
+}
+
+// fields returns the fields that encoding/json stores, including promoted ones, and whether it skips any data that is
+// not tagged to be skipped. outer are the structs that embed v.
+func fields(v value, outer []reflect.Type) (stored []field, dropped bool) {
+	if slices.Contains(outer, v.Type) {
+		return nil, false
+	}
+	for f := range v.Fields() {
+		tag, target := f.Tag.Get("json"), value{f.Type, v.addressable}
+		if f.Type.Kind() == reflect.Pointer {
+			target = value{f.Type.Elem(), true}
+		}
+		embedded := f.Anonymous && target.Kind() == reflect.Struct
+		switch name, _, _ := strings.Cut(tag, ","); {
+		case tag == "-" || f.Name == "_" || f.Type.Size() == 0 || slices.Contains(stateless, target.Type):
+		case embedded && name == "":
+			s, d := fields(target, append(outer, v.Type))
+			stored, dropped = append(stored, s...), dropped || d
+		case embedded || f.IsExported():
+			stored = append(stored, field{target, f.Name})
+		default:
+			dropped = true
+		}
+	}
+	return stored, dropped
+}
+
+func isMarshaler(t reflect.Type) bool {
+	return t.Implements(reflect.TypeFor[json.Marshaler]()) || t.Implements(reflect.TypeFor[encoding.TextMarshaler]())
+}
+
+func isUnmarshaler(t reflect.Type) bool {
+	return t.Implements(reflect.TypeFor[json.Unmarshaler]()) || t.Implements(reflect.TypeFor[encoding.TextUnmarshaler]())
+}
