@@ -9,6 +9,8 @@ import (
 	"iter"
 	"slices"
 	"sync"
+
+	"github.com/kafkafence/persistence"
 )
 
 // ErrElsewhere means that this member does not serve the key's partition now: persistence.Module.Locate says
@@ -20,7 +22,8 @@ type Answer[S any] struct {
 	Key   string
 	State S
 	There bool // there is a state
-	// Partition and Offset are of the input: all of the key's events below Offset are in the state.
+	// Partition and Offset are of the input: all of the key's events below Offset are in the state. Both are -1
+	// for an absent key under persistence.AnyPartition.
 	Partition int32
 	Offset    int64
 }
@@ -36,25 +39,114 @@ type Answer[S any] struct {
 //
 // Where Run has the flow over several modules, a key may have a state in any. That there is none is said only by a member
 // that serves the key's partition of each.
+//
+// Before it reports a key as absent, a member that does not serve all partitions verifies the partitioner, which may
+// ask the brokers (persistence.Placement.Verify). If that fails, the error is both ErrElsewhere and
+// persistence.ErrPartitioner: call Find on all members.
 func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
-	none, missing, groups := Answer[S]{Key: key}, 0, f.serving.mostGroups()
-	for _, d := range f.serving.all() {
-		if !f.ownKey && !d.p.HasKey([]byte(key)) {
-			continue
-		}
-		got, failed := d.get(ctx, key)
-		switch {
-		case errors.Is(failed, ErrElsewhere):
-		case got.There || failed != nil:
-			return got, failed
-		case !f.ownKey: // unless another module has it
+	none, missing, why := Answer[S]{Key: key}, 0, ErrElsewhere
+	groups := f.serving.mostGroups()
+	for placement, drivers := range f.serving.byModule() {
+		switch got, err := f.getInModule(ctx, key, placement, drivers); {
+		case errors.Is(err, persistence.ErrPartitioner):
+			why = err
+		case errors.Is(err, ErrElsewhere):
+		case got.There || err != nil:
+			return got, err
+		default: // unless another module has it
 			none, missing = got, missing+1
 		}
 	}
 	if missing == 0 || missing < groups {
-		return Answer[S]{Key: key}, fmt.Errorf("flow: key %q: %w", key, ErrElsewhere)
+		return Answer[S]{Key: key}, fmt.Errorf("flow: key %q: %w", key, why)
 	}
 	return none, nil
+}
+
+// getInModule is Get for one module's partitions. The assumed partition goes first: after partitions were added,
+// another one may have an older state of the key.
+func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persistence.Placement, drivers []*driver[S]) (Answer[S], error) {
+	none := Answer[S]{Key: key, Partition: -1, Offset: -1}
+	if !f.ownKey {
+		none.Partition = placement.PartitionOf([]byte(key))
+	}
+	if assumed := none.Partition; assumed >= 0 {
+		err := ErrElsewhere
+		for _, d := range drivers { // an ownership that is ending may be listed beside its successor
+			if d.p.ID() == assumed && errors.Is(err, ErrElsewhere) {
+				none, err = d.get(ctx, key)
+			}
+		}
+		if none.There || err != nil {
+			return none, err
+		}
+	}
+	got, searched, err := find(ctx, key, drivers)
+	switch {
+	case got.There || err != nil:
+		return got, err
+	case f.ownKey:
+		return none, ErrElsewhere
+	case len(searched) == placement.Partitions():
+		return none, nil
+	case none.Partition < 0:
+		err = persistence.ErrPartitioner
+	default:
+		err = placement.Verify(ctx)
+	}
+	if err != nil {
+		return none, fmt.Errorf("%w, or may not be: %w", ErrElsewhere, err)
+	}
+	return none, nil
+}
+
+// Find looks for a key in all partitions that this member serves, whatever the partitioner. It blocks as Get does.
+// If it finds no state, it returns the partitions that it searched, sorted; the key is absent once all members'
+// results cover all partitions. It never returns ErrElsewhere.
+func (f *Flow[S]) Find(ctx context.Context, key string) (answer Answer[S], searched []int32, err error) {
+	return find(ctx, key, f.serving.all())
+}
+
+func find[S any](ctx context.Context, key string, drivers []*driver[S]) (_ Answer[S], searched []int32, _ error) {
+	for _, d := range drivers {
+		if !d.workers[shard([]byte(key), len(d.workers))].lacks(key) {
+			got, err := d.get(ctx, key)
+			if errors.Is(err, ErrElsewhere) {
+				continue
+			}
+			if got.There || err != nil {
+				return got, nil, err
+			}
+		}
+		searched = append(searched, d.p.ID())
+	}
+	slices.Sort(searched)
+	return Answer[S]{Key: key}, slices.Compact(searched), nil
+}
+
+// lacks reports, without waiting for a transaction, that a key has no committed state. A deleted key keeps its entry
+// until the tombstone is committed.
+func (w *worker[S]) lacks(key string) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return !w.dismissed && w.keys[key] == nil
+}
+
+// checkPlacement reports the recovered keys as evidence about the partitioner. The workers must not run yet.
+func (d *driver[S]) checkPlacement() {
+	if d.f.ownKey {
+		d.p.Placement().IgnoreRecordKeys()
+		return
+	}
+	d.p.Placement().Observe(d.p.ID(), func(yield func(string) bool) {
+		for _, w := range d.workers {
+			for key, e := range w.keys {
+				if e.exists() && !yield(key) {
+					return
+				}
+			}
+		}
+	})
 }
 
 // All goes through all states that this member has when it begins, partition by partition. Each is as Get gives it, and
@@ -308,8 +400,18 @@ func (s *servers[S]) all() (all []*driver[S]) {
 	return all
 }
 
-// serve has a partition asked, until it is over.
+// byModule groups the partitions by their module's Placement.
+func (s *servers[S]) byModule() map[*persistence.Placement][]*driver[S] {
+	modules := make(map[*persistence.Placement][]*driver[S])
+	for _, d := range s.all() {
+		modules[d.p.Placement()] = append(modules[d.p.Placement()], d)
+	}
+	return modules
+}
+
+// serve makes a recovered partition available to queries until over is called. Call it before the workers start.
 func (s *servers[S]) serve(d *driver[S]) (over func()) {
+	d.checkPlacement()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.live == nil {

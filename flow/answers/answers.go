@@ -12,11 +12,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/kafkafence/persistence"
@@ -27,11 +25,11 @@ import (
 // member has the key, it asks that one, once. Partition and offset of the input, as flow.Answer has them, are in
 // the headers Persistence-Partition and Persistence-Offset.
 //
-// With a flow.Spec.Key of one's own a key may be in any partition. Where the first member that is asked does not have it,
-// all are, and a 404 says that none has it, without those headers. It takes a persistence.Address for each member.
+// With a flow.Spec.Key, or keys that contradict persistence.InputPartitioner, a key may be in any partition. All members
+// are asked then, and a 404 without those headers says that none has it. Each member needs a persistence.Address.
 //
-// Status: 404 if the key has no state; 503 with Retry-After while its partition changes hands or recovers; 502 if the
-// member that has it does not answer.
+// Status: 404 if the key has no state; 503 with Retry-After while its partition is reassigned or recovers; 502 if the
+// owner does not answer, or the response is incomplete or not this handler's. The owner's 401 and 403 are passed on.
 type Handler[S any] struct {
 	Flow   *flow.Flow[S]       // required
 	Module *persistence.Module // that the flow runs over, and no other; required
@@ -40,18 +38,11 @@ type Handler[S any] struct {
 	// Forward names headers of the request that go on to another member, such as Authorization. By default
 	// none do.
 	Forward []string
-	// Client asks other members. The default is http.DefaultClient.
+	// Client asks other members. The default is http.DefaultClient. Redirects are never followed.
 	Client *http.Client
 	// Patience bounds each answer; the default is 5 s.
 	Patience time.Duration
 }
-
-const (
-	partitionHeader = "Persistence-Partition"
-	offsetHeader    = "Persistence-Offset"
-	forwardedHeader = "Persistence-Forwarded" // by whom: it is not done again
-	maxBody         = 64 << 20                // what a state can have, by far
-)
 
 // ServeHTTP implements http.Handler.
 func (h *Handler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -67,125 +58,134 @@ func (h *Handler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), h.patience())
 	defer cancel()
-	a, err := h.Flow.Get(ctx, key)
-	switch {
+	w.Header().Set(groupHeader, h.group())
+	switch a, err := h.Flow.Get(ctx, key); {
+	case r.Header.Get(forwardedHeader) != "" && errors.Is(err, flow.ErrElsewhere),
+		r.Header.Get(searchHeader) != "" && err == nil && !a.There:
+		h.searchForPeer(ctx, w, r, key, errors.Is(err, persistence.ErrPartitioner))
+	case errors.Is(err, persistence.ErrPartitioner):
+		h.search(ctx, w, r, key, misplacedKeys)
 	case errors.Is(err, flow.ErrElsewhere):
 		h.forward(ctx, w, r, key)
-	case err != nil && ctx.Err() != nil: // also if who asked has gone
-		later(w, err)
 	case err != nil:
-		http.Error(w, err.Error(), http.StatusInternalServerError)
+		writeError(w, localFailure(ctx, err))
 	default:
-		h.tell(w, key, a)
+		h.writeAnswer(w, a)
 	}
 }
 
-func later(w http.ResponseWriter, why error) {
-	w.Header().Set("Retry-After", "1")
-	http.Error(w, why.Error(), http.StatusServiceUnavailable)
-}
-
-func (h *Handler[S]) tell(w http.ResponseWriter, key string, a flow.Answer[S]) {
+func (h *Handler[S]) writeAnswer(w http.ResponseWriter, a flow.Answer[S]) {
 	w.Header().Set(partitionHeader, strconv.Itoa(int(a.Partition)))
 	w.Header().Set(offsetHeader, strconv.FormatInt(a.Offset, 10))
 	if !a.There {
-		http.Error(w, fmt.Sprintf("key %q has no state", key), http.StatusNotFound)
+		http.Error(w, fmt.Sprintf("key %q has no state", a.Key), http.StatusNotFound)
 		return
 	}
 	body, kind, err := h.encode(a.State)
 	if err != nil {
-		http.Error(w, fmt.Sprintf("the state of key %q cannot be encoded: %v", key, err), http.StatusInternalServerError)
+		http.Error(w, fmt.Sprintf("the state of key %q cannot be encoded: %v", a.Key, err), http.StatusInternalServerError)
 		return
 	}
 	w.Header().Set("Content-Type", kind)
+	w.Header().Set(lengthHeader, strconv.Itoa(len(body)))
 	_, _ = w.Write(body)
 }
 
-// forward asks the member that has the key, for the same address.
+// forward asks the owner of the key's assumed partition.
 func (h *Handler[S]) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
-	if r.Header.Get(forwardedHeader) != "" {
-		setPartitions(w.Header(), h.without(ctx, key))
-		later(w, fmt.Errorf("key %q is in no partition that this member serves now", key))
-		return
-	}
-	at, err := h.Module.Locate(ctx, []byte(key))
-	switch {
+	switch at, err := h.Module.Locate(ctx, []byte(key)); {
+	case errors.Is(err, persistence.ErrPartitioner):
+		h.search(ctx, w, r, key, misplacedKeys)
 	case err != nil:
-		later(w, err)
-		return
-	case at.Here && slices.Contains(h.without(ctx, key), at.Partition):
-		h.seek(ctx, w, r, key)
-		return
+		writeError(w, err)
 	case at.Here:
-		later(w, fmt.Errorf("partition %d is changing hands", at.Partition))
-		return
+		if _, served := h.Flow.After(ctx, "", 0); slices.Contains(served, at.Partition) {
+			h.search(ctx, w, r, key, customKeys)
+		} else {
+			writeError(w, fmt.Errorf("partition %d is recovering or being reassigned", at.Partition))
+		}
 	case at.Address == "":
-		later(w, fmt.Errorf("partition %d is served by a member without persistence.Address, or by nobody", at.Partition))
-		return
+		writeError(w, fmt.Errorf("partition %d has no owner now, or its owner has no persistence.Address", at.Partition))
+	default:
+		h.askOwner(ctx, w, r, key, at)
 	}
-	answer, err := h.ask(ctx, r, at.Address)
+}
+
+func (h *Handler[S]) askOwner(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, at persistence.Location) {
+	switch got, err := h.ask(ctx, r, at.Address, peerRequest{method: r.Method, uri: requestURI(r), proof: partitionHeader}); {
+	case err != nil:
+		writeError(w, err)
+	case slices.Contains(got.partitions(partitionsHeader), at.Partition):
+		h.search(ctx, w, r, key, customKeys)
+	case slices.Contains(got.partitions(searchedHeader), at.Partition),
+		got.status == http.StatusNotFound && got.isLegacy() && h.Module.Placement().Verify(ctx) != nil:
+		h.search(ctx, w, r, key, misplacedKeys)
+	default:
+		got.relay(w)
+	}
+}
+
+// searchReason is why a key may be in any partition.
+type searchReason int
+
+const (
+	customKeys    searchReason = iota // flow.Spec.Key
+	misplacedKeys                     // persistence.ErrPartitioner; legacy members do not search for these
+)
+
+// searchForPeer answers another member's request for a key that Get did not find.
+func (h *Handler[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, misplaced bool) {
+	switch a, searched, err := h.Flow.Find(ctx, key); {
+	case err != nil:
+		writeError(w, localFailure(ctx, err))
+	case a.There && r.Header.Get(searchHeader) != "":
+		h.writeAnswer(w, a)
+	default:
+		setPartitions(w.Header(), searchedHeader, searched)
+		if !misplaced { // a legacy member would start a search that skips its own partitions
+			setPartitions(w.Header(), partitionsHeader, searched)
+		}
+		writeError(w, fmt.Errorf("key %q is in no partition that this member serves now", key))
+	}
+}
+
+// search asks all members for a key. It answers 404 only if every partition was searched.
+func (h *Handler[S]) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, reason searchReason) {
+	local, searched, err := h.Flow.Find(ctx, key)
 	if err != nil {
-		http.Error(w, fmt.Sprintf("the member that has partition %d: %v", at.Partition, err), http.StatusBadGateway)
+		writeError(w, localFailure(ctx, err))
 		return
 	}
-	defer answer.Body.Close()
-	if slices.Contains(partitionsOf(answer.Header), at.Partition) {
-		h.seek(ctx, w, r, key)
+	if local.There {
+		h.writeAnswer(w, local)
 		return
 	}
-	relay(w, answer)
-}
-
-// without are the partitions of this member in which a key was looked for, and is not. If the one that the key's hash
-// gives is among them, the flow goes by other keys than the records', and the key may be in any partition.
-func (h *Handler[S]) without(ctx context.Context, key string) []int32 {
-	_, before, _ := h.Flow.Page(ctx, "", 0)
-	if _, err := h.Flow.Get(ctx, key); !errors.Is(err, flow.ErrElsewhere) {
-		return nil // it has come meanwhile
-	}
-	_, after, _ := h.Flow.Page(ctx, "", 0)
-	return slices.DeleteFunc(before, func(id int32) bool { return !slices.Contains(after, id) })
-}
-
-// seek asks all other members for a key that may be in any partition.
-func (h *Handler[S]) seek(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
 	all, err := h.Module.Locations(ctx)
 	if err != nil {
-		later(w, err)
+		writeError(w, err)
 		return
 	}
-	without := h.without(ctx, key)
-	got, err := askAll(all, func(address string) (*http.Response, error) { return h.ask(ctx, r, address) })
-	var found *http.Response
-	for _, answer := range got {
-		defer answer.Body.Close()
-		without = append(without, partitionsOf(answer.Header)...)
-		if answer.StatusCode != http.StatusServiceUnavailable && (found == nil || answer.StatusCode == http.StatusOK) {
-			found = answer
+	responses, err := askAll(all, func(address string) (response, error) {
+		return h.ask(ctx, r, address, peerRequest{method: r.Method, uri: requestURI(r), proof: partitionHeader, search: true})
+	})
+	for _, got := range responses {
+		if got.status == http.StatusOK {
+			got.relay(w)
+			return
+		}
+		searched = append(searched, got.partitions(searchedHeader)...)
+		if reason == customKeys {
+			searched = append(searched, got.partitions(partitionsHeader)...)
 		}
 	}
-	unasked := slices.IndexFunc(all, func(at persistence.Location) bool { return !slices.Contains(without, at.Partition) })
-	switch {
-	case found != nil:
-		relay(w, found)
+	switch i := slices.IndexFunc(all, func(at persistence.Location) bool { return !slices.Contains(searched, at.Partition) }); {
 	case err != nil:
-		http.Error(w, fmt.Sprintf("looking for key %q: %v", key, err), http.StatusBadGateway)
-	case unasked >= 0:
-		later(w, fmt.Errorf("partition %d is changing hands, or served by a member without persistence.Address", all[unasked].Partition))
+		writeError(w, fmt.Errorf("searching for key %q: %w", key, err))
+	case i >= 0:
+		writeError(w, fmt.Errorf("partition %d was not searched: it is being reassigned, or its owner has no persistence.Address or runs an older release", all[i].Partition))
 	default:
 		http.Error(w, fmt.Sprintf("key %q has no state", key), http.StatusNotFound)
 	}
-}
-
-// relay gives another member's answer.
-func relay(w http.ResponseWriter, answer *http.Response) {
-	for _, name := range []string{"Content-Type", "Retry-After", partitionHeader, offsetHeader} {
-		if value := answer.Header.Get(name); value != "" {
-			w.Header().Set(name, value)
-		}
-	}
-	w.WriteHeader(answer.StatusCode)
-	_, _ = io.Copy(w, io.LimitReader(answer.Body, maxBody))
 }
 
 func (h *Handler[S]) patience() time.Duration { return cmp.Or(h.Patience, 5*time.Second) }
@@ -196,31 +196,4 @@ func (h *Handler[S]) encode(state S) (body []byte, kind string, err error) {
 	}
 	body, err = json.Marshal(state)
 	return body, "application/json", err
-}
-
-// ask has another member answer a request.
-func (h *Handler[S]) ask(ctx context.Context, r *http.Request, address string) (*http.Response, error) {
-	if !strings.Contains(address, "://") {
-		address = "http://" + address
-	}
-	uri := r.RequestURI // as it came, before a prefix was taken away
-	if !strings.HasPrefix(uri, "/") {
-		uri = r.URL.RequestURI()
-	}
-	ask, err := http.NewRequestWithContext(ctx, r.Method, address+uri, nil)
-	if err != nil {
-		return nil, err
-	}
-	ask.Header.Set(forwardedHeader, "1")
-	for _, name := range append([]string{"Accept"}, h.Forward...) {
-		if values := r.Header.Values(name); len(values) > 0 {
-			ask.Header[http.CanonicalHeaderKey(name)] = values
-		}
-	}
-	answer, err := cmp.Or(h.Client, http.DefaultClient).Do(ask)
-	if err == nil && answer.StatusCode == http.StatusNotFound && answer.Header.Get(partitionHeader) == "" {
-		answer.Body.Close()
-		return nil, errors.New("it does not have this handler") // yet, as while a release is deployed
-	}
-	return answer, err
 }

@@ -389,8 +389,8 @@ func TestBadRequestsAreRefused(t *testing.T) {
 	require.Contains(t, w.Body.String(), "needs {key}")
 }
 
-// JSON has UTF-8 alone: a page would show another key, and the next one would begin at the wrong place.
-func TestKeysThatAreNoTextAreOnNoPage(t *testing.T) {
+// A member of the previous release would take the cursor for the key, and merge pages in the wrong order.
+func TestBinaryKeysAreNotSentToThePreviousRelease(t *testing.T) {
 	persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
 		h := newHosts()
 		m := h.start(c, "a:80")
@@ -398,9 +398,11 @@ func TestKeysThatAreNoTextAreOnNoPage(t *testing.T) {
 		c.Produce(&kgo.Record{Key: []byte("k\xff"), Value: []byte("1")})
 		c.Settle(m)
 		w := httptest.NewRecorder()
-		h.of["a:80"].ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/counts", nil))
+		r := httptest.NewRequest(http.MethodGet, "/counts", nil)
+		r.Header.Set("Persistence-Forwarded", "1")
+		h.of["a:80"].ServeHTTP(w, r)
 		require.Equal(t, http.StatusInternalServerError, w.Code)
-		require.Contains(t, w.Body.String(), `"k\xff" is not UTF-8`)
+		require.Contains(t, w.Body.String(), "is not UTF-8")
 		require.NoError(t, m.Stop())
 	})
 }
@@ -408,15 +410,14 @@ func TestKeysThatAreNoTextAreOnNoPage(t *testing.T) {
 // What does not pass by itself is no reason to ask again, whichever member says it.
 func TestAnotherMembersFailureIsPassedOn(t *testing.T) {
 	onTwo(t, func(c *persistencetest.Cluster, h *hosts, a, b *persistencetest.Member) {
-		c.Produce(&kgo.Record{Key: []byte("k\xff"), Value: []byte("1")})
-		c.Settle(a, b)
-		for _, host := range []string{"a:80", "b:80"} {
-			w := httptest.NewRecorder()
-			h.of[host].ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/counts", nil))
-			require.Equal(t, http.StatusInternalServerError, w.Code, "%s: %s", host, w.Body)
-			require.Contains(t, w.Body.String(), `"k\xff" is not UTF-8`)
-			require.Empty(t, w.Header().Get("Retry-After"))
-		}
+		h.of["b:80"] = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			http.Error(w, "the state cannot be encoded", http.StatusInternalServerError)
+		})
+		w := httptest.NewRecorder()
+		h.of["a:80"].ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/counts", nil))
+		require.Equal(t, http.StatusInternalServerError, w.Code, w.Body)
+		require.Contains(t, w.Body.String(), "the state cannot be encoded")
+		require.Empty(t, w.Header().Get("Retry-After"))
 	})
 }
 

@@ -1,23 +1,18 @@
 package answers
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
-	"unicode/utf8"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow"
 )
 
 // Pages answers GET with the states of all keys, whichever members have them, in the order of the keys' bytes:
@@ -27,10 +22,10 @@ import (
 //	{"states": [{"key": "ann", "partition": 3, "offset": 1042, "state": {...}}], "next": "ann"}
 //
 // With next there are more, for ?after=ann. ?limit= says how many come at most: 100 by default, and up to 1,000. States
-// change from page to page, and so may keys. Encode has to make JSON, and keys have to be UTF-8, as JSON is.
+// change from page to page, and so may keys. Encode has to make JSON. A key that is not UTF-8 has its bytes in
+// "key_base64"; "key" and "next" then hold a cursor that ?after= accepts.
 //
-// Status: 503 with Retry-After while a partition changes hands or recovers; 502 if a member does not answer; 500 for a
-// key that is not UTF-8, and for a state that cannot be read or is not JSON.
+// Status: as for Handler; 500 for a state that cannot be read or is not JSON.
 func (h *Handler[S]) Pages() http.Handler { return pages[S]{h} }
 
 type pages[S any] struct{ *Handler[S] }
@@ -49,13 +44,12 @@ type State struct {
 	Partition int32           `json:"partition"`
 	Offset    int64           `json:"offset"`
 	State     json.RawMessage `json:"state"`
+	BinaryKey []byte          `json:"key_base64,omitempty"` // the key, if it is not UTF-8
 }
 
 const (
-	partitionsHeader = "Persistence-Partitions" // that are in a member's own page, or do not have the key
-	mostStates       = 1000
-	pageBytes        = 8 << 20 // then a page ends
-	maxWhy           = 64 << 10
+	mostStates = 1000
+	pageBytes  = 8 << 20 // then a page ends
 )
 
 func (h pages[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -75,22 +69,36 @@ func (h pages[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), h.patience())
 	defer cancel()
-	p, err := h.own(ctx, query.Get("after"), limit)
-	if err == nil && r.Header.Get(forwardedHeader) == "" {
-		p, err = h.join(ctx, r, p, limit)
+	w.Header().Set(groupHeader, h.group())
+	after, forwarded := query.Get("after"), r.Header.Get(forwardedHeader) != ""
+	if !forwarded { // members send each other the key itself, which legacy members understand too
+		after = decodeCursor(after)
 	}
-	var why *failure
-	switch {
-	case errors.As(err, &why):
-		http.Error(w, err.Error(), why.status)
-		return
-	case err != nil:
-		later(w, err)
+	p, err := h.own(ctx, after, limit)
+	if err == nil && !forwarded {
+		p, err = h.join(ctx, r, withAfter(requestURI(r), query, after), p, limit)
+	}
+	if err != nil {
+		writeError(w, err)
 		return
 	}
-	setPartitions(w.Header(), p.partitions)
+	if binary := p.encodeKeys(); binary && forwarded && r.Header.Get(groupHeader) == "" {
+		http.Error(w, "a key is not UTF-8, and the requesting member's release cannot list it; ask an upgraded member", http.StatusInternalServerError)
+		return
+	}
+	setPartitions(w.Header(), partitionsHeader, p.partitions)
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(p)
+}
+
+// withAfter returns a URI with its after parameter replaced.
+func withAfter(uri string, query url.Values, after string) string {
+	if query.Get("after") == after {
+		return uri
+	}
+	query.Set("after", after)
+	path, _, _ := strings.Cut(uri, "?")
+	return path + "?" + query.Encode()
 }
 
 // own is this member's page.
@@ -101,33 +109,27 @@ func (h pages[S]) own(ctx context.Context, after string, limit int) (p Page, err
 	size := 0
 	for a, err := range states {
 		if err != nil {
-			if !errors.Is(err, flow.ErrElsewhere) && ctx.Err() == nil {
-				err = &failure{http.StatusInternalServerError, err}
-			}
-			return p, err
+			return p, localFailure(ctx, err)
 		}
 		if len(p.States) == limit || size > pageBytes {
 			p.Next = p.States[len(p.States)-1].Key
 			break
-		}
-		if !utf8.ValidString(a.Key) {
-			return p, &failure{http.StatusInternalServerError, fmt.Errorf("key %q is not UTF-8, and so not for JSON: ask for single keys", a.Key)}
 		}
 		body, _, err := h.encode(a.State)
 		if err == nil && body != nil && !json.Valid(body) { // nil is null
 			err = errors.New("what Encode makes of it is not JSON")
 		}
 		if err != nil {
-			return p, &failure{http.StatusInternalServerError, fmt.Errorf("the state of key %q cannot be encoded: %w", a.Key, err)}
+			return p, &failure{status: http.StatusInternalServerError, error: fmt.Errorf("the state of key %q cannot be encoded: %w", a.Key, err)}
 		}
 		size += len(body)
-		p.States = append(p.States, State{a.Key, a.Partition, a.Offset, body})
+		p.States = append(p.States, State{Key: a.Key, Partition: a.Partition, Offset: a.Offset, State: body})
 	}
 	return p, nil
 }
 
 // join adds the pages of all other members.
-func (h pages[S]) join(ctx context.Context, r *http.Request, own Page, limit int) (Page, error) {
+func (h pages[S]) join(ctx context.Context, r *http.Request, uri string, own Page, limit int) (Page, error) {
 	all, err := h.Module.Locations(ctx)
 	if err == nil && len(all) == 0 {
 		err = errors.New("the module does not run yet")
@@ -135,85 +137,34 @@ func (h pages[S]) join(ctx context.Context, r *http.Request, own Page, limit int
 	if err != nil {
 		return own, err
 	}
-	got, err := askAll(all, func(address string) (Page, error) { return h.page(ctx, r, address) })
+	got, err := askAll(all, func(address string) (Page, error) { return h.page(ctx, r, address, uri) })
 	if err != nil {
 		return own, err
 	}
 	return merge(append(got, own), all, limit)
 }
 
-// askAll asks all other members, side by side. The error is that of one that has not answered.
-func askAll[A any](all []persistence.Location, ask func(address string) (A, error)) (got []A, err error) {
-	others := make(map[string]bool)
-	for _, at := range all {
-		if !at.Here && at.Address != "" {
-			others[at.Address] = true
-		}
-	}
-	var mu sync.Mutex
-	var asking sync.WaitGroup
-	for address := range others {
-		asking.Go(func() {
-			a, e := ask(address)
-			mu.Lock()
-			defer mu.Unlock()
-			if err = cmp.Or(err, e); e == nil {
-				got = append(got, a)
-			}
-		})
-	}
-	asking.Wait()
-	return got, err
-}
-
-// page asks another member for its own.
-func (h pages[S]) page(ctx context.Context, r *http.Request, address string) (p Page, err error) {
-	get := r.Clone(ctx) // also for HEAD
-	get.Method = http.MethodGet
-	answer, err := h.ask(ctx, get, address)
+// page fetches another member's own page.
+func (h pages[S]) page(ctx context.Context, r *http.Request, address, uri string) (p Page, err error) {
+	got, err := h.ask(ctx, r, address, peerRequest{method: http.MethodGet, uri: uri, proof: partitionsHeader})
 	if err != nil {
-		return p, &failure{http.StatusBadGateway, fmt.Errorf("the member at %s: %w", address, err)}
+		return p, err
 	}
-	defer answer.Body.Close()
-	switch answer.StatusCode {
-	case http.StatusOK:
-	case http.StatusInternalServerError:
-		why, _ := io.ReadAll(io.LimitReader(answer.Body, maxWhy))
-		return p, &failure{answer.StatusCode, fmt.Errorf("the member at %s: %s", address, bytes.TrimSpace(why))}
-	default:
-		return p, fmt.Errorf("the member at %s: %s", address, answer.Status)
+	if got.status != http.StatusOK {
+		return p, fmt.Errorf("the member at %s: %w", address, got.asError())
 	}
-	p.partitions = partitionsOf(answer.Header)
-	if err := json.NewDecoder(http.MaxBytesReader(nil, answer.Body, maxBody)).Decode(&p); err != nil {
-		return p, &failure{http.StatusBadGateway, fmt.Errorf("the member at %s: %w", address, err)}
+	if err = json.Unmarshal(got.body, &p); err == nil && p.States == nil {
+		err = errors.New(`the response lacks "states"`)
+	}
+	if err != nil {
+		return p, &failure{status: http.StatusBadGateway, error: fmt.Errorf("the member at %s: %w", address, err)}
+	}
+	p.partitions = got.partitions(partitionsHeader)
+	if !got.isLegacy() {
+		p.decodeKeys()
 	}
 	return p, nil
 }
-
-func setPartitions(h http.Header, partitions []int32) {
-	var ids []string
-	for _, id := range partitions {
-		ids = append(ids, strconv.Itoa(int(id)))
-	}
-	h.Set(partitionsHeader, strings.Join(ids, ","))
-}
-
-func partitionsOf(h http.Header) (partitions []int32) {
-	for id := range strings.SplitSeq(h.Get(partitionsHeader), ",") {
-		if n, err := strconv.ParseInt(id, 10, 32); err == nil {
-			partitions = append(partitions, int32(n))
-		}
-	}
-	return partitions
-}
-
-// failure is an error that does not pass by itself.
-type failure struct {
-	status int
-	error
-}
-
-func (e *failure) Unwrap() error { return e.error }
 
 // merge makes one page of the members'. What comes after the end of any of theirs waits for the next one.
 func merge(got []Page, all []persistence.Location, limit int) (p Page, err error) {

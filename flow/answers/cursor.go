@@ -1,0 +1,50 @@
+package answers
+
+import (
+	"encoding/base64"
+	"strings"
+	"unicode/utf8"
+)
+
+// cursorPrefix marks an encoded key. It sorts before letters and digits, so that a legacy member, which takes a cursor
+// for a key, repeats such keys instead of skipping them.
+const cursorPrefix = "-base64-"
+
+// encodeCursor returns text for a key that JSON can carry, and that decodeCursor reverses.
+func encodeCursor(key string) string {
+	if utf8.ValidString(key) && decodeCursor(key) == key {
+		return key
+	}
+	return cursorPrefix + base64.RawURLEncoding.EncodeToString([]byte(key))
+}
+
+// decodeCursor returns a cursor's key. Any other text is a key itself.
+func decodeCursor(cursor string) string {
+	if encoded, ok := strings.CutPrefix(cursor, cursorPrefix); ok {
+		if key, err := base64.RawURLEncoding.DecodeString(encoded); err == nil {
+			return string(key)
+		}
+	}
+	return cursor
+}
+
+// encodeKeys makes a page's keys valid UTF-8, and reports whether any was not.
+func (p *Page) encodeKeys() (binary bool) {
+	for i := range p.States {
+		if s := &p.States[i]; !utf8.ValidString(s.Key) {
+			s.Key, s.BinaryKey, binary = encodeCursor(s.Key), []byte(s.Key), true
+		}
+	}
+	p.Next = encodeCursor(p.Next)
+	return binary
+}
+
+// decodeKeys reverses encodeKeys.
+func (p *Page) decodeKeys() {
+	for i := range p.States {
+		if s := &p.States[i]; s.BinaryKey != nil {
+			s.Key, s.BinaryKey = string(s.BinaryKey), nil
+		}
+	}
+	p.Next = decodeCursor(p.Next)
+}

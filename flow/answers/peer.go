@@ -1,0 +1,203 @@
+package answers
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/address"
+)
+
+// The protocol between members. Legacy members, of earlier releases, know only the first four headers.
+const (
+	partitionHeader  = "Persistence-Partition"
+	offsetHeader     = "Persistence-Offset"
+	forwardedHeader  = "Persistence-Forwarded"  // the request must not be forwarded again
+	partitionsHeader = "Persistence-Partitions" // that a page covers, or that lack a key of flow.Spec.Key
+
+	groupHeader    = "Persistence-Group"    // the sender's consumer group, in requests and responses
+	lengthHeader   = "Persistence-Length"   // of a state; unlike Content-Length, it survives proxies and compression
+	searchHeader   = "Persistence-Search"   // the request is for all of the member's partitions
+	searchedHeader = "Persistence-Searched" // partitions that lack the key
+
+	maxBody = 64 << 20
+)
+
+// peerRequest is a request to another member.
+type peerRequest struct {
+	method, uri string
+	proof       string // a response header that shows that this handler answered
+	search      bool
+}
+
+// response is a member's complete response.
+type response struct {
+	status int
+	header http.Header
+	body   []byte
+}
+
+func (h *Handler[S]) group() string {
+	if h.Module == nil {
+		return ""
+	}
+	group, _ := h.Module.Client().OptValue(kgo.ConsumerGroup).(string)
+	return url.QueryEscape(group)
+}
+
+// requestURI is the URI as the client sent it, before any prefix was stripped.
+func requestURI(r *http.Request) string {
+	if strings.HasPrefix(r.RequestURI, "/") {
+		return r.RequestURI
+	}
+	return r.URL.RequestURI()
+}
+
+// ask sends a request on behalf of r. Without an error, the status is 200, 404 or 503.
+func (h *Handler[S]) ask(ctx context.Context, r *http.Request, member string, q peerRequest) (response, error) {
+	got, err := h.roundTrip(ctx, r, member, q)
+	if err == nil {
+		err = got.validate(q, h.group())
+	}
+	if err == nil {
+		return got, nil
+	}
+	if _, classified := errors.AsType[*failure](err); !classified {
+		err = &failure{status: http.StatusBadGateway, error: err}
+	}
+	return response{}, fmt.Errorf("the member at %s: %w", member, err)
+}
+
+func (h *Handler[S]) roundTrip(ctx context.Context, r *http.Request, member string, q peerRequest) (response, error) {
+	base, err := address.URL(member)
+	if err != nil {
+		return response{}, err
+	}
+	request, err := http.NewRequestWithContext(ctx, q.method, base.String()+q.uri, nil)
+	if err != nil {
+		return response{}, err
+	}
+	for _, name := range append([]string{"Accept"}, h.Forward...) {
+		if values := r.Header.Values(name); len(values) > 0 {
+			request.Header[http.CanonicalHeaderKey(name)] = values
+		}
+	}
+	request.Header.Del("Accept-Encoding") // the transport decompresses only what it asked for itself
+	request.Header.Set(forwardedHeader, "1")
+	request.Header.Set(groupHeader, h.group())
+	if q.search {
+		request.Header.Set(searchHeader, "1")
+	}
+	client := *cmp.Or(h.Client, http.DefaultClient)
+	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	got, err := client.Do(request)
+	if err != nil {
+		return response{}, err
+	}
+	defer got.Body.Close()
+	body, err := io.ReadAll(io.LimitReader(got.Body, maxBody+1))
+	if err != nil {
+		return response{}, fmt.Errorf("reading the response: %w", err)
+	}
+	return response{got.StatusCode, got.Header, body}, nil
+}
+
+// validate rejects a response that is an error, is incomplete, or is not from this handler in this group.
+func (r response) validate(q peerRequest, group string) error {
+	if len(r.body) > maxBody {
+		return fmt.Errorf("the response exceeds %d MiB", maxBody>>20)
+	}
+	if other := r.header.Get(groupHeader); other != "" && other != group {
+		return fmt.Errorf("it belongs to group %s, not %s; check persistence.Address", other, group)
+	}
+	switch r.status {
+	case http.StatusServiceUnavailable:
+		return nil
+	case http.StatusUnauthorized, http.StatusForbidden:
+		return &failure{r.status, r.header, fmt.Errorf("status %d; if it needs the caller's credentials, list their headers in Handler.Forward", r.status)}
+	case http.StatusInternalServerError, http.StatusTooManyRequests:
+		return &failure{r.status, r.header, r.asError()}
+	case http.StatusOK, http.StatusNotFound:
+	default:
+		return fmt.Errorf("unexpected status %d; check persistence.Address, Handler.Forward and any proxy between members", r.status)
+	}
+	if len(r.header.Values(q.proof)) == 0 {
+		return fmt.Errorf("status %d without the header %s: it does not serve this handler at this path, or a proxy answered", r.status, q.proof)
+	}
+	if want := r.header.Get(lengthHeader); want != "" && q.method != http.MethodHead && want != strconv.Itoa(len(r.body)) {
+		return fmt.Errorf("the response has %d bytes instead of %s", len(r.body), want)
+	}
+	return nil
+}
+
+func (r response) asError() error {
+	return fmt.Errorf("status %d: %.1000s", r.status, bytes.TrimSpace(r.body))
+}
+
+func (r response) isLegacy() bool { return r.header.Get(groupHeader) == "" }
+
+func (r response) relay(w http.ResponseWriter) {
+	copyHeaders(w.Header(), r.header, "Content-Type", "Retry-After", partitionHeader, offsetHeader)
+	w.WriteHeader(r.status)
+	_, _ = w.Write(r.body)
+}
+
+func (r response) partitions(header string) (partitions []int32) {
+	for id := range strings.SplitSeq(r.header.Get(header), ",") {
+		if n, err := strconv.ParseInt(id, 10, 32); err == nil {
+			partitions = append(partitions, int32(n))
+		}
+	}
+	return partitions
+}
+
+func setPartitions(h http.Header, name string, partitions []int32) {
+	var ids []string
+	for _, id := range partitions {
+		ids = append(ids, strconv.Itoa(int(id)))
+	}
+	h.Set(name, strings.Join(ids, ","))
+}
+
+func copyHeaders(to, from http.Header, names ...string) {
+	for _, name := range names {
+		if values := from.Values(name); len(values) > 0 {
+			to[http.CanonicalHeaderKey(name)] = values
+		}
+	}
+}
+
+// askAll asks all other members, side by side. The error is that of one that has not answered.
+func askAll[A any](all []persistence.Location, ask func(address string) (A, error)) (got []A, err error) {
+	others := make(map[string]bool)
+	for _, at := range all {
+		if !at.Here && at.Address != "" {
+			others[at.Address] = true
+		}
+	}
+	var mu sync.Mutex
+	var asking sync.WaitGroup
+	for address := range others {
+		asking.Go(func() {
+			a, e := ask(address)
+			mu.Lock()
+			defer mu.Unlock()
+			if err = cmp.Or(err, e); e == nil {
+				got = append(got, a)
+			}
+		})
+	}
+	asking.Wait()
+	return got, err
+}
