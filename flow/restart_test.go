@@ -162,6 +162,16 @@ func TestRecoveryReleasesTheMemoryOfDeletedKeys(t *testing.T) {
 		return int64(stats.HeapAlloc)
 	}
 	bubble(t, func(c *persistencetest.Cluster) {
+		memberHeap := func(offset int64) int64 {
+			c.Produce(keyed("k", "event"))
+			m := c.Start(service(counter(nil), persistence.OnMismatch(persistence.ForeignSnapshots, persistence.Accept)))
+			c.Eventually("the event is committed", func() bool { return c.Committed(0) == offset })
+			serving := heap()
+			require.NoError(t, m.Stop())
+			t.Log("the member held", serving-heap(), "bytes")
+			return serving - heap()
+		}
+		empty := memberHeap(1)
 		const keys = 150_000
 		cl, err := kgo.NewClient(c.Kafka()...)
 		require.NoError(t, err)
@@ -173,11 +183,6 @@ func TestRecoveryReleasesTheMemoryOfDeletedKeys(t *testing.T) {
 			require.NoError(t, cl.ProduceSync(context.Background(), rows...).FirstErr())
 		}
 		cl.Close()
-		c.Produce(keyed("k", "event"))
-		m := c.Start(service(counter(nil)))
-		c.Eventually("the event is committed", func() bool { return c.Committed(0) == 1 })
-		serving := heap()
-		require.NoError(t, m.Stop())
-		require.Less(t, serving-heap(), int64(keys*25), "a map slot alone takes 25 bytes")
+		require.Less(t, memberHeap(2)-empty, int64(keys*25), "a map slot alone takes 25 bytes")
 	})
 }

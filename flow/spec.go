@@ -121,7 +121,7 @@ type Flow[S any] struct {
 func New[S any](spec Spec[S]) (*Flow[S], error) {
 	var faults []error
 	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
-	if err := check(spec.Codec); err != nil {
+	if err := errors.Join(check(spec.Codec), checkLossless(spec.Codec)); err != nil {
 		faults = append(faults, err)
 	}
 	if spec.Fold == nil && len(spec.Folds) == 0 {
