@@ -74,6 +74,7 @@ func (c *Collector) follow() persistence.Trace {
 	mismatches := counter("mismatches_total", "Disagreements between offset, snapshots and input that were found, by name and by what was done.", "mismatch", "choice")
 	renewals := counter("producers_renewed_total", "Producers that were replaced.").WithLabelValues()
 	stuck := counter("handlers_stuck_total", "Handlers that were found stuck.").WithLabelValues()
+	expired := counter("merge_wait_expired_total", "Times that MergeWait expired while an open transaction blocked this input.", "topic")
 
 	type outcome struct {
 		took   prometheus.Observer
@@ -87,8 +88,16 @@ func (c *Collector) follow() persistence.Trace {
 	for _, r := range reasons { // a counter that appears with its first event has no increase
 		gone.WithLabelValues(r.name)
 	}
+	consumer := c.module.Client()
 	return persistence.Trace{
-		TakenOver: func(i persistence.TakeoverInfo) { takeovers.WithLabelValues(i.ResumeFrom).Observe(i.Took.Seconds()) },
+		TakenOver: func(i persistence.TakeoverInfo) {
+			takeovers.WithLabelValues(i.ResumeFrom).Observe(i.Took.Seconds())
+			if inputs := consumer.GetConsumeTopics(); len(inputs) > 1 { // known only once the module runs
+				for _, topic := range inputs {
+					expired.WithLabelValues(topic)
+				}
+			}
+		},
 		Mismatch: func(i persistence.MismatchInfo) {
 			mismatches.WithLabelValues(i.Mismatch.String(), i.Choice.String()).Inc()
 		},
@@ -106,10 +115,11 @@ func (c *Collector) follow() persistence.Trace {
 			o.took.Observe(i.Took.Seconds())
 			o.writes.Add(float64(i.Writes))
 		},
-		FenceSurvived:   func(persistence.FenceInfo) { survived.Inc() },
-		Fenced:          func(persistence.FenceInfo) { fatal.Inc() },
-		HandlerStuck:    func(persistence.HandlerStuckError) { stuck.Inc() },
-		ProducerRenewed: func(persistence.RenewInfo) { renewals.Inc() },
+		FenceSurvived:    func(persistence.FenceInfo) { survived.Inc() },
+		Fenced:           func(persistence.FenceInfo) { fatal.Inc() },
+		HandlerStuck:     func(persistence.HandlerStuckError) { stuck.Inc() },
+		ProducerRenewed:  func(persistence.RenewInfo) { renewals.Inc() },
+		MergeWaitExpired: func(i persistence.MergeWaitInfo) { expired.WithLabelValues(i.Topic).Inc() },
 	}
 }
 

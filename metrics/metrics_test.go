@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/testutil"
@@ -82,6 +83,49 @@ func TestAServiceShowsWhatItDoes(t *testing.T) {
 		}
 		require.Positive(t, shown["transaction_duration_seconds committed"])
 		require.Equal(t, shown["transaction_duration_seconds committed"], shown["transaction_records "])
+		require.NoError(t, m.Stop())
+	})
+}
+
+func TestAJoinShowsTheInputThatHoldsItUp(t *testing.T) {
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		c.CreateInput("table")
+		registry := prometheus.NewPedanticRegistry()
+		m := c.Start(func(ctx context.Context, opts ...persistence.Option) error {
+			module, err := persistence.New(append(opts, persistence.Kafka(kgo.ConsumeTopics(c.Input(), "table")), persistence.MergeWait(10*time.Second))...)
+			if err != nil {
+				return err
+			}
+			defer module.Close(context.Background())
+			registry.MustRegister(metrics.New(module))
+			return counts(flow.Stop()).Run(ctx, module)
+		})
+		ofTable := func() map[string]float64 {
+			families, err := registry.Gather()
+			require.NoError(t, err)
+			shown := make(map[string]float64)
+			for _, f := range families {
+				for _, m := range f.Metric {
+					if name, ok := strings.CutPrefix(f.GetName(), "persistence_merge_wait_"); ok && m.Label[len(m.Label)-1].GetValue() == "table" {
+						shown[name] = m.GetGauge().GetValue() + m.GetCounter().GetValue()
+					}
+				}
+			}
+			return shown
+		}
+		event := func() *kgo.Record { return &kgo.Record{Key: []byte("a"), Value: []byte("1")} }
+		c.Produce(event())
+		c.Settle(m)
+		producer, err := kgo.NewClient(append(c.Kafka(), kgo.TransactionalID("open"), kgo.DefaultProduceTopic("table"))...)
+		require.NoError(t, err)
+		defer producer.Close()
+		require.NoError(t, producer.BeginTransaction())
+		require.NoError(t, producer.ProduceSync(context.Background(), event()).FirstErr())
+		c.Produce(event())
+		time.Sleep(6 * time.Second)
+		require.InDeltaMapValues(t, map[string]float64{"seconds": 6, "expired_total": 0}, ofTable(), 0.5)
+		time.Sleep(6 * time.Second)
+		require.Equal(t, map[string]float64{"expired_total": 1}, ofTable())
 		require.NoError(t, m.Stop())
 	})
 }

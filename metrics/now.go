@@ -25,6 +25,7 @@ var (
 	stages    = gauge{"partitions", "Assigned partitions, by how far the member has come with them.", []string{"stage"}}
 	lag       = gauge{"input_lag_offsets", "Offsets of the input that are not done.", []string{"topic", "partition"}}
 	open      = gauge{"input_open_offsets", "Offsets of the input that wait for an open transaction.", []string{"topic", "partition"}}
+	mergeWait = gauge{"merge_wait_seconds", "How long this input has been holding up the other inputs of its partition.", []string{"topic", "partition", "reason"}}
 	waiting   = gauge{"writes_waiting", "Writes that are queued or in flight.", []string{"topic", "partition"}}
 	progress  = gauge{"recovery_progress_ratio", "How much of its snapshots a partition has read, while it recovers.", []string{"topic", "partition"}}
 	remaining = gauge{"recovery_remaining_seconds", "An estimate of how long a partition's recovery goes on.", []string{"topic", "partition"}}
@@ -50,7 +51,7 @@ func (c *Collector) Describe(to chan<- *prometheus.Desc) {
 	for _, e := range c.events {
 		e.Describe(to)
 	}
-	shown := []gauge{ready, joined, stages, lag, open, waiting, progress, remaining}
+	shown := []gauge{ready, joined, stages, lag, open, mergeWait, waiting, progress, remaining}
 	if len(c.flows) > 0 {
 		shown = append(shown, calls, letters, inFlight, keys, unsaved, timersDue)
 	}
@@ -87,6 +88,11 @@ func (c *Collector) collectHealth(show func(g gauge, value float64, labels ...st
 		in[p.Stage]++
 		id := number(p.Partition)
 		show(waiting, float64(p.Waiting), p.Topic, id)
+		if p.Merge != nil {
+			for _, w := range p.Merge.Waits {
+				show(mergeWait, w.Waited.Seconds(), w.Topic, id, w.Reason)
+			}
+		}
 		if r := p.Recovery; p.Stage == persistence.StageRecovery && r != nil && r.Target > r.Start {
 			show(progress, float64(r.Position-r.Start)/float64(r.Target-r.Start), p.Topic, id)
 			show(remaining, r.Left().Seconds(), p.Topic, id)

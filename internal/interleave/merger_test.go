@@ -163,7 +163,7 @@ func (s *simulation) checkRelease(r *kgo.Record) {
 			case o.Partition == r.Partition:
 				require.Greater(s, o.Offset, r.Offset, "offset order")
 			case o.Timestamp.Before(r.Timestamp) || o.Timestamp.Equal(r.Timestamp) && o.Partition < r.Partition:
-				require.Greater(s, e.readable, own.written+limit, "overtook a readable record")
+				require.Greater(s, e.readable, own.written+s.merger.limit, "overtook a readable record")
 				require.Less(s, o.Offset, in.excused, "overtook a record without a report")
 			}
 		}
@@ -177,7 +177,7 @@ func TestOrderDoesNotDependOnDelays(t *testing.T) {
 			for range 2 + s.random.IntN(3) {
 				s.addInput()
 			}
-			s.merger = New(len(s.inputs), limit)
+			s.merger = New(len(s.inputs), []time.Duration{time.Millisecond, limit, 3 * refreshInterval}[seed%3])
 			for len(s.events) > 0 {
 				e := s.events[0]
 				s.events, s.now = s.events[1:], e.at
