@@ -164,7 +164,8 @@ func TestRecoveryReleasesTheMemoryOfDeletedKeys(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		memberHeap := func(offset int64) int64 {
 			c.Produce(keyed("k", "event"))
-			m := c.Start(service(counter(nil), persistence.OnMismatch(persistence.ForeignSnapshots, persistence.Accept)))
+			// Fetches are small, because kfake keeps each connection's largest response in this heap.
+			m := c.Start(service(counter(nil), persistence.RecoveryMaxBytes(2<<20), persistence.OnMismatch(persistence.ForeignSnapshots, persistence.Accept)))
 			c.Eventually("the event is committed", func() bool { return c.Committed(0) == offset })
 			serving := heap()
 			require.NoError(t, m.Stop())
