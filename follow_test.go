@@ -124,7 +124,7 @@ func TestATableWhoseTopicIsGoneIsLookedForNowAndThen(t *testing.T) {
 		n := w.NewNetwork()
 		looks := func() (all int) {
 			for _, e := range n.Log(0) {
-				if r, is := e.Request.(*kmsg.MetadataRequest); is && r.IncludeTopicAuthorizedOperations {
+				if _, is := e.Request.(*kmsg.MetadataRequest); is {
 					all++
 				}
 			}
@@ -138,9 +138,7 @@ func TestATableWhoseTopicIsGoneIsLookedForNowAndThen(t *testing.T) {
 		}
 		_, err := kadm.NewClient(w.Admin).DeleteTopic(w.Ctx, w.State)
 		require.NoError(t, err)
-		for partition := range 3 {
-			w.Eventually("it is known", func() bool { return c.log.Has("reading it anew", fmt.Sprintf("partition=%d ", partition)) })
-		}
+		w.Eventually("it is known", func() bool { return c.log.Has("the table is stale", "[0 1 2]") })
 		before := looks()
 		time.Sleep(time.Minute)
 		require.InDelta(t, 12, looks()-before, 1, "one every five seconds")

@@ -23,12 +23,12 @@ func TestATableTakesAllOptionsOfAModule(t *testing.T) {
 				for _, one := range given()[o.Name] {
 					opts = append(opts, one, named{one}, &named{one})
 				}
-				f, err := newFollower(Table{Topic: "customers"}, opts)
+				cl, err := newTableClient(opts)
 				require.NoError(t, err)
-				defer f.close()
-				group, _ := f.consumer.GroupMetadata()
+				defer cl.Close()
+				group, _ := cl.GroupMetadata()
 				require.Empty(t, group)
-				require.Zero(t, f.reader.OptValue(kgo.MinVersions), "some fetches are of an older version")
+				require.Zero(t, cl.OptValue(kgo.MinVersions), "some fetches are of an older version")
 			})
 		})
 	}

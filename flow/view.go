@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/rows"
 )
 
 // Table says what a View is of.
@@ -28,6 +29,15 @@ type Table[S any] struct {
 	Changed func(key string, state S, there bool)
 	// Logger is slog.Default() by default.
 	Logger *slog.Logger
+	// Undecodable is the policy for a key whose latest row the codec rejects. Rows that were already replaced or deleted
+	// do not count. If it returns nil, the key is absent from the view until it is written again. An error ends View.Run,
+	// which is the default. Calls are sequential, and are repeated when a partition is reloaded.
+	Undecodable func(key string, err error) error
+	// MaxStaleness makes View.Ready fail while ViewStatus.Staleness is above it. It must be at least 10 seconds. The
+	// default, 0, is no limit.
+	MaxStaleness time.Duration
+	// StallTimeout is how long View.Run retries without progress before the view is first ready. The default is 3 minutes.
+	StallTimeout time.Duration
 }
 
 // View is a read-only copy of a table that somebody else writes to, all of it, in memory. It has what
@@ -40,19 +50,20 @@ type View[S any] struct {
 	sound  context.Context         // until the table's functions end the view; its cause is why
 	breaks context.CancelCauseFunc // ends it, and Run
 
-	mu    sync.RWMutex
-	rows  map[string]row[S]
-	anew  map[int32]map[string]row[S] // of partitions that are being read anew
-	told  map[string][]news[S]        // keys that Changed is being told of, each with what came meanwhile
-	began bool
-	err   error // of Run; read after ended
+	policy chan struct{} // held while Table.Undecodable is applied
+	err    error         // of Run; read after ended
+
+	mu         sync.RWMutex
+	rows       *rows.Table[S]
+	partitions map[int32]persistence.TableProgress
+	told       map[string][]news[S] // keys with a call of Changed in progress, and their later changes
+	untold     []news[S]            // changes that the current update must pass to Changed
+	began      time.Time            // when Run was called
+	expired    time.Time            // when tombstones were last expired
 }
 
-type row[S any] struct {
-	state     S
-	partition int32
-	at        time.Time // when it was written
-}
+// minMaxStaleness is above the staleness of a healthy view.
+const minMaxStaleness = 10 * time.Second
 
 // news is a change of a row, for Changed.
 type news[S any] struct {
@@ -67,37 +78,45 @@ func NewView[S any](t Table[S]) (*View[S], error) {
 	if t.Topic == "" {
 		faults = append(faults, errors.New("a Topic is required"))
 	}
+	if t.MaxStaleness != 0 && t.MaxStaleness < minMaxStaleness {
+		faults = append(faults, fmt.Errorf("MaxStaleness is %v; use at least %v, or 0 for no limit", t.MaxStaleness, minMaxStaleness))
+	}
+	if t.StallTimeout < 0 {
+		faults = append(faults, fmt.Errorf("StallTimeout is %v; it must not be negative", t.StallTimeout))
+	}
 	if err := errors.Join(append(faults, check(t.Codec))...); err != nil {
 		return nil, fmt.Errorf("flow: the table cannot be used:\n%w", err)
 	}
-	return &View[S]{table: t, ready: make(chan struct{}), ended: make(chan struct{}), rows: make(map[string]row[S]), anew: make(map[int32]map[string]row[S]), told: make(map[string][]news[S])}, nil
+	v := &View[S]{table: t, ready: make(chan struct{}), ended: make(chan struct{}), policy: make(chan struct{}, 1),
+		partitions: make(map[int32]persistence.TableProgress), told: make(map[string][]news[S])}
+	v.sound, v.breaks = context.WithCancelCause(context.Background())
+	v.rows = rows.New(v.changed)
+	return v, nil
 }
 
 // Run keeps the view up to date until ctx ends, and returns nil then. It can be called once. The options
 // say how the cluster is reached; what they say about groups and topics does not count, so that they may be
 // those of a module, but for hooks that register something with a client, as kprom does: these need an
-// instance of their own. It rides out brokers that are away. Errors are those of persistence.Table.Follow,
-// ErrNewerSnapshot or ErrOtherCodec where the codec does not fit, and a panic of Changed. The view stays as it was.
+// instance of their own. Broker errors are retried; see Status. Errors are those of persistence.Table.Follow, an
+// undecodable row (such as ErrNewerSnapshot or ErrOtherCodec), and a panic of Changed. The view keeps its rows afterwards.
 func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 	v.mu.Lock()
-	again := v.began
-	v.began = true
+	again := !v.began.IsZero()
+	v.began = cmp.Or(v.began, time.Now())
 	v.mu.Unlock()
 	if again {
 		return errors.New("flow: View.Run can be called once; make a new View")
 	}
 	defer close(v.ended)
-	v.sound, v.breaks = context.WithCancelCause(context.WithoutCancel(ctx))
-	following, stop := context.WithCancel(v.sound)
+	following, stop := context.WithCancel(ctx)
 	defer stop()
-	defer context.AfterFunc(ctx, stop)()
-	each := func(partition int32, s persistence.Snapshot) error {
-		if err := context.Cause(v.sound); err != nil {
-			return err // Run ends, and the view stays as it was
-		}
-		return v.put(partition, s)
-	}
-	table := persistence.Table{Topic: v.table.Topic, Each: each, Forget: v.forget, CaughtUp: v.sweep, Ready: func() { close(v.ready) }, Logger: v.table.Logger}
+	table := persistence.Table{Topic: v.table.Topic, StallTimeout: v.table.StallTimeout, Logger: v.table.Logger,
+		Each: v.put, Remove: v.remove, Trim: v.trim, Forget: v.forget, CaughtUp: v.sweep, Progress: v.progress,
+		Ready: func() {
+			if v.sound.Err() == nil {
+				close(v.ready)
+			}
+		}}
 	followed := make(chan error, 1)
 	go unlessExited(func() { followed <- table.Follow(following, kafka...) }, func() { followed <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, errExited) })
 	select {
@@ -110,7 +129,7 @@ func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 
 // Ready blocks until the view has everything that was committed when Run began. The error says that
 // Run is over before that, or is ctx's. Once Run has failed it is Run's, also of a view that was ready: what it
-// has grows old, and a probe can tell by this.
+// has grows old, and a probe can tell by this. It also fails while the view is staler than Table.MaxStaleness.
 func (v *View[S]) Ready(ctx context.Context) error {
 	select {
 	case <-v.ready:
@@ -122,7 +141,7 @@ func (v *View[S]) Ready(ctx context.Context) error {
 	case over && v.err != nil:
 		return v.err
 	case isClosed(v.ready):
-		return nil
+		return v.checkStaleness()
 	case over:
 		return fmt.Errorf("flow: the view of %s has ended before it was complete", v.table.Topic)
 	default:
@@ -143,15 +162,14 @@ func isClosed(c <-chan struct{}) bool {
 func (v *View[S]) Get(key string) (state S, there bool) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
-	r, there := v.rows[key]
-	return r.state, there
+	return v.rows.Get(key)
 }
 
 // Len is how many keys there are.
 func (v *View[S]) Len() int {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
-	return len(v.rows)
+	return v.rows.Len()
 }
 
 // All goes through all keys that there are when it begins, in no order, with the state that each has when
@@ -159,10 +177,7 @@ func (v *View[S]) Len() int {
 func (v *View[S]) All() iter.Seq2[string, S] {
 	return func(yield func(string, S) bool) {
 		v.mu.RLock()
-		keys := make([]string, 0, len(v.rows))
-		for key := range v.rows {
-			keys = append(keys, key)
-		}
+		keys := v.rows.Keys()
 		v.mu.RUnlock()
 		for _, key := range keys {
 			if state, there := v.Get(key); there && !yield(key, state) {
@@ -172,58 +187,74 @@ func (v *View[S]) All() iter.Seq2[string, S] {
 	}
 }
 
-// put takes a record of a partition.
+// put decodes and applies a record.
 func (v *View[S]) put(partition int32, s persistence.Snapshot) error {
+	if v.sound.Err() != nil {
+		return context.Cause(v.sound)
+	}
 	key := string(s.Key)
-	if s.Value == nil {
-		v.mu.Lock()
-		if anew := v.anew[partition]; anew != nil {
-			delete(anew, key)
-			v.mu.Unlock()
-			return nil
-		}
-		tell := false
-		if r, there := v.rows[key]; there && r.partition == partition { // else the key has moved since
-			delete(v.rows, key)
-			tell = v.changed(news[S]{key: key})
-		}
-		v.mu.Unlock()
-		if tell {
-			v.tell(news[S]{key: key})
-		}
-		return nil
+	r := rows.Record[S]{Partition: partition, Offset: s.LogOffset, Timestamp: s.Timestamp.UnixMilli(), Tombstone: s.Value == nil}
+	if !r.Tombstone {
+		r.Err = v.guard("Decode", key, func() error {
+			version, err := versionOf(v.table.Codec, codecTagOf(s.Headers))
+			if err == nil {
+				r.State, err = v.table.Codec.Decode(s.Value, version)
+			}
+			return err
+		})
 	}
-	version, err := versionOf(v.table.Codec, codecTagOf(s.Headers))
-	if err != nil {
-		return fmt.Errorf("flow: key %q: %w", key, err)
-	}
-	r := row[S]{partition: partition, at: s.Timestamp}
-	if err := v.guard("Decode", key, func() (err error) { r.state, err = v.table.Codec.Decode(s.Value, version); return err }); err != nil {
-		return fmt.Errorf("flow: key %q at offset %d of partition %d cannot be decoded: %w", key, s.LogOffset, partition, err)
-	}
-	n := news[S]{key, r.state, true}
-	v.mu.Lock()
-	tell := false
-	if anew := v.anew[partition]; anew != nil {
-		anew[key] = r
-	} else {
-		tell = v.set(key, r) && v.changed(n)
-	}
-	v.mu.Unlock()
-	if tell {
-		v.tell(n)
-	}
+	v.update(func() { v.rows.Put(key, r) })
 	return nil
 }
 
-// set is called with the lock. It reports false for a key that has moved since.
-func (v *View[S]) set(key string, r row[S]) bool {
-	old, there := v.rows[key]
-	if there && old.partition != r.partition && old.at.After(r.at) && v.anew[old.partition] == nil {
-		return false
+func (v *View[S]) remove(partition int32, key []byte) {
+	v.update(func() { v.rows.Remove(string(key), partition) })
+}
+
+func (v *View[S]) trim(partition int32, logStart int64) {
+	v.update(func() { v.rows.Trim(partition, logStart) })
+}
+
+func (v *View[S]) forget(partition int32) { v.update(func() { v.rows.BeginReload(partition) }) }
+func (v *View[S]) sweep(partition int32)  { v.update(func() { v.rows.EndReload(partition) }) }
+
+// update changes the rows under the lock, and then calls Changed. A view that has failed is not changed.
+func (v *View[S]) update(change func()) {
+	v.mu.Lock()
+	if v.sound.Err() == nil {
+		change()
 	}
-	v.rows[key] = r
-	return true
+	changes := v.untold
+	v.untold = nil
+	v.mu.Unlock()
+	for _, n := range changes {
+		v.tell(n)
+	}
+}
+
+// applyPolicy passes the final undecodable rows to Table.Undecodable, and reports whether the view goes on.
+func (v *View[S]) applyPolicy() bool {
+	v.policy <- struct{}{}
+	defer func() { <-v.policy }()
+	var final map[string]rows.Record[S]
+	v.mu.RLock()
+	if _, loading := v.oldest(); !loading && v.sound.Err() == nil { // a loading partition may have the correction
+		final = v.rows.FinalErrors()
+	}
+	v.mu.RUnlock()
+	for key, r := range final {
+		cause := fmt.Errorf("the row at offset %d of partition %d cannot be decoded: %w", r.Offset, r.Partition, r.Err)
+		if v.table.Undecodable == nil {
+			v.end("Decode", key, fmt.Errorf("%w; correct or delete the row, or set Table.Undecodable", cause))
+			break
+		}
+		if err := v.guard("Undecodable", key, func() error { return v.table.Undecodable(key, cause) }); err != nil {
+			v.end("Undecodable", key, err)
+			break
+		}
+		v.update(func() { v.rows.Skip(key, r) })
+	}
+	return v.sound.Err() == nil
 }
 
 func codecTagOf(headers []kgo.RecordHeader) string {
@@ -235,19 +266,18 @@ func codecTagOf(headers []kgo.RecordHeader) string {
 	return ""
 }
 
-// changed is called with the lock, and reports whether the caller has to tell the news when it has given the lock back.
-// A key that has moved to another partition can change there while Changed is still told of the old one: then
-// whoever tells that goes on with this, so that the calls come in the order of the changes.
-func (v *View[S]) changed(n news[S]) bool {
+// changed queues a change for Changed; the caller holds the lock. If another partition's goroutine is already reporting
+// the key, that goroutine reports this change too, which keeps the key's changes in order.
+func (v *View[S]) changed(key string, state S, there bool) {
 	if v.table.Changed == nil {
-		return false
+		return
 	}
-	waiting, busy := v.told[n.key]
-	if busy {
-		waiting = append(waiting, n)
+	n := news[S]{key, state, there}
+	if waiting, busy := v.told[key]; busy {
+		v.told[key] = append(waiting, n)
+	} else {
+		v.told[key], v.untold = nil, append(v.untold, n)
 	}
-	v.told[n.key] = waiting
-	return !busy
 }
 
 // tell calls Changed without the lock, since that may call Get. After a panic it does not: Changed may have left a
@@ -285,43 +315,4 @@ func (v *View[S]) next(key string) (n news[S], more bool) {
 	}
 	v.told[key] = waiting[1:]
 	return waiting[0], true
-}
-
-// forget has a partition's rows stay until it was read anew.
-func (v *View[S]) forget(partition int32) {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	v.anew[partition] = make(map[string]row[S])
-}
-
-// sweep replaces them.
-func (v *View[S]) sweep(partition int32) {
-	v.mu.Lock()
-	anew, again := v.anew[partition]
-	if !again {
-		v.mu.Unlock()
-		return
-	}
-	var all []news[S]
-	note := func(n news[S]) {
-		if v.changed(n) {
-			all = append(all, n)
-		}
-	}
-	for key, r := range v.rows {
-		if _, there := anew[key]; r.partition == partition && !there {
-			delete(v.rows, key)
-			note(news[S]{key: key})
-		}
-	}
-	for key, r := range anew {
-		if v.set(key, r) {
-			note(news[S]{key, r.state, true})
-		}
-	}
-	delete(v.anew, partition)
-	v.mu.Unlock()
-	for _, n := range all {
-		v.tell(n)
-	}
 }

@@ -23,6 +23,10 @@ type header struct {
 	last         int64
 	producer     int64
 	maxTimestamp int64
+	epoch        int32
+	records      int32
+	crc          uint32
+	attributes   uint16
 	compressed   bool
 	control      bool
 }
@@ -32,11 +36,14 @@ type header struct {
 func readHeader(in []byte) (h header, ok bool) {
 	const (
 		lengthAt     = 8
+		epochAt      = 12
 		magicAt      = 16
+		crcAt        = 17
 		attributesAt = 21
 		lastDeltaAt  = 23
 		maxTimeAt    = 35
 		producerAt   = 43
+		recordsAt    = 57
 		headerSize   = 61
 	)
 	if len(in) < headerSize || in[magicAt] != 2 {
@@ -51,6 +58,9 @@ func readHeader(in []byte) (h header, ok bool) {
 	h.last = h.first + int64(int32(binary.BigEndian.Uint32(in[lastDeltaAt:])))
 	h.producer = int64(binary.BigEndian.Uint64(in[producerAt:]))
 	h.maxTimestamp = int64(binary.BigEndian.Uint64(in[maxTimeAt:]))
+	h.epoch = int32(binary.BigEndian.Uint32(in[epochAt:]))
+	h.records = int32(binary.BigEndian.Uint32(in[recordsAt:]))
+	h.crc, h.attributes = binary.BigEndian.Uint32(in[crcAt:]), attributes
 	h.compressed = attributes&0b111 != 0
 	h.control = attributes&0b10_0000 != 0
 	return h, true

@@ -36,6 +36,7 @@ type Cursor struct {
 	leader    int32
 	epoch     int32 // of the leader
 	known     bool
+	pinned    bool  // the caller sets the leader
 	lacks     int64 // the position at which the leader had nothing, when it was last asked
 	refused   bool  // what kgo has in its cache may be outdated
 	inflate   kgo.Decompressor
@@ -132,6 +133,8 @@ type Batch struct {
 	Next    int64         // the position after everything in the part
 	Bytes   int           // as they came over the wire
 	Empty   bool          // the response had no batches; only Next says how far the log is read
+	Gap     bool          // some offset below Next has no record, marker or aborted record
+	Last    Fingerprint   // the last record batch below Next, if the part has one
 
 	HighWatermark    int64
 	LastStableOffset int64
@@ -217,6 +220,7 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 			return Batch{}, kerr.OffsetOutOfRange
 		}
 		var err error
+		b.Gap = true
 		b.Next, err = c.skipEmpty(ctx, rp, end)
 		return b, err
 	}
@@ -244,6 +248,7 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 		return Batch{}, fmt.Errorf("the batch after offset %d cannot be read: %w", position, fp.Err)
 	}
 	b.Records, b.Next = fp.Records, max(next, position)
+	b.Last, b.Gap = coverage(part, position, b.Next)
 	if len(rest) > 0 && b.Next > lastOffset(part) { // else kgo has taken a batch for cut off: it is asked for again
 		rp.AbortedTransactions = stillAborted(rp.AbortedTransactions, part)
 		rp.RecordBatches, rp.position = rest, b.Next
@@ -270,7 +275,7 @@ func (c *Cursor) next(ctx context.Context, position int64) (*response, error) {
 			}
 		}
 	}
-	if !c.known {
+	if !c.known && !c.pinned {
 		if err := c.locate(ctx); err != nil {
 			return nil, err
 		}
@@ -323,11 +328,7 @@ func (c *Cursor) fetchRequest(position int64) *kmsg.FetchRequest {
 //   - AbortedTransactions, in any order: kgo's decoding leaves out their records.
 //   - DivergingEpoch, SnapshotID, the session: only for who asks for them.
 func ask(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest) (*response, error) {
-	as := kmsg.Request(r)
-	if r.Topics[0].TopicID == ([16]byte{}) {
-		as = named{r}
-	}
-	rp, err := roundTrip(ctx, cl, leader, r, as)
+	rp, err := roundTrip(ctx, cl, leader, r, addressed(r))
 	if err == nil && rp.PreferredReadReplica >= 0 {
 		rp, err = roundTrip(ctx, cl, leader, r, unredirected{r})
 	}
@@ -336,6 +337,14 @@ func ask(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest
 	}
 	asked := r.Topics[0].Partitions[0]
 	return &response{rp, leader, asked.CurrentLeaderEpoch, asked.FetchOffset}, nil
+}
+
+// addressed returns r in a version that fits its topic, which may have no ID.
+func addressed(r *kmsg.FetchRequest) kmsg.Request {
+	if r.Topics[0].TopicID == ([16]byte{}) {
+		return named{r}
+	}
+	return r
 }
 
 // named is a fetch of the last version that goes by the topic's name. Brokers whose inter.broker.protocol.version was
@@ -353,6 +362,21 @@ func (unredirected) MaxVersion() int16 { return 10 }
 
 // roundTrip sends r, in the form of as, and finds its partition in the answer.
 func roundTrip(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest, as kmsg.Request) (*kmsg.FetchResponseTopicPartition, error) {
+	partitions, err := exchange(ctx, cl, leader, r, as)
+	if err != nil {
+		return nil, err
+	}
+	asked := &r.Topics[0]
+	for _, rp := range partitions {
+		if rp.Partition == asked.Partitions[0].Partition {
+			return rp, kerr.ErrorForCode(rp.ErrorCode)
+		}
+	}
+	return nil, fmt.Errorf("the broker's answer to Fetch leaves out partition %d of %s", asked.Partitions[0].Partition, asked.Topic)
+}
+
+// exchange sends r, in the form of as, and returns the partitions of its topic in the response.
+func exchange(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest, as kmsg.Request) (partitions []*kmsg.FetchResponseTopicPartition, err error) {
 	kresp, err := cl.Broker(int(leader)).Request(ctx, as)
 	if err != nil {
 		return nil, err
@@ -371,12 +395,10 @@ func roundTrip(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchR
 			continue
 		}
 		for j := range t.Partitions {
-			if rp := &t.Partitions[j]; rp.Partition == asked.Partitions[0].Partition {
-				return rp, kerr.ErrorForCode(rp.ErrorCode)
-			}
+			partitions = append(partitions, &t.Partitions[j])
 		}
 	}
-	return nil, fmt.Errorf("the broker's answer to Fetch leaves out partition %d of %s", asked.Partitions[0].Partition, asked.Topic)
+	return partitions, nil
 }
 
 // Fate is what became of a record that was produced in a transaction.

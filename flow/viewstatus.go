@@ -1,0 +1,133 @@
+package flow
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kafkafence/persistence"
+)
+
+// ViewStatus says how current a View is.
+type ViewStatus struct {
+	// CaughtUp is true if the view is running, and the last fetch of every partition succeeded and reached its end.
+	CaughtUp bool
+	// Lag is the number of unread offsets below the last high watermarks seen. It does not grow while brokers are
+	// unreachable; Staleness does.
+	Lag int64
+	// AsOf is a time before which everything that was committed is in the view. It is zero until the view is ready.
+	AsOf time.Time
+	// Staleness is the time since AsOf, or since Run began if that is zero. It is an upper bound, and reaches about 7
+	// seconds in a healthy view, which looks for added partitions every 5 seconds.
+	Staleness time.Duration
+	// Undecodable is the number of keys that Table.Undecodable has skipped and that are not corrected yet.
+	Undecodable int
+	// Err is the error that ended Run, or else the last error of a partition that is being retried.
+	Err error
+}
+
+// tombstoneGrace is how long a tombstone is kept for an older row of its key that is written late to another partition.
+const tombstoneGrace = time.Minute
+
+// Status reports how current the view is. It sends no request.
+func (v *View[S]) Status() ViewStatus {
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	var s ViewStatus
+	for id, p := range v.partitions {
+		if s.Lag += p.End - p.Position; p.Err != nil && s.Err == nil {
+			s.Err = fmt.Errorf("partition %d: %w", id, p.Err)
+		}
+	}
+	asOf, loading := v.oldest()
+	undecided, skipped := v.rows.Undecodable()
+	if s.Undecodable = skipped; isClosed(v.ready) {
+		s.AsOf = asOf
+		s.CaughtUp = !loading && s.Lag == 0 && s.Err == nil && undecided == 0
+	}
+	if !v.began.IsZero() {
+		s.Staleness = time.Since(cmp.Or(s.AsOf, v.began))
+	}
+	if isClosed(v.ended) {
+		s.CaughtUp, s.Err = false, v.err
+	}
+	return s
+}
+
+// Sync blocks until the view has everything that was committed before the call, including records in added partitions and
+// behind open transactions. That takes up to about 7 seconds in a healthy view. It fails when ctx or Run ends. Do not call
+// it from the Table's functions.
+func (v *View[S]) Sync(ctx context.Context) error {
+	called := time.Now()
+	tick := time.NewTicker(50 * time.Millisecond)
+	defer tick.Stop()
+	for {
+		select {
+		case <-tick.C:
+			if v.Status().AsOf.After(called) {
+				return nil
+			}
+		case <-v.ended:
+			return cmp.Or(v.err, fmt.Errorf("flow: syncing the view of %s: Run has ended", v.table.Topic))
+		case <-ctx.Done():
+			return fmt.Errorf("flow: syncing the view of %s: %w", v.table.Topic, context.Cause(ctx))
+		}
+	}
+}
+
+func (v *View[S]) checkStaleness() error {
+	limit := v.table.MaxStaleness
+	if limit == 0 {
+		return nil
+	}
+	s := v.Status()
+	if s.Staleness <= limit {
+		return nil
+	}
+	return fmt.Errorf("flow: the view of %s is stale for %v (MaxStaleness is %v): %w", v.table.Topic, s.Staleness.Round(time.Second), limit,
+		cmp.Or(s.Err, fmt.Errorf("%d offsets are known to be unread", s.Lag)))
+}
+
+// oldest returns the earliest AsOf of all partitions, and whether any is loading. The caller holds the lock.
+func (v *View[S]) oldest() (asOf time.Time, loading bool) {
+	first := true
+	for _, p := range v.partitions {
+		if first || p.AsOf.Before(asOf) {
+			asOf = p.AsOf
+		}
+		first, loading = false, loading || p.Loading
+	}
+	return asOf, loading
+}
+
+// progress records a partition's progress, after applying the policy to the undecodable rows that it makes final.
+func (v *View[S]) progress(partition int32, p persistence.TableProgress) {
+	v.mu.Lock()
+	last, known := v.partitions[partition]
+	if !known {
+		last.AsOf, _ = v.oldest() // the partition did not exist then
+	}
+	p.AsOf = cmp.Or(p.AsOf, last.AsOf)
+	last.Loading = p.Loading
+	v.partitions[partition] = last
+	if !p.Loading {
+		v.rows.Reached(partition, p.Position, p.End)
+	}
+	undecided, _ := v.rows.Undecodable()
+	v.mu.Unlock()
+	if undecided > 0 && !v.applyPolicy() {
+		return
+	}
+
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if v.partitions[partition] = p; p.Removed {
+		delete(v.partitions, partition)
+	}
+	if time.Since(v.expired) >= tombstoneGrace {
+		v.expired = time.Now()
+		asOf, _ := v.oldest()
+		v.rows.ExpireTombstones(asOf.Add(-tombstoneGrace))
+	}
+}

@@ -1,0 +1,64 @@
+package cursor
+
+import (
+	"context"
+	"fmt"
+)
+
+// Fingerprint identifies a record batch. The zero value stands for no batch.
+type Fingerprint struct {
+	First, Next int64 // the batch's offsets; Next is exclusive
+	LeaderEpoch int32
+	Producer    int64
+
+	// Compaction may change these.
+	Records    int32
+	Attributes uint16
+	CRC        uint32
+}
+
+// Survives reports whether now is the same batch, possibly rewritten by compaction.
+func (f Fingerprint) Survives(now Fingerprint) bool {
+	const deleteHorizon = 0b100_0000 // set by the cleaner (KIP-534)
+	if now.Records < f.Records || now.Attributes&^f.Attributes&deleteHorizon != 0 {
+		f.Records, f.Attributes, f.CRC = now.Records, now.Attributes, now.CRC
+	}
+	return f == now
+}
+
+func (h header) fingerprint() Fingerprint {
+	return Fingerprint{h.first, h.last + 1, h.epoch, h.producer, h.records, h.attributes, h.crc}
+}
+
+// coverage returns the last of the batches between two positions, and whether they lack a record for any offset there.
+func coverage(batches []byte, from, to int64) (last Fingerprint, gap bool) {
+	for h := range headers(batches) {
+		if h.last >= from && h.last < to {
+			gap = gap || h.first > from || int64(h.records) <= h.last-h.first
+			last, from = h.fingerprint(), h.last+1
+		}
+	}
+	return last, gap || from < to
+}
+
+// BatchAt returns the batch that spans an offset, or the zero Fingerprint if compaction removed it. The cursor must be
+// pinned. Errors are those of Fetch.
+func (c *Cursor) BatchAt(ctx context.Context, offset int64) (Fingerprint, error) {
+	rp, err := c.fetchUncommitted(ctx, offset, 1)
+	if err != nil {
+		return Fingerprint{}, err
+	}
+	for h := range headers(rp.RecordBatches) {
+		if h.first > offset {
+			return Fingerprint{}, nil
+		}
+		if h.last >= offset {
+			return h.fingerprint(), nil
+		}
+	}
+	if offset >= rp.HighWatermark {
+		return Fingerprint{}, fmt.Errorf("offset %d is not below the leader's high watermark %d", offset, rp.HighWatermark)
+	}
+	_, err = c.skipEmpty(ctx, rp, rp.HighWatermark)
+	return Fingerprint{}, err
+}

@@ -1,0 +1,371 @@
+package follow
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+const (
+	ownFetchBytes = 256 << 10        // for a partition whose next batch did not fit into the leader's fetch
+	revalidateAge = 30 * time.Second // how long a copy stays trusted without a response that has the topic's ID
+)
+
+// partition reads one partition. One goroutine uses it at a time; others read only id and published.
+type partition struct {
+	f         *follower
+	id        int32
+	log       *slog.Logger
+	leader    leader
+	list      wire.Lister // shared per leader, so that an unreachable broker delays no other
+	published atomic.Pointer[health]
+	health
+	reading
+
+	pause   time.Duration
+	retryAt time.Time
+}
+
+// reading is the state that a discard resets.
+type reading struct {
+	Checkpoint
+	cursor    *cursor.Cursor
+	started   bool      // Checkpoint has a position
+	stored    bool      // Checkpoint is from Config.Resume and not validated yet
+	prepared  bool      // the partition can be fetched without validation
+	urgent    bool      // the next fetch must not wait
+	confirmed time.Time // when the log was last known to continue the copy
+	began     time.Time // when the load asked for its target
+	target    int64     // where the load ends
+	end       int64     // the last high watermark seen
+	stable    milestone // for Checkpoint.Fresh
+	high      milestone // for health.asOf
+	recount   *recount  // set if the load may have missed a tombstone
+}
+
+// recount is a second pass over a load. The cleaner removes a row before the tombstone that deletes it, so a load whose
+// records are all still in the log has missed no deletion.
+type recount struct {
+	running       bool
+	next, records int64
+}
+
+type health struct {
+	asOf         time.Time
+	blockedSince time.Time // of the first failed attempt since the last progress; zero if there is none
+	err          error
+}
+
+func (h *health) stuck() bool {
+	return !h.blockedSince.IsZero() && time.Since(h.blockedSince) > staleAfter
+}
+func (h *health) stale() bool {
+	return h.stuck() || !h.asOf.IsZero() && time.Since(h.asOf) > staleAfter
+}
+
+func newPartition(f *follower, id int32) *partition {
+	p := &partition{f: f, id: id, log: f.Logger.With("partition", id)}
+	p.reset()
+	if c, ok := f.Resume[id]; ok {
+		p.Checkpoint, p.started, p.stored = c, true, true
+	}
+	if p.Loading {
+		f.loading.Add(1)
+	}
+	p.publish()
+	return p
+}
+
+func (p *partition) reset() {
+	p.reading = reading{Checkpoint: Checkpoint{Loading: true}, target: Unknown}
+	p.cursor = cursor.New(p.f.Client, wire.Topic{Name: p.f.Topic, ID: p.f.layout.TopicID}, p.id, ownFetchBytes)
+	p.cursor.Pin(p.leader.id, p.leader.epoch)
+}
+
+func (p *partition) assign(l leader) {
+	if l != p.leader {
+		p.leader, p.prepared, p.retryAt = l, false, time.Time{}
+		p.cursor.Pin(l.id, l.epoch)
+	}
+}
+
+func (p *partition) discard(reason string) {
+	if !p.Loading {
+		p.f.loading.Add(1)
+	}
+	if !p.Loading || p.Records > 0 {
+		p.log.Warn("reloading a partition of the table", "reason", reason, "position", p.Next)
+		p.f.Sink.Discard(p.id)
+	}
+	p.reset()
+	p.publish()
+}
+
+func (p *partition) remove() {
+	p.discard("the partition no longer exists")
+	p.f.Sink.Loaded(p.id)
+	p.f.Sink.Progress(p.id, Progress{Removed: true})
+	p.f.loading.Add(-1)
+}
+
+func (p *partition) recounting() bool { return p.recount != nil && p.recount.running }
+
+func (p *partition) position() int64 {
+	if p.recounting() {
+		return p.recount.next
+	}
+	return p.Next
+}
+
+// prepare starts a load, or validates the copy after an interruption. It sets prepared unless it discards the copy.
+func (p *partition) prepare(ctx context.Context) error {
+	if p.f.missing.Load() {
+		return kerr.UnknownTopicOrPartition
+	}
+	if p.leader.id < 0 {
+		return kerr.LeaderNotAvailable
+	}
+	asked := time.Now()
+	start, end, err := p.bounds(ctx)
+	if err != nil {
+		return err
+	}
+	if p.started {
+		if valid, err := p.validate(ctx, start, end); !valid {
+			return err
+		}
+	} else {
+		p.Checkpoint = Checkpoint{Identity: p.f.layout.Identity, History: p.f.History[p.id], Loading: true,
+			LogStart: start, Next: start, Retention: p.f.settings.Load().retention, Fresh: asked.Round(0)}
+		p.target, p.began = end, asked
+	}
+	p.LeaderEpoch, p.end, p.confirmed = p.leader.epoch, end, time.Now()
+	p.started, p.stored, p.prepared, p.urgent = true, false, true, true
+	return nil
+}
+
+func (p *partition) bounds(ctx context.Context) (start, end int64, err error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	if start, _, err = p.list(ctx, p.f.Topic, p.id, wire.LogStart, false); err != nil {
+		return 0, 0, err
+	}
+	end, epoch, err := p.list(ctx, p.f.Topic, p.id, wire.LogEnd, false)
+	if err == nil && epoch >= 0 && epoch < p.leader.epoch && end < p.Next && !p.stuck() {
+		err = kerr.FencedLeaderEpoch // a former leader's short log is no truncation
+	}
+	return start, end, err
+}
+
+// validate checks that a log with these bounds continues the copy.
+func (p *partition) validate(ctx context.Context, start, end int64) (valid bool, err error) {
+	if p.Loading && (end < p.target || start > p.position()) {
+		p.discard("records were deleted or truncated during the load")
+		return false, nil
+	}
+	r := &Resumption{Stored: p.stored, LogEnd: end, EpochEnd: Unknown}
+	if p.Last.Next > start && p.Next <= end {
+		if r.Last, err = p.cursor.BatchAt(ctx, p.Last.Next-1); err != nil {
+			return false, err
+		}
+	}
+	if p.Last.Next > 0 && r.Last.Next == 0 && p.LeaderEpoch != p.leader.epoch {
+		r.EpochEnd = p.f.epochEnd(ctx, p.leader, p.id, p.Last.LeaderEpoch)
+	}
+	if ctx.Err() != nil {
+		return false, ctx.Err()
+	}
+	return p.enforce(Observation{LogStart: start, Resumption: r}), nil
+}
+
+// enforce carries out what Check decides, and reports whether the copy is kept.
+func (p *partition) enforce(o Observation) bool {
+	o.Identity, o.History, o.LeaderEpoch = p.f.layout.Identity, p.f.History[p.id], p.leader.epoch
+	action, reason := Check(p.Checkpoint, o)
+	switch action {
+	case Keep:
+		return true
+	case Discard:
+		p.discard(reason)
+		return false
+	case Recount:
+		p.recount = new(recount)
+	}
+	if o.LogStart > p.LogStart {
+		if p.Records > 0 && !p.f.Sink.Trim(p.id, o.LogStart) {
+			p.discard("records were deleted from the start of the log")
+			return false
+		}
+		p.LogStart = o.LogStart
+	}
+	return true
+}
+
+// consume applies the partition's share of a response.
+func (p *partition) consume(ctx context.Context, polled cursor.Polled, sent, received time.Time) error {
+	if polled.Err != nil {
+		return polled.Err
+	}
+	// A topic without an ID can be recreated between two fetches without any error.
+	hasNews := polled.Next > p.position() || polled.More
+	if time.Since(p.confirmed) > revalidateAge || hasNews && !p.hasTopicID() {
+		if err := p.prepare(ctx); err != nil || !p.prepared {
+			return err
+		}
+	}
+	if p.hasTopicID() {
+		p.confirmed = received
+	}
+	p.cursor.Use(polled)
+	for more := true; more && p.f.ctx.Err() == nil; more = p.cursor.Buffered() {
+		buffered := p.cursor.Buffered()
+		b, err := p.cursor.Fetch(ctx, p.position())
+		if err != nil {
+			return err
+		}
+		if !buffered {
+			received = time.Now()
+		}
+		if err := p.step(ctx, b, sent, received); err != nil || !p.prepared {
+			return err
+		}
+	}
+	p.advanceLoad()
+	return nil
+}
+
+func (p *partition) step(ctx context.Context, b cursor.Batch, sent, received time.Time) error {
+	position := p.position()
+	switch {
+	case b.HighWatermark < position || p.Loading && b.HighWatermark < p.target && b.Next == position:
+		return errors.New("the leader's high watermark went back")
+	case b.Next == position && position < b.LastStableOffset:
+		return errors.New("the fetch response has no complete batch")
+	}
+	p.end, p.urgent = b.HighWatermark, b.Next < b.LastStableOffset
+	if p.recounting() {
+		p.count(b)
+	} else if err := p.apply(ctx, b, sent, received); err != nil {
+		return err
+	}
+	if b.Next > position || !p.Loading || b.Next >= p.target {
+		p.blockedSince = time.Time{}
+	} else if p.blockedSince.IsZero() {
+		p.blockedSince = time.Now()
+		p.log.Warn("an open transaction blocks loading the table; recovery waits", "last_stable_offset", b.LastStableOffset, "target", p.target)
+	}
+	return nil
+}
+
+func (p *partition) apply(ctx context.Context, b cursor.Batch, sent, received time.Time) error {
+	if b.Gap { // the retention may have been lowered during an outage
+		if _, err := p.f.readSettings(ctx, time.Second); err != nil {
+			return err
+		}
+	}
+	p.Retention = min(p.Retention, p.f.settings.Load().retention)
+	if !p.enforce(Observation{Time: received, LogStart: b.LogStart, Gap: b.Gap}) {
+		return nil
+	}
+	if len(b.Records) > 0 {
+		if err := p.f.Sink.Apply(p.id, b.Records); err != nil {
+			p.f.fail(err)
+			return err
+		}
+	}
+	p.Next, p.Records = b.Next, p.Records+int64(len(b.Records))
+	if b.Last.Next > 0 {
+		p.Last = b.Last
+	}
+	if b.Gap { // a missing record may have been replaced by one above the offsets that were awaited
+		p.target, p.high.offset = max(p.target, b.LastStableOffset), max(p.high.offset, b.LastStableOffset)
+	}
+	if p.Next >= b.LastStableOffset {
+		p.History = p.f.History[p.id]
+	}
+	p.stable.advance(&p.Fresh, p.Next, b.LastStableOffset, sent.Round(0))
+	if !p.Loading {
+		p.high.advance(&p.asOf, p.Next, b.HighWatermark, sent)
+	}
+	return nil
+}
+
+func (p *partition) count(b cursor.Batch) {
+	for _, r := range b.Records {
+		if r.Offset < p.Next {
+			p.recount.records++
+		}
+	}
+	p.recount.next = b.Next
+}
+
+// advanceLoad moves a load that has reached its target to the next phase.
+func (p *partition) advanceLoad() {
+	switch r := p.recount; {
+	case !p.Loading || p.Next < p.target || p.f.ctx.Err() != nil:
+	case r != nil && !r.running:
+		r.running, r.next, p.urgent = true, p.LogStart, true
+	case r != nil && r.next < p.Next:
+	case r != nil && r.records != p.Records:
+		p.discard("the log was compacted during a load that took over half of delete.retention.ms; raise that setting if this repeats")
+	default:
+		p.Loading, p.recount, p.urgent, p.err, p.asOf = false, nil, true, nil, p.began
+		p.log.Info("loaded a partition of the table", "records", p.Records, "position", p.Next, "took", time.Since(p.began))
+		p.f.Sink.Loaded(p.id)
+		p.publish()
+		p.f.loading.Add(-1)
+		p.f.checkReady()
+	}
+}
+
+// endAttempt reports the outcome of a request, and schedules the retry of a failed one.
+func (p *partition) endAttempt(ctx context.Context, err error) {
+	if ctx.Err() != nil {
+		return
+	}
+	if p.err = err; err == nil {
+		p.pause = 0
+	} else {
+		p.scheduleRetry()
+	}
+	p.publish()
+	switch starting := !p.f.ready.Load(); {
+	case errors.Is(err, kgo.ErrMaxDecompress), starting && permanent(err):
+		p.f.fail(err)
+	case starting && p.Loading && !p.blockedSince.IsZero() && time.Since(p.blockedSince) >= p.f.StallTimeout:
+		p.f.fail(&StalledError{p.id, p.leader.epoch, p.Next, p.target, p.blockedSince, err})
+	}
+}
+
+func (p *partition) scheduleRetry() {
+	if p.blockedSince.IsZero() {
+		p.blockedSince = time.Now()
+	}
+	p.pause = backoff(p.pause, time.Second)
+	p.retryAt = time.Now().Add(p.pause)
+	if errors.Is(p.err, cursor.ErrThrottled) || errors.Is(p.err, cursor.ErrEmptyResponse) {
+		return // the leader has answered, and validation would add to its load
+	}
+	p.prepared = false
+	select {
+	case p.f.refresh <- struct{}{}:
+	default:
+	}
+}
+
+func (p *partition) publish() {
+	p.published.Store(new(p.health))
+	asOf := p.asOf
+	if listed := *p.f.listed.Load(); listed.Before(asOf) {
+		asOf = listed // later records may be in a partition that is not known yet
+	}
+	p.f.Sink.Progress(p.id, Progress{Checkpoint: p.Checkpoint, End: max(p.end, p.Next), AsOf: asOf, Err: p.err})
+}
