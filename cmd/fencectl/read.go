@@ -52,7 +52,7 @@ func (s *session) readCommittedFrom(ctx context.Context, t kadm.TopicDetail, par
 	}
 	c := cursor.New(s.cl, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
 	defer c.ReadAhead(ctx)()
-	return s.read(ctx, c, t.Topic, partition, max(start, from), end, func(b cursor.Batch) int64 { return b.LastStableOffset }, each)
+	return s.read(ctx, c, t.Topic, partition, max(start, from), end, each)
 }
 
 // readRaw reads all records and markers of a partition, oldest first.
@@ -62,7 +62,7 @@ func (s *session) readRaw(ctx context.Context, t kadm.TopicDetail, partition int
 		return err
 	}
 	c := cursor.New(s.cl, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes).Raw()
-	return s.read(ctx, c, t.Topic, partition, start, end, func(b cursor.Batch) int64 { return b.HighWatermark }, goOn(each))
+	return s.read(ctx, c, t.Topic, partition, start, end, goOn(each))
 }
 
 func (s *session) span(ctx context.Context, topic string, partition int32) (start, end int64, err error) {
@@ -72,14 +72,11 @@ func (s *session) span(ctx context.Context, topic string, partition int32) (star
 	return start, end, readError(topic, partition, err)
 }
 
-// read goes from one offset to before another; reachable says how far the broker
-// shows the log at the time of a fetch.
-func (s *session) read(ctx context.Context, c *cursor.Cursor, topic string, partition int32, from, to int64, reachable func(cursor.Batch) int64, each func(*kgo.Record) (more bool)) error {
+// read goes from one offset to before another. An empty response does not end it: only the cursor's position does.
+func (s *session) read(ctx context.Context, c *cursor.Cursor, topic string, partition int32, from, to int64, each func(*kgo.Record) (more bool)) error {
 	for position := from; position < to; {
 		b, err := c.Fetch(ctx, position)
 		switch {
-		case err == nil && b.Empty && reachable(b) >= to:
-			return nil // the rest is compacted away
 		case err == nil && b.Next > position:
 			for _, r := range b.Records {
 				if r.Offset < to && !each(r) {

@@ -80,7 +80,7 @@ func (o *originals) read(ctx context.Context, at place, offset int64) (event *kg
 		return nil, nil
 	}
 	c := cursor.New(o.cl, wire.Topic{Name: at.topic, ID: t.ID}, at.partition, 1) // brokers return one batch at least
-	err = o.session.read(ctx, c, at.topic, at.partition, offset, offset+1, func(b cursor.Batch) int64 { return b.LastStableOffset }, func(r *kgo.Record) bool {
+	err = o.session.read(ctx, c, at.topic, at.partition, offset, offset+1, func(r *kgo.Record) bool {
 		event = r
 		return false
 	})

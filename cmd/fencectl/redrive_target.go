@@ -157,7 +157,7 @@ func (s *session) partitionerOf(ctx context.Context, topic string, partitions in
 	}
 	seen := make(map[string]bool)
 	c := cursor.New(s.cl, wire.Topic{Name: topic}, last, fetchBytes).Raw() // which waits for no transaction
-	err = s.read(ctx, c, topic, last, max(start, end-lookBack), end, func(b cursor.Batch) int64 { return b.HighWatermark }, goOn(func(r *kgo.Record) {
+	err = s.read(ctx, c, topic, last, max(start, end-lookBack), end, goOn(func(r *kgo.Record) {
 		if len(r.Key) > 0 && !r.Attrs.IsControl() {
 			seen[string(r.Key)] = true
 		}

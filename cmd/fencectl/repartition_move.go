@@ -62,6 +62,8 @@ type tenure struct {
 	producer  *producer.Producer // nil: to be made
 	at        wire.Commit
 	held      bool
+
+	streamTime int64 // at that offset, in milliseconds; 0: none
 }
 
 var errTakenOver = errors.New("somebody has taken the partition over: stop the service, all of it")
@@ -72,6 +74,9 @@ func (m *moving) move(ctx context.Context) error {
 	}
 	if err := m.grow(ctx); err != nil {
 		return err
+	}
+	for _, t := range m.own[:m.v.to] {
+		t.streamTime = m.v.streamTimeAfterMove(int(t.partition))
 	}
 	if err := m.moveAll(ctx); err != nil {
 		return err
@@ -268,8 +273,8 @@ func (m *moving) commit(ctx context.Context, t *tenure, metadata string) error {
 		[]wire.Offsets{{Topic: m.inputTopic(), Of: map[int32]wire.Commit{t.partition: {Offset: t.at.Offset, Epoch: t.at.Epoch, Metadata: metadata}}}})
 }
 
-func (m *moving) metadata(transaction string) format.Metadata {
-	return format.Metadata{Owner: m.owner, Transaction: transaction, Input: format.TopicID(m.v.input.ID), Snapshots: format.TopicID(m.v.state.ID)}
+func (m *moving) metadata(t *tenure, transaction string) format.Metadata {
+	return format.Metadata{Owner: m.owner, Transaction: transaction, Input: format.TopicID(m.v.input.ID), Snapshots: format.TopicID(m.v.state.ID), StreamTime: t.streamTime}
 }
 
 // holdAll keeps everybody from taking a partition over.
@@ -277,6 +282,7 @@ func (m *moving) holdAll(ctx context.Context) error {
 	for _, t := range m.own {
 		l := &m.v.logs[t.partition]
 		t.at = wire.Commit{Offset: l.resume(), Epoch: l.committed.Epoch}
+		t.streamTime = l.streamTime()
 		err := m.transact(ctx, t, func() error {
 			last, err := wire.StableOffset(ctx, m.cl, m.group, m.inputTopic(), t.partition)
 			if err != nil {
@@ -285,7 +291,7 @@ func (m *moving) holdAll(ctx context.Context) error {
 			if last != l.committed && !m.isOwn(last) {
 				return errTakenOver
 			}
-			return m.commit(ctx, t, m.metadata("1").Hold(m.v.had(t.partition)))
+			return m.commit(ctx, t, m.metadata(t, "1").Hold(m.v.had(t.partition)))
 		})
 		if err != nil {
 			return err
@@ -402,7 +408,8 @@ func (m *moving) records(from int32, states []*kgo.Record) (arrivals, tombstones
 }
 
 func (m *moving) committable(r *kgo.Record) []kgo.RecordHeader {
-	return format.AppendLast(slices.Clip(r.Headers), m.own[r.Partition].at.Offset, format.TopicID(m.v.input.ID))
+	t := m.own[r.Partition]
+	return format.AppendStreamTime(format.AppendLast(slices.Clip(r.Headers), t.at.Offset, format.TopicID(m.v.input.ID)), format.Primary, t.streamTime)
 }
 
 // lastOfEach yields the last record for each partition.
@@ -452,7 +459,7 @@ func (m *moving) check(ctx context.Context) error {
 // of keys whose states are still elsewhere.
 func (m *moving) holdOn(ctx context.Context) error {
 	for _, t := range m.own[:m.v.to] {
-		if err := m.transact(ctx, t, func() error { return m.commit(ctx, t, m.metadata("2").Hold(m.v.to)) }); err != nil {
+		if err := m.transact(ctx, t, func() error { return m.commit(ctx, t, m.metadata(t, "2").Hold(m.v.to)) }); err != nil {
 			return err
 		}
 	}
@@ -466,7 +473,7 @@ func (m *moving) release(ctx context.Context, before int) error {
 		if err != nil {
 			return err
 		}
-		meta := m.metadata("2")
+		meta := m.metadata(t, "2")
 		if start < end || m.v.logs[t.partition].held { // else it was empty when the last owner committed, and is not missed
 			meta.End = end
 		}

@@ -57,6 +57,24 @@ func (l *inputLog) resume() int64 {
 	return l.committed.Offset
 }
 
+// streamTime is the committed stream time in milliseconds, or 0.
+func (l *inputLog) streamTime() int64 {
+	meta, _ := format.ParseMetadata(l.committed.Metadata)
+	return meta.StreamTime
+}
+
+// streamTimeAfterMove is the latest stream time of a partition and of those that its keys can come from, so that no
+// key's clock goes back.
+func (v *survey) streamTimeAfterMove(partition int) int64 {
+	latest := v.logs[partition].streamTime()
+	for source := range v.from {
+		if v.to%v.from != 0 || source == partition%v.from {
+			latest = max(latest, v.logs[source].streamTime())
+		}
+	}
+	return latest
+}
+
 // movedState is a key's newest state.
 type movedState struct {
 	partition int32
@@ -323,7 +341,8 @@ func recordSize(r *kgo.Record) int {
 func (v *survey) movedSize(r *kgo.Record) int {
 	user, _, _ := format.SplitHeaders(r.Headers)
 	moved := kmsg.Record{Length: math.MaxInt32, Key: r.Key, Value: r.Value}
-	for _, h := range format.AppendLast(format.NewHeaders(1).Of(user, math.MaxInt64), math.MaxInt64, format.TopicID(v.input.ID)) {
+	headers := format.AppendLast(format.NewHeaders(1).Of(user, math.MaxInt64), math.MaxInt64, format.TopicID(v.input.ID))
+	for _, h := range format.AppendStreamTime(headers, format.Primary, v.streamTimeAfterMove(int(v.home(string(r.Key))))) {
 		moved.Headers = append(moved.Headers, kmsg.Header{Key: h.Key, Value: h.Value})
 	}
 	raw := moved.AppendTo(nil)
@@ -498,10 +517,10 @@ func (s *session) readSettled(ctx context.Context, t kadm.TopicDetail, partition
 		select {
 		case <-time.After(5 * time.Millisecond):
 		case <-ctx.Done():
-			return readError(t.Topic, partition, fmt.Errorf("a transaction is open from offset %d on; fencectl transactions --snapshots %s says whose: %w", stable, t.Topic, context.Cause(ctx)))
+			return readError(t.Topic, partition, fmt.Errorf("a transaction is open from offset %d on (`fencectl transactions --snapshots %s` shows its producer): %w", stable, t.Topic, context.Cause(ctx)))
 		}
 	}
 	c := cursor.New(s.cl, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
 	defer c.ReadAhead(ctx)()
-	return s.read(ctx, c, t.Topic, partition, max(start, from), end, func(b cursor.Batch) int64 { return b.LastStableOffset }, each)
+	return s.read(ctx, c, t.Topic, partition, max(start, from), end, each)
 }
