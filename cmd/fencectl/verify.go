@@ -18,6 +18,9 @@ exit status is 1 then. The service may run: a mismatch counts only if a second
 look finds it again. An open transaction on the snapshots is waited for, as long as
 --timeout allows.
 
+An offset that another program committed passes if the snapshots record no offset, or
+the same one: that is what a correct migration leaves.
+
 COMMIT says whose the committed offset is: the library's (ours), somebody else's
 (foreign), or none. VOUCHED END is where the snapshot log ended at least when
 the offset was committed. COMMITTABLE is up to where the snapshots account for
@@ -66,6 +69,12 @@ func verify(ctx context.Context, s *session) error {
 			blind = err // what was found before it is told all the same
 			break
 		}
+		for _, e := range i.Errors {
+			if isMigrated(e) {
+				s.note("partition %d of %s: another program committed offset %d, as expected after a migration; the service logs OffsetBehind once and resumes there", id, e.Topic, e.Committed)
+			}
+		}
+		i.Errors = slices.DeleteFunc(i.Errors, isMigrated)
 		row := newVerifyRow(i)
 		rows = append(rows, row)
 		wrong = wrong || len(row.Mismatches) > 0
@@ -86,6 +95,11 @@ func verify(ctx context.Context, s *session) error {
 	return errWrong
 }
 
+// isMigrated reports whether the only finding is that the commit is foreign: no snapshot contradicts its offset.
+func isMigrated(e *persistence.MismatchError) bool {
+	return e.Mismatch == persistence.OffsetBehind && (e.Committable < 0 || e.Committable == e.Committed)
+}
+
 // inspect looks at a partition, and again if something does not agree: the service
 // may have gone on between the look-ups.
 func (s *session) inspect(ctx context.Context, partition int32) (persistence.Inspection, error) {
@@ -94,7 +108,13 @@ func (s *session) inspect(ctx context.Context, partition int32) (persistence.Ins
 		return first, err
 	}
 	again, err := s.inspectOnce(ctx, partition)
-	again.Mismatches = slices.DeleteFunc(again.Mismatches, func(m persistence.Mismatch) bool { return !slices.Contains(first.Mismatches, m) })
+	again.Errors = slices.DeleteFunc(again.Errors, func(e *persistence.MismatchError) bool {
+		return !slices.ContainsFunc(first.Errors, func(f *persistence.MismatchError) bool { return f.Mismatch == e.Mismatch && f.Topic == e.Topic })
+	})
+	again.Mismatches = nil
+	for _, e := range again.Errors {
+		again.Mismatches = append(again.Mismatches, e.Mismatch)
+	}
 	return again, err
 }
 
@@ -119,9 +139,8 @@ func newVerifyRow(i persistence.Inspection) verifyRow {
 			row.Commit = "ours"
 		}
 	}
-	for _, m := range i.Mismatches {
-		e := persistence.MismatchError{Mismatch: m, Agreement: i.Agreement}
-		row.Mismatches = append(row.Mismatches, mismatchRow{m.String(), e.Error()})
+	for _, e := range i.Errors {
+		row.Mismatches = append(row.Mismatches, mismatchRow{e.Mismatch.String(), e.Error()})
 	}
 	return row
 }

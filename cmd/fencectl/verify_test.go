@@ -10,6 +10,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kit"
 )
 
@@ -29,4 +31,43 @@ func TestVerifyWaitsForATransactionThatIsLongOpen(t *testing.T) {
 		require.NoError(t, verify(w.Ctx, s))
 		require.Greater(t, time.Since(began), 3*time.Minute, "until the cluster has ended it")
 	})
+}
+
+func TestVerifyPassesACorrectMigration(t *testing.T) {
+	b := newBench(t)
+	b.fill("orders", persistence.Murmur2)
+	b.fill("state", persistence.Murmur2)
+	adm := kadm.NewClient(b.client())
+	commit := func(partition int32, offset int64) {
+		var offsets kadm.Offsets
+		offsets.AddOffset("orders", partition, offset, -1)
+		require.NoError(t, adm.CommitAllOffsets(b.ctx, "g", offsets))
+	}
+	commit(0, 10)
+	text, _ := b.call(exitWrong, with("verify")...)
+	require.Contains(t, text, "OffsetMissing")
+	commit(1, 10)
+	_, note := b.call(exitOK, with("verify")...)
+	require.Contains(t, note, "as expected after a migration")
+}
+
+func TestVerifyFailsARewoundOffset(t *testing.T) {
+	b := served(t)
+	var offsets kadm.Offsets
+	offsets.AddOffset("orders", 0, 1, -1)
+	require.NoError(t, kadm.NewClient(b.cl).CommitAllOffsets(b.ctx, "g", offsets))
+	text, _ := b.call(exitWrong, with("verify")...)
+	require.Contains(t, text, "OffsetBehind")
+}
+
+func TestVerifyNamesTheSecondaryInput(t *testing.T) {
+	b := newBench(t)
+	require.NoError(t, b.cluster.CreateTopic("profiles", 2, nil))
+	var offsets kadm.Offsets
+	meta := format.Metadata{Further: []string{"profiles"}}
+	offsets.Add(kadm.Offset{Topic: "orders", LeaderEpoch: -1, Metadata: meta.String()})
+	offsets.Add(kadm.Offset{Topic: "profiles", At: 7, LeaderEpoch: -1, Metadata: meta.ForSecondary("orders", "", 0).String()})
+	require.NoError(t, kadm.NewClient(b.client()).CommitAllOffsets(b.ctx, "g", offsets))
+	text, _ := b.call(exitWrong, with("verify")...)
+	require.Regexp(t, "partition 0 of profiles.*OffsetAboveInput", text)
 }
