@@ -25,7 +25,7 @@ own credentials, since it also checks what they allow.
 The exit status is 1 if anything is a FAIL, and 3 if not everything was checked in
 time.`,
 	needs: []string{"group", "input", "snapshots", "prefix"},
-	takes: []string{"transaction-timeout", "outputs", "dead-letters"},
+	takes: []string{"transaction-timeout", "outputs", "dead-letters", "partitioner"},
 	usages: map[string]string{
 		"partition": "see whether the snapshots of this partition alone can be read (all)",
 	},
@@ -80,6 +80,9 @@ func (e *exam) judge(check string, holds bool, otherwise status, do, found strin
 }
 
 func doctor(ctx context.Context, s *session) error {
+	if s.repartition.partitioner == cameFrom {
+		return &usageError{fmt.Errorf("--partitioner %s: only redrive accepts it; use murmur2, crc32 or fnv1a", cameFrom)}
+	}
 	e := &exam{session: s, cut: func() error { return context.Cause(ctx) }}
 	if err := e.brokers(ctx); err != nil {
 		return err
@@ -88,6 +91,7 @@ func doctor(ctx context.Context, s *session) error {
 	if partitions > 0 && int(e.partition) >= partitions {
 		return &usageError{fmt.Errorf("--partition %d: there are only 0 to %d", e.partition, partitions-1)}
 	}
+	e.partitioner(ctx)
 	e.outputTopics(ctx)
 	e.access(ctx)
 	e.prefixOwner(ctx, partitions)
@@ -197,19 +201,19 @@ func (e *exam) configs(ctx context.Context, replicas int) {
 	}
 	cluster := kafkatool.Of(e.cl, brokers)
 	alter := func(setting string) string {
-		return cluster.Command("configs", "--alter", "--entity-type", "topics", "--entity-name", e.snapshots, "--add-config", setting) + cluster.Settings()
+		return cluster.Settings() + ": " + cluster.Command("configs", "--alter", "--entity-type", "topics", "--entity-name", e.snapshots, "--add-config", setting)
 	}
-	e.judge("cleanup.policy", settings["cleanup.policy"] == "compact", fail, "With delete, the state of keys that do not change is lost: "+alter("cleanup.policy=compact"), "%s", settings["cleanup.policy"])
+	e.judge("cleanup.policy", settings["cleanup.policy"] == "compact", fail, "With delete, the state of keys that do not change is lost"+alter("cleanup.policy=compact"), "%s", settings["cleanup.policy"])
 	insync, _ := strconv.Atoi(settings["min.insync.replicas"])
-	more := "With 1, an acknowledged snapshot can be lost with one disk: "
+	more := "With 1, an acknowledged snapshot can be lost with one disk"
 	if replicas >= 3 {
 		more += alter("min.insync.replicas=2")
 	} else { // 2 of 2 stop all writes with one broker, and 2 of 1 at once
-		more += "set 2 when the topic has three replicas, not before, since nothing could be written"
+		more += ": set 2 when the topic has three replicas, not before, since nothing could be written"
 	}
 	e.judge("min.insync.replicas", insync >= 2, warn, more, "%s", settings["min.insync.replicas"])
 	unclean := settings["unclean.leader.election.enable"]
-	e.judge("unclean.leader.election.enable", unclean != "true", warn, "A replica that lacks acknowledged snapshots may become leader: "+alter("unclean.leader.election.enable=false"), "%s", orDash(unclean))
+	e.judge("unclean.leader.election.enable", unclean != "true", warn, "A replica that lacks acknowledged snapshots may become leader"+alter("unclean.leader.election.enable=false"), "%s", orDash(unclean))
 	e.tell("max.message.bytes", ok, "", "%s: larger snapshots are refused", orDash(settings["max.message.bytes"]))
 }
 

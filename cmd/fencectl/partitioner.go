@@ -2,38 +2,21 @@ package main
 
 import (
 	"errors"
-	"hash/crc32"
-	"hash/fnv"
 	"maps"
 	"slices"
 	"strings"
 
-	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/kafkafence/persistence/internal/placement"
 )
 
-// partitioners say to which of n partitions a key's events go.
-var partitioners = map[string]func(key []byte, n int) int32{
-	"murmur2": murmur2,
-	"fnv1a":   hashedBy(kgo.SaramaCompatHasher(fnv1a)),
-	"crc32":   func(key []byte, n int) int32 { return int32(crc32.ChecksumIEEE(key) % uint32(n)) },
-}
-
-func hashedBy(hash kgo.PartitionerHasher) func([]byte, int) int32 {
-	return func(key []byte, n int) int32 { return int32(hash(key, n)) }
-}
-
-func fnv1a(key []byte) uint32 {
-	h := fnv.New32a()
-	h.Write(key)
-	return h.Sum32()
-}
-
-// byMurmur2 keeps nothing of records that have a key.
-var byMurmur2 = kgo.StickyKeyPartitioner(nil).ForTopic("")
-
-func murmur2(key []byte, n int) int32 {
-	return int32(byMurmur2.Partition(&kgo.Record{Key: key}, n))
-}
+// partitioners are the values of --partitioner. Each returns a key's partition among n.
+var partitioners = func() map[string]func(key []byte, n int) int32 {
+	all := make(map[string]func([]byte, int) int32)
+	for _, p := range placement.Known {
+		all[p.Flag] = func(key []byte, n int) int32 { return int32(p.Place(key, n)) }
+	}
+	return all
+}()
 
 // cameFrom is what redrive knows besides: each event goes back to its partition.
 const cameFrom = "original"

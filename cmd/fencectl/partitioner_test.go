@@ -6,6 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+var murmur2 = partitioners["murmur2"]
+
 // The hashes are those that the clients' own tests and the algorithms' authors give.
 func TestPartitionersAreThoseOfTheProducers(t *testing.T) {
 	for _, n := range []int{1, 4, 7, 8, 100} {

@@ -36,9 +36,9 @@ func Of(cl *kgo.Client, brokers []kmsg.MetadataResponseBroker) Cluster {
 	return Cluster{Brokers: strings.Join(addresses, ","), Secured: tls || len(mechanisms) > 0}
 }
 
-// Command is a command line for kafka-NAME.sh.
+// Command is a command line for kafka-NAME.sh. Print it last on its line, so that it can be copied.
 func (c Cluster) Command(name string, args ...string) string {
-	words := []string{"kafka-" + name + ".sh", "--bootstrap-server", c.Brokers}
+	words := []string{"kafka-" + name + ".sh", "--bootstrap-server", quote(cmp.Or(c.Brokers, "HOST:PORT"))}
 	if c.Secured {
 		words = append(words, "--command-config", "FILE")
 	}

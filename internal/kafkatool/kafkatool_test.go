@@ -18,9 +18,9 @@ func TestACommandNamesBrokersAsTheyAreAdvertised(t *testing.T) {
 		opts []kgo.Opt
 		want string
 	}{
-		"plain": {nil, "kafka-topics.sh --bootstrap-server a:1,[::1]:2,c:3 --describe"},
-		"TLS":   {[]kgo.Opt{kgo.DialTLSConfig(new(tls.Config))}, "kafka-topics.sh --bootstrap-server a:1,[::1]:2,c:3 --command-config FILE --describe"},
-		"SASL":  {[]kgo.Opt{kgo.SASL(log)}, "kafka-topics.sh --bootstrap-server a:1,[::1]:2,c:3 --command-config FILE --describe"},
+		"plain": {nil, "kafka-topics.sh --bootstrap-server 'a:1,[::1]:2,c:3' --describe"},
+		"TLS":   {[]kgo.Opt{kgo.DialTLSConfig(new(tls.Config))}, "kafka-topics.sh --bootstrap-server 'a:1,[::1]:2,c:3' --command-config FILE --describe"},
+		"SASL":  {[]kgo.Opt{kgo.SASL(log)}, "kafka-topics.sh --bootstrap-server 'a:1,[::1]:2,c:3' --command-config FILE --describe"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			cl, err := kgo.NewClient(append(c.opts, kgo.SeedBrokers("seed:9"))...)

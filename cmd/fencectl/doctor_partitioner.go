@@ -1,0 +1,78 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/placement"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// partitioner checks the keys of each input's newest records against --partitioner, as a member does.
+func (e *exam) partitioner(ctx context.Context) {
+	const check = "partitioner"
+	primary, err := e.topic(ctx, e.input)
+	n := len(primary.Partitions)
+	if err != nil || n < 2 {
+		return // the check of the topics reports the error
+	}
+	name, inputs := e.partitionerName(), e.allInputs(ctx)
+	assumed := func(key []byte, n int) int { return int(partitioners[name](key, n)) }
+	monitor := placement.NewMonitor(placement.Config{Assumed: assumed, Inputs: inputs, Partitions: func() int { return n }, Log: slog.New(slog.DiscardHandler)})
+	sampled, misplaced := 0, 0
+	for _, input := range inputs {
+		partitions, err := e.newestKeys(ctx, input)
+		if err != nil {
+			e.tell(check, warn, "Check that "+input+" exists and may be read", "not known: %v", err)
+			return
+		}
+		for id, keys := range partitions {
+			delete(keys, "")
+			for key := range keys {
+				monitor.ObserveRecords([]*kgo.Record{{Topic: input, Partition: int32(id), Key: []byte(key)}})
+				if sampled++; assumed([]byte(key), n) != id {
+					misplaced++
+				}
+			}
+		}
+	}
+	switch err := monitor.Mismatch(); {
+	case errors.Is(err, placement.ErrNotCopartitioned):
+		e.tell(check, fail, "This does not apply if the inputs share no keys", "assuming %s: %v", name, err)
+	case err != nil:
+		e.tell(check, warn, "If the service has that option, pass --partitioner. This does not apply to a flow with Spec.Key", "assuming %s: %v", name, err)
+	case misplaced > 0:
+		e.tell(check, ok, "", "%d of %d sampled keys do not fit %s: too few to tell why, or written before partitions were added", misplaced, sampled, name)
+	default:
+		e.tell(check, ok, "", "%d sampled keys, and none contradicts %s", sampled, name)
+	}
+}
+
+func (e *exam) newestKeys(ctx context.Context, topic string) ([]map[string]bool, error) {
+	t, err := e.topic(ctx, topic)
+	if err != nil {
+		return nil, err
+	}
+	return placement.NewTail(e.cl, wire.Topic{Name: topic, ID: t.ID}, len(t.Partitions)).Read(ctx)
+}
+
+// allInputs returns --input and the other inputs that its commits name.
+func (e *exam) allInputs(ctx context.Context) []string {
+	inputs := []string{e.input}
+	committed, _ := e.adm.FetchOffsetsForTopics(ctx, e.group, e.input) // the check of the ACLs reports a refusal
+	committed.Each(func(o kadm.OffsetResponse) {
+		meta, _ := format.ParseMetadata(o.Metadata)
+		for _, name := range append(meta.Further, meta.First) {
+			if name != "" && !slices.Contains(inputs, name) {
+				inputs = append(inputs, name)
+			}
+		}
+	})
+	return inputs
+}
