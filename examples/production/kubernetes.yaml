@@ -26,7 +26,6 @@ spec:
             - {name: GOMEMLIMIT, value: 900MiB}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            - {name: ADDRESS, value: "$(POD_IP):8080"}
           ports:
             - containerPort: 8080
           readinessProbe:

@@ -7,7 +7,7 @@
 //
 // Its topics have to be there: orders, orders-count with as many partitions and cleanup.policy=compact,
 // orders-discounts and orders-dead. Another NAME changes "orders" in all of them. With several members, ADDRESS is
-// where the others reach this one, to ask for its customers.
+// where the others reach this one, to ask for its customers; the default is port 8080 of POD_IP.
 package main
 
 import (
@@ -50,6 +50,14 @@ func name() string {
 	return "orders"
 }
 
+// address is where other members reach this one. JoinHostPort adds the brackets that an IPv6 address needs.
+func address() string {
+	if ip := os.Getenv("POD_IP"); ip != "" && os.Getenv("ADDRESS") == "" {
+		return net.JoinHostPort(ip, "8080")
+	}
+	return os.Getenv("ADDRESS")
+}
+
 type customer struct{ Orders int }
 
 func counting() (*flow.Flow[customer], error) {
@@ -85,7 +93,7 @@ func run(ctx context.Context) (err error) {
 		persistence.SnapshotTopic(name()+"-count"),
 		persistence.TransactionalIDPrefix(name()),
 		persistence.HandlerTimeout(5*time.Minute, persistence.EndRun),
-		persistence.Address(os.Getenv("ADDRESS")),
+		persistence.Address(address()),
 	)
 	if err != nil {
 		return err
