@@ -19,7 +19,10 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
@@ -30,6 +33,7 @@ import (
 // queryService is a group of counting members whose HTTP requests to each other stay in memory.
 type queryService struct {
 	*kit.World
+	cluster   *kfake.Cluster
 	log       *kit.Book
 	spec      flow.Spec[int]
 	options   []persistence.Option
@@ -49,10 +53,10 @@ type queryMember struct {
 func withQueryService(t *testing.T, partitions int32, test func(s *queryService)) {
 	synctest.Test(t, func(t *testing.T) {
 		t.Cleanup(func() { time.Sleep(time.Second) }) // for clients that were closed while dialing
-		backend, _ := kit.Virtual(t)
+		backend, cluster := kit.Virtual(t)
 		w := kit.NewWorld(t, backend, partitions)
 		w.CreateTopic("out", partitions, nil)
-		s := &queryService{World: w, log: w.Book()}
+		s := &queryService{World: w, cluster: cluster, log: w.Book()}
 		s.spec = flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], r *kgo.Record) error {
 			k.State++
 			k.Emit(&kgo.Record{Topic: "out", Key: r.Key})
@@ -252,6 +256,20 @@ func TestNoFalsePartitionerAlarm(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestAbsenceNeedsEvidenceWhenSamplingFails(t *testing.T) {
+	withQueryService(t, 2, func(s *queryService) {
+		s.restart(2)
+		m, key := s.members[0], s.keyOf(s.members[0])
+		s.cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.ListOffsets}, Topic: s.State, Err: kerr.NotLeaderForPartition, Count: -1})
+		_, err := m.flow.Get(s.Ctx, key)
+		require.ErrorIs(s, err, persistence.ErrPartitioner)
+		require.Equal(s, http.StatusNotFound, m.get("/keys/"+key).Code, "all members were asked instead")
+		s.send(s.Input, persistence.Murmur2, queryKeys("other", 80)...)
+		_, err = m.flow.Get(s.Ctx, key)
+		require.NoError(s, err)
+	})
 }
 
 func TestForwardedResponsesAreValidated(t *testing.T) {
