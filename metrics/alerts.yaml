@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} of group {{ $labels.group }} lost partitions that nobody had asked it for"
-          description: "It was paused, short of processor time, or cut off from the brokers for longer than the session timeout. Nothing is lost or done twice."
+          description: "It was paused, short of processor time, or cut off from the brokers for longer than the session timeout. The next owner resumes from the last commit."
 
       - alert: PersistenceDeadLetters
         expr: sum by (group, cause) (increase(persistence_flow_dead_letters_total[10m])) > 0
