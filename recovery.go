@@ -96,7 +96,7 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 		return each(Snapshot{Key: rec.Key, Value: rec.Value, SourceOffset: source, Headers: user, LogOffset: rec.Offset, Timestamp: rec.Timestamp})
 	}, func() { seen = unscanned; forget() })
 	if err == nil {
-		err = p.checkSources(ctx, seen.source)
+		err = p.checkRecovered(ctx, &seen)
 	}
 	if err != nil {
 		r.publish(err)
@@ -387,34 +387,4 @@ func (r *recovery) stalled(ctx context.Context, clock *stall, position int64, se
 	}
 	return &RecoveryStalledError{Topic: r.topic.Name, Partition: r.partition, Target: r.info.Target, Position: position,
 		Stalled: clock.stalled(time.Now()), Diagnosis: d, Cause: cause}
-}
-
-// checkSources compares the highest source offset of the snapshots with the
-// input log. They were written by earlier owners from events of this log, so
-// its end was past them at the takeover already. A source of 0 proves nothing: it
-// is also what a writer leaves that does not use it.
-func (p *Partition) checkSources(ctx context.Context, source int64) error {
-	if source <= 0 || source < p.input.end {
-		return nil
-	}
-	patience := p.m.cfg.stallTimeout
-	ctx, cancel := context.WithTimeoutCause(ctx, patience, fmt.Errorf("all snapshots are read, but where the input ends was not told within %v (RecoveryStallTimeout)", patience))
-	defer cancel()
-	var log span
-	err := p.rideOut(ctx, "looking up the input log", func() (err error) {
-		log, err = p.input.topic.log(ctx, p.id)
-		return err
-	})
-	if err != nil || source < log.end {
-		return err
-	}
-	e := &MismatchError{SourceAboveInput, Agreement{Topic: p.Topic(), SnapshotTopic: p.m.topics.snapshot.Name, Partition: p.id,
-		InputStart: log.start, InputEnd: log.end, Source: source,
-		Committed: p.Resume(), Start: noPosition, End: noPosition, VouchedEnd: noPosition, Committable: noPosition}}
-	c := p.m.cfg.choice(SourceAboveInput)
-	p.reportMismatch(e, c)
-	if c == Fail {
-		return e
-	}
-	return nil
 }
