@@ -1,14 +1,18 @@
 package peers;
 
+import java.time.Duration;
+import java.time.Instant;
 import java.util.HashMap;
 import java.util.Map;
-import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.atomic.AtomicInteger;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.Serdes;
+import org.apache.kafka.streams.KafkaStreams;
 import org.apache.kafka.streams.KafkaStreams.State;
 import org.apache.kafka.streams.StoreQueryParameters;
 import org.apache.kafka.streams.Topology;
+import org.apache.kafka.streams.errors.InvalidStateStoreException;
 import org.apache.kafka.streams.processor.StateRestoreListener;
 import org.apache.kafka.streams.processor.api.Processor;
 import org.apache.kafka.streams.processor.api.Record;
@@ -26,11 +30,14 @@ import org.apache.kafka.streams.state.Stores;
  *
  * The changelog is APPLICATION-state-changelog, and INPUT is empty and has as many partitions. The clock
  * runs from the start of the first partition's restoration, when the client is connected and has looked up
- * where the log ends, to the end of the last one's.
+ * where the log ends, to the end of the last one's. A run in which a partition moved between threads would
+ * count a rebalance as restoration, so it is repeated, at most twice.
  */
 public final class RestorePeer {
 
     private static final String STORE = "state";
+    private static final Duration TIMEOUT = Duration.ofMinutes(5);
+    private static final int ATTEMPTS = 3;
 
     private RestorePeer() {}
 
@@ -44,28 +51,59 @@ public final class RestorePeer {
     }
 
     private static String restore(String brokers, String id, String input, int partitions, boolean tuned) throws Exception {
+        for (int attempt = 1; ; attempt++) {
+            Clock clock = new Clock();
+            Tally tally = restoreOnce(brokers, id, input, partitions, tuned, clock);
+            if (!clock.sawPartitionMove() || attempt == ATTEMPTS) {
+                return clock.answer(tally);
+            }
+        }
+    }
+
+    private static Tally restoreOnce(String brokers, String id, String input, int partitions, boolean tuned, Clock clock) throws Exception {
         System.gc(); // what the last one read
         Topology topology = new Topology()
             .addSource("events", new ByteArrayDeserializer(), new ByteArrayDeserializer(), input)
             .addProcessor("none", Idle::new, "events")
             .addStateStore(Stores.keyValueStoreBuilder(Stores.inMemoryKeyValueStore(STORE), Serdes.ByteArray(), Serdes.ByteArray()), "none");
         try (var application = new StreamsApplication(brokers, id, topology, partitions, 100, tuned)) {
-            Clock clock = new Clock();
-            CountDownLatch restored = new CountDownLatch(1);
+            AtomicInteger transitions = new AtomicInteger();
             application.streams.setGlobalStateRestoreListener(clock);
-            application.streams.setStateListener((now, before) -> {
-                if (now == State.RUNNING) {
-                    restored.countDown();
-                }
-            });
+            application.streams.setStateListener((now, before) -> transitions.incrementAndGet());
             application.streams.start();
-            restored.await();
-            Tally tally = new Tally();
-            try (var all = application.streams.store(StoreQueryParameters.fromNameAndType(STORE, QueryableStoreTypes.<byte[], byte[]>keyValueStore())).all()) {
+            // RUNNING does not mean that every partition is restored. If the second thread joins late, the
+            // first gives up half of its tasks, and both are RUNNING until the next rebalance assigns them.
+            Instant deadline = Instant.now().plus(TIMEOUT);
+            InvalidStateStoreException unavailable = null;
+            while (Instant.now().isBefore(deadline)) {
+                int seen = transitions.get();
+                if (application.streams.state() == State.RUNNING) {
+                    try {
+                        Tally tally = tally(application.streams, partitions);
+                        if (transitions.get() == seen) {
+                            return tally;
+                        }
+                    } catch (InvalidStateStoreException e) {
+                        unavailable = e;
+                    }
+                }
+                Thread.sleep(20);
+            }
+            throw new IllegalStateException("Kafka Streams did not restore " + partitions + " partitions within "
+                + TIMEOUT.toMinutes() + " minutes; its state is " + application.streams.state(), unavailable);
+        }
+    }
+
+    /** Reads the store of every partition. Throws InvalidStateStoreException if one of them has no running task. */
+    private static Tally tally(KafkaStreams streams, int partitions) {
+        var query = StoreQueryParameters.fromNameAndType(STORE, QueryableStoreTypes.<byte[], byte[]>keyValueStore());
+        Tally tally = new Tally();
+        for (int partition = 0; partition < partitions; partition++) {
+            try (var all = streams.store(query.withPartition(partition)).all()) {
                 all.forEachRemaining(entry -> tally.add(entry.key, entry.value));
             }
-            return clock.answer(tally);
         }
+        return tally;
     }
 
     private static final class Idle implements Processor<byte[], byte[], Void, Void> {
@@ -76,11 +114,12 @@ public final class RestorePeer {
     private static final class Clock implements StateRestoreListener {
         private long began;
         private long ended;
+        private int starts;
         private final Map<TopicPartition, Long> records = new HashMap<>(); // the last count, should a partition move between threads
 
         @Override
         public synchronized void onRestoreStart(TopicPartition partition, String store, long start, long end) {
-            if (began == 0) {
+            if (starts++ == 0) {
                 began = System.nanoTime();
             }
         }
@@ -92,6 +131,10 @@ public final class RestorePeer {
         public synchronized void onRestoreEnd(TopicPartition partition, String store, long restored) {
             ended = System.nanoTime();
             records.put(partition, restored);
+        }
+
+        synchronized boolean sawPartitionMove() {
+            return starts > records.size();
         }
 
         synchronized String answer(Tally tally) {
