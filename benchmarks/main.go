@@ -123,6 +123,11 @@ func (cfg config) measure(ctx context.Context, n kafka.Network, out *result.Line
 		return err
 	}
 	if cfg.java {
+		if peer.Missing() == nil { // otherwise the first case that needs Java reports it
+			if err := peer.Build(ctx, progress); err != nil {
+				return err
+			}
+		}
 		env.Java = peer.NewPool(cluster.Brokers, progress)
 		defer env.Java.Close()
 	}

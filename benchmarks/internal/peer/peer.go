@@ -91,8 +91,13 @@ func Missing() error {
 
 var building sync.Mutex
 
-// build builds the project, if it has changed.
-func build(ctx context.Context, progress func(string, ...any)) error {
+// builtMarker is written to the target directory after a complete build. The jar does not prove one,
+// because Maven copies the dependencies after it has written the jar.
+const builtMarker = "built"
+
+// Build compiles the peers with Maven, unless they are up to date. The first build downloads dependencies
+// and can take minutes, so call it before anything that has a deadline. It is safe for concurrent use.
+func Build(ctx context.Context, progress func(string, ...any)) error {
 	building.Lock()
 	defer building.Unlock()
 	if !stale(dir()) {
@@ -102,7 +107,7 @@ func build(ctx context.Context, progress func(string, ...any)) error {
 	if out, err := exec.CommandContext(ctx, "mvn", "-q", "-B", "-f", filepath.Join(dir(), "pom.xml"), "package").CombinedOutput(); err != nil {
 		return fmt.Errorf("building the peers: %w\n%s", err, out)
 	}
-	return nil
+	return os.WriteFile(filepath.Join(dir(), "target", builtMarker), nil, 0o644)
 }
 
 // start starts a class of the project, with the brokers as its argument.
@@ -110,7 +115,7 @@ func start(ctx context.Context, class string, brokers []string, progress func(st
 	if err := Missing(); err != nil {
 		return nil, fmt.Errorf("%w; -java=false does without them", err)
 	}
-	if err := build(ctx, progress); err != nil {
+	if err := Build(ctx, progress); err != nil {
 		return nil, err
 	}
 	p := &Process{said: make(chan string, 100), ended: make(chan struct{})}
@@ -226,7 +231,7 @@ func (p *Process) close() {
 
 // stale reports whether the project is not built, or has changed since.
 func stale(dir string) bool {
-	built, err := os.Stat(filepath.Join(dir, "target", "peers-1.jar"))
+	built, err := os.Stat(filepath.Join(dir, "target", builtMarker))
 	if err != nil {
 		return true
 	}
