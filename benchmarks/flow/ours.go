@@ -96,7 +96,7 @@ func joining(brokers []string) func(context.Context, job) (running, error) {
 		state := j.group + "-state"
 		r, err := over(ctx, brokers, j, j.output, f.Run, persistence.SnapshotTopic(state), persistence.CreateSnapshotTopic(-1, nil),
 			persistence.Kafka(kgo.ConsumeTopics(j.input, j.profiles)),
-			persistence.MergeWait(10*time.Second)) // each event counts, also on a machine that is busy
+			persistence.MergeTieOrder(j.profiles))
 		r.made = []string{state}
 		return r, err
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -37,7 +38,8 @@ func (t *topics) create(ctx context.Context, topic string) error {
 	return t.Create(ctx, topic, int(t.workload.partitions), nil)
 }
 
-// describe writes a profile of each key.
+// describe writes a profile of each key. The profiles are dated before every event, because Kafka Streams
+// has no setting for the order of records with equal timestamps.
 func (t *topics) describe(ctx context.Context) error {
 	t.profiles = t.Name + "-profiles"
 	if err := t.create(ctx, t.profiles); err != nil {
@@ -46,6 +48,7 @@ func (t *topics) describe(ctx context.Context) error {
 	all := make([]*kgo.Record, t.workload.keys)
 	for i := range all {
 		all[i] = t.events.record(t.profiles, t.workload.partitions, i)
+		all[i].Timestamp = time.Now().Add(-time.Second)
 	}
 	return t.Client.ProduceSync(ctx, all...).FirstErr()
 }
