@@ -206,7 +206,7 @@ func given() map[string][]kgo.Opt {
 		"ShareMaxRecords":       {kgo.ShareGroup("s"), kgo.ShareMaxRecords(7)},
 		"ShareMaxRecordsStrict": {kgo.ShareGroup("s"), kgo.ShareMaxRecordsStrict()},
 		"ShareAckCallback":      {kgo.ShareGroup("s"), kgo.ShareAckCallback(func(*kgo.Client, kgo.ShareAckResults) {})},
-		"Balancers":             one(kgo.Balancers(kgo.RangeBalancer())),
+		"Balancers":             one(kgo.Balancers(kgo.RoundRobinBalancer())),
 		"ServerSideBalancer":    one(kgo.ServerSideBalancer()),
 		"SessionTimeout":        one(kgo.SessionTimeout(20 * time.Second)),
 		"RebalanceTimeout":      one(kgo.RebalanceTimeout(20 * time.Second)),

@@ -184,7 +184,7 @@ func headersComeBack(w *World) {
 			return err
 		}
 		return kit.ErrDone
-	}, nil)
+	}, nil, persistence.OnMismatch(persistence.ForeignSnapshots, persistence.Accept))
 	require.ErrorIs(w, m.Wait(), kit.ErrDone)
 	require.Equal(w, headers, got["mine"].Headers)
 	require.EqualValues(w, 4, got["mine"].SourceOffset)
