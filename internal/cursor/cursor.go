@@ -132,7 +132,7 @@ type Batch struct {
 	Records []*kgo.Record // committed ones, unless Raw; their bytes are the caller's
 	Next    int64         // the position after everything in the part
 	Bytes   int           // as they came over the wire
-	Empty   bool          // the response had no batches; only Next says how far the log is read
+	Empty   bool          // the log has nothing readable at or after the position
 	Gap     bool          // some offset below Next has no record, marker or aborted record
 	Last    Fingerprint   // the last record batch below Next, if the part has one
 
@@ -220,8 +220,8 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 			return Batch{}, kerr.OffsetOutOfRange
 		}
 		var err error
-		b.Gap = true
 		b.Next, err = c.skipEmpty(ctx, rp, end)
+		b.Gap, b.Empty = true, b.Next == end
 		return b, err
 	}
 	rp.RecordBatches = part

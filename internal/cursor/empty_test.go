@@ -81,3 +81,17 @@ func TestAGapBeforeAnOpenTransactionIsSkipped(t *testing.T) {
 	require.True(t, batch.Empty)
 	require.EqualValues(t, 3, batch.Next)
 }
+
+func TestABatchIsNotEmptyIfRecordsFollowTheSkippedGap(t *testing.T) {
+	b := newBench(t)
+	for _, key := range []string{"a", "b", "b", "c"} {
+		b.write(b.cl, key)
+	}
+	b.Compact()
+	fetches := 0
+	b.answerEmpty(4, func(int64) bool { fetches++; return fetches == 1 })
+	batch, err := b.cursor().Fetch(b.Ctx, 1)
+	require.NoError(t, err)
+	require.EqualValues(t, 2, batch.Next)
+	require.False(t, batch.Empty)
+}
