@@ -25,7 +25,7 @@ const (
 	stepOnward  step = iota // the position moved
 	stepDone                // everything below the target is read
 	stepWait                // nothing to read yet
-	stepRestart             // the log start overtook the position
+	stepRestart             // the records delivered so far may include deleted keys
 	stepCutOff              // the log ends below the target
 )
 
@@ -136,6 +136,8 @@ func (f *fetcher) run(ctx context.Context) {
 	var last error   // of the requests since the last progress
 	seen := noBounds // by the last fetch, if it was answered
 	pause := time.Duration(0)
+	start := position
+	replicas := make(map[int32]bool) // the brokers that were read from since start
 	for {
 		cur.AskFor(r.fetchBytes(r.slots.running()))
 		bounded, cancel := f.clock.bound(ctx)
@@ -153,6 +155,10 @@ func (f *fetcher) run(ctx context.Context) {
 			seen = bounds{span{b.LogStart, b.HighWatermark}, b.LastStableOffset, b.Epoch}
 			if s, last = f.lineage(ctx, b); s == stepOnward {
 				s = afterFetch(position, target, b)
+				// Replicas are compacted independently: this one may have removed the tombstone of a row read from another.
+				if replicas[b.Leader] = true; b.Gap && len(replicas) > 1 {
+					s = stepRestart
+				}
 			}
 		case ctx.Err() != nil:
 			return
@@ -194,11 +200,16 @@ func (f *fetcher) run(ctx context.Context) {
 			}
 			continue
 		case stepRestart:
-			r.log.Warn("the snapshot log's start overtook the recovery; starting over", "position", position, "log_start", b.LogStart)
+			why := "the leader of the compacted snapshot log changed"
+			if b.LogStart > position {
+				why = "the snapshot log's start overtook the recovery"
+			}
+			r.log.Warn(why+"; starting over", "position", position, "log_start", b.LogStart)
+			clear(replicas)
 			if !f.send(ctx, delivery{forget: true}) {
 				return
 			}
-			position, pause = b.LogStart, 0
+			position, pause = max(start, b.LogStart), 0
 			if position >= target {
 				f.send(ctx, delivery{done: true, pos: position})
 				return

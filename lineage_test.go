@@ -222,3 +222,36 @@ func TestALeaderThatStaysIsNotAskedAboutItsEpochs(t *testing.T) {
 	l.requireWhole()
 	require.Empty(t, l.asked)
 }
+
+// The first leader still has a row that the second has removed together with its tombstone.
+func TestRecoveryRestartsAtAGapOnAnotherReplica(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+		w.State += "-cleaned"
+		w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact", "delete.retention.ms": "0"})
+		w.Seed()
+		w.Put("deleted", "1")
+		value := make([]byte, 60<<10)
+		rand.NewChaCha8([32]byte{}).Read(value)
+		for i := range 8 {
+			w.Put(fmt.Sprint(i), string(value))
+		}
+		tombstone := w.Records(0, "deleted", "")[0]
+		tombstone.Value = nil
+		require.NoError(w, w.Admin.ProduceSync(w.Ctx, tombstone).FirstErr())
+		w.Put("last", "1")
+		live := map[string]bool{}
+		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+			_, err := p.Recover(ctx, func(s persistence.Snapshot) error {
+				if live[string(s.Key)] = s.Value != nil; string(s.Key) != "deleted" {
+					return nil
+				}
+				c.Compact()
+				return c.MoveTopicPartition(w.State, 0, (c.LeaderFor(w.State, 0)+1)%3)
+			}, func() { clear(live) })
+			return cmp.Or(err, kit.ErrDone)
+		}, nil, persistence.RecoveryConcurrency(1), persistence.RecoveryMaxBytes(256<<10))
+		require.ErrorIs(w, m.Wait(), kit.ErrDone)
+		require.False(w, live["deleted"])
+		require.Len(w, live, 10)
+	})
+}

@@ -52,7 +52,8 @@ type Recovered = RecoveryInfo
 // UncopiedSnapshots).
 //
 // When records that were not read yet are deleted from the log's start
-// meanwhile (DeleteRecords), what was delivered may hold keys that are gone:
+// meanwhile (DeleteRecords), or a new leader has compacted them,
+// what was delivered may hold keys that are gone:
 // forget is called, and everything is delivered again. It is also called where all
 // snapshots so far were deleted for a Rebuild: their SourceOffsets count no more, and
 // what is delivered next is all that there is.
