@@ -62,6 +62,7 @@ type delivery struct {
 	release func() // ends the use of the records
 	bytes   int
 	pos     int64
+	gap     bool // some offsets below pos were compacted
 	forget  bool
 	done    bool
 	err     error
@@ -189,7 +190,7 @@ func (f *fetcher) run(ctx context.Context) {
 			}
 			next := min(b.Next, target) // what is behind that is not handed over
 			if len(b.Records) > 0 || next > position {
-				if !f.send(ctx, delivery{records: b.Records, release: b.Release, bytes: b.Bytes, pos: next}) {
+				if !f.send(ctx, delivery{records: b.Records, release: b.Release, bytes: b.Bytes, pos: next, gap: b.Gap}) {
 					return
 				}
 			}

@@ -225,6 +225,19 @@ func TestALeaderThatStaysIsNotAskedAboutItsEpochs(t *testing.T) {
 
 // The first leader still has a row that the second has removed together with its tombstone.
 func TestRecoveryRestartsAtAGapOnAnotherReplica(t *testing.T) {
+	recoverWhileATombstoneIsRemoved(t, func(w *kit.World, c *kfake.Cluster) error {
+		return c.MoveTopicPartition(w.State, 0, (c.LeaderFor(w.State, 0)+1)%3)
+	})
+}
+
+func TestRecoveryRestartsIfATombstoneExpiresBeforeItIsRead(t *testing.T) {
+	recoverWhileATombstoneIsRemoved(t, func(*kit.World, *kfake.Cluster) error {
+		time.Sleep(time.Second) // virtual time: the recovery outlasts delete.retention.ms
+		return nil
+	})
+}
+
+func recoverWhileATombstoneIsRemoved(t *testing.T, then func(*kit.World, *kfake.Cluster) error) {
 	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
 		w.State += "-cleaned"
 		w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact", "delete.retention.ms": "0"})
@@ -246,7 +259,7 @@ func TestRecoveryRestartsAtAGapOnAnotherReplica(t *testing.T) {
 					return nil
 				}
 				c.Compact()
-				return c.MoveTopicPartition(w.State, 0, (c.LeaderFor(w.State, 0)+1)%3)
+				return then(w, c)
 			}, func() { clear(live) })
 			return cmp.Or(err, kit.ErrDone)
 		}, nil, persistence.RecoveryConcurrency(1), persistence.RecoveryMaxBytes(256<<10))

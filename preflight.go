@@ -197,6 +197,9 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 	if n, err := strconv.ParseInt(settings["max.message.bytes"], 10, 32); err == nil && n > 0 {
 		p.limits.snapshot.Store(int32(n))
 	}
+	if ms, err := strconv.ParseInt(settings["delete.retention.ms"], 10, 32); err == nil { // else over 24 days
+		p.tombstoneRetention = time.Duration(ms) * time.Millisecond
+	}
 	brokers, err := p.adm.ListBrokers(ctx)
 	if err != nil || len(brokers) < 2 {
 		return nil

@@ -52,7 +52,7 @@ type Recovered = RecoveryInfo
 // UncopiedSnapshots).
 //
 // When records that were not read yet are deleted from the log's start
-// meanwhile (DeleteRecords), or a new leader has compacted them,
+// meanwhile (DeleteRecords), or compaction may have removed an unread tombstone,
 // what was delivered may hold keys that are gone:
 // forget is called, and everything is delivered again. It is also called where all
 // snapshots so far were deleted for a Rebuild: their SourceOffsets count no more, and
@@ -88,7 +88,7 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 	if p.m.cfg.uncopied {
 		r.keep = keepSlices
 	}
-	err := r.run(ctx, noPosition, func(rec *kgo.Record) error {
+	err := r.runVerified(ctx, p.m.topics.tombstoneRetention, func(rec *kgo.Record) error {
 		before := seen.rebuild
 		user, source := seen.add(rec)
 		if seen.rebuild && !before {
@@ -143,6 +143,7 @@ type recovery struct {
 	show         func(*RecoveryInfo) // is told the state, often
 
 	info   RecoveryInfo
+	sawGap bool // compaction has removed some of the offsets that were read
 	began  time.Time
 	stable int64 // when the target was captured
 	epoch  int32 // of the leader then
@@ -180,6 +181,32 @@ func newReading(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout 
 	return &recovery{
 		cl: cl, list: wire.NewLister(cl), topic: topic, partition: partition, stallTimeout: cmp.Or(stallTimeout, d.stallTimeout), fetchBytes: d.fetchBytes,
 		log: log, trace: &nobody, show: func(*RecoveryInfo) {},
+	}
+}
+
+// maxRereads limits how often runVerified starts over.
+const maxRereads = 3
+
+// runVerified is run up to the high watermark, for a receiver that must see every deletion. During a
+// read that outlasts delete.retention.ms, the cleaner can remove the tombstone of a row that was already
+// delivered. The row is then gone too, so counting the log's records again reveals it.
+func (r *recovery) runVerified(ctx context.Context, retention time.Duration, each func(*kgo.Record) error, forget func()) error {
+	for rereads := 0; ; rereads++ {
+		err := r.run(ctx, noPosition, each, forget)
+		if r.info.Restarts += rereads; err != nil || !r.sawGap || r.info.Took <= retention/2 {
+			return err
+		}
+		recount := newReading(r.cl, r.topic, r.partition, r.stallTimeout, slog.New(slog.DiscardHandler))
+		recount.fetchBytes, recount.slots, recount.readers = r.fetchBytes, r.slots, r.readers
+		if _, err := recount.scan(ctx, r.info.Target); err != nil || recount.info.Records == r.info.Records {
+			return err
+		}
+		err = fmt.Errorf("the log was compacted during a read of %v, so tombstones may have expired; raise delete.retention.ms from %d to over twice that time", r.info.Took, retention.Milliseconds())
+		if rereads == maxRereads {
+			return r.impossible(err)
+		}
+		r.log.Warn("recovery is starting over", "error", err)
+		forget()
 	}
 }
 
@@ -280,7 +307,7 @@ func (r *recovery) publish(err error) *RecoveryInfo {
 }
 
 func (r *recovery) deliver(ctx context.Context, d delivery, each func(*kgo.Record) error) error {
-	r.info.Position = d.pos
+	r.info.Position, r.sawGap = d.pos, r.sawGap || d.gap
 	r.info.Bytes += int64(d.bytes)
 	for _, rec := range d.records {
 		if rec.Offset >= r.info.Target {

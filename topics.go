@@ -25,6 +25,8 @@ type topics struct {
 	list     wire.Lister
 	ordered  atomic.Pointer[[]*inputTopic] // see inputs
 	snapshot wire.Topic                    // its id is known once preflight has passed
+	// tombstoneRetention is the snapshot topic's delete.retention.ms, or Kafka's default if preflight may not read it.
+	tombstoneRetention time.Duration
 	// primaryUnproven is set by preflight if neither commits nor recent snapshots determined the primary input.
 	primaryUnproven bool
 	counts          struct {
@@ -34,7 +36,7 @@ type topics struct {
 }
 
 func newTopics(cfg *config, consumer, reader *kgo.Client) *topics {
-	t := &topics{cfg: cfg, reader: reader, adm: kadm.NewClient(reader), list: wire.NewLister(reader), snapshot: wire.Topic{Name: cfg.snapshotTopic}}
+	t := &topics{cfg: cfg, reader: reader, adm: kadm.NewClient(reader), list: wire.NewLister(reader), snapshot: wire.Topic{Name: cfg.snapshotTopic}, tombstoneRetention: 24 * time.Hour}
 	var inputs []*inputTopic
 	for _, name := range cfg.user.Topics {
 		inputs = append(inputs, &inputTopic{Topic: wire.Topic{Name: name}, consumer: consumer, reader: reader, list: t.list})

@@ -130,7 +130,7 @@ type RecoveryInfo struct {
 	Tombstones int64 // of them, deletions
 	Keyless    int64 // skipped
 	Bytes      int64 // as fetched
-	Restarts   int   // times the log start overtook the position
+	Restarts   int   // times the read started over because deleted keys may have been delivered
 	Took       time.Duration
 	Err        error
 }
