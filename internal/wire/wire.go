@@ -170,7 +170,8 @@ type Offsets struct {
 
 // TxnOffsetCommit puts the offsets of topics' partitions into the open transaction; from
 // transaction.version 2 on it also opens it. A coordinator that refuses a member gives all partitions
-// the same error. If they differ, what is returned is no *kerr.Error.
+// the same error. If they differ, the result is a *kerr.Error only for errors that concern a single
+// offset and that a retry cannot fix.
 func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Member, offsets []Offsets) error {
 	return until(ctx, kerr.ConcurrentTransactions, func() error {
 		r := kmsg.NewPtrTxnOffsetCommitRequest()
@@ -192,6 +193,9 @@ func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Membe
 		if err != nil {
 			return err
 		}
+		if err := rejectedOffset(offsets, resp); err != nil {
+			return err
+		}
 		answered, code := 0, int16(0)
 		for _, t := range resp.Topics {
 			for _, a := range t.Partitions {
@@ -209,6 +213,25 @@ func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Membe
 		}
 		return kerr.ErrorForCode(code)
 	})
+}
+
+// rejectedOffset finds an offset that the coordinator will never accept. It may accept the others.
+func rejectedOffset(offsets []Offsets, resp *kmsg.TxnOffsetCommitResponse) error {
+	for _, t := range resp.Topics {
+		for _, p := range t.Partitions {
+			var remedy string
+			switch p.ErrorCode {
+			case kerr.OffsetMetadataTooLarge.Code:
+				remedy = "raise the brokers' offset.metadata.max.bytes, or use fewer inputs or shorter topic names"
+			case kerr.TopicAuthorizationFailed.Code:
+				remedy = "allow Read on the topic"
+			default:
+				continue
+			}
+			return fmt.Errorf("partition %d of %s: %w (%s)", p.Partition, nameOf(offsets, t), kerr.ErrorForCode(p.ErrorCode), remedy)
+		}
+	}
+	return nil
 }
 
 // nameOf is the topic of an answer, which may go by the id.

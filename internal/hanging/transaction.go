@@ -1,0 +1,112 @@
+// Package hanging finds and completes transactions that their coordinator has ended, but that are
+// still open in some partitions.
+//
+// In KRaft mode a transaction coordinator treats a partition without a leader as deleted, skips its
+// marker, and records the transaction as complete. The records then block read_committed readers
+// until the next marker of the same producer ID, which commits or aborts them regardless of the
+// original outcome. So a producer must not write to such a partition before it is repaired.
+//
+// The repair reads the outcome from the coordinator's log and sends the missing markers with
+// WriteTxnMarkers. That is idempotent, so several members can do it at once or crash while doing it.
+// An empty transaction would produce markers with fewer permissions, but a timeout or another
+// member's InitProducerID could abort it, and with it the acknowledged records.
+package hanging
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+// Kafka's internal topics.
+const (
+	OffsetsTopic = "__consumer_offsets"
+	stateTopic   = "__transaction_state"
+)
+
+// Partition identifies a topic partition.
+type Partition struct {
+	Topic string `json:"topic"`
+	ID    int32  `json:"partition"`
+}
+
+func (p Partition) String() string { return fmt.Sprintf("%s-%d", p.Topic, p.ID) }
+
+func (p Partition) compare(q Partition) int {
+	return cmp.Or(cmp.Compare(p.Topic, q.Topic), cmp.Compare(p.ID, q.ID))
+}
+
+// Outcome is the marker that open records need.
+type Outcome string
+
+// The outcomes.
+const (
+	Unknown Outcome = "unknown"
+	Commit  Outcome = "commit"
+	Abort   Outcome = "abort"
+)
+
+// Part is one producer's open records in one partition.
+type Part struct {
+	Partition
+	StartOffset int64   `json:"start_offset"`
+	Outcome     Outcome `json:"outcome"`
+
+	producer         int64
+	epoch            int16
+	coordinatorEpoch int32
+	lastWritten      time.Time
+}
+
+// key stays the same until a marker ends the part.
+func (p Part) key() partKey { return partKey{p.Partition, p.producer, p.StartOffset} }
+
+type partKey struct {
+	Partition
+	producer, start int64
+}
+
+// Transaction is the hanging parts of one producer.
+type Transaction struct {
+	ID         string `json:"transactional_id"`
+	ProducerID int64  `json:"producer_id"`
+	Parts      []Part `json:"parts"`
+
+	currentEpoch int16 // of the producer, at its coordinator
+	logErr       error // why the coordinator's log could not be read
+	partsErr     error // why Parts may be incomplete
+}
+
+func (t Transaction) String() string {
+	var parts []string
+	for _, p := range t.Parts {
+		parts = append(parts, fmt.Sprintf("%v from offset %d (outcome: %s)", p.Partition, p.StartOffset, p.Outcome))
+	}
+	return fmt.Sprintf("transaction %s (producer ID %d) was ended by its coordinator but is still open in %s", t.ID, t.ProducerID, strings.Join(parts, ", "))
+}
+
+// ErrUnknownOutcome means that the coordinator's log does not show how a transaction ended.
+var ErrUnknownOutcome = errors.New(stateTopic + " does not show whether it was committed or aborted")
+
+// markers returns the parts with the outcomes to write, or an error unless all can be completed.
+// assumed replaces unknown outcomes.
+func (t Transaction) markers(assumed Outcome) ([]Part, error) {
+	if err := cmp.Or(t.logErr, t.partsErr); err != nil {
+		return nil, err
+	}
+	parts := slices.Clone(t.Parts)
+	for i, p := range parts {
+		switch {
+		case p.Outcome == Unknown && assumed == Unknown:
+			return nil, ErrUnknownOutcome
+		case p.Outcome == Unknown:
+			parts[i].Outcome = assumed
+		case assumed != Unknown && p.Outcome != assumed:
+			return nil, fmt.Errorf("cannot %s it: the coordinator's outcome for %v is %s", assumed, p.Partition, p.Outcome)
+		}
+	}
+	return parts, nil
+}
