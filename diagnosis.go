@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/kafkatool"
 )
 
@@ -76,7 +77,7 @@ type Diagnosis struct {
 	// Finding says in a few sentences what was found.
 	Finding string `json:"finding"`
 	// Advice says what can be done, and what is lost by it. Commands are for it,
-	// with Apache Kafka's own tools, and brokers' addresses as they advertise them.
+	// with fencectl or Apache Kafka's own tools, and brokers' addresses as they advertise them.
 	// With TLS or SASL in this client's options they take a FILE of settings.
 	Advice   string   `json:"advice,omitempty"`
 	Commands []string `json:"commands,omitempty"`
@@ -87,14 +88,14 @@ type Diagnosis struct {
 func (d Diagnosis) String() string {
 	var b strings.Builder
 	b.WriteString(d.Finding)
+	if len(d.Notes) > 0 {
+		fmt.Fprintf(&b, " (not known: %s)", strings.Join(d.Notes, "; "))
+	}
 	if d.Advice != "" {
 		fmt.Fprintf(&b, ". %s", d.Advice)
 	}
-	for _, c := range d.Commands {
-		fmt.Fprintf(&b, ": %s", c)
-	}
-	if len(d.Notes) > 0 {
-		fmt.Fprintf(&b, " (not known: %s)", strings.Join(d.Notes, "; "))
+	if len(d.Commands) > 0 { // last, so that they can be copied
+		fmt.Fprintf(&b, ": %s", strings.Join(d.Commands, "; "))
 	}
 	return b.String()
 }
@@ -213,7 +214,7 @@ func conclude(f facts) Diagnosis {
 	default:
 		d.held(f)
 	}
-	if len(d.Commands) > 0 {
+	if len(d.Commands) > 0 && strings.HasPrefix(d.Commands[0], "kafka-") {
 		d.Advice += f.cluster.Settings()
 	}
 	return d
@@ -258,13 +259,22 @@ func (d *Diagnosis) held(f facts) {
 	if n := len(d.Transactions) - 1; n > 0 {
 		d.Finding += fmt.Sprintf(" (and %d more behind it)", n)
 	}
+	prefix, ofService := hanging.PrefixOf(first.TransactionalID)
 	switch {
+	case first.Hanging && ofService:
+		d.Condition = TransactionHanging
+		d.Finding += ". Its coordinator has ended it without writing a marker here"
+		d.Advice = "Do not abort it: it may be committed in other partitions. Complete it in all of them, with administrator credentials"
+		d.Commands = []string{hanging.ResolveCommand(prefix)}
 	case first.Hanging:
 		d.Condition = TransactionHanging
 		d.Finding += ". No coordinator has it under way, so that nothing will end it"
 		d.Advice = "Abort it, by which its records here are never read"
 		if first.TransactionalID != "" {
 			d.Advice = "Stop the service that has this transactional id, since what it writes here meanwhile would be lost too. Then abort it, by which its records here are never read"
+		}
+		if first.State == "CompleteCommit" {
+			d.Advice = "Its producer's last transaction was committed, so these records may be acknowledged; save them first. " + d.Advice
 		}
 		command("abort", append(partition, "--start-offset", strconv.FormatInt(first.StartOffset, 10))...)
 	case first.decided():

@@ -27,7 +27,8 @@ var (
 
 	// ErrLost means that the group threw this member out, or that the
 	// session ended in an error: the partition is somebody else's already.
-	// Nothing more can be written and nothing was flushed.
+	// Nothing more can be written and nothing was flushed. It is also the error during
+	// a broker outage, after which the module takes its partitions over again.
 	ErrLost = errors.New("partition lost")
 
 	// ErrClosed means that the module was closed or its Run ended.
@@ -116,11 +117,12 @@ type RecoveryStalledError struct {
 func (e *RecoveryStalledError) Error() string {
 	var b strings.Builder
 	d := &e.Diagnosis
-	fmt.Fprintf(&b, "persistence: recovery of partition %d of snapshot topic %s made no progress for %v: position %d, target %d, log start %d, last stable offset %d, high watermark %d: %v",
-		e.Partition, e.Topic, e.Stalled.Round(time.Millisecond), e.Position, e.Target, d.LogStart, d.LastStableOffset, d.HighWatermark, d)
+	fmt.Fprintf(&b, "persistence: recovery of partition %d of snapshot topic %s made no progress for %v: position %d, target %d, log start %d, last stable offset %d, high watermark %d",
+		e.Partition, e.Topic, e.Stalled.Round(time.Millisecond), e.Position, e.Target, d.LogStart, d.LastStableOffset, d.HighWatermark)
 	if e.Cause != nil {
 		fmt.Fprintf(&b, ": %v", e.Cause)
 	}
+	fmt.Fprintf(&b, ": %v", d) // last, since it may end in a command
 	return b.String()
 }
 

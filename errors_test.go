@@ -68,8 +68,8 @@ func TestAStallLeavesOutWhatIsNotKnown(t *testing.T) {
 	e := &RecoveryStalledError{Topic: "state", Target: -1, Position: -1, Diagnosis: conclude(facts{topic: "state", target: -1, leaderless: true, bounds: noBounds, notes: []string{"everything: no broker"}})}
 	require.Equal(t, "persistence: recovery of partition 0 of snapshot topic state made no progress for 0s: "+
 		"position -1, target -1, log start -1, last stable offset -1, high watermark -1: "+
-		"the partition has no leader; its replicas are on brokers []. Bring one of them back: "+
-		"kafka-topics.sh --bootstrap-server  --describe --topic state (not known: everything: no broker)", e.Error())
+		"the partition has no leader; its replicas are on brokers [] (not known: everything: no broker). Bring one of them back: "+
+		"kafka-topics.sh --bootstrap-server HOST:PORT --describe --topic state", e.Error())
 	require.NoError(t, errors.Unwrap(e))
 }
 

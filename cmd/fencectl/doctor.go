@@ -96,6 +96,7 @@ func doctor(ctx context.Context, s *session) error {
 	e.access(ctx)
 	e.prefixOwner(ctx, partitions)
 	e.snapshotLog(ctx, partitions)
+	e.hangingTransactions(ctx)
 	if err := e.cut(); err != nil {
 		return fmt.Errorf("not everything was checked: %w", err)
 	}

@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/hanging"
 )
 
 // settings are what the command line and the environment say.
@@ -44,6 +46,8 @@ type settings struct {
 	limit              int // 0: none
 	redrive            redriveSettings
 	repartition        repartitionSettings
+	transactionalID    string
+	outcome            hanging.Outcome
 	keyFormat          keyFormat
 	key                []byte
 }
@@ -84,6 +88,8 @@ var options = []option{
 	{"from", "N", "how many partitions the input had, if the snapshot topic has got more already, or in between, if it has grown more than once", false, positive(func(s *settings) *int { return &s.repartition.from })},
 	{"settled", "", "all producers were stopped or restarted since the input has grown, or it was long ago", false, truth(func(s *settings) *bool { return &s.repartition.settled })},
 	{"drain", "", "let the service start to process what must come first", false, truth(func(s *settings) *bool { return &s.repartition.drain })},
+	{"transactional-id", "ID", "only this transaction (all)", false, text(func(s *settings) *string { return &s.transactionalID })},
+	{"outcome", "OUTCOME", "commit or abort, if the coordinator's log does not show it", false, setOutcome},
 	{"dry-run", "", "show what would be replayed, and change nothing", false, truth(func(s *settings) *bool { return &s.redrive.dryRun })},
 
 	{"partition", "N", "only this partition (all)", true, setPartition},
@@ -199,7 +205,7 @@ type usageError struct{ error }
 // parse reads a subcommand's arguments: options, before and after what is none.
 // All faults are reported together.
 func parse(c command, args []string) (*settings, error) {
-	s := &settings{timeout: 30 * time.Second, transactionTimeout: time.Minute, partition: -1, keyFormat: "text",
+	s := &settings{timeout: 30 * time.Second, transactionTimeout: time.Minute, partition: -1, keyFormat: "text", outcome: hanging.Unknown,
 		saslPassword: os.Getenv(passwordVariable)}
 	var faults []error
 	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }

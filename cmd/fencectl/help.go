@@ -33,8 +33,8 @@ func help(args []string, stdout, stderr io.Writer) int {
 
 func writeHelp(w io.Writer) {
 	fmt.Fprint(w, `fencectl looks at what the persistence library keeps in Kafka. It changes
-nothing and joins no group, save for redrive, which replays dead letters, and
-repartition, which moves states.
+nothing and joins no group, except for redrive, which replays dead letters,
+repartition, which moves states, and resolve, which completes hanging transactions.
 
 Usage: fencectl SUBCOMMAND [ARGUMENT] [OPTIONS]
 

@@ -1,7 +1,8 @@
 // Command fencectl looks at what the persistence library keeps in Kafka: whether
 // a cluster is fit for it, how far a service is, which transactions are open,
 // and what the snapshots of a topic hold. It changes nothing and joins no group,
-// save for redrive, which replays dead letters, and repartition, which moves states.
+// except for redrive, which replays dead letters, repartition, which moves states, and
+// resolve, which completes hanging transactions.
 // `fencectl help` lists its subcommands.
 package main
 
@@ -51,7 +52,7 @@ type command struct {
 }
 
 func commands() []command {
-	return []command{doctorCommand, lagCommand, ownersCommand, transactionsCommand, keysCommand, getCommand, historyCommand, verifyCommand, redriveCommand, repartitionCommand}
+	return []command{doctorCommand, lagCommand, ownersCommand, transactionsCommand, keysCommand, getCommand, historyCommand, verifyCommand, redriveCommand, repartitionCommand, resolveCommand}
 }
 
 func find(name string) (command, bool) {

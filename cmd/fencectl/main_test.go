@@ -34,6 +34,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 func TestMain(m *testing.M) {
@@ -492,7 +493,7 @@ func TestDoctorAdvisesWhatATopicCanBear(t *testing.T) {
 	b := newBench(t, kfake.NumBrokers(3), kfake.EnableSASL(), kfake.Superuser("PLAIN", "admin", "secret"))
 	admin := kadm.NewClient(b.client(kgo.SASL(plain.Auth{User: "admin", Pass: "secret"}.AsMechanism())))
 	t.Setenv(passwordVariable, "secret")
-	for replicas, advice := range map[int16]string{2: "set 2 when the topic has three replicas, not before", 3: "--command-config FILE --alter --entity-type topics --entity-name replicated-3 --add-config min.insync.replicas=2 (FILE has "} {
+	for replicas, advice := range map[int16]string{2: "set 2 when the topic has three replicas, not before", 3: "--command-config FILE --alter --entity-type topics --entity-name replicated-3 --add-config min.insync.replicas=2\n"} {
 		topic, compact, one := fmt.Sprint("replicated-", replicas), "compact", "1"
 		_, err := admin.CreateTopic(b.ctx, 2, replicas, map[string]*string{"cleanup.policy": &compact, "min.insync.replicas": &one}, topic)
 		require.NoError(t, err)
@@ -511,4 +512,27 @@ func newCertificate(t *testing.T) (tls.Certificate, []byte) {
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	require.NoError(t, err)
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
+}
+
+func TestDoctorFailsWhileAnOffsetStaysPending(t *testing.T) {
+	b := served(t)
+	cl, ctx := b.client(), t.Context()
+	args := with("doctor", "--prefix", "p")
+	value := func(flag string) string { return args[slices.Index(args, flag)+1] }
+	input, _, err := wire.Describe(ctx, cl, value("--input"), 0)
+	require.NoError(t, err)
+	id, err := wire.InitProducerID(ctx, cl, "offset-tool", time.Minute)
+	require.NoError(t, err)
+	require.NoError(t, wire.TxnOffsetCommit(ctx, cl, id, wire.Member{Group: value("--group"), Generation: -1},
+		[]wire.Offsets{{Topic: wire.Topic{Name: *input.Topic, ID: input.TopicID}, Of: map[int32]wire.Commit{0: {Epoch: -1}}}}))
+	out, _ := b.call(exitWrong, args...)
+	require.Regexp(t, `FAIL  offsets: .*__consumer_offsets.*offset-tool`, out)
+}
+
+func TestResolveRejectsUnsafeOptions(t *testing.T) {
+	b := newBench(t)
+	b.call(exitOK, "resolve", "--prefix", "p")
+	for _, args := range [][]string{{"--outcome", "abort"}, {"--outcome", "maybe", "--transactional-id", "x"}, {"--partition", "0"}} {
+		b.call(exitUsage, append([]string{"resolve", "--prefix", "p"}, args...)...)
+	}
 }

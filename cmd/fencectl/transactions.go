@@ -31,7 +31,8 @@ afterwards.
 
 With --prefix those are shown too that are under way for that service's
 transactional ids without a record on the snapshot partitions yet (PARTITION is -
-there): they hold the group's committed offset.`,
+there): they hold the group's committed offset. The service's hanging transactions are
+then listed in all readable topics, including outputs and __consumer_offsets.`,
 	needs: []string{"snapshots"},
 	takes: []string{"prefix"},
 	run:   transactions,
@@ -94,6 +95,16 @@ func transactions(ctx context.Context, s *session) error {
 	}
 	if len(rows) > 0 || len(unknown) == 0 { // else there may be one
 		s.showTransactions(rows)
+	}
+	if s.prefix != "" {
+		found, err := s.findHanging(ctx)
+		if err != nil {
+			unknown = append(unknown, err)
+		}
+		for _, t := range found {
+			hanging = true
+			s.out.line(hangingRow{t, true}, "\n%v. %s", t, s.finder().Remedy())
+		}
 	}
 	for _, err := range unknown {
 		s.note("%v", err)

@@ -1,0 +1,84 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// hangingTransactions checks the service's transactions in all topics, and the outputs and offsets
+// for those of any producer.
+func (e *exam) hangingTransactions(ctx context.Context) {
+	const check = "transactions"
+	found, err := e.findHanging(ctx)
+	for _, t := range found {
+		e.tell(check, fail, e.finder().Remedy(), "%v", t)
+	}
+	if err != nil {
+		e.tell(check, warn, "Run doctor again when all brokers are up", "%v", err)
+	}
+	if len(found) > 0 {
+		return
+	}
+	for _, topic := range e.written() {
+		diagnoses, _ := persistence.Diagnose(ctx, e.cl, topic) // outputTopics reports a missing topic
+		for _, d := range diagnoses {
+			if d.Condition == persistence.TransactionHanging {
+				e.tell(check, fail, "", "partition %d of %s: %v", d.Partition, topic, d)
+			} else if d.Condition != persistence.Readable && len(d.Notes) > 0 {
+				e.tell(check, warn, "", "partition %d of %s: %v", d.Partition, topic, d)
+			}
+		}
+	}
+	if stuck := e.stuckOffsets(ctx); len(stuck) > 0 {
+		e.tell("offsets", fail, "", "partitions %v of %s have no stable offset: %v", stuck, e.input, e.finder().ExplainPending(ctx, e.group, pendingLimit))
+	}
+}
+
+// pendingLimit is how long doctor waits for a pending offset to become stable or to change.
+const pendingLimit = 3 * time.Second
+
+// stuckOffsets lists the input partitions whose offset stays pending and unchanged. It needs no
+// permission on __consumer_offsets.
+func (e *exam) stuckOffsets(ctx context.Context) (stuck []int32) {
+	input, err := e.topic(ctx, e.input)
+	if err != nil {
+		return nil // reported with the topics
+	}
+	offsets := wire.NewCommittedOffsets(e.cl, e.group, wire.Topic{Name: e.input, ID: input.ID})
+	results := make(chan int32)
+	for id := range input.Partitions {
+		go func() {
+			if !isStuck(ctx, offsets, id) {
+				id = -1
+			}
+			results <- id
+		}()
+	}
+	for range input.Partitions {
+		if id := <-results; id >= 0 {
+			stuck = append(stuck, id)
+		}
+	}
+	slices.Sort(stuck)
+	return stuck
+}
+
+func isStuck(ctx context.Context, offsets wire.CommittedOffsets, partition int32) bool {
+	first, _ := offsets.Latest(ctx, partition)
+	for began := time.Now(); time.Since(began) < pendingLimit; time.Sleep(100 * time.Millisecond) {
+		if _, err := offsets.Get(ctx, partition); !errors.Is(err, kerr.UnstableOffsetCommit) {
+			return false
+		}
+		if latest, _ := offsets.Latest(ctx, partition); latest != first {
+			return false
+		}
+	}
+	return true
+}

@@ -1,0 +1,117 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/kafkafence/persistence/internal/hanging"
+)
+
+var resolveCommand = command{
+	name:    "resolve",
+	summary: "complete the service's hanging transactions in all their partitions",
+	about: `Finds the service's transactions that their coordinator has ended but that are still
+open in a partition, reads each outcome from __transaction_state, and writes the
+missing markers. It searches all topics, including __consumer_offsets. It changes a
+transaction only if it knows all of its parts. The service can keep running, and the
+command can be repeated.
+
+It needs Read on the service's topics, __consumer_offsets and __transaction_state,
+Write on the service's transactional IDs, and Alter or ClusterAction on the cluster.
+
+The exit status is 1 if a transaction still hangs.`,
+	needs:  []string{"prefix"},
+	takes:  []string{"dry-run", "transactional-id", "outcome"},
+	usages: map[string]string{"dry-run": "list the transactions and change nothing", "partition": "not allowed: transactions are completed in all partitions"},
+	run:    resolve,
+}
+
+func setOutcome(s *settings, value string) error {
+	if s.outcome = hanging.Outcome(value); s.outcome != hanging.Commit && s.outcome != hanging.Abort {
+		return errors.New("only commit and abort are allowed")
+	}
+	return nil
+}
+
+// hangingRow is a hanging transaction in JSON output.
+type hangingRow struct {
+	hanging.Transaction
+	Hanging bool `json:"hanging"`
+}
+
+func resolve(ctx context.Context, s *session) error {
+	switch {
+	case s.partition >= 0:
+		return &usageError{errors.New("--partition is not allowed: transactions are completed in all partitions")}
+	case s.outcome != hanging.Unknown && s.transactionalID == "":
+		return &usageError{errors.New("--outcome requires --transactional-id")}
+	}
+	found, incomplete := s.findHanging(ctx)
+	found = slices.DeleteFunc(found, func(t hanging.Transaction) bool { return s.transactionalID != "" && t.ID != s.transactionalID })
+	if len(found) == 0 && incomplete == nil {
+		s.out.text("no hanging transaction found in the topics that these credentials can read")
+	}
+	remaining := len(found)
+	for _, t := range found {
+		if !s.redrive.dryRun && s.completeTransaction(ctx, t) {
+			remaining--
+			s.out.line(hangingRow{t, false}, "%v\n    completed", t)
+		} else {
+			s.out.line(hangingRow{t, true}, "%v", t)
+		}
+	}
+	if remaining == 0 {
+		return incomplete
+	}
+	if incomplete != nil {
+		s.note("%v", incomplete)
+	}
+	return errWrong
+}
+
+func (s *session) completeTransaction(ctx context.Context, t hanging.Transaction) bool {
+	err := s.finder().Complete(ctx, t, s.outcome)
+	if err != nil {
+		s.note("completing transaction %s: %v", t.ID, err)
+	}
+	if errors.Is(err, hanging.ErrUnknownOutcome) {
+		s.note("determine the outcome as described in docs/outages.md, and pass it with --transactional-id and --outcome")
+	}
+	return err == nil
+}
+
+func (s *session) finder() hanging.Finder { return hanging.Finder{Client: s.cl, Prefix: s.prefix} }
+
+// findHanging searches all readable topics for the service's hanging transactions. An error means
+// that there may be more than it returns.
+func (s *session) findHanging(ctx context.Context) ([]hanging.Transaction, error) {
+	topics, err := s.adm.ListTopicsWithInternal(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("listing topics: %w", err)
+	}
+	var partitions []hanging.Partition
+	var failures []error
+	for _, t := range topics.Sorted() {
+		for _, p := range t.Partitions.Sorted() {
+			if at := (hanging.Partition{Topic: t.Topic, ID: p.Partition}); p.Leader >= 0 {
+				partitions = append(partitions, at)
+			} else {
+				failures = append(failures, fmt.Errorf("%v has no leader", at))
+			}
+		}
+	}
+	found, unchecked, err := s.finder().Find(ctx, partitions)
+	for at, err := range unchecked {
+		if !errors.Is(err, kerr.TopicAuthorizationFailed) {
+			failures = append(failures, fmt.Errorf("%v: %w", at, err))
+		}
+	}
+	if len(failures) > 0 {
+		err = errors.Join(err, fmt.Errorf("%d partitions could not be searched for hanging transactions, for example: %w", len(failures), failures[0]))
+	}
+	return found, err
+}
