@@ -72,6 +72,10 @@ type broker struct {
 	// doubtful reports, once, that a request of the last transactions got no
 	// answer at some try, so that it may still arrive.
 	doubtful func() bool
+	// loseIfOutage ends the ownership if the group coordinator was unreachable after the given time.
+	loseIfOutage func(since time.Time)
+	// refreshAtEnd reports whether an ownership that ends now should commit an unchanged offset.
+	refreshAtEnd func() bool
 }
 
 // carrier brings one transaction after the other to Kafka, or a share of one (see shared.go). After
@@ -122,23 +126,25 @@ type groupCommit struct {
 	end       atomic.Int64 // of the snapshot partition, as far as known; recoveries read it, too
 
 	// What only the owning goroutine touches, save that the takeover claims before it runs.
-	begun      bool        // the takeover is over
-	wiping     bool        // the tombstones of a rebuild are the first that is committed: an offset without them would hide why they must be
-	parting    bool        // nothing comes after this
-	sequence   int64       // of the last transaction
-	answered   time.Time   // when something was last committed, or refused for its own sake
-	marker     bool        // the last transaction's follows, if it is not there yet
-	markedBy   *session    // which that was in; nil: the partition's own
-	lastBy     *session    // which the last transaction was in that committed; nil: the partition's own
-	session    *session    // of shared transactions, in which the partition takes part; nil: in none
-	named      string      // the shared id that a commit may name
-	seen       wire.Member // under whom nobody else was seen to have committed; none with a new producer
-	rivals     rivalry
-	needsRenew error      // why the producer must be replaced before it is used
-	lost       *attempt   // the last transaction, if it may have committed and nobody could tell
-	doubted    time.Time  // when a request was last found that may still arrive
-	again      []position // that were to be committed a second time for that
-	singly     bool       // the next records are sent one by one, to find out which are refused
+	begun       bool        // the takeover is over
+	wiping      bool        // the tombstones of a rebuild are the first that is committed: an offset without them would hide why they must be
+	parting     bool        // nothing comes after this
+	sequence    int64       // of the last transaction
+	answered    time.Time   // when something was last committed, or refused for its own sake
+	marker      bool        // the last transaction's follows, if it is not there yet
+	markerSize  markerSize  // what this ownership has observed
+	committedAt time.Time   // of the last commit
+	markedBy    *session    // which that was in; nil: the partition's own
+	lastBy      *session    // which the last transaction was in that committed; nil: the partition's own
+	session     *session    // of shared transactions, in which the partition takes part; nil: in none
+	named       string      // the shared id that a commit may name
+	seen        wire.Member // under whom nobody else was seen to have committed; none with a new producer
+	rivals      rivalry
+	needsRenew  error      // why the producer must be replaced before it is used
+	lost        *attempt   // the last transaction, if it may have committed and nobody could tell
+	doubted     time.Time  // when a request was last found that may still arrive
+	again       []position // that were to be committed a second time for that
+	singly      bool       // the next records are sent one by one, to find out which are refused
 }
 
 // run is the owning goroutine. It returns when the queue is drained and the last offset
@@ -147,6 +153,8 @@ func (g *groupCommit) run(ctx context.Context) {
 	g.begun = true
 	g.shared.enter()
 	defer g.shared.leave()
+	refresh := time.NewTimer(offsetRefreshInterval)
+	defer refresh.Stop()
 	for last := false; !last; {
 		if g.queue.len() > 0 {
 			g.fill(ctx)
@@ -161,10 +169,19 @@ func (g *groupCommit) run(ctx context.Context) {
 			g.commit(ctx, batch)
 			g.inFlight.Store(0)
 			g.tidy(ctx)
+		case last && time.Since(g.committedAt) > finalRefreshAge && g.broker.refreshAtEnd():
+			bounded, cancel := context.WithTimeout(ctx, finalRefreshTimeout)
+			g.refreshOffsets(bounded)
+			cancel()
 		case !last:
 			g.shared.leave()
 			select {
 			case <-g.queue.wake:
+			case <-refresh.C:
+				if time.Since(g.committedAt) >= offsetRefreshInterval {
+					g.refreshOffsets(ctx)
+				}
+				refresh.Reset(max(offsetRefreshInterval-time.Since(g.committedAt), offsetRefreshRetry))
 			case <-ctx.Done():
 			}
 			g.shared.enter()
@@ -173,6 +190,23 @@ func (g *groupCommit) run(ctx context.Context) {
 				return
 			}
 		}
+	}
+}
+
+// Under KIP-848 an offset's retention period starts at its last commit, and the offset is deleted
+// as soon as the group is empty after that period. So unchanged offsets are committed again.
+const (
+	offsetRefreshInterval = 10 * time.Minute
+	offsetRefreshRetry    = time.Minute
+	finalRefreshAge       = 10 * time.Second // younger commits are not repeated at a graceful stop
+	finalRefreshTimeout   = 5 * time.Second  // limits how long unreachable brokers delay the stop
+)
+
+// refreshOffsets commits the offsets of all inputs, changed or not.
+func (g *groupCommit) refreshOffsets(ctx context.Context) {
+	if !g.wiping {
+		g.commit(ctx, nil)
+		g.tidy(ctx)
 	}
 }
 
@@ -314,6 +348,7 @@ func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
 		}
 		if left := time.Until(deadline); left <= 0 {
 			t.verdict, t.late, t.err = unlanded, true, fmt.Errorf("not committed within %v (TransactionTimeout), after %d attempts: %w", g.patience, t.attempts, last)
+			g.broker.loseIfOutage(deadline.Add(-g.patience))
 			if v, err := g.disowned(ctx); err != nil {
 				t.verdict, t.err, t.fatal = v, join(err, last), v == askOwnership
 			}
@@ -337,6 +372,8 @@ func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
 			lost := a
 			if a = g.settle(ctx, a, later(deadline, time.Now().Add(g.patience/2))); a.verdict == unsettled {
 				g.lost = &lost
+				g.broker.loseIfOutage(began)
+				a.err = join(a.err, g.broker.open())
 			}
 			last = a.err
 		}

@@ -437,7 +437,9 @@ func newRig(t testing.TB, tweak ...func(*groupCommit)) *rig {
 		patience: testPatience, fenceWait: testFenceWait,
 		queue: r.queue, offsets: progress{&r.input.offsets}, log: r.Partition.log, owner: "owner", inherited: wire.Commit{Metadata: "inherited"}, seen: wire.Member{ID: "member", Generation: 1},
 		broker: broker{
-			member: r.ledger.member, open: r.Partition.open,
+			loseIfOutage: func(time.Time) {},
+			refreshAtEnd: func() bool { return false },
+			member:       r.ledger.member, open: r.Partition.open,
 			carrier: carrier{commitOffsets: func(ctx context.Context, m wire.Member, of []wire.Commit) error { return r.commitOffset(ctx, m, of[0]) }, produce: r.produce, end: r.endTxn, leave: func() {}}, renew: r.renew, lastCommit: r.lastCommit, latest: r.latest, fate: r.fate, doubtful: r.doubtful, knowsAssignment: func() bool { return !r.unsettled.Load() },
 		},
 		trace: &trace,

@@ -1575,3 +1575,20 @@ func TestTheOwnershipEndsBeforeTheRestOfABatchIsWritten(t *testing.T) {
 		require.Equal(t, []int{1, 1, 3}, answered)
 	})
 }
+
+func TestMarkersThatTakeNoOffsetAreNotReportedAsLoss(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t)
+		for i, key := range []string{"a", "b", "c"} {
+			r.ledger.mu.Lock()
+			r.ledger.mu.end, r.ledger.mu.cut = int64(i), true
+			r.ledger.mu.Unlock()
+			require.NoError(t, r.write(key))
+			synctest.Wait()
+			if all := r.commits(); i > 0 {
+				last, _ := format.ParseMetadata(all[len(all)-1].pos.Metadata)
+				require.EqualValues(t, i+1, last.End)
+			}
+		}
+	})
+}

@@ -25,6 +25,7 @@ type membership struct {
 	lines      connections        // the client's
 	hangUp     context.CancelFunc // ends the client's context
 	calledBack atomic.Int32       // callbacks of the user's own that run
+	lastOutage atomic.Int64       // when the coordinator was last found unreachable, in Unix nanoseconds
 	closing    sync.Once
 	closed     chan struct{}
 }
@@ -44,6 +45,26 @@ func (g *membership) knowsAssignment(member wire.Member) bool {
 // serverSide reports whether the brokers assign partitions (KIP-848). Where they cannot, or must not yet, kgo has the
 // members do it.
 func (g *membership) serverSide() bool { return g.cfg.user.ServerSide && !g.lines.joined.Load() }
+
+// outageSince reports whether the coordinator is unreachable, or was after the given time.
+// It counts only silence long enough to explain a write's timeout.
+func (g *membership) outageSince(since time.Time) bool {
+	heartbeats := ownershipWait(g.cfg.user.HeartbeatInterval, g.serverSide()) / 2
+	if g.lines.silence() > max(heartbeats, g.cfg.txnTimeout/2) {
+		g.lastOutage.Store(time.Now().UnixNano())
+	}
+	return g.lastOutage.Load() >= since.UnixNano()
+}
+
+// minSilence exceeds the longest KIP-848 heartbeat interval that brokers allow by default.
+const minSilence = 20 * time.Second
+
+// presumedLost reports whether the coordinator has been unreachable for a session timeout, or for
+// so long that takeovers and recoveries are about to time out.
+func (g *membership) presumedLost() bool {
+	limit := min(g.cfg.user.SessionTimeout, g.cfg.stallTimeout*3/4)
+	return !g.lines.joining.Load() && g.lines.silence() > max(limit, minSilence, 2*g.cfg.user.HeartbeatInterval)
+}
 
 // size is how many members the group had a moment ago, dead ones among them; 0 if it does not tell.
 func (g *membership) size(ctx context.Context) int {
@@ -132,15 +153,25 @@ func (g *membership) close(ctx context.Context, others func()) {
 // connections is a hook that knows the connections of the group's member, and when the group
 // answered it last.
 type connections struct {
-	heard  atomic.Int64 // in nanoseconds
-	joined atomic.Bool  // by JoinGroup, as in the classic protocol
-	mu     sync.Mutex
-	open   map[net.Conn]bool
+	heard        atomic.Int64 // in nanoseconds
+	joined       atomic.Bool  // by JoinGroup, as in the classic protocol
+	joining      atomic.Bool  // a JoinGroup awaits its response, so no heartbeats are sent
+	joinAnswered atomic.Int64 // in Unix nanoseconds
+	dialFailed   atomic.Int64 // in Unix nanoseconds
+	mu           sync.Mutex
+	open         map[net.Conn]bool
 }
+
+// redialPause slows down connection attempts that fail in quick succession.
+const redialPause = 100 * time.Millisecond
 
 // OnBrokerConnect is called by kgo, before it uses a connection.
 func (c *connections) OnBrokerConnect(_ kgo.BrokerMetadata, _ time.Duration, conn net.Conn, err error) {
 	if err != nil {
+		// Under KIP-848, kgo restarts a session without backoff while its OffsetFetch cannot connect.
+		if previous := c.dialFailed.Swap(time.Now().UnixNano()); time.Since(time.Unix(0, previous)) < redialPause {
+			time.Sleep(redialPause)
+		}
 		return
 	}
 	c.mu.Lock()
@@ -165,7 +196,27 @@ func (c *connections) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, e2e kgo.Broke
 	}
 	if kmsg.Key(key) == kmsg.JoinGroup {
 		c.joined.Store(true)
+		if e2e.Err() == nil {
+			c.joinAnswered.Store(time.Now().UnixNano())
+		}
+		c.joining.Store(false)
 	}
+}
+
+// OnBrokerWrite is called by kgo.
+func (c *connections) OnBrokerWrite(_ kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, err error) {
+	if kmsg.Key(key) == kmsg.JoinGroup && err == nil {
+		c.joining.Store(true)
+	}
+}
+
+// silence is the time since the group coordinator last responded, or 0 if it never has.
+func (c *connections) silence() time.Duration {
+	last := max(c.heard.Load(), c.joinAnswered.Load())
+	if last == 0 {
+		return 0
+	}
+	return time.Since(time.Unix(0, last))
 }
 
 // heardSince reports whether the group has answered after a time.
@@ -183,5 +234,6 @@ func (c *connections) cut() {
 var (
 	_ kgo.HookBrokerConnect    = new(connections)
 	_ kgo.HookBrokerDisconnect = new(connections)
+	_ kgo.HookBrokerWrite      = new(connections)
 	_ kgo.HookBrokerE2E        = new(connections)
 )

@@ -4,12 +4,14 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -19,7 +21,8 @@ type producers struct {
 	*producer.Clients
 	cfg                *config
 	transactionVersion func(context.Context) (int16, error)
-	enders             *wire.Ender // of other members' shared transactions
+	enders             *wire.Ender                          // of other members' shared transactions
+	pendingOffsets     atomic.Pointer[map[*Partition]error] // why takeovers wait for a stable offset
 }
 
 func newProducers(cfg *config, limits *limits, topics *topics) *producers {
@@ -27,6 +30,7 @@ func newProducers(cfg *config, limits *limits, topics *topics) *producers {
 	return &producers{cfg: cfg, transactionVersion: wire.NewTransactionVersion(topics.reader), enders: wire.NewEnder(topics.reader), Clients: &producer.Clients{Config: producer.Config{
 		Options:               cfg.producerOptions,
 		Topics:                wire.NewTopics(topics.reader, u.MetadataMaxAge, u.Rack),
+		Guard:                 hanging.NewGuard(hanging.Finder{Client: topics.reader, Prefix: cfg.prefix}, u.Group, cfg.logger),
 		Snapshots:             func() wire.Topic { return topics.snapshot },
 		TransactionTimeout:    cfg.txnTimeout,
 		SharedTimeout:         sharedTimeout,
@@ -71,6 +75,31 @@ func (p *producers) open(ctx context.Context, id string, partition int32) (*prod
 	return p.New(ctx, id, partition, version)
 }
 
+// reopen is open for a producer that replaces another. Its first transaction would end any offset
+// commit that its predecessor left hanging, so that is completed first. A takeover needs no such
+// check, because it waits for a stable offset.
+func (p *producers) reopen(ctx context.Context, id string, partition int32, owned []*Partition) (*producer.Producer, error) {
+	next, err := p.open(ctx, id, partition)
+	if err != nil {
+		return nil, err
+	}
+	if err := p.Guard.CheckOffsets(ctx, next.ID(), p.snapshotPartitions(owned)); err != nil {
+		next.Close()
+		return nil, err
+	}
+	return next, nil
+}
+
+func (p *producers) snapshotPartitions(owned []*Partition) (all []hanging.Partition) {
+	if p.cfg.stateless {
+		return nil
+	}
+	for _, o := range owned {
+		all = append(all, hanging.Partition{Topic: p.cfg.snapshotTopic, ID: o.id})
+	}
+	return all
+}
+
 // version is the transaction.version that producers go by.
 func (p *producers) version(ctx context.Context) (int16, error) {
 	version, err := p.transactionVersion(ctx)
@@ -100,7 +129,7 @@ func (m *Module) newShared() *shared {
 	s := newShared(m.cfg.sharing, m.cfg.logger)
 	s.name, s.linger, s.member, s.knows, s.inputs = newOwner(), m.cfg.linger, m.group.member, m.group.knowsAssignment, m.topics.all
 	s.init = func(ctx context.Context) (sharedProducer, error) {
-		return m.producers.open(ctx, format.SharedTransactionalID(m.cfg.prefix, s.name), producer.NoPartition)
+		return m.producers.reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.name), producer.NoPartition, m.assigned.handles())
 	}
 	return s
 }
@@ -128,7 +157,7 @@ func (p *Partition) broker() broker {
 		renew: func(ctx context.Context, why error) error {
 			began := time.Now()
 			old := p.producer()
-			next, err := m.producers.of(ctx, p.id)
+			next, err := m.producers.reopen(ctx, old.ID().TransactionalID, p.id, []*Partition{p})
 			if err != nil {
 				return err
 			}
@@ -141,12 +170,28 @@ func (p *Partition) broker() broker {
 			p.log.Info("producer replaced", "reason", why, "took", time.Since(began))
 			return nil
 		},
-		lastCommit: func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Get(ctx, p.id) },
-		latest:     func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Latest(ctx, p.id) },
-		fate: func(ctx context.Context, r *kgo.Record) (cursor.Fate, error) {
-			return cursor.New(m.reader, wire.Topic{Name: r.Topic}, r.Partition, 1<<20).Fate(ctx, r.Offset)
-		},
+		lastCommit:      func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Get(ctx, p.id) },
+		latest:          func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Latest(ctx, p.id) },
+		fate:            m.recordStatus,
+		loseIfOutage:    p.loseIfOutage,
+		refreshAtEnd:    func() bool { return m.group.serverSide() && m.assigned.hasEnded() },
 		knowsAssignment: func() bool { return m.group.knowsAssignment(m.group.member()) },
 		doubtful:        func() bool { return p.producer().Doubtful() },
 	}
+}
+
+// recordStatus looks up whether a produced record was committed.
+func (m *Module) recordStatus(ctx context.Context, r *kgo.Record) (cursor.Fate, error) {
+	status, err := cursor.New(m.reader, wire.Topic{Name: r.Topic}, r.Partition, 1<<20).Fate(ctx, r.Offset)
+	if err != nil || status != cursor.Open {
+		return status, err
+	}
+	// Another producer's transaction may be holding the last stable offset.
+	switch found, committed, err := wire.FindMarker(ctx, m.reader, r); {
+	case !found:
+		return cursor.Open, err
+	case committed:
+		return cursor.Committed, nil
+	}
+	return cursor.Aborted, nil
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // What follows when a partition stays assigned without being owned: because its
-// ownership was fenced, its takeover failed, or its handler has refused it. The first
+// ownership was fenced or lost in an outage, its takeover failed, or its handler has refused it. The first
 // two may pass, so the partition is taken over again, with a new handle, recovery and position.
 
 // fenced ends an ownership that stayed refused, or that somebody else has followed.
@@ -23,11 +23,66 @@ func (p *Partition) fenced(err error) {
 	}
 }
 
+// errOutage ends ownerships during a broker outage. kgo reports lost partitions only under the
+// classic protocol, and possibly after a write has timed out and ended Run.
+var errOutage = fmt.Errorf("%w: the group coordinator was unreachable; the partition is taken over again if it is still assigned after the outage", ErrLost)
+
+// outageLoop gives up all partitions during a long outage. It returns when ctx ends.
+func (m *Module) outageLoop(ctx context.Context) {
+	every(ctx, time.Second, func() {
+		m.group.outageSince(time.Now()) // records an outage for writes that time out after it
+		if m.group.presumedLost() {
+			for _, p := range m.assigned.handles() {
+				p.lose()
+			}
+		}
+	})
+}
+
+// loseIfOutage ends the ownership if the group coordinator was unreachable after the given time.
+func (p *Partition) loseIfOutage(since time.Time) {
+	if p.m.group.outageSince(since) {
+		p.lose()
+	}
+}
+
+func (p *Partition) lose() {
+	if p.giveUpReason() == nil {
+		p.log.Warn("giving up the partition until the group coordinator is reachable again")
+		p.kill(errOutage)
+	}
+}
+
+// retakeAfterOutage waits for the group coordinator and returns the partition's next handle, or nil
+// if the partition is no longer assigned.
+func (m *Module) retakeAfterOutage(p *Partition) *Partition {
+	<-p.over
+	generation, began := m.group.member().Generation, time.Now()
+	// The first response may say that the member was removed. kgo has acted on that by the second.
+	for range 2 {
+		for since := time.Now(); !m.group.lines.heardSince(since); {
+			if !m.assigned.keeps(p) || !sleep(m.ending, 100*time.Millisecond) {
+				return nil
+			}
+		}
+	}
+	if p.commit != nil && !m.awaitTurn(p, generation, began) {
+		return nil
+	}
+	return m.follow(p, func() {
+		p.log.Info("the group coordinator is reachable again; taking the partition over")
+		m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: errOutage})
+	})
+}
+
 // retake makes a new handle for a partition whose ownership was fenced although
 // it stays assigned: state and position start again from what is committed.
 // Nil: it is not to be taken over again.
 func (m *Module) retake(p *Partition) *Partition {
 	why := p.giveUpReason()
+	if errors.Is(why, errOutage) {
+		return m.retakeAfterOutage(p)
+	}
 	if !errors.Is(why, ErrFenced) {
 		return nil
 	}
@@ -113,14 +168,17 @@ func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
 // handle if the partition is to be tried again.
 func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
 	var disagrees *refusal
+	p.loseIfOutage(time.Now())
 	switch {
+	case errors.Is(p.giveUpReason(), errOutage):
+		return m.retakeAfterOutage(p)
 	case p.giveUpReason() != nil || err == nil:
 		return nil // given up meanwhile; whoever did that finishes it
 	case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
 		p.fenced(err)
 		return m.retake(p)
 	case !errors.Is(err, ErrPartitionMismatch) && !errors.As(err, &disagrees):
-		m.fail(err)
+		m.fail(errors.Join(err, p.blockingTransaction()))
 		return nil
 	}
 	// Only this partition: the others are where their events are.

@@ -37,6 +37,7 @@ type attempt struct {
 	err        error
 	refused    map[*write]error // that can never be made; one at least, with the verdict refused
 	forgetful  bool             // the committed offset could not be relied on when it began: see distrust
+	endTooHigh bool             // the log end in the commit metadata counts markers that take no offset
 	rebuilding bool             // the transaction deletes some snapshots for a rebuild, and more must follow
 }
 
@@ -70,7 +71,7 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 	before := g.endBefore(in)
 	a.end = before + int64(snapshots)
 	vouched := g.vouched(a.end)
-	if in == nil && snapshots > 0 {
+	if in == nil && snapshots > 0 && g.markerSize != noOffset {
 		vouched++ // the marker, which the next owner's InitProducerID waits for
 	}
 	g.sequence++
@@ -111,6 +112,9 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 		return fail(stageProduce, err)
 	}
 	a.witness = made.last
+	if snapshots > 0 && g.marker && g.markedBy == in {
+		g.observeMarker(&a, g.end.Load()+int64(snapshots))
+	}
 	if err := checkEnd(a.witness, a.end-1, g.snapshots); err != nil {
 		fail(stageProduce, err)
 		a.verdict = impossible
@@ -189,6 +193,27 @@ func (g *groupCommit) takesPart() (named string, in *session) {
 	}
 }
 
+// markerSize is the room that a transaction marker takes in the snapshot log. It is one offset in
+// Apache Kafka, and none in some compatible brokers.
+type markerSize int
+
+const (
+	assumedOneOffset markerSize = iota
+	oneOffset
+	noOffset
+)
+
+// observeMarker learns the marker size from where a transaction's snapshots were written.
+// contiguous is where they end if they directly follow the previous transaction's.
+func (g *groupCommit) observeMarker(a *attempt, contiguous int64) {
+	switch end := a.witness.Offset + 1; {
+	case end == contiguous+1:
+		g.markerSize = oneOffset
+	case end == contiguous && g.markerSize == assumedOneOffset:
+		g.markerSize, a.end, a.endTooHigh = noOffset, end, true
+	}
+}
+
 // checkEnd finds out by where the last snapshot was written whether the log still has what was
 // there before. Below transaction.version 2, records go to a topic by its name, also to one
 // that was made anew.
@@ -210,7 +235,7 @@ func (g *groupCommit) tellLoss(last int64) {
 // endBefore is where the snapshot log ends at least when a transaction begins. A producer begins
 // one only when the markers of its last one are written. Another's may come later.
 func (g *groupCommit) endBefore(by *session) int64 {
-	if g.marker && g.markedBy == by {
+	if g.marker && g.markedBy == by && g.markerSize != noOffset {
 		return g.end.Load() + 1
 	}
 	return g.end.Load()
@@ -290,7 +315,12 @@ func (g *groupCommit) fenced(info FenceInfo) error {
 func (g *groupCommit) landed(a attempt) {
 	g.wiping = a.rebuilding
 	g.session, g.named, g.lastBy, g.answered = a.session, a.named, a.by, time.Now()
+	g.committedAt = g.answered
 	g.offsets.settled(a.pos)
+	if a.endTooHigh {
+		g.offsets.forget()
+		g.commitSoon()
+	}
 	if a.by == g.markedBy {
 		g.marker = false // it is counted
 	}
@@ -497,7 +527,7 @@ func (g *groupCommit) follows(last wire.Commit) bool {
 // heard of it: a process that stood still for a while notices first that its time is up.
 // Where the answer is a refusal, there is time for the group to say what it means.
 func (g *groupCommit) disowned(ctx context.Context) (verdict, error) {
-	if g.wiping {
+	if g.wiping || g.broker.open() != nil {
 		return unlanded, g.broker.open()
 	}
 	ask := func(patience time.Duration) attempt {

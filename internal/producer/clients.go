@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -26,6 +27,8 @@ type Config struct {
 	// Options are a client's, for a cluster's transaction.version.
 	Options func(transactionVersion int16) []kgo.Opt
 	Topics  *wire.Topics
+	// Guard checks partitions for hanging transactions; nil disables the checks.
+	Guard *hanging.Guard
 	// Snapshots is the snapshot topic as it was found at first. One that was deleted and
 	// created again since has lost what the members count on.
 	Snapshots func() wire.Topic

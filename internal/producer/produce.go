@@ -130,6 +130,7 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], s
 		out.send(rest...)
 	}
 	out.wait()
+	p.watch(batches.batches)
 	if p.patience > 0 {
 		p.late = late(batches.batches)
 	}
@@ -229,6 +230,9 @@ func (p *Producer) topicPatience() time.Duration {
 // register adds the batches' partitions to the transaction. A coordinator that does not know a
 // partition is behind, or the topic is gone; as after Produce, the next look-up tells.
 func (p *Producer) register(ctx context.Context, batches []*batch) error {
+	if err := p.checkAll(ctx, batches); err != nil {
+		return err
+	}
 	fresh := make(map[string][]int32)
 	registered := make(map[place]bool)
 	for _, b := range batches {
@@ -375,7 +379,17 @@ func (s *streams) run(leader int32, to <-chan []*batch) {
 	var answers sync.WaitGroup
 	var before *request
 	var all []*batch
+	var checkErr error
 	for batches := range to {
+		if checkErr == nil && s.p.client.version >= 2 { // else register has checked
+			checkErr = s.p.check(s.ctx, leader, batches)
+		}
+		if checkErr != nil {
+			for _, b := range batches {
+				b.err = checkErr
+			}
+			continue
+		}
 		all = append(all, batches...)
 		for _, r := range pack(batches, min(maxRequest, s.p.maxRequest)) {
 			s.p.encode(r)

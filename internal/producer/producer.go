@@ -28,6 +28,7 @@ type Producer struct {
 	noticed      int64   // of the client's lost requests
 	late         map[place]bool
 	patience     time.Duration // with a leader that is slower than another; 0: none is given up
+	checks       checks
 	closing      sync.Once
 }
 

@@ -1,0 +1,89 @@
+package integration
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kit"
+)
+
+// Plain kgo producers end their transactions while the outputs have no leader. Kafka skips those
+// markers; fencectl or the service's next write adds them.
+func TestMarkersSkippedForLeaderlessPartitionsAreRestored(t *testing.T) {
+	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl(), kafkatest.BrokerConfig("broker.session.timeout.ms", "9000"))
+	type service struct {
+		*kit.World
+		output   string
+		producer *kgo.Client
+		commit   kgo.TransactionEndTry
+	}
+	var services []service
+	for _, commit := range []kgo.TransactionEndTry{kgo.TryCommit, kgo.TryAbort, kgo.TryCommit, kgo.TryAbort} {
+		w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers()}, 1)
+		w.Ctx = t.Context()
+		w.Seed()
+		s := service{w, w.Input + "-out", w.Client(kgo.TransactionalID(format.TransactionalID(w.Prefix, 0)), kgo.TransactionTimeout(5*time.Minute),
+			kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(100*time.Millisecond), kgo.UnknownTopicRetries(100)), commit}
+		create := kmsg.NewPtrCreateTopicsRequest()
+		create.Topics = []kmsg.CreateTopicsRequestTopic{{Topic: s.output, NumPartitions: -1, ReplicationFactor: -1,
+			ReplicaAssignment: []kmsg.CreateTopicsRequestTopicReplicaAssignment{{Partition: 0, Replicas: []int32{2}}, {Partition: 1, Replicas: []int32{2}}},
+			Configs:           []kmsg.CreateTopicsRequestTopicConfig{{Name: "min.insync.replicas", Value: kmsg.StringPtr("1")}}}}
+		created, err := create.RequestWith(w.Ctx, w.Admin)
+		require.NoError(t, err)
+		require.NoError(t, kerr.ErrorForCode(created.Topics[0].ErrorCode))
+		require.NoError(t, s.producer.BeginTransaction())
+		require.NoError(t, s.producer.ProduceSync(w.Ctx, &kgo.Record{Topic: w.State, Key: []byte("k"), Value: []byte("1")},
+			&kgo.Record{Topic: s.output}, &kgo.Record{Topic: s.output, Partition: 1}).FirstErr())
+		services = append(services, s)
+	}
+	bounded, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+	defer cancel()
+	require.NoError(t, c.Node(2).Stop(bounded))
+	for _, s := range services {
+		require.NoError(t, s.producer.EndTransaction(bounded, s.commit))
+		s.Eventually("the coordinator reports the transaction as complete", func() bool {
+			listed, _ := kadm.NewClient(s.Admin).ListTransactions(bounded, nil, []string{"CompleteCommit", "CompleteAbort"})
+			return slices.Contains(listed.TransactionalIDs(), format.TransactionalID(s.Prefix, 0))
+		})
+	}
+	require.NoError(t, c.Node(2).Start(bounded))
+
+	call := fencectl(services[0].World)
+	for i, s := range services {
+		require.EqualValues(t, 1, s.End(s.output, 0), "the marker is missing")
+		visible, added := 0, 0
+		if s.commit {
+			visible = 1
+		}
+		if i < 2 {
+			doctor := []string{"doctor", "--group", s.Group, "--input", s.Input, "--snapshots", s.State, "--prefix", s.Prefix}
+			for _, args := range [][]string{doctor, {"transactions", "--snapshots", s.State, "--prefix", s.Prefix}, {"resolve", "--dry-run", "--prefix", s.Prefix}} {
+				out, _ := call(1, args...)
+				require.Contains(t, out, s.output+"-0 from offset 0")
+				require.Contains(t, out, s.output+"-1 from offset 0")
+			}
+			opposite := []string{"commit", "abort"}[visible]
+			call(1, "resolve", "--prefix", s.Prefix, "--transactional-id", format.TransactionalID(s.Prefix, 0), "--outcome", opposite)
+			call(0, "resolve", "--prefix", s.Prefix)
+			call(0, doctor...)
+		} else {
+			o := s.StartKafka(false, []kgo.Opt{kgo.RecordPartitioner(kgo.ManualPartitioner())}).Own()
+			require.NoError(t, o.Apply(s.Ctx, persistence.Batch{Outputs: []*kgo.Record{{Topic: s.output}}}))
+			added = 1
+		}
+		require.Len(t, s.Values(0), 1+visible)
+		require.Len(t, s.Read(s.output, 0), visible+added)
+		require.Len(t, s.Read(s.output, 1), visible)
+	}
+}

@@ -1,0 +1,114 @@
+package producer
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/hanging"
+)
+
+// A marker ends everything that its producer ID has open in a partition. So before a producer first
+// adds a partition to a transaction, it checks that no earlier transaction hangs there.
+
+// checks records the partitions that a producer has checked.
+type checks struct {
+	mu     sync.Mutex
+	passed map[hanging.Partition]bool
+	lost   int64 // client.lost when passed was created
+}
+
+// missing lists the batches' partitions that need a check. A lost request may mean that a broker
+// has restarted, so it invalidates earlier checks.
+func (c *checks) missing(batches []*batch, lost int64) (partitions []hanging.Partition) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.passed == nil || c.lost != lost {
+		c.passed, c.lost = make(map[hanging.Partition]bool), lost
+	}
+	for _, b := range batches {
+		if !c.passed[b.destination()] {
+			partitions = append(partitions, b.destination())
+		}
+	}
+	return partitions
+}
+
+func (c *checks) pass(partitions []hanging.Partition) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, p := range partitions {
+		c.passed[p] = true
+	}
+}
+
+func (b *batch) destination() hanging.Partition {
+	return hanging.Partition{Topic: b.topic.Name, ID: b.partition}
+}
+
+// check checks the partitions of one leader's batches.
+func (p *Producer) check(ctx context.Context, leader int32, batches []*batch) error {
+	partitions := p.checks.missing(batches, p.client.lost.Load())
+	if p.clients.Guard == nil || len(partitions) == 0 {
+		return nil
+	}
+	began := time.Now()
+	err := p.clients.Guard.Check(ctx, leaderRequestor{p.client, leader}, p.id, partitions)
+	if err == nil {
+		p.checks.pass(partitions)
+		return nil
+	}
+	p.client.kafka.ForceMetadataRefresh()
+	for _, b := range batches {
+		b.leader, b.took, b.err = leader, time.Since(began), err
+		p.clients.Topics.Forget(b.topic)
+	}
+	return err
+}
+
+// checkAll checks batches for any leaders, in parallel.
+func (p *Producer) checkAll(ctx context.Context, batches []*batch) (err error) {
+	if p.clients.Guard == nil || len(p.checks.missing(batches, p.client.lost.Load())) == 0 {
+		return nil
+	}
+	byLeader := make(map[int32][]*batch)
+	for _, b := range batches {
+		if b.leader = b.topic.Of[b.partition]; b.leader < 0 {
+			p.clients.Topics.Forget(b.topic)
+			return fmt.Errorf("partition %d of %s: %w", b.partition, b.topic.Name, kerr.LeaderNotAvailable)
+		}
+		byLeader[b.leader] = append(byLeader[b.leader], b)
+	}
+	results := make(chan error)
+	for leader, batches := range byLeader {
+		go func() { results <- p.check(ctx, leader, batches) }()
+	}
+	for range byLeader {
+		err = cmp.Or(err, <-results)
+	}
+	return err
+}
+
+// watch has the guard verify later that the batches got their markers.
+func (p *Producer) watch(batches []*batch) {
+	for _, b := range batches {
+		if b.sent && p.clients.Guard != nil {
+			p.clients.Guard.Watch(b.destination())
+		}
+	}
+}
+
+// leaderRequestor sends requests to one broker.
+type leaderRequestor struct {
+	client *client
+	leader int32
+}
+
+func (l leaderRequestor) Request(ctx context.Context, req kmsg.Request) (kmsg.Response, error) {
+	return l.client.send(ctx, l.client.kafka.Broker(int(l.leader)), req)
+}
