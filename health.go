@@ -132,7 +132,8 @@ func (p *Partition) health() PartitionHealth {
 	if e := p.stuck.Load(); e != nil {
 		h.Err = e
 	}
-	interrupted := p.mergeStall()
+	blocked := p.blockingTransaction()
+	interrupted := errors.Join(p.mergeStall(), blocked)
 	for _, in := range p.inputs {
 		interrupted = errors.Join(interrupted, in.interrupted())
 	}
@@ -148,6 +149,7 @@ func (p *Partition) health() PartitionHealth {
 	case p.mu.state == owned:
 		h.Stage = StageRecovery
 	}
+	h.Err = cmp.Or(h.Err, blocked)
 	return h
 }
 

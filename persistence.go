@@ -200,6 +200,8 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	loops.Go(func() { m.watchLoop(work) })
 	loops.Go(func() { m.memoryLoop(work) })
 	loops.Go(func() { m.shared.run(work) })
+	loops.Go(func() { m.outageLoop(work) })
+	loops.Go(func() { m.inspectionLoop(work) })
 	var held context.Context
 	held, m.release = context.WithCancel(work)
 	loops.Go(func() { m.hold(held) })
