@@ -87,6 +87,8 @@ func newCluster(t testing.TB, partitions int32) *Cluster {
 	}))
 	admitGuests(cluster)
 	backend.Opts = append(backend.Opts, kgo.SASL(guest{}), kgo.DialTLSConfig(nil))
+	// The finalizer of kgo's zstd decoder crashes the process if the decoder was created in a bubble.
+	backend.Opts = append(backend.Opts, kgo.ProducerBatchCompression(kgo.SnappyCompression()))
 	w := kit.NewWorld(t, backend, partitions)
 	w.Ctx = context.Background() // the world's ends after minutes, and here days may pass
 	return &Cluster{w: w, placement: kgo.StickyKeyPartitioner(nil).ForTopic(w.Input), ends: make(map[place]span)}

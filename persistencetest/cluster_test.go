@@ -9,6 +9,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"os/signal"
+	"runtime"
 	"strconv"
 	"testing"
 	"time"
@@ -264,4 +265,22 @@ func TestABusyServiceDoesNotStandStill(t *testing.T) {
 		c.Settle(m)
 		require.NoError(c.w, m.Stop())
 	})
+}
+
+// The finalizer of kgo's zstd decoder closes a channel, which is a fatal error if a bubble created it.
+func TestAServiceMayConfigureZstd(t *testing.T) {
+	Bubble(t, 1, func(c *Cluster) {
+		c.CreateTopic("out")
+		c.CreateTopic("dead")
+		m := c.Start(func(ctx context.Context, opts ...persistence.Option) error {
+			own := []persistence.Option{persistence.Kafka(kgo.ProducerBatchCompression(kgo.ZstdCompression()))}
+			return counting(nil)(ctx, append(own, opts...)...)
+		})
+		c.Produce(&kgo.Record{Key: make([]byte, 1000)})
+		c.Settle(m)
+		require.EqualValues(c.w, kgo.CodecSnappy, c.Read("out")[0].Attrs.CompressionType())
+	})
+	for range 3 { // a pooled decoder survives one collection
+		runtime.GC()
+	}
 }

@@ -21,6 +21,9 @@
 // and answers, which need the module, Run can call a function that main gives it, and that
 // does nothing in a test.
 //
+// The options passed to Run replace kgo.ProducerBatchCompression with snappy, kgo's default,
+// because kgo's zstd decoder cannot be used in virtual time.
+//
 // What a service must do, it does by itself when it is a flow whose effects are
 // state and what it emits, or a handler that writes with Apply and leaves out events
 // at or below their key's SourceOffset. The scenarios find what goes past that: an
