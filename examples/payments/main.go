@@ -54,11 +54,15 @@ func tell(ctx context.Context, on *stage.Stage) (string, error) {
 	if err := b.Own(ctx); err != nil {
 		return "", err
 	}
-	for i := range orders {
-		if i == orders/2 {
+	for sent := 0; sent < orders; sent += customers {
+		if sent == orders/2 {
 			b.CutOff()
 		}
-		if err := on.Produce(ctx, &kgo.Record{Topic: t.orders, Key: name(i % customers), Value: fmt.Append(nil, "order ", i)}); err != nil {
+		batch := make([]*kgo.Record, customers)
+		for i := range batch {
+			batch[i] = &kgo.Record{Topic: t.orders, Key: name(i), Value: fmt.Append(nil, "order ", sent+i)}
+		}
+		if err := on.Produce(ctx, batch...); err != nil {
 			return "", err
 		}
 	}
@@ -70,8 +74,11 @@ func tell(ctx context.Context, on *stage.Stage) (string, error) {
 	for i := range customers {
 		var got customer
 		want := customer{fmt.Sprint("Customer ", i), []string{"EUR", "SEK"}[i%2], orders / customers, orders / customers * []int{100, 9}[i%2]}
-		if err := on.Ask(ctx, address+"/customers/"+string(name(i)), &got); err != nil || got != want {
-			return "", fmt.Errorf("%s is %+v, and should be %+v: %w", name(i), got, want, err)
+		if err := on.Ask(ctx, address+"/customers/"+string(name(i)), &got); err != nil {
+			return "", fmt.Errorf("querying %s: %w", name(i), err)
+		}
+		if got != want {
+			return "", fmt.Errorf("%s is %+v, and should be %+v", name(i), got, want)
 		}
 	}
 	invoices, err := on.Once(ctx, t.invoices, orders, " cents")

@@ -60,6 +60,7 @@ func (t topics) payments(rates *flow.View[int], quiet time.Duration) (*flow.Flow
 func (t topics) run(ctx context.Context, rates *flow.View[int], quiet time.Duration, mux *http.ServeMux, address string, opts ...persistence.Option) error {
 	f, err := t.payments(rates, quiet)
 	module, err2 := persistence.New(append(opts, persistence.Kafka(kgo.ConsumeTopics(t.orders, t.profiles)), persistence.Address(address),
+		persistence.MergeTieOrder(t.profiles), // a profile comes before an order of the same millisecond
 		persistence.SnapshotTopic(t.customers), persistence.CreateSnapshotTopic(-1, nil))...)
 	if err := errors.Join(err, err2); err != nil {
 		return err
