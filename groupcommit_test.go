@@ -1092,6 +1092,7 @@ func TestADoubtIsOverAfterAWhile(t *testing.T) {
 		require.NoError(t, r.put(context.Background(), 3, "a"))
 		r.commit.commitSoon()
 		time.Sleep(time.Hour)
+		synctest.Wait() // for the offset refresh
 		before := len(r.commits())
 		require.NoError(t, r.put(context.Background(), 8, "b"))
 		r.commit.commitSoon()
