@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -14,12 +15,14 @@ import (
 )
 
 var (
-	first  = flag.Uint64("seed", 1, "the first seed")
-	seeds  = flag.Uint64("seeds", 50, "how many there are; 0: until -for is over")
-	during = flag.Duration("for", 0, "for how long; 0: until all seeds are told")
-	shrink = flag.Duration("shrink", time.Minute, "how long the shortest history that fails is looked for")
-	times  = flag.Int("times", 1, "how often each is told, since goroutines interleave otherwise each time")
-	log    = flag.Bool("log", false, "show all that happens, and what members log")
+	first     = flag.Uint64("seed", 1, "the first seed")
+	seeds     = flag.Uint64("seeds", 50, "how many there are; 0: until -for is over")
+	during    = flag.Duration("for", 0, "for how long; 0: until all seeds are told")
+	shrink    = flag.Duration("shrink", time.Minute, "how long the shortest history that fails is looked for")
+	times     = flag.Int("times", 1, "how often each is told, since goroutines interleave otherwise each time")
+	match     = flag.String("match", "", "run only histories whose description matches this regular expression, such as \"a join\"")
+	keepGoing = flag.Bool("continue", false, "continue after a history has failed")
+	log       = flag.Bool("log", false, "show all that happens, and what members log")
 )
 
 // Each seed is a history, and each of them must be without a fault.
@@ -30,16 +33,23 @@ func TestExplore(t *testing.T) {
 	if *faults != "" {
 		t.Skip("with -faults, only those are looked for")
 	}
+	selected, err := regexp.Compile("(?s)" + *match)
+	if err != nil {
+		t.Fatalf("-match: %v", err)
+	}
 	var next, told, writes, void atomic.Uint64
 	next.Store(*first)
 	began := time.Now()
 	var all sync.WaitGroup
 	for range runtime.GOMAXPROCS(0) {
 		all.Go(func() {
-			for !t.Failed() && (*during == 0 || time.Since(began) < *during) {
+			for (*keepGoing || !t.Failed()) && (*during == 0 || time.Since(began) < *during) {
 				seed := next.Add(1) - 1
 				if *seeds > 0 && seed >= *first+*seeds {
 					return
+				}
+				if !selected.MatchString(New(seed).String()) {
+					continue
 				}
 				sound := t.Run(fmt.Sprint(seed), func(t *testing.T) {
 					n, isVoid := explore(t, seed)

@@ -30,6 +30,15 @@ type said struct {
 	at             time.Time
 }
 
+// follow starts a view of the flow's states. Each change that it reports is checked like an answer of Get.
+func (s *flowing) follow() {
+	s.table = follow(s.tale, flow.Table[model.State]{Topic: s.w.State, Codec: s.codec, Changed: func(key string, state model.State, there bool) {
+		if there {
+			s.hear("the view", key, state)
+		}
+	}})
+}
+
 // hear notes what somebody told.
 func (s *flowing) hear(by, key string, state model.State) {
 	text := s.text(state)
@@ -180,7 +189,7 @@ func (s *flowing) judge() {
 	if s.Service == transform {
 		compare = s.Program.CompareTransform
 	} else {
-		s.judgeTable(logs.States)
+		checkViews(s.tale, s.table, flow.Table[model.State]{Topic: s.w.State, Codec: s.codec}, s.text, logs.States, nil)
 	}
 	if err := compare(events, logs); err != nil {
 		s.fault("MODEL: %v", err)
@@ -201,7 +210,7 @@ func (s *flowing) committed(topic string, id int32, offset int64) time.Time {
 	return time.Now()
 }
 
-func (s *flowing) all(kind string) (rs []*kgo.Record) {
+func (s *tale) all(kind string) (rs []*kgo.Record) {
 	for _, l := range s.tails(s.topic(kind)) {
 		rs = append(rs, l.records...)
 	}

@@ -40,6 +40,9 @@ type History struct {
 	Pace               time.Duration // between events, on average
 	Abreast            bool          // they come to all partitions at the same time
 
+	Conditions
+	Join Join // if Service is onJoin
+
 	Steps []Step
 	Anew  string // in the end, this topic is deleted and made again
 }
@@ -48,6 +51,7 @@ type History struct {
 const (
 	onCore    = "a service on the core"
 	onFlow    = "a flow"
+	onJoin    = "a join"
 	transform = "a transform"
 )
 
@@ -70,6 +74,7 @@ type Step struct {
 	For     time.Duration // then it is over
 	Error   *kerr.Error   // that brokers answer
 	Times   int
+	Input   int    // index of the input that loses its offsets
 	Then    string // happens to the member as soon as the request is met
 }
 
@@ -118,9 +123,13 @@ func (s Step) String() string {
 		return text
 	case answer:
 		return fmt.Sprintf("%s%s %s to %s, %d times", at, s.Do, s.Error.Message, s.Request.Name(), s.Times)
-	case newLeaders, coordinate, compact, retain, rewind, forget, grow:
+	case newLeaders, coordinate, compact, retain, rewind, forget, grow, growTable, trimTable:
 		return at + s.Do
-	case pin:
+	case forgetInput:
+		return fmt.Sprintf("%s%s: input %d", at, s.Do, s.Input)
+	case emptyFetches:
+		return fmt.Sprintf("%s%s, for %v, at most %d per member (-1: no limit)", at, s.Do, s.For, s.Times)
+	case pin, outage, silentOutage, cutViews:
 		return fmt.Sprintf("%s%s, for %v", at, s.Do, s.For)
 	case crash, evict, join, leave:
 		return fmt.Sprintf("%smember %d: %s", at, s.Member, s.Do)
@@ -141,7 +150,10 @@ func (h History) String() string {
 		h.Seed, h.Length, h.Service, h.Protocol, static, h.Transactions, h.Brokers, h.Partitions, h.Keys, h.Pace, abreast)
 	fmt.Fprintf(&b, "sessions %v, heartbeats %v, transactions %v, commits every %v, %d of the members %q at first (lazy: %d polls), who share transactions %v and wait %v for more\n",
 		h.Session, h.Heartbeat, h.TransactionTimeout, h.CommitInterval, h.First, h.Members, h.Lazy, h.Share, h.Linger)
-	if h.Service != onCore {
+	fmt.Fprintf(&b, "%+v\n", h.Conditions)
+	if h.Service == onJoin {
+		fmt.Fprintf(&b, "%+v\n", h.Join)
+	} else if h.Service != onCore {
 		fmt.Fprintf(&b, "%+v\n", h.Program)
 	}
 	for _, s := range h.Steps {
@@ -267,6 +279,7 @@ func New(seed uint64) History {
 			h.Anew = pick(r, "in", "too")
 		}
 	}
+	h.addConditions(rand.New(rand.NewPCG(seed, 4)))
 	return h
 }
 

@@ -28,6 +28,9 @@ func (s *tale) judge() {
 		}
 	}
 	s.service.judge()
+	if s.lookup != nil {
+		s.lookup.judge()
+	}
 }
 
 // goesOn checks that a committed offset does not go back, except by an operator.

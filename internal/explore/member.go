@@ -41,6 +41,7 @@ type life struct {
 	failing time.Time // they fail until then
 	folded  time.Time // when the last event was
 	over    bool
+	exited  bool          // Run returned before its context ended
 	err     error         // of Run
 	crashed chan struct{} // closed
 }
@@ -98,7 +99,7 @@ func (s *tale) start(seat *seat) {
 // live has a member until it ends, and reports whether somebody else should come.
 func (s *tale) live(seat *seat) bool {
 	ctx, cancel := context.WithCancel(s.w.Ctx)
-	l := &life{habit: seat.habit, net: s.w.NewNetwork(), cancel: cancel, crashed: make(chan struct{})}
+	l := &life{habit: seat.habit, net: s.newNetwork(), cancel: cancel, crashed: make(chan struct{})}
 	s.mu.Lock()
 	if !seat.wanted || s.halted {
 		close(seat.idle)
@@ -134,7 +135,7 @@ func (s *tale) run(ctx context.Context, seat *seat, l *life) {
 	s.mu.Unlock()
 	err = s.service.serve(ctx, m, l)
 	s.mu.Lock()
-	l.over, l.err = true, err
+	l.over, l.exited, l.err = true, ctx.Err() == nil, err
 	s.note("member %s ends: %v", l.name, err)
 	lost := s.lost
 	s.mu.Unlock()
@@ -171,7 +172,7 @@ func (s *tale) options(seat *seat, l *life) []persistence.Option {
 	if s.has(rewind) { // without the metadata of the commit, nobody can tell that the offset was further before
 		more = append(more, persistence.OnMismatch(persistence.OffsetAhead, persistence.Accept))
 	}
-	if s.has(forget) { // nor that events were passed, of which no snapshot tells and which retention has deleted
+	if s.has(forget, forgetInput) { // nor that events were passed, of which no snapshot tells and which retention has deleted
 		more = append(more, persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept))
 	}
 	share := persistence.ShareAlways

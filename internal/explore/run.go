@@ -1,16 +1,23 @@
-// Package explore lets chance write the stories. A seed makes a history: a service, and what
-// happens to its members, their requests and the cluster. It is told on an in-process cluster
-// in virtual time, and judged by what is in the logs then.
+// Package explore is a randomized fault-injection test. A seed generates a history: a service, and
+// what happens to its members, their requests and the cluster. The history runs on an in-process
+// cluster in virtual time, and the resulting logs are checked.
 //
-//	history.go   what a seed makes
-//	run.go       how it is told
-//	steps.go     what each step does
-//	member.go    members that come and go
-//	core.go      a service on the core: it counts events by key
-//	flow.go      flows and transforms, whose events say what to do
-//	table.go     who follows a flow's table
-//	judge.go     what must be true of the logs
-//	shrink.go    the shortest history that fails
+//	history.go       generates a history from a seed
+//	conditions.go    adds the environment: bandwidth, broker version, partitioner, outages
+//	partitioners.go  the partitioners of common clients
+//	run.go           runs a history
+//	steps.go         executes each step
+//	networks.go      applies a condition to all clients
+//	outage.go        broker outages, which members must survive
+//	member.go        starts and stops members
+//	core.go          a service on the core that counts events by key
+//	flow.go          flows and transforms, whose events say what to do
+//	join.go          a join, checked against timestamp order
+//	queries.go       checks that Get never denies an existing key
+//	views.go         checks views against their topics
+//	lookup.go        a table that a plain producer writes
+//	judge.go         checks the logs
+//	shrink.go        finds the shortest history that fails
 package explore
 
 import (
@@ -34,6 +41,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/cursor"
@@ -62,6 +70,12 @@ type tale struct {
 	work    sync.WaitGroup                   // of operators, who finish what they have begun
 	verbose bool
 
+	networks    networks
+	viewNetwork *kit.Network
+	lookup      *lookupTable  // nil without Conditions.LookupTable
+	postponed   time.Duration // added to each step's time, for preloading and outages
+	inOutage    atomic.Bool   // suspends events and offset samples
+
 	partitions atomic.Int32 // now
 	pinned     atomic.Int32 // transactions of somebody else that are open
 
@@ -85,6 +99,8 @@ type service interface {
 	serve(ctx context.Context, m *persistence.Module, l *life) error
 	// event makes the next one for a partition.
 	event(partition int32) *kgo.Record
+	// send writes events to the inputs.
+	send(events ...*kgo.Record) error
 	// rest is how long it has something to do after the last event.
 	rest() time.Duration
 	// judge says what is wrong with the logs.
@@ -107,12 +123,16 @@ func (h History) Run(t *testing.T, verbose bool) Verdict {
 func (s *tale) prepare(t *testing.T) {
 	var network kfake.VirtualNetwork
 	ms := func(d time.Duration) string { return strconv.FormatInt(d.Milliseconds(), 10) }
-	c, err := kfake.NewCluster(kfake.Ports([]int{9092, 9093, 9094}[:s.Brokers]...), kfake.ListenFn(network.Listen), kfake.BrokerConfigs(map[string]string{
+	opts := []kfake.Opt{kfake.Ports([]int{9092, 9093, 9094}[:s.Brokers]...), kfake.ListenFn(network.Listen), kfake.BrokerConfigs(map[string]string{
 		"group.min.session.timeout.ms":         "1000",
 		"group.consumer.heartbeat.interval.ms": ms(s.Heartbeat),
 		"group.consumer.session.timeout.ms":    ms(s.Session),
 		"log.cleaner.backoff.ms":               "360000000", // when a step says so
-	}))
+	})}
+	if s.NoTopicIDs {
+		opts = append(opts, kfake.MaxVersions(kversion.V2_7_0()))
+	}
+	c, err := kfake.NewCluster(opts...)
 	require.NoError(t, err)
 	t.Cleanup(c.Close)
 	dial := func(ctx context.Context, kind, address string) (net.Conn, error) {
@@ -120,7 +140,7 @@ func (s *tale) prepare(t *testing.T) {
 		return far{c}, err
 	}
 	b := kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(dial)}, Dial: dial, TransactionVersion: s.Transactions}
-	if s.Transactions < 2 {
+	if s.Transactions < 2 && !s.NoTopicIDs {
 		b.LowerTransactionVersion(t, s.Transactions)
 	}
 	s.c, s.w = c, kit.NewWorld(t, b, s.Partitions)
@@ -161,7 +181,16 @@ func (s *tale) prepare(t *testing.T) {
 	}
 	s.seats = append(s.seats, &seat{number: len(s.Members), habit: Together}) // who comes last
 	s.began = time.Now()
+	s.limitBandwidth()
+	s.viewNetwork = s.newNetwork()
 	s.service = s.newService()
+	if join, ok := s.service.(*joining); ok {
+		join.preload()
+	}
+	if s.LookupTable {
+		s.lookup = s.newLookupTable()
+	}
+	s.postponed = s.since()
 }
 
 func (s *tale) newService() service {
@@ -169,8 +198,11 @@ func (s *tale) newService() service {
 	if s.Service == onCore {
 		return &core{tale: s, random: r, acked: make(map[place]int64)}
 	}
+	if s.Service == onJoin {
+		return s.newJoin(r)
+	}
 	events := s.Program.Events(r)
-	events.Replayed = s.has(rewind, forget)
+	events.Replayed = s.has(rewind, forget, forgetInput)
 	f := &flowing{tale: s, events: events, codec: s.Program.Member("").Spec().Codec}
 	if s.Service == onFlow {
 		f.follow()
@@ -242,9 +274,14 @@ func (s *tale) tell() {
 	watchers.Go(func() { s.produce(over) })
 	watchers.Go(func() {
 		for !ended(over, time.Second) {
-			s.sample()
+			if !s.inOutage.Load() {
+				s.sample()
+			}
 		}
 	})
+	if s.lookup != nil {
+		watchers.Go(func() { s.lookup.write(over) })
+	}
 	told := make(chan struct{})
 	var group sync.WaitGroup
 	if s.Protocol != "KIP-848" {
@@ -254,10 +291,10 @@ func (s *tale) tell() {
 		s.start(s.seats[i])
 	}
 	for _, step := range s.Steps {
-		time.Sleep(step.At - s.since())
+		time.Sleep(step.At + s.postponed - s.since())
 		s.do(step)
 	}
-	time.Sleep(s.Length - s.since())
+	time.Sleep(s.Length + s.postponed - s.since())
 	close(over)
 	watchers.Wait()
 	s.work.Wait()
@@ -272,6 +309,7 @@ func (s *tale) tell() {
 	s.stopAll()
 	s.start(s.seats[len(s.seats)-1])
 	s.settle("with a new member")
+	s.allReady()
 	time.Sleep(s.service.rest())
 	s.stopAll()
 	s.judge()
@@ -426,6 +464,7 @@ func (s *tale) heal() {
 	for _, f := range answers {
 		f.Remove()
 	}
+	s.networks.liftAll()
 	for _, n := range nets {
 		n.Heal()
 	}
@@ -435,6 +474,9 @@ func (s *tale) heal() {
 func (s *tale) produce(over <-chan struct{}) {
 	r := rand.New(rand.NewPCG(s.Seed, 3))
 	for pace := s.Pace; !ended(over, time.Duration(r.Int64N(int64(2*pace)))); {
+		if s.inOutage.Load() {
+			continue
+		}
 		n := s.partitions.Load()
 		ids := []int32{r.Int32N(n)}
 		if pace = s.Pace; s.Abreast {
@@ -451,10 +493,15 @@ func (s *tale) produce(over <-chan struct{}) {
 				rs = append(rs, e)
 			}
 		}
-		if err := s.w.Admin.ProduceSync(s.w.Ctx, rs...).FirstErr(); err != nil {
+		if err := s.service.send(rs...); err != nil {
 			s.say("events cannot be produced: %v", err)
 		}
 	}
+}
+
+// send is the default of service.send.
+func (s *tale) send(events ...*kgo.Record) error {
+	return s.w.Admin.ProduceSync(s.w.Ctx, events...).FirstErr()
 }
 
 // rewound is when an operator has set the offsets back, or deleted them.

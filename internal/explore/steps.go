@@ -18,7 +18,7 @@ import (
 
 var actions = map[string]kit.Action{hold: kit.Hold, lose: kit.LoseRequest, loseAnswer: kit.LoseReply, holdAnswer: kit.HoldReply, delay: kit.Delay}
 
-// do makes a step happen, and does not wait until it is over.
+// do makes a step happen, and does not wait until it is over, except for an outage.
 func (s *tale) do(step Step) {
 	seat := s.seats[step.Member]
 	s.mu.Lock()
@@ -85,7 +85,19 @@ func (s *tale) do(step Step) {
 	case rewind:
 		s.work.Go(func() { s.operate(s.rewind) })
 	case forget:
-		s.work.Go(func() { s.operate(s.forget) })
+		s.work.Go(func() { s.operate(func(ctx context.Context) { s.forget(ctx, s.inputs()...) }) })
+	case forgetInput:
+		s.work.Go(func() { s.operate(func(ctx context.Context) { s.forget(ctx, s.inputs()[step.Input]) }) })
+	case emptyFetches:
+		s.emptyFetches(step)
+	case outage, silentOutage:
+		s.outage(step)
+	case cutViews:
+		time.AfterFunc(step.For, s.viewNetwork.Disconnect())
+	case growTable:
+		s.lookup.grow()
+	case trimTable:
+		s.lookup.trim()
 	case pin:
 		// With nothing else in a log, kfake's compaction moves its start, which Kafka's never does, and
 		// then snapshots that never were seem to be gone.
@@ -362,9 +374,9 @@ func (s *tale) rewind(ctx context.Context) {
 	}
 }
 
-func (s *tale) forget(ctx context.Context) {
+func (s *tale) forget(ctx context.Context, topics ...string) {
 	var those kadm.TopicsSet
-	for _, topic := range s.inputs() {
+	for _, topic := range topics {
 		for id := range s.partitions.Load() {
 			those.Add(topic, id)
 		}

@@ -32,8 +32,9 @@ type Network struct {
 	open map[*conn]struct{}
 	cut  bool
 
-	bandwidth int // bytes per second and connection; 0: unlimited
-	emptying  []emptying
+	disconnects int // calls of Disconnect that are in effect
+	bandwidth   int // bytes per second and connection; 0: unlimited
+	emptying    []emptying
 }
 
 // Exchange is one request, in the order of sending, and its answer.
@@ -114,7 +115,7 @@ func (n *Network) Opt() kgo.Opt {
 		}
 		k := &conn{Conn: c, n: n, closed: make(chan struct{}), asked: make(map[int32]int), marked: make(map[int32]*Fault)}
 		n.mu.Lock()
-		cut := n.cut
+		cut := n.cut || n.disconnects > 0
 		if !cut {
 			n.open[k] = struct{}{}
 		}
@@ -232,6 +233,26 @@ func (n *Network) Mend() {
 func (n *Network) Cut() {
 	n.mu.Lock()
 	n.cut = true
+	n.mu.Unlock()
+	n.closeAll()
+}
+
+// Disconnect breaks all connections and refuses new ones until reconnect is called. Calls may
+// overlap, and Mend and Heal do not end them.
+func (n *Network) Disconnect() (reconnect func()) {
+	n.mu.Lock()
+	n.disconnects++
+	n.mu.Unlock()
+	n.closeAll()
+	return sync.OnceFunc(func() {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		n.disconnects--
+	})
+}
+
+func (n *Network) closeAll() {
+	n.mu.Lock()
 	var all []*conn
 	for c := range n.open {
 		all = append(all, c)

@@ -1,0 +1,203 @@
+package explore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+)
+
+// Join holds the parameters of a join service.
+type Join struct {
+	Backlog       int  // events written before the first member starts
+	AddedInput    bool // the service first ran on the second input alone, which is therefore its primary input
+	ReadOnly      int  // index of the input whose folds call Unchanged, unless that input is replayed
+	Declared      bool // the module is configured with the producers' partitioner
+	Transactional bool // the second input is written in transactions, of which some abort
+}
+
+// joining is a flow whose keys receive events from two inputs, with the default MergeWait. Each
+// fold emits its event's value, so the outputs show the order of the folds. Keys are never deleted.
+type joining struct {
+	*tale
+	random *rand.Rand
+	keys   [][]string  // by partition
+	events int64       // generated so far
+	topics []string    // the inputs in use
+	writer *kgo.Client // of the second input, if Join.Transactional
+	view   *flow.View[joinState]
+
+	// Guarded by tale.mu.
+	created map[string]creation
+	found   map[string]*life // the last member whose Get returned each key
+}
+
+type joinState struct {
+	Events  int
+	Creator string // name of the member that folded the first of them
+}
+
+func (s *tale) newJoin(r *rand.Rand) *joining {
+	j := &joining{tale: s, random: r, topics: s.inputs(), keys: make([][]string, s.Partitions), created: make(map[string]creation), found: make(map[string]*life)}
+	for missing := s.Keys * int(s.Partitions); missing > 0; {
+		key := fmt.Sprintf("%x", r.Uint64())
+		if id := s.partitionOf(key, s.Partitions); len(j.keys[id]) < s.Keys {
+			j.keys[id] = append(j.keys[id], key)
+			missing--
+		}
+	}
+	if s.Join.Transactional {
+		j.writer = s.w.Foreign("writer").Client
+	}
+	j.view = follow(s, flow.Table[joinState]{Topic: s.w.State, Codec: flow.JSON[joinState](1), Changed: j.noteCreation})
+	return j
+}
+
+// preload creates the states and the backlog that exist before the first step.
+func (s *joining) preload() {
+	write := func(n int) {
+		for range n {
+			require.NoError(s.w, s.send(s.event(s.random.Int32N(s.Partitions))))
+		}
+	}
+	process := func(n int, when string) {
+		write(n)
+		s.start(s.visitor())
+		s.settle(when)
+		s.stopAll()
+	}
+	if s.Join.AddedInput {
+		s.topics = s.w.Further
+		process(10, "with one input")
+		s.topics = s.inputs()
+		if s.NoTopicIDs && s.replays(1) {
+			// Without topic IDs and offsets, only a snapshot written with both inputs identifies the
+			// primary one. Until there is one, Run correctly refuses to start.
+			process(20, "with both inputs")
+		}
+	}
+	write(s.Join.Backlog)
+}
+
+func (s *joining) options() []persistence.Option {
+	// With small fetches, the backlog takes several of them.
+	all := []persistence.Option{persistence.Kafka(kgo.ConsumeTopics(s.topics...), kgo.FetchMaxPartitionBytes(4096))}
+	if s.Join.Declared {
+		all = append(all, persistence.InputPartitioner(declared[s.Partitioner]))
+	}
+	return all
+}
+
+// event returns records with strictly increasing timestamps. Those of the second input are larger,
+// so that a slow link delivers them later.
+func (s *joining) event(id int32) *kgo.Record {
+	s.events++
+	e := &kgo.Record{Topic: pick(s.random, s.topics...), Partition: id, Key: []byte(pick(s.random, s.keys[id]...)),
+		Value: strconv.AppendInt(nil, s.events, 10), Timestamp: s.began.Add(time.Duration(s.events) * time.Millisecond)}
+	if e.Topic != s.w.Input {
+		padding := make([]byte, 500)
+		rand.NewChaCha8([32]byte{}).Read(padding)
+		e.Headers = []kgo.RecordHeader{{Key: "padding", Value: padding}}
+	}
+	return e
+}
+
+// send writes one event at a time, so that each is committed before one with a later timestamp exists.
+func (s *joining) send(events ...*kgo.Record) (err error) {
+	for _, e := range events {
+		if s.writer == nil || e.Topic == s.w.Input {
+			err = errors.Join(err, s.tale.send(e))
+			continue
+		}
+		err = errors.Join(err, s.transact(e, kgo.TryCommit))
+		if s.random.IntN(4) == 0 {
+			err = errors.Join(err, s.transact(&kgo.Record{Topic: e.Topic, Partition: e.Partition, Key: e.Key, Value: []byte("aborted")}, kgo.TryAbort))
+		}
+	}
+	return err
+}
+
+func (s *joining) transact(e *kgo.Record, end kgo.TransactionEndTry) error {
+	if err := s.writer.BeginTransaction(); err != nil {
+		return err
+	}
+	return errors.Join(s.writer.ProduceSync(s.w.Ctx, e).FirstErr(), s.writer.EndTransaction(s.w.Ctx, end))
+}
+
+func (s *joining) isReadOnly(e *kgo.Record) bool {
+	return e.Topic == s.inputs()[s.Join.ReadOnly] && !s.replays(s.Join.ReadOnly)
+}
+
+func (s *joining) serve(ctx context.Context, m *persistence.Module, l *life) error {
+	f, err := flow.New(flow.Spec[joinState]{Codec: flow.JSON[joinState](1), Fold: func(_ context.Context, k *flow.Key[joinState], e *kgo.Record) error {
+		if s.fails(l) {
+			return errors.New("injected failure")
+		}
+		k.Emit(&kgo.Record{Topic: s.topic("out"), Key: e.Key, Value: e.Value})
+		if s.isReadOnly(e) {
+			k.Unchanged()
+		} else if k.State.Events++; k.State.Events == 1 {
+			k.State.Creator = l.name
+		}
+		return nil
+	}})
+	if err != nil {
+		return err
+	}
+	querying, stop := context.WithCancel(ctx)
+	var queries sync.WaitGroup
+	queries.Go(func() { s.query(querying, f, l) })
+	defer s.checkPartitionerReport(l)
+	defer queries.Wait()
+	defer stop()
+	return f.Run(ctx, m)
+}
+
+func (s *joining) rest() time.Duration { return 3 * queryInterval }
+
+// judge checks that each event was folded once, in timestamp order.
+func (s *joining) judge() {
+	var events []*kgo.Record
+	for _, topic := range s.inputs() {
+		for _, l := range s.tails(topic) {
+			events = append(events, l.records...)
+		}
+	}
+	slices.SortFunc(events, func(a, b *kgo.Record) int { return a.Timestamp.Compare(b.Timestamp) })
+	want, got := valuesByKey(events), valuesByKey(s.all("out"))
+	for id, keys := range s.keys {
+		for _, key := range keys {
+			switch {
+			case !slices.Equal(slices.Sorted(slices.Values(got[key])), slices.Sorted(slices.Values(want[key]))):
+				s.fault("OUTPUT: key %s of partition %d has the outputs %v for the events %v", key, id, got[key], want[key])
+			case !slices.Equal(got[key], want[key]):
+				s.fault("ORDER: key %s of partition %d was folded in the order %v; timestamp order is %v", key, id, got[key], want[key])
+			}
+		}
+	}
+	counts := make(map[string]string)
+	for key, values := range valuesByKey(slices.DeleteFunc(events, s.isReadOnly)) {
+		counts[key] = strconv.Itoa(len(values))
+	}
+	checkViews(s.tale, s.view, flow.Table[joinState]{Topic: s.w.State, Codec: flow.JSON[joinState](1)},
+		func(state joinState) string { return strconv.Itoa(state.Events) }, counts, nil)
+	s.checkAllFound()
+}
+
+func valuesByKey(records []*kgo.Record) map[string][]string {
+	values := make(map[string][]string)
+	for _, r := range records {
+		values[string(r.Key)] = append(values[string(r.Key)], string(r.Value))
+	}
+	return values
+}

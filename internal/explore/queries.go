@@ -1,0 +1,64 @@
+package explore
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/kafkafence/persistence/flow"
+)
+
+const queryInterval = time.Second
+
+// creation records when a view first saw a key, which was committed by then, and which member wrote it.
+type creation struct {
+	seen    time.Time
+	creator string
+}
+
+func (s *joining) noteCreation(key string, state joinState, there bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if _, known := s.created[key]; there && !known {
+		s.created[key] = creation{time.Now(), state.Creator}
+	}
+}
+
+// query calls Get for every existing key until ctx ends. Get may fail, but must not deny the key.
+func (s *joining) query(ctx context.Context, f *flow.Flow[joinState], l *life) {
+	started, keys := time.Now(), slices.Concat(s.keys...)
+	for !ended(ctx.Done(), queryInterval) {
+		for _, key := range keys {
+			s.mu.Lock()
+			created, exists := s.created[key]
+			s.mu.Unlock()
+			bounded, cancel := context.WithTimeout(ctx, 3*time.Second)
+			a, err := f.Get(bounded, key)
+			cancel()
+			id := s.partitionOf(key, s.Partitions)
+			switch {
+			case err != nil:
+			case a.There:
+				s.mu.Lock()
+				s.found[key] = l
+				s.mu.Unlock()
+			case !exists:
+			case a.Partition == id && created.creator != l.name && created.seen.After(started):
+				// The member may have lost the partition to the creator without knowing yet. Get documents this.
+			default:
+				s.fault("DENIED: member %s finds no key %s in partition %d; it has been in partition %d since %v", l.name, key, a.Partition, id, created.seen.Sub(s.began))
+				return
+			}
+		}
+	}
+}
+
+// checkAllFound checks that the last member, which served all partitions, returned every key.
+func (s *joining) checkAllFound() {
+	lives := s.visitor().lives
+	for key := range s.view.All() {
+		if last := lives[len(lives)-1]; s.found[key] != last {
+			s.fault("UNANSWERED: member %s served all partitions, and Get never returned key %s", last.name, key)
+		}
+	}
+}
