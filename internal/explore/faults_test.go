@@ -73,8 +73,24 @@ var deliberate = []fault{
 		"	if ch := w.changes.of[e]; ch != nil {\n", "	if ch := w.changes.of[e]; ch != nil && false {\n", 1000},
 	{"an answer may still be undone", "flow/ask.go",
 		"	case w.unsettled || w.visited:\n", "	case w.visited:\n", 1000},
-	{"a copy of a table has what is not committed", "table.go",
-		"kgo.FetchIsolationLevel(kgo.ReadCommitted())", "kgo.FetchIsolationLevel(kgo.ReadUncommitted())", 1000},
+	{"a view reads uncommitted records", "internal/cursor/poll.go",
+		"	r := first.fetchRequest(0)\n", "	r := first.fetchRequest(0)\n	r.IsolationLevel = 0\n", 1000},
+	{"a view ignores expired tombstones", "internal/follow/checkpoint.go",
+		"age >= 0 && age < c.Retention/2", "age >= 0", 1000},
+	{"a view keeps rows that retention deleted", "internal/follow/checkpoint.go",
+		"		return Trim, \"\"\n", "		return Keep, \"\"\n", 1000},
+	{"an empty fetch response ends a recovery", "internal/cursor/cursor.go",
+		"b.Next, err = c.skipEmpty(ctx, rp, end)", "b.Next = end", 1000},
+	{"MergeWait expires while records are being fetched", "internal/interleave/decide.go",
+		"	case t.expired:\n", "	case t.expired || now.After(t.deadline):\n", 1000},
+	{"Get trusts the assumed partitioner", "flow/ask.go",
+		"err = placement.Verify(ctx)", "err = nil", 1000},
+	{"one missing offset rewinds all inputs", "reconcile.go",
+		"other.rewind || other == c ||", "true ||", 1000},
+	{"only a topic ID identifies the primary input", "first.go",
+		"	return slices.DeleteFunc(slices.Clone(inputs), func", "	return inputs[:1]\n	return slices.DeleteFunc(slices.Clone(inputs), func", 1000},
+	{"a write that times out in an outage ends Run", "producer.go",
+		"p.loseIfOutage,", "func(time.Time) {},", 1000},
 	{"a tick's sum goes out before its states", "flow/tick.go",
 		"		t = d.collect(everything, last)\n		t.outputs, t.atomic = tick.outputs, true\n", "		t = d.collect(wanted{-1, 0}, last)\n		t.outputs, t.atomic = tick.outputs, true\n", 1000},
 }
@@ -117,7 +133,7 @@ func TestDeliberateFaultsAreFound(t *testing.T) {
 		built, err := exec.Command("go", "test", "-vet=off", "-tags", "synctests", "-overlay", filepath.Join(dir, "overlay.json"), "-c", "-o", filepath.Join(dir, "flawed.test"), ".").CombinedOutput()
 		require.NoError(t, err, "%s: %s", f.name, built)
 		began := time.Now()
-		said, err := exec.Command(filepath.Join(dir, "flawed.test"), "-test.run", "TestExplore", "-shrink", "0", "-seeds", fmt.Sprint(f.seed)).CombinedOutput()
+		said, err := exec.Command(filepath.Join(dir, "flawed.test"), "-test.run", "TestExplore", "-shrink", "0", "-match", *match, "-seeds", fmt.Sprint(f.seed)).CombinedOutput()
 		if err == nil {
 			t.Errorf("%s: not found within %d seeds", f.name, f.seed)
 			continue

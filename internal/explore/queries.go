@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 )
 
@@ -28,14 +29,14 @@ func (s *joining) noteCreation(key string, state joinState, there bool) {
 func (s *joining) query(ctx context.Context, f *flow.Flow[joinState], l *life) {
 	started, keys := time.Now(), slices.Concat(s.keys...)
 	for !ended(ctx.Done(), queryInterval) {
-		for _, key := range keys {
+		for i, key := range keys {
+			id := int32(i / s.Keys)
 			s.mu.Lock()
 			created, exists := s.created[key]
 			s.mu.Unlock()
 			bounded, cancel := context.WithTimeout(ctx, 3*time.Second)
 			a, err := f.Get(bounded, key)
 			cancel()
-			id := s.partitionOf(key, s.Partitions)
 			switch {
 			case err != nil:
 			case a.There:
@@ -43,7 +44,7 @@ func (s *joining) query(ctx context.Context, f *flow.Flow[joinState], l *life) {
 				s.found[key] = l
 				s.mu.Unlock()
 			case !exists:
-			case a.Partition == id && created.creator != l.name && created.seen.After(started):
+			case created.creator != l.name && created.seen.After(started) && (a.Partition == id || l.claims(id)):
 				// The member may have lost the partition to the creator without knowing yet. Get documents this.
 			default:
 				s.fault("DENIED: member %s finds no key %s in partition %d; it has been in partition %d since %v", l.name, key, a.Partition, id, created.seen.Sub(s.began))
@@ -51,6 +52,11 @@ func (s *joining) query(ctx context.Context, f *flow.Flow[joinState], l *life) {
 			}
 		}
 	}
+}
+
+// claims reports whether the member believes that the partition is assigned to it.
+func (l *life) claims(id int32) bool {
+	return slices.ContainsFunc(l.module.Health().Partitions, func(p persistence.PartitionHealth) bool { return p.Partition == id })
 }
 
 // checkAllFound checks that the last member, which served all partitions, returned every key.

@@ -368,14 +368,12 @@ func (w *World) Read(topic string, partition int32) []*kgo.Record {
 	for position < end {
 		b, err := c.Fetch(w.Ctx, position)
 		if err != nil {
-			require.True(w, kerr.IsRetriable(err) && time.Now().Before(deadline), "%v", err)
+			require.True(w, (kerr.IsRetriable(err) || errors.Is(err, cursor.ErrEmptyResponse)) && time.Now().Before(deadline), "%v", err)
+			time.Sleep(2 * time.Millisecond)
 			continue
 		}
 		all = append(all, b.Records...)
 		if b.Next == position {
-			if b.Empty && b.LastStableOffset >= end {
-				break
-			}
 			require.True(w, time.Now().Before(deadline), "stuck at %d of %d, last stable offset %d", position, end, b.LastStableOffset)
 			time.Sleep(2 * time.Millisecond)
 		}
