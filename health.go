@@ -171,7 +171,7 @@ func (h Health) Ready() error {
 		case p.Stage == StageServing:
 		case p.Err != nil:
 			missing = append(missing, fmt.Errorf("partition %d: %v: %w", p.Partition, p.Stage, p.Err))
-		case p.Stage == StageRecovery && r != nil && r.Target >= 0:
+		case (p.Stage == StageTakeover || p.Stage == StageRecovery) && r != nil && r.Target >= 0:
 			missing = append(missing, fmt.Errorf("partition %d: %v: at offset %d of %d, %d snapshots", p.Partition, p.Stage, r.Position, r.Target, r.Records))
 		default:
 			missing = append(missing, fmt.Errorf("partition %d: %v", p.Partition, p.Stage))

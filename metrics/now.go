@@ -93,7 +93,7 @@ func (c *Collector) collectHealth(show func(g gauge, value float64, labels ...st
 				show(mergeWait, w.Waited.Seconds(), w.Topic, id, w.Reason)
 			}
 		}
-		if r := p.Recovery; p.Stage == persistence.StageRecovery && r != nil && r.Target > r.Start {
+		if r := p.Recovery; (p.Stage == persistence.StageTakeover || p.Stage == persistence.StageRecovery) && r != nil && r.Target > r.Start {
 			show(progress, float64(r.Position-r.Start)/float64(r.Target-r.Start), p.Topic, id)
 			show(remaining, r.Left().Seconds(), p.Topic, id)
 		}
