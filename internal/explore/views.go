@@ -35,7 +35,11 @@ func startView[S any](s *tale, table flow.Table[S], n *kit.Network) (_ *flow.Vie
 			s.fault("VIEW EXIT: %v", err)
 		}
 	}()
-	return view, func() { cancel(); <-done }
+	return view, func() {
+		cancel()
+		<-done
+		time.Sleep(time.Millisecond) // unlike a real write, the delay in far.Write outlasts its connection
+	}
 }
 
 // checkViews checks that a running view equals want after Sync, and that a new view does as soon
