@@ -53,7 +53,9 @@ func (g *membership) outageSince(since time.Time) bool {
 	if g.lines.silence() > max(heartbeats, g.cfg.txnTimeout/2) {
 		g.lastOutage.Store(time.Now().UnixNano())
 	}
-	return g.lastOutage.Load() >= since.UnixNano()
+	// A short TransactionTimeout expires before that. Then silence for most of the write counts.
+	most := g.cfg.txnTimeout * 3 / 4
+	return g.lastOutage.Load() >= since.UnixNano() || min(time.Since(since), g.lines.silence()) > most
 }
 
 // minSilence exceeds the longest KIP-848 heartbeat interval that brokers allow by default.
