@@ -213,7 +213,9 @@ func (g *Guard) complete(ctx context.Context, t Transaction) error {
 	err := g.finder.Complete(ctx, t, Unknown)
 	if err == nil {
 		g.forget(t.ProducerID)
-		g.log.Warn("completed a hanging transaction by writing its missing markers", "found", t.String())
+		if len(t.Parts) > 0 { // else another client was faster
+			g.log.Warn("completed a hanging transaction by writing its missing markers", "found", t.String())
+		}
 		return nil
 	}
 	// The cause is not wrapped: callers would take it for an answer to their own transaction.
