@@ -80,7 +80,7 @@ race-build:
 
 .PHONY: explore
 explore: ## run randomized fault histories in virtual time: EXPLORE="-seed 1 -seeds 10000", or -help
-	@cd internal/explore && $(TEST) -tags synctests -timeout 24h -run 'Explore|AreFound' -args $(EXPLORE)
+	@cd internal/testing/explore && $(TEST) -tags synctests -timeout 24h -run 'Explore|AreFound' -args $(EXPLORE)
 	@$(TEST) -timeout 24h -run TestRandomPrograms ./flow -model.programs=100
 
 .PHONY: integration

@@ -258,7 +258,7 @@ func (e *MismatchError) effect(c Choice) string {
 }
 
 // repair is what a person can do outside of the program. Each was carried out as it
-// is written here: see internal/scenario.
+// is written here: see internal/testing/scenario.
 func (e *MismatchError) repair() string {
 	cause := e.Mismatch
 	if otherTopic(e.SourceID, e.InputID) && cause != RebuildInterrupted {

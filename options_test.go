@@ -19,6 +19,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/kafkafence/persistence/internal/kafkaopts"
+	"github.com/kafkafence/persistence/internal/testing/kgosamples"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -364,7 +365,7 @@ func TestNewTalksToNobodyAndCloseLeavesNothing(t *testing.T) {
 func TestTheClientsAreOfOneGroupAndOneJoinsIt(t *testing.T) {
 	callbacks := 0
 	callback := func(context.Context, *kgo.Client, map[string][]int32) { callbacks++ }
-	ended, end := context.WithCancel(context.WithValue(t.Context(), anyHook{}, 1))
+	ended, end := context.WithCancel(context.WithValue(t.Context(), kgosamples.AnyHook{}, 1))
 	end()
 	user := func(*testing.T) []kgo.Opt {
 		return []kgo.Opt{
@@ -407,7 +408,7 @@ func TestTheClientsAreOfOneGroupAndOneJoinsIt(t *testing.T) {
 				defer producer.Close()
 
 				for what, cl := range map[string]*kgo.Client{"consumer": m.group.client, "reader": m.reader, "producer": producer} {
-					require.Equal(t, 1, cl.Context().Value(anyHook{}), what)
+					require.Equal(t, 1, cl.Context().Value(kgosamples.AnyHook{}), what)
 					require.NoError(t, cl.Context().Err(), "%s: it lives until Close", what)
 					require.Equal(t, true, cl.OptValue(kgo.DisableAutoCommit), what)
 					require.Empty(t, cl.OptValue(kgo.ConsumeTopics), "%s: nothing is consumed before Run, and a group without topics is not joined", what)

@@ -20,6 +20,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence"
 )
@@ -170,3 +171,5 @@ func counts(cluster *kfake.Cluster) map[string]string {
 	})
 	return counts
 }
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

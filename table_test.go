@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/kafkaopts"
+	"github.com/kafkafence/persistence/internal/testing/kgosamples"
 )
 
 // A service gives its tables the options that its module has.
@@ -20,7 +21,7 @@ func TestATableTakesAllOptionsOfAModule(t *testing.T) {
 		t.Run(o.Name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				opts := []kgo.Opt{kgo.SeedBrokers("broker.invalid:9092"), kgo.ConsumerGroup("orders"), kgo.ConsumeTopics("in")}
-				for _, one := range given()[o.Name] {
+				for _, one := range kgosamples.Given()[o.Name] {
 					opts = append(opts, one, named{one}, &named{one})
 				}
 				cl, err := newTableClient(opts)

@@ -21,8 +21,8 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/faketest"
-	"github.com/kafkafence/persistence/internal/model"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/model"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 

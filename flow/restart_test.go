@@ -17,7 +17,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/faketest"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 

@@ -16,7 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/faketest"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 

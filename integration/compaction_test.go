@@ -17,7 +17,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/cursor"
-	"github.com/kafkafence/persistence/internal/kit"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 func TestCompactedLogsOnARealBroker(t *testing.T) {

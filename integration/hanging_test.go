@@ -17,8 +17,8 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
-	"github.com/kafkafence/persistence/internal/kit"
-	"github.com/kafkafence/persistence/internal/scenario"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/scenario"
 )
 
 // Transactions that hang: the leader of a partition has one open, and no

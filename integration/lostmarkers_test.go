@@ -15,7 +15,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/kit"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 // Plain kgo producers end their transactions while the outputs have no leader. Kafka skips those

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
-	"github.com/kafkafence/persistence/internal/kit"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 // streamsApplication consumes three records under the Streams rebalance protocol, commits, and leaves its group.

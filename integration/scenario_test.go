@@ -8,8 +8,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
-	"github.com/kafkafence/persistence/internal/kit"
-	"github.com/kafkafence/persistence/internal/scenario"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/scenario"
 )
 
 func TestMain(m *testing.M) {

@@ -11,7 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/kit"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 // Scenarios are all there are.

@@ -24,8 +24,8 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/faketest"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
 // shop is a service on topics that grow. The state of a key is the list of its events,

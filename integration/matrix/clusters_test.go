@@ -10,8 +10,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
-	"github.com/kafkafence/persistence/internal/kit"
-	"github.com/kafkafence/persistence/internal/matrix"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/matrix"
 )
 
 // session is long enough for a busy machine.

@@ -9,8 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kafkafence/persistence/internal/kit"
-	"github.com/kafkafence/persistence/internal/matrix"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/matrix"
 )
 
 // firstRelease is the oldest whose members may be in a group with today's. The Makefile names it too.

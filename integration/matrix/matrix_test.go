@@ -1,4 +1,4 @@
-// Package matrix tells the scenarios of internal/matrix on every cluster there is. By
+// Package matrix tells the scenarios of internal/testing/matrix on every cluster there is. By
 // default it is a cell for each protocol; make matrix has them all.
 package matrix
 
@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/integration/kafkatest"
-	"github.com/kafkafence/persistence/internal/matrix"
+	"github.com/kafkafence/persistence/internal/testing/matrix"
 )
 
 // atOnce is how many cells a broker has at a time on a machine with two processors. With

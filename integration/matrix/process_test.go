@@ -16,8 +16,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/kafkafence/persistence/internal/kit"
-	"github.com/kafkafence/persistence/internal/matrix"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/testing/matrix"
 )
 
 // A member as a process: this test binary, started again. It is told what it is by

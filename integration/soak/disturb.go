@@ -14,11 +14,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/kafkafence/persistence/internal/explore"
-	"github.com/kafkafence/persistence/internal/kit"
+	"github.com/kafkafence/persistence/internal/testing/explore"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// What the histories of internal/explore do, as far as a real cluster can have it: a member's
+// What the histories of internal/testing/explore do, as far as a real cluster can have it: a member's
 // requests are held, lost or late, and the group, the leaders and the logs are changed by hand.
 
 // disturbed makes a member's network, in its own process.

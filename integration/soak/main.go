@@ -7,7 +7,7 @@
 //	members  three processes, this program started again, of one group   member.go
 //	naive    the same without the fence, which the check must see        naive.go
 //	chaos    kills and pauses, from a seed                                chaos.go
-//	disturb  what histories of internal/explore do, besides               disturb.go
+//	disturb  what histories of internal/testing/explore do, besides               disturb.go
 //	feed     numbered inputs, all the while                               feed.go
 //	reader   everything that is committed, as it comes                    reader.go
 //	check    what is wrong with it, without I/O                           check.go

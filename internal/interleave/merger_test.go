@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/faketest"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
 const (

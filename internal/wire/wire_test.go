@@ -16,7 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 	"go.uber.org/goleak"
 
-	"github.com/kafkafence/persistence/internal/faketest"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -13,8 +13,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/faketest"
-	"github.com/kafkafence/persistence/internal/kit"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 // recoverWithEmptyFetches recovers 5 keys, which takes several fetches. A fetch for which empty returns true gets the

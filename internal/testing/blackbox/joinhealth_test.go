@@ -9,7 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/internal/kit"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 func TestJoinReportsAnOpenTransactionAndEachExpiry(t *testing.T) {

@@ -22,8 +22,8 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/faketest"
-	"github.com/kafkafence/persistence/internal/kit"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 

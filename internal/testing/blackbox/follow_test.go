@@ -1,0 +1,193 @@
+package blackbox
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"runtime"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// copied is a table as its follower has it.
+type copied struct {
+	mu    sync.Mutex
+	rows  map[int32]map[string]string
+	ready chan struct{}
+	ended chan error
+	log   *kit.Book
+}
+
+// follow follows the world's snapshots until the test ends.
+func follow(w *kit.World, opts ...kgo.Opt) *copied {
+	c := &copied{rows: make(map[int32]map[string]string), ready: make(chan struct{}), ended: make(chan error, 1), log: w.Book()}
+	ctx, stop := context.WithCancel(context.Background())
+	w.Cleanup(func() {
+		stop()
+		require.NoError(w, <-c.ended)
+	})
+	table := persistence.Table{Topic: w.State, Logger: c.log.Logger(), Ready: func() { close(c.ready) }, Forget: func(partition int32) {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		delete(c.rows, partition)
+	}, Each: func(partition int32, s persistence.Snapshot) error {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if c.rows[partition] == nil {
+			c.rows[partition] = make(map[string]string)
+		}
+		c.rows[partition][string(s.Key)] = string(s.Value)
+		return nil
+	}}
+	go func() {
+		c.ended <- table.Follow(ctx, append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...)}, append(w.Opts, opts...)...)...)
+	}()
+	return c
+}
+
+// waits reports whether a partition cannot be read to its end yet.
+func (c *copied) waits(partition int32) func() bool {
+	return func() bool { return c.log.Has("recovery waits", fmt.Sprintf("partition=%d ", partition)) }
+}
+
+func (c *copied) has(partition int32, want map[string]string) func() bool {
+	return func() bool {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		return maps.Equal(want, c.rows[partition])
+	}
+}
+
+// A transaction that is open keeps the table from being read to its end, and the topic is made anew meanwhile.
+func TestATableIsMadeAnewWhileItIsRead(t *testing.T) {
+	t.Run("for the first time", func(t *testing.T) {
+		inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+			w.Foreign("writer").Begin("old", "1")
+			c := follow(w)
+			w.Eventually("it is being read", c.waits(0))
+			w.Recreate(w.State)
+			w.Put("new", "1")
+			kit.Await(t, c.ready)
+			w.Eventually("it has what is there now", c.has(0, map[string]string{"new": "1"}))
+		})
+	})
+	t.Run("again", func(t *testing.T) {
+		inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+			w.Put("old", "1")
+			c := follow(w)
+			kit.Await(t, c.ready)
+			w.Grow(w.State, 1)
+			w.Foreign("writer").BeginOn(1)
+			w.Eventually("the new partition is being read", c.waits(1))
+			w.Recreate(w.State)
+			w.Put("new", "1")
+			w.Eventually("it has what is there now", c.has(0, map[string]string{"new": "1"}))
+		})
+	})
+}
+
+// What another consumer of the service is to have is given to the table, too.
+func TestATableIsFollowedWhateverOptionsSayOfTopicsAndMarkers(t *testing.T) {
+	for name, opts := range map[string][]kgo.Opt{
+		"patterns": {kgo.ConsumeExcludeTopics("old"), kgo.ConsumeTopics("orders-.*"), kgo.ConsumeRegex()},
+		"markers":  {kgo.KeepControlRecords()},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+				c := follow(w, opts...)
+				kit.Await(t, c.ready)
+				writer := w.Foreign("writer")
+				writer.Begin("a", "1")
+				writer.End(kgo.TryCommit)
+				w.Put("b", "1") // behind the marker
+				w.Eventually("it has what is new, and nothing else", c.has(0, map[string]string{"a": "1", "b": "1"}))
+			})
+		})
+	}
+}
+
+// The brokers say so in each answer to a fetch, since there is no session that would know the partitions.
+func TestATableWhoseTopicIsGoneIsLookedForNowAndThen(t *testing.T) {
+	inVirtualTime(t, 3, func(w *kit.World, _ *kfake.Cluster) {
+		n := w.NewNetwork()
+		looks := func() (all int) {
+			for _, e := range n.Log(0) {
+				if _, is := e.Request.(*kmsg.MetadataRequest); is {
+					all++
+				}
+			}
+			return all
+		}
+		c := follow(w, n.Opt(), kgo.DisableFetchSessions())
+		kit.Await(t, c.ready)
+		for partition := range int32(3) {
+			require.NoError(t, w.Admin.ProduceSync(w.Ctx, w.Records(partition, "old", "1")...).FirstErr())
+			w.Eventually("it is followed", c.has(partition, map[string]string{"old": "1"}))
+		}
+		_, err := kadm.NewClient(w.Admin).DeleteTopic(w.Ctx, w.State)
+		require.NoError(t, err)
+		w.Eventually("it is known", func() bool { return c.log.Has("the table is stale", "[0 1 2]") })
+		before := looks()
+		time.Sleep(time.Minute)
+		require.InDelta(t, 12, looks()-before, 1, "one every five seconds")
+		w.CreateTopic(w.State, 3, map[string]string{"cleanup.policy": "compact"})
+		w.Admin.PurgeTopicsFromProducing(w.State)
+		w.Put("new", "1")
+		w.Eventually("it has what is there now", c.has(0, map[string]string{"new": "1"}))
+	})
+}
+
+// A later release may have headers that this one does not know.
+func TestATablesSnapshotsAreItsReadersToKeep(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		writer := w.Client(kgo.ProducerBatchCompression(kgo.GzipCompression()))
+		var want []kgo.RecordHeader
+		for i := range 10 { // batches, each too large to be decoded with the next one
+			random := make([]byte, 100<<10)
+			rand.NewChaCha8([32]byte{byte(i)}).Read(random)
+			value := fmt.Appendf(nil, "%x", random) // which kgo finds worth compressing
+			want = append(want, kgo.RecordHeader{Key: "mine", Value: value})
+			headers := []kgo.RecordHeader{{Key: "mine", Value: value}, {Key: "persistence.later", Value: value}}
+			r := &kgo.Record{Topic: w.State, Key: []byte("a"), Value: []byte("1"), Headers: headers}
+			require.NoError(t, writer.ProduceSync(w.Ctx, r).FirstErr())
+		}
+		var got []kgo.RecordHeader
+		ctx, stop := context.WithCancel(w.Ctx)
+		defer stop()
+		table := persistence.Table{Topic: w.State, Forget: func(int32) {}, Ready: stop, Each: func(_ int32, s persistence.Snapshot) error {
+			got = append(got, s.Headers...)
+			return nil
+		}}
+		require.NoError(t, table.Follow(ctx, append(w.Opts, kgo.SeedBrokers(w.Brokers...))...))
+		require.Equal(t, len(want), len(got), "the library's own are not told")
+		for i, h := range got {
+			require.True(t, h.Key == "mine" && bytes.Equal(h.Value, want[i].Value), "header %d is another one now", i)
+		}
+	})
+}
+
+func TestATableWhoseReaderEndsItsGoroutineIsNotReady(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		w.Seed()
+		ctx, stop := context.WithCancel(w.Ctx)
+		defer stop()
+		table := persistence.Table{Topic: w.State, Logger: w.Book().Logger(), Ready: stop, Forget: func(int32) {}, Each: func(int32, persistence.Snapshot) error {
+			runtime.Goexit()
+			return nil
+		}}
+		err := table.Follow(ctx, append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...)}, w.Opts...)...)
+		require.ErrorContains(w, err, "runtime.Goexit")
+	})
+}

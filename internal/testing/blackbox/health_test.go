@@ -1,0 +1,321 @@
+package blackbox
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"runtime"
+	"runtime/debug"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// A member that does not hear from the group may have been thrown out.
+func TestAMemberThatHearsNothingForASessionIsNotReady(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		n := w.NewNetwork()
+		m := w.StartKafka(false, []kgo.Opt{n.Opt(), kgo.SessionTimeout(10 * time.Second)})
+		ready := func() bool { return m.Module.Health().Ready() == nil }
+		m.Own()
+		w.Eventually("it is ready", ready)
+		n.Cut()
+		time.Sleep(5 * time.Second)
+		require.NoError(w, m.Module.Health().Ready(), "the group waits for it")
+		time.Sleep(6 * time.Second)
+		require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group now")
+		n.Mend()
+		w.Eventually("it is ready again", ready)
+	})
+}
+
+// A member is alive all along, and ready when all that it has is served.
+func TestHealthFollowsAPartitionFromTakeoverToServing(t *testing.T) {
+	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+		w.Seed()
+		w.Put("a", "1", "b", "1")
+		recovering, goOn := make(chan struct{}), make(chan struct{})
+		release := sync.OnceFunc(func() { close(goOn) })
+		defer release()
+		n := w.NewNetwork()
+		join := n.Next(kmsg.JoinGroup, kit.Hold)
+		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+			n := 0
+			_, err := p.Recover(ctx, func(persistence.Snapshot) error {
+				if n++; p.ID() == 0 && n == 2 {
+					close(recovering)
+					<-goOn
+				}
+				return nil
+			}, func() {})
+			for err == nil {
+				_, err = p.Poll(ctx)
+			}
+			return err
+		}, []kgo.Opt{n.Opt()})
+		join.Await()
+		require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group now")
+		require.NoError(w, m.Module.Health().Alive())
+		join.Release()
+
+		<-recovering
+		w.Eventually("partition 1 serves", func() bool {
+			h := m.Module.Health()
+			return len(h.Partitions) == 2 && h.Partitions[1].Stage == persistence.StageServing
+		})
+		h := m.Module.Health()
+		require.True(w, h.Joined)
+		require.Equal(w, persistence.StageRecovery, h.Partitions[0].Stage)
+		require.EqualValues(w, 4, h.Partitions[0].Recovery.Target)
+		require.EqualError(w, h.Ready(), "partition 0: recovery: at offset 0 of 4, 0 snapshots")
+		require.NoError(w, h.Alive())
+
+		release()
+		w.Eventually("all is served", func() bool { return m.Module.Health().Ready() == nil })
+		text, err := json.Marshal(m.Module.Health().Partitions[0])
+		require.NoError(w, err)
+		require.Contains(w, string(text), `"Stage":"serving"`)
+
+		require.NoError(w, m.Stop())
+		h = m.Module.Health()
+		require.NoError(w, h.Err, "it was stopped, and did not fail")
+		require.Error(w, h.Ready())
+		require.NoError(w, h.Alive())
+	})
+}
+
+// A member without partitions stands by: it is ready.
+func TestAMemberWithoutPartitionsIsReady(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		a := w.Start(false)
+		a.Own()
+		b := w.Start(false)
+		w.Eventually("both are ready", func() bool {
+			return a.Module.Health().Ready() == nil && b.Module.Health().Ready() == nil
+		})
+		w.Eventually("one has the partition", func() bool {
+			return len(a.Module.Health().Partitions)+len(b.Module.Health().Partitions) == 1
+		})
+	})
+}
+
+// While a recovery stands still the member is alive; when it has failed for that,
+// it is not, even if the handler tries again.
+func TestAStalledRecoveryIsNotAlive(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		w.Seed()
+		f := w.Foreign("migration")
+		f.Begin("open", "1")
+		var failed atomic.Bool
+		again := make(chan struct{})
+		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+			nothing := func(persistence.Snapshot) error { return nil }
+			_, err := p.Recover(ctx, nothing, func() {})
+			failed.Store(true)
+			<-again
+			if stalled := (*persistence.RecoveryStalledError)(nil); errors.As(err, &stalled) {
+				_, err = p.Recover(ctx, nothing, func() {})
+			}
+			for err == nil {
+				_, err = p.Poll(ctx)
+			}
+			return err
+		}, nil, persistence.RecoveryStallTimeout(20*time.Second))
+		w.Eventually("it recovers", func() bool {
+			h := m.Module.Health()
+			return len(h.Partitions) == 1 && h.Partitions[0].Recovery != nil && h.Partitions[0].Recovery.Target > 0
+		})
+		time.Sleep(15 * time.Second)
+		require.NoError(w, m.Module.Health().Alive(), "it may still go on")
+		require.Error(w, m.Module.Health().Ready())
+		w.Eventually("it stalled", failed.Load)
+		var stalled *persistence.RecoveryStalledError
+		require.ErrorAs(w, m.Module.Health().Alive(), &stalled)
+		require.ErrorAs(w, m.Module.Health().Ready(), &stalled)
+		f.End(kgo.TryAbort)
+		close(again)
+		w.Eventually("it serves after all", func() bool { return m.Module.Health().Ready() == nil })
+		require.NoError(w, m.Module.Health().Alive())
+	})
+}
+
+// What ended Run stays the reason why the member is neither ready nor alive.
+func TestAFailedRunIsNotAlive(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		m := w.Handle(func(context.Context, *persistence.Partition) error { return kit.ErrDone }, nil)
+		require.ErrorIs(w, m.Wait(), kit.ErrDone)
+		require.ErrorIs(w, m.Module.Health().Alive(), kit.ErrDone)
+		require.ErrorIs(w, m.Module.Health().Ready(), kit.ErrDone)
+	})
+	w, c := clusterWorld(t, 1)
+	require.NoError(t, c.DeleteTopic(w.Input))
+	m := w.Start(false)
+	require.Error(t, m.Wait())
+	require.ErrorContains(t, m.Module.Health().Alive(), "does not exist", "the checks before joining count")
+}
+
+// A handler that leaves its records waiting is reported once, is not alive, and is
+// alive again when it goes on.
+func TestAStuckHandlerIsReported(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		w.Seed()
+		w.Put("a", "1")
+		reports := make(chan persistence.HandlerStuckError, 10)
+		stuck, goOn := make(chan struct{}), make(chan struct{})
+		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+			_, err := p.Poll(ctx)
+			close(stuck)
+			<-goOn
+			for err == nil {
+				_, err = p.Poll(ctx)
+			}
+			return err
+		}, nil, persistence.HandlerTimeout(10*time.Second, persistence.Report),
+			persistence.WithTrace(persistence.Trace{HandlerStuck: func(e persistence.HandlerStuckError) { reports <- e }}))
+		w.Produce(0, "first")
+		<-stuck
+		time.Sleep(30 * time.Second) // virtual: three times as long as it may take
+		require.Empty(w, reports, "nothing waits for it")
+		w.Produce(0, "second", "third")
+		e := <-reports
+		require.GreaterOrEqual(w, e.Records, 1)
+		require.GreaterOrEqual(w, e.Stuck, 10*time.Second)
+		var found *persistence.HandlerStuckError
+		require.ErrorAs(w, m.Module.Health().Alive(), &found)
+		require.ErrorContains(w, found, "is stuck: ")
+		time.Sleep(time.Minute) // virtual: as long as several reports would take
+		require.Empty(w, reports, "it is told once")
+		close(goOn)
+		w.Eventually("it is alive again", func() bool { return m.Module.Health().Alive() == nil })
+		require.NoError(w, m.Stop())
+	})
+}
+
+// With EndRun a stuck handler ends Run, so that others get the partitions.
+func TestAStuckHandlerEndsRun(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		w.Produce(0, "first")
+		stuck, goOn := make(chan struct{}), make(chan struct{})
+		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+			_, _ = p.Poll(ctx)
+			close(stuck)
+			<-goOn // whatever ctx says
+			return nil
+		}, nil, persistence.HandlerTimeout(10*time.Second, persistence.EndRun))
+		<-stuck
+		w.Produce(0, "second")
+		other := w.Start(false)
+		defer close(goOn)
+		err := m.Wait()
+		var found *persistence.HandlerStuckError
+		require.ErrorAs(w, err, &found)
+		require.ErrorContains(w, err, "the handlers of partitions [0] of")
+		other.Own()
+	})
+}
+
+// An endpoint may answer with it as it is, or with a struct that has it and more.
+func TestHealthIsReadableAsJSON(t *testing.T) {
+	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+			if p.ID() == 1 {
+				return persistence.RefusePartition(errNewer)
+			}
+			return poll(ctx, p)
+		}, nil)
+		var got struct {
+			Joined     bool
+			Missing    string
+			Pod        string
+			Partitions []struct{ Topic, Stage, Why string }
+		}
+		look := func() {
+			text, err := json.Marshal(struct {
+				persistence.Health
+				Pod string
+			}{m.Module.Health(), "a"})
+			require.NoError(w, err)
+			require.NoError(w, json.Unmarshal(text, &got))
+		}
+		look()
+		require.Equal(w, "not a member of the group now", got.Missing)
+		require.NotNil(w, got.Partitions)
+		w.Eventually("one partition serves, and one is refused", func() bool {
+			look()
+			return len(got.Partitions) == 2 && got.Partitions[0].Stage == "serving" && got.Partitions[1].Stage == "refused"
+		})
+		require.True(w, got.Joined)
+		require.Equal(w, "a", got.Pod)
+		require.Equal(w, w.Input, got.Partitions[0].Topic)
+		require.Equal(w, "refused by the handler: the state is of version 2", got.Partitions[1].Why)
+		require.Equal(w, "partition 1: refused: refused by the handler: the state is of version 2", got.Missing)
+	})
+}
+
+// faulty is an error that JSON cannot show.
+type faulty struct{ Retry func() }
+
+func (faulty) Error() string { return "the store is closed" }
+
+func TestHealthWithAnyErrorIsReadableAsJSON(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		w.Seed()
+		failed, goOn := make(chan struct{}), make(chan struct{})
+		release := sync.OnceFunc(func() { close(goOn) })
+		defer release()
+		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+			_, err := p.Recover(ctx, func(persistence.Snapshot) error { return faulty{} }, func() {})
+			close(failed)
+			<-goOn
+			return err
+		}, nil)
+		var got struct {
+			Err        string
+			Partitions []struct {
+				Err      string
+				Recovery struct{ Err string }
+			}
+		}
+		look := func() {
+			text, err := json.Marshal(m.Module.Health())
+			require.NoError(w, err)
+			require.NoError(w, json.Unmarshal(text, &got))
+		}
+		<-failed
+		look()
+		require.Len(w, got.Partitions, 1)
+		require.Equal(w, "the store is closed", got.Partitions[0].Err)
+		require.Equal(w, "the store is closed", got.Partitions[0].Recovery.Err)
+		require.ErrorAs(w, m.Module.Health().Partitions[0].Err, new(faulty))
+		release()
+		<-m.Done()
+		look()
+		require.Contains(w, got.Err, "the store is closed")
+	})
+}
+
+// Whoever runs the service hears of it before the process is ended.
+func TestALogLineSaysThatMemoryRunsOut(t *testing.T) {
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(1 << 20))
+	runtime.GC()
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		var log strings.Builder
+		m := w.Start(false, persistence.Logger(slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))))
+		m.Own()
+		time.Sleep(time.Minute)
+		require.NoError(w, m.Stop())
+		require.Equal(w, 1, strings.Count(log.String(), "memory runs out"), log.String())
+		require.Contains(w, log.String(), "limit=1048576")
+	})
+}

@@ -1,0 +1,65 @@
+package blackbox
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// However many partitions are written to, their connections are those of a few clients,
+// and there are none any more when there is nothing to write. All that a client asks for
+// then is what kgo does of itself: the metadata, every five minutes.
+func TestIdlePartitionsCostNoConnectionsAndNoRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const partitions = 3 * producer.Slots
+		const clients = producer.Slots + 3 // the one for all partitions, the member's, and the one that reads
+		var network kfake.VirtualNetwork
+		c, err := kfake.NewCluster(kfake.Ports(9092), kfake.ListenFn(network.Listen))
+		require.NoError(t, err)
+		defer c.Close()
+		w := kit.NewWorld(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(network.DialContext)},
+			Dial: network.DialContext, TransactionVersion: 2}, partitions)
+		net := w.NewNetwork()
+		m, err := persistence.New(w.Options([]kgo.Opt{net.Opt(), kgo.DisableClientMetrics(), kgo.HeartbeatInterval(3 * time.Second), kgo.FetchMaxWait(5 * time.Second)},
+			persistence.CommitInterval(time.Second))...)
+		require.NoError(t, err)
+		defer m.Close(context.Background())
+		written := make(chan error, partitions)
+		go m.Run(context.Background(), func(ctx context.Context, p *persistence.Partition) error {
+			written <- p.Write(ctx, persistence.Snapshot{Key: []byte("key"), Value: []byte("value")})
+			_, err := p.Poll(ctx)
+			return err
+		})
+		for range partitions {
+			require.NoError(t, <-written)
+		}
+		require.LessOrEqual(t, net.Open(), 3*clients)
+		require.Less(t, net.Count(0, kmsg.ApiVersions), 3*clients+partitions/2, "one for each connection, and the questions of takeovers go together")
+
+		time.Sleep(2 * time.Minute)
+		require.Equal(t, 2, net.Open(), "one for fetches, and one for heartbeats")
+		mark := net.Mark()
+		time.Sleep(5 * time.Minute)
+		asked := make(map[kmsg.Key]int)
+		for _, e := range net.Log(mark) {
+			asked[kmsg.Key(e.Key())]++
+		}
+		require.LessOrEqual(t, asked[kmsg.Metadata], clients)
+		require.LessOrEqual(t, asked[kmsg.ApiVersions], clients, "connections for the metadata")
+		for _, usual := range []kmsg.Key{kmsg.Metadata, kmsg.ApiVersions, kmsg.Fetch, kmsg.Heartbeat} {
+			require.Positive(t, asked[usual], usual.Name())
+			delete(asked, usual)
+		}
+		require.Empty(t, asked)
+	})
+}

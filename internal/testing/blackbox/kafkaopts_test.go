@@ -1,0 +1,134 @@
+package blackbox
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kgosamples"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// What the library does itself about options of kgo.
+
+// The end of the context of kgo.WithContext stops a service in order: what its handler
+// flushes then lands, and the group does not wait for it.
+func TestTheEndOfTheClientsContextEndsRunInOrder(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+		ctx, cancel := context.WithCancel(w.Ctx)
+		m := w.StartKafka(true, []kgo.Opt{kgo.WithContext(ctx)})
+		o := m.Own()
+		cancel()
+		kit.Await(w, o.Revoked)
+		require.NoError(w, o.Write(w.Ctx, value("flushed")))
+		o.Release()
+		require.NoError(w, m.Wait())
+		require.Equal(w, []string{"flushed"}, values(w, w.State, 0))
+		require.Empty(w, c.GroupInfo(w.Group).Members, "it has left")
+	})
+}
+
+func TestOutputsWithoutATopicGoToTheDefaultOne(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		out := w.Input + "-out"
+		w.CreateTopic(out, 1, nil)
+		o := w.StartKafka(false, []kgo.Opt{kgo.DefaultProduceTopic(out)}).Own()
+		ended, cancel := context.WithCancel(w.Ctx)
+		cancel() // a record's context is for hooks, and does not end its produce
+		require.NoError(w, o.Apply(w.Ctx, persistence.Batch{
+			Snapshots: []persistence.Snapshot{value("state")},
+			Outputs:   []*kgo.Record{{Value: []byte("by default"), Context: ended}, {Topic: out, Value: []byte("by name")}},
+		}))
+		require.Equal(w, []string{"by default", "by name"}, values(w, out, 0))
+		require.Equal(w, []string{"state"}, values(w, w.State, 0))
+	})
+}
+
+// kgo.MinVersions is about the brokers. What a transaction speaks is up to the cluster's
+// transaction.version, and may be older.
+func TestTheLeastVersionsAreAskedOfTheBrokers(t *testing.T) {
+	for _, transactionVersion := range []int{1, 2} {
+		synctest.Test(t, func(t *testing.T) {
+			var network kfake.VirtualNetwork
+			c, err := kfake.NewCluster(kfake.Ports(9092), kfake.ListenFn(network.Listen), kfake.MaxVersions(kversion.V4_0_0()))
+			require.NoError(t, err)
+			t.Cleanup(c.Close)
+			b := kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(network.DialContext)}, TransactionVersion: transactionVersion}
+			b.LowerTransactionVersion(t, transactionVersion)
+			w := kit.NewWorld(t, b, 1)
+			m := w.StartKafka(false, []kgo.Opt{kgo.MinVersions(kversion.V4_0_0())})
+			require.NoError(t, m.Own().Write(w.Ctx, value("1")))
+			require.NoError(t, m.Stop())
+
+			err = w.StartKafka(false, []kgo.Opt{kgo.MinVersions(kversion.V4_1_0())}).Wait()
+			require.ErrorContains(t, err, "persistence: broker 0 speaks ")
+			require.ErrorContains(t, err, "kgo.MinVersions asks for ")
+		})
+	}
+}
+
+// registry is a hook like those for metrics, which bear one client.
+type registry struct {
+	shown, closed atomic.Int64
+	read          atomic.Int64 // snapshots
+	told          sync.Map     // by key: requests
+}
+
+func (r *registry) OnNewClient(*kgo.Client)    { r.shown.Add(1) }
+func (r *registry) OnClientClosed(*kgo.Client) { r.closed.Add(1) }
+func (r *registry) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, _ kgo.BrokerE2E) {
+	r.told.Store(kmsg.Key(key), true)
+}
+
+func (r *registry) OnFetchBatchRead(_ kgo.BrokerMetadata, topic string, _ int32, m kgo.FetchBatchMetrics) {
+	if strings.HasSuffix(topic, "-state") {
+		r.read.Add(int64(m.NumRecords))
+	}
+}
+
+func TestHooksAreShownOneClientAndToldOfAll(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		var r registry
+		w.Put("a", "1", "b", "1")
+		m := w.StartKafka(false, []kgo.Opt{kgo.WithHooks(&r)})
+		require.NoError(w, m.Own().Write(w.Ctx, value("1")))
+		require.EqualValues(w, 1, r.shown.Load())
+		require.Zero(w, r.closed.Load())
+		require.NoError(w, m.Stop())
+		require.EqualValues(w, 1, r.shown.Load())
+		require.EqualValues(w, 1, r.closed.Load())
+		require.Positive(w, r.read.Load(), "by the recovery")
+		for who, does := range map[string]kmsg.Key{"member": kmsg.JoinGroup, "reader": kmsg.DescribeConfigs, "producer": kmsg.TxnOffsetCommit} {
+			_, told := r.told.Load(does)
+			require.True(w, told, who)
+		}
+	})
+}
+
+func TestOverriddenOptionsChangeNothing(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		m := w.StartKafka(false, kgosamples.Overridden())
+		o := m.Own()
+		w.Produce(0, "a", "b", "c")
+		began := time.Now()
+		for _, e := range o.Events(w, 3) {
+			batch := persistence.Batch{Through: e, Snapshots: []persistence.Snapshot{value("first"), value(string(e.Value))}}
+			require.NoError(w, o.Apply(w.Ctx, batch))
+		}
+		require.Less(w, time.Since(began), time.Second, "nothing lingers")
+		require.NoError(w, m.Stop())
+		require.Equal(w, []string{"first", "a", "first", "b", "first", "c"}, values(w, w.State, 0))
+		require.EqualValues(w, 3, w.Committed(0).Offset)
+	})
+}

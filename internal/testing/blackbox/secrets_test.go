@@ -1,0 +1,88 @@
+package blackbox
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// withPasswords tells a story on a cluster that asks for passwords. While refusing is set it answers as
+// Kafka does to a wrong one; this cluster itself just hangs up.
+func withPasswords(t *testing.T, tell func(w *kit.World, refusing *atomic.Bool)) {
+	synctest.Test(t, func(t *testing.T) {
+		var network kfake.VirtualNetwork
+		c, err := kfake.NewCluster(kfake.Ports(9092, 9093, 9094), kfake.ListenFn(network.Listen), kfake.EnableSASL(),
+			kfake.Superuser("SCRAM-SHA-256", "operator", "secret"), kfake.Superuser("SCRAM-SHA-256", "service", "old"))
+		require.NoError(t, err)
+		t.Cleanup(c.Close)
+		dial, operator := kgo.Dialer(network.DialContext), kgo.SASL(scram.Auth{User: "operator", Pass: "secret"}.AsSha256Mechanism())
+		w := kit.NewWorld(t, kit.Backend{Brokers: c.ListenAddrs(), Dial: network.DialContext, TransactionVersion: 2, Opts: []kgo.Opt{dial, operator}}, 1)
+		w.Opts = []kgo.Opt{dial} // members have a password of their own
+		var refusing atomic.Bool
+		c.ControlKey(kmsg.SASLAuthenticate.Int16(), func(req kmsg.Request) (kmsg.Response, error, bool) {
+			c.KeepControl()
+			resp := req.ResponseKind().(*kmsg.SASLAuthenticateResponse)
+			resp.ErrorCode = kerr.SaslAuthenticationFailed.Code
+			return resp, nil, refusing.Load()
+		})
+		tell(w, &refusing)
+	})
+}
+
+// A password is asked for with each connection. While the brokers do not take the old one any more,
+// the service waits for the new one as for a broker that is away.
+func TestAPasswordChangesWhileTheServiceRuns(t *testing.T) {
+	withPasswords(t, func(w *kit.World, refusing *atomic.Bool) {
+		var password atomic.Value
+		password.Store("old")
+		login := kgo.SASL(scram.Sha256(func(context.Context) (scram.Auth, error) {
+			return scram.Auth{User: "service", Pass: password.Load().(string)}, nil
+		}))
+		n := w.NewNetwork()
+		m := w.StartKafka(false, []kgo.Opt{n.Opt(), login, kgo.SessionTimeout(10 * time.Second)})
+		o := m.Own()
+		w.Produce(0, "1")
+		require.NoError(w, o.Write(w.Ctx, persistence.NewSnapshot(o.Events(w, 1)[0], []byte("k"), []byte("1"))))
+
+		altered, err := kadm.NewClient(w.Admin).AlterUserSCRAMs(w.Ctx, nil, []kadm.UpsertSCRAM{{User: "service", Mechanism: kadm.ScramSha256, Iterations: 4096, Password: "new"}})
+		require.NoError(w, err)
+		require.NoError(w, altered.Error())
+		refusing.Store(true)
+		n.Cut()
+		n.Mend()
+		w.Produce(0, "2")
+		time.Sleep(2 * time.Minute)
+		require.ErrorContains(w, m.Module.Health().Ready(), "not a member")
+		require.NoError(w, m.Module.Health().Alive())
+
+		password.Store("new")
+		refusing.Store(false)
+		o = m.Own()
+		require.Equal(w, map[string]string{"k": "1"}, o.State)
+		require.NoError(w, o.Write(w.Ctx, persistence.NewSnapshot(o.Events(w, 1)[0], []byte("k"), []byte("2"))))
+	})
+}
+
+// A password that is wrong from the start is an error at once.
+func TestAWrongPasswordIsAnErrorAtOnce(t *testing.T) {
+	withPasswords(t, func(w *kit.World, refusing *atomic.Bool) {
+		refusing.Store(true)
+		m := w.StartKafka(false, []kgo.Opt{kgo.SASL(scram.Auth{User: "service", Pass: "guess"}.AsSha256Mechanism())})
+		began := time.Now()
+		require.ErrorContains(w, m.Wait(), "SASL_AUTHENTICATION_FAILED")
+		require.Less(w, time.Since(began), 5*time.Second)
+	})
+}

@@ -1,0 +1,208 @@
+package blackbox
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/sasl/plain"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// What a client says of somebody else's transaction that its ACLs may hide.
+
+// secured is a world in virtual time whose cluster has an authorizer. Its Admin may do
+// everything, and what it makes later is the user "service", with the ACLs that the
+// README asks for.
+func secured(t *testing.T, tell func(w *kit.World, c *kfake.Cluster)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		var network kfake.VirtualNetwork
+		c, err := kfake.NewCluster(kfake.Ports(9092, 9093, 9094), kfake.ListenFn(network.Listen), kfake.EnableSASL(), kfake.EnableACLs(),
+			kfake.Superuser("PLAIN", "admin", "admin"), kfake.User("PLAIN", "service", "service"))
+		require.NoError(t, err)
+		t.Cleanup(c.Close)
+		as := func(user string) []kgo.Opt {
+			return []kgo.Opt{kgo.Dialer(network.DialContext), kgo.SASL(plain.Auth{User: user, Pass: user}.AsMechanism())}
+		}
+		w := kit.NewWorld(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: as("admin"), Dial: network.DialContext, TransactionVersion: 2}, 1)
+		allow(w, kadm.NewACLs().Topics(w.Input), kadm.ACLPatternLiteral, kadm.OpRead, kadm.OpDescribe)
+		allow(w, kadm.NewACLs().Topics(w.State), kadm.ACLPatternLiteral, kadm.OpRead, kadm.OpWrite, kadm.OpDescribe, kadm.OpDescribeConfigs)
+		allow(w, kadm.NewACLs().Groups(w.Group), kadm.ACLPatternLiteral, kadm.OpRead)
+		allow(w, kadm.NewACLs().TransactionalIDs(w.Prefix+"-snapshot-"), kadm.ACLPatternPrefixed, kadm.OpWrite, kadm.OpDescribe)
+		tell(w, c)
+	})
+}
+
+func allow(w *kit.World, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...kadm.ACLOperation) {
+	w.Helper()
+	create(w, b.Allow("User:service").AllowHosts("*"), pattern, ops...)
+}
+
+func deny(w *kit.World, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...kadm.ACLOperation) {
+	w.Helper()
+	create(w, b.Deny("User:service").DenyHosts("*"), pattern, ops...)
+}
+
+func create(w *kit.World, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...kadm.ACLOperation) {
+	w.Helper()
+	made, err := kadm.NewClient(w.Admin).CreateACLs(w.Ctx, b.ResourcePatternType(pattern).Operations(ops...))
+	require.NoError(w, err)
+	for _, acl := range made {
+		require.NoError(w, acl.Err)
+	}
+}
+
+// asService makes clients and members of the user "service" from now on.
+func asService(w *kit.World) {
+	w.Opts = append(slices.Clone(w.Opts[:1]), kgo.SASL(plain.Auth{User: "service", Pass: "service"}.AsMechanism()))
+}
+
+// mustNotCondemn holds a text to what a client knows that may not see whose a
+// transaction is.
+func mustNotCondemn(w *kit.World, text string) {
+	w.Helper()
+	text = strings.ReplaceAll(text, "find-hanging", "")
+	for _, condemns := range []string{"hanging", "hangs", " abort ", "forceterminate"} {
+		require.NotContains(w, strings.ToLower(text), condemns)
+	}
+}
+
+// A service that waits for a transaction which its ACLs hide from it gives nobody a
+// reason to abort it, in no log line and in no error.
+func TestAServiceDoesNotCondemnATransactionThatItMayNotSee(t *testing.T) {
+	secured(t, func(w *kit.World, _ *kfake.Cluster) {
+		w.Put("a", "1")
+		f := w.Foreign("migration")
+		f.Begin("held", "1")
+		asService(w)
+		book := w.Book()
+		err := w.Start(false, persistence.Logger(book.Logger()), persistence.RecoveryStallTimeout(10*time.Second)).Wait()
+		var stalled *persistence.RecoveryStalledError
+		require.ErrorAs(w, err, &stalled)
+		d := stalled.Diagnosis
+		require.Equal(w, persistence.TransactionOpen, d.Condition)
+		require.False(w, d.Transactions[0].Hanging)
+		require.Len(w, d.Commands, 2)
+		require.Contains(w, d.Commands[0], " --command-config FILE list")
+		require.Contains(w, d.Commands[1], " --command-config FILE find-hanging --topic "+w.State+" --partition 0")
+		require.NotEmpty(w, d.Notes)
+		mustNotCondemn(w, err.Error())
+		require.True(w, book.Has("level=WARN", `condition="transaction open"`))
+		require.False(w, book.Has("transaction hanging"))
+
+		f.End(kgo.TryCommit)
+		w.Start(false).Own() // what would have been aborted
+		require.Contains(w, values(w, w.State, 0), "1")
+	})
+}
+
+// Whether a transaction that no coordinator tells of hangs is said only by who would see
+// each one that is alive.
+func TestOnlyAClientThatSeesEveryTransactionSaysThatOneHangs(t *testing.T) {
+	everything := func(w *kit.World) {
+		allow(w, kadm.NewACLs().Clusters(), kadm.ACLPatternLiteral, kadm.OpDescribe)
+		allow(w, kadm.NewACLs().Topics("__transaction_state"), kadm.ACLPatternLiteral, kadm.OpDescribe)
+		allow(w, kadm.NewACLs().TransactionalIDs("*"), kadm.ACLPatternLiteral, kadm.OpDescribe)
+	}
+	for name, c := range map[string]struct {
+		grant  func(w *kit.World)
+		breaks func(w *kit.World, c *kfake.Cluster)
+		want   persistence.Condition
+		note   string
+	}{
+		"it may describe every transactional id": {grant: everything, want: persistence.TransactionHanging},
+		"it may not describe the cluster, and so not see the ACLs": {want: persistence.TransactionOpen, note: "CLUSTER_AUTHORIZATION_FAILED", grant: func(w *kit.World) {
+			allow(w, kadm.NewACLs().TransactionalIDs("*"), kadm.ACLPatternLiteral, kadm.OpDescribe)
+			allow(w, kadm.NewACLs().Topics("__transaction_state"), kadm.ACLPatternLiteral, kadm.OpDescribe)
+		}},
+		"it may describe only its own": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.World) {
+			allow(w, kadm.NewACLs().Clusters(), kadm.ACLPatternLiteral, kadm.OpDescribe)
+			allow(w, kadm.NewACLs().Topics("__transaction_state"), kadm.ACLPatternLiteral, kadm.OpDescribe)
+		}},
+		"it may not describe one": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.World) {
+			everything(w)
+			deny(w, kadm.NewACLs().TransactionalIDs("secret"), kadm.ACLPatternLiteral, kadm.OpDescribe)
+		}},
+		"it may not describe those that begin with something": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.World) {
+			everything(w)
+			deny(w, kadm.NewACLs().TransactionalIDs("secret-"), kadm.ACLPatternPrefixed, kadm.OpDescribe)
+		}},
+		"a share of the transactions has no coordinator": {want: persistence.TransactionOpen, note: "partition 1 of topic __transaction_state has no leader", grant: everything,
+			breaks: func(_ *kit.World, c *kfake.Cluster) { coordinatorsAre(c, []int32{0}, []int32{-1}) }},
+		"a coordinator changes while they are asked": {want: persistence.TransactionOpen, note: "the coordinators have changed meanwhile", grant: everything,
+			breaks: func(_ *kit.World, c *kfake.Cluster) { coordinatorsAre(c, []int32{0, 0}, []int32{1, 2}) }},
+		"each coordinator stays": {want: persistence.TransactionHanging, grant: everything,
+			breaks: func(_ *kit.World, c *kfake.Cluster) { coordinatorsAre(c, []int32{0}, []int32{1}) }},
+		"one broker has no authorizer": {want: persistence.TransactionOpen, note: "some brokers have an authorizer, and some have none", grant: everything,
+			breaks: func(_ *kit.World, c *kfake.Cluster) { noAuthorizer(c, 1) }},
+		"no broker has an authorizer": {want: persistence.TransactionHanging, grant: everything,
+			breaks: func(_ *kit.World, c *kfake.Cluster) { noAuthorizer(c, 0, 1, 2) }},
+	} {
+		t.Run(name, func(t *testing.T) {
+			secured(t, func(w *kit.World, cluster *kfake.Cluster) {
+				c.grant(w)
+				w.Put("a", "1")
+				w.Foreign("holds").Begin("held", "1")
+				asService(w)
+				forgetTransactions(cluster)
+				if c.breaks != nil {
+					c.breaks(w, cluster)
+				}
+				all, err := persistence.Diagnose(w.Ctx, w.Client(), w.State)
+				require.NoError(w, err)
+				d := all[0]
+				require.Equal(w, c.want, d.Condition, "%v", d)
+				require.Equal(w, c.want == persistence.TransactionHanging, d.Transactions[0].Hanging)
+				if c.note == "" {
+					require.Empty(w, d.Notes)
+					require.Contains(w, d.Commands[0], " --command-config FILE abort --topic "+w.State)
+					return
+				}
+				mustNotCondemn(w, d.String())
+				require.Contains(w, strings.Join(d.Notes, "; "), c.note)
+			})
+		})
+	}
+}
+
+// coordinatorsAre answers each question after the coordinators' topic with the next
+// leaders of its partitions 0 and 1, and stays with the last.
+func coordinatorsAre(c *kfake.Cluster, leaders ...[]int32) {
+	asked := 0
+	answer(c, func(r *kmsg.MetadataRequest) (kmsg.Response, bool) {
+		if len(r.Topics) != 1 || r.Topics[0].Topic == nil || *r.Topics[0].Topic != "__transaction_state" {
+			return nil, false
+		}
+		resp := r.ResponseKind().(*kmsg.MetadataResponse)
+		rt := kmsg.NewMetadataResponseTopic()
+		rt.Topic = r.Topics[0].Topic
+		for id, of := range leaders {
+			rp := kmsg.NewMetadataResponseTopicPartition()
+			rp.Partition, rp.Leader = int32(id), of[min(asked, len(of)-1)]
+			rt.Partitions = append(rt.Partitions, rp)
+		}
+		asked++
+		resp.Topics = append(resp.Topics, rt)
+		return resp, true
+	})
+}
+
+// noAuthorizer has some brokers answer as those that have none.
+func noAuthorizer(c *kfake.Cluster, nodes ...int32) {
+	answer(c, func(r *kmsg.DescribeACLsRequest) (kmsg.Response, bool) {
+		resp := r.ResponseKind().(*kmsg.DescribeACLsResponse)
+		resp.ErrorCode = kerr.SecurityDisabled.Code
+		return resp, slices.Contains(nodes, c.CurrentNode())
+	})
+}

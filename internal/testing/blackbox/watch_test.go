@@ -1,0 +1,122 @@
+package blackbox
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// jobs is work that a handler does beside Poll, oldest first.
+type jobs struct {
+	mu    sync.Mutex
+	work  []job
+	stuck chan time.Time
+}
+
+type job struct {
+	since time.Time
+	what  string
+}
+
+func (j *jobs) begin(what string) time.Time {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	j.work = append(j.work, job{time.Now(), what})
+	return time.Now()
+}
+
+// end takes the oldest out.
+func (j *jobs) end() {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	j.work = j.work[1:]
+}
+
+func (j *jobs) oldest() (time.Time, string) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	if len(j.work) == 0 {
+		return time.Time{}, ""
+	}
+	return j.work[0].since, j.work[0].what
+}
+
+func (j *jobs) handler(watched chan struct{}) persistence.Handler {
+	return func(ctx context.Context, p *persistence.Partition) error {
+		p.Watch(j.oldest, func(since time.Time) { j.stuck <- since })
+		p.Logger().Info("watched")
+		close(watched)
+		return poll(ctx, p)
+	}
+}
+
+// A handler that polls all the time is found by the work beside it, each piece once, and is
+// alive again when there is none that is late.
+func TestWorkBesidePollIsWatched(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		book, watched := w.Book(), make(chan struct{})
+		reports := make(chan persistence.HandlerStuckError, 10)
+		j := jobs{stuck: make(chan time.Time, 10)}
+		m := w.Handle(j.handler(watched), nil, persistence.HandlerTimeout(10*time.Second, persistence.Report), persistence.Logger(book.Logger()),
+			persistence.WithTrace(persistence.Trace{HandlerStuck: func(e persistence.HandlerStuckError) { reports <- e }}))
+		<-watched
+		require.True(w, book.Has("msg=watched", "topic="+w.Input, "partition=0"), "a handler's own lines say where they are from")
+		for range 10 { // each in time
+			j.begin("a short one")
+			time.Sleep(9 * time.Second)
+			j.end()
+		}
+		require.Empty(w, reports)
+
+		// Two begin at the same moment, and one much later.
+		began := j.begin("folding event 12, key \"k\"")
+		j.begin("folding event 13, key \"l\"")
+		first := <-reports
+		require.Equal(w, "folding event 12, key \"k\"", first.Doing)
+		require.GreaterOrEqual(w, first.Stuck, 10*time.Second)
+		require.LessOrEqual(w, first.Stuck, 13*time.Second, "it is looked at four times in that time")
+		require.Equal(w, began, <-j.stuck)
+		var found *persistence.HandlerStuckError
+		require.ErrorAs(w, m.Module.Health().Alive(), &found)
+		require.ErrorContains(w, found, "is stuck: folding event 12, key \"k\" has taken ")
+		time.Sleep(time.Minute) // virtual: as long as several reports would take
+		require.Empty(w, reports, "it is told once")
+		require.Empty(w, j.stuck)
+		require.False(w, book.Has("the handler goes on"))
+
+		third := j.begin("a tick")
+		j.end() // it goes on without the first
+		require.Equal(w, "folding event 13, key \"l\"", (<-reports).Doing)
+		require.Equal(w, began, <-j.stuck)
+		require.Error(w, m.Module.Health().Alive())
+		j.end()
+		w.Eventually("it is alive again", func() bool { return m.Module.Health().Alive() == nil })
+		w.Eventually("that is told", func() bool { return book.Has("the handler goes on") })
+		require.Equal(w, "a tick", (<-reports).Doing)
+		require.Equal(w, third, <-j.stuck)
+		j.end()
+		require.NoError(w, m.Stop())
+	})
+}
+
+func TestWorkThatStandsStillEndsRun(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		watched := make(chan struct{})
+		j := jobs{stuck: make(chan time.Time, 1)}
+		m := w.Handle(j.handler(watched), nil, persistence.HandlerTimeout(10*time.Second, persistence.EndRun))
+		<-watched
+		j.begin("a call that never returns")
+		err := m.Wait()
+		var found *persistence.HandlerStuckError
+		require.ErrorAs(w, err, &found)
+		require.ErrorContains(w, err, "a call that never returns has taken")
+		require.Len(w, j.stuck, 1, "the handler may still end it")
+	})
+}

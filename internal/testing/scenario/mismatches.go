@@ -1,0 +1,506 @@
+package scenario
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// What a takeover finds when the committed offset, the snapshots and the input do
+// not agree, and what each choice makes of it. The member folds its events, each
+// once, by appending their values to the state of their key.
+
+// disagreement is one way to arrange a mismatch, and what must come of it.
+type disagreement struct {
+	mismatch persistence.Mismatch
+	how      string // where there are several ways
+	// arrange returns a backup of the snapshots from before, where one matters.
+	arrange func(w *World) []*kgo.Record
+	// also are mismatches that come along, and are accepted; OffsetMissing and
+	// OffsetBehind have their default.
+	also []persistence.Mismatch
+	want map[persistence.Choice]outcome
+
+	// remedy is what the error says beside the choices, and repair does it, as it is
+	// written, and returns the options to start with.
+	remedy   string
+	repair   func(w *World, e *persistence.MismatchError, backup []*kgo.Record) []persistence.Option
+	repaired outcome
+}
+
+// outcome is where processing resumed from, the state in the end, and the events that
+// were folded for it, whose outputs go out: all arrangements are followed by one more
+// event, 9 for the key c.
+type outcome struct {
+	resume int64
+	state  map[string]string
+	made   string
+}
+
+type folded = map[string]string
+
+func disagreements() []disagreement {
+	const fail, accept, resume, rebuild = persistence.Fail, persistence.Accept, persistence.Resume, persistence.Rebuild
+	const all = "a1 b1 a2 b2 a3 b3 c9"
+	whole := folded{"a": "123", "b": "123", "c": "9"}
+	six := []string{"a1", "b1", "a2", "b2", "a3", "b3"}
+	return []disagreement{{
+		mismatch: persistence.OffsetMissing,
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			w.DeleteGroup()
+			return nil
+		},
+		want:   map[persistence.Choice]outcome{fail: {}, resume: {6, whole, "c9"}, accept: {0, whole, "c9"}, rebuild: {0, whole, all}},
+		remedy: "stop all members and set the group's offset to 6", repair: setOffset, repaired: outcome{6, whole, "c9"},
+	}, {
+		mismatch: persistence.OffsetAhead,
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll("a1", "b1", "a2", "b2")
+			w.events("a3", "b3")
+			w.CommitByHand(0, 5)
+			return nil
+		},
+		want:   map[persistence.Choice]outcome{fail: {}, accept: {5, folded{"a": "12", "b": "123", "c": "9"}, "b3 c9"}, resume: {4, whole, "a3 b3 c9"}, rebuild: {0, whole, all}},
+		remedy: "stop all members and set the group's offset to 4", repair: setOffset, repaired: outcome{4, whole, "a3 b3 c9"},
+	}, {
+		mismatch: persistence.OffsetBehind,
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			w.CommitByHand(0, 1)
+			return nil
+		},
+		want:   map[persistence.Choice]outcome{fail: {}, accept: {1, whole, "c9"}, resume: {6, whole, "c9"}, rebuild: {0, whole, all}},
+		remedy: "stop all members and set the group's offset to 6, and leave the choice at Accept", repair: setOffset, repaired: outcome{6, whole, "c9"},
+	}, {
+		mismatch: persistence.OffsetBelowInput,
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll("a1", "b1")
+			w.events("a2", "b2", "a3", "b3")
+			w.DeleteRecords(w.Input, 0, 4)
+			return nil
+		},
+		want:   map[persistence.Choice]outcome{fail: {}, accept: {4, folded{"a": "13", "b": "13", "c": "9"}, "a3 b3 c9"}, rebuild: {4, folded{"a": "3", "b": "3", "c": "9"}, "a3 b3 c9"}},
+		remedy: "write the lost events to the input again, if there is a copy, and start once with OnMismatch(OffsetBelowInput, Accept)",
+		repair: func(w *World, _ *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
+			w.events("a2", "b2")
+			return []persistence.Option{persistence.OnMismatch(persistence.OffsetBelowInput, accept)}
+		},
+		repaired: outcome{4, folded{"a": "132", "b": "132", "c": "9"}, "a3 b3 c9 a2 b2"},
+	}, {
+		mismatch: persistence.OffsetAboveInput,
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			w.recreateInput()
+			w.events("a7", "b8")
+			return nil
+		},
+		also:   []persistence.Mismatch{persistence.OffsetMissing, persistence.InputRecreated, persistence.SourceAboveInput},
+		want:   map[persistence.Choice]outcome{fail: {}, rebuild: {0, folded{"a": "7", "b": "8", "c": "9"}, "a7 b8 c9"}},
+		remedy: withoutOrigin, repair: forgetOrigin(0), repaired: outcome{0, folded{"a": "1237", "b": "1238", "c": "9"}, "a7 b8 c9"},
+	}, {
+		mismatch: persistence.InputRecreated,
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			w.recreateInput()
+			w.events("a4", "b4", "a5", "b5", "a6", "b6", "a7")
+			return nil
+		},
+		also: []persistence.Mismatch{persistence.OffsetMissing},
+		want: map[persistence.Choice]outcome{fail: {}, accept: {6, folded{"a": "1237", "b": "123", "c": "9"}, "a7 c9"},
+			rebuild: {0, folded{"a": "4567", "b": "456", "c": "9"}, "a4 b4 a5 b5 a6 b6 a7 c9"}},
+		remedy: withoutOrigin, repair: forgetOrigin(0), repaired: outcome{0, folded{"a": "1234567", "b": "123456", "c": "9"}, "a4 b4 a5 b5 a6 b6 a7 c9"},
+	}, {
+		mismatch: persistence.InputRecreated, how: "AfterAToolHasSetTheOffset",
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			w.recreateInput()
+			w.events("a4", "b4", "a5", "b5", "a6", "b6", "a7")
+			w.CommitByHand(0, 0)
+			return nil
+		},
+		also: []persistence.Mismatch{persistence.OffsetBehind},
+		want: map[persistence.Choice]outcome{fail: {}, accept: {0, folded{"a": "1237", "b": "123", "c": "9"}, "a7 c9"},
+			rebuild: {0, folded{"a": "4567", "b": "456", "c": "9"}, "a4 b4 a5 b5 a6 b6 a7 c9"}},
+		remedy: withoutOrigin, repair: forgetOrigin(0), repaired: outcome{0, folded{"a": "1234567", "b": "123456", "c": "9"}, "a4 b4 a5 b5 a6 b6 a7 c9"},
+	}, {
+		mismatch: persistence.SourceAboveInput,
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			foreign := w.Records(0, "x", "from elsewhere")[0]
+			foreign.Headers = format.AppendLast(format.NewHeaders(1).Of(nil, 50), 3, "")
+			require.NoError(w, w.Admin.ProduceSync(w.Ctx, foreign).FirstErr())
+			return nil
+		},
+		want:   map[persistence.Choice]outcome{fail: {}, accept: {6, folded{"a": "123", "b": "123", "c": "9", "x": "from elsewhere"}, "c9"}, rebuild: {0, whole, all}},
+		remedy: withoutOrigin, repair: forgetOrigin(6), repaired: outcome{6, folded{"a": "123", "b": "123", "c": "9", "x": "from elsewhere"}, "c9"},
+	}, {
+		mismatch: persistence.SnapshotsTruncated,
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			backup := w.Read(w.State, 0)
+			w.Recreate(w.State)
+			w.copyTo(w.State, backup[:2])
+			return backup
+		},
+		want:   map[persistence.Choice]outcome{fail: {}, accept: {6, folded{"a": "1", "b": "1", "c": "9"}, "c9"}, resume: {2, whole, "a2 b2 a3 b3 c9"}, rebuild: {0, whole, all}},
+		remedy: fromBackup, repair: restore, repaired: outcome{6, whole, "c9"},
+	}, {
+		mismatch: persistence.SnapshotsTruncated, how: "WhereTheTopicWasMadeAnewAndIsLonger",
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			backup := w.Read(w.State, 0)
+			end := w.End(w.State, 0)
+			w.Recreate(w.State)
+			for w.End(w.State, 0) <= end {
+				w.Put("x", "from elsewhere")
+			}
+			return backup
+		},
+		want:   map[persistence.Choice]outcome{fail: {}, accept: {6, folded{"c": "9", "x": "from elsewhere"}, "c9"}, rebuild: {0, whole, all}},
+		remedy: fromBackup, repair: restore, repaired: outcome{6, whole, "c9"},
+	}, {
+		mismatch: persistence.SnapshotsEmptied,
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			w.Settle()
+			backup := w.Read(w.State, 0)
+			w.DeleteRecords(w.State, 0, w.End(w.State, 0))
+			return backup
+		},
+		want:   map[persistence.Choice]outcome{fail: {}, accept: {6, folded{"c": "9"}, "c9"}, resume: {0, whole, all}, rebuild: {0, whole, all}},
+		remedy: fromBackup, repair: restore, repaired: outcome{6, whole, "c9"},
+	}, {
+		mismatch: persistence.SnapshotsEmptied, how: "AfterAToolHasSetTheOffset",
+		arrange: func(w *World) []*kgo.Record {
+			w.foldAll(six...)
+			backup := w.Read(w.State, 0)
+			w.CommitByHand(0, 6)
+			w.Recreate(w.State)
+			return backup
+		},
+		also:   []persistence.Mismatch{persistence.OffsetBehind},
+		want:   map[persistence.Choice]outcome{fail: {}, accept: {6, folded{"c": "9"}, "c9"}, resume: {0, whole, all}, rebuild: {0, whole, all}},
+		remedy: fromBackup, repair: restore, repaired: outcome{6, whole, "c9"},
+	}}
+}
+
+func setOffset(w *World, e *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
+	w.CommitByHand(0, e.Committable)
+	return nil
+}
+
+const fromBackup = "stop all members, make the snapshot topic anew from a backup of its committed records, headers included, and delete the group's offsets"
+
+func restore(w *World, _ *persistence.MismatchError, backup []*kgo.Record) []persistence.Option {
+	w.Recreate(w.State)
+	w.copyTo(w.State, backup)
+	offsets := make(kadm.TopicsSet)
+	offsets.Add(w.Input, 0)
+	w.Eventually("the offsets are deleted", func() bool {
+		rs, err := kadm.NewClient(w.Admin).DeleteOffsets(w.Ctx, w.Group, offsets)
+		return err == nil && rs.Error() == nil
+	})
+	return nil
+}
+
+const withoutOrigin = "stop all members, copy the snapshots to a new snapshot topic, without the headers flow.sources and those that begin with persistence., and set the group's offsets to the first events that are not in them"
+
+func forgetOrigin(next int64) func(*World, *persistence.MismatchError, []*kgo.Record) []persistence.Option {
+	return func(w *World, _ *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
+		all := w.Read(w.State, 0)
+		for _, r := range all {
+			r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return strings.HasPrefix(h.Key, "persistence.") })
+		}
+		w.State += "-new"
+		w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
+		w.copyTo(w.State, all)
+		w.CommitByHand(0, next)
+		return nil
+	}
+}
+
+// copyTo writes records as a plain producer does, which makes no markers.
+func (w *World) copyTo(topic string, all []*kgo.Record) {
+	w.Helper()
+	for _, r := range all {
+		w.Eventually("the leader has heard of the topic", func() bool {
+			err := w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: topic, Key: r.Key, Value: r.Value, Headers: r.Headers}).FirstErr()
+			if !errors.Is(err, kerr.UnknownTopicID) {
+				require.NoError(w, err)
+			}
+			return err == nil
+		})
+	}
+}
+
+var agreementStories = []Story{
+	{Name: "APartitionThatIsRefusedDoesNotEndTheOthers", Tell: refusedAlone, Partitions: 4},
+	{Name: "AServiceCanBeginAtAnOffsetThatWasSetForIt", Tell: beginsLater},
+	{Name: "ATopicThatNeverHeldSnapshotsCanBeMadeAnew", Tell: nothingToLose},
+	{Name: "SnapshotsThatAreGoneAreAcceptedOnce", Tell: acceptedOnce},
+	{Name: "AnOffsetThatWasSetIsEnoughWithoutState", Tell: setWithoutState},
+}
+
+// The input of one partition has lost events. The others are served, and so is this one
+// when the input has as many again.
+func refusedAlone(w *World) {
+	w.Produce(2, "1", "2")
+	w.CommitByHand(2, 3)
+	m := w.Start(false, persistence.OnMismatch(persistence.OffsetAboveInput, persistence.Refuse),
+		persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
+	for id, o := range m.OwnAll(3) {
+		require.NotEqualValues(w, 2, id)
+		require.NoError(w, o.Write(w.Ctx, snapshots("k", "1")...))
+	}
+	var refused error
+	w.Eventually("the partition is refused", func() bool {
+		_, refused = m.Module.Partition(2)
+		return errors.Is(refused, persistence.OffsetAboveInput)
+	})
+	var mismatch *persistence.MismatchError
+	require.ErrorAs(w, refused, &mismatch)
+	require.EqualValues(w, 2, mismatch.Partition)
+	h := m.Module.Health()
+	require.Equal(w, persistence.StageRefused, h.Partitions[2].Stage)
+	require.ErrorIs(w, h.Partitions[2].Err, persistence.OffsetAboveInput)
+	require.NoError(w, h.Alive())
+	require.EqualValues(w, 3, w.Committed(2).Offset, "nothing was changed")
+
+	w.Produce(2, "3", "4")
+	o := m.Own()
+	require.EqualValues(w, 2, o.ID())
+	require.Equal(w, "4", string(o.Events(w, 1)[0].Value))
+	require.NoError(w, o.Write(w.Ctx, snapshots("k", "1")...))
+	require.NoError(w, m.Stop())
+}
+
+// Nothing tells a new service whose offset was set with a tool from one whose
+// snapshots are gone, so somebody has to say it, once.
+func beginsLater(w *World) {
+	w.events("a1", "b1", "a2")
+	w.CommitByHand(0, 2)
+	_, err := w.fold()
+	require.ErrorIs(w, err, persistence.SnapshotsEmptied)
+	require.ErrorContains(w, err, "OnMismatch(SnapshotsEmptied, Accept) goes on at the group's offset with what is there, which is right for a service that has had no state")
+	got, err := w.fold(persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
+	require.ErrorIs(w, err, kit.ErrDone)
+	require.Equal(w, outcome{2, folded{"a": "2"}, "a2"}, got)
+	_, err = w.fold()
+	require.ErrorIs(w, err, kit.ErrDone)
+}
+
+// Events that leave no state move the offset, and there is nothing to miss.
+func nothingToLose(w *World) {
+	w.Produce(0, "1", "2")
+	m := w.Start(false)
+	o := m.Own()
+	require.NoError(w, o.Advance(o.Events(w, 2)[1]))
+	require.NoError(w, m.Stop())
+	w.Recreate(w.State)
+	m = w.Start(false)
+	require.EqualValues(w, 2, m.Own().Resume())
+	require.NoError(w, m.Stop())
+}
+
+// What was accepted is remembered, though no snapshot has been written since.
+func acceptedOnce(w *World) {
+	w.foldAll("a1", "b1")
+	w.Settle()
+	w.DeleteRecords(w.State, 0, w.End(w.State, 0))
+	m := w.Start(false, persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
+	require.EqualValues(w, 2, m.Own().Resume())
+	require.NoError(w, m.Stop())
+	m = w.Start(false)
+	require.EqualValues(w, 2, m.Own().Resume())
+	require.NoError(w, m.Stop())
+
+	w.foldAll("a2")
+	w.Settle()
+	w.DeleteRecords(w.State, 0, w.End(w.State, 0))
+	require.ErrorIs(w, w.Start(false).Wait(), persistence.SnapshotsEmptied)
+}
+
+// Without snapshots there is nothing that the offset has to agree with but the input.
+func setWithoutState(w *World) {
+	w.Produce(0, "1", "2", "3")
+	w.CommitByHand(0, 100)
+	without := []persistence.Option{persistence.SnapshotTopic(""), persistence.Stateless()}
+	resumed := func() (at int64, err error) {
+		err = w.Handle(func(_ context.Context, p *persistence.Partition) error {
+			at = p.Resume()
+			return kit.ErrDone
+		}, nil, without...).Wait()
+		return at, err
+	}
+	_, err := resumed()
+	require.ErrorIs(w, err, persistence.OffsetAboveInput)
+	require.ErrorContains(w, err, "stop all members and set the group's offset to the next event to process. Or")
+	require.NotContains(w, err.Error(), "snapshot")
+	w.CommitByHand(0, 2)
+	at, err := resumed()
+	require.ErrorIs(w, err, kit.ErrDone)
+	require.EqualValues(w, 2, at)
+}
+
+func mismatchStories() (all []Story) {
+	for _, d := range disagreements() {
+		for choice, want := range d.want {
+			all = append(all, Story{Name: fmt.Sprintf("%v%sIsDecidedBy%v", d.mismatch.String(), d.how, choice), Tell: func(w *World) { d.tell(w, choice, want) }})
+		}
+		all = append(all, Story{Name: fmt.Sprintf("%v%sIsDecidedByRefuse", d.mismatch.String(), d.how), Tell: d.refuse})
+	}
+	return append(all, agreementStories...)
+}
+
+func (d disagreement) tell(w *World, choice persistence.Choice, want outcome) {
+	backup := d.arrange(w)
+	w.events("c9")
+	committed := w.committedIfAny()
+
+	told := make(map[persistence.Mismatch]*persistence.MismatchError)
+	chosen := make(map[persistence.Mismatch]persistence.Choice)
+	opts := []persistence.Option{
+		persistence.OnMismatch(d.mismatch, choice),
+		persistence.WithTrace(persistence.Trace{Mismatch: func(i persistence.MismatchInfo) { told[i.Mismatch], chosen[i.Mismatch] = i.MismatchError, i.Choice }}),
+	}
+	if choice != persistence.Fail {
+		opts = append(opts, d.acceptOthers()...)
+	}
+	got, err := w.fold(opts...)
+	require.Equal(w, choice, chosen[d.mismatch], "%v", chosen)
+	for m := range told {
+		require.Contains(w, append(d.also, d.mismatch), m)
+	}
+	if choice == persistence.Fail {
+		require.ErrorIs(w, err, d.mismatch)
+		require.ErrorContains(w, err, d.mismatch.String())
+		require.ErrorContains(w, err, d.remedy)
+		require.Equal(w, committed.Offset, w.committedIfAny().Offset, "nothing was changed")
+		want = d.repaired
+		got, err = w.fold(d.repair(w, told[d.mismatch], backup)...)
+	}
+	require.ErrorIs(w, err, kit.ErrDone)
+	require.Equal(w, want, got)
+
+	found, err := persistence.Inspect(w.Ctx, w.Admin, w.Group, w.Input, w.State)
+	require.NoError(w, err)
+	if choice == persistence.Accept && d.mismatch == persistence.SourceAboveInput {
+		require.Equal(w, []persistence.Mismatch{d.mismatch}, found[0].Mismatches, "it was accepted, and is still there")
+		return
+	}
+	require.Empty(w, found[0].Mismatches, "all agrees again")
+	again, err := w.fold()
+	require.ErrorIs(w, err, kit.ErrDone)
+	require.Equal(w, want.state, again.state)
+}
+
+func (d disagreement) acceptOthers() (opts []persistence.Option) {
+	for _, m := range d.also {
+		if m != persistence.OffsetMissing {
+			opts = append(opts, persistence.OnMismatch(m, persistence.Accept))
+		}
+	}
+	return opts
+}
+
+// refuse: the member goes on without the partition, and changes nothing.
+func (d disagreement) refuse(w *World) {
+	d.arrange(w)
+	committed, end := w.committedIfAny(), w.End(w.State, 0)
+	m := w.Start(false, append(d.acceptOthers(), persistence.OnMismatch(d.mismatch, persistence.Refuse))...)
+	w.Eventually("the partition is refused", func() bool {
+		_, err := m.Module.Partition(0)
+		return errors.Is(err, d.mismatch)
+	})
+	require.NoError(w, m.Module.Health().Alive())
+	require.NoError(w, m.Stop())
+	require.Equal(w, committed, w.committedIfAny())
+	require.Equal(w, end, w.End(w.State, 0))
+}
+
+// committedIfAny is the group's offset, or nothing where there is no group.
+func (w *World) committedIfAny() wire.Commit {
+	c, err := wire.StableOffset(w.Ctx, w.Admin, w.Group, w.Topic(w.Input), 0)
+	if err != nil {
+		require.ErrorIs(w, err, kerr.GroupIDNotFound)
+		return wire.Commit{Offset: -1, Epoch: -1}
+	}
+	return c
+}
+
+// recreateInput makes the input topic anew. A group's offsets go with the topic.
+func (w *World) recreateInput() {
+	w.Helper()
+	w.Recreate(w.Input)
+	w.Eventually("the group's offset is gone", func() bool { return w.committedIfAny().Offset < 0 })
+}
+
+// events produces events: the first character is the key, the rest the value.
+func (w *World) events(es ...string) {
+	w.Helper()
+	for _, e := range es {
+		require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Key: []byte(e[:1]), Value: []byte(e[1:])}).FirstErr())
+	}
+}
+
+// foldAll produces events and folds them.
+func (w *World) foldAll(es ...string) {
+	w.Helper()
+	w.events(es...)
+	_, err := w.fold()
+	require.ErrorIs(w, err, kit.ErrDone)
+}
+
+// fold runs a member until it has folded everything that is in the input's only
+// partition.
+func (w *World) fold(opts ...persistence.Option) (outcome, error) {
+	w.Helper()
+	end := w.End(w.Input, 0)
+	result := outcome{state: make(folded)}
+	var made []string
+	err := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+		result.resume = p.Resume()
+		state, _, err := p.RecoverMap(ctx)
+		if err != nil {
+			return err
+		}
+		for next := result.resume; next < end; {
+			events, err := p.Poll(ctx)
+			if err != nil {
+				return err
+			}
+			for _, e := range events {
+				next = e.Offset + 1
+				batch := persistence.Batch{Through: e}
+				if s, ok := state[string(e.Key)]; !ok || e.Offset > s.SourceOffset {
+					s.Key, s.Value, s.SourceOffset = e.Key, append(s.Value, e.Value...), e.Offset
+					state[string(e.Key)] = s
+					batch.Snapshots = []persistence.Snapshot{s}
+					made = append(made, string(e.Key)+string(e.Value))
+				}
+				if err := p.Apply(ctx, batch); err != nil {
+					return err
+				}
+			}
+		}
+		for k, s := range state {
+			result.state[k] = string(s.Value)
+		}
+		return kit.ErrDone
+	}, nil, opts...).Wait()
+	result.made = strings.Join(made, " ")
+	return result, err
+}

@@ -1,0 +1,60 @@
+package scenario
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// What a topic takes, and when it can be written to, is for the brokers to say.
+var sizeStories = []Story{
+	{Name: "SmallRecordsThatAreTooLargeTogetherCommitInSeveralBatches", Tell: dividedBatch},
+	{Name: "AStateThatIsSmallOnceCompressedIsWritten", Tell: smallOnceCompressed},
+	{Name: "AnOutputWaitsForItsTopic", Tell: outputBeforeItsTopic},
+}
+
+// The client makes larger batches than the topic takes.
+func dividedBatch(w *World) {
+	out := w.outputTopic(1, map[string]string{"max.message.bytes": "2000"})
+	o := w.StartKafka(false, nil).Own()
+	var b persistence.Batch
+	for value := range slices.Chunk(noise(5000), 500) {
+		b.Outputs = append(b.Outputs, &kgo.Record{Topic: out, Value: value})
+	}
+	require.NoError(w, o.Apply(w.Ctx, b))
+	require.Len(w, w.Read(out, 0), 10)
+	b.Outputs = append(b.Outputs, &kgo.Record{Topic: out, Value: noise(5000)})
+	require.ErrorIs(w, o.Apply(w.Ctx, b), persistence.ErrRecordTooLarge)
+	require.Len(w, w.Read(out, 0), 10)
+}
+
+// The snapshot topic's limit is for what arrives there.
+func smallOnceCompressed(w *World) {
+	limit := "20000"
+	_, err := kadm.NewClient(w.Admin).AlterTopicConfigs(w.Ctx, []kadm.AlterConfig{{Name: "max.message.bytes", Value: &limit}}, w.State)
+	require.NoError(w, err)
+	w.Eventually("the limit to be known", func() bool { return w.Setting(w.State, "max.message.bytes") == limit })
+	o := w.Start(false).Own()
+	large := string(bytes.Repeat([]byte("state "), 20_000))
+	require.NoError(w, o.Write(w.Ctx, snapshot("a", large, 0), snapshot("b", "1", 0)))
+	require.Equal(w, map[string]string{"a": large, "b": "1"}, w.Values(0))
+}
+
+func outputBeforeItsTopic(w *World) {
+	n := w.NewNetwork()
+	o := w.StartKafka(false, []kgo.Opt{n.Opt()}).Own()
+	out := w.Input + "-out"
+	mark := n.Mark()
+	done := w.Queue(w.Ctx, o, persistence.Batch{Outputs: []*kgo.Record{{Topic: out, Value: []byte("1")}}})
+	w.Eventually("it to be asked for, again and again", func() bool { return n.Count(mark, kmsg.Metadata) >= 8 })
+	w.CreateTopic(out, 1, nil)
+	require.NoError(w, kit.Await(w, done))
+	require.Equal(w, []string{"1"}, w.log(out, 0))
+}
