@@ -88,15 +88,15 @@ func (t *copartitions) has(topic string, id int32) bool {
 
 // locate notes where kgo starts to consume. The takeover decides; a missing offset only needs to be some
 // number, as the partition is paused.
-func (t *copartitions) locate(inputs []*inputTopic, offsets map[string]map[int32]kgo.Offset) {
+func (t *copartitions) locate(inputs []*inputTopic, byInput map[string]map[int32]kgo.Offset) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, in := range inputs {
-		for id, o := range offsets[in.Name] {
+		for id, o := range byInput[in.Name] {
 			at := o.EpochOffset().Offset
 			if at < 0 {
 				at = 0
-				offsets[in.Name][id] = kgo.NewOffset().At(at)
+				byInput[in.Name][id] = kgo.NewOffset().At(at)
 			}
 			if _, here := t.here[id][in.Name]; here {
 				t.here[id][in.Name] = at

@@ -303,10 +303,10 @@ func committed(cluster *kfake.Cluster) int64 {
 		panic(err)
 	}
 	defer cl.Close()
-	offsets, err := kadm.NewClient(cl).FetchOffsets(context.Background(), "orders")
+	byInput, err := kadm.NewClient(cl).FetchOffsets(context.Background(), "orders")
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
 		panic(err)
 	}
-	o, _ := offsets.Lookup("orders", 0)
+	o, _ := byInput.Lookup("orders", 0)
 	return o.At
 }

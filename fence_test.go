@@ -21,7 +21,7 @@ var ownershipQuestions = []*kerr.Error{kerr.IllegalGeneration, kerr.UnknownMembe
 func TestWhatAnErrorMeansAtEachStage(t *testing.T) {
 	type row struct {
 		err                          error
-		begin, offsets, produce, end verdict
+		begin, byInput, produce, end verdict
 	}
 	same := func(err error, v verdict) row { return row{err, v, v, v, unsettled} }
 	rows := []row{
@@ -86,7 +86,7 @@ func TestWhatAnErrorMeansAtEachStage(t *testing.T) {
 		for _, c := range []struct {
 			stage stage
 			want  verdict
-		}{{stageBegin, r.begin}, {stageOffsets, r.offsets}, {stageProduce, r.produce}, {stageEnd, r.end}} {
+		}{{stageBegin, r.begin}, {stageOffsets, r.byInput}, {stageProduce, r.produce}, {stageEnd, r.end}} {
 			require.Equal(t, c.want, judge(c.stage, r.err), "%v while %v", r.err, c.stage)
 			if r.err != nil {
 				wrapped := fmt.Errorf("%v: %w", c.stage, errors.Join(errors.New("beside"), r.err))

@@ -12,7 +12,7 @@ import (
 
 func TestWhatPassesAtTheStartIsRiddenOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &preflight{topics: offline(defaults(), "in").topics}
+		p := &preflight{topicSet: offline(defaults(), "in").topics}
 		times := 0
 		require.NoError(t, p.rideOut(t.Context(), func(context.Context) error {
 			if times++; times < 9 {

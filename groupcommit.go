@@ -115,7 +115,7 @@ type groupCommit struct {
 	broker     broker
 	shared     *shared
 	queue      *queue
-	offsets    progress
+	offsets    trackers
 	fatal      func(error) // ends the ownership, and refuses what is queued
 	trace      *Trace
 	log        *slog.Logger

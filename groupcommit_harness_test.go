@@ -401,7 +401,7 @@ func offline(cfg config, inputs ...string) *Module {
 	cfg.user.Topics = inputs
 	m := &Module{cfg: cfg, assigned: newAssignments()}
 	m.group = &membership{cfg: &m.cfg, client: new(kgo.Client), assigned: m.assigned}
-	m.topics, m.limits = newTopics(&m.cfg, m.group.client, nil), &limits{cfg: &m.cfg}
+	m.topics, m.limits = newTopicSet(&m.cfg, m.group.client, nil), &limits{cfg: &m.cfg}
 	m.poller = &poller{cfg: &m.cfg, client: m.group.client, assigned: m.assigned, fail: m.fail}
 	return m
 }
@@ -435,7 +435,7 @@ func newRig(t testing.TB, tweak ...func(*groupCommit)) *rig {
 		topic: "in", partition: 0, snapshots: "state",
 		maxWrites: cfg.maxWrites, maxBytes: cfg.maxBytes,
 		patience: testPatience, fenceWait: testFenceWait,
-		queue: r.queue, offsets: progress{&r.input.offsets}, log: r.Partition.log, owner: "owner", inherited: wire.Commit{Metadata: "inherited"}, seen: wire.Member{ID: "member", Generation: 1},
+		queue: r.queue, offsets: trackers{&r.input.offsets}, log: r.Partition.log, owner: "owner", inherited: wire.Commit{Metadata: "inherited"}, seen: wire.Member{ID: "member", Generation: 1},
 		broker: broker{
 			loseIfOutage: func(time.Time) {},
 			refreshAtEnd: func() bool { return false },

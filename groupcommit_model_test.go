@@ -254,7 +254,7 @@ func (cs *callers) check(t *testing.T, given *answersGiven) {
 		times[k]++
 		require.Equal(t, 1, times[k], "%s is in the log twice", k)
 	}
-	offsets := map[int64]bool{0: true}
+	byInput := map[int64]bool{0: true}
 	place, transaction := make(map[string]int), make(map[string]int)
 	for i, k := range r.committed() {
 		place[k] = i
@@ -292,7 +292,7 @@ func (cs *callers) check(t *testing.T, given *answersGiven) {
 				require.Zero(t, in, "%v was refused and is in the log: %v", res.keys, res.err)
 			}
 			if in > 0 {
-				offsets[res.through+1] = true
+				byInput[res.through+1] = true
 				for _, k := range res.keys {
 					require.Greater(t, place[k], last, "a caller's writes are out of order")
 					last = place[k]
@@ -305,7 +305,7 @@ func (cs *callers) check(t *testing.T, given *answersGiven) {
 	for _, tx := range r.commits() {
 		at := tx.pos.Offset
 		_, ok := cs.advanced.Load(at)
-		require.True(t, ok || offsets[at], "offset %d was committed, and nobody whose write is in the log said so", at)
+		require.True(t, ok || byInput[at], "offset %d was committed, and nobody whose write is in the log said so", at)
 		require.GreaterOrEqual(t, at, before, "the committed offset went back")
 		before = at
 	}

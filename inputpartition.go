@@ -21,7 +21,7 @@ type inputPartition struct {
 	topic   *inputTopic
 	id      int32
 	log     *slog.Logger
-	offsets offsets
+	offsets tracker
 	located chan struct{}   // closed: kgo has fetched the committed offset
 	wake    chan<- struct{} // there is something to take
 	end     int64           // of the log, at the takeover

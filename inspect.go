@@ -54,23 +54,23 @@ func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
 		return nil, fmt.Errorf("persistence: Inspector: a Client, Group, Input and Snapshots are required, and no StallTimeout below 0; they are %t, %q, %q, %q and %v",
 			i.Client != nil, i.Group, i.Input, i.Snapshots, i.StallTimeout)
 	}
-	topics, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), i.Input, i.Snapshots) // past kgo's cache
+	listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), i.Input, i.Snapshots) // past kgo's cache
 	if err != nil {
 		return nil, fmt.Errorf("persistence: inspecting %s and %s: %w", i.Input, i.Snapshots, err)
 	}
 	for _, name := range []string{i.Input, i.Snapshots} {
-		if err := topics[name].Err; err != nil {
+		if err := listed[name].Err; err != nil {
 			return nil, fmt.Errorf("persistence: inspecting topic %s: %w", name, err)
 		}
 	}
 	partitions := i.Partitions
 	if len(partitions) == 0 {
-		partitions = topics[i.Input].Partitions.Numbers()
+		partitions = listed[i.Input].Partitions.Numbers()
 	}
-	state := wire.Topic{Name: i.Snapshots, ID: topics[i.Snapshots].ID}
+	state := wire.Topic{Name: i.Snapshots, ID: listed[i.Snapshots].ID}
 	var found []Inspection
 	for _, id := range partitions {
-		one, err := i.partition(ctx, topics[i.Input], state, id)
+		one, err := i.partition(ctx, listed[i.Input], state, id)
 		if err != nil {
 			return found, fmt.Errorf("persistence: inspecting partition %d of %s and %s: %w", id, i.Input, i.Snapshots, err)
 		}
@@ -136,11 +136,11 @@ func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts 
 		names = slices.Sorted(maps.Keys(facts.scanned.newest))
 	}
 	for _, name := range names {
-		topics, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), name) // past kgo's cache
-		if err = cmp.Or(err, topics[name].Err); err != nil {
+		listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), name) // past kgo's cache
+		if err = cmp.Or(err, listed[name].Err); err != nil {
 			return nil, fmt.Errorf("secondary input %s: %w", name, err)
 		}
-		topic := topics[name]
+		topic := listed[name]
 		in := inputFacts{input: name, inputID: format.TopicID(topic.ID)}
 		if in.committed, err = wire.StableOffset(ctx, i.Client, i.Group, wire.Topic{Name: name, ID: topic.ID}, facts.partition); err != nil {
 			return nil, err

@@ -160,7 +160,7 @@ func TestTheProducersKeepTheUsersOptions(t *testing.T) {
 	c, err := configOf(t, validOptions(t, Kafka(kgo.RecordPartitioner(kgo.RoundRobinPartitioner()), kgo.WithCompressor(kgosamples.AnyCodec{}), kgo.ProducerBatchMaxBytes(7000),
 		kgo.ProduceRequestTimeout(7*time.Second), kgo.UnknownTopicRetries(7), kgo.WithHooks(hook)))...)
 	require.NoError(t, err)
-	p := newProducers(&c, &limits{cfg: &c}, new(topics))
+	p := newProducers(&c, &limits{cfg: &c}, new(topicSet))
 	require.Equal(t, snapshotPartitioner{"state", kgo.RoundRobinPartitioner()}, p.RecordPartitioner)
 	require.Equal(t, kgosamples.AnyCodec{}, p.Compressor)
 	require.EqualValues(t, 7000, p.ProducerBatchMaxBytes("out"))

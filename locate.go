@@ -134,12 +134,12 @@ func (p *Partition) HasKey(key []byte) bool { return p.m.placement.PartitionOf(k
 // Placement is a module's knowledge of where keys are, for handlers that answer queries. Package flow uses it; its
 // users need not. Its methods are safe for concurrent use.
 type Placement struct {
-	topics   *topics
+	topics   *topicSet
 	monitor  *placement.Monitor
 	verifier *placement.Verifier
 }
 
-func newPlacement(cfg *config, t *topics) *Placement {
+func newPlacement(cfg *config, t *topicSet) *Placement {
 	assumed := placement.FromProducer(cfg.user.Partitioner, func() string { return t.input().Name })
 	if cfg.inputPartitioner != nil {
 		assumed = placement.Checked(cfg.inputPartitioner)

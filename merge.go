@@ -121,12 +121,12 @@ func (p *Partition) mergeStep() (interleave.Step, error) {
 }
 
 // inTieOrder returns the inputs of the listed topics, followed by the others.
-func inTieOrder(inputs []*inputPartition, topics []string) []*inputPartition {
+func inTieOrder(inputs []*inputPartition, names []string) []*inputPartition {
 	rank := func(in *inputPartition) int {
-		if i := slices.Index(topics, in.topic.Name); i >= 0 {
+		if i := slices.Index(names, in.topic.Name); i >= 0 {
 			return i
 		}
-		return len(topics)
+		return len(names)
 	}
 	return slices.SortedStableFunc(slices.Values(inputs), func(a, b *inputPartition) int { return cmp.Compare(rank(a), rank(b)) })
 }

@@ -21,9 +21,9 @@ const noPosition int64 = -1
 // after is the position behind an input record.
 func after(r *kgo.Record) position { return position{r.Offset + 1, r.LeaderEpoch} }
 
-// offsets is the committable offset of one ownership: before the next event, as far as
+// tracker is the committable offset of one ownership: before the next event, as far as
 // the input has been read, that the handler has not advanced past. It never goes back.
-type offsets struct {
+type tracker struct {
 	streamTime streamtime.Index
 
 	mu struct {
@@ -35,20 +35,20 @@ type offsets struct {
 }
 
 // start sets where the ownership resumed from; nothing is owed yet.
-func (o *offsets) start(at position) {
+func (o *tracker) start(at position) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.mu.committable, o.mu.committed = at, at
 }
 
-func (o *offsets) advance(to position) {
+func (o *tracker) advance(to position) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.raise(to)
 }
 
 // raise is called with the lock.
-func (o *offsets) raise(to position) {
+func (o *tracker) raise(to position) {
 	if to.offset < o.mu.committable.offset {
 		return
 	}
@@ -60,7 +60,7 @@ func (o *offsets) raise(to position) {
 }
 
 // pass notes gaps that were read, in order.
-func (o *offsets) pass(read gaps) {
+func (o *tracker) pass(read gaps) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, next := range read {
@@ -70,7 +70,7 @@ func (o *offsets) pass(read gaps) {
 }
 
 // with is what committable would be after an advance.
-func (o *offsets) with(to position) position {
+func (o *tracker) with(to position) position {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if to.offset < o.mu.committable.offset {
@@ -80,14 +80,14 @@ func (o *offsets) with(to position) position {
 	return next
 }
 
-func (o *offsets) committable() position {
+func (o *tracker) committable() position {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.mu.committable
 }
 
 // settled notes that the group's committed offset is at least p.
-func (o *offsets) settled(p position) {
+func (o *tracker) settled(p position) {
 	o.streamTime.Trim(p.offset)
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -98,24 +98,24 @@ func (o *offsets) settled(p position) {
 }
 
 // dirty reports whether more was advanced to than was committed.
-func (o *offsets) dirty() bool {
+func (o *tracker) dirty() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.mu.committable.offset > o.mu.committed.offset
 }
 
 // forget makes the offset one that is to be committed, even if it was.
-func (o *offsets) forget() {
+func (o *tracker) forget() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.mu.committed.offset = noPosition
 }
 
-// progress is the committable offsets of all inputs of an ownership, the first one's first.
-type progress []*offsets
+// trackers is the committable offsets of all inputs of an ownership, the first one's first.
+type trackers []*tracker
 
 // with is what is committable once a batch is committed.
-func (p progress) with(batch []*write) []position {
+func (p trackers) with(batch []*write) []position {
 	all := make([]position, len(p))
 	for i, o := range p {
 		at := o.committable()
@@ -129,15 +129,15 @@ func (p progress) with(batch []*write) []position {
 	return all
 }
 
-func (p progress) settled(at []position) {
+func (p trackers) settled(at []position) {
 	for i, o := range p {
 		o.settled(at[i])
 	}
 }
 
-func (p progress) dirty() bool { return slices.ContainsFunc(p, (*offsets).dirty) }
+func (p trackers) dirty() bool { return slices.ContainsFunc(p, (*tracker).dirty) }
 
-func (p progress) forget() {
+func (p trackers) forget() {
 	for _, o := range p {
 		o.forget()
 	}

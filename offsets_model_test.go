@@ -51,7 +51,7 @@ func TestTheCommittableOffsetPassesWhatHoldsNoEvent(t *testing.T) {
 
 // history is a log and how far it was read and advanced through.
 type history struct {
-	o      offsets
+	o      tracker
 	log    []*kgo.Record // nil: there is no record that is delivered
 	start  int64
 	read   int64
@@ -149,7 +149,7 @@ func marker(at int64, epoch int32) *kgo.Record {
 
 // A handler that never advances may read for months.
 func TestGapsAreForgottenRatherThanKeptForEver(t *testing.T) {
-	var o offsets
+	var o tracker
 	o.start(position{0, noEpoch})
 	next, last := int64(0), &kgo.Record{}
 	for at := int64(0); at < 6*maxGaps; at += 3 { // an event, an aborted record, a marker

@@ -52,13 +52,13 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	if len(lacking) > 0 {
 		m.cfg.logger.Error("partitions are not served, since not all inputs have them", "partitions", lacking)
 	}
-	wait := time.NewTimer(settleWait)
-	defer wait.Stop()
+	timer := time.NewTimer(settleWait)
+	defer timer.Stop()
 	for _, p := range fresh {
 		select {
 		case <-p.nothingPending:
-		case <-wait.C:
-			wait.Reset(0)
+		case <-timer.C:
+			timer.Reset(0)
 		}
 	}
 	if len(fresh) > 0 {
@@ -103,12 +103,12 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 }
 
 // onOffsetsFetched sees where kgo would start to consume.
-func (m *Module) onOffsetsFetched(_ context.Context, offsets map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
-	m.here.locate(m.topics.inputs(), offsets)
+func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
+	m.here.locate(m.topics.inputs(), fetched)
 	for _, p := range m.assigned.handles() {
 		m.here.located(p)
 	}
-	return offsets, nil
+	return fetched, nil
 }
 
 func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[string][]int32) {

@@ -55,7 +55,7 @@ func (e *partitionRefusal) Unwrap() error { return e.why }
 type Module struct {
 	cfg        config
 	limits     *limits
-	topics     *topics
+	topics     *topicSet
 	placement  *Placement
 	group      *membership
 	assigned   *assignments
@@ -117,7 +117,7 @@ func New(opts ...Option) (*Module, error) {
 	}
 	m.readers = newReaders(m.reader, newReader)
 	m.limits = &limits{cfg: &m.cfg}
-	m.topics = newTopics(&m.cfg, m.group.client, m.reader)
+	m.topics = newTopicSet(&m.cfg, m.group.client, m.reader)
 	m.placement = newPlacement(&m.cfg, m.topics)
 	m.warnIfUnreachable()
 	m.poller = &poller{cfg: &m.cfg, client: m.group.client, assigned: m.assigned, fail: m.fail}

@@ -21,7 +21,7 @@ import (
 // preflight is what is checked before the group is joined, so that a service that cannot work
 // disturbs nobody. What it learns stays in the topics and the limits.
 type preflight struct {
-	*topics
+	*topicSet
 	limits             *limits
 	transactionVersion func(context.Context) (int16, error)
 }

@@ -25,13 +25,13 @@ type producers struct {
 	pendingOffsets     atomic.Pointer[map[*Partition]error] // why takeovers wait for a stable offset
 }
 
-func newProducers(cfg *config, limits *limits, topics *topics) *producers {
+func newProducers(cfg *config, limits *limits, set *topicSet) *producers {
 	u := &cfg.user
-	return &producers{cfg: cfg, transactionVersion: wire.NewTransactionVersion(topics.reader), enders: wire.NewEnder(topics.reader), Clients: &producer.Clients{Config: producer.Config{
+	return &producers{cfg: cfg, transactionVersion: wire.NewTransactionVersion(set.reader), enders: wire.NewEnder(set.reader), Clients: &producer.Clients{Config: producer.Config{
 		Options:               cfg.producerOptions,
-		Topics:                wire.NewTopics(topics.reader, u.MetadataMaxAge, u.Rack),
-		Guard:                 hanging.NewGuard(hanging.Finder{Client: topics.reader, Prefix: cfg.prefix}, u.Group, cfg.logger),
-		Snapshots:             func() wire.Topic { return topics.snapshot },
+		Topics:                wire.NewTopics(set.reader, u.MetadataMaxAge, u.Rack),
+		Guard:                 hanging.NewGuard(hanging.Finder{Client: set.reader, Prefix: cfg.prefix}, u.Group, cfg.logger),
+		Snapshots:             func() wire.Topic { return set.snapshot },
 		TransactionTimeout:    cfg.txnTimeout,
 		SharedTimeout:         sharedTimeout,
 		LeaderPatience:        leaderPatience,

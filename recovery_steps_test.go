@@ -84,7 +84,7 @@ func TestNoFetchEndsARecoveryBelowItsTarget(t *testing.T) {
 }
 
 func TestTheCommittableOffsetNeverGoesBack(t *testing.T) {
-	var o offsets
+	var o tracker
 	o.start(position{10, 3})
 	require.Equal(t, position{10, 3}, o.committable(), "an ownership commits at least what it resumed from")
 	require.False(t, o.dirty(), "nothing is owed at the start")
@@ -112,7 +112,7 @@ func TestTheCommittableOffsetNeverGoesBack(t *testing.T) {
 }
 
 func TestWhatMayBeForgottenIsCommittedOnceMore(t *testing.T) {
-	var o offsets
+	var o tracker
 	o.start(position{10, 3})
 	o.advance(position{15, 4})
 	o.settled(position{15, 4})
@@ -125,7 +125,7 @@ func TestWhatMayBeForgottenIsCommittedOnceMore(t *testing.T) {
 }
 
 func TestAnOwnershipMayStartAtZero(t *testing.T) {
-	var o offsets
+	var o tracker
 	o.start(position{0, -1})
 	require.False(t, o.dirty())
 	o.advance(position{offset: noPosition})
@@ -135,7 +135,7 @@ func TestAnOwnershipMayStartAtZero(t *testing.T) {
 }
 
 func TestOffsetsMayBeMovedByAnybodyAtOnce(t *testing.T) {
-	var o offsets
+	var o tracker
 	var wg sync.WaitGroup
 	for w := range int64(8) {
 		wg.Go(func() {

@@ -148,18 +148,18 @@ func (c company) records(yield func(*kgo.Record) bool) {
 // blame tells each share what was said of its own records and topics, and the others that it was not
 // about them.
 func (c company) blame(errs []error) {
-	records, topics := make(map[*kgo.Record]error), make(map[string]error)
+	records, listed := make(map[*kgo.Record]error), make(map[string]error)
 	for _, err := range errs {
 		if r, ok := errors.AsType[*producer.RecordError](err); ok {
 			records[r.Record] = err
 		} else if t, ok := errors.AsType[*producer.TopicError](err); ok {
-			topics[t.Topic] = err
+			listed[t.Topic] = err
 		}
 	}
 	for _, sh := range c {
 		var own []error
 		for _, r := range sh.made {
-			if err := cmp.Or(records[r], topics[r.Topic]); err != nil {
+			if err := cmp.Or(records[r], listed[r.Topic]); err != nil {
 				own = append(own, err)
 			}
 		}

@@ -152,7 +152,7 @@ func (s *shared) openGate() (ready int) {
 
 // sharedProducer is a *producer.Producer.
 type sharedProducer interface {
-	CommitOffsets(ctx context.Context, m wire.Member, offsets []wire.Offsets) error
+	CommitOffsets(ctx context.Context, m wire.Member, byInput []wire.Offsets) error
 	Produce(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error
 	End(ctx context.Context) error
 	Abort(ctx context.Context) error
@@ -326,9 +326,9 @@ func (s *shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 		company(shares).tell(errUnsettled)
 		return
 	}
-	var offsets []wire.Offsets
+	var byInput []wire.Offsets
 	for _, in := range s.inputs() {
-		offsets = append(offsets, wire.Offsets{Topic: in, Of: make(map[int32]wire.Commit, len(shares))})
+		byInput = append(byInput, wire.Offsets{Topic: in, Of: make(map[int32]wire.Commit, len(shares))})
 	}
 	in := make(company, 0, len(shares))
 	for _, sh := range shares {
@@ -341,7 +341,7 @@ func (s *shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 			continue
 		}
 		for i, at := range sh.offsets {
-			offsets[i].Of[sh.partition] = at
+			byInput[i].Of[sh.partition] = at
 		}
 		defer context.AfterFunc(sh.ctx, cancel)()
 		in = append(in, sh)
@@ -349,7 +349,7 @@ func (s *shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 	if len(in) == 0 {
 		return
 	}
-	err := se.producer.CommitOffsets(ctx, member, offsets)
+	err := se.producer.CommitOffsets(ctx, member, byInput)
 	if isOwnershipQuestion(err) {
 		// A try before may have been accepted whose reply was lost. The next shares must not commit that.
 		failed := se.producer.Abort(ctx)

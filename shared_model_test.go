@@ -86,7 +86,7 @@ func (p *sharedEpoch) alone() func() {
 	return func() { p.busy.Store(false) }
 }
 
-func (p *sharedEpoch) CommitOffsets(ctx context.Context, m wire.Member, offsets []wire.Offsets) error {
+func (p *sharedEpoch) CommitOffsets(ctx context.Context, m wire.Member, byInput []wire.Offsets) error {
 	defer p.alone()()
 	if err := p.c.dawdle(ctx); err != nil {
 		return err
@@ -99,7 +99,7 @@ func (p *sharedEpoch) CommitOffsets(ctx context.Context, m wire.Member, offsets 
 	}
 	refused := p.c.happens(1)
 	if !refused || p.c.pick(2) == 0 { // else it is so at the second try, and the first one's reply was lost
-		for id, pos := range offsets[0].Of {
+		for id, pos := range byInput[0].Of {
 			p.of[id].beginShared(&openTxn{pos: &pos, member: m}, sharedName)
 			p.in[id] = true
 		}
@@ -321,9 +321,9 @@ func TestEveryAnswerAgreesWithTheLogWhereTransactionsAreShared(t *testing.T) {
 
 func TestAShareHearsWhatWasSaidOfItsOwnRecordsAndTopics(t *testing.T) {
 	var in company
-	for _, topics := range [][]string{{"out", "out", "out"}, {"gone", "out"}, {"out"}, {}} {
+	for _, listed := range [][]string{{"out", "out", "out"}, {"gone", "out"}, {"out"}, {}} {
 		sh := &share{answer: make(chan []error, 1)}
-		for _, topic := range topics {
+		for _, topic := range listed {
 			sh.made = append(sh.made, &kgo.Record{Topic: topic})
 		}
 		in = append(in, sh)

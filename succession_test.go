@@ -157,7 +157,7 @@ func TestWhoCommittedLastIsLookedUpOnceForEachGeneration(t *testing.T) {
 }
 
 func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
-	offsets := func(r *rig) (all []int64) {
+	byInput := func(r *rig) (all []int64) {
 		for _, c := range r.commits() {
 			all = append(all, c.pos.Offset)
 		}
@@ -175,7 +175,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 			r.commit.commitSoon()
 			synctest.Wait()
 			require.Equal(t, []string{"offset", "end"}, r.calls())
-			require.Equal(t, []int64{5}, offsets(r))
+			require.Equal(t, []int64{5}, byInput(r))
 			require.Empty(t, r.transactions(), "no write was made")
 		})
 	})
@@ -185,7 +185,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 			require.NoError(t, r.Advance(input(4)))
 			r.queue.drain(ErrRevoked)
 			<-r.loopDone
-			require.Equal(t, []int64{5}, offsets(r))
+			require.Equal(t, []int64{5}, byInput(r))
 		})
 	})
 	t.Run("not if a write carries it", func(t *testing.T) {
@@ -196,7 +196,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 			r.commit.commitSoon()
 			r.queue.drain(ErrRevoked)
 			<-r.loopDone
-			require.Equal(t, []int64{5}, offsets(r))
+			require.Equal(t, []int64{5}, byInput(r))
 		})
 	})
 	t.Run("a write need not wait until it can be", func(t *testing.T) {
@@ -212,7 +212,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 			require.NoError(t, r.Advance(input(4)))
 			r.commit.commitSoon()
 			require.NoError(t, r.write("k"))
-			require.Equal(t, []int64{5}, offsets(r))
+			require.Equal(t, []int64{5}, byInput(r))
 		})
 	})
 }

@@ -195,13 +195,13 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	m := t.m
 	ctx, cancel := t.bound()
 	defer cancel()
-	var offsets progress
+	var inputOffsets trackers
 	for i, facts := range facts.inputs() {
 		if err := t.beginAt(ctx, t.inputs[i], plan.resume[i], facts.inputLog); err != nil {
 			return err
 		}
 		t.inputs[i].offsets.streamTime.Raise(0, plan.streamTimes[i])
-		offsets = append(offsets, &t.inputs[i].offsets)
+		inputOffsets = append(inputOffsets, &t.inputs[i].offsets)
 	}
 	end := facts.snapshots.end
 	if m.cfg.stateless {
@@ -211,7 +211,7 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 		topic: t.Topic(), partition: t.id, snapshots: m.topics.snapshot.Name, snapshotID: facts.snapshotID, start: facts.snapshots.start,
 		maxWrites: m.cfg.maxWrites, maxBytes: m.cfg.maxBytes,
 		patience: m.cfg.txnTimeout, fenceWait: ownershipWait(m.cfg.user.HeartbeatInterval, m.group.serverSide()),
-		linger: m.cfg.linger, broker: t.broker(), shared: m.shared, queue: t.queue, offsets: offsets, trace: &m.cfg.trace, log: t.log,
+		linger: m.cfg.linger, broker: t.broker(), shared: m.shared, queue: t.queue, offsets: inputOffsets, trace: &m.cfg.trace, log: t.log,
 		owner: newOwner(), since: t.began.Unix(), address: m.cfg.address, inputID: facts.inputID, further: m.topics.all()[1:],
 		inherited: t.last, seen: t.member, fatal: t.fenced,
 	}

@@ -17,8 +17,8 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// topics are those of a module: the inputs, and where the snapshots are.
-type topics struct {
+// topicSet are those of a module: the inputs, and where the snapshots are.
+type topicSet struct {
 	cfg      *config
 	reader   *kgo.Client
 	adm      *kadm.Client
@@ -35,8 +35,8 @@ type topics struct {
 	}
 }
 
-func newTopics(cfg *config, consumer, reader *kgo.Client) *topics {
-	t := &topics{cfg: cfg, reader: reader, adm: kadm.NewClient(reader), list: wire.NewLister(reader), snapshot: wire.Topic{Name: cfg.snapshotTopic}, tombstoneRetention: 24 * time.Hour}
+func newTopicSet(cfg *config, consumer, reader *kgo.Client) *topicSet {
+	t := &topicSet{cfg: cfg, reader: reader, adm: kadm.NewClient(reader), list: wire.NewLister(reader), snapshot: wire.Topic{Name: cfg.snapshotTopic}, tombstoneRetention: 24 * time.Hour}
 	var inputs []*inputTopic
 	for _, name := range cfg.user.Topics {
 		inputs = append(inputs, &inputTopic{Topic: wire.Topic{Name: name}, consumer: consumer, reader: reader, list: t.list})
@@ -46,21 +46,21 @@ func newTopics(cfg *config, consumer, reader *kgo.Client) *topics {
 }
 
 // inputs are all of them, the first one first: see first.go.
-func (t *topics) inputs() []*inputTopic { return *t.ordered.Load() }
+func (t *topicSet) inputs() []*inputTopic { return *t.ordered.Load() }
 
 // input is the first one.
-func (t *topics) input() *inputTopic { return t.inputs()[0] }
+func (t *topicSet) input() *inputTopic { return t.inputs()[0] }
 
 // partitions says how many there are of each input topic, and of the snapshot topic if there is one; 0: that is
 // not known yet.
-func (t *topics) partitions() (inputs, snapshots int) {
+func (t *topicSet) partitions() (inputs, snapshots int) {
 	t.counts.Lock()
 	defer t.counts.Unlock()
 	return t.counts.inputs, t.counts.snapshots
 }
 
 // count notes how many there are, and reports whether the inputs had another number.
-func (t *topics) count(inputs, snapshots int) (changed bool) {
+func (t *topicSet) count(inputs, snapshots int) (changed bool) {
 	t.counts.Lock()
 	defer t.counts.Unlock()
 	changed = t.counts.inputs != inputs
@@ -69,14 +69,14 @@ func (t *topics) count(inputs, snapshots int) (changed bool) {
 }
 
 // isRecreated reports whether one of the topics has another id than when Run began.
-func (t *topics) isRecreated(ctx context.Context) bool {
+func (t *topicSet) isRecreated(ctx context.Context) bool {
 	return slices.ContainsFunc(t.inputs(), func(in *inputTopic) bool {
 		now, _, err := wire.Describe(ctx, in.reader, in.Name, time.Millisecond)
 		return err == nil && now.TopicID != in.ID
 	})
 }
 
-func (t *topics) lookUpInput(ctx context.Context, topic string) (kadm.TopicDetail, error) {
+func (t *topicSet) lookUpInput(ctx context.Context, topic string) (kadm.TopicDetail, error) {
 	found, err := t.describe(ctx, topic)
 	switch {
 	case err != nil:
@@ -106,7 +106,7 @@ func mayUse(t kadm.TopicDetail, need ...kadm.ACLOperation) error {
 
 // describe looks a topic up. Err in the result has lasted: a broker may not have heard of
 // a new topic yet, which another one soon tells, or be in trouble that passes.
-func (t *topics) describe(ctx context.Context, topic string) (kadm.TopicDetail, error) {
+func (t *topicSet) describe(ctx context.Context, topic string) (kadm.TopicDetail, error) {
 	began := time.Now()
 	for pause := 10 * time.Millisecond; ; pause = min(pause*2, time.Second) {
 		ts, err := t.adm.ListTopics(kadm.WithAuthorizedOps(ctx), topic) // which is asked past kgo's cache
@@ -134,7 +134,7 @@ func (t *topics) describe(ctx context.Context, topic string) (kadm.TopicDetail, 
 
 // checkPartition refuses a partition that the snapshot topic does not have, as
 // after the input has grown. It asks the cluster again before it does.
-func (t *topics) checkPartition(ctx context.Context, id int32) error {
+func (t *topicSet) checkPartition(ctx context.Context, id int32) error {
 	if _, known := t.partitions(); int(id) < known {
 		return nil
 	}
@@ -180,7 +180,7 @@ func evenOut(input, snapshots int) string {
 }
 
 // lookUpFacts is what a takeover compares, without what the snapshots say.
-func (t *topics) lookUpFacts(ctx context.Context, partition int32, committed wire.Commit) (takeoverFacts, error) {
+func (t *topicSet) lookUpFacts(ctx context.Context, partition int32, committed wire.Commit) (takeoverFacts, error) {
 	f := takeoverFacts{stateless: t.cfg.stateless, snapshotTopic: t.snapshot.Name, partition: partition,
 		inputFacts: inputFacts{input: t.input().Name, inputID: format.TopicID(t.input().ID), committed: committed}, snapshotID: format.TopicID(t.snapshot.ID)}
 	err := concurrently(func() (err error) {
@@ -200,7 +200,7 @@ func (t *topics) lookUpFacts(ctx context.Context, partition int32, committed wir
 
 // lookUpFurther does so for the inputs but the first. One transaction commits the offsets of all inputs, so theirs are
 // final once the first one's is.
-func (t *topics) lookUpFurther(ctx context.Context, partition int32) (all []inputFacts, err error) {
+func (t *topicSet) lookUpFurther(ctx context.Context, partition int32) (all []inputFacts, err error) {
 	for _, in := range t.inputs()[1:] {
 		f := inputFacts{input: in.Name, inputID: format.TopicID(in.ID)}
 		if f.committed, err = in.committed.Stable(ctx, partition); err != nil {
@@ -215,7 +215,7 @@ func (t *topics) lookUpFurther(ctx context.Context, partition int32) (all []inpu
 }
 
 // all are the inputs as they are asked for.
-func (t *topics) all() (all []wire.Topic) {
+func (t *topicSet) all() (all []wire.Topic) {
 	for _, in := range t.inputs() {
 		all = append(all, in.Topic)
 	}
