@@ -10,7 +10,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // Snapshot is one key's state.
@@ -45,7 +47,7 @@ func isPartialRebuild(batch []*write) bool {
 // value deletes the key. Unlike a literal, it cannot leave the event out by accident: a
 // SourceOffset of 0 means that event 0 is in the state.
 func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
-	s := Snapshot{Key: key, Value: value, SourceOffset: noPosition}
+	s := Snapshot{Key: key, Value: value, SourceOffset: offsets.NoPosition}
 	if event != nil {
 		s.SourceOffset, s.of = event.Offset, event.Topic
 	}
@@ -120,13 +122,13 @@ func (p *Partition) newWrite(b Batch) (*write, error) {
 }
 
 // through is where a batch completes the inputs, of each; nil: nowhere.
-func (p *Partition) through(b Batch) ([]position, error) {
+func (p *Partition) through(b Batch) ([]offsets.Position, error) {
 	if b.Through == nil && len(b.FurtherThrough) == 0 {
 		return nil, nil
 	}
-	all := make([]position, len(p.inputs))
+	all := make([]offsets.Position, len(p.inputs))
 	for i := range all {
-		all[i].offset = noPosition
+		all[i].Offset = offsets.NoPosition
 	}
 	for _, r := range append(slices.Clip(b.FurtherThrough), b.Through) {
 		if r == nil {
@@ -137,7 +139,7 @@ func (p *Partition) through(b Batch) ([]position, error) {
 			return nil, fmt.Errorf("the batch's Through: %w", err)
 		}
 		of := slices.Index(p.inputs, in)
-		if at := after(r); at.offset > all[of].offset {
+		if at := offsets.After(r); at.Offset > all[of].Offset {
 			all[of] = at
 		}
 	}
@@ -158,7 +160,7 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 			return 0, fmt.Errorf("a header %q, which is the library's own", h.Key)
 		}
 	}
-	n := len(s.Key) + len(s.Value) + headerSize(s.Headers)
+	n := len(s.Key) + len(s.Value) + wire.HeaderSize(s.Headers)
 	if n > limit {
 		return 0, p.m.limits.tooLarge(p.m.cfg.snapshotTopic, n, limit)
 	}
@@ -181,7 +183,7 @@ func (p *Partition) checkOutput(r *kgo.Record) (int, error) {
 	case r.Topic == p.m.cfg.snapshotTopic:
 		return 0, fmt.Errorf("it is for the snapshot topic %s; use Snapshots", r.Topic)
 	}
-	n := len(r.Key) + len(r.Value) + headerSize(r.Headers)
+	n := len(r.Key) + len(r.Value) + wire.HeaderSize(r.Headers)
 	return n, p.m.limits.check(r.Topic, n)
 }
 
@@ -195,15 +197,6 @@ func isTopicName(name string) bool {
 		}
 	}
 	return len(name) <= maxTopicName && name != "." && name != ".."
-}
-
-// headerSize is what headers take at least.
-func headerSize(hs []kgo.RecordHeader) int {
-	n := 0
-	for i := range hs {
-		n += len(hs[i].Key) + len(hs[i].Value) + 2
-	}
-	return n
 }
 
 // refusals lists what newWrite refuses of a batch. limit is a snapshot's.

@@ -6,6 +6,8 @@ import (
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/offsets"
 )
 
 // copartitions knows which partitions of the inputs the group has assigned here. An ownership has the same number of
@@ -32,7 +34,7 @@ func (t *copartitions) add(inputs []*inputTopic, assigned map[string][]int32) (c
 			if t.here[id] == nil {
 				t.here[id] = make(map[string]int64, len(inputs))
 			}
-			t.here[id][in.Name] = noPosition
+			t.here[id][in.Name] = offsets.NoPosition
 			if len(t.here[id]) == len(inputs) {
 				complete = append(complete, id)
 			}
@@ -57,7 +59,7 @@ func (t *copartitions) remove(inputs []*inputTopic, gone map[string][]int32) (br
 	}
 	for _, id := range broken {
 		for topic, at := range t.here[id] {
-			if at != noPosition {
+			if at != offsets.NoPosition {
 				t.here[id][topic] = readOn
 			}
 		}
@@ -111,9 +113,9 @@ func (t *copartitions) located(p *Partition) {
 	defer t.mu.Unlock()
 	for _, in := range p.inputs {
 		switch at, here := t.here[p.id][in.topic.Name]; {
-		case !here || at == noPosition:
+		case !here || at == offsets.NoPosition:
 		case at == readOn:
-			in.locate(noPosition) // so it is moved to where the ownership begins
+			in.locate(offsets.NoPosition) // so it is moved to where the ownership begins
 		default:
 			in.locate(at)
 		}

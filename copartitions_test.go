@@ -6,6 +6,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // An input that stays here while another comes and goes has been read on. The next ownership begins where the group is.
@@ -23,7 +26,7 @@ func TestAnInputThatStaysIsReadFromWhereTheNextOwnershipBegins(t *testing.T) {
 		m.here.located(p)
 		for _, in := range p.inputs {
 			require.True(t, in.isLocated())
-			in.begin(position{offset: 100}, span{})
+			in.begin(offsets.Position{Offset: 100}, wire.Span{})
 			_, move := in.start()
 			moved = append(moved, move)
 		}

@@ -17,16 +17,10 @@ import (
 
 	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/kafkatool"
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
-
-// A diagnosis is look-ups first (facts), then a pure conclusion. Each look-up
-// has a bound of its own, and one that fails leaves a note and nothing else: a
-// stall is never hidden by the search for its cause. The log's bounds are read again
-// in the end, so that a transaction that ended meanwhile is not reported as open.
-
-// lookTimeout bounds each look-up.
-const lookTimeout = 5 * time.Second
 
 // Diagnose asks the brokers what keeps the partitions of a snapshot topic from
 // being read up to their high watermarks: all of them, or those given, in order.
@@ -60,7 +54,7 @@ func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...i
 	for i, id := range partitions {
 		slots <- struct{}{}
 		looking.Go(func() {
-			diagnoses[i] = conclude(lookUp(ctx, cl, topic, id, noPosition, noEpoch))
+			diagnoses[i] = conclude(lookUp(ctx, cl, topic, id, offsets.NoPosition, wire.NoEpoch))
 			<-slots
 		})
 	}
@@ -74,24 +68,22 @@ func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...i
 // lookUps run side by side, so that a broker that does not answer holds up many partitions once.
 const lookUps = 32
 
-const noEpoch int32 = -1
-
 // lookUp gathers the facts about a partition, for a target that was captured
 // under an epoch or for none.
 func lookUp(ctx context.Context, cl *kgo.Client, topic string, partition int32, target int64, targetEpoch int32) facts {
 	l := looker{cl: cl, list: wire.NewLister(cl), adm: kadm.NewClient(cl), facts: facts{topic: topic, partition: partition, now: time.Now(),
-		target: target, targetEpoch: targetEpoch, epochEnd: -1, leader: -1, leaderEpoch: noEpoch, bounds: noBounds}}
+		target: target, targetEpoch: targetEpoch, epochEnd: -1, leader: -1, leaderEpoch: wire.NoEpoch, bounds: wire.NoBounds}}
 	l.lookUpLeader(ctx)
 	if l.leader < 0 {
 		return l.facts
 	}
 	l.lookUpBounds(ctx)
 	l.lookUpEpochEnd(ctx)
-	if l.bounds.stable < max(l.target, l.bounds.end) {
+	if l.bounds.Stable < max(l.target, l.bounds.End) {
 		l.lookUpTransactions(ctx)
-		bounded, cancel := context.WithTimeout(ctx, lookTimeout)
+		bounded, cancel := context.WithTimeout(ctx, wire.LookTimeout)
 		defer cancel()
-		if again, err := readBounds(bounded, l.list, topic, partition); err == nil {
+		if again, err := wire.ReadBounds(bounded, l.list, topic, partition); err == nil {
 			l.bounds = again
 		}
 	}
@@ -111,7 +103,7 @@ func (l *looker) note(what string, err error) {
 }
 
 func (l *looker) lookUpLeader(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
 	defer cancel()
 	found, err := describeTopic(ctx, l.cl, l.topic)
 	p, ok := found.partitions[l.partition]
@@ -145,7 +137,7 @@ func describeTopic(ctx context.Context, cl *kgo.Client, topic string) (described
 	r.Topics = append(r.Topics, t)
 	err := errors.New("the client has no brokers")
 	for _, b := range slices.Concat(cl.DiscoveredBrokers(), cl.SeedBrokers()) {
-		bounded, cancel := context.WithTimeout(ctx, lookTimeout/3)
+		bounded, cancel := context.WithTimeout(ctx, wire.LookTimeout/3)
 		resp, asked := r.RequestWith(bounded, b)
 		cancel()
 		if asked != nil {
@@ -167,10 +159,10 @@ func describeTopic(ctx context.Context, cl *kgo.Client, topic string) (described
 }
 
 func (l *looker) lookUpBounds(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
 	defer cancel()
 	var err error
-	if l.bounds, err = readBounds(ctx, l.list, l.topic, l.partition); err == nil {
+	if l.bounds, err = wire.ReadBounds(ctx, l.list, l.topic, l.partition); err == nil {
 		return
 	}
 	if broker := (*kerr.Error)(nil); errors.As(err, &broker) {
@@ -187,7 +179,7 @@ func (l *looker) lookUpEpochEnd(ctx context.Context) {
 	if l.targetEpoch < 0 || l.leaderEpoch <= l.targetEpoch {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
 	defer cancel()
 	end, err := wire.EpochEnd(ctx, l.cl, l.leader, l.topic, l.partition, l.targetEpoch)
 	if err != nil {
@@ -229,7 +221,7 @@ func (l *looker) lookUpTransactions(ctx context.Context) {
 }
 
 func (l *looker) openTransactions(ctx context.Context) ([]OpenTransaction, error) {
-	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
 	defer cancel()
 	set := make(kadm.TopicsSet)
 	set.Add(l.topic, l.partition)
@@ -262,7 +254,7 @@ var underWay = []string{"Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpoc
 // coordinator has the producer and this client would see it. The result is whether any
 // hangs.
 func (l *looker) askCoordinators(ctx context.Context, open []OpenTransaction) (hanging bool) {
-	ctx, cancel := context.WithTimeout(ctx, 2*lookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, 2*wire.LookTimeout)
 	defer cancel()
 	before, err := l.coordinators(ctx)
 	var ids []int64
@@ -323,7 +315,7 @@ const inspectionInterval = 2 * time.Second
 // returns when ctx ends.
 func (m *Module) inspectionLoop(ctx context.Context) {
 	var pending []*Partition
-	every(ctx, inspectionInterval, func() {
+	wait.Every(ctx, inspectionInterval, func() {
 		starting := slices.DeleteFunc(m.assigned.handles(), func(p *Partition) bool { return !p.isStarting() })
 		m.producers.Guard.Watch(m.producers.snapshotPartitions(starting)...)
 		before := pending
@@ -344,7 +336,7 @@ func (p *Partition) isStarting() bool {
 
 // withPendingOffset selects the partitions whose takeover waits for a stable offset.
 func withPendingOffset(ctx context.Context, partitions []*Partition) []*Partition {
-	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
 	defer cancel()
 	pending := make([]*Partition, len(partitions))
 	var lookups sync.WaitGroup

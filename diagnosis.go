@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/kafkatool"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // Condition is what keeps a snapshot partition from being read up to its high
@@ -173,7 +174,7 @@ type facts struct {
 	leaderless  bool // the cluster says that there is none
 	leaderEpoch int32
 	replicas    []int32
-	bounds      bounds
+	bounds      wire.Bounds
 	unreachable error // why the leader could not be asked
 
 	transactions []OpenTransaction
@@ -183,14 +184,14 @@ type facts struct {
 // conclude makes a diagnosis of the facts.
 func conclude(f facts) Diagnosis {
 	d := Diagnosis{Topic: f.topic, Partition: f.partition, Target: f.target, TargetEpoch: f.targetEpoch,
-		LogStart: f.bounds.start, LastStableOffset: f.bounds.stable, HighWatermark: f.bounds.end,
+		LogStart: f.bounds.Start, LastStableOffset: f.bounds.Stable, HighWatermark: f.bounds.End,
 		Leader: f.leader, LeaderEpoch: f.leaderEpoch, LostFrom: -1, Notes: f.notes}
 	d.Transactions = slices.SortedFunc(slices.Values(f.transactions), func(a, b OpenTransaction) int { return int(a.StartOffset - b.StartOffset) })
 	if d.Target < 0 {
-		d.Target = f.bounds.end
+		d.Target = f.bounds.End
 	}
 	switch {
-	case f.bounds.end >= 0 && f.bounds.end < d.Target, f.epochEnd >= 0 && f.epochEnd < d.Target:
+	case f.bounds.End >= 0 && f.bounds.End < d.Target, f.epochEnd >= 0 && f.epochEnd < d.Target:
 		d.truncated(f)
 	case f.leaderless:
 		d.Condition = LeaderUnreachable
@@ -205,10 +206,10 @@ func conclude(f facts) Diagnosis {
 		d.Condition = LeaderUnreachable
 		d.Finding = fmt.Sprintf("the partition's leader, broker %d, does not answer: %v", f.leader, f.unreachable)
 		d.Advice = "See whether the broker runs, and whether this machine reaches its advertised address"
-	case f.bounds.end < 0:
+	case f.bounds.End < 0:
 		d.Condition = ConditionUnknown
 		d.Finding = "the log's bounds cannot be read"
-	case f.bounds.stable >= d.Target:
+	case f.bounds.Stable >= d.Target:
 		d.Condition = Readable
 		d.Finding = fmt.Sprintf("the log can be read up to %d", d.Target)
 	default:
@@ -222,7 +223,7 @@ func conclude(f facts) Diagnosis {
 
 func (d *Diagnosis) truncated(f facts) {
 	d.Condition = LogTruncated
-	d.LostFrom = f.bounds.end
+	d.LostFrom = f.bounds.End
 	if f.epochEnd >= 0 && (d.LostFrom < 0 || f.epochEnd < d.LostFrom) {
 		d.LostFrom = f.epochEnd
 	}
@@ -231,7 +232,7 @@ func (d *Diagnosis) truncated(f facts) {
 		d.Finding += fmt.Sprintf(": they were written under leader epoch %d at the latest, and broker %d leads with epoch %d, without them", f.targetEpoch, f.leader, f.leaderEpoch)
 	}
 	d.Finding += ". An unclean leader election, a lost disk or a recreated topic does this"
-	if f.bounds.end >= 0 && f.bounds.end < d.Target {
+	if f.bounds.End >= 0 && f.bounds.End < d.Target {
 		d.Advice = "Start again, which is refused if snapshots of this group are among them (SnapshotsTruncated), and then once with OnMismatch(SnapshotsTruncated, Resume): " +
 			"it replays the events whose snapshots are gone, and their outputs go out again"
 		return
@@ -244,7 +245,7 @@ func (d *Diagnosis) truncated(f facts) {
 // held is what to say of a log whose last stable offset is below the target.
 func (d *Diagnosis) held(f facts) {
 	d.Condition = TransactionOpen
-	d.Finding = fmt.Sprintf("a transaction is open and holds the last stable offset at %d", f.bounds.stable)
+	d.Finding = fmt.Sprintf("a transaction is open and holds the last stable offset at %d", f.bounds.Stable)
 	partition := []string{"--topic", f.topic, "--partition", strconv.Itoa(int(f.partition))}
 	command := func(name string, args ...string) {
 		d.Commands = append(d.Commands, f.cluster.Command("transactions", slices.Concat([]string{name}, args)...))

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/kafkatool"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 var diagnosedAt = time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
@@ -17,7 +18,7 @@ var diagnosedAt = time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
 // readableFacts are of a log that can be read up to 20. The cases change them.
 func readableFacts() facts {
 	return facts{cluster: kafkatool.Cluster{Brokers: "kafka:9092"}, topic: "state", partition: 3, now: diagnosedAt, target: 20, targetEpoch: 4, epochEnd: -1,
-		leader: 1, leaderEpoch: 4, replicas: []int32{1, 2}, bounds: bounds{span{5, 20}, 20, 4}}
+		leader: 1, leaderEpoch: 4, replicas: []int32{1, 2}, bounds: wire.Bounds{Span: wire.Span{Start: 5, End: 20}, Stable: 20, Epoch: 4}}
 }
 
 // openAt is a transaction that its coordinator knows.
@@ -29,7 +30,7 @@ func openAt(offset int64) OpenTransaction {
 // Each rule by itself, and which one counts where several apply.
 func TestWhatFollowsFromTheFacts(t *testing.T) {
 	held := func(f *facts, transactions ...OpenTransaction) {
-		f.bounds.stable, f.transactions = 10, transactions
+		f.bounds.Stable, f.transactions = 10, transactions
 	}
 	unknownID := openAt(10)
 	unknownID.TransactionalID, unknownID.State, unknownID.Coordinator, unknownID.Started, unknownID.Timeout = "", "", -1, time.Time{}, 0
@@ -49,7 +50,7 @@ func TestWhatFollowsFromTheFacts(t *testing.T) {
 		says   string // all of String
 	}{
 		{"readable", func(*facts) {}, Readable, "the log can be read up to 20"},
-		{"readable, and the log went on with a transaction above the target", func(f *facts) { f.bounds.end, f.bounds.stable = 40, 20 }, Readable,
+		{"readable, and the log went on with a transaction above the target", func(f *facts) { f.bounds.End, f.bounds.Stable = 40, 20 }, Readable,
 			"the log can be read up to 20"},
 		{"no target means the high watermark: readable", func(f *facts) { f.target, f.targetEpoch = -1, -1 }, Readable, "the log can be read up to 20"},
 		{"no target means the high watermark: held", func(f *facts) { f.target, f.targetEpoch = -1, -1; held(f, openAt(10)) }, TransactionOpen,
@@ -76,38 +77,38 @@ func TestWhatFollowsFromTheFacts(t *testing.T) {
 		{"the first one hangs, and its producer may write again", func(f *facts) { held(f, late) }, TransactionHanging,
 			`a transaction is open and holds the last stable offset at 10: transactional id "migration", producer id 7, epoch 2, open since offset 10, last written at 2026-03-01T11:59:00Z, coordinator broker 2, state Empty. No coordinator has it under way, so that nothing will end it. Stop the service that has this transactional id, since what it writes here meanwhile would be lost too. Then abort it, by which its records here are never read: kafka-transactions.sh --bootstrap-server kafka:9092 abort --topic state --partition 3 --start-offset 10`},
 
-		{"cut below the target", func(f *facts) { f.bounds.end, f.bounds.stable = 15, 15 }, LogTruncated,
+		{"cut below the target", func(f *facts) { f.bounds.End, f.bounds.Stable = 15, 15 }, LogTruncated,
 			`acknowledged records at offsets 15 to 19 are gone from the log. An unclean leader election, a lost disk or a recreated topic does this. Start again, which is refused if snapshots of this group are among them (SnapshotsTruncated), and then once with OnMismatch(SnapshotsTruncated, Resume): it replays the events whose snapshots are gone, and their outputs go out again`},
-		{"cut below the target, by a new leader", func(f *facts) { f.bounds.end, f.bounds.stable, f.leaderEpoch = 15, 15, 6 }, LogTruncated,
+		{"cut below the target, by a new leader", func(f *facts) { f.bounds.End, f.bounds.Stable, f.leaderEpoch = 15, 15, 6 }, LogTruncated,
 			`acknowledged records at offsets 15 to 19 are gone from the log: they were written under leader epoch 4 at the latest, and broker 1 leads with epoch 6, without them. An unclean leader election, a lost disk or a recreated topic does this. Start again, which is refused if snapshots of this group are among them (SnapshotsTruncated), and then once with OnMismatch(SnapshotsTruncated, Resume): it replays the events whose snapshots are gone, and their outputs go out again`},
-		{"cut below the target, and grown again", func(f *facts) { f.leaderEpoch, f.epochEnd = 5, 12; f.bounds.end, f.bounds.stable = 90, 90 }, LogTruncated,
+		{"cut below the target, and grown again", func(f *facts) { f.leaderEpoch, f.epochEnd = 5, 12; f.bounds.End, f.bounds.Stable = 90, 90 }, LogTruncated,
 			`acknowledged records at offsets 12 to 19 are gone from the log: they were written under leader epoch 4 at the latest, and broker 1 leads with epoch 5, without them. An unclean leader election, a lost disk or a recreated topic does this. The log has gone on since, so that a start may not notice what is missing. Stop all members, delete the group's offset for this partition of the input, and start once with OnMismatch(OffsetMissing, Rebuild): it deletes the partition's snapshots and begins with the first event that the input has, so that all outputs go out again. If the input has lost events, take the snapshots from a backup instead`},
-		{"the target's epoch ended at the target", func(f *facts) { f.leaderEpoch, f.epochEnd = 5, 20; f.bounds.end, f.bounds.stable = 90, 90 }, Readable,
+		{"the target's epoch ended at the target", func(f *facts) { f.leaderEpoch, f.epochEnd = 5, 20; f.bounds.End, f.bounds.Stable = 90, 90 }, Readable,
 			"the log can be read up to 20"},
 
-		{"no leader", func(f *facts) { f.leader, f.leaderless, f.bounds = -1, true, noBounds }, LeaderUnreachable,
+		{"no leader", func(f *facts) { f.leader, f.leaderless, f.bounds = -1, true, wire.NoBounds }, LeaderUnreachable,
 			`the partition has no leader; its replicas are on brokers [1 2]. Bring one of them back: kafka-topics.sh --bootstrap-server kafka:9092 --describe --topic state`},
-		{"no answer", func(f *facts) { f.bounds, f.unreachable = noBounds, errors.New("i/o timeout") }, LeaderUnreachable,
+		{"no answer", func(f *facts) { f.bounds, f.unreachable = wire.NoBounds, errors.New("i/o timeout") }, LeaderUnreachable,
 			`the partition's leader, broker 1, does not answer: i/o timeout. See whether the broker runs, and whether this machine reaches its advertised address`},
 		{"no broker answers", func(f *facts) {
-			f.leader, f.bounds, f.unreachable = -1, noBounds, errors.New("no broker answers: i/o timeout")
+			f.leader, f.bounds, f.unreachable = -1, wire.NoBounds, errors.New("no broker answers: i/o timeout")
 		}, LeaderUnreachable,
 			`the partition's leader cannot be found out: no broker answers: i/o timeout. See whether the brokers run, and whether this machine reaches them`},
 		{"nothing known", func(f *facts) {
-			f.leader, f.bounds, f.notes = -1, noBounds, []string{"the partition's leader: no broker", "more"}
+			f.leader, f.bounds, f.notes = -1, wire.NoBounds, []string{"the partition's leader: no broker", "more"}
 		}, ConditionUnknown,
 			`the log's bounds cannot be read (not known: the partition's leader: no broker; more)`},
 
 		// What comes first where several apply.
-		{"a truncated log with an open transaction is truncated", func(f *facts) { held(f, openAt(10)); f.bounds.end = 15 }, LogTruncated, ""},
+		{"a truncated log with an open transaction is truncated", func(f *facts) { held(f, openAt(10)); f.bounds.End = 15 }, LogTruncated, ""},
 		{"a truncated log whose transaction hangs is truncated", func(f *facts) { held(f, hanging); f.leaderEpoch, f.epochEnd = 5, 12 }, LogTruncated, ""},
-		{"a log that was seen truncated is that, even if its leader is gone", func(f *facts) { f.leaderless, f.bounds.end = true, 15 }, LogTruncated, ""},
+		{"a log that was seen truncated is that, even if its leader is gone", func(f *facts) { f.leaderless, f.bounds.End = true, 15 }, LogTruncated, ""},
 		{"a log that was seen truncated is that, even if its leader does not answer", func(f *facts) {
-			f.bounds, f.unreachable, f.epochEnd = noBounds, errors.New("i/o timeout"), 12
+			f.bounds, f.unreachable, f.epochEnd = wire.NoBounds, errors.New("i/o timeout"), 12
 		}, LogTruncated, ""},
 		{"no leader is worse than a held log", func(f *facts) { held(f, openAt(10)); f.leaderless = true }, LeaderUnreachable, ""},
 		{"no answer is worse than a held log", func(f *facts) { held(f, openAt(10)); f.unreachable = errors.New("i/o timeout") }, LeaderUnreachable, ""},
-		{"unknown bounds are unknown, whatever is open", func(f *facts) { held(f, hanging); f.bounds = noBounds }, ConditionUnknown, ""},
+		{"unknown bounds are unknown, whatever is open", func(f *facts) { held(f, hanging); f.bounds = wire.NoBounds }, ConditionUnknown, ""},
 		{"a log that can be read is that, whatever is open above the target", func(f *facts) { f.transactions = []OpenTransaction{hanging} }, Readable, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -131,7 +132,7 @@ func TestWhatFollowsFromTheFacts(t *testing.T) {
 
 func TestADiagnosisHoldsTheNumbersItWasMadeFrom(t *testing.T) {
 	f := readableFacts()
-	f.bounds.stable, f.transactions, f.notes = 10, []OpenTransaction{openAt(10)}, []string{"a note"}
+	f.bounds.Stable, f.transactions, f.notes = 10, []OpenTransaction{openAt(10)}, []string{"a note"}
 	d := conclude(f)
 	require.Equal(t, Diagnosis{Condition: TransactionOpen, Topic: "state", Partition: 3, Target: 20, TargetEpoch: 4,
 		LogStart: 5, LastStableOffset: 10, HighWatermark: 20, Leader: 1, LeaderEpoch: 4, LostFrom: -1,

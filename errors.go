@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"strings"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
 // Errors that callers act on. They arrive wrapped, in a *WriteError where a
@@ -18,25 +20,25 @@ var (
 	// partition, the module takes it over anew and starts a new handler. A
 	// fence that the ownership survives is no error at all (see
 	// Trace.FenceSurvived).
-	ErrFenced = errors.New("fenced: another owner has this partition, or the group no longer knows this member")
+	ErrFenced = errdefs.ErrFenced
 
 	// ErrRevoked means that the partition is being given up. From Poll it is
 	// the signal to flush and return: writes still work. From a write it
 	// means that the ownership is over.
-	ErrRevoked = errors.New("partition revoked")
+	ErrRevoked = errdefs.ErrRevoked
 
 	// ErrLost means that the group threw this member out, or that the
 	// session ended in an error: the partition is somebody else's already.
 	// Nothing more can be written and nothing was flushed. It is also the error during
 	// a broker outage, after which the module takes its partitions over again.
-	ErrLost = errors.New("partition lost")
+	ErrLost = errdefs.ErrLost
 
 	// ErrClosed means that the module was closed or its Run ended.
-	ErrClosed = errors.New("module closed")
+	ErrClosed = errdefs.ErrClosed
 
 	// ErrNotJoined means that the member had no live generation, so that the
 	// coordinator would not have checked the commit. Nothing was sent.
-	ErrNotJoined = errors.New("not a live member of the group, so the coordinator could not have fenced this write; it was not sent")
+	ErrNotJoined = errdefs.ErrNotJoined
 
 	// ErrNotOwned means that this member does not own the partition, or has
 	// not finished taking it over.
@@ -46,24 +48,24 @@ var (
 	// caller stopped waiting, or the ownership ended before a lost reply
 	// could be settled. A write's error without it means that the write
 	// certainly did not happen and never will.
-	ErrUnknownOutcome = errors.New("outcome unknown: the write may have committed")
+	ErrUnknownOutcome = errdefs.ErrUnknownOutcome
 
 	// ErrRecordTooLarge means that a record exceeds what the topic or the
 	// client accepts. Only its own caller fails, with a *RefusedError that says
 	// which record it is.
-	ErrRecordTooLarge = errors.New("record too large")
+	ErrRecordTooLarge = errdefs.ErrRecordTooLarge
 
 	// ErrProducerConflict means that another producer with the same
 	// transactional id keeps taking over although the membership does not
 	// change: most likely a second service with the same
 	// TransactionalIDPrefix. Run ends with it.
-	ErrProducerConflict = errors.New("another producer keeps taking over this transactional id while the group does not change: is the TransactionalIDPrefix used by a second service?")
+	ErrProducerConflict = errdefs.ErrProducerConflict
 
 	// ErrPartitionMismatch means that the input and the snapshot topic do not
 	// have the same number of partitions, so that a key's state would not
 	// be in the partition of its events. Where the input has grown, fencectl repartition
 	// moves the states.
-	ErrPartitionMismatch = errors.New("input and snapshot topic differ in their partition counts")
+	ErrPartitionMismatch = errdefs.ErrPartitionMismatch
 
 	// ErrStateless means that a module with Stateless was asked for something
 	// that needs snapshots.
@@ -72,13 +74,13 @@ var (
 	// ErrInput means that the input position is not in the log any more, or
 	// never was: retention passed it, or the topic was recreated. The library
 	// never moves to another position by itself; see OnMismatch.
-	ErrInput = errors.New("the input partition cannot be read on from its position")
+	ErrInput = errdefs.ErrInput
 
 	// ErrInputUnreadable means that the input position is in the log, and that
 	// only an operator can make it readable: the broker does not allow it, or
 	// a batch is damaged or too large for this client. The text says what to
 	// do, and the chain has the cause. What may pass was given 30 s.
-	ErrInputUnreadable = errors.New("the input partition cannot be read")
+	ErrInputUnreadable = errdefs.ErrInputUnreadable
 )
 
 // WriteError is the error of Write, Delete and Apply. Its chain holds the

@@ -9,6 +9,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 func TestMessagesSayWhereWhatAndWhatToDo(t *testing.T) {
@@ -65,7 +67,7 @@ func TestMessagesSayWhereWhatAndWhatToDo(t *testing.T) {
 }
 
 func TestAStallLeavesOutWhatIsNotKnown(t *testing.T) {
-	e := &RecoveryStalledError{Topic: "state", Target: -1, Position: -1, Diagnosis: conclude(facts{topic: "state", target: -1, leaderless: true, bounds: noBounds, notes: []string{"everything: no broker"}})}
+	e := &RecoveryStalledError{Topic: "state", Target: -1, Position: -1, Diagnosis: conclude(facts{topic: "state", target: -1, leaderless: true, bounds: wire.NoBounds, notes: []string{"everything: no broker"}})}
 	require.Equal(t, "persistence: recovery of partition 0 of snapshot topic state made no progress for 0s: "+
 		"position -1, target -1, log start -1, last stable offset -1, high watermark -1: "+
 		"the partition has no leader; its replicas are on brokers [] (not known: everything: no broker). Bring one of them back: "+
@@ -121,15 +123,6 @@ func TestSentinelsAreToldApart(t *testing.T) {
 		}
 	}
 	require.Len(t, messages, len(all))
-}
-
-func TestJoinAddsACauseOnce(t *testing.T) {
-	cause := errors.New("cause")
-	require.Equal(t, ErrLost, join(ErrLost, nil))
-	both := join(ErrLost, cause)
-	require.ErrorIs(t, both, ErrLost)
-	require.ErrorIs(t, both, cause)
-	require.Equal(t, both, join(both, cause), "it is there already")
 }
 
 func TestABrokersTooLargeIsTheLibrarysToo(t *testing.T) {

@@ -2,11 +2,9 @@ package persistence
 
 import (
 	"context"
-	"errors"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kerr"
-	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
 // The fence.
@@ -94,56 +92,15 @@ func judge(s stage, err error) verdict {
 		return committed
 	case s == stageEnd:
 		return unsettled
-	case s == stageOffsets && isOwnershipQuestion(err):
+	case s == stageOffsets && errdefs.IsOwnershipQuestion(err):
 		return askOwnership
-	case isProducerGone(err):
+	case errdefs.IsProducerGone(err):
 		return producerGone
-	case isImpossible(err):
+	case errdefs.IsImpossible(err):
 		return impossible
 	default:
 		return unlanded
 	}
-}
-
-func isAny(err error, targets ...*kerr.Error) bool {
-	for _, t := range targets {
-		if errors.Is(err, t) {
-			return true
-		}
-	}
-	return false
-}
-
-// isOwnershipQuestion is true for the answers of a group coordinator that does
-// not, or not yet, take this member at this generation for an owner.
-func isOwnershipQuestion(err error) bool {
-	return isAny(err, kerr.IllegalGeneration, kerr.UnknownMemberID, kerr.StaleMemberEpoch, kerr.FencedMemberEpoch,
-		kerr.FencedInstanceID, kerr.GroupIDNotFound, kerr.RebalanceInProgress)
-}
-
-func isProducerGone(err error) bool {
-	return isProducerFenced(err) || isAny(err, kerr.UnknownProducerID, kerr.InvalidTxnState, kerr.TransactionAbortable, kerr.OutOfOrderSequenceNumber)
-}
-
-// isProducerFenced is true where another InitProducerID, or the coordinator's
-// own timeout, took the epoch away, or the producer id after 32,767 epochs.
-func isProducerFenced(err error) bool {
-	return isAny(err, kerr.ProducerFenced, kerr.InvalidProducerEpoch, kerr.InvalidProducerIDMapping)
-}
-
-// isImpossible is true for answers that only an operator can change. A password is none of them: it is read
-// anew for each connection, and may be about to change.
-func isImpossible(err error) bool {
-	return isAny(err, kerr.GroupAuthorizationFailed, kerr.TransactionalIDAuthorizationFailed, kerr.ClusterAuthorizationFailed,
-		kerr.TopicAuthorizationFailed, kerr.OffsetMetadataTooLarge, kerr.InvalidCommitOffsetSize, kerr.InvalidGroupID,
-		kerr.InvalidTransactionTimeout, kerr.UnsupportedVersion) ||
-		errors.Is(err, kgo.ErrClientClosed)
-}
-
-// isGroupFatal is true for what ends a membership for good.
-func isGroupFatal(err error) bool {
-	return isAny(err, kerr.FencedInstanceID, kerr.UnreleasedInstanceID, kerr.InconsistentGroupProtocol, kerr.InvalidSessionTimeout,
-		kerr.GroupMaxSizeReached, kerr.UnsupportedAssignor) || errors.Is(err, kgo.ErrClientClosed)
 }
 
 // A producer that is fenced again and again while the membership stands still and nobody

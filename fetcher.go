@@ -11,7 +11,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -44,11 +46,11 @@ func afterFetch(position, target int64, b cursor.Batch) step {
 }
 
 // outOfRange decides what OFFSET_OUT_OF_RANGE means, given the log as it was after it.
-func outOfRange(position, target int64, log span) step {
+func outOfRange(position, target int64, log wire.Span) step {
 	switch {
-	case log.start > position:
+	case log.Start > position:
 		return stepRestart
-	case log.end >= 0 && log.end < target:
+	case log.End >= 0 && log.End < target:
 		return stepCutOff
 	default:
 		return stepWait // a leader that has not caught up
@@ -134,8 +136,8 @@ func (f *fetcher) run(ctx context.Context) {
 	}
 	cur := cursor.New(r.cl, r.topic, r.partition, 0).Reuse(r.keep != keepSlices)
 	defer cur.ReadAhead(ctx)()
-	var last error   // of the requests since the last progress
-	seen := noBounds // by the last fetch, if it was answered
+	var last error        // of the requests since the last progress
+	seen := wire.NoBounds // by the last fetch, if it was answered
 	pause := time.Duration(0)
 	start := position
 	replicas := make(map[int32]bool) // the brokers that were read from since start
@@ -150,10 +152,10 @@ func (f *fetcher) run(ctx context.Context) {
 			f.send(ctx, delivery{err: r.stalled(ctx, f.clock, position, seen, nil)})
 			return
 		}
-		seen = noBounds
+		seen = wire.NoBounds
 		switch {
 		case err == nil:
-			seen = bounds{span{b.LogStart, b.HighWatermark}, b.LastStableOffset, b.Epoch}
+			seen = wire.Bounds{Span: wire.Span{Start: b.LogStart, End: b.HighWatermark}, Stable: b.LastStableOffset, Epoch: b.Epoch}
 			if s, last = f.lineage(ctx, b); s == stepOnward {
 				s = afterFetch(position, target, b)
 				// Replicas are compacted independently: this one may have removed the tombstone of a row read from another.
@@ -165,14 +167,14 @@ func (f *fetcher) run(ctx context.Context) {
 			return
 		case errors.Is(err, kerr.OffsetOutOfRange):
 			bounded, cancel := f.clock.bound(ctx)
-			now, lookErr := readSpan(bounded, r.list, r.topic.Name, r.partition)
+			now, lookErr := wire.ReadSpan(bounded, r.list, r.topic.Name, r.partition)
 			cancel()
 			s, last = stepWait, err
 			if lookErr == nil {
-				b.LogStart = now.start
+				b.LogStart = now.Start
 				s = outOfRange(position, target, now)
 			}
-		case isImpossible(err) || errors.Is(err, cursor.ErrRecreated):
+		case errdefs.IsImpossible(err) || errors.Is(err, cursor.ErrRecreated):
 			f.send(ctx, delivery{err: r.impossible(err)})
 			return
 		default:
@@ -225,6 +227,6 @@ func (f *fetcher) run(ctx context.Context) {
 			return
 		}
 		pause = min(max(pause*2, 2*time.Millisecond), 250*time.Millisecond)
-		sleep(ctx, min(pause, max(f.clock.left(time.Now()), 0)))
+		wait.Sleep(ctx, min(pause, max(f.clock.left(time.Now()), 0)))
 	}
 }

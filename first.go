@@ -11,7 +11,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -76,7 +79,7 @@ func (p *preflight) commitMetadata(ctx context.Context, inputs []*inputTopic, pa
 			})
 		}
 	}
-	return found, concurrently(asks...)
+	return found, wait.Concurrently(asks...)
 }
 
 // rideOut tries again what fails for reasons that may pass, as where a topic has only just been made, for
@@ -86,7 +89,7 @@ func (p *preflight) rideOut(ctx context.Context, try func(context.Context) error
 	defer cancel()
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
 		err := try(ctx)
-		if err == nil || isImpossible(err) || !sleep(ctx, pause) {
+		if err == nil || errdefs.IsImpossible(err) || !wait.Sleep(ctx, pause) {
 			return err
 		}
 	}
@@ -165,30 +168,30 @@ const newestSnapshots = 1000
 
 // firstOfSnapshots finds the first input by what the snapshots name, for a group that has lost its offsets.
 func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (string, error) {
-	logs, asks := make([]span, partitions), make([]func() error, partitions)
+	logs, asks := make([]wire.Span, partitions), make([]func() error, partitions)
 	for id := range logs {
 		asks[id] = func() error {
 			return p.rideOut(ctx, func(ctx context.Context) (err error) {
-				logs[id], err = readSpan(ctx, p.list, p.snapshot.Name, int32(id))
+				logs[id], err = wire.ReadSpan(ctx, p.list, p.snapshot.Name, int32(id))
 				return err
 			})
 		}
 	}
-	if err := concurrently(asks...); err != nil {
+	if err := wait.Concurrently(asks...); err != nil {
 		return "", fmt.Errorf("persistence: asking for snapshot topic %s: %w", p.snapshot.Name, err)
 	}
 	var written []int32 // partitions, that with the most writes first
 	for id, log := range logs {
-		if !log.empty() {
+		if !log.Empty() {
 			written = append(written, int32(id))
 		}
 	}
-	slices.SortFunc(written, func(a, b int32) int { return cmp.Compare(logs[b].end, logs[a].end) })
+	slices.SortFunc(written, func(a, b int32) int { return cmp.Compare(logs[b].End, logs[a].End) })
 	candidates, needed := p.all(), false
 	for _, id := range written { // an idle one may name a topic that is gone, or none if its snapshots were moved here
 		r := newReading(p.reader, p.snapshot, id, p.cfg.stallTimeout, slog.New(slog.DiscardHandler))
 		r.newest = newestSnapshots
-		seen, err := r.scan(ctx, noPosition)
+		seen, err := r.scan(ctx, offsets.NoPosition)
 		if err != nil {
 			return "", err
 		}

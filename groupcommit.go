@@ -12,6 +12,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/errdefs"
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -140,11 +143,11 @@ type groupCommit struct {
 	named       string      // the shared id that a commit may name
 	seen        wire.Member // under whom nobody else was seen to have committed; none with a new producer
 	rivals      rivalry
-	needsRenew  error      // why the producer must be replaced before it is used
-	lost        *attempt   // the last transaction, if it may have committed and nobody could tell
-	doubted     time.Time  // when a request was last found that may still arrive
-	again       []position // that were to be committed a second time for that
-	singly      bool       // the next records are sent one by one, to find out which are refused
+	needsRenew  error              // why the producer must be replaced before it is used
+	lost        *attempt           // the last transaction, if it may have committed and nobody could tell
+	doubted     time.Time          // when a request was last found that may still arrive
+	again       []offsets.Position // that were to be committed a second time for that
+	singly      bool               // the next records are sent one by one, to find out which are refused
 }
 
 // run is the owning goroutine. It returns when the queue is drained and the last offset
@@ -216,7 +219,7 @@ func (g *groupCommit) fill(ctx context.Context) {
 	case g.lastBy != nil && g.lastBy == g.shared.current():
 		g.shared.turn(ctx)
 	case g.linger > 0:
-		sleep(ctx, g.linger)
+		wait.Sleep(ctx, g.linger)
 	}
 }
 
@@ -234,7 +237,7 @@ func (g *groupCommit) claim(ctx context.Context) error { return g.attempts(ctx, 
 // pinned until the next write.
 func (g *groupCommit) tidy(ctx context.Context) {
 	g.doubt()
-	if g.needsRenew != nil && !isProducerFenced(g.needsRenew) && g.broker.open() == nil && g.queue.len() == 0 {
+	if g.needsRenew != nil && !errdefs.IsProducerFenced(g.needsRenew) && g.broker.open() == nil && g.queue.len() == 0 {
 		bounded, cancel := context.WithTimeout(ctx, g.patience)
 		defer cancel()
 		if err := g.renew(bounded); err != nil {
@@ -336,10 +339,10 @@ func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
 	defer func() { g.traced(batch, t, time.Since(began)) }()
 	deadline := g.deadline(batch, began)
 	var last error
-	var said answers
+	var said errdefs.Answers
 	for pause := time.Duration(0); ; pause = min(max(pause*2, time.Millisecond), 500*time.Millisecond) {
 		if err := cmp.Or(g.broker.open(), context.Cause(ctx)); err != nil {
-			t.verdict, t.err = unlanded, join(err, last)
+			t.verdict, t.err = unlanded, errdefs.Join(err, last)
 			return t
 		}
 		if len(batch) == 0 && last != nil && g.queue.len() > 0 {
@@ -350,11 +353,11 @@ func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
 			t.verdict, t.late, t.err = unlanded, true, fmt.Errorf("not committed within %v (TransactionTimeout), after %d attempts: %w", g.patience, t.attempts, last)
 			g.broker.loseIfOutage(deadline.Add(-g.patience))
 			if v, err := g.disowned(ctx); err != nil {
-				t.verdict, t.err, t.fatal = v, join(err, last), v == askOwnership
+				t.verdict, t.err, t.fatal = v, errdefs.Join(err, last), v == askOwnership
 			}
 			return t
 		}
-		if pause > 0 && !sleep(ctx, pause) {
+		if pause > 0 && !wait.Sleep(ctx, pause) {
 			continue
 		}
 		g.doubt()
@@ -363,17 +366,17 @@ func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
 			t.attempts++
 			a = g.attempt(ctx, batch, deadline)
 		}
-		t.generation, last = a.generation, said.explain(a.err)
+		t.generation, last = a.generation, said.Explain(a.err)
 		if len(a.pos) > 0 {
-			t.offset = a.pos[0].offset
+			t.offset = a.pos[0].Offset
 		}
 		if a.verdict == unsettled {
 			// However late it is, an answer is worth some more time.
 			lost := a
-			if a = g.settle(ctx, a, later(deadline, time.Now().Add(g.patience/2))); a.verdict == unsettled {
+			if a = g.settle(ctx, a, wait.Later(deadline, time.Now().Add(g.patience/2))); a.verdict == unsettled {
 				g.lost = &lost
 				g.broker.loseIfOutage(began)
-				a.err = join(a.err, g.broker.open())
+				a.err = errdefs.Join(a.err, g.broker.open())
 			}
 			last = a.err
 		}
@@ -390,7 +393,7 @@ func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
 			t.verdict, t.err, t.fatal = askOwnership, a.err, true
 			return t
 		case producerGone:
-			if isProducerFenced(a.err) && g.rivals.fenced(a.generation, time.Now()) {
+			if errdefs.IsProducerFenced(a.err) && g.rivals.fenced(a.generation, time.Now()) {
 				t.verdict, t.err, t.fatal = producerGone, fmt.Errorf("%w (%w)", ErrProducerConflict, a.err), true
 				return t
 			}
@@ -407,9 +410,9 @@ func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
 func (g *groupCommit) deadline(batch []*write, now time.Time) time.Time {
 	since := now
 	if n := len(batch); n > 0 {
-		since = later(batch[n-1].since, g.answered)
+		since = wait.Later(batch[n-1].since, g.answered)
 	}
-	return later(since.Add(g.patience), now.Add(g.turn()))
+	return wait.Later(since.Add(g.patience), now.Add(g.turn()))
 }
 
 // turn is what each batch has at least: the time in which a refused generation is followed by another, or is not,

@@ -16,7 +16,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -149,7 +151,7 @@ func (l *ledger) commitOffset(ctx context.Context, m wire.Member, pos wire.Commi
 	l.mu.Unlock()
 	if l.onOffset != nil {
 		if err := l.onOffset(ctx, n, m); err != nil {
-			if !isOwnershipQuestion(err) {
+			if !errdefs.IsOwnershipQuestion(err) {
 				l.spoil(err)
 			}
 			return err
@@ -215,7 +217,7 @@ func (l *ledger) endTxn(ctx context.Context) error {
 		l.mu.txn = nil
 	}
 	l.mu.Unlock()
-	if isProducerFenced(err) {
+	if errdefs.IsProducerFenced(err) {
 		l.abort() // whoever took the epoch ended what was open under the old one
 	}
 	if err != nil {
@@ -454,7 +456,7 @@ func newRig(t testing.TB, tweak ...func(*groupCommit)) *rig {
 		f(r.commit)
 	}
 	r.ledger.mu.metadata = "inherited"
-	r.input.offsets.start(position{0, -1})
+	r.input.offsets.Start(offsets.Position{Offset: 0, Epoch: -1})
 	require.True(t, r.startLoop())
 	t.Cleanup(func() {
 		r.kill(ErrClosed)

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -55,7 +56,7 @@ func (c *chaos) isStolen() bool { c.mu.Lock(); defer c.mu.Unlock(); return c.sto
 
 // dawdle takes some time, or what is left of ctx.
 func (c *chaos) dawdle(ctx context.Context) error {
-	if !sleep(ctx, time.Duration(c.pick(3000))*time.Microsecond) {
+	if !wait.Sleep(ctx, time.Duration(c.pick(3000))*time.Microsecond) {
 		return context.Cause(ctx)
 	}
 	return nil

@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -117,7 +118,7 @@ func TestTheCommittedOffsetNeverLeadsTheWritesItCovers(t *testing.T) {
 		require.Equal(t, []int64{0, 5, 51, 51}, got, "an advance does not join a transaction that began before it, a Through only its own, and nothing goes back")
 		require.EqualValues(t, 7, r.commits()[2].pos.Epoch, "the record's leader epoch goes with it")
 		require.EqualValues(t, -1, r.commits()[0].pos.Epoch)
-		require.False(t, r.input.offsets.dirty())
+		require.False(t, r.input.offsets.Dirty())
 	})
 }
 
@@ -347,7 +348,7 @@ func TestNoErrorOfTheOffsetCommitIsSuccess(t *testing.T) {
 			require.ErrorIs(t, got, err, "code %d", code)
 			require.Empty(t, r.committed())
 			require.Zero(t, r.count("produce"), "code %d", code)
-			require.EqualValues(t, 0, r.input.offsets.committable().offset)
+			require.EqualValues(t, 0, r.input.offsets.Committable().Offset)
 		})
 	}
 }
@@ -499,8 +500,8 @@ func TestALostEndReplyIsSettled(t *testing.T) {
 				require.NoError(t, r.put(context.Background(), 8, "k"))
 				require.Equal(t, []string{"before", "k"}, r.committed(), "once")
 				require.Equal(t, c.sends, r.ledger.mu.produced["k"])
-				require.EqualValues(t, 9, r.input.offsets.committable().offset)
-				require.False(t, r.input.offsets.dirty())
+				require.EqualValues(t, 9, r.input.offsets.Committable().Offset)
+				require.False(t, r.input.offsets.Dirty())
 				require.NoError(t, r.write("after"))
 				require.Len(t, r.committed(), 3)
 				require.Empty(t, r.fatals())
@@ -1064,7 +1065,7 @@ func TestNothingIsOwedAfterTheLastCommit(t *testing.T) {
 		r.queue.drain(ErrRevoked)
 		<-r.loopDone
 		require.EqualValues(t, 9, r.commits()[len(r.commits())-1].pos.Offset)
-		require.False(t, r.input.offsets.dirty())
+		require.False(t, r.input.offsets.Dirty())
 	})
 }
 
@@ -1318,7 +1319,7 @@ func TestAWriteBehindSlowOnesHasTransactionTimeoutOfItsOwn(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newRig(t, func(g *groupCommit) { g.maxWrites = 1 })
 				r.onProduce = func(ctx context.Context, _ int, records []*kgo.Record) []error {
-					if !sleep(ctx, testPatience*9/10) {
+					if !wait.Sleep(ctx, testPatience*9/10) {
 						return []error{ctx.Err()}
 					}
 					if answer != nil {

@@ -43,12 +43,12 @@ func (in *inputTopic) mergeLog(partition int32) *interleave.Log {
 }
 
 // log looks up where a partition's log begins and ends.
-func (in *inputTopic) log(ctx context.Context, partition int32) (span, error) {
-	return readSpan(ctx, in.list, in.Name, partition)
+func (in *inputTopic) log(ctx context.Context, partition int32) (wire.Span, error) {
+	return wire.ReadSpan(ctx, in.list, in.Name, partition)
 }
 
 // logBelow is log for what a group has committed: see cutBelow.
-func (in *inputTopic) logBelow(ctx context.Context, partition int32, committed wire.Commit) (span, error) {
+func (in *inputTopic) logBelow(ctx context.Context, partition int32, committed wire.Commit) (wire.Span, error) {
 	log, err := in.log(ctx, partition)
 	if err != nil {
 		return log, err
@@ -61,15 +61,15 @@ func (in *inputTopic) logBelow(ctx context.Context, partition int32, committed w
 
 // cutBelow has a log that was cut below a committed offset, and has grown again, end where it was cut: the events behind
 // that are others. Where the leader does not tell, kgo finds out when it begins to fetch.
-func cutBelow(ctx context.Context, cl *kgo.Client, of kadm.PartitionDetail, log span, committed wire.Commit) span {
+func cutBelow(ctx context.Context, cl *kgo.Client, of kadm.PartitionDetail, log wire.Span, committed wire.Commit) wire.Span {
 	if committed.Epoch < 0 || of.LeaderEpoch <= committed.Epoch {
 		return log
 	}
-	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
 	defer cancel()
 	end, err := wire.EpochEnd(ctx, cl, of.Leader, of.Topic, of.Partition, committed.Epoch)
 	if err == nil && end >= 0 && end < committed.Offset {
-		log.end = end
+		log.End = end
 	}
 	return log
 }

@@ -9,6 +9,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
 // What kgo cannot fetch by itself it hands over as an error, and most of it tries again:
@@ -96,9 +98,9 @@ func inputFailure(err error, lasted time.Duration) error {
 		return fmt.Errorf("%w: the topic was deleted, and maybe created again: %w", ErrInput, err)
 	case errors.Is(err, kerr.TopicAuthorizationFailed):
 		return unreadable(err, "allow Read on the topic")
-	case isAny(err, kerr.UnsupportedCompressionType, kerr.UnsupportedVersion):
+	case errdefs.IsAny(err, kerr.UnsupportedCompressionType, kerr.UnsupportedVersion):
 		return unreadable(err, "the client speaks too old a version: see kgo.MaxVersions")
-	case isImpossible(err):
+	case errdefs.IsImpossible(err):
 		return unreadable(err, "the broker has to allow it")
 	case errors.As(err, &broker):
 		return nil

@@ -9,6 +9,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // inputPartition is one partition of an input, as one ownership reads it: where it begins, the events
@@ -21,20 +25,20 @@ type inputPartition struct {
 	topic   *inputTopic
 	id      int32
 	log     *slog.Logger
-	offsets tracker
+	offsets offsets.Tracker
 	located chan struct{}   // closed: kgo has fetched the committed offset
 	wake    chan<- struct{} // there is something to take
 	end     int64           // of the log, at the takeover
 
 	mu struct {
 		sync.Mutex
-		kgoAt  int64    // where kgo starts to consume by itself; noPosition: not known, or it has moved on
-		resume position // where the ownership begins
-		left   int64    // kgoAt, if the ownership begins elsewhere and nothing has come from there yet
+		kgoAt  int64            // where kgo starts to consume by itself; noPosition: not known, or it has moved on
+		resume offsets.Position // where the ownership begins
+		left   int64            // kgoAt, if the ownership begins elsewhere and nothing has come from there yet
 
 		active  bool  // between polls only
 		next    int64 // behind the last record that was read
-		batches []inBatch
+		batches []offsets.InBatch
 		records int
 		bytes   int
 		since   time.Time // since when there are some
@@ -46,23 +50,15 @@ type inputPartition struct {
 	}
 }
 
-type inBatch struct {
-	records []*kgo.Record
-	bytes   int
-}
-
 // maxWaiting is how many bytes of a partition's records wait for its handler before its
 // fetching is paused; it goes on at half of that. What kgo has fetched by then is thrown
 // away and fetched again, so a handler that is only a little behind must not come here:
 // it is several fetches of the default size (kgo.FetchMaxPartitionBytes).
 const maxWaiting = 16 << 20
 
-// recordSize is what a record takes besides its key, value and headers.
-const recordSize = 256
-
 func newInputPartition(topic *inputTopic, id int32, log *slog.Logger, wake chan<- struct{}) *inputPartition {
 	in := &inputPartition{topic: topic, id: id, log: log, located: make(chan struct{}), wake: wake}
-	in.mu.kgoAt, in.mu.left = noPosition, noPosition
+	in.mu.kgoAt, in.mu.left = offsets.NoPosition, offsets.NoPosition
 	return in
 }
 
@@ -83,7 +79,7 @@ func (in *inputPartition) locate(at int64) {
 func (in *inputPartition) unlocate() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.kgoAt = noPosition
+	in.mu.kgoAt = offsets.NoPosition
 }
 
 // isLocated reports whether kgo knows where to consume from.
@@ -99,12 +95,12 @@ func (in *inputPartition) isLocated() bool {
 // begin sets where the ownership resumes, once kgo is located. If the log does not have the position
 // any more where kgo has begun, nothing is lost by it: a group's offset can outlive the topic that it
 // was for.
-func (in *inputPartition) begin(resume position, log span) {
-	in.end = log.end
-	in.offsets.start(resume)
+func (in *inputPartition) begin(resume offsets.Position, log wire.Span) {
+	in.end = log.End
+	in.offsets.Start(resume)
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if in.mu.resume = resume; in.mu.kgoAt == resume.offset {
+	if in.mu.resume = resume; in.mu.kgoAt == resume.Offset {
 		return
 	}
 	in.mu.left = in.mu.kgoAt
@@ -119,7 +115,7 @@ func isLossAt(err error, position int64) bool {
 	return ok && loss.ConsumedTo == position
 }
 
-func (in *inputPartition) resume() position {
+func (in *inputPartition) resume() offsets.Position {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.mu.resume
@@ -127,11 +123,11 @@ func (in *inputPartition) resume() position {
 
 // start takes what is polled from now on, and reports whether kgo must be moved to where the
 // ownership begins.
-func (in *inputPartition) start() (at position, move bool) {
+func (in *inputPartition) start() (at offsets.Position, move bool) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.active, in.mu.next = true, in.mu.resume.offset
-	return in.mu.resume, in.mu.kgoAt != in.mu.resume.offset
+	in.mu.active, in.mu.next = true, in.mu.resume.Offset
+	return in.mu.resume, in.mu.kgoAt != in.mu.resume.Offset
 }
 
 // deliver is called by the poller. An error ends the reading, unless it may pass.
@@ -148,12 +144,12 @@ func (in *inputPartition) deliver(f kgo.FetchTopicPartition) {
 	switch {
 	case len(records) == 0:
 	case !in.mu.active:
-		in.mu.kgoAt = noPosition // somebody has resumed the partition: start has them read again
+		in.mu.kgoAt = offsets.NoPosition // somebody has resumed the partition: start has them read again
 	default:
-		in.mu.left, in.mu.trouble, in.mu.fault = noPosition, trouble{}, trouble{}
-		events, between := sift(records, &in.mu.next)
+		in.mu.left, in.mu.trouble, in.mu.fault = offsets.NoPosition, trouble{}, trouble{}
+		events, between := offsets.Sift(records, &in.mu.next)
 		if len(between) > 0 {
-			in.offsets.pass(between)
+			in.offsets.Pass(between)
 		}
 		in.put(events)
 	}
@@ -167,7 +163,7 @@ func (in *inputPartition) deliver(f kgo.FetchTopicPartition) {
 		in.mu.paused = true
 		in.topic.pause(in.id)
 	}
-	poke(in.wake)
+	wait.Poke(in.wake)
 }
 
 // failed decides about an error of a fetch. It is called with the lock.
@@ -196,15 +192,15 @@ func (in *inputPartition) suspend(why error, took time.Duration) {
 }
 
 // put is called with the lock.
-func (in *inputPartition) put(events inBatch) {
-	if len(events.records) == 0 {
+func (in *inputPartition) put(events offsets.InBatch) {
+	if len(events.Records) == 0 {
 		return
 	}
 	if in.mu.records == 0 {
 		in.mu.since = time.Now()
 	}
 	in.mu.batches = append(in.mu.batches, events)
-	in.mu.records, in.mu.bytes = in.mu.records+len(events.records), in.mu.bytes+events.bytes
+	in.mu.records, in.mu.bytes = in.mu.records+len(events.Records), in.mu.bytes+events.Bytes
 }
 
 // take returns the next events, or what ended the reading; neither if there is nothing yet.
@@ -234,16 +230,16 @@ func (in *inputPartition) takeAll() (all []*kgo.Record, position int64, err erro
 // next is called with the lock.
 func (in *inputPartition) next() []*kgo.Record {
 	next := in.mu.batches[0]
-	in.mu.batches[0] = inBatch{}
+	in.mu.batches[0] = offsets.InBatch{}
 	if in.mu.batches = in.mu.batches[1:]; len(in.mu.batches) == 0 {
 		in.mu.batches = nil
 	}
-	in.mu.records, in.mu.bytes = in.mu.records-len(next.records), in.mu.bytes-next.bytes
+	in.mu.records, in.mu.bytes = in.mu.records-len(next.Records), in.mu.bytes-next.Bytes
 	if in.mu.paused && in.mu.bytes <= maxWaiting/2 {
 		in.mu.paused = false
 		in.topic.resume(in.id)
 	}
-	return next.records
+	return next.Records
 }
 
 // backlog is how many records wait, and since when there are some.
@@ -264,30 +260,4 @@ func (in *inputPartition) drop() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.closed, in.mu.batches, in.mu.records, in.mu.bytes = true, nil, 0, 0
-}
-
-// sift removes the markers from polled records, in place, and returns the gaps between the
-// events. next is the position before these records, and is moved to the one after them.
-func sift(records []*kgo.Record, next *int64) (events inBatch, between gaps) {
-	at, kept, bytes := *next, 0, 0
-	for i, r := range records {
-		control := r.Attrs.IsControl()
-		if control {
-			between = between.add(gap{at, after(r)})
-		} else if r.Offset != at {
-			between = between.add(gap{at, position{r.Offset, r.LeaderEpoch}})
-		}
-		at = r.Offset + 1
-		if control {
-			continue
-		}
-		if kept != i {
-			records[kept] = r
-		}
-		kept++
-		bytes += len(r.Key) + len(r.Value) + headerSize(r.Headers)
-	}
-	clear(records[kept:])
-	*next = at
-	return inBatch{records[:kept], bytes + kept*recordSize}, between
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -42,7 +43,7 @@ func TestALossWhereNobodyReadsIsNone(t *testing.T) {
 				p.input.deliver(fetched(nil, loss(7)))
 			}
 			p.input.locate(7)
-			p.input.begin(position{offset: 6}, span{})
+			p.input.begin(offsets.Position{Offset: 6}, wire.Span{})
 			if told == "after" {
 				p.input.deliver(fetched(nil, loss(7)))
 			}
@@ -63,11 +64,11 @@ func TestALossWhereNobodyReadsIsNone(t *testing.T) {
 func TestWhatComesBeforeTheFirstFetchIsReadAgain(t *testing.T) {
 	withPartition(t, func(_ context.Context, p *Partition) {
 		p.input.locate(100)
-		p.input.begin(position{offset: 100}, span{})
+		p.input.begin(offsets.Position{Offset: 100}, wire.Span{})
 		p.input.deliver(fetched([]*kgo.Record{{Offset: 100}}, nil))
 		at, move := p.input.start()
 		require.True(t, move, "the client is behind the event")
-		require.EqualValues(t, 100, at.offset)
+		require.EqualValues(t, 100, at.Offset)
 	})
 }
 
@@ -77,7 +78,7 @@ func TestAnOwnershipBeginsWhereItShouldThoughTheClientWasMovedForTheLastOne(t *t
 		next := old.m.newPartition(0)
 		defer next.kill(ErrClosed)
 		next.input.locate(100)
-		next.input.begin(position{offset: 100}, span{})
+		next.input.begin(offsets.Position{Offset: 100}, wire.Span{})
 		old.m.assigned.assign(2, []int32{0}, func(int32) *Partition { return next })
 		old.m.poller.begin([]*Partition{old})
 		_, move := next.input.start()
@@ -91,7 +92,7 @@ func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 	withPartition(t, func(ctx context.Context, p *Partition) {
 		p.m.assigned.assign(1, []int32{0}, func(int32) *Partition { return p })
 		p.input.locate(1)
-		p.input.begin(position{offset: 1}, span{})
+		p.input.begin(offsets.Position{Offset: 1}, wire.Span{})
 		p.input.start()
 		part := func(p kgo.FetchPartition) kgo.Fetch {
 			return kgo.Fetch{Topics: []kgo.FetchTopic{{Topic: "in", Partitions: []kgo.FetchPartition{p}}}}
@@ -191,7 +192,7 @@ func TestNothingIsOpenWhereThereAreNoTransactions(t *testing.T) {
 	cfg := defaults()
 	cfg.snapshotTopic = "state"
 	in := offline(cfg, "in").newPartition(0).input
-	in.offsets.start(position{offset: 5})
+	in.offsets.Start(offsets.Position{Offset: 5})
 	in.topic.list = func(_ context.Context, _ string, _ int32, at int64, committed bool) (int64, int32, error) {
 		switch {
 		case at == wire.LogStart:

@@ -95,11 +95,11 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 	if meta, _ := format.ParseMetadata(facts.committed.Metadata); meta.First != "" {
 		return Inspection{}, fmt.Errorf("the snapshots count their events by another input: inspect them with that, %s", meta.First)
 	}
-	if facts.snapshots, err = readSpan(ctx, list, snapshots.Name, partition); err != nil {
+	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
 		return Inspection{}, err
 	}
 	r := newReading(i.Client, snapshots, partition, i.StallTimeout, slog.New(slog.DiscardHandler))
-	seen, err := r.scan(ctx, facts.snapshots.end)
+	seen, err := r.scan(ctx, facts.snapshots.End)
 	if err != nil {
 		return Inspection{}, err
 	}
@@ -112,11 +112,11 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 	}
 	// Once more, since the commit vouches for its transaction's marker, which a broker
 	// may have written after it answered: all that was open is over now.
-	if facts.snapshots, err = readSpan(ctx, list, snapshots.Name, partition); err != nil {
+	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
 		return Inspection{}, err
 	}
 	// After the snapshots: their sources were in the input log before them.
-	if facts.inputLog, err = readSpan(ctx, list, input.Name, partition); err != nil {
+	if facts.inputLog, err = wire.ReadSpan(ctx, list, input.Name, partition); err != nil {
 		return Inspection{}, err
 	}
 	facts.inputLog = cutBelow(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
@@ -145,7 +145,7 @@ func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts 
 		if in.committed, err = wire.StableOffset(ctx, i.Client, i.Group, wire.Topic{Name: name, ID: topic.ID}, facts.partition); err != nil {
 			return nil, err
 		}
-		if in.inputLog, err = readSpan(ctx, list, name, facts.partition); err != nil {
+		if in.inputLog, err = wire.ReadSpan(ctx, list, name, facts.partition); err != nil {
 			return nil, err
 		}
 		in.inputLog = cutBelow(ctx, i.Client, topic.Partitions[facts.partition], in.inputLog, in.committed)

@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // Lag is how far the input of an assigned partition is ahead of what is done, in offsets. Markers
@@ -68,7 +70,7 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 }
 
 func (in *inputPartition) lag(ctx context.Context, owned bool) (Lag, error) {
-	done := in.offsets.committable().offset // first: it may be at the end
+	done := in.offsets.Committable().Offset // first: it may be at the end
 	if !owned {
 		last, err := in.topic.committed.Latest(ctx, in.id)
 		if err != nil {
@@ -76,10 +78,10 @@ func (in *inputPartition) lag(ctx context.Context, owned bool) (Lag, error) {
 		}
 		done = last.Offset
 	}
-	b, err := readBounds(ctx, in.topic.list, in.topic.Name, in.id)
+	b, err := wire.ReadBounds(ctx, in.topic.list, in.topic.Name, in.id)
 	if err != nil {
 		return Lag{}, err
 	}
-	end := max(b.end, b.stable) // which are asked for at the same time, while the log grows
-	return Lag{Topic: in.topic.Name, Partition: in.id, Start: b.start, Done: done, Stable: b.stable, End: end}, nil
+	end := max(b.End, b.Stable) // which are asked for at the same time, while the log grows
+	return Lag{Topic: in.topic.Name, Partition: in.id, Start: b.Start, Done: done, Stable: b.Stable, End: end}, nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/address"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/placement"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 const maxAddress = 255
@@ -105,7 +106,7 @@ func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 			return err
 		}
 	}
-	return all, concurrently(asks...)
+	return all, wait.Concurrently(asks...)
 }
 
 func (m *Module) locate(ctx context.Context, id int32) (Location, error) {

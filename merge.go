@@ -10,7 +10,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/interleave"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // MergeHealth is the state of the timestamp merge of a partition with several inputs.
@@ -137,7 +139,7 @@ func (p *Partition) runMergeQuery(q interleave.Query) {
 	p.merge.mu.Lock()
 	p.merge.merger.Answer(q, answer, time.Now())
 	p.merge.mu.Unlock()
-	poke(p.wake)
+	wait.Poke(p.wake)
 }
 
 func (m *merge) describe(w interleave.Wait) MergeWaitInfo {
@@ -192,7 +194,7 @@ func (p *Partition) mergeHealth() *MergeHealth {
 func (p *Partition) mergeStall() error {
 	for _, w := range p.mergeWaits() {
 		if idle := time.Since(w.Progressed); idle >= inputPatience && (w.Reason != interleave.Transaction || w.Err != nil) {
-			return join(fmt.Errorf("persistence: merging the inputs: %v has been at offset %d for %v (waiting for: %s) and holds up the other inputs; check its leader and the network",
+			return errdefs.Join(fmt.Errorf("persistence: merging the inputs: %v has been at offset %d for %v (waiting for: %s) and holds up the other inputs; check its leader and the network",
 				p.merge.inputs[w.Input], w.Position, idle.Round(time.Second), mergeReasons[w.Reason]), w.Err)
 		}
 	}

@@ -6,6 +6,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/offsets"
 )
 
 // What Poll has taken from the inputs and not handed out yet waits for the handler, too.
@@ -14,8 +16,8 @@ func TestEventsThatWaitToBeMergedAreABacklog(t *testing.T) {
 	cfg.snapshotTopic, cfg.mergeWait = "state", 0
 	p := offline(cfg, "in", "more").newPartition(0)
 	at := func(second int64) *kgo.Record { return &kgo.Record{Timestamp: time.Unix(second, 0)} }
-	p.inputs[0].put(inBatch{records: []*kgo.Record{at(1), at(2)}})
-	p.inputs[1].put(inBatch{records: []*kgo.Record{at(3), at(4), at(5)}})
+	p.inputs[0].put(offsets.InBatch{Records: []*kgo.Record{at(1), at(2)}})
+	p.inputs[1].put(offsets.InBatch{Records: []*kgo.Record{at(3), at(4), at(5)}})
 	take := func() []*kgo.Record {
 		records, err := p.take(t.Context())
 		require.NoError(t, err)

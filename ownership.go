@@ -7,6 +7,9 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // Ownerships come and go in kgo's group callbacks, which the group waits for.
@@ -167,7 +170,7 @@ func (m *Module) own(p *Partition) {
 			p = m.takeoverFailed(p, err)
 			continue
 		}
-		unlessExited(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, errExited) })
+		wait.UnlessExited(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, wait.ErrExited) })
 		if _, refused := errors.AsType[*partitionRefusal](err); !refused {
 			m.handlerReturned(p, err)
 		} else if p.giveUpReason() == nil && m.refuse(p, err) {
@@ -256,16 +259,16 @@ func (p *Partition) awaitLoop(ctx context.Context) {
 
 // unflushed is what an ownership still has to do, if anything.
 func (p *Partition) unflushed() (u Unflushed, left bool) {
-	u = Unflushed{Topic: p.Topic(), Partition: p.id, Writes: p.unanswered(), Committable: noPosition}
+	u = Unflushed{Topic: p.Topic(), Partition: p.id, Writes: p.unanswered(), Committable: offsets.NoPosition}
 	select {
 	case <-p.handlerDone:
 	default:
 		u.HandlerRunning = true
 	}
 	for _, in := range p.inputs {
-		if in.offsets.dirty() && u.Committable == noPosition {
-			u.Topic, u.Committable = in.topic.Name, in.offsets.committable().offset
+		if in.offsets.Dirty() && u.Committable == offsets.NoPosition {
+			u.Topic, u.Committable = in.topic.Name, in.offsets.Committable().Offset
 		}
 	}
-	return u, u.HandlerRunning || u.Writes > 0 || u.Committable != noPosition
+	return u, u.HandlerRunning || u.Writes > 0 || u.Committable != offsets.NoPosition
 }

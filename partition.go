@@ -11,6 +11,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/producer"
 )
 
@@ -114,7 +115,7 @@ type Input struct {
 func (p *Partition) Inputs() []Input {
 	all := make([]Input, len(p.inputs))
 	for i, in := range p.inputs {
-		all[i] = Input{in.topic.Name, in.resume().offset}
+		all[i] = Input{in.topic.Name, in.resume().Offset}
 	}
 	return all
 }
@@ -144,7 +145,7 @@ func (p *Partition) Logger() *slog.Logger { return p.log }
 func (p *Partition) Revoked() <-chan struct{} { return p.takeoverCtx.Done() }
 
 // Resume returns the input offset that this ownership resumed from, in Topic.
-func (p *Partition) Resume() int64 { return p.input.resume().offset }
+func (p *Partition) Resume() int64 { return p.input.resume().Offset }
 
 // Write commits snapshots, all in one transaction together with the current
 // offset advance. It blocks until the transaction has committed, and then
@@ -240,7 +241,7 @@ func (p *Partition) Advance(r *kgo.Record) error {
 	if err := p.open(); err != nil {
 		return err
 	}
-	in.offsets.advance(after(r))
+	in.offsets.Advance(offsets.After(r))
 	p.moves()
 	return nil
 }
@@ -254,7 +255,7 @@ func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
 	if err != nil {
 		return fmt.Errorf("persistence: SetStreamTime: %w", err)
 	}
-	in.offsets.streamTime.Raise(r.Offset+1, t.UnixMilli())
+	in.offsets.StreamTime.Raise(r.Offset+1, t.UnixMilli())
 	return nil
 }
 
@@ -264,7 +265,7 @@ func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
 // topic that is not an input. It does not block.
 func (p *Partition) StreamTime(topic string) time.Time {
 	if in, err := p.inputOf(&kgo.Record{Topic: topic, Partition: p.id}); err == nil {
-		if millis := in.offsets.streamTime.At(in.offsets.committable().offset); millis > 0 {
+		if millis := in.offsets.StreamTime.At(in.offsets.Committable().Offset); millis > 0 {
 			return time.UnixMilli(millis)
 		}
 	}

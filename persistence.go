@@ -10,6 +10,9 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/memwatch"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // Handler is one ownership of one partition. It is called when the partition
@@ -198,7 +201,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	loops.Go(func() { m.poller.nudge(work) })
 	loops.Go(func() { m.commitLoop(work) })
 	loops.Go(func() { m.watchLoop(work) })
-	loops.Go(func() { m.memoryLoop(work) })
+	loops.Go(func() { memwatch.Run(work, m.cfg.logger) })
 	loops.Go(func() { m.shared.run(work) })
 	loops.Go(func() { m.outageLoop(work) })
 	loops.Go(func() { m.inspectionLoop(work) })
@@ -236,7 +239,7 @@ func (m *Module) hold(ctx context.Context) {
 
 // commitLoop has offsets committed that no write carries.
 func (m *Module) commitLoop(ctx context.Context) {
-	every(ctx, m.cfg.commitInterval, func() {
+	wait.Every(ctx, m.cfg.commitInterval, func() {
 		for _, p := range m.assigned.handles() {
 			if p.isOwned() {
 				p.commit.commitSoon()

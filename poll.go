@@ -9,6 +9,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/errdefs"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // poller is the goroutine that polls the consumer. Whatever moves the consumer's
@@ -84,7 +87,7 @@ func (l *poller) fetch(partitions []*inputPartition) {
 			if moves[topic] == nil {
 				moves[topic] = make(map[int32]kgo.EpochOffset)
 			}
-			moves[topic][p.id] = kgo.EpochOffset{Epoch: at.epoch, Offset: at.offset}
+			moves[topic][p.id] = kgo.EpochOffset{Epoch: at.Epoch, Offset: at.Offset}
 		}
 	}
 	if len(moves) > 0 {
@@ -116,7 +119,7 @@ const nudgeInterval = 250 * time.Millisecond
 // thousand takeovers). Resuming nothing tells it, and sends nothing where there is
 // nothing to fetch.
 func (l *poller) nudge(ctx context.Context) {
-	every(ctx, nudgeInterval, func() { l.client.ResumeFetchPartitions(nil) })
+	wait.Every(ctx, nudgeInterval, func() { l.client.ResumeFetchPartitions(nil) })
 }
 
 // dispatch hands fetched records, and errors of fetches, to their owner.
@@ -137,7 +140,7 @@ func (l *poller) dispatch(f kgo.FetchTopicPartition) {
 		if f.Err != nil && !kerr.IsRetriable(f.Err) { // those are told of every partition of the topic
 			l.cfg.logger.Warn("an error of a partition that is not owned", "topic", f.Topic, "partition", f.Partition, "error", f.Err)
 		}
-	case f.Err != nil && !in.isLocated() && (!kerr.IsRetriable(f.Err) || isAny(f.Err, kerr.UnknownTopicID, kerr.UnknownTopicOrPartition)):
+	case f.Err != nil && !in.isLocated() && (!kerr.IsRetriable(f.Err) || errdefs.IsAny(f.Err, kerr.UnknownTopicID, kerr.UnknownTopicOrPartition)):
 		// kgo asks for the committed offset once, when the partition is assigned, and
 		// consumes none for which it got an error until it joins the group anew. Other errors
 		// that may pass are of the metadata, which it asks for again.
@@ -195,7 +198,7 @@ func (l *poller) groupError(err error) {
 			return
 		}
 	}
-	if isImpossible(err) || isGroupFatal(err) {
+	if errdefs.IsImpossible(err) || errdefs.IsGroupFatal(err) {
 		l.fail(fmt.Errorf("persistence: group %s: %w", l.cfg.user.Group, err))
 		return
 	}

@@ -13,8 +13,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/kafkatool"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -27,7 +29,7 @@ type preflight struct {
 }
 
 func (p *preflight) run(ctx context.Context) error {
-	err := concurrently(func() error { return p.checkVersions(ctx) }, func() error { return p.checkTransactionTimeout(ctx) })
+	err := wait.Concurrently(func() error { return p.checkVersions(ctx) }, func() error { return p.checkTransactionTimeout(ctx) })
 	if err != nil {
 		return err
 	}
@@ -155,7 +157,7 @@ func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (ka
 		if err != nil || d.Err == nil && len(d.Partitions) > 0 {
 			return d, err
 		}
-		if !sleep(ctx, pause) {
+		if !wait.Sleep(ctx, pause) {
 			return d, fmt.Errorf("persistence: snapshot topic %s was created but is not known yet: %w", p.snapshot.Name, ctx.Err())
 		}
 	}
@@ -172,7 +174,7 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 		err = rc.Err
 	}
 	if err != nil {
-		if isAny(err, kerr.TopicAuthorizationFailed, kerr.ClusterAuthorizationFailed) {
+		if errdefs.IsAny(err, kerr.TopicAuthorizationFailed, kerr.ClusterAuthorizationFailed) {
 			p.cfg.logger.Warn("the snapshot topic's settings may not be read, so they are not checked: its cleanup.policy must be compact; allow DescribeConfigs on the topic",
 				"topic", name, "error", err)
 			return nil

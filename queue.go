@@ -7,6 +7,9 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // write is one caller's Write, Delete or Apply: committed as a whole or not at
@@ -14,8 +17,8 @@ import (
 type write struct {
 	snapshots []Snapshot
 	outputs   []*kgo.Record
-	events    []context.Context // besides the outputs'
-	through   []position        // of each input, with the offset noPosition if there is none; nil: there are none
+	events    []context.Context  // besides the outputs'
+	through   []offsets.Position // of each input, with the offset noPosition if there is none; nil: there are none
 	bytes     int
 	done      chan error // buffered, answered exactly once
 	since     time.Time  // when it was queued
@@ -52,7 +55,7 @@ type queue struct {
 
 func newQueue() *queue { return &queue{wake: make(chan struct{}, 1)} }
 
-func (q *queue) signal() { poke(q.wake) }
+func (q *queue) signal() { wait.Poke(q.wake) }
 
 // push adds a write, or says why it is refused.
 func (q *queue) push(w *write) error {
@@ -163,4 +166,36 @@ func batchSize(pending []*write, maxRecords, maxBytes int) int {
 		}
 	}
 	return len(pending)
+}
+
+// trackers is the committable offsets of all inputs of an ownership, the first one's first.
+type trackers []*offsets.Tracker
+
+// with is what is committable once a batch is committed.
+func (p trackers) with(batch []*write) []offsets.Position {
+	all := make([]offsets.Position, len(p))
+	for i, o := range p {
+		at := o.Committable()
+		for _, w := range batch {
+			if w.through != nil && w.through[i].Offset > at.Offset {
+				at = w.through[i]
+			}
+		}
+		all[i] = o.With(at)
+	}
+	return all
+}
+
+func (p trackers) settled(at []offsets.Position) {
+	for i, o := range p {
+		o.Settled(at[i])
+	}
+}
+
+func (p trackers) dirty() bool { return slices.ContainsFunc(p, (*offsets.Tracker).Dirty) }
+
+func (p trackers) forget() {
+	for _, o := range p {
+		o.Forget()
+	}
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -27,7 +28,7 @@ type takeoverFacts struct {
 	snapshotTopic string
 	snapshotID    string // as in commit metadata
 	partition     int32
-	snapshots     span
+	snapshots     wire.Span
 	scanned       *scan // the whole snapshot log; nil if it has not been read
 	tail          *scan // the snapshot log after the last commit; nil if it has not been read
 
@@ -40,7 +41,7 @@ type inputFacts struct {
 	input     string
 	inputID   string // as in commit metadata
 	committed wire.Commit
-	inputLog  span
+	inputLog  wire.Span
 }
 
 // inputs returns the facts of all inputs, the primary one first.
@@ -50,11 +51,11 @@ func (f *takeoverFacts) inputs() []inputFacts {
 
 // hasNoSnapshots reports whether the partition is known to hold no snapshot.
 func (f *takeoverFacts) hasNoSnapshots() bool {
-	return f.snapshots.empty() || f.scanned != nil && f.scanned.records == 0
+	return f.snapshots.Empty() || f.scanned != nil && f.scanned.records == 0
 }
 
 // isUnscanned reports whether there are snapshots that have not been read.
-func (f *takeoverFacts) isUnscanned() bool { return f.scanned == nil && !f.snapshots.empty() }
+func (f *takeoverFacts) isUnscanned() bool { return f.scanned == nil && !f.snapshots.Empty() }
 
 // inputCheck is one input's part of a reconciliation.
 type inputCheck struct {
@@ -76,8 +77,8 @@ func (f *takeoverFacts) checks() []*inputCheck {
 	for i, in := range f.inputs() {
 		c := &inputCheck{commit: in.committed, Agreement: Agreement{
 			Topic: in.input, SnapshotTopic: f.snapshotTopic, Partition: f.partition,
-			Committed: in.committed.Offset, Metadata: in.committed.Metadata, InputStart: in.inputLog.start, InputEnd: in.inputLog.end,
-			Start: f.snapshots.start, End: f.snapshots.end, VouchedEnd: noPosition, InputID: in.inputID, SnapshotsID: f.snapshotID,
+			Committed: in.committed.Offset, Metadata: in.committed.Metadata, InputStart: in.inputLog.Start, InputEnd: in.inputLog.End,
+			Start: f.snapshots.Start, End: f.snapshots.End, VouchedEnd: offsets.NoPosition, InputID: in.inputID, SnapshotsID: f.snapshotID,
 		}}
 		all = append(all, c)
 		stored := seen.ofInput(i, in.input)
@@ -126,9 +127,9 @@ type plan struct {
 	needTail    bool // set takeoverFacts.tail, read from tailFrom, and call reconcile again
 	tailFrom    int64
 	findings    []finding
-	resume      []position // of each input; noPosition: use the start policy
-	streamTimes []int64    // of each input at its resume offset
-	from        string     // the origin of the primary input's resume offset
+	resume      []offsets.Position // of each input; noPosition: use the start policy
+	streamTimes []int64            // of each input at its resume offset
+	from        string             // the origin of the primary input's resume offset
 	rebuild     bool
 	err         error // a *refusal if the member keeps serving its other partitions
 }
@@ -180,7 +181,7 @@ func reconcile(f takeoverFacts, choice func(Mismatch) Choice) plan {
 		r.chooseResume(c)
 	}
 	if pending := r.exposedToForeignSnapshots(); pending != nil {
-		if f.isUnscanned() && f.tail == nil && f.snapshots.end > primary.VouchedEnd {
+		if f.isUnscanned() && f.tail == nil && f.snapshots.End > primary.VouchedEnd {
 			return plan{needTail: true, tailFrom: primary.VouchedEnd}
 		}
 		if pending.Foreign > 0 {
@@ -220,7 +221,7 @@ func (r *reconciler) has(c Choice) bool {
 
 // checkCommit compares an input's commit with the input topic and the snapshots.
 func (r *reconciler) checkCommit(c *inputCheck) {
-	recreated := otherTopic(c.recordedID, c.InputID)
+	recreated := format.OtherTopic(c.recordedID, c.InputID)
 	if recreated && r.report(InputRecreated, c) != Accept && !c.ours {
 		return // the offsets belong to different topics and cannot be compared
 	}
@@ -237,7 +238,7 @@ func (r *reconciler) checkCommit(c *inputCheck) {
 	if c.Committed < 0 && (c.consumed || !r.hasNoSnapshots()) {
 		r.report(OffsetMissing, c)
 	}
-	if c.recordedID == "" && otherTopic(c.SourceID, c.InputID) && r.report(InputRecreated, c) != Accept {
+	if c.recordedID == "" && format.OtherTopic(c.SourceID, c.InputID) && r.report(InputRecreated, c) != Accept {
 		return
 	}
 	if c.Committed >= 0 && !r.stateless {
@@ -275,33 +276,33 @@ func (r *reconciler) checkSnapshotLog(c *inputCheck) {
 	case c.Start >= c.VouchedEnd && (r.hasNoSnapshots() || c.Committable != c.Committed):
 		// The recorded end is a lower bound, so the commit's own snapshots may lie above it.
 		r.report(SnapshotsEmptied, c)
-	case otherTopic(c.meta.Snapshots, c.SnapshotsID):
+	case format.OtherTopic(c.meta.Snapshots, c.SnapshotsID):
 		r.report(SnapshotsTruncated, c)
 	}
 }
 
 // chooseResume adds an input's resume offset to the plan and checks that the input log has it.
 func (r *reconciler) chooseResume(c *inputCheck) {
-	at, from, streamTime := position{c.commit.Offset, c.commit.Epoch}, fromCommit, c.streamTime
+	at, from, streamTime := offsets.Position{Offset: c.commit.Offset, Epoch: c.commit.Epoch}, fromCommit, c.streamTime
 	switch {
 	case c.rewind && c.Committable >= 0:
-		at, from = position{c.Committable, noEpoch}, fromSnapshots
+		at, from = offsets.Position{Offset: c.Committable, Epoch: wire.NoEpoch}, fromSnapshots
 	case c.rewind && !c.added && (c.ours || c.consumed || r.hasNoSnapshots()): // no snapshot accounts for any event
-		at, from = position{c.InputStart, noEpoch}, fromStart
+		at, from = offsets.Position{Offset: c.InputStart, Epoch: wire.NoEpoch}, fromStart
 	case c.Committed < 0:
-		at, from = position{noPosition, noEpoch}, fromPolicy
+		at, from = offsets.Position{Offset: offsets.NoPosition, Epoch: wire.NoEpoch}, fromPolicy
 	default:
 		streamTime = max(streamTime, c.meta.StreamTime)
 	}
 	resuming := *c
-	resuming.Committed = at.offset
+	resuming.Committed = at.Offset
 	switch {
-	case r.has(Rebuild) || at.offset < 0:
-	case at.offset < c.InputStart:
+	case r.has(Rebuild) || at.Offset < 0:
+	case at.Offset < c.InputStart:
 		if r.report(OffsetBelowInput, &resuming) == Accept {
-			at = position{c.InputStart, noEpoch}
+			at = offsets.Position{Offset: c.InputStart, Epoch: wire.NoEpoch}
 		}
-	case at.offset > c.InputEnd:
+	case at.Offset > c.InputEnd:
 		r.report(OffsetAboveInput, &resuming)
 	}
 	r.resume, r.streamTimes, r.from = append(r.resume, at), append(r.streamTimes, streamTime), cmp.Or(r.from, from)
@@ -317,7 +318,7 @@ func (r *reconciler) exposedToForeignSnapshots() *inputCheck {
 	movedAhead := slices.ContainsFunc(r.checks, (*inputCheck).isAhead)
 	for i, c := range r.checks {
 		setByOtherProgram := movedAhead && !c.ours && !c.rewind && c.Committed >= max(c.Committable, 0)
-		if !setByOtherProgram && max(r.resume[i].offset, c.InputStart) < c.InputEnd {
+		if !setByOtherProgram && max(r.resume[i].Offset, c.InputStart) < c.InputEnd {
 			return c
 		}
 	}
@@ -329,7 +330,7 @@ func (r *reconciler) finish() plan {
 	if r.has(Rebuild) {
 		r.rebuild, r.from, r.resume, r.streamTimes = true, fromStart, nil, make([]int64, len(r.checks))
 		for _, c := range r.checks {
-			r.resume = append(r.resume, position{c.InputStart, noEpoch})
+			r.resume = append(r.resume, offsets.Position{Offset: c.InputStart, Epoch: wire.NoEpoch})
 		}
 	}
 	if r.has(Fail) {
@@ -350,9 +351,6 @@ func (r *reconciler) join(c Choice) error {
 	}
 	return errors.Join(all...)
 }
-
-// otherTopic reports whether two topic IDs are both known and differ.
-func otherTopic(named, present string) bool { return named != "" && present != "" && named != present }
 
 // Values of TakeoverInfo.ResumeFrom.
 const (

@@ -12,7 +12,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -161,7 +164,7 @@ const (
 // snapshotsEnd is where the snapshot log ends at least, by the takeover and by what was written since.
 func (p *Partition) snapshotsEnd() int64 {
 	if p.commit == nil {
-		return noPosition
+		return offsets.NoPosition
 	}
 	return p.commit.end.Load()
 }
@@ -192,7 +195,7 @@ const maxRereads = 3
 // delivered. The row is then gone too, so counting the log's records again reveals it.
 func (r *recovery) runVerified(ctx context.Context, retention time.Duration, each func(*kgo.Record) error, forget func()) error {
 	for rereads := 0; ; rereads++ {
-		err := r.run(ctx, noPosition, each, forget)
+		err := r.run(ctx, offsets.NoPosition, each, forget)
 		if r.info.Restarts += rereads; err != nil || !r.sawGap || r.info.Took <= retention/2 {
 			return err
 		}
@@ -212,8 +215,8 @@ func (r *recovery) runVerified(ctx context.Context, retention time.Duration, eac
 
 // run reads up to target, or to the high watermark of now.
 func (r *recovery) run(ctx context.Context, target int64, each func(*kgo.Record) error, forget func()) (err error) {
-	r.began, r.epoch = time.Now(), noEpoch
-	r.info = RecoveryInfo{Topic: r.topic.Name, Partition: r.partition, Start: noPosition, Position: noPosition, Target: noPosition}
+	r.began, r.epoch = time.Now(), wire.NoEpoch
+	r.info = RecoveryInfo{Topic: r.topic.Name, Partition: r.partition, Start: offsets.NoPosition, Position: offsets.NoPosition, Target: offsets.NoPosition}
 	r.publish(nil)
 	captured := false
 	defer func() {
@@ -251,7 +254,7 @@ func (r *recovery) run(ctx context.Context, target int64, each func(*kgo.Record)
 	background.Go(func() { r.warnIfHeld(ctx) })
 	progress := time.NewTicker(progressInterval)
 	defer progress.Stop()
-	told := noPosition
+	told := offsets.NoPosition
 	for {
 		select {
 		case d := <-f.out:
@@ -339,41 +342,41 @@ func (r *recovery) capture(ctx context.Context, target int64) error {
 	clock := newStall(r.stallTimeout, time.Now())
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
 		bounded, cancel := clock.bound(ctx)
-		b, err := readBounds(bounded, r.list, r.topic.Name, r.partition)
-		if err == nil && b.end < known {
+		b, err := wire.ReadBounds(bounded, r.list, r.topic.Name, r.partition)
+		if err == nil && b.End < known {
 			if r.info.Target != known {
 				r.info.Target = known
-				r.log.Warn("the snapshot partition is said to end below what is known of it; asking again", "end", b.end, "target", known, "waits_at_most", r.stallTimeout)
+				r.log.Warn("the snapshot partition is said to end below what is known of it; asking again", "end", b.End, "target", known, "waits_at_most", r.stallTimeout)
 			}
-			err = r.whyShorter(bounded, b.end)
+			err = r.whyShorter(bounded, b.End)
 		}
 		cancel()
 		if err == nil {
-			if target == noPosition {
-				target = b.end
+			if target == offsets.NoPosition {
+				target = b.End
 			}
 			if r.newest > 0 {
-				b.start = max(b.start, target-r.newest)
+				b.Start = max(b.Start, target-r.newest)
 			}
-			r.info.Target, r.info.Position, r.info.Start, r.epoch, r.stable = target, b.start, b.start, b.epoch, b.stable
+			r.info.Target, r.info.Position, r.info.Start, r.epoch, r.stable = target, b.Start, b.Start, b.Epoch, b.Stable
 			return nil
 		}
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		if isImpossible(err) || errors.Is(err, cursor.ErrRecreated) {
+		if errdefs.IsImpossible(err) || errors.Is(err, cursor.ErrRecreated) {
 			return r.impossible(err)
 		}
 		if clock.left(time.Now()) <= 0 {
 			return r.stalled(ctx, clock, r.info.Position, b, err)
 		}
-		sleep(ctx, pause)
+		wait.Sleep(ctx, pause)
 	}
 }
 
 // whyShorter is the error of a log that is said to end below what is known of it.
 func (r *recovery) whyShorter(ctx context.Context, end int64) error {
-	if t, _, err := wire.Describe(ctx, r.cl, r.topic.Name, 1); err == nil && otherTopic(format.TopicID(t.TopicID), format.TopicID(r.topic.ID)) {
+	if t, _, err := wire.Describe(ctx, r.cl, r.topic.Name, 1); err == nil && format.OtherTopic(format.TopicID(t.TopicID), format.TopicID(r.topic.ID)) {
 		return cursor.ErrRecreated
 	}
 	return fmt.Errorf("the log is said to end at %d", end)
@@ -398,9 +401,9 @@ func (r *recovery) warnIfHeld(ctx context.Context) {
 
 // stalled makes the error of a recovery that stands still. seen are the bounds
 // that the last fetch told, if it was answered.
-func (r *recovery) stalled(ctx context.Context, clock *stall, position int64, seen bounds, cause error) error {
+func (r *recovery) stalled(ctx context.Context, clock *stall, position int64, seen wire.Bounds, cause error) error {
 	f := lookUp(ctx, r.cl, r.topic.Name, r.partition, r.info.Target, r.epoch)
-	if f.bounds.end < 0 && seen.end >= 0 {
+	if f.bounds.End < 0 && seen.End >= 0 {
 		f.bounds = seen
 		f.notes = append(f.notes, "the log's bounds now; they are as of the last fetch")
 		if f.unreachable != nil {

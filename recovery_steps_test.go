@@ -2,12 +2,12 @@ package persistence
 
 import (
 	"math/rand/v2"
-	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 func TestWhatAFetchMeansForARecovery(t *testing.T) {
@@ -41,18 +41,18 @@ func TestWhatOutOfRangeMeansForARecovery(t *testing.T) {
 	const position, target = 10, 20
 	for _, c := range []struct {
 		name string
-		b    span
+		b    wire.Span
 		want step
 	}{
-		{"records were deleted past the position", span{11, 20}, stepRestart},
-		{"records were deleted past the target", span{50, 50}, stepRestart},
-		{"the log was truncated below the target", span{0, 8}, stepCutOff},
-		{"the log was truncated between position and target", span{0, 15}, stepCutOff},
-		{"the log was emptied and recreated", span{0, 0}, stepCutOff},
-		{"the log is whole again", span{0, 20}, stepWait},
-		{"the log went on", span{10, 30}, stepWait},
-		{"the end is not known", span{0, -1}, stepWait},
-		{"nothing is known", span{-1, -1}, stepWait},
+		{"records were deleted past the position", wire.Span{Start: 11, End: 20}, stepRestart},
+		{"records were deleted past the target", wire.Span{Start: 50, End: 50}, stepRestart},
+		{"the log was truncated below the target", wire.Span{Start: 0, End: 8}, stepCutOff},
+		{"the log was truncated between position and target", wire.Span{Start: 0, End: 15}, stepCutOff},
+		{"the log was emptied and recreated", wire.Span{Start: 0, End: 0}, stepCutOff},
+		{"the log is whole again", wire.Span{Start: 0, End: 20}, stepWait},
+		{"the log went on", wire.Span{Start: 10, End: 30}, stepWait},
+		{"the end is not known", wire.Span{Start: 0, End: -1}, stepWait},
+		{"nothing is known", wire.Span{Start: -1, End: -1}, stepWait},
 	} {
 		t.Run(c.name, func(t *testing.T) { require.Equal(t, c.want, outOfRange(position, target, c.b)) })
 	}
@@ -81,79 +81,4 @@ func TestNoFetchEndsARecoveryBelowItsTarget(t *testing.T) {
 			t.Fatalf("%d %d %+v", position, target, b)
 		}
 	}
-}
-
-func TestTheCommittableOffsetNeverGoesBack(t *testing.T) {
-	var o tracker
-	o.start(position{10, 3})
-	require.Equal(t, position{10, 3}, o.committable(), "an ownership commits at least what it resumed from")
-	require.False(t, o.dirty(), "nothing is owed at the start")
-
-	o.advance(position{15, 4})
-	o.advance(position{12, 5})
-	o.advance(position{15, 6})
-	require.Equal(t, position{15, 4}, o.committable())
-	require.True(t, o.dirty())
-	at := o.committable()
-	require.Equal(t, position{15, 4}, at)
-
-	o.settled(position{12, 3})
-	require.True(t, o.dirty(), "what is committed is behind")
-	o.settled(position{15, 4})
-	require.False(t, o.dirty())
-	o.settled(position{11, 4})
-	require.False(t, o.dirty(), "a late answer changes nothing")
-
-	o.settled(position{40, 7})
-	require.Equal(t, position{40, 7}, o.committable(), "a batch's own offset was committed")
-	require.False(t, o.dirty())
-	o.advance(position{20, 7})
-	require.Equal(t, position{40, 7}, o.committable())
-}
-
-func TestWhatMayBeForgottenIsCommittedOnceMore(t *testing.T) {
-	var o tracker
-	o.start(position{10, 3})
-	o.advance(position{15, 4})
-	o.settled(position{15, 4})
-	require.False(t, o.dirty())
-	o.forget()
-	require.True(t, o.dirty())
-	require.Equal(t, position{15, 4}, o.committable())
-	o.settled(position{15, 4})
-	require.False(t, o.dirty())
-}
-
-func TestAnOwnershipMayStartAtZero(t *testing.T) {
-	var o tracker
-	o.start(position{0, -1})
-	require.False(t, o.dirty())
-	o.advance(position{offset: noPosition})
-	require.Equal(t, position{0, -1}, o.committable(), "no position is no advance")
-	o.advance(after(input(0)))
-	require.Equal(t, position{1, 7}, o.committable())
-}
-
-func TestOffsetsMayBeMovedByAnybodyAtOnce(t *testing.T) {
-	var o tracker
-	var wg sync.WaitGroup
-	for w := range int64(8) {
-		wg.Go(func() {
-			last := int64(-1)
-			for i := range int64(500) {
-				if w%2 == 0 {
-					o.advance(position{i*8 + w, 0})
-				} else {
-					o.settled(position{i*8 + w, 0})
-				}
-				at := o.committable().offset
-				if at < last {
-					t.Errorf("went back from %d to %d", last, at)
-				}
-				last = at
-			}
-		})
-	}
-	wg.Wait()
-	require.EqualValues(t, 499*8+7, o.committable().offset)
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/producer"
 )
 
@@ -135,4 +136,6 @@ func asTooLarge(err error) error {
 	return err
 }
 
-func isTooLarge(err error) bool { return isAny(err, kerr.MessageTooLarge, kerr.RecordListTooLarge) }
+func isTooLarge(err error) bool {
+	return errdefs.IsAny(err, kerr.MessageTooLarge, kerr.RecordListTooLarge)
+}

@@ -7,7 +7,11 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // What follows when a partition stays assigned without being owned: because its
@@ -29,7 +33,7 @@ var errOutage = fmt.Errorf("%w: the group coordinator was unreachable; the parti
 
 // outageLoop gives up all partitions during a long outage. It returns when ctx ends.
 func (m *Module) outageLoop(ctx context.Context) {
-	every(ctx, time.Second, func() {
+	wait.Every(ctx, time.Second, func() {
 		m.group.outageSince(time.Now()) // records an outage for writes that time out after it
 		if m.group.presumedLost() {
 			for _, p := range m.assigned.handles() {
@@ -61,7 +65,7 @@ func (m *Module) retakeAfterOutage(p *Partition) *Partition {
 	// The first response may say that the member was removed. kgo has acted on that by the second.
 	for range 2 {
 		for since := time.Now(); !m.group.lines.heardSince(since); {
-			if !m.assigned.keeps(p) || !sleep(m.ending, 100*time.Millisecond) {
+			if !m.assigned.keeps(p) || !wait.Sleep(m.ending, 100*time.Millisecond) {
 				return nil
 			}
 		}
@@ -113,7 +117,7 @@ func (m *Module) follow(p *Partition, tell func()) *Partition {
 		tell()
 		next := m.newPartition(id)
 		for _, in := range next.inputs {
-			in.locate(noPosition) // kgo's own fetch is long over, and its position is past what is committed
+			in.locate(offsets.NoPosition) // kgo's own fetch is long over, and its position is past what is committed
 		}
 		return next
 	})
@@ -135,7 +139,7 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 		// A membership that was refused is over, unless the group still answers it. One with an
 		// instance id may be over too: the group gives it to the next process of that name
 		// without a new generation.
-		if member.Generation == fenced && (member.InstanceID != nil || isOwnershipQuestion(p.giveUpReason())) {
+		if member.Generation == fenced && (member.InstanceID != nil || errdefs.IsOwnershipQuestion(p.giveUpReason())) {
 			known = known && m.group.lines.heardSince(at)
 		}
 		if known && m.isTurn(p, member.Generation, fenced) {
@@ -148,7 +152,7 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 // isTurn decides by the group's commit whether an assigned partition may be taken over after
 // a fence under a generation.
 func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
-	ctx, cancel := context.WithTimeout(m.ending, lookTimeout)
+	ctx, cancel := context.WithTimeout(m.ending, wire.LookTimeout)
 	defer cancel()
 	last, err := p.input.topic.committed.Latest(ctx, p.id)
 	if err != nil {
@@ -161,7 +165,7 @@ func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
 	his := cmp.Or(other.Generation, fenced)
 	// In one generation the group gives a partition to one member. If it is this one,
 	// the other did not know better, unless it is this one that the coordinator refuses.
-	return live > his || live == his && !isOwnershipQuestion(p.giveUpReason())
+	return live > his || live == his && !errdefs.IsOwnershipQuestion(p.giveUpReason())
 }
 
 // takeoverFailed ends an ownership that never began, and returns the next

@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
 )
 
 // scan is what the headers of all snapshots say that were read.
@@ -40,12 +41,12 @@ func (s *scan) ofInput(index int, topic string) storedInput {
 		if at, ok := byTopic[topic]; ok {
 			return at
 		}
-		return noPosition
+		return offsets.NoPosition
 	}
 	return storedInput{offset(s.further), offset(s.inputs.Sources), s.inputs.StreamTimes[topic], s.inputs.IDs[topic]}
 }
 
-var unscanned = scan{committable: noPosition, source: noPosition}
+var unscanned = scan{committable: offsets.NoPosition, source: offsets.NoPosition}
 
 // add takes a snapshot's headers in, and returns what they say of it.
 func (s *scan) add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {

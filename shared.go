@@ -15,6 +15,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -95,7 +97,7 @@ func (s *shared) expect(partitions int) {
 	defer s.mu.Unlock()
 	s.mu.crowd = max(s.mu.crowd, float64(partitions))
 	if partitions > 0 && s.mu.session == nil && s.choice.applies(s.mu.crowd, 0) {
-		poke(s.wake)
+		wait.Poke(s.wake)
 	}
 }
 
@@ -106,7 +108,7 @@ func (s *shared) wanted(partition int32, batch []*write) bool {
 	s.mu.crowd += (float64(s.mu.busy) - s.mu.crowd) / 32
 	wanted := s.choice.applies(s.mu.crowd, countBytes(batch))
 	if wanted && s.mu.session == nil {
-		poke(s.wake)
+		wait.Poke(s.wake)
 	}
 	if until, apart := s.mu.apart[partition]; apart {
 		if time.Now().Before(until) {
@@ -138,7 +140,7 @@ func (s *shared) turn(ctx context.Context) {
 // arrived is called with the lock.
 func (s *shared) arrived() {
 	if s.mu.ready+len(s.mu.waiting) >= s.mu.enough {
-		poke(s.wake)
+		wait.Poke(s.wake)
 	}
 }
 
@@ -223,7 +225,7 @@ func (s *shared) run(ctx context.Context) {
 // of the next transaction.
 func (s *shared) gather(ctx context.Context) []*share {
 	if s.linger > 0 {
-		sleep(ctx, s.linger)
+		wait.Sleep(ctx, s.linger)
 	} else {
 		s.await(ctx, s.pace.shares, s.pace.pause())
 	}
@@ -241,7 +243,7 @@ func (s *shared) gather(ctx context.Context) []*share {
 	}
 	shares := s.mu.waiting[:n:n]
 	if s.mu.waiting = s.mu.waiting[n:]; len(s.mu.waiting)+s.mu.ready > 0 {
-		poke(s.wake)
+		wait.Poke(s.wake)
 	}
 	return shares
 }
@@ -310,10 +312,10 @@ func (s *shared) begin(ctx context.Context) {
 			return
 		}
 		s.log.Warn("shared transactions cannot begin; the partitions go on alone", "error", err)
-		if isImpossible(err) {
+		if errdefs.IsImpossible(err) {
 			pause = time.Minute
 		}
-		if !sleep(ctx, pause) {
+		if !wait.Sleep(ctx, pause) {
 			return
 		}
 	}
@@ -350,7 +352,7 @@ func (s *shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 		return
 	}
 	err := se.producer.CommitOffsets(ctx, member, byInput)
-	if isOwnershipQuestion(err) {
+	if errdefs.IsOwnershipQuestion(err) {
 		// A try before may have been accepted whose reply was lost. The next shares must not commit that.
 		failed := se.producer.Abort(ctx)
 		if se.producer.Doubtful() { // the request may come a second time, to the next transaction
@@ -421,7 +423,7 @@ func (s *shared) renew(ctx context.Context, se *session, why error) {
 	s.over()
 	se.producer.Close()
 	if se.producer.Ordered() {
-		poke(s.wake)
+		wait.Poke(s.wake)
 		return
 	}
 	// Also if the transaction was given up for the sake of one share.

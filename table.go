@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"reflect"
 	"slices"
 	"time"
 
@@ -71,7 +70,7 @@ func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
 	if t.Topic == "" || t.Each == nil || t.Forget == nil || t.StallTimeout < 0 {
 		return fmt.Errorf("persistence: Table: Topic, Each and Forget are required, and no StallTimeout below 0; they are %q, %t, %t and %v", t.Topic, t.Each != nil, t.Forget != nil, t.StallTimeout)
 	}
-	cl, err := newTableClient(kafka)
+	cl, err := kafkaopts.NewTableClient(kafka)
 	if err != nil {
 		return fmt.Errorf("persistence: table %s: %w", t.Topic, err)
 	}
@@ -87,47 +86,9 @@ func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
 	if s, ok := errors.AsType[*follow.StalledError](err); ok {
 		r := newReading(cl, wire.Topic{Name: t.Topic}, s.Partition, timeout, log)
 		r.info.Target, r.epoch = s.Target, s.LeaderEpoch
-		err = r.stalled(ctx, newStall(timeout, s.Since), s.Position, noBounds, s.Cause)
+		err = r.stalled(ctx, newStall(timeout, s.Since), s.Position, wire.NoBounds, s.Cause)
 	}
 	return fmt.Errorf("persistence: table %s: %w", t.Topic, err)
-}
-
-// newTableClient returns a client that joins no group and consumes nothing by itself.
-func newTableClient(kafka []kgo.Opt) (*kgo.Client, error) {
-	opts := slices.DeleteFunc(slices.Clone(kafka), func(o kgo.Opt) bool { return ofGroup(reflect.ValueOf(o)) || ofPatterns(o) })
-	// A cursor sends some fetches in an older version.
-	return kgo.NewClient(append(opts, kgo.ConsumeTopics(), kgo.ConsumePartitions(nil), kgo.DisableClientMetrics(), kgo.MinVersions(nil))...)
-}
-
-// ofGroup reports whether an option is one of kgo's for groups, also where a type of the user's embeds it.
-func ofGroup(o reflect.Value) bool {
-	switch {
-	case !o.IsValid():
-		return false
-	case o.Type().Implements(reflect.TypeFor[kgo.GroupOpt]()):
-		return true
-	case o.Kind() == reflect.Interface || o.Kind() == reflect.Pointer:
-		return ofGroup(o.Elem())
-	case o.Kind() != reflect.Struct:
-		return false
-	}
-	for i := range o.Type().NumField() {
-		if o.Type().Field(i).Anonymous && ofGroup(o.Field(i)) {
-			return true
-		}
-	}
-	return false
-}
-
-// ofPatterns reports whether an option is about topics that are named by patterns. A client that consumes such takes no
-// partitions that it is asked to.
-func ofPatterns(o kgo.Opt) bool {
-	cl, err := kafkaopts.Ask([]kgo.Opt{o})
-	if err != nil { // as with kgo.ConsumeExcludeTopics alone
-		_, err = kafkaopts.Ask([]kgo.Opt{kgo.ConsumeRegex(), o})
-		return err == nil
-	}
-	return cl.OptValue(kgo.ConsumeRegex) == true
 }
 
 // tableSink adapts a Table's functions to follow.Sink.

@@ -10,7 +10,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -52,9 +55,9 @@ func (p *Partition) takeOver() error {
 		return err
 	}
 	info := TakeoverInfo{Topic: p.Topic(), Partition: p.id, Generation: p.m.group.member().Generation,
-		Resume: p.Resume(), ResumeFrom: plan.from, HighWatermark: facts.snapshots.end, Took: time.Since(t.began)}
+		Resume: p.Resume(), ResumeFrom: plan.from, HighWatermark: facts.snapshots.End, Took: time.Since(t.began)}
 	p.log.Info("partition taken over", "generation", info.Generation, "resume", info.Resume, "from", plan.from,
-		"snapshot_end", facts.snapshots.end, "took", info.Took)
+		"snapshot_end", facts.snapshots.End, "took", info.Took)
 	p.m.cfg.trace.TakenOver(info)
 	return nil
 }
@@ -143,9 +146,9 @@ func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 		// Not under the takeover's deadline: reading has its own.
 		reading := t.newRecovery()
 		if decided.needTail {
-			reading.newest = facts.snapshots.end - decided.tailFrom
+			reading.newest = facts.snapshots.End - decided.tailFrom
 		}
-		seen, err := reading.scan(t.takeoverCtx, facts.snapshots.end)
+		seen, err := reading.scan(t.takeoverCtx, facts.snapshots.End)
 		if err != nil {
 			return plan{}, err
 		}
@@ -172,7 +175,7 @@ func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 		return plan{}, decided.err
 	}
 	if decided.rebuild && !t.m.cfg.stateless {
-		keys, err := t.newRecovery().knownKeys(t.takeoverCtx, facts.snapshots.end)
+		keys, err := t.newRecovery().knownKeys(t.takeoverCtx, facts.snapshots.End)
 		if err != nil {
 			return plan{}, err
 		}
@@ -200,15 +203,15 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 		if err := t.beginAt(ctx, t.inputs[i], plan.resume[i], facts.inputLog); err != nil {
 			return err
 		}
-		t.inputs[i].offsets.streamTime.Raise(0, plan.streamTimes[i])
+		t.inputs[i].offsets.StreamTime.Raise(0, plan.streamTimes[i])
 		inputOffsets = append(inputOffsets, &t.inputs[i].offsets)
 	}
-	end := facts.snapshots.end
+	end := facts.snapshots.End
 	if m.cfg.stateless {
 		end = format.Unknown
 	}
 	t.commit = &groupCommit{
-		topic: t.Topic(), partition: t.id, snapshots: m.topics.snapshot.Name, snapshotID: facts.snapshotID, start: facts.snapshots.start,
+		topic: t.Topic(), partition: t.id, snapshots: m.topics.snapshot.Name, snapshotID: facts.snapshotID, start: facts.snapshots.Start,
 		maxWrites: m.cfg.maxWrites, maxBytes: m.cfg.maxBytes,
 		patience: m.cfg.txnTimeout, fenceWait: ownershipWait(m.cfg.user.HeartbeatInterval, m.group.serverSide()),
 		linger: m.cfg.linger, broker: t.broker(), shared: m.shared, queue: t.queue, offsets: inputOffsets, trace: &m.cfg.trace, log: t.log,
@@ -231,11 +234,11 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 func newOwner() string { return strconv.FormatUint(rand.Uint64(), 36) }
 
 // beginAt has an input begin where the plan says, or else the start policy.
-func (t *takeover) beginAt(ctx context.Context, in *inputPartition, resume position, log span) error {
-	if resume.offset < 0 {
+func (t *takeover) beginAt(ctx context.Context, in *inputPartition, resume offsets.Position, log wire.Span) error {
+	if resume.Offset < 0 {
 		err := t.rideOut(ctx, "resolving the start offset", func() error {
 			at, err := t.startOffset(ctx, in, log)
-			resume = position{at, noEpoch}
+			resume = offsets.Position{Offset: at, Epoch: wire.NoEpoch}
 			return err
 		})
 		if err != nil {
@@ -254,13 +257,13 @@ func (t *takeover) beginAt(ctx context.Context, in *inputPartition, resume posit
 
 // startOffset resolves the user's start policy to a number that the log has. As with kgo, that is the nearest one to
 // an exact offset.
-func (t *takeover) startOffset(ctx context.Context, in *inputPartition, log span) (int64, error) {
+func (t *takeover) startOffset(ctx context.Context, in *inputPartition, log wire.Span) (int64, error) {
 	policy := t.m.cfg.user.Start
 	switch {
 	case policy.Exact >= 0:
-		return min(max(policy.Exact, log.start), log.end), nil
+		return min(max(policy.Exact, log.Start), log.End), nil
 	case policy.Timestamp == wire.LogStart:
-		return log.start, nil
+		return log.Start, nil
 	}
 	return in.topic.at(ctx, in.id, policy.Timestamp)
 }
@@ -285,7 +288,7 @@ func (p *Partition) wipe() error {
 		}
 		tombstones := make([]Snapshot, n)
 		for i := range tombstones {
-			tombstones[i] = Snapshot{Key: keys[i], SourceOffset: noPosition, rebuild: true, partial: n < len(keys)}
+			tombstones[i] = Snapshot{Key: keys[i], SourceOffset: offsets.NoPosition, rebuild: true, partial: n < len(keys)}
 		}
 		began := time.Now()
 		if err := p.Apply(p.handlerCtx, Batch{Snapshots: tombstones}); err != nil {
@@ -320,11 +323,11 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *scan) error {
 	defer cancel()
 	for i, in := range p.inputs {
 		stored := seen.ofInput(i, in.topic.Name)
-		in.offsets.streamTime.Raise(0, stored.streamTime)
+		in.offsets.StreamTime.Raise(0, stored.streamTime)
 		if !isSourceAbove(stored.source, in.end) {
 			continue
 		}
-		var log span // may have grown since the takeover
+		var log wire.Span // may have grown since the takeover
 		err := p.rideOut(ctx, "looking up the input log", func() (err error) {
 			log, err = in.topic.log(ctx, p.id)
 			return err
@@ -332,12 +335,12 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *scan) error {
 		if err != nil {
 			return err
 		}
-		if !isSourceAbove(stored.source, log.end) {
+		if !isSourceAbove(stored.source, log.End) {
 			continue
 		}
 		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.topic.Name, SnapshotTopic: p.m.topics.snapshot.Name, Partition: p.id,
-			InputStart: log.start, InputEnd: log.end, Source: stored.source,
-			Committed: in.resume().offset, Start: noPosition, End: noPosition, VouchedEnd: noPosition, Committable: noPosition}}
+			InputStart: log.Start, InputEnd: log.End, Source: stored.source,
+			Committed: in.resume().Offset, Start: offsets.NoPosition, End: offsets.NoPosition, VouchedEnd: offsets.NoPosition, Committable: offsets.NoPosition}}
 		c := p.m.cfg.choice(SourceAboveInput)
 		if p.reportMismatch(e, c); c == Fail {
 			return e
@@ -348,22 +351,22 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *scan) error {
 
 // rideOut tries again what fails for reasons that may pass.
 func (p *Partition) rideOut(ctx context.Context, what string, try func() error) error {
-	var said answers
+	var said errdefs.Answers
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
-		err := said.explain(try())
+		err := said.Explain(try())
 		switch {
 		case err == nil:
 			return nil
 		case ctx.Err() != nil:
-			err = join(context.Cause(ctx), err)
+			err = errdefs.Join(context.Cause(ctx), err)
 		case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
 			return err
 		case errors.Is(err, kerr.UnknownTopicID) && p.m.topics.isRecreated(ctx):
 			// Not only a broker that has not heard of the topic yet.
 			err = fmt.Errorf("an input topic was deleted and created again under the running member: %w", err)
-		case !isImpossible(err):
+		case !errdefs.IsImpossible(err):
 			p.log.Warn("takeover: "+what+" failed; trying again", "error", err)
-			sleep(ctx, pause)
+			wait.Sleep(ctx, pause)
 			continue
 		}
 		if err := p.giveUpReason(); err != nil {

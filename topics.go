@@ -13,7 +13,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -123,7 +125,7 @@ func (t *topicSet) describe(ctx context.Context, topic string) (kadm.TopicDetail
 		if unknown {
 			patience = min(patience, 500*time.Millisecond)
 		}
-		if d.Err == nil || isImpossible(d.Err) || isAny(d.Err, kerr.InvalidTopicException) || time.Since(began) >= patience || !sleep(ctx, pause) {
+		if d.Err == nil || errdefs.IsImpossible(d.Err) || errdefs.IsAny(d.Err, kerr.InvalidTopicException) || time.Since(began) >= patience || !wait.Sleep(ctx, pause) {
 			return d, nil
 		}
 		if !unknown {
@@ -183,9 +185,9 @@ func evenOut(input, snapshots int) string {
 func (t *topicSet) lookUpFacts(ctx context.Context, partition int32, committed wire.Commit) (takeoverFacts, error) {
 	f := takeoverFacts{stateless: t.cfg.stateless, snapshotTopic: t.snapshot.Name, partition: partition,
 		inputFacts: inputFacts{input: t.input().Name, inputID: format.TopicID(t.input().ID), committed: committed}, snapshotID: format.TopicID(t.snapshot.ID)}
-	err := concurrently(func() (err error) {
+	err := wait.Concurrently(func() (err error) {
 		if !t.cfg.stateless {
-			f.snapshots, err = readSpan(ctx, t.list, t.snapshot.Name, partition)
+			f.snapshots, err = wire.ReadSpan(ctx, t.list, t.snapshot.Name, partition)
 		}
 		return err
 	}, func() (err error) {

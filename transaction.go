@@ -14,8 +14,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -27,12 +30,12 @@ type attempt struct {
 	verdict    verdict
 	generation int32
 	name       string
-	by         *session    // whose transaction it was; nil: the partition's own
-	session    *session    // that the partition takes part in if it committed
-	named      string      // the shared id that its commit names
-	pos        []position  // of each input
-	end        int64       // of the snapshot partition's records if it committed
-	witness    *kgo.Record // the last snapshot that it produced, or output if there was none
+	by         *session           // whose transaction it was; nil: the partition's own
+	session    *session           // that the partition takes part in if it committed
+	named      string             // the shared id that its commit names
+	pos        []offsets.Position // of each input
+	end        int64              // of the snapshot partition's records if it committed
+	witness    *kgo.Record        // the last snapshot that it produced, or output if there was none
 	survived   *FenceInfo
 	err        error
 	refused    map[*write]error // that can never be made; one at least, with the verdict refused
@@ -99,7 +102,7 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 		// The offset alone.
 	} else if errs := by.produce(bounded, made.make, g.singly); len(errs) > 0 {
 		// A fence comes first: who has it looks who committed last before he takes the epoch back.
-		fail(stageProduce, errs[max(0, slices.IndexFunc(errs, isProducerFenced))])
+		fail(stageProduce, errs[max(0, slices.IndexFunc(errs, errdefs.IsProducerFenced))])
 		g.singly = slices.ContainsFunc(errs, func(err error) bool { return errors.Is(err, producer.ErrSomeRefused) })
 		// What can never be written counts more than what may pass.
 		if a.refused = made.blame(errs); len(a.refused) > 0 {
@@ -131,28 +134,28 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 }
 
 // commits are the offsets of all inputs. The first one's has the metadata by which owners know each other.
-func (g *groupCommit) commits(at []position, named format.Metadata) []wire.Commit {
+func (g *groupCommit) commits(at []offsets.Position, named format.Metadata) []wire.Commit {
 	all := make([]wire.Commit, len(at))
 	for i, pos := range at {
-		all[i] = wire.Commit{Offset: pos.offset, Epoch: pos.epoch}
+		all[i] = wire.Commit{Offset: pos.Offset, Epoch: pos.Epoch}
 	}
-	named.StreamTime = g.offsets[0].streamTime.At(at[0].offset)
+	named.StreamTime = g.offsets[0].StreamTime.At(at[0].Offset)
 	all[0].Metadata = named.String()
 	for i, in := range g.further {
-		all[i+1].Metadata = named.ForSecondary(g.topic, format.TopicID(in.ID), g.offsets[i+1].streamTime.At(at[i+1].offset)).String()
+		all[i+1].Metadata = named.ForSecondary(g.topic, format.TopicID(in.ID), g.offsets[i+1].StreamTime.At(at[i+1].Offset)).String()
 	}
 	return all
 }
 
 // appendProgress adds the headers that only the last snapshot of a transaction has: the committed
 // offset, topic ID and stream time of each input.
-func (g *groupCommit) appendProgress(hs []kgo.RecordHeader, at []position) []kgo.RecordHeader {
-	hs = format.AppendLast(hs, at[0].offset, g.inputID)
-	hs = format.AppendStreamTime(hs, format.Primary, g.offsets[0].streamTime.At(at[0].offset))
+func (g *groupCommit) appendProgress(hs []kgo.RecordHeader, at []offsets.Position) []kgo.RecordHeader {
+	hs = format.AppendLast(hs, at[0].Offset, g.inputID)
+	hs = format.AppendStreamTime(hs, format.Primary, g.offsets[0].StreamTime.At(at[0].Offset))
 	for i, in := range g.further {
-		hs = format.AppendInput(hs, in.Name, at[i+1].offset)
+		hs = format.AppendInput(hs, in.Name, at[i+1].Offset)
 		hs = format.AppendInputID(hs, in.Name, format.TopicID(in.ID))
-		hs = format.AppendStreamTime(hs, in.Name, g.offsets[i+1].streamTime.At(at[i+1].offset))
+		hs = format.AppendStreamTime(hs, in.Name, g.offsets[i+1].StreamTime.At(at[i+1].Offset))
 	}
 	return hs
 }
@@ -296,7 +299,7 @@ func (g *groupCommit) gated(ctx context.Context, a *attempt, member wire.Member,
 			continue
 		}
 		if reason := g.broker.open(); reason != nil || how == closed {
-			return unlanded, join(g.why(ctx), err)
+			return unlanded, errdefs.Join(g.why(ctx), err)
 		}
 		info.Err = fmt.Errorf("%w: generation %d was refused and no newer one came within %v: %w", ErrFenced, info.Refused, info.Waited.Round(time.Millisecond), err)
 		return askOwnership, g.fenced(info)
@@ -360,7 +363,7 @@ func (g *groupCommit) vouched(end int64) int64 {
 func (g *groupCommit) settle(ctx context.Context, a attempt, deadline time.Time) attempt {
 	lost := a.err
 	unknown := func(err error) attempt {
-		a.verdict, a.err = unsettled, fmt.Errorf("%w: %w", ErrUnknownOutcome, join(err, lost))
+		a.verdict, a.err = unsettled, fmt.Errorf("%w: %w", ErrUnknownOutcome, errdefs.Join(err, lost))
 		return a
 	}
 	ctx, cancel := context.WithDeadline(ctx, deadline)
@@ -373,7 +376,7 @@ func (g *groupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 			return unknown(err)
 		}
 		last, err := g.broker.lastCommit(ctx)
-		if errors.Is(err, kerr.UnstableOffsetCommit) && g.needsRenew != nil && !isProducerFenced(lost) {
+		if errors.Is(err, kerr.UnstableOffsetCommit) && g.needsRenew != nil && !errdefs.IsProducerFenced(lost) {
 			// Not once the producer is a new one, or somebody else has the
 			// epoch: then it is another's that is pending, and it will be over
 			// soon.
@@ -383,7 +386,7 @@ func (g *groupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 		}
 		if err != nil {
 			g.log.Warn("a transaction's outcome is not settled yet", "error", err)
-			sleep(ctx, pause)
+			wait.Sleep(ctx, pause)
 			continue
 		}
 		m, _ := format.ParseMetadata(last.Metadata)
@@ -400,11 +403,11 @@ func (g *groupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 		}
 		// The metadata cannot tell. The log can, unless it was compacted.
 		switch fate, err := g.broker.fate(ctx, a.witness); {
-		case isImpossible(err), errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange): // of an output: no right to read it, or deleted
+		case errdefs.IsImpossible(err), errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange): // of an output: no right to read it, or deleted
 			return unknown(err)
 		case err != nil || fate == cursor.Open:
 			g.log.Warn("a transaction's outcome is not settled yet", "error", err)
-			sleep(ctx, pause)
+			wait.Sleep(ctx, pause)
 		case fate == cursor.Committed:
 			return g.didCommit(a)
 		case fate == cursor.Aborted:
@@ -434,7 +437,7 @@ func (g *groupCommit) didCommit(a attempt) attempt {
 func (g *groupCommit) didNotCommit(a attempt) attempt {
 	a.tell(g.log, "the reply to a commit was lost; it did not commit and is tried again")
 	a.verdict = unlanded
-	if isProducerFenced(a.err) {
+	if errdefs.IsProducerFenced(a.err) {
 		a.verdict = producerGone
 	}
 	return a
@@ -463,10 +466,10 @@ func (g *groupCommit) ready(ctx context.Context, deadline time.Time) (a attempt)
 	}
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	if isProducerFenced(g.needsRenew) {
+	if errdefs.IsProducerFenced(g.needsRenew) {
 		a.generation = g.broker.member().Generation
 		if a.verdict, a.err = g.giveWay(ctx, a.generation); a.verdict == askOwnership {
-			a.err = join(a.err, g.needsRenew)
+			a.err = errdefs.Join(a.err, g.needsRenew)
 			return a
 		}
 	}
@@ -483,7 +486,7 @@ func (g *groupCommit) ready(ctx context.Context, deadline time.Time) (a attempt)
 func (g *groupCommit) giveWay(ctx context.Context, generation int32) (verdict, error) {
 	for until := time.Now().Add(g.fenceWait); ; {
 		v, err := g.look(ctx, generation)
-		if v == askOwnership || !g.begun || g.broker.knowsAssignment() || g.broker.open() != nil || !time.Now().Before(until) || !sleep(ctx, 5*time.Millisecond) {
+		if v == askOwnership || !g.begun || g.broker.knowsAssignment() || g.broker.open() != nil || !time.Now().Before(until) || !wait.Sleep(ctx, 5*time.Millisecond) {
 			return v, err
 		}
 	}
@@ -510,7 +513,7 @@ func (g *groupCommit) lastOfAll(ctx context.Context) (wire.Commit, error) {
 		if !errors.Is(err, kerr.UnstableOffsetCommit) {
 			return last, err
 		}
-		if !sleep(ctx, 5*time.Millisecond) {
+		if !wait.Sleep(ctx, 5*time.Millisecond) {
 			break
 		}
 	}
@@ -539,7 +542,7 @@ func (g *groupCommit) disowned(ctx context.Context) (verdict, error) {
 		return a
 	}
 	a := ask(g.fenceWait / 10)
-	if a.verdict != askOwnership && isOwnershipQuestion(a.err) {
+	if a.verdict != askOwnership && errdefs.IsOwnershipQuestion(a.err) {
 		a = ask(2 * g.fenceWait)
 	}
 	if a.verdict == askOwnership {
@@ -569,7 +572,7 @@ type outgoing struct {
 	g           *groupCommit
 	batch       []*write
 	snapshots   int // in it
-	committable []position
+	committable []offsets.Position
 	last        *kgo.Record // snapshot that was made, or output if there is none
 }
 

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // A handler that is stuck, in a deadlock or a call that never returns, would keep
@@ -96,7 +98,7 @@ func (s signs) stuck(now time.Time) time.Duration {
 	if s.records == 0 || s.waits {
 		return 0
 	}
-	return now.Sub(later(s.last, s.waiting))
+	return now.Sub(wait.Later(s.last, s.waiting))
 }
 
 // moves notes a sign of progress.
@@ -116,7 +118,7 @@ func (m *Module) watchLoop(ctx context.Context) {
 	if m.cfg.handlerTimeout == 0 {
 		return
 	}
-	every(ctx, m.cfg.handlerTimeout/4, func() {
+	wait.Every(ctx, m.cfg.handlerTimeout/4, func() {
 		for _, p := range m.assigned.handles() {
 			if p.giveUpReason() == nil {
 				m.watch(p, p.signs(), time.Now())

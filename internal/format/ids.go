@@ -34,3 +34,6 @@ func ParseTransactionalID(prefix, id string) (partition int32, ok bool) {
 	n, err := strconv.ParseInt(of, 10, 32)
 	return int32(n), err == nil && n >= 0
 }
+
+// OtherTopic reports whether two topic IDs are both known and differ.
+func OtherTopic(named, present string) bool { return named != "" && present != "" && named != present }

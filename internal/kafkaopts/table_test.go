@@ -1,4 +1,4 @@
-package persistence
+package kafkaopts_test
 
 import (
 	"testing"
@@ -24,7 +24,7 @@ func TestATableTakesAllOptionsOfAModule(t *testing.T) {
 				for _, one := range kgosamples.Given()[o.Name] {
 					opts = append(opts, one, named{one}, &named{one})
 				}
-				cl, err := newTableClient(opts)
+				cl, err := kafkaopts.NewTableClient(opts)
 				require.NoError(t, err)
 				defer cl.Close()
 				groupID, _ := cl.GroupMetadata()

@@ -1,4 +1,4 @@
-package persistence
+package offsets
 
 import (
 	"fmt"
@@ -7,6 +7,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // A log as a handler's committable offset sees it, with random things in it and
@@ -32,9 +34,9 @@ func TestTheCommittableOffsetPassesWhatHoldsNoEvent(t *testing.T) {
 						h.advance(&kgo.Record{Offset: at, LeaderEpoch: h.epoch(at)})
 					}
 				case 3:
-					at := h.o.committable()
-					h.o.settled(at)
-					require.False(t, h.o.dirty())
+					at := h.o.Committable()
+					h.o.Settled(at)
+					require.False(t, h.o.Dirty())
 				}
 				h.check(t)
 			}
@@ -43,7 +45,7 @@ func TestTheCommittableOffsetPassesWhatHoldsNoEvent(t *testing.T) {
 				h.advance(h.events[n-1])
 			}
 			h.check(t)
-			require.Equal(t, h.read, h.o.committable().offset, "no lag")
+			require.Equal(t, h.read, h.o.Committable().Offset, "no lag")
 			require.Empty(t, h.o.mu.gaps, "nothing is left in memory")
 		})
 	}
@@ -51,7 +53,7 @@ func TestTheCommittableOffsetPassesWhatHoldsNoEvent(t *testing.T) {
 
 // history is a log and how far it was read and advanced through.
 type history struct {
-	o      tracker
+	o      Tracker
 	log    []*kgo.Record // nil: there is no record that is delivered
 	start  int64
 	read   int64
@@ -77,7 +79,7 @@ func newHistory(rng *rand.Rand) *history {
 	}
 	h := &history{log: log, start: rng.Int64N(int64(len(log)))}
 	h.read, h.done, h.next = h.start, h.start, h.start
-	h.o.start(position{h.start, noEpoch})
+	h.o.Start(Position{h.start, wire.NoEpoch})
 	return h
 }
 
@@ -91,14 +93,14 @@ func (h *history) poll(n int) {
 	if len(polled) == 0 {
 		return
 	}
-	in, between := sift(polled, &h.read)
-	h.o.pass(between)
-	h.events = append(h.events, in.records...)
+	in, between := Sift(polled, &h.read)
+	h.o.Pass(between)
+	h.events = append(h.events, in.Records...)
 }
 
 func (h *history) advance(r *kgo.Record) {
 	h.done = max(h.done, r.Offset+1)
-	h.o.advance(after(r))
+	h.o.Advance(After(r))
 }
 
 func (h *history) isEvent(at int64) bool { return h.log[at] != nil && !h.log[at].Attrs.IsControl() }
@@ -120,23 +122,23 @@ func (h *history) epoch(at int64) int32 {
 			return h.log[at].LeaderEpoch
 		}
 	}
-	return noEpoch
+	return wire.NoEpoch
 }
 
 func (h *history) check(t *testing.T) {
 	t.Helper()
-	want, got := h.committable(), h.o.committable()
-	require.Equal(t, want, got.offset)
+	want, got := h.committable(), h.o.Committable()
+	require.Equal(t, want, got.Offset)
 	if want > h.start {
 		// The log must have had this epoch up to there, else the offset would be taken
 		// for one that was truncated.
-		require.GreaterOrEqual(t, got.epoch, h.epoch(want-1))
+		require.GreaterOrEqual(t, got.Epoch, h.epoch(want-1))
 		if want < int64(len(h.log)) && h.log[want] != nil {
-			require.LessOrEqual(t, got.epoch, h.log[want].LeaderEpoch)
+			require.LessOrEqual(t, got.Epoch, h.log[want].LeaderEpoch)
 		}
 	}
 	for at := h.start; at <= h.read; at++ {
-		if want, got := h.beyond(max(at, h.done)), h.o.with(position{offset: at}).offset; want != got { // require is slow
+		if want, got := h.beyond(max(at, h.done)), h.o.With(Position{Offset: at}).Offset; want != got { // require is slow
 			t.Fatalf("with an advance to %d: want %d, got %d", at, want, got)
 		}
 	}
@@ -149,19 +151,19 @@ func marker(at int64, epoch int32) *kgo.Record {
 
 // A handler that never advances may read for months.
 func TestGapsAreForgottenRatherThanKeptForEver(t *testing.T) {
-	var o tracker
-	o.start(position{0, noEpoch})
+	var o Tracker
+	o.Start(Position{0, wire.NoEpoch})
 	next, last := int64(0), &kgo.Record{}
 	for at := int64(0); at < 6*maxGaps; at += 3 { // an event, an aborted record, a marker
 		last = &kgo.Record{Offset: at}
-		_, between := sift([]*kgo.Record{last, marker(at+2, 0)}, &next)
-		o.pass(between)
+		_, between := Sift([]*kgo.Record{last, marker(at+2, 0)}, &next)
+		o.Pass(between)
 	}
 	require.Len(t, o.mu.gaps, maxGaps)
-	require.Zero(t, o.committable().offset)
-	o.advance(after(&kgo.Record{Offset: 0}))
-	require.EqualValues(t, 1, o.committable().offset, "below a marker that was forgotten")
-	o.advance(after(last))
-	require.Equal(t, next, o.committable().offset)
+	require.Zero(t, o.Committable().Offset)
+	o.Advance(After(&kgo.Record{Offset: 0}))
+	require.EqualValues(t, 1, o.Committable().Offset, "below a marker that was forgotten")
+	o.Advance(After(last))
+	require.Equal(t, next, o.Committable().Offset)
 	require.Empty(t, o.mu.gaps)
 }

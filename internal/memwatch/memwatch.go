@@ -1,13 +1,16 @@
-package persistence
+package memwatch
 
 import (
 	"context"
+	"log/slog"
 	"math"
 	"os"
 	"runtime/metrics"
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // memory is what the process has, in bytes.
@@ -37,17 +40,17 @@ const (
 	memoryReminder = 10 * time.Minute
 )
 
-// memoryLoop warns before memory runs out.
-func (m *Module) memoryLoop(ctx context.Context) {
+// Run warns before memory runs out.
+func Run(ctx context.Context, log *slog.Logger) {
 	container := containerMemory("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 	samples := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/heap/goal:bytes"}, {Name: "/gc/gomemlimit:bytes"}}
 	var said time.Time
-	every(ctx, memoryInterval, func() {
+	wait.Every(ctx, memoryInterval, func() {
 		metrics.Read(samples)
 		now := memory{samples[0].Value.Uint64(), samples[1].Value.Uint64(), samples[2].Value.Uint64(), container}
 		if short := now.shortage(); short != "" && time.Since(said) >= memoryReminder {
 			said = time.Now()
-			m.cfg.logger.Warn(short, "in_use", now.live, "heap_grows_to", now.goal, "limit", min(now.limit, now.container))
+			log.Warn(short, "in_use", now.live, "heap_grows_to", now.goal, "limit", min(now.limit, now.container))
 		}
 	})
 }

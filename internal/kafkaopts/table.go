@@ -1,0 +1,46 @@
+package kafkaopts
+
+import (
+	"reflect"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// NewTableClient returns a client that joins no group and consumes nothing by itself.
+func NewTableClient(kafka []kgo.Opt) (*kgo.Client, error) {
+	opts := slices.DeleteFunc(slices.Clone(kafka), func(o kgo.Opt) bool { return ofGroup(reflect.ValueOf(o)) || ofPatterns(o) })
+	// A cursor sends some fetches in an older version.
+	return kgo.NewClient(append(opts, kgo.ConsumeTopics(), kgo.ConsumePartitions(nil), kgo.DisableClientMetrics(), kgo.MinVersions(nil))...)
+}
+
+// ofGroup reports whether an option is one of kgo's for groups, also where a type of the user's embeds it.
+func ofGroup(o reflect.Value) bool {
+	switch {
+	case !o.IsValid():
+		return false
+	case o.Type().Implements(reflect.TypeFor[kgo.GroupOpt]()):
+		return true
+	case o.Kind() == reflect.Interface || o.Kind() == reflect.Pointer:
+		return ofGroup(o.Elem())
+	case o.Kind() != reflect.Struct:
+		return false
+	}
+	for i := range o.Type().NumField() {
+		if o.Type().Field(i).Anonymous && ofGroup(o.Field(i)) {
+			return true
+		}
+	}
+	return false
+}
+
+// ofPatterns reports whether an option is about topics that are named by patterns. A client that consumes such takes no
+// partitions that it is asked to.
+func ofPatterns(o kgo.Opt) bool {
+	cl, err := Ask([]kgo.Opt{o})
+	if err != nil { // as with kgo.ConsumeExcludeTopics alone
+		_, err = Ask([]kgo.Opt{kgo.ConsumeRegex(), o})
+		return err == nil
+	}
+	return cl.OptValue(kgo.ConsumeRegex) == true
+}
