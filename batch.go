@@ -9,6 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/producer"
@@ -36,11 +37,6 @@ type Snapshot struct {
 	rebuild bool   // a tombstone of a rebuild
 	partial bool   // the rebuild needs more transactions after this one
 	of      string // the topic of SourceOffset; empty: not known
-}
-
-// isPartialRebuild reports whether a rebuild is still incomplete once the batch has committed.
-func isPartialRebuild(batch []*write) bool {
-	return len(batch) > 0 && len(batch[0].snapshots) > 0 && batch[0].snapshots[0].partial
 }
 
 // NewSnapshot is a key's state after an input event, which may be nil if there was none. A nil
@@ -88,7 +84,7 @@ const (
 // newWrite checks a batch. Many goroutines live for one write, which takes less time
 // if it does with the stack that they are born with. So what makes errors, and needs
 // much of it, is in functions that have returned before the write is made.
-func (p *Partition) newWrite(b Batch) (*write, error) {
+func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
 	bytes, limit := 0, 0
 	if len(b.Snapshots) > 0 {
 		if p.m.cfg.stateless {
@@ -114,9 +110,14 @@ func (p *Partition) newWrite(b Batch) (*write, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &write{snapshots: b.Snapshots, outputs: b.Outputs, events: b.Events, through: through, bytes: bytes, done: make(chan error, 1)}
+	both := &struct { // one allocation
+		commit.Write
+		list snapshotList
+	}{list: b.Snapshots}
+	w := &both.Write
+	*w = commit.Write{Snapshots: &both.list, Outputs: b.Outputs, Events: b.Events, Through: through, Bytes: bytes}
 	if b.Through != nil && b.Through.Context != nil {
-		w.events = append(slices.Clip(b.Events), b.Through.Context)
+		w.Events = append(slices.Clip(b.Events), b.Through.Context)
 	}
 	return w, nil
 }
@@ -230,3 +231,39 @@ var (
 	errNilOutput = errors.New("nil, where a record is needed")
 	errNoTopic   = errors.New("no topic, and there is no kgo.DefaultProduceTopic")
 )
+
+// snapshotList adapts a Batch's snapshots to commit.SnapshotList.
+type snapshotList []Snapshot
+
+func (l *snapshotList) Len() int { return len(*l) }
+
+func (l *snapshotList) At(i int) commit.Snapshot {
+	s := &(*l)[i]
+	return commit.Snapshot{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset, Headers: s.Headers, Rebuild: s.rebuild, Partial: s.partial}
+}
+
+// commitHooks converts the events and errors of package commit to their public types.
+func (p *Partition) commitHooks() commit.Hooks {
+	trace := &p.m.cfg.trace
+	return commit.Hooks{
+		Transaction: func(i commit.TransactionInfo) {
+			trace.Transaction(TransactionInfo{i.Topic, i.Partition, i.Generation, i.Writes, i.Records, i.Offset, i.Attempts, i.Took, i.Err, i.Batch})
+		},
+		OffsetsCommitted: func(i commit.OffsetsInfo) { trace.OffsetsCommitted(OffsetsInfo(i)) },
+		FenceSurvived:    func(i commit.FenceInfo) { trace.FenceSurvived(FenceInfo(i)) },
+		Fenced:           func(i commit.FenceInfo) { trace.Fenced(FenceInfo(i)) },
+		WriteError: func(generation int32, err error) error {
+			return &WriteError{Topic: p.Topic(), Partition: p.id, Generation: generation, Err: err}
+		},
+		RefusedError: newRefusedError,
+		ErrTruncated: SnapshotsTruncated,
+	}
+}
+
+func newRefusedError(records []commit.RefusedRecord) error {
+	e := new(RefusedError)
+	for _, r := range records {
+		e.Records = append(e.Records, RefusedRecord(r))
+	}
+	return e
+}

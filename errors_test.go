@@ -124,14 +124,3 @@ func TestSentinelsAreToldApart(t *testing.T) {
 	}
 	require.Len(t, messages, len(all))
 }
-
-func TestABrokersTooLargeIsTheLibrarysToo(t *testing.T) {
-	for _, err := range []error{kerr.MessageTooLarge, kerr.RecordListTooLarge} {
-		named := asTooLarge(fmt.Errorf("producing: %w", err))
-		require.ErrorIs(t, named, ErrRecordTooLarge)
-		require.ErrorIs(t, named, err)
-		require.Equal(t, named, asTooLarge(named), "once")
-	}
-	require.Equal(t, kerr.InvalidRecord, asTooLarge(kerr.InvalidRecord))
-	require.NoError(t, asTooLarge(nil))
-}

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/placement"
 )
 
@@ -101,7 +102,7 @@ func (m *Module) Health() Health {
 		h.Partitions = append(h.Partitions, PartitionHealth{Topic: m.topics.input().Name, Partition: id, Stage: StageRefused,
 			Err: fmt.Errorf("persistence: partition %d is not served, since not all inputs have it: %w", id, ErrPartitionMismatch)})
 	}
-	h.Joined = joined(member) && !ended && m.group.lines.heardSince(time.Now().Add(-m.cfg.user.SessionTimeout))
+	h.Joined = commit.Joined(member) && !ended && m.group.lines.heardSince(time.Now().Add(-m.cfg.user.SessionTimeout))
 	m.mu.Lock()
 	h.Err = m.mu.failed
 	m.mu.Unlock()

@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -49,7 +50,7 @@ func (g *membership) serverSide() bool { return g.cfg.user.ServerSide && !g.line
 // outageSince reports whether the coordinator is unreachable, or was after the given time.
 // It counts only silence long enough to explain a write's timeout.
 func (g *membership) outageSince(since time.Time) bool {
-	heartbeats := ownershipWait(g.cfg.user.HeartbeatInterval, g.serverSide()) / 2
+	heartbeats := commit.OwnershipWait(g.cfg.user.HeartbeatInterval, g.serverSide()) / 2
 	if g.lines.silence() > max(heartbeats, g.cfg.txnTimeout/2) {
 		g.lastOutage.Store(time.Now().UnixNano())
 	}

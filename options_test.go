@@ -490,7 +490,7 @@ func TestARecordThatCannotFitABatchIsRefusedBeforehand(t *testing.T) {
 			err = p.Apply(t.Context(), Batch{Outputs: []*kgo.Record{{Topic: "out", Value: make([]byte, 2_000_000)}}})
 			require.ErrorIs(t, err, ErrRecordTooLarge)
 			require.ErrorContains(t, err, "output 0")
-			require.Zero(t, p.queue.len(), "it joins no batch")
+			require.Zero(t, p.queue.Len(), "it joins no batch")
 		})
 	}
 }
@@ -521,17 +521,17 @@ func TestABatchThatMakesNoSenseIsRefusedBeforehand(t *testing.T) {
 			err := p.Apply(t.Context(), c.b)
 			certainlyNot(t, err)
 			require.ErrorContains(t, err, c.says)
-			require.Zero(t, p.queue.len())
+			require.Zero(t, p.queue.Len())
 		})
 	}
 }
 
 func TestAnEmptyBatchDoesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := offline(defaults(), "in").newPartition(0)
 		require.NoError(t, r.Write(t.Context()))
 		require.NoError(t, r.Apply(t.Context(), Batch{}))
-		require.Empty(t, r.calls())
+		require.Zero(t, r.queue.Len())
 		r.kill(ErrLost)
 		require.ErrorIs(t, r.Apply(t.Context(), Batch{}), ErrLost, "but says that the ownership is over")
 	})

@@ -43,7 +43,7 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	if len(assigned) > 0 {
 		cl.PauseFetchPartitions(assigned)
 	}
-	m.shared.expect(len(fresh))
+	m.shared.Expect(len(fresh))
 	for _, p := range fresh {
 		m.here.located(p) // inputs that were assigned before
 		go m.own(p)
@@ -225,7 +225,7 @@ func (m *Module) giveUp(ctx context.Context, parts []*Partition, why error) (cut
 		}
 	}
 	for _, p := range parts {
-		p.queue.drain(why)
+		p.queue.Drain(why)
 	}
 	for _, p := range parts {
 		p.awaitLoop(ctx)

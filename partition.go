@@ -11,6 +11,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/producer"
 )
@@ -30,8 +31,8 @@ type Partition struct {
 	inputs []*inputPartition // of all, that one first
 	merge  merge
 	wake   chan struct{} // there is something to take
-	queue  *queue
-	commit *groupCommit
+	queue  *commit.Queue
+	commit *commit.GroupCommit
 
 	recovery atomic.Pointer[RecoveryInfo] // the present or last one
 	moved    atomic.Int64                 // when the handler last made progress, in nanoseconds
@@ -84,7 +85,7 @@ func (m *Module) newPartition(id int32) *Partition {
 	p := &Partition{
 		m: m, id: id,
 		log:            m.cfg.logger.With("topic", m.topics.input().Name, "partition", id),
-		queue:          newQueue(),
+		queue:          commit.NewQueue(),
 		nothingPending: make(chan struct{}),
 		handlerDone:    make(chan struct{}),
 		loopDone:       make(chan struct{}),
@@ -191,34 +192,13 @@ func (p *Partition) Apply(ctx context.Context, b Batch) error {
 	if err == nil {
 		err = ctx.Err()
 	}
-	if err == nil && w.records() == 0 && w.through == nil {
+	if err == nil && w.Records() == 0 && w.Through == nil {
 		return p.writeError(p.open())
-	}
-	if err == nil {
-		err = p.queue.push(w)
 	}
 	if err != nil {
 		return p.writeError(err)
 	}
-	select {
-	case err := <-w.done:
-		return err
-	case <-ctx.Done():
-	}
-	if p.queue.withdraw(w) {
-		return p.writeError(fmt.Errorf("the caller's context ended before a transaction took it: %w", context.Cause(ctx)))
-	}
-	if p.handlerCtx.Err() != nil {
-		// The handler's context ends with the ownership, whose goroutine
-		// answers then, and knows more than that.
-		return <-w.done
-	}
-	select {
-	case err := <-w.done:
-		return err
-	default:
-		return p.writeError(fmt.Errorf("%w: the caller's context ended while its transaction was under way: %w", ErrUnknownOutcome, context.Cause(ctx)))
-	}
+	return p.queue.Submit(ctx, p.handlerCtx, w, p.writeError)
 }
 
 func (p *Partition) writeError(err error) error {
@@ -385,9 +365,7 @@ func (p *Partition) kill(why error) {
 	p.cancel(why) // before anybody is told the reason
 	p.mu.Unlock()
 
-	for _, w := range p.queue.clear(why) {
-		w.done <- p.writeError(why)
-	}
+	p.queue.Fail(why, p.writeError)
 	if !looping {
 		close(p.loopDone)
 	}
@@ -414,7 +392,7 @@ func (p *Partition) startLoop() bool {
 	p.mu.state, p.mu.looping = owned, true
 	go func() {
 		defer close(p.loopDone)
-		p.commit.run(p.ctx)
+		p.commit.Run(p.ctx)
 	}()
 	return true
 }
@@ -429,9 +407,9 @@ func (p *Partition) served() bool {
 // unanswered is how many writes are queued or in flight.
 func (p *Partition) unanswered() int {
 	if !p.served() {
-		return p.queue.len()
+		return p.queue.Len()
 	}
-	return p.queue.len() + int(p.commit.inFlight.Load())
+	return p.queue.Len() + p.commit.InFlight()
 }
 
 // isOwned reports whether the takeover is done and the ownership not over.

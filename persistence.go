@@ -11,6 +11,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/memwatch"
 	"github.com/kafkafence/persistence/internal/wait"
 )
@@ -65,7 +66,7 @@ type Module struct {
 	here       copartitions
 	poller     *poller
 	producers  *producers
-	shared     *shared
+	shared     *commit.Shared
 	reader     *kgo.Client // everything else but consuming and producing
 	readers    *readers
 	recoveries *recoverySlots
@@ -202,7 +203,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	loops.Go(func() { m.commitLoop(work) })
 	loops.Go(func() { m.watchLoop(work) })
 	loops.Go(func() { memwatch.Run(work, m.cfg.logger) })
-	loops.Go(func() { m.shared.run(work) })
+	loops.Go(func() { m.shared.Run(work) })
 	loops.Go(func() { m.outageLoop(work) })
 	loops.Go(func() { m.inspectionLoop(work) })
 	var held context.Context
@@ -242,7 +243,7 @@ func (m *Module) commitLoop(ctx context.Context) {
 	wait.Every(ctx, m.cfg.commitInterval, func() {
 		for _, p := range m.assigned.handles() {
 			if p.isOwned() {
-				p.commit.commitSoon()
+				p.commit.CommitSoon()
 			}
 		}
 	})

@@ -9,6 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/hanging"
@@ -33,8 +34,8 @@ func newProducers(cfg *config, limits *limits, set *topicSet) *producers {
 		Guard:                 hanging.NewGuard(hanging.Finder{Client: set.reader, Prefix: cfg.prefix}, u.Group, cfg.logger),
 		Snapshots:             func() wire.Topic { return set.snapshot },
 		TransactionTimeout:    cfg.txnTimeout,
-		SharedTimeout:         sharedTimeout,
-		LeaderPatience:        leaderPatience,
+		SharedTimeout:         commit.SharedTimeout,
+		LeaderPatience:        commit.LeaderPatience,
 		RecordPartitioner:     snapshotPartitioner{cfg.snapshotTopic, u.Partitioner},
 		Compressor:            u.Compressor,
 		ProducerBatchMaxBytes: limits.batch,
@@ -125,36 +126,36 @@ func (p snapshotPartitioner) ForTopic(topic string) kgo.TopicPartitioner {
 
 // newShared makes the member's shared transactions. The name is new each time, so that no process
 // ends those of another that is still there.
-func (m *Module) newShared() *shared {
-	s := newShared(m.cfg.sharing, m.cfg.logger)
-	s.name, s.linger, s.member, s.knows, s.inputs = newOwner(), m.cfg.linger, m.group.member, m.group.knowsAssignment, m.topics.all
-	s.init = func(ctx context.Context) (sharedProducer, error) {
-		return m.producers.reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.name), producer.NoPartition, m.assigned.handles())
+func (m *Module) newShared() *commit.Shared {
+	s := commit.NewShared(commit.Sharing(m.cfg.sharing), m.cfg.logger)
+	s.Name, s.Linger, s.Member, s.Knows, s.Inputs = newOwner(), m.cfg.linger, m.group.member, m.group.knowsAssignment, m.topics.all
+	s.Init = func(ctx context.Context) (commit.SharedProducer, error) {
+		return m.producers.reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.Name), producer.NoPartition, m.assigned.handles())
 	}
 	return s
 }
 
 // broker connects the partition's group commit to Kafka.
-func (p *Partition) broker() broker {
+func (p *Partition) broker() commit.Broker {
 	m := p.m
-	return broker{
-		member: m.group.member,
-		open:   p.open,
-		carrier: carrier{
-			commitOffsets: func(ctx context.Context, member wire.Member, of []wire.Commit) error {
+	return commit.Broker{
+		Member: m.group.member,
+		Open:   p.open,
+		Carrier: commit.Carrier{
+			CommitOffsets: func(ctx context.Context, member wire.Member, of []wire.Commit) error {
 				all := make([]wire.Offsets, len(of))
 				for i, at := range of {
 					all[i] = wire.Offsets{Topic: p.inputs[i].topic.Topic, Of: map[int32]wire.Commit{p.id: at}}
 				}
 				return p.producer().CommitOffsets(ctx, member, all)
 			},
-			produce: func(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error {
+			Produce: func(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error {
 				return p.producer().Produce(ctx, records, singly)
 			},
-			end:   func(ctx context.Context) error { return p.producer().End(ctx) },
-			leave: func() {}, // its successor does
+			End:   func(ctx context.Context) error { return p.producer().End(ctx) },
+			Leave: func() {}, // its successor does
 		},
-		renew: func(ctx context.Context, why error) error {
+		Renew: func(ctx context.Context, why error) error {
 			began := time.Now()
 			old := p.producer()
 			next, err := m.producers.reopen(ctx, old.ID().TransactionalID, p.id, []*Partition{p})
@@ -170,13 +171,13 @@ func (p *Partition) broker() broker {
 			p.log.Info("producer replaced", "reason", why, "took", time.Since(began))
 			return nil
 		},
-		lastCommit:      func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Get(ctx, p.id) },
-		latest:          func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Latest(ctx, p.id) },
-		fate:            m.recordStatus,
-		loseIfOutage:    p.loseIfOutage,
-		refreshAtEnd:    func() bool { return m.group.serverSide() && m.assigned.hasEnded() },
-		knowsAssignment: func() bool { return m.group.knowsAssignment(m.group.member()) },
-		doubtful:        func() bool { return p.producer().Doubtful() },
+		LastCommit:      func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Get(ctx, p.id) },
+		Latest:          func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Latest(ctx, p.id) },
+		Fate:            m.recordStatus,
+		LoseIfOutage:    p.loseIfOutage,
+		RefreshAtEnd:    func() bool { return m.group.serverSide() && m.assigned.hasEnded() },
+		KnowsAssignment: func() bool { return m.group.knowsAssignment(m.group.member()) },
+		Doubtful:        func() bool { return p.producer().Doubtful() },
 	}
 }
 

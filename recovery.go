@@ -166,7 +166,7 @@ func (p *Partition) snapshotsEnd() int64 {
 	if p.commit == nil {
 		return offsets.NoPosition
 	}
-	return p.commit.end.Load()
+	return p.commit.SnapshotsEnd()
 }
 
 func (p *Partition) newRecovery() *recovery {

@@ -6,9 +6,6 @@ import (
 	"strings"
 
 	"github.com/twmb/franz-go/pkg/kerr"
-
-	"github.com/kafkafence/persistence/internal/errdefs"
-	"github.com/kafkafence/persistence/internal/producer"
 )
 
 // RefusedError lists the records of a batch that can never be written as they are: too large, a
@@ -86,56 +83,4 @@ func (e *RefusedError) Unwrap() []error {
 		reasons[i] = e.Records[i].Err
 	}
 	return reasons
-}
-
-// blame finds the writes that can never be made, by what was said of their records, and of the
-// topics that these are for.
-func (rs *outgoing) blame(errs []error) map[*write]error {
-	said, gone := make(map[int64]*producer.RecordError), make(map[string]error)
-	for _, err := range errs {
-		if r, ok := errors.AsType[*producer.RecordError](err); ok {
-			said[r.Record.Offset] = r
-		} else if t, ok := errors.AsType[*producer.TopicError](err); ok {
-			gone[t.Topic] = err
-		}
-	}
-	if len(said)+len(gone) == 0 {
-		return nil
-	}
-	blamed := make(map[*write]error)
-	at := int64(0)
-	look := func(w *write, snapshot, output int, topic string, key []byte) {
-		if s := said[at]; s != nil {
-			e, ok := blamed[w].(*RefusedError)
-			if !ok {
-				e = new(RefusedError)
-				blamed[w] = e
-			}
-			e.Records = append(e.Records, RefusedRecord{snapshot, output, topic, key, s.Size, s.Limit, asTooLarge(s.Err)})
-		} else if err := gone[topic]; err != nil && blamed[w] == nil {
-			blamed[w] = fmt.Errorf("%v: %w", stageProduce, err)
-		}
-		at++
-	}
-	for _, w := range rs.batch {
-		for i := range w.snapshots {
-			look(w, i, -1, rs.g.snapshots, w.snapshots[i].Key)
-		}
-		for i, o := range w.outputs {
-			look(w, -1, i, o.Topic, o.Key)
-		}
-	}
-	return blamed
-}
-
-// asTooLarge names a broker's own refusal as this library does.
-func asTooLarge(err error) error {
-	if isTooLarge(err) && !errors.Is(err, ErrRecordTooLarge) {
-		return fmt.Errorf("%w: %w", ErrRecordTooLarge, err)
-	}
-	return err
-}
-
-func isTooLarge(err error) bool {
-	return errdefs.IsAny(err, kerr.MessageTooLarge, kerr.RecordListTooLarge)
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
@@ -93,7 +94,7 @@ func (m *Module) retake(p *Partition) *Partition {
 	<-p.over
 	count := m.assigned.fenced(p, m.group.member().Generation, p.served(), time.Now(), m.cfg.user.SessionTimeout)
 	// A coordinator may go on refusing for as long as it keeps a member that it does not hear.
-	patience := ownershipWait(m.cfg.user.HeartbeatInterval, m.group.serverSide()) + m.cfg.user.SessionTimeout
+	patience := commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.serverSide()) + m.cfg.user.SessionTimeout
 	if count.times >= maxFences || time.Since(count.last) > patience {
 		if m.assigned.keeps(p) {
 			m.fail(fmt.Errorf("persistence: %v was fenced %d times under generation %d although it stays assigned: %w",
@@ -135,7 +136,7 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 			return false
 		}
 		member := m.group.member()
-		known := joined(member) && m.group.knowsAssignment(member)
+		known := commit.Joined(member) && m.group.knowsAssignment(member)
 		// A membership that was refused is over, unless the group still answers it. One with an
 		// instance id may be over too: the group gives it to the next process of that name
 		// without a new generation.
@@ -158,7 +159,7 @@ func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
 	if err != nil {
 		return false
 	}
-	if p.commit.follows(last) {
+	if p.commit.Follows(last) {
 		return true
 	}
 	other, _ := format.ParseMetadata(last.Metadata)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
@@ -123,7 +124,7 @@ func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 	}
 	for ended := ""; ; pending = false { // somebody may have committed meanwhile, who shares others
 		before, _ := format.ParseMetadata(last.Metadata)
-		others := before.Shared != "" && before.Shared != t.m.shared.name && before.Shared != ended
+		others := before.Shared != "" && before.Shared != t.m.shared.Name && before.Shared != ended
 		if others {
 			if err := t.m.producers.enders.End(ctx, format.SharedTransactionalID(t.m.cfg.prefix, before.Shared)); err != nil {
 				return last, fmt.Errorf("ending the shared transactions of an earlier owner: %w", err)
@@ -198,7 +199,7 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	m := t.m
 	ctx, cancel := t.bound()
 	defer cancel()
-	var inputOffsets trackers
+	var inputOffsets commit.Trackers
 	for i, facts := range facts.inputs() {
 		if err := t.beginAt(ctx, t.inputs[i], plan.resume[i], facts.inputLog); err != nil {
 			return err
@@ -210,24 +211,23 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	if m.cfg.stateless {
 		end = format.Unknown
 	}
-	t.commit = &groupCommit{
-		topic: t.Topic(), partition: t.id, snapshots: m.topics.snapshot.Name, snapshotID: facts.snapshotID, start: facts.snapshots.Start,
-		maxWrites: m.cfg.maxWrites, maxBytes: m.cfg.maxBytes,
-		patience: m.cfg.txnTimeout, fenceWait: ownershipWait(m.cfg.user.HeartbeatInterval, m.group.serverSide()),
-		linger: m.cfg.linger, broker: t.broker(), shared: m.shared, queue: t.queue, offsets: inputOffsets, trace: &m.cfg.trace, log: t.log,
-		owner: newOwner(), since: t.began.Unix(), address: m.cfg.address, inputID: facts.inputID, further: m.topics.all()[1:],
-		inherited: t.last, seen: t.member, fatal: t.fenced,
+	cfg := commit.Config{
+		Topic: t.Topic(), Partition: t.id, Snapshots: m.topics.snapshot.Name, SnapshotID: facts.snapshotID, Start: facts.snapshots.Start,
+		MaxWrites: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
+		Patience: m.cfg.txnTimeout, FenceWait: commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.serverSide()),
+		Linger: m.cfg.linger, Broker: t.broker(), Shared: m.shared, Queue: t.queue, Offsets: inputOffsets, Hooks: t.commitHooks(), Log: t.log,
+		Owner: newOwner(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Further: m.topics.all()[1:],
+		Inherited: t.last, Member: t.member, LogEnd: end, Rebuild: len(t.rebuild) > 0, Fatal: t.fenced,
 	}
-	t.commit.end.Store(end)
 	if before, hasState := format.ParseMetadata(t.last.Metadata); hasState && !plan.rebuild {
-		t.commit.former = before.FormerBeside(m.cfg.user.Topics)
+		cfg.Former = before.FormerBeside(m.cfg.user.Topics)
 	}
-	if len(t.rebuild) > 0 {
-		t.commit.wiping = true
+	t.commit = commit.NewGroupCommit(cfg)
+	if cfg.Rebuild {
 		t.rebuilding.Store(true)
 		return nil
 	}
-	return t.rideOut(ctx, "committing the offset to begin at", func() error { return t.commit.claim(ctx) })
+	return t.rideOut(ctx, "committing the offset to begin at", func() error { return t.commit.Claim(ctx) })
 }
 
 // newOwner is a random name for an ownership, unique over all of them.

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"iter"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/commit"
 )
 
 // Trace is told what the library does, for metrics and tests. Every field may
@@ -156,7 +158,7 @@ type TransactionInfo struct {
 	Took       time.Duration
 	Err        error
 
-	batch *[]*write // a pointer, since programs may compare the struct
+	batch *[]*commit.Write // a pointer, since programs may compare the struct
 }
 
 // Contexts gives the contexts of the events that the transaction is about: of the outputs, of Batch.Through
@@ -168,12 +170,12 @@ func (i TransactionInfo) Contexts() iter.Seq[context.Context] {
 			return
 		}
 		for _, w := range *i.batch {
-			for _, o := range w.outputs {
+			for _, o := range w.Outputs {
 				if o.Context != nil && !yield(o.Context) {
 					return
 				}
 			}
-			for _, e := range w.events {
+			for _, e := range w.Events {
 				if !yield(e) {
 					return
 				}

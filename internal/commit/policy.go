@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import "time"
 
@@ -17,16 +17,26 @@ const (
 	maxSharedBytes = 16 << 20
 	// apartFor is how long a partition goes alone whose leader held up the others.
 	apartFor = 30 * time.Second
-	// leaderPatience is how long the others wait for a leader after the first has written all.
-	leaderPatience = time.Second
+	// LeaderPatience is how long the others wait for a leader after the first has written all.
+	LeaderPatience = time.Second
 	// sharedPatience bounds what coordinators and leaders take together. Where all are slow, it would
 	// only be worse alone: each partition has its own transaction then.
 	sharedPatience = 5 * time.Second
-	// sharedTimeout bounds a shared transaction. A member of the first release that takes a
+	// SharedTimeout bounds a shared transaction. A member of the first release that takes a
 	// partition over waits for so long if the owner crashed: it knows nothing of them.
-	sharedTimeout = 10 * time.Second
+	SharedTimeout = 10 * time.Second
 	// partingPatience bounds the end of what is still open when the member ends.
 	partingPatience = time.Second
+)
+
+// Sharing mirrors the root package's type of the same name.
+type Sharing int
+
+// The values equal those of the root package.
+const (
+	ShareWhenBusy Sharing = iota
+	ShareAlways
+	ShareNever
 )
 
 // applies decides whether a partition is to commit so many bytes together with others, where as many

@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"errors"
@@ -9,30 +9,32 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
 // sized is a write of so many records and bytes.
-func sized(records, bytes int) *write {
-	return &write{snapshots: make([]Snapshot, records), bytes: bytes, done: make(chan error, 1)}
+func sized(records, bytes int) *Write {
+	return &Write{Snapshots: make(snapshotSlice, records), Bytes: bytes, done: make(chan error, 1)}
 }
 
 func TestBatchSize(t *testing.T) {
 	for _, c := range []struct {
 		name    string
-		pending []*write
+		pending []*Write
 		want    int
 	}{
 		{"nothing waits", nil, 0},
-		{"one", []*write{sized(1, 10)}, 1},
-		{"all that fits", []*write{sized(1, 10), sized(1, 10), sized(2, 10)}, 3},
-		{"exactly the bounds", []*write{sized(2, 50), sized(2, 50)}, 2},
-		{"one record too many", []*write{sized(2, 1), sized(3, 1)}, 1},
-		{"one byte too many", []*write{sized(1, 50), sized(1, 51)}, 1},
-		{"the first alone is too long", []*write{sized(9, 1), sized(1, 1)}, 1},
-		{"the first alone is too heavy", []*write{sized(1, 101), sized(1, 1)}, 1},
-		{"a later one is too long, and waits", []*write{sized(1, 1), sized(9, 1), sized(1, 1)}, 1},
-		{"outputs count like snapshots", []*write{{outputs: make([]*kgo.Record, 3)}, {outputs: make([]*kgo.Record, 1)}, sized(1, 0)}, 2},
-		{"one without records", []*write{sized(4, 1), sized(0, 0), sized(1, 1)}, 2},
+		{"one", []*Write{sized(1, 10)}, 1},
+		{"all that fits", []*Write{sized(1, 10), sized(1, 10), sized(2, 10)}, 3},
+		{"exactly the bounds", []*Write{sized(2, 50), sized(2, 50)}, 2},
+		{"one record too many", []*Write{sized(2, 1), sized(3, 1)}, 1},
+		{"one byte too many", []*Write{sized(1, 50), sized(1, 51)}, 1},
+		{"the first alone is too long", []*Write{sized(9, 1), sized(1, 1)}, 1},
+		{"the first alone is too heavy", []*Write{sized(1, 101), sized(1, 1)}, 1},
+		{"a later one is too long, and waits", []*Write{sized(1, 1), sized(9, 1), sized(1, 1)}, 1},
+		{"outputs count like snapshots", []*Write{{Snapshots: snapshotSlice{}, Outputs: make([]*kgo.Record, 3)}, {Snapshots: snapshotSlice{}, Outputs: make([]*kgo.Record, 1)}, sized(1, 0)}, 2},
+		{"one without records", []*Write{sized(4, 1), sized(0, 0), sized(1, 1)}, 2},
 	} {
 		t.Run(c.name, func(t *testing.T) { require.Equal(t, c.want, batchSize(c.pending, 4, 100)) })
 	}
@@ -41,15 +43,15 @@ func TestBatchSize(t *testing.T) {
 func TestBatchSizeOfAnyQueueIsTheLongestThatFits(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 5000 {
-		var pending []*write
+		var pending []*Write
 		for range rng.IntN(8) {
 			pending = append(pending, sized(rng.IntN(6), rng.IntN(60)))
 		}
 		fits := func(n int) bool {
 			records, bytes := 0, 0
 			for _, w := range pending[:n] {
-				records += w.records()
-				bytes += w.bytes
+				records += w.Records()
+				bytes += w.Bytes
 			}
 			return n <= 1 || records <= 8 && bytes <= 100
 		}
@@ -61,14 +63,14 @@ func TestBatchSizeOfAnyQueueIsTheLongestThatFits(t *testing.T) {
 }
 
 func TestAQueueIsTakenInOrder(t *testing.T) {
-	q := newQueue()
-	var all []*write
+	q := NewQueue()
+	var all []*Write
 	for range 5 {
 		w := sized(1, 1)
 		all = append(all, w)
 		require.NoError(t, q.push(w))
 	}
-	require.Equal(t, 5, q.len())
+	require.Equal(t, 5, q.Len())
 	first, done := q.take(3, 100)
 	require.False(t, done)
 	require.Equal(t, all[:3], first)
@@ -76,7 +78,7 @@ func TestAQueueIsTakenInOrder(t *testing.T) {
 	require.NoError(t, q.push(late))
 	rest, done := q.take(100, 100)
 	require.False(t, done)
-	require.Equal(t, []*write{all[3], all[4], late}, rest)
+	require.Equal(t, []*Write{all[3], all[4], late}, rest)
 	require.Equal(t, all[:3], first, "what was taken is left alone")
 	none, done := q.take(100, 100)
 	require.Empty(t, none)
@@ -84,12 +86,12 @@ func TestAQueueIsTakenInOrder(t *testing.T) {
 }
 
 func TestAQueueWakesItsOwner(t *testing.T) {
-	for name, act := range map[string]func(*queue){
-		"push":  func(q *queue) { _ = q.push(sized(1, 1)) },
-		"drain": func(q *queue) { q.drain(ErrRevoked) },
-		"clear": func(q *queue) { q.clear(ErrLost) },
+	for name, act := range map[string]func(*Queue){
+		"push":  func(q *Queue) { _ = q.push(sized(1, 1)) },
+		"drain": func(q *Queue) { q.Drain(errdefs.ErrRevoked) },
+		"clear": func(q *Queue) { q.clear(errdefs.ErrLost) },
 	} {
-		q := newQueue()
+		q := NewQueue()
 		require.Empty(t, q.wake)
 		act(q)
 		act(q) // never blocks, although nobody has looked
@@ -98,8 +100,8 @@ func TestAQueueWakesItsOwner(t *testing.T) {
 }
 
 func TestWithdrawTakesBackOnlyWhatStillWaits(t *testing.T) {
-	q := newQueue()
-	var ws []*write
+	q := NewQueue()
+	var ws []*Write
 	for range 4 {
 		w := sized(1, 1)
 		ws = append(ws, w)
@@ -112,34 +114,34 @@ func TestWithdrawTakesBackOnlyWhatStillWaits(t *testing.T) {
 	require.False(t, q.withdraw(ws[2]), "once")
 	require.False(t, q.withdraw(sized(1, 1)), "it never waited")
 	rest, _ := q.take(100, 100)
-	require.Equal(t, []*write{ws[1], ws[3]}, rest)
+	require.Equal(t, []*Write{ws[1], ws[3]}, rest)
 	require.Equal(t, ws[:1], batch, "what was taken is left alone")
 }
 
 // Callers of a broker that stands still may share a context, and all go at once.
 func TestWithdrawDoesNotCostMoreTheMoreWait(t *testing.T) {
-	q := newQueue()
-	all := make([]*write, 200_000)
+	q := NewQueue()
+	all := make([]*Write, 200_000)
 	for i := range all {
-		all[i] = new(write)
+		all[i] = new(Write)
 		_ = q.push(all[i])
 	}
 	for _, w := range all { // it takes some milliseconds, or else longer than tests may
 		require.True(t, q.withdraw(w))
 	}
-	require.Zero(t, q.len())
+	require.Zero(t, q.Len())
 	require.Empty(t, q.mu.pending, "nothing is left in memory")
 }
 
 func TestADrainedQueueEndsWhenItIsEmpty(t *testing.T) {
-	q := newQueue()
+	q := NewQueue()
 	w := sized(1, 1)
 	require.NoError(t, q.push(w))
-	q.drain(ErrRevoked)
-	q.drain(ErrLost)
-	require.ErrorIs(t, q.push(sized(1, 1)), ErrRevoked, "the first reason stays")
+	q.Drain(errdefs.ErrRevoked)
+	q.Drain(errdefs.ErrLost)
+	require.ErrorIs(t, q.push(sized(1, 1)), errdefs.ErrRevoked, "the first reason stays")
 	batch, done := q.take(100, 100)
-	require.Equal(t, []*write{w}, batch)
+	require.Equal(t, []*Write{w}, batch)
 	require.False(t, done, "what waited is still taken")
 	batch, done = q.take(100, 100)
 	require.Empty(t, batch)
@@ -147,37 +149,37 @@ func TestADrainedQueueEndsWhenItIsEmpty(t *testing.T) {
 }
 
 func TestAClearedQueueHandsOverWhatWaits(t *testing.T) {
-	q := newQueue()
+	q := NewQueue()
 	a, b := sized(1, 1), sized(1, 1)
 	require.NoError(t, q.push(a))
 	require.NoError(t, q.push(b))
-	require.Equal(t, []*write{a, b}, q.clear(ErrLost))
-	require.Empty(t, q.clear(ErrClosed), "once")
-	require.ErrorIs(t, q.push(sized(1, 1)), ErrLost)
+	require.Equal(t, []*Write{a, b}, q.clear(errdefs.ErrLost))
+	require.Empty(t, q.clear(errdefs.ErrClosed), "once")
+	require.ErrorIs(t, q.push(sized(1, 1)), errdefs.ErrLost)
 	require.False(t, q.withdraw(a), "whoever cleared it answers")
 	_, done := q.take(100, 100)
 	require.True(t, done)
 
-	drained := newQueue()
+	drained := NewQueue()
 	require.NoError(t, drained.push(a))
-	drained.drain(ErrRevoked)
-	require.Equal(t, []*write{a}, drained.clear(ErrLost))
-	require.ErrorIs(t, drained.push(b), ErrRevoked)
+	drained.Drain(errdefs.ErrRevoked)
+	require.Equal(t, []*Write{a}, drained.clear(errdefs.ErrLost))
+	require.ErrorIs(t, drained.push(b), errdefs.ErrRevoked)
 }
 
 // Each write leaves the queue by one door only, whatever happens meanwhile.
 func TestEachWriteLeavesTheQueueOnce(t *testing.T) {
 	for seed := range uint64(20) {
 		rng := rand.New(rand.NewPCG(seed, 3))
-		q := newQueue()
-		left := make(map[*write]string)
-		leave := func(door string, ws ...*write) {
+		q := NewQueue()
+		left := make(map[*Write]string)
+		leave := func(door string, ws ...*Write) {
 			for _, w := range ws {
 				require.Empty(t, left[w], "left by %s before", left[w])
 				left[w] = door
 			}
 		}
-		var pushed []*write
+		var pushed []*Write
 		for step := range 300 {
 			switch n := rng.IntN(20); {
 			case n < 12:
@@ -197,8 +199,8 @@ func TestEachWriteLeavesTheQueueOnce(t *testing.T) {
 			case step > 250:
 				leave("clear", q.clear(errors.New("over"))...)
 			}
-			waiting := slices.DeleteFunc(slices.Clone(pushed), func(w *write) bool { return left[w] != "" })
-			require.Equal(t, len(waiting), q.len(), fmt.Sprintf("seed %d, step %d", seed, step))
+			waiting := slices.DeleteFunc(slices.Clone(pushed), func(w *Write) bool { return left[w] != "" })
+			require.Equal(t, len(waiting), q.Len(), fmt.Sprintf("seed %d, step %d", seed, step))
 		}
 	}
 }

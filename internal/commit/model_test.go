@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"context"
@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -133,7 +134,7 @@ func (c *chaos) trouble(r *rig) {
 				c.steal()
 			}
 			if c.happens(0.5) { // the handle closes before it can be settled, or just after
-				time.AfterFunc(time.Duration(c.pick(6000))*time.Microsecond, func() { r.kill(ErrLost) })
+				time.AfterFunc(time.Duration(c.pick(6000))*time.Microsecond, func() { r.kill(errdefs.ErrLost) })
 			}
 			return landed, passing[c.pick(len(passing))]
 		}
@@ -227,12 +228,12 @@ func (cs *callers) end() {
 	time.Sleep(time.Duration(c.pick(200)) * time.Millisecond)
 	switch c.pick(3) {
 	case 0:
-		r.queue.drain(ErrRevoked)
+		r.queue.Drain(errdefs.ErrRevoked)
 	case 1:
-		r.kill(ErrLost)
+		r.kill(errdefs.ErrLost)
 	case 2:
 		c.steal() // seen by the fence, or some time later by the group
-		time.AfterFunc(time.Duration(c.pick(4000))*time.Millisecond, func() { r.kill(ErrLost) })
+		time.AfterFunc(time.Duration(c.pick(4000))*time.Millisecond, func() { r.kill(errdefs.ErrLost) })
 	}
 }
 
@@ -278,11 +279,11 @@ func (cs *callers) check(t *testing.T, given *answersGiven) {
 			case res.err == nil:
 				given.nils.Add(1)
 				require.NotZero(t, in, "%v was acknowledged and is not in the log", res.keys)
-			case errors.Is(res.err, ErrUnknownOutcome):
+			case errors.Is(res.err, errdefs.ErrUnknownOutcome):
 				given.unknowns.Add(1)
 			default:
 				given.refusals.Add(1)
-				var listed *RefusedError
+				var listed *refusedError
 				if errors.As(res.err, &listed) {
 					given.named.Add(1)
 					for _, rec := range listed.Records {
@@ -315,11 +316,11 @@ func (cs *callers) check(t *testing.T, given *answersGiven) {
 var rates = []float64{0, 0.02, 0.1, 0.3}
 
 // chance makes bounds and trouble of an ownership.
-func chance(c *chaos) func(*groupCommit) {
-	return func(g *groupCommit) {
-		g.maxWrites = 1 + c.pick(30)
-		g.maxBytes = 200 + c.pick(3000)
-		g.patience = time.Second
+func chance(c *chaos) func(*GroupCommit) {
+	return func(g *GroupCommit) {
+		g.MaxWrites = 1 + c.pick(30)
+		g.MaxBytes = 200 + c.pick(3000)
+		g.Patience = time.Second
 	}
 }
 
@@ -341,7 +342,7 @@ func TestEveryAnswerAgreesWithTheLogWhateverHappens(t *testing.T) {
 				}
 				all.Go(cs.write)
 				all.Wait()
-				cs.r.kill(ErrClosed)
+				cs.r.kill(errdefs.ErrClosed)
 				<-cs.r.over
 				cs.check(t, &given)
 			})

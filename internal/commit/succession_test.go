@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"context"
@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -58,7 +59,7 @@ func TestWhoeverCommittedSinceIsNotOverwritten(t *testing.T) {
 				c.then(r)
 				err := r.put(context.Background(), 8, "stale")
 				certainlyNot(t, err)
-				require.ErrorIs(t, err, ErrFenced)
+				require.ErrorIs(t, err, errdefs.ErrFenced)
 				require.ErrorContains(t, err, "somebody else has committed since")
 				require.Equal(t, []string{"before"}, r.committed())
 				require.Equal(t, c.renews, r.count("renew"), "his producer is left alone")
@@ -88,8 +89,8 @@ func TestWhoeverTakesOverHasTheTimeToCommit(t *testing.T) {
 		}
 		err := r.put(context.Background(), 8, "stale")
 		certainlyNot(t, err)
-		require.ErrorIs(t, err, ErrFenced)
-		require.NotErrorIs(t, err, ErrProducerConflict)
+		require.ErrorIs(t, err, errdefs.ErrFenced)
+		require.NotErrorIs(t, err, errdefs.ErrProducerConflict)
 		require.Equal(t, []string{"before"}, r.committed())
 	})
 }
@@ -112,7 +113,7 @@ func TestACommitThatIsShownLateIsNotOverwritten(t *testing.T) {
 		}
 		err := r.put(context.Background(), 8, "stale")
 		certainlyNot(t, err)
-		require.ErrorIs(t, err, ErrFenced)
+		require.ErrorIs(t, err, errdefs.ErrFenced)
 		require.Equal(t, []string{"before"}, r.committed())
 	})
 }
@@ -137,7 +138,7 @@ func TestTheNextOwnersTransactionIsNotAbortedForAnOldID(t *testing.T) {
 		}
 		err := r.put(context.Background(), 8, "stale")
 		certainlyNot(t, err)
-		require.ErrorIs(t, err, ErrFenced)
+		require.ErrorIs(t, err, errdefs.ErrFenced)
 		require.Zero(t, r.count("renew"))
 	})
 }
@@ -166,13 +167,13 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 	t.Run("at the interval", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newRig(t)
-			r.commit.commitSoon()
+			r.commit.CommitSoon()
 			synctest.Wait()
 			require.Empty(t, r.calls(), "there is nothing to commit")
 			require.NoError(t, r.Advance(input(4)))
 			synctest.Wait()
 			require.Empty(t, r.calls(), "it is not time")
-			r.commit.commitSoon()
+			r.commit.CommitSoon()
 			synctest.Wait()
 			require.Equal(t, []string{"offset", "end"}, r.calls())
 			require.Equal(t, []int64{5}, byInput(r))
@@ -183,8 +184,8 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newRig(t)
 			require.NoError(t, r.Advance(input(4)))
-			r.queue.drain(ErrRevoked)
-			<-r.loopDone
+			r.queue.Drain(errdefs.ErrRevoked)
+			<-r.over
 			require.Equal(t, []int64{5}, byInput(r))
 		})
 	})
@@ -193,9 +194,9 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 			r := newRig(t)
 			require.NoError(t, r.Advance(input(4)))
 			require.NoError(t, r.write("k"))
-			r.commit.commitSoon()
-			r.queue.drain(ErrRevoked)
-			<-r.loopDone
+			r.commit.CommitSoon()
+			r.queue.Drain(errdefs.ErrRevoked)
+			<-r.over
 			require.Equal(t, []int64{5}, byInput(r))
 		})
 	})
@@ -210,7 +211,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 				return nil
 			}
 			require.NoError(t, r.Advance(input(4)))
-			r.commit.commitSoon()
+			r.commit.CommitSoon()
 			require.NoError(t, r.write("k"))
 			require.Equal(t, []int64{5}, byInput(r))
 		})
@@ -238,12 +239,12 @@ func TestAClaimEndsWithItsTakeover(t *testing.T) {
 		r := newRig(t)
 		ctx, revoke := context.WithCancelCause(context.Background())
 		r.onEnd = func(context.Context, int) (bool, error) {
-			revoke(ErrRevoked)
+			revoke(errdefs.ErrRevoked)
 			return false, context.Canceled
 		}
 		r.onLast = func(ctx context.Context, _ int) error { return ctx.Err() }
 		began := time.Now()
-		require.ErrorIs(t, r.commit.claim(ctx), ErrRevoked)
+		require.ErrorIs(t, r.commit.Claim(ctx), errdefs.ErrRevoked)
 		require.Zero(t, time.Since(began))
 		require.LessOrEqual(t, r.count("last"), 1)
 	})
@@ -252,18 +253,18 @@ func TestAClaimEndsWithItsTakeover(t *testing.T) {
 // The offset alone would say that the input's snapshots are in order, and the next takeover would not delete them.
 func TestNoOffsetIsCommittedBeforeTheTombstonesOfARebuild(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *groupCommit) { g.wiping = true })
+		r := newRig(t, func(g *GroupCommit) { g.wiping = true })
 		r.onProduce = func(context.Context, int, []*kgo.Record) []error { return []error{kerr.NotEnoughReplicas} }
 		certainlyNot(t, r.write("k"))
-		r.commit.offsets.forget()
-		r.commit.commitSoon()
+		r.commit.Offsets.forget()
+		r.commit.CommitSoon()
 		synctest.Wait()
 		require.Empty(t, r.commits())
 
 		r.onProduce = nil
 		require.NoError(t, r.write("k"))
 		require.NoError(t, r.Advance(input(4)))
-		r.commit.commitSoon()
+		r.commit.CommitSoon()
 		synctest.Wait()
 		require.Len(t, r.commits(), 2)
 		require.EqualValues(t, 5, r.commits()[1].pos.Offset)
@@ -288,7 +289,7 @@ func TestNothingIsCommittedBehindLostSnapshots(t *testing.T) {
 				}
 				err := r.Write(t.Context(), next...)
 				certainlyNot(t, err)
-				require.ErrorIs(t, err, SnapshotsTruncated)
+				require.ErrorIs(t, err, errTruncated)
 				require.Equal(t, []string{"a", "b"}, r.committed())
 
 				synctest.Wait()

@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"context"
@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -58,16 +59,16 @@ func TestWritesThatComeDuringATransactionFormTheNext(t *testing.T) {
 func TestTransactionsKeepTheirBounds(t *testing.T) {
 	for _, c := range []struct {
 		name   string
-		tweak  func(*groupCommit)
+		tweak  func(*GroupCommit)
 		writes []int // records of each
 		want   []int // records of each transaction
 	}{
-		{"writes, up to the bound", func(g *groupCommit) { g.maxWrites = 4 }, []int{1, 1, 1, 1, 1, 1}, []int{4, 2}},
-		{"a write that does not fit waits for the next", func(g *groupCommit) { g.maxWrites = 4 }, []int{3, 2, 1}, []int{3, 3}},
-		{"one over the bound goes alone and whole", func(g *groupCommit) { g.maxWrites = 4 }, []int{1, 9, 1}, []int{1, 9, 1}},
-		{"one at a time", func(g *groupCommit) { g.maxWrites = 1 }, []int{1, 1, 2}, []int{1, 1, 2}},
-		{"bytes, up to the bound", func(g *groupCommit) { g.maxBytes = 3*ownHeaders + 50 }, []int{1, 1, 1, 1}, []int{3, 1}},
-		{"one over the byte bound goes alone and whole", func(g *groupCommit) { g.maxBytes = 3*ownHeaders + 50 }, []int{1, 7, 1, 1}, []int{1, 7, 2}},
+		{"writes, up to the bound", func(g *GroupCommit) { g.MaxWrites = 4 }, []int{1, 1, 1, 1, 1, 1}, []int{4, 2}},
+		{"a write that does not fit waits for the next", func(g *GroupCommit) { g.MaxWrites = 4 }, []int{3, 2, 1}, []int{3, 3}},
+		{"one over the bound goes alone and whole", func(g *GroupCommit) { g.MaxWrites = 4 }, []int{1, 9, 1}, []int{1, 9, 1}},
+		{"one at a time", func(g *GroupCommit) { g.MaxWrites = 1 }, []int{1, 1, 2}, []int{1, 1, 2}},
+		{"bytes, up to the bound", func(g *GroupCommit) { g.MaxBytes = 3*ownHeaders + 50 }, []int{1, 1, 1, 1}, []int{3, 1}},
+		{"one over the byte bound goes alone and whole", func(g *GroupCommit) { g.MaxBytes = 3*ownHeaders + 50 }, []int{1, 7, 1, 1}, []int{1, 7, 2}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -101,7 +102,7 @@ func TestTransactionsKeepTheirBounds(t *testing.T) {
 
 func TestTheCommittedOffsetNeverLeadsTheWritesItCovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *groupCommit) { g.maxWrites = 1 })
+		r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 1 })
 		open := r.gate(t)
 		require.NoError(t, r.Advance(input(4)))
 		a := r.start(context.Background(), -1, "a")
@@ -118,7 +119,7 @@ func TestTheCommittedOffsetNeverLeadsTheWritesItCovers(t *testing.T) {
 		require.Equal(t, []int64{0, 5, 51, 51}, got, "an advance does not join a transaction that began before it, a Through only its own, and nothing goes back")
 		require.EqualValues(t, 7, r.commits()[2].pos.Epoch, "the record's leader epoch goes with it")
 		require.EqualValues(t, -1, r.commits()[0].pos.Epoch)
-		require.False(t, r.input.offsets.Dirty())
+		require.False(t, r.tracker.Dirty())
 	})
 }
 
@@ -163,7 +164,7 @@ func TestAnUnknownGenerationIsRefusedBeforeAnythingIsSent(t *testing.T) {
 				r.setMember(c.id, c.generation)
 				began := time.Now()
 				err := r.write("k")
-				require.ErrorIs(t, err, ErrNotJoined)
+				require.ErrorIs(t, err, errdefs.ErrNotJoined)
 				certainlyNot(t, err)
 				require.Zero(t, time.Since(began))
 				require.Empty(t, r.calls(), "nothing is begun or sent")
@@ -180,9 +181,9 @@ func TestAnUnknownGenerationIsRefusedBeforeAnythingIsSent(t *testing.T) {
 func TestTheGenerationIsReadBeforeTheHandleIsChecked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t)
-		r.onMember = func(int) { r.kill(ErrRevoked) }
+		r.onMember = func(int) { r.kill(errdefs.ErrRevoked) }
 		err := r.write("k")
-		require.ErrorIs(t, err, ErrRevoked)
+		require.ErrorIs(t, err, errdefs.ErrRevoked)
 		require.Empty(t, r.calls())
 	})
 	// And again wherever it is read while a refused generation is waited out.
@@ -199,14 +200,14 @@ func TestTheGenerationIsReadBeforeTheHandleIsChecked(t *testing.T) {
 				}
 				r.onMember = func(n int) {
 					if n >= nth {
-						r.kill(ErrRevoked)
+						r.kill(errdefs.ErrRevoked)
 					}
 					if n > 0 && n >= nth-1 {
 						r.setMember("member", 2)
 					}
 				}
 				err := r.write("k")
-				require.ErrorIs(t, err, ErrRevoked)
+				require.ErrorIs(t, err, errdefs.ErrRevoked)
 				require.Empty(t, r.committed())
 			})
 		})
@@ -263,30 +264,30 @@ func TestAGenerationThatStaysRefusedEndsTheOwnership(t *testing.T) {
 				}
 				err := <-first.err
 				require.Equal(t, testFenceWait, time.Since(began), "as long as the bound, and no longer")
-				require.ErrorIs(t, err, ErrFenced)
+				require.ErrorIs(t, err, errdefs.ErrFenced)
 				require.ErrorIs(t, err, question)
 				certainlyNot(t, err)
 				for _, o := range queued {
 					err := <-o.err
-					require.ErrorIs(t, err, ErrFenced)
+					require.ErrorIs(t, err, errdefs.ErrFenced)
 					certainlyNot(t, err)
 				}
 				synctest.Wait()
 				require.Len(t, r.fatals(), 1)
-				require.ErrorIs(t, r.fatals()[0], ErrFenced)
+				require.ErrorIs(t, r.fatals()[0], errdefs.ErrFenced)
 				require.Len(t, r.fenced(), 1)
 				require.EqualValues(t, 1, r.fenced()[0].Refused)
 				require.EqualValues(t, 1, r.fenced()[0].Current)
 				require.Empty(t, r.survived())
 				require.Equal(t, []string{"offset"}, r.calls(), "nothing is produced and the epoch is left alone")
-				require.ErrorIs(t, r.write("later"), ErrFenced)
+				require.ErrorIs(t, r.write("later"), errdefs.ErrFenced)
 			})
 		})
 	}
 }
 
 func TestAHandleThatClosesWhileAGenerationIsInQuestionGivesItsReason(t *testing.T) {
-	for _, reason := range []error{ErrRevoked, ErrLost, ErrClosed} {
+	for _, reason := range []error{errdefs.ErrRevoked, errdefs.ErrLost, errdefs.ErrClosed} {
 		t.Run(reason.Error(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newRig(t)
@@ -298,7 +299,7 @@ func TestAHandleThatClosesWhileAGenerationIsInQuestionGivesItsReason(t *testing.
 				for _, o := range []*outcome{first, queued} {
 					err := <-o.err
 					require.ErrorIs(t, err, reason)
-					require.NotErrorIs(t, err, ErrFenced)
+					require.NotErrorIs(t, err, errdefs.ErrFenced)
 					certainlyNot(t, err)
 				}
 				require.Empty(t, r.fatals())
@@ -312,18 +313,18 @@ func TestAHandleThatClosesWhileAGenerationIsInQuestionGivesItsReason(t *testing.
 // of time: nothing was closed, and nobody else is known to be the owner.
 func TestPatienceMayEndWhileAGenerationIsInQuestion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *groupCommit) { g.patience = testFenceWait / 2 })
+		r := newRig(t, func(g *GroupCommit) { g.Patience = testFenceWait / 2 })
 		began := time.Now()
 		r.onOffset = func(context.Context, int, wire.Member) error {
-			if time.Since(began) < r.commit.patience {
+			if time.Since(began) < r.commit.Patience {
 				return kerr.IllegalGeneration
 			}
 			return nil
 		}
 		err := r.write("a")
 		certainlyNot(t, err)
-		require.NotErrorIs(t, err, ErrClosed)
-		require.NotErrorIs(t, err, ErrFenced)
+		require.NotErrorIs(t, err, errdefs.ErrClosed)
+		require.NotErrorIs(t, err, errdefs.ErrFenced)
 		require.ErrorIs(t, err, kerr.IllegalGeneration)
 		require.ErrorContains(t, err, "TransactionTimeout")
 		require.Empty(t, r.fatals())
@@ -348,7 +349,7 @@ func TestNoErrorOfTheOffsetCommitIsSuccess(t *testing.T) {
 			require.ErrorIs(t, got, err, "code %d", code)
 			require.Empty(t, r.committed())
 			require.Zero(t, r.count("produce"), "code %d", code)
-			require.EqualValues(t, 0, r.input.offsets.Committable().Offset)
+			require.EqualValues(t, 0, r.tracker.Committable().Offset)
 		})
 	}
 }
@@ -500,8 +501,8 @@ func TestALostEndReplyIsSettled(t *testing.T) {
 				require.NoError(t, r.put(context.Background(), 8, "k"))
 				require.Equal(t, []string{"before", "k"}, r.committed(), "once")
 				require.Equal(t, c.sends, r.ledger.mu.produced["k"])
-				require.EqualValues(t, 9, r.input.offsets.Committable().Offset)
-				require.False(t, r.input.offsets.Dirty())
+				require.EqualValues(t, 9, r.tracker.Committable().Offset)
+				require.False(t, r.tracker.Dirty())
 				require.NoError(t, r.write("after"))
 				require.Len(t, r.committed(), 3)
 				require.Empty(t, r.fatals())
@@ -512,15 +513,15 @@ func TestALostEndReplyIsSettled(t *testing.T) {
 
 func TestAnOutcomeThatIsNotSettledIsCalledUnknown(t *testing.T) {
 	for name, script := range map[string]func(*rig){
-		"the handle closes at the end": func(r *rig) { r.kill(ErrRevoked) },
+		"the handle closes at the end": func(r *rig) { r.kill(errdefs.ErrRevoked) },
 		"the handle closes while the commit is looked up": func(r *rig) {
-			r.onLast = func(context.Context, int) error { r.kill(ErrRevoked); return context.Canceled }
+			r.onLast = func(context.Context, int) error { r.kill(errdefs.ErrRevoked); return context.Canceled }
 		},
 		"the next owner has committed": func(r *rig) {
 			r.onLast = func(context.Context, int) error { r.abort(); r.foreignCommit(); return nil }
 		},
 		"the next owner has committed, and the handle closes": func(r *rig) {
-			r.onLast = func(context.Context, int) error { r.abort(); r.foreignCommit(); r.kill(ErrRevoked); return nil }
+			r.onLast = func(context.Context, int) error { r.abort(); r.foreignCommit(); r.kill(errdefs.ErrRevoked); return nil }
 		},
 	} {
 		for _, landed := range []bool{true, false} {
@@ -529,22 +530,22 @@ func TestAnOutcomeThatIsNotSettledIsCalledUnknown(t *testing.T) {
 					r := newRig(t)
 					r.onEnd = func(context.Context, int) (bool, error) { script(r); return landed, context.DeadlineExceeded }
 					err := r.write("k")
-					require.ErrorIs(t, err, ErrUnknownOutcome)
+					require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
 					require.ErrorIs(t, err, context.DeadlineExceeded, "the cause is not lost")
-					require.ErrorContains(t, err, "may have been made")
+					require.ErrorContains(t, err, "may have committed")
 				})
 			})
 		}
 	}
 	for name, script := range map[string]func(*rig){
 		"while the producer is replaced": func(r *rig) {
-			r.onRenew = func(context.Context, int) error { r.kill(ErrRevoked); return context.Canceled }
+			r.onRenew = func(context.Context, int) error { r.kill(errdefs.ErrRevoked); return context.Canceled }
 		},
 		"just after the producer was replaced": func(r *rig) {
-			r.onRenew = func(context.Context, int) error { r.kill(ErrRevoked); return nil }
+			r.onRenew = func(context.Context, int) error { r.kill(errdefs.ErrRevoked); return nil }
 		},
 		"while the commit is looked up": func(r *rig) {
-			r.onLast = func(context.Context, int) error { r.kill(ErrRevoked); return nil }
+			r.onLast = func(context.Context, int) error { r.kill(errdefs.ErrRevoked); return nil }
 		},
 	} {
 		t.Run("it is pending, and the handle closes "+name, func(t *testing.T) {
@@ -553,8 +554,8 @@ func TestAnOutcomeThatIsNotSettledIsCalledUnknown(t *testing.T) {
 				script(r)
 				r.onEnd = func(context.Context, int) (bool, error) { return false, context.DeadlineExceeded }
 				err := r.write("k")
-				require.ErrorIs(t, err, ErrUnknownOutcome)
-				require.ErrorIs(t, err, ErrRevoked)
+				require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
+				require.ErrorIs(t, err, errdefs.ErrRevoked)
 				require.Equal(t, 1, r.ledger.mu.produced["k"])
 				if r.onRenew == nil {
 					require.Zero(t, r.count("renew"), "an ownership that is over takes no epoch")
@@ -571,8 +572,8 @@ func TestAnOutcomeThatIsNotSettledIsCalledUnknown(t *testing.T) {
 func TestAnOutcomeThatANewOwnerMayHaveOverwritten(t *testing.T) {
 	for name, after := range map[string]func(*rig){
 		"the fence tells":   func(*rig) {},
-		"the group tells":   func(r *rig) { time.AfterFunc(testFenceWait/2, func() { r.kill(ErrLost) }) },
-		"the time runs out": func(r *rig) { r.commit.patience = testFenceWait / 2 },
+		"the group tells":   func(r *rig) { time.AfterFunc(testFenceWait/2, func() { r.kill(errdefs.ErrLost) }) },
+		"the time runs out": func(r *rig) { r.commit.Patience = testFenceWait / 2 },
 	} {
 		for _, landed := range []bool{true, false} {
 			for _, overwritten := range []bool{true, false} {
@@ -594,7 +595,7 @@ func TestAnOutcomeThatANewOwnerMayHaveOverwritten(t *testing.T) {
 						err := r.write("k")
 						switch {
 						case overwritten:
-							require.ErrorIs(t, err, ErrUnknownOutcome)
+							require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
 						case landed:
 							require.NoError(t, err)
 						default:
@@ -652,10 +653,10 @@ func TestTheLogTellsWhatTheMetadataCannot(t *testing.T) {
 				case c.written:
 					require.NoError(t, err)
 				case c.unknown:
-					require.ErrorIs(t, err, ErrUnknownOutcome)
+					require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
 				default:
 					certainlyNot(t, err)
-					require.ErrorIs(t, err, ErrFenced, "tried again, and refused then")
+					require.ErrorIs(t, err, errdefs.ErrFenced, "tried again, and refused then")
 				}
 				require.Equal(t, 1, r.ledger.mu.produced["k"])
 			})
@@ -676,7 +677,7 @@ func TestAFencedProducerLeavesTheNextOnesTransactionAlone(t *testing.T) {
 			r.foreignCommit()
 			return nil
 		}
-		require.ErrorIs(t, r.write("k"), ErrUnknownOutcome)
+		require.ErrorIs(t, r.write("k"), errdefs.ErrUnknownOutcome)
 		require.Equal(t, 6, r.count("last"))
 		require.Zero(t, r.count("renew"))
 	})
@@ -687,7 +688,7 @@ func TestAFencedProducerLeavesTheNextOnesTransactionAlone(t *testing.T) {
 // a failure that ends the service.
 func TestABatchWhoseTimeIsUpAsksWhoOwnsThePartition(t *testing.T) {
 	for name, c := range map[string]struct{ answer, want error }{
-		"somebody else":     {kerr.UnknownMemberID, ErrFenced},
+		"somebody else":     {kerr.UnknownMemberID, errdefs.ErrFenced},
 		"still this member": {nil, context.DeadlineExceeded},
 		"nobody answers":    {context.DeadlineExceeded, context.DeadlineExceeded},
 	} {
@@ -703,8 +704,8 @@ func TestABatchWhoseTimeIsUpAsksWhoOwnsThePartition(t *testing.T) {
 				}
 				err := r.write("k")
 				require.ErrorIs(t, err, c.want)
-				require.NotErrorIs(t, err, ErrUnknownOutcome)
-				require.Equal(t, errors.Is(c.want, ErrFenced), len(r.fatals()) > 0)
+				require.NotErrorIs(t, err, errdefs.ErrUnknownOutcome)
+				require.Equal(t, errors.Is(c.want, errdefs.ErrFenced), len(r.fatals()) > 0)
 			})
 		})
 	}
@@ -714,13 +715,13 @@ func TestABatchWhoseTimeIsUpAsksWhoOwnsThePartition(t *testing.T) {
 // still its own then, that would be the handler's failure, and end the service.
 func TestAnOwnershipIsOverBeforeItsWritesAreToldSo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *groupCommit) {
-			end := g.fatal
-			g.fatal = func(err error) { synctest.Wait(); end(err) } // whoever can go on has done so
+		r := newRig(t, func(g *GroupCommit) {
+			end := g.Fatal
+			g.Fatal = func(err error) { synctest.Wait(); end(err) } // whoever can go on has done so
 		})
 		r.onOffset = func(context.Context, int, wire.Member) error { return kerr.UnknownMemberID }
-		require.ErrorIs(t, r.write("k"), ErrFenced)
-		require.ErrorIs(t, r.giveUpReason(), ErrFenced)
+		require.ErrorIs(t, r.write("k"), errdefs.ErrFenced)
+		require.ErrorIs(t, r.open(), errdefs.ErrFenced)
 	})
 }
 
@@ -821,7 +822,7 @@ func TestARefusedRecordCostsOnlyItsCaller(t *testing.T) {
 							require.NoError(t, err)
 							continue
 						}
-						require.ErrorIs(t, err, ErrRecordTooLarge)
+						require.ErrorIs(t, err, errdefs.ErrRecordTooLarge)
 						require.ErrorIs(t, err, kerr.MessageTooLarge)
 						certainlyNot(t, err)
 					}
@@ -847,7 +848,7 @@ func TestARefusedRecordCostsOnlyItsCaller(t *testing.T) {
 			for i, o := range waiting {
 				if err := <-o.err; i == 1 || i == 2 || i == 5 {
 					require.ErrorIs(t, err, kerr.InvalidRecord)
-					require.NotErrorIs(t, err, ErrRecordTooLarge)
+					require.NotErrorIs(t, err, errdefs.ErrRecordTooLarge)
 				} else {
 					require.NoError(t, err)
 				}
@@ -859,7 +860,7 @@ func TestARefusedRecordCostsOnlyItsCaller(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newRig(t)
 			r.onProduce = refuse(kerr.MessageTooLarge, "b")
-			require.ErrorIs(t, r.write("a", "b", "c"), ErrRecordTooLarge)
+			require.ErrorIs(t, r.write("a", "b", "c"), errdefs.ErrRecordTooLarge)
 			require.Empty(t, r.committed(), "a batch is not split")
 		})
 	})
@@ -873,13 +874,13 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 			r.onProduce = fence
 			first := r.start(context.Background(), -1, "k")
 			err := <-first.err
-			require.ErrorIs(t, err, ErrProducerConflict)
+			require.ErrorIs(t, err, errdefs.ErrProducerConflict)
 			require.ErrorIs(t, err, kerr.ProducerFenced)
 			certainlyNot(t, err)
 			require.Equal(t, maxProducerFences, r.count("produce"), "the retries stop")
 			synctest.Wait()
 			require.Len(t, r.fatals(), 1)
-			require.ErrorIs(t, r.fatals()[0], ErrProducerConflict)
+			require.ErrorIs(t, r.fatals()[0], errdefs.ErrProducerConflict)
 		})
 	})
 	t.Run("over several writes", func(t *testing.T) {
@@ -895,7 +896,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 				require.NoError(t, r.write("k"))
 				time.Sleep(producerFenceWindow - time.Second)
 			}
-			require.ErrorIs(t, r.write("k"), ErrProducerConflict)
+			require.ErrorIs(t, r.write("k"), errdefs.ErrProducerConflict)
 		})
 	})
 	t.Run("at the end", func(t *testing.T) {
@@ -903,7 +904,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 			r := newRig(t)
 			r.onEnd = func(context.Context, int) (bool, error) { return false, kerr.ProducerFenced }
 			err := r.write("k")
-			require.ErrorIs(t, err, ErrProducerConflict)
+			require.ErrorIs(t, err, errdefs.ErrProducerConflict)
 			require.Equal(t, maxProducerFences, r.count("end"))
 		})
 	})
@@ -959,7 +960,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 						require.NoError(t, r.write("k"))
 					}
 				}
-				require.Equal(t, conflict, errors.Is(err, ErrProducerConflict))
+				require.Equal(t, conflict, errors.Is(err, errdefs.ErrProducerConflict))
 			})
 		}
 	})
@@ -1048,7 +1049,7 @@ func TestAnOffsetThatMayBeForgottenIsCommittedAgain(t *testing.T) {
 		require.NoError(t, r.put(context.Background(), 3, "a"))
 		r.setDoubt()
 		require.NoError(t, r.put(context.Background(), 8, "b"))
-		r.commit.commitSoon()
+		r.commit.CommitSoon()
 		synctest.Wait()
 		require.Len(t, r.commits(), 3)
 		require.EqualValues(t, 9, r.commits()[2].pos.Offset)
@@ -1062,10 +1063,10 @@ func TestNothingIsOwedAfterTheLastCommit(t *testing.T) {
 		r.setDoubt()
 		require.NoError(t, r.put(context.Background(), 3, "a"))
 		require.NoError(t, r.Advance(input(8)))
-		r.queue.drain(ErrRevoked)
-		<-r.loopDone
+		r.queue.Drain(errdefs.ErrRevoked)
+		<-r.over
 		require.EqualValues(t, 9, r.commits()[len(r.commits())-1].pos.Offset)
-		require.False(t, r.input.offsets.Dirty())
+		require.False(t, r.tracker.Dirty())
 	})
 }
 
@@ -1076,7 +1077,7 @@ func TestAnIdlePartitionComesToRestAfterADoubt(t *testing.T) {
 		require.NoError(t, r.put(context.Background(), 8, "a"))
 		idle := func() int {
 			for range 10 {
-				r.commit.commitSoon()
+				r.commit.CommitSoon()
 				synctest.Wait()
 			}
 			return len(r.commits())
@@ -1091,12 +1092,12 @@ func TestADoubtIsOverAfterAWhile(t *testing.T) {
 		r := newRig(t)
 		r.setDoubt()
 		require.NoError(t, r.put(context.Background(), 3, "a"))
-		r.commit.commitSoon()
+		r.commit.CommitSoon()
 		time.Sleep(time.Hour)
 		synctest.Wait() // for the offset refresh
 		before := len(r.commits())
 		require.NoError(t, r.put(context.Background(), 8, "b"))
-		r.commit.commitSoon()
+		r.commit.CommitSoon()
 		synctest.Wait()
 		require.Len(t, r.commits(), before+1)
 	})
@@ -1108,7 +1109,7 @@ func TestTheCommittedOffsetIsTrustedAgainWhenADoubtIsOver(t *testing.T) {
 		since time.Duration
 		want  error
 	}{
-		"a request may still arrive": {lateAtMost - time.Second, ErrUnknownOutcome},
+		"a request may still arrive": {lateAtMost - time.Second, errdefs.ErrUnknownOutcome},
 		"none can":                   {lateAtMost, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -1122,7 +1123,7 @@ func TestTheCommittedOffsetIsTrustedAgainWhenADoubtIsOver(t *testing.T) {
 				r.onFate = func(context.Context, *kgo.Record) (cursor.Fate, error) {
 					return cursor.Open, kerr.TopicAuthorizationFailed
 				}
-				require.ErrorIs(t, r.Apply(context.Background(), Batch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}), c.want)
+				require.ErrorIs(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}), c.want)
 			})
 		})
 	}
@@ -1150,7 +1151,7 @@ func TestAnOutcomeThatMayNotBeLookedUpHoldsUpNoLaterWrite(t *testing.T) {
 				r.onFate = func(context.Context, *kgo.Record) (cursor.Fate, error) {
 					return cursor.Open, c.why
 				}
-				require.ErrorIs(t, r.Apply(context.Background(), Batch{Outputs: []*kgo.Record{{Topic: "out", Value: []byte("v")}}}), ErrUnknownOutcome)
+				require.ErrorIs(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Value: []byte("v")}}}), errdefs.ErrUnknownOutcome)
 				synctest.Wait()
 				r.onEnd, r.onLast = nil, nil
 				require.NoError(t, r.write("next"))
@@ -1236,7 +1237,7 @@ func TestAWriteIsTriedForTransactionTimeoutAndNotLonger(t *testing.T) {
 				ctx, cancel := context.WithTimeout(context.Background(), 4*testPatience)
 				defer cancel()
 				err := r.put(ctx, 5, "k")
-				require.ErrorIs(t, err, ErrUnknownOutcome)
+				require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
 				require.NoError(t, ctx.Err(), "the write is answered while its caller still waits")
 				require.Less(t, time.Since(began), testPatience+time.Second)
 
@@ -1270,13 +1271,13 @@ func TestAWriteDoesNotWaitForTransactionTimeoutOfEachBeforeIt(t *testing.T) {
 		}},
 		"an offset": {silent, func(r *rig) {
 			require.NoError(t, r.Advance(input(1)))
-			r.commit.commitSoon()
+			r.commit.CommitSoon()
 			synctest.Wait()
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t, func(g *groupCommit) { g.maxWrites = 1 })
+				r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 1 })
 				c.script(r)
 				c.before(r)
 				began := time.Now()
@@ -1293,7 +1294,7 @@ func TestAWriteDoesNotWaitForTransactionTimeoutOfEachBeforeIt(t *testing.T) {
 // A write whose own time is up when its turn comes has enough to find out whose the partition is.
 func TestAWriteBehindOneThatFailedOutlivesARebalance(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *groupCommit) { g.maxWrites = 1 })
+		r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 1 })
 		r.onOffset = func(ctx context.Context, n int, m wire.Member) error {
 			switch {
 			case n < 2: // the first write, and the question whose the partition is
@@ -1317,7 +1318,7 @@ func TestAWriteBehindSlowOnesHasTransactionTimeoutOfItsOwn(t *testing.T) {
 	for name, answer := range map[string]error{"they commit": nil, "they are refused": kerr.InvalidRecord} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t, func(g *groupCommit) { g.maxWrites = 1 })
+				r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 1 })
 				r.onProduce = func(ctx context.Context, _ int, records []*kgo.Record) []error {
 					if !wait.Sleep(ctx, testPatience*9/10) {
 						return []error{ctx.Err()}
@@ -1345,7 +1346,7 @@ func TestAnOutcomeThatIsKnownLaterCounts(t *testing.T) {
 		r := newRig(t)
 		r.onEnd = func(context.Context, int) (bool, error) { return true, context.DeadlineExceeded }
 		r.onLast = func(ctx context.Context, _ int) error { <-ctx.Done(); return ctx.Err() }
-		require.ErrorIs(t, r.put(context.Background(), 5, "k"), ErrUnknownOutcome)
+		require.ErrorIs(t, r.put(context.Background(), 5, "k"), errdefs.ErrUnknownOutcome)
 		synctest.Wait()
 		r.onEnd, r.onLast = nil, nil
 		require.NoError(t, r.write("next"))
@@ -1384,44 +1385,33 @@ func TestACancelledCallerHarmsNobodyElse(t *testing.T) {
 			a := r.start(ctx, -1, "a")
 			cancel(stopped)
 			err := <-a.err
-			require.ErrorIs(t, err, ErrUnknownOutcome)
+			require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
 			require.ErrorIs(t, err, stopped)
 			close(hold)
 			require.NoError(t, r.write("b"))
 			require.Equal(t, []string{"a", "b"}, r.committed())
 		})
 	})
-	t.Run("beforehand: not queued", func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
-			ctx, cancel := context.WithCancel(context.Background())
-			cancel()
-			p := r.m.newPartition(1) // nobody takes from its queue
-			defer p.kill(ErrClosed)
-			certainlyNot(t, p.Write(ctx, Snapshot{Key: []byte("a")}))
-			require.Zero(t, p.queue.len())
-			require.Empty(t, p.queue.wake, "it never was there")
-		})
-	})
+
 }
 
 func TestDrainAnswersWhatIsQueuedAndRefusesTheRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *groupCommit) { g.maxWrites = 2 })
+		r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 2 })
 		open := r.gate(t)
 		var waiting []*outcome
 		for i := range 5 {
 			waiting = append(waiting, r.start(context.Background(), -1, "k"+strconv.Itoa(i)))
 		}
-		r.queue.drain(ErrRevoked)
+		r.queue.Drain(errdefs.ErrRevoked)
 		err := r.write("late")
-		require.ErrorIs(t, err, ErrRevoked)
+		require.ErrorIs(t, err, errdefs.ErrRevoked)
 		certainlyNot(t, err)
 		open()
 		for _, o := range waiting {
 			require.NoError(t, <-o.err)
 		}
-		<-r.loopDone
+		<-r.over
 		require.Len(t, r.committed(), 6)
 	})
 }
@@ -1435,16 +1425,16 @@ func TestKillAnswersEverybodyAtOnce(t *testing.T) {
 			waiting = append(waiting, r.start(context.Background(), -1, "k"+strconv.Itoa(i)))
 		}
 		began := time.Now()
-		r.kill(ErrLost)
+		r.kill(errdefs.ErrLost)
 		for _, o := range waiting {
 			err := <-o.err
-			require.ErrorIs(t, err, ErrLost)
+			require.ErrorIs(t, err, errdefs.ErrLost)
 			certainlyNot(t, err)
 		}
 		<-r.over
 		require.Zero(t, time.Since(began))
-		require.ErrorIs(t, r.write("late"), ErrLost)
-		require.ErrorIs(t, r.Advance(input(3)), ErrLost)
+		require.ErrorIs(t, r.write("late"), errdefs.ErrLost)
+		require.ErrorIs(t, r.Advance(input(3)), errdefs.ErrLost)
 		require.Equal(t, []string{"offset"}, r.calls(), "a lost partition sends nothing more, and leaves the epoch alone")
 	})
 }
@@ -1456,13 +1446,13 @@ func TestKillDoesNotLeaveTheQueuedWaitingForWhatIsInFlight(t *testing.T) {
 		r.onProduce = func(context.Context, int, []*kgo.Record) []error { <-hold; return nil } // deaf to its context
 		inFlight := r.start(context.Background(), -1, "a")
 		queued := r.start(context.Background(), -1, "b")
-		r.kill(ErrLost)
+		r.kill(errdefs.ErrLost)
 		require.True(t, queued.answered())
 		certainlyNot(t, <-queued.err)
 		require.False(t, inFlight.answered())
 		close(hold)
 		err := <-inFlight.err
-		require.ErrorIs(t, err, ErrLost)
+		require.ErrorIs(t, err, errdefs.ErrLost)
 		certainlyNot(t, err)
 		require.Zero(t, r.count("end"), "it was not too late")
 	})
@@ -1470,7 +1460,7 @@ func TestKillDoesNotLeaveTheQueuedWaitingForWhatIsInFlight(t *testing.T) {
 
 func TestTheMetadataVouchesForTheSnapshotsAndTheMarker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *groupCommit) { g.end.Store(100) })
+		r := newRig(t, func(g *GroupCommit) { g.end.Store(100) })
 		r.ledger.mu.end = 100
 		ends := func() []int64 {
 			var all []int64
@@ -1483,7 +1473,7 @@ func TestTheMetadataVouchesForTheSnapshotsAndTheMarker(t *testing.T) {
 		}
 		require.NoError(t, r.write("a", "b", "c"))
 		require.NoError(t, r.write("d"))
-		require.NoError(t, r.Apply(context.Background(), Batch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}))
+		require.NoError(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}))
 		require.Equal(t, []int64{104, 106, 106}, ends(), "outputs go elsewhere")
 
 		// An aborted transaction moves the log end, which the next but one knows
@@ -1517,7 +1507,7 @@ func TestWhatIsProducedIsTheBatchInItsOrder(t *testing.T) {
 		ctx := context.WithValue(context.Background(), key{}, 1)
 		out := &kgo.Record{Topic: "out", Partition: 3, Key: []byte("o"), Value: []byte("x"), Context: ctx}
 		before := *out
-		require.NoError(t, r.Apply(context.Background(), Batch{
+		require.NoError(t, r.Apply(context.Background(), testBatch{
 			Snapshots: []Snapshot{
 				{Key: []byte("a"), Value: []byte("1"), SourceOffset: 9, Headers: []kgo.RecordHeader{{Key: "h", Value: []byte("v")}}},
 				{Key: []byte("b"), SourceOffset: -1},
@@ -1539,7 +1529,7 @@ func TestWhatIsProducedIsTheBatchInItsOrder(t *testing.T) {
 
 		require.Len(t, r.transactions(), 1)
 		i := r.transactions()[0]
-		i.Took, i.batch = 0, nil
+		i.Took, i.Batch = 0, nil
 		require.Equal(t, TransactionInfo{Topic: "in", Partition: 0, Generation: 1, Writes: 1, Records: 3, Offset: 12, Attempts: 1}, i)
 	})
 }
@@ -1565,7 +1555,7 @@ func TestTheOwnershipEndsBeforeTheRestOfABatchIsWritten(t *testing.T) {
 		require.ErrorIs(t, <-waiting[0].err, kerr.InvalidRecord)
 		for _, o := range waiting[1:] {
 			err := <-o.err
-			require.ErrorIs(t, err, ErrFenced)
+			require.ErrorIs(t, err, errdefs.ErrFenced)
 			certainlyNot(t, err)
 		}
 		require.Len(t, r.fatals(), 1)

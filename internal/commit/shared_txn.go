@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"cmp"
@@ -45,14 +45,14 @@ import (
 //	          before would need the partition's own epoch to take part in another.
 //	parting   The last commit of an ownership that is given up in order names none. So nobody ends
 //	          the session of a member that goes on with its other partitions.
-type shared struct {
-	name   string // of the transactional id, as commits have it
+type Shared struct {
+	Name   string // of the transactional id, as commits have it
 	choice Sharing
-	linger time.Duration
-	init   func(context.Context) (sharedProducer, error)
-	member func() wire.Member
-	knows  func(wire.Member) bool // what its generation has left here
-	inputs func() []wire.Topic
+	Linger time.Duration
+	Init   func(context.Context) (SharedProducer, error)
+	Member func() wire.Member
+	Knows  func(wire.Member) bool // what its generation has left here
+	Inputs func() []wire.Topic
 	log    *slog.Logger
 	wake   chan struct{}
 	pace   pace // the running goroutine's
@@ -71,18 +71,18 @@ type shared struct {
 	}
 }
 
-func newShared(choice Sharing, log *slog.Logger) *shared {
-	s := &shared{choice: choice, log: log, wake: make(chan struct{}, 1)}
+func NewShared(choice Sharing, log *slog.Logger) *Shared {
+	s := &Shared{choice: choice, log: log, wake: make(chan struct{}, 1)}
 	s.mu.gate, s.mu.apart = make(chan struct{}), make(map[int32]time.Time)
 	return s
 }
 
 // enter counts a partition that is not idle, until leave.
-func (s *shared) enter() { s.count(1) }
+func (s *Shared) enter() { s.count(1) }
 
-func (s *shared) leave() { s.count(-1) }
+func (s *Shared) leave() { s.count(-1) }
 
-func (s *shared) count(n int) {
+func (s *Shared) count(n int) {
 	if s != nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -90,9 +90,9 @@ func (s *shared) count(n int) {
 	}
 }
 
-// expect has a session begin before so many partitions are taken over at once: their first commits, which
+// Expect has a session begin before so many partitions are taken over at once: their first commits, which
 // each makes alone, name it then, and the next ones are shared.
-func (s *shared) expect(partitions int) {
+func (s *Shared) Expect(partitions int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.crowd = max(s.mu.crowd, float64(partitions))
@@ -102,7 +102,7 @@ func (s *shared) expect(partitions int) {
 }
 
 // wanted reports whether a partition's batch is to be a share.
-func (s *shared) wanted(partition int32, batch []*write) bool {
+func (s *Shared) wanted(partition int32, batch []*Write) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.crowd += (float64(s.mu.busy) - s.mu.crowd) / 32
@@ -121,7 +121,7 @@ func (s *shared) wanted(partition int32, batch []*write) bool {
 
 // turn waits until the next transaction takes shares. A partition whose last transaction was a
 // shared one calls it before it takes its batch, which grows meanwhile.
-func (s *shared) turn(ctx context.Context) {
+func (s *Shared) turn(ctx context.Context) {
 	s.mu.Lock()
 	if s.mu.session == nil {
 		s.mu.Unlock()
@@ -138,22 +138,22 @@ func (s *shared) turn(ctx context.Context) {
 }
 
 // arrived is called with the lock.
-func (s *shared) arrived() {
+func (s *Shared) arrived() {
 	if s.mu.ready+len(s.mu.waiting) >= s.mu.enough {
 		wait.Poke(s.wake)
 	}
 }
 
 // openGate is called with the lock. It returns how many partitions take their batches now.
-func (s *shared) openGate() (ready int) {
+func (s *Shared) openGate() (ready int) {
 	close(s.mu.gate)
 	s.mu.gate = make(chan struct{})
 	ready, s.mu.ready = s.mu.ready, 0
 	return ready
 }
 
-// sharedProducer is a *producer.Producer.
-type sharedProducer interface {
+// SharedProducer is a *producer.Producer.
+type SharedProducer interface {
 	CommitOffsets(ctx context.Context, m wire.Member, byInput []wire.Offsets) error
 	Produce(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error
 	End(ctx context.Context) error
@@ -167,7 +167,7 @@ type sharedProducer interface {
 // session is the time between two InitProducerIDs.
 type session struct {
 	name     string
-	producer sharedProducer
+	producer SharedProducer
 	doubtful atomic.Bool // a request got no answer, and could still arrive
 }
 
@@ -180,7 +180,7 @@ var (
 )
 
 // current returns the session that a partition can take part in; nil: there is none now.
-func (s *shared) current() *session {
+func (s *Shared) current() *session {
 	if s == nil {
 		return nil
 	}
@@ -189,9 +189,9 @@ func (s *shared) current() *session {
 	return s.mu.session
 }
 
-// run is the goroutine that runs the shared transactions. It returns when ctx ends, after all
+// Run is the goroutine that runs the shared transactions. It returns when ctx ends, after all
 // ownerships.
-func (s *shared) run(ctx context.Context) {
+func (s *Shared) Run(ctx context.Context) {
 	defer s.close()
 	for {
 		select {
@@ -223,9 +223,9 @@ func (s *shared) run(ctx context.Context) {
 
 // gather lets the partitions take their batches, once enough have something, and returns the shares
 // of the next transaction.
-func (s *shared) gather(ctx context.Context) []*share {
-	if s.linger > 0 {
-		wait.Sleep(ctx, s.linger)
+func (s *Shared) gather(ctx context.Context) []*share {
+	if s.Linger > 0 {
+		wait.Sleep(ctx, s.Linger)
 	} else {
 		s.await(ctx, s.pace.shares, s.pace.pause())
 	}
@@ -237,7 +237,7 @@ func (s *shared) gather(ctx context.Context) []*share {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	n, bytes := 0, 0
-	for most := maxShares / len(s.inputs()); n < len(s.mu.waiting) && n < most && (n == 0 || bytes+s.mu.waiting[n].bytes <= maxSharedBytes); {
+	for most := maxShares / len(s.Inputs()); n < len(s.mu.waiting) && n < most && (n == 0 || bytes+s.mu.waiting[n].bytes <= maxSharedBytes); {
 		bytes += s.mu.waiting[n].bytes
 		n++
 	}
@@ -249,7 +249,7 @@ func (s *shared) gather(ctx context.Context) []*share {
 }
 
 // await waits until so many partitions have something to commit, or the pause has passed.
-func (s *shared) await(ctx context.Context, enough int, pause time.Duration) {
+func (s *Shared) await(ctx context.Context, enough int, pause time.Duration) {
 	t := time.NewTimer(pause)
 	defer t.Stop()
 	for {
@@ -274,7 +274,7 @@ func (s *shared) await(ctx context.Context, enough int, pause time.Duration) {
 }
 
 // over ends the present session for all partitions.
-func (s *shared) over() {
+func (s *Shared) over() {
 	s.mu.Lock()
 	waiting := s.mu.waiting
 	s.mu.session, s.mu.waiting, s.mu.open = nil, nil, true
@@ -283,7 +283,7 @@ func (s *shared) over() {
 	company(waiting).tell(errSessionOver)
 }
 
-func (s *shared) close() {
+func (s *Shared) close() {
 	s.mu.Lock()
 	open := s.mu.open
 	s.mu.Unlock()
@@ -299,12 +299,12 @@ func (s *shared) close() {
 }
 
 // begin begins a session, which ends whatever the one before has left open.
-func (s *shared) begin(ctx context.Context) {
+func (s *Shared) begin(ctx context.Context) {
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
-		p, err := s.init(ctx)
+		p, err := s.Init(ctx)
 		if err == nil {
 			s.mu.Lock()
-			s.mu.session, s.mu.open = &session{name: s.name, producer: p}, false
+			s.mu.session, s.mu.open = &session{name: s.Name, producer: p}, false
 			s.mu.Unlock()
 			return
 		}
@@ -322,14 +322,14 @@ func (s *shared) begin(ctx context.Context) {
 }
 
 // transaction runs one. Its context ends with the first of the shares'.
-func (s *shared) transaction(ctx context.Context, cancel context.CancelFunc, se *session, shares []*share) {
-	member := s.member() // first: see fence.go
-	if !s.knows(member) {
+func (s *Shared) transaction(ctx context.Context, cancel context.CancelFunc, se *session, shares []*share) {
+	member := s.Member() // first: see fence.go
+	if !s.Knows(member) {
 		company(shares).tell(errUnsettled)
 		return
 	}
 	var byInput []wire.Offsets
-	for _, in := range s.inputs() {
+	for _, in := range s.Inputs() {
 		byInput = append(byInput, wire.Offsets{Topic: in, Of: make(map[int32]wire.Commit, len(shares))})
 	}
 	in := make(company, 0, len(shares))
@@ -403,7 +403,7 @@ func (s *shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 }
 
 // setApart makes partitions that held up the others commit alone for a while.
-func (s *shared) setApart(c company, late func(*kgo.Record) bool) {
+func (s *Shared) setApart(c company, late func(*kgo.Record) bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, sh := range c {
@@ -415,7 +415,7 @@ func (s *shared) setApart(c company, late func(*kgo.Record) bool) {
 
 // renew ends a session. The next one ends what is open. Where a late request could still commit that, the next one
 // begins before the shares are answered.
-func (s *shared) renew(ctx context.Context, se *session, why error) {
+func (s *Shared) renew(ctx context.Context, se *session, why error) {
 	s.log.Info("shared transactions begin anew, and the partitions go on alone first", "reason", why)
 	if se.producer.Doubtful() {
 		se.doubtful.Store(true)
@@ -427,7 +427,7 @@ func (s *shared) renew(ctx context.Context, se *session, why error) {
 		return
 	}
 	// Also if the transaction was given up for the sake of one share.
-	bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), sharedTimeout)
+	bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), SharedTimeout)
 	defer cancel()
 	s.begin(bounded)
 }

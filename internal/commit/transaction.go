@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"cmp"
@@ -38,16 +38,16 @@ type attempt struct {
 	witness    *kgo.Record        // the last snapshot that it produced, or output if there was none
 	survived   *FenceInfo
 	err        error
-	refused    map[*write]error // that can never be made; one at least, with the verdict refused
+	refused    map[*Write]error // that can never be made; one at least, with the verdict refused
 	forgetful  bool             // the committed offset could not be relied on when it began: see distrust
 	endTooHigh bool             // the log end in the commit metadata counts markers that take no offset
 	rebuilding bool             // the transaction deletes some snapshots for a rebuild, and more must follow
 }
 
 // attempt runs one transaction.
-func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time.Time) (a attempt) {
+func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time.Time) (a attempt) {
 	by, in := g.carrier(batch)
-	defer by.leave()
+	defer by.Leave()
 	a.forgetful = g.forgetful()
 	fail := func(s stage, err error) attempt {
 		a.verdict, a.err = judge(s, err), fmt.Errorf("%v: %w", s, err)
@@ -65,10 +65,10 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 	bounded, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 
-	a.pos = g.offsets.with(batch)
+	a.pos = g.Offsets.with(batch)
 	snapshots := 0
 	for _, w := range batch {
-		snapshots += len(w.snapshots)
+		snapshots += w.Snapshots.Len()
 	}
 	a.by, a.rebuilding = in, isPartialRebuild(batch)
 	before := g.endBefore(in)
@@ -82,13 +82,13 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 	a.named, a.session = g.takesPart()
 	g.named = cmp.Or(a.named, g.named) // it may commit whatever is said
 	send := func(m wire.Member) error {
-		named := format.Metadata{End: vouched, Owner: g.owner, Transaction: a.name, Input: g.inputID, Snapshots: g.snapshotID, Generation: m.Generation, Since: g.since, Address: g.address, Shared: a.named, Former: g.former}
+		named := format.Metadata{End: vouched, Owner: g.Owner, Transaction: a.name, Input: g.InputID, Snapshots: g.SnapshotID, Generation: m.Generation, Since: g.Since, Address: g.Address, Shared: a.named, Former: g.Former}
 		named.Rebuilding = a.rebuilding
 		if g.parting {
 			named.Address = "" // another process may get this address, and must not be sent queries
 		}
 		named.Further, named.FurtherIDs = g.furtherNames()
-		return by.commitOffsets(bounded, m, g.commits(a.pos, named))
+		return by.CommitOffsets(bounded, m, g.commits(a.pos, named))
 	}
 
 	if v, err := g.gated(bounded, &a, member, send); err != nil {
@@ -100,7 +100,7 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 	made := outgoing{g: g, batch: batch, snapshots: snapshots, committable: a.pos}
 	if countRecords(batch) == 0 {
 		// The offset alone.
-	} else if errs := by.produce(bounded, made.make, g.singly); len(errs) > 0 {
+	} else if errs := by.Produce(bounded, made.make, g.singly); len(errs) > 0 {
 		// A fence comes first: who has it looks who committed last before he takes the epoch back.
 		fail(stageProduce, errs[max(0, slices.IndexFunc(errs, errdefs.IsProducerFenced))])
 		g.singly = slices.ContainsFunc(errs, func(err error) bool { return errors.Is(err, producer.ErrSomeRefused) })
@@ -111,14 +111,14 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 		return a
 	}
 	g.singly = false
-	if err := g.broker.open(); err != nil {
+	if err := g.Broker.Open(); err != nil {
 		return fail(stageProduce, err)
 	}
 	a.witness = made.last
 	if snapshots > 0 && g.marker && g.markedBy == in {
 		g.observeMarker(&a, g.end.Load()+int64(snapshots))
 	}
-	if err := checkEnd(a.witness, a.end-1, g.snapshots); err != nil {
+	if err := g.checkEnd(a.witness, a.end-1); err != nil {
 		fail(stageProduce, err)
 		a.verdict = impossible
 		g.tellLoss(a.witness.Offset)
@@ -126,7 +126,7 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 	}
 	// From here on the transaction may commit. Its bound is when the broker
 	// ends it by itself.
-	if err := by.end(bounded); err != nil {
+	if err := by.End(bounded); err != nil {
 		return fail(stageEnd, err)
 	}
 	g.landed(a)
@@ -134,34 +134,34 @@ func (g *groupCommit) attempt(ctx context.Context, batch []*write, deadline time
 }
 
 // commits are the offsets of all inputs. The first one's has the metadata by which owners know each other.
-func (g *groupCommit) commits(at []offsets.Position, named format.Metadata) []wire.Commit {
+func (g *GroupCommit) commits(at []offsets.Position, named format.Metadata) []wire.Commit {
 	all := make([]wire.Commit, len(at))
 	for i, pos := range at {
 		all[i] = wire.Commit{Offset: pos.Offset, Epoch: pos.Epoch}
 	}
-	named.StreamTime = g.offsets[0].StreamTime.At(at[0].Offset)
+	named.StreamTime = g.Offsets[0].StreamTime.At(at[0].Offset)
 	all[0].Metadata = named.String()
-	for i, in := range g.further {
-		all[i+1].Metadata = named.ForSecondary(g.topic, format.TopicID(in.ID), g.offsets[i+1].StreamTime.At(at[i+1].Offset)).String()
+	for i, in := range g.Further {
+		all[i+1].Metadata = named.ForSecondary(g.Topic, format.TopicID(in.ID), g.Offsets[i+1].StreamTime.At(at[i+1].Offset)).String()
 	}
 	return all
 }
 
 // appendProgress adds the headers that only the last snapshot of a transaction has: the committed
 // offset, topic ID and stream time of each input.
-func (g *groupCommit) appendProgress(hs []kgo.RecordHeader, at []offsets.Position) []kgo.RecordHeader {
-	hs = format.AppendLast(hs, at[0].Offset, g.inputID)
-	hs = format.AppendStreamTime(hs, format.Primary, g.offsets[0].StreamTime.At(at[0].Offset))
-	for i, in := range g.further {
+func (g *GroupCommit) appendProgress(hs []kgo.RecordHeader, at []offsets.Position) []kgo.RecordHeader {
+	hs = format.AppendLast(hs, at[0].Offset, g.InputID)
+	hs = format.AppendStreamTime(hs, format.Primary, g.Offsets[0].StreamTime.At(at[0].Offset))
+	for i, in := range g.Further {
 		hs = format.AppendInput(hs, in.Name, at[i+1].Offset)
 		hs = format.AppendInputID(hs, in.Name, format.TopicID(in.ID))
-		hs = format.AppendStreamTime(hs, in.Name, g.offsets[i+1].StreamTime.At(at[i+1].Offset))
+		hs = format.AppendStreamTime(hs, in.Name, g.Offsets[i+1].StreamTime.At(at[i+1].Offset))
 	}
 	return hs
 }
 
-func (g *groupCommit) furtherNames() (names, ids []string) {
-	for _, in := range g.further {
+func (g *GroupCommit) furtherNames() (names, ids []string) {
+	for _, in := range g.Further {
 		names, ids = append(names, in.Name), append(ids, format.TopicID(in.ID))
 	}
 	return names, ids
@@ -169,24 +169,24 @@ func (g *groupCommit) furtherNames() (names, ids []string) {
 
 // carrier decides who brings the next transaction to Kafka, and in which session; nil: the
 // partition's own producer does.
-func (g *groupCommit) carrier(batch []*write) (carrier, *session) {
-	now := g.shared.current()
+func (g *GroupCommit) carrier(batch []*Write) (Carrier, *session) {
+	now := g.Shared.current()
 	if g.session != now {
 		if g.session != nil && g.session.doubtful.Load() {
 			g.distrust()
 		}
 		g.session = nil
 	}
-	if g.shared == nil || !g.shared.wanted(g.partition, batch) || g.session == nil || g.singly || !g.broker.knowsAssignment() {
-		return g.broker.carrier, nil
+	if g.Shared == nil || !g.Shared.wanted(g.Partition, batch) || g.session == nil || g.singly || !g.Broker.KnowsAssignment() {
+		return g.Broker.Carrier, nil
 	}
-	return g.shared.carrier(now, g.partition, countBytes(batch), g.broker.open), now
+	return g.Shared.carrier(now, g.Partition, countBytes(batch), g.Broker.Open), now
 }
 
 // takesPart says which shared id the next commit names, and in which session the partition takes
 // part once it has committed.
-func (g *groupCommit) takesPart() (named string, in *session) {
-	switch now := g.shared.current(); {
+func (g *GroupCommit) takesPart() (named string, in *session) {
+	switch now := g.Shared.current(); {
 	case now == nil:
 		return g.named, nil // something may still be open under it
 	case g.parting:
@@ -208,7 +208,7 @@ const (
 
 // observeMarker learns the marker size from where a transaction's snapshots were written.
 // contiguous is where they end if they directly follow the previous transaction's.
-func (g *groupCommit) observeMarker(a *attempt, contiguous int64) {
+func (g *GroupCommit) observeMarker(a *attempt, contiguous int64) {
 	switch end := a.witness.Offset + 1; {
 	case end == contiguous+1:
 		g.markerSize = oneOffset
@@ -220,24 +220,24 @@ func (g *groupCommit) observeMarker(a *attempt, contiguous int64) {
 // checkEnd finds out by where the last snapshot was written whether the log still has what was
 // there before. Below transaction.version 2, records go to a topic by its name, also to one
 // that was made anew.
-func checkEnd(last *kgo.Record, lowest int64, snapshots string) error {
-	if last == nil || last.Topic != snapshots || last.Offset >= lowest {
+func (g *GroupCommit) checkEnd(last *kgo.Record, lowest int64) error {
+	if last == nil || last.Topic != g.Snapshots || last.Offset >= lowest {
 		return nil
 	}
-	return fmt.Errorf("%w: a snapshot was written at offset %d, where by what the log had it could be %d at the lowest; it is taken back", SnapshotsTruncated, last.Offset, lowest)
+	return fmt.Errorf("%w: a snapshot was written at offset %d, where by what the log had it could be %d at the lowest; it is taken back", g.Hooks.ErrTruncated, last.Offset, lowest)
 }
 
 // tellLoss has the next owner find that snapshots are lost. What is taken back stays in the log, with a marker, and may
 // make it as long as it was. So the offset is committed anew, and vouches for more than that.
-func (g *groupCommit) tellLoss(last int64) {
+func (g *GroupCommit) tellLoss(last int64) {
 	g.end.Store(max(g.end.Load(), last+3))
-	g.offsets.forget()
-	g.commitSoon()
+	g.Offsets.forget()
+	g.CommitSoon()
 }
 
 // endBefore is where the snapshot log ends at least when a transaction begins. A producer begins
 // one only when the markers of its last one are written. Another's may come later.
-func (g *groupCommit) endBefore(by *session) int64 {
+func (g *GroupCommit) endBefore(by *session) int64 {
 	if g.marker && g.markedBy == by && g.markerSize != noOffset {
 		return g.end.Load() + 1
 	}
@@ -246,37 +246,37 @@ func (g *groupCommit) endBefore(by *session) int64 {
 
 // live reads the membership that a request is to carry, and reports false if
 // nothing may be sent. The generation first, then the handle: see fence.go.
-func (g *groupCommit) live(a *attempt) (wire.Member, bool) {
-	member := g.broker.member()
+func (g *GroupCommit) live(a *attempt) (wire.Member, bool) {
+	member := g.Broker.Member()
 	a.generation = member.Generation
-	if err := g.broker.open(); err != nil {
+	if err := g.Broker.Open(); err != nil {
 		a.verdict, a.err = unlanded, err
 		return member, false
 	}
-	if !joined(member) {
-		a.verdict, a.err = impossible, ErrNotJoined
+	if !Joined(member) {
+		a.verdict, a.err = impossible, errdefs.ErrNotJoined
 		return member, false
 	}
 	return member, true
 }
 
-// joined reports whether the coordinator would check the membership: against an
+// Joined reports whether the coordinator would check the membership: against an
 // empty group it takes a commit that names none.
-func joined(m wire.Member) bool { return m.ID != "" && m.Generation > 0 }
+func Joined(m wire.Member) bool { return m.ID != "" && m.Generation > 0 }
 
 // survived tells of a fence that the ownership survived.
-func (g *groupCommit) survived(f *FenceInfo) {
+func (g *GroupCommit) survived(f *FenceInfo) {
 	if f == nil {
 		return
 	}
-	g.log.Info("a write was refused under one generation and committed under the next; the partition stayed here",
+	g.Log.Info("a write was refused under one generation and committed under the next; the partition stayed here",
 		"refused", f.Refused, "generation", f.Current, "waited", f.Waited)
-	g.trace.FenceSurvived(*f)
+	g.Hooks.FenceSurvived(*f)
 }
 
 // gated sends what carries the generation, and sends it again under the next
 // generation when one is refused and the ownership goes on.
-func (g *groupCommit) gated(ctx context.Context, a *attempt, member wire.Member, send func(wire.Member) error) (verdict, error) {
+func (g *GroupCommit) gated(ctx context.Context, a *attempt, member wire.Member, send func(wire.Member) error) (verdict, error) {
 	for {
 		if g.seen.ID != member.ID || g.seen.Generation != member.Generation {
 			if v, err := g.look(ctx, member.Generation); err != nil {
@@ -290,52 +290,52 @@ func (g *groupCommit) gated(ctx context.Context, a *attempt, member wire.Member,
 			return v, err
 		}
 		began := time.Now()
-		info := FenceInfo{Topic: g.topic, Partition: g.partition, Refused: member.Generation, Err: err}
-		how := awaitOwnership(ctx, g.fenceWait, member.Generation, func() int32 { return g.broker.member().Generation }, g.broker.open)
-		member = g.broker.member()
+		info := FenceInfo{Topic: g.Topic, Partition: g.Partition, Refused: member.Generation, Err: err}
+		how := awaitOwnership(ctx, g.FenceWait, member.Generation, func() int32 { return g.Broker.Member().Generation }, g.Broker.Open)
+		member = g.Broker.Member()
 		info.Current, info.Waited = member.Generation, time.Since(began)
-		if how == movedOn && g.broker.open() == nil && joined(member) {
+		if how == movedOn && g.Broker.Open() == nil && Joined(member) {
 			a.generation, a.survived = member.Generation, &info
 			continue
 		}
-		if reason := g.broker.open(); reason != nil || how == closed {
+		if reason := g.Broker.Open(); reason != nil || how == closed {
 			return unlanded, errdefs.Join(g.why(ctx), err)
 		}
-		info.Err = fmt.Errorf("%w: generation %d was refused and no newer one came within %v: %w", ErrFenced, info.Refused, info.Waited.Round(time.Millisecond), err)
+		info.Err = fmt.Errorf("%w: generation %d was refused and no newer one came within %v: %w", errdefs.ErrFenced, info.Refused, info.Waited.Round(time.Millisecond), err)
 		return askOwnership, g.fenced(info)
 	}
 }
 
 // fenced tells that the ownership is over, if it had begun, and returns why.
-func (g *groupCommit) fenced(info FenceInfo) error {
+func (g *GroupCommit) fenced(info FenceInfo) error {
 	if g.begun {
-		g.trace.Fenced(info)
+		g.Hooks.Fenced(info)
 	}
 	return info.Err
 }
 
 // landed notes what a committed transaction moved.
-func (g *groupCommit) landed(a attempt) {
+func (g *GroupCommit) landed(a attempt) {
 	g.wiping = a.rebuilding
 	g.session, g.named, g.lastBy, g.answered = a.session, a.named, a.by, time.Now()
 	g.committedAt = g.answered
-	g.offsets.settled(a.pos)
+	g.Offsets.settled(a.pos)
 	if a.endTooHigh {
-		g.offsets.forget()
-		g.commitSoon()
+		g.Offsets.forget()
+		g.CommitSoon()
 	}
 	if a.by == g.markedBy {
 		g.marker = false // it is counted
 	}
 	end := max(g.end.Load(), a.end)
-	if a.witness != nil && a.witness.Topic == g.snapshots {
+	if a.witness != nil && a.witness.Topic == g.Snapshots {
 		end = max(end, a.witness.Offset+1)
 		g.marker, g.markedBy = true, a.by
 	}
 	g.end.Store(end)
 	if !g.parting && g.forgetful() && !slices.Equal(a.pos, g.again) { // once more, and then no more
 		g.again = a.pos
-		g.offsets.forget()
+		g.Offsets.forget()
 	}
 }
 
@@ -343,12 +343,12 @@ func (g *groupCommit) landed(a attempt) {
 const lateAtMost = 10 * time.Minute
 
 // forgetful reports whether the committed offset may lack what a transaction commits that begins now.
-func (g *groupCommit) forgetful() bool { return time.Since(g.doubted) < lateAtMost }
+func (g *GroupCommit) forgetful() bool { return time.Since(g.doubted) < lateAtMost }
 
 // vouched is what a commit says of the snapshots below end: that there are none while the
 // log is as empty as it was found, so that what is gone and was accepted is not missed again.
-func (g *groupCommit) vouched(end int64) int64 {
-	if end == g.start {
+func (g *GroupCommit) vouched(end int64) int64 {
+	if end == g.Start {
 		return 0
 	}
 	return end
@@ -360,22 +360,22 @@ func (g *groupCommit) vouched(end int64) int64 {
 // the last transaction that committed. While it is pending, a new producer's
 // InitProducerID ends it. Where a later commit has covered the metadata, the log
 // tells whether a record of the transaction became visible.
-func (g *groupCommit) settle(ctx context.Context, a attempt, deadline time.Time) attempt {
+func (g *GroupCommit) settle(ctx context.Context, a attempt, deadline time.Time) attempt {
 	lost := a.err
 	unknown := func(err error) attempt {
-		a.verdict, a.err = unsettled, fmt.Errorf("%w: %w", ErrUnknownOutcome, errdefs.Join(err, lost))
+		a.verdict, a.err = unsettled, fmt.Errorf("%w: %w", errdefs.ErrUnknownOutcome, errdefs.Join(err, lost))
 		return a
 	}
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	for pause := time.Millisecond; ; pause = min(pause*2, 500*time.Millisecond) {
 		if !time.Now().Before(deadline) {
-			return unknown(fmt.Errorf("not settled within %v", g.patience))
+			return unknown(fmt.Errorf("not settled within %v", g.Patience))
 		}
-		if err := cmp.Or(g.broker.open(), context.Cause(ctx)); err != nil {
+		if err := cmp.Or(g.Broker.Open(), context.Cause(ctx)); err != nil {
 			return unknown(err)
 		}
-		last, err := g.broker.lastCommit(ctx)
+		last, err := g.Broker.LastCommit(ctx)
 		if errors.Is(err, kerr.UnstableOffsetCommit) && g.needsRenew != nil && !errdefs.IsProducerFenced(lost) {
 			// Not once the producer is a new one, or somebody else has the
 			// epoch: then it is another's that is pending, and it will be over
@@ -385,16 +385,16 @@ func (g *groupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 			}
 		}
 		if err != nil {
-			g.log.Warn("a transaction's outcome is not settled yet", "error", err)
+			g.Log.Warn("a transaction's outcome is not settled yet", "error", err)
 			wait.Sleep(ctx, pause)
 			continue
 		}
 		m, _ := format.ParseMetadata(last.Metadata)
-		mine := m.Owner == g.owner
+		mine := m.Owner == g.Owner
 		switch {
 		case mine && m.Transaction == a.name:
 			return g.didCommit(a)
-		case mine && !a.forgetful, last == g.inherited:
+		case mine && !a.forgetful, last == g.Inherited:
 			return g.didNotCommit(a)
 		case a.witness == nil && mine:
 			return g.didNotCommit(a) // the offset alone, which can be committed again
@@ -402,11 +402,11 @@ func (g *groupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 			return unknown(fmt.Errorf("the offset was committed anew since (%q)", last.Metadata))
 		}
 		// The metadata cannot tell. The log can, unless it was compacted.
-		switch fate, err := g.broker.fate(ctx, a.witness); {
+		switch fate, err := g.Broker.Fate(ctx, a.witness); {
 		case errdefs.IsImpossible(err), errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange): // of an output: no right to read it, or deleted
 			return unknown(err)
 		case err != nil || fate == cursor.Open:
-			g.log.Warn("a transaction's outcome is not settled yet", "error", err)
+			g.Log.Warn("a transaction's outcome is not settled yet", "error", err)
 			wait.Sleep(ctx, pause)
 		case fate == cursor.Committed:
 			return g.didCommit(a)
@@ -427,15 +427,15 @@ func (a *attempt) tell(log *slog.Logger, what string) {
 	log.Log(context.Background(), level, what, "error", a.err)
 }
 
-func (g *groupCommit) didCommit(a attempt) attempt {
-	a.tell(g.log, "the reply to a commit was lost; it did commit")
+func (g *GroupCommit) didCommit(a attempt) attempt {
+	a.tell(g.Log, "the reply to a commit was lost; it did commit")
 	g.landed(a)
 	a.verdict, a.err = committed, nil
 	return a
 }
 
-func (g *groupCommit) didNotCommit(a attempt) attempt {
-	a.tell(g.log, "the reply to a commit was lost; it did not commit and is tried again")
+func (g *GroupCommit) didNotCommit(a attempt) attempt {
+	a.tell(g.Log, "the reply to a commit was lost; it did not commit and is tried again")
 	a.verdict = unlanded
 	if errdefs.IsProducerFenced(a.err) {
 		a.verdict = producerGone
@@ -444,7 +444,7 @@ func (g *groupCommit) didNotCommit(a attempt) attempt {
 }
 
 // recall settles what could not be settled in time: the next commit must not take the offset back.
-func (g *groupCommit) recall(ctx context.Context, deadline time.Time) error {
+func (g *GroupCommit) recall(ctx context.Context, deadline time.Time) error {
 	if g.lost == nil {
 		return nil
 	}
@@ -456,7 +456,7 @@ func (g *groupCommit) recall(ctx context.Context, deadline time.Time) error {
 }
 
 // ready replaces the producer, if it must be.
-func (g *groupCommit) ready(ctx context.Context, deadline time.Time) (a attempt) {
+func (g *GroupCommit) ready(ctx context.Context, deadline time.Time) (a attempt) {
 	if a.err = g.recall(ctx, deadline); a.err != nil {
 		a.verdict = unlanded
 		return a
@@ -467,7 +467,7 @@ func (g *groupCommit) ready(ctx context.Context, deadline time.Time) (a attempt)
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	if errdefs.IsProducerFenced(g.needsRenew) {
-		a.generation = g.broker.member().Generation
+		a.generation = g.Broker.Member().Generation
 		if a.verdict, a.err = g.giveWay(ctx, a.generation); a.verdict == askOwnership {
 			a.err = errdefs.Join(a.err, g.needsRenew)
 			return a
@@ -483,33 +483,33 @@ func (g *groupCommit) ready(ctx context.Context, deadline time.Time) (a attempt)
 // giveWay looks who committed last, after a fence. It may be the next owner's, who commits a
 // moment later than he takes the epoch, and whom a new producer would fence in turn. So while a
 // serving owner does not know whether the live generation has left the partition here, it waits.
-func (g *groupCommit) giveWay(ctx context.Context, generation int32) (verdict, error) {
-	for until := time.Now().Add(g.fenceWait); ; {
+func (g *GroupCommit) giveWay(ctx context.Context, generation int32) (verdict, error) {
+	for until := time.Now().Add(g.FenceWait); ; {
 		v, err := g.look(ctx, generation)
-		if v == askOwnership || !g.begun || g.broker.knowsAssignment() || g.broker.open() != nil || !time.Now().Before(until) || !wait.Sleep(ctx, 5*time.Millisecond) {
+		if v == askOwnership || !g.begun || g.Broker.KnowsAssignment() || g.Broker.Open() != nil || !time.Now().Before(until) || !wait.Sleep(ctx, 5*time.Millisecond) {
 			return v, err
 		}
 	}
 }
 
 // look finds out whether somebody else has committed since this ownership did.
-func (g *groupCommit) look(ctx context.Context, generation int32) (verdict, error) {
+func (g *GroupCommit) look(ctx context.Context, generation int32) (verdict, error) {
 	last, err := g.lastOfAll(ctx)
 	if err != nil {
 		return judge(stageBegin, err), fmt.Errorf("looking who committed last: %w", err)
 	}
-	if g.follows(last) {
+	if g.Follows(last) {
 		return committed, nil
 	}
-	return askOwnership, g.fenced(FenceInfo{Topic: g.topic, Partition: g.partition, Refused: generation, Current: generation,
-		Err: fmt.Errorf("%w: somebody else has committed since: offset %d, metadata %q", ErrFenced, last.Offset, last.Metadata)})
+	return askOwnership, g.fenced(FenceInfo{Topic: g.Topic, Partition: g.Partition, Refused: generation, Current: generation,
+		Err: fmt.Errorf("%w: somebody else has committed since: offset %d, metadata %q", errdefs.ErrFenced, last.Offset, last.Metadata)})
 }
 
 // lastOfAll fetches the group's commit. A new producer has waited for whatever was pending, or ended it. But an old
 // coordinator (up to Kafka 3.9) shows what has committed a little later, or much later while it is busy.
-func (g *groupCommit) lastOfAll(ctx context.Context) (wire.Commit, error) {
-	for until := time.Now().Add(g.fenceWait); g.seen.ID == "" && time.Now().Before(until); {
-		last, err := g.broker.lastCommit(ctx)
+func (g *GroupCommit) lastOfAll(ctx context.Context) (wire.Commit, error) {
+	for until := time.Now().Add(g.FenceWait); g.seen.ID == "" && time.Now().Before(until); {
+		last, err := g.Broker.LastCommit(ctx)
 		if !errors.Is(err, kerr.UnstableOffsetCommit) {
 			return last, err
 		}
@@ -517,21 +517,21 @@ func (g *groupCommit) lastOfAll(ctx context.Context) (wire.Commit, error) {
 			break
 		}
 	}
-	return g.broker.latest(ctx)
+	return g.Broker.Latest(ctx)
 }
 
-// follows reports whether nobody else has committed since this ownership did, or began.
-func (g *groupCommit) follows(last wire.Commit) bool {
+// Follows reports whether nobody else has committed since this ownership did, or began.
+func (g *GroupCommit) Follows(last wire.Commit) bool {
 	m, _ := format.ParseMetadata(last.Metadata)
-	return m.Owner == g.owner || last == g.inherited
+	return m.Owner == g.Owner || last == g.Inherited
 }
 
 // disowned asks the coordinator whether this ownership is over without having
 // heard of it: a process that stood still for a while notices first that its time is up.
 // Where the answer is a refusal, there is time for the group to say what it means.
-func (g *groupCommit) disowned(ctx context.Context) (verdict, error) {
-	if g.wiping || g.broker.open() != nil {
-		return unlanded, g.broker.open()
+func (g *GroupCommit) disowned(ctx context.Context) (verdict, error) {
+	if g.wiping || g.Broker.Open() != nil {
+		return unlanded, g.Broker.Open()
 	}
 	ask := func(patience time.Duration) attempt {
 		deadline := time.Now().Add(patience)
@@ -541,36 +541,36 @@ func (g *groupCommit) disowned(ctx context.Context) (verdict, error) {
 		}
 		return a
 	}
-	a := ask(g.fenceWait / 10)
+	a := ask(g.FenceWait / 10)
 	if a.verdict != askOwnership && errdefs.IsOwnershipQuestion(a.err) {
-		a = ask(2 * g.fenceWait)
+		a = ask(2 * g.FenceWait)
 	}
 	if a.verdict == askOwnership {
 		return a.verdict, a.err
 	}
-	return unlanded, g.broker.open()
+	return unlanded, g.Broker.Open()
 }
 
 // renew replaces the producer.
-func (g *groupCommit) renew(ctx context.Context) error {
+func (g *GroupCommit) renew(ctx context.Context) error {
 	// Opened again only for an ownership that is still one: a stale owner
 	// that takes the epoch would fence the valid owner's producer.
-	if err := g.broker.open(); err != nil {
+	if err := g.Broker.Open(); err != nil {
 		return err
 	}
 	g.doubt()
-	if err := g.broker.renew(ctx, g.needsRenew); err != nil {
+	if err := g.Broker.Renew(ctx, g.needsRenew); err != nil {
 		return fmt.Errorf("replacing the producer: %w", err)
 	}
 	g.needsRenew, g.seen = nil, wire.Member{}
-	g.broker.doubtful() // what is still under way has an old epoch now
+	g.Broker.Doubtful() // what is still under way has an old epoch now
 	return nil
 }
 
 // outgoing are what a batch puts into the logs, in the order of its writes.
 type outgoing struct {
-	g           *groupCommit
-	batch       []*write
+	g           *GroupCommit
+	batch       []*Write
 	snapshots   int // in it
 	committable []offsets.Position
 	last        *kgo.Record // snapshot that was made, or output if there is none
@@ -597,12 +597,12 @@ func (rs *outgoing) make(yield func(*kgo.Record) bool) {
 		return r
 	}
 	for _, w := range rs.batch {
-		for i := range w.snapshots {
-			s, r := &w.snapshots[i], next()
-			r.Topic, r.Partition, r.Key, r.Value, r.Headers = rs.g.snapshots, rs.g.partition, s.Key, s.Value, headers.Of(s.Headers, s.SourceOffset)
-			if s.partial {
+		for i := range w.Snapshots.Len() {
+			s, r := w.Snapshots.At(i), next()
+			r.Topic, r.Partition, r.Key, r.Value, r.Headers = rs.g.Snapshots, rs.g.Partition, s.Key, s.Value, headers.Of(s.Headers, s.SourceOffset)
+			if s.Partial {
 				r.Headers = format.AppendPartialRebuild(r.Headers)
-			} else if s.rebuild {
+			} else if s.Rebuild {
 				r.Headers = format.AppendRebuild(r.Headers)
 			}
 			if snapshots--; snapshots == 0 {
@@ -615,14 +615,14 @@ func (rs *outgoing) make(yield func(*kgo.Record) bool) {
 				return
 			}
 		}
-		for _, o := range w.outputs {
+		for _, o := range w.Outputs {
 			// A copy: hooks change what is sent, and a batch may be sent
 			// again.
 			r := next()
 			*r = *o
 			r.Offset = made
 			made++
-			if rs.last == nil || rs.last.Topic != rs.g.snapshots {
+			if rs.last == nil || rs.last.Topic != rs.g.Snapshots {
 				rs.last = r
 			}
 			if !yield(r) {

@@ -1,9 +1,10 @@
-package persistence
+package commit
 
 import (
 	"context"
 	"iter"
 	"log/slog"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -380,7 +381,7 @@ func (l *ledger) batches() [][]string {
 type rig struct {
 	unsettled atomic.Bool // the live generation's assignment is not known
 	*ledger
-	*Partition
+	*testPartition
 	traced struct {
 		sync.Mutex
 		transactions []TransactionInfo
@@ -398,25 +399,13 @@ const (
 	testFenceWait = 3 * time.Second
 )
 
-// offline is a module without Kafka.
-func offline(cfg config, inputs ...string) *Module {
-	cfg.user.Topics = inputs
-	m := &Module{cfg: cfg, assigned: newAssignments()}
-	m.group = &membership{cfg: &m.cfg, client: new(kgo.Client), assigned: m.assigned}
-	m.topics, m.limits = newTopicSet(&m.cfg, m.group.client, nil), &limits{cfg: &m.cfg}
-	m.poller = &poller{cfg: &m.cfg, client: m.group.client, assigned: m.assigned, fail: m.fail}
-	return m
-}
-
-func newRig(t testing.TB, tweak ...func(*groupCommit)) *rig {
-	cfg := defaults()
-	cfg.snapshotTopic = "state"
-	cfg.logger = slog.New(slog.DiscardHandler)
-	// A client that was never made has no group and no goroutines; the ledger
-	// is the member.
-	m := offline(cfg, "in")
-	r := &rig{ledger: newLedger(t), Partition: m.newPartition(0)}
-	trace := Trace{
+func newRig(t testing.TB, tweak ...func(*GroupCommit)) *rig {
+	r := &rig{ledger: newLedger(t), testPartition: newTestPartition()}
+	hooks := Hooks{
+		OffsetsCommitted: func(OffsetsInfo) {},
+		WriteError:       func(generation int32, err error) error { return &writeError{generation, err} },
+		RefusedError:     func(records []RefusedRecord) error { return &refusedError{records} },
+		ErrTruncated:     errTruncated,
 		Transaction: func(i TransactionInfo) {
 			r.traced.Lock()
 			defer r.traced.Unlock()
@@ -432,34 +421,34 @@ func newRig(t testing.TB, tweak ...func(*groupCommit)) *rig {
 			defer r.traced.Unlock()
 			r.traced.fenced = append(r.traced.fenced, i)
 		},
-	}.and(Trace{})
-	r.commit = &groupCommit{
-		topic: "in", partition: 0, snapshots: "state",
-		maxWrites: cfg.maxWrites, maxBytes: cfg.maxBytes,
-		patience: testPatience, fenceWait: testFenceWait,
-		queue: r.queue, offsets: trackers{&r.input.offsets}, log: r.Partition.log, owner: "owner", inherited: wire.Commit{Metadata: "inherited"}, seen: wire.Member{ID: "member", Generation: 1},
-		broker: broker{
-			loseIfOutage: func(time.Time) {},
-			refreshAtEnd: func() bool { return false },
-			member:       r.ledger.member, open: r.Partition.open,
-			carrier: carrier{commitOffsets: func(ctx context.Context, m wire.Member, of []wire.Commit) error { return r.commitOffset(ctx, m, of[0]) }, produce: r.produce, end: r.endTxn, leave: func() {}}, renew: r.renew, lastCommit: r.lastCommit, latest: r.latest, fate: r.fate, doubtful: r.doubtful, knowsAssignment: func() bool { return !r.unsettled.Load() },
+	}
+	r.commit = NewGroupCommit(Config{
+		Topic: "in", Partition: 0, Snapshots: "state",
+		MaxWrites: math.MaxInt, MaxBytes: 32 << 20,
+		Patience: testPatience, FenceWait: testFenceWait,
+		Queue: r.queue, Offsets: Trackers{&r.tracker}, Log: slog.New(slog.DiscardHandler), Owner: "owner", Inherited: wire.Commit{Metadata: "inherited"}, Member: wire.Member{ID: "member", Generation: 1},
+		Broker: Broker{
+			LoseIfOutage: func(time.Time) {},
+			RefreshAtEnd: func() bool { return false },
+			Member:       r.ledger.member, Open: r.open,
+			Carrier: Carrier{CommitOffsets: func(ctx context.Context, m wire.Member, of []wire.Commit) error { return r.commitOffset(ctx, m, of[0]) }, Produce: r.produce, End: r.endTxn, Leave: func() {}}, Renew: r.renew, LastCommit: r.lastCommit, Latest: r.latest, Fate: r.fate, Doubtful: r.doubtful, KnowsAssignment: func() bool { return !r.unsettled.Load() },
 		},
-		trace: &trace,
-		fatal: func(err error) {
+		Hooks: hooks,
+		Fatal: func(err error) {
 			r.fatal.Lock()
 			r.fatal.errs = append(r.fatal.errs, err)
 			r.fatal.Unlock()
 			r.kill(err)
 		},
-	}
+	})
 	for _, f := range tweak {
 		f(r.commit)
 	}
 	r.ledger.mu.metadata = "inherited"
-	r.input.offsets.Start(offsets.Position{Offset: 0, Epoch: -1})
-	require.True(t, r.startLoop())
+	r.tracker.Start(offsets.Position{Offset: 0, Epoch: -1})
+	go r.run()
 	t.Cleanup(func() {
-		r.kill(ErrClosed)
+		r.kill(errdefs.ErrClosed)
 		<-r.over
 	})
 	return r
@@ -495,7 +484,7 @@ func input(offset int64) *kgo.Record {
 
 // put is one write of keys; a through of -1 is none.
 func (r *rig) put(ctx context.Context, through int64, keys ...string) error {
-	b := Batch{}
+	b := testBatch{}
 	for _, k := range keys {
 		b.Snapshots = append(b.Snapshots, Snapshot{Key: []byte(k), Value: []byte("v"), SourceOffset: 1})
 	}
@@ -545,8 +534,7 @@ func (r *rig) gate(t testing.TB) (open func()) {
 func certainlyNot(t testing.TB, err error) {
 	t.Helper()
 	require.Error(t, err)
-	require.NotErrorIs(t, err, ErrUnknownOutcome)
-	var we *WriteError
+	require.NotErrorIs(t, err, errdefs.ErrUnknownOutcome)
+	var we *writeError
 	require.ErrorAs(t, err, &we)
-	require.Equal(t, "in", we.Topic)
 }

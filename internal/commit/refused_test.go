@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"context"
@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/producer"
 )
 
@@ -19,7 +20,7 @@ import (
 func refusedIn(t *testing.T, err error) []RefusedRecord {
 	t.Helper()
 	certainlyNot(t, err)
-	var e *RefusedError
+	var e *refusedError
 	require.ErrorAs(t, err, &e)
 	records := append([]RefusedRecord(nil), e.Records...)
 	for i := range records {
@@ -27,33 +28,6 @@ func refusedIn(t *testing.T, err error) []RefusedRecord {
 		records[i].Err = nil
 	}
 	return records
-}
-
-func TestAllRecordsThatCannotBeWrittenAreListedBeforehand(t *testing.T) {
-	m := offline(defaults(), "in")
-	m.cfg.snapshotTopic = "state"
-	p := m.newPartition(0)
-	defer p.kill(ErrClosed)
-	limit := 1000012 - batchOverhead
-	err := p.Apply(t.Context(), Batch{
-		Snapshots: []Snapshot{{Key: []byte("good")}, {Value: []byte("v")}, {Key: []byte("big"), Value: make([]byte, limit)}},
-		Outputs: []*kgo.Record{{Topic: "out"}, nil, {Key: []byte("lost")}, {Topic: "out", Key: []byte("large"), Value: make([]byte, limit)},
-			{Topic: "a topic"}, {Topic: ".."}, {Topic: "Out_1.b-c"}},
-	})
-	require.Equal(t, []RefusedRecord{
-		{Snapshot: 1, Output: -1, Topic: "state"},
-		{Snapshot: 2, Output: -1, Topic: "state", Key: []byte("big"), Size: limit + 3, Limit: limit},
-		{Snapshot: -1, Output: 1},
-		{Snapshot: -1, Output: 2, Key: []byte("lost")},
-		{Snapshot: -1, Output: 3, Topic: "out", Key: []byte("large"), Size: limit + 5, Limit: limit},
-		{Snapshot: -1, Output: 4, Topic: "a topic"},
-		{Snapshot: -1, Output: 5, Topic: ".."},
-	}, refusedIn(t, err))
-	require.ErrorIs(t, err, ErrRecordTooLarge)
-	require.ErrorContains(t, err, `snapshot 1, for topic state: no key`)
-	require.ErrorContains(t, err, fmt.Sprintf(`snapshot 2, key "big": record too large: %d bytes for topic state, where %d are allowed`, limit+3, limit))
-	require.ErrorContains(t, err, "; and 4 more")
-	require.Zero(t, p.queue.len())
 }
 
 // Two writes share a transaction, one of them so large that its records are made in several
@@ -73,20 +47,20 @@ func TestACallerIsToldWhichOfItsRecordsAreRefused(t *testing.T) {
 			}
 			return errs
 		}
-		apply := func(b Batch) <-chan error {
+		apply := func(b testBatch) <-chan error {
 			done := make(chan error, 1)
 			go func() { done <- r.Apply(t.Context(), b) }()
 			synctest.Wait()
 			return done
 		}
-		large := Batch{Snapshots: make([]Snapshot, blockRecords+10)}
+		large := testBatch{Snapshots: make([]Snapshot, blockRecords+10)}
 		for i := range large.Snapshots {
 			large.Snapshots[i].Key = fmt.Append(nil, i)
 		}
 		large.Snapshots[3].Key, large.Snapshots[blockRecords+1].Key = []byte("late 3"), []byte("large")
 		large.Outputs = []*kgo.Record{{Topic: "out", Key: []byte("good")}, {Topic: "out", Key: []byte("late")}}
-		first, second := apply(Batch{Snapshots: []Snapshot{{Key: []byte("a")}}}), apply(large)
-		third, fourth := apply(Batch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("late too")}}}), apply(Batch{Snapshots: []Snapshot{{Key: []byte("b")}}})
+		first, second := apply(testBatch{Snapshots: []Snapshot{{Key: []byte("a")}}}), apply(large)
+		third, fourth := apply(testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("late too")}}}), apply(testBatch{Snapshots: []Snapshot{{Key: []byte("b")}}})
 		open()
 		require.NoError(t, <-first)
 		err := <-second
@@ -95,11 +69,9 @@ func TestACallerIsToldWhichOfItsRecordsAreRefused(t *testing.T) {
 			{Snapshot: blockRecords + 1, Output: -1, Topic: "state", Key: []byte("large"), Size: 7},
 			{Snapshot: -1, Output: 1, Topic: "out", Key: []byte("late")},
 		}, refusedIn(t, err))
-		require.ErrorIs(t, err, ErrRecordTooLarge)
+		require.ErrorIs(t, err, errdefs.ErrRecordTooLarge)
 		require.ErrorIs(t, err, kerr.MessageTooLarge)
 		require.ErrorIs(t, err, kerr.InvalidTimestamp)
-		require.ErrorContains(t, err, `output 1, key "late", for topic out: INVALID_TIMESTAMP`)
-		require.ErrorContains(t, err, "message.timestamp.after.max.ms")
 		require.Equal(t, []RefusedRecord{{Snapshot: -1, Output: 0, Topic: "out", Key: []byte("late too")}}, refusedIn(t, <-third))
 		require.NoError(t, <-fourth)
 		require.Equal(t, []string{"gate", "a", "b"}, r.committed())
@@ -120,7 +92,7 @@ func TestAFenceBesideARefusalIsSeen(t *testing.T) {
 		}
 		open()
 		require.ErrorIs(t, <-bad.err, kerr.InvalidRecord)
-		require.ErrorIs(t, <-good.err, ErrFenced)
+		require.ErrorIs(t, <-good.err, errdefs.ErrFenced)
 		require.Zero(t, r.count("renew"))
 	})
 }
@@ -172,7 +144,7 @@ func TestATopicsFaultIsNoRecords(t *testing.T) {
 			done := make(chan error, 1)
 			answers = append(answers, done)
 			go func() {
-				done <- r.Apply(t.Context(), Batch{Snapshots: []Snapshot{{Key: []byte("k")}}, Outputs: []*kgo.Record{{Topic: topic}}})
+				done <- r.Apply(t.Context(), testBatch{Snapshots: []Snapshot{{Key: []byte("k")}}, Outputs: []*kgo.Record{{Topic: topic}}})
 			}()
 			synctest.Wait()
 		}
@@ -186,13 +158,19 @@ func TestATopicsFaultIsNoRecords(t *testing.T) {
 			certainlyNot(t, err)
 			require.ErrorIs(t, err, kerr.TopicAuthorizationFailed)
 			require.ErrorContains(t, err, "topic closed may not be written to; allow")
-			require.False(t, errors.As(err, new(*RefusedError)))
+			require.False(t, errors.As(err, new(*refusedError)))
 		}
 		require.Equal(t, 3, r.count("produce"), "both are found at once")
 	})
 }
 
-func TestASnapshotOfAnEventHasItsOffset(t *testing.T) {
-	require.Equal(t, Snapshot{Key: []byte("k"), Value: []byte("v"), SourceOffset: 7}, NewSnapshot(&kgo.Record{Offset: 7}, []byte("k"), []byte("v")))
-	require.EqualValues(t, -1, NewSnapshot(nil, []byte("k"), nil).SourceOffset, "it says that it has none")
+func TestABrokersTooLargeIsTheLibrarysToo(t *testing.T) {
+	for _, err := range []error{kerr.MessageTooLarge, kerr.RecordListTooLarge} {
+		named := asTooLarge(fmt.Errorf("producing: %w", err))
+		require.ErrorIs(t, named, errdefs.ErrRecordTooLarge)
+		require.ErrorIs(t, named, err)
+		require.Equal(t, named, asTooLarge(named), "once")
+	}
+	require.Equal(t, kerr.InvalidRecord, asTooLarge(kerr.InvalidRecord))
+	require.NoError(t, asTooLarge(nil))
 }

@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"context"
@@ -17,6 +17,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
@@ -48,7 +49,7 @@ type sharedEpoch struct {
 }
 
 // init ends what the producer before has left open.
-func (o *sharedCoordinator) init(ctx context.Context) (sharedProducer, error) {
+func (o *sharedCoordinator) init(ctx context.Context) (SharedProducer, error) {
 	if err := o.c.dawdle(ctx); err != nil {
 		return nil, err
 	}
@@ -248,26 +249,26 @@ func (l *ledger) abortShared() {
 }
 
 // newSharedRigs makes partitions of one member, which share transactions whenever they can.
-func newSharedRigs(t *testing.T, c *chaos, partitions int, tweak func(id int32) func(*groupCommit)) *sharedCoordinator {
+func newSharedRigs(t *testing.T, c *chaos, partitions int, tweak func(id int32) func(*GroupCommit)) *sharedCoordinator {
 	o := &sharedCoordinator{t: t, c: c}
-	s := newShared(ShareAlways, slog.New(slog.DiscardHandler))
-	s.name, s.init, s.knows = sharedName, o.init, func(wire.Member) bool { return true }
-	s.inputs = func() []wire.Topic { return []wire.Topic{{Name: "in"}} }
-	s.linger = time.Duration(c.pick(3)) * time.Millisecond
+	s := NewShared(ShareAlways, slog.New(slog.DiscardHandler))
+	s.Name, s.Init, s.Knows = sharedName, o.init, func(wire.Member) bool { return true }
+	s.Inputs = func() []wire.Topic { return []wire.Topic{{Name: "in"}} }
+	s.Linger = time.Duration(c.pick(3)) * time.Millisecond
 	for id := range int32(partitions) {
-		r := newRig(t, tweak(id), func(g *groupCommit) { g.partition, g.shared = id, s })
+		r := newRig(t, tweak(id), func(g *GroupCommit) { g.Partition, g.Shared = id, s })
 		if id > 0 {
 			r.members = o.of[0].members
 		}
 		o.of = append(o.of, r)
 	}
-	s.member = o.of[0].ledger.member
+	s.Member = o.of[0].ledger.member
 	ctx, cancel := context.WithCancel(context.Background())
 	var loop sync.WaitGroup
-	loop.Go(func() { s.run(ctx) })
+	loop.Go(func() { s.Run(ctx) })
 	t.Cleanup(func() { // before those of the rigs, which wait for nothing
 		for _, r := range o.of {
-			r.kill(ErrClosed)
+			r.kill(errdefs.ErrClosed)
 			<-r.over
 		}
 		cancel()
@@ -289,7 +290,7 @@ func TestEveryAnswerAgreesWithTheLogWhereTransactionsAreShared(t *testing.T) {
 				for id := range own {
 					own[id] = &chaos{rng: rand.New(rand.NewPCG(seed, uint64(id)+100)), rate: c.rate}
 				}
-				o := newSharedRigs(t, c, len(own), func(id int32) func(*groupCommit) { return chance(own[id]) })
+				o := newSharedRigs(t, c, len(own), func(id int32) func(*GroupCommit) { return chance(own[id]) })
 				var all []*callers
 				var busy sync.WaitGroup
 				for id, r := range o.of {
@@ -304,7 +305,7 @@ func TestEveryAnswerAgreesWithTheLogWhereTransactionsAreShared(t *testing.T) {
 				}
 				busy.Wait()
 				for _, cs := range all {
-					cs.r.kill(ErrClosed)
+					cs.r.kill(errdefs.ErrClosed)
 					<-cs.r.over
 				}
 				for _, cs := range all {

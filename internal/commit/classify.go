@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"context"
@@ -7,32 +7,6 @@ import (
 	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
-// The fence.
-//
-// A partition's state may be written by the ownership that took it over last, and by
-// nobody else. Two things that the brokers check hold that together, and nothing that
-// a client is told about the group:
-//
-//	the epoch       Everything of a partition is committed in transactions of its own
-//	                transactional id, the input offset too, or of one that those have
-//	                named (see shared.go). A takeover begins with InitProducerID for
-//	                both: whatever an earlier owner has open is over then, and whatever
-//	                it sends later is refused.
-//	the generation  Every transaction carries an offset commit with the member's live
-//	                generation, and the group coordinator refuses a stale one.
-//
-// Neither is enough by itself. A member that was thrown out and joined again has a live
-// generation, and maybe a handle from before; and an epoch goes to whoever calls
-// InitProducerID last, which may be a stale owner whose producer was fenced. So a
-// takeover ends with a commit that names the ownership, and whoever replaces a producer
-// looks, once he has the epoch, who committed last:
-//
-//	himself, or nobody since his takeover   he goes on: anybody else needs the epoch
-//	                                        to commit, and takes it from him
-//	somebody else                           his ownership is over
-//
-// So between a takeover and each commit of its ownership, no other has committed.
-//
 // What a refusal means depends on where in the transaction it came, and is decided here,
 // without Kafka, clock or goroutine:
 //
@@ -139,11 +113,11 @@ func (r *rivalry) undisturbed() {
 	}
 }
 
-// ownershipWait bounds how long a refused generation may stay refused: three
+// OwnershipWait bounds how long a refused generation may stay refused: three
 // heartbeats, by which a member that was thrown out, or whose group went on
 // without it, has been told. Under KIP-848 the broker sets the interval; its
 // default is 5 s.
-func ownershipWait(heartbeat time.Duration, serverSide bool) time.Duration {
+func OwnershipWait(heartbeat time.Duration, serverSide bool) time.Duration {
 	if serverSide {
 		heartbeat = max(heartbeat, 5*time.Second)
 	}

@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"cmp"
@@ -50,78 +50,99 @@ import (
 // last transaction's markers) and lets a stale owner's records into the log,
 // to be aborted there.
 
-// broker is all that the group commit needs of the outside world. Each func is
+// Broker is all that the group commit needs of the outside world. Each func is
 // called by the owning goroutine only, one at a time, except open and member,
 // which any goroutine may call.
-type broker struct {
-	// member reads the live membership.
-	member func() wire.Member
-	// open is nil while the ownership may write, and else why not.
-	open func() error
+type Broker struct {
+	// Member reads the live membership.
+	Member func() wire.Member
+	// Open is nil while the ownership may write, and else why not.
+	Open func() error
 	// carrier is the partition's own producer.
-	carrier
-	// renew replaces the producer, which aborts or completes whatever the old
+	Carrier
+	// Renew replaces the producer, which aborts or completes whatever the old
 	// one left.
-	renew func(ctx context.Context, why error) error
-	// lastCommit fetches the group's commit, if no transaction is pending on it; if
+	Renew func(ctx context.Context, why error) error
+	// LastCommit fetches the group's commit, if no transaction is pending on it; if
 	// one is, UNSTABLE_OFFSET_COMMIT.
-	lastCommit func(ctx context.Context) (wire.Commit, error)
-	// latest fetches the group's commit, whatever is pending.
-	latest func(ctx context.Context) (wire.Commit, error)
-	// fate looks up what became of a record of an earlier transaction.
-	fate func(ctx context.Context, r *kgo.Record) (cursor.Fate, error)
-	// knowsAssignment reports whether the member knows what it has in the live generation.
-	knowsAssignment func() bool
-	// doubtful reports, once, that a request of the last transactions got no
+	LastCommit func(ctx context.Context) (wire.Commit, error)
+	// Latest fetches the group's commit, whatever is pending.
+	Latest func(ctx context.Context) (wire.Commit, error)
+	// Fate looks up what became of a record of an earlier transaction.
+	Fate func(ctx context.Context, r *kgo.Record) (cursor.Fate, error)
+	// KnowsAssignment reports whether the member knows what it has in the live generation.
+	KnowsAssignment func() bool
+	// Doubtful reports, once, that a request of the last transactions got no
 	// answer at some try, so that it may still arrive.
-	doubtful func() bool
-	// loseIfOutage ends the ownership if the group coordinator was unreachable after the given time.
-	loseIfOutage func(since time.Time)
-	// refreshAtEnd reports whether an ownership that ends now should commit an unchanged offset.
-	refreshAtEnd func() bool
+	Doubtful func() bool
+	// LoseIfOutage ends the ownership if the group coordinator was unreachable after the given time.
+	LoseIfOutage func(since time.Time)
+	// RefreshAtEnd reports whether an ownership that ends now should commit an unchanged offset.
+	RefreshAtEnd func() bool
 }
 
-// carrier brings one transaction after the other to Kafka, or a share of one (see shared.go). After
+// Carrier brings one transaction after the other to Kafka, or a share of one (see shared.go). After
 // an error it must be replaced.
-type carrier struct {
-	// commitOffsets puts the offsets of all inputs into the transaction, and opens it.
-	commitOffsets func(ctx context.Context, m wire.Member, of []wire.Commit) error
-	// produce sends the records and waits for all of them. It fills in their
+type Carrier struct {
+	// CommitOffsets puts the offsets of all inputs into the transaction, and opens it.
+	CommitOffsets func(ctx context.Context, m wire.Member, of []wire.Commit) error
+	// Produce sends the records and waits for all of them. It fills in their
 	// offsets, and returns why some failed, as producer.Produce does.
-	produce func(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error
-	// end commits the transaction.
-	end func(ctx context.Context) error
-	// leave says that a transaction is not to be committed, if it has not come to an end.
-	leave func()
+	Produce func(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error
+	// End commits the transaction.
+	End func(ctx context.Context) error
+	// Leave says that a transaction is not to be committed, if it has not come to an end.
+	Leave func()
 }
 
-// groupCommit is one ownership's group commit.
-type groupCommit struct {
-	// What the takeover sets, for good.
-	topic      string
-	partition  int32
-	snapshots  string       // topic
-	snapshotID string       // for the commits
-	start      int64        // of the snapshot log when the partition was taken over
-	owner      string       // names this ownership's commits
-	since      int64        // when it began, in seconds since 1970
-	address    string       // of the member
-	inputID    string       // the first input's id, for the commits
-	further    []wire.Topic // the other inputs
-	former     []string     // those that were taken away, for the commits
-	inherited  wire.Commit  // the group's commit at the takeover
-	maxWrites  int
-	maxBytes   int
-	patience   time.Duration // how long a batch is tried
-	fenceWait  time.Duration
-	linger     time.Duration // before a transaction of its own
-	broker     broker
-	shared     *shared
-	queue      *queue
-	offsets    trackers
-	fatal      func(error) // ends the ownership, and refuses what is queued
-	trace      *Trace
-	log        *slog.Logger
+// Config holds the values that the takeover determines. They do not change afterwards.
+type Config struct {
+	Topic      string
+	Partition  int32
+	Snapshots  string       // topic
+	SnapshotID string       // for the commits
+	Start      int64        // of the snapshot log when the partition was taken over
+	Owner      string       // names this ownership's commits
+	Since      int64        // when it began, in seconds since 1970
+	Address    string       // of the member
+	InputID    string       // the first input's id, for the commits
+	Further    []wire.Topic // the other inputs
+	Former     []string     // those that were taken away, for the commits
+	Inherited  wire.Commit  // the group's commit at the takeover
+	MaxWrites  int
+	MaxBytes   int
+	Patience   time.Duration // how long a batch is tried
+	FenceWait  time.Duration
+	Linger     time.Duration // before a transaction of its own
+	Broker     Broker
+	Shared     *Shared
+	Queue      *Queue
+	Offsets    Trackers
+	Fatal      func(error) // ends the ownership, and refuses what is queued
+	Hooks      Hooks
+	Log        *slog.Logger
+
+	Member  wire.Member // the membership before the inherited commit was fetched
+	LogEnd  int64       // of the snapshot log at the takeover, or format.Unknown without snapshots
+	Rebuild bool        // the first writes are the tombstones of a rebuild
+}
+
+// NewGroupCommit returns a group commit that is ready for Claim and Run.
+func NewGroupCommit(cfg Config) *GroupCommit {
+	g := &GroupCommit{Config: cfg, seen: cfg.Member, wiping: cfg.Rebuild}
+	g.end.Store(cfg.LogEnd)
+	return g
+}
+
+// SnapshotsEnd returns a lower bound of the snapshot log's end. It is safe for concurrent use.
+func (g *GroupCommit) SnapshotsEnd() int64 { return g.end.Load() }
+
+// InFlight returns the number of writes in the current transaction. It is safe for concurrent use.
+func (g *GroupCommit) InFlight() int { return int(g.inFlight.Load()) }
+
+// GroupCommit is one ownership's group commit.
+type GroupCommit struct {
+	Config
 
 	// What other goroutines read or set.
 	inFlight  atomic.Int64
@@ -150,36 +171,36 @@ type groupCommit struct {
 	singly      bool               // the next records are sent one by one, to find out which are refused
 }
 
-// run is the owning goroutine. It returns when the queue is drained and the last offset
+// Run is the owning goroutine. It returns when the queue is drained and the last offset
 // committed, or ctx, the ownership's own, ends.
-func (g *groupCommit) run(ctx context.Context) {
+func (g *GroupCommit) Run(ctx context.Context) {
 	g.begun = true
-	g.shared.enter()
-	defer g.shared.leave()
+	g.Shared.enter()
+	defer g.Shared.leave()
 	refresh := time.NewTimer(offsetRefreshInterval)
 	defer refresh.Stop()
 	for last := false; !last; {
-		if g.queue.len() > 0 {
+		if g.Queue.Len() > 0 {
 			g.fill(ctx)
 		}
-		var batch []*write
-		batch, last = g.queue.take(g.maxWrites, g.maxBytes)
+		var batch []*Write
+		batch, last = g.Queue.take(g.MaxWrites, g.MaxBytes)
 		due := g.offsetDue.Swap(false) || last
 		g.parting = last
 		switch {
-		case len(batch) > 0 || !g.wiping && (due && g.offsets.dirty() || last && (g.named != "" || g.address != "")):
+		case len(batch) > 0 || !g.wiping && (due && g.Offsets.dirty() || last && (g.named != "" || g.Address != "")):
 			g.inFlight.Store(int64(len(batch)))
 			g.commit(ctx, batch)
 			g.inFlight.Store(0)
 			g.tidy(ctx)
-		case last && time.Since(g.committedAt) > finalRefreshAge && g.broker.refreshAtEnd():
+		case last && time.Since(g.committedAt) > finalRefreshAge && g.Broker.RefreshAtEnd():
 			bounded, cancel := context.WithTimeout(ctx, finalRefreshTimeout)
 			g.refreshOffsets(bounded)
 			cancel()
 		case !last:
-			g.shared.leave()
+			g.Shared.leave()
 			select {
-			case <-g.queue.wake:
+			case <-g.Queue.wake:
 			case <-refresh.C:
 				if time.Since(g.committedAt) >= offsetRefreshInterval {
 					g.refreshOffsets(ctx)
@@ -187,9 +208,9 @@ func (g *groupCommit) run(ctx context.Context) {
 				refresh.Reset(max(offsetRefreshInterval-time.Since(g.committedAt), offsetRefreshRetry))
 			case <-ctx.Done():
 			}
-			g.shared.enter()
+			g.Shared.enter()
 			if ctx.Err() != nil {
-				g.refuse(g.queue.clear(g.why(ctx)), g.why(ctx))
+				g.refuse(g.Queue.clear(g.why(ctx)), g.why(ctx))
 				return
 			}
 		}
@@ -206,7 +227,7 @@ const (
 )
 
 // refreshOffsets commits the offsets of all inputs, changed or not.
-func (g *groupCommit) refreshOffsets(ctx context.Context) {
+func (g *GroupCommit) refreshOffsets(ctx context.Context) {
 	if !g.wiping {
 		g.commit(ctx, nil)
 		g.tidy(ctx)
@@ -214,41 +235,41 @@ func (g *groupCommit) refreshOffsets(ctx context.Context) {
 }
 
 // fill gives the next transaction time to become larger.
-func (g *groupCommit) fill(ctx context.Context) {
+func (g *GroupCommit) fill(ctx context.Context) {
 	switch {
-	case g.lastBy != nil && g.lastBy == g.shared.current():
-		g.shared.turn(ctx)
-	case g.linger > 0:
-		wait.Sleep(ctx, g.linger)
+	case g.lastBy != nil && g.lastBy == g.Shared.current():
+		g.Shared.turn(ctx)
+	case g.Linger > 0:
+		wait.Sleep(ctx, g.Linger)
 	}
 }
 
-// commitSoon has the offset committed, if it was advanced and no write carries it.
-func (g *groupCommit) commitSoon() {
+// CommitSoon has the offset committed, if it was advanced and no write carries it.
+func (g *GroupCommit) CommitSoon() {
 	g.offsetDue.Store(true)
-	g.queue.signal()
+	g.Queue.signal()
 }
 
-// claim commits the offset that the ownership begins at, and so names the ownership to
+// Claim commits the offset that the ownership begins at, and so names the ownership to
 // all others. Called before run.
-func (g *groupCommit) claim(ctx context.Context) error { return g.attempts(ctx, nil).err }
+func (g *GroupCommit) Claim(ctx context.Context) error { return g.attempts(ctx, nil).err }
 
 // tidy replaces a producer that may have something open, so that nothing stays
 // pinned until the next write.
-func (g *groupCommit) tidy(ctx context.Context) {
+func (g *GroupCommit) tidy(ctx context.Context) {
 	g.doubt()
-	if g.needsRenew != nil && !errdefs.IsProducerFenced(g.needsRenew) && g.broker.open() == nil && g.queue.len() == 0 {
-		bounded, cancel := context.WithTimeout(ctx, g.patience)
+	if g.needsRenew != nil && !errdefs.IsProducerFenced(g.needsRenew) && g.Broker.Open() == nil && g.Queue.Len() == 0 {
+		bounded, cancel := context.WithTimeout(ctx, g.Patience)
 		defer cancel()
 		if err := g.renew(bounded); err != nil {
-			g.log.Warn("the producer could not be replaced yet; the next write tries again", "error", err)
+			g.Log.Warn("the producer could not be replaced yet; the next write tries again", "error", err)
 		}
 	}
 }
 
 // doubt condemns a producer whose last requests may still be on their way.
-func (g *groupCommit) doubt() {
-	if g.broker.doubtful() {
+func (g *GroupCommit) doubt() {
+	if g.Broker.Doubtful() {
 		g.needsRenew = cmp.Or(g.needsRenew, errDoubtful)
 		g.distrust()
 	}
@@ -257,41 +278,41 @@ func (g *groupCommit) doubt() {
 // distrust does not count on the committed offset for a while. An old coordinator (seen with Kafka 3.3 and
 // 3.9) refuses a late TxnOffsetCommit for its epoch, but forgets the one that is pending meanwhile:
 // the offset then stays behind what was committed.
-func (g *groupCommit) distrust() {
+func (g *GroupCommit) distrust() {
 	g.doubted = time.Now()
-	g.offsets.forget()
+	g.Offsets.forget()
 }
 
-func (g *groupCommit) why(ctx context.Context) error {
-	if err := g.broker.open(); err != nil {
+func (g *GroupCommit) why(ctx context.Context) error {
+	if err := g.Broker.Open(); err != nil {
 		return err
 	}
 	if err := context.Cause(ctx); err != nil {
 		return err
 	}
-	return ErrClosed
+	return errdefs.ErrClosed
 }
 
-func (g *groupCommit) refuse(ws []*write, err error) {
+func (g *GroupCommit) refuse(ws []*Write, err error) {
 	for _, w := range ws {
 		g.answer(w, 0, err)
 	}
 }
 
-func (g *groupCommit) answer(w *write, generation int32, err error) {
+func (g *GroupCommit) answer(w *Write, generation int32, err error) {
 	if err != nil {
-		err = &WriteError{Topic: g.topic, Partition: g.partition, Generation: generation, Err: err}
+		err = g.Hooks.WriteError(generation, err)
 	}
 	w.done <- err
 }
 
 // commit brings one batch to its end and answers all of it. Writes that can never be made
 // are taken out, and the others are committed without them, in their order.
-func (g *groupCommit) commit(ctx context.Context, batch []*write) {
+func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 	t := g.attempts(ctx, batch)
 	for t.verdict == refused {
 		g.answered = time.Now()
-		rest := make([]*write, 0, len(batch)-len(t.refused))
+		rest := make([]*Write, 0, len(batch)-len(t.refused))
 		for _, w := range batch {
 			if err := t.refused[w]; err != nil {
 				g.answer(w, t.generation, err)
@@ -307,10 +328,10 @@ func (g *groupCommit) commit(ctx context.Context, batch []*write) {
 	if t.fatal {
 		// First, for a handler may return the error at once, which is a failure of its
 		// own as long as it has the partition.
-		g.fatal(t.err)
+		g.Fatal(t.err)
 	}
-	if len(batch) == 0 && t.err != nil && g.broker.open() == nil {
-		g.log.Warn("the offset was not committed; the next write or interval tries again", "error", t.err)
+	if len(batch) == 0 && t.err != nil && g.Broker.Open() == nil {
+		g.Log.Warn("the offset was not committed; the next write or interval tries again", "error", t.err)
 	}
 	for _, w := range batch {
 		g.answer(w, t.generation, t.err)
@@ -327,31 +348,31 @@ type trial struct {
 	offset     int64
 	attempts   int
 	err        error
-	refused    map[*write]error // with the verdict refused: those that can never be made
+	refused    map[*Write]error // with the verdict refused: those that can never be made
 	fatal      bool             // the ownership is over
 	late       bool             // its time was up
 }
 
 // attempts tries a batch until it committed, cannot, or its time is up. One without
 // writes, for the offset alone, gives way to writes if it fails.
-func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
+func (g *GroupCommit) attempts(ctx context.Context, batch []*Write) (t trial) {
 	began := time.Now()
 	defer func() { g.traced(batch, t, time.Since(began)) }()
 	deadline := g.deadline(batch, began)
 	var last error
 	var said errdefs.Answers
 	for pause := time.Duration(0); ; pause = min(max(pause*2, time.Millisecond), 500*time.Millisecond) {
-		if err := cmp.Or(g.broker.open(), context.Cause(ctx)); err != nil {
+		if err := cmp.Or(g.Broker.Open(), context.Cause(ctx)); err != nil {
 			t.verdict, t.err = unlanded, errdefs.Join(err, last)
 			return t
 		}
-		if len(batch) == 0 && last != nil && g.queue.len() > 0 {
+		if len(batch) == 0 && last != nil && g.Queue.Len() > 0 {
 			t.verdict, t.err = unlanded, last
 			return t
 		}
 		if left := time.Until(deadline); left <= 0 {
-			t.verdict, t.late, t.err = unlanded, true, fmt.Errorf("not committed within %v (TransactionTimeout), after %d attempts: %w", g.patience, t.attempts, last)
-			g.broker.loseIfOutage(deadline.Add(-g.patience))
+			t.verdict, t.late, t.err = unlanded, true, fmt.Errorf("not committed within %v (TransactionTimeout), after %d attempts: %w", g.Patience, t.attempts, last)
+			g.Broker.LoseIfOutage(deadline.Add(-g.Patience))
 			if v, err := g.disowned(ctx); err != nil {
 				t.verdict, t.err, t.fatal = v, errdefs.Join(err, last), v == askOwnership
 			}
@@ -373,10 +394,10 @@ func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
 		if a.verdict == unsettled {
 			// However late it is, an answer is worth some more time.
 			lost := a
-			if a = g.settle(ctx, a, wait.Later(deadline, time.Now().Add(g.patience/2))); a.verdict == unsettled {
+			if a = g.settle(ctx, a, wait.Later(deadline, time.Now().Add(g.Patience/2))); a.verdict == unsettled {
 				g.lost = &lost
-				g.broker.loseIfOutage(began)
-				a.err = errdefs.Join(a.err, g.broker.open())
+				g.Broker.LoseIfOutage(began)
+				a.err = errdefs.Join(a.err, g.Broker.Open())
 			}
 			last = a.err
 		}
@@ -394,57 +415,57 @@ func (g *groupCommit) attempts(ctx context.Context, batch []*write) (t trial) {
 			return t
 		case producerGone:
 			if errdefs.IsProducerFenced(a.err) && g.rivals.fenced(a.generation, time.Now()) {
-				t.verdict, t.err, t.fatal = producerGone, fmt.Errorf("%w (%w)", ErrProducerConflict, a.err), true
+				t.verdict, t.err, t.fatal = producerGone, fmt.Errorf("%w (%w)", errdefs.ErrProducerConflict, a.err), true
 				return t
 			}
 		case refused, impossible, unsettled:
 			t.verdict, t.err, t.refused = a.verdict, a.err, a.refused
 			return t
 		}
-		g.log.Debug("transaction failed and is tried again", "attempt", t.attempts, "error", last)
+		g.Log.Debug("transaction failed and is tried again", "attempt", t.attempts, "error", last)
 	}
 }
 
 // deadline is until when a batch is tried. What its writes have waited counts, unless transactions were answered
 // meanwhile. There is always time for an attempt.
-func (g *groupCommit) deadline(batch []*write, now time.Time) time.Time {
+func (g *GroupCommit) deadline(batch []*Write, now time.Time) time.Time {
 	since := now
 	if n := len(batch); n > 0 {
 		since = wait.Later(batch[n-1].since, g.answered)
 	}
-	return wait.Later(since.Add(g.patience), now.Add(g.turn()))
+	return wait.Later(since.Add(g.Patience), now.Add(g.turn()))
 }
 
 // turn is what each batch has at least: the time in which a refused generation is followed by another, or is not,
 // if TransactionTimeout is longer.
-func (g *groupCommit) turn() time.Duration {
-	return min(g.patience*4/5, max(g.patience/10, g.fenceWait+time.Second))
+func (g *GroupCommit) turn() time.Duration {
+	return min(g.Patience*4/5, max(g.Patience/10, g.FenceWait+time.Second))
 }
 
 // overdue takes out of the queue what would wait for more than twice TransactionTimeout if the next batch failed, too.
-func (g *groupCommit) overdue() []*write {
-	before := time.Now().Add(g.turn() - 2*g.patience)
+func (g *GroupCommit) overdue() []*Write {
+	before := time.Now().Add(g.turn() - 2*g.Patience)
 	if !g.answered.Before(before) {
 		return nil
 	}
-	return g.queue.takeBefore(before)
+	return g.Queue.takeBefore(before)
 }
 
 // traced tells what became of a batch.
-func (g *groupCommit) traced(batch []*write, t trial, took time.Duration) {
+func (g *GroupCommit) traced(batch []*Write, t trial, took time.Duration) {
 	records, answered := countRecords(batch), len(batch)
 	if t.verdict == refused {
 		answered = len(t.refused) // the others are in the next one
 	}
 	switch {
 	case records > 0:
-		g.trace.Transaction(TransactionInfo{Topic: g.topic, Partition: g.partition, Generation: t.generation, Writes: answered,
-			Records: records, Offset: t.offset, Attempts: t.attempts, Took: took, Err: t.err, batch: &batch})
+		g.Hooks.Transaction(TransactionInfo{Topic: g.Topic, Partition: g.Partition, Generation: t.generation, Writes: answered,
+			Records: records, Offset: t.offset, Attempts: t.attempts, Took: took, Err: t.err, Batch: &batch})
 	default:
-		info := OffsetsInfo{Topic: g.topic, Generation: t.generation, Offsets: make(map[int32]int64), Took: took, Err: t.err}
+		info := OffsetsInfo{Topic: g.Topic, Generation: t.generation, Offsets: make(map[int32]int64), Took: took, Err: t.err}
 		if t.err == nil {
-			info.Offsets[g.partition] = t.offset
+			info.Offsets[g.Partition] = t.offset
 		}
-		g.trace.OffsetsCommitted(info)
+		g.Hooks.OffsetsCommitted(info)
 	}
 }

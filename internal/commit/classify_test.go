@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"context"
@@ -12,6 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
 // ownershipQuestions are the coordinator's answers that ask who the owner is.
@@ -30,8 +32,8 @@ func TestWhatAnErrorMeansAtEachStage(t *testing.T) {
 		same(io.EOF, unlanded),
 		same(context.Canceled, unlanded),
 		same(context.DeadlineExceeded, unlanded),
-		same(ErrNotJoined, unlanded),
-		same(ErrRevoked, unlanded),
+		same(errdefs.ErrNotJoined, unlanded),
+		same(errdefs.ErrRevoked, unlanded),
 		same(kgo.ErrRecordTimeout, unlanded),
 		same(kgo.ErrRecordRetries, unlanded),
 		same(kgo.ErrClientClosed, impossible),
@@ -135,8 +137,8 @@ func TestAwaitOwnership(t *testing.T) {
 		{name: "nothing happens", generation: 7, want: stale, took: bound},
 		{name: "no generation at all", after: 300 * time.Millisecond, generation: -1, want: stale, took: bound},
 		{name: "not a member yet", after: 300 * time.Millisecond, generation: 0, want: stale, took: bound},
-		{name: "the handle closes", after: 300 * time.Millisecond, generation: 7, open: ErrLost, want: closed, took: 300 * time.Millisecond},
-		{name: "a newer generation, but the handle closed before it", after: 300 * time.Millisecond, generation: 8, open: ErrRevoked, want: closed, took: 300 * time.Millisecond},
+		{name: "the handle closes", after: 300 * time.Millisecond, generation: 7, open: errdefs.ErrLost, want: closed, took: 300 * time.Millisecond},
+		{name: "a newer generation, but the handle closed before it", after: 300 * time.Millisecond, generation: 8, open: errdefs.ErrRevoked, want: closed, took: 300 * time.Millisecond},
 		{name: "the context ends", after: 300 * time.Millisecond, generation: 7, cancel: true, want: closed, took: 300 * time.Millisecond},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -172,7 +174,7 @@ func TestAwaitOwnershipReadsTheGenerationBeforeTheHandle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var shut error
 		got := awaitOwnership(t.Context(), time.Second, 7, func() int32 {
-			shut = ErrRevoked // a revoke, and the group moves on
+			shut = errdefs.ErrRevoked // a revoke, and the group moves on
 			return 8
 		}, func() error { return shut })
 		require.Equal(t, closed, got)
@@ -180,10 +182,10 @@ func TestAwaitOwnershipReadsTheGenerationBeforeTheHandle(t *testing.T) {
 }
 
 func TestOwnershipWaitIsThreeHeartbeats(t *testing.T) {
-	require.Equal(t, 9*time.Second, ownershipWait(3*time.Second, false))
-	require.Equal(t, 900*time.Millisecond, ownershipWait(300*time.Millisecond, false))
-	require.Equal(t, 15*time.Second, ownershipWait(3*time.Second, true), "where the broker sets the interval, at least its default")
-	require.Equal(t, 30*time.Second, ownershipWait(10*time.Second, true))
+	require.Equal(t, 9*time.Second, OwnershipWait(3*time.Second, false))
+	require.Equal(t, 900*time.Millisecond, OwnershipWait(300*time.Millisecond, false))
+	require.Equal(t, 15*time.Second, OwnershipWait(3*time.Second, true), "where the broker sets the interval, at least its default")
+	require.Equal(t, 30*time.Second, OwnershipWait(10*time.Second, true))
 }
 
 func TestRivalryCountsFencesInARowUnderOneGeneration(t *testing.T) {

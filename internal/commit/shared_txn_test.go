@@ -1,4 +1,4 @@
-package persistence
+package commit
 
 import (
 	"context"
@@ -13,12 +13,13 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // newCompany makes partitions that take part in shared transactions.
 func newCompany(t *testing.T, partitions int) *sharedCoordinator {
-	o := newSharedRigs(t, &chaos{rng: rand.New(rand.NewPCG(1, 1))}, partitions, func(int32) func(*groupCommit) { return func(*groupCommit) {} })
+	o := newSharedRigs(t, &chaos{rng: rand.New(rand.NewPCG(1, 1))}, partitions, func(int32) func(*GroupCommit) { return func(*GroupCommit) {} })
 	for i := range 3 { // the first asks for a session, the second takes part
 		for _, r := range o.of {
 			require.NoError(t, r.write("first "+string(rune('a'+i))))
@@ -58,9 +59,9 @@ func TestPartitionsThatWriteAtTheSameTimeShareATransaction(t *testing.T) {
 func TestASharedTransactionWithoutSnapshotsLingersOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const linger = 50 * time.Millisecond
-		o := newSharedRigs(t, &chaos{rng: rand.New(rand.NewPCG(1, 1))}, 1, func(int32) func(*groupCommit) { return func(g *groupCommit) { g.linger = linger } })
+		o := newSharedRigs(t, &chaos{rng: rand.New(rand.NewPCG(1, 1))}, 1, func(int32) func(*GroupCommit) { return func(g *GroupCommit) { g.Linger = linger } })
 		r := o.of[0]
-		r.commit.shared.linger = linger
+		r.commit.Shared.Linger = linger
 		var took time.Duration
 		for range 4 { // the first asks for a session, the second takes part
 			time.Sleep(time.Second)
@@ -77,8 +78,8 @@ func TestAPartitionThatGoesAloneDoesNotWaitForTheOthersTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newCompany(t, 2)
 		r := o.of[0]
-		r.commit.shared.linger = time.Second
-		r.commit.shared.mu.apart[0] = time.Now().Add(time.Hour)
+		r.commit.Shared.Linger = time.Second
+		r.commit.Shared.mu.apart[0] = time.Now().Add(time.Hour)
 		require.GreaterOrEqual(t, r.output(t), time.Second, "the one before was shared")
 		require.Less(t, r.output(t), time.Second)
 	})
@@ -87,7 +88,7 @@ func TestAPartitionThatGoesAloneDoesNotWaitForTheOthersTurn(t *testing.T) {
 // output commits something that is no snapshot, and returns how long it took.
 func (r *rig) output(t *testing.T) time.Duration {
 	began := time.Now()
-	require.NoError(t, r.Apply(context.Background(), Batch{Outputs: []*kgo.Record{{Topic: "out", Value: []byte("v")}}}))
+	require.NoError(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Value: []byte("v")}}}))
 	return time.Since(began)
 }
 
@@ -96,10 +97,10 @@ func (r *rig) output(t *testing.T) time.Duration {
 func TestAPartitionThatIsGivenUpLeavesTheOthersAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newCompany(t, 3)
-		o.onProduced = func() { o.onProduced = nil; o.of[1].kill(ErrRevoked) }
+		o.onProduced = func() { o.onProduced = nil; o.of[1].kill(errdefs.ErrRevoked) }
 		answers := o.writeAll("k")
 		require.NoError(t, answers[0])
-		require.ErrorIs(t, answers[1], ErrRevoked)
+		require.ErrorIs(t, answers[1], errdefs.ErrRevoked)
 		require.NoError(t, answers[2])
 		for id, times := range []int{1, 0, 1} {
 			require.Equal(t, times, len(slices.DeleteFunc(o.of[id].committed(), func(k string) bool { return k != "k" })), "partition %d", id)
@@ -112,12 +113,12 @@ func TestAPartitionThatIsGivenUpLeavesTheOthersAlone(t *testing.T) {
 func TestWhatALostReplyHasLeftIsNotCommittedWithOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newCompany(t, 2)
-		se := o.of[0].commit.shared.current()
-		se.producer = &unheard{sharedProducer: se.producer}
+		se := o.of[0].commit.Shared.current()
+		se.producer = &unheard{SharedProducer: se.producer}
 		before := len(o.of[0].commits())
 		lost := o.of[0].start(context.Background(), 5, "lost")
 		time.Sleep(100 * time.Millisecond)
-		o.of[0].kill(ErrLost)
+		o.of[0].kill(errdefs.ErrLost)
 		certainlyNot(t, <-lost.err)
 		o.of[0].setMember("member", 2)
 		require.NoError(t, o.of[1].write("k"))
@@ -128,12 +129,12 @@ func TestWhatALostReplyHasLeftIsNotCommittedWithOthers(t *testing.T) {
 
 // unheard has the first offsets accepted, and refused at the next try.
 type unheard struct {
-	sharedProducer
+	SharedProducer
 	asked bool
 }
 
 func (p *unheard) CommitOffsets(ctx context.Context, m wire.Member, of []wire.Offsets) error {
-	err := p.sharedProducer.CommitOffsets(ctx, m, of)
+	err := p.SharedProducer.CommitOffsets(ctx, m, of)
 	if err == nil && !p.asked {
 		p.asked, err = true, kerr.IllegalGeneration
 	}
@@ -169,8 +170,8 @@ func (p *lateAbort) Ordered() bool { return false }
 func TestNothingFollowsAnAbortThatMayStillArrive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newCompany(t, 2)
-		se := o.of[0].commit.shared.current()
-		p := &lateAbort{unheard: unheard{sharedProducer: se.producer}}
+		se := o.of[0].commit.Shared.current()
+		p := &lateAbort{unheard: unheard{SharedProducer: se.producer}}
 		se.producer = p
 		first := o.of[0].start(context.Background(), -1, "k")
 		time.Sleep(100 * time.Millisecond)
@@ -193,10 +194,10 @@ func TestAShareThatWaitsIsTakenBackAtOnce(t *testing.T) {
 		second := o.of[1].start(context.Background(), -1, "k")
 		time.Sleep(100 * time.Millisecond)
 		began := time.Now()
-		o.of[1].kill(ErrLost)
+		o.of[1].kill(errdefs.ErrLost)
 		<-o.of[1].over
 		require.Zero(t, time.Since(began))
-		require.ErrorIs(t, <-second.err, ErrLost)
+		require.ErrorIs(t, <-second.err, errdefs.ErrLost)
 		close(hold)
 		require.NoError(t, <-first.err)
 	})
@@ -210,7 +211,7 @@ func TestAShareThatIsTakenBackIsNotCommitted(t *testing.T) {
 		o.of[1].ledger.mu.cut = true
 		answers := o.writeAll("k")
 		require.NoError(t, answers[0])
-		require.ErrorIs(t, answers[1], SnapshotsTruncated)
+		require.ErrorIs(t, answers[1], errTruncated)
 		require.NoError(t, answers[2])
 		for id, times := range []int{1, 0, 1} {
 			require.Equal(t, times, len(slices.DeleteFunc(o.of[id].committed(), func(k string) bool { return k != "k" })), "partition %d", id)
@@ -271,17 +272,17 @@ func TestASlowLeaderHoldsUpItsOwnPartitionsAlone(t *testing.T) {
 
 func TestSharedTransactionsBeginBeforeManyPartitionsAreTakenOver(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newShared(ShareWhenBusy, slog.New(slog.DiscardHandler))
-		s.init = func(context.Context) (sharedProducer, error) {
+		s := NewShared(ShareWhenBusy, slog.New(slog.DiscardHandler))
+		s.Init = func(context.Context) (SharedProducer, error) {
 			return &sharedEpoch{sharedCoordinator: new(sharedCoordinator)}, nil
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		go s.run(ctx)
-		s.expect(shareFrom - 1)
+		go s.Run(ctx)
+		s.Expect(shareFrom - 1)
 		synctest.Wait()
 		require.Nil(t, s.current())
-		s.expect(shareFrom)
+		s.Expect(shareFrom)
 		synctest.Wait()
 		require.NotNil(t, s.current())
 	})
