@@ -1,14 +1,20 @@
 package persistence
 
 import (
+	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/hanging"
-	"github.com/kafkafence/persistence/internal/kafkatool"
+	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -158,81 +164,61 @@ func (t OpenTransaction) describe(now time.Time) string {
 	return b.String()
 }
 
-// facts are what was looked up about a partition, before anything is made of
-// them. What is not known is -1, or a note.
-type facts struct {
-	cluster   kafkatool.Cluster // for commands
-	topic     string
-	partition int32
-	now       time.Time
-
-	target      int64
-	targetEpoch int32
-	epochEnd    int64 // where the leader says that the target's epoch ended
-
-	leader      int32
-	leaderless  bool // the cluster says that there is none
-	leaderEpoch int32
-	replicas    []int32
-	bounds      wire.Bounds
-	unreachable error // why the leader could not be asked
-
-	transactions []OpenTransaction
-	notes        []string
-}
-
 // conclude makes a diagnosis of the facts.
-func conclude(f facts) Diagnosis {
-	d := Diagnosis{Topic: f.topic, Partition: f.partition, Target: f.target, TargetEpoch: f.targetEpoch,
-		LogStart: f.bounds.Start, LastStableOffset: f.bounds.Stable, HighWatermark: f.bounds.End,
-		Leader: f.leader, LeaderEpoch: f.leaderEpoch, LostFrom: -1, Notes: f.notes}
-	d.Transactions = slices.SortedFunc(slices.Values(f.transactions), func(a, b OpenTransaction) int { return int(a.StartOffset - b.StartOffset) })
+func conclude(f diagnose.Facts) Diagnosis {
+	d := Diagnosis{Topic: f.Topic, Partition: f.Partition, Target: f.Target, TargetEpoch: f.TargetEpoch,
+		LogStart: f.Bounds.Start, LastStableOffset: f.Bounds.Stable, HighWatermark: f.Bounds.End,
+		Leader: f.Leader, LeaderEpoch: f.LeaderEpoch, LostFrom: -1, Notes: f.Notes}
+	for _, t := range f.Transactions {
+		d.Transactions = append(d.Transactions, OpenTransaction(t))
+	}
+	slices.SortFunc(d.Transactions, func(a, b OpenTransaction) int { return int(a.StartOffset - b.StartOffset) })
 	if d.Target < 0 {
-		d.Target = f.bounds.End
+		d.Target = f.Bounds.End
 	}
 	switch {
-	case f.bounds.End >= 0 && f.bounds.End < d.Target, f.epochEnd >= 0 && f.epochEnd < d.Target:
+	case f.Bounds.End >= 0 && f.Bounds.End < d.Target, f.EpochEnd >= 0 && f.EpochEnd < d.Target:
 		d.truncated(f)
-	case f.leaderless:
+	case f.Leaderless:
 		d.Condition = LeaderUnreachable
-		d.Finding = fmt.Sprintf("the partition has no leader; its replicas are on brokers %v", f.replicas)
+		d.Finding = fmt.Sprintf("the partition has no leader; its replicas are on brokers %v", f.Replicas)
 		d.Advice = "Bring one of them back"
-		d.Commands = []string{f.cluster.Command("topics", "--describe", "--topic", f.topic)}
-	case f.unreachable != nil && f.leader < 0:
+		d.Commands = []string{f.Cluster.Command("topics", "--describe", "--topic", f.Topic)}
+	case f.Unreachable != nil && f.Leader < 0:
 		d.Condition = LeaderUnreachable
-		d.Finding = fmt.Sprintf("the partition's leader cannot be found out: %v", f.unreachable)
+		d.Finding = fmt.Sprintf("the partition's leader cannot be found out: %v", f.Unreachable)
 		d.Advice = "See whether the brokers run, and whether this machine reaches them"
-	case f.unreachable != nil:
+	case f.Unreachable != nil:
 		d.Condition = LeaderUnreachable
-		d.Finding = fmt.Sprintf("the partition's leader, broker %d, does not answer: %v", f.leader, f.unreachable)
+		d.Finding = fmt.Sprintf("the partition's leader, broker %d, does not answer: %v", f.Leader, f.Unreachable)
 		d.Advice = "See whether the broker runs, and whether this machine reaches its advertised address"
-	case f.bounds.End < 0:
+	case f.Bounds.End < 0:
 		d.Condition = ConditionUnknown
 		d.Finding = "the log's bounds cannot be read"
-	case f.bounds.Stable >= d.Target:
+	case f.Bounds.Stable >= d.Target:
 		d.Condition = Readable
 		d.Finding = fmt.Sprintf("the log can be read up to %d", d.Target)
 	default:
 		d.held(f)
 	}
 	if len(d.Commands) > 0 && strings.HasPrefix(d.Commands[0], "kafka-") {
-		d.Advice += f.cluster.Settings()
+		d.Advice += f.Cluster.Settings()
 	}
 	return d
 }
 
-func (d *Diagnosis) truncated(f facts) {
+func (d *Diagnosis) truncated(f diagnose.Facts) {
 	d.Condition = LogTruncated
-	d.LostFrom = f.bounds.End
-	if f.epochEnd >= 0 && (d.LostFrom < 0 || f.epochEnd < d.LostFrom) {
-		d.LostFrom = f.epochEnd
+	d.LostFrom = f.Bounds.End
+	if f.EpochEnd >= 0 && (d.LostFrom < 0 || f.EpochEnd < d.LostFrom) {
+		d.LostFrom = f.EpochEnd
 	}
 	d.Finding = fmt.Sprintf("acknowledged records at offsets %d to %d are gone from the log", d.LostFrom, d.Target-1)
-	if f.targetEpoch >= 0 && f.leaderEpoch > f.targetEpoch {
-		d.Finding += fmt.Sprintf(": they were written under leader epoch %d at the latest, and broker %d leads with epoch %d, without them", f.targetEpoch, f.leader, f.leaderEpoch)
+	if f.TargetEpoch >= 0 && f.LeaderEpoch > f.TargetEpoch {
+		d.Finding += fmt.Sprintf(": they were written under leader epoch %d at the latest, and broker %d leads with epoch %d, without them", f.TargetEpoch, f.Leader, f.LeaderEpoch)
 	}
 	d.Finding += ". An unclean leader election, a lost disk or a recreated topic does this"
-	if f.bounds.End >= 0 && f.bounds.End < d.Target {
+	if f.Bounds.End >= 0 && f.Bounds.End < d.Target {
 		d.Advice = "Start again, which is refused if snapshots of this group are among them (SnapshotsTruncated), and then once with OnMismatch(SnapshotsTruncated, Resume): " +
 			"it replays the events whose snapshots are gone, and their outputs go out again"
 		return
@@ -243,12 +229,12 @@ func (d *Diagnosis) truncated(f facts) {
 }
 
 // held is what to say of a log whose last stable offset is below the target.
-func (d *Diagnosis) held(f facts) {
+func (d *Diagnosis) held(f diagnose.Facts) {
 	d.Condition = TransactionOpen
-	d.Finding = fmt.Sprintf("a transaction is open and holds the last stable offset at %d", f.bounds.Stable)
-	partition := []string{"--topic", f.topic, "--partition", strconv.Itoa(int(f.partition))}
+	d.Finding = fmt.Sprintf("a transaction is open and holds the last stable offset at %d", f.Bounds.Stable)
+	partition := []string{"--topic", f.Topic, "--partition", strconv.Itoa(int(f.Partition))}
 	command := func(name string, args ...string) {
-		d.Commands = append(d.Commands, f.cluster.Command("transactions", slices.Concat([]string{name}, args)...))
+		d.Commands = append(d.Commands, f.Cluster.Command("transactions", slices.Concat([]string{name}, args)...))
 	}
 	if len(d.Transactions) == 0 {
 		d.Advice = "It ends by itself at its timeout, if a coordinator knows it. Look it up"
@@ -256,7 +242,7 @@ func (d *Diagnosis) held(f facts) {
 		return
 	}
 	first := d.Transactions[0]
-	d.Finding += ": " + first.describe(f.now)
+	d.Finding += ": " + first.describe(f.Now)
 	if n := len(d.Transactions) - 1; n > 0 {
 		d.Finding += fmt.Sprintf(" (and %d more behind it)", n)
 	}
@@ -292,3 +278,49 @@ func (d *Diagnosis) held(f facts) {
 		command("find-hanging", partition...)
 	}
 }
+
+// Diagnose asks the brokers what keeps the partitions of a snapshot topic from
+// being read up to their high watermarks: all of them, or those given, in order.
+// It changes nothing, needs no group, and may be called at any time, by health
+// endpoints and tools; it takes a few requests to each broker, and some seconds
+// where brokers do not answer. cl can be any client of the cluster; the
+// caller closes it. ACLs: Read on the topic, and Describe on the transactional ids of those
+// who write there: what may not be seen is noted as not known. A transaction that no
+// coordinator tells of is said to hang only if this client could have seen it alive, for
+// which an authorizer must let it Describe the cluster, topic __transaction_state and all
+// transactional ids.
+//
+// The error is about the topic as a whole: it cannot be looked up, or does not
+// exist, or has no such partition.
+func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...int32) ([]Diagnosis, error) {
+	found, err := diagnose.DescribeTopic(ctx, cl, topic)
+	if err != nil {
+		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, err)
+	}
+	if len(partitions) == 0 {
+		partitions = slices.Sorted(maps.Keys(found.Partitions))
+	}
+	for _, id := range partitions {
+		if _, ok := found.Partitions[id]; !ok {
+			return nil, fmt.Errorf("persistence: diagnosing topic %s: it has no partition %d, only 0 to %d", topic, id, len(found.Partitions)-1)
+		}
+	}
+	diagnoses := make([]Diagnosis, len(partitions))
+	var looking sync.WaitGroup
+	slots := make(chan struct{}, lookUps)
+	for i, id := range partitions {
+		slots <- struct{}{}
+		looking.Go(func() {
+			diagnoses[i] = conclude(diagnose.Collect(ctx, cl, topic, id, offsets.NoPosition, wire.NoEpoch))
+			<-slots
+		})
+	}
+	looking.Wait()
+	if ctx.Err() != nil {
+		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, context.Cause(ctx))
+	}
+	return diagnoses, nil
+}
+
+// lookUps run side by side, so that a broker that does not answer holds up many partitions once.
+const lookUps = 32

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -67,7 +68,7 @@ func TestMessagesSayWhereWhatAndWhatToDo(t *testing.T) {
 }
 
 func TestAStallLeavesOutWhatIsNotKnown(t *testing.T) {
-	e := &RecoveryStalledError{Topic: "state", Target: -1, Position: -1, Diagnosis: conclude(facts{topic: "state", target: -1, leaderless: true, bounds: wire.NoBounds, notes: []string{"everything: no broker"}})}
+	e := &RecoveryStalledError{Topic: "state", Target: -1, Position: -1, Diagnosis: conclude(diagnose.Facts{Topic: "state", Target: -1, Leaderless: true, Bounds: wire.NoBounds, Notes: []string{"everything: no broker"}})}
 	require.Equal(t, "persistence: recovery of partition 0 of snapshot topic state made no progress for 0s: "+
 		"position -1, target -1, log start -1, last stable offset -1, high watermark -1: "+
 		"the partition has no leader; its replicas are on brokers [] (not known: everything: no broker). Bring one of them back: "+

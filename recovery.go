@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
@@ -391,7 +392,7 @@ func (r *recovery) warnIfHeld(ctx context.Context) {
 	if r.stable >= r.info.Target {
 		return
 	}
-	d := conclude(lookUp(ctx, r.cl, r.topic.Name, r.partition, r.info.Target, r.epoch))
+	d := conclude(diagnose.Collect(ctx, r.cl, r.topic.Name, r.partition, r.info.Target, r.epoch))
 	if d.Condition == Readable || ctx.Err() != nil {
 		return // over meanwhile
 	}
@@ -402,13 +403,13 @@ func (r *recovery) warnIfHeld(ctx context.Context) {
 // stalled makes the error of a recovery that stands still. seen are the bounds
 // that the last fetch told, if it was answered.
 func (r *recovery) stalled(ctx context.Context, clock *stall, position int64, seen wire.Bounds, cause error) error {
-	f := lookUp(ctx, r.cl, r.topic.Name, r.partition, r.info.Target, r.epoch)
-	if f.bounds.End < 0 && seen.End >= 0 {
-		f.bounds = seen
-		f.notes = append(f.notes, "the log's bounds now; they are as of the last fetch")
-		if f.unreachable != nil {
-			f.notes = append(f.notes, f.unreachable.Error())
-			f.unreachable = nil
+	f := diagnose.Collect(ctx, r.cl, r.topic.Name, r.partition, r.info.Target, r.epoch)
+	if f.Bounds.End < 0 && seen.End >= 0 {
+		f.Bounds = seen
+		f.Notes = append(f.Notes, "the log's bounds now; they are as of the last fetch")
+		if f.Unreachable != nil {
+			f.Notes = append(f.Notes, f.Unreachable.Error())
+			f.Unreachable = nil
 		}
 	}
 	d := conclude(f)

@@ -63,11 +63,6 @@ func ReadBounds(ctx context.Context, list Lister, topic string, partition int32)
 	return b, nil
 }
 
-// A diagnosis is look-ups first (facts), then a pure conclusion. Each look-up
-// has a bound of its own, and one that fails leaves a note and nothing else: a
-// stall is never hidden by the search for its cause. The log's bounds are read again
-// in the end, so that a transaction that ended meanwhile is not reported as open.
-
 // LookTimeout bounds each look-up.
 const LookTimeout = 5 * time.Second
 

@@ -1,4 +1,4 @@
-package persistence
+package diagnose
 
 import (
 	"context"
@@ -26,15 +26,15 @@ type coordinator struct{ broker, epoch int32 }
 // coordinators are all there are, by partition. It is an error if one is missing. None
 // means that the cluster has no such topic: it keeps its transactions elsewhere.
 func (l *looker) coordinators(ctx context.Context) (map[int32]coordinator, error) {
-	found, err := describeTopic(ctx, l.cl, coordinatorsTopic)
+	found, err := DescribeTopic(ctx, l.cl, coordinatorsTopic)
 	if errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return nil, nil
 	}
 	if err != nil {
 		return nil, fmt.Errorf("topic %s: %w", coordinatorsTopic, err)
 	}
-	all := make(map[int32]coordinator, len(found.partitions))
-	for id, p := range found.partitions {
+	all := make(map[int32]coordinator, len(found.Partitions))
+	for id, p := range found.Partitions {
 		if p.Leader < 0 {
 			return nil, fmt.Errorf("partition %d of topic %s has no leader", id, coordinatorsTopic)
 		}
