@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -119,26 +120,23 @@ func firstInput(inputs []string, commits map[string][]string) (first string, cer
 
 // primaryCandidates returns the inputs that the primary offsets of the snapshots can belong to: the
 // one with the stored topic ID, or else all that the snapshots do not name as secondary inputs.
-func primaryCandidates(inputs []wire.Topic, seen scan) []wire.Topic {
+func primaryCandidates(inputs []wire.Topic, seen restore.Summary) []wire.Topic {
 	for _, in := range inputs {
-		if seen.inputID != "" && format.TopicID(in.ID) == seen.inputID {
+		if seen.InputID != "" && format.TopicID(in.ID) == seen.InputID {
 			return []wire.Topic{in}
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(inputs), func(in wire.Topic) bool {
-		stored := seen.ofInput(1, in.Name)
-		return stored.committable >= 0 || stored.source >= 0
+		stored := seen.OfInput(1, in.Name)
+		return stored.Committable >= 0 || stored.Source >= 0
 	})
 }
 
-// hasPrimaryOffsets reports whether the snapshots depend on which input is the primary one.
-func (s *scan) hasPrimaryOffsets() bool { return s.committable >= 0 || s.source > 0 }
-
 // checkPrimary verifies that a partition's snapshots allow inputs[0] as the primary input. If no other
 // evidence chose that input (unproven), the snapshots must rule out all others.
-func checkPrimary(inputs []wire.Topic, seen scan, unproven bool) error {
+func checkPrimary(inputs []wire.Topic, seen restore.Summary, unproven bool) error {
 	candidates := primaryCandidates(inputs, seen)
-	if !seen.hasPrimaryOffsets() || slices.Contains(candidates, inputs[0]) && (len(candidates) == 1 || !unproven) {
+	if !seen.HasPrimaryOffsets() || slices.Contains(candidates, inputs[0]) && (len(candidates) == 1 || !unproven) {
 		return nil
 	}
 	return unknownPrimary(candidates)
@@ -190,12 +188,12 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 	candidates, needed := p.all(), false
 	for _, id := range written { // an idle one may name a topic that is gone, or none if its snapshots were moved here
 		r := newReading(p.reader, p.snapshot, id, p.cfg.stallTimeout, slog.New(slog.DiscardHandler))
-		r.newest = newestSnapshots
-		seen, err := r.scan(ctx, offsets.NoPosition)
+		r.Newest = newestSnapshots
+		seen, err := r.Scan(ctx, offsets.NoPosition)
 		if err != nil {
 			return "", err
 		}
-		if !seen.hasPrimaryOffsets() {
+		if !seen.HasPrimaryOffsets() {
 			continue
 		}
 		if candidates, needed = primaryCandidates(candidates, seen), true; len(candidates) == 1 {

@@ -99,7 +99,7 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 		return Inspection{}, err
 	}
 	r := newReading(i.Client, snapshots, partition, i.StallTimeout, slog.New(slog.DiscardHandler))
-	seen, err := r.scan(ctx, facts.snapshots.End)
+	seen, err := r.Scan(ctx, facts.snapshots.End)
 	if err != nil {
 		return Inspection{}, err
 	}
@@ -120,7 +120,7 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 		return Inspection{}, err
 	}
 	facts.inputLog = cutBelow(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
-	found := Inspection{Agreement: facts.checks()[0].Agreement, Snapshots: r.info}
+	found := Inspection{Agreement: facts.checks()[0].Agreement, Snapshots: Recovered(r.Info)}
 	for _, f := range reconcile(facts, mistrust).findings {
 		found.Mismatches, found.Errors = append(found.Mismatches, f.Mismatch), append(found.Errors, f.MismatchError)
 	}
@@ -133,7 +133,7 @@ func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts 
 	meta, ours := format.ParseMetadata(facts.committed.Metadata)
 	names := meta.Further
 	if !ours {
-		names = slices.Sorted(maps.Keys(facts.scanned.newest))
+		names = slices.Sorted(maps.Keys(facts.scanned.Newest))
 	}
 	for _, name := range names {
 		listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), name) // past kgo's cache

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/memwatch"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -68,8 +69,8 @@ type Module struct {
 	producers  *producers
 	shared     *commit.Shared
 	reader     *kgo.Client // everything else but consuming and producing
-	readers    *readers
-	recoveries *recoverySlots
+	readers    *restore.Pool
+	recoveries *restore.Slots
 	release    context.CancelFunc // the clients that are held for the first partitions
 
 	mu struct {
@@ -99,7 +100,7 @@ func New(opts ...Option) (*Module, error) {
 	m := &Module{
 		cfg:        cfg,
 		assigned:   newAssignments(),
-		recoveries: newRecoverySlots(cfg.recoveries),
+		recoveries: restore.NewSlots(cfg.recoveries),
 		failure:    make(chan error, 1),
 		stop:       make(chan struct{}),
 		ended:      make(chan struct{}),
@@ -119,7 +120,7 @@ func New(opts ...Option) (*Module, error) {
 		m.reader.Close()
 		return nil, fmt.Errorf("persistence: the configuration cannot be used:\nKafka: %w", err)
 	}
-	m.readers = newReaders(m.reader, newReader)
+	m.readers = restore.NewPool(m.reader, newReader)
 	m.limits = &limits{cfg: &m.cfg}
 	m.topics = newTopicSet(&m.cfg, m.group.client, m.reader)
 	m.placement = newPlacement(&m.cfg, m.topics)
@@ -336,7 +337,7 @@ func (m *Module) Close(ctx context.Context) error {
 	if running {
 		<-m.ended
 	}
-	m.group.close(ctx, m.readers.close)
+	m.group.close(ctx, m.readers.Close)
 	if running && m.flushErr != nil {
 		return m.flushErr
 	}

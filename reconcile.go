@@ -7,6 +7,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -29,8 +30,8 @@ type takeoverFacts struct {
 	snapshotID    string // as in commit metadata
 	partition     int32
 	snapshots     wire.Span
-	scanned       *scan // the whole snapshot log; nil if it has not been read
-	tail          *scan // the snapshot log after the last commit; nil if it has not been read
+	scanned       *restore.Summary // the whole snapshot log; nil if it has not been read
+	tail          *restore.Summary // the snapshot log after the last commit; nil if it has not been read
 
 	inputFacts // of the primary input
 	further    []inputFacts
@@ -51,7 +52,7 @@ func (f *takeoverFacts) inputs() []inputFacts {
 
 // hasNoSnapshots reports whether the partition is known to hold no snapshot.
 func (f *takeoverFacts) hasNoSnapshots() bool {
-	return f.snapshots.Empty() || f.scanned != nil && f.scanned.records == 0
+	return f.snapshots.Empty() || f.scanned != nil && f.scanned.Records == 0
 }
 
 // isUnscanned reports whether there are snapshots that have not been read.
@@ -72,7 +73,7 @@ type inputCheck struct {
 
 // checks prepares the check of each input, the primary one first.
 func (f *takeoverFacts) checks() []*inputCheck {
-	seen := cmp.Or(f.scanned, &unscanned)
+	seen := cmp.Or(f.scanned, &restore.Unscanned)
 	var all []*inputCheck
 	for i, in := range f.inputs() {
 		c := &inputCheck{commit: in.committed, Agreement: Agreement{
@@ -81,8 +82,8 @@ func (f *takeoverFacts) checks() []*inputCheck {
 			Start: f.snapshots.Start, End: f.snapshots.End, VouchedEnd: offsets.NoPosition, InputID: in.inputID, SnapshotsID: f.snapshotID,
 		}}
 		all = append(all, c)
-		stored := seen.ofInput(i, in.input)
-		c.Committable, c.Source, c.SourceID, c.streamTime = stored.committable, stored.source, stored.id, stored.streamTime
+		stored := seen.OfInput(i, in.input)
+		c.Committable, c.Source, c.SourceID, c.streamTime = stored.Committable, stored.Source, stored.ID, stored.StreamTime
 		c.meta, c.ours = format.ParseMetadata(in.committed.Metadata)
 		c.recordedID = c.meta.Input
 		if i == 0 {
@@ -114,11 +115,11 @@ func (f *takeoverFacts) checks() []*inputCheck {
 // foreignSnapshots counts the snapshots that another program wrote after this library's last commit,
 // or after its last snapshot if recordedEnd is unknown.
 func (f *takeoverFacts) foreignSnapshots(recordedEnd int64) int64 {
-	seen := cmp.Or(f.scanned, f.tail, &unscanned)
-	if seen.lastForeign < recordedEnd || recordedEnd < 0 && seen.committable < 0 {
+	seen := cmp.Or(f.scanned, f.tail, &restore.Unscanned)
+	if seen.LastForeign < recordedEnd || recordedEnd < 0 && seen.Committable < 0 {
 		return 0
 	}
-	return seen.foreign
+	return seen.Foreign
 }
 
 // plan is the decision of reconcile.
@@ -159,7 +160,7 @@ type reconciler struct {
 func reconcile(f takeoverFacts, choice func(Mismatch) Choice) plan {
 	r := &reconciler{takeoverFacts: &f, choice: choice, checks: f.checks()}
 	primary := r.checks[0]
-	if primary.meta.Rebuilding || !primary.ours && f.scanned != nil && f.scanned.partial {
+	if primary.meta.Rebuilding || !primary.ours && f.scanned != nil && f.scanned.Partial {
 		r.report(RebuildInterrupted, primary) // the remaining snapshots and offsets mean nothing
 		return r.finish()
 	}

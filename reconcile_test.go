@@ -8,6 +8,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -32,8 +33,8 @@ func TestTakeoversAgree(t *testing.T) {
 		return wire.Commit{Offset: 40, Epoch: 7, Metadata: m.String()}
 	}
 	none := wire.Commit{Offset: -1, Epoch: -1}
-	seen := func(committable, source int64) *scan {
-		return &scan{records: 5, committable: committable, source: source, inputID: "here"}
+	seen := func(committable, source int64) *restore.Summary {
+		return &restore.Summary{Records: 5, Committable: committable, Source: source, InputID: "here"}
 	}
 	type want struct {
 		scan    bool
@@ -100,7 +101,7 @@ func TestTakeoversAgree(t *testing.T) {
 		},
 		"no offset, unread snapshots": {change: func(f *takeoverFacts) { f.committed = none }, want: want{scan: true}},
 		"no offset, and all snapshots were aborted": {
-			change: func(f *takeoverFacts) { f.committed, f.scanned = none, &scan{committable: -1, source: -1} },
+			change: func(f *takeoverFacts) { f.committed, f.scanned = none, &restore.Summary{Committable: -1, Source: -1} },
 			want:   want{resume: offsets.Position{Offset: -1, Epoch: -1}, from: fromPolicy},
 		},
 		"no offset, snapshots": {
@@ -141,8 +142,10 @@ func TestTakeoversAgree(t *testing.T) {
 			want:   want{found: []Mismatch{OffsetBehind, SnapshotsEmptied}, fails: true},
 		},
 		"another program's offset, and all snapshots were aborted": {
-			change: func(f *takeoverFacts) { f.committed, f.scanned = foreign(40), &scan{committable: -1, source: -1} },
-			want:   want{found: []Mismatch{OffsetBehind, SnapshotsEmptied}, fails: true},
+			change: func(f *takeoverFacts) {
+				f.committed, f.scanned = foreign(40), &restore.Summary{Committable: -1, Source: -1}
+			},
+			want: want{found: []Mismatch{OffsetBehind, SnapshotsEmptied}, fails: true},
 		},
 		"another program's offset, no snapshots, and that is accepted": {
 			change:  func(f *takeoverFacts) { f.committed, f.snapshots = foreign(40), wire.Span{} },
@@ -165,7 +168,7 @@ func TestTakeoversAgree(t *testing.T) {
 		},
 		"another program's offset and table": {
 			change: func(f *takeoverFacts) {
-				f.committed, f.scanned = foreign(40), &scan{records: 5, committable: -1, source: -1}
+				f.committed, f.scanned = foreign(40), &restore.Summary{Records: 5, Committable: -1, Source: -1}
 			},
 			want: want{found: []Mismatch{OffsetBehind}, resume: offsets.Position{Offset: 40, Epoch: -1}, from: fromCommit},
 		},
@@ -249,7 +252,7 @@ func TestTakeoversAgree(t *testing.T) {
 			want:    want{found: []Mismatch{SnapshotsTruncated}, resume: offsets.Position{Offset: 10, Epoch: -1}, from: fromStart},
 		},
 		"more snapshots than vouched for": {
-			change: func(f *takeoverFacts) { f.snapshots.End, f.tail = 200, &unscanned },
+			change: func(f *takeoverFacts) { f.snapshots.End, f.tail = 200, &restore.Unscanned },
 			want:   want{resume: committed, from: fromCommit},
 		},
 		"the snapshots were wiped": {
@@ -387,13 +390,13 @@ func TestFurtherInputsAgree(t *testing.T) {
 	knew := func(id string) wire.Commit {
 		return wire.Commit{Offset: 40, Epoch: 7, Metadata: format.Metadata{End: 100, Owner: "o", Input: "here", Snapshots: "kept", Further: []string{"a", "profiles"}, FurtherIDs: []string{"x", id}}.String()}
 	}
-	seen := func(further map[string]int64) *scan {
-		return &scan{records: 5, committable: 30, source: 35, inputID: "here", further: further}
+	seen := func(further map[string]int64) *restore.Summary {
+		return &restore.Summary{Records: 5, Committable: 30, Source: 35, InputID: "here", Further: further}
 	}
 	for name, c := range map[string]struct {
 		first, further wire.Commit
 		id             string
-		scanned        *scan
+		scanned        *restore.Summary
 		choices        map[Mismatch]Choice
 		scan           bool
 		found          []Mismatch // of profiles

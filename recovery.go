@@ -6,43 +6,14 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/cursor"
-	"github.com/kafkafence/persistence/internal/diagnose"
-	"github.com/kafkafence/persistence/internal/errdefs"
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
-	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/wire"
 )
-
-// Recovery delivers every snapshot committed below the high watermark that is
-// captured at its start, or an error. The target never moves.
-//
-//	capture log start, high watermark and leader epoch
-//	until the position reaches the target
-//	  fetch (committed records, and the position behind everything returned)
-//	    progress: the stall deadline starts again
-//	    nothing: a transaction is open, or the broker cannot read now; ask again
-//	    another leader epoch: its log must still have the target
-//	    out of range: below the log start, begin again and let the receiver
-//	    forget; above the log end, the log was truncated
-//	  hand over what was read, while the next fetch is under way
-//
-// The end is a position and never a record: the last offset below a high
-// watermark is nearly always a commit marker, and the last record may have
-// been aborted or compacted away. The bound is the high watermark and not what
-// a read_committed reader takes for the end, the last stable offset: an open
-// transaction pins that below snapshots that are committed, and a recovery
-// bounded by it would miss them.
-//
-// Memory is bounded whatever the size of the topic: two answers of the leader
-// (one under way, one being decoded) and two decoded parts (one being made, one being
-// handed over).
 
 // Recovered says what a recovery read.
 type Recovered = RecoveryInfo
@@ -86,28 +57,28 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 	defer cancel(nil)
 	defer context.AfterFunc(p.takeoverCtx, func() { cancel(context.Cause(p.takeoverCtx)) })()
 
-	seen := unscanned
+	seen := restore.Unscanned
 	r := p.newRecovery()
-	r.keep = keepCopies
+	r.Keep = restore.KeepCopies
 	if p.m.cfg.uncopied {
-		r.keep = keepSlices
+		r.Keep = restore.KeepSlices
 	}
-	err := r.runVerified(ctx, p.m.topics.tombstoneRetention, func(rec *kgo.Record) error {
-		before := seen.rebuild
-		user, source := seen.add(rec)
-		if seen.rebuild && !before {
+	err := r.RunVerified(ctx, p.m.topics.tombstoneRetention, func(rec *kgo.Record) error {
+		before := seen.Rebuild
+		user, source := seen.Add(rec)
+		if seen.Rebuild && !before {
 			forget() // also what the receiver has of the source offsets before
 		}
 		return each(Snapshot{Key: rec.Key, Value: rec.Value, SourceOffset: source, Headers: user, LogOffset: rec.Offset, Timestamp: rec.Timestamp})
-	}, func() { seen = unscanned; forget() })
+	}, func() { seen = restore.Unscanned; forget() })
 	if err == nil {
 		err = p.checkRecovered(ctx, &seen)
 	}
 	if err != nil {
-		r.publish(err)
+		r.Publish(err)
 	}
-	r.info.Err = err
-	return r.info, err
+	r.Info.Err = err
+	return Recovered(r.Info), err
 }
 
 // RecoverMap is Recover into a map: the newest snapshot of each key, without
@@ -129,39 +100,6 @@ func (p *Partition) RecoverMap(ctx context.Context) (map[string]Snapshot, Recove
 	return state, stats, nil
 }
 
-// recovery is one run through a snapshot partition.
-type recovery struct {
-	cl           *kgo.Client
-	list         wire.Lister
-	topic        wire.Topic
-	partition    int32
-	seenEnd      int64 // of the log, before: it cannot end lower; -1: not known
-	newest       int64 // so many offsets before the target are read; 0: all
-	stallTimeout time.Duration
-	fetchBytes   func(running int) int32
-	keep         keeping
-	slots        *recoverySlots // nil: no other recoveries to mind
-	readers      *readers       // likewise
-	log          *slog.Logger
-	trace        *Trace
-	show         func(*RecoveryInfo) // is told the state, often
-
-	info   RecoveryInfo
-	sawGap bool // compaction has removed some of the offsets that were read
-	began  time.Time
-	stable int64 // when the target was captured
-	epoch  int32 // of the leader then
-}
-
-// keeping says what the receiver of a recovery does with the bytes.
-type keeping int
-
-const (
-	keepNothing keeping = iota
-	keepCopies          // it may keep them, and gets copies
-	keepSlices          // it may keep them, and gets slices of what was fetched
-)
-
 // snapshotsEnd is where the snapshot log ends at least, by the takeover and by what was written since.
 func (p *Partition) snapshotsEnd() int64 {
 	if p.commit == nil {
@@ -170,253 +108,25 @@ func (p *Partition) snapshotsEnd() int64 {
 	return p.commit.SnapshotsEnd()
 }
 
-func (p *Partition) newRecovery() *recovery {
+func (p *Partition) newRecovery() *restore.Reader {
 	m := p.m
-	return &recovery{
-		cl: m.reader, list: m.topics.list, topic: m.topics.snapshot, partition: p.id, seenEnd: p.snapshotsEnd(), stallTimeout: m.cfg.stallTimeout, fetchBytes: m.cfg.fetchBytes,
-		slots: m.recoveries, readers: m.readers, log: p.log, trace: &m.cfg.trace, show: p.recovery.Store,
-	}
+	return &restore.Reader{Config: restore.Config{
+		Client: m.reader, List: m.topics.list, Topic: m.topics.snapshot, Partition: p.id, SeenEnd: p.snapshotsEnd(), StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes,
+		Slots: m.recoveries, Readers: m.readers, Log: p.log, Show: func(i *restore.Progress) { p.recovery.Store((*RecoveryInfo)(i)) },
+		Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError,
+			Started:  func(i restore.Progress) { m.cfg.trace.RecoveryStarted(RecoveryInfo(i)) },
+			Progress: func(i restore.Progress) { m.cfg.trace.RecoveryProgress(RecoveryInfo(i)) },
+			Done:     func(i restore.Progress) { m.cfg.trace.RecoveryDone(RecoveryInfo(i)) },
+		},
+	}}
 }
 
 // newReading is a recovery of nobody's partition, by a client that consumes nothing. A stallTimeout of 0 is the
 // default.
-func newReading(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *recovery {
-	d, nobody := defaults(), Trace{}.and(Trace{})
-	return &recovery{
-		cl: cl, list: wire.NewLister(cl), topic: topic, partition: partition, stallTimeout: cmp.Or(stallTimeout, d.stallTimeout), fetchBytes: d.fetchBytes,
-		log: log, trace: &nobody, show: func(*RecoveryInfo) {},
-	}
-}
-
-// maxRereads limits how often runVerified starts over.
-const maxRereads = 3
-
-// runVerified is run up to the high watermark, for a receiver that must see every deletion. During a
-// read that outlasts delete.retention.ms, the cleaner can remove the tombstone of a row that was already
-// delivered. The row is then gone too, so counting the log's records again reveals it.
-func (r *recovery) runVerified(ctx context.Context, retention time.Duration, each func(*kgo.Record) error, forget func()) error {
-	for rereads := 0; ; rereads++ {
-		err := r.run(ctx, offsets.NoPosition, each, forget)
-		if r.info.Restarts += rereads; err != nil || !r.sawGap || r.info.Took <= retention/2 {
-			return err
-		}
-		recount := newReading(r.cl, r.topic, r.partition, r.stallTimeout, slog.New(slog.DiscardHandler))
-		recount.fetchBytes, recount.slots, recount.readers = r.fetchBytes, r.slots, r.readers
-		if _, err := recount.scan(ctx, r.info.Target); err != nil || recount.info.Records == r.info.Records {
-			return err
-		}
-		err = fmt.Errorf("the log was compacted during a read of %v, so tombstones may have expired; raise delete.retention.ms from %d to over twice that time", r.info.Took, retention.Milliseconds())
-		if rereads == maxRereads {
-			return r.impossible(err)
-		}
-		r.log.Warn("recovery is starting over", "error", err)
-		forget()
-	}
-}
-
-// run reads up to target, or to the high watermark of now.
-func (r *recovery) run(ctx context.Context, target int64, each func(*kgo.Record) error, forget func()) (err error) {
-	r.began, r.epoch = time.Now(), wire.NoEpoch
-	r.info = RecoveryInfo{Topic: r.topic.Name, Partition: r.partition, Start: offsets.NoPosition, Position: offsets.NoPosition, Target: offsets.NoPosition}
-	r.publish(nil)
-	captured := false
-	defer func() {
-		info := r.publish(err)
-		r.info.Took = info.Took
-		if captured {
-			r.trace.RecoveryDone(*info)
-		}
-	}()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	if err := r.capture(ctx, target); err != nil {
-		return err
-	}
-	captured = true
-	r.publish(nil)
-	if r.slots != nil {
-		if !r.slots.enter(ctx, r.info.Target-r.info.Start) {
-			return context.Cause(ctx)
-		}
-		defer r.slots.leave()
-		if r.cl, err = r.readers.take(); err != nil {
-			return err
-		}
-		defer r.readers.give(r.cl)
-	}
-	r.began = time.Now()
-	r.trace.RecoveryStarted(*r.publish(nil))
-
-	var background sync.WaitGroup
-	defer background.Wait()
-	defer cancel()
-	f := newFetcher(r)
-	background.Go(func() { f.run(ctx) })
-	background.Go(func() { r.warnIfHeld(ctx) })
-	progress := time.NewTicker(progressInterval)
-	defer progress.Stop()
-	told := offsets.NoPosition
-	for {
-		select {
-		case d := <-f.out:
-			switch {
-			case d.err != nil:
-				return d.err
-			case d.done:
-				r.info.Position = d.pos
-				r.log.Info("recovered", "records", r.info.Records, "bytes", r.info.Bytes, "target", r.info.Target, "took", time.Since(r.began))
-				return nil
-			case d.forget:
-				r.info.Restarts++
-				r.info.Records, r.info.Tombstones, r.info.Keyless = 0, 0, 0
-				forget()
-			default:
-				if err := r.deliver(ctx, d, each); err != nil {
-					return err
-				}
-				r.publish(nil)
-			}
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		case <-progress.C:
-			info := r.publish(nil)
-			r.logProgress(info, told)
-			told = info.Position
-			r.trace.RecoveryProgress(*info)
-		}
-	}
-}
-
-// progressInterval is how often a recovery tells how far it is.
-const progressInterval = 5 * time.Second
-
-// logProgress tells how far a slow recovery is, compared with the last time.
-func (r *recovery) logProgress(info *RecoveryInfo, before int64) {
-	sofar := []any{"position", info.Position, "target", info.Target, "records", info.Records, "bytes", info.Bytes, "for", info.Took.Round(time.Second)}
-	if info.Position == before {
-		r.log.Info("recovery stands still", append(sofar, "fails_after", r.stallTimeout)...)
-		return
-	}
-	rate := func(n int64) int64 { return int64(float64(n) / info.Took.Seconds()) }
-	r.log.Info("recovering", append(sofar, "records_per_second", rate(info.Records), "bytes_per_second", rate(info.Bytes),
-		"estimate", info.Left().Round(time.Second))...)
-}
-
-// publish shows the state of the recovery to Health.
-func (r *recovery) publish(err error) *RecoveryInfo {
-	info := r.info
-	info.Took, info.Err = time.Since(r.began), err
-	r.show(&info)
-	return &info
-}
-
-func (r *recovery) deliver(ctx context.Context, d delivery, each func(*kgo.Record) error) error {
-	r.info.Position, r.sawGap = d.pos, r.sawGap || d.gap
-	r.info.Bytes += int64(d.bytes)
-	for _, rec := range d.records {
-		if rec.Offset >= r.info.Target {
-			break // appended since the target was captured
-		}
-		if ctx.Err() != nil {
-			return context.Cause(ctx)
-		}
-		if rec.Key == nil {
-			r.info.Keyless++
-			continue
-		}
-		r.info.Records++
-		if rec.Value == nil {
-			r.info.Tombstones++
-		}
-		if err := each(rec); err != nil {
-			return err
-		}
-	}
-	d.release()
-	return nil
-}
-
-// capture fixes the target. A broker that has not heard yet that it leads no more says that the log ends below what is
-// known of it, and is not believed; if that lasts, the log was truncated.
-func (r *recovery) capture(ctx context.Context, target int64) error {
-	known := max(target, r.seenEnd)
-	clock := newStall(r.stallTimeout, time.Now())
-	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
-		bounded, cancel := clock.bound(ctx)
-		b, err := wire.ReadBounds(bounded, r.list, r.topic.Name, r.partition)
-		if err == nil && b.End < known {
-			if r.info.Target != known {
-				r.info.Target = known
-				r.log.Warn("the snapshot partition is said to end below what is known of it; asking again", "end", b.End, "target", known, "waits_at_most", r.stallTimeout)
-			}
-			err = r.whyShorter(bounded, b.End)
-		}
-		cancel()
-		if err == nil {
-			if target == offsets.NoPosition {
-				target = b.End
-			}
-			if r.newest > 0 {
-				b.Start = max(b.Start, target-r.newest)
-			}
-			r.info.Target, r.info.Position, r.info.Start, r.epoch, r.stable = target, b.Start, b.Start, b.Epoch, b.Stable
-			return nil
-		}
-		if ctx.Err() != nil {
-			return context.Cause(ctx)
-		}
-		if errdefs.IsImpossible(err) || errors.Is(err, cursor.ErrRecreated) {
-			return r.impossible(err)
-		}
-		if clock.left(time.Now()) <= 0 {
-			return r.stalled(ctx, clock, r.info.Position, b, err)
-		}
-		wait.Sleep(ctx, pause)
-	}
-}
-
-// whyShorter is the error of a log that is said to end below what is known of it.
-func (r *recovery) whyShorter(ctx context.Context, end int64) error {
-	if t, _, err := wire.Describe(ctx, r.cl, r.topic.Name, 1); err == nil && format.OtherTopic(format.TopicID(t.TopicID), format.TopicID(r.topic.ID)) {
-		return cursor.ErrRecreated
-	}
-	return fmt.Errorf("the log is said to end at %d", end)
-}
-
-func (r *recovery) impossible(err error) error {
-	return fmt.Errorf("persistence: recovery of partition %d of snapshot topic %s: %w", r.partition, r.topic.Name, err)
-}
-
-// warnIfHeld says at once what a recovery will have to wait for.
-func (r *recovery) warnIfHeld(ctx context.Context) {
-	if r.stable >= r.info.Target {
-		return
-	}
-	d := conclude(diagnose.Collect(ctx, r.cl, r.topic.Name, r.partition, r.info.Target, r.epoch))
-	if d.Condition == Readable || ctx.Err() != nil {
-		return // over meanwhile
-	}
-	r.log.Warn("the snapshot partition cannot be read up to its end yet; recovery waits", "target", r.info.Target,
-		"last_stable_offset", d.LastStableOffset, "waits_at_most", r.stallTimeout, "condition", d.Condition, "diagnosis", d)
-}
-
-// stalled makes the error of a recovery that stands still. seen are the bounds
-// that the last fetch told, if it was answered.
-func (r *recovery) stalled(ctx context.Context, clock *stall, position int64, seen wire.Bounds, cause error) error {
-	f := diagnose.Collect(ctx, r.cl, r.topic.Name, r.partition, r.info.Target, r.epoch)
-	if f.Bounds.End < 0 && seen.End >= 0 {
-		f.Bounds = seen
-		f.Notes = append(f.Notes, "the log's bounds now; they are as of the last fetch")
-		if f.Unreachable != nil {
-			f.Notes = append(f.Notes, f.Unreachable.Error())
-			f.Unreachable = nil
-		}
-	}
-	d := conclude(f)
-	if d.Condition == Readable {
-		d.Condition = ConditionUnknown
-		d.Finding += " now, and yet it was not"
-	}
-	return &RecoveryStalledError{Topic: r.topic.Name, Partition: r.partition, Target: r.info.Target, Position: position,
-		Stalled: clock.stalled(time.Now()), Diagnosis: d, Cause: cause}
+func newReading(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *restore.Reader {
+	d := defaults()
+	return &restore.Reader{Config: restore.Config{
+		Client: cl, List: wire.NewLister(cl), Topic: topic, Partition: partition, StallTimeout: cmp.Or(stallTimeout, d.stallTimeout), FetchBytes: d.fetchBytes,
+		Log: log, Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError}, Show: func(*restore.Progress) {},
+	}}
 }

@@ -11,10 +11,11 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/follow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
-	"github.com/kafkafence/persistence/internal/wire"
+	"github.com/kafkafence/persistence/internal/restore"
 )
 
 // Table keeps a copy of a compacted topic that another application writes, such as a service's snapshots. The copy is
@@ -84,9 +85,7 @@ func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
 		return nil
 	}
 	if s, ok := errors.AsType[*follow.StalledError](err); ok {
-		r := newReading(cl, wire.Topic{Name: t.Topic}, s.Partition, timeout, log)
-		r.info.Target, r.epoch = s.Target, s.LeaderEpoch
-		err = r.stalled(ctx, newStall(timeout, s.Since), s.Position, wire.NoBounds, s.Cause)
+		err = newStalledError(diagnose.Collect(ctx, cl, t.Topic, s.Partition, s.Target, s.LeaderEpoch), s.Position, time.Since(s.Since), s.Cause)
 	}
 	return fmt.Errorf("persistence: table %s: %w", t.Topic, err)
 }
@@ -98,7 +97,7 @@ type tableSink struct {
 }
 
 func (s tableSink) Apply(partition int32, records []*kgo.Record) error {
-	copyBytes(records)
+	restore.CopyBytes(records)
 	reserved := func(h kgo.RecordHeader) bool { return format.Reserved(h.Key) }
 	for _, r := range records {
 		switch {

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -147,9 +148,9 @@ func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 		// Not under the takeover's deadline: reading has its own.
 		reading := t.newRecovery()
 		if decided.needTail {
-			reading.newest = facts.snapshots.End - decided.tailFrom
+			reading.Newest = facts.snapshots.End - decided.tailFrom
 		}
-		seen, err := reading.scan(t.takeoverCtx, facts.snapshots.End)
+		seen, err := reading.Scan(t.takeoverCtx, facts.snapshots.End)
 		if err != nil {
 			return plan{}, err
 		}
@@ -176,7 +177,7 @@ func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 		return plan{}, decided.err
 	}
 	if decided.rebuild && !t.m.cfg.stateless {
-		keys, err := t.newRecovery().knownKeys(t.takeoverCtx, facts.snapshots.End)
+		keys, err := t.newRecovery().KnownKeys(t.takeoverCtx, facts.snapshots.End)
 		if err != nil {
 			return plan{}, err
 		}
@@ -317,14 +318,14 @@ func nextWipeBytes(bytes int, took, timeout time.Duration) int {
 
 // checkRecovered restores each input's stream time from the recovered snapshots, in case the last
 // commit had none, and verifies that their source offsets lie within the input logs.
-func (p *Partition) checkRecovered(ctx context.Context, seen *scan) error {
+func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) error {
 	timeout := p.m.cfg.stallTimeout
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("all snapshots are read, but where the input ends was not told within %v (RecoveryStallTimeout)", timeout))
 	defer cancel()
 	for i, in := range p.inputs {
-		stored := seen.ofInput(i, in.topic.Name)
-		in.offsets.StreamTime.Raise(0, stored.streamTime)
-		if !isSourceAbove(stored.source, in.end) {
+		stored := seen.OfInput(i, in.topic.Name)
+		in.offsets.StreamTime.Raise(0, stored.StreamTime)
+		if !isSourceAbove(stored.Source, in.end) {
 			continue
 		}
 		var log wire.Span // may have grown since the takeover
@@ -335,11 +336,11 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *scan) error {
 		if err != nil {
 			return err
 		}
-		if !isSourceAbove(stored.source, log.End) {
+		if !isSourceAbove(stored.Source, log.End) {
 			continue
 		}
 		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.topic.Name, SnapshotTopic: p.m.topics.snapshot.Name, Partition: p.id,
-			InputStart: log.Start, InputEnd: log.End, Source: stored.source,
+			InputStart: log.Start, InputEnd: log.End, Source: stored.Source,
 			Committed: in.resume().Offset, Start: offsets.NoPosition, End: offsets.NoPosition, VouchedEnd: offsets.NoPosition, Committable: offsets.NoPosition}}
 		c := p.m.cfg.choice(SourceAboveInput)
 		if p.reportMismatch(e, c); c == Fail {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/restore"
 )
 
 // Trace is told what the library does, for metrics and tests. Every field may
@@ -139,12 +140,7 @@ type RecoveryInfo struct {
 
 // Left estimates the time that is left from the offsets passed so far, 0 where
 // there is nothing to go by. Offsets are not records: a compacted log has gaps.
-func (i RecoveryInfo) Left() time.Duration {
-	if i.Position <= i.Start || i.Target <= i.Position {
-		return 0
-	}
-	return time.Duration(float64(i.Took) * float64(i.Target-i.Position) / float64(i.Position-i.Start))
-}
+func (i RecoveryInfo) Left() time.Duration { return restore.Progress(i).Left() }
 
 // TransactionInfo describes one group-committed transaction.
 type TransactionInfo struct {

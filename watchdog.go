@@ -3,8 +3,10 @@ package persistence
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -152,4 +154,21 @@ func (m *Module) watch(p *Partition, s signs, now time.Time) {
 	if m.cfg.stuckChoice == EndRun {
 		m.fail(e)
 	}
+}
+
+// warnIfBlocked logs why a recovery has to wait, unless the cause has gone in the meantime.
+func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
+	if d := conclude(f); d.Condition != Readable {
+		log.Warn("the snapshot partition cannot be read up to its end yet; recovery waits", "target", f.Target,
+			"last_stable_offset", d.LastStableOffset, "waits_at_most", timeout, "condition", d.Condition, "diagnosis", d)
+	}
+}
+
+func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, cause error) error {
+	d := conclude(f)
+	if d.Condition == Readable {
+		d.Condition = ConditionUnknown
+		d.Finding += " now, and yet it was not"
+	}
+	return &RecoveryStalledError{Topic: f.Topic, Partition: f.Partition, Target: f.Target, Position: position, Stalled: stalled, Diagnosis: d, Cause: cause}
 }

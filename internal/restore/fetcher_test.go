@@ -1,4 +1,4 @@
-package persistence
+package restore
 
 import (
 	"math/rand/v2"

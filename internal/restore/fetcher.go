@@ -1,4 +1,4 @@
-package persistence
+package restore
 
 import (
 	"bytes"
@@ -72,14 +72,14 @@ type delivery struct {
 
 // fetcher reads ahead of the delivery by one fetch.
 type fetcher struct {
-	r     *recovery
+	r     *Reader
 	epoch int32 // the leader epoch up to which the log is known to be whole
 	clock *stall
 	out   chan delivery
 }
 
-func newFetcher(r *recovery) *fetcher {
-	return &fetcher{r: r, epoch: r.epoch, clock: newStall(r.stallTimeout, time.Now()), out: make(chan delivery)}
+func newFetcher(r *Reader) *fetcher {
+	return &fetcher{r: r, epoch: r.epoch, clock: newStall(r.StallTimeout, time.Now()), out: make(chan delivery)}
 }
 
 // send hands over, and leaves the time that it takes out of the deadline.
@@ -93,10 +93,10 @@ func (f *fetcher) send(ctx context.Context, d delivery) bool {
 	return true
 }
 
-// copyBytes gives the records bytes of their own: what a fetch returned is one buffer,
+// CopyBytes gives the records bytes of their own: what a fetch returned is one buffer,
 // and a single slice of it keeps all of it in memory. It is done here and not in
 // the delivery, which has the receiver's work.
-func copyBytes(records []*kgo.Record) {
+func CopyBytes(records []*kgo.Record) {
 	for _, r := range records {
 		r.Key, r.Value = bytes.Clone(r.Key), bytes.Clone(r.Value)
 		for i := range r.Headers {
@@ -116,11 +116,11 @@ func (f *fetcher) lineage(ctx context.Context, b cursor.Batch) (step, error) {
 	}
 	ctx, cancel := f.clock.bound(ctx)
 	defer cancel()
-	end, err := wire.EpochEnd(ctx, f.r.cl, b.Leader, f.r.topic.Name, f.r.partition, f.epoch)
+	end, err := wire.EpochEnd(ctx, f.r.Client, b.Leader, f.r.Topic.Name, f.r.Partition, f.epoch)
 	if err != nil {
 		return stepWait, fmt.Errorf("asking where leader epoch %d ended: %w", f.epoch, err)
 	}
-	if end >= 0 && end < f.r.info.Target {
+	if end >= 0 && end < f.r.Info.Target {
 		return stepCutOff, nil
 	}
 	f.epoch = b.Epoch
@@ -129,12 +129,12 @@ func (f *fetcher) lineage(ctx context.Context, b cursor.Batch) (step, error) {
 
 func (f *fetcher) run(ctx context.Context) {
 	r := f.r
-	position, target := r.info.Position, r.info.Target
+	position, target := r.Info.Position, r.Info.Target
 	if position >= target {
 		f.send(ctx, delivery{done: true, pos: position})
 		return
 	}
-	cur := cursor.New(r.cl, r.topic, r.partition, 0).Reuse(r.keep != keepSlices)
+	cur := cursor.New(r.Client, r.Topic, r.Partition, 0).Reuse(r.Keep != KeepSlices)
 	defer cur.ReadAhead(ctx)()
 	var last error        // of the requests since the last progress
 	seen := wire.NoBounds // by the last fetch, if it was answered
@@ -142,7 +142,7 @@ func (f *fetcher) run(ctx context.Context) {
 	start := position
 	replicas := make(map[int32]bool) // the brokers that were read from since start
 	for {
-		cur.AskFor(r.fetchBytes(r.slots.running()))
+		cur.AskFor(r.FetchBytes(r.Slots.running()))
 		bounded, cancel := f.clock.bound(ctx)
 		b, err := cur.Fetch(bounded, position)
 		cancel()
@@ -167,7 +167,7 @@ func (f *fetcher) run(ctx context.Context) {
 			return
 		case errors.Is(err, kerr.OffsetOutOfRange):
 			bounded, cancel := f.clock.bound(ctx)
-			now, lookErr := wire.ReadSpan(bounded, r.list, r.topic.Name, r.partition)
+			now, lookErr := wire.ReadSpan(bounded, r.List, r.Topic.Name, r.Partition)
 			cancel()
 			s, last = stepWait, err
 			if lookErr == nil {
@@ -187,8 +187,8 @@ func (f *fetcher) run(ctx context.Context) {
 		switch s {
 		case stepDone, stepOnward:
 			pause = 0
-			if r.keep == keepCopies {
-				copyBytes(b.Records)
+			if r.Keep == KeepCopies {
+				CopyBytes(b.Records)
 			}
 			next := min(b.Next, target) // what is behind that is not handed over
 			if len(b.Records) > 0 || next > position {
@@ -207,7 +207,7 @@ func (f *fetcher) run(ctx context.Context) {
 			if b.LogStart > position {
 				why = "the snapshot log's start overtook the recovery"
 			}
-			r.log.Warn(why+"; starting over", "position", position, "log_start", b.LogStart)
+			r.Log.Warn(why+"; starting over", "position", position, "log_start", b.LogStart)
 			clear(replicas)
 			if !f.send(ctx, delivery{forget: true}) {
 				return

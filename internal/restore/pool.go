@@ -1,4 +1,4 @@
-package persistence
+package restore
 
 import (
 	"sync"
@@ -6,23 +6,23 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// readers are the clients over which recoveries read side by side. A broker answers
+// Pool are the clients over which recoveries read side by side. A broker answers
 // the requests of a connection one after another, and kgo has one for all fetches from a
 // broker, so over a single client most recoveries would wait for the others' answers.
-type readers struct {
-	more func() (*kgo.Client, error)
+type Pool struct {
+	More func() (*kgo.Client, error)
 
 	mu   sync.Mutex
 	all  []*kgo.Client // the module's own is the first
 	free []*kgo.Client
 }
 
-func newReaders(own *kgo.Client, more func() (*kgo.Client, error)) *readers {
-	return &readers{more: more, all: []*kgo.Client{own}, free: []*kgo.Client{own}}
+func NewPool(own *kgo.Client, more func() (*kgo.Client, error)) *Pool {
+	return &Pool{More: more, all: []*kgo.Client{own}, free: []*kgo.Client{own}}
 }
 
 // take returns a client that no other recovery reads with, until it is given back.
-func (r *readers) take() (*kgo.Client, error) {
+func (r *Pool) take() (*kgo.Client, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if last := len(r.free) - 1; last >= 0 {
@@ -30,21 +30,21 @@ func (r *readers) take() (*kgo.Client, error) {
 		r.free = r.free[:last]
 		return cl, nil
 	}
-	cl, err := r.more()
+	cl, err := r.More()
 	if err == nil {
 		r.all = append(r.all, cl)
 	}
 	return cl, err
 }
 
-func (r *readers) give(cl *kgo.Client) {
+func (r *Pool) give(cl *kgo.Client) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.free = append(r.free, cl)
 }
 
-// close closes them all, when no recovery runs any more.
-func (r *readers) close() {
+// Close closes them all, when no recovery runs any more.
+func (r *Pool) Close() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, cl := range r.all {

@@ -1,4 +1,4 @@
-package persistence
+package restore
 
 import (
 	"context"
@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func (s *recoverySlots) state() (free, waiting int) {
+func (s *Slots) state() (free, waiting int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.free, len(s.waiting)
@@ -21,7 +21,7 @@ func (s *recoverySlots) state() (free, waiting int) {
 func TestNoMoreRecoveriesRunThanThereAreSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const slots, recoveries = 3, 20
-		s := newRecoverySlots(slots)
+		s := NewSlots(slots)
 		var running atomic.Int32
 		end := make(chan struct{})
 		for i := range recoveries {
@@ -50,7 +50,7 @@ func TestNoMoreRecoveriesRunThanThereAreSlots(t *testing.T) {
 
 func TestTheSmallestRecoveryThatWaitsIsNext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newRecoverySlots(1)
+		s := NewSlots(1)
 		require.True(t, s.enter(t.Context(), 1000), "a free slot is for whoever comes")
 		type turn struct{ size, came int64 }
 		turns := make(chan turn)
@@ -77,7 +77,7 @@ func TestTheSmallestRecoveryThatWaitsIsNext(t *testing.T) {
 
 func TestARecoveryThatIsCancelledWhileItWaitsLeavesTheLine(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newRecoverySlots(1)
+		s := NewSlots(1)
 		require.True(t, s.enter(t.Context(), 0))
 		ctx, cancel := context.WithCancel(t.Context())
 		cancelled, other := make(chan bool, 1), make(chan bool, 1)
@@ -100,7 +100,7 @@ func TestARecoveryThatIsCancelledWhileItWaitsLeavesTheLine(t *testing.T) {
 func TestNoSlotIsLostWhenAGrantMeetsACancel(t *testing.T) {
 	for i := range 1000 {
 		synctest.Test(t, func(t *testing.T) {
-			s := newRecoverySlots(1)
+			s := NewSlots(1)
 			require.True(t, s.enter(t.Context(), 0))
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()

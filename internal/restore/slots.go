@@ -1,4 +1,4 @@
-package persistence
+package restore
 
 import (
 	"context"
@@ -6,10 +6,10 @@ import (
 	"sync"
 )
 
-// recoverySlots lets a bounded number of recoveries run at a time, of those that
+// Slots lets a bounded number of recoveries run at a time, of those that
 // wait the smallest first: most partitions then serve sooner, and all of them take
 // about as long together as in any other order.
-type recoverySlots struct {
+type Slots struct {
 	mu      sync.Mutex
 	all     int
 	free    int
@@ -21,11 +21,11 @@ type waitingRecovery struct {
 	granted chan struct{} // closed when it has its slot
 }
 
-func newRecoverySlots(n int) *recoverySlots { return &recoverySlots{all: n, free: n} }
+func NewSlots(n int) *Slots { return &Slots{all: n, free: n} }
 
 // enter waits for a slot for a recovery of about size offsets, and reports
 // whether it got one before ctx ended.
-func (s *recoverySlots) enter(ctx context.Context, size int64) bool {
+func (s *Slots) enter(ctx context.Context, size int64) bool {
 	s.mu.Lock()
 	if s.free > 0 {
 		s.free--
@@ -53,7 +53,7 @@ func (s *recoverySlots) enter(ctx context.Context, size int64) bool {
 }
 
 // running is how many recoveries have a slot.
-func (s *recoverySlots) running() int {
+func (s *Slots) running() int {
 	if s == nil {
 		return 1
 	}
@@ -62,7 +62,7 @@ func (s *recoverySlots) running() int {
 	return s.all - s.free
 }
 
-func (s *recoverySlots) leave() {
+func (s *Slots) leave() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.waiting) == 0 {

@@ -1,0 +1,322 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/diagnose"
+	"github.com/kafkafence/persistence/internal/errdefs"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// Recovery delivers every snapshot committed below the high watermark that is
+// captured at its start, or an error. The target never moves.
+//
+//	capture log start, high watermark and leader epoch
+//	until the position reaches the target
+//	  fetch (committed records, and the position behind everything returned)
+//	    progress: the stall deadline starts again
+//	    nothing: a transaction is open, or the broker cannot read now; ask again
+//	    another leader epoch: its log must still have the target
+//	    out of range: below the log start, begin again and let the receiver
+//	    forget; above the log end, the log was truncated
+//	  hand over what was read, while the next fetch is under way
+//
+// The end is a position and never a record: the last offset below a high
+// watermark is nearly always a commit marker, and the last record may have
+// been aborted or compacted away. The bound is the high watermark and not what
+// a read_committed reader takes for the end, the last stable offset: an open
+// transaction pins that below snapshots that are committed, and a recovery
+// bounded by it would miss them.
+//
+// Memory is bounded whatever the size of the topic: two answers of the leader
+// (one under way, one being decoded) and two decoded parts (one being made, one being
+// handed over).
+
+// Hooks report progress and build the public error types. Started, Progress and Done may be nil.
+type Hooks struct {
+	Started, Progress, Done func(Progress)
+	// Blocked is called at the start if the last stable offset is below the target.
+	Blocked func(log *slog.Logger, facts diagnose.Facts, timeout time.Duration)
+	// Stalled returns the error of a read that cannot make progress.
+	Stalled func(facts diagnose.Facts, position int64, stalled time.Duration, cause error) error
+}
+
+func report(hook func(Progress), info *Progress) {
+	if hook != nil {
+		hook(*info)
+	}
+}
+
+// Config describes one read of a snapshot partition.
+type Config struct {
+	Client       *kgo.Client
+	List         wire.Lister
+	Topic        wire.Topic
+	Partition    int32
+	SeenEnd      int64 // of the log, before: it cannot end lower; -1: not known
+	Newest       int64 // so many offsets before the target are read; 0: all
+	StallTimeout time.Duration
+	FetchBytes   func(running int) int32
+	Keep         keeping
+	Slots        *Slots // nil: no other recoveries to mind
+	Readers      *Pool  // likewise
+	Log          *slog.Logger
+	Hooks        Hooks
+	Show         func(*Progress) // is told the state, often
+}
+
+// Reader is one run through a snapshot partition.
+type Reader struct {
+	Config
+
+	Info   Progress
+	sawGap bool // compaction has removed some of the offsets that were read
+	began  time.Time
+	stable int64 // when the target was captured
+	epoch  int32 // of the leader then
+}
+
+// keeping says what the receiver of a recovery does with the bytes.
+type keeping int
+
+const (
+	keepNothing keeping = iota
+	KeepCopies          // it may keep them, and gets copies
+	KeepSlices          // it may keep them, and gets slices of what was fetched
+)
+
+// maxRereads limits how often runVerified starts over.
+const maxRereads = 3
+
+// RunVerified is run up to the high watermark, for a receiver that must see every deletion. During a
+// read that outlasts delete.retention.ms, the cleaner can remove the tombstone of a row that was already
+// delivered. The row is then gone too, so counting the log's records again reveals it.
+func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, each func(*kgo.Record) error, forget func()) error {
+	for rereads := 0; ; rereads++ {
+		err := r.run(ctx, offsets.NoPosition, each, forget)
+		if r.Info.Restarts += rereads; err != nil || !r.sawGap || r.Info.Took <= retention/2 {
+			return err
+		}
+		recount := &Reader{Config: r.Config}
+		recount.Keep, recount.Log, recount.Show = keepNothing, slog.New(slog.DiscardHandler), func(*Progress) {}
+		recount.Hooks = Hooks{Blocked: r.Hooks.Blocked, Stalled: r.Hooks.Stalled}
+		if _, err := recount.Scan(ctx, r.Info.Target); err != nil || recount.Info.Records == r.Info.Records {
+			return err
+		}
+		err = fmt.Errorf("the log was compacted during a read of %v, so tombstones may have expired; raise delete.retention.ms from %d to over twice that time", r.Info.Took, retention.Milliseconds())
+		if rereads == maxRereads {
+			return r.impossible(err)
+		}
+		r.Log.Warn("recovery is starting over", "error", err)
+		forget()
+	}
+}
+
+// run reads up to target, or to the high watermark of now.
+func (r *Reader) run(ctx context.Context, target int64, each func(*kgo.Record) error, forget func()) (err error) {
+	r.began, r.epoch = time.Now(), wire.NoEpoch
+	r.Info = Progress{Topic: r.Topic.Name, Partition: r.Partition, Start: offsets.NoPosition, Position: offsets.NoPosition, Target: offsets.NoPosition}
+	r.Publish(nil)
+	captured := false
+	defer func() {
+		info := r.Publish(err)
+		r.Info.Took = info.Took
+		if captured {
+			report(r.Hooks.Done, info)
+		}
+	}()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	if err := r.capture(ctx, target); err != nil {
+		return err
+	}
+	captured = true
+	r.Publish(nil)
+	if r.Slots != nil {
+		if !r.Slots.enter(ctx, r.Info.Target-r.Info.Start) {
+			return context.Cause(ctx)
+		}
+		defer r.Slots.leave()
+		if r.Client, err = r.Readers.take(); err != nil {
+			return err
+		}
+		defer r.Readers.give(r.Client)
+	}
+	r.began = time.Now()
+	report(r.Hooks.Started, r.Publish(nil))
+
+	var background sync.WaitGroup
+	defer background.Wait()
+	defer cancel()
+	f := newFetcher(r)
+	background.Go(func() { f.run(ctx) })
+	background.Go(func() { r.warnIfHeld(ctx) })
+	progress := time.NewTicker(progressInterval)
+	defer progress.Stop()
+	told := offsets.NoPosition
+	for {
+		select {
+		case d := <-f.out:
+			switch {
+			case d.err != nil:
+				return d.err
+			case d.done:
+				r.Info.Position = d.pos
+				r.Log.Info("recovered", "records", r.Info.Records, "bytes", r.Info.Bytes, "target", r.Info.Target, "took", time.Since(r.began))
+				return nil
+			case d.forget:
+				r.Info.Restarts++
+				r.Info.Records, r.Info.Tombstones, r.Info.Keyless = 0, 0, 0
+				forget()
+			default:
+				if err := r.deliver(ctx, d, each); err != nil {
+					return err
+				}
+				r.Publish(nil)
+			}
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-progress.C:
+			info := r.Publish(nil)
+			r.logProgress(info, told)
+			told = info.Position
+			report(r.Hooks.Progress, info)
+		}
+	}
+}
+
+// progressInterval is how often a recovery tells how far it is.
+const progressInterval = 5 * time.Second
+
+// logProgress tells how far a slow recovery is, compared with the last time.
+func (r *Reader) logProgress(info *Progress, before int64) {
+	sofar := []any{"position", info.Position, "target", info.Target, "records", info.Records, "bytes", info.Bytes, "for", info.Took.Round(time.Second)}
+	if info.Position == before {
+		r.Log.Info("recovery stands still", append(sofar, "fails_after", r.StallTimeout)...)
+		return
+	}
+	rate := func(n int64) int64 { return int64(float64(n) / info.Took.Seconds()) }
+	r.Log.Info("recovering", append(sofar, "records_per_second", rate(info.Records), "bytes_per_second", rate(info.Bytes),
+		"estimate", info.Left().Round(time.Second))...)
+}
+
+// Publish shows the state of the recovery to Health.
+func (r *Reader) Publish(err error) *Progress {
+	info := r.Info
+	info.Took, info.Err = time.Since(r.began), err
+	r.Show(&info)
+	return &info
+}
+
+func (r *Reader) deliver(ctx context.Context, d delivery, each func(*kgo.Record) error) error {
+	r.Info.Position, r.sawGap = d.pos, r.sawGap || d.gap
+	r.Info.Bytes += int64(d.bytes)
+	for _, rec := range d.records {
+		if rec.Offset >= r.Info.Target {
+			break // appended since the target was captured
+		}
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+		if rec.Key == nil {
+			r.Info.Keyless++
+			continue
+		}
+		r.Info.Records++
+		if rec.Value == nil {
+			r.Info.Tombstones++
+		}
+		if err := each(rec); err != nil {
+			return err
+		}
+	}
+	d.release()
+	return nil
+}
+
+// capture fixes the target. A broker that has not heard yet that it leads no more says that the log ends below what is
+// known of it, and is not believed; if that lasts, the log was truncated.
+func (r *Reader) capture(ctx context.Context, target int64) error {
+	known := max(target, r.SeenEnd)
+	clock := newStall(r.StallTimeout, time.Now())
+	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
+		bounded, cancel := clock.bound(ctx)
+		b, err := wire.ReadBounds(bounded, r.List, r.Topic.Name, r.Partition)
+		if err == nil && b.End < known {
+			if r.Info.Target != known {
+				r.Info.Target = known
+				r.Log.Warn("the snapshot partition is said to end below what is known of it; asking again", "end", b.End, "target", known, "waits_at_most", r.StallTimeout)
+			}
+			err = r.whyShorter(bounded, b.End)
+		}
+		cancel()
+		if err == nil {
+			if target == offsets.NoPosition {
+				target = b.End
+			}
+			if r.Newest > 0 {
+				b.Start = max(b.Start, target-r.Newest)
+			}
+			r.Info.Target, r.Info.Position, r.Info.Start, r.epoch, r.stable = target, b.Start, b.Start, b.Epoch, b.Stable
+			return nil
+		}
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+		if errdefs.IsImpossible(err) || errors.Is(err, cursor.ErrRecreated) {
+			return r.impossible(err)
+		}
+		if clock.left(time.Now()) <= 0 {
+			return r.stalled(ctx, clock, r.Info.Position, b, err)
+		}
+		wait.Sleep(ctx, pause)
+	}
+}
+
+// whyShorter is the error of a log that is said to end below what is known of it.
+func (r *Reader) whyShorter(ctx context.Context, end int64) error {
+	if t, _, err := wire.Describe(ctx, r.Client, r.Topic.Name, 1); err == nil && format.OtherTopic(format.TopicID(t.TopicID), format.TopicID(r.Topic.ID)) {
+		return cursor.ErrRecreated
+	}
+	return fmt.Errorf("the log is said to end at %d", end)
+}
+
+func (r *Reader) impossible(err error) error {
+	return fmt.Errorf("persistence: recovery of partition %d of snapshot topic %s: %w", r.Partition, r.Topic.Name, err)
+}
+
+// warnIfHeld says at once what a recovery will have to wait for.
+func (r *Reader) warnIfHeld(ctx context.Context) {
+	if r.stable >= r.Info.Target {
+		return
+	}
+	if facts := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, r.Info.Target, r.epoch); ctx.Err() == nil {
+		r.Hooks.Blocked(r.Log, facts, r.StallTimeout)
+	}
+}
+
+// stalled makes the error of a recovery that stands still. seen are the bounds
+// that the last fetch told, if it was answered.
+func (r *Reader) stalled(ctx context.Context, clock *stall, position int64, seen wire.Bounds, cause error) error {
+	f := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, r.Info.Target, r.epoch)
+	if f.Bounds.End < 0 && seen.End >= 0 {
+		f.Bounds = seen
+		f.Notes = append(f.Notes, "the log's bounds now; they are as of the last fetch")
+		if f.Unreachable != nil {
+			f.Notes = append(f.Notes, f.Unreachable.Error())
+			f.Unreachable = nil
+		}
+	}
+	return r.Hooks.Stalled(f, position, clock.stalled(time.Now()), cause)
+}
