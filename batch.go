@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -90,7 +91,7 @@ func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
 		if p.m.cfg.stateless {
 			return nil, ErrStateless
 		}
-		limit = p.m.limits.record(p.m.cfg.snapshotTopic)
+		limit = p.m.topics.Limits.Record(p.m.cfg.snapshotTopic)
 	}
 	for i := range b.Snapshots {
 		n, err := p.checkSnapshot(&b.Snapshots[i], limit)
@@ -163,7 +164,7 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 	}
 	n := len(s.Key) + len(s.Value) + wire.HeaderSize(s.Headers)
 	if n > limit {
-		return 0, p.m.limits.tooLarge(p.m.cfg.snapshotTopic, n, limit)
+		return 0, p.m.topics.Limits.TooLarge(p.m.cfg.snapshotTopic, n, limit)
 	}
 	return n + ownHeaders, nil
 }
@@ -185,7 +186,7 @@ func (p *Partition) checkOutput(r *kgo.Record) (int, error) {
 		return 0, fmt.Errorf("it is for the snapshot topic %s; use Snapshots", r.Topic)
 	}
 	n := len(r.Key) + len(r.Value) + wire.HeaderSize(r.Headers)
-	return n, p.m.limits.check(r.Topic, n)
+	return n, p.m.topics.Limits.Check(r.Topic, n)
 }
 
 // isTopicName reports whether Kafka takes a name for a topic.
@@ -204,8 +205,8 @@ func isTopicName(name string) bool {
 func (p *Partition) refusals(b Batch, limit int) error {
 	e := new(RefusedError)
 	note := func(r RefusedRecord) {
-		if large, ok := errors.AsType[*sizeError](r.Err); ok {
-			r.Size, r.Limit = large.size, large.limit
+		if large, ok := errors.AsType[*topics.SizeError](r.Err); ok {
+			r.Size, r.Limit = large.Size, large.Limit
 		}
 		e.Records = append(e.Records, r)
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/topics"
 )
 
 func TestASnapshotOfAnEventHasItsOffset(t *testing.T) {
@@ -46,7 +47,7 @@ func TestAllRecordsThatCannotBeWrittenAreListedBeforehand(t *testing.T) {
 	m.cfg.snapshotTopic = "state"
 	p := m.newPartition(0)
 	defer p.kill(ErrClosed)
-	limit := 1000012 - batchOverhead
+	limit := 1000012 - topics.BatchOverhead
 	err := p.Apply(t.Context(), Batch{
 		Snapshots: []Snapshot{{Key: []byte("good")}, {Value: []byte("v")}, {Key: []byte("big"), Value: make([]byte, limit)}},
 		Outputs: []*kgo.Record{{Topic: "out"}, nil, {Key: []byte("lost")}, {Topic: "out", Key: []byte("large"), Value: make([]byte, limit)},

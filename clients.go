@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/copartition"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -102,4 +103,9 @@ func (c *config) readerOptions() []kgo.Opt {
 // transaction.version says what they speak.
 func (c *config) producerOptions(transactionVersion int16) []kgo.Opt {
 	return append(c.plainOptions(), kgo.MaxVersions(wire.PinVersions(c.user.MaxVersions, transactionVersion)))
+}
+
+func (c *config) topics() *topics.Config {
+	return &topics.Config{User: c.user, SnapshotTopic: c.snapshotTopic, Stateless: c.stateless, Create: c.create, Replication: c.replication,
+		TopicConfigs: c.topicConfigs, StallTimeout: c.stallTimeout, TxnTimeout: c.txnTimeout, Logger: c.logger, NewReader: newReading}
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/topics"
 )
 
 // copartitions knows which partitions of the inputs the group has assigned here. An ownership has the same number of
@@ -23,7 +24,7 @@ type copartitions struct {
 const readOn int64 = -2
 
 // add notes what was assigned, and returns the numbers that are complete by it.
-func (t *copartitions) add(inputs []*inputTopic, assigned map[string][]int32) (complete []int32) {
+func (t *copartitions) add(inputs []*topics.InputTopic, assigned map[string][]int32) (complete []int32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.here == nil {
@@ -44,7 +45,7 @@ func (t *copartitions) add(inputs []*inputTopic, assigned map[string][]int32) (c
 }
 
 // remove notes what was taken away, and returns the numbers that were complete until then.
-func (t *copartitions) remove(inputs []*inputTopic, gone map[string][]int32) (broken []int32) {
+func (t *copartitions) remove(inputs []*topics.InputTopic, gone map[string][]int32) (broken []int32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, in := range inputs {
@@ -90,7 +91,7 @@ func (t *copartitions) has(topic string, id int32) bool {
 
 // locate notes where kgo starts to consume. The takeover decides; a missing offset only needs to be some
 // number, as the partition is paused.
-func (t *copartitions) locate(inputs []*inputTopic, byInput map[string]map[int32]kgo.Offset) {
+func (t *copartitions) locate(inputs []*topics.InputTopic, byInput map[string]map[int32]kgo.Offset) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, in := range inputs {

@@ -16,7 +16,7 @@ func TestAnInputThatStaysIsReadFromWhereTheNextOwnershipBegins(t *testing.T) {
 	cfg := defaults()
 	cfg.logger = slog.New(slog.DiscardHandler)
 	m := offline(cfg, "orders", "profiles")
-	inputs := m.topics.inputs()
+	inputs := m.topics.Inputs()
 	assign := func(topic string, at int64) {
 		m.here.add(inputs, map[string][]int32{topic: {0}})
 		m.here.locate(inputs, map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(at)}})

@@ -99,7 +99,7 @@ func (m *Module) Health() Health {
 	h.Partitions = append(h.Partitions, m.splitPartitions()...)
 	_, lacking := m.incomplete()
 	for _, id := range lacking {
-		h.Partitions = append(h.Partitions, PartitionHealth{Topic: m.topics.input().Name, Partition: id, Stage: StageRefused,
+		h.Partitions = append(h.Partitions, PartitionHealth{Topic: m.topics.Input().Name, Partition: id, Stage: StageRefused,
 			Err: fmt.Errorf("persistence: partition %d is not served, since not all inputs have it: %w", id, ErrPartitionMismatch)})
 	}
 	h.Joined = commit.Joined(member) && !ended && m.group.lines.heardSince(time.Now().Add(-m.cfg.user.SessionTimeout))

@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -22,7 +23,7 @@ import (
 //	the takeover decides                begin
 //	the handler polls                   start, and then deliver and take
 type inputPartition struct {
-	topic   *inputTopic
+	topic   *topics.InputTopic
 	id      int32
 	log     *slog.Logger
 	offsets offsets.Tracker
@@ -56,14 +57,14 @@ type inputPartition struct {
 // it is several fetches of the default size (kgo.FetchMaxPartitionBytes).
 const maxWaiting = 16 << 20
 
-func newInputPartition(topic *inputTopic, id int32, log *slog.Logger, wake chan<- struct{}) *inputPartition {
+func newInputPartition(topic *topics.InputTopic, id int32, log *slog.Logger, wake chan<- struct{}) *inputPartition {
 	in := &inputPartition{topic: topic, id: id, log: log, located: make(chan struct{}), wake: wake}
 	in.mu.kgoAt, in.mu.left = offsets.NoPosition, offsets.NoPosition
 	return in
 }
 
 // String names the topic and the partition.
-func (in *inputPartition) String() string { return in.topic.name(in.id) }
+func (in *inputPartition) String() string { return in.topic.PartitionName(in.id) }
 
 // locate notes where kgo starts to consume.
 func (in *inputPartition) locate(at int64) {
@@ -161,7 +162,7 @@ func (in *inputPartition) deliver(f kgo.FetchTopicPartition) {
 	}
 	if in.mu.bytes >= maxWaiting && !in.mu.paused {
 		in.mu.paused = true
-		in.topic.pause(in.id)
+		in.topic.Pause(in.id)
 	}
 	wait.Poke(in.wake)
 }
@@ -237,7 +238,7 @@ func (in *inputPartition) next() []*kgo.Record {
 	in.mu.records, in.mu.bytes = in.mu.records-len(next.Records), in.mu.bytes-next.Bytes
 	if in.mu.paused && in.mu.bytes <= maxWaiting/2 {
 		in.mu.paused = false
-		in.topic.resume(in.id)
+		in.topic.Resume(in.id)
 	}
 	return next.Records
 }

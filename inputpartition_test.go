@@ -193,7 +193,7 @@ func TestNothingIsOpenWhereThereAreNoTransactions(t *testing.T) {
 	cfg.snapshotTopic = "state"
 	in := offline(cfg, "in").newPartition(0).input
 	in.offsets.Start(offsets.Position{Offset: 5})
-	in.topic.list = func(_ context.Context, _ string, _ int32, at int64, committed bool) (int64, int32, error) {
+	in.topic.List = func(_ context.Context, _ string, _ int32, at int64, committed bool) (int64, int32, error) {
 		switch {
 		case at == wire.LogStart:
 			return 0, 0, nil

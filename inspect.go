@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -104,7 +105,7 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 		return Inspection{}, err
 	}
 	facts.scanned = &seen
-	if err := checkPrimary([]wire.Topic{input}, seen, false); err != nil {
+	if err := topics.CheckPrimary([]wire.Topic{input}, seen, false); err != nil {
 		return Inspection{}, err
 	}
 	if facts.further, err = i.secondaryInputs(ctx, list, facts); err != nil {
@@ -119,7 +120,7 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 	if facts.inputLog, err = wire.ReadSpan(ctx, list, input.Name, partition); err != nil {
 		return Inspection{}, err
 	}
-	facts.inputLog = cutBelow(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
+	facts.inputLog = topics.CutBelow(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
 	found := Inspection{Agreement: facts.checks()[0].Agreement, Snapshots: Recovered(r.Info)}
 	for _, f := range reconcile(facts, mistrust).findings {
 		found.Mismatches, found.Errors = append(found.Mismatches, f.Mismatch), append(found.Errors, f.MismatchError)
@@ -148,7 +149,7 @@ func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts 
 		if in.inputLog, err = wire.ReadSpan(ctx, list, name, facts.partition); err != nil {
 			return nil, err
 		}
-		in.inputLog = cutBelow(ctx, i.Client, topic.Partitions[facts.partition], in.inputLog, in.committed)
+		in.inputLog = topics.CutBelow(ctx, i.Client, topic.Partitions[facts.partition], in.inputLog, in.committed)
 		all = append(all, in)
 	}
 	return all, nil

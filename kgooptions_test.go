@@ -19,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/testing/kgosamples"
+	"github.com/kafkafence/persistence/internal/topics"
 )
 
 // optionsOfKgo are the exported functions of the kgo in use that return an option, in its
@@ -160,7 +161,7 @@ func TestTheProducersKeepTheUsersOptions(t *testing.T) {
 	c, err := configOf(t, validOptions(t, Kafka(kgo.RecordPartitioner(kgo.RoundRobinPartitioner()), kgo.WithCompressor(kgosamples.AnyCodec{}), kgo.ProducerBatchMaxBytes(7000),
 		kgo.ProduceRequestTimeout(7*time.Second), kgo.UnknownTopicRetries(7), kgo.WithHooks(hook)))...)
 	require.NoError(t, err)
-	p := newProducers(&c, &limits{cfg: &c}, new(topicSet))
+	p := newProducers(&c, topics.NewSet(c.topics(), nil, nil))
 	require.Equal(t, snapshotPartitioner{"state", kgo.RoundRobinPartitioner()}, p.RecordPartitioner)
 	require.Equal(t, kgosamples.AnyCodec{}, p.Compressor)
 	require.EqualValues(t, 7000, p.ProducerBatchMaxBytes("out"))

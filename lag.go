@@ -54,7 +54,7 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 			ask(in, a.handle.isOwned())
 		}
 	})
-	inputs := m.topics.inputs()
+	inputs := m.topics.Inputs()
 	for _, id := range m.here.waiting(len(inputs)) { // until another input's is assigned here, too
 		for _, topic := range inputs {
 			if !handled[id] && m.here.has(topic.Name, id) {
@@ -72,13 +72,13 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 func (in *inputPartition) lag(ctx context.Context, owned bool) (Lag, error) {
 	done := in.offsets.Committable().Offset // first: it may be at the end
 	if !owned {
-		last, err := in.topic.committed.Latest(ctx, in.id)
+		last, err := in.topic.Committed.Latest(ctx, in.id)
 		if err != nil {
 			return Lag{}, err
 		}
 		done = last.Offset
 	}
-	b, err := wire.ReadBounds(ctx, in.topic.list, in.topic.Name, in.id)
+	b, err := wire.ReadBounds(ctx, in.topic.List, in.topic.Name, in.id)
 	if err != nil {
 		return Lag{}, err
 	}

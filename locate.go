@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/address"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/placement"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -92,12 +93,12 @@ func (m *Module) Locate(ctx context.Context, key []byte) (Location, error) {
 	case err == nil:
 		return m.locate(ctx, id)
 	}
-	return Location{Topic: m.topics.input().Name, Partition: placement.Unknown}, fmt.Errorf("persistence: the partition of key %q is not known: %w", key, err)
+	return Location{Topic: m.topics.Input().Name, Partition: placement.Unknown}, fmt.Errorf("persistence: the partition of key %q is not known: %w", key, err)
 }
 
 // Locations says who serves each partition, as Locate does. There are none before the module runs.
 func (m *Module) Locations(ctx context.Context) ([]Location, error) {
-	n, _ := m.topics.partitions()
+	n, _ := m.topics.Partitions()
 	all := make([]Location, n)
 	asks := make([]func() error, len(all))
 	for id := range all {
@@ -110,7 +111,7 @@ func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 }
 
 func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
-	at := Location{Topic: m.topics.input().Name, Partition: id}
+	at := Location{Topic: m.topics.Input().Name, Partition: id}
 	switch p, refused := m.assigned.find(id); {
 	case p != nil && p.served():
 		at.Here, at.Address = true, m.cfg.address
@@ -118,9 +119,9 @@ func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	case p != nil || refused != nil: // the last commit names a former owner
 		return at, nil
 	}
-	last, err := m.topics.input().committed.Latest(ctx, id)
+	last, err := m.topics.Input().Committed.Latest(ctx, id)
 	if err != nil {
-		return at, fmt.Errorf("persistence: who serves %s: %w", m.topics.input().name(id), err)
+		return at, fmt.Errorf("persistence: who serves %s: %w", m.topics.Input().PartitionName(id), err)
 	}
 	meta, _ := format.ParseMetadata(last.Metadata)
 	if at.Address = meta.Address; meta.Since > 0 {
@@ -135,21 +136,21 @@ func (p *Partition) HasKey(key []byte) bool { return p.m.placement.PartitionOf(k
 // Placement is a module's knowledge of where keys are, for handlers that answer queries. Package flow uses it; its
 // users need not. Its methods are safe for concurrent use.
 type Placement struct {
-	topics   *topicSet
+	topics   *topics.Set
 	monitor  *placement.Monitor
 	verifier *placement.Verifier
 }
 
-func newPlacement(cfg *config, t *topicSet) *Placement {
-	assumed := placement.FromProducer(cfg.user.Partitioner, func() string { return t.input().Name })
+func newPlacement(cfg *config, t *topics.Set) *Placement {
+	assumed := placement.FromProducer(cfg.user.Partitioner, func() string { return t.Input().Name })
 	if cfg.inputPartitioner != nil {
 		assumed = placement.Checked(cfg.inputPartitioner)
 	}
 	p := &Placement{topics: t}
 	p.monitor = placement.NewMonitor(placement.Config{Assumed: assumed, Inputs: cfg.user.Topics, Snapshots: cfg.snapshotTopic, Partitions: p.Partitions, Log: cfg.logger})
 	p.verifier = placement.NewVerifier(p.monitor, sync.OnceValue(func() *placement.Tail {
-		_, partitions := t.partitions()
-		tail := placement.NewTail(t.reader, t.snapshot, partitions)
+		_, partitions := t.Partitions()
+		tail := placement.NewTail(t.Reader, t.Snapshot, partitions)
 		tail.Tombstones = true
 		return tail
 	}))
@@ -167,7 +168,7 @@ func (p *Partition) Placement() *Placement { return p.m.placement }
 
 // Partitions returns the inputs' partition count, or 0 before the module runs.
 func (p *Placement) Partitions() int {
-	n, _ := p.topics.partitions()
+	n, _ := p.topics.Partitions()
 	return n
 }
 

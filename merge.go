@@ -104,7 +104,7 @@ func (p *Partition) mergeStep() (interleave.Step, error) {
 	if m.merger == nil {
 		m.merger, m.inputs = interleave.New(len(p.inputs), p.m.cfg.mergeWait), inTieOrder(p.inputs, p.m.cfg.tieOrder)
 		for _, in := range m.inputs {
-			m.logs = append(m.logs, in.topic.mergeLog(p.id))
+			m.logs = append(m.logs, in.topic.MergeLog(p.id))
 		}
 	}
 	now := time.Now()

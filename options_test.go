@@ -20,6 +20,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/testing/kgosamples"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -398,7 +399,7 @@ func TestTheClientsAreOfOneGroupAndOneJoinsIt(t *testing.T) {
 				m, err := New(validOptions(t, option(func(c *config) { c.kafka = append(user(nil), more...) }), TransactionTimeout(20*time.Second))...)
 				require.NoError(t, err)
 				defer func() { require.NoError(t, m.Close(context.Background())) }()
-				m.limits.snapshot.Store(100_000)
+				m.topics.Limits.Snapshot.Store(100_000)
 
 				for _, version := range []int16{0, 1, 2} {
 					require.NoError(t, kgo.ValidateOpts(m.cfg.producerOptions(version)...))
@@ -470,16 +471,16 @@ func TestARecordThatCannotFitABatchIsRefusedBeforehand(t *testing.T) {
 			cfg, err := configOf(t, validOptions(t, Kafka(c.kafka...))...)
 			require.NoError(t, err)
 			m := offline(cfg, "in")
-			m.limits.snapshot.Store(c.topic)
-			require.NoError(t, m.limits.check("state", c.limit-batchOverhead))
-			err = m.limits.check("state", c.limit-batchOverhead+1)
+			m.topics.Limits.Snapshot.Store(c.topic)
+			require.NoError(t, m.topics.Limits.Check("state", c.limit-topics.BatchOverhead))
+			err = m.topics.Limits.Check("state", c.limit-topics.BatchOverhead+1)
 			require.ErrorIs(t, err, ErrRecordTooLarge)
-			require.ErrorContains(t, err, fmt.Sprint(c.limit-batchOverhead+1))
-			require.ErrorContains(t, err, fmt.Sprint(c.limit-batchOverhead))
+			require.ErrorContains(t, err, fmt.Sprint(c.limit-topics.BatchOverhead+1))
+			require.ErrorContains(t, err, fmt.Sprint(c.limit-topics.BatchOverhead))
 			require.ErrorContains(t, err, "topic state")
 			require.Equal(t, c.limit == int(c.topic), strings.Contains(err.Error(), "restart it after raising"), "it is read once")
 			if c.limit == int(c.topic) {
-				require.NoError(t, m.limits.check("out", c.limit), "other topics have limits of their own")
+				require.NoError(t, m.topics.Limits.Check("out", c.limit), "other topics have limits of their own")
 			}
 
 			p := m.newPartition(0)

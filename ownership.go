@@ -34,7 +34,7 @@ import (
 const settleWait = time.Second
 
 func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[string][]int32) {
-	ids := m.here.add(m.topics.inputs(), assigned)
+	ids := m.here.add(m.topics.Inputs(), assigned)
 	// kgo calls this once for each generation, even if nothing is new.
 	fresh := m.assigned.assign(m.group.member().Generation, ids, func(id int32) *Partition {
 		m.handlers.Add(1)
@@ -73,8 +73,8 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 // incomplete are the partitions that are here of some inputs only: those that wait for others', and those that others
 // do not have.
 func (m *Module) incomplete() (waiting, lacking []int32) {
-	known, _ := m.topics.partitions()
-	for _, id := range m.here.waiting(len(m.topics.inputs())) {
+	known, _ := m.topics.Partitions()
+	for _, id := range m.here.waiting(len(m.topics.Inputs())) {
 		if int(id) < known {
 			waiting = append(waiting, id)
 		} else {
@@ -89,10 +89,10 @@ func (m *Module) incomplete() (waiting, lacking []int32) {
 // or reports it.
 func (m *Module) splitPartitions() (split []PartitionHealth) {
 	waiting, _ := m.incomplete()
-	primary := m.topics.input().Name
+	primary := m.topics.Input().Name
 	for _, id := range waiting {
 		var missing []string
-		for _, in := range m.topics.inputs() {
+		for _, in := range m.topics.Inputs() {
 			if !m.here.has(in.Name, id) {
 				missing = append(missing, in.Name)
 			}
@@ -107,7 +107,7 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 
 // onOffsetsFetched sees where kgo would start to consume.
 func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
-	m.here.locate(m.topics.inputs(), fetched)
+	m.here.locate(m.topics.Inputs(), fetched)
 	for _, p := range m.assigned.handles() {
 		m.here.located(p)
 	}
@@ -136,7 +136,7 @@ func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]i
 // takeAway returns the ownerships that end because a partition of one of their inputs is gone. Those of their other
 // inputs may stay: they are paused until the next ownership.
 func (m *Module) takeAway(cl *kgo.Client, gone map[string][]int32) []*Partition {
-	inputs := m.topics.inputs()
+	inputs := m.topics.Inputs()
 	broken := m.here.remove(inputs, gone)
 	if len(inputs) > 1 && len(broken) > 0 {
 		stay := make(map[string][]int32, len(inputs))

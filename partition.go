@@ -84,7 +84,7 @@ const (
 func (m *Module) newPartition(id int32) *Partition {
 	p := &Partition{
 		m: m, id: id,
-		log:            m.cfg.logger.With("topic", m.topics.input().Name, "partition", id),
+		log:            m.cfg.logger.With("topic", m.topics.Input().Name, "partition", id),
 		queue:          commit.NewQueue(),
 		nothingPending: make(chan struct{}),
 		handlerDone:    make(chan struct{}),
@@ -92,7 +92,7 @@ func (m *Module) newPartition(id int32) *Partition {
 		over:           make(chan struct{}),
 		wake:           make(chan struct{}, 1),
 	}
-	for _, topic := range m.topics.inputs() {
+	for _, topic := range m.topics.Inputs() {
 		p.inputs = append(p.inputs, newInputPartition(topic, id, m.cfg.logger.With("topic", topic.Name, "partition", id), p.wake))
 	}
 	p.input = p.inputs[0]

@@ -50,7 +50,7 @@ func withPendingOffset(ctx context.Context, partitions []*Partition) []*Partitio
 	for i, p := range partitions {
 		lookups.Go(func() {
 			if !p.served() && slices.ContainsFunc(p.inputs, func(in *inputPartition) bool {
-				_, err := in.topic.committed.Get(ctx, p.id)
+				_, err := in.topic.Committed.Get(ctx, p.id)
 				return errors.Is(err, kerr.UnstableOffsetCommit)
 			}) {
 				pending[i] = p

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/memwatch"
 	"github.com/kafkafence/persistence/internal/restore"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -59,8 +60,7 @@ func (e *partitionRefusal) Unwrap() error { return e.why }
 // topic. Its methods are safe for concurrent use.
 type Module struct {
 	cfg        config
-	limits     *limits
-	topics     *topicSet
+	topics     *topics.Set
 	placement  *Placement
 	group      *membership
 	assigned   *assignments
@@ -121,12 +121,11 @@ func New(opts ...Option) (*Module, error) {
 		return nil, fmt.Errorf("persistence: the configuration cannot be used:\nKafka: %w", err)
 	}
 	m.readers = restore.NewPool(m.reader, newReader)
-	m.limits = &limits{cfg: &m.cfg}
-	m.topics = newTopicSet(&m.cfg, m.group.client, m.reader)
+	m.topics = topics.NewSet(m.cfg.topics(), m.group.client, m.reader)
 	m.placement = newPlacement(&m.cfg, m.topics)
 	m.warnIfUnreachable()
 	m.poller = &poller{cfg: &m.cfg, client: m.group.client, assigned: m.assigned, fail: m.fail}
-	m.producers = newProducers(&m.cfg, m.limits, m.topics)
+	m.producers = newProducers(&m.cfg, m.topics)
 	m.shared = m.newShared()
 	return m, nil
 }
@@ -145,7 +144,7 @@ func (m *Module) Partition(id int32) (*Partition, error) {
 		return nil, refused
 	}
 	if p == nil || !p.isOwned() || p.rebuilding.Load() {
-		return nil, fmt.Errorf("persistence: %s: %w", m.topics.input().name(id), ErrNotOwned)
+		return nil, fmt.Errorf("persistence: %s: %w", m.topics.Input().PartitionName(id), ErrNotOwned)
 	}
 	return p, nil
 }
@@ -190,7 +189,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	if m.cfg.chosen != "" {
 		m.cfg.logger.Warn("the environment has choices about mismatches: take them out again after this start", mismatchVariable, m.cfg.chosen)
 	}
-	if err := (&preflight{m.topics, m.limits, m.producers.transactionVersion}).run(setup); err != nil {
+	if err := m.topics.Preflight(setup, m.producers.transactionVersion); err != nil {
 		if setup.Err() != nil {
 			return nil
 		}
@@ -218,14 +217,14 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	case <-m.stop:
 	case failure = <-m.failure:
 		m.failed(failure)
-		m.cfg.logger.Error("giving up all partitions", "topic", m.topics.input().Name, "error", failure)
+		m.cfg.logger.Error("giving up all partitions", "topic", m.topics.Input().Name, "error", failure)
 	}
 	err := m.shutDown()
 	cancel()
 	loops.Wait()
 	select {
 	case late := <-m.failure:
-		m.cfg.logger.Error("a failure while giving up", "topic", m.topics.input().Name, "error", late)
+		m.cfg.logger.Error("a failure while giving up", "topic", m.topics.Input().Name, "error", late)
 	default:
 	}
 	return errors.Join(failure, err)
@@ -233,7 +232,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 
 // hold has the producers' clients connected before partitions are assigned, if most of them will be needed at once.
 func (m *Module) hold(ctx context.Context) {
-	partitions, _ := m.topics.partitions()
+	partitions, _ := m.topics.Partitions()
 	if needsMostClients(partitions, 0) && needsMostClients(partitions, m.group.size(ctx)) { // few need no question
 		m.producers.hold(ctx, partitions)
 	}
@@ -318,7 +317,7 @@ func (m *Module) awaitHandlers() error {
 		return nil
 	}
 	slices.Sort(stuck)
-	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return; their context has ended and their writes are refused", stuck, m.topics.input().Name)
+	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return; their context has ended and their writes are refused", stuck, m.topics.Input().Name)
 }
 
 // Close ends Run as if its ctx had ended, waits for it, and closes all clients.
@@ -349,7 +348,7 @@ func (m *Module) fail(err error) {
 	select {
 	case m.failure <- err:
 	default:
-		m.cfg.logger.Error("a further failure while giving up", "topic", m.topics.input().Name, "error", err)
+		m.cfg.logger.Error("a further failure while giving up", "topic", m.topics.Input().Name, "error", err)
 	}
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -26,19 +27,19 @@ type producers struct {
 	pendingOffsets     atomic.Pointer[map[*Partition]error] // why takeovers wait for a stable offset
 }
 
-func newProducers(cfg *config, limits *limits, set *topicSet) *producers {
+func newProducers(cfg *config, set *topics.Set) *producers {
 	u := &cfg.user
-	return &producers{cfg: cfg, transactionVersion: wire.NewTransactionVersion(set.reader), enders: wire.NewEnder(set.reader), Clients: &producer.Clients{Config: producer.Config{
+	return &producers{cfg: cfg, transactionVersion: wire.NewTransactionVersion(set.Reader), enders: wire.NewEnder(set.Reader), Clients: &producer.Clients{Config: producer.Config{
 		Options:               cfg.producerOptions,
-		Topics:                wire.NewTopics(set.reader, u.MetadataMaxAge, u.Rack),
-		Guard:                 hanging.NewGuard(hanging.Finder{Client: set.reader, Prefix: cfg.prefix}, u.Group, cfg.logger),
-		Snapshots:             func() wire.Topic { return set.snapshot },
+		Topics:                wire.NewTopics(set.Reader, u.MetadataMaxAge, u.Rack),
+		Guard:                 hanging.NewGuard(hanging.Finder{Client: set.Reader, Prefix: cfg.prefix}, u.Group, cfg.logger),
+		Snapshots:             func() wire.Topic { return set.Snapshot },
 		TransactionTimeout:    cfg.txnTimeout,
 		SharedTimeout:         commit.SharedTimeout,
 		LeaderPatience:        commit.LeaderPatience,
 		RecordPartitioner:     snapshotPartitioner{cfg.snapshotTopic, u.Partitioner},
 		Compressor:            u.Compressor,
-		ProducerBatchMaxBytes: limits.batch,
+		ProducerBatchMaxBytes: set.Limits.Batch,
 		ProduceRequestTimeout: u.ProduceTimeout,
 		UnknownTopicRetries:   u.UnknownRetries,
 		Hooks:                 u.Hooks,
@@ -128,7 +129,7 @@ func (p snapshotPartitioner) ForTopic(topic string) kgo.TopicPartitioner {
 // ends those of another that is still there.
 func (m *Module) newShared() *commit.Shared {
 	s := commit.NewShared(commit.Sharing(m.cfg.sharing), m.cfg.logger)
-	s.Name, s.Linger, s.Member, s.Knows, s.Inputs = newOwner(), m.cfg.linger, m.group.member, m.group.knowsAssignment, m.topics.all
+	s.Name, s.Linger, s.Member, s.Knows, s.Inputs = newOwner(), m.cfg.linger, m.group.member, m.group.knowsAssignment, m.topics.All
 	s.Init = func(ctx context.Context) (commit.SharedProducer, error) {
 		return m.producers.reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.Name), producer.NoPartition, m.assigned.handles())
 	}
@@ -171,8 +172,8 @@ func (p *Partition) broker() commit.Broker {
 			p.log.Info("producer replaced", "reason", why, "took", time.Since(began))
 			return nil
 		},
-		LastCommit:      func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Get(ctx, p.id) },
-		Latest:          func(ctx context.Context) (wire.Commit, error) { return p.input.topic.committed.Latest(ctx, p.id) },
+		LastCommit:      func(ctx context.Context) (wire.Commit, error) { return p.input.topic.Committed.Get(ctx, p.id) },
+		Latest:          func(ctx context.Context) (wire.Commit, error) { return p.input.topic.Committed.Latest(ctx, p.id) },
 		Fate:            m.recordStatus,
 		LoseIfOutage:    p.loseIfOutage,
 		RefreshAtEnd:    func() bool { return m.group.serverSide() && m.assigned.hasEnded() },

@@ -63,7 +63,7 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 	if p.m.cfg.uncopied {
 		r.Keep = restore.KeepSlices
 	}
-	err := r.RunVerified(ctx, p.m.topics.tombstoneRetention, func(rec *kgo.Record) error {
+	err := r.RunVerified(ctx, p.m.topics.TombstoneRetention, func(rec *kgo.Record) error {
 		before := seen.Rebuild
 		user, source := seen.Add(rec)
 		if seen.Rebuild && !before {
@@ -111,7 +111,7 @@ func (p *Partition) snapshotsEnd() int64 {
 func (p *Partition) newRecovery() *restore.Reader {
 	m := p.m
 	return &restore.Reader{Config: restore.Config{
-		Client: m.reader, List: m.topics.list, Topic: m.topics.snapshot, Partition: p.id, SeenEnd: p.snapshotsEnd(), StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes,
+		Client: m.reader, List: m.topics.List, Topic: m.topics.Snapshot, Partition: p.id, SeenEnd: p.snapshotsEnd(), StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes,
 		Slots: m.recoveries, Readers: m.readers, Log: p.log, Show: func(i *restore.Progress) { p.recovery.Store((*RecoveryInfo)(i)) },
 		Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError,
 			Started:  func(i restore.Progress) { m.cfg.trace.RecoveryStarted(RecoveryInfo(i)) },

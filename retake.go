@@ -155,7 +155,7 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
 	ctx, cancel := context.WithTimeout(m.ending, wire.LookTimeout)
 	defer cancel()
-	last, err := p.input.topic.committed.Latest(ctx, p.id)
+	last, err := p.input.topic.Committed.Latest(ctx, p.id)
 	if err != nil {
 		return false
 	}
@@ -194,7 +194,7 @@ func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
 		if disagrees != nil {
 			return m.lookAgain(ctx, disagrees.facts)
 		}
-		return m.topics.checkPartition(ctx, p.id)
+		return m.topics.CheckPartition(ctx, p.id)
 	})
 }
 
@@ -234,11 +234,11 @@ func (m *Module) awaitRefused(p *Partition, look func(context.Context) error) *P
 // lookAgain is nil if a refused partition may agree by now. It changes nothing, and
 // reads no snapshots: where they have changed, only a takeover can tell.
 func (m *Module) lookAgain(ctx context.Context, before takeoverFacts) error {
-	committed, err := m.topics.input().committed.Stable(ctx, before.partition)
+	committed, err := m.topics.Input().Committed.Stable(ctx, before.partition)
 	if err != nil {
 		return err
 	}
-	now, err := m.topics.lookUpFacts(ctx, before.partition, committed)
+	now, err := m.lookUpFacts(ctx, before.partition, committed)
 	if err != nil {
 		return err
 	}

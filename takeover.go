@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/restore"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -74,7 +75,7 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 	m := t.m
 	ctx, cancel := t.bound()
 	defer cancel()
-	if err = m.topics.checkPartition(ctx, t.id); err != nil {
+	if err = m.topics.CheckPartition(ctx, t.id); err != nil {
 		return facts, err
 	}
 	err = t.rideOut(ctx, "initialising the producer", func() error {
@@ -96,11 +97,11 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 		return facts, err
 	}
 	t.markNothingPending()
-	if err = isFirst(t.Topic(), t.last); err != nil {
+	if err = topics.IsFirst(t.Topic(), t.last); err != nil {
 		return facts, err
 	}
 	err = t.rideOut(ctx, "looking up the logs", func() (err error) {
-		facts, err = m.topics.lookUpFacts(ctx, t.id, t.last)
+		facts, err = m.lookUpFacts(ctx, t.id, t.last)
 		return err
 	})
 	return facts, err
@@ -112,7 +113,7 @@ const partingWait = 250 * time.Millisecond
 
 // inherit fetches what was committed, once nobody before this owner can commit any more.
 func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
-	committed := t.input.topic.committed
+	committed := t.input.topic.Committed
 	bounded, cancel := context.WithTimeout(ctx, partingWait)
 	last, err := committed.Stable(bounded, t.id)
 	cancel()
@@ -162,7 +163,7 @@ func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 		decided = reconcile(facts, t.m.cfg.choice)
 	}
 	if facts.scanned != nil && !decided.rebuild {
-		if err := checkPrimary(t.m.topics.all(), *facts.scanned, t.m.topics.primaryUnproven); err != nil {
+		if err := topics.CheckPrimary(t.m.topics.All(), *facts.scanned, t.m.topics.PrimaryUnproven); err != nil {
 			return plan{}, err
 		}
 	}
@@ -213,11 +214,11 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 		end = format.Unknown
 	}
 	cfg := commit.Config{
-		Topic: t.Topic(), Partition: t.id, Snapshots: m.topics.snapshot.Name, SnapshotID: facts.snapshotID, Start: facts.snapshots.Start,
+		Topic: t.Topic(), Partition: t.id, Snapshots: m.topics.Snapshot.Name, SnapshotID: facts.snapshotID, Start: facts.snapshots.Start,
 		MaxWrites: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
 		Patience: m.cfg.txnTimeout, FenceWait: commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.serverSide()),
 		Linger: m.cfg.linger, Broker: t.broker(), Shared: m.shared, Queue: t.queue, Offsets: inputOffsets, Hooks: t.commitHooks(), Log: t.log,
-		Owner: newOwner(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Further: m.topics.all()[1:],
+		Owner: newOwner(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Further: m.topics.All()[1:],
 		Inherited: t.last, Member: t.member, LogEnd: end, Rebuild: len(t.rebuild) > 0, Fatal: t.fenced,
 	}
 	if before, hasState := format.ParseMetadata(t.last.Metadata); hasState && !plan.rebuild {
@@ -266,7 +267,7 @@ func (t *takeover) startOffset(ctx context.Context, in *inputPartition, log wire
 	case policy.Timestamp == wire.LogStart:
 		return log.Start, nil
 	}
-	return in.topic.at(ctx, in.id, policy.Timestamp)
+	return in.topic.At(ctx, in.id, policy.Timestamp)
 }
 
 // wipe deletes the snapshots of a partition that is to be rebuilt, in transactions that are small
@@ -330,7 +331,7 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) e
 		}
 		var log wire.Span // may have grown since the takeover
 		err := p.rideOut(ctx, "looking up the input log", func() (err error) {
-			log, err = in.topic.log(ctx, p.id)
+			log, err = in.topic.Log(ctx, p.id)
 			return err
 		})
 		if err != nil {
@@ -339,7 +340,7 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) e
 		if !isSourceAbove(stored.Source, log.End) {
 			continue
 		}
-		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.topic.Name, SnapshotTopic: p.m.topics.snapshot.Name, Partition: p.id,
+		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.topic.Name, SnapshotTopic: p.m.topics.Snapshot.Name, Partition: p.id,
 			InputStart: log.Start, InputEnd: log.End, Source: stored.Source,
 			Committed: in.resume().Offset, Start: offsets.NoPosition, End: offsets.NoPosition, VouchedEnd: offsets.NoPosition, Committable: offsets.NoPosition}}
 		c := p.m.cfg.choice(SourceAboveInput)
@@ -362,7 +363,7 @@ func (p *Partition) rideOut(ctx context.Context, what string, try func() error) 
 			err = errdefs.Join(context.Cause(ctx), err)
 		case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
 			return err
-		case errors.Is(err, kerr.UnknownTopicID) && p.m.topics.isRecreated(ctx):
+		case errors.Is(err, kerr.UnknownTopicID) && p.m.topics.IsRecreated(ctx):
 			// Not only a broker that has not heard of the topic yet.
 			err = fmt.Errorf("an input topic was deleted and created again under the running member: %w", err)
 		case !errdefs.IsImpossible(err):
@@ -375,4 +376,41 @@ func (p *Partition) rideOut(ctx context.Context, what string, try func() error) 
 		}
 		return fmt.Errorf("persistence: taking over %v: %s: %w", p, what, err)
 	}
+}
+
+// lookUpFacts is what a takeover compares, without what the snapshots say.
+func (m *Module) lookUpFacts(ctx context.Context, partition int32, committed wire.Commit) (takeoverFacts, error) {
+	t := m.topics
+	f := takeoverFacts{stateless: m.cfg.stateless, snapshotTopic: t.Snapshot.Name, partition: partition,
+		inputFacts: inputFacts{input: t.Input().Name, inputID: format.TopicID(t.Input().ID), committed: committed}, snapshotID: format.TopicID(t.Snapshot.ID)}
+	err := wait.Concurrently(func() (err error) {
+		if !m.cfg.stateless {
+			f.snapshots, err = wire.ReadSpan(ctx, t.List, t.Snapshot.Name, partition)
+		}
+		return err
+	}, func() (err error) {
+		f.inputLog, err = t.Input().LogBelow(ctx, partition, committed)
+		return err
+	}, func() (err error) {
+		f.further, err = m.lookUpFurther(ctx, partition)
+		return err
+	})
+	return f, err
+}
+
+// lookUpFurther does so for the inputs but the first. One transaction commits the offsets of all inputs, so theirs are
+// final once the first one's is.
+func (m *Module) lookUpFurther(ctx context.Context, partition int32) (all []inputFacts, err error) {
+	t := m.topics
+	for _, in := range t.Inputs()[1:] {
+		f := inputFacts{input: in.Name, inputID: format.TopicID(in.ID)}
+		if f.committed, err = in.Committed.Stable(ctx, partition); err != nil {
+			return nil, err
+		}
+		if f.inputLog, err = in.LogBelow(ctx, partition, f.committed); err != nil {
+			return nil, err
+		}
+		all = append(all, f)
+	}
+	return all, nil
 }

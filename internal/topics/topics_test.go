@@ -1,8 +1,8 @@
-package persistence
+package topics
 
 import (
-	"context"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -16,14 +16,15 @@ func TestAnAnswerAboutATopicIsNotAnOldOne(t *testing.T) {
 	c, err := kfake.NewCluster(kfake.NumBrokers(1))
 	require.NoError(t, err)
 	defer c.Close()
-	m, err := New(Kafka(kgo.SeedBrokers(c.ListenAddrs()...), kgo.ConsumerGroup("g"), kgo.ConsumeTopics("in")), SnapshotTopic("state"), TransactionalIDPrefix("p"))
+	cl, err := kgo.NewClient(kgo.SeedBrokers(c.ListenAddrs()...), kgo.MetadataMinAge(time.Second))
 	require.NoError(t, err)
-	defer m.Close(context.Background())
-	state, err := m.topics.describe(t.Context(), "state")
+	defer cl.Close()
+	set := NewSet(&Config{StallTimeout: time.Minute}, nil, cl)
+	state, err := set.describe(t.Context(), "state")
 	require.NoError(t, err)
 	require.ErrorIs(t, state.Err, kerr.UnknownTopicOrPartition)
 	require.NoError(t, c.CreateTopic("state", 2, nil))
-	state, err = m.topics.describe(t.Context(), "state")
+	state, err = set.describe(t.Context(), "state")
 	require.NoError(t, err)
 	require.NoError(t, state.Err)
 	require.Len(t, state.Partitions, 2)

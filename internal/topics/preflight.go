@@ -1,4 +1,4 @@
-package persistence
+package topics
 
 import (
 	"bytes"
@@ -23,9 +23,13 @@ import (
 // preflight is what is checked before the group is joined, so that a service that cannot work
 // disturbs nobody. What it learns stays in the topics and the limits.
 type preflight struct {
-	*topicSet
-	limits             *limits
+	*Set
 	transactionVersion func(context.Context) (int16, error)
+}
+
+// Preflight checks the brokers and the topics, and blocks until it is done. It must succeed before the group is joined.
+func (t *Set) Preflight(ctx context.Context, transactionVersion func(context.Context) (int16, error)) error {
+	return (&preflight{t, transactionVersion}).run(ctx)
 }
 
 func (p *preflight) run(ctx context.Context) error {
@@ -37,30 +41,30 @@ func (p *preflight) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if p.cfg.stateless {
+	if p.cfg.Stateless {
 		p.count(inputs, inputs)
 		return p.orderInputs(ctx, inputs)
 	}
 	if err := p.checkCompression(); err != nil {
 		return err
 	}
-	snapshot, err := p.describe(ctx, p.snapshot.Name)
+	snapshot, err := p.describe(ctx, p.Snapshot.Name)
 	if err != nil {
 		return err
 	}
 	if errors.Is(snapshot.Err, kerr.UnknownTopicOrPartition) {
-		if !p.cfg.create {
+		if !p.cfg.Create {
 			return fmt.Errorf("persistence: snapshot topic %s does not exist; create it with %d partitions and cleanup.policy=compact, or set CreateSnapshotTopic",
-				p.snapshot.Name, inputs)
+				p.Snapshot.Name, inputs)
 		}
 		if snapshot, err = p.createSnapshotTopic(ctx, inputs); err != nil {
 			return err
 		}
 	}
 	if errors.Is(snapshot.Err, kerr.TopicAuthorizationFailed) {
-		return fmt.Errorf("persistence: snapshot topic %s: allow READ, WRITE and DESCRIBE_CONFIGS on it: %w", p.snapshot.Name, snapshot.Err)
+		return fmt.Errorf("persistence: snapshot topic %s: allow READ, WRITE and DESCRIBE_CONFIGS on it: %w", p.Snapshot.Name, snapshot.Err)
 	} else if snapshot.Err != nil {
-		return fmt.Errorf("persistence: snapshot topic %s: %w", p.snapshot.Name, snapshot.Err)
+		return fmt.Errorf("persistence: snapshot topic %s: %w", p.Snapshot.Name, snapshot.Err)
 	}
 	if err := mayUse(snapshot, kadm.OpRead, kadm.OpWrite); err != nil {
 		return err
@@ -68,9 +72,9 @@ func (p *preflight) run(ctx context.Context) error {
 	snapshots := len(snapshot.Partitions)
 	if inputs != snapshots {
 		return fmt.Errorf("persistence: input topic %s has %d partitions and snapshot topic %s has %d: %w; %s",
-			p.input().Name, inputs, p.snapshot.Name, snapshots, ErrPartitionMismatch, evenOut(inputs, snapshots))
+			p.Input().Name, inputs, p.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, evenOut(inputs, snapshots))
 	}
-	p.snapshot.ID = snapshot.ID
+	p.Snapshot.ID = snapshot.ID
 	p.count(inputs, snapshots)
 	if err := p.orderInputs(ctx, inputs); err != nil {
 		return err
@@ -86,10 +90,10 @@ func (p *preflight) checkVersions(ctx context.Context) error {
 	}
 	for _, b := range brokers.Sorted() {
 		if b.Err != nil {
-			p.cfg.logger.Warn("a broker did not tell its versions", "broker", b.NodeID, "error", b.Err)
+			p.cfg.Logger.Warn("a broker did not tell its versions", "broker", b.NodeID, "error", b.Err)
 			continue
 		}
-		why := kafkaopts.RefuseBroker(p.cfg.user.MinVersions, func(key kmsg.Key) int16 {
+		why := kafkaopts.RefuseBroker(p.cfg.User.MinVersions, func(key kmsg.Key) int16 {
 			top, _ := b.KeyMaxVersion(key.Int16())
 			return top
 		})
@@ -102,7 +106,7 @@ func (p *preflight) checkVersions(ctx context.Context) error {
 		return fmt.Errorf("persistence: asking for transaction.version: %w", err)
 	}
 	if version < 2 {
-		p.cfg.logger.Info("the cluster's transaction.version is below 2: after a lost reply the library takes a new producer epoch, since a delayed request could end a later transaction; "+
+		p.cfg.Logger.Info("the cluster's transaction.version is below 2: after a lost reply the library takes a new producer epoch, since a delayed request could end a later transaction; "+
 			"version 2 (Apache Kafka 4.0) closes this in the broker", "transaction_version", version)
 	}
 	return nil
@@ -111,8 +115,8 @@ func (p *preflight) checkVersions(ctx context.Context) error {
 // checkTransactionTimeout compares it with what the brokers allow, if they say so to this client. Else
 // the first takeover is refused.
 func (p *preflight) checkTransactionTimeout(ctx context.Context) error {
-	if most, _ := wire.MaxTransactionTimeout(ctx, p.reader); most > 0 && p.cfg.txnTimeout > most {
-		return fmt.Errorf("persistence: TransactionTimeout %v: the brokers allow %v at most (transaction.max.timeout.ms); lower it, or raise theirs", p.cfg.txnTimeout, most)
+	if most, _ := wire.MaxTransactionTimeout(ctx, p.Reader); most > 0 && p.cfg.TxnTimeout > most {
+		return fmt.Errorf("persistence: TransactionTimeout %v: the brokers allow %v at most (transaction.max.timeout.ms); lower it, or raise theirs", p.cfg.TxnTimeout, most)
 	}
 	return nil
 }
@@ -120,15 +124,15 @@ func (p *preflight) checkTransactionTimeout(ctx context.Context) error {
 // checkCompression refuses a compressor of the user's if recoveries could not read what it
 // makes.
 func (p *preflight) checkCompression() error {
-	if p.cfg.user.Compressor == nil {
+	if p.cfg.User.Compressor == nil {
 		return nil
 	}
 	sample := bytes.Repeat([]byte("snapshot "), 100)
-	packed, codec := p.cfg.user.Compressor.Compress(new(bytes.Buffer), sample)
+	packed, codec := p.cfg.User.Compressor.Compress(new(bytes.Buffer), sample)
 	if packed == nil {
 		return nil // it is sent as it is
 	}
-	decompressor, _ := p.reader.OptValue(kgo.WithDecompressor).(kgo.Decompressor)
+	decompressor, _ := p.Reader.OptValue(kgo.WithDecompressor).(kgo.Decompressor)
 	out, err := decompressor.Decompress(packed, codec)
 	if err == nil && !bytes.Equal(out, sample) {
 		err = errors.New("other bytes come out")
@@ -142,29 +146,29 @@ func (p *preflight) checkCompression() error {
 func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (kadm.TopicDetail, error) {
 	compact := "compact"
 	configs := map[string]*string{"cleanup.policy": &compact}
-	for k, v := range p.cfg.topicConfigs {
+	for k, v := range p.cfg.TopicConfigs {
 		configs[k] = &v
 	}
-	r, err := p.adm.CreateTopic(ctx, int32(partitions), p.cfg.replication, configs, p.snapshot.Name)
+	r, err := p.adm.CreateTopic(ctx, int32(partitions), p.cfg.Replication, configs, p.Snapshot.Name)
 	if err == nil {
-		p.cfg.logger.Info("created the snapshot topic", "topic", p.snapshot.Name, "partitions", partitions)
+		p.cfg.Logger.Info("created the snapshot topic", "topic", p.Snapshot.Name, "partitions", partitions)
 	} else if !errors.Is(err, kerr.TopicAlreadyExists) { // as where another member did at the same time
 		return kadm.TopicDetail{}, fmt.Errorf("persistence: creating snapshot topic %s with %d partitions and replication %d: %w (%s)",
-			p.snapshot.Name, partitions, p.cfg.replication, err, r.ErrMessage)
+			p.Snapshot.Name, partitions, p.cfg.Replication, err, r.ErrMessage)
 	}
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, 500*time.Millisecond) {
-		d, err := p.describe(ctx, p.snapshot.Name)
+		d, err := p.describe(ctx, p.Snapshot.Name)
 		if err != nil || d.Err == nil && len(d.Partitions) > 0 {
 			return d, err
 		}
 		if !wait.Sleep(ctx, pause) {
-			return d, fmt.Errorf("persistence: snapshot topic %s was created but is not known yet: %w", p.snapshot.Name, ctx.Err())
+			return d, fmt.Errorf("persistence: snapshot topic %s was created but is not known yet: %w", p.Snapshot.Name, ctx.Err())
 		}
 	}
 }
 
 func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail) error {
-	name := p.snapshot.Name
+	name := p.Snapshot.Name
 	rcs, err := p.adm.DescribeTopicConfigs(ctx, name)
 	var rc kadm.ResourceConfig
 	if err == nil {
@@ -175,7 +179,7 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 	}
 	if err != nil {
 		if errdefs.IsAny(err, kerr.TopicAuthorizationFailed, kerr.ClusterAuthorizationFailed) {
-			p.cfg.logger.Warn("the snapshot topic's settings may not be read, so they are not checked: its cleanup.policy must be compact; allow DescribeConfigs on the topic",
+			p.cfg.Logger.Warn("the snapshot topic's settings may not be read, so they are not checked: its cleanup.policy must be compact; allow DescribeConfigs on the topic",
 				"topic", name, "error", err)
 			return nil
 		}
@@ -188,19 +192,19 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 		}
 	}
 	if policy := settings["cleanup.policy"]; policy != "compact" {
-		_, brokers, err := wire.Describe(ctx, p.reader, name, 0)
+		_, brokers, err := wire.Describe(ctx, p.Reader, name, 0)
 		if err != nil {
 			return fmt.Errorf("persistence: asking for snapshot topic %s: %w", name, err)
 		}
-		cluster := kafkatool.Of(p.reader, brokers)
+		cluster := kafkatool.Of(p.Reader, brokers)
 		return fmt.Errorf("persistence: snapshot topic %s has cleanup.policy=%s, where only compact is allowed: with delete, the state of keys that do not change would be lost; set it%s with %s",
 			name, policy, cluster.Settings(), cluster.Command("configs", "--alter", "--entity-type", "topics", "--entity-name", name, "--add-config", "cleanup.policy=compact"))
 	}
 	if n, err := strconv.ParseInt(settings["max.message.bytes"], 10, 32); err == nil && n > 0 {
-		p.limits.snapshot.Store(int32(n))
+		p.Limits.Snapshot.Store(int32(n))
 	}
 	if ms, err := strconv.ParseInt(settings["delete.retention.ms"], 10, 32); err == nil { // else over 24 days
-		p.tombstoneRetention = time.Duration(ms) * time.Millisecond
+		p.TombstoneRetention = time.Duration(ms) * time.Millisecond
 	}
 	brokers, err := p.adm.ListBrokers(ctx)
 	if err != nil || len(brokers) < 2 {
@@ -208,7 +212,7 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 	}
 	replicas := d.Partitions.NumReplicas()
 	if replicas < 2 || settings["min.insync.replicas"] == "1" {
-		p.cfg.logger.Warn("acknowledged snapshots do not survive the loss of one disk: use a replication factor of 3 and min.insync.replicas=2",
+		p.cfg.Logger.Warn("acknowledged snapshots do not survive the loss of one disk: use a replication factor of 3 and min.insync.replicas=2",
 			"topic", name, "replication", replicas, "min.insync.replicas", settings["min.insync.replicas"], "brokers", len(brokers))
 	}
 	return nil
@@ -216,7 +220,7 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 
 // identifyInputs finds out which topics the inputs are, and how many partitions they have.
 func (p *preflight) identifyInputs(ctx context.Context) (partitions int, err error) {
-	for i, in := range p.inputs() {
+	for i, in := range p.Inputs() {
 		found, err := p.lookUpInput(ctx, in.Name)
 		if err != nil {
 			return 0, err
@@ -225,10 +229,10 @@ func (p *preflight) identifyInputs(ctx context.Context) (partitions int, err err
 			partitions = n
 		} else if n != partitions {
 			return 0, fmt.Errorf("persistence: input topics %s and %s have %d and %d partitions: %w; events meet whose partitions have the same number, so give all inputs the same count, and their producers the same partitioner",
-				p.input().Name, in.Name, partitions, n, ErrPartitionMismatch)
+				p.Input().Name, in.Name, partitions, n, errdefs.ErrPartitionMismatch)
 		}
 		in.ID = found.ID
-		in.committed = wire.NewCommittedOffsets(p.reader, p.cfg.user.Group, in.Topic)
+		in.Committed = wire.NewCommittedOffsets(p.Reader, p.cfg.User.Group, in.Topic)
 	}
 	return partitions, nil
 }

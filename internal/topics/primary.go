@@ -1,4 +1,4 @@
-package persistence
+package topics
 
 import (
 	"cmp"
@@ -26,28 +26,28 @@ import (
 
 // orderInputs puts the first input first.
 func (p *preflight) orderInputs(ctx context.Context, partitions int) error {
-	inputs := p.inputs()
+	inputs := p.Inputs()
 	if len(inputs) == 1 {
 		return nil // a takeover sees whether that is the first one
 	}
 	commits, err := p.commitMetadata(ctx, inputs, partitions)
 	if err != nil {
-		return fmt.Errorf("persistence: asking for the offsets of group %s: %w", p.cfg.user.Group, err)
+		return fmt.Errorf("persistence: asking for the offsets of group %s: %w", p.cfg.User.Group, err)
 	}
-	first, certain, err := firstInput(p.cfg.user.Topics, commits)
+	first, certain, err := firstInput(p.cfg.User.Topics, commits)
 	if err != nil {
 		return err
 	}
-	if !certain && !p.cfg.stateless {
+	if !certain && !p.cfg.Stateless {
 		stored, err := p.firstOfSnapshots(ctx, partitions)
 		if err != nil {
 			return err
 		}
 		// If no snapshot has an input offset, any input can be the primary one.
-		first, p.primaryUnproven = cmp.Or(stored, first), stored == ""
+		first, p.PrimaryUnproven = cmp.Or(stored, first), stored == ""
 	}
 	ordered := slices.Clone(inputs)
-	slices.SortStableFunc(ordered, func(a, b *inputTopic) int {
+	slices.SortStableFunc(ordered, func(a, b *InputTopic) int {
 		switch first {
 		case a.Name:
 			return -1
@@ -61,7 +61,7 @@ func (p *preflight) orderInputs(ctx context.Context, partitions int) error {
 }
 
 // commitMetadata fetches that of all partitions, by topic.
-func (p *preflight) commitMetadata(ctx context.Context, inputs []*inputTopic, partitions int) (map[string][]string, error) {
+func (p *preflight) commitMetadata(ctx context.Context, inputs []*InputTopic, partitions int) (map[string][]string, error) {
 	found := make(map[string][]string, len(inputs))
 	var asks []func() error
 	for _, in := range inputs {
@@ -70,7 +70,7 @@ func (p *preflight) commitMetadata(ctx context.Context, inputs []*inputTopic, pa
 		for id := range all {
 			asks = append(asks, func() error {
 				return p.rideOut(ctx, func(ctx context.Context) error {
-					last, err := in.committed.Latest(ctx, int32(id))
+					last, err := in.Committed.Latest(ctx, int32(id))
 					if errors.Is(err, kerr.GroupIDNotFound) {
 						return nil
 					}
@@ -86,7 +86,7 @@ func (p *preflight) commitMetadata(ctx context.Context, inputs []*inputTopic, pa
 // rideOut tries again what fails for reasons that may pass, as where a topic has only just been made, for
 // RecoveryStallTimeout.
 func (p *preflight) rideOut(ctx context.Context, try func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, p.cfg.stallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, p.cfg.StallTimeout)
 	defer cancel()
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
 		err := try(ctx)
@@ -132,9 +132,9 @@ func primaryCandidates(inputs []wire.Topic, seen restore.Summary) []wire.Topic {
 	})
 }
 
-// checkPrimary verifies that a partition's snapshots allow inputs[0] as the primary input. If no other
+// CheckPrimary verifies that a partition's snapshots allow inputs[0] as the primary input. If no other
 // evidence chose that input (unproven), the snapshots must rule out all others.
-func checkPrimary(inputs []wire.Topic, seen restore.Summary, unproven bool) error {
+func CheckPrimary(inputs []wire.Topic, seen restore.Summary, unproven bool) error {
 	candidates := primaryCandidates(inputs, seen)
 	if !seen.HasPrimaryOffsets() || slices.Contains(candidates, inputs[0]) && (len(candidates) == 1 || !unproven) {
 		return nil
@@ -170,13 +170,13 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 	for id := range logs {
 		asks[id] = func() error {
 			return p.rideOut(ctx, func(ctx context.Context) (err error) {
-				logs[id], err = wire.ReadSpan(ctx, p.list, p.snapshot.Name, int32(id))
+				logs[id], err = wire.ReadSpan(ctx, p.List, p.Snapshot.Name, int32(id))
 				return err
 			})
 		}
 	}
 	if err := wait.Concurrently(asks...); err != nil {
-		return "", fmt.Errorf("persistence: asking for snapshot topic %s: %w", p.snapshot.Name, err)
+		return "", fmt.Errorf("persistence: asking for snapshot topic %s: %w", p.Snapshot.Name, err)
 	}
 	var written []int32 // partitions, that with the most writes first
 	for id, log := range logs {
@@ -185,9 +185,9 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 		}
 	}
 	slices.SortFunc(written, func(a, b int32) int { return cmp.Compare(logs[b].End, logs[a].End) })
-	candidates, needed := p.all(), false
+	candidates, needed := p.All(), false
 	for _, id := range written { // an idle one may name a topic that is gone, or none if its snapshots were moved here
-		r := newReading(p.reader, p.snapshot, id, p.cfg.stallTimeout, slog.New(slog.DiscardHandler))
+		r := p.cfg.NewReader(p.Reader, p.Snapshot, id, p.cfg.StallTimeout, slog.New(slog.DiscardHandler))
 		r.Newest = newestSnapshots
 		seen, err := r.Scan(ctx, offsets.NoPosition)
 		if err != nil {
@@ -206,8 +206,8 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 	return "", nil
 }
 
-// isFirst refuses a partition whose states count their events by another input.
-func isFirst(topic string, committed wire.Commit) error {
+// IsFirst refuses a partition whose states count their events by another input.
+func IsFirst(topic string, committed wire.Commit) error {
 	if meta, _ := format.ParseMetadata(committed.Metadata); meta.First != "" && meta.First != topic {
 		return notFirst(topic, meta.First)
 	}

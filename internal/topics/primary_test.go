@@ -1,4 +1,4 @@
-package persistence
+package topics
 
 import (
 	"context"
@@ -12,7 +12,7 @@ import (
 
 func TestWhatPassesAtTheStartIsRiddenOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &preflight{topicSet: offline(defaults(), "in").topics}
+		p := &preflight{Set: NewSet(&Config{StallTimeout: 3 * time.Minute}, nil, nil)}
 		times := 0
 		require.NoError(t, p.rideOut(t.Context(), func(context.Context) error {
 			if times++; times < 9 {
@@ -25,7 +25,7 @@ func TestWhatPassesAtTheStartIsRiddenOut(t *testing.T) {
 		require.Equal(t, 10, times, "nobody but a person can change that")
 		began := time.Now()
 		require.ErrorIs(t, p.rideOut(t.Context(), func(context.Context) error { return kerr.NotLeaderForPartition }), kerr.NotLeaderForPartition)
-		require.Equal(t, p.cfg.stallTimeout, time.Since(began))
+		require.Equal(t, p.cfg.StallTimeout, time.Since(began))
 	})
 }
 
