@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/kafkaopts"
+	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/testing/kgosamples"
 	"github.com/kafkafence/persistence/internal/topics"
 )
@@ -162,7 +163,7 @@ func TestTheProducersKeepTheUsersOptions(t *testing.T) {
 		kgo.ProduceRequestTimeout(7*time.Second), kgo.UnknownTopicRetries(7), kgo.WithHooks(hook)))...)
 	require.NoError(t, err)
 	p := newProducers(&c, topics.NewSet(c.topics(), nil, nil))
-	require.Equal(t, snapshotPartitioner{"state", kgo.RoundRobinPartitioner()}, p.RecordPartitioner)
+	require.Equal(t, producer.SnapshotPartitioner{Topic: "state", Other: kgo.RoundRobinPartitioner()}, p.RecordPartitioner)
 	require.Equal(t, kgosamples.AnyCodec{}, p.Compressor)
 	require.EqualValues(t, 7000, p.ProducerBatchMaxBytes("out"))
 	require.Equal(t, 7*time.Second, p.ProduceRequestTimeout)

@@ -19,6 +19,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/kafkafence/persistence/internal/kafkaopts"
+	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/testing/kgosamples"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -448,7 +449,7 @@ func TestFetchesWaitHalfASecondUnlessTheUserSaysOtherwise(t *testing.T) {
 }
 
 func TestSnapshotsGoToTheirPartitionAndOutputsWhereTheUserSays(t *testing.T) {
-	p := snapshotPartitioner{topic: "state", other: kgo.BasicConsistentPartitioner(func(string) func(*kgo.Record, int) int {
+	p := producer.SnapshotPartitioner{Topic: "state", Other: kgo.BasicConsistentPartitioner(func(string) func(*kgo.Record, int) int {
 		return func(_ *kgo.Record, n int) int { return n - 1 }
 	})}
 	require.Equal(t, 3, p.ForTopic("state").Partition(&kgo.Record{Partition: 3}, 8))

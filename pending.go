@@ -24,7 +24,7 @@ func (m *Module) inspectionLoop(ctx context.Context) {
 	var pending []*Partition
 	wait.Every(ctx, inspectionInterval, func() {
 		starting := slices.DeleteFunc(m.assigned.handles(), func(p *Partition) bool { return !p.isStarting() })
-		m.producers.Guard.Watch(m.producers.snapshotPartitions(starting)...)
+		m.producers.Guard.Watch(m.snapshotPartitions(starting)...)
 		before := pending
 		if pending = withPendingOffset(ctx, starting); len(pending) > 0 {
 			m.producers.Guard.WatchOffsets(ctx)
@@ -64,7 +64,7 @@ func withPendingOffset(ctx context.Context, partitions []*Partition) []*Partitio
 // reportPendingOffsets publishes why takeovers wait, and logs each new reason.
 func (m *Module) reportPendingOffsets(ctx context.Context, waiting []*Partition) {
 	if len(waiting) == 0 {
-		m.producers.pendingOffsets.Store(nil)
+		m.pendingOffsets.Store(nil)
 		return
 	}
 	err := hanging.Finder{Client: m.reader, Prefix: m.cfg.prefix}.ExplainPending(ctx, m.cfg.user.Group, inspectionInterval)
@@ -75,11 +75,11 @@ func (m *Module) reportPendingOffsets(ctx context.Context, waiting []*Partition)
 		}
 		reasons[p] = err
 	}
-	m.producers.pendingOffsets.Store(&reasons)
+	m.pendingOffsets.Store(&reasons)
 }
 
 func (p *Partition) pendingOffset() error {
-	if reasons := p.m.producers.pendingOffsets.Load(); reasons != nil && !p.served() {
+	if reasons := p.m.pendingOffsets.Load(); reasons != nil && !p.served() {
 		return (*reasons)[p]
 	}
 	return nil

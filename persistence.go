@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/memwatch"
+	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -66,12 +67,14 @@ type Module struct {
 	assigned   *assignments
 	here       copartitions
 	poller     *poller
-	producers  *producers
+	producers  *producer.Factory
 	shared     *commit.Shared
 	reader     *kgo.Client // everything else but consuming and producing
 	readers    *restore.Pool
 	recoveries *restore.Slots
 	release    context.CancelFunc // the clients that are held for the first partitions
+
+	pendingOffsets atomic.Pointer[map[*Partition]error] // why takeovers wait for a stable offset
 
 	mu struct {
 		sync.Mutex
@@ -189,7 +192,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	if m.cfg.chosen != "" {
 		m.cfg.logger.Warn("the environment has choices about mismatches: take them out again after this start", mismatchVariable, m.cfg.chosen)
 	}
-	if err := m.topics.Preflight(setup, m.producers.transactionVersion); err != nil {
+	if err := m.topics.Preflight(setup, m.producers.TransactionVersion); err != nil {
 		if setup.Err() != nil {
 			return nil
 		}
@@ -233,8 +236,8 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 // hold has the producers' clients connected before partitions are assigned, if most of them will be needed at once.
 func (m *Module) hold(ctx context.Context) {
 	partitions, _ := m.topics.Partitions()
-	if needsMostClients(partitions, 0) && needsMostClients(partitions, m.group.size(ctx)) { // few need no question
-		m.producers.hold(ctx, partitions)
+	if producer.NeedsMostClients(partitions, 0) && producer.NeedsMostClients(partitions, m.group.size(ctx)) { // few need no question
+		m.producers.Preconnect(ctx, partitions)
 	}
 }
 

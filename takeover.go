@@ -79,7 +79,7 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 		return facts, err
 	}
 	err = t.rideOut(ctx, "initialising the producer", func() error {
-		next, err := m.producers.of(ctx, t.id)
+		next, err := m.producers.ForPartition(ctx, t.id)
 		if err == nil && !t.setProducer(next) {
 			err = t.open()
 		}
@@ -128,7 +128,7 @@ func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 		before, _ := format.ParseMetadata(last.Metadata)
 		others := before.Shared != "" && before.Shared != t.m.shared.Name && before.Shared != ended
 		if others {
-			if err := t.m.producers.enders.End(ctx, format.SharedTransactionalID(t.m.cfg.prefix, before.Shared)); err != nil {
+			if err := t.m.producers.Enders.End(ctx, format.SharedTransactionalID(t.m.cfg.prefix, before.Shared)); err != nil {
 				return last, fmt.Errorf("ending the shared transactions of an earlier owner: %w", err)
 			}
 			ended = before.Shared

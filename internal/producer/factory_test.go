@@ -1,4 +1,4 @@
-package persistence
+package producer
 
 import (
 	"testing"
@@ -17,6 +17,6 @@ func TestClientsAreHeldWhereMostWillBeNeeded(t *testing.T) {
 		{partitions: 200, members: 20, held: false},
 		{partitions: 1000, members: 20, held: true},
 	} {
-		require.Equal(t, c.held, needsMostClients(c.partitions, c.members), "%d partitions of %d members and this one", c.partitions, c.members)
+		require.Equal(t, c.held, NeedsMostClients(c.partitions, c.members), "%d partitions of %d members and this one", c.partitions, c.members)
 	}
 }
