@@ -1,7 +1,6 @@
 package persistence
 
 import (
-	"context"
 	"slices"
 	"time"
 
@@ -16,10 +15,9 @@ import (
 
 // consumerOptions are those of the client that is the group's member. It joins
 // only when the input topic is added.
-func (m *Module) consumerOptions(ctx context.Context) []kgo.Opt {
+func (m *Module) consumerOptions() []kgo.Opt {
 	return slices.Concat(m.cfg.kafka, []kgo.Opt{
 		kgo.FetchMaxWait(m.cfg.fetchMaxWait()),
-		kgo.WithContext(ctx),
 		kgo.ConsumeTopics(),
 		kgo.DisableAutoCommit(),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
@@ -34,8 +32,8 @@ func (m *Module) consumerOptions(ctx context.Context) []kgo.Opt {
 		kgo.OnPartitionsRevoked(m.onRevoked),
 		kgo.OnPartitionsLost(m.onLost),
 		kgo.AdjustFetchOffsetsFn(m.onOffsetsFetched),
-		kgo.WithHooks(&m.group.lines, unreachable{m}),
-	}, m.cfg.balancers(func() { go m.group.client.ForceRebalance() }))
+		kgo.WithHooks(unreachable{m}),
+	}, m.cfg.balancers(func() { go m.group.Client.ForceRebalance() }))
 }
 
 // fetchMaxWait caps the user's value when there are several inputs. A partition that starts or resumes is missing from

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/placement"
 )
 
@@ -87,13 +88,13 @@ func (e texted) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
 
 // Health returns the member's present state. It does not block.
 func (m *Module) Health() Health {
-	member := m.group.member()
+	member := m.group.Current()
 	h := Health{Partitions: []PartitionHealth{}}
-	ended := m.assigned.each(func(a *assignment) {
-		if a.refused != nil {
-			h.Partitions = append(h.Partitions, PartitionHealth{Topic: a.handle.Topic(), Partition: a.handle.id, Stage: StageRefused, Err: a.refused})
+	ended := m.assigned.Each(func(a *group.Assignment[*Partition]) {
+		if a.Refused != nil {
+			h.Partitions = append(h.Partitions, PartitionHealth{Topic: a.Handle.Topic(), Partition: a.Handle.id, Stage: StageRefused, Err: a.Refused})
 		} else {
-			h.Partitions = append(h.Partitions, a.handle.health())
+			h.Partitions = append(h.Partitions, a.Handle.health())
 		}
 	})
 	h.Partitions = append(h.Partitions, m.splitPartitions()...)
@@ -102,7 +103,7 @@ func (m *Module) Health() Health {
 		h.Partitions = append(h.Partitions, PartitionHealth{Topic: m.topics.Input().Name, Partition: id, Stage: StageRefused,
 			Err: fmt.Errorf("persistence: partition %d is not served, since not all inputs have it: %w", id, ErrPartitionMismatch)})
 	}
-	h.Joined = commit.Joined(member) && !ended && m.group.lines.heardSince(time.Now().Add(-m.cfg.user.SessionTimeout))
+	h.Joined = commit.Joined(member) && !ended && m.group.HeardSince(time.Now().Add(-m.cfg.user.SessionTimeout))
 	m.mu.Lock()
 	h.Err = m.mu.failed
 	m.mu.Unlock()

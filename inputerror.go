@@ -32,9 +32,9 @@ func (u unreachable) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _
 	if err == nil {
 		return
 	}
-	for _, p := range u.m.assigned.handles() {
+	for _, p := range u.m.assigned.Handles() {
 		for _, in := range p.inputs {
-			if leader, _, _ := u.m.group.client.PartitionLeader(in.topic.Name, in.id); leader == b.NodeID {
+			if leader, _, _ := u.m.group.Client.PartitionLeader(in.topic.Name, in.id); leader == b.NodeID {
 				in.suspend(err, took)
 			}
 		}

@@ -79,7 +79,7 @@ func TestAnOwnershipBeginsWhereItShouldThoughTheClientWasMovedForTheLastOne(t *t
 		defer next.kill(ErrClosed)
 		next.input.locate(100)
 		next.input.begin(offsets.Position{Offset: 100}, wire.Span{})
-		old.m.assigned.assign(2, []int32{0}, func(int32) *Partition { return next })
+		old.m.assigned.Assign(2, []int32{0}, func(int32) *Partition { return next })
 		old.m.poller.begin([]*Partition{old})
 		_, move := next.input.start()
 		require.True(t, move)
@@ -90,7 +90,7 @@ func TestAnOwnershipBeginsWhereItShouldThoughTheClientWasMovedForTheLastOne(t *t
 // It has those records and the error in one poll if that comes late, in this order.
 func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 	withPartition(t, func(ctx context.Context, p *Partition) {
-		p.m.assigned.assign(1, []int32{0}, func(int32) *Partition { return p })
+		p.m.assigned.Assign(1, []int32{0}, func(int32) *Partition { return p })
 		p.input.locate(1)
 		p.input.begin(offsets.Position{Offset: 1}, wire.Span{})
 		p.input.start()
@@ -114,7 +114,7 @@ func TestAChangeOfLeaderIsNotToldUnlessItLasts(t *testing.T) {
 		cfg := defaults()
 		cfg.logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 		m := offline(cfg, "in")
-		m.assigned.assign(1, []int32{0}, m.newPartition)
+		m.assigned.Assign(1, []int32{0}, m.newPartition)
 		fail := func(err error) {
 			for id := range int32(2) {
 				m.poller.dispatch(kgo.FetchTopicPartition{Topic: "in", FetchPartition: kgo.FetchPartition{Partition: id, Err: err}})

@@ -145,7 +145,7 @@ func TestEveryOptionOfKgoIsTreatedAsItsAnswerSays(t *testing.T) {
 					what string
 					cl   *kgo.Client
 					want string
-				}{{"member", m.group.client, ""}, {"reader", m.reader, other.reader}, {"another reader", reader, other.reader}, {"producer", producer, other.producer}} {
+				}{{"member", m.group.Client, ""}, {"reader", m.reader, other.reader}, {"another reader", reader, other.reader}, {"producer", producer, other.producer}} {
 					if c.want == "" {
 						c.want = want
 					}

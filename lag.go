@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -48,10 +49,10 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 		})
 	}
 	handled := make(map[int32]bool)
-	m.assigned.each(func(a *assignment) {
-		handled[a.handle.id] = true
-		for _, in := range a.handle.inputs {
-			ask(in, a.handle.isOwned())
+	m.assigned.Each(func(a *group.Assignment[*Partition]) {
+		handled[a.Handle.id] = true
+		for _, in := range a.Handle.inputs {
+			ask(in, a.Handle.isOwned())
 		}
 	})
 	inputs := m.topics.Inputs()

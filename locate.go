@@ -112,7 +112,7 @@ func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 
 func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	at := Location{Topic: m.topics.Input().Name, Partition: id}
-	switch p, refused := m.assigned.find(id); {
+	switch p, refused := m.assigned.Find(id); {
 	case p != nil && p.served():
 		at.Here, at.Address = true, m.cfg.address
 		return at, nil

@@ -409,7 +409,7 @@ func TestTheClientsAreOfOneGroupAndOneJoinsIt(t *testing.T) {
 				require.NoError(t, err)
 				defer producer.Close()
 
-				for what, cl := range map[string]*kgo.Client{"consumer": m.group.client, "reader": m.reader, "producer": producer} {
+				for what, cl := range map[string]*kgo.Client{"consumer": m.group.Client, "reader": m.reader, "producer": producer} {
 					require.Equal(t, 1, cl.Context().Value(kgosamples.AnyHook{}), what)
 					require.NoError(t, cl.Context().Err(), "%s: it lives until Close", what)
 					require.Equal(t, true, cl.OptValue(kgo.DisableAutoCommit), what)
@@ -427,13 +427,13 @@ func TestTheClientsAreOfOneGroupAndOneJoinsIt(t *testing.T) {
 
 				require.Zero(t, callbacks, "the user's callbacks are for the group's member")
 
-				require.Equal(t, int8(1), m.group.client.OptValue(kgo.FetchIsolationLevel))
-				require.Equal(t, 70*time.Millisecond, m.group.client.OptValue(kgo.FetchMaxWait))
-				require.Equal(t, "orders", m.group.client.OptValue(kgo.ConsumerGroup))
-				require.Equal(t, m.cfg.user.InstanceID != nil, m.group.client.OptValues(kgo.InstanceID)[1])
-				require.NotNil(t, m.group.client.OptValue(kgo.AdjustFetchOffsetsFn))
-				require.Equal(t, m.cfg.user.ServerSide, m.group.client.OptValue(kgo.ServerSideBalancer))
-				require.Equal(t, kgo.NoResetOffset(), m.group.client.OptValue(kgo.ConsumeResetOffset), "a position is never reset")
+				require.Equal(t, int8(1), m.group.Client.OptValue(kgo.FetchIsolationLevel))
+				require.Equal(t, 70*time.Millisecond, m.group.Client.OptValue(kgo.FetchMaxWait))
+				require.Equal(t, "orders", m.group.Client.OptValue(kgo.ConsumerGroup))
+				require.Equal(t, m.cfg.user.InstanceID != nil, m.group.Client.OptValues(kgo.InstanceID)[1])
+				require.NotNil(t, m.group.Client.OptValue(kgo.AdjustFetchOffsetsFn))
+				require.Equal(t, m.cfg.user.ServerSide, m.group.Client.OptValue(kgo.ServerSideBalancer))
+				require.Equal(t, kgo.NoResetOffset(), m.group.Client.OptValue(kgo.ConsumeResetOffset), "a position is never reset")
 			})
 		})
 	}
@@ -444,7 +444,7 @@ func TestFetchesWaitHalfASecondUnlessTheUserSaysOtherwise(t *testing.T) {
 		m, err := New(validOptions(t)...)
 		require.NoError(t, err)
 		defer func() { require.NoError(t, m.Close(context.Background())) }()
-		require.Equal(t, 500*time.Millisecond, m.group.client.OptValue(kgo.FetchMaxWait))
+		require.Equal(t, 500*time.Millisecond, m.group.Client.OptValue(kgo.FetchMaxWait))
 	})
 }
 

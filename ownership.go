@@ -36,7 +36,7 @@ const settleWait = time.Second
 func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[string][]int32) {
 	ids := m.here.add(m.topics.Inputs(), assigned)
 	// kgo calls this once for each generation, even if nothing is new.
-	fresh := m.assigned.assign(m.group.member().Generation, ids, func(id int32) *Partition {
+	fresh := m.assigned.Assign(m.group.Current().Generation, ids, func(id int32) *Partition {
 		m.handlers.Add(1)
 		return m.newPartition(id)
 	})
@@ -67,7 +67,7 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	if len(fresh) > 0 {
 		m.release()
 	}
-	m.group.callBack(ctx, m.cfg.user.OnAssigned, cl, assigned)
+	m.group.CallBack(ctx, m.cfg.user.OnAssigned, cl, assigned)
 }
 
 // incomplete are the partitions that are here of some inputs only: those that wait for others', and those that others
@@ -97,7 +97,7 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 				missing = append(missing, in.Name)
 			}
 		}
-		if leaving, _ := m.assigned.find(id); leaving == nil && len(missing) > 0 && missing[0] != primary {
+		if leaving, _ := m.assigned.Find(id); leaving == nil && len(missing) > 0 && missing[0] != primary {
 			split = append(split, PartitionHealth{Topic: primary, Partition: id, Stage: StageTakeover,
 				Err: fmt.Errorf("persistence: partition %d of %s is not served: the group has not assigned partition %d of %q to the same member; if this outlasts the rebalance, stop the members that consume a different set of inputs", id, primary, id, missing)})
 		}
@@ -108,7 +108,7 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 // onOffsetsFetched sees where kgo would start to consume.
 func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
 	m.here.locate(m.topics.Inputs(), fetched)
-	for _, p := range m.assigned.handles() {
+	for _, p := range m.assigned.Handles() {
 		m.here.located(p)
 	}
 	return fetched, nil
@@ -118,7 +118,7 @@ func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[stri
 	bound, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v passed", m.cfg.revokeTimeout))
 	defer cancel()
 	m.giveUp(bound, m.takeAway(cl, revoked), ErrRevoked)
-	m.group.callBack(ctx, m.cfg.user.OnRevoked, cl, revoked)
+	m.group.CallBack(ctx, m.cfg.user.OnRevoked, cl, revoked)
 }
 
 func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]int32) {
@@ -130,7 +130,7 @@ func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]i
 		<-p.over
 		m.forget(p, ErrLost, 0)
 	}
-	m.group.callBack(ctx, m.cfg.user.OnLost, cl, lost)
+	m.group.CallBack(ctx, m.cfg.user.OnLost, cl, lost)
 }
 
 // takeAway returns the ownerships that end because a partition of one of their inputs is gone. Those of their other
@@ -145,12 +145,12 @@ func (m *Module) takeAway(cl *kgo.Client, gone map[string][]int32) []*Partition 
 		}
 		cl.PauseFetchPartitions(stay)
 	}
-	return m.assigned.takeAway(broken)
+	return m.assigned.TakeAway(broken)
 }
 
 // forget removes a handle that is over.
 func (m *Module) forget(p *Partition, why error, took time.Duration) {
-	if !m.assigned.forget(p) {
+	if !m.assigned.Forget(p) {
 		return
 	}
 	p.log.Info("partition given up", "reason", why, "took", took)

@@ -205,7 +205,7 @@ func (p *Partition) writeError(err error) error {
 	if err == nil {
 		return nil
 	}
-	return &WriteError{Topic: p.Topic(), Partition: p.id, Generation: max(p.m.group.member().Generation, 0), Err: err}
+	return &WriteError{Topic: p.Topic(), Partition: p.id, Generation: max(p.m.group.Current().Generation, 0), Err: err}
 }
 
 // Advance states that everything of its input up to and including this record is done:

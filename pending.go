@@ -23,7 +23,7 @@ const inspectionInterval = 2 * time.Second
 func (m *Module) inspectionLoop(ctx context.Context) {
 	var pending []*Partition
 	wait.Every(ctx, inspectionInterval, func() {
-		starting := slices.DeleteFunc(m.assigned.handles(), func(p *Partition) bool { return !p.isStarting() })
+		starting := slices.DeleteFunc(m.assigned.Handles(), func(p *Partition) bool { return !p.isStarting() })
 		m.producers.Guard.Watch(m.snapshotPartitions(starting)...)
 		before := pending
 		if pending = withPendingOffset(ctx, starting); len(pending) > 0 {

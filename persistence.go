@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/memwatch"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/restore"
@@ -63,8 +64,8 @@ type Module struct {
 	cfg        config
 	topics     *topics.Set
 	placement  *Placement
-	group      *membership
-	assigned   *assignments
+	group      *group.Member
+	assigned   *group.Assignments[*Partition]
 	here       copartitions
 	poller     *poller
 	producers  *producer.Factory
@@ -102,7 +103,7 @@ func New(opts ...Option) (*Module, error) {
 	}
 	m := &Module{
 		cfg:        cfg,
-		assigned:   newAssignments(),
+		assigned:   group.NewAssignments[*Partition](),
 		recoveries: restore.NewSlots(cfg.recoveries),
 		failure:    make(chan error, 1),
 		stop:       make(chan struct{}),
@@ -116,18 +117,17 @@ func New(opts ...Option) (*Module, error) {
 		return nil, fmt.Errorf("persistence: the configuration cannot be used:\nKafka: %w", err)
 	}
 	m.ending, m.end = context.WithCancel(m.reader.Context())
-	m.group = &membership{cfg: &m.cfg, reader: m.reader, assigned: m.assigned, closed: make(chan struct{})}
-	var consuming context.Context
-	consuming, m.group.hangUp = context.WithCancel(context.WithoutCancel(cfg.user.Context))
-	if m.group.client, err = kgo.NewClient(m.consumerOptions(consuming)...); err != nil {
+	m.group = group.NewMember(group.Config{User: cfg.user, TxnTimeout: cfg.txnTimeout, StallTimeout: cfg.stallTimeout, RevokeTimeout: cfg.revokeTimeout,
+		Logger: cfg.logger, Knows: m.assigned.Knows}, m.reader)
+	if err = m.group.Open(m.consumerOptions()); err != nil {
 		m.reader.Close()
 		return nil, fmt.Errorf("persistence: the configuration cannot be used:\nKafka: %w", err)
 	}
 	m.readers = restore.NewPool(m.reader, newReader)
-	m.topics = topics.NewSet(m.cfg.topics(), m.group.client, m.reader)
+	m.topics = topics.NewSet(m.cfg.topics(), m.group.Client, m.reader)
 	m.placement = newPlacement(&m.cfg, m.topics)
 	m.warnIfUnreachable()
-	m.poller = &poller{cfg: &m.cfg, client: m.group.client, assigned: m.assigned, fail: m.fail}
+	m.poller = &poller{cfg: &m.cfg, client: m.group.Client, assigned: m.assigned, fail: m.fail}
 	m.producers = newProducers(&m.cfg, m.topics)
 	m.shared = m.newShared()
 	return m, nil
@@ -136,13 +136,13 @@ func New(opts ...Option) (*Module, error) {
 // Client returns the consumer's client, for look-ups and metrics. It joins the
 // group when Run has checked the cluster. Polling it, seeking, or committing
 // with it takes records and offsets from under the library.
-func (m *Module) Client() *kgo.Client { return m.group.client }
+func (m *Module) Client() *kgo.Client { return m.group.Client }
 
 // Partition returns the current handle of a partition, for code outside its
 // handler. The error is ErrNotOwned if this member does not own it or has not
 // finished taking it over, or says why it was refused.
 func (m *Module) Partition(id int32) (*Partition, error) {
-	p, refused := m.assigned.find(id)
+	p, refused := m.assigned.Find(id)
 	if refused != nil {
 		return nil, refused
 	}
@@ -166,7 +166,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 		return errors.New("persistence: Run: a handler is required")
 	}
 	m.mu.Lock()
-	if m.mu.handler != nil || m.assigned.hasEnded() {
+	if m.mu.handler != nil || m.assigned.HasEnded() {
 		m.mu.Unlock()
 		return errors.New("persistence: Run can be called once, and not after Close; make a new Module")
 	}
@@ -212,7 +212,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	var held context.Context
 	held, m.release = context.WithCancel(work)
 	loops.Go(func() { m.hold(held) })
-	m.group.client.AddConsumeTopics(m.cfg.user.Topics...)
+	m.group.Client.AddConsumeTopics(m.cfg.user.Topics...)
 
 	var failure error
 	select {
@@ -236,7 +236,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 // hold has the producers' clients connected before partitions are assigned, if most of them will be needed at once.
 func (m *Module) hold(ctx context.Context) {
 	partitions, _ := m.topics.Partitions()
-	if producer.NeedsMostClients(partitions, 0) && producer.NeedsMostClients(partitions, m.group.size(ctx)) { // few need no question
+	if producer.NeedsMostClients(partitions, 0) && producer.NeedsMostClients(partitions, m.group.Size(ctx)) { // few need no question
 		m.producers.Preconnect(ctx, partitions)
 	}
 }
@@ -244,7 +244,7 @@ func (m *Module) hold(ctx context.Context) {
 // commitLoop has offsets committed that no write carries.
 func (m *Module) commitLoop(ctx context.Context) {
 	wait.Every(ctx, m.cfg.commitInterval, func() {
-		for _, p := range m.assigned.handles() {
+		for _, p := range m.assigned.Handles() {
 			if p.isOwned() {
 				p.commit.CommitSoon()
 			}
@@ -254,7 +254,7 @@ func (m *Module) commitLoop(ctx context.Context) {
 
 // shutDown gives everything up and leaves the group.
 func (m *Module) shutDown() error {
-	all := m.assigned.end()
+	all := m.assigned.End()
 	m.end()
 
 	bound, cancel := m.shutdownContext()
@@ -265,7 +265,7 @@ func (m *Module) shutDown() error {
 		flushErr = &UnflushedError{Partitions: cut, Err: context.Cause(bound)}
 	}
 
-	if err := m.group.leave(); err != nil {
+	if err := m.group.Leave(); err != nil {
 		m.cfg.logger.Warn("the group was not left in order; it goes on without this member after the session timeout",
 			"group", m.cfg.user.Group, "error", err)
 	}
@@ -332,14 +332,14 @@ func (m *Module) awaitHandlers() error {
 func (m *Module) Close(ctx context.Context) error {
 	m.stopCtx.CompareAndSwap(nil, &ctx)
 	m.stopOnce.Do(func() { close(m.stop) })
-	m.assigned.end() // first: Run asks with the lock
+	m.assigned.End() // first: Run asks with the lock
 	m.mu.Lock()
 	running := m.mu.handler != nil
 	m.mu.Unlock()
 	if running {
 		<-m.ended
 	}
-	m.group.close(ctx, m.readers.Close)
+	m.group.Close(ctx, m.readers.Close)
 	if running && m.flushErr != nil {
 		return m.flushErr
 	}

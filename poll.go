@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/errdefs"
+	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -20,7 +21,7 @@ import (
 type poller struct {
 	cfg      *config
 	client   *kgo.Client
-	assigned *assignments
+	assigned *group.Assignments[*Partition]
 	fail     func(error) // ends Run
 
 	mu        sync.Mutex
@@ -64,7 +65,7 @@ func (l *poller) begin(starting []*Partition) {
 	}
 	l.fetch(inputs)
 	for _, p := range starting { // one may have ended meanwhile
-		if next, _ := l.assigned.find(p.id); next != nil && next != p {
+		if next, _ := l.assigned.Find(p.id); next != nil && next != p {
 			for _, in := range next.inputs {
 				in.unlocate()
 			}
@@ -127,7 +128,7 @@ func (l *poller) dispatch(f kgo.FetchTopicPartition) {
 	if f.Err != nil && l.dispatchCommon(f) {
 		return
 	}
-	p, refused := l.assigned.find(f.Partition)
+	p, refused := l.assigned.Find(f.Partition)
 	var in *inputPartition
 	if p != nil {
 		in, _ = p.inputOf(&kgo.Record{Topic: f.Topic, Partition: f.Partition})
@@ -159,7 +160,7 @@ func (l *poller) dispatchCommon(f kgo.FetchTopicPartition) bool {
 	case session:
 		l.groupError(f.Err)
 	case f.Topic == "": // a request for a broker's partitions, whose size is over a limit
-		for _, p := range l.assigned.handles() {
+		for _, p := range l.assigned.Handles() {
 			for _, in := range p.inputs {
 				in.deliver(f)
 			}

@@ -49,9 +49,9 @@ func (m *Module) snapshotPartitions(owned []*Partition) (all []hanging.Partition
 // ends those of another that is still there.
 func (m *Module) newShared() *commit.Shared {
 	s := commit.NewShared(commit.Sharing(m.cfg.sharing), m.cfg.logger)
-	s.Name, s.Linger, s.Member, s.Knows, s.Inputs = newOwner(), m.cfg.linger, m.group.member, m.group.knowsAssignment, m.topics.All
+	s.Name, s.Linger, s.Member, s.Knows, s.Inputs = newOwner(), m.cfg.linger, m.group.Current, m.group.KnowsAssignment, m.topics.All
 	s.Init = func(ctx context.Context) (commit.SharedProducer, error) {
-		return m.producers.Reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.Name), producer.NoPartition, m.snapshotPartitions(m.assigned.handles()))
+		return m.producers.Reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.Name), producer.NoPartition, m.snapshotPartitions(m.assigned.Handles()))
 	}
 	return s
 }
@@ -60,7 +60,7 @@ func (m *Module) newShared() *commit.Shared {
 func (p *Partition) broker() commit.Broker {
 	m := p.m
 	return commit.Broker{
-		Member: m.group.member,
+		Member: m.group.Current,
 		Open:   p.open,
 		Carrier: commit.Carrier{
 			CommitOffsets: func(ctx context.Context, member wire.Member, of []wire.Commit) error {
@@ -96,8 +96,8 @@ func (p *Partition) broker() commit.Broker {
 		Latest:          func(ctx context.Context) (wire.Commit, error) { return p.input.topic.Committed.Latest(ctx, p.id) },
 		Fate:            m.recordStatus,
 		LoseIfOutage:    p.loseIfOutage,
-		RefreshAtEnd:    func() bool { return m.group.serverSide() && m.assigned.hasEnded() },
-		KnowsAssignment: func() bool { return m.group.knowsAssignment(m.group.member()) },
+		RefreshAtEnd:    func() bool { return m.group.ServerSide() && m.assigned.HasEnded() },
+		KnowsAssignment: func() bool { return m.group.KnowsAssignment(m.group.Current()) },
 		Doubtful:        func() bool { return p.producer().Doubtful() },
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -35,9 +36,9 @@ var errOutage = fmt.Errorf("%w: the group coordinator was unreachable; the parti
 // outageLoop gives up all partitions during a long outage. It returns when ctx ends.
 func (m *Module) outageLoop(ctx context.Context) {
 	wait.Every(ctx, time.Second, func() {
-		m.group.outageSince(time.Now()) // records an outage for writes that time out after it
-		if m.group.presumedLost() {
-			for _, p := range m.assigned.handles() {
+		m.group.OutageSince(time.Now()) // records an outage for writes that time out after it
+		if m.group.PresumedLost() {
+			for _, p := range m.assigned.Handles() {
 				p.lose()
 			}
 		}
@@ -46,7 +47,7 @@ func (m *Module) outageLoop(ctx context.Context) {
 
 // loseIfOutage ends the ownership if the group coordinator was unreachable after the given time.
 func (p *Partition) loseIfOutage(since time.Time) {
-	if p.m.group.outageSince(since) {
+	if p.m.group.OutageSince(since) {
 		p.lose()
 	}
 }
@@ -62,11 +63,11 @@ func (p *Partition) lose() {
 // if the partition is no longer assigned.
 func (m *Module) retakeAfterOutage(p *Partition) *Partition {
 	<-p.over
-	generation, began := m.group.member().Generation, time.Now()
+	generation, began := m.group.Current().Generation, time.Now()
 	// The first response may say that the member was removed. kgo has acted on that by the second.
 	for range 2 {
-		for since := time.Now(); !m.group.lines.heardSince(since); {
-			if !m.assigned.keeps(p) || !wait.Sleep(m.ending, 100*time.Millisecond) {
+		for since := time.Now(); !m.group.HeardSince(since); {
+			if !m.assigned.Keeps(p) || !wait.Sleep(m.ending, 100*time.Millisecond) {
 				return nil
 			}
 		}
@@ -92,21 +93,21 @@ func (m *Module) retake(p *Partition) *Partition {
 		return nil
 	}
 	<-p.over
-	count := m.assigned.fenced(p, m.group.member().Generation, p.served(), time.Now(), m.cfg.user.SessionTimeout)
+	count := m.assigned.Fenced(p, m.group.Current().Generation, p.served(), time.Now(), m.cfg.user.SessionTimeout)
 	// A coordinator may go on refusing for as long as it keeps a member that it does not hear.
-	patience := commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.serverSide()) + m.cfg.user.SessionTimeout
-	if count.times >= maxFences || time.Since(count.last) > patience {
-		if m.assigned.keeps(p) {
+	patience := commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()) + m.cfg.user.SessionTimeout
+	if count.Times >= group.MaxFences || time.Since(count.Last) > patience {
+		if m.assigned.Keeps(p) {
 			m.fail(fmt.Errorf("persistence: %v was fenced %d times under generation %d although it stays assigned: %w",
-				p, count.times, count.generation, why))
+				p, count.Times, count.Generation, why))
 		}
 		return nil
 	}
-	if !m.awaitTurn(p, count.generation, time.Now()) {
+	if !m.awaitTurn(p, count.Generation, time.Now()) {
 		return nil
 	}
 	return m.follow(p, func() {
-		p.log.Warn("the partition is still assigned here; taking it over anew", "generation", count.generation)
+		p.log.Warn("the partition is still assigned here; taking it over anew", "generation", count.Generation)
 		m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: why})
 	})
 }
@@ -114,7 +115,7 @@ func (m *Module) retake(p *Partition) *Partition {
 // follow makes the next handle of a partition; nil: it was revoked, lost or closed meanwhile.
 // tell is called before anybody can see the new one.
 func (m *Module) follow(p *Partition, tell func()) *Partition {
-	return m.assigned.follow(p, func(id int32) *Partition {
+	return m.assigned.Follow(p, func(id int32) *Partition {
 		tell()
 		next := m.newPartition(id)
 		for _, in := range next.inputs {
@@ -132,16 +133,16 @@ func (m *Module) follow(p *Partition, tell func()) *Partition {
 // joins again then; nothing goes wrong meanwhile.
 func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, 500*time.Millisecond) {
-		if !m.assigned.keeps(p) {
+		if !m.assigned.Keeps(p) {
 			return false
 		}
-		member := m.group.member()
-		known := commit.Joined(member) && m.group.knowsAssignment(member)
+		member := m.group.Current()
+		known := commit.Joined(member) && m.group.KnowsAssignment(member)
 		// A membership that was refused is over, unless the group still answers it. One with an
 		// instance id may be over too: the group gives it to the next process of that name
 		// without a new generation.
 		if member.Generation == fenced && (member.InstanceID != nil || errdefs.IsOwnershipQuestion(p.giveUpReason())) {
-			known = known && m.group.lines.heardSince(at)
+			known = known && m.group.HeardSince(at)
 		}
 		if known && m.isTurn(p, member.Generation, fenced) {
 			return true
@@ -204,7 +205,7 @@ func (m *Module) refuse(p *Partition, why error) (stays bool) {
 	p.log.Error("partition refused", "error", why)
 	p.kill(why)
 	<-p.over
-	return m.assigned.refuse(p, why)
+	return m.assigned.Refuse(p, why)
 }
 
 // refusedInterval is how often a refused partition is looked at again.
@@ -215,7 +216,7 @@ const refusedInterval = 5 * time.Second
 func (m *Module) awaitRefused(p *Partition, look func(context.Context) error) *Partition {
 	t := time.NewTicker(refusedInterval)
 	defer t.Stop()
-	for m.assigned.keeps(p) {
+	for m.assigned.Keeps(p) {
 		select {
 		case <-t.C:
 		case <-m.ending.Done():

@@ -57,7 +57,7 @@ func (p *Partition) takeOver() error {
 	if err = t.claim(facts, plan); err != nil {
 		return err
 	}
-	info := TakeoverInfo{Topic: p.Topic(), Partition: p.id, Generation: p.m.group.member().Generation,
+	info := TakeoverInfo{Topic: p.Topic(), Partition: p.id, Generation: p.m.group.Current().Generation,
 		Resume: p.Resume(), ResumeFrom: plan.from, HighWatermark: facts.snapshots.End, Took: time.Since(t.began)}
 	p.log.Info("partition taken over", "generation", info.Generation, "resume", info.Resume, "from", plan.from,
 		"snapshot_end", facts.snapshots.End, "took", info.Took)
@@ -88,7 +88,7 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 	if err != nil {
 		return facts, err
 	}
-	t.member = m.group.member()
+	t.member = m.group.Current()
 	err = t.rideOut(ctx, "fetching the committed offset", func() (err error) {
 		t.last, err = t.inherit(ctx)
 		return err
@@ -216,7 +216,7 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	cfg := commit.Config{
 		Topic: t.Topic(), Partition: t.id, Snapshots: m.topics.Snapshot.Name, SnapshotID: facts.snapshotID, Start: facts.snapshots.Start,
 		MaxWrites: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
-		Patience: m.cfg.txnTimeout, FenceWait: commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.serverSide()),
+		Patience: m.cfg.txnTimeout, FenceWait: commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()),
 		Linger: m.cfg.linger, Broker: t.broker(), Shared: m.shared, Queue: t.queue, Offsets: inputOffsets, Hooks: t.commitHooks(), Log: t.log,
 		Owner: newOwner(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Further: m.topics.All()[1:],
 		Inherited: t.last, Member: t.member, LogEnd: end, Rebuild: len(t.rebuild) > 0, Fatal: t.fenced,

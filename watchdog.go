@@ -121,7 +121,7 @@ func (m *Module) watchLoop(ctx context.Context) {
 		return
 	}
 	wait.Every(ctx, m.cfg.handlerTimeout/4, func() {
-		for _, p := range m.assigned.handles() {
+		for _, p := range m.assigned.Handles() {
 			if p.giveUpReason() == nil {
 				m.watch(p, p.signs(), time.Now())
 			}

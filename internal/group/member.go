@@ -1,7 +1,8 @@
-package persistence
+package group
 
 import (
 	"context"
+	"log/slog"
 	"maps"
 	"net"
 	"slices"
@@ -14,15 +15,38 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// membership is what the group knows a module by.
-type membership struct {
-	cfg        *config
-	client     *kgo.Client // the member
-	reader     *kgo.Client // asks what the member's own requests would wait for
-	assigned   *assignments
+// Config holds the module's options that concern its group membership.
+type Config struct {
+	User          kafkaopts.User
+	TxnTimeout    time.Duration
+	StallTimeout  time.Duration
+	RevokeTimeout time.Duration
+	Logger        *slog.Logger
+	Knows         func(generation int32) bool // reports whether the generation's assignment has arrived
+}
+
+// NewMember returns a member without a client. reader is a client that is not in the group.
+func NewMember(cfg Config, reader *kgo.Client) *Member {
+	return &Member{cfg: cfg, reader: reader, closed: make(chan struct{})}
+}
+
+// Open creates the member's client, which joins the group once it has topics to consume.
+func (g *Member) Open(opts []kgo.Opt) (err error) {
+	var ctx context.Context
+	ctx, g.hangUp = context.WithCancel(context.WithoutCancel(g.cfg.User.Context))
+	g.Client, err = kgo.NewClient(append(opts, kgo.WithContext(ctx), kgo.WithHooks(&g.lines))...)
+	return err
+}
+
+// Member is what the group knows a module by.
+type Member struct {
+	cfg        Config
+	Client     *kgo.Client        // the member
+	reader     *kgo.Client        // asks what the member's own requests would wait for
 	lines      connections        // the client's
 	hangUp     context.CancelFunc // ends the client's context
 	calledBack atomic.Int32       // callbacks of the user's own that run
@@ -31,48 +55,48 @@ type membership struct {
 	closed     chan struct{}
 }
 
-// member reads the consumer's live membership.
-func (g *membership) member() wire.Member {
-	id, generation := g.client.GroupMetadata()
-	return wire.Member{Group: g.cfg.user.Group, ID: id, InstanceID: g.cfg.user.InstanceID, Generation: generation}
+// Current reads the consumer's live membership.
+func (g *Member) Current() wire.Member {
+	id, generation := g.Client.GroupMetadata()
+	return wire.Member{Group: g.cfg.User.Group, ID: id, InstanceID: g.cfg.User.InstanceID, Generation: generation}
 }
 
-// knowsAssignment reports whether it is known what a membership has in its generation. Under KIP-848
+// KnowsAssignment reports whether it is known what a membership has in its generation. Under KIP-848
 // a new epoch comes with the assignment.
-func (g *membership) knowsAssignment(member wire.Member) bool {
-	return g.serverSide() || g.assigned.knows(member.Generation)
+func (g *Member) KnowsAssignment(member wire.Member) bool {
+	return g.ServerSide() || g.cfg.Knows(member.Generation)
 }
 
-// serverSide reports whether the brokers assign partitions (KIP-848). Where they cannot, or must not yet, kgo has the
+// ServerSide reports whether the brokers assign partitions (KIP-848). Where they cannot, or must not yet, kgo has the
 // members do it.
-func (g *membership) serverSide() bool { return g.cfg.user.ServerSide && !g.lines.joined.Load() }
+func (g *Member) ServerSide() bool { return g.cfg.User.ServerSide && !g.lines.joined.Load() }
 
-// outageSince reports whether the coordinator is unreachable, or was after the given time.
+// OutageSince reports whether the coordinator is unreachable, or was after the given time.
 // It counts only silence long enough to explain a write's timeout.
-func (g *membership) outageSince(since time.Time) bool {
-	heartbeats := commit.OwnershipWait(g.cfg.user.HeartbeatInterval, g.serverSide()) / 2
-	if g.lines.silence() > max(heartbeats, g.cfg.txnTimeout/2) {
+func (g *Member) OutageSince(since time.Time) bool {
+	heartbeats := commit.OwnershipWait(g.cfg.User.HeartbeatInterval, g.ServerSide()) / 2
+	if g.lines.silence() > max(heartbeats, g.cfg.TxnTimeout/2) {
 		g.lastOutage.Store(time.Now().UnixNano())
 	}
 	// A short TransactionTimeout expires before that. Then silence for most of the write counts.
-	most := g.cfg.txnTimeout * 3 / 4
+	most := g.cfg.TxnTimeout * 3 / 4
 	return g.lastOutage.Load() >= since.UnixNano() || min(time.Since(since), g.lines.silence()) > most
 }
 
 // minSilence exceeds the longest KIP-848 heartbeat interval that brokers allow by default.
 const minSilence = 20 * time.Second
 
-// presumedLost reports whether the coordinator has been unreachable for a session timeout, or for
+// PresumedLost reports whether the coordinator has been unreachable for a session timeout, or for
 // so long that takeovers and recoveries are about to time out.
-func (g *membership) presumedLost() bool {
-	limit := min(g.cfg.user.SessionTimeout, g.cfg.stallTimeout*3/4)
-	return !g.lines.joining.Load() && g.lines.silence() > max(limit, minSilence, 2*g.cfg.user.HeartbeatInterval)
+func (g *Member) PresumedLost() bool {
+	limit := min(g.cfg.User.SessionTimeout, g.cfg.StallTimeout*3/4)
+	return !g.lines.joining.Load() && g.lines.silence() > max(limit, minSilence, 2*g.cfg.User.HeartbeatInterval)
 }
 
-// size is how many members the group had a moment ago, dead ones among them; 0 if it does not tell.
-func (g *membership) size(ctx context.Context) int {
-	adm, name := kadm.NewClient(g.reader), g.cfg.user.Group
-	if g.serverSide() {
+// Size is how many members the group had a moment ago, dead ones among them; 0 if it does not tell.
+func (g *Member) Size(ctx context.Context) int {
+	adm, name := kadm.NewClient(g.reader), g.cfg.User.Group
+	if g.ServerSide() {
 		groups, _ := adm.DescribeConsumerGroups(ctx, name)
 		return len(groups[name].Members)
 	}
@@ -83,16 +107,16 @@ func (g *membership) size(ctx context.Context) int {
 // joinPatience is how long a member that leaves waits for the end of a rebalance.
 const joinPatience = 500 * time.Millisecond
 
-// leave leaves the group, and returns when nothing is to be heard of it any more. kgo first waits
+// Leave leaves the group, and returns when nothing is to be heard of it any more. kgo first waits
 // for an answer to JoinGroup, which a coordinator gives when all others have joined, too, or the session
 // of one that died is over. One that leaves it lets go at once. A static member does not leave: the
 // next process of its name has its place.
-func (g *membership) leave() error {
-	ctx, cancel := context.WithTimeout(context.Background(), g.cfg.revokeTimeout)
+func (g *Member) Leave() error {
+	ctx, cancel := context.WithTimeout(context.Background(), g.cfg.RevokeTimeout)
 	defer cancel()
 	left := make(chan error, 1)
-	go func() { left <- g.client.LeaveGroupContext(ctx) }()
-	if g.serverSide() { // which has no such request
+	go func() { left <- g.Client.LeaveGroupContext(ctx) }()
+	if g.ServerSide() { // which has no such request
 		return <-left
 	}
 	t := time.NewTicker(joinPatience)
@@ -105,7 +129,7 @@ func (g *membership) leave() error {
 		}
 	}
 	var err error
-	if member := g.member(); member.ID != "" && member.InstanceID == nil {
+	if member := g.Current(); member.ID != "" && member.InstanceID == nil {
 		err = wire.LeaveGroup(ctx, g.reader, member)
 	}
 	g.hangUp()
@@ -114,8 +138,8 @@ func (g *membership) leave() error {
 	return err
 }
 
-// callBack calls one of the user's own callbacks, if it is set.
-func (g *membership) callBack(ctx context.Context, own func(context.Context, *kgo.Client, map[string][]int32), cl *kgo.Client, partitions map[string][]int32) {
+// CallBack calls one of the user's own callbacks, if it is set.
+func (g *Member) CallBack(ctx context.Context, own func(context.Context, *kgo.Client, map[string][]int32), cl *kgo.Client, partitions map[string][]int32) {
 	if own == nil {
 		return
 	}
@@ -124,20 +148,20 @@ func (g *membership) callBack(ctx context.Context, own func(context.Context, *kg
 	own(ctx, cl, partitions)
 }
 
-// close closes the client, and then has the others closed. kgo waits for an answer to
+// Close closes the client, and then has the others closed. kgo waits for an answer to
 // its last request, also when its context has ended, which only keeps it from asking again. So
 // in the end its connections are cut. The request must not stay on its way: a static member's next
 // process has the same name in the group, and a JoinGroup of this one that arrives later would throw it
 // out.
-func (g *membership) close(ctx context.Context, others func()) {
+func (g *Member) Close(ctx context.Context, others func()) {
 	g.closing.Do(func() {
 		go func() {
 			defer close(g.closed)
-			g.client.Close()
+			g.Client.Close()
 			others()
 		}()
 	})
-	bound, cancel := context.WithTimeout(context.Background(), g.cfg.revokeTimeout)
+	bound, cancel := context.WithTimeout(context.Background(), g.cfg.RevokeTimeout)
 	defer cancel()
 	// Closing what answers takes no time to speak of, so it has a moment even if
 	// ctx has ended.
@@ -147,7 +171,7 @@ func (g *membership) close(ctx context.Context, others func()) {
 		return
 	case <-bound.Done():
 	}
-	g.cfg.logger.Warn("the group does not answer this member's last request, which is given up; nothing is owned any more", "group", g.cfg.user.Group)
+	g.cfg.Logger.Warn("the group does not answer this member's last request, which is given up; nothing is owned any more", "group", g.cfg.User.Group)
 	g.hangUp()
 	g.lines.cut()
 	<-g.closed
@@ -222,8 +246,8 @@ func (c *connections) silence() time.Duration {
 	return time.Since(time.Unix(0, last))
 }
 
-// heardSince reports whether the group has answered after a time.
-func (c *connections) heardSince(at time.Time) bool { return c.heard.Load() > at.UnixNano() }
+// HeardSince reports whether the group has answered after a time.
+func (g *Member) HeardSince(at time.Time) bool { return g.lines.heard.Load() > at.UnixNano() }
 
 func (c *connections) cut() {
 	c.mu.Lock()

@@ -1,0 +1,113 @@
+package group
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/kafkaopts"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+type testHandle struct{ id int32 }
+
+func (h *testHandle) ID() int32 { return h.id }
+
+func handle(id int32) *testHandle { return &testHandle{id: id} }
+
+func TestAHandleIsFollowedOnlyWhileItsPartitionStays(t *testing.T) {
+	refusal := errors.New("it is")
+	for name, c := range map[string]struct {
+		then    func(a *Assignments[*testHandle], p *testHandle)
+		follows bool
+	}{
+		"assigned":                  {func(*Assignments[*testHandle], *testHandle) {}, true},
+		"refused":                   {func(a *Assignments[*testHandle], p *testHandle) { a.Refuse(p, refusal) }, true},
+		"another one is taken away": {func(a *Assignments[*testHandle], _ *testHandle) { a.TakeAway([]int32{1}) }, true},
+		"taken away":                {func(a *Assignments[*testHandle], _ *testHandle) { a.TakeAway([]int32{0}) }, false},
+		"over":                      {func(a *Assignments[*testHandle], p *testHandle) { a.Forget(p) }, false},
+		"ending":                    {func(a *Assignments[*testHandle], _ *testHandle) { a.End() }, false},
+		"followed already":          {func(a *Assignments[*testHandle], p *testHandle) { a.Follow(p, handle) }, false},
+		"refused and taken away": {func(a *Assignments[*testHandle], p *testHandle) {
+			a.Refuse(p, refusal)
+			a.TakeAway([]int32{0})
+		}, false},
+		"assigned anew": {func(a *Assignments[*testHandle], _ *testHandle) {
+			a.TakeAway([]int32{0})
+			a.Assign(2, []int32{0}, handle)
+		}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			a := NewAssignments[*testHandle]()
+			p := a.Assign(1, []int32{0, 1}, handle)[0]
+			c.then(a, p)
+			require.Equal(t, c.follows, a.Keeps(p))
+			next := a.Follow(p, handle)
+			require.Equal(t, c.follows, next != nil)
+			if c.follows {
+				found, err := a.Find(0)
+				require.NoError(t, err)
+				require.Same(t, next, found)
+				require.False(t, a.Forget(p), "it is another's partition now")
+				require.Same(t, next, a.Handles()[0])
+			}
+		})
+	}
+}
+
+func TestARefusedPartitionIsSeenAndNotGivenUp(t *testing.T) {
+	why := errors.New("it is")
+	a := NewAssignments[*testHandle]()
+	fresh := a.Assign(1, []int32{0, 1}, handle)
+	require.True(t, a.Refuse(fresh[0], why))
+	_, err := a.Find(0)
+	require.ErrorIs(t, err, why)
+	require.Equal(t, fresh[1:], a.Handles())
+	require.Equal(t, fresh[1:], a.TakeAway([]int32{0, 1}), "its handle is over already")
+	p, err := a.Find(0)
+	require.NoError(t, err, "it is another member's")
+	require.Nil(t, p)
+	require.False(t, a.Refuse(fresh[1], why), "it is being taken away")
+}
+
+func TestAnEndingMemberGetsNoHandles(t *testing.T) {
+	a := NewAssignments[*testHandle]()
+	fresh := a.Assign(1, []int32{2, 0}, handle)
+	require.Equal(t, []*testHandle{fresh[1], fresh[0]}, a.End())
+	require.Empty(t, a.Assign(2, []int32{3}, handle))
+	require.True(t, a.Knows(2))
+	require.False(t, a.Knows(1))
+}
+
+func TestFencesInARowAreCounted(t *testing.T) {
+	const session = 10 * time.Second
+	a, at := NewAssignments[*testHandle](), time.Unix(0, 0)
+	p := a.Assign(1, []int32{0}, handle)[0]
+	count := func(after time.Duration, generation int32, served bool) int {
+		at = at.Add(after)
+		return a.Fenced(p, generation, served, at, session).Times
+	}
+	require.Equal(t, 1, count(0, 1, false), "in its first takeover")
+	require.Equal(t, 1, count(time.Second, 1, false), "and in the next, which belongs to it")
+	require.Equal(t, 2, count(time.Second, 1, true))
+	require.Equal(t, 3, count(session, 1, true))
+	require.Equal(t, 1, count(session+1, 1, true), "it has served for long")
+	require.Equal(t, 2, count(time.Second, 1, true))
+	require.Equal(t, 1, count(time.Second, 2, true), "in another generation")
+}
+
+// Brokers that assign partitions tell of a generation together with what is in it. Those that know the request may not
+// take it yet, as in the middle of an upgrade: then the member joins as in the classic protocol, and hears that later.
+func TestAMemberThatHadToJoinWaitsForItsAssignment(t *testing.T) {
+	a := NewAssignments[*testHandle]()
+	g := NewMember(Config{User: kafkaopts.User{ServerSide: true}, Knows: a.Knows}, nil)
+	require.True(t, g.KnowsAssignment(wire.Member{Generation: 1}))
+	g.lines.OnBrokerE2E(kgo.BrokerMetadata{}, kmsg.JoinGroup.Int16(), kgo.BrokerE2E{})
+	require.False(t, g.KnowsAssignment(wire.Member{Generation: 1}))
+	a.Assign(1, nil, nil)
+	require.True(t, g.KnowsAssignment(wire.Member{Generation: 1}))
+}
