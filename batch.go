@@ -128,7 +128,7 @@ func (p *Partition) through(b Batch) ([]offsets.Position, error) {
 	if b.Through == nil && len(b.FurtherThrough) == 0 {
 		return nil, nil
 	}
-	all := make([]offsets.Position, len(p.inputs))
+	all := make([]offsets.Position, len(p.inputs.All))
 	for i := range all {
 		all[i].Offset = offsets.NoPosition
 	}
@@ -136,11 +136,11 @@ func (p *Partition) through(b Batch) ([]offsets.Position, error) {
 		if r == nil {
 			continue
 		}
-		in, err := p.inputOf(r)
+		in, err := p.inputs.InputOf(r)
 		if err != nil {
 			return nil, fmt.Errorf("the batch's Through: %w", err)
 		}
-		of := slices.Index(p.inputs, in)
+		of := slices.Index(p.inputs.All, in)
 		if at := offsets.After(r); at.Offset > all[of].Offset {
 			all[of] = at
 		}

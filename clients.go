@@ -6,6 +6,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/copartition"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -32,7 +33,7 @@ func (m *Module) consumerOptions() []kgo.Opt {
 		kgo.OnPartitionsRevoked(m.onRevoked),
 		kgo.OnPartitionsLost(m.onLost),
 		kgo.AdjustFetchOffsetsFn(m.onOffsetsFetched),
-		kgo.WithHooks(unreachable{m}),
+		kgo.WithHooks(m.poller),
 	}, m.cfg.balancers(func() { go m.group.Client.ForceRebalance() }))
 }
 
@@ -106,4 +107,23 @@ func (c *config) producerOptions(transactionVersion int16) []kgo.Opt {
 func (c *config) topics() *topics.Config {
 	return &topics.Config{User: c.user, SnapshotTopic: c.snapshotTopic, Stateless: c.stateless, Create: c.create, Replication: c.replication,
 		TopicConfigs: c.topicConfigs, StallTimeout: c.stallTimeout, TxnTimeout: c.txnTimeout, Logger: c.logger, NewReader: newReading}
+}
+
+// newPoller returns a poller without a client, because the client needs it as a hook.
+func (m *Module) newPoller() *consumer.Poller {
+	return &consumer.Poller{Group: m.cfg.user.Group, Log: m.cfg.logger, Fail: m.fail,
+		Find: func(id int32) (*consumer.Inputs, error) {
+			p, refused := m.assigned.Find(id)
+			if p == nil {
+				return nil, refused
+			}
+			return p.inputs, nil
+		},
+		All: func() (all []*consumer.Inputs) {
+			for _, p := range m.assigned.Handles() {
+				all = append(all, p.inputs)
+			}
+			return all
+		},
+	}
 }

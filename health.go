@@ -135,9 +135,9 @@ func (p *Partition) health() PartitionHealth {
 		h.Err = e
 	}
 	blocked := p.blockingTransaction()
-	interrupted := errors.Join(p.mergeStall(), blocked)
-	for _, in := range p.inputs {
-		interrupted = errors.Join(interrupted, in.interrupted())
+	interrupted := errors.Join(p.inputs.MergeStall(), blocked)
+	for _, in := range p.inputs.All {
+		interrupted = errors.Join(interrupted, in.Interrupted())
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -197,4 +197,39 @@ func (h Health) Alive() error {
 		}
 	}
 	return nil
+}
+
+// MergeHealth is the state of the timestamp merge of a partition with several inputs.
+type MergeHealth struct {
+	Waits       []MergeWaitInfo // the inputs that Poll is waiting for; short waits are normal
+	Expired     int64           // how often MergeWait has expired during this ownership
+	LastExpired *MergeWaitInfo  // the latest of those waits, or nil
+}
+
+// MergeWaitInfo describes an input partition that holds up the events of the other inputs.
+type MergeWaitInfo struct {
+	Topic     string
+	Partition int32
+	// Reason is "log end" until the leader has reported where the log ends, "fetch" while records below that end are
+	// being fetched, and "open transaction" while a transaction blocks them. MergeWait limits only the last.
+	Reason   string
+	Position int64 // the next offset to read
+	End      int64 // the offset to reach; -1 if it is not known yet
+	Waited   time.Duration
+}
+
+// mergeHealth returns nil for a partition with one input.
+func (p *Partition) mergeHealth() *MergeHealth {
+	if len(p.inputs.All) == 1 {
+		return nil
+	}
+	waits, expired, last := p.inputs.MergeStatus()
+	h := &MergeHealth{Expired: expired}
+	for _, w := range waits {
+		h.Waits = append(h.Waits, MergeWaitInfo(w))
+	}
+	if expired > 0 {
+		h.LastExpired = new(MergeWaitInfo(last))
+	}
+	return h
 }

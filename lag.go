@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -36,9 +37,9 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 	var faults []error
 	var mu sync.Mutex
 	var asking sync.WaitGroup
-	ask := func(in *inputPartition, owned bool) {
+	ask := func(in *consumer.InputPartition, owned bool) {
 		asking.Go(func() {
-			l, err := in.lag(ctx, owned)
+			l, err := lagOf(ctx, in, owned)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
@@ -51,15 +52,15 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 	handled := make(map[int32]bool)
 	m.assigned.Each(func(a *group.Assignment[*Partition]) {
 		handled[a.Handle.id] = true
-		for _, in := range a.Handle.inputs {
+		for _, in := range a.Handle.inputs.All {
 			ask(in, a.Handle.isOwned())
 		}
 	})
 	inputs := m.topics.Inputs()
-	for _, id := range m.here.waiting(len(inputs)) { // until another input's is assigned here, too
+	for _, id := range m.here.Waiting(len(inputs)) { // until another input's is assigned here, too
 		for _, topic := range inputs {
-			if !handled[id] && m.here.has(topic.Name, id) {
-				ask(newInputPartition(topic, id, nil, nil), false)
+			if !handled[id] && m.here.Has(topic.Name, id) {
+				ask(consumer.NewInputPartition(topic, id, nil, nil), false)
 			}
 		}
 	}
@@ -70,19 +71,19 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 	return all, errors.Join(faults...)
 }
 
-func (in *inputPartition) lag(ctx context.Context, owned bool) (Lag, error) {
-	done := in.offsets.Committable().Offset // first: it may be at the end
+func lagOf(ctx context.Context, in *consumer.InputPartition, owned bool) (Lag, error) {
+	done := in.Offsets.Committable().Offset // first: it may be at the end
 	if !owned {
-		last, err := in.topic.Committed.Latest(ctx, in.id)
+		last, err := in.Topic.Committed.Latest(ctx, in.ID)
 		if err != nil {
 			return Lag{}, err
 		}
 		done = last.Offset
 	}
-	b, err := wire.ReadBounds(ctx, in.topic.List, in.topic.Name, in.id)
+	b, err := wire.ReadBounds(ctx, in.Topic.List, in.Topic.Name, in.ID)
 	if err != nil {
 		return Lag{}, err
 	}
 	end := max(b.End, b.Stable) // which are asked for at the same time, while the log grows
-	return Lag{Topic: in.topic.Name, Partition: in.id, Start: b.Start, Done: done, Stable: b.Stable, End: end}, nil
+	return Lag{Topic: in.Topic.Name, Partition: in.ID, Start: b.Start, Done: done, Stable: b.Stable, End: end}, nil
 }

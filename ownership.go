@@ -34,7 +34,7 @@ import (
 const settleWait = time.Second
 
 func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[string][]int32) {
-	ids := m.here.add(m.topics.Inputs(), assigned)
+	ids := m.here.Add(m.topics.Inputs(), assigned)
 	// kgo calls this once for each generation, even if nothing is new.
 	fresh := m.assigned.Assign(m.group.Current().Generation, ids, func(id int32) *Partition {
 		m.handlers.Add(1)
@@ -45,7 +45,7 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	}
 	m.shared.Expect(len(fresh))
 	for _, p := range fresh {
-		m.here.located(p) // inputs that were assigned before
+		m.here.Located(p.inputs) // inputs that were assigned before
 		go m.own(p)
 	}
 	waiting, lacking := m.incomplete()
@@ -74,7 +74,7 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 // do not have.
 func (m *Module) incomplete() (waiting, lacking []int32) {
 	known, _ := m.topics.Partitions()
-	for _, id := range m.here.waiting(len(m.topics.Inputs())) {
+	for _, id := range m.here.Waiting(len(m.topics.Inputs())) {
 		if int(id) < known {
 			waiting = append(waiting, id)
 		} else {
@@ -93,7 +93,7 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 	for _, id := range waiting {
 		var missing []string
 		for _, in := range m.topics.Inputs() {
-			if !m.here.has(in.Name, id) {
+			if !m.here.Has(in.Name, id) {
 				missing = append(missing, in.Name)
 			}
 		}
@@ -107,9 +107,9 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 
 // onOffsetsFetched sees where kgo would start to consume.
 func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
-	m.here.locate(m.topics.Inputs(), fetched)
+	m.here.Locate(m.topics.Inputs(), fetched)
 	for _, p := range m.assigned.Handles() {
-		m.here.located(p)
+		m.here.Located(p.inputs)
 	}
 	return fetched, nil
 }
@@ -137,7 +137,7 @@ func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]i
 // inputs may stay: they are paused until the next ownership.
 func (m *Module) takeAway(cl *kgo.Client, gone map[string][]int32) []*Partition {
 	inputs := m.topics.Inputs()
-	broken := m.here.remove(inputs, gone)
+	broken := m.here.Remove(inputs, gone)
 	if len(inputs) > 1 && len(broken) > 0 {
 		stay := make(map[string][]int32, len(inputs))
 		for _, in := range inputs {
@@ -265,9 +265,9 @@ func (p *Partition) unflushed() (u Unflushed, left bool) {
 	default:
 		u.HandlerRunning = true
 	}
-	for _, in := range p.inputs {
-		if in.offsets.Dirty() && u.Committable == offsets.NoPosition {
-			u.Topic, u.Committable = in.topic.Name, in.offsets.Committable().Offset
+	for _, in := range p.inputs.All {
+		if in.Offsets.Dirty() && u.Committable == offsets.NoPosition {
+			u.Topic, u.Committable = in.Topic.Name, in.Offsets.Committable().Offset
 		}
 	}
 	return u, u.HandlerRunning || u.Writes > 0 || u.Committable != offsets.NoPosition

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/producer"
 )
@@ -27,17 +28,13 @@ type Partition struct {
 	id  int32
 	log *slog.Logger
 
-	input  *inputPartition   // of the first input
-	inputs []*inputPartition // of all, that one first
-	merge  merge
-	wake   chan struct{} // there is something to take
+	inputs *consumer.Inputs
 	queue  *commit.Queue
 	commit *commit.GroupCommit
 
 	recovery atomic.Pointer[RecoveryInfo] // the present or last one
 	moved    atomic.Int64                 // when the handler last made progress, in nanoseconds
 	writes   atomic.Int32                 // that the handler waits for
-	merging  atomic.Bool                  // Poll waits for another input
 	stuck    atomic.Pointer[HandlerStuckError]
 	beside   atomic.Pointer[beside]
 	found    piece    // of work beside Poll, the last one that stood still; the watchdog's own
@@ -90,21 +87,20 @@ func (m *Module) newPartition(id int32) *Partition {
 		handlerDone:    make(chan struct{}),
 		loopDone:       make(chan struct{}),
 		over:           make(chan struct{}),
-		wake:           make(chan struct{}, 1),
 	}
-	for _, topic := range m.topics.Inputs() {
-		p.inputs = append(p.inputs, newInputPartition(topic, id, m.cfg.logger.With("topic", topic.Name, "partition", id), p.wake))
-	}
-	p.input = p.inputs[0]
 	p.ctx, p.cancel = context.WithCancelCause(context.Background())
 	p.takeoverCtx, p.abandon = context.WithCancelCause(p.ctx)
 	p.handlerCtx, p.stopHandler = context.WithCancelCause(p.ctx)
+	p.inputs = consumer.NewInputs(p.takeoverCtx, m.topics.Inputs(), id, consumer.Config{
+		Logger: m.cfg.logger, MergeWait: m.cfg.mergeWait, TieOrder: m.cfg.tieOrder, ReleaseReason: p.giveUpReason, OnProgress: p.moves,
+		OnMergeExpiry: func(w consumer.MergeWaitInfo) { m.cfg.trace.MergeWaitExpired(MergeWaitInfo(w)) },
+	})
 	return p
 }
 
 // Topic returns the input topic; of several, the one that the states count their events by: see
 // Snapshot.SourceOffset.
-func (p *Partition) Topic() string { return p.input.topic.Name }
+func (p *Partition) Topic() string { return p.inputs.Primary.Topic.Name }
 
 // Input is one of a partition's inputs.
 type Input struct {
@@ -114,25 +110,15 @@ type Input struct {
 
 // Inputs returns all inputs, that of Topic first.
 func (p *Partition) Inputs() []Input {
-	all := make([]Input, len(p.inputs))
-	for i, in := range p.inputs {
-		all[i] = Input{in.topic.Name, in.resume().Offset}
+	all := make([]Input, len(p.inputs.All))
+	for i, in := range p.inputs.All {
+		all[i] = Input{in.Topic.Name, in.Resume().Offset}
 	}
 	return all
 }
 
-// inputOf finds the input that a record is of.
-func (p *Partition) inputOf(r *kgo.Record) (*inputPartition, error) {
-	for _, in := range p.inputs {
-		if in.topic.Name == r.Topic && in.id == r.Partition {
-			return in, nil
-		}
-	}
-	return nil, fmt.Errorf("record of partition %d of %s given to %v", r.Partition, r.Topic, p)
-}
-
 // String names the topic and the partition.
-func (p *Partition) String() string { return p.input.String() }
+func (p *Partition) String() string { return p.inputs.Primary.String() }
 
 // ID returns the partition number, of the input and the snapshot topic alike.
 func (p *Partition) ID() int32 { return p.id }
@@ -146,7 +132,7 @@ func (p *Partition) Logger() *slog.Logger { return p.log }
 func (p *Partition) Revoked() <-chan struct{} { return p.takeoverCtx.Done() }
 
 // Resume returns the input offset that this ownership resumed from, in Topic.
-func (p *Partition) Resume() int64 { return p.input.resume().Offset }
+func (p *Partition) Resume() int64 { return p.inputs.Primary.Resume().Offset }
 
 // Write commits snapshots, all in one transaction together with the current
 // offset advance. It blocks until the transaction has committed, and then
@@ -214,14 +200,14 @@ func (p *Partition) writeError(err error) error {
 // it never goes back, so that an earlier record changes nothing. After the
 // ownership is over it returns why, and has no effect.
 func (p *Partition) Advance(r *kgo.Record) error {
-	in, err := p.inputOf(r)
+	in, err := p.inputs.InputOf(r)
 	if err != nil {
 		return fmt.Errorf("persistence: Advance: %w", err)
 	}
 	if err := p.open(); err != nil {
 		return err
 	}
-	in.offsets.Advance(offsets.After(r))
+	in.Offsets.Advance(offsets.After(r))
 	p.moves()
 	return nil
 }
@@ -231,11 +217,11 @@ func (p *Partition) Advance(r *kgo.Record) error {
 // commit of an offset past r, so call it before Advance or Apply. Stream time never goes back. The
 // call does not block, and fails only for a record of another partition.
 func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
-	in, err := p.inputOf(r)
+	in, err := p.inputs.InputOf(r)
 	if err != nil {
 		return fmt.Errorf("persistence: SetStreamTime: %w", err)
 	}
-	in.offsets.StreamTime.Raise(r.Offset+1, t.UnixMilli())
+	in.Offsets.StreamTime.Raise(r.Offset+1, t.UnixMilli())
 	return nil
 }
 
@@ -244,8 +230,8 @@ func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
 // snapshots if the last commit had none. It is zero if no time is known, after a Rebuild, and for a
 // topic that is not an input. It does not block.
 func (p *Partition) StreamTime(topic string) time.Time {
-	if in, err := p.inputOf(&kgo.Record{Topic: topic, Partition: p.id}); err == nil {
-		if millis := in.offsets.StreamTime.At(in.offsets.Committable().Offset); millis > 0 {
+	if in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id}); err == nil {
+		if millis := in.Offsets.StreamTime.At(in.Offsets.Committable().Offset); millis > 0 {
 			return time.UnixMilli(millis)
 		}
 	}
@@ -267,25 +253,11 @@ func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
 		p.mu.Lock()
 		p.mu.polled = true
 		p.mu.Unlock()
-		p.m.poller.start(p)
+		p.m.poller.Start(p.inputs)
 	})
-	for {
-		if err := p.giveUpReason(); err != nil {
-			return nil, err
-		}
-		records, err := p.take(ctx)
-		p.moves()
-		if len(records) > 0 || err != nil {
-			p.m.placement.monitor.ObserveRecords(records)
-			return records, err
-		}
-		select {
-		case <-p.wake:
-		case <-p.takeoverCtx.Done():
-		case <-ctx.Done():
-			return nil, context.Cause(ctx)
-		}
-	}
+	records, err := p.inputs.Poll(ctx)
+	p.m.placement.monitor.ObserveRecords(records)
+	return records, err
 }
 
 // open is nil while the ownership may write, and why not otherwise.
@@ -369,8 +341,8 @@ func (p *Partition) kill(why error) {
 	if !looping {
 		close(p.loopDone)
 	}
-	for _, in := range p.inputs {
-		in.drop()
+	for _, in := range p.inputs.All {
+		in.Drop()
 	}
 	go func() {
 		<-p.loopDone

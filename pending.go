@@ -10,6 +10,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -49,8 +50,8 @@ func withPendingOffset(ctx context.Context, partitions []*Partition) []*Partitio
 	var lookups sync.WaitGroup
 	for i, p := range partitions {
 		lookups.Go(func() {
-			if !p.served() && slices.ContainsFunc(p.inputs, func(in *inputPartition) bool {
-				_, err := in.topic.Committed.Get(ctx, p.id)
+			if !p.served() && slices.ContainsFunc(p.inputs.All, func(in *consumer.InputPartition) bool {
+				_, err := in.Topic.Committed.Get(ctx, p.id)
 				return errors.Is(err, kerr.UnstableOffsetCommit)
 			}) {
 				pending[i] = p

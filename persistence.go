@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/memwatch"
 	"github.com/kafkafence/persistence/internal/producer"
@@ -66,8 +67,8 @@ type Module struct {
 	placement  *Placement
 	group      *group.Member
 	assigned   *group.Assignments[*Partition]
-	here       copartitions
-	poller     *poller
+	here       consumer.Copartitions
+	poller     *consumer.Poller
 	producers  *producer.Factory
 	shared     *commit.Shared
 	reader     *kgo.Client // everything else but consuming and producing
@@ -117,6 +118,7 @@ func New(opts ...Option) (*Module, error) {
 		return nil, fmt.Errorf("persistence: the configuration cannot be used:\nKafka: %w", err)
 	}
 	m.ending, m.end = context.WithCancel(m.reader.Context())
+	m.poller = m.newPoller()
 	m.group = group.NewMember(group.Config{User: cfg.user, TxnTimeout: cfg.txnTimeout, StallTimeout: cfg.stallTimeout, RevokeTimeout: cfg.revokeTimeout,
 		Logger: cfg.logger, Knows: m.assigned.Knows}, m.reader)
 	if err = m.group.Open(m.consumerOptions()); err != nil {
@@ -127,7 +129,7 @@ func New(opts ...Option) (*Module, error) {
 	m.topics = topics.NewSet(m.cfg.topics(), m.group.Client, m.reader)
 	m.placement = newPlacement(&m.cfg, m.topics)
 	m.warnIfUnreachable()
-	m.poller = &poller{cfg: &m.cfg, client: m.group.Client, assigned: m.assigned, fail: m.fail}
+	m.poller.Client = m.group.Client
 	m.producers = newProducers(&m.cfg, m.topics)
 	m.shared = m.newShared()
 	return m, nil
@@ -201,8 +203,8 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	}
 
 	var loops sync.WaitGroup
-	loops.Go(func() { m.poller.run(work) })
-	loops.Go(func() { m.poller.nudge(work) })
+	loops.Go(func() { m.poller.Run(work) })
+	loops.Go(func() { m.poller.Nudge(work) })
 	loops.Go(func() { m.commitLoop(work) })
 	loops.Go(func() { m.watchLoop(work) })
 	loops.Go(func() { memwatch.Run(work, m.cfg.logger) })

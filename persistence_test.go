@@ -1,10 +1,16 @@
 package persistence
 
 import (
+	"context"
+	"testing"
+
+	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/group"
+	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/topics"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // offline is a module without Kafka.
@@ -13,6 +19,26 @@ func offline(cfg config, inputs ...string) *Module {
 	m := &Module{cfg: cfg, assigned: group.NewAssignments[*Partition]()}
 	m.group = &group.Member{Client: new(kgo.Client)}
 	m.topics = topics.NewSet(m.cfg.topics(), m.group.Client, nil)
-	m.poller = &poller{cfg: &m.cfg, client: m.group.Client, assigned: m.assigned, fail: m.fail}
 	return m
+}
+
+// Stable offset and end are asked for side by side, while events come in.
+func TestNothingIsOpenWhereThereAreNoTransactions(t *testing.T) {
+	cfg := defaults()
+	cfg.snapshotTopic = "state"
+	in := offline(cfg, "in").newPartition(0).inputs.Primary
+	in.Offsets.Start(offsets.Position{Offset: 5})
+	in.Topic.List = func(_ context.Context, _ string, _ int32, at int64, committed bool) (int64, int32, error) {
+		switch {
+		case at == wire.LogStart:
+			return 0, 0, nil
+		case committed:
+			return 12, 0, nil
+		}
+		return 10, 0, nil
+	}
+	l, err := lagOf(context.Background(), in, true)
+	require.NoError(t, err)
+	require.Zero(t, l.Open())
+	require.EqualValues(t, 7, l.Behind())
 }

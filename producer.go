@@ -66,7 +66,7 @@ func (p *Partition) broker() commit.Broker {
 			CommitOffsets: func(ctx context.Context, member wire.Member, of []wire.Commit) error {
 				all := make([]wire.Offsets, len(of))
 				for i, at := range of {
-					all[i] = wire.Offsets{Topic: p.inputs[i].topic.Topic, Of: map[int32]wire.Commit{p.id: at}}
+					all[i] = wire.Offsets{Topic: p.inputs.All[i].Topic.Topic, Of: map[int32]wire.Commit{p.id: at}}
 				}
 				return p.producer().CommitOffsets(ctx, member, all)
 			},
@@ -92,8 +92,10 @@ func (p *Partition) broker() commit.Broker {
 			p.log.Info("producer replaced", "reason", why, "took", time.Since(began))
 			return nil
 		},
-		LastCommit:      func(ctx context.Context) (wire.Commit, error) { return p.input.topic.Committed.Get(ctx, p.id) },
-		Latest:          func(ctx context.Context) (wire.Commit, error) { return p.input.topic.Committed.Latest(ctx, p.id) },
+		LastCommit: func(ctx context.Context) (wire.Commit, error) { return p.inputs.Primary.Topic.Committed.Get(ctx, p.id) },
+		Latest: func(ctx context.Context) (wire.Commit, error) {
+			return p.inputs.Primary.Topic.Committed.Latest(ctx, p.id)
+		},
 		Fate:            m.recordStatus,
 		LoseIfOutage:    p.loseIfOutage,
 		RefreshAtEnd:    func() bool { return m.group.ServerSide() && m.assigned.HasEnded() },

@@ -118,8 +118,8 @@ func (m *Module) follow(p *Partition, tell func()) *Partition {
 	return m.assigned.Follow(p, func(id int32) *Partition {
 		tell()
 		next := m.newPartition(id)
-		for _, in := range next.inputs {
-			in.locate(offsets.NoPosition) // kgo's own fetch is long over, and its position is past what is committed
+		for _, in := range next.inputs.All {
+			in.Locate(offsets.NoPosition) // kgo's own fetch is long over, and its position is past what is committed
 		}
 		return next
 	})
@@ -156,7 +156,7 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
 	ctx, cancel := context.WithTimeout(m.ending, wire.LookTimeout)
 	defer cancel()
-	last, err := p.input.topic.Committed.Latest(ctx, p.id)
+	last, err := p.inputs.Primary.Topic.Committed.Latest(ctx, p.id)
 	if err != nil {
 		return false
 	}

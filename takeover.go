@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
@@ -113,7 +114,7 @@ const partingWait = 250 * time.Millisecond
 
 // inherit fetches what was committed, once nobody before this owner can commit any more.
 func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
-	committed := t.input.topic.Committed
+	committed := t.inputs.Primary.Topic.Committed
 	bounded, cancel := context.WithTimeout(ctx, partingWait)
 	last, err := committed.Stable(bounded, t.id)
 	cancel()
@@ -203,11 +204,11 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	defer cancel()
 	var inputOffsets commit.Trackers
 	for i, facts := range facts.inputs() {
-		if err := t.beginAt(ctx, t.inputs[i], plan.resume[i], facts.inputLog); err != nil {
+		if err := t.beginAt(ctx, t.inputs.All[i], plan.resume[i], facts.inputLog); err != nil {
 			return err
 		}
-		t.inputs[i].offsets.StreamTime.Raise(0, plan.streamTimes[i])
-		inputOffsets = append(inputOffsets, &t.inputs[i].offsets)
+		t.inputs.All[i].Offsets.StreamTime.Raise(0, plan.streamTimes[i])
+		inputOffsets = append(inputOffsets, &t.inputs.All[i].Offsets)
 	}
 	end := facts.snapshots.End
 	if m.cfg.stateless {
@@ -236,7 +237,7 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 func newOwner() string { return strconv.FormatUint(rand.Uint64(), 36) }
 
 // beginAt has an input begin where the plan says, or else the start policy.
-func (t *takeover) beginAt(ctx context.Context, in *inputPartition, resume offsets.Position, log wire.Span) error {
+func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, resume offsets.Position, log wire.Span) error {
 	if resume.Offset < 0 {
 		err := t.rideOut(ctx, "resolving the start offset", func() error {
 			at, err := t.startOffset(ctx, in, log)
@@ -249,17 +250,17 @@ func (t *takeover) beginAt(ctx context.Context, in *inputPartition, resume offse
 	}
 	// kgo must have its own fetch behind it before it can be moved.
 	select {
-	case <-in.located:
+	case <-in.Located:
 	case <-ctx.Done():
 		return fmt.Errorf("persistence: taking over %v: the client has not fetched the committed offset of %v: %w", t, in, context.Cause(ctx))
 	}
-	in.begin(resume, log)
+	in.Begin(resume, log)
 	return nil
 }
 
 // startOffset resolves the user's start policy to a number that the log has. As with kgo, that is the nearest one to
 // an exact offset.
-func (t *takeover) startOffset(ctx context.Context, in *inputPartition, log wire.Span) (int64, error) {
+func (t *takeover) startOffset(ctx context.Context, in *consumer.InputPartition, log wire.Span) (int64, error) {
 	policy := t.m.cfg.user.Start
 	switch {
 	case policy.Exact >= 0:
@@ -267,7 +268,7 @@ func (t *takeover) startOffset(ctx context.Context, in *inputPartition, log wire
 	case policy.Timestamp == wire.LogStart:
 		return log.Start, nil
 	}
-	return in.topic.At(ctx, in.id, policy.Timestamp)
+	return in.Topic.At(ctx, in.ID, policy.Timestamp)
 }
 
 // wipe deletes the snapshots of a partition that is to be rebuilt, in transactions that are small
@@ -323,15 +324,15 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) e
 	timeout := p.m.cfg.stallTimeout
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("all snapshots are read, but where the input ends was not told within %v (RecoveryStallTimeout)", timeout))
 	defer cancel()
-	for i, in := range p.inputs {
-		stored := seen.OfInput(i, in.topic.Name)
-		in.offsets.StreamTime.Raise(0, stored.StreamTime)
-		if !isSourceAbove(stored.Source, in.end) {
+	for i, in := range p.inputs.All {
+		stored := seen.OfInput(i, in.Topic.Name)
+		in.Offsets.StreamTime.Raise(0, stored.StreamTime)
+		if !isSourceAbove(stored.Source, in.End) {
 			continue
 		}
 		var log wire.Span // may have grown since the takeover
 		err := p.rideOut(ctx, "looking up the input log", func() (err error) {
-			log, err = in.topic.Log(ctx, p.id)
+			log, err = in.Topic.Log(ctx, p.id)
 			return err
 		})
 		if err != nil {
@@ -340,9 +341,9 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) e
 		if !isSourceAbove(stored.Source, log.End) {
 			continue
 		}
-		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.topic.Name, SnapshotTopic: p.m.topics.Snapshot.Name, Partition: p.id,
+		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.Topic.Name, SnapshotTopic: p.m.topics.Snapshot.Name, Partition: p.id,
 			InputStart: log.Start, InputEnd: log.End, Source: stored.Source,
-			Committed: in.resume().Offset, Start: offsets.NoPosition, End: offsets.NoPosition, VouchedEnd: offsets.NoPosition, Committable: offsets.NoPosition}}
+			Committed: in.Resume().Offset, Start: offsets.NoPosition, End: offsets.NoPosition, VouchedEnd: offsets.NoPosition, Committable: offsets.NoPosition}}
 		c := p.m.cfg.choice(SourceAboveInput)
 		if p.reportMismatch(e, c); c == Fail {
 			return e

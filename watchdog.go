@@ -107,8 +107,8 @@ func (s signs) stuck(now time.Time) time.Duration {
 func (p *Partition) moves() { p.moved.Store(time.Now().UnixNano()) }
 
 func (p *Partition) signs() signs {
-	s := signs{last: time.Unix(0, p.moved.Load()), waits: p.writes.Load() > 0 || p.merging.Load()}
-	s.records, s.waiting = p.backlog()
+	s := signs{last: time.Unix(0, p.moved.Load()), waits: p.writes.Load() > 0 || p.inputs.Merging.Load()}
+	s.records, s.waiting = p.inputs.Backlog()
 	if b := p.beside.Load(); b != nil {
 		s.work.since, s.work.what = b.oldest()
 	}

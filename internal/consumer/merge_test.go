@@ -1,4 +1,4 @@
-package persistence
+package consumer
 
 import (
 	"testing"
@@ -12,21 +12,19 @@ import (
 
 // What Poll has taken from the inputs and not handed out yet waits for the handler, too.
 func TestEventsThatWaitToBeMergedAreABacklog(t *testing.T) {
-	cfg := defaults()
-	cfg.snapshotTopic, cfg.mergeWait = "state", 0
-	p := offline(cfg, "in", "more").newPartition(0)
+	p := newTestInputs(t, discard, "in", "more")
 	at := func(second int64) *kgo.Record { return &kgo.Record{Timestamp: time.Unix(second, 0)} }
-	p.inputs[0].put(offsets.InBatch{Records: []*kgo.Record{at(1), at(2)}})
-	p.inputs[1].put(offsets.InBatch{Records: []*kgo.Record{at(3), at(4), at(5)}})
+	p.All[0].put(offsets.InBatch{Records: []*kgo.Record{at(1), at(2)}})
+	p.All[1].put(offsets.InBatch{Records: []*kgo.Record{at(3), at(4), at(5)}})
 	take := func() []*kgo.Record {
 		records, err := p.take(t.Context())
 		require.NoError(t, err)
 		return records
 	}
 	require.Len(t, take(), 2)
-	records, _ := p.backlog()
+	records, _ := p.Backlog()
 	require.Equal(t, 3, records)
 	require.Len(t, take(), 3)
-	records, _ = p.backlog()
+	records, _ = p.Backlog()
 	require.Zero(t, records)
 }

@@ -1,4 +1,4 @@
-package persistence
+package consumer
 
 import (
 	"maps"
@@ -11,10 +11,10 @@ import (
 	"github.com/kafkafence/persistence/internal/topics"
 )
 
-// copartitions knows which partitions of the inputs the group has assigned here. An ownership has the same number of
+// Copartitions knows which partitions of the inputs the group has assigned here. An ownership has the same number of
 // all inputs: it begins when the last of them is assigned, and ends when the first is taken away. In between,
 // what is here waits.
-type copartitions struct {
+type Copartitions struct {
 	mu   sync.Mutex
 	here map[int32]map[string]int64 // by number and topic: where kgo starts to consume; noPosition: not known
 }
@@ -23,8 +23,8 @@ type copartitions struct {
 // ownership has to move it back.
 const readOn int64 = -2
 
-// add notes what was assigned, and returns the numbers that are complete by it.
-func (t *copartitions) add(inputs []*topics.InputTopic, assigned map[string][]int32) (complete []int32) {
+// Add notes what was assigned, and returns the numbers that are complete by it.
+func (t *Copartitions) Add(inputs []*topics.InputTopic, assigned map[string][]int32) (complete []int32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.here == nil {
@@ -44,8 +44,8 @@ func (t *copartitions) add(inputs []*topics.InputTopic, assigned map[string][]in
 	return complete
 }
 
-// remove notes what was taken away, and returns the numbers that were complete until then.
-func (t *copartitions) remove(inputs []*topics.InputTopic, gone map[string][]int32) (broken []int32) {
+// Remove notes what was taken away, and returns the numbers that were complete until then.
+func (t *Copartitions) Remove(inputs []*topics.InputTopic, gone map[string][]int32) (broken []int32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, in := range inputs {
@@ -68,8 +68,8 @@ func (t *copartitions) remove(inputs []*topics.InputTopic, gone map[string][]int
 	return broken
 }
 
-// waiting are the numbers that are here of some inputs and not of all.
-func (t *copartitions) waiting(inputs int) []int32 {
+// Waiting are the numbers that are here of some inputs and not of all.
+func (t *Copartitions) Waiting(inputs int) []int32 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var ids []int32
@@ -81,17 +81,17 @@ func (t *copartitions) waiting(inputs int) []int32 {
 	return ids
 }
 
-// has reports whether a partition of an input is here.
-func (t *copartitions) has(topic string, id int32) bool {
+// Has reports whether a partition of an input is here.
+func (t *Copartitions) Has(topic string, id int32) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	_, here := t.here[id][topic]
 	return here
 }
 
-// locate notes where kgo starts to consume. The takeover decides; a missing offset only needs to be some
+// Locate notes where kgo starts to consume. The takeover decides; a missing offset only needs to be some
 // number, as the partition is paused.
-func (t *copartitions) locate(inputs []*topics.InputTopic, byInput map[string]map[int32]kgo.Offset) {
+func (t *Copartitions) Locate(inputs []*topics.InputTopic, byInput map[string]map[int32]kgo.Offset) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, in := range inputs {
@@ -108,17 +108,17 @@ func (t *copartitions) locate(inputs []*topics.InputTopic, byInput map[string]ma
 	}
 }
 
-// located tells an ownership's inputs where kgo starts, as far as it is known.
-func (t *copartitions) located(p *Partition) {
+// Located tells an ownership's inputs where kgo starts, as far as it is known.
+func (t *Copartitions) Located(p *Inputs) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, in := range p.inputs {
-		switch at, here := t.here[p.id][in.topic.Name]; {
+	for _, in := range p.All {
+		switch at, here := t.here[p.id][in.Topic.Name]; {
 		case !here || at == offsets.NoPosition:
 		case at == readOn:
-			in.locate(offsets.NoPosition) // so it is moved to where the ownership begins
+			in.Locate(offsets.NoPosition) // so it is moved to where the ownership begins
 		default:
-			in.locate(at)
+			in.Locate(at)
 		}
 	}
 }

@@ -1,4 +1,4 @@
-package persistence
+package consumer
 
 import (
 	"encoding/binary"
@@ -11,6 +11,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
 func TestWhatAnErrorOfAFetchMeans(t *testing.T) {
@@ -20,17 +22,17 @@ func TestWhatAnErrorOfAFetchMeans(t *testing.T) {
 		once, later error // nil: it may pass
 		remedy      string
 	}{
-		{&kgo.ErrDataLoss{}, ErrInput, ErrInput, ""},
-		{kerr.OffsetOutOfRange, ErrInput, ErrInput, ""},
-		{&kgo.ErrDecompressTooLarge{}, ErrInputUnreadable, ErrInputUnreadable, "MaxDecompressBatchBytes"},
-		{errors.New("unknown magic 7; message offset is 1 and length is 9, skipping and setting to next offset"), ErrInputUnreadable, ErrInputUnreadable, "damaged"},
-		{kerr.UnknownTopicID, nil, ErrInput, "deleted"},
-		{kerr.TopicAuthorizationFailed, nil, ErrInputUnreadable, "allow Read"},
+		{&kgo.ErrDataLoss{}, errdefs.ErrInput, errdefs.ErrInput, ""},
+		{kerr.OffsetOutOfRange, errdefs.ErrInput, errdefs.ErrInput, ""},
+		{&kgo.ErrDecompressTooLarge{}, errdefs.ErrInputUnreadable, errdefs.ErrInputUnreadable, "MaxDecompressBatchBytes"},
+		{errors.New("unknown magic 7; message offset is 1 and length is 9, skipping and setting to next offset"), errdefs.ErrInputUnreadable, errdefs.ErrInputUnreadable, "damaged"},
+		{kerr.UnknownTopicID, nil, errdefs.ErrInput, "deleted"},
+		{kerr.TopicAuthorizationFailed, nil, errdefs.ErrInputUnreadable, "allow Read"},
 		{kerr.SaslAuthenticationFailed, nil, nil, ""},
-		{kerr.UnsupportedCompressionType, nil, ErrInputUnreadable, "MaxVersions"},
-		{errors.New("response exceeds BrokerMaxReadBytes"), nil, ErrInputUnreadable, "raise kgo.BrokerMaxReadBytes"},
-		{errors.New("unable to decompress batch: unexpected EOF"), nil, ErrInputUnreadable, "WithDecompressor"},
-		{errors.New("encoded crc 1 does not match calculated crc 2"), nil, ErrInputUnreadable, "damaged"},
+		{kerr.UnsupportedCompressionType, nil, errdefs.ErrInputUnreadable, "MaxVersions"},
+		{errors.New("response exceeds BrokerMaxReadBytes"), nil, errdefs.ErrInputUnreadable, "raise kgo.BrokerMaxReadBytes"},
+		{errors.New("unable to decompress batch: unexpected EOF"), nil, errdefs.ErrInputUnreadable, "WithDecompressor"},
+		{errors.New("encoded crc 1 does not match calculated crc 2"), nil, errdefs.ErrInputUnreadable, "damaged"},
 		{kerr.UnknownServerError, nil, nil, ""},
 		{kerr.KafkaStorageError, nil, nil, ""},
 		{kerr.CorruptMessage, nil, nil, ""},

@@ -1,4 +1,4 @@
-package persistence
+package consumer
 
 import (
 	"cmp"
@@ -15,14 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// MergeHealth is the state of the timestamp merge of a partition with several inputs.
-type MergeHealth struct {
-	Waits       []MergeWaitInfo // the inputs that Poll is waiting for; short waits are normal
-	Expired     int64           // how often MergeWait has expired during this ownership
-	LastExpired *MergeWaitInfo  // the latest of those waits, or nil
-}
-
-// MergeWaitInfo describes an input partition that holds up the events of the other inputs.
+// MergeWaitInfo mirrors the root package's type of the same name.
 type MergeWaitInfo struct {
 	Topic     string
 	Partition int32
@@ -43,7 +36,7 @@ const mergeLogInterval = time.Minute
 type merge struct {
 	mu     sync.Mutex         // never held during I/O or while user code runs
 	merger *interleave.Merger // nil before the first Poll
-	inputs []*inputPartition  // in tie order, as the merger numbers them
+	inputs []*InputPartition  // in tie order, as the merger numbers them
 	logs   []*interleave.Log  // one for each of inputs
 
 	waits       []interleave.Wait // of the last step
@@ -57,13 +50,13 @@ type merge struct {
 
 // take returns the next events, or the error that ended the reading; neither if there is nothing yet. It blocks while
 // events wait for another input, until ctx ends or the partition is revoked.
-func (p *Partition) take(ctx context.Context) ([]*kgo.Record, error) {
-	if len(p.inputs) == 1 {
-		return p.input.take()
+func (p *Inputs) take(ctx context.Context) ([]*kgo.Record, error) {
+	if len(p.All) == 1 {
+		return p.Primary.take()
 	}
 	p.merge.polling.Lock()
 	defer p.merge.polling.Unlock()
-	defer p.merging.Store(false)
+	defer p.Merging.Store(false)
 	for {
 		step, err := p.mergeStep()
 		for _, w := range step.Expired {
@@ -72,11 +65,11 @@ func (p *Partition) take(ctx context.Context) ([]*kgo.Record, error) {
 		if len(step.Waits) == 0 {
 			return step.Records, err
 		}
-		p.merging.Store(true)
+		p.Merging.Store(true)
 		for _, q := range step.Queries {
 			go p.runMergeQuery(q)
 		}
-		if err := p.mergeStall(); err != nil && time.Since(p.merge.stallLogged) >= mergeLogInterval {
+		if err := p.MergeStall(); err != nil && time.Since(p.merge.stallLogged) >= mergeLogInterval {
 			p.merge.stallLogged = time.Now()
 			p.log.Warn("the merge of the inputs is stalled", "error", err)
 		}
@@ -87,7 +80,7 @@ func (p *Partition) take(ctx context.Context) ([]*kgo.Record, error) {
 		select {
 		case <-p.wake:
 		case <-timer:
-		case <-p.takeoverCtx.Done():
+		case <-p.ctx.Done():
 			return nil, nil
 		case <-ctx.Done():
 			return nil, nil
@@ -97,14 +90,14 @@ func (p *Partition) take(ctx context.Context) ([]*kgo.Record, error) {
 
 // mergeStep refills the merger and asks it for the next step. Draining an input resumes its fetching, so the merge
 // never waits for an input that backpressure has paused.
-func (p *Partition) mergeStep() (interleave.Step, error) {
+func (p *Inputs) mergeStep() (interleave.Step, error) {
 	m := &p.merge
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.merger == nil {
-		m.merger, m.inputs = interleave.New(len(p.inputs), p.m.cfg.mergeWait), inTieOrder(p.inputs, p.m.cfg.tieOrder)
+		m.merger, m.inputs = interleave.New(len(p.All), p.cfg.MergeWait), inTieOrder(p.All, p.cfg.TieOrder)
 		for _, in := range m.inputs {
-			m.logs = append(m.logs, in.topic.MergeLog(p.id))
+			m.logs = append(m.logs, in.Topic.MergeLog(p.id))
 		}
 	}
 	now := time.Now()
@@ -123,19 +116,19 @@ func (p *Partition) mergeStep() (interleave.Step, error) {
 }
 
 // inTieOrder returns the inputs of the listed topics, followed by the others.
-func inTieOrder(inputs []*inputPartition, names []string) []*inputPartition {
-	rank := func(in *inputPartition) int {
-		if i := slices.Index(names, in.topic.Name); i >= 0 {
+func inTieOrder(inputs []*InputPartition, names []string) []*InputPartition {
+	rank := func(in *InputPartition) int {
+		if i := slices.Index(names, in.Topic.Name); i >= 0 {
 			return i
 		}
 		return len(names)
 	}
-	return slices.SortedStableFunc(slices.Values(inputs), func(a, b *inputPartition) int { return cmp.Compare(rank(a), rank(b)) })
+	return slices.SortedStableFunc(slices.Values(inputs), func(a, b *InputPartition) int { return cmp.Compare(rank(a), rank(b)) })
 }
 
 // runMergeQuery outlives the Poll that started it, so that Polls with short deadlines still make progress.
-func (p *Partition) runMergeQuery(q interleave.Query) {
-	answer := p.merge.logs[q.Input].Run(p.takeoverCtx, q)
+func (p *Inputs) runMergeQuery(q interleave.Query) {
+	answer := p.merge.logs[q.Input].Run(p.ctx, q)
 	p.merge.mu.Lock()
 	p.merge.merger.Answer(q, answer, time.Now())
 	p.merge.mu.Unlock()
@@ -144,10 +137,10 @@ func (p *Partition) runMergeQuery(q interleave.Query) {
 
 func (m *merge) describe(w interleave.Wait) MergeWaitInfo {
 	in := m.inputs[w.Input]
-	return MergeWaitInfo{Topic: in.topic.Name, Partition: in.id, Reason: mergeReasons[w.Reason], Position: w.Position, End: w.End, Waited: time.Since(w.Since)}
+	return MergeWaitInfo{Topic: in.Topic.Name, Partition: in.ID, Reason: mergeReasons[w.Reason], Position: w.Position, End: w.End, Waited: time.Since(w.Since)}
 }
 
-func (p *Partition) reportMergeExpiry(w MergeWaitInfo) {
+func (p *Inputs) reportMergeExpiry(w MergeWaitInfo) {
 	m := &p.merge
 	m.mu.Lock()
 	m.expired++
@@ -157,14 +150,14 @@ func (p *Partition) reportMergeExpiry(w MergeWaitInfo) {
 	if time.Since(m.expiryLogged) >= mergeLogInterval {
 		m.expiryLogged = time.Now()
 		p.log.Warn("MergeWait expired: an open transaction blocks an input, and its records may be processed after newer events; raise MergeWait above the duration of the producer's transactions",
-			"input", w.Topic, "offset", w.Position, "merge_wait", p.m.cfg.mergeWait, "times", times)
+			"input", w.Topic, "offset", w.Position, "merge_wait", p.cfg.MergeWait, "times", times)
 	}
-	p.m.cfg.trace.MergeWaitExpired(w)
+	p.cfg.OnMergeExpiry(w)
 }
 
 // mergeWaits returns what Poll is waiting for.
-func (p *Partition) mergeWaits() []interleave.Wait {
-	if !p.merging.Load() {
+func (p *Inputs) mergeWaits() []interleave.Wait {
+	if !p.Merging.Load() {
 		return nil
 	}
 	p.merge.mu.Lock()
@@ -172,26 +165,20 @@ func (p *Partition) mergeWaits() []interleave.Wait {
 	return p.merge.waits
 }
 
-// mergeHealth returns nil for a partition with one input.
-func (p *Partition) mergeHealth() *MergeHealth {
-	if len(p.inputs) == 1 {
-		return nil
-	}
-	m, h := &p.merge, new(MergeHealth)
+// MergeStatus returns the inputs that Poll is waiting for, how often MergeWait has expired, and its last expiry.
+func (p *Inputs) MergeStatus() (waits []MergeWaitInfo, expired int64, last MergeWaitInfo) {
+	m := &p.merge
 	for _, w := range p.mergeWaits() {
-		h.Waits = append(h.Waits, m.describe(w))
+		waits = append(waits, m.describe(w))
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.expired > 0 {
-		h.Expired, h.LastExpired = m.expired, new(m.lastExpired)
-	}
-	return h
+	return waits, m.expired, m.lastExpired
 }
 
-// mergeStall returns an error if Poll is waiting for an input that has made no progress for inputPatience, unless
+// MergeStall returns an error if Poll is waiting for an input that has made no progress for inputPatience, unless
 // MergeWait limits that wait.
-func (p *Partition) mergeStall() error {
+func (p *Inputs) MergeStall() error {
 	for _, w := range p.mergeWaits() {
 		if idle := time.Since(w.Progressed); idle >= inputPatience && (w.Reason != interleave.Transaction || w.Err != nil) {
 			return errdefs.Join(fmt.Errorf("persistence: merging the inputs: %v has been at offset %d for %v (waiting for: %s) and holds up the other inputs; check its leader and the network",
@@ -201,9 +188,9 @@ func (p *Partition) mergeStall() error {
 	return nil
 }
 
-// backlog is how many records wait for the handler, and since when there are some.
-func (p *Partition) backlog() (records int, since time.Time) {
-	for _, in := range p.inputs {
+// Backlog is how many records wait for the handler, and since when there are some.
+func (p *Inputs) Backlog() (records int, since time.Time) {
+	for _, in := range p.All {
 		n, from := in.backlog()
 		if n > 0 && (records == 0 || from.Before(since)) {
 			since = from

@@ -1,7 +1,6 @@
-package persistence
+package consumer
 
 import (
-	"log/slog"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -13,20 +12,18 @@ import (
 
 // An input that stays here while another comes and goes has been read on. The next ownership begins where the group is.
 func TestAnInputThatStaysIsReadFromWhereTheNextOwnershipBegins(t *testing.T) {
-	cfg := defaults()
-	cfg.logger = slog.New(slog.DiscardHandler)
-	m := offline(cfg, "orders", "profiles")
-	inputs := m.topics.Inputs()
+	var assigned Copartitions
+	inputs := testTopics(t, "orders", "profiles")
 	assign := func(topic string, at int64) {
-		m.here.add(inputs, map[string][]int32{topic: {0}})
-		m.here.locate(inputs, map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(at)}})
+		assigned.Add(inputs, map[string][]int32{topic: {0}})
+		assigned.Locate(inputs, map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(at)}})
 	}
 	moves := func() (moved []bool) {
-		p := m.newPartition(0)
-		m.here.located(p)
-		for _, in := range p.inputs {
+		p := newTestInputs(t, discard, "orders", "profiles")
+		assigned.Located(p)
+		for _, in := range p.All {
 			require.True(t, in.isLocated())
-			in.begin(offsets.Position{Offset: 100}, wire.Span{})
+			in.Begin(offsets.Position{Offset: 100}, wire.Span{})
 			_, move := in.start()
 			moved = append(moved, move)
 		}
@@ -35,7 +32,7 @@ func TestAnInputThatStaysIsReadFromWhereTheNextOwnershipBegins(t *testing.T) {
 	assign("orders", 100)
 	assign("profiles", 100)
 	require.Equal(t, []bool{false, false}, moves())
-	require.Equal(t, []int32{0}, m.here.remove(inputs, map[string][]int32{"profiles": {0}}))
+	require.Equal(t, []int32{0}, assigned.Remove(inputs, map[string][]int32{"profiles": {0}}))
 	assign("profiles", 100)
 	require.Equal(t, []bool{true, false}, moves())
 }

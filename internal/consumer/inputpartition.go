@@ -1,4 +1,4 @@
-package persistence
+package consumer
 
 import (
 	"errors"
@@ -16,20 +16,20 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// inputPartition is one partition of an input, as one ownership reads it: where it begins, the events
+// InputPartition is one partition of an input, as one ownership reads it: where it begins, the events
 // that wait for the handler, and up to where they are done.
 //
 //	kgo fetches the committed offset    locate
 //	the takeover decides                begin
 //	the handler polls                   start, and then deliver and take
-type inputPartition struct {
-	topic   *topics.InputTopic
-	id      int32
+type InputPartition struct {
+	Topic   *topics.InputTopic
+	ID      int32
 	log     *slog.Logger
-	offsets offsets.Tracker
-	located chan struct{}   // closed: kgo has fetched the committed offset
+	Offsets offsets.Tracker
+	Located chan struct{}   // closed: kgo has fetched the committed offset
 	wake    chan<- struct{} // there is something to take
-	end     int64           // of the log, at the takeover
+	End     int64           // of the log, at the takeover
 
 	mu struct {
 		sync.Mutex
@@ -57,48 +57,48 @@ type inputPartition struct {
 // it is several fetches of the default size (kgo.FetchMaxPartitionBytes).
 const maxWaiting = 16 << 20
 
-func newInputPartition(topic *topics.InputTopic, id int32, log *slog.Logger, wake chan<- struct{}) *inputPartition {
-	in := &inputPartition{topic: topic, id: id, log: log, located: make(chan struct{}), wake: wake}
+func NewInputPartition(topic *topics.InputTopic, id int32, log *slog.Logger, wake chan<- struct{}) *InputPartition {
+	in := &InputPartition{Topic: topic, ID: id, log: log, Located: make(chan struct{}), wake: wake}
 	in.mu.kgoAt, in.mu.left = offsets.NoPosition, offsets.NoPosition
 	return in
 }
 
 // String names the topic and the partition.
-func (in *inputPartition) String() string { return in.topic.PartitionName(in.id) }
+func (in *InputPartition) String() string { return in.Topic.PartitionName(in.ID) }
 
-// locate notes where kgo starts to consume.
-func (in *inputPartition) locate(at int64) {
+// Locate notes where kgo starts to consume.
+func (in *InputPartition) Locate(at int64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if !in.isLocated() {
 		in.mu.kgoAt = at
-		close(in.located)
+		close(in.Located)
 	}
 }
 
 // unlocate notes that kgo is somewhere else by now, so that start has it moved.
-func (in *inputPartition) unlocate() {
+func (in *InputPartition) unlocate() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.kgoAt = offsets.NoPosition
 }
 
 // isLocated reports whether kgo knows where to consume from.
-func (in *inputPartition) isLocated() bool {
+func (in *InputPartition) isLocated() bool {
 	select {
-	case <-in.located:
+	case <-in.Located:
 		return true
 	default:
 		return false
 	}
 }
 
-// begin sets where the ownership resumes, once kgo is located. If the log does not have the position
+// Begin sets where the ownership resumes, once kgo is located. If the log does not have the position
 // any more where kgo has begun, nothing is lost by it: a group's offset can outlive the topic that it
 // was for.
-func (in *inputPartition) begin(resume offsets.Position, log wire.Span) {
-	in.end = log.End
-	in.offsets.Start(resume)
+func (in *InputPartition) Begin(resume offsets.Position, log wire.Span) {
+	in.End = log.End
+	in.Offsets.Start(resume)
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.mu.resume = resume; in.mu.kgoAt == resume.Offset {
@@ -116,7 +116,7 @@ func isLossAt(err error, position int64) bool {
 	return ok && loss.ConsumedTo == position
 }
 
-func (in *inputPartition) resume() offsets.Position {
+func (in *InputPartition) Resume() offsets.Position {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.mu.resume
@@ -124,7 +124,7 @@ func (in *inputPartition) resume() offsets.Position {
 
 // start takes what is polled from now on, and reports whether kgo must be moved to where the
 // ownership begins.
-func (in *inputPartition) start() (at offsets.Position, move bool) {
+func (in *InputPartition) start() (at offsets.Position, move bool) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.active, in.mu.next = true, in.mu.resume.Offset
@@ -132,7 +132,7 @@ func (in *inputPartition) start() (at offsets.Position, move bool) {
 }
 
 // deliver is called by the poller. An error ends the reading, unless it may pass.
-func (in *inputPartition) deliver(f kgo.FetchTopicPartition) {
+func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 	records, err := f.Records, f.Err
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -150,7 +150,7 @@ func (in *inputPartition) deliver(f kgo.FetchTopicPartition) {
 		in.mu.left, in.mu.trouble, in.mu.fault = offsets.NoPosition, trouble{}, trouble{}
 		events, between := offsets.Sift(records, &in.mu.next)
 		if len(between) > 0 {
-			in.offsets.Pass(between)
+			in.Offsets.Pass(between)
 		}
 		in.put(events)
 	}
@@ -162,13 +162,13 @@ func (in *inputPartition) deliver(f kgo.FetchTopicPartition) {
 	}
 	if in.mu.bytes >= maxWaiting && !in.mu.paused {
 		in.mu.paused = true
-		in.topic.Pause(in.id)
+		in.Topic.Pause(in.ID)
 	}
 	wait.Poke(in.wake)
 }
 
 // failed decides about an error of a fetch. It is called with the lock.
-func (in *inputPartition) failed(err error, now time.Time) {
+func (in *InputPartition) failed(err error, now time.Time) {
 	lasted := in.mu.trouble.note(err, now)
 	fault := time.Duration(0)
 	if inputFailure(err, inputPatience) != nil { // what may pass does not shorten the time that this one has
@@ -183,7 +183,7 @@ func (in *inputPartition) failed(err error, now time.Time) {
 }
 
 // suspend notes why nothing can be fetched now, and how long it took to find that out. It is tried again, and ends nothing.
-func (in *inputPartition) suspend(why error, took time.Duration) {
+func (in *InputPartition) suspend(why error, took time.Duration) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.trouble.took = took
@@ -193,7 +193,7 @@ func (in *inputPartition) suspend(why error, took time.Duration) {
 }
 
 // put is called with the lock.
-func (in *inputPartition) put(events offsets.InBatch) {
+func (in *InputPartition) put(events offsets.InBatch) {
 	if len(events.Records) == 0 {
 		return
 	}
@@ -205,7 +205,7 @@ func (in *inputPartition) put(events offsets.InBatch) {
 }
 
 // take returns the next events, or what ended the reading; neither if there is nothing yet.
-func (in *inputPartition) take() ([]*kgo.Record, error) {
+func (in *InputPartition) take() ([]*kgo.Record, error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if len(in.mu.batches) == 0 {
@@ -215,7 +215,7 @@ func (in *inputPartition) take() ([]*kgo.Record, error) {
 }
 
 // takeAll is take for all buffered events. It also returns the offset up to which the input has been read.
-func (in *inputPartition) takeAll() (all []*kgo.Record, position int64, err error) {
+func (in *InputPartition) takeAll() (all []*kgo.Record, position int64, err error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if len(in.mu.batches) == 0 {
@@ -229,7 +229,7 @@ func (in *inputPartition) takeAll() (all []*kgo.Record, position int64, err erro
 }
 
 // next is called with the lock.
-func (in *inputPartition) next() []*kgo.Record {
+func (in *InputPartition) next() []*kgo.Record {
 	next := in.mu.batches[0]
 	in.mu.batches[0] = offsets.InBatch{}
 	if in.mu.batches = in.mu.batches[1:]; len(in.mu.batches) == 0 {
@@ -238,26 +238,26 @@ func (in *inputPartition) next() []*kgo.Record {
 	in.mu.records, in.mu.bytes = in.mu.records-len(next.Records), in.mu.bytes-next.Bytes
 	if in.mu.paused && in.mu.bytes <= maxWaiting/2 {
 		in.mu.paused = false
-		in.topic.Resume(in.id)
+		in.Topic.Resume(in.ID)
 	}
 	return next.Records
 }
 
 // backlog is how many records wait, and since when there are some.
-func (in *inputPartition) backlog() (int, time.Time) {
+func (in *InputPartition) backlog() (int, time.Time) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.mu.records, in.mu.since
 }
 
-// interrupted is why the input could not be read for a while, up to now.
-func (in *inputPartition) interrupted() error {
+// Interrupted is why the input could not be read for a while, up to now.
+func (in *InputPartition) Interrupted() error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.mu.trouble.lasting(time.Now())
 }
 
-func (in *inputPartition) drop() {
+func (in *InputPartition) Drop() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.closed, in.mu.batches, in.mu.records, in.mu.bytes = true, nil, 0, 0

@@ -1,8 +1,9 @@
-package persistence
+package consumer
 
 import (
 	"context"
 	"log/slog"
+	"net"
 	"strings"
 	"syscall"
 	"testing"
@@ -13,22 +14,25 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/errdefs"
+	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // An error of the input may come when a handler polls already and the poller
 // has not yet let the partition fetch.
 func TestAnErrorBeforeTheFirstFetchWakesThePoll(t *testing.T) {
-	withPartition(t, func(ctx context.Context, p *Partition) {
+	withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
 		polled := make(chan error, 1)
 		go func() {
 			_, err := p.Poll(ctx)
 			polled <- err
 		}()
 		synctest.Wait()
-		p.input.deliver(fetched([]*kgo.Record{{}}, nil)) // from before: dropped
-		p.input.deliver(fetched(nil, kerr.OffsetOutOfRange))
+		p.Primary.deliver(fetched([]*kgo.Record{{}}, nil)) // from before: dropped
+		p.Primary.deliver(fetched(nil, kerr.OffsetOutOfRange))
 		require.ErrorIs(t, <-polled, kerr.OffsetOutOfRange)
 	})
 }
@@ -38,22 +42,22 @@ func TestAnErrorBeforeTheFirstFetchWakesThePoll(t *testing.T) {
 func TestALossWhereNobodyReadsIsNone(t *testing.T) {
 	loss := func(at int64) error { return &kgo.ErrDataLoss{Topic: "in", ConsumedTo: at} }
 	for _, told := range []string{"before", "after"} {
-		withPartition(t, func(ctx context.Context, p *Partition) {
+		withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
 			if told == "before" {
-				p.input.deliver(fetched(nil, loss(7)))
+				p.Primary.deliver(fetched(nil, loss(7)))
 			}
-			p.input.locate(7)
-			p.input.begin(offsets.Position{Offset: 6}, wire.Span{})
+			p.Primary.Locate(7)
+			p.Primary.Begin(offsets.Position{Offset: 6}, wire.Span{})
 			if told == "after" {
-				p.input.deliver(fetched(nil, loss(7)))
+				p.Primary.deliver(fetched(nil, loss(7)))
 			}
-			p.input.start()
-			p.input.deliver(fetched([]*kgo.Record{{Offset: 6}}, nil))
-			records, err := p.input.take()
+			p.Primary.start()
+			p.Primary.deliver(fetched([]*kgo.Record{{Offset: 6}}, nil))
+			records, err := p.Primary.take()
 			require.NoError(t, err)
 			require.Len(t, records, 1)
-			p.input.deliver(fetched(nil, loss(7))) // the new reader has come there
-			_, err = p.input.take()
+			p.Primary.deliver(fetched(nil, loss(7))) // the new reader has come there
+			_, err = p.Primary.take()
 			require.ErrorAs(t, err, new(*kgo.ErrDataLoss))
 		})
 	}
@@ -62,11 +66,11 @@ func TestALossWhereNobodyReadsIsNone(t *testing.T) {
 // Somebody else may have let the client fetch before the ownership polls: the events that come then are not its own yet,
 // and it reads them again.
 func TestWhatComesBeforeTheFirstFetchIsReadAgain(t *testing.T) {
-	withPartition(t, func(_ context.Context, p *Partition) {
-		p.input.locate(100)
-		p.input.begin(offsets.Position{Offset: 100}, wire.Span{})
-		p.input.deliver(fetched([]*kgo.Record{{Offset: 100}}, nil))
-		at, move := p.input.start()
+	withPartition(t, func(t *testing.T, _ context.Context, p *Inputs) {
+		p.Primary.Locate(100)
+		p.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
+		p.Primary.deliver(fetched([]*kgo.Record{{Offset: 100}}, nil))
+		at, move := p.Primary.start()
 		require.True(t, move, "the client is behind the event")
 		require.EqualValues(t, 100, at.Offset)
 	})
@@ -74,14 +78,12 @@ func TestWhatComesBeforeTheFirstFetchIsReadAgain(t *testing.T) {
 
 // An ownership may end while the client is being moved for it, and the next one be there already.
 func TestAnOwnershipBeginsWhereItShouldThoughTheClientWasMovedForTheLastOne(t *testing.T) {
-	withPartition(t, func(_ context.Context, old *Partition) {
-		next := old.m.newPartition(0)
-		defer next.kill(ErrClosed)
-		next.input.locate(100)
-		next.input.begin(offsets.Position{Offset: 100}, wire.Span{})
-		old.m.assigned.Assign(2, []int32{0}, func(int32) *Partition { return next })
-		old.m.poller.begin([]*Partition{old})
-		_, move := next.input.start()
+	withPartition(t, func(t *testing.T, _ context.Context, old *Inputs) {
+		next := newTestInputs(t, discard, "in")
+		next.Primary.Locate(100)
+		next.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
+		pollerOf(t, next).begin([]*Inputs{old})
+		_, move := next.Primary.start()
 		require.True(t, move)
 	})
 }
@@ -89,20 +91,19 @@ func TestAnOwnershipBeginsWhereItShouldThoughTheClientWasMovedForTheLastOne(t *t
 // After a loss kgo reads on from where the log has been cut, which the handler is past.
 // It has those records and the error in one poll if that comes late, in this order.
 func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
-	withPartition(t, func(ctx context.Context, p *Partition) {
-		p.m.assigned.Assign(1, []int32{0}, func(int32) *Partition { return p })
-		p.input.locate(1)
-		p.input.begin(offsets.Position{Offset: 1}, wire.Span{})
-		p.input.start()
+	withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
+		p.Primary.Locate(1)
+		p.Primary.Begin(offsets.Position{Offset: 1}, wire.Span{})
+		p.Primary.start()
 		part := func(p kgo.FetchPartition) kgo.Fetch {
 			return kgo.Fetch{Topics: []kgo.FetchTopic{{Topic: "in", Partitions: []kgo.FetchPartition{p}}}}
 		}
-		p.m.poller.dispatchAll(kgo.Fetches{
+		pollerOf(t, p).dispatchAll(kgo.Fetches{
 			part(kgo.FetchPartition{Records: []*kgo.Record{{Offset: 1}}}),
 			part(kgo.FetchPartition{Err: &kgo.ErrDataLoss{Topic: "in", ConsumedTo: 3, ResetTo: 1}}),
 		})
 		records, err := p.Poll(ctx)
-		require.ErrorIs(t, err, ErrInput)
+		require.ErrorIs(t, err, errdefs.ErrInput)
 		require.Empty(t, records)
 	})
 }
@@ -111,13 +112,11 @@ func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 func TestAChangeOfLeaderIsNotToldUnlessItLasts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
-		cfg := defaults()
-		cfg.logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
-		m := offline(cfg, "in")
-		m.assigned.Assign(1, []int32{0}, m.newPartition)
+		logger := slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+		l := pollerOf(t, newTestInputs(t, logger, "in"))
 		fail := func(err error) {
 			for id := range int32(2) {
-				m.poller.dispatch(kgo.FetchTopicPartition{Topic: "in", FetchPartition: kgo.FetchPartition{Partition: id, Err: err}})
+				l.dispatch(kgo.FetchTopicPartition{Topic: "in", FetchPartition: kgo.FetchPartition{Partition: id, Err: err}})
 			}
 		}
 		for range 30 {
@@ -136,13 +135,13 @@ func TestAChangeOfLeaderIsNotToldUnlessItLasts(t *testing.T) {
 
 // A leader that cannot be reached for long does not take the time away that an answer of the next one has to pass.
 func TestAnAnswerAfterALongTroubleEndsNothing(t *testing.T) {
-	withPartition(t, func(_ context.Context, p *Partition) {
-		in := p.input
+	withPartition(t, func(t *testing.T, _ context.Context, p *Inputs) {
+		in := p.Primary
 		for range 8 {
 			in.suspend(syscall.ECONNREFUSED, 0)
 			time.Sleep(5 * time.Second)
 		}
-		require.ErrorIs(t, in.interrupted(), syscall.ECONNREFUSED)
+		require.ErrorIs(t, in.Interrupted(), syscall.ECONNREFUSED)
 		for began := time.Now(); time.Since(began) < inputPatience; time.Sleep(5 * time.Second) {
 			in.deliver(fetched(nil, kerr.UnknownTopicID))
 			_, err := in.take()
@@ -150,7 +149,7 @@ func TestAnAnswerAfterALongTroubleEndsNothing(t *testing.T) {
 		}
 		in.deliver(fetched(nil, kerr.UnknownTopicID))
 		_, err := in.take()
-		require.ErrorIs(t, err, ErrInput)
+		require.ErrorIs(t, err, errdefs.ErrInput)
 	})
 }
 
@@ -172,38 +171,36 @@ func fetched(records []*kgo.Record, err error) kgo.FetchTopicPartition {
 }
 
 // withPartition has a partition without a broker.
-func withPartition(t *testing.T, test func(ctx context.Context, p *Partition)) {
+func withPartition(t *testing.T, test func(t *testing.T, ctx context.Context, p *Inputs)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		m, err := New(Kafka(kgo.SeedBrokers("broker.invalid:9092"), kgo.ConsumerGroup("g"), kgo.ConsumeTopics("in")),
-			SnapshotTopic("state"), TransactionalIDPrefix("p"), Logger(slog.New(slog.DiscardHandler)))
-		require.NoError(t, err)
-		defer m.Close(ctx)
-		p := m.newPartition(0)
-		defer p.kill(ErrClosed)
-		test(ctx, p)
+		test(t, ctx, newTestInputs(t, discard, "in"))
 	})
 }
 
-// Stable offset and end are asked for side by side, while events come in.
-func TestNothingIsOpenWhereThereAreNoTransactions(t *testing.T) {
-	cfg := defaults()
-	cfg.snapshotTopic = "state"
-	in := offline(cfg, "in").newPartition(0).input
-	in.offsets.Start(offsets.Position{Offset: 5})
-	in.topic.List = func(_ context.Context, _ string, _ int32, at int64, committed bool) (int64, int32, error) {
-		switch {
-		case at == wire.LogStart:
-			return 0, 0, nil
-		case committed:
-			return 12, 0, nil
-		}
-		return 10, 0, nil
-	}
-	l, err := in.lag(context.Background(), true)
+var discard = slog.New(slog.DiscardHandler)
+
+// offlineClient returns a client that never connects.
+func offlineClient(t *testing.T) *kgo.Client {
+	cl, err := kgo.NewClient(kgo.DisableClientMetrics(), kgo.Dialer(func(context.Context, string, string) (net.Conn, error) { return nil, syscall.ECONNREFUSED }))
 	require.NoError(t, err)
-	require.Zero(t, l.Open())
-	require.EqualValues(t, 7, l.Behind())
+	t.Cleanup(cl.Close)
+	return cl
+}
+
+func testTopics(t *testing.T, names ...string) []*topics.InputTopic {
+	return topics.NewSet(&topics.Config{User: kafkaopts.User{Topics: names}}, offlineClient(t), nil).Inputs()
+}
+
+// newTestInputs returns partition 0 of the topics, with a MergeWait of 0.
+func newTestInputs(t *testing.T, log *slog.Logger, names ...string) *Inputs {
+	return NewInputs(t.Context(), testTopics(t, names...), 0, Config{Logger: log, ReleaseReason: func() error { return nil }, OnProgress: func() {}})
+}
+
+// pollerOf returns a poller to which only p is assigned.
+func pollerOf(t *testing.T, p *Inputs) *Poller {
+	return &Poller{Client: offlineClient(t), Log: p.cfg.Logger, Fail: func(err error) { t.Log("Run would end with:", err) },
+		Find: func(id int32) (*Inputs, error) { return map[int32]*Inputs{p.id: p}[id], nil }}
 }

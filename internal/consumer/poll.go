@@ -1,9 +1,10 @@
-package persistence
+package consumer
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"sync"
 	"time"
 
@@ -11,27 +12,28 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/errdefs"
-	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// poller is the goroutine that polls the consumer. Whatever moves the consumer's
+// Poller is the goroutine that polls the consumer. Whatever moves the consumer's
 // position is done by it, between polls, so that no polled records are under way
 // meanwhile.
-type poller struct {
-	cfg      *config
-	client   *kgo.Client
-	assigned *group.Assignments[*Partition]
-	fail     func(error) // ends Run
+type Poller struct {
+	Client *kgo.Client
+	Group  string
+	Log    *slog.Logger
+	Find   func(id int32) (*Inputs, error) // the partition's inputs, or why it is refused; neither if it is not assigned
+	All    func() []*Inputs                // of all partitions that are assigned and not refused
+	Fail   func(error)                     // ends Run
 
 	mu        sync.Mutex
 	kept      time.Time // since when the group keeps this member's place for another process
-	starting  []*Partition
+	starting  []*Inputs
 	interrupt context.CancelFunc
 }
 
-// start has the poller fetch for a partition from its next poll on.
-func (l *poller) start(p *Partition) {
+// Start has the poller fetch for a partition from its next poll on.
+func (l *Poller) Start(p *Inputs) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.starting = append(l.starting, p)
@@ -41,32 +43,32 @@ func (l *poller) start(p *Partition) {
 	}
 }
 
-func (l *poller) run(ctx context.Context) {
-	for ctx.Err() == nil && l.client.Context().Err() == nil { // else kgo returns at once, each time
+func (l *Poller) Run(ctx context.Context) {
+	for ctx.Err() == nil && l.Client.Context().Err() == nil { // else kgo returns at once, each time
 		poll, cancel := context.WithCancel(ctx)
 		l.mu.Lock()
 		starting := l.starting
 		l.starting, l.interrupt = nil, cancel
 		l.mu.Unlock()
 		l.begin(starting)
-		fetches := l.client.PollFetches(poll)
+		fetches := l.Client.PollFetches(poll)
 		cancel()
 		l.dispatchAll(fetches)
 	}
 }
 
 // begin has the client fetch for ownerships.
-func (l *poller) begin(starting []*Partition) {
-	var inputs []*inputPartition
+func (l *Poller) begin(starting []*Inputs) {
+	var inputs []*InputPartition
 	for _, p := range starting {
-		if p.giveUpReason() == nil {
-			inputs = append(inputs, p.inputs...)
+		if p.cfg.ReleaseReason() == nil {
+			inputs = append(inputs, p.All...)
 		}
 	}
 	l.fetch(inputs)
 	for _, p := range starting { // one may have ended meanwhile
-		if next, _ := l.assigned.Find(p.id); next != nil && next != p {
-			for _, in := range next.inputs {
+		if next, _ := l.Find(p.id); next != nil && next != p {
+			for _, in := range next.All {
 				in.unlocate()
 			}
 		}
@@ -75,31 +77,31 @@ func (l *poller) begin(starting []*Partition) {
 
 // fetch has the client fetch for partitions from where their ownerships begin. It begins all its
 // fetches anew when it is moved, so what comes together is moved together.
-func (l *poller) fetch(partitions []*inputPartition) {
+func (l *Poller) fetch(partitions []*InputPartition) {
 	if len(partitions) == 0 {
 		return
 	}
 	ids := make(map[string][]int32)
 	moves := make(map[string]map[int32]kgo.EpochOffset)
 	for _, p := range partitions {
-		topic := p.topic.Name
-		ids[topic] = append(ids[topic], p.id)
+		topic := p.Topic.Name
+		ids[topic] = append(ids[topic], p.ID)
 		if at, move := p.start(); move { // nothing is polled before it is
 			if moves[topic] == nil {
 				moves[topic] = make(map[int32]kgo.EpochOffset)
 			}
-			moves[topic][p.id] = kgo.EpochOffset{Epoch: at.Epoch, Offset: at.Offset}
+			moves[topic][p.ID] = kgo.EpochOffset{Epoch: at.Epoch, Offset: at.Offset}
 		}
 	}
 	if len(moves) > 0 {
-		l.client.SetOffsets(moves)
+		l.Client.SetOffsets(moves)
 	}
-	l.client.ResumeFetchPartitions(ids)
+	l.Client.ResumeFetchPartitions(ids)
 }
 
 // dispatchAll takes errors before records. After a loss kgo goes on from elsewhere, may
 // have records from there already, and has them before the error.
-func (l *poller) dispatchAll(fetches kgo.Fetches) {
+func (l *Poller) dispatchAll(fetches kgo.Fetches) {
 	for _, failed := range []bool{true, false} {
 		fetches.EachPartition(func(f kgo.FetchTopicPartition) {
 			if failed == (f.Err != nil) {
@@ -112,40 +114,40 @@ func (l *poller) dispatchAll(fetches kgo.Fetches) {
 // nudgeInterval is how long a fetch that kgo has forgotten is missing.
 const nudgeInterval = 250 * time.Millisecond
 
-// nudge has kgo look again whether there is something to fetch. Its fetch loop
+// Nudge has kgo look again whether there is something to fetch. Its fetch loop
 // of a broker reads the consumer's session first and joins it then. If the session is
 // replaced in between, as SetOffsets and every rebalance do, the loop ends, and
 // what the new session told it meanwhile is lost: nothing more is fetched from that
 // broker, until something else tells it (franz-go v1.22.3; seen in one of some
 // thousand takeovers). Resuming nothing tells it, and sends nothing where there is
 // nothing to fetch.
-func (l *poller) nudge(ctx context.Context) {
-	wait.Every(ctx, nudgeInterval, func() { l.client.ResumeFetchPartitions(nil) })
+func (l *Poller) Nudge(ctx context.Context) {
+	wait.Every(ctx, nudgeInterval, func() { l.Client.ResumeFetchPartitions(nil) })
 }
 
 // dispatch hands fetched records, and errors of fetches, to their owner.
-func (l *poller) dispatch(f kgo.FetchTopicPartition) {
+func (l *Poller) dispatch(f kgo.FetchTopicPartition) {
 	if f.Err != nil && l.dispatchCommon(f) {
 		return
 	}
-	p, refused := l.assigned.Find(f.Partition)
-	var in *inputPartition
+	p, refused := l.Find(f.Partition)
+	var in *InputPartition
 	if p != nil {
-		in, _ = p.inputOf(&kgo.Record{Topic: f.Topic, Partition: f.Partition})
+		in, _ = p.InputOf(&kgo.Record{Topic: f.Topic, Partition: f.Partition})
 	}
 	switch {
 	case refused != nil:
 		// Its handler has polled before it refused. This is the one goroutine that resumes.
-		l.client.PauseFetchPartitions(map[string][]int32{f.Topic: {f.Partition}})
+		l.Client.PauseFetchPartitions(map[string][]int32{f.Topic: {f.Partition}})
 	case in == nil:
 		if f.Err != nil && !kerr.IsRetriable(f.Err) { // those are told of every partition of the topic
-			l.cfg.logger.Warn("an error of a partition that is not owned", "topic", f.Topic, "partition", f.Partition, "error", f.Err)
+			l.Log.Warn("an error of a partition that is not owned", "topic", f.Topic, "partition", f.Partition, "error", f.Err)
 		}
 	case f.Err != nil && !in.isLocated() && (!kerr.IsRetriable(f.Err) || errdefs.IsAny(f.Err, kerr.UnknownTopicID, kerr.UnknownTopicOrPartition)):
 		// kgo asks for the committed offset once, when the partition is assigned, and
 		// consumes none for which it got an error until it joins the group anew. Other errors
 		// that may pass are of the metadata, which it asks for again.
-		l.fail(fmt.Errorf("persistence: partition %d of %s cannot be consumed: its committed offset was not told: %w", p.id, f.Topic, f.Err))
+		l.Fail(fmt.Errorf("persistence: partition %d of %s cannot be consumed: its committed offset was not told: %w", p.id, f.Topic, f.Err))
 	default:
 		in.deliver(f)
 	}
@@ -153,21 +155,21 @@ func (l *poller) dispatch(f kgo.FetchTopicPartition) {
 
 // dispatchCommon deals with an error that is not one partition's, and reports whether it
 // is none.
-func (l *poller) dispatchCommon(f kgo.FetchTopicPartition) bool {
+func (l *Poller) dispatchCommon(f kgo.FetchTopicPartition) bool {
 	_, session := errors.AsType[*kgo.ErrGroupSession](f.Err)
 	switch {
 	case errors.Is(f.Err, context.Canceled) || errors.Is(f.Err, kgo.ErrClientClosed):
 	case session:
 		l.groupError(f.Err)
 	case f.Topic == "": // a request for a broker's partitions, whose size is over a limit
-		for _, p := range l.assigned.Handles() {
-			for _, in := range p.inputs {
+		for _, p := range l.All() {
+			for _, in := range p.All {
 				in.deliver(f)
 			}
 		}
 	case f.Partition < 0 && kerr.IsRetriable(f.Err): // its partitions say so if it lasts
 	case f.Partition < 0: // what is known of the topic stays in use
-		l.cfg.logger.Warn("the topic's metadata has an error; asking again", "topic", f.Topic, "error", f.Err)
+		l.Log.Warn("the topic's metadata has an error; asking again", "topic", f.Topic, "error", f.Err)
 	default:
 		return false
 	}
@@ -180,7 +182,7 @@ const placePatience = 75 * time.Second
 
 // groupError is what kgo says when the group session ended in an error. It joins
 // again by itself, which helps unless nobody will ever let it in.
-func (l *poller) groupError(err error) {
+func (l *Poller) groupError(err error) {
 	if errors.Is(err, kerr.GroupAuthorizationFailed) {
 		err = fmt.Errorf("allow READ on it: %w", err)
 	}
@@ -193,15 +195,15 @@ func (l *poller) groupError(err error) {
 		l.mu.Unlock()
 		switch {
 		case since.IsZero():
-			l.cfg.logger.Warn("the group keeps the place of this instance id for a process that has not left it; waiting until its session is over", "group", l.cfg.user.Group, "error", err)
+			l.Log.Warn("the group keeps the place of this instance id for a process that has not left it; waiting until its session is over", "group", l.Group, "error", err)
 			return
 		case time.Since(since) < placePatience:
 			return
 		}
 	}
 	if errdefs.IsImpossible(err) || errdefs.IsGroupFatal(err) {
-		l.fail(fmt.Errorf("persistence: group %s: %w", l.cfg.user.Group, err))
+		l.Fail(fmt.Errorf("persistence: group %s: %w", l.Group, err))
 		return
 	}
-	l.cfg.logger.Warn("the group session ended in an error; joining again", "group", l.cfg.user.Group, "error", err)
+	l.Log.Warn("the group session ended in an error; joining again", "group", l.Group, "error", err)
 }

@@ -1,4 +1,4 @@
-package persistence
+package consumer
 
 import (
 	"errors"
@@ -24,17 +24,14 @@ const (
 	inputPause = 20 * time.Second
 )
 
-// unreachable is a hook of the client that consumes. That a leader cannot be connected to is no error of a fetch to kgo.
-type unreachable struct{ m *Module }
-
-// OnBrokerConnect is called by kgo.
-func (u unreachable) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _ net.Conn, err error) {
+// OnBrokerConnect implements kgo.HookBrokerConnect. kgo does not report an unreachable leader as a fetch error.
+func (l *Poller) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _ net.Conn, err error) {
 	if err == nil {
 		return
 	}
-	for _, p := range u.m.assigned.Handles() {
-		for _, in := range p.inputs {
-			if leader, _, _ := u.m.group.Client.PartitionLeader(in.topic.Name, in.id); leader == b.NodeID {
+	for _, p := range l.All() {
+		for _, in := range p.All {
+			if leader, _, _ := l.Client.PartitionLeader(in.Topic.Name, in.ID); leader == b.NodeID {
 				in.suspend(err, took)
 			}
 		}
@@ -87,7 +84,7 @@ func inputFailure(err error, lasted time.Duration) error {
 	patient := lasted < inputPatience
 	switch {
 	case loss || errors.Is(err, kerr.OffsetOutOfRange):
-		return fmt.Errorf("%w: %w", ErrInput, err)
+		return fmt.Errorf("%w: %w", errdefs.ErrInput, err)
 	case errors.Is(err, kgo.ErrMaxDecompress): // kgo does not try again
 		return unreadable(err, "raise kgo.MaxDecompressBatchBytes")
 	case strings.HasPrefix(err.Error(), "unknown magic "): // kgo goes on behind it
@@ -95,7 +92,7 @@ func inputFailure(err error, lasted time.Duration) error {
 	case patient:
 		return nil
 	case errors.Is(err, kerr.UnknownTopicID):
-		return fmt.Errorf("%w: the topic was deleted, and maybe created again: %w", ErrInput, err)
+		return fmt.Errorf("%w: the topic was deleted, and maybe created again: %w", errdefs.ErrInput, err)
 	case errors.Is(err, kerr.TopicAuthorizationFailed):
 		return unreadable(err, "allow Read on the topic")
 	case errdefs.IsAny(err, kerr.UnsupportedCompressionType, kerr.UnsupportedVersion):
@@ -113,5 +110,5 @@ func inputFailure(err error, lasted time.Duration) error {
 const damaged = "a batch is damaged, or needs another kgo.WithDecompressor; if no replica has it whole, set the group's offset behind it, and start once with OnMismatch(OffsetAhead, Accept)"
 
 func unreadable(err error, remedy string) error {
-	return fmt.Errorf("%w (%s): %w", ErrInputUnreadable, remedy, err)
+	return fmt.Errorf("%w (%s): %w", errdefs.ErrInputUnreadable, remedy, err)
 }

@@ -1,0 +1,77 @@
+package consumer
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/topics"
+)
+
+// Config holds the options and callbacks of one ownership's inputs. All functions are required.
+type Config struct {
+	Logger        *slog.Logger
+	MergeWait     time.Duration
+	TieOrder      []string
+	ReleaseReason func() error // returns nil until the partition is to be released
+	OnProgress    func()       // called whenever Poll has looked for records
+	OnMergeExpiry func(MergeWaitInfo)
+}
+
+// Inputs holds the same partition of every input topic, for one ownership.
+type Inputs struct {
+	Primary *InputPartition
+	All     []*InputPartition // the primary input first
+	Merging atomic.Bool       // set while Poll waits for another input
+
+	cfg   Config
+	ctx   context.Context // ends when the partition is to be released
+	id    int32
+	log   *slog.Logger
+	merge merge
+	wake  chan struct{} // signaled when there may be records to take
+}
+
+// NewInputs returns the inputs of a new ownership. ctx must end when the partition is to be released.
+func NewInputs(ctx context.Context, inputs []*topics.InputTopic, id int32, cfg Config) *Inputs {
+	p := &Inputs{cfg: cfg, ctx: ctx, id: id, wake: make(chan struct{}, 1)}
+	for _, topic := range inputs {
+		p.All = append(p.All, NewInputPartition(topic, id, cfg.Logger.With("topic", topic.Name, "partition", id), p.wake))
+	}
+	p.Primary, p.log = p.All[0], p.All[0].log
+	return p
+}
+
+// InputOf finds the input that a record is of.
+func (p *Inputs) InputOf(r *kgo.Record) (*InputPartition, error) {
+	for _, in := range p.All {
+		if in.Topic.Name == r.Topic && in.ID == r.Partition {
+			return in, nil
+		}
+	}
+	return nil, fmt.Errorf("record of partition %d of %s given to %v", r.Partition, r.Topic, p.Primary)
+}
+
+// Poll blocks until there are records, reading has failed, the partition is being released, or ctx ends.
+func (p *Inputs) Poll(ctx context.Context) ([]*kgo.Record, error) {
+	for {
+		if err := p.cfg.ReleaseReason(); err != nil {
+			return nil, err
+		}
+		records, err := p.take(ctx)
+		p.cfg.OnProgress()
+		if len(records) > 0 || err != nil {
+			return records, err
+		}
+		select {
+		case <-p.wake:
+		case <-p.ctx.Done():
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
+	}
+}
