@@ -4,7 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
 
 	"github.com/kafkafence/persistence/internal/errdefs"
 )
@@ -103,33 +104,6 @@ func (e *WriteError) Error() string {
 
 func (e *WriteError) Unwrap() error { return e.Err }
 
-// RecoveryStalledError means that a recovery made no progress for
-// RecoveryStallTimeout, or cannot make any. Its Diagnosis was made from live
-// look-ups when the error was.
-type RecoveryStalledError struct {
-	Topic     string // snapshot topic
-	Partition int32
-	Target    int64         // the high watermark captured when the recovery began; -1: not captured
-	Position  int64         // the next offset to read; -1: none yet
-	Stalled   time.Duration // since the last progress
-	Diagnosis Diagnosis
-	Cause     error // the last error of a request, if any
-}
-
-func (e *RecoveryStalledError) Error() string {
-	var b strings.Builder
-	d := &e.Diagnosis
-	fmt.Fprintf(&b, "persistence: recovery of partition %d of snapshot topic %s made no progress for %v: position %d, target %d, log start %d, last stable offset %d, high watermark %d",
-		e.Partition, e.Topic, e.Stalled.Round(time.Millisecond), e.Position, e.Target, d.LogStart, d.LastStableOffset, d.HighWatermark)
-	if e.Cause != nil {
-		fmt.Fprintf(&b, ": %v", e.Cause)
-	}
-	fmt.Fprintf(&b, ": %v", d) // last, since it may end in a command
-	return b.String()
-}
-
-func (e *RecoveryStalledError) Unwrap() error { return e.Cause }
-
 // UnflushedError lists what was not flushed when a member ended, since RevokeTimeout
 // had passed or Close's context had ended. Run and Close return it. The next owner
 // processes it again.
@@ -166,3 +140,80 @@ func (e *UnflushedError) Error() string {
 }
 
 func (e *UnflushedError) Unwrap() error { return e.Err }
+
+// RefusedError lists the records of a batch that can never be written as they are: too large, a
+// timestamp that the topic does not take, no key for a compacted topic, a topic name that Kafka does
+// not allow. It is in the chain of the *WriteError of the batch, of which nothing was written; without
+// these records the rest can be. What is no record's own fault, such as a topic that does not
+// exist or a missing right, fails a write without it.
+//
+// errors.Is finds the reasons: ErrRecordTooLarge, and those of brokers as in package kerr.
+type RefusedError struct {
+	// Records are those that were found in one attempt, in the batch's order. Once they are
+	// left out, there may be further ones.
+	Records []RefusedRecord
+}
+
+// RefusedRecord is one record of a RefusedError.
+type RefusedRecord struct {
+	Snapshot int    // index in Batch.Snapshots; -1: it is an output
+	Output   int    // index in Batch.Outputs; -1: it is a snapshot
+	Topic    string // it was for; empty if it has none
+	Key      []byte // the caller's own; not to be changed
+	Size     int    // bytes, as counted against Limit; 0: not known
+	Limit    int    // 0: not known
+	Err      error  // the reason
+}
+
+func (r *RefusedRecord) String() string {
+	var b strings.Builder
+	if r.Snapshot >= 0 {
+		fmt.Fprintf(&b, "snapshot %d", r.Snapshot)
+	} else {
+		fmt.Fprintf(&b, "output %d", r.Output)
+	}
+	if len(r.Key) > 0 {
+		fmt.Fprintf(&b, ", key %.64q", r.Key)
+	}
+	if r.Limit == 0 && r.Topic != "" { // else the reason says it
+		fmt.Fprintf(&b, ", for topic %s", r.Topic)
+		if r.Size > 0 {
+			fmt.Fprintf(&b, ", %d bytes", r.Size)
+		}
+	}
+	fmt.Fprintf(&b, ": %v", r.Err)
+	switch {
+	case errors.Is(r.Err, ErrRecordTooLarge):
+		b.WriteString("; make it smaller, or raise the limit")
+	case errors.Is(r.Err, kerr.InvalidTimestamp):
+		b.WriteString("; set another Timestamp, or the topic's message.timestamp.before.max.ms and message.timestamp.after.max.ms")
+	}
+	return b.String()
+}
+
+// maxNamed is how many records an error's text names.
+const maxNamed = 3
+
+func (e *RefusedError) Error() string {
+	var b strings.Builder
+	for i := range e.Records {
+		if i == maxNamed {
+			fmt.Fprintf(&b, "; and %d more", len(e.Records)-maxNamed)
+			break
+		}
+		if i > 0 {
+			b.WriteString("; ")
+		}
+		b.WriteString(e.Records[i].String())
+	}
+	return b.String()
+}
+
+// Unwrap returns the reasons.
+func (e *RefusedError) Unwrap() []error {
+	reasons := make([]error, len(e.Records))
+	for i := range e.Records {
+		reasons[i] = e.Records[i].Err
+	}
+	return reasons
+}

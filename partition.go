@@ -134,66 +134,6 @@ func (p *Partition) Revoked() <-chan struct{} { return p.takeoverCtx.Done() }
 // Resume returns the input offset that this ownership resumed from, in Topic.
 func (p *Partition) Resume() int64 { return p.inputs.Primary.Resume().Offset }
 
-// Write commits snapshots, all in one transaction together with the current
-// offset advance. It blocks until the transaction has committed, and then
-// returns nil; a *WriteError says why it has not. Writes that wait at the same
-// time share a transaction. The order of one caller's writes is kept.
-//
-// The bytes are the library's until Write returns; when it returns with
-// ErrUnknownOutcome because ctx ended, they must not be changed later either.
-//
-// ctx bounds only the caller's wait: a write whose caller has gone may still
-// commit, and then the error is ErrUnknownOutcome.
-//
-// Errors, besides ctx's: a *RefusedError that lists records which can never be
-// written, with ErrRecordTooLarge or another reason; ErrRevoked, ErrLost,
-// ErrFenced and ErrClosed when the ownership is over; ErrNotJoined;
-// ErrProducerConflict; ErrStateless; ErrUnknownOutcome; and the brokers' own: at once where
-// only an operator can help, as with a missing right; after some 20 s for an output topic that is
-// unknown or may not be written to; else once TransactionTimeout has passed, or about twice that where it
-// waited for others that failed. The partition is still owned after them: write again, or return the error, which ends Run. Without
-// ErrUnknownOutcome, nothing was written.
-func (p *Partition) Write(ctx context.Context, snapshots ...Snapshot) error {
-	return p.Apply(ctx, Batch{Snapshots: snapshots})
-}
-
-// Delete removes a key by writing a tombstone, as Write does. source is the
-// offset of the last event folded in.
-func (p *Partition) Delete(ctx context.Context, key []byte, source int64) error {
-	return p.Apply(ctx, Batch{Snapshots: []Snapshot{{Key: key, SourceOffset: source}}})
-}
-
-// Apply commits a batch in one transaction: snapshots, outputs and input offset
-// become visible to read_committed readers together or not at all. Otherwise it
-// is like Write. A batch is never split over transactions, whatever its size;
-// one with nothing but Through commits that offset,
-// and an empty one does nothing.
-func (p *Partition) Apply(ctx context.Context, b Batch) error {
-	p.writes.Add(1)
-	defer func() {
-		p.moves()
-		p.writes.Add(-1)
-	}()
-	w, err := p.newWrite(b)
-	if err == nil {
-		err = ctx.Err()
-	}
-	if err == nil && w.Records() == 0 && w.Through == nil {
-		return p.writeError(p.open())
-	}
-	if err != nil {
-		return p.writeError(err)
-	}
-	return p.queue.Submit(ctx, p.handlerCtx, w, p.writeError)
-}
-
-func (p *Partition) writeError(err error) error {
-	if err == nil {
-		return nil
-	}
-	return &WriteError{Topic: p.Topic(), Partition: p.id, Generation: max(p.m.group.Current().Generation, 0), Err: err}
-}
-
 // Advance states that everything of its input up to and including this record is done:
 // its effects are persisted, or it has none. The next transaction carries the
 // offset, or the next CommitInterval. Advance does not block and does not wait;

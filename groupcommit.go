@@ -4,13 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/topics"
@@ -267,4 +270,149 @@ func newRefusedError(records []commit.RefusedRecord) error {
 		e.Records = append(e.Records, RefusedRecord(r))
 	}
 	return e
+}
+
+// Write commits snapshots, all in one transaction together with the current
+// offset advance. It blocks until the transaction has committed, and then
+// returns nil; a *WriteError says why it has not. Writes that wait at the same
+// time share a transaction. The order of one caller's writes is kept.
+//
+// The bytes are the library's until Write returns; when it returns with
+// ErrUnknownOutcome because ctx ended, they must not be changed later either.
+//
+// ctx bounds only the caller's wait: a write whose caller has gone may still
+// commit, and then the error is ErrUnknownOutcome.
+//
+// Errors, besides ctx's: a *RefusedError that lists records which can never be
+// written, with ErrRecordTooLarge or another reason; ErrRevoked, ErrLost,
+// ErrFenced and ErrClosed when the ownership is over; ErrNotJoined;
+// ErrProducerConflict; ErrStateless; ErrUnknownOutcome; and the brokers' own: at once where
+// only an operator can help, as with a missing right; after some 20 s for an output topic that is
+// unknown or may not be written to; else once TransactionTimeout has passed, or about twice that where it
+// waited for others that failed. The partition is still owned after them: write again, or return the error, which ends Run. Without
+// ErrUnknownOutcome, nothing was written.
+func (p *Partition) Write(ctx context.Context, snapshots ...Snapshot) error {
+	return p.Apply(ctx, Batch{Snapshots: snapshots})
+}
+
+// Delete removes a key by writing a tombstone, as Write does. source is the
+// offset of the last event folded in.
+func (p *Partition) Delete(ctx context.Context, key []byte, source int64) error {
+	return p.Apply(ctx, Batch{Snapshots: []Snapshot{{Key: key, SourceOffset: source}}})
+}
+
+// Apply commits a batch in one transaction: snapshots, outputs and input offset
+// become visible to read_committed readers together or not at all. Otherwise it
+// is like Write. A batch is never split over transactions, whatever its size;
+// one with nothing but Through commits that offset,
+// and an empty one does nothing.
+func (p *Partition) Apply(ctx context.Context, b Batch) error {
+	p.writes.Add(1)
+	defer func() {
+		p.moves()
+		p.writes.Add(-1)
+	}()
+	w, err := p.newWrite(b)
+	if err == nil {
+		err = ctx.Err()
+	}
+	if err == nil && w.Records() == 0 && w.Through == nil {
+		return p.writeError(p.open())
+	}
+	if err != nil {
+		return p.writeError(err)
+	}
+	return p.queue.Submit(ctx, p.handlerCtx, w, p.writeError)
+}
+
+func (p *Partition) writeError(err error) error {
+	if err == nil {
+		return nil
+	}
+	return &WriteError{Topic: p.Topic(), Partition: p.id, Generation: max(p.m.group.Current().Generation, 0), Err: err}
+}
+
+func (m *Module) snapshotPartitions(owned []*Partition) (all []hanging.Partition) {
+	if m.cfg.stateless {
+		return nil
+	}
+	for _, o := range owned {
+		all = append(all, hanging.Partition{Topic: m.cfg.snapshotTopic, ID: o.id})
+	}
+	return all
+}
+
+// newShared makes the member's shared transactions. The name is new each time, so that no process
+// ends those of another that is still there.
+func (m *Module) newShared() *commit.Shared {
+	s := commit.NewShared(commit.Sharing(m.cfg.sharing), m.cfg.logger)
+	s.Name, s.Linger, s.Member, s.Knows, s.Inputs = newOwner(), m.cfg.linger, m.group.Current, m.group.KnowsAssignment, m.topics.All
+	s.Init = func(ctx context.Context) (commit.SharedProducer, error) {
+		return m.producers.Reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.Name), producer.NoPartition, m.snapshotPartitions(m.assigned.Handles()))
+	}
+	return s
+}
+
+// broker connects the partition's group commit to Kafka.
+func (p *Partition) broker() commit.Broker {
+	m := p.m
+	return commit.Broker{
+		Member: m.group.Current,
+		Open:   p.open,
+		Carrier: commit.Carrier{
+			CommitOffsets: func(ctx context.Context, member wire.Member, of []wire.Commit) error {
+				all := make([]wire.Offsets, len(of))
+				for i, at := range of {
+					all[i] = wire.Offsets{Topic: p.inputs.All[i].Topic.Topic, Of: map[int32]wire.Commit{p.id: at}}
+				}
+				return p.producer().CommitOffsets(ctx, member, all)
+			},
+			Produce: func(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error {
+				return p.producer().Produce(ctx, records, singly)
+			},
+			End:   func(ctx context.Context) error { return p.producer().End(ctx) },
+			Leave: func() {}, // its successor does
+		},
+		Renew: func(ctx context.Context, why error) error {
+			began := time.Now()
+			old := p.producer()
+			next, err := m.producers.Reopen(ctx, old.ID().TransactionalID, p.id, m.snapshotPartitions([]*Partition{p}))
+			if err != nil {
+				return err
+			}
+			if !p.setProducer(next) {
+				return p.open()
+			}
+			old.Close()
+			id := next.ID()
+			m.cfg.trace.ProducerRenewed(RenewInfo{Topic: p.Topic(), Partition: p.id, ProducerID: id.ID, ProducerEpoch: id.Epoch, Reason: why, Took: time.Since(began)})
+			p.log.Info("producer replaced", "reason", why, "took", time.Since(began))
+			return nil
+		},
+		LastCommit: func(ctx context.Context) (wire.Commit, error) { return p.inputs.Primary.Topic.Committed.Get(ctx, p.id) },
+		Latest: func(ctx context.Context) (wire.Commit, error) {
+			return p.inputs.Primary.Topic.Committed.Latest(ctx, p.id)
+		},
+		Fate:            m.recordStatus,
+		LoseIfOutage:    p.loseIfOutage,
+		RefreshAtEnd:    func() bool { return m.group.ServerSide() && m.assigned.HasEnded() },
+		KnowsAssignment: func() bool { return m.group.KnowsAssignment(m.group.Current()) },
+		Doubtful:        func() bool { return p.producer().Doubtful() },
+	}
+}
+
+// recordStatus looks up whether a produced record was committed.
+func (m *Module) recordStatus(ctx context.Context, r *kgo.Record) (cursor.Fate, error) {
+	status, err := cursor.New(m.reader, wire.Topic{Name: r.Topic}, r.Partition, 1<<20).Fate(ctx, r.Offset)
+	if err != nil || status != cursor.Open {
+		return status, err
+	}
+	// Another producer's transaction may be holding the last stable offset.
+	switch found, committed, err := wire.FindMarker(ctx, m.reader, r); {
+	case !found:
+		return cursor.Open, err
+	case committed:
+		return cursor.Committed, nil
+	}
+	return cursor.Aborted, nil
 }

@@ -4,11 +4,56 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"strings"
 	"time"
 
 	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/wait"
 )
+
+// RecoveryStalledError means that a recovery made no progress for
+// RecoveryStallTimeout, or cannot make any. Its Diagnosis was made from live
+// look-ups when the error was.
+type RecoveryStalledError struct {
+	Topic     string // snapshot topic
+	Partition int32
+	Target    int64         // the high watermark captured when the recovery began; -1: not captured
+	Position  int64         // the next offset to read; -1: none yet
+	Stalled   time.Duration // since the last progress
+	Diagnosis Diagnosis
+	Cause     error // the last error of a request, if any
+}
+
+func (e *RecoveryStalledError) Error() string {
+	var b strings.Builder
+	d := &e.Diagnosis
+	fmt.Fprintf(&b, "persistence: recovery of partition %d of snapshot topic %s made no progress for %v: position %d, target %d, log start %d, last stable offset %d, high watermark %d",
+		e.Partition, e.Topic, e.Stalled.Round(time.Millisecond), e.Position, e.Target, d.LogStart, d.LastStableOffset, d.HighWatermark)
+	if e.Cause != nil {
+		fmt.Fprintf(&b, ": %v", e.Cause)
+	}
+	fmt.Fprintf(&b, ": %v", d) // last, since it may end in a command
+	return b.String()
+}
+
+func (e *RecoveryStalledError) Unwrap() error { return e.Cause }
+
+// warnIfBlocked logs why a recovery has to wait, unless the cause has gone in the meantime.
+func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
+	if d := conclude(f); d.Condition != Readable {
+		log.Warn("the snapshot partition cannot be read up to its end yet; recovery waits", "target", f.Target,
+			"last_stable_offset", d.LastStableOffset, "waits_at_most", timeout, "condition", d.Condition, "diagnosis", d)
+	}
+}
+
+func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, cause error) error {
+	d := conclude(f)
+	if d.Condition == Readable {
+		d.Condition = ConditionUnknown
+		d.Finding += " now, and yet it was not"
+	}
+	return &RecoveryStalledError{Topic: f.Topic, Partition: f.Partition, Target: f.Target, Position: position, Stalled: stalled, Diagnosis: d, Cause: cause}
+}
 
 // A handler that is stuck, in a deadlock or a call that never returns, would keep
 // its partition for ever: the group hears only heartbeats, and kgo has no
@@ -154,21 +199,4 @@ func (m *Module) watch(p *Partition, s signs, now time.Time) {
 	if m.cfg.stuckChoice == EndRun {
 		m.fail(e)
 	}
-}
-
-// warnIfBlocked logs why a recovery has to wait, unless the cause has gone in the meantime.
-func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
-	if d := conclude(f); d.Condition != Readable {
-		log.Warn("the snapshot partition cannot be read up to its end yet; recovery waits", "target", f.Target,
-			"last_stable_offset", d.LastStableOffset, "waits_at_most", timeout, "condition", d.Condition, "diagnosis", d)
-	}
-}
-
-func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, cause error) error {
-	d := conclude(f)
-	if d.Condition == Readable {
-		d.Condition = ConditionUnknown
-		d.Finding += " now, and yet it was not"
-	}
-	return &RecoveryStalledError{Topic: f.Topic, Partition: f.Partition, Target: f.Target, Position: position, Stalled: stalled, Diagnosis: d, Cause: cause}
 }
