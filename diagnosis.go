@@ -358,7 +358,7 @@ func (p *Partition) isStarting() bool {
 
 // withPendingOffset selects the partitions whose takeover waits for a stable offset.
 func withPendingOffset(ctx context.Context, partitions []*Partition) []*Partition {
-	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
 	pending := make([]*Partition, len(partitions))
 	var lookups sync.WaitGroup

@@ -125,7 +125,7 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 		return facts, err
 	}
 	t.markNothingPending()
-	if err = topics.IsFirst(t.Topic(), t.last); err != nil {
+	if err = topics.CheckCommitIsPrimary(t.Topic(), t.last); err != nil {
 		return facts, err
 	}
 	err = t.rideOut(ctx, "looking up the logs", func() (err error) {
@@ -156,7 +156,7 @@ func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 		before, _ := format.ParseMetadata(last.Metadata)
 		others := before.Shared != "" && before.Shared != t.m.shared.Name && before.Shared != ended
 		if others {
-			if err := t.m.producers.Enders.End(ctx, format.SharedTransactionalID(t.m.cfg.prefix, before.Shared)); err != nil {
+			if err := t.m.producers.Fencer.Fence(ctx, format.SharedTransactionalID(t.m.cfg.prefix, before.Shared)); err != nil {
 				return last, fmt.Errorf("ending the shared transactions of an earlier owner: %w", err)
 			}
 			ended = before.Shared
@@ -177,7 +177,7 @@ func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 		// Not under the takeover's deadline: reading has its own.
 		reading := t.newRecovery()
 		if decided.needTail {
-			reading.Newest = facts.snapshots.End - decided.tailFrom
+			reading.TailOffsets = facts.snapshots.End - decided.tailFrom
 		}
 		seen, err := reading.Scan(t.takeoverCtx, facts.snapshots.End)
 		if err != nil {
@@ -242,15 +242,15 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 		end = format.Unknown
 	}
 	cfg := commit.Config{
-		Topic: t.Topic(), Partition: t.id, Snapshots: m.topics.Snapshot.Name, SnapshotID: facts.snapshotID, Start: facts.snapshots.Start,
+		Topic: t.Topic(), Partition: t.id, SnapshotTopic: m.topics.Snapshot.Name, SnapshotID: facts.snapshotID, LogStart: facts.snapshots.Start,
 		MaxWrites: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
-		Patience: m.cfg.txnTimeout, FenceWait: commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()),
+		Timeout: m.cfg.txnTimeout, FenceWait: commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()),
 		Linger: m.cfg.linger, Broker: t.broker(), Shared: m.shared, Queue: t.queue, Offsets: inputOffsets, Hooks: t.commitHooks(), Log: t.log,
-		Owner: newOwner(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Further: m.topics.All()[1:],
-		Inherited: t.last, Member: t.member, LogEnd: end, Rebuild: len(t.rebuild) > 0, Fatal: t.fenced,
+		Owner: newOwner(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Secondary: m.topics.All()[1:],
+		Inherited: t.last, Member: t.member, LogEnd: end, Rebuild: len(t.rebuild) > 0, EndOwnership: t.fenced,
 	}
 	if before, hasState := format.ParseMetadata(t.last.Metadata); hasState && !plan.rebuild {
-		cfg.Former = before.FormerBeside(m.cfg.user.Topics)
+		cfg.Former = before.RemovedInputs(m.cfg.user.Topics)
 	}
 	t.commit = commit.NewGroupCommit(cfg)
 	if cfg.Rebuild {
@@ -277,7 +277,7 @@ func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, res
 	}
 	// kgo must have its own fetch behind it before it can be moved.
 	select {
-	case <-in.Located:
+	case <-in.OffsetFetched:
 	case <-ctx.Done():
 		return fmt.Errorf("persistence: taking over %v: the client has not fetched the committed offset of %v: %w", t, in, context.Cause(ctx))
 	}
@@ -295,7 +295,7 @@ func (t *takeover) startOffset(ctx context.Context, in *consumer.InputPartition,
 	case policy.Timestamp == wire.LogStart:
 		return log.Start, nil
 	}
-	return in.Topic.At(ctx, in.ID, policy.Timestamp)
+	return in.Topic.OffsetAt(ctx, in.ID, policy.Timestamp)
 }
 
 // wipe deletes the snapshots of a partition that is to be rebuilt, in transactions that are small
@@ -347,20 +347,20 @@ func nextWipeBytes(bytes int, took, timeout time.Duration) int {
 
 // rideOut tries again what fails for reasons that may pass.
 func (p *Partition) rideOut(ctx context.Context, what string, try func() error) error {
-	var said errdefs.Answers
+	var said errdefs.LastBrokerError
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
 		err := said.Explain(try())
 		switch {
 		case err == nil:
 			return nil
 		case ctx.Err() != nil:
-			err = errdefs.Join(context.Cause(ctx), err)
+			err = errdefs.WithCause(context.Cause(ctx), err)
 		case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
 			return err
 		case errors.Is(err, kerr.UnknownTopicID) && p.m.topics.IsRecreated(ctx):
 			// Not only a broker that has not heard of the topic yet.
 			err = fmt.Errorf("an input topic was deleted and created again under the running member: %w", err)
-		case !errdefs.IsImpossible(err):
+		case !errdefs.IsNonRetriable(err):
 			p.log.Warn("takeover: "+what+" failed; trying again", "error", err)
 			wait.Sleep(ctx, pause)
 			continue
@@ -376,14 +376,14 @@ func (p *Partition) rideOut(ctx context.Context, what string, try func() error) 
 func (m *Module) lookUpFacts(ctx context.Context, partition int32, committed wire.Commit) (takeoverFacts, error) {
 	t := m.topics
 	f := takeoverFacts{stateless: m.cfg.stateless, snapshotTopic: t.Snapshot.Name, partition: partition,
-		inputFacts: inputFacts{input: t.Input().Name, inputID: format.TopicID(t.Input().ID), committed: committed}, snapshotID: format.TopicID(t.Snapshot.ID)}
+		inputFacts: inputFacts{input: t.Primary().Name, inputID: format.TopicID(t.Primary().ID), committed: committed}, snapshotID: format.TopicID(t.Snapshot.ID)}
 	err := wait.Concurrently(func() (err error) {
 		if !m.cfg.stateless {
 			f.snapshots, err = wire.ReadSpan(ctx, t.List, t.Snapshot.Name, partition)
 		}
 		return err
 	}, func() (err error) {
-		f.inputLog, err = t.Input().LogBelow(ctx, partition, committed)
+		f.inputLog, err = t.Primary().SpanForCommit(ctx, partition, committed)
 		return err
 	}, func() (err error) {
 		f.further, err = m.lookUpFurther(ctx, partition)
@@ -401,7 +401,7 @@ func (m *Module) lookUpFurther(ctx context.Context, partition int32) (all []inpu
 		if f.committed, err = in.Committed.Stable(ctx, partition); err != nil {
 			return nil, err
 		}
-		if f.inputLog, err = in.LogBelow(ctx, partition, f.committed); err != nil {
+		if f.inputLog, err = in.SpanForCommit(ctx, partition, f.committed); err != nil {
 			return nil, err
 		}
 		all = append(all, f)
@@ -459,8 +459,8 @@ func (m *Module) retakeAfterOutage(p *Partition) *Partition {
 	generation, began := m.group.Current().Generation, time.Now()
 	// The first response may say that the member was removed. kgo has acted on that by the second.
 	for range 2 {
-		for since := time.Now(); !m.group.HeardSince(since); {
-			if !m.assigned.Keeps(p) || !wait.Sleep(m.ending, 100*time.Millisecond) {
+		for since := time.Now(); !m.group.RespondedSince(since); {
+			if !m.assigned.IsCurrent(p) || !wait.Sleep(m.ending, 100*time.Millisecond) {
 				return nil
 			}
 		}
@@ -486,11 +486,11 @@ func (m *Module) retake(p *Partition) *Partition {
 		return nil
 	}
 	<-p.over
-	count := m.assigned.Fenced(p, m.group.Current().Generation, p.served(), time.Now(), m.cfg.user.SessionTimeout)
+	count := m.assigned.CountFence(p, m.group.Current().Generation, p.served(), time.Now(), m.cfg.user.SessionTimeout)
 	// A coordinator may go on refusing for as long as it keeps a member that it does not hear.
 	patience := commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()) + m.cfg.user.SessionTimeout
 	if count.Times >= group.MaxFences || time.Since(count.Last) > patience {
-		if m.assigned.Keeps(p) {
+		if m.assigned.IsCurrent(p) {
 			m.fail(fmt.Errorf("persistence: %v was fenced %d times under generation %d although it stays assigned: %w",
 				p, count.Times, count.Generation, why))
 		}
@@ -508,11 +508,11 @@ func (m *Module) retake(p *Partition) *Partition {
 // follow makes the next handle of a partition; nil: it was revoked, lost or closed meanwhile.
 // tell is called before anybody can see the new one.
 func (m *Module) follow(p *Partition, tell func()) *Partition {
-	return m.assigned.Follow(p, func(id int32) *Partition {
+	return m.assigned.Replace(p, func(id int32) *Partition {
 		tell()
 		next := m.newPartition(id)
 		for _, in := range next.inputs.All {
-			in.Locate(offsets.NoPosition) // kgo's own fetch is long over, and its position is past what is committed
+			in.SetFetchedOffset(offsets.NoPosition) // kgo's own fetch is long over, and its position is past what is committed
 		}
 		return next
 	})
@@ -526,7 +526,7 @@ func (m *Module) follow(p *Partition, tell func()) *Partition {
 // joins again then; nothing goes wrong meanwhile.
 func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, 500*time.Millisecond) {
-		if !m.assigned.Keeps(p) {
+		if !m.assigned.IsCurrent(p) {
 			return false
 		}
 		member := m.group.Current()
@@ -534,8 +534,8 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 		// A membership that was refused is over, unless the group still answers it. One with an
 		// instance id may be over too: the group gives it to the next process of that name
 		// without a new generation.
-		if member.Generation == fenced && (member.InstanceID != nil || errdefs.IsOwnershipQuestion(p.giveUpReason())) {
-			known = known && m.group.HeardSince(at)
+		if member.Generation == fenced && (member.InstanceID != nil || errdefs.IsMembershipError(p.giveUpReason())) {
+			known = known && m.group.RespondedSince(at)
 		}
 		if known && m.isTurn(p, member.Generation, fenced) {
 			return true
@@ -547,20 +547,20 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 // isTurn decides by the group's commit whether an assigned partition may be taken over after
 // a fence under a generation.
 func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
-	ctx, cancel := context.WithTimeout(m.ending, wire.LookTimeout)
+	ctx, cancel := context.WithTimeout(m.ending, wire.LookupTimeout)
 	defer cancel()
 	last, err := p.inputs.Primary.Topic.Committed.Latest(ctx, p.id)
 	if err != nil {
 		return false
 	}
-	if p.commit.Follows(last) {
+	if p.commit.IsLastCommitter(last) {
 		return true
 	}
 	other, _ := format.ParseMetadata(last.Metadata)
 	his := cmp.Or(other.Generation, fenced)
 	// In one generation the group gives a partition to one member. If it is this one,
 	// the other did not know better, unless it is this one that the coordinator refuses.
-	return live > his || live == his && !errdefs.IsOwnershipQuestion(p.giveUpReason())
+	return live > his || live == his && !errdefs.IsMembershipError(p.giveUpReason())
 }
 
 // takeoverFailed ends an ownership that never began, and returns the next
@@ -609,7 +609,7 @@ const refusedInterval = 5 * time.Second
 func (m *Module) awaitRefused(p *Partition, look func(context.Context) error) *Partition {
 	t := time.NewTicker(refusedInterval)
 	defer t.Stop()
-	for m.assigned.Keeps(p) {
+	for m.assigned.IsCurrent(p) {
 		select {
 		case <-t.C:
 		case <-m.ending.Done():
@@ -628,7 +628,7 @@ func (m *Module) awaitRefused(p *Partition, look func(context.Context) error) *P
 // lookAgain is nil if a refused partition may agree by now. It changes nothing, and
 // reads no snapshots: where they have changed, only a takeover can tell.
 func (m *Module) lookAgain(ctx context.Context, before takeoverFacts) error {
-	committed, err := m.topics.Input().Committed.Stable(ctx, before.partition)
+	committed, err := m.topics.Primary().Committed.Stable(ctx, before.partition)
 	if err != nil {
 		return err
 	}

@@ -344,9 +344,9 @@ func (m *Module) snapshotPartitions(owned []*Partition) (all []hanging.Partition
 
 // newShared makes the member's shared transactions. The name is new each time, so that no process
 // ends those of another that is still there.
-func (m *Module) newShared() *commit.Shared {
-	s := commit.NewShared(commit.Sharing(m.cfg.sharing), m.cfg.logger)
-	s.Name, s.Linger, s.Member, s.Knows, s.Inputs = newOwner(), m.cfg.linger, m.group.Current, m.group.KnowsAssignment, m.topics.All
+func (m *Module) newShared() *commit.SharedCommitter {
+	s := commit.NewSharedCommitter(commit.Sharing(m.cfg.sharing), m.cfg.logger)
+	s.Name, s.Linger, s.Member, s.KnowsAssignment, s.Inputs = newOwner(), m.cfg.linger, m.group.Current, m.group.KnowsAssignment, m.topics.All
 	s.Init = func(ctx context.Context) (commit.SharedProducer, error) {
 		return m.producers.Reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.Name), producer.NoPartition, m.snapshotPartitions(m.assigned.Handles()))
 	}
@@ -357,13 +357,13 @@ func (m *Module) newShared() *commit.Shared {
 func (p *Partition) broker() commit.Broker {
 	m := p.m
 	return commit.Broker{
-		Member: m.group.Current,
-		Open:   p.open,
-		Carrier: commit.Carrier{
+		Member:     m.group.Current,
+		CheckOwned: p.open,
+		Txn: commit.Txn{
 			CommitOffsets: func(ctx context.Context, member wire.Member, of []wire.Commit) error {
 				all := make([]wire.Offsets, len(of))
 				for i, at := range of {
-					all[i] = wire.Offsets{Topic: p.inputs.All[i].Topic.Topic, Of: map[int32]wire.Commit{p.id: at}}
+					all[i] = wire.Offsets{Topic: p.inputs.All[i].Topic.Topic, Partitions: map[int32]wire.Commit{p.id: at}}
 				}
 				return p.producer().CommitOffsets(ctx, member, all)
 			},
@@ -373,7 +373,7 @@ func (p *Partition) broker() commit.Broker {
 			End:   func(ctx context.Context) error { return p.producer().End(ctx) },
 			Leave: func() {}, // its successor does
 		},
-		Renew: func(ctx context.Context, why error) error {
+		ReplaceProducer: func(ctx context.Context, why error) error {
 			began := time.Now()
 			old := p.producer()
 			next, err := m.producers.Reopen(ctx, old.ID().TransactionalID, p.id, m.snapshotPartitions([]*Partition{p}))
@@ -389,21 +389,21 @@ func (p *Partition) broker() commit.Broker {
 			p.log.Info("producer replaced", "reason", why, "took", time.Since(began))
 			return nil
 		},
-		LastCommit: func(ctx context.Context) (wire.Commit, error) { return p.inputs.Primary.Topic.Committed.Get(ctx, p.id) },
-		Latest: func(ctx context.Context) (wire.Commit, error) {
+		StableCommit: func(ctx context.Context) (wire.Commit, error) { return p.inputs.Primary.Topic.Committed.Get(ctx, p.id) },
+		LatestCommit: func(ctx context.Context) (wire.Commit, error) {
 			return p.inputs.Primary.Topic.Committed.Latest(ctx, p.id)
 		},
-		Fate:            m.recordStatus,
-		LoseIfOutage:    p.loseIfOutage,
-		RefreshAtEnd:    func() bool { return m.group.ServerSide() && m.assigned.HasEnded() },
-		KnowsAssignment: func() bool { return m.group.KnowsAssignment(m.group.Current()) },
-		Doubtful:        func() bool { return p.producer().Doubtful() },
+		TxnStatus:            m.recordStatus,
+		LoseIfOutage:         p.loseIfOutage,
+		RefreshAtEnd:         func() bool { return m.group.ServerSide() && m.assigned.HasEnded() },
+		KnowsAssignment:      func() bool { return m.group.KnowsAssignment(m.group.Current()) },
+		HasUnansweredRequest: func() bool { return p.producer().HasUnansweredRequest() },
 	}
 }
 
 // recordStatus looks up whether a produced record was committed.
-func (m *Module) recordStatus(ctx context.Context, r *kgo.Record) (cursor.Fate, error) {
-	status, err := cursor.New(m.reader, wire.Topic{Name: r.Topic}, r.Partition, 1<<20).Fate(ctx, r.Offset)
+func (m *Module) recordStatus(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error) {
+	status, err := cursor.New(m.reader, wire.Topic{Name: r.Topic}, r.Partition, 1<<20).TxnStatus(ctx, r.Offset)
 	if err != nil || status != cursor.Open {
 		return status, err
 	}

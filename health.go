@@ -104,10 +104,10 @@ func (m *Module) Health() Health {
 	h.Partitions = append(h.Partitions, m.splitPartitions()...)
 	_, lacking := m.incomplete()
 	for _, id := range lacking {
-		h.Partitions = append(h.Partitions, PartitionHealth{Topic: m.topics.Input().Name, Partition: id, Stage: StageRefused,
+		h.Partitions = append(h.Partitions, PartitionHealth{Topic: m.topics.Primary().Name, Partition: id, Stage: StageRefused,
 			Err: fmt.Errorf("persistence: partition %d is not served, since not all inputs have it: %w", id, ErrPartitionMismatch)})
 	}
-	h.Joined = commit.Joined(member) && !ended && m.group.HeardSince(time.Now().Add(-m.cfg.user.SessionTimeout))
+	h.Joined = commit.Joined(member) && !ended && m.group.RespondedSince(time.Now().Add(-m.cfg.user.SessionTimeout))
 	m.mu.Lock()
 	h.Err = m.mu.failed
 	m.mu.Unlock()
@@ -282,7 +282,7 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 		}
 	})
 	inputs := m.topics.Inputs()
-	for _, id := range m.here.Waiting(len(inputs)) { // until another input's is assigned here, too
+	for _, id := range m.here.Incomplete(len(inputs)) { // until another input's is assigned here, too
 		for _, topic := range inputs {
 			if !handled[id] && m.here.Has(topic.Name, id) {
 				ask(consumer.NewInputPartition(topic, id, nil, nil), false)

@@ -85,7 +85,7 @@ func embedded(s *ast.TypeSpec) (names []string) {
 // Whoever raises franz-go decides about the options that are new in it, in kafkaopts.Answers.
 func TestEveryOptionOfKgoHasAnAnswer(t *testing.T) {
 	var answered []string
-	for _, o := range kafkaopts.Answers {
+	for _, o := range kafkaopts.Policies {
 		answered = append(answered, o.Name)
 		if o.Treatment != kafkaopts.Honoured {
 			assert.NotEmpty(t, o.Why, o.Name)
@@ -108,7 +108,7 @@ func TestEveryOptionOfKgoIsTreatedAsItsAnswerSays(t *testing.T) {
 		"MinVersions":    {reader: "<nil>", producer: "<nil>"},
 		"MetadataMinAge": {reader: "1s"},
 	}
-	for _, o := range kafkaopts.Answers {
+	for _, o := range kafkaopts.Policies {
 		opts := kgosamples.Given()[o.Name]
 		t.Run(o.Name, func(t *testing.T) {
 			require.NotEmpty(t, opts, "given has no example")
@@ -128,13 +128,13 @@ func TestEveryOptionOfKgoIsTreatedAsItsAnswerSays(t *testing.T) {
 				if o.Treatment == kafkaopts.Overridden || itself[o.Name] {
 					return
 				}
-				plain, err := kafkaopts.Ask(nil)
+				plain, err := kafkaopts.Inspect(nil)
 				require.NoError(t, err)
-				asked, err := kafkaopts.Ask(user)
+				asked, err := kafkaopts.Inspect(user)
 				require.NoError(t, err)
 				want := valueOf(asked, o.Name)
 				require.NotEqual(t, valueOf(plain, o.Name), want, "the example is kgo's default")
-				reader, err := m.readers.More()
+				reader, err := m.readers.NewClient()
 				require.NoError(t, err)
 				defer reader.Close()
 				producer, err := kgo.NewClient(m.producers.Options(2)...)

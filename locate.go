@@ -93,7 +93,7 @@ func (m *Module) Locate(ctx context.Context, key []byte) (Location, error) {
 	case err == nil:
 		return m.locate(ctx, id)
 	}
-	return Location{Topic: m.topics.Input().Name, Partition: placement.Unknown}, fmt.Errorf("persistence: the partition of key %q is not known: %w", key, err)
+	return Location{Topic: m.topics.Primary().Name, Partition: placement.Unknown}, fmt.Errorf("persistence: the partition of key %q is not known: %w", key, err)
 }
 
 // Locations says who serves each partition, as Locate does. There are none before the module runs.
@@ -111,7 +111,7 @@ func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 }
 
 func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
-	at := Location{Topic: m.topics.Input().Name, Partition: id}
+	at := Location{Topic: m.topics.Primary().Name, Partition: id}
 	switch p, refused := m.assigned.Find(id); {
 	case p != nil && p.served():
 		at.Here, at.Address = true, m.cfg.address
@@ -119,9 +119,9 @@ func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	case p != nil || refused != nil: // the last commit names a former owner
 		return at, nil
 	}
-	last, err := m.topics.Input().Committed.Latest(ctx, id)
+	last, err := m.topics.Primary().Committed.Latest(ctx, id)
 	if err != nil {
-		return at, fmt.Errorf("persistence: who serves %s: %w", m.topics.Input().PartitionName(id), err)
+		return at, fmt.Errorf("persistence: who serves %s: %w", m.topics.Primary().PartitionName(id), err)
 	}
 	meta, _ := format.ParseMetadata(last.Metadata)
 	if at.Address = meta.Address; meta.Since > 0 {
@@ -142,7 +142,7 @@ type Placement struct {
 }
 
 func newPlacement(cfg *config, t *topics.Set) *Placement {
-	assumed := placement.FromProducer(cfg.user.Partitioner, func() string { return t.Input().Name })
+	assumed := placement.FromProducer(cfg.user.Partitioner, func() string { return t.Primary().Name })
 	if cfg.inputPartitioner != nil {
 		assumed = placement.Checked(cfg.inputPartitioner)
 	}

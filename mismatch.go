@@ -217,7 +217,7 @@ func (e *MismatchError) Error() string {
 		return e.summary()
 	case held && e.Mismatch == SnapshotsTruncated:
 		return e.subject() + ": fencectl repartition is moving states to more partitions, or was ended before it was through. Stop all members and run it again, which goes on; no choice but Refuse is safe before (SnapshotsTruncated)"
-	case format.OtherTopic(meta.Input, e.InputID) && format.OtherTopic(meta.Snapshots, e.SnapshotsID):
+	case format.TopicIDsDiffer(meta.Input, e.InputID) && format.TopicIDsDiffer(meta.Snapshots, e.SnapshotsID):
 		return fmt.Sprintf("%s: %s: the group's offset was committed for an input topic and a snapshot topic with other topic IDs, as on a mirror of another cluster (%s). To fail over, %s",
 			e.subject(), e.Mismatch.String(), e.numbers(), failoverAdvice)
 	}
@@ -261,7 +261,7 @@ func (e *MismatchError) effect(c Choice) string {
 // is written here: see internal/testing/scenario.
 func (e *MismatchError) repair() string {
 	cause := e.Mismatch
-	if format.OtherTopic(e.SourceID, e.InputID) && cause != RebuildInterrupted {
+	if format.TopicIDsDiffer(e.SourceID, e.InputID) && cause != RebuildInterrupted {
 		cause = InputRecreated // no offset in the snapshots is worth recommending
 	}
 	switch cause {
@@ -325,7 +325,7 @@ func (e *MismatchError) numbers() string {
 		return commit + ", and " + snapshots
 	}
 	text := fmt.Sprintf("%s, and the commit vouches for everything below %d", snapshots, e.VouchedEnd)
-	if meta, _ := format.ParseMetadata(e.Metadata); format.OtherTopic(meta.Snapshots, e.SnapshotsID) {
+	if meta, _ := format.ParseMetadata(e.Metadata); format.TopicIDsDiffer(meta.Snapshots, e.SnapshotsID) {
 		text += fmt.Sprintf(" in a topic with id %s, where this one has %s", meta.Snapshots, e.SnapshotsID)
 	}
 	return text

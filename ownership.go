@@ -45,7 +45,7 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	}
 	m.shared.Expect(len(fresh))
 	for _, p := range fresh {
-		m.here.Located(p.inputs) // inputs that were assigned before
+		m.here.ApplyFetchedOffsets(p.inputs) // inputs that were assigned before
 		go m.own(p)
 	}
 	waiting, lacking := m.incomplete()
@@ -67,14 +67,14 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	if len(fresh) > 0 {
 		m.release()
 	}
-	m.group.CallBack(ctx, m.cfg.user.OnAssigned, cl, assigned)
+	m.group.RunCallback(ctx, m.cfg.user.OnAssigned, cl, assigned)
 }
 
 // incomplete are the partitions that are here of some inputs only: those that wait for others', and those that others
 // do not have.
 func (m *Module) incomplete() (waiting, lacking []int32) {
 	known, _ := m.topics.Partitions()
-	for _, id := range m.here.Waiting(len(m.topics.Inputs())) {
+	for _, id := range m.here.Incomplete(len(m.topics.Inputs())) {
 		if int(id) < known {
 			waiting = append(waiting, id)
 		} else {
@@ -89,7 +89,7 @@ func (m *Module) incomplete() (waiting, lacking []int32) {
 // or reports it.
 func (m *Module) splitPartitions() (split []PartitionHealth) {
 	waiting, _ := m.incomplete()
-	primary := m.topics.Input().Name
+	primary := m.topics.Primary().Name
 	for _, id := range waiting {
 		var missing []string
 		for _, in := range m.topics.Inputs() {
@@ -107,9 +107,9 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 
 // onOffsetsFetched sees where kgo would start to consume.
 func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
-	m.here.Locate(m.topics.Inputs(), fetched)
+	m.here.RecordFetchedOffsets(m.topics.Inputs(), fetched)
 	for _, p := range m.assigned.Handles() {
-		m.here.Located(p.inputs)
+		m.here.ApplyFetchedOffsets(p.inputs)
 	}
 	return fetched, nil
 }
@@ -118,7 +118,7 @@ func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[stri
 	bound, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v passed", m.cfg.revokeTimeout))
 	defer cancel()
 	m.giveUp(bound, m.takeAway(cl, revoked), ErrRevoked)
-	m.group.CallBack(ctx, m.cfg.user.OnRevoked, cl, revoked)
+	m.group.RunCallback(ctx, m.cfg.user.OnRevoked, cl, revoked)
 }
 
 func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]int32) {
@@ -130,7 +130,7 @@ func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]i
 		<-p.over
 		m.forget(p, ErrLost, 0)
 	}
-	m.group.CallBack(ctx, m.cfg.user.OnLost, cl, lost)
+	m.group.RunCallback(ctx, m.cfg.user.OnLost, cl, lost)
 }
 
 // takeAway returns the ownerships that end because a partition of one of their inputs is gone. Those of their other
@@ -145,7 +145,7 @@ func (m *Module) takeAway(cl *kgo.Client, gone map[string][]int32) []*Partition 
 		}
 		cl.PauseFetchPartitions(stay)
 	}
-	return m.assigned.TakeAway(broken)
+	return m.assigned.Revoke(broken)
 }
 
 // forget removes a handle that is over.

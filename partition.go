@@ -81,7 +81,7 @@ const (
 func (m *Module) newPartition(id int32) *Partition {
 	p := &Partition{
 		m: m, id: id,
-		log:            m.cfg.logger.With("topic", m.topics.Input().Name, "partition", id),
+		log:            m.cfg.logger.With("topic", m.topics.Primary().Name, "partition", id),
 		queue:          commit.NewQueue(),
 		nothingPending: make(chan struct{}),
 		handlerDone:    make(chan struct{}),

@@ -73,7 +73,7 @@ type Module struct {
 	here       consumer.Copartitions
 	poller     *consumer.Poller
 	producers  *producer.Factory
-	shared     *commit.Shared
+	shared     *commit.SharedCommitter
 	reader     *kgo.Client // everything else but consuming and producing
 	readers    *restore.Pool
 	recoveries *restore.Slots
@@ -123,7 +123,7 @@ func New(opts ...Option) (*Module, error) {
 	m.ending, m.end = context.WithCancel(m.reader.Context())
 	m.poller = m.newPoller()
 	m.group = group.NewMember(group.Config{User: cfg.user, TxnTimeout: cfg.txnTimeout, StallTimeout: cfg.stallTimeout, RevokeTimeout: cfg.revokeTimeout,
-		Logger: cfg.logger, Knows: m.assigned.Knows}, m.reader)
+		Logger: cfg.logger, KnowsAssignment: m.assigned.Knows}, m.reader)
 	if err = m.group.Open(m.consumerOptions()); err != nil {
 		m.reader.Close()
 		return nil, fmt.Errorf("persistence: the configuration cannot be used:\nKafka: %w", err)
@@ -152,7 +152,7 @@ func (m *Module) Partition(id int32) (*Partition, error) {
 		return nil, refused
 	}
 	if p == nil || !p.isOwned() || p.rebuilding.Load() {
-		return nil, fmt.Errorf("persistence: %s: %w", m.topics.Input().PartitionName(id), ErrNotOwned)
+		return nil, fmt.Errorf("persistence: %s: %w", m.topics.Primary().PartitionName(id), ErrNotOwned)
 	}
 	return p, nil
 }
@@ -207,7 +207,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 
 	var loops sync.WaitGroup
 	loops.Go(func() { m.poller.Run(work) })
-	loops.Go(func() { m.poller.Nudge(work) })
+	loops.Go(func() { m.poller.WakeFetchers(work) })
 	loops.Go(func() { m.commitLoop(work) })
 	loops.Go(func() { m.watchLoop(work) })
 	loops.Go(func() { memwatch.Run(work, m.cfg.logger) })
@@ -225,14 +225,14 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	case <-m.stop:
 	case failure = <-m.failure:
 		m.failed(failure)
-		m.cfg.logger.Error("giving up all partitions", "topic", m.topics.Input().Name, "error", failure)
+		m.cfg.logger.Error("giving up all partitions", "topic", m.topics.Primary().Name, "error", failure)
 	}
 	err := m.shutDown()
 	cancel()
 	loops.Wait()
 	select {
 	case late := <-m.failure:
-		m.cfg.logger.Error("a failure while giving up", "topic", m.topics.Input().Name, "error", late)
+		m.cfg.logger.Error("a failure while giving up", "topic", m.topics.Primary().Name, "error", late)
 	default:
 	}
 	return errors.Join(failure, err)
@@ -325,7 +325,7 @@ func (m *Module) awaitHandlers() error {
 		return nil
 	}
 	slices.Sort(stuck)
-	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return; their context has ended and their writes are refused", stuck, m.topics.Input().Name)
+	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return; their context has ended and their writes are refused", stuck, m.topics.Primary().Name)
 }
 
 // Close ends Run as if its ctx had ended, waits for it, and closes all clients.
@@ -356,7 +356,7 @@ func (m *Module) fail(err error) {
 	select {
 	case m.failure <- err:
 	default:
-		m.cfg.logger.Error("a further failure while giving up", "topic", m.topics.Input().Name, "error", err)
+		m.cfg.logger.Error("a further failure while giving up", "topic", m.topics.Primary().Name, "error", err)
 	}
 }
 
@@ -485,14 +485,14 @@ func (m *Module) newPoller() *consumer.Poller {
 
 func newProducers(cfg *config, set *topics.Set) *producer.Factory {
 	u := &cfg.user
-	return &producer.Factory{Prefix: cfg.prefix, MaxVersions: u.MaxVersions, TransactionVersion: wire.NewTransactionVersion(set.Reader), Enders: wire.NewEnder(set.Reader), Clients: &producer.Clients{Config: producer.Config{
+	return &producer.Factory{Prefix: cfg.prefix, MaxVersions: u.MaxVersions, TransactionVersion: wire.NewTransactionVersion(set.Reader), Fencer: wire.NewFencer(set.Reader), Clients: &producer.Clients{Config: producer.Config{
 		Options:               cfg.producerOptions,
 		Topics:                wire.NewTopics(set.Reader, u.MetadataMaxAge, u.Rack),
 		Guard:                 hanging.NewGuard(hanging.Finder{Client: set.Reader, Prefix: cfg.prefix}, u.Group, cfg.logger),
 		Snapshots:             func() wire.Topic { return set.Snapshot },
 		TransactionTimeout:    cfg.txnTimeout,
 		SharedTimeout:         commit.SharedTimeout,
-		LeaderPatience:        commit.LeaderPatience,
+		SlowLeaderTimeout:     commit.SlowLeaderTimeout,
 		RecordPartitioner:     producer.SnapshotPartitioner{Topic: cfg.snapshotTopic, Other: u.Partitioner},
 		Compressor:            u.Compressor,
 		ProducerBatchMaxBytes: set.Limits.Batch,

@@ -104,9 +104,9 @@ func (f *takeoverFacts) checks() []*inputCheck {
 		}
 		primary := all[0]
 		c.Foreign = primary.Foreign
-		c.ours = c.meta.First != ""
+		c.ours = c.meta.Primary != ""
 		c.recordedID = cmp.Or(primary.meta.IDOf(in.input), c.recordedID)
-		c.consumed = slices.Contains(primary.meta.Further, in.input)
+		c.consumed = slices.Contains(primary.meta.Secondary, in.input)
 		primary.consumed = primary.consumed || c.ours
 		if primary.ours || primary.meta.Owner != "" {
 			c.added = !c.consumed
@@ -231,7 +231,7 @@ func (r *reconciler) has(c Choice) bool {
 
 // checkCommit compares an input's commit with the input topic and the snapshots.
 func (r *reconciler) checkCommit(c *inputCheck) {
-	recreated := format.OtherTopic(c.recordedID, c.InputID)
+	recreated := format.TopicIDsDiffer(c.recordedID, c.InputID)
 	if recreated && r.report(InputRecreated, c) != Accept && !c.ours {
 		return // the offsets belong to different topics and cannot be compared
 	}
@@ -248,7 +248,7 @@ func (r *reconciler) checkCommit(c *inputCheck) {
 	if c.Committed < 0 && (c.consumed || !r.hasNoSnapshots()) {
 		r.report(OffsetMissing, c)
 	}
-	if c.recordedID == "" && format.OtherTopic(c.SourceID, c.InputID) && r.report(InputRecreated, c) != Accept {
+	if c.recordedID == "" && format.TopicIDsDiffer(c.SourceID, c.InputID) && r.report(InputRecreated, c) != Accept {
 		return
 	}
 	if c.Committed >= 0 && !r.stateless {
@@ -286,7 +286,7 @@ func (r *reconciler) checkSnapshotLog(c *inputCheck) {
 	case c.Start >= c.VouchedEnd && (r.hasNoSnapshots() || c.Committable != c.Committed):
 		// The recorded end is a lower bound, so the commit's own snapshots may lie above it.
 		r.report(SnapshotsEmptied, c)
-	case format.OtherTopic(c.meta.Snapshots, c.SnapshotsID):
+	case format.TopicIDsDiffer(c.meta.Snapshots, c.SnapshotsID):
 		r.report(SnapshotsTruncated, c)
 	}
 }
@@ -446,8 +446,8 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 	if facts.committed, err = wire.StableOffset(ctx, i.Client, i.Group, input, partition); err != nil {
 		return Inspection{}, err
 	}
-	if meta, _ := format.ParseMetadata(facts.committed.Metadata); meta.First != "" {
-		return Inspection{}, fmt.Errorf("the snapshots count their events by another input: inspect them with that, %s", meta.First)
+	if meta, _ := format.ParseMetadata(facts.committed.Metadata); meta.Primary != "" {
+		return Inspection{}, fmt.Errorf("the snapshots count their events by another input: inspect them with that, %s", meta.Primary)
 	}
 	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
 		return Inspection{}, err
@@ -473,7 +473,7 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 	if facts.inputLog, err = wire.ReadSpan(ctx, list, input.Name, partition); err != nil {
 		return Inspection{}, err
 	}
-	facts.inputLog = topics.CutBelow(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
+	facts.inputLog = topics.LimitToTruncation(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
 	found := Inspection{Agreement: facts.checks()[0].Agreement, Snapshots: Recovered(r.Info)}
 	for _, f := range reconcile(facts, mistrust).findings {
 		found.Mismatches, found.Errors = append(found.Mismatches, f.Mismatch), append(found.Errors, f.MismatchError)
@@ -485,9 +485,9 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 // library, the newest snapshots.
 func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts takeoverFacts) (all []inputFacts, err error) {
 	meta, ours := format.ParseMetadata(facts.committed.Metadata)
-	names := meta.Further
+	names := meta.Secondary
 	if !ours {
-		names = slices.Sorted(maps.Keys(facts.scanned.Newest))
+		names = slices.Sorted(maps.Keys(facts.scanned.NewestSecondary))
 	}
 	for _, name := range names {
 		listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), name) // past kgo's cache
@@ -502,7 +502,7 @@ func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts 
 		if in.inputLog, err = wire.ReadSpan(ctx, list, name, facts.partition); err != nil {
 			return nil, err
 		}
-		in.inputLog = topics.CutBelow(ctx, i.Client, topic.Partitions[facts.partition], in.inputLog, in.committed)
+		in.inputLog = topics.LimitToTruncation(ctx, i.Client, topic.Partitions[facts.partition], in.inputLog, in.committed)
 		all = append(all, in)
 	}
 	return all, nil

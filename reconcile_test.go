@@ -385,13 +385,13 @@ func TestFurtherInputsAgree(t *testing.T) {
 	tool := wire.Commit{Offset: 5, Epoch: -1}
 	none := wire.Commit{Offset: -1, Epoch: -1}
 	first := func(further ...string) wire.Commit {
-		return wire.Commit{Offset: 40, Epoch: 7, Metadata: format.Metadata{End: 100, Owner: "o", Input: "here", Snapshots: "kept", Further: further}.String()}
+		return wire.Commit{Offset: 40, Epoch: 7, Metadata: format.Metadata{End: 100, Owner: "o", Input: "here", Snapshots: "kept", Secondary: further}.String()}
 	}
 	knew := func(id string) wire.Commit {
-		return wire.Commit{Offset: 40, Epoch: 7, Metadata: format.Metadata{End: 100, Owner: "o", Input: "here", Snapshots: "kept", Further: []string{"a", "profiles"}, FurtherIDs: []string{"x", id}}.String()}
+		return wire.Commit{Offset: 40, Epoch: 7, Metadata: format.Metadata{End: 100, Owner: "o", Input: "here", Snapshots: "kept", Secondary: []string{"a", "profiles"}, SecondaryIDs: []string{"x", id}}.String()}
 	}
 	seen := func(further map[string]int64) *restore.Summary {
-		return &restore.Summary{Records: 5, Committable: 30, Source: 35, InputID: "here", Further: further}
+		return &restore.Summary{Records: 5, Committable: 30, Source: 35, InputID: "here", Secondary: further}
 	}
 	for name, c := range map[string]struct {
 		first, further wire.Commit

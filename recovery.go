@@ -116,8 +116,8 @@ func (p *Partition) snapshotsEnd() int64 {
 func (p *Partition) newRecovery() *restore.Reader {
 	m := p.m
 	return &restore.Reader{Config: restore.Config{
-		Client: m.reader, List: m.topics.List, Topic: m.topics.Snapshot, Partition: p.id, SeenEnd: p.snapshotsEnd(), StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes,
-		Slots: m.recoveries, Readers: m.readers, Log: p.log, Show: func(i *restore.Progress) { p.recovery.Store((*RecoveryInfo)(i)) },
+		Client: m.reader, List: m.topics.List, Topic: m.topics.Snapshot, Partition: p.id, KnownEnd: p.snapshotsEnd(), StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes,
+		Slots: m.recoveries, Pool: m.readers, Log: p.log, OnUpdate: func(i *restore.Progress) { p.recovery.Store((*RecoveryInfo)(i)) },
 		Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError,
 			Started:  func(i restore.Progress) { m.cfg.trace.RecoveryStarted(RecoveryInfo(i)) },
 			Progress: func(i restore.Progress) { m.cfg.trace.RecoveryProgress(RecoveryInfo(i)) },
@@ -132,7 +132,7 @@ func newReading(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout 
 	d := defaults()
 	return &restore.Reader{Config: restore.Config{
 		Client: cl, List: wire.NewLister(cl), Topic: topic, Partition: partition, StallTimeout: cmp.Or(stallTimeout, d.stallTimeout), FetchBytes: d.fetchBytes,
-		Log: log, Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError}, Show: func(*restore.Progress) {},
+		Log: log, Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError}, OnUpdate: func(*restore.Progress) {},
 	}}
 }
 
@@ -150,7 +150,7 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) e
 		}
 		var log wire.Span // may have grown since the takeover
 		err := p.rideOut(ctx, "looking up the input log", func() (err error) {
-			log, err = in.Topic.Log(ctx, p.id)
+			log, err = in.Topic.Span(ctx, p.id)
 			return err
 		})
 		if err != nil {

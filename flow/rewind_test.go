@@ -48,7 +48,7 @@ func (h *history) note(event string, state int) {
 func TestAbortsRewind(t *testing.T) {
 	const events, keys = 120, 5
 	type world struct {
-		*kit.World
+		*kit.Env
 		net    *kit.Network
 		module *persistence.Module
 	}
@@ -90,7 +90,7 @@ func TestAbortsRewind(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			cluster := kfake.MustCluster(kfake.NumBrokers(1))
 			t.Cleanup(cluster.Close)
-			w := world{World: kit.NewWorld(t, kit.Backend{Brokers: cluster.ListenAddrs(), TransactionVersion: 2}, 1)}
+			w := world{Env: kit.NewEnv(t, kit.Backend{Brokers: cluster.ListenAddrs(), TransactionVersion: 2}, 1)}
 			out := w.Input + "-out"
 			w.CreateTopic(out, 1, nil)
 			w.net = w.NewNetwork()

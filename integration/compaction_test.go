@@ -26,10 +26,10 @@ func TestCompactedLogsOnARealBroker(t *testing.T) {
 	var views sync.WaitGroup
 	defer views.Wait()
 	defer cancel()
-	w := kit.NewWorld(t, kit.Backend{Brokers: cluster.Brokers()}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: cluster.Brokers()}, 1)
 	w.Ctx = ctx
 	w.State = cluster.Topic(t, 2, "cleanup.policy=compact", "segment.ms=100", "min.cleanable.dirty.ratio=0", "delete.retention.ms=100")
-	network, log := w.NewNetwork(), w.Book()
+	network, log := w.NewNetwork(), w.LogRecorder()
 	start := func() *flow.View[int] {
 		v, err := flow.NewView(flow.Table[int]{Topic: w.State, Codec: flow.JSON[int](1), Logger: log.Logger()})
 		require.NoError(t, err)

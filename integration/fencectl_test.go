@@ -18,7 +18,7 @@ import (
 )
 
 // fencectl builds the command, and returns what runs it as a user does.
-func fencectl(w *kit.World) func(status int, args ...string) (stdout, stderr string) {
+func fencectl(w *kit.Env) func(status int, args ...string) (stdout, stderr string) {
 	w.Helper()
 	binary := filepath.Join(w.TempDir(), "fencectl")
 	build := exec.CommandContext(w.Ctx, "go", "build", "-o", binary, "./cmd/fencectl")
@@ -42,7 +42,7 @@ func fencectl(w *kit.World) func(status int, args ...string) (stdout, stderr str
 // The service and doctor give the command that mends the snapshot topic.
 func TestATopicIsMendedAsDoctorSays(t *testing.T) {
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	run, call := shell(w), fencectl(w)
 	w.State += "-deletes"
 	w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "delete"})
@@ -64,7 +64,7 @@ func TestOwnersUnderEachProtocol(t *testing.T) {
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	for name, protocol := range map[string]kgo.Opt{"classic": kgo.Balancers(kgo.CooperativeStickyBalancer()), "KIP-848": kgo.ServerSideBalancer()} {
 		t.Run(name, func(t *testing.T) {
-			w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 			call := fencectl(w)
 			m := w.StartKafka(false, []kgo.Opt{protocol, kgo.ClientID("billing")})
 			m.Own()
@@ -79,7 +79,7 @@ func TestOwnersUnderEachProtocol(t *testing.T) {
 // fencectl as a user runs it, on a real cluster.
 func TestFencectl(t *testing.T) {
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	call := fencectl(w)
 	service := []string{"--group", w.Group, "--input", w.Input, "--snapshots", w.State}
 
@@ -136,7 +136,7 @@ func TestFencectl(t *testing.T) {
 	require.Len(t, events, 4)
 	require.Equal(t, "again", string(events[3].Value))
 
-	w.CommitByHand(0, 1)
+	w.SetOffset(0, 1)
 	text, _ = call(1, append([]string{"verify"}, service...)...)
 	require.Contains(t, text, "OffsetBehind")
 	call(1, "get", "nobody", "--snapshots", w.State)

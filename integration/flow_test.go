@@ -25,7 +25,7 @@ func TestAFlowIsExactlyOnceWhileMembersComeAndGo(t *testing.T) {
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	for name, policy := range map[string]flow.Persist{"each event": flow.EveryEvent(), "at intervals": flow.Every(30 * time.Millisecond)} {
 		t.Run(name, func(t *testing.T) {
-			w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, partitions)
+			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, partitions)
 			output := w.Input + "-out"
 			w.CreateTopic(output, partitions, nil)
 			counter, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Persist: policy, Workers: 4,

@@ -33,14 +33,14 @@ func TestRecoveryNamesATransactionThatHangs(t *testing.T) {
 		t.Run(fmt.Sprintf("TransactionVersion%d", version), func(t *testing.T) {
 			t.Parallel()
 			c := kafkatest.Start(t, kafkatest.TransactionVersion(version), kafkatest.BrokerConfig("transaction.partition.verification.enable", "false"))
-			w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: version}, scenario.HangingPartitions())
+			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: version}, scenario.HangingPartitions())
 			scenario.HangingEndings(scenario.On(w), func(partition int32) { hang(w, partition) })
 		})
 	}
 }
 
 // hang appends a record of a transaction that its producer never began.
-func hang(w *kit.World, partition int32) {
+func hang(w *kit.Env, partition int32) {
 	id := fmt.Sprintf("%s-hangs-%d", w.Input, partition)
 	init := kmsg.NewPtrInitProducerIDRequest()
 	init.TransactionalID, init.TransactionTimeoutMillis = &id, 60_000
@@ -51,7 +51,7 @@ func hang(w *kit.World, partition int32) {
 }
 
 // appendLate appends a record of a transaction that no coordinator has under way.
-func appendLate(w *kit.World, partition int32, id string, producer int64, epoch int16) {
+func appendLate(w *kit.Env, partition int32, id string, producer int64, epoch int16) {
 	versions := kversion.Stable()
 	versions.SetMaxKeyVersion(kmsg.Produce.Int16(), 11) // a later one adds the partition to the transaction
 	r := kmsg.NewPtrProduceRequest()
@@ -85,7 +85,7 @@ func transactionalBatch(producer int64, epoch int16, key, value string) []byte {
 func TestDiagnoseSaysThatTheOnlyReplicaIsGone(t *testing.T) {
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl())
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	topic := w.State + "-alone"
 	adm := kadm.NewClient(w.Admin)
 	_, err := adm.CreateTopic(w.Ctx, 1, 1, nil, topic)

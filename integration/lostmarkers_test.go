@@ -23,14 +23,14 @@ import (
 func TestMarkersSkippedForLeaderlessPartitionsAreRestored(t *testing.T) {
 	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl(), kafkatest.BrokerConfig("broker.session.timeout.ms", "9000"))
 	type service struct {
-		*kit.World
+		*kit.Env
 		output   string
 		producer *kgo.Client
 		commit   kgo.TransactionEndTry
 	}
 	var services []service
 	for _, commit := range []kgo.TransactionEndTry{kgo.TryCommit, kgo.TryAbort, kgo.TryCommit, kgo.TryAbort} {
-		w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers()}, 1)
+		w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers()}, 1)
 		w.Ctx = t.Context()
 		w.Seed()
 		s := service{w, w.Input + "-out", w.Client(kgo.TransactionalID(format.TransactionalID(w.Prefix, 0)), kgo.TransactionTimeout(5*time.Minute),
@@ -59,7 +59,7 @@ func TestMarkersSkippedForLeaderlessPartitionsAreRestored(t *testing.T) {
 	}
 	require.NoError(t, c.Node(2).Start(bounded))
 
-	call := fencectl(services[0].World)
+	call := fencectl(services[0].Env)
 	for i, s := range services {
 		require.EqualValues(t, 1, s.End(s.output, 0), "the marker is missing")
 		visible, added := 0, 0

@@ -42,7 +42,7 @@ public class Old {
 func TestMovingFromAStreamsGroupAsDocumented(t *testing.T) {
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.Version(kafkatest.DefaultVersion))
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	run, dir := shell(w), t.TempDir()
 	jars, err := kafkatest.Jars(w.Ctx, kafkatest.DefaultVersion, t.Logf)
 	require.NoError(t, err)
@@ -75,7 +75,7 @@ func TestMovingFromAStreamsGroupAsDocumented(t *testing.T) {
 			require.Contains(t, out, "Empty")
 		}
 	}
-	for _, group := range []*kit.World{moved, w} {
+	for _, group := range []*kit.Env{moved, w} {
 		m := group.Start(false)
 		owner := m.Own()
 		require.EqualValues(t, 3, owner.Resume(), group.Group)

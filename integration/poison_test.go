@@ -23,7 +23,7 @@ func TestFourBadEventsAreFourDeadLetters(t *testing.T) {
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
 	for name, policy := range map[string]flow.Persist{"each event": flow.EveryEvent(), "at intervals": flow.Every(time.Second)} {
 		t.Run(name, func(t *testing.T) {
-			w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 			out, dead := w.Input+"-out", w.Input+"-dead"
 			// The limit of an hour is the default of Kafka 4.
 			w.CreateTopic(out, 1, map[string]string{"message.timestamp.after.max.ms": "3600000"})

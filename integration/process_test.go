@@ -122,7 +122,7 @@ func (p *process) rest() {
 	}
 }
 
-func startProcess(t *testing.T, w *kit.World, name string) *process {
+func startProcess(t *testing.T, w *kit.Env, name string) *process {
 	t.Helper()
 	p := &process{t: t, cmd: exec.Command(os.Args[0], "-test.run=^$"), lines: make(chan string, 1_000_000), wrote: make(map[string]bool), refused: make(map[string]bool)}
 	p.cmd.Env = append(os.Environ(), childEnv+"="+strings.Join([]string{strings.Join(w.Brokers, ","), w.Input, w.State, w.Group, name}, " "))
@@ -159,7 +159,7 @@ func (w testWriter) Write(b []byte) (int, error) {
 // until reads lines until one begins with a word, and returns it.
 func (p *process) until(word string) string {
 	p.t.Helper()
-	deadline := time.After(kit.Patience)
+	deadline := time.After(kit.Timeout)
 	for {
 		select {
 		case line, ok := <-p.lines:
@@ -171,7 +171,7 @@ func (p *process) until(word string) string {
 				return line
 			}
 		case <-deadline:
-			p.t.Fatalf("the process did not say %q within %v", word, kit.Patience)
+			p.t.Fatalf("the process did not say %q within %v", word, kit.Timeout)
 		}
 	}
 }
@@ -192,7 +192,7 @@ func requireAll(t *testing.T, values map[string]string, wrote map[string]bool) {
 // which finds every acknowledged write.
 func TestAKilledProcessHandsOver(t *testing.T) {
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	first := startProcess(t, w, "first")
 	first.until("owned")
 	for range 50 {
@@ -215,7 +215,7 @@ func TestAKilledProcessHandsOver(t *testing.T) {
 // way: they are refused, and the owner that took over is not disturbed.
 func TestAPausedProcessIsRefusedWhenItWakes(t *testing.T) {
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	paused := startProcess(t, w, "paused")
 	paused.until("owned")
 	for range 50 {
@@ -255,7 +255,7 @@ func TestProcessesKilledAndPausedAtRandomLoseNothing(t *testing.T) {
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 4)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 4)
 	var all, running []*process
 	start := func() {
 		p := startProcess(t, w, fmt.Sprintf("p%d", len(all)))

@@ -21,7 +21,7 @@ import (
 // in the transaction commit.
 func TestWhatABrokerRefusesIsNamed(t *testing.T) {
 	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	out, compacted := w.Input+"-out", w.Input+"-compacted"
 	// The limit of an hour is the default of Kafka 4.
 	w.CreateTopic(out, 1, map[string]string{"message.timestamp.after.max.ms": "3600000", "max.message.bytes": "2000"})
@@ -81,7 +81,7 @@ func TestAWriteWaitsForTheRightToATopic(t *testing.T) {
 	c := kafkatest.Start(t, kafkatest.TransactionVersion(2),
 		kafkatest.BrokerConfig("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
 		kafkatest.BrokerConfig("allow.everyone.if.no.acl.found", "true"))
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	out := w.Input + "-out"
 	w.CreateTopic(out, 1, nil)
 	admin := kadm.NewClient(w.Admin)

@@ -30,7 +30,7 @@ func TestAServiceGoesOnWithMorePartitions(t *testing.T) {
 		t.Run(fmt.Sprint("transaction.version ", version), func(t *testing.T) {
 			const from, to, keys = 3, 6, 50
 			c := kafkatest.Shared(t, kafkatest.TransactionVersion(version))
-			w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: version}, from)
+			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: version}, from)
 			output := w.Input + "-out"
 			w.CreateTopic(output, 1, nil)
 			history, err := flow.New(flow.Spec[[]int]{Codec: flow.JSON[[]int](1), Fold: func(_ context.Context, k *flow.Key[[]int], e *kgo.Record) error {

@@ -63,15 +63,15 @@ func TestCountsAreExactAfterBrokerRestarts(t *testing.T) {
 
 // countingService counts the events of each key, and emits every count.
 type countingService struct {
-	*kit.World
+	*kit.Env
 	output string
 	member *kit.Member
 }
 
 func startCountingService(t *testing.T, c *kafkatest.Cluster, protocol []kgo.Opt, sharing persistence.Sharing) *countingService {
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers()}, 3)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers()}, 3)
 	w.Ctx = t.Context()
-	s := &countingService{World: w, output: w.Input + "-out"}
+	s := &countingService{Env: w, output: w.Input + "-out"}
 	w.CreateTopic(s.output, 1, nil)
 	counter, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Persist: flow.EveryEvent(),
 		Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {

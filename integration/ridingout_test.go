@@ -23,7 +23,7 @@ import (
 func TestARecoveryRidesOutWhatHappensToTheCluster(t *testing.T) {
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.Nodes(3), kafkatest.NodeControl())
-	leader := func(w *kit.World) *kafkatest.Node {
+	leader := func(w *kit.Env) *kafkatest.Node {
 		topics, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, w.State)
 		require.NoError(t, err)
 		return c.Node(int(topics[w.State].Partitions[0].Leader))
@@ -31,27 +31,27 @@ func TestARecoveryRidesOutWhatHappensToTheCluster(t *testing.T) {
 	var throttled throttles
 	for _, s := range []struct {
 		name string
-		do   func(w *kit.World) (undo func())
+		do   func(w *kit.Env) (undo func())
 	}{
-		{"the leader moves", func(w *kit.World) func() {
+		{"the leader moves", func(w *kit.Env) func() {
 			n := leader(w)
 			require.NoError(t, n.Stop(w.Ctx))
 			return func() { require.NoError(t, n.Start(w.Ctx)) }
 		}},
-		{"the leader is killed and comes back", func(w *kit.World) func() {
+		{"the leader is killed and comes back", func(w *kit.Env) func() {
 			n := leader(w)
 			require.NoError(t, n.Kill(w.Ctx))
 			require.NoError(t, n.Start(w.Ctx))
 			return func() {}
 		}},
-		{"all brokers restart, one after another", func(w *kit.World) func() {
+		{"all brokers restart, one after another", func(w *kit.Env) func() {
 			for i := range 3 {
 				require.NoError(t, c.Node(i).Stop(w.Ctx))
 				require.NoError(t, c.Node(i).Start(w.Ctx))
 			}
 			return func() {}
 		}},
-		{"the brokers throttle", func(w *kit.World) func() {
+		{"the brokers throttle", func(w *kit.Env) func() {
 			quota := func(remove bool) {
 				id := "kgo" // the client id that kgo has by default
 				_, err := kadm.NewClient(w.Admin).AlterClientQuotas(w.Ctx, []kadm.AlterClientQuotaEntry{{
@@ -78,7 +78,7 @@ func TestARecoveryRidesOutWhatHappensToTheCluster(t *testing.T) {
 		}},
 	} {
 		t.Run(s.name, func(t *testing.T) {
-			w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 			w.Seed()
 			const records = 24
 			last := w.PutMuch(records)

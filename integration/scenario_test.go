@@ -20,7 +20,7 @@ func TestMain(m *testing.M) {
 // The suite that in-process clusters pass, on real ones. Those of the older transaction protocol
 // share the stories with them.
 func TestScenarios(t *testing.T) {
-	for version, stories := range map[int][]scenario.Story{0: scenario.Half(1), 2: scenario.All()} {
+	for version, stories := range map[int][]scenario.Scenario{0: scenario.Half(1), 2: scenario.All()} {
 		t.Run(fmt.Sprintf("TransactionVersion%d", version), func(t *testing.T) {
 			t.Parallel()
 			c := kafkatest.Shared(t, kafkatest.TransactionVersion(version))

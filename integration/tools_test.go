@@ -28,7 +28,7 @@ var toolClasses = map[string]string{
 }
 
 // shell returns what runs a command line as a person would, and returns its output.
-func shell(w *kit.World) func(command string) string {
+func shell(w *kit.Env) func(command string) string {
 	w.Helper()
 	for _, program := range []string{"java", "mvn"} {
 		if _, err := exec.LookPath(program); err != nil {
@@ -53,7 +53,7 @@ func shell(w *kit.World) func(command string) string {
 }
 
 // diagnose returns what keeps each snapshot partition from being read.
-func diagnose(w *kit.World) []persistence.Diagnosis {
+func diagnose(w *kit.Env) []persistence.Diagnosis {
 	w.Helper()
 	all, err := persistence.Diagnose(w.Ctx, w.Admin, w.State)
 	require.NoError(w, err)
@@ -69,7 +69,7 @@ func TestATransactionIsCondemnedOnlyByWhoWouldSeeItAlive(t *testing.T) {
 	t.Parallel()
 	c := kafkatest.Start(t, kafkatest.BrokerConfig("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
 		kafkatest.BrokerConfig("allow.everyone.if.no.acl.found", "true"), kafkatest.BrokerConfig("transaction.partition.verification.enable", "false"))
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 2)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 2)
 	run := shell(w)
 	const nobodys = 1 << 40
 	appendLate(w, 1, "late", nobodys, 0)

@@ -29,20 +29,20 @@ import (
 
 // unclean is a world whose snapshot topic can lose its end.
 type unclean struct {
-	*kit.World
+	*kit.Env
 	leader, follower *kafkatest.Node
 }
 
 func newUnclean(t *testing.T, c *kafkatest.Cluster) *unclean {
 	t.Helper()
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 	coordinator := int32(-1)
 	w.Eventually("the group has a coordinator", func() bool {
 		found := kadm.NewClient(w.Admin).FindGroupCoordinators(w.Ctx, w.Group)[w.Group]
 		coordinator = found.NodeID
 		return found.Err == nil
 	})
-	u := &unclean{World: w, leader: c.Node(int(coordinator+1) % 3), follower: c.Node(int(coordinator+2) % 3)}
+	u := &unclean{Env: w, leader: c.Node(int(coordinator+1) % 3), follower: c.Node(int(coordinator+2) % 3)}
 	w.State += "-unclean"
 	r := kmsg.NewPtrCreateTopicsRequest()
 	topic := kmsg.NewCreateTopicsRequestTopic()
@@ -105,7 +105,7 @@ func TestATruncationIsNoticed(t *testing.T) {
 
 			n := u.NewNetwork()
 			held := make(chan struct{})
-			book := u.Book()
+			book := u.LogRecorder()
 			m := u.Handle(func(ctx context.Context, p *persistence.Partition) error {
 				_, err := p.Recover(ctx, func(persistence.Snapshot) error {
 					select {
@@ -166,7 +166,7 @@ func TestATruncationIsNoticed(t *testing.T) {
 	// Once the log has gone on, what helps is what the diagnosis says.
 	t.Run("between two runs, and the log has gone on", func(t *testing.T) {
 		u := newUnclean(t, c)
-		run := shell(u.World)
+		run := shell(u.Env)
 		u.foldAlone()
 		end := u.End(u.State, 0)
 		u.elect()

@@ -39,7 +39,7 @@ type Run func(ctx context.Context, opts ...persistence.Option) error
 // topic, in a bubble of virtual time. Its methods fail the test where they cannot
 // do what they say, and are for the test's goroutine.
 type Cluster struct {
-	w         *kit.World
+	w         *kit.Env
 	stateless bool
 	placement kgo.TopicPartitioner
 	ends      map[place]span // where the committed events end
@@ -89,7 +89,7 @@ func newCluster(t testing.TB, partitions int32) *Cluster {
 	backend.Opts = append(backend.Opts, kgo.SASL(guest{}), kgo.DialTLSConfig(nil))
 	// The finalizer of kgo's zstd decoder crashes the process if the decoder was created in a bubble.
 	backend.Opts = append(backend.Opts, kgo.ProducerBatchCompression(kgo.SnappyCompression()))
-	w := kit.NewWorld(t, backend, partitions)
+	w := kit.NewEnv(t, backend, partitions)
 	w.Ctx = context.Background() // the world's ends after minutes, and here days may pass
 	return &Cluster{w: w, placement: kgo.StickyKeyPartitioner(nil).ForTopic(w.Input), ends: make(map[place]span)}
 }
@@ -101,12 +101,12 @@ func (c *Cluster) Input() string { return c.w.Input }
 func (c *Cluster) CreateInput(name string) {
 	c.w.Helper()
 	c.CreateTopic(name)
-	c.w.Further = append(c.w.Further, name)
+	c.w.Secondary = append(c.w.Secondary, name)
 }
 
 // inputs are worlds that have one of the inputs each.
-func (c *Cluster) inputs() (all []*kit.World) {
-	for _, name := range append([]string{c.w.Input}, c.w.Further...) {
+func (c *Cluster) inputs() (all []*kit.Env) {
+	for _, name := range append([]string{c.w.Input}, c.w.Secondary...) {
 		w := c.w.Copy()
 		w.Input = name
 		all = append(all, w)
@@ -145,7 +145,7 @@ func (c *Cluster) Produce(events ...*kgo.Record) {
 func (c *Cluster) inputOf(topic string) string {
 	c.w.Helper()
 	switch {
-	case slices.Contains(c.w.Further, topic):
+	case slices.Contains(c.w.Secondary, topic):
 		return topic
 	case topic == "" || topic == c.w.Input || topic == c.named:
 	case c.named == "":
@@ -294,7 +294,7 @@ func (c *Cluster) Rewind() {
 	c.w.Helper()
 	for _, w := range c.inputs() {
 		for id := range w.Partitions {
-			w.CommitByHand(id, 0)
+			w.SetOffset(id, 0)
 		}
 	}
 }

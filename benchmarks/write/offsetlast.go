@@ -49,7 +49,7 @@ func (o *offsetLast) write(ctx context.Context, w workload) (figures, error) {
 		}
 		member, generation := o.module.Client().GroupMetadata()
 		if err := wire.TxnOffsetCommit(ctx, o.cl, wire.Producer{TransactionalID: o.id, ID: id, Epoch: epoch},
-			wire.Member{Group: o.state, ID: member, Generation: generation}, []wire.Offsets{{Topic: o.input, Of: map[int32]wire.Commit{int32(partition): {Epoch: -1}}}}); err != nil {
+			wire.Member{Group: o.state, ID: member, Generation: generation}, []wire.Offsets{{Topic: o.input, Partitions: map[int32]wire.Commit{int32(partition): {Epoch: -1}}}}); err != nil {
 			return err
 		}
 		return o.cl.EndTransaction(ctx, kgo.TryCommit)

@@ -68,7 +68,7 @@ func (e *exam) allInputs(ctx context.Context) []string {
 	committed, _ := e.adm.FetchOffsetsForTopics(ctx, e.group, e.input) // the check of the ACLs reports a refusal
 	committed.Each(func(o kadm.OffsetResponse) {
 		meta, _ := format.ParseMetadata(o.Metadata)
-		for _, name := range append(meta.Further, meta.First) {
+		for _, name := range append(meta.Secondary, meta.Primary) {
 			if name != "" && !slices.Contains(inputs, name) {
 				inputs = append(inputs, name)
 			}

@@ -34,7 +34,7 @@ func TestDoctorNamesThePartitioner(t *testing.T) {
 	require.NoError(t, b.cluster.CreateTopic("profiles", 2, nil))
 	b.fill("profiles", persistence.FNV1a)
 	var offsets kadm.Offsets
-	offsets.Add(kadm.Offset{Topic: "orders", LeaderEpoch: -1, Metadata: format.Metadata{Further: []string{"profiles"}}.String()})
+	offsets.Add(kadm.Offset{Topic: "orders", LeaderEpoch: -1, Metadata: format.Metadata{Secondary: []string{"profiles"}}.String()})
 	require.NoError(t, kadm.NewClient(b.client()).CommitAllOffsets(b.ctx, "g", offsets))
 	text, _ = b.call(exitWrong, with("doctor", "--prefix", "p")...)
 	require.Regexp(t, `FAIL  partitioner: .*orders fit CRC32 .*profiles fit FNV-1a`, text)

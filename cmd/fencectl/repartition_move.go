@@ -182,7 +182,7 @@ func (m *moving) close() {
 func (m *moving) transact(ctx context.Context, t *tenure, do func() error) error {
 	return m.again(ctx, t, func() error {
 		// Below transaction.version 2 a late request could end the next transaction.
-		if t.producer != nil && t.producer.Doubtful() {
+		if t.producer != nil && t.producer.HasUnansweredRequest() {
 			t.drop()
 		}
 		if t.producer == nil {
@@ -238,7 +238,7 @@ func (m *moving) take(ctx context.Context, t *tenure) (err error) {
 		return nil // which the survey reports
 	}
 	if meta, _ := format.ParseMetadata(last.Metadata); err == nil && meta.Shared != "" {
-		err = wire.NewEnder(m.cl).End(ctx, format.SharedTransactionalID(m.prefix, meta.Shared))
+		err = wire.NewFencer(m.cl).Fence(ctx, format.SharedTransactionalID(m.prefix, meta.Shared))
 	}
 	return err
 }
@@ -270,7 +270,7 @@ func (m *moving) isOwn(c wire.Commit) bool {
 // is asked for.
 func (m *moving) commit(ctx context.Context, t *tenure, metadata string) error {
 	return t.producer.CommitOffsets(ctx, wire.Member{Group: m.group, Generation: -1},
-		[]wire.Offsets{{Topic: m.inputTopic(), Of: map[int32]wire.Commit{t.partition: {Offset: t.at.Offset, Epoch: t.at.Epoch, Metadata: metadata}}}})
+		[]wire.Offsets{{Topic: m.inputTopic(), Partitions: map[int32]wire.Commit{t.partition: {Offset: t.at.Offset, Epoch: t.at.Epoch, Metadata: metadata}}}})
 }
 
 func (m *moving) metadata(t *tenure, transaction string) format.Metadata {
@@ -409,7 +409,7 @@ func (m *moving) records(from int32, states []*kgo.Record) (arrivals, tombstones
 
 func (m *moving) committable(r *kgo.Record) []kgo.RecordHeader {
 	t := m.own[r.Partition]
-	return format.AppendStreamTime(format.AppendLast(slices.Clip(r.Headers), t.at.Offset, format.TopicID(m.v.input.ID)), format.Primary, t.streamTime)
+	return format.AppendStreamTime(format.AppendCommittable(slices.Clip(r.Headers), t.at.Offset, format.TopicID(m.v.input.ID)), format.Primary, t.streamTime)
 }
 
 // lastOfEach yields the last record for each partition.

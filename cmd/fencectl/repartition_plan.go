@@ -195,7 +195,7 @@ func (s *session) lookUpInput(ctx context.Context, v *survey) error {
 		if l.start, l.end, err = s.span(ctx, s.input, int32(id)); err != nil {
 			return err
 		}
-		if meta, _ := format.ParseMetadata(l.committed.Metadata); len(meta.Further) > 0 || meta.First != "" {
+		if meta, _ := format.ParseMetadata(l.committed.Metadata); len(meta.Secondary) > 0 || meta.Primary != "" {
 			v.fault("the service has several inputs, and its states cannot be moved: copy each input to a new topic with as many partitions as you want, each event to that of its key, and start the service anew on those")
 			return nil
 		}
@@ -341,7 +341,7 @@ func recordSize(r *kgo.Record) int {
 func (v *survey) movedSize(r *kgo.Record) int {
 	user, _, _ := format.SplitHeaders(r.Headers)
 	moved := kmsg.Record{Length: math.MaxInt32, Key: r.Key, Value: r.Value}
-	headers := format.AppendLast(format.NewHeaders(1).Of(user, math.MaxInt64), math.MaxInt64, format.TopicID(v.input.ID))
+	headers := format.AppendCommittable(format.NewHeaders(1).Of(user, math.MaxInt64), math.MaxInt64, format.TopicID(v.input.ID))
 	for _, h := range format.AppendStreamTime(headers, format.Primary, v.streamTimeAfterMove(int(v.home(string(r.Key))))) {
 		moved.Headers = append(moved.Headers, kmsg.Header{Key: h.Key, Value: h.Value})
 	}

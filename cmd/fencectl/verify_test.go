@@ -19,7 +19,7 @@ import (
 func TestVerifyWaitsForATransactionThatIsLongOpen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		backend, _ := kit.Virtual(t)
-		w := kit.NewWorld(t, backend, 1)
+		w := kit.NewEnv(t, backend, 1)
 		w.Seed()
 		w.Foreign("open", kgo.TransactionTimeout(4*time.Minute)).Begin("k", "1")
 
@@ -64,7 +64,7 @@ func TestVerifyNamesTheSecondaryInput(t *testing.T) {
 	b := newBench(t)
 	require.NoError(t, b.cluster.CreateTopic("profiles", 2, nil))
 	var offsets kadm.Offsets
-	meta := format.Metadata{Further: []string{"profiles"}}
+	meta := format.Metadata{Secondary: []string{"profiles"}}
 	offsets.Add(kadm.Offset{Topic: "orders", LeaderEpoch: -1, Metadata: meta.String()})
 	offsets.Add(kadm.Offset{Topic: "profiles", At: 7, LeaderEpoch: -1, Metadata: meta.ForSecondary("orders", "", 0).String()})
 	require.NoError(t, kadm.NewClient(b.client()).CommitAllOffsets(b.ctx, "g", offsets))

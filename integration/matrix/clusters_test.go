@@ -43,15 +43,15 @@ func startThree(t *testing.T, version int) *matrix.Cluster {
 	k, c := start(t, version, kafkatest.Nodes(3), kafkatest.NodeControl())
 	c.Name += ", three nodes"
 	c.Pace = time.Second // three brokers have as many processors as one
-	c.MoveLeader = func(w *kit.World, topic string, partition int32) { moveLeader(w, topic, partition) }
-	c.MoveCoordinator = func(w *kit.World, kind matrix.Coordinator, key string) {
+	c.MoveLeader = func(w *kit.Env, topic string, partition int32) { moveLeader(w, topic, partition) }
+	c.MoveCoordinator = func(w *kit.Env, kind matrix.Coordinator, key string) {
 		topic := map[matrix.Coordinator]string{matrix.OfGroup: "__consumer_offsets", matrix.OfTransactional: "__transaction_state"}[kind]
 		details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, topic)
 		require.NoError(w, err)
 		moveLeader(w, topic, partitionOf(key, len(details[topic].Partitions)))
 	}
 	var one sync.Mutex // of three may be down
-	c.Restart = func(w *kit.World, down func()) {
+	c.Restart = func(w *kit.Env, down func()) {
 		one.Lock()
 		defer one.Unlock()
 		n := k.Node(1)
@@ -67,7 +67,7 @@ func startThree(t *testing.T, version int) *matrix.Cluster {
 
 // inSync reports whether another broker may go down, as who restarts one after another
 // has to ask: what a transaction still has to write to a partition waits for its leader.
-func inSync(w *kit.World) bool {
+func inSync(w *kit.Env) bool {
 	topics, err := kadm.NewClient(w.Admin).ListTopicsWithInternal(w.Ctx)
 	if err != nil {
 		return false
@@ -93,7 +93,7 @@ func partitionOf(key string, partitions int) int32 {
 }
 
 // moveLeader makes the next replica the preferred one, and elects it.
-func moveLeader(w *kit.World, topic string, partition int32) {
+func moveLeader(w *kit.Env, topic string, partition int32) {
 	w.Helper()
 	adm := kadm.NewClient(w.Admin)
 	now := func() kadm.PartitionDetail {

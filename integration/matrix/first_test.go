@@ -57,7 +57,7 @@ func TestMembersOfTheFirstRelease(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			_, cluster := start(t, c.transactionVersion)
-			cluster.Start = func(w *kit.World, spec matrix.Spec, say func(matrix.Report)) matrix.Process {
+			cluster.Start = func(w *kit.Env, spec matrix.Spec, say func(matrix.Report)) matrix.Process {
 				if strings.ContainsAny(c.first, spec.Name[len(spec.Name)-1:]) {
 					return startBinary(w, first, spec, say)
 				}

@@ -58,12 +58,12 @@ type process struct {
 	err  error
 }
 
-func startProcess(w *kit.World, spec matrix.Spec, say func(matrix.Report)) matrix.Process {
+func startProcess(w *kit.Env, spec matrix.Spec, say func(matrix.Report)) matrix.Process {
 	w.Helper()
 	return startBinary(w, os.Args[0], spec, say)
 }
 
-func startBinary(w *kit.World, binary string, spec matrix.Spec, say func(matrix.Report)) matrix.Process {
+func startBinary(w *kit.Env, binary string, spec matrix.Spec, say func(matrix.Report)) matrix.Process {
 	w.Helper()
 	text, err := json.Marshal(spec)
 	require.NoError(w, err)
@@ -97,7 +97,7 @@ func (p *process) Wait() error { <-p.done; return p.err }
 
 // lastLine sends a process's log to the test's, and keeps the last line.
 type lastLine struct {
-	w    *kit.World
+	w    *kit.Env
 	name string
 	last string
 }

@@ -23,7 +23,7 @@ import (
 
 // disturbed makes a member's network, in its own process.
 func disturbed(ctx context.Context, seed uint64, pace time.Duration) kgo.Opt {
-	n := (&kit.World{TB: nobody{}}).NewNetwork()
+	n := (&kit.Env{TB: nobody{}}).NewNetwork()
 	go explore.Disturb(ctx, seed, n, pace, 2*asleep)
 	return n.Opt()
 }

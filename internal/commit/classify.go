@@ -66,11 +66,11 @@ func judge(s stage, err error) verdict {
 		return committed
 	case s == stageEnd:
 		return unsettled
-	case s == stageOffsets && errdefs.IsOwnershipQuestion(err):
+	case s == stageOffsets && errdefs.IsMembershipError(err):
 		return askOwnership
 	case errdefs.IsProducerGone(err):
 		return producerGone
-	case errdefs.IsImpossible(err):
+	case errdefs.IsNonRetriable(err):
 		return impossible
 	default:
 		return unlanded

@@ -23,14 +23,14 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// ledger is the outside world of one group commit: a member, a coordinator and
+// fakeBroker is the outside world of one group commit: a member, a coordinator and
 // a log, all in memory. It fails the test where the real ones would be used
 // wrongly: a transaction begun over an open one or with a producer that failed,
 // an end with a part of the batch, calls at the same time.
 //
 // The on... funcs are the script. Each is told how often it was asked before,
 // and stands in for what would go wrong; nil, or a nil error, is success.
-type ledger struct {
+type fakeBroker struct {
 	t testing.TB
 
 	onMember  func(n int)
@@ -39,7 +39,7 @@ type ledger struct {
 	onEnd     func(ctx context.Context, n int) (landed bool, err error)
 	onRenew   func(ctx context.Context, n int) error
 	onLast    func(ctx context.Context, n int) error
-	onFate    func(ctx context.Context, r *kgo.Record) (cursor.Fate, error)
+	onFate    func(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error)
 
 	members *commonMember
 	busy    atomic.Bool
@@ -86,15 +86,15 @@ func keysOf(records []*kgo.Record) []string {
 	return keys
 }
 
-func newLedger(t testing.TB) *ledger {
-	l := &ledger{t: t, members: &commonMember{member: wire.Member{Group: "group", ID: "member", Generation: 1}}}
+func newFakeBroker(t testing.TB) *fakeBroker {
+	l := &fakeBroker{t: t, members: &commonMember{member: wire.Member{Group: "group", ID: "member", Generation: 1}}}
 	l.mu.produced = make(map[string]int)
 	l.mu.questions = make(map[string]int)
 	return l
 }
 
 // asked counts a call; record makes it part of calls.
-func (l *ledger) asked(what string, record bool) int {
+func (l *fakeBroker) asked(what string, record bool) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if record {
@@ -105,7 +105,7 @@ func (l *ledger) asked(what string, record bool) int {
 }
 
 // alone checks that the calls that are promised to come one at a time do.
-func (l *ledger) alone() func() {
+func (l *fakeBroker) alone() func() {
 	if !l.busy.CompareAndSwap(false, true) {
 		l.t.Error("two calls of the broker at the same time")
 	}
@@ -113,7 +113,7 @@ func (l *ledger) alone() func() {
 }
 
 // spoil notes a failure: the producer is good for nothing until it is renewed.
-func (l *ledger) spoil(err error) error {
+func (l *fakeBroker) spoil(err error) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.mu.spoilt = true
@@ -123,7 +123,7 @@ func (l *ledger) spoil(err error) error {
 	return err
 }
 
-func (l *ledger) member() wire.Member {
+func (l *fakeBroker) member() wire.Member {
 	if n := l.asked("member", false); l.onMember != nil {
 		l.onMember(n)
 	}
@@ -132,7 +132,7 @@ func (l *ledger) member() wire.Member {
 	return l.members.member
 }
 
-func (l *ledger) commitOffset(ctx context.Context, m wire.Member, pos wire.Commit) error {
+func (l *fakeBroker) commitOffset(ctx context.Context, m wire.Member, pos wire.Commit) error {
 	defer l.alone()()
 	n := l.asked("offset", true)
 	l.mu.Lock()
@@ -152,7 +152,7 @@ func (l *ledger) commitOffset(ctx context.Context, m wire.Member, pos wire.Commi
 	l.mu.Unlock()
 	if l.onOffset != nil {
 		if err := l.onOffset(ctx, n, m); err != nil {
-			if !errdefs.IsOwnershipQuestion(err) {
+			if !errdefs.IsMembershipError(err) {
 				l.spoil(err)
 			}
 			return err
@@ -164,7 +164,7 @@ func (l *ledger) commitOffset(ctx context.Context, m wire.Member, pos wire.Commi
 	return nil
 }
 
-func (l *ledger) produce(ctx context.Context, made iter.Seq[*kgo.Record], singly bool) []error {
+func (l *fakeBroker) produce(ctx context.Context, made iter.Seq[*kgo.Record], singly bool) []error {
 	records := slices.Collect(made)
 	defer l.alone()()
 	l.singly.Store(singly)
@@ -197,7 +197,7 @@ func (l *ledger) produce(ctx context.Context, made iter.Seq[*kgo.Record], singly
 	return nil
 }
 
-func (l *ledger) endTxn(ctx context.Context) error {
+func (l *fakeBroker) endTxn(ctx context.Context) error {
 	defer l.alone()()
 	n := l.asked("end", true)
 	landed, err := true, error(nil)
@@ -228,7 +228,7 @@ func (l *ledger) endTxn(ctx context.Context) error {
 }
 
 // land commits. The caller holds the lock.
-func (l *ledger) land(tx *openTxn) {
+func (l *fakeBroker) land(tx *openTxn) {
 	for _, r := range tx.records {
 		if r.Topic == "state" {
 			l.mu.end++ // the marker
@@ -250,7 +250,7 @@ func (l *ledger) land(tx *openTxn) {
 	}
 }
 
-func (l *ledger) renew(ctx context.Context, why error) error {
+func (l *fakeBroker) renew(ctx context.Context, why error) error {
 	defer l.alone()()
 	n := l.asked("renew", true)
 	l.mu.Lock()
@@ -273,7 +273,7 @@ func (l *ledger) renew(ctx context.Context, why error) error {
 
 // abort ends the open transaction, as the next InitProducerID or the
 // coordinator's timeout does.
-func (l *ledger) abort() {
+func (l *fakeBroker) abort() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.mu.txn != nil && len(l.mu.txn.records) > 0 {
@@ -282,7 +282,7 @@ func (l *ledger) abort() {
 	l.mu.txn = nil
 }
 
-func (l *ledger) lastCommit(ctx context.Context) (wire.Commit, error) {
+func (l *fakeBroker) lastCommit(ctx context.Context) (wire.Commit, error) {
 	defer l.alone()()
 	n := l.asked("last", true)
 	if l.onLast != nil {
@@ -299,7 +299,7 @@ func (l *ledger) lastCommit(ctx context.Context) (wire.Commit, error) {
 }
 
 // latest is not part of calls: it changes nothing, and waits for nothing.
-func (l *ledger) latest(context.Context) (wire.Commit, error) {
+func (l *fakeBroker) latest(context.Context) (wire.Commit, error) {
 	defer l.alone()()
 	l.asked("latest", false)
 	l.mu.Lock()
@@ -308,14 +308,14 @@ func (l *ledger) latest(context.Context) (wire.Commit, error) {
 }
 
 // fate says that the record is compacted away, unless a test knows better.
-func (l *ledger) fate(ctx context.Context, r *kgo.Record) (cursor.Fate, error) {
+func (l *fakeBroker) fate(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error) {
 	if l.onFate != nil {
 		return l.onFate(ctx, r)
 	}
 	return cursor.Gone, nil
 }
 
-func (l *ledger) doubtful() bool {
+func (l *fakeBroker) doubtful() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	was := l.mu.doubt
@@ -323,51 +323,51 @@ func (l *ledger) doubtful() bool {
 	return was
 }
 
-func (l *ledger) setDoubt() {
+func (l *fakeBroker) setDoubt() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.mu.doubt = true
 }
 
-func (l *ledger) setMember(id string, generation int32) {
+func (l *fakeBroker) setMember(id string, generation int32) {
 	l.members.mu.Lock()
 	defer l.members.mu.Unlock()
 	l.members.member.ID, l.members.member.Generation = id, generation
 }
 
 // foreignCommit is another owner's commit of the group's offset.
-func (l *ledger) foreignCommit() {
+func (l *fakeBroker) foreignCommit() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.mu.metadata = format.Metadata{End: l.mu.end, Owner: "another", Transaction: "1"}.String()
 }
 
-func (l *ledger) calls() []string {
+func (l *fakeBroker) calls() []string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Clone(l.mu.calls)
 }
 
-func (l *ledger) count(what string) int {
+func (l *fakeBroker) count(what string) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.mu.questions[what]
 }
 
-func (l *ledger) committed() []string {
+func (l *fakeBroker) committed() []string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return keysOf(l.mu.log)
 }
 
-func (l *ledger) commits() []openTxn {
+func (l *fakeBroker) commits() []openTxn {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Clone(l.mu.commits)
 }
 
 // batches are the keys of each committed transaction.
-func (l *ledger) batches() [][]string {
+func (l *fakeBroker) batches() [][]string {
 	var all [][]string
 	for _, c := range l.commits() {
 		if len(c.records) > 0 {
@@ -377,10 +377,10 @@ func (l *ledger) batches() [][]string {
 	return all
 }
 
-// rig is a partition that is owned and writes to a ledger.
-type rig struct {
+// fixture is a partition that is owned and writes to a ledger.
+type fixture struct {
 	unsettled atomic.Bool // the live generation's assignment is not known
-	*ledger
+	*fakeBroker
 	*testPartition
 	traced struct {
 		sync.Mutex
@@ -399,8 +399,8 @@ const (
 	testFenceWait = 3 * time.Second
 )
 
-func newRig(t testing.TB, tweak ...func(*GroupCommit)) *rig {
-	r := &rig{ledger: newLedger(t), testPartition: newTestPartition()}
+func newFixture(t testing.TB, tweak ...func(*GroupCommit)) *fixture {
+	r := &fixture{fakeBroker: newFakeBroker(t), testPartition: newTestPartition()}
 	hooks := Hooks{
 		OffsetsCommitted: func(OffsetsInfo) {},
 		WriteError:       func(generation int32, err error) error { return &writeError{generation, err} },
@@ -423,18 +423,18 @@ func newRig(t testing.TB, tweak ...func(*GroupCommit)) *rig {
 		},
 	}
 	r.commit = NewGroupCommit(Config{
-		Topic: "in", Partition: 0, Snapshots: "state",
+		Topic: "in", Partition: 0, SnapshotTopic: "state",
 		MaxWrites: math.MaxInt, MaxBytes: 32 << 20,
-		Patience: testPatience, FenceWait: testFenceWait,
+		Timeout: testPatience, FenceWait: testFenceWait,
 		Queue: r.queue, Offsets: Trackers{&r.tracker}, Log: slog.New(slog.DiscardHandler), Owner: "owner", Inherited: wire.Commit{Metadata: "inherited"}, Member: wire.Member{ID: "member", Generation: 1},
 		Broker: Broker{
 			LoseIfOutage: func(time.Time) {},
 			RefreshAtEnd: func() bool { return false },
-			Member:       r.ledger.member, Open: r.open,
-			Carrier: Carrier{CommitOffsets: func(ctx context.Context, m wire.Member, of []wire.Commit) error { return r.commitOffset(ctx, m, of[0]) }, Produce: r.produce, End: r.endTxn, Leave: func() {}}, Renew: r.renew, LastCommit: r.lastCommit, Latest: r.latest, Fate: r.fate, Doubtful: r.doubtful, KnowsAssignment: func() bool { return !r.unsettled.Load() },
+			Member:       r.fakeBroker.member, CheckOwned: r.open,
+			Txn: Txn{CommitOffsets: func(ctx context.Context, m wire.Member, of []wire.Commit) error { return r.commitOffset(ctx, m, of[0]) }, Produce: r.produce, End: r.endTxn, Leave: func() {}}, ReplaceProducer: r.renew, StableCommit: r.lastCommit, LatestCommit: r.latest, TxnStatus: r.fate, HasUnansweredRequest: r.doubtful, KnowsAssignment: func() bool { return !r.unsettled.Load() },
 		},
 		Hooks: hooks,
-		Fatal: func(err error) {
+		EndOwnership: func(err error) {
 			r.fatal.Lock()
 			r.fatal.errs = append(r.fatal.errs, err)
 			r.fatal.Unlock()
@@ -444,7 +444,7 @@ func newRig(t testing.TB, tweak ...func(*GroupCommit)) *rig {
 	for _, f := range tweak {
 		f(r.commit)
 	}
-	r.ledger.mu.metadata = "inherited"
+	r.fakeBroker.mu.metadata = "inherited"
 	r.tracker.Start(offsets.Position{Offset: 0, Epoch: -1})
 	go r.run()
 	t.Cleanup(func() {
@@ -454,25 +454,25 @@ func newRig(t testing.TB, tweak ...func(*GroupCommit)) *rig {
 	return r
 }
 
-func (r *rig) fatals() []error {
+func (r *fixture) fatals() []error {
 	r.fatal.Lock()
 	defer r.fatal.Unlock()
 	return slices.Clone(r.fatal.errs)
 }
 
-func (r *rig) survived() []FenceInfo {
+func (r *fixture) survived() []FenceInfo {
 	r.traced.Lock()
 	defer r.traced.Unlock()
 	return slices.Clone(r.traced.survived)
 }
 
-func (r *rig) fenced() []FenceInfo {
+func (r *fixture) fenced() []FenceInfo {
 	r.traced.Lock()
 	defer r.traced.Unlock()
 	return slices.Clone(r.traced.fenced)
 }
 
-func (r *rig) transactions() []TransactionInfo {
+func (r *fixture) transactions() []TransactionInfo {
 	r.traced.Lock()
 	defer r.traced.Unlock()
 	return slices.Clone(r.traced.transactions)
@@ -483,7 +483,7 @@ func input(offset int64) *kgo.Record {
 }
 
 // put is one write of keys; a through of -1 is none.
-func (r *rig) put(ctx context.Context, through int64, keys ...string) error {
+func (r *fixture) put(ctx context.Context, through int64, keys ...string) error {
 	b := testBatch{}
 	for _, k := range keys {
 		b.Snapshots = append(b.Snapshots, Snapshot{Key: []byte(k), Value: []byte("v"), SourceOffset: 1})
@@ -494,12 +494,12 @@ func (r *rig) put(ctx context.Context, through int64, keys ...string) error {
 	return r.Apply(ctx, b)
 }
 
-func (r *rig) write(keys ...string) error { return r.put(context.Background(), -1, keys...) }
+func (r *fixture) write(keys ...string) error { return r.put(context.Background(), -1, keys...) }
 
 // outcome is a write that goes on by itself.
 type outcome struct{ err chan error }
 
-func (r *rig) start(ctx context.Context, through int64, keys ...string) *outcome {
+func (r *fixture) start(ctx context.Context, through int64, keys ...string) *outcome {
 	o := &outcome{make(chan error, 1)}
 	go func() { o.err <- r.put(ctx, through, keys...) }()
 	synctest.Wait() // it is queued now, or taken
@@ -514,7 +514,7 @@ func (o *outcome) answered() bool {
 
 // gate holds the first transaction at its end until it is opened, so that what
 // is written meanwhile queues.
-func (r *rig) gate(t testing.TB) (open func()) {
+func (r *fixture) gate(t testing.TB) (open func()) {
 	hold := make(chan struct{})
 	r.onEnd = func(ctx context.Context, n int) (bool, error) {
 		if n == 0 {

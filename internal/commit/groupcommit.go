@@ -56,34 +56,34 @@ import (
 type Broker struct {
 	// Member reads the live membership.
 	Member func() wire.Member
-	// Open is nil while the ownership may write, and else why not.
-	Open func() error
+	// CheckOwned is nil while the ownership may write, and else why not.
+	CheckOwned func() error
 	// carrier is the partition's own producer.
-	Carrier
-	// Renew replaces the producer, which aborts or completes whatever the old
+	Txn
+	// ReplaceProducer replaces the producer, which aborts or completes whatever the old
 	// one left.
-	Renew func(ctx context.Context, why error) error
-	// LastCommit fetches the group's commit, if no transaction is pending on it; if
+	ReplaceProducer func(ctx context.Context, why error) error
+	// StableCommit fetches the group's commit, if no transaction is pending on it; if
 	// one is, UNSTABLE_OFFSET_COMMIT.
-	LastCommit func(ctx context.Context) (wire.Commit, error)
-	// Latest fetches the group's commit, whatever is pending.
-	Latest func(ctx context.Context) (wire.Commit, error)
-	// Fate looks up what became of a record of an earlier transaction.
-	Fate func(ctx context.Context, r *kgo.Record) (cursor.Fate, error)
+	StableCommit func(ctx context.Context) (wire.Commit, error)
+	// LatestCommit fetches the group's commit, whatever is pending.
+	LatestCommit func(ctx context.Context) (wire.Commit, error)
+	// TxnStatus looks up what became of a record of an earlier transaction.
+	TxnStatus func(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error)
 	// KnowsAssignment reports whether the member knows what it has in the live generation.
 	KnowsAssignment func() bool
-	// Doubtful reports, once, that a request of the last transactions got no
+	// HasUnansweredRequest reports, once, that a request of the last transactions got no
 	// answer at some try, so that it may still arrive.
-	Doubtful func() bool
+	HasUnansweredRequest func() bool
 	// LoseIfOutage ends the ownership if the group coordinator was unreachable after the given time.
 	LoseIfOutage func(since time.Time)
 	// RefreshAtEnd reports whether an ownership that ends now should commit an unchanged offset.
 	RefreshAtEnd func() bool
 }
 
-// Carrier brings one transaction after the other to Kafka, or a share of one (see shared.go). After
+// Txn brings one transaction after the other to Kafka, or a share of one (see shared.go). After
 // an error it must be replaced.
-type Carrier struct {
+type Txn struct {
 	// CommitOffsets puts the offsets of all inputs into the transaction, and opens it.
 	CommitOffsets func(ctx context.Context, m wire.Member, of []wire.Commit) error
 	// Produce sends the records and waits for all of them. It fills in their
@@ -97,30 +97,30 @@ type Carrier struct {
 
 // Config holds the values that the takeover determines. They do not change afterwards.
 type Config struct {
-	Topic      string
-	Partition  int32
-	Snapshots  string       // topic
-	SnapshotID string       // for the commits
-	Start      int64        // of the snapshot log when the partition was taken over
-	Owner      string       // names this ownership's commits
-	Since      int64        // when it began, in seconds since 1970
-	Address    string       // of the member
-	InputID    string       // the first input's id, for the commits
-	Further    []wire.Topic // the other inputs
-	Former     []string     // those that were taken away, for the commits
-	Inherited  wire.Commit  // the group's commit at the takeover
-	MaxWrites  int
-	MaxBytes   int
-	Patience   time.Duration // how long a batch is tried
-	FenceWait  time.Duration
-	Linger     time.Duration // before a transaction of its own
-	Broker     Broker
-	Shared     *Shared
-	Queue      *Queue
-	Offsets    Trackers
-	Fatal      func(error) // ends the ownership, and refuses what is queued
-	Hooks      Hooks
-	Log        *slog.Logger
+	Topic         string
+	Partition     int32
+	SnapshotTopic string       // topic
+	SnapshotID    string       // for the commits
+	LogStart      int64        // of the snapshot log when the partition was taken over
+	Owner         string       // names this ownership's commits
+	Since         int64        // when it began, in seconds since 1970
+	Address       string       // of the member
+	InputID       string       // the first input's id, for the commits
+	Secondary     []wire.Topic // the other inputs
+	Former        []string     // those that were taken away, for the commits
+	Inherited     wire.Commit  // the group's commit at the takeover
+	MaxWrites     int
+	MaxBytes      int
+	Timeout       time.Duration // how long a batch is tried
+	FenceWait     time.Duration
+	Linger        time.Duration // before a transaction of its own
+	Broker        Broker
+	Shared        *SharedCommitter
+	Queue         *Queue
+	Offsets       Trackers
+	EndOwnership  func(error) // ends the ownership, and refuses what is queued
+	Hooks         Hooks
+	Log           *slog.Logger
 
 	Member  wire.Member // the membership before the inherited commit was fetched
 	LogEnd  int64       // of the snapshot log at the takeover, or format.Unknown without snapshots
@@ -258,8 +258,8 @@ func (g *GroupCommit) Claim(ctx context.Context) error { return g.attempts(ctx, 
 // pinned until the next write.
 func (g *GroupCommit) tidy(ctx context.Context) {
 	g.doubt()
-	if g.needsRenew != nil && !errdefs.IsProducerFenced(g.needsRenew) && g.Broker.Open() == nil && g.Queue.Len() == 0 {
-		bounded, cancel := context.WithTimeout(ctx, g.Patience)
+	if g.needsRenew != nil && !errdefs.IsProducerFenced(g.needsRenew) && g.Broker.CheckOwned() == nil && g.Queue.Len() == 0 {
+		bounded, cancel := context.WithTimeout(ctx, g.Timeout)
 		defer cancel()
 		if err := g.renew(bounded); err != nil {
 			g.Log.Warn("the producer could not be replaced yet; the next write tries again", "error", err)
@@ -269,7 +269,7 @@ func (g *GroupCommit) tidy(ctx context.Context) {
 
 // doubt condemns a producer whose last requests may still be on their way.
 func (g *GroupCommit) doubt() {
-	if g.Broker.Doubtful() {
+	if g.Broker.HasUnansweredRequest() {
 		g.needsRenew = cmp.Or(g.needsRenew, errDoubtful)
 		g.distrust()
 	}
@@ -284,7 +284,7 @@ func (g *GroupCommit) distrust() {
 }
 
 func (g *GroupCommit) why(ctx context.Context) error {
-	if err := g.Broker.Open(); err != nil {
+	if err := g.Broker.CheckOwned(); err != nil {
 		return err
 	}
 	if err := context.Cause(ctx); err != nil {
@@ -328,9 +328,9 @@ func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 	if t.fatal {
 		// First, for a handler may return the error at once, which is a failure of its
 		// own as long as it has the partition.
-		g.Fatal(t.err)
+		g.EndOwnership(t.err)
 	}
-	if len(batch) == 0 && t.err != nil && g.Broker.Open() == nil {
+	if len(batch) == 0 && t.err != nil && g.Broker.CheckOwned() == nil {
 		g.Log.Warn("the offset was not committed; the next write or interval tries again", "error", t.err)
 	}
 	for _, w := range batch {
@@ -360,10 +360,10 @@ func (g *GroupCommit) attempts(ctx context.Context, batch []*Write) (t trial) {
 	defer func() { g.traced(batch, t, time.Since(began)) }()
 	deadline := g.deadline(batch, began)
 	var last error
-	var said errdefs.Answers
+	var said errdefs.LastBrokerError
 	for pause := time.Duration(0); ; pause = min(max(pause*2, time.Millisecond), 500*time.Millisecond) {
-		if err := cmp.Or(g.Broker.Open(), context.Cause(ctx)); err != nil {
-			t.verdict, t.err = unlanded, errdefs.Join(err, last)
+		if err := cmp.Or(g.Broker.CheckOwned(), context.Cause(ctx)); err != nil {
+			t.verdict, t.err = unlanded, errdefs.WithCause(err, last)
 			return t
 		}
 		if len(batch) == 0 && last != nil && g.Queue.Len() > 0 {
@@ -371,10 +371,10 @@ func (g *GroupCommit) attempts(ctx context.Context, batch []*Write) (t trial) {
 			return t
 		}
 		if left := time.Until(deadline); left <= 0 {
-			t.verdict, t.late, t.err = unlanded, true, fmt.Errorf("not committed within %v (TransactionTimeout), after %d attempts: %w", g.Patience, t.attempts, last)
-			g.Broker.LoseIfOutage(deadline.Add(-g.Patience))
+			t.verdict, t.late, t.err = unlanded, true, fmt.Errorf("not committed within %v (TransactionTimeout), after %d attempts: %w", g.Timeout, t.attempts, last)
+			g.Broker.LoseIfOutage(deadline.Add(-g.Timeout))
 			if v, err := g.disowned(ctx); err != nil {
-				t.verdict, t.err, t.fatal = v, errdefs.Join(err, last), v == askOwnership
+				t.verdict, t.err, t.fatal = v, errdefs.WithCause(err, last), v == askOwnership
 			}
 			return t
 		}
@@ -394,10 +394,10 @@ func (g *GroupCommit) attempts(ctx context.Context, batch []*Write) (t trial) {
 		if a.verdict == unsettled {
 			// However late it is, an answer is worth some more time.
 			lost := a
-			if a = g.settle(ctx, a, wait.Later(deadline, time.Now().Add(g.Patience/2))); a.verdict == unsettled {
+			if a = g.settle(ctx, a, wait.Later(deadline, time.Now().Add(g.Timeout/2))); a.verdict == unsettled {
 				g.lost = &lost
 				g.Broker.LoseIfOutage(began)
-				a.err = errdefs.Join(a.err, g.Broker.Open())
+				a.err = errdefs.WithCause(a.err, g.Broker.CheckOwned())
 			}
 			last = a.err
 		}
@@ -433,18 +433,18 @@ func (g *GroupCommit) deadline(batch []*Write, now time.Time) time.Time {
 	if n := len(batch); n > 0 {
 		since = wait.Later(batch[n-1].since, g.answered)
 	}
-	return wait.Later(since.Add(g.Patience), now.Add(g.turn()))
+	return wait.Later(since.Add(g.Timeout), now.Add(g.turn()))
 }
 
 // turn is what each batch has at least: the time in which a refused generation is followed by another, or is not,
 // if TransactionTimeout is longer.
 func (g *GroupCommit) turn() time.Duration {
-	return min(g.Patience*4/5, max(g.Patience/10, g.FenceWait+time.Second))
+	return min(g.Timeout*4/5, max(g.Timeout/10, g.FenceWait+time.Second))
 }
 
 // overdue takes out of the queue what would wait for more than twice TransactionTimeout if the next batch failed, too.
 func (g *GroupCommit) overdue() []*Write {
-	before := time.Now().Add(g.turn() - 2*g.Patience)
+	before := time.Now().Add(g.turn() - 2*g.Timeout)
 	if !g.answered.Before(before) {
 		return nil
 	}

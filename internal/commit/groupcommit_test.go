@@ -25,7 +25,7 @@ import (
 
 func TestALoneWriteGoesAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		for i := range 3 {
 			began := time.Now()
 			require.NoError(t, r.write("k"+strconv.Itoa(i)))
@@ -39,7 +39,7 @@ func TestALoneWriteGoesAtOnce(t *testing.T) {
 
 func TestWritesThatComeDuringATransactionFormTheNext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		open := r.gate(t)
 		var want []string
 		var waiting []*outcome
@@ -72,7 +72,7 @@ func TestTransactionsKeepTheirBounds(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t, c.tweak)
+				r := newFixture(t, c.tweak)
 				open := r.gate(t)
 				var waiting []*outcome
 				for i, n := range c.writes {
@@ -102,7 +102,7 @@ func TestTransactionsKeepTheirBounds(t *testing.T) {
 
 func TestTheCommittedOffsetNeverLeadsTheWritesItCovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 1 })
+		r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 1 })
 		open := r.gate(t)
 		require.NoError(t, r.Advance(input(4)))
 		a := r.start(context.Background(), -1, "a")
@@ -125,7 +125,7 @@ func TestTheCommittedOffsetNeverLeadsTheWritesItCovers(t *testing.T) {
 
 func TestThroughOfAFailedWriteIsNotCommitted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onOffset = func(_ context.Context, n int, _ wire.Member) error {
 			if n == 0 {
 				return kerr.GroupAuthorizationFailed
@@ -140,12 +140,12 @@ func TestThroughOfAFailedWriteIsNotCommitted(t *testing.T) {
 
 func TestTheGenerationIsReadLiveForEachTransaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		for generation := int32(1); generation < 5; generation++ {
 			r.setMember("member-"+strconv.Itoa(int(generation)), generation)
 			require.NoError(t, r.write("k"))
 		}
-		for i, m := range r.ledger.mu.offsets {
+		for i, m := range r.fakeBroker.mu.offsets {
 			require.EqualValues(t, i+1, m.Generation)
 			require.Equal(t, "member-"+strconv.Itoa(i+1), m.ID)
 		}
@@ -160,7 +160,7 @@ func TestAnUnknownGenerationIsRefusedBeforeAnythingIsSent(t *testing.T) {
 	}{{"", 5}, {"member", 0}, {"member", -1}, {"", -1}} {
 		t.Run(fmt.Sprintf("%q at %d", c.id, c.generation), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				r.setMember(c.id, c.generation)
 				began := time.Now()
 				err := r.write("k")
@@ -180,7 +180,7 @@ func TestAnUnknownGenerationIsRefusedBeforeAnythingIsSent(t *testing.T) {
 // member's next generation would pass the coordinator's check.
 func TestTheGenerationIsReadBeforeTheHandleIsChecked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onMember = func(int) { r.kill(errdefs.ErrRevoked) }
 		err := r.write("k")
 		require.ErrorIs(t, err, errdefs.ErrRevoked)
@@ -190,7 +190,7 @@ func TestTheGenerationIsReadBeforeTheHandleIsChecked(t *testing.T) {
 	for nth := 1; nth < 6; nth++ {
 		t.Run(fmt.Sprintf("read %d", nth), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				r.onOffset = func(_ context.Context, _ int, m wire.Member) error {
 					if m.Generation == 1 {
 						return kerr.IllegalGeneration
@@ -218,7 +218,7 @@ func TestARefusedGenerationIsAskedAgainInTheSameTransaction(t *testing.T) {
 	for _, question := range ownershipQuestions {
 		t.Run(question.Message, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				// Two rebalances in a row.
 				r.onOffset = func(_ context.Context, _ int, m wire.Member) error {
 					if m.Generation < 5 {
@@ -254,7 +254,7 @@ func TestAGenerationThatStaysRefusedEndsTheOwnership(t *testing.T) {
 	for _, question := range ownershipQuestions {
 		t.Run(question.Message, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				r.onOffset = func(context.Context, int, wire.Member) error { return question }
 				began := time.Now()
 				first := r.start(context.Background(), -1, "a")
@@ -290,7 +290,7 @@ func TestAHandleThatClosesWhileAGenerationIsInQuestionGivesItsReason(t *testing.
 	for _, reason := range []error{errdefs.ErrRevoked, errdefs.ErrLost, errdefs.ErrClosed} {
 		t.Run(reason.Error(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				r.onOffset = func(context.Context, int, wire.Member) error { return kerr.IllegalGeneration }
 				first := r.start(context.Background(), -1, "a")
 				queued := r.start(context.Background(), -1, "b")
@@ -313,10 +313,10 @@ func TestAHandleThatClosesWhileAGenerationIsInQuestionGivesItsReason(t *testing.
 // of time: nothing was closed, and nobody else is known to be the owner.
 func TestPatienceMayEndWhileAGenerationIsInQuestion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *GroupCommit) { g.Patience = testFenceWait / 2 })
+		r := newFixture(t, func(g *GroupCommit) { g.Timeout = testFenceWait / 2 })
 		began := time.Now()
 		r.onOffset = func(context.Context, int, wire.Member) error {
-			if time.Since(began) < r.commit.Patience {
+			if time.Since(began) < r.commit.Timeout {
 				return kerr.IllegalGeneration
 			}
 			return nil
@@ -342,7 +342,7 @@ func TestNoErrorOfTheOffsetCommitIsSuccess(t *testing.T) {
 			continue
 		}
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.onOffset = func(context.Context, int, wire.Member) error { return err }
 			got := r.put(context.Background(), 5, "k")
 			certainlyNot(t, got)
@@ -371,7 +371,7 @@ func TestABatchIsNeverCommittedInPart(t *testing.T) {
 		for k := range n {
 			t.Run(fmt.Sprintf("%s, record %d", name, k), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					r := newRig(t)
+					r := newFixture(t)
 					open := r.gate(t)
 					var want []string
 					var waiting []*outcome
@@ -402,17 +402,17 @@ func TestABatchIsNeverCommittedInPart(t *testing.T) {
 
 func TestAProducerIsReplacedAfterAnyFailureBeforeTheNextTransaction(t *testing.T) {
 	for name, c := range map[string]struct {
-		script func(*rig)
+		script func(*fixture)
 		calls  []string
 	}{
 		"offset": {
-			func(r *rig) {
+			func(r *fixture) {
 				r.onOffset = func(_ context.Context, n int, _ wire.Member) error { return first(n, kerr.CoordinatorNotAvailable) }
 			},
 			[]string{"offset", "renew", "last", "offset", "produce", "end"},
 		},
 		"produce": {
-			func(r *rig) {
+			func(r *fixture) {
 				r.onProduce = func(_ context.Context, n int, _ []*kgo.Record) []error {
 					if n == 0 {
 						return []error{kerr.NotEnoughReplicas}
@@ -423,13 +423,13 @@ func TestAProducerIsReplacedAfterAnyFailureBeforeTheNextTransaction(t *testing.T
 			[]string{"offset", "produce", "renew", "last", "offset", "produce", "end"},
 		},
 		"end": {
-			func(r *rig) {
+			func(r *fixture) {
 				r.onEnd = func(_ context.Context, n int) (bool, error) { return n > 0, first(n, kerr.CoordinatorNotAvailable) }
 			},
 			[]string{"offset", "produce", "end", "last", "renew", "last", "last", "offset", "produce", "end"},
 		},
 		"replacing it": {
-			func(r *rig) {
+			func(r *fixture) {
 				r.onOffset = func(_ context.Context, n int, _ wire.Member) error { return first(n, kerr.CoordinatorNotAvailable) }
 				r.onRenew = func(_ context.Context, n int) error { return first(n, kerr.ConcurrentTransactions) }
 			},
@@ -438,7 +438,7 @@ func TestAProducerIsReplacedAfterAnyFailureBeforeTheNextTransaction(t *testing.T
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				c.script(r)
 				require.NoError(t, r.write("k"))
 				require.Equal(t, c.calls, r.calls())
@@ -459,15 +459,15 @@ func first(n int, err error) error {
 // replaced although nobody writes again.
 func TestAFailedWriteLeavesNothingOpen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onProduce = func(context.Context, int, []*kgo.Record) []error {
 			return []error{&producer.TopicError{Topic: "state", Err: kerr.TopicAuthorizationFailed}}
 		}
 		certainlyNot(t, r.write("k"))
 		synctest.Wait()
 		require.Equal(t, []string{"offset", "produce", "renew"}, r.calls())
-		require.Nil(t, r.ledger.mu.txn)
-		require.ErrorIs(t, r.ledger.mu.why[0], kerr.TopicAuthorizationFailed, "and is told why")
+		require.Nil(t, r.fakeBroker.mu.txn)
+		require.ErrorIs(t, r.fakeBroker.mu.why[0], kerr.TopicAuthorizationFailed, "and is told why")
 	})
 }
 
@@ -487,7 +487,7 @@ func TestALostEndReplyIsSettled(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				require.NoError(t, r.put(context.Background(), 3, "before"))
 				r.onEnd = func(_ context.Context, n int) (bool, error) {
 					if n == 1 {
@@ -500,7 +500,7 @@ func TestALostEndReplyIsSettled(t *testing.T) {
 				r.onLast = func(_ context.Context, n int) error { return first(n, kerr.NotCoordinator) }
 				require.NoError(t, r.put(context.Background(), 8, "k"))
 				require.Equal(t, []string{"before", "k"}, r.committed(), "once")
-				require.Equal(t, c.sends, r.ledger.mu.produced["k"])
+				require.Equal(t, c.sends, r.fakeBroker.mu.produced["k"])
 				require.EqualValues(t, 9, r.tracker.Committable().Offset)
 				require.False(t, r.tracker.Dirty())
 				require.NoError(t, r.write("after"))
@@ -512,22 +512,22 @@ func TestALostEndReplyIsSettled(t *testing.T) {
 }
 
 func TestAnOutcomeThatIsNotSettledIsCalledUnknown(t *testing.T) {
-	for name, script := range map[string]func(*rig){
-		"the handle closes at the end": func(r *rig) { r.kill(errdefs.ErrRevoked) },
-		"the handle closes while the commit is looked up": func(r *rig) {
+	for name, script := range map[string]func(*fixture){
+		"the handle closes at the end": func(r *fixture) { r.kill(errdefs.ErrRevoked) },
+		"the handle closes while the commit is looked up": func(r *fixture) {
 			r.onLast = func(context.Context, int) error { r.kill(errdefs.ErrRevoked); return context.Canceled }
 		},
-		"the next owner has committed": func(r *rig) {
+		"the next owner has committed": func(r *fixture) {
 			r.onLast = func(context.Context, int) error { r.abort(); r.foreignCommit(); return nil }
 		},
-		"the next owner has committed, and the handle closes": func(r *rig) {
+		"the next owner has committed, and the handle closes": func(r *fixture) {
 			r.onLast = func(context.Context, int) error { r.abort(); r.foreignCommit(); r.kill(errdefs.ErrRevoked); return nil }
 		},
 	} {
 		for _, landed := range []bool{true, false} {
 			t.Run(fmt.Sprintf("%s, committed: %v", name, landed), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					r := newRig(t)
+					r := newFixture(t)
 					r.onEnd = func(context.Context, int) (bool, error) { script(r); return landed, context.DeadlineExceeded }
 					err := r.write("k")
 					require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
@@ -537,26 +537,26 @@ func TestAnOutcomeThatIsNotSettledIsCalledUnknown(t *testing.T) {
 			})
 		}
 	}
-	for name, script := range map[string]func(*rig){
-		"while the producer is replaced": func(r *rig) {
+	for name, script := range map[string]func(*fixture){
+		"while the producer is replaced": func(r *fixture) {
 			r.onRenew = func(context.Context, int) error { r.kill(errdefs.ErrRevoked); return context.Canceled }
 		},
-		"just after the producer was replaced": func(r *rig) {
+		"just after the producer was replaced": func(r *fixture) {
 			r.onRenew = func(context.Context, int) error { r.kill(errdefs.ErrRevoked); return nil }
 		},
-		"while the commit is looked up": func(r *rig) {
+		"while the commit is looked up": func(r *fixture) {
 			r.onLast = func(context.Context, int) error { r.kill(errdefs.ErrRevoked); return nil }
 		},
 	} {
 		t.Run("it is pending, and the handle closes "+name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				script(r)
 				r.onEnd = func(context.Context, int) (bool, error) { return false, context.DeadlineExceeded }
 				err := r.write("k")
 				require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
 				require.ErrorIs(t, err, errdefs.ErrRevoked)
-				require.Equal(t, 1, r.ledger.mu.produced["k"])
+				require.Equal(t, 1, r.fakeBroker.mu.produced["k"])
 				if r.onRenew == nil {
 					require.Zero(t, r.count("renew"), "an ownership that is over takes no epoch")
 				}
@@ -570,16 +570,16 @@ func TestAnOutcomeThatIsNotSettledIsCalledUnknown(t *testing.T) {
 // has committed, so that the metadata no longer tells, or not yet: the error
 // must not promise what nobody knows, nor a retry land.
 func TestAnOutcomeThatANewOwnerMayHaveOverwritten(t *testing.T) {
-	for name, after := range map[string]func(*rig){
-		"the fence tells":   func(*rig) {},
-		"the group tells":   func(r *rig) { time.AfterFunc(testFenceWait/2, func() { r.kill(errdefs.ErrLost) }) },
-		"the time runs out": func(r *rig) { r.commit.Patience = testFenceWait / 2 },
+	for name, after := range map[string]func(*fixture){
+		"the fence tells":   func(*fixture) {},
+		"the group tells":   func(r *fixture) { time.AfterFunc(testFenceWait/2, func() { r.kill(errdefs.ErrLost) }) },
+		"the time runs out": func(r *fixture) { r.commit.Timeout = testFenceWait / 2 },
 	} {
 		for _, landed := range []bool{true, false} {
 			for _, overwritten := range []bool{true, false} {
 				t.Run(fmt.Sprintf("%s, committed: %v, overwritten: %v", name, landed, overwritten), func(t *testing.T) {
 					synctest.Test(t, func(t *testing.T) {
-						r := newRig(t)
+						r := newFixture(t)
 						require.NoError(t, r.write("before"))
 						refuse := func(context.Context, int, wire.Member) error { return kerr.IllegalGeneration }
 						r.onEnd = func(context.Context, int) (bool, error) { return landed, kerr.ProducerFenced }
@@ -601,7 +601,7 @@ func TestAnOutcomeThatANewOwnerMayHaveOverwritten(t *testing.T) {
 						default:
 							certainlyNot(t, err)
 						}
-						require.Equal(t, 1, r.ledger.mu.produced["k"])
+						require.Equal(t, 1, r.fakeBroker.mu.produced["k"])
 						if overwritten {
 							require.Zero(t, r.count("renew"), "the next owner's producer is left alone")
 						}
@@ -616,21 +616,21 @@ func TestAnOutcomeThatANewOwnerMayHaveOverwritten(t *testing.T) {
 // transaction became visible.
 func TestTheLogTellsWhatTheMetadataCannot(t *testing.T) {
 	for name, c := range map[string]struct {
-		fates   []cursor.Fate // one after another; the last one stays
-		fails   int           // look-ups that fail first
+		fates   []cursor.TxnStatus // one after another; the last one stays
+		fails   int                // look-ups that fail first
 		written bool
 		unknown bool
 	}{
-		"committed":                {fates: []cursor.Fate{cursor.Committed}, written: true},
-		"not over yet":             {fates: []cursor.Fate{cursor.Open, cursor.Open, cursor.Committed}, written: true},
-		"the look-up fails first":  {fates: []cursor.Fate{cursor.Committed}, fails: 2, written: true},
-		"aborted":                  {fates: []cursor.Fate{cursor.Aborted}},
-		"compacted away":           {fates: []cursor.Fate{cursor.Gone}, unknown: true},
-		"not over before the time": {fates: []cursor.Fate{cursor.Open}, unknown: true},
+		"committed":                {fates: []cursor.TxnStatus{cursor.Committed}, written: true},
+		"not over yet":             {fates: []cursor.TxnStatus{cursor.Open, cursor.Open, cursor.Committed}, written: true},
+		"the look-up fails first":  {fates: []cursor.TxnStatus{cursor.Committed}, fails: 2, written: true},
+		"aborted":                  {fates: []cursor.TxnStatus{cursor.Aborted}},
+		"compacted away":           {fates: []cursor.TxnStatus{cursor.Gone}, unknown: true},
+		"not over before the time": {fates: []cursor.TxnStatus{cursor.Open}, unknown: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				refuse := func(context.Context, int, wire.Member) error { return kerr.IllegalGeneration }
 				r.onEnd = func(context.Context, int) (bool, error) { return c.written, io.ErrUnexpectedEOF }
 				r.onLast = func(context.Context, int) error {
@@ -640,7 +640,7 @@ func TestTheLogTellsWhatTheMetadataCannot(t *testing.T) {
 					return nil
 				}
 				looks := 0
-				r.onFate = func(_ context.Context, rec *kgo.Record) (cursor.Fate, error) {
+				r.onFate = func(_ context.Context, rec *kgo.Record) (cursor.TxnStatus, error) {
 					require.Equal(t, "k", string(rec.Key), "a record of the transaction in question")
 					looks++
 					if looks <= c.fails {
@@ -658,7 +658,7 @@ func TestTheLogTellsWhatTheMetadataCannot(t *testing.T) {
 					certainlyNot(t, err)
 					require.ErrorIs(t, err, errdefs.ErrFenced, "tried again, and refused then")
 				}
-				require.Equal(t, 1, r.ledger.mu.produced["k"])
+				require.Equal(t, 1, r.fakeBroker.mu.produced["k"])
 			})
 		})
 	}
@@ -668,7 +668,7 @@ func TestTheLogTellsWhatTheMetadataCannot(t *testing.T) {
 // It is waited for, not aborted.
 func TestAFencedProducerLeavesTheNextOnesTransactionAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onEnd = func(context.Context, int) (bool, error) { return true, kerr.ProducerFenced }
 		r.onLast = func(_ context.Context, n int) error {
 			if n < 5 {
@@ -694,7 +694,7 @@ func TestABatchWhoseTimeIsUpAsksWhoOwnsThePartition(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				r.onOffset = func(ctx context.Context, n int, _ wire.Member) error {
 					if n > 0 {
 						return c.answer
@@ -715,9 +715,9 @@ func TestABatchWhoseTimeIsUpAsksWhoOwnsThePartition(t *testing.T) {
 // still its own then, that would be the handler's failure, and end the service.
 func TestAnOwnershipIsOverBeforeItsWritesAreToldSo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *GroupCommit) {
-			end := g.Fatal
-			g.Fatal = func(err error) { synctest.Wait(); end(err) } // whoever can go on has done so
+		r := newFixture(t, func(g *GroupCommit) {
+			end := g.EndOwnership
+			g.EndOwnership = func(err error) { synctest.Wait(); end(err) } // whoever can go on has done so
 		})
 		r.onOffset = func(context.Context, int, wire.Member) error { return kerr.UnknownMemberID }
 		require.ErrorIs(t, r.write("k"), errdefs.ErrFenced)
@@ -730,7 +730,7 @@ func TestAnOwnershipIsOverBeforeItsWritesAreToldSo(t *testing.T) {
 // again, as quickly as the cluster answers, would not end it.
 func TestAProducerIsReplacedOnceToSettleAnEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		began := time.Now()
 		r.onEnd = func(_ context.Context, n int) (bool, error) { return n > 0, first(n, context.DeadlineExceeded) }
 		r.onLast = func(context.Context, int) error {
@@ -750,7 +750,7 @@ func TestAProducerIsReplacedOnceToSettleAnEnd(t *testing.T) {
 // is unbroken: the retry's own offset commit is accepted.
 func TestAnOutcomeIsKnownWhenTheOwnershipIsUnbroken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onEnd = func(_ context.Context, n int) (bool, error) { return n > 0, first(n, context.DeadlineExceeded) }
 		r.onOffset = func(_ context.Context, n int, m wire.Member) error {
 			if n == 1 { // the retry meets a rebalance that leaves the partition here
@@ -769,7 +769,7 @@ func TestAnOutcomeIsKnownWhenTheOwnershipIsUnbroken(t *testing.T) {
 // fence like any other.
 func TestASurvivedFenceIsTracedWhenTheEndHadToBeSettled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onOffset = func(_ context.Context, n int, _ wire.Member) error {
 			if n == 0 {
 				r.setMember("member", 2)
@@ -800,7 +800,7 @@ func TestARefusedRecordCostsOnlyItsCaller(t *testing.T) {
 		for bad := range n {
 			t.Run(fmt.Sprintf("%d of %d", bad, n), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					r := newRig(t)
+					r := newFixture(t)
 					open := r.gate(t)
 					r.onProduce = refuse(kerr.MessageTooLarge, "k"+strconv.Itoa(bad))
 					want := []string{"gate"}
@@ -837,7 +837,7 @@ func TestARefusedRecordCostsOnlyItsCaller(t *testing.T) {
 	}
 	t.Run("several", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			open := r.gate(t)
 			r.onProduce = refuse(kerr.InvalidRecord, "k1", "k2", "k5")
 			var waiting []*outcome
@@ -858,7 +858,7 @@ func TestARefusedRecordCostsOnlyItsCaller(t *testing.T) {
 	})
 	t.Run("within one Apply", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.onProduce = refuse(kerr.MessageTooLarge, "b")
 			require.ErrorIs(t, r.write("a", "b", "c"), errdefs.ErrRecordTooLarge)
 			require.Empty(t, r.committed(), "a batch is not split")
@@ -870,7 +870,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 	fence := func(_ context.Context, n int, _ []*kgo.Record) []error { return []error{kerr.ProducerFenced} }
 	t.Run("within one write", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.onProduce = fence
 			first := r.start(context.Background(), -1, "k")
 			err := <-first.err
@@ -885,7 +885,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 	})
 	t.Run("over several writes", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.onProduce = func(ctx context.Context, n int, rs []*kgo.Record) []error {
 				if n%2 == 0 {
 					return []error{kerr.InvalidProducerEpoch}
@@ -901,7 +901,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 	})
 	t.Run("at the end", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.onEnd = func(context.Context, int) (bool, error) { return false, kerr.ProducerFenced }
 			err := r.write("k")
 			require.ErrorIs(t, err, errdefs.ErrProducerConflict)
@@ -910,7 +910,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 	})
 	t.Run("not if the membership moves", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.onProduce = func(ctx context.Context, n int, rs []*kgo.Record) []error {
 				r.setMember("member", int32(n+2))
 				if n < 3*maxProducerFences {
@@ -924,7 +924,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 	})
 	t.Run("not if they are far apart", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.onProduce = func(ctx context.Context, n int, rs []*kgo.Record) []error {
 				if n%2 == 0 {
 					return []error{kerr.ProducerFenced}
@@ -941,7 +941,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 	t.Run("not with many undisturbed writes in between", func(t *testing.T) {
 		for between, conflict := range map[int]bool{undisturbedCommits: false, undisturbedCommits - 1: true} {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				fence := false
 				r.onProduce = func(ctx context.Context, n int, rs []*kgo.Record) []error {
 					if fence {
@@ -966,7 +966,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 	})
 	t.Run("not for other trouble", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.onProduce = func(ctx context.Context, n int, rs []*kgo.Record) []error {
 				if n < 2*maxProducerFences {
 					return []error{kerr.TransactionAbortable}
@@ -982,7 +982,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 func TestADoubtfulProducerIsReplacedBeforeTheNextTransaction(t *testing.T) {
 	t.Run("at once, although nobody writes", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.onEnd = func(_ context.Context, n int) (bool, error) {
 				if n == 0 {
 					r.setDoubt()
@@ -998,7 +998,7 @@ func TestADoubtfulProducerIsReplacedBeforeTheNextTransaction(t *testing.T) {
 	})
 	t.Run("with writes waiting", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			open := r.gate(t)
 			r.setDoubt()
 			next := r.start(context.Background(), -1, "b")
@@ -1013,7 +1013,7 @@ func TestADoubtfulProducerIsReplacedBeforeTheNextTransaction(t *testing.T) {
 // transaction. That is not forgotten here when the transaction that it is from fails for another reason.
 func TestADoubtOutlivesAFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		require.NoError(t, r.write("a"))
 		before, err := r.lastCommit(context.Background())
 		require.NoError(t, err)
@@ -1031,12 +1031,12 @@ func TestADoubtOutlivesAFailure(t *testing.T) {
 			return true, nil
 		}
 		r.onLast = func(context.Context, int) error { // the late request has come
-			r.ledger.mu.Lock()
-			defer r.ledger.mu.Unlock()
-			r.ledger.mu.metadata = before.Metadata
+			r.fakeBroker.mu.Lock()
+			defer r.fakeBroker.mu.Unlock()
+			r.fakeBroker.mu.metadata = before.Metadata
 			return nil
 		}
-		r.onFate = func(context.Context, *kgo.Record) (cursor.Fate, error) { return cursor.Committed, nil }
+		r.onFate = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) { return cursor.Committed, nil }
 		require.NoError(t, r.write("b"))
 		require.Equal(t, []string{"a", "b"}, r.committed())
 	})
@@ -1045,7 +1045,7 @@ func TestADoubtOutlivesAFailure(t *testing.T) {
 // So the offset of each later transaction is committed once more.
 func TestAnOffsetThatMayBeForgottenIsCommittedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		require.NoError(t, r.put(context.Background(), 3, "a"))
 		r.setDoubt()
 		require.NoError(t, r.put(context.Background(), 8, "b"))
@@ -1059,7 +1059,7 @@ func TestAnOffsetThatMayBeForgottenIsCommittedAgain(t *testing.T) {
 // The last one of an ownership is not: nothing comes after it, and so nothing is owed.
 func TestNothingIsOwedAfterTheLastCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.setDoubt()
 		require.NoError(t, r.put(context.Background(), 3, "a"))
 		require.NoError(t, r.Advance(input(8)))
@@ -1072,7 +1072,7 @@ func TestNothingIsOwedAfterTheLastCommit(t *testing.T) {
 
 func TestAnIdlePartitionComesToRestAfterADoubt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.setDoubt()
 		require.NoError(t, r.put(context.Background(), 8, "a"))
 		idle := func() int {
@@ -1089,7 +1089,7 @@ func TestAnIdlePartitionComesToRestAfterADoubt(t *testing.T) {
 
 func TestADoubtIsOverAfterAWhile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.setDoubt()
 		require.NoError(t, r.put(context.Background(), 3, "a"))
 		r.commit.CommitSoon()
@@ -1114,13 +1114,13 @@ func TestTheCommittedOffsetIsTrustedAgainWhenADoubtIsOver(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				r.setDoubt()
 				require.NoError(t, r.write("a"))
 				synctest.Wait()
 				time.Sleep(c.since)
 				r.onEnd = func(_ context.Context, n int) (bool, error) { return n > 1, first(n-1, io.EOF) }
-				r.onFate = func(context.Context, *kgo.Record) (cursor.Fate, error) {
+				r.onFate = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
 					return cursor.Open, kerr.TopicAuthorizationFailed
 				}
 				require.ErrorIs(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}), c.want)
@@ -1141,14 +1141,14 @@ func TestAnOutcomeThatMayNotBeLookedUpHoldsUpNoLaterWrite(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				if c.doubts {
 					r.setDoubt()
 				}
 				require.NoError(t, r.write("a"))
 				r.onEnd = func(context.Context, int) (bool, error) { r.setDoubt(); return false, io.EOF }
 				r.onLast = func(ctx context.Context, _ int) error { <-ctx.Done(); return ctx.Err() }
-				r.onFate = func(context.Context, *kgo.Record) (cursor.Fate, error) {
+				r.onFate = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
 					return cursor.Open, c.why
 				}
 				require.ErrorIs(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Value: []byte("v")}}}), errdefs.ErrUnknownOutcome)
@@ -1162,7 +1162,7 @@ func TestAnOutcomeThatMayNotBeLookedUpHoldsUpNoLaterWrite(t *testing.T) {
 
 func TestWhatABrokerSaidIsNotForgottenWhenTimeRunsOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onOffset = func(ctx context.Context, n int, _ wire.Member) error {
 			if n == 0 {
 				return kerr.CoordinatorLoadInProgress
@@ -1178,31 +1178,31 @@ func TestWhatABrokerSaidIsNotForgottenWhenTimeRunsOut(t *testing.T) {
 
 func TestAWriteIsTriedForTransactionTimeoutAndNotLonger(t *testing.T) {
 	hang := func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }
-	for name, script := range map[string]func(*rig){
-		"the offset commit fails": func(r *rig) {
+	for name, script := range map[string]func(*fixture){
+		"the offset commit fails": func(r *fixture) {
 			r.onOffset = func(context.Context, int, wire.Member) error { return kerr.CoordinatorLoadInProgress }
 		},
-		"the offset commit hangs": func(r *rig) {
+		"the offset commit hangs": func(r *fixture) {
 			r.onOffset = func(ctx context.Context, _ int, _ wire.Member) error { return hang(ctx) }
 		},
-		"the produce fails": func(r *rig) {
+		"the produce fails": func(r *fixture) {
 			r.onProduce = func(context.Context, int, []*kgo.Record) []error { return []error{kerr.NotEnoughReplicas} }
 		},
-		"the produce hangs": func(r *rig) {
+		"the produce hangs": func(r *fixture) {
 			r.onProduce = func(ctx context.Context, _ int, _ []*kgo.Record) []error { return []error{hang(ctx)} }
 		},
-		"the producer cannot be replaced": func(r *rig) {
+		"the producer cannot be replaced": func(r *fixture) {
 			r.onProduce = func(context.Context, int, []*kgo.Record) []error { return []error{kerr.NotEnoughReplicas} }
 			r.onRenew = func(context.Context, int) error { return kerr.CoordinatorNotAvailable }
 		},
-		"replacing the producer hangs": func(r *rig) {
+		"replacing the producer hangs": func(r *fixture) {
 			r.onProduce = func(context.Context, int, []*kgo.Record) []error { return []error{kerr.NotEnoughReplicas} }
 			r.onRenew = func(ctx context.Context, _ int) error { return hang(ctx) }
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				script(r)
 				began := time.Now()
 				// Its own context is only there to end a test that would not.
@@ -1223,14 +1223,14 @@ func TestAWriteIsTriedForTransactionTimeoutAndNotLonger(t *testing.T) {
 			})
 		})
 	}
-	for name, script := range map[string]func(*rig){
-		"replacing the producer hangs":      func(r *rig) { r.onRenew = func(ctx context.Context, _ int) error { return hang(ctx) } },
-		"the look at the commit hangs":      func(r *rig) { r.onLast = func(ctx context.Context, _ int) error { return hang(ctx) } },
-		"the look at the commit goes wrong": func(r *rig) { r.onLast = func(ctx context.Context, _ int) error { return kerr.NotCoordinator } },
+	for name, script := range map[string]func(*fixture){
+		"replacing the producer hangs":      func(r *fixture) { r.onRenew = func(ctx context.Context, _ int) error { return hang(ctx) } },
+		"the look at the commit hangs":      func(r *fixture) { r.onLast = func(ctx context.Context, _ int) error { return hang(ctx) } },
+		"the look at the commit goes wrong": func(r *fixture) { r.onLast = func(ctx context.Context, _ int) error { return kerr.NotCoordinator } },
 	} {
 		t.Run("settling: "+name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				script(r)
 				r.onEnd = func(context.Context, int) (bool, error) { return false, context.DeadlineExceeded } // it is pending
 				began := time.Now()
@@ -1252,24 +1252,26 @@ func TestAWriteIsTriedForTransactionTimeoutAndNotLonger(t *testing.T) {
 // The time that a write has waited for others counts, where those got no answer.
 func TestAWriteDoesNotWaitForTransactionTimeoutOfEachBeforeIt(t *testing.T) {
 	hang := func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }
-	silent := func(r *rig) { r.onOffset = func(ctx context.Context, _ int, _ wire.Member) error { return hang(ctx) } }
+	silent := func(r *fixture) {
+		r.onOffset = func(ctx context.Context, _ int, _ wire.Member) error { return hang(ctx) }
+	}
 	for name, c := range map[string]struct {
-		script func(*rig)
-		before func(*rig) // what the last write waits for
+		script func(*fixture)
+		before func(*fixture) // what the last write waits for
 	}{
-		"other writes": {silent, func(r *rig) {
+		"other writes": {silent, func(r *fixture) {
 			for range 50 {
 				r.start(context.Background(), -1, "before")
 			}
 		}},
-		"the new producer after a failure": {func(r *rig) {
+		"the new producer after a failure": {func(r *fixture) {
 			silent(r)
 			r.onRenew = func(ctx context.Context, _ int) error { return hang(ctx) }
-		}, func(r *rig) {
+		}, func(r *fixture) {
 			certainlyNot(r.t, r.write("before"))
 			time.Sleep(time.Second)
 		}},
-		"an offset": {silent, func(r *rig) {
+		"an offset": {silent, func(r *fixture) {
 			require.NoError(t, r.Advance(input(1)))
 			r.commit.CommitSoon()
 			synctest.Wait()
@@ -1277,7 +1279,7 @@ func TestAWriteDoesNotWaitForTransactionTimeoutOfEachBeforeIt(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 1 })
+				r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 1 })
 				c.script(r)
 				c.before(r)
 				began := time.Now()
@@ -1294,7 +1296,7 @@ func TestAWriteDoesNotWaitForTransactionTimeoutOfEachBeforeIt(t *testing.T) {
 // A write whose own time is up when its turn comes has enough to find out whose the partition is.
 func TestAWriteBehindOneThatFailedOutlivesARebalance(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 1 })
+		r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 1 })
 		r.onOffset = func(ctx context.Context, n int, m wire.Member) error {
 			switch {
 			case n < 2: // the first write, and the question whose the partition is
@@ -1318,7 +1320,7 @@ func TestAWriteBehindSlowOnesHasTransactionTimeoutOfItsOwn(t *testing.T) {
 	for name, answer := range map[string]error{"they commit": nil, "they are refused": kerr.InvalidRecord} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 1 })
+				r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 1 })
 				r.onProduce = func(ctx context.Context, _ int, records []*kgo.Record) []error {
 					if !wait.Sleep(ctx, testPatience*9/10) {
 						return []error{ctx.Err()}
@@ -1343,7 +1345,7 @@ func TestAWriteBehindSlowOnesHasTransactionTimeoutOfItsOwn(t *testing.T) {
 // Where a transaction has committed whose outcome was not known in time, the next one does not take its offset back.
 func TestAnOutcomeThatIsKnownLaterCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onEnd = func(context.Context, int) (bool, error) { return true, context.DeadlineExceeded }
 		r.onLast = func(ctx context.Context, _ int) error { <-ctx.Done(); return ctx.Err() }
 		require.ErrorIs(t, r.put(context.Background(), 5, "k"), errdefs.ErrUnknownOutcome)
@@ -1359,7 +1361,7 @@ func TestACancelledCallerHarmsNobodyElse(t *testing.T) {
 	stopped := errors.New("the caller had enough")
 	t.Run("while queued: not written", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			open := r.gate(t)
 			ctx, cancel := context.WithCancelCause(context.Background())
 			a := r.start(context.Background(), -1, "a")
@@ -1378,7 +1380,7 @@ func TestACancelledCallerHarmsNobodyElse(t *testing.T) {
 	})
 	t.Run("in flight: unknown, and it commits", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			hold := make(chan struct{})
 			r.onEnd = func(context.Context, int) (bool, error) { <-hold; return true, nil }
 			ctx, cancel := context.WithCancelCause(context.Background())
@@ -1397,7 +1399,7 @@ func TestACancelledCallerHarmsNobodyElse(t *testing.T) {
 
 func TestDrainAnswersWhatIsQueuedAndRefusesTheRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *GroupCommit) { g.MaxWrites = 2 })
+		r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 2 })
 		open := r.gate(t)
 		var waiting []*outcome
 		for i := range 5 {
@@ -1418,7 +1420,7 @@ func TestDrainAnswersWhatIsQueuedAndRefusesTheRest(t *testing.T) {
 
 func TestKillAnswersEverybodyAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onOffset = func(ctx context.Context, _ int, _ wire.Member) error { <-ctx.Done(); return context.Cause(ctx) }
 		var waiting []*outcome
 		for i := range 5 {
@@ -1441,7 +1443,7 @@ func TestKillAnswersEverybodyAtOnce(t *testing.T) {
 
 func TestKillDoesNotLeaveTheQueuedWaitingForWhatIsInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		hold := make(chan struct{})
 		r.onProduce = func(context.Context, int, []*kgo.Record) []error { <-hold; return nil } // deaf to its context
 		inFlight := r.start(context.Background(), -1, "a")
@@ -1460,8 +1462,8 @@ func TestKillDoesNotLeaveTheQueuedWaitingForWhatIsInFlight(t *testing.T) {
 
 func TestTheMetadataVouchesForTheSnapshotsAndTheMarker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *GroupCommit) { g.end.Store(100) })
-		r.ledger.mu.end = 100
+		r := newFixture(t, func(g *GroupCommit) { g.end.Store(100) })
+		r.fakeBroker.mu.end = 100
 		ends := func() []int64 {
 			var all []int64
 			for _, c := range r.commits() {
@@ -1487,7 +1489,7 @@ func TestTheMetadataVouchesForTheSnapshotsAndTheMarker(t *testing.T) {
 		require.NoError(t, r.write("e"))
 		require.NoError(t, r.write("f"))
 		require.Equal(t, []int64{108, 112}, ends()[3:])
-		require.EqualValues(t, 112, r.ledger.mu.end)
+		require.EqualValues(t, 112, r.fakeBroker.mu.end)
 
 		names := make(map[string]bool)
 		for _, c := range r.commits() {
@@ -1501,7 +1503,7 @@ func TestTheMetadataVouchesForTheSnapshotsAndTheMarker(t *testing.T) {
 
 func TestWhatIsProducedIsTheBatchInItsOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		require.NoError(t, r.Advance(input(11)))
 		type key struct{}
 		ctx := context.WithValue(context.Background(), key{}, 1)
@@ -1536,7 +1538,7 @@ func TestWhatIsProducedIsTheBatchInItsOrder(t *testing.T) {
 
 func TestTheOwnershipEndsBeforeTheRestOfABatchIsWritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		open := r.gate(t)
 		var waiting []*outcome
 		for i := range 4 {
@@ -1570,11 +1572,11 @@ func TestTheOwnershipEndsBeforeTheRestOfABatchIsWritten(t *testing.T) {
 
 func TestMarkersThatTakeNoOffsetAreNotReportedAsLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		for i, key := range []string{"a", "b", "c"} {
-			r.ledger.mu.Lock()
-			r.ledger.mu.end, r.ledger.mu.cut = int64(i), true
-			r.ledger.mu.Unlock()
+			r.fakeBroker.mu.Lock()
+			r.fakeBroker.mu.end, r.fakeBroker.mu.cut = int64(i), true
+			r.fakeBroker.mu.Unlock()
 			require.NoError(t, r.write(key))
 			synctest.Wait()
 			if all := r.commits(); i > 0 {

@@ -69,7 +69,7 @@ var passing = []error{kerr.CoordinatorLoadInProgress, kerr.NotCoordinator, kerr.
 // cursed reports whether a record is refused for its own sake.
 func cursed(r *kgo.Record) bool { return strings.Contains(string(r.Key), "cursed") }
 
-func (c *chaos) trouble(r *rig) {
+func (c *chaos) trouble(r *fixture) {
 	r.onMember = func(int) {
 		if c.happens(0.02) {
 			r.setMember("", -1)
@@ -168,7 +168,7 @@ func (c *chaos) trouble(r *rig) {
 
 // callers write to a partition side by side, and remember what they were told.
 type callers struct {
-	r        *rig
+	r        *fixture
 	c        *chaos
 	results  [10][]told
 	advanced sync.Map // offset+1 of each advance
@@ -320,7 +320,7 @@ func chance(c *chaos) func(*GroupCommit) {
 	return func(g *GroupCommit) {
 		g.MaxWrites = 1 + c.pick(30)
 		g.MaxBytes = 200 + c.pick(3000)
-		g.Patience = time.Second
+		g.Timeout = time.Second
 	}
 }
 
@@ -334,7 +334,7 @@ func TestEveryAnswerAgreesWithTheLogWhateverHappens(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := &chaos{rng: rand.New(rand.NewPCG(seed, 7))}
 				c.rate = rates[c.pick(len(rates))]
-				cs := &callers{r: newRig(t, chance(c)), c: c}
+				cs := &callers{r: newFixture(t, chance(c)), c: c}
 				c.trouble(cs.r)
 				var all sync.WaitGroup
 				if c.pick(2) == 0 { // the end comes in the middle, or after everything

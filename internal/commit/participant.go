@@ -16,7 +16,7 @@ import (
 // share is one partition's part of a shared transaction. Its group commit calls the methods, and
 // the goroutine that runs the transaction answers each.
 type share struct {
-	shared    *Shared
+	shared    *SharedCommitter
 	session   *session
 	partition int32
 	bytes     int
@@ -41,9 +41,9 @@ type action struct {
 }
 
 // carrier makes a partition's next transaction a shared one.
-func (s *Shared) carrier(session *session, partition int32, bytes int, open func() error) Carrier {
+func (s *SharedCommitter) carrier(session *session, partition int32, bytes int, open func() error) Txn {
 	sh := &share{shared: s, session: session, partition: partition, bytes: bytes, open: open, actions: make(chan action, 1), answer: make(chan []error, 1)}
-	return Carrier{CommitOffsets: sh.commitOffsets, Produce: sh.produce, End: sh.end, Leave: sh.leave}
+	return Txn{CommitOffsets: sh.commitOffsets, Produce: sh.produce, End: sh.end, Leave: sh.leave}
 }
 
 func (sh *share) commitOffsets(ctx context.Context, m wire.Member, of []wire.Commit) error {

@@ -17,8 +17,8 @@ const (
 	maxSharedBytes = 16 << 20
 	// apartFor is how long a partition goes alone whose leader held up the others.
 	apartFor = 30 * time.Second
-	// LeaderPatience is how long the others wait for a leader after the first has written all.
-	LeaderPatience = time.Second
+	// SlowLeaderTimeout is how long the others wait for a leader after the first has written all.
+	SlowLeaderTimeout = time.Second
 	// sharedPatience bounds what coordinators and leaders take together. Where all are slow, it would
 	// only be worse alone: each partition has its own transaction then.
 	sharedPatience = 5 * time.Second

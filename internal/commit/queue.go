@@ -72,7 +72,7 @@ type Queue struct {
 
 func NewQueue() *Queue { return &Queue{wake: make(chan struct{}, 1)} }
 
-func (q *Queue) signal() { wait.Poke(q.wake) }
+func (q *Queue) signal() { wait.Notify(q.wake) }
 
 // Submit queues a write and blocks until it has a result or ctx ends. handler is the context of the
 // ownership's handler. wrap turns the errors that arise here into the caller's error type.
@@ -233,14 +233,14 @@ func (p Trackers) with(batch []*Write) []offsets.Position {
 				at = w.Through[i]
 			}
 		}
-		all[i] = o.With(at)
+		all[i] = o.CommittableAfter(at)
 	}
 	return all
 }
 
 func (p Trackers) settled(at []offsets.Position) {
 	for i, o := range p {
-		o.Settled(at[i])
+		o.MarkCommitted(at[i])
 	}
 }
 
@@ -248,7 +248,7 @@ func (p Trackers) dirty() bool { return slices.ContainsFunc(p, (*offsets.Tracker
 
 func (p Trackers) forget() {
 	for _, o := range p {
-		o.Forget()
+		o.MarkDirty()
 	}
 }
 

@@ -36,7 +36,7 @@ func (rs *outgoing) blame(errs []error) map[*Write]error {
 	}
 	for _, w := range rs.batch {
 		for i := range w.Snapshots.Len() {
-			look(w, i, -1, rs.g.Snapshots, w.Snapshots.At(i).Key)
+			look(w, i, -1, rs.g.SnapshotTopic, w.Snapshots.At(i).Key)
 		}
 		for i, o := range w.Outputs {
 			look(w, -1, i, o.Topic, o.Key)

@@ -34,7 +34,7 @@ func refusedIn(t *testing.T, err error) []RefusedRecord {
 // parts. Each is told of its own records, by their places in its own batch.
 func TestACallerIsToldWhichOfItsRecordsAreRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		open := r.gate(t)
 		r.onProduce = func(_ context.Context, _ int, records []*kgo.Record) (errs []error) {
 			for i := len(records) - 1; i >= 0; i-- { // leaders answer in any order
@@ -83,7 +83,7 @@ func TestACallerIsToldWhichOfItsRecordsAreRefused(t *testing.T) {
 // for the writes that are left.
 func TestAFenceBesideARefusalIsSeen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		open := r.gate(t)
 		bad, good := r.start(t.Context(), -1, "bad"), r.start(t.Context(), -1, "good")
 		r.onProduce = func(_ context.Context, _ int, records []*kgo.Record) []error {
@@ -100,7 +100,7 @@ func TestAFenceBesideARefusalIsSeen(t *testing.T) {
 // What nobody says is found out, and only then are records sent one by one.
 func TestWhichRecordsAreRefusedIsFoundOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		var singly []bool
 		r.onProduce = func(_ context.Context, _ int, records []*kgo.Record) (errs []error) {
 			singly = append(singly, r.singly.Load())
@@ -129,7 +129,7 @@ func TestWhichRecordsAreRefusedIsFoundOut(t *testing.T) {
 // A topic that is missing, or may not be written to, is no record's fault.
 func TestATopicsFaultIsNoRecords(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		open := r.gate(t)
 		r.onProduce = func(_ context.Context, _ int, records []*kgo.Record) []error {
 			for _, rec := range records {

@@ -29,7 +29,7 @@ import (
 type sharedCoordinator struct {
 	t  testing.TB
 	c  *chaos
-	of []*rig
+	of []*fixture
 	mu struct {
 		sync.Mutex
 		last *sharedEpoch // whose epoch is the latest
@@ -95,12 +95,12 @@ func (p *sharedEpoch) CommitOffsets(ctx context.Context, m wire.Member, byInput 
 	switch {
 	case !p.live():
 		return kerr.ProducerFenced
-	case m != p.of[0].ledger.member():
+	case m != p.of[0].fakeBroker.member():
 		return kerr.IllegalGeneration
 	}
 	refused := p.c.happens(1)
 	if !refused || p.c.pick(2) == 0 { // else it is so at the second try, and the first one's reply was lost
-		for id, pos := range byInput[0].Of {
+		for id, pos := range byInput[0].Partitions {
 			p.of[id].beginShared(&openTxn{pos: &pos, member: m}, sharedName)
 			p.in[id] = true
 		}
@@ -191,7 +191,7 @@ func (p *sharedEpoch) Abort(ctx context.Context) error {
 
 func (p *sharedEpoch) Close() {}
 
-func (p *sharedEpoch) Late(r *kgo.Record) bool {
+func (p *sharedEpoch) IsSlow(r *kgo.Record) bool {
 	if p.late != nil {
 		return p.late(r)
 	}
@@ -200,7 +200,7 @@ func (p *sharedEpoch) Late(r *kgo.Record) bool {
 
 func (p *sharedEpoch) Ordered() bool { return true }
 
-func (p *sharedEpoch) Doubtful() bool {
+func (p *sharedEpoch) HasUnansweredRequest() bool {
 	was := p.doubt
 	p.doubt = false
 	return was
@@ -209,7 +209,7 @@ func (p *sharedEpoch) Doubtful() bool {
 const sharedName = "shared"
 
 // beginShared puts the partition's offset into a shared transaction.
-func (l *ledger) beginShared(tx *openTxn, name string) {
+func (l *fakeBroker) beginShared(tx *openTxn, name string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.mu.shared != nil {
@@ -221,7 +221,7 @@ func (l *ledger) beginShared(tx *openTxn, name string) {
 	l.mu.shared = tx
 }
 
-func (l *ledger) produceShared(r *kgo.Record) (offset int64) {
+func (l *fakeBroker) produceShared(r *kgo.Record) (offset int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.mu.produced[string(r.Key)]++
@@ -232,14 +232,14 @@ func (l *ledger) produceShared(r *kgo.Record) (offset int64) {
 	return l.mu.end - 1
 }
 
-func (l *ledger) landShared() {
+func (l *fakeBroker) landShared() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.land(l.mu.shared)
 	l.mu.shared = nil
 }
 
-func (l *ledger) abortShared() {
+func (l *fakeBroker) abortShared() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.mu.shared != nil && len(l.mu.shared.records) > 0 {
@@ -251,18 +251,18 @@ func (l *ledger) abortShared() {
 // newSharedRigs makes partitions of one member, which share transactions whenever they can.
 func newSharedRigs(t *testing.T, c *chaos, partitions int, tweak func(id int32) func(*GroupCommit)) *sharedCoordinator {
 	o := &sharedCoordinator{t: t, c: c}
-	s := NewShared(ShareAlways, slog.New(slog.DiscardHandler))
-	s.Name, s.Init, s.Knows = sharedName, o.init, func(wire.Member) bool { return true }
+	s := NewSharedCommitter(ShareAlways, slog.New(slog.DiscardHandler))
+	s.Name, s.Init, s.KnowsAssignment = sharedName, o.init, func(wire.Member) bool { return true }
 	s.Inputs = func() []wire.Topic { return []wire.Topic{{Name: "in"}} }
 	s.Linger = time.Duration(c.pick(3)) * time.Millisecond
 	for id := range int32(partitions) {
-		r := newRig(t, tweak(id), func(g *GroupCommit) { g.Partition, g.Shared = id, s })
+		r := newFixture(t, tweak(id), func(g *GroupCommit) { g.Partition, g.Shared = id, s })
 		if id > 0 {
 			r.members = o.of[0].members
 		}
 		o.of = append(o.of, r)
 	}
-	s.Member = o.of[0].ledger.member
+	s.Member = o.of[0].fakeBroker.member
 	ctx, cancel := context.WithCancel(context.Background())
 	var loop sync.WaitGroup
 	loop.Go(func() { s.Run(ctx) })

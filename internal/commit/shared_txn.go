@@ -20,7 +20,7 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Shared transactions.
+// SharedCommitter transactions.
 //
 // What brokers do for a transaction hardly depends on its size. So partitions of a member that have
 // something to commit at the same time do it together, with a producer that is the member's own:
@@ -45,17 +45,17 @@ import (
 //	          before would need the partition's own epoch to take part in another.
 //	parting   The last commit of an ownership that is given up in order names none. So nobody ends
 //	          the session of a member that goes on with its other partitions.
-type Shared struct {
-	Name   string // of the transactional id, as commits have it
-	choice Sharing
-	Linger time.Duration
-	Init   func(context.Context) (SharedProducer, error)
-	Member func() wire.Member
-	Knows  func(wire.Member) bool // what its generation has left here
-	Inputs func() []wire.Topic
-	log    *slog.Logger
-	wake   chan struct{}
-	pace   pace // the running goroutine's
+type SharedCommitter struct {
+	Name            string // of the transactional id, as commits have it
+	choice          Sharing
+	Linger          time.Duration
+	Init            func(context.Context) (SharedProducer, error)
+	Member          func() wire.Member
+	KnowsAssignment func(wire.Member) bool // what its generation has left here
+	Inputs          func() []wire.Topic
+	log             *slog.Logger
+	wake            chan struct{}
+	pace            pace // the running goroutine's
 
 	mu struct {
 		sync.Mutex
@@ -71,18 +71,18 @@ type Shared struct {
 	}
 }
 
-func NewShared(choice Sharing, log *slog.Logger) *Shared {
-	s := &Shared{choice: choice, log: log, wake: make(chan struct{}, 1)}
+func NewSharedCommitter(choice Sharing, log *slog.Logger) *SharedCommitter {
+	s := &SharedCommitter{choice: choice, log: log, wake: make(chan struct{}, 1)}
 	s.mu.gate, s.mu.apart = make(chan struct{}), make(map[int32]time.Time)
 	return s
 }
 
 // enter counts a partition that is not idle, until leave.
-func (s *Shared) enter() { s.count(1) }
+func (s *SharedCommitter) enter() { s.count(1) }
 
-func (s *Shared) leave() { s.count(-1) }
+func (s *SharedCommitter) leave() { s.count(-1) }
 
-func (s *Shared) count(n int) {
+func (s *SharedCommitter) count(n int) {
 	if s != nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -92,23 +92,23 @@ func (s *Shared) count(n int) {
 
 // Expect has a session begin before so many partitions are taken over at once: their first commits, which
 // each makes alone, name it then, and the next ones are shared.
-func (s *Shared) Expect(partitions int) {
+func (s *SharedCommitter) Expect(partitions int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.crowd = max(s.mu.crowd, float64(partitions))
 	if partitions > 0 && s.mu.session == nil && s.choice.applies(s.mu.crowd, 0) {
-		wait.Poke(s.wake)
+		wait.Notify(s.wake)
 	}
 }
 
 // wanted reports whether a partition's batch is to be a share.
-func (s *Shared) wanted(partition int32, batch []*Write) bool {
+func (s *SharedCommitter) wanted(partition int32, batch []*Write) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.crowd += (float64(s.mu.busy) - s.mu.crowd) / 32
 	wanted := s.choice.applies(s.mu.crowd, countBytes(batch))
 	if wanted && s.mu.session == nil {
-		wait.Poke(s.wake)
+		wait.Notify(s.wake)
 	}
 	if until, apart := s.mu.apart[partition]; apart {
 		if time.Now().Before(until) {
@@ -121,7 +121,7 @@ func (s *Shared) wanted(partition int32, batch []*Write) bool {
 
 // turn waits until the next transaction takes shares. A partition whose last transaction was a
 // shared one calls it before it takes its batch, which grows meanwhile.
-func (s *Shared) turn(ctx context.Context) {
+func (s *SharedCommitter) turn(ctx context.Context) {
 	s.mu.Lock()
 	if s.mu.session == nil {
 		s.mu.Unlock()
@@ -138,14 +138,14 @@ func (s *Shared) turn(ctx context.Context) {
 }
 
 // arrived is called with the lock.
-func (s *Shared) arrived() {
+func (s *SharedCommitter) arrived() {
 	if s.mu.ready+len(s.mu.waiting) >= s.mu.enough {
-		wait.Poke(s.wake)
+		wait.Notify(s.wake)
 	}
 }
 
 // openGate is called with the lock. It returns how many partitions take their batches now.
-func (s *Shared) openGate() (ready int) {
+func (s *SharedCommitter) openGate() (ready int) {
 	close(s.mu.gate)
 	s.mu.gate = make(chan struct{})
 	ready, s.mu.ready = s.mu.ready, 0
@@ -159,8 +159,8 @@ type SharedProducer interface {
 	End(ctx context.Context) error
 	Abort(ctx context.Context) error
 	Close()
-	Doubtful() bool
-	Late(*kgo.Record) bool
+	HasUnansweredRequest() bool
+	IsSlow(*kgo.Record) bool
 	Ordered() bool
 }
 
@@ -180,7 +180,7 @@ var (
 )
 
 // current returns the session that a partition can take part in; nil: there is none now.
-func (s *Shared) current() *session {
+func (s *SharedCommitter) current() *session {
 	if s == nil {
 		return nil
 	}
@@ -191,7 +191,7 @@ func (s *Shared) current() *session {
 
 // Run is the goroutine that runs the shared transactions. It returns when ctx ends, after all
 // ownerships.
-func (s *Shared) Run(ctx context.Context) {
+func (s *SharedCommitter) Run(ctx context.Context) {
 	defer s.close()
 	for {
 		select {
@@ -223,7 +223,7 @@ func (s *Shared) Run(ctx context.Context) {
 
 // gather lets the partitions take their batches, once enough have something, and returns the shares
 // of the next transaction.
-func (s *Shared) gather(ctx context.Context) []*share {
+func (s *SharedCommitter) gather(ctx context.Context) []*share {
 	if s.Linger > 0 {
 		wait.Sleep(ctx, s.Linger)
 	} else {
@@ -243,13 +243,13 @@ func (s *Shared) gather(ctx context.Context) []*share {
 	}
 	shares := s.mu.waiting[:n:n]
 	if s.mu.waiting = s.mu.waiting[n:]; len(s.mu.waiting)+s.mu.ready > 0 {
-		wait.Poke(s.wake)
+		wait.Notify(s.wake)
 	}
 	return shares
 }
 
 // await waits until so many partitions have something to commit, or the pause has passed.
-func (s *Shared) await(ctx context.Context, enough int, pause time.Duration) {
+func (s *SharedCommitter) await(ctx context.Context, enough int, pause time.Duration) {
 	t := time.NewTimer(pause)
 	defer t.Stop()
 	for {
@@ -274,7 +274,7 @@ func (s *Shared) await(ctx context.Context, enough int, pause time.Duration) {
 }
 
 // over ends the present session for all partitions.
-func (s *Shared) over() {
+func (s *SharedCommitter) over() {
 	s.mu.Lock()
 	waiting := s.mu.waiting
 	s.mu.session, s.mu.waiting, s.mu.open = nil, nil, true
@@ -283,7 +283,7 @@ func (s *Shared) over() {
 	company(waiting).tell(errSessionOver)
 }
 
-func (s *Shared) close() {
+func (s *SharedCommitter) close() {
 	s.mu.Lock()
 	open := s.mu.open
 	s.mu.Unlock()
@@ -299,7 +299,7 @@ func (s *Shared) close() {
 }
 
 // begin begins a session, which ends whatever the one before has left open.
-func (s *Shared) begin(ctx context.Context) {
+func (s *SharedCommitter) begin(ctx context.Context) {
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
 		p, err := s.Init(ctx)
 		if err == nil {
@@ -312,7 +312,7 @@ func (s *Shared) begin(ctx context.Context) {
 			return
 		}
 		s.log.Warn("shared transactions cannot begin; the partitions go on alone", "error", err)
-		if errdefs.IsImpossible(err) {
+		if errdefs.IsNonRetriable(err) {
 			pause = time.Minute
 		}
 		if !wait.Sleep(ctx, pause) {
@@ -322,15 +322,15 @@ func (s *Shared) begin(ctx context.Context) {
 }
 
 // transaction runs one. Its context ends with the first of the shares'.
-func (s *Shared) transaction(ctx context.Context, cancel context.CancelFunc, se *session, shares []*share) {
+func (s *SharedCommitter) transaction(ctx context.Context, cancel context.CancelFunc, se *session, shares []*share) {
 	member := s.Member() // first: see fence.go
-	if !s.Knows(member) {
+	if !s.KnowsAssignment(member) {
 		company(shares).tell(errUnsettled)
 		return
 	}
 	var byInput []wire.Offsets
 	for _, in := range s.Inputs() {
-		byInput = append(byInput, wire.Offsets{Topic: in, Of: make(map[int32]wire.Commit, len(shares))})
+		byInput = append(byInput, wire.Offsets{Topic: in, Partitions: make(map[int32]wire.Commit, len(shares))})
 	}
 	in := make(company, 0, len(shares))
 	for _, sh := range shares {
@@ -343,7 +343,7 @@ func (s *Shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 			continue
 		}
 		for i, at := range sh.offsets {
-			byInput[i].Of[sh.partition] = at
+			byInput[i].Partitions[sh.partition] = at
 		}
 		defer context.AfterFunc(sh.ctx, cancel)()
 		in = append(in, sh)
@@ -352,10 +352,10 @@ func (s *Shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 		return
 	}
 	err := se.producer.CommitOffsets(ctx, member, byInput)
-	if errdefs.IsOwnershipQuestion(err) {
+	if errdefs.IsMembershipError(err) {
 		// A try before may have been accepted whose reply was lost. The next shares must not commit that.
 		failed := se.producer.Abort(ctx)
-		if se.producer.Doubtful() { // the request may come a second time, to the next transaction
+		if se.producer.HasUnansweredRequest() { // the request may come a second time, to the next transaction
 			se.doubtful.Store(true)
 			failed = cmp.Or(failed, errDoubtful)
 		}
@@ -375,7 +375,7 @@ func (s *Shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 	producing := in.next()
 	if len(producing) > 0 && !in.incomplete() {
 		errs := se.producer.Produce(ctx, producing.records, false)
-		s.setApart(producing, se.producer.Late)
+		s.setApart(producing, se.producer.IsSlow)
 		if len(errs) > 0 {
 			s.renew(ctx, se, errs[0])
 			in.blame(errs)
@@ -394,7 +394,7 @@ func (s *Shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 		in.tell(together(err))
 		return
 	}
-	doubtful := se.producer.Doubtful()
+	doubtful := se.producer.HasUnansweredRequest()
 	se.doubtful.Store(doubtful)
 	in.tell(nil)
 	if doubtful {
@@ -403,7 +403,7 @@ func (s *Shared) transaction(ctx context.Context, cancel context.CancelFunc, se 
 }
 
 // setApart makes partitions that held up the others commit alone for a while.
-func (s *Shared) setApart(c company, late func(*kgo.Record) bool) {
+func (s *SharedCommitter) setApart(c company, late func(*kgo.Record) bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, sh := range c {
@@ -415,15 +415,15 @@ func (s *Shared) setApart(c company, late func(*kgo.Record) bool) {
 
 // renew ends a session. The next one ends what is open. Where a late request could still commit that, the next one
 // begins before the shares are answered.
-func (s *Shared) renew(ctx context.Context, se *session, why error) {
+func (s *SharedCommitter) renew(ctx context.Context, se *session, why error) {
 	s.log.Info("shared transactions begin anew, and the partitions go on alone first", "reason", why)
-	if se.producer.Doubtful() {
+	if se.producer.HasUnansweredRequest() {
 		se.doubtful.Store(true)
 	}
 	s.over()
 	se.producer.Close()
 	if se.producer.Ordered() {
-		wait.Poke(s.wake)
+		wait.Notify(s.wake)
 		return
 	}
 	// Also if the transaction was given up for the sake of one share.

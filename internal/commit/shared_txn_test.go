@@ -86,7 +86,7 @@ func TestAPartitionThatGoesAloneDoesNotWaitForTheOthersTurn(t *testing.T) {
 }
 
 // output commits something that is no snapshot, and returns how long it took.
-func (r *rig) output(t *testing.T) time.Duration {
+func (r *fixture) output(t *testing.T) time.Duration {
 	began := time.Now()
 	require.NoError(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Value: []byte("v")}}}))
 	return time.Since(began)
@@ -158,7 +158,7 @@ func (p *lateAbort) Abort(ctx context.Context) error {
 	return p.unheard.Abort(ctx)
 }
 
-func (p *lateAbort) Doubtful() bool {
+func (p *lateAbort) HasUnansweredRequest() bool {
 	was := p.lost
 	p.lost = false
 	return was
@@ -208,7 +208,7 @@ func TestAShareThatIsTakenBackIsNotCommitted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newCompany(t, 3)
 		o.of[1].commit.end.Store(1000) // as if its log had been cut
-		o.of[1].ledger.mu.cut = true
+		o.of[1].fakeBroker.mu.cut = true
 		answers := o.writeAll("k")
 		require.NoError(t, answers[0])
 		require.ErrorIs(t, answers[1], errTruncated)
@@ -272,7 +272,7 @@ func TestASlowLeaderHoldsUpItsOwnPartitionsAlone(t *testing.T) {
 
 func TestSharedTransactionsBeginBeforeManyPartitionsAreTakenOver(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := NewShared(ShareWhenBusy, slog.New(slog.DiscardHandler))
+		s := NewSharedCommitter(ShareWhenBusy, slog.New(slog.DiscardHandler))
 		s.Init = func(context.Context) (SharedProducer, error) {
 			return &sharedEpoch{sharedCoordinator: new(sharedCoordinator)}, nil
 		}

@@ -21,27 +21,27 @@ import (
 // partition since. What he committed tells, whatever brings the ownership to look.
 func TestWhoeverCommittedSinceIsNotOverwritten(t *testing.T) {
 	for name, c := range map[string]struct {
-		then   func(*rig) // once somebody else has committed
+		then   func(*fixture) // once somebody else has committed
 		renews int
 	}{
-		"the producer was fenced": {then: func(r *rig) {
+		"the producer was fenced": {then: func(r *fixture) {
 			r.onProduce = func(context.Context, int, []*kgo.Record) []error {
 				r.abort() // as his InitProducerID does
 				return []error{kerr.ProducerFenced}
 			}
 		}},
-		"the producer's id is another's after as many epochs as there are": {then: func(r *rig) {
+		"the producer's id is another's after as many epochs as there are": {then: func(r *fixture) {
 			r.onProduce = func(context.Context, int, []*kgo.Record) []error {
 				r.abort()
 				return []error{kerr.InvalidProducerIDMapping}
 			}
 		}},
-		"the producer had to be replaced": {renews: 1, then: func(r *rig) {
+		"the producer had to be replaced": {renews: 1, then: func(r *fixture) {
 			r.onProduce = func(context.Context, int, []*kgo.Record) []error { return []error{kerr.RequestTimedOut} }
 		}},
-		"the member has another generation": {then: func(r *rig) { r.setMember("member", 2) }},
-		"the member has another id":         {then: func(r *rig) { r.setMember("another", 1) }},
-		"the generation moves in between": {then: func(r *rig) {
+		"the member has another generation": {then: func(r *fixture) { r.setMember("member", 2) }},
+		"the member has another id":         {then: func(r *fixture) { r.setMember("another", 1) }},
+		"the generation moves in between": {then: func(r *fixture) {
 			r.onOffset = func(_ context.Context, _ int, m wire.Member) error {
 				if m.Generation > 1 {
 					return nil
@@ -53,7 +53,7 @@ func TestWhoeverCommittedSinceIsNotOverwritten(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				require.NoError(t, r.put(context.Background(), 3, "before"))
 				r.foreignCommit()
 				c.then(r)
@@ -74,7 +74,7 @@ func TestWhoeverCommittedSinceIsNotOverwritten(t *testing.T) {
 // takeover is disturbed begins anew, and gets its turn.
 func TestWhoeverTakesOverHasTheTimeToCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		require.NoError(t, r.put(context.Background(), 3, "before"))
 		r.unsettled.Store(true)
 		r.onProduce = func(context.Context, int, []*kgo.Record) []error {
@@ -98,7 +98,7 @@ func TestWhoeverTakesOverHasTheTimeToCommit(t *testing.T) {
 // An old coordinator shows a commit some time after the new producer has waited for its end.
 func TestACommitThatIsShownLateIsNotOverwritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		require.NoError(t, r.put(context.Background(), 3, "before"))
 		r.onProduce = func(_ context.Context, n int, _ []*kgo.Record) []error {
 			r.onProduce = nil
@@ -122,14 +122,14 @@ func TestACommitThatIsShownLateIsNotOverwritten(t *testing.T) {
 // next owner has open.
 func TestTheNextOwnersTransactionIsNotAbortedForAnOldID(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		require.NoError(t, r.put(context.Background(), 3, "before"))
 		open := func(txn *openTxn) {
-			r.ledger.mu.Lock()
-			defer r.ledger.mu.Unlock()
-			r.ledger.mu.shared = txn
+			r.fakeBroker.mu.Lock()
+			defer r.fakeBroker.mu.Unlock()
+			r.fakeBroker.mu.shared = txn
 		}
-		r.onFate = func(context.Context, *kgo.Record) (cursor.Fate, error) { return cursor.Aborted, nil }
+		r.onFate = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) { return cursor.Aborted, nil }
 		r.onEnd = func(context.Context, int) (bool, error) {
 			r.abort()
 			open(new(openTxn))
@@ -145,7 +145,7 @@ func TestTheNextOwnersTransactionIsNotAbortedForAnOldID(t *testing.T) {
 
 func TestWhoCommittedLastIsLookedUpOnceForEachGeneration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		require.NoError(t, r.write("a"))
 		require.Zero(t, r.count("latest"), "the takeover has looked")
 		for generation := range int32(3) {
@@ -158,7 +158,7 @@ func TestWhoCommittedLastIsLookedUpOnceForEachGeneration(t *testing.T) {
 }
 
 func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
-	byInput := func(r *rig) (all []int64) {
+	byInput := func(r *fixture) (all []int64) {
 		for _, c := range r.commits() {
 			all = append(all, c.pos.Offset)
 		}
@@ -166,7 +166,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 	}
 	t.Run("at the interval", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			r.commit.CommitSoon()
 			synctest.Wait()
 			require.Empty(t, r.calls(), "there is nothing to commit")
@@ -182,7 +182,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 	})
 	t.Run("at the end", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			require.NoError(t, r.Advance(input(4)))
 			r.queue.Drain(errdefs.ErrRevoked)
 			<-r.over
@@ -191,7 +191,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 	})
 	t.Run("not if a write carries it", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			require.NoError(t, r.Advance(input(4)))
 			require.NoError(t, r.write("k"))
 			r.commit.CommitSoon()
@@ -202,7 +202,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 	})
 	t.Run("a write need not wait until it can be", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newRig(t)
+			r := newFixture(t)
 			began := time.Now()
 			r.onOffset = func(_ context.Context, n int, _ wire.Member) error {
 				if time.Since(began) < time.Second {
@@ -222,7 +222,7 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 // does not.
 func TestABatchWithNothingButItsOffsetThatFailsDidNotHappen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		r.onOffset = func(context.Context, int, wire.Member) error { return kerr.GroupAuthorizationFailed }
 		certainlyNot(t, r.put(context.Background(), 7))
 		r.onOffset = nil
@@ -236,7 +236,7 @@ func TestABatchWithNothingButItsOffsetThatFailsDidNotHappen(t *testing.T) {
 // A partition may be taken away again while its takeover waits for an answer.
 func TestAClaimEndsWithItsTakeover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t)
+		r := newFixture(t)
 		ctx, revoke := context.WithCancelCause(context.Background())
 		r.onEnd = func(context.Context, int) (bool, error) {
 			revoke(errdefs.ErrRevoked)
@@ -253,7 +253,7 @@ func TestAClaimEndsWithItsTakeover(t *testing.T) {
 // The offset alone would say that the input's snapshots are in order, and the next takeover would not delete them.
 func TestNoOffsetIsCommittedBeforeTheTombstonesOfARebuild(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newRig(t, func(g *GroupCommit) { g.wiping = true })
+		r := newFixture(t, func(g *GroupCommit) { g.wiping = true })
 		r.onProduce = func(context.Context, int, []*kgo.Record) []error { return []error{kerr.NotEnoughReplicas} }
 		certainlyNot(t, r.write("k"))
 		r.commit.Offsets.forget()
@@ -276,13 +276,13 @@ func TestNothingIsCommittedBehindLostSnapshots(t *testing.T) {
 	for _, c := range []struct{ lost, written int }{{3, 1}, {2, 1}, {1, 1}, {1, 5}, {3, 4}} {
 		t.Run(fmt.Sprintf("%d offsets are lost and %d snapshots written", c.lost, c.written), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newRig(t)
+				r := newFixture(t)
 				require.NoError(t, r.write("a"))
 				require.NoError(t, r.write("b"))
-				r.ledger.mu.Lock()
-				r.ledger.mu.end -= int64(c.lost)
-				r.ledger.mu.cut = true
-				r.ledger.mu.Unlock()
+				r.fakeBroker.mu.Lock()
+				r.fakeBroker.mu.end -= int64(c.lost)
+				r.fakeBroker.mu.cut = true
+				r.fakeBroker.mu.Unlock()
 				next := make([]Snapshot, c.written)
 				for i := range next {
 					next[i] = Snapshot{Key: fmt.Appendf(nil, "c%d", i)}
@@ -295,9 +295,9 @@ func TestNothingIsCommittedBehindLostSnapshots(t *testing.T) {
 				synctest.Wait()
 				all := r.commits()
 				vouched, _ := format.ParseMetadata(all[len(all)-1].pos.Metadata)
-				r.ledger.mu.Lock()
-				defer r.ledger.mu.Unlock()
-				require.Greater(t, vouched.End, r.ledger.mu.end, "the next owner sees that some are missing, however long the log is now")
+				r.fakeBroker.mu.Lock()
+				defer r.fakeBroker.mu.Unlock()
+				require.Greater(t, vouched.End, r.fakeBroker.mu.end, "the next owner sees that some are missing, however long the log is now")
 			})
 		})
 	}

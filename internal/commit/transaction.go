@@ -87,7 +87,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 		if g.parting {
 			named.Address = "" // another process may get this address, and must not be sent queries
 		}
-		named.Further, named.FurtherIDs = g.furtherNames()
+		named.Secondary, named.SecondaryIDs = g.furtherNames()
 		return by.CommitOffsets(bounded, m, g.commits(a.pos, named))
 	}
 
@@ -111,7 +111,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 		return a
 	}
 	g.singly = false
-	if err := g.Broker.Open(); err != nil {
+	if err := g.Broker.CheckOwned(); err != nil {
 		return fail(stageProduce, err)
 	}
 	a.witness = made.last
@@ -141,7 +141,7 @@ func (g *GroupCommit) commits(at []offsets.Position, named format.Metadata) []wi
 	}
 	named.StreamTime = g.Offsets[0].StreamTime.At(at[0].Offset)
 	all[0].Metadata = named.String()
-	for i, in := range g.Further {
+	for i, in := range g.Secondary {
 		all[i+1].Metadata = named.ForSecondary(g.Topic, format.TopicID(in.ID), g.Offsets[i+1].StreamTime.At(at[i+1].Offset)).String()
 	}
 	return all
@@ -150,9 +150,9 @@ func (g *GroupCommit) commits(at []offsets.Position, named format.Metadata) []wi
 // appendProgress adds the headers that only the last snapshot of a transaction has: the committed
 // offset, topic ID and stream time of each input.
 func (g *GroupCommit) appendProgress(hs []kgo.RecordHeader, at []offsets.Position) []kgo.RecordHeader {
-	hs = format.AppendLast(hs, at[0].Offset, g.InputID)
+	hs = format.AppendCommittable(hs, at[0].Offset, g.InputID)
 	hs = format.AppendStreamTime(hs, format.Primary, g.Offsets[0].StreamTime.At(at[0].Offset))
-	for i, in := range g.Further {
+	for i, in := range g.Secondary {
 		hs = format.AppendInput(hs, in.Name, at[i+1].Offset)
 		hs = format.AppendInputID(hs, in.Name, format.TopicID(in.ID))
 		hs = format.AppendStreamTime(hs, in.Name, g.Offsets[i+1].StreamTime.At(at[i+1].Offset))
@@ -161,7 +161,7 @@ func (g *GroupCommit) appendProgress(hs []kgo.RecordHeader, at []offsets.Positio
 }
 
 func (g *GroupCommit) furtherNames() (names, ids []string) {
-	for _, in := range g.Further {
+	for _, in := range g.Secondary {
 		names, ids = append(names, in.Name), append(ids, format.TopicID(in.ID))
 	}
 	return names, ids
@@ -169,7 +169,7 @@ func (g *GroupCommit) furtherNames() (names, ids []string) {
 
 // carrier decides who brings the next transaction to Kafka, and in which session; nil: the
 // partition's own producer does.
-func (g *GroupCommit) carrier(batch []*Write) (Carrier, *session) {
+func (g *GroupCommit) carrier(batch []*Write) (Txn, *session) {
 	now := g.Shared.current()
 	if g.session != now {
 		if g.session != nil && g.session.doubtful.Load() {
@@ -178,9 +178,9 @@ func (g *GroupCommit) carrier(batch []*Write) (Carrier, *session) {
 		g.session = nil
 	}
 	if g.Shared == nil || !g.Shared.wanted(g.Partition, batch) || g.session == nil || g.singly || !g.Broker.KnowsAssignment() {
-		return g.Broker.Carrier, nil
+		return g.Broker.Txn, nil
 	}
-	return g.Shared.carrier(now, g.Partition, countBytes(batch), g.Broker.Open), now
+	return g.Shared.carrier(now, g.Partition, countBytes(batch), g.Broker.CheckOwned), now
 }
 
 // takesPart says which shared id the next commit names, and in which session the partition takes
@@ -221,7 +221,7 @@ func (g *GroupCommit) observeMarker(a *attempt, contiguous int64) {
 // there before. Below transaction.version 2, records go to a topic by its name, also to one
 // that was made anew.
 func (g *GroupCommit) checkEnd(last *kgo.Record, lowest int64) error {
-	if last == nil || last.Topic != g.Snapshots || last.Offset >= lowest {
+	if last == nil || last.Topic != g.SnapshotTopic || last.Offset >= lowest {
 		return nil
 	}
 	return fmt.Errorf("%w: a snapshot was written at offset %d, where by what the log had it could be %d at the lowest; it is taken back", g.Hooks.ErrTruncated, last.Offset, lowest)
@@ -249,7 +249,7 @@ func (g *GroupCommit) endBefore(by *session) int64 {
 func (g *GroupCommit) live(a *attempt) (wire.Member, bool) {
 	member := g.Broker.Member()
 	a.generation = member.Generation
-	if err := g.Broker.Open(); err != nil {
+	if err := g.Broker.CheckOwned(); err != nil {
 		a.verdict, a.err = unlanded, err
 		return member, false
 	}
@@ -291,15 +291,15 @@ func (g *GroupCommit) gated(ctx context.Context, a *attempt, member wire.Member,
 		}
 		began := time.Now()
 		info := FenceInfo{Topic: g.Topic, Partition: g.Partition, Refused: member.Generation, Err: err}
-		how := awaitOwnership(ctx, g.FenceWait, member.Generation, func() int32 { return g.Broker.Member().Generation }, g.Broker.Open)
+		how := awaitOwnership(ctx, g.FenceWait, member.Generation, func() int32 { return g.Broker.Member().Generation }, g.Broker.CheckOwned)
 		member = g.Broker.Member()
 		info.Current, info.Waited = member.Generation, time.Since(began)
-		if how == movedOn && g.Broker.Open() == nil && Joined(member) {
+		if how == movedOn && g.Broker.CheckOwned() == nil && Joined(member) {
 			a.generation, a.survived = member.Generation, &info
 			continue
 		}
-		if reason := g.Broker.Open(); reason != nil || how == closed {
-			return unlanded, errdefs.Join(g.why(ctx), err)
+		if reason := g.Broker.CheckOwned(); reason != nil || how == closed {
+			return unlanded, errdefs.WithCause(g.why(ctx), err)
 		}
 		info.Err = fmt.Errorf("%w: generation %d was refused and no newer one came within %v: %w", errdefs.ErrFenced, info.Refused, info.Waited.Round(time.Millisecond), err)
 		return askOwnership, g.fenced(info)
@@ -328,7 +328,7 @@ func (g *GroupCommit) landed(a attempt) {
 		g.marker = false // it is counted
 	}
 	end := max(g.end.Load(), a.end)
-	if a.witness != nil && a.witness.Topic == g.Snapshots {
+	if a.witness != nil && a.witness.Topic == g.SnapshotTopic {
 		end = max(end, a.witness.Offset+1)
 		g.marker, g.markedBy = true, a.by
 	}
@@ -348,7 +348,7 @@ func (g *GroupCommit) forgetful() bool { return time.Since(g.doubted) < lateAtMo
 // vouched is what a commit says of the snapshots below end: that there are none while the
 // log is as empty as it was found, so that what is gone and was accepted is not missed again.
 func (g *GroupCommit) vouched(end int64) int64 {
-	if end == g.Start {
+	if end == g.LogStart {
 		return 0
 	}
 	return end
@@ -363,19 +363,19 @@ func (g *GroupCommit) vouched(end int64) int64 {
 func (g *GroupCommit) settle(ctx context.Context, a attempt, deadline time.Time) attempt {
 	lost := a.err
 	unknown := func(err error) attempt {
-		a.verdict, a.err = unsettled, fmt.Errorf("%w: %w", errdefs.ErrUnknownOutcome, errdefs.Join(err, lost))
+		a.verdict, a.err = unsettled, fmt.Errorf("%w: %w", errdefs.ErrUnknownOutcome, errdefs.WithCause(err, lost))
 		return a
 	}
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	for pause := time.Millisecond; ; pause = min(pause*2, 500*time.Millisecond) {
 		if !time.Now().Before(deadline) {
-			return unknown(fmt.Errorf("not settled within %v", g.Patience))
+			return unknown(fmt.Errorf("not settled within %v", g.Timeout))
 		}
-		if err := cmp.Or(g.Broker.Open(), context.Cause(ctx)); err != nil {
+		if err := cmp.Or(g.Broker.CheckOwned(), context.Cause(ctx)); err != nil {
 			return unknown(err)
 		}
-		last, err := g.Broker.LastCommit(ctx)
+		last, err := g.Broker.StableCommit(ctx)
 		if errors.Is(err, kerr.UnstableOffsetCommit) && g.needsRenew != nil && !errdefs.IsProducerFenced(lost) {
 			// Not once the producer is a new one, or somebody else has the
 			// epoch: then it is another's that is pending, and it will be over
@@ -402,8 +402,8 @@ func (g *GroupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 			return unknown(fmt.Errorf("the offset was committed anew since (%q)", last.Metadata))
 		}
 		// The metadata cannot tell. The log can, unless it was compacted.
-		switch fate, err := g.Broker.Fate(ctx, a.witness); {
-		case errdefs.IsImpossible(err), errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange): // of an output: no right to read it, or deleted
+		switch fate, err := g.Broker.TxnStatus(ctx, a.witness); {
+		case errdefs.IsNonRetriable(err), errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange): // of an output: no right to read it, or deleted
 			return unknown(err)
 		case err != nil || fate == cursor.Open:
 			g.Log.Warn("a transaction's outcome is not settled yet", "error", err)
@@ -469,7 +469,7 @@ func (g *GroupCommit) ready(ctx context.Context, deadline time.Time) (a attempt)
 	if errdefs.IsProducerFenced(g.needsRenew) {
 		a.generation = g.Broker.Member().Generation
 		if a.verdict, a.err = g.giveWay(ctx, a.generation); a.verdict == askOwnership {
-			a.err = errdefs.Join(a.err, g.needsRenew)
+			a.err = errdefs.WithCause(a.err, g.needsRenew)
 			return a
 		}
 	}
@@ -486,7 +486,7 @@ func (g *GroupCommit) ready(ctx context.Context, deadline time.Time) (a attempt)
 func (g *GroupCommit) giveWay(ctx context.Context, generation int32) (verdict, error) {
 	for until := time.Now().Add(g.FenceWait); ; {
 		v, err := g.look(ctx, generation)
-		if v == askOwnership || !g.begun || g.Broker.KnowsAssignment() || g.Broker.Open() != nil || !time.Now().Before(until) || !wait.Sleep(ctx, 5*time.Millisecond) {
+		if v == askOwnership || !g.begun || g.Broker.KnowsAssignment() || g.Broker.CheckOwned() != nil || !time.Now().Before(until) || !wait.Sleep(ctx, 5*time.Millisecond) {
 			return v, err
 		}
 	}
@@ -498,7 +498,7 @@ func (g *GroupCommit) look(ctx context.Context, generation int32) (verdict, erro
 	if err != nil {
 		return judge(stageBegin, err), fmt.Errorf("looking who committed last: %w", err)
 	}
-	if g.Follows(last) {
+	if g.IsLastCommitter(last) {
 		return committed, nil
 	}
 	return askOwnership, g.fenced(FenceInfo{Topic: g.Topic, Partition: g.Partition, Refused: generation, Current: generation,
@@ -509,7 +509,7 @@ func (g *GroupCommit) look(ctx context.Context, generation int32) (verdict, erro
 // coordinator (up to Kafka 3.9) shows what has committed a little later, or much later while it is busy.
 func (g *GroupCommit) lastOfAll(ctx context.Context) (wire.Commit, error) {
 	for until := time.Now().Add(g.FenceWait); g.seen.ID == "" && time.Now().Before(until); {
-		last, err := g.Broker.LastCommit(ctx)
+		last, err := g.Broker.StableCommit(ctx)
 		if !errors.Is(err, kerr.UnstableOffsetCommit) {
 			return last, err
 		}
@@ -517,11 +517,11 @@ func (g *GroupCommit) lastOfAll(ctx context.Context) (wire.Commit, error) {
 			break
 		}
 	}
-	return g.Broker.Latest(ctx)
+	return g.Broker.LatestCommit(ctx)
 }
 
-// Follows reports whether nobody else has committed since this ownership did, or began.
-func (g *GroupCommit) Follows(last wire.Commit) bool {
+// IsLastCommitter reports whether nobody else has committed since this ownership did, or began.
+func (g *GroupCommit) IsLastCommitter(last wire.Commit) bool {
 	m, _ := format.ParseMetadata(last.Metadata)
 	return m.Owner == g.Owner || last == g.Inherited
 }
@@ -530,8 +530,8 @@ func (g *GroupCommit) Follows(last wire.Commit) bool {
 // heard of it: a process that stood still for a while notices first that its time is up.
 // Where the answer is a refusal, there is time for the group to say what it means.
 func (g *GroupCommit) disowned(ctx context.Context) (verdict, error) {
-	if g.wiping || g.Broker.Open() != nil {
-		return unlanded, g.Broker.Open()
+	if g.wiping || g.Broker.CheckOwned() != nil {
+		return unlanded, g.Broker.CheckOwned()
 	}
 	ask := func(patience time.Duration) attempt {
 		deadline := time.Now().Add(patience)
@@ -542,28 +542,28 @@ func (g *GroupCommit) disowned(ctx context.Context) (verdict, error) {
 		return a
 	}
 	a := ask(g.FenceWait / 10)
-	if a.verdict != askOwnership && errdefs.IsOwnershipQuestion(a.err) {
+	if a.verdict != askOwnership && errdefs.IsMembershipError(a.err) {
 		a = ask(2 * g.FenceWait)
 	}
 	if a.verdict == askOwnership {
 		return a.verdict, a.err
 	}
-	return unlanded, g.Broker.Open()
+	return unlanded, g.Broker.CheckOwned()
 }
 
 // renew replaces the producer.
 func (g *GroupCommit) renew(ctx context.Context) error {
 	// Opened again only for an ownership that is still one: a stale owner
 	// that takes the epoch would fence the valid owner's producer.
-	if err := g.Broker.Open(); err != nil {
+	if err := g.Broker.CheckOwned(); err != nil {
 		return err
 	}
 	g.doubt()
-	if err := g.Broker.Renew(ctx, g.needsRenew); err != nil {
+	if err := g.Broker.ReplaceProducer(ctx, g.needsRenew); err != nil {
 		return fmt.Errorf("replacing the producer: %w", err)
 	}
 	g.needsRenew, g.seen = nil, wire.Member{}
-	g.Broker.Doubtful() // what is still under way has an old epoch now
+	g.Broker.HasUnansweredRequest() // what is still under way has an old epoch now
 	return nil
 }
 
@@ -599,7 +599,7 @@ func (rs *outgoing) make(yield func(*kgo.Record) bool) {
 	for _, w := range rs.batch {
 		for i := range w.Snapshots.Len() {
 			s, r := w.Snapshots.At(i), next()
-			r.Topic, r.Partition, r.Key, r.Value, r.Headers = rs.g.Snapshots, rs.g.Partition, s.Key, s.Value, headers.Of(s.Headers, s.SourceOffset)
+			r.Topic, r.Partition, r.Key, r.Value, r.Headers = rs.g.SnapshotTopic, rs.g.Partition, s.Key, s.Value, headers.Of(s.Headers, s.SourceOffset)
 			if s.Partial {
 				r.Headers = format.AppendPartialRebuild(r.Headers)
 			} else if s.Rebuild {
@@ -622,7 +622,7 @@ func (rs *outgoing) make(yield func(*kgo.Record) bool) {
 			*r = *o
 			r.Offset = made
 			made++
-			if rs.last == nil || rs.last.Topic != rs.g.Snapshots {
+			if rs.last == nil || rs.last.Topic != rs.g.SnapshotTopic {
 				rs.last = r
 			}
 			if !yield(r) {

@@ -68,8 +68,8 @@ func (t *Copartitions) Remove(inputs []*topics.InputTopic, gone map[string][]int
 	return broken
 }
 
-// Waiting are the numbers that are here of some inputs and not of all.
-func (t *Copartitions) Waiting(inputs int) []int32 {
+// Incomplete are the numbers that are here of some inputs and not of all.
+func (t *Copartitions) Incomplete(inputs int) []int32 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var ids []int32
@@ -89,9 +89,9 @@ func (t *Copartitions) Has(topic string, id int32) bool {
 	return here
 }
 
-// Locate notes where kgo starts to consume. The takeover decides; a missing offset only needs to be some
+// RecordFetchedOffsets notes where kgo starts to consume. The takeover decides; a missing offset only needs to be some
 // number, as the partition is paused.
-func (t *Copartitions) Locate(inputs []*topics.InputTopic, byInput map[string]map[int32]kgo.Offset) {
+func (t *Copartitions) RecordFetchedOffsets(inputs []*topics.InputTopic, byInput map[string]map[int32]kgo.Offset) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, in := range inputs {
@@ -108,17 +108,17 @@ func (t *Copartitions) Locate(inputs []*topics.InputTopic, byInput map[string]ma
 	}
 }
 
-// Located tells an ownership's inputs where kgo starts, as far as it is known.
-func (t *Copartitions) Located(p *Inputs) {
+// ApplyFetchedOffsets tells an ownership's inputs where kgo starts, as far as it is known.
+func (t *Copartitions) ApplyFetchedOffsets(p *Inputs) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, in := range p.All {
 		switch at, here := t.here[p.id][in.Topic.Name]; {
 		case !here || at == offsets.NoPosition:
 		case at == readOn:
-			in.Locate(offsets.NoPosition) // so it is moved to where the ownership begins
+			in.SetFetchedOffset(offsets.NoPosition) // so it is moved to where the ownership begins
 		default:
-			in.Locate(at)
+			in.SetFetchedOffset(at)
 		}
 	}
 }

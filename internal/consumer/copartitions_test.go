@@ -16,11 +16,11 @@ func TestAnInputThatStaysIsReadFromWhereTheNextOwnershipBegins(t *testing.T) {
 	inputs := testTopics(t, "orders", "profiles")
 	assign := func(topic string, at int64) {
 		assigned.Add(inputs, map[string][]int32{topic: {0}})
-		assigned.Locate(inputs, map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(at)}})
+		assigned.RecordFetchedOffsets(inputs, map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(at)}})
 	}
 	moves := func() (moved []bool) {
 		p := newTestInputs(t, discard, "orders", "profiles")
-		assigned.Located(p)
+		assigned.ApplyFetchedOffsets(p)
 		for _, in := range p.All {
 			require.True(t, in.isLocated())
 			in.Begin(offsets.Position{Offset: 100}, wire.Span{})

@@ -97,7 +97,7 @@ func inputFailure(err error, lasted time.Duration) error {
 		return unreadable(err, "allow Read on the topic")
 	case errdefs.IsAny(err, kerr.UnsupportedCompressionType, kerr.UnsupportedVersion):
 		return unreadable(err, "the client speaks too old a version: see kgo.MaxVersions")
-	case errdefs.IsImpossible(err):
+	case errdefs.IsNonRetriable(err):
 		return unreadable(err, "the broker has to allow it")
 	case errors.As(err, &broker):
 		return nil

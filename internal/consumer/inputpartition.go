@@ -23,13 +23,13 @@ import (
 //	the takeover decides                begin
 //	the handler polls                   start, and then deliver and take
 type InputPartition struct {
-	Topic   *topics.InputTopic
-	ID      int32
-	log     *slog.Logger
-	Offsets offsets.Tracker
-	Located chan struct{}   // closed: kgo has fetched the committed offset
-	wake    chan<- struct{} // there is something to take
-	End     int64           // of the log, at the takeover
+	Topic         *topics.InputTopic
+	ID            int32
+	log           *slog.Logger
+	Offsets       offsets.Tracker
+	OffsetFetched chan struct{}   // closed: kgo has fetched the committed offset
+	wake          chan<- struct{} // there is something to take
+	End           int64           // of the log, at the takeover
 
 	mu struct {
 		sync.Mutex
@@ -39,7 +39,7 @@ type InputPartition struct {
 
 		active  bool  // between polls only
 		next    int64 // behind the last record that was read
-		batches []offsets.InBatch
+		batches []offsets.Batch
 		records int
 		bytes   int
 		since   time.Time // since when there are some
@@ -58,7 +58,7 @@ type InputPartition struct {
 const maxWaiting = 16 << 20
 
 func NewInputPartition(topic *topics.InputTopic, id int32, log *slog.Logger, wake chan<- struct{}) *InputPartition {
-	in := &InputPartition{Topic: topic, ID: id, log: log, Located: make(chan struct{}), wake: wake}
+	in := &InputPartition{Topic: topic, ID: id, log: log, OffsetFetched: make(chan struct{}), wake: wake}
 	in.mu.kgoAt, in.mu.left = offsets.NoPosition, offsets.NoPosition
 	return in
 }
@@ -66,13 +66,13 @@ func NewInputPartition(topic *topics.InputTopic, id int32, log *slog.Logger, wak
 // String names the topic and the partition.
 func (in *InputPartition) String() string { return in.Topic.PartitionName(in.ID) }
 
-// Locate notes where kgo starts to consume.
-func (in *InputPartition) Locate(at int64) {
+// SetFetchedOffset notes where kgo starts to consume.
+func (in *InputPartition) SetFetchedOffset(at int64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if !in.isLocated() {
 		in.mu.kgoAt = at
-		close(in.Located)
+		close(in.OffsetFetched)
 	}
 }
 
@@ -86,7 +86,7 @@ func (in *InputPartition) unlocate() {
 // isLocated reports whether kgo knows where to consume from.
 func (in *InputPartition) isLocated() bool {
 	select {
-	case <-in.Located:
+	case <-in.OffsetFetched:
 		return true
 	default:
 		return false
@@ -148,9 +148,9 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 		in.mu.kgoAt = offsets.NoPosition // somebody has resumed the partition: start has them read again
 	default:
 		in.mu.left, in.mu.trouble, in.mu.fault = offsets.NoPosition, trouble{}, trouble{}
-		events, between := offsets.Sift(records, &in.mu.next)
+		events, between := offsets.FilterControlRecords(records, &in.mu.next)
 		if len(between) > 0 {
-			in.Offsets.Pass(between)
+			in.Offsets.AddGaps(between)
 		}
 		in.put(events)
 	}
@@ -164,7 +164,7 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 		in.mu.paused = true
 		in.Topic.Pause(in.ID)
 	}
-	wait.Poke(in.wake)
+	wait.Notify(in.wake)
 }
 
 // failed decides about an error of a fetch. It is called with the lock.
@@ -193,7 +193,7 @@ func (in *InputPartition) suspend(why error, took time.Duration) {
 }
 
 // put is called with the lock.
-func (in *InputPartition) put(events offsets.InBatch) {
+func (in *InputPartition) put(events offsets.Batch) {
 	if len(events.Records) == 0 {
 		return
 	}
@@ -231,7 +231,7 @@ func (in *InputPartition) takeAll() (all []*kgo.Record, position int64, err erro
 // next is called with the lock.
 func (in *InputPartition) next() []*kgo.Record {
 	next := in.mu.batches[0]
-	in.mu.batches[0] = offsets.InBatch{}
+	in.mu.batches[0] = offsets.Batch{}
 	if in.mu.batches = in.mu.batches[1:]; len(in.mu.batches) == 0 {
 		in.mu.batches = nil
 	}

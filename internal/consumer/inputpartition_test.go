@@ -46,7 +46,7 @@ func TestALossWhereNobodyReadsIsNone(t *testing.T) {
 			if told == "before" {
 				p.Primary.deliver(fetched(nil, loss(7)))
 			}
-			p.Primary.Locate(7)
+			p.Primary.SetFetchedOffset(7)
 			p.Primary.Begin(offsets.Position{Offset: 6}, wire.Span{})
 			if told == "after" {
 				p.Primary.deliver(fetched(nil, loss(7)))
@@ -67,7 +67,7 @@ func TestALossWhereNobodyReadsIsNone(t *testing.T) {
 // and it reads them again.
 func TestWhatComesBeforeTheFirstFetchIsReadAgain(t *testing.T) {
 	withPartition(t, func(t *testing.T, _ context.Context, p *Inputs) {
-		p.Primary.Locate(100)
+		p.Primary.SetFetchedOffset(100)
 		p.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
 		p.Primary.deliver(fetched([]*kgo.Record{{Offset: 100}}, nil))
 		at, move := p.Primary.start()
@@ -80,7 +80,7 @@ func TestWhatComesBeforeTheFirstFetchIsReadAgain(t *testing.T) {
 func TestAnOwnershipBeginsWhereItShouldThoughTheClientWasMovedForTheLastOne(t *testing.T) {
 	withPartition(t, func(t *testing.T, _ context.Context, old *Inputs) {
 		next := newTestInputs(t, discard, "in")
-		next.Primary.Locate(100)
+		next.Primary.SetFetchedOffset(100)
 		next.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
 		pollerOf(t, next).begin([]*Inputs{old})
 		_, move := next.Primary.start()
@@ -92,7 +92,7 @@ func TestAnOwnershipBeginsWhereItShouldThoughTheClientWasMovedForTheLastOne(t *t
 // It has those records and the error in one poll if that comes late, in this order.
 func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 	withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
-		p.Primary.Locate(1)
+		p.Primary.SetFetchedOffset(1)
 		p.Primary.Begin(offsets.Position{Offset: 1}, wire.Span{})
 		p.Primary.start()
 		part := func(p kgo.FetchPartition) kgo.Fetch {

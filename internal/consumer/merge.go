@@ -132,7 +132,7 @@ func (p *Inputs) runMergeQuery(q interleave.Query) {
 	p.merge.mu.Lock()
 	p.merge.merger.Answer(q, answer, time.Now())
 	p.merge.mu.Unlock()
-	wait.Poke(p.wake)
+	wait.Notify(p.wake)
 }
 
 func (m *merge) describe(w interleave.Wait) MergeWaitInfo {
@@ -181,7 +181,7 @@ func (p *Inputs) MergeStatus() (waits []MergeWaitInfo, expired int64, last Merge
 func (p *Inputs) MergeStall() error {
 	for _, w := range p.mergeWaits() {
 		if idle := time.Since(w.Progressed); idle >= inputPatience && (w.Reason != interleave.Transaction || w.Err != nil) {
-			return errdefs.Join(fmt.Errorf("persistence: merging the inputs: %v has been at offset %d for %v (waiting for: %s) and holds up the other inputs; check its leader and the network",
+			return errdefs.WithCause(fmt.Errorf("persistence: merging the inputs: %v has been at offset %d for %v (waiting for: %s) and holds up the other inputs; check its leader and the network",
 				p.merge.inputs[w.Input], w.Position, idle.Round(time.Second), mergeReasons[w.Reason]), w.Err)
 		}
 	}

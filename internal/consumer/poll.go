@@ -114,14 +114,14 @@ func (l *Poller) dispatchAll(fetches kgo.Fetches) {
 // nudgeInterval is how long a fetch that kgo has forgotten is missing.
 const nudgeInterval = 250 * time.Millisecond
 
-// Nudge has kgo look again whether there is something to fetch. Its fetch loop
+// WakeFetchers has kgo look again whether there is something to fetch. Its fetch loop
 // of a broker reads the consumer's session first and joins it then. If the session is
 // replaced in between, as SetOffsets and every rebalance do, the loop ends, and
 // what the new session told it meanwhile is lost: nothing more is fetched from that
 // broker, until something else tells it (franz-go v1.22.3; seen in one of some
 // thousand takeovers). Resuming nothing tells it, and sends nothing where there is
 // nothing to fetch.
-func (l *Poller) Nudge(ctx context.Context) {
+func (l *Poller) WakeFetchers(ctx context.Context) {
 	wait.Every(ctx, nudgeInterval, func() { l.Client.ResumeFetchPartitions(nil) })
 }
 
@@ -201,7 +201,7 @@ func (l *Poller) groupError(err error) {
 			return
 		}
 	}
-	if errdefs.IsImpossible(err) || errdefs.IsGroupFatal(err) {
+	if errdefs.IsNonRetriable(err) || errdefs.IsGroupFatal(err) {
 		l.Fail(fmt.Errorf("persistence: group %s: %w", l.Group, err))
 		return
 	}

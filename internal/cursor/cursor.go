@@ -112,8 +112,8 @@ func (c *Cursor) Reuse(bytes bool) *Cursor {
 	return c
 }
 
-// AskFor makes the next requests ask for about this many bytes.
-func (c *Cursor) AskFor(maxBytes int32) { c.maxBytes = maxBytes }
+// SetMaxBytes makes the next requests ask for about this many bytes.
+func (c *Cursor) SetMaxBytes(maxBytes int32) { c.maxBytes = maxBytes }
 
 // ReadAhead makes Fetch ask for what follows before it returns, so that the
 // broker works while the caller does. ctx must outlive the Fetches. The function
@@ -401,18 +401,18 @@ func exchange(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRe
 	return partitions, nil
 }
 
-// Fate is what became of a record that was produced in a transaction.
-type Fate int
+// TxnStatus is what became of a record that was produced in a transaction.
+type TxnStatus int
 
 const (
-	Open      Fate = iota // its transaction is not over
-	Committed             // read_committed readers see it
-	Aborted               // it is there, and they do not
-	Gone                  // it is not there any more
+	Open      TxnStatus = iota // its transaction is not over
+	Committed                  // read_committed readers see it
+	Aborted                    // it is there, and they do not
+	Gone                       // it is not there any more
 )
 
-// Fate looks at the record of an offset.
-func (c *Cursor) Fate(ctx context.Context, offset int64) (Fate, error) {
+// TxnStatus looks at the record of an offset.
+func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error) {
 	rp, err := c.next(ctx, offset)
 	if err != nil {
 		c.forget(err)
@@ -425,7 +425,7 @@ func (c *Cursor) Fate(ctx context.Context, offset int64) (Fate, error) {
 	// records too, beside the list of what was aborted.
 	for _, seen := range []struct {
 		level kgo.IsolationLevel
-		fate  Fate
+		fate  TxnStatus
 	}{{kgo.ReadCommitted(), Committed}, {kgo.ReadUncommitted(), Aborted}} {
 		fp, _ := kgo.ProcessFetchPartition(c.decoding(offset, seen.level), rp.FetchResponseTopicPartition, c.inflate, nil)
 		if fp.Err != nil {

@@ -26,14 +26,14 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // bench is a cluster with one compacted topic of one partition.
 type bench struct {
-	*faketest.Bench
+	*faketest.Fixture
 	topic wire.Topic
 	cl    *kgo.Client
 }
 
 func newBench(t *testing.T) *bench {
 	t.Helper()
-	b := &bench{Bench: faketest.New(t, kfake.NumBrokers(3))}
+	b := &bench{Fixture: faketest.New(t, kfake.NumBrokers(3))}
 	require.NoError(t, b.CreateTopic("state", 1, map[string]string{"cleanup.policy": "compact", "delete.retention.ms": "0"}))
 	b.topic = wire.Topic{Name: "state", ID: b.TopicInfo("state").TopicID}
 	b.cl = b.client()
@@ -470,7 +470,7 @@ func TestALeaderThatSendsReadersElsewhereIsReadAllTheSame(t *testing.T) {
 	raw, err := b.cursor().Raw().Fetch(b.Ctx, 0)
 	require.NoError(t, err)
 	require.Len(t, raw.Records, 5)
-	fate, err := b.cursor().Fate(b.Ctx, 1)
+	fate, err := b.cursor().TxnStatus(b.Ctx, 1)
 	require.NoError(t, err)
 	require.Equal(t, Aborted, fate)
 	require.Positive(t, sent.Load())
@@ -558,7 +558,7 @@ func TestADecompressorOfTheUsersIsAsked(t *testing.T) {
 	b.write(cl, "b")
 	_, err := b.cursor().Fetch(b.Ctx, 0)
 	require.Error(t, err, "no other can read it")
-	fate, err := New(cl, b.topic, 0, 1<<20).Fate(b.Ctx, 1)
+	fate, err := New(cl, b.topic, 0, 1<<20).TxnStatus(b.Ctx, 1)
 	require.NoError(t, err)
 	require.Equal(t, Committed, fate)
 	for name, c := range map[string]*Cursor{"fresh": New(cl, b.topic, 0, 1), "reused": New(cl, b.topic, 0, 1).Reuse(true), "raw": New(cl, b.topic, 0, 1).Raw()} {
@@ -671,20 +671,20 @@ func TestTheFateOfARecordIsTold(t *testing.T) {
 	b.write(b.cl, "a")                          // 7
 	end := b.open("e")                          // 8
 	b.write(b.cl, "behind an open transaction") // 9
-	fates := func() (all []Fate) {
+	fates := func() (all []TxnStatus) {
 		for offset := range int64(10) {
-			fate, err := New(b.cl, wire.Topic{Name: b.topic.Name}, 0, 1<<20).Fate(b.Ctx, offset) // by the name alone
+			fate, err := New(b.cl, wire.Topic{Name: b.topic.Name}, 0, 1<<20).TxnStatus(b.Ctx, offset) // by the name alone
 			require.NoError(t, err)
 			all = append(all, fate)
 		}
 		return all
 	}
-	require.Equal(t, []Fate{Committed, Committed, Committed, Gone, Aborted, Aborted, Gone, Committed, Open, Open}, fates(), "markers are no records")
+	require.Equal(t, []TxnStatus{Committed, Committed, Committed, Gone, Aborted, Aborted, Gone, Committed, Open, Open}, fates(), "markers are no records")
 	end(kgo.TryAbort)
-	require.Equal(t, []Fate{Committed, Committed, Committed, Gone, Aborted, Aborted, Gone, Committed, Aborted, Committed}, fates())
+	require.Equal(t, []TxnStatus{Committed, Committed, Committed, Gone, Aborted, Aborted, Gone, Committed, Aborted, Committed}, fates())
 	b.Compact()
 	require.Equal(t, Gone, fates()[1], "a newer record of its key has replaced it")
-	_, err := b.cursor().Fate(b.Ctx, 1000)
+	_, err := b.cursor().TxnStatus(b.Ctx, 1000)
 	require.ErrorIs(t, err, kerr.OffsetOutOfRange)
 }
 

@@ -34,7 +34,7 @@ func Collect(ctx context.Context, cl *kgo.Client, topic string, partition int32,
 	l.lookUpEpochEnd(ctx)
 	if l.Bounds.Stable < max(l.Target, l.Bounds.End) {
 		l.lookUpTransactions(ctx)
-		bounded, cancel := context.WithTimeout(ctx, wire.LookTimeout)
+		bounded, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 		defer cancel()
 		if again, err := wire.ReadBounds(bounded, l.list, topic, partition); err == nil {
 			l.Bounds = again
@@ -56,7 +56,7 @@ func (l *looker) note(what string, err error) {
 }
 
 func (l *looker) lookUpLeader(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
 	found, err := DescribeTopic(ctx, l.cl, l.Topic)
 	p, ok := found.Partitions[l.Partition]
@@ -90,7 +90,7 @@ func DescribeTopic(ctx context.Context, cl *kgo.Client, topic string) (described
 	r.Topics = append(r.Topics, t)
 	err := errors.New("the client has no brokers")
 	for _, b := range slices.Concat(cl.DiscoveredBrokers(), cl.SeedBrokers()) {
-		bounded, cancel := context.WithTimeout(ctx, wire.LookTimeout/3)
+		bounded, cancel := context.WithTimeout(ctx, wire.LookupTimeout/3)
 		resp, asked := r.RequestWith(bounded, b)
 		cancel()
 		if asked != nil {
@@ -112,7 +112,7 @@ func DescribeTopic(ctx context.Context, cl *kgo.Client, topic string) (described
 }
 
 func (l *looker) lookUpBounds(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
 	var err error
 	if l.Bounds, err = wire.ReadBounds(ctx, l.list, l.Topic, l.Partition); err == nil {
@@ -132,7 +132,7 @@ func (l *looker) lookUpEpochEnd(ctx context.Context) {
 	if l.TargetEpoch < 0 || l.LeaderEpoch <= l.TargetEpoch {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
 	end, err := wire.EpochEnd(ctx, l.cl, l.Leader, l.Topic, l.Partition, l.TargetEpoch)
 	if err != nil {
@@ -174,7 +174,7 @@ func (l *looker) lookUpTransactions(ctx context.Context) {
 }
 
 func (l *looker) openTransactions(ctx context.Context) ([]OpenTransaction, error) {
-	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
 	set := make(kadm.TopicsSet)
 	set.Add(l.Topic, l.Partition)
@@ -207,7 +207,7 @@ var underWay = []string{"Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpoc
 // coordinator has the producer and this client would see it. The result is whether any
 // hangs.
 func (l *looker) askCoordinators(ctx context.Context, open []OpenTransaction) (hanging bool) {
-	ctx, cancel := context.WithTimeout(ctx, 2*wire.LookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, 2*wire.LookupTimeout)
 	defer cancel()
 	before, err := l.coordinators(ctx)
 	var ids []int64

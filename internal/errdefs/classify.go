@@ -8,27 +8,27 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Join adds a cause to an error where there is one.
-func Join(err, cause error) error {
+// WithCause adds a cause to an error where there is one.
+func WithCause(err, cause error) error {
 	if cause == nil || errors.Is(err, cause) {
 		return err
 	}
 	return fmt.Errorf("%w (%w)", err, cause)
 }
 
-// Answers remembers what a broker said last while something is tried again and again: the last
+// LastBrokerError remembers what a broker said last while something is tried again and again: the last
 // try often says only that there was no more time.
-type Answers struct{ last error }
+type LastBrokerError struct{ last error }
 
 // Explain notes an error, and adds the last answer to one that is none.
-func (a *Answers) Explain(err error) error {
+func (a *LastBrokerError) Explain(err error) error {
 	if err == nil {
 		return nil
 	}
 	if _, ok := errors.AsType[*kerr.Error](err); ok {
 		a.last = err
 	}
-	return Join(err, a.last)
+	return WithCause(err, a.last)
 }
 
 func IsAny(err error, targets ...*kerr.Error) bool {
@@ -40,9 +40,9 @@ func IsAny(err error, targets ...*kerr.Error) bool {
 	return false
 }
 
-// IsOwnershipQuestion is true for the answers of a group coordinator that does
+// IsMembershipError is true for the answers of a group coordinator that does
 // not, or not yet, take this member at this generation for an owner.
-func IsOwnershipQuestion(err error) bool {
+func IsMembershipError(err error) bool {
 	return IsAny(err, kerr.IllegalGeneration, kerr.UnknownMemberID, kerr.StaleMemberEpoch, kerr.FencedMemberEpoch,
 		kerr.FencedInstanceID, kerr.GroupIDNotFound, kerr.RebalanceInProgress)
 }
@@ -57,9 +57,9 @@ func IsProducerFenced(err error) bool {
 	return IsAny(err, kerr.ProducerFenced, kerr.InvalidProducerEpoch, kerr.InvalidProducerIDMapping)
 }
 
-// IsImpossible is true for answers that only an operator can change. A password is none of them: it is read
+// IsNonRetriable is true for answers that only an operator can change. A password is none of them: it is read
 // anew for each connection, and may be about to change.
-func IsImpossible(err error) bool {
+func IsNonRetriable(err error) bool {
 	return IsAny(err, kerr.GroupAuthorizationFailed, kerr.TransactionalIDAuthorizationFailed, kerr.ClusterAuthorizationFailed,
 		kerr.TopicAuthorizationFailed, kerr.OffsetMetadataTooLarge, kerr.InvalidCommitOffsetSize, kerr.InvalidGroupID,
 		kerr.InvalidTransactionTimeout, kerr.UnsupportedVersion) ||

@@ -9,9 +9,9 @@ import (
 
 func TestJoinAddsACauseOnce(t *testing.T) {
 	cause := errors.New("cause")
-	require.Equal(t, ErrLost, Join(ErrLost, nil))
-	both := Join(ErrLost, cause)
+	require.Equal(t, ErrLost, WithCause(ErrLost, nil))
+	both := WithCause(ErrLost, cause)
 	require.ErrorIs(t, both, ErrLost)
 	require.ErrorIs(t, both, cause)
-	require.Equal(t, both, Join(both, cause), "it is there already")
+	require.Equal(t, both, WithCause(both, cause), "it is there already")
 }

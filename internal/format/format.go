@@ -63,9 +63,9 @@ func (h *Headers) Of(user []kgo.RecordHeader, source int64) []kgo.RecordHeader {
 	return slices.Clip(h.all[first:])
 }
 
-// AppendLast adds what only the last snapshot of a transaction has: the offset that
+// AppendCommittable adds what only the last snapshot of a transaction has: the offset that
 // the transaction commits, and the input topic's id as TopicID writes it.
-func AppendLast(hs []kgo.RecordHeader, committable int64, inputID string) []kgo.RecordHeader {
+func AppendCommittable(hs []kgo.RecordHeader, committable int64, inputID string) []kgo.RecordHeader {
 	hs = append(hs, kgo.RecordHeader{Key: CommittableOffset, Value: strconv.AppendInt(nil, committable, 10)})
 	if inputID != "" {
 		hs = append(hs, kgo.RecordHeader{Key: InputID, Value: []byte(inputID)})
@@ -179,12 +179,12 @@ type Metadata struct {
 	// Shared names the transactional id of the transactions that the partition shares with others;
 	// empty if there are none. Whoever takes over must end that, too.
 	Shared string
-	// Further are the topics of all inputs but this, and FurtherIDs their ids, in the same order.
-	Further, FurtherIDs []string
+	// Secondary are the topics of all inputs but this, and FurtherIDs their ids, in the same order.
+	Secondary, SecondaryIDs []string
 	// Former are topics that were further inputs and are none now, each as TOPIC:ID: see FormerBeside.
 	Former []string
-	// First is the topic of the first input, in a commit of a further one: see OfFurther.
-	First string
+	// Primary is the topic of the first input, in a commit of a further one: see OfFurther.
+	Primary string
 	// PrimaryEnd repeats, in the commit of a secondary input, the End of the primary input's commit. It
 	// is 0 if there were no snapshots, or if an earlier release made the commit.
 	PrimaryEnd int64
@@ -201,9 +201,9 @@ const maxFormer = 4
 
 // remembered are the further inputs and then the former ones, as TOPIC:ID. Those without an id are left out.
 func (m Metadata) remembered() (all []string) {
-	for i, id := range m.FurtherIDs {
-		if i < len(m.Further) && id != "" {
-			all = append(all, m.Further[i]+":"+id)
+	for i, id := range m.SecondaryIDs {
+		if i < len(m.Secondary) && id != "" {
+			all = append(all, m.Secondary[i]+":"+id)
 		}
 	}
 	return append(all, m.Former...)
@@ -219,9 +219,9 @@ func (m Metadata) IDOf(topic string) string {
 	return ""
 }
 
-// FormerBeside is Former for the commits that follow this one and have these inputs: what was taken away last comes
+// RemovedInputs is Former for the commits that follow this one and have these inputs: what was taken away last comes
 // first. States go on naming offsets of such a topic, which are other events if it is made anew before it comes back.
-func (m Metadata) FormerBeside(inputs []string) (former []string) {
+func (m Metadata) RemovedInputs(inputs []string) (former []string) {
 	for _, in := range m.remembered() {
 		if name, _, _ := strings.Cut(in, ":"); !slices.Contains(inputs, name) && len(former) < maxFormer {
 			former = append(former, in)
@@ -234,13 +234,13 @@ func (m Metadata) FormerBeside(inputs []string) (former []string) {
 // that of the first one. No release takes a partition over that consumes a further input and not the first, since the
 // offsets of states are the first one's.
 func OfFurther(first string, inputID string) string {
-	return Metadata{End: math.MaxInt64, Input: inputID, First: first}.String()
+	return Metadata{End: math.MaxInt64, Input: inputID, Primary: first}.String()
 }
 
 // ForSecondary returns the metadata of a secondary input's commit, given that of the primary input in
 // the same transaction. It repeats enough to check the snapshot log if the primary's offset is lost.
 func (m Metadata) ForSecondary(primary, inputID string, streamTime int64) Metadata {
-	return Metadata{End: math.MaxInt64, First: primary, Input: inputID, Snapshots: m.Snapshots, PrimaryEnd: max(m.End, 0), StreamTime: streamTime}
+	return Metadata{End: math.MaxInt64, Primary: primary, Input: inputID, Snapshots: m.Snapshots, PrimaryEnd: max(m.End, 0), StreamTime: streamTime}
 }
 
 // TopicID writes a topic id in metadata; empty for none.
@@ -297,21 +297,21 @@ func (m Metadata) String() string {
 		b = append(b, ";shared="...)
 		b = append(b, m.Shared...)
 	}
-	if len(m.Further) > 0 {
+	if len(m.Secondary) > 0 {
 		b = append(b, ";further="...)
-		b = append(b, strings.Join(m.Further, ",")...)
+		b = append(b, strings.Join(m.Secondary, ",")...)
 	}
-	if len(m.FurtherIDs) > 0 {
+	if len(m.SecondaryIDs) > 0 {
 		b = append(b, ";ids="...)
-		b = append(b, strings.Join(m.FurtherIDs, ",")...)
+		b = append(b, strings.Join(m.SecondaryIDs, ",")...)
 	}
 	if len(m.Former) > 0 {
 		b = append(b, ";former="...)
 		b = append(b, strings.Join(m.Former, ",")...)
 	}
-	if m.First != "" {
+	if m.Primary != "" {
 		b = append(b, ";first="...)
-		b = append(b, m.First...)
+		b = append(b, m.Primary...)
 	}
 	if m.PrimaryEnd > 0 {
 		b = append(b, ";firstend="...)
@@ -353,13 +353,13 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 		case "shared":
 			m.Shared = value
 		case "further":
-			m.Further = strings.Split(value, ",")
+			m.Secondary = strings.Split(value, ",")
 		case "ids":
-			m.FurtherIDs = strings.Split(value, ",")
+			m.SecondaryIDs = strings.Split(value, ",")
 		case "former":
 			m.Former = strings.Split(value, ",")
 		case "first":
-			m.First = value
+			m.Primary = value
 		case "firstend":
 			m.PrimaryEnd = max(offset([]byte(value)), 0)
 		case "time":

@@ -12,7 +12,7 @@ func TestHeadersSurviveTheRoundTripBesideTheUsersOwn(t *testing.T) {
 	mine := []kgo.RecordHeader{{Key: "codec", Value: []byte("json")}}
 	all := NewHeaders(1) // more than it has room for
 	first, second, third := all.Of(mine, 17), all.Of(mine[:1:1], 4), all.Of(mine, Unknown)
-	last := AppendLast(all.Of(nil, 18), 12, "3Qm1bJ0hT0ih2DvYl6ZPZw")
+	last := AppendCommittable(all.Of(nil, 18), 12, "3Qm1bJ0hT0ih2DvYl6ZPZw")
 	require.Equal(t, []kgo.RecordHeader{{Key: "codec", Value: []byte("json")}, {Key: "persistence.source-offset", Value: []byte("17")}}, first, "the wire form is a promise")
 	require.Equal(t, []kgo.RecordHeader{{Key: "codec", Value: []byte("json")}, {Key: "persistence.source-offset", Value: []byte("4")}}, second)
 	require.Equal(t, mine, third, "an unknown source writes no header")
@@ -21,7 +21,7 @@ func TestHeadersSurviveTheRoundTripBesideTheUsersOwn(t *testing.T) {
 		{Key: "persistence.committable-offset", Value: []byte("12")},
 		{Key: "persistence.input-id", Value: []byte("3Qm1bJ0hT0ih2DvYl6ZPZw")},
 	}, last)
-	require.Len(t, AppendLast(nil, 12, ""), 1, "brokers without topic ids")
+	require.Len(t, AppendCommittable(nil, 12, ""), 1, "brokers without topic ids")
 
 	user, source, committable := SplitHeaders(append(first, last[1:]...))
 	require.Equal(t, mine, user)
@@ -33,7 +33,7 @@ func TestHeadersSurviveTheRoundTripBesideTheUsersOwn(t *testing.T) {
 }
 
 func TestHeadersOfSeveralInputs(t *testing.T) {
-	hs := AppendInput(AppendInput(AppendLast(nil, 12, "3Qm1bJ0hT0ih2DvYl6ZPZw"), "profiles", 7), "a.b_c-d", 0)
+	hs := AppendInput(AppendInput(AppendCommittable(nil, 12, "3Qm1bJ0hT0ih2DvYl6ZPZw"), "profiles", 7), "a.b_c-d", 0)
 	require.Equal(t, []kgo.RecordHeader{
 		{Key: "persistence.committable-offset", Value: []byte("12")},
 		{Key: "persistence.input-id", Value: []byte("3Qm1bJ0hT0ih2DvYl6ZPZw")}, // which the first release looks at alone
@@ -47,7 +47,7 @@ func TestHeadersOfSeveralInputs(t *testing.T) {
 	require.Empty(t, user)
 	require.EqualValues(t, 12, committable)
 
-	id, further = InputsOf(AppendInput(AppendLast(nil, 12, ""), "profiles", 7))
+	id, further = InputsOf(AppendInput(AppendCommittable(nil, 12, ""), "profiles", 7))
 	require.Empty(t, id, "brokers without topic ids")
 	require.Equal(t, map[string]int64{"profiles": 7}, further)
 }
@@ -90,9 +90,9 @@ func TestMetadataRoundTrip(t *testing.T) {
 		"persistence:1;end=9;own=1h2k9q":        {End: 9, Owner: "1h2k9q"},
 		"persistence:1;end=0":                   {End: 0},
 		"persistence:1;end=9;own=o;in=i;snap=s": {End: 9, Owner: "o", Input: "i", Snapshots: "s"},
-		"persistence:1;end=9;further=a,b":       {End: 9, Further: []string{"a", "b"}},
+		"persistence:1;end=9;further=a,b":       {End: 9, Secondary: []string{"a", "b"}},
 		"persistence:1;end=9;former=a:x,b:y":    {End: 9, Former: []string{"a:x", "b:y"}},
-		OfFurther("orders", "i"):                {End: math.MaxInt64, Input: "i", First: "orders"},
+		OfFurther("orders", "i"):                {End: math.MaxInt64, Input: "i", Primary: "orders"},
 	} {
 		require.Equal(t, want, m.String(), "the wire form is a promise")
 		got, ok := ParseMetadata(want)
@@ -106,9 +106,9 @@ func TestMetadataRoundTrip(t *testing.T) {
 }
 
 func TestInputsThatWereTakenAwayLastAreRemembered(t *testing.T) {
-	m := Metadata{Further: []string{"a", "b", "empty", "missing"}, FurtherIDs: []string{"1", "2", ""}, Former: []string{"c:3", "d:4", "e:5"}}
-	require.Equal(t, []string{"b:2", "c:3", "e:5"}, m.FormerBeside([]string{"a", "d"}))
-	require.Equal(t, []string{"a:1", "b:2", "c:3", "d:4"}, m.FormerBeside(nil))
+	m := Metadata{Secondary: []string{"a", "b", "empty", "missing"}, SecondaryIDs: []string{"1", "2", ""}, Former: []string{"c:3", "d:4", "e:5"}}
+	require.Equal(t, []string{"b:2", "c:3", "e:5"}, m.RemovedInputs([]string{"a", "d"}))
+	require.Equal(t, []string{"a:1", "b:2", "c:3", "d:4"}, m.RemovedInputs(nil))
 	for topic, id := range map[string]string{"b": "2", "e": "5", "empty": "", "missing": "", "never": ""} {
 		require.Equal(t, id, m.IDOf(topic), topic)
 	}

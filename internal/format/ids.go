@@ -35,5 +35,7 @@ func ParseTransactionalID(prefix, id string) (partition int32, ok bool) {
 	return int32(n), err == nil && n >= 0
 }
 
-// OtherTopic reports whether two topic IDs are both known and differ.
-func OtherTopic(named, present string) bool { return named != "" && present != "" && named != present }
+// TopicIDsDiffer reports whether two topic IDs are both known and differ.
+func TopicIDsDiffer(named, present string) bool {
+	return named != "" && present != "" && named != present
+}

@@ -9,7 +9,7 @@ import (
 
 func TestInputSummaryKeepsHighestValuesAndNewestIDs(t *testing.T) {
 	headers := func(id, sources string, millis int64) []kgo.RecordHeader {
-		hs := AppendLast([]kgo.RecordHeader{{Key: FlowSources, Value: []byte(sources)}}, 5, "primary")
+		hs := AppendCommittable([]kgo.RecordHeader{{Key: FlowSources, Value: []byte(sources)}}, 5, "primary")
 		hs = AppendInputID(AppendInput(hs, "b", 7), "b", id)
 		return AppendStreamTime(AppendStreamTime(hs, Primary, millis), "b", 100-millis)
 	}

@@ -89,8 +89,8 @@ func (a *Assignments[H]) Knows(generation int32) bool {
 	return a.mu.generation == generation
 }
 
-// TakeAway returns the handles of partitions that are to be given up.
-func (a *Assignments[H]) TakeAway(ids []int32) (gone []H) {
+// Revoke returns the handles of partitions that are to be given up.
+func (a *Assignments[H]) Revoke(ids []int32) (gone []H) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, id := range ids {
@@ -123,8 +123,8 @@ func (a *Assignments[H]) HasEnded() bool {
 	return a.mu.ended
 }
 
-// Keeps reports whether a handle is the latest of a partition that is to stay here.
-func (a *Assignments[H]) Keeps(p H) bool {
+// IsCurrent reports whether a handle is the latest of a partition that is to stay here.
+func (a *Assignments[H]) IsCurrent(p H) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.kept(p) != nil
@@ -138,8 +138,8 @@ func (a *Assignments[H]) kept(p H) *Assignment[H] {
 	return nil
 }
 
-// Follow replaces a handle that is over; nil: the partition is not to stay here.
-func (a *Assignments[H]) Follow(p H, open func(id int32) H) H {
+// Replace replaces a handle that is over; nil: the partition is not to stay here.
+func (a *Assignments[H]) Replace(p H, open func(id int32) H) H {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	s := a.kept(p)
@@ -174,9 +174,9 @@ func (a *Assignments[H]) Forget(p H) bool {
 	return true
 }
 
-// Fenced counts a fence. One that comes during a takeover, before the ownership has served, counts with
+// CountFence counts a fence. One that comes during a takeover, before the ownership has served, counts with
 // the one before it.
-func (a *Assignments[H]) Fenced(p H, generation int32, served bool, now time.Time, session time.Duration) fenceCount {
+func (a *Assignments[H]) CountFence(p H, generation int32, served bool, now time.Time, session time.Duration) fenceCount {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	s := a.mu.partitions[p.ID()]

@@ -27,17 +27,17 @@ func TestAHandleIsFollowedOnlyWhileItsPartitionStays(t *testing.T) {
 	}{
 		"assigned":                  {func(*Assignments[*testHandle], *testHandle) {}, true},
 		"refused":                   {func(a *Assignments[*testHandle], p *testHandle) { a.Refuse(p, refusal) }, true},
-		"another one is taken away": {func(a *Assignments[*testHandle], _ *testHandle) { a.TakeAway([]int32{1}) }, true},
-		"taken away":                {func(a *Assignments[*testHandle], _ *testHandle) { a.TakeAway([]int32{0}) }, false},
+		"another one is taken away": {func(a *Assignments[*testHandle], _ *testHandle) { a.Revoke([]int32{1}) }, true},
+		"taken away":                {func(a *Assignments[*testHandle], _ *testHandle) { a.Revoke([]int32{0}) }, false},
 		"over":                      {func(a *Assignments[*testHandle], p *testHandle) { a.Forget(p) }, false},
 		"ending":                    {func(a *Assignments[*testHandle], _ *testHandle) { a.End() }, false},
-		"followed already":          {func(a *Assignments[*testHandle], p *testHandle) { a.Follow(p, handle) }, false},
+		"followed already":          {func(a *Assignments[*testHandle], p *testHandle) { a.Replace(p, handle) }, false},
 		"refused and taken away": {func(a *Assignments[*testHandle], p *testHandle) {
 			a.Refuse(p, refusal)
-			a.TakeAway([]int32{0})
+			a.Revoke([]int32{0})
 		}, false},
 		"assigned anew": {func(a *Assignments[*testHandle], _ *testHandle) {
-			a.TakeAway([]int32{0})
+			a.Revoke([]int32{0})
 			a.Assign(2, []int32{0}, handle)
 		}, false},
 	} {
@@ -45,8 +45,8 @@ func TestAHandleIsFollowedOnlyWhileItsPartitionStays(t *testing.T) {
 			a := NewAssignments[*testHandle]()
 			p := a.Assign(1, []int32{0, 1}, handle)[0]
 			c.then(a, p)
-			require.Equal(t, c.follows, a.Keeps(p))
-			next := a.Follow(p, handle)
+			require.Equal(t, c.follows, a.IsCurrent(p))
+			next := a.Replace(p, handle)
 			require.Equal(t, c.follows, next != nil)
 			if c.follows {
 				found, err := a.Find(0)
@@ -67,7 +67,7 @@ func TestARefusedPartitionIsSeenAndNotGivenUp(t *testing.T) {
 	_, err := a.Find(0)
 	require.ErrorIs(t, err, why)
 	require.Equal(t, fresh[1:], a.Handles())
-	require.Equal(t, fresh[1:], a.TakeAway([]int32{0, 1}), "its handle is over already")
+	require.Equal(t, fresh[1:], a.Revoke([]int32{0, 1}), "its handle is over already")
 	p, err := a.Find(0)
 	require.NoError(t, err, "it is another member's")
 	require.Nil(t, p)
@@ -89,7 +89,7 @@ func TestFencesInARowAreCounted(t *testing.T) {
 	p := a.Assign(1, []int32{0}, handle)[0]
 	count := func(after time.Duration, generation int32, served bool) int {
 		at = at.Add(after)
-		return a.Fenced(p, generation, served, at, session).Times
+		return a.CountFence(p, generation, served, at, session).Times
 	}
 	require.Equal(t, 1, count(0, 1, false), "in its first takeover")
 	require.Equal(t, 1, count(time.Second, 1, false), "and in the next, which belongs to it")
@@ -104,7 +104,7 @@ func TestFencesInARowAreCounted(t *testing.T) {
 // take it yet, as in the middle of an upgrade: then the member joins as in the classic protocol, and hears that later.
 func TestAMemberThatHadToJoinWaitsForItsAssignment(t *testing.T) {
 	a := NewAssignments[*testHandle]()
-	g := NewMember(Config{User: kafkaopts.User{ServerSide: true}, Knows: a.Knows}, nil)
+	g := NewMember(Config{User: kafkaopts.User{ServerSide: true}, KnowsAssignment: a.Knows}, nil)
 	require.True(t, g.KnowsAssignment(wire.Member{Generation: 1}))
 	g.lines.OnBrokerE2E(kgo.BrokerMetadata{}, kmsg.JoinGroup.Int16(), kgo.BrokerE2E{})
 	require.False(t, g.KnowsAssignment(wire.Member{Generation: 1}))

@@ -21,12 +21,12 @@ import (
 
 // Config holds the module's options that concern its group membership.
 type Config struct {
-	User          kafkaopts.User
-	TxnTimeout    time.Duration
-	StallTimeout  time.Duration
-	RevokeTimeout time.Duration
-	Logger        *slog.Logger
-	Knows         func(generation int32) bool // reports whether the generation's assignment has arrived
+	User            kafkaopts.User
+	TxnTimeout      time.Duration
+	StallTimeout    time.Duration
+	RevokeTimeout   time.Duration
+	Logger          *slog.Logger
+	KnowsAssignment func(generation int32) bool // reports whether the generation's assignment has arrived
 }
 
 // NewMember returns a member without a client. reader is a client that is not in the group.
@@ -64,7 +64,7 @@ func (g *Member) Current() wire.Member {
 // KnowsAssignment reports whether it is known what a membership has in its generation. Under KIP-848
 // a new epoch comes with the assignment.
 func (g *Member) KnowsAssignment(member wire.Member) bool {
-	return g.ServerSide() || g.cfg.Knows(member.Generation)
+	return g.ServerSide() || g.cfg.KnowsAssignment(member.Generation)
 }
 
 // ServerSide reports whether the brokers assign partitions (KIP-848). Where they cannot, or must not yet, kgo has the
@@ -138,8 +138,8 @@ func (g *Member) Leave() error {
 	return err
 }
 
-// CallBack calls one of the user's own callbacks, if it is set.
-func (g *Member) CallBack(ctx context.Context, own func(context.Context, *kgo.Client, map[string][]int32), cl *kgo.Client, partitions map[string][]int32) {
+// RunCallback calls one of the user's own callbacks, if it is set.
+func (g *Member) RunCallback(ctx context.Context, own func(context.Context, *kgo.Client, map[string][]int32), cl *kgo.Client, partitions map[string][]int32) {
 	if own == nil {
 		return
 	}
@@ -246,8 +246,8 @@ func (c *connections) silence() time.Duration {
 	return time.Since(time.Unix(0, last))
 }
 
-// HeardSince reports whether the group has answered after a time.
-func (g *Member) HeardSince(at time.Time) bool { return g.lines.heard.Load() > at.UnixNano() }
+// RespondedSince reports whether the group has answered after a time.
+func (g *Member) RespondedSince(at time.Time) bool { return g.lines.heard.Load() > at.UnixNano() }
 
 func (c *connections) cut() {
 	c.mu.Lock()

@@ -56,7 +56,7 @@ func (l *Log) scan(ctx context.Context, from, to int64) (int64, error) {
 		c = cursor.New(l.Client, l.Topic, l.Partition, scanBytes)
 	}
 	for size := int32(scanBytes); from < to; size = min(2*size, 1<<20) {
-		c.AskFor(size)
+		c.SetMaxBytes(size)
 		b, err := c.Fetch(ctx, from)
 		if errors.Is(err, cursor.ErrEmptyResponse) {
 			l.unfinished = c

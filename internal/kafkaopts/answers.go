@@ -17,8 +17,8 @@ const (
 	Refused                     // by New
 )
 
-// Answer is the answer to one option.
-type Answer struct {
+// Policy is the answer to one option.
+type Policy struct {
 	Name      string
 	Treatment Treatment
 	// why: what of the option is different than in kgo; why overriding it does no harm; or
@@ -37,8 +37,8 @@ const (
 	shares      = "a share group does not give a partition to one owner; use ConsumerGroup"
 )
 
-// Answers has the answer to every option that kgo has, in kgo's order.
-var Answers = []Answer{
+// Policies has the answer to every option that kgo has, in kgo's order.
+var Policies = []Policy{
 	{Name: "ClientID"},
 	{Name: "SoftwareNameAndVersion"},
 	{Name: "WithLogger"},
@@ -150,7 +150,7 @@ var Answers = []Answer{
 // refusals names what a client was given and must not have.
 func refusals(cl *kgo.Client) error {
 	var faults []error
-	for _, o := range Answers {
+	for _, o := range Policies {
 		if o.Treatment == Refused && !o.allows(cl.OptValue(o.Name)) {
 			faults = append(faults, fmt.Errorf("%s: kgo.%s: %s", givenTo, o.Name, o.Why))
 		}
@@ -158,7 +158,7 @@ func refusals(cl *kgo.Client) error {
 	return errors.Join(faults...)
 }
 
-func (o Answer) allows(value any) bool {
+func (o Policy) allows(value any) bool {
 	if o.allowed != nil {
 		return value == o.allowed
 	}

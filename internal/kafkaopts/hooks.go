@@ -56,7 +56,7 @@ func TrafficOnly(opts []kgo.Opt, hooks []kgo.Hook) []kgo.Opt {
 		return opts
 	}
 	others := slices.DeleteFunc(slices.Clone(opts), func(o kgo.Opt) bool {
-		cl, err := Ask([]kgo.Opt{o})
+		cl, err := Inspect([]kgo.Opt{o})
 		return err == nil && len(hooksOf(cl)) > 0
 	})
 	return append(others, kgo.WithHooks(traffic(hooks)))
@@ -64,7 +64,7 @@ func TrafficOnly(opts []kgo.Opt, hooks []kgo.Hook) []kgo.Opt {
 
 // Others are the options of further clients beside one that has the user's hooks.
 func Others(opts []kgo.Opt) ([]kgo.Opt, error) {
-	cl, err := Ask(opts)
+	cl, err := Inspect(opts)
 	if err != nil {
 		return nil, err
 	}

@@ -37,9 +37,9 @@ func ofGroup(o reflect.Value) bool {
 // ofPatterns reports whether an option is about topics that are named by patterns. A client that consumes such takes no
 // partitions that it is asked to.
 func ofPatterns(o kgo.Opt) bool {
-	cl, err := Ask([]kgo.Opt{o})
+	cl, err := Inspect([]kgo.Opt{o})
 	if err != nil { // as with kgo.ConsumeExcludeTopics alone
-		_, err = Ask([]kgo.Opt{kgo.ConsumeRegex(), o})
+		_, err = Inspect([]kgo.Opt{kgo.ConsumeRegex(), o})
 		return err == nil
 	}
 	return cl.OptValue(kgo.ConsumeRegex) == true

@@ -14,7 +14,7 @@ import (
 // A service gives its tables the options that its module has.
 func TestATableTakesAllOptionsOfAModule(t *testing.T) {
 	type named struct{ kgo.Opt } // as some have them, to log them
-	for _, o := range kafkaopts.Answers {
+	for _, o := range kafkaopts.Policies {
 		if o.Treatment == kafkaopts.Refused {
 			continue
 		}

@@ -67,10 +67,10 @@ type unsetBalancer struct{ kgo.GroupBalancer }
 // maxInputs bounds the input topics: each commit names them.
 const maxInputs = 8
 
-// Ask returns a client that only answers OptValue, since a kgo option is opaque. kgo
+// Inspect returns a client that only answers OptValue, since a kgo option is opaque. kgo
 // shows a new client to its hooks before it starts anything, and the first of them gets out
 // there: nothing runs, nobody dials, and no hook of the user's sees a client that is none.
-func Ask(opts []kgo.Opt) (cl *kgo.Client, err error) {
+func Inspect(opts []kgo.Opt) (cl *kgo.Client, err error) {
 	var seen seeing
 	defer func() {
 		if cl = seen.client; cl != nil {
@@ -104,12 +104,12 @@ func Read(opts []kgo.Opt) (User, error) {
 		kgo.Balancers(unsetBalancer{kgo.RangeBalancer()}),
 		kgo.FetchMaxWait(500 * time.Millisecond),
 	}
-	cl, err := Ask(slices.Concat(neutral, []kgo.Opt{kgo.ConsumerGroup(unsetGroup)}, opts))
+	cl, err := Inspect(slices.Concat(neutral, []kgo.Opt{kgo.ConsumerGroup(unsetGroup)}, opts))
 	if err != nil {
 		// Some that are refused here kgo refuses beside others, and does not say what to do.
 		faults := []error{fmt.Errorf("%s: %w", givenTo, err)}
 		for _, o := range opts {
-			if cl, err := Ask(append(neutral, o)); err == nil {
+			if cl, err := Inspect(append(neutral, o)); err == nil {
 				faults = append(faults, refusals(cl))
 			}
 		}

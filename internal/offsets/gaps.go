@@ -55,7 +55,7 @@ func (g gaps) forget(n int) gaps {
 	return g[n:]
 }
 
-type InBatch struct {
+type Batch struct {
 	Records []*kgo.Record
 	Bytes   int
 }
@@ -63,9 +63,9 @@ type InBatch struct {
 // recordSize is what a record takes besides its key, value and headers.
 const recordSize = 256
 
-// Sift removes the markers from polled records, in place, and returns the gaps between the
+// FilterControlRecords removes the markers from polled records, in place, and returns the gaps between the
 // events. next is the position before these records, and is moved to the one after them.
-func Sift(records []*kgo.Record, next *int64) (events InBatch, between gaps) {
+func FilterControlRecords(records []*kgo.Record, next *int64) (events Batch, between gaps) {
 	at, kept, bytes := *next, 0, 0
 	for i, r := range records {
 		control := r.Attrs.IsControl()
@@ -86,5 +86,5 @@ func Sift(records []*kgo.Record, next *int64) (events InBatch, between gaps) {
 	}
 	clear(records[kept:])
 	*next = at
-	return InBatch{records[:kept], bytes + kept*recordSize}, between
+	return Batch{records[:kept], bytes + kept*recordSize}, between
 }

@@ -35,7 +35,7 @@ func TestTheCommittableOffsetPassesWhatHoldsNoEvent(t *testing.T) {
 					}
 				case 3:
 					at := h.o.Committable()
-					h.o.Settled(at)
+					h.o.MarkCommitted(at)
 					require.False(t, h.o.Dirty())
 				}
 				h.check(t)
@@ -93,8 +93,8 @@ func (h *history) poll(n int) {
 	if len(polled) == 0 {
 		return
 	}
-	in, between := Sift(polled, &h.read)
-	h.o.Pass(between)
+	in, between := FilterControlRecords(polled, &h.read)
+	h.o.AddGaps(between)
 	h.events = append(h.events, in.Records...)
 }
 
@@ -138,7 +138,7 @@ func (h *history) check(t *testing.T) {
 		}
 	}
 	for at := h.start; at <= h.read; at++ {
-		if want, got := h.beyond(max(at, h.done)), h.o.With(Position{Offset: at}).Offset; want != got { // require is slow
+		if want, got := h.beyond(max(at, h.done)), h.o.CommittableAfter(Position{Offset: at}).Offset; want != got { // require is slow
 			t.Fatalf("with an advance to %d: want %d, got %d", at, want, got)
 		}
 	}
@@ -156,8 +156,8 @@ func TestGapsAreForgottenRatherThanKeptForEver(t *testing.T) {
 	next, last := int64(0), &kgo.Record{}
 	for at := int64(0); at < 6*maxGaps; at += 3 { // an event, an aborted record, a marker
 		last = &kgo.Record{Offset: at}
-		_, between := Sift([]*kgo.Record{last, marker(at+2, 0)}, &next)
-		o.Pass(between)
+		_, between := FilterControlRecords([]*kgo.Record{last, marker(at+2, 0)}, &next)
+		o.AddGaps(between)
 	}
 	require.Len(t, o.mu.gaps, maxGaps)
 	require.Zero(t, o.Committable().Offset)

@@ -58,8 +58,8 @@ func (o *Tracker) raise(to Position) {
 	}
 }
 
-// Pass notes gaps that were read, in order.
-func (o *Tracker) Pass(read gaps) {
+// AddGaps notes gaps that were read, in order.
+func (o *Tracker) AddGaps(read gaps) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, next := range read {
@@ -68,8 +68,8 @@ func (o *Tracker) Pass(read gaps) {
 	o.raise(o.mu.committable)
 }
 
-// With is what committable would be after an advance.
-func (o *Tracker) With(to Position) Position {
+// CommittableAfter is what committable would be after an advance.
+func (o *Tracker) CommittableAfter(to Position) Position {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if to.Offset < o.mu.committable.Offset {
@@ -85,8 +85,8 @@ func (o *Tracker) Committable() Position {
 	return o.mu.committable
 }
 
-// Settled notes that the group's committed offset is at least p.
-func (o *Tracker) Settled(p Position) {
+// MarkCommitted notes that the group's committed offset is at least p.
+func (o *Tracker) MarkCommitted(p Position) {
 	o.StreamTime.Trim(p.Offset)
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -103,8 +103,8 @@ func (o *Tracker) Dirty() bool {
 	return o.mu.committable.Offset > o.mu.committed.Offset
 }
 
-// Forget makes the offset one that is to be committed, even if it was.
-func (o *Tracker) Forget() {
+// MarkDirty makes the offset one that is to be committed, even if it was.
+func (o *Tracker) MarkDirty() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.mu.committed.Offset = NoPosition

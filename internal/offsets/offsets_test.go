@@ -22,14 +22,14 @@ func TestTheCommittableOffsetNeverGoesBack(t *testing.T) {
 	at := o.Committable()
 	require.Equal(t, Position{15, 4}, at)
 
-	o.Settled(Position{12, 3})
+	o.MarkCommitted(Position{12, 3})
 	require.True(t, o.Dirty(), "what is committed is behind")
-	o.Settled(Position{15, 4})
+	o.MarkCommitted(Position{15, 4})
 	require.False(t, o.Dirty())
-	o.Settled(Position{11, 4})
+	o.MarkCommitted(Position{11, 4})
 	require.False(t, o.Dirty(), "a late answer changes nothing")
 
-	o.Settled(Position{40, 7})
+	o.MarkCommitted(Position{40, 7})
 	require.Equal(t, Position{40, 7}, o.Committable(), "a batch's own offset was committed")
 	require.False(t, o.Dirty())
 	o.Advance(Position{20, 7})
@@ -40,12 +40,12 @@ func TestWhatMayBeForgottenIsCommittedOnceMore(t *testing.T) {
 	var o Tracker
 	o.Start(Position{10, 3})
 	o.Advance(Position{15, 4})
-	o.Settled(Position{15, 4})
+	o.MarkCommitted(Position{15, 4})
 	require.False(t, o.Dirty())
-	o.Forget()
+	o.MarkDirty()
 	require.True(t, o.Dirty())
 	require.Equal(t, Position{15, 4}, o.Committable())
-	o.Settled(Position{15, 4})
+	o.MarkCommitted(Position{15, 4})
 	require.False(t, o.Dirty())
 }
 
@@ -69,7 +69,7 @@ func TestOffsetsMayBeMovedByAnybodyAtOnce(t *testing.T) {
 				if w%2 == 0 {
 					o.Advance(Position{i*8 + w, 0})
 				} else {
-					o.Settled(Position{i*8 + w, 0})
+					o.MarkCommitted(Position{i*8 + w, 0})
 				}
 				at := o.Committable().Offset
 				if at < last {

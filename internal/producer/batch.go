@@ -103,7 +103,9 @@ func (d *division) add(ctx context.Context, r, like *kgo.Record) (full *batch, e
 	}
 	b.records = append(b.records, r)
 	b.size += size
-	callHooks(d.p, func(h kgo.HookProduceRecordPartitioned) { h.OnProduceRecordPartitioned(r, d.topic.Of[r.Partition]) })
+	callHooks(d.p, func(h kgo.HookProduceRecordPartitioned) {
+		h.OnProduceRecordPartitioned(r, d.topic.ByPartition[r.Partition])
+	})
 	return full, nil
 }
 

@@ -78,7 +78,7 @@ func (p *Producer) checkAll(ctx context.Context, batches []*batch) (err error) {
 	}
 	byLeader := make(map[int32][]*batch)
 	for _, b := range batches {
-		if b.leader = b.topic.Of[b.partition]; b.leader < 0 {
+		if b.leader = b.topic.ByPartition[b.partition]; b.leader < 0 {
 			p.clients.Topics.Forget(b.topic)
 			return fmt.Errorf("partition %d of %s: %w", b.partition, b.topic.Name, kerr.LeaderNotAvailable)
 		}

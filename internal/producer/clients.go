@@ -36,8 +36,8 @@ type Config struct {
 	TransactionTimeout time.Duration
 	// SharedTimeout is the same for a producer of many partitions, if it is shorter.
 	SharedTimeout time.Duration
-	// LeaderPatience is how long it waits for a leader after the first one has written all.
-	LeaderPatience time.Duration
+	// SlowLeaderTimeout is how long it waits for a leader after the first one has written all.
+	SlowLeaderTimeout time.Duration
 
 	// These are as kgo's options of the same names say, but that a record is larger than
 	// ProducerBatchMaxBytes if the caller lets it be: it has a batch for itself.

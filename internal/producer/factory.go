@@ -18,7 +18,7 @@ type Factory struct {
 	Prefix             string             // of the transactional IDs
 	MaxVersions        *kversion.Versions // the user's limit, or nil
 	TransactionVersion func(context.Context) (int16, error)
-	Enders             *wire.Ender // of other members' shared transactions
+	Fencer             *wire.Fencer // of other members' shared transactions
 }
 
 // NeedsMostClients reports whether a new member of a group of so many can expect partitions for at least half of the

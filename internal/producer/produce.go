@@ -334,7 +334,7 @@ func (s *streams) send(batches ...*batch) {
 	mine := make(map[int32][]*batch)
 	for _, b := range batches {
 		b.sent = true
-		if leader := b.topic.Of[b.partition]; leader >= 0 {
+		if leader := b.topic.ByPartition[b.partition]; leader >= 0 {
 			mine[leader] = append(mine[leader], b)
 		} else {
 			b.err = fmt.Errorf("partition %d of %s: %w", b.partition, b.topic.Name, kerr.LeaderNotAvailable)

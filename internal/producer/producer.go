@@ -48,7 +48,7 @@ func (s *Clients) New(ctx context.Context, transactionalID string, partition int
 	p := &Producer{client: c, clients: s, partition: partition, maxRequest: c.maxWrite() - len(transactionalID), sequences: make(map[place]int32), partitioners: make(map[string]kgo.TopicPartitioner)}
 	timeout := s.TransactionTimeout
 	if partition == NoPartition {
-		timeout, p.patience = min(timeout, s.SharedTimeout), s.LeaderPatience
+		timeout, p.patience = min(timeout, s.SharedTimeout), s.SlowLeaderTimeout
 	}
 	id, err := wire.InitProducerID(ctx, c, transactionalID, timeout)
 	if err != nil {
@@ -124,17 +124,17 @@ func (p *Producer) end(ctx context.Context, commit bool) error {
 	return err
 }
 
-// Late reports whether a record of the last Produce held up the others of a producer of many
+// IsSlow reports whether a record of the last Produce held up the others of a producer of many
 // partitions.
-func (p *Producer) Late(r *kgo.Record) bool { return p.late[place{r.Topic, r.Partition}] }
+func (p *Producer) IsSlow(r *kgo.Record) bool { return p.late[place{r.Topic, r.Partition}] }
 
 // Ordered reports whether a request that was given up can take no effect in a later transaction.
 func (p *Producer) Ordered() bool { return p.client.version >= 2 }
 
-// Doubtful reports, once, that a request got no answer at some try, and could still
+// HasUnansweredRequest reports, once, that a request got no answer at some try, and could still
 // arrive in a later transaction. It may have been one of another producer that shares
 // the client.
-func (p *Producer) Doubtful() bool {
+func (p *Producer) HasUnansweredRequest() bool {
 	lost := p.client.lost.Load()
 	more := lost != p.noticed
 	p.noticed = lost

@@ -29,14 +29,14 @@ const partitions = 5
 
 // bench is a cluster with a topic, and clients for producers.
 type bench struct {
-	*faketest.Bench
+	*faketest.Fixture
 	*Clients
 	version int16 // transaction.version
 }
 
 func newBench(t *testing.T, version int16, more ...kgo.Opt) *bench {
 	t.Helper()
-	b := &bench{Bench: faketest.New(t, kfake.NumBrokers(3), kfake.SeedTopics(partitions, "out")), version: version}
+	b := &bench{Fixture: faketest.New(t, kfake.NumBrokers(3), kfake.SeedTopics(partitions, "out")), version: version}
 	b.Clients = &Clients{Config: Config{
 		Options: func(version int16) []kgo.Opt {
 			return append([]kgo.Opt{kgo.SeedBrokers(b.ListenAddrs()...), kgo.DisableClientMetrics(), kgo.MetadataMinAge(10 * time.Millisecond),
@@ -482,7 +482,7 @@ func TestALeaderThatMovedIsFoundByTheNextProducer(t *testing.T) {
 // Many partitions do not wait for the leader of one, whose records are given up.
 func TestALeaderThatDoesNotAnswerIsGivenUp(t *testing.T) {
 	b := newBench(t, 2)
-	b.SharedTimeout, b.LeaderPatience = time.Minute, 50*time.Millisecond
+	b.SharedTimeout, b.SlowLeaderTimeout = time.Minute, 50*time.Millisecond
 	slow := b.LeaderFor("out", 0)
 	require.NoError(t, b.MoveTopicPartition("out", 1, (slow+1)%3))
 	p := b.producer(NoPartition)
@@ -499,8 +499,8 @@ func TestALeaderThatDoesNotAnswerIsGivenUp(t *testing.T) {
 	errs := p.Produce(b.Ctx, slices.Values(records), false)
 	require.Len(t, errs, 1)
 	require.ErrorIs(t, errs[0], errSlowLeader)
-	require.True(t, p.Late(records[0]))
-	require.False(t, p.Late(records[1]))
+	require.True(t, p.IsSlow(records[0]))
+	require.False(t, p.IsSlow(records[1]))
 }
 
 // With transaction.version 2, a broker has the first batch before the last record is
@@ -719,14 +719,14 @@ func TestALostAnswerIsNoticedByAllWhoShareTheClient(t *testing.T) {
 		b := newBench(t, version)
 		mine, other, far := b.producer(1), b.producer(1+Slots), b.producer(2)
 		require.Empty(t, mine.Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "1")}), false))
-		require.False(t, mine.Doubtful())
+		require.False(t, mine.HasUnansweredRequest())
 		b.ControlKey(kmsg.EndTxn.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) { return nil, errors.New("cut"), true })
 		require.NoError(t, mine.End(b.Ctx), "kgo tries again")
-		require.Equal(t, version < 2, mine.Doubtful())
-		require.Equal(t, version < 2, other.Doubtful())
-		require.False(t, mine.Doubtful())
-		require.False(t, far.Doubtful())
-		require.False(t, b.producer(1).Doubtful())
+		require.Equal(t, version < 2, mine.HasUnansweredRequest())
+		require.Equal(t, version < 2, other.HasUnansweredRequest())
+		require.False(t, mine.HasUnansweredRequest())
+		require.False(t, far.HasUnansweredRequest())
+		require.False(t, b.producer(1).HasUnansweredRequest())
 	}
 }
 

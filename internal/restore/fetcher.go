@@ -142,7 +142,7 @@ func (f *fetcher) run(ctx context.Context) {
 	start := position
 	replicas := make(map[int32]bool) // the brokers that were read from since start
 	for {
-		cur.AskFor(r.FetchBytes(r.Slots.running()))
+		cur.SetMaxBytes(r.FetchBytes(r.Slots.running()))
 		bounded, cancel := f.clock.bound(ctx)
 		b, err := cur.Fetch(bounded, position)
 		cancel()
@@ -174,7 +174,7 @@ func (f *fetcher) run(ctx context.Context) {
 				b.LogStart = now.Start
 				s = outOfRange(position, target, now)
 			}
-		case errdefs.IsImpossible(err) || errors.Is(err, cursor.ErrRecreated):
+		case errdefs.IsNonRetriable(err) || errors.Is(err, cursor.ErrRecreated):
 			f.send(ctx, delivery{err: r.impossible(err)})
 			return
 		default:

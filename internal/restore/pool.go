@@ -10,7 +10,7 @@ import (
 // the requests of a connection one after another, and kgo has one for all fetches from a
 // broker, so over a single client most recoveries would wait for the others' answers.
 type Pool struct {
-	More func() (*kgo.Client, error)
+	NewClient func() (*kgo.Client, error)
 
 	mu   sync.Mutex
 	all  []*kgo.Client // the module's own is the first
@@ -18,7 +18,7 @@ type Pool struct {
 }
 
 func NewPool(own *kgo.Client, more func() (*kgo.Client, error)) *Pool {
-	return &Pool{More: more, all: []*kgo.Client{own}, free: []*kgo.Client{own}}
+	return &Pool{NewClient: more, all: []*kgo.Client{own}, free: []*kgo.Client{own}}
 }
 
 // take returns a client that no other recovery reads with, until it is given back.
@@ -30,7 +30,7 @@ func (r *Pool) take() (*kgo.Client, error) {
 		r.free = r.free[:last]
 		return cl, nil
 	}
-	cl, err := r.More()
+	cl, err := r.NewClient()
 	if err == nil {
 		r.all = append(r.all, cl)
 	}

@@ -64,16 +64,16 @@ type Config struct {
 	List         wire.Lister
 	Topic        wire.Topic
 	Partition    int32
-	SeenEnd      int64 // of the log, before: it cannot end lower; -1: not known
-	Newest       int64 // so many offsets before the target are read; 0: all
+	KnownEnd     int64 // of the log, before: it cannot end lower; -1: not known
+	TailOffsets  int64 // so many offsets before the target are read; 0: all
 	StallTimeout time.Duration
 	FetchBytes   func(running int) int32
 	Keep         keeping
 	Slots        *Slots // nil: no other recoveries to mind
-	Readers      *Pool  // likewise
+	Pool         *Pool  // likewise
 	Log          *slog.Logger
 	Hooks        Hooks
-	Show         func(*Progress) // is told the state, often
+	OnUpdate     func(*Progress) // is told the state, often
 }
 
 // Reader is one run through a snapshot partition.
@@ -109,7 +109,7 @@ func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, each 
 			return err
 		}
 		recount := &Reader{Config: r.Config}
-		recount.Keep, recount.Log, recount.Show = keepNothing, slog.New(slog.DiscardHandler), func(*Progress) {}
+		recount.Keep, recount.Log, recount.OnUpdate = keepNothing, slog.New(slog.DiscardHandler), func(*Progress) {}
 		recount.Hooks = Hooks{Blocked: r.Hooks.Blocked, Stalled: r.Hooks.Stalled}
 		if _, err := recount.Scan(ctx, r.Info.Target); err != nil || recount.Info.Records == r.Info.Records {
 			return err
@@ -148,10 +148,10 @@ func (r *Reader) run(ctx context.Context, target int64, each func(*kgo.Record) e
 			return context.Cause(ctx)
 		}
 		defer r.Slots.leave()
-		if r.Client, err = r.Readers.take(); err != nil {
+		if r.Client, err = r.Pool.take(); err != nil {
 			return err
 		}
-		defer r.Readers.give(r.Client)
+		defer r.Pool.give(r.Client)
 	}
 	r.began = time.Now()
 	report(r.Hooks.Started, r.Publish(nil))
@@ -215,7 +215,7 @@ func (r *Reader) logProgress(info *Progress, before int64) {
 func (r *Reader) Publish(err error) *Progress {
 	info := r.Info
 	info.Took, info.Err = time.Since(r.began), err
-	r.Show(&info)
+	r.OnUpdate(&info)
 	return &info
 }
 
@@ -248,7 +248,7 @@ func (r *Reader) deliver(ctx context.Context, d delivery, each func(*kgo.Record)
 // capture fixes the target. A broker that has not heard yet that it leads no more says that the log ends below what is
 // known of it, and is not believed; if that lasts, the log was truncated.
 func (r *Reader) capture(ctx context.Context, target int64) error {
-	known := max(target, r.SeenEnd)
+	known := max(target, r.KnownEnd)
 	clock := newStall(r.StallTimeout, time.Now())
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
 		bounded, cancel := clock.bound(ctx)
@@ -265,8 +265,8 @@ func (r *Reader) capture(ctx context.Context, target int64) error {
 			if target == offsets.NoPosition {
 				target = b.End
 			}
-			if r.Newest > 0 {
-				b.Start = max(b.Start, target-r.Newest)
+			if r.TailOffsets > 0 {
+				b.Start = max(b.Start, target-r.TailOffsets)
 			}
 			r.Info.Target, r.Info.Position, r.Info.Start, r.epoch, r.stable = target, b.Start, b.Start, b.Epoch, b.Stable
 			return nil
@@ -274,7 +274,7 @@ func (r *Reader) capture(ctx context.Context, target int64) error {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		if errdefs.IsImpossible(err) || errors.Is(err, cursor.ErrRecreated) {
+		if errdefs.IsNonRetriable(err) || errors.Is(err, cursor.ErrRecreated) {
 			return r.impossible(err)
 		}
 		if clock.left(time.Now()) <= 0 {
@@ -286,7 +286,7 @@ func (r *Reader) capture(ctx context.Context, target int64) error {
 
 // whyShorter is the error of a log that is said to end below what is known of it.
 func (r *Reader) whyShorter(ctx context.Context, end int64) error {
-	if t, _, err := wire.Describe(ctx, r.Client, r.Topic.Name, 1); err == nil && format.OtherTopic(format.TopicID(t.TopicID), format.TopicID(r.Topic.ID)) {
+	if t, _, err := wire.Describe(ctx, r.Client, r.Topic.Name, 1); err == nil && format.TopicIDsDiffer(format.TopicID(t.TopicID), format.TopicID(r.Topic.ID)) {
 		return cursor.ErrRecreated
 	}
 	return fmt.Errorf("the log is said to end at %d", end)

@@ -13,17 +13,17 @@ import (
 
 // Summary is what the headers of all snapshots say that were read.
 type Summary struct {
-	Records     int64
-	Committable int64 // noPosition: none has the header
-	Source      int64 // noPosition: none has the header
-	InputID     string
-	Further     map[string]int64 // the highest committable offsets of further inputs, by topic
-	Newest      map[string]int64 // the same, of the newest transaction only
-	Rebuild     bool             // the last one was a tombstone of a rebuild
-	Partial     bool             // that rebuild needed more transactions
-	Foreign     int64            // snapshots of another program after the last one of this library, without tombstones
-	LastForeign int64            // the log offset of the newest of them
-	inputs      format.InputSummary
+	Records         int64
+	Committable     int64 // noPosition: none has the header
+	Source          int64 // noPosition: none has the header
+	InputID         string
+	Secondary       map[string]int64 // the highest committable offsets of further inputs, by topic
+	NewestSecondary map[string]int64 // the same, of the newest transaction only
+	Rebuild         bool             // the last one was a tombstone of a rebuild
+	Partial         bool             // that rebuild needed more transactions
+	Foreign         int64            // snapshots of another program after the last one of this library, without tombstones
+	LastForeign     int64            // the log offset of the newest of them
+	inputs          format.InputSummary
 }
 
 // storedInput holds the header values of one input. Unknown offsets are noPosition.
@@ -43,7 +43,7 @@ func (s *Summary) OfInput(index int, topic string) storedInput {
 		}
 		return offsets.NoPosition
 	}
-	return storedInput{offset(s.Further), offset(s.inputs.Sources), s.inputs.StreamTimes[topic], s.inputs.IDs[topic]}
+	return storedInput{offset(s.Secondary), offset(s.inputs.Sources), s.inputs.StreamTimes[topic], s.inputs.IDs[topic]}
 }
 
 var Unscanned = Summary{Committable: offsets.NoPosition, Source: offsets.NoPosition}
@@ -64,16 +64,16 @@ func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 	s.inputs.Add(rec.Headers)
 	id, further := format.InputsOf(rec.Headers)
 	if committable >= 0 {
-		s.Newest = further
+		s.NewestSecondary = further
 	}
 	if id != "" {
 		s.InputID = id
 	}
 	for topic, at := range further {
-		if s.Further == nil {
-			s.Further = make(map[string]int64)
+		if s.Secondary == nil {
+			s.Secondary = make(map[string]int64)
 		}
-		s.Further[topic] = max(s.Further[topic], at)
+		s.Secondary[topic] = max(s.Secondary[topic], at)
 	}
 	s.Records++
 	s.Committable, s.Source = max(s.Committable, committable), max(s.Source, source)

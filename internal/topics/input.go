@@ -42,30 +42,30 @@ func (in *InputTopic) MergeLog(partition int32) *interleave.Log {
 	}}
 }
 
-// Log looks up where a partition's log begins and ends.
-func (in *InputTopic) Log(ctx context.Context, partition int32) (wire.Span, error) {
+// Span looks up where a partition's log begins and ends.
+func (in *InputTopic) Span(ctx context.Context, partition int32) (wire.Span, error) {
 	return wire.ReadSpan(ctx, in.List, in.Name, partition)
 }
 
-// LogBelow is log for what a group has committed: see cutBelow.
-func (in *InputTopic) LogBelow(ctx context.Context, partition int32, committed wire.Commit) (wire.Span, error) {
-	log, err := in.Log(ctx, partition)
+// SpanForCommit is log for what a group has committed: see cutBelow.
+func (in *InputTopic) SpanForCommit(ctx context.Context, partition int32, committed wire.Commit) (wire.Span, error) {
+	log, err := in.Span(ctx, partition)
 	if err != nil {
 		return log, err
 	}
 	if leader, epoch, err := in.consumer.PartitionLeader(in.Name, partition); err == nil {
-		log = CutBelow(ctx, in.reader, kadm.PartitionDetail{Topic: in.Name, Partition: partition, Leader: leader, LeaderEpoch: epoch}, log, committed)
+		log = LimitToTruncation(ctx, in.reader, kadm.PartitionDetail{Topic: in.Name, Partition: partition, Leader: leader, LeaderEpoch: epoch}, log, committed)
 	}
 	return log, nil
 }
 
-// CutBelow has a log that was cut below a committed offset, and has grown again, end where it was cut: the events behind
+// LimitToTruncation has a log that was cut below a committed offset, and has grown again, end where it was cut: the events behind
 // that are others. Where the leader does not tell, kgo finds out when it begins to fetch.
-func CutBelow(ctx context.Context, cl *kgo.Client, of kadm.PartitionDetail, log wire.Span, committed wire.Commit) wire.Span {
+func LimitToTruncation(ctx context.Context, cl *kgo.Client, of kadm.PartitionDetail, log wire.Span, committed wire.Commit) wire.Span {
 	if committed.Epoch < 0 || of.LeaderEpoch <= committed.Epoch {
 		return log
 	}
-	ctx, cancel := context.WithTimeout(ctx, wire.LookTimeout)
+	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
 	end, err := wire.EpochEnd(ctx, cl, of.Leader, of.Topic, of.Partition, committed.Epoch)
 	if err == nil && end >= 0 && end < committed.Offset {
@@ -74,8 +74,8 @@ func CutBelow(ctx context.Context, cl *kgo.Client, of kadm.PartitionDetail, log 
 	return log
 }
 
-// At looks up the first event that is as late as a timestamp, or where the next one will be.
-func (in *InputTopic) At(ctx context.Context, partition int32, timestamp int64) (int64, error) {
+// OffsetAt looks up the first event that is as late as a timestamp, or where the next one will be.
+func (in *InputTopic) OffsetAt(ctx context.Context, partition int32, timestamp int64) (int64, error) {
 	at, _, err := in.List(ctx, in.Name, partition, timestamp, true)
 	if err == nil && at < 0 {
 		at, _, err = in.List(ctx, in.Name, partition, wire.LogEnd, true)

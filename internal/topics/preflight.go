@@ -72,7 +72,7 @@ func (p *preflight) run(ctx context.Context) error {
 	snapshots := len(snapshot.Partitions)
 	if inputs != snapshots {
 		return fmt.Errorf("persistence: input topic %s has %d partitions and snapshot topic %s has %d: %w; %s",
-			p.Input().Name, inputs, p.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, evenOut(inputs, snapshots))
+			p.Primary().Name, inputs, p.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, evenOut(inputs, snapshots))
 	}
 	p.Snapshot.ID = snapshot.ID
 	p.count(inputs, snapshots)
@@ -229,7 +229,7 @@ func (p *preflight) identifyInputs(ctx context.Context) (partitions int, err err
 			partitions = n
 		} else if n != partitions {
 			return 0, fmt.Errorf("persistence: input topics %s and %s have %d and %d partitions: %w; events meet whose partitions have the same number, so give all inputs the same count, and their producers the same partitioner",
-				p.Input().Name, in.Name, partitions, n, errdefs.ErrPartitionMismatch)
+				p.Primary().Name, in.Name, partitions, n, errdefs.ErrPartitionMismatch)
 		}
 		in.ID = found.ID
 		in.Committed = wire.NewCommittedOffsets(p.Reader, p.cfg.User.Group, in.Topic)

@@ -90,7 +90,7 @@ func (p *preflight) rideOut(ctx context.Context, try func(context.Context) error
 	defer cancel()
 	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
 		err := try(ctx)
-		if err == nil || errdefs.IsImpossible(err) || !wait.Sleep(ctx, pause) {
+		if err == nil || errdefs.IsNonRetriable(err) || !wait.Sleep(ctx, pause) {
 			return err
 		}
 	}
@@ -104,10 +104,10 @@ func firstInput(inputs []string, commits map[string][]string) (first string, cer
 		for _, text := range commits[topic] {
 			meta, _ := format.ParseMetadata(text)
 			switch {
-			case meta.First != "" && !slices.Contains(inputs, meta.First):
-				return "", false, notFirst(topic, meta.First)
-			case meta.First != "":
-				return meta.First, true, nil
+			case meta.Primary != "" && !slices.Contains(inputs, meta.Primary):
+				return "", false, notFirst(topic, meta.Primary)
+			case meta.Primary != "":
+				return meta.Primary, true, nil
 			case meta.Owner != "":
 				if candidates[topic] = true; meta.Since > latest {
 					first, latest = topic, meta.Since
@@ -188,7 +188,7 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 	candidates, needed := p.All(), false
 	for _, id := range written { // an idle one may name a topic that is gone, or none if its snapshots were moved here
 		r := p.cfg.NewReader(p.Reader, p.Snapshot, id, p.cfg.StallTimeout, slog.New(slog.DiscardHandler))
-		r.Newest = newestSnapshots
+		r.TailOffsets = newestSnapshots
 		seen, err := r.Scan(ctx, offsets.NoPosition)
 		if err != nil {
 			return "", err
@@ -206,10 +206,10 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 	return "", nil
 }
 
-// IsFirst refuses a partition whose states count their events by another input.
-func IsFirst(topic string, committed wire.Commit) error {
-	if meta, _ := format.ParseMetadata(committed.Metadata); meta.First != "" && meta.First != topic {
-		return notFirst(topic, meta.First)
+// CheckCommitIsPrimary refuses a partition whose states count their events by another input.
+func CheckCommitIsPrimary(topic string, committed wire.Commit) error {
+	if meta, _ := format.ParseMetadata(committed.Metadata); meta.Primary != "" && meta.Primary != topic {
+		return notFirst(topic, meta.Primary)
 	}
 	return nil
 }

@@ -68,8 +68,8 @@ func NewSet(cfg *Config, consumer, reader *kgo.Client) *Set {
 // Inputs are all of them, the first one first: see first.go.
 func (t *Set) Inputs() []*InputTopic { return *t.ordered.Load() }
 
-// Input is the first one.
-func (t *Set) Input() *InputTopic { return t.Inputs()[0] }
+// Primary is the first one.
+func (t *Set) Primary() *InputTopic { return t.Inputs()[0] }
 
 // Partitions says how many there are of each input topic, and of the snapshot topic if there is one; 0: that is
 // not known yet.
@@ -143,7 +143,7 @@ func (t *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, err
 		if unknown {
 			patience = min(patience, 500*time.Millisecond)
 		}
-		if d.Err == nil || errdefs.IsImpossible(d.Err) || errdefs.IsAny(d.Err, kerr.InvalidTopicException) || time.Since(began) >= patience || !wait.Sleep(ctx, pause) {
+		if d.Err == nil || errdefs.IsNonRetriable(d.Err) || errdefs.IsAny(d.Err, kerr.InvalidTopicException) || time.Since(began) >= patience || !wait.Sleep(ctx, pause) {
 			return d, nil
 		}
 		if !unknown {
@@ -158,7 +158,7 @@ func (t *Set) CheckPartition(ctx context.Context, id int32) error {
 	if _, known := t.Partitions(); int(id) < known {
 		return nil
 	}
-	input, err := t.lookUpInput(ctx, t.Input().Name)
+	input, err := t.lookUpInput(ctx, t.Primary().Name)
 	if err != nil {
 		return err
 	}
@@ -177,17 +177,17 @@ func (t *Set) CheckPartition(ctx context.Context, id int32) error {
 	if t.count(inputs, snapshots) {
 		if snapshots > 0 && inputs%snapshots != 0 {
 			t.cfg.Logger.Error("the input has grown to no multiple of its partitions, so that keys have moved between the old ones, too, and begin anew there: stop the service until fencectl repartition has moved the states",
-				"topic", t.Input().Name, "partitions", inputs, "snapshot_partitions", snapshots)
+				"topic", t.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
 		} else {
 			t.cfg.Logger.Warn("the input topic has grown: keys have moved to other partitions than their snapshots are in; the old partitions go on, and the new ones wait until fencectl repartition has moved the states: look with --dry-run first",
-				"topic", t.Input().Name, "partitions", inputs, "snapshot_partitions", snapshots)
+				"topic", t.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
 		}
 	}
 	if inputs == snapshots {
 		return nil
 	}
 	return fmt.Errorf("persistence: partition %d of %s is not taken over: the input has %d partitions and snapshot topic %s has %d: %w; %s",
-		id, t.Input().Name, inputs, t.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, evenOut(inputs, snapshots))
+		id, t.Primary().Name, inputs, t.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, evenOut(inputs, snapshots))
 }
 
 // evenOut says what to do about partition counts that differ.

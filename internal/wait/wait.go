@@ -72,8 +72,8 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Poke wakes who waits for a channel of capacity one.
-func Poke(wake chan<- struct{}) {
+// Notify wakes who waits for a channel of capacity one.
+func Notify(wake chan<- struct{}) {
 	select {
 	case wake <- struct{}{}:
 	default:

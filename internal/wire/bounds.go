@@ -63,7 +63,7 @@ func ReadBounds(ctx context.Context, list Lister, topic string, partition int32)
 	return b, nil
 }
 
-// LookTimeout bounds each look-up.
-const LookTimeout = 5 * time.Second
+// LookupTimeout bounds each look-up.
+const LookupTimeout = 5 * time.Second
 
 const NoEpoch int32 = -1

@@ -139,21 +139,21 @@ func (c CommittedOffsets) Stable(ctx context.Context, partition int32) (at Commi
 	return at, err
 }
 
-// Ender ends transactions of others, by an InitProducerID of their transactional id. Those who ask
+// Fencer ends transactions of others, by an InitProducerID of their transactional id. Those who ask
 // for the same id while a request is under way share the next.
-type Ender struct {
+type Fencer struct {
 	cl  *kgo.Client
 	mu  sync.Mutex
 	ids map[string]*merger[struct{}, struct{}]
 }
 
-// NewEnder asks over a client.
-func NewEnder(cl *kgo.Client) *Ender {
-	return &Ender{cl: cl, ids: make(map[string]*merger[struct{}, struct{}])}
+// NewFencer asks over a client.
+func NewFencer(cl *kgo.Client) *Fencer {
+	return &Fencer{cl: cl, ids: make(map[string]*merger[struct{}, struct{}])}
 }
 
 // of is the id's own: one whose transaction does not end holds up no other.
-func (e *Ender) of(id string) *merger[struct{}, struct{}] {
+func (e *Fencer) of(id string) *merger[struct{}, struct{}] {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.ids[id] == nil {
@@ -165,9 +165,9 @@ func (e *Ender) of(id string) *merger[struct{}, struct{}] {
 	return e.ids[id]
 }
 
-// End returns when nothing of the id is open any more, and nothing that its producer sends is
+// Fence returns when nothing of the id is open any more, and nothing that its producer sends is
 // accepted.
-func (e *Ender) End(ctx context.Context, transactionalID string) error {
+func (e *Fencer) Fence(ctx context.Context, transactionalID string) error {
 	_, err := e.of(transactionalID).get(ctx, struct{}{})
 	return err
 }

@@ -81,14 +81,14 @@ func TestNobodyWaitsLongForAnAnswerToOthers(t *testing.T) {
 // Others' transactions can be ended whatever timeouts brokers allow.
 func TestATransactionIsEndedWhereTheyMustBeShort(t *testing.T) {
 	b := newBench(t, kfake.BrokerConfigs(map[string]string{"transaction.max.timeout.ms": "1000"}))
-	require.NoError(t, NewEnder(b.cl).End(b.Ctx, "another's"))
+	require.NoError(t, NewFencer(b.cl).Fence(b.Ctx, "another's"))
 }
 
 // One that does not end holds up no other.
 func TestTransactionsAreEndedSideBySide(t *testing.T) {
 	b := newBench(t)
 	ctx, cancel := context.WithCancel(b.Ctx)
-	e := NewEnder(b.cl)
+	e := NewFencer(b.cl)
 	var ended sync.WaitGroup
 	defer ended.Wait()
 	defer cancel()
@@ -96,13 +96,13 @@ func TestTransactionsAreEndedSideBySide(t *testing.T) {
 	m.mu.Lock()
 	m.asking = true // the request before does not end
 	m.mu.Unlock()
-	ended.Go(func() { _ = e.End(ctx, "stuck") })
+	ended.Go(func() { _ = e.Fence(ctx, "stuck") })
 	require.Eventually(t, func() bool {
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		return len(m.waiting) > 0
 	}, 5*time.Second, time.Millisecond)
-	require.NoError(t, e.End(ctx, "fine"))
+	require.NoError(t, e.Fence(ctx, "fine"))
 }
 
 // Partitions of several brokers are asked about together, and one broker's failure is

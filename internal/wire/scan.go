@@ -22,7 +22,7 @@ func Scan(ctx context.Context, cl *kgo.Client, topic string, partition int32, fr
 		return err
 	}
 	leaders := newLeaders(topic, described, nil, "")
-	if int(partition) >= len(leaders.Of) || leaders.Of[partition] < 0 {
+	if int(partition) >= len(leaders.ByPartition) || leaders.ByPartition[partition] < 0 {
 		return kerr.LeaderNotAvailable
 	}
 	decompressor := kgo.DefaultDecompressor()
@@ -31,7 +31,7 @@ func Scan(ctx context.Context, cl *kgo.Client, topic string, partition int32, fr
 		p.Partition, p.FetchOffset, p.PartitionMaxBytes = partition, from, 4<<20
 		r := kmsg.NewPtrFetchRequest()
 		r.Topics = []kmsg.FetchRequestTopic{{Topic: topic, TopicID: leaders.ID, Partitions: []kmsg.FetchRequestTopicPartition{p}}}
-		resp, err := r.RequestWith(ctx, cl.Broker(int(leaders.Of[partition])))
+		resp, err := r.RequestWith(ctx, cl.Broker(int(leaders.ByPartition[partition])))
 		if err != nil {
 			return err
 		}

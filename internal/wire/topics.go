@@ -32,10 +32,10 @@ func Describe(ctx context.Context, cl *kgo.Client, topic string, maxAge time.Dur
 // Leaders is what a producer has to know about a topic. It is immutable.
 type Leaders struct {
 	Topic
-	Of        []int32 // by partition, -1: none at present
-	All       []int32 // partitions
-	Available []int32 // those that have a leader, and one in the rack if there are any
-	Brokers   map[int32]kgo.BrokerMetadata
+	ByPartition []int32 // by partition, -1: none at present
+	All         []int32 // partitions
+	Available   []int32 // those that have a leader, and one in the rack if there are any
+	Brokers     map[int32]kgo.BrokerMetadata
 }
 
 // Topics caches topics' leaders for all producers of a member. Of several that ask for the
@@ -138,20 +138,20 @@ func (t *Topics) ask(topic string, q *question) {
 }
 
 func newLeaders(topic string, d kmsg.MetadataResponseTopic, brokers []kmsg.MetadataResponseBroker, rack string) *Leaders {
-	l := &Leaders{Topic: Topic{Name: topic, ID: d.TopicID}, Of: make([]int32, len(d.Partitions)), Brokers: make(map[int32]kgo.BrokerMetadata, len(brokers))}
+	l := &Leaders{Topic: Topic{Name: topic, ID: d.TopicID}, ByPartition: make([]int32, len(d.Partitions)), Brokers: make(map[int32]kgo.BrokerMetadata, len(brokers))}
 	for _, b := range brokers {
 		l.Brokers[b.NodeID] = kgo.BrokerMetadata{NodeID: b.NodeID, Port: b.Port, Host: b.Host, Rack: b.Rack}
 	}
-	for i := range l.Of {
-		l.Of[i] = -1
+	for i := range l.ByPartition {
+		l.ByPartition[i] = -1
 	}
 	for _, p := range d.Partitions {
-		if int(p.Partition) < len(l.Of) {
-			l.Of[p.Partition] = p.Leader
+		if int(p.Partition) < len(l.ByPartition) {
+			l.ByPartition[p.Partition] = p.Leader
 		}
 	}
 	var near []int32
-	for i, leader := range l.Of {
+	for i, leader := range l.ByPartition {
 		l.All = append(l.All, int32(i))
 		if leader < 0 {
 			continue

@@ -165,7 +165,7 @@ func AddOffsetsToTxn(ctx context.Context, cl kmsg.Requestor, p Producer, group s
 // Offsets are those of a topic's partitions.
 type Offsets struct {
 	Topic
-	Of map[int32]Commit
+	Partitions map[int32]Commit
 }
 
 // TxnOffsetCommit puts the offsets of topics' partitions into the open transaction; from
@@ -181,7 +181,7 @@ func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Membe
 		for _, topic := range offsets {
 			t := kmsg.NewTxnOffsetCommitRequestTopic()
 			t.Topic, t.TopicID = topic.Name, topic.ID
-			for partition, pos := range topic.Of {
+			for partition, pos := range topic.Partitions {
 				tp := kmsg.NewTxnOffsetCommitRequestTopicPartition()
 				tp.Partition, tp.Offset, tp.LeaderEpoch, tp.Metadata = partition, pos.Offset, pos.Epoch, &pos.Metadata
 				t.Partitions = append(t.Partitions, tp)

@@ -23,14 +23,14 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // bench is a cluster with an input topic, a state topic and a group.
 type bench struct {
-	*faketest.Bench
+	*faketest.Fixture
 	input Topic
 	cl    *kgo.Client
 }
 
 func newBench(t *testing.T, opts ...kfake.Opt) *bench {
 	t.Helper()
-	b := &bench{Bench: faketest.New(t, append([]kfake.Opt{kfake.NumBrokers(2), kfake.SeedTopics(3, "in"), kfake.SeedTopics(1, "state")}, opts...)...)}
+	b := &bench{Fixture: faketest.New(t, append([]kfake.Opt{kfake.NumBrokers(2), kfake.SeedTopics(3, "in"), kfake.SeedTopics(1, "state")}, opts...)...)}
 	b.input = Topic{Name: "in", ID: b.TopicInfo("in").TopicID}
 	b.cl = b.Client()
 	return b
@@ -594,7 +594,7 @@ func TestTopicsAreAskedForOnce(t *testing.T) {
 	require.Equal(t, b.input, first.Topic)
 	require.Equal(t, []int32{0, 1, 2}, first.All)
 	require.Equal(t, first.All, first.Available)
-	for i, leader := range first.Of {
+	for i, leader := range first.ByPartition {
 		require.Equal(t, b.LeaderFor("in", int32(i)), leader)
 		require.Equal(t, leader, first.Brokers[leader].NodeID)
 	}
@@ -630,7 +630,7 @@ func TestAvailableArePartitionsWithALeaderAndInTheRackIfThereAreAny(t *testing.T
 	for rack, want := range map[string][]int32{"": {0, 1, 3}, "a": {0}, "b": {3}, "c": {0, 1, 3}} {
 		l := newLeaders("t", d, brokers, rack)
 		require.Equal(t, want, l.Available, rack)
-		require.Equal(t, []int32{1, 3, -1, 2}, l.Of)
+		require.Equal(t, []int32{1, 3, -1, 2}, l.ByPartition)
 		require.Equal(t, []int32{0, 1, 2, 3}, l.All)
 	}
 }
@@ -638,7 +638,7 @@ func TestAvailableArePartitionsWithALeaderAndInTheRackIfThereAreAny(t *testing.T
 // A broker that is behind may know a topic before its partitions, or some before others.
 func TestWhatABrokerDoesNotKnowYetHasNoLeader(t *testing.T) {
 	l := newLeaders("t", kmsg.MetadataResponseTopic{Partitions: []kmsg.MetadataResponseTopicPartition{{Partition: 1, Leader: 3}, {Partition: 2, Leader: 3}}}, nil, "")
-	require.Equal(t, []int32{-1, 3}, l.Of)
+	require.Equal(t, []int32{-1, 3}, l.ByPartition)
 
 	b := newBench(t)
 	b.ControlKey(kmsg.Metadata.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {

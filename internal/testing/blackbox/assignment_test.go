@@ -24,7 +24,7 @@ func partitionsServedBy(members ...*kit.Member) (served []int32) {
 
 func TestModulesWithDisjointInputsShareAGroup(t *testing.T) {
 	withJoin(t, 3, func(t *testing.T, e joinEnv) {
-		other := kit.NewWorld(t, e.Backend, 5)
+		other := kit.NewEnv(t, e.Backend, 5)
 		other.Group = e.Group
 		a, b := e.start(), other.Start(false)
 		time.Sleep(20 * time.Second)
@@ -36,8 +36,8 @@ func TestModulesWithDisjointInputsShareAGroup(t *testing.T) {
 // startMixed starts one member with the primary input and two members with both inputs.
 func (e joinEnv) startMixed(balancer kgo.Opt) (members []*kit.Member) {
 	old := e.Copy()
-	old.Further = nil
-	for i, w := range []*kit.World{old, e.World, e.World} {
+	old.Secondary = nil
+	for i, w := range []*kit.Env{old, e.Env, e.Env} {
 		members = append(members, w.StartKafka(false, []kgo.Opt{balancer, kgo.InstanceID(string(rune('a' + i)))}))
 		time.Sleep(20 * time.Second)
 	}

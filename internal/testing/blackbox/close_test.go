@@ -21,7 +21,7 @@ import (
 // A member that is stopped while the coordinator keeps it waiting for others does
 // not wait for them.
 func TestCloseDoesNotWaitForAJoinThatIsNotAnswered(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		n := w.NewNetwork()
 		join := n.All(kmsg.JoinGroup, kit.Hold)
 		m := w.StartKafka(false, []kgo.Opt{n.Opt()})
@@ -36,7 +36,7 @@ func TestCloseDoesNotWaitForAJoinThatIsNotAnswered(t *testing.T) {
 // While the group waits for a member that died, another one that is stopped leaves at once, and what it
 // had is served elsewhere as soon as the group lets anybody have it.
 func TestAMemberLeavesWhileTheGroupWaitsForADeadOne(t *testing.T) {
-	inVirtualTime(t, 3, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 3, func(w *kit.Env, _ *kfake.Cluster) {
 		session := kgo.SessionTimeout(30 * time.Second)
 		leaving, dead := w.NewNetwork(), w.NewNetwork()
 		a := w.StartKafka(false, []kgo.Opt{session, leaving.Opt()})
@@ -58,7 +58,7 @@ func TestAMemberLeavesWhileTheGroupWaitsForADeadOne(t *testing.T) {
 
 // What a service does itself when its partitions go is waited for.
 func TestAMemberThatLeavesWaitsForTheUsersOwnCallback(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		flushed := make(chan error, 1)
 		m := w.StartKafka(false, []kgo.Opt{kgo.OnPartitionsRevoked(func(ctx context.Context, cl *kgo.Client, _ map[string][]int32) {
 			time.Sleep(5 * time.Second)
@@ -73,7 +73,7 @@ func TestAMemberThatLeavesWaitsForTheUsersOwnCallback(t *testing.T) {
 // Where many partitions can be expected, what takes them over is connected before the group has assigned any.
 func TestAMemberConnectsBeforeItIsAssignedManyPartitions(t *testing.T) {
 	const many = 20
-	inVirtualTime(t, many, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, many, func(w *kit.Env, c *kfake.Cluster) {
 		connected, asked := make(chan struct{}), 0
 		c.ControlKey(kmsg.DescribeTransactions.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 			c.KeepControl()
@@ -95,7 +95,7 @@ func TestAMemberConnectsBeforeItIsAssignedManyPartitions(t *testing.T) {
 // A static member of KIP-848 leaves its place to its next process at once. The broker
 // takes that only from one that names its instance, as here.
 func TestAStaticMemberLeavesItsPlaceToItsNextProcess(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		c.ControlKey(kmsg.ConsumerGroupHeartbeat.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 			c.KeepControl()
 			beat := r.(*kmsg.ConsumerGroupHeartbeatRequest)
@@ -118,7 +118,7 @@ func TestAStaticMemberLeavesItsPlaceToItsNextProcess(t *testing.T) {
 // After a crash the group keeps the place of a static member of KIP-848 until its session is over, also for a process
 // whose own first answer was lost. A twin that lives keeps it for good.
 func TestAStaticMemberWaitsForItsPlace(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		static := []kgo.Opt{kgo.InstanceID("one"), kgo.ServerSideBalancer(), kgo.Balancers(kgo.StickyBalancer())}
 		net := w.NewNetwork()
 		crashed := w.StartKafka(false, append(static, net.Opt()))
@@ -140,8 +140,8 @@ func TestAStaticMemberWaitsForItsPlace(t *testing.T) {
 
 // What goes wrong when the member is told to end is in its log.
 func TestAFailureOfTheLastFlushIsTold(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
-		book, begun := w.Book(), make(chan struct{})
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
+		book, begun := w.LogRecorder(), make(chan struct{})
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
 			close(begun)
 			_, _ = p.Poll(ctx)
@@ -154,7 +154,7 @@ func TestAFailureOfTheLastFlushIsTold(t *testing.T) {
 }
 
 func TestAHandlerThatEndsItsGoroutineEndsRun(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		m := w.Handle(func(context.Context, *persistence.Partition) error {
 			runtime.Goexit()
 			return nil
@@ -165,7 +165,7 @@ func TestAHandlerThatEndsItsGoroutineEndsRun(t *testing.T) {
 
 // The group goes on without a handler that does not return. When the member ends, it is named, and not those that have returned.
 func TestAHandlerThatIgnoredARevokeIsNamedInTheEnd(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
 		goOn := make(chan struct{})
 		defer close(goOn)
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
@@ -184,7 +184,7 @@ func TestAHandlerThatIgnoredARevokeIsNamedInTheEnd(t *testing.T) {
 
 // A refused partition is looked at again and again, which takes as long as the brokers do.
 func TestAMemberEndsAtOnceWhileItLooksAtARefusedPartition(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Put("a", "1")
 		n := w.NewNetwork()
 		m := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.OnMismatch(persistence.OffsetMissing, persistence.Refuse))

@@ -48,7 +48,7 @@ func forgetTransactions(c *kfake.Cluster) {
 }
 
 // leaderless has the cluster say that a snapshot partition has no leader.
-func leaderless(w *kit.World, c *kfake.Cluster) {
+func leaderless(w *kit.Env, c *kfake.Cluster) {
 	id := c.TopicInfo(w.State).TopicID
 	answer(c, func(r *kmsg.MetadataRequest) (kmsg.Response, bool) {
 		if len(r.Topics) != 1 || r.Topics[0].Topic == nil || *r.Topics[0].Topic != w.State {
@@ -79,23 +79,23 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 	everyKey := []kmsg.Key{kmsg.ApiVersions, kmsg.Metadata, kmsg.ListOffsets, kmsg.DescribeProducers, kmsg.ListTransactions, kmsg.DescribeTransactions, kmsg.FindCoordinator}
 	for name, c := range map[string]struct {
 		open   bool // a transaction, from offset 1 on
-		broken func(w *kit.World, c *kfake.Cluster)
+		broken func(w *kit.Env, c *kfake.Cluster)
 		want   persistence.Condition
 		says   string // in the finding
 		notes  []string
-		then   func(w *kit.World, d persistence.Diagnosis)
+		then   func(w *kit.Env, d persistence.Diagnosis)
 	}{
 		"nothing is wrong": {
 			want: persistence.Readable,
 			says: "the log can be read up to 1",
 		},
 		"the leader answers nothing": {
-			broken: func(w *kit.World, c *kfake.Cluster) { silence(c, c.LeaderFor(w.State, 0), everyKey...) },
+			broken: func(w *kit.Env, c *kfake.Cluster) { silence(c, c.LeaderFor(w.State, 0), everyKey...) },
 			want:   persistence.LeaderUnreachable,
 			says:   "does not answer: ",
 		},
 		"the leader does not tell the log's bounds in time": {
-			broken: func(w *kit.World, c *kfake.Cluster) { silence(c, c.LeaderFor(w.State, 0), kmsg.ListOffsets) },
+			broken: func(w *kit.Env, c *kfake.Cluster) { silence(c, c.LeaderFor(w.State, 0), kmsg.ListOffsets) },
 			want:   persistence.LeaderUnreachable,
 			says:   "does not answer: ",
 		},
@@ -103,14 +103,14 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 			broken: leaderless,
 			want:   persistence.LeaderUnreachable,
 			says:   "the partition has no leader; its replicas are on brokers [0 2]",
-			then: func(w *kit.World, d persistence.Diagnosis) {
+			then: func(w *kit.Env, d persistence.Diagnosis) {
 				require.EqualValues(w, -1, d.Leader)
 				require.EqualValues(w, 7, d.LeaderEpoch)
 				require.Contains(w, d.Commands[0], "--describe --topic "+w.State)
 			},
 		},
 		"the client may not read the log's bounds": {
-			broken: func(_ *kit.World, c *kfake.Cluster) {
+			broken: func(_ *kit.Env, c *kfake.Cluster) {
 				c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.ListOffsets}, Err: kerr.TopicAuthorizationFailed, Count: -1})
 			},
 			want:  persistence.ConditionUnknown,
@@ -119,26 +119,26 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 		},
 		"the client may not see the producers": {
 			open: true,
-			broken: func(_ *kit.World, c *kfake.Cluster) {
+			broken: func(_ *kit.Env, c *kfake.Cluster) {
 				c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.DescribeProducers}, Err: kerr.TopicAuthorizationFailed, Count: -1})
 			},
 			want:  persistence.TransactionOpen,
 			says:  "a transaction is open and holds the last stable offset at 1",
 			notes: []string{"the transactions open on the partition: TOPIC_AUTHORIZATION_FAILED"},
-			then: func(w *kit.World, d persistence.Diagnosis) {
+			then: func(w *kit.Env, d persistence.Diagnosis) {
 				require.Empty(w, d.Transactions)
 				require.Contains(w, d.Commands[0], "describe-producers --topic "+w.State+" --partition 0")
 			},
 		},
 		"the coordinators do not list their transactions": {
 			open: true,
-			broken: func(_ *kit.World, c *kfake.Cluster) {
+			broken: func(_ *kit.Env, c *kfake.Cluster) {
 				c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.ListTransactions}, Err: kerr.CoordinatorLoadInProgress, TopLevel: true, Count: -1})
 			},
 			want:  persistence.TransactionOpen,
 			says:  "open since offset 1",
 			notes: []string{"the transactional ids of the open transactions: "},
-			then: func(w *kit.World, d persistence.Diagnosis) {
+			then: func(w *kit.Env, d persistence.Diagnosis) {
 				require.False(w, d.Transactions[0].Hanging, "nobody has said that it does")
 				require.Empty(w, d.Transactions[0].TransactionalID)
 				require.EqualValues(w, -1, d.Transactions[0].Coordinator)
@@ -146,7 +146,7 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 		},
 		"the client may not see the transaction": {
 			open: true,
-			broken: func(_ *kit.World, c *kfake.Cluster) {
+			broken: func(_ *kit.Env, c *kfake.Cluster) {
 				c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.DescribeTransactions}, Err: kerr.TransactionalIDAuthorizationFailed, Count: -1})
 			},
 			want:  persistence.TransactionOpen,
@@ -156,7 +156,7 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 		},
 		"the coordinator cannot describe the transaction": {
 			open: true,
-			broken: func(_ *kit.World, c *kfake.Cluster) {
+			broken: func(_ *kit.Env, c *kfake.Cluster) {
 				c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.DescribeTransactions}, Err: kerr.UnknownServerError, Count: -1})
 			},
 			want:  persistence.TransactionOpen,
@@ -166,16 +166,16 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 		},
 		"no coordinator knows the transaction": {
 			open:   true,
-			broken: func(_ *kit.World, c *kfake.Cluster) { forgetTransactions(c) },
+			broken: func(_ *kit.Env, c *kfake.Cluster) { forgetTransactions(c) },
 			want:   persistence.TransactionHanging,
 			says:   "No coordinator has it under way",
-			then: func(w *kit.World, d persistence.Diagnosis) {
+			then: func(w *kit.Env, d persistence.Diagnosis) {
 				require.Contains(w, d.Commands[0], "abort --topic "+w.State+" --partition 0 --start-offset 1")
 			},
 		},
 		"the coordinator has the producer in a transaction without this partition": {
 			open: true,
-			broken: func(_ *kit.World, c *kfake.Cluster) {
+			broken: func(_ *kit.Env, c *kfake.Cluster) {
 				answer(c, func(r *kmsg.DescribeTransactionsRequest) (kmsg.Response, bool) {
 					resp := r.ResponseKind().(*kmsg.DescribeTransactionsResponse)
 					s := kmsg.NewDescribeTransactionsResponseTransactionState()
@@ -189,7 +189,7 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 		},
 		"the transaction ends between what the coordinators say and what the leader says": {
 			open: true,
-			broken: func(w *kit.World, c *kfake.Cluster) {
+			broken: func(w *kit.Env, c *kfake.Cluster) {
 				c.ControlKey(kmsg.ListTransactions.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 					c.SleepControl(func() { abortAll(w) })
 					return r.ResponseKind(), nil, true
@@ -200,7 +200,7 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, cluster *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, cluster *kfake.Cluster) {
 				w.Put("a", "1")
 				if c.open {
 					w.Foreign("holds").Begin("open", "1")
@@ -232,14 +232,14 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 
 // notDescribed: a transaction that is listed is not taken to hang because more is
 // not known.
-func notDescribed(w *kit.World, d persistence.Diagnosis) {
+func notDescribed(w *kit.Env, d persistence.Diagnosis) {
 	require.False(w, d.Transactions[0].Hanging)
 	require.Equal(w, "Ongoing", d.Transactions[0].State)
 	require.Zero(w, d.Transactions[0].Expires())
 }
 
 // abortAll writes the markers of all transactions on snapshot partition 0.
-func abortAll(w *kit.World) {
+func abortAll(w *kit.Env) {
 	adm := kadm.NewClient(w.Admin)
 	at := make(kadm.TopicsSet)
 	at.Add(w.State, 0)
@@ -252,7 +252,7 @@ func abortAll(w *kit.World) {
 }
 
 func TestDiagnoseFailsForATopicThatCannotBeLookedUp(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Metadata}, Topic: w.State, Err: kerr.TopicAuthorizationFailed, Count: -1})
 		_, err := persistence.Diagnose(w.Ctx, w.Client(), w.State)
 		require.ErrorIs(w, err, kerr.TopicAuthorizationFailed)
@@ -261,7 +261,7 @@ func TestDiagnoseFailsForATopicThatCannotBeLookedUp(t *testing.T) {
 }
 
 func TestDiagnoseFailsWhereNoBrokerAnswers(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		for node := range int32(3) {
 			silence(c, node, kmsg.Metadata)
 		}
@@ -274,7 +274,7 @@ func TestDiagnoseFailsWhereNoBrokerAnswers(t *testing.T) {
 
 // A broker that does not answer holds up the diagnosis of all that it leads once.
 func TestDiagnoseLooksAtPartitionsSideBySide(t *testing.T) {
-	inVirtualTime(t, 30, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 30, func(w *kit.Env, c *kfake.Cluster) {
 		silence(c, 0, kmsg.ListOffsets)
 		began := time.Now()
 		all, err := persistence.Diagnose(w.Ctx, w.Client(), w.State)
@@ -293,7 +293,7 @@ func TestDiagnoseLooksAtPartitionsSideBySide(t *testing.T) {
 
 // A diagnosis ends with its context.
 func TestDiagnoseEndsWithItsContext(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, c *kfake.Cluster) {
 		for node := range int32(3) {
 			silence(c, node, kmsg.ListOffsets)
 		}
@@ -308,7 +308,7 @@ func TestDiagnoseEndsWithItsContext(t *testing.T) {
 
 // Who looks from outside may be in more of a hurry than a service.
 func TestAnInspectionEndsAfterItsTime(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		w.Foreign("open").Begin("k", "1")
 		began := time.Now()

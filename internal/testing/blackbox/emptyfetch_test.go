@@ -22,7 +22,7 @@ import (
 func recoverWithEmptyFetches(t *testing.T, empty func(offset int64) bool) (keys int, err error) {
 	synctest.Test(t, func(t *testing.T) {
 		backend, c := kit.Virtual(t)
-		w := kit.NewWorld(t, backend, 1)
+		w := kit.NewEnv(t, backend, 1)
 		w.Seed()
 		value := make([]byte, 60<<10)
 		rand.NewChaCha8([32]byte{}).Read(value)

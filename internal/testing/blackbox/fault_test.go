@@ -32,7 +32,7 @@ func value(v string) persistence.Snapshot {
 }
 
 // values reads what a read_committed reader sees of a partition.
-func values(w *kit.World, topic string, partition int32) []string {
+func values(w *kit.Env, topic string, partition int32) []string {
 	all := []string{}
 	for _, r := range w.Read(topic, partition) {
 		all = append(all, string(r.Value))
@@ -40,17 +40,17 @@ func values(w *kit.World, topic string, partition int32) []string {
 	return all
 }
 
-func forEachError(t *testing.T, errs []*kerr.Error, test func(t *testing.T, c *kfake.Cluster, w *kit.World, err *kerr.Error)) {
+func forEachError(t *testing.T, errs []*kerr.Error, test func(t *testing.T, c *kfake.Cluster, w *kit.Env, err *kerr.Error)) {
 	for _, err := range errs {
 		t.Run(err.Message, func(t *testing.T) {
 			t.Parallel()
-			onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) { test(t, c, w, err) })
+			onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.Env) { test(t, c, w, err) })
 		})
 	}
 }
 
 func TestAWriteRefusedUnderOneGenerationCommitsUnderTheNext(t *testing.T) {
-	forEachError(t, ownershipErrors, func(t *testing.T, c *kfake.Cluster, w *kit.World, err *kerr.Error) {
+	forEachError(t, ownershipErrors, func(t *testing.T, c *kfake.Cluster, w *kit.Env, err *kerr.Error) {
 		var survived atomic.Int64
 		slow := []kgo.Opt{kgo.HeartbeatInterval(time.Second)} // and so is the patience with a refusal
 		m := w.StartKafka(false, slow, persistence.WithTrace(persistence.Trace{
@@ -66,7 +66,7 @@ func TestAWriteRefusedUnderOneGenerationCommitsUnderTheNext(t *testing.T) {
 			When: func(r kmsg.Request) bool { return r.(*kmsg.TxnOffsetCommitRequest).Generation == generation }})
 		result := make(chan error, 1)
 		go func() { result <- o.Write(w.Ctx, value("1")) }()
-		patient, cancel := context.WithTimeout(w.Ctx, kit.Patience)
+		patient, cancel := context.WithTimeout(w.Ctx, kit.Timeout)
 		defer cancel()
 		require.NoError(t, fault.Wait(patient, 1))
 		w.StartKafka(false, slow) // moves the generation, and gets nothing
@@ -78,7 +78,7 @@ func TestAWriteRefusedUnderOneGenerationCommitsUnderTheNext(t *testing.T) {
 }
 
 func TestAWriteThatStaysRefusedEndsTheOwnershipAndThePartitionIsTakenOverAnew(t *testing.T) {
-	forEachError(t, ownershipErrors, func(t *testing.T, c *kfake.Cluster, w *kit.World, err *kerr.Error) {
+	forEachError(t, ownershipErrors, func(t *testing.T, c *kfake.Cluster, w *kit.Env, err *kerr.Error) {
 		var fenced atomic.Int64
 		m := w.StartKafka(false, []kgo.Opt{kgo.HeartbeatInterval(100 * time.Millisecond)}, persistence.WithTrace(persistence.Trace{
 			Fenced: func(persistence.FenceInfo) { fenced.Add(1) },
@@ -107,7 +107,7 @@ func TestAWriteThatStaysRefusedEndsTheOwnershipAndThePartitionIsTakenOverAnew(t 
 }
 
 func TestRunEndsWhenAPartitionIsFencedAgainAndAgainUnderOneGeneration(t *testing.T) {
-	forEachError(t, ownershipErrors, func(t *testing.T, c *kfake.Cluster, w *kit.World, err *kerr.Error) {
+	forEachError(t, ownershipErrors, func(t *testing.T, c *kfake.Cluster, w *kit.Env, err *kerr.Error) {
 		m := w.StartKafka(false, []kgo.Opt{kgo.HeartbeatInterval(100 * time.Millisecond)})
 		for range 3 {
 			o := m.Own()
@@ -124,7 +124,7 @@ func TestRunEndsWhenAPartitionIsFencedAgainAndAgainUnderOneGeneration(t *testing
 }
 
 func TestRunEndsWhenTheCoordinatorGoesOnRefusing(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.TxnOffsetCommit}, Group: w.Group, Err: kerr.IllegalGeneration, Count: -1})
 		began := time.Now()
 		ended := w.Start(false).Wait()
@@ -162,7 +162,7 @@ func TestABatchIsWholeWhateverAProduceIsAnswered(t *testing.T) {
 	for _, tc := range cases {
 		t.Run(tc.err.Message, func(t *testing.T) {
 			t.Parallel()
-			onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+			onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.Env) {
 				out := w.Input + "-out"
 				w.CreateTopic(out, 4, nil)
 				w.Produce(0, "a", "b", "c", "d")
@@ -211,7 +211,7 @@ func TestAWriteRidesOutABusyCoordinator(t *testing.T) {
 			for _, err := range []*kerr.Error{kerr.ConcurrentTransactions, kerr.CoordinatorLoadInProgress, kerr.NotCoordinator, kerr.CoordinatorNotAvailable} {
 				t.Run(fmt.Sprintf("%d/%s/%s", version, key.Name(), err.Message), func(t *testing.T) {
 					t.Parallel()
-					onCluster(t, version, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+					onCluster(t, version, 1, func(t *testing.T, c *kfake.Cluster, w *kit.Env) {
 						n := w.NewNetwork()
 						o := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.TransactionTimeout(10*time.Second)).Own()
 						require.NoError(t, o.Write(w.Ctx, value("1")))
@@ -234,7 +234,7 @@ func TestAWriteRidesOutABusyCoordinator(t *testing.T) {
 func TestAWriteRidesOutACoordinatorThatIsBusyWithAnotherBroker(t *testing.T) {
 	for _, times := range []int{1, 7} {
 		t.Run(fmt.Sprint(times), func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 				out := w.Input + "-out"
 				w.CreateTopic(out, 1, nil)
 				require.NoError(t, c.MoveTopicPartition(out, 0, (c.LeaderFor(w.State, 0)+1)%3))
@@ -267,7 +267,7 @@ func TestAWriteFailsByNameWhenTheCoordinatorStaysBusy(t *testing.T) {
 		for _, err := range []*kerr.Error{kerr.ConcurrentTransactions, kerr.CoordinatorLoadInProgress, kerr.NotCoordinator} {
 			t.Run(key.Name()+"/"+err.Message, func(t *testing.T) {
 				t.Parallel()
-				onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+				onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.Env) {
 					o := w.Start(false, persistence.TransactionTimeout(time.Second)).Own()
 					fault := c.Fault(kfake.Fault{Keys: []kmsg.Key{key}, TxnID: w.Prefix + "-snapshot-0", Err: err, Count: -1})
 					failed := o.Write(w.Ctx, value("busy"))
@@ -287,7 +287,7 @@ func TestAWriteFailsByNameWhenTheCoordinatorStaysBusy(t *testing.T) {
 // InitProducerID is what a takeover begins with.
 func TestATakeoverRidesOutABusyCoordinator(t *testing.T) {
 	forEachError(t, []*kerr.Error{kerr.ConcurrentTransactions, kerr.CoordinatorLoadInProgress, kerr.NotCoordinator, kerr.CoordinatorNotAvailable},
-		func(t *testing.T, c *kfake.Cluster, w *kit.World, err *kerr.Error) {
+		func(t *testing.T, c *kfake.Cluster, w *kit.Env, err *kerr.Error) {
 			fault := c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.InitProducerID}, TxnID: w.Prefix + "-snapshot-0", Err: err, Count: 3})
 			require.NoError(t, w.Start(false).Own().Write(w.Ctx, value("1")))
 			require.Equal(t, 3, fault.Hits())
@@ -298,7 +298,7 @@ func TestATakeoverRidesOutABusyCoordinator(t *testing.T) {
 // context that ends with it: what is lost before its transaction ends was
 // certainly not written.
 func TestAWriteUnderTheHandlersContextHearsThatThePartitionIsLost(t *testing.T) {
-	onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+	onCluster(t, 2, 1, func(t *testing.T, c *kfake.Cluster, w *kit.Env) {
 		n := w.NewNetwork()
 		m := w.StartKafka(false, []kgo.Opt{n.Opt(), kgo.HeartbeatInterval(100 * time.Millisecond)})
 		for range 3 {
@@ -349,7 +349,7 @@ func TestPartitionsAreLostWhenAHeartbeatSaysSo(t *testing.T) {
 	for _, tc := range cases {
 		t.Run(tc.name+"/"+tc.err.Message, func(t *testing.T) {
 			t.Parallel()
-			onCluster(t, 2, 3, func(t *testing.T, c *kfake.Cluster, w *kit.World) {
+			onCluster(t, 2, 3, func(t *testing.T, c *kfake.Cluster, w *kit.Env) {
 				m := w.StartKafka(true, tc.kafka, persistence.CommitInterval(time.Hour))
 				owners := m.OwnAll(3)
 				for id, o := range owners {
@@ -377,7 +377,7 @@ func TestPartitionsAreLostWhenAHeartbeatSaysSo(t *testing.T) {
 func TestAFencedPartitionIsNotTakenOverAnewInARevoke(t *testing.T) {
 	for name, kafka := range scenario.Protocols() {
 		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, 8, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 8, func(w *kit.Env, c *kfake.Cluster) {
 				scenario.FencedInARevoke(scenario.On(w), kafka, func() (accept func()) {
 					return c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.TxnOffsetCommit, kmsg.OffsetCommit}, Group: w.Group, Err: kerr.IllegalGeneration, Count: -1}).Remove
 				})
@@ -389,14 +389,14 @@ func TestAFencedPartitionIsNotTakenOverAnewInARevoke(t *testing.T) {
 // A member whose group does not tell it for minutes what it has is not ended for a partition
 // that was fenced before.
 func TestAFencedOwnerWaitsForItsAssignment(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
 		scenario.BecameEager.AsksWhile(scenario.On(w), func(*kit.Owner) { time.Sleep(3 * time.Minute) })
 	})
 }
 
 // Nor is one that is held up in joining again, which it may be for longer than a session.
 func TestAFencedOwnerThatIsHeldUpInJoiningIsNotEnded(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		n := w.NewNetwork()
 		a := w.StartKafka(false, []kgo.Opt{n.Opt()})
 		stale := a.Own()
@@ -418,7 +418,7 @@ func TestAFencedOwnerThatIsHeldUpInJoiningIsNotEnded(t *testing.T) {
 // The same, where nobody has committed yet since the group went on without the member: it does
 // not take partitions over again and again under a generation that is refused.
 func TestAMemberThatIsHeldUpLeavesWhatItHadAlone(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		n := w.NewNetwork()
 		a := w.StartKafka(false, []kgo.Opt{n.Opt()})
 		stale := a.Own()
@@ -441,7 +441,7 @@ func TestAMemberThatIsHeldUpLeavesWhatItHadAlone(t *testing.T) {
 
 // kgo fetches offsets before its partitions can be read, and where one is pending it tries again only after a second.
 func TestTheClientDoesNotWaitForAnEarlierOwnersSharedTransaction(t *testing.T) {
-	inVirtualTime(t, 4, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 4, func(w *kit.Env, _ *kfake.Cluster) {
 		na, nb := w.NewNetwork(), w.NewNetwork()
 		always := persistence.SharedTransactions(persistence.ShareAlways)
 		a := w.StartKafka(false, []kgo.Opt{na.Opt()}, always)

@@ -27,12 +27,12 @@ type copied struct {
 	rows  map[int32]map[string]string
 	ready chan struct{}
 	ended chan error
-	log   *kit.Book
+	log   *kit.LogRecorder
 }
 
 // follow follows the world's snapshots until the test ends.
-func follow(w *kit.World, opts ...kgo.Opt) *copied {
-	c := &copied{rows: make(map[int32]map[string]string), ready: make(chan struct{}), ended: make(chan error, 1), log: w.Book()}
+func follow(w *kit.Env, opts ...kgo.Opt) *copied {
+	c := &copied{rows: make(map[int32]map[string]string), ready: make(chan struct{}), ended: make(chan error, 1), log: w.LogRecorder()}
 	ctx, stop := context.WithCancel(context.Background())
 	w.Cleanup(func() {
 		stop()
@@ -73,7 +73,7 @@ func (c *copied) has(partition int32, want map[string]string) func() bool {
 // A transaction that is open keeps the table from being read to its end, and the topic is made anew meanwhile.
 func TestATableIsMadeAnewWhileItIsRead(t *testing.T) {
 	t.Run("for the first time", func(t *testing.T) {
-		inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 			w.Foreign("writer").Begin("old", "1")
 			c := follow(w)
 			w.Eventually("it is being read", c.waits(0))
@@ -84,7 +84,7 @@ func TestATableIsMadeAnewWhileItIsRead(t *testing.T) {
 		})
 	})
 	t.Run("again", func(t *testing.T) {
-		inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+		inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 			w.Put("old", "1")
 			c := follow(w)
 			kit.Await(t, c.ready)
@@ -105,7 +105,7 @@ func TestATableIsFollowedWhateverOptionsSayOfTopicsAndMarkers(t *testing.T) {
 		"markers":  {kgo.KeepControlRecords()},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 				c := follow(w, opts...)
 				kit.Await(t, c.ready)
 				writer := w.Foreign("writer")
@@ -120,7 +120,7 @@ func TestATableIsFollowedWhateverOptionsSayOfTopicsAndMarkers(t *testing.T) {
 
 // The brokers say so in each answer to a fetch, since there is no session that would know the partitions.
 func TestATableWhoseTopicIsGoneIsLookedForNowAndThen(t *testing.T) {
-	inVirtualTime(t, 3, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 3, func(w *kit.Env, _ *kfake.Cluster) {
 		n := w.NewNetwork()
 		looks := func() (all int) {
 			for _, e := range n.Log(0) {
@@ -151,7 +151,7 @@ func TestATableWhoseTopicIsGoneIsLookedForNowAndThen(t *testing.T) {
 
 // A later release may have headers that this one does not know.
 func TestATablesSnapshotsAreItsReadersToKeep(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		writer := w.Client(kgo.ProducerBatchCompression(kgo.GzipCompression()))
 		var want []kgo.RecordHeader
 		for i := range 10 { // batches, each too large to be decoded with the next one
@@ -179,11 +179,11 @@ func TestATablesSnapshotsAreItsReadersToKeep(t *testing.T) {
 }
 
 func TestATableWhoseReaderEndsItsGoroutineIsNotReady(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		ctx, stop := context.WithCancel(w.Ctx)
 		defer stop()
-		table := persistence.Table{Topic: w.State, Logger: w.Book().Logger(), Ready: stop, Forget: func(int32) {}, Each: func(int32, persistence.Snapshot) error {
+		table := persistence.Table{Topic: w.State, Logger: w.LogRecorder().Logger(), Ready: stop, Forget: func(int32) {}, Each: func(int32, persistence.Snapshot) error {
 			runtime.Goexit()
 			return nil
 		}}

@@ -24,7 +24,7 @@ import (
 
 // A member that does not hear from the group may have been thrown out.
 func TestAMemberThatHearsNothingForASessionIsNotReady(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		n := w.NewNetwork()
 		m := w.StartKafka(false, []kgo.Opt{n.Opt(), kgo.SessionTimeout(10 * time.Second)})
 		ready := func() bool { return m.Module.Health().Ready() == nil }
@@ -42,7 +42,7 @@ func TestAMemberThatHearsNothingForASessionIsNotReady(t *testing.T) {
 
 // A member is alive all along, and ready when all that it has is served.
 func TestHealthFollowsAPartitionFromTakeoverToServing(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		w.Put("a", "1", "b", "1")
 		recovering, goOn := make(chan struct{}), make(chan struct{})
@@ -97,7 +97,7 @@ func TestHealthFollowsAPartitionFromTakeoverToServing(t *testing.T) {
 
 // A member without partitions stands by: it is ready.
 func TestAMemberWithoutPartitionsIsReady(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		a := w.Start(false)
 		a.Own()
 		b := w.Start(false)
@@ -113,7 +113,7 @@ func TestAMemberWithoutPartitionsIsReady(t *testing.T) {
 // While a recovery stands still the member is alive; when it has failed for that,
 // it is not, even if the handler tries again.
 func TestAStalledRecoveryIsNotAlive(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		f := w.Foreign("migration")
 		f.Begin("open", "1")
@@ -152,7 +152,7 @@ func TestAStalledRecoveryIsNotAlive(t *testing.T) {
 
 // What ended Run stays the reason why the member is neither ready nor alive.
 func TestAFailedRunIsNotAlive(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		m := w.Handle(func(context.Context, *persistence.Partition) error { return kit.ErrDone }, nil)
 		require.ErrorIs(w, m.Wait(), kit.ErrDone)
 		require.ErrorIs(w, m.Module.Health().Alive(), kit.ErrDone)
@@ -168,7 +168,7 @@ func TestAFailedRunIsNotAlive(t *testing.T) {
 // A handler that leaves its records waiting is reported once, is not alive, and is
 // alive again when it goes on.
 func TestAStuckHandlerIsReported(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		w.Put("a", "1")
 		reports := make(chan persistence.HandlerStuckError, 10)
@@ -204,7 +204,7 @@ func TestAStuckHandlerIsReported(t *testing.T) {
 
 // With EndRun a stuck handler ends Run, so that others get the partitions.
 func TestAStuckHandlerEndsRun(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Produce(0, "first")
 		stuck, goOn := make(chan struct{}), make(chan struct{})
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
@@ -227,7 +227,7 @@ func TestAStuckHandlerEndsRun(t *testing.T) {
 
 // An endpoint may answer with it as it is, or with a struct that has it and more.
 func TestHealthIsReadableAsJSON(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
 			if p.ID() == 1 {
 				return persistence.RefusePartition(errNewer)
@@ -269,7 +269,7 @@ type faulty struct{ Retry func() }
 func (faulty) Error() string { return "the store is closed" }
 
 func TestHealthWithAnyErrorIsReadableAsJSON(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		failed, goOn := make(chan struct{}), make(chan struct{})
 		release := sync.OnceFunc(func() { close(goOn) })
@@ -309,7 +309,7 @@ func TestHealthWithAnyErrorIsReadableAsJSON(t *testing.T) {
 func TestALogLineSaysThatMemoryRunsOut(t *testing.T) {
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(1 << 20))
 	runtime.GC()
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		var log strings.Builder
 		m := w.Start(false, persistence.Logger(slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))))
 		m.Own()

@@ -27,7 +27,7 @@ func TestIdlePartitionsCostNoConnectionsAndNoRequests(t *testing.T) {
 		c, err := kfake.NewCluster(kfake.Ports(9092), kfake.ListenFn(network.Listen))
 		require.NoError(t, err)
 		defer c.Close()
-		w := kit.NewWorld(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(network.DialContext)},
+		w := kit.NewEnv(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(network.DialContext)},
 			Dial: network.DialContext, TransactionVersion: 2}, partitions)
 		net := w.NewNetwork()
 		m, err := persistence.New(w.Options([]kgo.Opt{net.Opt(), kgo.DisableClientMetrics(), kgo.HeartbeatInterval(3 * time.Second), kgo.FetchMaxWait(5 * time.Second)},

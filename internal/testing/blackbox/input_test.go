@@ -27,7 +27,7 @@ import (
 func TestABadAnswerToAFetchIsRiddenOut(t *testing.T) {
 	for _, err := range []*kerr.Error{kerr.NotLeaderForPartition, kerr.TopicAuthorizationFailed, kerr.UnknownServerError, kerr.UnknownTopicID, kerr.CorruptMessage} {
 		t.Run(err.Message, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 				m := w.StartKafka(false, []kgo.Opt{kgo.KeepRetryableFetchErrors()})
 				o := m.Own()
 				w.Produce(0, "a")
@@ -48,7 +48,7 @@ func TestABadAnswerToAFetchIsRiddenOut(t *testing.T) {
 func TestAnInputThatCannotBeReadForLongIsNotServed(t *testing.T) {
 	for _, err := range []*kerr.Error{kerr.UnknownServerError, kerr.NotLeaderForPartition} {
 		t.Run(err.Message, func(t *testing.T) {
-			inVirtualTime(t, 2, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 2, func(w *kit.Env, c *kfake.Cluster) {
 				m := w.Start(false)
 				owners := m.OwnAll(2)
 				w.Eventually("it is ready", func() bool { return m.Module.Health().Ready() == nil })
@@ -75,7 +75,7 @@ func TestAnInputThatCannotBeReadForLongIsNotServed(t *testing.T) {
 func TestAnInputWhoseLeaderIsGoneIsNotServed(t *testing.T) {
 	for name, broker := range map[string]*broker{"ForAll": {}, "ForThisMember": {}, "WithoutAnAnswer": {silence: 10*time.Second + time.Millisecond}, "WithoutAnAnswerForLong": {silence: 21 * time.Second}} {
 		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, 2, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 2, func(w *kit.Env, c *kfake.Cluster) {
 				coordinator := c.CoordinatorFor(w.Group)
 				gone := (coordinator + 1) % 3
 				require.NoError(w, c.MoveTopicPartition(w.Input, 0, coordinator))
@@ -144,7 +144,7 @@ func (b *broker) stop() {
 
 // What only an operator can change ends Run, by its own name, once it has lasted.
 func TestAnInputThatMayNotBeReadEndsRun(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		m := w.Start(false)
 		o := m.Own()
 		c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Fetch}, Topic: w.Input, Err: kerr.TopicAuthorizationFailed, Count: -1})
@@ -162,7 +162,7 @@ func TestAnInputThatMayNotBeReadEndsRun(t *testing.T) {
 // A batch that is larger than the client takes concerns a whole broker, and says no
 // partition.
 func TestAnAnswerThatIsTooLargeEndsRun(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		value := make([]byte, 900<<10)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(value) // does not shrink
 		require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Value: value}).FirstErr())
@@ -177,7 +177,7 @@ func TestAnAnswerThatIsTooLargeEndsRun(t *testing.T) {
 func TestAPartitionThatTheConsumerGaveUpEndsRun(t *testing.T) {
 	for _, fault := range []*kerr.Error{kerr.UnknownServerError, kerr.UnknownTopicID, kerr.UnknownTopicOrPartition} {
 		t.Run(fault.Message, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 				c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.OffsetFetch}, Topic: w.Input, Err: fault, Count: -1,
 					When: func(r kmsg.Request) bool { return r.(*kmsg.OffsetFetchRequest).Groups[0].MemberID != nil }}) // kgo's own
 				err := w.Start(false).Wait()
@@ -189,9 +189,9 @@ func TestAPartitionThatTheConsumerGaveUpEndsRun(t *testing.T) {
 }
 
 // withAnotherInput gives the world one that comes before its first one by name.
-func withAnotherInput(w *kit.World) {
-	w.Further = []string{"a-" + w.Input}
-	w.CreateTopic(w.Further[0], w.Partitions, nil)
+func withAnotherInput(w *kit.Env) {
+	w.Secondary = []string{"a-" + w.Input}
+	w.CreateTopic(w.Secondary[0], w.Partitions, nil)
 }
 
 // Where the group has no offsets any more, the snapshots tell which input is the first.
@@ -202,7 +202,7 @@ func TestTheNewestSnapshotsSayWhichInputIsFirst(t *testing.T) {
 		"others have what was moved here, or are from before": {{moved, moved, moved}, {gone, gone}, {present}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, int32(len(ids)), func(w *kit.World, _ *kfake.Cluster) {
+			inVirtualTime(t, int32(len(ids)), func(w *kit.Env, _ *kfake.Cluster) {
 				withAnotherInput(w)
 				for partition, ids := range ids {
 					for _, id := range ids {
@@ -211,7 +211,7 @@ func TestTheNewestSnapshotsSayWhichInputIsFirst(t *testing.T) {
 							id = format.TopicID(w.Topic(w.Input).ID)
 						}
 						if id != moved {
-							r.Headers = format.AppendLast(nil, 0, id)
+							r.Headers = format.AppendCommittable(nil, 0, id)
 						}
 						require.NoError(w, w.Admin.ProduceSync(w.Ctx, r).FirstErr())
 					}
@@ -226,7 +226,7 @@ func TestTheNewestSnapshotsSayWhichInputIsFirst(t *testing.T) {
 
 // Another program's changelog may be large, and does not tell.
 func TestAChangelogThatWasMovedHereIsNotReadBeforeJoining(t *testing.T) {
-	inVirtualTime(t, 3, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 3, func(w *kit.Env, _ *kfake.Cluster) {
 		withAnotherInput(w)
 		const snapshots = 3000
 		for partition := range w.Partitions {
@@ -236,7 +236,7 @@ func TestAChangelogThatWasMovedHereIsNotReadBeforeJoining(t *testing.T) {
 			}
 			require.NoError(w, w.Admin.ProduceSync(w.Ctx, all...).FirstErr())
 		}
-		w.CommitByHand(0, 0)
+		w.SetOffset(0, 0)
 		n := w.NewNetwork()
 		m := w.StartKafka(false, []kgo.Opt{n.Opt()})
 		m.Own()
@@ -257,8 +257,8 @@ func TestAChangelogThatWasMovedHereIsNotReadBeforeJoining(t *testing.T) {
 func TestTheLogGivesOneAdviceAboutAnInputThatHasGrown(t *testing.T) {
 	for to, stop := range map[int]bool{3: true, 4: false} {
 		t.Run(fmt.Sprint("from 2 to ", to), func(t *testing.T) {
-			inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
-				book := w.Book()
+			inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
+				book := w.LogRecorder()
 				m := w.Start(false, persistence.Logger(book.Logger()), persistence.Kafka(kgo.MetadataMaxAge(10*time.Second)))
 				m.OwnAll(2)
 				_, err := kadm.NewClient(w.Admin).UpdatePartitions(w.Ctx, to, w.Input)

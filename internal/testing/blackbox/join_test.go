@@ -21,7 +21,7 @@ const joinTable = "table"
 
 // joinEnv is a cluster in virtual time with two inputs.
 type joinEnv struct {
-	*kit.World
+	*kit.Env
 	cluster *kfake.Cluster
 	network *kit.Network
 }
@@ -29,9 +29,9 @@ type joinEnv struct {
 func withJoin(t *testing.T, partitions int32, test func(*testing.T, joinEnv)) {
 	synctest.Test(t, func(t *testing.T) {
 		backend, cluster := kit.Virtual(t)
-		w := kit.NewWorld(t, backend, partitions)
+		w := kit.NewEnv(t, backend, partitions)
 		w.CreateTopic(joinTable, partitions, map[string]string{"cleanup.policy": "compact"})
-		w.Further = []string{joinTable}
+		w.Secondary = []string{joinTable}
 		test(t, joinEnv{w, cluster, w.NewNetwork()})
 	})
 }

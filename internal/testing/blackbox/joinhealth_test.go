@@ -14,7 +14,7 @@ import (
 
 func TestJoinReportsAnOpenTransactionAndEachExpiry(t *testing.T) {
 	withJoin(t, 1, func(t *testing.T, e joinEnv) {
-		log, expired := e.Book(), make(chan persistence.MergeWaitInfo, 10)
+		log, expired := e.LogRecorder(), make(chan persistence.MergeWaitInfo, 10)
 		m := e.start(persistence.MergeWait(40*time.Second), persistence.Logger(log.Logger()),
 			persistence.WithTrace(persistence.Trace{MergeWaitExpired: func(w persistence.MergeWaitInfo) { expired <- w }}))
 		o := m.Own()
@@ -52,7 +52,7 @@ func TestJoinWaitsForASilentLeaderAndServesOtherPartitions(t *testing.T) {
 			require.NoError(t, e.cluster.MoveTopicPartition(e.Input, id, 1))
 			require.NoError(t, e.cluster.MoveTopicPartition(joinTable, id, id))
 		}
-		log := e.Book()
+		log := e.LogRecorder()
 		m := e.start(persistence.Logger(log.Logger()))
 		owners := m.OwnAll(2)
 		back := time.Now().Add(time.Minute)

@@ -25,7 +25,7 @@ import (
 // The end of the context of kgo.WithContext stops a service in order: what its handler
 // flushes then lands, and the group does not wait for it.
 func TestTheEndOfTheClientsContextEndsRunInOrder(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		ctx, cancel := context.WithCancel(w.Ctx)
 		m := w.StartKafka(true, []kgo.Opt{kgo.WithContext(ctx)})
 		o := m.Own()
@@ -40,7 +40,7 @@ func TestTheEndOfTheClientsContextEndsRunInOrder(t *testing.T) {
 }
 
 func TestOutputsWithoutATopicGoToTheDefaultOne(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		out := w.Input + "-out"
 		w.CreateTopic(out, 1, nil)
 		o := w.StartKafka(false, []kgo.Opt{kgo.DefaultProduceTopic(out)}).Own()
@@ -66,7 +66,7 @@ func TestTheLeastVersionsAreAskedOfTheBrokers(t *testing.T) {
 			t.Cleanup(c.Close)
 			b := kit.Backend{Brokers: c.ListenAddrs(), Opts: []kgo.Opt{kgo.Dialer(network.DialContext)}, TransactionVersion: transactionVersion}
 			b.LowerTransactionVersion(t, transactionVersion)
-			w := kit.NewWorld(t, b, 1)
+			w := kit.NewEnv(t, b, 1)
 			m := w.StartKafka(false, []kgo.Opt{kgo.MinVersions(kversion.V4_0_0())})
 			require.NoError(t, m.Own().Write(w.Ctx, value("1")))
 			require.NoError(t, m.Stop())
@@ -98,7 +98,7 @@ func (r *registry) OnFetchBatchRead(_ kgo.BrokerMetadata, topic string, _ int32,
 }
 
 func TestHooksAreShownOneClientAndToldOfAll(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		var r registry
 		w.Put("a", "1", "b", "1")
 		m := w.StartKafka(false, []kgo.Opt{kgo.WithHooks(&r)})
@@ -117,7 +117,7 @@ func TestHooksAreShownOneClientAndToldOfAll(t *testing.T) {
 }
 
 func TestOverriddenOptionsChangeNothing(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		m := w.StartKafka(false, kgosamples.Overridden())
 		o := m.Own()
 		w.Produce(0, "a", "b", "c")

@@ -54,7 +54,7 @@ func TestTheLagIsOfWhatIsNotDone(t *testing.T) {
 
 // What somebody else has done since, an ownership that is over does not know.
 func TestTheLagOfAPartitionThatWasFencedIsWhatTheGroupHasCommitted(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Produce(0, "a", "b")
 		n := w.NewNetwork()
 		m := w.StartKafka(false, []kgo.Opt{n.Opt()})
@@ -73,10 +73,10 @@ func TestTheLagOfAPartitionThatWasFencedIsWhatTheGroupHasCommitted(t *testing.T)
 
 // A partition that waits for its other input is behind, too.
 func TestTheLagIsOfPartitionsThatWaitForAnotherInputToo(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		further := w.Input + "-further"
 		w.CreateTopic(further, 1, nil)
-		w.Further = []string{further}
+		w.Secondary = []string{further}
 		m := w.StartKafka(false, []kgo.Opt{kgo.MetadataMaxAge(time.Second), kgo.MetadataMinAge(100 * time.Millisecond)})
 		m.Own()
 		w.Grow(further, 1)

@@ -27,7 +27,7 @@ import (
 // new leaders were asked and answer.
 type lineage struct {
 	*testing.T
-	w     *kit.World
+	w     *kit.Env
 	c     *kfake.Cluster
 	moves int // of the leader, one after each of the first records
 	// answers says where an epoch ended, to the nth question from 0 on.
@@ -49,7 +49,7 @@ type epochQuestion struct{ node, epoch int32 }
 const lineageStall = 3 * time.Minute
 
 func (l *lineage) run() {
-	inVirtualTime(l.T, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(l.T, 1, func(w *kit.Env, c *kfake.Cluster) {
 		l.w, l.c = w, c
 		w.Seed()
 		noise := rand.NewChaCha8([32]byte{})
@@ -225,20 +225,20 @@ func TestALeaderThatStaysIsNotAskedAboutItsEpochs(t *testing.T) {
 
 // The first leader still has a row that the second has removed together with its tombstone.
 func TestRecoveryRestartsAtAGapOnAnotherReplica(t *testing.T) {
-	recoverWhileATombstoneIsRemoved(t, func(w *kit.World, c *kfake.Cluster) error {
+	recoverWhileATombstoneIsRemoved(t, func(w *kit.Env, c *kfake.Cluster) error {
 		return c.MoveTopicPartition(w.State, 0, (c.LeaderFor(w.State, 0)+1)%3)
 	})
 }
 
 func TestRecoveryRestartsIfATombstoneExpiresBeforeItIsRead(t *testing.T) {
-	recoverWhileATombstoneIsRemoved(t, func(*kit.World, *kfake.Cluster) error {
+	recoverWhileATombstoneIsRemoved(t, func(*kit.Env, *kfake.Cluster) error {
 		time.Sleep(time.Second) // virtual time: the recovery outlasts delete.retention.ms
 		return nil
 	})
 }
 
-func recoverWhileATombstoneIsRemoved(t *testing.T, then func(*kit.World, *kfake.Cluster) error) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+func recoverWhileATombstoneIsRemoved(t *testing.T, then func(*kit.Env, *kfake.Cluster) error) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		w.State += "-cleaned"
 		w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact", "delete.retention.ms": "0"})
 		w.Seed()

@@ -15,7 +15,7 @@ import (
 
 // A service without state is asked for a key's place like any other.
 func TestAServiceWithoutStateLocatesItsKeys(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
 			for {
 				if _, err := p.Poll(ctx); err != nil {

@@ -21,7 +21,7 @@ import (
 
 // loseMarkers leaves a snapshot and an output of the service open, and makes the coordinator report
 // their transaction as ended. It returns a function that adds the outcome to the coordinator's log.
-func loseMarkers(w *kit.World, cluster *kfake.Cluster) (record func(kmsg.TransactionState)) {
+func loseMarkers(w *kit.Env, cluster *kfake.Cluster) (record func(kmsg.TransactionState)) {
 	w.Seed()
 	w.CreateTopic("__transaction_state", 1, nil)
 	id := format.SharedTransactionalID(w.Prefix, "gone")
@@ -51,7 +51,7 @@ func TestLostMarkersAreWrittenOnlyWithKnownOutcome(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w, cluster := outageWorld(t)
 			record := loseMarkers(w, cluster)
-			book := w.Book()
+			book := w.LogRecorder()
 			m := w.StartKafka(false, outageOptions(false), persistence.Logger(book.Logger()))
 			time.Sleep(7 * time.Second)
 			require.True(t, book.Has("level=ERROR", "shared-gone", "fencectl resolve"))
@@ -97,7 +97,7 @@ func TestWritesDoNotNeedDescribeProducers(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			backend, _ := kit.Virtual(t, kfake.MaxVersions(c.broker))
 			backend.Opts = append(backend.Opts, kgo.MaxVersions(c.client))
-			w := kit.NewWorld(t, backend, 1)
+			w := kit.NewEnv(t, backend, 1)
 			w.Seed()
 			w.Seed()
 		})

@@ -27,7 +27,7 @@ func TestWhatWasWrittenBeforeComesFirstAlsoWithOtherPartitionsIdle(t *testing.T)
 
 func mergesIdle(t *testing.T, wait []kgo.Opt) {
 	const partitions = 12
-	inVirtualTime(t, partitions, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, partitions, func(w *kit.Env, _ *kfake.Cluster) {
 		profiles := w.Input + "-profiles"
 		w.CreateTopic(profiles, partitions, nil)
 		began := time.Now().Add(-time.Hour)
@@ -66,7 +66,7 @@ func mergesIdle(t *testing.T, wait []kgo.Opt) {
 
 // Poll asks where another input ends, and a broker may never say so.
 func TestPollReturnsAtOnceWhenThePartitionIsRevokedWhileItMerges(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		profiles := w.Input + "-profiles"
 		w.CreateTopic(profiles, 1, nil)
 		w.Produce(0, "1")

@@ -25,9 +25,9 @@ import (
 )
 
 // outageWorld has one partition and the output topic "out". It must be called in a synctest bubble.
-func outageWorld(t *testing.T) (*kit.World, *kfake.Cluster) {
+func outageWorld(t *testing.T) (*kit.Env, *kfake.Cluster) {
 	backend, cluster := kit.Virtual(t)
-	w := kit.NewWorld(t, backend, 1)
+	w := kit.NewEnv(t, backend, 1)
 	w.Ctx = t.Context()
 	w.CreateTopic("out", 1, nil)
 	return w, cluster
@@ -107,7 +107,7 @@ func TestFlowSurvivesRandomOutages(t *testing.T) {
 func TestIdleOffsetsOfEveryInputAreRefreshed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, cluster := outageWorld(t)
-		w.Further = []string{"second"}
+		w.Secondary = []string{"second"}
 		w.CreateTopic("second", 1, nil)
 		var offsets atomic.Int32
 		m := w.StartKafka(false, outageOptions(true), persistence.CommitInterval(time.Hour))
@@ -130,8 +130,8 @@ func TestPendingOffsetIsNamedInLogAndHealth(t *testing.T) {
 		id, err := wire.InitProducerID(w.Ctx, w.Admin, "offset-tool", 10*time.Minute)
 		require.NoError(t, err)
 		require.NoError(t, wire.TxnOffsetCommit(w.Ctx, w.Admin, id, wire.Member{Group: w.Group, Generation: -1},
-			[]wire.Offsets{{Topic: w.Topic(w.Input), Of: map[int32]wire.Commit{0: {Epoch: -1}}}}))
-		book := w.Book()
+			[]wire.Offsets{{Topic: w.Topic(w.Input), Partitions: map[int32]wire.Commit{0: {Epoch: -1}}}}))
+		book := w.LogRecorder()
 		m := w.StartKafka(false, outageOptions(false), persistence.Logger(book.Logger()))
 		time.Sleep(10 * time.Second)
 		require.True(t, book.Has("offset-tool", "__consumer_offsets"))
@@ -163,7 +163,7 @@ func TestLostCommitIsResolvedBehindForeignTransaction(t *testing.T) {
 func TestOversizedMetadataOfOneInputIsNotRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, cluster := outageWorld(t)
-		w.Further = []string{"second"}
+		w.Secondary = []string{"second"}
 		w.CreateTopic("second", 1, nil)
 		cluster.ControlKey(kmsg.TxnOffsetCommit.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 			resp := r.ResponseKind().(*kmsg.TxnOffsetCommitResponse)

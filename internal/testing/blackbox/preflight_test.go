@@ -83,7 +83,7 @@ func TestMissingTopicsAreNotCreatedByTheBrokers(t *testing.T) {
 func TestABadAnswerAboutATopicIsRiddenOut(t *testing.T) {
 	for _, err := range []*kerr.Error{kerr.UnknownTopicOrPartition, kerr.LeaderNotAvailable, kerr.UnknownServerError} {
 		t.Run(err.Message, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 				for _, topic := range []string{w.Input, w.State} {
 					c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Metadata}, Topic: topic, Err: err, Count: 2})
 				}
@@ -97,13 +97,13 @@ func TestABadAnswerAboutATopicIsRiddenOut(t *testing.T) {
 
 // Members that start at the same time all find the snapshot topic missing, and one creates it.
 func TestOnlyWhoCreatedTheSnapshotTopicSaysSo(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		const said = "created the snapshot topic"
 		w.State += "-created"
-		start := func(book *kit.Book) *kit.Member {
+		start := func(book *kit.LogRecorder) *kit.Member {
 			return w.Start(false, persistence.Logger(book.Logger()), persistence.CreateSnapshotTopic(1, nil))
 		}
-		mine, others := w.Book(), w.Book()
+		mine, others := w.LogRecorder(), w.LogRecorder()
 		refused := c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.CreateTopics}, Err: kerr.TopicAlreadyExists})
 		m := start(mine)
 		w.Eventually("the topic to be asked for", func() bool { return refused.Hits() == 1 })
@@ -133,9 +133,9 @@ func TestSettingsThatMayNotBeReadAreAWarning(t *testing.T) {
 	as := func(user string) []kgo.Opt {
 		return []kgo.Opt{kgo.SASL(plain.Auth{User: user, Pass: user}.AsMechanism())}
 	}
-	w := kit.NewWorld(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: as("admin"), TransactionVersion: 2}, 1)
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: as("admin"), TransactionVersion: 2}, 1)
 	w.Opts = as("service")
-	book := w.Book()
+	book := w.LogRecorder()
 	m := w.Start(false, persistence.Logger(book.Logger()))
 	o := m.Own()
 	require.True(w, book.Has("level=WARN", "settings may not be read", "allow DescribeConfigs"))
@@ -175,7 +175,7 @@ func TestSnapshotsThatOneDiskCanLoseAreAWarning(t *testing.T) {
 			compact := "compact"
 			_, err := kadm.NewClient(w.Admin).CreateTopic(w.Ctx, 1, c.replication, map[string]*string{"cleanup.policy": &compact, "min.insync.replicas": &c.minInsync}, w.State)
 			require.NoError(w, err)
-			book := w.Book()
+			book := w.LogRecorder()
 			m := w.Start(false, persistence.Logger(book.Logger()))
 			m.Own()
 			require.Equal(w, c.warned, book.Has("level=WARN", warning, w.State))

@@ -32,9 +32,9 @@ import (
 
 // queryService is a group of counting members whose HTTP requests to each other stay in memory.
 type queryService struct {
-	*kit.World
+	*kit.Env
 	cluster   *kfake.Cluster
-	log       *kit.Book
+	log       *kit.LogRecorder
 	spec      flow.Spec[int]
 	options   []persistence.Option
 	members   []*queryMember
@@ -54,9 +54,9 @@ func withQueryService(t *testing.T, partitions int32, test func(s *queryService)
 	synctest.Test(t, func(t *testing.T) {
 		t.Cleanup(func() { time.Sleep(time.Second) }) // for clients that were closed while dialing
 		backend, cluster := kit.Virtual(t)
-		w := kit.NewWorld(t, backend, partitions)
+		w := kit.NewEnv(t, backend, partitions)
 		w.CreateTopic("out", partitions, nil)
-		s := &queryService{World: w, cluster: cluster, log: w.Book()}
+		s := &queryService{Env: w, cluster: cluster, log: w.LogRecorder()}
 		s.spec = flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(_ context.Context, k *flow.Key[int], r *kgo.Record) error {
 			k.State++
 			k.Emit(&kgo.Record{Topic: "out", Key: r.Key})
@@ -193,7 +193,7 @@ func TestPartitionerMismatchIsReportedUntilConfigured(t *testing.T) {
 			s.restart(1)
 		}
 
-		s.log, s.options = s.Book(), []persistence.Option{persistence.InputPartitioner(persistence.CRC32)}
+		s.log, s.options = s.LogRecorder(), []persistence.Option{persistence.InputPartitioner(persistence.CRC32)}
 		s.restart(2)
 		s.send(s.Input, persistence.CRC32, queryKeys("more", 40)...)
 		s.requireFound(queryKeys("k", 40))
@@ -211,7 +211,7 @@ func TestJoinIsUnreadyOnlyIfPartitionersDiffer(t *testing.T) {
 	for differ, second := range map[bool]kgo.PartitionerHasher{false: persistence.FNV1a, true: persistence.Murmur2} {
 		withQueryService(t, 4, func(s *queryService) {
 			s.CreateTopic("second", 4, nil)
-			s.Further = []string{"second"}
+			s.Secondary = []string{"second"}
 			s.restart(1)
 			s.send(s.Input, persistence.FNV1a, queryKeys("k", 40)...)
 			s.send("second", second, queryKeys("k", 40)...)

@@ -28,26 +28,26 @@ import (
 // clock that can be made to run.
 
 // clusterWorld is a world on a cluster of its own.
-func clusterWorld(t *testing.T, partitions int32, opts ...kfake.Opt) (*kit.World, *kfake.Cluster) {
+func clusterWorld(t *testing.T, partitions int32, opts ...kfake.Opt) (*kit.Env, *kfake.Cluster) {
 	t.Helper()
 	c, err := kfake.NewCluster(append([]kfake.Opt{kfake.NumBrokers(3)}, opts...)...)
 	require.NoError(t, err)
 	t.Cleanup(c.Close)
-	return kit.NewWorld(t, kit.Backend{Brokers: c.ListenAddrs(), TransactionVersion: 2}, partitions), c
+	return kit.NewEnv(t, kit.Backend{Brokers: c.ListenAddrs(), TransactionVersion: 2}, partitions), c
 }
 
 // inVirtualTime tells a story in a bubble with a cluster and a clock of its own.
-func inVirtualTime(t *testing.T, partitions int32, tell func(w *kit.World, c *kfake.Cluster)) {
+func inVirtualTime(t *testing.T, partitions int32, tell func(w *kit.Env, c *kfake.Cluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		backend, c := kit.Virtual(t)
-		tell(kit.NewWorld(t, backend, partitions), c)
+		tell(kit.NewEnv(t, backend, partitions), c)
 	})
 }
 
 // claimEnd makes the cluster claim that snapshot partition 0 ends elsewhere,
 // while end is not negative.
-func claimEnd(w *kit.World, c *kfake.Cluster, end *atomic.Int64) {
+func claimEnd(w *kit.Env, c *kfake.Cluster, end *atomic.Int64) {
 	end.Store(-1)
 	c.ControlKey(kmsg.ListOffsets.Int16(), func(kreq kmsg.Request) (kmsg.Response, error, bool) {
 		c.KeepControl()
@@ -68,7 +68,7 @@ func claimEnd(w *kit.World, c *kfake.Cluster, end *atomic.Int64) {
 }
 
 // endsInsideABatch is a world whose snapshots seem to end after "b", in the middle of a batch.
-func endsInsideABatch(t *testing.T) (*kit.World, *kfake.Cluster) {
+func endsInsideABatch(t *testing.T) (*kit.Env, *kfake.Cluster) {
 	t.Helper()
 	w, c := clusterWorld(t, 1)
 	w.Seed()
@@ -136,7 +136,7 @@ func TestRecoveryFailsWhenTheLogEndsBelowItsTarget(t *testing.T) {
 		"there is nothing to read":     {nil, limit},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, cluster *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, cluster *kfake.Cluster) {
 				w.Seed()
 				w.Put("a", "1")
 				real := w.End(w.State, 0)
@@ -180,7 +180,7 @@ func TestNoRecoveryEndsBelowWhatItsTakeoverHasSeen(t *testing.T) {
 	const limit = 3 * time.Minute
 	for name, passes := range map[string]bool{"for a while": true, "for good": false} {
 		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 				w.Seed()
 				w.Put("a", "1")
 				real := w.End(w.State, 0)
@@ -216,7 +216,7 @@ func TestNoRecoveryEndsBelowWhatItsTakeoverHasSeen(t *testing.T) {
 // Whether such a log is another one by now is asked within the same limit.
 func TestARecoveryOfAShortLogEndsInTimeThoughNobodyTellsWhy(t *testing.T) {
 	const limit, diagnosis = 5 * time.Second, 5 * time.Second
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		w.Seed()
 		w.Put("a", "1")
 		real := w.End(w.State, 0)
@@ -242,7 +242,7 @@ func TestARecoveryOfAShortLogEndsInTimeThoughNobodyTellsWhy(t *testing.T) {
 
 // The same holds for what an owner has written itself.
 func TestAnOwnerRecoversWhatItHasWritten(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		w.Seed()
 		var claimed atomic.Int64
 		claimEnd(w, c, &claimed)
@@ -259,7 +259,7 @@ func TestAnOwnerRecoversWhatItHasWritten(t *testing.T) {
 
 // A topic that was made anew is not waited for.
 func TestAnOwnerIsToldThatItsSnapshotsWereRecreated(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		w.Seed()
 		own := w.Start(false).Own()
 		require.NoError(w, own.Write(w.Ctx, persistence.Snapshot{Key: []byte("a"), Value: []byte("1")}))
@@ -279,7 +279,7 @@ func TestRecoveryRidesOutWhatPasses(t *testing.T) {
 		kerr.LeaderNotAvailable, kerr.OffsetNotAvailable, kerr.KafkaStorageError, kerr.RequestTimedOut, kerr.UnknownServerError,
 	} {
 		t.Run(err.Message, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 				w.Seed()
 				last := w.PutMuch(9)
 				handle := c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Fetch}, Topic: w.State, Err: err, Count: 5,
@@ -310,7 +310,7 @@ func TestRecoveryRidesOutWhatPasses(t *testing.T) {
 
 // A leader that never gets as far as the position: the deadline, and no reset.
 func TestRecoveryDoesNotResetAPositionThatStaysOutOfRange(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		w.Seed()
 		w.Put("a", "1")
 		c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Fetch}, Topic: w.State, Err: kerr.OffsetOutOfRange, Count: -1})
@@ -327,7 +327,7 @@ func TestRecoveryDoesNotResetAPositionThatStaysOutOfRange(t *testing.T) {
 
 // A snapshot's source is beyond the input's end as it was, which is asked for again when everything is read.
 func TestRecoveryDoesNotWaitForTheInputForGood(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		m := w.Start(false)
 		require.NoError(w, m.Own().Write(w.Ctx, persistence.Snapshot{Key: []byte("k"), SourceOffset: 5}))
 		require.NoError(w, m.Stop())
@@ -373,7 +373,7 @@ func TestRecoveryGoesOnWithTheNewLeader(t *testing.T) {
 }
 
 func TestAnOpenTransactionStallsARecoveryAtTheDeadline(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		f := w.Foreign("migration")
 		f.Begin("open", "1")
@@ -400,7 +400,7 @@ func TestAnOpenTransactionStallsARecoveryAtTheDeadline(t *testing.T) {
 
 // Ten transactions end one after another, each just before the deadline.
 func TestSlowButMovingIsNotAStall(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		var open []*kit.Foreign
 		want := map[string]string{"seed": "0"}
@@ -430,7 +430,7 @@ func TestSlowButMovingIsNotAStall(t *testing.T) {
 // The receiver takes ten times the deadline for each record, and several fetches
 // wait for it. Even a fetch that fails once when its turn comes has time left.
 func TestASlowReceiverIsNeverAStall(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		w.Seed()
 		w.PutMuch(24)
 		first := make(map[int64]kmsg.Request) // at each position
@@ -473,7 +473,7 @@ func TestAFailingLookUpDoesNotHideAStall(t *testing.T) {
 		"everything and with no answer": {keys: []kmsg.Key{kmsg.ListOffsets, kmsg.DescribeProducers, kmsg.ListTransactions, kmsg.Fetch}, silent: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, cluster *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, cluster *kfake.Cluster) {
 				w.Seed()
 				w.Foreign("migration").Begin("open", "1")
 				var began atomic.Pointer[time.Time]
@@ -533,7 +533,7 @@ func TestAFailingLookUpDoesNotHideAStall(t *testing.T) {
 // member joins meanwhile. The first one stays in the group, and the partition
 // that it keeps is recovered once and then written.
 func TestALongRecoveryKeepsTheMembership(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, c *kfake.Cluster) {
 		w.Seed()
 		for i := range 60 {
 			require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.State, Key: fmt.Append(nil, i)}, &kgo.Record{Topic: w.State, Partition: 1, Key: fmt.Append(nil, i)}).FirstErr())
@@ -582,7 +582,7 @@ func TestALongRecoveryKeepsTheMembership(t *testing.T) {
 func TestARevokeDoesNotWaitForARecovery(t *testing.T) {
 	for name, seeded := range map[string]bool{"the handler's": true, "the takeover's": false} {
 		t.Run(name, func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 				if seeded {
 					w.Seed()
 				}
@@ -637,7 +637,7 @@ func TestOffsetsAreCommittedWithTheEpochOfTheirRecord(t *testing.T) {
 // that out by the leader epoch: it goes back by itself, but no event from there
 // reaches the handler, which may be slow to ask. So does the next takeover.
 func TestAnInputThatWasCutBackIsAnErrorAndNoReset(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		w.Produce(0, "1", "2", "3", "4", "5")
 		m := w.Start(false)
 		o := m.Own()
@@ -697,7 +697,7 @@ func TestAnInputThatWasCutBackIsAnErrorAndNoReset(t *testing.T) {
 // Of many partitions, no more recover at a time than allowed. Waiting for a turn
 // is not a stall.
 func TestRecoveriesTakeTurns(t *testing.T) {
-	inVirtualTime(t, 6, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 6, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		var running, most, done atomic.Int32
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
@@ -729,11 +729,11 @@ func TestRecoveriesTakeTurns(t *testing.T) {
 
 // A recovery that waits says so every five seconds.
 func TestARecoveryReportsItsProgress(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Seed()
 		f := w.Foreign("migration")
 		f.Begin("open", "1")
-		book := w.Book()
+		book := w.LogRecorder()
 		var mu sync.Mutex
 		var reports []persistence.RecoveryInfo
 		m := w.Start(false, persistence.Logger(book.Logger()), persistence.WithTrace(persistence.Trace{
@@ -807,7 +807,7 @@ func TestRecoveryOfARandomHistoryAgreesWithAModel(t *testing.T) {
 
 // history writes at random and keeps a model of the snapshot log.
 type history struct {
-	w    *kit.World
+	w    *kit.Env
 	c    *kfake.Cluster
 	rng  *rand.Rand
 	log  []entry
@@ -829,7 +829,7 @@ type openTxn struct {
 
 var histories, historyProducers atomic.Int32
 
-func newHistory(w *kit.World, c *kfake.Cluster, rng *rand.Rand) *history {
+func newHistory(w *kit.Env, c *kfake.Cluster, rng *rand.Rand) *history {
 	name := fmt.Sprintf("-h%d", histories.Add(1))
 	w.State, w.Group = w.Input+name, w.Input+name
 	w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
@@ -931,7 +931,7 @@ func (h *history) state() map[string]string {
 // A takeover that has to read all snapshots waits for its turn as a recovery does, which may
 // take longer than a takeover otherwise may.
 func TestATakeoverThatReadsSnapshotsMayWaitForItsTurn(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
 		const patience = 10 * time.Second
 		opts := []persistence.Option{persistence.RecoveryConcurrency(1), persistence.RecoveryStallTimeout(patience),
 			persistence.OnMismatch(persistence.SourceAboveInput, persistence.Rebuild)} // for which they are read

@@ -46,7 +46,7 @@ func (l *lines) Write(line []byte) (int, error) {
 
 // A handler that has polled already leaves one of two partitions alone.
 func TestAHandlerMayRefuseItsPartition(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Produce(0, "a", "b")
 		w.Seed()
 		before := w.Committed(0)
@@ -110,7 +110,7 @@ func TestAHandlerMayRefuseItsPartition(t *testing.T) {
 
 // An eager rebalance takes everything away and gives it out anew.
 func TestARefusedPartitionThatIsAssignedAnewIsTakenOver(t *testing.T) {
-	inVirtualTime(t, 2, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
 		eager := []kgo.Opt{kgo.Balancers(kgo.RangeBalancer())}
 		var mu sync.Mutex
 		calls := make(map[int32]int)
@@ -139,7 +139,7 @@ func TestARefusedPartitionThatIsAssignedAnewIsTakenOver(t *testing.T) {
 }
 
 func TestARefusalOfAPartitionThatIsGivenUpAnywayIsNoFailure(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Produce(0, "a")
 		advanced := make(chan struct{})
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
@@ -162,7 +162,7 @@ func TestARefusalOfAPartitionThatIsGivenUpAnywayIsNoFailure(t *testing.T) {
 
 // The reason may be another module's fence.
 func TestAPartitionIsRefusedOnceWhateverTheReason(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		var calls atomic.Int32
 		m := w.Handle(func(context.Context, *persistence.Partition) error {
 			calls.Add(1)

@@ -19,7 +19,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // The suite on in-process clusters. integration runs the same on real ones, and has the other half of
 // the stories for the older transaction protocol.
 func TestScenariosInProcess(t *testing.T) {
-	for version, stories := range map[int][]scenario.Story{0: scenario.Half(0), 2: scenario.All()} {
+	for version, stories := range map[int][]scenario.Scenario{0: scenario.Half(0), 2: scenario.All()} {
 		t.Run(fmt.Sprintf("TransactionVersion%d", version), func(t *testing.T) {
 			if version < 2 && testing.Short() {
 				t.Skip("-short: transaction.version 2 has all the stories")
@@ -34,11 +34,11 @@ func TestScenariosInProcess(t *testing.T) {
 }
 
 // onCluster runs test in virtual time on a cluster from newCluster.
-func onCluster(t *testing.T, transactionVersion int, partitions int32, test func(t *testing.T, c *kfake.Cluster, w *kit.World)) {
+func onCluster(t *testing.T, transactionVersion int, partitions int32, test func(t *testing.T, c *kfake.Cluster, w *kit.Env)) {
 	t.Helper()
 	faketest.Bubble(t, func(t *testing.T) {
 		c, backend := newCluster(t, transactionVersion)
-		test(t, c, kit.NewWorld(t, backend, partitions))
+		test(t, c, kit.NewEnv(t, backend, partitions))
 	})
 }
 

@@ -21,7 +21,7 @@ import (
 
 // withPasswords tells a story on a cluster that asks for passwords. While refusing is set it answers as
 // Kafka does to a wrong one; this cluster itself just hangs up.
-func withPasswords(t *testing.T, tell func(w *kit.World, refusing *atomic.Bool)) {
+func withPasswords(t *testing.T, tell func(w *kit.Env, refusing *atomic.Bool)) {
 	synctest.Test(t, func(t *testing.T) {
 		var network kfake.VirtualNetwork
 		c, err := kfake.NewCluster(kfake.Ports(9092, 9093, 9094), kfake.ListenFn(network.Listen), kfake.EnableSASL(),
@@ -29,7 +29,7 @@ func withPasswords(t *testing.T, tell func(w *kit.World, refusing *atomic.Bool))
 		require.NoError(t, err)
 		t.Cleanup(c.Close)
 		dial, operator := kgo.Dialer(network.DialContext), kgo.SASL(scram.Auth{User: "operator", Pass: "secret"}.AsSha256Mechanism())
-		w := kit.NewWorld(t, kit.Backend{Brokers: c.ListenAddrs(), Dial: network.DialContext, TransactionVersion: 2, Opts: []kgo.Opt{dial, operator}}, 1)
+		w := kit.NewEnv(t, kit.Backend{Brokers: c.ListenAddrs(), Dial: network.DialContext, TransactionVersion: 2, Opts: []kgo.Opt{dial, operator}}, 1)
 		w.Opts = []kgo.Opt{dial} // members have a password of their own
 		var refusing atomic.Bool
 		c.ControlKey(kmsg.SASLAuthenticate.Int16(), func(req kmsg.Request) (kmsg.Response, error, bool) {
@@ -45,7 +45,7 @@ func withPasswords(t *testing.T, tell func(w *kit.World, refusing *atomic.Bool))
 // A password is asked for with each connection. While the brokers do not take the old one any more,
 // the service waits for the new one as for a broker that is away.
 func TestAPasswordChangesWhileTheServiceRuns(t *testing.T) {
-	withPasswords(t, func(w *kit.World, refusing *atomic.Bool) {
+	withPasswords(t, func(w *kit.Env, refusing *atomic.Bool) {
 		var password atomic.Value
 		password.Store("old")
 		login := kgo.SASL(scram.Sha256(func(context.Context) (scram.Auth, error) {
@@ -78,7 +78,7 @@ func TestAPasswordChangesWhileTheServiceRuns(t *testing.T) {
 
 // A password that is wrong from the start is an error at once.
 func TestAWrongPasswordIsAnErrorAtOnce(t *testing.T) {
-	withPasswords(t, func(w *kit.World, refusing *atomic.Bool) {
+	withPasswords(t, func(w *kit.Env, refusing *atomic.Bool) {
 		refusing.Store(true)
 		m := w.StartKafka(false, []kgo.Opt{kgo.SASL(scram.Auth{User: "service", Pass: "guess"}.AsSha256Mechanism())})
 		began := time.Now()

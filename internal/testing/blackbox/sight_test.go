@@ -24,7 +24,7 @@ import (
 // secured is a world in virtual time whose cluster has an authorizer. Its Admin may do
 // everything, and what it makes later is the user "service", with the ACLs that the
 // README asks for.
-func secured(t *testing.T, tell func(w *kit.World, c *kfake.Cluster)) {
+func secured(t *testing.T, tell func(w *kit.Env, c *kfake.Cluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		var network kfake.VirtualNetwork
@@ -35,7 +35,7 @@ func secured(t *testing.T, tell func(w *kit.World, c *kfake.Cluster)) {
 		as := func(user string) []kgo.Opt {
 			return []kgo.Opt{kgo.Dialer(network.DialContext), kgo.SASL(plain.Auth{User: user, Pass: user}.AsMechanism())}
 		}
-		w := kit.NewWorld(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: as("admin"), Dial: network.DialContext, TransactionVersion: 2}, 1)
+		w := kit.NewEnv(t, kit.Backend{Brokers: c.ListenAddrs(), Opts: as("admin"), Dial: network.DialContext, TransactionVersion: 2}, 1)
 		allow(w, kadm.NewACLs().Topics(w.Input), kadm.ACLPatternLiteral, kadm.OpRead, kadm.OpDescribe)
 		allow(w, kadm.NewACLs().Topics(w.State), kadm.ACLPatternLiteral, kadm.OpRead, kadm.OpWrite, kadm.OpDescribe, kadm.OpDescribeConfigs)
 		allow(w, kadm.NewACLs().Groups(w.Group), kadm.ACLPatternLiteral, kadm.OpRead)
@@ -44,17 +44,17 @@ func secured(t *testing.T, tell func(w *kit.World, c *kfake.Cluster)) {
 	})
 }
 
-func allow(w *kit.World, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...kadm.ACLOperation) {
+func allow(w *kit.Env, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...kadm.ACLOperation) {
 	w.Helper()
 	create(w, b.Allow("User:service").AllowHosts("*"), pattern, ops...)
 }
 
-func deny(w *kit.World, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...kadm.ACLOperation) {
+func deny(w *kit.Env, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...kadm.ACLOperation) {
 	w.Helper()
 	create(w, b.Deny("User:service").DenyHosts("*"), pattern, ops...)
 }
 
-func create(w *kit.World, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...kadm.ACLOperation) {
+func create(w *kit.Env, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...kadm.ACLOperation) {
 	w.Helper()
 	made, err := kadm.NewClient(w.Admin).CreateACLs(w.Ctx, b.ResourcePatternType(pattern).Operations(ops...))
 	require.NoError(w, err)
@@ -64,13 +64,13 @@ func create(w *kit.World, b *kadm.ACLBuilder, pattern kadm.ACLPattern, ops ...ka
 }
 
 // asService makes clients and members of the user "service" from now on.
-func asService(w *kit.World) {
+func asService(w *kit.Env) {
 	w.Opts = append(slices.Clone(w.Opts[:1]), kgo.SASL(plain.Auth{User: "service", Pass: "service"}.AsMechanism()))
 }
 
 // mustNotCondemn holds a text to what a client knows that may not see whose a
 // transaction is.
-func mustNotCondemn(w *kit.World, text string) {
+func mustNotCondemn(w *kit.Env, text string) {
 	w.Helper()
 	text = strings.ReplaceAll(text, "find-hanging", "")
 	for _, condemns := range []string{"hanging", "hangs", " abort ", "forceterminate"} {
@@ -81,12 +81,12 @@ func mustNotCondemn(w *kit.World, text string) {
 // A service that waits for a transaction which its ACLs hide from it gives nobody a
 // reason to abort it, in no log line and in no error.
 func TestAServiceDoesNotCondemnATransactionThatItMayNotSee(t *testing.T) {
-	secured(t, func(w *kit.World, _ *kfake.Cluster) {
+	secured(t, func(w *kit.Env, _ *kfake.Cluster) {
 		w.Put("a", "1")
 		f := w.Foreign("migration")
 		f.Begin("held", "1")
 		asService(w)
-		book := w.Book()
+		book := w.LogRecorder()
 		err := w.Start(false, persistence.Logger(book.Logger()), persistence.RecoveryStallTimeout(10*time.Second)).Wait()
 		var stalled *persistence.RecoveryStalledError
 		require.ErrorAs(w, err, &stalled)
@@ -110,47 +110,47 @@ func TestAServiceDoesNotCondemnATransactionThatItMayNotSee(t *testing.T) {
 // Whether a transaction that no coordinator tells of hangs is said only by who would see
 // each one that is alive.
 func TestOnlyAClientThatSeesEveryTransactionSaysThatOneHangs(t *testing.T) {
-	everything := func(w *kit.World) {
+	everything := func(w *kit.Env) {
 		allow(w, kadm.NewACLs().Clusters(), kadm.ACLPatternLiteral, kadm.OpDescribe)
 		allow(w, kadm.NewACLs().Topics("__transaction_state"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 		allow(w, kadm.NewACLs().TransactionalIDs("*"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 	}
 	for name, c := range map[string]struct {
-		grant  func(w *kit.World)
-		breaks func(w *kit.World, c *kfake.Cluster)
+		grant  func(w *kit.Env)
+		breaks func(w *kit.Env, c *kfake.Cluster)
 		want   persistence.Condition
 		note   string
 	}{
 		"it may describe every transactional id": {grant: everything, want: persistence.TransactionHanging},
-		"it may not describe the cluster, and so not see the ACLs": {want: persistence.TransactionOpen, note: "CLUSTER_AUTHORIZATION_FAILED", grant: func(w *kit.World) {
+		"it may not describe the cluster, and so not see the ACLs": {want: persistence.TransactionOpen, note: "CLUSTER_AUTHORIZATION_FAILED", grant: func(w *kit.Env) {
 			allow(w, kadm.NewACLs().TransactionalIDs("*"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 			allow(w, kadm.NewACLs().Topics("__transaction_state"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 		}},
-		"it may describe only its own": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.World) {
+		"it may describe only its own": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.Env) {
 			allow(w, kadm.NewACLs().Clusters(), kadm.ACLPatternLiteral, kadm.OpDescribe)
 			allow(w, kadm.NewACLs().Topics("__transaction_state"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 		}},
-		"it may not describe one": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.World) {
+		"it may not describe one": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.Env) {
 			everything(w)
 			deny(w, kadm.NewACLs().TransactionalIDs("secret"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 		}},
-		"it may not describe those that begin with something": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.World) {
+		"it may not describe those that begin with something": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.Env) {
 			everything(w)
 			deny(w, kadm.NewACLs().TransactionalIDs("secret-"), kadm.ACLPatternPrefixed, kadm.OpDescribe)
 		}},
 		"a share of the transactions has no coordinator": {want: persistence.TransactionOpen, note: "partition 1 of topic __transaction_state has no leader", grant: everything,
-			breaks: func(_ *kit.World, c *kfake.Cluster) { coordinatorsAre(c, []int32{0}, []int32{-1}) }},
+			breaks: func(_ *kit.Env, c *kfake.Cluster) { coordinatorsAre(c, []int32{0}, []int32{-1}) }},
 		"a coordinator changes while they are asked": {want: persistence.TransactionOpen, note: "the coordinators have changed meanwhile", grant: everything,
-			breaks: func(_ *kit.World, c *kfake.Cluster) { coordinatorsAre(c, []int32{0, 0}, []int32{1, 2}) }},
+			breaks: func(_ *kit.Env, c *kfake.Cluster) { coordinatorsAre(c, []int32{0, 0}, []int32{1, 2}) }},
 		"each coordinator stays": {want: persistence.TransactionHanging, grant: everything,
-			breaks: func(_ *kit.World, c *kfake.Cluster) { coordinatorsAre(c, []int32{0}, []int32{1}) }},
+			breaks: func(_ *kit.Env, c *kfake.Cluster) { coordinatorsAre(c, []int32{0}, []int32{1}) }},
 		"one broker has no authorizer": {want: persistence.TransactionOpen, note: "some brokers have an authorizer, and some have none", grant: everything,
-			breaks: func(_ *kit.World, c *kfake.Cluster) { noAuthorizer(c, 1) }},
+			breaks: func(_ *kit.Env, c *kfake.Cluster) { noAuthorizer(c, 1) }},
 		"no broker has an authorizer": {want: persistence.TransactionHanging, grant: everything,
-			breaks: func(_ *kit.World, c *kfake.Cluster) { noAuthorizer(c, 0, 1, 2) }},
+			breaks: func(_ *kit.Env, c *kfake.Cluster) { noAuthorizer(c, 0, 1, 2) }},
 	} {
 		t.Run(name, func(t *testing.T) {
-			secured(t, func(w *kit.World, cluster *kfake.Cluster) {
+			secured(t, func(w *kit.Env, cluster *kfake.Cluster) {
 				c.grant(w)
 				w.Put("a", "1")
 				w.Foreign("holds").Begin("held", "1")

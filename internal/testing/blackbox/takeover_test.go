@@ -30,13 +30,13 @@ import (
 // tally is a one-partition service that counts events per key and emits each event to "out". Events
 // of the key "read" leave no snapshot. Its input is "sales"; "refunds" sorts before that.
 type tally struct {
-	*kit.World
+	*kit.Env
 	cluster *kfake.Cluster
 }
 
 func newTally(t *testing.T, opts ...kfake.Opt) *tally {
 	backend, cluster := kit.Virtual(t, opts...)
-	w := kit.NewWorld(t, backend, 1)
+	w := kit.NewEnv(t, backend, 1)
 	w.Input, w.Group = "sales", "tally"
 	for _, topic := range []string{"sales", "refunds", "out"} {
 		w.CreateTopic(topic, 1, nil)
@@ -65,7 +65,7 @@ func (s *tally) copyRecords(topic string, records []*kgo.Record) {
 func (s *tally) setOffset(topic string, offset int64) {
 	other := s.Copy()
 	other.Input = topic
-	other.CommitByHand(0, offset)
+	other.SetOffset(0, offset)
 }
 
 func (s *tally) deleteOffset(topic string) {
@@ -91,7 +91,7 @@ func (s *tally) drain(opts ...persistence.Option) error {
 		if h.Ready() != nil || len(h.Partitions) == 0 {
 			return h.Err != nil
 		}
-		return !slices.ContainsFunc(append([]string{s.Input}, s.Further...), func(topic string) bool {
+		return !slices.ContainsFunc(append([]string{s.Input}, s.Secondary...), func(topic string) bool {
 			c, err := wire.StableOffset(s.Ctx, s.Admin, s.Group, s.Topic(topic), 0)
 			return err != nil || c.Offset != s.End(topic, 0)
 		})
@@ -103,7 +103,7 @@ func (s *tally) drain(opts ...persistence.Option) error {
 func (s *tally) addRefunds() {
 	s.send("sales", "k", 2)
 	require.NoError(s, s.drain())
-	s.Further = []string{"refunds"}
+	s.Secondary = []string{"refunds"}
 	s.send("refunds", "k", 7)
 	require.NoError(s, s.drain())
 }
@@ -129,9 +129,9 @@ func TestPrimaryInputIsNeverGuessed(t *testing.T) {
 			s.DeleteGroup()
 			s.send(s.State, "other", foreignRows)
 			s.send("refunds", "k", 7)
-			s.Further = []string{"refunds"}
+			s.Secondary = []string{"refunds"}
 			require.ErrorContains(s, s.drain(), "start once with only the inputs that the snapshots were written with")
-			for _, s.Further = range [][]string{nil, {"refunds"}} {
+			for _, s.Secondary = range [][]string{nil, {"refunds"}} {
 				require.NoError(s, s.drain())
 			}
 			require.Equal(s, "9", s.Values(0)["k"])
@@ -140,7 +140,7 @@ func TestPrimaryInputIsNeverGuessed(t *testing.T) {
 	runTally(t, "removed", func(s *tally) {
 		s.addRefunds()
 		s.DeleteGroup()
-		s.Input, s.Further = "refunds", nil
+		s.Input, s.Secondary = "refunds", nil
 		require.ErrorContains(s, s.drain(), "also consume the input that the service began with")
 	}, withoutTopicIDs())
 }
@@ -160,13 +160,13 @@ func TestMismatchesAreJudgedPerInput(t *testing.T) {
 			require.Len(s, s.Read("out", 0), 14)
 		})
 		runTally(t, "a migration forgets "+lost, func(s *tally) {
-			s.Further = []string{"refunds"}
+			s.Secondary = []string{"refunds"}
 			s.Put("k", "4")
 			s.setOffset(kept, 0)
 			s.requireMismatch(s.drain(failIfMissing), persistence.OffsetMissing, lost)
 		})
 		runTally(t, "a service without snapshots loses "+lost, func(s *tally) {
-			s.Further = []string{"refunds"}
+			s.Secondary = []string{"refunds"}
 			s.send(lost, "read", 3)
 			require.NoError(s, s.drain())
 			s.deleteOffset(lost)
@@ -280,7 +280,7 @@ func TestFailoverProcedure(t *testing.T) {
 		runTally(t, fmt.Sprint("seed ", seed), func(origin *tally) {
 			r := rand.New(rand.NewPCG(seed, 0))
 			inputs := []string{"sales", "refunds"}
-			origin.Further = inputs[1:]
+			origin.Secondary = inputs[1:]
 			for range 4 {
 				for _, topic := range inputs {
 					origin.send(topic, strconv.Itoa(r.IntN(3)), 1+r.IntN(4))
@@ -289,7 +289,7 @@ func TestFailoverProcedure(t *testing.T) {
 			}
 
 			mirror := newTally(origin.TB.(*testing.T), brokers...)
-			mirror.Further = origin.Further
+			mirror.Secondary = origin.Secondary
 			lagging := func(topic string) []*kgo.Record { all := origin.Read(topic, 0); return all[:len(all)-r.IntN(4)] }
 			mirror.copyRecords(mirror.State, lagging(origin.State))
 			for _, topic := range inputs {

@@ -131,10 +131,10 @@ func TestATruncationIsReportedForItsPartition(t *testing.T) {
 func TestAnOffsetCommittedByOthersIsAWarningAndNoTruncation(t *testing.T) {
 	w, c := clusterWorld(t, 1)
 	w.Seed()
-	w.CommitByHand(0, 0)
+	w.SetOffset(0, 0)
 	require.NoError(w, c.DeleteTopic(w.State))
 	require.NoError(w, c.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"}))
-	book := w.Book()
+	book := w.LogRecorder()
 	m := w.Start(false, persistence.Logger(book.Logger()))
 	require.Empty(w, m.Own().State)
 	require.True(w, book.Has("level=WARN", "mismatch=OffsetBehind"))

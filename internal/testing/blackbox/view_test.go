@@ -30,18 +30,18 @@ const viewRetention = 20 * time.Second
 
 // viewFixture is a compacted topic, w.State, and a network for its views.
 type viewFixture struct {
-	*kit.World
+	*kit.Env
 	cluster *kfake.Cluster
 	network *kit.Network
-	log     *kit.Book
+	log     *kit.LogRecorder
 }
 
 func withViewFixture(t *testing.T, partitions int32, test func(f *viewFixture), opts ...kfake.Opt) {
 	synctest.Test(t, func(t *testing.T) {
 		backend, c := kit.Virtual(t, opts...)
-		w := kit.NewWorld(t, backend, 1)
+		w := kit.NewEnv(t, backend, 1)
 		w.State, w.Ctx = "table", t.Context()
-		f := &viewFixture{w, c, w.NewNetwork(), w.Book()}
+		f := &viewFixture{w, c, w.NewNetwork(), w.LogRecorder()}
 		f.create(partitions)
 		test(f)
 	})

@@ -60,8 +60,8 @@ func (j *jobs) handler(watched chan struct{}) persistence.Handler {
 // A handler that polls all the time is found by the work beside it, each piece once, and is
 // alive again when there is none that is late.
 func TestWorkBesidePollIsWatched(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
-		book, watched := w.Book(), make(chan struct{})
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
+		book, watched := w.LogRecorder(), make(chan struct{})
 		reports := make(chan persistence.HandlerStuckError, 10)
 		j := jobs{stuck: make(chan time.Time, 10)}
 		m := w.Handle(j.handler(watched), nil, persistence.HandlerTimeout(10*time.Second, persistence.Report), persistence.Logger(book.Logger()),
@@ -107,7 +107,7 @@ func TestWorkBesidePollIsWatched(t *testing.T) {
 }
 
 func TestWorkThatStandsStillEndsRun(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		watched := make(chan struct{})
 		j := jobs{stuck: make(chan time.Time, 1)}
 		m := w.Handle(j.handler(watched), nil, persistence.HandlerTimeout(10*time.Second, persistence.EndRun))

@@ -37,7 +37,7 @@ func state(key string, value []byte) persistence.Snapshot {
 func TestAWriteWaitsForATopicThatBrokersDoNotKnowYet(t *testing.T) {
 	for _, d := range []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second} {
 		t.Run(d.String(), func(t *testing.T) {
-			inVirtualTime(t, 1, func(w *kit.World, c *kfake.Cluster) {
+			inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 				o := w.Start(false).Own()
 				require.NoError(t, o.Write(w.Ctx, state("a", []byte("1"))))
 				c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Produce}, Topic: w.State, Err: kerr.NotLeaderForPartition})
@@ -56,7 +56,7 @@ func TestAWriteWaitsForATopicThatBrokersDoNotKnowYet(t *testing.T) {
 
 // One for a topic that does not exist holds the others up once, and only its caller hears of it.
 func TestAWriteForATopicThatNeverComesIsRefused(t *testing.T) {
-	inVirtualTime(t, 1, func(w *kit.World, _ *kfake.Cluster) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
 		o := w.Start(false).Own()
 		nowhere := persistence.Batch{Outputs: []*kgo.Record{{Topic: "nowhere", Value: []byte("1")}}}
 		var all []<-chan error

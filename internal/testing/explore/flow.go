@@ -146,8 +146,8 @@ func (s *flowing) event(id int32) *kgo.Record {
 		panic(err)
 	}
 	r := &kgo.Record{Value: value}
-	if n := len(s.w.Further); n > 0 && len(e.Key) > 1 && e.Key[1]%2 == 1 { // each key has its events from one input, where they have an order
-		r.Topic = s.w.Further[0]
+	if n := len(s.w.Secondary); n > 0 && len(e.Key) > 1 && e.Key[1]%2 == 1 { // each key has its events from one input, where they have an order
+		r.Topic = s.w.Secondary[0]
 	}
 	if !s.Program.Stream && e.N%7 == 0 { // by a clock that is not right
 		r.Timestamp = time.Now().Add(time.Duration(e.N%5-2) * time.Hour)

@@ -77,7 +77,7 @@ func (s *joining) preload() {
 		s.stopAll()
 	}
 	if s.Join.AddedInput {
-		s.topics = s.w.Further
+		s.topics = s.w.Secondary
 		process(10, "with one input")
 		s.topics = s.inputs()
 		if s.NoTopicIDs && s.replays(1) {

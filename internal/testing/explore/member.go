@@ -161,7 +161,7 @@ func (s *tale) options(seat *seat, l *life) []persistence.Option {
 		kafka = append(kafka, kgo.Balancers(kgo.RangeBalancer()))
 	case "cooperative": // as the library chooses
 	default:
-		if kafka = append(kafka, kgo.ServerSideBalancer()); len(s.w.Further) == 0 {
+		if kafka = append(kafka, kgo.ServerSideBalancer()); len(s.w.Secondary) == 0 {
 			kafka = append(kafka, kgo.Balancers(kgo.StickyBalancer()))
 		}
 	}
@@ -347,7 +347,7 @@ func (s *tale) assignAnew() {
 		r := kmsg.NewPtrConsumerGroupHeartbeatRequest()
 		r.Group, r.MemberID, r.MemberEpoch = s.w.Group, member, epoch
 		r.RebalanceTimeoutMillis, r.SubscribedTopicNames, r.Topics = int32(s.Session.Milliseconds()), []string{s.w.State}, []kmsg.ConsumerGroupHeartbeatRequestTopic{}
-		if len(s.w.Further) > 0 {
+		if len(s.w.Secondary) > 0 {
 			r.ServerAssignor = kmsg.StringPtr("range") // the group goes by who comes last
 		}
 		resp, err := r.RequestWith(s.w.Ctx, s.w.Admin)

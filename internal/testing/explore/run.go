@@ -60,7 +60,7 @@ type Verdict struct {
 // tale is a history that is being told.
 type tale struct {
 	History
-	w       *kit.World
+	w       *kit.Env
 	c       *kfake.Cluster
 	began   time.Time
 	offsets map[string]wire.CommittedOffsets // by topic
@@ -143,10 +143,10 @@ func (s *tale) prepare(t *testing.T) {
 	if s.Transactions < 2 && !s.NoTopicIDs {
 		b.LowerTransactionVersion(t, s.Transactions)
 	}
-	s.c, s.w = c, kit.NewWorld(t, b, s.Partitions)
+	s.c, s.w = c, kit.NewEnv(t, b, s.Partitions)
 	s.w.Ctx = context.Background()
 	if s.Program.Inputs > 1 {
-		s.w.Further = []string{s.topic("too")}
+		s.w.Secondary = []string{s.topic("too")}
 		s.w.CreateTopic(s.topic("too"), s.Partitions, nil)
 	}
 	names := append(s.inputs(), s.w.State)
@@ -217,7 +217,7 @@ func (s *tale) grows(topic string) bool {
 }
 
 // inputs are the topics that the service consumes.
-func (s *tale) inputs() []string { return append([]string{s.w.Input}, s.w.Further...) }
+func (s *tale) inputs() []string { return append([]string{s.w.Input}, s.w.Secondary...) }
 
 // topic is where outputs, dead letters or sums go.
 func (s *tale) topic(kind string) string { return s.w.Input + "-" + kind }

@@ -30,26 +30,26 @@ func Bubble(t *testing.T, test func(*testing.T)) {
 	})
 }
 
-// Bench is a test with its cluster, and a context that bounds it to a minute.
-type Bench struct {
+// Fixture is a test with its cluster, and a context that bounds it to a minute.
+type Fixture struct {
 	*testing.T
 	*kfake.Cluster
 	Ctx context.Context
 }
 
 // New starts a cluster that ends with the test.
-func New(t *testing.T, opts ...kfake.Opt) *Bench {
+func New(t *testing.T, opts ...kfake.Opt) *Fixture {
 	t.Helper()
 	c, err := kfake.NewCluster(opts...)
 	require.NoError(t, err)
 	t.Cleanup(c.Close)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	t.Cleanup(cancel)
-	return &Bench{T: t, Cluster: c, Ctx: ctx}
+	return &Fixture{T: t, Cluster: c, Ctx: ctx}
 }
 
 // Client makes a client that ends with the test.
-func (b *Bench) Client(opts ...kgo.Opt) *kgo.Client {
+func (b *Fixture) Client(opts ...kgo.Opt) *kgo.Client {
 	b.Helper()
 	cl, err := kgo.NewClient(append([]kgo.Opt{kgo.SeedBrokers(b.ListenAddrs()...), kgo.DisableClientMetrics(), kgo.MetadataMinAge(10 * time.Millisecond)}, opts...)...)
 	require.NoError(b, err)

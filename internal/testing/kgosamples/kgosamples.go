@@ -155,7 +155,7 @@ func Given() map[string][]kgo.Opt {
 // Overridden are all options that are accepted and change nothing, with values that would
 // change much.
 func Overridden() (opts []kgo.Opt) {
-	for _, o := range kafkaopts.Answers {
+	for _, o := range kafkaopts.Policies {
 		if o.Treatment == kafkaopts.Overridden {
 			opts = append(opts, Given()[o.Name]...)
 		}

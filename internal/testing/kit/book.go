@@ -8,22 +8,22 @@ import (
 	"testing"
 )
 
-// Book collects what a module logs.
-type Book struct {
-	w     *World
+// LogRecorder collects what a module logs.
+type LogRecorder struct {
+	w     *Env
 	mu    sync.Mutex
 	lines []string
 }
 
-// Book returns an empty one.
-func (w *World) Book() *Book { return &Book{w: w} }
+// LogRecorder returns an empty one.
+func (w *Env) LogRecorder() *LogRecorder { return &LogRecorder{w: w} }
 
 // Logger writes into the book, and to the test's log.
-func (b *Book) Logger() *slog.Logger {
+func (b *LogRecorder) Logger() *slog.Logger {
 	return slog.New(slog.NewTextHandler(b, &slog.HandlerOptions{Level: slog.LevelDebug}))
 }
 
-func (b *Book) Write(line []byte) (int, error) {
+func (b *LogRecorder) Write(line []byte) (int, error) {
 	b.mu.Lock()
 	b.lines = append(b.lines, string(line))
 	b.mu.Unlock()
@@ -31,7 +31,7 @@ func (b *Book) Write(line []byte) (int, error) {
 }
 
 // Has reports whether some line has all these parts.
-func (b *Book) Has(parts ...string) bool {
+func (b *LogRecorder) Has(parts ...string) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return slices.ContainsFunc(b.lines, func(line string) bool {

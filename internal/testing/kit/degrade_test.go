@@ -12,7 +12,7 @@ import (
 )
 
 // timeToFetch returns the virtual time that a new consumer needs for the snapshot topic's only record.
-func timeToFetch(w *World, n *Network) time.Duration {
+func timeToFetch(w *Env, n *Network) time.Duration {
 	start := time.Now()
 	cl := w.Client(n.Opt(), kgo.ConsumeTopics(w.State), kgo.FetchMaxWait(time.Second))
 	require.Equal(w, 1, cl.PollFetches(w.Ctx).NumRecords())
@@ -22,7 +22,7 @@ func timeToFetch(w *World, n *Network) time.Duration {
 func TestLimitBandwidthDelaysResponsesBySize(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, _ := Virtual(t)
-		w := NewWorld(t, b, 1)
+		w := NewEnv(t, b, 1)
 		w.PutMuch(1)
 		n := w.NewNetwork()
 		n.LimitBandwidth(300_000)
@@ -37,7 +37,7 @@ func TestEmptyFetchesWithholdOneTopic(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				b, _ := Virtual(t, opts...)
-				w := NewWorld(t, b, 1)
+				w := NewEnv(t, b, 1)
 				w.Put("key", "value")
 				n := w.NewNetwork()
 				other, own := n.EmptyFetches(w.Input, -1), n.EmptyFetches(w.State, 2)

@@ -10,7 +10,7 @@ import (
 )
 
 // Records makes snapshot records of keys and values in turn.
-func (w *World) Records(partition int32, pairs ...string) []*kgo.Record {
+func (w *Env) Records(partition int32, pairs ...string) []*kgo.Record {
 	var rs []*kgo.Record
 	for i := 0; i < len(pairs); i += 2 {
 		rs = append(rs, &kgo.Record{Topic: w.State, Partition: partition, Key: []byte(pairs[i]), Value: []byte(pairs[i+1])})
@@ -20,7 +20,7 @@ func (w *World) Records(partition int32, pairs ...string) []*kgo.Record {
 
 // Put writes keys and values in turn to snapshot partition 0, past the library
 // and without a transaction.
-func (w *World) Put(pairs ...string) {
+func (w *Env) Put(pairs ...string) {
 	w.Helper()
 	require.NoError(w, w.Admin.ProduceSync(w.Ctx, w.Records(0, pairs...)...).FirstErr())
 }
@@ -28,7 +28,7 @@ func (w *World) Put(pairs ...string) {
 // PutMuch writes n records of 900 kB, with keys from "0" on, so that a recovery
 // of snapshot partition 0 needs a fetch for every four or five of them. It
 // returns the last one's offset.
-func (w *World) PutMuch(n int) int64 {
+func (w *Env) PutMuch(n int) int64 {
 	w.Helper()
 	cl := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerBatchMaxBytes(1000000))
 	value := make([]byte, 900_000)
@@ -46,11 +46,11 @@ func (w *World) PutMuch(n int) int64 {
 type Foreign struct {
 	*kgo.Client
 	ID string
-	w  *World
+	w  *Env
 }
 
 // Foreign makes one. It does not time out while a story runs.
-func (w *World) Foreign(name string, opts ...kgo.Opt) *Foreign {
+func (w *Env) Foreign(name string, opts ...kgo.Opt) *Foreign {
 	w.Helper()
 	id := w.Input + "-" + name
 	all := []kgo.Opt{kgo.TransactionalID(id), kgo.TransactionTimeout(5 * time.Minute),

@@ -25,7 +25,7 @@ import (
 // Network is what some clients reach the cluster through. It notes what they
 // ask and are answered, and can be told to lose, hold or delay a request.
 type Network struct {
-	w    *World
+	w    *Env
 	mu   sync.Mutex
 	log  []Exchange
 	todo []*Fault
@@ -81,7 +81,7 @@ type Fault struct {
 
 // NewNetwork makes a network. Its Opt goes to the clients. In the end, no offset
 // commit may have gone over it that the coordinator would not have checked.
-func (w *World) NewNetwork() *Network {
+func (w *Env) NewNetwork() *Network {
 	n := &Network{w: w, open: make(map[*conn]struct{})}
 	w.Cleanup(func() {
 		for _, e := range n.Log(0) {
@@ -391,7 +391,7 @@ func (c *conn) late(b []byte, correlation int32) error {
 	c.reader.Lock()
 	defer c.reader.Unlock()
 	defer c.Conn.Close()
-	c.Conn.SetReadDeadline(time.Now().Add(Patience))
+	c.Conn.SetReadDeadline(time.Now().Add(Timeout))
 	if _, err := c.Conn.Write(b); err != nil {
 		return err
 	}
@@ -593,8 +593,8 @@ func Await[T any](t testing.TB, c <-chan T) (v T) {
 	t.Helper()
 	select {
 	case v = <-c:
-	case <-time.After(Patience):
-		t.Fatalf("nothing within %v", Patience)
+	case <-time.After(Timeout):
+		t.Fatalf("nothing within %v", Timeout)
 	}
 	return v
 }
@@ -613,7 +613,7 @@ func (c waited) Done() <-chan struct{} {
 
 // Queue applies a batch in the background, and returns as soon as it waits for
 // its transaction, or was refused.
-func (w *World) Queue(ctx context.Context, o *Owner, b persistence.Batch) <-chan error {
+func (w *Env) Queue(ctx context.Context, o *Owner, b persistence.Batch) <-chan error {
 	w.Helper()
 	c := waited{Context: ctx, once: new(sync.Once), by: make(chan struct{})}
 	result := make(chan error, 1)
@@ -627,7 +627,7 @@ func (w *World) Queue(ctx context.Context, o *Owner, b persistence.Batch) <-chan
 
 // Evict throws a member out of the group, which it learns from its next
 // heartbeat.
-func (w *World) Evict(member string) {
+func (w *Env) Evict(member string) {
 	w.Helper()
 	r := kmsg.NewPtrLeaveGroupRequest()
 	r.Group = w.Group

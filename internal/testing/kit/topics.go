@@ -11,7 +11,7 @@ import (
 
 // Settle waits until the markers of all ended transactions are in the snapshot
 // topic: a broker answers before it has written them.
-func (w *World) Settle() {
+func (w *Env) Settle() {
 	w.Helper()
 	w.Eventually("the transactions' markers are written", func() bool {
 		for id := range w.Partitions {
@@ -24,7 +24,7 @@ func (w *World) Settle() {
 }
 
 // DeleteRecords moves a log's start.
-func (w *World) DeleteRecords(topic string, partition int32, to int64) {
+func (w *Env) DeleteRecords(topic string, partition int32, to int64) {
 	w.Helper()
 	require.NoError(w, w.TryDeleteRecords(topic, partition, to))
 	if topic == w.State {
@@ -34,7 +34,7 @@ func (w *World) DeleteRecords(topic string, partition int32, to int64) {
 
 // TryDeleteRecords is DeleteRecords for whoever deals with errors. A broker deletes records only
 // from a topic that is not just compacted.
-func (w *World) TryDeleteRecords(topic string, partition int32, to int64) error {
+func (w *Env) TryDeleteRecords(topic string, partition int32, to int64) error {
 	var at kadm.Offsets
 	at.AddOffset(topic, partition, to, -1)
 	adm := kadm.NewClient(w.Admin)
@@ -65,7 +65,7 @@ func (w *World) TryDeleteRecords(topic string, partition int32, to int64) error 
 }
 
 // Recreate deletes a topic and makes it anew, compacted.
-func (w *World) Recreate(topic string) {
+func (w *Env) Recreate(topic string) {
 	w.Helper()
 	w.Admin.PurgeTopicsFromProducing(topic) // what it knows of the old one
 	adm := kadm.NewClient(w.Admin)
@@ -92,7 +92,7 @@ func (w *World) Recreate(topic string) {
 }
 
 // DeleteGroup removes the group with its offsets, once all members have left.
-func (w *World) DeleteGroup() {
+func (w *Env) DeleteGroup() {
 	w.Helper()
 	w.Eventually("the group is deleted", func() bool {
 		_, err := kadm.NewClient(w.Admin).DeleteGroup(w.Ctx, w.Group)
@@ -100,8 +100,8 @@ func (w *World) DeleteGroup() {
 	})
 }
 
-// CommitByHand sets the group's offset as an operator's tool does.
-func (w *World) CommitByHand(partition int32, offset int64) {
+// SetOffset sets the group's offset as an operator's tool does.
+func (w *Env) SetOffset(partition int32, offset int64) {
 	w.Helper()
 	var at kadm.Offsets
 	at.AddOffset(w.Input, partition, offset, -1)
@@ -110,21 +110,21 @@ func (w *World) CommitByHand(partition int32, offset int64) {
 	})
 }
 
-func (w *World) Exists(topic string) bool {
+func (w *Env) Exists(topic string) bool {
 	w.Helper()
 	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, topic)
 	require.NoError(w, err)
 	return details.Has(topic)
 }
 
-func (w *World) PartitionsOf(topic string) int {
+func (w *Env) PartitionsOf(topic string) int {
 	w.Helper()
 	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, topic)
 	require.NoError(w, err)
 	return len(details[topic].Partitions)
 }
 
-func (w *World) Setting(topic, name string) string {
+func (w *Env) Setting(topic, name string) string {
 	w.Helper()
 	rcs, err := kadm.NewClient(w.Admin).DescribeTopicConfigs(w.Ctx, topic)
 	require.NoError(w, err)
@@ -139,7 +139,7 @@ func (w *World) Setting(topic, name string) string {
 }
 
 // Grow adds partitions and waits until they have leaders.
-func (w *World) Grow(topic string, by int) {
+func (w *Env) Grow(topic string, by int) {
 	w.Helper()
 	want := w.PartitionsOf(topic) + by
 	adm := kadm.NewClient(w.Admin)

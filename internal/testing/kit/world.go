@@ -60,17 +60,17 @@ func (b Backend) LowerTransactionVersion(t testing.TB, to int) {
 	}
 }
 
-// Patience bounds every wait of the suite. Nothing is expected to take long;
+// Timeout bounds every wait of the suite. Nothing is expected to take long;
 // a slow machine only makes a failure late.
-const Patience = 60 * time.Second
+const Timeout = 60 * time.Second
 
-// World is one test's topics, group and names on a cluster.
-type World struct {
+// Env is one test's topics, group and names on a cluster.
+type Env struct {
 	testing.TB
 	Backend
 	Ctx        context.Context
 	Input      string
-	Further    []string // other inputs
+	Secondary  []string // other inputs
 	State      string   // snapshot topic
 	Group      string
 	Prefix     string
@@ -80,13 +80,13 @@ type World struct {
 
 var worlds atomic.Int64
 
-// NewWorld makes the topics.
-func NewWorld(t testing.TB, b Backend, partitions int32) *World {
+// NewEnv makes the topics.
+func NewEnv(t testing.TB, b Backend, partitions int32) *Env {
 	t.Helper()
 	name := fmt.Sprintf("s%d-%d-%d", os.Getpid(), worlds.Add(1), time.Now().UnixNano()%1e9)
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	t.Cleanup(cancel)
-	w := &World{TB: t, Backend: b, Ctx: ctx, Input: name + "-in", State: name + "-state", Group: name, Prefix: name, Partitions: partitions}
+	w := &Env{TB: t, Backend: b, Ctx: ctx, Input: name + "-in", State: name + "-state", Group: name, Prefix: name, Partitions: partitions}
 	// A broker may not know yet of a topic that another one has made.
 	w.Admin = w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10*time.Millisecond), kgo.UnknownTopicRetries(-1))
 	w.CreateTopic(w.Input, partitions, nil)
@@ -95,13 +95,13 @@ func NewWorld(t testing.TB, b Backend, partitions int32) *World {
 }
 
 // Copy is the same world, to give it other names.
-func (w *World) Copy() *World {
+func (w *Env) Copy() *Env {
 	own := *w
 	return &own
 }
 
 // Client makes a client that is closed with the story.
-func (w *World) Client(opts ...kgo.Opt) *kgo.Client {
+func (w *Env) Client(opts ...kgo.Opt) *kgo.Client {
 	w.Helper()
 	all := append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...), kgo.DisableClientMetrics()}, w.Opts...)
 	cl, err := kgo.NewClient(append(all, opts...)...)
@@ -111,7 +111,7 @@ func (w *World) Client(opts ...kgo.Opt) *kgo.Client {
 }
 
 // CreateTopic makes a topic and waits until it has leaders.
-func (w *World) CreateTopic(topic string, partitions int32, configs map[string]string) {
+func (w *Env) CreateTopic(topic string, partitions int32, configs map[string]string) {
 	w.Helper()
 	cs := make(map[string]*string)
 	for k, v := range configs {
@@ -129,12 +129,12 @@ func (w *World) CreateTopic(topic string, partitions int32, configs map[string]s
 }
 
 // Eventually waits for a condition.
-func (w *World) Eventually(what string, condition func() bool) {
+func (w *Env) Eventually(what string, condition func() bool) {
 	w.Helper()
-	deadline := time.Now().Add(Patience)
+	deadline := time.Now().Add(Timeout)
 	for !condition() {
 		if time.Now().After(deadline) {
-			w.Fatalf("%s: not within %v", what, Patience)
+			w.Fatalf("%s: not within %v", what, Timeout)
 		}
 		time.Sleep(2 * time.Millisecond)
 	}
@@ -142,7 +142,7 @@ func (w *World) Eventually(what string, condition func() bool) {
 
 // Produce writes events with these values, and their value as key, to an input
 // partition.
-func (w *World) Produce(partition int32, values ...string) []*kgo.Record {
+func (w *Env) Produce(partition int32, values ...string) []*kgo.Record {
 	w.Helper()
 	var rs []*kgo.Record
 	for _, v := range values {
@@ -153,8 +153,8 @@ func (w *World) Produce(partition int32, values ...string) []*kgo.Record {
 }
 
 // Options are a module's, with everything small and quick; more come after.
-func (w *World) Options(kafka []kgo.Opt, more ...persistence.Option) []persistence.Option {
-	all := append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...), kgo.ConsumerGroup(w.Group), kgo.ConsumeTopics(append([]string{w.Input}, w.Further...)...),
+func (w *Env) Options(kafka []kgo.Opt, more ...persistence.Option) []persistence.Option {
+	all := append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...), kgo.ConsumerGroup(w.Group), kgo.ConsumeTopics(append([]string{w.Input}, w.Secondary...)...),
 		kgo.HeartbeatInterval(300 * time.Millisecond), kgo.FetchMaxWait(100 * time.Millisecond)}, w.Opts...)
 	return append([]persistence.Option{
 		persistence.Kafka(append(all, kafka...)...),
@@ -187,7 +187,7 @@ func (o *Owner) Release() { o.once.Do(func() { close(o.release) }) }
 
 // Member is one module that runs.
 type Member struct {
-	w      *World
+	w      *Env
 	Module *persistence.Module
 	Kafka  []kgo.Opt
 	cancel context.CancelFunc
@@ -200,13 +200,13 @@ type Member struct {
 // Start runs a member whose handler recovers into a map and then polls. Its
 // ownerships are handed out by Own. If hold is set, a revoke waits for
 // Owner.Release.
-func (w *World) Start(hold bool, opts ...persistence.Option) *Member {
+func (w *Env) Start(hold bool, opts ...persistence.Option) *Member {
 	w.Helper()
 	return w.StartKafka(hold, nil, opts...)
 }
 
 // StartKafka is Start with further kgo options.
-func (w *World) StartKafka(hold bool, kafka []kgo.Opt, opts ...persistence.Option) *Member {
+func (w *Env) StartKafka(hold bool, kafka []kgo.Opt, opts ...persistence.Option) *Member {
 	w.Helper()
 	mem := w.member(kafka, opts)
 	mem.hold = hold
@@ -214,12 +214,12 @@ func (w *World) StartKafka(hold bool, kafka []kgo.Opt, opts ...persistence.Optio
 }
 
 // Handle runs a member with a handler of the test's own.
-func (w *World) Handle(h persistence.Handler, kafka []kgo.Opt, opts ...persistence.Option) *Member {
+func (w *Env) Handle(h persistence.Handler, kafka []kgo.Opt, opts ...persistence.Option) *Member {
 	w.Helper()
 	return w.member(kafka, opts).run(h)
 }
 
-func (w *World) member(kafka []kgo.Opt, opts []persistence.Option) *Member {
+func (w *Env) member(kafka []kgo.Opt, opts []persistence.Option) *Member {
 	w.Helper()
 	m, err := persistence.New(w.Options(kafka, opts...)...)
 	require.NoError(w, err)
@@ -280,8 +280,8 @@ func (m *Member) Own() *Owner {
 		return o
 	case <-m.done:
 		m.w.Fatalf("Run ended before an ownership: %v", m.err)
-	case <-time.After(Patience):
-		m.w.Fatalf("no ownership within %v", Patience)
+	case <-time.After(Timeout):
+		m.w.Fatalf("no ownership within %v", Timeout)
 	}
 	return nil
 }
@@ -303,7 +303,7 @@ func (m *Member) OwnAll(n int) map[int32]*Owner {
 // Events waits for the owner's next n input records.
 func (o *Owner) Events(t testing.TB, n int) []*kgo.Record {
 	t.Helper()
-	deadline := time.Now().Add(Patience)
+	deadline := time.Now().Add(Timeout)
 	for {
 		o.mu.Lock()
 		got := len(o.events)
@@ -315,7 +315,7 @@ func (o *Owner) Events(t testing.TB, n int) []*kgo.Record {
 		}
 		o.mu.Unlock()
 		if time.Now().After(deadline) {
-			t.Fatalf("%d of %d events within %v", got, n, Patience)
+			t.Fatalf("%d of %d events within %v", got, n, Timeout)
 		}
 		time.Sleep(2 * time.Millisecond)
 	}
@@ -334,7 +334,7 @@ func (m *Member) Cancel() { m.cancel() }
 // Stop closes the module in order and returns what Run returned.
 func (m *Member) Stop() error {
 	m.cancel()
-	ctx, cancel := context.WithTimeout(context.Background(), Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
 	defer cancel()
 	_ = m.Module.Close(ctx)
 	<-m.done
@@ -347,15 +347,15 @@ func (m *Member) Wait() error {
 	select {
 	case <-m.done:
 		return m.err
-	case <-time.After(Patience):
-		m.w.Fatalf("Run did not end within %v", Patience)
+	case <-time.After(Timeout):
+		m.w.Fatalf("Run did not end within %v", Timeout)
 		return nil
 	}
 }
 
 // Read returns the committed records of a partition up to the high watermark,
 // with their offsets: what a read_committed reader sees in the end.
-func (w *World) Read(topic string, partition int32) []*kgo.Record {
+func (w *Env) Read(topic string, partition int32) []*kgo.Record {
 	w.Helper()
 	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, topic)
 	require.NoError(w, err)
@@ -364,7 +364,7 @@ func (w *World) Read(topic string, partition int32) []*kgo.Record {
 	position, err := wire.ListOffset(w.Ctx, w.Admin, topic, partition, wire.LogStart, false)
 	require.NoError(w, err)
 	var all []*kgo.Record
-	deadline := time.Now().Add(Patience)
+	deadline := time.Now().Add(Timeout)
 	for position < end {
 		b, err := c.Fetch(w.Ctx, position)
 		if err != nil {
@@ -383,7 +383,7 @@ func (w *World) Read(topic string, partition int32) []*kgo.Record {
 }
 
 // Values folds Read of the snapshot topic into the newest value of each key.
-func (w *World) Values(partition int32) map[string]string {
+func (w *Env) Values(partition int32) map[string]string {
 	w.Helper()
 	state := make(map[string]string)
 	for _, r := range w.Read(w.State, partition) {
@@ -397,19 +397,19 @@ func (w *World) Values(partition int32) map[string]string {
 }
 
 // End returns a high watermark.
-func (w *World) End(topic string, partition int32) int64 {
+func (w *Env) End(topic string, partition int32) int64 {
 	w.Helper()
 	return w.end(topic, partition, false)
 }
 
 // Stable returns a last stable offset.
-func (w *World) Stable(topic string, partition int32) int64 {
+func (w *Env) Stable(topic string, partition int32) int64 {
 	w.Helper()
 	return w.end(topic, partition, true)
 }
 
 // end waits where a broker has only just gone, and the partition has no leader.
-func (w *World) end(topic string, partition int32, committed bool) (at int64) {
+func (w *Env) end(topic string, partition int32, committed bool) (at int64) {
 	w.Helper()
 	var err error
 	defer func() {
@@ -426,7 +426,7 @@ func (w *World) end(topic string, partition int32, committed bool) (at int64) {
 
 // Committed returns the group's committed offset, as a stable fetch sees it. A group
 // that nobody has joined yet has none.
-func (w *World) Committed(partition int32) wire.Commit {
+func (w *Env) Committed(partition int32) wire.Commit {
 	w.Helper()
 	c, err := wire.StableOffset(w.Ctx, w.Admin, w.Group, w.Topic(w.Input), partition)
 	if errors.Is(err, kerr.GroupIDNotFound) {
@@ -437,7 +437,7 @@ func (w *World) Committed(partition int32) wire.Commit {
 }
 
 // Topic looks a topic's id up.
-func (w *World) Topic(name string) wire.Topic {
+func (w *Env) Topic(name string) wire.Topic {
 	w.Helper()
 	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, name)
 	require.NoError(w, err)
@@ -446,7 +446,7 @@ func (w *World) Topic(name string) wire.Topic {
 
 // Seed runs a member that writes "seed"="0" to each snapshot partition, so that
 // later takeovers find a committed offset and leave the reading to Recover.
-func (w *World) Seed() {
+func (w *Env) Seed() {
 	w.Helper()
 	m := w.Start(false)
 	for _, o := range m.OwnAll(int(w.Partitions)) {

@@ -32,9 +32,9 @@ var Fake = &Cluster{
 	IDsExpire:       true,
 	KeepsStatic:     true,
 	Timeless:        true,
-	MoveCoordinator: func(*kit.World, Coordinator, string) {},
-	MoveLeader:      func(*kit.World, string, int32) {},
-	Restart:         func(*kit.World, func()) {},
+	MoveCoordinator: func(*kit.Env, Coordinator, string) {},
+	MoveLeader:      func(*kit.Env, string, int32) {},
+	Restart:         func(*kit.Env, func()) {},
 }
 
 func newFake(t testing.TB, transactionVersion int) *Cluster {
@@ -54,15 +54,15 @@ func newFake(t testing.TB, transactionVersion int) *Cluster {
 	if transactionVersion < 2 {
 		c.LowerTransactionVersion(t, transactionVersion)
 	}
-	c.MoveCoordinator = func(_ *kit.World, _ Coordinator, key string) {
+	c.MoveCoordinator = func(_ *kit.Env, _ Coordinator, key string) {
 		for at := k.CoordinatorFor(key); k.CoordinatorFor(key) == at; {
 			k.RehashCoordinators()
 		}
 	}
-	c.MoveLeader = func(w *kit.World, topic string, partition int32) {
+	c.MoveLeader = func(w *kit.Env, topic string, partition int32) {
 		require.NoError(w, k.MoveTopicPartition(topic, partition, (k.LeaderFor(topic, partition)+1)%3))
 	}
-	c.Restart = func(w *kit.World, down func()) {
+	c.Restart = func(w *kit.Env, down func()) {
 		require.NoError(w, k.RemoveNode(1))
 		lines.cut(k.ListenAddrs())
 		down()

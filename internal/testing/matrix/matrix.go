@@ -36,13 +36,13 @@ type Cluster struct {
 	Pace           time.Duration // between two inputs, and two writes, of a partition
 	// Start runs a member in a process of its own; nil: there are none, and members
 	// are cut off instead.
-	Start func(w *kit.World, spec Spec, say func(Report)) Process
+	Start func(w *kit.Env, spec Spec, say func(Report)) Process
 	// MoveCoordinator gives a group or a transactional id another coordinator, and
 	// MoveLeader a partition another leader. Nil where there is one broker.
-	MoveCoordinator func(w *kit.World, kind Coordinator, key string)
-	MoveLeader      func(w *kit.World, topic string, partition int32)
+	MoveCoordinator func(w *kit.Env, kind Coordinator, key string)
+	MoveLeader      func(w *kit.Env, topic string, partition int32)
 	// Restart kills a broker, tells, and starts it again.
-	Restart func(w *kit.World, down func())
+	Restart func(w *kit.Env, down func())
 	// IDsExpire: transactional ids do, after a few idle seconds.
 	IDsExpire bool
 	// KeepsStatic: a static member of KIP-848 that left in order keeps its partitions

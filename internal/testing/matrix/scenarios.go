@@ -392,7 +392,7 @@ func staticTwin(s *Service) string {
 func groupCoordinatorMoves(s *Service) string {
 	s.pair()
 	for range 2 {
-		s.Cluster.MoveCoordinator(s.World, OfGroup, s.Group)
+		s.Cluster.MoveCoordinator(s.Env, OfGroup, s.Group)
 		s.Flows()
 	}
 	return ""
@@ -401,7 +401,7 @@ func groupCoordinatorMoves(s *Service) string {
 func transactionCoordinatorMoves(s *Service) string {
 	s.pair()
 	for id := range s.Partitions {
-		s.Cluster.MoveCoordinator(s.World, OfTransactional, fmt.Sprintf("%s-snapshot-%d", s.Prefix, id))
+		s.Cluster.MoveCoordinator(s.Env, OfTransactional, fmt.Sprintf("%s-snapshot-%d", s.Prefix, id))
 	}
 	s.Flows()
 	return ""
@@ -414,7 +414,7 @@ func leaderMoves(s *Service) string {
 	for id := range s.Partitions {
 		end := a.Process.(*local).net.Next(kmsg.EndTxn, kit.Hold)
 		end.Await()
-		s.Cluster.MoveLeader(s.World, s.State, id)
+		s.Cluster.MoveLeader(s.Env, s.State, id)
 		end.Release()
 	}
 	s.Flows()
@@ -423,7 +423,7 @@ func leaderMoves(s *Service) string {
 
 func brokerKilled(s *Service) string {
 	s.pair()
-	s.Cluster.Restart(s.World, s.Flows)
+	s.Cluster.Restart(s.Env, s.Flows)
 	s.Flows()
 	return ""
 }
@@ -469,7 +469,7 @@ func resetForward(s *Service) string {
 	}
 	feed = s.Quiet() // it would see the offsets go back
 	for id, at := range ahead {
-		s.CommitByHand(id, at)
+		s.SetOffset(id, at)
 	}
 	why := mismatch(s.Again(a).Fails())
 	s.Spec.Choices = map[persistence.Mismatch]persistence.Choice{persistence.OffsetAhead: persistence.Resume}
@@ -482,7 +482,7 @@ func resetForward(s *Service) string {
 func resetBack(s *Service) string {
 	a, feed := s.down()
 	for id := range s.Partitions {
-		s.CommitByHand(id, 0)
+		s.SetOffset(id, 0)
 	}
 	feed()
 	a = s.Again(a)
@@ -497,11 +497,11 @@ func belowTheLog(s *Service) string {
 	for id := range s.Partitions {
 		at[id] = s.Committed(id).Offset
 		s.DeleteRecords(s.Input, id, at[id])
-		s.CommitByHand(id, at[id]-1)
+		s.SetOffset(id, at[id]-1)
 	}
 	why := mismatch(s.Again(a).Fails())
 	for id := range s.Partitions {
-		s.CommitByHand(id, at[id])
+		s.SetOffset(id, at[id])
 	}
 	feed()
 	s.Again(a).Owns(partitions)
@@ -570,7 +570,7 @@ func (s *Service) recreated(topic string, set bool) string {
 	if set {
 		feed = s.Quiet()
 		for id := range s.Partitions {
-			s.CommitByHand(id, 1)
+			s.SetOffset(id, 1)
 		}
 		feed()
 	}

@@ -27,7 +27,7 @@ import (
 // while numbered inputs come in and writers write to every partition. Its methods
 // fail the test where they cannot do what they say.
 type Service struct {
-	*kit.World
+	*kit.Env
 	Cell
 	Cluster *Cluster
 	Spec    Spec // of the next member, but for its name
@@ -71,8 +71,8 @@ type Process interface {
 
 func newService(t testing.TB, c Cell, cluster *Cluster, partitions int32) *Service {
 	t.Helper()
-	w := kit.NewWorld(t, cluster.Backend, partitions)
-	s := &Service{World: w, Cell: c, Cluster: cluster, output: w.Input + "-out"}
+	w := kit.NewEnv(t, cluster.Backend, partitions)
+	s := &Service{Env: w, Cell: c, Cluster: cluster, output: w.Input + "-out"}
 	s.gaps = make(map[int64]bool)
 	w.CreateTopic(s.output, partitions, nil)
 	s.Cleanup(func() { // brokers that replicate ask each other for all partitions there are, each time
@@ -121,7 +121,7 @@ func (s *Service) start(name string) *Member {
 	if s.Scenario.Processes && s.Cluster.Start != nil {
 		run = s.Cluster.Start
 	}
-	m.Process = run(s.World, spec, say)
+	m.Process = run(s.Env, spec, say)
 	go func() {
 		defer close(m.ended)
 		m.err = m.Process.Wait()
@@ -141,8 +141,8 @@ func (m *Member) Stop() {
 	m.Process.Stop()
 	select {
 	case <-m.ended:
-	case <-time.After(kit.Patience):
-		m.s.Fatalf("%s did not end within %v", m.name, kit.Patience)
+	case <-time.After(kit.Timeout):
+		m.s.Fatalf("%s did not end within %v", m.name, kit.Timeout)
 	}
 	require.NoError(m.s, m.err, "the Run of %s", m.name)
 }
@@ -413,7 +413,7 @@ func (s *Service) finish() {
 	for _, m := range s.all {
 		m.checkCallbacks()
 	}
-	s.World.Settle()
+	s.Env.Settle()
 	for id := range s.Partitions {
 		s.check(id)
 	}
@@ -508,7 +508,7 @@ func (s *Service) fences() (alive, fatal int) {
 }
 
 // inProcess runs a member in this process, behind a network of its own.
-func (s *Service) inProcess(w *kit.World, spec Spec, say func(Report)) Process {
+func (s *Service) inProcess(w *kit.Env, spec Spec, say func(Report)) Process {
 	ctx, cancel := context.WithCancel(w.Ctx)
 	m := &local{net: w.NewNetwork(), cancel: cancel, ended: make(chan struct{})}
 	log := slog.New(slog.NewTextHandler(testLog{w, spec.Name}, &slog.HandlerOptions{Level: slog.LevelInfo}))
@@ -540,7 +540,7 @@ func (m *local) Resume() {
 func (m *local) Wait() error { <-m.ended; return m.err }
 
 type testLog struct {
-	w    *kit.World
+	w    *kit.Env
 	name string
 }
 

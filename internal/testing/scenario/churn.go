@@ -17,7 +17,7 @@ import (
 // churn is a service whose members come and go and whose network fails, and
 // that counts its events by key. Each event puts one record out.
 type churn struct {
-	w        *World
+	w        *Env
 	inputs   []string
 	outs     map[string]string // where each input's outputs go
 	kafka    []kgo.Opt
@@ -138,9 +138,9 @@ func (c *churn) settled() {
 
 // Members join, leave and crash and requests are lost while events come in:
 // the effect of each event, in state and output, is there once. Those of two inputs have a state together.
-func (p protocol) everyEventCountsOnce(w *World) {
-	w.Further = []string{w.Input + "-too"}
-	w.CreateTopic(w.Further[0], w.Partitions, nil)
+func (p protocol) everyEventCountsOnce(w *Env) {
+	w.Secondary = []string{w.Input + "-too"}
+	w.CreateTopic(w.Secondary[0], w.Partitions, nil)
 	c := p.churn(w)
 	c.kafka, c.handler = p.joining, c.handle
 	p.tell(c)
@@ -154,7 +154,7 @@ func (p protocol) everyEventCountsOnce(w *World) {
 }
 
 // The same for a service without state, which needs no topic for it.
-func (p protocol) everyEventCountsOnceWithoutState(w *World) {
+func (p protocol) everyEventCountsOnceWithoutState(w *Env) {
 	c := p.churn(w)
 	c.handler, c.more = c.handleStateless, []persistence.Option{persistence.SnapshotTopic(""), persistence.Stateless()}
 	p.tell(c)
@@ -163,8 +163,8 @@ func (p protocol) everyEventCountsOnceWithoutState(w *World) {
 	}
 }
 
-func (p protocol) churn(w *World) *churn {
-	c := &churn{w: w, inputs: append([]string{w.Input}, w.Further...), outs: make(map[string]string), kafka: p.kafka, produced: make(map[int32]int), seen: make(map[int32]int64)}
+func (p protocol) churn(w *Env) *churn {
+	c := &churn{w: w, inputs: append([]string{w.Input}, w.Secondary...), outs: make(map[string]string), kafka: p.kafka, produced: make(map[int32]int), seen: make(map[int32]int64)}
 	for _, input := range c.inputs {
 		c.outs[input] = input + "-out"
 		w.CreateTopic(c.outs[input], w.Partitions, nil)

@@ -32,8 +32,8 @@ import (
 // What hangs needs brokers that can be brought to it: HangingEndings is that
 // column, for the tests that have some.
 var endingStories = append(everyEnding(),
-	Story{Name: "DiagnoseSaysWhatTheProducerKnows", Tell: diagnosedLikeTheProducer, Partitions: 3},
-	Story{Name: "RecoveryOfEveryCompressionInOneLog", Tell: everyCompression, RealTime: true})
+	Scenario{Name: "DiagnoseSaysWhatTheProducerKnows", Run: diagnosedLikeTheProducer, Partitions: 3},
+	Scenario{Name: "RecoveryOfEveryCompressionInOneLog", Run: everyCompression, RealTime: true})
 
 // logEndings are the rows. delivers is what a recovery delivers, in order; held
 // is where the record of the state's transaction is among them.
@@ -114,7 +114,7 @@ type transactionState struct {
 type endingCell struct {
 	logEnding
 	transactionState
-	*World
+	*Env
 	partition int32
 	hang      func(partition int32) // writes a record of a hanging transaction
 
@@ -203,7 +203,7 @@ func (c *endingCell) write(cl *kgo.Client, records ...string) {
 // finish ends a transaction, and waits until readers of the partitions see its
 // marker, which nobody else writes to meanwhile. Others may stay open, unlike with
 // End.
-func (w *World) finish(cl *kgo.Client, how kgo.TransactionEndTry, partitions ...int32) {
+func (w *Env) finish(cl *kgo.Client, how kgo.TransactionEndTry, partitions ...int32) {
 	w.Helper()
 	var before []int64
 	for _, id := range partitions {
@@ -218,7 +218,7 @@ func (w *World) finish(cl *kgo.Client, how kgo.TransactionEndTry, partitions ...
 
 // ownOnce has an owner go through one event of each partition without a snapshot.
 // The takeovers that follow find its commits, and leave the reading to Recover.
-func (w *World) ownOnce() {
+func (w *Env) ownOnce() {
 	w.Helper()
 	for id := range w.Partitions {
 		w.Produce(id, "event")
@@ -256,19 +256,19 @@ func (c *endingCell) want() []string {
 	return want
 }
 
-func everyEnding() (all []Story) {
+func everyEnding() (all []Scenario) {
 	for _, e := range logEndings {
 		if e.elsewhere != "" {
 			continue
 		}
-		all = append(all, Story{Name: "RecoveryUnderEachTransactionOfALogThatEndsIn/" + e.name, Partitions: int32(len(transactionStates)), Cleaner: e.cleaned, AnyTransactionVersion: true,
-			Tell: func(w *World) {
+		all = append(all, Scenario{Name: "RecoveryUnderEachTransactionOfALogThatEndsIn/" + e.name, Partitions: int32(len(transactionStates)), Cleaner: e.cleaned, AnyTransactionVersion: true,
+			Run: func(w *Env) {
 				if e.cleaned {
 					w.cleanedState()
 				}
 				var cells []*endingCell
 				for i, s := range transactionStates {
-					cells = append(cells, &endingCell{logEnding: e, transactionState: s, World: w, partition: int32(i)})
+					cells = append(cells, &endingCell{logEnding: e, transactionState: s, Env: w, partition: int32(i)})
 				}
 				w.recoverCells(cells)
 			}})
@@ -280,10 +280,10 @@ func everyEnding() (all []Story) {
 // world has a partition for each ending. hang writes the record "held"="1" to a
 // snapshot partition, in such a transaction. The command that the diagnosis gives
 // is carried out, and the next recovery is done.
-func HangingEndings(w *World, hang func(partition int32)) {
+func HangingEndings(w *Env, hang func(partition int32)) {
 	var cells []*endingCell
 	for i, e := range endingsOfHanging() {
-		cells = append(cells, &endingCell{logEnding: e, transactionState: hangs, World: w, partition: int32(i), hang: hang})
+		cells = append(cells, &endingCell{logEnding: e, transactionState: hangs, Env: w, partition: int32(i), hang: hang})
 	}
 	for _, c := range w.recoverCells(cells) {
 		d := c.err.Diagnosis
@@ -306,7 +306,7 @@ const abortCommand = "kafka-transactions.sh --bootstrap-server %s abort --topic 
 
 // runAbort does what Apache Kafka's tool does at the command: it looks up whose
 // transaction begins at the offset, and writes its marker.
-func (w *World) runAbort(command string) {
+func (w *Env) runAbort(command string) {
 	w.Helper()
 	var brokers, topic string
 	var partition int32
@@ -339,7 +339,7 @@ func endingsOfHanging() []logEnding {
 
 // cleanedState makes a snapshot topic in each of whose partitions compaction has
 // taken something away, and "a"="1" and "b"="1" are what is left.
-func (w *World) cleanedState() {
+func (w *Env) cleanedState() {
 	w.State += "-cleaned"
 	w.CreateTopic(w.State, w.Partitions, map[string]string{"cleanup.policy": "compact", "segment.ms": "200", "segment.bytes": "1048576",
 		"min.cleanable.dirty.ratio": "0.0", "delete.retention.ms": "0", "min.compaction.lag.ms": "0", "max.compaction.lag.ms": "500"})
@@ -361,7 +361,7 @@ func (w *World) cleanedState() {
 
 // recoverCells lays the cells, and recovers them. The result are those that
 // stalled.
-func (w *World) recoverCells(cells []*endingCell) []stalledCell {
+func (w *Env) recoverCells(cells []*endingCell) []stalledCell {
 	w.Helper()
 	w.ownOnce()
 	for _, c := range cells {
@@ -431,7 +431,7 @@ func (c *endingCell) String() string {
 // drain is a member that recovers cells and tells what it got.
 type drain struct {
 	*kit.Member
-	w     *World
+	w     *Env
 	ended map[int32]chan drained
 	mu    struct {
 		sync.Mutex
@@ -447,7 +447,7 @@ type drained struct {
 	err error
 }
 
-func (w *World) drain(cells []*endingCell, opts ...persistence.Option) *drain {
+func (w *Env) drain(cells []*endingCell, opts ...persistence.Option) *drain {
 	w.Helper()
 	d := &drain{w: w, ended: make(map[int32]chan drained)}
 	d.mu.begun, d.mu.got, d.mu.forgets = make(map[int32]bool), make(map[int32][]string), make(map[int32]int)
@@ -553,7 +553,7 @@ func (d *drain) stalled(c *endingCell) *persistence.RecoveryStalledError {
 // The diagnosis of an open transaction holds what its producer, its coordinator
 // and the clock say. Its neighbours are another transaction behind the first, and
 // a partition that can be read.
-func diagnosedLikeTheProducer(w *World) {
+func diagnosedLikeTheProducer(w *Env) {
 	began := time.Now()
 	first, second := w.Foreign("first"), w.Foreign("second")
 	first.BeginOn(0, 2)
@@ -627,7 +627,7 @@ func diagnosedLikeTheProducer(w *World) {
 
 // Batches of every compression lie in one log, several records in each, and
 // aborted ones in between.
-func everyCompression(w *World) {
+func everyCompression(w *Env) {
 	w.ownOnce()
 	codecs := []kgo.CompressionCodec{kgo.NoCompression(), kgo.GzipCompression(), kgo.SnappyCompression(), kgo.Lz4Compression(), kgo.ZstdCompression()}
 	var committed []*kgo.Client

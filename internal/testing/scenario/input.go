@@ -9,14 +9,14 @@ import (
 
 // An input that is written in transactions, as another service of this library does,
 // has offsets that hold no event.
-var inputStories = []Story{
-	{Name: "WhatHoldsNoEventAtTheInputsEndIsNoLagAndNoLoss", Tell: markersAtTheEnd},
-	{Name: "AnInputWithoutAnyEventHasNoLag", Tell: nothingButMarkers},
+var inputStories = []Scenario{
+	{Name: "WhatHoldsNoEventAtTheInputsEndIsNoLagAndNoLoss", Run: markersAtTheEnd},
+	{Name: "AnInputWithoutAnyEventHasNoLag", Run: nothingButMarkers},
 }
 
 // Once all events are processed, the group's offset is the log's end, and retention may
 // delete everything below it.
-func markersAtTheEnd(w *World) {
+func markersAtTheEnd(w *Env) {
 	upstream := w.Foreign("upstream")
 	upstream.Events(kgo.TryCommit, "1", "2")
 	upstream.Events(kgo.TryAbort, "no")
@@ -46,7 +46,7 @@ func markersAtTheEnd(w *World) {
 }
 
 // Nobody is ever given anything that could be advanced past.
-func nothingButMarkers(w *World) {
+func nothingButMarkers(w *Env) {
 	w.Foreign("upstream").Events(kgo.TryAbort, "no", "no")
 	m := w.Start(false)
 	require.Zero(w, m.Own().Resume())
@@ -55,7 +55,7 @@ func nothingButMarkers(w *World) {
 }
 
 // noLag waits until the group's offset is the input's end.
-func (w *World) noLag() {
+func (w *Env) noLag() {
 	w.Helper()
 	w.Eventually("the lag is 0", func() bool { return w.Committed(0).Offset == w.End(w.Input, 0) })
 }

@@ -24,32 +24,32 @@ import (
 // own: its client joined anew, or hears of the assignment late, or the group's leader gave the
 // partition away in one step. In each of these stories that happens to a member, a stale
 // owner from then on, and what the other one wrote must stand.
-var membershipStories = append([]Story{
-	{Name: "AMemberWhoseJoinWasHeldUpCannotWriteOverItsSuccessor", Tell: HeldUp(kmsg.JoinGroup, false)},
-	{Name: "AMemberWhoseSyncWasHeldUpCannotWriteOverItsSuccessor", Tell: HeldUp(kmsg.SyncGroup, false)},
-	{Name: "AMemberWhoseHeartbeatWasHeldUpCannotWriteOverItsSuccessor", Tell: HeldUp(kmsg.Heartbeat, false)},
-	{Name: "AMemberWhoseJoinWasHeldUpCannotWriteOverWhatOneWhoLeftHasWritten", Tell: HeldUp(kmsg.JoinGroup, true)},
-	{Name: "AMemberWhoseSyncWasHeldUpCannotWriteOverWhatOneWhoLeftHasWritten", Tell: HeldUp(kmsg.SyncGroup, true)},
-	{Name: "AMemberWhoseHeartbeatWasHeldUpCannotWriteOverWhatOneWhoLeftHasWritten", Tell: HeldUp(kmsg.Heartbeat, true)},
-	{Name: "AMemberWhoseJoinWasHeldUpCannotWriteOverWhatAMemberOfKIP848HasWritten", Tell: HeldUp(kmsg.JoinGroup, true, kip848()...), BothProtocols: true},
-	{Name: "AMemberWhoseSyncWasHeldUpCannotWriteOverWhatAMemberOfKIP848HasWritten", Tell: HeldUp(kmsg.SyncGroup, true, kip848()...), BothProtocols: true},
-	{Name: "AMemberWhoseHeartbeatWasHeldUpCannotWriteOverWhatAMemberOfKIP848HasWritten", Tell: HeldUp(kmsg.Heartbeat, true, kip848()...), BothProtocols: true},
-	{Name: "APartitionThatWasFencedIsNotTakenOverAnewInARevoke", Tell: FencedBeforeARevoke, Partitions: 4},
-	{Name: "APartitionThatIsRefusedInARevokeIsNotTakenOverLater", Tell: RefusedInARevoke, Partitions: 2},
-	{Name: "AStaticMembersLateJoinDoesNotEndItsNextProcess", Tell: LateStaticJoin},
-	{Name: "AnOffsetThatIsCommittedWhileThePartitionIsLostSaysSo", Tell: LostInAnOffsetCommit},
-	{Name: "FencesNowAndThenAreNoConflict", Tell: FencedNowAndThen},
+var membershipStories = append([]Scenario{
+	{Name: "AMemberWhoseJoinWasHeldUpCannotWriteOverItsSuccessor", Run: HeldUp(kmsg.JoinGroup, false)},
+	{Name: "AMemberWhoseSyncWasHeldUpCannotWriteOverItsSuccessor", Run: HeldUp(kmsg.SyncGroup, false)},
+	{Name: "AMemberWhoseHeartbeatWasHeldUpCannotWriteOverItsSuccessor", Run: HeldUp(kmsg.Heartbeat, false)},
+	{Name: "AMemberWhoseJoinWasHeldUpCannotWriteOverWhatOneWhoLeftHasWritten", Run: HeldUp(kmsg.JoinGroup, true)},
+	{Name: "AMemberWhoseSyncWasHeldUpCannotWriteOverWhatOneWhoLeftHasWritten", Run: HeldUp(kmsg.SyncGroup, true)},
+	{Name: "AMemberWhoseHeartbeatWasHeldUpCannotWriteOverWhatOneWhoLeftHasWritten", Run: HeldUp(kmsg.Heartbeat, true)},
+	{Name: "AMemberWhoseJoinWasHeldUpCannotWriteOverWhatAMemberOfKIP848HasWritten", Run: HeldUp(kmsg.JoinGroup, true, kip848()...), BothProtocols: true},
+	{Name: "AMemberWhoseSyncWasHeldUpCannotWriteOverWhatAMemberOfKIP848HasWritten", Run: HeldUp(kmsg.SyncGroup, true, kip848()...), BothProtocols: true},
+	{Name: "AMemberWhoseHeartbeatWasHeldUpCannotWriteOverWhatAMemberOfKIP848HasWritten", Run: HeldUp(kmsg.Heartbeat, true, kip848()...), BothProtocols: true},
+	{Name: "APartitionThatWasFencedIsNotTakenOverAnewInARevoke", Run: FencedBeforeARevoke, Partitions: 4},
+	{Name: "APartitionThatIsRefusedInARevokeIsNotTakenOverLater", Run: RefusedInARevoke, Partitions: 2},
+	{Name: "AStaticMembersLateJoinDoesNotEndItsNextProcess", Run: LateStaticJoin},
+	{Name: "AnOffsetThatIsCommittedWhileThePartitionIsLostSaysSo", Run: LostInAnOffsetCommit},
+	{Name: "FencesNowAndThenAreNoConflict", Run: FencedNowAndThen},
 }, givenAwayStories()...)
 
 // givenAwayStories are told of each way in which a partition is given away in one step.
-func givenAwayStories() (all []Story) {
+func givenAwayStories() (all []Scenario) {
 	for _, g := range []GivenAway{BecameEager, InOneStep} {
 		all = append(all,
-			Story{Name: "AStaleFlushIsRefusedAfter" + g.Name, Tell: g.Flush, Partitions: 2},
-			Story{Name: "AStaleFlushOfAnotherPrefixIsRefusedAfter" + g.Name, Tell: g.FlushOfAnotherPrefix, Partitions: 2},
-			Story{Name: "ATakeoverThatTheOldOwnerOvertookBeginsAnewAfter" + g.Name, Tell: g.Overtaken, Partitions: 2},
-			Story{Name: "AnOwnerThatMissed" + g.Name + "IsOneNoMore", Tell: g.Missed, Partitions: 2},
-			Story{Name: "AFencedOwnerThatAsksChangesNothingAfter" + g.Name, Tell: g.Asks, Partitions: 2},
+			Scenario{Name: "AStaleFlushIsRefusedAfter" + g.Name, Run: g.Flush, Partitions: 2},
+			Scenario{Name: "AStaleFlushOfAnotherPrefixIsRefusedAfter" + g.Name, Run: g.FlushOfAnotherPrefix, Partitions: 2},
+			Scenario{Name: "ATakeoverThatTheOldOwnerOvertookBeginsAnewAfter" + g.Name, Run: g.Overtaken, Partitions: 2},
+			Scenario{Name: "AnOwnerThatMissed" + g.Name + "IsOneNoMore", Run: g.Missed, Partitions: 2},
+			Scenario{Name: "AFencedOwnerThatAsksChangesNothingAfter" + g.Name, Run: g.Asks, Partitions: 2},
 		)
 	}
 	return all
@@ -57,8 +57,8 @@ func givenAwayStories() (all []Story) {
 
 // HeldUp makes the story of a member that stands still in a request of the group's until
 // somebody else has its partition, and perhaps has left again.
-func HeldUp(in kmsg.Key, left bool, successor ...kgo.Opt) func(w *World) {
-	return func(w *World) {
+func HeldUp(in kmsg.Key, left bool, successor ...kgo.Opt) func(w *Env) {
+	return func(w *Env) {
 		w.Produce(0, "a", "b", "c")
 		n := w.NewNetwork()
 		a := w.StartKafka(true, []kgo.Opt{n.Opt()})
@@ -118,16 +118,16 @@ func kip848() []kgo.Opt    { return protocols[2].kafka }
 func cooperative() kgo.Opt { return kgo.Balancers(kgo.CooperativeStickyBalancer()) }
 
 // Flush: the owner is told to give up what is somebody else's already, and flushes.
-func (g GivenAway) Flush(w *World) { g.flush(w, w) }
+func (g GivenAway) Flush(w *Env) { g.flush(w, w) }
 
 // FlushOfAnotherPrefix is Flush between two deployments that do not fence each other's producers.
-func (g GivenAway) FlushOfAnotherPrefix(w *World) {
-	second := World{w.Copy()}
+func (g GivenAway) FlushOfAnotherPrefix(w *Env) {
+	second := Env{w.Copy()}
 	second.Prefix += "-second"
 	g.flush(w, &second)
 }
 
-func (g GivenAway) flush(w, second *World) {
+func (g GivenAway) flush(w, second *Env) {
 	events := w.fill()
 	w.lead(g.lead())
 	a := w.StartKafka(true, []kgo.Opt{g.owner()})
@@ -147,7 +147,7 @@ func (g GivenAway) flush(w, second *World) {
 
 // Overtaken: the owner does not know yet, and writes once more while the new one takes over.
 // That is in time or too late, but the partition is the new one's.
-func (g GivenAway) Overtaken(w *World) {
+func (g GivenAway) Overtaken(w *Env) {
 	events := w.fill()
 	w.lead(g.lead())
 	n, nb := w.NewNetwork(), w.NewNetwork()
@@ -170,7 +170,7 @@ func (g GivenAway) Overtaken(w *World) {
 }
 
 // Missed: the owner has the partition again before it has heard that it was somebody else's.
-func (g GivenAway) Missed(w *World) {
+func (g GivenAway) Missed(w *Env) {
 	events := w.fill()
 	w.lead(g.lead())
 	n := w.NewNetwork()
@@ -195,7 +195,7 @@ func (g GivenAway) Missed(w *World) {
 
 // Asks: the owner was fenced, and asks whether it may have the partition again before it
 // hears whose it is. That must not take the group's commit back to its own.
-func (g GivenAway) Asks(w *World) {
+func (g GivenAway) Asks(w *Env) {
 	g.AsksWhile(w, func(other *kit.Owner) {
 		before := w.Committed(1 - other.ID())
 		for range 30 { // it has time to ask
@@ -206,7 +206,7 @@ func (g GivenAway) Asks(w *World) {
 }
 
 // AsksWhile is the same, with something that happens before it hears whose the partition is.
-func (g GivenAway) AsksWhile(w *World, meanwhile func(other *kit.Owner)) {
+func (g GivenAway) AsksWhile(w *Env, meanwhile func(other *kit.Owner)) {
 	events := w.fill()
 	w.lead(g.lead())
 	n := w.NewNetwork()
@@ -230,7 +230,7 @@ func (g GivenAway) AsksWhile(w *World, meanwhile func(other *kit.Owner)) {
 
 // FencedBeforeARevoke is the story of a partition that was fenced, and would be taken over
 // anew while a revoke that takes it away waits for another one's handler.
-func FencedBeforeARevoke(w *World) {
+func FencedBeforeARevoke(w *Env) {
 	w.lead(kgo.Balancers(&rotation{GroupBalancer: kgo.CooperativeStickyBalancer()}))
 	n := w.NewNetwork()
 	a := w.StartKafka(true, []kgo.Opt{cooperative(), n.Opt()}, persistence.RevokeTimeout(2*time.Second))
@@ -250,7 +250,7 @@ func FencedBeforeARevoke(w *World) {
 
 // FencedInARevoke is the same under any protocol, where the coordinator can be told to refuse
 // every offset, until the function that refuse returns is called.
-func FencedInARevoke(w *World, kafka []kgo.Opt, refuse func() (accept func())) {
+func FencedInARevoke(w *Env, kafka []kgo.Opt, refuse func() (accept func())) {
 	a := w.StartKafka(true, kafka, persistence.RevokeTimeout(2*time.Second))
 	had := a.OwnAll(int(w.Partitions))
 	accept := refuse()
@@ -281,7 +281,7 @@ func FencedInARevoke(w *World, kafka []kgo.Opt, refuse func() (accept func())) {
 
 // RefusedInARevoke is the story of a partition that the snapshot topic does not have. It is
 // taken away while it is being refused, and the topic grows later.
-func RefusedInARevoke(w *World) {
+func RefusedInARevoke(w *Env) {
 	dealer := &rotation{GroupBalancer: kgo.CooperativeStickyBalancer()}
 	leader := w.lead(kgo.Balancers(dealer))
 	refusal := newStandstill("partition refused")
@@ -333,7 +333,7 @@ func (s standstill) Handle(_ context.Context, r slog.Record) error {
 
 // LateStaticJoin is the story of a static member that is closed while its first JoinGroup is
 // on its way, and started again. Whoever joins last under an instance's name has its place.
-func LateStaticJoin(w *World) {
+func LateStaticJoin(w *Env) {
 	static := kgo.InstanceID("one")
 	n, nb := w.NewNetwork(), w.NewNetwork()
 	join := n.Next(kmsg.JoinGroup, kit.Hold)
@@ -359,7 +359,7 @@ func LateStaticJoin(w *World) {
 
 // LostInAnOffsetCommit is the story of a batch that is an offset alone, and whose partition is
 // lost before it is answered. Its handler returns what it is told, and the member goes on.
-func LostInAnOffsetCommit(w *World) {
+func LostInAnOffsetCommit(w *Env) {
 	w.Produce(0, "a")
 	n := w.NewNetwork()
 	said, held := make(chan error, 100), make(chan *kit.Fault, 1)
@@ -388,7 +388,7 @@ func LostInAnOffsetCommit(w *World) {
 
 // FencedNowAndThen is the story of an owner whose producer is fenced many times, and that
 // writes undisturbed in between: a rival would keep it from that.
-func FencedNowAndThen(w *World) {
+func FencedNowAndThen(w *Env) {
 	o := w.Start(false).Own()
 	for i := range 12 {
 		_, _, err := w.Client(kgo.TransactionalID(w.Prefix + "-snapshot-0")).ProducerID(w.Ctx)
@@ -401,7 +401,7 @@ func FencedNowAndThen(w *World) {
 
 // lead makes the group's leader a client that has no partition of the input: the others get
 // what they are given without having to hear of it.
-func (w *World) lead(balancers kgo.Opt) *kgo.Client {
+func (w *Env) lead(balancers kgo.Opt) *kgo.Client {
 	w.Helper()
 	cl := w.Client(append(freshMetadata, kgo.ConsumerGroup(w.Group), kgo.ConsumeTopics(w.State), kgo.DisableAutoCommit(),
 		kgo.HeartbeatInterval(300*time.Millisecond), balancers)...)
@@ -459,7 +459,7 @@ func (r *rotation) Balance(b *kgo.ConsumerBalancer, topics map[string]int32) kgo
 }
 
 // fill produces three events to each partition.
-func (w *World) fill() map[int32][]*kgo.Record {
+func (w *Env) fill() map[int32][]*kgo.Record {
 	w.Helper()
 	events := make(map[int32][]*kgo.Record)
 	for id := range w.Partitions {
@@ -475,14 +475,14 @@ func counted(events []*kgo.Record) persistence.Batch {
 }
 
 // overtake folds two events more than a stale owner knows of.
-func (w *World) overtake(o *kit.Owner) {
+func (w *Env) overtake(o *kit.Owner) {
 	w.Helper()
 	w.Produce(o.ID(), "d", "e")
 	require.NoError(w, o.Apply(w.Ctx, counted(o.Events(w, 5-int(o.Resume())))))
 }
 
 // refused fails the story unless a write was refused since its ownership is over.
-func (w *World) refused(err error) {
+func (w *Env) refused(err error) {
 	w.Helper()
 	require.True(w, errors.Is(err, persistence.ErrFenced) || errors.Is(err, persistence.ErrRevoked) || errors.Is(err, persistence.ErrLost), "%v", err)
 	require.NotErrorIs(w, err, persistence.ErrUnknownOutcome)
@@ -490,7 +490,7 @@ func (w *World) refused(err error) {
 
 // healed waits until each partition has one owner that can write, and checks that the next
 // ones find all that was folded, in the one that was overtaken too.
-func (w *World) healed(overtaken int32, members ...*kit.Member) {
+func (w *Env) healed(overtaken int32, members ...*kit.Member) {
 	w.Helper()
 	for _, m := range members {
 		go m.ReleaseLater()

@@ -27,7 +27,7 @@ type disagreement struct {
 	mismatch persistence.Mismatch
 	how      string // where there are several ways
 	// arrange returns a backup of the snapshots from before, where one matters.
-	arrange func(w *World) []*kgo.Record
+	arrange func(w *Env) []*kgo.Record
 	// also are mismatches that come along, and are accepted; OffsetMissing and
 	// OffsetBehind have their default.
 	also []persistence.Mismatch
@@ -36,7 +36,7 @@ type disagreement struct {
 	// remedy is what the error says beside the choices, and repair does it, as it is
 	// written, and returns the options to start with.
 	remedy   string
-	repair   func(w *World, e *persistence.MismatchError, backup []*kgo.Record) []persistence.Option
+	repair   func(w *Env, e *persistence.MismatchError, backup []*kgo.Record) []persistence.Option
 	repaired outcome
 }
 
@@ -58,7 +58,7 @@ func disagreements() []disagreement {
 	six := []string{"a1", "b1", "a2", "b2", "a3", "b3"}
 	return []disagreement{{
 		mismatch: persistence.OffsetMissing,
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			w.DeleteGroup()
 			return nil
@@ -67,26 +67,26 @@ func disagreements() []disagreement {
 		remedy: "stop all members and set the group's offset to 6", repair: setOffset, repaired: outcome{6, whole, "c9"},
 	}, {
 		mismatch: persistence.OffsetAhead,
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll("a1", "b1", "a2", "b2")
 			w.events("a3", "b3")
-			w.CommitByHand(0, 5)
+			w.SetOffset(0, 5)
 			return nil
 		},
 		want:   map[persistence.Choice]outcome{fail: {}, accept: {5, folded{"a": "12", "b": "123", "c": "9"}, "b3 c9"}, resume: {4, whole, "a3 b3 c9"}, rebuild: {0, whole, all}},
 		remedy: "stop all members and set the group's offset to 4", repair: setOffset, repaired: outcome{4, whole, "a3 b3 c9"},
 	}, {
 		mismatch: persistence.OffsetBehind,
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
-			w.CommitByHand(0, 1)
+			w.SetOffset(0, 1)
 			return nil
 		},
 		want:   map[persistence.Choice]outcome{fail: {}, accept: {1, whole, "c9"}, resume: {6, whole, "c9"}, rebuild: {0, whole, all}},
 		remedy: "stop all members and set the group's offset to 6, and leave the choice at Accept", repair: setOffset, repaired: outcome{6, whole, "c9"},
 	}, {
 		mismatch: persistence.OffsetBelowInput,
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll("a1", "b1")
 			w.events("a2", "b2", "a3", "b3")
 			w.DeleteRecords(w.Input, 0, 4)
@@ -94,14 +94,14 @@ func disagreements() []disagreement {
 		},
 		want:   map[persistence.Choice]outcome{fail: {}, accept: {4, folded{"a": "13", "b": "13", "c": "9"}, "a3 b3 c9"}, rebuild: {4, folded{"a": "3", "b": "3", "c": "9"}, "a3 b3 c9"}},
 		remedy: "write the lost events to the input again, if there is a copy, and start once with OnMismatch(OffsetBelowInput, Accept)",
-		repair: func(w *World, _ *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
+		repair: func(w *Env, _ *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
 			w.events("a2", "b2")
 			return []persistence.Option{persistence.OnMismatch(persistence.OffsetBelowInput, accept)}
 		},
 		repaired: outcome{4, folded{"a": "132", "b": "132", "c": "9"}, "a3 b3 c9 a2 b2"},
 	}, {
 		mismatch: persistence.OffsetAboveInput,
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			w.recreateInput()
 			w.events("a7", "b8")
@@ -112,7 +112,7 @@ func disagreements() []disagreement {
 		remedy: withoutOrigin, repair: forgetOrigin(0), repaired: outcome{0, folded{"a": "1237", "b": "1238", "c": "9"}, "a7 b8 c9"},
 	}, {
 		mismatch: persistence.InputRecreated,
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			w.recreateInput()
 			w.events("a4", "b4", "a5", "b5", "a6", "b6", "a7")
@@ -124,11 +124,11 @@ func disagreements() []disagreement {
 		remedy: withoutOrigin, repair: forgetOrigin(0), repaired: outcome{0, folded{"a": "1234567", "b": "123456", "c": "9"}, "a4 b4 a5 b5 a6 b6 a7 c9"},
 	}, {
 		mismatch: persistence.InputRecreated, how: "AfterAToolHasSetTheOffset",
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			w.recreateInput()
 			w.events("a4", "b4", "a5", "b5", "a6", "b6", "a7")
-			w.CommitByHand(0, 0)
+			w.SetOffset(0, 0)
 			return nil
 		},
 		also: []persistence.Mismatch{persistence.OffsetBehind},
@@ -137,10 +137,10 @@ func disagreements() []disagreement {
 		remedy: withoutOrigin, repair: forgetOrigin(0), repaired: outcome{0, folded{"a": "1234567", "b": "123456", "c": "9"}, "a4 b4 a5 b5 a6 b6 a7 c9"},
 	}, {
 		mismatch: persistence.SourceAboveInput,
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			foreign := w.Records(0, "x", "from elsewhere")[0]
-			foreign.Headers = format.AppendLast(format.NewHeaders(1).Of(nil, 50), 3, "")
+			foreign.Headers = format.AppendCommittable(format.NewHeaders(1).Of(nil, 50), 3, "")
 			require.NoError(w, w.Admin.ProduceSync(w.Ctx, foreign).FirstErr())
 			return nil
 		},
@@ -148,7 +148,7 @@ func disagreements() []disagreement {
 		remedy: withoutOrigin, repair: forgetOrigin(6), repaired: outcome{6, folded{"a": "123", "b": "123", "c": "9", "x": "from elsewhere"}, "c9"},
 	}, {
 		mismatch: persistence.SnapshotsTruncated,
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			backup := w.Read(w.State, 0)
 			w.Recreate(w.State)
@@ -159,7 +159,7 @@ func disagreements() []disagreement {
 		remedy: fromBackup, repair: restore, repaired: outcome{6, whole, "c9"},
 	}, {
 		mismatch: persistence.SnapshotsTruncated, how: "WhereTheTopicWasMadeAnewAndIsLonger",
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			backup := w.Read(w.State, 0)
 			end := w.End(w.State, 0)
@@ -173,7 +173,7 @@ func disagreements() []disagreement {
 		remedy: fromBackup, repair: restore, repaired: outcome{6, whole, "c9"},
 	}, {
 		mismatch: persistence.SnapshotsEmptied,
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			w.Settle()
 			backup := w.Read(w.State, 0)
@@ -184,10 +184,10 @@ func disagreements() []disagreement {
 		remedy: fromBackup, repair: restore, repaired: outcome{6, whole, "c9"},
 	}, {
 		mismatch: persistence.SnapshotsEmptied, how: "AfterAToolHasSetTheOffset",
-		arrange: func(w *World) []*kgo.Record {
+		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			backup := w.Read(w.State, 0)
-			w.CommitByHand(0, 6)
+			w.SetOffset(0, 6)
 			w.Recreate(w.State)
 			return backup
 		},
@@ -197,14 +197,14 @@ func disagreements() []disagreement {
 	}}
 }
 
-func setOffset(w *World, e *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
-	w.CommitByHand(0, e.Committable)
+func setOffset(w *Env, e *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
+	w.SetOffset(0, e.Committable)
 	return nil
 }
 
 const fromBackup = "stop all members, make the snapshot topic anew from a backup of its committed records, headers included, and delete the group's offsets"
 
-func restore(w *World, _ *persistence.MismatchError, backup []*kgo.Record) []persistence.Option {
+func restore(w *Env, _ *persistence.MismatchError, backup []*kgo.Record) []persistence.Option {
 	w.Recreate(w.State)
 	w.copyTo(w.State, backup)
 	offsets := make(kadm.TopicsSet)
@@ -218,8 +218,8 @@ func restore(w *World, _ *persistence.MismatchError, backup []*kgo.Record) []per
 
 const withoutOrigin = "stop all members, copy the snapshots to a new snapshot topic, without the headers flow.sources and those that begin with persistence., and set the group's offsets to the first events that are not in them"
 
-func forgetOrigin(next int64) func(*World, *persistence.MismatchError, []*kgo.Record) []persistence.Option {
-	return func(w *World, _ *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
+func forgetOrigin(next int64) func(*Env, *persistence.MismatchError, []*kgo.Record) []persistence.Option {
+	return func(w *Env, _ *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
 		all := w.Read(w.State, 0)
 		for _, r := range all {
 			r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return strings.HasPrefix(h.Key, "persistence.") })
@@ -227,13 +227,13 @@ func forgetOrigin(next int64) func(*World, *persistence.MismatchError, []*kgo.Re
 		w.State += "-new"
 		w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
 		w.copyTo(w.State, all)
-		w.CommitByHand(0, next)
+		w.SetOffset(0, next)
 		return nil
 	}
 }
 
 // copyTo writes records as a plain producer does, which makes no markers.
-func (w *World) copyTo(topic string, all []*kgo.Record) {
+func (w *Env) copyTo(topic string, all []*kgo.Record) {
 	w.Helper()
 	for _, r := range all {
 		w.Eventually("the leader has heard of the topic", func() bool {
@@ -246,19 +246,19 @@ func (w *World) copyTo(topic string, all []*kgo.Record) {
 	}
 }
 
-var agreementStories = []Story{
-	{Name: "APartitionThatIsRefusedDoesNotEndTheOthers", Tell: refusedAlone, Partitions: 4},
-	{Name: "AServiceCanBeginAtAnOffsetThatWasSetForIt", Tell: beginsLater},
-	{Name: "ATopicThatNeverHeldSnapshotsCanBeMadeAnew", Tell: nothingToLose},
-	{Name: "SnapshotsThatAreGoneAreAcceptedOnce", Tell: acceptedOnce},
-	{Name: "AnOffsetThatWasSetIsEnoughWithoutState", Tell: setWithoutState},
+var agreementStories = []Scenario{
+	{Name: "APartitionThatIsRefusedDoesNotEndTheOthers", Run: refusedAlone, Partitions: 4},
+	{Name: "AServiceCanBeginAtAnOffsetThatWasSetForIt", Run: beginsLater},
+	{Name: "ATopicThatNeverHeldSnapshotsCanBeMadeAnew", Run: nothingToLose},
+	{Name: "SnapshotsThatAreGoneAreAcceptedOnce", Run: acceptedOnce},
+	{Name: "AnOffsetThatWasSetIsEnoughWithoutState", Run: setWithoutState},
 }
 
 // The input of one partition has lost events. The others are served, and so is this one
 // when the input has as many again.
-func refusedAlone(w *World) {
+func refusedAlone(w *Env) {
 	w.Produce(2, "1", "2")
-	w.CommitByHand(2, 3)
+	w.SetOffset(2, 3)
 	m := w.Start(false, persistence.OnMismatch(persistence.OffsetAboveInput, persistence.Refuse),
 		persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
 	for id, o := range m.OwnAll(3) {
@@ -289,9 +289,9 @@ func refusedAlone(w *World) {
 
 // Nothing tells a new service whose offset was set with a tool from one whose
 // snapshots are gone, so somebody has to say it, once.
-func beginsLater(w *World) {
+func beginsLater(w *Env) {
 	w.events("a1", "b1", "a2")
-	w.CommitByHand(0, 2)
+	w.SetOffset(0, 2)
 	_, err := w.fold()
 	require.ErrorIs(w, err, persistence.SnapshotsEmptied)
 	require.ErrorContains(w, err, "OnMismatch(SnapshotsEmptied, Accept) goes on at the group's offset with what is there, which is right for a service that has had no state")
@@ -303,7 +303,7 @@ func beginsLater(w *World) {
 }
 
 // Events that leave no state move the offset, and there is nothing to miss.
-func nothingToLose(w *World) {
+func nothingToLose(w *Env) {
 	w.Produce(0, "1", "2")
 	m := w.Start(false)
 	o := m.Own()
@@ -316,7 +316,7 @@ func nothingToLose(w *World) {
 }
 
 // What was accepted is remembered, though no snapshot has been written since.
-func acceptedOnce(w *World) {
+func acceptedOnce(w *Env) {
 	w.foldAll("a1", "b1")
 	w.Settle()
 	w.DeleteRecords(w.State, 0, w.End(w.State, 0))
@@ -334,9 +334,9 @@ func acceptedOnce(w *World) {
 }
 
 // Without snapshots there is nothing that the offset has to agree with but the input.
-func setWithoutState(w *World) {
+func setWithoutState(w *Env) {
 	w.Produce(0, "1", "2", "3")
-	w.CommitByHand(0, 100)
+	w.SetOffset(0, 100)
 	without := []persistence.Option{persistence.SnapshotTopic(""), persistence.Stateless()}
 	resumed := func() (at int64, err error) {
 		err = w.Handle(func(_ context.Context, p *persistence.Partition) error {
@@ -349,23 +349,23 @@ func setWithoutState(w *World) {
 	require.ErrorIs(w, err, persistence.OffsetAboveInput)
 	require.ErrorContains(w, err, "stop all members and set the group's offset to the next event to process. Or")
 	require.NotContains(w, err.Error(), "snapshot")
-	w.CommitByHand(0, 2)
+	w.SetOffset(0, 2)
 	at, err := resumed()
 	require.ErrorIs(w, err, kit.ErrDone)
 	require.EqualValues(w, 2, at)
 }
 
-func mismatchStories() (all []Story) {
+func mismatchStories() (all []Scenario) {
 	for _, d := range disagreements() {
 		for choice, want := range d.want {
-			all = append(all, Story{Name: fmt.Sprintf("%v%sIsDecidedBy%v", d.mismatch.String(), d.how, choice), Tell: func(w *World) { d.tell(w, choice, want) }})
+			all = append(all, Scenario{Name: fmt.Sprintf("%v%sIsDecidedBy%v", d.mismatch.String(), d.how, choice), Run: func(w *Env) { d.tell(w, choice, want) }})
 		}
-		all = append(all, Story{Name: fmt.Sprintf("%v%sIsDecidedByRefuse", d.mismatch.String(), d.how), Tell: d.refuse})
+		all = append(all, Scenario{Name: fmt.Sprintf("%v%sIsDecidedByRefuse", d.mismatch.String(), d.how), Run: d.refuse})
 	}
 	return append(all, agreementStories...)
 }
 
-func (d disagreement) tell(w *World, choice persistence.Choice, want outcome) {
+func (d disagreement) tell(w *Env, choice persistence.Choice, want outcome) {
 	backup := d.arrange(w)
 	w.events("c9")
 	committed := w.committedIfAny()
@@ -417,7 +417,7 @@ func (d disagreement) acceptOthers() (opts []persistence.Option) {
 }
 
 // refuse: the member goes on without the partition, and changes nothing.
-func (d disagreement) refuse(w *World) {
+func (d disagreement) refuse(w *Env) {
 	d.arrange(w)
 	committed, end := w.committedIfAny(), w.End(w.State, 0)
 	m := w.Start(false, append(d.acceptOthers(), persistence.OnMismatch(d.mismatch, persistence.Refuse))...)
@@ -432,7 +432,7 @@ func (d disagreement) refuse(w *World) {
 }
 
 // committedIfAny is the group's offset, or nothing where there is no group.
-func (w *World) committedIfAny() wire.Commit {
+func (w *Env) committedIfAny() wire.Commit {
 	c, err := wire.StableOffset(w.Ctx, w.Admin, w.Group, w.Topic(w.Input), 0)
 	if err != nil {
 		require.ErrorIs(w, err, kerr.GroupIDNotFound)
@@ -442,14 +442,14 @@ func (w *World) committedIfAny() wire.Commit {
 }
 
 // recreateInput makes the input topic anew. A group's offsets go with the topic.
-func (w *World) recreateInput() {
+func (w *Env) recreateInput() {
 	w.Helper()
 	w.Recreate(w.Input)
 	w.Eventually("the group's offset is gone", func() bool { return w.committedIfAny().Offset < 0 })
 }
 
 // events produces events: the first character is the key, the rest the value.
-func (w *World) events(es ...string) {
+func (w *Env) events(es ...string) {
 	w.Helper()
 	for _, e := range es {
 		require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Key: []byte(e[:1]), Value: []byte(e[1:])}).FirstErr())
@@ -457,7 +457,7 @@ func (w *World) events(es ...string) {
 }
 
 // foldAll produces events and folds them.
-func (w *World) foldAll(es ...string) {
+func (w *Env) foldAll(es ...string) {
 	w.Helper()
 	w.events(es...)
 	_, err := w.fold()
@@ -466,7 +466,7 @@ func (w *World) foldAll(es ...string) {
 
 // fold runs a member until it has folded everything that is in the input's only
 // partition.
-func (w *World) fold(opts ...persistence.Option) (outcome, error) {
+func (w *Env) fold(opts ...persistence.Option) (outcome, error) {
 	w.Helper()
 	end := w.End(w.Input, 0)
 	result := outcome{state: make(folded)}

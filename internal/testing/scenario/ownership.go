@@ -21,27 +21,27 @@ import (
 )
 
 // Who may write: takeover, fence, revoke, lost.
-var ownershipStories = append([]Story{
-	{Name: "FirstWriteOfAnOwnershipCarriesTheResumeOffset", Tell: firstWriteIsGated},
-	{Name: "FirstWriteCarriesTheResumeOffsetWhenStartingAtTheEnd", Tell: firstWriteAtEnd},
-	{Name: "AStartAtTheEndIsRememberedThroughACrash", Tell: startAtEndIsRemembered},
-	{Name: "AnUnfencedStaleOwnerCorruptsTheState", Tell: corruption},
-	{Name: "AStaleOwnerCannotOverwriteNewerSnapshots", Tell: corruptionPrevented},
-	{Name: "AStaleOwnerIsRefusedBeforeTheNewOwnerHasAProducer", Tell: staleBeforeInit},
-	{Name: "AStaleOwnersOffsetIsRefusedWithoutATransactionToo", Tell: staleOffset},
-	{Name: "AStaleGenerationAloneIsRefused", Tell: staleGeneration},
-	{Name: "AnOwnerWithAnotherPrefixIsFencedByItsGeneration", Tell: otherPrefix},
-	{Name: "TakeoverAbortsAnOpenTransactionAtOnce", Tell: takeoverAborts},
-	{Name: "AWriteThatIsRefusedInARebalanceCommitsUnderTheNextGeneration", Tell: survivedFence},
-	{Name: "ALostPartitionIsDeadAtOnce", Tell: lostIsDead},
-	{Name: "NothingIsSentForLostPartitions", Tell: severalLost, Partitions: 3},
-	{Name: "AHandleThatOutlivesItsOwnershipIsRefused", Tell: oldHandle},
-	{Name: "NothingIsWrittenWithoutAMembership", Tell: noMembership},
-	{Name: "AHandlerThatIsStuckLosesItsPartitionAfterTheRevokeTimeout", Tell: stuckHandler, Partitions: 2},
-	{Name: "ARevokeIsBoundedWhenATransactionHangs", Tell: revokeWithHungTransaction, Partitions: 2},
-	{Name: "AStaticMemberRecoversAfterARestart", Tell: staticRestart},
-	{Name: "TheOldProcessOfAStaticMemberIsRefused", Tell: staticOldProcess},
-	{Name: "CloseInTheMiddleOfARebalanceLeavesNothingBehind", Tell: closeInRebalance, Partitions: 4},
+var ownershipStories = append([]Scenario{
+	{Name: "FirstWriteOfAnOwnershipCarriesTheResumeOffset", Run: firstWriteIsGated},
+	{Name: "FirstWriteCarriesTheResumeOffsetWhenStartingAtTheEnd", Run: firstWriteAtEnd},
+	{Name: "AStartAtTheEndIsRememberedThroughACrash", Run: startAtEndIsRemembered},
+	{Name: "AnUnfencedStaleOwnerCorruptsTheState", Run: corruption},
+	{Name: "AStaleOwnerCannotOverwriteNewerSnapshots", Run: corruptionPrevented},
+	{Name: "AStaleOwnerIsRefusedBeforeTheNewOwnerHasAProducer", Run: staleBeforeInit},
+	{Name: "AStaleOwnersOffsetIsRefusedWithoutATransactionToo", Run: staleOffset},
+	{Name: "AStaleGenerationAloneIsRefused", Run: staleGeneration},
+	{Name: "AnOwnerWithAnotherPrefixIsFencedByItsGeneration", Run: otherPrefix},
+	{Name: "TakeoverAbortsAnOpenTransactionAtOnce", Run: takeoverAborts},
+	{Name: "AWriteThatIsRefusedInARebalanceCommitsUnderTheNextGeneration", Run: survivedFence},
+	{Name: "ALostPartitionIsDeadAtOnce", Run: lostIsDead},
+	{Name: "NothingIsSentForLostPartitions", Run: severalLost, Partitions: 3},
+	{Name: "AHandleThatOutlivesItsOwnershipIsRefused", Run: oldHandle},
+	{Name: "NothingIsWrittenWithoutAMembership", Run: noMembership},
+	{Name: "AHandlerThatIsStuckLosesItsPartitionAfterTheRevokeTimeout", Run: stuckHandler, Partitions: 2},
+	{Name: "ARevokeIsBoundedWhenATransactionHangs", Run: revokeWithHungTransaction, Partitions: 2},
+	{Name: "AStaticMemberRecoversAfterARestart", Run: staticRestart},
+	{Name: "TheOldProcessOfAStaticMemberIsRefused", Run: staticOldProcess},
+	{Name: "CloseInTheMiddleOfARebalanceLeavesNothingBehind", Run: closeInRebalance, Partitions: 4},
 }, forProtocols()...)
 
 // protocol is a way of a group to hand out its partitions.
@@ -60,13 +60,13 @@ var protocols = []protocol{
 }
 
 // forProtocols makes the stories that are told of each protocol.
-func forProtocols() (all []Story) {
+func forProtocols() (all []Scenario) {
 	for _, p := range protocols {
 		all = append(all,
-			Story{Name: "WritersLiveThroughARebalanceUnder" + p.name, Tell: p.writersLiveOn, Partitions: 2, RealTime: true},
-			Story{Name: "ARevokeFlushesWhatIsQueuedUnder" + p.name, Tell: p.revokeFlushes, Partitions: 4},
-			Story{Name: "EveryEventCountsOnceThroughChurnUnder" + p.name, Tell: p.everyEventCountsOnce, Partitions: 4, RealTime: true},
-			Story{Name: "EveryEventCountsOnceWithoutStateUnder" + p.name, Tell: p.everyEventCountsOnceWithoutState, Partitions: 4, RealTime: true},
+			Scenario{Name: "WritersLiveThroughARebalanceUnder" + p.name, Run: p.writersLiveOn, Partitions: 2, RealTime: true},
+			Scenario{Name: "ARevokeFlushesWhatIsQueuedUnder" + p.name, Run: p.revokeFlushes, Partitions: 4},
+			Scenario{Name: "EveryEventCountsOnceThroughChurnUnder" + p.name, Run: p.everyEventCountsOnce, Partitions: 4, RealTime: true},
+			Scenario{Name: "EveryEventCountsOnceWithoutStateUnder" + p.name, Run: p.everyEventCountsOnceWithoutState, Partitions: 4, RealTime: true},
 		)
 	}
 	return all
@@ -78,7 +78,7 @@ func snapshot(key, value string, source int64) persistence.Snapshot {
 
 // An ownership names itself in the group's commit as it begins, with the offset that it
 // resumes from, so that a chosen start is remembered from then on.
-func firstWriteIsGated(w *World) {
+func firstWriteIsGated(w *Env) {
 	w.Produce(0, "a", "b", "c")
 	m := w.Start(false, persistence.CommitInterval(time.Hour))
 	o := m.Own()
@@ -95,7 +95,7 @@ func firstWriteIsGated(w *World) {
 
 // With a start at the end, the resumed offset is the end as it was at the
 // takeover, for the fence and the consumer alike, whatever comes later.
-func firstWriteAtEnd(w *World) {
+func firstWriteAtEnd(w *Env) {
 	w.Produce(0, "a", "b", "c")
 	m := w.StartKafka(false, []kgo.Opt{kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd())}, persistence.CommitInterval(time.Hour))
 	o := m.Own()
@@ -109,7 +109,7 @@ func firstWriteAtEnd(w *World) {
 
 // A start at the end is where the log ended when the service began, and not when it began
 // again: events that came in between are processed.
-func startAtEndIsRemembered(w *World) {
+func startAtEndIsRemembered(w *Env) {
 	w.Produce(0, "a", "b", "c")
 	n := w.NewNetwork()
 	atEnd := kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd())
@@ -127,14 +127,14 @@ func startAtEndIsRemembered(w *World) {
 // naive is a service without a fence: an ordinary group, an ordinary producer,
 // and commits by hand. Its state is how many events it has seen.
 type naive struct {
-	w        *World
+	w        *Env
 	cl       *kgo.Client // consumer
 	producer *kgo.Client
 	count    int
 	position int64
 }
 
-func (w *World) naive(kafka ...kgo.Opt) *naive {
+func (w *Env) naive(kafka ...kgo.Opt) *naive {
 	return &naive{w: w, producer: w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner())),
 		cl: w.Client(append([]kgo.Opt{kgo.ConsumerGroup(w.Group), kgo.ConsumeTopics(w.Input), kgo.DisableAutoCommit(),
 			kgo.HeartbeatInterval(100 * time.Millisecond)}, kafka...)...)}
@@ -177,7 +177,7 @@ func (n *naive) flush() error {
 
 // What the library is for: without a fence, a stale owner overwrites the
 // newer snapshot, and the next recovery has lost events, silently.
-func corruption(w *World) {
+func corruption(w *Env) {
 	w.Produce(0, "a", "b", "c")
 	n := w.NewNetwork()
 	stale := w.naive(n.Opt())
@@ -198,7 +198,7 @@ func corruption(w *World) {
 
 // The same with the library: the stale owner's snapshot is refused with its
 // offset.
-func corruptionPrevented(w *World) {
+func corruptionPrevented(w *Env) {
 	w.Produce(0, "a", "b", "c")
 	n := w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{n.Opt()})
@@ -229,7 +229,7 @@ func corruptionPrevented(w *World) {
 
 // A stale owner that has only an offset to commit is refused in the same way,
 // and what its handler is told does not end the module.
-func staleOffset(w *World) {
+func staleOffset(w *Env) {
 	w.Produce(0, "a", "b")
 	n := w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
@@ -248,7 +248,7 @@ func staleOffset(w *World) {
 
 // The generation is the fence, not the producer's epoch: a stale owner that
 // wakes before the new owner's InitProducerID still has a valid producer.
-func staleBeforeInit(w *World) {
+func staleBeforeInit(w *Env) {
 	w.Produce(0, "a")
 	na, nb := w.NewNetwork(), w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{na.Opt()})
@@ -275,7 +275,7 @@ func staleBeforeInit(w *World) {
 
 // A producer that nobody fences, with a transactional id of its own, is
 // refused for its generation alone.
-func staleGeneration(w *World) {
+func staleGeneration(w *Env) {
 	w.Produce(0, "a", "b")
 	m := w.Start(false)
 	o := m.Own()
@@ -305,7 +305,7 @@ func staleGeneration(w *World) {
 }
 
 // txnOffsetCommit commits an offset of partition 0 in a client's transaction.
-func (w *World) txnOffsetCommit(p *kgo.Client, transactionalID string, m wire.Member, pos wire.Commit) error {
+func (w *Env) txnOffsetCommit(p *kgo.Client, transactionalID string, m wire.Member, pos wire.Commit) error {
 	w.Helper()
 	id, epoch, err := p.ProducerID(w.Ctx)
 	require.NoError(w, err)
@@ -313,13 +313,13 @@ func (w *World) txnOffsetCommit(p *kgo.Client, transactionalID string, m wire.Me
 	if w.TransactionVersion < 2 {
 		require.NoError(w, wire.AddOffsetsToTxn(w.Ctx, p, wp, m.Group))
 	}
-	return wire.TxnOffsetCommit(w.Ctx, p, wp, m, []wire.Offsets{{Topic: w.Topic(w.Input), Of: map[int32]wire.Commit{0: pos}}})
+	return wire.TxnOffsetCommit(w.Ctx, p, wp, m, []wire.Offsets{{Topic: w.Topic(w.Input), Partitions: map[int32]wire.Commit{0: pos}}})
 }
 
 // Two deployments of one group with different prefixes do not fence each
 // other's producers. The takeover waits out what the old owner has pending, and
 // the generation refuses whatever it begins after.
-func otherPrefix(w *World) {
+func otherPrefix(w *Env) {
 	na, nb := w.NewNetwork(), w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{na.Opt()})
 	stale := a.Own()
@@ -330,7 +330,7 @@ func otherPrefix(w *World) {
 	end.Await()
 	na.Strand(a.Module.Client())
 
-	second := World{w.Copy()}
+	second := Env{w.Copy()}
 	second.Prefix += "-second"
 	b := second.StartKafka(false, []kgo.Opt{nb.Opt()})
 	w.Eventually("the takeover to ask for the offset again and again", func() bool { return nb.Count(0, kmsg.OffsetFetch) > 3 })
@@ -346,7 +346,7 @@ func otherPrefix(w *World) {
 
 // An owner that crashed in a transaction holds up neither the next owner's
 // offset fetch nor its recovery: its InitProducerID ends the transaction.
-func takeoverAborts(w *World) {
+func takeoverAborts(w *Env) {
 	w.Produce(0, "a", "b")
 	n := w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{n.Opt(), kgo.SessionTimeout(2 * time.Second)})
@@ -377,7 +377,7 @@ func takeoverAborts(w *World) {
 
 // A partition that is lost is dead at once: the context ends with the reason,
 // and everyone who waits is told.
-func lostIsDead(w *World) {
+func lostIsDead(w *Env) {
 	n := w.NewNetwork()
 	m := w.StartKafka(true, []kgo.Opt{n.Opt()})
 	o := m.Own()
@@ -410,7 +410,7 @@ func lostIsDead(w *World) {
 
 // When partitions are lost nothing is sent for any of them: no flush, no
 // commit, no end of a transaction.
-func severalLost(w *World) {
+func severalLost(w *Env) {
 	n := w.NewNetwork()
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
 	for id, o := range m.OwnAll(3) {
@@ -431,7 +431,7 @@ func severalLost(w *World) {
 
 // A handle is one ownership, not a partition: one from before is refused even
 // where the same member owns the partition again.
-func oldHandle(w *World) {
+func oldHandle(w *Env) {
 	m := w.Start(false)
 	old := m.Own()
 	require.NoError(w, old.Write(w.Ctx, snapshot("k", "1", 0)))
@@ -453,7 +453,7 @@ func oldHandle(w *World) {
 
 // Without a membership nothing is sent at all: the coordinator of an empty
 // group checks nothing.
-func noMembership(w *World) {
+func noMembership(w *Env) {
 	n := w.NewNetwork()
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()})
 	o := m.Own()
@@ -477,7 +477,7 @@ func noMembership(w *World) {
 
 // A handler that does not return when its partition is revoked cannot hold the
 // group up for longer than the timeout: then the handle is dead.
-func stuckHandler(w *World) {
+func stuckHandler(w *Env) {
 	a := w.Start(true, persistence.RevokeTimeout(200*time.Millisecond))
 	owners := a.OwnAll(2)
 	moved := w.Start(false).Own()
@@ -493,7 +493,7 @@ func stuckHandler(w *World) {
 // A transaction that hangs in the network does not hold a revoke up either. Its
 // caller is told that the outcome is not known, and the next owner's takeover
 // decides it.
-func revokeWithHungTransaction(w *World) {
+func revokeWithHungTransaction(w *Env) {
 	n := w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.RevokeTimeout(200*time.Millisecond))
 	owners := a.OwnAll(2)
@@ -524,7 +524,7 @@ func revokeWithHungTransaction(w *World) {
 
 // A static member that restarts within its session timeout gets its partition
 // back without a rebalance, and recovers all the same.
-func staticRestart(w *World) {
+func staticRestart(w *Env) {
 	w.Produce(0, "a")
 	kafka := []kgo.Opt{kgo.InstanceID("one"), kgo.SessionTimeout(30 * time.Second)}
 	a := w.StartKafka(false, kafka)
@@ -539,7 +539,7 @@ func staticRestart(w *World) {
 
 // The old process of a static member that was started twice is refused, as its
 // commits carry the instance id.
-func staticOldProcess(w *World) {
+func staticOldProcess(w *Env) {
 	n := w.NewNetwork()
 	kafka := []kgo.Opt{kgo.InstanceID("one"), kgo.SessionTimeout(30 * time.Second)}
 	mark := n.Mark()
@@ -571,7 +571,7 @@ func staticOldProcess(w *World) {
 // writer writes to an ownership until that refuses, and returns why. Between
 // two writes it leaves a moment: the in-process cluster takes any pending
 // commit of a group for one of the partition asked for.
-func (w *World) writer(o *kit.Owner, done *atomic.Int64) error {
+func (w *Env) writer(o *kit.Owner, done *atomic.Int64) error {
 	for i := 0; ; i++ {
 		if err := o.Write(w.Ctx, snapshot("count", fmt.Sprint(i), 0)); err != nil {
 			return err
@@ -585,7 +585,7 @@ func (w *World) writer(o *kit.Owner, done *atomic.Int64) error {
 // that stays has no error, although its generation moved under it; the other's
 // old handle is refused by the library itself, since the member's new
 // generation would pass the broker.
-func (p protocol) writersLiveOn(w *World) {
+func (p protocol) writersLiveOn(w *Env) {
 	var survived atomic.Int64
 	n := w.NewNetwork()
 	a := w.StartKafka(false, append(p.kafka, n.Opt()), persistence.WithTrace(persistence.Trace{
@@ -643,7 +643,7 @@ func (p protocol) writersLiveOn(w *World) {
 // A write that meets a rebalance after the coordinator has moved on, and before
 // the member has heard of it, is refused, and commits under the generation that
 // the member then hears of.
-func survivedFence(w *World) {
+func survivedFence(w *Env) {
 	var survived atomic.Int64
 	n := w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.WithTrace(persistence.Trace{
@@ -680,7 +680,7 @@ func survivedFence(w *World) {
 // A revoke gives the handlers time to flush: what they wrote and advanced to
 // is committed, for all revoked partitions within one budget, and the next
 // owner goes on there.
-func (p protocol) revokeFlushes(w *World) {
+func (p protocol) revokeFlushes(w *Env) {
 	const writers = 5
 	a := w.StartKafka(true, p.kafka, persistence.CommitInterval(time.Hour))
 	owners := a.OwnAll(4)
@@ -742,7 +742,7 @@ func (p protocol) revokeFlushes(w *World) {
 // Close in the middle of a rebalance, with partitions being revoked and writes
 // under way, leaves no connection, and no offset is ever committed below one
 // that was committed before.
-func closeInRebalance(w *World) {
+func closeInRebalance(w *Env) {
 	n := w.NewNetwork()
 	a := w.StartKafka(true, []kgo.Opt{n.Opt()}, persistence.CommitInterval(10*time.Millisecond))
 	owners := a.OwnAll(4)
@@ -792,7 +792,7 @@ func closeInRebalance(w *World) {
 }
 
 // checkNeverBack fails if a committed offset was followed by a lower one.
-func (w *World) checkNeverBack(n *kit.Network) {
+func (w *Env) checkNeverBack(n *kit.Network) {
 	w.Helper()
 	committed := make(map[int32]int64)
 	pending := make(map[string]map[int32]int64)

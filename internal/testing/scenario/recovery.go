@@ -22,38 +22,38 @@ import (
 )
 
 // What a recovery delivers, when it may end, and where the input resumes.
-var recoveryStories = slices.Concat([]Story{
-	{Name: "RecoveryWaitsOutAForeignTransactionThatCommits", Tell: foreignTransaction(kgo.TryCommit)},
-	{Name: "RecoveryWaitsOutAForeignTransactionThatAborts", Tell: foreignTransaction(kgo.TryAbort)},
-	{Name: "RecoveryLeavesOutWhatIsAppendedAfterItBegan", Tell: appendedAfterTheTarget},
-	{Name: "RecoveryDeliversDeletionsAndSkipsKeylessRecords", Tell: tombstonesAndKeyless},
-	{Name: "RecoveryReturnsHeadersAndSourceOffsets", Tell: headersComeBack},
-	{Name: "RecoveryReadsWhatEveryClientMayWrite", Tell: everyEncoding, RealTime: true},
-	{Name: "RecoveryIncludesWhatItsOwnHandleWrote", Tell: recoverAgain},
-	{Name: "RecoveryDoesNotWaitForTheAnswerToAnother", Tell: recoverSideBySide, Partitions: 6},
-	{Name: "RecoveryEndsWithItsReceiverAndItsContext", Tell: recoveryEndsEarly},
-	{Name: "RecoveryBeginsAtALogStartAboveZero", Tell: logStartAboveZero},
-	{Name: "RecoveryStartsOverWhenTheLogStartOvertakesIt", Tell: logStartOvertakes},
-	{Name: "RecoveryNamesATransactionThatNeverEnds", Tell: func(w *World) { w.Seed(); transactionNeverEnds(w) }},
-	{Name: "TakeoverNamesATransactionThatNeverEnds", Tell: transactionNeverEnds},
-	{Name: "RecoveryOfARecreatedTopicFails", Tell: recreatedInMidRecovery},
-	{Name: "InputResumesFromSnapshotsWhenTheGroupsOffsetsAreGone", Tell: resumeFromSnapshots, Partitions: 3},
-	{Name: "InputStartsWhereTheStartPolicySays", Tell: startPolicies},
-	{Name: "TakeoverRefusesASnapshotTopicThatWasRecreated", Tell: recreatedBetweenRuns},
-	{Name: "TakeoverRightAfterAWriteIsNotTakenForATruncation", Tell: takeoverRightAfterAWrite},
-	{Name: "RecoveryOverAGap", Tell: func(w *World) { RecoverOverAGap(w, nil) }, Cleaner: true},
+var recoveryStories = slices.Concat([]Scenario{
+	{Name: "RecoveryWaitsOutAForeignTransactionThatCommits", Run: foreignTransaction(kgo.TryCommit)},
+	{Name: "RecoveryWaitsOutAForeignTransactionThatAborts", Run: foreignTransaction(kgo.TryAbort)},
+	{Name: "RecoveryLeavesOutWhatIsAppendedAfterItBegan", Run: appendedAfterTheTarget},
+	{Name: "RecoveryDeliversDeletionsAndSkipsKeylessRecords", Run: tombstonesAndKeyless},
+	{Name: "RecoveryReturnsHeadersAndSourceOffsets", Run: headersComeBack},
+	{Name: "RecoveryReadsWhatEveryClientMayWrite", Run: everyEncoding, RealTime: true},
+	{Name: "RecoveryIncludesWhatItsOwnHandleWrote", Run: recoverAgain},
+	{Name: "RecoveryDoesNotWaitForTheAnswerToAnother", Run: recoverSideBySide, Partitions: 6},
+	{Name: "RecoveryEndsWithItsReceiverAndItsContext", Run: recoveryEndsEarly},
+	{Name: "RecoveryBeginsAtALogStartAboveZero", Run: logStartAboveZero},
+	{Name: "RecoveryStartsOverWhenTheLogStartOvertakesIt", Run: logStartOvertakes},
+	{Name: "RecoveryNamesATransactionThatNeverEnds", Run: func(w *Env) { w.Seed(); transactionNeverEnds(w) }},
+	{Name: "TakeoverNamesATransactionThatNeverEnds", Run: transactionNeverEnds},
+	{Name: "RecoveryOfARecreatedTopicFails", Run: recreatedInMidRecovery},
+	{Name: "InputResumesFromSnapshotsWhenTheGroupsOffsetsAreGone", Run: resumeFromSnapshots, Partitions: 3},
+	{Name: "InputStartsWhereTheStartPolicySays", Run: startPolicies},
+	{Name: "TakeoverRefusesASnapshotTopicThatWasRecreated", Run: recreatedBetweenRuns},
+	{Name: "TakeoverRightAfterAWriteIsNotTakenForATruncation", Run: takeoverRightAfterAWrite},
+	{Name: "RecoveryOverAGap", Run: func(w *Env) { RecoverOverAGap(w, nil) }, Cleaner: true},
 }, recoveriesRebalanced())
 
 // Somebody else's open transaction pins the last stable offset below a snapshot
 // that is committed: recovery waits until it is over, and has that snapshot.
-func foreignTransaction(end kgo.TransactionEndTry) func(w *World) {
-	return func(w *World) {
+func foreignTransaction(end kgo.TransactionEndTry) func(w *Env) {
+	return func(w *Env) {
 		w.Seed()
 		f := w.Foreign("migration")
 		f.Begin("open", "1")
 		w.Put("upper", "1")
 
-		book := w.Book()
+		book := w.LogRecorder()
 		var resolved, early atomic.Bool
 		m := w.Start(false, persistence.Logger(book.Logger()), persistence.WithTrace(persistence.Trace{
 			RecoveryDone: func(persistence.RecoveryInfo) { early.Store(early.Load() || !resolved.Load()) },
@@ -77,7 +77,7 @@ func foreignTransaction(end kgo.TransactionEndTry) func(w *World) {
 
 // RecoverOverAGap is the story of offsets that compaction took away. compact
 // runs the log cleaner; nil waits for the cluster's own.
-func RecoverOverAGap(w *World, compact func()) {
+func RecoverOverAGap(w *Env, compact func()) {
 	w.State += "-cleaned"
 	w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact", "segment.ms": "200", "segment.bytes": "1048576",
 		"min.cleanable.dirty.ratio": "0.0", "delete.retention.ms": "0", "min.compaction.lag.ms": "0", "max.compaction.lag.ms": "500"})
@@ -117,7 +117,7 @@ func RecoverOverAGap(w *World, compact func()) {
 
 // Somebody appends while a recovery runs, so that its fetches return records
 // past the target. It ends, and delivers none of those.
-func appendedAfterTheTarget(w *World) {
+func appendedAfterTheTarget(w *Env) {
 	w.Seed()
 	w.Put("a", "1")
 	target := w.End(w.State, 0)
@@ -136,7 +136,7 @@ func appendedAfterTheTarget(w *World) {
 
 // A tombstone deletes its key. A record without a key, left from a time when
 // the topic was not compacted, is counted and not delivered.
-func tombstonesAndKeyless(w *World) {
+func tombstonesAndKeyless(w *Env) {
 	w.State += "-once-deleting"
 	w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "delete"})
 	w.Put("a", "1", "b", "1")
@@ -166,7 +166,7 @@ func tombstonesAndKeyless(w *World) {
 
 // A user's headers come back without the library's own; a record that another
 // program wrote has no source offset.
-func headersComeBack(w *World) {
+func headersComeBack(w *Env) {
 	w.Produce(0, "1", "2", "3", "4", "5")
 	headers := []kgo.RecordHeader{{Key: "codec", Value: []byte("json")}, {Key: "codec", Value: nil}}
 	m := w.Start(false)
@@ -197,7 +197,7 @@ func headersComeBack(w *World) {
 
 // Other programs compress as they like, and a record may be larger than what is
 // fetched at a time.
-func everyEncoding(w *World) {
+func everyEncoding(w *Env) {
 	w.State += "-large"
 	w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact", "max.message.bytes": "7000000"})
 	want := map[string]string{"large": strings.Repeat("0123456789", 500_000)}
@@ -215,7 +215,7 @@ func everyEncoding(w *World) {
 }
 
 // A handler that recovers again, having lost its state, finds its own writes.
-func recoverAgain(w *World) {
+func recoverAgain(w *Env) {
 	m := w.Start(false)
 	o := m.Own()
 	for i := range 5 {
@@ -231,7 +231,7 @@ func recoverAgain(w *World) {
 
 // Recoveries have a connection each: on one, a broker that is slow to answer the
 // first, or an answer that is large, would hold the others up.
-func recoverSideBySide(w *World) {
+func recoverSideBySide(w *Env) {
 	n := w.NewNetwork()
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()})
 	owners := m.OwnAll(6) // some have the same leader
@@ -262,7 +262,7 @@ func recoverSideBySide(w *World) {
 
 // The receiver's error and the caller's context end a recovery, and nothing
 // else: the partition is still owned.
-func recoveryEndsEarly(w *World) {
+func recoveryEndsEarly(w *Env) {
 	w.Put("a", "1", "b", "1")
 	m := w.Start(false)
 	o := m.Own()
@@ -285,7 +285,7 @@ func recoveryEndsEarly(w *World) {
 }
 
 // What was deleted from the log's start before a recovery began is not missed.
-func logStartAboveZero(w *World) {
+func logStartAboveZero(w *Env) {
 	w.Put("a", "1", "b", "1", "c", "1")
 	w.DeleteRecords(w.State, 0, 2)
 	m := w.Start(false)
@@ -298,7 +298,7 @@ func logStartAboveZero(w *World) {
 // Records that a recovery has not reached yet are deleted in mid-drain. What
 // it delivered so far may be gone too: the receiver forgets and gets all anew. What is gone
 // no longer says how far the input went.
-func logStartOvertakes(w *World) {
+func logStartOvertakes(w *Env) {
 	w.Seed()
 	far := w.Records(0, "far", "1")
 	far[0].Headers = []kgo.RecordHeader{{Key: format.SourceOffset, Value: []byte("1000")}}
@@ -328,7 +328,7 @@ func logStartOvertakes(w *World) {
 
 // A transaction that does not end stalls a recovery, or the takeover where it
 // needs to read the snapshots. The error has the numbers and names who holds it.
-func transactionNeverEnds(w *World) {
+func transactionNeverEnds(w *Env) {
 	f := w.Foreign("migration")
 	open := w.End(w.State, 0)
 	f.Begin("open", "1")
@@ -362,7 +362,7 @@ func transactionNeverEnds(w *World) {
 
 // The snapshot topic is deleted and made anew while it is read: an error, and
 // no state.
-func recreatedInMidRecovery(w *World) {
+func recreatedInMidRecovery(w *Env) {
 	w.Seed()
 	w.PutMuch(24)
 	reached, recreated := make(chan struct{}), make(chan struct{})
@@ -387,9 +387,9 @@ func recreatedInMidRecovery(w *World) {
 	require.ErrorContains(w, <-recovered, "deleted and created again")
 }
 
-func recoveriesRebalanced() (all []Story) {
+func recoveriesRebalanced() (all []Scenario) {
 	for _, p := range protocols {
-		all = append(all, Story{Name: "RecoveryEndsAtOnceWhenRevokedAndElseGoesOnUnder" + p.name, Tell: p.rebalancedInMidRecovery, Partitions: 4})
+		all = append(all, Scenario{Name: "RecoveryEndsAtOnceWhenRevokedAndElseGoesOnUnder" + p.name, Run: p.rebalancedInMidRecovery, Partitions: 4})
 	}
 	return all
 }
@@ -397,7 +397,7 @@ func recoveriesRebalanced() (all []Story) {
 // A revoke does not wait for a recovery: it ends at once, with ErrRevoked. A
 // partition that is kept, or already recovering when others come, goes on with
 // the recovery that it has.
-func (p protocol) rebalancedInMidRecovery(w *World) {
+func (p protocol) rebalancedInMidRecovery(w *Env) {
 	w.Seed()
 	f := w.Foreign("migration")
 	f.BeginOn(0, 1, 2, 3)
@@ -448,7 +448,7 @@ func (p protocol) rebalancedInMidRecovery(w *World) {
 // recoverers is a member whose handlers tell what became of their recovery.
 type recoverers struct {
 	*kit.Member
-	w        *World
+	w        *Env
 	protocol protocol
 	mu       struct {
 		sync.Mutex
@@ -459,7 +459,7 @@ type recoverers struct {
 	}
 }
 
-func (w *World) recoverers(p protocol) *recoverers {
+func (w *Env) recoverers(p protocol) *recoverers {
 	r := &recoverers{w: w, protocol: p}
 	r.mu.begun, r.mu.ended, r.mu.recovered = make(map[int32]int), make(map[int32]error), make(map[int32]bool)
 	return r
@@ -525,7 +525,7 @@ func (r *recoverers) await(n int) {
 
 // The group's offsets are gone, but the snapshots are there: every partition
 // resumes from the highest offset that its snapshots call committable.
-func resumeFromSnapshots(w *World) {
+func resumeFromSnapshots(w *Env) {
 	for id := range w.Partitions {
 		w.Produce(id, "1", "2", "3", "4")
 	}
@@ -535,7 +535,7 @@ func resumeFromSnapshots(w *World) {
 		require.NoError(w, o.Write(w.Ctx, snapshots("j", "1")...))
 		require.NoError(w, o.Apply(w.Ctx, persistence.Batch{Snapshots: snapshots("k", "1"), Through: rs[id]}))
 		// Copied here from elsewhere, out of order.
-		require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.State, Partition: id, Key: []byte("l"), Headers: format.AppendLast(format.NewHeaders(1).Of(nil, 0), 0, "")}).FirstErr())
+		require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.State, Partition: id, Key: []byte("l"), Headers: format.AppendCommittable(format.NewHeaders(1).Of(nil, 0), 0, "")}).FirstErr())
 		// Committed, but in no snapshot's header.
 		require.NoError(w, o.Apply(w.Ctx, persistence.Batch{Through: rs[3]}))
 		require.EqualValues(w, 4, w.Committed(id).Offset)
@@ -557,7 +557,7 @@ func resumeFromSnapshots(w *World) {
 
 // With neither offset nor snapshot, the start policy decides, and the first
 // commit carries what it came to.
-func startPolicies(w *World) {
+func startPolicies(w *Env) {
 	at := time.Now().Add(-time.Hour).Truncate(time.Second)
 	for i := range 4 {
 		require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Value: []byte{byte(i)}, Timestamp: at.Add(time.Duration(i) * time.Minute)}).FirstErr())
@@ -592,7 +592,7 @@ func startPolicies(w *World) {
 
 // The commit's metadata vouches for the snapshots. A topic that was made anew
 // ends below that: Run ends and names both numbers, unless told to go on.
-func recreatedBetweenRuns(w *World) {
+func recreatedBetweenRuns(w *Env) {
 	m := w.Start(false)
 	o := m.Own()
 	require.NoError(w, o.Write(w.Ctx, snapshots("a", "1", "b", "1")...))
@@ -627,7 +627,7 @@ func recreatedBetweenRuns(w *World) {
 // A broker acknowledges a commit before it has written the transaction's
 // markers, which the commit's metadata counts in. A new owner that comes at once
 // waits for them, and misses nothing.
-func takeoverRightAfterAWrite(w *World) {
+func takeoverRightAfterAWrite(w *Env) {
 	want := make(map[string]string)
 	m := w.Start(false)
 	o := m.Own()

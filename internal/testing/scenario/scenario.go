@@ -9,16 +9,16 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// World is where a story is told.
-type World struct{ *kit.World }
+// Env is where a story is told.
+type Env struct{ *kit.Env }
 
 // On has a story told somewhere else than in Run.
-func On(w *kit.World) *World { return &World{w} }
+func On(w *kit.Env) *Env { return &Env{w} }
 
-// Story is one thing that must hold on every kind of cluster.
-type Story struct {
+// Scenario is one thing that must hold on every kind of cluster.
+type Scenario struct {
 	Name string
-	Tell func(w *World)
+	Run  func(w *Env)
 	// Partitions of the topics; 1 if not set.
 	Partitions int32
 	// Cleaner is set for a story that waits for the log cleaner.
@@ -34,14 +34,14 @@ type Story struct {
 }
 
 // Run tells stories on a cluster, side by side.
-func Run(t *testing.T, b kit.Backend, stories []Story) {
+func Run(t *testing.T, b kit.Backend, stories []Scenario) {
 	for _, s := range stories {
 		if s.Cleaner && !b.Cleaner || s.BothProtocols && !b.BothProtocols {
 			continue
 		}
 		t.Run(s.Name, func(t *testing.T) {
 			t.Parallel()
-			s.Tell(On(kit.NewWorld(t, b, max(s.Partitions, 1))))
+			s.Run(On(kit.NewEnv(t, b, max(s.Partitions, 1))))
 		})
 	}
 }
@@ -49,12 +49,12 @@ func Run(t *testing.T, b kit.Backend, stories []Story) {
 // RunInProcess runs stories in parallel, each on an in-process cluster of its own, and in virtual time
 // unless RealTime is set. It calls start inside the story's synctest bubble. Stories that need a real
 // broker are left out.
-func RunInProcess(t *testing.T, start func(*testing.T) kit.Backend, stories []Story) {
+func RunInProcess(t *testing.T, start func(*testing.T) kit.Backend, stories []Scenario) {
 	for _, s := range stories {
 		if s.Cleaner || s.BothProtocols {
 			continue
 		}
-		run := func(t *testing.T) { s.Tell(On(kit.NewWorld(t, start(t), max(s.Partitions, 1)))) }
+		run := func(t *testing.T) { s.Run(On(kit.NewEnv(t, start(t), max(s.Partitions, 1)))) }
 		t.Run(s.Name, func(t *testing.T) {
 			t.Parallel()
 			if s.RealTime {
@@ -69,7 +69,7 @@ func RunInProcess(t *testing.T, start func(*testing.T) kit.Backend, stories []St
 // Half is every other story, from the first (0) or the second (1) on: for clusters that share them. Those of older
 // transaction protocols do, since clients see no difference between transaction.version 0 and 1. The newest alone
 // has what all have in common.
-func Half(which int) (some []Story) {
+func Half(which int) (some []Scenario) {
 	for i, s := range All() {
 		if i%2 == which && !s.AnyTransactionVersion {
 			some = append(some, s)
@@ -79,8 +79,8 @@ func Half(which int) (some []Story) {
 }
 
 // All is every story.
-func All() []Story {
-	var all []Story
+func All() []Scenario {
+	var all []Scenario
 	all = append(append(all, ownershipStories...), transactionStories...)
 	all = append(append(all, membershipStories...), sharingStories...)
 	all = append(append(all, recoveryStories...), topicStories...)

@@ -14,10 +14,10 @@ import (
 
 // Partitions of a member commit together under an id that is not theirs. A takeover has to end
 // that, and only that, which an earlier owner may still use.
-var sharingStories = []Story{
-	{Name: "ATakeoverEndsWhatAnEarlierOwnerSharesWithOthers", Tell: sharedByAStaleOwner, Partitions: 4},
-	{Name: "ATakeoverEndsWhatIsSharedByWhoCameInBetween", Tell: sharedByWhoCameInBetween, Partitions: 2},
-	{Name: "AMemberThatGivesPartitionsUpGoesOnSharing", Tell: sharedByThoseThatStay, Partitions: 4},
+var sharingStories = []Scenario{
+	{Name: "ATakeoverEndsWhatAnEarlierOwnerSharesWithOthers", Run: sharedByAStaleOwner, Partitions: 4},
+	{Name: "ATakeoverEndsWhatIsSharedByWhoCameInBetween", Run: sharedByWhoCameInBetween, Partitions: 2},
+	{Name: "AMemberThatGivesPartitionsUpGoesOnSharing", Run: sharedByThoseThatStay, Partitions: 4},
 }
 
 func always() persistence.Option { return persistence.SharedTransactions(persistence.ShareAlways) }
@@ -49,7 +49,7 @@ func sharedIDs(n *kit.Network, from int, key kmsg.Key) (ids []string) {
 }
 
 // together has all owners write a value at the same time.
-func (w *World) together(owners map[int32]*kit.Owner, value string) []<-chan error {
+func (w *Env) together(owners map[int32]*kit.Owner, value string) []<-chan error {
 	w.Helper()
 	var answers []<-chan error
 	for _, o := range owners {
@@ -59,7 +59,7 @@ func (w *World) together(owners map[int32]*kit.Owner, value string) []<-chan err
 }
 
 // share has all owners write until they share transactions, and none goes alone.
-func (w *World) share(n *kit.Network, owners map[int32]*kit.Owner, value string) {
+func (w *Env) share(n *kit.Network, owners map[int32]*kit.Owner, value string) {
 	w.Helper()
 	from := n.Mark()
 	w.Eventually("the partitions share transactions", func() bool {
@@ -73,7 +73,7 @@ func (w *World) share(n *kit.Network, owners map[int32]*kit.Owner, value string)
 
 // A member that was thrown out has a transaction of all its partitions open, and a producer that
 // nobody has fenced by taking theirs. Its successor waits for neither, and nothing of it counts.
-func sharedByAStaleOwner(w *World) {
+func sharedByAStaleOwner(w *Env) {
 	n, nb := w.NewNetwork(), w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{n.Opt()}, always())
 	stale := a.OwnAll(4)
@@ -108,7 +108,7 @@ func sharedByAStaleOwner(w *World) {
 }
 
 // Partitions that are given up in order leave nothing behind that their next owner has to end.
-func sharedByThoseThatStay(w *World) {
+func sharedByThoseThatStay(w *Env) {
 	na, nb := w.NewNetwork(), w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{na.Opt()}, always())
 	owners := a.OwnAll(4)
@@ -128,7 +128,7 @@ func sharedByThoseThatStay(w *World) {
 
 // A member ends what the one before it has shared. Meanwhile the group gives the partition to a third one, in one step,
 // which takes it over and shares transactions, too.
-func sharedByWhoCameInBetween(w *World) {
+func sharedByWhoCameInBetween(w *Env) {
 	w.lead(InOneStep.lead())
 	na, nb, nc := w.NewNetwork(), w.NewNetwork(), w.NewNetwork()
 	a := w.StartKafka(false, []kgo.Opt{cooperative(), na.Opt()}, always())

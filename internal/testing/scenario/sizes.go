@@ -14,14 +14,14 @@ import (
 )
 
 // What a topic takes, and when it can be written to, is for the brokers to say.
-var sizeStories = []Story{
-	{Name: "SmallRecordsThatAreTooLargeTogetherCommitInSeveralBatches", Tell: dividedBatch},
-	{Name: "AStateThatIsSmallOnceCompressedIsWritten", Tell: smallOnceCompressed},
-	{Name: "AnOutputWaitsForItsTopic", Tell: outputBeforeItsTopic},
+var sizeStories = []Scenario{
+	{Name: "SmallRecordsThatAreTooLargeTogetherCommitInSeveralBatches", Run: dividedBatch},
+	{Name: "AStateThatIsSmallOnceCompressedIsWritten", Run: smallOnceCompressed},
+	{Name: "AnOutputWaitsForItsTopic", Run: outputBeforeItsTopic},
 }
 
 // The client makes larger batches than the topic takes.
-func dividedBatch(w *World) {
+func dividedBatch(w *Env) {
 	out := w.outputTopic(1, map[string]string{"max.message.bytes": "2000"})
 	o := w.StartKafka(false, nil).Own()
 	var b persistence.Batch
@@ -36,7 +36,7 @@ func dividedBatch(w *World) {
 }
 
 // The snapshot topic's limit is for what arrives there.
-func smallOnceCompressed(w *World) {
+func smallOnceCompressed(w *Env) {
 	limit := "20000"
 	_, err := kadm.NewClient(w.Admin).AlterTopicConfigs(w.Ctx, []kadm.AlterConfig{{Name: "max.message.bytes", Value: &limit}}, w.State)
 	require.NoError(w, err)
@@ -47,7 +47,7 @@ func smallOnceCompressed(w *World) {
 	require.Equal(w, map[string]string{"a": large, "b": "1"}, w.Values(0))
 }
 
-func outputBeforeItsTopic(w *World) {
+func outputBeforeItsTopic(w *Env) {
 	n := w.NewNetwork()
 	o := w.StartKafka(false, []kgo.Opt{n.Opt()}).Own()
 	out := w.Input + "-out"

@@ -17,23 +17,23 @@ import (
 
 // What is checked about the topics: before the group is joined, and while they
 // change.
-var topicStories = []Story{
-	{Name: "AMissingInputTopicIsRefused", Tell: missingInput},
-	{Name: "AMissingSnapshotTopicIsRefused", Tell: missingSnapshots},
-	{Name: "ASnapshotTopicIsCreatedLikeTheInput", Tell: createdSnapshots, Partitions: 5},
-	{Name: "ASnapshotTopicThatDeletesIsRefused", Tell: deletingSnapshots},
-	{Name: "DifferentPartitionCountsAreRefusedBeforeJoining", Tell: differentCounts, Partitions: 16},
-	{Name: "PartitionsThatTheInputGainedAreRefusedAndTheOthersGoOn", Tell: inputGrows, Partitions: 8},
-	{Name: "ARefusedPartitionIsTakenOverWhenTheSnapshotTopicHasGrown", Tell: snapshotsGrowLater},
-	{Name: "APartitionAddedToBothTopicsStartsAtTheEarliestOffset", Tell: bothGrow, Partitions: 2},
-	{Name: "AnInputOffsetBelowTheLogIsAnErrorAndNoReset", Tell: inputBelowTheLog},
-	{Name: "AnInputOffsetBeyondTheLogIsAnErrorAndNoReset", Tell: inputBeyondTheLog},
-	{Name: "AnInputThatRetentionOvertakesIsAnErrorAndNoReset", Tell: inputOvertaken},
-	{Name: "OffsetsAreCommittedWithTheirLeaderEpoch", Tell: leaderEpochs},
+var topicStories = []Scenario{
+	{Name: "AMissingInputTopicIsRefused", Run: missingInput},
+	{Name: "AMissingSnapshotTopicIsRefused", Run: missingSnapshots},
+	{Name: "ASnapshotTopicIsCreatedLikeTheInput", Run: createdSnapshots, Partitions: 5},
+	{Name: "ASnapshotTopicThatDeletesIsRefused", Run: deletingSnapshots},
+	{Name: "DifferentPartitionCountsAreRefusedBeforeJoining", Run: differentCounts, Partitions: 16},
+	{Name: "PartitionsThatTheInputGainedAreRefusedAndTheOthersGoOn", Run: inputGrows, Partitions: 8},
+	{Name: "ARefusedPartitionIsTakenOverWhenTheSnapshotTopicHasGrown", Run: snapshotsGrowLater},
+	{Name: "APartitionAddedToBothTopicsStartsAtTheEarliestOffset", Run: bothGrow, Partitions: 2},
+	{Name: "AnInputOffsetBelowTheLogIsAnErrorAndNoReset", Run: inputBelowTheLog},
+	{Name: "AnInputOffsetBeyondTheLogIsAnErrorAndNoReset", Run: inputBeyondTheLog},
+	{Name: "AnInputThatRetentionOvertakesIsAnErrorAndNoReset", Run: inputOvertaken},
+	{Name: "OffsetsAreCommittedWithTheirLeaderEpoch", Run: leaderEpochs},
 }
 
 // An input topic that does not exist is named, and not created.
-func missingInput(w *World) {
+func missingInput(w *Env) {
 	w.Input += "-missing"
 	err := w.Start(false).Wait()
 	require.EqualError(w, err, "persistence: input topic "+w.Input+" does not exist")
@@ -42,7 +42,7 @@ func missingInput(w *World) {
 }
 
 // So is a snapshot topic, unless CreateSnapshotTopic is set.
-func missingSnapshots(w *World) {
+func missingSnapshots(w *Env) {
 	w.State += "-missing"
 	err := w.Start(false).Wait()
 	require.ErrorContains(w, err, fmt.Sprintf("snapshot topic %s does not exist; create it with 1 partitions and cleanup.policy=compact", w.State))
@@ -52,7 +52,7 @@ func missingSnapshots(w *World) {
 
 // A snapshot topic that the module creates has the input's partition count,
 // whatever the broker's default is, is compacted, and has the user's settings.
-func createdSnapshots(w *World) {
+func createdSnapshots(w *Env) {
 	w.State += "-created"
 	m := w.Start(false, persistence.CreateSnapshotTopic(1, map[string]string{"delete.retention.ms": "123456"}))
 	for _, o := range m.OwnAll(5) {
@@ -70,7 +70,7 @@ func createdSnapshots(w *World) {
 
 // Retention would delete the state of keys that do not change. The error says
 // so, and how to put it right.
-func deletingSnapshots(w *World) {
+func deletingSnapshots(w *Env) {
 	for _, policy := range []string{"delete", "compact,delete"} {
 		state := w.State + "-" + policy[:3]
 		w.CreateTopic(state, 1, map[string]string{"cleanup.policy": policy})
@@ -83,7 +83,7 @@ func deletingSnapshots(w *World) {
 }
 
 // A key's state would not be in the partition of its events.
-func differentCounts(w *World) {
+func differentCounts(w *Env) {
 	w.State += "-eight"
 	w.CreateTopic(w.State, 8, map[string]string{"cleanup.policy": "compact"})
 	err := w.Start(false).Wait()
@@ -97,8 +97,8 @@ var freshMetadata = []kgo.Opt{kgo.MetadataMinAge(50 * time.Millisecond), kgo.Met
 
 // The input grows under a running member. The new partitions have no snapshots
 // to be in, so they are refused, one by one; the old ones go on.
-func inputGrows(w *World) {
-	book := w.Book()
+func inputGrows(w *Env) {
+	book := w.LogRecorder()
 	m := w.StartKafka(false, freshMetadata, persistence.Logger(book.Logger()))
 	owners := m.OwnAll(8)
 	w.Grow(w.Input, 8)
@@ -138,7 +138,7 @@ func inputGrows(w *World) {
 
 // The snapshot topic grows after the input: the refused partitions are taken
 // over then, without a rebalance.
-func snapshotsGrowLater(w *World) {
+func snapshotsGrowLater(w *Env) {
 	m := w.StartKafka(false, freshMetadata)
 	m.OwnAll(1)
 	w.Grow(w.Input, 1)
@@ -157,7 +157,7 @@ func snapshotsGrowLater(w *World) {
 
 // Both topics grow, and events come before anybody owns the new partition. It
 // starts at its first event, so that none is skipped.
-func bothGrow(w *World) {
+func bothGrow(w *Env) {
 	m := w.StartKafka(false, freshMetadata)
 	m.OwnAll(2)
 	w.Grow(w.State, 1)
@@ -180,7 +180,7 @@ func bothGrow(w *World) {
 
 // Retention has passed the committed offset: events are gone that were never
 // processed.
-func inputBelowTheLog(w *World) {
+func inputBelowTheLog(w *Env) {
 	w.Produce(0, "1", "2", "3", "4", "5")
 	m := w.Start(false)
 	o := m.Own()
@@ -193,15 +193,15 @@ func inputBelowTheLog(w *World) {
 
 // The committed offset was never in this log: the topic was recreated, or the
 // offset reset by hand.
-func inputBeyondTheLog(w *World) {
+func inputBeyondTheLog(w *Env) {
 	w.Produce(0, "1", "2", "3")
-	w.CommitByHand(0, 100)
+	w.SetOffset(0, 100)
 	w.inputRefused(persistence.OffsetAboveInput)
 	require.EqualValues(w, 100, w.Committed(0).Offset)
 }
 
 // Retention passes the position while a recovery takes its time.
-func inputOvertaken(w *World) {
+func inputOvertaken(w *Env) {
 	w.Produce(0, "1", "2", "3", "4", "5")
 	var events []*kgo.Record
 	m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
@@ -224,7 +224,7 @@ func inputOvertaken(w *World) {
 }
 
 // inputRefused runs a member that must end over its input without an event.
-func (w *World) inputRefused(why persistence.Mismatch) {
+func (w *Env) inputRefused(why persistence.Mismatch) {
 	w.Helper()
 	err := w.Handle(func(context.Context, *persistence.Partition) error {
 		return errors.New("the handler was started")
@@ -236,7 +236,7 @@ func (w *World) inputRefused(why persistence.Mismatch) {
 
 // With its epoch, a committed offset on a log that was truncated since can be
 // told apart.
-func leaderEpochs(w *World) {
+func leaderEpochs(w *Env) {
 	w.Produce(0, "1", "2")
 	m := w.Start(false)
 	o := m.Own()
@@ -251,7 +251,7 @@ func leaderEpochs(w *World) {
 }
 
 // neverJoined asserts that the group never came to be.
-func (w *World) neverJoined() {
+func (w *Env) neverJoined() {
 	w.Helper()
 	groups, err := kadm.NewClient(w.Admin).DescribeGroups(w.Ctx, w.Group)
 	require.NoError(w, err)

@@ -21,31 +21,31 @@ import (
 )
 
 // What a transaction makes visible: all of a batch or nothing, once.
-var transactionStories = append([]Story{
-	{Name: "TwoServicesWithOnePrefixAreToldSo", Tell: twoServices, RealTime: true},
-	{Name: "AProducerFencedFromOutsideIsReplaced", Tell: fencedFromOutside},
-	{Name: "ATransactionHeldPastItsTimeoutIsFollowedByAGoodOne", Tell: heldPastTimeout},
-	{Name: "ABatchIsNeverCommittedInPart", Tell: batchInPart, Partitions: 4},
-	{Name: "AnAdvanceWithNothingToWriteIsCommitted", Tell: advanceOnly},
-	{Name: "OnlyTheCallerOfATooLargeRecordFails", Tell: tooLarge},
-	{Name: "OnlyTheCallerOfARecordThatTheBrokerFindsTooLargeFails", Tell: tooLargeForBroker},
-	{Name: "AWriteWhoseCallerGoesBeforeItsTurnIsNotMade", Tell: withdrawn},
-	{Name: "CloseFlushesThenCommitsThenLeaves", Tell: closeInOrder},
-	{Name: "CloseWithNoTimeListsWhatWasNotFlushed", Tell: closeShort},
-	{Name: "ALostReplyOfAnyRequestCostsNothing", Tell: lostReplies},
-	{Name: "ATakeoverOutlivesALostReplyOfAnyRequest", Tell: lostInTakeover(kit.LoseReply)},
-	{Name: "ATakeoverOutlivesTheLossOfAnyRequest", Tell: lostInTakeover(kit.LoseRequest)},
-	{Name: "ALateEndTxnEndsANaiveLoopsNextTransactionBelowVersion2", Tell: lateEndTxn},
-	{Name: "ALateRequestDoesNotTouchALaterTransaction", Tell: lateRequests},
-	{Name: "ALateRequestDoesNotTouchALaterSharedTransaction", Tell: lateShared},
-	{Name: "ALateOffsetCommitDoesNotMoveTheOffsetBack", Tell: lateOffsetCommit},
-	{Name: "ALateInitProducerIDCostsAProducerAndNothingElse", Tell: lateInit},
-	{Name: "OutputsAreVisibleIfTheBatchCommitted", Tell: outputs},
-	{Name: "ConcurrentWritesAreAllThere", Tell: concurrentWrites},
+var transactionStories = append([]Scenario{
+	{Name: "TwoServicesWithOnePrefixAreToldSo", Run: twoServices, RealTime: true},
+	{Name: "AProducerFencedFromOutsideIsReplaced", Run: fencedFromOutside},
+	{Name: "ATransactionHeldPastItsTimeoutIsFollowedByAGoodOne", Run: heldPastTimeout},
+	{Name: "ABatchIsNeverCommittedInPart", Run: batchInPart, Partitions: 4},
+	{Name: "AnAdvanceWithNothingToWriteIsCommitted", Run: advanceOnly},
+	{Name: "OnlyTheCallerOfATooLargeRecordFails", Run: tooLarge},
+	{Name: "OnlyTheCallerOfARecordThatTheBrokerFindsTooLargeFails", Run: tooLargeForBroker},
+	{Name: "AWriteWhoseCallerGoesBeforeItsTurnIsNotMade", Run: withdrawn},
+	{Name: "CloseFlushesThenCommitsThenLeaves", Run: closeInOrder},
+	{Name: "CloseWithNoTimeListsWhatWasNotFlushed", Run: closeShort},
+	{Name: "ALostReplyOfAnyRequestCostsNothing", Run: lostReplies},
+	{Name: "ATakeoverOutlivesALostReplyOfAnyRequest", Run: lostInTakeover(kit.LoseReply)},
+	{Name: "ATakeoverOutlivesTheLossOfAnyRequest", Run: lostInTakeover(kit.LoseRequest)},
+	{Name: "ALateEndTxnEndsANaiveLoopsNextTransactionBelowVersion2", Run: lateEndTxn},
+	{Name: "ALateRequestDoesNotTouchALaterTransaction", Run: lateRequests},
+	{Name: "ALateRequestDoesNotTouchALaterSharedTransaction", Run: lateShared},
+	{Name: "ALateOffsetCommitDoesNotMoveTheOffsetBack", Run: lateOffsetCommit},
+	{Name: "ALateInitProducerIDCostsAProducerAndNothingElse", Run: lateInit},
+	{Name: "OutputsAreVisibleIfTheBatchCommitted", Run: outputs},
+	{Name: "ConcurrentWritesAreAllThere", Run: concurrentWrites},
 }, lostEndStories()...)
 
 // outputTopic makes a further topic.
-func (w *World) outputTopic(partitions int32, configs map[string]string) string {
+func (w *Env) outputTopic(partitions int32, configs map[string]string) string {
 	w.Helper()
 	topic := w.Input + "-out"
 	w.CreateTopic(topic, partitions, configs)
@@ -62,8 +62,8 @@ func noise(n int) []byte {
 // Two services of different groups with the same prefix fence each other's
 // producers for ever; both are right by their own group's generation. One of
 // them is told what that means, and stops.
-func twoServices(w *World) {
-	second := World{w.Copy()}
+func twoServices(w *Env) {
+	second := Env{w.Copy()}
 	second.Group += "-second"
 	write := func(ctx context.Context, p *persistence.Partition) error {
 		for n := 0; ; n++ {
@@ -88,7 +88,7 @@ func twoServices(w *World) {
 
 // When another InitProducerID takes the epoch in mid-transaction, the producer
 // is replaced and the batch committed, once.
-func fencedFromOutside(w *World) {
+func fencedFromOutside(w *Env) {
 	n := w.NewNetwork()
 	w.Produce(0, "a")
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()})
@@ -112,7 +112,7 @@ func fencedFromOutside(w *World) {
 }
 
 // log is the values that a read_committed reader sees.
-func (w *World) log(topic string, partition int32) []string {
+func (w *Env) log(topic string, partition int32) []string {
 	w.Helper()
 	values := []string{}
 	for _, r := range w.Read(topic, partition) {
@@ -123,7 +123,7 @@ func (w *World) log(topic string, partition int32) []string {
 
 // A batch whose transaction is held past its timeout fails and says that it
 // did not happen; the next one has a new producer and nothing is lost.
-func heldPastTimeout(w *World) {
+func heldPastTimeout(w *Env) {
 	n := w.NewNetwork()
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.TransactionTimeout(time.Second))
 	o := m.Own()
@@ -146,13 +146,13 @@ type lostEnd struct {
 	final bool   // kgo does not try again by itself, so the library has to settle it
 }
 
-func lostEndStories() (all []Story) {
+func lostEndStories() (all []Scenario) {
 	for _, c := range []lostEnd{{what: "Reply", do: kit.LoseReply}, {what: "Request", do: kit.LoseRequest}} {
 		for _, c.then = range []string{"", "ThoughItsCallerHasGone", "ByAShutdown"} {
 			c.final = false
-			all = append(all, Story{Name: "ALostEndTxn" + c.what + "IsTriedAgain" + c.then, Tell: c.tell})
+			all = append(all, Scenario{Name: "ALostEndTxn" + c.what + "IsTriedAgain" + c.then, Run: c.tell})
 			c.final = true
-			all = append(all, Story{Name: "ALostEndTxn" + c.what + "IsSettled" + c.then, Tell: c.tell})
+			all = append(all, Scenario{Name: "ALostEndTxn" + c.what + "IsSettled" + c.then, Run: c.tell})
 		}
 	}
 	return all
@@ -160,7 +160,7 @@ func lostEndStories() (all []Story) {
 
 // Whether the transaction had committed or not, its records are there once, and
 // never in the next transaction.
-func (c lostEnd) tell(w *World) {
+func (c lostEnd) tell(w *Env) {
 	out := w.outputTopic(1, nil)
 	n := w.NewNetwork()
 	w.Produce(0, "a", "b")
@@ -205,7 +205,7 @@ func (c lostEnd) tell(w *World) {
 
 // A batch of several records of which one is refused leaves nothing, whichever
 // it is, and its offset stays.
-func batchInPart(w *World) {
+func batchInPart(w *Env) {
 	out := w.outputTopic(4, map[string]string{"max.message.bytes": "2000"})
 	w.Produce(0, "a")
 	m := w.StartKafka(false, []kgo.Opt{kgo.RecordPartitioner(kgo.ManualPartitioner())}, persistence.CommitInterval(time.Hour))
@@ -234,7 +234,7 @@ func batchInPart(w *World) {
 
 // What is advanced to moves the group's offset although nothing is written, and
 // without anything to commit nothing is sent.
-func advanceOnly(w *World) {
+func advanceOnly(w *Env) {
 	n := w.NewNetwork()
 	w.Produce(0, "a", "b", "c")
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()})
@@ -264,7 +264,7 @@ func advanceOnly(w *World) {
 
 // batched queues writes behind one that is held, so that they share a
 // transaction, and returns what each was told.
-func (w *World) batched(n *kit.Network, o *kit.Owner, batches ...persistence.Batch) []error {
+func (w *Env) batched(n *kit.Network, o *kit.Owner, batches ...persistence.Batch) []error {
 	w.Helper()
 	end := n.Next(kmsg.EndTxn, kit.Hold)
 	first := make(chan error, 1)
@@ -285,7 +285,7 @@ func (w *World) batched(n *kit.Network, o *kit.Owner, batches ...persistence.Bat
 
 // A record over the limit is refused before it joins others, and before
 // anything is sent.
-func tooLarge(w *World) {
+func tooLarge(w *Env) {
 	n := w.NewNetwork()
 	w.Produce(0, "a")
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
@@ -306,7 +306,7 @@ func tooLarge(w *World) {
 
 // The same where only the broker finds it too large: the limit was lowered
 // since the module asked for it.
-func tooLargeForBroker(w *World) {
+func tooLargeForBroker(w *Env) {
 	n := w.NewNetwork()
 	w.Produce(0, "a")
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
@@ -348,7 +348,7 @@ func tooLargeForBroker(w *World) {
 
 // A caller that stops waiting before a transaction took its write can be sure
 // that it is not made.
-func withdrawn(w *World) {
+func withdrawn(w *Env) {
 	n := w.NewNetwork()
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()})
 	o := m.Own()
@@ -370,7 +370,7 @@ func withdrawn(w *World) {
 
 // Close takes no more events, flushes, commits, leaves the group, and closes
 // the producers, in this order; everyone who waits is answered.
-func closeInOrder(w *World) {
+func closeInOrder(w *Env) {
 	n := w.NewNetwork()
 	w.Produce(0, "a", "b")
 	m := w.StartKafka(true, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
@@ -416,7 +416,7 @@ func closeInOrder(w *World) {
 
 // Close without time returns at once, says what was left, and everyone who
 // waits is told. Readers do not wait for what it had begun.
-func closeShort(w *World) {
+func closeShort(w *Env) {
 	n := w.NewNetwork()
 	w.Produce(0, "a")
 	m := w.StartKafka(true, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour), persistence.TransactionTimeout(10*time.Minute))
@@ -444,7 +444,7 @@ func closeShort(w *World) {
 
 // Whichever request of a transaction gets no answer, whether it arrived or not
 // and whether kgo tries it again or not: the write is there, once.
-func lostReplies(w *World) {
+func lostReplies(w *Env) {
 	n := w.NewNetwork()
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
 	o := m.Own()
@@ -476,8 +476,8 @@ func lostReplies(w *World) {
 
 // A member starts although one request, of whichever kind, gets no answer, and
 // although kgo does not try those of the takeover again.
-func lostInTakeover(do kit.Action) func(w *World) {
-	return func(w *World) {
+func lostInTakeover(do kit.Action) func(w *Env) {
+	return func(w *Env) {
 		var last string
 		for _, key := range []kmsg.Key{kmsg.ApiVersions, kmsg.Metadata, kmsg.FindCoordinator, kmsg.JoinGroup, kmsg.SyncGroup, kmsg.InitProducerID,
 			kmsg.OffsetFetch, kmsg.ListOffsets, kmsg.Fetch, kmsg.Heartbeat} {
@@ -501,7 +501,7 @@ func lostInTakeover(do kit.Action) func(w *World) {
 // Below transaction.version 2, a request to end a transaction that is delayed
 // in the network ends whatever transaction is open when it arrives: here one
 // that its producer aborts. From 2 on the broker refuses it.
-func lateEndTxn(w *World) {
+func lateEndTxn(w *Env) {
 	n := w.NewNetwork()
 	p := w.Client(n.Opt(), kgo.TransactionalID(w.Prefix+"-naive"), kgo.RecordPartitioner(kgo.ManualPartitioner()),
 		kgo.MaxVersions(wire.PinVersions(nil, int16(w.TransactionVersion))))
@@ -527,7 +527,7 @@ func lateEndTxn(w *World) {
 
 // With the library, no request that is late touches a later transaction: it
 // has a newer epoch by then.
-func lateRequests(w *World) {
+func lateRequests(w *Env) {
 	n := w.NewNetwork()
 	var values []string
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()})
@@ -562,7 +562,7 @@ func lateRequests(w *World) {
 }
 
 // Nor one of a transaction that partitions share.
-func lateShared(w *World) {
+func lateShared(w *Env) {
 	n := w.NewNetwork()
 	o := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.SharedTransactions(persistence.ShareAlways)).Own()
 	shared := func(req kmsg.Request) bool {
@@ -597,7 +597,7 @@ func lateShared(w *World) {
 
 // The commit of an offset alone may be late too, and carries the generation that is
 // still live.
-func lateOffsetCommit(w *World) {
+func lateOffsetCommit(w *Env) {
 	n := w.NewNetwork()
 	w.Produce(0, "a", "b", "c")
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
@@ -615,7 +615,7 @@ func lateOffsetCommit(w *World) {
 
 // An InitProducerID that is late takes the epoch in mid-transaction. The batch
 // is settled and committed, once.
-func lateInit(w *World) {
+func lateInit(w *Env) {
 	n := w.NewNetwork()
 	late := n.Next(kmsg.InitProducerID, kit.Delay)
 	m := w.StartKafka(false, []kgo.Opt{n.Opt()})
@@ -635,7 +635,7 @@ func lateInit(w *World) {
 
 // Outputs appear to a read_committed reader with the batch, not before it and
 // not without it, in the partitions that the user's partitioner says.
-func outputs(w *World) {
+func outputs(w *Env) {
 	out := w.outputTopic(3, nil)
 	n := w.NewNetwork()
 	w.Produce(0, "a")
@@ -666,7 +666,7 @@ func outputs(w *World) {
 }
 
 // Writes of many keys from many goroutines are all there afterwards.
-func concurrentWrites(w *World) {
+func concurrentWrites(w *Env) {
 	const writes = 2000
 	m := w.Start(false)
 	o := m.Own()
