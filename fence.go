@@ -348,7 +348,7 @@ func nextWipeBytes(bytes int, took, timeout time.Duration) int {
 // rideOut tries again what fails for reasons that may pass.
 func (p *Partition) rideOut(ctx context.Context, what string, try func() error) error {
 	var said errdefs.LastBrokerError
-	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
+	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
 		err := said.Explain(try())
 		switch {
 		case err == nil:
@@ -525,7 +525,7 @@ func (m *Module) follow(p *Partition, tell func()) *Partition {
 // the group do: a member that is held up in one hears only later that it was thrown out, and
 // joins again then; nothing goes wrong meanwhile.
 func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
-	for pause := 5 * time.Millisecond; ; pause = min(pause*2, 500*time.Millisecond) {
+	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, 500*time.Millisecond) {
 		if !m.assigned.IsCurrent(p) {
 			return false
 		}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -214,7 +215,7 @@ func (m *moving) again(ctx context.Context, t *tenure, try func() error) error {
 		}
 		select {
 		case <-time.After(pause):
-			pause = min(2*pause, time.Second)
+			pause = wait.Backoff(pause, time.Second)
 		case <-ctx.Done():
 			return fmt.Errorf("partition %d of %s: %w", t.partition, m.input, errors.Join(context.Cause(ctx), err))
 		}

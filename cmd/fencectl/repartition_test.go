@@ -26,6 +26,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // shop is a service on topics that grow. The state of a key is the list of its events,
@@ -121,7 +122,7 @@ func (s *shop) open(opts ...persistence.Option) (m *persistence.Module, end func
 	return m, func(partitions int) error {
 		s.Helper()
 		defer stop()
-		for pause := time.Millisecond; s.behind(partitions) > 0; pause = min(2*pause, 50*time.Millisecond) {
+		for pause := time.Millisecond; s.behind(partitions) > 0; pause = wait.Backoff(pause, 50*time.Millisecond) {
 			select {
 			case err := <-ended:
 				return err

@@ -361,7 +361,7 @@ func (g *GroupCommit) attempts(ctx context.Context, batch []*Write) (t trial) {
 	deadline := g.deadline(batch, began)
 	var last error
 	var said errdefs.LastBrokerError
-	for pause := time.Duration(0); ; pause = min(max(pause*2, time.Millisecond), 500*time.Millisecond) {
+	for pause := time.Duration(0); ; pause = wait.Backoff(pause, 500*time.Millisecond) {
 		if err := cmp.Or(g.Broker.CheckOwned(), context.Cause(ctx)); err != nil {
 			t.verdict, t.err = unlanded, errdefs.WithCause(err, last)
 			return t

@@ -300,7 +300,7 @@ func (s *SharedCommitter) close() {
 
 // begin begins a session, which ends whatever the one before has left open.
 func (s *SharedCommitter) begin(ctx context.Context) {
-	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
+	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
 		p, err := s.Init(ctx)
 		if err == nil {
 			s.mu.Lock()

@@ -368,7 +368,7 @@ func (g *GroupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 	}
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	for pause := time.Millisecond; ; pause = min(pause*2, 500*time.Millisecond) {
+	for pause := time.Millisecond; ; pause = wait.Backoff(pause, 500*time.Millisecond) {
 		if !time.Now().Before(deadline) {
 			return unknown(fmt.Errorf("not settled within %v", g.Timeout))
 		}

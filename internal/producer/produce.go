@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -191,7 +192,7 @@ func callHooks[H any](p *Producer, call func(H)) {
 // UnknownTopicRetries refreshes of its metadata. Then further records for it are refused after one
 // look-up.
 func (p *Producer) leaders(ctx context.Context, topic string) (*wire.Leaders, error) {
-	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
+	for pause := 10 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
 		l, err := p.clients.Topics.Leaders(ctx, topic)
 		switch {
 		case errors.Is(err, kerr.UnknownTopicOrPartition):

@@ -226,7 +226,7 @@ func (f *fetcher) run(ctx context.Context) {
 			f.send(ctx, delivery{err: r.stalled(ctx, f.clock, position, seen, last)})
 			return
 		}
-		pause = min(max(pause*2, 2*time.Millisecond), 250*time.Millisecond)
+		pause = wait.Backoff(max(pause, time.Millisecond), 250*time.Millisecond)
 		wait.Sleep(ctx, min(pause, max(f.clock.left(time.Now()), 0)))
 	}
 }

@@ -250,7 +250,7 @@ func (r *Reader) deliver(ctx context.Context, d delivery, each func(*kgo.Record)
 func (r *Reader) capture(ctx context.Context, target int64) error {
 	known := max(target, r.KnownEnd)
 	clock := newStall(r.StallTimeout, time.Now())
-	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
+	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
 		bounded, cancel := clock.bound(ctx)
 		b, err := wire.ReadBounds(bounded, r.List, r.Topic.Name, r.Partition)
 		if err == nil && b.End < known {

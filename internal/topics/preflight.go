@@ -156,7 +156,7 @@ func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (ka
 		return kadm.TopicDetail{}, fmt.Errorf("persistence: creating snapshot topic %s with %d partitions and replication %d: %w (%s)",
 			p.Snapshot.Name, partitions, p.cfg.Replication, err, r.ErrMessage)
 	}
-	for pause := 5 * time.Millisecond; ; pause = min(pause*2, 500*time.Millisecond) {
+	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, 500*time.Millisecond) {
 		d, err := p.describe(ctx, p.Snapshot.Name)
 		if err != nil || d.Err == nil && len(d.Partitions) > 0 {
 			return d, err

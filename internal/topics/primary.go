@@ -88,7 +88,7 @@ func (p *preflight) commitMetadata(ctx context.Context, inputs []*InputTopic, pa
 func (p *preflight) rideOut(ctx context.Context, try func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, p.cfg.StallTimeout)
 	defer cancel()
-	for pause := 5 * time.Millisecond; ; pause = min(pause*2, time.Second) {
+	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
 		err := try(ctx)
 		if err == nil || errdefs.IsNonRetriable(err) || !wait.Sleep(ctx, pause) {
 			return err

@@ -128,7 +128,7 @@ func mayUse(t kadm.TopicDetail, need ...kadm.ACLOperation) error {
 // a new topic yet, which another one soon tells, or be in trouble that passes.
 func (t *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, error) {
 	began := time.Now()
-	for pause := 10 * time.Millisecond; ; pause = min(pause*2, time.Second) {
+	for pause := 10 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
 		ts, err := t.adm.ListTopics(kadm.WithAuthorizedOps(ctx), topic) // which is asked past kgo's cache
 		if errors.Is(err, kerr.TopicAuthorizationFailed) {              // with an answer for no topic
 			return kadm.TopicDetail{Topic: topic, Err: err}, nil

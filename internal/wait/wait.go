@@ -79,3 +79,9 @@ func Notify(wake chan<- struct{}) {
 	default:
 	}
 }
+
+// Backoff returns the retry delay that follows the given one: twice as long, at least a millisecond
+// and at most limit.
+func Backoff(delay, limit time.Duration) time.Duration {
+	return min(max(2*delay, time.Millisecond), limit)
+}
