@@ -97,7 +97,7 @@ var deliberate = []fault{
 
 // The faults are put into the code as an overlay, so the library has nothing of them.
 func (f fault) replaced(t *testing.T) string {
-	code, err := os.ReadFile(filepath.Join("..", "..", f.file))
+	code, err := os.ReadFile(filepath.Join("..", "..", "..", f.file))
 	require.NoError(t, err)
 	require.Equal(t, 1, strings.Count(string(code), f.is), "%s: the code of %s has changed: change the fault, too", f.name, f.file)
 	return strings.Replace(string(code), f.is, f.was, 1)
@@ -119,7 +119,7 @@ func TestDeliberateFaultsAreFound(t *testing.T) {
 			continue
 		}
 		dir := t.TempDir()
-		file, err := filepath.Abs(filepath.Join("..", "..", f.file))
+		file, err := filepath.Abs(filepath.Join("..", "..", "..", f.file))
 		require.NoError(t, err)
 		flawed := filepath.Join(dir, "flawed.go")
 		code := f.replaced(t)

@@ -1,0 +1,54 @@
+package persistence_test
+
+import (
+	"go/build"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestRootHoldsOnlyThePublicAPI(t *testing.T) {
+	root, err := build.ImportDir(".", 0)
+	require.NoError(t, err)
+	require.ElementsMatch(t, strings.Fields(`doc.go persistence.go groupcommit.go recovery.go fence.go deadline.go options.go
+		partition.go ownership.go locate.go mismatch.go reconcile.go diagnosis.go health.go errors.go trace.go`),
+		root.GoFiles, "new machinery belongs in an internal package")
+}
+
+// layers lists the internal packages from the bottom up. A package may import only lower layers.
+var layers = [][]string{
+	{"address", "copartition", "errdefs", "format", "jsoncheck", "kafkatool", "streamtime", "wait"},
+	{"memwatch", "wire"},
+	{"cursor", "diagnose", "hanging", "kafkaopts", "offsets"},
+	{"follow", "interleave", "placement", "producer", "restore"},
+	{"commit", "topics"},
+	{"consumer", "group"},
+}
+
+func TestInternalPackagesImportOnlyLowerLayers(t *testing.T) {
+	const module = "github.com/kafkafence/persistence"
+	design, err := os.ReadFile("docs/design.md")
+	require.NoError(t, err)
+	dirs, err := os.ReadDir("internal")
+	require.NoError(t, err)
+	for _, dir := range dirs {
+		name := dir.Name()
+		if !dir.IsDir() || name == "testing" {
+			continue
+		}
+		require.True(t, strings.Contains(string(design), name), "add internal/%s to the package diagram in docs/design.md", name)
+		layer := slices.IndexFunc(layers, func(names []string) bool { return slices.Contains(names, name) })
+		require.NotEqual(t, -1, layer, "add internal/%s to layers", name)
+		pkg, err := build.ImportDir("internal/"+name, 0)
+		require.NoError(t, err)
+		require.NotEmpty(t, pkg.Doc, "internal/%s needs a package comment", name)
+		for _, path := range pkg.Imports {
+			if strings.HasPrefix(path, module) {
+				require.Contains(t, slices.Concat(layers[:layer]...), strings.TrimPrefix(path, module+"/internal/"), "imported by internal/%s", name)
+			}
+		}
+	}
+}
