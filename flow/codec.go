@@ -153,16 +153,16 @@ func check[S any](c Codec[S]) error {
 	}
 	var faults []error
 	if id := c.ID(); id == "" || strings.ContainsAny(id, "/ ") {
-		faults = append(faults, fmt.Errorf("Codec: ID %q: a name without '/' and spaces is required", id))
+		faults = append(faults, fmt.Errorf("Codec: ID %q: must be non-empty and contain no '/' or spaces", id))
 	}
 	if c.Version() < 1 {
-		faults = append(faults, fmt.Errorf("Codec: version %d: at least 1 is allowed", c.Version()))
+		faults = append(faults, fmt.Errorf("Codec: version %d: must be at least 1", c.Version()))
 	}
 	if own, ok := c.(codec[S]); ok && (own.encode == nil || own.decode == nil || slices.ContainsFunc(own.upgrades, func(u Upgrade) bool { return u == nil })) {
 		faults = append(faults, errors.New("Codec: Using: a function is nil; encode, decode and each upgrade are required"))
 	}
 	if own, ok := c.(codec[S]); ok && len(own.upgrades) > 0 && len(own.upgrades) != own.version-1 {
-		faults = append(faults, fmt.Errorf("Codec: %d upgrades for version %d: %d are required, one for each step from version 1 on, or none",
+		faults = append(faults, fmt.Errorf("Codec: %d upgrades for version %d: pass %d (one per version step, starting at version 1) or none",
 			len(own.upgrades), own.version, max(own.version-1, 0)))
 	}
 	return errors.Join(faults...)
@@ -186,10 +186,10 @@ func (b behind[S]) check() error {
 		return err
 	}
 	if b.Version() < 1 {
-		return errors.New("Codec: WriteOlder: there is no version before 1: give it the codec of the new version")
+		return errors.New("Codec: WriteOlder: there is no version before 1; pass the codec of the new version")
 	}
 	if own, ok := b.Codec.(codec[S]); ok && b.older == nil && len(own.upgrades) > 0 {
-		return fmt.Errorf("Codec: WriteOlder: a function that encodes version %d is required, since an upgrade leads from it to %d; if that changes nothing, give the codec's Encode",
+		return fmt.Errorf("Codec: WriteOlder: a function that encodes version %d is required because the codec has an upgrade to version %d; if both encodings are the same, pass the codec's Encode",
 			b.Version(), own.version)
 	}
 	return nil
@@ -199,11 +199,11 @@ func (b behind[S]) check() error {
 // that this program does not know: a newer release wrote it. Its partition is refused,
 // as by persistence.RefusePartition, and nothing in it is changed: run that release, or
 // teach this one the version. WriteOlder prevents it.
-var ErrNewerSnapshot = errors.New("a snapshot of a newer version than this program knows")
+var ErrNewerSnapshot = errors.New("snapshot has a newer schema version than this program supports")
 
 // ErrOtherCodec means that a snapshot was written by a codec with another ID. Its
 // partition is refused likewise.
-var ErrOtherCodec = errors.New("a snapshot of another codec")
+var ErrOtherCodec = errors.New("snapshot was written by a different codec")
 
 // refusal is what a handler returns for an error of its recovery: what another release
 // can read is left to it, and the other partitions go on.
@@ -243,5 +243,5 @@ func versionOf[S any](c Codec[S], tag string) (int, error) {
 	if newest(c) > c.Version() {
 		knows += fmt.Sprintf(" and reads up to %q", tagOf(c, newest(c)))
 	}
-	return 0, fmt.Errorf("%w: it says %q, and this program %s", reason, tag, knows)
+	return 0, fmt.Errorf("%w: found %q, but this program %s", reason, tag, knows)
 }

@@ -204,9 +204,9 @@ func TestFaultsOfACodec(t *testing.T) {
 // What a program says of a tag that it does not know is what it does know.
 func TestRefusedTags(t *testing.T) {
 	for tag, want := range map[string]string{
-		"json/3":  `a snapshot of a newer version than this program knows: it says "json/3", and this program writes "json/1" and reads up to "json/2"`,
-		"gob/1":   `a snapshot of another codec: it says "gob/1", and this program writes "json/1" and reads up to "json/2"`,
-		"json/02": `a snapshot of another codec: it says "json/02", and this program writes "json/1" and reads up to "json/2"`,
+		"json/3":  `snapshot has a newer schema version than this program supports: found "json/3", but this program writes "json/1" and reads up to "json/2"`,
+		"gob/1":   `snapshot was written by a different codec: found "gob/1", but this program writes "json/1" and reads up to "json/2"`,
+		"json/02": `snapshot was written by a different codec: found "json/02", but this program writes "json/1" and reads up to "json/2"`,
 	} {
 		_, err := versionOf(WriteOlder(JSON[int](2), nil), tag)
 		require.EqualError(t, err, want)

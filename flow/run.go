@@ -50,7 +50,7 @@ func checkLetters(ctx context.Context, client *kgo.Client, policies ...Poison) e
 			unknown := errors.Is(err, kerr.UnknownTopicOrPartition)
 			if !unknown || time.Since(began) > topicPatience {
 				if unknown || errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.InvalidTopicException) {
-					return fmt.Errorf("flow: the topic of dead letters %q: %w; create it, and allow this client to describe it and to write to it", p.topic, err)
+					return fmt.Errorf("flow: checking dead-letter topic %q: %w; create it, and grant this client Describe and Write ACLs on it", p.topic, err)
 				}
 				break // what is wrong with the cluster, module.Run says
 			}

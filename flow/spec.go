@@ -144,11 +144,11 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 		faults = append(faults, fmt.Errorf("Timer%w", err))
 	}
 	if spec.Clock != MachineClock && spec.Clock != StreamClock {
-		fault("Clock %d: MachineClock and StreamClock are allowed", spec.Clock)
+		fault("Clock %d: must be MachineClock or StreamClock", spec.Clock)
 	}
 	checkBounds(fault, &spec.Workers, &spec.MaxInFlight, 10_000)
 	if len(faults) > 0 {
-		return nil, fmt.Errorf("flow: the specification cannot be used:\n%w", errors.Join(faults...))
+		return nil, fmt.Errorf("flow: invalid Spec: %w", errors.Join(faults...))
 	}
 	return &Flow[S]{spec: spec, slots: make(slots, spec.Workers), ownKey: ownKey}, nil
 }
@@ -167,12 +167,12 @@ func (s *Spec[S]) checkFolds(p *persistence.Partition) error {
 	for _, in := range p.Inputs() {
 		inputs = append(inputs, in.Topic)
 		if s.foldOf(in.Topic) == nil {
-			return fmt.Errorf("flow: Folds has none for input %s, and there is no Fold", in.Topic)
+			return fmt.Errorf("flow: no fold for input topic %s; add it to Spec.Folds, or set Spec.Fold", in.Topic)
 		}
 	}
 	for topic := range s.Folds {
 		if !slices.Contains(inputs, topic) {
-			return fmt.Errorf("flow: Folds has one for %q, which is not among the inputs %q", topic, inputs)
+			return fmt.Errorf("flow: Spec.Folds has an entry for %q, which is not among the input topics %q; remove the entry, or add the topic to kgo.ConsumeTopics", topic, inputs)
 		}
 	}
 	return nil

@@ -76,7 +76,7 @@ type news[S any] struct {
 func NewView[S any](t Table[S]) (*View[S], error) {
 	var faults []error
 	if t.Topic == "" {
-		faults = append(faults, errors.New("a Topic is required"))
+		faults = append(faults, errors.New("Topic: required"))
 	}
 	if t.MaxStaleness != 0 && t.MaxStaleness < minMaxStaleness {
 		faults = append(faults, fmt.Errorf("MaxStaleness is %v; use at least %v, or 0 for no limit", t.MaxStaleness, minMaxStaleness))
@@ -85,7 +85,7 @@ func NewView[S any](t Table[S]) (*View[S], error) {
 		faults = append(faults, fmt.Errorf("StallTimeout is %v; it must not be negative", t.StallTimeout))
 	}
 	if err := errors.Join(append(faults, check(t.Codec))...); err != nil {
-		return nil, fmt.Errorf("flow: the table cannot be used:\n%w", err)
+		return nil, fmt.Errorf("flow: invalid Table: %w", err)
 	}
 	v := &View[S]{table: t, ready: make(chan struct{}), ended: make(chan struct{}), policy: make(chan struct{}, 1),
 		partitions: make(map[int32]persistence.TableProgress), told: make(map[string][]news[S])}
@@ -105,7 +105,7 @@ func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 	v.began = cmp.Or(v.began, time.Now())
 	v.mu.Unlock()
 	if again {
-		return errors.New("flow: View.Run can be called once; make a new View")
+		return errors.New("flow: View.Run was already called; create a new View")
 	}
 	defer close(v.ended)
 	following, stop := context.WithCancel(ctx)
@@ -143,9 +143,9 @@ func (v *View[S]) Ready(ctx context.Context) error {
 	case isClosed(v.ready):
 		return v.checkStaleness()
 	case over:
-		return fmt.Errorf("flow: the view of %s has ended before it was complete", v.table.Topic)
+		return fmt.Errorf("flow: the view of %s stopped before it finished loading", v.table.Topic)
 	default:
-		return fmt.Errorf("flow: the view of %s is not complete yet: %w", v.table.Topic, context.Cause(ctx))
+		return fmt.Errorf("flow: the view of %s is still loading: %w", v.table.Topic, context.Cause(ctx))
 	}
 }
 
@@ -300,7 +300,7 @@ func (v *View[S]) guard(what, key string, call func() error) (err error) {
 // end ends Run for what a function of the table's has done.
 func (v *View[S]) end(what, key string, why error) {
 	err := fmt.Errorf("flow: %s: key %q: %w", what, key, why)
-	cmp.Or(v.table.Logger, slog.Default()).Error("the view ends", "topic", v.table.Topic, "error", err)
+	cmp.Or(v.table.Logger, slog.Default()).Error("view failed, stopping it", "topic", v.table.Topic, "error", err)
 	v.breaks(err)
 }
 

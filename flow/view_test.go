@@ -95,7 +95,7 @@ func TestAViewFollowsTheStatesOfAFlow(t *testing.T) {
 		require.NoError(t, m.Stop())
 		n, _ = v.Get("k3")
 		require.Equal(t, 4, n, "it stays as it was")
-		require.ErrorContains(t, v.Run(context.Background()), "can be called once")
+		require.ErrorContains(t, v.Run(context.Background()), "was already called")
 	})
 }
 
@@ -167,7 +167,7 @@ func TestAViewEndsWhereItsDecompressorRefusesAState(t *testing.T) {
 
 func TestAViewSaysWhatIsWrong(t *testing.T) {
 	_, err := flow.NewView(flow.Table[int]{})
-	require.ErrorContains(t, err, "a Topic is required")
+	require.ErrorContains(t, err, "Topic: required")
 	require.ErrorContains(t, err, "Codec: required")
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		spec := flow.Spec[int]{Codec: flow.JSON[int](2), Fold: func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error { k.State++; return nil }}
@@ -198,7 +198,7 @@ func TestAViewSaysWhatIsWrong(t *testing.T) {
 		require.NoError(t, err)
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		require.ErrorContains(t, v.Ready(ctx), "is not complete yet")
+		require.ErrorContains(t, v.Ready(ctx), "is still loading")
 	})
 }
 

@@ -69,7 +69,7 @@ func (v *View[S]) Sync(ctx context.Context) error {
 				return nil
 			}
 		case <-v.ended:
-			return cmp.Or(v.err, fmt.Errorf("flow: syncing the view of %s: Run has ended", v.table.Topic))
+			return cmp.Or(v.err, fmt.Errorf("flow: syncing the view of %s: Run has returned", v.table.Topic))
 		case <-ctx.Done():
 			return fmt.Errorf("flow: syncing the view of %s: %w", v.table.Topic, context.Cause(ctx))
 		}
@@ -85,8 +85,8 @@ func (v *View[S]) checkStaleness() error {
 	if s.Staleness <= limit {
 		return nil
 	}
-	return fmt.Errorf("flow: the view of %s is stale for %v (MaxStaleness is %v): %w", v.table.Topic, s.Staleness.Round(time.Second), limit,
-		cmp.Or(s.Err, fmt.Errorf("%d offsets are known to be unread", s.Lag)))
+	return fmt.Errorf("flow: the view of %s has been stale for %v (MaxStaleness is %v): %w", v.table.Topic, s.Staleness.Round(time.Second), limit,
+		cmp.Or(s.Err, fmt.Errorf("last known lag is %d offsets", s.Lag)))
 }
 
 // oldest returns the earliest AsOf of all partitions, and whether any is loading. The caller holds the lock.

@@ -81,7 +81,7 @@ type Scenario struct {
 func (s Scenario) Check(t *testing.T, service Service) {
 	t.Helper()
 	if s.needsState && service.Stateless {
-		t.Fatalf("the scenario %q is for services with state", s.Name)
+		t.Fatalf("scenario %q needs a stateful service, but Service.Stateless is set", s.Name)
 	}
 	if want, ok := expected(t, service); ok {
 		bubble(t, func(t *testing.T) { s.check(t, service, want) })
@@ -132,7 +132,7 @@ func reference(t testing.TB, s Service) outcome {
 	t.Helper()
 	require.NotNil(t, s.Run, "Service.Run is required")
 	if len(s.Events) < 6 {
-		t.Fatalf("Service.Events: there are %d; at least six are required, so that something can happen in their middle", len(s.Events))
+		t.Fatalf("Service.Events: got %d; at least six are required so that faults can be injected between them", len(s.Events))
 	}
 	k := newStory(t, s)
 	m := k.start()
@@ -140,7 +140,7 @@ func reference(t testing.TB, s Service) outcome {
 	k.Settle(m)
 	require.NoError(t, m.Stop())
 	if k.empty(s.Outputs...) && (s.Stateless || k.empty(k.snapshots())) {
-		t.Fatalf("the service left neither snapshots nor outputs, so there is nothing to compare: name its topics in Service.Outputs, or test it with Bubble")
+		t.Fatalf("the service wrote neither snapshots nor outputs, so there is nothing to compare; list its topics in Service.Outputs, or test it with Bubble")
 	}
 	return k.outcome()
 }
@@ -185,7 +185,7 @@ func (k *story) Eventually(what string, condition func() bool) {
 	bound := time.Minute + k.s.Rest
 	for began := time.Now(); !condition(); time.Sleep(max(20*time.Millisecond, time.Since(began)/20)) {
 		if time.Since(began) > bound {
-			k.Fatalf("waiting for %s: not within %v of virtual time, which is a minute and Service.Rest: if the service may take longer, say so with Rest", what, bound)
+			k.Fatalf("waiting for %s: timed out after %v of virtual time (one minute plus Service.Rest); if the service needs longer, increase Service.Rest", what, bound)
 		}
 	}
 }
@@ -258,14 +258,14 @@ func (s Service) compare(want, got outcome, surplus string) (found []string) {
 	for _, key := range slices.Sorted(maps.Keys(want.state)) {
 		switch value, ok := got.state[key]; {
 		case !ok:
-			found = append(found, fmt.Sprintf("key %q has no state, and should have %.200q", key, want.state[key]))
+			found = append(found, fmt.Sprintf("key %q has no state, want %.200q", key, want.state[key]))
 		case value != want.state[key]:
-			found = append(found, fmt.Sprintf("key %q has the state %.200q, and should have %.200q: an event was folded twice, or left out, or found an effect that did not commit", key, value, want.state[key]))
+			found = append(found, fmt.Sprintf("key %q has state %.200q, want %.200q: an event was folded twice, was skipped, or saw uncommitted state", key, value, want.state[key]))
 		}
 	}
 	for _, key := range slices.Sorted(maps.Keys(got.state)) {
 		if _, ok := want.state[key]; !ok {
-			found = append(found, fmt.Sprintf("key %q has the state %.200q, and should have none", key, got.state[key]))
+			found = append(found, fmt.Sprintf("key %q has state %.200q, want none", key, got.state[key]))
 		}
 	}
 	for _, topic := range slices.Sorted(maps.Keys(want.outputs)) {
@@ -273,16 +273,16 @@ func (s Service) compare(want, got outcome, surplus string) (found []string) {
 		for _, w := range want.outputs[topic] {
 			i := slices.IndexFunc(left, func(g *kgo.Record) bool { return s.equal(w, g) })
 			if i < 0 {
-				found = append(found, fmt.Sprintf("topic %s lacks the record %q=%.200q: it was lost, or another came in its place", topic, w.Key, w.Value))
+				found = append(found, fmt.Sprintf("topic %s is missing the record %q=%.200q: it was lost or has different content", topic, w.Key, w.Value))
 				continue
 			}
 			left = slices.Delete(left, i, i+1)
 		}
 		for _, g := range left {
 			again := slices.ContainsFunc(want.outputs[topic], func(w *kgo.Record) bool { return s.equal(w, g) })
-			what, why := "which a run without faults does not make", surplus
+			what, why := "which a run without faults does not produce", surplus
 			if again {
-				what, why = "once more than a run without faults makes it", cmp.Or(surplus, "it did not go with the transaction of its event")
+				what, why = "which is a duplicate", cmp.Or(surplus, "it was produced outside its event's transaction")
 			}
 			if why != "" {
 				what += ": " + why

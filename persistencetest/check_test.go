@@ -250,7 +250,7 @@ func TestOutputsThatLeaveTheStateUnchangedComeAgainInOneScenario(t *testing.T) {
 			}
 			require.NotEmpty(t, said)
 			for _, difference := range said {
-				require.Contains(t, difference, "leave this scenario out")
+				require.Contains(t, difference, "skip this scenario")
 			}
 		})
 	}
@@ -357,7 +357,7 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 				})
 			}
 			return s
-		}, "did not go with the transaction"},
+		}, "produced outside its event's transaction"},
 		"state outlives its ownership": {"crash before the end", func() Service {
 			var mu sync.Mutex
 			kept := make(map[string]int)
@@ -375,7 +375,7 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 				}
 			})
 			return s
-		}, "found an effect that did not commit"},
+		}, "saw uncommitted state"},
 		"an offset goes past what is persisted": {"crash after the end", func() Service {
 			s := counter(nil)
 			s.Run = handler(func(counts map[string]persistence.Snapshot, e *kgo.Record) (persistence.Snapshot, bool) {
@@ -398,7 +398,7 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 				return run(ctx, append(opts, persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Accept))...)
 			}
 			return s
-		}, "should have ended by itself"},
+		}, "waiting for a member to exit"},
 		"it does not recover, and has no events on partition 0": {"hanging transaction", func() Service {
 			elsewhere := slices.DeleteFunc(events(24), func(e *kgo.Record) bool { return kgo.StickyKeyPartitioner(nil).ForTopic("").Partition(e, 2) == 0 })
 			kept := make(map[string]persistence.Snapshot)

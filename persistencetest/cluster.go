@@ -151,7 +151,7 @@ func (c *Cluster) inputOf(topic string) string {
 	case c.named == "":
 		c.named = topic
 	default:
-		c.w.Fatalf("an event has the Topic %q, and others, which went to the input, have %q: if the service has several inputs, test it in a Bubble, and call CreateInput(%[1]q) before it starts; if it has one, leave Topic out",
+		c.w.Fatalf("producing an event with Topic %q: earlier events for the primary input have Topic %q; if the service has several inputs, test it in a Bubble and call CreateInput(%[1]q) before it starts; if it has one, leave Topic empty",
 			topic, c.named)
 	}
 	return c.w.Input
@@ -225,7 +225,7 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 	c.w.Helper()
 	for began := time.Now(); !condition(); time.Sleep(20 * time.Millisecond) {
 		if time.Since(began) > time.Minute {
-			c.w.Fatalf("waiting for %s: not within a minute of virtual time", what)
+			c.w.Fatalf("waiting for %s: timed out after one minute of virtual time", what)
 		}
 	}
 }
@@ -253,16 +253,16 @@ func (c *Cluster) settled(members []*Member) bool {
 		for id := range w.Partitions {
 			end, at := c.endOfEvents(w.Input, id), max(w.Committed(id).Offset, 0)
 			if at > w.End(w.Input, id) {
-				w.Fatalf("offset %d of partition %d is committed, and the input ends at %d", at, id, end)
+				w.Fatalf("committed offset %d of partition %d is past the end of the input (%d)", at, id, end)
 			}
 			if at >= end {
 				continue
 			}
 			if running == 0 {
 				for _, m := range members {
-					w.Errorf("a member ended: %v", m.err)
+					w.Errorf("a member exited: %v", m.err)
 				}
-				w.Fatalf("no member runs, and offset %d of partition %d is committed, where events end at %d", at, id, end)
+				w.Fatalf("no member is running, but committed offset %d of partition %d has not reached the end of the input (%d)", at, id, end)
 			}
 			return false
 		}
@@ -345,7 +345,7 @@ func (m *Member) Stop() error {
 	m.cancel()
 	if !m.endsWithin(stopsWithin) {
 		// After a Fatalf, the bubble would wait for Run for ever.
-		panic(fmt.Sprintf("persistencetest: a member's Run has not returned, %v of virtual time after its ctx ended: does it pass this ctx on, to Module.Run or Flow.Run?", stopsWithin))
+		panic(fmt.Sprintf("persistencetest: stopping a member: Run has not returned %v of virtual time after its ctx was canceled; pass that ctx to Module.Run or Flow.Run", stopsWithin))
 	}
 	return m.err
 }
@@ -366,7 +366,7 @@ func (m *Member) endsWithin(d time.Duration) bool {
 func (m *Member) Wait() error {
 	m.c.w.Helper()
 	if !m.endsWithin(time.Minute) {
-		m.c.w.Fatalf("a member that should have ended by itself goes on")
+		m.c.w.Fatalf("waiting for a member to exit: still running after one minute of virtual time")
 	}
 	return m.err
 }

@@ -225,7 +225,7 @@ func TestAServiceThatListensIsNamed(t *testing.T) {
 		require.ErrorIs(c.w, m.Wait(), net.ErrClosed)
 	})
 	why := <-said
-	require.Contains(t, why, t.Name()+" stands still")
+	require.Contains(t, why, t.Name()+" is stalled")
 	require.Contains(t, why, "net/http.Serve(")
 	require.NotContains(t, why, "kfake", "what waits for the listener is not the cause")
 }

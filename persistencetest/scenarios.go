@@ -18,32 +18,32 @@ import (
 func Scenarios() []Scenario {
 	return []Scenario{
 		{Name: "members come and go", tell: (*story).comeAndGo,
-			Doc: "A member joins, the first one leaves in order, and another joins, while events come in."},
+			Doc: "While events arrive, a second member joins, the first shuts down gracefully, and a third joins."},
 		{Name: "stale owner", tell: (*story).staleOwner,
-			Doc: "A member stands still with a transaction begun, until another has its partitions and has processed everything; then it wakes and goes on with it."},
+			Doc: "A member stalls in a transaction until another has taken over its partitions and processed all events. It then resumes the transaction as a zombie."},
 		{Name: "crash before the end", tell: (*story).crashBeforeTheEnd,
-			Doc: "A member is gone after its records were written, and before EndTxn."},
+			Doc: "A member crashes after producing its records and before EndTxn."},
 		{Name: "crash after the end", tell: (*story).crashAfterTheEnd,
-			Doc: "A member is gone after its transaction committed, and before it heard of that."},
+			Doc: "A member crashes after its transaction has committed and before it receives the EndTxn response."},
 		{Name: "generation moves", tell: (*story).generationMoves,
-			Doc: "A member joins while a transaction of another is between its offset commit and its end."},
+			Doc: "A member joins while another member's transaction is between TxnOffsetCommit and EndTxn."},
 		{Name: "lost replies", tell: (*story).lostReplies,
-			Doc: "Requests of the transaction protocol are lost on their way, and replies on theirs, one after another."},
+			Doc: "TxnOffsetCommit, Produce and EndTxn requests and their responses are dropped, one after another."},
 		{Name: "duplicate delivery", needsState: true, tell: (*story).duplicateDelivery,
-			Doc:     "The group's offset is set back to the start of the input: all events come again. A service without state cannot tell, so it is left out there. Leave this scenario out if a flow emits with Key.Unchanged, or has dead letters of events without a key: no state tells of these, and they are sent again.",
-			surplus: "its event came again, and was not left out. What a flow emits with Key.Unchanged, and its dead letters of events without a key, are sent again by design: if this is one of them, leave this scenario out"},
+			Doc:     "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. Skip it yourself if a flow emits with Key.Unchanged or dead-letters events without a key: no snapshot records those events, so their outputs are produced again.",
+			surplus: "its event was redelivered and not deduplicated. That is expected for outputs emitted with Key.Unchanged and for dead-letter records of events without a key; in those cases, skip this scenario"},
 		{Name: "hanging transaction", needsState: true, tell: (*story).hangingTransaction,
-			Doc: "Somebody else has a transaction open on the snapshot topic, with committed snapshots above it: recovery must wait until it is over, and not begin with less."},
+			Doc: "Another producer has an open transaction on the snapshot topic, which hides later committed snapshots. Recovery must wait for it to end instead of loading incomplete state."},
 		{Name: "trailing markers", tell: (*story).trailingMarkers,
-			Doc: "The logs end in aborted records and markers."},
+			Doc: "The input and snapshot topics end in aborted records and transaction markers."},
 		{Name: "truncation", needsState: true, tell: (*story).truncation,
-			Doc: "Committed snapshots are gone from the cluster: the service must refuse to start, with a *persistence.MismatchError. Leave this scenario out if an OnMismatch of yours says otherwise."},
+			Doc: "The snapshot topic is deleted and recreated. The service must fail with a *persistence.MismatchError. Skip this scenario if the service overrides that with OnMismatch."},
 	}
 }
 
 func (k *story) await(f *kit.Fault) {
 	k.Helper()
-	k.Eventually("a transaction of the service to come this far", func() bool { return f.Hits() > 0 })
+	k.Eventually("a transaction of the service to reach the injected fault", func() bool { return f.Hits() > 0 })
 }
 
 func (k *story) comeAndGo() {
@@ -106,7 +106,7 @@ func (k *story) generationMoves() {
 	k.await(inside)
 	mark := a.net.Mark()
 	b := k.start()
-	k.Eventually("the first member to hear of the second", func() bool {
+	k.Eventually("the first member to notice the rebalance", func() bool {
 		return a.net.Count(mark, kmsg.JoinGroup) > 0 || a.net.Count(mark, kmsg.Heartbeat) > 10 ||
 			a.net.Count(mark, kmsg.ConsumerGroupHeartbeat) > 1 // KIP-848; the first may have come before the second member
 	})
@@ -130,7 +130,7 @@ func (k *story) lostReplies() {
 	}
 	require.NoError(k, a.Stop())
 	if faults[0].Hits() == 0 {
-		k.Fatalf("the service made no transaction that a request could be lost of")
+		k.Fatalf("cannot drop requests: the service started no transaction after its first event")
 	}
 }
 
@@ -162,7 +162,7 @@ func (k *story) hangingTransaction() {
 	time.Sleep(30 * time.Second) // virtual: a recovery that does not wait is long over
 	for id, at := range k.resumes() {
 		if at > before[id] {
-			k.Errorf("partition %d was processed although an open transaction hides committed snapshots: was it recovered?", id)
+			k.Errorf("partition %d was processed although an open transaction hides committed snapshots; recover the partition before processing it", id)
 		}
 	}
 	foreign.End(kgo.TryAbort)
@@ -217,7 +217,7 @@ func (k *story) truncation() {
 	k.Settle(a)
 	require.NoError(k, a.Stop())
 	if k.empty(k.w.State) {
-		k.Fatalf("the service has written no snapshots that could be lost: if it never does, say so with Service.Stateless")
+		k.Fatalf("cannot delete snapshots: the service has written no snapshots; if it never does, set Service.Stateless")
 	}
 	k.w.Recreate(k.w.State)
 	b := k.start()
@@ -225,7 +225,7 @@ func (k *story) truncation() {
 	err := b.Wait()
 	var mismatch *persistence.MismatchError
 	if !errors.As(err, &mismatch) {
-		k.Errorf("its snapshots are gone, and the service ended with %v instead of a *persistence.MismatchError", err)
+		k.Errorf("after its snapshots were deleted, the service returned %v instead of a *persistence.MismatchError", err)
 	}
 	k.over = true
 }
@@ -235,7 +235,7 @@ func (k *story) end(members ...*Member) {
 	k.Helper()
 	for _, m := range members {
 		if err := m.Stop(); err != nil && !errors.Is(err, persistence.ErrFenced) && !errors.Is(err, persistence.ErrLost) {
-			k.Errorf("a member ended: %v", err)
+			k.Errorf("a member exited: %v", err)
 		}
 	}
 }

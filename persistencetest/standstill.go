@@ -56,8 +56,8 @@ func watch(test string, bubble <-chan string) (stop func()) {
 				before, same = all, 1
 			}
 			if same == sameLooks {
-				standsStill(fmt.Sprintf("persistencetest: %s stands still. Its time is virtual, and goes on only while nothing in the test waits for something outside of it, as this does:\n\n%s\n\n"+
-					"Leave listeners, HTTP clients and other connections out of the function that is tested, and have main start them beside it. Make channels within the bubble, and hold no lock while waiting for time",
+				standsStill(fmt.Sprintf("persistencetest: %s is stalled: virtual time cannot advance while these goroutines are blocked on something outside the synctest bubble:\n\n%s\n\n"+
+					"Move listeners, HTTP clients and other connections from the function under test to main. Create channels inside the bubble, and do not hold a mutex while sleeping",
 					test, strings.Join(outside, "\n\n")))
 			}
 		}

@@ -105,7 +105,7 @@ func (h *Handler[S]) forward(ctx context.Context, w http.ResponseWriter, r *http
 			writeError(w, fmt.Errorf("partition %d is recovering or being reassigned", at.Partition))
 		}
 	case at.Address == "":
-		writeError(w, fmt.Errorf("partition %d has no owner now, or its owner has no persistence.Address", at.Partition))
+		writeError(w, fmt.Errorf("partition %d is unassigned, or its owner has no persistence.Address", at.Partition))
 	default:
 		h.askOwner(ctx, w, r, key, at)
 	}
@@ -145,7 +145,7 @@ func (h *Handler[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r
 		if !misplaced { // a legacy member would start a search that skips its own partitions
 			setPartitions(w.Header(), partitionsHeader, searched)
 		}
-		writeError(w, fmt.Errorf("key %q is in no partition that this member serves now", key))
+		writeError(w, fmt.Errorf("key %q was not found in the partitions that this member currently serves", key))
 	}
 }
 

@@ -61,10 +61,10 @@ func (h pages[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "only GET is allowed", http.StatusMethodNotAllowed)
 		return
 	case unreadable != nil: // else the first page would come again and again
-		http.Error(w, fmt.Sprintf("the query is not escaped: %v", unreadable), http.StatusBadRequest)
+		http.Error(w, fmt.Sprintf("invalid query string: %v; URL-encode the parameters", unreadable), http.StatusBadRequest)
 		return
 	case err != nil || limit < 1 || limit > mostStates:
-		http.Error(w, fmt.Sprintf("limit=%s: from 1 to %d is allowed", query.Get("limit"), mostStates), http.StatusBadRequest)
+		http.Error(w, fmt.Sprintf("limit=%s: must be between 1 and %d", query.Get("limit"), mostStates), http.StatusBadRequest)
 		return
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), h.patience())
@@ -117,7 +117,7 @@ func (h pages[S]) own(ctx context.Context, after string, limit int) (p Page, err
 		}
 		body, _, err := h.encode(a.State)
 		if err == nil && body != nil && !json.Valid(body) { // nil is null
-			err = errors.New("what Encode makes of it is not JSON")
+			err = errors.New("Handler.Encode returned invalid JSON")
 		}
 		if err != nil {
 			return p, &failure{status: http.StatusInternalServerError, error: fmt.Errorf("the state of key %q cannot be encoded: %w", a.Key, err)}
@@ -132,7 +132,7 @@ func (h pages[S]) own(ctx context.Context, after string, limit int) (p Page, err
 func (h pages[S]) join(ctx context.Context, r *http.Request, uri string, own Page, limit int) (Page, error) {
 	all, err := h.Module.Locations(ctx)
 	if err == nil && len(all) == 0 {
-		err = errors.New("the module does not run yet")
+		err = errors.New("the module is not running yet")
 	}
 	if err != nil {
 		return own, err
@@ -177,7 +177,7 @@ func merge(got []Page, all []persistence.Location, limit int) (p Page, err error
 	}
 	for _, at := range all {
 		if !slices.Contains(p.partitions, at.Partition) {
-			return p, fmt.Errorf("partition %d is changing hands", at.Partition)
+			return p, fmt.Errorf("partition %d is being reassigned", at.Partition)
 		}
 	}
 	slices.Sort(p.partitions)
