@@ -95,7 +95,7 @@ func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persis
 		err = placement.Verify(ctx)
 	}
 	if err != nil {
-		return none, fmt.Errorf("%w, or may not be: %w", ErrElsewhere, err)
+		return none, fmt.Errorf("%w, or cannot be determined: %w", ErrElsewhere, err)
 	}
 	return none, nil
 }
@@ -351,7 +351,7 @@ func (q asked[S]) answer(ctx context.Context) (a Answer[S], size int, err error)
 		return a, t.size(), err
 	case <-ctx.Done():
 		q.worker.unask(q.got)
-		return a, 0, fmt.Errorf("flow: key %q: its state is not committed yet: %w", q.key, context.Cause(ctx))
+		return a, 0, fmt.Errorf("flow: key %q: state is not committed yet: %w", q.key, context.Cause(ctx))
 	}
 }
 

@@ -78,7 +78,7 @@ func unlessExited(f, exited func()) {
 
 // exited ends the flow, whose worker has lost its goroutine in a step: in its call, or when a state was encoded after.
 func (w *worker[S]) exited(c *call[S]) {
-	err := fmt.Errorf("flow: the codec: %w", errExited)
+	err := fmt.Errorf("flow: encoding state: %w", errExited)
 	if c.err == errExited {
 		err = w.failed(c)
 	}
@@ -242,7 +242,7 @@ func (w *worker[S]) save(c *call[S]) (s saved[S], err error) {
 			return err
 		})
 		if err != nil {
-			return s, fmt.Errorf("flow: key %q: its state cannot be encoded: %w", c.key, err)
+			return s, fmt.Errorf("flow: key %q: state cannot be encoded: %w", c.key, err)
 		}
 		s.stored = &packed{data, version}
 	}
@@ -265,7 +265,7 @@ func (w *worker[S]) decode(c *call[S], keep bool) error {
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("flow: key %q: its snapshot of version %d cannot be decoded: %w", c.key, e.stored.version, err)
+		return fmt.Errorf("flow: key %q: snapshot of version %d cannot be decoded: %w", c.key, e.stored.version, err)
 	}
 	c.version = e.stored.version
 	e.state, e.stored = &state, nil

@@ -499,7 +499,7 @@ func (w *worker[S]) snapshot(ch *change[S]) (persistence.Snapshot, error) {
 			return err
 		})
 		if err != nil {
-			return s, fmt.Errorf("its state cannot be encoded: %w", err)
+			return s, fmt.Errorf("state cannot be encoded: %w", err)
 		}
 	}
 	if s.Value = ch.encoded; s.Value == nil {
@@ -525,9 +525,9 @@ func (w *worker[S]) blame(ch *change[S], why error) error {
 	if ch.folded > 1 {
 		first := ""
 		if !w.order.several() && ch.first != nowhere {
-			first = fmt.Sprintf(", the first of them by event %d,", ch.first.offset)
+			first = fmt.Sprintf(", starting at offset %d", ch.first.offset)
 		}
-		e.Err = fmt.Errorf("one of the %d changes since it was written%s did it: %w", ch.folded, first, why)
+		e.Err = fmt.Errorf("caused by one of the %d changes since the last snapshot%s: %w", ch.folded, first, why)
 	}
 	return e
 }
@@ -666,9 +666,9 @@ func (f fault) reason() error {
 		size = fmt.Sprintf(" of %d bytes", f.Size)
 	}
 	if f.output < 0 {
-		return unwritable{fmt.Errorf("its state%s cannot be written: %w", size, f.Err)}
+		return unwritable{fmt.Errorf("state%s cannot be written: %w", size, f.Err)}
 	}
-	return unwritable{fmt.Errorf("its output%s for topic %q cannot be written: %w", size, f.Topic, f.Err)}
+	return unwritable{fmt.Errorf("output%s for topic %q cannot be written: %w", size, f.Topic, f.Err)}
 }
 
 // culprit finds the step that is at fault; -1: it is not known which.

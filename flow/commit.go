@@ -60,7 +60,7 @@ func (d *driver[S]) collect(want wanted, last place) *transaction[S] {
 	var collecting sync.WaitGroup
 	for i, w := range d.workers {
 		collecting.Go(func() {
-			unlessExited(func() { shares[i] = w.collect(want) }, func() { shares[i].err = fmt.Errorf("flow: the codec: %w", errExited) })
+			unlessExited(func() { shares[i] = w.collect(want) }, func() { shares[i].err = fmt.Errorf("flow: encoding state: %w", errExited) })
 		})
 	}
 	collecting.Wait()

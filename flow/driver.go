@@ -234,7 +234,7 @@ func (d *driver[S]) recover(ctx context.Context) error {
 		return err
 	}
 	if topic := read.Topic; topic == d.f.spec.Poison.topic || topic == d.f.spec.TimerPoison.topic {
-		return fmt.Errorf("flow: the topic of dead letters %q has the service's snapshots: name another one", topic)
+		return fmt.Errorf("flow: dead-letter topic %q is the service's snapshot topic; use another topic", topic)
 	}
 	for _, w := range d.workers {
 		deleted := read.Tombstones / int64(len(d.workers))

@@ -104,7 +104,7 @@ func (v *verdict) smaller(r persistence.RefusedRecord) *verdict {
 
 // noLetter is for a letter of which nothing is left to leave out.
 func noLetter(r persistence.RefusedRecord) *verdict {
-	return &verdict{why: fmt.Errorf("not even a reference to it can be written to the topic of dead letters: %w", r.Err), attempts: 1}
+	return &verdict{why: fmt.Errorf("writing the dead letter: rejected even without key, value and headers: %w", r.Err), attempts: 1}
 }
 
 // The headers of a dead letter; the names of the first ones are Spring's.

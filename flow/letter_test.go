@@ -78,7 +78,7 @@ func TestAKeyThatIsTooLargeForASnapshotIsItsEventsFault(t *testing.T) {
 		require.Equal(t, map[string]string{"a": "2", "b": "1"}, c.State())
 		dead := c.Read("dead")
 		require.Len(t, dead, 2)
-		for i, why := range []string{"its state cannot be written", "no good"} {
+		for i, why := range []string{"state cannot be written", "no good"} {
 			require.Equal(t, "headers,value,key", header(dead[i], "flow.omitted"))
 			require.Equal(t, strings.Repeat("\x00", 7)+string(rune(2*i+1)), header(dead[i], "kafka_dlt-original-offset"))
 			require.Contains(t, header(dead[i], "kafka_dlt-exception-message"), why)
@@ -290,7 +290,7 @@ func TestATopicOfDeadLettersMustExist(t *testing.T) {
 		spec.Poison = flow.DeadLetters(c.Input())
 		require.ErrorContains(t, c.Start(service(spec)).Wait(), "is consumed by the service itself")
 		spec.Poison = flow.DeadLetters(c.Snapshots())
-		require.ErrorContains(t, c.Start(service(spec)).Wait(), "has the service's snapshots")
+		require.ErrorContains(t, c.Start(service(spec)).Wait(), "is the service's snapshot topic")
 	})
 }
 

@@ -31,9 +31,9 @@ func (p *Persist) check() error {
 	case *p == Persist{}:
 		*p = EveryEvent()
 	case p.interval != 0 && p.interval < time.Millisecond:
-		return fmt.Errorf("Persist: Every(%v): at least 1ms is allowed", p.interval)
+		return fmt.Errorf("Persist: Every(%v): must be at least 1ms", p.interval)
 	case p.every < 0 || p.every == 0 && p.interval == 0:
-		return fmt.Errorf("Persist: EveryN(%d): at least 1 is allowed", p.every)
+		return fmt.Errorf("Persist: EveryN(%d): must not be negative", p.every)
 	}
 	return nil
 }

@@ -49,7 +49,7 @@ func DeadLetters(topic string) Poison { return Poison{topic: topic} }
 
 func (p Poison) check() error {
 	if p.retries < 0 || p.backoff < 0 {
-		return fmt.Errorf("Poison: Retry(%d, %v): at least 0 is allowed for both", p.retries, p.backoff)
+		return fmt.Errorf("Poison: Retry(%d, %v): retries and backoff must not be negative", p.retries, p.backoff)
 	}
 	return nil
 }
@@ -58,7 +58,7 @@ func (p Poison) check() error {
 func checkInputs(of *persistence.Partition, policies ...Poison) error {
 	for _, p := range policies {
 		if slices.ContainsFunc(of.Inputs(), func(in persistence.Input) bool { return in.Topic == p.topic }) {
-			return fmt.Errorf("flow: the topic of dead letters %q is consumed by the service itself, which would fail at each letter again: name another one", p.topic)
+			return fmt.Errorf("flow: dead-letter topic %q is consumed by the service itself, so each dead letter would fail again; use another topic", p.topic)
 		}
 	}
 	return nil

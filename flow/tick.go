@@ -258,9 +258,9 @@ func (w *worker[S]) undo() {
 func (s *Spec[S]) checkTick() error {
 	switch {
 	case s.Tick == nil && s.TickEvery != 0:
-		return errors.New("TickEvery: Tick is required with it")
+		return errors.New("TickEvery: requires Tick")
 	case s.Tick != nil && s.TickEvery < time.Millisecond:
-		return fmt.Errorf("TickEvery %v: at least 1ms is required with Tick", s.TickEvery)
+		return fmt.Errorf("TickEvery %v: must be at least 1ms when Tick is set", s.TickEvery)
 	}
 	return nil
 }

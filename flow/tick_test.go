@@ -302,7 +302,7 @@ func TestATickThatFailsEndsTheFlow(t *testing.T) {
 		require.Empty(t, c.Read(c.Snapshots()))
 
 		_, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(context.Context, *flow.Key[int], *kgo.Record) error { return nil }, TickEvery: 1})
-		require.ErrorContains(t, err, "Tick is required")
+		require.ErrorContains(t, err, "requires Tick")
 		spec.TickEvery = 0
 		_, err = flow.New(spec)
 		require.ErrorContains(t, err, "TickEvery 0s: at least 1ms")

@@ -247,7 +247,7 @@ func TestAnOutputCommitsNoOtherKey(t *testing.T) {
 		}
 		for i := range 5 {
 			c.Produce(keyed("emits", "emit"))
-			c.Eventually("its output", func() bool { return len(c.Read("out")) == i+1 })
+			c.Eventually("output", func() bool { return len(c.Read("out")) == i+1 })
 		}
 		require.Equal(t, map[string]string{"emits": "5"}, c.State())
 		c.Settle(m)

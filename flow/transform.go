@@ -68,7 +68,7 @@ func NewTransform(spec Transform) (*Transformer, error) {
 	}
 	checkBounds(fault, &spec.Workers, &spec.MaxInFlight, 100_000)
 	if len(faults) > 0 {
-		return nil, fmt.Errorf("flow: the transform cannot be used:\n%w", errors.Join(faults...))
+		return nil, fmt.Errorf("flow: invalid Transform:\n%w", errors.Join(faults...))
 	}
 	return &Transformer{spec: spec, slots: make(slots, spec.Workers)}, nil
 }
@@ -80,13 +80,13 @@ func checkBounds(fault func(string, ...any), workers, inFlight *int, usual int) 
 		*workers = runtime.GOMAXPROCS(0)
 	}
 	if *workers < 1 {
-		fault("Workers %d: at least 1 is allowed, or 0 for GOMAXPROCS", *workers)
+		fault("Workers %d: must be at least 1, or 0 for GOMAXPROCS", *workers)
 	}
 	if *inFlight == 0 {
 		*inFlight = usual
 	}
 	if *inFlight < 1 {
-		fault("MaxInFlight %d: at least 1 is allowed, or 0 for the default", *inFlight)
+		fault("MaxInFlight %d: must be at least 1, or 0 for the default", *inFlight)
 	}
 }
 

@@ -435,7 +435,7 @@ func TestWhatCannotBeWrittenIsItsEventsFault(t *testing.T) {
 				require.ElementsMatch(t, []string{"k2", "k4", "k6", "k8", "k10", "k12", "other1", "other2", "other3", "other4", "other5", "other6"}, pairs(c.Read("out")))
 				dead := c.Read("dead")
 				require.Equal(t, bad, values(dead))
-				for i, text := range []string{"unsupported value: NaN", "its state cannot be written", "its state cannot be written", "its output for topic", "its output for topic", "panic: on purpose"} {
+				for i, text := range []string{"unsupported value: NaN", "state cannot be written", "state cannot be written", "output for topic", "output for topic", "panic: on purpose"} {
 					require.Contains(t, header(dead[i], "kafka_dlt-exception-message"), text)
 				}
 			})

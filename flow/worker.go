@@ -563,7 +563,7 @@ func (w *worker[S]) ring(ctx context.Context) (*call[S], error) {
 	w.unlocked(c, func() {
 		w.try(ctx, c, w.spec.TimerPoison, func(k *Key[S]) error {
 			if w.spec.Timer == nil {
-				return fmt.Errorf("timer %q is due, and the specification has no Timer", usersName(t.name))
+				return fmt.Errorf("timer %q is due, but Spec.Timer is nil; set it", usersName(t.name))
 			}
 			return w.spec.Timer(ctx, k, usersName(t.name))
 		})
