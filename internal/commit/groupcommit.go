@@ -262,7 +262,7 @@ func (g *GroupCommit) tidy(ctx context.Context) {
 		bounded, cancel := context.WithTimeout(ctx, g.Timeout)
 		defer cancel()
 		if err := g.renew(bounded); err != nil {
-			g.Log.Warn("the producer could not be replaced yet; the next write tries again", "error", err)
+			g.Log.Warn("replacing the producer failed; retrying with the next write", "error", err)
 		}
 	}
 }
@@ -331,13 +331,13 @@ func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 		g.EndOwnership(t.err)
 	}
 	if len(batch) == 0 && t.err != nil && g.Broker.CheckOwned() == nil {
-		g.Log.Warn("the offset was not committed; the next write or interval tries again", "error", t.err)
+		g.Log.Warn("offset commit failed; retrying with the next write or CommitInterval", "error", t.err)
 	}
 	for _, w := range batch {
 		g.answer(w, t.generation, t.err)
 	}
 	if t.late {
-		g.refuse(g.overdue(), fmt.Errorf("it waited for others: %w", t.err))
+		g.refuse(g.overdue(), fmt.Errorf("timed out in the queue behind a failed transaction: %w", t.err))
 	}
 }
 
@@ -422,7 +422,7 @@ func (g *GroupCommit) attempts(ctx context.Context, batch []*Write) (t trial) {
 			t.verdict, t.err, t.refused = a.verdict, a.err, a.refused
 			return t
 		}
-		g.Log.Debug("transaction failed and is tried again", "attempt", t.attempts, "error", last)
+		g.Log.Debug("transaction failed; retrying", "attempt", t.attempts, "error", last)
 	}
 }
 

@@ -87,7 +87,7 @@ func (q *Queue) Submit(ctx, handler context.Context, w *Write, wrap func(error) 
 	case <-ctx.Done():
 	}
 	if q.withdraw(w) {
-		return wrap(fmt.Errorf("the caller's context ended before a transaction took it: %w", context.Cause(ctx)))
+		return wrap(fmt.Errorf("context ended while the write was queued: %w", context.Cause(ctx)))
 	}
 	if handler.Err() != nil {
 		// The handler's context ends with the ownership, whose goroutine
@@ -98,7 +98,7 @@ func (q *Queue) Submit(ctx, handler context.Context, w *Write, wrap func(error) 
 	case err := <-w.done:
 		return err
 	default:
-		return wrap(fmt.Errorf("%w: the caller's context ended while its transaction was under way: %w", errdefs.ErrUnknownOutcome, context.Cause(ctx)))
+		return wrap(fmt.Errorf("%w: context ended while the transaction was in flight: %w", errdefs.ErrUnknownOutcome, context.Cause(ctx)))
 	}
 }
 

@@ -157,7 +157,7 @@ func TestATopicsFaultIsNoRecords(t *testing.T) {
 			}
 			certainlyNot(t, err)
 			require.ErrorIs(t, err, kerr.TopicAuthorizationFailed)
-			require.ErrorContains(t, err, "topic closed may not be written to; allow")
+			require.ErrorContains(t, err, "not authorized to write to topic closed")
 			require.False(t, errors.As(err, new(*refusedError)))
 		}
 		require.Equal(t, 3, r.count("produce"), "both are found at once")

@@ -172,11 +172,11 @@ type session struct {
 }
 
 var (
-	errSessionOver = errors.New("the member's shared transactions have begun anew: the partition goes on alone")
-	errUnsettled   = errors.New("it is not known yet what the group has left here: the partition goes on alone")
-	errSlow        = errors.New("the shared transaction took too long")
-	errNotAlone    = errors.New("the shared transaction failed for another partition's sake")
-	errDoubtful    = errors.New("a request's reply was lost, and below transaction.version 2 it could still arrive in a later transaction")
+	errSessionOver = errors.New("the shared producer was replaced; falling back to the partition's own producer")
+	errUnsettled   = errors.New("assignment for the current generation is not known yet; cannot join the shared transaction")
+	errSlow        = errors.New("shared transaction timed out")
+	errNotAlone    = errors.New("shared transaction failed because of another partition")
+	errDoubtful    = errors.New("a request got no response; below transaction.version 2 it could still affect a later transaction")
 )
 
 // current returns the session that a partition can take part in; nil: there is none now.
@@ -311,7 +311,7 @@ func (s *SharedCommitter) begin(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		s.log.Warn("shared transactions cannot begin; the partitions go on alone", "error", err)
+		s.log.Warn("initializing the shared producer failed; partitions commit separately until it succeeds", "error", err)
 		if errdefs.IsNonRetriable(err) {
 			pause = time.Minute
 		}
@@ -336,7 +336,7 @@ func (s *SharedCommitter) transaction(ctx context.Context, cancel context.Cancel
 	for _, sh := range shares {
 		err := sh.open()
 		if err == nil && (sh.member.ID != member.ID || sh.member.Generation != member.Generation) {
-			err = fmt.Errorf("generation %d has come meanwhile: %w", member.Generation, kerr.IllegalGeneration)
+			err = fmt.Errorf("generation changed to %d before the shared transaction began: %w", member.Generation, kerr.IllegalGeneration)
 		}
 		if err != nil {
 			sh.answer <- []error{err}
@@ -416,7 +416,7 @@ func (s *SharedCommitter) setApart(c company, late func(*kgo.Record) bool) {
 // renew ends a session. The next one ends what is open. Where a late request could still commit that, the next one
 // begins before the shares are answered.
 func (s *SharedCommitter) renew(ctx context.Context, se *session, why error) {
-	s.log.Info("shared transactions begin anew, and the partitions go on alone first", "reason", why)
+	s.log.Info("replacing the shared producer; each partition commits its next transaction separately", "reason", why)
 	if se.producer.HasUnansweredRequest() {
 		se.doubtful.Store(true)
 	}
@@ -434,4 +434,4 @@ func (s *SharedCommitter) renew(ctx context.Context, se *session, why error) {
 
 // together hides a broker's error from the verdict on a partition, whose own producer it is not
 // about.
-func together(err error) error { return fmt.Errorf("a transaction of several partitions: %v", err) }
+func together(err error) error { return fmt.Errorf("shared transaction: %v", err) }

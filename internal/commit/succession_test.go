@@ -60,7 +60,7 @@ func TestWhoeverCommittedSinceIsNotOverwritten(t *testing.T) {
 				err := r.put(context.Background(), 8, "stale")
 				certainlyNot(t, err)
 				require.ErrorIs(t, err, errdefs.ErrFenced)
-				require.ErrorContains(t, err, "somebody else has committed since")
+				require.ErrorContains(t, err, "another owner has committed offset")
 				require.Equal(t, []string{"before"}, r.committed())
 				require.Equal(t, c.renews, r.count("renew"), "his producer is left alone")
 				require.Len(t, r.fatals(), 1)

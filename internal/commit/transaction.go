@@ -224,7 +224,7 @@ func (g *GroupCommit) checkEnd(last *kgo.Record, lowest int64) error {
 	if last == nil || last.Topic != g.SnapshotTopic || last.Offset >= lowest {
 		return nil
 	}
-	return fmt.Errorf("%w: a snapshot was written at offset %d, where by what the log had it could be %d at the lowest; it is taken back", g.Hooks.ErrTruncated, last.Offset, lowest)
+	return fmt.Errorf("%w: a snapshot was appended at offset %d, expected at least %d; aborting the transaction", g.Hooks.ErrTruncated, last.Offset, lowest)
 }
 
 // tellLoss has the next owner find that snapshots are lost. What is taken back stays in the log, with a marker, and may
@@ -269,7 +269,7 @@ func (g *GroupCommit) survived(f *FenceInfo) {
 	if f == nil {
 		return
 	}
-	g.Log.Info("a write was refused under one generation and committed under the next; the partition stayed here",
+	g.Log.Info("write was rejected during a rebalance and committed in the next generation; the partition is still owned",
 		"refused", f.Refused, "generation", f.Current, "waited", f.Waited)
 	g.Hooks.FenceSurvived(*f)
 }
@@ -301,7 +301,7 @@ func (g *GroupCommit) gated(ctx context.Context, a *attempt, member wire.Member,
 		if reason := g.Broker.CheckOwned(); reason != nil || how == closed {
 			return unlanded, errdefs.WithCause(g.why(ctx), err)
 		}
-		info.Err = fmt.Errorf("%w: generation %d was refused and no newer one came within %v: %w", errdefs.ErrFenced, info.Refused, info.Waited.Round(time.Millisecond), err)
+		info.Err = fmt.Errorf("%w: generation %d was rejected and the member did not rejoin within %v (%w)", errdefs.ErrFenced, info.Refused, info.Waited.Round(time.Millisecond), errdefs.CodeOnly(err))
 		return askOwnership, g.fenced(info)
 	}
 }
@@ -370,7 +370,7 @@ func (g *GroupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 	defer cancel()
 	for pause := time.Millisecond; ; pause = wait.Backoff(pause, 500*time.Millisecond) {
 		if !time.Now().Before(deadline) {
-			return unknown(fmt.Errorf("not settled within %v", g.Timeout))
+			return unknown(fmt.Errorf("not resolved within %v", g.Timeout))
 		}
 		if err := cmp.Or(g.Broker.CheckOwned(), context.Cause(ctx)); err != nil {
 			return unknown(err)
@@ -385,7 +385,7 @@ func (g *GroupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 			}
 		}
 		if err != nil {
-			g.Log.Warn("a transaction's outcome is not settled yet", "error", err)
+			g.Log.Warn("transaction outcome is still unknown; retrying the lookup", "error", err)
 			wait.Sleep(ctx, pause)
 			continue
 		}
@@ -399,21 +399,21 @@ func (g *GroupCommit) settle(ctx context.Context, a attempt, deadline time.Time)
 		case a.witness == nil && mine:
 			return g.didNotCommit(a) // the offset alone, which can be committed again
 		case a.witness == nil:
-			return unknown(fmt.Errorf("the offset was committed anew since (%q)", last.Metadata))
+			return unknown(fmt.Errorf("a later commit (offset %d) has overwritten the transaction's commit metadata", last.Offset))
 		}
 		// The metadata cannot tell. The log can, unless it was compacted.
 		switch fate, err := g.Broker.TxnStatus(ctx, a.witness); {
 		case errdefs.IsNonRetriable(err), errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange): // of an output: no right to read it, or deleted
 			return unknown(err)
 		case err != nil || fate == cursor.Open:
-			g.Log.Warn("a transaction's outcome is not settled yet", "error", err)
+			g.Log.Warn("transaction outcome is still unknown; retrying the lookup", "error", err)
 			wait.Sleep(ctx, pause)
 		case fate == cursor.Committed:
 			return g.didCommit(a)
 		case fate == cursor.Aborted:
 			return g.didNotCommit(a)
 		default:
-			return unknown(fmt.Errorf("its records are compacted away, and the offset was committed anew since (%q)", last.Metadata))
+			return unknown(fmt.Errorf("the transaction's records were compacted away and a later commit (offset %d) has overwritten its commit metadata", last.Offset))
 		}
 	}
 }
@@ -428,14 +428,14 @@ func (a *attempt) tell(log *slog.Logger, what string) {
 }
 
 func (g *GroupCommit) didCommit(a attempt) attempt {
-	a.tell(g.Log, "the reply to a commit was lost; it did commit")
+	a.tell(g.Log, "EndTxn was not acknowledged, but the transaction committed")
 	g.landed(a)
 	a.verdict, a.err = committed, nil
 	return a
 }
 
 func (g *GroupCommit) didNotCommit(a attempt) attempt {
-	a.tell(g.Log, "the reply to a commit was lost; it did not commit and is tried again")
+	a.tell(g.Log, "EndTxn was not acknowledged and the transaction did not commit; retrying")
 	a.verdict = unlanded
 	if errdefs.IsProducerFenced(a.err) {
 		a.verdict = producerGone
@@ -449,7 +449,7 @@ func (g *GroupCommit) recall(ctx context.Context, deadline time.Time) error {
 		return nil
 	}
 	if a := g.settle(ctx, *g.lost, deadline); a.verdict == unsettled && !time.Now().Before(deadline) {
-		return fmt.Errorf("it is not known yet whether the transaction before has committed: %v", a.err)
+		return fmt.Errorf("resolving the previous transaction: %v", a.err)
 	}
 	g.lost = nil // else nobody can tell any more
 	return nil
@@ -469,7 +469,7 @@ func (g *GroupCommit) ready(ctx context.Context, deadline time.Time) (a attempt)
 	if errdefs.IsProducerFenced(g.needsRenew) {
 		a.generation = g.Broker.Member().Generation
 		if a.verdict, a.err = g.giveWay(ctx, a.generation); a.verdict == askOwnership {
-			a.err = errdefs.WithCause(a.err, g.needsRenew)
+			a.err = errdefs.WithCause(a.err, errdefs.CodeOnly(g.needsRenew))
 			return a
 		}
 	}
@@ -496,13 +496,13 @@ func (g *GroupCommit) giveWay(ctx context.Context, generation int32) (verdict, e
 func (g *GroupCommit) look(ctx context.Context, generation int32) (verdict, error) {
 	last, err := g.lastOfAll(ctx)
 	if err != nil {
-		return judge(stageBegin, err), fmt.Errorf("looking who committed last: %w", err)
+		return judge(stageBegin, err), fmt.Errorf("fetching the committed offset to check for a newer owner: %w", err)
 	}
 	if g.IsLastCommitter(last) {
 		return committed, nil
 	}
 	return askOwnership, g.fenced(FenceInfo{Topic: g.Topic, Partition: g.Partition, Refused: generation, Current: generation,
-		Err: fmt.Errorf("%w: somebody else has committed since: offset %d, metadata %q", errdefs.ErrFenced, last.Offset, last.Metadata)})
+		Err: fmt.Errorf("%w: another owner has committed offset %d", errdefs.ErrFenced, last.Offset)})
 }
 
 // lastOfAll fetches the group's commit. A new producer has waited for whatever was pending, or ended it. But an old

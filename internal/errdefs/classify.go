@@ -16,6 +16,24 @@ func WithCause(err, cause error) error {
 	return fmt.Errorf("%w (%w)", err, cause)
 }
 
+// CodeOnly wraps err so that it prints only the name of its Kafka error code, such as
+// PRODUCER_FENCED. errors.Is and errors.As still see all of err. An error without a code is
+// returned unchanged.
+func CodeOnly(err error) error {
+	if code, ok := errors.AsType[*kerr.Error](err); ok {
+		return &codeOnlyError{code.Message, err}
+	}
+	return err
+}
+
+type codeOnlyError struct {
+	code string
+	err  error
+}
+
+func (e *codeOnlyError) Error() string { return e.code }
+func (e *codeOnlyError) Unwrap() error { return e.err }
+
 // LastBrokerError remembers what a broker said last while something is tried again and again: the last
 // try often says only that there was no more time.
 type LastBrokerError struct{ last error }

@@ -171,7 +171,7 @@ func (g *Member) Close(ctx context.Context, others func()) {
 		return
 	case <-bound.Done():
 	}
-	g.cfg.Logger.Warn("the group does not answer this member's last request, which is given up; nothing is owned any more", "group", g.cfg.User.Group)
+	g.cfg.Logger.Warn("closing the consumer timed out waiting for the group coordinator; closing its connections (no partitions are owned)", "group", g.cfg.User.Group)
 	g.hangUp()
 	g.lines.cut()
 	<-g.closed

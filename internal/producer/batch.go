@@ -91,7 +91,7 @@ func (d *division) add(ctx context.Context, r, like *kgo.Record) (full *batch, e
 	b := d.last[at]
 	if d.singly || !b.fits(size) {
 		if most := d.p.maxRequest - batchOverhead - batchHeader; size > most {
-			return nil, &RecordError{Record: r, Size: size, Limit: most, Err: fmt.Errorf("%w: up to %d bytes, where kgo.BrokerMaxWriteBytes leaves %d", kerr.MessageTooLarge, size, most)}
+			return nil, &RecordError{Record: r, Size: size, Limit: most, Err: fmt.Errorf("%w: up to %d bytes, but kgo.BrokerMaxWriteBytes allows %d", kerr.MessageTooLarge, size, most)}
 		}
 		full = b
 		b = &batch{topic: d.topic, partition: r.Partition, size: batchHeader, limit: min(d.p.clients.batchLimit(r.Topic), d.p.maxRequest-batchOverhead), sequence: d.p.sequences[at]}
@@ -119,7 +119,7 @@ func (d *division) lookUp(ctx context.Context, r *kgo.Record) (err error) {
 	}
 	if first := d.p.clients.Snapshots(); r.Topic == first.Name && d.topic.ID != first.ID {
 		d.topic = nil
-		return &TopicError{r.Topic, fmt.Errorf("the snapshot topic %s was deleted and created again: %w", r.Topic, kerr.UnknownTopicID)}
+		return &TopicError{r.Topic, fmt.Errorf("the snapshot topic %s was deleted and recreated: %w", r.Topic, kerr.UnknownTopicID)}
 	}
 	return nil
 }
@@ -153,7 +153,7 @@ func (p *Producer) choose(topic *wire.Leaders, r *kgo.Record, last map[place]*ba
 			i = by.Partition(r, len(from))
 		}
 		if i < 0 || i >= len(from) {
-			return 0, fmt.Errorf("the partitioner chose %d of the %d partitions of %s", i, len(from), topic.Name)
+			return 0, fmt.Errorf("the partitioner returned index %d, out of range for the %d partitions of %s", i, len(from), topic.Name)
 		}
 		return from[i], nil
 	}
@@ -266,7 +266,7 @@ func appendRecord(dst []byte, r *kgo.Record, sinceFirst int64, delta int32) []by
 func (b *batch) settle(p *Producer, leader int32, resp *kmsg.ProduceResponse) {
 	a := b.find(resp)
 	if a == nil {
-		b.err = fmt.Errorf("the broker's answer to Produce leaves out partition %d of %s", b.partition, b.topic.Name)
+		b.err = fmt.Errorf("the Produce response omits partition %d of %s", b.partition, b.topic.Name)
 		return
 	}
 	switch err := kerr.ErrorForCode(a.ErrorCode); {

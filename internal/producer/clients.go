@@ -207,7 +207,7 @@ var _ kgo.HookBrokerE2E = new(client)
 // moment is how long a request whose context has ended is still waited for.
 const moment = 250 * time.Millisecond
 
-var errCut = errors.New("the connections that partitions share were closed, since a request on them was given up")
+var errCut = errors.New("shared producer connections were closed to cancel an in-flight request")
 
 // Request is send for what has a coordinator.
 func (c *client) Request(ctx context.Context, req kmsg.Request) (kmsg.Response, error) {

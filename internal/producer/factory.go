@@ -71,7 +71,7 @@ func (p *Factory) Reopen(ctx context.Context, id string, partition int32, owned 
 func (p *Factory) usableVersion(ctx context.Context) (int16, error) {
 	version, err := p.TransactionVersion(ctx)
 	if err != nil {
-		return 0, fmt.Errorf("asking for transaction.version: %w", err)
+		return 0, fmt.Errorf("looking up transaction.version: %w", err)
 	}
 	return wire.Usable(p.MaxVersions, version), nil
 }

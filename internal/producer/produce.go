@@ -258,7 +258,7 @@ func (p *Producer) register(ctx context.Context, batches []*batch) error {
 		for _, b := range batches {
 			p.clients.Topics.Forget(b.topic)
 		}
-		err = fmt.Errorf("the transaction's coordinator does not know all partitions: %w", kerr.NotLeaderForPartition)
+		err = fmt.Errorf("AddPartitionsToTxn: a partition is unknown to the transaction coordinator: %w", kerr.NotLeaderForPartition)
 	}
 	return err
 }
@@ -329,7 +329,7 @@ const joinPatience = 100 * time.Millisecond
 const busyPause = 20 * time.Millisecond
 
 // errSlowLeader is why the records of other leaders were given up.
-var errSlowLeader = errors.New("the leader took far longer than another")
+var errSlowLeader = errors.New("produce canceled: the partition leader was much slower than the other leaders")
 
 func (s *streams) send(batches ...*batch) {
 	mine := make(map[int32][]*batch)

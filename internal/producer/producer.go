@@ -54,7 +54,7 @@ func (s *Clients) New(ctx context.Context, transactionalID string, partition int
 	if err != nil {
 		p.Close()
 		if errors.Is(err, kerr.TransactionalIDAuthorizationFailed) {
-			err = fmt.Errorf("allow WRITE on this TransactionalId: %w", err)
+			err = fmt.Errorf("%w (grant the Write ACL on this TransactionalId)", err)
 		}
 		return nil, fmt.Errorf("InitProducerID for %s: %w", transactionalID, err)
 	}

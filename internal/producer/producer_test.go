@@ -147,7 +147,7 @@ func TestAPartitionThatCameLaterCanBeWrittenTo(t *testing.T) {
 	errs := p.Produce(b.Ctx, slices.Values([]*kgo.Record{record(partitions+1, "too far")}), false)
 	require.Len(t, errs, 1)
 	require.ErrorAs(t, errs[0], new(*RecordError))
-	require.ErrorContains(t, errs[0], "the partitioner chose 6 of the 6 partitions of out")
+	require.ErrorContains(t, errs[0], "the partitioner returned index 6, out of range for the 6 partitions of out")
 }
 
 // A snapshot's partition is there, even if a broker has not heard of it.
@@ -742,5 +742,5 @@ func TestASnapshotTopicThatWasMadeAnewIsNotWrittenTo(t *testing.T) {
 	errs := p.Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "b")}), false)
 	require.Len(t, errs, 1)
 	require.ErrorIs(t, errs[0], kerr.UnknownTopicID)
-	require.ErrorContains(t, errs[0], "the snapshot topic out was deleted and created again")
+	require.ErrorContains(t, errs[0], "the snapshot topic out was deleted and recreated")
 }

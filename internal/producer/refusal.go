@@ -23,7 +23,7 @@ type RecordError struct {
 }
 
 func (e *RecordError) Error() string {
-	return fmt.Sprintf("a record for topic %s: %v", e.Record.Topic, e.Err)
+	return fmt.Sprintf("record for topic %s: %v", e.Record.Topic, e.Err)
 }
 func (e *RecordError) Unwrap() error { return e.Err }
 
@@ -34,12 +34,12 @@ type TopicError struct {
 }
 
 func (e *TopicError) Error() string {
-	what := "topic %s takes nothing from this client: %v"
+	what := "cannot write to topic %s: %v"
 	switch {
 	case errors.Is(e.Err, kerr.UnknownTopicOrPartition):
-		what = "topic %s does not exist; create it, or write to another: %v"
+		what = "topic %s does not exist (%v); create it or write to another topic"
 	case errors.Is(e.Err, kerr.TopicAuthorizationFailed):
-		what = "topic %s may not be written to; allow this client's user Write and Describe on it: %v"
+		what = "not authorized to write to topic %s (%v); grant this client's principal the Write and Describe ACLs on it"
 	}
 	return fmt.Sprintf(what, e.Topic, e.Err)
 }
@@ -48,7 +48,7 @@ func (e *TopicError) Unwrap() error { return e.Err }
 
 // ErrSomeRefused says that a leader refuses some of several records, and not which. Produce finds
 // out if it sends them singly.
-var ErrSomeRefused = errors.New("some of several records are refused, so each is sent by itself")
+var ErrSomeRefused = errors.New("the broker rejected a batch without identifying the invalid records; retrying with one record per batch")
 
 // refuse notes what a leader's refusal of a batch means, and which records it is about, if it
 // says so.
@@ -62,7 +62,7 @@ func (b *batch) refuse(p *Producer, refusal error, a *kmsg.ProduceResponseTopicP
 	case kerr.MessageTooLarge, kerr.RecordListTooLarge:
 		if len(b.records) > 1 {
 			p.clients.learnLimit(b.topic.Name, b.size/2)
-			b.err = fmt.Errorf("topic %s does not take a batch of %d records and up to %d bytes, so they are sent in smaller ones (%v)", b.topic.Name, len(b.records), b.size, refusal)
+			b.err = fmt.Errorf("topic %s rejected a batch of %d records and up to %d bytes (%v); retrying with smaller batches", b.topic.Name, len(b.records), b.size, refusal)
 			return
 		}
 		b.refused = []*RecordError{{Record: b.records[0], Size: batchHeader + b.metrics.CompressedBytes, Err: said}}
@@ -116,7 +116,7 @@ func (p *Producer) denied(topic string, why error) error {
 	if now.Sub(d.since) >= min(p.topicPatience(), p.clients.TransactionTimeout/2) {
 		return &TopicError{topic, why}
 	}
-	return fmt.Errorf("waiting until topic %s can be written to (%v)", topic, why)
+	return fmt.Errorf("topic %s rejects writes (%v); retrying", topic, why)
 }
 
 // allowed forgets the denials of what was written.

@@ -138,7 +138,7 @@ func TestAMissingRightIsWaitedFor(t *testing.T) {
 			require.ErrorAs(t, errors.Join(attempts()...), &denied)
 			require.Equal(t, "out", denied.Topic)
 			require.ErrorIs(t, denied, kerr.TopicAuthorizationFailed)
-			require.ErrorContains(t, denied, "allow this client's user Write")
+			require.ErrorContains(t, denied, "grant this client's principal the Write")
 			require.GreaterOrEqual(t, time.Since(began), time.Second, "four times 250 ms")
 
 			before := never.Hits()

@@ -28,7 +28,7 @@ func Concurrently(fs ...func() error) error {
 }
 
 // ErrExited is the error of the user's code where it has ended the goroutine that called it.
-var ErrExited = errors.New("it has called runtime.Goexit, as FailNow of a test does")
+var ErrExited = errors.New("called runtime.Goexit, for example through t.FailNow")
 
 // UnlessExited calls f, and exited if the user's code in it calls runtime.Goexit. A panic is not taken for that: it ends
 // the process, and nothing is to blame anything else before.
