@@ -51,11 +51,11 @@ func (e *exam) allowed(what string, need operations, set int32, err error) {
 	case errors.Is(err, kerr.TopicAuthorizationFailed), errors.Is(err, kerr.GroupAuthorizationFailed):
 		e.tell("ACLs of "+what, fail, fmt.Sprintf("Allow %v", need), "%v", err)
 	case err != nil:
-		e.tell("ACLs of "+what, warn, fmt.Sprintf("See that %v are allowed", need), "not known: %v", err)
+		e.tell("ACLs of "+what, warn, fmt.Sprintf("Check that %v are allowed", need), "cannot check: %v", err)
 	case set == math.MinInt32:
-		e.tell("ACLs of "+what, warn, fmt.Sprintf("See that %v are allowed", need), "the broker does not tell what is allowed")
+		e.tell("ACLs of "+what, warn, fmt.Sprintf("Check that %v are allowed", need), "the broker does not report authorized operations")
 	default:
-		e.judge("ACLs of "+what, len(missing) == 0, fail, "Allow them", "needed: %v; missing: %s", need, orDash(strings.Join(missing, ", ")))
+		e.judge("ACLs of "+what, len(missing) == 0, fail, "Grant the missing ACLs", "needed: %v; missing: %s", need, orDash(strings.Join(missing, ", ")))
 	}
 }
 
@@ -92,7 +92,7 @@ func (e *exam) groupAccess(ctx context.Context) {
 	case err == nil, errors.Is(err, kerr.UnknownMemberID), errors.Is(err, kerr.GroupIDNotFound), errors.Is(err, kerr.IllegalGeneration), errors.Is(err, kerr.InconsistentGroupProtocol):
 		e.tell(what, ok, "", "READ is allowed")
 	default:
-		e.tell(what, warn, "See that READ is allowed", "not known: %v", err)
+		e.tell(what, warn, "Check that READ is allowed", "cannot check: %v", err)
 	}
 }
 
@@ -112,10 +112,10 @@ func (e *exam) idAccess(ctx context.Context) {
 	}
 	switch {
 	case err == nil, errors.Is(err, kerr.TransactionalIDNotFound):
-		e.tell(what, ok, "", "Describe is allowed on %s; Write is needed too, which cannot be asked for", id)
+		e.tell(what, ok, "", "Describe is allowed on %s; Write is needed too, but cannot be checked without fencing the service", id)
 	case errors.Is(err, kerr.TransactionalIDAuthorizationFailed):
 		e.tell(what, fail, "Allow Write and Describe", "%v", err)
 	default:
-		e.tell(what, warn, "See that Write and Describe are allowed", "not known: %v", err)
+		e.tell(what, warn, "Check that Write and Describe are allowed", "cannot check: %v", err)
 	}
 }

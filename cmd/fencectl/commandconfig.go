@@ -28,7 +28,7 @@ func (s *settings) readCommandConfig(given map[string]bool) error {
 	switch protocol {
 	case "", "PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL":
 	default:
-		return fmt.Errorf("security.protocol %q: PLAINTEXT, SSL, SASL_PLAINTEXT and SASL_SSL are allowed", protocol)
+		return fmt.Errorf("security.protocol %q: must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL", protocol)
 	}
 	s.tls = s.tls || strings.HasSuffix(protocol, "SSL")
 	if strings.HasPrefix(protocol, "SASL") && !given["sasl"] {
@@ -40,7 +40,7 @@ func (s *settings) readCommandConfig(given map[string]bool) error {
 		return nil
 	}
 	if how, set := p["ssl.endpoint.identification.algorithm"]; set && how == "" && s.tlsServerName == "" {
-		return fmt.Errorf("ssl.endpoint.identification.algorithm is empty, so that any certificate would do: say --tls-server-name NAME with the name that is in the brokers'")
+		return fmt.Errorf("ssl.endpoint.identification.algorithm is empty, but disabling host name verification is not supported; pass --tls-server-name with a name from the brokers' certificates")
 	}
 	for _, store := range []struct {
 		name string
@@ -51,7 +51,7 @@ func (s *settings) readCommandConfig(given map[string]bool) error {
 			continue
 		}
 		if kind := p["ssl."+store.name+".type"]; !strings.EqualFold(kind, "PEM") {
-			return fmt.Errorf("ssl.%s.location %q: only a PEM file can be read (ssl.%[1]s.type=PEM): keytool and openssl make one of others", store.name, file)
+			return fmt.Errorf("ssl.%s.location %q: JKS and PKCS12 are not supported; set ssl.%[1]s.type=PEM and use a PEM file. Convert JKS to PKCS12 with keytool -importkeystore, and PKCS12 to PEM with: openssl pkcs12 -nodes -in STORE.p12 -out STORE.pem", store.name, file)
 		}
 		for _, to := range store.to {
 			*to = file

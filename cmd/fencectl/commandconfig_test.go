@@ -53,10 +53,10 @@ retries=5
 	t.Setenv(passwordVariable, "")
 
 	for text, why := range map[string]string{
-		"security.protocol=TLS":                                         "SASL_SSL are allowed",
+		"security.protocol=TLS":                                         "must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL",
 		"security.protocol=SASL_PLAINTEXT\nsasl.mechanism=GSSAPI":       `sasl.mechanism "GSSAPI"`,
 		"security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN":        "--sasl-user is required",
-		"security.protocol=SSL\nssl.truststore.location=ca.jks":         "only a PEM file can be read",
+		"security.protocol=SSL\nssl.truststore.location=ca.jks":         "JKS and PKCS12 are not supported",
 		"security.protocol=SSL\nssl.endpoint.identification.algorithm=": "--tls-server-name",
 	} {
 		_, err := read(text)

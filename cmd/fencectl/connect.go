@@ -60,7 +60,7 @@ func connect(ctx context.Context, s *settings) (*kgo.Client, error) {
 	}
 	if err := cl.Ping(ctx); err != nil {
 		cl.Close()
-		return nil, fmt.Errorf("no broker of %s can be talked to: %w", strings.Join(s.brokers, ","), err)
+		return nil, fmt.Errorf("cannot connect to %s: %w", strings.Join(s.brokers, ","), err)
 	}
 	return cl, nil
 }
@@ -73,7 +73,7 @@ func (s *settings) tlsConfig() (*tls.Config, error) {
 			return nil, &usageError{fmt.Errorf("--tls-ca: %w", err)}
 		}
 		if c.RootCAs = x509.NewCertPool(); !c.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, &usageError{fmt.Errorf("--tls-ca %q: there is no certificate in PEM form in it", s.tlsCA)}
+			return nil, &usageError{fmt.Errorf("--tls-ca %q: the file contains no PEM certificate", s.tlsCA)}
 		}
 	}
 	if s.tlsCert != "" {
@@ -86,4 +86,4 @@ func (s *settings) tlsConfig() (*tls.Config, error) {
 	return c, nil
 }
 
-var errNotAnswered = errors.New("the brokers' answer leaves it out")
+var errNotAnswered = errors.New("missing from the broker's response")

@@ -16,18 +16,17 @@ import (
 
 var doctorCommand = command{
 	name:    "doctor",
-	summary: "whether a cluster, its topics and its ACLs are fit for a service",
-	about: `Checks what a service needs, and prints a line for each: ok, warn or FAIL, what was
-found, and what to do about it. A FAIL is what the service would refuse or fail by; a
-warn is what it runs with and may lose data or time by. Run it with the service's
-own credentials, since it also checks what they allow.
+	summary: "check that the brokers, topics and ACLs meet a service's requirements",
+	about: `Checks a service's requirements and prints one line per check: the status (ok, warn or
+FAIL), the finding and the remedy. FAIL means that the service would not start or would
+fail later. warn means that it would run, but risks data loss or delays, or that the
+check could not be made. Use the service's credentials, so that its ACLs are checked.
 
-The exit status is 1 if anything is a FAIL, and 3 if not everything was checked in
-time.`,
+The exit status is 1 if any check fails, and 3 if the checks did not finish in time.`,
 	needs: []string{"group", "input", "snapshots", "prefix"},
 	takes: []string{"transaction-timeout", "outputs", "dead-letters", "partitioner"},
 	usages: map[string]string{
-		"partition": "see whether the snapshots of this partition alone can be read (all)",
+		"partition": "check only this snapshot partition for readability (default all)",
 	},
 	run: doctor,
 }
@@ -89,7 +88,7 @@ func doctor(ctx context.Context, s *session) error {
 	}
 	partitions := e.topics(ctx)
 	if partitions > 0 && int(e.partition) >= partitions {
-		return &usageError{fmt.Errorf("--partition %d: there are only 0 to %d", e.partition, partitions-1)}
+		return &usageError{fmt.Errorf("--partition %d: the topic has only partitions 0 to %d", e.partition, partitions-1)}
 	}
 	e.partitioner(ctx)
 	e.outputTopics(ctx)
@@ -109,12 +108,12 @@ func doctor(ctx context.Context, s *session) error {
 func (e *exam) brokers(ctx context.Context) error {
 	versions, err := e.adm.ApiVersions(ctx)
 	if err != nil {
-		return fmt.Errorf("the brokers' versions: %w", err)
+		return fmt.Errorf("fetching the brokers' API versions: %w", err)
 	}
 	for _, b := range versions.Sorted() {
 		name := fmt.Sprintf("broker %d", b.NodeID)
 		if b.Err != nil {
-			e.tell(name, warn, "See whether it runs", "it does not tell its versions: %v", b.Err)
+			e.tell(name, warn, "Check that the broker is running", "ApiVersions request failed: %v", b.Err)
 			continue
 		}
 		commit, _ := b.KeyMaxVersion(28) // TxnOffsetCommit
@@ -123,9 +122,9 @@ func (e *exam) brokers(ctx context.Context) error {
 			"%s, TxnOffsetCommit up to version %d, OffsetFetch up to %d", b.VersionGuess(), commit, fetch)
 	}
 	if v, err := wire.TransactionVersion(ctx, e.cl); err != nil {
-		e.tell("transaction.version", warn, "Ask again", "not known: %v", err)
+		e.tell("transaction.version", warn, "Run doctor again", "cannot check: %v", err)
 	} else {
-		e.judge("transaction.version", v >= 2, warn, "Version 2 (Kafka 4.0 and newer; kafka-features.sh upgrade) closes in the broker what the library must work around", "%d", v)
+		e.judge("transaction.version", v >= 2, warn, "With version 2 the brokers reject late transactional requests, which the library must otherwise work around. On Kafka 4.0 or newer, enable it with kafka-features.sh upgrade", "%d", v)
 	}
 	e.maxTimeout(ctx)
 	return nil
@@ -136,11 +135,11 @@ func (e *exam) maxTimeout(ctx context.Context) {
 	least, err := wire.MaxTransactionTimeout(ctx, e.cl)
 	switch {
 	case least > 0:
-		e.judge(name, e.transactionTimeout <= least, fail, "Lower TransactionTimeout, or raise it in the brokers", "%v, and the service asks for %v", least, e.transactionTimeout)
+		e.judge(name, e.transactionTimeout <= least, fail, "Lower TransactionTimeout, or raise transaction.max.timeout.ms on the brokers", "%v, and the service asks for %v", least, e.transactionTimeout)
 	case err != nil:
-		e.tell(name, warn, "Allow DescribeConfigs on the cluster, or see that it is at least "+e.transactionTimeout.String(), "not known: %v", err)
+		e.tell(name, warn, "Allow DescribeConfigs on the cluster, or check that the value is at least "+e.transactionTimeout.String(), "cannot check: %v", err)
 	default:
-		e.tell(name, warn, "See that it is at least "+e.transactionTimeout.String(), "the brokers do not tell")
+		e.tell(name, warn, "Check that the value is at least "+e.transactionTimeout.String(), "not reported by the brokers")
 	}
 }
 
@@ -158,12 +157,12 @@ func (e *exam) topics(ctx context.Context) int {
 	}
 	if inputErr == nil {
 		i, n := len(input.Partitions), len(state.Partitions)
-		do := fmt.Sprintf("If %s has grown, fencectl repartition moves the states to their events: look with --dry-run first, "+
-			"and do not add partitions to %s yourself, since keys would start anew. Without state yet, use a snapshot topic with %d", e.input, e.snapshots, i)
+		do := fmt.Sprintf("If partitions were added to %s, move the state with fencectl repartition (try --dry-run first). "+
+			"Do not add partitions to %s yourself: keys would restart with empty state. If there is no state yet, use a snapshot topic with %d partitions", e.input, e.snapshots, i)
 		if i < n {
-			do = fmt.Sprintf("Use a snapshot topic with %d", i)
+			do = fmt.Sprintf("Use a snapshot topic with %d partitions", i)
 		}
-		e.judge("partitions", i == n, fail, "A key's state must be in the partition of its events. "+do, "%s has %d, %s has %d", e.input, i, e.snapshots, n)
+		e.judge("partitions", i == n, fail, "The input and snapshot topics must be co-partitioned. "+do, "%s has %d, %s has %d", e.input, i, e.snapshots, n)
 		e.held(ctx)
 	}
 	replicas := state.Partitions.NumReplicas()
@@ -185,19 +184,19 @@ func (e *exam) held(ctx context.Context) {
 		}
 	})
 	if n > 0 {
-		e.tell("repartition", fail, "Run fencectl repartition again, which goes on", "%d partitions are held for one that is not through", n)
+		e.tell("repartition", fail, "Run fencectl repartition again to resume it", "%d partitions are held by an unfinished repartition", n)
 	}
 }
 
 func (e *exam) configs(ctx context.Context, replicas int) {
 	settings, err := e.topicSettings(ctx, e.snapshots)
 	if err != nil {
-		e.tell("snapshot topic's settings", warn, "Allow DescribeConfigs on "+e.snapshots+"; its cleanup.policy must be compact", "not known: %v", err)
+		e.tell("snapshot topic's settings", warn, "Allow DescribeConfigs on "+e.snapshots+"; its cleanup.policy must be compact", "cannot check: %v", err)
 		return
 	}
 	_, brokers, err := wire.Describe(ctx, e.cl, e.snapshots, 0)
 	if err != nil {
-		e.tell("snapshot topic's settings", warn, "Ask again", "not known: %v", err)
+		e.tell("snapshot topic's settings", warn, "Run doctor again", "cannot check: %v", err)
 		return
 	}
 	cluster := kafkatool.Of(e.cl, brokers)
@@ -210,19 +209,19 @@ func (e *exam) configs(ctx context.Context, replicas int) {
 	if replicas >= 3 {
 		more += alter("min.insync.replicas=2")
 	} else { // 2 of 2 stop all writes with one broker, and 2 of 1 at once
-		more += ": set 2 when the topic has three replicas, not before, since nothing could be written"
+		more += ": set 2 when the topic has three replicas, not before, or writes could be rejected"
 	}
 	e.judge("min.insync.replicas", insync >= 2, warn, more, "%s", settings["min.insync.replicas"])
 	unclean := settings["unclean.leader.election.enable"]
 	e.judge("unclean.leader.election.enable", unclean != "true", warn, "A replica that lacks acknowledged snapshots may become leader"+alter("unclean.leader.election.enable=false"), "%s", orDash(unclean))
-	e.tell("max.message.bytes", ok, "", "%s: larger snapshots are refused", orDash(settings["max.message.bytes"]))
+	e.tell("max.message.bytes", ok, "", "%s: larger snapshots are rejected", orDash(settings["max.message.bytes"]))
 }
 
 // prefixOwner looks for other producers that use the prefix.
 func (e *exam) prefixOwner(ctx context.Context, partitions int) {
 	known, err := e.ofPrefix(ctx)
 	if err != nil {
-		e.tell("prefix", warn, "Allow Describe on TransactionalId "+e.prefix+"-*", "who else uses it is not known: %v", err)
+		e.tell("prefix", warn, "cannot check for other users of the prefix: %v"+e.prefix+"-*", "who else uses it is not known: %v", err)
 		return
 	}
 	var strangers []string
@@ -234,7 +233,7 @@ func (e *exam) prefixOwner(ctx context.Context, partitions int) {
 			strangers = append(strangers, d.TxnID)
 		}
 	}
-	e.judge("prefix", len(strangers) == 0, warn, "They may belong to another service: give each a prefix of its own", "%d transactional ids of the service, others that begin with %s-: %d %s",
+	e.judge("prefix", len(strangers) == 0, warn, "The other IDs may belong to another service: give each service its own prefix", "%d transactional IDs of the service, others that begin with %s-: %d %s",
 		own, e.prefix, len(strangers), strings.Join(strangers, " "))
 }
 
@@ -250,7 +249,7 @@ func (e *exam) snapshotLog(ctx context.Context, partitions int) {
 	}
 	diagnoses, err := persistence.Diagnose(ctx, e.cl, e.snapshots, only...)
 	if err != nil {
-		e.tell("snapshots", warn, "Ask again", "whether they can be read is not known: %v", err)
+		e.tell("snapshots", warn, "Run doctor again", "cannot check readability: %v", err)
 		return
 	}
 	readable := 0

@@ -27,7 +27,7 @@ func (e *exam) outputTopics(ctx context.Context) {
 		}
 		settings, err := e.topicSettings(ctx, topic)
 		if err != nil {
-			e.tell(of, warn, "Allow DescribeConfigs on it, to have its settings checked", "%d partitions; its settings are not known: %v", len(t.Partitions), err)
+			e.tell(of, warn, "Allow DescribeConfigs on it, to have its settings checked", "%d partitions; cannot check its configuration: %v", len(t.Partitions), err)
 			continue
 		}
 		replicas := t.Partitions.NumReplicas()
@@ -42,10 +42,10 @@ func (e *exam) outputTopics(ctx context.Context) {
 // letterSettings checks what the topic of dead letters keeps.
 func (e *exam) letterSettings(ctx context.Context, settings map[string]string) {
 	policy := settings["cleanup.policy"]
-	e.judge("dead letters' cleanup.policy", !strings.Contains(policy, "compact"), fail, "Compaction keeps only the newest letter of each key, and such a topic refuses those without one: set delete", "%s", policy)
+	e.judge("dead letters' cleanup.policy", !strings.Contains(policy, "compact"), fail, "A compacted topic keeps only the latest dead letter of each key and rejects records without a key: set cleanup.policy=delete", "%s", policy)
 	if ms, err := strconv.ParseInt(settings["retention.ms"], 10, 64); err == nil && ms >= 0 {
 		kept := time.Duration(ms) * time.Millisecond
-		e.judge("dead letters' retention.ms", kept >= 7*24*time.Hour, warn, "Give people the time to see to them", "they are deleted after %v", kept)
+		e.judge("dead letters' retention.ms", kept >= 7*24*time.Hour, warn, "Retain them for at least 7 days, to leave time for a redrive", "dead letters are deleted after %v", kept)
 	}
 	input, err := e.topicSettings(ctx, e.input)
 	if err != nil {
@@ -53,5 +53,5 @@ func (e *exam) letterSettings(ctx context.Context, settings map[string]string) {
 	}
 	most, _ := strconv.Atoi(settings["max.message.bytes"])
 	events, _ := strconv.Atoi(input["max.message.bytes"])
-	e.judge("dead letters' max.message.bytes", most >= events, warn, "A letter that is too large only refers to its event, which is lost when the input deletes it: set as much as the input has", "%d, and the input has %d", most, events)
+	e.judge("dead letters' max.message.bytes", most >= events, warn, "An oversized dead letter only references its input record, which retention may delete: use at least the input's limit", "%d, and the input has %d", most, events)
 }

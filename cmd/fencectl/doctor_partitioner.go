@@ -29,7 +29,7 @@ func (e *exam) partitioner(ctx context.Context) {
 	for _, input := range inputs {
 		partitions, err := e.newestKeys(ctx, input)
 		if err != nil {
-			e.tell(check, warn, "Check that "+input+" exists and may be read", "not known: %v", err)
+			e.tell(check, warn, "Check that "+input+" exists and that Read is allowed on it", "cannot check: %v", err)
 			return
 		}
 		for id, keys := range partitions {

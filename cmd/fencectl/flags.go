@@ -72,39 +72,39 @@ var options = []option{
 	{"input", "TOPIC", "the input topic", false, text(func(s *settings) *string { return &s.input })},
 	{"snapshots", "TOPIC", "the snapshot topic", false, text(func(s *settings) *string { return &s.snapshots })},
 	{"prefix", "PREFIX", "the service's TransactionalIDPrefix", false, text(func(s *settings) *string { return &s.prefix })},
-	{"transaction-timeout", "DURATION", "the service's TransactionTimeout (1m)", false, duration(func(s *settings) *time.Duration { return &s.transactionTimeout })},
-	{"outputs", "TOPIC,...", "topics that the service writes to", false, list(func(s *settings) *[]string { return &s.outputs }, "TOPIC")},
-	{"dead-letters", "TOPIC", "its topic of dead letters", false, text(func(s *settings) *string { return &s.deadLetters })},
-	{"limit", "N", "show N keys at most (all)", false, positive(func(s *settings) *int { return &s.limit })},
-	{"key-format", "FORMAT", "how keys are written: text, hex or base64 (text)", false, setKeyFormat},
-	{"topic", "TOPIC", "the topic of the dead letters", false, text(func(s *settings) *string { return &s.redrive.topic })},
-	{"match", "TEXT", "only letters whose exception message contains it (all)", false, text(func(s *settings) *string { return &s.redrive.match })},
-	{"original-topic", "TOPIC", "only letters of events that came from this topic (all)", false, text(func(s *settings) *string { return &s.redrive.original })},
-	{"now", "", "give the events the present time, not their own", false, truth(func(s *settings) *bool { return &s.redrive.now })},
-	{"to", "TOPIC", "replay to this topic (the one that each event came from)", false, text(func(s *settings) *string { return &s.redrive.to })},
-	{"max", "N", "replay N letters at most (all)", false, positive(func(s *settings) *int { return &s.redrive.max })},
-	{"skip-malformed", "", "pass over letters whose headers are missing or malformed", false, truth(func(s *settings) *bool { return &s.redrive.skipMalformed })},
-	{"partitioner", "NAME", "how producers choose a key's partition: murmur2 (Java, franz-go), fnv1a (Sarama) or crc32 (librdkafka) (murmur2)", false, setPartitioner},
-	{"from", "N", "how many partitions the input had, if the snapshot topic has got more already, or in between, if it has grown more than once", false, positive(func(s *settings) *int { return &s.repartition.from })},
-	{"settled", "", "all producers were stopped or restarted since the input has grown, or it was long ago", false, truth(func(s *settings) *bool { return &s.repartition.settled })},
-	{"drain", "", "let the service start to process what must come first", false, truth(func(s *settings) *bool { return &s.repartition.drain })},
-	{"transactional-id", "ID", "only this transaction (all)", false, text(func(s *settings) *string { return &s.transactionalID })},
+	{"transaction-timeout", "DURATION", "the service's TransactionTimeout (default 1m)", false, duration(func(s *settings) *time.Duration { return &s.transactionTimeout })},
+	{"outputs", "TOPIC,...", "the service's output topics", false, list(func(s *settings) *[]string { return &s.outputs }, "TOPIC")},
+	{"dead-letters", "TOPIC", "the service's dead-letter topic", false, text(func(s *settings) *string { return &s.deadLetters })},
+	{"limit", "N", "show at most N keys (default all)", false, positive(func(s *settings) *int { return &s.limit })},
+	{"key-format", "FORMAT", "encoding of keys in arguments and output: text, hex or base64 (default text)", false, setKeyFormat},
+	{"topic", "TOPIC", "the dead-letter topic", false, text(func(s *settings) *string { return &s.redrive.topic })},
+	{"match", "TEXT", "select only dead letters whose exception message contains TEXT", false, text(func(s *settings) *string { return &s.redrive.match })},
+	{"original-topic", "TOPIC", "select only dead letters that came from this topic", false, text(func(s *settings) *string { return &s.redrive.original })},
+	{"now", "", "use the current time instead of the original timestamps", false, truth(func(s *settings) *bool { return &s.redrive.now })},
+	{"to", "TOPIC", "replay to this topic (default: each record's original topic)", false, text(func(s *settings) *string { return &s.redrive.to })},
+	{"max", "N", "replay at most N records (default all)", false, positive(func(s *settings) *int { return &s.redrive.max })},
+	{"skip-malformed", "", "skip records with missing or malformed dead-letter headers", false, truth(func(s *settings) *bool { return &s.redrive.skipMalformed })},
+	{"partitioner", "NAME", "the producers' partitioner: murmur2 (Java, franz-go; default), fnv1a (Sarama) or crc32 (librdkafka)", false, setPartitioner},
+	{"from", "N", "the input's previous partition count, if the snapshot topic was already expanded; or its intermediate count, if the input was expanded twice", false, positive(func(s *settings) *int { return &s.repartition.from })},
+	{"settled", "", "confirm that all producers are stopped or have discovered the new partitions", false, truth(func(s *settings) *bool { return &s.repartition.settled })},
+	{"drain", "", "let the service start on the old partitions to process their backlog before the move", false, truth(func(s *settings) *bool { return &s.repartition.drain })},
+	{"transactional-id", "ID", "resolve only this transaction (default all)", false, text(func(s *settings) *string { return &s.transactionalID })},
 	{"outcome", "OUTCOME", "commit or abort, if the coordinator's log does not show it", false, setOutcome},
 	{"dry-run", "", "show what would be replayed, and change nothing", false, truth(func(s *settings) *bool { return &s.redrive.dryRun })},
 
-	{"partition", "N", "only this partition (all)", true, setPartition},
-	{"brokers", "HOST:PORT,...", "where the cluster is ($" + brokersVariable + ", else localhost:9092)", true, setBrokers},
-	{"timeout", "DURATION", "for the whole run (30s)", true, duration(func(s *settings) *time.Duration { return &s.timeout })},
-	{"format", "FORMAT", "text, or json: one object a line (text)", true, setFormat},
-	{"command-config", "FILE", "the properties file of Kafka's own tools, for what no option says: where the cluster is, TLS and SASL; it counts more than the environment", true, text(func(s *settings) *string { return &s.commandConfig })},
+	{"partition", "N", "only this partition (default all)", true, setPartition},
+	{"brokers", "HOST:PORT,...", "bootstrap servers (default $" + brokersVariable + ", else localhost:9092)", true, setBrokers},
+	{"timeout", "DURATION", "time limit for the whole command (default 30s)", true, duration(func(s *settings) *time.Duration { return &s.timeout })},
+	{"format", "FORMAT", "output format: text, or json for one object per line (default text)", true, setFormat},
+	{"command-config", "FILE", "Kafka client properties file (see the limits below); overrides environment variables and is overridden by options", true, text(func(s *settings) *string { return &s.commandConfig })},
 	{"tls", "", "connect with TLS", true, truth(func(s *settings) *bool { return &s.tls })},
-	{"tls-ca", "FILE", "trust the certificates in this PEM file only", true, text(func(s *settings) *string { return &s.tlsCA })},
-	{"tls-cert", "FILE", "this client's certificate, PEM", true, text(func(s *settings) *string { return &s.tlsCert })},
-	{"tls-key", "FILE", "its private key, PEM", true, text(func(s *settings) *string { return &s.tlsKey })},
-	{"tls-server-name", "NAME", "the name in the brokers' certificates (their host)", true, text(func(s *settings) *string { return &s.tlsServerName })},
-	{"sasl", "MECHANISM", "log in: plain, scram-sha-256 or scram-sha-512", true, setSASL},
-	{"sasl-user", "NAME", "who logs in", true, text(func(s *settings) *string { return &s.saslUser })},
-	{"sasl-password-file", "FILE", "the password's file (the password is in $" + passwordVariable + ")", true, text(func(s *settings) *string { return &s.passwordFile })},
+	{"tls-ca", "FILE", "trust only the CA certificates in this PEM file", true, text(func(s *settings) *string { return &s.tlsCA })},
+	{"tls-cert", "FILE", "client certificate for mTLS, in PEM format", true, text(func(s *settings) *string { return &s.tlsCert })},
+	{"tls-key", "FILE", "unencrypted private key of the client certificate, in PEM format", true, text(func(s *settings) *string { return &s.tlsKey })},
+	{"tls-server-name", "NAME", "host name to verify in broker certificates (default: the broker's host)", true, text(func(s *settings) *string { return &s.tlsServerName })},
+	{"sasl", "MECHANISM", "SASL mechanism: plain, scram-sha-256 or scram-sha-512", true, setSASL},
+	{"sasl-user", "NAME", "SASL user name", true, text(func(s *settings) *string { return &s.saslUser })},
+	{"sasl-password-file", "FILE", "file that contains the SASL password (default: the value of $" + passwordVariable + ")", true, text(func(s *settings) *string { return &s.passwordFile })},
 }
 
 // short are other names of options.
@@ -128,7 +128,7 @@ func duration(field func(*settings) *time.Duration) func(*settings, string) erro
 	return func(s *settings, value string) error {
 		d, err := time.ParseDuration(value)
 		if err != nil || d <= 0 {
-			return errors.New("only a duration above zero is allowed, such as 90s or 2m")
+			return errors.New("must be a positive duration, such as 90s or 2m")
 		}
 		*field(s) = d
 		return nil
@@ -139,7 +139,7 @@ func list(field func(*settings) *[]string, of string) func(*settings, string) er
 	return func(s *settings, value string) error {
 		all := strings.Split(value, ",")
 		if slices.Contains(all, "") {
-			return fmt.Errorf("only %s is allowed, several with commas between them", of)
+			return fmt.Errorf("must be a comma-separated list of %s", of)
 		}
 		*field(s) = all
 		return nil
@@ -150,7 +150,7 @@ func positive(field func(*settings) *int) func(*settings, string) error {
 	return func(s *settings, value string) error {
 		n, err := strconv.Atoi(value)
 		if err != nil || n < 1 {
-			return errors.New("only a number from 1 on is allowed")
+			return errors.New("must be a positive integer")
 		}
 		*field(s) = n
 		return nil
@@ -160,7 +160,7 @@ func positive(field func(*settings) *int) func(*settings, string) error {
 func truth(field func(*settings) *bool) func(*settings, string) error {
 	return func(s *settings, value string) (err error) {
 		if *field(s), err = strconv.ParseBool(value); err != nil {
-			return errors.New("only true and false are allowed, or the option alone")
+			return errors.New("must be true or false, or have no value")
 		}
 		return nil
 	}
@@ -169,7 +169,7 @@ func truth(field func(*settings) *bool) func(*settings, string) error {
 func setPartition(s *settings, value string) error {
 	n, err := strconv.ParseInt(value, 10, 32)
 	if err != nil || n < 0 {
-		return errors.New("only a partition's number is allowed, from 0 on")
+		return errors.New("must be a non-negative integer")
 	}
 	s.partition = int32(n)
 	return nil
@@ -177,7 +177,7 @@ func setPartition(s *settings, value string) error {
 
 func setFormat(s *settings, value string) error {
 	if value != "text" && value != "json" {
-		return errors.New("only text and json are allowed")
+		return errors.New("must be text or json")
 	}
 	s.json = value == "json"
 	return nil
@@ -185,7 +185,7 @@ func setFormat(s *settings, value string) error {
 
 func setKeyFormat(s *settings, value string) error {
 	if _, ok := keyFormats[keyFormat(value)]; !ok {
-		return errors.New("only text, hex and base64 are allowed")
+		return errors.New("must be text, hex or base64")
 	}
 	s.keyFormat = keyFormat(value)
 	return nil
@@ -193,7 +193,7 @@ func setKeyFormat(s *settings, value string) error {
 
 func setSASL(s *settings, value string) error {
 	if _, ok := mechanisms[value]; !ok {
-		return errors.New("only plain, scram-sha-256 and scram-sha-512 are allowed")
+		return errors.New("must be plain, scram-sha-256 or scram-sha-512")
 	}
 	s.sasl = value
 	return nil
@@ -276,13 +276,13 @@ func parse(c command, args []string) (*settings, error) {
 func (s *settings) setArguments(c command, arguments []string) error {
 	switch {
 	case c.argument == "" && len(arguments) > 0:
-		return fmt.Errorf("%q: no argument is allowed, only options", arguments)
+		return fmt.Errorf("%q: unexpected arguments; this subcommand takes only options", arguments)
 	case c.argument == "":
 		return nil
 	case len(arguments) != 1:
-		return fmt.Errorf("%q: exactly one %s is required; write one that begins with a dash after --", arguments, c.argument)
+		return fmt.Errorf("%q: exactly one %s is required; if it starts with a dash, put -- before it", arguments, c.argument)
 	case arguments[0] == "":
-		return fmt.Errorf("%s %q: no snapshot has an empty key", c.argument, arguments[0])
+		return fmt.Errorf("%s %q: must not be empty", c.argument, arguments[0])
 	}
 	var err error
 	if s.key, err = s.keyFormat.parse(arguments[0]); err != nil {
@@ -294,11 +294,11 @@ func (s *settings) setArguments(c command, arguments []string) error {
 func (s *settings) checkTLS(given map[string]bool) (faults []error) {
 	for _, name := range []string{"tls-ca", "tls-cert", "tls-key", "tls-server-name"} {
 		if given[name] && !s.tls {
-			faults = append(faults, fmt.Errorf("--%s: only with --tls", name))
+			faults = append(faults, fmt.Errorf("--%s requires --tls", name))
 		}
 	}
 	if given["tls-cert"] != given["tls-key"] {
-		faults = append(faults, errors.New("--tls-cert and --tls-key: only both together are allowed"))
+		faults = append(faults, errors.New("--tls-cert and --tls-key must be used together"))
 	}
 	return faults
 }
@@ -306,7 +306,7 @@ func (s *settings) checkTLS(given map[string]bool) (faults []error) {
 func (s *settings) checkSASL(given map[string]bool) (faults []error) {
 	for _, name := range []string{"sasl-user", "sasl-password-file"} {
 		if given[name] && s.sasl == "" {
-			faults = append(faults, fmt.Errorf("--%s: only with --sasl", name))
+			faults = append(faults, fmt.Errorf("--%s requires --sasl", name))
 		}
 	}
 	if s.sasl == "" {
@@ -323,7 +323,7 @@ func (s *settings) checkSASL(given map[string]bool) (faults []error) {
 		s.saslPassword = strings.TrimRight(string(password), "\r\n")
 	}
 	if s.saslPassword == "" {
-		faults = append(faults, fmt.Errorf("--sasl %s: a password is required, in the file of --sasl-password-file or in $%s", s.sasl, passwordVariable))
+		faults = append(faults, fmt.Errorf("--sasl %s: a password is required; use --sasl-password-file or set $%s", s.sasl, passwordVariable))
 	}
 	return faults
 }

@@ -13,13 +13,13 @@ import (
 var getCommand = command{
 	name:     "get",
 	argument: "KEY",
-	summary:  "the newest committed snapshot of a key",
-	about: `The newest committed snapshot of a key: as text, its value goes to the standard
-output byte for byte, with nothing before or behind it, and what else is known to the
-standard error; in JSON, the value is in base64. Partitions are searched one after
-the other; --partition saves the others.
+	summary:  "print the latest committed snapshot of a key",
+	about: `Prints the latest committed snapshot of a key. In text format, the value is written to
+standard output byte for byte, without a trailing newline, and its metadata to standard
+error. In JSON, the value is base64-encoded. All partitions are scanned in turn unless
+--partition selects one.
 
-The exit status is 1 if the key has no snapshot, or the newest is a tombstone.`,
+The exit status is 1 if the key has no snapshot or the latest one is a tombstone.`,
 	needs: []string{"snapshots"},
 	takes: []string{"key-format"},
 	run:   get,
@@ -63,7 +63,7 @@ func get(ctx context.Context, s *session) error {
 			older, newest = newest, found
 		}
 		if older != nil && older.Value != nil { // a repartition leaves a tombstone
-			s.note("the key is in partition %d too; the newer one is shown, and --partition chooses", older.Partition)
+			s.note("the key is in partition %d too; the newer one is shown; use --partition to select a partition", older.Partition)
 		}
 	}
 	if newest == nil {

@@ -9,12 +9,27 @@ import (
 )
 
 const exitStatuses = `Exit status:
-  0  all is well
-  1  something is wrong: a FAIL, a mismatch, a transaction that hangs, a key
-     that is not there, a dead letter that cannot be replayed
-  2  the command line is wrong
-  3  the cluster could not be asked, or not all was replayed: it does not answer,
-     or does not allow it, or the time was up
+  0  success
+  1  a problem was found: a failed check, a mismatch, a hanging transaction, a
+     missing key, a dead letter that cannot be replayed, a blocked repartition
+  2  invalid command line
+  3  the command did not complete: the cluster is unreachable, access was denied,
+     or the command timed out or was interrupted
+`
+
+const commandConfigLimits = `--command-config supports only these Java client properties and ignores all others,
+including inline certificates and keys:
+  bootstrap.servers
+  security.protocol
+  sasl.mechanism                  PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512; no Kerberos,
+                                  OAuth or AWS IAM
+  sasl.jaas.config                username and password, in double quotes
+  ssl.truststore.location, .type  PEM only; no JKS or PKCS12
+  ssl.keystore.location, .type    PEM only, with an unencrypted private key
+  ssl.endpoint.identification.algorithm
+                                  host name verification cannot be disabled; an empty
+                                  value requires --tls-server-name
+Trailing spaces are not trimmed. Unicode escapes and ${...} variables are not expanded.
 `
 
 func help(args []string, stdout, stderr io.Writer) int {
@@ -24,7 +39,7 @@ func help(args []string, stdout, stderr io.Writer) int {
 	}
 	c, ok := find(args[0])
 	if !ok {
-		fmt.Fprintf(stderr, "fencectl: there is no subcommand %q; fencectl help lists them\n", args[0])
+		fmt.Fprintf(stderr, "fencectl: unknown subcommand %q; run fencectl help for a list\n", args[0])
 		return exitUsage
 	}
 	c.writeHelp(stdout)
@@ -32,9 +47,9 @@ func help(args []string, stdout, stderr io.Writer) int {
 }
 
 func writeHelp(w io.Writer) {
-	fmt.Fprint(w, `fencectl looks at what the persistence library keeps in Kafka. It changes
-nothing and joins no group, except for redrive, which replays dead letters,
-repartition, which moves states, and resolve, which completes hanging transactions.
+	fmt.Fprint(w, `fencectl inspects and repairs the data that the persistence library stores in Kafka.
+Only redrive, repartition and resolve write to the cluster. The other subcommands are
+read-only and join no consumer group.
 
 Usage: fencectl SUBCOMMAND [ARGUMENT] [OPTIONS]
 
@@ -43,13 +58,13 @@ Usage: fencectl SUBCOMMAND [ARGUMENT] [OPTIONS]
 	for _, c := range commands() {
 		fmt.Fprintf(t, "  %s\t%s\n", c.name, c.summary)
 	}
-	fmt.Fprint(t, "  help\thelp for a subcommand: fencectl help SUBCOMMAND\n")
-	fmt.Fprint(t, "  version\twhich release this is\n")
-	fmt.Fprint(t, "  completion\tfor bash, zsh or fish: source <(fencectl completion bash)\n")
+	fmt.Fprint(t, "  help\tdescribe a subcommand: fencectl help SUBCOMMAND\n")
+	fmt.Fprint(t, "  version\tprint the version\n")
+	fmt.Fprint(t, "  completion\tprint a bash, zsh or fish completion script: source <(fencectl completion bash)\n")
 	t.Flush()
-	fmt.Fprint(w, "\nOptions of all subcommands:\n")
+	fmt.Fprint(w, "\nGlobal options:\n")
 	command{}.writeOptions(w, func(o option) bool { return o.common })
-	fmt.Fprint(w, "\n"+exitStatuses)
+	fmt.Fprint(w, "\n"+commandConfigLimits+"\n"+exitStatuses)
 }
 
 func (c command) writeHelp(w io.Writer) {
@@ -60,11 +75,11 @@ func (c command) writeHelp(w io.Writer) {
 	for _, name := range c.needs {
 		fmt.Fprintf(w, " --%s %s", name, named(name).value)
 	}
-	fmt.Fprintf(w, " [OPTIONS]\n\n%s\n\nIts own options:\n", c.about)
+	fmt.Fprintf(w, " [OPTIONS]\n\n%s\n\nOptions:\n", c.about)
 	c.writeOptions(w, func(o option) bool { return !o.common && c.knows(o) })
-	fmt.Fprint(w, "\nOptions of all subcommands:\n")
+	fmt.Fprint(w, "\nGlobal options:\n")
 	c.writeOptions(w, func(o option) bool { return o.common })
-	fmt.Fprint(w, "\n"+exitStatuses)
+	fmt.Fprint(w, "\n"+commandConfigLimits+"\n"+exitStatuses)
 }
 
 func (c command) knows(o option) bool {

@@ -15,12 +15,12 @@ import (
 var historyCommand = command{
 	name:     "history",
 	argument: "KEY",
-	summary:  "every version of a key that is still in the log, committed or not",
-	about: `Every version of a key that compaction has left in the log, oldest first, up to
-the high watermark at the start, with what became of its transaction: committed,
-aborted, or open, which is neither yet. Readers see the committed ones only.
+	summary:  "list every retained version of a key, committed or not",
+	about: `Lists every version of a key that compaction has not removed, oldest first, up to the
+current high watermark. STATE is the status of the version's transaction: committed,
+aborted or open. Recovery and read_committed consumers see only committed versions.
 
-The exit status is 1 if there is none.`,
+The exit status is 1 if the key has no versions.`,
 	needs: []string{"snapshots"},
 	takes: []string{"key-format"},
 	run:   history,

@@ -20,14 +20,14 @@ var keyFormats = map[keyFormat]struct {
 	"hex": {func(s string) ([]byte, error) {
 		b, err := hex.DecodeString(s)
 		if err != nil {
-			return nil, errors.New("not hexadecimal, as --key-format hex says; two digits a byte are allowed")
+			return nil, errors.New("invalid for --key-format hex: use two hexadecimal digits per byte")
 		}
 		return b, nil
 	}, hex.EncodeToString},
 	"base64": {func(s string) ([]byte, error) {
 		b, err := base64.StdEncoding.DecodeString(s)
 		if err != nil {
-			return nil, errors.New("not base64, as --key-format base64 says; the standard alphabet with padding is allowed")
+			return nil, errors.New("invalid for --key-format base64: use the standard alphabet with padding")
 		}
 		return b, nil
 	}, base64.StdEncoding.EncodeToString},

@@ -15,14 +15,14 @@ import (
 
 var keysCommand = command{
 	name:    "keys",
-	summary: "the keys that have a snapshot",
-	about: `The keys whose newest committed snapshot is not a tombstone, in order within
-each partition: the size of its value, the offset of the last input event folded
-into it, where it is in the snapshot log, and when it was written. All keys of a
-partition are in memory meanwhile.
+	summary: "list the keys that have a snapshot",
+	about: `Lists the keys whose latest committed snapshot is not a tombstone, sorted within each
+partition. Each row has the value size, the offset of the last input record folded into
+the state, and the snapshot's own offset and timestamp. All keys of a partition are
+loaded into memory.
 
-Keys that are not printable text are quoted, and get takes them so; --key-format hex
-or base64 shows all bytes. Long ones are cut: --format json has them whole.`,
+Unprintable keys are quoted, and get accepts the quoted form. For binary keys, use
+--key-format hex or base64. Long keys are truncated, except with --format json.`,
 	needs: []string{"snapshots"},
 	takes: []string{"limit", "key-format"},
 	run:   keys,

@@ -11,19 +11,20 @@ import (
 
 var lagCommand = command{
 	name:    "lag",
-	summary: "how far a group is behind, and how much an open transaction hides",
-	about: `For each partition: the group's committed offset and, of the input and the
-snapshot log, the offsets that they begin with, may be read up to (last stable
-offset) and end with (high watermark).
+	summary: "show consumer lag and the offsets blocked by open transactions",
+	about: `Shows, for each partition, the group's committed offset and the log start offset, last
+stable offset (STABLE) and high watermark of the input and snapshot topics.
 
-LAG is the input's high watermark minus the committed offset, or minus the log's
-start where nothing is committed or it was deleted. It counts offsets. A service that
-has processed all events has none, also where markers of transactions or aborted
-records are behind them. Tools that ask read_committed see a smaller one while a
-transaction is open: OPEN is what that hides, the high watermark minus the last
-stable offset. On the snapshot log OPEN is what a recovery would have to wait for.
+LAG is the input's high watermark minus the committed offset. The log start offset is
+used instead if nothing is committed or retention has passed the committed offset.
+LAG counts offsets, not records. It is 0 for a service that has caught up, even if the
+log ends with transaction markers or aborted records.
 
-In JSON, -1 is a number that there is not.`,
+OPEN is the high watermark minus the last stable offset. Tools that use read_committed
+report that much less lag while a transaction is open. On the snapshot topic, OPEN is
+the range that a recovery would have to wait for.
+
+In JSON, -1 means absent or unknown.`,
 	needs: []string{"group", "input", "snapshots"},
 	run:   lag,
 }
@@ -79,16 +80,16 @@ func lag(ctx context.Context, s *session) error {
 		return err
 	}
 	if len(input.Partitions) != len(snapshots.Partitions) {
-		s.note("topic %s has %d partitions and %s has %d; fencectl doctor says more", s.input, len(input.Partitions), s.snapshots, len(snapshots.Partitions))
+		s.note("topic %s has %d partitions but %s has %d; for details, run fencectl doctor", s.input, len(input.Partitions), s.snapshots, len(snapshots.Partitions))
 	}
 	committed, err := s.adm.FetchOffsetsForTopics(ctx, s.group, s.input)
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) { // which not all brokers say
-		return fmt.Errorf("the offsets of group %s: %w", s.group, err)
+		return fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
 	some := false
 	committed.Each(func(o kadm.OffsetResponse) { some = some || o.Err != nil || o.At >= 0 })
 	if !some {
-		s.note("there is no group %s, or it has never committed an offset of topic %s", s.group, s.input)
+		s.note("group %s does not exist or has no committed offsets for topic %s", s.group, s.input)
 	}
 	logs, err := s.bounds(ctx)
 	if err != nil {
@@ -102,7 +103,7 @@ func lag(ctx context.Context, s *session) error {
 		row.InputOpen, row.SnapshotsOpen = row.Input.open(), row.Snapshots.open()
 		offset, known := committed.Lookup(s.input, id)
 		if known && offset.Err != nil {
-			unknown = append(unknown, fmt.Errorf("the committed offset of partition %d of topic %s: %w", id, s.input, offset.Err))
+			unknown = append(unknown, fmt.Errorf("fetching the committed offset of partition %d of topic %s: %w", id, s.input, offset.Err))
 		} else {
 			if known {
 				row.Committed = offset.At
@@ -129,14 +130,14 @@ type logBounds struct {
 func (s *session) bounds(ctx context.Context) (l logBounds, err error) {
 	l.topics = []string{s.input, s.snapshots}
 	if l.starts, err = s.adm.ListStartOffsets(ctx, l.topics...); err != nil {
-		return l, fmt.Errorf("the starts of the logs: %w", err)
+		return l, fmt.Errorf("listing log start offsets: %w", err)
 	}
 	// The end comes last: no stable offset is above it then.
 	if l.stables, err = s.adm.ListCommittedOffsets(ctx, l.topics...); err != nil {
-		return l, fmt.Errorf("the last stable offsets: %w", err)
+		return l, fmt.Errorf("listing last stable offsets: %w", err)
 	}
 	if l.ends, err = s.adm.ListEndOffsets(ctx, l.topics...); err != nil {
-		return l, fmt.Errorf("the high watermarks: %w", err)
+		return l, fmt.Errorf("listing high watermarks: %w", err)
 	}
 	return l, nil
 }
@@ -158,7 +159,7 @@ func (l logBounds) errors(partitions []int32) (errs []error) {
 		for _, id := range partitions {
 			for _, listed := range []kadm.ListedOffsets{l.starts, l.stables, l.ends} {
 				if o, ok := listed.Lookup(topic, id); ok && o.Err != nil {
-					errs = append(errs, fmt.Errorf("the log of partition %d of topic %s: %w", id, topic, o.Err))
+					errs = append(errs, fmt.Errorf("listing offsets of partition %d of topic %s: %w", id, topic, o.Err))
 					break
 				}
 			}

@@ -30,7 +30,7 @@ const (
 )
 
 // errWrong ends a subcommand that has found and told something wrong.
-var errWrong = errors.New("something is wrong")
+var errWrong = errors.New("a problem was found")
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -95,7 +95,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	}
 	c, ok := find(args[0])
 	if !ok {
-		fmt.Fprintf(stderr, "fencectl: there is no subcommand %q; fencectl help lists them\n", args[0])
+		fmt.Fprintf(stderr, "fencectl: unknown subcommand %q; run fencectl help for a list\n", args[0])
 		return exitUsage
 	}
 	set, err := parse(c, args[1:])
@@ -106,10 +106,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		for fault := range strings.Lines(err.Error()) {
 			fmt.Fprintf(stderr, "fencectl %s: %s\n", c.name, strings.TrimSuffix(fault, "\n"))
 		}
-		fmt.Fprintf(stderr, "fencectl help %s says what is allowed\n", c.name)
+		fmt.Fprintf(stderr, "for usage, run fencectl help %s\n", c.name)
 		return exitUsage
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, set.timeout, fmt.Errorf("not done within %v; --timeout allows more", set.timeout))
+	ctx, cancel := context.WithTimeoutCause(ctx, set.timeout, fmt.Errorf("timed out after %v; increase --timeout", set.timeout))
 	defer cancel()
 	s := &session{settings: set, out: newOutput(stdout, set.json), err: stderr}
 	err = s.run(ctx, c)
@@ -124,7 +124,7 @@ func (s *session) run(ctx context.Context, c command) error {
 	defer cl.Close()
 	s.cl, s.adm = cl, kadm.NewClient(cl)
 	if s.sasl == "plain" && !s.tls {
-		s.note("the password goes over the network as it is: --sasl plain without --tls")
+		s.note("warning: --sasl plain without --tls sends the password unencrypted")
 	}
 	err = c.run(ctx, s)
 	if flushed := s.out.flush(); flushed != nil {

@@ -147,7 +147,7 @@ func with(name string, more ...string) []string {
 func TestASoundServiceIsFoundSound(t *testing.T) {
 	b := served(t)
 	text, _ := b.call(exitOK, with("doctor", "--prefix", "p")...)
-	for _, s := range []string{"ok    partitions: orders has 2, state has 2", "ok    cleanup.policy: compact", "warn  replication", "ok    prefix: 2 transactional ids of the service",
+	for _, s := range []string{"ok    partitions: orders has 2, state has 2", "ok    cleanup.policy: compact", "warn  replication", "ok    prefix: 2 transactional IDs of the service",
 		"ok    snapshots: all 2 partitions can be read to their ends", "ok    transaction.version: 2"} {
 		require.Contains(t, text, s)
 	}
@@ -193,7 +193,7 @@ func TestLagIsToTheHighWatermark(t *testing.T) {
 	require.Len(t, b.objects(text), 2)
 	b.call(exitUsage, with("lag", "--partition", "9")...)
 	_, note := b.call(exitOK, "lag", "--group", "gorp", "--input", "orders", "--snapshots", "state")
-	require.Contains(t, note, "there is no group gorp, or it has never committed")
+	require.Contains(t, note, "group gorp does not exist or has no committed offsets")
 }
 
 func TestKeysAndValuesAreTheNewestCommitted(t *testing.T) {
@@ -259,7 +259,7 @@ func TestHistoryTellsWhatBecameOfEachVersion(t *testing.T) {
 	b.call(exitWrong, "history", "nobody", "--snapshots", "state")
 
 	_, note := b.call(exitOK, "get", "order-1", "--snapshots", "state")
-	require.Contains(t, note, "a transaction is open, so it is read up to its last stable offset")
+	require.Contains(t, note, "has an open transaction: reading only up to the last stable offset")
 	text, _ = b.call(exitOK, "transactions", "--snapshots", "state")
 	require.Contains(t, text, "forceTerminateTransaction --transactionalId open")
 	text, _ = b.call(exitOK, "transactions", "--snapshots", "state", "--format", "json")
@@ -280,7 +280,7 @@ func TestDoctorLooksIntoOnePartition(t *testing.T) {
 	text, _ = b.call(exitOK, with("doctor", "--prefix", "p", "--partition", "1")...)
 	require.Contains(t, text, "warn  snapshots, partition 1: a transaction is open")
 	_, note := b.call(exitUsage, with("doctor", "--prefix", "p", "--partition", "2")...)
-	require.Contains(t, note, "--partition 2: there are only 0 to 1")
+	require.Contains(t, note, "--partition 2: the topic has only partitions 0 to 1")
 }
 
 func TestDoctorFindsWhatIsWrong(t *testing.T) {
@@ -293,14 +293,14 @@ func TestDoctorFindsWhatIsWrong(t *testing.T) {
 	}
 	text, _ := b.call(exitWrong, "doctor", "--group", "g", "--input", "orders", "--snapshots", "deletes", "--prefix", "p", "--transaction-timeout", "20m")
 	for _, s := range []string{
-		"FAIL  partitions: orders has 2, deletes has 3. A key's state must be in the partition of its events. Use a snapshot topic with 2",
+		"FAIL  partitions: orders has 2, deletes has 3. The input and snapshot topics must be co-partitioned. Use a snapshot topic with 2",
 		"FAIL  cleanup.policy: delete. With delete, the state of keys that do not change is lost: kafka-configs.sh",
-		"warn  prefix: 1 transactional ids of the service, others that begin with p-: 1 p-3",
+		"warn  prefix: 1 transactional IDs of the service, others that begin with p-: 1 p-3",
 	} {
 		require.Contains(t, text, s)
 	}
 	text, _ = b.call(exitWrong, "doctor", "--group", "g", "--input", "nothing", "--snapshots", "state", "--prefix", "p")
-	require.Contains(t, text, "FAIL  input topic: topic nothing: UNKNOWN_TOPIC_OR_PARTITION")
+	require.Contains(t, text, "FAIL  input topic: describing topic nothing: UNKNOWN_TOPIC_OR_PARTITION")
 }
 
 // What was not looked at any more is neither sound nor wrong.
@@ -309,8 +309,8 @@ func TestDoctorThatRunsOutOfTimeSaysSo(t *testing.T) {
 	_, release := b.hold(kmsg.DescribeTransactions, 1)
 	defer release(false)
 	text, note := b.call(exitBlind, with("doctor", "--prefix", "p", "--timeout", "2s")...)
-	require.NotContains(t, text, "not known")
-	require.Contains(t, note, "not done within 2s; --timeout allows more")
+	require.NotContains(t, text, "cannot check")
+	require.Contains(t, note, "timed out after 2s; increase --timeout")
 }
 
 func TestDoctorThatIsInterruptedBlamesNoTopic(t *testing.T) {
@@ -337,15 +337,15 @@ func TestDoctorChecksTheTopicsOfOutputsAndDeadLetters(t *testing.T) {
 	text, _ := b.call(exitWrong, with("doctor", "--prefix", "p", "--outputs", "invoices,mails", "--dead-letters", "dead")...)
 	for _, s := range []string{
 		"warn  topic invoices: 2 partitions, 1 replicas, min.insync.replicas 1. Three replicas with min.insync.replicas=2",
-		"FAIL  topic mails: topic mails: UNKNOWN_TOPIC_OR_PARTITION",
-		"FAIL  dead letters' cleanup.policy: compact. Compaction keeps only the newest letter of each key",
-		"warn  dead letters' retention.ms: they are deleted after 1h0m0s. Give people the time",
-		"warn  dead letters' max.message.bytes: 1000, and the input has 1048588. A letter that is too large",
+		"FAIL  topic mails: describing topic mails: UNKNOWN_TOPIC_OR_PARTITION",
+		"FAIL  dead letters' cleanup.policy: compact. A compacted topic keeps only the latest dead letter of each key",
+		"warn  dead letters' retention.ms: dead letters are deleted after 1h0m0s. Retain them for at least 7 days",
+		"warn  dead letters' max.message.bytes: 1000, and the input has 1048588. An oversized dead letter",
 	} {
 		require.Contains(t, text, s)
 	}
 	_, note := b.call(exitUsage, with("doctor", "--prefix", "p", "--outputs", "a,,b")...)
-	require.Contains(t, note, `--outputs "a,,b": only TOPIC is allowed, several with commas between them`)
+	require.Contains(t, note, `--outputs "a,,b": must be a comma-separated list of TOPIC`)
 }
 
 func TestVerifyNamesAMismatch(t *testing.T) {
@@ -370,8 +370,8 @@ func TestVerifyNamesAMismatch(t *testing.T) {
 func TestFaultsOfTheCommandLineAreReportedTogether(t *testing.T) {
 	var out, err bytes.Buffer
 	require.Equal(t, exitUsage, run(context.Background(), []string{"lag", "--partition", "x", "--format", "xml", "--sasl", "plain", "--tls-ca", "f", "more"}, &out, &err))
-	for _, s := range []string{"--group GROUP is required", "--input TOPIC is required", `--partition "x"`, `--format "xml": only text and json`, "--sasl-user is required",
-		"a password is required", "--tls-ca: only with --tls", `["more"]: no argument is allowed`, "fencectl help lag"} {
+	for _, s := range []string{"--group GROUP is required", "--input TOPIC is required", `--partition "x"`, `--format "xml": must be text or json`, "--sasl-user is required",
+		"a password is required", "--tls-ca requires --tls", `["more"]: unexpected arguments`, "fencectl help lag"} {
 		require.Contains(t, err.String(), s)
 	}
 	require.Empty(t, out.String())
@@ -397,7 +397,7 @@ func TestAClusterThatDoesNotAnswerIsNotTakenForASoundOne(t *testing.T) {
 	require.NoError(t, l.Close())
 	var out, errs bytes.Buffer
 	require.Equal(t, exitBlind, run(context.Background(), []string{"transactions", "--snapshots", "state", "--brokers", address, "--timeout", "2s"}, &out, &errs))
-	require.Contains(t, errs.String(), "no broker of "+address+" can be talked to")
+	require.Contains(t, errs.String(), "cannot connect to "+address)
 }
 
 func TestLoggingInAndTLS(t *testing.T) {
@@ -420,7 +420,7 @@ func TestLoggingInAndTLS(t *testing.T) {
 	require.Equal(t, "v", text)
 	t.Setenv(passwordVariable, "wrong")
 	_, note := b.call(exitBlind, secure...)
-	require.Contains(t, note, "can be talked to")
+	require.Contains(t, note, "cannot connect to")
 	b.call(exitBlind, "get", "k", "--snapshots", "state", "--timeout", "2s") // without TLS
 	b.call(exitUsage, "get", "k", "--snapshots", "state", "--tls", "--tls-ca", password)
 }
@@ -442,10 +442,10 @@ func TestDoctorChecksACLs(t *testing.T) {
 	t.Setenv(passwordVariable, "secret")
 	text, note := b.call(exitWrong, with("doctor", "--prefix", "p", "--sasl", "plain", "--sasl-user", "service")...)
 	require.Contains(t, text, "ok    ACLs of topic orders: needed: READ, DESCRIBE; missing: -")
-	require.Contains(t, text, "FAIL  ACLs of topic state: needed: READ, WRITE, DESCRIBE, DESCRIBE_CONFIGS; missing: WRITE, DESCRIBE_CONFIGS. Allow them")
+	require.Contains(t, text, "FAIL  ACLs of topic state: needed: READ, WRITE, DESCRIBE, DESCRIBE_CONFIGS; missing: WRITE, DESCRIBE_CONFIGS. Grant the missing ACLs")
 	require.Contains(t, text, "FAIL  ACLs of TransactionalId p-snapshot-*: TRANSACTIONAL_ID_AUTHORIZATION_FAILED")
-	require.Contains(t, text, "warn  snapshot topic's settings: not known: TOPIC_AUTHORIZATION_FAILED")
-	require.Contains(t, note, "the password goes over the network as it is")
+	require.Contains(t, text, "warn  snapshot topic's settings: cannot check: TOPIC_AUTHORIZATION_FAILED")
+	require.Contains(t, note, "sends the password unencrypted")
 
 	text, _ = b.call(exitOK, with("doctor", "--prefix", "p", "--sasl", "plain", "--sasl-user", "admin")...)
 	require.Contains(t, text, "ok    ACLs of topic state")

@@ -16,15 +16,14 @@ import (
 
 var ownersCommand = command{
 	name:    "owners",
-	summary: "which member has which partition, and since when",
-	about: `For each partition of the input: the member that the group has assigned it to, by
-its client id, host and group.instance.id, and who has committed last: when he took the
-partition over, by his own clock, and under which generation.
+	summary: "show which group member owns each partition, and since when",
+	about: `Shows, for each input partition, the assigned member's client ID, host and
+group.instance.id. SINCE and GENERATION come from the last offset commit: the time of
+the committer's takeover, by its own clock, and its group generation. They describe
+the previous owner until a newly assigned member completes its takeover.
 
-A partition without a member is served by nobody now. One whose member has not taken it
-over yet is still his predecessor's in SINCE and GENERATION, until the takeover ends. While
-a group rebalances by the classic protocol, its coordinator does not say who has which: the
-output says so, and the exit status is 3.`,
+The exit status is 1 if a partition has no member. It is 3 while a group that uses the
+classic protocol is rebalancing, because its coordinator then reports no assignments.`,
 	needs: []string{"group", "input"},
 	run:   owners,
 }
@@ -58,7 +57,7 @@ func owners(ctx context.Context, s *session) error {
 	}
 	committed, err := s.adm.FetchOffsetsForTopics(ctx, s.group, s.input)
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
-		return fmt.Errorf("the offsets of group %s: %w", s.group, err)
+		return fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
 	s.out.head("PARTITION", "CLIENT", "HOST", "INSTANCE", "SINCE", "GENERATION", "COMMITTED")
 	alone := 0
@@ -80,10 +79,10 @@ func owners(ctx context.Context, s *session) error {
 		s.out.row(row, id, cmp.Or(row.Client, "-"), cmp.Or(row.Host, "-"), cmp.Or(row.Instance, "-"), instant(since), row.Generation, number(row.Committed))
 	}
 	if alone > 0 && rebalances {
-		return fmt.Errorf("group %s rebalances, and its coordinator does not say meanwhile who has which partition: run this again", s.group)
+		return fmt.Errorf("group %s is rebalancing, so its coordinator does not report assignments; try again", s.group)
 	}
 	if alone > 0 {
-		s.note("%d of %d partitions have no member: nobody serves them now", alone, len(partitions))
+		s.note("%d of %d partitions have no member and are not being processed", alone, len(partitions))
 		return errWrong
 	}
 	return nil
@@ -118,7 +117,7 @@ func (s *session) members(ctx context.Context) (all []member, rebalances bool, e
 		err = groups[s.group].Err
 	}
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
-		return nil, false, fmt.Errorf("the members of group %s: %w", s.group, err)
+		return nil, false, fmt.Errorf("describing group %s: %w", s.group, err)
 	}
 	for _, m := range groups[s.group].Members {
 		var partitions []int32

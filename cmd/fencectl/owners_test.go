@@ -66,8 +66,8 @@ func TestOwnersDoesNotTakeARebalanceForAnOutage(t *testing.T) {
 	})
 	text, why := b.call(exitBlind, "owners", "--group", "g", "--input", "orders")
 	require.Contains(t, text, "PARTITION")
-	require.Contains(t, why, "group g rebalances")
-	require.NotContains(t, why, "nobody")
+	require.Contains(t, why, "group g is rebalancing")
+	require.NotContains(t, why, "have no member")
 }
 
 func first(text, _ string) string { return text }

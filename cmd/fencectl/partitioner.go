@@ -23,7 +23,7 @@ const cameFrom = "original"
 
 func setPartitioner(s *settings, value string) error {
 	if partitioners[value] == nil && value != cameFrom {
-		return errors.New("only these are allowed: " + strings.Join(slices.Sorted(maps.Keys(partitioners)), ", ") + "; and for redrive " + cameFrom)
+		return errors.New("must be one of " + strings.Join(slices.Sorted(maps.Keys(partitioners)), ", ") + "; redrive also accepts " + cameFrom)
 	}
 	s.repartition.partitioner = value
 	return nil

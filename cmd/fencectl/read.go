@@ -46,7 +46,7 @@ func (s *session) readCommittedFrom(ctx context.Context, t kadm.TopicDetail, par
 		return readError(t.Topic, partition, err)
 	}
 	if stable < end {
-		s.note("partition %d of %s: a transaction is open, so it is read up to its last stable offset %d only, not to its high watermark %d; fencectl transactions says more",
+		s.note("partition %d of %s has an open transaction: reading only up to the last stable offset %d (high watermark %d); for details, run fencectl transactions",
 			partition, t.Topic, stable, end)
 		end = stable
 	}

@@ -13,50 +13,51 @@ import (
 
 var redriveCommand = command{
 	name:    "redrive",
-	summary: "write dead letters back to the topics that their events came from",
-	about: `Replays the dead letters that flow.DeadLetters wrote, up to the topic's end at the
-start: each event goes back to the topic and partition that it came from, with its
-key, value, headers and timestamp, and without the headers that say why it failed.
-Whether the run is killed, or the command is run again, each letter is replayed once:
-its event and how far the redrive has come are in one transaction. A letter whose
-event fails again comes after the end, and is for the next run.
+	summary: "replay dead letters to their original topics",
+	about: `Replays the dead letters written by flow.DeadLetters, up to the current end of the
+dead-letter topic (DLQ). Each record returns to its original topic and partition with
+its key, value, headers and timestamp; the dead-letter headers are removed. Records and
+progress are committed in one transaction, so each dead letter is replayed exactly once
+even if the command is killed or repeated. A record that fails again is left for the
+next run. After a timeout or interrupt, run the command again to resume.
 
-The group remembers how far it has come. Letters that --match passes over are behind
-it then: name another --group, which begins with the first letter that is left, to
-come back to them. If no letter is to be replayed, nothing is changed. The brokers
-forget a group that nobody is in after offsets.retention.minutes, 7 days by default:
-letters that are older than that and still there are replayed again then, so look with
---dry-run first. A second run in a group takes over from the first, which ends with an
-error. A run that --timeout or an interrupt ends is to be run again, and goes on.
+Progress is stored in a consumer group, and advances past dead letters that --match
+skips. To revisit those, use another --group, which starts at the earliest dead letter.
+If there is nothing to replay, the offsets do not change. They expire after
+offsets.retention.minutes (7 days by default), and retained dead letters would then be
+replayed again, so check with --dry-run first. A second run in the same group fences
+the first, which exits with an error.
 
-All letters are looked at first. If one has missing or malformed headers, or its
-topic or partition is not there any more, or its event is older than the topic keeps
-events, nothing is written, and the exit status is 1. --dry-run looks too, shows the
+All dead letters are validated first. If one has missing or malformed headers, its
+target topic or partition does not exist, or it is older than the target's retention,
+nothing is written and the exit status is 1. --dry-run validates and lists the dead
 letters, and changes nothing.
 
-If the topic has got more partitions since, events must go where their keys belong now,
-and the service's state with them: --partitioner. Without it, nothing is written if the
-keys of the topic's newest events show that those of letters have left their partitions.
+If partitions were added to the target, use --partitioner to send records to their
+keys' current partitions. Without it, nothing is written if the target's latest records
+show that keys have moved.
 
-A letter that would have been too large refers to its event, which is read where it
-came from. If it is gone from there, or if a topic refuses an event, as too large or too
-old, the output says which it was, the other letters are replayed, and the exit status
-is 1. Letters of timers and ticks have no event, and are passed over.
+An oversized dead letter only references its original record, which is then read from
+the original topic. If that record no longer exists, or the target rejects a record as
+too large or too old, it is reported, the others are replayed, and the exit status is 1.
+Dead letters of timers and ticks have no record and are skipped.
 
-A replayed event is a new one to the service: it has a new offset, and is folded
-although newer events of its key were. The order between them is lost. The timestamp
-is the old one, by which the topic's retention counts, unless --now is given.
+A replayed record has a new offset, so the service processes it after any newer records
+of its key. It keeps its timestamp, which retention is based on, unless --now is given.
 
-ACLs: Read and Describe on the dead letters' topic, Read on the group, Write and
-Describe on transactional ids that begin with PREFIX-snapshot-, and on the topics written to, with
-DescribeConfigs for how long they keep events, and Read for where their keys are; Read on
-the topics of events that letters refer to.`,
+ACLs:
+  dead-letter topic                     Read, Describe
+  group                                 Read
+  transactional IDs PREFIX-snapshot-*   Write, Describe
+  target topics                         Write, Describe; DescribeConfigs to check
+                                        retention and size; Read to check partitioning
+  topics of referenced records          Read`,
 	needs: []string{"topic"},
 	takes: []string{"original-topic", "to", "partitioner", "now", "match", "max", "skip-malformed", "dry-run", "key-format", "group", "prefix"},
 	usages: map[string]string{
-		"group":       "the redrive's own consumer group, not the service's (TOPIC-redrive)",
-		"prefix":      "the redrive's own TransactionalIDPrefix, not the service's (GROUP)",
-		"partitioner": "put each event where its key belongs today, as producers do: murmur2 (Java, franz-go), fnv1a (Sarama) or crc32 (librdkafka); or original: where it came from, also if its key has left (original, if no key has)",
+		"group":       "the redrive's own consumer group, not the service's (default TOPIC-redrive)",
+		"prefix":      "the redrive's own TransactionalIDPrefix, not the service's (default GROUP)",
+		"partitioner": "partition by key with murmur2 (Java, franz-go), fnv1a (Sarama) or crc32 (librdkafka), or force the original partition with original (default: the original partition, after checking that keys have not moved)",
 	},
 	run: redrive,
 }
@@ -154,7 +155,7 @@ func redrive(ctx context.Context, s *session) error {
 	s.group = cmp.Or(s.group, s.redrive.topic+"-redrive")
 	s.prefix = cmp.Or(s.prefix, s.group)
 	if s.redrive.to == s.redrive.topic {
-		return &usageError{fmt.Errorf("--to %q: it is the topic of the dead letters; only another one is allowed", s.redrive.to)}
+		return &usageError{fmt.Errorf("--to %q: must differ from the dead-letter topic", s.redrive.to)}
 	}
 	t, partitions, err := s.partitionsOf(ctx, s.redrive.topic)
 	if err != nil {
@@ -171,7 +172,7 @@ func redrive(ctx context.Context, s *session) error {
 		return s.tellTotal(p.tally, "would be replayed")
 	}
 	if p.tally.total() == 0 {
-		s.note("there is nothing to replay, so the group stays where it is")
+		s.note("nothing to replay; the group's offsets are unchanged")
 		return s.tellTotal(p.tally, "replayed")
 	}
 	done, err := s.replay(ctx, p)
@@ -181,7 +182,7 @@ func redrive(ctx context.Context, s *session) error {
 	}
 	wrong := s.tellTotal(done, "replayed")
 	if err != nil {
-		return fmt.Errorf("not all was replayed; run it again to go on: %w", err)
+		return fmt.Errorf("replay incomplete: %w; run the command again to resume", err)
 	}
 	return wrong
 }
@@ -193,10 +194,10 @@ func comparePlaces(a, b place) int {
 // tellTotal ends the output. The error says that letters cannot be replayed.
 func (s *session) tellTotal(t tally, verb string) error {
 	for _, f := range t.failed {
-		s.out.line(f, "event %d of partition %d of %s, letter %d of partition %d: %s", f.OriginalOffset, f.OriginalPartition, f.OriginalTopic, f.Offset, f.Partition, f.Why)
+		s.out.line(f, "record %d of partition %d of %s, dead letter %d of partition %d: %s", f.OriginalOffset, f.OriginalPartition, f.OriginalTopic, f.Offset, f.Partition, f.Why)
 	}
 	row := redriveTotal{Total: true, DryRun: s.redrive.dryRun, Group: s.group, Replayed: t.total(), PassedOver: t.passed, Malformed: t.malformed, Failed: len(t.failed)}
-	s.out.line(row, "%d %s, %d passed over, %d malformed, %d failed", row.Replayed, verb, row.PassedOver, row.Malformed, row.Failed)
+	s.out.line(row, "%d %s, %d skipped, %d malformed, %d failed", row.Replayed, verb, row.PassedOver, row.Malformed, row.Failed)
 	if row.Failed > 0 {
 		return errWrong
 	}

@@ -66,7 +66,7 @@ func parseLetter(r *kgo.Record) (letter, error) {
 			fault("no header %s", name)
 			return 0
 		case len(v) != size:
-			fault("header %s has %d bytes, where %d are allowed, big endian", name, len(v), size)
+			fault("header %s has %d bytes, expected %d (big endian)", name, len(v), size)
 			return 0
 		case size == 4:
 			n = int64(int32(binary.BigEndian.Uint32(v)))
@@ -74,7 +74,7 @@ func parseLetter(r *kgo.Record) (letter, error) {
 			n = int64(binary.BigEndian.Uint64(v))
 		}
 		if n < least {
-			fault("header %s is %d, where at least %d is allowed", name, n, least)
+			fault("header %s is %d, expected at least %d", name, n, least)
 		}
 		return n
 	}
@@ -85,7 +85,7 @@ func parseLetter(r *kgo.Record) (letter, error) {
 	case l.from.topic == "":
 		fault("header %s is empty", originalTopic)
 	case l.from.topic == r.Topic:
-		fault("header %s names the topic of the dead letters itself", originalTopic)
+		fault("header %s names the dead-letter topic itself", originalTopic)
 	}
 	l.from.partition = int32(number(originalPartition, 4, 0))
 	if isOfTimer(r) {
@@ -99,7 +99,7 @@ func parseLetter(r *kgo.Record) (letter, error) {
 	if v, found := header(r, flowAttempts); found {
 		var err error
 		if l.attempts, err = strconv.Atoi(string(v)); err != nil || l.attempts < 1 {
-			fault("header %s is %q, where a decimal number from 1 on is allowed", flowAttempts, v)
+			fault("header %s is %q, expected a positive decimal integer", flowAttempts, v)
 		}
 	}
 	if v, found := header(r, flowOmitted); found {
@@ -107,7 +107,7 @@ func parseLetter(r *kgo.Record) (letter, error) {
 		if slices.ContainsFunc(l.omitted, func(part string) bool {
 			return part != omittedHeaders && part != omittedValue && part != omittedKey
 		}) {
-			fault("header %s is %q, where %s, %s and %s are allowed, with commas between them", flowOmitted, v, omittedHeaders, omittedValue, omittedKey)
+			fault("header %s is %q, expected a comma-separated list of %s, %s or %s", flowOmitted, v, omittedHeaders, omittedValue, omittedKey)
 		}
 	}
 	return l, errors.Join(faults...)

@@ -19,7 +19,7 @@ import (
 
 // errGone means that the event is not there any more: its topic's retention or compaction
 // has removed it, or the topic was deleted, or made anew.
-var errGone = errors.New("the letter only refers to the event, which is gone")
+var errGone = errors.New("the dead letter references a record that no longer exists")
 
 // originals reads events. It is for one goroutine.
 type originals struct {
@@ -62,7 +62,7 @@ func (o *originals) read(ctx context.Context, at place, offset int64) (event *kg
 	t, known := o.topics[at.topic]
 	if !known {
 		if t, err = o.topic(ctx, at.topic); err != nil && !errors.Is(err, kerr.UnknownTopicOrPartition) {
-			return nil, fmt.Errorf("a letter refers to an event: %w", err)
+			return nil, fmt.Errorf("reading the record that a dead letter references: %w", err)
 		}
 		o.topics[at.topic] = t
 	}

@@ -50,7 +50,7 @@ func TestRedriveReadsTheEventsThatLettersReferTo(t *testing.T) {
 	}
 	text, _ := b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run")
 	require.Regexp(t, `\n0 +2 +b1 +orders +1 +0 `, text, "its key was left out of the letter")
-	require.Contains(t, text, "\n4 would be replayed, 0 passed over, 0 malformed, 0 failed")
+	require.Contains(t, text, "\n4 would be replayed, 0 skipped, 0 malformed, 0 failed")
 	b.redrive(exitOK)
 	for i, again := range append(b.read("orders", 0)[2:], b.read("orders", 1)[2:]...) {
 		require.Equal(t, events[i].Key, again.Key)
@@ -91,12 +91,12 @@ func TestRedriveNamesTheEventsThatATopicRefuses(t *testing.T) {
 	_, err := kadm.NewClient(b.cl).AlterTopicConfigs(b.ctx, []kadm.AlterConfig{{Name: "max.message.bytes", Value: &small}}, "orders")
 	require.NoError(t, err)
 	text, _ := b.call(exitWrong, "redrive", "--topic", "orders-dead", "--dry-run")
-	require.Regexp(t, `\nevent 1 of partition 0 of orders, letter \d+ of partition 0: .*MESSAGE_TOO_LARGE.*the topic takes 2000`, text)
-	require.Contains(t, text, "\n3 would be replayed, 0 passed over, 0 malformed, 2 failed\n")
+	require.Regexp(t, `\nrecord 1 of partition 0 of orders, dead letter \d+ of partition 0: .*MESSAGE_TOO_LARGE.*max.message.bytes is 2000`, text)
+	require.Contains(t, text, "\n3 would be replayed, 0 skipped, 0 malformed, 2 failed\n")
 	text, _ = b.call(exitWrong, "redrive", "--topic", "orders-dead")
-	require.Regexp(t, `\nevent 1 of partition 0 of orders, letter \d+ of partition 0: .*MESSAGE_TOO_LARGE`, text)
-	require.Regexp(t, `\nevent 3 of partition 0 of orders, letter \d+ of partition 0: .*MESSAGE_TOO_LARGE`, text)
-	require.Contains(t, text, "\n3 replayed, 0 passed over, 0 malformed, 2 failed\n")
+	require.Regexp(t, `\nrecord 1 of partition 0 of orders, dead letter \d+ of partition 0: .*MESSAGE_TOO_LARGE`, text)
+	require.Regexp(t, `\nrecord 3 of partition 0 of orders, dead letter \d+ of partition 0: .*MESSAGE_TOO_LARGE`, text)
+	require.Contains(t, text, "\n3 replayed, 0 skipped, 0 malformed, 2 failed\n")
 	require.Equal(t, []string{"bad 0", "bad 2", "bad 4"}, b.values("orders", 0)[5:])
 }
 
@@ -129,10 +129,10 @@ func TestRedriveNamesTheEventsThatAreGone(t *testing.T) {
 	b.refer(b.read("orders", 1)[0], "headers,value")
 	b.deleteBefore("orders", 0, 1)
 
-	const first = "\nevent 0 of partition 0 of orders, letter 0 of partition 0: the letter only refers to the event, which is gone\n"
+	const first = "\nrecord 0 of partition 0 of orders, dead letter 0 of partition 0: the dead letter references a record that no longer exists\n"
 	text, _ := b.call(exitWrong, "redrive", "--topic", "orders-dead", "--dry-run")
 	require.Contains(t, text, first)
-	require.Contains(t, text, "\n2 would be replayed, 0 passed over, 0 malformed, 7 failed\n")
+	require.Contains(t, text, "\n2 would be replayed, 0 skipped, 0 malformed, 7 failed\n")
 
 	// As people call it.
 	command := b.command("redrive", "--topic", "orders-dead")
@@ -141,9 +141,9 @@ func TestRedriveNamesTheEventsThatAreGone(t *testing.T) {
 	require.True(t, errors.As(err, &exit), "%v", err)
 	require.Equal(t, exitWrong, exit.ExitCode(), "%s", exit.Stderr)
 	require.Contains(t, string(out), first)
-	require.Contains(t, string(out), "\nevent 1 of partition 7 of orders, letter 5 of")
-	require.Contains(t, string(out), "\nevent 1 of partition 0 of deleted, letter 6 of")
-	require.Contains(t, string(out), "\n2 replayed, 0 passed over, 0 malformed, 7 failed\n")
+	require.Contains(t, string(out), "\nrecord 1 of partition 7 of orders, dead letter 5 of")
+	require.Contains(t, string(out), "\nrecord 1 of partition 0 of deleted, dead letter 6 of")
+	require.Contains(t, string(out), "\n2 replayed, 0 skipped, 0 malformed, 7 failed\n")
 	require.Equal(t, []string{"1", "2", "2"}, b.values("orders", 0))
 	require.Equal(t, []string{"3", "3"}, b.values("orders", 1))
 
@@ -165,7 +165,7 @@ func TestRedriveNamesAnEventThatGoesMeanwhile(t *testing.T) {
 	release(true)
 	got := <-ended
 	require.Equal(t, exitWrong, got.status, got.stderr)
-	require.Contains(t, got.stdout, "event 0 of partition 0 of orders, letter 0 of partition 0: ")
-	require.Contains(t, got.stdout, "\n1 replayed, 0 passed over, 0 malformed, 1 failed")
+	require.Contains(t, got.stdout, "record 0 of partition 0 of orders, dead letter 0 of partition 0: ")
+	require.Contains(t, got.stdout, "\n1 replayed, 0 skipped, 0 malformed, 1 failed")
 	require.Equal(t, []string{"1", "1"}, b.values("orders", 0))
 }

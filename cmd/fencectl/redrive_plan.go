@@ -37,7 +37,7 @@ func (s *session) plan(ctx context.Context, t kadm.TopicDetail, partitions []int
 		return p, err
 	}
 	if len(committed[s.redrive.topic]) == 0 {
-		s.note("group %s has no offsets of topic %s, so it begins with the first letter that is left; if it has run before, they have expired (offsets.retention.minutes), and it would replay the letters again",
+		s.note("group %s has no offsets for topic %s, so it starts at the earliest dead letter; if it has run before, its offsets have expired (offsets.retention.minutes) and dead letters would be replayed again",
 			s.group, s.redrive.topic)
 	}
 	var faults []error
@@ -58,7 +58,7 @@ func (s *session) plan(ctx context.Context, t kadm.TopicDetail, partitions []int
 			case err != nil && s.redrive.skipMalformed:
 				p.tally.malformed++
 			case err != nil:
-				faults = append(faults, fmt.Errorf("record %d of partition %d of %s is no dead letter: %s; --skip-malformed passes over such records",
+				faults = append(faults, fmt.Errorf("record %d of partition %d of %s is not a valid dead letter: %s; --skip-malformed skips such records",
 					r.Offset, id, r.Topic, strings.ReplaceAll(err.Error(), "\n", ", ")))
 			case !s.redrive.wants(l):
 				p.tally.passed++
@@ -105,11 +105,11 @@ func (s *session) progress(ctx context.Context) (kadm.OffsetResponses, error) {
 	if errors.Is(err, kerr.GroupIDNotFound) {
 		return nil, nil
 	} else if err != nil {
-		return nil, fmt.Errorf("the offsets of group %s: %w", s.group, err)
+		return nil, fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
 	for topic := range committed {
 		if topic != s.redrive.topic {
-			return nil, &usageError{fmt.Errorf("--group %q: it has offsets of topic %s too, so it is not a redrive's own; leave --group out, or name one that nobody else uses", s.group, topic)}
+			return nil, &usageError{fmt.Errorf("--group %q has offsets for topic %s, so another consumer uses it; omit --group or choose an unused group", s.group, topic)}
 		}
 	}
 	return committed, nil

@@ -90,7 +90,7 @@ func (t *target) refuses(l letter) error {
 	}
 	packed, _ := snappy.Compress(new(bytes.Buffer), raw)
 	if size := batchOf + len(packed); size > t.takes {
-		return fmt.Errorf("%w: %d bytes, where the topic takes %d (max.message.bytes)", kerr.MessageTooLarge, size, t.takes)
+		return fmt.Errorf("%w: %d bytes, but the topic's max.message.bytes is %d", kerr.MessageTooLarge, size, t.takes)
 	}
 	return nil
 }
@@ -117,15 +117,15 @@ func (s *session) checkTargets(ctx context.Context, targets map[string]*target) 
 		for _, id := range slices.Sorted(maps.Keys(t.first)) {
 			switch l := t.first[id]; {
 			case t.partitions == 0:
-				faults = append(faults, fmt.Errorf("letter %d of partition %d of %s goes to topic %s, which does not exist: create it, or name another with --to",
+				faults = append(faults, fmt.Errorf("dead letter %d of partition %d of %s goes to topic %s, which does not exist: create it, or choose another topic with --to",
 					l.Offset, l.Partition, l.Topic, name))
 			case int(id) >= t.partitions:
-				faults = append(faults, fmt.Errorf("letter %d of partition %d of %s goes to partition %d of topic %s, which has only 0 to %d: --partitioner puts each event where its key belongs; or add partitions, or name another topic with --to",
+				faults = append(faults, fmt.Errorf("dead letter %d of partition %d of %s goes to partition %d of topic %s, which has only partitions 0 to %d: partition by key with --partitioner, add partitions, or choose another topic with --to",
 					l.Offset, l.Partition, l.Topic, id, name, t.partitions-1))
 			}
 		}
 		if t.old > 0 {
-			faults = append(faults, fmt.Errorf("%d events are older than topic %s keeps them (retention.ms: %v), so that it would delete them before anybody reads them: --now gives them the present time; or raise its retention.ms first", t.old, name, t.keeps))
+			faults = append(faults, fmt.Errorf("%d records are older than the retention of topic %s (retention.ms: %v) and could be deleted before they are consumed: pass --now to use the current time, or raise retention.ms", t.old, name, t.keeps))
 		}
 		if s.repartition.partitioner != "" || t.partitions < 2 {
 			continue
@@ -133,10 +133,10 @@ func (s *session) checkTargets(ctx context.Context, targets map[string]*target) 
 		known := s.partitionerOf(ctx, name, t.partitions)
 		switch n := t.elsewhere[cmp.Or(known, "murmur2")]; {
 		case n > 0 && known != "":
-			faults = append(faults, fmt.Errorf("%d events came from partitions of topic %s where their keys do not belong today, as when it has grown since: the service would take these keys for new ones there. --partitioner %s puts each event where its key belongs, --partitioner %s where it came from",
+			faults = append(faults, fmt.Errorf("%d records came from partitions of topic %s where their keys no longer belong, so the service would process them with empty state. Pass --partitioner %s to partition by key, or --partitioner %s to keep the original partitions",
 				n, name, known, cameFrom))
 		case n > 0:
-			s.note("%d events go back to partitions of topic %s where their keys do not belong today, if the producers partition by murmur2, as Java's and franz-go's do: if the topic has grown since, say --partitioner",
+			s.note("%d records go back to partitions of topic %s where their keys do not belong according to murmur2 (Java, franz-go); if partitions were added, pass --partitioner",
 				n, name)
 		}
 	}

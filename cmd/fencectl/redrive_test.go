@@ -138,7 +138,7 @@ func TestRedriveWritesEachEventBackOnce(t *testing.T) {
 	b.order("a0=1", "b1=bad 1", "a0=bad 2", "c0=bad 3", "b1=2", "b1=bad 4")
 	b.fold("bad")
 	text, _ := b.call(exitOK, "redrive", "--topic", "orders-dead")
-	require.Regexp(t, `(?s)TOPIC +PARTITION +REPLAYED\norders +0 +2\norders +1 +2\n4 replayed, 0 passed over, 0 malformed`, text)
+	require.Regexp(t, `(?s)TOPIC +PARTITION +REPLAYED\norders +0 +2\norders +1 +2\n4 replayed, 0 skipped, 0 malformed`, text)
 	require.Equal(t, []string{"1", "bad 2", "bad 3", "bad 2", "bad 3"}, sortedTail(b.values("orders", 0), 3))
 	require.Equal(t, []string{"bad 1", "2", "bad 4", "bad 1", "bad 4"}, b.values("orders", 1), "those of one key in order")
 	events := b.read("orders", 1)
@@ -150,7 +150,7 @@ func TestRedriveWritesEachEventBackOnce(t *testing.T) {
 	}
 
 	text, note := b.call(exitOK, "redrive", "--topic", "orders-dead")
-	require.Contains(t, text, "0 replayed, 0 passed over")
+	require.Contains(t, text, "0 replayed, 0 skipped")
 	require.Contains(t, note, "nothing to replay")
 	b.fold("") // the service was repaired
 	text, _ = b.call(exitOK, "get", "b1", "--snapshots", "state")
@@ -194,7 +194,7 @@ func TestRedriveTakesOnlyWhatIsAskedFor(t *testing.T) {
 	require.Regexp(t, `PARTITION +OFFSET +KEY +ORIGINAL TOPIC`, text)
 	require.Regexp(t, `\n0 +\d+ +b1 +orders +1 +0 +`+instant(ordered)+` +orders +2 +no bad pear, please\n`, text)
 	require.Contains(t, text, "4 would be replayed")
-	require.Contains(t, note, "group orders-dead-redrive has no offsets of topic orders-dead, so it begins with the first letter that is left")
+	require.Contains(t, note, "group orders-dead-redrive has no offsets for topic orders-dead, so it starts at the earliest dead letter")
 	text, _ = b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run", "--match", "apple", "--to", "repair", "--key-format", "hex", "--format", "json")
 	rows := b.objects(text)
 	require.Len(t, rows, 3)
@@ -207,7 +207,7 @@ func TestRedriveTakesOnlyWhatIsAskedFor(t *testing.T) {
 
 	total, note := b.redrive(exitOK, "--match", "cherry")
 	require.EqualValues(t, 4, total["passed_over"])
-	require.Contains(t, note, "the group stays where it is")
+	require.Contains(t, note, "the group's offsets are unchanged")
 	total, _ = b.redrive(exitOK, "--max", "1")
 	require.EqualValues(t, 1, total["replayed"])
 	total, note = b.redrive(exitOK, "--match", "plum", "--to", "repair")
@@ -275,11 +275,11 @@ func TestRedriveWritesNothingIfALetterCannotBeReplayed(t *testing.T) {
 		want    string
 	}{
 		{"malformed", map[string][]byte{originalPartition: nil, originalOffset: {1}},
-			"record 1 of partition 0 of orders-dead is no dead letter: no header kafka_dlt-original-partition, header kafka_dlt-original-offset has 1 bytes, where 8 are allowed, big endian; --skip-malformed"},
+			"record 1 of partition 0 of orders-dead is not a valid dead letter: no header kafka_dlt-original-partition, header kafka_dlt-original-offset has 1 bytes, expected 8 (big endian); --skip-malformed"},
 		{"of a topic that is gone", map[string][]byte{originalPartition: {0, 0, 0, 0}, originalTopic: []byte("gone")},
 			"letter 1 of partition 0 of orders-dead goes to topic gone, which does not exist"},
 		{"of a partition that is gone", map[string][]byte{originalPartition: {0, 0, 0, 2}},
-			"letter 1 of partition 0 of orders-dead goes to partition 2 of topic orders, which has only 0 to 1"},
+			"letter 1 of partition 0 of orders-dead goes to partition 2 of topic orders, which has only partitions 0 to 1"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			b := deadBench(t, 1)
@@ -310,9 +310,9 @@ func TestRedriveRefusesWhatIsNotItsOwn(t *testing.T) {
 	b.order("a0=bad")
 	b.fold("bad")
 	_, note := b.redrive(exitUsage, "--to", "orders-dead")
-	require.Contains(t, note, "it is the topic of the dead letters")
+	require.Contains(t, note, "must differ from the dead-letter topic")
 	_, note = b.redrive(exitUsage, "--group", "g")
-	require.Contains(t, note, "it has offsets of topic orders too")
+	require.Contains(t, note, "has offsets for topic orders, so another consumer uses it")
 	_, note = b.redrive(exitUsage, "--prefix", strings.Repeat("x", 300))
 	require.Contains(t, note, "TransactionalIDPrefix of 300 characters")
 	_, note = b.call(exitBlind, "redrive", "--topic", "nothing")
@@ -445,7 +445,7 @@ func TestASecondRedriveTakesOver(t *testing.T) {
 	release(true)
 	got := <-first
 	require.Equal(t, exitBlind, got.status)
-	require.Contains(t, got.stderr, "run it again to go on")
+	require.Contains(t, got.stderr, "run the command again to resume")
 	require.Equal(t, append(want, want...), b.values("orders", 0))
 }
 
@@ -465,7 +465,7 @@ func TestRedriveThatFailsInTheMiddleIsGoneOnWith(t *testing.T) {
 	require.Positive(t, done)
 	require.Less(t, done, len(want))
 	require.Contains(t, text, fmt.Sprintf("\n%d replayed", done))
-	require.Contains(t, note, "not all was replayed; run it again to go on")
+	require.Regexp(t, "(?s)replay incomplete: .*; run the command again to resume", note)
 	denied.Remove()
 	total, _ := b.redrive(exitOK)
 	require.EqualValues(t, len(want)-done, total["replayed"])
@@ -484,7 +484,7 @@ func TestRedriveThatIsInterruptedSaysSo(t *testing.T) {
 	got := <-ended
 	require.Equal(t, exitBlind, got.status)
 	require.Contains(t, got.stdout, "\n0 replayed")
-	require.Contains(t, got.stderr, "run it again to go on: context canceled")
+	require.Contains(t, got.stderr, "context canceled; run the command again to resume")
 }
 
 // What a topic would delete at once is not written to it.
@@ -496,7 +496,7 @@ func TestRedriveOfEventsThatTheirTopicNoLongerKeeps(t *testing.T) {
 	_, err := kadm.NewClient(b.cl).AlterTopicConfigs(b.ctx, []kadm.AlterConfig{{Name: "retention.ms", Value: &minute}}, "orders")
 	require.NoError(t, err)
 	_, note := b.redrive(exitWrong)
-	require.Contains(t, note, "1 events are older than topic orders keeps them (retention.ms: 1m0s)")
+	require.Contains(t, note, "1 records are older than the retention of topic orders (retention.ms: 1m0s)")
 	require.Contains(t, note, "nothing was replayed")
 	began := time.Now().Truncate(time.Millisecond)
 	total, _ := b.redrive(exitOK, "--now")
@@ -512,7 +512,7 @@ func TestRedriveIntoATopicThatHasGrown(t *testing.T) {
 	b.fold("bad")
 	require.NoError(t, b.cluster.CreateTopic("grown", 16, nil))
 	_, note := b.call(exitOK, "redrive", "--topic", "orders-dead", "--to", "grown", "--dry-run")
-	require.Contains(t, note, "events go back to partitions of topic grown where their keys do not belong today")
+	require.Contains(t, note, "records go back to partitions of topic grown where their keys do not belong")
 	total, note := b.redrive(exitOK, "--to", "grown", "--partitioner", "murmur2")
 	require.EqualValues(t, 3, total["replayed"])
 	require.NotContains(t, note, "do not belong")
@@ -534,7 +534,7 @@ func TestRedriveDoesNotWriteWhereKeysHaveLeft(t *testing.T) {
 	require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "orders-dead", Key: []byte(leaves), Headers: headers}).FirstErr())
 
 	_, note := s.redrive(exitWrong)
-	require.Contains(t, note, "1 events came from partitions of topic in where their keys do not belong today")
+	require.Contains(t, note, "1 records came from partitions of topic in where their keys no longer belong")
 	require.Contains(t, note, "nothing was replayed")
 	s.cl = s.client() // which knows all partitions
 	for partitioner, want := range map[string]int32{"murmur2": 2, "original": 0} {
@@ -556,7 +556,7 @@ func TestRedriveIntoATopicWithAPartitionerOfItsOwn(t *testing.T) {
 	b.fold("bad")
 	total, note := b.redrive(exitOK)
 	require.EqualValues(t, 6, total["replayed"])
-	require.Contains(t, note, "if the topic has grown since, say --partitioner")
+	require.Contains(t, note, "if partitions were added, pass --partitioner")
 }
 
 // Letters of several inputs: those of one that is gone do not keep back the others.

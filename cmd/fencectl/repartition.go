@@ -33,36 +33,39 @@ import (
 
 var repartitionCommand = command{
 	name:    "repartition",
-	summary: "move states to where their keys' events go since the input has grown",
-	about: `When a topic gets more partitions, most keys' events go to another one, and the states
-stay behind. This gives the snapshot topic as many partitions as the input has and moves
-the newest state of each key, with its headers and timers, to its events. Each partition
-goes on at the group's offset, a new one with its first event. No event is left out, and
-none counts twice.
+	summary: "move state after partitions were added to the input topic",
+	about: `Adding partitions to the input topic sends many keys to a different partition, while
+their state stays in the old one. This command expands the snapshot topic to match the
+input and moves the latest snapshot of each such key, with its headers and timers. Old
+partitions resume at the committed offset and new ones at their first record. No record
+is skipped or processed twice.
 
-Look first with --dry-run, which changes nothing and may be used while the service runs.
-The move itself is refused while the group has members. If something is in the way, the
-output says what to do, nothing is moved, and the exit status is 1.
+Start with --dry-run, which changes nothing and works while the service is running. The
+move itself requires an empty group. If a check fails, the output gives the remedy,
+nothing is moved, and the exit status is 1.
 
-Events of keys that have moved must not be left in their old partitions: a service that
-runs folds them, since it goes on with its old partitions while the input grows. One that
-has stopped does not start before the move. If it must, to fold them, --drain lets it start
-with the old partitions alone: the output says how.
+Old partitions must have no unprocessed records for keys that move. A running service
+clears this backlog, because it keeps processing its old partitions. A stopped service
+cannot start before the move; --drain lets it start on the old partitions only, and
+prints the steps to follow.
 
-Producers learn of new partitions after some minutes (metadata.max.age.ms). So nothing is
-moved while events of moved keys have come to their old partitions within the last 5
-minutes, nor before a new partition has an event that is older than that. --settled says that
-all producers were stopped or restarted after the growth, or that it was long ago. It is needed
-where the newest event is older than 5 minutes, too: events may have older times than that at
-which they came, as copies of another topic do, and would tell nothing then.
+Producers take some minutes to discover new partitions (metadata.max.age.ms), so the
+move also requires that:
+  - no moving key was written to its old partition in the last 5 minutes;
+  - a new partition has a record older than 5 minutes;
+  - the input has a record newer than 5 minutes. Otherwise timestamps may not reflect
+    arrival times, as in a mirrored topic.
+--settled skips these three checks. Use it if all producers were stopped or restarted
+after the partitions were added, or if they were added long ago.
 
-A run that was killed, or that --timeout ended, is to be run again, and goes on. Until it is
-through the service does not start. Do so within days: what keeps it from starting are
-offsets of the group, which brokers forget after offsets.retention.minutes, 7 days by
-default, and it would start without some of its states then.
+If the command is killed or times out, run it again to resume. The service cannot start
+until the move completes. It is blocked through the group's offsets, which expire after
+offsets.retention.minutes (7 days by default). Finish before then, or the service could
+start with part of its state missing.
 
-The keys that move are held in memory, with about 300 bytes more for each; states are not. A
-state's key must be that of its events: with flow.Spec.Key of your own the move is refused.
+Each moving key is kept in memory with about 300 bytes of overhead; values are streamed.
+State must be keyed by record key: a custom flow.Spec.Key is not supported. Neither are
+services with several inputs.
 
 ACLs: those of the service, and Alter on the snapshot topic.`,
 	needs: []string{"group", "input", "snapshots", "prefix"},
@@ -103,10 +106,10 @@ type repartitionTotal struct {
 
 func repartition(ctx context.Context, s *session) error {
 	if s.partition >= 0 {
-		return &usageError{fmt.Errorf("--partition %d: only all partitions together are allowed", s.partition)}
+		return &usageError{fmt.Errorf("--partition %d is not allowed: repartition works on all partitions together", s.partition)}
 	}
 	if s.repartition.partitioner == cameFrom {
-		return &usageError{fmt.Errorf("--partitioner %s: only redrive knows where an event came from", cameFrom)}
+		return &usageError{fmt.Errorf("--partitioner %s: only redrive accepts it; use murmur2, crc32 or fnv1a", cameFrom)}
 	}
 	all, _, err := s.members(ctx)
 	members := len(all)
@@ -116,7 +119,7 @@ func repartition(ctx context.Context, s *session) error {
 	case s.redrive.dryRun:
 		return s.dryRun(ctx, members)
 	case members > 0:
-		s.note("group %s has %d members: stop the service first, all of it (one that was killed counts until its session timeout); --dry-run looks what would be moved; %s", s.group, members, s.moved())
+		s.note("group %s has %d members: stop the service first (a killed instance remains a member until its session timeout), or preview the move with --dry-run; %s", s.group, members, s.moved())
 		return errWrong
 	}
 	m, err := s.newMoving(ctx)
@@ -135,19 +138,19 @@ func repartition(ctx context.Context, s *session) error {
 	}
 	s.showPlan(m.v)
 	if m.v.done() {
-		s.note("each key's state is where its events go; there is nothing to do")
+		s.note("all state is in the correct partitions; there is nothing to do")
 		return nil
 	}
 	if err := m.move(ctx); err != nil {
-		return fmt.Errorf("not all is done, and the service does not start before it is; run this again to go on, %s: %w", soon, err)
+		return fmt.Errorf("repartition incomplete: %w; the service cannot start until it completes. Run the command again %s", err, soon)
 	}
 	if m.v.to < len(m.v.logs) {
-		s.note("each key's state is where its events went while there were %d partitions; now for the next growth", m.v.to)
+		s.note("state was moved to %d partitions; continuing with the next expansion", m.v.to)
 		m.close()
 		s.repartition.from, s.repartition.reached = 0, m.v.to
 		return repartition(ctx, s)
 	}
-	s.note("each key's state is where its events go; start the service")
+	s.note("all state is in the correct partitions; start the service")
 	return nil
 }
 
@@ -160,16 +163,16 @@ func (s *session) dryRun(ctx context.Context, members int) error {
 		return s.refuse(v, members)
 	}
 	s.showPlan(v)
-	way, without := "nothing is in the way", "--dry-run"
+	way, without := "all checks passed", "--dry-run"
 	if v.to < len(v.logs) {
-		way = fmt.Sprintf("nothing is in the way of the first move, to %d partitions; whether something is in that of the next one shows when this is done", v.to)
+		way = fmt.Sprintf("all checks passed for the first move, to %d partitions; the next move can only be checked afterwards", v.to)
 	}
 	if s.repartition.drain {
 		without += " and --drain"
 	}
 	switch {
 	case v.done():
-		s.note("each key's state is where its events go; there is nothing to do")
+		s.note("all state is in the correct partitions; there is nothing to do")
 	case members > 0:
 		s.note("%s; stop the service (group %s has %d members), and run this without %s", way, s.group, members, without)
 	default:
@@ -179,12 +182,12 @@ func (s *session) dryRun(ctx context.Context, members int) error {
 }
 
 // soon warns of what holds partitions: offsets of a group without members.
-const soon = "before the brokers forget what keeps the service from starting (offsets.retention.minutes, 7 days by default)"
+const soon = "before the group offsets that block the service expire (offsets.retention.minutes, 7 days by default)"
 
 // moved ends what a run says that cannot go on.
 func (s *session) moved() string {
 	if n := s.repartition.reached; n > 0 {
-		return fmt.Sprintf("the states were moved to %d partitions, and no further; the service does not start before they are where their events go", n)
+		return fmt.Sprintf("state was moved to %d partitions only; the service cannot start until the repartition is complete", n)
 	}
 	return "nothing was moved"
 }
@@ -218,18 +221,18 @@ func (s *session) refuse(v *survey, members int) error {
 	switch {
 	case !v.unfolded:
 	case v.mixed:
-		s.note("the service must not fold them either: %d is no multiple of %d, so that old partitions have events of keys that it would take for new ones. %s", v.to, v.from, s.otherwise())
+		s.note("the backlog cannot be drained: %d is not a multiple of %d, so old partitions have records of keys whose state is in another partition. %s", v.to, v.from, s.otherwise())
 	case members > 0:
-		s.note("the service runs and folds them: run this again with --dry-run until it finds nothing in the way, and stop the service then")
+		s.note("the service is running and will process this backlog: repeat with --dry-run until all checks pass, then stop the service")
 	case s.repartition.drain: // and --dry-run
-		s.note("the service has to fold them first, and does not start as it is: run this without --dry-run, which lets it, and do what it says")
+		s.note("the service must process this backlog first, but cannot start yet: run this without --dry-run and follow the printed steps")
 		s.showDrain(v)
 	default:
-		s.note("the service has to fold them first, and does not start as it is: run this with --drain, which says how")
+		s.note("the service must process this backlog first, but cannot start yet: run this with --drain and follow the printed steps")
 	}
 	s.note("%s", s.moved())
 	if v.held {
-		s.note("partitions are held for a move that is not through: go on with it %s", soon)
+		s.note("partitions are held by an unfinished repartition: resume it %s", soon)
 	}
 	return errWrong
 }
@@ -241,11 +244,11 @@ func (m *moving) drain(ctx context.Context) error {
 		if len(v.faults) > 0 {
 			return m.refuse(v, 0)
 		}
-		m.note("there is nothing that the service has to fold first: run this without --drain; nothing was changed")
+		m.note("there is no backlog to drain: run this without --drain; nothing was changed")
 		return errWrong
 	}
 	if err := m.openOld(ctx); err != nil {
-		return fmt.Errorf("not done; run it again, %s: %w", soon, err)
+		return fmt.Errorf("preparing the drain: %w; run the command again %s", err, soon)
 	}
 	m.showDrain(v)
 	return nil
@@ -261,18 +264,18 @@ type drainRow struct {
 func (s *session) showDrain(v *survey) {
 	row := drainRow{DryRun: s.redrive.dryRun, Partitions: v.from}
 	if len(v.logs)%v.from != 0 {
-		row.Steps = append(row.Steps, "Stop all producers, until the last step: their events would come to old partitions that do not have their keys' states.")
+		row.Steps = append(row.Steps, "Stop all producers until the last step. Otherwise their records would reach old partitions that do not have their keys' state.")
 	}
 	row.Steps = append(row.Steps,
-		fmt.Sprintf("Start the service with persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse). It is not ready then, since partitions %d to %d are refused.", v.from, len(v.logs)-1),
-		"Run this with --dry-run, and without --drain, until it finds nothing in the way.",
+		fmt.Sprintf("Start the service with persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse). It will not report ready, because partitions %d to %d are refused.", v.from, len(v.logs)-1),
+		"Run this with --dry-run, and without --drain, until all checks pass.",
 		"Stop the service, and run this without --dry-run and --drain.",
 		"Start the service without that option.")
 	when := "now"
 	if row.DryRun {
 		when = "after a run without --dry-run"
 	}
-	text := fmt.Sprintf("The service can start with partitions 0 to %d %s, if it leaves the others alone:", v.from-1, when)
+	text := fmt.Sprintf("The service can start with partitions 0 to %d %s. Follow these steps:", v.from-1, when)
 	for i, step := range row.Steps {
 		text += fmt.Sprintf("\n%d. %s", i+1, step)
 	}

@@ -67,7 +67,7 @@ type tenure struct {
 	streamTime int64 // at that offset, in milliseconds; 0: none
 }
 
-var errTakenOver = errors.New("somebody has taken the partition over: stop the service, all of it")
+var errTakenOver = errors.New("another process took over the partition; stop all instances of the service")
 
 func (m *moving) move(ctx context.Context) error {
 	if err := m.holdAll(ctx); err != nil {
@@ -91,7 +91,7 @@ func (m *moving) move(ctx context.Context) error {
 func (m *moving) moveAll(ctx context.Context) error {
 	for id := range m.v.from {
 		if err := m.moveFrom(ctx, int32(id)); err != nil {
-			return fmt.Errorf("moving states out of partition %d of %s: %w", id, m.snapshots, err)
+			return fmt.Errorf("moving state out of partition %d of %s: %w", id, m.snapshots, err)
 		}
 	}
 	return m.check(ctx)
@@ -141,7 +141,7 @@ func (s *session) newMoving(ctx context.Context) (*moving, error) {
 	}
 	m := &moving{session: s, v: &survey{input: input}, owner: strconv.FormatUint(rand.Uint64(), 36)}
 	if m.version, err = wire.TransactionVersion(ctx, s.cl); err != nil {
-		return nil, fmt.Errorf("transaction.version: %w", err)
+		return nil, fmt.Errorf("reading transaction.version: %w", err)
 	}
 	snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression())
 	if err != nil {
@@ -445,13 +445,13 @@ func (m *moving) check(ctx context.Context) error {
 		}
 		for key := range live {
 			if m.v.home(key) != id {
-				return fmt.Errorf("the state of key %s is still in partition %d of %s, and its events go to %d", m.keyFormat.show([]byte(key)), id, m.snapshots, m.v.home(key))
+				return fmt.Errorf("verifying the move: key %s is still in partition %d of %s, but belongs in %d", m.keyFormat.show([]byte(key)), id, m.snapshots, m.v.home(key))
 			}
 		}
 		found += len(live)
 	}
 	if found != len(m.v.moves) {
-		return fmt.Errorf("%d states were moved, and %d are there", len(m.v.moves), found)
+		return fmt.Errorf("verifying the move: moved %d keys, but found %d", len(m.v.moves), found)
 	}
 	return nil
 }

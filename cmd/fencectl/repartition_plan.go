@@ -131,7 +131,7 @@ func (s *session) survey(ctx context.Context) (*survey, error) {
 	v.takes, _ = strconv.Atoi(settings["max.message.bytes"])
 	v.from, v.to = len(v.state.Partitions), len(v.input.Partitions)
 	if v.from > v.to {
-		v.fault("topic %s has %d partitions and %s only %d: partitions cannot be taken away from a topic; use another snapshot topic", s.snapshots, v.from, s.input, v.to)
+		v.fault("topic %s has %d partitions but %s only %d, and Kafka cannot remove partitions; use another snapshot topic", s.snapshots, v.from, s.input, v.to)
 		return v, nil
 	}
 	if err := s.lookUpInput(ctx, v); err != nil || len(v.faults) > 0 {
@@ -161,10 +161,10 @@ func (s *session) survey(ctx context.Context) (*survey, error) {
 	switch {
 	case len(v.faults) > 0 || s.repartition.settled:
 	case time.Since(v.grown) < settling:
-		v.fault("no event in the new partitions of %s is older than %v: producers may not know of them yet. Run this again later, or with --settled if the input has grown longer ago than that, or if all producers were stopped or restarted after the growth",
+		v.fault("no record in the new partitions of %s is older than %v, so producers may have stale metadata. Retry later, or pass --settled if the partitions are older than that or all producers were stopped or restarted since they were added",
 			s.input, settling)
 	case time.Since(v.newest) > settling: // then nothing shows that events have the time at which they came
-		v.fault("the newest event of %s is of %s: nobody has written since, or events come with older times, as copies of another topic do, and these do not tell whether producers know of the new partitions. Run this again with --settled if the input has grown longer ago than %v, or if all producers were stopped or restarted after the growth",
+		v.fault("the latest record of %s has timestamp %s, too old to show whether producers have discovered the new partitions (the topic is idle, or records carry old timestamps). Pass --settled if the partitions are older than %v or all producers were stopped or restarted since they were added",
 			s.input, instant(v.newest), settling)
 	}
 	return v, nil
@@ -190,13 +190,13 @@ func (s *session) lookUpInput(ctx context.Context, v *survey) error {
 			l.committed.Offset, err = -1, nil
 		}
 		if err != nil {
-			return fmt.Errorf("the offset of group %s in partition %d of %s: %w", s.group, id, s.input, err)
+			return fmt.Errorf("fetching the offset of group %s for partition %d of %s: %w", s.group, id, s.input, err)
 		}
 		if l.start, l.end, err = s.span(ctx, s.input, int32(id)); err != nil {
 			return err
 		}
 		if meta, _ := format.ParseMetadata(l.committed.Metadata); len(meta.Secondary) > 0 || meta.Primary != "" {
-			v.fault("the service has several inputs, and its states cannot be moved: copy each input to a new topic with as many partitions as you want, each event to that of its key, and start the service anew on those")
+			v.fault("cannot repartition a service with several inputs: copy each input to a new topic with the desired partition count, partitioned by key, and start the service from scratch on those topics")
 			return nil
 		}
 		var n int
@@ -207,17 +207,17 @@ func (s *session) lookUpInput(ctx context.Context, v *survey) error {
 		l.look = max(l.start, min(l.resume(), l.end-lookBack))
 		l.tombstones = make(map[string]int64)
 		if l.committed.Offset < 0 && l.start > 0 {
-			s.note("partition %d of %s: the events below offset %d were deleted before the group has processed any", id, s.input, l.start)
+			s.note("partition %d of %s: records below offset %d were deleted before the group processed them", id, s.input, l.start)
 		}
 	}
 	if !known {
-		v.fault("group %s has no offsets of topic %s: name the service's group; a service that has never run needs only a snapshot topic with %d partitions", s.group, s.input, v.to)
+		v.fault("group %s has no offsets for topic %s: check --group; a service that has never run only needs a snapshot topic with %d partitions", s.group, s.input, v.to)
 	}
 	slices.Sort(counts)
 	v.counts = append(slices.Compact(slices.DeleteFunc(counts, func(n int) bool { return n == 0 || n >= len(v.logs) })), len(v.logs))
 	v.from, v.to = v.counts[0], v.counts[min(1, len(v.counts)-1)]
 	if v.to < len(v.logs) {
-		s.note("%s has grown more than once, to %d partitions: first, states move from %d to %d", s.input, len(v.logs), v.from, v.to)
+		s.note("%s was expanded more than once, to %d partitions: the first move is from %d to %d", s.input, len(v.logs), v.from, v.to)
 	}
 	return nil
 }
@@ -233,7 +233,7 @@ func (s *session) checkAgreement(ctx context.Context, v *survey) error {
 			return err
 		}
 		for _, m := range found.Mismatches {
-			v.fault("partition %d of %s does not agree with its snapshots (%v); fencectl verify says what to do about it first", id, s.input, m)
+			v.fault("partition %d of %s is inconsistent with its snapshots (%v); fix that first, as advised by fencectl verify", id, s.input, m)
 		}
 	}
 	return nil
@@ -279,12 +279,12 @@ func (s *session) surveyStates(ctx context.Context, v *survey, partition int32) 
 		return err
 	}
 	if states > 0 && !known {
-		v.fault("the last events of partition %d of %s have %d keys, and none of these has ever had a state. If the states' keys are those of the events, let the service process one more event that changes a state, and run this again. %s",
+		v.fault("the last processed records of partition %d of %s have %d keys, and none of them has a snapshot. If state is keyed by record key, let the service process one more record that changes state, and retry. %s",
 			partition, s.input, len(recent), s.otherwise())
 	}
 	// All keys are at home in a single partition, also those that are not the events'.
 	if v.from == 1 && partition == 0 && len(recent) == 0 && len(away) > 0 && s.repartition.partitioner == "" {
-		v.fault("%s had one partition, and no event with a key that the group has processed is left there, so that nothing shows whether the states' keys are those of the events. If they are, name the producers' partitioner, such as --partitioner %s. %s",
+		v.fault("%s had one partition and retains no processed record with a key, so it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
 			s.input, s.partitionerName(), s.otherwise())
 	}
 	misfits, example := 0, ""
@@ -299,10 +299,10 @@ func (s *session) surveyStates(ctx context.Context, v *survey, partition int32) 
 	switch {
 	case misfits == 0:
 	case v.from == v.to:
-		v.fault("partition %d of %s has states of %d keys whose events go elsewhere, such as %s, and both topics have %d partitions: if the input has grown, say with --from how many it had; else it is another --partitioner than %s, or the events have other keys than their states",
+		v.fault("partition %d of %s has state for %d keys that belong in other partitions, such as %s, although both topics have %d partitions. If partitions were added, pass the previous count with --from; otherwise the producers do not use --partitioner %s, or state is not keyed by record key",
 			partition, s.snapshots, misfits, s.keyFormat.show([]byte(example)), v.to, s.partitionerName())
 	default:
-		v.fault("partition %d of %s has states of %d keys that --partitioner %s puts elsewhere, both with %d partitions and with %d, such as %s: name the producers' partitioner. %s",
+		v.fault("partition %d of %s has state for %d keys that --partitioner %s puts elsewhere, both with %d partitions and with %d, such as %s: pass the producers' partitioner. %s",
 			partition, s.snapshots, misfits, s.partitionerName(), v.from, v.to, s.keyFormat.show([]byte(example)), s.otherwise())
 	}
 	return nil
@@ -323,8 +323,8 @@ func (s *session) recentKeys(ctx context.Context, v *survey, partition int32) (m
 
 // otherwise is what to do where states cannot be moved by their keys.
 func (s *session) otherwise() string {
-	return fmt.Sprintf("If it is one of your own, or the states' keys are not those of the events (flow.Spec.Key), states cannot be moved: "+
-		"if %s still has all events, copy them in order to a new topic with enough partitions, with the states' keys, and start the service on that, with a new group and a new snapshot topic; all outputs go out again",
+	return fmt.Sprintf("State cannot be moved with a custom partitioner or custom state keys (flow.Spec.Key). "+
+		"As a fallback, if %s still has all records, copy them in order to a new topic with enough partitions, keyed by state key, and start the service on it with a new group and snapshot topic; all outputs are then produced again",
 		s.input)
 }
 
@@ -363,7 +363,7 @@ func (s *session) checkSizes(v *survey) {
 		}
 	}
 	if n := v.moves[largest].tooLarge; n > 0 {
-		v.fault("the state of key %s has up to %d bytes when it is moved, and topic %s takes %d at once: raise its max.message.bytes to %d or more, and run this again",
+		v.fault("the snapshot of key %s needs up to %d bytes when moved, but the limit of topic %s is %d: raise its max.message.bytes to %d or more, and retry",
 			s.keyFormat.show([]byte(largest)), n, s.snapshots, v.takes, n)
 	}
 }
@@ -376,7 +376,7 @@ func (s *session) surveyTargets(ctx context.Context, v *survey) error {
 	}
 	for id := range targets {
 		if l := v.logs[id]; int(id) >= v.from && !l.held && l.committed.Offset > 0 && l.committed.Offset != l.start {
-			v.fault("partition %d of %s was processed up to offset %d before the states of its keys were moved there: they have begun anew. %s", id, s.input, l.committed.Offset, s.restore())
+			v.fault("partition %d of %s was processed up to offset %d before state was moved there, so its keys restarted with empty state. %s", id, s.input, l.committed.Offset, s.restore())
 		}
 		if _, exists := v.state.Partitions[id]; !exists {
 			continue
@@ -387,7 +387,7 @@ func (s *session) surveyTargets(ctx context.Context, v *survey) error {
 			switch {
 			case !moves || old.partition == id:
 			case r.Value != nil:
-				anew[string(r.Key)] = "one"
+				anew[string(r.Key)] = "a snapshot"
 			case int(id) < v.from && isDeletedSince(r, old):
 				anew[string(r.Key)] = "a tombstone"
 			default:
@@ -399,7 +399,7 @@ func (s *session) surveyTargets(ctx context.Context, v *survey) error {
 			return err
 		}
 		for key, what := range anew {
-			v.fault("key %s has a state in partition %d of %s and %s in %d, where it has begun anew. %s", s.keyFormat.show([]byte(key)), v.moves[key].partition, s.snapshots, what, id, s.restore())
+			v.fault("key %s has a snapshot in partition %d of %s and %s in %d, where it restarted with empty state. %s", s.keyFormat.show([]byte(key)), v.moves[key].partition, s.snapshots, what, id, s.restore())
 			break
 		}
 	}
@@ -414,7 +414,7 @@ func isDeletedSince(tombstone *kgo.Record, state movedState) bool {
 }
 
 func (s *session) restore() string {
-	return "Nothing can put two states of a key together: go back to a backup of the snapshots and the group's offsets from before the growth, or copy the input's events to a new topic and start anew on that"
+	return "Two states of a key cannot be merged: restore the snapshots and group offsets from a backup taken before partitions were added, or copy the input to a new topic and reprocess it from scratch"
 }
 
 // surveyEvents looks where the events of keys are, and whether those are folded whose keys
@@ -477,15 +477,15 @@ func (s *session) surveyEvents(ctx context.Context, v *survey, partition int32) 
 	}
 	if strange > 0 {
 		v.strange = true
-		v.fault("partition %d of %s has %d events whose keys --partitioner %s puts elsewhere, such as %s: if the input has grown more than once, say with --from how many partitions it had in between; else name the producers' partitioner. %s", partition, s.input, strange, s.partitionerName(), show(example), s.otherwise())
+		v.fault("partition %d of %s has %d records whose keys --partitioner %s puts elsewhere, such as %s. If partitions were added more than once, pass the intermediate count with --from; otherwise pass the producers' partitioner. %s", partition, s.input, strange, s.partitionerName(), show(example), s.otherwise())
 	}
 	if unfolded > 0 {
 		v.unfolded = true
-		v.fault("partition %d of %s has %d events that are not processed yet and whose keys' new events go to other partitions, the first at %s", partition, s.input, unfolded, show(late))
+		v.fault("partition %d of %s has %d unprocessed records whose keys now belong in other partitions, the first at %s", partition, s.input, unfolded, show(late))
 	}
 	v.mixed = v.mixed || arrived > 0
 	if unfolded == 0 && strange == 0 && !s.repartition.settled && time.Since(latest) < settling {
-		v.fault("an event came to partition %d of %s at %s, and its key's events go elsewhere since the growth: a producer may not know yet. Run this again in %v, or with --settled if all producers were stopped or restarted after the growth",
+		v.fault("partition %d of %s received a record at %s whose key now belongs in another partition: a producer may have stale metadata. Retry in %v, or pass --settled if all producers were stopped or restarted since the partitions were added",
 			partition, s.input, instant(latest), (settling - time.Since(latest)).Round(time.Second))
 	}
 	return nil
@@ -517,7 +517,7 @@ func (s *session) readSettled(ctx context.Context, t kadm.TopicDetail, partition
 		select {
 		case <-time.After(5 * time.Millisecond):
 		case <-ctx.Done():
-			return readError(t.Topic, partition, fmt.Errorf("a transaction is open from offset %d on (`fencectl transactions --snapshots %s` shows its producer): %w", stable, t.Topic, context.Cause(ctx)))
+			return readError(t.Topic, partition, fmt.Errorf("waiting for the open transaction at offset %d (see `fencectl transactions --snapshots %s`): %w", stable, t.Topic, context.Cause(ctx)))
 		}
 	}
 	c := cursor.New(s.cl, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)

@@ -260,7 +260,7 @@ func TestRepartitionMovesStatesToTheirEvents(t *testing.T) {
 
 	text, note := s.call(exitOK, append(shopArgs, "--dry-run", "--settled")...)
 	require.Regexp(t, `from 4 partitions to 8, \d+ keys with \d+ bytes move`, text)
-	require.Contains(t, note, "nothing is in the way")
+	require.Contains(t, note, "all checks passed")
 	require.Equal(t, 4, s.partitions("counts"))
 	_, note = s.call(exitOK, append(shopArgs, "--settled")...)
 	require.Contains(t, note, "start the service")
@@ -414,7 +414,7 @@ func growUnderTheService(t *testing.T, protocol []kgo.Opt) {
 	require.Eventually(t, func() bool { return s.behind(3) == 0 }, 30*time.Second, time.Millisecond)
 
 	_, note := s.call(exitWrong, append(shopArgs, "--dry-run")...)
-	require.Regexp(t, `a producer may not know yet. Run this again in \d+m\d+s, or with --settled`, note)
+	require.Regexp(t, `a producer may have stale metadata. Retry in \d+m\d+s, or pass --settled`, note)
 	_, note = s.call(exitOK, append(shopArgs, "--dry-run", "--settled")...)
 	require.Contains(t, note, "stop the service (group g has 1 members)")
 	_, note = s.call(exitWrong, append(shopArgs, "--settled")...)
@@ -441,16 +441,16 @@ func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
 	require.ErrorContains(t, refused, "fencectl repartition moves the states")
 	for _, more := range []string{"--dry-run", "--settled"} {
 		_, note := s.call(exitWrong, append(shopArgs, more)...)
-		require.Contains(t, note, "events that are not processed yet and whose keys' new events go to other partitions, the first at offset")
+		require.Contains(t, note, "unprocessed records whose keys now belong in other partitions, the first at offset")
 		require.Contains(t, note, "run this with --drain")
 	}
 	require.Equal(t, 2, s.partitions("counts"))
 	doctor := append([]string{"doctor"}, shopArgs[1:]...)
 	text, _ := s.call(exitWrong, doctor...)
-	require.Contains(t, text, "If in has grown, fencectl repartition moves the states to their events")
+	require.Contains(t, text, "If partitions were added to in, move the state with fencectl repartition")
 
 	text, note := s.call(exitWrong, append(shopArgs, "--drain", "--dry-run")...)
-	require.Contains(t, note, "run this without --dry-run, which lets it")
+	require.Contains(t, note, "run this without --dry-run and follow the printed steps")
 	require.Contains(t, text, "The service can start with partitions 0 to 1 after a run without --dry-run")
 	text, _ = s.call(exitWrong, doctor...)
 	require.NotContains(t, text, "held", "nothing was changed")
@@ -460,7 +460,7 @@ func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
 	text, _ = s.call(exitOK, append(shopArgs, "--drain", "-o", "json")...)
 	require.Len(t, s.objects(text)[0]["steps"], 4)
 	text, _ = s.call(exitWrong, doctor...)
-	require.Contains(t, text, "FAIL  repartition: 2 partitions are held for one that is not through")
+	require.Contains(t, text, "FAIL  repartition: 2 partitions are held by an unfinished repartition")
 	_, end = s.open()
 	refused = end(4)
 	require.ErrorIs(t, refused, persistence.SnapshotsTruncated, "as it is, it does not start")
@@ -469,7 +469,7 @@ func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
 	_, end = s.open(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
 	require.NoError(t, end(2))
 	_, note = s.call(exitWrong, append(shopArgs, "--drain", "--settled")...)
-	require.Contains(t, note, "nothing that the service has to fold first")
+	require.Contains(t, note, "no backlog to drain")
 	_, note = s.call(exitOK, append(shopArgs, "--drain", "--settled", "--dry-run")...)
 	require.Contains(t, note, "run this without --dry-run and --drain")
 	s.call(exitOK, append(shopArgs, "--settled")...)
@@ -551,11 +551,11 @@ func TestRepartitionLetsNobodyStartBetweenTwoGrowths(t *testing.T) {
 	s.grow("in", 6)
 	s.send(keysUpTo(30)...)
 	_, note := s.call(exitOK, append(shopArgs, "--settled", "--from", "4", "--dry-run")...)
-	require.Contains(t, note, "nothing is in the way of the first move, to 4 partitions; whether something is in that of the next one shows when this is done")
+	require.Contains(t, note, "all checks passed for the first move, to 4 partitions; the next move can only be checked afterwards")
 	_, note = s.call(exitWrong, append(shopArgs, "--settled", "--from", "4")...)
-	require.Contains(t, note, "now for the next growth")
-	require.Contains(t, note, "the service must not fold them either: 6 is no multiple of 4")
-	require.Contains(t, note, "the states were moved to 4 partitions, and no further")
+	require.Contains(t, note, "continuing with the next expansion")
+	require.Contains(t, note, "the backlog cannot be drained: 6 is not a multiple of 4")
+	require.Contains(t, note, "state was moved to 4 partitions only")
 	require.NotContains(t, note, "nothing was moved")
 
 	m, _ := s.open(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
@@ -628,7 +628,7 @@ func TestRepartitionRefusesAStateThatDoesNotFitWhenItIsMoved(t *testing.T) {
 	var needed string
 	for _, more := range []string{"--dry-run", "--settled"} {
 		_, note := s.call(exitWrong, append(shopArgs, "--settled", more)...)
-		found := regexp.MustCompile(`the state of key ` + key + ` has up to \d+ bytes when it is moved, and topic counts takes 20000 at once: raise its max.message.bytes to (\d+)`).FindStringSubmatch(note)
+		found := regexp.MustCompile(`the snapshot of key ` + key + ` needs up to \d+ bytes when moved, but the limit of topic counts is 20000: raise its max.message.bytes to (\d+)`).FindStringSubmatch(note)
 		require.NotNil(t, found, note)
 		needed = found[1]
 	}
@@ -649,8 +649,8 @@ func TestRepartitionWaitsForAProducerThatWritesSeldom(t *testing.T) {
 	s.grow("in", 4)
 	s.write(2, time.Now().Add(-2*settling), leaves)
 	_, note := s.call(exitWrong, shopArgs...)
-	require.Contains(t, note, "an event came to partition 0 of in at ")
-	require.Contains(t, note, "a producer may not know yet")
+	require.Contains(t, note, "partition 0 of in received a record at ")
+	require.Contains(t, note, "a producer may have stale metadata")
 }
 
 // Where hardly any event comes, the last ones do not show that all producers know.
@@ -661,7 +661,7 @@ func TestRepartitionAsksWhetherProducersKnowOfAYoungGrowth(t *testing.T) {
 	s.serve(2)
 	s.grow("in", 4)
 	_, note := s.call(exitWrong, shopArgs...)
-	require.Contains(t, note, "no event in the new partitions of in is older than 5m0s")
+	require.Contains(t, note, "no record in the new partitions of in is older than 5m0s")
 	s.write(2, time.Now(), leaves)
 	s.call(exitWrong, shopArgs...)
 	s.write(3, before, keyAt(t, "new", 1, 3))
@@ -679,7 +679,7 @@ func TestRepartitionDoesNotGoByTheTimesOfCopiedEvents(t *testing.T) {
 	s.grow("in", 4)
 	s.write(2, before, leaves)
 	_, note := s.call(exitWrong, shopArgs...)
-	require.Contains(t, note, "the newest event of in is of "+instant(before))
+	require.Contains(t, note, "the latest record of in has timestamp "+instant(before))
 	s.call(exitOK, append(shopArgs, "--settled")...)
 }
 
@@ -717,18 +717,18 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 		want string
 	}{
 		{"another partitioner", grown, []string{"--partitioner", "crc32"}, "that --partitioner crc32 puts elsewhere, both with 2 partitions and with 4"},
-		{"a group that is not the service's", grown, []string{"--group", "other"}, "group other has no offsets of topic in"},
+		{"a group that is not the service's", grown, []string{"--group", "other"}, "group other has no offsets for topic in"},
 		{"fewer partitions than snapshots", func(t *testing.T) *shop {
 			s := grown(t)
 			s.grow("counts", 5)
 			return s
-		}, nil, "partitions cannot be taken away"},
+		}, nil, "Kafka cannot remove partitions"},
 		{"keys that have begun anew", func(t *testing.T) *shop {
 			s := grown(t)
 			s.grow("counts", 4)
 			s.serve(4)
 			return s
-		}, []string{"--from", "2"}, "they have begun anew"},
+		}, []string{"--from", "2"}, "its keys restarted with empty state"},
 		{"keys that have begun anew in an old partition", func(t *testing.T) *shop {
 			s := newShop(t, 2)
 			s.send(keysUpTo(30)...)
@@ -738,7 +738,7 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 			s.send(keysUpTo(30)...)
 			s.serve(3)
 			return s
-		}, []string{"--from", "2"}, "and one in 0, where it has begun anew"},
+		}, []string{"--from", "2"}, "and a snapshot in 0, where it restarted with empty state"},
 		{"a key that has begun anew in an old partition, and was deleted there", func(t *testing.T) *shop {
 			s := newShop(t, 2)
 			key := keyWith(t, "gone", map[int]int32{2: 0, 3: 1})
@@ -747,7 +747,7 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 			s.grow("in", 3)
 			require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Partition: 1, Key: []byte(key), Headers: format.NewHeaders(1).Of(nil, 0)}).FirstErr())
 			return s
-		}, nil, "and a tombstone in 1, where it has begun anew"},
+		}, nil, "and a tombstone in 1, where it restarted with empty state"},
 		{"events that came before and after", func(t *testing.T) *shop {
 			s := newShop(t, 2)
 			s.send(keysUpTo(30)...)
@@ -756,12 +756,12 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 			s.grow("in", 3)
 			s.send(keysUpTo(30)...)
 			return s
-		}, nil, "the service must not fold them either: 3 is no multiple of 2"},
+		}, nil, "the backlog cannot be drained: 3 is not a multiple of 2"},
 		{"a topic that grew by hand, and nobody says from where", func(t *testing.T) *shop {
 			s := grown(t)
 			s.grow("counts", 4)
 			return s
-		}, nil, "say with --from how many it had"},
+		}, nil, "pass the previous count with --from"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			s := tc.make(t)
@@ -775,9 +775,9 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 		})
 	}
 	_, note := grown(t).call(exitUsage, append(shopArgs, "--partition", "1")...)
-	require.Contains(t, note, "only all partitions together")
+	require.Contains(t, note, "works on all partitions together")
 	_, note = grown(t).call(exitUsage, append(shopArgs, "--partitioner", "original")...)
-	require.Contains(t, note, "only redrive knows where an event came from")
+	require.Contains(t, note, "only redrive accepts it")
 }
 
 // keyAt returns a key whose events are in one partition of 2 and in another of 4.
@@ -871,7 +871,7 @@ func TestAMemberThatStartsDuringARepartitionIsRefused(t *testing.T) {
 			require.ErrorIs(t, end(4), persistence.SnapshotsTruncated)
 			release(true)
 			require.Equal(t, exitBlind, <-done, "it was fenced")
-			require.Contains(t, errs.String(), "run this again to go on, before the brokers forget what keeps the service from starting")
+			require.Contains(t, errs.String(), "Run the command again before the group offsets that block the service expire")
 			s.call(exitOK, append(shopArgs, "--settled")...)
 			s.serveOut(4)
 			s.audit(4)
@@ -914,7 +914,7 @@ func TestRepartitionRefusesKeysThatAreNotTheEvents(t *testing.T) {
 	s.serve(2)
 	s.grow("in", 4)
 	_, note := s.call(exitWrong, append(shopArgs, "--settled")...)
-	require.Contains(t, note, "the last events of partition 1 of in have 1 keys, and none of these has ever had a state")
+	require.Contains(t, note, "the last processed records of partition 1 of in have 1 keys, and none of them has a snapshot")
 	require.Contains(t, note, "flow.Spec.Key")
 }
 
@@ -928,7 +928,7 @@ func TestRepartitionOfOnePartitionRefusesKeysThatAreNotTheEvents(t *testing.T) {
 	s.write(0, time.Now(), slices.Repeat([]string{event}, lookBack+1)...)
 	s.grow("in", 2)
 	_, note := s.call(exitWrong, append(shopArgs, "--settled")...)
-	require.Contains(t, note, "the last events of partition 0 of in have 1 keys, and none of these has ever had a state")
+	require.Contains(t, note, "the last processed records of partition 0 of in have 1 keys, and none of them has a snapshot")
 }
 
 // Where retention has left no event that was processed, only the user knows.
@@ -939,7 +939,7 @@ func TestRepartitionOfOnePartitionAsksWhoseKeysTheStatesHave(t *testing.T) {
 	s.deleteBefore("in", 0, -1)
 	s.grow("in", 2)
 	_, note := s.call(exitWrong, append(shopArgs, "--settled")...)
-	require.Contains(t, note, "nothing shows whether the states' keys are those of the events. If they are, name the producers' partitioner, such as --partitioner murmur2")
+	require.Contains(t, note, "it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner murmur2")
 	s.call(exitOK, append(shopArgs, "--settled", "--partitioner", "murmur2")...)
 	s.serve(2)
 	s.audit(2)
@@ -978,7 +978,7 @@ func TestARepartitionDoesNotGoByWhatIsOutdated(t *testing.T) {
 	s.serve(4)
 	close(release)
 	require.Equal(t, exitBlind, <-done)
-	require.Contains(t, errs.String(), "somebody has taken the partition over: stop the service")
+	require.Contains(t, errs.String(), "another process took over the partition; stop all instances")
 	require.Zero(t, s.behind(4), "its offsets stay")
 }
 
@@ -990,5 +990,5 @@ func TestRepartitionRefusesSeveralInputs(t *testing.T) {
 	require.NoError(t, end(4))
 	s.grow("in", 8)
 	_, note := s.call(exitWrong, append(shopArgs, "--dry-run")...)
-	require.Contains(t, note, "the service has several inputs, and its states cannot be moved: copy each input")
+	require.Contains(t, note, "cannot repartition a service with several inputs: copy each input")
 }

@@ -32,7 +32,7 @@ The exit status is 1 if a transaction still hangs.`,
 
 func setOutcome(s *settings, value string) error {
 	if s.outcome = hanging.Outcome(value); s.outcome != hanging.Commit && s.outcome != hanging.Abort {
-		return errors.New("only commit and abort are allowed")
+		return errors.New("must be commit or abort")
 	}
 	return nil
 }

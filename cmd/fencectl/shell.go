@@ -12,7 +12,7 @@ import (
 
 // version says what this program was built of.
 func version(w io.Writer) int {
-	of := "an unknown release"
+	of := "(unknown)"
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" {
 		of = info.Main.Version
 	}
@@ -39,7 +39,7 @@ func completion(args []string, stdout, stderr io.Writer) int {
 		fmt.Fprint(stdout, completions[args[0]])
 		return exitOK
 	}
-	fmt.Fprintf(stderr, "fencectl completion %q: bash, zsh or fish is allowed, as in: source <(fencectl completion bash)\n", args)
+	fmt.Fprintf(stderr, "fencectl completion %q: the shell must be bash, zsh or fish, as in: source <(fencectl completion bash)\n", args)
 	return exitUsage
 }
 

@@ -35,7 +35,7 @@ func TestWhatNeedsNoCluster(t *testing.T) {
 	}
 	text, status := said("completion", "tcsh")
 	require.Equal(t, exitUsage, status)
-	require.Contains(t, text, "bash, zsh or fish is allowed")
+	require.Contains(t, text, "must be bash, zsh or fish")
 	text, _ = said("complete", "--brokers", "a:1")
 	require.Contains(t, text, "\nlag\n")
 	text, _ = said("complete", "--brokers", "a:1", "lag")

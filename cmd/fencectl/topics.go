@@ -15,7 +15,7 @@ func (s *session) topic(ctx context.Context, name string) (kadm.TopicDetail, err
 		err = topics[name].Err
 	}
 	if err != nil {
-		return kadm.TopicDetail{}, fmt.Errorf("topic %s: %w", name, err)
+		return kadm.TopicDetail{}, fmt.Errorf("describing topic %s: %w", name, err)
 	}
 	return topics[name], nil
 }
@@ -36,7 +36,7 @@ func (s *session) chosen(t kadm.TopicDetail) ([]int32, error) {
 		return t.Partitions.Numbers(), nil
 	}
 	if _, ok := t.Partitions[s.partition]; !ok {
-		return nil, &usageError{fmt.Errorf("--partition %d: topic %s has only 0 to %d", s.partition, t.Topic, len(t.Partitions)-1)}
+		return nil, &usageError{fmt.Errorf("--partition %d: topic %s has only partitions 0 to %d", s.partition, t.Topic, len(t.Partitions)-1)}
 	}
 	return []int32{s.partition}, nil
 }

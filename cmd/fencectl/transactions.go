@@ -18,21 +18,21 @@ import (
 
 var transactionsCommand = command{
 	name:    "transactions",
-	summary: "transactions that are open on the snapshot partitions, and how to end them",
-	about: `Transactions that are open on the snapshot partitions, in the order of their
-first records: the first of each partition is what holds its last stable offset,
-and what a recovery waits for. HANGING ones are those that no coordinator will
-ever end; the exit status is 1 then. It is - where that is not known: a transaction whose
-transactional id these credentials may not describe looks as if nobody had it, and must
-be left alone. Credentials that may describe the cluster, topic __transaction_state and
-all transactional ids see every one. Behind the table stands what can be done about the
-first of each partition, with the command; for those behind it, run this again
-afterwards.
+	summary: "list open transactions on the snapshot topic, and how to end them",
+	about: `Lists the open transactions on the snapshot partitions, ordered by first offset. The
+first one in each partition holds back the last stable offset and blocks recovery. A
+remedy for it is printed below the table; apply it, then run the command again for the
+next one.
 
-With --prefix those are shown too that are under way for that service's
-transactional ids without a record on the snapshot partitions yet (PARTITION is -
-there): they hold the group's committed offset. The service's hanging transactions are
-then listed in all readable topics, including outputs and __consumer_offsets.`,
+HANGING is true if no coordinator will ever end the transaction; the exit status is
+then 1. It is - if unknown. Without Describe on its transactional ID, an active
+transaction looks like a hanging one, so do not abort it. To see all transactions, use
+credentials with Describe on the cluster, __transaction_state and all transactional IDs.
+
+--prefix adds the service's in-flight transactions that have not written a snapshot
+(PARTITION is -); these can block the group's committed offset. It also lists the
+service's hanging transactions in all readable topics, including outputs and
+__consumer_offsets.`,
 	needs: []string{"snapshots"},
 	takes: []string{"prefix"},
 	run:   transactions,
@@ -113,7 +113,7 @@ func transactions(ctx context.Context, s *session) error {
 	case hanging:
 		return errWrong
 	case len(unknown) > 0:
-		return errors.New("not everything could be looked up")
+		return errors.New("some lookups failed, so the list may be incomplete")
 	}
 	return nil
 }
@@ -172,7 +172,7 @@ func (s *session) ofPrefix(ctx context.Context) (kadm.DescribedTransactions, err
 	begin := s.prefix + "-"
 	listed, err := s.adm.ListTransactionsByTxPattern(ctx, nil, nil, "^"+regexp.QuoteMeta(begin)+".*")
 	if err != nil {
-		return nil, fmt.Errorf("the transactional ids that begin with %s: %w", begin, err)
+		return nil, fmt.Errorf("listing transactional IDs that begin with %s: %w", begin, err)
 	}
 	// Brokers before Kafka 4.1 list all.
 	ids := slices.DeleteFunc(listed.TransactionalIDs(), func(id string) bool { return !strings.HasPrefix(id, begin) })
@@ -181,7 +181,7 @@ func (s *session) ofPrefix(ctx context.Context) (kadm.DescribedTransactions, err
 	}
 	described, err := s.adm.DescribeTransactions(ctx, ids...)
 	if err != nil {
-		err = fmt.Errorf("the states of the transactional ids that begin with %s: %w", begin, err)
+		err = fmt.Errorf("describing transactional IDs that begin with %s: %w", begin, err)
 	}
 	return described, err
 }

@@ -10,23 +10,22 @@ import (
 
 var verifyCommand = command{
 	name:    "verify",
-	summary: "whether committed offsets, snapshots and input agree",
-	about: `Compares the group's committed offsets with the snapshots and the input log, as
-the library does when it takes a partition over, and reads all snapshots for it.
-What does not agree has the names that OnMismatch takes, with the choices; the
-exit status is 1 then. The service may run: a mismatch counts only if a second
-look finds it again. An open transaction on the snapshots is waited for, as long as
---timeout allows.
+	summary: "check that committed offsets, snapshots and input are consistent",
+	about: `Compares the group's committed offsets with the snapshots and the input log, as the
+library does during a takeover. This reads all snapshots. Each mismatch is printed with
+its OnMismatch name and the available choices, and makes the exit status 1. The service
+can keep running: a mismatch is reported only if a second inspection confirms it. The
+command waits for open transactions on the snapshot topic, within --timeout.
 
-An offset that another program committed passes if the snapshots record no offset, or
-the same one: that is what a correct migration leaves.
+An offset committed by another program passes if the snapshots record the same offset
+or none, as they do after a correct migration.
 
-COMMIT says whose the committed offset is: the library's (ours), somebody else's
-(foreign), or none. VOUCHED END is where the snapshot log ended at least when
-the offset was committed. COMMITTABLE is up to where the snapshots account for
-events, and SOURCE the highest event that is folded into any.
+  COMMIT       the committer: this library (ours), another program (foreign), or none
+  VOUCHED END  the minimum end offset of the snapshot log, as recorded in the commit
+  COMMITTABLE  the input offset up to which the snapshots account for all records
+  SOURCE       the highest input offset folded into any snapshot
 
-In JSON, -1 is a number that there is not.`,
+In JSON, -1 means absent or unknown.`,
 	needs: []string{"group", "input", "snapshots"},
 	run:   verify,
 }
