@@ -27,12 +27,12 @@ type RecoveryStalledError struct {
 func (e *RecoveryStalledError) Error() string {
 	var b strings.Builder
 	d := &e.Diagnosis
-	fmt.Fprintf(&b, "persistence: recovery of partition %d of snapshot topic %s made no progress for %v: position %d, target %d, log start %d, last stable offset %d, high watermark %d",
-		e.Partition, e.Topic, e.Stalled.Round(time.Millisecond), e.Position, e.Target, d.LogStart, d.LastStableOffset, d.HighWatermark)
+	fmt.Fprintf(&b, "persistence: recovery of partition %d of snapshot topic %s made no progress for %v (%v)\nposition %d, target %d, log start %d, last stable offset %d, high watermark %d",
+		e.Partition, e.Topic, e.Stalled.Round(time.Millisecond), d.Condition, e.Position, e.Target, d.LogStart, d.LastStableOffset, d.HighWatermark)
 	if e.Cause != nil {
-		fmt.Fprintf(&b, ": %v", e.Cause)
+		fmt.Fprintf(&b, "\nlast error: %v", e.Cause)
 	}
-	fmt.Fprintf(&b, ": %v", d) // last, since it may end in a command
+	fmt.Fprintf(&b, "\n%v", d) // last, since it may end in a command
 	return b.String()
 }
 
@@ -41,7 +41,7 @@ func (e *RecoveryStalledError) Unwrap() error { return e.Cause }
 // warnIfBlocked logs why a recovery has to wait, unless the cause has gone in the meantime.
 func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
 	if d := conclude(f); d.Condition != Readable {
-		log.Warn("the snapshot partition cannot be read up to its end yet; recovery waits", "target", f.Target,
+		log.Warn("recovery is waiting for the snapshot partition to become readable", "target", f.Target,
 			"last_stable_offset", d.LastStableOffset, "waits_at_most", timeout, "condition", d.Condition, "diagnosis", d)
 	}
 }
@@ -50,7 +50,7 @@ func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, ca
 	d := conclude(f)
 	if d.Condition == Readable {
 		d.Condition = ConditionUnknown
-		d.Finding += " now, and yet it was not"
+		d.Finding += " now; the cause of the stall is unknown"
 	}
 	return &RecoveryStalledError{Topic: f.Topic, Partition: f.Partition, Target: f.Target, Position: position, Stalled: stalled, Diagnosis: d, Cause: cause}
 }
@@ -95,12 +95,12 @@ type HandlerStuckError struct {
 
 func (e *HandlerStuckError) Error() string {
 	stuck := e.Stuck.Round(time.Millisecond)
-	since := fmt.Sprintf("%d records wait, and for %v it has neither polled, nor advanced, nor written", e.Records, stuck)
+	since := fmt.Sprintf("%d records are waiting, and it has not polled, advanced or written for %v", e.Records, stuck)
 	if e.Doing != "" {
 		since = fmt.Sprintf("%s has taken %v so far", e.Doing, stuck)
 	}
 	return fmt.Sprintf("persistence: the handler of partition %d of %s is stuck: %s; "+
-		"a dump of the goroutines (SIGQUIT, or net/http/pprof) shows where it is", e.Partition, e.Topic, since)
+		"take a goroutine dump (SIGQUIT or net/http/pprof) to see where it is blocked", e.Partition, e.Topic, since)
 }
 
 // piece is one piece of the work that a handler does beside Poll.
@@ -182,7 +182,7 @@ func (m *Module) watch(p *Partition, s signs, now time.Time) {
 	}
 	if stuck < m.cfg.handlerTimeout {
 		if p.stuck.Swap(nil) != nil {
-			p.log.Info("the handler goes on")
+			p.log.Info("the handler is no longer stuck")
 		}
 		return
 	}

@@ -101,13 +101,13 @@ func (d Diagnosis) String() string {
 	var b strings.Builder
 	b.WriteString(d.Finding)
 	if len(d.Notes) > 0 {
-		fmt.Fprintf(&b, " (not known: %s)", strings.Join(d.Notes, "; "))
+		fmt.Fprintf(&b, "\nLookups that failed: %s", strings.Join(d.Notes, "; "))
 	}
 	if d.Advice != "" {
-		fmt.Fprintf(&b, ". %s", d.Advice)
+		fmt.Fprintf(&b, "\n%s", d.Advice)
 	}
 	if len(d.Commands) > 0 { // last, so that they can be copied
-		fmt.Fprintf(&b, ": %s", strings.Join(d.Commands, "; "))
+		fmt.Fprintf(&b, ":\n  %s", strings.Join(d.Commands, "\n  "))
 	}
 	return b.String()
 }
@@ -151,9 +151,9 @@ func (t OpenTransaction) Expires() time.Time {
 func (t OpenTransaction) describe(now time.Time) string {
 	var b strings.Builder
 	if t.TransactionalID != "" {
-		fmt.Fprintf(&b, "transactional id %q, ", t.TransactionalID)
+		fmt.Fprintf(&b, "transactional ID %q, ", t.TransactionalID)
 	}
-	fmt.Fprintf(&b, "producer id %d, epoch %d, open since offset %d, last written at %s",
+	fmt.Fprintf(&b, "producer ID %d, epoch %d, open since offset %d, last written at %s",
 		t.ProducerID, t.ProducerEpoch, t.StartOffset, t.LastWritten.UTC().Format(time.RFC3339))
 	if t.Coordinator >= 0 {
 		fmt.Fprintf(&b, ", coordinator broker %d, state %s", t.Coordinator, t.State)
@@ -161,9 +161,9 @@ func (t OpenTransaction) describe(now time.Time) string {
 	if at := t.Expires(); !at.IsZero() {
 		fmt.Fprintf(&b, ", started at %s, timeout %v", t.Started.UTC().Format(time.RFC3339), t.Timeout)
 		if left := at.Sub(now).Round(time.Second); left > 0 {
-			fmt.Fprintf(&b, ": it ends by itself in %v", left)
+			fmt.Fprintf(&b, ", expires in %v", left)
 		} else {
-			fmt.Fprintf(&b, ": overdue by %v", -left)
+			fmt.Fprintf(&b, ", overdue by %v", -left)
 		}
 	}
 	return b.String()
@@ -187,19 +187,19 @@ func conclude(f diagnose.Facts) Diagnosis {
 	case f.Leaderless:
 		d.Condition = LeaderUnreachable
 		d.Finding = fmt.Sprintf("the partition has no leader; its replicas are on brokers %v", f.Replicas)
-		d.Advice = "Bring one of them back"
+		d.Advice = "Restart one of those brokers, then check the partition"
 		d.Commands = []string{f.Cluster.Command("topics", "--describe", "--topic", f.Topic)}
 	case f.Unreachable != nil && f.Leader < 0:
 		d.Condition = LeaderUnreachable
-		d.Finding = fmt.Sprintf("the partition's leader cannot be found out: %v", f.Unreachable)
-		d.Advice = "See whether the brokers run, and whether this machine reaches them"
+		d.Finding = fmt.Sprintf("cannot look up the partition's leader: %v", f.Unreachable)
+		d.Advice = "Check that the brokers are running and reachable from this host"
 	case f.Unreachable != nil:
 		d.Condition = LeaderUnreachable
-		d.Finding = fmt.Sprintf("the partition's leader, broker %d, does not answer: %v", f.Leader, f.Unreachable)
-		d.Advice = "See whether the broker runs, and whether this machine reaches its advertised address"
+		d.Finding = fmt.Sprintf("the partition's leader, broker %d, is not responding: %v", f.Leader, f.Unreachable)
+		d.Advice = "Check that the broker is running and that its advertised address is reachable from this host"
 	case f.Bounds.End < 0:
 		d.Condition = ConditionUnknown
-		d.Finding = "the log's bounds cannot be read"
+		d.Finding = "cannot read the log's start and end offsets"
 	case f.Bounds.Stable >= d.Target:
 		d.Condition = Readable
 		d.Finding = fmt.Sprintf("the log can be read up to %d", d.Target)
@@ -220,65 +220,65 @@ func (d *Diagnosis) truncated(f diagnose.Facts) {
 	}
 	d.Finding = fmt.Sprintf("acknowledged records at offsets %d to %d are gone from the log", d.LostFrom, d.Target-1)
 	if f.TargetEpoch >= 0 && f.LeaderEpoch > f.TargetEpoch {
-		d.Finding += fmt.Sprintf(": they were written under leader epoch %d at the latest, and broker %d leads with epoch %d, without them", f.TargetEpoch, f.Leader, f.LeaderEpoch)
+		d.Finding += fmt.Sprintf("\nThey were written in leader epoch %d or earlier; broker %d is the leader in epoch %d and does not have them", f.TargetEpoch, f.Leader, f.LeaderEpoch)
 	}
-	d.Finding += ". An unclean leader election, a lost disk or a recreated topic does this"
+	d.Finding += "\nLikely causes: an unclean leader election, a lost disk or a recreated topic"
 	if f.Bounds.End >= 0 && f.Bounds.End < d.Target {
-		d.Advice = "Start again, which is refused if snapshots of this group are among them (SnapshotsTruncated), and then once with OnMismatch(SnapshotsTruncated, Resume): " +
-			"it replays the events whose snapshots are gone, and their outputs go out again"
+		d.Advice = "Restart the service. If it fails with SnapshotsTruncated, this group's snapshots were lost; start once with OnMismatch(SnapshotsTruncated, Resume), " +
+			"which replays the affected events and produces their outputs again"
 		return
 	}
-	d.Finding += ". The log has gone on since, so that a start may not notice what is missing"
-	d.Advice = "Stop all members, delete the group's offset for this partition of the input, and start once with OnMismatch(OffsetMissing, Rebuild): " +
-		"it deletes the partition's snapshots and begins with the first event that the input has, so that all outputs go out again. If the input has lost events, take the snapshots from a backup instead"
+	d.Finding += ". The log has grown since, so a restart may not detect the loss"
+	d.Advice = "Stop all members, delete the group's offset for this input partition, and start once with OnMismatch(OffsetMissing, Rebuild). " +
+		"This deletes the partition's snapshots, reprocesses the input from its log start and produces all outputs again. If the input no longer has all events, restore the snapshots from a backup instead"
 }
 
 // held is what to say of a log whose last stable offset is below the target.
 func (d *Diagnosis) held(f diagnose.Facts) {
 	d.Condition = TransactionOpen
-	d.Finding = fmt.Sprintf("a transaction is open and holds the last stable offset at %d", f.Bounds.Stable)
+	d.Finding = fmt.Sprintf("an open transaction holds the last stable offset at %d", f.Bounds.Stable)
 	partition := []string{"--topic", f.Topic, "--partition", strconv.Itoa(int(f.Partition))}
 	command := func(name string, args ...string) {
 		d.Commands = append(d.Commands, f.Cluster.Command("transactions", slices.Concat([]string{name}, args)...))
 	}
 	if len(d.Transactions) == 0 {
-		d.Advice = "It ends by itself at its timeout, if a coordinator knows it. Look it up"
+		d.Advice = "If a coordinator knows the transaction, it is aborted at its timeout. To identify it, run"
 		command("describe-producers", partition...)
 		return
 	}
 	first := d.Transactions[0]
-	d.Finding += ": " + first.describe(f.Now)
+	d.Finding += "\nTransaction: " + first.describe(f.Now)
 	if n := len(d.Transactions) - 1; n > 0 {
-		d.Finding += fmt.Sprintf(" (and %d more behind it)", n)
+		d.Finding += fmt.Sprintf(" (and %d more after it)", n)
 	}
 	prefix, ofService := hanging.PrefixOf(first.TransactionalID)
 	switch {
 	case first.Hanging && ofService:
 		d.Condition = TransactionHanging
-		d.Finding += ". Its coordinator has ended it without writing a marker here"
+		d.Finding += "\nIt is hanging: its coordinator ended it without writing a marker to this partition"
 		d.Advice = "Do not abort it: it may be committed in other partitions. Complete it in all of them, with administrator credentials"
 		d.Commands = []string{hanging.ResolveCommand(prefix)}
 	case first.Hanging:
 		d.Condition = TransactionHanging
-		d.Finding += ". No coordinator has it under way, so that nothing will end it"
-		d.Advice = "Abort it, by which its records here are never read"
+		d.Finding += "\nIt is hanging: no coordinator is tracking it, so it will never time out"
+		d.Advice = "Abort the transaction, which discards its records in this partition"
 		if first.TransactionalID != "" {
-			d.Advice = "Stop the service that has this transactional id, since what it writes here meanwhile would be lost too. Then abort it, by which its records here are never read"
+			d.Advice = "Stop the service that uses this transactional ID, or its new writes to this partition will be lost too. Then abort the transaction, which discards its records in this partition"
 		}
 		if first.State == "CompleteCommit" {
 			d.Advice = "Its producer's last transaction was committed, so these records may be acknowledged; save them first. " + d.Advice
 		}
 		command("abort", append(partition, "--start-offset", strconv.FormatInt(first.StartOffset, 10))...)
 	case first.decided():
-		d.Advice = "It is over, and its coordinator is about to say so here. Wait, or see to the coordinator"
+		d.Advice = "The transaction has ended, but its marker is not written yet. Wait, or check the coordinator"
 	case first.TransactionalID != "":
-		d.Advice = "Wait, or see to the service that has this transactional id. As a last resort abort it (tools of Kafka 4.1 and newer): " +
-			"what it has written, everywhere, is never read, and the service loses its producer and may stop"
+		d.Advice = "Wait, or check the service that uses this transactional ID. As a last resort, abort the transaction (Kafka 4.1+ tools). " +
+			"This discards its records in all partitions and fences the service's producer, which may stop the service"
 		command("forceTerminateTransaction", "--transactionalId", first.TransactionalID)
 	default:
-		d.Finding += ". Whose it is could not be seen"
-		d.Advice = "Leave it alone: it ends by itself at its timeout, if a coordinator knows it. Only who may describe all transactional ids can find out: to others the living look as if " +
-			"they were nobody's. The first command lists whose each producer id is, the second names the transaction if it is nobody's, once it is 15 minutes old; both change nothing"
+		d.Finding += "\nIts transactional ID could not be determined"
+		d.Advice = "Do not abort it: if a coordinator knows it, it ends at its timeout. Without the Describe ACL on all transactional IDs, an active transaction looks like a hanging one. " +
+			"With that ACL, run these read-only commands. The first maps producer IDs to transactional IDs; the second reports a hanging transaction once it is 15 minutes old"
 		command("list")
 		command("find-hanging", partition...)
 	}

@@ -95,9 +95,9 @@ type WriteError struct {
 }
 
 func (e *WriteError) Error() string {
-	outcome := "the write was not made"
+	outcome := "write failed"
 	if errors.Is(e.Err, ErrUnknownOutcome) {
-		outcome = "the write may have been made"
+		outcome = "write unconfirmed"
 	}
 	return fmt.Sprintf("persistence: partition %d of %s (generation %d): %s: %v", e.Partition, e.Topic, e.Generation, outcome, e.Err)
 }
@@ -186,7 +186,7 @@ func (r *RefusedRecord) String() string {
 	case errors.Is(r.Err, ErrRecordTooLarge):
 		b.WriteString("; make it smaller, or raise the limit")
 	case errors.Is(r.Err, kerr.InvalidTimestamp):
-		b.WriteString("; set another Timestamp, or the topic's message.timestamp.before.max.ms and message.timestamp.after.max.ms")
+		b.WriteString("; change the record's Timestamp, or raise the topic's message.timestamp.before.max.ms or message.timestamp.after.max.ms")
 	}
 	return b.String()
 }

@@ -23,25 +23,25 @@ func TestMessagesSayWhereWhatAndWhatToDo(t *testing.T) {
 		{
 			"a write that was not made",
 			&WriteError{Topic: "orders", Partition: 3, Generation: 12, Err: ErrFenced},
-			[]string{"persistence: ", "partition 3 of orders", "generation 12", "the write was not made", "fenced: another owner has this partition"},
+			[]string{"persistence: ", "partition 3 of orders", "generation 12", "write failed", "fenced as a stale owner"},
 		},
 		{
 			"a write that may have been made",
 			&WriteError{Topic: "orders", Partition: 3, Generation: 12, Err: fmt.Errorf("%w: %w", ErrUnknownOutcome, ErrLost)},
-			[]string{"partition 3 of orders", "generation 12", "the write may have been made", "partition lost"},
+			[]string{"partition 3 of orders", "generation 12", "write unconfirmed", "partition lost"},
 		},
 		{
 			"truncation",
 			&MismatchError{SnapshotsTruncated, Agreement{Topic: "orders", SnapshotTopic: "state", Partition: 4, VouchedEnd: 120, End: 100}},
 			[]string{"partition 4 of orders", "snapshots in state", "acknowledged snapshots are gone", "offsets 0 to 100", "below 120",
-				"make the snapshot topic anew from a backup", "OnMismatch(SnapshotsTruncated, Accept)", "OnMismatch(SnapshotsTruncated, Resume)", "OnMismatch(SnapshotsTruncated, Rebuild)"},
+				"recreate the snapshot topic from a backup", "OnMismatch(SnapshotsTruncated, Accept)", "OnMismatch(SnapshotsTruncated, Resume)", "OnMismatch(SnapshotsTruncated, Rebuild)"},
 		},
 		{
 			"a stall",
 			&RecoveryStalledError{Topic: "state", Partition: 4, Target: 120, Position: 80, Stalled: 3 * time.Minute,
 				Diagnosis: Diagnosis{Condition: TransactionOpen, LogStart: 7, LastStableOffset: 90, HighWatermark: 130, Finding: "one is open", Advice: "Wait"}, Cause: kerr.NotLeaderForPartition},
 			[]string{"partition 4 of snapshot topic state", "no progress for 3m0s", "position 80", "target 120", "log start 7",
-				"last stable offset 90", "high watermark 130", "one is open. Wait", "NOT_LEADER_FOR_PARTITION"},
+				"last stable offset 90", "high watermark 130", "one is open\nWait", "NOT_LEADER_FOR_PARTITION"},
 		},
 		{
 			"what was not flushed",
@@ -51,11 +51,11 @@ func TestMessagesSayWhereWhatAndWhatToDo(t *testing.T) {
 			}},
 			[]string{"closed before everything was flushed", "deadline exceeded", "partition 2: 7 writes, handler still running, offset 55 of profiles not committed, partition 5: 0 writes"},
 		},
-		{"fenced", ErrFenced, []string{"another owner has this partition"}},
-		{"not joined", ErrNotJoined, []string{"not a live member", "was not sent"}},
-		{"a rival", ErrProducerConflict, []string{"transactional id", "TransactionalIDPrefix", "second service"}},
+		{"fenced", ErrFenced, []string{"stale owner"}},
+		{"not joined", ErrNotJoined, []string{"not a member of the consumer group", "was not sent"}},
+		{"a rival", ErrProducerConflict, []string{"producer fenced", "TransactionalIDPrefix", "other service"}},
 		{"unknown", ErrUnknownOutcome, []string{"may have committed"}},
-		{"input", ErrInput, []string{"cannot be read on"}},
+		{"input", ErrInput, []string{"not in the partition's log"}},
 		{"unreadable input", ErrInputUnreadable, []string{"cannot be read"}},
 		{"mismatch", ErrPartitionMismatch, []string{"partition counts"}},
 	} {
@@ -69,9 +69,9 @@ func TestMessagesSayWhereWhatAndWhatToDo(t *testing.T) {
 
 func TestAStallLeavesOutWhatIsNotKnown(t *testing.T) {
 	e := &RecoveryStalledError{Topic: "state", Target: -1, Position: -1, Diagnosis: conclude(diagnose.Facts{Topic: "state", Target: -1, Leaderless: true, Bounds: wire.NoBounds, Notes: []string{"everything: no broker"}})}
-	require.Equal(t, "persistence: recovery of partition 0 of snapshot topic state made no progress for 0s: "+
-		"position -1, target -1, log start -1, last stable offset -1, high watermark -1: "+
-		"the partition has no leader; its replicas are on brokers [] (not known: everything: no broker). Bring one of them back: "+
+	require.Equal(t, "persistence: recovery of partition 0 of snapshot topic state made no progress for 0s (leader unreachable)\n"+
+		"position -1, target -1, log start -1, last stable offset -1, high watermark -1\n"+
+		"the partition has no leader; its replicas are on brokers []\nLookups that failed: everything: no broker\nRestart one of those brokers, then check the partition:\n  "+
 		"kafka-topics.sh --bootstrap-server HOST:PORT --describe --topic state", e.Error())
 	require.NoError(t, errors.Unwrap(e))
 }

@@ -124,7 +124,7 @@ func ExampleModule_Health() {
 	get("/readyz")
 	get("/livez")
 	// Output:
-	// /readyz 503: not a member of the group now
+	// /readyz 503: not a member of the group
 	// /livez 200: ok
 }
 

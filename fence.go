@@ -106,7 +106,7 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 	if err = m.topics.CheckPartition(ctx, t.id); err != nil {
 		return facts, err
 	}
-	err = t.rideOut(ctx, "initialising the producer", func() error {
+	err = t.rideOut(ctx, "initializing the producer", func() error {
 		next, err := m.producers.ForPartition(ctx, t.id)
 		if err == nil && !t.setProducer(next) {
 			err = t.open()
@@ -128,7 +128,7 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 	if err = topics.CheckCommitIsPrimary(t.Topic(), t.last); err != nil {
 		return facts, err
 	}
-	err = t.rideOut(ctx, "looking up the logs", func() (err error) {
+	err = t.rideOut(ctx, "listing log offsets", func() (err error) {
 		facts, err = m.lookUpFacts(ctx, t.id, t.last)
 		return err
 	})
@@ -157,7 +157,7 @@ func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 		others := before.Shared != "" && before.Shared != t.m.shared.Name && before.Shared != ended
 		if others {
 			if err := t.m.producers.Fencer.Fence(ctx, format.SharedTransactionalID(t.m.cfg.prefix, before.Shared)); err != nil {
-				return last, fmt.Errorf("ending the shared transactions of an earlier owner: %w", err)
+				return last, fmt.Errorf("fencing the shared producer of a previous owner: %w", err)
 			}
 			ended = before.Shared
 		}
@@ -218,7 +218,7 @@ func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 // reportMismatch tells what was found and what is done about it.
 func (p *Partition) reportMismatch(e *MismatchError, c Choice) {
 	if c != Fail && c != Refuse { // else it is the error of Run, or of the partition
-		p.log.Warn("committed offset, snapshots and input do not agree", "mismatch", e.Mismatch.String(), "choice", c, "error", e.summary(), "effect", e.effect(c))
+		p.log.Warn("mismatch between committed offset, snapshots and input", "mismatch", e.Mismatch.String(), "choice", c, "error", e.summary(), "effect", e.effect(c))
 	}
 	p.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: e, Choice: c})
 }
@@ -257,7 +257,7 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 		t.rebuilding.Store(true)
 		return nil
 	}
-	return t.rideOut(ctx, "committing the offset to begin at", func() error { return t.commit.Claim(ctx) })
+	return t.rideOut(ctx, "committing the resume offset", func() error { return t.commit.Claim(ctx) })
 }
 
 // newOwner is a random name for an ownership, unique over all of them.
@@ -322,12 +322,12 @@ func (p *Partition) wipe() error {
 		}
 		began := time.Now()
 		if err := p.Apply(p.handlerCtx, Batch{Snapshots: tombstones}); err != nil {
-			return fmt.Errorf("deleting the snapshots before they are rebuilt: %w", err)
+			return fmt.Errorf("deleting snapshots for a rebuild: %w", err)
 		}
 		keys, budget = keys[n:], nextWipeBytes(budget, time.Since(began), p.m.cfg.txnTimeout)
 	}
 	p.rebuilding.Store(false)
-	p.log.Warn("all snapshots were deleted, to be rebuilt", "keys", total, "resume", p.Resume())
+	p.log.Warn("deleted all snapshots for a rebuild", "keys", total, "resume", p.Resume())
 	return nil
 }
 
@@ -359,9 +359,9 @@ func (p *Partition) rideOut(ctx context.Context, what string, try func() error) 
 			return err
 		case errors.Is(err, kerr.UnknownTopicID) && p.m.topics.IsRecreated(ctx):
 			// Not only a broker that has not heard of the topic yet.
-			err = fmt.Errorf("an input topic was deleted and created again under the running member: %w", err)
+			err = fmt.Errorf("an input topic was deleted and created again while this member was running: %w", err)
 		case !errdefs.IsNonRetriable(err):
-			p.log.Warn("takeover: "+what+" failed; trying again", "error", err)
+			p.log.Warn("takeover: "+what+" failed; retrying", "error", err)
 			wait.Sleep(ctx, pause)
 			continue
 		}
@@ -415,7 +415,7 @@ func (m *Module) lookUpFurther(ctx context.Context, partition int32) (all []inpu
 
 // fenced ends an ownership that stayed refused, or that somebody else has followed.
 func (p *Partition) fenced(err error) {
-	p.log.Error("fenced: this ownership is over", "error", err)
+	p.log.Error("fenced; releasing the partition", "error", err)
 	p.kill(err)
 	if errors.Is(err, ErrProducerConflict) {
 		p.m.fail(fmt.Errorf("persistence: %v: %w", p, err))
@@ -447,7 +447,7 @@ func (p *Partition) loseIfOutage(since time.Time) {
 
 func (p *Partition) lose() {
 	if p.giveUpReason() == nil {
-		p.log.Warn("giving up the partition until the group coordinator is reachable again")
+		p.log.Warn("releasing the partition until the group coordinator is reachable again")
 		p.kill(errOutage)
 	}
 }
@@ -491,7 +491,7 @@ func (m *Module) retake(p *Partition) *Partition {
 	patience := commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()) + m.cfg.user.SessionTimeout
 	if count.Times >= group.MaxFences || time.Since(count.Last) > patience {
 		if m.assigned.IsCurrent(p) {
-			m.fail(fmt.Errorf("persistence: %v was fenced %d times under generation %d although it stays assigned: %w",
+			m.fail(fmt.Errorf("persistence: %v was fenced %d times in generation %d although it is still assigned to this member: %w",
 				p, count.Times, count.Generation, why))
 		}
 		return nil
@@ -500,7 +500,7 @@ func (m *Module) retake(p *Partition) *Partition {
 		return nil
 	}
 	return m.follow(p, func() {
-		p.log.Warn("the partition is still assigned here; taking it over anew", "generation", count.Generation)
+		p.log.Warn("the fenced partition is still assigned to this member; taking it over again", "generation", count.Generation)
 		m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: why})
 	})
 }

@@ -141,7 +141,7 @@ func (p *Partition) through(b Batch) ([]offsets.Position, error) {
 		}
 		in, err := p.inputs.InputOf(r)
 		if err != nil {
-			return nil, fmt.Errorf("the batch's Through: %w", err)
+			return nil, fmt.Errorf("invalid Batch.Through: %w", err)
 		}
 		of := slices.Index(p.inputs.All, in)
 		if at := offsets.After(r); at.Offset > all[of].Offset {
@@ -158,11 +158,11 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 		return 0, errNoKey
 	}
 	if s.of != "" && s.of != p.Topic() {
-		return 0, fmt.Errorf("its source is an event of %s, where SourceOffset has to be one of %s; set that, or -1", s.of, p.Topic())
+		return 0, fmt.Errorf("snapshot was created from a record of topic %s, but SourceOffset must refer to the primary input %s; pass NewSnapshot a record of that topic, or nil", s.of, p.Topic())
 	}
 	for _, h := range s.Headers {
 		if format.Reserved(h.Key) {
-			return 0, fmt.Errorf("a header %q, which is the library's own", h.Key)
+			return 0, fmt.Errorf("header %q is reserved for the library; use another name", h.Key)
 		}
 	}
 	n := len(s.Key) + len(s.Value) + wire.HeaderSize(s.Headers)
@@ -184,9 +184,9 @@ func (p *Partition) checkOutput(r *kgo.Record) (int, error) {
 	case r.Topic == "":
 		return 0, errNoTopic
 	case !isTopicName(r.Topic):
-		return 0, fmt.Errorf("a topic that cannot be: its name %.64q has %d bytes, and "+topicNames, r.Topic, len(r.Topic), maxTopicName)
+		return 0, fmt.Errorf("invalid topic name %.64q (%d bytes): "+topicNames, r.Topic, len(r.Topic), maxTopicName)
 	case r.Topic == p.m.cfg.snapshotTopic:
-		return 0, fmt.Errorf("it is for the snapshot topic %s; use Snapshots", r.Topic)
+		return 0, fmt.Errorf("outputs cannot be written to the snapshot topic %s; use Snapshots", r.Topic)
 	}
 	n := len(r.Key) + len(r.Value) + wire.HeaderSize(r.Headers)
 	return n, p.m.topics.Limits.Check(r.Topic, n)
@@ -231,9 +231,9 @@ func (p *Partition) refusals(b Batch, limit int) error {
 }
 
 var (
-	errNoKey     = errors.New("no key, and a compacted topic needs one")
-	errNilOutput = errors.New("nil, where a record is needed")
-	errNoTopic   = errors.New("no topic, and there is no kgo.DefaultProduceTopic")
+	errNoKey     = errors.New("no key; a compacted topic requires one")
+	errNilOutput = errors.New("nil record")
+	errNoTopic   = errors.New("no topic; set Record.Topic or kgo.DefaultProduceTopic")
 )
 
 // snapshotList adapts a Batch's snapshots to commit.SnapshotList.

@@ -105,7 +105,7 @@ func (m *Module) Health() Health {
 	_, lacking := m.incomplete()
 	for _, id := range lacking {
 		h.Partitions = append(h.Partitions, PartitionHealth{Topic: m.topics.Primary().Name, Partition: id, Stage: StageRefused,
-			Err: fmt.Errorf("persistence: partition %d is not served, since not all inputs have it: %w", id, ErrPartitionMismatch)})
+			Err: fmt.Errorf("persistence: partition %d is not served because it does not exist in all inputs: %w", id, ErrPartitionMismatch)})
 	}
 	h.Joined = commit.Joined(member) && !ended && m.group.RespondedSince(time.Now().Add(-m.cfg.user.SessionTimeout))
 	m.mu.Lock()
@@ -166,7 +166,7 @@ func (h Health) Ready() error {
 	case h.Err != nil:
 		return h.Err
 	case !h.Joined:
-		return errors.New("not a member of the group now")
+		return errors.New("not a member of the group")
 	}
 	var missing []error
 	if errors.Is(h.Partitioner, placement.ErrNotCopartitioned) {
@@ -268,7 +268,7 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
-				faults = append(faults, fmt.Errorf("persistence: the lag of %v: %w", in, err))
+				faults = append(faults, fmt.Errorf("persistence: fetching the lag of %v: %w", in, err))
 			} else {
 				all = append(all, l)
 			}

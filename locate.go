@@ -121,7 +121,7 @@ func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	}
 	last, err := m.topics.Primary().Committed.Latest(ctx, id)
 	if err != nil {
-		return at, fmt.Errorf("persistence: who serves %s: %w", m.topics.Primary().PartitionName(id), err)
+		return at, fmt.Errorf("persistence: locating the owner of %s: %w", m.topics.Primary().PartitionName(id), err)
 	}
 	meta, _ := format.ParseMetadata(last.Metadata)
 	if at.Address = meta.Address; meta.Since > 0 {

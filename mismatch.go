@@ -106,36 +106,36 @@ type mismatchFacts struct {
 // mismatches says for each what has happened, what is lost by it, what is allowed, and
 // which the default is (the first).
 var mismatches = [...]mismatchFacts{
-	OffsetMissing: {"OffsetMissing", "there are snapshots, but the group has no committed offset: it expired or was deleted, or the group is new",
-		"Only the snapshot headers can show which events were processed",
-		[]Choice{Resume, Fail, Accept, Rebuild, Refuse}, "starts as kgo.ConsumeStartOffset says, and events that this skips stay out of the state"},
-	OffsetAhead: {"OffsetAhead", "a tool or another program has set the group's offset past what the snapshots contain",
+	OffsetMissing: {"OffsetMissing", "snapshots exist, but the group has no committed offset",
+		"The offset expired or was deleted, or the group is new. Only the snapshot headers can show which events were processed",
+		[]Choice{Resume, Fail, Accept, Rebuild, Refuse}, "starts at kgo.ConsumeStartOffset; any skipped events will be missing from the state"},
+	OffsetAhead: {"OffsetAhead", "a tool or another program moved the group's offset past the snapshots",
 		"The events in between may be missing from the state",
-		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "goes on at the group's offset, and the events in between stay out of the state"},
-	OffsetBehind: {"OffsetBehind", "a tool or another program has set the group's offset, and no snapshot shows that this leaves events out",
-		"Snapshots without source offsets are correct only if this offset is exact",
-		[]Choice{Accept, Fail, Resume, Rebuild, Refuse}, "goes on at the group's offset and replays, and outputs of events that are in no snapshot go out again"},
-	OffsetBelowInput: {"OffsetBelowInput", "events were deleted from the input log before they were processed, by retention or by hand",
-		"Those events are missing from the state",
-		[]Choice{Fail, Accept, Rebuild, Refuse}, "goes on with the first event that is left"},
-	OffsetAboveInput: {"OffsetAboveInput", "the input log ends below the offset to resume from: it was truncated, or the topic was made anew",
-		"New events below that offset would be skipped",
+		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "continues at the group's offset; the skipped events will be missing from the state"},
+	OffsetBehind: {"OffsetBehind", "a tool or another program set the group's offset",
+		"No snapshot shows that events are skipped, but snapshots without source offsets are correct only if this offset is exact",
+		[]Choice{Accept, Fail, Resume, Rebuild, Refuse}, "replays from the group's offset; outputs of events that are in no snapshot are produced again"},
+	OffsetBelowInput: {"OffsetBelowInput", "events were deleted from the input log before they were processed",
+		"Retention or DeleteRecords removed those events, and they are missing from the state",
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "continues with the first remaining event"},
+	OffsetAboveInput: {"OffsetAboveInput", "the input log ends below the resume offset",
+		"The log was truncated or the topic was recreated. New events below that offset would be skipped",
 		[]Choice{Fail, Rebuild, Refuse}, ""},
-	InputRecreated: {"InputRecreated", "the group's offset or the snapshots are of another input topic, which was deleted or is another cluster's",
-		"The stored offsets may refer to different events in this topic",
-		[]Choice{Fail, Accept, Rebuild, Refuse}, "takes the offsets for this topic's, which is right for a copy that has kept them, and otherwise skips events or counts them twice"},
-	SourceAboveInput: {"SourceAboveInput", "a snapshot contains an event beyond the end of the input log: that was truncated, or the snapshots come from elsewhere",
-		"New events of that key up to that offset would be skipped as replays",
-		[]Choice{Fail, Accept, Rebuild, Refuse}, "leaves the snapshots as they are, and such events out"},
-	SnapshotsTruncated: {"SnapshotsTruncated", "acknowledged snapshots are gone, by an unclean leader election or a lost disk, or because the snapshot topic was made anew or is another one",
-		"State may be missing",
-		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "goes on at the group's offset without the state that is lost"},
-	SnapshotsEmptied: {"SnapshotsEmptied", "events were processed, and the snapshots of that time are gone",
+	InputRecreated: {"InputRecreated", "the group's offset or the snapshots belong to a different input topic",
+		"That topic was deleted or is on another cluster. The stored offsets may refer to different events in this topic",
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "uses the stored offsets, which is correct only for a copy with identical offsets; otherwise events are skipped or processed twice"},
+	SourceAboveInput: {"SourceAboveInput", "a snapshot's source offset is beyond the end of the input log",
+		"The input was truncated, or the snapshots come from another input. New events of that key up to that offset would be skipped as replays",
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "keeps the snapshots and skips those events"},
+	SnapshotsTruncated: {"SnapshotsTruncated", "acknowledged snapshots are gone",
+		"State may be missing. Likely causes: an unclean leader election, a lost disk, or a recreated or different snapshot topic",
+		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "continues at the group's offset without the lost state"},
+	SnapshotsEmptied: {"SnapshotsEmptied", "events were processed, but their snapshots are gone",
 		"State is missing, unless there never was any",
-		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "goes on at the group's offset with what is there, which is right for a service that has had no state"},
+		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "continues at the group's offset with any remaining snapshots, which is correct for a service that has had no state"},
 	ForeignSnapshots: {"ForeignSnapshots", "another program has written snapshots since this service last committed",
 		"They may already contain events that are about to be processed",
-		[]Choice{Fail, Accept, Rebuild, Refuse}, "processes those events, which is right only if the other program did not"},
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "processes those events, which is correct only if the other program did not"},
 	RebuildInterrupted: {"RebuildInterrupted", "a rebuild stopped after deleting only some of the snapshots",
 		"The remaining snapshots are incomplete",
 		[]Choice{Rebuild, Fail, Refuse}, ""},
@@ -191,7 +191,7 @@ type MismatchError struct {
 
 // summary describes the mismatch without giving advice.
 func (e *MismatchError) summary() string {
-	text := fmt.Sprintf("%s: %s: %s", e.subject(), e.Mismatch.String(), e.Mismatch.Error())
+	text := e.headline()
 	if !e.Mismatch.known() {
 		return text
 	}
@@ -216,9 +216,9 @@ func (e *MismatchError) Error() string {
 	case !e.Mismatch.known():
 		return e.summary()
 	case held && e.Mismatch == SnapshotsTruncated:
-		return e.subject() + ": fencectl repartition is moving states to more partitions, or was ended before it was through. Stop all members and run it again, which goes on; no choice but Refuse is safe before (SnapshotsTruncated)"
+		return e.subject() + ": SnapshotsTruncated: fencectl repartition is running or was interrupted\nStop all members and run it again to finish moving the state. Until then, Refuse is the only safe choice"
 	case format.TopicIDsDiffer(meta.Input, e.InputID) && format.TopicIDsDiffer(meta.Snapshots, e.SnapshotsID):
-		return fmt.Sprintf("%s: %s: the group's offset was committed for an input topic and a snapshot topic with other topic IDs, as on a mirror of another cluster (%s). To fail over, %s",
+		return fmt.Sprintf("%s: %s: the group's offset was committed for topics with other topic IDs\nFound: %s.\nBoth the input and the snapshot topic differ, as on a mirror of another cluster. To fail over, %s",
 			e.subject(), e.Mismatch.String(), e.numbers(), failoverAdvice)
 	}
 	var choices []string
@@ -227,31 +227,31 @@ func (e *MismatchError) Error() string {
 			choices = append(choices, fmt.Sprintf("OnMismatch(%s, %v) %s", e.Mismatch.String(), c, does))
 		}
 	}
-	return fmt.Sprintf("%s. To repair it, %s. Or start once with a choice, in the program or by %s=%s=CHOICE in its environment: %s",
-		e.summary(), e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "; "))
+	return fmt.Sprintf("%s\nFound: %s.\n%s.\nTo repair it, %s.\nOr start once with one of these choices, set in code or with %s=%s=CHOICE:\n  %s",
+		e.headline(), e.numbers(), mismatches[e.Mismatch].lost, e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "\n  "))
 }
 
 // effect is what a choice does, and empty for Fail.
 func (e *MismatchError) effect(c Choice) string {
-	wipes, loses := "deletes the partition's snapshots and ", "state from older ones is lost, and "
+	wipes, loses := "deletes the partition's snapshots and ", "state from older events is lost, and "
 	if e.SnapshotTopic == "" {
 		wipes, loses = "", ""
 	}
 	switch c {
 	case Accept:
 		if e.Mismatch == OffsetAhead && e.Foreign > 0 {
-			return "continues at the group's offset, which is right if the other program stopped there"
+			return "continues at the group's offset, which is correct if the other program stopped there"
 		}
 		return mismatches[e.Mismatch].accept
 	case Resume:
 		if e.Foreign > 0 || e.Committable < 0 && e.Mismatch == OffsetMissing {
 			return "cannot tell which events were processed, and may process some twice"
 		}
-		return "replays from what the snapshots account for, so that no event is left out, and outputs of events that are in no snapshot go out again"
+		return "replays from the offset that the snapshots cover; no event is skipped, and outputs of events that are in no snapshot are produced again"
 	case Rebuild:
-		return wipes + "begins with the first event that the input still has, so that " + loses + "all outputs go out again"
+		return wipes + "reprocesses the input from its log start; " + loses + "all outputs are produced again"
 	case Refuse:
-		return "leaves this partition alone until it agrees, while the others go on"
+		return "leaves this partition unserved until the mismatch is resolved; the other partitions keep running"
 	default:
 		return ""
 	}
@@ -268,16 +268,16 @@ func (e *MismatchError) repair() string {
 	case RebuildInterrupted:
 		return "start the service with the default choice, which completes the rebuild"
 	case SnapshotsTruncated, SnapshotsEmptied:
-		return "stop all members, make the snapshot topic anew from a backup of its committed records, headers included, and delete the group's offsets: " +
-			"it resumes from what the backup accounts for"
+		return "stop all members, recreate the snapshot topic from a backup of its committed records, headers included, and delete the group's offsets; " +
+			"the service then resumes from the offset that the backup covers"
 	case OffsetBelowInput:
 		return "write the lost events to the input again, if there is a copy, and start once with OnMismatch(OffsetBelowInput, Accept)"
 	case OffsetAboveInput, InputRecreated, SourceAboveInput:
 		if e.SnapshotTopic == "" {
 			return "stop all members and set the group's offset to the next event to process"
 		}
-		return "on a mirrored cluster " + failoverAdvice + "; on the original cluster, stop all members, copy the snapshots to a new snapshot topic, without the headers flow.sources and those that begin with persistence., and set the group's offsets to the first events that are not in them: " +
-			"the state is kept, and goes on with this input's events"
+		return "on a mirrored cluster " + failoverAdvice + "; on the original cluster, stop all members, copy the snapshots to a new snapshot topic without the headers flow.sources and persistence.*, and set the group's offsets to the first events that are not in the snapshots; " +
+			"this keeps the state and continues with this input's events"
 	}
 	if e.Foreign > 0 {
 		return "stop the other program and all members, make sure that the group has the offsets at which that program stopped, and start once with OnMismatch(OffsetAhead, Accept)"
@@ -295,7 +295,7 @@ func (e *MismatchError) repair() string {
 func (e *MismatchError) numbers() string {
 	commit := "no offset is committed"
 	if e.Committed >= 0 {
-		commit = fmt.Sprintf("offset %d is committed, with metadata %q", e.Committed, e.Metadata)
+		commit = fmt.Sprintf("offset %d is committed", e.Committed)
 	}
 	input := fmt.Sprintf("the input log holds offsets %d to %d", e.InputStart, e.InputEnd)
 	snapshots := fmt.Sprintf("the snapshot log holds offsets %d to %d", e.Start, e.End)
@@ -307,15 +307,17 @@ func (e *MismatchError) numbers() string {
 			return fmt.Sprintf("%s, and another program wrote the newest %d snapshots", commit, e.Foreign)
 		}
 		if e.Committable < 0 {
-			return commit + ", and no snapshot says what it accounts for"
+			return commit + ", and no snapshot records which offsets it covers"
 		}
-		return fmt.Sprintf("%s, and the snapshots account for everything below %d", commit, e.Committable)
+		return fmt.Sprintf("%s, and the snapshots cover everything below %d", commit, e.Committable)
 	case OffsetBelowInput, OffsetAboveInput:
 		return fmt.Sprintf("the offset to resume from is %d, and %s", e.Committed, input)
 	case InputRecreated:
-		text := fmt.Sprintf("%s, and the input's topic id is %s", commit, e.InputID)
+		text := fmt.Sprintf("%s, and the input's topic ID is %s", commit, e.InputID)
 		if e.SourceID != "" {
-			text += ", where the snapshots name " + e.SourceID
+			text += ", but the snapshots record " + e.SourceID
+		} else if meta, _ := format.ParseMetadata(e.Metadata); format.TopicIDsDiffer(meta.Input, e.InputID) {
+			text += ", but the commit records " + meta.Input
 		}
 		return text
 	case SourceAboveInput:
@@ -324,9 +326,9 @@ func (e *MismatchError) numbers() string {
 	if e.VouchedEnd < 0 {
 		return commit + ", and " + snapshots
 	}
-	text := fmt.Sprintf("%s, and the commit vouches for everything below %d", snapshots, e.VouchedEnd)
+	text := fmt.Sprintf("%s, and the last commit requires everything below %d", snapshots, e.VouchedEnd)
 	if meta, _ := format.ParseMetadata(e.Metadata); format.TopicIDsDiffer(meta.Snapshots, e.SnapshotsID) {
-		text += fmt.Sprintf(" in a topic with id %s, where this one has %s", meta.Snapshots, e.SnapshotsID)
+		text += fmt.Sprintf(" in topic ID %s, but this topic's ID is %s", meta.Snapshots, e.SnapshotsID)
 	}
 	return text
 }
@@ -337,4 +339,9 @@ func (e *MismatchError) Unwrap() []error {
 		return []error{e.Mismatch, ErrInput}
 	}
 	return []error{e.Mismatch}
+}
+
+// headline is the first line of the error: the partition, the mismatch and its cause.
+func (e *MismatchError) headline() string {
+	return fmt.Sprintf("%s: %s: %s", e.subject(), e.Mismatch.String(), e.Mismatch.Error())
 }

@@ -324,7 +324,7 @@ func parseChoices(text string) (all []mismatchChoice, err error) {
 		m := slices.IndexFunc(mismatches[:], func(m mismatchFacts) bool { return m.name == name })
 		c := slices.Index(choiceNames[:], choice)
 		if m < 0 || c < 0 {
-			return nil, fmt.Errorf("%s=%s: %q is no choice: write MISMATCH=CHOICE, such as OffsetAhead=Resume, with commas between several", mismatchVariable, text, part)
+			return nil, fmt.Errorf("%s=%s: invalid entry %q; use comma-separated MISMATCH=CHOICE pairs, such as OffsetAhead=Resume", mismatchVariable, text, part)
 		}
 		all = append(all, mismatchChoice{Mismatch(m), Choice(c)})
 	}
@@ -383,22 +383,22 @@ func newConfig(opts []Option) (config, error) {
 		fault("TransactionalIDPrefix of %d characters: at most %d are allowed", len(c.prefix), maxPrefix)
 	}
 	if c.commitInterval < 10*time.Millisecond {
-		fault("CommitInterval %v: at least 10ms is allowed", c.commitInterval)
+		fault("CommitInterval %v: must be at least 10ms", c.commitInterval)
 	}
 	if c.maxWrites < 1 {
-		fault("MaxWritesPerTransaction %d: at least 1 is allowed", c.maxWrites)
+		fault("MaxWritesPerTransaction %d: must be at least 1", c.maxWrites)
 	}
 	if c.maxBytes < 1 {
-		fault("MaxBytesPerTransaction %d: at least 1 is allowed", c.maxBytes)
+		fault("MaxBytesPerTransaction %d: must be at least 1", c.maxBytes)
 	}
 	if c.stallTimeout < time.Millisecond {
-		fault("RecoveryStallTimeout %v: at least 1ms is allowed", c.stallTimeout)
+		fault("RecoveryStallTimeout %v: must be at least 1ms", c.stallTimeout)
 	}
 	if c.recoveries < 1 {
-		fault("RecoveryConcurrency %d: at least 1 is allowed", c.recoveries)
+		fault("RecoveryConcurrency %d: must be at least 1", c.recoveries)
 	}
 	if c.recoveryMaxBytes < minRecoveryBytes*c.recoveries {
-		fault("RecoveryMaxBytes %d: at least %d is allowed, %d for each of the RecoveryConcurrency of %d", c.recoveryMaxBytes, minRecoveryBytes*c.recoveries, minRecoveryBytes, c.recoveries)
+		fault("RecoveryMaxBytes %d: must be at least %d (%d times RecoveryConcurrency %d)", c.recoveryMaxBytes, minRecoveryBytes*c.recoveries, minRecoveryBytes, c.recoveries)
 	}
 	if c.chosen = os.Getenv(mismatchVariable); c.chosen != "" {
 		choices, err := parseChoices(c.chosen)
@@ -409,40 +409,40 @@ func newConfig(opts []Option) (config, error) {
 	}
 	for _, o := range c.onMismatch {
 		if !o.mismatch.known() {
-			fault("OnMismatch(%s, %v): there is no such mismatch", o.mismatch.String(), o.choice)
+			fault("OnMismatch(%s, %v): unknown mismatch", o.mismatch.String(), o.choice)
 		} else if allowed := mismatches[o.mismatch].choices; !slices.Contains(allowed, o.choice) {
-			fault("OnMismatch(%s, %v): %v are allowed", o.mismatch.String(), o.choice, allowed)
+			fault("OnMismatch(%s, %v): only %v are allowed", o.mismatch.String(), o.choice, allowed)
 		}
 	}
 	if c.txnTimeout < time.Second || c.txnTimeout > maxTransactionTimeout {
-		fault("TransactionTimeout %v: at least 1s and at most %v are allowed, and at most the broker's transaction.max.timeout.ms", c.txnTimeout, maxTransactionTimeout)
+		fault("TransactionTimeout %v: must be at least 1s and at most %v, and must not exceed the broker's transaction.max.timeout.ms", c.txnTimeout, maxTransactionTimeout)
 	}
 	if c.sharing < ShareWhenBusy || c.sharing > ShareNever {
-		fault("SharedTransactions(%v): ShareWhenBusy, ShareAlways and ShareNever are allowed", c.sharing)
+		fault("SharedTransactions(%v): must be ShareWhenBusy, ShareAlways or ShareNever", c.sharing)
 	}
 	if c.linger < 0 || c.linger > maxLinger {
-		fault("TransactionLinger %v: at least 0s and at most %v are allowed", c.linger, maxLinger)
+		fault("TransactionLinger %v: must be at least 0s and at most %v", c.linger, maxLinger)
 	}
 	if c.mergeWait < 0 || c.mergeWait > maxMergeWait {
-		fault("MergeWait %v: at least 0s and at most %v are allowed", c.mergeWait, maxMergeWait)
+		fault("MergeWait %v: must be at least 0s and at most %v", c.mergeWait, maxMergeWait)
 	}
 	if err := checkAddress(c.address); err != nil {
 		faults = append(faults, err)
 	}
 	if c.create && c.replication != -1 && c.replication < 1 {
-		fault("CreateSnapshotTopic replication %d: at least 1 is allowed, or -1 for the cluster's default", c.replication)
+		fault("CreateSnapshotTopic replication %d: must be at least 1, or -1 for the cluster's default", c.replication)
 	}
 	if v, ok := c.topicConfigs["cleanup.policy"]; ok && v != "compact" {
 		fault("CreateSnapshotTopic cleanup.policy=%s: only compact is allowed, since anything else deletes state", v)
 	}
 	if c.watched && c.handlerTimeout < 100*time.Millisecond {
-		fault("HandlerTimeout %v: at least 100ms is allowed", c.handlerTimeout)
+		fault("HandlerTimeout %v: must be at least 100ms", c.handlerTimeout)
 	}
 	if c.stuckChoice != Report && c.stuckChoice != EndRun {
-		fault("HandlerTimeout %v: Report and EndRun are allowed", c.stuckChoice)
+		fault("HandlerTimeout %v: must be Report or EndRun", c.stuckChoice)
 	}
 	if c.logger == nil {
-		fault("Logger nil: a *slog.Logger is required; use slog.New(slog.DiscardHandler) for silence")
+		fault("Logger nil: a *slog.Logger is required; use slog.New(slog.DiscardHandler) to disable logging")
 	}
 	user, err := kafkaopts.Read(c.kafka)
 	if err != nil {
@@ -457,7 +457,7 @@ func newConfig(opts []Option) (config, error) {
 		case c.revokeTimeout == 0:
 			c.revokeTimeout = limit / 2
 		case c.revokeTimeout < 0 || c.revokeTimeout >= limit:
-			fault("RevokeTimeout %v: more than 0 and less than %v is allowed, the shorter of the group's rebalance timeout (%v) and session timeout (%v)",
+			fault("RevokeTimeout %v: must be more than 0 and less than %v, the shorter of the group's rebalance timeout (%v) and session timeout (%v)",
 				c.revokeTimeout, limit, user.RebalanceTimeout, user.SessionTimeout)
 		}
 		for i, topic := range c.tieOrder {
@@ -472,7 +472,7 @@ func newConfig(opts []Option) (config, error) {
 		}
 	}
 	if len(faults) > 0 {
-		return config{}, fmt.Errorf("persistence: the configuration cannot be used:\n%w", errors.Join(faults...))
+		return config{}, fmt.Errorf("persistence: invalid configuration:\n%w", errors.Join(faults...))
 	}
 	return c, nil
 }

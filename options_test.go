@@ -161,7 +161,7 @@ func TestEachFaultIsRefusedByName(t *testing.T) {
 			for _, s := range f.says {
 				require.ErrorContains(t, err, s)
 			}
-			require.NotContains(t, strings.TrimPrefix(err.Error(), "persistence: the configuration cannot be used:\n"), "\n", "one fault")
+			require.NotContains(t, strings.TrimPrefix(err.Error(), "persistence: invalid configuration:\n"), "\n", "one fault")
 			m, err := New(validOptions(t, f.opts...)...)
 			require.Error(t, err)
 			require.Nil(t, m)
@@ -512,7 +512,7 @@ func TestABatchThatMakesNoSenseIsRefusedBeforehand(t *testing.T) {
 		{"the library's other header", Batch{Snapshots: []Snapshot{{Key: key, Headers: []kgo.RecordHeader{{Key: "persistence.committable-offset"}}}}}, `"persistence.committable-offset"`},
 		{"a nil output", Batch{Outputs: []*kgo.Record{nil}}, "output 0: nil"},
 		{"an output for no topic", Batch{Outputs: []*kgo.Record{{}}}, "output 0: no topic"},
-		{"an output for a topic that cannot be", Batch{Outputs: []*kgo.Record{{Topic: strings.Repeat("t", 250)}}}, "has 250 bytes"},
+		{"an output for a topic that cannot be", Batch{Outputs: []*kgo.Record{{Topic: strings.Repeat("t", 250)}}}, "(250 bytes)"},
 		{"an output for the snapshot topic", Batch{Outputs: []*kgo.Record{{Topic: "state"}}}, "use Snapshots"},
 		{"another partition's record", Batch{Snapshots: []Snapshot{{Key: key}}, Through: &kgo.Record{Topic: "in", Partition: 4}}, "record of partition 4 of in given to partition 0 of in"},
 		{"another topic's record", Batch{Snapshots: []Snapshot{{Key: key}}, Through: &kgo.Record{Topic: "out"}}, "record of partition 0 of out"},
@@ -575,11 +575,11 @@ func TestTheEnvironmentChoosesAboutMismatches(t *testing.T) {
 	require.Equal(t, Accept, c.choice(SnapshotsEmptied))
 	require.Equal(t, Rebuild, c.choice(OffsetBehind))
 	for text, says := range map[string]string{
-		"Ahead=Resume":            `"Ahead=Resume" is no choice: write MISMATCH=CHOICE`,
-		"OffsetAhead":             "write MISMATCH=CHOICE",
-		"OffsetAhead=resume":      "write MISMATCH=CHOICE",
-		"OffsetAhead=Fail,":       `"" is no choice`,
-		"OffsetAboveInput=Accept": "OnMismatch(OffsetAboveInput, Accept): [Fail Rebuild Refuse] are allowed",
+		"Ahead=Resume":            `invalid entry "Ahead=Resume"; use comma-separated MISMATCH=CHOICE`,
+		"OffsetAhead":             "use comma-separated MISMATCH=CHOICE",
+		"OffsetAhead=resume":      "use comma-separated MISMATCH=CHOICE",
+		"OffsetAhead=Fail,":       `invalid entry ""`,
+		"OffsetAboveInput=Accept": "OnMismatch(OffsetAboveInput, Accept): only [Fail Rebuild Refuse] are allowed",
 	} {
 		t.Setenv("PERSISTENCE_ON_MISMATCH", text)
 		_, err := configOf(t, validOptions(t)...)

@@ -50,10 +50,10 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	}
 	waiting, lacking := m.incomplete()
 	if len(waiting) > 0 {
-		m.cfg.logger.Warn("partitions wait, since other members have them of another input; it passes when all members consume the same inputs", "partitions", waiting)
+		m.cfg.logger.Warn("partitions are waiting because their inputs are assigned to different members; this resolves once all members consume the same inputs", "partitions", waiting)
 	}
 	if len(lacking) > 0 {
-		m.cfg.logger.Error("partitions are not served, since not all inputs have them", "partitions", lacking)
+		m.cfg.logger.Error("partitions are not served because they do not exist in all inputs; give all inputs the same partition count", "partitions", lacking)
 	}
 	timer := time.NewTimer(settleWait)
 	defer timer.Stop()
@@ -115,7 +115,7 @@ func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int3
 }
 
 func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[string][]int32) {
-	bound, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v passed", m.cfg.revokeTimeout))
+	bound, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
 	defer cancel()
 	m.giveUp(bound, m.takeAway(cl, revoked), ErrRevoked)
 	m.group.RunCallback(ctx, m.cfg.user.OnRevoked, cl, revoked)
@@ -153,7 +153,7 @@ func (m *Module) forget(p *Partition, why error, took time.Duration) {
 	if !m.assigned.Forget(p) {
 		return
 	}
-	p.log.Info("partition given up", "reason", why, "took", took)
+	p.log.Info("partition released", "reason", why, "took", took)
 	m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: why, Took: took})
 }
 
@@ -202,7 +202,7 @@ func (m *Module) handlerReturned(p *Partition, err error) {
 		p.handlerCtx.Err() != nil && errors.Is(err, p.handlerCtx.Err())
 	switch {
 	case reason == nil && err == nil:
-		m.fail(fmt.Errorf("persistence: the handler of %v returned nil although the partition is still owned; a handler goes on until Poll returns an error", p))
+		m.fail(fmt.Errorf("persistence: the handler of %v returned nil although the partition is still owned; a handler must run until Poll returns an error", p))
 	case reason == nil || err != nil && !over:
 		m.fail(fmt.Errorf("persistence: the handler of %v failed: %w", p, err))
 	}
@@ -232,7 +232,7 @@ func (m *Module) giveUp(ctx context.Context, parts []*Partition, why error) (cut
 	}
 	for _, p := range parts {
 		if u, ok := p.unflushed(); ok && ctx.Err() != nil {
-			p.log.Error("not everything was flushed in time; the next owner processes it again", "reason", context.Cause(ctx),
+			p.log.Error("flush timed out; the next owner will reprocess the uncommitted events", "reason", context.Cause(ctx),
 				"writes", u.Writes, "handler_running", u.HandlerRunning, "offset_not_committed", u.Committable)
 			cut = append(cut, u)
 		}

@@ -48,7 +48,7 @@ type Handler func(ctx context.Context, p *Partition) error
 // handler whose partition is being given up anyway may return it too.
 func RefusePartition(why error) error {
 	if why == nil {
-		why = errors.New("it says no reason")
+		why = errors.New("no reason given")
 	}
 	return &partitionRefusal{why}
 }
@@ -114,11 +114,11 @@ func New(opts ...Option) (*Module, error) {
 		ended:      make(chan struct{}),
 	}
 	if err = kgo.ValidateOpts(m.cfg.producerOptions(2)...); err != nil {
-		return nil, fmt.Errorf("persistence: the configuration cannot be used:\nKafka, for the producers: %w", err)
+		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka, for the producers: %w", err)
 	}
 	newReader := func() (*kgo.Client, error) { return kgo.NewClient(m.cfg.readerOptions()...) }
 	if m.reader, err = newReader(); err != nil {
-		return nil, fmt.Errorf("persistence: the configuration cannot be used:\nKafka: %w", err)
+		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka: %w", err)
 	}
 	m.ending, m.end = context.WithCancel(m.reader.Context())
 	m.poller = m.newPoller()
@@ -126,7 +126,7 @@ func New(opts ...Option) (*Module, error) {
 		Logger: cfg.logger, KnowsAssignment: m.assigned.Knows}, m.reader)
 	if err = m.group.Open(m.consumerOptions()); err != nil {
 		m.reader.Close()
-		return nil, fmt.Errorf("persistence: the configuration cannot be used:\nKafka: %w", err)
+		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka: %w", err)
 	}
 	m.readers = restore.NewPool(m.reader, newReader)
 	m.topics = topics.NewSet(m.cfg.topics(), m.group.Client, m.reader)
@@ -173,7 +173,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	m.mu.Lock()
 	if m.mu.handler != nil || m.assigned.HasEnded() {
 		m.mu.Unlock()
-		return errors.New("persistence: Run can be called once, and not after Close; make a new Module")
+		return errors.New("persistence: Run can be called once, and not after Close; create a new Module")
 	}
 	m.mu.handler = handler
 	m.mu.Unlock()
@@ -195,7 +195,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 		}
 	}()
 	if m.cfg.chosen != "" {
-		m.cfg.logger.Warn("the environment has choices about mismatches: take them out again after this start", mismatchVariable, m.cfg.chosen)
+		m.cfg.logger.Warn("mismatch choices are set in the environment; remove the variable after this start", mismatchVariable, m.cfg.chosen)
 	}
 	if err := m.topics.Preflight(setup, m.producers.TransactionVersion); err != nil {
 		if setup.Err() != nil {
@@ -225,14 +225,14 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	case <-m.stop:
 	case failure = <-m.failure:
 		m.failed(failure)
-		m.cfg.logger.Error("giving up all partitions", "topic", m.topics.Primary().Name, "error", failure)
+		m.cfg.logger.Error("fatal error; shutting down", "topic", m.topics.Primary().Name, "error", failure)
 	}
 	err := m.shutDown()
 	cancel()
 	loops.Wait()
 	select {
 	case late := <-m.failure:
-		m.cfg.logger.Error("a failure while giving up", "topic", m.topics.Primary().Name, "error", late)
+		m.cfg.logger.Error("error during shutdown", "topic", m.topics.Primary().Name, "error", late)
 	default:
 	}
 	return errors.Join(failure, err)
@@ -271,7 +271,7 @@ func (m *Module) shutDown() error {
 	}
 
 	if err := m.group.Leave(); err != nil {
-		m.cfg.logger.Warn("the group was not left in order; it goes on without this member after the session timeout",
+		m.cfg.logger.Warn("leaving the group failed; the coordinator will remove this member after the session timeout",
 			"group", m.cfg.user.Group, "error", err)
 	}
 	m.flushErr = flushErr
@@ -281,7 +281,7 @@ func (m *Module) shutDown() error {
 // shutdownContext bounds the flush by RevokeTimeout and by Close's context,
 // which may come later.
 func (m *Module) shutdownContext() (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v passed", m.cfg.revokeTimeout))
+	ctx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
 	ctx, cut := context.WithCancelCause(ctx)
 	go func() {
 		select {
@@ -325,7 +325,7 @@ func (m *Module) awaitHandlers() error {
 		return nil
 	}
 	slices.Sort(stuck)
-	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return; their context has ended and their writes are refused", stuck, m.topics.Primary().Name)
+	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return during shutdown; their context is canceled and their writes will fail", stuck, m.topics.Primary().Name)
 }
 
 // Close ends Run as if its ctx had ended, waits for it, and closes all clients.
@@ -356,7 +356,7 @@ func (m *Module) fail(err error) {
 	select {
 	case m.failure <- err:
 	default:
-		m.cfg.logger.Error("a further failure while giving up", "topic", m.topics.Primary().Name, "error", err)
+		m.cfg.logger.Error("additional error during shutdown", "topic", m.topics.Primary().Name, "error", err)
 	}
 }
 

@@ -405,7 +405,7 @@ type Inspector struct {
 // found before it is returned, too.
 func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
 	if i.Client == nil || i.Group == "" || i.Input == "" || i.Snapshots == "" || i.StallTimeout < 0 {
-		return nil, fmt.Errorf("persistence: Inspector: a Client, Group, Input and Snapshots are required, and no StallTimeout below 0; they are %t, %q, %q, %q and %v",
+		return nil, fmt.Errorf("persistence: Inspector: Client, Group, Input and Snapshots are required, and StallTimeout must not be negative; got Client set: %t, Group %q, Input %q, Snapshots %q, StallTimeout %v",
 			i.Client != nil, i.Group, i.Input, i.Snapshots, i.StallTimeout)
 	}
 	listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), i.Input, i.Snapshots) // past kgo's cache
@@ -447,7 +447,7 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 		return Inspection{}, err
 	}
 	if meta, _ := format.ParseMetadata(facts.committed.Metadata); meta.Primary != "" {
-		return Inspection{}, fmt.Errorf("the snapshots count their events by another input: inspect them with that, %s", meta.Primary)
+		return Inspection{}, fmt.Errorf("this topic is a secondary input; inspect the primary input, %s", meta.Primary)
 	}
 	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
 		return Inspection{}, err

@@ -140,7 +140,7 @@ func newReading(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout 
 // commit had none, and verifies that their source offsets lie within the input logs.
 func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) error {
 	timeout := p.m.cfg.stallTimeout
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("all snapshots are read, but where the input ends was not told within %v (RecoveryStallTimeout)", timeout))
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("all snapshots were read, but listing the input's end offset timed out after %v (RecoveryStallTimeout)", timeout))
 	defer cancel()
 	for i, in := range p.inputs.All {
 		stored := seen.OfInput(i, in.Topic.Name)
@@ -221,7 +221,7 @@ type TableProgress struct {
 // Progress and the log. An error of Each and kgo.ErrMaxDecompress end it at any time.
 func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
 	if t.Topic == "" || t.Each == nil || t.Forget == nil || t.StallTimeout < 0 {
-		return fmt.Errorf("persistence: Table: Topic, Each and Forget are required, and no StallTimeout below 0; they are %q, %t, %t and %v", t.Topic, t.Each != nil, t.Forget != nil, t.StallTimeout)
+		return fmt.Errorf("persistence: Table: Topic, Each and Forget are required, and StallTimeout must not be negative; got Topic %q, Each set: %t, Forget set: %t, StallTimeout %v", t.Topic, t.Each != nil, t.Forget != nil, t.StallTimeout)
 	}
 	cl, err := kafkaopts.NewTableClient(kafka)
 	if err != nil {

@@ -90,7 +90,7 @@ func (m *Module) Follow(t Trace) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.mu.handler != nil {
-		return errors.New("persistence: Follow was called after Run: call it before")
+		return errors.New("persistence: cannot add a trace after Run; call AddTrace or Follow before Run")
 	}
 	m.cfg.trace = m.cfg.trace.and(t)
 	return nil
