@@ -92,13 +92,13 @@ func inputFailure(err error, lasted time.Duration) error {
 	case patient:
 		return nil
 	case errors.Is(err, kerr.UnknownTopicID):
-		return fmt.Errorf("%w: the topic was deleted, and maybe created again: %w", errdefs.ErrInput, err)
+		return fmt.Errorf("%w: the topic was deleted or recreated: %w", errdefs.ErrInput, err)
 	case errors.Is(err, kerr.TopicAuthorizationFailed):
 		return unreadable(err, "allow Read on the topic")
 	case errdefs.IsAny(err, kerr.UnsupportedCompressionType, kerr.UnsupportedVersion):
-		return unreadable(err, "the client speaks too old a version: see kgo.MaxVersions")
+		return unreadable(err, "the client's protocol version is too old, check kgo.MaxVersions")
 	case errdefs.IsNonRetriable(err):
-		return unreadable(err, "the broker has to allow it")
+		return unreadable(err, "check the client's credentials and ACLs")
 	case errors.As(err, &broker):
 		return nil
 	case strings.Contains(err.Error(), "BrokerMax"):
@@ -107,8 +107,8 @@ func inputFailure(err error, lasted time.Duration) error {
 	return unreadable(err, damaged)
 }
 
-const damaged = "a batch is damaged, or needs another kgo.WithDecompressor; if no replica has it whole, set the group's offset behind it, and start once with OnMismatch(OffsetAhead, Accept)"
+const damaged = "a batch is corrupt or needs another kgo.WithDecompressor; if no replica has an intact copy, move the group's offset past it and start once with OnMismatch(OffsetAhead, Accept)"
 
 func unreadable(err error, remedy string) error {
-	return fmt.Errorf("%w (%s): %w", errdefs.ErrInputUnreadable, remedy, err)
+	return fmt.Errorf("%w: %w (%s)", errdefs.ErrInputUnreadable, err, remedy)
 }

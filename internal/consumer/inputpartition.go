@@ -176,9 +176,9 @@ func (in *InputPartition) failed(err error, now time.Time) {
 	}
 	if failure := inputFailure(err, fault); failure != nil {
 		in.mu.err = fmt.Errorf("persistence: %v: %w", in, failure)
-		in.log.Error("the input cannot be read on", "error", failure)
+		in.log.Error("fetching the input failed permanently", "error", failure)
 	} else if !kerr.IsRetriable(err) || in.mu.trouble.tell() { // a change of leader is nothing to tell
-		in.log.Warn("fetching the input failed; trying again", "error", err, "since", lasted)
+		in.log.Warn("fetching the input failed; retrying", "error", err, "since", lasted)
 	}
 }
 
@@ -188,7 +188,7 @@ func (in *InputPartition) suspend(why error, took time.Duration) {
 	defer in.mu.Unlock()
 	in.mu.trouble.took = took
 	if lasted := in.mu.trouble.note(why, time.Now()); in.mu.trouble.tell() {
-		in.log.Warn("the input's leader cannot be reached; trying again", "error", why, "since", lasted)
+		in.log.Warn("the input partition's leader is unreachable; retrying", "error", why, "since", lasted)
 	}
 }
 

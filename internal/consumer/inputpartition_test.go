@@ -125,11 +125,11 @@ func TestAChangeOfLeaderIsNotToldUnlessItLasts(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		fail(kerr.NotLeaderForPartition)
-		require.Equal(t, 1, strings.Count(log.String(), "trying again"), log.String())
-		require.NotContains(t, log.String(), "not owned")
+		require.Equal(t, 1, strings.Count(log.String(), "retrying"), log.String())
+		require.NotContains(t, log.String(), "does not own")
 		log.Reset()
 		fail(kerr.UnknownServerError)
-		require.Contains(t, log.String(), "not owned")
+		require.Contains(t, log.String(), "does not own")
 	})
 }
 

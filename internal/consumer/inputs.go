@@ -53,7 +53,7 @@ func (p *Inputs) InputOf(r *kgo.Record) (*InputPartition, error) {
 			return in, nil
 		}
 	}
-	return nil, fmt.Errorf("record of partition %d of %s given to %v", r.Partition, r.Topic, p.Primary)
+	return nil, fmt.Errorf("record of partition %d of %s does not belong to %v", r.Partition, r.Topic, p.Primary)
 }
 
 // Poll blocks until there are records, reading has failed, the partition is being released, or ctx ends.

@@ -141,13 +141,13 @@ func (l *Poller) dispatch(f kgo.FetchTopicPartition) {
 		l.Client.PauseFetchPartitions(map[string][]int32{f.Topic: {f.Partition}})
 	case in == nil:
 		if f.Err != nil && !kerr.IsRetriable(f.Err) { // those are told of every partition of the topic
-			l.Log.Warn("an error of a partition that is not owned", "topic", f.Topic, "partition", f.Partition, "error", f.Err)
+			l.Log.Warn("fetch error for a partition that this member does not own", "topic", f.Topic, "partition", f.Partition, "error", f.Err)
 		}
 	case f.Err != nil && !in.isLocated() && (!kerr.IsRetriable(f.Err) || errdefs.IsAny(f.Err, kerr.UnknownTopicID, kerr.UnknownTopicOrPartition)):
 		// kgo asks for the committed offset once, when the partition is assigned, and
 		// consumes none for which it got an error until it joins the group anew. Other errors
 		// that may pass are of the metadata, which it asks for again.
-		l.Fail(fmt.Errorf("persistence: partition %d of %s cannot be consumed: its committed offset was not told: %w", p.id, f.Topic, f.Err))
+		l.Fail(fmt.Errorf("persistence: fetching the committed offset of partition %d of %s: %w", p.id, f.Topic, f.Err))
 	default:
 		in.deliver(f)
 	}
@@ -169,7 +169,7 @@ func (l *Poller) dispatchCommon(f kgo.FetchTopicPartition) bool {
 		}
 	case f.Partition < 0 && kerr.IsRetriable(f.Err): // its partitions say so if it lasts
 	case f.Partition < 0: // what is known of the topic stays in use
-		l.Log.Warn("the topic's metadata has an error; asking again", "topic", f.Topic, "error", f.Err)
+		l.Log.Warn("refreshing the topic's metadata failed; retrying", "topic", f.Topic, "error", f.Err)
 	default:
 		return false
 	}
@@ -184,7 +184,7 @@ const placePatience = 75 * time.Second
 // again by itself, which helps unless nobody will ever let it in.
 func (l *Poller) groupError(err error) {
 	if errors.Is(err, kerr.GroupAuthorizationFailed) {
-		err = fmt.Errorf("allow READ on it: %w", err)
+		err = fmt.Errorf("%w (allow READ on the group)", err)
 	}
 	if errors.Is(err, kerr.UnreleasedInstanceID) {
 		l.mu.Lock()
@@ -195,7 +195,7 @@ func (l *Poller) groupError(err error) {
 		l.mu.Unlock()
 		switch {
 		case since.IsZero():
-			l.Log.Warn("the group keeps the place of this instance id for a process that has not left it; waiting until its session is over", "group", l.Group, "error", err)
+			l.Log.Warn("the group instance ID is still held by another process; waiting for its session to expire", "group", l.Group, "error", err)
 			return
 		case time.Since(since) < placePatience:
 			return
@@ -205,5 +205,5 @@ func (l *Poller) groupError(err error) {
 		l.Fail(fmt.Errorf("persistence: group %s: %w", l.Group, err))
 		return
 	}
-	l.Log.Warn("the group session ended in an error; joining again", "group", l.Group, "error", err)
+	l.Log.Warn("the group session failed; rejoining", "group", l.Group, "error", err)
 }

@@ -156,11 +156,11 @@ func (b Batch) Release() {
 
 // ErrThrottled is returned when the broker answered without looking, as it
 // does to enforce a quota. Nothing is wrong; ask again.
-var ErrThrottled = errors.New("the broker delayed the fetch to enforce a quota")
+var ErrThrottled = errors.New("the broker throttled the fetch to enforce a quota")
 
 // ErrRecreated means that the topic was deleted and created again since the
 // cursor's topic id was looked up: what was read belongs to a log that is gone.
-var ErrRecreated = errors.New("the topic was deleted and created again while it was read")
+var ErrRecreated = errors.New("the topic was deleted and recreated during the read")
 
 // Fetch returns what follows position, without waiting for more to be written.
 // It decodes an answer of the leader part by part, so that what a batch inflates
@@ -372,7 +372,7 @@ func roundTrip(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchR
 			return rp, kerr.ErrorForCode(rp.ErrorCode)
 		}
 	}
-	return nil, fmt.Errorf("the broker's answer to Fetch leaves out partition %d of %s", asked.Partitions[0].Partition, asked.Topic)
+	return nil, fmt.Errorf("the Fetch response omits partition %d of %s", asked.Partitions[0].Partition, asked.Topic)
 }
 
 // exchange sends r, in the form of as, and returns the partitions of its topic in the response.

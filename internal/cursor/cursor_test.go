@@ -479,7 +479,7 @@ func TestALeaderThatSendsReadersElsewhereIsReadAllTheSame(t *testing.T) {
 func TestOnlyThePartitionThatWasAskedForIsLookedAt(t *testing.T) {
 	b := newBench(t)
 	b.write(b.cl, "a")
-	for partitions, want := range map[[2]int32]string{{1, 0}: "", {1, 2}: "leaves out partition 0 of state"} {
+	for partitions, want := range map[[2]int32]string{{1, 0}: "", {1, 2}: "omits partition 0 of state"} {
 		b.answer(func(req *kmsg.FetchRequest, resp *kmsg.FetchResponse) {
 			rt := kmsg.NewFetchResponseTopic()
 			rt.Topic, rt.TopicID = req.Topics[0].Topic, req.Topics[0].TopicID

@@ -94,7 +94,7 @@ func DescribeTopic(ctx context.Context, cl *kgo.Client, topic string) (described
 		resp, asked := r.RequestWith(bounded, b)
 		cancel()
 		if asked != nil {
-			err = fmt.Errorf("no broker answers: %w", asked)
+			err = fmt.Errorf("no broker is reachable: %w", asked)
 			continue
 		}
 		found := described{make(map[int32]kmsg.MetadataResponseTopicPartition), resp.Brokers}
@@ -184,7 +184,7 @@ func (l *looker) openTransactions(ctx context.Context) ([]OpenTransaction, error
 	}
 	p, ok := described[l.Topic].Partitions[l.Partition]
 	if !ok {
-		return nil, errors.New("the broker's answer to DescribeProducers leaves the partition out")
+		return nil, errors.New("the DescribeProducers response omits the partition")
 	}
 	if p.Err != nil {
 		return nil, p.Err
@@ -232,7 +232,7 @@ func (l *looker) askCoordinators(ctx context.Context, open []OpenTransaction) (h
 			err = l.seesEveryTransaction(ctx, before)
 		}
 		if err != nil {
-			l.note("the transactional ids of the open transactions", err)
+			l.note("the transactional IDs of the open transactions", err)
 		}
 	}
 	for i := range open {
@@ -247,7 +247,7 @@ func (l *looker) askCoordinators(ctx context.Context, open []OpenTransaction) (h
 		d, ok := known[entry.TxnID]
 		if !ok || d.Err != nil {
 			if d.Err != nil {
-				l.note(fmt.Sprintf("the state of transactional id %s", entry.TxnID), d.Err)
+				l.note(fmt.Sprintf("the state of transactional ID %s", entry.TxnID), d.Err)
 			}
 			continue
 		}

@@ -52,20 +52,20 @@ func (l *looker) seesEveryTransaction(ctx context.Context, before map[int32]coor
 		return err
 	}
 	if !maps.Equal(before, after) {
-		return errors.New("the coordinators have changed meanwhile")
+		return errors.New("the transaction coordinators changed during the lookup")
 	}
 	acls, err := l.transactionalIDACLs(ctx)
 	if err != nil {
-		return fmt.Errorf("which transactional ids this client may describe: %w", err)
+		return fmt.Errorf("describing the ACLs of transactional IDs: %w", err)
 	}
 	ids := standIns(acls)
 	described, err := l.adm.DescribeTransactions(ctx, ids...)
 	if err != nil {
-		return fmt.Errorf("this client may not describe every transactional id: %w", err)
+		return fmt.Errorf("this client cannot describe every transactional ID: %w", err)
 	}
 	for _, id := range ids {
 		if d, ok := described[id]; !ok || d.Err != nil && !errors.Is(d.Err, kerr.TransactionalIDNotFound) {
-			return fmt.Errorf("this client may not describe every transactional id: %q: %w", id, d.Err)
+			return fmt.Errorf("this client cannot describe every transactional ID: %q: %w", id, d.Err)
 		}
 	}
 	return nil

@@ -122,7 +122,7 @@ type settings struct {
 
 func (f *follower) checkSettings(s *settings) error {
 	if s.policy != "" && !strings.Contains(s.policy, "compact") {
-		return fmt.Errorf("it has cleanup.policy=%s, where compact is needed: else keys that do not change would be lost", s.policy)
+		return fmt.Errorf("the topic has cleanup.policy=%s, so retention would delete idle keys; set it to compact", s.policy)
 	}
 	if s.retention == Unknown {
 		f.Logger.Warn("cannot read the table's settings, so cleanup.policy is not checked and every offset gap causes a reload; allow DescribeConfigs on the topic")

@@ -91,7 +91,7 @@ type seeing struct{ client *kgo.Client }
 
 func (s *seeing) OnNewClient(cl *kgo.Client) {
 	s.client = cl
-	panic("persistence: its options are all that is wanted")
+	panic("persistence: aborting kgo.NewClient after capturing its options")
 }
 
 // Read reads the options, and refuses those that would break the fence, all at
@@ -121,7 +121,7 @@ func Read(opts []kgo.Opt) (User, error) {
 	var u User
 	u.Group, _ = cl.OptValue(kgo.ConsumerGroup).(string)
 	if u.Group == "" || u.Group == unsetGroup {
-		refuse("ConsumerGroup", "a group is required: its generation is the fence")
+		refuse("ConsumerGroup", "a group is required, because writes are fenced by its generation")
 	}
 	topics, _ := cl.OptValue(kgo.ConsumeTopics).([]string)
 	u.Topics = slices.Sorted(slices.Values(topics))
@@ -178,11 +178,11 @@ func Read(opts []kgo.Opt) (User, error) {
 	// Only these give a member the same partitions of all topics.
 	for _, name := range u.Balancers {
 		if together := kgo.RangeBalancer().ProtocolName(); len(topics) > 1 && name != together {
-			refuse("Balancers", fmt.Sprintf("%q can give a partition of one input to one member, and the same one of another input to another; with several inputs leave Balancers out, or use kgo.RangeBalancer", name))
+			refuse("Balancers", fmt.Sprintf("%q can assign the same partition number of two inputs to different members; with several inputs, remove Balancers or use kgo.RangeBalancer", name))
 		}
 	}
 	if u.BalanceRacks && len(topics) > 1 {
-		refuse("BalanceRacks", "racks are matched for each topic by itself, which can give a partition of one input to one member, and the same one of another input to another; with several inputs leave it out")
+		refuse("BalanceRacks", "rack-aware assignment can give the same partition number of two inputs to different members; with several inputs, remove the option")
 	}
 	return u, errors.Join(faults...)
 }
@@ -212,5 +212,5 @@ func newStart(o kgo.Offset) (Start, error) {
 			}
 		}
 	}
-	return Start{}, fmt.Errorf("%v: AtStart, AtEnd, At and AfterMilli are allowed, the offsets that resolve to one number for the consumer and the fence alike", o)
+	return Start{}, fmt.Errorf("offset %v is not supported; use AtStart, AtEnd, At or AfterMilli", o)
 }

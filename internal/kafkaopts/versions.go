@@ -20,7 +20,7 @@ var requests = []struct {
 	{kmsg.InitProducerID, 0}, {kmsg.AddOffsetsToTxn, 0}, {kmsg.Produce, 0}, {kmsg.EndTxn, 0},
 }
 
-const noFence = "which came with Apache Kafka 2.5: an older coordinator does not check the generation in a transaction"
+const noFence = "because coordinators before Apache Kafka 2.5 do not check the generation in a transaction"
 
 // refuseVersions says which option leaves no version of a request that will do, and why;
 // nothing if there is one of each. The bounds are those of kgo.MinVersions and
@@ -33,11 +33,11 @@ func refuseVersions(least, most *kversion.Versions) (option, why string) {
 		top, known := most.LookupMaxKeyVersion(r.key.Int16())
 		switch {
 		case !known:
-			return "MaxVersions", fmt.Sprintf("it leaves out %s, which is needed; start from kversion.V2_5_0 or newer", r.key.Name())
+			return "MaxVersions", fmt.Sprintf("the required request %s is missing; start from kversion.V2_5_0 or newer", r.key.Name())
 		case top < r.first:
-			return "MaxVersions", fmt.Sprintf("%s is allowed up to version %d, and version %d is needed, %s; allow kversion.V2_5_0 or newer", r.key.Name(), top, r.first, noFence)
+			return "MaxVersions", fmt.Sprintf("%s is capped at version %d, but version %d is required, %s; allow kversion.V2_5_0 or newer", r.key.Name(), top, r.first, noFence)
 		case leastVersion(least, r.key) > top:
-			return "MinVersions", fmt.Sprintf("%s is asked for from version %d on, and MaxVersions allows %d at most", r.key.Name(), leastVersion(least, r.key), top)
+			return "MinVersions", fmt.Sprintf("%s must be at least version %d, but MaxVersions caps it at %d", r.key.Name(), leastVersion(least, r.key), top)
 		}
 	}
 	return "", ""
@@ -47,9 +47,9 @@ func refuseVersions(least, most *kversion.Versions) (option, why string) {
 func RefuseBroker(least *kversion.Versions, top func(kmsg.Key) int16) string {
 	for _, r := range requests {
 		if have := top(r.key); have < r.first {
-			return fmt.Sprintf("speaks %s up to version %d, and version %d is needed, %s", r.key.Name(), have, r.first, noFence)
+			return fmt.Sprintf("supports %s up to version %d, but version %d is required, %s", r.key.Name(), have, r.first, noFence)
 		} else if wanted := leastVersion(least, r.key); have < wanted {
-			return fmt.Sprintf("speaks %s up to version %d, and kgo.MinVersions asks for %d", r.key.Name(), have, wanted)
+			return fmt.Sprintf("supports %s up to version %d, but kgo.MinVersions requires %d", r.key.Name(), have, wanted)
 		}
 	}
 	return ""

@@ -28,9 +28,9 @@ const unlimited = math.MaxInt64
 func (m memory) shortage() string {
 	switch {
 	case m.live > min(m.limit, m.container)/100*85:
-		return "memory runs out: give the process more, or add members, which take partitions over"
+		return "memory use is above 85% of the limit; raise the limit or add instances"
 	case m.goal > m.container/100*95:
-		return "the process may be ended for want of memory, since the garbage collector lets the heap grow above what the container has: set GOMEMLIMIT to 90% of that"
+		return "the heap may outgrow the container's memory limit and cause an OOM kill; set GOMEMLIMIT to 90% of that limit"
 	}
 	return ""
 }

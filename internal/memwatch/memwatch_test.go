@@ -16,8 +16,8 @@ func TestMemoryIsShortBeforeItRunsOut(t *testing.T) {
 	}{
 		{memory{50 * gib, 100 * gib, unlimited, unlimited}, ""},
 		{memory{gib / 2, gib * 9 / 10, gib * 9 / 10, gib}, ""}, // half is in use, and the heap fills the rest
-		{memory{gib * 8 / 10, gib * 9 / 10, gib * 9 / 10, gib}, "memory runs out"},
-		{memory{gib * 9 / 10, 2 * gib, unlimited, gib}, "memory runs out"},
+		{memory{gib * 8 / 10, gib * 9 / 10, gib * 9 / 10, gib}, "memory use is above 85%"},
+		{memory{gib * 9 / 10, 2 * gib, unlimited, gib}, "memory use is above 85%"},
 		{memory{gib / 2, gib, unlimited, gib}, "set GOMEMLIMIT"},
 		{memory{gib / 2, gib, 2 * gib, gib}, "set GOMEMLIMIT"},
 	} {

@@ -118,7 +118,7 @@ func (f *fetcher) lineage(ctx context.Context, b cursor.Batch) (step, error) {
 	defer cancel()
 	end, err := wire.EpochEnd(ctx, f.r.Client, b.Leader, f.r.Topic.Name, f.r.Partition, f.epoch)
 	if err != nil {
-		return stepWait, fmt.Errorf("asking where leader epoch %d ended: %w", f.epoch, err)
+		return stepWait, fmt.Errorf("looking up the end offset of leader epoch %d: %w", f.epoch, err)
 	}
 	if end >= 0 && end < f.r.Info.Target {
 		return stepCutOff, nil
@@ -205,7 +205,7 @@ func (f *fetcher) run(ctx context.Context) {
 		case stepRestart:
 			why := "the leader of the compacted snapshot log changed"
 			if b.LogStart > position {
-				why = "the snapshot log's start overtook the recovery"
+				why = "the snapshot log's start offset passed the recovery position"
 			}
 			r.Log.Warn(why+"; starting over", "position", position, "log_start", b.LogStart)
 			clear(replicas)

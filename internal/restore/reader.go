@@ -203,7 +203,7 @@ const progressInterval = 5 * time.Second
 func (r *Reader) logProgress(info *Progress, before int64) {
 	sofar := []any{"position", info.Position, "target", info.Target, "records", info.Records, "bytes", info.Bytes, "for", info.Took.Round(time.Second)}
 	if info.Position == before {
-		r.Log.Info("recovery stands still", append(sofar, "fails_after", r.StallTimeout)...)
+		r.Log.Info("recovery stalled", append(sofar, "fails_after", r.StallTimeout)...)
 		return
 	}
 	rate := func(n int64) int64 { return int64(float64(n) / info.Took.Seconds()) }
@@ -256,7 +256,7 @@ func (r *Reader) capture(ctx context.Context, target int64) error {
 		if err == nil && b.End < known {
 			if r.Info.Target != known {
 				r.Info.Target = known
-				r.Log.Warn("the snapshot partition is said to end below what is known of it; asking again", "end", b.End, "target", known, "waits_at_most", r.StallTimeout)
+				r.Log.Warn("the snapshot partition's high watermark is lower than previously seen; retrying", "end", b.End, "target", known, "waits_at_most", r.StallTimeout)
 			}
 			err = r.whyShorter(bounded, b.End)
 		}
@@ -289,7 +289,7 @@ func (r *Reader) whyShorter(ctx context.Context, end int64) error {
 	if t, _, err := wire.Describe(ctx, r.Client, r.Topic.Name, 1); err == nil && format.TopicIDsDiffer(format.TopicID(t.TopicID), format.TopicID(r.Topic.ID)) {
 		return cursor.ErrRecreated
 	}
-	return fmt.Errorf("the log is said to end at %d", end)
+	return fmt.Errorf("the leader reports high watermark %d, which is lower than previously seen", end)
 }
 
 func (r *Reader) impossible(err error) error {
@@ -312,7 +312,7 @@ func (r *Reader) stalled(ctx context.Context, clock *stall, position int64, seen
 	f := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, r.Info.Target, r.epoch)
 	if f.Bounds.End < 0 && seen.End >= 0 {
 		f.Bounds = seen
-		f.Notes = append(f.Notes, "the log's bounds now; they are as of the last fetch")
+		f.Notes = append(f.Notes, "the log's current bounds (showing those of the last fetch)")
 		if f.Unreachable != nil {
 			f.Notes = append(f.Notes, f.Unreachable.Error())
 			f.Unreachable = nil

@@ -58,9 +58,9 @@ func (l *limits) Record(topic string) int {
 func (l *limits) TooLarge(topic string, size, limit int) error {
 	by := "kgo.ProducerBatchMaxBytes, which counts before compression"
 	if limit < int(l.cfg.batchMaxBytes(topic))-BatchOverhead {
-		by = "max.message.bytes when the service started, so restart it after raising that"
+		by = "max.message.bytes at startup; restart the service after raising it"
 	}
-	return &SizeError{size, limit, fmt.Sprintf("%v: %d bytes for topic %s, where %d are allowed besides %d for the batch (%s)", errdefs.ErrRecordTooLarge, size, topic, limit, BatchOverhead, by)}
+	return &SizeError{size, limit, fmt.Sprintf("%v: %d bytes for topic %s, but the limit is %d plus %d of batch overhead (%s)", errdefs.ErrRecordTooLarge, size, topic, limit, BatchOverhead, by)}
 }
 
 // SizeError is ErrRecordTooLarge with the numbers.

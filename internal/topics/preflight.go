@@ -62,7 +62,7 @@ func (p *preflight) run(ctx context.Context) error {
 		}
 	}
 	if errors.Is(snapshot.Err, kerr.TopicAuthorizationFailed) {
-		return fmt.Errorf("persistence: snapshot topic %s: allow READ, WRITE and DESCRIBE_CONFIGS on it: %w", p.Snapshot.Name, snapshot.Err)
+		return fmt.Errorf("persistence: snapshot topic %s: %w (allow READ, WRITE and DESCRIBE_CONFIGS on the topic)", p.Snapshot.Name, snapshot.Err)
 	} else if snapshot.Err != nil {
 		return fmt.Errorf("persistence: snapshot topic %s: %w", p.Snapshot.Name, snapshot.Err)
 	}
@@ -86,11 +86,11 @@ func (p *preflight) run(ctx context.Context) error {
 func (p *preflight) checkVersions(ctx context.Context) error {
 	brokers, err := p.adm.ApiVersions(ctx)
 	if err != nil {
-		return fmt.Errorf("persistence: asking the brokers for their versions: %w", err)
+		return fmt.Errorf("persistence: requesting the brokers' API versions: %w", err)
 	}
 	for _, b := range brokers.Sorted() {
 		if b.Err != nil {
-			p.cfg.Logger.Warn("a broker did not tell its versions", "broker", b.NodeID, "error", b.Err)
+			p.cfg.Logger.Warn("requesting a broker's API versions failed; skipping its version check", "broker", b.NodeID, "error", b.Err)
 			continue
 		}
 		why := kafkaopts.RefuseBroker(p.cfg.User.MinVersions, func(key kmsg.Key) int16 {
@@ -103,11 +103,11 @@ func (p *preflight) checkVersions(ctx context.Context) error {
 	}
 	version, err := p.transactionVersion(ctx)
 	if err != nil {
-		return fmt.Errorf("persistence: asking for transaction.version: %w", err)
+		return fmt.Errorf("persistence: reading the cluster's transaction.version: %w", err)
 	}
 	if version < 2 {
-		p.cfg.Logger.Info("the cluster's transaction.version is below 2: after a lost reply the library takes a new producer epoch, since a delayed request could end a later transaction; "+
-			"version 2 (Apache Kafka 4.0) closes this in the broker", "transaction_version", version)
+		p.cfg.Logger.Info("the cluster's transaction.version is below 2: producers take a new epoch after a lost response, so that a delayed request cannot end a later transaction; "+
+			"version 2 (Apache Kafka 4.0) makes this unnecessary", "transaction_version", version)
 	}
 	return nil
 }
@@ -116,7 +116,7 @@ func (p *preflight) checkVersions(ctx context.Context) error {
 // the first takeover is refused.
 func (p *preflight) checkTransactionTimeout(ctx context.Context) error {
 	if most, _ := wire.MaxTransactionTimeout(ctx, p.Reader); most > 0 && p.cfg.TxnTimeout > most {
-		return fmt.Errorf("persistence: TransactionTimeout %v: the brokers allow %v at most (transaction.max.timeout.ms); lower it, or raise theirs", p.cfg.TxnTimeout, most)
+		return fmt.Errorf("persistence: TransactionTimeout %v exceeds the brokers' transaction.max.timeout.ms of %v; lower the option or raise the broker setting", p.cfg.TxnTimeout, most)
 	}
 	return nil
 }
@@ -135,10 +135,10 @@ func (p *preflight) checkCompression() error {
 	decompressor, _ := p.Reader.OptValue(kgo.WithDecompressor).(kgo.Decompressor)
 	out, err := decompressor.Decompress(packed, codec)
 	if err == nil && !bytes.Equal(out, sample) {
-		err = errors.New("other bytes come out")
+		err = errors.New("the decompressed bytes differ from the original")
 	}
 	if err != nil {
-		return fmt.Errorf("persistence: Kafka: kgo.WithCompressor: snapshots could not be read again, since kgo.WithDecompressor does not go with it: %w", err)
+		return fmt.Errorf("persistence: Kafka: kgo.WithCompressor: snapshots could not be decompressed: %w; set a matching kgo.WithDecompressor", err)
 	}
 	return nil
 }
@@ -162,7 +162,7 @@ func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (ka
 			return d, err
 		}
 		if !wait.Sleep(ctx, pause) {
-			return d, fmt.Errorf("persistence: snapshot topic %s was created but is not known yet: %w", p.Snapshot.Name, ctx.Err())
+			return d, fmt.Errorf("persistence: snapshot topic %s was created but is not in the brokers' metadata yet: %w", p.Snapshot.Name, ctx.Err())
 		}
 	}
 }
@@ -179,11 +179,11 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 	}
 	if err != nil {
 		if errdefs.IsAny(err, kerr.TopicAuthorizationFailed, kerr.ClusterAuthorizationFailed) {
-			p.cfg.Logger.Warn("the snapshot topic's settings may not be read, so they are not checked: its cleanup.policy must be compact; allow DescribeConfigs on the topic",
+			p.cfg.Logger.Warn("not authorized to read the snapshot topic's configuration, so cleanup.policy=compact is not verified; allow DescribeConfigs on the topic",
 				"topic", name, "error", err)
 			return nil
 		}
-		return fmt.Errorf("persistence: asking for the settings of snapshot topic %s: %w", name, err)
+		return fmt.Errorf("persistence: reading the configuration of snapshot topic %s: %w", name, err)
 	}
 	settings := make(map[string]string, len(rc.Configs))
 	for _, c := range rc.Configs {
@@ -194,10 +194,10 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 	if policy := settings["cleanup.policy"]; policy != "compact" {
 		_, brokers, err := wire.Describe(ctx, p.Reader, name, 0)
 		if err != nil {
-			return fmt.Errorf("persistence: asking for snapshot topic %s: %w", name, err)
+			return fmt.Errorf("persistence: describing snapshot topic %s: %w", name, err)
 		}
 		cluster := kafkatool.Of(p.Reader, brokers)
-		return fmt.Errorf("persistence: snapshot topic %s has cleanup.policy=%s, where only compact is allowed: with delete, the state of keys that do not change would be lost; set it%s with %s",
+		return fmt.Errorf("persistence: snapshot topic %s has cleanup.policy=%s, so retention would delete the state of idle keys; set it to compact%s with %s",
 			name, policy, cluster.Settings(), cluster.Command("configs", "--alter", "--entity-type", "topics", "--entity-name", name, "--add-config", "cleanup.policy=compact"))
 	}
 	if n, err := strconv.ParseInt(settings["max.message.bytes"], 10, 32); err == nil && n > 0 {
@@ -228,7 +228,7 @@ func (p *preflight) identifyInputs(ctx context.Context) (partitions int, err err
 		if n := len(found.Partitions); i == 0 {
 			partitions = n
 		} else if n != partitions {
-			return 0, fmt.Errorf("persistence: input topics %s and %s have %d and %d partitions: %w; events meet whose partitions have the same number, so give all inputs the same count, and their producers the same partitioner",
+			return 0, fmt.Errorf("persistence: input topics %s and %s have %d and %d partitions: %w; inputs must be co-partitioned, with the same partition count and partitioner",
 				p.Primary().Name, in.Name, partitions, n, errdefs.ErrPartitionMismatch)
 		}
 		in.ID = found.ID

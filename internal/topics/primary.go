@@ -32,7 +32,7 @@ func (p *preflight) orderInputs(ctx context.Context, partitions int) error {
 	}
 	commits, err := p.commitMetadata(ctx, inputs, partitions)
 	if err != nil {
-		return fmt.Errorf("persistence: asking for the offsets of group %s: %w", p.cfg.User.Group, err)
+		return fmt.Errorf("persistence: fetching the offsets of group %s: %w", p.cfg.User.Group, err)
 	}
 	first, certain, err := firstInput(p.cfg.User.Topics, commits)
 	if err != nil {
@@ -157,7 +157,7 @@ func unknownPrimary(candidates []wire.Topic) error {
 
 // notFirst refuses a service that does without the first input.
 func notFirst(topic, first string) error {
-	return fmt.Errorf("persistence: the group's offsets of %s were committed by a service whose first input is %s, and the states count their events by that: consume it as well, even if nothing is done with its events any more", topic, first)
+	return fmt.Errorf("persistence: the group's offsets of %s were committed by a service whose primary input is %s, which this service does not consume; the snapshots refer to its offsets, so keep it in kgo.ConsumeTopics even if its records are ignored", topic, first)
 }
 
 // newestSnapshots is how many offsets of a log are read to find out whose it is: the last snapshot of each transaction
@@ -176,7 +176,7 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 		}
 	}
 	if err := wait.Concurrently(asks...); err != nil {
-		return "", fmt.Errorf("persistence: asking for snapshot topic %s: %w", p.Snapshot.Name, err)
+		return "", fmt.Errorf("persistence: listing the offsets of snapshot topic %s: %w", p.Snapshot.Name, err)
 	}
 	var written []int32 // partitions, that with the most writes first
 	for id, log := range logs {

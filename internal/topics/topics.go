@@ -104,7 +104,7 @@ func (t *Set) lookUpInput(ctx context.Context, topic string) (kadm.TopicDetail, 
 	case errors.Is(found.Err, kerr.UnknownTopicOrPartition):
 		return found, fmt.Errorf("persistence: input topic %s does not exist", topic)
 	case errors.Is(found.Err, kerr.TopicAuthorizationFailed):
-		return found, fmt.Errorf("persistence: input topic %s: allow READ on it: %w", topic, found.Err)
+		return found, fmt.Errorf("persistence: input topic %s: %w (allow READ on the topic)", topic, found.Err)
 	case found.Err != nil:
 		return found, fmt.Errorf("persistence: input topic %s: %w", topic, found.Err)
 	}
@@ -118,7 +118,7 @@ func mayUse(t kadm.TopicDetail, need ...kadm.ACLOperation) error {
 	}
 	for _, op := range need {
 		if !slices.Contains(t.AuthorizedOperations, op) {
-			return fmt.Errorf("persistence: topic %s: allow %s on it: %w", t.Topic, op, kerr.TopicAuthorizationFailed)
+			return fmt.Errorf("persistence: topic %s: %w (allow %s on the topic)", t.Topic, kerr.TopicAuthorizationFailed, op)
 		}
 	}
 	return nil
@@ -133,7 +133,7 @@ func (t *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, err
 		if errors.Is(err, kerr.TopicAuthorizationFailed) {              // with an answer for no topic
 			return kadm.TopicDetail{Topic: topic, Err: err}, nil
 		} else if err != nil {
-			return kadm.TopicDetail{}, fmt.Errorf("persistence: asking for topic %s: %w", topic, err)
+			return kadm.TopicDetail{}, fmt.Errorf("persistence: describing topic %s: %w", topic, err)
 		}
 		d, ok := ts[topic]
 		if !ok {
@@ -147,7 +147,7 @@ func (t *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, err
 			return d, nil
 		}
 		if !unknown {
-			t.cfg.Logger.Warn("asking for a topic failed; trying again", "topic", topic, "error", d.Err)
+			t.cfg.Logger.Warn("describing a topic failed; retrying", "topic", topic, "error", d.Err)
 		}
 	}
 }
@@ -176,17 +176,17 @@ func (t *Set) CheckPartition(ctx context.Context, id int32) error {
 	inputs, snapshots := len(input.Partitions), len(snapshot.Partitions)
 	if t.count(inputs, snapshots) {
 		if snapshots > 0 && inputs%snapshots != 0 {
-			t.cfg.Logger.Error("the input has grown to no multiple of its partitions, so that keys have moved between the old ones, too, and begin anew there: stop the service until fencectl repartition has moved the states",
+			t.cfg.Logger.Error("partitions were added to the input topic, and the new count is not a multiple of the old one: keys that moved between existing partitions start with empty state; stop the service and run fencectl repartition",
 				"topic", t.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
 		} else {
-			t.cfg.Logger.Warn("the input topic has grown: keys have moved to other partitions than their snapshots are in; the old partitions go on, and the new ones wait until fencectl repartition has moved the states: look with --dry-run first",
+			t.cfg.Logger.Warn("partitions were added to the input topic: the new partitions are not processed until their keys' state is moved; run fencectl repartition, first with --dry-run",
 				"topic", t.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
 		}
 	}
 	if inputs == snapshots {
 		return nil
 	}
-	return fmt.Errorf("persistence: partition %d of %s is not taken over: the input has %d partitions and snapshot topic %s has %d: %w; %s",
+	return fmt.Errorf("persistence: taking over partition %d of %s: the input has %d partitions and snapshot topic %s has %d: %w; %s",
 		id, t.Primary().Name, inputs, t.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, evenOut(inputs, snapshots))
 }
 
@@ -196,7 +196,7 @@ func evenOut(input, snapshots int) string {
 	if input < snapshots {
 		return use
 	}
-	return "if the input has grown, fencectl repartition moves the states to where their keys' events go now (look with --dry-run first); do not add partitions to the snapshot topic yourself, since keys would start anew; without state yet, " + use
+	return "if partitions were added to the input, move the state with fencectl repartition (--dry-run first); do not add partitions to the snapshot topic yourself, or moved keys lose their state; if there is no state yet, " + use
 }
 
 // All are the inputs as they are asked for.

@@ -183,7 +183,7 @@ func NewTransactionVersion(cl *kgo.Client) func(context.Context) (int16, error) 
 }
 
 func leftOut(what string, partition int32, topic string) error {
-	return fmt.Errorf("the broker's answer to %s leaves out partition %d of %s", what, partition, topic)
+	return fmt.Errorf("the %s response omits partition %d of %s", what, partition, topic)
 }
 
 // ListOffset asks a Lister about a single partition.

@@ -203,13 +203,13 @@ func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Membe
 					code = a.ErrorCode
 				}
 				if a.ErrorCode != code {
-					return fmt.Errorf("the broker answered TxnOffsetCommit with %v for partition %d of %s and %v for another",
+					return fmt.Errorf("the TxnOffsetCommit response has %v for partition %d of %s and %v for another",
 						kerr.ErrorForCode(a.ErrorCode), a.Partition, nameOf(offsets, t), kerr.ErrorForCode(code))
 				}
 			}
 		}
 		if answered != asked {
-			return fmt.Errorf("the broker answered TxnOffsetCommit for %d partitions instead of %d", answered, asked)
+			return fmt.Errorf("the TxnOffsetCommit response has %d partitions instead of %d", answered, asked)
 		}
 		return kerr.ErrorForCode(code)
 	})
@@ -413,7 +413,7 @@ func EpochEnd(ctx context.Context, cl *kgo.Client, leader int32, topic string, p
 			return p.EndOffset, kerr.ErrorForCode(p.ErrorCode)
 		}
 	}
-	return -1, fmt.Errorf("the broker's answer to OffsetForLeaderEpoch leaves out partition %d of %s", partition, topic)
+	return -1, fmt.Errorf("the OffsetForLeaderEpoch response omits partition %d of %s", partition, topic)
 }
 
 // TransactionVersion asks a broker for the cluster's finalized

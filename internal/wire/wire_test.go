@@ -246,7 +246,7 @@ func TestAnAnswerThatLeavesThePartitionOutIsAnError(t *testing.T) {
 		return resp, nil, true
 	})
 	_, err := StableOffset(b.Ctx, b.cl, "group", b.input, 1)
-	require.ErrorContains(t, err, "leaves out partition 1 of in")
+	require.ErrorContains(t, err, "omits partition 1 of in")
 }
 
 func TestStableOffsetWaitsForAPendingTransaction(t *testing.T) {
