@@ -221,7 +221,7 @@ func (e *exam) configs(ctx context.Context, replicas int) {
 func (e *exam) prefixOwner(ctx context.Context, partitions int) {
 	known, err := e.ofPrefix(ctx)
 	if err != nil {
-		e.tell("prefix", warn, "cannot check for other users of the prefix: %v"+e.prefix+"-*", "who else uses it is not known: %v", err)
+		e.tell("prefix", warn, "Allow Describe on TransactionalId "+e.prefix+"-*", "cannot check for other users of the prefix: %v", err)
 		return
 	}
 	var strangers []string
