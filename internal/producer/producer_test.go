@@ -561,7 +561,7 @@ func TestWhatCannotBeProducedIsSaidSo(t *testing.T) {
 		require.ErrorIs(t, errs[0], want)
 	}
 	errs := b.producer(0).Produce(b.Ctx, slices.Values([]*kgo.Record{record(partitions, "nowhere")}), false)
-	require.ErrorContains(t, errs[0], "chose 5 of the 5 partitions")
+	require.ErrorContains(t, errs[0], "index 5, out of range for the 5 partitions")
 }
 
 // kgo writes nothing of it, and says so.

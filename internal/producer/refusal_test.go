@@ -101,7 +101,7 @@ func TestAPartitionerThatRefusesARecordIsHeard(t *testing.T) {
 	rs := []*kgo.Record{record(0, "a"), record(partitions, "b"), record(0, "c"), record(-1, "d")}
 	refused := refusedOf(t, b.producer(0).Produce(b.Ctx, slices.Values(rs), false))
 	require.Len(t, refused, 2)
-	require.ErrorContains(t, refused["b"], "chose 5 of the 5 partitions")
+	require.ErrorContains(t, refused["b"], "index 5, out of range for the 5 partitions")
 	require.Contains(t, refused, "d")
 }
 
