@@ -35,45 +35,45 @@ func (s stage) String() string {
 	return [...]string{"starting the transaction", "committing the offset", "producing", "ending the transaction"}[s]
 }
 
-// verdict is what an error means for the batch.
-type verdict int
+// outcome is what an error means for the batch.
+type outcome int
 
 const (
 	// committed: no error.
-	committed verdict = iota
+	committed outcome = iota
 	// askOwnership: the generation was refused. Ask again in the same
 	// transaction once a newer one is known; fenced if none comes.
-	askOwnership
+	generationRejected
 	// producerGone: the producer was fenced, or its transaction ended without
 	// it. Nothing landed; replace the producer and try again.
 	producerGone
 	// refused: some writes can never be made (see refused.go). Nothing landed. The
 	// others are tried again without them.
-	refused
+	recordsRejected
 	// impossible: the commit will never be accepted, whatever the batch.
-	impossible
+	nonRetriable
 	// unlanded: anything else before the end. Nothing landed; replace the
 	// producer and try again.
-	unlanded
+	notCommitted
 	// unsettled: the transaction may have committed.
-	unsettled
+	outcomeUnknown
 )
 
-// judge decides what an error at a stage means.
-func judge(s stage, err error) verdict {
+// classify decides what an error at a stage means.
+func classify(s stage, err error) outcome {
 	switch {
 	case err == nil:
 		return committed
 	case s == stageEnd:
-		return unsettled
+		return outcomeUnknown
 	case s == stageOffsets && errdefs.IsMembershipError(err):
-		return askOwnership
+		return generationRejected
 	case errdefs.IsProducerGone(err):
 		return producerGone
 	case errdefs.IsNonRetriable(err):
-		return impossible
+		return nonRetriable
 	default:
-		return unlanded
+		return notCommitted
 	}
 }
 
@@ -85,31 +85,31 @@ func judge(s stage, err error) verdict {
 const (
 	maxProducerFences   = 5
 	producerFenceWindow = time.Minute
-	undisturbedCommits  = 10
+	cleanCommitsToReset = 10
 )
 
-// rivalry counts producer fences in a row.
-type rivalry struct {
-	generation int32
-	fences     int
-	last       time.Time
-	commits    int // undisturbed, since then
+// conflictDetector counts producer fences in a row.
+type conflictDetector struct {
+	generation   int32
+	fences       int
+	lastFence    time.Time
+	cleanCommits int // undisturbed, since then
 }
 
-// fenced notes a fence and reports whether it must be a rival's.
-func (r *rivalry) fenced(generation int32, now time.Time) bool {
-	if generation != r.generation || now.Sub(r.last) > producerFenceWindow {
-		*r = rivalry{generation: generation}
+// recordFence notes a fence and reports whether it must be a rival's.
+func (d *conflictDetector) recordFence(generation int32, now time.Time) bool {
+	if generation != d.generation || now.Sub(d.lastFence) > producerFenceWindow {
+		*d = conflictDetector{generation: generation}
 	}
-	r.last, r.commits = now, 0
-	r.fences++
-	return r.fences >= maxProducerFences
+	d.lastFence, d.cleanCommits = now, 0
+	d.fences++
+	return d.fences >= maxProducerFences
 }
 
-// undisturbed notes a transaction that committed at once.
-func (r *rivalry) undisturbed() {
-	if r.commits++; r.commits >= undisturbedCommits {
-		r.fences = 0
+// recordCleanCommit notes a transaction that committed at once.
+func (d *conflictDetector) recordCleanCommit() {
+	if d.cleanCommits++; d.cleanCommits >= cleanCommitsToReset {
+		d.fences = 0
 	}
 }
 
@@ -124,36 +124,36 @@ func OwnershipWait(heartbeat time.Duration, serverSide bool) time.Duration {
 	return 3 * heartbeat
 }
 
-// answer is how the wait for an ownership question ended.
-type answer int
+// waitResult is how the wait for an ownership question ended.
+type waitResult int
 
 const (
-	movedOn answer = iota // a newer generation, with the handle open
-	closed                // the handle closed
-	stale                 // the bound passed, or there is no live generation
+	generationChanged waitResult = iota // a newer generation, with the handle open
+	ownershipEnded                      // the handle closed
+	waitTimedOut                        // the bound passed, or there is no live generation
 )
 
-// awaitOwnership waits until the live generation differs from refused, the
+// awaitNextGeneration waits until the live generation differs from refused, the
 // handle closes, or the bound passes. live must be read before open is asked.
-func awaitOwnership(ctx context.Context, bound time.Duration, refused int32, live func() int32, open func() error) answer {
-	deadline := time.NewTimer(bound)
+func awaitNextGeneration(ctx context.Context, timeout time.Duration, rejected int32, currentGeneration func() int32, checkOwned func() error) waitResult {
+	deadline := time.NewTimer(timeout)
 	defer deadline.Stop()
 	tick := time.NewTicker(2 * time.Millisecond)
 	defer tick.Stop()
 	for {
-		generation := live()
-		if open() != nil {
-			return closed
+		generation := currentGeneration()
+		if checkOwned() != nil {
+			return ownershipEnded
 		}
-		if generation > 0 && generation != refused {
-			return movedOn
+		if generation > 0 && generation != rejected {
+			return generationChanged
 		}
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return closed
+			return ownershipEnded
 		case <-deadline.C:
-			return stale
+			return waitTimedOut
 		}
 	}
 }

@@ -16,41 +16,41 @@ import (
 	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
-// ownershipQuestions are the coordinator's answers that ask who the owner is.
-var ownershipQuestions = []*kerr.Error{kerr.IllegalGeneration, kerr.UnknownMemberID, kerr.FencedInstanceID, kerr.StaleMemberEpoch,
+// membershipErrors are the coordinator's answers that ask who the owner is.
+var membershipErrors = []*kerr.Error{kerr.IllegalGeneration, kerr.UnknownMemberID, kerr.FencedInstanceID, kerr.StaleMemberEpoch,
 	kerr.FencedMemberEpoch, kerr.GroupIDNotFound, kerr.RebalanceInProgress}
 
 func TestWhatAnErrorMeansAtEachStage(t *testing.T) {
 	type row struct {
 		err                          error
-		begin, byInput, produce, end verdict
+		begin, byInput, produce, end outcome
 	}
-	same := func(err error, v verdict) row { return row{err, v, v, v, unsettled} }
+	same := func(err error, v outcome) row { return row{err, v, v, v, outcomeUnknown} }
 	rows := []row{
 		{nil, committed, committed, committed, committed},
-		same(errors.New("anything else"), unlanded),
-		same(io.EOF, unlanded),
-		same(context.Canceled, unlanded),
-		same(context.DeadlineExceeded, unlanded),
-		same(errdefs.ErrNotJoined, unlanded),
-		same(errdefs.ErrRevoked, unlanded),
-		same(kgo.ErrRecordTimeout, unlanded),
-		same(kgo.ErrRecordRetries, unlanded),
-		same(kgo.ErrClientClosed, impossible),
+		same(errors.New("anything else"), notCommitted),
+		same(io.EOF, notCommitted),
+		same(context.Canceled, notCommitted),
+		same(context.DeadlineExceeded, notCommitted),
+		same(errdefs.ErrNotJoined, notCommitted),
+		same(errdefs.ErrRevoked, notCommitted),
+		same(kgo.ErrRecordTimeout, notCommitted),
+		same(kgo.ErrRecordRetries, notCommitted),
+		same(kgo.ErrClientClosed, nonRetriable),
 
 		// The coordinator's own trouble, and the broker's.
-		same(kerr.CoordinatorNotAvailable, unlanded),
-		same(kerr.CoordinatorLoadInProgress, unlanded),
-		same(kerr.NotCoordinator, unlanded),
-		same(kerr.ConcurrentTransactions, unlanded),
-		same(kerr.RequestTimedOut, unlanded),
-		same(kerr.NotLeaderForPartition, unlanded),
-		same(kerr.NotEnoughReplicas, unlanded),
-		same(kerr.NotEnoughReplicasAfterAppend, unlanded),
-		same(kerr.KafkaStorageError, unlanded),
-		same(kerr.UnknownServerError, unlanded),
-		same(kerr.OperationNotAttempted, unlanded),
-		same(kerr.ThrottlingQuotaExceeded, unlanded),
+		same(kerr.CoordinatorNotAvailable, notCommitted),
+		same(kerr.CoordinatorLoadInProgress, notCommitted),
+		same(kerr.NotCoordinator, notCommitted),
+		same(kerr.ConcurrentTransactions, notCommitted),
+		same(kerr.RequestTimedOut, notCommitted),
+		same(kerr.NotLeaderForPartition, notCommitted),
+		same(kerr.NotEnoughReplicas, notCommitted),
+		same(kerr.NotEnoughReplicasAfterAppend, notCommitted),
+		same(kerr.KafkaStorageError, notCommitted),
+		same(kerr.UnknownServerError, notCommitted),
+		same(kerr.OperationNotAttempted, notCommitted),
+		same(kerr.ThrottlingQuotaExceeded, notCommitted),
 
 		// The producer.
 		same(kerr.ProducerFenced, producerGone),
@@ -62,37 +62,37 @@ func TestWhatAnErrorMeansAtEachStage(t *testing.T) {
 		same(kerr.OutOfOrderSequenceNumber, producerGone),
 
 		// What is refused for good, the producer says in errors of its own.
-		same(kerr.MessageTooLarge, unlanded),
-		same(kerr.InvalidTimestamp, unlanded),
-		same(kerr.UnknownTopicOrPartition, unlanded),
+		same(kerr.MessageTooLarge, notCommitted),
+		same(kerr.InvalidTimestamp, notCommitted),
+		same(kerr.UnknownTopicOrPartition, notCommitted),
 
 		// A password may be about to change.
-		same(kerr.SaslAuthenticationFailed, unlanded),
+		same(kerr.SaslAuthenticationFailed, notCommitted),
 
 		// Only an operator can help.
-		same(kerr.GroupAuthorizationFailed, impossible),
-		same(kerr.TopicAuthorizationFailed, impossible),
-		same(kerr.TransactionalIDAuthorizationFailed, impossible),
-		same(kerr.ClusterAuthorizationFailed, impossible),
-		same(kerr.OffsetMetadataTooLarge, impossible),
-		same(kerr.InvalidCommitOffsetSize, impossible),
-		same(kerr.InvalidGroupID, impossible),
-		same(kerr.InvalidTransactionTimeout, impossible),
-		same(kerr.UnsupportedVersion, impossible),
+		same(kerr.GroupAuthorizationFailed, nonRetriable),
+		same(kerr.TopicAuthorizationFailed, nonRetriable),
+		same(kerr.TransactionalIDAuthorizationFailed, nonRetriable),
+		same(kerr.ClusterAuthorizationFailed, nonRetriable),
+		same(kerr.OffsetMetadataTooLarge, nonRetriable),
+		same(kerr.InvalidCommitOffsetSize, nonRetriable),
+		same(kerr.InvalidGroupID, nonRetriable),
+		same(kerr.InvalidTransactionTimeout, nonRetriable),
+		same(kerr.UnsupportedVersion, nonRetriable),
 	}
-	for _, err := range ownershipQuestions {
+	for _, err := range membershipErrors {
 		// A question only where the generation is checked.
-		rows = append(rows, row{err, unlanded, askOwnership, unlanded, unsettled})
+		rows = append(rows, row{err, notCommitted, generationRejected, notCommitted, outcomeUnknown})
 	}
 	for _, r := range rows {
 		for _, c := range []struct {
 			stage stage
-			want  verdict
+			want  outcome
 		}{{stageBegin, r.begin}, {stageOffsets, r.byInput}, {stageProduce, r.produce}, {stageEnd, r.end}} {
-			require.Equal(t, c.want, judge(c.stage, r.err), "%v while %v", r.err, c.stage)
+			require.Equal(t, c.want, classify(c.stage, r.err), "%v while %v", r.err, c.stage)
 			if r.err != nil {
 				wrapped := fmt.Errorf("%v: %w", c.stage, errors.Join(errors.New("beside"), r.err))
-				require.Equal(t, c.want, judge(c.stage, wrapped), "%v, wrapped, while %v", r.err, c.stage)
+				require.Equal(t, c.want, classify(c.stage, wrapped), "%v, wrapped, while %v", r.err, c.stage)
 			}
 		}
 	}
@@ -108,8 +108,8 @@ func TestNoErrorCodeIsSuccessAtAnyStage(t *testing.T) {
 			continue
 		}
 		for s := stageBegin; s <= stageEnd; s++ {
-			require.NotEqual(t, committed, judge(s, err), "code %d while %v", code, s)
-			require.Equal(t, s == stageEnd, judge(s, err) == unsettled, "code %d while %v", code, s)
+			require.NotEqual(t, committed, classify(s, err), "code %d while %v", code, s)
+			require.Equal(t, s == stageEnd, classify(s, err) == outcomeUnknown, "code %d while %v", code, s)
 		}
 	}
 }
@@ -129,28 +129,28 @@ func TestAwaitOwnership(t *testing.T) {
 		generation int32
 		open       error
 		cancel     bool
-		want       answer
+		want       waitResult
 		took       time.Duration
 	}{
-		{name: "a newer generation", after: 300 * time.Millisecond, generation: 8, want: movedOn, took: 300 * time.Millisecond},
-		{name: "the newer generation is there already", generation: 8, want: movedOn},
-		{name: "nothing happens", generation: 7, want: stale, took: bound},
-		{name: "no generation at all", after: 300 * time.Millisecond, generation: -1, want: stale, took: bound},
-		{name: "not a member yet", after: 300 * time.Millisecond, generation: 0, want: stale, took: bound},
-		{name: "the handle closes", after: 300 * time.Millisecond, generation: 7, open: errdefs.ErrLost, want: closed, took: 300 * time.Millisecond},
-		{name: "a newer generation, but the handle closed before it", after: 300 * time.Millisecond, generation: 8, open: errdefs.ErrRevoked, want: closed, took: 300 * time.Millisecond},
-		{name: "the context ends", after: 300 * time.Millisecond, generation: 7, cancel: true, want: closed, took: 300 * time.Millisecond},
+		{name: "a newer generation", after: 300 * time.Millisecond, generation: 8, want: generationChanged, took: 300 * time.Millisecond},
+		{name: "the newer generation is there already", generation: 8, want: generationChanged},
+		{name: "nothing happens", generation: 7, want: waitTimedOut, took: bound},
+		{name: "no generation at all", after: 300 * time.Millisecond, generation: -1, want: waitTimedOut, took: bound},
+		{name: "not a member yet", after: 300 * time.Millisecond, generation: 0, want: waitTimedOut, took: bound},
+		{name: "the handle closes", after: 300 * time.Millisecond, generation: 7, open: errdefs.ErrLost, want: ownershipEnded, took: 300 * time.Millisecond},
+		{name: "a newer generation, but the handle closed before it", after: 300 * time.Millisecond, generation: 8, open: errdefs.ErrRevoked, want: ownershipEnded, took: 300 * time.Millisecond},
+		{name: "the context ends", after: 300 * time.Millisecond, generation: 7, cancel: true, want: ownershipEnded, took: 300 * time.Millisecond},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				began := time.Now()
-				changed := func() bool { return time.Since(began) >= c.after }
+				start := time.Now()
+				changed := func() bool { return time.Since(start) >= c.after }
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
 				if c.cancel {
 					time.AfterFunc(c.after, cancel)
 				}
-				got := awaitOwnership(ctx, bound, 7, func() int32 {
+				got := awaitNextGeneration(ctx, bound, 7, func() int32 {
 					if changed() {
 						return c.generation
 					}
@@ -162,7 +162,7 @@ func TestAwaitOwnership(t *testing.T) {
 					return nil
 				})
 				require.Equal(t, c.want, got)
-				require.InDelta(t, c.took, time.Since(began), float64(3*time.Millisecond))
+				require.InDelta(t, c.took, time.Since(start), float64(3*time.Millisecond))
 			})
 		})
 	}
@@ -173,11 +173,11 @@ func TestAwaitOwnership(t *testing.T) {
 func TestAwaitOwnershipReadsTheGenerationBeforeTheHandle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var shut error
-		got := awaitOwnership(t.Context(), time.Second, 7, func() int32 {
+		got := awaitNextGeneration(t.Context(), time.Second, 7, func() int32 {
 			shut = errdefs.ErrRevoked // a revoke, and the group moves on
 			return 8
 		}, func() error { return shut })
-		require.Equal(t, closed, got)
+		require.Equal(t, ownershipEnded, got)
 	})
 }
 
@@ -213,11 +213,11 @@ func TestRivalryCountsFencesInARowUnderOneGeneration(t *testing.T) {
 		{"a pause starts anew", append(row(maxProducerFences-1, fence{1, 0}), append([]fence{{1, time.Hour}}, row(maxProducerFences-2, fence{1, 0})...)...), false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			var r rivalry
+			var r conflictDetector
 			var got bool
 			for i, f := range c.fences {
 				now = now.Add(f.after)
-				if got = r.fenced(f.generation, now); i < len(c.fences)-1 {
+				if got = r.recordFence(f.generation, now); i < len(c.fences)-1 {
 					require.False(t, got, "fence %d", i)
 				}
 			}

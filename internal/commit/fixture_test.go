@@ -33,33 +33,33 @@ import (
 type fakeBroker struct {
 	t testing.TB
 
-	onMember  func(n int)
-	onOffset  func(ctx context.Context, n int, m wire.Member) error
-	onProduce func(ctx context.Context, n int, records []*kgo.Record) []error
-	onEnd     func(ctx context.Context, n int) (landed bool, err error)
-	onRenew   func(ctx context.Context, n int) error
-	onLast    func(ctx context.Context, n int) error
-	onFate    func(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error)
+	onMember    func(n int)
+	onOffset    func(ctx context.Context, n int, m wire.Member) error
+	onProduce   func(ctx context.Context, n int, records []*kgo.Record) []error
+	onEnd       func(ctx context.Context, n int) (landed bool, err error)
+	onRenew     func(ctx context.Context, n int) error
+	onLast      func(ctx context.Context, n int) error
+	onTxnStatus func(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error)
 
 	members *commonMember
 	busy    atomic.Bool
 	singly  atomic.Bool // of the last produce
 	mu      struct {
 		sync.Mutex
-		txn       *openTxn
-		shared    *openTxn // this partition's part of what others are in, too
-		spoilt    bool     // a call failed and the producer was not renewed since
-		doubt     bool
-		end       int64 // of the snapshot partition, aborted records and markers included
-		cut       bool  // it has ended higher
-		metadata  string
-		log       []*kgo.Record // committed
-		commits   []openTxn     // committed
-		offsets   []wire.Member // of each offset commit that was sent
-		produced  map[string]int
-		why       []error // of each renewal
-		calls     []string
-		questions map[string]int
+		txn            *openTxn
+		shared         *openTxn // this partition's part of what others are in, too
+		producerFailed bool     // a call failed and the producer was not renewed since
+		unanswered     bool
+		end            int64 // of the snapshot partition, aborted records and markers included
+		cut            bool  // it has ended higher
+		metadata       string
+		log            []*kgo.Record // committed
+		commits        []openTxn     // committed
+		offsets        []wire.Member // of each offset commit that was sent
+		produced       map[string]int
+		why            []error // of each renewal
+		calls          []string
+		callCounts     map[string]int
 	}
 }
 
@@ -89,34 +89,34 @@ func keysOf(records []*kgo.Record) []string {
 func newFakeBroker(t testing.TB) *fakeBroker {
 	l := &fakeBroker{t: t, members: &commonMember{member: wire.Member{Group: "group", ID: "member", Generation: 1}}}
 	l.mu.produced = make(map[string]int)
-	l.mu.questions = make(map[string]int)
+	l.mu.callCounts = make(map[string]int)
 	return l
 }
 
-// asked counts a call; record makes it part of calls.
-func (l *fakeBroker) asked(what string, record bool) int {
+// countCall counts a call; record makes it part of calls.
+func (l *fakeBroker) countCall(what string, record bool) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if record {
 		l.mu.calls = append(l.mu.calls, what)
 	}
-	l.mu.questions[what]++
-	return l.mu.questions[what] - 1
+	l.mu.callCounts[what]++
+	return l.mu.callCounts[what] - 1
 }
 
-// alone checks that the calls that are promised to come one at a time do.
-func (l *fakeBroker) alone() func() {
+// requireSerial checks that the calls that are promised to come one at a time do.
+func (l *fakeBroker) requireSerial() func() {
 	if !l.busy.CompareAndSwap(false, true) {
 		l.t.Error("two calls of the broker at the same time")
 	}
 	return func() { l.busy.Store(false) }
 }
 
-// spoil notes a failure: the producer is good for nothing until it is renewed.
-func (l *fakeBroker) spoil(err error) error {
+// failProducer notes a failure: the producer is good for nothing until it is renewed.
+func (l *fakeBroker) failProducer(err error) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.mu.spoilt = true
+	l.mu.producerFailed = true
 	if l.mu.txn != nil {
 		l.mu.txn.failed = true
 	}
@@ -124,7 +124,7 @@ func (l *fakeBroker) spoil(err error) error {
 }
 
 func (l *fakeBroker) member() wire.Member {
-	if n := l.asked("member", false); l.onMember != nil {
+	if n := l.countCall("member", false); l.onMember != nil {
 		l.onMember(n)
 	}
 	l.members.mu.Lock()
@@ -133,8 +133,8 @@ func (l *fakeBroker) member() wire.Member {
 }
 
 func (l *fakeBroker) commitOffset(ctx context.Context, m wire.Member, pos wire.Commit) error {
-	defer l.alone()()
-	n := l.asked("offset", true)
+	defer l.requireSerial()()
+	n := l.countCall("offset", true)
 	l.mu.Lock()
 	l.mu.offsets = append(l.mu.offsets, m)
 	if m.ID == "" || m.Generation <= 0 {
@@ -146,14 +146,14 @@ func (l *fakeBroker) commitOffset(ctx context.Context, m wire.Member, pos wire.C
 	if l.mu.txn.pos != nil {
 		l.t.Error("a transaction was begun over an open one")
 	}
-	if l.mu.spoilt {
+	if l.mu.producerFailed {
 		l.t.Error("a transaction was begun with a producer that had failed")
 	}
 	l.mu.Unlock()
 	if l.onOffset != nil {
 		if err := l.onOffset(ctx, n, m); err != nil {
 			if !errdefs.IsMembershipError(err) {
-				l.spoil(err)
+				l.failProducer(err)
 			}
 			return err
 		}
@@ -166,9 +166,9 @@ func (l *fakeBroker) commitOffset(ctx context.Context, m wire.Member, pos wire.C
 
 func (l *fakeBroker) produce(ctx context.Context, made iter.Seq[*kgo.Record], singly bool) []error {
 	records := slices.Collect(made)
-	defer l.alone()()
+	defer l.requireSerial()()
 	l.singly.Store(singly)
-	n := l.asked("produce", true)
+	n := l.countCall("produce", true)
 	l.mu.Lock()
 	if l.mu.txn == nil || l.mu.txn.pos == nil {
 		l.t.Error("records were produced before the offset was accepted")
@@ -184,7 +184,7 @@ func (l *fakeBroker) produce(ctx context.Context, made iter.Seq[*kgo.Record], si
 	l.mu.Unlock()
 	if l.onProduce != nil {
 		if errs := l.onProduce(ctx, n, records); len(errs) > 0 {
-			_ = l.spoil(errs[0])
+			_ = l.failProducer(errs[0])
 			return errs
 		}
 	}
@@ -198,8 +198,8 @@ func (l *fakeBroker) produce(ctx context.Context, made iter.Seq[*kgo.Record], si
 }
 
 func (l *fakeBroker) endTxn(ctx context.Context) error {
-	defer l.alone()()
-	n := l.asked("end", true)
+	defer l.requireSerial()()
+	n := l.countCall("end", true)
 	landed, err := true, error(nil)
 	if l.onEnd != nil {
 		landed, err = l.onEnd(ctx, n)
@@ -208,7 +208,7 @@ func (l *fakeBroker) endTxn(ctx context.Context) error {
 	tx := l.mu.txn
 	if tx == nil && !landed && err != nil {
 		l.mu.Unlock()
-		return l.spoil(err) // it was aborted meanwhile
+		return l.failProducer(err) // it was aborted meanwhile
 	}
 	if tx == nil || tx.pos == nil || tx.failed {
 		l.t.Errorf("a transaction was to be committed that is not whole: %+v", tx)
@@ -222,7 +222,7 @@ func (l *fakeBroker) endTxn(ctx context.Context) error {
 		l.abort() // whoever took the epoch ended what was open under the old one
 	}
 	if err != nil {
-		return l.spoil(err)
+		return l.failProducer(err)
 	}
 	return nil
 }
@@ -250,24 +250,24 @@ func (l *fakeBroker) land(tx *openTxn) {
 	}
 }
 
-func (l *fakeBroker) renew(ctx context.Context, why error) error {
-	defer l.alone()()
-	n := l.asked("renew", true)
+func (l *fakeBroker) renew(ctx context.Context, reason error) error {
+	defer l.requireSerial()()
+	n := l.countCall("renew", true)
 	l.mu.Lock()
-	l.mu.why = append(l.mu.why, why)
+	l.mu.why = append(l.mu.why, reason)
 	l.mu.Unlock()
-	if why == nil {
+	if reason == nil {
 		l.t.Error("the producer was replaced for no reason")
 	}
 	if l.onRenew != nil {
 		if err := l.onRenew(ctx, n); err != nil {
-			return l.spoil(err)
+			return l.failProducer(err)
 		}
 	}
 	l.abort()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.mu.spoilt = false
+	l.mu.producerFailed = false
 	return nil
 }
 
@@ -283,8 +283,8 @@ func (l *fakeBroker) abort() {
 }
 
 func (l *fakeBroker) lastCommit(ctx context.Context) (wire.Commit, error) {
-	defer l.alone()()
-	n := l.asked("last", true)
+	defer l.requireSerial()()
+	n := l.countCall("last", true)
 	if l.onLast != nil {
 		if err := l.onLast(ctx, n); err != nil {
 			return wire.Commit{}, err
@@ -300,33 +300,33 @@ func (l *fakeBroker) lastCommit(ctx context.Context) (wire.Commit, error) {
 
 // latest is not part of calls: it changes nothing, and waits for nothing.
 func (l *fakeBroker) latest(context.Context) (wire.Commit, error) {
-	defer l.alone()()
-	l.asked("latest", false)
+	defer l.requireSerial()()
+	l.countCall("latest", false)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return wire.Commit{Metadata: l.mu.metadata}, nil
 }
 
-// fate says that the record is compacted away, unless a test knows better.
-func (l *fakeBroker) fate(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error) {
-	if l.onFate != nil {
-		return l.onFate(ctx, r)
+// txnStatus says that the record is compacted away, unless a test knows better.
+func (l *fakeBroker) txnStatus(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error) {
+	if l.onTxnStatus != nil {
+		return l.onTxnStatus(ctx, r)
 	}
 	return cursor.Gone, nil
 }
 
-func (l *fakeBroker) doubtful() bool {
+func (l *fakeBroker) hasUnansweredRequest() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	was := l.mu.doubt
-	l.mu.doubt = false
+	was := l.mu.unanswered
+	l.mu.unanswered = false
 	return was
 }
 
-func (l *fakeBroker) setDoubt() {
+func (l *fakeBroker) setUnanswered() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.mu.doubt = true
+	l.mu.unanswered = true
 }
 
 func (l *fakeBroker) setMember(id string, generation int32) {
@@ -351,7 +351,7 @@ func (l *fakeBroker) calls() []string {
 func (l *fakeBroker) count(what string) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.mu.questions[what]
+	return l.mu.callCounts[what]
 }
 
 func (l *fakeBroker) committed() []string {
@@ -431,7 +431,7 @@ func newFixture(t testing.TB, tweak ...func(*GroupCommit)) *fixture {
 			LoseIfOutage: func(time.Time) {},
 			RefreshAtEnd: func() bool { return false },
 			Member:       r.fakeBroker.member, CheckOwned: r.open,
-			Txn: Txn{CommitOffsets: func(ctx context.Context, m wire.Member, of []wire.Commit) error { return r.commitOffset(ctx, m, of[0]) }, Produce: r.produce, End: r.endTxn, Leave: func() {}}, ReplaceProducer: r.renew, StableCommit: r.lastCommit, LatestCommit: r.latest, TxnStatus: r.fate, HasUnansweredRequest: r.doubtful, KnowsAssignment: func() bool { return !r.unsettled.Load() },
+			Txn: Txn{CommitOffsets: func(ctx context.Context, m wire.Member, of []wire.Commit) error { return r.commitOffset(ctx, m, of[0]) }, Produce: r.produce, End: r.endTxn, Leave: func() {}}, ReplaceProducer: r.renew, StableCommit: r.lastCommit, LatestCommit: r.latest, TxnStatus: r.txnStatus, HasUnansweredRequest: r.hasUnansweredRequest, KnowsAssignment: func() bool { return !r.unsettled.Load() },
 		},
 		Hooks: hooks,
 		EndOwnership: func(err error) {
@@ -496,18 +496,18 @@ func (r *fixture) put(ctx context.Context, through int64, keys ...string) error 
 
 func (r *fixture) write(keys ...string) error { return r.put(context.Background(), -1, keys...) }
 
-// outcome is a write that goes on by itself.
-type outcome struct{ err chan error }
+// pendingWrite is a write that goes on by itself.
+type pendingWrite struct{ err chan error }
 
-func (r *fixture) start(ctx context.Context, through int64, keys ...string) *outcome {
-	o := &outcome{make(chan error, 1)}
+func (r *fixture) start(ctx context.Context, through int64, keys ...string) *pendingWrite {
+	o := &pendingWrite{make(chan error, 1)}
 	go func() { o.err <- r.put(ctx, through, keys...) }()
 	synctest.Wait() // it is queued now, or taken
 	return o
 }
 
 // answered reports whether the write has returned.
-func (o *outcome) answered() bool {
+func (o *pendingWrite) answered() bool {
 	synctest.Wait()
 	return len(o.err) == 1
 }
@@ -530,8 +530,8 @@ func (r *fixture) gate(t testing.TB) (open func()) {
 	}
 }
 
-// certainlyNot asserts an error that promises that nothing was written.
-func certainlyNot(t testing.TB, err error) {
+// requireNotCommitted asserts an error that promises that nothing was written.
+func requireNotCommitted(t testing.TB, err error) {
 	t.Helper()
 	require.Error(t, err)
 	require.NotErrorIs(t, err, errdefs.ErrUnknownOutcome)

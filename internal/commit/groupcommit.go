@@ -62,7 +62,7 @@ type Broker struct {
 	Txn
 	// ReplaceProducer replaces the producer, which aborts or completes whatever the old
 	// one left.
-	ReplaceProducer func(ctx context.Context, why error) error
+	ReplaceProducer func(ctx context.Context, reason error) error
 	// StableCommit fetches the group's commit, if no transaction is pending on it; if
 	// one is, UNSTABLE_OFFSET_COMMIT.
 	StableCommit func(ctx context.Context) (wire.Commit, error)
@@ -85,10 +85,10 @@ type Broker struct {
 // an error it must be replaced.
 type Txn struct {
 	// CommitOffsets puts the offsets of all inputs into the transaction, and opens it.
-	CommitOffsets func(ctx context.Context, m wire.Member, of []wire.Commit) error
+	CommitOffsets func(ctx context.Context, m wire.Member, commits []wire.Commit) error
 	// Produce sends the records and waits for all of them. It fills in their
 	// offsets, and returns why some failed, as producer.Produce does.
-	Produce func(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error
+	Produce func(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) []error
 	// End commits the transaction.
 	End func(ctx context.Context) error
 	// Leave says that a transaction is not to be committed, if it has not come to an end.
@@ -129,13 +129,13 @@ type Config struct {
 
 // NewGroupCommit returns a group commit that is ready for Claim and Run.
 func NewGroupCommit(cfg Config) *GroupCommit {
-	g := &GroupCommit{Config: cfg, seen: cfg.Member, wiping: cfg.Rebuild}
-	g.end.Store(cfg.LogEnd)
+	g := &GroupCommit{Config: cfg, verifiedMember: cfg.Member, rebuilding: cfg.Rebuild}
+	g.snapshotsEnd.Store(cfg.LogEnd)
 	return g
 }
 
 // SnapshotsEnd returns a lower bound of the snapshot log's end. It is safe for concurrent use.
-func (g *GroupCommit) SnapshotsEnd() int64 { return g.end.Load() }
+func (g *GroupCommit) SnapshotsEnd() int64 { return g.snapshotsEnd.Load() }
 
 // InFlight returns the number of writes in the current transaction. It is safe for concurrent use.
 func (g *GroupCommit) InFlight() int { return int(g.inFlight.Load()) }
@@ -145,60 +145,60 @@ type GroupCommit struct {
 	Config
 
 	// What other goroutines read or set.
-	inFlight  atomic.Int64
-	offsetDue atomic.Bool  // CommitInterval has passed
-	end       atomic.Int64 // of the snapshot partition, as far as known; recoveries read it, too
+	inFlight     atomic.Int64
+	offsetDue    atomic.Bool  // CommitInterval has passed
+	snapshotsEnd atomic.Int64 // of the snapshot partition, as far as known; recoveries read it, too
 
 	// What only the owning goroutine touches, save that the takeover claims before it runs.
-	begun       bool        // the takeover is over
-	wiping      bool        // the tombstones of a rebuild are the first that is committed: an offset without them would hide why they must be
-	parting     bool        // nothing comes after this
-	sequence    int64       // of the last transaction
-	answered    time.Time   // when something was last committed, or refused for its own sake
-	marker      bool        // the last transaction's follows, if it is not there yet
-	markerSize  markerSize  // what this ownership has observed
-	committedAt time.Time   // of the last commit
-	markedBy    *session    // which that was in; nil: the partition's own
-	lastBy      *session    // which the last transaction was in that committed; nil: the partition's own
-	session     *session    // of shared transactions, in which the partition takes part; nil: in none
-	named       string      // the shared id that a commit may name
-	seen        wire.Member // under whom nobody else was seen to have committed; none with a new producer
-	rivals      rivalry
-	needsRenew  error              // why the producer must be replaced before it is used
-	lost        *attempt           // the last transaction, if it may have committed and nobody could tell
-	doubted     time.Time          // when a request was last found that may still arrive
-	again       []offsets.Position // that were to be committed a second time for that
-	singly      bool               // the next records are sent one by one, to find out which are refused
+	running           bool             // the takeover is over
+	rebuilding        bool             // the tombstones of a rebuild are the first that is committed: an offset without them would hide why they must be
+	finalCommit       bool             // nothing comes after this
+	sequence          int64            // of the last transaction
+	lastProgress      time.Time        // when something was last committed, or refused for its own sake
+	markerPending     bool             // the last transaction's follows, if it is not there yet
+	markerSize        markerSize       // what this ownership has observed
+	committedAt       time.Time        // of the last commit
+	markerSession     *producerSession // which that was in; nil: the partition's own
+	lastCommitSession *producerSession // which the last transaction was in that committed; nil: the partition's own
+	session           *producerSession // of shared transactions, in which the partition takes part; nil: in none
+	sharedID          string           // the shared id that a commit may name
+	verifiedMember    wire.Member      // under whom nobody else was seen to have committed; none with a new producer
+	conflicts         conflictDetector
+	replaceReason     error              // why the producer must be replaced before it is used
+	unresolved        *attemptResult     // the last transaction, if it may have committed and nobody could tell
+	unansweredAt      time.Time          // when a request was last found that may still arrive
+	recommitted       []offsets.Position // that were to be committed a second time for that
+	isolateRecords    bool               // the next records are sent one by one, to find out which are refused
 }
 
 // Run is the owning goroutine. It returns when the queue is drained and the last offset
 // committed, or ctx, the ownership's own, ends.
 func (g *GroupCommit) Run(ctx context.Context) {
-	g.begun = true
-	g.Shared.enter()
-	defer g.Shared.leave()
+	g.running = true
+	g.Shared.markActive()
+	defer g.Shared.markIdle()
 	refresh := time.NewTimer(offsetRefreshInterval)
 	defer refresh.Stop()
-	for last := false; !last; {
+	for drained := false; !drained; {
 		if g.Queue.Len() > 0 {
-			g.fill(ctx)
+			g.waitForMoreWrites(ctx)
 		}
 		var batch []*Write
-		batch, last = g.Queue.take(g.MaxWrites, g.MaxBytes)
-		due := g.offsetDue.Swap(false) || last
-		g.parting = last
+		batch, drained = g.Queue.take(g.MaxWrites, g.MaxBytes)
+		due := g.offsetDue.Swap(false) || drained
+		g.finalCommit = drained
 		switch {
-		case len(batch) > 0 || !g.wiping && (due && g.Offsets.dirty() || last && (g.named != "" || g.Address != "")):
+		case len(batch) > 0 || !g.rebuilding && (due && g.Offsets.dirty() || drained && (g.sharedID != "" || g.Address != "")):
 			g.inFlight.Store(int64(len(batch)))
 			g.commit(ctx, batch)
 			g.inFlight.Store(0)
-			g.tidy(ctx)
-		case last && time.Since(g.committedAt) > finalRefreshAge && g.Broker.RefreshAtEnd():
+			g.abortIfIdle(ctx)
+		case drained && time.Since(g.committedAt) > finalRefreshAge && g.Broker.RefreshAtEnd():
 			bounded, cancel := context.WithTimeout(ctx, finalRefreshTimeout)
 			g.refreshOffsets(bounded)
 			cancel()
-		case !last:
-			g.Shared.leave()
+		case !drained:
+			g.Shared.markIdle()
 			select {
 			case <-g.Queue.wake:
 			case <-refresh.C:
@@ -208,9 +208,9 @@ func (g *GroupCommit) Run(ctx context.Context) {
 				refresh.Reset(max(offsetRefreshInterval-time.Since(g.committedAt), offsetRefreshRetry))
 			case <-ctx.Done():
 			}
-			g.Shared.enter()
+			g.Shared.markActive()
 			if ctx.Err() != nil {
-				g.refuse(g.Queue.clear(g.why(ctx)), g.why(ctx))
+				g.failWrites(g.Queue.closeAndTakeAll(g.stopReason(ctx)), g.stopReason(ctx))
 				return
 			}
 		}
@@ -228,17 +228,17 @@ const (
 
 // refreshOffsets commits the offsets of all inputs, changed or not.
 func (g *GroupCommit) refreshOffsets(ctx context.Context) {
-	if !g.wiping {
+	if !g.rebuilding {
 		g.commit(ctx, nil)
-		g.tidy(ctx)
+		g.abortIfIdle(ctx)
 	}
 }
 
-// fill gives the next transaction time to become larger.
-func (g *GroupCommit) fill(ctx context.Context) {
+// waitForMoreWrites gives the next transaction time to become larger.
+func (g *GroupCommit) waitForMoreWrites(ctx context.Context) {
 	switch {
-	case g.lastBy != nil && g.lastBy == g.Shared.current():
-		g.Shared.turn(ctx)
+	case g.lastCommitSession != nil && g.lastCommitSession == g.Shared.currentSession():
+		g.Shared.waitAtGate(ctx)
 	case g.Linger > 0:
 		wait.Sleep(ctx, g.Linger)
 	}
@@ -252,38 +252,38 @@ func (g *GroupCommit) CommitSoon() {
 
 // Claim commits the offset that the ownership begins at, and so names the ownership to
 // all others. Called before run.
-func (g *GroupCommit) Claim(ctx context.Context) error { return g.attempts(ctx, nil).err }
+func (g *GroupCommit) Claim(ctx context.Context) error { return g.commitWithRetries(ctx, nil).err }
 
-// tidy replaces a producer that may have something open, so that nothing stays
+// abortIfIdle replaces a producer that may have something open, so that nothing stays
 // pinned until the next write.
-func (g *GroupCommit) tidy(ctx context.Context) {
-	g.doubt()
-	if g.needsRenew != nil && !errdefs.IsProducerFenced(g.needsRenew) && g.Broker.CheckOwned() == nil && g.Queue.Len() == 0 {
+func (g *GroupCommit) abortIfIdle(ctx context.Context) {
+	g.checkUnansweredRequests()
+	if g.replaceReason != nil && !errdefs.IsProducerFenced(g.replaceReason) && g.Broker.CheckOwned() == nil && g.Queue.Len() == 0 {
 		bounded, cancel := context.WithTimeout(ctx, g.Timeout)
 		defer cancel()
-		if err := g.renew(bounded); err != nil {
+		if err := g.replaceProducer(bounded); err != nil {
 			g.Log.Warn("replacing the producer failed; retrying with the next write", "error", err)
 		}
 	}
 }
 
-// doubt condemns a producer whose last requests may still be on their way.
-func (g *GroupCommit) doubt() {
+// checkUnansweredRequests condemns a producer whose last requests may still be on their way.
+func (g *GroupCommit) checkUnansweredRequests() {
 	if g.Broker.HasUnansweredRequest() {
-		g.needsRenew = cmp.Or(g.needsRenew, errDoubtful)
-		g.distrust()
+		g.replaceReason = cmp.Or(g.replaceReason, errUnansweredRequest)
+		g.markOffsetUnreliable()
 	}
 }
 
-// distrust does not count on the committed offset for a while. An old coordinator (seen with Kafka 3.3 and
+// markOffsetUnreliable does not count on the committed offset for a while. An old coordinator (seen with Kafka 3.3 and
 // 3.9) refuses a late TxnOffsetCommit for its epoch, but forgets the one that is pending meanwhile:
 // the offset then stays behind what was committed.
-func (g *GroupCommit) distrust() {
-	g.doubted = time.Now()
-	g.Offsets.forget()
+func (g *GroupCommit) markOffsetUnreliable() {
+	g.unansweredAt = time.Now()
+	g.Offsets.markDirty()
 }
 
-func (g *GroupCommit) why(ctx context.Context) error {
+func (g *GroupCommit) stopReason(ctx context.Context) error {
 	if err := g.Broker.CheckOwned(); err != nil {
 		return err
 	}
@@ -293,13 +293,13 @@ func (g *GroupCommit) why(ctx context.Context) error {
 	return errdefs.ErrClosed
 }
 
-func (g *GroupCommit) refuse(ws []*Write, err error) {
-	for _, w := range ws {
-		g.answer(w, 0, err)
+func (g *GroupCommit) failWrites(writes []*Write, err error) {
+	for _, w := range writes {
+		g.complete(w, 0, err)
 	}
 }
 
-func (g *GroupCommit) answer(w *Write, generation int32, err error) {
+func (g *GroupCommit) complete(w *Write, generation int32, err error) {
 	if err != nil {
 		err = g.Hooks.WriteError(generation, err)
 	}
@@ -309,13 +309,13 @@ func (g *GroupCommit) answer(w *Write, generation int32, err error) {
 // commit brings one batch to its end and answers all of it. Writes that can never be made
 // are taken out, and the others are committed without them, in their order.
 func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
-	t := g.attempts(ctx, batch)
-	for t.verdict == refused {
-		g.answered = time.Now()
-		rest := make([]*Write, 0, len(batch)-len(t.refused))
+	result := g.commitWithRetries(ctx, batch)
+	for result.outcome == recordsRejected {
+		g.lastProgress = time.Now()
+		rest := make([]*Write, 0, len(batch)-len(result.rejected))
 		for _, w := range batch {
-			if err := t.refused[w]; err != nil {
-				g.answer(w, t.generation, err)
+			if err := result.rejected[w]; err != nil {
+				g.complete(w, result.generation, err)
 			} else {
 				rest = append(rest, w)
 			}
@@ -323,148 +323,148 @@ func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 		if batch = rest; len(batch) == 0 {
 			return
 		}
-		t = g.attempts(ctx, batch)
+		result = g.commitWithRetries(ctx, batch)
 	}
-	if t.fatal {
+	if result.fatal {
 		// First, for a handler may return the error at once, which is a failure of its
 		// own as long as it has the partition.
-		g.EndOwnership(t.err)
+		g.EndOwnership(result.err)
 	}
-	if len(batch) == 0 && t.err != nil && g.Broker.CheckOwned() == nil {
-		g.Log.Warn("offset commit failed; retrying with the next write or CommitInterval", "error", t.err)
+	if len(batch) == 0 && result.err != nil && g.Broker.CheckOwned() == nil {
+		g.Log.Warn("offset commit failed; retrying with the next write or CommitInterval", "error", result.err)
 	}
 	for _, w := range batch {
-		g.answer(w, t.generation, t.err)
+		g.complete(w, result.generation, result.err)
 	}
-	if t.late {
-		g.refuse(g.overdue(), fmt.Errorf("timed out in the queue behind a failed transaction: %w", t.err))
+	if result.timedOut {
+		g.failWrites(g.takeOverdue(), fmt.Errorf("timed out in the queue behind a failed transaction: %w", result.err))
 	}
 }
 
-// trial is where the attempts at one batch ended.
-type trial struct {
-	verdict    verdict
+// batchResult is where the attempts at one batch ended.
+type batchResult struct {
+	outcome    outcome
 	generation int32
 	offset     int64
 	attempts   int
 	err        error
-	refused    map[*Write]error // with the verdict refused: those that can never be made
+	rejected   map[*Write]error // with the verdict refused: those that can never be made
 	fatal      bool             // the ownership is over
-	late       bool             // its time was up
+	timedOut   bool             // its time was up
 }
 
-// attempts tries a batch until it committed, cannot, or its time is up. One without
+// commitWithRetries tries a batch until it committed, cannot, or its time is up. One without
 // writes, for the offset alone, gives way to writes if it fails.
-func (g *GroupCommit) attempts(ctx context.Context, batch []*Write) (t trial) {
-	began := time.Now()
-	defer func() { g.traced(batch, t, time.Since(began)) }()
-	deadline := g.deadline(batch, began)
-	var last error
-	var said errdefs.LastBrokerError
+func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (result batchResult) {
+	start := time.Now()
+	defer func() { g.traceBatch(batch, result, time.Since(start)) }()
+	deadline := g.batchDeadline(batch, start)
+	var lastErr error
+	var brokerErr errdefs.LastBrokerError
 	for pause := time.Duration(0); ; pause = wait.Backoff(pause, 500*time.Millisecond) {
 		if err := cmp.Or(g.Broker.CheckOwned(), context.Cause(ctx)); err != nil {
-			t.verdict, t.err = unlanded, errdefs.WithCause(err, last)
-			return t
+			result.outcome, result.err = notCommitted, errdefs.WithCause(err, lastErr)
+			return result
 		}
-		if len(batch) == 0 && last != nil && g.Queue.Len() > 0 {
-			t.verdict, t.err = unlanded, last
-			return t
+		if len(batch) == 0 && lastErr != nil && g.Queue.Len() > 0 {
+			result.outcome, result.err = notCommitted, lastErr
+			return result
 		}
-		if left := time.Until(deadline); left <= 0 {
-			t.verdict, t.late, t.err = unlanded, true, fmt.Errorf("not committed within %v (TransactionTimeout), after %d attempts: %w", g.Timeout, t.attempts, last)
+		if remaining := time.Until(deadline); remaining <= 0 {
+			result.outcome, result.timedOut, result.err = notCommitted, true, fmt.Errorf("not committed within %v (TransactionTimeout), after %d attempts: %w", g.Timeout, result.attempts, lastErr)
 			g.Broker.LoseIfOutage(deadline.Add(-g.Timeout))
-			if v, err := g.disowned(ctx); err != nil {
-				t.verdict, t.err, t.fatal = v, errdefs.WithCause(err, last), v == askOwnership
+			if probed, err := g.probeOwnership(ctx); err != nil {
+				result.outcome, result.err, result.fatal = probed, errdefs.WithCause(err, lastErr), probed == generationRejected
 			}
-			return t
+			return result
 		}
 		if pause > 0 && !wait.Sleep(ctx, pause) {
 			continue
 		}
-		g.doubt()
-		a := g.ready(ctx, deadline)
+		g.checkUnansweredRequests()
+		a := g.prepareProducer(ctx, deadline)
 		if a.err == nil {
-			t.attempts++
+			result.attempts++
 			a = g.attempt(ctx, batch, deadline)
 		}
-		t.generation, last = a.generation, said.Explain(a.err)
-		if len(a.pos) > 0 {
-			t.offset = a.pos[0].Offset
+		result.generation, lastErr = a.generation, brokerErr.Explain(a.err)
+		if len(a.positions) > 0 {
+			result.offset = a.positions[0].Offset
 		}
-		if a.verdict == unsettled {
+		if a.outcome == outcomeUnknown {
 			// However late it is, an answer is worth some more time.
-			lost := a
-			if a = g.settle(ctx, a, wait.Later(deadline, time.Now().Add(g.Timeout/2))); a.verdict == unsettled {
-				g.lost = &lost
-				g.Broker.LoseIfOutage(began)
+			unresolved := a
+			if a = g.resolveOutcome(ctx, a, wait.Later(deadline, time.Now().Add(g.Timeout/2))); a.outcome == outcomeUnknown {
+				g.unresolved = &unresolved
+				g.Broker.LoseIfOutage(start)
 				a.err = errdefs.WithCause(a.err, g.Broker.CheckOwned())
 			}
-			last = a.err
+			lastErr = a.err
 		}
-		switch a.verdict {
+		switch a.outcome {
 		case committed:
-			t.verdict, t.err = committed, nil
-			if t.attempts == 1 {
-				g.rivals.undisturbed()
+			result.outcome, result.err = committed, nil
+			if result.attempts == 1 {
+				g.conflicts.recordCleanCommit()
 			}
-			g.survived(a.survived)
-			return t
-		case askOwnership:
+			g.reportFenceSurvived(a.survivedFence)
+			return result
+		case generationRejected:
 			// Stayed refused, or somebody else has committed: it is his.
-			t.verdict, t.err, t.fatal = askOwnership, a.err, true
-			return t
+			result.outcome, result.err, result.fatal = generationRejected, a.err, true
+			return result
 		case producerGone:
-			if errdefs.IsProducerFenced(a.err) && g.rivals.fenced(a.generation, time.Now()) {
-				t.verdict, t.err, t.fatal = producerGone, fmt.Errorf("%w (%w)", errdefs.ErrProducerConflict, a.err), true
-				return t
+			if errdefs.IsProducerFenced(a.err) && g.conflicts.recordFence(a.generation, time.Now()) {
+				result.outcome, result.err, result.fatal = producerGone, fmt.Errorf("%w (%w)", errdefs.ErrProducerConflict, a.err), true
+				return result
 			}
-		case refused, impossible, unsettled:
-			t.verdict, t.err, t.refused = a.verdict, a.err, a.refused
-			return t
+		case recordsRejected, nonRetriable, outcomeUnknown:
+			result.outcome, result.err, result.rejected = a.outcome, a.err, a.rejected
+			return result
 		}
-		g.Log.Debug("transaction failed; retrying", "attempt", t.attempts, "error", last)
+		g.Log.Debug("transaction failed; retrying", "attempt", result.attempts, "error", lastErr)
 	}
 }
 
-// deadline is until when a batch is tried. What its writes have waited counts, unless transactions were answered
+// batchDeadline is until when a batch is tried. What its writes have waited counts, unless transactions were answered
 // meanwhile. There is always time for an attempt.
-func (g *GroupCommit) deadline(batch []*Write, now time.Time) time.Time {
+func (g *GroupCommit) batchDeadline(batch []*Write, now time.Time) time.Time {
 	since := now
 	if n := len(batch); n > 0 {
-		since = wait.Later(batch[n-1].since, g.answered)
+		since = wait.Later(batch[n-1].queuedAt, g.lastProgress)
 	}
-	return wait.Later(since.Add(g.Timeout), now.Add(g.turn()))
+	return wait.Later(since.Add(g.Timeout), now.Add(g.minBatchTime()))
 }
 
-// turn is what each batch has at least: the time in which a refused generation is followed by another, or is not,
+// minBatchTime is what each batch has at least: the time in which a refused generation is followed by another, or is not,
 // if TransactionTimeout is longer.
-func (g *GroupCommit) turn() time.Duration {
+func (g *GroupCommit) minBatchTime() time.Duration {
 	return min(g.Timeout*4/5, max(g.Timeout/10, g.FenceWait+time.Second))
 }
 
-// overdue takes out of the queue what would wait for more than twice TransactionTimeout if the next batch failed, too.
-func (g *GroupCommit) overdue() []*Write {
-	before := time.Now().Add(g.turn() - 2*g.Timeout)
-	if !g.answered.Before(before) {
+// takeOverdue takes out of the queue what would wait for more than twice TransactionTimeout if the next batch failed, too.
+func (g *GroupCommit) takeOverdue() []*Write {
+	cutoff := time.Now().Add(g.minBatchTime() - 2*g.Timeout)
+	if !g.lastProgress.Before(cutoff) {
 		return nil
 	}
-	return g.Queue.takeBefore(before)
+	return g.Queue.takeBefore(cutoff)
 }
 
-// traced tells what became of a batch.
-func (g *GroupCommit) traced(batch []*Write, t trial, took time.Duration) {
-	records, answered := countRecords(batch), len(batch)
-	if t.verdict == refused {
-		answered = len(t.refused) // the others are in the next one
+// traceBatch tells what became of a batch.
+func (g *GroupCommit) traceBatch(batch []*Write, result batchResult, took time.Duration) {
+	records, completed := countRecords(batch), len(batch)
+	if result.outcome == recordsRejected {
+		completed = len(result.rejected) // the others are in the next one
 	}
 	switch {
 	case records > 0:
-		g.Hooks.Transaction(TransactionInfo{Topic: g.Topic, Partition: g.Partition, Generation: t.generation, Writes: answered,
-			Records: records, Offset: t.offset, Attempts: t.attempts, Took: took, Err: t.err, Batch: &batch})
+		g.Hooks.Transaction(TransactionInfo{Topic: g.Topic, Partition: g.Partition, Generation: result.generation, Writes: completed,
+			Records: records, Offset: result.offset, Attempts: result.attempts, Took: took, Err: result.err, Batch: &batch})
 	default:
-		info := OffsetsInfo{Topic: g.Topic, Generation: t.generation, Offsets: make(map[int32]int64), Took: took, Err: t.err}
-		if t.err == nil {
-			info.Offsets[g.Partition] = t.offset
+		info := OffsetsInfo{Topic: g.Topic, Generation: result.generation, Offsets: make(map[int32]int64), Took: took, Err: result.err}
+		if result.err == nil {
+			info.Offsets[g.Partition] = result.offset
 		}
 		g.Hooks.OffsetsCommitted(info)
 	}

@@ -27,9 +27,9 @@ func TestALoneWriteGoesAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
 		for i := range 3 {
-			began := time.Now()
+			start := time.Now()
 			require.NoError(t, r.write("k"+strconv.Itoa(i)))
-			require.Zero(t, time.Since(began), "no time passes between a write and its commit")
+			require.Zero(t, time.Since(start), "no time passes between a write and its commit")
 			time.Sleep(time.Hour)
 		}
 		require.Equal(t, [][]string{{"k0"}, {"k1"}, {"k2"}}, r.batches())
@@ -42,7 +42,7 @@ func TestWritesThatComeDuringATransactionFormTheNext(t *testing.T) {
 		r := newFixture(t)
 		open := r.gate(t)
 		var want []string
-		var waiting []*outcome
+		var waiting []*pendingWrite
 		for i := range 10 {
 			k := "k" + strconv.Itoa(i)
 			want = append(want, k)
@@ -74,7 +74,7 @@ func TestTransactionsKeepTheirBounds(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newFixture(t, c.tweak)
 				open := r.gate(t)
-				var waiting []*outcome
+				var waiting []*pendingWrite
 				for i, n := range c.writes {
 					var keys []string
 					for j := range n {
@@ -109,7 +109,7 @@ func TestTheCommittedOffsetNeverLeadsTheWritesItCovers(t *testing.T) {
 		b := r.start(context.Background(), 50, "b")
 		c := r.start(context.Background(), 30, "c")
 		open()
-		for _, o := range []*outcome{a, b, c} {
+		for _, o := range []*pendingWrite{a, b, c} {
 			require.NoError(t, <-o.err)
 		}
 		var got []int64
@@ -132,7 +132,7 @@ func TestThroughOfAFailedWriteIsNotCommitted(t *testing.T) {
 			}
 			return nil
 		}
-		certainlyNot(t, r.put(context.Background(), 90, "a"))
+		requireNotCommitted(t, r.put(context.Background(), 90, "a"))
 		require.NoError(t, r.write("b"))
 		require.Zero(t, r.commits()[0].pos.Offset)
 	})
@@ -162,11 +162,11 @@ func TestAnUnknownGenerationIsRefusedBeforeAnythingIsSent(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newFixture(t)
 				r.setMember(c.id, c.generation)
-				began := time.Now()
+				start := time.Now()
 				err := r.write("k")
 				require.ErrorIs(t, err, errdefs.ErrNotJoined)
-				certainlyNot(t, err)
-				require.Zero(t, time.Since(began))
+				requireNotCommitted(t, err)
+				require.Zero(t, time.Since(start))
 				require.Empty(t, r.calls(), "nothing is begun or sent")
 				require.Empty(t, r.fatals())
 				r.setMember("member", 6)
@@ -215,7 +215,7 @@ func TestTheGenerationIsReadBeforeTheHandleIsChecked(t *testing.T) {
 }
 
 func TestARefusedGenerationIsAskedAgainInTheSameTransaction(t *testing.T) {
-	for _, question := range ownershipQuestions {
+	for _, question := range membershipErrors {
 		t.Run(question.Message, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newFixture(t)
@@ -251,26 +251,26 @@ func TestARefusedGenerationIsAskedAgainInTheSameTransaction(t *testing.T) {
 }
 
 func TestAGenerationThatStaysRefusedEndsTheOwnership(t *testing.T) {
-	for _, question := range ownershipQuestions {
+	for _, question := range membershipErrors {
 		t.Run(question.Message, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newFixture(t)
 				r.onOffset = func(context.Context, int, wire.Member) error { return question }
-				began := time.Now()
+				start := time.Now()
 				first := r.start(context.Background(), -1, "a")
-				var queued []*outcome
+				var queued []*pendingWrite
 				for i := range 5 {
 					queued = append(queued, r.start(context.Background(), 10, "q"+strconv.Itoa(i)))
 				}
 				err := <-first.err
-				require.Equal(t, testFenceWait, time.Since(began), "as long as the bound, and no longer")
+				require.Equal(t, testFenceWait, time.Since(start), "as long as the bound, and no longer")
 				require.ErrorIs(t, err, errdefs.ErrFenced)
 				require.ErrorIs(t, err, question)
-				certainlyNot(t, err)
+				requireNotCommitted(t, err)
 				for _, o := range queued {
 					err := <-o.err
 					require.ErrorIs(t, err, errdefs.ErrFenced)
-					certainlyNot(t, err)
+					requireNotCommitted(t, err)
 				}
 				synctest.Wait()
 				require.Len(t, r.fatals(), 1)
@@ -296,11 +296,11 @@ func TestAHandleThatClosesWhileAGenerationIsInQuestionGivesItsReason(t *testing.
 				queued := r.start(context.Background(), -1, "b")
 				time.Sleep(testFenceWait / 2)
 				r.kill(reason)
-				for _, o := range []*outcome{first, queued} {
+				for _, o := range []*pendingWrite{first, queued} {
 					err := <-o.err
 					require.ErrorIs(t, err, reason)
 					require.NotErrorIs(t, err, errdefs.ErrFenced)
-					certainlyNot(t, err)
+					requireNotCommitted(t, err)
 				}
 				require.Empty(t, r.fatals())
 				require.Zero(t, r.count("produce"))
@@ -314,15 +314,15 @@ func TestAHandleThatClosesWhileAGenerationIsInQuestionGivesItsReason(t *testing.
 func TestPatienceMayEndWhileAGenerationIsInQuestion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t, func(g *GroupCommit) { g.Timeout = testFenceWait / 2 })
-		began := time.Now()
+		start := time.Now()
 		r.onOffset = func(context.Context, int, wire.Member) error {
-			if time.Since(began) < r.commit.Timeout {
+			if time.Since(start) < r.commit.Timeout {
 				return kerr.IllegalGeneration
 			}
 			return nil
 		}
 		err := r.write("a")
-		certainlyNot(t, err)
+		requireNotCommitted(t, err)
 		require.NotErrorIs(t, err, errdefs.ErrClosed)
 		require.NotErrorIs(t, err, errdefs.ErrFenced)
 		require.ErrorIs(t, err, kerr.IllegalGeneration)
@@ -345,7 +345,7 @@ func TestNoErrorOfTheOffsetCommitIsSuccess(t *testing.T) {
 			r := newFixture(t)
 			r.onOffset = func(context.Context, int, wire.Member) error { return err }
 			got := r.put(context.Background(), 5, "k")
-			certainlyNot(t, got)
+			requireNotCommitted(t, got)
 			require.ErrorIs(t, got, err, "code %d", code)
 			require.Empty(t, r.committed())
 			require.Zero(t, r.count("produce"), "code %d", code)
@@ -374,7 +374,7 @@ func TestABatchIsNeverCommittedInPart(t *testing.T) {
 					r := newFixture(t)
 					open := r.gate(t)
 					var want []string
-					var waiting []*outcome
+					var waiting []*pendingWrite
 					for i := range n {
 						key := "k" + strconv.Itoa(i)
 						want = append(want, key)
@@ -463,7 +463,7 @@ func TestAFailedWriteLeavesNothingOpen(t *testing.T) {
 		r.onProduce = func(context.Context, int, []*kgo.Record) []error {
 			return []error{&producer.TopicError{Topic: "state", Err: kerr.TopicAuthorizationFailed}}
 		}
-		certainlyNot(t, r.write("k"))
+		requireNotCommitted(t, r.write("k"))
 		synctest.Wait()
 		require.Equal(t, []string{"offset", "produce", "renew"}, r.calls())
 		require.Nil(t, r.fakeBroker.mu.txn)
@@ -599,7 +599,7 @@ func TestAnOutcomeThatANewOwnerMayHaveOverwritten(t *testing.T) {
 						case landed:
 							require.NoError(t, err)
 						default:
-							certainlyNot(t, err)
+							requireNotCommitted(t, err)
 						}
 						require.Equal(t, 1, r.fakeBroker.mu.produced["k"])
 						if overwritten {
@@ -640,7 +640,7 @@ func TestTheLogTellsWhatTheMetadataCannot(t *testing.T) {
 					return nil
 				}
 				looks := 0
-				r.onFate = func(_ context.Context, rec *kgo.Record) (cursor.TxnStatus, error) {
+				r.onTxnStatus = func(_ context.Context, rec *kgo.Record) (cursor.TxnStatus, error) {
 					require.Equal(t, "k", string(rec.Key), "a record of the transaction in question")
 					looks++
 					if looks <= c.fails {
@@ -655,7 +655,7 @@ func TestTheLogTellsWhatTheMetadataCannot(t *testing.T) {
 				case c.unknown:
 					require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
 				default:
-					certainlyNot(t, err)
+					requireNotCommitted(t, err)
 					require.ErrorIs(t, err, errdefs.ErrFenced, "tried again, and refused then")
 				}
 				require.Equal(t, 1, r.fakeBroker.mu.produced["k"])
@@ -731,10 +731,10 @@ func TestAnOwnershipIsOverBeforeItsWritesAreToldSo(t *testing.T) {
 func TestAProducerIsReplacedOnceToSettleAnEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
-		began := time.Now()
+		start := time.Now()
 		r.onEnd = func(_ context.Context, n int) (bool, error) { return n > 0, first(n, context.DeadlineExceeded) }
 		r.onLast = func(context.Context, int) error {
-			if time.Since(began) < time.Second {
+			if time.Since(start) < time.Second {
 				return kerr.UnstableOffsetCommit
 			}
 			return nil
@@ -804,7 +804,7 @@ func TestARefusedRecordCostsOnlyItsCaller(t *testing.T) {
 					open := r.gate(t)
 					r.onProduce = refuse(kerr.MessageTooLarge, "k"+strconv.Itoa(bad))
 					want := []string{"gate"}
-					var waiting []*outcome
+					var waiting []*pendingWrite
 					for i := range n {
 						key := "k" + strconv.Itoa(i)
 						through := int64(i)
@@ -824,7 +824,7 @@ func TestARefusedRecordCostsOnlyItsCaller(t *testing.T) {
 						}
 						require.ErrorIs(t, err, errdefs.ErrRecordTooLarge)
 						require.ErrorIs(t, err, kerr.MessageTooLarge)
-						certainlyNot(t, err)
+						requireNotCommitted(t, err)
 					}
 					require.Equal(t, want, r.committed(), "in order")
 					for _, tx := range r.commits() {
@@ -840,7 +840,7 @@ func TestARefusedRecordCostsOnlyItsCaller(t *testing.T) {
 			r := newFixture(t)
 			open := r.gate(t)
 			r.onProduce = refuse(kerr.InvalidRecord, "k1", "k2", "k5")
-			var waiting []*outcome
+			var waiting []*pendingWrite
 			for i := range 7 {
 				waiting = append(waiting, r.start(context.Background(), -1, "k"+strconv.Itoa(i)))
 			}
@@ -876,7 +876,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 			err := <-first.err
 			require.ErrorIs(t, err, errdefs.ErrProducerConflict)
 			require.ErrorIs(t, err, kerr.ProducerFenced)
-			certainlyNot(t, err)
+			requireNotCommitted(t, err)
 			require.Equal(t, maxProducerFences, r.count("produce"), "the retries stop")
 			synctest.Wait()
 			require.Len(t, r.fatals(), 1)
@@ -939,7 +939,7 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 		})
 	})
 	t.Run("not with many undisturbed writes in between", func(t *testing.T) {
-		for between, conflict := range map[int]bool{undisturbedCommits: false, undisturbedCommits - 1: true} {
+		for between, conflict := range map[int]bool{cleanCommitsToReset: false, cleanCommitsToReset - 1: true} {
 			synctest.Test(t, func(t *testing.T) {
 				r := newFixture(t)
 				fence := false
@@ -985,7 +985,7 @@ func TestADoubtfulProducerIsReplacedBeforeTheNextTransaction(t *testing.T) {
 			r := newFixture(t)
 			r.onEnd = func(_ context.Context, n int) (bool, error) {
 				if n == 0 {
-					r.setDoubt()
+					r.setUnanswered()
 				}
 				return true, nil
 			}
@@ -1000,7 +1000,7 @@ func TestADoubtfulProducerIsReplacedBeforeTheNextTransaction(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newFixture(t)
 			open := r.gate(t)
-			r.setDoubt()
+			r.setUnanswered()
 			next := r.start(context.Background(), -1, "b")
 			open()
 			require.NoError(t, <-next.err)
@@ -1019,7 +1019,7 @@ func TestADoubtOutlivesAFailure(t *testing.T) {
 		require.NoError(t, err)
 		r.onProduce = func(_ context.Context, n int, _ []*kgo.Record) []error {
 			if n == 1 {
-				r.setDoubt()
+				r.setUnanswered()
 				return []error{kerr.NotLeaderForPartition}
 			}
 			return nil
@@ -1036,7 +1036,7 @@ func TestADoubtOutlivesAFailure(t *testing.T) {
 			r.fakeBroker.mu.metadata = before.Metadata
 			return nil
 		}
-		r.onFate = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) { return cursor.Committed, nil }
+		r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) { return cursor.Committed, nil }
 		require.NoError(t, r.write("b"))
 		require.Equal(t, []string{"a", "b"}, r.committed())
 	})
@@ -1047,7 +1047,7 @@ func TestAnOffsetThatMayBeForgottenIsCommittedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
 		require.NoError(t, r.put(context.Background(), 3, "a"))
-		r.setDoubt()
+		r.setUnanswered()
 		require.NoError(t, r.put(context.Background(), 8, "b"))
 		r.commit.CommitSoon()
 		synctest.Wait()
@@ -1060,7 +1060,7 @@ func TestAnOffsetThatMayBeForgottenIsCommittedAgain(t *testing.T) {
 func TestNothingIsOwedAfterTheLastCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
-		r.setDoubt()
+		r.setUnanswered()
 		require.NoError(t, r.put(context.Background(), 3, "a"))
 		require.NoError(t, r.Advance(input(8)))
 		r.queue.Drain(errdefs.ErrRevoked)
@@ -1073,7 +1073,7 @@ func TestNothingIsOwedAfterTheLastCommit(t *testing.T) {
 func TestAnIdlePartitionComesToRestAfterADoubt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
-		r.setDoubt()
+		r.setUnanswered()
 		require.NoError(t, r.put(context.Background(), 8, "a"))
 		idle := func() int {
 			for range 10 {
@@ -1090,7 +1090,7 @@ func TestAnIdlePartitionComesToRestAfterADoubt(t *testing.T) {
 func TestADoubtIsOverAfterAWhile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
-		r.setDoubt()
+		r.setUnanswered()
 		require.NoError(t, r.put(context.Background(), 3, "a"))
 		r.commit.CommitSoon()
 		time.Sleep(time.Hour)
@@ -1109,18 +1109,18 @@ func TestTheCommittedOffsetIsTrustedAgainWhenADoubtIsOver(t *testing.T) {
 		since time.Duration
 		want  error
 	}{
-		"a request may still arrive": {lateAtMost - time.Second, errdefs.ErrUnknownOutcome},
-		"none can":                   {lateAtMost, nil},
+		"a request may still arrive": {maxRequestDelay - time.Second, errdefs.ErrUnknownOutcome},
+		"none can":                   {maxRequestDelay, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newFixture(t)
-				r.setDoubt()
+				r.setUnanswered()
 				require.NoError(t, r.write("a"))
 				synctest.Wait()
 				time.Sleep(c.since)
 				r.onEnd = func(_ context.Context, n int) (bool, error) { return n > 1, first(n-1, io.EOF) }
-				r.onFate = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
+				r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
 					return cursor.Open, kerr.TopicAuthorizationFailed
 				}
 				require.ErrorIs(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}), c.want)
@@ -1133,7 +1133,7 @@ func TestTheCommittedOffsetIsTrustedAgainWhenADoubtIsOver(t *testing.T) {
 func TestAnOutcomeThatMayNotBeLookedUpHoldsUpNoLaterWrite(t *testing.T) {
 	for name, c := range map[string]struct {
 		doubts bool
-		why    error
+		reason error
 	}{
 		"the first doubt":             {false, kerr.TopicAuthorizationFailed},
 		"another one":                 {true, kerr.TopicAuthorizationFailed},
@@ -1143,13 +1143,13 @@ func TestAnOutcomeThatMayNotBeLookedUpHoldsUpNoLaterWrite(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newFixture(t)
 				if c.doubts {
-					r.setDoubt()
+					r.setUnanswered()
 				}
 				require.NoError(t, r.write("a"))
-				r.onEnd = func(context.Context, int) (bool, error) { r.setDoubt(); return false, io.EOF }
+				r.onEnd = func(context.Context, int) (bool, error) { r.setUnanswered(); return false, io.EOF }
 				r.onLast = func(ctx context.Context, _ int) error { <-ctx.Done(); return ctx.Err() }
-				r.onFate = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
-					return cursor.Open, c.why
+				r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
+					return cursor.Open, c.reason
 				}
 				require.ErrorIs(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Value: []byte("v")}}}), errdefs.ErrUnknownOutcome)
 				synctest.Wait()
@@ -1204,15 +1204,15 @@ func TestAWriteIsTriedForTransactionTimeoutAndNotLonger(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newFixture(t)
 				script(r)
-				began := time.Now()
+				start := time.Now()
 				// Its own context is only there to end a test that would not.
 				ctx, cancel := context.WithTimeout(context.Background(), 4*testPatience)
 				defer cancel()
 				err := r.put(ctx, 5, "k")
-				certainlyNot(t, err)
+				requireNotCommitted(t, err)
 				require.NoError(t, ctx.Err(), "the write is answered while its caller still waits")
-				require.GreaterOrEqual(t, time.Since(began), testPatience)
-				require.Less(t, time.Since(began), testPatience+time.Second)
+				require.GreaterOrEqual(t, time.Since(start), testPatience)
+				require.Less(t, time.Since(start), testPatience+time.Second)
 				require.ErrorContains(t, err, "TransactionTimeout")
 				require.Empty(t, r.fatals())
 
@@ -1233,13 +1233,13 @@ func TestAWriteIsTriedForTransactionTimeoutAndNotLonger(t *testing.T) {
 				r := newFixture(t)
 				script(r)
 				r.onEnd = func(context.Context, int) (bool, error) { return false, context.DeadlineExceeded } // it is pending
-				began := time.Now()
+				start := time.Now()
 				ctx, cancel := context.WithTimeout(context.Background(), 4*testPatience)
 				defer cancel()
 				err := r.put(ctx, 5, "k")
 				require.ErrorIs(t, err, errdefs.ErrUnknownOutcome)
 				require.NoError(t, ctx.Err(), "the write is answered while its caller still waits")
-				require.Less(t, time.Since(began), testPatience+time.Second)
+				require.Less(t, time.Since(start), testPatience+time.Second)
 
 				synctest.Wait()
 				r.onEnd, r.onRenew, r.onLast = nil, nil, nil
@@ -1268,7 +1268,7 @@ func TestAWriteDoesNotWaitForTransactionTimeoutOfEachBeforeIt(t *testing.T) {
 			silent(r)
 			r.onRenew = func(ctx context.Context, _ int) error { return hang(ctx) }
 		}, func(r *fixture) {
-			certainlyNot(r.t, r.write("before"))
+			requireNotCommitted(r.t, r.write("before"))
 			time.Sleep(time.Second)
 		}},
 		"an offset": {silent, func(r *fixture) {
@@ -1282,12 +1282,12 @@ func TestAWriteDoesNotWaitForTransactionTimeoutOfEachBeforeIt(t *testing.T) {
 				r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 1 })
 				c.script(r)
 				c.before(r)
-				began := time.Now()
+				start := time.Now()
 				err := r.write("last")
-				certainlyNot(t, err)
+				requireNotCommitted(t, err)
 				require.ErrorContains(t, err, "TransactionTimeout")
-				require.GreaterOrEqual(t, time.Since(began), testPatience)
-				require.Less(t, time.Since(began), 2*testPatience)
+				require.GreaterOrEqual(t, time.Since(start), testPatience)
+				require.Less(t, time.Since(start), 2*testPatience)
 			})
 		})
 	}
@@ -1309,7 +1309,7 @@ func TestAWriteBehindOneThatFailedOutlivesARebalance(t *testing.T) {
 			return nil
 		}
 		first, second := r.start(context.Background(), -1, "a"), r.start(context.Background(), -1, "b")
-		certainlyNot(t, <-first.err)
+		requireNotCommitted(t, <-first.err)
 		require.NoError(t, <-second.err)
 		require.Equal(t, []string{"b"}, r.committed())
 	})
@@ -1330,7 +1330,7 @@ func TestAWriteBehindSlowOnesHasTransactionTimeoutOfItsOwn(t *testing.T) {
 					}
 					return nil
 				}
-				var waiting []*outcome
+				var waiting []*pendingWrite
 				for range 5 {
 					waiting = append(waiting, r.start(context.Background(), -1, "k"))
 				}
@@ -1369,7 +1369,7 @@ func TestACancelledCallerHarmsNobodyElse(t *testing.T) {
 			c := r.start(context.Background(), -1, "c")
 			cancel(stopped)
 			err := <-b.err
-			certainlyNot(t, err)
+			requireNotCommitted(t, err)
 			require.ErrorIs(t, err, stopped)
 			open()
 			require.NoError(t, <-a.err)
@@ -1401,14 +1401,14 @@ func TestDrainAnswersWhatIsQueuedAndRefusesTheRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 2 })
 		open := r.gate(t)
-		var waiting []*outcome
+		var waiting []*pendingWrite
 		for i := range 5 {
 			waiting = append(waiting, r.start(context.Background(), -1, "k"+strconv.Itoa(i)))
 		}
 		r.queue.Drain(errdefs.ErrRevoked)
 		err := r.write("late")
 		require.ErrorIs(t, err, errdefs.ErrRevoked)
-		certainlyNot(t, err)
+		requireNotCommitted(t, err)
 		open()
 		for _, o := range waiting {
 			require.NoError(t, <-o.err)
@@ -1422,19 +1422,19 @@ func TestKillAnswersEverybodyAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
 		r.onOffset = func(ctx context.Context, _ int, _ wire.Member) error { <-ctx.Done(); return context.Cause(ctx) }
-		var waiting []*outcome
+		var waiting []*pendingWrite
 		for i := range 5 {
 			waiting = append(waiting, r.start(context.Background(), -1, "k"+strconv.Itoa(i)))
 		}
-		began := time.Now()
+		start := time.Now()
 		r.kill(errdefs.ErrLost)
 		for _, o := range waiting {
 			err := <-o.err
 			require.ErrorIs(t, err, errdefs.ErrLost)
-			certainlyNot(t, err)
+			requireNotCommitted(t, err)
 		}
 		<-r.over
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(start))
 		require.ErrorIs(t, r.write("late"), errdefs.ErrLost)
 		require.ErrorIs(t, r.Advance(input(3)), errdefs.ErrLost)
 		require.Equal(t, []string{"offset"}, r.calls(), "a lost partition sends nothing more, and leaves the epoch alone")
@@ -1450,19 +1450,19 @@ func TestKillDoesNotLeaveTheQueuedWaitingForWhatIsInFlight(t *testing.T) {
 		queued := r.start(context.Background(), -1, "b")
 		r.kill(errdefs.ErrLost)
 		require.True(t, queued.answered())
-		certainlyNot(t, <-queued.err)
+		requireNotCommitted(t, <-queued.err)
 		require.False(t, inFlight.answered())
 		close(hold)
 		err := <-inFlight.err
 		require.ErrorIs(t, err, errdefs.ErrLost)
-		certainlyNot(t, err)
+		requireNotCommitted(t, err)
 		require.Zero(t, r.count("end"), "it was not too late")
 	})
 }
 
 func TestTheMetadataVouchesForTheSnapshotsAndTheMarker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newFixture(t, func(g *GroupCommit) { g.end.Store(100) })
+		r := newFixture(t, func(g *GroupCommit) { g.snapshotsEnd.Store(100) })
 		r.fakeBroker.mu.end = 100
 		ends := func() []int64 {
 			var all []int64
@@ -1540,7 +1540,7 @@ func TestTheOwnershipEndsBeforeTheRestOfABatchIsWritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
 		open := r.gate(t)
-		var waiting []*outcome
+		var waiting []*pendingWrite
 		for i := range 4 {
 			waiting = append(waiting, r.start(context.Background(), -1, "k"+strconv.Itoa(i)))
 		}
@@ -1558,7 +1558,7 @@ func TestTheOwnershipEndsBeforeTheRestOfABatchIsWritten(t *testing.T) {
 		for _, o := range waiting[1:] {
 			err := <-o.err
 			require.ErrorIs(t, err, errdefs.ErrFenced)
-			certainlyNot(t, err)
+			requireNotCommitted(t, err)
 		}
 		require.Len(t, r.fatals(), 1)
 		require.Equal(t, []string{"gate"}, r.committed())

@@ -55,21 +55,21 @@ func (c *chaos) steal() {
 
 func (c *chaos) isStolen() bool { c.mu.Lock(); defer c.mu.Unlock(); return c.stolen }
 
-// dawdle takes some time, or what is left of ctx.
-func (c *chaos) dawdle(ctx context.Context) error {
+// delay takes some time, or what is left of ctx.
+func (c *chaos) delay(ctx context.Context) error {
 	if !wait.Sleep(ctx, time.Duration(c.pick(3000))*time.Microsecond) {
 		return context.Cause(ctx)
 	}
 	return nil
 }
 
-var passing = []error{kerr.CoordinatorLoadInProgress, kerr.NotCoordinator, kerr.InvalidProducerEpoch, kerr.TransactionAbortable,
+var transientErrors = []error{kerr.CoordinatorLoadInProgress, kerr.NotCoordinator, kerr.InvalidProducerEpoch, kerr.TransactionAbortable,
 	kerr.RequestTimedOut, kerr.UnknownServerError, errors.New("connection reset"), context.DeadlineExceeded}
 
 // cursed reports whether a record is refused for its own sake.
 func cursed(r *kgo.Record) bool { return strings.Contains(string(r.Key), "cursed") }
 
-func (c *chaos) trouble(r *fixture) {
+func (c *chaos) injectFaults(r *fixture) {
 	r.onMember = func(int) {
 		if c.happens(0.02) {
 			r.setMember("", -1)
@@ -77,18 +77,18 @@ func (c *chaos) trouble(r *fixture) {
 		}
 	}
 	r.onOffset = func(ctx context.Context, _ int, m wire.Member) error {
-		if err := c.dawdle(ctx); err != nil {
+		if err := c.delay(ctx); err != nil {
 			return err
 		}
 		switch {
 		case c.isStolen():
-			return ownershipQuestions[c.pick(len(ownershipQuestions))]
+			return membershipErrors[c.pick(len(membershipErrors))]
 		case c.happens(1):
 			// A rebalance that leaves the partition here, now or in a while.
 			time.AfterFunc(time.Duration(c.pick(50))*time.Millisecond, func() { r.setMember("member", m.Generation+1) })
-			return ownershipQuestions[c.pick(len(ownershipQuestions))]
+			return membershipErrors[c.pick(len(membershipErrors))]
 		case c.happens(1):
-			return passing[c.pick(len(passing))]
+			return transientErrors[c.pick(len(transientErrors))]
 		case c.happens(0.1):
 			<-ctx.Done()
 			return ctx.Err()
@@ -96,7 +96,7 @@ func (c *chaos) trouble(r *fixture) {
 		return nil
 	}
 	r.onProduce = func(ctx context.Context, _ int, rs []*kgo.Record) []error {
-		if err := c.dawdle(ctx); err != nil {
+		if err := c.delay(ctx); err != nil {
 			return []error{err}
 		}
 		var errs []error
@@ -108,7 +108,7 @@ func (c *chaos) trouble(r *fixture) {
 					errs = append(errs, producer.ErrSomeRefused)
 				}
 			} else if c.happens(0.3) {
-				errs = append(errs, passing[c.pick(len(passing))])
+				errs = append(errs, transientErrors[c.pick(len(transientErrors))])
 			}
 		}
 		if c.isStolen() && c.happens(5) {
@@ -117,14 +117,14 @@ func (c *chaos) trouble(r *fixture) {
 		return errs
 	}
 	r.onEnd = func(ctx context.Context, _ int) (bool, error) {
-		if err := c.dawdle(ctx); err != nil {
+		if err := c.delay(ctx); err != nil {
 			return c.pick(2) == 0, err
 		}
 		if c.isStolen() {
 			return false, kerr.ProducerFenced
 		}
 		if c.happens(0.5) {
-			r.setDoubt()
+			r.setUnanswered()
 		}
 		if c.happens(1) {
 			landed := c.pick(2) == 0
@@ -136,21 +136,21 @@ func (c *chaos) trouble(r *fixture) {
 			if c.happens(0.5) { // the handle closes before it can be settled, or just after
 				time.AfterFunc(time.Duration(c.pick(6000))*time.Microsecond, func() { r.kill(errdefs.ErrLost) })
 			}
-			return landed, passing[c.pick(len(passing))]
+			return landed, transientErrors[c.pick(len(transientErrors))]
 		}
 		return true, nil
 	}
 	r.onRenew = func(ctx context.Context, _ int) error {
-		if err := c.dawdle(ctx); err != nil {
+		if err := c.delay(ctx); err != nil {
 			return err
 		}
 		if c.happens(1) {
-			return passing[c.pick(len(passing))]
+			return transientErrors[c.pick(len(transientErrors))]
 		}
 		return nil
 	}
 	r.onLast = func(ctx context.Context, _ int) error {
-		if err := c.dawdle(ctx); err != nil {
+		if err := c.delay(ctx); err != nil {
 			return err
 		}
 		if c.isStolen() {
@@ -160,7 +160,7 @@ func (c *chaos) trouble(r *fixture) {
 			}
 		}
 		if c.happens(1) {
-			return passing[c.pick(len(passing))]
+			return transientErrors[c.pick(len(transientErrors))]
 		}
 		return nil
 	}
@@ -170,12 +170,12 @@ func (c *chaos) trouble(r *fixture) {
 type callers struct {
 	r        *fixture
 	c        *chaos
-	results  [10][]told
+	results  [10][]writeResult
 	advanced sync.Map // offset+1 of each advance
 }
 
-// told is what a caller was told of a write.
-type told struct {
+// writeResult is what a caller was told of a write.
+type writeResult struct {
 	keys    []string
 	through int64
 	err     error
@@ -210,7 +210,7 @@ func (cs *callers) write() {
 				}
 				err := r.put(ctx, through, keys...)
 				cancel()
-				cs.results[w] = append(cs.results[w], told{keys, through, err})
+				cs.results[w] = append(cs.results[w], writeResult{keys, through, err})
 				if c.pick(4) == 0 {
 					at := int64(500 + i*1000 + w)
 					cs.advanced.Store(at+1, true)
@@ -238,9 +238,9 @@ func (cs *callers) end() {
 }
 
 // answers counts what callers were told.
-type answersGiven struct{ nils, refusals, named, unknowns atomic.Int64 }
+type resultCounts struct{ nils, refusals, named, unknowns atomic.Int64 }
 
-func (a *answersGiven) require(t *testing.T) {
+func (a *resultCounts) require(t *testing.T) {
 	t.Logf("%d acknowledged, %d refused, %d unknown", a.nils.Load(), a.refusals.Load(), a.unknowns.Load())
 	require.NotZero(t, a.nils.Load())
 	require.NotZero(t, a.refusals.Load())
@@ -249,7 +249,7 @@ func (a *answersGiven) require(t *testing.T) {
 }
 
 // check compares what callers were told with the log.
-func (cs *callers) check(t *testing.T, given *answersGiven) {
+func (cs *callers) check(t *testing.T, given *resultCounts) {
 	r := cs.r
 	times := make(map[string]int)
 	for _, k := range r.committed() {
@@ -315,8 +315,8 @@ func (cs *callers) check(t *testing.T, given *answersGiven) {
 
 var rates = []float64{0, 0.02, 0.1, 0.3}
 
-// chance makes bounds and trouble of an ownership.
-func chance(c *chaos) func(*GroupCommit) {
+// withChaos makes bounds and trouble of an ownership.
+func withChaos(c *chaos) func(*GroupCommit) {
 	return func(g *GroupCommit) {
 		g.MaxWrites = 1 + c.pick(30)
 		g.MaxBytes = 200 + c.pick(3000)
@@ -328,14 +328,14 @@ func chance(c *chaos) func(*GroupCommit) {
 // is one ownership with its own bounds, its own amount of trouble, and its own
 // end.
 func TestEveryAnswerAgreesWithTheLogWhateverHappens(t *testing.T) {
-	var given answersGiven
+	var given resultCounts
 	for seed := range faketest.Seeds(100) {
 		t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := &chaos{rng: rand.New(rand.NewPCG(seed, 7))}
 				c.rate = rates[c.pick(len(rates))]
-				cs := &callers{r: newFixture(t, chance(c)), c: c}
-				c.trouble(cs.r)
+				cs := &callers{r: newFixture(t, withChaos(c)), c: c}
+				c.injectFaults(cs.r)
 				var all sync.WaitGroup
 				if c.pick(2) == 0 { // the end comes in the middle, or after everything
 					all.Go(cs.end)

@@ -35,8 +35,8 @@ func (p *testPartition) run() {
 
 func (p *testPartition) open() error { return context.Cause(p.ctx) }
 
-func (p *testPartition) kill(why error) {
-	p.cancel(why)
+func (p *testPartition) kill(reason error) {
+	p.cancel(reason)
 	p.queue.Fail(p.open(), wrapWriteError)
 }
 

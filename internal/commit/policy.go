@@ -6,27 +6,27 @@ import "time"
 // here, without Kafka, clock or goroutine.
 
 const (
-	// shareFrom is how many partitions must have something to commit at the same time.
-	shareFrom = 6
-	// shareBytes is what a partition commits with others at most: they would wait for it.
-	shareBytes = 256 << 10
-	// maxShares keeps the offsets of one transaction well below what a coordinator takes at once,
+	// minActivePartitions is how many partitions must have something to commit at the same time.
+	minActivePartitions = 6
+	// maxParticipantBytes is what a partition commits with others at most: they would wait for it.
+	maxParticipantBytes = 256 << 10
+	// maxSharedOffsets keeps the offsets of one transaction well below what a coordinator takes at once,
 	// which is about 6,800 in a batch of 1 MB.
-	maxShares = 2000
+	maxSharedOffsets = 2000
 	// maxSharedBytes bounds what is sent in one transaction.
 	maxSharedBytes = 16 << 20
-	// apartFor is how long a partition goes alone whose leader held up the others.
-	apartFor = 30 * time.Second
+	// slowExclusion is how long a partition goes alone whose leader held up the others.
+	slowExclusion = 30 * time.Second
 	// SlowLeaderTimeout is how long the others wait for a leader after the first has written all.
 	SlowLeaderTimeout = time.Second
-	// sharedPatience bounds what coordinators and leaders take together. Where all are slow, it would
+	// sharedAttemptTimeout bounds what coordinators and leaders take together. Where all are slow, it would
 	// only be worse alone: each partition has its own transaction then.
-	sharedPatience = 5 * time.Second
+	sharedAttemptTimeout = 5 * time.Second
 	// SharedTimeout bounds a shared transaction. A member of the first release that takes a
 	// partition over waits for so long if the owner crashed: it knows nothing of them.
 	SharedTimeout = 10 * time.Second
-	// partingPatience bounds the end of what is still open when the member ends.
-	partingPatience = time.Second
+	// sharedCloseTimeout bounds the end of what is still open when the member ends.
+	sharedCloseTimeout = time.Second
 )
 
 // Sharing mirrors the root package's type of the same name.
@@ -41,30 +41,30 @@ const (
 
 // applies decides whether a partition is to commit so many bytes together with others, where as many
 // partitions have something to commit.
-func (c Sharing) applies(crowd float64, bytes int) bool {
-	switch c {
+func (s Sharing) applies(activePartitions float64, bytes int) bool {
+	switch s {
 	case ShareAlways:
 		return true
 	case ShareNever:
 		return false
 	}
-	return crowd >= shareFrom && bytes <= shareBytes
+	return activePartitions >= minActivePartitions && bytes <= maxParticipantBytes
 }
 
-// pace is what the last shared transactions were like.
-type pace struct {
-	shares int           // in the last one
-	took   time.Duration // lately
+// sharedStats is what the last shared transactions were like.
+type sharedStats struct {
+	lastParticipants int           // in the last one
+	avgDuration      time.Duration // lately
 }
 
-func (p *pace) note(shares int, took time.Duration) {
-	p.shares = shares
-	if p.took == 0 {
-		p.took = took
+func (s *sharedStats) record(count int, took time.Duration) {
+	s.lastParticipants = count
+	if s.avgDuration == 0 {
+		s.avgDuration = took
 	}
-	p.took += (took - p.took) / 8
+	s.avgDuration += (took - s.avgDuration) / 8
 }
 
-// pause is how long a transaction waits at most for as many shares as the last one had. Callers who
+// gatherTimeout is how long a transaction waits at most for as many shares as the last one had. Callers who
 // were just answered write again within that time.
-func (p *pace) pause() time.Duration { return min(p.took/2, 10*time.Millisecond) }
+func (s *sharedStats) gatherTimeout() time.Duration { return min(s.avgDuration/2, 10*time.Millisecond) }

@@ -38,7 +38,7 @@ type Write struct {
 	Through   []offsets.Position // of each input, with the offset noPosition if there is none; nil: there are none
 	Bytes     int
 	done      chan error // buffered, answered exactly once
-	since     time.Time  // when it was queued
+	queuedAt  time.Time  // when it was queued
 	queued    bool       // it waits for a transaction; guarded by the queue's lock
 }
 
@@ -65,7 +65,7 @@ type Queue struct {
 		sync.Mutex
 		pending   []*Write
 		withdrawn int   // of those
-		refuse    error // why nothing more is taken, nil while open
+		closedErr error // why nothing more is taken, nil while open
 	}
 	wake chan struct{} // buffered: there is something to do
 }
@@ -103,9 +103,9 @@ func (q *Queue) Submit(ctx, handler context.Context, w *Write, wrap func(error) 
 }
 
 // Fail rejects later writes with why, and completes the queued ones with wrap(why).
-func (q *Queue) Fail(why error, wrap func(error) error) {
-	for _, w := range q.clear(why) {
-		w.done <- wrap(why)
+func (q *Queue) Fail(reason error, wrap func(error) error) {
+	for _, w := range q.closeAndTakeAll(reason) {
+		w.done <- wrap(reason)
 	}
 }
 
@@ -113,10 +113,10 @@ func (q *Queue) Fail(why error, wrap func(error) error) {
 func (q *Queue) push(w *Write) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.mu.refuse != nil {
-		return q.mu.refuse
+	if q.mu.closedErr != nil {
+		return q.mu.closedErr
 	}
-	w.queued, w.since = true, time.Now()
+	w.queued, w.queuedAt = true, time.Now()
 	q.mu.pending = append(q.mu.pending, w)
 	q.signal()
 	return nil
@@ -131,13 +131,13 @@ func (q *Queue) withdraw(w *Write) bool {
 	}
 	w.queued = false
 	if q.mu.withdrawn++; q.mu.withdrawn > len(q.mu.pending)/2 { // not each time: all may go at once
-		q.sweep()
+		q.sweepLocked()
 	}
 	return true
 }
 
-// sweep forgets what was withdrawn. It is called with the lock.
-func (q *Queue) sweep() {
+// sweepLocked forgets what was withdrawn. It is called with the lock.
+func (q *Queue) sweepLocked() {
 	if q.mu.withdrawn > 0 {
 		q.mu.pending = slices.DeleteFunc(q.mu.pending, func(w *Write) bool { return !w.queued })
 		q.mu.withdrawn = 0
@@ -149,25 +149,25 @@ func (q *Queue) sweep() {
 func (q *Queue) take(maxRecords, maxBytes int) (batch []*Write, done bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.sweep()
-	batch = q.first(batchSize(q.mu.pending, maxRecords, maxBytes))
-	return batch, len(batch) == 0 && q.mu.refuse != nil
+	q.sweepLocked()
+	batch = q.popLocked(batchSize(q.mu.pending, maxRecords, maxBytes))
+	return batch, len(batch) == 0 && q.mu.closedErr != nil
 }
 
 // takeBefore removes what was queued before a time.
 func (q *Queue) takeBefore(t time.Time) []*Write {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.sweep()
-	n := slices.IndexFunc(q.mu.pending, func(w *Write) bool { return !w.since.Before(t) })
+	q.sweepLocked()
+	n := slices.IndexFunc(q.mu.pending, func(w *Write) bool { return !w.queuedAt.Before(t) })
 	if n < 0 {
 		n = len(q.mu.pending)
 	}
-	return q.first(n)
+	return q.popLocked(n)
 }
 
-// first removes the first n. It is called with the lock.
-func (q *Queue) first(n int) []*Write {
+// popLocked removes the first n. It is called with the lock.
+func (q *Queue) popLocked(n int) []*Write {
 	taken := q.mu.pending[:n:n]
 	for _, w := range taken {
 		w.queued = false
@@ -179,25 +179,25 @@ func (q *Queue) first(n int) []*Write {
 }
 
 // Drain refuses further writes; those that wait are still taken.
-func (q *Queue) Drain(why error) {
+func (q *Queue) Drain(reason error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.mu.refuse == nil {
-		q.mu.refuse = why
+	if q.mu.closedErr == nil {
+		q.mu.closedErr = reason
 	}
 	q.signal()
 }
 
-// clear refuses further writes and returns those that wait.
-func (q *Queue) clear(why error) []*Write {
+// closeAndTakeAll refuses further writes and returns those that wait.
+func (q *Queue) closeAndTakeAll(reason error) []*Write {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.mu.refuse == nil {
-		q.mu.refuse = why
+	if q.mu.closedErr == nil {
+		q.mu.closedErr = reason
 	}
-	q.sweep()
+	q.sweepLocked()
 	q.signal()
-	return q.first(len(q.mu.pending))
+	return q.popLocked(len(q.mu.pending))
 }
 
 func (q *Queue) Len() int {
@@ -223,32 +223,32 @@ func batchSize(pending []*Write, maxRecords, maxBytes int) int {
 // Trackers is the committable offsets of all inputs of an ownership, the first one's first.
 type Trackers []*offsets.Tracker
 
-// with is what is committable once a batch is committed.
-func (p Trackers) with(batch []*Write) []offsets.Position {
-	all := make([]offsets.Position, len(p))
-	for i, o := range p {
-		at := o.Committable()
+// committableAfter is what is committable once a batch is committed.
+func (ts Trackers) committableAfter(batch []*Write) []offsets.Position {
+	positions := make([]offsets.Position, len(ts))
+	for i, tracker := range ts {
+		pos := tracker.Committable()
 		for _, w := range batch {
-			if w.Through != nil && w.Through[i].Offset > at.Offset {
-				at = w.Through[i]
+			if w.Through != nil && w.Through[i].Offset > pos.Offset {
+				pos = w.Through[i]
 			}
 		}
-		all[i] = o.CommittableAfter(at)
+		positions[i] = tracker.CommittableAfter(pos)
 	}
-	return all
+	return positions
 }
 
-func (p Trackers) settled(at []offsets.Position) {
-	for i, o := range p {
-		o.MarkCommitted(at[i])
+func (ts Trackers) markCommitted(positions []offsets.Position) {
+	for i, tracker := range ts {
+		tracker.MarkCommitted(positions[i])
 	}
 }
 
-func (p Trackers) dirty() bool { return slices.ContainsFunc(p, (*offsets.Tracker).Dirty) }
+func (ts Trackers) dirty() bool { return slices.ContainsFunc(ts, (*offsets.Tracker).Dirty) }
 
-func (p Trackers) forget() {
-	for _, o := range p {
-		o.MarkDirty()
+func (ts Trackers) markDirty() {
+	for _, tracker := range ts {
+		tracker.MarkDirty()
 	}
 }
 

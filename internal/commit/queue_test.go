@@ -89,7 +89,7 @@ func TestAQueueWakesItsOwner(t *testing.T) {
 	for name, act := range map[string]func(*Queue){
 		"push":  func(q *Queue) { _ = q.push(sized(1, 1)) },
 		"drain": func(q *Queue) { q.Drain(errdefs.ErrRevoked) },
-		"clear": func(q *Queue) { q.clear(errdefs.ErrLost) },
+		"clear": func(q *Queue) { q.closeAndTakeAll(errdefs.ErrLost) },
 	} {
 		q := NewQueue()
 		require.Empty(t, q.wake)
@@ -153,8 +153,8 @@ func TestAClearedQueueHandsOverWhatWaits(t *testing.T) {
 	a, b := sized(1, 1), sized(1, 1)
 	require.NoError(t, q.push(a))
 	require.NoError(t, q.push(b))
-	require.Equal(t, []*Write{a, b}, q.clear(errdefs.ErrLost))
-	require.Empty(t, q.clear(errdefs.ErrClosed), "once")
+	require.Equal(t, []*Write{a, b}, q.closeAndTakeAll(errdefs.ErrLost))
+	require.Empty(t, q.closeAndTakeAll(errdefs.ErrClosed), "once")
 	require.ErrorIs(t, q.push(sized(1, 1)), errdefs.ErrLost)
 	require.False(t, q.withdraw(a), "whoever cleared it answers")
 	_, done := q.take(100, 100)
@@ -163,7 +163,7 @@ func TestAClearedQueueHandsOverWhatWaits(t *testing.T) {
 	drained := NewQueue()
 	require.NoError(t, drained.push(a))
 	drained.Drain(errdefs.ErrRevoked)
-	require.Equal(t, []*Write{a}, drained.clear(errdefs.ErrLost))
+	require.Equal(t, []*Write{a}, drained.closeAndTakeAll(errdefs.ErrLost))
 	require.ErrorIs(t, drained.push(b), errdefs.ErrRevoked)
 }
 
@@ -197,7 +197,7 @@ func TestEachWriteLeavesTheQueueOnce(t *testing.T) {
 					}
 				}
 			case step > 250:
-				leave("clear", q.clear(errors.New("over"))...)
+				leave("clear", q.closeAndTakeAll(errors.New("over"))...)
 			}
 			waiting := slices.DeleteFunc(slices.Clone(pushed), func(w *Write) bool { return left[w] != "" })
 			require.Equal(t, len(waiting), q.Len(), fmt.Sprintf("seed %d, step %d", seed, step))

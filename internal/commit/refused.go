@@ -10,42 +10,42 @@ import (
 	"github.com/kafkafence/persistence/internal/producer"
 )
 
-// blame finds the writes that can never be made, by what was said of their records, and of the
+// rejectedWrites finds the writes that can never be made, by what was said of their records, and of the
 // topics that these are for.
-func (rs *outgoing) blame(errs []error) map[*Write]error {
-	said, gone := make(map[int64]*producer.RecordError), make(map[string]error)
+func (b *recordBuilder) rejectedWrites(errs []error) map[*Write]error {
+	recordErrs, topicErrs := make(map[int64]*producer.RecordError), make(map[string]error)
 	for _, err := range errs {
 		if r, ok := errors.AsType[*producer.RecordError](err); ok {
-			said[r.Record.Offset] = r
+			recordErrs[r.Record.Offset] = r
 		} else if t, ok := errors.AsType[*producer.TopicError](err); ok {
-			gone[t.Topic] = err
+			topicErrs[t.Topic] = err
 		}
 	}
-	if len(said)+len(gone) == 0 {
+	if len(recordErrs)+len(topicErrs) == 0 {
 		return nil
 	}
-	blamed, refused := make(map[*Write]error), make(map[*Write][]RefusedRecord)
-	at := int64(0)
-	look := func(w *Write, snapshot, output int, topic string, key []byte) {
-		if s := said[at]; s != nil {
-			refused[w] = append(refused[w], RefusedRecord{snapshot, output, topic, key, s.Size, s.Limit, asTooLarge(s.Err)})
-		} else if err := gone[topic]; err != nil && blamed[w] == nil {
-			blamed[w] = fmt.Errorf("%v: %w", stageProduce, err)
+	writeErrs, refused := make(map[*Write]error), make(map[*Write][]RefusedRecord)
+	index := int64(0)
+	check := func(w *Write, snapshot, output int, topic string, key []byte) {
+		if rejection := recordErrs[index]; rejection != nil {
+			refused[w] = append(refused[w], RefusedRecord{snapshot, output, topic, key, rejection.Size, rejection.Limit, asTooLarge(rejection.Err)})
+		} else if err := topicErrs[topic]; err != nil && writeErrs[w] == nil {
+			writeErrs[w] = fmt.Errorf("%v: %w", stageProduce, err)
 		}
-		at++
+		index++
 	}
-	for _, w := range rs.batch {
+	for _, w := range b.batch {
 		for i := range w.Snapshots.Len() {
-			look(w, i, -1, rs.g.SnapshotTopic, w.Snapshots.At(i).Key)
+			check(w, i, -1, b.g.SnapshotTopic, w.Snapshots.At(i).Key)
 		}
 		for i, o := range w.Outputs {
-			look(w, -1, i, o.Topic, o.Key)
+			check(w, -1, i, o.Topic, o.Key)
 		}
 	}
 	for w, records := range refused {
-		blamed[w] = rs.g.Hooks.RefusedError(records)
+		writeErrs[w] = b.g.Hooks.RefusedError(records)
 	}
-	return blamed
+	return writeErrs
 }
 
 // asTooLarge names a broker's own refusal as this library does.

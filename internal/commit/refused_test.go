@@ -19,7 +19,7 @@ import (
 // refusedIn are the records that an error lists, without their reasons.
 func refusedIn(t *testing.T, err error) []RefusedRecord {
 	t.Helper()
-	certainlyNot(t, err)
+	requireNotCommitted(t, err)
 	var e *refusedError
 	require.ErrorAs(t, err, &e)
 	records := append([]RefusedRecord(nil), e.Records...)
@@ -155,7 +155,7 @@ func TestATopicsFaultIsNoRecords(t *testing.T) {
 				require.NoError(t, err)
 				continue
 			}
-			certainlyNot(t, err)
+			requireNotCommitted(t, err)
 			require.ErrorIs(t, err, kerr.TopicAuthorizationFailed)
 			require.ErrorContains(t, err, "not authorized to write to topic closed")
 			require.False(t, errors.As(err, new(*refusedError)))

@@ -50,11 +50,11 @@ type sharedEpoch struct {
 
 // init ends what the producer before has left open.
 func (o *sharedCoordinator) init(ctx context.Context) (SharedProducer, error) {
-	if err := o.c.dawdle(ctx); err != nil {
+	if err := o.c.delay(ctx); err != nil {
 		return nil, err
 	}
 	if o.c.happens(1) {
-		return nil, passing[o.c.pick(len(passing))]
+		return nil, transientErrors[o.c.pick(len(transientErrors))]
 	}
 	o.over()
 	next := &sharedEpoch{sharedCoordinator: o, in: make(map[int32]bool)}
@@ -89,7 +89,7 @@ func (p *sharedEpoch) alone() func() {
 
 func (p *sharedEpoch) CommitOffsets(ctx context.Context, m wire.Member, byInput []wire.Offsets) error {
 	defer p.alone()()
-	if err := p.c.dawdle(ctx); err != nil {
+	if err := p.c.delay(ctx); err != nil {
 		return err
 	}
 	switch {
@@ -107,10 +107,10 @@ func (p *sharedEpoch) CommitOffsets(ctx context.Context, m wire.Member, byInput 
 	}
 	if refused {
 		time.AfterFunc(time.Duration(p.c.pick(50))*time.Millisecond, func() { p.of[0].setMember("member", m.Generation+1) })
-		return ownershipQuestions[p.c.pick(len(ownershipQuestions))]
+		return membershipErrors[p.c.pick(len(membershipErrors))]
 	}
 	if p.c.happens(1) {
-		return passing[p.c.pick(len(passing))]
+		return transientErrors[p.c.pick(len(transientErrors))]
 	}
 	return nil
 }
@@ -128,12 +128,12 @@ func (p *sharedEpoch) Produce(ctx context.Context, records iter.Seq[*kgo.Record]
 		case cursed(r):
 			errs = append(errs, producer.ErrSomeRefused)
 		case p.c.happens(0.1):
-			errs = append(errs, passing[p.c.pick(len(passing))])
+			errs = append(errs, transientErrors[p.c.pick(len(transientErrors))])
 		default:
 			r.Offset = at
 		}
 	}
-	if err := p.c.dawdle(ctx); err != nil {
+	if err := p.c.delay(ctx); err != nil {
 		return append(errs, err)
 	}
 	if !p.live() {
@@ -147,7 +147,7 @@ func (p *sharedEpoch) Produce(ctx context.Context, records iter.Seq[*kgo.Record]
 
 func (p *sharedEpoch) End(ctx context.Context) error {
 	defer p.alone()()
-	if err := p.c.dawdle(ctx); err != nil {
+	if err := p.c.delay(ctx); err != nil {
 		return err
 	}
 	if !p.live() {
@@ -155,7 +155,7 @@ func (p *sharedEpoch) End(ctx context.Context) error {
 	}
 	var err error
 	if p.c.happens(1) {
-		err = passing[p.c.pick(len(passing))]
+		err = transientErrors[p.c.pick(len(transientErrors))]
 	}
 	if err == nil || p.c.pick(2) == 0 {
 		for id := range p.in {
@@ -173,14 +173,14 @@ func (p *sharedEpoch) End(ctx context.Context) error {
 
 func (p *sharedEpoch) Abort(ctx context.Context) error {
 	defer p.alone()()
-	if err := p.c.dawdle(ctx); err != nil {
+	if err := p.c.delay(ctx); err != nil {
 		return err
 	}
 	if !p.live() {
 		return kerr.ProducerFenced
 	}
 	if p.c.happens(1) {
-		return passing[p.c.pick(len(passing))]
+		return transientErrors[p.c.pick(len(transientErrors))]
 	}
 	for id := range p.in {
 		p.of[id].abortShared()
@@ -248,8 +248,8 @@ func (l *fakeBroker) abortShared() {
 	l.mu.shared = nil
 }
 
-// newSharedRigs makes partitions of one member, which share transactions whenever they can.
-func newSharedRigs(t *testing.T, c *chaos, partitions int, tweak func(id int32) func(*GroupCommit)) *sharedCoordinator {
+// newSharedFixtures makes partitions of one member, which share transactions whenever they can.
+func newSharedFixtures(t *testing.T, c *chaos, partitions int, tweak func(id int32) func(*GroupCommit)) *sharedCoordinator {
 	o := &sharedCoordinator{t: t, c: c}
 	s := NewSharedCommitter(ShareAlways, slog.New(slog.DiscardHandler))
 	s.Name, s.Init, s.KnowsAssignment = sharedName, o.init, func(wire.Member) bool { return true }
@@ -279,7 +279,7 @@ func newSharedRigs(t *testing.T, c *chaos, partitions int, tweak func(id int32) 
 
 // All that holds for a partition alone holds for each of those that commit together.
 func TestEveryAnswerAgreesWithTheLogWhereTransactionsAreShared(t *testing.T) {
-	var given answersGiven
+	var given resultCounts
 	var landed atomic.Int64
 	for seed := range faketest.Seeds(100) {
 		t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
@@ -290,11 +290,11 @@ func TestEveryAnswerAgreesWithTheLogWhereTransactionsAreShared(t *testing.T) {
 				for id := range own {
 					own[id] = &chaos{rng: rand.New(rand.NewPCG(seed, uint64(id)+100)), rate: c.rate}
 				}
-				o := newSharedRigs(t, c, len(own), func(id int32) func(*GroupCommit) { return chance(own[id]) })
+				o := newSharedFixtures(t, c, len(own), func(id int32) func(*GroupCommit) { return withChaos(own[id]) })
 				var all []*callers
 				var busy sync.WaitGroup
 				for id, r := range o.of {
-					own[id].trouble(r)
+					own[id].injectFaults(r)
 					own[id].onSteal = o.over
 					cs := &callers{r: r, c: own[id]}
 					all = append(all, cs)
@@ -321,21 +321,21 @@ func TestEveryAnswerAgreesWithTheLogWhereTransactionsAreShared(t *testing.T) {
 }
 
 func TestAShareHearsWhatWasSaidOfItsOwnRecordsAndTopics(t *testing.T) {
-	var in company
+	var in participants
 	for _, listed := range [][]string{{"out", "out", "out"}, {"gone", "out"}, {"out"}, {}} {
-		sh := &share{answer: make(chan []error, 1)}
+		p := &participant{results: make(chan []error, 1)}
 		for _, topic := range listed {
-			sh.made = append(sh.made, &kgo.Record{Topic: topic})
+			p.produced = append(p.produced, &kgo.Record{Topic: topic})
 		}
-		in = append(in, sh)
+		in = append(in, p)
 	}
 	refused := func(share, record int) error {
-		return &producer.RecordError{Record: in[share].made[record], Err: kerr.InvalidRecord}
+		return &producer.RecordError{Record: in[share].produced[record], Err: kerr.InvalidRecord}
 	}
 	first, last, other := refused(0, 0), refused(0, 2), refused(1, 1)
 	gone := fmt.Errorf("looking it up: %w", &producer.TopicError{Topic: "gone", Err: kerr.UnknownTopicOrPartition})
-	in.blame([]error{first, errors.New("another"), gone, last, other})
-	for i, want := range [][]error{{first, last}, {gone, other}, {errNotAlone}, {errNotAlone}} {
-		require.Equal(t, want, <-in[i].answer, "share %d", i)
+	in.replyProduceErrors([]error{first, errors.New("another"), gone, last, other})
+	for i, want := range [][]error{{first, last}, {gone, other}, {errOtherParticipant}, {errOtherParticipant}} {
+		require.Equal(t, want, <-in[i].results, "share %d", i)
 	}
 }

@@ -47,7 +47,7 @@ import (
 //	          the session of a member that goes on with its other partitions.
 type SharedCommitter struct {
 	Name            string // of the transactional id, as commits have it
-	choice          Sharing
+	policy          Sharing
 	Linger          time.Duration
 	Init            func(context.Context) (SharedProducer, error)
 	Member          func() wire.Member
@@ -55,38 +55,38 @@ type SharedCommitter struct {
 	Inputs          func() []wire.Topic
 	log             *slog.Logger
 	wake            chan struct{}
-	pace            pace // the running goroutine's
+	stats           sharedStats // the running goroutine's
 
 	mu struct {
 		sync.Mutex
-		session *session      // nil: none can be used
-		open    bool          // something may be, of the last one
-		gate    chan struct{} // closed when the next transaction takes shares
-		ready   int           // partitions that wait for it
-		waiting []*share
-		enough  int                 // of both, to wake the running goroutine
-		busy    int                 // partitions that have something to commit
-		crowd   float64             // how many had lately
-		apart   map[int32]time.Time // partitions that go alone, until when
+		session             *producerSession // nil: none can be used
+		txnMayBeOpen        bool             // something may be, of the last one
+		gate                chan struct{}    // closed when the next transaction takes shares
+		atGate              int              // partitions that wait for it
+		waiting             []*participant
+		wakeThreshold       int                 // of both, to wake the running goroutine
+		activePartitions    int                 // partitions that have something to commit
+		avgActivePartitions float64             // how many had lately
+		excludedUntil       map[int32]time.Time // partitions that go alone, until when
 	}
 }
 
-func NewSharedCommitter(choice Sharing, log *slog.Logger) *SharedCommitter {
-	s := &SharedCommitter{choice: choice, log: log, wake: make(chan struct{}, 1)}
-	s.mu.gate, s.mu.apart = make(chan struct{}), make(map[int32]time.Time)
+func NewSharedCommitter(policy Sharing, log *slog.Logger) *SharedCommitter {
+	s := &SharedCommitter{policy: policy, log: log, wake: make(chan struct{}, 1)}
+	s.mu.gate, s.mu.excludedUntil = make(chan struct{}), make(map[int32]time.Time)
 	return s
 }
 
-// enter counts a partition that is not idle, until leave.
-func (s *SharedCommitter) enter() { s.count(1) }
+// markActive counts a partition that is not idle, until leave.
+func (s *SharedCommitter) markActive() { s.addActive(1) }
 
-func (s *SharedCommitter) leave() { s.count(-1) }
+func (s *SharedCommitter) markIdle() { s.addActive(-1) }
 
-func (s *SharedCommitter) count(n int) {
+func (s *SharedCommitter) addActive(n int) {
 	if s != nil {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.mu.busy += n
+		s.mu.activePartitions += n
 	}
 }
 
@@ -95,41 +95,41 @@ func (s *SharedCommitter) count(n int) {
 func (s *SharedCommitter) Expect(partitions int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.mu.crowd = max(s.mu.crowd, float64(partitions))
-	if partitions > 0 && s.mu.session == nil && s.choice.applies(s.mu.crowd, 0) {
+	s.mu.avgActivePartitions = max(s.mu.avgActivePartitions, float64(partitions))
+	if partitions > 0 && s.mu.session == nil && s.policy.applies(s.mu.avgActivePartitions, 0) {
 		wait.Notify(s.wake)
 	}
 }
 
-// wanted reports whether a partition's batch is to be a share.
-func (s *SharedCommitter) wanted(partition int32, batch []*Write) bool {
+// shouldShare reports whether a partition's batch is to be a share.
+func (s *SharedCommitter) shouldShare(partition int32, batch []*Write) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.mu.crowd += (float64(s.mu.busy) - s.mu.crowd) / 32
-	wanted := s.choice.applies(s.mu.crowd, countBytes(batch))
+	s.mu.avgActivePartitions += (float64(s.mu.activePartitions) - s.mu.avgActivePartitions) / 32
+	wanted := s.policy.applies(s.mu.avgActivePartitions, countBytes(batch))
 	if wanted && s.mu.session == nil {
 		wait.Notify(s.wake)
 	}
-	if until, apart := s.mu.apart[partition]; apart {
+	if until, excluded := s.mu.excludedUntil[partition]; excluded {
 		if time.Now().Before(until) {
 			return false
 		}
-		delete(s.mu.apart, partition)
+		delete(s.mu.excludedUntil, partition)
 	}
 	return wanted
 }
 
-// turn waits until the next transaction takes shares. A partition whose last transaction was a
+// waitAtGate waits until the next transaction takes shares. A partition whose last transaction was a
 // shared one calls it before it takes its batch, which grows meanwhile.
-func (s *SharedCommitter) turn(ctx context.Context) {
+func (s *SharedCommitter) waitAtGate(ctx context.Context) {
 	s.mu.Lock()
 	if s.mu.session == nil {
 		s.mu.Unlock()
 		return
 	}
 	gate := s.mu.gate
-	s.mu.ready++
-	s.arrived()
+	s.mu.atGate++
+	s.wakeIfEnoughLocked()
 	s.mu.Unlock()
 	select {
 	case <-gate:
@@ -137,25 +137,25 @@ func (s *SharedCommitter) turn(ctx context.Context) {
 	}
 }
 
-// arrived is called with the lock.
-func (s *SharedCommitter) arrived() {
-	if s.mu.ready+len(s.mu.waiting) >= s.mu.enough {
+// wakeIfEnoughLocked is called with the lock.
+func (s *SharedCommitter) wakeIfEnoughLocked() {
+	if s.mu.atGate+len(s.mu.waiting) >= s.mu.wakeThreshold {
 		wait.Notify(s.wake)
 	}
 }
 
-// openGate is called with the lock. It returns how many partitions take their batches now.
-func (s *SharedCommitter) openGate() (ready int) {
+// openGateLocked is called with the lock. It returns how many partitions take their batches now.
+func (s *SharedCommitter) openGateLocked() (released int) {
 	close(s.mu.gate)
 	s.mu.gate = make(chan struct{})
-	ready, s.mu.ready = s.mu.ready, 0
-	return ready
+	released, s.mu.atGate = s.mu.atGate, 0
+	return released
 }
 
 // SharedProducer is a *producer.Producer.
 type SharedProducer interface {
 	CommitOffsets(ctx context.Context, m wire.Member, byInput []wire.Offsets) error
-	Produce(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error
+	Produce(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) []error
 	End(ctx context.Context) error
 	Abort(ctx context.Context) error
 	Close()
@@ -164,23 +164,23 @@ type SharedProducer interface {
 	Ordered() bool
 }
 
-// session is the time between two InitProducerIDs.
-type session struct {
-	name     string
-	producer SharedProducer
-	doubtful atomic.Bool // a request got no answer, and could still arrive
+// producerSession is the time between two InitProducerIDs.
+type producerSession struct {
+	name                 string
+	producer             SharedProducer
+	hasUnansweredRequest atomic.Bool // a request got no answer, and could still arrive
 }
 
 var (
-	errSessionOver = errors.New("the shared producer was replaced; falling back to the partition's own producer")
-	errUnsettled   = errors.New("assignment for the current generation is not known yet; cannot join the shared transaction")
-	errSlow        = errors.New("shared transaction timed out")
-	errNotAlone    = errors.New("shared transaction failed because of another partition")
-	errDoubtful    = errors.New("a request got no response; below transaction.version 2 it could still affect a later transaction")
+	errSessionEnded      = errors.New("the shared producer was replaced; falling back to the partition's own producer")
+	errAssignmentUnknown = errors.New("assignment for the current generation is not known yet; cannot join the shared transaction")
+	errSharedTimeout     = errors.New("shared transaction timed out")
+	errOtherParticipant  = errors.New("shared transaction failed because of another partition")
+	errUnansweredRequest = errors.New("a request got no response; below transaction.version 2 it could still affect a later transaction")
 )
 
-// current returns the session that a partition can take part in; nil: there is none now.
-func (s *SharedCommitter) current() *session {
+// currentSession returns the session that a partition can take part in; nil: there is none now.
+func (s *SharedCommitter) currentSession() *producerSession {
 	if s == nil {
 		return nil
 	}
@@ -199,112 +199,112 @@ func (s *SharedCommitter) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		se := s.current()
-		if se == nil {
+		session := s.currentSession()
+		if session == nil {
 			s.mu.Lock()
-			wanted := s.mu.open || s.choice.applies(s.mu.crowd, 0)
+			wanted := s.mu.txnMayBeOpen || s.policy.applies(s.mu.avgActivePartitions, 0)
 			s.mu.Unlock()
 			if wanted {
-				s.begin(ctx)
+				s.beginSession(ctx)
 			}
 			continue
 		}
-		shares := s.gather(ctx)
-		if len(shares) == 0 {
+		candidates := s.gather(ctx)
+		if len(candidates) == 0 {
 			continue
 		}
-		began := time.Now()
-		bounded, cancel := context.WithTimeoutCause(ctx, sharedPatience, errSlow)
-		s.transaction(bounded, cancel, se, shares)
+		start := time.Now()
+		bounded, cancel := context.WithTimeoutCause(ctx, sharedAttemptTimeout, errSharedTimeout)
+		s.runTransaction(bounded, cancel, session, candidates)
 		cancel()
-		s.pace.note(len(shares), time.Since(began))
+		s.stats.record(len(candidates), time.Since(start))
 	}
 }
 
 // gather lets the partitions take their batches, once enough have something, and returns the shares
 // of the next transaction.
-func (s *SharedCommitter) gather(ctx context.Context) []*share {
+func (s *SharedCommitter) gather(ctx context.Context) []*participant {
 	if s.Linger > 0 {
 		wait.Sleep(ctx, s.Linger)
 	} else {
-		s.await(ctx, s.pace.shares, s.pace.pause())
+		s.awaitPartitions(ctx, s.stats.lastParticipants, s.stats.gatherTimeout())
 	}
 	s.mu.Lock()
-	enough := s.openGate() + len(s.mu.waiting)
+	expected := s.openGateLocked() + len(s.mu.waiting)
 	s.mu.Unlock()
-	s.await(ctx, enough, max(s.pace.pause(), time.Millisecond)) // one may not come: its batch is too large, or a question comes first
+	s.awaitPartitions(ctx, expected, max(s.stats.gatherTimeout(), time.Millisecond)) // one may not come: its batch is too large, or a question comes first
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	n, bytes := 0, 0
-	for most := maxShares / len(s.Inputs()); n < len(s.mu.waiting) && n < most && (n == 0 || bytes+s.mu.waiting[n].bytes <= maxSharedBytes); {
+	for limit := maxSharedOffsets / len(s.Inputs()); n < len(s.mu.waiting) && n < limit && (n == 0 || bytes+s.mu.waiting[n].bytes <= maxSharedBytes); {
 		bytes += s.mu.waiting[n].bytes
 		n++
 	}
-	shares := s.mu.waiting[:n:n]
-	if s.mu.waiting = s.mu.waiting[n:]; len(s.mu.waiting)+s.mu.ready > 0 {
+	candidates := s.mu.waiting[:n:n]
+	if s.mu.waiting = s.mu.waiting[n:]; len(s.mu.waiting)+s.mu.atGate > 0 {
 		wait.Notify(s.wake)
 	}
-	return shares
+	return candidates
 }
 
-// await waits until so many partitions have something to commit, or the pause has passed.
-func (s *SharedCommitter) await(ctx context.Context, enough int, pause time.Duration) {
-	t := time.NewTimer(pause)
+// awaitPartitions waits until so many partitions have something to commit, or the pause has passed.
+func (s *SharedCommitter) awaitPartitions(ctx context.Context, expected int, timeout time.Duration) {
+	t := time.NewTimer(timeout)
 	defer t.Stop()
 	for {
 		s.mu.Lock()
-		s.mu.enough = enough
-		come := s.mu.ready+len(s.mu.waiting) >= enough
-		if come {
-			s.mu.enough = 0
+		s.mu.wakeThreshold = expected
+		reached := s.mu.atGate+len(s.mu.waiting) >= expected
+		if reached {
+			s.mu.wakeThreshold = 0
 		}
 		s.mu.Unlock()
-		if come {
+		if reached {
 			return
 		}
 		select {
 		case <-s.wake:
 		case <-t.C:
-			enough = 0
+			expected = 0
 		case <-ctx.Done():
-			enough = 0
+			expected = 0
 		}
 	}
 }
 
-// over ends the present session for all partitions.
-func (s *SharedCommitter) over() {
+// endSession ends the present session for all partitions.
+func (s *SharedCommitter) endSession() {
 	s.mu.Lock()
 	waiting := s.mu.waiting
-	s.mu.session, s.mu.waiting, s.mu.open = nil, nil, true
-	s.openGate()
+	s.mu.session, s.mu.waiting, s.mu.txnMayBeOpen = nil, nil, true
+	s.openGateLocked()
 	s.mu.Unlock()
-	company(waiting).tell(errSessionOver)
+	participants(waiting).reply(errSessionEnded)
 }
 
 func (s *SharedCommitter) close() {
 	s.mu.Lock()
-	open := s.mu.open
+	open := s.mu.txnMayBeOpen
 	s.mu.Unlock()
 	if open {
-		bounded, cancel := context.WithTimeout(context.Background(), partingPatience)
-		s.begin(bounded)
+		bounded, cancel := context.WithTimeout(context.Background(), sharedCloseTimeout)
+		s.beginSession(bounded)
 		cancel()
 	}
-	if se := s.current(); se != nil {
-		s.over()
-		se.producer.Close()
+	if session := s.currentSession(); session != nil {
+		s.endSession()
+		session.producer.Close()
 	}
 }
 
-// begin begins a session, which ends whatever the one before has left open.
-func (s *SharedCommitter) begin(ctx context.Context) {
+// beginSession begins a session, which ends whatever the one before has left open.
+func (s *SharedCommitter) beginSession(ctx context.Context) {
 	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
 		p, err := s.Init(ctx)
 		if err == nil {
 			s.mu.Lock()
-			s.mu.session, s.mu.open = &session{name: s.Name, producer: p}, false
+			s.mu.session, s.mu.txnMayBeOpen = &producerSession{name: s.Name, producer: p}, false
 			s.mu.Unlock()
 			return
 		}
@@ -321,117 +321,117 @@ func (s *SharedCommitter) begin(ctx context.Context) {
 	}
 }
 
-// transaction runs one. Its context ends with the first of the shares'.
-func (s *SharedCommitter) transaction(ctx context.Context, cancel context.CancelFunc, se *session, shares []*share) {
+// runTransaction runs one. Its context ends with the first of the shares'.
+func (s *SharedCommitter) runTransaction(ctx context.Context, cancel context.CancelFunc, session *producerSession, candidates []*participant) {
 	member := s.Member() // first: see fence.go
 	if !s.KnowsAssignment(member) {
-		company(shares).tell(errUnsettled)
+		participants(candidates).reply(errAssignmentUnknown)
 		return
 	}
 	var byInput []wire.Offsets
-	for _, in := range s.Inputs() {
-		byInput = append(byInput, wire.Offsets{Topic: in, Partitions: make(map[int32]wire.Commit, len(shares))})
+	for _, topic := range s.Inputs() {
+		byInput = append(byInput, wire.Offsets{Topic: topic, Partitions: make(map[int32]wire.Commit, len(candidates))})
 	}
-	in := make(company, 0, len(shares))
-	for _, sh := range shares {
-		err := sh.open()
-		if err == nil && (sh.member.ID != member.ID || sh.member.Generation != member.Generation) {
+	joined := make(participants, 0, len(candidates))
+	for _, p := range candidates {
+		err := p.checkOwned()
+		if err == nil && (p.member.ID != member.ID || p.member.Generation != member.Generation) {
 			err = fmt.Errorf("generation changed to %d before the shared transaction began: %w", member.Generation, kerr.IllegalGeneration)
 		}
 		if err != nil {
-			sh.answer <- []error{err}
+			p.results <- []error{err}
 			continue
 		}
-		for i, at := range sh.offsets {
-			byInput[i].Partitions[sh.partition] = at
+		for i, offset := range p.offsets {
+			byInput[i].Partitions[p.partition] = offset
 		}
-		defer context.AfterFunc(sh.ctx, cancel)()
-		in = append(in, sh)
+		defer context.AfterFunc(p.ctx, cancel)()
+		joined = append(joined, p)
 	}
-	if len(in) == 0 {
+	if len(joined) == 0 {
 		return
 	}
-	err := se.producer.CommitOffsets(ctx, member, byInput)
+	err := session.producer.CommitOffsets(ctx, member, byInput)
 	if errdefs.IsMembershipError(err) {
 		// A try before may have been accepted whose reply was lost. The next shares must not commit that.
-		failed := se.producer.Abort(ctx)
-		if se.producer.HasUnansweredRequest() { // the request may come a second time, to the next transaction
-			se.doubtful.Store(true)
-			failed = cmp.Or(failed, errDoubtful)
+		abortErr := session.producer.Abort(ctx)
+		if session.producer.HasUnansweredRequest() { // the request may come a second time, to the next transaction
+			session.hasUnansweredRequest.Store(true)
+			abortErr = cmp.Or(abortErr, errUnansweredRequest)
 		}
-		if failed != nil {
-			s.renew(ctx, se, failed)
+		if abortErr != nil {
+			s.replaceProducer(ctx, session, abortErr)
 		}
-		in.tell(err)
+		joined.reply(err)
 		return
 	}
 	if err != nil {
-		s.renew(ctx, se, err)
-		in.tell(together(err))
+		s.replaceProducer(ctx, session, err)
+		joined.reply(opaqueSharedError(err))
 		return
 	}
-	in.tell(nil)
+	joined.reply(nil)
 
-	producing := in.next()
-	if len(producing) > 0 && !in.incomplete() {
-		errs := se.producer.Produce(ctx, producing.records, false)
-		s.setApart(producing, se.producer.IsSlow)
+	producing := joined.awaitActions()
+	if len(producing) > 0 && !joined.anyAborted() {
+		errs := session.producer.Produce(ctx, producing.records, false)
+		s.excludeSlow(producing, session.producer.IsSlow)
 		if len(errs) > 0 {
-			s.renew(ctx, se, errs[0])
-			in.blame(errs)
+			s.replaceProducer(ctx, session, errs[0])
+			joined.replyProduceErrors(errs)
 			return
 		}
-		producing.tell(nil)
-		producing.next()
+		producing.reply(nil)
+		producing.awaitActions()
 	}
-	if in.incomplete() {
-		s.renew(ctx, se, errNotAlone)
-		in.tell(errNotAlone)
+	if joined.anyAborted() {
+		s.replaceProducer(ctx, session, errOtherParticipant)
+		joined.reply(errOtherParticipant)
 		return
 	}
-	if err := se.producer.End(ctx); err != nil {
-		s.renew(ctx, se, err)
-		in.tell(together(err))
+	if err := session.producer.End(ctx); err != nil {
+		s.replaceProducer(ctx, session, err)
+		joined.reply(opaqueSharedError(err))
 		return
 	}
-	doubtful := se.producer.HasUnansweredRequest()
-	se.doubtful.Store(doubtful)
-	in.tell(nil)
-	if doubtful {
-		s.renew(ctx, se, errDoubtful)
+	unanswered := session.producer.HasUnansweredRequest()
+	session.hasUnansweredRequest.Store(unanswered)
+	joined.reply(nil)
+	if unanswered {
+		s.replaceProducer(ctx, session, errUnansweredRequest)
 	}
 }
 
-// setApart makes partitions that held up the others commit alone for a while.
-func (s *SharedCommitter) setApart(c company, late func(*kgo.Record) bool) {
+// excludeSlow makes partitions that held up the others commit alone for a while.
+func (s *SharedCommitter) excludeSlow(ps participants, isSlow func(*kgo.Record) bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, sh := range c {
-		if slices.ContainsFunc(sh.made, late) {
-			s.mu.apart[sh.partition] = time.Now().Add(apartFor)
+	for _, p := range ps {
+		if slices.ContainsFunc(p.produced, isSlow) {
+			s.mu.excludedUntil[p.partition] = time.Now().Add(slowExclusion)
 		}
 	}
 }
 
-// renew ends a session. The next one ends what is open. Where a late request could still commit that, the next one
+// replaceProducer ends a session. The next one ends what is open. Where a late request could still commit that, the next one
 // begins before the shares are answered.
-func (s *SharedCommitter) renew(ctx context.Context, se *session, why error) {
-	s.log.Info("replacing the shared producer; each partition commits its next transaction separately", "reason", why)
-	if se.producer.HasUnansweredRequest() {
-		se.doubtful.Store(true)
+func (s *SharedCommitter) replaceProducer(ctx context.Context, session *producerSession, reason error) {
+	s.log.Info("replacing the shared producer; each partition commits its next transaction separately", "reason", reason)
+	if session.producer.HasUnansweredRequest() {
+		session.hasUnansweredRequest.Store(true)
 	}
-	s.over()
-	se.producer.Close()
-	if se.producer.Ordered() {
+	s.endSession()
+	session.producer.Close()
+	if session.producer.Ordered() {
 		wait.Notify(s.wake)
 		return
 	}
 	// Also if the transaction was given up for the sake of one share.
 	bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), SharedTimeout)
 	defer cancel()
-	s.begin(bounded)
+	s.beginSession(bounded)
 }
 
-// together hides a broker's error from the verdict on a partition, whose own producer it is not
+// opaqueSharedError hides a broker's error from the verdict on a partition, whose own producer it is not
 // about.
-func together(err error) error { return fmt.Errorf("shared transaction: %v", err) }
+func opaqueSharedError(err error) error { return fmt.Errorf("shared transaction: %v", err) }

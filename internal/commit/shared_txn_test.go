@@ -17,9 +17,9 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// newCompany makes partitions that take part in shared transactions.
-func newCompany(t *testing.T, partitions int) *sharedCoordinator {
-	o := newSharedRigs(t, &chaos{rng: rand.New(rand.NewPCG(1, 1))}, partitions, func(int32) func(*GroupCommit) { return func(*GroupCommit) {} })
+// newParticipants makes partitions that take part in shared transactions.
+func newParticipants(t *testing.T, partitions int) *sharedCoordinator {
+	o := newSharedFixtures(t, &chaos{rng: rand.New(rand.NewPCG(1, 1))}, partitions, func(int32) func(*GroupCommit) { return func(*GroupCommit) {} })
 	for i := range 3 { // the first asks for a session, the second takes part
 		for _, r := range o.of {
 			require.NoError(t, r.write("first "+string(rune('a'+i))))
@@ -32,7 +32,7 @@ func newCompany(t *testing.T, partitions int) *sharedCoordinator {
 
 // writeAll writes the same key to all partitions at once.
 func (o *sharedCoordinator) writeAll(key string) (answers []error) {
-	var waiting []*outcome
+	var waiting []*pendingWrite
 	for _, r := range o.of {
 		waiting = append(waiting, r.start(context.Background(), -1, key))
 	}
@@ -44,7 +44,7 @@ func (o *sharedCoordinator) writeAll(key string) (answers []error) {
 
 func TestPartitionsThatWriteAtTheSameTimeShareATransaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newCompany(t, 5)
+		o := newParticipants(t, 5)
 		alone := o.of[0].count("end")
 		shared := o.shared.Load()
 		for _, err := range o.writeAll("k") {
@@ -59,7 +59,7 @@ func TestPartitionsThatWriteAtTheSameTimeShareATransaction(t *testing.T) {
 func TestASharedTransactionWithoutSnapshotsLingersOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const linger = 50 * time.Millisecond
-		o := newSharedRigs(t, &chaos{rng: rand.New(rand.NewPCG(1, 1))}, 1, func(int32) func(*GroupCommit) { return func(g *GroupCommit) { g.Linger = linger } })
+		o := newSharedFixtures(t, &chaos{rng: rand.New(rand.NewPCG(1, 1))}, 1, func(int32) func(*GroupCommit) { return func(g *GroupCommit) { g.Linger = linger } })
 		r := o.of[0]
 		r.commit.Shared.Linger = linger
 		var took time.Duration
@@ -76,10 +76,10 @@ func TestASharedTransactionWithoutSnapshotsLingersOnce(t *testing.T) {
 // A partition whose last transaction was its own does not wait for the others.
 func TestAPartitionThatGoesAloneDoesNotWaitForTheOthersTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newCompany(t, 2)
+		o := newParticipants(t, 2)
 		r := o.of[0]
 		r.commit.Shared.Linger = time.Second
-		r.commit.Shared.mu.apart[0] = time.Now().Add(time.Hour)
+		r.commit.Shared.mu.excludedUntil[0] = time.Now().Add(time.Hour)
 		require.GreaterOrEqual(t, r.output(t), time.Second, "the one before was shared")
 		require.Less(t, r.output(t), time.Second)
 	})
@@ -87,16 +87,16 @@ func TestAPartitionThatGoesAloneDoesNotWaitForTheOthersTurn(t *testing.T) {
 
 // output commits something that is no snapshot, and returns how long it took.
 func (r *fixture) output(t *testing.T) time.Duration {
-	began := time.Now()
+	start := time.Now()
 	require.NoError(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Value: []byte("v")}}}))
-	return time.Since(began)
+	return time.Since(start)
 }
 
 // A partition that is given up between its records and the end of the transaction takes its share
 // back. The others try again.
 func TestAPartitionThatIsGivenUpLeavesTheOthersAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newCompany(t, 3)
+		o := newParticipants(t, 3)
 		o.onProduced = func() { o.onProduced = nil; o.of[1].kill(errdefs.ErrRevoked) }
 		answers := o.writeAll("k")
 		require.NoError(t, answers[0])
@@ -112,14 +112,14 @@ func TestAPartitionThatIsGivenUpLeavesTheOthersAlone(t *testing.T) {
 // of others commits nothing of that.
 func TestWhatALostReplyHasLeftIsNotCommittedWithOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newCompany(t, 2)
-		se := o.of[0].commit.Shared.current()
-		se.producer = &unheard{SharedProducer: se.producer}
+		o := newParticipants(t, 2)
+		session := o.of[0].commit.Shared.currentSession()
+		session.producer = &unheard{SharedProducer: session.producer}
 		before := len(o.of[0].commits())
 		lost := o.of[0].start(context.Background(), 5, "lost")
 		time.Sleep(100 * time.Millisecond)
 		o.of[0].kill(errdefs.ErrLost)
-		certainlyNot(t, <-lost.err)
+		requireNotCommitted(t, <-lost.err)
 		o.of[0].setMember("member", 2)
 		require.NoError(t, o.of[1].write("k"))
 		require.NoError(t, o.of[1].write("l"))
@@ -169,10 +169,10 @@ func (p *lateAbort) Ordered() bool { return false }
 // A request that ends a transaction without effect, and may come once more, has no next transaction to end.
 func TestNothingFollowsAnAbortThatMayStillArrive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newCompany(t, 2)
-		se := o.of[0].commit.Shared.current()
-		p := &lateAbort{unheard: unheard{SharedProducer: se.producer}}
-		se.producer = p
+		o := newParticipants(t, 2)
+		session := o.of[0].commit.Shared.currentSession()
+		p := &lateAbort{unheard: unheard{SharedProducer: session.producer}}
+		session.producer = p
 		first := o.of[0].start(context.Background(), -1, "k")
 		time.Sleep(100 * time.Millisecond)
 		o.of[0].setMember("member", 2)
@@ -185,18 +185,18 @@ func TestNothingFollowsAnAbortThatMayStillArrive(t *testing.T) {
 // One that waits for others' transaction to be over need not wait to be given up.
 func TestAShareThatWaitsIsTakenBackAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newCompany(t, 2)
+		o := newParticipants(t, 2)
 		hold := make(chan struct{})
 		o.onProduced = func() { o.onProduced = nil; <-hold }
 		first := o.of[0].start(context.Background(), -1, "k")
 		time.Sleep(100 * time.Millisecond)
-		o.of[1].commit.lastBy = nil // its last transaction was its own, and so it is in the queue already
+		o.of[1].commit.lastCommitSession = nil // its last transaction was its own, and so it is in the queue already
 		second := o.of[1].start(context.Background(), -1, "k")
 		time.Sleep(100 * time.Millisecond)
-		began := time.Now()
+		start := time.Now()
 		o.of[1].kill(errdefs.ErrLost)
 		<-o.of[1].over
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(start))
 		require.ErrorIs(t, <-second.err, errdefs.ErrLost)
 		close(hold)
 		require.NoError(t, <-first.err)
@@ -206,8 +206,8 @@ func TestAShareThatWaitsIsTakenBackAtOnce(t *testing.T) {
 // So does one whose records went to a log that was made anew.
 func TestAShareThatIsTakenBackIsNotCommitted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newCompany(t, 3)
-		o.of[1].commit.end.Store(1000) // as if its log had been cut
+		o := newParticipants(t, 3)
+		o.of[1].commit.snapshotsEnd.Store(1000) // as if its log had been cut
 		o.of[1].fakeBroker.mu.cut = true
 		answers := o.writeAll("k")
 		require.NoError(t, answers[0])
@@ -222,7 +222,7 @@ func TestAShareThatIsTakenBackIsNotCommitted(t *testing.T) {
 // Under a new generation, a partition has to look who committed last before it commits again.
 func TestAShareOfAnotherGenerationIsRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newCompany(t, 2)
+		o := newParticipants(t, 2)
 		asked := 0
 		o.of[0].onMember = func(int) {
 			if asked++; asked == 2 { // the group commit has read it, the transaction has not
@@ -243,9 +243,9 @@ func TestAPartitionGoesAloneWhereSharingIsWorse(t *testing.T) {
 		applies bool
 	}{
 		{ShareWhenBusy, 1, 100, false},
-		{ShareWhenBusy, shareFrom, 100, true},
-		{ShareWhenBusy, 200, shareBytes + 1, false},
-		{ShareAlways, 1, shareBytes + 1, true},
+		{ShareWhenBusy, minActivePartitions, 100, true},
+		{ShareWhenBusy, 200, maxParticipantBytes + 1, false},
+		{ShareAlways, 1, maxParticipantBytes + 1, true},
 		{ShareNever, 200, 100, false},
 	} {
 		require.Equal(t, c.applies, c.sharing.applies(c.crowd, c.bytes), "%+v", c)
@@ -255,7 +255,7 @@ func TestAPartitionGoesAloneWhereSharingIsWorse(t *testing.T) {
 // A partition whose leader holds up the others goes alone for a while.
 func TestASlowLeaderHoldsUpItsOwnPartitionsAlone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newCompany(t, 3)
+		o := newParticipants(t, 3)
 		o.late = func(r *kgo.Record) bool { return r.Partition == 2 }
 		o.writeAll("k")
 		o.late = nil
@@ -263,7 +263,7 @@ func TestASlowLeaderHoldsUpItsOwnPartitionsAlone(t *testing.T) {
 		o.writeAll("l")
 		require.Greater(t, o.of[2].count("end"), alone)
 		require.Equal(t, others, o.of[0].count("end"))
-		time.Sleep(apartFor)
+		time.Sleep(slowExclusion)
 		alone = o.of[2].count("end")
 		o.writeAll("m")
 		require.Equal(t, alone, o.of[2].count("end"))
@@ -279,11 +279,11 @@ func TestSharedTransactionsBeginBeforeManyPartitionsAreTakenOver(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go s.Run(ctx)
-		s.Expect(shareFrom - 1)
+		s.Expect(minActivePartitions - 1)
 		synctest.Wait()
-		require.Nil(t, s.current())
-		s.Expect(shareFrom)
+		require.Nil(t, s.currentSession())
+		s.Expect(minActivePartitions)
 		synctest.Wait()
-		require.NotNil(t, s.current())
+		require.NotNil(t, s.currentSession())
 	})
 }

@@ -58,7 +58,7 @@ func TestWhoeverCommittedSinceIsNotOverwritten(t *testing.T) {
 				r.foreignCommit()
 				c.then(r)
 				err := r.put(context.Background(), 8, "stale")
-				certainlyNot(t, err)
+				requireNotCommitted(t, err)
 				require.ErrorIs(t, err, errdefs.ErrFenced)
 				require.ErrorContains(t, err, "another owner has committed offset")
 				require.Equal(t, []string{"before"}, r.committed())
@@ -88,7 +88,7 @@ func TestWhoeverTakesOverHasTheTimeToCommit(t *testing.T) {
 			return []error{kerr.InvalidProducerEpoch}
 		}
 		err := r.put(context.Background(), 8, "stale")
-		certainlyNot(t, err)
+		requireNotCommitted(t, err)
 		require.ErrorIs(t, err, errdefs.ErrFenced)
 		require.NotErrorIs(t, err, errdefs.ErrProducerConflict)
 		require.Equal(t, []string{"before"}, r.committed())
@@ -112,7 +112,7 @@ func TestACommitThatIsShownLateIsNotOverwritten(t *testing.T) {
 			return nil
 		}
 		err := r.put(context.Background(), 8, "stale")
-		certainlyNot(t, err)
+		requireNotCommitted(t, err)
 		require.ErrorIs(t, err, errdefs.ErrFenced)
 		require.Equal(t, []string{"before"}, r.committed())
 	})
@@ -129,7 +129,7 @@ func TestTheNextOwnersTransactionIsNotAbortedForAnOldID(t *testing.T) {
 			defer r.fakeBroker.mu.Unlock()
 			r.fakeBroker.mu.shared = txn
 		}
-		r.onFate = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) { return cursor.Aborted, nil }
+		r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) { return cursor.Aborted, nil }
 		r.onEnd = func(context.Context, int) (bool, error) {
 			r.abort()
 			open(new(openTxn))
@@ -137,7 +137,7 @@ func TestTheNextOwnersTransactionIsNotAbortedForAnOldID(t *testing.T) {
 			return false, kerr.InvalidProducerIDMapping
 		}
 		err := r.put(context.Background(), 8, "stale")
-		certainlyNot(t, err)
+		requireNotCommitted(t, err)
 		require.ErrorIs(t, err, errdefs.ErrFenced)
 		require.Zero(t, r.count("renew"))
 	})
@@ -203,9 +203,9 @@ func TestAnOffsetAloneIsCommittedWhenItIsTime(t *testing.T) {
 	t.Run("a write need not wait until it can be", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newFixture(t)
-			began := time.Now()
+			start := time.Now()
 			r.onOffset = func(_ context.Context, n int, _ wire.Member) error {
-				if time.Since(began) < time.Second {
+				if time.Since(start) < time.Second {
 					return kerr.CoordinatorLoadInProgress
 				}
 				return nil
@@ -224,7 +224,7 @@ func TestABatchWithNothingButItsOffsetThatFailsDidNotHappen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
 		r.onOffset = func(context.Context, int, wire.Member) error { return kerr.GroupAuthorizationFailed }
-		certainlyNot(t, r.put(context.Background(), 7))
+		requireNotCommitted(t, r.put(context.Background(), 7))
 		r.onOffset = nil
 		require.NoError(t, r.write("k"))
 		require.Zero(t, r.commits()[0].pos.Offset, "the next transaction does not carry it")
@@ -243,9 +243,9 @@ func TestAClaimEndsWithItsTakeover(t *testing.T) {
 			return false, context.Canceled
 		}
 		r.onLast = func(ctx context.Context, _ int) error { return ctx.Err() }
-		began := time.Now()
+		start := time.Now()
 		require.ErrorIs(t, r.commit.Claim(ctx), errdefs.ErrRevoked)
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(start))
 		require.LessOrEqual(t, r.count("last"), 1)
 	})
 }
@@ -253,10 +253,10 @@ func TestAClaimEndsWithItsTakeover(t *testing.T) {
 // The offset alone would say that the input's snapshots are in order, and the next takeover would not delete them.
 func TestNoOffsetIsCommittedBeforeTheTombstonesOfARebuild(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newFixture(t, func(g *GroupCommit) { g.wiping = true })
+		r := newFixture(t, func(g *GroupCommit) { g.rebuilding = true })
 		r.onProduce = func(context.Context, int, []*kgo.Record) []error { return []error{kerr.NotEnoughReplicas} }
-		certainlyNot(t, r.write("k"))
-		r.commit.Offsets.forget()
+		requireNotCommitted(t, r.write("k"))
+		r.commit.Offsets.markDirty()
 		r.commit.CommitSoon()
 		synctest.Wait()
 		require.Empty(t, r.commits())
@@ -288,7 +288,7 @@ func TestNothingIsCommittedBehindLostSnapshots(t *testing.T) {
 					next[i] = Snapshot{Key: fmt.Appendf(nil, "c%d", i)}
 				}
 				err := r.Write(t.Context(), next...)
-				certainlyNot(t, err)
+				requireNotCommitted(t, err)
 				require.ErrorIs(t, err, errTruncated)
 				require.Equal(t, []string{"a", "b"}, r.committed())
 

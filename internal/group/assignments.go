@@ -37,10 +37,10 @@ type Assignments[H Handle] struct {
 }
 
 type Assignment[H Handle] struct {
-	stays   bool  // the group has assigned it, and has not begun to take it away
-	Handle  H     // of its latest ownership; nil: that is over, and none is to follow it
-	Refused error // why it is left alone, if it is; the handle is over then
-	fences  fenceCount
+	assigned bool  // the group has assigned it, and has not begun to take it away
+	Handle   H     // of its latest ownership; nil: that is over, and none is to follow it
+	Refused  error // why it is left alone, if it is; the handle is over then
+	fences   fenceCount
 }
 
 // fenceCount is how often a partition was fenced in a row, under one generation and each
@@ -63,7 +63,7 @@ func NewAssignments[H Handle]() *Assignments[H] {
 
 // Assign notes what is new in a generation, and returns the handles, made with open. There are
 // none once the member is ending.
-func (a *Assignments[H]) Assign(generation int32, ids []int32, open func(id int32) H) (fresh []H) {
+func (a *Assignments[H]) Assign(generation int32, ids []int32, open func(id int32) H) (handles []H) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.mu.generation = generation
@@ -71,15 +71,15 @@ func (a *Assignments[H]) Assign(generation int32, ids []int32, open func(id int3
 		return nil
 	}
 	for _, id := range ids {
-		s := a.mu.partitions[id]
-		if s == nil {
-			s = new(Assignment[H])
-			a.mu.partitions[id] = s
+		entry := a.mu.partitions[id]
+		if entry == nil {
+			entry = new(Assignment[H])
+			a.mu.partitions[id] = entry
 		}
-		s.stays, s.Refused, s.Handle = true, nil, open(id)
-		fresh = append(fresh, s.Handle)
+		entry.assigned, entry.Refused, entry.Handle = true, nil, open(id)
+		handles = append(handles, entry.Handle)
 	}
-	return fresh
+	return handles
 }
 
 // Knows reports whether what a generation has left here is known.
@@ -90,23 +90,23 @@ func (a *Assignments[H]) Knows(generation int32) bool {
 }
 
 // Revoke returns the handles of partitions that are to be given up.
-func (a *Assignments[H]) Revoke(ids []int32) (gone []H) {
+func (a *Assignments[H]) Revoke(ids []int32) (handles []H) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, id := range ids {
-		s := a.mu.partitions[id]
-		if s == nil {
+		entry := a.mu.partitions[id]
+		if entry == nil {
 			continue
 		}
-		if s.Refused != nil {
-			s.Handle, s.Refused = none[H](), nil // which is over already
+		if entry.Refused != nil {
+			entry.Handle, entry.Refused = none[H](), nil // which is over already
 		}
-		s.stays = false
-		if s.Handle != none[H]() {
-			gone = append(gone, s.Handle)
+		entry.assigned = false
+		if entry.Handle != none[H]() {
+			handles = append(handles, entry.Handle)
 		}
 	}
-	return gone
+	return handles
 }
 
 // End has no further handles made, and returns those that are left to be given up.
@@ -127,13 +127,13 @@ func (a *Assignments[H]) HasEnded() bool {
 func (a *Assignments[H]) IsCurrent(p H) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.kept(p) != nil
+	return a.currentLocked(p) != nil
 }
 
-// kept is called with the lock.
-func (a *Assignments[H]) kept(p H) *Assignment[H] {
-	if s := a.mu.partitions[p.ID()]; s != nil && s.stays && s.Handle == p && !a.mu.ended {
-		return s
+// currentLocked is called with the lock.
+func (a *Assignments[H]) currentLocked(p H) *Assignment[H] {
+	if entry := a.mu.partitions[p.ID()]; entry != nil && entry.assigned && entry.Handle == p && !a.mu.ended {
+		return entry
 	}
 	return nil
 }
@@ -142,76 +142,76 @@ func (a *Assignments[H]) kept(p H) *Assignment[H] {
 func (a *Assignments[H]) Replace(p H, open func(id int32) H) H {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	s := a.kept(p)
-	if s == nil {
+	entry := a.currentLocked(p)
+	if entry == nil {
 		return none[H]()
 	}
-	s.Handle, s.Refused = open(p.ID()), nil
-	return s.Handle
+	entry.Handle, entry.Refused = open(p.ID()), nil
+	return entry.Handle
 }
 
 // Refuse leaves a partition alone whose handle is over, and reports false if it is not to stay
 // here anyway.
-func (a *Assignments[H]) Refuse(p H, why error) bool {
+func (a *Assignments[H]) Refuse(p H, reason error) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	s := a.kept(p)
-	if s != nil {
-		s.Refused = why
+	entry := a.currentLocked(p)
+	if entry != nil {
+		entry.Refused = reason
 	}
-	return s != nil
+	return entry != nil
 }
 
 // Forget drops a handle that is over, and reports whether it was the latest.
 func (a *Assignments[H]) Forget(p H) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	s := a.mu.partitions[p.ID()]
-	if s == nil || s.Handle != p {
+	entry := a.mu.partitions[p.ID()]
+	if entry == nil || entry.Handle != p {
 		return false
 	}
-	s.Handle = none[H]()
+	entry.Handle = none[H]()
 	return true
 }
 
 // CountFence counts a fence. One that comes during a takeover, before the ownership has served, counts with
 // the one before it.
-func (a *Assignments[H]) CountFence(p H, generation int32, served bool, now time.Time, session time.Duration) fenceCount {
+func (a *Assignments[H]) CountFence(p H, generation int32, served bool, now time.Time, sessionTimeout time.Duration) fenceCount {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	s := a.mu.partitions[p.ID()]
-	if s == nil {
+	entry := a.mu.partitions[p.ID()]
+	if entry == nil {
 		return fenceCount{}
 	}
-	if s.fences.Generation != generation || served && now.Sub(s.fences.Last) > session {
-		s.fences = fenceCount{Generation: generation}
+	if entry.fences.Generation != generation || served && now.Sub(entry.fences.Last) > sessionTimeout {
+		entry.fences = fenceCount{Generation: generation}
 	}
-	if served || s.fences.Times == 0 {
-		s.fences.Times, s.fences.Last = s.fences.Times+1, now
+	if served || entry.fences.Times == 0 {
+		entry.fences.Times, entry.fences.Last = entry.fences.Times+1, now
 	}
-	return s.fences
+	return entry.fences
 }
 
 // Find returns a partition's handle, or why it is refused; neither if there is none.
 func (a *Assignments[H]) Find(id int32) (H, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	switch s := a.mu.partitions[id]; {
-	case s == nil:
+	switch entry := a.mu.partitions[id]; {
+	case entry == nil:
 		return none[H](), nil
-	case s.Refused != nil:
-		return none[H](), s.Refused
+	case entry.Refused != nil:
+		return none[H](), entry.Refused
 	default:
-		return s.Handle, nil
+		return entry.Handle, nil
 	}
 }
 
 // Handles are those of all partitions that are here and not refused, in order.
 func (a *Assignments[H]) Handles() []H {
 	var all []H
-	a.Each(func(s *Assignment[H]) {
-		if s.Refused == nil {
-			all = append(all, s.Handle)
+	a.Each(func(entry *Assignment[H]) {
+		if entry.Refused == nil {
+			all = append(all, entry.Handle)
 		}
 	})
 	slices.SortFunc(all, func(a, b H) int { return cmp.Compare(a.ID(), b.ID()) })
@@ -223,9 +223,9 @@ func (a *Assignments[H]) Handles() []H {
 func (a *Assignments[H]) Each(visit func(*Assignment[H])) (ended bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for _, s := range a.mu.partitions {
-		if s.Handle != none[H]() {
-			visit(s)
+	for _, entry := range a.mu.partitions {
+		if entry.Handle != none[H]() {
+			visit(entry)
 		}
 	}
 	return a.mu.ended

@@ -60,24 +60,24 @@ func TestAHandleIsFollowedOnlyWhileItsPartitionStays(t *testing.T) {
 }
 
 func TestARefusedPartitionIsSeenAndNotGivenUp(t *testing.T) {
-	why := errors.New("it is")
+	reason := errors.New("it is")
 	a := NewAssignments[*testHandle]()
-	fresh := a.Assign(1, []int32{0, 1}, handle)
-	require.True(t, a.Refuse(fresh[0], why))
+	handles := a.Assign(1, []int32{0, 1}, handle)
+	require.True(t, a.Refuse(handles[0], reason))
 	_, err := a.Find(0)
-	require.ErrorIs(t, err, why)
-	require.Equal(t, fresh[1:], a.Handles())
-	require.Equal(t, fresh[1:], a.Revoke([]int32{0, 1}), "its handle is over already")
+	require.ErrorIs(t, err, reason)
+	require.Equal(t, handles[1:], a.Handles())
+	require.Equal(t, handles[1:], a.Revoke([]int32{0, 1}), "its handle is over already")
 	p, err := a.Find(0)
 	require.NoError(t, err, "it is another member's")
 	require.Nil(t, p)
-	require.False(t, a.Refuse(fresh[1], why), "it is being taken away")
+	require.False(t, a.Refuse(handles[1], reason), "it is being taken away")
 }
 
 func TestAnEndingMemberGetsNoHandles(t *testing.T) {
 	a := NewAssignments[*testHandle]()
-	fresh := a.Assign(1, []int32{2, 0}, handle)
-	require.Equal(t, []*testHandle{fresh[1], fresh[0]}, a.End())
+	handles := a.Assign(1, []int32{2, 0}, handle)
+	require.Equal(t, []*testHandle{handles[1], handles[0]}, a.End())
 	require.Empty(t, a.Assign(2, []int32{3}, handle))
 	require.True(t, a.Knows(2))
 	require.False(t, a.Knows(1))
@@ -104,10 +104,10 @@ func TestFencesInARowAreCounted(t *testing.T) {
 // take it yet, as in the middle of an upgrade: then the member joins as in the classic protocol, and hears that later.
 func TestAMemberThatHadToJoinWaitsForItsAssignment(t *testing.T) {
 	a := NewAssignments[*testHandle]()
-	g := NewMember(Config{User: kafkaopts.User{ServerSide: true}, KnowsAssignment: a.Knows}, nil)
-	require.True(t, g.KnowsAssignment(wire.Member{Generation: 1}))
-	g.lines.OnBrokerE2E(kgo.BrokerMetadata{}, kmsg.JoinGroup.Int16(), kgo.BrokerE2E{})
-	require.False(t, g.KnowsAssignment(wire.Member{Generation: 1}))
+	m := NewMember(Config{User: kafkaopts.User{ServerSide: true}, KnowsAssignment: a.Knows}, nil)
+	require.True(t, m.KnowsAssignment(wire.Member{Generation: 1}))
+	m.conns.OnBrokerE2E(kgo.BrokerMetadata{}, kmsg.JoinGroup.Int16(), kgo.BrokerE2E{})
+	require.False(t, m.KnowsAssignment(wire.Member{Generation: 1}))
 	a.Assign(1, nil, nil)
-	require.True(t, g.KnowsAssignment(wire.Member{Generation: 1}))
+	require.True(t, m.KnowsAssignment(wire.Member{Generation: 1}))
 }

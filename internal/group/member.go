@@ -35,52 +35,52 @@ func NewMember(cfg Config, reader *kgo.Client) *Member {
 }
 
 // Open creates the member's client, which joins the group once it has topics to consume.
-func (g *Member) Open(opts []kgo.Opt) (err error) {
+func (m *Member) Open(opts []kgo.Opt) (err error) {
 	var ctx context.Context
-	ctx, g.hangUp = context.WithCancel(context.WithoutCancel(g.cfg.User.Context))
-	g.Client, err = kgo.NewClient(append(opts, kgo.WithContext(ctx), kgo.WithHooks(&g.lines))...)
+	ctx, m.cancelClient = context.WithCancel(context.WithoutCancel(m.cfg.User.Context))
+	m.Client, err = kgo.NewClient(append(opts, kgo.WithContext(ctx), kgo.WithHooks(&m.conns))...)
 	return err
 }
 
 // Member is what the group knows a module by.
 type Member struct {
-	cfg        Config
-	Client     *kgo.Client        // the member
-	reader     *kgo.Client        // asks what the member's own requests would wait for
-	lines      connections        // the client's
-	hangUp     context.CancelFunc // ends the client's context
-	calledBack atomic.Int32       // callbacks of the user's own that run
-	lastOutage atomic.Int64       // when the coordinator was last found unreachable, in Unix nanoseconds
-	closing    sync.Once
-	closed     chan struct{}
+	cfg              Config
+	Client           *kgo.Client        // the member
+	reader           *kgo.Client        // asks what the member's own requests would wait for
+	conns            connections        // the client's
+	cancelClient     context.CancelFunc // ends the client's context
+	runningCallbacks atomic.Int32       // callbacks of the user's own that run
+	lastOutage       atomic.Int64       // when the coordinator was last found unreachable, in Unix nanoseconds
+	closeOnce        sync.Once
+	closed           chan struct{}
 }
 
 // Current reads the consumer's live membership.
-func (g *Member) Current() wire.Member {
-	id, generation := g.Client.GroupMetadata()
-	return wire.Member{Group: g.cfg.User.Group, ID: id, InstanceID: g.cfg.User.InstanceID, Generation: generation}
+func (m *Member) Current() wire.Member {
+	id, generation := m.Client.GroupMetadata()
+	return wire.Member{Group: m.cfg.User.Group, ID: id, InstanceID: m.cfg.User.InstanceID, Generation: generation}
 }
 
 // KnowsAssignment reports whether it is known what a membership has in its generation. Under KIP-848
 // a new epoch comes with the assignment.
-func (g *Member) KnowsAssignment(member wire.Member) bool {
-	return g.ServerSide() || g.cfg.KnowsAssignment(member.Generation)
+func (m *Member) KnowsAssignment(member wire.Member) bool {
+	return m.ServerSide() || m.cfg.KnowsAssignment(member.Generation)
 }
 
 // ServerSide reports whether the brokers assign partitions (KIP-848). Where they cannot, or must not yet, kgo has the
 // members do it.
-func (g *Member) ServerSide() bool { return g.cfg.User.ServerSide && !g.lines.joined.Load() }
+func (m *Member) ServerSide() bool { return m.cfg.User.ServerSide && !m.conns.usedJoinGroup.Load() }
 
 // OutageSince reports whether the coordinator is unreachable, or was after the given time.
 // It counts only silence long enough to explain a write's timeout.
-func (g *Member) OutageSince(since time.Time) bool {
-	heartbeats := commit.OwnershipWait(g.cfg.User.HeartbeatInterval, g.ServerSide()) / 2
-	if g.lines.silence() > max(heartbeats, g.cfg.TxnTimeout/2) {
-		g.lastOutage.Store(time.Now().UnixNano())
+func (m *Member) OutageSince(since time.Time) bool {
+	heartbeats := commit.OwnershipWait(m.cfg.User.HeartbeatInterval, m.ServerSide()) / 2
+	if m.conns.silence() > max(heartbeats, m.cfg.TxnTimeout/2) {
+		m.lastOutage.Store(time.Now().UnixNano())
 	}
 	// A short TransactionTimeout expires before that. Then silence for most of the write counts.
-	most := g.cfg.TxnTimeout * 3 / 4
-	return g.lastOutage.Load() >= since.UnixNano() || min(time.Since(since), g.lines.silence()) > most
+	threshold := m.cfg.TxnTimeout * 3 / 4
+	return m.lastOutage.Load() >= since.UnixNano() || min(time.Since(since), m.conns.silence()) > threshold
 }
 
 // minSilence exceeds the longest KIP-848 heartbeat interval that brokers allow by default.
@@ -88,15 +88,15 @@ const minSilence = 20 * time.Second
 
 // PresumedLost reports whether the coordinator has been unreachable for a session timeout, or for
 // so long that takeovers and recoveries are about to time out.
-func (g *Member) PresumedLost() bool {
-	limit := min(g.cfg.User.SessionTimeout, g.cfg.StallTimeout*3/4)
-	return !g.lines.joining.Load() && g.lines.silence() > max(limit, minSilence, 2*g.cfg.User.HeartbeatInterval)
+func (m *Member) PresumedLost() bool {
+	limit := min(m.cfg.User.SessionTimeout, m.cfg.StallTimeout*3/4)
+	return !m.conns.joining.Load() && m.conns.silence() > max(limit, minSilence, 2*m.cfg.User.HeartbeatInterval)
 }
 
 // Size is how many members the group had a moment ago, dead ones among them; 0 if it does not tell.
-func (g *Member) Size(ctx context.Context) int {
-	adm, name := kadm.NewClient(g.reader), g.cfg.User.Group
-	if g.ServerSide() {
+func (m *Member) Size(ctx context.Context) int {
+	adm, name := kadm.NewClient(m.reader), m.cfg.User.Group
+	if m.ServerSide() {
 		groups, _ := adm.DescribeConsumerGroups(ctx, name)
 		return len(groups[name].Members)
 	}
@@ -104,24 +104,24 @@ func (g *Member) Size(ctx context.Context) int {
 	return len(groups[name].Members)
 }
 
-// joinPatience is how long a member that leaves waits for the end of a rebalance.
-const joinPatience = 500 * time.Millisecond
+// leaveJoinTimeout is how long a member that leaves waits for the end of a rebalance.
+const leaveJoinTimeout = 500 * time.Millisecond
 
 // Leave leaves the group, and returns when nothing is to be heard of it any more. kgo first waits
 // for an answer to JoinGroup, which a coordinator gives when all others have joined, too, or the session
 // of one that died is over. One that leaves it lets go at once. A static member does not leave: the
 // next process of its name has its place.
-func (g *Member) Leave() error {
-	ctx, cancel := context.WithTimeout(context.Background(), g.cfg.RevokeTimeout)
+func (m *Member) Leave() error {
+	ctx, cancel := context.WithTimeout(context.Background(), m.cfg.RevokeTimeout)
 	defer cancel()
 	left := make(chan error, 1)
-	go func() { left <- g.Client.LeaveGroupContext(ctx) }()
-	if g.ServerSide() { // which has no such request
+	go func() { left <- m.Client.LeaveGroupContext(ctx) }()
+	if m.ServerSide() { // which has no such request
 		return <-left
 	}
-	t := time.NewTicker(joinPatience)
+	t := time.NewTicker(leaveJoinTimeout)
 	defer t.Stop()
-	for waiting := true; waiting; waiting = g.calledBack.Load() > 0 { // kgo waits for those first
+	for waiting := true; waiting; waiting = m.runningCallbacks.Load() > 0 { // kgo waits for those first
 		select {
 		case err := <-left:
 			return err
@@ -129,23 +129,23 @@ func (g *Member) Leave() error {
 		}
 	}
 	var err error
-	if member := g.Current(); member.ID != "" && member.InstanceID == nil {
-		err = wire.LeaveGroup(ctx, g.reader, member)
+	if member := m.Current(); member.ID != "" && member.InstanceID == nil {
+		err = wire.LeaveGroup(ctx, m.reader, member)
 	}
-	g.hangUp()
-	g.lines.cut()
+	m.cancelClient()
+	m.conns.closeAll()
 	<-left
 	return err
 }
 
 // RunCallback calls one of the user's own callbacks, if it is set.
-func (g *Member) RunCallback(ctx context.Context, own func(context.Context, *kgo.Client, map[string][]int32), cl *kgo.Client, partitions map[string][]int32) {
-	if own == nil {
+func (m *Member) RunCallback(ctx context.Context, callback func(context.Context, *kgo.Client, map[string][]int32), cl *kgo.Client, partitions map[string][]int32) {
+	if callback == nil {
 		return
 	}
-	g.calledBack.Add(1)
-	defer g.calledBack.Add(-1)
-	own(ctx, cl, partitions)
+	m.runningCallbacks.Add(1)
+	defer m.runningCallbacks.Add(-1)
+	callback(ctx, cl, partitions)
 }
 
 // Close closes the client, and then has the others closed. kgo waits for an answer to
@@ -153,40 +153,40 @@ func (g *Member) RunCallback(ctx context.Context, own func(context.Context, *kgo
 // in the end its connections are cut. The request must not stay on its way: a static member's next
 // process has the same name in the group, and a JoinGroup of this one that arrives later would throw it
 // out.
-func (g *Member) Close(ctx context.Context, others func()) {
-	g.closing.Do(func() {
+func (m *Member) Close(ctx context.Context, closeOthers func()) {
+	m.closeOnce.Do(func() {
 		go func() {
-			defer close(g.closed)
-			g.Client.Close()
-			others()
+			defer close(m.closed)
+			m.Client.Close()
+			closeOthers()
 		}()
 	})
-	bound, cancel := context.WithTimeout(context.Background(), g.cfg.RevokeTimeout)
+	bounded, cancel := context.WithTimeout(context.Background(), m.cfg.RevokeTimeout)
 	defer cancel()
 	// Closing what answers takes no time to speak of, so it has a moment even if
 	// ctx has ended.
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(time.Second, cancel) })()
 	select {
-	case <-g.closed:
+	case <-m.closed:
 		return
-	case <-bound.Done():
+	case <-bounded.Done():
 	}
-	g.cfg.Logger.Warn("closing the consumer timed out waiting for the group coordinator; closing its connections (no partitions are owned)", "group", g.cfg.User.Group)
-	g.hangUp()
-	g.lines.cut()
-	<-g.closed
+	m.cfg.Logger.Warn("closing the consumer timed out waiting for the group coordinator; closing its connections (no partitions are owned)", "group", m.cfg.User.Group)
+	m.cancelClient()
+	m.conns.closeAll()
+	<-m.closed
 }
 
 // connections is a hook that knows the connections of the group's member, and when the group
 // answered it last.
 type connections struct {
-	heard        atomic.Int64 // in nanoseconds
-	joined       atomic.Bool  // by JoinGroup, as in the classic protocol
-	joining      atomic.Bool  // a JoinGroup awaits its response, so no heartbeats are sent
-	joinAnswered atomic.Int64 // in Unix nanoseconds
-	dialFailed   atomic.Int64 // in Unix nanoseconds
-	mu           sync.Mutex
-	open         map[net.Conn]bool
+	lastResponse  atomic.Int64 // in nanoseconds
+	usedJoinGroup atomic.Bool  // by JoinGroup, as in the classic protocol
+	joining       atomic.Bool  // a JoinGroup awaits its response, so no heartbeats are sent
+	joinAnswered  atomic.Int64 // in Unix nanoseconds
+	dialFailed    atomic.Int64 // in Unix nanoseconds
+	mu            sync.Mutex
+	open          map[net.Conn]bool
 }
 
 // redialPause slows down connection attempts that fail in quick succession.
@@ -219,10 +219,10 @@ func (c *connections) OnBrokerDisconnect(_ kgo.BrokerMetadata, conn net.Conn) {
 // OnBrokerE2E is called by kgo.
 func (c *connections) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E) {
 	if k := kmsg.Key(key); e2e.Err() == nil && (k == kmsg.SyncGroup || k == kmsg.Heartbeat || k == kmsg.ConsumerGroupHeartbeat) {
-		c.heard.Store(time.Now().UnixNano())
+		c.lastResponse.Store(time.Now().UnixNano())
 	}
 	if kmsg.Key(key) == kmsg.JoinGroup {
-		c.joined.Store(true)
+		c.usedJoinGroup.Store(true)
 		if e2e.Err() == nil {
 			c.joinAnswered.Store(time.Now().UnixNano())
 		}
@@ -239,7 +239,7 @@ func (c *connections) OnBrokerWrite(_ kgo.BrokerMetadata, key int16, _ int, _, _
 
 // silence is the time since the group coordinator last responded, or 0 if it never has.
 func (c *connections) silence() time.Duration {
-	last := max(c.heard.Load(), c.joinAnswered.Load())
+	last := max(c.lastResponse.Load(), c.joinAnswered.Load())
 	if last == 0 {
 		return 0
 	}
@@ -247,9 +247,11 @@ func (c *connections) silence() time.Duration {
 }
 
 // RespondedSince reports whether the group has answered after a time.
-func (g *Member) RespondedSince(at time.Time) bool { return g.lines.heard.Load() > at.UnixNano() }
+func (m *Member) RespondedSince(at time.Time) bool {
+	return m.conns.lastResponse.Load() > at.UnixNano()
+}
 
-func (c *connections) cut() {
+func (c *connections) closeAll() {
 	c.mu.Lock()
 	open := slices.Collect(maps.Keys(c.open))
 	c.mu.Unlock()

@@ -66,17 +66,17 @@ func (f Finder) confirm(ctx context.Context, open []Part) (found []Transaction, 
 	if err != nil {
 		return nil, fmt.Errorf("describing transactions: %w", err)
 	}
-	again, failed := openParts(ctx, f.Client, partitionsOf(open))
+	stillOpen, failed := openParts(ctx, f.Client, partitionsOf(open))
 	if err := anyFailure(failed); err != nil {
 		return nil, err
 	}
-	slices.SortFunc(again, func(a, b Part) int { return a.compare(b.Partition) })
+	slices.SortFunc(stillOpen, func(a, b Part) int { return a.compare(b.Partition) })
 	for _, d := range described.Sorted() {
 		if d.Err != nil {
 			return nil, fmt.Errorf("describing transaction %s: %w", d.TxnID, d.Err)
 		}
 		t := Transaction{ID: d.TxnID, ProducerID: d.ProducerID, currentEpoch: d.ProducerEpoch}
-		for _, p := range again {
+		for _, p := range stillOpen {
 			active := slices.Contains(activeStates, d.State) && d.Topics.Lookup(p.Topic, p.ID)
 			if p.producer == d.ProducerID && !active && slices.Contains(open, p) {
 				t.Parts = append(t.Parts, p)

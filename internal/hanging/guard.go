@@ -152,7 +152,7 @@ func (g *Guard) Err(partition int32) (err error) {
 	defer g.mu.Unlock()
 	for _, producer := range slices.Sorted(maps.Keys(g.failures)) {
 		f := g.failures[producer]
-		if of, _ := format.ParseTransactionalID(g.finder.Prefix, f.ID); of < 0 || of == partition {
+		if txnPartition, _ := format.ParseTransactionalID(g.finder.Prefix, f.ID); txnPartition < 0 || txnPartition == partition {
 			err = errors.Join(err, f.err)
 		}
 	}

@@ -39,16 +39,16 @@ func (g gaps) add(next gap) gaps {
 
 // skip returns at, or the end of the gap that it is in, and how many gaps are behind
 // that.
-func (g gaps) skip(at Position) (Position, int) {
-	passed := sort.Search(len(g), func(i int) bool { return g[i].to.Offset > at.Offset })
-	if passed < len(g) && g[passed].from <= at.Offset {
+func (g gaps) skip(pos Position) (Position, int) {
+	passed := sort.Search(len(g), func(i int) bool { return g[i].to.Offset > pos.Offset })
+	if passed < len(g) && g[passed].from <= pos.Offset {
 		return g[passed].to, passed + 1
 	}
-	return at, passed
+	return pos, passed
 }
 
-// forget drops the first n.
-func (g gaps) forget(n int) gaps {
+// dropFirst drops the first n.
+func (g gaps) dropFirst(n int) gaps {
 	if n == len(g) {
 		return nil // and their memory
 	}
@@ -60,21 +60,21 @@ type Batch struct {
 	Bytes   int
 }
 
-// recordSize is what a record takes besides its key, value and headers.
-const recordSize = 256
+// recordOverhead is what a record takes besides its key, value and headers.
+const recordOverhead = 256
 
 // FilterControlRecords removes the markers from polled records, in place, and returns the gaps between the
 // events. next is the position before these records, and is moved to the one after them.
-func FilterControlRecords(records []*kgo.Record, next *int64) (events Batch, between gaps) {
-	at, kept, bytes := *next, 0, 0
+func FilterControlRecords(records []*kgo.Record, next *int64) (events Batch, found gaps) {
+	expected, kept, bytes := *next, 0, 0
 	for i, r := range records {
 		control := r.Attrs.IsControl()
 		if control {
-			between = between.add(gap{at, After(r)})
-		} else if r.Offset != at {
-			between = between.add(gap{at, Position{r.Offset, r.LeaderEpoch}})
+			found = found.add(gap{expected, After(r)})
+		} else if r.Offset != expected {
+			found = found.add(gap{expected, Position{r.Offset, r.LeaderEpoch}})
 		}
-		at = r.Offset + 1
+		expected = r.Offset + 1
 		if control {
 			continue
 		}
@@ -85,6 +85,6 @@ func FilterControlRecords(records []*kgo.Record, next *int64) (events Batch, bet
 		bytes += len(r.Key) + len(r.Value) + wire.HeaderSize(r.Headers)
 	}
 	clear(records[kept:])
-	*next = at
-	return Batch{records[:kept], bytes + kept*recordSize}, between
+	*next = expected
+	return Batch{records[:kept], bytes + kept*recordOverhead}, found
 }

@@ -34,78 +34,78 @@ type Tracker struct {
 }
 
 // Start sets where the ownership resumed from; nothing is owed yet.
-func (o *Tracker) Start(at Position) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.mu.committable, o.mu.committed = at, at
+func (t *Tracker) Start(pos Position) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.committable, t.mu.committed = pos, pos
 }
 
-func (o *Tracker) Advance(to Position) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.raise(to)
+func (t *Tracker) Advance(to Position) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.advanceLocked(to)
 }
 
-// raise is called with the lock.
-func (o *Tracker) raise(to Position) {
-	if to.Offset < o.mu.committable.Offset {
+// advanceLocked is called with the lock.
+func (t *Tracker) advanceLocked(to Position) {
+	if to.Offset < t.mu.committable.Offset {
 		return
 	}
-	next, passed := o.mu.gaps.skip(to)
-	o.mu.gaps = o.mu.gaps.forget(passed)
-	if next.Offset > o.mu.committable.Offset {
-		o.mu.committable = next
+	next, passed := t.mu.gaps.skip(to)
+	t.mu.gaps = t.mu.gaps.dropFirst(passed)
+	if next.Offset > t.mu.committable.Offset {
+		t.mu.committable = next
 	}
 }
 
 // AddGaps notes gaps that were read, in order.
-func (o *Tracker) AddGaps(read gaps) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
+func (t *Tracker) AddGaps(read gaps) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	for _, next := range read {
-		o.mu.gaps = o.mu.gaps.add(next)
+		t.mu.gaps = t.mu.gaps.add(next)
 	}
-	o.raise(o.mu.committable)
+	t.advanceLocked(t.mu.committable)
 }
 
 // CommittableAfter is what committable would be after an advance.
-func (o *Tracker) CommittableAfter(to Position) Position {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if to.Offset < o.mu.committable.Offset {
-		to = o.mu.committable
+func (t *Tracker) CommittableAfter(to Position) Position {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if to.Offset < t.mu.committable.Offset {
+		to = t.mu.committable
 	}
-	next, _ := o.mu.gaps.skip(to)
+	next, _ := t.mu.gaps.skip(to)
 	return next
 }
 
-func (o *Tracker) Committable() Position {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.mu.committable
+func (t *Tracker) Committable() Position {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.mu.committable
 }
 
 // MarkCommitted notes that the group's committed offset is at least p.
-func (o *Tracker) MarkCommitted(p Position) {
-	o.StreamTime.Trim(p.Offset)
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.raise(p)
-	if p.Offset > o.mu.committed.Offset {
-		o.mu.committed = p
+func (t *Tracker) MarkCommitted(p Position) {
+	t.StreamTime.Trim(p.Offset)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.advanceLocked(p)
+	if p.Offset > t.mu.committed.Offset {
+		t.mu.committed = p
 	}
 }
 
 // Dirty reports whether more was advanced to than was committed.
-func (o *Tracker) Dirty() bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.mu.committable.Offset > o.mu.committed.Offset
+func (t *Tracker) Dirty() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.mu.committable.Offset > t.mu.committed.Offset
 }
 
 // MarkDirty makes the offset one that is to be committed, even if it was.
-func (o *Tracker) MarkDirty() {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.mu.committed.Offset = NoPosition
+func (t *Tracker) MarkDirty() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.mu.committed.Offset = NoPosition
 }

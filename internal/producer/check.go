@@ -18,18 +18,18 @@ import (
 
 // checks records the partitions that a producer has checked.
 type checks struct {
-	mu     sync.Mutex
-	passed map[hanging.Partition]bool
-	lost   int64 // client.lost when passed was created
+	mu         sync.Mutex
+	passed     map[hanging.Partition]bool
+	unanswered int64 // client.lost when passed was created
 }
 
 // missing lists the batches' partitions that need a check. A lost request may mean that a broker
 // has restarted, so it invalidates earlier checks.
-func (c *checks) missing(batches []*batch, lost int64) (partitions []hanging.Partition) {
+func (c *checks) missing(batches []*batch, unanswered int64) (partitions []hanging.Partition) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.passed == nil || c.lost != lost {
-		c.passed, c.lost = make(map[hanging.Partition]bool), lost
+	if c.passed == nil || c.unanswered != unanswered {
+		c.passed, c.unanswered = make(map[hanging.Partition]bool), unanswered
 	}
 	for _, b := range batches {
 		if !c.passed[b.destination()] {
@@ -53,11 +53,11 @@ func (b *batch) destination() hanging.Partition {
 
 // check checks the partitions of one leader's batches.
 func (p *Producer) check(ctx context.Context, leader int32, batches []*batch) error {
-	partitions := p.checks.missing(batches, p.client.lost.Load())
+	partitions := p.checks.missing(batches, p.client.unanswered.Load())
 	if p.clients.Guard == nil || len(partitions) == 0 {
 		return nil
 	}
-	began := time.Now()
+	start := time.Now()
 	err := p.clients.Guard.Check(ctx, leaderRequestor{p.client, leader}, p.id, partitions)
 	if err == nil {
 		p.checks.pass(partitions)
@@ -65,7 +65,7 @@ func (p *Producer) check(ctx context.Context, leader int32, batches []*batch) er
 	}
 	p.client.kafka.ForceMetadataRefresh()
 	for _, b := range batches {
-		b.leader, b.took, b.err = leader, time.Since(began), err
+		b.leader, b.took, b.err = leader, time.Since(start), err
 		p.clients.Topics.Forget(b.topic)
 	}
 	return err
@@ -73,7 +73,7 @@ func (p *Producer) check(ctx context.Context, leader int32, batches []*batch) er
 
 // checkAll checks batches for any leaders, in parallel.
 func (p *Producer) checkAll(ctx context.Context, batches []*batch) (err error) {
-	if p.clients.Guard == nil || len(p.checks.missing(batches, p.client.lost.Load())) == 0 {
+	if p.clients.Guard == nil || len(p.checks.missing(batches, p.client.unanswered.Load())) == 0 {
 		return nil
 	}
 	byLeader := make(map[int32][]*batch)

@@ -63,43 +63,43 @@ const NoPartition = -1
 // needed, and closed with the last producer that uses it.
 type Clients struct {
 	Config
-	mu      sync.Mutex
-	slots   [Slots + 1]*client
-	learned map[string]limit // by topic
-	denials map[string]denial
+	mu            sync.Mutex
+	slots         [Slots + 1]*client
+	learnedLimits map[string]learnedLimit // by topic
+	denials       map[string]denial
 }
 
-// limit is what a topic was seen to take of several records at most.
-type limit struct {
-	bytes int
-	at    time.Time
+// learnedLimit is what a topic was seen to take of several records at most.
+type learnedLimit struct {
+	bytes     int
+	learnedAt time.Time
 }
 
-// limitAge is how long a limit is gone by; the topic may take more by then.
-const limitAge = 10 * time.Minute
+// learnedLimitTTL is how long a limit is gone by; the topic may take more by then.
+const learnedLimitTTL = 10 * time.Minute
 
 // batchLimit bounds a batch of several records for a topic.
 func (s *Clients) batchLimit(topic string) int {
-	most := int(s.ProducerBatchMaxBytes(topic))
+	maxBytes := int(s.ProducerBatchMaxBytes(topic))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if l, ok := s.learned[topic]; ok && time.Since(l.at) < limitAge {
-		most = min(most, l.bytes)
+	if l, ok := s.learnedLimits[topic]; ok && time.Since(l.learnedAt) < learnedLimitTTL {
+		maxBytes = min(maxBytes, l.bytes)
 	}
-	return most
+	return maxBytes
 }
 
 // learnLimit notes that a topic takes less than was sent.
 func (s *Clients) learnLimit(topic string, bytes int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if l, ok := s.learned[topic]; ok && l.bytes <= bytes && time.Since(l.at) < limitAge {
+	if l, ok := s.learnedLimits[topic]; ok && l.bytes <= bytes && time.Since(l.learnedAt) < learnedLimitTTL {
 		return // somebody else has learned more since
 	}
-	if s.learned == nil {
-		s.learned = make(map[string]limit)
+	if s.learnedLimits == nil {
+		s.learnedLimits = make(map[string]learnedLimit)
 	}
-	s.learned[topic] = limit{bytes, time.Now()}
+	s.learnedLimits[topic] = learnedLimit{bytes, time.Now()}
 }
 
 // client is shared by the producers of a slot.
@@ -107,23 +107,23 @@ type client struct {
 	kafka   *kgo.Client
 	version int16 // transaction.version
 	users   int   // guarded by Clients.mu
-	cut     atomic.Bool
+	closing atomic.Bool
 	closed  chan struct{} // after cut
-	// lost counts requests whose answer did not come, at any try. Below
+	// unanswered counts requests whose answer did not come, at any try. Below
 	// transaction.version 2 such a request may still be on its way and take effect in
 	// a later transaction of the same producer epoch, even if a retry of it succeeded.
-	lost atomic.Int64
+	unanswered atomic.Int64
 }
 
-// take returns the client of a partition's slot, or of the one for NoPartition.
-func (s *Clients) take(partition int32, version int16) (*client, error) {
+// acquire returns the client of a partition's slot, or of the one for NoPartition.
+func (s *Clients) acquire(partition int32, version int16) (*client, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	slot := &s.slots[Slots]
 	if partition != NoPartition {
 		slot = &s.slots[partition%Slots]
 	}
-	if c := *slot; c == nil || c.version != version || c.cut.Load() {
+	if c := *slot; c == nil || c.version != version || c.closing.Load() {
 		c = &client{version: version, closed: make(chan struct{})}
 		var err error
 		if c.kafka, err = kgo.NewClient(append(s.Options(version), kgo.WithHooks(c))...); err != nil {
@@ -135,39 +135,39 @@ func (s *Clients) take(partition int32, version int16) (*client, error) {
 	return *slot, nil
 }
 
-// stayConnected is less than the time after which kgo closes a connection that nobody uses.
-const stayConnected = 10 * time.Second
+// keepAliveInterval is less than the time after which kgo closes a connection that nobody uses.
+const keepAliveInterval = 10 * time.Second
 
 // Hold makes the clients before there are producers, and connects each to the coordinators of its partitions'
 // transactional ids. It keeps them until ctx ends; a client that has producers then stays. The first requests of many
 // producers at once would wait for all that.
 func (s *Clients) Hold(ctx context.Context, partitions int32, transactionVersion int16, id func(partition int32) string) {
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for slot := range min(partitions, Slots) {
-		all.Go(func() {
-			c, err := s.take(slot, transactionVersion)
+		wg.Go(func() {
+			c, err := s.acquire(slot, transactionVersion)
 			if err != nil {
 				return // as New will say
 			}
-			defer s.leave(c)
-			ask := kmsg.NewPtrDescribeTransactionsRequest() // which changes nothing
+			defer s.release(c)
+			req := kmsg.NewPtrDescribeTransactionsRequest() // which changes nothing
 			for p := slot; p < partitions; p += Slots {
-				ask.TransactionalIDs = append(ask.TransactionalIDs, id(p))
+				req.TransactionalIDs = append(req.TransactionalIDs, id(p))
 			}
 			for ctx.Err() == nil {
-				_, _ = c.kafka.Request(ctx, ask) // not by send: it may arrive late
+				_, _ = c.kafka.Request(ctx, req) // not by send: it may arrive late
 				select {
-				case <-time.After(stayConnected):
+				case <-time.After(keepAliveInterval):
 				case <-ctx.Done():
 				}
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 }
 
-// leave closes a client that nobody uses any more.
-func (s *Clients) leave(c *client) {
+// release closes a client that nobody uses any more.
+func (s *Clients) release(c *client) {
 	s.mu.Lock()
 	c.users--
 	last := c.users == 0
@@ -184,7 +184,7 @@ func (s *Clients) leave(c *client) {
 
 // close cuts the connections, and returns when nothing can be sent any more.
 func (c *client) close() {
-	if c.cut.Swap(true) {
+	if c.closing.Swap(true) {
 		<-c.closed
 		return
 	}
@@ -197,17 +197,17 @@ func (c *client) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E)
 	switch kmsg.Key(key) {
 	case kmsg.AddPartitionsToTxn, kmsg.AddOffsetsToTxn, kmsg.EndTxn, kmsg.TxnOffsetCommit:
 		if e2e.Err() != nil {
-			c.lost.Add(1)
+			c.unanswered.Add(1)
 		}
 	}
 }
 
 var _ kgo.HookBrokerE2E = new(client)
 
-// moment is how long a request whose context has ended is still waited for.
-const moment = 250 * time.Millisecond
+// cancelGracePeriod is how long a request whose context has ended is still waited for.
+const cancelGracePeriod = 250 * time.Millisecond
 
-var errCut = errors.New("shared producer connections were closed to cancel an in-flight request")
+var errConnectionsClosed = errors.New("shared producer connections were closed to cancel an in-flight request")
 
 // Request is send for what has a coordinator.
 func (c *client) Request(ctx context.Context, req kmsg.Request) (kmsg.Response, error) {
@@ -224,7 +224,7 @@ func (c *client) send(ctx context.Context, to kmsg.Requestor, req kmsg.Request) 
 	}
 	answered := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
-		t := time.NewTimer(moment)
+		t := time.NewTimer(cancelGracePeriod)
 		defer t.Stop()
 		select {
 		case <-answered:
@@ -235,12 +235,12 @@ func (c *client) send(ctx context.Context, to kmsg.Requestor, req kmsg.Request) 
 	resp, err := to.Request(context.WithoutCancel(ctx), req)
 	close(answered)
 	stop()
-	if c.cut.Load() && err != nil {
+	if c.closing.Load() && err != nil {
 		c.close() // waits until it is
 		// Not kgo's error, which says that it is for good.
-		err = errCut
+		err = errConnectionsClosed
 		if ctx.Err() != nil {
-			err = fmt.Errorf("%w: %w", context.Cause(ctx), errCut)
+			err = fmt.Errorf("%w: %w", context.Cause(ctx), errConnectionsClosed)
 		}
 	}
 	return resp, err

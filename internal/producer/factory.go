@@ -28,39 +28,39 @@ func NeedsMostClients(partitions, members int) bool {
 }
 
 // Preconnect has the clients connected until ctx ends.
-func (p *Factory) Preconnect(ctx context.Context, partitions int) {
-	version, err := p.usableVersion(ctx)
+func (f *Factory) Preconnect(ctx context.Context, partitions int) {
+	version, err := f.usableVersion(ctx)
 	if err != nil {
 		return // as the first takeover will say
 	}
-	p.Hold(ctx, int32(partitions), version, func(id int32) string {
-		return format.TransactionalID(p.Prefix, id)
+	f.Hold(ctx, int32(partitions), version, func(id int32) string {
+		return format.TransactionalID(f.Prefix, id)
 	})
 }
 
 // ForPartition makes and initialises a partition's producer, which waits until whatever its transactional id had open is
 // over. It is tried once.
-func (p *Factory) ForPartition(ctx context.Context, partition int32) (*Producer, error) {
-	return p.initProducer(ctx, format.TransactionalID(p.Prefix, partition), partition)
+func (f *Factory) ForPartition(ctx context.Context, partition int32) (*Producer, error) {
+	return f.initProducer(ctx, format.TransactionalID(f.Prefix, partition), partition)
 }
 
-func (p *Factory) initProducer(ctx context.Context, id string, partition int32) (*Producer, error) {
-	version, err := p.usableVersion(ctx)
+func (f *Factory) initProducer(ctx context.Context, id string, partition int32) (*Producer, error) {
+	version, err := f.usableVersion(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return p.New(ctx, id, partition, version)
+	return f.New(ctx, id, partition, version)
 }
 
 // Reopen is open for a producer that replaces another. Its first transaction would end any offset
 // commit that its predecessor left hanging, so that is completed first. A takeover needs no such
 // check, because it waits for a stable offset.
-func (p *Factory) Reopen(ctx context.Context, id string, partition int32, owned []hanging.Partition) (*Producer, error) {
-	next, err := p.initProducer(ctx, id, partition)
+func (f *Factory) Reopen(ctx context.Context, id string, partition int32, owned []hanging.Partition) (*Producer, error) {
+	next, err := f.initProducer(ctx, id, partition)
 	if err != nil {
 		return nil, err
 	}
-	if err := p.Guard.CheckOffsets(ctx, next.ID(), owned); err != nil {
+	if err := f.Guard.CheckOffsets(ctx, next.ID(), owned); err != nil {
 		next.Close()
 		return nil, err
 	}
@@ -68,12 +68,12 @@ func (p *Factory) Reopen(ctx context.Context, id string, partition int32, owned 
 }
 
 // usableVersion is the transaction.version that producers go by.
-func (p *Factory) usableVersion(ctx context.Context) (int16, error) {
-	version, err := p.TransactionVersion(ctx)
+func (f *Factory) usableVersion(ctx context.Context) (int16, error) {
+	version, err := f.TransactionVersion(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("looking up transaction.version: %w", err)
 	}
-	return wire.Usable(p.MaxVersions, version), nil
+	return wire.Usable(f.MaxVersions, version), nil
 }
 
 // SnapshotPartitioner keeps snapshots in the partition that they are given and

@@ -26,21 +26,21 @@ const maxRequest = 16 << 20
 // What a request has besides batches: headOverhead for itself, the ids of client and
 // transaction aside, and batchOverhead for each batch, whose topic's name has up to 249 bytes.
 const (
-	headOverhead  = 64
-	batchOverhead = 280
+	requestOverhead = 64
+	batchOverhead   = 280
 )
 
-// placedBy is the context of a record whose partition another key chooses. It is found by Value, since
+// partitionKeyContext is the context of a record whose partition another key chooses. It is found by Value, since
 // who traces a record makes another context of its own.
-type placedBy struct {
+type partitionKeyContext struct {
 	context.Context
 	key []byte
 }
 
-type placing struct{}
+type partitionKeyLookup struct{}
 
-func (p *placedBy) Value(key any) any {
-	if key == (placing{}) {
+func (p *partitionKeyContext) Value(key any) any {
+	if key == (partitionKeyLookup{}) {
 		return p
 	}
 	return p.Context.Value(key)
@@ -48,18 +48,18 @@ func (p *placedBy) Value(key any) any {
 
 // PlaceBy has a record's partition chosen by another key than its own.
 func PlaceBy(r *kgo.Record, key []byte) {
-	of := r.Context
-	if of == nil {
-		of = context.Background()
+	parent := r.Context
+	if parent == nil {
+		parent = context.Background()
 	}
-	r.Context = &placedBy{of, key}
+	r.Context = &partitionKeyContext{parent, key}
 }
 
 // maxWrite is what kgo.BrokerMaxWriteBytes leaves of a request. kgo does not write a larger one.
 func (c *client) maxWrite() int {
-	most, _ := c.kafka.OptValue(kgo.BrokerMaxWriteBytes).(int32)
+	maxBytes, _ := c.kafka.OptValue(kgo.BrokerMaxWriteBytes).(int32)
 	id, _ := c.kafka.OptValue(kgo.ClientID).(string)
-	return int(most) - len(id) - headOverhead
+	return int(maxBytes) - len(id) - requestOverhead
 }
 
 // Produce sends the records in the transaction and waits for all of them. It fills in their
@@ -79,21 +79,21 @@ func (c *client) maxWrite() int {
 //
 // So a broker is busy with the first records of a large transaction while the last ones
 // are being made.
-func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) (failed []error) {
+func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) (failed []error) {
 	now := time.Now()
-	batches := division{p: p, last: make(map[place]*batch), singly: singly}
-	sending, giveUp := context.WithCancelCause(ctx)
-	defer giveUp(nil)
-	out := streams{p: p, ctx: sending, giveUp: giveUp, to: make(map[int32]chan []*batch), joining: make(chan struct{}, 1)}
+	batches := batcher{p: p, openBatches: make(map[topicPartition]*batch), isolateRecords: isolateRecords}
+	sendCtx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	out := leaderStreams{p: p, ctx: sendCtx, cancel: cancel, queues: make(map[int32]chan []*batch), joining: make(chan struct{}, 1)}
 	for r := range records {
-		like := r // it is put where one with this key belongs
+		routing := r // it is put where one with this key belongs
 		if r.Context == nil {
 			r.Context = ctx
-		} else if by, ok := r.Context.Value(placing{}).(*placedBy); ok {
-			own := *r
-			own.Key, like = by.key, &own
-			if r.Context == by {
-				r.Context = by.Context
+		} else if keyCtx, ok := r.Context.Value(partitionKeyLookup{}).(*partitionKeyContext); ok {
+			rekeyed := *r
+			rekeyed.Key, routing = keyCtx.key, &rekeyed
+			if r.Context == keyCtx {
+				r.Context = keyCtx.Context
 			}
 		}
 		if r.Timestamp.IsZero() {
@@ -101,7 +101,7 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], s
 		}
 		r.Timestamp = r.Timestamp.Truncate(time.Millisecond)
 		callHooks(p, func(h kgo.HookProduceRecordBuffered) { h.OnProduceRecordBuffered(r) })
-		full, err := batches.add(ctx, r, like)
+		full, err := batches.add(ctx, r, routing)
 		if err != nil {
 			callHooks(p, func(h kgo.HookProduceRecordUnbuffered) { h.OnProduceRecordUnbuffered(r, err) })
 			failed = append(failed, err)
@@ -114,34 +114,34 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], s
 			out.send(full)
 		}
 	}
-	var refused error // why the rest is not sent
+	var unsentErr error // why the rest is not sent
 	if len(failed) > 0 {
-		refused = failed[0]
+		unsentErr = failed[0]
 	}
-	for at, b := range batches.last {
-		p.sequences[at] = b.next()
+	for tp, b := range batches.openBatches {
+		p.sequences[tp] = b.nextSequence()
 	}
-	rest := slices.DeleteFunc(slices.Clone(batches.batches), func(b *batch) bool { return b.sent })
-	if refused == nil && p.client.version < 2 && len(rest) > 0 {
-		if refused = p.register(ctx, rest); refused != nil {
-			failed = append(failed, refused)
+	unsent := slices.DeleteFunc(slices.Clone(batches.batches), func(b *batch) bool { return b.sent })
+	if unsentErr == nil && p.client.version < 2 && len(unsent) > 0 {
+		if unsentErr = p.addPartitionsToTxn(ctx, unsent); unsentErr != nil {
+			failed = append(failed, unsentErr)
 		}
 	}
-	if refused == nil {
-		out.send(rest...)
+	if unsentErr == nil {
+		out.send(unsent...)
 	}
 	out.wait()
 	p.watch(batches.batches)
-	if p.patience > 0 {
-		p.late = late(batches.batches)
+	if p.slowLeaderTimeout > 0 {
+		p.slow = slowPartitions(batches.batches)
 	}
 
 	for _, b := range batches.batches {
 		switch {
 		case !b.sent:
-			b.err = refused
-		case len(b.refused) > 0:
-			for _, r := range b.refused {
+			b.err = unsentErr
+		case len(b.rejected) > 0:
+			for _, r := range b.rejected {
 				failed = append(failed, r)
 			}
 		case b.err != nil:
@@ -153,30 +153,30 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], s
 		}
 	}
 	if len(failed) == 0 {
-		p.clients.allowed(batches.batches)
+		p.clients.clearDenials(batches.batches)
 	}
 	return failed
 }
 
-// late finds the partitions whose leaders took far longer than the others.
-func late(batches []*batch) map[place]bool {
+// slowPartitions finds the partitions whose leaders took far longer than the others.
+func slowPartitions(batches []*batch) map[topicPartition]bool {
 	slowest := make(map[int32]time.Duration)
 	for _, b := range batches {
 		slowest[b.leader] = max(slowest[b.leader], b.took)
 	}
-	usual := slices.Sorted(maps.Values(slowest))
-	if len(usual) < 2 {
+	sorted := slices.Sorted(maps.Values(slowest))
+	if len(sorted) < 2 {
 		return nil
 	}
-	limit := max(4*usual[(len(usual)-1)/2], 50*time.Millisecond)
-	if usual[len(usual)-1] <= limit {
+	limit := max(4*sorted[(len(sorted)-1)/2], 50*time.Millisecond)
+	if sorted[len(sorted)-1] <= limit {
 		return nil
 	}
-	places := make(map[place]bool)
+	slow := make(map[topicPartition]bool)
 	for _, b := range batches {
-		places[place{b.topic.Name, b.partition}] = slowest[b.leader] > limit
+		slow[topicPartition{b.topic.Name, b.partition}] = slowest[b.leader] > limit
 	}
-	return places
+	return slow
 }
 
 func callHooks[H any](p *Producer, call func(H)) {
@@ -196,12 +196,12 @@ func (p *Producer) leaders(ctx context.Context, topic string) (*wire.Leaders, er
 		l, err := p.clients.Topics.Leaders(ctx, topic)
 		switch {
 		case errors.Is(err, kerr.UnknownTopicOrPartition):
-			if p.clients.Topics.UnknownFor(topic) >= p.topicPatience() {
+			if p.clients.Topics.UnknownFor(topic) >= p.topicTimeout() {
 				return nil, &TopicError{topic, err}
 			}
 		case errors.Is(err, kerr.TopicAuthorizationFailed):
-			var gone *TopicError
-			if err = p.denied(topic, err); errors.As(err, &gone) {
+			var topicErr *TopicError
+			if err = p.recordDenial(topic, err); errors.As(err, &topicErr) {
 				return nil, err
 			}
 		default:
@@ -216,10 +216,10 @@ func (p *Producer) leaders(ctx context.Context, topic string) (*wire.Leaders, er
 	}
 }
 
-// topicPatience is for how long a topic may be unknown, or not to be written to. It leaves time to
+// topicTimeout is for how long a topic may be unknown, or not to be written to. It leaves time to
 // commit what else is in the transaction. However often the client refreshes its metadata, brokers
 // need some time to hear of a topic.
-func (p *Producer) topicPatience() time.Duration {
+func (p *Producer) topicTimeout() time.Duration {
 	retries := p.clients.UnknownTopicRetries
 	if retries < 0 {
 		return math.MaxInt64
@@ -228,26 +228,26 @@ func (p *Producer) topicPatience() time.Duration {
 	return min(time.Duration(retries)*max(refresh, 250*time.Millisecond), p.clients.TransactionTimeout/2)
 }
 
-// register adds the batches' partitions to the transaction. A coordinator that does not know a
+// addPartitionsToTxn adds the batches' partitions to the transaction. A coordinator that does not know a
 // partition is behind, or the topic is gone; as after Produce, the next look-up tells.
-func (p *Producer) register(ctx context.Context, batches []*batch) error {
+func (p *Producer) addPartitionsToTxn(ctx context.Context, batches []*batch) error {
 	if err := p.checkAll(ctx, batches); err != nil {
 		return err
 	}
-	fresh := make(map[string][]int32)
-	registered := make(map[place]bool)
+	byTopic := make(map[string][]int32)
+	registered := make(map[topicPartition]bool)
 	for _, b := range batches {
-		if at := (place{b.topic.Name, b.partition}); !registered[at] {
-			registered[at] = true
-			fresh[at.topic] = append(fresh[at.topic], at.partition)
+		if tp := (topicPartition{b.topic.Name, b.partition}); !registered[tp] {
+			registered[tp] = true
+			byTopic[tp.topic] = append(byTopic[tp.topic], tp.partition)
 		}
 	}
-	err := wire.AddPartitionsToTxn(ctx, p.client, p.id, fresh)
+	err := wire.AddPartitionsToTxn(ctx, p.client, p.id, byTopic)
 	if errors.Is(err, kerr.TopicAuthorizationFailed) {
 		// It is not said of which.
-		for topic, partitions := range fresh {
+		for topic, partitions := range byTopic {
 			if err = wire.AddPartitionsToTxn(ctx, p.client, p.id, map[string][]int32{topic: partitions}); errors.Is(err, kerr.TopicAuthorizationFailed) {
-				return p.denied(topic, err)
+				return p.recordDenial(topic, err)
 			}
 			if err != nil {
 				break
@@ -277,26 +277,26 @@ type request struct {
 // comes later. Of nil, which is what cannot be encoded, kgo writes nothing and makes an
 // error; the broker then refuses what follows, whose sequence numbers have a gap.
 func (r *request) AppendTo(b []byte) []byte {
-	r.done()
+	r.markWritten()
 	return r.ProduceRequest.AppendTo(b)
 }
 
-func (r *request) done() { r.once.Do(func() { close(r.written) }) }
+func (r *request) markWritten() { r.once.Do(func() { close(r.written) }) }
 
-func (r *request) takes(b *batch, most int) bool {
+func (r *request) fits(b *batch, maxBytes int) bool {
 	for _, other := range r.batches {
 		if other.topic.Name == b.topic.Name && other.partition == b.partition {
 			return false
 		}
 	}
-	return r.size+b.size+batchOverhead <= most
+	return r.size+b.size+batchOverhead <= maxBytes
 }
 
 // pack makes requests of one leader's batches, in order, and of most bytes if they have
 // several.
-func pack(batches []*batch, most int) (requests []*request) {
+func pack(batches []*batch, maxBytes int) (requests []*request) {
 	for _, b := range batches {
-		if n := len(requests); n == 0 || !requests[n-1].takes(b, most) {
+		if n := len(requests); n == 0 || !requests[n-1].fits(b, maxBytes) {
 			requests = append(requests, &request{written: make(chan struct{})})
 		}
 		r := requests[len(requests)-1]
@@ -306,65 +306,65 @@ func pack(batches []*batch, most int) (requests []*request) {
 	return requests
 }
 
-// streams bring each leader its batches in the order of sending.
+// leaderStreams bring each leader its batches in the order of sending.
 //
 // From transaction.version 2 on, a broker that gets the first records of a transaction for its
 // partitions adds these to the transaction. The coordinator does that for one broker at a time, and
 // another one asks again after 20 ms, which is longer than most transactions take. So a
 // leader gets its first request when that of the one before is answered, or has not been for a while.
-type streams struct {
-	p       *Producer
-	ctx     context.Context
-	to      map[int32]chan []*batch
-	leaders sync.WaitGroup
-	joining chan struct{} // has room for one leader's first request
-	first   sync.Once     // of the leaders that have written all
-	giveUp  context.CancelCauseFunc
-	slow    *time.Timer // calls it
+type leaderStreams struct {
+	p              *Producer
+	ctx            context.Context
+	queues         map[int32]chan []*batch
+	leaders        sync.WaitGroup
+	joining        chan struct{} // has room for one leader's first request
+	startSlowTimer sync.Once     // of the leaders that have written all
+	cancel         context.CancelCauseFunc
+	slowTimer      *time.Timer // calls it
 }
 
-const joinPatience = 100 * time.Millisecond
+const joinTimeout = 100 * time.Millisecond
 
-// busyPause is the pace at which a busy coordinator is asked again, as brokers do themselves.
-const busyPause = 20 * time.Millisecond
+// busyRetryDelay is the pace at which a busy coordinator is asked again, as brokers do themselves.
+const busyRetryDelay = 20 * time.Millisecond
 
 // errSlowLeader is why the records of other leaders were given up.
 var errSlowLeader = errors.New("produce canceled: the partition leader was much slower than the other leaders")
 
-func (s *streams) send(batches ...*batch) {
-	mine := make(map[int32][]*batch)
+func (s *leaderStreams) send(batches ...*batch) {
+	byLeader := make(map[int32][]*batch)
 	for _, b := range batches {
 		b.sent = true
 		if leader := b.topic.ByPartition[b.partition]; leader >= 0 {
-			mine[leader] = append(mine[leader], b)
+			byLeader[leader] = append(byLeader[leader], b)
 		} else {
 			b.err = fmt.Errorf("partition %d of %s: %w", b.partition, b.topic.Name, kerr.LeaderNotAvailable)
 		}
 	}
-	for leader, batches := range mine {
-		to := s.to[leader]
-		if to == nil {
-			to = make(chan []*batch, 16)
-			s.to[leader] = to
-			s.leaders.Go(func() { s.run(leader, to) })
+	for leader, batches := range byLeader {
+		queue := s.queues[leader]
+		if queue == nil {
+			queue = make(chan []*batch, 16)
+			s.queues[leader] = queue
+			s.leaders.Go(func() { s.run(leader, queue) })
 		}
-		to <- batches
+		queue <- batches
 	}
 }
 
-func (s *streams) wait() {
-	for _, to := range s.to {
-		close(to)
+func (s *leaderStreams) wait() {
+	for _, queue := range s.queues {
+		close(queue)
 	}
 	s.leaders.Wait()
-	if s.slow != nil {
-		s.slow.Stop()
+	if s.slowTimer != nil {
+		s.slowTimer.Stop()
 	}
 }
 
 // join waits for a leader's turn, but not long for one that does not answer. It returns what ends it.
-func (s *streams) join() func() {
-	t := time.NewTimer(joinPatience)
+func (s *leaderStreams) join() func() {
+	t := time.NewTimer(joinTimeout)
 	defer t.Stop()
 	select {
 	case s.joining <- struct{}{}:
@@ -376,12 +376,12 @@ func (s *streams) join() func() {
 
 // run sends one leader its requests. Each is encoded while the ones before it are under
 // way.
-func (s *streams) run(leader int32, to <-chan []*batch) {
-	var answers sync.WaitGroup
-	var before *request
+func (s *leaderStreams) run(leader int32, queue <-chan []*batch) {
+	var inFlight sync.WaitGroup
+	var previous *request
 	var all []*batch
 	var checkErr error
-	for batches := range to {
+	for batches := range queue {
 		if checkErr == nil && s.p.client.version >= 2 { // else register has checked
 			checkErr = s.p.check(s.ctx, leader, batches)
 		}
@@ -394,43 +394,43 @@ func (s *streams) run(leader int32, to <-chan []*batch) {
 		all = append(all, batches...)
 		for _, r := range pack(batches, min(maxRequest, s.p.maxRequest)) {
 			s.p.encode(r)
-			first := before == nil
+			first := previous == nil
 			if !first {
-				<-before.written
+				<-previous.written
 			}
-			before = r
-			answers.Go(func() {
-				defer r.done() // if kgo never came to it
+			previous = r
+			inFlight.Go(func() {
+				defer r.markWritten() // if kgo never came to it
 				if first && s.p.client.version >= 2 {
 					defer s.join()()
 				}
-				s.p.ask(s.ctx, leader, r)
+				s.p.sendRequest(s.ctx, leader, r)
 			})
 		}
 	}
-	answers.Wait()
-	s.repeat(leader, all)
-	if s.p.patience > 0 {
-		s.first.Do(func() { s.slow = time.AfterFunc(s.p.patience, func() { s.giveUp(errSlowLeader) }) })
+	inFlight.Wait()
+	s.resend(leader, all)
+	if s.p.slowLeaderTimeout > 0 {
+		s.startSlowTimer.Do(func() { s.slowTimer = time.AfterFunc(s.p.slowLeaderTimeout, func() { s.cancel(errSlowLeader) }) })
 	}
 }
 
-// repeat sends one leader what came too early, until it takes all of it.
-func (s *streams) repeat(leader int32, batches []*batch) {
-	for early := tooEarly(batches); len(early) > 0; early = tooEarly(early) {
+// resend sends one leader what came too early, until it takes all of it.
+func (s *leaderStreams) resend(leader int32, batches []*batch) {
+	for pending := batchesToResend(batches); len(pending) > 0; pending = batchesToResend(pending) {
 		select {
-		case <-time.After(busyPause):
+		case <-time.After(busyRetryDelay):
 		case <-s.ctx.Done():
-			for _, b := range early {
+			for _, b := range pending {
 				b.err = fmt.Errorf("%w: %v", context.Cause(s.ctx), b.err)
 			}
 			return
 		}
-		for _, r := range pack(early, min(maxRequest, s.p.maxRequest)) {
+		for _, r := range pack(pending, min(maxRequest, s.p.maxRequest)) {
 			s.p.encode(r)
-			leave := s.join()
-			s.p.ask(s.ctx, leader, r)
-			leave()
+			release := s.join()
+			s.p.sendRequest(s.ctx, leader, r)
+			release()
 			if slices.ContainsFunc(r.batches, func(b *batch) bool { return b.err != nil }) {
 				break // what follows has to wait for it
 			}
@@ -454,13 +454,13 @@ func (p *Producer) encode(r *request) {
 	}
 }
 
-// ask sends a request and notes what became of each batch.
-func (p *Producer) ask(ctx context.Context, leader int32, r *request) {
-	began := time.Now()
-	answer, err := p.client.send(ctx, p.client.kafka.Broker(int(leader)), r)
+// sendRequest sends a request and notes what became of each batch.
+func (p *Producer) sendRequest(ctx context.Context, leader int32, r *request) {
+	start := time.Now()
+	raw, err := p.client.send(ctx, p.client.kafka.Broker(int(leader)), r)
 	for _, b := range r.batches {
 		b.leader = leader
-		b.took += time.Since(began)
+		b.took += time.Since(start)
 	}
 	if err != nil {
 		p.client.kafka.ForceMetadataRefresh() // the broker may have moved
@@ -469,9 +469,9 @@ func (p *Producer) ask(ctx context.Context, leader int32, r *request) {
 		}
 		return
 	}
-	resp := answer.(*kmsg.ProduceResponse)
+	resp := raw.(*kmsg.ProduceResponse)
 	for _, b := range r.batches {
 		b.release()
-		b.settle(p, leader, resp)
+		b.handleResponse(p, leader, resp)
 	}
 }

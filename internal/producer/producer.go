@@ -16,24 +16,24 @@ import (
 // Producer sends the transactions of one transactional id, one after another. It is
 // used by one goroutine; only Close may be called by others.
 type Producer struct {
-	clients      *Clients
-	client       *client
-	partition    int32         // or NoPartition
-	id           wire.Producer // of the next transaction
-	maxRequest   int           // bytes of the batches in one
-	open         bool          // the transaction may be
-	sequences    map[place]int32
-	partitioners map[string]kgo.TopicPartitioner
-	backlog      backlog // choose's own
-	noticed      int64   // of the client's lost requests
-	late         map[place]bool
-	patience     time.Duration // with a leader that is slower than another; 0: none is given up
-	checks       checks
-	closing      sync.Once
+	clients           *Clients
+	client            *client
+	partition         int32         // or NoPartition
+	id                wire.Producer // of the next transaction
+	maxRequest        int           // bytes of the batches in one
+	txnMayBeOpen      bool          // the transaction may be
+	sequences         map[topicPartition]int32
+	partitioners      map[string]kgo.TopicPartitioner
+	backlog           backlog // choose's own
+	seenUnanswered    int64   // of the client's lost requests
+	slow              map[topicPartition]bool
+	slowLeaderTimeout time.Duration // with a leader that is slower than another; 0: none is given up
+	checks            checks
+	closeOnce         sync.Once
 }
 
-// place is a partition that was produced to.
-type place struct {
+// topicPartition is a partition that was produced to.
+type topicPartition struct {
 	topic     string
 	partition int32
 }
@@ -41,14 +41,14 @@ type place struct {
 // New makes the producer of a transactional id, which waits until whatever the id had
 // open is over. It is tried once.
 func (s *Clients) New(ctx context.Context, transactionalID string, partition int32, transactionVersion int16) (*Producer, error) {
-	c, err := s.take(partition, transactionVersion)
+	c, err := s.acquire(partition, transactionVersion)
 	if err != nil {
 		return nil, err
 	}
-	p := &Producer{client: c, clients: s, partition: partition, maxRequest: c.maxWrite() - len(transactionalID), sequences: make(map[place]int32), partitioners: make(map[string]kgo.TopicPartitioner)}
+	p := &Producer{client: c, clients: s, partition: partition, maxRequest: c.maxWrite() - len(transactionalID), sequences: make(map[topicPartition]int32), partitioners: make(map[string]kgo.TopicPartitioner)}
 	timeout := s.TransactionTimeout
 	if partition == NoPartition {
-		timeout, p.patience = min(timeout, s.SharedTimeout), s.SlowLeaderTimeout
+		timeout, p.slowLeaderTimeout = min(timeout, s.SharedTimeout), s.SlowLeaderTimeout
 	}
 	id, err := wire.InitProducerID(ctx, c, transactionalID, timeout)
 	if err != nil {
@@ -58,13 +58,13 @@ func (s *Clients) New(ctx context.Context, transactionalID string, partition int
 		}
 		return nil, fmt.Errorf("InitProducerID for %s: %w", transactionalID, err)
 	}
-	p.next(id)
-	p.noticed = c.lost.Load()
+	p.setID(id)
+	p.seenUnanswered = c.unanswered.Load()
 	return p, nil
 }
 
-// next takes the id of the next transaction. Sequence numbers begin anew with an epoch.
-func (p *Producer) next(id wire.Producer) {
+// setID takes the id of the next transaction. Sequence numbers begin anew with an epoch.
+func (p *Producer) setID(id wire.Producer) {
 	if id != p.id {
 		p.id = id
 		clear(p.sequences)
@@ -76,31 +76,31 @@ func (p *Producer) ID() wire.Producer { return p.id }
 
 // Close ends the use of the producer; nothing of it is sent any more, if no method is
 // under way. It may be called more than once.
-func (p *Producer) Close() { p.closing.Do(func() { p.clients.leave(p.client) }) }
+func (p *Producer) Close() { p.closeOnce.Do(func() { p.clients.release(p.client) }) }
 
-// abortPatience is what AbortLast waits for an answer.
-const abortPatience = time.Second
+// abortTimeout is what AbortLast waits for an answer.
+const abortTimeout = time.Second
 
 // AbortLast ends a transaction that is open, for one who makes no other, so that its readers do not
 // wait until the broker ends it. Nobody hears whether it could: a newer producer may have done so.
 func (p *Producer) AbortLast() {
-	if !p.open {
+	if !p.txnMayBeOpen {
 		return
 	}
-	c, err := p.clients.take(p.partition, p.client.version) // a request that was given up has closed the other
+	c, err := p.clients.acquire(p.partition, p.client.version) // a request that was given up has closed the other
 	if err != nil {
 		return
 	}
-	defer p.clients.leave(c)
-	ctx, cancel := context.WithTimeout(context.Background(), abortPatience)
+	defer p.clients.release(c)
+	ctx, cancel := context.WithTimeout(context.Background(), abortTimeout)
 	defer cancel()
 	_, _ = wire.EndTxn(ctx, c, p.id, false)
-	p.open = false
+	p.txnMayBeOpen = false
 }
 
 // CommitOffsets puts the group's offsets of partitions into the transaction.
 func (p *Producer) CommitOffsets(ctx context.Context, m wire.Member, offsets []wire.Offsets) error {
-	p.open = true
+	p.txnMayBeOpen = true
 	if p.client.version < 2 {
 		if err := wire.AddOffsetsToTxn(ctx, p.client, p.id, m.Group); err != nil {
 			return err
@@ -118,15 +118,15 @@ func (p *Producer) Abort(ctx context.Context) error { return p.end(ctx, false) }
 func (p *Producer) end(ctx context.Context, commit bool) error {
 	id, err := wire.EndTxn(ctx, p.client, p.id, commit)
 	if err == nil {
-		p.open = false
-		p.next(id)
+		p.txnMayBeOpen = false
+		p.setID(id)
 	}
 	return err
 }
 
 // IsSlow reports whether a record of the last Produce held up the others of a producer of many
 // partitions.
-func (p *Producer) IsSlow(r *kgo.Record) bool { return p.late[place{r.Topic, r.Partition}] }
+func (p *Producer) IsSlow(r *kgo.Record) bool { return p.slow[topicPartition{r.Topic, r.Partition}] }
 
 // Ordered reports whether a request that was given up can take no effect in a later transaction.
 func (p *Producer) Ordered() bool { return p.client.version >= 2 }
@@ -135,8 +135,8 @@ func (p *Producer) Ordered() bool { return p.client.version >= 2 }
 // arrive in a later transaction. It may have been one of another producer that shares
 // the client.
 func (p *Producer) HasUnansweredRequest() bool {
-	lost := p.client.lost.Load()
-	more := lost != p.noticed
-	p.noticed = lost
-	return more && p.client.version < 2
+	unanswered := p.client.unanswered.Load()
+	changed := unanswered != p.seenUnanswered
+	p.seenUnanswered = unanswered
+	return changed && p.client.version < 2
 }

@@ -27,16 +27,16 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const partitions = 5
 
-// bench is a cluster with a topic, and clients for producers.
-type bench struct {
+// fixture is a cluster with a topic, and clients for producers.
+type fixture struct {
 	*faketest.Fixture
 	*Clients
 	version int16 // transaction.version
 }
 
-func newBench(t *testing.T, version int16, more ...kgo.Opt) *bench {
+func newFixture(t *testing.T, version int16, more ...kgo.Opt) *fixture {
 	t.Helper()
-	b := &bench{Fixture: faketest.New(t, kfake.NumBrokers(3), kfake.SeedTopics(partitions, "out")), version: version}
+	b := &fixture{Fixture: faketest.New(t, kfake.NumBrokers(3), kfake.SeedTopics(partitions, "out")), version: version}
 	b.Clients = &Clients{Config: Config{
 		Options: func(version int16) []kgo.Opt {
 			return append([]kgo.Opt{kgo.SeedBrokers(b.ListenAddrs()...), kgo.DisableClientMetrics(), kgo.MetadataMinAge(10 * time.Millisecond),
@@ -54,7 +54,7 @@ func newBench(t *testing.T, version int16, more ...kgo.Opt) *bench {
 }
 
 // producer makes one for a partition number, which says whose clients it shares.
-func (b *bench) producer(partition int32) *Producer {
+func (b *fixture) producer(partition int32) *Producer {
 	b.Helper()
 	p, err := b.New(b.Ctx, fmt.Sprint("p-", partition), partition, b.version)
 	require.NoError(b, err)
@@ -63,7 +63,7 @@ func (b *bench) producer(partition int32) *Producer {
 }
 
 // read returns n committed records by partition.
-func (b *bench) read(n int) map[int32][]*kgo.Record {
+func (b *fixture) read(n int) map[int32][]*kgo.Record {
 	b.Helper()
 	cl := b.Client(kgo.ConsumeTopics("out"), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.FetchMaxWait(50*time.Millisecond))
 	all := make(map[int32][]*kgo.Record)
@@ -85,7 +85,7 @@ func record(partition int32, value string) *kgo.Record {
 
 // A client that is held knows the coordinators of its partitions before they have producers.
 func TestProducersOfAHeldClientBeginAtOnce(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	const many = Slots + 8
 	var lookUps atomic.Int32
 	b.ControlKey(kmsg.FindCoordinator.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
@@ -118,7 +118,7 @@ func TestProducersOfAHeldClientBeginAtOnce(t *testing.T) {
 }
 
 // connected is closed when the coordinators of so many transactional ids have been asked about them.
-func (b *bench) connected(ids int) <-chan struct{} {
+func (b *fixture) connected(ids int) <-chan struct{} {
 	all, asked := make(chan struct{}), make(map[string]bool)
 	b.ControlKey(kmsg.DescribeTransactions.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		b.KeepControl()
@@ -135,7 +135,7 @@ func (b *bench) connected(ids int) <-chan struct{} {
 
 // What is known of a topic may be minutes old.
 func TestAPartitionThatCameLaterCanBeWrittenTo(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	p := b.producer(0)
 	require.Empty(t, p.Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "before")}), false))
 	require.NoError(t, p.End(b.Ctx))
@@ -152,7 +152,7 @@ func TestAPartitionThatCameLaterCanBeWrittenTo(t *testing.T) {
 
 // A snapshot's partition is there, even if a broker has not heard of it.
 func TestASnapshotIsNotRefusedForAPartitionThatIsNotKnownYet(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	p := b.producer(0)
 	l, err := b.Topics.Leaders(b.Ctx, "out")
 	require.NoError(t, err)
@@ -171,7 +171,7 @@ func TestLargeTransactionsArriveWholeAndInOrder(t *testing.T) {
 	for version := range int16(3) {
 		for name, compressor := range map[string]kgo.Compressor{"plain": nil, "zstd": zstd} {
 			t.Run(fmt.Sprintf("transaction.version %d, %s", version, name), func(t *testing.T) {
-				b := newBench(t, version)
+				b := newFixture(t, version)
 				b.Compressor = compressor
 				p := b.producer(0)
 				var sent [partitions][]*kgo.Record
@@ -206,7 +206,7 @@ func TestLargeTransactionsArriveWholeAndInOrder(t *testing.T) {
 // are under way then, and other partitions of the same requests are written.
 func TestWhatComesTooEarlyForTheCoordinatorIsSentAgainInOrder(t *testing.T) {
 	const each = 200
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	p := b.producer(0)
 	transaction := func(name string, n int) (all []*kgo.Record) {
 		for i := range partitions * n {
@@ -229,7 +229,7 @@ func TestWhatComesTooEarlyForTheCoordinatorIsSentAgainInOrder(t *testing.T) {
 }
 
 func TestTheWaitForABusyCoordinatorEndsWithTheContext(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	p := b.producer(0)
 	busy := b.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Produce}, Topic: "out", Err: kerr.ConcurrentTransactions, Count: -1})
 	ctx, cancel := context.WithCancelCause(b.Ctx)
@@ -243,14 +243,14 @@ func TestTheWaitForABusyCoordinatorEndsWithTheContext(t *testing.T) {
 	require.ErrorIs(t, errs[0], why)
 }
 
-// underWay counts the produce requests that the cluster has got and the client has no answer
+// inFlightHook counts the produce requests that the cluster has got and the client has no answer
 // to yet.
-type underWay struct {
+type inFlightHook struct {
 	sync.Mutex
 	now, most int
 }
 
-func (u *underWay) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, _ kgo.BrokerE2E) {
+func (u *inFlightHook) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, _ kgo.BrokerE2E) {
 	if key == kmsg.Produce.Int16() {
 		u.Lock()
 		defer u.Unlock()
@@ -261,8 +261,8 @@ func (u *underWay) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, _ kgo.BrokerE2E)
 // Brokers that add their partitions to a transaction at the same time get in each other's
 // way.
 func TestBrokersGetATransactionsFirstRecordsOneAfterAnother(t *testing.T) {
-	var u underWay
-	b := newBench(t, 2, kgo.WithHooks(&u))
+	var u inFlightHook
+	b := newFixture(t, 2, kgo.WithHooks(&u))
 	b.ControlKey(kmsg.Produce.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
 		u.Lock()
 		defer u.Unlock()
@@ -284,7 +284,7 @@ func TestBrokersGetATransactionsFirstRecordsOneAfterAnother(t *testing.T) {
 
 // journal is what hooks were told.
 type journal struct {
-	*bench
+	*fixture
 	mu      sync.Mutex
 	events  map[string][]string               // by record
 	batches map[int32]kgo.ProduceBatchMetrics // summed up by partition
@@ -338,8 +338,8 @@ func TestPartitionersAndHooksAreServedAsByKgo(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			heard := make(map[string]*journal)
 			for _, who := range []string{"kgo", "here"} {
-				b := newBench(t, 2)
-				j := &journal{bench: b, events: make(map[string][]string), batches: make(map[int32]kgo.ProduceBatchMetrics)}
+				b := newFixture(t, 2)
+				j := &journal{fixture: b, events: make(map[string][]string), batches: make(map[int32]kgo.ProduceBatchMetrics)}
 				heard[who] = j
 				b.RecordPartitioner, b.Hooks = partitioner(), []kgo.Hook{j}
 				b.ProducerBatchMaxBytes = func(string) int32 { return 1 << 20 }
@@ -374,7 +374,7 @@ func TestPartitionersAndHooksAreServedAsByKgo(t *testing.T) {
 func TestAKeyThatPlacesARecordDoesSoWhateverIsMadeOfItsContext(t *testing.T) {
 	type note struct{}
 	wrap := func(ctx context.Context) context.Context { return context.WithValue(ctx, note{}, "wrapped") }
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	b.RecordPartitioner = kgo.StickyKeyPartitioner(nil)
 	own := context.WithValue(b.Ctx, note{}, "own")
 	var rs []*kgo.Record
@@ -418,7 +418,7 @@ func (p *inTurn) PartitionByBackup(_ *kgo.Record, n int, backup kgo.TopicBackupI
 }
 
 func TestAPartitionerThatKeepsToAPartitionIsToldWhenABatchIsFull(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	b.RecordPartitioner = new(inTurn)
 	var rs []*kgo.Record
 	for range 12 * partitions {
@@ -434,7 +434,7 @@ func TestAPartitionerThatKeepsToAPartitionIsToldWhenABatchIsFull(t *testing.T) {
 
 // Below transaction.version 2 the coordinator must know a topic, too, and it may be behind.
 func TestACoordinatorThatDoesNotKnowATopicYetRefusesNoRecord(t *testing.T) {
-	b := newBench(t, 1)
+	b := newFixture(t, 1)
 	asked := b.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Metadata}, Topic: "out", Observe: true, Count: -1})
 	b.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.AddPartitionsToTxn}, Topic: "out", Err: kerr.UnknownTopicOrPartition})
 	errs := b.producer(0).Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "1")}), false)
@@ -447,7 +447,7 @@ func TestACoordinatorThatDoesNotKnowATopicYetRefusesNoRecord(t *testing.T) {
 
 // Where a right has come while it was asked who lacks it, another error is still one.
 func TestAPartitionThatIsNotRegisteredIsNotWrittenTo(t *testing.T) {
-	b := newBench(t, 1)
+	b := newFixture(t, 1)
 	_, err := kadm.NewClient(b.Client()).CreateTopic(b.Ctx, 1, 1, nil, "more")
 	require.NoError(t, err)
 	topics := func(n int) func(kmsg.Request) bool {
@@ -464,7 +464,7 @@ func TestAPartitionThatIsNotRegisteredIsNotWrittenTo(t *testing.T) {
 
 // A leader that has moved costs one attempt, and the next one finds the new leader.
 func TestALeaderThatMovedIsFoundByTheNextProducer(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	p := b.producer(0)
 	require.Empty(t, p.Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "1")}), false))
 	require.NoError(t, p.End(b.Ctx))
@@ -481,7 +481,7 @@ func TestALeaderThatMovedIsFoundByTheNextProducer(t *testing.T) {
 
 // Many partitions do not wait for the leader of one, whose records are given up.
 func TestALeaderThatDoesNotAnswerIsGivenUp(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	b.SharedTimeout, b.SlowLeaderTimeout = time.Minute, 50*time.Millisecond
 	slow := b.LeaderFor("out", 0)
 	require.NoError(t, b.MoveTopicPartition("out", 1, (slow+1)%3))
@@ -506,8 +506,8 @@ func TestALeaderThatDoesNotAnswerIsGivenUp(t *testing.T) {
 // With transaction.version 2, a broker has the first batch before the last record is
 // made. If that one is refused then, the others are accounted for all the same.
 func TestARecordThatIsRefusedAfterOthersWereSent(t *testing.T) {
-	b := newBench(t, 2, smallRequests...)
-	j := &journal{bench: b, events: make(map[string][]string), batches: make(map[int32]kgo.ProduceBatchMetrics)}
+	b := newFixture(t, 2, smallRequests...)
+	j := &journal{fixture: b, events: make(map[string][]string), batches: make(map[int32]kgo.ProduceBatchMetrics)}
 	b.Hooks = []kgo.Hook{j}
 	p := b.producer(0)
 	sent, once := make(chan struct{}), new(sync.Once)
@@ -553,7 +553,7 @@ func TestARecordThatIsRefusedAfterOthersWereSent(t *testing.T) {
 var smallRequests = []kgo.Opt{kgo.ProducerBatchMaxBytes(4096), kgo.BrokerMaxWriteBytes(5000)}
 
 func TestWhatCannotBeProducedIsSaidSo(t *testing.T) {
-	b := newBench(t, 2, smallRequests...)
+	b := newFixture(t, 2, smallRequests...)
 	large := record(0, strings.Repeat("x", 5000))
 	for want, r := range map[error]*kgo.Record{kerr.MessageTooLarge: large, kerr.UnknownTopicOrPartition: {Topic: "nowhere"}} {
 		errs := b.producer(0).Produce(b.Ctx, slices.Values([]*kgo.Record{record(1, "good"), r}), false)
@@ -566,7 +566,7 @@ func TestWhatCannotBeProducedIsSaidSo(t *testing.T) {
 
 // kgo writes nothing of it, and says so.
 func TestARequestThatCannotBeEncodedIsAnError(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	p := b.producer(0)
 	p.id.TransactionalID = strings.Repeat("t", 1<<16)
 	errs := p.Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, strings.Repeat("v", 3000)), record(0, strings.Repeat("v", 3000))}), false)
@@ -576,7 +576,7 @@ func TestARequestThatCannotBeEncodedIsAnError(t *testing.T) {
 
 func TestATransactionWithoutRecordsSendsNone(t *testing.T) {
 	for version := range int16(3) {
-		b := newBench(t, version)
+		b := newFixture(t, version)
 		p := b.producer(0)
 		sent := b.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Produce, kmsg.AddPartitionsToTxn}, Err: kerr.InvalidRequest, Count: -1})
 		require.Empty(t, p.Produce(b.Ctx, slices.Values([]*kgo.Record(nil)), false))
@@ -601,7 +601,7 @@ func TestARequestHasOneBatchForAPartition(t *testing.T) {
 
 // A batch that is refused for its size says nothing of the records in it, unless it is one.
 func TestATopicThatTakesLessIsSentSmallerBatches(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	require.NoError(t, b.CreateTopic("small", 1, map[string]string{"max.message.bytes": "1000"}))
 	var rs []*kgo.Record
 	for range 8 {
@@ -628,7 +628,7 @@ func TestATopicThatTakesLessIsSentSmallerBatches(t *testing.T) {
 }
 
 func TestATopicThatIsJustBeingMadeIsWaitedFor(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	b.UnknownTopicRetries = -1
 	asked, once := make(chan struct{}), new(sync.Once)
 	b.ControlKey(kmsg.Metadata.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
@@ -647,7 +647,7 @@ func TestATopicThatIsJustBeingMadeIsWaitedFor(t *testing.T) {
 
 // Partitions of a slot share a client, which lives as long as one of them.
 func TestAClientIsSharedAndClosedWithTheLastWhoUsesIt(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	first, second, other := b.producer(1), b.producer(1+Slots), b.producer(2)
 	require.Same(t, first.client, second.client)
 	require.NotSame(t, first.client, other.client)
@@ -667,7 +667,7 @@ func TestAClientIsSharedAndClosedWithTheLastWhoUsesIt(t *testing.T) {
 // When a request is given up, nothing of it is sent later: its connection is cut. The
 // others who share it hear of that, and go on with another client.
 func TestARequestThatIsGivenUpIsCutOff(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	mine, other := b.producer(1), b.producer(1+Slots)
 	hold := make(chan struct{})
 	arrived, once := make(chan struct{}), new(sync.Once)
@@ -690,7 +690,7 @@ func TestARequestThatIsGivenUpIsCutOff(t *testing.T) {
 	close(hold)
 
 	errs := other.Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "1")}), false)
-	require.ErrorIs(t, errs[0], errCut)
+	require.ErrorIs(t, errs[0], errConnectionsClosed)
 	require.NotErrorIs(t, errs[0], kgo.ErrClientClosed)
 	next := b.producer(1 + Slots)
 	require.Empty(t, next.Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "2")}), false))
@@ -699,7 +699,7 @@ func TestARequestThatIsGivenUpIsCutOff(t *testing.T) {
 
 // An answer that comes late is still an answer, and disturbs nobody.
 func TestARequestUnderWayIsWaitedForAMoment(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	p := b.producer(1)
 	require.Empty(t, p.Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "1")}), false))
 	ctx, cancel := context.WithCancel(b.Ctx)
@@ -716,7 +716,7 @@ func TestARequestUnderWayIsWaitedForAMoment(t *testing.T) {
 // was cannot be told, so all who share the client are told, once.
 func TestALostAnswerIsNoticedByAllWhoShareTheClient(t *testing.T) {
 	for version := range int16(3) {
-		b := newBench(t, version)
+		b := newFixture(t, version)
 		mine, other, far := b.producer(1), b.producer(1+Slots), b.producer(2)
 		require.Empty(t, mine.Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "1")}), false))
 		require.False(t, mine.HasUnansweredRequest())
@@ -733,7 +733,7 @@ func TestALostAnswerIsNoticedByAllWhoShareTheClient(t *testing.T) {
 // Other topics may be made anew under a producer, but one that members have state in
 // may not.
 func TestASnapshotTopicThatWasMadeAnewIsNotWrittenTo(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	first := wire.Topic{Name: "out", ID: b.TopicInfo("out").TopicID}
 	b.Snapshots = func() wire.Topic { return first }
 	p := b.producer(0)

@@ -34,14 +34,14 @@ type TopicError struct {
 }
 
 func (e *TopicError) Error() string {
-	what := "cannot write to topic %s: %v"
+	format := "cannot write to topic %s: %v"
 	switch {
 	case errors.Is(e.Err, kerr.UnknownTopicOrPartition):
-		what = "topic %s does not exist (%v); create it or write to another topic"
+		format = "topic %s does not exist (%v); create it or write to another topic"
 	case errors.Is(e.Err, kerr.TopicAuthorizationFailed):
-		what = "not authorized to write to topic %s (%v); grant this client's principal the Write and Describe ACLs on it"
+		format = "not authorized to write to topic %s (%v); grant this client's principal the Write and Describe ACLs on it"
 	}
-	return fmt.Sprintf(what, e.Topic, e.Err)
+	return fmt.Sprintf(format, e.Topic, e.Err)
 }
 
 func (e *TopicError) Unwrap() error { return e.Err }
@@ -50,57 +50,57 @@ func (e *TopicError) Unwrap() error { return e.Err }
 // out if it sends them singly.
 var ErrSomeRefused = errors.New("the broker rejected a batch without identifying the invalid records; retrying with one record per batch")
 
-// refuse notes what a leader's refusal of a batch means, and which records it is about, if it
+// handleRejection notes what a leader's refusal of a batch means, and which records it is about, if it
 // says so.
-func (b *batch) refuse(p *Producer, refusal error, a *kmsg.ProduceResponseTopicPartition) {
-	said := refusal
-	if a.ErrorMessage != nil && *a.ErrorMessage != "" {
-		said = fmt.Errorf("%w (%s)", refusal, *a.ErrorMessage)
+func (b *batch) handleRejection(p *Producer, code error, result *kmsg.ProduceResponseTopicPartition) {
+	detailed := code
+	if result.ErrorMessage != nil && *result.ErrorMessage != "" {
+		detailed = fmt.Errorf("%w (%s)", code, *result.ErrorMessage)
 	}
-	b.err = said
-	switch refusal {
+	b.err = detailed
+	switch code {
 	case kerr.MessageTooLarge, kerr.RecordListTooLarge:
 		if len(b.records) > 1 {
 			p.clients.learnLimit(b.topic.Name, b.size/2)
-			b.err = fmt.Errorf("topic %s rejected a batch of %d records and up to %d bytes (%v); retrying with smaller batches", b.topic.Name, len(b.records), b.size, refusal)
+			b.err = fmt.Errorf("topic %s rejected a batch of %d records and up to %d bytes (%v); retrying with smaller batches", b.topic.Name, len(b.records), b.size, code)
 			return
 		}
-		b.refused = []*RecordError{{Record: b.records[0], Size: batchHeader + b.metrics.CompressedBytes, Err: said}}
+		b.rejected = []*RecordError{{Record: b.records[0], Size: batchHeader + b.metrics.CompressedBytes, Err: detailed}}
 	case kerr.InvalidTopicException: // one of Kafka's own
 		for _, r := range b.records {
-			b.refused = append(b.refused, &RecordError{Record: r, Err: said})
+			b.rejected = append(b.rejected, &RecordError{Record: r, Err: detailed})
 		}
 	case kerr.InvalidTimestamp, kerr.InvalidRecord:
-		for _, e := range a.ErrorRecords {
+		for _, e := range result.ErrorRecords {
 			if i := int(e.RelativeOffset); i >= 0 && i < len(b.records) {
-				why := said
+				recordErr := detailed
 				if e.ErrorMessage != nil && *e.ErrorMessage != "" {
-					why = fmt.Errorf("%w (%s)", refusal, *e.ErrorMessage)
+					recordErr = fmt.Errorf("%w (%s)", code, *e.ErrorMessage)
 				}
-				b.refused = append(b.refused, &RecordError{Record: b.records[i], Err: why})
+				b.rejected = append(b.rejected, &RecordError{Record: b.records[i], Err: recordErr})
 			}
 		}
 		switch {
-		case len(b.refused) > 0:
+		case len(b.rejected) > 0:
 		case len(b.records) == 1:
-			b.refused = []*RecordError{{Record: b.records[0], Err: said}}
+			b.rejected = []*RecordError{{Record: b.records[0], Err: detailed}}
 		default:
-			b.err = fmt.Errorf("topic %s: %w (%v)", b.topic.Name, ErrSomeRefused, said)
+			b.err = fmt.Errorf("topic %s: %w (%v)", b.topic.Name, ErrSomeRefused, detailed)
 		}
 	case kerr.TopicAuthorizationFailed, kerr.PolicyViolation, kerr.UnsupportedForMessageFormat, kerr.UnsupportedCompressionType, kerr.CorruptMessage:
-		b.err = p.denied(b.topic.Name, said)
+		b.err = p.recordDenial(b.topic.Name, detailed)
 	}
 }
 
 // denial is since when a topic has been refused as a whole.
 type denial struct{ since, last time.Time }
 
-// denialAge is how long a denial is remembered that nobody runs into.
-const denialAge = time.Minute
+// denialTTL is how long a denial is remembered that nobody runs into.
+const denialTTL = time.Minute
 
-// denied notes that a topic is refused as a whole, and returns a *TopicError once that has gone on for
+// recordDenial notes that a topic is refused as a whole, and returns a *TopicError once that has gone on for
 // so long that it is not waited for any more. Before, the error says that it is tried again.
-func (p *Producer) denied(topic string, why error) error {
+func (p *Producer) recordDenial(topic string, cause error) error {
 	now := time.Now()
 	p.clients.mu.Lock()
 	defer p.clients.mu.Unlock()
@@ -108,19 +108,19 @@ func (p *Producer) denied(topic string, why error) error {
 		p.clients.denials = make(map[string]denial)
 	}
 	d, ok := p.clients.denials[topic]
-	if !ok || now.Sub(d.last) > denialAge {
+	if !ok || now.Sub(d.last) > denialTTL {
 		d.since = now
 	}
 	d.last = now
 	p.clients.denials[topic] = d
-	if now.Sub(d.since) >= min(p.topicPatience(), p.clients.TransactionTimeout/2) {
-		return &TopicError{topic, why}
+	if now.Sub(d.since) >= min(p.topicTimeout(), p.clients.TransactionTimeout/2) {
+		return &TopicError{topic, cause}
 	}
-	return fmt.Errorf("topic %s rejects writes (%v); retrying", topic, why)
+	return fmt.Errorf("topic %s rejects writes (%v); retrying", topic, cause)
 }
 
-// allowed forgets the denials of what was written.
-func (s *Clients) allowed(batches []*batch) {
+// clearDenials forgets the denials of what was written.
+func (s *Clients) clearDenials(batches []*batch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for i := 0; i < len(batches) && len(s.denials) > 0; i++ {

@@ -17,7 +17,7 @@ import (
 )
 
 // answer has the leader refuse everything, as say tells for the number of records in a batch.
-func (b *bench) answer(refusal *kerr.Error, say func(records int, p *kmsg.ProduceResponseTopicPartition)) {
+func (b *fixture) answer(refusal *kerr.Error, say func(records int, p *kmsg.ProduceResponseTopicPartition)) {
 	b.ControlKey(kmsg.Produce.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		b.KeepControl()
 		req := r.(*kmsg.ProduceRequest)
@@ -51,7 +51,7 @@ func refusedOf(t *testing.T, errs []error) map[string]error {
 }
 
 func TestRecordsThatTheLeaderNamesAreRefused(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	rs := []*kgo.Record{record(0, "a"), record(0, "b"), record(0, "c"), record(1, "d"), record(1, "e")}
 	b.answer(kerr.InvalidTimestamp, func(n int, p *kmsg.ProduceResponseTopicPartition) {
 		p.ErrorMessage = kmsg.StringPtr("some are bad")
@@ -74,7 +74,7 @@ func TestRecordsThatTheLeaderNamesAreRefused(t *testing.T) {
 
 // Older brokers, and some that are not Kafka, do not say which.
 func TestRecordsThatTheLeaderDoesNotNameAreFoundSingly(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	rs := []*kgo.Record{record(0, "a"), record(0, "b"), record(1, "c")}
 	b.answer(kerr.InvalidRecord, func(n int, p *kmsg.ProduceResponseTopicPartition) {
 		p.ErrorMessage = kmsg.StringPtr(fmt.Sprint("one of ", n))
@@ -91,13 +91,13 @@ func TestRecordsThatTheLeaderDoesNotNameAreFoundSingly(t *testing.T) {
 }
 
 func TestATopicThatIsNotForClientsRefusesEachRecord(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	b.answer(kerr.InvalidTopicException, func(int, *kmsg.ProduceResponseTopicPartition) {})
 	require.Len(t, refusedOf(t, b.producer(0).Produce(b.Ctx, slices.Values([]*kgo.Record{record(0, "a"), record(0, "b")}), false)), 2)
 }
 
 func TestAPartitionerThatRefusesARecordIsHeard(t *testing.T) {
-	b := newBench(t, 2)
+	b := newFixture(t, 2)
 	rs := []*kgo.Record{record(0, "a"), record(partitions, "b"), record(0, "c"), record(-1, "d")}
 	refused := refusedOf(t, b.producer(0).Produce(b.Ctx, slices.Values(rs), false))
 	require.Len(t, refused, 2)
@@ -113,7 +113,7 @@ func TestAMissingRightIsWaitedFor(t *testing.T) {
 		version int16
 	}{{kmsg.Metadata, 2}, {kmsg.Produce, 2}, {kmsg.AddPartitionsToTxn, 1}} {
 		t.Run(c.key.Name(), func(t *testing.T) {
-			b := newBench(t, c.version)
+			b := newFixture(t, c.version)
 			require.NoError(t, b.CreateTopic("open", 1, nil))
 			rs := []*kgo.Record{{Topic: "open"}, record(0, "a")}
 			// attempts are made until one is no reason to wait.
@@ -133,13 +133,13 @@ func TestAMissingRightIsWaitedFor(t *testing.T) {
 
 			b.Topics = wire.NewTopics(b.Client(), time.Minute, "")
 			never := b.Fault(kfake.Fault{Keys: []kmsg.Key{c.key}, Topic: "out", Err: kerr.TopicAuthorizationFailed, Count: -1})
-			began := time.Now()
+			start := time.Now()
 			var denied *TopicError
 			require.ErrorAs(t, errors.Join(attempts()...), &denied)
 			require.Equal(t, "out", denied.Topic)
 			require.ErrorIs(t, denied, kerr.TopicAuthorizationFailed)
 			require.ErrorContains(t, denied, "grant this client's principal the Write")
-			require.GreaterOrEqual(t, time.Since(began), time.Second, "four times 250 ms")
+			require.GreaterOrEqual(t, time.Since(start), time.Second, "four times 250 ms")
 
 			before := never.Hits()
 			attempts()
