@@ -7,21 +7,7 @@ import (
 	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
-// What a refusal means depends on where in the transaction it came, and is decided here,
-// without Kafka, clock or goroutine:
-//
-//	offset commit   a generation error asks who owns the partition: wait for
-//	                the answer (the handle closes, or the generation moves).
-//	                Nothing of the batch is in any log yet.
-//	produce         a producer fence: the transaction will never be committed.
-//	                What a refusal is about, the producer says (see refused.go).
-//	end             any error: it may have committed. Settle before anything
-//	                else.
-//
-// The handle is checked after the generation was read, so that a partition that was
-// given up in order is refused at once, here.
-
-// stage is where in a transaction an error came up.
+// stage is the step of a transaction at which an error occurred.
 type stage int
 
 const (
@@ -35,31 +21,36 @@ func (s stage) String() string {
 	return [...]string{"starting the transaction", "committing the offset", "producing", "ending the transaction"}[s]
 }
 
-// outcome is what an error means for the batch.
+// outcome is what the result of a transaction attempt means for its batch.
 type outcome int
 
 const (
-	// committed: no error.
+	// committed means that the transaction, or the step of it that was run, succeeded.
 	committed outcome = iota
-	// askOwnership: the generation was refused. Ask again in the same
-	// transaction once a newer one is known; fenced if none comes.
+	// generationRejected means that this member's ownership is in doubt. From classify, it says that the
+	// group coordinator rejected the generation, and the request is repeated in the next one. As the
+	// outcome of a whole attempt it is final: no newer generation arrived or another owner has
+	// committed, so the ownership is fenced.
 	generationRejected
-	// producerGone: the producer was fenced, or its transaction ended without
-	// it. Nothing landed; replace the producer and try again.
+	// producerGone means that the producer was fenced or its transaction is no longer valid. Nothing was
+	// committed. The producer is replaced and the batch is retried.
 	producerGone
-	// refused: some writes can never be made (see refused.go). Nothing landed. The
-	// others are tried again without them.
+	// recordsRejected means that some writes can never succeed (see rejectedWrites). Nothing was
+	// committed. The other writes are retried without them.
 	recordsRejected
-	// impossible: the commit will never be accepted, whatever the batch.
+	// nonRetriable means that a retry would fail whatever the batch holds, for example because of a
+	// missing ACL. Nothing was committed.
 	nonRetriable
-	// unlanded: anything else before the end. Nothing landed; replace the
-	// producer and try again.
+	// notCommitted is any other failure after which the transaction has certainly not committed. The
+	// producer is replaced and the batch is retried.
 	notCommitted
-	// unsettled: the transaction may have committed.
+	// outcomeUnknown means that EndTxn failed, so the transaction may have committed.
 	outcomeUnknown
 )
 
-// classify decides what an error at a stage means.
+// classify maps an error to an outcome. The stage matters in two cases. Any error from EndTxn leaves
+// the outcome unknown, and it must be resolved before a retry. A membership error from the offset
+// commit may only mean that a rebalance is in progress; no record has been produced at that point.
 func classify(s stage, err error) outcome {
 	switch {
 	case err == nil:
@@ -77,26 +68,29 @@ func classify(s stage, err error) outcome {
 	}
 }
 
-// A producer that is fenced again and again while the membership stands still and nobody
-// else commits the partition's offset has a rival with the same transactional id, in
-// another group or for another topic. Between two of the rival's turns a few commits may go
-// undisturbed, since each replaces a producer first. A timeout of its own transaction looks
-// the same, but does not come in a row: many such commits, or a while, are the end of one.
+// Thresholds of conflictDetector.
 const (
-	maxProducerFences   = 5
+	// maxProducerFences is the number of consecutive fences that indicates a conflict.
+	maxProducerFences = 5
+	// producerFenceWindow is the time without a fence after which the count restarts.
 	producerFenceWindow = time.Minute
+	// cleanCommitsToReset is the number of first-attempt commits after which the count restarts. A few
+	// succeed even during a conflict, while the other side replaces its producer.
 	cleanCommitsToReset = 10
 )
 
-// conflictDetector counts producer fences in a row.
+// conflictDetector detects a second service, in another group or on another topic, that uses the
+// same transactional ID. The symptom is a producer that is fenced repeatedly while the generation is
+// unchanged and no other owner commits. A transaction timeout also fences the producer, but not many
+// times in a row.
 type conflictDetector struct {
 	generation   int32
 	fences       int
 	lastFence    time.Time
-	cleanCommits int // undisturbed, since then
+	cleanCommits int // commits that succeeded at the first attempt since lastFence
 }
 
-// recordFence notes a fence and reports whether it must be a rival's.
+// recordFence counts a producer fence and reports whether the count indicates a conflict.
 func (d *conflictDetector) recordFence(generation int32, now time.Time) bool {
 	if generation != d.generation || now.Sub(d.lastFence) > producerFenceWindow {
 		*d = conflictDetector{generation: generation}
@@ -106,17 +100,16 @@ func (d *conflictDetector) recordFence(generation int32, now time.Time) bool {
 	return d.fences >= maxProducerFences
 }
 
-// recordCleanCommit notes a transaction that committed at once.
+// recordCleanCommit counts a transaction that committed at its first attempt.
 func (d *conflictDetector) recordCleanCommit() {
 	if d.cleanCommits++; d.cleanCommits >= cleanCommitsToReset {
 		d.fences = 0
 	}
 }
 
-// OwnershipWait bounds how long a refused generation may stay refused: three
-// heartbeats, by which a member that was thrown out, or whose group went on
-// without it, has been told. Under KIP-848 the broker sets the interval; its
-// default is 5 s.
+// OwnershipWait returns how long to wait for a new generation after the current one was rejected:
+// three heartbeat intervals, by which time a member has learned of a rebalance or of its removal.
+// Under KIP-848 (serverSide) the broker sets the interval, 5 s by default.
 func OwnershipWait(heartbeat time.Duration, serverSide bool) time.Duration {
 	if serverSide {
 		heartbeat = max(heartbeat, 5*time.Second)
@@ -124,17 +117,18 @@ func OwnershipWait(heartbeat time.Duration, serverSide bool) time.Duration {
 	return 3 * heartbeat
 }
 
-// waitResult is how the wait for an ownership question ended.
+// waitResult is the reason why awaitNextGeneration returned.
 type waitResult int
 
 const (
-	generationChanged waitResult = iota // a newer generation, with the handle open
-	ownershipEnded                      // the handle closed
-	waitTimedOut                        // the bound passed, or there is no live generation
+	generationChanged waitResult = iota // there is a new generation and the partition is still owned
+	ownershipEnded                      // the ownership or the context ended
+	waitTimedOut                        // no new generation arrived in time
 )
 
-// awaitNextGeneration waits until the live generation differs from refused, the
-// handle closes, or the bound passes. live must be read before open is asked.
+// awaitNextGeneration polls until the member has a valid generation other than rejected, the
+// ownership or ctx ends, or the timeout expires. Like liveMember, it reads the generation before it
+// checks the ownership.
 func awaitNextGeneration(ctx context.Context, timeout time.Duration, rejected int32, currentGeneration func() int32, checkOwned func() error) waitResult {
 	deadline := time.NewTimer(timeout)
 	defer deadline.Stop()

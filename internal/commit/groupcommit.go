@@ -18,62 +18,30 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Group commit: one goroutine owns a partition's producer and runs its transactions one after
-// another. Writes that come while one is in flight form the next. Nobody waits for a batch to fill,
-// unless an option says so: a lone write goes at once. Where many partitions are busy, their
-// transactions are shares of one (see shared.go). An offset that no write carries is committed in
-// the same way, at every CommitInterval and at the end.
-//
-//	forever
-//	  take what is queued, up to the bounds
-//	  until it committed or can't
-//	    read the generation, then check the handle
-//	    if producer or generation are new: look who committed last
-//	    commit the offset in the transaction     (a stale owner stops here)
-//	      refused: ask again under the next generation, in this transaction
-//	    produce snapshots and outputs
-//	    end the transaction
-//	      no answer: look for this transaction's name in the metadata of the
-//	      committed offset; while it is pending, replace the producer; where
-//	      the metadata can't tell, look at what it produced
-//	  answer every caller
-//
-// Invariants: everything that is committed for the partition is in a transaction of its
-// transactional id, or of one that it has named, with a live generation; between a takeover and any
-// commit of its ownership no other ownership has committed (see fence.go); the offset is what was
-// advanced to before the transaction began, or the batch's own; a batch is tried again only when it
-// is certain that it did not commit; after any failure the producer is replaced before the next
-// transaction, which aborts whatever was open; every caller is answered once.
-//
-// The obvious order, produce first, is several times slower from
-// transaction.version 2 on (the broker then waits in steps of 20 ms for the
-// last transaction's markers) and lets a stale owner's records into the log,
-// to be aborted there.
-
-// Broker is all that the group commit needs of the outside world. Each func is
-// called by the owning goroutine only, one at a time, except open and member,
-// which any goroutine may call.
+// Broker is a GroupCommit's access to Kafka and to the group membership. The functions are called
+// one at a time by the goroutine that commits, except Member and CheckOwned, which must be safe for
+// concurrent use.
 type Broker struct {
-	// Member reads the live membership.
+	// Member returns the consumer's current member ID and generation.
 	Member func() wire.Member
-	// CheckOwned is nil while the ownership may write, and else why not.
+	// CheckOwned returns nil while the ownership may write, and afterwards the reason why it ended.
 	CheckOwned func() error
-	// carrier is the partition's own producer.
+	// Txn runs transactions on the partition's own producer.
 	Txn
-	// ReplaceProducer replaces the producer, which aborts or completes whatever the old
-	// one left.
+	// ReplaceProducer creates a new producer. Its InitProducerID aborts or completes any transaction
+	// that the old one left open.
 	ReplaceProducer func(ctx context.Context, reason error) error
-	// StableCommit fetches the group's commit, if no transaction is pending on it; if
-	// one is, UNSTABLE_OFFSET_COMMIT.
+	// StableCommit fetches the group's committed offset for the primary input. It fails with
+	// UNSTABLE_OFFSET_COMMIT while a transactional commit is pending.
 	StableCommit func(ctx context.Context) (wire.Commit, error)
-	// LatestCommit fetches the group's commit, whatever is pending.
+	// LatestCommit is like StableCommit but ignores pending commits.
 	LatestCommit func(ctx context.Context) (wire.Commit, error)
-	// TxnStatus looks up what became of a record of an earlier transaction.
+	// TxnStatus reads the log to find out whether the transaction that produced r committed.
 	TxnStatus func(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error)
-	// KnowsAssignment reports whether the member knows what it has in the live generation.
+	// KnowsAssignment reports whether the member has received its assignment for the current generation.
 	KnowsAssignment func() bool
-	// HasUnansweredRequest reports, once, that a request of the last transactions got no
-	// answer at some try, so that it may still arrive.
+	// HasUnansweredRequest reports whether, since the previous call, a transactional request got no
+	// response and could still reach the broker.
 	HasUnansweredRequest func() bool
 	// LoseIfOutage ends the ownership if the group coordinator was unreachable after the given time.
 	LoseIfOutage func(since time.Time)
@@ -81,49 +49,51 @@ type Broker struct {
 	RefreshAtEnd func() bool
 }
 
-// Txn brings one transaction after the other to Kafka, or a share of one (see shared.go). After
-// an error it must be replaced.
+// Txn runs a partition's transactions one at a time, either on its own producer or as a participant
+// in a shared transaction. After an error, the underlying producer must be replaced.
 type Txn struct {
-	// CommitOffsets puts the offsets of all inputs into the transaction, and opens it.
+	// CommitOffsets opens the transaction and adds one offset per input to it, primary input first.
 	CommitOffsets func(ctx context.Context, m wire.Member, commits []wire.Commit) error
-	// Produce sends the records and waits for all of them. It fills in their
-	// offsets, and returns why some failed, as producer.Produce does.
+	// Produce sends the records, waits for their acknowledgements and sets their offsets. See
+	// producer.Producer.Produce for isolateRecords and the errors.
 	Produce func(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) []error
 	// End commits the transaction.
 	End func(ctx context.Context) error
-	// Leave says that a transaction is not to be committed, if it has not come to an end.
+	// Leave is called after every attempt. If End was not reached, it keeps a shared transaction from
+	// committing.
 	Leave func()
 }
 
 // Config holds the values that the takeover determines. They do not change afterwards.
 type Config struct {
+	// Topic and Partition identify the owned partition of the primary input.
 	Topic         string
 	Partition     int32
-	SnapshotTopic string       // topic
-	SnapshotID    string       // for the commits
-	LogStart      int64        // of the snapshot log when the partition was taken over
-	Owner         string       // names this ownership's commits
-	Since         int64        // when it began, in seconds since 1970
-	Address       string       // of the member
-	InputID       string       // the first input's id, for the commits
-	Secondary     []wire.Topic // the other inputs
-	Former        []string     // those that were taken away, for the commits
-	Inherited     wire.Commit  // the group's commit at the takeover
-	MaxWrites     int
-	MaxBytes      int
-	Timeout       time.Duration // how long a batch is tried
-	FenceWait     time.Duration
-	Linger        time.Duration // before a transaction of its own
+	SnapshotTopic string        // name of the snapshot topic
+	SnapshotID    string        // ID of the snapshot topic, for the commit metadata
+	LogStart      int64         // start offset of the snapshot log at the takeover
+	Owner         string        // identifies this ownership in the commit metadata
+	Since         int64         // start of the ownership, in Unix seconds
+	Address       string        // address that the member advertises for queries, if any
+	InputID       string        // topic ID of the primary input, for the commit metadata
+	Secondary     []wire.Topic  // secondary inputs
+	Former        []string      // topics that are no longer inputs, for the commit metadata
+	Inherited     wire.Commit   // the group's commit at the takeover
+	MaxWrites     int           // limit on the records in one transaction
+	MaxBytes      int           // limit on the bytes in one transaction
+	Timeout       time.Duration // how long a batch is retried (TransactionTimeout)
+	FenceWait     time.Duration // wait for a new generation after a rejected one; see OwnershipWait
+	Linger        time.Duration // wait for more writes before a transaction that is not shared
 	Broker        Broker
-	Shared        *SharedCommitter
+	Shared        *SharedCommitter // nil disables shared transactions
 	Queue         *Queue
 	Offsets       Trackers
-	EndOwnership  func(error) // ends the ownership, and refuses what is queued
+	EndOwnership  func(error) // ends the ownership and fails the queued writes
 	Hooks         Hooks
 	Log           *slog.Logger
 
 	Member  wire.Member // the membership before the inherited commit was fetched
-	LogEnd  int64       // of the snapshot log at the takeover, or format.Unknown without snapshots
+	LogEnd  int64       // end offset of the snapshot log at the takeover, or format.Unknown without snapshots
 	Rebuild bool        // the first writes are the tombstones of a rebuild
 }
 
@@ -140,39 +110,67 @@ func (g *GroupCommit) SnapshotsEnd() int64 { return g.snapshotsEnd.Load() }
 // InFlight returns the number of writes in the current transaction. It is safe for concurrent use.
 func (g *GroupCommit) InFlight() int { return int(g.inFlight.Load()) }
 
-// GroupCommit is one ownership's group commit.
+// GroupCommit commits the writes and input offsets of one ownership. Call Claim, then Run. The
+// package comment describes the protocol and its invariants.
 type GroupCommit struct {
 	Config
 
-	// What other goroutines read or set.
-	inFlight     atomic.Int64
-	offsetDue    atomic.Bool  // CommitInterval has passed
-	snapshotsEnd atomic.Int64 // of the snapshot partition, as far as known; recoveries read it, too
+	// These fields are shared with other goroutines.
+	inFlight     atomic.Int64 // number of writes in the current transaction
+	offsetDue    atomic.Bool  // set by CommitSoon: commit advanced offsets even without a write
+	snapshotsEnd atomic.Int64 // lower bound of the snapshot log's end offset
 
-	// What only the owning goroutine touches, save that the takeover claims before it runs.
-	running           bool             // the takeover is over
-	rebuilding        bool             // the tombstones of a rebuild are the first that is committed: an offset without them would hide why they must be
-	finalCommit       bool             // nothing comes after this
-	sequence          int64            // of the last transaction
-	lastProgress      time.Time        // when something was last committed, or refused for its own sake
-	markerPending     bool             // the last transaction's follows, if it is not there yet
-	markerSize        markerSize       // what this ownership has observed
-	committedAt       time.Time        // of the last commit
-	markerSession     *producerSession // which that was in; nil: the partition's own
-	lastCommitSession *producerSession // which the last transaction was in that committed; nil: the partition's own
-	session           *producerSession // of shared transactions, in which the partition takes part; nil: in none
-	sharedID          string           // the shared id that a commit may name
-	verifiedMember    wire.Member      // under whom nobody else was seen to have committed; none with a new producer
-	conflicts         conflictDetector
-	replaceReason     error              // why the producer must be replaced before it is used
-	unresolved        *attemptResult     // the last transaction, if it may have committed and nobody could tell
-	unansweredAt      time.Time          // when a request was last found that may still arrive
-	recommitted       []offsets.Position // that were to be committed a second time for that
-	isolateRecords    bool               // the next records are sent one by one, to find out which are refused
+	// The remaining fields are used only by Claim and then by Run's goroutine.
+
+	// running is set when Run starts, that is, after the takeover.
+	running bool
+	// rebuilding is set until all tombstones of a rebuild have committed. It suppresses offset-only
+	// commits, which would hide from the next owner that a rebuild is needed.
+	rebuilding bool
+	// finalCommit is set once the queue is closed and empty: the next commit is the ownership's last.
+	finalCommit bool
+	// sequence is the number of the latest transaction attempt.
+	sequence int64
+	// lastProgress is when a transaction last committed or had records rejected.
+	lastProgress time.Time
+	// markerPending is set if the commit marker that follows the latest snapshots is not yet counted in
+	// snapshotsEnd.
+	markerPending bool
+	// markerSize is the size of a transaction marker as observed by this ownership.
+	markerSize markerSize
+	// committedAt is the time of the last successful commit.
+	committedAt time.Time
+	// markerSession is the shared session that writes the pending marker, or nil for the partition's own
+	// producer.
+	markerSession *producerSession
+	// lastCommitSession is the shared session of the last committed transaction, or nil for the
+	// partition's own producer.
+	lastCommitSession *producerSession
+	// session is the shared session whose transactions the partition may join, or nil.
+	session *producerSession
+	// sharedID is the shared transactional ID that the committed metadata names or may name.
+	sharedID string
+	// verifiedMember is the member ID and generation at the last check that no other owner had
+	// committed. It is cleared when the producer is replaced.
+	verifiedMember wire.Member
+	// conflicts counts producer fences to detect another user of the transactional ID.
+	conflicts conflictDetector
+	// replaceReason, if not nil, is why the producer must be replaced before its next use.
+	replaceReason error
+	// unresolved is the previous transaction, if its outcome could not be determined.
+	unresolved *attemptResult
+	// unansweredAt is when a request that could still reach the broker was last detected.
+	unansweredAt time.Time
+	// recommitted holds the positions last scheduled for a second commit because the committed offset
+	// was unreliable.
+	recommitted []offsets.Position
+	// isolateRecords makes the next attempt send one record per batch, to find out which records the
+	// broker rejects.
+	isolateRecords bool
 }
 
-// Run is the owning goroutine. It returns when the queue is drained and the last offset
-// committed, or ctx, the ownership's own, ends.
+// Run commits queued writes and advanced offsets. It returns after the final commit once the queue
+// is closed and empty, or when ctx, the ownership's context, ends.
 func (g *GroupCommit) Run(ctx context.Context) {
 	g.running = true
 	g.Shared.markActive()
@@ -222,8 +220,8 @@ func (g *GroupCommit) Run(ctx context.Context) {
 const (
 	offsetRefreshInterval = 10 * time.Minute
 	offsetRefreshRetry    = time.Minute
-	finalRefreshAge       = 10 * time.Second // younger commits are not repeated at a graceful stop
-	finalRefreshTimeout   = 5 * time.Second  // limits how long unreachable brokers delay the stop
+	finalRefreshAge       = 10 * time.Second // newer commits are not repeated at a graceful shutdown
+	finalRefreshTimeout   = 5 * time.Second  // limits how long unreachable brokers delay the shutdown
 )
 
 // refreshOffsets commits the offsets of all inputs, changed or not.
@@ -234,7 +232,8 @@ func (g *GroupCommit) refreshOffsets(ctx context.Context) {
 	}
 }
 
-// waitForMoreWrites gives the next transaction time to become larger.
+// waitForMoreWrites lets the next batch grow. A partition whose last transaction was shared waits
+// for the next shared one to start; any other waits for Linger.
 func (g *GroupCommit) waitForMoreWrites(ctx context.Context) {
 	switch {
 	case g.lastCommitSession != nil && g.lastCommitSession == g.Shared.currentSession():
@@ -244,18 +243,20 @@ func (g *GroupCommit) waitForMoreWrites(ctx context.Context) {
 	}
 }
 
-// CommitSoon has the offset committed, if it was advanced and no write carries it.
+// CommitSoon asks Run to commit offsets that have advanced, even if no write is queued. It does not
+// block and is safe for concurrent use.
 func (g *GroupCommit) CommitSoon() {
 	g.offsetDue.Store(true)
 	g.Queue.signal()
 }
 
-// Claim commits the offset that the ownership begins at, and so names the ownership to
-// all others. Called before run.
+// Claim commits the ownership's starting offsets. The commit metadata names this ownership, which is
+// how earlier owners learn that they are stale. Claim must return before Run is called.
 func (g *GroupCommit) Claim(ctx context.Context) error { return g.commitWithRetries(ctx, nil).err }
 
-// abortIfIdle replaces a producer that may have something open, so that nothing stays
-// pinned until the next write.
+// abortIfIdle replaces a failed producer when no write is queued, so that its open transaction does
+// not block read_committed consumers until the next write. A fenced producer is left to
+// prepareProducer, which first checks for a newer owner.
 func (g *GroupCommit) abortIfIdle(ctx context.Context) {
 	g.checkUnansweredRequests()
 	if g.replaceReason != nil && !errdefs.IsProducerFenced(g.replaceReason) && g.Broker.CheckOwned() == nil && g.Queue.Len() == 0 {
@@ -267,7 +268,8 @@ func (g *GroupCommit) abortIfIdle(ctx context.Context) {
 	}
 }
 
-// checkUnansweredRequests condemns a producer whose last requests may still be on their way.
+// checkUnansweredRequests marks the producer for replacement, and the committed offset as
+// unreliable, if an unanswered request could still reach the broker.
 func (g *GroupCommit) checkUnansweredRequests() {
 	if g.Broker.HasUnansweredRequest() {
 		g.replaceReason = cmp.Or(g.replaceReason, errUnansweredRequest)
@@ -275,14 +277,16 @@ func (g *GroupCommit) checkUnansweredRequests() {
 	}
 }
 
-// markOffsetUnreliable does not count on the committed offset for a while. An old coordinator (seen with Kafka 3.3 and
-// 3.9) refuses a late TxnOffsetCommit for its epoch, but forgets the one that is pending meanwhile:
-// the offset then stays behind what was committed.
+// markOffsetUnreliable stops trusting the committed offset for maxRequestDelay and schedules it to
+// be committed again. Older group coordinators (seen with Kafka 3.3 and 3.9) reject a delayed
+// TxnOffsetCommit for its stale epoch, but also drop the offset commit that is pending at that
+// moment. The group's offset then lags behind the committed transaction.
 func (g *GroupCommit) markOffsetUnreliable() {
 	g.unansweredAt = time.Now()
 	g.Offsets.markDirty()
 }
 
+// stopReason returns why the group commit can no longer write. It never returns nil.
 func (g *GroupCommit) stopReason(ctx context.Context) error {
 	if err := g.Broker.CheckOwned(); err != nil {
 		return err
@@ -299,6 +303,7 @@ func (g *GroupCommit) failWrites(writes []*Write, err error) {
 	}
 }
 
+// complete delivers a write's result to its caller. It must be called once per write.
 func (g *GroupCommit) complete(w *Write, generation int32, err error) {
 	if err != nil {
 		err = g.Hooks.WriteError(generation, err)
@@ -306,8 +311,8 @@ func (g *GroupCommit) complete(w *Write, generation int32, err error) {
 	w.done <- err
 }
 
-// commit brings one batch to its end and answers all of it. Writes that can never be made
-// are taken out, and the others are committed without them, in their order.
+// commit commits a batch and completes all its writes. Writes with rejected records fail, and the
+// others are retried without them, in order. An empty batch commits only the offsets.
 func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 	result := g.commitWithRetries(ctx, batch)
 	for result.outcome == recordsRejected {
@@ -326,8 +331,8 @@ func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 		result = g.commitWithRetries(ctx, batch)
 	}
 	if result.fatal {
-		// First, for a handler may return the error at once, which is a failure of its
-		// own as long as it has the partition.
+		// End the ownership before completing the writes. A handler may return the error at once, which
+		// would count as a handler failure if the partition were still owned.
 		g.EndOwnership(result.err)
 	}
 	if len(batch) == 0 && result.err != nil && g.Broker.CheckOwned() == nil {
@@ -341,20 +346,20 @@ func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 	}
 }
 
-// batchResult is where the attempts at one batch ended.
+// batchResult is the final result of all attempts to commit one batch.
 type batchResult struct {
 	outcome    outcome
 	generation int32
 	offset     int64
 	attempts   int
 	err        error
-	rejected   map[*Write]error // with the verdict refused: those that can never be made
-	fatal      bool             // the ownership is over
-	timedOut   bool             // its time was up
+	rejected   map[*Write]error // the writes that can never succeed, if the outcome is recordsRejected
+	fatal      bool             // the ownership must end
+	timedOut   bool             // the batch's deadline passed
 }
 
-// commitWithRetries tries a batch until it committed, cannot, or its time is up. One without
-// writes, for the offset alone, gives way to writes if it fails.
+// commitWithRetries retries a batch until it commits, fails permanently or reaches its deadline. A
+// failed offset-only commit is not retried if writes are queued, since they will carry the offset.
 func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (result batchResult) {
 	start := time.Now()
 	defer func() { g.traceBatch(batch, result, time.Since(start)) }()
@@ -392,7 +397,7 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 			result.offset = a.positions[0].Offset
 		}
 		if a.outcome == outcomeUnknown {
-			// However late it is, an answer is worth some more time.
+			// Resolving the outcome is worth exceeding the batch's deadline.
 			unresolved := a
 			if a = g.resolveOutcome(ctx, a, wait.Later(deadline, time.Now().Add(g.Timeout/2))); a.outcome == outcomeUnknown {
 				g.unresolved = &unresolved
@@ -410,7 +415,7 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 			g.reportFenceSurvived(a.survivedFence)
 			return result
 		case generationRejected:
-			// Stayed refused, or somebody else has committed: it is his.
+			// No newer generation arrived, or another owner has committed.
 			result.outcome, result.err, result.fatal = generationRejected, a.err, true
 			return result
 		case producerGone:
@@ -426,8 +431,8 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 	}
 }
 
-// batchDeadline is until when a batch is tried. What its writes have waited counts, unless transactions were answered
-// meanwhile. There is always time for an attempt.
+// batchDeadline returns when to stop retrying a batch. Timeout counts from when its newest write was
+// queued, or from lastProgress if that is later. The batch always gets at least minBatchTime.
 func (g *GroupCommit) batchDeadline(batch []*Write, now time.Time) time.Time {
 	since := now
 	if n := len(batch); n > 0 {
@@ -436,13 +441,14 @@ func (g *GroupCommit) batchDeadline(batch []*Write, now time.Time) time.Time {
 	return wait.Later(since.Add(g.Timeout), now.Add(g.minBatchTime()))
 }
 
-// minBatchTime is what each batch has at least: the time in which a refused generation is followed by another, or is not,
-// if TransactionTimeout is longer.
+// minBatchTime returns the time that a batch gets however long it was queued. If Timeout allows, it
+// is enough to wait for the next generation after a rejected one.
 func (g *GroupCommit) minBatchTime() time.Duration {
 	return min(g.Timeout*4/5, max(g.Timeout/10, g.FenceWait+time.Second))
 }
 
-// takeOverdue takes out of the queue what would wait for more than twice TransactionTimeout if the next batch failed, too.
+// takeOverdue removes and returns the queued writes that would have waited for more than twice
+// Timeout, without any progress, if the next batch failed too.
 func (g *GroupCommit) takeOverdue() []*Write {
 	cutoff := time.Now().Add(g.minBatchTime() - 2*g.Timeout)
 	if !g.lastProgress.Before(cutoff) {
@@ -451,11 +457,12 @@ func (g *GroupCommit) takeOverdue() []*Write {
 	return g.Queue.takeBefore(cutoff)
 }
 
-// traceBatch tells what became of a batch.
+// traceBatch reports a batch's result to the Transaction hook, or to the OffsetsCommitted hook if
+// the batch has no records.
 func (g *GroupCommit) traceBatch(batch []*Write, result batchResult, took time.Duration) {
 	records, completed := countRecords(batch), len(batch)
 	if result.outcome == recordsRejected {
-		completed = len(result.rejected) // the others are in the next one
+		completed = len(result.rejected) // the other writes are reported with their retry
 	}
 	switch {
 	case records > 0:

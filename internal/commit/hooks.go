@@ -20,7 +20,7 @@ type TransactionInfo struct {
 	Topic      string
 	Partition  int32
 	Generation int32
-	Writes     int // callers answered by it
+	Writes     int // writes that the transaction completed
 	Records    int // snapshots and outputs
 	Offset     int64
 	Attempts   int
@@ -51,11 +51,11 @@ type FenceInfo struct {
 
 // RefusedRecord mirrors the root package's type of the same name.
 type RefusedRecord struct {
-	Snapshot int    // index in Batch.Snapshots; -1: it is an output
-	Output   int    // index in Batch.Outputs; -1: it is a snapshot
-	Topic    string // it was for; empty if it has none
-	Key      []byte // the caller's own; not to be changed
-	Size     int    // bytes, as counted against Limit; 0: not known
-	Limit    int    // 0: not known
-	Err      error  // the reason
+	Snapshot int    // index in Batch.Snapshots, or -1 for an output
+	Output   int    // index in Batch.Outputs, or -1 for a snapshot
+	Topic    string // destination topic; empty if the record has none
+	Key      []byte // aliases the caller's key; must not be modified
+	Size     int    // bytes counted against Limit, or 0 if unknown
+	Limit    int    // size limit in bytes, or 0 if unknown
+	Err      error  // why the record was rejected
 }

@@ -13,8 +13,9 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// participant is one partition's part of a shared transaction. Its group commit calls the methods, and
-// the goroutine that runs the transaction answers each.
+// participant is one partition's part in a shared transaction. The partition's GroupCommit calls its
+// methods through a Txn. They hand each step to the goroutine of SharedCommitter.Run and block until
+// it sends the result.
 type participant struct {
 	shared     *SharedCommitter
 	session    *producerSession
@@ -24,28 +25,30 @@ type participant struct {
 
 	ctx     context.Context
 	member  wire.Member
-	offsets []wire.Commit // of each input
+	offsets []wire.Commit // one per input
 	actions chan action
 	results chan []error
-	inTxn   bool // a transaction waits for its next action
+	inTxn   bool // the shared transaction is waiting for this participant's next action
 
-	// These are the other goroutine's.
+	// While the participant is in a transaction, only the SharedCommitter's goroutine uses these fields.
 	next     action
 	produced []*kgo.Record
 }
 
-// action is what a share does next: with records it produces, and else it is ready for the end.
+// action is a participant's next step: produce records, abort, or, if it is the zero value, commit.
 type action struct {
 	records iter.Seq[*kgo.Record]
-	abort   bool // it is not: the transaction cannot be committed
+	abort   bool // the participant has left, so the transaction must not commit
 }
 
-// newTxn makes a partition's next transaction a shared one.
+// newTxn returns a Txn that runs a partition's next transaction as part of a shared one.
 func (s *SharedCommitter) newTxn(session *producerSession, partition int32, bytes int, checkOwned func() error) Txn {
 	p := &participant{shared: s, session: session, partition: partition, bytes: bytes, checkOwned: checkOwned, actions: make(chan action, 1), results: make(chan []error, 1)}
 	return Txn{CommitOffsets: p.commitOffsets, Produce: p.produce, End: p.end, Leave: p.leave}
 }
 
+// commitOffsets queues the participant for the next shared transaction and waits for the result of
+// that transaction's offset commit.
 func (p *participant) commitOffsets(ctx context.Context, m wire.Member, commits []wire.Commit) error {
 	p.ctx, p.member, p.offsets = ctx, m, commits
 	p.next, p.produced = action{}, nil
@@ -62,7 +65,8 @@ func (p *participant) commitOffsets(ctx context.Context, m wire.Member, commits 
 	return p.awaitResult()
 }
 
-// withdraw takes a share back that no transaction has taken yet.
+// withdraw fails the participant with its context's error, unless a transaction has already taken
+// it.
 func (p *participant) withdraw() {
 	s := p.shared
 	s.mu.Lock()
@@ -87,7 +91,7 @@ func (p *participant) end(context.Context) error {
 	return err
 }
 
-// leave keeps a transaction from being committed that waits for this share.
+// leave aborts the shared transaction if it is still waiting for this participant.
 func (p *participant) leave() {
 	if p.inTxn {
 		p.inTxn = false
@@ -95,6 +99,7 @@ func (p *participant) leave() {
 	}
 }
 
+// awaitResult waits for the result of the current step. An error ends the participation.
 func (p *participant) awaitResult() (err error) {
 	if errs := <-p.results; len(errs) > 0 {
 		err = errs[0]
@@ -103,10 +108,10 @@ func (p *participant) awaitResult() (err error) {
 	return err
 }
 
-// participants are the shares of a transaction.
+// participants are the partitions in one shared transaction.
 type participants []*participant
 
-// reply answers all that wait for an answer.
+// reply sends the result of the current step to every participant that has not left.
 func (ps participants) reply(err error) {
 	var errs []error
 	if err != nil {
@@ -119,7 +124,8 @@ func (ps participants) reply(err error) {
 	}
 }
 
-// awaitActions hears what each does next, and returns those that produce.
+// awaitActions waits for each participant's next action and returns the participants that have
+// records to produce.
 func (ps participants) awaitActions() (producing participants) {
 	for _, p := range ps {
 		if p.next = <-p.actions; p.next.records != nil {
@@ -129,11 +135,13 @@ func (ps participants) awaitActions() (producing participants) {
 	return producing
 }
 
-// anyAborted reports whether a share was left out that the transaction has the offset of.
+// anyAborted reports whether a participant has left. The transaction already holds that
+// participant's offsets, so it must not commit.
 func (ps participants) anyAborted() bool {
 	return slices.ContainsFunc(ps, func(p *participant) bool { return p.next.abort })
 }
 
+// records yields the records of all participants and remembers which participant each belongs to.
 func (ps participants) records(yield func(*kgo.Record) bool) {
 	for _, p := range ps {
 		for r := range p.next.records {
@@ -145,8 +153,8 @@ func (ps participants) records(yield func(*kgo.Record) bool) {
 	}
 }
 
-// replyProduceErrors tells each share what was said of its own records and topics, and the others that it was not
-// about them.
+// replyProduceErrors sends each participant the errors about its own records and topics, or
+// errOtherParticipant if there are none.
 func (ps participants) replyProduceErrors(errs []error) {
 	recordErrs, topicErrs := make(map[*kgo.Record]error), make(map[string]error)
 	for _, err := range errs {

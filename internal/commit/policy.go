@@ -2,30 +2,34 @@ package commit
 
 import "time"
 
-// When partitions of a member commit together, and how long they wait for each other, is decided
-// here, without Kafka, clock or goroutine.
+// This file decides when partitions share a transaction and how long they wait for each other. It
+// does no I/O.
 
 const (
-	// minActivePartitions is how many partitions must have something to commit at the same time.
+	// minActivePartitions is the average number of partitions with something to commit at which
+	// ShareWhenBusy starts to share.
 	minActivePartitions = 6
-	// maxParticipantBytes is what a partition commits with others at most: they would wait for it.
+	// maxParticipantBytes is the largest batch that ShareWhenBusy shares. A larger one would delay the
+	// other partitions.
 	maxParticipantBytes = 256 << 10
-	// maxSharedOffsets keeps the offsets of one transaction well below what a coordinator takes at once,
-	// which is about 6,800 in a batch of 1 MB.
+	// maxSharedOffsets keeps the offsets of one transaction well below the coordinator's limit, which is
+	// about 6,800 in a batch of 1 MB.
 	maxSharedOffsets = 2000
-	// maxSharedBytes bounds what is sent in one transaction.
+	// maxSharedBytes limits the total size of the batches in one shared transaction.
 	maxSharedBytes = 16 << 20
-	// slowExclusion is how long a partition goes alone whose leader held up the others.
+	// slowExclusion is how long a partition commits separately after its leader delayed a shared
+	// transaction.
 	slowExclusion = 30 * time.Second
-	// SlowLeaderTimeout is how long the others wait for a leader after the first has written all.
+	// SlowLeaderTimeout is how long a shared transaction waits for the remaining leaders after the first
+	// leader has responded to all its requests.
 	SlowLeaderTimeout = time.Second
-	// sharedAttemptTimeout bounds what coordinators and leaders take together. Where all are slow, it would
-	// only be worse alone: each partition has its own transaction then.
+	// sharedAttemptTimeout limits all requests of one shared transaction together. It is generous
+	// because, if all brokers are slow, falling back to one transaction per partition only adds load.
 	sharedAttemptTimeout = 5 * time.Second
-	// SharedTimeout bounds a shared transaction. A member of the first release that takes a
-	// partition over waits for so long if the owner crashed: it knows nothing of them.
+	// SharedTimeout is the longest transaction timeout of the shared producer. A member running the
+	// first release does not fence shared IDs, so it waits this long to take over from a crashed owner.
 	SharedTimeout = 10 * time.Second
-	// sharedCloseTimeout bounds the end of what is still open when the member ends.
+	// sharedCloseTimeout limits the time spent aborting an open shared transaction at shutdown.
 	sharedCloseTimeout = time.Second
 )
 
@@ -39,8 +43,8 @@ const (
 	ShareNever
 )
 
-// applies decides whether a partition is to commit so many bytes together with others, where as many
-// partitions have something to commit.
+// applies reports whether a batch of the given size should join a shared transaction, given the
+// average number of partitions that have something to commit.
 func (s Sharing) applies(activePartitions float64, bytes int) bool {
 	switch s {
 	case ShareAlways:
@@ -51,10 +55,10 @@ func (s Sharing) applies(activePartitions float64, bytes int) bool {
 	return activePartitions >= minActivePartitions && bytes <= maxParticipantBytes
 }
 
-// sharedStats is what the last shared transactions were like.
+// sharedStats describes recent shared transactions.
 type sharedStats struct {
-	lastParticipants int           // in the last one
-	avgDuration      time.Duration // lately
+	lastParticipants int           // number of partitions in the last transaction
+	avgDuration      time.Duration // exponential moving average
 }
 
 func (s *sharedStats) record(count int, took time.Duration) {
@@ -65,6 +69,6 @@ func (s *sharedStats) record(count int, took time.Duration) {
 	s.avgDuration += (took - s.avgDuration) / 8
 }
 
-// gatherTimeout is how long a transaction waits at most for as many shares as the last one had. Callers who
-// were just answered write again within that time.
+// gatherTimeout returns how long a transaction waits for as many participants as the last one had.
+// Callers whose writes just completed usually write again within that time.
 func (s *sharedStats) gatherTimeout() time.Duration { return min(s.avgDuration/2, 10*time.Millisecond) }

@@ -29,19 +29,19 @@ type SnapshotList interface {
 	At(i int) Snapshot
 }
 
-// Write is one caller's Write, Delete or Apply: committed as a whole or not at
-// all.
+// Write is one call of Partition.Write, Delete or Apply. It commits atomically.
 type Write struct {
 	Snapshots SnapshotList // never nil
 	Outputs   []*kgo.Record
-	Events    []context.Context  // besides the outputs'
-	Through   []offsets.Position // of each input, with the offset noPosition if there is none; nil: there are none
+	Events    []context.Context  // contexts of the input events, for tracing
+	Through   []offsets.Position // positions to commit, one per input (offsets.NoPosition if unset), or nil
 	Bytes     int
-	done      chan error // buffered, answered exactly once
-	queuedAt  time.Time  // when it was queued
-	queued    bool       // it waits for a transaction; guarded by the queue's lock
+	done      chan error // buffered; receives the result exactly once
+	queuedAt  time.Time  // set by Queue.push
+	queued    bool       // still waiting for a transaction; guarded by Queue.mu
 }
 
+// Records returns the number of snapshots and outputs.
 func (w *Write) Records() int { return w.Snapshots.Len() + len(w.Outputs) }
 
 func countRecords(batch []*Write) (n int) {
@@ -58,18 +58,19 @@ func countBytes(batch []*Write) (n int) {
 	return n
 }
 
-// Queue holds the writes that wait for the next transaction. Whoever leaves it
-// has been answered or is the owner's to answer; nothing is dropped.
+// Queue holds the writes that wait for the next transaction. Code that removes a write must complete
+// it, so that none is dropped. A Queue is safe for concurrent use.
 type Queue struct {
 	mu struct {
 		sync.Mutex
 		pending   []*Write
-		withdrawn int   // of those
-		closedErr error // why nothing more is taken, nil while open
+		withdrawn int   // number of entries in pending that their callers have withdrawn
+		closedErr error // returned for new writes; nil while the queue is open
 	}
-	wake chan struct{} // buffered: there is something to do
+	wake chan struct{} // wakes GroupCommit.Run; capacity 1
 }
 
+// NewQueue returns an open, empty queue.
 func NewQueue() *Queue { return &Queue{wake: make(chan struct{}, 1)} }
 
 func (q *Queue) signal() { wait.Notify(q.wake) }
@@ -90,8 +91,8 @@ func (q *Queue) Submit(ctx, handler context.Context, w *Write, wrap func(error) 
 		return wrap(fmt.Errorf("context ended while the write was queued: %w", context.Cause(ctx)))
 	}
 	if handler.Err() != nil {
-		// The handler's context ends with the ownership, whose goroutine
-		// answers then, and knows more than that.
+		// The handler's context ends with the ownership. GroupCommit is then about to complete the write,
+		// with a more precise result than ErrUnknownOutcome.
 		return <-w.done
 	}
 	select {
@@ -102,14 +103,14 @@ func (q *Queue) Submit(ctx, handler context.Context, w *Write, wrap func(error) 
 	}
 }
 
-// Fail rejects later writes with why, and completes the queued ones with wrap(why).
+// Fail closes the queue with reason and completes the queued writes with wrap(reason).
 func (q *Queue) Fail(reason error, wrap func(error) error) {
 	for _, w := range q.closeAndTakeAll(reason) {
 		w.done <- wrap(reason)
 	}
 }
 
-// push adds a write, or says why it is refused.
+// push appends a write, or returns the reason why the queue was closed.
 func (q *Queue) push(w *Write) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -122,7 +123,7 @@ func (q *Queue) push(w *Write) error {
 	return nil
 }
 
-// withdraw takes a write back that no transaction has taken yet.
+// withdraw cancels a queued write. It returns false if the write has already been taken.
 func (q *Queue) withdraw(w *Write) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -130,13 +131,13 @@ func (q *Queue) withdraw(w *Write) bool {
 		return false
 	}
 	w.queued = false
-	if q.mu.withdrawn++; q.mu.withdrawn > len(q.mu.pending)/2 { // not each time: all may go at once
+	if q.mu.withdrawn++; q.mu.withdrawn > len(q.mu.pending)/2 { // amortized, since all callers may cancel at once
 		q.sweepLocked()
 	}
 	return true
 }
 
-// sweepLocked forgets what was withdrawn. It is called with the lock.
+// sweepLocked removes withdrawn writes from pending.
 func (q *Queue) sweepLocked() {
 	if q.mu.withdrawn > 0 {
 		q.mu.pending = slices.DeleteFunc(q.mu.pending, func(w *Write) bool { return !w.queued })
@@ -144,8 +145,7 @@ func (q *Queue) sweepLocked() {
 	}
 }
 
-// take removes the next batch; done is true when there is none and never will
-// be.
+// take removes and returns the next batch. done is true if there is none and the queue is closed.
 func (q *Queue) take(maxRecords, maxBytes int) (batch []*Write, done bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -154,7 +154,7 @@ func (q *Queue) take(maxRecords, maxBytes int) (batch []*Write, done bool) {
 	return batch, len(batch) == 0 && q.mu.closedErr != nil
 }
 
-// takeBefore removes what was queued before a time.
+// takeBefore removes and returns the writes that were queued before t.
 func (q *Queue) takeBefore(t time.Time) []*Write {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -166,7 +166,7 @@ func (q *Queue) takeBefore(t time.Time) []*Write {
 	return q.popLocked(n)
 }
 
-// popLocked removes the first n. It is called with the lock.
+// popLocked removes and returns the first n writes.
 func (q *Queue) popLocked(n int) []*Write {
 	taken := q.mu.pending[:n:n]
 	for _, w := range taken {
@@ -178,7 +178,7 @@ func (q *Queue) popLocked(n int) []*Write {
 	return taken
 }
 
-// Drain refuses further writes; those that wait are still taken.
+// Drain closes the queue: new writes fail with reason, and queued writes are still committed.
 func (q *Queue) Drain(reason error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -188,7 +188,7 @@ func (q *Queue) Drain(reason error) {
 	q.signal()
 }
 
-// closeAndTakeAll refuses further writes and returns those that wait.
+// closeAndTakeAll closes the queue, then removes and returns all queued writes.
 func (q *Queue) closeAndTakeAll(reason error) []*Write {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -200,14 +200,15 @@ func (q *Queue) closeAndTakeAll(reason error) []*Write {
 	return q.popLocked(len(q.mu.pending))
 }
 
+// Len returns the number of queued writes.
 func (q *Queue) Len() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return len(q.mu.pending) - q.mu.withdrawn
 }
 
-// batchSize says how many of the pending writes go into one transaction: as
-// many as fit the bounds, and at least one.
+// batchSize returns how many pending writes go into one transaction: as many as fit the limits. The
+// first write is always taken, even if it exceeds them.
 func batchSize(pending []*Write, maxRecords, maxBytes int) int {
 	records, bytes := 0, 0
 	for i, w := range pending {
@@ -220,10 +221,11 @@ func batchSize(pending []*Write, maxRecords, maxBytes int) int {
 	return len(pending)
 }
 
-// Trackers is the committable offsets of all inputs of an ownership, the first one's first.
+// Trackers holds an ownership's offset trackers, one per input, primary input first.
 type Trackers []*offsets.Tracker
 
-// committableAfter is what is committable once a batch is committed.
+// committableAfter returns the positions to commit together with batch. It does not advance the
+// trackers, because the batch may fail.
 func (ts Trackers) committableAfter(batch []*Write) []offsets.Position {
 	positions := make([]offsets.Position, len(ts))
 	for i, tracker := range ts {

@@ -10,8 +10,9 @@ import (
 	"github.com/kafkafence/persistence/internal/producer"
 )
 
-// rejectedWrites finds the writes that can never be made, by what was said of their records, and of the
-// topics that these are for.
+// rejectedWrites maps the producer's permanent record and topic errors to the writes that they
+// affect. It visits the records in the same order as all, which stored each record's index in
+// Offset.
 func (b *recordBuilder) rejectedWrites(errs []error) map[*Write]error {
 	recordErrs, topicErrs := make(map[int64]*producer.RecordError), make(map[string]error)
 	for _, err := range errs {
@@ -48,7 +49,7 @@ func (b *recordBuilder) rejectedWrites(errs []error) map[*Write]error {
 	return writeErrs
 }
 
-// asTooLarge names a broker's own refusal as this library does.
+// asTooLarge adds ErrRecordTooLarge to a broker's size error, and returns other errors unchanged.
 func asTooLarge(err error) error {
 	if isTooLarge(err) && !errors.Is(err, errdefs.ErrRecordTooLarge) {
 		return fmt.Errorf("%w: %w", errdefs.ErrRecordTooLarge, err)

@@ -20,64 +20,66 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// SharedCommitter transactions.
+// SharedCommitter commits the batches of several partitions of one member in a single transaction,
+// under a transactional ID that belongs to the member. This saves broker work, since the cost of a
+// transaction hardly depends on its size.
 //
-// What brokers do for a transaction hardly depends on its size. So partitions of a member that have
-// something to commit at the same time do it together, with a producer that is the member's own:
-//
-//	while shares wait
-//	  take them all
-//	  read the generation, then check their handles
+//	while participants are waiting
+//	  take them, up to the limits
+//	  read the generation, then check each ownership
 //	  commit their offsets in one request
-//	  produce what they have
+//	  produce their records
 //	  end the transaction
 //
-// To its group commit a share is a transaction like any other (see carrier). If anything goes wrong
-// with one, all go on alone, each with its own producer, and so find out what is whose fault.
+// A GroupCommit sees its part as an ordinary Txn. If one participant fails, the transaction fails
+// for all. Each partition then retries on its own producer, which isolates the failure.
 //
-// Who takes a partition over gets the epoch of its transactional id, which says nothing about the
-// shared one. So that nobody before him commits for the partition any more:
+// A takeover bumps the epoch of the partition's transactional ID, which does not fence the shared
+// ID. Three rules close that gap:
 //
-//	session   A partition takes part between two InitProducerIDs of the shared id, and only once a
-//	          transaction of its own has committed that began in between. Its commits name the
-//	          shared id from then on.
-//	takeover  Whoever finds an id named ends its session, too, by an InitProducerID. The owner
-//	          before would need the partition's own epoch to take part in another.
-//	parting   The last commit of an ownership that is given up in order names none. So nobody ends
-//	          the session of a member that goes on with its other partitions.
+//   - A partition may join a producerSession only after committing a transaction on its own producer
+//     that began during the session. From that commit on, its commit metadata names the shared ID.
+//   - A takeover that finds a shared ID in the metadata calls InitProducerID for it too, which ends
+//     the session. The previous owner cannot join the next session without the partition's own
+//     epoch.
+//   - The final commit of a gracefully released partition names no shared ID, so that the next owner
+//     does not disturb the member's remaining partitions.
 type SharedCommitter struct {
-	Name            string // of the transactional id, as commits have it
+	Name            string // identifies the shared transactional ID in commit metadata
 	policy          Sharing
 	Linger          time.Duration
-	Init            func(context.Context) (SharedProducer, error)
+	Init            func(context.Context) (SharedProducer, error) // creates the producer of a new session
 	Member          func() wire.Member
-	KnowsAssignment func(wire.Member) bool // what its generation has left here
+	KnowsAssignment func(wire.Member) bool // reports whether the generation's assignment has arrived
 	Inputs          func() []wire.Topic
 	log             *slog.Logger
 	wake            chan struct{}
-	stats           sharedStats // the running goroutine's
+	stats           sharedStats // used only by Run's goroutine
 
 	mu struct {
 		sync.Mutex
-		session             *producerSession // nil: none can be used
-		txnMayBeOpen        bool             // something may be, of the last one
-		gate                chan struct{}    // closed when the next transaction takes shares
-		atGate              int              // partitions that wait for it
-		waiting             []*participant
-		wakeThreshold       int                 // of both, to wake the running goroutine
+		session             *producerSession    // nil while there is no usable producer
+		txnMayBeOpen        bool                // the previous session may have left a transaction open
+		gate                chan struct{}       // closed when the next transaction starts to accept participants
+		atGate              int                 // number of partitions waiting for gate
+		waiting             []*participant      // participants queued for the next transaction
+		wakeThreshold       int                 // Run is woken when atGate+len(waiting) reaches this
 		activePartitions    int                 // partitions that have something to commit
-		avgActivePartitions float64             // how many had lately
-		excludedUntil       map[int32]time.Time // partitions that go alone, until when
+		avgActivePartitions float64             // exponential moving average of activePartitions
+		excludedUntil       map[int32]time.Time // when each slow partition may share again
 	}
 }
 
+// NewSharedCommitter returns a committer without a session. Set its exported fields before calling
+// Run.
 func NewSharedCommitter(policy Sharing, log *slog.Logger) *SharedCommitter {
 	s := &SharedCommitter{policy: policy, log: log, wake: make(chan struct{}, 1)}
 	s.mu.gate, s.mu.excludedUntil = make(chan struct{}), make(map[int32]time.Time)
 	return s
 }
 
-// markActive counts a partition that is not idle, until leave.
+// markActive counts a partition as having something to commit, until markIdle. Both accept a nil
+// receiver.
 func (s *SharedCommitter) markActive() { s.addActive(1) }
 
 func (s *SharedCommitter) markIdle() { s.addActive(-1) }
@@ -90,8 +92,9 @@ func (s *SharedCommitter) addActive(n int) {
 	}
 }
 
-// Expect has a session begin before so many partitions are taken over at once: their first commits, which
-// each makes alone, name it then, and the next ones are shared.
+// Expect announces that the given number of partitions is about to be taken over, and starts a
+// session if they are enough to share. Their claims can then name the shared ID, so that their first
+// writes are already shared.
 func (s *SharedCommitter) Expect(partitions int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -101,7 +104,8 @@ func (s *SharedCommitter) Expect(partitions int) {
 	}
 }
 
-// shouldShare reports whether a partition's batch is to be a share.
+// shouldShare reports whether a partition's batch should join a shared transaction. It also updates
+// the average of active partitions and requests a session if one is needed.
 func (s *SharedCommitter) shouldShare(partition int32, batch []*Write) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -119,8 +123,8 @@ func (s *SharedCommitter) shouldShare(partition int32, batch []*Write) bool {
 	return wanted
 }
 
-// waitAtGate waits until the next transaction takes shares. A partition whose last transaction was a
-// shared one calls it before it takes its batch, which grows meanwhile.
+// waitAtGate blocks until the next transaction accepts participants. A partition whose last
+// transaction was shared calls it before taking its batch, so that the batch grows during the wait.
 func (s *SharedCommitter) waitAtGate(ctx context.Context) {
 	s.mu.Lock()
 	if s.mu.session == nil {
@@ -137,14 +141,14 @@ func (s *SharedCommitter) waitAtGate(ctx context.Context) {
 	}
 }
 
-// wakeIfEnoughLocked is called with the lock.
+// wakeIfEnoughLocked wakes Run if the number of partitions that it is waiting for has arrived.
 func (s *SharedCommitter) wakeIfEnoughLocked() {
 	if s.mu.atGate+len(s.mu.waiting) >= s.mu.wakeThreshold {
 		wait.Notify(s.wake)
 	}
 }
 
-// openGateLocked is called with the lock. It returns how many partitions take their batches now.
+// openGateLocked releases the partitions blocked in waitAtGate and returns their number.
 func (s *SharedCommitter) openGateLocked() (released int) {
 	close(s.mu.gate)
 	s.mu.gate = make(chan struct{})
@@ -152,7 +156,7 @@ func (s *SharedCommitter) openGateLocked() (released int) {
 	return released
 }
 
-// SharedProducer is a *producer.Producer.
+// SharedProducer is the part of *producer.Producer that SharedCommitter uses.
 type SharedProducer interface {
 	CommitOffsets(ctx context.Context, m wire.Member, byInput []wire.Offsets) error
 	Produce(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) []error
@@ -164,11 +168,11 @@ type SharedProducer interface {
 	Ordered() bool
 }
 
-// producerSession is the time between two InitProducerIDs.
+// producerSession is the lifetime of one shared producer, from its InitProducerID to the next.
 type producerSession struct {
 	name                 string
 	producer             SharedProducer
-	hasUnansweredRequest atomic.Bool // a request got no answer, and could still arrive
+	hasUnansweredRequest atomic.Bool // a request got no response and could still reach the broker
 }
 
 var (
@@ -179,7 +183,7 @@ var (
 	errUnansweredRequest = errors.New("a request got no response; below transaction.version 2 it could still affect a later transaction")
 )
 
-// currentSession returns the session that a partition can take part in; nil: there is none now.
+// currentSession returns the active session, or nil if there is none or s is nil.
 func (s *SharedCommitter) currentSession() *producerSession {
 	if s == nil {
 		return nil
@@ -189,8 +193,7 @@ func (s *SharedCommitter) currentSession() *producerSession {
 	return s.mu.session
 }
 
-// Run is the goroutine that runs the shared transactions. It returns when ctx ends, after all
-// ownerships.
+// Run runs shared transactions until ctx ends. ctx must outlive all ownerships.
 func (s *SharedCommitter) Run(ctx context.Context) {
 	defer s.close()
 	for {
@@ -221,8 +224,8 @@ func (s *SharedCommitter) Run(ctx context.Context) {
 	}
 }
 
-// gather lets the partitions take their batches, once enough have something, and returns the shares
-// of the next transaction.
+// gather returns the participants of the next transaction. It waits briefly for partitions to reach
+// the gate, opens it, and waits again for them to submit their offsets.
 func (s *SharedCommitter) gather(ctx context.Context) []*participant {
 	if s.Linger > 0 {
 		wait.Sleep(ctx, s.Linger)
@@ -232,7 +235,7 @@ func (s *SharedCommitter) gather(ctx context.Context) []*participant {
 	s.mu.Lock()
 	expected := s.openGateLocked() + len(s.mu.waiting)
 	s.mu.Unlock()
-	s.awaitPartitions(ctx, expected, max(s.stats.gatherTimeout(), time.Millisecond)) // one may not come: its batch is too large, or a question comes first
+	s.awaitPartitions(ctx, expected, max(s.stats.gatherTimeout(), time.Millisecond)) // some may not join, because of a large batch or an ownership check
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -248,7 +251,8 @@ func (s *SharedCommitter) gather(ctx context.Context) []*participant {
 	return candidates
 }
 
-// awaitPartitions waits until so many partitions have something to commit, or the pause has passed.
+// awaitPartitions blocks until the expected number of partitions is at the gate or waiting, the
+// timeout expires or ctx ends.
 func (s *SharedCommitter) awaitPartitions(ctx context.Context, expected int, timeout time.Duration) {
 	t := time.NewTimer(timeout)
 	defer t.Stop()
@@ -273,7 +277,7 @@ func (s *SharedCommitter) awaitPartitions(ctx context.Context, expected int, tim
 	}
 }
 
-// endSession ends the present session for all partitions.
+// endSession ends the current session. Waiting partitions fall back to their own producers.
 func (s *SharedCommitter) endSession() {
 	s.mu.Lock()
 	waiting := s.mu.waiting
@@ -283,6 +287,7 @@ func (s *SharedCommitter) endSession() {
 	participants(waiting).reply(errSessionEnded)
 }
 
+// close ends any transaction that a failed session left open, and closes the producer.
 func (s *SharedCommitter) close() {
 	s.mu.Lock()
 	open := s.mu.txnMayBeOpen
@@ -298,7 +303,8 @@ func (s *SharedCommitter) close() {
 	}
 }
 
-// beginSession begins a session, which ends whatever the one before has left open.
+// beginSession creates a producer, retrying until ctx ends. Its InitProducerID ends any transaction
+// that the previous session left open.
 func (s *SharedCommitter) beginSession(ctx context.Context) {
 	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
 		p, err := s.Init(ctx)
@@ -321,9 +327,10 @@ func (s *SharedCommitter) beginSession(ctx context.Context) {
 	}
 }
 
-// runTransaction runs one. Its context ends with the first of the shares'.
+// runTransaction runs one shared transaction and replies to every candidate. cancel ends ctx; it is
+// called as soon as the context of any participant ends.
 func (s *SharedCommitter) runTransaction(ctx context.Context, cancel context.CancelFunc, session *producerSession, candidates []*participant) {
-	member := s.Member() // first: see fence.go
+	member := s.Member() // read before the ownership checks; see GroupCommit.liveMember
 	if !s.KnowsAssignment(member) {
 		participants(candidates).reply(errAssignmentUnknown)
 		return
@@ -353,9 +360,10 @@ func (s *SharedCommitter) runTransaction(ctx context.Context, cancel context.Can
 	}
 	err := session.producer.CommitOffsets(ctx, member, byInput)
 	if errdefs.IsMembershipError(err) {
-		// A try before may have been accepted whose reply was lost. The next shares must not commit that.
+		// An earlier try of the request may have been accepted and its response lost. Abort, so that the
+		// next transaction does not commit those offsets.
 		abortErr := session.producer.Abort(ctx)
-		if session.producer.HasUnansweredRequest() { // the request may come a second time, to the next transaction
+		if session.producer.HasUnansweredRequest() { // the request could still arrive during the next transaction
 			session.hasUnansweredRequest.Store(true)
 			abortErr = cmp.Or(abortErr, errUnansweredRequest)
 		}
@@ -402,7 +410,7 @@ func (s *SharedCommitter) runTransaction(ctx context.Context, cancel context.Can
 	}
 }
 
-// excludeSlow makes partitions that held up the others commit alone for a while.
+// excludeSlow makes the partitions that delayed the transaction commit separately for slowExclusion.
 func (s *SharedCommitter) excludeSlow(ps participants, isSlow func(*kgo.Record) bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -413,8 +421,9 @@ func (s *SharedCommitter) excludeSlow(ps participants, isSlow func(*kgo.Record) 
 	}
 }
 
-// replaceProducer ends a session. The next one ends what is open. Where a late request could still commit that, the next one
-// begins before the shares are answered.
+// replaceProducer ends a failed session; the next session ends its open transaction. Below
+// transaction.version 2 a delayed request could still commit that transaction, so the next session
+// is started here, before the participants get their results. Otherwise Run starts it.
 func (s *SharedCommitter) replaceProducer(ctx context.Context, session *producerSession, reason error) {
 	s.log.Info("replacing the shared producer; each partition commits its next transaction separately", "reason", reason)
 	if session.producer.HasUnansweredRequest() {
@@ -426,12 +435,12 @@ func (s *SharedCommitter) replaceProducer(ctx context.Context, session *producer
 		wait.Notify(s.wake)
 		return
 	}
-	// Also if the transaction was given up for the sake of one share.
+	// ctx may already have been canceled by a participant.
 	bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), SharedTimeout)
 	defer cancel()
 	s.beginSession(bounded)
 }
 
-// opaqueSharedError hides a broker's error from the verdict on a partition, whose own producer it is not
-// about.
+// opaqueSharedError keeps the text of a shared producer's error but does not wrap it, so that
+// classify does not attribute it to the partition's own producer.
 func opaqueSharedError(err error) error { return fmt.Errorf("shared transaction: %v", err) }

@@ -22,29 +22,27 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// One transaction, from the offset commit to its settled outcome. groupcommit.go
-// has the outline.
-
-// attemptResult is one transaction's outcome.
+// attemptResult describes one transaction attempt: what it tried to commit and how it ended.
 type attemptResult struct {
 	outcome          outcome
 	generation       int32
-	name             string
-	session          *producerSession   // whose transaction it was; nil: the partition's own
-	nextSession      *producerSession   // that the partition takes part in if it committed
-	sharedID         string             // the shared id that its commit names
-	positions        []offsets.Position // of each input
-	snapshotsEnd     int64              // of the snapshot partition's records if it committed
-	probeRecord      *kgo.Record        // the last snapshot that it produced, or output if there was none
-	survivedFence    *FenceInfo
+	name             string             // identifies the transaction in the commit metadata
+	session          *producerSession   // shared session that ran the transaction; nil for the partition's own producer
+	nextSession      *producerSession   // shared session that the partition may join after this commit
+	sharedID         string             // shared transactional ID named in the commit metadata
+	positions        []offsets.Position // offsets to commit, one per input
+	snapshotsEnd     int64              // lower bound of the snapshot log's end after this transaction's records
+	probeRecord      *kgo.Record        // last snapshot produced, or last output if there is no snapshot
+	survivedFence    *FenceInfo         // set if a generation was rejected and the attempt continued in the next
 	err              error
-	rejected         map[*Write]error // that can never be made; one at least, with the verdict refused
-	offsetUnreliable bool             // the committed offset could not be relied on when it began: see distrust
+	rejected         map[*Write]error // writes that can never succeed; not empty if the outcome is recordsRejected
+	offsetUnreliable bool             // committedOffsetUnreliable was true when the attempt began
 	endTooHigh       bool             // the log end in the commit metadata counts markers that take no offset
 	rebuilding       bool             // the transaction deletes some snapshots for a rebuild, and more must follow
 }
 
-// attempt runs one transaction.
+// attempt runs one transaction: it commits the offsets, produces the batch's records and sends
+// EndTxn. It does not retry a failed transaction or complete the writes.
 func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time.Time) (a attemptResult) {
 	txn, session := g.chooseTxn(batch)
 	defer txn.Leave()
@@ -52,8 +50,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	fail := func(s stage, err error) attemptResult {
 		a.outcome, a.err = classify(s, err), fmt.Errorf("%v: %w", s, err)
 		if session == nil {
-			// The transaction may be open; only a new producer is certain to have
-			// none.
+			// The transaction may still be open. Replacing the producer ends it.
 			g.replaceReason = a.err
 		}
 		return a
@@ -75,12 +72,12 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	a.snapshotsEnd = logEnd + int64(snapshots)
 	recordedEnd := g.recordedLogEnd(a.snapshotsEnd)
 	if session == nil && snapshots > 0 && g.markerSize != noOffset {
-		recordedEnd++ // the marker, which the next owner's InitProducerID waits for
+		recordedEnd++ // count the commit marker, which the next owner's InitProducerID waits for
 	}
 	g.sequence++
 	a.name = strconv.FormatInt(g.sequence, 36)
 	a.sharedID, a.nextSession = g.nextSharedID()
-	g.sharedID = cmp.Or(a.sharedID, g.sharedID) // it may commit whatever is said
+	g.sharedID = cmp.Or(a.sharedID, g.sharedID) // set now, because the transaction may commit despite an error
 	send := func(m wire.Member) error {
 		metadata := format.Metadata{End: recordedEnd, Owner: g.Owner, Transaction: a.name, Input: g.InputID, Snapshots: g.SnapshotID, Generation: m.Generation, Since: g.Since, Address: g.Address, Shared: a.sharedID, Former: g.Former}
 		metadata.Rebuilding = a.rebuilding
@@ -99,12 +96,13 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 
 	records := recordBuilder{g: g, batch: batch, snapshots: snapshots, committable: a.positions}
 	if countRecords(batch) == 0 {
-		// The offset alone.
+		// An offset-only commit has nothing to produce.
 	} else if errs := txn.Produce(bounded, records.all, g.isolateRecords); len(errs) > 0 {
-		// A fence comes first: who has it looks who committed last before he takes the epoch back.
+		// Prefer a producer-fenced error, so that the retry checks for a newer owner before InitProducerID
+		// bumps the epoch.
 		fail(stageProduce, errs[max(0, slices.IndexFunc(errs, errdefs.IsProducerFenced))])
 		g.isolateRecords = slices.ContainsFunc(errs, func(err error) bool { return errors.Is(err, producer.ErrSomeRefused) })
-		// What can never be written counts more than what may pass.
+		// Permanent rejections take precedence over transient errors.
 		if a.rejected = records.rejectedWrites(errs); len(a.rejected) > 0 {
 			a.outcome, g.isolateRecords = recordsRejected, false
 		}
@@ -124,8 +122,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 		g.recordTruncation(a.probeRecord.Offset)
 		return a
 	}
-	// From here on the transaction may commit. Its bound is when the broker
-	// ends it by itself.
+	// From here on the transaction may commit, even if End returns an error.
 	if err := txn.End(bounded); err != nil {
 		return fail(stageEnd, err)
 	}
@@ -133,7 +130,8 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	return a
 }
 
-// offsetCommits are the offsets of all inputs. The first one's has the metadata by which owners know each other.
+// offsetCommits builds one offset commit per input. The primary input's commit carries the metadata
+// that identifies the owner.
 func (g *GroupCommit) offsetCommits(positions []offsets.Position, metadata format.Metadata) []wire.Commit {
 	commits := make([]wire.Commit, len(positions))
 	for i, pos := range positions {
@@ -160,6 +158,7 @@ func (g *GroupCommit) appendProgress(headers []kgo.RecordHeader, positions []off
 	return headers
 }
 
+// secondaryInputs returns the names and topic IDs of the secondary inputs.
 func (g *GroupCommit) secondaryInputs() (names, ids []string) {
 	for _, topic := range g.Secondary {
 		names, ids = append(names, topic.Name), append(ids, format.TopicID(topic.ID))
@@ -167,8 +166,8 @@ func (g *GroupCommit) secondaryInputs() (names, ids []string) {
 	return names, ids
 }
 
-// chooseTxn decides who brings the next transaction to Kafka, and in which session; nil: the
-// partition's own producer does.
+// chooseTxn decides whether the batch joins a shared transaction or uses the partition's own
+// producer. In the latter case the returned session is nil.
 func (g *GroupCommit) chooseTxn(batch []*Write) (Txn, *producerSession) {
 	current := g.Shared.currentSession()
 	if g.session != current {
@@ -183,12 +182,12 @@ func (g *GroupCommit) chooseTxn(batch []*Write) (Txn, *producerSession) {
 	return g.Shared.newTxn(current, g.Partition, countBytes(batch), g.Broker.CheckOwned), current
 }
 
-// nextSharedID says which shared id the next commit names, and in which session the partition takes
-// part once it has committed.
+// nextSharedID returns the shared transactional ID that the next commit names in its metadata, and
+// the session that the partition may join once that commit succeeds.
 func (g *GroupCommit) nextSharedID() (sharedID string, session *producerSession) {
 	switch current := g.Shared.currentSession(); {
 	case current == nil:
-		return g.sharedID, nil // something may still be open under it
+		return g.sharedID, nil // keep the ID: the previous session may have left a transaction open
 	case g.finalCommit:
 		return "", nil
 	default:
@@ -196,7 +195,7 @@ func (g *GroupCommit) nextSharedID() (sharedID string, session *producerSession)
 	}
 }
 
-// markerSize is the room that a transaction marker takes in the snapshot log. It is one offset in
+// markerSize is the number of offsets that a transaction marker takes in the snapshot log: one in
 // Apache Kafka, and none in some compatible brokers.
 type markerSize int
 
@@ -217,9 +216,9 @@ func (g *GroupCommit) observeMarker(a *attemptResult, contiguous int64) {
 	}
 }
 
-// checkTruncation finds out by where the last snapshot was written whether the log still has what was
-// there before. Below transaction.version 2, records go to a topic by its name, also to one
-// that was made anew.
+// checkTruncation returns an error if the transaction's last snapshot was appended below minOffset,
+// which means that the log has lost records. This also detects a recreated topic below
+// transaction.version 2, where Produce addresses topics by name.
 func (g *GroupCommit) checkTruncation(last *kgo.Record, minOffset int64) error {
 	if last == nil || last.Topic != g.SnapshotTopic || last.Offset >= minOffset {
 		return nil
@@ -227,16 +226,18 @@ func (g *GroupCommit) checkTruncation(last *kgo.Record, minOffset int64) error {
 	return fmt.Errorf("%w: a snapshot was appended at offset %d, expected at least %d; aborting the transaction", g.Hooks.ErrTruncated, last.Offset, minOffset)
 }
 
-// recordTruncation has the next owner find that snapshots are lost. What is taken back stays in the log, with a marker, and may
-// make it as long as it was. So the offset is committed anew, and vouches for more than that.
+// recordTruncation makes sure that the next takeover detects the lost snapshots. The aborted
+// records, which end at lastOffset, and their marker extend the log to lastOffset+2 and may restore
+// its former length. So it schedules a commit that records a log end beyond that.
 func (g *GroupCommit) recordTruncation(lastOffset int64) {
 	g.snapshotsEnd.Store(max(g.snapshotsEnd.Load(), lastOffset+3))
 	g.Offsets.markDirty()
 	g.CommitSoon()
 }
 
-// minLogEnd is where the snapshot log ends at least when a transaction begins. A producer begins
-// one only when the markers of its last one are written. Another's may come later.
+// minLogEnd returns a lower bound of the snapshot log's end at the start of a transaction in the
+// given session (nil for the partition's own producer). The pending marker counts only for the same
+// producer, which cannot begin a transaction before its previous markers are written.
 func (g *GroupCommit) minLogEnd(session *producerSession) int64 {
 	if g.markerPending && g.markerSession == session && g.markerSize != noOffset {
 		return g.snapshotsEnd.Load() + 1
@@ -244,8 +245,11 @@ func (g *GroupCommit) minLogEnd(session *producerSession) int64 {
 	return g.snapshotsEnd.Load()
 }
 
-// liveMember reads the membership that a request is to carry, and reports false if
-// nothing may be sent. The generation first, then the handle: see fence.go.
+// liveMember returns the member ID and generation to send with a request. If nothing may be sent, it
+// stores the reason in a and returns false.
+//
+// The generation is read before the ownership is checked. In the opposite order, a rebalance between
+// the two steps could pair a released partition with a valid new generation.
 func (g *GroupCommit) liveMember(a *attemptResult) (wire.Member, bool) {
 	member := g.Broker.Member()
 	a.generation = member.Generation
@@ -260,11 +264,12 @@ func (g *GroupCommit) liveMember(a *attemptResult) (wire.Member, bool) {
 	return member, true
 }
 
-// Joined reports whether the coordinator would check the membership: against an
-// empty group it takes a commit that names none.
+// Joined reports whether m has a member ID and a generation. A commit without them is not fenced:
+// the coordinator accepts it whenever the group is empty.
 func Joined(m wire.Member) bool { return m.ID != "" && m.Generation > 0 }
 
-// reportFenceSurvived tells of a fence that the ownership survived.
+// reportFenceSurvived logs and traces a commit that succeeded after its first generation was
+// rejected. It does nothing if f is nil.
 func (g *GroupCommit) reportFenceSurvived(f *FenceInfo) {
 	if f == nil {
 		return
@@ -274,8 +279,10 @@ func (g *GroupCommit) reportFenceSurvived(f *FenceInfo) {
 	g.Hooks.FenceSurvived(*f)
 }
 
-// sendWithGeneration sends what carries the generation, and sends it again under the next
-// generation when one is refused and the ownership goes on.
+// sendWithGeneration calls send, which commits offsets as the given member. If the coordinator
+// rejects the generation, it waits up to FenceWait for the next one and sends again, because a
+// rebalance may leave the partition with this member. Before the first send with a new generation or
+// producer, it verifies that no other owner has committed.
 func (g *GroupCommit) sendWithGeneration(ctx context.Context, a *attemptResult, member wire.Member, send func(wire.Member) error) (outcome, error) {
 	for {
 		if g.verifiedMember.ID != member.ID || g.verifiedMember.Generation != member.Generation {
@@ -306,7 +313,7 @@ func (g *GroupCommit) sendWithGeneration(ctx context.Context, a *attemptResult, 
 	}
 }
 
-// reportFenced tells that the ownership is over, if it had begun, and returns why.
+// reportFenced calls the Fenced hook, except during the takeover, and returns info.Err.
 func (g *GroupCommit) reportFenced(info FenceInfo) error {
 	if g.running {
 		g.Hooks.Fenced(info)
@@ -314,7 +321,8 @@ func (g *GroupCommit) reportFenced(info FenceInfo) error {
 	return info.Err
 }
 
-// onCommitted notes what a committed transaction moved.
+// onCommitted updates the offsets, the shared session and the known end of the snapshot log after a
+// transaction has committed.
 func (g *GroupCommit) onCommitted(a attemptResult) {
 	g.rebuilding = a.rebuilding
 	g.session, g.sharedID, g.lastCommitSession, g.lastProgress = a.nextSession, a.sharedID, a.session, time.Now()
@@ -325,7 +333,7 @@ func (g *GroupCommit) onCommitted(a attemptResult) {
 		g.CommitSoon()
 	}
 	if a.session == g.markerSession {
-		g.markerPending = false // it is counted
+		g.markerPending = false // a.snapshotsEnd includes the marker
 	}
 	end := max(g.snapshotsEnd.Load(), a.snapshotsEnd)
 	if a.probeRecord != nil && a.probeRecord.Topic == g.SnapshotTopic {
@@ -333,16 +341,17 @@ func (g *GroupCommit) onCommitted(a attemptResult) {
 		g.markerPending, g.markerSession = true, a.session
 	}
 	g.snapshotsEnd.Store(end)
-	if !g.finalCommit && g.committedOffsetUnreliable() && !slices.Equal(a.positions, g.recommitted) { // once more, and then no more
+	if !g.finalCommit && g.committedOffsetUnreliable() && !slices.Equal(a.positions, g.recommitted) { // commit these positions a second time, but not a third
 		g.recommitted = a.positions
 		g.Offsets.markDirty()
 	}
 }
 
-// maxRequestDelay is how late a request may arrive that was given up.
+// maxRequestDelay is the assumed limit on how late an abandoned request can reach a broker.
 const maxRequestDelay = 10 * time.Minute
 
-// committedOffsetUnreliable reports whether the committed offset may lack what a transaction commits that begins now.
+// committedOffsetUnreliable reports whether the coordinator could drop the offset commit of a
+// transaction that begins now. See markOffsetUnreliable.
 func (g *GroupCommit) committedOffsetUnreliable() bool {
 	return time.Since(g.unansweredAt) < maxRequestDelay
 }
@@ -403,7 +412,7 @@ func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadl
 		case a.probeRecord == nil:
 			return unknown(fmt.Errorf("a later commit (offset %d) has overwritten the transaction's commit metadata", last.Offset))
 		}
-		// The metadata cannot tell. The log can, unless it was compacted.
+		// an output topic may lack the Read ACL, or the record was deleted
 		switch status, err := g.Broker.TxnStatus(ctx, a.probeRecord); {
 		case errdefs.IsNonRetriable(err), errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange): // of an output: no right to read it, or deleted
 			return unknown(err)
@@ -553,7 +562,7 @@ func (g *GroupCommit) probeOwnership(ctx context.Context) (outcome, error) {
 	return notCommitted, g.Broker.CheckOwned()
 }
 
-// replaceProducer replaces the producer.
+// A stale owner must not bump the epoch: that would fence the valid owner's producer.
 func (g *GroupCommit) replaceProducer(ctx context.Context) error {
 	// Opened again only for an ownership that is still one: a stale owner
 	// that takes the epoch would fence the valid owner's producer.
@@ -573,7 +582,7 @@ func (g *GroupCommit) replaceProducer(ctx context.Context) error {
 type recordBuilder struct {
 	g           *GroupCommit
 	batch       []*Write
-	snapshots   int // in it
+	snapshots   int // last snapshot built, or last output if there is no snapshot
 	committable []offsets.Position
 	probeRecord *kgo.Record // snapshot that was made, or output if there is none
 }

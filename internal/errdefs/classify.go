@@ -8,7 +8,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// WithCause adds a cause to an error where there is one.
+// WithCause returns an error that wraps both err and cause. It returns err itself if cause is nil or
+// err already wraps it.
 func WithCause(err, cause error) error {
 	if cause == nil || errors.Is(err, cause) {
 		return err
@@ -34,11 +35,12 @@ type codeOnlyError struct {
 func (e *codeOnlyError) Error() string { return e.code }
 func (e *codeOnlyError) Unwrap() error { return e.err }
 
-// LastBrokerError remembers what a broker said last while something is tried again and again: the last
-// try often says only that there was no more time.
+// LastBrokerError remembers the latest Kafka error in a retry loop, whose final attempt often fails
+// with only a timeout. The zero value is ready to use.
 type LastBrokerError struct{ last error }
 
-// Explain notes an error, and adds the last answer to one that is none.
+// Explain remembers err if it has a Kafka error code. Otherwise it adds the remembered error to err
+// as its cause. It returns nil if err is nil.
 func (a *LastBrokerError) Explain(err error) error {
 	if err == nil {
 		return nil
@@ -49,6 +51,7 @@ func (a *LastBrokerError) Explain(err error) error {
 	return WithCause(err, a.last)
 }
 
+// IsAny reports whether err matches any of the Kafka errors.
 func IsAny(err error, targets ...*kerr.Error) bool {
 	for _, t := range targets {
 		if errors.Is(err, t) {
@@ -58,25 +61,28 @@ func IsAny(err error, targets ...*kerr.Error) bool {
 	return false
 }
 
-// IsMembershipError is true for the answers of a group coordinator that does
-// not, or not yet, take this member at this generation for an owner.
+// IsMembershipError reports whether the group coordinator rejected the member or its generation.
+// During a rebalance this may be transient.
 func IsMembershipError(err error) bool {
 	return IsAny(err, kerr.IllegalGeneration, kerr.UnknownMemberID, kerr.StaleMemberEpoch, kerr.FencedMemberEpoch,
 		kerr.FencedInstanceID, kerr.GroupIDNotFound, kerr.RebalanceInProgress)
 }
 
+// IsProducerGone reports whether the producer was fenced, or its ID, sequence numbers or transaction
+// are no longer valid.
 func IsProducerGone(err error) bool {
 	return IsProducerFenced(err) || IsAny(err, kerr.UnknownProducerID, kerr.InvalidTxnState, kerr.TransactionAbortable, kerr.OutOfOrderSequenceNumber)
 }
 
-// IsProducerFenced is true where another InitProducerID, or the coordinator's
-// own timeout, took the epoch away, or the producer id after 32,767 epochs.
+// IsProducerFenced reports whether the producer's epoch was superseded by another InitProducerID or
+// by a transaction timeout. That includes the change of producer ID after 32,767 epochs.
 func IsProducerFenced(err error) bool {
 	return IsAny(err, kerr.ProducerFenced, kerr.InvalidProducerEpoch, kerr.InvalidProducerIDMapping)
 }
 
-// IsNonRetriable is true for answers that only an operator can change. A password is none of them: it is read
-// anew for each connection, and may be about to change.
+// IsNonRetriable reports whether retrying cannot help, because the client is closed or an operator
+// must change an ACL or a setting. Authentication failures are retriable: credentials are read for
+// each connection and may be in the middle of a rotation.
 func IsNonRetriable(err error) bool {
 	return IsAny(err, kerr.GroupAuthorizationFailed, kerr.TransactionalIDAuthorizationFailed, kerr.ClusterAuthorizationFailed,
 		kerr.TopicAuthorizationFailed, kerr.OffsetMetadataTooLarge, kerr.InvalidCommitOffsetSize, kerr.InvalidGroupID,
@@ -84,7 +90,8 @@ func IsNonRetriable(err error) bool {
 		errors.Is(err, kgo.ErrClientClosed)
 }
 
-// IsGroupFatal is true for what ends a membership for good.
+// IsGroupFatal reports whether err ends the group membership permanently, so that rejoining cannot
+// help.
 func IsGroupFatal(err error) bool {
 	return IsAny(err, kerr.FencedInstanceID, kerr.UnreleasedInstanceID, kerr.InconsistentGroupProtocol, kerr.InvalidSessionTimeout,
 		kerr.GroupMaxSizeReached, kerr.UnsupportedAssignor) || errors.Is(err, kgo.ErrClientClosed)

@@ -1,3 +1,6 @@
+// Package errdefs defines the sentinel errors that the internal packages share, and classifies Kafka
+// errors. All predicates look through wrapped errors. The package imports no other package of this
+// module, so any of them can use it.
 package errdefs
 
 import "errors"

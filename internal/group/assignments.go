@@ -15,54 +15,54 @@ type Handle interface {
 
 func none[H Handle]() (zero H) { return zero }
 
-// Assignments is what the group has assigned to this member, and what has become of it. What the
-// group's callbacks, fences and refusals mean for a partition is decided here, without Kafka,
-// clock or goroutine:
+// Assignments tracks the partitions assigned to this member and the handle of each one's latest
+// ownership. It does no I/O and is safe for concurrent use. The transitions of a partition are:
 //
-//	assigned    a handle, for a takeover to begin
-//	fenced      another handle when it is its turn (retake.go); none the third time in a row
-//	refused     none until the reason has passed
-//	taken away  the handle stays until it is over, and no other follows
+//	assigned  Assign creates a handle, and a takeover begins.
+//	fenced    Replace creates a new handle, unless the caller has counted MaxFences.
+//	refused   Refuse records the reason, which stays until the caller retries with Replace.
+//	revoked   The handle stays until Forget, and is not replaced.
 //
-// Before a partition gets its next handle, something is waited for, and the partition may be taken away
-// meanwhile. So the next one is made only if the one before is still the latest, and the partition is to
-// stay here: see keeps.
+// Callers wait before they replace a handle, and the partition may be revoked in the meantime. So
+// Replace succeeds only if the old handle is still current; see IsCurrent.
 type Assignments[H Handle] struct {
 	mu struct {
 		sync.Mutex
-		ended      bool  // there are no new handles
-		generation int32 // the last one whose assignment is known
+		ended      bool  // set by End: no more handles are created
+		generation int32 // latest generation whose assignment has arrived
 		partitions map[int32]*Assignment[H]
 	}
 }
 
+// Assignment is the state of one partition in Assignments.
 type Assignment[H Handle] struct {
-	assigned bool  // the group has assigned it, and has not begun to take it away
-	Handle   H     // of its latest ownership; nil: that is over, and none is to follow it
-	Refused  error // why it is left alone, if it is; the handle is over then
+	assigned bool  // the group has assigned the partition and has not begun to revoke it
+	Handle   H     // handle of the latest ownership; zero if that has ended and will not be replaced
+	Refused  error // why the partition is not being processed, or nil; if set, Handle's ownership has ended
 	fences   fenceCount
 }
 
-// fenceCount is how often a partition was fenced in a row, under one generation and each
-// time within a session.
+// fenceCount counts a partition's consecutive fences: those in one generation, each within a session
+// timeout of the previous one.
 type fenceCount struct {
 	Generation int32
 	Times      int
 	Last       time.Time
 }
 
-// MaxFences is how often a partition may be fenced and taken over again while
-// the generation stands still.
+// MaxFences is the number of consecutive fences in one generation at which a member stops
+// reacquiring a partition.
 const MaxFences = 3
 
+// NewAssignments returns an Assignments without partitions.
 func NewAssignments[H Handle]() *Assignments[H] {
 	a := new(Assignments[H])
 	a.mu.partitions = make(map[int32]*Assignment[H])
 	return a
 }
 
-// Assign notes what is new in a generation, and returns the handles, made with open. There are
-// none once the member is ending.
+// Assign records the partitions newly assigned in a generation and returns their handles. It creates
+// them by calling open with the lock held. After End it creates none.
 func (a *Assignments[H]) Assign(generation int32, ids []int32, open func(id int32) H) (handles []H) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -82,14 +82,15 @@ func (a *Assignments[H]) Assign(generation int32, ids []int32, open func(id int3
 	return handles
 }
 
-// Knows reports whether what a generation has left here is known.
+// Knows reports whether the latest assignment received is that of the given generation.
 func (a *Assignments[H]) Knows(generation int32) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.mu.generation == generation
 }
 
-// Revoke returns the handles of partitions that are to be given up.
+// Revoke marks partitions as no longer assigned and returns the handles that the caller must
+// release.
 func (a *Assignments[H]) Revoke(ids []int32) (handles []H) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -99,7 +100,7 @@ func (a *Assignments[H]) Revoke(ids []int32) (handles []H) {
 			continue
 		}
 		if entry.Refused != nil {
-			entry.Handle, entry.Refused = none[H](), nil // which is over already
+			entry.Handle, entry.Refused = none[H](), nil // a refused partition's ownership has already ended
 		}
 		entry.assigned = false
 		if entry.Handle != none[H]() {
@@ -109,7 +110,7 @@ func (a *Assignments[H]) Revoke(ids []int32) (handles []H) {
 	return handles
 }
 
-// End has no further handles made, and returns those that are left to be given up.
+// End stops the creation of handles, at shutdown, and returns those that the caller must release.
 func (a *Assignments[H]) End() []H {
 	a.mu.Lock()
 	a.mu.ended = true
@@ -117,20 +118,22 @@ func (a *Assignments[H]) End() []H {
 	return a.Handles()
 }
 
+// HasEnded reports whether End was called.
 func (a *Assignments[H]) HasEnded() bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.mu.ended
 }
 
-// IsCurrent reports whether a handle is the latest of a partition that is to stay here.
+// IsCurrent reports whether p is the latest handle of a partition that is still assigned. It is
+// false after End.
 func (a *Assignments[H]) IsCurrent(p H) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.currentLocked(p) != nil
 }
 
-// currentLocked is called with the lock.
+// currentLocked returns the entry of p's partition if p is current, and nil otherwise.
 func (a *Assignments[H]) currentLocked(p H) *Assignment[H] {
 	if entry := a.mu.partitions[p.ID()]; entry != nil && entry.assigned && entry.Handle == p && !a.mu.ended {
 		return entry
@@ -138,7 +141,8 @@ func (a *Assignments[H]) currentLocked(p H) *Assignment[H] {
 	return nil
 }
 
-// Replace replaces a handle that is over; nil: the partition is not to stay here.
+// Replace creates the successor of p, whose ownership has ended, and clears any refusal. It returns
+// the zero handle if p is not current.
 func (a *Assignments[H]) Replace(p H, open func(id int32) H) H {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -150,8 +154,8 @@ func (a *Assignments[H]) Replace(p H, open func(id int32) H) H {
 	return entry.Handle
 }
 
-// Refuse leaves a partition alone whose handle is over, and reports false if it is not to stay
-// here anyway.
+// Refuse records why p's partition stays assigned without being processed. p's ownership must have
+// ended. Refuse does nothing and returns false if p is not current.
 func (a *Assignments[H]) Refuse(p H, reason error) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -162,7 +166,8 @@ func (a *Assignments[H]) Refuse(p H, reason error) bool {
 	return entry != nil
 }
 
-// Forget drops a handle that is over, and reports whether it was the latest.
+// Forget removes a handle whose ownership has ended, and reports whether it was the partition's
+// latest.
 func (a *Assignments[H]) Forget(p H) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -174,8 +179,8 @@ func (a *Assignments[H]) Forget(p H) bool {
 	return true
 }
 
-// CountFence counts a fence. One that comes during a takeover, before the ownership has served, counts with
-// the one before it.
+// CountFence records that p was fenced and returns the updated count. served is false for a fence
+// during the takeover, which is counted as part of the previous fence if there is one.
 func (a *Assignments[H]) CountFence(p H, generation int32, served bool, now time.Time, sessionTimeout time.Duration) fenceCount {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -192,7 +197,8 @@ func (a *Assignments[H]) CountFence(p H, generation int32, served bool, now time
 	return entry.fences
 }
 
-// Find returns a partition's handle, or why it is refused; neither if there is none.
+// Find returns a partition's handle, or the reason why it is refused. Both are zero if the partition
+// has no handle.
 func (a *Assignments[H]) Find(id int32) (H, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -206,7 +212,7 @@ func (a *Assignments[H]) Find(id int32) (H, error) {
 	}
 }
 
-// Handles are those of all partitions that are here and not refused, in order.
+// Handles returns the handles of all partitions that are not refused, sorted by partition.
 func (a *Assignments[H]) Handles() []H {
 	var all []H
 	a.Each(func(entry *Assignment[H]) {
@@ -218,8 +224,8 @@ func (a *Assignments[H]) Handles() []H {
 	return all
 }
 
-// Each visits the partitions that are here, with the lock held, and reports whether there are no new
-// handles any more.
+// Each calls visit, with the lock held, for every partition that has a handle. It reports whether
+// End was called.
 func (a *Assignments[H]) Each(visit func(*Assignment[H])) (ended bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

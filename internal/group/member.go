@@ -1,3 +1,9 @@
+// Package group manages a module's consumer group membership. Member wraps the kgo group consumer:
+// it reads the current generation, detects coordinator outages and leaves the group. Assignments
+// tracks the assigned partitions and their ownerships.
+//
+// Invariants: a partition has at most one current handle; a revoked partition gets no new handle
+// until it is assigned again; and no group request is sent after Member.Close returns.
 package group
 
 import (
@@ -42,33 +48,33 @@ func (m *Member) Open(opts []kgo.Opt) (err error) {
 	return err
 }
 
-// Member is what the group knows a module by.
+// Member is a module's membership in its consumer group. After Open it is safe for concurrent use.
 type Member struct {
 	cfg              Config
-	Client           *kgo.Client        // the member
-	reader           *kgo.Client        // asks what the member's own requests would wait for
-	conns            connections        // the client's
-	cancelClient     context.CancelFunc // ends the client's context
-	runningCallbacks atomic.Int32       // callbacks of the user's own that run
+	Client           *kgo.Client        // the group consumer
+	reader           *kgo.Client        // sends requests that would block behind Client's JoinGroup
+	conns            connections        // tracks Client's connections and the coordinator's responses
+	cancelClient     context.CancelFunc // cancels Client's context
+	runningCallbacks atomic.Int32       // number of the user's rebalance callbacks in progress
 	lastOutage       atomic.Int64       // when the coordinator was last found unreachable, in Unix nanoseconds
 	closeOnce        sync.Once
 	closed           chan struct{}
 }
 
-// Current reads the consumer's live membership.
+// Current returns the consumer's current member ID and generation.
 func (m *Member) Current() wire.Member {
 	id, generation := m.Client.GroupMetadata()
 	return wire.Member{Group: m.cfg.User.Group, ID: id, InstanceID: m.cfg.User.InstanceID, Generation: generation}
 }
 
-// KnowsAssignment reports whether it is known what a membership has in its generation. Under KIP-848
-// a new epoch comes with the assignment.
+// KnowsAssignment reports whether the assignment for member's generation has arrived. That is always
+// so under KIP-848, where a new epoch arrives together with its assignment.
 func (m *Member) KnowsAssignment(member wire.Member) bool {
 	return m.ServerSide() || m.cfg.KnowsAssignment(member.Generation)
 }
 
-// ServerSide reports whether the brokers assign partitions (KIP-848). Where they cannot, or must not yet, kgo has the
-// members do it.
+// ServerSide reports whether the group uses server-side assignment (KIP-848). Even if the user asked
+// for it, kgo falls back to the classic protocol when the brokers do not support or enable it.
 func (m *Member) ServerSide() bool { return m.cfg.User.ServerSide && !m.conns.usedJoinGroup.Load() }
 
 // OutageSince reports whether the coordinator is unreachable, or was after the given time.
@@ -78,7 +84,8 @@ func (m *Member) OutageSince(since time.Time) bool {
 	if m.conns.silence() > max(heartbeats, m.cfg.TxnTimeout/2) {
 		m.lastOutage.Store(time.Now().UnixNano())
 	}
-	// A short TransactionTimeout expires before that. Then silence for most of the write counts.
+	// A short TransactionTimeout expires before an outage is recorded above, so silence during most of
+	// the write counts too.
 	threshold := m.cfg.TxnTimeout * 3 / 4
 	return m.lastOutage.Load() >= since.UnixNano() || min(time.Since(since), m.conns.silence()) > threshold
 }
@@ -93,7 +100,8 @@ func (m *Member) PresumedLost() bool {
 	return !m.conns.joining.Load() && m.conns.silence() > max(limit, minSilence, 2*m.cfg.User.HeartbeatInterval)
 }
 
-// Size is how many members the group had a moment ago, dead ones among them; 0 if it does not tell.
+// Size asks the coordinator for the number of group members, which includes crashed members whose
+// sessions have not expired. It returns 0 if the request fails.
 func (m *Member) Size(ctx context.Context) int {
 	adm, name := kadm.NewClient(m.reader), m.cfg.User.Group
 	if m.ServerSide() {
@@ -104,24 +112,26 @@ func (m *Member) Size(ctx context.Context) int {
 	return len(groups[name].Members)
 }
 
-// leaveJoinTimeout is how long a member that leaves waits for the end of a rebalance.
+// leaveJoinTimeout is how long Leave waits for a rebalance in progress to finish.
 const leaveJoinTimeout = 500 * time.Millisecond
 
-// Leave leaves the group, and returns when nothing is to be heard of it any more. kgo first waits
-// for an answer to JoinGroup, which a coordinator gives when all others have joined, too, or the session
-// of one that died is over. One that leaves it lets go at once. A static member does not leave: the
-// next process of its name has its place.
+// Leave leaves the group and blocks until kgo has finished leaving or RevokeTimeout expires.
+//
+// kgo first waits for a pending JoinGroup, which can take until a crashed member's session expires.
+// So after leaveJoinTimeout, and once no user callback is running, Leave sends LeaveGroup over the
+// reader client and closes the consumer's connections. A static member sends no LeaveGroup, so that
+// the next process with its instance ID keeps the assignment.
 func (m *Member) Leave() error {
 	ctx, cancel := context.WithTimeout(context.Background(), m.cfg.RevokeTimeout)
 	defer cancel()
 	left := make(chan error, 1)
 	go func() { left <- m.Client.LeaveGroupContext(ctx) }()
-	if m.ServerSide() { // which has no such request
+	if m.ServerSide() { // KIP-848 has no JoinGroup to wait for
 		return <-left
 	}
 	t := time.NewTicker(leaveJoinTimeout)
 	defer t.Stop()
-	for waiting := true; waiting; waiting = m.runningCallbacks.Load() > 0 { // kgo waits for those first
+	for waiting := true; waiting; waiting = m.runningCallbacks.Load() > 0 { // kgo leaves only after the callbacks return
 		select {
 		case err := <-left:
 			return err
@@ -138,7 +148,7 @@ func (m *Member) Leave() error {
 	return err
 }
 
-// RunCallback calls one of the user's own callbacks, if it is set.
+// RunCallback calls one of the user's rebalance callbacks, unless it is nil. Leave waits for it.
 func (m *Member) RunCallback(ctx context.Context, callback func(context.Context, *kgo.Client, map[string][]int32), cl *kgo.Client, partitions map[string][]int32) {
 	if callback == nil {
 		return
@@ -148,11 +158,12 @@ func (m *Member) RunCallback(ctx context.Context, callback func(context.Context,
 	callback(ctx, cl, partitions)
 }
 
-// Close closes the client, and then has the others closed. kgo waits for an answer to
-// its last request, also when its context has ended, which only keeps it from asking again. So
-// in the end its connections are cut. The request must not stay on its way: a static member's next
-// process has the same name in the group, and a JoinGroup of this one that arrives later would throw it
-// out.
+// Close closes the consumer, then calls closeOthers, and blocks until both are done.
+//
+// kgo waits for the response to its last request even after its context is canceled. So Close closes
+// the connections after RevokeTimeout, or a second after ctx ends. The request must not be left in
+// flight: a late JoinGroup of a static member would fence the next process with the same instance
+// ID.
 func (m *Member) Close(ctx context.Context, closeOthers func()) {
 	m.closeOnce.Do(func() {
 		go func() {
@@ -163,8 +174,7 @@ func (m *Member) Close(ctx context.Context, closeOthers func()) {
 	})
 	bounded, cancel := context.WithTimeout(context.Background(), m.cfg.RevokeTimeout)
 	defer cancel()
-	// Closing what answers takes no time to speak of, so it has a moment even if
-	// ctx has ended.
+	// A normal close is quick, so allow it a second even if ctx has already ended.
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(time.Second, cancel) })()
 	select {
 	case <-m.closed:
@@ -177,14 +187,14 @@ func (m *Member) Close(ctx context.Context, closeOthers func()) {
 	<-m.closed
 }
 
-// connections is a hook that knows the connections of the group's member, and when the group
-// answered it last.
+// connections is a kgo hook that tracks the group consumer's open connections and when the group
+// coordinator last responded.
 type connections struct {
-	lastResponse  atomic.Int64 // in nanoseconds
-	usedJoinGroup atomic.Bool  // by JoinGroup, as in the classic protocol
+	lastResponse  atomic.Int64 // time of the last heartbeat or SyncGroup response, in Unix nanoseconds
+	usedJoinGroup atomic.Bool  // a JoinGroup was sent, so the member uses the classic protocol
 	joining       atomic.Bool  // a JoinGroup awaits its response, so no heartbeats are sent
-	joinAnswered  atomic.Int64 // in Unix nanoseconds
-	dialFailed    atomic.Int64 // in Unix nanoseconds
+	joinAnswered  atomic.Int64 // time of the last JoinGroup response, in Unix nanoseconds
+	dialFailed    atomic.Int64 // time of the last failed dial, in Unix nanoseconds
 	mu            sync.Mutex
 	open          map[net.Conn]bool
 }
@@ -192,7 +202,7 @@ type connections struct {
 // redialPause slows down connection attempts that fail in quick succession.
 const redialPause = 100 * time.Millisecond
 
-// OnBrokerConnect is called by kgo, before it uses a connection.
+// OnBrokerConnect records a new connection before kgo uses it, and throttles failing dials.
 func (c *connections) OnBrokerConnect(_ kgo.BrokerMetadata, _ time.Duration, conn net.Conn, err error) {
 	if err != nil {
 		// Under KIP-848, kgo restarts a session without backoff while its OffsetFetch cannot connect.
@@ -209,14 +219,14 @@ func (c *connections) OnBrokerConnect(_ kgo.BrokerMetadata, _ time.Duration, con
 	c.open[conn] = true
 }
 
-// OnBrokerDisconnect is called by kgo.
+// OnBrokerDisconnect forgets a closed connection.
 func (c *connections) OnBrokerDisconnect(_ kgo.BrokerMetadata, conn net.Conn) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.open, conn)
 }
 
-// OnBrokerE2E is called by kgo.
+// OnBrokerE2E records the coordinator's responses and the end of a JoinGroup.
 func (c *connections) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E) {
 	if k := kmsg.Key(key); e2e.Err() == nil && (k == kmsg.SyncGroup || k == kmsg.Heartbeat || k == kmsg.ConsumerGroupHeartbeat) {
 		c.lastResponse.Store(time.Now().UnixNano())
@@ -230,7 +240,7 @@ func (c *connections) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, e2e kgo.Broke
 	}
 }
 
-// OnBrokerWrite is called by kgo.
+// OnBrokerWrite records that a JoinGroup is in flight.
 func (c *connections) OnBrokerWrite(_ kgo.BrokerMetadata, key int16, _ int, _, _ time.Duration, err error) {
 	if kmsg.Key(key) == kmsg.JoinGroup && err == nil {
 		c.joining.Store(true)
@@ -246,9 +256,11 @@ func (c *connections) silence() time.Duration {
 	return time.Since(time.Unix(0, last))
 }
 
-// RespondedSince reports whether the group has answered after a time.
+// RespondedSince reports whether the coordinator has responded to a heartbeat or SyncGroup after the
+// given time.
 func (m *Member) RespondedSince(at time.Time) bool {
 	return m.conns.lastResponse.Load() > at.UnixNano()
+	// closeAll closes all open connections, which fails the requests in flight on them.
 }
 
 func (c *connections) closeAll() {

@@ -22,7 +22,7 @@ const (
 	lookupTimeout = 5 * time.Second
 	// retryInterval separates attempts to complete a transaction, since each reads the coordinator's log.
 	retryInterval = 10 * time.Second
-	// deniedInterval is how long a topic is skipped after the brokers refused to describe its producers.
+	// deniedInterval is how long a topic is skipped after the brokers rejected DescribeProducers for it.
 	deniedInterval = 10 * time.Minute
 )
 
@@ -55,7 +55,7 @@ func NewGuard(finder Finder, group string, log *slog.Logger) *Guard {
 		watched: make(map[Partition]bool), denied: make(map[string]time.Time), failures: make(map[int64]failure)}
 }
 
-// Watch has Inspect cover the partitions until they have no open transaction. It does not block.
+// Watch makes Inspect cover the partitions until they have no open transaction. It does not block.
 func (g *Guard) Watch(partitions ...Partition) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -218,7 +218,7 @@ func (g *Guard) complete(ctx context.Context, t Transaction) error {
 		}
 		return nil
 	}
-	// The cause is not wrapped: callers would take it for an answer to their own transaction.
+	// The cause is not wrapped: callers would mistake it for an error of their own transaction.
 	err = fmt.Errorf("%v. This member cannot complete it (%v). %s", t, err, g.finder.Remedy())
 	g.log.Error("hanging transaction", "error", err)
 	g.mu.Lock()

@@ -8,24 +8,25 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// gap is a part of the input without an event, from an offset to before a position:
-// markers of transactions, aborted records, what was compacted away.
+// gap is a range of input offsets, [from, to.Offset), that holds no event: only transaction markers,
+// aborted records or records removed by compaction.
 type gap struct {
 	from int64
 	to   Position
 }
 
-// gaps are those that the committable offset has not passed, in order, with events
-// between them. An offset that comes to one may go on to its end: nobody will ever
-// advance over what is no event, and retention may delete it. A gap that is forgotten
-// costs no more than that, so that of too many the oldest are. The newest stays, which
-// decides whether a group that has processed everything has a lag.
+// gaps lists the gaps that the committable offset has not passed, in offset order and separated by
+// events. An offset that reaches a gap skips to its end. Otherwise it would show as consumer lag and
+// could fall out of retention, because handlers advance only past events.
+//
+// Forgetting a gap loses no data, so the oldest is dropped when the list is full. The newest is
+// always kept, since it decides whether a group that has caught up shows lag.
 type gaps []gap
 
-// maxGaps bounds what is remembered for a handler that polls and does not advance.
+// maxGaps limits the memory used for a handler that polls without advancing.
 const maxGaps = 4096
 
-// add takes the next gap, and makes one of it and the last where they touch.
+// add appends a gap, merging it with the last one if they are adjacent.
 func (g gaps) add(next gap) gaps {
 	if n := len(g); n > 0 && g[n-1].to.Offset == next.from {
 		g[n-1].to = next.to
@@ -37,8 +38,8 @@ func (g gaps) add(next gap) gaps {
 	return append(g, next)
 }
 
-// skip returns at, or the end of the gap that it is in, and how many gaps are behind
-// that.
+// skip returns the end of the gap that contains pos, or else pos, and the number of gaps that end at
+// or before the returned position.
 func (g gaps) skip(pos Position) (Position, int) {
 	passed := sort.Search(len(g), func(i int) bool { return g[i].to.Offset > pos.Offset })
 	if passed < len(g) && g[passed].from <= pos.Offset {
@@ -47,24 +48,26 @@ func (g gaps) skip(pos Position) (Position, int) {
 	return pos, passed
 }
 
-// dropFirst drops the first n.
+// dropFirst removes the first n gaps.
 func (g gaps) dropFirst(n int) gaps {
 	if n == len(g) {
-		return nil // and their memory
+		return nil // free the backing array
 	}
 	return g[n:]
 }
 
+// Batch holds polled events of one partition and an estimate of their size in memory.
 type Batch struct {
 	Records []*kgo.Record
 	Bytes   int
 }
 
-// recordOverhead is what a record takes besides its key, value and headers.
+// recordOverhead is the estimated memory of a record, excluding its key, value and headers.
 const recordOverhead = 256
 
-// FilterControlRecords removes the markers from polled records, in place, and returns the gaps between the
-// events. next is the position before these records, and is moved to the one after them.
+// FilterControlRecords removes transaction markers from polled records, in place, and returns the
+// remaining events and the gaps around them. *next is the offset expected for the first record; it
+// is advanced past the last one.
 func FilterControlRecords(records []*kgo.Record, next *int64) (events Batch, found gaps) {
 	expected, kept, bytes := *next, 0, 0
 	for i, r := range records {

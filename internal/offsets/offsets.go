@@ -1,3 +1,8 @@
+// Package offsets tracks the offset that may be committed for an input partition.
+//
+// The committable offset never decreases and never passes an event that the handler has not advanced
+// past. It does skip ranges without events, such as transaction markers, so that a consumer that has
+// processed everything shows no lag.
 package offsets
 
 import (
@@ -15,13 +20,14 @@ type Position struct {
 	Epoch  int32
 }
 
+// NoPosition is the Offset of a Position that is not set.
 const NoPosition int64 = -1
 
-// After is the position behind an input record.
+// After returns the position that follows an input record.
 func After(r *kgo.Record) Position { return Position{r.Offset + 1, r.LeaderEpoch} }
 
-// Tracker is the committable offset of one ownership: before the next event, as far as
-// the input has been read, that the handler has not advanced past. It never goes back.
+// Tracker holds the committable and the committed offset of one input partition during one
+// ownership. It is safe for concurrent use.
 type Tracker struct {
 	StreamTime streamtime.Index
 
@@ -33,20 +39,22 @@ type Tracker struct {
 	}
 }
 
-// Start sets where the ownership resumed from; nothing is owed yet.
+// Start sets the position at which the ownership resumes, and treats it as committed.
 func (t *Tracker) Start(pos Position) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.mu.committable, t.mu.committed = pos, pos
 }
 
+// Advance marks all events before to as processed. It ignores a position below the committable one.
 func (t *Tracker) Advance(to Position) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.advanceLocked(to)
 }
 
-// advanceLocked is called with the lock.
+// advanceLocked raises the committable offset to the given position, or to the end of the gap that
+// contains it.
 func (t *Tracker) advanceLocked(to Position) {
 	if to.Offset < t.mu.committable.Offset {
 		return
@@ -58,7 +66,7 @@ func (t *Tracker) advanceLocked(to Position) {
 	}
 }
 
-// AddGaps notes gaps that were read, in order.
+// AddGaps records gaps found by FilterControlRecords. They must be added in offset order.
 func (t *Tracker) AddGaps(read gaps) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -68,7 +76,8 @@ func (t *Tracker) AddGaps(read gaps) {
 	t.advanceLocked(t.mu.committable)
 }
 
-// CommittableAfter is what committable would be after an advance.
+// CommittableAfter returns the position that would be committable after Advance(to), without
+// advancing.
 func (t *Tracker) CommittableAfter(to Position) Position {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -79,13 +88,14 @@ func (t *Tracker) CommittableAfter(to Position) Position {
 	return next
 }
 
+// Committable returns the position that may be committed now.
 func (t *Tracker) Committable() Position {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.mu.committable
 }
 
-// MarkCommitted notes that the group's committed offset is at least p.
+// MarkCommitted records that the group's committed offset is at least p, and advances to p.
 func (t *Tracker) MarkCommitted(p Position) {
 	t.StreamTime.Trim(p.Offset)
 	t.mu.Lock()
@@ -96,14 +106,14 @@ func (t *Tracker) MarkCommitted(p Position) {
 	}
 }
 
-// Dirty reports whether more was advanced to than was committed.
+// Dirty reports whether the committable offset is ahead of the committed one.
 func (t *Tracker) Dirty() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.mu.committable.Offset > t.mu.committed.Offset
 }
 
-// MarkDirty makes the offset one that is to be committed, even if it was.
+// MarkDirty forgets the committed offset, so that the committable one is committed again.
 func (t *Tracker) MarkDirty() {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -20,27 +20,28 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// batch is a part of what goes to one partition.
+// batch is one Kafka record batch for one partition.
 type batch struct {
 	topic        *wire.Leaders
 	partition    int32
 	records      []*kgo.Record
-	size         int   // at most, when encoded
-	limit        int   // for several records; a lone one may be larger, and the broker judges
-	priorRecords int64 // records of this transaction for the partition in batches before
+	size         int   // upper bound of the encoded size
+	limit        int   // size limit; a single record may exceed it and is left to the broker to check
+	priorRecords int64 // records for this partition in earlier batches of the transaction
 	sequence     int32
 	metrics      kgo.ProduceBatchMetrics
-	buffer       *[]byte // of what encode made
+	buffer       *[]byte // pooled buffer that holds the encoded batch
 	sent         bool
-	leader       int32         // that it was sent to
-	took         time.Duration // for all its answers
+	leader       int32         // broker that the batch was sent to
+	took         time.Duration // total time waited for responses, including resends
 	err          error
-	rejected     []*RecordError // those of its records that are known to be why
+	rejected     []*RecordError // records known to have caused err
 }
 
+// batchHeader is the size of a record batch header in bytes.
 const batchHeader = 61
 
-// maxEncodedSize bounds what a record takes in a batch.
+// maxEncodedSize returns an upper bound of a record's size in a batch.
 func maxEncodedSize(r *kgo.Record) int {
 	n := 36 + len(r.Key) + len(r.Value) // lengths, timestamp, delta, attributes
 	for i := range r.Headers {
@@ -49,18 +50,18 @@ func maxEncodedSize(r *kgo.Record) int {
 	return n
 }
 
-// batcher puts the records of one Produce into batches.
+// batcher partitions the records of one Produce call and groups them into batches.
 type batcher struct {
 	p              *Producer
-	topic          *wire.Leaders // of the record before
-	openBatches    map[topicPartition]*batch
+	topic          *wire.Leaders             // topic of the previous record; nil after a failed lookup
+	openBatches    map[topicPartition]*batch // latest batch of each partition
 	batches        []*batch
-	isolateRecords bool            // each record has a batch for itself
-	refreshed      map[string]bool // topics that were looked up again, since they may have grown
+	isolateRecords bool            // put each record in its own batch
+	refreshed      map[string]bool // topics whose metadata was refreshed in case they have gained partitions
 }
 
-// add gives a record the partition of one like it and puts it into the last batch of that. It
-// returns the one before if that is full now.
+// add appends r to its partition's open batch. The partitioner sees routing, which is r or a copy
+// with another key (see PlaceBy). If r starts a new batch, add returns the partition's previous one.
 func (bt *batcher) add(ctx context.Context, r, routing *kgo.Record) (full *batch, err error) {
 	if bt.topic == nil || bt.topic.Name != r.Topic {
 		if err = bt.lookUpTopic(ctx, r); err != nil {
@@ -81,7 +82,7 @@ func (bt *batcher) add(ctx context.Context, r, routing *kgo.Record) (full *batch
 		r.Partition, err = bt.p.choosePartition(bt.topic, routing, bt.openBatches)
 	}
 	switch {
-	case err != nil && r.Topic == bt.p.clients.Snapshots().Name: // which has the partition: not every broker knows it yet
+	case err != nil && r.Topic == bt.p.clients.Snapshots().Name: // transient: the partition exists, but the metadata is stale
 		bt.p.clients.Topics.Forget(bt.topic)
 		return nil, err
 	case err != nil:
@@ -109,7 +110,8 @@ func (bt *batcher) add(ctx context.Context, r, routing *kgo.Record) (full *batch
 	return full, nil
 }
 
-// lookUpTopic finds the leaders of a record's topic.
+// lookUpTopic sets bt.topic to the leaders of r's topic. It fails if that is the snapshot topic and
+// it was recreated.
 func (bt *batcher) lookUpTopic(ctx context.Context, r *kgo.Record) (err error) {
 	if bt.topic, err = bt.p.leaders(ctx, r.Topic); err != nil {
 		if errors.Is(err, kerr.InvalidTopicException) {
@@ -124,16 +126,17 @@ func (bt *batcher) lookUpTopic(ctx context.Context, r *kgo.Record) (err error) {
 	return nil
 }
 
-// nextSequence is the sequence number of the batch after it; after the highest comes 0.
+// nextSequence returns the first sequence number of the following batch. It wraps to 0 after
+// MaxInt32.
 func (b *batch) nextSequence() int32 {
 	return int32((int64(b.sequence) + int64(len(b.records))) & math.MaxInt32)
 }
 
 func (b *batch) fits(size int) bool { return b != nil && b.size+size <= b.limit }
 
-// choosePartition asks the partitioner. A record that need not go to a certain partition goes to
-// one that has a leader, and a partitioner that stays with one for a batch is told when
-// the batch is full.
+// choosePartition calls the user's partitioner as kgo does. A record that does not require
+// consistency is offered only partitions with a leader, and a sticky partitioner is notified when a
+// new batch starts.
 func (p *Producer) choosePartition(topic *wire.Leaders, r *kgo.Record, openBatches map[topicPartition]*batch) (int32, error) {
 	partitioner := p.partitioners[topic.Name]
 	if partitioner == nil {
@@ -147,7 +150,7 @@ func (p *Producer) choosePartition(topic *wire.Leaders, r *kgo.Record, openBatch
 	pick := func() (int32, error) {
 		var i int
 		if backup, ok := partitioner.(kgo.TopicBackupPartitioner); ok {
-			p.backlog = backlog{topic.Name, candidates, openBatches} // which would have to be allocated for each record
+			p.backlog = backlog{topic.Name, candidates, openBatches} // a field, to avoid an allocation per record
 			i = backup.PartitionByBackup(r, len(candidates), &p.backlog)
 		} else {
 			i = partitioner.Partition(r, len(candidates))
@@ -165,7 +168,8 @@ func (p *Producer) choosePartition(topic *wire.Leaders, r *kgo.Record, openBatch
 	return partition, err
 }
 
-// backlog tells a partitioner how much there is for each partition already.
+// backlog implements kgo.TopicBackupIter. It reports how many records the transaction already has
+// for each partition.
 type backlog struct {
 	topic       string
 	remaining   []int32
@@ -193,7 +197,7 @@ var (
 // transactional is the attribute of a batch that belongs to a transaction.
 const transactional = 0x10
 
-// encode makes a record batch of version 2, in memory that release gives back.
+// encode serializes the batch in record batch format 2. The result is valid until release.
 func (b *batch) encode(id wire.Producer, compressor kgo.Compressor) []byte {
 	b.buffer = encodeBuffers.Get().(*[]byte)
 	raw := slices.Grow((*b.buffer)[:0], b.size)[:batchHeader]
@@ -223,14 +227,14 @@ func (b *batch) encode(id wire.Producer, compressor kgo.Compressor) []byte {
 	return raw
 }
 
-// release gives the memory back, once the batch was answered. One that was not may still
-// be being written.
+// release returns the encoded batch to the pool. Call it only after a response: without one, kgo may
+// still be writing the request.
 func (b *batch) release() {
 	encodeBuffers.Put(b.buffer)
 	b.buffer = nil
 }
 
-// appendRecord appends a record with its length before it.
+// appendRecord appends a length-prefixed record to dst.
 func appendRecord(dst []byte, r *kgo.Record, timestampDelta int64, offsetDelta int32) []byte {
 	field := func(n int) int { return kbin.VarintLen(int32(n)) + n }
 	size := 1 + kbin.VarlongLen(timestampDelta) + kbin.VarintLen(offsetDelta) + field(len(r.Key)) + field(len(r.Value)) + kbin.VarintLen(int32(len(r.Headers)))
@@ -251,18 +255,18 @@ func appendRecord(dst []byte, r *kgo.Record, timestampDelta int64, offsetDelta i
 	return dst
 }
 
-// handleResponse finds the batch in the leader's answer. What is done about its error:
+// handleResponse applies the batch's part of a Produce response, according to its error code:
 //
-//   - none: the records have their offsets.
-//   - UNKNOWN_TOPIC_OR_PARTITION, UNKNOWN_TOPIC_ID: a leader that has lost the partition, or
-//     does not know it yet. The next look-up tells, and waits (see leaders).
-//   - CONCURRENT_TRANSACTIONS: nothing was appended, and the batch is sent again (see tooEarly).
-//   - a refusal: for the sake of one or several records, or of the topic (see refusal.go).
-//   - any other, returned as it is. Where kgo would send the batch again, the caller makes a new
-//     transaction with a new producer, so that no attempt is left in doubt.
+//   - No error: the records get their offsets.
+//   - UNKNOWN_TOPIC_OR_PARTITION, UNKNOWN_TOPIC_ID: treated as a leader change. The next metadata
+//     lookup shows whether the topic is gone (see Producer.leaders).
+//   - CONCURRENT_TRANSACTIONS: nothing was appended, and the batch is resent (see batchesToResend).
+//   - A rejection of records or of the topic: see handleRejection.
+//   - Any other code is returned to the caller. Where kgo would resend the batch, the caller retries
+//     the whole transaction with a new producer, so that no attempt has an unknown result.
 //
-// CurrentLeader would save a look-up after a move. LogStartOffset and LogAppendTime are for
-// nobody here, and kgo keeps to the throttle time by itself.
+// CurrentLeader is ignored, although it would save a lookup after a leader change. LogStartOffset
+// and LogAppendTime are not needed, and kgo handles throttling.
 func (b *batch) handleResponse(p *Producer, leader int32, resp *kmsg.ProduceResponse) {
 	result := b.findResponse(resp)
 	if result == nil {
@@ -285,10 +289,10 @@ func (b *batch) handleResponse(p *Producer, leader int32, resp *kmsg.ProduceResp
 	}
 }
 
-// batchesToResend are the batches that a leader did not take since it could not add their partitions to the
-// transaction: the coordinator was busy, with another leader for example. With them are those behind
-// them in their partitions, which leaders refuse for the gap in the sequence numbers. Nothing of them
-// was appended. If anything else went wrong, the transaction fails anyway, and there are none.
+// batchesToResend returns the batches that failed with CONCURRENT_TRANSACTIONS, because the
+// coordinator was too busy to add their partitions to the transaction. It includes later batches for
+// those partitions that were rejected for the resulting sequence gap. None of them was appended. If
+// any batch has another error, the transaction fails anyway and the result is nil.
 func batchesToResend(batches []*batch) (resend []*batch) {
 	gaps := make(map[topicPartition]bool)
 	for _, b := range batches {
@@ -297,7 +301,7 @@ func batchesToResend(batches []*batch) (resend []*batch) {
 		case b.err == nil:
 		case errors.Is(b.err, kerr.ConcurrentTransactions), gaps[tp] && errors.Is(b.err, kerr.OutOfOrderSequenceNumber):
 			gaps[tp] = true
-			b.err = kerr.ConcurrentTransactions // whatever it was told
+			b.err = kerr.ConcurrentTransactions // report the cause rather than the sequence gap
 			resend = append(resend, b)
 		default:
 			return nil

@@ -20,11 +20,11 @@ import (
 type checks struct {
 	mu         sync.Mutex
 	passed     map[hanging.Partition]bool
-	unanswered int64 // client.lost when passed was created
+	unanswered int64 // value of client.unanswered when passed was created
 }
 
-// missing lists the batches' partitions that need a check. A lost request may mean that a broker
-// has restarted, so it invalidates earlier checks.
+// missing lists the batches' partitions that need a check. An unanswered request may mean that a
+// broker has restarted, so it invalidates earlier checks.
 func (c *checks) missing(batches []*batch, unanswered int64) (partitions []hanging.Partition) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -51,7 +51,8 @@ func (b *batch) destination() hanging.Partition {
 	return hanging.Partition{Topic: b.topic.Name, ID: b.partition}
 }
 
-// check checks the partitions of one leader's batches.
+// check looks for hanging transactions in the partitions of one leader's batches. An error fails all
+// the batches.
 func (p *Producer) check(ctx context.Context, leader int32, batches []*batch) error {
 	partitions := p.checks.missing(batches, p.client.unanswered.Load())
 	if p.clients.Guard == nil || len(partitions) == 0 {
@@ -71,7 +72,7 @@ func (p *Producer) check(ctx context.Context, leader int32, batches []*batch) er
 	return err
 }
 
-// checkAll checks batches for any leaders, in parallel.
+// checkAll groups the batches by leader and runs check for each leader in parallel.
 func (p *Producer) checkAll(ctx context.Context, batches []*batch) (err error) {
 	if p.clients.Guard == nil || len(p.checks.missing(batches, p.client.unanswered.Load())) == 0 {
 		return nil
@@ -94,7 +95,8 @@ func (p *Producer) checkAll(ctx context.Context, batches []*batch) (err error) {
 	return err
 }
 
-// watch has the guard verify later that the batches got their markers.
+// watch registers the batches' partitions with the guard, which later verifies that their markers
+// were written.
 func (p *Producer) watch(batches []*batch) {
 	for _, b := range batches {
 		if b.sent && p.clients.Guard != nil {

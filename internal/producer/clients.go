@@ -1,10 +1,16 @@
-// Package producer sends the transactions of many partitions over a few clients.
+// Package producer implements transactional producers that share a few kgo clients.
 //
-// A kgo client has one transactional id, connections of its own, and a copy of what it
-// knows of each topic that it produces to: with one for each partition, memory grows
-// with the square of the partitions. A Producer is what is left without that: an id,
-// an epoch, and sequence numbers. It sends what kgo would and never repairs anything:
-// after an error it must be replaced, by one that begins with InitProducerID.
+// A kgo client has one transactional ID, its own connections and its own metadata for each topic
+// that it produces to. With one client per partition, memory would grow with the square of the
+// partition count. A Producer holds little more than a producer ID, an epoch and sequence numbers,
+// and sends the same requests as kgo over a shared client.
+//
+// Invariants:
+//
+//   - A Producer does not recover from errors. The caller replaces it, and the new producer's
+//     InitProducerID ends the open transaction.
+//   - The batches for a partition are written in sequence order.
+//   - No transactional request is written after the method that issued it has returned.
 package producer
 
 import (
@@ -22,45 +28,45 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Config is what all producers of a module have in common.
+// Config holds the settings common to all producers of a module.
 type Config struct {
-	// Options are a client's, for a cluster's transaction.version.
+	// Options returns the client options for the given transaction.version.
 	Options func(transactionVersion int16) []kgo.Opt
 	Topics  *wire.Topics
 	// Guard checks partitions for hanging transactions; nil disables the checks.
 	Guard *hanging.Guard
-	// Snapshots is the snapshot topic as it was found at first. One that was deleted and
-	// created again since has lost what the members count on.
+	// Snapshots returns the snapshot topic's name and ID as found at startup. A different ID later means
+	// that the topic was recreated and its snapshots are lost.
 	Snapshots func() wire.Topic
-	// TransactionTimeout is for how long the coordinator lets a transaction be open.
+	// TransactionTimeout is how long the coordinator lets a transaction stay open.
 	TransactionTimeout time.Duration
-	// SharedTimeout is the same for a producer of many partitions, if it is shorter.
+	// SharedTimeout caps TransactionTimeout for the producer of shared transactions.
 	SharedTimeout time.Duration
-	// SlowLeaderTimeout is how long it waits for a leader after the first one has written all.
+	// SlowLeaderTimeout is how long the producer of shared transactions waits for the remaining leaders
+	// after the first leader has responded to all its requests.
 	SlowLeaderTimeout time.Duration
 
-	// These are as kgo's options of the same names say, but that a record is larger than
-	// ProducerBatchMaxBytes if the caller lets it be: it has a batch for itself.
+	// These fields correspond to kgo's options. Unlike in kgo, a record larger than
+	// ProducerBatchMaxBytes is not rejected here; it is sent in its own batch.
 	RecordPartitioner     kgo.Partitioner
-	Compressor            kgo.Compressor // nil: none
+	Compressor            kgo.Compressor // nil disables compression
 	ProducerBatchMaxBytes func(topic string) int32
 	ProduceRequestTimeout time.Duration
 	UnknownTopicRetries   int64
 	Hooks                 []kgo.Hook
 }
 
-// Slots is how many clients there are at most; partition numbers are spread over them.
-// A broker takes the requests of a connection one after another, so a client does as
-// many transactions at once as it has connections: with fewer clients many busy
-// partitions would wait for each other, and with more there is nothing to win, since
-// the broker is busy then.
+// Slots is the number of clients over which partitions are spread, by partition number. A broker
+// handles a connection's requests one at a time, so with fewer clients busy partitions would wait
+// for each other. More clients gain nothing, because the broker is then the bottleneck.
 const Slots = 32
 
-// NoPartition is for a producer of many partitions, which gets a client of its own.
+// NoPartition is the partition number of the producer of shared transactions, which gets a separate
+// client.
 const NoPartition = -1
 
-// Clients are what the producers of a module share. A client is made when it is first
-// needed, and closed with the last producer that uses it.
+// Clients is the pool of kgo clients that a module's producers share. A client is created on first
+// use and closed with its last producer. Clients is safe for concurrent use.
 type Clients struct {
 	Config
 	mu            sync.Mutex
@@ -69,16 +75,17 @@ type Clients struct {
 	denials       map[string]denial
 }
 
-// learnedLimit is what a topic was seen to take of several records at most.
+// learnedLimit is a topic's batch size limit, estimated from a batch that was rejected as too large.
 type learnedLimit struct {
 	bytes     int
 	learnedAt time.Time
 }
 
-// learnedLimitTTL is how long a limit is gone by; the topic may take more by then.
+// learnedLimitTTL is how long a learnedLimit applies. It expires because max.message.bytes may be
+// raised.
 const learnedLimitTTL = 10 * time.Minute
 
-// batchLimit bounds a batch of several records for a topic.
+// batchLimit returns the maximum size of a batch of several records for a topic.
 func (s *Clients) batchLimit(topic string) int {
 	maxBytes := int(s.ProducerBatchMaxBytes(topic))
 	s.mu.Lock()
@@ -89,12 +96,12 @@ func (s *Clients) batchLimit(topic string) int {
 	return maxBytes
 }
 
-// learnLimit notes that a topic takes less than was sent.
+// learnLimit lowers a topic's batch size limit after a batch was rejected as too large.
 func (s *Clients) learnLimit(topic string, bytes int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if l, ok := s.learnedLimits[topic]; ok && l.bytes <= bytes && time.Since(l.learnedAt) < learnedLimitTTL {
-		return // somebody else has learned more since
+		return // a limit at least as strict already applies
 	}
 	if s.learnedLimits == nil {
 		s.learnedLimits = make(map[string]learnedLimit)
@@ -108,14 +115,15 @@ type client struct {
 	version int16 // transaction.version
 	users   int   // guarded by Clients.mu
 	closing atomic.Bool
-	closed  chan struct{} // after cut
-	// unanswered counts requests whose answer did not come, at any try. Below
-	// transaction.version 2 such a request may still be on its way and take effect in
-	// a later transaction of the same producer epoch, even if a retry of it succeeded.
+	closed  chan struct{} // closed once kafka.Close has returned
+	// unanswered counts the tries of transactional requests that got no response. Below
+	// transaction.version 2 such a request may still be in flight and take effect in a later transaction
+	// of the same producer epoch, even if its retry succeeded.
 	unanswered atomic.Int64
 }
 
-// acquire returns the client of a partition's slot, or of the one for NoPartition.
+// acquire returns the client of a partition's slot. It creates one if the slot is empty or its
+// client is closed or has another transaction.version. The caller must release it.
 func (s *Clients) acquire(partition int32, version int16) (*client, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -135,27 +143,27 @@ func (s *Clients) acquire(partition int32, version int16) (*client, error) {
 	return *slot, nil
 }
 
-// keepAliveInterval is less than the time after which kgo closes a connection that nobody uses.
+// keepAliveInterval is shorter than kgo's default idle timeout for connections.
 const keepAliveInterval = 10 * time.Second
 
-// Hold makes the clients before there are producers, and connects each to the coordinators of its partitions'
-// transactional ids. It keeps them until ctx ends; a client that has producers then stays. The first requests of many
-// producers at once would wait for all that.
+// Hold creates the clients ahead of their producers and connects each to the coordinators of its
+// partitions' transactional IDs, so that simultaneous takeovers need not wait for connections. It
+// blocks until ctx ends. Clients that have producers by then stay open.
 func (s *Clients) Hold(ctx context.Context, partitions int32, transactionVersion int16, id func(partition int32) string) {
 	var wg sync.WaitGroup
 	for slot := range min(partitions, Slots) {
 		wg.Go(func() {
 			c, err := s.acquire(slot, transactionVersion)
 			if err != nil {
-				return // as New will say
+				return // New will report the error
 			}
 			defer s.release(c)
-			req := kmsg.NewPtrDescribeTransactionsRequest() // which changes nothing
+			req := kmsg.NewPtrDescribeTransactionsRequest() // read-only; sent just to open connections
 			for p := slot; p < partitions; p += Slots {
 				req.TransactionalIDs = append(req.TransactionalIDs, id(p))
 			}
 			for ctx.Err() == nil {
-				_, _ = c.kafka.Request(ctx, req) // not by send: it may arrive late
+				_, _ = c.kafka.Request(ctx, req) // bypasses send, since a late write is harmless
 				select {
 				case <-time.After(keepAliveInterval):
 				case <-ctx.Done():
@@ -166,7 +174,7 @@ func (s *Clients) Hold(ctx context.Context, partitions int32, transactionVersion
 	wg.Wait()
 }
 
-// release closes a client that nobody uses any more.
+// release undoes acquire, and closes the client if it has no other user.
 func (s *Clients) release(c *client) {
 	s.mu.Lock()
 	c.users--
@@ -182,7 +190,8 @@ func (s *Clients) release(c *client) {
 	}
 }
 
-// close cuts the connections, and returns when nothing can be sent any more.
+// close closes the connections and blocks until nothing more can be written. It may be called
+// concurrently.
 func (c *client) close() {
 	if c.closing.Swap(true) {
 		<-c.closed
@@ -192,7 +201,7 @@ func (c *client) close() {
 	close(c.closed)
 }
 
-// OnBrokerE2E is called by kgo, before whoever waits for the answer has it.
+// OnBrokerE2E counts unanswered transactional requests. kgo calls it before the request returns.
 func (c *client) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E) {
 	switch kmsg.Key(key) {
 	case kmsg.AddPartitionsToTxn, kmsg.AddOffsetsToTxn, kmsg.EndTxn, kmsg.TxnOffsetCommit:
@@ -204,20 +213,20 @@ func (c *client) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E)
 
 var _ kgo.HookBrokerE2E = new(client)
 
-// cancelGracePeriod is how long a request whose context has ended is still waited for.
+// cancelGracePeriod is how long send still waits for a response after its context has ended.
 const cancelGracePeriod = 250 * time.Millisecond
 
 var errConnectionsClosed = errors.New("shared producer connections were closed to cancel an in-flight request")
 
-// Request is send for what has a coordinator.
+// Request calls send for a request that kgo routes to its coordinator.
 func (c *client) Request(ctx context.Context, req kmsg.Request) (kmsg.Response, error) {
 	return c.send(ctx, c.kafka, req)
 }
 
-// send returns when nothing of the request can be sent any more. kgo returns as soon as
-// the context ends, and may write the request after that. So it gets a context that
-// does not end; and if no answer comes within a moment, the client is closed. That costs
-// the others who use it one attempt.
+// send issues a request and guarantees that it is not written after send returns. kgo returns as
+// soon as a context ends but may write the request later, so it is given a context without
+// cancellation. If ctx ends and no response arrives within cancelGracePeriod, the client is closed
+// instead. That costs the other producers on the client one attempt.
 func (c *client) send(ctx context.Context, to kmsg.Requestor, req kmsg.Request) (kmsg.Response, error) {
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
@@ -236,8 +245,8 @@ func (c *client) send(ctx context.Context, to kmsg.Requestor, req kmsg.Request) 
 	close(answered)
 	stop()
 	if c.closing.Load() && err != nil {
-		c.close() // waits until it is
-		// Not kgo's error, which says that it is for good.
+		c.close() // wait until the client is fully closed
+		// Replace kgo.ErrClientClosed, which callers treat as non-retriable.
 		err = errConnectionsClosed
 		if ctx.Err() != nil {
 			err = fmt.Errorf("%w: %w", context.Cause(ctx), errConnectionsClosed)

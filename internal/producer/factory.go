@@ -12,34 +12,37 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Factory makes those of the partitions, and that of the shared transactions, which have their clients in common.
+// Factory creates a module's producers, for single partitions and for shared transactions, on one
+// pool of clients.
 type Factory struct {
 	*Clients
-	Prefix             string             // of the transactional IDs
+	Prefix             string             // prefix of the transactional IDs
 	MaxVersions        *kversion.Versions // the user's limit, or nil
 	TransactionVersion func(context.Context) (int16, error)
-	Fencer             *wire.Fencer // of other members' shared transactions
+	Fencer             *wire.Fencer // fences the shared transactional IDs of other members
 }
 
-// NeedsMostClients reports whether a new member of a group of so many can expect partitions for at least half of the
-// clients. Those of a large group would only burden the brokers with connections that nobody uses.
+// NeedsMostClients reports whether a member that joins a group of the given size can expect enough
+// partitions to use at least half of the clients. If not, Preconnect would mostly open unused
+// connections.
 func NeedsMostClients(partitions, members int) bool {
 	return partitions >= (members+1)*Slots/2
 }
 
-// Preconnect has the clients connected until ctx ends.
+// Preconnect connects the clients and keeps them connected. It blocks until ctx ends, unless
+// transaction.version cannot be looked up.
 func (f *Factory) Preconnect(ctx context.Context, partitions int) {
 	version, err := f.usableVersion(ctx)
 	if err != nil {
-		return // as the first takeover will say
+		return // the first takeover will report the error
 	}
 	f.Hold(ctx, int32(partitions), version, func(id int32) string {
 		return format.TransactionalID(f.Prefix, id)
 	})
 }
 
-// ForPartition makes and initialises a partition's producer, which waits until whatever its transactional id had open is
-// over. It is tried once.
+// ForPartition creates a partition's producer. It blocks until any open transaction of the
+// partition's transactional ID has ended, and does not retry on failure.
 func (f *Factory) ForPartition(ctx context.Context, partition int32) (*Producer, error) {
 	return f.initProducer(ctx, format.TransactionalID(f.Prefix, partition), partition)
 }
@@ -52,7 +55,7 @@ func (f *Factory) initProducer(ctx context.Context, id string, partition int32) 
 	return f.New(ctx, id, partition, version)
 }
 
-// Reopen is open for a producer that replaces another. Its first transaction would end any offset
+// Reopen creates a producer that replaces a failed one. Its first transaction would end any offset
 // commit that its predecessor left hanging, so that is completed first. A takeover needs no such
 // check, because it waits for a stable offset.
 func (f *Factory) Reopen(ctx context.Context, id string, partition int32, owned []hanging.Partition) (*Producer, error) {
@@ -67,7 +70,7 @@ func (f *Factory) Reopen(ctx context.Context, id string, partition int32, owned 
 	return next, nil
 }
 
-// usableVersion is the transaction.version that producers go by.
+// usableVersion returns the cluster's transaction.version, lowered to what MaxVersions allows.
 func (f *Factory) usableVersion(ctx context.Context) (int16, error) {
 	version, err := f.TransactionVersion(ctx)
 	if err != nil {
@@ -83,6 +86,7 @@ type SnapshotPartitioner struct {
 	Other kgo.Partitioner
 }
 
+// ForTopic implements kgo.Partitioner.
 func (p SnapshotPartitioner) ForTopic(topic string) kgo.TopicPartitioner {
 	if topic == p.Topic {
 		return kgo.ManualPartitioner().ForTopic(topic)

@@ -19,24 +19,26 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// maxRequest is how large a produce request grows by batches of further partitions, if
-// kgo.BrokerMaxWriteBytes is not lower; brokers take 100 MiB.
+// maxRequest limits the size of a Produce request with several batches, unless
+// kgo.BrokerMaxWriteBytes is lower. Brokers accept 100 MiB by default.
 const maxRequest = 16 << 20
 
-// What a request has besides batches: headOverhead for itself, the ids of client and
-// transaction aside, and batchOverhead for each batch, whose topic's name has up to 249 bytes.
+// Upper bounds of a Produce request's framing, in bytes. requestOverhead excludes the client ID and
+// the transactional ID. batchOverhead applies per batch and includes a topic name of up to 249
+// bytes.
 const (
 	requestOverhead = 64
 	batchOverhead   = 280
 )
 
-// partitionKeyContext is the context of a record whose partition another key chooses. It is found by Value, since
-// who traces a record makes another context of its own.
+// partitionKeyContext is a record context that carries the key to partition by. It is retrieved with
+// Value rather than a type assertion, because tracing may wrap the record's context.
 type partitionKeyContext struct {
 	context.Context
 	key []byte
 }
 
+// partitionKeyLookup is the context key under which a partitionKeyContext returns itself.
 type partitionKeyLookup struct{}
 
 func (p *partitionKeyContext) Value(key any) any {
@@ -46,7 +48,7 @@ func (p *partitionKeyContext) Value(key any) any {
 	return p.Context.Value(key)
 }
 
-// PlaceBy has a record's partition chosen by another key than its own.
+// PlaceBy makes Produce choose r's partition by key instead of r.Key. It replaces r.Context.
 func PlaceBy(r *kgo.Record, key []byte) {
 	parent := r.Context
 	if parent == nil {
@@ -55,30 +57,24 @@ func PlaceBy(r *kgo.Record, key []byte) {
 	r.Context = &partitionKeyContext{parent, key}
 }
 
-// maxWrite is what kgo.BrokerMaxWriteBytes leaves of a request. kgo does not write a larger one.
+// maxWrite returns the bytes that kgo.BrokerMaxWriteBytes leaves for a request's content. kgo does
+// not write larger requests.
 func (c *client) maxWrite() int {
 	maxBytes, _ := c.kafka.OptValue(kgo.BrokerMaxWriteBytes).(int32)
 	id, _ := c.kafka.OptValue(kgo.ClientID).(string)
 	return int(maxBytes) - len(id) - requestOverhead
 }
 
-// Produce sends the records in the transaction and waits for all of them. It fills in their
-// offsets, and returns why some failed: a *RecordError for each that is refused for its own sake, a
-// *TopicError for what is refused for the topic's, and others, which may pass. Singly, each record
-// has a batch for itself: see ErrSomeRefused. Produce calls the user's partitioner and hooks as kgo
-// does.
+// Produce sends records in the current transaction, waits for all responses and sets the offsets of
+// the written records. It calls the user's partitioner and hooks as kgo does.
 //
-//	for each record
-//	  put it into the last batch of the partition that it is for
-//	  send the one before, if that is full now
-//	send the other batches
-//	for each leader, side by side from its first answer on
-//	  a request with the next batch of each of its partitions
-//	  the one after it as soon as kgo writes this one
-//	  at the end, those again that came too early
+// The result is empty on success. Otherwise it has a *RecordError for each record that can never be
+// written, a *TopicError for a topic that cannot be written to, and other errors, which may be
+// transient. With isolateRecords, each record is sent in its own batch; see ErrSomeRefused.
 //
-// So a broker is busy with the first records of a large transaction while the last ones
-// are being made.
+// From transaction.version 2 on, a batch is sent as soon as it is full, so brokers append the first
+// records of a large transaction while the last are being built. See leaderStreams for the order of
+// requests.
 func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) (failed []error) {
 	now := time.Now()
 	batches := batcher{p: p, openBatches: make(map[topicPartition]*batch), isolateRecords: isolateRecords}
@@ -86,7 +82,7 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], i
 	defer cancel(nil)
 	out := leaderStreams{p: p, ctx: sendCtx, cancel: cancel, queues: make(map[int32]chan []*batch), joining: make(chan struct{}, 1)}
 	for r := range records {
-		routing := r // it is put where one with this key belongs
+		routing := r // the record that the partitioner sees
 		if r.Context == nil {
 			r.Context = ctx
 		} else if keyCtx, ok := r.Context.Value(partitionKeyLookup{}).(*partitionKeyContext); ok {
@@ -106,15 +102,15 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], i
 			callHooks(p, func(h kgo.HookProduceRecordUnbuffered) { h.OnProduceRecordUnbuffered(r, err) })
 			failed = append(failed, err)
 			if batches.topic == nil {
-				break // each look-up takes time
+				break // the topic lookup failed, and repeating it per record would be slow
 			}
-			continue // there may be more
+			continue // collect the errors of the remaining records too
 		}
-		if full != nil && len(failed) == 0 && p.client.version >= 2 { // else the partitions are registered first
+		if full != nil && len(failed) == 0 && p.client.version >= 2 { // older versions need AddPartitionsToTxn first
 			out.send(full)
 		}
 	}
-	var unsentErr error // why the rest is not sent
+	var unsentErr error // why the unsent batches are dropped
 	if len(failed) > 0 {
 		unsentErr = failed[0]
 	}
@@ -158,7 +154,8 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], i
 	return failed
 }
 
-// slowPartitions finds the partitions whose leaders took far longer than the others.
+// slowPartitions returns the partitions whose leader took more than four times as long as the median
+// leader, and more than 50 ms.
 func slowPartitions(batches []*batch) map[topicPartition]bool {
 	slowest := make(map[int32]time.Duration)
 	for _, b := range batches {
@@ -179,6 +176,7 @@ func slowPartitions(batches []*batch) map[topicPartition]bool {
 	return slow
 }
 
+// callHooks invokes call for each of the user's hooks that implements H.
 func callHooks[H any](p *Producer, call func(H)) {
 	for _, hook := range p.clients.Hooks {
 		if h, ok := hook.(H); ok {
@@ -187,10 +185,9 @@ func callHooks[H any](p *Producer, call func(H)) {
 	}
 }
 
-// leaders looks a topic up. One that was just made, or whose leader has moved, is not known
-// everywhere at once, and a right to it may come late as well: they are waited for as kgo does, for
-// UnknownTopicRetries refreshes of its metadata. Then further records for it are refused after one
-// look-up.
+// leaders returns a topic's partition leaders. New topics, leader changes and ACLs take time to
+// reach all brokers, so an unknown or unauthorized topic is retried for topicTimeout. After that it
+// returns a *TopicError, and later calls do so after a single lookup.
 func (p *Producer) leaders(ctx context.Context, topic string) (*wire.Leaders, error) {
 	for pause := 10 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
 		l, err := p.clients.Topics.Leaders(ctx, topic)
@@ -210,15 +207,16 @@ func (p *Producer) leaders(ctx context.Context, topic string) (*wire.Leaders, er
 		select {
 		case <-time.After(pause):
 		case <-ctx.Done():
-			// Not the broker's error, which would be a verdict on the record.
+			// Do not wrap the broker's error: callers would treat it as permanent.
 			return nil, fmt.Errorf("%w: %v", context.Cause(ctx), err)
 		}
 	}
 }
 
-// topicTimeout is for how long a topic may be unknown, or not to be written to. It leaves time to
-// commit what else is in the transaction. However often the client refreshes its metadata, brokers
-// need some time to hear of a topic.
+// topicTimeout returns how long to wait for an unknown or unauthorized topic. As in kgo, that is
+// UnknownTopicRetries metadata refreshes, or forever if it is negative. A refresh counts as at least
+// 250 ms, because brokers need time to learn of a topic. The cap of half the transaction timeout
+// leaves time to commit the other writes.
 func (p *Producer) topicTimeout() time.Duration {
 	retries := p.clients.UnknownTopicRetries
 	if retries < 0 {
@@ -228,8 +226,9 @@ func (p *Producer) topicTimeout() time.Duration {
 	return min(time.Duration(retries)*max(refresh, 250*time.Millisecond), p.clients.TransactionTimeout/2)
 }
 
-// addPartitionsToTxn adds the batches' partitions to the transaction. A coordinator that does not know a
-// partition is behind, or the topic is gone; as after Produce, the next look-up tells.
+// addPartitionsToTxn adds the batches' partitions to the transaction, as required below
+// transaction.version 2. If the coordinator does not know a partition, its metadata is stale or the
+// topic was deleted. The error is then transient, and the next lookup shows which.
 func (p *Producer) addPartitionsToTxn(ctx context.Context, batches []*batch) error {
 	if err := p.checkAll(ctx, batches); err != nil {
 		return err
@@ -244,7 +243,7 @@ func (p *Producer) addPartitionsToTxn(ctx context.Context, batches []*batch) err
 	}
 	err := wire.AddPartitionsToTxn(ctx, p.client, p.id, byTopic)
 	if errors.Is(err, kerr.TopicAuthorizationFailed) {
-		// It is not said of which.
+		// The error does not name the topic, so try each one separately.
 		for topic, partitions := range byTopic {
 			if err = wire.AddPartitionsToTxn(ctx, p.client, p.id, map[string][]int32{topic: partitions}); errors.Is(err, kerr.TopicAuthorizationFailed) {
 				return p.recordDenial(topic, err)
@@ -272,10 +271,9 @@ type request struct {
 	written chan struct{}
 }
 
-// AppendTo is called by kgo when it writes the request. It writes what a broker is sent
-// one after another, in the order of asking, so that what is asked for from now on
-// comes later. Of nil, which is what cannot be encoded, kgo writes nothing and makes an
-// error; the broker then refuses what follows, whose sequence numbers have a gap.
+// AppendTo encodes the request and signals that kgo is writing it. kgo writes a broker's requests
+// one at a time, so any request issued after the signal follows this one. If kgo fails to write this
+// request, the broker rejects the following batches for the gap in their sequence numbers.
 func (r *request) AppendTo(b []byte) []byte {
 	r.markWritten()
 	return r.ProduceRequest.AppendTo(b)
@@ -283,6 +281,7 @@ func (r *request) AppendTo(b []byte) []byte {
 
 func (r *request) markWritten() { r.once.Do(func() { close(r.written) }) }
 
+// fits reports whether the request has room for b and no batch for b's partition yet.
 func (r *request) fits(b *batch, maxBytes int) bool {
 	for _, other := range r.batches {
 		if other.topic.Name == b.topic.Name && other.partition == b.partition {
@@ -292,8 +291,8 @@ func (r *request) fits(b *batch, maxBytes int) bool {
 	return r.size+b.size+batchOverhead <= maxBytes
 }
 
-// pack makes requests of one leader's batches, in order, and of most bytes if they have
-// several.
+// pack groups one leader's batches into requests, in order. Only a request with a single batch can
+// exceed maxBytes.
 func pack(batches []*batch, maxBytes int) (requests []*request) {
 	for _, b := range batches {
 		if n := len(requests); n == 0 || !requests[n-1].fits(b, maxBytes) {
@@ -306,31 +305,34 @@ func pack(batches []*batch, maxBytes int) (requests []*request) {
 	return requests
 }
 
-// leaderStreams bring each leader its batches in the order of sending.
+// leaderStreams sends the batches of one Produce call, in order, with one goroutine per leader.
 //
-// From transaction.version 2 on, a broker that gets the first records of a transaction for its
-// partitions adds these to the transaction. The coordinator does that for one broker at a time, and
-// another one asks again after 20 ms, which is longer than most transactions take. So a
-// leader gets its first request when that of the one before is answered, or has not been for a while.
+// From transaction.version 2 on, a leader adds its partitions to the transaction when it receives
+// their first records. The coordinator serves one leader at a time, and the others retry after 20
+// ms, which is longer than most transactions take. So the leaders' first requests are sent one after
+// another (see join).
 type leaderStreams struct {
 	p              *Producer
 	ctx            context.Context
 	queues         map[int32]chan []*batch
 	leaders        sync.WaitGroup
-	joining        chan struct{} // has room for one leader's first request
-	startSlowTimer sync.Once     // of the leaders that have written all
+	joining        chan struct{} // semaphore, held during a leader's first request or a resend
+	startSlowTimer sync.Once     // run by the first leader to finish
 	cancel         context.CancelCauseFunc
-	slowTimer      *time.Timer // calls it
+	slowTimer      *time.Timer // calls cancel after slowLeaderTimeout
 }
 
+// joinTimeout limits how long a leader's first request waits for those of other leaders.
 const joinTimeout = 100 * time.Millisecond
 
-// busyRetryDelay is the pace at which a busy coordinator is asked again, as brokers do themselves.
+// busyRetryDelay is the delay before a resend after CONCURRENT_TRANSACTIONS. Brokers use the same
+// delay.
 const busyRetryDelay = 20 * time.Millisecond
 
-// errSlowLeader is why the records of other leaders were given up.
+// errSlowLeader cancels the requests that are still in flight when slowLeaderTimeout expires.
 var errSlowLeader = errors.New("produce canceled: the partition leader was much slower than the other leaders")
 
+// send queues batches for their leaders. A batch whose partition has no leader fails at once.
 func (s *leaderStreams) send(batches ...*batch) {
 	byLeader := make(map[int32][]*batch)
 	for _, b := range batches {
@@ -352,6 +354,7 @@ func (s *leaderStreams) send(batches ...*batch) {
 	}
 }
 
+// wait blocks until every queued batch has a result. send must not be called afterwards.
 func (s *leaderStreams) wait() {
 	for _, queue := range s.queues {
 		close(queue)
@@ -362,7 +365,8 @@ func (s *leaderStreams) wait() {
 	}
 }
 
-// join waits for a leader's turn, but not long for one that does not answer. It returns what ends it.
+// join acquires the joining semaphore and returns the function that releases it. After joinTimeout
+// it proceeds without the semaphore, so that an unresponsive leader does not block the others.
 func (s *leaderStreams) join() func() {
 	t := time.NewTimer(joinTimeout)
 	defer t.Stop()
@@ -374,15 +378,15 @@ func (s *leaderStreams) join() func() {
 	}
 }
 
-// run sends one leader its requests. Each is encoded while the ones before it are under
-// way.
+// run pipelines the requests for one leader. Each is encoded while earlier ones are in flight, and
+// issued as soon as kgo writes its predecessor.
 func (s *leaderStreams) run(leader int32, queue <-chan []*batch) {
 	var inFlight sync.WaitGroup
 	var previous *request
 	var all []*batch
 	var checkErr error
 	for batches := range queue {
-		if checkErr == nil && s.p.client.version >= 2 { // else register has checked
+		if checkErr == nil && s.p.client.version >= 2 { // otherwise addPartitionsToTxn has checked
 			checkErr = s.p.check(s.ctx, leader, batches)
 		}
 		if checkErr != nil {
@@ -400,7 +404,7 @@ func (s *leaderStreams) run(leader int32, queue <-chan []*batch) {
 			}
 			previous = r
 			inFlight.Go(func() {
-				defer r.markWritten() // if kgo never came to it
+				defer r.markWritten() // in case kgo failed before writing it
 				if first && s.p.client.version >= 2 {
 					defer s.join()()
 				}
@@ -415,7 +419,8 @@ func (s *leaderStreams) run(leader int32, queue <-chan []*batch) {
 	}
 }
 
-// resend sends one leader what came too early, until it takes all of it.
+// resend repeats the batches that failed with CONCURRENT_TRANSACTIONS until the leader accepts them,
+// another error occurs or the context ends.
 func (s *leaderStreams) resend(leader int32, batches []*batch) {
 	for pending := batchesToResend(batches); len(pending) > 0; pending = batchesToResend(pending) {
 		select {
@@ -432,12 +437,13 @@ func (s *leaderStreams) resend(leader int32, batches []*batch) {
 			s.p.sendRequest(s.ctx, leader, r)
 			release()
 			if slices.ContainsFunc(r.batches, func(b *batch) bool { return b.err != nil }) {
-				break // what follows has to wait for it
+				break // later requests would have a sequence gap
 			}
 		}
 	}
 }
 
+// encode builds r's ProduceRequest from its batches.
 func (p *Producer) encode(r *request) {
 	r.ProduceRequest = kmsg.NewPtrProduceRequest()
 	r.TransactionID, r.Acks, r.TimeoutMillis = &p.id.TransactionalID, -1, int32(p.clients.ProduceRequestTimeout.Milliseconds())
@@ -454,7 +460,7 @@ func (p *Producer) encode(r *request) {
 	}
 }
 
-// sendRequest sends a request and notes what became of each batch.
+// sendRequest sends a Produce request, waits for the response and stores the result in each batch.
 func (p *Producer) sendRequest(ctx context.Context, leader int32, r *request) {
 	start := time.Now()
 	raw, err := p.client.send(ctx, p.client.kafka.Broker(int(leader)), r)

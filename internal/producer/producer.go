@@ -13,33 +13,33 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Producer sends the transactions of one transactional id, one after another. It is
-// used by one goroutine; only Close may be called by others.
+// Producer runs the transactions of one transactional ID, one at a time. It is not safe for
+// concurrent use, except for Close.
 type Producer struct {
 	clients           *Clients
 	client            *client
-	partition         int32         // or NoPartition
-	id                wire.Producer // of the next transaction
-	maxRequest        int           // bytes of the batches in one
-	txnMayBeOpen      bool          // the transaction may be
-	sequences         map[topicPartition]int32
+	partition         int32                    // input partition, or NoPartition
+	id                wire.Producer            // producer ID and epoch of the current or next transaction
+	maxRequest        int                      // bytes available for batches in one request
+	txnMayBeOpen      bool                     // set from CommitOffsets until EndTxn succeeds
+	sequences         map[topicPartition]int32 // next sequence number for each partition
 	partitioners      map[string]kgo.TopicPartitioner
-	backlog           backlog // choose's own
-	seenUnanswered    int64   // of the client's lost requests
-	slow              map[topicPartition]bool
-	slowLeaderTimeout time.Duration // with a leader that is slower than another; 0: none is given up
+	backlog           backlog                 // reused by choosePartition
+	seenUnanswered    int64                   // value of client.unanswered at the last HasUnansweredRequest
+	slow              map[topicPartition]bool // partitions whose leader was slow in the last Produce
+	slowLeaderTimeout time.Duration           // see Config.SlowLeaderTimeout; 0 disables it
 	checks            checks
 	closeOnce         sync.Once
 }
 
-// topicPartition is a partition that was produced to.
+// topicPartition identifies a partition that records are produced to.
 type topicPartition struct {
 	topic     string
 	partition int32
 }
 
-// New makes the producer of a transactional id, which waits until whatever the id had
-// open is over. It is tried once.
+// New creates a producer with InitProducerID, which fences earlier producers of the transactional
+// ID. It blocks until their open transaction has ended, and does not retry on failure.
 func (s *Clients) New(ctx context.Context, transactionalID string, partition int32, transactionVersion int16) (*Producer, error) {
 	c, err := s.acquire(partition, transactionVersion)
 	if err != nil {
@@ -63,7 +63,8 @@ func (s *Clients) New(ctx context.Context, transactionalID string, partition int
 	return p, nil
 }
 
-// setID takes the id of the next transaction. Sequence numbers begin anew with an epoch.
+// setID sets the producer ID and epoch for the next transaction. Sequence numbers restart if either
+// changes.
 func (p *Producer) setID(id wire.Producer) {
 	if id != p.id {
 		p.id = id
@@ -71,23 +72,24 @@ func (p *Producer) setID(id wire.Producer) {
 	}
 }
 
-// ID returns the producer's id and its present epoch.
+// ID returns the producer ID and current epoch.
 func (p *Producer) ID() wire.Producer { return p.id }
 
-// Close ends the use of the producer; nothing of it is sent any more, if no method is
-// under way. It may be called more than once.
+// Close releases the producer's client. It does not abort an open transaction or wait for calls in
+// progress, and may be called more than once.
 func (p *Producer) Close() { p.closeOnce.Do(func() { p.clients.release(p.client) }) }
 
-// abortTimeout is what AbortLast waits for an answer.
+// abortTimeout is how long AbortLast waits for a response.
 const abortTimeout = time.Second
 
-// AbortLast ends a transaction that is open, for one who makes no other, so that its readers do not
-// wait until the broker ends it. Nobody hears whether it could: a newer producer may have done so.
+// AbortLast aborts the open transaction, if any, of a producer that will not be replaced, so that
+// read_committed consumers need not wait for the transaction timeout. It ignores errors, since a
+// newer producer may have ended the transaction already.
 func (p *Producer) AbortLast() {
 	if !p.txnMayBeOpen {
 		return
 	}
-	c, err := p.clients.acquire(p.partition, p.client.version) // a request that was given up has closed the other
+	c, err := p.clients.acquire(p.partition, p.client.version) // a canceled request may have closed p.client
 	if err != nil {
 		return
 	}
@@ -98,7 +100,8 @@ func (p *Producer) AbortLast() {
 	p.txnMayBeOpen = false
 }
 
-// CommitOffsets puts the group's offsets of partitions into the transaction.
+// CommitOffsets adds consumer group offsets to the transaction, opening it if necessary. The group
+// coordinator validates m's member ID and generation.
 func (p *Producer) CommitOffsets(ctx context.Context, m wire.Member, offsets []wire.Offsets) error {
 	p.txnMayBeOpen = true
 	if p.client.version < 2 {
@@ -112,7 +115,7 @@ func (p *Producer) CommitOffsets(ctx context.Context, m wire.Member, offsets []w
 // End commits the transaction.
 func (p *Producer) End(ctx context.Context) error { return p.end(ctx, true) }
 
-// Abort ends it without effect. After an error it may still be open.
+// Abort aborts the transaction. After an error it may still be open.
 func (p *Producer) Abort(ctx context.Context) error { return p.end(ctx, false) }
 
 func (p *Producer) end(ctx context.Context, commit bool) error {
@@ -124,16 +127,17 @@ func (p *Producer) end(ctx context.Context, commit bool) error {
 	return err
 }
 
-// IsSlow reports whether a record of the last Produce held up the others of a producer of many
-// partitions.
+// IsSlow reports whether r's leader was much slower than the others in the last Produce. Only the
+// producer of shared transactions tracks this.
 func (p *Producer) IsSlow(r *kgo.Record) bool { return p.slow[topicPartition{r.Topic, r.Partition}] }
 
-// Ordered reports whether a request that was given up can take no effect in a later transaction.
+// Ordered reports whether a delayed request is unable to affect a later transaction. That holds from
+// transaction.version 2 on, where every transaction has a new epoch.
 func (p *Producer) Ordered() bool { return p.client.version >= 2 }
 
-// HasUnansweredRequest reports, once, that a request got no answer at some try, and could still
-// arrive in a later transaction. It may have been one of another producer that shares
-// the client.
+// HasUnansweredRequest reports whether, since the previous call, a request got no response and could
+// still take effect in a later transaction. The request may be that of another producer on the same
+// client.
 func (p *Producer) HasUnansweredRequest() bool {
 	unanswered := p.client.unanswered.Load()
 	changed := unanswered != p.seenUnanswered

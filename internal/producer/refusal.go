@@ -10,15 +10,15 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// What is refused for good is refused for the sake of a record, which its owner can leave
-// out, or of the topic, which somebody has to make or allow. The latter may come a little late, so
-// it is waited for: here, or by one attempt after the other.
+// A permanent rejection concerns either a record, which the caller can omit, or a topic, which an
+// operator must create or grant access to. New topics and ACLs take time to propagate, so a topic's
+// rejection counts as transient at first.
 
-// RecordError is why one record can never be written as it is.
+// RecordError reports a record that can never be written unchanged.
 type RecordError struct {
 	Record *kgo.Record
-	Size   int // bytes as they were counted; 0: it is not about size
-	Limit  int // 0: not known
+	Size   int // size in bytes, or 0 if size is not the cause
+	Limit  int // size limit in bytes, or 0 if unknown
 	Err    error
 }
 
@@ -27,7 +27,7 @@ func (e *RecordError) Error() string {
 }
 func (e *RecordError) Unwrap() error { return e.Err }
 
-// TopicError is why nothing can be written to a topic until somebody has changed that.
+// TopicError reports a topic that cannot be written to until an operator intervenes.
 type TopicError struct {
 	Topic string
 	Err   error
@@ -46,12 +46,13 @@ func (e *TopicError) Error() string {
 
 func (e *TopicError) Unwrap() error { return e.Err }
 
-// ErrSomeRefused says that a leader refuses some of several records, and not which. Produce finds
-// out if it sends them singly.
+// ErrSomeRefused means that a leader rejected a batch without identifying the invalid records. Retry
+// with isolateRecords to get a RecordError for each.
 var ErrSomeRefused = errors.New("the broker rejected a batch without identifying the invalid records; retrying with one record per batch")
 
-// handleRejection notes what a leader's refusal of a batch means, and which records it is about, if it
-// says so.
+// handleRejection sets b.err from a Produce error code, and b.rejected if the records at fault are
+// known. If a batch of several records is too large, it lowers the topic's batch limit for the
+// retry.
 func (b *batch) handleRejection(p *Producer, code error, result *kmsg.ProduceResponseTopicPartition) {
 	detailed := code
 	if result.ErrorMessage != nil && *result.ErrorMessage != "" {
@@ -66,7 +67,7 @@ func (b *batch) handleRejection(p *Producer, code error, result *kmsg.ProduceRes
 			return
 		}
 		b.rejected = []*RecordError{{Record: b.records[0], Size: batchHeader + b.metrics.CompressedBytes, Err: detailed}}
-	case kerr.InvalidTopicException: // one of Kafka's own
+	case kerr.InvalidTopicException: // an internal topic of Kafka
 		for _, r := range b.records {
 			b.rejected = append(b.rejected, &RecordError{Record: r, Err: detailed})
 		}
@@ -92,14 +93,14 @@ func (b *batch) handleRejection(p *Producer, code error, result *kmsg.ProduceRes
 	}
 }
 
-// denial is since when a topic has been refused as a whole.
+// denial is the period over which brokers have rejected all writes to a topic.
 type denial struct{ since, last time.Time }
 
-// denialTTL is how long a denial is remembered that nobody runs into.
+// denialTTL is the time without a rejection after which a denial expires.
 const denialTTL = time.Minute
 
-// recordDenial notes that a topic is refused as a whole, and returns a *TopicError once that has gone on for
-// so long that it is not waited for any more. Before, the error says that it is tried again.
+// recordDenial records that a topic rejects all writes. It returns a transient error at first, and a
+// *TopicError once the denial has lasted for topicTimeout or half the transaction timeout.
 func (p *Producer) recordDenial(topic string, cause error) error {
 	now := time.Now()
 	p.clients.mu.Lock()
@@ -119,7 +120,7 @@ func (p *Producer) recordDenial(topic string, cause error) error {
 	return fmt.Errorf("topic %s rejects writes (%v); retrying", topic, cause)
 }
 
-// clearDenials forgets the denials of what was written.
+// clearDenials forgets the denials of the batches' topics after a successful write.
 func (s *Clients) clearDenials(batches []*batch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,3 +1,5 @@
+// Package wait has small helpers for sleeping, retrying and coordinating goroutines. Functions that
+// take a context stop waiting when it ends, and none leaves a goroutine running.
 package wait
 
 import (
@@ -8,6 +10,7 @@ import (
 	"time"
 )
 
+// Later returns the later of two times.
 func Later(a, b time.Time) time.Time {
 	if a.After(b) {
 		return a
@@ -15,8 +18,8 @@ func Later(a, b time.Time) time.Time {
 	return b
 }
 
-// Concurrently calls all of them at once, waits for all, and returns the first error in
-// their order.
+// Concurrently runs each function in its own goroutine, waits for all of them and returns the first
+// error in argument order.
 func Concurrently(fs ...func() error) error {
 	errs := make([]error, len(fs))
 	var all sync.WaitGroup
@@ -27,11 +30,11 @@ func Concurrently(fs ...func() error) error {
 	return cmp.Or(errs...)
 }
 
-// ErrExited is the error of the user's code where it has ended the goroutine that called it.
+// ErrExited reports that user code ended its goroutine with runtime.Goexit instead of returning.
 var ErrExited = errors.New("called runtime.Goexit, for example through t.FailNow")
 
-// UnlessExited calls f, and exited if the user's code in it calls runtime.Goexit. A panic is not taken for that: it ends
-// the process, and nothing is to blame anything else before.
+// UnlessExited calls f, and calls exited if f ends the goroutine with runtime.Goexit. A panic
+// propagates without a call of exited, so that no misleading error is reported before the crash.
 func UnlessExited(f, exited func()) {
 	returned := false
 	defer func() {
@@ -60,7 +63,7 @@ func Every(ctx context.Context, interval time.Duration, do func()) {
 	}
 }
 
-// Sleep waits, and reports false if ctx ended first.
+// Sleep waits for d. It returns false if ctx ends first.
 func Sleep(ctx context.Context, d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -72,7 +75,7 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Notify wakes who waits for a channel of capacity one.
+// Notify signals a channel of capacity one without blocking. Pending signals are coalesced.
 func Notify(wake chan<- struct{}) {
 	select {
 	case wake <- struct{}{}:

@@ -1,0 +1,35 @@
+// Package commit writes a partition's snapshots, outputs and input offsets in fenced Kafka
+// transactions.
+//
+// Each ownership of a partition has a [Queue] of writes and a [GroupCommit], whose goroutine runs one
+// transaction at a time. Writes that arrive while a transaction is in flight form the next batch. A
+// single write is sent at once unless Linger is set. Offsets that advance without a write are
+// committed in the same way, at every CommitInterval and when the partition is released. When many
+// partitions are busy, a [SharedCommitter] combines their transactions.
+//
+//	take the queued writes, up to the limits                   groupcommit.go
+//	until the batch commits, fails permanently or times out    retry.go
+//	  replace the producer if it has failed                    replace.go
+//	  read the generation, then check the ownership            fence.go
+//	  with a new producer or generation, check the last committer
+//	  TxnOffsetCommit, which stops a stale owner               transaction.go
+//	    if the generation is rejected, resend with the next one
+//	  Produce the snapshots and outputs                        records.go
+//	  EndTxn
+//	    if that fails, find out whether it committed           resolve.go
+//	complete every write
+//
+// Offsets are sent before records. Producing first would let a stale owner append records that must
+// then be aborted. From transaction.version 2 on it is also several times slower, because the leader
+// waits for the previous transaction's markers in steps of 20 ms.
+//
+// # Invariants
+//
+//   - Every commit carries the member's current generation, and uses the partition's transactional ID
+//     or a shared ID that the partition's commit metadata already names.
+//   - Between a takeover and any commit of that ownership, no other ownership has committed.
+//   - A transaction commits the offsets reached before it began, or those of its own batch.
+//   - A batch is retried only if it has certainly not committed.
+//   - After a failure the producer is replaced before its next transaction, which ends the open one.
+//   - Every write is completed exactly once.
+package commit
