@@ -1,7 +1,6 @@
 package commit
 
 import (
-	"context"
 	"time"
 
 	"github.com/kafkafence/persistence/internal/errdefs"
@@ -104,50 +103,5 @@ func (d *conflictDetector) recordFence(generation int32, now time.Time) bool {
 func (d *conflictDetector) recordCleanCommit() {
 	if d.cleanCommits++; d.cleanCommits >= cleanCommitsToReset {
 		d.fences = 0
-	}
-}
-
-// OwnershipWait returns how long to wait for a new generation after the current one was rejected:
-// three heartbeat intervals, by which time a member has learned of a rebalance or of its removal.
-// Under KIP-848 (serverSide) the broker sets the interval, 5 s by default.
-func OwnershipWait(heartbeat time.Duration, serverSide bool) time.Duration {
-	if serverSide {
-		heartbeat = max(heartbeat, 5*time.Second)
-	}
-	return 3 * heartbeat
-}
-
-// waitResult is the reason why awaitNextGeneration returned.
-type waitResult int
-
-const (
-	generationChanged waitResult = iota // there is a new generation and the partition is still owned
-	ownershipEnded                      // the ownership or the context ended
-	waitTimedOut                        // no new generation arrived in time
-)
-
-// awaitNextGeneration polls until the member has a valid generation other than rejected, the
-// ownership or ctx ends, or the timeout expires. Like liveMember, it reads the generation before it
-// checks the ownership.
-func awaitNextGeneration(ctx context.Context, timeout time.Duration, rejected int32, currentGeneration func() int32, checkOwned func() error) waitResult {
-	deadline := time.NewTimer(timeout)
-	defer deadline.Stop()
-	tick := time.NewTicker(2 * time.Millisecond)
-	defer tick.Stop()
-	for {
-		generation := currentGeneration()
-		if checkOwned() != nil {
-			return ownershipEnded
-		}
-		if generation > 0 && generation != rejected {
-			return generationChanged
-		}
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return ownershipEnded
-		case <-deadline.C:
-			return waitTimedOut
-		}
 	}
 }

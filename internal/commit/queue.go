@@ -7,56 +7,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
 	"github.com/kafkafence/persistence/internal/errdefs"
-	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/wait"
 )
-
-// Snapshot is one record for the snapshot topic.
-type Snapshot struct {
-	Key, Value   []byte
-	SourceOffset int64
-	Headers      []kgo.RecordHeader
-	Rebuild      bool // a tombstone of a rebuild
-	Partial      bool // the rebuild needs more transactions after this one
-}
-
-// SnapshotList gives access to the caller's snapshots without copying their slice.
-type SnapshotList interface {
-	Len() int
-	At(i int) Snapshot
-}
-
-// Write is one call of Partition.Write, Delete or Apply. It commits atomically.
-type Write struct {
-	Snapshots SnapshotList // never nil
-	Outputs   []*kgo.Record
-	Events    []context.Context  // contexts of the input events, for tracing
-	Through   []offsets.Position // positions to commit, one per input (offsets.NoPosition if unset), or nil
-	Bytes     int
-	done      chan error // buffered; receives the result exactly once
-	queuedAt  time.Time  // set by Queue.push
-	queued    bool       // still waiting for a transaction; guarded by Queue.mu
-}
-
-// Records returns the number of snapshots and outputs.
-func (w *Write) Records() int { return w.Snapshots.Len() + len(w.Outputs) }
-
-func countRecords(batch []*Write) (n int) {
-	for _, w := range batch {
-		n += w.Records()
-	}
-	return n
-}
-
-func countBytes(batch []*Write) (n int) {
-	for _, w := range batch {
-		n += w.Bytes
-	}
-	return n
-}
 
 // Queue holds the writes that wait for the next transaction. Code that removes a write must complete
 // it, so that none is dropped. A Queue is safe for concurrent use.
@@ -219,42 +172,4 @@ func batchSize(pending []*Write, maxRecords, maxBytes int) int {
 		}
 	}
 	return len(pending)
-}
-
-// Trackers holds an ownership's offset trackers, one per input, primary input first.
-type Trackers []*offsets.Tracker
-
-// committableAfter returns the positions to commit together with batch. It does not advance the
-// trackers, because the batch may fail.
-func (ts Trackers) committableAfter(batch []*Write) []offsets.Position {
-	positions := make([]offsets.Position, len(ts))
-	for i, tracker := range ts {
-		pos := tracker.Committable()
-		for _, w := range batch {
-			if w.Through != nil && w.Through[i].Offset > pos.Offset {
-				pos = w.Through[i]
-			}
-		}
-		positions[i] = tracker.CommittableAfter(pos)
-	}
-	return positions
-}
-
-func (ts Trackers) markCommitted(positions []offsets.Position) {
-	for i, tracker := range ts {
-		tracker.MarkCommitted(positions[i])
-	}
-}
-
-func (ts Trackers) dirty() bool { return slices.ContainsFunc(ts, (*offsets.Tracker).Dirty) }
-
-func (ts Trackers) markDirty() {
-	for _, tracker := range ts {
-		tracker.MarkDirty()
-	}
-}
-
-// isPartialRebuild reports whether a rebuild is still incomplete once the batch has committed.
-func isPartialRebuild(batch []*Write) bool {
-	return len(batch) > 0 && batch[0].Snapshots.Len() > 0 && batch[0].Snapshots.At(0).Partial
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	"github.com/kafkafence/persistence/internal/format"
@@ -77,19 +76,4 @@ func (f *Factory) usableVersion(ctx context.Context) (int16, error) {
 		return 0, fmt.Errorf("looking up transaction.version: %w", err)
 	}
 	return wire.Usable(f.MaxVersions, version), nil
-}
-
-// SnapshotPartitioner keeps snapshots in the partition that they are given and
-// leaves other topics to the user's partitioner.
-type SnapshotPartitioner struct {
-	Topic string
-	Other kgo.Partitioner
-}
-
-// ForTopic implements kgo.Partitioner.
-func (p SnapshotPartitioner) ForTopic(topic string) kgo.TopicPartitioner {
-	if topic == p.Topic {
-		return kgo.ManualPartitioner().ForTopic(topic)
-	}
-	return p.Other.ForTopic(topic)
 }

@@ -1,0 +1,207 @@
+package commit
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/kafkafence/persistence/internal/errdefs"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// liveMember returns the member ID and generation to send with a request. If nothing may be sent, it
+// stores the reason in a and returns false.
+//
+// The generation is read before the ownership is checked. In the opposite order, a rebalance between
+// the two steps could pair a released partition with a valid new generation.
+func (g *GroupCommit) liveMember(a *attemptResult) (wire.Member, bool) {
+	member := g.Broker.Member()
+	a.generation = member.Generation
+	if err := g.Broker.CheckOwned(); err != nil {
+		a.outcome, a.err = notCommitted, err
+		return member, false
+	}
+	if !Joined(member) {
+		a.outcome, a.err = nonRetriable, errdefs.ErrNotJoined
+		return member, false
+	}
+	return member, true
+}
+
+// Joined reports whether m has a member ID and a generation. A commit without them is not fenced:
+// the coordinator accepts it whenever the group is empty.
+func Joined(m wire.Member) bool { return m.ID != "" && m.Generation > 0 }
+
+// reportFenceSurvived logs and traces a commit that succeeded after its first generation was
+// rejected. It does nothing if f is nil.
+func (g *GroupCommit) reportFenceSurvived(f *FenceInfo) {
+	if f == nil {
+		return
+	}
+	g.Log.Info("write was rejected during a rebalance and committed in the next generation; the partition is still owned",
+		"refused", f.Refused, "generation", f.Current, "waited", f.Waited)
+	g.Hooks.FenceSurvived(*f)
+}
+
+// sendWithGeneration calls send, which commits offsets as the given member. If the coordinator
+// rejects the generation, it waits up to FenceWait for the next one and sends again, because a
+// rebalance may leave the partition with this member. Before the first send with a new generation or
+// producer, it verifies that no other owner has committed.
+func (g *GroupCommit) sendWithGeneration(ctx context.Context, a *attemptResult, member wire.Member, send func(wire.Member) error) (outcome, error) {
+	for {
+		if g.verifiedMember.ID != member.ID || g.verifiedMember.Generation != member.Generation {
+			if result, err := g.verifyLastCommitter(ctx, member.Generation); err != nil {
+				return result, err
+			}
+			g.verifiedMember = member
+		}
+		err := send(member)
+		result := classify(stageOffsets, err)
+		if result != generationRejected {
+			return result, err
+		}
+		start := time.Now()
+		info := FenceInfo{Topic: g.Topic, Partition: g.Partition, Refused: member.Generation, Err: err}
+		waited := awaitNextGeneration(ctx, g.FenceWait, member.Generation, func() int32 { return g.Broker.Member().Generation }, g.Broker.CheckOwned)
+		member = g.Broker.Member()
+		info.Current, info.Waited = member.Generation, time.Since(start)
+		if waited == generationChanged && g.Broker.CheckOwned() == nil && Joined(member) {
+			a.generation, a.survivedFence = member.Generation, &info
+			continue
+		}
+		if reason := g.Broker.CheckOwned(); reason != nil || waited == ownershipEnded {
+			return notCommitted, errdefs.WithCause(g.stopReason(ctx), err)
+		}
+		info.Err = fmt.Errorf("%w: generation %d was rejected and the member did not rejoin within %v (%w)", errdefs.ErrFenced, info.Refused, info.Waited.Round(time.Millisecond), errdefs.CodeOnly(err))
+		return generationRejected, g.reportFenced(info)
+	}
+}
+
+// reportFenced calls the Fenced hook, except during the takeover, and returns info.Err.
+func (g *GroupCommit) reportFenced(info FenceInfo) error {
+	if g.running {
+		g.Hooks.Fenced(info)
+	}
+	return info.Err
+}
+
+// checkForNewOwner looks who committed last, after a fence. It may be the next owner's, who commits a
+// moment later than he takes the epoch, and whom a new producer would fence in turn. So while a
+// serving owner does not know whether the live generation has left the partition here, it waits.
+func (g *GroupCommit) checkForNewOwner(ctx context.Context, generation int32) (outcome, error) {
+	for until := time.Now().Add(g.FenceWait); ; {
+		result, err := g.verifyLastCommitter(ctx, generation)
+		if result == generationRejected || !g.running || g.Broker.KnowsAssignment() || g.Broker.CheckOwned() != nil || !time.Now().Before(until) || !wait.Sleep(ctx, 5*time.Millisecond) {
+			return result, err
+		}
+	}
+}
+
+// verifyLastCommitter finds out whether somebody else has committed since this ownership did.
+func (g *GroupCommit) verifyLastCommitter(ctx context.Context, generation int32) (outcome, error) {
+	last, err := g.fetchLastCommit(ctx)
+	if err != nil {
+		return classify(stageBegin, err), fmt.Errorf("fetching the committed offset to check for a newer owner: %w", err)
+	}
+	if g.IsLastCommitter(last) {
+		return committed, nil
+	}
+	return generationRejected, g.reportFenced(FenceInfo{Topic: g.Topic, Partition: g.Partition, Refused: generation, Current: generation,
+		Err: fmt.Errorf("%w: another owner has committed offset %d", errdefs.ErrFenced, last.Offset)})
+}
+
+// fetchLastCommit fetches the group's commit. A new producer has waited for whatever was pending, or ended it. But an old
+// coordinator (up to Kafka 3.9) shows what has committed a little later, or much later while it is busy.
+func (g *GroupCommit) fetchLastCommit(ctx context.Context) (wire.Commit, error) {
+	for until := time.Now().Add(g.FenceWait); g.verifiedMember.ID == "" && time.Now().Before(until); {
+		last, err := g.Broker.StableCommit(ctx)
+		if !errors.Is(err, kerr.UnstableOffsetCommit) {
+			return last, err
+		}
+		if !wait.Sleep(ctx, 5*time.Millisecond) {
+			break
+		}
+	}
+	return g.Broker.LatestCommit(ctx)
+}
+
+// IsLastCommitter reports whether nobody else has committed since this ownership did, or began.
+func (g *GroupCommit) IsLastCommitter(last wire.Commit) bool {
+	m, _ := format.ParseMetadata(last.Metadata)
+	return m.Owner == g.Owner || last == g.Inherited
+}
+
+// probeOwnership asks the coordinator whether this ownership is over without having
+// heard of it: a process that stood still for a while notices first that its time is up.
+// Where the answer is a refusal, there is time for the group to say what it means.
+func (g *GroupCommit) probeOwnership(ctx context.Context) (outcome, error) {
+	if g.rebuilding || g.Broker.CheckOwned() != nil {
+		return notCommitted, g.Broker.CheckOwned()
+	}
+	probe := func(timeout time.Duration) attemptResult {
+		deadline := time.Now().Add(timeout)
+		a := g.prepareProducer(ctx, deadline)
+		if a.err == nil {
+			a = g.attempt(ctx, nil, deadline)
+		}
+		return a
+	}
+	a := probe(g.FenceWait / 10)
+	if a.outcome != generationRejected && errdefs.IsMembershipError(a.err) {
+		a = probe(2 * g.FenceWait)
+	}
+	if a.outcome == generationRejected {
+		return a.outcome, a.err
+	}
+	return notCommitted, g.Broker.CheckOwned()
+}
+
+// OwnershipWait returns how long to wait for a new generation after the current one was rejected:
+// three heartbeat intervals, by which time a member has learned of a rebalance or of its removal.
+// Under KIP-848 (serverSide) the broker sets the interval, 5 s by default.
+func OwnershipWait(heartbeat time.Duration, serverSide bool) time.Duration {
+	if serverSide {
+		heartbeat = max(heartbeat, 5*time.Second)
+	}
+	return 3 * heartbeat
+}
+
+// waitResult is the reason why awaitNextGeneration returned.
+type waitResult int
+
+const (
+	generationChanged waitResult = iota // there is a new generation and the partition is still owned
+	ownershipEnded                      // the ownership or the context ended
+	waitTimedOut                        // no new generation arrived in time
+)
+
+// awaitNextGeneration polls until the member has a valid generation other than rejected, the
+// ownership or ctx ends, or the timeout expires. Like liveMember, it reads the generation before it
+// checks the ownership.
+func awaitNextGeneration(ctx context.Context, timeout time.Duration, rejected int32, currentGeneration func() int32, checkOwned func() error) waitResult {
+	deadline := time.NewTimer(timeout)
+	defer deadline.Stop()
+	tick := time.NewTicker(2 * time.Millisecond)
+	defer tick.Stop()
+	for {
+		generation := currentGeneration()
+		if checkOwned() != nil {
+			return ownershipEnded
+		}
+		if generation > 0 && generation != rejected {
+			return generationChanged
+		}
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return ownershipEnded
+		case <-deadline.C:
+			return waitTimedOut
+		}
+	}
+}

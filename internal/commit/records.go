@@ -1,0 +1,86 @@
+package commit
+
+import (
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/offsets"
+)
+
+// recordBuilder are what a batch puts into the logs, in the order of its writes.
+type recordBuilder struct {
+	g           *GroupCommit
+	batch       []*Write
+	snapshots   int // last snapshot built, or last output if there is no snapshot
+	committable []offsets.Position
+	probeRecord *kgo.Record // snapshot that was made, or output if there is none
+}
+
+// blockRecords are made at a time: most transactions need no more, and of a large one
+// the first are on their way while the last are made.
+const blockRecords = 1024
+
+// all numbers the records in their Offset, which only one that is written loses: see blame.
+func (b *recordBuilder) all(yield func(*kgo.Record) bool) {
+	unallocated, snapshots := countRecords(b.batch), b.snapshots
+	index := int64(0)
+	var block []kgo.Record
+	var headers *format.Headers
+	next := func() *kgo.Record {
+		if len(block) == 0 {
+			n := min(unallocated, blockRecords)
+			block, headers = make([]kgo.Record, n), format.NewHeaders(n)
+			unallocated -= n
+		}
+		r := &block[0]
+		block = block[1:]
+		return r
+	}
+	for _, w := range b.batch {
+		for i := range w.Snapshots.Len() {
+			s, r := w.Snapshots.At(i), next()
+			r.Topic, r.Partition, r.Key, r.Value, r.Headers = b.g.SnapshotTopic, b.g.Partition, s.Key, s.Value, headers.Of(s.Headers, s.SourceOffset)
+			if s.Partial {
+				r.Headers = format.AppendPartialRebuild(r.Headers)
+			} else if s.Rebuild {
+				r.Headers = format.AppendRebuild(r.Headers)
+			}
+			if snapshots--; snapshots == 0 {
+				r.Headers = b.g.appendProgress(r.Headers, b.committable)
+			}
+			r.Offset = index
+			index++
+			b.probeRecord = r
+			if !yield(r) {
+				return
+			}
+		}
+		for _, o := range w.Outputs {
+			// A copy: hooks change what is sent, and a batch may be sent
+			// again.
+			r := next()
+			*r = *o
+			r.Offset = index
+			index++
+			if b.probeRecord == nil || b.probeRecord.Topic != b.g.SnapshotTopic {
+				b.probeRecord = r
+			}
+			if !yield(r) {
+				return
+			}
+		}
+	}
+}
+
+// appendProgress adds the headers that only the last snapshot of a transaction has: the committed
+// offset, topic ID and stream time of each input.
+func (g *GroupCommit) appendProgress(headers []kgo.RecordHeader, positions []offsets.Position) []kgo.RecordHeader {
+	headers = format.AppendCommittable(headers, positions[0].Offset, g.InputID)
+	headers = format.AppendStreamTime(headers, format.Primary, g.Offsets[0].StreamTime.At(positions[0].Offset))
+	for i, topic := range g.Secondary {
+		headers = format.AppendInput(headers, topic.Name, positions[i+1].Offset)
+		headers = format.AppendInputID(headers, topic.Name, format.TopicID(topic.ID))
+		headers = format.AppendStreamTime(headers, topic.Name, g.Offsets[i+1].StreamTime.At(positions[i+1].Offset))
+	}
+	return headers
+}

@@ -1,0 +1,59 @@
+package commit
+
+import (
+	"context"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/offsets"
+)
+
+// Snapshot is one record for the snapshot topic.
+type Snapshot struct {
+	Key, Value   []byte
+	SourceOffset int64
+	Headers      []kgo.RecordHeader
+	Rebuild      bool // a tombstone of a rebuild
+	Partial      bool // the rebuild needs more transactions after this one
+}
+
+// SnapshotList gives access to the caller's snapshots without copying their slice.
+type SnapshotList interface {
+	Len() int
+	At(i int) Snapshot
+}
+
+// Write is one call of Partition.Write, Delete or Apply. It commits atomically.
+type Write struct {
+	Snapshots SnapshotList // never nil
+	Outputs   []*kgo.Record
+	Events    []context.Context  // contexts of the input events, for tracing
+	Through   []offsets.Position // positions to commit, one per input (offsets.NoPosition if unset), or nil
+	Bytes     int
+	done      chan error // buffered; receives the result exactly once
+	queuedAt  time.Time  // set by Queue.push
+	queued    bool       // still waiting for a transaction; guarded by Queue.mu
+}
+
+// Records returns the number of snapshots and outputs.
+func (w *Write) Records() int { return w.Snapshots.Len() + len(w.Outputs) }
+
+func countRecords(batch []*Write) (n int) {
+	for _, w := range batch {
+		n += w.Records()
+	}
+	return n
+}
+
+func countBytes(batch []*Write) (n int) {
+	for _, w := range batch {
+		n += w.Bytes
+	}
+	return n
+}
+
+// isPartialRebuild reports whether a rebuild is still incomplete once the batch has committed.
+func isPartialRebuild(batch []*Write) bool {
+	return len(batch) > 0 && batch[0].Snapshots.Len() > 0 && batch[0].Snapshots.At(0).Partial
+}
