@@ -90,9 +90,10 @@ func (g *GroupCommit) reportFenced(info FenceInfo) error {
 	return info.Err
 }
 
-// checkForNewOwner looks who committed last, after a fence. It may be the next owner's, who commits a
-// moment later than he takes the epoch, and whom a new producer would fence in turn. So while a
-// serving owner does not know whether the live generation has left the partition here, it waits.
+// checkForNewOwner calls verifyLastCommitter after the producer was fenced. A new owner bumps the
+// epoch shortly before its first commit, and replacing the producer in between would fence that
+// owner. So a running ownership repeats the check, for up to FenceWait, until the member knows its
+// assignment for the current generation.
 func (g *GroupCommit) checkForNewOwner(ctx context.Context, generation int32) (outcome, error) {
 	for until := time.Now().Add(g.FenceWait); ; {
 		result, err := g.verifyLastCommitter(ctx, generation)
@@ -102,7 +103,8 @@ func (g *GroupCommit) checkForNewOwner(ctx context.Context, generation int32) (o
 	}
 }
 
-// verifyLastCommitter finds out whether somebody else has committed since this ownership did.
+// verifyLastCommitter fetches the group's commit. It returns generationRejected and ErrFenced if
+// another owner has committed since the takeover.
 func (g *GroupCommit) verifyLastCommitter(ctx context.Context, generation int32) (outcome, error) {
 	last, err := g.fetchLastCommit(ctx)
 	if err != nil {
@@ -115,8 +117,9 @@ func (g *GroupCommit) verifyLastCommitter(ctx context.Context, generation int32)
 		Err: fmt.Errorf("%w: another owner has committed offset %d", errdefs.ErrFenced, last.Offset)})
 }
 
-// fetchLastCommit fetches the group's commit. A new producer has waited for whatever was pending, or ended it. But an old
-// coordinator (up to Kafka 3.9) shows what has committed a little later, or much later while it is busy.
+// fetchLastCommit fetches the group's commit. With a new producer it first waits up to FenceWait for
+// a stable offset: InitProducerID has ended any pending transaction, but group coordinators up to
+// Kafka 3.9 show the result with a delay, which is long under load.
 func (g *GroupCommit) fetchLastCommit(ctx context.Context) (wire.Commit, error) {
 	for until := time.Now().Add(g.FenceWait); g.verifiedMember.ID == "" && time.Now().Before(until); {
 		last, err := g.Broker.StableCommit(ctx)
@@ -130,15 +133,17 @@ func (g *GroupCommit) fetchLastCommit(ctx context.Context) (wire.Commit, error) 
 	return g.Broker.LatestCommit(ctx)
 }
 
-// IsLastCommitter reports whether nobody else has committed since this ownership did, or began.
+// IsLastCommitter reports whether last is a commit of this ownership or the one that it inherited,
+// which means that no other owner has committed since the takeover.
 func (g *GroupCommit) IsLastCommitter(last wire.Commit) bool {
 	m, _ := format.ParseMetadata(last.Metadata)
 	return m.Owner == g.Owner || last == g.Inherited
 }
 
-// probeOwnership asks the coordinator whether this ownership is over without having
-// heard of it: a process that stood still for a while notices first that its time is up.
-// Where the answer is a refusal, there is time for the group to say what it means.
+// probeOwnership attempts an offset-only commit after a batch has timed out, and returns an error if
+// the ownership has ended. A process that was paused notices its expired deadline before it notices
+// that it was fenced. If a short probe meets a membership error, a second one allows enough time for
+// a new generation to arrive.
 func (g *GroupCommit) probeOwnership(ctx context.Context) (outcome, error) {
 	if g.rebuilding || g.Broker.CheckOwned() != nil {
 		return notCommitted, g.Broker.CheckOwned()

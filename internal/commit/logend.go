@@ -59,8 +59,9 @@ func (g *GroupCommit) minLogEnd(session *producerSession) int64 {
 	return g.snapshotsEnd.Load()
 }
 
-// recordedLogEnd is what a commit says of the snapshots below end: that there are none while the
-// log is as empty as it was found, so that what is gone and was accepted is not missed again.
+// recordedLogEnd returns the snapshot log end to store in the commit metadata. It is 0 while the log
+// has stayed empty since the takeover, so that a loss of snapshots that was already accepted is not
+// reported again by the next takeover.
 func (g *GroupCommit) recordedLogEnd(end int64) int64 {
 	if end == g.LogStart {
 		return 0

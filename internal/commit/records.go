@@ -7,20 +7,21 @@ import (
 	"github.com/kafkafence/persistence/internal/offsets"
 )
 
-// recordBuilder are what a batch puts into the logs, in the order of its writes.
+// recordBuilder turns a batch into the records of one transaction, in the order of its writes.
 type recordBuilder struct {
 	g           *GroupCommit
 	batch       []*Write
-	snapshots   int // last snapshot built, or last output if there is no snapshot
+	snapshots   int // number of snapshots in the batch
 	committable []offsets.Position
-	probeRecord *kgo.Record // snapshot that was made, or output if there is none
+	probeRecord *kgo.Record // last snapshot built, or last output if there is no snapshot
 }
 
-// blockRecords are made at a time: most transactions need no more, and of a large one
-// the first are on their way while the last are made.
+// blockRecords is the number of records allocated at a time. Most transactions need one block. A
+// large one sends its first records while later ones are being built.
 const blockRecords = 1024
 
-// all numbers the records in their Offset, which only one that is written loses: see blame.
+// all yields each write's snapshots and then its outputs. It stores each record's index in Offset,
+// which the producer overwrites only on success, so that rejectedWrites can identify failed records.
 func (b *recordBuilder) all(yield func(*kgo.Record) bool) {
 	unallocated, snapshots := countRecords(b.batch), b.snapshots
 	index := int64(0)
@@ -56,8 +57,7 @@ func (b *recordBuilder) all(yield func(*kgo.Record) bool) {
 			}
 		}
 		for _, o := range w.Outputs {
-			// A copy: hooks change what is sent, and a batch may be sent
-			// again.
+			// Send a copy, because hooks modify records and the batch may be retried.
 			r := next()
 			*r = *o
 			r.Offset = index

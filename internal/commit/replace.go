@@ -10,7 +10,9 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// prepareProducer replaces the producer, if it must be.
+// prepareProducer runs before each attempt. It resolves the previous transaction and replaces the
+// producer if necessary. A fenced producer is not replaced if another owner is found to have
+// committed. The result's err is nil if the attempt can proceed.
 func (g *GroupCommit) prepareProducer(ctx context.Context, deadline time.Time) (a attemptResult) {
 	if a.err = g.resolvePrevious(ctx, deadline); a.err != nil {
 		a.outcome = notCommitted
@@ -35,10 +37,10 @@ func (g *GroupCommit) prepareProducer(ctx context.Context, deadline time.Time) (
 	return a
 }
 
-// A stale owner must not bump the epoch: that would fence the valid owner's producer.
+// replaceProducer replaces the partition's producer, which bumps its epoch and ends its open
+// transaction.
 func (g *GroupCommit) replaceProducer(ctx context.Context) error {
-	// Opened again only for an ownership that is still one: a stale owner
-	// that takes the epoch would fence the valid owner's producer.
+	// A stale owner must not bump the epoch: that would fence the valid owner's producer.
 	if err := g.Broker.CheckOwned(); err != nil {
 		return err
 	}
@@ -47,7 +49,7 @@ func (g *GroupCommit) replaceProducer(ctx context.Context) error {
 		return fmt.Errorf("replacing the producer: %w", err)
 	}
 	g.replaceReason, g.verifiedMember = nil, wire.Member{}
-	g.Broker.HasUnansweredRequest() // what is still under way has an old epoch now
+	g.Broker.HasUnansweredRequest() // reset the flag: requests still in flight have a stale epoch now
 	return nil
 }
 

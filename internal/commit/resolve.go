@@ -16,12 +16,14 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// resolveOutcome finds out what became of a transaction whose end got no clear answer.
-// Its offset commit was accepted, so it is pending until the transaction is
-// over; once nothing is pending, the metadata of the committed offset names
-// the last transaction that committed. While it is pending, a new producer's
-// InitProducerID ends it. Where a later commit has covered the metadata, the log
-// tells whether a record of the transaction became visible.
+// resolveOutcome determines whether a transaction committed although EndTxn failed. It returns the
+// attempt with an updated outcome, which remains outcomeUnknown if the deadline passes, the
+// ownership ends or no evidence is left.
+//
+// The transaction's offset commit was accepted, so it is pending until the transaction ends, which
+// replacing the producer forces. Once nothing is pending, the commit metadata names the last
+// transaction that committed. If a later commit has overwritten the metadata, the log shows whether
+// the attempt's probeRecord was committed.
 func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadline time.Time) attemptResult {
 	endErr := a.err
 	unknown := func(err error) attemptResult {
@@ -39,9 +41,8 @@ func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadl
 		}
 		last, err := g.Broker.StableCommit(ctx)
 		if errors.Is(err, kerr.UnstableOffsetCommit) && g.replaceReason != nil && !errdefs.IsProducerFenced(endErr) {
-			// Not once the producer is a new one, or somebody else has the
-			// epoch: then it is another's that is pending, and it will be over
-			// soon.
+			// End the open transaction. This is skipped if the producer was already replaced or was fenced: the
+			// pending commit is then another producer's and will end soon.
 			if err = g.replaceProducer(ctx); err == nil {
 				continue
 			}
@@ -59,13 +60,13 @@ func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadl
 		case ownCommit && !a.offsetUnreliable, last == g.Inherited:
 			return g.resolveAsAborted(a)
 		case a.probeRecord == nil && ownCommit:
-			return g.resolveAsAborted(a) // the offset alone, which can be committed again
+			return g.resolveAsAborted(a) // an offset-only commit is safe to repeat
 		case a.probeRecord == nil:
 			return unknown(fmt.Errorf("a later commit (offset %d) has overwritten the transaction's commit metadata", last.Offset))
 		}
-		// an output topic may lack the Read ACL, or the record was deleted
+		// The metadata is inconclusive, so look the record up in the log.
 		switch status, err := g.Broker.TxnStatus(ctx, a.probeRecord); {
-		case errdefs.IsNonRetriable(err), errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange): // of an output: no right to read it, or deleted
+		case errdefs.IsNonRetriable(err), errors.Is(err, kerr.UnknownTopicOrPartition), errors.Is(err, kerr.OffsetOutOfRange): // no Read ACL on an output topic, or the record was deleted
 			return unknown(err)
 		case err != nil || status == cursor.Open:
 			g.Log.Warn("transaction outcome is still unknown; retrying the lookup", "error", err)
@@ -80,7 +81,8 @@ func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadl
 	}
 }
 
-// logResolution logs what became of the transaction. If it was shared, one line has been logged for all.
+// logResolution logs a resolved outcome. It uses the debug level for a shared transaction, whose
+// failure SharedCommitter has logged once for all participants.
 func (a *attemptResult) logResolution(log *slog.Logger, msg string) {
 	level := slog.LevelInfo
 	if a.session != nil {
@@ -105,7 +107,8 @@ func (g *GroupCommit) resolveAsAborted(a attemptResult) attemptResult {
 	return a
 }
 
-// resolvePrevious settles what could not be settled in time: the next commit must not take the offset back.
+// resolvePrevious tries again to resolve an earlier transaction with an unknown outcome. If that one
+// committed, the next commit must not move the offsets back. It fails if the deadline passes first.
 func (g *GroupCommit) resolvePrevious(ctx context.Context, deadline time.Time) error {
 	if g.unresolved == nil {
 		return nil
@@ -113,6 +116,6 @@ func (g *GroupCommit) resolvePrevious(ctx context.Context, deadline time.Time) e
 	if a := g.resolveOutcome(ctx, *g.unresolved, deadline); a.outcome == outcomeUnknown && !time.Now().Before(deadline) {
 		return fmt.Errorf("resolving the previous transaction: %v", a.err)
 	}
-	g.unresolved = nil // else nobody can tell any more
+	g.unresolved = nil // resolved, or impossible to resolve
 	return nil
 }
