@@ -12,62 +12,60 @@ import (
 const mark = "<!-- make matrix writes what follows -->"
 
 // Page replaces the generated part of a page.
-func Page(page string, results []Result, handovers []Handover, took time.Duration) string {
-	byHand, _, _ := strings.Cut(page, mark)
+func Page(page string, results []Result, handovers []Handover, _ time.Duration) string {
+	intro, _, _ := strings.Cut(page, mark)
 	var b strings.Builder
-	b.WriteString(byHand + mark + "\n\n")
-	writeSummary(&b, results, took)
+	b.WriteString(intro + mark + "\n\n")
+	writeCoverage(&b, results)
 	writeOutcomes(&b, results)
 	writeHandovers(&b, handovers)
 	return b.String()
 }
 
-func writeSummary(b *strings.Builder, results []Result, took time.Duration) {
+func writeCoverage(b *strings.Builder, results []Result) {
 	cells := make(map[string]int)
-	failed := 0
 	for _, r := range results {
 		cells[r.Cluster]++
-		if r.Failed {
-			failed++
-		}
 	}
-	fmt.Fprintf(b, "## What was run\n\n%d cells in %v, of which %d failed:\n\n| cluster | cells |\n|---|---|\n", len(results), took.Round(time.Minute), failed)
-	for _, name := range inOrder(results, func(r Result) string { return r.Cluster }) {
+	b.WriteString("## Coverage\n\n" +
+		"A cell is one combination of scenario, group protocol, cluster and transaction.version. Any failure is marked in the results.\n\n" +
+		"| Cluster | Cells |\n|---|---|\n")
+	for _, name := range sortedNames(results, func(r Result) string { return r.Cluster }) {
 		fmt.Fprintf(b, "| %s | %d |\n", name, cells[name])
 	}
 }
 
-// writeOutcomes has a row for each outcome of a scenario, with where it was seen.
+// writeOutcomes writes one row per scenario and outcome, with the protocols and clusters that produced it.
 func writeOutcomes(b *strings.Builder, results []Result) {
-	b.WriteString("\n## What came of it\n\n" +
-		"Fences are counted over a row's cells: those that a partition survived, and those that ended an ownership although its member kept the partition.\n\n" +
-		"| scenario | outcome | group protocols | clusters, with transaction.version | cells | fences survived | fatal |\n|---|---|---|---|---|---|---|\n")
+	b.WriteString("\n## Results\n\n" +
+		"The last two columns count fencing errors across a row's cells. After a survived error, the ownership continued. A fatal error ended the ownership although the partition stayed assigned.\n\n" +
+		"| Scenario | Outcome | Group protocols | Cluster: transaction.version | Cells | Survived | Fatal |\n|---|---|---|---|---|---|---|\n")
 	for _, s := range Scenarios() {
 		rows := make(map[string][]Result)
 		for _, r := range results {
 			if r.Scenario != s.Name {
 				continue
 			}
-			outcome := cmp.Or(r.Outcome, "goes on")
+			outcome := cmp.Or(r.Outcome, "processing continues")
 			if r.Failed {
 				outcome = "**failed**"
 			}
 			rows[outcome] = append(rows[outcome], r)
 		}
-		what := fmt.Sprintf("**%s**: %s", s.Name, s.Doc)
-		for _, outcome := range byNumber(rows) {
-			some := rows[outcome]
-			alive, fatal := 0, 0
-			for _, r := range some {
-				alive, fatal = alive+r.Survived, fatal+r.Fatal
+		label := fmt.Sprintf("**%s**: %s", s.Name, s.Doc)
+		for _, outcome := range outcomesByFrequency(rows) {
+			cells := rows[outcome]
+			survived, fatal := 0, 0
+			for _, r := range cells {
+				survived, fatal = survived+r.Survived, fatal+r.Fatal
 			}
-			fmt.Fprintf(b, "| %s | %s | %s | %s | %d | %d | %d |\n", what, outcome, protocolsOf(some), clustersOf(some), len(some), alive, fatal)
-			what = ""
+			fmt.Fprintf(b, "| %s | %s | %s | %s | %d | %d | %d |\n", label, outcome, protocolsOf(cells), clustersOf(cells), len(cells), survived, fatal)
+			label = ""
 		}
 	}
 }
 
-func byNumber(rows map[string][]Result) (outcomes []string) {
+func outcomesByFrequency(rows map[string][]Result) (outcomes []string) {
 	for outcome := range rows {
 		outcomes = append(outcomes, outcome)
 	}
@@ -77,10 +75,10 @@ func byNumber(rows map[string][]Result) (outcomes []string) {
 	return outcomes
 }
 
-func protocolsOf(some []Result) string {
+func protocolsOf(cells []Result) string {
 	var names []string
 	for _, p := range Protocols() {
-		if slices.ContainsFunc(some, func(r Result) bool { return r.Protocol == p.Name }) {
+		if slices.ContainsFunc(cells, func(r Result) bool { return r.Protocol == p.Name }) {
 			names = append(names, p.Name)
 		}
 	}
@@ -90,12 +88,12 @@ func protocolsOf(some []Result) string {
 	return strings.Join(names, "; ")
 }
 
-func clustersOf(some []Result) string {
+func clustersOf(cells []Result) string {
 	var all []string
-	for _, name := range inOrder(some, func(r Result) string { return r.Cluster }) {
+	for _, name := range sortedNames(cells, func(r Result) string { return r.Cluster }) {
 		var versions []string
 		for v := range 3 {
-			if slices.ContainsFunc(some, func(r Result) bool { return r.Cluster == name && r.TransactionVersion == v }) {
+			if slices.ContainsFunc(cells, func(r Result) bool { return r.Cluster == name && r.TransactionVersion == v }) {
 				versions = append(versions, fmt.Sprint(v))
 			}
 		}
@@ -104,7 +102,7 @@ func clustersOf(some []Result) string {
 	return strings.Join(all, "; ")
 }
 
-func inOrder(results []Result, name func(Result) string) (names []string) {
+func sortedNames(results []Result, name func(Result) string) (names []string) {
 	for _, r := range results {
 		names = append(names, name(r))
 	}
@@ -117,9 +115,9 @@ func writeHandovers(b *strings.Builder, all []Handover) {
 		return
 	}
 	b.WriteString("\n## Handover times\n\n" +
-		"From the end of a member to the first acknowledged write of a partition's new owner, which was in the group already: medians over the partitions that moved, with the lowest and the highest. " +
-		"After SIGKILL the session timeout is subtracted, which counts from the last heartbeat, so that a time can be below zero.\n\n" +
-		"| group protocol | partitions | clean leave | SIGKILL |\n|---|---|---|---|\n")
+		"The time from a member's exit to the first acknowledged write by the new owner, which was already in the group. Values are the median and range over the partitions that moved. " +
+		"SIGKILL values exclude the session timeout. They can be negative, because that timeout starts at the last heartbeat.\n\n" +
+		"| Group protocol | Partitions | Graceful shutdown | SIGKILL |\n|---|---|---|---|\n")
 	for _, h := range all {
 		if h.Killed {
 			continue
