@@ -185,12 +185,12 @@ func TestAStateThatNoVersionCanHoldIsRefused(t *testing.T) {
 
 func TestFaultsOfACodec(t *testing.T) {
 	for want, c := range map[string]Codec[int]{
-		"Codec: required":       nil,
-		"required; use":         WriteOlder[int](nil, nil),
-		`ID "a/b"`:              Using[int]("a/b", 1, nil, nil),
-		"version 0: at least 1": JSON[int](0),
-		"a function is nil":     Using[int]("a", 1, nil, nil),
-		"1 upgrades for version 3: 2 are required":      JSON[int](3, unchanged),
+		"Codec: required":                               nil,
+		"required; use":                                 WriteOlder[int](nil, nil),
+		`ID "a/b"`:                                      Using[int]("a/b", 1, nil, nil),
+		"version 0: must be at least 1":                 JSON[int](0),
+		"a function is nil":                             Using[int]("a", 1, nil, nil),
+		"1 upgrades for version 3: pass 2":              JSON[int](3, unchanged),
 		"no version before 1":                           WriteOlder(JSON[int](1), nil),
 		"a function that encodes version 1 is required": WriteOlder(JSON[int](2, unchanged), nil),
 	} {

@@ -85,7 +85,7 @@ func (v *View[S]) checkStaleness() error {
 	if s.Staleness <= limit {
 		return nil
 	}
-	return fmt.Errorf("flow: the view of %s has been stale for %v (MaxStaleness is %v): %w", v.table.Topic, s.Staleness.Round(time.Second), limit,
+	return fmt.Errorf("flow: the view of %s is stale by %v (MaxStaleness is %v): %w", v.table.Topic, s.Staleness.Round(time.Second), limit,
 		cmp.Or(s.Err, fmt.Errorf("last known lag is %d offsets", s.Lag)))
 }
 

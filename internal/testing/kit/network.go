@@ -98,7 +98,7 @@ func (w *Env) NewNetwork() *Network {
 
 func (n *Network) checkMembership(member string, generation int32) {
 	if member == "" || generation <= 0 {
-		n.w.Errorf("an offset commit of member %q at generation %d", member, generation)
+		n.w.Errorf("offset commit bypasses the fence: member ID %q, generation %d", member, generation)
 	}
 }
 
@@ -594,7 +594,7 @@ func Await[T any](t testing.TB, c <-chan T) (v T) {
 	select {
 	case v = <-c:
 	case <-time.After(Timeout):
-		t.Fatalf("nothing within %v", Timeout)
+		t.Fatalf("received nothing from the channel within %v", Timeout)
 	}
 	return v
 }

@@ -28,7 +28,7 @@ func (w *Env) DeleteRecords(topic string, partition int32, to int64) {
 	w.Helper()
 	require.NoError(w, w.TryDeleteRecords(topic, partition, to))
 	if topic == w.State {
-		w.Eventually("the brokers know its cleanup.policy again", func() bool { return w.Setting(topic, "cleanup.policy") == "compact" })
+		w.Eventually("cleanup.policy is restored", func() bool { return w.Setting(topic, "cleanup.policy") == "compact" })
 	}
 }
 
@@ -72,7 +72,7 @@ func (w *Env) Recreate(topic string) {
 	_, err := adm.DeleteTopic(w.Ctx, topic)
 	require.NoError(w, err)
 	compact := "compact"
-	w.Eventually("the deletion is through", func() bool {
+	w.Eventually("the topic is recreated", func() bool {
 		_, err := adm.CreateTopic(w.Ctx, w.Partitions, -1, map[string]*string{"cleanup.policy": &compact}, topic)
 		return err == nil
 	})

@@ -134,7 +134,7 @@ func (w *Env) Eventually(what string, condition func() bool) {
 	deadline := time.Now().Add(Timeout)
 	for !condition() {
 		if time.Now().After(deadline) {
-			w.Fatalf("%s: not within %v", what, Timeout)
+			w.Fatalf("%s: timed out after %v", what, Timeout)
 		}
 		time.Sleep(2 * time.Millisecond)
 	}
@@ -279,7 +279,7 @@ func (m *Member) Own() *Owner {
 		m.w.Cleanup(o.Release)
 		return o
 	case <-m.done:
-		m.w.Fatalf("Run ended before an ownership: %v", m.err)
+		m.w.Fatalf("Run returned before the member owned a partition: %v", m.err)
 	case <-time.After(Timeout):
 		m.w.Fatalf("no ownership within %v", Timeout)
 	}
@@ -315,7 +315,7 @@ func (o *Owner) Events(t testing.TB, n int) []*kgo.Record {
 		}
 		o.mu.Unlock()
 		if time.Now().After(deadline) {
-			t.Fatalf("%d of %d events within %v", got, n, Timeout)
+			t.Fatalf("received only %d of %d events within %v", got, n, Timeout)
 		}
 		time.Sleep(2 * time.Millisecond)
 	}
@@ -348,7 +348,7 @@ func (m *Member) Wait() error {
 	case <-m.done:
 		return m.err
 	case <-time.After(Timeout):
-		m.w.Fatalf("Run did not end within %v", Timeout)
+		m.w.Fatalf("Run did not return within %v", Timeout)
 		return nil
 	}
 }
@@ -414,10 +414,10 @@ func (w *Env) end(topic string, partition int32, committed bool) (at int64) {
 	var err error
 	defer func() {
 		if err != nil {
-			w.Logf("the end of partition %d of %s: %v", partition, topic, err)
+			w.Logf("listing the end offset of partition %d of %s: %v", partition, topic, err)
 		}
 	}()
-	w.Eventually("the end of a log is known", func() bool {
+	w.Eventually("ListOffsets succeeds", func() bool {
 		at, err = wire.ListOffset(w.Ctx, w.Admin, topic, partition, wire.LogEnd, committed)
 		return err == nil
 	})
@@ -457,7 +457,7 @@ func (w *Env) Seed() {
 }
 
 // ErrDone ends a story's handler, and with it Run.
-var ErrDone = errors.New("the story's handler is done")
+var ErrDone = errors.New("the test's handler is done")
 
 // Done is closed when Run has ended.
 func (m *Member) Done() <-chan struct{} { return m.done }
