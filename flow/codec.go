@@ -14,32 +14,33 @@ import (
 	"github.com/kafkafence/persistence/internal/jsoncheck"
 )
 
-// Codec turns a state into bytes and back. Its methods are called by several
-// goroutines at once.
+// Codec serializes and deserializes a state, like a Serde in Kafka Streams. Its methods must be safe
+// for concurrent use.
 type Codec[S any] interface {
-	// ID names the encoding, for example "json". It has no "/" and no spaces.
+	// ID names the encoding, for example "json". It must be non-empty and contain no "/" or spaces.
 	ID() string
-	// Version is that of the schema, from 1 on. It and the ID are written into
-	// each snapshot's header "flow.codec", as "json/3".
+	// Version returns the schema version, starting at 1. ID and version are stored in each snapshot's
+	// "flow.codec" header, for example as "json/3".
 	Version() int
-	// Encode's result is the caller's.
+	// Encode serializes a state. The caller owns the returned bytes.
 	Encode(state S) ([]byte, error)
-	// Decode reads what was written under this ID and a version from 1 to
-	// Version. It may keep slices of data.
+	// Decode deserializes data that was written with this ID and the given version, which is between 1
+	// and Version. It may retain data.
 	Decode(data []byte, version int) (S, error)
 }
 
-// Upgrade turns what was written under one version into what the next one
-// writes.
+// Upgrade migrates an encoded state from one schema version to the next.
 type Upgrade func(data []byte) ([]byte, error)
 
-// JSON is a codec of encoding/json. Upgrades lead from version 1 to version, one
-// step each; without any, older versions are decoded as they are, which suits
-// fields that were added. A field that is added is a new version, since a release
-// that does not know it would drop it. See WriteOlder for how to deploy one.
+// JSON returns a codec that uses encoding/json and writes the given schema version.
 //
-// Unexported fields are not stored. New rejects a state that is or contains a struct
-// with no other fields, unless that struct marshals and unmarshals itself.
+// For schema evolution, pass one upgrade per version step, starting with 1 to 2. Without upgrades,
+// older versions are decoded unchanged, which is enough if fields were only added. Increment the
+// version when adding a field, because a release that does not know the field would drop it. See
+// [WriteOlder] for rolling deployments.
+//
+// Unexported fields are not stored. [New] rejects a state that is or contains a struct with only
+// unexported fields, unless that struct marshals and unmarshals itself.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
 	return codec[S]{id: "json", version: version, upgrades: upgrades, reflective: true,
 		encode: func(s S) ([]byte, error) { return json.Marshal(s) },
@@ -49,17 +50,18 @@ func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
 		}}
 }
 
-// Bytes is a codec of bytes as they are.
+// Bytes returns a codec that stores a byte slice unchanged. It copies the bytes in both directions.
 func Bytes() Codec[[]byte] {
 	return Using("bytes", 1, func(s []byte) ([]byte, error) { return bytes.Clone(s), nil }, func(data []byte) ([]byte, error) { return bytes.Clone(data), nil })
 }
 
-// Using makes a codec of two functions, such as those of a protobuf message.
-// Upgrades are as for JSON.
+// Using returns a codec built from an encode and a decode function, for formats such as Protobuf or
+// Avro. There is no built-in Schema Registry client. Upgrades work as for [JSON].
 func Using[S any](id string, version int, encode func(S) ([]byte, error), decode func([]byte) (S, error), upgrades ...Upgrade) Codec[S] {
 	return codec[S]{id: id, version: version, encode: encode, decode: decode, upgrades: upgrades}
 }
 
+// codec is the Codec returned by JSON, Bytes and Using.
 type codec[S any] struct {
 	id       string
 	version  int
@@ -87,26 +89,28 @@ func (c codec[S]) Decode(data []byte, version int) (S, error) {
 	return c.decode(data)
 }
 
-// WriteOlder is for the first of the two releases that bring a new version of the
-// schema: it reads all that c reads, and writes the version before c's. So members
-// of the release before can still read every state. When none of them is left, the
-// second release has c itself, and it can be rolled back to the first.
+// WriteOlder returns a codec that reads every version that c reads, but writes the version before
+// c's. It allows a rolling upgrade to a new schema, with rollback, in two releases:
 //
-//	Codec: flow.WriteOlder(flow.JSON[Account](2), nil), // first
-//	Codec: flow.JSON[Account](2),                       // second
+//	Codec: flow.WriteOlder(flow.JSON[Account](2), nil), // first release
+//	Codec: flow.JSON[Account](2),                       // second release
 //
-// Older encodes a state as the version before does. Its error says that this version
-// cannot hold the state, which is then written in c's, so that nothing is lost: older
-// releases refuse its partition. Nil is for fields that were added: c encodes, and
-// older releases drop what they do not know. So folds should not set what is new
-// before the second release.
+// While the first release rolls out, members that are not upgraded yet can still read every state.
+// Deploy the second once none of them is left. It can be rolled back to the first.
 //
-// A key that was found in c's version is written back in it.
+// The function older encodes a state in the previous version. It returns an error if that version
+// cannot represent the state. The state is then written in c's version so that no data is lost, and
+// older releases refuse its partition. Pass nil if fields were only added: c then encodes the state,
+// and older releases drop the unknown fields. Folds should therefore not set new fields before the
+// second release.
+//
+// A key whose snapshot already has c's version is written back in that version.
 func WriteOlder[S any](c Codec[S], older func(S) ([]byte, error)) Codec[S] {
 	return behind[S]{c, older}
 }
 
-// behind reads as its Codec does, and writes the version before.
+// writeOlderCodec is the Codec returned by WriteOlder. It decodes like the embedded Codec, but
+// encodes the previous version.
 type behind[S any] struct {
 	Codec[S]
 	older func(S) ([]byte, error)
@@ -121,7 +125,7 @@ func (b behind[S]) Encode(s S) ([]byte, error) {
 	return b.older(s)
 }
 
-// newest is the highest version that a codec reads.
+// maxReadableVersion returns the highest schema version that c can decode.
 func newest[S any](c Codec[S]) int {
 	if b, ok := c.(behind[S]); ok {
 		return newest(b.Codec)
@@ -129,8 +133,9 @@ func newest[S any](c Codec[S]) int {
 	return c.Version()
 }
 
-// encode encodes a state whose snapshot is of a version, 0 if it has none, and says
-// of which version the result is: never of an older one, which might not hold it.
+// encode serializes a state and returns the schema version that it used. storedVersion is the
+// version of the key's existing snapshot, or 0. The result is never older than that, because an
+// older version might not be able to represent the state.
 func encode[S any](c Codec[S], state S, was int) (data []byte, version int, err error) {
 	b, ok := c.(behind[S])
 	if ok && was > b.Version() {
@@ -143,7 +148,7 @@ func encode[S any](c Codec[S], state S, was int) (data []byte, version int, err 
 	return data, c.Version(), err
 }
 
-// check finds the faults of a codec.
+// checkCodec validates a codec's ID, version and functions.
 func check[S any](c Codec[S]) error {
 	if c == nil {
 		return errors.New("Codec: required; use flow.JSON, flow.Bytes or flow.Using")
@@ -195,18 +200,19 @@ func (b behind[S]) check() error {
 	return nil
 }
 
-// ErrNewerSnapshot means that a snapshot was written under a version of the schema
-// that this program does not know: a newer release wrote it. Its partition is refused,
-// as by persistence.RefusePartition, and nothing in it is changed: run that release, or
-// teach this one the version. WriteOlder prevents it.
+// ErrNewerSnapshot means that a snapshot has a schema version above the codec's, so a newer release
+// wrote it. The partition is refused, as with [persistence.RefusePartition], and left unchanged. Run
+// the newer release, or add the version to this one. Deploying with [WriteOlder] prevents this
+// error.
 var ErrNewerSnapshot = errors.New("snapshot has a newer schema version than this program supports")
 
-// ErrOtherCodec means that a snapshot was written by a codec with another ID. Its
-// partition is refused likewise.
+// ErrOtherCodec means that a snapshot was written by a codec with a different ID. The partition is
+// refused, as with [persistence.RefusePartition], and left unchanged.
 var ErrOtherCodec = errors.New("snapshot was written by a different codec")
 
-// refusal is what a handler returns for an error of its recovery: what another release
-// can read is left to it, and the other partitions go on.
+// refusal converts a recovery error into the error that the partition handler returns. If the
+// snapshots need a different codec or release, only that partition is refused and the others keep
+// running.
 func refusal(err error) error {
 	if errors.Is(err, persistence.ErrStateless) {
 		return fmt.Errorf("flow: %w: a flow needs persistence.SnapshotTopic; without state, use Transform", err)
@@ -217,15 +223,18 @@ func refusal(err error) error {
 	return err
 }
 
+// codecHeader is the snapshot header that holds the codec tag, "ID/version".
 const codecHeader = "flow.codec"
 
-// tagOf is what the header says of a snapshot that encode made.
+// tagOf returns c's codec tag for the given schema version.
 func tagOf[S any](c Codec[S], version int) []byte { return fmt.Appendf(nil, "%s/%d", c.ID(), version) }
 
+// codecTag returns the codec tag for the version that c normally writes.
 func codecTag[S any](c Codec[S]) []byte { return tagOf(c, c.Version()) }
 
-// versionOf reads a tag, and refuses what the codec cannot decode. A snapshot
-// without one, of another program, is taken for version 1.
+// versionOf returns the schema version in a codec tag. It fails with ErrOtherCodec or
+// ErrNewerSnapshot if c cannot decode that tag. A snapshot without a tag was written by another
+// program and counts as version 1.
 func versionOf[S any](c Codec[S], tag string) (int, error) {
 	if tag == "" {
 		return 1, nil

@@ -6,13 +6,16 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// An event's own context, which kgo's hooks set, goes on to the user's code and to the outputs: so a trace
-// goes through. Without hooks there is none.
+// This file propagates an input record's Context to user callbacks and to their outputs, so that
+// distributed traces continue through a flow. A record only has a Context if a kgo hook, such as
+// kotel, sets one.
 
-// mostTraced is how many events of a key's change are told of, as many as a span has links by default.
+// mostTraced limits the event contexts that one key's pending change keeps for tracing. It is
+// OpenTelemetry's default limit on links per span.
 const mostTraced = 128
 
-// within is the context of the user's code for an event.
+// within returns the context for a user callback: ctx plus the values of the event's context, which
+// may be nil.
 func within(ctx, event context.Context) context.Context {
 	if event == nil {
 		return ctx
@@ -20,7 +23,7 @@ func within(ctx, event context.Context) context.Context {
 	return eventContext{ctx, event}
 }
 
-// trace gives the event's context to outputs that have none.
+// trace sets the event's context on each output that has no Context of its own.
 func trace(outputs []*kgo.Record, event context.Context) {
 	if event == nil {
 		return
@@ -32,7 +35,8 @@ func trace(outputs []*kgo.Record, event context.Context) {
 	}
 }
 
-// eventContext ends with the ownership, and has the event's values.
+// eventContext takes its cancellation from the embedded ownership context, and looks up values in
+// the event's context first.
 type eventContext struct {
 	context.Context
 	event context.Context

@@ -1,9 +1,12 @@
-// Package flow folds the events of a topic into state per key, exactly once:
-// state, outputs and the input offset become visible together or not at all.
+// Package flow turns a per-key function into a stateful Kafka stream processor
+// with exactly-once semantics (EOS): state, output records and the input offset
+// commit atomically.
 //
-// It is built on the persistence package, which see for what the fence is and
-// how partitions come and go. A [Spec] says what to do with an event; a [Flow]
-// runs it over a [persistence.Module].
+// An event is an input record. A fold is the function that applies one event to
+// the state of its key. A snapshot is a key's encoded state in a compacted topic,
+// like a changelog record in Kafka Streams. A [Spec] defines the fold, and a [Flow]
+// runs it on a [persistence.Module], which handles rebalances, recovery and zombie
+// fencing. To unit test a flow, use package persistencetest.
 //
 //	package main
 //
@@ -55,72 +58,89 @@
 //		}
 //	}
 //
-// # What is promised
+// # Guarantees
 //
-// Each event is folded into its key's state once, as far as the state that is
-// committed is concerned: an event at or below its key's snapshot's source offset
-// is not folded again. A crash loses what was not committed, and folds those
-// events again from the state before them; their outputs are committed with the
-// snapshot that contains them, so read_committed readers see each once. The
-// committed offset is the lowest over all keys that is not persisted.
+// Each event affects the committed state exactly once. A snapshot stores the offset
+// of the last event that it includes, and events at or below that offset are
+// deduplicated. After a crash, uncommitted events are folded again from the
+// committed state. Outputs commit in the same transaction as the snapshot, so
+// read_committed consumers see each output once. The committed input offset never
+// passes an event whose effects are not persisted.
 //
-// Events of one key are folded one after another, in order. Events of different
-// keys are folded at the same time, as many as Spec.Workers. A slow fold holds
-// up its own key, its worker, and the committed offset, which waits for the slowest. With
-// persistence.HandlerTimeout, one that stands still is found and named, and from then
-// on holds up nothing but its key, ticks and the offset; its partition only once MaxInFlight
-// events of the key wait for it, or 32 MiB of them.
+// A failed transaction is retried with the same content. If the partition is lost,
+// its in-memory state is discarded and the next owner recovers the committed state.
+// Application code never has to roll back state.
 //
-// A transaction that fails is tried again as it was. If the partition is lost instead, its
-// states in memory are dropped, and the next owner begins with what is committed. So a fold never finds an effect in
-// its state that did not commit, and there is nothing to rewind.
+// Side effects outside Kafka are not part of the transaction, and a fold may run
+// more than once for the same event. Use [Key.EventID] as an idempotency key.
 //
-// An operator who sets the group's offset back for the events to be folded anew
-// must have the state rebuilt, by one start of the service with
-// persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild): otherwise
-// the replay changes nothing. It begins with the first event that the input still has, and
-// state from older ones is lost. Without it, only what no state tells of is written again then: the dead
-// letters of events without a key, or with one that is too large to be written, and what was emitted with
-// [Key.Unchanged].
+// # Concurrency and ordering
 //
-// Effects outside of Kafka are not part of the transaction: a fold may run more
-// than once for an event that is committed once. [Key.EventID] is the same each
-// time.
+// Keys are processed concurrently, up to Spec.Workers at a time; order is preserved
+// per key. A slow fold delays its key, the other keys on its worker, and the
+// committed offset.
 //
-// # More than events
+// With [persistence.HandlerTimeout], a stuck fold is reported and detached from its
+// worker. It then blocks only its key, ticks and the committed offset, until
+// Spec.MaxInFlight events or 32 MiB are queued behind it and the partition pauses.
 //
-// [Key.SetTimer] has Spec.Timer called for a key later, [Key.ExpireAt] deletes it
-// later, and Spec.Tick is called for all keys of a partition at intervals. All
-// that they change and emit is committed like the effect of an event; of a tick, in one
-// transaction, before any further event is folded. Timers are in
-// the state's record and survive recoveries. They are called by the clock of the
-// machine or by the events' own time, as Spec.Clock says, and once as far as what is
-// committed is concerned. They take turns with events, so that neither waits for all
-// of the others.
+// # Error handling
 //
-// # Memory
+// By default, an error or panic in a fold stops the service. Spec.Poison can retry
+// the event, or send a poison pill to a dead letter queue (DLQ); see [DeadLetters].
 //
-// All states of the owned partitions are in memory, as bytes until they are first
-// needed, and so are the keys that were deleted while their events can come again. A key
-// takes about as much as in a Go map of states, and with a timer some tens of bytes more:
-// docs/performance.md has a million of them. What is changed and not committed takes more;
-// with persist policies that wait, that is up to all keys. MaxInFlight bounds what was
-// polled and not folded. When outputs that are not committed have some 64 MiB in a partition, with the events
-// that may have to be folded again, folds wait for the commit.
+// # Reprocessing
 //
-// # Several inputs
+// Resetting the group's offsets does not change the state, because the replayed
+// events are deduplicated. Only outputs that no snapshot accounts for are produced
+// again: those emitted with [Key.Unchanged], and the dead-letter records of events
+// whose key is missing or too large to write.
 //
-// A module may consume several topics, whose events meet in the state of their key, in the order of their time:
-// [Spec].Folds has a function for each. docs/joins.md says more.
+// To rebuild the state, reset the offsets and start the service once with
 //
-// # Asking, and other tables
+//	persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild)
 //
-// [Flow.Get] gives a key's state as it is committed, on the member that has it; package answers does so
-// over HTTP, on any. A [View] is a read-only copy of a table that somebody else writes to, such as another
-// service's states. A fold may look things up in it.
+// The rebuild starts at the input's log start offset. State from older events is lost.
 //
-// # Without state
+// # Timers, TTL and ticks
 //
-// [Transform] is for loops that consume, transform and produce: exactly once, in
-// order, and without a snapshot topic.
+// [Key.SetTimer] schedules a call of Spec.Timer for one key. [Key.ExpireAt] gives a
+// key a time to live (TTL). Spec.Tick runs periodically over all keys of a partition.
+// Their changes and outputs commit exactly once, like those of an event. Each tick
+// commits in one transaction, before any further event is folded.
+//
+// Timers are stored in the key's snapshot and survive restarts and rebalances.
+// Spec.Clock selects wall-clock time (processing time) or event time. Due timers
+// and events are interleaved, so neither starves the other. There are no built-in
+// tumbling or hopping windows; build them from state and timers.
+//
+// # Memory and backpressure
+//
+// All state of the assigned partitions is held in memory, and stays encoded until it
+// is first used. Deleted keys are remembered while their events could be redelivered.
+// A key takes about as much memory as in a Go map, plus some tens of bytes if it has
+// a timer; docs/performance.md has measurements. Uncommitted changes take additional
+// memory, potentially for every key if Spec.Persist delays writes.
+//
+// Spec.MaxInFlight limits the events that are polled but not yet folded. Folds also
+// wait for a commit when a partition's uncommitted outputs, together with the events
+// retained for rollback, reach about 64 MiB.
+//
+// # Joins
+//
+// A module can consume several co-partitioned topics. Their events are merged by
+// timestamp and share one state per key. Spec.Folds sets a fold for each topic.
+// docs/joins.md describes the limits of that order, and how to rekey events.
+//
+// # Interactive queries and lookup tables
+//
+// [Flow.Get] returns a key's committed state on the member that owns the key. With
+// package answers, any instance can serve that query over HTTP. A [View] is a
+// read-only copy of a compacted topic, such as another service's snapshots, that
+// folds can use for lookups.
+//
+// # Stateless processing
+//
+// [Transform] runs a consume-transform-produce loop exactly once and in order,
+// without a snapshot topic.
 package flow

@@ -14,8 +14,8 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// countOrders is a whole service: it counts the orders of each customer, exactly once,
-// until ctx ends.
+// countOrders is a complete service. It counts each customer's orders exactly once until ctx is
+// canceled.
 func countOrders(ctx context.Context, brokers ...string) error {
 	counter, err := flow.New(flow.Spec[int]{
 		Codec: flow.JSON[int](1),
@@ -40,8 +40,8 @@ func countOrders(ctx context.Context, brokers ...string) error {
 	return errors.Join(counter.Run(ctx, module), module.Close(context.Background()))
 }
 
-// A count for each key, exactly once, and a record to another topic with each. The
-// service stops after the first day, and the next one goes on from its state.
+// This example counts orders per customer and emits each new count. The service shuts down after the
+// first day and recovers its state on the second.
 func Example() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "counts"))
 	defer cluster.Close()
@@ -73,8 +73,8 @@ func Example() {
 	// the day ends: <nil>
 }
 
-// Without state: each event becomes a record of another topic, exactly once and in
-// order, or a dead letter.
+// This example is a stateless consume-transform-produce loop. Each event produces one output,
+// exactly once and in order, or goes to the dead-letter topic.
 func ExampleTransform() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "names", "greetings", "failed"))
 	defer cluster.Close()
@@ -123,7 +123,7 @@ func ExampleTransform() {
 	// the service ends: <nil>
 }
 
-// reader reads what is committed.
+// reader returns a read_committed consumer of the topic.
 func reader(cluster *kfake.Cluster, topic string) *kgo.Client {
 	client, err := kgo.NewClient(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.ConsumeTopics(topic), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
 	if err != nil {

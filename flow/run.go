@@ -13,8 +13,9 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Run is module.Run with the flow as its handler, and blocks like it. Before that it checks
-// that the topics of dead letters exist.
+// Run verifies that the dead-letter topics exist, then calls [persistence.Module.Run] with the flow
+// as the handler. It blocks until ctx is canceled, the module is closed or a fatal error occurs.
+// Canceling ctx starts a graceful shutdown. The caller closes the module afterwards.
 func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
 	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
 	defer f.serving.addGroup(group)()
@@ -24,8 +25,8 @@ func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
 	return module.Run(ctx, f.Handle)
 }
 
-// Run is module.Run with the transform as its handler, and blocks like it. Before that it
-// checks that the topic of dead letters exists.
+// Run verifies that the dead-letter topic exists, then calls [persistence.Module.Run] with the
+// transform as the handler. It blocks and shuts down like [Flow.Run].
 func (t *Transformer) Run(ctx context.Context, module *persistence.Module) error {
 	if err := checkLetters(ctx, module.Client(), t.spec.Poison); err != nil {
 		return err
@@ -33,10 +34,12 @@ func (t *Transformer) Run(ctx context.Context, module *persistence.Module) error
 	return module.Run(ctx, t.Handle)
 }
 
-// topicPatience is how long a topic may take to be known, once it was created.
+// topicPropagationTimeout is how long a newly created topic may take to appear in broker metadata.
 const topicPatience = 10 * time.Second
 
-// checkLetters looks for the topics of dead letters, which may be needed only in months.
+// checkDeadLetterTopics fails if a policy's dead-letter topic is missing, invalid or not authorized.
+// Without this check at startup, the mistake would only show at the first failed event, possibly
+// months later.
 func checkLetters(ctx context.Context, client *kgo.Client, policies ...Poison) error {
 	for _, p := range policies {
 		if p.topic == "" {
@@ -52,7 +55,7 @@ func checkLetters(ctx context.Context, client *kgo.Client, policies ...Poison) e
 				if unknown || errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.InvalidTopicException) {
 					return fmt.Errorf("flow: checking dead-letter topic %q: %w; create it, and grant this client Describe and Write ACLs on it", p.topic, err)
 				}
-				break // what is wrong with the cluster, module.Run says
+				break // the topic exists, or the cluster has a problem that module.Run will report
 			}
 			select {
 			case <-time.After(time.Second):

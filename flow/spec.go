@@ -12,112 +12,129 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Spec says what a flow does. Codec is required, and Fold or Folds.
+// Spec defines a stateful processor with one state of type S per key. Codec and either Fold or Folds
+// are required.
 //
-// With several inputs, the events of a key come from all of them, in the order of their time (see
-// persistence.MergeWait), and event.Topic says from which. Keys are the same in all of them, and so is the partitioner.
+// With several input topics, events are merged by timestamp (see [persistence.MergeWait]) and
+// event.Topic identifies the source. The topics must be co-partitioned: same keys, partitioner and
+// partition count.
 type Spec[S any] struct {
-	// Codec reads and writes the state.
+	// Codec serializes the state. See [JSON], [Bytes] and [Using].
 	Codec Codec[S]
 
-	// Fold is called with each event, in order for each key, and changes
-	// k.State. An event that is committed once may be folded more often: after a
-	// crash, again from the state before it. An error or a panic is dealt with as
-	// Poison says; runtime.Goexit, as by FailNow of a test, ends Run. ctx ends with the
-	// ownership of the partition, and has the values of the event's Context, which outputs
-	// without one get, too: so a trace goes on.
+	// Fold processes one event by updating k.State and emitting outputs. Keys are processed
+	// concurrently; order is preserved per key. An event's effects commit exactly once, but Fold may run
+	// for it more than once, for example after a crash. Each such call starts from the state before the
+	// event.
+	//
+	// Errors and panics are handled according to Poison. runtime.Goexit, which a test's FailNow calls,
+	// stops Run.
+	//
+	// ctx is canceled when the ownership of the partition ends. It carries the values of event.Context,
+	// which outputs without a Context also inherit, so traces propagate.
 	Fold func(ctx context.Context, k *Key[S], event *kgo.Record) error
 
-	// Folds are for the events of some topics, by their names, in place of Fold, which may be nil if each
-	// input has one here.
+	// Folds maps input topic names to functions that replace Fold for those topics. Fold may be nil if
+	// every input topic has an entry. An entry for a topic that the module does not consume makes Run
+	// fail.
 	Folds map[string]func(ctx context.Context, k *Key[S], event *kgo.Record) error
 
-	// Timer is called when a timer that was set with Key.SetTimer is due, in turn
-	// with the events of its key. An error or a panic is dealt with as TimerPoison says.
+	// Timer is called when a timer set with [Key.SetTimer] is due. It never runs concurrently with a
+	// fold of the same key. Errors and panics are handled according to TimerPoison.
 	Timer func(ctx context.Context, k *Key[S], name string) error
 
-	// Tick is called for each partition every TickEvery, at least 1 ms. It can visit
-	// all of the partition's keys, whose folds wait for it. What one call changes
-	// and emits is committed together. A call that is due while the one before is
-	// under way is left out. With persistence.HandlerTimeout, a call that takes longer counts as
-	// stuck. An error or a panic is dealt with as TimerPoison says.
+	// Tick is called for each partition at intervals of TickEvery, which must be at least 1 ms. Like a
+	// Kafka Streams punctuator, it can visit all of the partition's keys; their folds wait until it
+	// returns. The changes and outputs of one call commit atomically.
+	//
+	// A tick that is due while the previous one is still in progress is skipped. A call that exceeds
+	// [persistence.HandlerTimeout] counts as stuck. Errors and panics are handled according to
+	// TimerPoison.
 	Tick      func(ctx context.Context, t *Tick[S]) error
 	TickEvery time.Duration
 
-	// Key gives an event's key; the default is the record's. It must be the
-	// same each time, and its bytes must not change afterwards. It is called by several
-	// goroutines. All events of a key must be in one partition. Keys of its own
-	// cannot be moved to more partitions later: begin with enough.
+	// Key extracts the state key from an event. The default is the record key. It must be deterministic
+	// and safe for concurrent use, and the returned bytes must not be modified afterwards.
+	//
+	// Key does not repartition: all events of a key must already be in one partition. State stored under
+	// custom keys cannot be redistributed when partitions are added, so start with enough partitions.
 	Key func(event *kgo.Record) []byte
 
-	// Persist says when state is written; the default is EveryEvent. Outputs do
-	// not wait for it: they are committed at once, together with the state that
-	// contains their event. When the partition is given up, everything is
-	// written. With persistence.TransactionLinger, transactions wait for more.
+	// Persist controls how often changed state is written. The default is [EveryEvent]. Outputs are not
+	// delayed by it: they commit right away, together with the state that includes their event. All
+	// changed state is written when the partition is released. [persistence.TransactionLinger]
+	// additionally delays transactions to batch more writes.
 	Persist Persist
 
-	// Poison says what becomes of an event whose fold fails, or that makes something
-	// which can never be written: a state that cannot be encoded, or is too large with its key
-	// and timers, an output that brokers refuse for its size, its timestamp or its topic's name. The
-	// event that did it fails, also when that is noticed after others of its key, which
-	// are folded again without it. The default is Stop.
+	// Poison is the policy for a poison pill: an event whose fold fails, or whose result can never be
+	// written. The default is [Stop]; [DeadLetters] sends the event to a dead letter queue (DLQ).
 	//
-	// What would fail for every event, such as a topic that does not exist or a missing
-	// right, is no event's fault: it is waited for, and then ends Run.
+	// A result can never be written if the state cannot be encoded or is too large together with its key
+	// and timers, or if brokers reject an output for its size, timestamp or topic name. If that is
+	// detected after later events of the key were folded, they are rolled back and folded again without
+	// the failed event.
+	//
+	// Errors that would affect every event, such as a missing topic or ACL, do not trigger the policy.
+	// They are retried, and stop Run if they persist.
 	Poison Poison
 
-	// TimerPoison says the same of timers and ticks. The dead letter of one has no
-	// value; the timer is gone then, and the state as it was. The default is Stop.
+	// TimerPoison is the policy for a failed Timer or Tick call. The default is [Stop]. With
+	// [DeadLetters], the dead-letter record has no value, the timer is removed and the state is rolled
+	// back.
 	TimerPoison Poison
 
-	// DeadLettered, if not nil, is told of each dead letter once it is committed. It is called
-	// by several goroutines, must be quick, and must not wait for the flow, as Flow.Get does. Letters
-	// are logged, too, though not one by one.
+	// DeadLettered, if not nil, is called for each dead-letter record after it has committed. It is
+	// called concurrently, must return quickly, and must not wait for the flow, for example by calling
+	// [Flow.Get]. Dead-letter records are also logged, but not individually.
 	DeadLettered func(why *FoldError)
 
-	// Clock is the time by which timers and expiry are called; the default is MachineClock.
+	// Clock selects processing time or event time for timers and expiry (TTL). The default is
+	// [MachineClock].
 	Clock Clock
 
-	// Workers bounds how many folds run at the same time, over all partitions of
-	// the member; the default is GOMAXPROCS. More suit folds that wait.
+	// Workers limits how many folds run in parallel across all of the member's partitions. The default
+	// is GOMAXPROCS. Raise it if folds block on I/O.
 	Workers int
 
-	// MaxInFlight bounds how many events of a partition have been taken from the
-	// consumer and not been folded; the default is 10,000. When it is reached, or they
-	// have 32 MiB, the partition is not polled. Dead letters of events without a key count
-	// until they are committed.
+	// MaxInFlight limits the events per partition that have been polled but not yet folded. The default
+	// is 10,000. At that count, or at 32 MiB, backpressure stops polling of the partition. Dead-lettered
+	// events without a key count until they are committed.
 	MaxInFlight int
 }
 
-// Clock is a time by which timers are called.
+// Clock selects the time source for timers and expiry.
 type Clock int
 
 const (
-	// MachineClock is the time of the machine. Timers are called soon after they are due,
-	// however many events wait.
+	// MachineClock is wall-clock time (processing time). Timers fire soon after they are due, regardless
+	// of consumer lag.
 	MachineClock Clock = iota
-	// StreamClock is the latest timestamp of the partition's events so far, and stands still while
-	// no events come. A timer is called before the first event that is later, so a replay gives the
-	// same result whenever it is made, if events are in the order of their time. The time is committed
-	// with the input offset, so a restart or a rebalance continues from it. Only a Rebuild resets it.
-	// With several inputs it is the highest of their times, and so depends on the order in which
-	// late events are merged.
+	// StreamClock is event time, which Kafka Streams calls stream time: the highest record timestamp
+	// seen in the partition. It does not advance while the partition is idle. A timer fires before the
+	// first event with a later timestamp, so replays give the same result as long as no events are out
+	// of order.
 	//
-	// A timer that sets itself again from Key.Now is called for each interval of a gap between two
-	// events: millions of times if one timestamp is years ahead. Set it in Fold to have one call.
+	// Stream time is committed with the input offset and survives restarts and rebalances. Only
+	// [persistence.Rebuild] resets it. With several inputs it is the maximum over all of them, so it
+	// depends on the order in which late events are merged.
+	//
+	// A timer that reschedules itself relative to [Key.Now] fires once for every interval in a gap
+	// between two events: millions of times if one timestamp is years ahead. Set the timer in Fold to
+	// make it fire only once.
 	StreamClock
 )
 
-// Flow is a Spec that was found to be sound. It may run over several modules.
+// Flow is a validated [Spec] that is ready to run. It is safe for concurrent use and may run on
+// several modules.
 type Flow[S any] struct {
 	spec  Spec[S]
-	slots slots // a token for each fold that runs
+	slots slots // semaphore that limits concurrent folds to Spec.Workers
 	figures
 	serving servers[S]
-	ownKey  bool // Spec.Key is the user's
+	ownKey  bool // whether the user supplied Spec.Key
 }
 
-// New checks a Spec, and reports all faults together.
+// New validates spec, applies its defaults and returns a Flow. The error lists all invalid fields.
 func New[S any](spec Spec[S]) (*Flow[S], error) {
 	var faults []error
 	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
@@ -153,7 +170,7 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 	return &Flow[S]{spec: spec, slots: make(slots, spec.Workers), ownKey: ownKey}, nil
 }
 
-// foldOf is what folds a topic's events.
+// foldOf returns the fold function for a topic, or nil if it has none.
 func (s *Spec[S]) foldOf(topic string) func(ctx context.Context, k *Key[S], event *kgo.Record) error {
 	if fold := s.Folds[topic]; fold != nil {
 		return fold
@@ -161,7 +178,8 @@ func (s *Spec[S]) foldOf(topic string) func(ctx context.Context, k *Key[S], even
 	return s.Fold
 }
 
-// checkFolds finds out whether each input has a fold, and each fold an input.
+// checkFolds verifies that every input topic has a fold and that every entry of Folds names an input
+// topic.
 func (s *Spec[S]) checkFolds(p *persistence.Partition) error {
 	var inputs []string
 	for _, in := range p.Inputs() {

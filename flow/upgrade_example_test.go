@@ -7,8 +7,8 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// Amounts were in euros, and are to be in cents. The first release reads both and writes
-// euros, as long as there are no cents; the second has the codec itself.
+// This example migrates amounts from euros to cents. The first release reads both versions and
+// writes euros whenever the amount is whole. The second release uses the new codec directly.
 func ExampleWriteOlder() {
 	type inEuros struct{ Euros int }
 	type account struct{ Cents int }

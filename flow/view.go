@@ -16,22 +16,26 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/rows"
 )
 
-// Table says what a View is of.
+// Table configures a [View].
 type Table[S any] struct {
-	// Topic is compacted: the snapshots of a flow, of this or another service, or any other. Required.
+	// Topic is the compacted topic to read, such as the snapshot topic of this or another service.
+	// Required.
 	Topic string
-	// Codec is that of the flow that writes to it, or one that decodes the values. Required.
+	// Codec decodes the record values. For a flow's snapshot topic, use that flow's codec. Required.
 	Codec Codec[S]
-	// Changed is called after each change of a row, from the first one on, in the order of each key's
-	// changes, and for several keys at once. A row that is gone has the zero state, and there is false. It
-	// must be quick, since the table waits for it. Its panic ends View.Run, as does runtime.Goexit, and it is called no
-	// more. May be nil.
+	// Changed, if not nil, is called after each change of a row, including during the initial load. For
+	// a deleted row, state is the zero value and ok is false. Calls are ordered per key and may be
+	// concurrent for different keys.
+	//
+	// Changed must return quickly, because it blocks updates of the view. If it panics or calls
+	// runtime.Goexit, [View.Run] fails and Changed is not called again.
 	Changed func(key string, state S, there bool)
-	// Logger is slog.Default() by default.
+	// Logger receives the view's log messages. The default is slog.Default().
 	Logger *slog.Logger
-	// Undecodable is the policy for a key whose latest row the codec rejects. Rows that were already replaced or deleted
-	// do not count. If it returns nil, the key is absent from the view until it is written again. An error ends View.Run,
-	// which is the default. Calls are sequential, and are repeated when a partition is reloaded.
+	// Undecodable is called for a key whose latest row the codec cannot decode. Rows that were already
+	// replaced or deleted are ignored. If it returns nil, the key is absent from the view until it is
+	// written again. If it returns an error, or is not set, [View.Run] fails. Calls are sequential, and
+	// are repeated when a partition is reloaded.
 	Undecodable func(key string, err error) error
 	// MaxStaleness makes View.Ready fail while ViewStatus.Staleness is above it. It must be at least 10 seconds. The
 	// default, 0, is no limit.
@@ -40,18 +44,21 @@ type Table[S any] struct {
 	StallTimeout time.Duration
 }
 
-// View is a read-only copy of a table that somebody else writes to, all of it, in memory. It has what
-// is committed, some milliseconds later. Its methods may be called by any goroutine, also in a fold: an
-// event that is folded again, after a crash, may find a newer table than the first time.
+// View is a read-only, in-memory copy of all partitions of a compacted topic, like a GlobalKTable in
+// Kafka Streams or a View in goka. It contains only committed records, normally within milliseconds
+// of their commit.
+//
+// Its methods are safe for concurrent use and may be called from a fold. Lookups are not repeatable:
+// an event that is folded again after a crash may see newer rows than the first time.
 type View[S any] struct {
 	table  Table[S]
 	ready  chan struct{}
-	ended  chan struct{}           // closed when Run is over
-	sound  context.Context         // until the table's functions end the view; its cause is why
-	breaks context.CancelCauseFunc // ends it, and Run
+	ended  chan struct{}           // closed when Run returns
+	sound  context.Context         // canceled, with the cause, when a Table callback or an undecodable row fails the view
+	breaks context.CancelCauseFunc // cancels failureCtx, which makes Run return
 
 	policy chan struct{} // held while Table.Undecodable is applied
-	err    error         // of Run; read after ended
+	err    error         // Run's result; read only after done is closed
 
 	mu         sync.RWMutex
 	rows       *rows.Table[S]
@@ -65,14 +72,14 @@ type View[S any] struct {
 // minMaxStaleness is above the staleness of a healthy view.
 const minMaxStaleness = 10 * time.Second
 
-// news is a change of a row, for Changed.
+// rowChange holds the arguments for one call of Table.Changed.
 type news[S any] struct {
 	key   string
 	state S
 	there bool
 }
 
-// NewView checks a table. Run fills the view.
+// NewView validates t and returns an empty view. Call [View.Run] to load it.
 func NewView[S any](t Table[S]) (*View[S], error) {
 	var faults []error
 	if t.Topic == "" {
@@ -94,11 +101,16 @@ func NewView[S any](t Table[S]) (*View[S], error) {
 	return v, nil
 }
 
-// Run keeps the view up to date until ctx ends, and returns nil then. It can be called once. The options
-// say how the cluster is reached; what they say about groups and topics does not count, so that they may be
-// those of a module, but for hooks that register something with a client, as kprom does: these need an
-// instance of their own. Broker errors are retried; see Status. Errors are those of persistence.Table.Follow, an
-// undecodable row (such as ErrNewerSnapshot or ErrOtherCodec), and a panic of Changed. The view keeps its rows afterwards.
+// Run loads the view and keeps it up to date. It blocks until ctx is canceled and then returns nil.
+// It can be called only once. The view keeps its rows after Run returns.
+//
+// The options configure the connection to the cluster. Group and topic options are ignored, so a
+// module's options can be reused. Hooks that register per-client state, such as kprom, need a
+// separate instance.
+//
+// Broker errors are retried; see [View.Status]. Run fails on the errors of
+// [persistence.Table.Follow], on an undecodable row (for example [ErrNewerSnapshot] or
+// [ErrOtherCodec]), and on a panic in Table.Changed.
 func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 	v.mu.Lock()
 	again := !v.began.IsZero()
@@ -121,15 +133,18 @@ func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 	go unlessExited(func() { followed <- table.Follow(following, kafka...) }, func() { followed <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, errExited) })
 	select {
 	case v.err = <-followed:
-	case <-v.sound.Done(): // Follow waits for other calls of Changed, and they may for a mutex that the panic has left locked
+	case <-v.sound.Done(): // do not wait for Follow: other calls of Changed may be blocked on a mutex that a panic left locked
 	}
 	v.err = cmp.Or(context.Cause(v.sound), v.err)
 	return v.err
 }
 
-// Ready blocks until the view has everything that was committed when Run began. The error says that
-// Run is over before that, or is ctx's. Once Run has failed it is Run's, also of a view that was ready: what it
-// has grows old, and a probe can tell by this. It also fails while the view is staler than Table.MaxStaleness.
+// Ready blocks until the view contains everything that was committed when Run started. It fails if
+// ctx is canceled or Run returns first.
+//
+// Ready is suitable for a readiness probe. After Run has failed it returns Run's error, even if the
+// view was ready before, because the rows are no longer updated. It also fails while the view's
+// staleness exceeds Table.MaxStaleness.
 func (v *View[S]) Ready(ctx context.Context) error {
 	select {
 	case <-v.ready:
@@ -158,22 +173,24 @@ func isClosed(c <-chan struct{}) bool {
 	}
 }
 
-// Get returns a key's state, which must not be changed, and whether there is one. It does not block.
+// Get returns a key's state and whether the key exists. It reads memory only and does not wait for
+// the view to be ready. The state is shared and must not be modified.
 func (v *View[S]) Get(key string) (state S, there bool) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	return v.rows.Get(key)
 }
 
-// Len is how many keys there are.
+// Len returns the number of keys in the view.
 func (v *View[S]) Len() int {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	return v.rows.Len()
 }
 
-// All goes through all keys that there are when it begins, in no order, with the state that each has when
-// its turn comes. It needs memory for the keys, and the loop may take its time.
+// All iterates, in no particular order, over the keys that exist when the iteration starts. It
+// yields each key's current state and skips keys that were deleted in the meantime. It copies the
+// key list and holds no lock while yielding, so the loop body may be slow.
 func (v *View[S]) All() iter.Seq2[string, S] {
 	return func(yield func(string, S) bool) {
 		v.mu.RLock()
@@ -232,7 +249,8 @@ func (v *View[S]) update(change func()) {
 	}
 }
 
-// applyPolicy passes the final undecodable rows to Table.Undecodable, and reports whether the view goes on.
+// applyUndecodablePolicy passes the undecodable rows that no later record corrects to
+// Table.Undecodable. It returns false if the view has failed.
 func (v *View[S]) applyPolicy() bool {
 	v.policy <- struct{}{}
 	defer func() { <-v.policy }()
@@ -266,8 +284,9 @@ func codecTagOf(headers []kgo.RecordHeader) string {
 	return ""
 }
 
-// changed queues a change for Changed; the caller holds the lock. If another partition's goroutine is already reporting
-// the key, that goroutine reports this change too, which keeps the key's changes in order.
+// queueChange queues a change for Table.Changed; the caller holds mu. If another partition's
+// goroutine is already reporting the key, that goroutine reports this change too, which keeps the
+// key's changes in order.
 func (v *View[S]) changed(key string, state S, there bool) {
 	if v.table.Changed == nil {
 		return
@@ -280,8 +299,9 @@ func (v *View[S]) changed(key string, state S, there bool) {
 	}
 }
 
-// tell calls Changed without the lock, since that may call Get. After a panic it does not: Changed may have left a
-// mutex of its own locked.
+// notify calls Table.Changed for a change and for any further changes of that key that are queued
+// meanwhile. The caller must not hold mu, because Changed may call Get. Calls stop once the view has
+// failed, because a panic may have left one of the user's mutexes locked.
 func (v *View[S]) tell(n news[S]) {
 	for more := true; more && v.sound.Err() == nil; n, more = v.next(n.key) {
 		if err := v.guard("Changed", n.key, func() error { v.table.Changed(n.key, n.state, n.there); return nil }); err != nil {
@@ -290,21 +310,22 @@ func (v *View[S]) tell(n news[S]) {
 	}
 }
 
-// guard is guard for a function of the table's. If that ends its goroutine, which was to go on with the table, the view
-// ends.
+// guard runs a user callback and converts a panic into an error. If the callback calls
+// runtime.Goexit, which ends the goroutine that reads the topic, guard fails the view.
 func (v *View[S]) guard(what, key string, call func() error) (err error) {
 	unlessExited(func() { err = guard(call) }, func() { v.end(what, key, errExited) })
 	return err
 }
 
-// end ends Run for what a function of the table's has done.
+// fail logs the error of the named callback and makes Run return it.
 func (v *View[S]) end(what, key string, why error) {
 	err := fmt.Errorf("flow: %s: key %q: %w", what, key, why)
 	cmp.Or(v.table.Logger, slog.Default()).Error("view failed, stopping it", "topic", v.table.Topic, "error", err)
 	v.breaks(err)
 }
 
-// next is what has come of a key while Changed was told of it.
+// nextChange dequeues a change of key that arrived while Table.Changed was running for it. If there
+// is none, it marks the key as idle.
 func (v *View[S]) next(key string) (n news[S], more bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()

@@ -9,14 +9,15 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// ViewStatus says how current a View is.
+// ViewStatus describes how up to date a [View] is.
 type ViewStatus struct {
 	// CaughtUp is true if the view is running, and the last fetch of every partition succeeded and reached its end.
 	CaughtUp bool
 	// Lag is the number of unread offsets below the last high watermarks seen. It does not grow while brokers are
 	// unreachable; Staleness does.
 	Lag int64
-	// AsOf is a time before which everything that was committed is in the view. It is zero until the view is ready.
+	// AsOf is the time up to which the view is complete: it contains everything committed earlier. It is
+	// zero until the view is ready.
 	AsOf time.Time
 	// Staleness is the time since AsOf, or since Run began if that is zero. It is an upper bound, and reaches about 7
 	// seconds in a healthy view, which looks for added partitions every 5 seconds.
@@ -27,7 +28,8 @@ type ViewStatus struct {
 	Err error
 }
 
-// tombstoneGrace is how long a tombstone is kept for an older row of its key that is written late to another partition.
+// tombstoneGrace is how long a tombstone is retained, so that it still hides an older row of its key
+// that arrives late in another partition.
 const tombstoneGrace = time.Minute
 
 // Status reports how current the view is. It sends no request.
@@ -76,6 +78,7 @@ func (v *View[S]) Sync(ctx context.Context) error {
 	}
 }
 
+// checkStaleness returns an error if the view's staleness exceeds Table.MaxStaleness.
 func (v *View[S]) checkStaleness() error {
 	limit := v.table.MaxStaleness
 	if limit == 0 {
@@ -89,7 +92,8 @@ func (v *View[S]) checkStaleness() error {
 		cmp.Or(s.Err, fmt.Errorf("last known lag is %d offsets", s.Lag)))
 }
 
-// oldest returns the earliest AsOf of all partitions, and whether any is loading. The caller holds the lock.
+// oldestAsOf returns the earliest AsOf of all partitions, and whether any is loading. The caller
+// holds mu.
 func (v *View[S]) oldest() (asOf time.Time, loading bool) {
 	first := true
 	for _, p := range v.partitions {
@@ -101,12 +105,14 @@ func (v *View[S]) oldest() (asOf time.Time, loading bool) {
 	return asOf, loading
 }
 
-// progress records a partition's progress, after applying the policy to the undecodable rows that it makes final.
+// recordProgress stores a partition's read position. It first applies Table.Undecodable to rows that
+// are now known to have no correction, so that Status and Sync never report progress past an
+// unhandled row. It also expires old tombstones.
 func (v *View[S]) progress(partition int32, p persistence.TableProgress) {
 	v.mu.Lock()
 	last, known := v.partitions[partition]
 	if !known {
-		last.AsOf, _ = v.oldest() // the partition did not exist then
+		last.AsOf, _ = v.oldest() // a new partition had no records at the view's current AsOf
 	}
 	p.AsOf = cmp.Or(p.AsOf, last.AsOf)
 	last.Loading = p.Loading

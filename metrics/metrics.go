@@ -1,9 +1,11 @@
-// Package metrics shows Prometheus what a module does, and the flows that run over it:
+// Package metrics exports Prometheus metrics for a module and the flows that run on it, including
+// readiness, consumer lag, transactions, fencing and dead-letter records:
 //
 //	prometheus.MustRegister(metrics.New(module, accounts))
 //
-// The README has their names, labels and meanings. Counters start at 0 when New is called. What is shown as
-// it is now is read when Prometheus asks, the lag from the brokers.
+// The README lists all names and labels. The module's counters start at 0 when [New] is called.
+// Gauges are read at scrape time, and consumer lag is fetched from the brokers. Labels never contain
+// record keys.
 package metrics
 
 import (
@@ -22,21 +24,23 @@ import (
 // Flow is a *flow.Flow or a *flow.Transformer.
 type Flow interface{ Stats() flow.Stats }
 
-// Collector is a prometheus.Collector of one module.
+// Collector is a prometheus.Collector for one module. It is safe for concurrent use.
 type Collector struct {
 	module *persistence.Module
 	flows  []Flow
-	broken error // why it cannot be registered
+	broken error // error from registering the trace hooks; Describe reports it
 	labels prometheus.Labels
 	events []prometheus.Collector
 
+	// mu guards the cached consumer lag, and is held while fetching it.
 	mu    sync.Mutex
 	lag   []persistence.Lag
 	asked time.Time
 }
 
-// New makes the collector of a module, and of flows that run over it. It must come before Run:
-// else registering it fails. Modules of one process need different groups.
+// New returns a collector for a module and the flows that run on it. Call it before the module runs;
+// otherwise registering the collector fails. Modules that share a registry need different consumer
+// groups.
 func New(module *persistence.Module, flows ...Flow) *Collector {
 	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
 	c := &Collector{module: module, flows: flows, labels: prometheus.Labels{"group": group}}
@@ -44,12 +48,14 @@ func New(module *persistence.Module, flows ...Flow) *Collector {
 	return c
 }
 
-// lagAge is how long an answer about the lag is used, when several ask.
+// lagCacheTTL is how long fetched consumer lag is reused across scrapes.
 const lagAge = time.Second
 
-// lagPatience bounds what brokers may take for it, below Prometheus' own scrape_timeout of 10 s.
+// lagTimeout limits the broker requests for consumer lag. It is below Prometheus' default
+// scrape_timeout of 10 s.
 const lagPatience = 3 * time.Second
 
+// newTrace creates the counters and histograms, and returns the trace hooks that update them.
 func (c *Collector) follow() persistence.Trace {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
 		v := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "persistence_" + name, Help: help, ConstLabels: c.labels}, labels)
@@ -61,8 +67,8 @@ func (c *Collector) follow() persistence.Trace {
 		c.events = append(c.events, v)
 		return v
 	}
-	seconds := prometheus.ExponentialBuckets(0.001, 2, 16) // to 33 s
-	minutes := prometheus.ExponentialBuckets(0.01, 4, 10)  // to 44 min
+	seconds := prometheus.ExponentialBuckets(0.001, 2, 16) // up to 33 s
+	minutes := prometheus.ExponentialBuckets(0.01, 4, 10)  // up to 44 min
 
 	takeovers := histogram("takeover_duration_seconds", "Takeovers of a partition, until its handler starts, by where the input resumes.", seconds, "from")
 	recoveries := histogram("recovery_duration_seconds", "Recoveries of a partition's snapshots, by outcome.", minutes, "outcome")
@@ -85,7 +91,7 @@ func (c *Collector) follow() persistence.Trace {
 	}
 	committed, failed := of("committed"), of("failed")
 	survived, fatal := fences.WithLabelValues("survived"), fences.WithLabelValues("fatal")
-	for _, r := range reasons { // a counter that appears with its first event has no increase
+	for _, r := range reasons { // export zeros, or increase() would miss the first event
 		gone.WithLabelValues(r.name)
 	}
 	consumer := c.module.Client()
@@ -123,7 +129,8 @@ func (c *Collector) follow() persistence.Trace {
 	}
 }
 
-// reasons why a partition is given up. The last one is for all others.
+// releaseReasons maps the error that ended an ownership to its "reason" label. The last entry is the
+// fallback.
 var reasons = []struct {
 	err  error
 	name string
@@ -138,7 +145,8 @@ func reason(err error) string {
 	return reasons[len(reasons)-1].name
 }
 
-// recovered is the outcome of a recovery. Most that fail are cut short, since the partition goes.
+// recoveryOutcome returns the "outcome" label for a recovery's error. "cut short" means that a
+// rebalance or shutdown interrupted the recovery, which is normal.
 func recovered(err error) string {
 	_, stalled := errors.AsType[*persistence.RecoveryStalledError](err)
 	switch {

@@ -11,9 +11,8 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// What is shown as it is now, when Prometheus asks.
-
-// gauge is a figure with the labels that are not the collector's own.
+// scrapeMetric describes a metric whose value is read at scrape time. Its labels are in addition to
+// the collector's "group" label.
 type gauge struct {
 	name, help string
 	labels     []string
@@ -42,7 +41,7 @@ func (c *Collector) desc(g gauge) *prometheus.Desc {
 	return prometheus.NewDesc("persistence_"+g.name, g.help, g.labels, c.labels)
 }
 
-// Describe is called by a prometheus.Registerer.
+// Describe implements prometheus.Collector.
 func (c *Collector) Describe(to chan<- *prometheus.Desc) {
 	if c.broken != nil {
 		to <- prometheus.NewInvalidDesc(c.broken)
@@ -60,8 +59,8 @@ func (c *Collector) Describe(to chan<- *prometheus.Desc) {
 	}
 }
 
-// Collect is called by a prometheus.Gatherer. It blocks for up to 3 s if brokers do not answer, and
-// leaves the lag out then.
+// Collect implements prometheus.Collector. If the brokers do not respond, it blocks for up to 3
+// seconds and omits the consumer lag metrics.
 func (c *Collector) Collect(to chan<- prometheus.Metric) {
 	for _, e := range c.events {
 		e.Collect(to)
@@ -103,14 +102,14 @@ func (c *Collector) collectHealth(show func(g gauge, value float64, labels ...st
 	}
 }
 
-// lags are asked for once for all who ask at about the same time.
+// cachedLag returns the consumer lag. Scrapes within lagCacheTTL of each other share one fetch.
 func (c *Collector) lags() []persistence.Lag {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Since(c.asked) >= lagAge {
 		ctx, cancel := context.WithTimeout(context.Background(), lagPatience)
 		defer cancel()
-		c.lag, _ = c.module.Lag(ctx) // what is missing is left out
+		c.lag, _ = c.module.Lag(ctx) // partitions that failed are omitted
 		c.asked = time.Now()
 	}
 	return c.lag

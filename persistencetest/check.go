@@ -16,41 +16,45 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Service is a service under test. It has one input: test one that joins several in a [Bubble], which has
-// CreateInput.
+// Service describes the service that [Check] tests.
+//
+// Check supports one input topic and generates its name, so a flow must use Spec.Fold rather than
+// Spec.Folds. To test a join, use [Bubble] and see [Cluster.CreateInput].
 type Service struct {
-	// Run runs one member of it. Required.
+	// Run runs one instance of the service. Required.
 	Run Run
-	// Events are its input, in order. At least six are required, so that something
-	// can happen in their middle; the more transactions they make, the better. Those
-	// without a Timestamp get one that is the same in each run: they are a millisecond
-	// apart, from the clock's start on.
+	// Events are the input records, in order. At least six are required so that faults can be injected
+	// between them; the more transactions they cause, the better the coverage. Events without a
+	// Timestamp get the same one in every run, 1 ms apart from the start of the virtual clock.
+	// [Cluster.Produce] describes how Topic and Partition are replaced.
 	Events []*kgo.Record
-	// Outputs are the topics that it writes to, dead letters included. A service that leaves
-	// neither records there nor snapshots is refused, since there is nothing to compare.
+	// Outputs lists the topics that the service produces to, including dead-letter topics. Check creates
+	// them. It fails if the service writes neither outputs nor snapshots, since there is nothing to
+	// compare.
 	Outputs []string
-	// Partitions is how many the topics have; the default is 2.
+	// Partitions is the partition count of every topic. The default is 2.
 	Partitions int32
-	// Stateless is for a service that has no snapshots. The options have
-	// persistence.Stateless then, and no snapshot topic.
+	// Stateless marks a service without snapshots. Run then receives [persistence.Stateless] instead of
+	// a snapshot topic.
 	Stateless bool
-	// Rest is how long the service has something to do after its last event, such as timers, or
-	// state to write where a flow.Persist waits. Outcomes are compared when this time has passed.
-	// An hour of it takes about a second of processor time in each run. A timer that is due
-	// between events comes at another place among them when something goes wrong: let all be due
-	// after them, or use [Bubble].
+	// Rest is how much virtual time to wait after the last event before comparing results. Set it if the
+	// service has timers, or a flow.Persist policy that delays writes. Each hour costs about one second
+	// of CPU time per run.
+	//
+	// Faults delay events, so a wall-clock timer that is due between two events can fire in a different
+	// order. Make all timers due after the last event, or use [Bubble].
 	Rest time.Duration
-	// Equal says whether two outputs are the same, where key and value do not.
+	// Equal reports whether two output records are equivalent. The default compares keys and values.
 	Equal func(a, b *kgo.Record) bool
 }
 
-// Check runs the service twice without faults, and then in each scenario, as
-// subtests. In the end of each, every event must be committed, and state and
-// outputs must be those of the runs without faults, each output once. Outputs are
-// compared without regard to their order, since that of different keys is open.
+// Check verifies that a service processes its events exactly once. It runs the service twice without
+// faults, and then once per scenario as a subtest. After each scenario, every event must be
+// committed, and state and outputs must match the runs without faults, with no output lost or
+// duplicated. Output order is ignored, because it is not defined across keys.
 //
-// Where the Doc of a scenario says that it is to be left out for a service, call the
-// Check of each of the other [Scenarios] instead.
+// To skip a scenario that does not apply to the service (see Scenario.Doc), call [Scenario.Check]
+// for each of the other [Scenarios] instead.
 func Check(t *testing.T, s Service) {
 	t.Helper()
 	want, ok := expected(t, s)
@@ -67,17 +71,17 @@ func Check(t *testing.T, s Service) {
 	}
 }
 
-// Scenario is one thing that can go wrong.
+// Scenario is one fault-injection test, such as a crash or a rebalance during a transaction.
 type Scenario struct {
 	Name string
-	Doc  string // what happens
+	Doc  string // describes the fault, and which services should skip the scenario
 
-	needsState bool   // it is about snapshots, or about what only they can prevent
-	surplus    string // why there may be outputs too many, if not since they went past the transaction
+	needsState bool   // the scenario does not apply to stateless services
+	surplus    string // explains unexpected outputs in a failure message; optional
 	tell       func(k *story)
 }
 
-// Check runs the service in the scenario.
+// Check is like the function [Check], but runs only this scenario.
 func (s Scenario) Check(t *testing.T, service Service) {
 	t.Helper()
 	if s.needsState && service.Stateless {
@@ -88,7 +92,8 @@ func (s Scenario) Check(t *testing.T, service Service) {
 	}
 }
 
-// expected is what two runs without faults leave, which must be the same.
+// expectedOutcome runs the service twice without faults and returns the outcome. It fails the test
+// if the two runs differ.
 func expected(t *testing.T, s Service) (want outcome, ok bool) {
 	t.Helper()
 	var runs [2]outcome
@@ -110,7 +115,8 @@ func sameTwice(t testing.TB, s Service, runs [2]outcome) bool {
 	return len(different) == 0
 }
 
-// check is apart from Check so that it can be given something else than a test.
+// check runs the scenario and compares its outcome with want. It takes a testing.TB so that this
+// package's tests can capture its failures.
 func (s Scenario) check(t testing.TB, service Service, want outcome) {
 	t.Helper()
 	k := newStory(t, service)
@@ -127,7 +133,7 @@ func (s Scenario) check(t testing.TB, service Service, want outcome) {
 	}
 }
 
-// reference runs the service without faults.
+// runWithoutFaults validates s, runs it on all events and returns the outcome.
 func reference(t testing.TB, s Service) outcome {
 	t.Helper()
 	require.NotNil(t, s.Run, "Service.Run is required")
@@ -145,7 +151,8 @@ func reference(t testing.TB, s Service) outcome {
 	return k.outcome()
 }
 
-// empty reports whether nothing was ever written to any of these topics. That a key was deleted is something.
+// neverWritten reports whether no record, not even a tombstone, was ever written to any of the
+// topics.
 func (k *story) empty(topics ...string) bool {
 	k.Helper()
 	for _, topic := range topics {
@@ -158,18 +165,18 @@ func (k *story) empty(topics ...string) bool {
 	return true
 }
 
-// story is a scenario under way.
+// scenarioRun is one run of a service on a fresh cluster.
 type story struct {
 	*Cluster
 	testing.TB
 	s     Service
 	began time.Time
-	next  int  // event
-	over  bool // there is nothing to compare
+	next  int  // index in service.Events of the next event to produce
+	over  bool // set by a scenario that expects the service to fail
 }
 
 func newStory(t testing.TB, s Service) *story {
-	began := time.Now() // the same in every bubble, before anything takes time
+	began := time.Now() // read before the cluster starts, so that it is the same in every bubble
 	c := newCluster(t, cmp.Or(s.Partitions, 2))
 	c.stateless = s.Stateless
 	for _, topic := range s.Outputs {
@@ -178,8 +185,8 @@ func newStory(t testing.TB, s Service) *story {
 	return &story{Cluster: c, TB: t, s: s, began: began}
 }
 
-// Eventually waits as long as the service may take. It looks less and less often, since each look
-// takes processor time, and the waiting none.
+// Eventually waits for a condition for up to one minute plus Service.Rest. It polls at growing
+// intervals, because polling costs CPU time and virtual sleeping does not.
 func (k *story) Eventually(what string, condition func() bool) {
 	k.Helper()
 	bound := time.Minute + k.s.Rest
@@ -190,7 +197,8 @@ func (k *story) Eventually(what string, condition func() bool) {
 	}
 }
 
-// Settle has the service rest after its last event.
+// Settle waits until all produced events are committed. After the last event it also waits for
+// Service.Rest.
 func (k *story) Settle(members ...*Member) {
 	k.Helper()
 	k.Eventually(toSettle, func() bool { return k.settled(members) })
@@ -199,15 +207,16 @@ func (k *story) Settle(members ...*Member) {
 	}
 }
 
-// start starts a member. What the service sets for a group with longer timeouts does not fit here, nor what it sets
-// for snapshots that are hidden for a shorter time than here.
+// start starts a member. It overrides two of the service's settings: RevokeTimeout, which may exceed
+// this cluster's session timeout, and RecoveryStallTimeout, which may be shorter than the time for
+// which a scenario blocks recovery.
 func (k *story) start() *Member {
 	return k.Start(func(ctx context.Context, opts ...persistence.Option) error {
 		return k.s.Run(ctx, append(opts, persistence.RevokeTimeout(0), persistence.RecoveryStallTimeout(3*time.Minute))...)
 	})
 }
 
-// produce gives the service its next events, up to n.
+// produce writes up to n of the remaining events to the input topic.
 func (k *story) produce(n int) {
 	k.Helper()
 	for range min(n, len(k.s.Events)-k.next) {
@@ -220,7 +229,7 @@ func (k *story) produce(n int) {
 	}
 }
 
-// third is a third of the events, and the last one is what is left.
+// produceThird writes the next third of the events. The third call includes the remainder.
 func (k *story) third() {
 	k.Helper()
 	n := len(k.s.Events) / 3
@@ -230,9 +239,9 @@ func (k *story) third() {
 	k.produce(n)
 }
 
-// outcome is what a read_committed reader finds in the end.
+// outcome is the state and output that a read_committed consumer sees after a run.
 type outcome struct {
-	snapshots string // the service's own topic of them, if it has one
+	snapshots string // set only if the service overrides the cluster's snapshot topic
 	state     map[string]string
 	outputs   map[string][]*kgo.Record
 }
@@ -253,7 +262,8 @@ func (k *story) outcome() outcome {
 	return o
 }
 
-// compare says what differs, for a person. surplus is why there may be outputs too many, if that is known.
+// compare returns a failure message for each difference between two outcomes. extraOutputHint, if
+// not empty, is appended to messages about unexpected outputs.
 func (s Service) compare(want, got outcome, surplus string) (found []string) {
 	for _, key := range slices.Sorted(maps.Keys(want.state)) {
 		switch value, ok := got.state[key]; {

@@ -25,25 +25,28 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// Run runs one member of a service until ctx ends, and returns what Module.Run
-// did. It makes a module with opts, which have the cluster, the group, the topics
-// and the prefix, and closes it. Options of its own come before opts where they say
-// the same; its TLS and SASL then do no harm, and are not used. Whatever must differ from process to process, such
-// as kgo.InstanceID, must differ from call to call.
+// Run runs one instance of a service until ctx is canceled. It must create a module with opts, run
+// and close it, and return the error of Module.Run.
 //
-// It opens no listener, and uses no HTTP client: time stands still while anything waits for a network other than the
-// cluster's. After a minute of that the test binary ends, and says where.
+// opts set the brokers, consumer group, topics and transactional ID prefix. Pass them after the
+// service's own options so that they take precedence. The service's TLS and SASL settings are then
+// ignored. Settings that must be unique per process, such as kgo.InstanceID, must be unique per
+// call.
+//
+// Run must not open listeners or use HTTP clients, because virtual time cannot advance while a
+// goroutine waits on a real network. After one minute in that state, the test binary panics with the
+// stacks of the blocked goroutines.
 type Run func(ctx context.Context, opts ...persistence.Option) error
 
-// Cluster is a Kafka cluster of three brokers with an input topic and a snapshot
-// topic, in a bubble of virtual time. Its methods fail the test where they cannot
-// do what they say, and are for the test's goroutine.
+// Cluster is an in-process Kafka cluster (kfake) that runs in virtual time. It has three brokers, an
+// input topic and a snapshot topic. Its methods fail the test on error and must be called from the
+// test's goroutine.
 type Cluster struct {
 	w         *kit.Env
 	stateless bool
 	placement kgo.TopicPartitioner
-	ends      map[place]span // where the committed events end
-	named     string         // how events call the input, if not by its name
+	ends      map[place]span // cache for endOfEvents
+	named     string         // the unknown Topic that Produce has mapped to the generated input, if any
 }
 
 type place struct {
@@ -51,14 +54,14 @@ type place struct {
 	partition int32
 }
 
-// Bubble makes a cluster whose topics have this many partitions, and calls tell
-// with it, in virtual time: see testing/synctest. When tell returns, members that
-// still run are stopped.
+// Bubble creates a [Cluster] whose topics have the given number of partitions, and calls test with
+// it in a [testing/synctest] bubble. Members that are still running when test returns are stopped.
 func Bubble(t *testing.T, partitions int32, tell func(c *Cluster)) {
 	t.Helper()
 	bubble(t, func(t *testing.T) { tell(newCluster(t, partitions)) })
 }
 
+// bubble runs test in virtual time, with a watchdog that detects a stalled clock.
 func bubble(t *testing.T, tell func(t *testing.T)) {
 	t.Helper()
 	watchSignals()
@@ -70,8 +73,8 @@ func bubble(t *testing.T, tell func(t *testing.T)) {
 	})
 }
 
-// watchSignals has Go's runtime make what it needs for signals. Where a service's signal.NotifyContext
-// is the first to ask for it, in a bubble, the runtime ends the process.
+// initSignals initializes the runtime's signal handling outside of any bubble. The process would
+// crash if a service's signal.NotifyContext initialized it inside one.
 var watchSignals = sync.OnceFunc(func() {
 	c := make(chan os.Signal, 1)
 	signal.Notify(c, os.Interrupt)
@@ -79,8 +82,8 @@ var watchSignals = sync.OnceFunc(func() {
 })
 
 func newCluster(t testing.TB, partitions int32) *Cluster {
-	t.Cleanup(func() { time.Sleep(time.Second) }) // for clients that were closed while they dialled
-	// Under KIP-848 the brokers say what members say themselves under the classic protocol.
+	t.Cleanup(func() { time.Sleep(time.Second) }) // lets the pending dials of closed clients finish
+	// Under KIP-848 these are broker settings. Start sets them on the client for the classic protocol.
 	backend, cluster := kit.Virtual(t, kfake.BrokerConfigs(map[string]string{
 		"group.consumer.session.timeout.ms":    strconv.FormatInt(sessionTimeout.Milliseconds(), 10),
 		"group.consumer.heartbeat.interval.ms": strconv.FormatInt(heartbeatInterval.Milliseconds(), 10),
@@ -90,21 +93,28 @@ func newCluster(t testing.TB, partitions int32) *Cluster {
 	// The finalizer of kgo's zstd decoder crashes the process if the decoder was created in a bubble.
 	backend.Opts = append(backend.Opts, kgo.ProducerBatchCompression(kgo.SnappyCompression()))
 	w := kit.NewEnv(t, backend, partitions)
-	w.Ctx = context.Background() // the world's ends after minutes, and here days may pass
+	w.Ctx = context.Background() // the default context expires after minutes, but days of virtual time may elapse
 	return &Cluster{w: w, placement: kgo.StickyKeyPartitioner(nil).ForTopic(w.Input), ends: make(map[place]span)}
 }
 
-// Input is the name of the input topic.
+// Input returns the name of the input topic, which is generated for each cluster.
 func (c *Cluster) Input() string { return c.w.Input }
 
-// CreateInput makes another input topic. Members that are started from then on consume it, too.
+// CreateInput creates an additional input topic, for testing joins. Members that are started
+// afterwards consume it as well as the generated topic, [Cluster.Input].
+//
+// A flow that sets only Spec.Folds therefore fails with "no fold for input topic". Either use Input
+// as the name of one of its topics, or call CreateInput for all of them and override the
+// subscription after the options that [Run] receives:
+//
+//	opts = append(opts, persistence.Kafka(kgo.ConsumeTopics("orders", "profiles")))
 func (c *Cluster) CreateInput(name string) {
 	c.w.Helper()
 	c.CreateTopic(name)
 	c.w.Secondary = append(c.w.Secondary, name)
 }
 
-// inputs are worlds that have one of the inputs each.
+// inputEnvs returns one copy of the environment per input topic, with Input set to that topic.
 func (c *Cluster) inputs() (all []*kit.Env) {
 	for _, name := range append([]string{c.w.Input}, c.w.Secondary...) {
 		w := c.w.Copy()
@@ -114,24 +124,30 @@ func (c *Cluster) inputs() (all []*kit.Env) {
 	return all
 }
 
-// Snapshots is the name of the snapshot topic.
+// Snapshots returns the name of the snapshot topic, which is generated for each cluster.
 func (c *Cluster) Snapshots() string { return c.w.State }
 
-// Kafka has the options of a client of your own that reaches the cluster, such as for a flow.View.
+// Kafka returns the options for connecting another client to the cluster, such as a flow.View.
 func (c *Cluster) Kafka() []kgo.Opt {
 	return append([]kgo.Opt{kgo.SeedBrokers(c.w.Brokers...)}, c.w.Opts...)
 }
 
-// CreateTopic makes a topic for outputs, with as many partitions as the input has.
+// CreateTopic creates an output topic with as many partitions as the input topic.
 func (c *Cluster) CreateTopic(name string) {
 	c.w.Helper()
 	c.w.CreateTopic(name, c.w.Partitions, nil)
 }
 
-// Produce writes events to the input, or to that of CreateInput which their Topic names, in order, each to the
-// partition that kgo and Kafka's own producer choose for its key by default. Those without a key are all in
-// one, that of an empty key. Events of the input may have the Topic that it has in production. Partition is
-// filled in, and Timestamp, with the virtual time, if it is not set.
+// Produce writes copies of the events in order, and waits for their acknowledgment.
+//
+// An event whose Topic was created with [Cluster.CreateInput] goes to that topic. Every other event
+// goes to [Cluster.Input], and the service sees that generated name in Record.Topic, not the name
+// given here. Code that selects on a production topic name does not match such events. Using two
+// different unknown topic names fails the test.
+//
+// The partition is chosen by the default key hash of kgo and the Java producer, and Record.Partition
+// is ignored. All events without a key go to the partition of the empty key. A zero Timestamp is
+// replaced by the current virtual time.
 func (c *Cluster) Produce(events ...*kgo.Record) {
 	c.w.Helper()
 	for _, e := range events {
@@ -141,7 +157,9 @@ func (c *Cluster) Produce(events ...*kgo.Record) {
 	}
 }
 
-// inputOf is where events of a topic go. Two that nobody has made are two inputs.
+// resolveInput returns the topic that an event with the given Topic is produced to. The first
+// unknown name becomes an alias of the generated input. A second one fails the test, because two
+// inputs would silently be merged.
 func (c *Cluster) inputOf(topic string) string {
 	c.w.Helper()
 	switch {
@@ -159,18 +177,20 @@ func (c *Cluster) inputOf(topic string) string {
 
 func (c *Cluster) partitionOf(key []byte) int32 {
 	if key == nil {
-		key = []byte{} // without any, the choice is random
+		key = []byte{} // a nil key would get a random partition
 	}
 	return int32(c.placement.Partition(&kgo.Record{Key: key}, int(c.w.Partitions)))
 }
 
-// Committed is the group's offset of a partition of Input; -1: none.
+// Committed returns the group's committed offset for a partition of [Cluster.Input], or -1 if there
+// is none.
 func (c *Cluster) Committed(partition int32) int64 {
 	c.w.Helper()
 	return c.w.Committed(partition).Offset
 }
 
-// CommittedOf is the group's offset of a partition of one of the inputs; -1: none.
+// CommittedOf returns the group's committed offset for a partition of the given input topic, or -1
+// if there is none.
 func (c *Cluster) CommittedOf(input string, partition int32) int64 {
 	c.w.Helper()
 	w := c.w.Copy()
@@ -178,7 +198,8 @@ func (c *Cluster) CommittedOf(input string, partition int32) int64 {
 	return w.Committed(partition).Offset
 }
 
-// State is the newest committed snapshot of each key.
+// State returns the latest committed snapshot value of each key, as encoded by the service. Deleted
+// keys are omitted.
 func (c *Cluster) State() map[string]string {
 	c.w.Helper()
 	all, own := make(map[string]string), *c.w
@@ -189,10 +210,11 @@ func (c *Cluster) State() map[string]string {
 	return all
 }
 
-// snapshots is where the service has them: it may name a topic of its own.
+// snapshotTopic returns the snapshot topic that the service actually uses, since it may override the
+// generated one.
 func (c *Cluster) snapshots() string {
 	c.w.Helper()
-	for _, w := range c.inputs() { // the commits of one of them say it
+	for _, w := range c.inputs() { // the commit metadata of one of the inputs has the topic's ID
 		for id := range w.Partitions {
 			m, _ := format.ParseMetadata(w.Committed(id).Metadata)
 			if m.Snapshots == "" || m.Snapshots == format.TopicID(w.Topic(w.State).ID) {
@@ -210,7 +232,7 @@ func (c *Cluster) snapshots() string {
 	return c.w.State
 }
 
-// Read returns the records of a topic that are committed, each partition's in order.
+// Read returns a topic's committed records, ordered by partition and offset.
 func (c *Cluster) Read(topic string) (all []*kgo.Record) {
 	c.w.Helper()
 	for id := range c.w.Partitions {
@@ -219,8 +241,8 @@ func (c *Cluster) Read(topic string) (all []*kgo.Record) {
 	return all
 }
 
-// Eventually waits until a condition holds, for a minute of virtual time. For what takes
-// longer, let the time pass first, with time.Sleep.
+// Eventually waits until condition returns true. After one minute of virtual time it fails the test
+// with the description what. To wait longer, call time.Sleep first.
 func (c *Cluster) Eventually(what string, condition func() bool) {
 	c.w.Helper()
 	for began := time.Now(); !condition(); time.Sleep(20 * time.Millisecond) {
@@ -230,8 +252,9 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 	}
 }
 
-// Settle waits until the group has committed the end of the input, while members
-// run; if all have ended, it fails with their errors.
+// Settle waits until the group has committed every event in the input topics. It fails the test
+// after one minute of virtual time, or with the members' errors if all of the given members exit
+// first.
 func (c *Cluster) Settle(members ...*Member) {
 	c.w.Helper()
 	c.Eventually(toSettle, func() bool { return c.settled(members) })
@@ -239,6 +262,8 @@ func (c *Cluster) Settle(members ...*Member) {
 
 const toSettle = "all events to be committed"
 
+// settled reports whether every input event is committed. It fails the test if events remain and
+// none of the members is running.
 func (c *Cluster) settled(members []*Member) bool {
 	c.w.Helper()
 	running := 0
@@ -270,10 +295,11 @@ func (c *Cluster) settled(members []*Member) bool {
 	return true
 }
 
-// span is where a log ends, and where its committed events do: it may end in
-// aborted ones and markers, which no committed offset passes.
+// endOffsets holds a partition's high watermark and the offset after its last committed event. They
+// differ if the log ends in aborted records or transaction markers, which the group need not commit.
 type span struct{ log, events int64 }
 
+// endOfEvents returns the offset after a partition's last committed event.
 func (c *Cluster) endOfEvents(topic string, partition int32) int64 {
 	at := place{topic, partition}
 	end := c.w.End(topic, partition)
@@ -288,8 +314,8 @@ func (c *Cluster) endOfEvents(topic string, partition int32) int64 {
 	return s.events
 }
 
-// Rewind sets the group's offsets back to the start of each input, as an operator
-// does. The group must have no members.
+// Rewind resets the group's offsets to the start of every input topic, like kafka-consumer-groups
+// --reset-offsets. The group must have no members.
 func (c *Cluster) Rewind() {
 	c.w.Helper()
 	for _, w := range c.inputs() {
@@ -299,7 +325,7 @@ func (c *Cluster) Rewind() {
 	}
 }
 
-// Member is a member of the service that runs.
+// Member is one instance of the service, started by [Cluster.Start].
 type Member struct {
 	c      *Cluster
 	net    *kit.Network
@@ -313,15 +339,17 @@ const (
 	heartbeatInterval = 2 * time.Second
 )
 
-// Start starts a member of the service. The group's session timeout is six seconds here: give a service whose
-// RevokeTimeout is not shorter another one, after opts.
+// Start runs an instance of the service in a new goroutine, and stops it at the end of the test. The
+// group's session timeout is six seconds. If the service sets a RevokeTimeout that is not shorter
+// than that, override it after opts.
 func (c *Cluster) Start(run Run) *Member {
 	c.w.Helper()
 	net := c.w.NewNetwork()
-	// What a member that has nothing to do asks at intervals is what an hour costs.
+	// The heartbeats and fetches of an idle member determine the CPU cost of virtual time, so keep them
+	// infrequent.
 	opts := c.w.Options([]kgo.Opt{net.Opt(), kgo.SessionTimeout(sessionTimeout), kgo.RebalanceTimeout(sessionTimeout),
 		kgo.HeartbeatInterval(heartbeatInterval), kgo.FetchMaxWait(time.Second)})
-	opts = append(opts, persistence.RecoveryMaxBytes(math.MaxInt)) // whatever the service's RecoveryConcurrency is
+	opts = append(opts, persistence.RecoveryMaxBytes(math.MaxInt)) // large enough for any RecoveryConcurrency that the service sets
 	if c.stateless {
 		opts = append(opts, persistence.SnapshotTopic(""), persistence.Stateless())
 	}
@@ -335,22 +363,23 @@ func (c *Cluster) Start(run Run) *Member {
 	return m
 }
 
-// stopsWithin is more than a service needs to shut down, and costs one that does not a second or two of
-// processor time.
+// stopTimeout is far longer than a graceful shutdown takes. Waiting for it costs only a second or
+// two of CPU time.
 const stopsWithin = time.Hour
 
-// Stop ends the member in order, and returns what its Run did. It panics if Run goes on for another
-// hour of virtual time, such as with a ctx of its own.
+// Stop shuts the member down gracefully by canceling its context, and returns the error of its
+// [Run]. It panics if Run does not return within one hour of virtual time, which usually means that
+// Run ignores its context.
 func (m *Member) Stop() error {
 	m.cancel()
 	if !m.endsWithin(stopsWithin) {
-		// After a Fatalf, the bubble would wait for Run for ever.
+		// Fatalf would leave the bubble waiting for Run forever.
 		panic(fmt.Sprintf("persistencetest: stopping a member: Run has not returned %v of virtual time after its ctx was canceled; pass that ctx to Module.Run or Flow.Run", stopsWithin))
 	}
 	return m.err
 }
 
-// endsWithin reports whether the member has ended, and gives it time to.
+// exitsWithin waits up to d for the member's Run to return, and reports whether it did.
 func (m *Member) endsWithin(d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -362,7 +391,8 @@ func (m *Member) endsWithin(d time.Duration) bool {
 	}
 }
 
-// Wait waits until the member has ended by itself, and returns what its Run did.
+// Wait waits for the member to exit on its own and returns the error of its [Run]. It fails the test
+// after one minute of virtual time.
 func (m *Member) Wait() error {
 	m.c.w.Helper()
 	if !m.endsWithin(time.Minute) {
@@ -371,13 +401,12 @@ func (m *Member) Wait() error {
 	return m.err
 }
 
-// Crash cuts the member off the cluster for good, without a word to the group: to
-// everybody else its process was killed. The group goes on without it after the
-// session timeout, which is six seconds.
+// Crash simulates a killed process: it permanently disconnects the member, which cannot commit or
+// leave the group. Its partitions are reassigned after the session timeout of six seconds.
 func (m *Member) Crash() {
 	m.net.Cut()
-	// kfake never starts the session timeout of a member whose connection breaks while its
-	// JoinGroup waits, and the partitions that it is given are nobody's.
+	// kfake never starts the session timeout of a member that disconnects during JoinGroup, so its
+	// partitions would never be reassigned. Remove the member explicitly.
 	time.AfterFunc(sessionTimeout, func() {
 		for _, e := range m.net.Log(0) {
 			join, ok := e.Request.(*kmsg.JoinGroupRequest)
@@ -389,7 +418,7 @@ func (m *Member) Crash() {
 			gone := kmsg.NewLeaveGroupRequestMember()
 			gone.MemberID = join.MemberID
 			leave.Members = append(leave.Members, gone)
-			_, _ = leave.RequestWith(m.c.w.Ctx, m.c.w.Admin) // mostly it is gone already
+			_, _ = leave.RequestWith(m.c.w.Ctx, m.c.w.Admin) // usually the session has already expired
 		}
 	})
 }

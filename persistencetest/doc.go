@@ -1,7 +1,9 @@
-// Package persistencetest is for the tests of services that are built on
-// persistence or flow: it runs a service against what can go wrong, on a Kafka
-// cluster in the test's own process and in virtual time, and compares what comes
-// out with a run in which nothing goes wrong.
+// Package persistencetest helps unit test services built on persistence or flow.
+// It runs them on an in-process Kafka cluster in virtual time, so tests need no
+// broker and do not wait for timeouts.
+//
+// [Check] injects crashes, rebalances, zombie owners and lost requests, and verifies
+// exactly-once processing by comparing state and outputs with a run without faults:
 //
 //	func TestMyService(t *testing.T) {
 //		persistencetest.Check(t, persistencetest.Service{
@@ -11,26 +13,33 @@
 //		})
 //	}
 //
-// A service must be deterministic for it: state and outputs follow from the
-// events, whenever they are folded. [Check] runs it twice to see whether it is.
-// The clock is virtual, and no test waits: for a service with timers, Service.Rest says how
-// long they may take.
+// A flow passes if its only effects are its state and the records that it emits. So
+// does a handler that writes with Apply and skips events at or below their key's
+// SourceOffset. The scenarios detect code that bypasses those mechanisms: outputs
+// sent by a separate producer, state kept in a variable across rebalances, and
+// events that are folded twice.
 //
-// Virtual time passes only while nothing waits for a network other than the cluster's.
-// So Run opens no listener, and uses no HTTP client: main does that beside it. For probes
-// and answers, which need the module, Run can call a function that main gives it, and that
-// does nothing in a test.
+// To assert specific results or write your own scenario, use [Bubble]. It provides a
+// [Cluster] on which the test produces events and starts, stops and crashes members.
+// time.Sleep advances the virtual clock. While a member runs, each hour costs about
+// one second of CPU time.
 //
-// The options passed to Run replace kgo.ProducerBatchCompression with snappy, kgo's default,
-// because kgo's zstd decoder cannot be used in virtual time.
+// # Limits
 //
-// What a service must do, it does by itself when it is a flow whose effects are
-// state and what it emits, or a handler that writes with Apply and leaves out events
-// at or below their key's SourceOffset. The scenarios find what goes past that: an
-// output that an ordinary producer sends, state that is kept in a variable over
-// ownerships, an event that is folded twice.
+// Check needs a deterministic service: state and outputs must depend only on the
+// events, not on when they are processed. It runs the service twice to verify that.
+// If the service has timers, set Service.Rest.
 //
-// For stories of one's own, [Bubble] gives the cluster, and members that can be
-// started, stopped and cut off. time.Sleep lets hours pass there: each takes about a
-// second of processor time while a member runs.
+// The input topic has a generated name, and the service sees that name in
+// Record.Topic. Check supports only that one input. A join, or a flow that selects
+// folds by production topic name, needs Bubble and the setup described at
+// [Cluster.CreateInput].
+//
+// Virtual time cannot advance while a goroutine waits on a real network, so [Run]
+// must not open listeners or use HTTP clients. Start them in main. If health probes
+// or interactive queries need the module, let Run pass it to a callback that does
+// nothing in tests.
+//
+// The options passed to Run replace kgo.ProducerBatchCompression with snappy, kgo's
+// default, because kgo's zstd decoder cannot be used in virtual time.
 package persistencetest

@@ -31,7 +31,7 @@ func visits(ctx context.Context, opts ...persistence.Option) error {
 	return errors.Join(counter.Run(ctx, module), module.Close(context.Background()))
 }
 
-// The whole test of a service.
+// TestVisits runs the service through all fault scenarios.
 func TestVisits(t *testing.T) {
 	var events []*kgo.Record
 	for _, user := range []string{"ann", "bob", "ann", "eve", "bob", "ann", "ann", "eve", "ann"} {
@@ -40,7 +40,7 @@ func TestVisits(t *testing.T) {
 	persistencetest.Check(t, persistencetest.Service{Run: visits, Events: events, Outputs: []string{"greetings"}})
 }
 
-// A story of one's own.
+// TestTheCountGoesOnAfterACrash is a custom scenario.
 func TestTheCountGoesOnAfterACrash(t *testing.T) {
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.CreateTopic("greetings")

@@ -9,11 +9,12 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl"
 )
 
-// A service may log in as it does in production. Nobody here knows its passwords, and no option takes a kgo.SASL back.
-// But kgo falls back to another mechanism where the brokers do not have the first: so clients get one more, which is
-// the only one that the cluster has.
+// This file lets a service keep its production SASL options in tests. The test cluster does not know
+// the credentials, and no kgo option removes a mechanism. However, kgo falls back to another
+// mechanism if the broker does not support the first. Clients therefore get an extra mechanism, the
+// only one that the cluster supports.
 
-// guest is a mechanism that asks for nothing.
+// guestMechanism is a SASL mechanism that needs no credentials.
 type guest struct{}
 
 const guestName = "GUEST"
@@ -24,7 +25,8 @@ func (guest) Authenticate(context.Context, string) (sasl.Session, []byte, error)
 }
 func (guest) Challenge([]byte) (done bool, next []byte, err error) { return true, nil, nil }
 
-// admitGuests lets guests log in, and nobody else. Who does not log in is served as well.
+// enableGuestSASL makes the cluster accept guestMechanism and reject all other mechanisms. Clients
+// without SASL are still served.
 func admitGuests(cluster *kfake.Cluster) {
 	cluster.ControlKey(kmsg.SASLHandshake.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		cluster.KeepControl()

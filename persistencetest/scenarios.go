@@ -14,7 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// Scenarios are all there are.
+// Scenarios returns all scenarios that [Check] runs.
 func Scenarios() []Scenario {
 	return []Scenario{
 		{Name: "members come and go", tell: (*story).comeAndGo,
@@ -41,6 +41,7 @@ func Scenarios() []Scenario {
 	}
 }
 
+// awaitFault waits until a request has triggered the fault.
 func (k *story) await(f *kit.Fault) {
 	k.Helper()
 	k.Eventually("a transaction of the service to reach the injected fault", func() bool { return f.Hits() > 0 })
@@ -79,7 +80,8 @@ func (k *story) staleOwner() {
 	k.end(a, b)
 }
 
-// crash ends a member at a point of a transaction, and another goes on.
+// crash crashes a member once the action has intercepted its next request with the given API key. A
+// second member then processes the remaining events.
 func (k *story) crash(at kmsg.Key, how kit.Action) {
 	a := k.start()
 	k.third()
@@ -108,7 +110,7 @@ func (k *story) generationMoves() {
 	b := k.start()
 	k.Eventually("the first member to notice the rebalance", func() bool {
 		return a.net.Count(mark, kmsg.JoinGroup) > 0 || a.net.Count(mark, kmsg.Heartbeat) > 10 ||
-			a.net.Count(mark, kmsg.ConsumerGroupHeartbeat) > 1 // KIP-848; the first may have come before the second member
+			a.net.Count(mark, kmsg.ConsumerGroupHeartbeat) > 1 // KIP-848; the first heartbeat may predate the second member's join
 	})
 	inside.Release()
 	k.third()
@@ -154,12 +156,12 @@ func (k *story) hangingTransaction() {
 	foreign := k.w.Foreign("hanging")
 	foreign.BeginOn(slices.Collect(maps.Keys(k.resumes()))...)
 	k.third()
-	time.Sleep(10 * time.Second) // virtual: a service that persists late writes what it has folded when it stops
+	time.Sleep(10 * time.Second) // not Settle: a service with a delayed persist policy may commit only when it stops
 	require.NoError(k, a.Stop())
 	before := k.resumes()
 	b := k.start()
 	k.third()
-	time.Sleep(30 * time.Second) // virtual: a recovery that does not wait is long over
+	time.Sleep(30 * time.Second) // long enough to finish a recovery that wrongly ignores the open transaction
 	for id, at := range k.resumes() {
 		if at > before[id] {
 			k.Errorf("partition %d was processed although an open transaction hides committed snapshots; recover the partition before processing it", id)
@@ -170,7 +172,7 @@ func (k *story) hangingTransaction() {
 	require.NoError(k, b.Stop())
 }
 
-// resumes is where the next owner of each partition begins.
+// resumeOffsets returns the input offset at which each partition's next owner resumes.
 func (k *story) resumes() map[int32]int64 {
 	k.Helper()
 	all := make(map[int32]int64)
@@ -189,7 +191,7 @@ func (k *story) trailingMarkers() {
 				require.NoError(k, producer.ProduceSync(k.w.Ctx, &kgo.Record{Topic: topic, Partition: id, Key: []byte("aborted"), Value: []byte("aborted")}).FirstErr())
 			}
 		}
-		producer.PurgeTopicsFromProducing("") // so that the client knows what it has produced
+		producer.PurgeTopicsFromProducing("") // waits until kgo has registered the produced topics; otherwise EndTransaction may do nothing
 		require.NoError(k, producer.EndTransaction(k.w.Ctx, kgo.TryAbort))
 	}
 	topics := []string{k.w.Input, k.w.State}
@@ -230,7 +232,8 @@ func (k *story) truncation() {
 	k.over = true
 }
 
-// end stops members, of which one was refused and may have ended with that.
+// stopAllowingFenced stops the members. ErrFenced and ErrLost are not failures, because the scenario
+// may have fenced one of them.
 func (k *story) end(members ...*Member) {
 	k.Helper()
 	for _, m := range members {

@@ -9,24 +9,27 @@ import (
 	"time"
 )
 
-// The clock of a bubble goes on when all its goroutines wait for each other. While one waits for something outside, as a
-// listener does for connections, it stands still, and a test that waits for time would go on until go test ends it, and
-// says nothing of the cause. So somebody looks at the goroutines from outside, in real time.
+// A synctest bubble's clock advances only when all of its goroutines are blocked on each other or on
+// time. A goroutine that blocks on something outside the bubble, such as a listener, stalls the
+// clock, and the test hangs until go test times out without naming the cause. The watchdog in this
+// file detects that by sampling goroutine stacks in real time.
 
-// A test that is slow, or talks to something real, looks different each time. One that stands still for good looks the
-// same for a minute, and none of its goroutines can run.
+// stallSamples is the number of identical consecutive samples, one minute's worth, after which a
+// bubble counts as stalled. The stacks of a test that is only slow, or that makes progress on a real
+// connection, change between samples.
 const sameLooks = 12
 
 var (
-	lookEvery = 5 * time.Second // tests look more often
-	// standsStill ends the process, since goroutines that stand still cannot be ended.
+	lookEvery = 5 * time.Second // shortened by tests
+	// onStall crashes the process, because the blocked goroutines cannot be stopped. Tests replace it.
 	standsStill = func(why string) { panic(why) }
 )
 
-// goroutine is the first line of one's stack: its state, for how long it has been in it, and its bubble.
+// goroutineHeader matches the first line of a goroutine's stack. It captures the state, the time
+// spent in that state and the bubble ID.
 var goroutine = regexp.MustCompile(`^goroutine \d+ \[([^,\]]+)(, \d+ minutes)?.*synctest bubble (\d+)`)
 
-// thisBubble is the number of the caller's; empty: it is in none.
+// currentBubbleID returns the ID of the caller's bubble, or "" outside of a bubble.
 func thisBubble() string {
 	line := make([]byte, 200)
 	if found := goroutine.FindSubmatch(line[:runtime.Stack(line, false)]); found != nil {
@@ -35,7 +38,8 @@ func thisBubble() string {
 	return ""
 }
 
-// watch looks at the bubble whose number comes, until stop is called.
+// startWatchdog samples the bubble whose ID arrives on the channel, and calls onStall if it is
+// stalled. It must be called outside the bubble, and runs until stop is called.
 func watch(test string, bubble <-chan string) (stop func()) {
 	over, ended := make(chan struct{}), make(chan struct{})
 	go func() {
@@ -65,7 +69,8 @@ func watch(test string, bubble <-chan string) (stop func()) {
 	return func() { close(over); <-ended }
 }
 
-// stacks are those of a bubble's goroutines, and of those that wait for something outside of it; none if any can run.
+// bubbleStacks returns the stacks of all goroutines in a bubble, and separately those that are
+// blocked on something outside of it. It returns nothing if any goroutine can still run.
 func stacks(bubble string) (all string, outside []string) {
 	var dump, own strings.Builder
 	_ = pprof.Lookup("goroutine").WriteTo(&dump, 2)
@@ -76,7 +81,7 @@ func stacks(bubble string) (all string, outside []string) {
 		}
 		own.WriteString(strings.Replace(stack, found[2], "", 1))
 		switch state, _, _ := strings.Cut(found[1], " ("); {
-		case strings.HasSuffix(found[1], "(durable)"): // for another goroutine of the bubble, or for time
+		case strings.HasSuffix(found[1], "(durable)"): // blocked on another goroutine in the bubble, or on virtual time
 		case state == "running", state == "runnable", state == "syscall", state == "preempted":
 			return "", nil
 		default:

@@ -1,10 +1,11 @@
-// Package tracing shows OpenTelemetry the transactions of a module. Each is a span that links to the events
-// in it:
+// Package tracing records a module's Kafka transactions as OpenTelemetry spans. Each span links to
+// the input records that the transaction commits:
 //
 //	err := tracing.Follow(module, otel.GetTracerProvider())
 //
-// The events' own spans are those of franz-go's plugin kotel, which goes among the options of
-// persistence.Kafka; what a flow emits is published as their child.
+// Spans for the records themselves come from franz-go's kotel plugin; pass its hooks to
+// [persistence.Kafka]. The publish span of a record that a flow emits is then a child of the input
+// record's span.
 package tracing
 
 import (
@@ -19,13 +20,14 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// links is how many events a span links to, OpenTelemetry's own limit unless one sets another.
+// maxLinks limits the input records that a span links to. It is OpenTelemetry's default link limit.
 const links = 128
 
-// Follow makes a span of each transaction of a partition, retries included. It must come before Run.
+// Follow registers a trace hook that creates one span for each transaction of a partition, including
+// its retries. It must be called before the module runs, and returns an error otherwise.
 //
-// The span belongs to the trace of an event that is sampled, if there is one, so that samplers which ask
-// the parent keep it. Offsets that are committed alone have none.
+// The span's parent is a sampled input record, if there is one, so that parent-based samplers keep
+// the span. Offset-only commits create no span.
 func Follow(m *persistence.Module, spans trace.TracerProvider) error {
 	tracer := spans.Tracer("github.com/kafkafence/persistence/tracing")
 	group, _ := m.Client().OptValue(kgo.ConsumerGroup).(string)
@@ -52,7 +54,9 @@ func Follow(m *persistence.Module, spans trace.TracerProvider) error {
 	}})
 }
 
-// eventsOf gives links to the events that are sampled, and the context that the span begins in.
+// parentAndLinks returns the parent context for a transaction's span, and links to its sampled input
+// records. The parent is the first sampled record, or else the first record with a valid span
+// context.
 func eventsOf(i persistence.TransactionInfo) (parent context.Context, events []trace.Link) {
 	type place struct {
 		trace.TraceID

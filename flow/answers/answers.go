@@ -1,9 +1,14 @@
-// Package answers gives the state of a flow's key over HTTP, whichever member of the service is asked:
+// Package answers serves interactive queries over HTTP. Any instance of a service can return the
+// committed state of any key, by forwarding the request to the group member that owns the key's
+// partition:
 //
 //	http.Handle("GET /customers/{key}", &answers.Handler[Customer]{Flow: customers, Module: module})
 //
-// Handler.Pages has all keys. Each member has the handlers, and persistence.Address says where it is. Who may ask is for a handler of yours
-// to decide, around this one.
+// [Handler.Pages] lists all keys. Every member must register the handlers at the same paths and
+// advertise its address with [persistence.Address]. A forwarded request is never forwarded again.
+//
+// The handlers do no authentication or authorization. Wrap them in your own middleware, and list the
+// headers that it needs in Handler.Forward.
 package answers
 
 import (
@@ -21,26 +26,30 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// Handler answers GET with the state of the key that the pattern's {key} has, as it is committed. If another
-// member has the key, it asks that one, once. Partition and offset of the input, as flow.Answer has them, are in
-// the headers Persistence-Partition and Persistence-Offset.
+// Handler serves GET and HEAD requests for the committed state of one key, which it takes from the
+// {key} wildcard of the route. If another member owns the key, the request is forwarded to it,
+// without retries. The response headers Persistence-Partition and Persistence-Offset carry the input
+// partition and offset of the [flow.Answer].
 //
-// With a flow.Spec.Key, or keys that contradict persistence.InputPartitioner, a key may be in any partition. All members
-// are asked then, and a 404 without those headers says that none has it. Each member needs a persistence.Address.
+// If flow.Spec.Key is set, or records are not placed as [persistence.InputPartitioner] declares, a
+// key may be in any partition. All members are then queried, and a 404 without those headers means
+// that none has the key. Every member needs a [persistence.Address].
 //
-// Status: 404 if the key has no state; 503 with Retry-After while its partition is reassigned or recovers; 502 if the
-// owner does not answer, or the response is incomplete or not this handler's. The owner's 401 and 403 are passed on.
+// The status is 404 if the key has no state, 503 with Retry-After while its partition is being
+// reassigned or recovered, and 502 if the owner is unreachable or its response is incomplete or not
+// from this handler. A 401, 403, 429 or 500 from the owner is passed through.
 type Handler[S any] struct {
-	Flow   *flow.Flow[S]       // required
-	Module *persistence.Module // that the flow runs over, and no other; required
-	// Encode makes the body. The default is JSON.
+	Flow   *flow.Flow[S]       // the flow to query; required
+	Module *persistence.Module // the only module that Flow runs on; required
+	// Encode serializes a state as the response body. The default is JSON.
 	Encode func(state S) (body []byte, contentType string, err error)
-	// Forward names headers of the request that go on to another member, such as Authorization. By default
-	// none do.
+	// Forward lists request headers to copy when a request is forwarded to another member, such as
+	// Authorization. By default only Accept is copied.
 	Forward []string
-	// Client asks other members. The default is http.DefaultClient. Redirects are never followed.
+	// Client sends requests to other members. The default is http.DefaultClient. Redirects are never
+	// followed.
 	Client *http.Client
-	// Patience bounds each answer; the default is 5 s.
+	// Patience is the timeout for each request, including forwarding. The default is 5 seconds.
 	Patience time.Duration
 }
 
@@ -91,7 +100,8 @@ func (h *Handler[S]) writeAnswer(w http.ResponseWriter, a flow.Answer[S]) {
 	_, _ = w.Write(body)
 }
 
-// forward asks the owner of the key's assumed partition.
+// forward handles a key that Flow.Get did not find on this member, by querying the owner of the
+// partition that the partitioner chooses for it.
 func (h *Handler[S]) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
 	switch at, err := h.Module.Locate(ctx, []byte(key)); {
 	case errors.Is(err, persistence.ErrPartitioner):
@@ -111,6 +121,8 @@ func (h *Handler[S]) forward(ctx context.Context, w http.ResponseWriter, r *http
 	}
 }
 
+// queryOwner forwards the request to a partition's owner and relays the response. If the response
+// shows that the key may be in another partition, it searches all members instead.
 func (h *Handler[S]) askOwner(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, at persistence.Location) {
 	switch got, err := h.ask(ctx, r, at.Address, peerRequest{method: r.Method, uri: requestURI(r), proof: partitionHeader}); {
 	case err != nil:
@@ -149,7 +161,7 @@ func (h *Handler[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r
 	}
 }
 
-// search asks all members for a key. It answers 404 only if every partition was searched.
+// search queries all members for a key. It responds with 404 only if every partition was searched.
 func (h *Handler[S]) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, reason searchReason) {
 	local, searched, err := h.Flow.Find(ctx, key)
 	if err != nil {

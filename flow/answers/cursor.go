@@ -6,11 +6,12 @@ import (
 	"unicode/utf8"
 )
 
-// cursorPrefix marks an encoded key. It sorts before letters and digits, so that a legacy member, which takes a cursor
-// for a key, repeats such keys instead of skipping them.
+// cursorPrefix marks a base64-encoded key. It sorts before letters and digits, so that a legacy
+// member, which treats the cursor as a plain key, repeats such keys instead of skipping them.
 const cursorPrefix = "-base64-"
 
-// encodeCursor returns text for a key that JSON can carry, and that decodeCursor reverses.
+// encodeCursor returns the pagination cursor for a key. It is the key itself unless that is invalid
+// UTF-8, which JSON cannot carry, or looks like an encoded cursor.
 func encodeCursor(key string) string {
 	if utf8.ValidString(key) && decodeCursor(key) == key {
 		return key
@@ -18,7 +19,7 @@ func encodeCursor(key string) string {
 	return cursorPrefix + base64.RawURLEncoding.EncodeToString([]byte(key))
 }
 
-// decodeCursor returns a cursor's key. Any other text is a key itself.
+// decodeCursor reverses encodeCursor. Text that is not an encoded key is returned unchanged.
 func decodeCursor(cursor string) string {
 	if encoded, ok := strings.CutPrefix(cursor, cursorPrefix); ok {
 		if key, err := base64.RawURLEncoding.DecodeString(encoded); err == nil {

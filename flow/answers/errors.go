@@ -8,16 +8,17 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// failure is an error with an HTTP status. All other errors are transient, and answered with 503.
+// statusError is an error with an HTTP status. All other errors are transient and result in 503.
 type failure struct {
 	status int
-	header http.Header // of the member's response that caused it, if any
+	header http.Header // headers of the peer response that caused the error, if any
 	error
 }
 
 func (e *failure) Unwrap() error { return e.error }
 
-// localFailure classifies an error of this member's flow.
+// classifyLocalError gives an error from this member's flow the status 500, unless it is transient:
+// the partition has moved or the request has timed out.
 func localFailure(ctx context.Context, err error) error {
 	if errors.Is(err, flow.ErrElsewhere) || ctx.Err() != nil {
 		return err

@@ -15,30 +15,33 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Pages answers GET with the states of all keys, whichever members have them, in the order of the keys' bytes:
+// Pages returns a handler that lists the states of all keys across all members, paginated and sorted
+// by key bytes:
 //
 //	http.Handle("GET /customers", handler.Pages())
 //
 //	{"states": [{"key": "ann", "partition": 3, "offset": 1042, "state": {...}}], "next": "ann"}
 //
-// With next there are more, for ?after=ann. ?limit= says how many come at most: 100 by default, and up to 1,000. States
-// change from page to page, and so may keys. Encode has to make JSON. A key that is not UTF-8 has its bytes in
-// "key_base64"; "key" and "next" then hold a cursor that ?after= accepts.
+// If "next" is present, request the following page with ?after=ann. ?limit= sets the maximum page
+// size, from 1 to 1,000; the default is 100. Pages are not a consistent snapshot: keys and states
+// can change between requests. Handler.Encode must return JSON. A key that is not valid UTF-8 is
+// returned in "key_base64"; "key" and "next" then hold a cursor that ?after= accepts.
 //
-// Status: as for Handler; 500 for a state that cannot be read or is not JSON.
+// Status codes are as for [Handler], plus 400 for an invalid query and 500 for a state that cannot
+// be decoded or is not JSON.
 func (h *Handler[S]) Pages() http.Handler { return pages[S]{h} }
 
 type pages[S any] struct{ *Handler[S] }
 
-// Page is the body.
+// Page is the JSON response body of [Handler.Pages]. Next is empty on the last page.
 type Page struct {
 	States []State `json:"states"`
 	Next   string  `json:"next,omitempty"`
 
-	partitions []int32 // that are in it
+	partitions []int32 // the partitions that the page covers
 }
 
-// State is one key's.
+// State is one key's entry in a [Page]. Partition and Offset are as in flow.Answer.
 type State struct {
 	Key       string          `json:"key"`
 	Partition int32           `json:"partition"`
@@ -49,7 +52,7 @@ type State struct {
 
 const (
 	mostStates = 1000
-	pageBytes  = 8 << 20 // then a page ends
+	pageBytes  = 8 << 20 // a member ends its page once the encoded states exceed this size
 )
 
 func (h pages[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -60,7 +63,7 @@ func (h pages[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Allow", "GET, HEAD")
 		http.Error(w, "only GET is allowed", http.StatusMethodNotAllowed)
 		return
-	case unreadable != nil: // else the first page would come again and again
+	case unreadable != nil: // ignoring a malformed cursor would return the first page forever
 		http.Error(w, fmt.Sprintf("invalid query string: %v; URL-encode the parameters", unreadable), http.StatusBadRequest)
 		return
 	case err != nil || limit < 1 || limit > mostStates:
@@ -101,7 +104,7 @@ func withAfter(uri string, query url.Values, after string) string {
 	return path + "?" + query.Encode()
 }
 
-// own is this member's page.
+// localPage returns a page of the states in this member's partitions.
 func (h pages[S]) own(ctx context.Context, after string, limit int) (p Page, err error) {
 	p.States = []State{}
 	states, partitions := h.Flow.After(ctx, after, limit+1)
@@ -128,7 +131,7 @@ func (h pages[S]) own(ctx context.Context, after string, limit int) (p Page, err
 	return p, nil
 }
 
-// join adds the pages of all other members.
+// addPeerPages fetches the pages of all other members and merges them with the local page.
 func (h pages[S]) join(ctx context.Context, r *http.Request, uri string, own Page, limit int) (Page, error) {
 	all, err := h.Module.Locations(ctx)
 	if err == nil && len(all) == 0 {
@@ -144,7 +147,7 @@ func (h pages[S]) join(ctx context.Context, r *http.Request, uri string, own Pag
 	return merge(append(got, own), all, limit)
 }
 
-// page fetches another member's own page.
+// fetchPage fetches another member's local page.
 func (h pages[S]) page(ctx context.Context, r *http.Request, address, uri string) (p Page, err error) {
 	got, err := h.ask(ctx, r, address, peerRequest{method: http.MethodGet, uri: uri, proof: partitionsHeader})
 	if err != nil {
@@ -166,7 +169,8 @@ func (h pages[S]) page(ctx context.Context, r *http.Request, address, uri string
 	return p, nil
 }
 
-// merge makes one page of the members'. What comes after the end of any of theirs waits for the next one.
+// mergePages combines the members' pages into one, and fails unless they cover every partition. The
+// result ends no later than the lowest Next, because that member's keys beyond it are not known yet.
 func merge(got []Page, all []persistence.Location, limit int) (p Page, err error) {
 	p.States = []State{}
 	for _, one := range got {
@@ -182,7 +186,7 @@ func merge(got []Page, all []persistence.Location, limit int) (p Page, err error
 	}
 	slices.Sort(p.partitions)
 	slices.SortFunc(p.States, func(a, b State) int { return cmp.Or(cmp.Compare(a.Key, b.Key), cmp.Compare(b.Offset, a.Offset)) })
-	p.States = slices.CompactFunc(p.States, func(a, b State) bool { return a.Key == b.Key }) // of a partition that has moved meanwhile
+	p.States = slices.CompactFunc(p.States, func(a, b State) bool { return a.Key == b.Key }) // a partition that just moved may be listed by two members
 	if p.Next != "" {
 		p.States = slices.DeleteFunc(p.States, func(s State) bool { return s.Key > p.Next })
 	}

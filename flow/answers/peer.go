@@ -19,17 +19,18 @@ import (
 	"github.com/kafkafence/persistence/internal/address"
 )
 
-// The protocol between members. Legacy members, of earlier releases, know only the first four headers.
+// Headers of the protocol between members. A legacy member runs an earlier release of this package
+// and knows only the first four.
 const (
 	partitionHeader  = "Persistence-Partition"
 	offsetHeader     = "Persistence-Offset"
 	forwardedHeader  = "Persistence-Forwarded"  // the request must not be forwarded again
-	partitionsHeader = "Persistence-Partitions" // that a page covers, or that lack a key of flow.Spec.Key
+	partitionsHeader = "Persistence-Partitions" // the partitions that a page covers, or that were searched for a custom key (flow.Spec.Key)
 
 	groupHeader    = "Persistence-Group"    // the sender's consumer group, in requests and responses
-	lengthHeader   = "Persistence-Length"   // of a state; unlike Content-Length, it survives proxies and compression
+	lengthHeader   = "Persistence-Length"   // size of the encoded state; unlike Content-Length, it survives proxies and compression
 	searchHeader   = "Persistence-Search"   // the request is for all of the member's partitions
-	searchedHeader = "Persistence-Searched" // partitions that lack the key
+	searchedHeader = "Persistence-Searched" // the partitions that were searched without finding the key
 
 	maxBody = 64 << 20
 )
@@ -37,7 +38,7 @@ const (
 // peerRequest is a request to another member.
 type peerRequest struct {
 	method, uri string
-	proof       string // a response header that shows that this handler answered
+	proof       string // a response without this header did not come from this handler
 	search      bool
 }
 
@@ -48,6 +49,7 @@ type response struct {
 	body   []byte
 }
 
+// group returns the consumer group's name, escaped for use in groupHeader.
 func (h *Handler[S]) group() string {
 	if h.Module == nil {
 		return ""
@@ -64,7 +66,8 @@ func requestURI(r *http.Request) string {
 	return r.URL.RequestURI()
 }
 
-// ask sends a request on behalf of r. Without an error, the status is 200, 404 or 503.
+// queryPeer sends a request to another member on behalf of r and validates the response. If the
+// error is nil, the status is 200, 404 or 503.
 func (h *Handler[S]) ask(ctx context.Context, r *http.Request, member string, q peerRequest) (response, error) {
 	got, err := h.roundTrip(ctx, r, member, q)
 	if err == nil {
@@ -145,6 +148,7 @@ func (r response) asError() error {
 	return fmt.Errorf("status %d: %.1000s", r.status, bytes.TrimSpace(r.body))
 }
 
+// isLegacy reports whether the response is from a release that predates groupHeader.
 func (r response) isLegacy() bool { return r.header.Get(groupHeader) == "" }
 
 func (r response) relay(w http.ResponseWriter) {
@@ -153,6 +157,7 @@ func (r response) relay(w http.ResponseWriter) {
 	_, _ = w.Write(r.body)
 }
 
+// partitions parses a header that setPartitions wrote.
 func (r response) partitions(header string) (partitions []int32) {
 	for id := range strings.SplitSeq(r.header.Get(header), ",") {
 		if n, err := strconv.ParseInt(id, 10, 32); err == nil {
@@ -178,7 +183,8 @@ func copyHeaders(to, from http.Header, names ...string) {
 	}
 }
 
-// askAll asks all other members, side by side. The error is that of one that has not answered.
+// queryAllPeers calls query concurrently for every other member that has an address. It returns the
+// successful results and the first error.
 func askAll[A any](all []persistence.Location, ask func(address string) (A, error)) (got []A, err error) {
 	others := make(map[string]bool)
 	for _, at := range all {

@@ -1,7 +1,9 @@
-// Package rows merges the partitions of a compacted topic into one map.
+// Package rows merges the partitions of a compacted topic into the key-value map behind flow.View.
 //
-// Within a partition a key's last record counts. Between partitions the later timestamp wins, then the higher partition,
-// so the result does not depend on the order in which partitions are read.
+// A key can have records in several partitions, for example after partitions were added. Only the
+// last record in each partition is a candidate. The candidate with the latest timestamp, then the
+// highest partition number, is the winner and determines the visible row. The result therefore does
+// not depend on the order in which partitions are read.
 package rows
 
 import (
@@ -25,10 +27,11 @@ type Record[S any] struct {
 type Table[S any] struct {
 	changed func(key string, state S, present bool)
 	visible map[string]Record[S]
-	// All records of the keys that have anything other than exactly one decodable row.
+	// candidates holds a key's last record per partition. To save memory, it omits keys whose only
+	// record is the one in visible.
 	candidates map[string][]Record[S]
 	deleted    map[string]time.Time           // keys that have only tombstones, and since when
-	undecided  map[string]int64               // keys whose winner is undecodable, and the position at which that is final
+	undecided  map[string]int64               // keys whose winner is undecodable, and the offset to read up to before that is final (0: final now)
 	hidden     map[string]struct{}            // keys whose undecodable winner was skipped
 	staged     map[int32]map[string]Record[S] // partitions that are being reloaded
 }
@@ -102,8 +105,9 @@ func (t *Table[S]) EndReload(partition int32) {
 	}
 }
 
-// Reached notes how far a partition is read, and where it ends now. An undecodable record is final once the partition is
-// read up to the end that it had when the record arrived.
+// Reached records a partition's read position and current end offset. An undecodable record becomes
+// final, meaning that no correction follows it, once the partition is read up to the end offset that
+// it had when the record arrived.
 func (t *Table[S]) Reached(partition int32, position, end int64) {
 	for key, final := range t.undecided {
 		if winner(t.candidates[key]).Partition != partition {
@@ -191,6 +195,7 @@ func (t *Table[S]) replace(key string, partition int32, with ...Record[S]) {
 	}
 }
 
+// applyWinner updates a key's visible row after its winning record has changed.
 func (t *Table[S]) show(key string, r Record[S]) {
 	delete(t.undecided, key)
 	delete(t.hidden, key)
@@ -213,6 +218,7 @@ func (t *Table[S]) hide(key string) {
 	}
 }
 
+// winner returns the record that determines a key's row, or a tombstone if there are no records.
 func winner[S any](records []Record[S]) Record[S] {
 	if len(records) == 0 {
 		return Record[S]{Partition: noPartition, Tombstone: true}

@@ -1,4 +1,6 @@
-// Package faketest is what tests of several packages need: an in-process cluster, and chance.
+// Package faketest provides unit test helpers: a kfake cluster, virtual time and seed counts for
+// randomized tests. Unlike kit, it does not import the root package, so any package's tests can use
+// it.
 package faketest
 
 import (
@@ -12,7 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Seeds is how many of n seeds a test tries: a tenth of them with -short, as under the race detector.
+// Seeds returns how many seeds a randomized test should run: n, or a tenth of n with -short.
 func Seeds(n uint64) uint64 {
 	if testing.Short() {
 		return max(1, n/10)
@@ -30,14 +32,14 @@ func Bubble(t *testing.T, test func(*testing.T)) {
 	})
 }
 
-// Fixture is a test with its cluster, and a context that bounds it to a minute.
+// Fixture bundles a test with its kfake cluster and a context that expires after one minute.
 type Fixture struct {
 	*testing.T
 	*kfake.Cluster
 	Ctx context.Context
 }
 
-// New starts a cluster that ends with the test.
+// New starts a cluster that is closed when the test ends.
 func New(t *testing.T, opts ...kfake.Opt) *Fixture {
 	t.Helper()
 	c, err := kfake.NewCluster(opts...)
@@ -48,7 +50,7 @@ func New(t *testing.T, opts ...kfake.Opt) *Fixture {
 	return &Fixture{T: t, Cluster: c, Ctx: ctx}
 }
 
-// Client makes a client that ends with the test.
+// Client returns a new client that is closed when the test ends.
 func (b *Fixture) Client(opts ...kgo.Opt) *kgo.Client {
 	b.Helper()
 	cl, err := kgo.NewClient(append([]kgo.Opt{kgo.SeedBrokers(b.ListenAddrs()...), kgo.DisableClientMetrics(), kgo.MetadataMinAge(10 * time.Millisecond)}, opts...)...)

@@ -8,21 +8,22 @@ import (
 	"testing"
 )
 
-// LogRecorder collects what a module logs.
+// LogRecorder captures log lines for assertions. It is safe for concurrent use.
 type LogRecorder struct {
 	w     *Env
 	mu    sync.Mutex
 	lines []string
 }
 
-// LogRecorder returns an empty one.
+// LogRecorder returns an empty recorder.
 func (w *Env) LogRecorder() *LogRecorder { return &LogRecorder{w: w} }
 
-// Logger writes into the book, and to the test's log.
+// Logger returns a debug-level logger that writes to the recorder and to the test log.
 func (b *LogRecorder) Logger() *slog.Logger {
 	return slog.New(slog.NewTextHandler(b, &slog.HandlerOptions{Level: slog.LevelDebug}))
 }
 
+// Write records one log line.
 func (b *LogRecorder) Write(line []byte) (int, error) {
 	b.mu.Lock()
 	b.lines = append(b.lines, string(line))
@@ -30,7 +31,7 @@ func (b *LogRecorder) Write(line []byte) (int, error) {
 	return logWriter{b.w.TB}.Write(line)
 }
 
-// Has reports whether some line has all these parts.
+// Has reports whether a single recorded line contains all of the given substrings.
 func (b *LogRecorder) Has(parts ...string) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -39,7 +40,7 @@ func (b *LogRecorder) Has(parts ...string) bool {
 	})
 }
 
-// logWriter sends a module's log to the test's, while it runs.
+// logWriter writes lines to the test log. It must not be used after the test has ended.
 type logWriter struct{ t testing.TB }
 
 func (l logWriter) Write(b []byte) (int, error) {

@@ -35,7 +35,7 @@ func (n *Network) EmptyFetches(topic string, count int) *Fault {
 	return e.Fault
 }
 
-// emptying is one call of EmptyFetches.
+// emptyFetchFault is a fault created by EmptyFetches.
 type emptying struct {
 	*Fault
 	topic wire.Topic

@@ -9,7 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Records makes snapshot records of keys and values in turn.
+// Records builds snapshot topic records from alternating keys and values.
 func (w *Env) Records(partition int32, pairs ...string) []*kgo.Record {
 	var rs []*kgo.Record
 	for i := 0; i < len(pairs); i += 2 {
@@ -18,16 +18,14 @@ func (w *Env) Records(partition int32, pairs ...string) []*kgo.Record {
 	return rs
 }
 
-// Put writes keys and values in turn to snapshot partition 0, past the library
-// and without a transaction.
+// Put writes alternating keys and values directly to snapshot partition 0, without a transaction.
 func (w *Env) Put(pairs ...string) {
 	w.Helper()
 	require.NoError(w, w.Admin.ProduceSync(w.Ctx, w.Records(0, pairs...)...).FirstErr())
 }
 
-// PutMuch writes n records of 900 kB, with keys from "0" on, so that a recovery
-// of snapshot partition 0 needs a fetch for every four or five of them. It
-// returns the last one's offset.
+// PutMuch writes n records of 900 kB to snapshot partition 0, with keys "0", "1" and so on. Recovery
+// then needs one fetch for every four or five records. It returns the last record's offset.
 func (w *Env) PutMuch(n int) int64 {
 	w.Helper()
 	cl := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerBatchMaxBytes(1000000))
@@ -42,14 +40,15 @@ func (w *Env) PutMuch(n int) int64 {
 	return last
 }
 
-// Foreign is a transactional producer that is not the library's.
+// Foreign is a plain kgo transactional producer that plays the role of another application.
 type Foreign struct {
 	*kgo.Client
 	ID string
 	w  *Env
 }
 
-// Foreign makes one. It does not time out while a story runs.
+// Foreign returns a new producer. Its transaction timeout is five minutes, so its transactions do
+// not expire during a test.
 func (w *Env) Foreign(name string, opts ...kgo.Opt) *Foreign {
 	w.Helper()
 	id := w.Input + "-" + name
@@ -58,15 +57,14 @@ func (w *Env) Foreign(name string, opts ...kgo.Opt) *Foreign {
 	return &Foreign{ID: id, w: w, Client: w.Client(append(all, opts...)...)}
 }
 
-// Begin opens a transaction and writes keys and values in turn to snapshot
-// partition 0.
+// Begin opens a transaction and writes alternating keys and values to snapshot partition 0.
 func (f *Foreign) Begin(pairs ...string) {
 	f.w.Helper()
 	require.NoError(f.w, f.BeginTransaction())
 	require.NoError(f.w, f.ProduceSync(f.w.Ctx, f.w.Records(0, pairs...)...).FirstErr())
 }
 
-// BeginOn opens a transaction on several snapshot partitions.
+// BeginOn opens a transaction and writes one record to each of the given snapshot partitions.
 func (f *Foreign) BeginOn(partitions ...int32) {
 	f.w.Helper()
 	require.NoError(f.w, f.BeginTransaction())
@@ -75,16 +73,17 @@ func (f *Foreign) BeginOn(partitions ...int32) {
 	}
 }
 
-// End commits or aborts, and waits until readers see it.
+// End commits or aborts the transaction, and waits until the snapshot topic has no open
+// transactions.
 func (f *Foreign) End(how kgo.TransactionEndTry) {
 	f.w.Helper()
-	f.PurgeTopicsFromProducing("") // kgo may not have stored the topic yet, and would end nothing
+	f.PurgeTopicsFromProducing("") // waits until kgo has registered the produced topics; otherwise EndTransaction may do nothing
 	require.NoError(f.w, f.EndTransaction(f.w.Ctx, how))
 	f.w.Settle()
 }
 
-// Events writes events in a transaction of their own, and waits until its end is in the
-// log.
+// Events writes values to input partition 0 in one transaction, commits or aborts it, and waits for
+// its marker.
 func (f *Foreign) Events(how kgo.TransactionEndTry, values ...string) {
 	f.w.Helper()
 	require.NoError(f.w, f.BeginTransaction())

@@ -22,8 +22,8 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Network is what some clients reach the cluster through. It notes what they
-// ask and are answered, and can be told to lose, hold or delay a request.
+// Network sits between clients and the cluster. It records their requests and responses, and injects
+// faults that drop, hold or delay them. It is safe for concurrent use.
 type Network struct {
 	w    *Env
 	mu   sync.Mutex
@@ -37,41 +37,39 @@ type Network struct {
 	emptying    []emptying
 }
 
-// Exchange is one request, in the order of sending, and its answer.
+// Exchange is a recorded request and its response.
 type Exchange struct {
 	kmsg.Request
-	Answer kmsg.Response // nil if none came, or if its kind is not decoded
+	Answer kmsg.Response // nil if no response arrived, or if responses with this API key are not decoded
 }
 
-// Action is what happens to a request.
+// Action is the effect of a Fault on a request.
 type Action int
 
 const (
-	// Hold keeps the request until Release, and what follows on its
-	// connection too.
+	// Hold blocks the request, and later requests on its connection, until Release.
 	Hold Action = iota
 	// LoseRequest breaks the connection before the request arrives.
 	LoseRequest
 	// LoseReply breaks the connection after the cluster has answered.
 	LoseReply
-	// HoldReply keeps the answer until Release, and what follows on its
-	// connection too.
+	// HoldReply blocks the response, and later responses on its connection, until Release.
 	HoldReply
-	// Delay breaks the connection while the request is on its way; it
-	// arrives at Deliver, out of order.
+	// Delay breaks the connection while the request is in flight. The request reaches the broker, out of
+	// order, when Deliver is called.
 	Delay
 )
 
-// Anything is the kind of every request.
+// Anything matches requests with any API key.
 const Anything kmsg.Key = -1
 
-// Fault is an action on requests of a kind.
+// Fault applies an Action to matching requests.
 type Fault struct {
 	n       *Network
 	key     kmsg.Key
-	only    func(kmsg.Request) bool // nil: all of the kind
+	only    func(kmsg.Request) bool // nil matches every request with the API key
 	do      Action
-	left    int // negative: no end
+	left    int // number of requests still to affect; negative means unlimited
 	hits    int
 	final   bool
 	release chan struct{}
@@ -79,8 +77,8 @@ type Fault struct {
 	deliver func() error
 }
 
-// NewNetwork makes a network. Its Opt goes to the clients. In the end, no offset
-// commit may have gone over it that the coordinator would not have checked.
+// NewNetwork returns a network; pass its Opt to clients. At cleanup it fails the test if any offset
+// commit lacked a member ID or generation, because such a commit bypasses fencing.
 func (w *Env) NewNetwork() *Network {
 	n := &Network{w: w, open: make(map[*conn]struct{})}
 	w.Cleanup(func() {
@@ -102,7 +100,7 @@ func (n *Network) checkMembership(member string, generation int32) {
 	}
 }
 
-// Opt makes a client use the network.
+// Opt returns the option that routes a client's connections through the network.
 func (n *Network) Opt() kgo.Opt {
 	return kgo.Dialer(func(ctx context.Context, network, host string) (net.Conn, error) {
 		dial := n.w.Dial
@@ -122,28 +120,29 @@ func (n *Network) Opt() kgo.Opt {
 		n.mu.Unlock()
 		if cut {
 			c.Close()
-			time.Sleep(time.Millisecond) // as it takes somewhere, or who dials again at once stops virtual time
+			time.Sleep(time.Millisecond) // otherwise a client that redials immediately would stall virtual time
 			return nil, reset("dial")
 		}
 		return k, nil
 	})
 }
 
-// Next does something to the next request of a kind, All to every one.
+// Next applies an action to the next request with the given API key.
 func (n *Network) Next(key kmsg.Key, do Action) *Fault { return n.fault(key, do, 1, nil) }
 
-// NextFetch does something to the next fetch that is not the consumer's, which has a
-// session.
+// NextFetch applies an action to the next sessionless fetch, such as a recovery's. The group
+// consumer uses fetch sessions and is not affected.
 func (n *Network) NextFetch(do Action) *Fault {
 	return n.NextThat(kmsg.Fetch, do, func(r kmsg.Request) bool { return r.(*kmsg.FetchRequest).SessionEpoch < 0 })
 }
 
-// NextThat does something to the next request of a kind for which only is true.
+// NextThat applies an action to the next request with the given API key for which match returns
+// true.
 func (n *Network) NextThat(key kmsg.Key, do Action, only func(kmsg.Request) bool) *Fault {
 	return n.fault(key, do, 1, only)
 }
 
-// All does something to every request of a kind until Release.
+// All applies an action to every request with the given API key until Release.
 func (n *Network) All(key kmsg.Key, do Action) *Fault { return n.fault(key, do, -1, nil) }
 
 func (n *Network) fault(key kmsg.Key, do Action, times int, only func(kmsg.Request) bool) *Fault {
@@ -155,7 +154,7 @@ func (n *Network) fault(key kmsg.Key, do Action, times int, only func(kmsg.Reque
 	return f
 }
 
-// Release ends the fault and lets go what it held.
+// Release ends the fault and unblocks the requests and responses that it holds.
 func (f *Fault) Release() {
 	f.once.Do(func() {
 		f.n.mu.Lock()
@@ -165,8 +164,8 @@ func (f *Fault) Release() {
 	})
 }
 
-// Final makes a lost request or reply fail in a way that kgo does not try again
-// by itself, as an error of TLS.
+// Final makes a lost request or response fail with an error that kgo does not retry, like a TLS
+// error.
 func (f *Fault) Final() *Fault {
 	f.n.mu.Lock()
 	defer f.n.mu.Unlock()
@@ -174,13 +173,13 @@ func (f *Fault) Final() *Fault {
 	return f
 }
 
-// Await waits until the fault has met a request.
+// Await waits until a request has triggered the fault.
 func (f *Fault) Await() {
 	f.n.w.Helper()
 	f.n.w.Eventually("a fault of "+f.key.Name()+" to happen", func() bool { return f.Hits() > 0 })
 }
 
-// Hits is how many requests the fault has met.
+// Hits returns the number of requests that have triggered the fault.
 func (f *Fault) Hits() int {
 	f.n.mu.Lock()
 	defer f.n.mu.Unlock()
@@ -193,13 +192,14 @@ func (f *Fault) met() {
 	f.hits++
 }
 
-// Deliver lets a delayed request arrive, and waits for the cluster's answer.
+// Deliver sends a request that Delay intercepted, and waits for the broker's response.
 func (f *Fault) Deliver() {
 	f.n.w.Helper()
 	require.NoError(f.n.w, f.TryDeliver())
 }
 
-// TryDeliver is Deliver where it may be too late, or nothing was delayed.
+// TryDeliver is like Deliver, but returns an error, for example if the broker has closed the
+// connection. It does nothing if no request was delayed.
 func (f *Fault) TryDeliver() error {
 	f.n.mu.Lock()
 	deliver := f.deliver
@@ -211,7 +211,7 @@ func (f *Fault) TryDeliver() error {
 	return deliver()
 }
 
-// Heal ends all faults, a Cut and a bandwidth limit. What was delayed is lost.
+// Heal ends all faults, a Cut and a bandwidth limit. It does not deliver delayed requests.
 func (n *Network) Heal() {
 	n.mu.Lock()
 	n.cut, n.bandwidth, n.emptying = false, 0, nil
@@ -229,7 +229,8 @@ func (n *Network) Mend() {
 	n.cut = false
 }
 
-// Cut breaks all connections for good, as when the process was killed.
+// Cut breaks all connections and rejects new ones until Mend or Heal, as if the process had been
+// killed.
 func (n *Network) Cut() {
 	n.mu.Lock()
 	n.cut = true
@@ -237,7 +238,7 @@ func (n *Network) Cut() {
 	n.closeAll()
 }
 
-// Disconnect breaks all connections and refuses new ones until reconnect is called. Calls may
+// Disconnect breaks all connections and rejects new ones until reconnect is called. Calls may
 // overlap, and Mend and Heal do not end them.
 func (n *Network) Disconnect() (reconnect func()) {
 	n.mu.Lock()
@@ -263,24 +264,24 @@ func (n *Network) closeAll() {
 	}
 }
 
-// Open is how many connections the clients hold.
+// Open returns the number of open client connections.
 func (n *Network) Open() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return len(n.open)
 }
 
-// Log returns what was sent so far, from the i-th on.
+// Log returns the recorded exchanges in the order they were sent, starting at index from.
 func (n *Network) Log(from int) []Exchange {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return append([]Exchange(nil), n.log[from:]...)
 }
 
-// Mark is the length of the log.
+// Mark returns the current length of the log, for use with Log and Count.
 func (n *Network) Mark() int { return len(n.Log(0)) }
 
-// Count counts requests of some kinds since a mark.
+// Count returns the number of requests with any of the API keys that were sent since a Mark.
 func (n *Network) Count(from int, keys ...kmsg.Key) int {
 	count := 0
 	for _, e := range n.Log(from) {
@@ -293,7 +294,7 @@ func (n *Network) Count(from int, keys ...kmsg.Key) int {
 	return count
 }
 
-// Writes are the kinds of requests by which an ownership changes anything.
+// Writes lists the API keys with which a partition owner changes records or offsets.
 var Writes = []kmsg.Key{kmsg.Produce, kmsg.OffsetCommit, kmsg.TxnOffsetCommit, kmsg.AddOffsetsToTxn, kmsg.AddPartitionsToTxn, kmsg.EndTxn}
 
 var errFinal = errors.New("the connection broke")
@@ -302,23 +303,24 @@ func reset(op string) error {
 	return &net.OpError{Op: op, Net: "tcp", Err: os.NewSyscallError(op, syscall.ECONNRESET)}
 }
 
-// conn is one connection. kgo writes one request at a time, in one call.
+// conn is a client connection that applies its Network's faults. It relies on kgo writing exactly
+// one complete request per call of Write.
 type conn struct {
 	net.Conn
 	n      *Network
 	reader sync.Mutex
-	frame  bytes.Buffer // of answers, only whole ones
+	frame  bytes.Buffer // the rest of the response frame that the client is reading
 
 	once    sync.Once
-	closed  chan struct{} // by the client
+	closed  chan struct{} // closed by Close
 	reading deadline
 	writing deadline
 	// Guarded by n.mu.
-	asked  map[int32]int    // log index by correlation id
-	marked map[int32]*Fault // whose answer is held or lost, by correlation id
+	asked  map[int32]int    // index in n.log of each unanswered request, by correlation ID
+	marked map[int32]*Fault // faults that hold or drop a response, by correlation ID
 	broken bool             // nothing more reaches the client
-	final  bool             // by an error that kgo does not try again
-	held   bool             // the connection outlives its client's
+	final  bool             // once broken, reads fail with an error that kgo does not retry
+	held   bool             // the broker side stays open after Close, to deliver a delayed request
 }
 
 func (c *conn) Write(b []byte) (int, error) {
@@ -366,6 +368,7 @@ func (c *conn) Write(b []byte) (int, error) {
 	}
 }
 
+// forward records a request and sends it to the broker.
 func (c *conn) forward(b []byte, correlation int32, req kmsg.Request) (int, error) {
 	c.n.mu.Lock()
 	c.asked[correlation] = len(c.n.log)
@@ -374,7 +377,7 @@ func (c *conn) forward(b []byte, correlation int32, req kmsg.Request) (int, erro
 	return c.Conn.Write(b)
 }
 
-// sever makes the client see a broken connection.
+// sever makes the client see a broken connection. With keepOpen, the broker side stays open.
 func (c *conn) sever(hold bool) {
 	c.n.mu.Lock()
 	c.broken, c.held = true, hold
@@ -386,7 +389,7 @@ func (c *conn) sever(hold bool) {
 	c.Conn.Close()
 }
 
-// late sends what was delayed.
+// deliverDelayed sends a delayed request, waits for its response and closes the connection.
 func (c *conn) late(b []byte, correlation int32) error {
 	c.reader.Lock()
 	defer c.reader.Unlock()
@@ -452,7 +455,8 @@ func (c *conn) Read(b []byte) (int, error) {
 	return c.frame.Read(b)
 }
 
-// deadline bounds the waits for a fault, as those for the cluster are by the connection below.
+// deadline applies a connection's read or write deadline while a fault blocks the call. The
+// underlying connection enforces it only for real I/O.
 type deadline struct {
 	mu      sync.Mutex
 	at      time.Time // zero: none
@@ -469,6 +473,8 @@ func (d *deadline) set(at time.Time) {
 	}
 }
 
+// wait blocks until release is closed. It fails if the connection is closed or the deadline expires
+// first.
 func (d *deadline) wait(c *conn, release <-chan struct{}, op string) error {
 	for {
 		d.mu.Lock()
@@ -526,6 +532,7 @@ func (c *conn) Close() error {
 	return c.Conn.Close()
 }
 
+// readFrame reads one Kafka protocol frame, including its length prefix.
 func readFrame(r io.Reader) ([]byte, error) {
 	var size [4]byte
 	if _, err := io.ReadFull(r, size[:]); err != nil {
@@ -537,7 +544,7 @@ func readFrame(r io.Reader) ([]byte, error) {
 	return frame, err
 }
 
-// parseRequest reads a request's header, and its body into a copy.
+// parseRequest decodes a request frame. The result does not alias b.
 func parseRequest(b []byte) (correlation int32, req kmsg.Request) {
 	req = kmsg.RequestForKey(int16(binary.BigEndian.Uint16(b[4:])))
 	req.SetVersion(int16(binary.BigEndian.Uint16(b[6:])))
@@ -555,7 +562,7 @@ func parseRequest(b []byte) (correlation int32, req kmsg.Request) {
 	return correlation, req
 }
 
-// parseAnswer reads an answer of the kinds that stories look at.
+// parseLoggedResponse decodes a response if tests inspect its API key, and returns nil otherwise.
 func parseAnswer(req kmsg.Request, b []byte) kmsg.Response {
 	switch kmsg.Key(req.Key()) {
 	case kmsg.OffsetCommit, kmsg.TxnOffsetCommit, kmsg.EndTxn, kmsg.Heartbeat, kmsg.JoinGroup:
@@ -579,7 +586,8 @@ func parseResponse(req kmsg.Request, frame []byte) (header []byte, resp kmsg.Res
 	return header, resp
 }
 
-// OffsetError is what an offset commit in a transaction was answered.
+// OffsetError returns the error of the first partition in a TxnOffsetCommit response, or an error if
+// there is no such response.
 func (e Exchange) OffsetError() error {
 	a, ok := e.Answer.(*kmsg.TxnOffsetCommitResponse)
 	if !ok {
@@ -588,7 +596,7 @@ func (e Exchange) OffsetError() error {
 	return kerr.ErrorForCode(a.Topics[0].Partitions[0].ErrorCode)
 }
 
-// Await receives from a channel, or fails the story.
+// Await receives from a channel. It fails the test after Timeout.
 func Await[T any](t testing.TB, c <-chan T) (v T) {
 	t.Helper()
 	select {
@@ -599,7 +607,8 @@ func Await[T any](t testing.TB, c <-chan T) (v T) {
 	return v
 }
 
-// waited is a context that tells when it is first waited for.
+// waitSignalContext closes waiting at the first call of Done, which shows that the callee is about
+// to block.
 type waited struct {
 	context.Context
 	once *sync.Once
@@ -611,8 +620,8 @@ func (c waited) Done() <-chan struct{} {
 	return c.Context.Done()
 }
 
-// Queue applies a batch in the background, and returns as soon as it waits for
-// its transaction, or was refused.
+// Queue calls Apply in a new goroutine. It returns once the batch is waiting for its transaction or
+// was rejected. The channel receives Apply's result.
 func (w *Env) Queue(ctx context.Context, o *Owner, b persistence.Batch) <-chan error {
 	w.Helper()
 	c := waited{Context: ctx, once: new(sync.Once), by: make(chan struct{})}
@@ -625,8 +634,7 @@ func (w *Env) Queue(ctx context.Context, o *Owner, b persistence.Batch) <-chan e
 	return result
 }
 
-// Evict throws a member out of the group, which it learns from its next
-// heartbeat.
+// Evict removes a member from the group. The member finds out at its next heartbeat.
 func (w *Env) Evict(member string) {
 	w.Helper()
 	r := kmsg.NewPtrLeaveGroupRequest()
@@ -641,9 +649,9 @@ func (w *Env) Evict(member string) {
 	require.NoError(w, kerr.ErrorForCode(resp.Members[0].ErrorCode))
 }
 
-// Strand makes a stale owner of a member: it is thrown out and does not hear of
-// it, like a process that was paused past its session timeout, until the fault
-// is released.
+// Strand turns a member into a zombie, like a process that was paused past its session timeout. It
+// evicts the member and holds its heartbeats, so the member does not notice until the fault is
+// released.
 func (n *Network) Strand(cl *kgo.Client) *Fault {
 	n.w.Helper()
 	f := n.All(kmsg.Heartbeat, Hold)

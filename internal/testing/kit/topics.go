@@ -9,8 +9,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 )
 
-// Settle waits until the markers of all ended transactions are in the snapshot
-// topic: a broker answers before it has written them.
+// Settle waits until the snapshot topic has no open transactions. It is needed after a commit or
+// abort, because brokers respond to EndTxn before they write the markers.
 func (w *Env) Settle() {
 	w.Helper()
 	w.Eventually("the transactions' markers are written", func() bool {
@@ -23,7 +23,7 @@ func (w *Env) Settle() {
 	})
 }
 
-// DeleteRecords moves a log's start.
+// DeleteRecords advances a partition's log start offset.
 func (w *Env) DeleteRecords(topic string, partition int32, to int64) {
 	w.Helper()
 	require.NoError(w, w.TryDeleteRecords(topic, partition, to))
@@ -32,8 +32,8 @@ func (w *Env) DeleteRecords(topic string, partition int32, to int64) {
 	}
 }
 
-// TryDeleteRecords is DeleteRecords for whoever deals with errors. A broker deletes records only
-// from a topic that is not just compacted.
+// TryDeleteRecords is like DeleteRecords, but returns errors. Brokers reject the request for
+// compact-only topics, so it temporarily adds "delete" to the snapshot topic's cleanup.policy.
 func (w *Env) TryDeleteRecords(topic string, partition int32, to int64) error {
 	var at kadm.Offsets
 	at.AddOffset(topic, partition, to, -1)
@@ -53,8 +53,8 @@ func (w *Env) TryDeleteRecords(topic string, partition int32, to int64) error {
 			err = rs.Error()
 		}
 		switch {
-		case errors.Is(err, kerr.PolicyViolation), // not in effect yet
-			errors.Is(err, kerr.RequestTimedOut): // a replica has not heard of it yet
+		case errors.Is(err, kerr.PolicyViolation), // the new cleanup.policy is not in effect yet
+			errors.Is(err, kerr.RequestTimedOut): // a replica has not applied the deletion yet
 			time.Sleep(2 * time.Millisecond)
 		case err != nil || topic != w.State:
 			return err
@@ -64,10 +64,10 @@ func (w *Env) TryDeleteRecords(topic string, partition int32, to int64) error {
 	}
 }
 
-// Recreate deletes a topic and makes it anew, compacted.
+// Recreate deletes a topic and recreates it as an empty compacted topic.
 func (w *Env) Recreate(topic string) {
 	w.Helper()
-	w.Admin.PurgeTopicsFromProducing(topic) // what it knows of the old one
+	w.Admin.PurgeTopicsFromProducing(topic) // drop the client's state for the old topic
 	adm := kadm.NewClient(w.Admin)
 	_, err := adm.DeleteTopic(w.Ctx, topic)
 	require.NoError(w, err)
@@ -76,7 +76,7 @@ func (w *Env) Recreate(topic string) {
 		_, err := adm.CreateTopic(w.Ctx, w.Partitions, -1, map[string]*string{"cleanup.policy": &compact}, topic)
 		return err == nil
 	})
-	// A broker serves the old one until it hears of all this.
+	// A broker keeps serving the old topic until it receives the new metadata.
 	w.Eventually("topic "+topic+" has leaders, and is empty", func() bool {
 		offsets, err := adm.ListEndOffsets(w.Ctx, topic)
 		if err != nil || offsets.Error() != nil || len(offsets[topic]) != int(w.Partitions) {
@@ -100,7 +100,8 @@ func (w *Env) DeleteGroup() {
 	})
 }
 
-// SetOffset sets the group's offset as an operator's tool does.
+// SetOffset commits an input offset from outside the group, like kafka-consumer-groups
+// --reset-offsets. It retries until the group is empty.
 func (w *Env) SetOffset(partition int32, offset int64) {
 	w.Helper()
 	var at kadm.Offsets
@@ -110,6 +111,7 @@ func (w *Env) SetOffset(partition int32, offset int64) {
 	})
 }
 
+// Exists reports whether a topic exists.
 func (w *Env) Exists(topic string) bool {
 	w.Helper()
 	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, topic)
@@ -117,6 +119,7 @@ func (w *Env) Exists(topic string) bool {
 	return details.Has(topic)
 }
 
+// PartitionsOf returns a topic's partition count.
 func (w *Env) PartitionsOf(topic string) int {
 	w.Helper()
 	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, topic)
@@ -124,6 +127,7 @@ func (w *Env) PartitionsOf(topic string) int {
 	return len(details[topic].Partitions)
 }
 
+// Setting returns the value of a topic config, or "" if there is none.
 func (w *Env) Setting(topic, name string) string {
 	w.Helper()
 	rcs, err := kadm.NewClient(w.Admin).DescribeTopicConfigs(w.Ctx, topic)

@@ -8,8 +8,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Virtual starts an in-process cluster of three brokers that ends with the test. Its network is in memory, so
-// that a bubble can have it.
+// Virtual starts a three-broker kfake cluster that is closed when the test ends. Its network is in
+// memory, so it can run in a synctest bubble.
 func Virtual(t testing.TB, opts ...kfake.Opt) (Backend, *kfake.Cluster) {
 	t.Helper()
 	var network kfake.VirtualNetwork

@@ -1,6 +1,10 @@
-// Package kit is what tests need of a cluster, in this process or a real one: topics, members
-// whose ownerships can be looked at, a network that loses and delays, and producers that are not
-// the library's.
+// Package kit provides fixtures for tests against kfake or a real Kafka cluster. [Env] holds one
+// test's topics and consumer group, [Member] runs a module and exposes its ownerships, [Network]
+// injects faults into Kafka requests, and [Foreign] is an unrelated transactional producer.
+//
+// Every Env has unique names, so tests can share a cluster. Helpers that return no error fail the
+// test instead. The public package persistencetest imports kit, so kit's dependencies are linked
+// into users' tests.
 package kit
 
 import (
@@ -26,23 +30,22 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Backend is a cluster to run on.
+// Backend describes how to connect to a test cluster and which features it has.
 type Backend struct {
 	Brokers []string
-	// Opts are what a client needs to reach it, besides the brokers.
+	// Opts are the client options needed to connect, apart from the seed brokers.
 	Opts []kgo.Opt
-	// Dial is how a Network reaches it; nil: as kgo does.
+	// Dial opens the underlying connections of a Network. If nil, net.Dialer is used.
 	Dial func(ctx context.Context, network, host string) (net.Conn, error)
-	// TransactionVersion is the cluster's.
+	// TransactionVersion is the cluster's transaction.version feature level.
 	TransactionVersion int
-	// Cleaner: the log cleaner runs by itself, as a topic's settings say.
+	// Cleaner is true if the cluster compacts topics in the background according to their configs.
 	Cleaner bool
-	// BothProtocols: a group may have classic members and those of KIP-848 at a time.
+	// BothProtocols is true if a group can have classic and KIP-848 members at the same time.
 	BothProtocols bool
 }
 
-// LowerTransactionVersion makes an in-process cluster speak an older version of the
-// transaction protocol.
+// LowerTransactionVersion downgrades the transaction.version feature of an in-process cluster.
 func (b Backend) LowerTransactionVersion(t testing.TB, to int) {
 	t.Helper()
 	cl, err := kgo.NewClient(append([]kgo.Opt{kgo.SeedBrokers(b.Brokers...)}, b.Opts...)...)
@@ -60,47 +63,47 @@ func (b Backend) LowerTransactionVersion(t testing.TB, to int) {
 	}
 }
 
-// Timeout bounds every wait of the suite. Nothing is expected to take long;
-// a slow machine only makes a failure late.
+// Timeout limits how long test helpers wait. It is generous so that tests pass on slow machines;
+// only failing tests reach it.
 const Timeout = 60 * time.Second
 
-// Env is one test's topics, group and names on a cluster.
+// Env holds one test's topics, consumer group and transactional ID prefix on a cluster.
 type Env struct {
 	testing.TB
 	Backend
 	Ctx        context.Context
 	Input      string
-	Secondary  []string // other inputs
+	Secondary  []string // additional input topics
 	State      string   // snapshot topic
 	Group      string
 	Prefix     string
 	Partitions int32
-	Admin      *kgo.Client // manual partitions, no group
+	Admin      *kgo.Client // uses the manual partitioner and joins no group
 }
 
 var worlds atomic.Int64
 
-// NewEnv makes the topics.
+// NewEnv creates an input topic and a compacted snapshot topic with unique names.
 func NewEnv(t testing.TB, b Backend, partitions int32) *Env {
 	t.Helper()
 	name := fmt.Sprintf("s%d-%d-%d", os.Getpid(), worlds.Add(1), time.Now().UnixNano()%1e9)
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	t.Cleanup(cancel)
 	w := &Env{TB: t, Backend: b, Ctx: ctx, Input: name + "-in", State: name + "-state", Group: name, Prefix: name, Partitions: partitions}
-	// A broker may not know yet of a topic that another one has made.
+	// Retry unknown topics, because a new topic takes time to reach every broker's metadata.
 	w.Admin = w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10*time.Millisecond), kgo.UnknownTopicRetries(-1))
 	w.CreateTopic(w.Input, partitions, nil)
 	w.CreateTopic(w.State, partitions, map[string]string{"cleanup.policy": "compact"})
 	return w
 }
 
-// Copy is the same world, to give it other names.
+// Copy returns a shallow copy, whose topic and group names can be changed independently.
 func (w *Env) Copy() *Env {
 	own := *w
 	return &own
 }
 
-// Client makes a client that is closed with the story.
+// Client returns a new client that is closed when the test ends.
 func (w *Env) Client(opts ...kgo.Opt) *kgo.Client {
 	w.Helper()
 	all := append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...), kgo.DisableClientMetrics()}, w.Opts...)
@@ -110,7 +113,7 @@ func (w *Env) Client(opts ...kgo.Opt) *kgo.Client {
 	return cl
 }
 
-// CreateTopic makes a topic and waits until it has leaders.
+// CreateTopic creates a topic and waits until its partitions have leaders.
 func (w *Env) CreateTopic(topic string, partitions int32, configs map[string]string) {
 	w.Helper()
 	cs := make(map[string]*string)
@@ -119,7 +122,7 @@ func (w *Env) CreateTopic(topic string, partitions int32, configs map[string]str
 	}
 	adm := kadm.NewClient(w.Admin)
 	_, err := adm.CreateTopic(w.Ctx, partitions, -1, cs, topic)
-	if !errors.Is(err, kerr.TopicAlreadyExists) { // as is said when the answer was lost, and kgo has asked again
+	if !errors.Is(err, kerr.TopicAlreadyExists) { // happens when kgo retries after a lost response
 		require.NoError(w, err)
 	}
 	w.Eventually("topic "+topic+" has leaders", func() bool {
@@ -128,7 +131,8 @@ func (w *Env) CreateTopic(topic string, partitions int32, configs map[string]str
 	})
 }
 
-// Eventually waits for a condition.
+// Eventually polls until condition returns true. After Timeout it fails the test with the
+// description what.
 func (w *Env) Eventually(what string, condition func() bool) {
 	w.Helper()
 	deadline := time.Now().Add(Timeout)
@@ -140,8 +144,7 @@ func (w *Env) Eventually(what string, condition func() bool) {
 	}
 }
 
-// Produce writes events with these values, and their value as key, to an input
-// partition.
+// Produce writes one event per value to an input partition. Each event's key equals its value.
 func (w *Env) Produce(partition int32, values ...string) []*kgo.Record {
 	w.Helper()
 	var rs []*kgo.Record
@@ -152,7 +155,8 @@ func (w *Env) Produce(partition int32, values ...string) []*kgo.Record {
 	return rs
 }
 
-// Options are a module's, with everything small and quick; more come after.
+// Options returns module options for this environment, with short intervals and small buffers. The
+// arguments override those defaults.
 func (w *Env) Options(kafka []kgo.Opt, more ...persistence.Option) []persistence.Option {
 	all := append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...), kgo.ConsumerGroup(w.Group), kgo.ConsumeTopics(append([]string{w.Input}, w.Secondary...)...),
 		kgo.HeartbeatInterval(300 * time.Millisecond), kgo.FetchMaxWait(100 * time.Millisecond)}, w.Opts...)
@@ -166,26 +170,26 @@ func (w *Env) Options(kafka []kgo.Opt, more ...persistence.Option) []persistence
 	}, more...)
 }
 
-// Owner is one ownership as a handler sees it.
+// Owner exposes one ownership of a partition to the test.
 type Owner struct {
 	*persistence.Partition
 	Ctx       context.Context
-	State     map[string]string // as recovered
+	State     map[string]string // the state at the end of recovery
 	Recovered persistence.Recovered
 
 	release chan struct{}
 	once    sync.Once
 	mu      sync.Mutex
 	events  []*kgo.Record
-	Revoked chan struct{} // closed when Poll said that it is over
-	Err     error         // what Poll said; read after Revoked
+	Revoked chan struct{} // closed when Poll returns an error
+	Err     error         // Poll's error; read only after Revoked is closed
 }
 
-// Release lets the handler return after Poll has said that it is over. Until
-// then a revoke waits, so that a story can flush.
+// Release lets the handler return once Poll has failed. If the member was started with holdRevoke, a
+// revocation blocks until then, so that the test can make final writes.
 func (o *Owner) Release() { o.once.Do(func() { close(o.release) }) }
 
-// Member is one module that runs.
+// Member is a running module.
 type Member struct {
 	w      *Env
 	Module *persistence.Module
@@ -197,15 +201,14 @@ type Member struct {
 	hold   bool
 }
 
-// Start runs a member whose handler recovers into a map and then polls. Its
-// ownerships are handed out by Own. If hold is set, a revoke waits for
-// Owner.Release.
+// Start runs a member whose handler recovers into a map and then polls. Member.Own returns its
+// ownerships. If holdRevoke is set, each revocation waits for Owner.Release.
 func (w *Env) Start(hold bool, opts ...persistence.Option) *Member {
 	w.Helper()
 	return w.StartKafka(hold, nil, opts...)
 }
 
-// StartKafka is Start with further kgo options.
+// StartKafka is like Start, with additional kgo options.
 func (w *Env) StartKafka(hold bool, kafka []kgo.Opt, opts ...persistence.Option) *Member {
 	w.Helper()
 	mem := w.member(kafka, opts)
@@ -213,7 +216,7 @@ func (w *Env) StartKafka(hold bool, kafka []kgo.Opt, opts ...persistence.Option)
 	return mem.run(mem.handle)
 }
 
-// Handle runs a member with a handler of the test's own.
+// Handle runs a member with a custom handler.
 func (w *Env) Handle(h persistence.Handler, kafka []kgo.Opt, opts ...persistence.Option) *Member {
 	w.Helper()
 	return w.member(kafka, opts).run(h)
@@ -286,10 +289,10 @@ func (m *Member) Own() *Owner {
 	return nil
 }
 
-// Owned is how many ownerships Own would return at once.
+// Owned returns the number of ownerships that Own can return without blocking.
 func (m *Member) Owned() int { return len(m.owners) }
 
-// OwnAll waits for n ownerships, by partition.
+// OwnAll waits for n ownerships and returns them by partition.
 func (m *Member) OwnAll(n int) map[int32]*Owner {
 	m.w.Helper()
 	all := make(map[int32]*Owner, n)
@@ -321,17 +324,17 @@ func (o *Owner) Events(t testing.TB, n int) []*kgo.Record {
 	}
 }
 
-// Waiting are the records that Events has not returned yet.
+// Waiting returns the polled records that Events has not returned yet.
 func (o *Owner) Waiting() []*kgo.Record {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.events
 }
 
-// Cancel ends Run's context, and does not wait.
+// Cancel cancels Run's context without waiting for Run to return.
 func (m *Member) Cancel() { m.cancel() }
 
-// Stop closes the module in order and returns what Run returned.
+// Stop shuts the module down gracefully and returns Run's error.
 func (m *Member) Stop() error {
 	m.cancel()
 	ctx, cancel := context.WithTimeout(context.Background(), Timeout)
@@ -341,7 +344,7 @@ func (m *Member) Stop() error {
 	return m.err
 }
 
-// Wait waits for Run to end by itself.
+// Wait waits for Run to return on its own, and returns its error.
 func (m *Member) Wait() error {
 	m.w.Helper()
 	select {
@@ -353,8 +356,8 @@ func (m *Member) Wait() error {
 	}
 }
 
-// Read returns the committed records of a partition up to the high watermark,
-// with their offsets: what a read_committed reader sees in the end.
+// Read returns a partition's committed records up to the current high watermark. It waits for open
+// transactions below that offset to end.
 func (w *Env) Read(topic string, partition int32) []*kgo.Record {
 	w.Helper()
 	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, topic)
@@ -382,7 +385,8 @@ func (w *Env) Read(topic string, partition int32) []*kgo.Record {
 	return all
 }
 
-// Values folds Read of the snapshot topic into the newest value of each key.
+// Values returns the latest committed value of each key in a snapshot partition, omitting deleted
+// keys.
 func (w *Env) Values(partition int32) map[string]string {
 	w.Helper()
 	state := make(map[string]string)
@@ -396,19 +400,20 @@ func (w *Env) Values(partition int32) map[string]string {
 	return state
 }
 
-// End returns a high watermark.
+// End returns a partition's high watermark.
 func (w *Env) End(topic string, partition int32) int64 {
 	w.Helper()
 	return w.end(topic, partition, false)
 }
 
-// Stable returns a last stable offset.
+// Stable returns a partition's last stable offset.
 func (w *Env) Stable(topic string, partition int32) int64 {
 	w.Helper()
 	return w.end(topic, partition, true)
 }
 
-// end waits where a broker has only just gone, and the partition has no leader.
+// endOffset returns the last stable offset if readCommitted is set, and the high watermark
+// otherwise. It retries errors, because a partition has no leader just after a broker stops.
 func (w *Env) end(topic string, partition int32, committed bool) (at int64) {
 	w.Helper()
 	var err error
@@ -424,8 +429,8 @@ func (w *Env) end(topic string, partition int32, committed bool) (at int64) {
 	return at
 }
 
-// Committed returns the group's committed offset, as a stable fetch sees it. A group
-// that nobody has joined yet has none.
+// Committed returns the group's committed offset for an input partition, fetched with RequireStable.
+// The offset is -1 if there is none or the group does not exist.
 func (w *Env) Committed(partition int32) wire.Commit {
 	w.Helper()
 	c, err := wire.StableOffset(w.Ctx, w.Admin, w.Group, w.Topic(w.Input), partition)
@@ -436,7 +441,7 @@ func (w *Env) Committed(partition int32) wire.Commit {
 	return c
 }
 
-// Topic looks a topic's id up.
+// Topic looks up a topic's ID.
 func (w *Env) Topic(name string) wire.Topic {
 	w.Helper()
 	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, name)
@@ -456,14 +461,14 @@ func (w *Env) Seed() {
 	w.Settle()
 }
 
-// ErrDone ends a story's handler, and with it Run.
+// ErrDone is returned by a test's handler to stop Run.
 var ErrDone = errors.New("the test's handler is done")
 
-// Done is closed when Run has ended.
+// Done returns a channel that is closed when Run has returned.
 func (m *Member) Done() <-chan struct{} { return m.done }
 
-// ReleaseLater lets the handlers of later ownerships return at once: on a slow
-// machine a member may be given a partition back that it has just given up.
+// ReleaseLater calls Release on every subsequent ownership, and blocks until Run returns. Tests need
+// it because, on a slow machine, a partition may be reassigned to the member that just released it.
 func (m *Member) ReleaseLater() {
 	for {
 		select {
@@ -475,7 +480,7 @@ func (m *Member) ReleaseLater() {
 	}
 }
 
-// closed reports whether the ownership is over.
+// Closed reports whether the ownership has ended, as seen by Poll.
 func (o *Owner) Closed() bool {
 	select {
 	case <-o.Revoked:
