@@ -81,8 +81,8 @@ func (c codec[S]) Decode(data []byte, version int) (S, error) {
 		for v := version; v < c.version; v++ {
 			var err error
 			if data, err = c.upgrades[v-1](data); err != nil {
-				var none S
-				return none, fmt.Errorf("upgrading from version %d to %d: %w", v, v+1, err)
+				var zero S
+				return zero, fmt.Errorf("upgrading from version %d to %d: %w", v, v+1, err)
 			}
 		}
 	}
@@ -106,19 +106,19 @@ func (c codec[S]) Decode(data []byte, version int) (S, error) {
 //
 // A key whose snapshot already has c's version is written back in that version.
 func WriteOlder[S any](c Codec[S], older func(S) ([]byte, error)) Codec[S] {
-	return behind[S]{c, older}
+	return writeOlderCodec[S]{c, older}
 }
 
 // writeOlderCodec is the Codec returned by WriteOlder. It decodes like the embedded Codec, but
 // encodes the previous version.
-type behind[S any] struct {
+type writeOlderCodec[S any] struct {
 	Codec[S]
 	older func(S) ([]byte, error)
 }
 
-func (b behind[S]) Version() int { return b.Codec.Version() - 1 }
+func (b writeOlderCodec[S]) Version() int { return b.Codec.Version() - 1 }
 
-func (b behind[S]) Encode(s S) ([]byte, error) {
+func (b writeOlderCodec[S]) Encode(s S) ([]byte, error) {
 	if b.older == nil {
 		return b.Codec.Encode(s)
 	}
@@ -126,9 +126,9 @@ func (b behind[S]) Encode(s S) ([]byte, error) {
 }
 
 // maxReadableVersion returns the highest schema version that c can decode.
-func newest[S any](c Codec[S]) int {
-	if b, ok := c.(behind[S]); ok {
-		return newest(b.Codec)
+func maxReadableVersion[S any](c Codec[S]) int {
+	if b, ok := c.(writeOlderCodec[S]); ok {
+		return maxReadableVersion(b.Codec)
 	}
 	return c.Version()
 }
@@ -136,49 +136,49 @@ func newest[S any](c Codec[S]) int {
 // encode serializes a state and returns the schema version that it used. storedVersion is the
 // version of the key's existing snapshot, or 0. The result is never older than that, because an
 // older version might not be able to represent the state.
-func encode[S any](c Codec[S], state S, was int) (data []byte, version int, err error) {
-	b, ok := c.(behind[S])
-	if ok && was > b.Version() {
-		return encode(b.Codec, state, was)
+func encode[S any](c Codec[S], state S, storedVersion int) (data []byte, version int, err error) {
+	b, ok := c.(writeOlderCodec[S])
+	if ok && storedVersion > b.Version() {
+		return encode(b.Codec, state, storedVersion)
 	}
 	data, err = c.Encode(state)
 	if ok && err != nil {
-		return encode(b.Codec, state, was)
+		return encode(b.Codec, state, storedVersion)
 	}
 	return data, c.Version(), err
 }
 
 // checkCodec validates a codec's ID, version and functions.
-func check[S any](c Codec[S]) error {
+func checkCodec[S any](c Codec[S]) error {
 	if c == nil {
 		return errors.New("Codec: required; use flow.JSON, flow.Bytes or flow.Using")
 	}
-	if b, ok := c.(behind[S]); ok {
+	if b, ok := c.(writeOlderCodec[S]); ok {
 		return b.check()
 	}
-	var faults []error
+	var errs []error
 	if id := c.ID(); id == "" || strings.ContainsAny(id, "/ ") {
-		faults = append(faults, fmt.Errorf("Codec: ID %q: must be non-empty and contain no '/' or spaces", id))
+		errs = append(errs, fmt.Errorf("Codec: ID %q: must be non-empty and contain no '/' or spaces", id))
 	}
 	if c.Version() < 1 {
-		faults = append(faults, fmt.Errorf("Codec: version %d: must be at least 1", c.Version()))
+		errs = append(errs, fmt.Errorf("Codec: version %d: must be at least 1", c.Version()))
 	}
-	if own, ok := c.(codec[S]); ok && (own.encode == nil || own.decode == nil || slices.ContainsFunc(own.upgrades, func(u Upgrade) bool { return u == nil })) {
-		faults = append(faults, errors.New("Codec: Using: a function is nil; encode, decode and each upgrade are required"))
+	if builtin, ok := c.(codec[S]); ok && (builtin.encode == nil || builtin.decode == nil || slices.ContainsFunc(builtin.upgrades, func(u Upgrade) bool { return u == nil })) {
+		errs = append(errs, errors.New("Codec: Using: a function is nil; encode, decode and each upgrade are required"))
 	}
-	if own, ok := c.(codec[S]); ok && len(own.upgrades) > 0 && len(own.upgrades) != own.version-1 {
-		faults = append(faults, fmt.Errorf("Codec: %d upgrades for version %d: pass %d (one per version step, starting at version 1) or none",
-			len(own.upgrades), own.version, max(own.version-1, 0)))
+	if builtin, ok := c.(codec[S]); ok && len(builtin.upgrades) > 0 && len(builtin.upgrades) != builtin.version-1 {
+		errs = append(errs, fmt.Errorf("Codec: %d upgrades for version %d: pass %d (one per version step, starting at version 1) or none",
+			len(builtin.upgrades), builtin.version, max(builtin.version-1, 0)))
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }
 
 // checkLossless rejects a codec that would silently drop the state. Views do not need it, since they only decode.
 func checkLossless[S any](c Codec[S]) error {
-	if b, ok := c.(behind[S]); ok {
+	if b, ok := c.(writeOlderCodec[S]); ok {
 		return checkLossless(b.Codec)
 	}
-	if own, ok := c.(codec[S]); ok && own.reflective {
+	if builtin, ok := c.(codec[S]); ok && builtin.reflective {
 		if err := jsoncheck.Check(reflect.TypeFor[S]()); err != nil {
 			return fmt.Errorf("Codec: JSON: %w", err)
 		}
@@ -186,16 +186,16 @@ func checkLossless[S any](c Codec[S]) error {
 	return nil
 }
 
-func (b behind[S]) check() error {
-	if err := check(b.Codec); err != nil {
+func (b writeOlderCodec[S]) check() error {
+	if err := checkCodec(b.Codec); err != nil {
 		return err
 	}
 	if b.Version() < 1 {
 		return errors.New("Codec: WriteOlder: there is no version before 1; pass the codec of the new version")
 	}
-	if own, ok := b.Codec.(codec[S]); ok && b.older == nil && len(own.upgrades) > 0 {
+	if builtin, ok := b.Codec.(codec[S]); ok && b.older == nil && len(builtin.upgrades) > 0 {
 		return fmt.Errorf("Codec: WriteOlder: a function that encodes version %d is required because the codec has an upgrade to version %d; if both encodings are the same, pass the codec's Encode",
-			b.Version(), own.version)
+			b.Version(), builtin.version)
 	}
 	return nil
 }
@@ -245,12 +245,12 @@ func versionOf[S any](c Codec[S], tag string) (int, error) {
 	switch {
 	case version < 1 || string(tagOf(c, version)) != tag:
 		reason = ErrOtherCodec
-	case version <= newest(c):
+	case version <= maxReadableVersion(c):
 		return version, nil
 	}
-	knows := fmt.Sprintf("writes %q", codecTag(c))
-	if newest(c) > c.Version() {
-		knows += fmt.Sprintf(" and reads up to %q", tagOf(c, newest(c)))
+	supported := fmt.Sprintf("writes %q", codecTag(c))
+	if maxReadableVersion(c) > c.Version() {
+		supported += fmt.Sprintf(" and reads up to %q", tagOf(c, maxReadableVersion(c)))
 	}
-	return 0, fmt.Errorf("%w: found %q, but this program %s", reason, tag, knows)
+	return 0, fmt.Errorf("%w: found %q, but this program %s", reason, tag, supported)
 }

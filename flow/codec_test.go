@@ -54,7 +54,7 @@ type release struct {
 }
 
 func newRelease[S any](t *testing.T, name string, c Codec[S], change func(state *S, seconds int, note string), view func(S) noted) release {
-	require.NoError(t, check(c), name)
+	require.NoError(t, checkCodec(c), name)
 	read := func(s stored) (state S, version int, err error) {
 		if s.data == nil {
 			return state, 0, nil
@@ -148,7 +148,7 @@ func TestReleasesReadEachOther(t *testing.T) {
 func TestWhatTheOlderVersionCannotHoldIsWrittenInTheNewer(t *testing.T) {
 	c := WriteOlder(JSON[seconds](2, toSeconds), toMinutes)
 	far := WriteOlder(WriteOlder(JSON[seconds](3, toSeconds, unchanged), JSON[seconds](2).Encode), toMinutes)
-	require.NoError(t, check(far))
+	require.NoError(t, checkCodec(far))
 	require.Equal(t, 1, far.Version())
 	for _, test := range []struct {
 		codec   Codec[seconds]
@@ -197,8 +197,8 @@ func TestFaultsOfACodec(t *testing.T) {
 		_, err := New(Spec[int]{Codec: c, Fold: func(context.Context, *Key[int], *kgo.Record) error { return nil }})
 		require.ErrorContains(t, err, want)
 	}
-	require.NoError(t, check(WriteOlder(JSON[int](2), nil)))
-	require.NoError(t, check(WriteOlder(JSON[int](2, unchanged), JSON[int](2).Encode)))
+	require.NoError(t, checkCodec(WriteOlder(JSON[int](2), nil)))
+	require.NoError(t, checkCodec(WriteOlder(JSON[int](2, unchanged), JSON[int](2).Encode)))
 }
 
 // What a program says of a tag that it does not know is what it does know.

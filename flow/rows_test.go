@@ -39,19 +39,19 @@ func TestAViewStaysAsItWasWhileItIsReadAnew(t *testing.T) {
 	}
 	put(0, "1", now)
 	put(0, "2", now)
-	v.forget(0)
+	v.beginReload(0)
 	put(0, "1", now)
 	has("2")
 	put(0, "2", now)
-	v.sweep(0)
+	v.endReload(0)
 	has("2")
 
 	// The topic is restored from a backup, and the key is in another partition there.
-	v.forget(0)
-	v.forget(1)
+	v.beginReload(0)
+	v.beginReload(1)
 	put(1, "restored", now.Add(-time.Hour))
 	has("2")
-	v.sweep(1)
-	v.sweep(0)
+	v.endReload(1)
+	v.endReload(0)
 	has("restored")
 }

@@ -19,7 +19,7 @@ import (
 func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
 	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
 	defer f.serving.addGroup(group)()
-	if err := checkLetters(ctx, module.Client(), f.spec.Poison, f.spec.TimerPoison); err != nil {
+	if err := checkDeadLetterTopics(ctx, module.Client(), f.spec.Poison, f.spec.TimerPoison); err != nil {
 		return err
 	}
 	return module.Run(ctx, f.Handle)
@@ -28,30 +28,30 @@ func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
 // Run verifies that the dead-letter topic exists, then calls [persistence.Module.Run] with the
 // transform as the handler. It blocks and shuts down like [Flow.Run].
 func (t *Transformer) Run(ctx context.Context, module *persistence.Module) error {
-	if err := checkLetters(ctx, module.Client(), t.spec.Poison); err != nil {
+	if err := checkDeadLetterTopics(ctx, module.Client(), t.spec.Poison); err != nil {
 		return err
 	}
 	return module.Run(ctx, t.Handle)
 }
 
 // topicPropagationTimeout is how long a newly created topic may take to appear in broker metadata.
-const topicPatience = 10 * time.Second
+const topicPropagationTimeout = 10 * time.Second
 
 // checkDeadLetterTopics fails if a policy's dead-letter topic is missing, invalid or not authorized.
 // Without this check at startup, the mistake would only show at the first failed event, possibly
 // months later.
-func checkLetters(ctx context.Context, client *kgo.Client, policies ...Poison) error {
+func checkDeadLetterTopics(ctx context.Context, client *kgo.Client, policies ...Poison) error {
 	for _, p := range policies {
 		if p.topic == "" {
 			continue
 		}
-		for began := time.Now(); ; {
+		for start := time.Now(); ; {
 			topics, err := kadm.NewClient(client).ListTopics(ctx, p.topic)
 			if err == nil {
 				err = topics[p.topic].Err
 			}
 			unknown := errors.Is(err, kerr.UnknownTopicOrPartition)
-			if !unknown || time.Since(began) > topicPatience {
+			if !unknown || time.Since(start) > topicPropagationTimeout {
 				if unknown || errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.InvalidTopicException) {
 					return fmt.Errorf("flow: checking dead-letter topic %q: %w; create it, and grant this client Describe and Write ACLs on it", p.topic, err)
 				}

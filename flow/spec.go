@@ -86,7 +86,7 @@ type Spec[S any] struct {
 	// DeadLettered, if not nil, is called for each dead-letter record after it has committed. It is
 	// called concurrently, must return quickly, and must not wait for the flow, for example by calling
 	// [Flow.Get]. Dead-letter records are also logged, but not individually.
-	DeadLettered func(why *FoldError)
+	DeadLettered func(cause *FoldError)
 
 	// Clock selects processing time or event time for timers and expiry (TTL). The default is
 	// [MachineClock].
@@ -136,36 +136,36 @@ type Flow[S any] struct {
 
 // New validates spec, applies its defaults and returns a Flow. The error lists all invalid fields.
 func New[S any](spec Spec[S]) (*Flow[S], error) {
-	var faults []error
-	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
-	if err := errors.Join(check(spec.Codec), checkLossless(spec.Codec)); err != nil {
-		faults = append(faults, err)
+	var errs []error
+	invalid := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+	if err := errors.Join(checkCodec(spec.Codec), checkLossless(spec.Codec)); err != nil {
+		errs = append(errs, err)
 	}
 	if spec.Fold == nil && len(spec.Folds) == 0 {
-		fault("Fold: required")
+		invalid("Fold: required")
 	}
 	ownKey := spec.Key != nil
 	if !ownKey {
 		spec.Key = func(e *kgo.Record) []byte { return e.Key }
 	}
 	if err := spec.Persist.check(); err != nil {
-		faults = append(faults, err)
+		errs = append(errs, err)
 	}
 	if err := spec.checkTick(); err != nil {
-		faults = append(faults, err)
+		errs = append(errs, err)
 	}
 	if err := spec.Poison.check(); err != nil {
-		faults = append(faults, err)
+		errs = append(errs, err)
 	}
 	if err := spec.TimerPoison.check(); err != nil {
-		faults = append(faults, fmt.Errorf("Timer%w", err))
+		errs = append(errs, fmt.Errorf("Timer%w", err))
 	}
 	if spec.Clock != MachineClock && spec.Clock != StreamClock {
-		fault("Clock %d: must be MachineClock or StreamClock", spec.Clock)
+		invalid("Clock %d: must be MachineClock or StreamClock", spec.Clock)
 	}
-	checkBounds(fault, &spec.Workers, &spec.MaxInFlight, 10_000)
-	if len(faults) > 0 {
-		return nil, fmt.Errorf("flow: invalid Spec: %w", errors.Join(faults...))
+	checkBounds(invalid, &spec.Workers, &spec.MaxInFlight, 10_000)
+	if len(errs) > 0 {
+		return nil, fmt.Errorf("flow: invalid Spec: %w", errors.Join(errs...))
 	}
 	return &Flow[S]{spec: spec, slots: make(slots, spec.Workers), ownKey: ownKey}, nil
 }

@@ -29,7 +29,7 @@ type Table[S any] struct {
 	//
 	// Changed must return quickly, because it blocks updates of the view. If it panics or calls
 	// runtime.Goexit, [View.Run] fails and Changed is not called again.
-	Changed func(key string, state S, there bool)
+	Changed func(key string, state S, ok bool)
 	// Logger receives the view's log messages. The default is slog.Default().
 	Logger *slog.Logger
 	// Undecodable is called for a key whose latest row the codec cannot decode. Rows that were already
@@ -51,53 +51,53 @@ type Table[S any] struct {
 // Its methods are safe for concurrent use and may be called from a fold. Lookups are not repeatable:
 // an event that is folded again after a crash may see newer rows than the first time.
 type View[S any] struct {
-	table  Table[S]
-	ready  chan struct{}
-	ended  chan struct{}           // closed when Run returns
-	sound  context.Context         // canceled, with the cause, when a Table callback or an undecodable row fails the view
-	breaks context.CancelCauseFunc // cancels failureCtx, which makes Run return
+	table      Table[S]
+	ready      chan struct{}
+	done       chan struct{}           // closed when Run returns
+	failureCtx context.Context         // canceled, with the cause, when a Table callback or an undecodable row fails the view
+	setFailure context.CancelCauseFunc // cancels failureCtx, which makes Run return
 
-	policy chan struct{} // held while Table.Undecodable is applied
-	err    error         // Run's result; read only after done is closed
+	policyLock chan struct{} // held while Table.Undecodable is applied
+	err        error         // Run's result; read only after done is closed
 
-	mu         sync.RWMutex
-	rows       *rows.Table[S]
-	partitions map[int32]persistence.TableProgress
-	told       map[string][]news[S] // keys with a call of Changed in progress, and their later changes
-	untold     []news[S]            // changes that the current update must pass to Changed
-	began      time.Time            // when Run was called
-	expired    time.Time            // when tombstones were last expired
+	mu             sync.RWMutex
+	rows           *rows.Table[S]
+	partitions     map[int32]persistence.TableProgress
+	notifying      map[string][]rowChange[S] // keys with a call of Changed in progress, and their later changes
+	pendingChanges []rowChange[S]            // changes that the current update must pass to Changed
+	startedAt      time.Time                 // when Run was called
+	lastExpiry     time.Time                 // when tombstones were last expired
 }
 
 // minMaxStaleness is above the staleness of a healthy view.
 const minMaxStaleness = 10 * time.Second
 
 // rowChange holds the arguments for one call of Table.Changed.
-type news[S any] struct {
-	key   string
-	state S
-	there bool
+type rowChange[S any] struct {
+	key    string
+	state  S
+	exists bool
 }
 
 // NewView validates t and returns an empty view. Call [View.Run] to load it.
 func NewView[S any](t Table[S]) (*View[S], error) {
-	var faults []error
+	var errs []error
 	if t.Topic == "" {
-		faults = append(faults, errors.New("Topic: required"))
+		errs = append(errs, errors.New("Topic: required"))
 	}
 	if t.MaxStaleness != 0 && t.MaxStaleness < minMaxStaleness {
-		faults = append(faults, fmt.Errorf("MaxStaleness is %v; use at least %v, or 0 for no limit", t.MaxStaleness, minMaxStaleness))
+		errs = append(errs, fmt.Errorf("MaxStaleness is %v; use at least %v, or 0 for no limit", t.MaxStaleness, minMaxStaleness))
 	}
 	if t.StallTimeout < 0 {
-		faults = append(faults, fmt.Errorf("StallTimeout is %v; it must not be negative", t.StallTimeout))
+		errs = append(errs, fmt.Errorf("StallTimeout is %v; it must not be negative", t.StallTimeout))
 	}
-	if err := errors.Join(append(faults, check(t.Codec))...); err != nil {
+	if err := errors.Join(append(errs, checkCodec(t.Codec))...); err != nil {
 		return nil, fmt.Errorf("flow: invalid Table: %w", err)
 	}
-	v := &View[S]{table: t, ready: make(chan struct{}), ended: make(chan struct{}), policy: make(chan struct{}, 1),
-		partitions: make(map[int32]persistence.TableProgress), told: make(map[string][]news[S])}
-	v.sound, v.breaks = context.WithCancelCause(context.Background())
-	v.rows = rows.New(v.changed)
+	v := &View[S]{table: t, ready: make(chan struct{}), done: make(chan struct{}), policyLock: make(chan struct{}, 1),
+		partitions: make(map[int32]persistence.TableProgress), notifying: make(map[string][]rowChange[S])}
+	v.failureCtx, v.setFailure = context.WithCancelCause(context.Background())
+	v.rows = rows.New(v.queueChange)
 	return v, nil
 }
 
@@ -113,29 +113,29 @@ func NewView[S any](t Table[S]) (*View[S], error) {
 // [ErrOtherCodec]), and on a panic in Table.Changed.
 func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 	v.mu.Lock()
-	again := !v.began.IsZero()
-	v.began = cmp.Or(v.began, time.Now())
+	alreadyRun := !v.startedAt.IsZero()
+	v.startedAt = cmp.Or(v.startedAt, time.Now())
 	v.mu.Unlock()
-	if again {
+	if alreadyRun {
 		return errors.New("flow: View.Run was already called; create a new View")
 	}
-	defer close(v.ended)
-	following, stop := context.WithCancel(ctx)
+	defer close(v.done)
+	followCtx, stop := context.WithCancel(ctx)
 	defer stop()
 	table := persistence.Table{Topic: v.table.Topic, StallTimeout: v.table.StallTimeout, Logger: v.table.Logger,
-		Each: v.put, Remove: v.remove, Trim: v.trim, Forget: v.forget, CaughtUp: v.sweep, Progress: v.progress,
+		Each: v.put, Remove: v.remove, Trim: v.trim, Forget: v.beginReload, CaughtUp: v.endReload, Progress: v.recordProgress,
 		Ready: func() {
-			if v.sound.Err() == nil {
+			if v.failureCtx.Err() == nil {
 				close(v.ready)
 			}
 		}}
-	followed := make(chan error, 1)
-	go unlessExited(func() { followed <- table.Follow(following, kafka...) }, func() { followed <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, errExited) })
+	followErr := make(chan error, 1)
+	go unlessExited(func() { followErr <- table.Follow(followCtx, kafka...) }, func() { followErr <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, errExited) })
 	select {
-	case v.err = <-followed:
-	case <-v.sound.Done(): // do not wait for Follow: other calls of Changed may be blocked on a mutex that a panic left locked
+	case v.err = <-followErr:
+	case <-v.failureCtx.Done(): // do not wait for Follow: other calls of Changed may be blocked on a mutex that a panic left locked
 	}
-	v.err = cmp.Or(context.Cause(v.sound), v.err)
+	v.err = cmp.Or(context.Cause(v.failureCtx), v.err)
 	return v.err
 }
 
@@ -148,16 +148,16 @@ func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 func (v *View[S]) Ready(ctx context.Context) error {
 	select {
 	case <-v.ready:
-	case <-v.ended:
+	case <-v.done:
 	case <-ctx.Done():
 	}
-	over := isClosed(v.ended)
+	stopped := isClosed(v.done)
 	switch {
-	case over && v.err != nil:
+	case stopped && v.err != nil:
 		return v.err
 	case isClosed(v.ready):
 		return v.checkStaleness()
-	case over:
+	case stopped:
 		return fmt.Errorf("flow: the view of %s stopped before it finished loading", v.table.Topic)
 	default:
 		return fmt.Errorf("flow: the view of %s is still loading: %w", v.table.Topic, context.Cause(ctx))
@@ -175,7 +175,7 @@ func isClosed(c <-chan struct{}) bool {
 
 // Get returns a key's state and whether the key exists. It reads memory only and does not wait for
 // the view to be ready. The state is shared and must not be modified.
-func (v *View[S]) Get(key string) (state S, there bool) {
+func (v *View[S]) Get(key string) (state S, ok bool) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	return v.rows.Get(key)
@@ -197,7 +197,7 @@ func (v *View[S]) All() iter.Seq2[string, S] {
 		keys := v.rows.Keys()
 		v.mu.RUnlock()
 		for _, key := range keys {
-			if state, there := v.Get(key); there && !yield(key, state) {
+			if state, ok := v.Get(key); ok && !yield(key, state) {
 				return
 			}
 		}
@@ -206,8 +206,8 @@ func (v *View[S]) All() iter.Seq2[string, S] {
 
 // put decodes and applies a record.
 func (v *View[S]) put(partition int32, s persistence.Snapshot) error {
-	if v.sound.Err() != nil {
-		return context.Cause(v.sound)
+	if v.failureCtx.Err() != nil {
+		return context.Cause(v.failureCtx)
 	}
 	key := string(s.Key)
 	r := rows.Record[S]{Partition: partition, Offset: s.LogOffset, Timestamp: s.Timestamp.UnixMilli(), Tombstone: s.Value == nil}
@@ -232,47 +232,47 @@ func (v *View[S]) trim(partition int32, logStart int64) {
 	v.update(func() { v.rows.Trim(partition, logStart) })
 }
 
-func (v *View[S]) forget(partition int32) { v.update(func() { v.rows.BeginReload(partition) }) }
-func (v *View[S]) sweep(partition int32)  { v.update(func() { v.rows.EndReload(partition) }) }
+func (v *View[S]) beginReload(partition int32) { v.update(func() { v.rows.BeginReload(partition) }) }
+func (v *View[S]) endReload(partition int32)   { v.update(func() { v.rows.EndReload(partition) }) }
 
 // update changes the rows under the lock, and then calls Changed. A view that has failed is not changed.
 func (v *View[S]) update(change func()) {
 	v.mu.Lock()
-	if v.sound.Err() == nil {
+	if v.failureCtx.Err() == nil {
 		change()
 	}
-	changes := v.untold
-	v.untold = nil
+	changes := v.pendingChanges
+	v.pendingChanges = nil
 	v.mu.Unlock()
-	for _, n := range changes {
-		v.tell(n)
+	for _, c := range changes {
+		v.notify(c)
 	}
 }
 
 // applyUndecodablePolicy passes the undecodable rows that no later record corrects to
 // Table.Undecodable. It returns false if the view has failed.
-func (v *View[S]) applyPolicy() bool {
-	v.policy <- struct{}{}
-	defer func() { <-v.policy }()
+func (v *View[S]) applyUndecodablePolicy() bool {
+	v.policyLock <- struct{}{}
+	defer func() { <-v.policyLock }()
 	var final map[string]rows.Record[S]
 	v.mu.RLock()
-	if _, loading := v.oldest(); !loading && v.sound.Err() == nil { // a loading partition may have the correction
+	if _, loading := v.oldestAsOf(); !loading && v.failureCtx.Err() == nil { // a loading partition may have the correction
 		final = v.rows.FinalErrors()
 	}
 	v.mu.RUnlock()
 	for key, r := range final {
 		cause := fmt.Errorf("the row at offset %d of partition %d cannot be decoded: %w", r.Offset, r.Partition, r.Err)
 		if v.table.Undecodable == nil {
-			v.end("Decode", key, fmt.Errorf("%w; correct or delete the row, or set Table.Undecodable", cause))
+			v.fail("Decode", key, fmt.Errorf("%w; correct or delete the row, or set Table.Undecodable", cause))
 			break
 		}
 		if err := v.guard("Undecodable", key, func() error { return v.table.Undecodable(key, cause) }); err != nil {
-			v.end("Undecodable", key, err)
+			v.fail("Undecodable", key, err)
 			break
 		}
 		v.update(func() { v.rows.Skip(key, r) })
 	}
-	return v.sound.Err() == nil
+	return v.failureCtx.Err() == nil
 }
 
 func codecTagOf(headers []kgo.RecordHeader) string {
@@ -287,53 +287,53 @@ func codecTagOf(headers []kgo.RecordHeader) string {
 // queueChange queues a change for Table.Changed; the caller holds mu. If another partition's
 // goroutine is already reporting the key, that goroutine reports this change too, which keeps the
 // key's changes in order.
-func (v *View[S]) changed(key string, state S, there bool) {
+func (v *View[S]) queueChange(key string, state S, exists bool) {
 	if v.table.Changed == nil {
 		return
 	}
-	n := news[S]{key, state, there}
-	if waiting, busy := v.told[key]; busy {
-		v.told[key] = append(waiting, n)
+	c := rowChange[S]{key, state, exists}
+	if waiting, busy := v.notifying[key]; busy {
+		v.notifying[key] = append(waiting, c)
 	} else {
-		v.told[key], v.untold = nil, append(v.untold, n)
+		v.notifying[key], v.pendingChanges = nil, append(v.pendingChanges, c)
 	}
 }
 
 // notify calls Table.Changed for a change and for any further changes of that key that are queued
 // meanwhile. The caller must not hold mu, because Changed may call Get. Calls stop once the view has
 // failed, because a panic may have left one of the user's mutexes locked.
-func (v *View[S]) tell(n news[S]) {
-	for more := true; more && v.sound.Err() == nil; n, more = v.next(n.key) {
-		if err := v.guard("Changed", n.key, func() error { v.table.Changed(n.key, n.state, n.there); return nil }); err != nil {
-			v.end("Changed", n.key, err)
+func (v *View[S]) notify(c rowChange[S]) {
+	for more := true; more && v.failureCtx.Err() == nil; c, more = v.nextChange(c.key) {
+		if err := v.guard("Changed", c.key, func() error { v.table.Changed(c.key, c.state, c.exists); return nil }); err != nil {
+			v.fail("Changed", c.key, err)
 		}
 	}
 }
 
 // guard runs a user callback and converts a panic into an error. If the callback calls
 // runtime.Goexit, which ends the goroutine that reads the topic, guard fails the view.
-func (v *View[S]) guard(what, key string, call func() error) (err error) {
-	unlessExited(func() { err = guard(call) }, func() { v.end(what, key, errExited) })
+func (v *View[S]) guard(callback, key string, call func() error) (err error) {
+	unlessExited(func() { err = guard(call) }, func() { v.fail(callback, key, errExited) })
 	return err
 }
 
 // fail logs the error of the named callback and makes Run return it.
-func (v *View[S]) end(what, key string, why error) {
-	err := fmt.Errorf("flow: %s: key %q: %w", what, key, why)
+func (v *View[S]) fail(callback, key string, cause error) {
+	err := fmt.Errorf("flow: %s: key %q: %w", callback, key, cause)
 	cmp.Or(v.table.Logger, slog.Default()).Error("view failed, stopping it", "topic", v.table.Topic, "error", err)
-	v.breaks(err)
+	v.setFailure(err)
 }
 
 // nextChange dequeues a change of key that arrived while Table.Changed was running for it. If there
 // is none, it marks the key as idle.
-func (v *View[S]) next(key string) (n news[S], more bool) {
+func (v *View[S]) nextChange(key string) (c rowChange[S], more bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	waiting := v.told[key]
+	waiting := v.notifying[key]
 	if len(waiting) == 0 {
-		delete(v.told, key)
-		return n, false
+		delete(v.notifying, key)
+		return c, false
 	}
-	v.told[key] = waiting[1:]
+	v.notifying[key] = waiting[1:]
 	return waiting[0], true
 }

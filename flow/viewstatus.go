@@ -42,16 +42,16 @@ func (v *View[S]) Status() ViewStatus {
 			s.Err = fmt.Errorf("partition %d: %w", id, p.Err)
 		}
 	}
-	asOf, loading := v.oldest()
+	asOf, loading := v.oldestAsOf()
 	undecided, skipped := v.rows.Undecodable()
 	if s.Undecodable = skipped; isClosed(v.ready) {
 		s.AsOf = asOf
 		s.CaughtUp = !loading && s.Lag == 0 && s.Err == nil && undecided == 0
 	}
-	if !v.began.IsZero() {
-		s.Staleness = time.Since(cmp.Or(s.AsOf, v.began))
+	if !v.startedAt.IsZero() {
+		s.Staleness = time.Since(cmp.Or(s.AsOf, v.startedAt))
 	}
-	if isClosed(v.ended) {
+	if isClosed(v.done) {
 		s.CaughtUp, s.Err = false, v.err
 	}
 	return s
@@ -70,7 +70,7 @@ func (v *View[S]) Sync(ctx context.Context) error {
 			if v.Status().AsOf.After(called) {
 				return nil
 			}
-		case <-v.ended:
+		case <-v.done:
 			return cmp.Or(v.err, fmt.Errorf("flow: syncing the view of %s: Run has returned", v.table.Topic))
 		case <-ctx.Done():
 			return fmt.Errorf("flow: syncing the view of %s: %w", v.table.Topic, context.Cause(ctx))
@@ -94,7 +94,7 @@ func (v *View[S]) checkStaleness() error {
 
 // oldestAsOf returns the earliest AsOf of all partitions, and whether any is loading. The caller
 // holds mu.
-func (v *View[S]) oldest() (asOf time.Time, loading bool) {
+func (v *View[S]) oldestAsOf() (asOf time.Time, loading bool) {
 	first := true
 	for _, p := range v.partitions {
 		if first || p.AsOf.Before(asOf) {
@@ -108,11 +108,11 @@ func (v *View[S]) oldest() (asOf time.Time, loading bool) {
 // recordProgress stores a partition's read position. It first applies Table.Undecodable to rows that
 // are now known to have no correction, so that Status and Sync never report progress past an
 // unhandled row. It also expires old tombstones.
-func (v *View[S]) progress(partition int32, p persistence.TableProgress) {
+func (v *View[S]) recordProgress(partition int32, p persistence.TableProgress) {
 	v.mu.Lock()
 	last, known := v.partitions[partition]
 	if !known {
-		last.AsOf, _ = v.oldest() // a new partition had no records at the view's current AsOf
+		last.AsOf, _ = v.oldestAsOf() // a new partition had no records at the view's current AsOf
 	}
 	p.AsOf = cmp.Or(p.AsOf, last.AsOf)
 	last.Loading = p.Loading
@@ -122,7 +122,7 @@ func (v *View[S]) progress(partition int32, p persistence.TableProgress) {
 	}
 	undecided, _ := v.rows.Undecodable()
 	v.mu.Unlock()
-	if undecided > 0 && !v.applyPolicy() {
+	if undecided > 0 && !v.applyUndecodablePolicy() {
 		return
 	}
 
@@ -131,9 +131,9 @@ func (v *View[S]) progress(partition int32, p persistence.TableProgress) {
 	if v.partitions[partition] = p; p.Removed {
 		delete(v.partitions, partition)
 	}
-	if time.Since(v.expired) >= tombstoneGrace {
-		v.expired = time.Now()
-		asOf, _ := v.oldest()
+	if time.Since(v.lastExpiry) >= tombstoneGrace {
+		v.lastExpiry = time.Now()
+		asOf, _ := v.oldestAsOf()
 		v.rows.ExpireTombstones(asOf.Add(-tombstoneGrace))
 	}
 }

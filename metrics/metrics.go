@@ -26,16 +26,16 @@ type Flow interface{ Stats() flow.Stats }
 
 // Collector is a prometheus.Collector for one module. It is safe for concurrent use.
 type Collector struct {
-	module *persistence.Module
-	flows  []Flow
-	broken error // error from registering the trace hooks; Describe reports it
-	labels prometheus.Labels
-	events []prometheus.Collector
+	module       *persistence.Module
+	flows        []Flow
+	traceErr     error // error from registering the trace hooks; Describe reports it
+	labels       prometheus.Labels
+	traceMetrics []prometheus.Collector
 
 	// mu guards the cached consumer lag, and is held while fetching it.
-	mu    sync.Mutex
-	lag   []persistence.Lag
-	asked time.Time
+	mu           sync.Mutex
+	lag          []persistence.Lag
+	lagFetchedAt time.Time
 }
 
 // New returns a collector for a module and the flows that run on it. Call it before the module runs;
@@ -44,27 +44,27 @@ type Collector struct {
 func New(module *persistence.Module, flows ...Flow) *Collector {
 	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
 	c := &Collector{module: module, flows: flows, labels: prometheus.Labels{"group": group}}
-	c.broken = module.Follow(c.follow())
+	c.traceErr = module.Follow(c.newTrace())
 	return c
 }
 
 // lagCacheTTL is how long fetched consumer lag is reused across scrapes.
-const lagAge = time.Second
+const lagCacheTTL = time.Second
 
 // lagTimeout limits the broker requests for consumer lag. It is below Prometheus' default
 // scrape_timeout of 10 s.
-const lagPatience = 3 * time.Second
+const lagTimeout = 3 * time.Second
 
 // newTrace creates the counters and histograms, and returns the trace hooks that update them.
-func (c *Collector) follow() persistence.Trace {
+func (c *Collector) newTrace() persistence.Trace {
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
 		v := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "persistence_" + name, Help: help, ConstLabels: c.labels}, labels)
-		c.events = append(c.events, v)
+		c.traceMetrics = append(c.traceMetrics, v)
 		return v
 	}
 	histogram := func(name, help string, buckets []float64, labels ...string) *prometheus.HistogramVec {
 		v := prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: "persistence_" + name, Help: help, ConstLabels: c.labels, Buckets: buckets}, labels)
-		c.events = append(c.events, v)
+		c.traceMetrics = append(c.traceMetrics, v)
 		return v
 	}
 	seconds := prometheus.ExponentialBuckets(0.001, 2, 16) // up to 33 s
@@ -75,7 +75,7 @@ func (c *Collector) follow() persistence.Trace {
 	transactions := histogram("transaction_duration_seconds", "Transactions of a partition, retries included, by outcome.", seconds, "outcome")
 	records := histogram("transaction_records", "Snapshots and outputs in each committed transaction of a partition.", prometheus.ExponentialBuckets(1, 4, 9)).WithLabelValues()
 	writes := counter("writes_total", "Writes that transactions answered, by outcome.", "outcome")
-	gone := counter("partitions_given_up_total", "Ownerships that ended, by reason.", "reason")
+	released := counter("partitions_given_up_total", "Ownerships that ended, by reason.", "reason")
 	fences := counter("fences_total", "Refused generations, by what became of the ownership.", "outcome")
 	mismatches := counter("mismatches_total", "Disagreements between offset, snapshots and input that were found, by name and by what was done.", "mismatch", "choice")
 	renewals := counter("producers_renewed_total", "Producers that were replaced.").WithLabelValues()
@@ -86,13 +86,13 @@ func (c *Collector) follow() persistence.Trace {
 		took   prometheus.Observer
 		writes prometheus.Counter
 	}
-	of := func(name string) outcome {
+	newOutcome := func(name string) outcome {
 		return outcome{transactions.WithLabelValues(name), writes.WithLabelValues(name)}
 	}
-	committed, failed := of("committed"), of("failed")
+	committed, failed := newOutcome("committed"), newOutcome("failed")
 	survived, fatal := fences.WithLabelValues("survived"), fences.WithLabelValues("fatal")
-	for _, r := range reasons { // export zeros, or increase() would miss the first event
-		gone.WithLabelValues(r.name)
+	for _, r := range releaseReasons { // export zeros, or increase() would miss the first event
+		released.WithLabelValues(r.name)
 	}
 	consumer := c.module.Client()
 	return persistence.Trace{
@@ -107,9 +107,9 @@ func (c *Collector) follow() persistence.Trace {
 		Mismatch: func(i persistence.MismatchInfo) {
 			mismatches.WithLabelValues(i.Mismatch.String(), i.Choice.String()).Inc()
 		},
-		GivenUp: func(i persistence.GiveUpInfo) { gone.WithLabelValues(reason(i.Reason)).Inc() },
+		GivenUp: func(i persistence.GiveUpInfo) { released.WithLabelValues(releaseReason(i.Reason)).Inc() },
 		RecoveryDone: func(i persistence.RecoveryInfo) {
-			recoveries.WithLabelValues(recovered(i.Err)).Observe(i.Took.Seconds())
+			recoveries.WithLabelValues(recoveryOutcome(i.Err)).Observe(i.Took.Seconds())
 		},
 		Transaction: func(i persistence.TransactionInfo) {
 			o := committed
@@ -131,23 +131,23 @@ func (c *Collector) follow() persistence.Trace {
 
 // releaseReasons maps the error that ended an ownership to its "reason" label. The last entry is the
 // fallback.
-var reasons = []struct {
+var releaseReasons = []struct {
 	err  error
 	name string
 }{{persistence.ErrRevoked, "revoked"}, {persistence.ErrLost, "lost"}, {persistence.ErrFenced, "fenced"}, {persistence.ErrClosed, "closed"}, {nil, "refused"}}
 
-func reason(err error) string {
-	for _, r := range reasons {
+func releaseReason(err error) string {
+	for _, r := range releaseReasons {
 		if errors.Is(err, r.err) {
 			return r.name
 		}
 	}
-	return reasons[len(reasons)-1].name
+	return releaseReasons[len(releaseReasons)-1].name
 }
 
 // recoveryOutcome returns the "outcome" label for a recovery's error. "cut short" means that a
 // rebalance or shutdown interrupted the recovery, which is normal.
-func recovered(err error) string {
+func recoveryOutcome(err error) string {
 	_, stalled := errors.AsType[*persistence.RecoveryStalledError](err)
 	switch {
 	case err == nil:

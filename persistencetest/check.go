@@ -57,7 +57,7 @@ type Service struct {
 // for each of the other [Scenarios] instead.
 func Check(t *testing.T, s Service) {
 	t.Helper()
-	want, ok := expected(t, s)
+	want, ok := expectedOutcome(t, s)
 	if !ok {
 		return
 	}
@@ -76,9 +76,9 @@ type Scenario struct {
 	Name string
 	Doc  string // describes the fault, and which services should skip the scenario
 
-	needsState bool   // the scenario does not apply to stateless services
-	surplus    string // explains unexpected outputs in a failure message; optional
-	tell       func(k *story)
+	needsState      bool   // the scenario does not apply to stateless services
+	extraOutputHint string // explains unexpected outputs in a failure message; optional
+	run             func(r *scenarioRun)
 }
 
 // Check is like the function [Check], but runs only this scenario.
@@ -87,77 +87,77 @@ func (s Scenario) Check(t *testing.T, service Service) {
 	if s.needsState && service.Stateless {
 		t.Fatalf("scenario %q needs a stateful service, but Service.Stateless is set", s.Name)
 	}
-	if want, ok := expected(t, service); ok {
+	if want, ok := expectedOutcome(t, service); ok {
 		bubble(t, func(t *testing.T) { s.check(t, service, want) })
 	}
 }
 
 // expectedOutcome runs the service twice without faults and returns the outcome. It fails the test
 // if the two runs differ.
-func expected(t *testing.T, s Service) (want outcome, ok bool) {
+func expectedOutcome(t *testing.T, s Service) (want outcome, ok bool) {
 	t.Helper()
 	var runs [2]outcome
 	for i := range runs {
-		bubble(t, func(t *testing.T) { runs[i] = reference(t, s) })
+		bubble(t, func(t *testing.T) { runs[i] = runWithoutFaults(t, s) })
 		if t.Failed() {
 			return want, false
 		}
 	}
-	return runs[0], sameTwice(t, s, runs)
+	return runs[0], checkDeterministic(t, s, runs)
 }
 
-func sameTwice(t testing.TB, s Service, runs [2]outcome) bool {
+func checkDeterministic(t testing.TB, s Service, runs [2]outcome) bool {
 	t.Helper()
-	different := s.compare(runs[0], runs[1], "")
-	for _, difference := range different {
+	differences := s.compare(runs[0], runs[1], "")
+	for _, difference := range differences {
 		t.Errorf("the service is not deterministic: two runs without faults differ: %s", difference)
 	}
-	return len(different) == 0
+	return len(differences) == 0
 }
 
 // check runs the scenario and compares its outcome with want. It takes a testing.TB so that this
 // package's tests can capture its failures.
 func (s Scenario) check(t testing.TB, service Service, want outcome) {
 	t.Helper()
-	k := newStory(t, service)
-	if want.snapshots != "" {
-		k.w.CreateTopic(want.snapshots, k.w.Partitions, map[string]string{"cleanup.policy": "compact"})
-		k.w.State = want.snapshots
+	r := newScenarioRun(t, service)
+	if want.snapshotTopic != "" {
+		r.env.CreateTopic(want.snapshotTopic, r.env.Partitions, map[string]string{"cleanup.policy": "compact"})
+		r.env.State = want.snapshotTopic
 	}
-	s.tell(k)
-	if k.over {
+	s.run(r)
+	if r.skipComparison {
 		return
 	}
-	for _, difference := range service.compare(want, k.outcome(), s.surplus) {
+	for _, difference := range service.compare(want, r.outcome(), s.extraOutputHint) {
 		t.Errorf("%s: %s", s.Name, difference)
 	}
 }
 
 // runWithoutFaults validates s, runs it on all events and returns the outcome.
-func reference(t testing.TB, s Service) outcome {
+func runWithoutFaults(t testing.TB, s Service) outcome {
 	t.Helper()
 	require.NotNil(t, s.Run, "Service.Run is required")
 	if len(s.Events) < 6 {
 		t.Fatalf("Service.Events: got %d; at least six are required so that faults can be injected between them", len(s.Events))
 	}
-	k := newStory(t, s)
-	m := k.start()
-	k.produce(len(s.Events))
-	k.Settle(m)
+	r := newScenarioRun(t, s)
+	m := r.start()
+	r.produce(len(s.Events))
+	r.Settle(m)
 	require.NoError(t, m.Stop())
-	if k.empty(s.Outputs...) && (s.Stateless || k.empty(k.snapshots())) {
+	if r.neverWritten(s.Outputs...) && (s.Stateless || r.neverWritten(r.snapshotTopic())) {
 		t.Fatalf("the service wrote neither snapshots nor outputs, so there is nothing to compare; list its topics in Service.Outputs, or test it with Bubble")
 	}
-	return k.outcome()
+	return r.outcome()
 }
 
 // neverWritten reports whether no record, not even a tombstone, was ever written to any of the
 // topics.
-func (k *story) empty(topics ...string) bool {
-	k.Helper()
+func (r *scenarioRun) neverWritten(topics ...string) bool {
+	r.Helper()
 	for _, topic := range topics {
-		for id := range k.w.Partitions {
-			if k.w.End(topic, id) > 0 {
+		for id := range r.env.Partitions {
+			if r.env.End(topic, id) > 0 {
 				return false
 			}
 		}
@@ -166,141 +166,141 @@ func (k *story) empty(topics ...string) bool {
 }
 
 // scenarioRun is one run of a service on a fresh cluster.
-type story struct {
+type scenarioRun struct {
 	*Cluster
 	testing.TB
-	s     Service
-	began time.Time
-	next  int  // index in service.Events of the next event to produce
-	over  bool // set by a scenario that expects the service to fail
+	service        Service
+	startedAt      time.Time
+	nextEvent      int  // index in service.Events of the next event to produce
+	skipComparison bool // set by a scenario that expects the service to fail
 }
 
-func newStory(t testing.TB, s Service) *story {
-	began := time.Now() // read before the cluster starts, so that it is the same in every bubble
+func newScenarioRun(t testing.TB, s Service) *scenarioRun {
+	start := time.Now() // read before the cluster starts, so that it is the same in every bubble
 	c := newCluster(t, cmp.Or(s.Partitions, 2))
 	c.stateless = s.Stateless
 	for _, topic := range s.Outputs {
 		c.CreateTopic(topic)
 	}
-	return &story{Cluster: c, TB: t, s: s, began: began}
+	return &scenarioRun{Cluster: c, TB: t, service: s, startedAt: start}
 }
 
 // Eventually waits for a condition for up to one minute plus Service.Rest. It polls at growing
 // intervals, because polling costs CPU time and virtual sleeping does not.
-func (k *story) Eventually(what string, condition func() bool) {
-	k.Helper()
-	bound := time.Minute + k.s.Rest
-	for began := time.Now(); !condition(); time.Sleep(max(20*time.Millisecond, time.Since(began)/20)) {
-		if time.Since(began) > bound {
-			k.Fatalf("waiting for %s: timed out after %v of virtual time (one minute plus Service.Rest); if the service needs longer, increase Service.Rest", what, bound)
+func (r *scenarioRun) Eventually(what string, condition func() bool) {
+	r.Helper()
+	timeout := time.Minute + r.service.Rest
+	for start := time.Now(); !condition(); time.Sleep(max(20*time.Millisecond, time.Since(start)/20)) {
+		if time.Since(start) > timeout {
+			r.Fatalf("waiting for %s: timed out after %v of virtual time (one minute plus Service.Rest); if the service needs longer, increase Service.Rest", what, timeout)
 		}
 	}
 }
 
 // Settle waits until all produced events are committed. After the last event it also waits for
 // Service.Rest.
-func (k *story) Settle(members ...*Member) {
-	k.Helper()
-	k.Eventually(toSettle, func() bool { return k.settled(members) })
-	if k.next == len(k.s.Events) {
-		time.Sleep(k.s.Rest)
+func (r *scenarioRun) Settle(members ...*Member) {
+	r.Helper()
+	r.Eventually(settleDescription, func() bool { return r.settled(members) })
+	if r.nextEvent == len(r.service.Events) {
+		time.Sleep(r.service.Rest)
 	}
 }
 
 // start starts a member. It overrides two of the service's settings: RevokeTimeout, which may exceed
 // this cluster's session timeout, and RecoveryStallTimeout, which may be shorter than the time for
 // which a scenario blocks recovery.
-func (k *story) start() *Member {
-	return k.Start(func(ctx context.Context, opts ...persistence.Option) error {
-		return k.s.Run(ctx, append(opts, persistence.RevokeTimeout(0), persistence.RecoveryStallTimeout(3*time.Minute))...)
+func (r *scenarioRun) start() *Member {
+	return r.Start(func(ctx context.Context, opts ...persistence.Option) error {
+		return r.service.Run(ctx, append(opts, persistence.RevokeTimeout(0), persistence.RecoveryStallTimeout(3*time.Minute))...)
 	})
 }
 
 // produce writes up to n of the remaining events to the input topic.
-func (k *story) produce(n int) {
-	k.Helper()
-	for range min(n, len(k.s.Events)-k.next) {
-		e := *k.s.Events[k.next]
+func (r *scenarioRun) produce(n int) {
+	r.Helper()
+	for range min(n, len(r.service.Events)-r.nextEvent) {
+		e := *r.service.Events[r.nextEvent]
 		if e.Timestamp.IsZero() {
-			e.Timestamp = k.began.Add(time.Duration(k.next) * time.Millisecond)
+			e.Timestamp = r.startedAt.Add(time.Duration(r.nextEvent) * time.Millisecond)
 		}
-		k.Produce(&e)
-		k.next++
+		r.Produce(&e)
+		r.nextEvent++
 	}
 }
 
 // produceThird writes the next third of the events. The third call includes the remainder.
-func (k *story) third() {
-	k.Helper()
-	n := len(k.s.Events) / 3
-	if k.next == 2*n {
-		n = len(k.s.Events) - k.next
+func (r *scenarioRun) produceThird() {
+	r.Helper()
+	n := len(r.service.Events) / 3
+	if r.nextEvent == 2*n {
+		n = len(r.service.Events) - r.nextEvent
 	}
-	k.produce(n)
+	r.produce(n)
 }
 
 // outcome is the state and output that a read_committed consumer sees after a run.
 type outcome struct {
-	snapshots string // set only if the service overrides the cluster's snapshot topic
-	state     map[string]string
-	outputs   map[string][]*kgo.Record
+	snapshotTopic string // set only if the service overrides the cluster's snapshot topic
+	state         map[string]string
+	outputs       map[string][]*kgo.Record
 }
 
-func (k *story) outcome() outcome {
-	k.Helper()
+func (r *scenarioRun) outcome() outcome {
+	r.Helper()
 	o := outcome{outputs: make(map[string][]*kgo.Record)}
-	if !k.s.Stateless {
-		k.w.Settle()
-		o.state = k.State()
-		if own := k.snapshots(); own != k.w.State {
-			o.snapshots = own
+	if !r.service.Stateless {
+		r.env.Settle()
+		o.state = r.State()
+		if topic := r.snapshotTopic(); topic != r.env.State {
+			o.snapshotTopic = topic
 		}
 	}
-	for _, topic := range k.s.Outputs {
-		o.outputs[topic] = k.Read(topic)
+	for _, topic := range r.service.Outputs {
+		o.outputs[topic] = r.Read(topic)
 	}
 	return o
 }
 
 // compare returns a failure message for each difference between two outcomes. extraOutputHint, if
 // not empty, is appended to messages about unexpected outputs.
-func (s Service) compare(want, got outcome, surplus string) (found []string) {
+func (s Service) compare(want, got outcome, extraOutputHint string) (differences []string) {
 	for _, key := range slices.Sorted(maps.Keys(want.state)) {
 		switch value, ok := got.state[key]; {
 		case !ok:
-			found = append(found, fmt.Sprintf("key %q has no state, want %.200q", key, want.state[key]))
+			differences = append(differences, fmt.Sprintf("key %q has no state, want %.200q", key, want.state[key]))
 		case value != want.state[key]:
-			found = append(found, fmt.Sprintf("key %q has state %.200q, want %.200q: an event was folded twice, was skipped, or saw uncommitted state", key, value, want.state[key]))
+			differences = append(differences, fmt.Sprintf("key %q has state %.200q, want %.200q: an event was folded twice, was skipped, or saw uncommitted state", key, value, want.state[key]))
 		}
 	}
 	for _, key := range slices.Sorted(maps.Keys(got.state)) {
 		if _, ok := want.state[key]; !ok {
-			found = append(found, fmt.Sprintf("key %q has state %.200q, want none", key, got.state[key]))
+			differences = append(differences, fmt.Sprintf("key %q has state %.200q, want none", key, got.state[key]))
 		}
 	}
 	for _, topic := range slices.Sorted(maps.Keys(want.outputs)) {
-		left := slices.Clone(got.outputs[topic])
+		unmatched := slices.Clone(got.outputs[topic])
 		for _, w := range want.outputs[topic] {
-			i := slices.IndexFunc(left, func(g *kgo.Record) bool { return s.equal(w, g) })
+			i := slices.IndexFunc(unmatched, func(g *kgo.Record) bool { return s.equal(w, g) })
 			if i < 0 {
-				found = append(found, fmt.Sprintf("topic %s is missing the record %q=%.200q: it was lost or has different content", topic, w.Key, w.Value))
+				differences = append(differences, fmt.Sprintf("topic %s is missing the record %q=%.200q: it was lost or has different content", topic, w.Key, w.Value))
 				continue
 			}
-			left = slices.Delete(left, i, i+1)
+			unmatched = slices.Delete(unmatched, i, i+1)
 		}
-		for _, g := range left {
-			again := slices.ContainsFunc(want.outputs[topic], func(w *kgo.Record) bool { return s.equal(w, g) })
-			what, why := "which a run without faults does not produce", surplus
-			if again {
-				what, why = "which is a duplicate", cmp.Or(surplus, "it was produced outside its event's transaction")
+		for _, g := range unmatched {
+			duplicate := slices.ContainsFunc(want.outputs[topic], func(w *kgo.Record) bool { return s.equal(w, g) })
+			detail, hint := "which a run without faults does not produce", extraOutputHint
+			if duplicate {
+				detail, hint = "which is a duplicate", cmp.Or(extraOutputHint, "it was produced outside its event's transaction")
 			}
-			if why != "" {
-				what += ": " + why
+			if hint != "" {
+				detail += ": " + hint
 			}
-			found = append(found, fmt.Sprintf("topic %s has the record %q=%.200q, %s", topic, g.Key, g.Value, what))
+			differences = append(differences, fmt.Sprintf("topic %s has the record %q=%.200q, %s", topic, g.Key, g.Value, detail))
 		}
 	}
-	return found
+	return differences
 }
 
 func (s Service) equal(a, b *kgo.Record) bool {

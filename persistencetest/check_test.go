@@ -46,12 +46,12 @@ func counting(change func(s *flow.Spec[int])) Run {
 		if err != nil {
 			return err
 		}
-		return over(ctx, opts, f.Run)
+		return withModule(ctx, opts, f.Run)
 	}
 }
 
-// over runs something over a module of its own.
-func over(ctx context.Context, opts []persistence.Option, run func(context.Context, *persistence.Module) error) error {
+// withModule runs something over a module of its own.
+func withModule(ctx context.Context, opts []persistence.Option, run func(context.Context, *persistence.Module) error) error {
 	m, err := persistence.New(opts...)
 	if err != nil {
 		return err
@@ -67,7 +67,7 @@ func counter(change func(s *flow.Spec[int])) Service {
 // handler is a sound service on the root package.
 func handler(fold func(counts map[string]persistence.Snapshot, e *kgo.Record) (persistence.Snapshot, bool)) Run {
 	return func(ctx context.Context, opts ...persistence.Option) error {
-		return over(ctx, opts, func(ctx context.Context, m *persistence.Module) error { return m.Run(ctx, handle(fold)) })
+		return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error { return m.Run(ctx, handle(fold)) })
 	}
 }
 
@@ -107,7 +107,7 @@ func increment(counts map[string]persistence.Snapshot, e *kgo.Record) persistenc
 	return persistence.Snapshot{Key: e.Key, Value: strconv.AppendInt(nil, int64(n+1), 10), SourceOffset: e.Offset}
 }
 
-func careful(counts map[string]persistence.Snapshot, e *kgo.Record) (persistence.Snapshot, bool) {
+func deduplicatingFold(counts map[string]persistence.Snapshot, e *kgo.Record) (persistence.Snapshot, bool) {
 	if s, ok := counts[string(e.Key)]; ok && e.Offset <= s.SourceOffset {
 		return persistence.Snapshot{}, false
 	}
@@ -116,8 +116,8 @@ func careful(counts map[string]persistence.Snapshot, e *kgo.Record) (persistence
 
 func TestASoundFlowPasses(t *testing.T) { Check(t, counter(nil)) }
 
-// having is a service with options of its own, as it has them in production.
-func having(run Run, own ...persistence.Option) Run {
+// withOptions is a service with options of its own, as it has them in production.
+func withOptions(run Run, own ...persistence.Option) Run {
 	return func(ctx context.Context, opts ...persistence.Option) error {
 		return run(ctx, append(own[:len(own):len(own)], opts...)...)
 	}
@@ -125,7 +125,7 @@ func having(run Run, own ...persistence.Option) Run {
 
 func TestASoundFlowPassesUnderKIP848(t *testing.T) {
 	s := counter(nil)
-	s.Run = having(s.Run, persistence.Kafka(kgo.ServerSideBalancer()))
+	s.Run = withOptions(s.Run, persistence.Kafka(kgo.ServerSideBalancer()))
 	Check(t, s)
 }
 
@@ -139,7 +139,7 @@ func TestASoundFlowPassesWithItsOptionsOfProduction(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := counter(nil)
-			s.Run = having(s.Run, persistence.RecoveryMaxBytes(100<<20), o)
+			s.Run = withOptions(s.Run, persistence.RecoveryMaxBytes(100<<20), o)
 			require.Empty(t, findings(t, "hanging transaction", s))
 		})
 	}
@@ -164,7 +164,7 @@ func TestASoundFlowWithTimersAndATopicOfItsOwnPasses(t *testing.T) {
 	service := Service{Events: events(24), Outputs: []string{"out", "dead"}, Rest: 21 * time.Minute, Run: func(ctx context.Context, opts ...persistence.Option) error {
 		return run(ctx, append(opts, persistence.SnapshotTopic("own"), persistence.CreateSnapshotTopic(-1, nil))...)
 	}}
-	want, ok := expected(t, service)
+	want, ok := expectedOutcome(t, service)
 	require.True(t, ok)
 	require.Equal(t, map[string]string{"k0": "-6", "k1": "-6", "k2": "-6", "k3": "-5"}, want.state)
 	require.GreaterOrEqual(t, calls.Load(), int64(8))
@@ -172,7 +172,7 @@ func TestASoundFlowWithTimersAndATopicOfItsOwnPasses(t *testing.T) {
 }
 
 func TestASoundHandlerPasses(t *testing.T) {
-	Check(t, Service{Run: handler(careful), Events: events(24), Outputs: []string{"out"}, Partitions: 1})
+	Check(t, Service{Run: handler(deduplicatingFold), Events: events(24), Outputs: []string{"out"}, Partitions: 1})
 }
 
 // transform is a sound service without state.
@@ -182,7 +182,7 @@ func transform(each func(context.Context, *kgo.Record) ([]*kgo.Record, error)) R
 		if err != nil {
 			return err
 		}
-		return over(ctx, opts, f.Run)
+		return withModule(ctx, opts, f.Run)
 	}
 }
 
@@ -259,11 +259,11 @@ func TestOutputsThatLeaveTheStateUnchangedComeAgainInOneScenario(t *testing.T) {
 // A recovery that does not wait would begin without them.
 func TestAHangingTransactionHidesSnapshots(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		k := newStory(t, counter(nil))
-		run, hidden := k.s.Run, make([]int64, k.w.Partitions) // when the last member starts
-		k.s.Run = func(ctx context.Context, opts ...persistence.Option) error {
+		k := newScenarioRun(t, counter(nil))
+		run, hidden := k.service.Run, make([]int64, k.env.Partitions) // when the last member starts
+		k.service.Run = func(ctx context.Context, opts ...persistence.Option) error {
 			for id := range hidden {
-				hidden[id] = k.w.End(k.w.State, int32(id)) - k.w.Stable(k.w.State, int32(id))
+				hidden[id] = k.env.End(k.env.State, int32(id)) - k.env.Stable(k.env.State, int32(id))
 			}
 			return run(ctx, opts...)
 		}
@@ -318,9 +318,9 @@ func findings(t *testing.T, name string, s Service) (said []string) {
 			})
 		}
 		for i := range runs {
-			caught(func(r *recorder) { runs[i] = reference(r, s) })
+			caught(func(r *recorder) { runs[i] = runWithoutFaults(r, s) })
 		}
-		caught(func(r *recorder) { sameTwice(r, s, runs) })
+		caught(func(r *recorder) { checkDeterministic(r, s, runs) })
 		if len(said) == 0 {
 			caught(func(r *recorder) { scenario.check(r, s, runs[0]) })
 		}
@@ -345,7 +345,7 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 		"an output goes past the transaction": {"crash before the end", func() Service {
 			s := counter(nil)
 			s.Run = func(ctx context.Context, opts ...persistence.Option) error {
-				return over(ctx, opts, func(ctx context.Context, m *persistence.Module) error {
+				return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error {
 					f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
 						k.State++
 						return m.Client().ProduceSync(ctx, &kgo.Record{Topic: "out", Key: e.Key, Value: strconv.AppendInt(nil, int64(k.State), 10)}).FirstErr()
@@ -406,11 +406,11 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 				if e.Offset == 0 { // the first of each run
 					clear(kept)
 				}
-				return careful(counts, e)
+				return deduplicatingFold(counts, e)
 			}
 			h := func(ctx context.Context, p *persistence.Partition) error { return serve(ctx, p, kept, fold) }
 			return Service{Events: elsewhere, Outputs: []string{"out"}, Run: func(ctx context.Context, opts ...persistence.Option) error {
-				return over(ctx, opts, func(ctx context.Context, m *persistence.Module) error { return m.Run(ctx, h) })
+				return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error { return m.Run(ctx, h) })
 			}}
 		}, "partition 1 was processed"},
 		"it fails": {"members come and go", func() Service {

@@ -42,40 +42,40 @@ type Run func(ctx context.Context, opts ...persistence.Option) error
 // input topic and a snapshot topic. Its methods fail the test on error and must be called from the
 // test's goroutine.
 type Cluster struct {
-	w         *kit.Env
-	stateless bool
-	placement kgo.TopicPartitioner
-	ends      map[place]span // cache for endOfEvents
-	named     string         // the unknown Topic that Produce has mapped to the generated input, if any
+	env         *kit.Env
+	stateless   bool
+	partitioner kgo.TopicPartitioner
+	ends        map[topicPartition]endOffsets // cache for endOfEvents
+	inputAlias  string                        // the unknown Topic that Produce has mapped to the generated input, if any
 }
 
-type place struct {
+type topicPartition struct {
 	topic     string
 	partition int32
 }
 
 // Bubble creates a [Cluster] whose topics have the given number of partitions, and calls test with
 // it in a [testing/synctest] bubble. Members that are still running when test returns are stopped.
-func Bubble(t *testing.T, partitions int32, tell func(c *Cluster)) {
+func Bubble(t *testing.T, partitions int32, test func(c *Cluster)) {
 	t.Helper()
-	bubble(t, func(t *testing.T) { tell(newCluster(t, partitions)) })
+	bubble(t, func(t *testing.T) { test(newCluster(t, partitions)) })
 }
 
 // bubble runs test in virtual time, with a watchdog that detects a stalled clock.
-func bubble(t *testing.T, tell func(t *testing.T)) {
+func bubble(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
-	watchSignals()
-	number := make(chan string, 1)
-	defer watch(t.Name(), number)()
+	initSignals()
+	bubbleID := make(chan string, 1)
+	defer startWatchdog(t.Name(), bubbleID)()
 	synctest.Test(t, func(t *testing.T) {
-		number <- thisBubble()
-		tell(t)
+		bubbleID <- currentBubbleID()
+		test(t)
 	})
 }
 
 // initSignals initializes the runtime's signal handling outside of any bubble. The process would
 // crash if a service's signal.NotifyContext initialized it inside one.
-var watchSignals = sync.OnceFunc(func() {
+var initSignals = sync.OnceFunc(func() {
 	c := make(chan os.Signal, 1)
 	signal.Notify(c, os.Interrupt)
 	signal.Stop(c)
@@ -88,17 +88,17 @@ func newCluster(t testing.TB, partitions int32) *Cluster {
 		"group.consumer.session.timeout.ms":    strconv.FormatInt(sessionTimeout.Milliseconds(), 10),
 		"group.consumer.heartbeat.interval.ms": strconv.FormatInt(heartbeatInterval.Milliseconds(), 10),
 	}))
-	admitGuests(cluster)
-	backend.Opts = append(backend.Opts, kgo.SASL(guest{}), kgo.DialTLSConfig(nil))
+	enableGuestSASL(cluster)
+	backend.Opts = append(backend.Opts, kgo.SASL(guestMechanism{}), kgo.DialTLSConfig(nil))
 	// The finalizer of kgo's zstd decoder crashes the process if the decoder was created in a bubble.
 	backend.Opts = append(backend.Opts, kgo.ProducerBatchCompression(kgo.SnappyCompression()))
-	w := kit.NewEnv(t, backend, partitions)
-	w.Ctx = context.Background() // the default context expires after minutes, but days of virtual time may elapse
-	return &Cluster{w: w, placement: kgo.StickyKeyPartitioner(nil).ForTopic(w.Input), ends: make(map[place]span)}
+	env := kit.NewEnv(t, backend, partitions)
+	env.Ctx = context.Background() // the default context expires after minutes, but days of virtual time may elapse
+	return &Cluster{env: env, partitioner: kgo.StickyKeyPartitioner(nil).ForTopic(env.Input), ends: make(map[topicPartition]endOffsets)}
 }
 
 // Input returns the name of the input topic, which is generated for each cluster.
-func (c *Cluster) Input() string { return c.w.Input }
+func (c *Cluster) Input() string { return c.env.Input }
 
 // CreateInput creates an additional input topic, for testing joins. Members that are started
 // afterwards consume it as well as the generated topic, [Cluster.Input].
@@ -109,33 +109,33 @@ func (c *Cluster) Input() string { return c.w.Input }
 //
 //	opts = append(opts, persistence.Kafka(kgo.ConsumeTopics("orders", "profiles")))
 func (c *Cluster) CreateInput(name string) {
-	c.w.Helper()
+	c.env.Helper()
 	c.CreateTopic(name)
-	c.w.Secondary = append(c.w.Secondary, name)
+	c.env.Secondary = append(c.env.Secondary, name)
 }
 
 // inputEnvs returns one copy of the environment per input topic, with Input set to that topic.
-func (c *Cluster) inputs() (all []*kit.Env) {
-	for _, name := range append([]string{c.w.Input}, c.w.Secondary...) {
-		w := c.w.Copy()
-		w.Input = name
-		all = append(all, w)
+func (c *Cluster) inputEnvs() (all []*kit.Env) {
+	for _, name := range append([]string{c.env.Input}, c.env.Secondary...) {
+		env := c.env.Copy()
+		env.Input = name
+		all = append(all, env)
 	}
 	return all
 }
 
 // Snapshots returns the name of the snapshot topic, which is generated for each cluster.
-func (c *Cluster) Snapshots() string { return c.w.State }
+func (c *Cluster) Snapshots() string { return c.env.State }
 
 // Kafka returns the options for connecting another client to the cluster, such as a flow.View.
 func (c *Cluster) Kafka() []kgo.Opt {
-	return append([]kgo.Opt{kgo.SeedBrokers(c.w.Brokers...)}, c.w.Opts...)
+	return append([]kgo.Opt{kgo.SeedBrokers(c.env.Brokers...)}, c.env.Opts...)
 }
 
 // CreateTopic creates an output topic with as many partitions as the input topic.
 func (c *Cluster) CreateTopic(name string) {
-	c.w.Helper()
-	c.w.CreateTopic(name, c.w.Partitions, nil)
+	c.env.Helper()
+	c.env.CreateTopic(name, c.env.Partitions, nil)
 }
 
 // Produce writes copies of the events in order, and waits for their acknowledgment.
@@ -149,79 +149,79 @@ func (c *Cluster) CreateTopic(name string) {
 // is ignored. All events without a key go to the partition of the empty key. A zero Timestamp is
 // replaced by the current virtual time.
 func (c *Cluster) Produce(events ...*kgo.Record) {
-	c.w.Helper()
+	c.env.Helper()
 	for _, e := range events {
-		own := *e
-		own.Topic, own.Partition = c.inputOf(e.Topic), c.partitionOf(e.Key)
-		require.NoError(c.w, c.w.Admin.ProduceSync(c.w.Ctx, &own).FirstErr())
+		record := *e
+		record.Topic, record.Partition = c.resolveInput(e.Topic), c.partitionOf(e.Key)
+		require.NoError(c.env, c.env.Admin.ProduceSync(c.env.Ctx, &record).FirstErr())
 	}
 }
 
 // resolveInput returns the topic that an event with the given Topic is produced to. The first
 // unknown name becomes an alias of the generated input. A second one fails the test, because two
 // inputs would silently be merged.
-func (c *Cluster) inputOf(topic string) string {
-	c.w.Helper()
+func (c *Cluster) resolveInput(topic string) string {
+	c.env.Helper()
 	switch {
-	case slices.Contains(c.w.Secondary, topic):
+	case slices.Contains(c.env.Secondary, topic):
 		return topic
-	case topic == "" || topic == c.w.Input || topic == c.named:
-	case c.named == "":
-		c.named = topic
+	case topic == "" || topic == c.env.Input || topic == c.inputAlias:
+	case c.inputAlias == "":
+		c.inputAlias = topic
 	default:
-		c.w.Fatalf("producing an event with Topic %q: earlier events for the primary input have Topic %q; if the service has several inputs, test it in a Bubble and call CreateInput(%[1]q) before it starts; if it has one, leave Topic empty",
-			topic, c.named)
+		c.env.Fatalf("producing an event with Topic %q: earlier events for the primary input have Topic %q; if the service has several inputs, test it in a Bubble and call CreateInput(%[1]q) before it starts; if it has one, leave Topic empty",
+			topic, c.inputAlias)
 	}
-	return c.w.Input
+	return c.env.Input
 }
 
 func (c *Cluster) partitionOf(key []byte) int32 {
 	if key == nil {
 		key = []byte{} // a nil key would get a random partition
 	}
-	return int32(c.placement.Partition(&kgo.Record{Key: key}, int(c.w.Partitions)))
+	return int32(c.partitioner.Partition(&kgo.Record{Key: key}, int(c.env.Partitions)))
 }
 
 // Committed returns the group's committed offset for a partition of [Cluster.Input], or -1 if there
 // is none.
 func (c *Cluster) Committed(partition int32) int64 {
-	c.w.Helper()
-	return c.w.Committed(partition).Offset
+	c.env.Helper()
+	return c.env.Committed(partition).Offset
 }
 
 // CommittedOf returns the group's committed offset for a partition of the given input topic, or -1
 // if there is none.
 func (c *Cluster) CommittedOf(input string, partition int32) int64 {
-	c.w.Helper()
-	w := c.w.Copy()
-	w.Input = input
-	return w.Committed(partition).Offset
+	c.env.Helper()
+	env := c.env.Copy()
+	env.Input = input
+	return env.Committed(partition).Offset
 }
 
 // State returns the latest committed snapshot value of each key, as encoded by the service. Deleted
 // keys are omitted.
 func (c *Cluster) State() map[string]string {
-	c.w.Helper()
-	all, own := make(map[string]string), *c.w
-	own.State = c.snapshots()
-	for id := range c.w.Partitions {
-		maps.Copy(all, own.Values(id))
+	c.env.Helper()
+	state, env := make(map[string]string), *c.env
+	env.State = c.snapshotTopic()
+	for id := range c.env.Partitions {
+		maps.Copy(state, env.Values(id))
 	}
-	return all
+	return state
 }
 
 // snapshotTopic returns the snapshot topic that the service actually uses, since it may override the
 // generated one.
-func (c *Cluster) snapshots() string {
-	c.w.Helper()
-	for _, w := range c.inputs() { // the commit metadata of one of the inputs has the topic's ID
-		for id := range w.Partitions {
-			m, _ := format.ParseMetadata(w.Committed(id).Metadata)
-			if m.Snapshots == "" || m.Snapshots == format.TopicID(w.Topic(w.State).ID) {
+func (c *Cluster) snapshotTopic() string {
+	c.env.Helper()
+	for _, env := range c.inputEnvs() { // the commit metadata of one of the inputs has the topic's ID
+		for id := range env.Partitions {
+			m, _ := format.ParseMetadata(env.Committed(id).Metadata)
+			if m.Snapshots == "" || m.Snapshots == format.TopicID(env.Topic(env.State).ID) {
 				continue
 			}
-			topics, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx)
-			require.NoError(w, err)
+			topics, err := kadm.NewClient(env.Admin).ListTopics(env.Ctx)
+			require.NoError(env, err)
 			for name, t := range topics {
 				if format.TopicID(t.ID) == m.Snapshots {
 					return name
@@ -229,14 +229,14 @@ func (c *Cluster) snapshots() string {
 			}
 		}
 	}
-	return c.w.State
+	return c.env.State
 }
 
 // Read returns a topic's committed records, ordered by partition and offset.
 func (c *Cluster) Read(topic string) (all []*kgo.Record) {
-	c.w.Helper()
-	for id := range c.w.Partitions {
-		all = append(all, c.w.Read(topic, id)...)
+	c.env.Helper()
+	for id := range c.env.Partitions {
+		all = append(all, c.env.Read(topic, id)...)
 	}
 	return all
 }
@@ -244,10 +244,10 @@ func (c *Cluster) Read(topic string) (all []*kgo.Record) {
 // Eventually waits until condition returns true. After one minute of virtual time it fails the test
 // with the description what. To wait longer, call time.Sleep first.
 func (c *Cluster) Eventually(what string, condition func() bool) {
-	c.w.Helper()
-	for began := time.Now(); !condition(); time.Sleep(20 * time.Millisecond) {
-		if time.Since(began) > time.Minute {
-			c.w.Fatalf("waiting for %s: timed out after one minute of virtual time", what)
+	c.env.Helper()
+	for start := time.Now(); !condition(); time.Sleep(20 * time.Millisecond) {
+		if time.Since(start) > time.Minute {
+			c.env.Fatalf("waiting for %s: timed out after one minute of virtual time", what)
 		}
 	}
 }
@@ -256,38 +256,38 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 // after one minute of virtual time, or with the members' errors if all of the given members exit
 // first.
 func (c *Cluster) Settle(members ...*Member) {
-	c.w.Helper()
-	c.Eventually(toSettle, func() bool { return c.settled(members) })
+	c.env.Helper()
+	c.Eventually(settleDescription, func() bool { return c.settled(members) })
 }
 
-const toSettle = "all events to be committed"
+const settleDescription = "all events to be committed"
 
 // settled reports whether every input event is committed. It fails the test if events remain and
 // none of the members is running.
 func (c *Cluster) settled(members []*Member) bool {
-	c.w.Helper()
+	c.env.Helper()
 	running := 0
 	for _, m := range members {
 		select {
-		case <-m.ended:
+		case <-m.done:
 		default:
 			running++
 		}
 	}
-	for _, w := range c.inputs() {
-		for id := range w.Partitions {
-			end, at := c.endOfEvents(w.Input, id), max(w.Committed(id).Offset, 0)
-			if at > w.End(w.Input, id) {
-				w.Fatalf("committed offset %d of partition %d is past the end of the input (%d)", at, id, end)
+	for _, env := range c.inputEnvs() {
+		for id := range env.Partitions {
+			end, committed := c.endOfEvents(env.Input, id), max(env.Committed(id).Offset, 0)
+			if committed > env.End(env.Input, id) {
+				env.Fatalf("committed offset %d of partition %d is past the end of the input (%d)", committed, id, end)
 			}
-			if at >= end {
+			if committed >= end {
 				continue
 			}
 			if running == 0 {
 				for _, m := range members {
-					w.Errorf("a member exited: %v", m.err)
+					env.Errorf("a member exited: %v", m.err)
 				}
-				w.Fatalf("no member is running, but committed offset %d of partition %d has not reached the end of the input (%d)", at, id, end)
+				env.Fatalf("no member is running, but committed offset %d of partition %d has not reached the end of the input (%d)", committed, id, end)
 			}
 			return false
 		}
@@ -297,41 +297,41 @@ func (c *Cluster) settled(members []*Member) bool {
 
 // endOffsets holds a partition's high watermark and the offset after its last committed event. They
 // differ if the log ends in aborted records or transaction markers, which the group need not commit.
-type span struct{ log, events int64 }
+type endOffsets struct{ log, events int64 }
 
 // endOfEvents returns the offset after a partition's last committed event.
 func (c *Cluster) endOfEvents(topic string, partition int32) int64 {
-	at := place{topic, partition}
-	end := c.w.End(topic, partition)
-	if known := c.ends[at]; known.log == end {
-		return known.events
+	tp := topicPartition{topic, partition}
+	end := c.env.End(topic, partition)
+	if cached := c.ends[tp]; cached.log == end {
+		return cached.events
 	}
-	s := span{log: end}
-	if events := c.w.Read(topic, partition); len(events) > 0 {
+	s := endOffsets{log: end}
+	if events := c.env.Read(topic, partition); len(events) > 0 {
 		s.events = events[len(events)-1].Offset + 1
 	}
-	c.ends[at] = s
+	c.ends[tp] = s
 	return s.events
 }
 
 // Rewind resets the group's offsets to the start of every input topic, like kafka-consumer-groups
 // --reset-offsets. The group must have no members.
 func (c *Cluster) Rewind() {
-	c.w.Helper()
-	for _, w := range c.inputs() {
-		for id := range w.Partitions {
-			w.SetOffset(id, 0)
+	c.env.Helper()
+	for _, env := range c.inputEnvs() {
+		for id := range env.Partitions {
+			env.SetOffset(id, 0)
 		}
 	}
 }
 
 // Member is one instance of the service, started by [Cluster.Start].
 type Member struct {
-	c      *Cluster
-	net    *kit.Network
-	cancel context.CancelFunc
-	ended  chan struct{}
-	err    error
+	cluster *Cluster
+	net     *kit.Network
+	cancel  context.CancelFunc
+	done    chan struct{}
+	err     error
 }
 
 const (
@@ -343,48 +343,48 @@ const (
 // group's session timeout is six seconds. If the service sets a RevokeTimeout that is not shorter
 // than that, override it after opts.
 func (c *Cluster) Start(run Run) *Member {
-	c.w.Helper()
-	net := c.w.NewNetwork()
+	c.env.Helper()
+	net := c.env.NewNetwork()
 	// The heartbeats and fetches of an idle member determine the CPU cost of virtual time, so keep them
 	// infrequent.
-	opts := c.w.Options([]kgo.Opt{net.Opt(), kgo.SessionTimeout(sessionTimeout), kgo.RebalanceTimeout(sessionTimeout),
+	opts := c.env.Options([]kgo.Opt{net.Opt(), kgo.SessionTimeout(sessionTimeout), kgo.RebalanceTimeout(sessionTimeout),
 		kgo.HeartbeatInterval(heartbeatInterval), kgo.FetchMaxWait(time.Second)})
 	opts = append(opts, persistence.RecoveryMaxBytes(math.MaxInt)) // large enough for any RecoveryConcurrency that the service sets
 	if c.stateless {
 		opts = append(opts, persistence.SnapshotTopic(""), persistence.Stateless())
 	}
-	ctx, cancel := context.WithCancel(c.w.Ctx)
-	m := &Member{c: c, net: net, cancel: cancel, ended: make(chan struct{})}
+	ctx, cancel := context.WithCancel(c.env.Ctx)
+	m := &Member{cluster: c, net: net, cancel: cancel, done: make(chan struct{})}
 	go func() {
-		defer close(m.ended)
+		defer close(m.done)
 		m.err = run(ctx, opts...)
 	}()
-	c.w.Cleanup(func() { _ = m.Stop() })
+	c.env.Cleanup(func() { _ = m.Stop() })
 	return m
 }
 
 // stopTimeout is far longer than a graceful shutdown takes. Waiting for it costs only a second or
 // two of CPU time.
-const stopsWithin = time.Hour
+const stopTimeout = time.Hour
 
 // Stop shuts the member down gracefully by canceling its context, and returns the error of its
 // [Run]. It panics if Run does not return within one hour of virtual time, which usually means that
 // Run ignores its context.
 func (m *Member) Stop() error {
 	m.cancel()
-	if !m.endsWithin(stopsWithin) {
+	if !m.exitsWithin(stopTimeout) {
 		// Fatalf would leave the bubble waiting for Run forever.
-		panic(fmt.Sprintf("persistencetest: stopping a member: Run has not returned %v of virtual time after its ctx was canceled; pass that ctx to Module.Run or Flow.Run", stopsWithin))
+		panic(fmt.Sprintf("persistencetest: stopping a member: Run has not returned %v of virtual time after its ctx was canceled; pass that ctx to Module.Run or Flow.Run", stopTimeout))
 	}
 	return m.err
 }
 
 // exitsWithin waits up to d for the member's Run to return, and reports whether it did.
-func (m *Member) endsWithin(d time.Duration) bool {
+func (m *Member) exitsWithin(d time.Duration) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()
 	select {
-	case <-m.ended:
+	case <-m.done:
 		return true
 	case <-t.C:
 		return false
@@ -394,9 +394,9 @@ func (m *Member) endsWithin(d time.Duration) bool {
 // Wait waits for the member to exit on its own and returns the error of its [Run]. It fails the test
 // after one minute of virtual time.
 func (m *Member) Wait() error {
-	m.c.w.Helper()
-	if !m.endsWithin(time.Minute) {
-		m.c.w.Fatalf("waiting for a member to exit: still running after one minute of virtual time")
+	m.cluster.env.Helper()
+	if !m.exitsWithin(time.Minute) {
+		m.cluster.env.Fatalf("waiting for a member to exit: still running after one minute of virtual time")
 	}
 	return m.err
 }
@@ -415,10 +415,10 @@ func (m *Member) Crash() {
 			}
 			leave := kmsg.NewPtrLeaveGroupRequest()
 			leave.Group = join.Group
-			gone := kmsg.NewLeaveGroupRequestMember()
-			gone.MemberID = join.MemberID
-			leave.Members = append(leave.Members, gone)
-			_, _ = leave.RequestWith(m.c.w.Ctx, m.c.w.Admin) // usually the session has already expired
+			member := kmsg.NewLeaveGroupRequestMember()
+			member.MemberID = join.MemberID
+			leave.Members = append(leave.Members, member)
+			_, _ = leave.RequestWith(m.cluster.env.Ctx, m.cluster.env.Admin) // usually the session has already expired
 		}
 	})
 }

@@ -32,11 +32,11 @@ func TestAServiceThatDoesNotFollowItsContextIsNamed(t *testing.T) {
 		c.Produce(&kgo.Record{Key: []byte("k")})
 		c.Settle(m)
 		func() {
-			defer func() { require.Contains(c.w, fmt.Sprint(recover()), "Run has not returned") }()
+			defer func() { require.Contains(c.env, fmt.Sprint(recover()), "Run has not returned") }()
 			_ = m.Stop()
 		}()
 		stop()
-		require.NoError(c.w, m.Stop())
+		require.NoError(c.env, m.Stop())
 	})
 }
 
@@ -47,7 +47,7 @@ func TestAServiceMayTakeLongToStop(t *testing.T) {
 			time.Sleep(50 * time.Minute)
 			return errors.New("late")
 		})
-		require.EqualError(c.w, m.Stop(), "late")
+		require.EqualError(c.env, m.Stop(), "late")
 	})
 }
 
@@ -61,7 +61,7 @@ func TestAServiceMayWaitForSignals(t *testing.T) {
 			return nil
 		})
 		time.Sleep(time.Second)
-		require.NoError(c.w, m.Stop())
+		require.NoError(c.env, m.Stop())
 	})
 }
 
@@ -69,21 +69,21 @@ func TestAServiceMayWaitForSignals(t *testing.T) {
 func TestKeysArePlacedAsByAProducerWithDefaults(t *testing.T) {
 	Bubble(t, 7, func(c *Cluster) {
 		c.CreateTopic("theirs")
-		producer := c.w.Client(kgo.MetadataMinAge(10 * time.Millisecond))
+		producer := c.env.Client(kgo.MetadataMinAge(10 * time.Millisecond))
 		for i := range 50 {
 			key := fmt.Append(nil, "key ", i)
 			c.Produce(&kgo.Record{Key: key})
-			require.NoError(c.w, producer.ProduceSync(c.w.Ctx, &kgo.Record{Topic: "theirs", Key: key}).FirstErr())
+			require.NoError(c.env, producer.ProduceSync(c.env.Ctx, &kgo.Record{Topic: "theirs", Key: key}).FirstErr())
 		}
-		for id := range c.w.Partitions {
+		for id := range c.env.Partitions {
 			var ours, theirs []string
-			for _, r := range c.w.Read(c.Input(), id) {
+			for _, r := range c.env.Read(c.Input(), id) {
 				ours = append(ours, string(r.Key))
 			}
-			for _, r := range c.w.Read("theirs", id) {
+			for _, r := range c.env.Read("theirs", id) {
 				theirs = append(theirs, string(r.Key))
 			}
-			require.Equal(c.w, theirs, ours, "partition %d", id)
+			require.Equal(c.env, theirs, ours, "partition %d", id)
 		}
 	})
 }
@@ -94,8 +94,8 @@ func TestEventsWithoutAKeyAreInOnePartition(t *testing.T) {
 			c.Produce(&kgo.Record{Value: []byte("v")})
 		}
 		c.Produce(&kgo.Record{Key: []byte{}})
-		for id := range c.w.Partitions {
-			require.Contains(c.w, []int{0, 21}, len(c.w.Read(c.Input(), id)))
+		for id := range c.env.Partitions {
+			require.Contains(c.env, []int{0, 21}, len(c.env.Read(c.Input(), id)))
 		}
 	})
 }
@@ -118,12 +118,12 @@ func TestHoursPassWhileAMemberRuns(t *testing.T) {
 		c.Produce(&kgo.Record{Key: []byte("k")})
 		c.Settle(m)
 		time.Sleep(2 * time.Hour)
-		require.Equal(c.w, "1", c.State()["k"])
+		require.Equal(c.env, "1", c.State()["k"])
 		time.Sleep(time.Hour + time.Second)
-		require.Equal(c.w, "2", c.State()["k"])
+		require.Equal(c.env, "2", c.State()["k"])
 		c.Produce(&kgo.Record{Key: []byte("k")})
 		c.Settle(m)
-		require.NoError(c.w, m.Stop())
+		require.NoError(c.env, m.Stop())
 	})
 }
 
@@ -161,7 +161,7 @@ func TestTheGroupGoesOnWithoutAMemberThatCrashed(t *testing.T) {
 			last := c.Start(counting(nil))
 			c.Produce(all...)
 			c.Settle(last)
-			require.NoError(c.w, last.Stop())
+			require.NoError(c.env, last.Stop())
 		})
 	}
 }
@@ -172,7 +172,7 @@ func TestTheGroupGoesOnSixSecondsAfterACrash(t *testing.T) {
 			Bubble(t, 1, func(c *Cluster) {
 				c.CreateTopic("out")
 				c.CreateTopic("dead")
-				run := having(counting(nil), protocol)
+				run := withOptions(counting(nil), protocol)
 				a := c.Start(run)
 				c.Produce(&kgo.Record{Key: []byte("k")})
 				c.Settle(a)
@@ -181,8 +181,8 @@ func TestTheGroupGoesOnSixSecondsAfterACrash(t *testing.T) {
 				b := c.Start(run)
 				c.Produce(&kgo.Record{Key: []byte("k")})
 				c.Settle(b)
-				require.Less(c.w, time.Since(crashed), 2*sessionTimeout)
-				require.NoError(c.w, b.Stop())
+				require.Less(c.env, time.Since(crashed), 2*sessionTimeout)
+				require.NoError(c.env, b.Stop())
 			})
 		})
 	}
@@ -200,8 +200,8 @@ func TestTheStateOfAServiceWithSeveralInputsAndATopicOfItsOwn(t *testing.T) {
 			})
 			c.Produce(&kgo.Record{Key: []byte("k")}, &kgo.Record{Topic: further, Key: []byte("k")})
 			c.Settle(m)
-			require.NoError(c.w, m.Stop())
-			require.Equal(c.w, map[string]string{"k": "2"}, c.State())
+			require.NoError(c.env, m.Stop())
+			require.Equal(c.env, map[string]string{"k": "2"}, c.State())
 		})
 	}
 }
@@ -209,7 +209,7 @@ func TestTheStateOfAServiceWithSeveralInputsAndATopicOfItsOwn(t *testing.T) {
 // It would go on until go test ends it.
 func TestAServiceThatListensIsNamed(t *testing.T) {
 	listeners, said := make(chan net.Listener, 1), make(chan string, 1)
-	look(t, 10*time.Millisecond, func(why string) {
+	setWatchdog(t, 10*time.Millisecond, func(why string) {
 		said <- why
 		(<-listeners).Close() // else even the process would have to end
 	})
@@ -222,7 +222,7 @@ func TestAServiceThatListensIsNamed(t *testing.T) {
 			listeners <- l
 			return http.Serve(l, nil)
 		})
-		require.ErrorIs(c.w, m.Wait(), net.ErrClosed)
+		require.ErrorIs(c.env, m.Wait(), net.ErrClosed)
 	})
 	why := <-said
 	require.Contains(t, why, t.Name()+" is stalled")
@@ -230,16 +230,16 @@ func TestAServiceThatListensIsNamed(t *testing.T) {
 	require.NotContains(t, why, "kfake", "what waits for the listener is not the cause")
 }
 
-// look has bubbles looked at so often, and something else done than to end the process.
-func look(t *testing.T, every time.Duration, then func(why string)) {
-	usual, end := lookEvery, standsStill
-	t.Cleanup(func() { lookEvery, standsStill = usual, end })
-	lookEvery, standsStill = every, then
+// setWatchdog has bubbles looked at so often, and something else done than to end the process.
+func setWatchdog(t *testing.T, every time.Duration, then func(why string)) {
+	usual, end := sampleInterval, onStall
+	t.Cleanup(func() { sampleInterval, onStall = usual, end })
+	sampleInterval, onStall = every, then
 }
 
 // However long it takes.
 func TestABusyServiceDoesNotStandStill(t *testing.T) {
-	look(t, 50*time.Millisecond, func(why string) { t.Error(why) })
+	setWatchdog(t, 50*time.Millisecond, func(why string) { t.Error(why) })
 	server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { time.Sleep(time.Millisecond) }))
 	defer server.Close()
 	Bubble(t, 1, func(c *Cluster) {
@@ -263,7 +263,7 @@ func TestABusyServiceDoesNotStandStill(t *testing.T) {
 		}))
 		c.Produce(events(20)...)
 		c.Settle(m)
-		require.NoError(c.w, m.Stop())
+		require.NoError(c.env, m.Stop())
 	})
 }
 
@@ -278,7 +278,7 @@ func TestAServiceMayConfigureZstd(t *testing.T) {
 		})
 		c.Produce(&kgo.Record{Key: make([]byte, 1000)})
 		c.Settle(m)
-		require.EqualValues(c.w, kgo.CodecSnappy, c.Read("out")[0].Attrs.CompressionType())
+		require.EqualValues(c.env, kgo.CodecSnappy, c.Read("out")[0].Attrs.CompressionType())
 	})
 	for range 3 { // a pooled decoder survives one collection
 		runtime.GC()

@@ -15,27 +15,27 @@ import (
 // only one that the cluster supports.
 
 // guestMechanism is a SASL mechanism that needs no credentials.
-type guest struct{}
+type guestMechanism struct{}
 
 const guestName = "GUEST"
 
-func (guest) Name() string { return guestName }
-func (guest) Authenticate(context.Context, string) (sasl.Session, []byte, error) {
-	return guest{}, []byte(guestName), nil
+func (guestMechanism) Name() string { return guestName }
+func (guestMechanism) Authenticate(context.Context, string) (sasl.Session, []byte, error) {
+	return guestMechanism{}, []byte(guestName), nil
 }
-func (guest) Challenge([]byte) (done bool, next []byte, err error) { return true, nil, nil }
+func (guestMechanism) Challenge([]byte) (done bool, next []byte, err error) { return true, nil, nil }
 
 // enableGuestSASL makes the cluster accept guestMechanism and reject all other mechanisms. Clients
 // without SASL are still served.
-func admitGuests(cluster *kfake.Cluster) {
+func enableGuestSASL(cluster *kfake.Cluster) {
 	cluster.ControlKey(kmsg.SASLHandshake.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		cluster.KeepControl()
-		answer := r.ResponseKind().(*kmsg.SASLHandshakeResponse)
-		answer.SupportedMechanisms = []string{guestName}
+		resp := r.ResponseKind().(*kmsg.SASLHandshakeResponse)
+		resp.SupportedMechanisms = []string{guestName}
 		if r.(*kmsg.SASLHandshakeRequest).Mechanism != guestName {
-			answer.ErrorCode = kerr.UnsupportedSaslMechanism.Code
+			resp.ErrorCode = kerr.UnsupportedSaslMechanism.Code
 		}
-		return answer, nil, true
+		return resp, nil, true
 	})
 	cluster.ControlKey(kmsg.SASLAuthenticate.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		cluster.KeepControl()

@@ -21,20 +21,20 @@ import (
 )
 
 // maxLinks limits the input records that a span links to. It is OpenTelemetry's default link limit.
-const links = 128
+const maxLinks = 128
 
 // Follow registers a trace hook that creates one span for each transaction of a partition, including
 // its retries. It must be called before the module runs, and returns an error otherwise.
 //
 // The span's parent is a sampled input record, if there is one, so that parent-based samplers keep
 // the span. Offset-only commits create no span.
-func Follow(m *persistence.Module, spans trace.TracerProvider) error {
-	tracer := spans.Tracer("github.com/kafkafence/persistence/tracing")
+func Follow(m *persistence.Module, provider trace.TracerProvider) error {
+	tracer := provider.Tracer("github.com/kafkafence/persistence/tracing")
 	group, _ := m.Client().OptValue(kgo.ConsumerGroup).(string)
 	return m.Follow(persistence.Trace{Transaction: func(i persistence.TransactionInfo) {
 		end := time.Now()
-		parent, events := eventsOf(i)
-		_, span := tracer.Start(parent, "commit "+i.Topic, trace.WithSpanKind(trace.SpanKindClient), trace.WithTimestamp(end.Add(-i.Took)), trace.WithLinks(events...),
+		parent, links := parentAndLinks(i)
+		_, span := tracer.Start(parent, "commit "+i.Topic, trace.WithSpanKind(trace.SpanKindClient), trace.WithTimestamp(end.Add(-i.Took)), trace.WithLinks(links...),
 			trace.WithAttributes(
 				attribute.String("messaging.system", "kafka"),
 				attribute.String("messaging.operation.name", "commit"),
@@ -57,31 +57,31 @@ func Follow(m *persistence.Module, spans trace.TracerProvider) error {
 // parentAndLinks returns the parent context for a transaction's span, and links to its sampled input
 // records. The parent is the first sampled record, or else the first record with a valid span
 // context.
-func eventsOf(i persistence.TransactionInfo) (parent context.Context, events []trace.Link) {
-	type place struct {
+func parentAndLinks(i persistence.TransactionInfo) (parent context.Context, links []trace.Link) {
+	type spanKey struct {
 		trace.TraceID
 		trace.SpanID
 	}
-	seen := make(map[place]bool)
+	seen := make(map[spanKey]bool)
 	for ctx := range i.Contexts() {
-		of := trace.SpanContextFromContext(ctx)
-		at := place{of.TraceID(), of.SpanID()}
-		if !of.IsValid() || seen[at] {
+		spanCtx := trace.SpanContextFromContext(ctx)
+		key := spanKey{spanCtx.TraceID(), spanCtx.SpanID()}
+		if !spanCtx.IsValid() || seen[key] {
 			continue
 		}
-		if parent == nil || of.IsSampled() && len(events) == 0 {
-			parent = trace.ContextWithSpanContext(context.Background(), of)
+		if parent == nil || spanCtx.IsSampled() && len(links) == 0 {
+			parent = trace.ContextWithSpanContext(context.Background(), spanCtx)
 		}
-		seen[at] = true
-		if of.IsSampled() {
-			events = append(events, trace.Link{SpanContext: of})
+		seen[key] = true
+		if spanCtx.IsSampled() {
+			links = append(links, trace.Link{SpanContext: spanCtx})
 		}
-		if len(events) == links {
+		if len(links) == maxLinks {
 			break
 		}
 	}
 	if parent == nil {
 		parent = context.Background()
 	}
-	return parent, events
+	return parent, links
 }

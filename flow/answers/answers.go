@@ -65,7 +65,7 @@ func (h *Handler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "a key is required: the handler's pattern needs {key}", http.StatusBadRequest)
 		return
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), h.patience())
+	ctx, cancel := context.WithTimeout(r.Context(), h.timeout())
 	defer cancel()
 	w.Header().Set(groupHeader, h.group())
 	switch a, err := h.Flow.Get(ctx, key); {
@@ -77,7 +77,7 @@ func (h *Handler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case errors.Is(err, flow.ErrElsewhere):
 		h.forward(ctx, w, r, key)
 	case err != nil:
-		writeError(w, localFailure(ctx, err))
+		writeError(w, classifyLocalError(ctx, err))
 	default:
 		h.writeAnswer(w, a)
 	}
@@ -90,12 +90,12 @@ func (h *Handler[S]) writeAnswer(w http.ResponseWriter, a flow.Answer[S]) {
 		http.Error(w, fmt.Sprintf("key %q has no state", a.Key), http.StatusNotFound)
 		return
 	}
-	body, kind, err := h.encode(a.State)
+	body, contentType, err := h.encode(a.State)
 	if err != nil {
 		http.Error(w, fmt.Sprintf("the state of key %q cannot be encoded: %v", a.Key, err), http.StatusInternalServerError)
 		return
 	}
-	w.Header().Set("Content-Type", kind)
+	w.Header().Set("Content-Type", contentType)
 	w.Header().Set(lengthHeader, strconv.Itoa(len(body)))
 	_, _ = w.Write(body)
 }
@@ -103,37 +103,37 @@ func (h *Handler[S]) writeAnswer(w http.ResponseWriter, a flow.Answer[S]) {
 // forward handles a key that Flow.Get did not find on this member, by querying the owner of the
 // partition that the partitioner chooses for it.
 func (h *Handler[S]) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
-	switch at, err := h.Module.Locate(ctx, []byte(key)); {
+	switch loc, err := h.Module.Locate(ctx, []byte(key)); {
 	case errors.Is(err, persistence.ErrPartitioner):
 		h.search(ctx, w, r, key, misplacedKeys)
 	case err != nil:
 		writeError(w, err)
-	case at.Here:
-		if _, served := h.Flow.After(ctx, "", 0); slices.Contains(served, at.Partition) {
+	case loc.Here:
+		if _, served := h.Flow.After(ctx, "", 0); slices.Contains(served, loc.Partition) {
 			h.search(ctx, w, r, key, customKeys)
 		} else {
-			writeError(w, fmt.Errorf("partition %d is recovering or being reassigned", at.Partition))
+			writeError(w, fmt.Errorf("partition %d is recovering or being reassigned", loc.Partition))
 		}
-	case at.Address == "":
-		writeError(w, fmt.Errorf("partition %d is unassigned, or its owner has no persistence.Address", at.Partition))
+	case loc.Address == "":
+		writeError(w, fmt.Errorf("partition %d is unassigned, or its owner has no persistence.Address", loc.Partition))
 	default:
-		h.askOwner(ctx, w, r, key, at)
+		h.queryOwner(ctx, w, r, key, loc)
 	}
 }
 
 // queryOwner forwards the request to a partition's owner and relays the response. If the response
 // shows that the key may be in another partition, it searches all members instead.
-func (h *Handler[S]) askOwner(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, at persistence.Location) {
-	switch got, err := h.ask(ctx, r, at.Address, peerRequest{method: r.Method, uri: requestURI(r), proof: partitionHeader}); {
+func (h *Handler[S]) queryOwner(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, loc persistence.Location) {
+	switch resp, err := h.queryPeer(ctx, r, loc.Address, peerRequest{method: r.Method, uri: requestURI(r), requiredHeader: partitionHeader}); {
 	case err != nil:
 		writeError(w, err)
-	case slices.Contains(got.partitions(partitionsHeader), at.Partition):
+	case slices.Contains(resp.partitions(partitionsHeader), loc.Partition):
 		h.search(ctx, w, r, key, customKeys)
-	case slices.Contains(got.partitions(searchedHeader), at.Partition),
-		got.status == http.StatusNotFound && got.isLegacy() && h.Module.Placement().Verify(ctx) != nil:
+	case slices.Contains(resp.partitions(searchedHeader), loc.Partition),
+		resp.status == http.StatusNotFound && resp.isLegacy() && h.Module.Placement().Verify(ctx) != nil:
 		h.search(ctx, w, r, key, misplacedKeys)
 	default:
-		got.relay(w)
+		resp.relay(w)
 	}
 }
 
@@ -149,7 +149,7 @@ const (
 func (h *Handler[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, misplaced bool) {
 	switch a, searched, err := h.Flow.Find(ctx, key); {
 	case err != nil:
-		writeError(w, localFailure(ctx, err))
+		writeError(w, classifyLocalError(ctx, err))
 	case a.There && r.Header.Get(searchHeader) != "":
 		h.writeAnswer(w, a)
 	default:
@@ -165,44 +165,44 @@ func (h *Handler[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r
 func (h *Handler[S]) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, reason searchReason) {
 	local, searched, err := h.Flow.Find(ctx, key)
 	if err != nil {
-		writeError(w, localFailure(ctx, err))
+		writeError(w, classifyLocalError(ctx, err))
 		return
 	}
 	if local.There {
 		h.writeAnswer(w, local)
 		return
 	}
-	all, err := h.Module.Locations(ctx)
+	locations, err := h.Module.Locations(ctx)
 	if err != nil {
 		writeError(w, err)
 		return
 	}
-	responses, err := askAll(all, func(address string) (response, error) {
-		return h.ask(ctx, r, address, peerRequest{method: r.Method, uri: requestURI(r), proof: partitionHeader, search: true})
+	responses, err := queryAllPeers(locations, func(address string) (response, error) {
+		return h.queryPeer(ctx, r, address, peerRequest{method: r.Method, uri: requestURI(r), requiredHeader: partitionHeader, search: true})
 	})
-	for _, got := range responses {
-		if got.status == http.StatusOK {
-			got.relay(w)
+	for _, resp := range responses {
+		if resp.status == http.StatusOK {
+			resp.relay(w)
 			return
 		}
-		searched = append(searched, got.partitions(searchedHeader)...)
+		searched = append(searched, resp.partitions(searchedHeader)...)
 		if reason == customKeys {
-			searched = append(searched, got.partitions(partitionsHeader)...)
+			searched = append(searched, resp.partitions(partitionsHeader)...)
 		}
 	}
-	switch i := slices.IndexFunc(all, func(at persistence.Location) bool { return !slices.Contains(searched, at.Partition) }); {
+	switch i := slices.IndexFunc(locations, func(loc persistence.Location) bool { return !slices.Contains(searched, loc.Partition) }); {
 	case err != nil:
 		writeError(w, fmt.Errorf("searching for key %q: %w", key, err))
 	case i >= 0:
-		writeError(w, fmt.Errorf("partition %d was not searched: it is being reassigned, or its owner has no persistence.Address or runs an older release", all[i].Partition))
+		writeError(w, fmt.Errorf("partition %d was not searched: it is being reassigned, or its owner has no persistence.Address or runs an older release", locations[i].Partition))
 	default:
 		http.Error(w, fmt.Sprintf("key %q has no state", key), http.StatusNotFound)
 	}
 }
 
-func (h *Handler[S]) patience() time.Duration { return cmp.Or(h.Patience, 5*time.Second) }
+func (h *Handler[S]) timeout() time.Duration { return cmp.Or(h.Patience, 5*time.Second) }
 
-func (h *Handler[S]) encode(state S) (body []byte, kind string, err error) {
+func (h *Handler[S]) encode(state S) (body []byte, contentType string, err error) {
 	if h.Encode != nil {
 		return h.Encode(state)
 	}

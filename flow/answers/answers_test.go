@@ -41,13 +41,13 @@ func newHosts() *hosts {
 }
 
 // onTwo tells a story of two members, at a:80 and b:80, and ends them.
-func onTwo(t *testing.T, tell func(c *persistencetest.Cluster, h *hosts, a, b *persistencetest.Member)) {
+func onTwo(t *testing.T, test func(c *persistencetest.Cluster, h *hosts, a, b *persistencetest.Member)) {
 	t.Helper()
 	persistencetest.Bubble(t, 4, func(c *persistencetest.Cluster) {
 		h := newHosts()
 		a, b := h.start(c, "a:80"), h.start(c, "b:80")
 		h.serving(c, 2)
-		tell(c, h, a, b)
+		test(c, h, a, b)
 		require.NoError(t, a.Stop())
 		require.NoError(t, b.Stop())
 	})

@@ -29,9 +29,9 @@ import (
 //
 // Status codes are as for [Handler], plus 400 for an invalid query and 500 for a state that cannot
 // be decoded or is not JSON.
-func (h *Handler[S]) Pages() http.Handler { return pages[S]{h} }
+func (h *Handler[S]) Pages() http.Handler { return pagesHandler[S]{h} }
 
-type pages[S any] struct{ *Handler[S] }
+type pagesHandler[S any] struct{ *Handler[S] }
 
 // Page is the JSON response body of [Handler.Pages]. Next is empty on the last page.
 type Page struct {
@@ -51,35 +51,35 @@ type State struct {
 }
 
 const (
-	mostStates = 1000
-	pageBytes  = 8 << 20 // a member ends its page once the encoded states exceed this size
+	maxPageStates = 1000
+	maxPageBytes  = 8 << 20 // a member ends its page once the encoded states exceed this size
 )
 
-func (h pages[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	query, unreadable := url.ParseQuery(r.URL.RawQuery)
+func (h pagesHandler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	query, queryErr := url.ParseQuery(r.URL.RawQuery)
 	limit, err := strconv.Atoi(cmp.Or(query.Get("limit"), "100"))
 	switch {
 	case r.Method != http.MethodGet && r.Method != http.MethodHead:
 		w.Header().Set("Allow", "GET, HEAD")
 		http.Error(w, "only GET is allowed", http.StatusMethodNotAllowed)
 		return
-	case unreadable != nil: // ignoring a malformed cursor would return the first page forever
-		http.Error(w, fmt.Sprintf("invalid query string: %v; URL-encode the parameters", unreadable), http.StatusBadRequest)
+	case queryErr != nil: // ignoring a malformed cursor would return the first page forever
+		http.Error(w, fmt.Sprintf("invalid query string: %v; URL-encode the parameters", queryErr), http.StatusBadRequest)
 		return
-	case err != nil || limit < 1 || limit > mostStates:
-		http.Error(w, fmt.Sprintf("limit=%s: must be between 1 and %d", query.Get("limit"), mostStates), http.StatusBadRequest)
+	case err != nil || limit < 1 || limit > maxPageStates:
+		http.Error(w, fmt.Sprintf("limit=%s: must be between 1 and %d", query.Get("limit"), maxPageStates), http.StatusBadRequest)
 		return
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), h.patience())
+	ctx, cancel := context.WithTimeout(r.Context(), h.timeout())
 	defer cancel()
 	w.Header().Set(groupHeader, h.group())
 	after, forwarded := query.Get("after"), r.Header.Get(forwardedHeader) != ""
 	if !forwarded { // members send each other the key itself, which legacy members understand too
 		after = decodeCursor(after)
 	}
-	p, err := h.own(ctx, after, limit)
+	p, err := h.localPage(ctx, after, limit)
 	if err == nil && !forwarded {
-		p, err = h.join(ctx, r, withAfter(requestURI(r), query, after), p, limit)
+		p, err = h.addPeerPages(ctx, r, withAfter(requestURI(r), query, after), p, limit)
 	}
 	if err != nil {
 		writeError(w, err)
@@ -105,16 +105,16 @@ func withAfter(uri string, query url.Values, after string) string {
 }
 
 // localPage returns a page of the states in this member's partitions.
-func (h pages[S]) own(ctx context.Context, after string, limit int) (p Page, err error) {
+func (h pagesHandler[S]) localPage(ctx context.Context, after string, limit int) (p Page, err error) {
 	p.States = []State{}
 	states, partitions := h.Flow.After(ctx, after, limit+1)
 	p.partitions = partitions
 	size := 0
 	for a, err := range states {
 		if err != nil {
-			return p, localFailure(ctx, err)
+			return p, classifyLocalError(ctx, err)
 		}
-		if len(p.States) == limit || size > pageBytes {
+		if len(p.States) == limit || size > maxPageBytes {
 			p.Next = p.States[len(p.States)-1].Key
 			break
 		}
@@ -123,7 +123,7 @@ func (h pages[S]) own(ctx context.Context, after string, limit int) (p Page, err
 			err = errors.New("Handler.Encode returned invalid JSON")
 		}
 		if err != nil {
-			return p, &failure{status: http.StatusInternalServerError, error: fmt.Errorf("the state of key %q cannot be encoded: %w", a.Key, err)}
+			return p, &statusError{status: http.StatusInternalServerError, error: fmt.Errorf("the state of key %q cannot be encoded: %w", a.Key, err)}
 		}
 		size += len(body)
 		p.States = append(p.States, State{Key: a.Key, Partition: a.Partition, Offset: a.Offset, State: body})
@@ -132,38 +132,38 @@ func (h pages[S]) own(ctx context.Context, after string, limit int) (p Page, err
 }
 
 // addPeerPages fetches the pages of all other members and merges them with the local page.
-func (h pages[S]) join(ctx context.Context, r *http.Request, uri string, own Page, limit int) (Page, error) {
-	all, err := h.Module.Locations(ctx)
-	if err == nil && len(all) == 0 {
+func (h pagesHandler[S]) addPeerPages(ctx context.Context, r *http.Request, uri string, local Page, limit int) (Page, error) {
+	locations, err := h.Module.Locations(ctx)
+	if err == nil && len(locations) == 0 {
 		err = errors.New("the module is not running yet")
 	}
 	if err != nil {
-		return own, err
+		return local, err
 	}
-	got, err := askAll(all, func(address string) (Page, error) { return h.page(ctx, r, address, uri) })
+	peerPages, err := queryAllPeers(locations, func(address string) (Page, error) { return h.fetchPage(ctx, r, address, uri) })
 	if err != nil {
-		return own, err
+		return local, err
 	}
-	return merge(append(got, own), all, limit)
+	return mergePages(append(peerPages, local), locations, limit)
 }
 
 // fetchPage fetches another member's local page.
-func (h pages[S]) page(ctx context.Context, r *http.Request, address, uri string) (p Page, err error) {
-	got, err := h.ask(ctx, r, address, peerRequest{method: http.MethodGet, uri: uri, proof: partitionsHeader})
+func (h pagesHandler[S]) fetchPage(ctx context.Context, r *http.Request, address, uri string) (p Page, err error) {
+	resp, err := h.queryPeer(ctx, r, address, peerRequest{method: http.MethodGet, uri: uri, requiredHeader: partitionsHeader})
 	if err != nil {
 		return p, err
 	}
-	if got.status != http.StatusOK {
-		return p, fmt.Errorf("the member at %s: %w", address, got.asError())
+	if resp.status != http.StatusOK {
+		return p, fmt.Errorf("the member at %s: %w", address, resp.asError())
 	}
-	if err = json.Unmarshal(got.body, &p); err == nil && p.States == nil {
+	if err = json.Unmarshal(resp.body, &p); err == nil && p.States == nil {
 		err = errors.New(`the response lacks "states"`)
 	}
 	if err != nil {
-		return p, &failure{status: http.StatusBadGateway, error: fmt.Errorf("the member at %s: %w", address, err)}
+		return p, &statusError{status: http.StatusBadGateway, error: fmt.Errorf("the member at %s: %w", address, err)}
 	}
-	p.partitions = got.partitions(partitionsHeader)
-	if !got.isLegacy() {
+	p.partitions = resp.partitions(partitionsHeader)
+	if !resp.isLegacy() {
 		p.decodeKeys()
 	}
 	return p, nil
@@ -171,17 +171,17 @@ func (h pages[S]) page(ctx context.Context, r *http.Request, address, uri string
 
 // mergePages combines the members' pages into one, and fails unless they cover every partition. The
 // result ends no later than the lowest Next, because that member's keys beyond it are not known yet.
-func merge(got []Page, all []persistence.Location, limit int) (p Page, err error) {
+func mergePages(memberPages []Page, locations []persistence.Location, limit int) (p Page, err error) {
 	p.States = []State{}
-	for _, one := range got {
-		p.States, p.partitions = append(p.States, one.States...), append(p.partitions, one.partitions...)
-		if one.Next != "" && (p.Next == "" || one.Next < p.Next) {
-			p.Next = one.Next
+	for _, page := range memberPages {
+		p.States, p.partitions = append(p.States, page.States...), append(p.partitions, page.partitions...)
+		if page.Next != "" && (p.Next == "" || page.Next < p.Next) {
+			p.Next = page.Next
 		}
 	}
-	for _, at := range all {
-		if !slices.Contains(p.partitions, at.Partition) {
-			return p, fmt.Errorf("partition %d is being reassigned", at.Partition)
+	for _, loc := range locations {
+		if !slices.Contains(p.partitions, loc.Partition) {
+			return p, fmt.Errorf("partition %d is being reassigned", loc.Partition)
 		}
 	}
 	slices.Sort(p.partitions)

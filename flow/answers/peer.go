@@ -37,9 +37,9 @@ const (
 
 // peerRequest is a request to another member.
 type peerRequest struct {
-	method, uri string
-	proof       string // a response without this header did not come from this handler
-	search      bool
+	method, uri    string
+	requiredHeader string // a response without this header did not come from this handler
+	search         bool
 }
 
 // response is a member's complete response.
@@ -68,16 +68,16 @@ func requestURI(r *http.Request) string {
 
 // queryPeer sends a request to another member on behalf of r and validates the response. If the
 // error is nil, the status is 200, 404 or 503.
-func (h *Handler[S]) ask(ctx context.Context, r *http.Request, member string, q peerRequest) (response, error) {
-	got, err := h.roundTrip(ctx, r, member, q)
+func (h *Handler[S]) queryPeer(ctx context.Context, r *http.Request, member string, q peerRequest) (response, error) {
+	resp, err := h.roundTrip(ctx, r, member, q)
 	if err == nil {
-		err = got.validate(q, h.group())
+		err = resp.validate(q, h.group())
 	}
 	if err == nil {
-		return got, nil
+		return resp, nil
 	}
-	if _, classified := errors.AsType[*failure](err); !classified {
-		err = &failure{status: http.StatusBadGateway, error: err}
+	if _, classified := errors.AsType[*statusError](err); !classified {
+		err = &statusError{status: http.StatusBadGateway, error: err}
 	}
 	return response{}, fmt.Errorf("the member at %s: %w", member, err)
 }
@@ -104,16 +104,16 @@ func (h *Handler[S]) roundTrip(ctx context.Context, r *http.Request, member stri
 	}
 	client := *cmp.Or(h.Client, http.DefaultClient)
 	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	got, err := client.Do(request)
+	resp, err := client.Do(request)
 	if err != nil {
 		return response{}, err
 	}
-	defer got.Body.Close()
-	body, err := io.ReadAll(io.LimitReader(got.Body, maxBody+1))
+	defer resp.Body.Close()
+	body, err := io.ReadAll(io.LimitReader(resp.Body, maxBody+1))
 	if err != nil {
 		return response{}, fmt.Errorf("reading the response: %w", err)
 	}
-	return response{got.StatusCode, got.Header, body}, nil
+	return response{resp.StatusCode, resp.Header, body}, nil
 }
 
 // validate rejects a response that is an error, is incomplete, or is not from this handler in this group.
@@ -128,15 +128,15 @@ func (r response) validate(q peerRequest, group string) error {
 	case http.StatusServiceUnavailable:
 		return nil
 	case http.StatusUnauthorized, http.StatusForbidden:
-		return &failure{r.status, r.header, fmt.Errorf("status %d; if it needs the caller's credentials, list their headers in Handler.Forward", r.status)}
+		return &statusError{r.status, r.header, fmt.Errorf("status %d; if it needs the caller's credentials, list their headers in Handler.Forward", r.status)}
 	case http.StatusInternalServerError, http.StatusTooManyRequests:
-		return &failure{r.status, r.header, r.asError()}
+		return &statusError{r.status, r.header, r.asError()}
 	case http.StatusOK, http.StatusNotFound:
 	default:
 		return fmt.Errorf("unexpected status %d; check persistence.Address, Handler.Forward and any proxy between members", r.status)
 	}
-	if len(r.header.Values(q.proof)) == 0 {
-		return fmt.Errorf("status %d without the header %s: it does not serve this handler at this path, or a proxy answered", r.status, q.proof)
+	if len(r.header.Values(q.requiredHeader)) == 0 {
+		return fmt.Errorf("status %d without the header %s: it does not serve this handler at this path, or a proxy answered", r.status, q.requiredHeader)
 	}
 	if want := r.header.Get(lengthHeader); want != "" && q.method != http.MethodHead && want != strconv.Itoa(len(r.body)) {
 		return fmt.Errorf("the response has %d bytes instead of %s", len(r.body), want)
@@ -185,25 +185,25 @@ func copyHeaders(to, from http.Header, names ...string) {
 
 // queryAllPeers calls query concurrently for every other member that has an address. It returns the
 // successful results and the first error.
-func askAll[A any](all []persistence.Location, ask func(address string) (A, error)) (got []A, err error) {
-	others := make(map[string]bool)
-	for _, at := range all {
-		if !at.Here && at.Address != "" {
-			others[at.Address] = true
+func queryAllPeers[A any](locations []persistence.Location, query func(address string) (A, error)) (results []A, err error) {
+	peers := make(map[string]bool)
+	for _, loc := range locations {
+		if !loc.Here && loc.Address != "" {
+			peers[loc.Address] = true
 		}
 	}
 	var mu sync.Mutex
-	var asking sync.WaitGroup
-	for address := range others {
-		asking.Go(func() {
-			a, e := ask(address)
+	var wg sync.WaitGroup
+	for address := range peers {
+		wg.Go(func() {
+			a, e := query(address)
 			mu.Lock()
 			defer mu.Unlock()
 			if err = cmp.Or(err, e); e == nil {
-				got = append(got, a)
+				results = append(results, a)
 			}
 		})
 	}
-	asking.Wait()
-	return got, err
+	wg.Wait()
+	return results, err
 }

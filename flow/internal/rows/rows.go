@@ -32,7 +32,7 @@ type Table[S any] struct {
 	candidates map[string][]Record[S]
 	deleted    map[string]time.Time           // keys that have only tombstones, and since when
 	undecided  map[string]int64               // keys whose winner is undecodable, and the offset to read up to before that is final (0: final now)
-	hidden     map[string]struct{}            // keys whose undecodable winner was skipped
+	skipped    map[string]struct{}            // keys whose undecodable winner was skipped
 	staged     map[int32]map[string]Record[S] // partitions that are being reloaded
 }
 
@@ -41,7 +41,7 @@ const noPartition, noPosition = -1, -1
 // New returns an empty table that calls changed for every change of a visible row.
 func New[S any](changed func(key string, state S, present bool)) *Table[S] {
 	return &Table[S]{changed: changed, visible: map[string]Record[S]{}, candidates: map[string][]Record[S]{}, deleted: map[string]time.Time{},
-		undecided: map[string]int64{}, hidden: map[string]struct{}{}, staged: map[int32]map[string]Record[S]{}}
+		undecided: map[string]int64{}, skipped: map[string]struct{}{}, staged: map[int32]map[string]Record[S]{}}
 }
 
 // Get returns a key's state.
@@ -59,7 +59,7 @@ func (t *Table[S]) Keys() []string {
 }
 
 // Undecodable returns the numbers of keys with an undecodable row that await Skip, and that were skipped.
-func (t *Table[S]) Undecodable() (undecided, skipped int) { return len(t.undecided), len(t.hidden) }
+func (t *Table[S]) Undecodable() (undecided, skipped int) { return len(t.undecided), len(t.skipped) }
 
 // Put replaces the key's record in r's partition. An undecodable record leaves the visible row unchanged until Skip.
 func (t *Table[S]) Put(key string, r Record[S]) {
@@ -136,9 +136,9 @@ func (t *Table[S]) FinalErrors() map[string]Record[S] {
 
 // Skip hides a key that FinalErrors returned, unless its record was replaced since.
 func (t *Table[S]) Skip(key string, r Record[S]) {
-	if now := winner(t.candidates[key]); now.Err != nil && now.Partition == r.Partition && now.Offset == r.Offset {
+	if current := winner(t.candidates[key]); current.Err != nil && current.Partition == r.Partition && current.Offset == r.Offset {
 		delete(t.undecided, key)
-		t.hidden[key] = struct{}{}
+		t.skipped[key] = struct{}{}
 		t.hide(key)
 	}
 }
@@ -146,14 +146,14 @@ func (t *Table[S]) Skip(key string, r Record[S]) {
 // ExpireTombstones frees the tombstones that arrived before a time and hide no row. All partitions must have been read up
 // to that time.
 func (t *Table[S]) ExpireTombstones(before time.Time) {
-	held := len(t.deleted)
+	countBefore := len(t.deleted)
 	for key, since := range t.deleted {
 		if since.Before(before) {
 			delete(t.deleted, key)
 			delete(t.candidates, key)
 		}
 	}
-	if len(t.deleted) < held/4 { // maps do not shrink
+	if len(t.deleted) < countBefore/4 { // maps do not shrink
 		t.deleted, t.candidates = maps.Collect(maps.All(t.deleted)), maps.Collect(maps.All(t.candidates))
 	}
 }
@@ -172,13 +172,13 @@ func (t *Table[S]) removeIf(partition int32, match func(string, Record[S]) bool)
 }
 
 // replace sets a key's record in a partition to the given one, or to none.
-func (t *Table[S]) replace(key string, partition int32, with ...Record[S]) {
+func (t *Table[S]) replace(key string, partition int32, replacement ...Record[S]) {
 	records := append(make([]Record[S], 0, 2), t.candidates[key]...) // on the stack
 	if r, ok := t.visible[key]; ok && len(records) == 0 {
 		records = append(records, r)
 	}
-	before := winner(records).Partition
-	records = append(slices.DeleteFunc(records, func(r Record[S]) bool { return r.Partition == partition }), with...)
+	previousWinner := winner(records).Partition
+	records = append(slices.DeleteFunc(records, func(r Record[S]) bool { return r.Partition == partition }), replacement...)
 	best := winner(records)
 
 	delete(t.deleted, key)
@@ -190,15 +190,15 @@ func (t *Table[S]) replace(key string, partition int32, with ...Record[S]) {
 			t.deleted[key] = time.Now()
 		}
 	}
-	if before == partition || best.Partition == partition {
-		t.show(key, best)
+	if previousWinner == partition || best.Partition == partition {
+		t.applyWinner(key, best)
 	}
 }
 
 // applyWinner updates a key's visible row after its winning record has changed.
-func (t *Table[S]) show(key string, r Record[S]) {
+func (t *Table[S]) applyWinner(key string, r Record[S]) {
 	delete(t.undecided, key)
-	delete(t.hidden, key)
+	delete(t.skipped, key)
 	switch {
 	case r.Tombstone:
 		t.hide(key)

@@ -51,10 +51,10 @@ func New(t *testing.T, opts ...kfake.Opt) *Fixture {
 }
 
 // Client returns a new client that is closed when the test ends.
-func (b *Fixture) Client(opts ...kgo.Opt) *kgo.Client {
-	b.Helper()
-	cl, err := kgo.NewClient(append([]kgo.Opt{kgo.SeedBrokers(b.ListenAddrs()...), kgo.DisableClientMetrics(), kgo.MetadataMinAge(10 * time.Millisecond)}, opts...)...)
-	require.NoError(b, err)
-	b.Cleanup(cl.Close)
+func (f *Fixture) Client(opts ...kgo.Opt) *kgo.Client {
+	f.Helper()
+	cl, err := kgo.NewClient(append([]kgo.Opt{kgo.SeedBrokers(f.ListenAddrs()...), kgo.DisableClientMetrics(), kgo.MetadataMinAge(10 * time.Millisecond)}, opts...)...)
+	require.NoError(f, err)
+	f.Cleanup(cl.Close)
 	return cl
 }

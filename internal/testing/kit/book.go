@@ -10,32 +10,32 @@ import (
 
 // LogRecorder captures log lines for assertions. It is safe for concurrent use.
 type LogRecorder struct {
-	w     *Env
+	env   *Env
 	mu    sync.Mutex
 	lines []string
 }
 
 // LogRecorder returns an empty recorder.
-func (w *Env) LogRecorder() *LogRecorder { return &LogRecorder{w: w} }
+func (env *Env) LogRecorder() *LogRecorder { return &LogRecorder{env: env} }
 
 // Logger returns a debug-level logger that writes to the recorder and to the test log.
-func (b *LogRecorder) Logger() *slog.Logger {
-	return slog.New(slog.NewTextHandler(b, &slog.HandlerOptions{Level: slog.LevelDebug}))
+func (r *LogRecorder) Logger() *slog.Logger {
+	return slog.New(slog.NewTextHandler(r, &slog.HandlerOptions{Level: slog.LevelDebug}))
 }
 
 // Write records one log line.
-func (b *LogRecorder) Write(line []byte) (int, error) {
-	b.mu.Lock()
-	b.lines = append(b.lines, string(line))
-	b.mu.Unlock()
-	return logWriter{b.w.TB}.Write(line)
+func (r *LogRecorder) Write(line []byte) (int, error) {
+	r.mu.Lock()
+	r.lines = append(r.lines, string(line))
+	r.mu.Unlock()
+	return logWriter{r.env.TB}.Write(line)
 }
 
 // Has reports whether a single recorded line contains all of the given substrings.
-func (b *LogRecorder) Has(parts ...string) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return slices.ContainsFunc(b.lines, func(line string) bool {
+func (r *LogRecorder) Has(parts ...string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.ContainsFunc(r.lines, func(line string) bool {
 		return !slices.ContainsFunc(parts, func(part string) bool { return !strings.Contains(line, part) })
 	})
 }

@@ -24,25 +24,25 @@ func (n *Network) LimitBandwidth(bytesPerSecond int) {
 // The response keeps its watermarks, has no error code, and arrives after the request's maximum
 // wait. Kafka responds like this when a read from tiered storage times out.
 func (n *Network) EmptyFetches(topic string, count int) *Fault {
-	n.w.Helper()
-	e := emptying{Fault: &Fault{n: n, key: kmsg.Fetch, left: count, release: make(chan struct{})}}
+	n.env.Helper()
+	e := emptyFetchFault{Fault: &Fault{n: n, key: kmsg.Fetch, remaining: count, release: make(chan struct{})}}
 	if topic != "" {
-		e.topic = n.w.Topic(topic)
+		e.topic = n.env.Topic(topic)
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.emptying = append(n.emptying, e)
+	n.emptyFetches = append(n.emptyFetches, e)
 	return e.Fault
 }
 
 // emptyFetchFault is a fault created by EmptyFetches.
-type emptying struct {
+type emptyFetchFault struct {
 	*Fault
 	topic wire.Topic
 }
 
 // strip removes the topic's records and reports whether there were any.
-func (e emptying) strip(resp *kmsg.FetchResponse) (stripped bool) {
+func (e emptyFetchFault) strip(resp *kmsg.FetchResponse) (stripped bool) {
 	for _, t := range resp.Topics {
 		matches := t.Topic == e.topic.Name || t.Topic == "" && t.TopicID == e.topic.ID
 		if e.topic.Name != "" && !matches {
@@ -59,12 +59,12 @@ func (e emptying) strip(resp *kmsg.FetchResponse) (stripped bool) {
 
 // degrade returns the response frame that the client receives, and its delay. The caller holds n.mu.
 func (n *Network) degrade(req kmsg.Request, frame []byte) (_ []byte, delay time.Duration) {
-	n.emptying = slices.DeleteFunc(n.emptying, func(e emptying) bool { return e.left == 0 })
-	if fetch, ok := req.(*kmsg.FetchRequest); ok && len(n.emptying) > 0 {
+	n.emptyFetches = slices.DeleteFunc(n.emptyFetches, func(e emptyFetchFault) bool { return e.remaining == 0 })
+	if fetch, ok := req.(*kmsg.FetchRequest); ok && len(n.emptyFetches) > 0 {
 		header, resp := parseResponse(req, frame)
-		for _, e := range n.emptying {
+		for _, e := range n.emptyFetches {
 			if e.strip(resp.(*kmsg.FetchResponse)) {
-				e.left--
+				e.remaining--
 				e.hits++
 				// Never zero: a client that fetches again at once would stop virtual time.
 				delay = time.Duration(max(fetch.MaxWaitMillis, 1)) * time.Millisecond
@@ -86,5 +86,5 @@ func (c *conn) delayRead(d time.Duration) error {
 	}
 	arrived := make(chan struct{})
 	defer time.AfterFunc(d, func() { close(arrived) }).Stop()
-	return c.reading.wait(c, arrived, "read")
+	return c.readDeadline.wait(c, arrived, "read")
 }

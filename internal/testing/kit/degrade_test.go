@@ -12,23 +12,23 @@ import (
 )
 
 // timeToFetch returns the virtual time that a new consumer needs for the snapshot topic's only record.
-func timeToFetch(w *Env, n *Network) time.Duration {
+func timeToFetch(env *Env, n *Network) time.Duration {
 	start := time.Now()
-	cl := w.Client(n.Opt(), kgo.ConsumeTopics(w.State), kgo.FetchMaxWait(time.Second))
-	require.Equal(w, 1, cl.PollFetches(w.Ctx).NumRecords())
+	cl := env.Client(n.Opt(), kgo.ConsumeTopics(env.State), kgo.FetchMaxWait(time.Second))
+	require.Equal(env, 1, cl.PollFetches(env.Ctx).NumRecords())
 	return time.Since(start).Round(time.Second)
 }
 
 func TestLimitBandwidthDelaysResponsesBySize(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, _ := Virtual(t)
-		w := NewEnv(t, b, 1)
-		w.PutMuch(1)
-		n := w.NewNetwork()
+		env := NewEnv(t, b, 1)
+		env.PutMuch(1)
+		n := env.NewNetwork()
 		n.LimitBandwidth(300_000)
-		require.Equal(t, 3*time.Second, timeToFetch(w, n))
+		require.Equal(t, 3*time.Second, timeToFetch(env, n))
 		n.Heal()
-		require.Zero(t, timeToFetch(w, n))
+		require.Zero(t, timeToFetch(env, n))
 	})
 }
 
@@ -37,11 +37,11 @@ func TestEmptyFetchesWithholdOneTopic(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				b, _ := Virtual(t, opts...)
-				w := NewEnv(t, b, 1)
-				w.Put("key", "value")
-				n := w.NewNetwork()
-				other, own := n.EmptyFetches(w.Input, -1), n.EmptyFetches(w.State, 2)
-				require.Equal(t, 2*time.Second, timeToFetch(w, n))
+				env := NewEnv(t, b, 1)
+				env.Put("key", "value")
+				n := env.NewNetwork()
+				other, own := n.EmptyFetches(env.Input, -1), n.EmptyFetches(env.State, 2)
+				require.Equal(t, 2*time.Second, timeToFetch(env, n))
 				require.Equal(t, 2, own.Hits())
 				require.Zero(t, other.Hits())
 			})

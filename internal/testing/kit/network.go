@@ -25,16 +25,16 @@ import (
 // Network sits between clients and the cluster. It records their requests and responses, and injects
 // faults that drop, hold or delay them. It is safe for concurrent use.
 type Network struct {
-	w    *Env
-	mu   sync.Mutex
-	log  []Exchange
-	todo []*Fault
-	open map[*conn]struct{}
-	cut  bool
+	env    *Env
+	mu     sync.Mutex
+	log    []Exchange
+	faults []*Fault
+	open   map[*conn]struct{}
+	cut    bool
 
-	disconnects int // calls of Disconnect that are in effect
-	bandwidth   int // bytes per second and connection; 0: unlimited
-	emptying    []emptying
+	disconnects  int // calls of Disconnect that are in effect
+	bandwidth    int // bytes per second and connection; 0: unlimited
+	emptyFetches []emptyFetchFault
 }
 
 // Exchange is a recorded request and its response.
@@ -65,23 +65,23 @@ const Anything kmsg.Key = -1
 
 // Fault applies an Action to matching requests.
 type Fault struct {
-	n       *Network
-	key     kmsg.Key
-	only    func(kmsg.Request) bool // nil matches every request with the API key
-	do      Action
-	left    int // number of requests still to affect; negative means unlimited
-	hits    int
-	final   bool
-	release chan struct{}
-	once    sync.Once
-	deliver func() error
+	n            *Network
+	key          kmsg.Key
+	match        func(kmsg.Request) bool // nil matches every request with the API key
+	action       Action
+	remaining    int // number of requests still to affect; negative means unlimited
+	hits         int
+	nonRetriable bool
+	release      chan struct{}
+	once         sync.Once
+	deliver      func() error
 }
 
 // NewNetwork returns a network; pass its Opt to clients. At cleanup it fails the test if any offset
 // commit lacked a member ID or generation, because such a commit bypasses fencing.
-func (w *Env) NewNetwork() *Network {
-	n := &Network{w: w, open: make(map[*conn]struct{})}
-	w.Cleanup(func() {
+func (env *Env) NewNetwork() *Network {
+	n := &Network{env: env, open: make(map[*conn]struct{})}
+	env.Cleanup(func() {
 		for _, e := range n.Log(0) {
 			switch r := e.Request.(type) {
 			case *kmsg.TxnOffsetCommitRequest:
@@ -96,14 +96,14 @@ func (w *Env) NewNetwork() *Network {
 
 func (n *Network) checkMembership(member string, generation int32) {
 	if member == "" || generation <= 0 {
-		n.w.Errorf("offset commit bypasses the fence: member ID %q, generation %d", member, generation)
+		n.env.Errorf("offset commit bypasses the fence: member ID %q, generation %d", member, generation)
 	}
 }
 
 // Opt returns the option that routes a client's connections through the network.
 func (n *Network) Opt() kgo.Opt {
 	return kgo.Dialer(func(ctx context.Context, network, host string) (net.Conn, error) {
-		dial := n.w.Dial
+		dial := n.env.Dial
 		if dial == nil {
 			dial = new(net.Dialer).DialContext
 		}
@@ -111,46 +111,46 @@ func (n *Network) Opt() kgo.Opt {
 		if err != nil {
 			return nil, err
 		}
-		k := &conn{Conn: c, n: n, closed: make(chan struct{}), asked: make(map[int32]int), marked: make(map[int32]*Fault)}
+		wrapped := &conn{Conn: c, n: n, closed: make(chan struct{}), inFlight: make(map[int32]int), responseFaults: make(map[int32]*Fault)}
 		n.mu.Lock()
 		cut := n.cut || n.disconnects > 0
 		if !cut {
-			n.open[k] = struct{}{}
+			n.open[wrapped] = struct{}{}
 		}
 		n.mu.Unlock()
 		if cut {
 			c.Close()
 			time.Sleep(time.Millisecond) // otherwise a client that redials immediately would stall virtual time
-			return nil, reset("dial")
+			return nil, connResetError("dial")
 		}
-		return k, nil
+		return wrapped, nil
 	})
 }
 
 // Next applies an action to the next request with the given API key.
-func (n *Network) Next(key kmsg.Key, do Action) *Fault { return n.fault(key, do, 1, nil) }
+func (n *Network) Next(key kmsg.Key, action Action) *Fault { return n.addFault(key, action, 1, nil) }
 
 // NextFetch applies an action to the next sessionless fetch, such as a recovery's. The group
 // consumer uses fetch sessions and is not affected.
-func (n *Network) NextFetch(do Action) *Fault {
-	return n.NextThat(kmsg.Fetch, do, func(r kmsg.Request) bool { return r.(*kmsg.FetchRequest).SessionEpoch < 0 })
+func (n *Network) NextFetch(action Action) *Fault {
+	return n.NextThat(kmsg.Fetch, action, func(r kmsg.Request) bool { return r.(*kmsg.FetchRequest).SessionEpoch < 0 })
 }
 
 // NextThat applies an action to the next request with the given API key for which match returns
 // true.
-func (n *Network) NextThat(key kmsg.Key, do Action, only func(kmsg.Request) bool) *Fault {
-	return n.fault(key, do, 1, only)
+func (n *Network) NextThat(key kmsg.Key, action Action, match func(kmsg.Request) bool) *Fault {
+	return n.addFault(key, action, 1, match)
 }
 
 // All applies an action to every request with the given API key until Release.
-func (n *Network) All(key kmsg.Key, do Action) *Fault { return n.fault(key, do, -1, nil) }
+func (n *Network) All(key kmsg.Key, action Action) *Fault { return n.addFault(key, action, -1, nil) }
 
-func (n *Network) fault(key kmsg.Key, do Action, times int, only func(kmsg.Request) bool) *Fault {
-	f := &Fault{n: n, key: key, only: only, do: do, left: times, release: make(chan struct{})}
+func (n *Network) addFault(key kmsg.Key, action Action, times int, match func(kmsg.Request) bool) *Fault {
+	f := &Fault{n: n, key: key, match: match, action: action, remaining: times, release: make(chan struct{})}
 	n.mu.Lock()
-	n.todo = append(n.todo, f)
+	n.faults = append(n.faults, f)
 	n.mu.Unlock()
-	n.w.Cleanup(f.Release)
+	n.env.Cleanup(f.Release)
 	return f
 }
 
@@ -158,7 +158,7 @@ func (n *Network) fault(key kmsg.Key, do Action, times int, only func(kmsg.Reque
 func (f *Fault) Release() {
 	f.once.Do(func() {
 		f.n.mu.Lock()
-		f.left = 0
+		f.remaining = 0
 		f.n.mu.Unlock()
 		close(f.release)
 	})
@@ -169,14 +169,14 @@ func (f *Fault) Release() {
 func (f *Fault) Final() *Fault {
 	f.n.mu.Lock()
 	defer f.n.mu.Unlock()
-	f.final = true
+	f.nonRetriable = true
 	return f
 }
 
 // Await waits until a request has triggered the fault.
 func (f *Fault) Await() {
-	f.n.w.Helper()
-	f.n.w.Eventually("a fault of "+f.key.Name()+" to happen", func() bool { return f.Hits() > 0 })
+	f.n.env.Helper()
+	f.n.env.Eventually("a fault of "+f.key.Name()+" to happen", func() bool { return f.Hits() > 0 })
 }
 
 // Hits returns the number of requests that have triggered the fault.
@@ -186,7 +186,7 @@ func (f *Fault) Hits() int {
 	return f.hits
 }
 
-func (f *Fault) met() {
+func (f *Fault) recordHit() {
 	f.n.mu.Lock()
 	defer f.n.mu.Unlock()
 	f.hits++
@@ -194,8 +194,8 @@ func (f *Fault) met() {
 
 // Deliver sends a request that Delay intercepted, and waits for the broker's response.
 func (f *Fault) Deliver() {
-	f.n.w.Helper()
-	require.NoError(f.n.w, f.TryDeliver())
+	f.n.env.Helper()
+	require.NoError(f.n.env, f.TryDeliver())
 }
 
 // TryDeliver is like Deliver, but returns an error, for example if the broker has closed the
@@ -214,8 +214,8 @@ func (f *Fault) TryDeliver() error {
 // Heal ends all faults, a Cut and a bandwidth limit. It does not deliver delayed requests.
 func (n *Network) Heal() {
 	n.mu.Lock()
-	n.cut, n.bandwidth, n.emptying = false, 0, nil
-	all := slices.Clone(n.todo)
+	n.cut, n.bandwidth, n.emptyFetches = false, 0, nil
+	all := slices.Clone(n.faults)
 	n.mu.Unlock()
 	for _, f := range all {
 		f.Release()
@@ -297,9 +297,9 @@ func (n *Network) Count(from int, keys ...kmsg.Key) int {
 // Writes lists the API keys with which a partition owner changes records or offsets.
 var Writes = []kmsg.Key{kmsg.Produce, kmsg.OffsetCommit, kmsg.TxnOffsetCommit, kmsg.AddOffsetsToTxn, kmsg.AddPartitionsToTxn, kmsg.EndTxn}
 
-var errFinal = errors.New("the connection broke")
+var errNonRetriable = errors.New("the connection broke")
 
-func reset(op string) error {
+func connResetError(op string) error {
 	return &net.OpError{Op: op, Net: "tcp", Err: os.NewSyscallError(op, syscall.ECONNRESET)}
 }
 
@@ -308,29 +308,29 @@ func reset(op string) error {
 type conn struct {
 	net.Conn
 	n      *Network
-	reader sync.Mutex
+	readMu sync.Mutex
 	frame  bytes.Buffer // the rest of the response frame that the client is reading
 
-	once    sync.Once
-	closed  chan struct{} // closed by Close
-	reading deadline
-	writing deadline
+	once          sync.Once
+	closed        chan struct{} // closed by Close
+	readDeadline  deadline
+	writeDeadline deadline
 	// Guarded by n.mu.
-	asked  map[int32]int    // index in n.log of each unanswered request, by correlation ID
-	marked map[int32]*Fault // faults that hold or drop a response, by correlation ID
-	broken bool             // nothing more reaches the client
-	final  bool             // once broken, reads fail with an error that kgo does not retry
-	held   bool             // the broker side stays open after Close, to deliver a delayed request
+	inFlight       map[int32]int    // index in n.log of each unanswered request, by correlation ID
+	responseFaults map[int32]*Fault // faults that hold or drop a response, by correlation ID
+	broken         bool             // nothing more reaches the client
+	nonRetriable   bool             // once broken, reads fail with an error that kgo does not retry
+	keepOpen       bool             // the broker side stays open after Close, to deliver a delayed request
 }
 
 func (c *conn) Write(b []byte) (int, error) {
 	correlation, req := parseRequest(b)
 	c.n.mu.Lock()
 	var f *Fault
-	for _, g := range c.n.todo {
-		if g.left != 0 && (g.key == Anything || g.key.Int16() == req.Key()) && (g.only == nil || g.only(req)) {
-			f = g
-			f.left--
+	for _, candidate := range c.n.faults {
+		if candidate.remaining != 0 && (candidate.key == Anything || candidate.key.Int16() == req.Key()) && (candidate.match == nil || candidate.match(req)) {
+			f = candidate
+			f.remaining--
 			break
 		}
 	}
@@ -338,51 +338,51 @@ func (c *conn) Write(b []byte) (int, error) {
 	if f == nil {
 		return c.forward(b, correlation, req)
 	}
-	switch f.do {
+	switch f.action {
 	case Hold:
-		f.met()
-		if err := c.writing.wait(c, f.release, "write"); err != nil {
+		f.recordHit()
+		if err := c.writeDeadline.wait(c, f.release, "write"); err != nil {
 			return 0, err
 		}
 		return c.forward(b, correlation, req)
 	case LoseReply, HoldReply:
 		c.n.mu.Lock()
-		c.marked[correlation] = f
+		c.responseFaults[correlation] = f
 		c.n.mu.Unlock()
 		return c.forward(b, correlation, req)
 	case LoseRequest:
 		c.n.mu.Lock()
-		c.final = f.final
+		c.nonRetriable = f.nonRetriable
 		c.n.mu.Unlock()
 		c.sever(false)
-		f.met()
+		f.recordHit()
 		return len(b), nil
 	default:
 		c.sever(true)
-		late := bytes.Clone(b)
+		delayed := bytes.Clone(b)
 		c.n.mu.Lock()
 		f.hits++
-		f.deliver = func() error { return c.late(late, correlation) }
+		f.deliver = func() error { return c.deliverDelayed(delayed, correlation) }
 		c.n.mu.Unlock()
-		return 0, reset("write")
+		return 0, connResetError("write")
 	}
 }
 
 // forward records a request and sends it to the broker.
 func (c *conn) forward(b []byte, correlation int32, req kmsg.Request) (int, error) {
 	c.n.mu.Lock()
-	c.asked[correlation] = len(c.n.log)
+	c.inFlight[correlation] = len(c.n.log)
 	c.n.log = append(c.n.log, Exchange{Request: req})
 	c.n.mu.Unlock()
 	return c.Conn.Write(b)
 }
 
 // sever makes the client see a broken connection. With keepOpen, the broker side stays open.
-func (c *conn) sever(hold bool) {
+func (c *conn) sever(keepOpen bool) {
 	c.n.mu.Lock()
-	c.broken, c.held = true, hold
+	c.broken, c.keepOpen = true, keepOpen
 	c.n.mu.Unlock()
-	if hold {
+	if keepOpen {
 		c.Conn.SetReadDeadline(time.Now())
 		return
 	}
@@ -390,57 +390,57 @@ func (c *conn) sever(hold bool) {
 }
 
 // deliverDelayed sends a delayed request, waits for its response and closes the connection.
-func (c *conn) late(b []byte, correlation int32) error {
-	c.reader.Lock()
-	defer c.reader.Unlock()
+func (c *conn) deliverDelayed(b []byte, correlation int32) error {
+	c.readMu.Lock()
+	defer c.readMu.Unlock()
 	defer c.Conn.Close()
 	c.Conn.SetReadDeadline(time.Now().Add(Timeout))
 	if _, err := c.Conn.Write(b); err != nil {
 		return err
 	}
 	for {
-		answer, err := readFrame(c.Conn)
-		if err != nil || int32(binary.BigEndian.Uint32(answer[4:])) == correlation {
+		response, err := readFrame(c.Conn)
+		if err != nil || int32(binary.BigEndian.Uint32(response[4:])) == correlation {
 			return err
 		}
 	}
 }
 
 func (c *conn) Read(b []byte) (int, error) {
-	c.reader.Lock()
-	defer c.reader.Unlock()
+	c.readMu.Lock()
+	defer c.readMu.Unlock()
 	if c.frame.Len() == 0 {
-		answer, err := readFrame(c.Conn)
+		response, err := readFrame(c.Conn)
 		var f *Fault
 		var delay time.Duration
 		c.n.mu.Lock()
 		broken := c.broken
 		if err == nil {
-			correlation := int32(binary.BigEndian.Uint32(answer[4:]))
-			f = c.marked[correlation]
-			if f != nil && f.do == LoseReply {
-				broken, c.final = true, f.final
+			correlation := int32(binary.BigEndian.Uint32(response[4:]))
+			f = c.responseFaults[correlation]
+			if f != nil && f.action == LoseReply {
+				broken, c.nonRetriable = true, f.nonRetriable
 			}
-			if i, ok := c.asked[correlation]; ok && !broken {
-				delete(c.asked, correlation)
+			if i, ok := c.inFlight[correlation]; ok && !broken {
+				delete(c.inFlight, correlation)
 				e := &c.n.log[i]
-				e.Answer = parseAnswer(e.Request, answer)
-				answer, delay = c.n.degrade(e.Request, answer)
+				e.Answer = parseLoggedResponse(e.Request, response)
+				response, delay = c.n.degrade(e.Request, response)
 			}
 		}
-		final := c.final
+		nonRetriable := c.nonRetriable
 		c.n.mu.Unlock()
 		if f != nil {
-			f.met()
+			f.recordHit()
 		}
-		if broken && final {
-			return 0, errFinal
+		if broken && nonRetriable {
+			return 0, errNonRetriable
 		}
 		if broken {
-			return 0, reset("read")
+			return 0, connResetError("read")
 		}
 		if f != nil {
-			if err := c.reading.wait(c, f.release, "read"); err != nil {
+			if err := c.readDeadline.wait(c, f.release, "read"); err != nil {
 				return 0, err
 			}
 		}
@@ -450,7 +450,7 @@ func (c *conn) Read(b []byte) (int, error) {
 		if err := c.delayRead(delay); err != nil {
 			return 0, err
 		}
-		c.frame.Write(answer)
+		c.frame.Write(response)
 	}
 	return c.frame.Read(b)
 }
@@ -483,18 +483,18 @@ func (d *deadline) wait(c *conn, release <-chan struct{}, op string) error {
 		}
 		at, changed := d.at, d.changed
 		d.mu.Unlock()
-		var over <-chan time.Time
+		var expired <-chan time.Time
 		if !at.IsZero() {
 			t := time.NewTimer(time.Until(at))
 			defer t.Stop()
-			over = t.C
+			expired = t.C
 		}
 		select {
 		case <-release:
 			return nil
 		case <-c.closed:
-			return reset(op)
-		case <-over:
+			return connResetError(op)
+		case <-expired:
 			return &net.OpError{Op: op, Net: "tcp", Err: os.ErrDeadlineExceeded}
 		case <-changed:
 		}
@@ -502,7 +502,7 @@ func (d *deadline) wait(c *conn, release <-chan struct{}, op string) error {
 }
 
 func (c *conn) SetWriteDeadline(t time.Time) error {
-	c.writing.set(t)
+	c.writeDeadline.set(t)
 	return c.Conn.SetWriteDeadline(t)
 }
 
@@ -511,10 +511,10 @@ func (c *conn) SetDeadline(t time.Time) error {
 }
 
 func (c *conn) SetReadDeadline(t time.Time) error {
-	c.reading.set(t)
+	c.readDeadline.set(t)
 	c.n.mu.Lock()
 	defer c.n.mu.Unlock()
-	if c.held {
+	if c.keepOpen {
 		return nil
 	}
 	return c.Conn.SetReadDeadline(t)
@@ -524,9 +524,9 @@ func (c *conn) Close() error {
 	c.once.Do(func() { close(c.closed) })
 	c.n.mu.Lock()
 	delete(c.n.open, c)
-	held := c.held
+	keepOpen := c.keepOpen
 	c.n.mu.Unlock()
-	if held {
+	if keepOpen {
 		return nil
 	}
 	return c.Conn.Close()
@@ -563,14 +563,14 @@ func parseRequest(b []byte) (correlation int32, req kmsg.Request) {
 }
 
 // parseLoggedResponse decodes a response if tests inspect its API key, and returns nil otherwise.
-func parseAnswer(req kmsg.Request, b []byte) kmsg.Response {
+func parseLoggedResponse(req kmsg.Request, b []byte) kmsg.Response {
 	switch kmsg.Key(req.Key()) {
 	case kmsg.OffsetCommit, kmsg.TxnOffsetCommit, kmsg.EndTxn, kmsg.Heartbeat, kmsg.JoinGroup:
 	default:
 		return nil
 	}
-	_, answer := parseResponse(req, b)
-	return answer
+	_, response := parseResponse(req, b)
+	return response
 }
 
 // parseResponse splits a frame into its header and a decoded copy of its body.
@@ -609,54 +609,54 @@ func Await[T any](t testing.TB, c <-chan T) (v T) {
 
 // waitSignalContext closes waiting at the first call of Done, which shows that the callee is about
 // to block.
-type waited struct {
+type waitSignalContext struct {
 	context.Context
-	once *sync.Once
-	by   chan struct{}
+	once    *sync.Once
+	waiting chan struct{}
 }
 
-func (c waited) Done() <-chan struct{} {
-	c.once.Do(func() { close(c.by) })
+func (c waitSignalContext) Done() <-chan struct{} {
+	c.once.Do(func() { close(c.waiting) })
 	return c.Context.Done()
 }
 
 // Queue calls Apply in a new goroutine. It returns once the batch is waiting for its transaction or
 // was rejected. The channel receives Apply's result.
-func (w *Env) Queue(ctx context.Context, o *Owner, b persistence.Batch) <-chan error {
-	w.Helper()
-	c := waited{Context: ctx, once: new(sync.Once), by: make(chan struct{})}
+func (env *Env) Queue(ctx context.Context, o *Owner, b persistence.Batch) <-chan error {
+	env.Helper()
+	c := waitSignalContext{Context: ctx, once: new(sync.Once), waiting: make(chan struct{})}
 	result := make(chan error, 1)
 	go func() {
 		result <- o.Apply(c, b)
 		c.Done()
 	}()
-	Await(w, c.by)
+	Await(env, c.waiting)
 	return result
 }
 
 // Evict removes a member from the group. The member finds out at its next heartbeat.
-func (w *Env) Evict(member string) {
-	w.Helper()
+func (env *Env) Evict(member string) {
+	env.Helper()
 	r := kmsg.NewPtrLeaveGroupRequest()
-	r.Group = w.Group
+	r.Group = env.Group
 	m := kmsg.NewLeaveGroupRequestMember()
 	m.MemberID = member
 	r.Members = append(r.Members, m)
-	resp, err := r.RequestWith(w.Ctx, w.Admin)
-	require.NoError(w, err)
-	require.NoError(w, kerr.ErrorForCode(resp.ErrorCode))
-	require.Len(w, resp.Members, 1)
-	require.NoError(w, kerr.ErrorForCode(resp.Members[0].ErrorCode))
+	resp, err := r.RequestWith(env.Ctx, env.Admin)
+	require.NoError(env, err)
+	require.NoError(env, kerr.ErrorForCode(resp.ErrorCode))
+	require.Len(env, resp.Members, 1)
+	require.NoError(env, kerr.ErrorForCode(resp.Members[0].ErrorCode))
 }
 
 // Strand turns a member into a zombie, like a process that was paused past its session timeout. It
 // evicts the member and holds its heartbeats, so the member does not notice until the fault is
 // released.
 func (n *Network) Strand(cl *kgo.Client) *Fault {
-	n.w.Helper()
+	n.env.Helper()
 	f := n.All(kmsg.Heartbeat, Hold)
 	f.Await()
 	member, _ := cl.GroupMetadata()
-	n.w.Evict(member)
+	n.env.Evict(member)
 	return f
 }

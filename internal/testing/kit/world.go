@@ -81,92 +81,92 @@ type Env struct {
 	Admin      *kgo.Client // uses the manual partitioner and joins no group
 }
 
-var worlds atomic.Int64
+var envCount atomic.Int64
 
 // NewEnv creates an input topic and a compacted snapshot topic with unique names.
 func NewEnv(t testing.TB, b Backend, partitions int32) *Env {
 	t.Helper()
-	name := fmt.Sprintf("s%d-%d-%d", os.Getpid(), worlds.Add(1), time.Now().UnixNano()%1e9)
+	name := fmt.Sprintf("s%d-%d-%d", os.Getpid(), envCount.Add(1), time.Now().UnixNano()%1e9)
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	t.Cleanup(cancel)
-	w := &Env{TB: t, Backend: b, Ctx: ctx, Input: name + "-in", State: name + "-state", Group: name, Prefix: name, Partitions: partitions}
+	env := &Env{TB: t, Backend: b, Ctx: ctx, Input: name + "-in", State: name + "-state", Group: name, Prefix: name, Partitions: partitions}
 	// Retry unknown topics, because a new topic takes time to reach every broker's metadata.
-	w.Admin = w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10*time.Millisecond), kgo.UnknownTopicRetries(-1))
-	w.CreateTopic(w.Input, partitions, nil)
-	w.CreateTopic(w.State, partitions, map[string]string{"cleanup.policy": "compact"})
-	return w
+	env.Admin = env.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10*time.Millisecond), kgo.UnknownTopicRetries(-1))
+	env.CreateTopic(env.Input, partitions, nil)
+	env.CreateTopic(env.State, partitions, map[string]string{"cleanup.policy": "compact"})
+	return env
 }
 
 // Copy returns a shallow copy, whose topic and group names can be changed independently.
-func (w *Env) Copy() *Env {
-	own := *w
-	return &own
+func (env *Env) Copy() *Env {
+	clone := *env
+	return &clone
 }
 
 // Client returns a new client that is closed when the test ends.
-func (w *Env) Client(opts ...kgo.Opt) *kgo.Client {
-	w.Helper()
-	all := append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...), kgo.DisableClientMetrics()}, w.Opts...)
+func (env *Env) Client(opts ...kgo.Opt) *kgo.Client {
+	env.Helper()
+	all := append([]kgo.Opt{kgo.SeedBrokers(env.Brokers...), kgo.DisableClientMetrics()}, env.Opts...)
 	cl, err := kgo.NewClient(append(all, opts...)...)
-	require.NoError(w, err)
-	w.Cleanup(cl.Close)
+	require.NoError(env, err)
+	env.Cleanup(cl.Close)
 	return cl
 }
 
 // CreateTopic creates a topic and waits until its partitions have leaders.
-func (w *Env) CreateTopic(topic string, partitions int32, configs map[string]string) {
-	w.Helper()
+func (env *Env) CreateTopic(topic string, partitions int32, configs map[string]string) {
+	env.Helper()
 	cs := make(map[string]*string)
 	for k, v := range configs {
 		cs[k] = &v
 	}
-	adm := kadm.NewClient(w.Admin)
-	_, err := adm.CreateTopic(w.Ctx, partitions, -1, cs, topic)
+	adm := kadm.NewClient(env.Admin)
+	_, err := adm.CreateTopic(env.Ctx, partitions, -1, cs, topic)
 	if !errors.Is(err, kerr.TopicAlreadyExists) { // happens when kgo retries after a lost response
-		require.NoError(w, err)
+		require.NoError(env, err)
 	}
-	w.Eventually("topic "+topic+" has leaders", func() bool {
-		offsets, err := adm.ListEndOffsets(w.Ctx, topic)
+	env.Eventually("topic "+topic+" has leaders", func() bool {
+		offsets, err := adm.ListEndOffsets(env.Ctx, topic)
 		return err == nil && offsets.Error() == nil && len(offsets[topic]) == int(partitions)
 	})
 }
 
 // Eventually polls until condition returns true. After Timeout it fails the test with the
 // description what.
-func (w *Env) Eventually(what string, condition func() bool) {
-	w.Helper()
+func (env *Env) Eventually(what string, condition func() bool) {
+	env.Helper()
 	deadline := time.Now().Add(Timeout)
 	for !condition() {
 		if time.Now().After(deadline) {
-			w.Fatalf("%s: timed out after %v", what, Timeout)
+			env.Fatalf("%s: timed out after %v", what, Timeout)
 		}
 		time.Sleep(2 * time.Millisecond)
 	}
 }
 
 // Produce writes one event per value to an input partition. Each event's key equals its value.
-func (w *Env) Produce(partition int32, values ...string) []*kgo.Record {
-	w.Helper()
+func (env *Env) Produce(partition int32, values ...string) []*kgo.Record {
+	env.Helper()
 	var rs []*kgo.Record
 	for _, v := range values {
-		rs = append(rs, &kgo.Record{Topic: w.Input, Partition: partition, Key: []byte(v), Value: []byte(v)})
+		rs = append(rs, &kgo.Record{Topic: env.Input, Partition: partition, Key: []byte(v), Value: []byte(v)})
 	}
-	require.NoError(w, w.Admin.ProduceSync(w.Ctx, rs...).FirstErr())
+	require.NoError(env, env.Admin.ProduceSync(env.Ctx, rs...).FirstErr())
 	return rs
 }
 
 // Options returns module options for this environment, with short intervals and small buffers. The
 // arguments override those defaults.
-func (w *Env) Options(kafka []kgo.Opt, more ...persistence.Option) []persistence.Option {
-	all := append([]kgo.Opt{kgo.SeedBrokers(w.Brokers...), kgo.ConsumerGroup(w.Group), kgo.ConsumeTopics(append([]string{w.Input}, w.Secondary...)...),
-		kgo.HeartbeatInterval(300 * time.Millisecond), kgo.FetchMaxWait(100 * time.Millisecond)}, w.Opts...)
+func (env *Env) Options(kafka []kgo.Opt, more ...persistence.Option) []persistence.Option {
+	all := append([]kgo.Opt{kgo.SeedBrokers(env.Brokers...), kgo.ConsumerGroup(env.Group), kgo.ConsumeTopics(append([]string{env.Input}, env.Secondary...)...),
+		kgo.HeartbeatInterval(300 * time.Millisecond), kgo.FetchMaxWait(100 * time.Millisecond)}, env.Opts...)
 	return append([]persistence.Option{
 		persistence.Kafka(append(all, kafka...)...),
-		persistence.SnapshotTopic(w.State),
-		persistence.TransactionalIDPrefix(w.Prefix),
+		persistence.SnapshotTopic(env.State),
+		persistence.TransactionalIDPrefix(env.Prefix),
 		persistence.CommitInterval(50 * time.Millisecond),
 		persistence.RecoveryMaxBytes(12 << 20), // fetches of 4 MiB: see PutMuch
-		persistence.Logger(slog.New(slog.NewTextHandler(logWriter{w.TB}, &slog.HandlerOptions{Level: slog.LevelDebug}))),
+		persistence.Logger(slog.New(slog.NewTextHandler(logWriter{env.TB}, &slog.HandlerOptions{Level: slog.LevelDebug}))),
 	}, more...)
 }
 
@@ -191,52 +191,52 @@ func (o *Owner) Release() { o.once.Do(func() { close(o.release) }) }
 
 // Member is a running module.
 type Member struct {
-	w      *Env
-	Module *persistence.Module
-	Kafka  []kgo.Opt
-	cancel context.CancelFunc
-	owners chan *Owner
-	done   chan struct{}
-	err    error
-	hold   bool
+	env        *Env
+	Module     *persistence.Module
+	Kafka      []kgo.Opt
+	cancel     context.CancelFunc
+	owners     chan *Owner
+	done       chan struct{}
+	err        error
+	holdRevoke bool
 }
 
 // Start runs a member whose handler recovers into a map and then polls. Member.Own returns its
 // ownerships. If holdRevoke is set, each revocation waits for Owner.Release.
-func (w *Env) Start(hold bool, opts ...persistence.Option) *Member {
-	w.Helper()
-	return w.StartKafka(hold, nil, opts...)
+func (env *Env) Start(holdRevoke bool, opts ...persistence.Option) *Member {
+	env.Helper()
+	return env.StartKafka(holdRevoke, nil, opts...)
 }
 
 // StartKafka is like Start, with additional kgo options.
-func (w *Env) StartKafka(hold bool, kafka []kgo.Opt, opts ...persistence.Option) *Member {
-	w.Helper()
-	mem := w.member(kafka, opts)
-	mem.hold = hold
+func (env *Env) StartKafka(holdRevoke bool, kafka []kgo.Opt, opts ...persistence.Option) *Member {
+	env.Helper()
+	mem := env.newMember(kafka, opts)
+	mem.holdRevoke = holdRevoke
 	return mem.run(mem.handle)
 }
 
 // Handle runs a member with a custom handler.
-func (w *Env) Handle(h persistence.Handler, kafka []kgo.Opt, opts ...persistence.Option) *Member {
-	w.Helper()
-	return w.member(kafka, opts).run(h)
+func (env *Env) Handle(h persistence.Handler, kafka []kgo.Opt, opts ...persistence.Option) *Member {
+	env.Helper()
+	return env.newMember(kafka, opts).run(h)
 }
 
-func (w *Env) member(kafka []kgo.Opt, opts []persistence.Option) *Member {
-	w.Helper()
-	m, err := persistence.New(w.Options(kafka, opts...)...)
-	require.NoError(w, err)
-	return &Member{w: w, Module: m, Kafka: kafka, owners: make(chan *Owner, 1000), done: make(chan struct{})}
+func (env *Env) newMember(kafka []kgo.Opt, opts []persistence.Option) *Member {
+	env.Helper()
+	m, err := persistence.New(env.Options(kafka, opts...)...)
+	require.NoError(env, err)
+	return &Member{env: env, Module: m, Kafka: kafka, owners: make(chan *Owner, 1000), done: make(chan struct{})}
 }
 
 func (m *Member) run(h persistence.Handler) *Member {
-	ctx, cancel := context.WithCancel(m.w.Ctx)
+	ctx, cancel := context.WithCancel(m.env.Ctx)
 	m.cancel = cancel
 	go func() {
 		defer close(m.done)
 		m.err = m.Module.Run(ctx, h)
 	}()
-	m.w.Cleanup(func() { m.Stop() })
+	m.env.Cleanup(func() { m.Stop() })
 	return m
 }
 
@@ -260,7 +260,7 @@ func (m *Member) handle(ctx context.Context, p *persistence.Partition) error {
 		if err != nil {
 			o.Err = err
 			close(o.Revoked)
-			if m.hold {
+			if m.holdRevoke {
 				select {
 				case <-o.release:
 				case <-ctx.Done():
@@ -276,15 +276,15 @@ func (m *Member) handle(ctx context.Context, p *persistence.Partition) error {
 
 // Own waits for the member's next ownership.
 func (m *Member) Own() *Owner {
-	m.w.Helper()
+	m.env.Helper()
 	select {
 	case o := <-m.owners:
-		m.w.Cleanup(o.Release)
+		m.env.Cleanup(o.Release)
 		return o
 	case <-m.done:
-		m.w.Fatalf("Run returned before the member owned a partition: %v", m.err)
+		m.env.Fatalf("Run returned before the member owned a partition: %v", m.err)
 	case <-time.After(Timeout):
-		m.w.Fatalf("no ownership within %v", Timeout)
+		m.env.Fatalf("no ownership within %v", Timeout)
 	}
 	return nil
 }
@@ -294,7 +294,7 @@ func (m *Member) Owned() int { return len(m.owners) }
 
 // OwnAll waits for n ownerships and returns them by partition.
 func (m *Member) OwnAll(n int) map[int32]*Owner {
-	m.w.Helper()
+	m.env.Helper()
 	all := make(map[int32]*Owner, n)
 	for range n {
 		o := m.Own()
@@ -346,38 +346,38 @@ func (m *Member) Stop() error {
 
 // Wait waits for Run to return on its own, and returns its error.
 func (m *Member) Wait() error {
-	m.w.Helper()
+	m.env.Helper()
 	select {
 	case <-m.done:
 		return m.err
 	case <-time.After(Timeout):
-		m.w.Fatalf("Run did not return within %v", Timeout)
+		m.env.Fatalf("Run did not return within %v", Timeout)
 		return nil
 	}
 }
 
 // Read returns a partition's committed records up to the current high watermark. It waits for open
 // transactions below that offset to end.
-func (w *Env) Read(topic string, partition int32) []*kgo.Record {
-	w.Helper()
-	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, topic)
-	require.NoError(w, err)
-	end := w.End(topic, partition)
-	c := cursor.New(w.Admin, wire.Topic{Name: topic, ID: details[topic].ID}, partition, 1<<20)
-	position, err := wire.ListOffset(w.Ctx, w.Admin, topic, partition, wire.LogStart, false)
-	require.NoError(w, err)
+func (env *Env) Read(topic string, partition int32) []*kgo.Record {
+	env.Helper()
+	details, err := kadm.NewClient(env.Admin).ListTopics(env.Ctx, topic)
+	require.NoError(env, err)
+	end := env.End(topic, partition)
+	c := cursor.New(env.Admin, wire.Topic{Name: topic, ID: details[topic].ID}, partition, 1<<20)
+	position, err := wire.ListOffset(env.Ctx, env.Admin, topic, partition, wire.LogStart, false)
+	require.NoError(env, err)
 	var all []*kgo.Record
 	deadline := time.Now().Add(Timeout)
 	for position < end {
-		b, err := c.Fetch(w.Ctx, position)
+		b, err := c.Fetch(env.Ctx, position)
 		if err != nil {
-			require.True(w, (kerr.IsRetriable(err) || errors.Is(err, cursor.ErrEmptyResponse)) && time.Now().Before(deadline), "%v", err)
+			require.True(env, (kerr.IsRetriable(err) || errors.Is(err, cursor.ErrEmptyResponse)) && time.Now().Before(deadline), "%v", err)
 			time.Sleep(2 * time.Millisecond)
 			continue
 		}
 		all = append(all, b.Records...)
 		if b.Next == position {
-			require.True(w, time.Now().Before(deadline), "stuck at %d of %d, last stable offset %d", position, end, b.LastStableOffset)
+			require.True(env, time.Now().Before(deadline), "stuck at %d of %d, last stable offset %d", position, end, b.LastStableOffset)
 			time.Sleep(2 * time.Millisecond)
 		}
 		position = b.Next
@@ -387,10 +387,10 @@ func (w *Env) Read(topic string, partition int32) []*kgo.Record {
 
 // Values returns the latest committed value of each key in a snapshot partition, omitting deleted
 // keys.
-func (w *Env) Values(partition int32) map[string]string {
-	w.Helper()
+func (env *Env) Values(partition int32) map[string]string {
+	env.Helper()
 	state := make(map[string]string)
-	for _, r := range w.Read(w.State, partition) {
+	for _, r := range env.Read(env.State, partition) {
 		if r.Value == nil {
 			delete(state, string(r.Key))
 		} else {
@@ -401,64 +401,64 @@ func (w *Env) Values(partition int32) map[string]string {
 }
 
 // End returns a partition's high watermark.
-func (w *Env) End(topic string, partition int32) int64 {
-	w.Helper()
-	return w.end(topic, partition, false)
+func (env *Env) End(topic string, partition int32) int64 {
+	env.Helper()
+	return env.endOffset(topic, partition, false)
 }
 
 // Stable returns a partition's last stable offset.
-func (w *Env) Stable(topic string, partition int32) int64 {
-	w.Helper()
-	return w.end(topic, partition, true)
+func (env *Env) Stable(topic string, partition int32) int64 {
+	env.Helper()
+	return env.endOffset(topic, partition, true)
 }
 
 // endOffset returns the last stable offset if readCommitted is set, and the high watermark
 // otherwise. It retries errors, because a partition has no leader just after a broker stops.
-func (w *Env) end(topic string, partition int32, committed bool) (at int64) {
-	w.Helper()
+func (env *Env) endOffset(topic string, partition int32, readCommitted bool) (offset int64) {
+	env.Helper()
 	var err error
 	defer func() {
 		if err != nil {
-			w.Logf("listing the end offset of partition %d of %s: %v", partition, topic, err)
+			env.Logf("listing the end offset of partition %d of %s: %v", partition, topic, err)
 		}
 	}()
-	w.Eventually("ListOffsets succeeds", func() bool {
-		at, err = wire.ListOffset(w.Ctx, w.Admin, topic, partition, wire.LogEnd, committed)
+	env.Eventually("ListOffsets succeeds", func() bool {
+		offset, err = wire.ListOffset(env.Ctx, env.Admin, topic, partition, wire.LogEnd, readCommitted)
 		return err == nil
 	})
-	return at
+	return offset
 }
 
 // Committed returns the group's committed offset for an input partition, fetched with RequireStable.
 // The offset is -1 if there is none or the group does not exist.
-func (w *Env) Committed(partition int32) wire.Commit {
-	w.Helper()
-	c, err := wire.StableOffset(w.Ctx, w.Admin, w.Group, w.Topic(w.Input), partition)
+func (env *Env) Committed(partition int32) wire.Commit {
+	env.Helper()
+	c, err := wire.StableOffset(env.Ctx, env.Admin, env.Group, env.Topic(env.Input), partition)
 	if errors.Is(err, kerr.GroupIDNotFound) {
 		return wire.Commit{Offset: -1, Epoch: -1}
 	}
-	require.NoError(w, err)
+	require.NoError(env, err)
 	return c
 }
 
 // Topic looks up a topic's ID.
-func (w *Env) Topic(name string) wire.Topic {
-	w.Helper()
-	details, err := kadm.NewClient(w.Admin).ListTopics(w.Ctx, name)
-	require.NoError(w, err)
+func (env *Env) Topic(name string) wire.Topic {
+	env.Helper()
+	details, err := kadm.NewClient(env.Admin).ListTopics(env.Ctx, name)
+	require.NoError(env, err)
 	return wire.Topic{Name: name, ID: details[name].ID}
 }
 
 // Seed runs a member that writes "seed"="0" to each snapshot partition, so that
 // later takeovers find a committed offset and leave the reading to Recover.
-func (w *Env) Seed() {
-	w.Helper()
-	m := w.Start(false)
-	for _, o := range m.OwnAll(int(w.Partitions)) {
-		require.NoError(w, o.Write(w.Ctx, persistence.Snapshot{Key: []byte("seed"), Value: []byte("0"), SourceOffset: -1}))
+func (env *Env) Seed() {
+	env.Helper()
+	m := env.Start(false)
+	for _, o := range m.OwnAll(int(env.Partitions)) {
+		require.NoError(env, o.Write(env.Ctx, persistence.Snapshot{Key: []byte("seed"), Value: []byte("0"), SourceOffset: -1}))
 	}
-	require.NoError(w, m.Stop())
-	w.Settle()
+	require.NoError(env, m.Stop())
+	env.Settle()
 }
 
 // ErrDone is returned by a test's handler to stop Run.
