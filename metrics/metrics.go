@@ -70,16 +70,16 @@ func (c *Collector) newTrace() persistence.Trace {
 	seconds := prometheus.ExponentialBuckets(0.001, 2, 16) // up to 33 s
 	minutes := prometheus.ExponentialBuckets(0.01, 4, 10)  // up to 44 min
 
-	takeovers := histogram("takeover_duration_seconds", "Takeovers of a partition, until its handler starts, by where the input resumes.", seconds, "from")
-	recoveries := histogram("recovery_duration_seconds", "Recoveries of a partition's snapshots, by outcome.", minutes, "outcome")
-	transactions := histogram("transaction_duration_seconds", "Transactions of a partition, retries included, by outcome.", seconds, "outcome")
-	records := histogram("transaction_records", "Snapshots and outputs in each committed transaction of a partition.", prometheus.ExponentialBuckets(1, 4, 9)).WithLabelValues()
-	writes := counter("writes_total", "Writes that transactions answered, by outcome.", "outcome")
-	released := counter("partitions_given_up_total", "Ownerships that ended, by reason.", "reason")
-	fences := counter("fences_total", "Refused generations, by what became of the ownership.", "outcome")
-	mismatches := counter("mismatches_total", "Disagreements between offset, snapshots and input that were found, by name and by what was done.", "mismatch", "choice")
-	renewals := counter("producers_renewed_total", "Producers that were replaced.").WithLabelValues()
-	stuck := counter("handlers_stuck_total", "Handlers that were found stuck.").WithLabelValues()
+	takeovers := histogram("takeover_duration_seconds", "Time to take over an assigned partition until its handler starts, by source of the resume offset.", seconds, "from")
+	recoveries := histogram("recovery_duration_seconds", "Time to restore a partition's state from the snapshot topic, by outcome.", minutes, "outcome")
+	transactions := histogram("transaction_duration_seconds", "Duration of a partition's transactions, including retries, by outcome.", seconds, "outcome")
+	records := histogram("transaction_records", "Number of snapshot and output records per committed transaction of a partition.", prometheus.ExponentialBuckets(1, 4, 9)).WithLabelValues()
+	writes := counter("writes_total", "Writes whose transaction has finished, by outcome.", "outcome")
+	released := counter("partitions_given_up_total", "Partitions released by this member, by reason.", "reason")
+	fences := counter("fences_total", "Fencing events: commits rejected for a stale group generation, by whether the member kept the partition.", "outcome")
+	mismatches := counter("mismatches_total", "Inconsistencies detected between the committed offset, the snapshot topic and the input topic, by kind and action taken.", "mismatch", "choice")
+	renewals := counter("producers_renewed_total", "Transactional producers that were replaced with a new one.").WithLabelValues()
+	stuck := counter("handlers_stuck_total", "Times that a partition handler exceeded HandlerTimeout.").WithLabelValues()
 	expired := counter("merge_wait_expired_total", "Times that MergeWait expired while an open transaction blocked this input.", "topic")
 
 	type outcome struct {

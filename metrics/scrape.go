@@ -19,22 +19,22 @@ type scrapeMetric struct {
 }
 
 var (
-	ready         = scrapeMetric{"ready", "1 if the member serves everything that is assigned to it.", nil}
-	joined        = scrapeMetric{"joined", "1 if the member is in its group.", nil}
-	stages        = scrapeMetric{"partitions", "Assigned partitions, by how far the member has come with them.", []string{"stage"}}
-	lag           = scrapeMetric{"input_lag_offsets", "Offsets of the input that are not done.", []string{"topic", "partition"}}
-	openOffsets   = scrapeMetric{"input_open_offsets", "Offsets of the input that wait for an open transaction.", []string{"topic", "partition"}}
-	mergeWait     = scrapeMetric{"merge_wait_seconds", "How long this input has been holding up the other inputs of its partition.", []string{"topic", "partition", "reason"}}
+	ready         = scrapeMetric{"ready", "1 if the member is serving all of its assigned partitions, otherwise 0.", nil}
+	joined        = scrapeMetric{"joined", "1 if the member has joined its consumer group, otherwise 0.", nil}
+	stages        = scrapeMetric{"partitions", "Number of assigned partitions, by lifecycle stage.", []string{"stage"}}
+	lag           = scrapeMetric{"input_lag_offsets", "Consumer lag: unprocessed offsets below the input partition's high watermark.", []string{"topic", "partition"}}
+	openOffsets   = scrapeMetric{"input_open_offsets", "Input offsets blocked by an open transaction: high watermark minus last stable offset.", []string{"topic", "partition"}}
+	mergeWait     = scrapeMetric{"merge_wait_seconds", "How long this input has been blocking the other inputs of a join.", []string{"topic", "partition", "reason"}}
 	pendingWrites = scrapeMetric{"writes_waiting", "Writes that are queued or in flight.", []string{"topic", "partition"}}
-	progress      = scrapeMetric{"recovery_progress_ratio", "How much of its snapshots a partition has read, while it recovers.", []string{"topic", "partition"}}
-	remaining     = scrapeMetric{"recovery_remaining_seconds", "An estimate of how long a partition's recovery goes on.", []string{"topic", "partition"}}
+	progress      = scrapeMetric{"recovery_progress_ratio", "Fraction of the snapshot partition that has been read, from 0 to 1. Present only during recovery.", []string{"topic", "partition"}}
+	remaining     = scrapeMetric{"recovery_remaining_seconds", "Estimated time until the partition is recovered. Present only during recovery.", []string{"topic", "partition"}}
 
-	calls       = scrapeMetric{"flow_call_duration_seconds", "Calls of folds, timers and transforms, with their retries.", nil}
-	deadLetters = scrapeMetric{"flow_dead_letters_total", "Dead letters that were committed, by cause.", []string{"cause"}}
-	inFlight    = scrapeMetric{"flow_events_in_flight", "Events that were taken and are not done.", nil}
-	keys        = scrapeMetric{"flow_keys", "Keys in memory.", nil}
-	dirtyKeys   = scrapeMetric{"flow_keys_unsaved", "Keys with changes that are not committed yet.", nil}
-	timersDue   = scrapeMetric{"flow_timers_due", "Keys with a timer whose time has come.", nil}
+	calls       = scrapeMetric{"flow_call_duration_seconds", "Duration of fold, timer and transform calls, including retries.", nil}
+	deadLetters = scrapeMetric{"flow_dead_letters_total", "Records committed to the dead letter queue (DLQ), by cause.", []string{"cause"}}
+	inFlight    = scrapeMetric{"flow_events_in_flight", "Events that were polled but not yet folded or, in a transform, not yet committed.", nil}
+	keys        = scrapeMetric{"flow_keys", "Number of keys held in memory.", nil}
+	dirtyKeys   = scrapeMetric{"flow_keys_unsaved", "Number of dirty keys, which have uncommitted changes.", nil}
+	timersDue   = scrapeMetric{"flow_timers_due", "Number of keys with a timer that is due but has not fired yet.", nil}
 )
 
 func (c *Collector) desc(m scrapeMetric) *prometheus.Desc {
