@@ -62,3 +62,36 @@ func TestTheCountGoesOnAfterACrash(t *testing.T) {
 		}
 	})
 }
+
+// TestJoinWithProductionTopicNames tests a flow that selects its folds by topic name.
+func TestJoinWithProductionTopicNames(t *testing.T) {
+	count := func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error {
+		k.State++
+		return nil
+	}
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		c.CreateInput("orders")
+		c.CreateInput("profiles")
+		member := c.Start(func(ctx context.Context, opts ...persistence.Option) error {
+			join, err := flow.New(flow.Spec[int]{
+				Codec: flow.JSON[int](1),
+				Folds: map[string]func(context.Context, *flow.Key[int], *kgo.Record) error{"orders": count, "profiles": count},
+			})
+			if err != nil {
+				return err
+			}
+			// Leave out the generated input topic, which has no fold.
+			opts = append(opts, persistence.Kafka(kgo.ConsumeTopics("orders", "profiles")))
+			module, err := persistence.New(opts...)
+			if err != nil {
+				return err
+			}
+			return errors.Join(join.Run(ctx, module), module.Close(context.Background()))
+		})
+		c.Produce(&kgo.Record{Topic: "profiles", Key: []byte("ann")}, &kgo.Record{Topic: "orders", Key: []byte("ann")})
+		c.Settle(member)
+		if got := c.State()["ann"]; got != "2" {
+			t.Errorf("ann's count is %q, want 2", got)
+		}
+	})
+}
