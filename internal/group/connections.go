@@ -81,6 +81,7 @@ func (c *connections) silence() time.Duration {
 	return time.Since(time.Unix(0, last))
 }
 
+// closeAll closes all open connections, which fails the requests in flight on them.
 func (c *connections) closeAll() {
 	c.mu.Lock()
 	open := slices.Collect(maps.Keys(c.open))

@@ -187,5 +187,4 @@ func (m *Member) Close(ctx context.Context, closeOthers func()) {
 // given time.
 func (m *Member) RespondedSince(at time.Time) bool {
 	return m.conns.lastResponse.Load() > at.UnixNano()
-	// closeAll closes all open connections, which fails the requests in flight on them.
 }
