@@ -44,12 +44,12 @@ type Answer[S any] struct {
 // ask the brokers (persistence.Placement.Verify). If that fails, the error is both ErrElsewhere and
 // persistence.ErrPartitioner: call Find on all members.
 func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
-	none, missing, why := Answer[S]{Key: key}, 0, ErrElsewhere
-	groups := f.serving.mostGroups()
+	none, missing, cause := Answer[S]{Key: key}, 0, ErrElsewhere
+	groups := f.serving.peakGroups()
 	for placement, drivers := range f.serving.byModule() {
 		switch got, err := f.getInModule(ctx, key, placement, drivers); {
 		case errors.Is(err, persistence.ErrPartitioner):
-			why = err
+			cause = err
 		case errors.Is(err, ErrElsewhere):
 		case got.There || err != nil:
 			return got, err
@@ -58,7 +58,7 @@ func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 		}
 	}
 	if missing == 0 || missing < groups {
-		return Answer[S]{Key: key}, fmt.Errorf("flow: key %q: %w", key, why)
+		return Answer[S]{Key: key}, fmt.Errorf("flow: key %q: %w", key, cause)
 	}
 	return none, nil
 }
@@ -129,7 +129,7 @@ func find[S any](ctx context.Context, key string, drivers []*driver[S]) (_ Answe
 func (w *worker[S]) lacks(key string) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return !w.dismissed && w.keys[key] == nil
+	return !w.closed && w.keys[key] == nil
 }
 
 // checkPlacement reports the recovered keys as evidence about the partitioner. The workers must not run yet.
@@ -160,7 +160,7 @@ func (f *Flow[S]) All(ctx context.Context) iter.Seq2[Answer[S], error] {
 			for _, w := range d.workers {
 				keys = w.appendKeys(keys)
 			}
-			for a, err := range getAll(ctx, len(keys), func(i int) asked[S] { return d.ask(keys[i]) }) {
+			for a, err := range getAll(ctx, len(keys), func(i int) pendingQuery[S] { return d.submitQuery(keys[i]) }) {
 				if !yield(a, err) || err != nil {
 					return
 				}
@@ -194,8 +194,8 @@ func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq
 	slices.Sort(partitions)
 	return func(yield func(Answer[S], error) bool) {
 		last := ""
-		for after, left, look := key, n, n; left > 0; look = min(2*look, max(n, 1<<16)) { // many keys may have no state
-			next := page{after: after, size: look}
+		for after, remaining, scanSize := key, n, n; remaining > 0; scanSize = min(2*scanSize, max(n, 1<<16)) { // many keys may have no state
+			next := pageBuilder{after: after, size: scanSize}
 			for i, d := range serving {
 				for _, w := range d.workers {
 					w.collectKeys(&next, i)
@@ -205,56 +205,56 @@ func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq
 			if len(found) == 0 {
 				return
 			}
-			for a, err := range getAll(ctx, len(found), func(i int) asked[S] { return serving[found[i].in].ask(found[i].key) }) {
-				if left <= 0 && a.Key != last || !yield(a, err) || err != nil {
+			for a, err := range getAll(ctx, len(found), func(i int) pendingQuery[S] { return serving[found[i].driver].submitQuery(found[i].key) }) {
+				if remaining <= 0 && a.Key != last || !yield(a, err) || err != nil {
 					return
 				}
-				left, last = left-1, a.Key
+				remaining, last = remaining-1, a.Key
 			}
 			after = found[len(found)-1].key
 		}
 	}, partitions
 }
 
-// page collects the first keys after one.
-type page struct {
+// pageBuilder collects the first keys after one.
+type pageBuilder struct {
 	after string
 	size  int
-	found []found
+	keys  []pageKey
 	bound string // if not empty, later keys are too many
 }
 
-// found is a key of one of the partitions. Those of several modules may have the same.
-type found struct {
-	key string
-	in  int
+// pageKey is a key of one of the partitions. Those of several modules may have the same.
+type pageKey struct {
+	key    string
+	driver int
 }
 
-func (p *page) add(key string, in int) {
+func (p *pageBuilder) add(key string, driver int) {
 	if key <= p.after || p.bound != "" && key > p.bound {
 		return
 	}
-	if p.found = append(p.found, found{key, in}); len(p.found) >= 2*p.size+64 {
-		p.found = p.first()
-		p.bound = p.found[len(p.found)-1].key
+	if p.keys = append(p.keys, pageKey{key, driver}); len(p.keys) >= 2*p.size+64 {
+		p.keys = p.first()
+		p.bound = p.keys[len(p.keys)-1].key
 	}
 }
 
 // first are as many as the page has room for, and whatever has the last one's key, too: the next page begins after it.
-func (p *page) first() []found {
-	slices.SortFunc(p.found, func(a, b found) int { return cmp.Compare(a.key, b.key) })
-	n := min(len(p.found), p.size)
-	for n > 0 && n < len(p.found) && p.found[n].key == p.found[n-1].key {
+func (p *pageBuilder) first() []pageKey {
+	slices.SortFunc(p.keys, func(a, b pageKey) int { return cmp.Compare(a.key, b.key) })
+	n := min(len(p.keys), p.size)
+	for n > 0 && n < len(p.keys) && p.keys[n].key == p.keys[n-1].key {
 		n++
 	}
-	return p.found[:n]
+	return p.keys[:n]
 }
 
-func (w *worker[S]) collectKeys(p *page, in int) {
+func (w *worker[S]) collectKeys(p *pageBuilder, driver int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for key := range w.keys {
-		p.add(key, in)
+		p.add(key, driver)
 	}
 }
 
@@ -273,18 +273,18 @@ func (w *worker[S]) appendKeys(keys []string) []string {
 // memory and of the workers' time, is bounded: those that need not wait by their size, and the others by that of those
 // before.
 const (
-	firstAsked = 16
-	mostAsked  = 256
-	bytesAsked = 1 << 20
+	initialQueryBatch  = 16
+	maxQueryBatch      = 256
+	maxQueryBatchBytes = 1 << 20
 )
 
 // getAll asks for a number of keys, and gives the states of those that have one, in their order. After an error it ends.
-func getAll[S any](ctx context.Context, keys int, ask func(i int) asked[S]) iter.Seq2[Answer[S], error] {
+func getAll[S any](ctx context.Context, keys int, submit func(i int) pendingQuery[S]) iter.Seq2[Answer[S], error] {
 	return func(yield func(Answer[S], error) bool) {
-		for next, n := 0, firstAsked; next < keys; {
-			var group []asked[S]
-			for bytes := 0; next < keys && len(group) < n && bytes < bytesAsked; next++ {
-				q := ask(next)
+		for next, n := 0, initialQueryBatch; next < keys; {
+			var group []pendingQuery[S]
+			for bytes := 0; next < keys && len(group) < n && bytes < maxQueryBatchBytes; next++ {
+				q := submit(next)
 				group, bytes = append(group, q), bytes+q.size()
 			}
 			bytes := 0
@@ -292,43 +292,43 @@ func getAll[S any](ctx context.Context, keys int, ask func(i int) asked[S]) iter
 				a, size, err := q.answer(ctx)
 				if (a.There || err != nil) && !yield(a, err) || err != nil {
 					for _, q := range group[i+1:] {
-						q.worker.unask(q.got)
+						q.worker.cancelQuery(q.result)
 					}
 					return
 				}
 				bytes += size
 			}
-			n = min(max(bytesAsked/(bytes/len(group)+1), 1), 2*n, mostAsked)
+			n = min(max(maxQueryBatchBytes/(bytes/len(group)+1), 1), 2*n, maxQueryBatch)
 		}
 	}
 }
 
 // get asks for a key of the partition.
 func (d *driver[S]) get(ctx context.Context, key string) (Answer[S], error) {
-	a, _, err := d.ask(key).answer(ctx)
+	a, _, err := d.submitQuery(key).answer(ctx)
 	return a, err
 }
 
-// asked is a key whose answer is under way.
-type asked[S any] struct {
+// pendingQuery is a key whose answer is under way.
+type pendingQuery[S any] struct {
 	driver *driver[S]
 	worker *worker[S]
 	key    string
-	got    chan told[S]
+	result chan queryResult[S]
 }
 
-func (d *driver[S]) ask(key string) asked[S] {
-	q := asked[S]{d, d.workers[shard([]byte(key), len(d.workers))], key, make(chan told[S], 1)}
-	q.worker.ask(question[S]{key, q.got})
+func (d *driver[S]) submitQuery(key string) pendingQuery[S] {
+	q := pendingQuery[S]{d, d.workers[shard([]byte(key), len(d.workers))], key, make(chan queryResult[S], 1)}
+	q.worker.submitQuery(query[S]{key, q.result})
 	return q
 }
 
 // size is how many bytes of an answer are there already.
-func (q asked[S]) size() (bytes int) {
+func (q pendingQuery[S]) size() (bytes int) {
 	select {
-	case t, open := <-q.got:
+	case t, open := <-q.result:
 		if open {
-			q.got <- t // which has room for it, since there is one answer
+			q.result <- t // which has room for it, since there is one answer
 		}
 		return t.size()
 	default:
@@ -337,20 +337,20 @@ func (q asked[S]) size() (bytes int) {
 }
 
 // answer waits for it, and says how many bytes the state has, if it was encoded.
-func (q asked[S]) answer(ctx context.Context) (a Answer[S], size int, err error) {
+func (q pendingQuery[S]) answer(ctx context.Context) (a Answer[S], size int, err error) {
 	a.Key, a.Partition = q.key, q.driver.p.ID()
 	select {
-	case t, open := <-q.got:
+	case t, open := <-q.result:
 		if !open {
 			return a, 0, fmt.Errorf("flow: key %q: %w", q.key, ErrElsewhere)
 		}
-		a.Offset, a.There = t.through, t.there
-		if err = t.err; err == nil && t.there {
+		a.Offset, a.There = t.offset, t.exists
+		if err = t.err; err == nil && t.exists {
 			a.State, err = t.state(q.driver.f)
 		}
 		return a, t.size(), err
 	case <-ctx.Done():
-		q.worker.unask(q.got)
+		q.worker.cancelQuery(q.result)
 		return a, 0, fmt.Errorf("flow: key %q: state is not committed yet: %w", q.key, context.Cause(ctx))
 	}
 }
@@ -360,18 +360,18 @@ type servers[S any] struct {
 	mu      sync.Mutex
 	live    map[*driver[S]]bool
 	running map[string]int // modules that Run has the flow over, by their groups
-	groups  int            // the most that were at once, since there was none: one that has ended has its keys elsewhere
+	peak    int            // the most that were at once, since there was none: one that has ended has its keys elsewhere
 }
 
 // addGroup counts a module of a group, until it is over.
-func (s *servers[S]) addGroup(name string) (over func()) {
+func (s *servers[S]) addGroup(name string) (remove func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.running == nil {
 		s.running = make(map[string]int)
 	}
 	s.running[name]++
-	s.groups = max(s.groups, len(s.running))
+	s.peak = max(s.peak, len(s.running))
 	return func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -379,16 +379,16 @@ func (s *servers[S]) addGroup(name string) (over func()) {
 			delete(s.running, name)
 		}
 		if len(s.running) == 0 {
-			s.groups = 0
+			s.peak = 0
 		}
 	}
 }
 
-// mostGroups is how many may have a key: a group has it once.
-func (s *servers[S]) mostGroups() int {
+// peakGroups is how many may have a key: a group has it once.
+func (s *servers[S]) peakGroups() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.groups
+	return s.peak
 }
 
 func (s *servers[S]) all() (all []*driver[S]) {
@@ -410,7 +410,7 @@ func (s *servers[S]) byModule() map[*persistence.Placement][]*driver[S] {
 }
 
 // serve makes a recovered partition available to queries until over is called. Call it before the workers start.
-func (s *servers[S]) serve(d *driver[S]) (over func()) {
+func (s *servers[S]) serve(d *driver[S]) (remove func()) {
 	d.checkPlacement()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -423,43 +423,43 @@ func (s *servers[S]) serve(d *driver[S]) (over func()) {
 		delete(s.live, d)
 		s.mu.Unlock()
 		for _, w := range d.workers {
-			w.dismiss()
+			w.closeQueries()
 		}
 	}
 }
 
-// question asks for a key's state. Its channel has room for the answer, and is closed if there will be none.
-type question[S any] struct {
-	key string
-	to  chan<- told[S]
+// query asks for a key's state. Its channel has room for the answer, and is closed if there will be none.
+type query[S any] struct {
+	key    string
+	result chan<- queryResult[S]
 }
 
-// told is a state as it is committed, or a copy of what makes it.
-type told[S any] struct {
-	there   bool
-	plain   *S
-	stored  *packed
-	through int64
+// queryResult is a state as it is committed, or a copy of what makes it.
+type queryResult[S any] struct {
+	exists  bool
+	copied  *S
+	encoded *encodedState
+	offset  int64
 	err     error
 }
 
 // size is that of the state, if it was encoded.
-func (t told[S]) size() int {
-	if t.stored == nil {
+func (t queryResult[S]) size() int {
+	if t.encoded == nil {
 		return 0
 	}
-	return len(t.stored.data)
+	return len(t.encoded.data)
 }
 
-// own is a copy for a codec that makes its state of the bytes themselves.
-func (p *packed) own() *packed { return &packed{bytes.Clone(p.data), p.version} }
+// clone is a copy for a codec that makes its state of the bytes themselves.
+func (p *encodedState) clone() *encodedState { return &encodedState{bytes.Clone(p.data), p.version} }
 
-func (t told[S]) state(f *Flow[S]) (state S, err error) {
-	if t.plain != nil {
-		return *t.plain, nil
+func (t queryResult[S]) state(f *Flow[S]) (state S, err error) {
+	if t.copied != nil {
+		return *t.copied, nil
 	}
 	err = guard(func() (err error) {
-		state, err = f.spec.Codec.Decode(t.stored.data, t.stored.version)
+		state, err = f.spec.Codec.Decode(t.encoded.data, t.encoded.version)
 		return err
 	})
 	return state, err
@@ -469,115 +469,115 @@ func (t told[S]) state(f *Flow[S]) (state S, err error) {
 // keys is on its way to the brokers and the key is at rest. Else the next transaction's end decides: what it had of
 // the key is committed then, or, if it had nothing, the key is looked at again before the next one begins.
 
-func (w *worker[S]) ask(q question[S]) {
+func (w *worker[S]) submitQuery(q query[S]) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.dismissed {
-		close(q.to)
+	if w.closed {
+		close(q.result)
 		return
 	}
-	if !w.answer(q) {
+	if !w.tryAnswer(q) {
 		w.questions = append(w.questions, q)
 	}
 }
 
-// unask forgets a question that nobody waits for any more.
-func (w *worker[S]) unask(to chan<- told[S]) {
+// cancelQuery forgets a question that nobody waits for any more.
+func (w *worker[S]) cancelQuery(result chan<- queryResult[S]) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.questions = slices.DeleteFunc(w.questions, func(q question[S]) bool { return q.to == to })
+	w.questions = slices.DeleteFunc(w.questions, func(q query[S]) bool { return q.result == result })
 }
 
-// answer reports false if it is not known yet what is committed.
-func (w *worker[S]) answer(q question[S]) bool {
+// tryAnswer reports false if it is not known yet what is committed.
+func (w *worker[S]) tryAnswer(q query[S]) bool {
 	e := w.keys[q.key]
 	switch {
-	case w.unsettled || w.visited:
+	case w.commitInFlight || w.tickRunning:
 		return false
 	case e == nil:
-		q.to <- told[S]{through: w.through}
+		q.result <- queryResult[S]{offset: w.committedOffset}
 		return true
-	case w.busy(e), slices.ContainsFunc(w.late, func(p part[S]) bool { return p.change.entry == e }):
+	case w.busy(e), slices.ContainsFunc(w.deferred, func(p pendingWrite[S]) bool { return p.change.entry == e }):
 		return false
 	}
-	if ch := w.changes.of[e]; ch != nil {
-		w.hurry(ch)
-		poke(w.news)
+	if ch := w.changes.pending[e]; ch != nil {
+		w.requestFlush(ch)
+		poke(w.progress)
 		return false
 	}
-	t := told[S]{there: e.exists(), through: max(w.through, e.source+1)}
-	if t.there {
-		was, err := w.save(w.newCall(q.key, e))
-		if t.plain, t.err = was.plain, err; was.stored != nil {
-			t.stored = was.stored.own()
+	t := queryResult[S]{exists: e.exists(), offset: max(w.committedOffset, e.source+1)}
+	if t.exists {
+		before, err := w.checkpoint(w.newCall(q.key, e))
+		if t.copied, t.err = before.state, err; before.encoded != nil {
+			t.encoded = before.encoded.clone()
 		}
 	}
-	q.to <- t
+	q.result <- t
 	return true
 }
 
-// settle answers what is known now that a transaction is committed, or there was none.
-func (w *worker[S]) settle(parts []part[S], through int64) {
+// resolveQueries answers what is known now that a transaction is committed, or there was none.
+func (w *worker[S]) resolveQueries(writes []pendingWrite[S], through int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.unsettled = false
-	w.through = max(w.through, through)
+	w.commitInFlight = false
+	w.committedOffset = max(w.committedOffset, through)
 	if len(w.questions) == 0 {
 		return
 	}
-	committed := make(map[string]part[S])
-	for _, p := range parts {
+	committed := make(map[string]pendingWrite[S])
+	for _, p := range writes {
 		if p.worker == w {
 			committed[p.change.key] = p
 		}
 	}
-	w.reconsider(func(q question[S]) bool {
-		p, is := committed[q.key]
-		if !is {
-			return w.answer(q)
+	w.retry(func(q query[S]) bool {
+		p, ok := committed[q.key]
+		if !ok {
+			return w.tryAnswer(q)
 		}
-		t := told[S]{there: p.snapshot.Value != nil, through: max(w.through, p.snapshot.SourceOffset+1)}
-		if t.there {
-			t.stored = (&packed{p.snapshot.Value, p.change.version}).own()
+		t := queryResult[S]{exists: p.snapshot.Value != nil, offset: max(w.committedOffset, p.snapshot.SourceOffset+1)}
+		if t.exists {
+			t.encoded = (&encodedState{p.snapshot.Value, p.change.version}).clone()
 		}
-		q.to <- t
+		q.result <- t
 		return true
 	})
 }
 
-// reconsider tries to answer all questions. There may be many, and folds go on while they wait for a transaction.
-func (w *worker[S]) reconsider(answer func(question[S]) bool) {
-	if w.unsettled && !w.dismissed {
+// retry tries to answer all questions. There may be many, and folds go on while they wait for a transaction.
+func (w *worker[S]) retry(answer func(query[S]) bool) {
+	if w.commitInFlight && !w.closed {
 		return
 	}
-	left := w.questions[:0]
+	remaining := w.questions[:0]
 	for _, q := range w.questions {
 		if !answer(q) {
-			left = append(left, q)
+			remaining = append(remaining, q)
 		}
 	}
-	clear(w.questions[len(left):])
-	w.questions = left
+	clear(w.questions[len(remaining):])
+	w.questions = remaining
 }
 
-// holdQuestions has all questions wait while a tick visits the keys.
-func (w *worker[S]) holdQuestions(now bool) {
+// holdQueries has all questions wait while a tick visits the keys.
+func (w *worker[S]) holdQueries(hold bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.visited = now; !now {
-		w.reconsider(w.answer)
+	if w.tickRunning = hold; !hold {
+		w.retry(w.tryAnswer)
 	}
 }
 
-// dismiss leaves all questions without an answer, since the partition is given up.
-func (w *worker[S]) dismiss() {
+// closeQueries leaves all questions without an answer, since the partition is given up.
+func (w *worker[S]) closeQueries() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.leaveOpen()
+	w.close()
 }
 
-// leaveOpen is dismiss for who has the lock.
-func (w *worker[S]) leaveOpen() {
-	w.dismissed = true
-	w.reconsider(func(q question[S]) bool { close(q.to); return true })
+// close is dismiss for who has the lock.
+func (w *worker[S]) close() {
+	w.closed = true
+	w.retry(func(q query[S]) bool { close(q.result); return true })
 }

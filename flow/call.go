@@ -14,50 +14,50 @@ import (
 
 // call is the user's code at work for a key.
 type call[S any] struct {
-	key     string
-	entry   *entry[S]
-	change  *change[S] // nil: everything of the key is persisted
-	task    *task      // nil: a timer
-	timer   string     // its stored name
-	clock   int64      // the events' time, or when the timer was due
-	seen    int64      // by the key, before a timer
-	further marks      // of the key, before
-	began   atomic.Int64
-	refused *change[S] // brokers have refused what the key was; see refuse
-	verdict *verdict   // it was refused before, and is not called
+	key       string
+	entry     *entry[S]
+	change    *change[S]    // nil: everything of the key is persisted
+	task      *task         // nil: a timer
+	timer     string        // its stored name
+	clock     int64         // the events' time, or when the timer was due
+	sourceSum int64         // by the key, before a timer
+	secondary sourceOffsets // of the key, before
+	startedAt atomic.Int64
+	rejected  *change[S]       // brokers have refused what the key was; see refuse
+	cause     *deadLetterCause // it was refused before, and is not called
 
-	k        *Key[S]
-	was      saved[S]
-	version  int    // of the state that was there; 0: nothing
-	encoded  []byte // what it left, if that had to be known
-	wrote    int    // its version
-	attempts int
-	err      error
-	broken   error // not the user's code's: the flow ends
-	away     bool  // another goroutine has taken the worker over
-	slotless bool  // its slot is given back
-	parked   []task
+	k              *Key[S]
+	before         checkpoint[S]
+	version        int    // of the state that was there; 0: nothing
+	encoded        []byte // what it left, if that had to be known
+	encodedVersion int    // its version
+	attempts       int
+	err            error
+	fatalErr       error // not the user's code's: the flow ends
+	detached       bool  // another goroutine has taken the worker over
+	slotReleased   bool  // its slot is given back
+	parked         []task
 }
 
 // first is the first event that has no effect yet: its own, or one that is folded again after it.
-func (c *call[S]) first() place {
-	first := nowhere
+func (c *call[S]) first() position {
+	first := noPosition
 	if c.task != nil {
-		first = c.task.place
+		first = c.task.position
 	}
-	if c.refused != nil {
-		first.lower(c.refused.again())
+	if c.rejected != nil {
+		first.lower(c.rejected.firstReplayed())
 	}
 	return first
 }
 
 func (w *worker[S]) newCall(key string, e *entry[S]) *call[S] {
-	return w.prepare(new(call[S]), key, e, w.changes.of[e])
+	return w.initCall(new(call[S]), key, e, w.changes.pending[e])
 }
 
-// prepare makes a call, which may have been another's, one for a key.
-func (w *worker[S]) prepare(c *call[S], key string, e *entry[S], ch *change[S]) *call[S] {
-	*c = call[S]{key: key, entry: e, change: ch, clock: w.clock, further: w.further[e], version: w.newer[e]}
+// initCall makes a call, which may have been another's, one for a key.
+func (w *worker[S]) initCall(c *call[S], key string, e *entry[S], ch *change[S]) *call[S] {
+	*c = call[S]{key: key, entry: e, change: ch, clock: w.streamTime, secondary: w.secondary[e], version: w.newerVersions[e]}
 	return c
 }
 
@@ -76,45 +76,45 @@ func unlessExited(f, exited func()) {
 	returned = true
 }
 
-// exited ends the flow, whose worker has lost its goroutine in a step: in its call, or when a state was encoded after.
-func (w *worker[S]) exited(c *call[S]) {
+// onGoexit ends the flow, whose worker has lost its goroutine in a step: in its call, or when a state was encoded after.
+func (w *worker[S]) onGoexit(c *call[S]) {
 	err := fmt.Errorf("flow: encoding state: %w", errExited)
 	if c.err == errExited {
-		err = w.failed(c)
+		err = w.callError(c)
 	}
-	w.breaks(err)
+	w.markFailed(err)
 	w.fail(err)
-	if c.away { // and turn and slot are another's
+	if c.detached { // and turn and slot are another's
 		return
 	}
 	<-w.turn
-	if !c.slotless {
+	if !c.slotReleased {
 		<-w.slots
 	}
 }
 
-// failed is the error of a call that ends the flow.
-func (w *worker[S]) failed(c *call[S]) error {
-	e := &FoldError{Topic: w.topic, Partition: w.partition, Offset: -1, Key: []byte(c.key), Timer: usersName(c.timer), Attempts: c.attempts, Err: c.err}
+// callError is the error of a call that ends the flow.
+func (w *worker[S]) callError(c *call[S]) error {
+	e := &FoldError{Topic: w.topic, Partition: w.partition, Offset: -1, Key: []byte(c.key), Timer: userTimerName(c.timer), Attempts: c.attempts, Err: c.err}
 	if c.task != nil {
-		e.Topic, e.Offset = w.order.inputs[c.task.of.input].Topic, c.task.of.offset
+		e.Topic, e.Offset = w.sequencer.inputs[c.task.source.input].Topic, c.task.source.offset
 	}
 	return e
 }
 
-// unlocked calls the user's code.
-func (w *worker[S]) unlocked(c *call[S], code func()) {
-	c.began.Store(w.stepped)
+// runUnlocked calls the user's code.
+func (w *worker[S]) runUnlocked(c *call[S], code func()) {
+	c.startedAt.Store(w.stepStart)
 	w.current = c
 	w.mu.Unlock()
 	defer func() {
 		w.mu.Lock()
 		w.found(c)
-		if c.refused != nil {
-			c.change = c.refused
+		if c.rejected != nil {
+			c.change = c.rejected
 		}
-		if c.away {
-			delete(w.away, c.entry)
+		if c.detached {
+			delete(w.detachedCalls, c.entry)
 		} else {
 			w.current = nil
 		}
@@ -122,44 +122,44 @@ func (w *worker[S]) unlocked(c *call[S], code func()) {
 	unlessExited(code, func() { c.attempts, c.err = 1, errExited })
 }
 
-// try calls the user's code for a key, again if it fails and the policy says so. The state
+// callWithRetries calls the user's code for a key, again if it fails and the policy says so. The state
 // is as before after a try that failed, whatever it did to it in place, and nothing else
 // of the entry is changed.
-func (w *worker[S]) try(ctx context.Context, c *call[S], policy Poison, code func(k *Key[S]) error) {
-	if w.keeps {
-		if c.was, c.broken = w.save(c); c.broken != nil {
+func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Poison, code func(k *Key[S]) error) {
+	if w.rollbackEnabled {
+		if c.before, c.fatalErr = w.checkpoint(c); c.fatalErr != nil {
 			return
 		}
 	}
-	if c.verdict != nil && !c.verdict.doubtful {
-		c.attempts, c.err = c.verdict.attempts, c.verdict.why
+	if c.cause != nil && !c.cause.provisional {
+		c.attempts, c.err = c.cause.attempts, c.cause.err
 		return
 	}
-	doubt := c.verdict
-	c.verdict = nil
-	pause := func(d time.Duration) (goOn bool) {
+	provisional := c.cause
+	c.cause = nil
+	pause := func(d time.Duration) (proceed bool) {
 		w.mu.Lock()
-		slotless := c.away || c.slotless
+		slotReleased := c.detached || c.slotReleased
 		w.mu.Unlock()
-		if slotless {
-			return rest(ctx, w.revoked, d)
+		if slotReleased {
+			return sleepUnlessRevoked(ctx, w.revoked, d)
 		}
-		goOn, held := w.slots.rest(ctx, w.revoked, d)
-		c.slotless = !held
-		return goOn
+		proceed, held := w.slots.sleep(ctx, w.revoked, d)
+		c.slotReleased = !held
+		return proceed
 	}
 	c.attempts, c.err = policy.attempt(pause, func() error {
-		if c.began.Load() == 0 { // again
-			c.began.Store(time.Now().UnixNano())
+		if c.startedAt.Load() == 0 { // again
+			c.startedAt.Store(time.Now().UnixNano())
 		}
-		defer c.began.Store(0)
-		if c.broken = w.decode(c, w.keeps); c.broken != nil {
-			return c.broken // retried, but never a dead letter: the event is not at fault
+		defer c.startedAt.Store(0)
+		if c.fatalErr = w.decode(c, w.rollbackEnabled); c.fatalErr != nil {
+			return c.fatalErr // retried, but never a dead letter: the event is not at fault
 		}
 		c.k = w.keyFor(c)
 		err := guard(func() error { return code(c.k) })
-		if err == nil && w.keeps {
-			err = w.encodes(c)
+		if err == nil && w.rollbackEnabled {
+			err = w.encodeResult(c)
 		}
 		if err != nil {
 			c.undo(w)
@@ -167,45 +167,45 @@ func (w *worker[S]) try(ctx context.Context, c *call[S], policy Poison, code fun
 		return err
 	})
 	if c.attempts <= policy.retries {
-		c.broken = nil // if decoding failed, a revoke cut the retries short, and the next owner continues
+		c.fatalErr = nil // if decoding failed, a revoke cut the retries short, and the next owner continues
 	}
-	if doubt != nil && c.err == nil && c.broken == nil && doubt.again(c.k.outputs, c.k.hasEffect() && !c.k.looked()) {
+	if provisional != nil && c.err == nil && c.fatalErr == nil && provisional.recurs(c.k.outputs, c.k.hasEffect() && !c.k.readOnly()) {
 		c.undo(w)
-		sure := *doubt
-		sure.doubtful = false
-		c.verdict, c.attempts, c.err = &sure, sure.attempts, sure.why
+		confirmed := *provisional
+		confirmed.provisional = false
+		c.cause, c.attempts, c.err = &confirmed, confirmed.attempts, confirmed.err
 	}
 }
 
-// encodes encodes what the user's code has left, whose fault it is if that cannot be done.
-func (w *worker[S]) encodes(c *call[S]) error {
-	if c.k.deleted || !c.k.hasEffect() || c.k.looked() {
+// encodeResult encodes what the user's code has left, whose fault it is if that cannot be done.
+func (w *worker[S]) encodeResult(c *call[S]) error {
+	if c.k.deleted || !c.k.hasEffect() || c.k.readOnly() {
 		return nil
 	}
 	return guard(func() (err error) {
-		c.encoded, c.wrote, err = encode(w.spec.Codec, c.k.State, c.version)
+		c.encoded, c.encodedVersion, err = encode(w.spec.Codec, c.k.State, c.version)
 		return err
 	})
 }
 
 // size is about that of the key's snapshot after the call.
-func (c *call[S]) size() int { return len(c.key) + len(c.encoded) + c.entry.alarm.size() }
+func (c *call[S]) size() int { return len(c.key) + len(c.encoded) + c.entry.scheduled.size() }
 
-// looked reports whether the user's code has left the state as it was, and said so.
-func (c *call[S]) looked() bool { return c.err == nil && c.k != nil && c.k.looked() }
+// readOnly reports whether the user's code has left the state as it was, and said so.
+func (c *call[S]) readOnly() bool { return c.err == nil && c.k != nil && c.k.readOnly() }
 
-// leftState reports whether the state is as it was before the call, for whatever reason.
-func (c *call[S]) leftState() bool {
-	return c.looked() || c.verdict != nil || c.k != nil && !c.k.hasEffect()
+// stateUnchanged reports whether the state is as it was before the call, for whatever reason.
+func (c *call[S]) stateUnchanged() bool {
+	return c.readOnly() || c.cause != nil || c.k != nil && !c.k.hasEffect()
 }
 
 func (w *worker[S]) keyFor(c *call[S]) *Key[S] {
-	k := &Key[S]{key: c.key, exists: c.entry.exists(), partition: w.partition, raw: w.raw}
+	k := &Key[S]{key: c.key, exists: c.entry.exists(), partition: w.partition, stateIsBytes: w.stateIsBytes}
 	if c.entry.state != nil {
 		k.State = *c.entry.state
 	}
 	if c.task != nil {
-		k.input, k.offset = &w.order.inputs[c.task.of.input], c.task.of.offset
+		k.input, k.offset = &w.sequencer.inputs[c.task.source.input], c.task.source.offset
 	}
 	if w.spec.Clock == StreamClock {
 		k.now = max(c.clock, 1) // no event has told the time yet
@@ -216,24 +216,24 @@ func (w *worker[S]) keyFor(c *call[S]) *Key[S] {
 // undo takes back what was done to the state in place.
 func (c *call[S]) undo(w *worker[S]) {
 	c.encoded = nil
-	if w.keeps && !w.plain {
-		c.entry.state, c.entry.stored = nil, c.was.stored
+	if w.rollbackEnabled && !w.shallowCopySafe {
+		c.entry.state, c.entry.encoded = nil, c.before.encoded
 	}
 }
 
-// save keeps a key as it is.
-func (w *worker[S]) save(c *call[S]) (s saved[S], err error) {
+// checkpoint keeps a key as it is.
+func (w *worker[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
 	e := c.entry
-	s.source, s.further, s.newer, s.timers = e.source, c.further, c.version, e.timers()
+	s.source, s.secondary, s.newerVersion, s.timers = e.source, c.secondary, c.version, e.timers()
 	switch ch := c.change; {
-	case e.stored != nil:
-		s.stored = e.stored
+	case e.encoded != nil:
+		s.encoded = e.encoded
 	case e.state == nil:
-	case w.plain:
+	case w.shallowCopySafe:
 		state := *e.state
-		s.plain = &state
+		s.state = &state
 	case ch != nil && ch.encoded != nil:
-		s.stored = &packed{ch.encoded, ch.version}
+		s.encoded = &encodedState{ch.encoded, ch.version}
 	default:
 		var data []byte
 		var version int
@@ -244,7 +244,7 @@ func (w *worker[S]) save(c *call[S]) (s saved[S], err error) {
 		if err != nil {
 			return s, fmt.Errorf("flow: key %q: state cannot be encoded: %w", c.key, err)
 		}
-		s.stored = &packed{data, version}
+		s.encoded = &encodedState{data, version}
 	}
 	return s, nil
 }
@@ -252,30 +252,30 @@ func (w *worker[S]) save(c *call[S]) (s saved[S], err error) {
 // decode makes a key's state usable. With keep, the bytes stay as they are.
 func (w *worker[S]) decode(c *call[S], keep bool) error {
 	e := c.entry
-	if e.stored == nil {
+	if e.encoded == nil {
 		return nil
 	}
-	data := e.stored.data
-	if keep && !w.plain {
+	data := e.encoded.data
+	if keep && !w.shallowCopySafe {
 		data = bytes.Clone(data) // a codec may make its state of the bytes themselves
 	}
 	var state S
 	err := guard(func() (err error) {
-		state, err = w.spec.Codec.Decode(data, e.stored.version)
+		state, err = w.spec.Codec.Decode(data, e.encoded.version)
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("flow: key %q: snapshot of version %d cannot be decoded: %w", c.key, e.stored.version, err)
+		return fmt.Errorf("flow: key %q: snapshot of version %d cannot be decoded: %w", c.key, e.encoded.version, err)
 	}
-	c.version = e.stored.version
-	e.state, e.stored = &state, nil
+	c.version = e.encoded.version
+	e.state, e.encoded = &state, nil
 	return nil
 }
 
 // found remembers that a decoded state is of a newer version than what is written, where it goes back.
 func (w *worker[S]) found(c *call[S]) {
 	if c.version > w.spec.Codec.Version() && c.entry.state != nil {
-		w.newer[c.entry] = c.version
+		w.newerVersions[c.entry] = c.version
 	}
 }
 
@@ -283,7 +283,7 @@ func (w *worker[S]) found(c *call[S]) {
 func (w *worker[S]) apply(c *call[S]) {
 	e, k := c.entry, c.k
 	switch {
-	case !k.hasEffect(), k.looked():
+	case !k.hasEffect(), k.readOnly():
 		return
 	case k.deleted:
 		w.removeState(c)
@@ -296,7 +296,7 @@ func (w *worker[S]) apply(c *call[S]) {
 	if len(k.timers) > 0 {
 		timers := e.timers()
 		for name, at := range k.timers {
-			timers = with(timers, name, at)
+			timers = withTimer(timers, name, at)
 		}
 		w.setTimers(c.key, e, timers)
 	}
@@ -304,12 +304,12 @@ func (w *worker[S]) apply(c *call[S]) {
 
 // removeState removes the state.
 func (w *worker[S]) removeState(c *call[S]) {
-	c.entry.state, c.entry.stored, c.encoded, c.version = nil, nil, nil, 0
+	c.entry.state, c.entry.encoded, c.encoded, c.version = nil, nil, nil, 0
 	w.setTimers(c.key, c.entry, nil)
 }
 
-// clone is an event that its fold may change.
-func clone(event *kgo.Record) *kgo.Record {
+// cloneRecord is an event that its fold may change.
+func cloneRecord(event *kgo.Record) *kgo.Record {
 	own := *event
 	own.Key, own.Value = slices.Clone(event.Key), slices.Clone(event.Value)
 	own.Headers = slices.Clone(event.Headers)
@@ -319,52 +319,52 @@ func clone(event *kgo.Record) *kgo.Record {
 	return &own
 }
 
-// doing says since when the user's code is at something, and at what: now, and of what stands still
+// activities says since when the user's code is at something, and at what: now, and of what stands still
 // the oldest.
-func (w *worker[S]) doing() (now, still piece) {
+func (w *worker[S]) activities() (running, stuck activity) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.current != nil {
-		now = w.current.piece()
+		running = w.current.activity()
 	}
-	for _, c := range w.away {
-		still = older(still, c.piece())
+	for _, c := range w.detachedCalls {
+		stuck = older(stuck, c.activity())
 	}
-	return now, still
+	return running, stuck
 }
 
-// piece is something that the user's code is at.
-type piece struct {
-	since int64 // 0: nothing
-	what  string
+// activity is something that the user's code is at.
+type activity struct {
+	since       int64 // 0: nothing
+	description string
 }
 
-func older(a, b piece) piece {
+func older(a, b activity) activity {
 	if a.since == 0 || b.since != 0 && b.since < a.since {
 		return b
 	}
 	return a
 }
 
-func (c *call[S]) piece() piece {
-	since := c.began.Load()
+func (c *call[S]) activity() activity {
+	since := c.startedAt.Load()
 	switch {
 	case since == 0:
-		return piece{}
+		return activity{}
 	case c.task == nil:
-		return piece{since, fmt.Sprintf("timer %q of key %q", usersName(c.timer), c.key)}
+		return activity{since, fmt.Sprintf("timer %q of key %q", userTimerName(c.timer), c.key)}
 	}
-	return piece{since, fmt.Sprintf("folding event %d, key %q", c.task.of.offset, c.key)}
+	return activity{since, fmt.Sprintf("folding event %d, key %q", c.task.source.offset, c.key)}
 }
 
-// saved is a key as it was before a step.
-type saved[S any] struct {
-	source  int64
-	further marks
-	newer   int     // see worker.newer
-	plain   *S      // of a state that is a copy by itself
-	stored  *packed // of any other
-	timers  []timer
+// checkpoint is a key as it was before a step.
+type checkpoint[S any] struct {
+	source       int64
+	secondary    sourceOffsets
+	newerVersion int           // see worker.newer
+	state        *S            // of a state that is a copy by itself
+	encoded      *encodedState // of any other
+	timers       []timer
 }
 
-func (s *saved[S]) exists() bool { return s.plain != nil || s.stored != nil }
+func (s *checkpoint[S]) exists() bool { return s.state != nil || s.encoded != nil }

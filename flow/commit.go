@@ -14,22 +14,22 @@ import (
 
 // transaction is what is committed together.
 type transaction[S any] struct {
-	d         *driver[S]
-	parts     []part[S]
-	written   []int // which of them each snapshot is of
-	loose     []letter
-	outputs   []*kgo.Record // of a tick
-	atomic    bool          // a tick's: all or nothing
-	last      place         // of the events that were handed out
-	low       place         // the first event that is not persisted with it
-	through   place         // the last event before that; offset -1: none
-	events    []*kgo.Record // see upTo
-	done      []int64       // see upTo; nil: not looked up for the present through
-	held      []letter      // whose events are not passed
-	more      bool          // there was too much for one
-	collected bool          // from the workers
-	dead      *FoldError    // of the tick, if it became a dead letter
-	err       error
+	d                *driver[S]
+	writes           []pendingWrite[S]
+	snapshotWrites   []int // which of them each snapshot is of
+	deadLetters      []deadLetter
+	outputs          []*kgo.Record // of a tick
+	atomic           bool          // a tick's: all or nothing
+	last             position      // of the events that were handed out
+	firstUncollected position      // the first event that is not persisted with it
+	through          position      // the last event before that; offset -1: none
+	events           []*kgo.Record // see upTo
+	done             []int64       // see upTo; nil: not looked up for the present through
+	postponed        []deadLetter  // whose events are not passed
+	more             bool          // there was too much for one
+	collected        bool          // from the workers
+	tickErr          *FoldError    // of the tick, if it became a dead letter
+	err              error
 }
 
 // commitNow commits a transaction while no other is under way.
@@ -40,83 +40,83 @@ func (d *driver[S]) commitNow(ctx context.Context, t *transaction[S]) error {
 	if t.err == nil {
 		t.commit(ctx)
 	}
-	d.settled(t)
+	d.finishTransaction(t)
 	return t.err
 }
 
-// settled notes what a transaction has moved.
-func (d *driver[S]) settled(t *transaction[S]) {
+// finishTransaction notes what a transaction has moved.
+func (d *driver[S]) finishTransaction(t *transaction[S]) {
 	if t.err == nil {
 		d.advanced = max(d.advanced, t.through.offset)
-		t.settle()
-		d.order.pass(t.through)
+		t.resolveQueries()
+		d.sequencer.markCommitted(t.through)
 	}
-	d.loose = append(d.loose, t.held...)
+	d.postponed = append(d.postponed, t.postponed...)
 }
 
 // collect asks all workers for their shares.
-func (d *driver[S]) collect(want wanted, last place) *transaction[S] {
-	shares := make([]share[S], len(d.workers))
+func (d *driver[S]) collect(want selection, last position) *transaction[S] {
+	batches := make([]workerBatch[S], len(d.workers))
 	var collecting sync.WaitGroup
 	for i, w := range d.workers {
 		collecting.Go(func() {
-			unlessExited(func() { shares[i] = w.collect(want) }, func() { shares[i].err = fmt.Errorf("flow: encoding state: %w", errExited) })
+			unlessExited(func() { batches[i] = w.collect(want) }, func() { batches[i].err = fmt.Errorf("flow: encoding state: %w", errExited) })
 		})
 	}
 	collecting.Wait()
-	t := &transaction[S]{d: d, last: last, low: nowhere, loose: d.loose, collected: true}
-	d.loose = nil
-	for _, s := range shares {
+	t := &transaction[S]{d: d, last: last, firstUncollected: noPosition, deadLetters: d.postponed, collected: true}
+	d.postponed = nil
+	for _, s := range batches {
 		t.err = errors.Join(t.err, s.err)
-		t.parts = append(t.parts, s.parts...)
-		t.loose = append(t.loose, s.loose...)
-		t.low.lower(s.low)
+		t.writes = append(t.writes, s.writes...)
+		t.deadLetters = append(t.deadLetters, s.deadLetters...)
+		t.firstUncollected.lower(s.firstUncollected)
 		t.more = t.more || s.more
 	}
-	t.pass()
+	t.computeThrough()
 	return t
 }
 
-// passed is a transaction of the offset, over events that left nothing to persist, and the letters that
+// offsetOnlyTransaction is a transaction of the offset, over events that left nothing to persist, and the letters that
 // have waited for it.
-func (d *driver[S]) passed() *transaction[S] {
-	t := &transaction[S]{d: d, last: d.last, low: nowhere, loose: d.loose}
-	d.loose = nil
+func (d *driver[S]) offsetOnlyTransaction() *transaction[S] {
+	t := &transaction[S]{d: d, last: d.last, firstUncollected: noPosition, deadLetters: d.postponed}
+	d.postponed = nil
 	for _, w := range d.workers {
-		t.low.lower(w.low())
+		t.firstUncollected.lower(w.firstUncollected())
 	}
-	t.pass()
+	t.computeThrough()
 	return t
 }
 
-// pass finds the last event before the first one that is not persisted.
-func (t *transaction[S]) pass() {
+// computeThrough finds the last event before the first one that is not persisted.
+func (t *transaction[S]) computeThrough() {
 	t.done = nil
 	t.through = t.last
-	if t.low.offset <= t.last.offset {
-		t.through = place{t.low.offset - 1, t.low.epoch, t.low.streamTime}
+	if t.firstUncollected.offset <= t.last.offset {
+		t.through = position{t.firstUncollected.offset - 1, t.firstUncollected.epoch, t.firstUncollected.streamTime}
 	}
-	if t.through.offset < t.d.order.begin {
-		t.through = place{offset: -1}
+	if t.through.offset < t.d.sequencer.begin {
+		t.through = position{offset: -1}
 	}
-	passed := t.loose[:0]
-	for _, l := range t.loose {
-		if l.place.offset <= t.through.offset {
+	passed := t.deadLetters[:0]
+	for _, l := range t.deadLetters {
+		if l.position.offset <= t.through.offset {
 			passed = append(passed, l)
 		} else {
-			t.held = append(t.held, l)
+			t.postponed = append(t.postponed, l)
 		}
 	}
-	t.loose = passed
+	t.deadLetters = passed
 }
 
-func (t *transaction[S]) empty() bool { return len(t.parts)+len(t.loose)+len(t.outputs) == 0 }
+func (t *transaction[S]) empty() bool { return len(t.writes)+len(t.deadLetters)+len(t.outputs) == 0 }
 
-// upTo is where the inputs are done with the transaction. It also declares the stream times of those offsets,
+// inputOffsets is where the inputs are done with the transaction. It also declares the stream times of those offsets,
 // which are valid whether or not the transaction commits.
-func (t *transaction[S]) upTo() (events []*kgo.Record, done []int64) {
+func (t *transaction[S]) inputOffsets() (events []*kgo.Record, done []int64) {
 	if t.done == nil {
-		t.events, t.done = t.d.order.upTo(t.d.p.ID(), t.through)
+		t.events, t.done = t.d.sequencer.upTo(t.d.p.ID(), t.through)
 		if t.d.f.spec.Clock == StreamClock {
 			for _, e := range t.events {
 				_ = t.d.p.SetStreamTime(e, e.Timestamp) // fails only for a record of another partition
@@ -126,8 +126,8 @@ func (t *transaction[S]) upTo() (events []*kgo.Record, done []int64) {
 	return t.events, t.done
 }
 
-// advance moves the offsets of the inputs that have events up to there.
-func advance(p *persistence.Partition, events []*kgo.Record) error {
+// advanceInputs moves the offsets of the inputs that have events up to there.
+func advanceInputs(p *persistence.Partition, events []*kgo.Record) error {
 	for _, e := range events {
 		if err := p.Advance(e); err != nil {
 			return err
@@ -138,46 +138,46 @@ func advance(p *persistence.Partition, events []*kgo.Record) error {
 
 // advance moves the offset, where there is nothing else to commit.
 func (d *driver[S]) advance(t *transaction[S]) error {
-	t.settle()
-	d.loose = append(d.loose, t.held...)
+	t.resolveQueries()
+	d.postponed = append(d.postponed, t.postponed...)
 	if t.through.offset <= d.advanced {
 		return nil
 	}
 	d.advanced = t.through.offset
-	events, _ := t.upTo()
-	t.forget()
-	d.order.pass(t.through)
-	return advance(d.p, events)
+	events, _ := t.inputOffsets()
+	t.notifyCommitted()
+	d.sequencer.markCommitted(t.through)
+	return advanceInputs(d.p, events)
 }
 
-// settle tells the workers that their shares are committed.
-func (t *transaction[S]) settle() {
+// resolveQueries tells the workers that their shares are committed.
+func (t *transaction[S]) resolveQueries() {
 	if !t.collected {
 		return
 	}
-	_, done := t.upTo()
+	_, done := t.inputOffsets()
 	for _, w := range t.d.workers {
-		w.settle(t.parts, done[0]+1)
+		w.resolveQueries(t.writes, done[0]+1)
 	}
 }
 
-func (t *transaction[S]) forget() {
-	of := make(map[*worker[S]][]part[S])
-	for _, p := range t.parts {
+func (t *transaction[S]) notifyCommitted() {
+	byWorker := make(map[*worker[S]][]pendingWrite[S])
+	for _, p := range t.writes {
 		if p.change.base != nil {
-			of[p.worker] = append(of[p.worker], p)
+			byWorker[p.worker] = append(byWorker[p.worker], p)
 		} else {
-			p.worker.release(p.change)
+			p.worker.releaseBytes(p.change)
 		}
 	}
-	for _, l := range t.loose {
+	for _, l := range t.deadLetters {
 		if l.key == nil { // else the event was folded
 			t.d.workers[shard(nil, len(t.d.workers))].finish(sizeOf(l.event))
 		}
 	}
-	_, done := t.upTo()
+	_, done := t.inputOffsets()
 	for _, w := range t.d.workers {
-		w.committed(of[w], t.through.offset+1, done)
+		w.onCommitted(byWorker[w], t.through.offset+1, done)
 	}
 }
 
@@ -187,14 +187,14 @@ func (t *transaction[S]) commit(ctx context.Context) {
 		b := t.batch()
 		var err error
 		if t.empty() {
-			events, _ := t.upTo()
-			err = advance(t.d.p, events)
+			events, _ := t.inputOffsets()
+			err = advanceInputs(t.d.p, events)
 		} else {
 			err = t.d.p.Apply(ctx, b)
 		}
 		if err == nil {
-			t.forget()
-			t.tell()
+			t.notifyCommitted()
+			t.reportDeadLetters()
 			return
 		}
 		var refused *persistence.RefusedError
@@ -202,7 +202,7 @@ func (t *transaction[S]) commit(ctx context.Context) {
 			t.err = fmt.Errorf("flow: committing: %w", err)
 			return
 		}
-		if t.err = t.refuse(refused); t.err != nil {
+		if t.err = t.removeRejected(refused); t.err != nil {
 			return
 		}
 	}
@@ -210,102 +210,102 @@ func (t *transaction[S]) commit(ctx context.Context) {
 
 // batch has the parts' snapshots in order, and their outputs, those of a tick, and the letters.
 func (t *transaction[S]) batch() persistence.Batch {
-	n := len(t.outputs) + len(t.loose)
-	for _, p := range t.parts {
+	n := len(t.outputs) + len(t.deadLetters)
+	for _, p := range t.writes {
 		n += len(p.change.outputs)
 	}
-	events, done := t.upTo()
-	b := persistence.Batch{FurtherThrough: events, Snapshots: make([]persistence.Snapshot, 0, len(t.parts)), Outputs: make([]*kgo.Record, 0, n)}
-	passed := marks(nil).upTo(t.d.order, done)
+	events, done := t.inputOffsets()
+	b := persistence.Batch{FurtherThrough: events, Snapshots: make([]persistence.Snapshot, 0, len(t.writes)), Outputs: make([]*kgo.Record, 0, n)}
+	passed := sourceOffsets(nil).raisedTo(t.d.sequencer, done)
 	header := passed.header() // the same for most
-	t.written = t.written[:0]
-	for i, p := range t.parts {
+	t.snapshotWrites = t.snapshotWrites[:0]
+	for i, p := range t.writes {
 		b.Outputs = append(b.Outputs, p.change.outputs...)
-		b.Events = append(b.Events, p.change.silent...)
-		if p.change.looked && p.change.latest <= t.through.offset {
+		b.Events = append(b.Events, p.change.traceContexts...)
+		if p.change.readOnly && p.change.latest <= t.through.offset {
 			continue // no replay comes upon its events, and the state is there
 		}
 		s := p.snapshot
-		if s.Value == nil || p.change.first == nowhere || t.d.order.several() { // see "What a key's state says"
+		if s.Value == nil || p.change.first == noPosition || t.d.sequencer.multiInput() { // see "What a key's state says"
 			s.SourceOffset = max(s.SourceOffset, done[0])
 		}
 		switch {
-		case !p.further.within(passed):
-			s.Headers = append(slices.Clip(s.Headers), p.further.upTo(t.d.order, done).header())
+		case !p.secondary.coveredBy(passed):
+			s.Headers = append(slices.Clip(s.Headers), p.secondary.raisedTo(t.d.sequencer, done).header())
 		case len(passed) > 0:
 			s.Headers = append(slices.Clip(s.Headers), header)
 		}
-		b.Snapshots, t.written = append(b.Snapshots, s), append(t.written, i)
+		b.Snapshots, t.snapshotWrites = append(b.Snapshots, s), append(t.snapshotWrites, i)
 	}
 	b.Outputs = append(b.Outputs, t.outputs...)
-	for i := range t.loose {
-		b.Outputs = append(b.Outputs, t.loose[i].record(t.d.f.spec.Poison))
+	for i := range t.deadLetters {
+		b.Outputs = append(b.Outputs, t.deadLetters[i].record(t.d.f.spec.Poison))
 	}
 	return b
 }
 
-// refuse takes out what brokers will never take. The events of a key that is taken back are not
+// removeRejected takes out what brokers will never take. The events of a key that is taken back are not
 // passed any more.
-func (t *transaction[S]) refuse(e *persistence.RefusedError) error {
-	first := make([]int, len(t.parts)+1) // output of each part
-	for i, p := range t.parts {
+func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
+	first := make([]int, len(t.writes)+1) // output of each part
+	for i, p := range t.writes {
 		first[i+1] = first[i] + len(p.change.outputs)
 	}
-	faults := make(map[int][]fault) // by part
+	rejected := make(map[int][]rejectedRecord) // by part
 	for _, r := range e.Records {
 		if r.Snapshot >= 0 {
-			i := t.written[r.Snapshot]
-			faults[i] = append(faults[i], fault{r, -1})
+			i := t.snapshotWrites[r.Snapshot]
+			rejected[i] = append(rejected[i], rejectedRecord{r, -1})
 			continue
 		}
-		if i, _ := slices.BinarySearch(first, r.Output+1); i <= len(t.parts) {
-			faults[i-1] = append(faults[i-1], fault{r, r.Output - first[i-1]})
+		if i, _ := slices.BinarySearch(first, r.Output+1); i <= len(t.writes) {
+			rejected[i-1] = append(rejected[i-1], rejectedRecord{r, r.Output - first[i-1]})
 			continue
 		}
-		l := &t.loose[r.Output-first[len(t.parts)]-len(t.outputs)]
-		smaller := l.verdict.smaller(r)
+		l := &t.deadLetters[r.Output-first[len(t.writes)]-len(t.outputs)]
+		smaller := l.cause.smaller(r)
 		if smaller == nil {
-			return failed(l.event, l.key, 1, noLetter(r).why)
+			return eventError(l.event, l.key, 1, deadLetterRejected(r).err)
 		}
-		l.verdict = smaller
+		l.cause = smaller
 	}
-	for i, fs := range faults {
-		p := t.parts[i]
-		again, err := p.worker.refuse(p.change, fs)
+	for i, fs := range rejected {
+		p := t.writes[i]
+		firstReplayed, err := p.worker.onRejected(p.change, fs)
 		if err != nil {
 			return err
 		}
-		t.low.lower(again)
+		t.firstUncollected.lower(firstReplayed)
 	}
-	for i := range faults {
-		t.parts[i].worker = nil
+	for i := range rejected {
+		t.writes[i].worker = nil
 	}
-	t.parts = slices.DeleteFunc(t.parts, func(p part[S]) bool { return p.worker == nil })
-	t.pass()
+	t.writes = slices.DeleteFunc(t.writes, func(p pendingWrite[S]) bool { return p.worker == nil })
+	t.computeThrough()
 	return nil
 }
 
-// tell tells of the dead letters that are committed.
-func (t *transaction[S]) tell() {
-	tell := func(e *FoldError) { t.d.f.letter(t.d.p.Logger(), t.d.f.spec.DeadLettered, e) }
-	if t.dead != nil {
-		tell(t.dead)
+// reportDeadLetters tells of the dead letters that are committed.
+func (t *transaction[S]) reportDeadLetters() {
+	report := func(e *FoldError) { t.d.f.reportDeadLetter(t.d.p.Logger(), t.d.f.spec.DeadLettered, e) }
+	if t.tickErr != nil {
+		report(t.tickErr)
 	}
-	for _, p := range t.parts {
+	for _, p := range t.writes {
 		for _, s := range p.change.steps {
-			if s.verdict == nil {
+			if s.cause == nil {
 				continue
 			}
-			e := &FoldError{Topic: t.d.p.Topic(), Partition: t.d.p.ID(), Offset: -1, Key: []byte(p.change.key), Attempts: s.verdict.attempts, Err: s.verdict.why}
+			e := &FoldError{Topic: t.d.p.Topic(), Partition: t.d.p.ID(), Offset: -1, Key: []byte(p.change.key), Attempts: s.cause.attempts, Err: s.cause.err}
 			if s.task != nil {
-				e.Topic, e.Offset = t.d.order.inputs[s.task.of.input].Topic, s.task.of.offset
+				e.Topic, e.Offset = t.d.sequencer.inputs[s.task.source.input].Topic, s.task.source.offset
 			} else {
-				e.Timer = s.verdict.timer
+				e.Timer = s.cause.timer
 			}
-			tell(e)
+			report(e)
 		}
 	}
-	for _, l := range t.loose {
-		tell(failed(l.event, l.key, l.verdict.attempts, l.verdict.why))
+	for _, l := range t.deadLetters {
+		report(eventError(l.event, l.key, l.cause.attempts, l.cause.err))
 	}
 }

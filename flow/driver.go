@@ -37,29 +37,29 @@ import (
 // so no effect that did not commit is ever built upon by another ownership. What brokers
 // will never take is taken back, and the rest is committed (commit.go).
 type driver[S any] struct {
-	f       *Flow[S]
-	p       *persistence.Partition
-	order   *order
-	workers []*worker[S]
-	drain   atomic.Bool
-	running sync.WaitGroup
-	news    chan struct{} // a worker has done something
-	failed  chan error
-	ticking atomic.Int64 // since when Spec.Tick is at work; 0: it is not
-	polled  chan polled
+	f         *Flow[S]
+	p         *persistence.Partition
+	sequencer *sequencer
+	workers   []*worker[S]
+	draining  atomic.Bool
+	running   sync.WaitGroup
+	progress  chan struct{} // a worker has done something
+	failed    chan error
+	tickStart atomic.Int64 // since when Spec.Tick is at work; 0: it is not
+	polled    chan pollResult
 
-	handed   int64    // events
-	clock    int64    // their time
-	last     place    // of the last one
-	advanced int64    // the last offset that was advanced to, or committed
-	due      int64    // the policy's interval has passed for all that began up to this offset; -1: it has not
-	loose    []letter // dead letters that wait for the offset
-	ahead    bool     // the workers wait for a commit: see pace
+	dispatched int64        // events
+	streamTime int64        // their time
+	last       position     // of the last one
+	advanced   int64        // the last offset that was advanced to, or committed
+	flushUntil int64        // the policy's interval has passed for all that began up to this offset; -1: it has not
+	postponed  []deadLetter // dead letters that wait for the offset
+	throttled  bool         // the workers wait for a commit: see pace
 
-	patience time.Duration // after which something stands still; the watchdog's own
+	stallTimeout time.Duration // after which something stands still; the watchdog's own
 }
 
-type polled struct {
+type pollResult struct {
 	events []*kgo.Record
 	err    error
 }
@@ -68,17 +68,17 @@ type polled struct {
 // call module.Run themselves.
 func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	spec := &f.spec
-	if err := checkInputs(p, spec.Poison, spec.TimerPoison); err != nil {
+	if err := checkDeadLettersNotConsumed(p, spec.Poison, spec.TimerPoison); err != nil {
 		return err
 	}
 	if err := spec.checkFolds(p); err != nil {
 		return err
 	}
-	d := &driver[S]{f: f, p: p, order: newOrder(p.Inputs()), news: make(chan struct{}, 1), failed: make(chan error, 1), polled: make(chan polled),
-		last: place{offset: -1}, advanced: -1, due: -1}
+	d := &driver[S]{f: f, p: p, sequencer: newSequencer(p.Inputs()), progress: make(chan struct{}, 1), failed: make(chan error, 1), polled: make(chan pollResult),
+		last: position{offset: -1}, advanced: -1, flushUntil: -1}
 	for range spec.Workers {
-		w := f.newWorker(d.order, p.ID(), p.Revoked(), &d.drain, d.news, d.fail)
-		w.through = p.Resume()
+		w := f.newWorker(d.sequencer, p.ID(), p.Revoked(), &d.draining, d.progress, d.fail)
+		w.committedOffset = p.Resume()
 		d.workers = append(d.workers, w)
 	}
 	if err := d.recover(ctx); err != nil {
@@ -86,7 +86,7 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	}
 	d.restoreStreamTime()
 	work, cancel := context.WithCancel(ctx)
-	defer f.figures.serve(d.figures)()
+	defer f.figures.addPartition(d.addStats)()
 	defer d.running.Wait()
 	defer f.serving.serve(d)() // is over first: a fold may never return
 	defer func() {
@@ -96,67 +96,69 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 		}
 	}()
 	for _, w := range d.workers {
-		d.start(work, w)
+		d.startWorker(work, w)
 	}
-	p.Watch(d.oldest, func(since time.Time) { d.relieve(work, since) })
+	p.Watch(d.oldestCall, func(since time.Time) { d.detachStuckCall(work, since) })
 	d.running.Go(func() { poll(work, p, d.polled) })
-	over := make(chan error, 1) // Spec.Key may end its goroutine, and this one is the module's
-	d.goes("Key", func() { over <- d.run(work) })
+	result := make(chan error, 1) // Spec.Key may end its goroutine, and this one is the module's
+	d.spawn("Key", func() { result <- d.run(work) })
 	select {
-	case err := <-over:
+	case err := <-result:
 		return err
 	case err := <-d.failed:
 		return err
 	}
 }
 
-func (d *driver[S]) figures(s *Stats) {
+func (d *driver[S]) addStats(s *Stats) {
 	for _, w := range d.workers {
-		w.figures(s)
+		w.addStats(s)
 	}
 }
 
-// start has a goroutine work. One that stands still is not waited for.
-func (d *driver[S]) start(ctx context.Context, w *worker[S]) {
+// startWorker has a goroutine work. One that stands still is not waited for.
+func (d *driver[S]) startWorker(ctx context.Context, w *worker[S]) {
 	d.running.Add(1)
-	over := sync.OnceFunc(d.running.Done)
-	w.over = over
+	stopWaiting := sync.OnceFunc(d.running.Done)
+	w.stopWaiting = stopWaiting
 	go func() {
-		defer over()
+		defer stopWaiting()
 		w.run(ctx)
 	}()
 }
 
-// goes has a goroutine do something in which the user's code may be called.
-func (d *driver[S]) goes(what string, do func()) {
+// spawn has a goroutine do something in which the user's code may be called.
+func (d *driver[S]) spawn(description string, do func()) {
 	d.running.Go(func() {
-		unlessExited(do, func() { d.fail(fmt.Errorf("flow: partition %d of %s: %s: %w", d.p.ID(), d.p.Topic(), what, errExited)) })
+		unlessExited(do, func() {
+			d.fail(fmt.Errorf("flow: partition %d of %s: %s: %w", d.p.ID(), d.p.Topic(), description, errExited))
+		})
 	})
 }
 
-// oldest is what the user's code has been at for the longest time. What was found to stand still is
+// oldestCall is what the user's code has been at for the longest time. What was found to stand still is
 // told of until it returns, unless there is something new.
-func (d *driver[S]) oldest() (time.Time, string) {
-	now, still := piece{d.ticking.Load(), "a tick"}, piece{}
+func (d *driver[S]) oldestCall() (time.Time, string) {
+	running, stuck := activity{d.tickStart.Load(), "a tick"}, activity{}
 	for _, w := range d.workers {
-		n, s := w.doing()
-		now, still = older(now, n), older(still, s)
+		n, s := w.activities()
+		running, stuck = older(running, n), older(stuck, s)
 	}
-	if now.since == 0 || still.since != 0 && time.Since(time.Unix(0, now.since)) < d.patience {
-		now = still
+	if running.since == 0 || stuck.since != 0 && time.Since(time.Unix(0, running.since)) < d.stallTimeout {
+		running = stuck
 	}
-	if now.since == 0 {
+	if running.since == 0 {
 		return time.Time{}, ""
 	}
-	return time.Unix(0, now.since), now.what
+	return time.Unix(0, running.since), running.description
 }
 
-// relieve goes on without a fold that stands still.
-func (d *driver[S]) relieve(ctx context.Context, since time.Time) {
-	d.patience = time.Since(since)
+// detachStuckCall goes on without a fold that stands still.
+func (d *driver[S]) detachStuckCall(ctx context.Context, since time.Time) {
+	d.stallTimeout = time.Since(since)
 	for _, w := range d.workers {
-		if over := w.over; w.relieve(since.UnixNano(), func() { d.start(ctx, w) }) {
-			over()
+		if stopWaiting := w.stopWaiting; w.detachStuckCall(since.UnixNano(), func() { d.startWorker(ctx, w) }) {
+			stopWaiting()
 			return
 		}
 	}
@@ -176,43 +178,43 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 func shard(key []byte, n int) int { return int(crc32.Checksum(key, castagnoli) % uint32(n)) }
 
 func (d *driver[S]) recover(ctx context.Context) error {
-	passed := marks(nil).upTo(d.order, d.order.done)
-	var before []byte // the key of the snapshot before
-	var seen marks    // by that
+	passed := sourceOffsets(nil).raisedTo(d.sequencer, d.sequencer.done)
+	var before []byte      // the key of the snapshot before
+	var seen sourceOffsets // by that
 	read, err := d.p.Recover(ctx, func(s persistence.Snapshot) error {
 		w := d.workers[shard(s.Key, len(d.workers))]
 		old := w.keys[string(s.Key)]
 		if old != nil {
 			w.setTimers("", old, nil)
 		}
-		further, err := marksOf(s)
+		secondary, err := parseSourceOffsets(s)
 		if err != nil {
 			return err
 		}
 		if !bytes.Equal(s.Key, before) {
-			d.order.compare(further, seen)
+			d.sequencer.inferFormerInputs(secondary, seen)
 		}
-		before, seen = s.Key, further
-		if further.within(passed) {
-			further = nil
+		before, seen = s.Key, secondary
+		if secondary.coveredBy(passed) {
+			secondary = nil
 		}
 		if s.Value == nil {
-			w.forget(string(s.Key))
+			w.delete(string(s.Key))
 			e := &entry[S]{source: s.SourceOffset}
-			if w.mark(e, further); w.comesAgain(e, d.order.done) {
+			if w.setSecondary(e, secondary); w.mayBeReplayed(e, d.sequencer.done) {
 				w.keys[string(s.Key)] = e
 			} else {
-				w.mark(e, nil)
+				w.setSecondary(e, nil)
 			}
 			return nil
 		}
-		e, timers, err := recovered(d.f.spec.Codec, s)
+		e, timers, err := entryFromSnapshot(d.f.spec.Codec, s)
 		if err != nil {
 			return err
 		}
 		if old != nil {
 			*old = *e
-			w.mark(old, further)
+			w.setSecondary(old, secondary)
 			if len(timers) > 0 {
 				w.setTimers(string(s.Key), old, timers)
 			}
@@ -220,13 +222,13 @@ func (d *driver[S]) recover(ctx context.Context) error {
 		}
 		key := string(s.Key)
 		w.keys[key] = e
-		w.mark(e, further)
+		w.setSecondary(e, secondary)
 		w.setTimers(key, e, timers)
 		return nil
 	}, func() {
 		for _, w := range d.workers {
 			clear(w.keys)
-			clear(w.further)
+			clear(w.secondary)
 			w.alarms = nil
 		}
 	})
@@ -238,14 +240,14 @@ func (d *driver[S]) recover(ctx context.Context) error {
 	}
 	for _, w := range d.workers {
 		deleted := read.Tombstones / int64(len(d.workers))
-		w.keys, w.further, w.alarms = shrink(w.keys, deleted), shrink(w.further, deleted), append(alarms(nil), w.alarms...)
+		w.keys, w.secondary, w.alarms = shrink(w.keys, deleted), shrink(w.secondary, deleted), append(timerHeap(nil), w.alarms...)
 		for key, e := range w.keys {
-			if err := e.check(d.f.spec.Codec, key); err != nil {
+			if err := e.checkReadable(d.f.spec.Codec, key); err != nil {
 				return err
 			}
 			if !e.exists() {
 				until := e.source
-				if d.order.several() {
+				if d.sequencer.multiInput() {
 					until = 0
 				}
 				w.tombstones = append(w.tombstones, tombstone{key, until})
@@ -261,14 +263,14 @@ func (d *driver[S]) restoreStreamTime() {
 	if d.f.spec.Clock != StreamClock {
 		return
 	}
-	for _, in := range d.order.inputs {
-		d.clock = max(d.clock, d.p.StreamTime(in.Topic).UnixMilli())
+	for _, in := range d.sequencer.inputs {
+		d.streamTime = max(d.streamTime, d.p.StreamTime(in.Topic).UnixMilli())
 	}
-	if at := time.UnixMilli(d.clock); time.Until(at) > time.Hour {
+	if at := time.UnixMilli(d.streamTime); time.Until(at) > time.Hour {
 		d.p.Logger().Warn("the committed stream time is in the future, so current events look late; check the producers' clocks, and see docs/operations.md for how to reset it", "stream_time", at)
 	}
 	for _, w := range d.workers {
-		w.clock = d.clock
+		w.streamTime = d.streamTime
 	}
 }
 
@@ -283,11 +285,11 @@ func shrink[K comparable, V any](m map[K]V, deleted int64) map[K]V {
 }
 
 // poll polls ahead of the driver, by one batch.
-func poll(ctx context.Context, p *persistence.Partition, to chan<- polled) {
+func poll(ctx context.Context, p *persistence.Partition, to chan<- pollResult) {
 	for {
 		events, err := p.Poll(ctx)
 		select {
-		case to <- polled{events, err}:
+		case to <- pollResult{events, err}:
 		case <-ctx.Done():
 			return
 		}
@@ -297,8 +299,8 @@ func poll(ctx context.Context, p *persistence.Partition, to chan<- polled) {
 	}
 }
 
-// interval gives the time whenever it has passed; never, if it is 0.
-func interval(d time.Duration) (passed <-chan time.Time, stop func()) {
+// newTicker gives the time whenever it has passed; never, if it is 0.
+func newTicker(d time.Duration) (passed <-chan time.Time, stop func()) {
 	if d == 0 {
 		return nil, func() {}
 	}
@@ -306,154 +308,154 @@ func interval(d time.Duration) (passed <-chan time.Time, stop func()) {
 	return t.C, t.Stop
 }
 
-// underWay is what the driver waits for while it serves.
-type underWay[S any] struct {
-	commit  chan *transaction[S] // nil: no transaction is under way
-	pause   chan bool            // nil: no tick is due; gives true when all workers wait for it
-	paused  bool                 // they do
-	tick    chan error           // nil: none is under way
-	over    error                // why the partition is given up
-	drained bool                 // everything was collected since
+// loopState is what the driver waits for while it serves.
+type loopState[S any] struct {
+	commit     chan *transaction[S] // nil: no transaction is under way
+	pause      chan bool            // nil: no tick is due; gives true when all workers wait for it
+	paused     bool                 // they do
+	tick       chan error           // nil: none is under way
+	releaseErr error                // why the partition is given up
+	drained    bool                 // everything was collected since
 }
 
 func (d *driver[S]) run(ctx context.Context) error {
-	persistDue, stop := interval(d.f.spec.Persist.interval)
+	persistDue, stop := newTicker(d.f.spec.Persist.interval)
 	defer stop()
-	tickDue, stop := interval(d.f.spec.TickEvery)
+	tickDue, stop := newTicker(d.f.spec.TickEvery)
 	defer stop()
-	var u underWay[S]
+	var state loopState[S]
 	revoked := d.p.Revoked()
 	for {
-		if err := d.begin(ctx, &u); err != nil {
+		if err := d.startNext(ctx, &state); err != nil {
 			return err
 		}
-		d.pace()
+		d.applyBackpressure()
 		in := d.polled
-		if d.full() || u.over != nil {
+		if d.full() || state.releaseErr != nil {
 			in = nil
 		}
 		select {
 		case got := <-in:
-			if got.err != nil && !isGivenUp(got.err) {
+			if got.err != nil && !isReleased(got.err) {
 				return got.err
 			}
 			if got.err != nil {
-				u.over = d.giveUp(got.err)
+				state.releaseErr = d.startDraining(got.err)
 				continue
 			}
-			d.handOut(got.events)
+			d.dispatch(got.events)
 		case <-revoked:
 			revoked = nil
-			if u.over == nil {
+			if state.releaseErr == nil {
 				_, err := d.p.Poll(ctx) // says why, at once
-				u.over = d.giveUp(err)
+				state.releaseErr = d.startDraining(err)
 			}
-		case <-d.news:
-		case t := <-u.commit:
-			u.commit = nil
-			d.settled(t)
+		case <-d.progress:
+		case t := <-state.commit:
+			state.commit = nil
+			d.finishTransaction(t)
 			if t.err != nil {
 				return t.err
 			}
 		case <-persistDue:
-			d.intervalPassed()
+			d.flushAllChanges()
 		case <-tickDue:
-			if u.pause == nil && u.over == nil {
+			if state.pause == nil && state.releaseErr == nil {
 				paused := make(chan bool, 1)
-				u.pause = paused
+				state.pause = paused
 				d.running.Go(func() { paused <- d.pause(ctx) })
 			}
-		case u.paused = <-u.pause:
-		case err := <-u.tick:
+		case state.paused = <-state.pause:
+		case err := <-state.tick:
 			if err != nil {
 				return err
 			}
-			u.tick, u.pause, u.paused = nil, nil, false
+			state.tick, state.pause, state.paused = nil, nil, false
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
 	}
 }
 
-// begin begins what is next, if nothing is under way: a tick, a transaction, or the end of the
+// startNext begins what is next, if nothing is under way: a tick, a transaction, or the end of the
 // ownership, whose reason it returns.
-func (d *driver[S]) begin(ctx context.Context, u *underWay[S]) error {
+func (d *driver[S]) startNext(ctx context.Context, state *loopState[S]) error {
 	var t *transaction[S]
 	switch {
-	case u.commit != nil || u.tick != nil:
+	case state.commit != nil || state.tick != nil:
 		return nil
-	case u.drained:
-		return u.over
-	case u.paused && u.over != nil:
+	case state.drained:
+		return state.releaseErr
+	case state.paused && state.releaseErr != nil:
 		d.resume()
-		u.paused = false
-		return d.begin(ctx, u)
-	case u.paused:
+		state.paused = false
+		return d.startNext(ctx, state)
+	case state.paused:
 		ticked, last := make(chan error, 1), d.last
-		u.tick = ticked
-		d.goes("Tick", func() { ticked <- d.tick(ctx, last) })
+		state.tick = ticked
+		d.spawn("Tick", func() { ticked <- d.tick(ctx, last) })
 		return nil
-	case u.over != nil:
-		quiet := d.quiet()
-		t = d.collect(wanted{math.MaxInt64, d.most()}, d.last)
-		u.drained = quiet && !t.more
+	case state.releaseErr != nil:
+		idle := d.idle()
+		t = d.collect(selection{math.MaxInt64, d.keysPerWorker()}, d.last)
+		state.drained = idle && !t.more
 	default:
-		t = d.takeTurns()
+		t = d.nextTransaction()
 	}
 	if t.err != nil {
 		return t.err
 	}
 	if t.empty() {
-		if err := d.advance(t); err != nil || !u.drained {
+		if err := d.advance(t); err != nil || !state.drained {
 			return err
 		}
-		return u.over
+		return state.releaseErr
 	}
 	committed := make(chan *transaction[S], 1)
-	u.commit = committed
-	d.goes("DeadLettered", func() { t.commit(ctx); committed <- t })
+	state.commit = committed
+	d.spawn("DeadLettered", func() { t.commit(ctx); committed <- t })
 	return nil
 }
 
-func isGivenUp(err error) bool {
+func isReleased(err error) bool {
 	return errors.Is(err, persistence.ErrRevoked) || errors.Is(err, persistence.ErrClosed)
 }
 
-// giveUp makes the workers leave out what waits.
-func (d *driver[S]) giveUp(why error) error {
-	d.drain.Store(true)
+// startDraining makes the workers leave out what waits.
+func (d *driver[S]) startDraining(reason error) error {
+	d.draining.Store(true)
 	for _, w := range d.workers {
 		poke(w.wake)
 	}
-	return why
+	return reason
 }
 
 // keyOf is an event's key. A panic is the event's fault.
-func (f *Flow[S]) keyOf(event *kgo.Record) (key []byte, fault error) {
-	fault = guard(func() error {
+func (f *Flow[S]) keyOf(event *kgo.Record) (key []byte, err error) {
+	err = guard(func() error {
 		key = f.spec.Key(event)
 		return nil
 	})
-	return key, fault
+	return key, err
 }
 
-// handOut gives events to the workers of their keys.
-func (d *driver[S]) handOut(events []*kgo.Record) {
-	shares := make([][]task, len(d.workers))
-	for i := range shares {
-		shares[i] = make([]task, 0, len(events)/len(shares)*5/4) // nothing, where few events come at a time
+// dispatch gives events to the workers of their keys.
+func (d *driver[S]) dispatch(events []*kgo.Record) {
+	batches := make([][]task, len(d.workers))
+	for i := range batches {
+		batches[i] = make([]task, 0, len(events)/len(batches)*5/4) // nothing, where few events come at a time
 	}
 	for _, e := range events {
-		key, fault := d.f.keyOf(e)
+		key, keyErr := d.f.keyOf(e)
 		i := shard(key, len(d.workers))
-		at, of := d.order.add(e)
-		at.streamTime, d.clock = d.clock, max(d.clock, e.Timestamp.UnixMilli())
-		shares[i] = append(shares[i], task{e, at, of, key, d.clock, sizeOf(e), fault})
-		d.last = place{at.offset, at.epoch, d.clock}
+		at, source := d.sequencer.add(e)
+		at.streamTime, d.streamTime = d.streamTime, max(d.streamTime, e.Timestamp.UnixMilli())
+		batches[i] = append(batches[i], task{e, at, source, key, d.streamTime, sizeOf(e), keyErr})
+		d.last = position{at.offset, at.epoch, d.streamTime}
 	}
-	d.handed += int64(len(events))
+	d.dispatched += int64(len(events))
 	for i, w := range d.workers {
-		w.put(shares[i], d.clock, d.last.offset)
+		w.enqueue(batches[i], d.streamTime, d.last.offset)
 	}
 }
 
@@ -463,12 +465,12 @@ func (d *driver[S]) full() bool {
 	for _, w := range d.workers {
 		keys += w.backlog.Load()
 	}
-	return keys >= 2*maxParts || d.flooded()
+	return keys >= 2*maxKeysPerCommit || d.atInFlightLimit()
 }
 
-// flooded reports whether there are enough events that are neither folded nor, without a key, committed as dead letters.
-func (d *driver[S]) flooded() bool {
-	events, bytes := d.handed, int64(0)
+// atInFlightLimit reports whether there are enough events that are neither folded nor, without a key, committed as dead letters.
+func (d *driver[S]) atInFlightLimit() bool {
+	events, bytes := d.dispatched, int64(0)
 	for _, w := range d.workers {
 		events -= w.done.Load()
 		bytes += w.bytes.Load()
@@ -476,35 +478,35 @@ func (d *driver[S]) flooded() bool {
 	return events >= int64(d.f.spec.MaxInFlight) || bytes >= maxBytesInFlight
 }
 
-// pace has the workers wait while too much is kept until it is committed.
-func (d *driver[S]) pace() {
-	kept := int64(0)
+// applyBackpressure has the workers wait while too much is kept until it is committed.
+func (d *driver[S]) applyBackpressure() {
+	buffered := int64(0)
 	for _, w := range d.workers {
-		kept += w.kept.Load()
+		buffered += w.bufferedBytes.Load()
 	}
-	if ahead := kept >= maxKept; ahead != d.ahead {
-		d.ahead = ahead
+	if throttled := buffered >= maxBufferedBytes; throttled != d.throttled {
+		d.throttled = throttled
 		for _, w := range d.workers {
-			w.ahead.Store(ahead)
+			w.throttled.Store(throttled)
 			poke(w.wake)
 		}
 	}
 }
 
-// maxKept is about how many bytes of outputs, and of events that may have to be folded again, a partition keeps until they
+// maxBufferedBytes is about how many bytes of outputs, and of events that may have to be folded again, a partition keeps until they
 // are committed: enough for one transaction, and for the next one to be made meanwhile.
-const maxKept = 2 * maxBytesInFlight
+const maxBufferedBytes = 2 * maxBytesInFlight
 
-// maxParts is how many keys are committed at once. More would not be quicker, and outputs would
+// maxKeysPerCommit is how many keys are committed at once. More would not be quicker, and outputs would
 // wait for them.
-const maxParts = 10_000
+const maxKeysPerCommit = 10_000
 
-// most is a worker's share of that.
-func (d *driver[S]) most() int { return maxParts/len(d.workers) + 1 }
+// keysPerWorker is a worker's share of that.
+func (d *driver[S]) keysPerWorker() int { return maxKeysPerCommit/len(d.workers) + 1 }
 
-func (d *driver[S]) quiet() bool {
-	return !slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return !w.quiet() })
+func (d *driver[S]) idle() bool {
+	return !slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return !w.idle() })
 }
 
-// changed reports whether something is not persisted.
-func (d *driver[S]) changed() bool { return slices.ContainsFunc(d.workers, (*worker[S]).changed) }
+// hasChanges reports whether something is not persisted.
+func (d *driver[S]) hasChanges() bool { return slices.ContainsFunc(d.workers, (*worker[S]).hasChanges) }

@@ -76,8 +76,8 @@ func TestEachPolicyPersistsEverythingOnce(t *testing.T) {
 					for range 20 {
 						key := fmt.Sprint("k", n%5)
 						c.Produce(keyed(key, strconv.Itoa(n)))
-						was, _ := strconv.Atoi(want[key])
-						want[key] = strconv.Itoa(was + 1)
+						before, _ := strconv.Atoi(want[key])
+						want[key] = strconv.Itoa(before + 1)
 						n++
 					}
 					c.Eventually("all are folded", func() bool { return folded.Load() == 20 })

@@ -18,19 +18,19 @@ type Key[S any] struct {
 	// leaves here is the new state, even if it was changed in place.
 	State S
 
-	key       string
-	input     *persistence.Input // of the event; nil for a timer or a tick
-	offset    int64              // of the event
-	now       int64              // by the events' time; 0: by the clock
-	outputs   []*kgo.Record
-	timers    map[string]int64 // set or, with 0, cancelled
-	partition int32
-	named     int32 // calls of EventID
-	raw       bool  // the state is bytes
-	exists    bool
-	deleted   bool
-	skipped   bool
-	unchanged bool
+	key          string
+	input        *persistence.Input // of the event; nil for a timer or a tick
+	offset       int64              // of the event
+	now          int64              // by the events' time; 0: by the clock
+	outputs      []*kgo.Record
+	timers       map[string]int64 // set or, with 0, cancelled
+	partition    int32
+	eventIDs     int32 // calls of EventID
+	stateIsBytes bool  // the state is bytes
+	exists       bool
+	deleted      bool
+	skipped      bool
+	unchanged    bool
 }
 
 // Key returns the key's bytes, for reading.
@@ -61,7 +61,7 @@ func (k *Key[S]) Unchanged() { k.unchanged = true }
 // that commits the state of which their event is a part. The records belong to
 // the flow from then on, and share nothing with the state.
 func (k *Key[S]) Emit(records ...*kgo.Record) {
-	if k.raw { // which a later event may write over
+	if k.stateIsBytes { // which a later event may write over
 		for _, r := range records {
 			r.Value = bytes.Clone(r.Value)
 		}
@@ -75,8 +75,8 @@ func (k *Key[S]) EventID() string {
 	if k.input == nil {
 		return ""
 	}
-	k.named++
-	return eventID(k.input.Topic, k.partition, k.offset, int(k.named)-1)
+	k.eventIDs++
+	return eventID(k.input.Topic, k.partition, k.offset, int(k.eventIDs)-1)
 }
 
 // Now is the time by which timers are called: see Spec.Clock. By StreamClock it is, in a timer, when that was due, and
@@ -106,26 +106,26 @@ func eventID(topic string, partition int32, offset int64, index int) string {
 // the state, and set the timer by that. Timers are part of the state: they are written with it, are
 // there again after a recovery, and are gone when their call is committed.
 func (k *Key[S]) SetTimer(name string, at time.Time) {
-	k.timer(storedName(name), due(at))
+	k.timer(storedTimerName(name), dueMillis(at))
 }
 
 // CancelTimer removes a timer, if there is one.
-func (k *Key[S]) CancelTimer(name string) { k.timer(storedName(name), 0) }
+func (k *Key[S]) CancelTimer(name string) { k.timer(storedTimerName(name), 0) }
 
 // ExpireAt deletes the key at a time, or soon after, unless it is called again
 // with another one before, or with the zero time, for never. A replay does not fold
 // events from before the expiry again.
 func (k *Key[S]) ExpireAt(at time.Time) {
 	if at.IsZero() {
-		k.timer(expiry, 0)
+		k.timer(expiryTimer, 0)
 		return
 	}
-	k.timer(expiry, due(at))
+	k.timer(expiryTimer, dueMillis(at))
 }
 
-// due is a time in milliseconds, at least 1, and the next one if it lies between two: no timer is called before its
+// dueMillis is a time in milliseconds, at least 1, and the next one if it lies between two: no timer is called before its
 // time. One that is too far away for them is the last there is.
-func due(at time.Time) int64 {
+func dueMillis(at time.Time) int64 {
 	if at.Unix() > math.MaxInt64/1000-1 {
 		return math.MaxInt64
 	}
@@ -141,10 +141,10 @@ func (k *Key[S]) timer(name string, at int64) {
 
 // hasEffect reports whether there is something to persist.
 func (k *Key[S]) hasEffect() bool {
-	return !k.skipped && !k.looked() || k.deleted || len(k.outputs) > 0 || len(k.timers) > 0
+	return !k.skipped && !k.readOnly() || k.deleted || len(k.outputs) > 0 || len(k.timers) > 0
 }
 
-// looked reports whether the state is as it was, whatever was emitted.
-func (k *Key[S]) looked() bool {
+// readOnly reports whether the state is as it was, whatever was emitted.
+func (k *Key[S]) readOnly() bool {
 	return k.unchanged && k.input != nil && !k.deleted && len(k.timers) == 0
 }

@@ -16,33 +16,33 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// letter is a dead letter that no key's state vouches for: it goes out together
+// deadLetter is a dead letter that no key's state vouches for: it goes out together
 // with the offset that passes its event.
-type letter struct {
-	event   *kgo.Record
-	key     []byte // nil: it has none
-	place   place
-	verdict *verdict
+type deadLetter struct {
+	event    *kgo.Record
+	key      []byte // nil: it has none
+	position position
+	cause    *deadLetterCause
 }
 
-func (l *letter) record(p Poison) *kgo.Record { return p.letter(l.event, l.key, l.verdict) }
+func (l *deadLetter) record(p Poison) *kgo.Record { return p.deadLetterRecord(l.event, l.key, l.cause) }
 
-// verdict says why something became a dead letter, and how much of it can be written.
-type verdict struct {
-	why      error
-	attempts int
-	cut      int  // bytes that its text is too long
-	omitted  int  // how many of parts are left out
-	loose    bool // the key cannot be written: see letter
-	timer    string
-	doubtful bool        // it holds if the same comes again
-	output   *kgo.Record // that was refused
+// deadLetterCause says why something became a dead letter, and how much of it can be written.
+type deadLetterCause struct {
+	err         error
+	attempts    int
+	truncateBy  int  // bytes that its text is too long
+	omitted     int  // how many of parts are left out
+	standalone  bool // the key cannot be written: see letter
+	timer       string
+	provisional bool        // it holds if the same comes again
+	output      *kgo.Record // that was refused
 }
 
-// again reports whether the same has come again: a state that is to be written, where that cannot be, or an output as
+// recurs reports whether the same has come again: a state that is to be written, where that cannot be, or an output as
 // large as that which was refused.
-func (v *verdict) again(outputs []*kgo.Record, writes bool) bool {
-	return v.loose && writes || v.output != nil && slices.ContainsFunc(outputs, func(o *kgo.Record) bool {
+func (v *deadLetterCause) recurs(outputs []*kgo.Record, writes bool) bool {
+	return v.standalone && writes || v.output != nil && slices.ContainsFunc(outputs, func(o *kgo.Record) bool {
 		return o != nil && o.Topic == v.output.Topic && sizeOf(o) >= sizeOf(v.output)
 	})
 }
@@ -59,24 +59,24 @@ func sizeOf(r *kgo.Record) int {
 func footprint(records []*kgo.Record) (bytes int) {
 	for _, r := range records {
 		if r != nil {
-			bytes += sizeOf(r) + bytesOfRecord
+			bytes += sizeOf(r) + recordOverhead
 		}
 	}
 	return bytes
 }
 
-// bytesOfRecord is about what a record takes besides its own bytes.
-const bytesOfRecord = 256
+// recordOverhead is about what a record takes besides its own bytes.
+const recordOverhead = 256
 
-// parts of a letter that can be left out, since the event has them.
-var parts = [...]string{"headers", "value", "key"}
+// omittableParts of a letter that can be left out, since the event has them.
+var omittableParts = [...]string{"headers", "value", "key"}
 
-// maxText is enough for an error and the top of a stack.
-const maxText = 4 << 10
+// maxErrorText is enough for an error and the top of a stack.
+const maxErrorText = 4 << 10
 
-func (v *verdict) text() string {
-	text := v.why.Error()
-	n := min(len(text), maxText) - v.cut
+func (v *deadLetterCause) text() string {
+	text := v.err.Error()
+	n := min(len(text), maxErrorText) - v.truncateBy
 	if n >= len(text) {
 		return text
 	}
@@ -87,13 +87,13 @@ func (v *verdict) text() string {
 }
 
 // smaller is for a letter that was refused; nil: there is nothing left to leave out.
-func (v *verdict) smaller(r persistence.RefusedRecord) *verdict {
+func (v *deadLetterCause) smaller(r persistence.RefusedRecord) *deadLetterCause {
 	next := *v
 	switch over := r.Size - r.Limit; {
-	case v.omitted == len(parts):
+	case v.omitted == len(omittableParts):
 		return nil
 	case v.omitted == 0 && r.Limit > 0 && over > 0 && over <= len(v.text()):
-		next.cut += over
+		next.truncateBy += over
 	case v.omitted == 0:
 		next.omitted = 2
 	default:
@@ -102,9 +102,9 @@ func (v *verdict) smaller(r persistence.RefusedRecord) *verdict {
 	return &next
 }
 
-// noLetter is for a letter of which nothing is left to leave out.
-func noLetter(r persistence.RefusedRecord) *verdict {
-	return &verdict{why: fmt.Errorf("writing the dead letter: rejected even without key, value and headers: %w", r.Err), attempts: 1}
+// deadLetterRejected is for a letter of which nothing is left to leave out.
+func deadLetterRejected(r persistence.RefusedRecord) *deadLetterCause {
+	return &deadLetterCause{err: fmt.Errorf("writing the dead letter: rejected even without key, value and headers: %w", r.Err), attempts: 1}
 }
 
 // The headers of a dead letter; the names of the first ones are Spring's.
@@ -120,24 +120,24 @@ const (
 	flowOmitted       = "flow.omitted"
 )
 
-var letterHeaders = []string{originalTopic, originalPartition, originalOffset, originalTimestamp, exceptionMessage, flowKey, flowAttempts, flowTimer, flowOmitted}
+var deadLetterHeaders = []string{originalTopic, originalPartition, originalOffset, originalTimestamp, exceptionMessage, flowKey, flowAttempts, flowTimer, flowOmitted}
 
-// letter makes the record of a dead letter. An event without an offset stands for a timer or
+// deadLetterRecord makes the record of a dead letter. An event without an offset stands for a timer or
 // a tick. The letters of a state's key are in one partition, in order, whatever their events' keys are.
-func (p Poison) letter(event *kgo.Record, key []byte, v *verdict) *kgo.Record {
+func (p Poison) deadLetterRecord(event *kgo.Record, key []byte, v *deadLetterCause) *kgo.Record {
 	r := &kgo.Record{Topic: p.topic, Key: event.Key, Value: event.Value, Context: event.Context}
 	if key != nil {
 		persistence.PlaceBy(r, key)
 	}
 	for _, h := range event.Headers {
-		if !slices.Contains(letterHeaders, h.Key) {
+		if !slices.Contains(deadLetterHeaders, h.Key) {
 			r.Headers = append(r.Headers, h)
 		}
 	}
 	if v.omitted > 0 {
 		r.Headers, r.Value = nil, nil
 	}
-	if v.omitted == len(parts) {
+	if v.omitted == len(omittableParts) {
 		r.Key, key = nil, nil
 	}
 	add := func(name string, value []byte) {
@@ -156,68 +156,68 @@ func (p Poison) letter(event *kgo.Record, key []byte, v *verdict) *kgo.Record {
 		add(flowTimer, []byte(v.timer))
 	}
 	if v.omitted > 0 {
-		add(flowOmitted, []byte(strings.Join(parts[:v.omitted], ",")))
+		add(flowOmitted, []byte(strings.Join(omittableParts[:v.omitted], ",")))
 	}
 	return r
 }
 
-// teller tells people of dead letters, with one line in a while for all of them.
-type teller struct {
-	mu      sync.Mutex
-	next    time.Time
-	since   int
-	last    func()      // logs those since then
-	later   *time.Timer // which does that, unless there are more before
-	serving int         // partitions
+// deadLetterLogger tells people of dead letters, with one line in a while for all of them.
+type deadLetterLogger struct {
+	mu         sync.Mutex
+	nextLog    time.Time
+	unlogged   int
+	logLatest  func()      // logs those since then
+	flushTimer *time.Timer // which does that, unless there are more before
+	partitions int         // partitions
 }
 
-const tellEvery = 10 * time.Second
+const deadLetterLogInterval = 10 * time.Second
 
-func (t *teller) letter(log *slog.Logger, user func(*FoldError), e *FoldError) {
-	if user != nil {
-		if err := guard(func() error { user(e); return nil }); err != nil {
+func (t *deadLetterLogger) report(log *slog.Logger, callback func(*FoldError), e *FoldError) {
+	if callback != nil {
+		if err := guard(func() error { callback(e); return nil }); err != nil {
 			log.Error("DeadLettered failed", "error", err)
 		}
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.since++
-	t.last = func() {
-		log.Warn("dead letter", "error", e, "letters", t.since)
-		t.next, t.since = time.Now().Add(tellEvery), 0
+	t.unlogged++
+	t.logLatest = func() {
+		log.Warn("dead letter", "error", e, "letters", t.unlogged)
+		t.nextLog, t.unlogged = time.Now().Add(deadLetterLogInterval), 0
 	}
-	if wait := time.Until(t.next); wait <= 0 {
-		t.last()
-	} else if t.later == nil {
-		t.later = time.AfterFunc(wait, t.rest)
+	if wait := time.Until(t.nextLog); wait <= 0 {
+		t.logLatest()
+	} else if t.flushTimer == nil {
+		t.flushTimer = time.AfterFunc(wait, t.flush)
 	}
 }
 
-// rest tells of the letters that were not told of yet.
-func (t *teller) rest() {
+// flush tells of the letters that were not told of yet.
+func (t *deadLetterLogger) flush() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.since > 0 {
-		t.last()
+	if t.unlogged > 0 {
+		t.logLatest()
 	}
-	if t.later != nil {
-		t.later.Stop()
-		t.later = nil
+	if t.flushTimer != nil {
+		t.flushTimer.Stop()
+		t.flushTimer = nil
 	}
 }
 
-// serve counts a partition, until it is over. After the last one nothing is left to tell.
-func (t *teller) serve() (over func()) {
+// addPartition counts a partition, until it is over. After the last one nothing is left to tell.
+func (t *deadLetterLogger) addPartition() (remove func()) {
 	count := func(n int) (left int) {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		t.serving += n
-		return t.serving
+		t.partitions += n
+		return t.partitions
 	}
 	count(1)
 	return func() {
 		if count(-1) == 0 {
-			t.rest()
+			t.flush()
 		}
 	}
 }

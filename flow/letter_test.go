@@ -128,7 +128,7 @@ func TestEachTryHasTheEventAsItCame(t *testing.T) {
 			}
 			return errors.New("not yet")
 		}
-		made := func() *kgo.Record {
+		outputBytes := func() *kgo.Record {
 			return &kgo.Record{Key: []byte("k"), Value: []byte("v"), Headers: []kgo.RecordHeader{{Key: "h", Value: []byte("h")}}}
 		}
 		spec := flow.Spec[string]{Codec: flow.JSON[string](1), Poison: flow.Retry(1, 0, flow.DeadLetters("dead")), Fold: func(_ context.Context, k *flow.Key[string], e *kgo.Record) error {
@@ -136,7 +136,7 @@ func TestEachTryHasTheEventAsItCame(t *testing.T) {
 			k.Emit(e)
 			return err
 		}}
-		c.Produce(made(), made())
+		c.Produce(outputBytes(), outputBytes())
 		m := c.Start(service(spec))
 		c.Settle(m)
 		require.NoError(t, m.Stop())
@@ -309,8 +309,8 @@ func TestPanicsBesideFolds(t *testing.T) {
 		c.Settle(m)
 		require.NoError(t, m.Stop())
 		require.Len(t, c.Read("dead"), 1)
-		broken := func([]byte) ([]byte, error) { panic("an upgrade") }
-		spec.Codec = flow.JSON[string](2, broken)
+		fatalErr := func([]byte) ([]byte, error) { panic("an upgrade") }
+		spec.Codec = flow.JSON[string](2, fatalErr)
 		c.Produce(keyed("k", "2"))
 		require.ErrorContains(t, c.Start(service(spec)).Wait(), "panic: an upgrade")
 		require.Equal(t, map[string]string{"k": `"1"`}, c.State())

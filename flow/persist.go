@@ -42,27 +42,27 @@ func (p *Persist) check() error {
 // with all others when the interval has passed, or when too much is kept for them (press). A partition that is given
 // up, and a tick, wait for neither.
 
-// isTurn reports whether a key's change is to go with the next transaction. Outputs do not wait,
+// shouldFlush reports whether a key's change is to go with the next transaction. Outputs do not wait,
 // whatever the policy.
-func (p Persist) isTurn(folded, outputs int) bool {
+func (p Persist) shouldFlush(folded, outputs int) bool {
 	return outputs > 0 || p.every > 0 && folded >= p.every
 }
 
-// intervalPassed makes all due that has changed up to now.
-func (d *driver[S]) intervalPassed() { d.due = max(d.last.offset, 0) }
+// flushAllChanges makes all due that has changed up to now.
+func (d *driver[S]) flushAllChanges() { d.flushUntil = max(d.last.offset, 0) }
 
-// takeTurns is the next transaction, of all whose turn has come. Where there is nothing, it only passes events.
-func (d *driver[S]) takeTurns() *transaction[S] {
-	if d.due < 0 && d.flooded() && d.quiet() { // all are dead letters that wait for the offset, and so for other changes
-		d.intervalPassed()
+// nextTransaction is the next transaction, of all whose turn has come. Where there is nothing, it only passes events.
+func (d *driver[S]) nextTransaction() *transaction[S] {
+	if d.flushUntil < 0 && d.atInFlightLimit() && d.idle() { // all are dead letters that wait for the offset, and so for other changes
+		d.flushAllChanges()
 	}
-	ready := slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return w.hasty.Load() })
-	if !ready && (d.due < 0 || !d.changed()) {
-		return d.passed()
+	ready := slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return w.flushRequested.Load() })
+	if !ready && (d.flushUntil < 0 || !d.hasChanges()) {
+		return d.offsetOnlyTransaction()
 	}
-	t := d.collect(wanted{d.due, d.most()}, d.last)
+	t := d.collect(selection{d.flushUntil, d.keysPerWorker()}, d.last)
 	if !t.more {
-		d.due = -1
+		d.flushUntil = -1
 	}
 	return t
 }

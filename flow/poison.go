@@ -55,17 +55,17 @@ func (p Poison) check() error {
 }
 
 // checkInput refuses dead letters that are events again.
-func checkInputs(of *persistence.Partition, policies ...Poison) error {
+func checkDeadLettersNotConsumed(partition *persistence.Partition, policies ...Poison) error {
 	for _, p := range policies {
-		if slices.ContainsFunc(of.Inputs(), func(in persistence.Input) bool { return in.Topic == p.topic }) {
+		if slices.ContainsFunc(partition.Inputs(), func(in persistence.Input) bool { return in.Topic == p.topic }) {
 			return fmt.Errorf("flow: dead-letter topic %q is consumed by the service itself, so each dead letter would fail again; use another topic", p.topic)
 		}
 	}
 	return nil
 }
 
-// goesOn reports whether something may come after a failure, so that it has to be undone.
-func (p Poison) goesOn() bool { return p.topic != "" || p.retries > 0 }
+// needsRollback reports whether something may come after a failure, so that it has to be undone.
+func (p Poison) needsRollback() bool { return p.topic != "" || p.retries > 0 }
 
 // attempt calls until there is no error, or as often as the policy says. Pause waits before the next
 // call, and returns false if there is to be none.
@@ -79,8 +79,8 @@ func (p Poison) attempt(pause func(time.Duration) bool, call func() error) (atte
 	}
 }
 
-// rest waits, and returns false if ctx ends or the partition is revoked first.
-func rest(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
+// sleepUnlessRevoked waits, and returns false if ctx ends or the partition is revoked first.
+func sleepUnlessRevoked(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
 	if d == 0 {
 		select {
 		case <-ctx.Done():
@@ -105,13 +105,13 @@ func rest(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
 // slots are the tokens of those who run the user's code, of all partitions.
 type slots chan struct{}
 
-// rest is rest for who has a slot, and lends it to others meanwhile. It has none after, if held is false.
-func (s slots) rest(ctx context.Context, revoked <-chan struct{}, d time.Duration) (goOn, held bool) {
+// sleep is rest for who has a slot, and lends it to others meanwhile. It has none after, if held is false.
+func (s slots) sleep(ctx context.Context, revoked <-chan struct{}, d time.Duration) (proceed, held bool) {
 	if d == 0 {
-		return rest(ctx, revoked, d), true
+		return sleepUnlessRevoked(ctx, revoked, d), true
 	}
 	<-s
-	if rest(ctx, revoked, d) {
+	if sleepUnlessRevoked(ctx, revoked, d) {
 		select {
 		case s <- struct{}{}:
 			return true, true
@@ -126,7 +126,7 @@ func (s slots) rest(ctx context.Context, revoked <-chan struct{}, d time.Duratio
 func guard(call func() error) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
-			err = &panicked{r, debug.Stack()}
+			err = &panicError{r, debug.Stack()}
 		}
 	}()
 	if err = call(); err != nil {
@@ -135,12 +135,12 @@ func guard(call func() error) (err error) {
 	return err
 }
 
-type panicked struct {
-	with  any
+type panicError struct {
+	value any
 	stack []byte
 }
 
-func (e *panicked) Error() string { return fmt.Sprintf("panic: %v\n%s", e.with, e.stack) }
+func (e *panicError) Error() string { return fmt.Sprintf("panic: %v\n%s", e.value, e.stack) }
 
 // ErrNoKey is the error of an event without a key: there is no state for it to be
 // folded into. Poison decides about it as if a fold had failed.
@@ -167,7 +167,7 @@ func (e *FoldError) Error() string {
 	return fmt.Sprintf("flow: event %d of partition %d of %s, key %q, failed after %d attempts: %v", e.Offset, e.Partition, e.Topic, e.Key, e.Attempts, e.Err)
 }
 
-func failed(event *kgo.Record, key []byte, attempts int, err error) *FoldError {
+func eventError(event *kgo.Record, key []byte, attempts int, err error) *FoldError {
 	return &FoldError{Topic: event.Topic, Partition: event.Partition, Offset: event.Offset, Key: key, Attempts: attempts, Err: err}
 }
 

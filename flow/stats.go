@@ -68,18 +68,18 @@ func (s *Stats) Add(more Stats) {
 	s.TimersDue += more.TimersDue
 }
 
-// took counts the calls of one goroutine after the other.
-type took struct {
+// durationHistogram counts the calls of one goroutine after the other.
+type durationHistogram struct {
 	total   atomic.Int64
 	buckets [len(Durations{}.Buckets)]atomic.Uint64
 }
 
-func (t *took) note(d time.Duration) {
+func (t *durationHistogram) observe(d time.Duration) {
 	t.total.Add(int64(d))
 	t.buckets[min(max(bits.Len64(uint64(max(d-1, 0)/time.Microsecond))-1, 0)/2, len(t.buckets)-1)].Add(1)
 }
 
-func (t *took) add(to *Durations) {
+func (t *durationHistogram) addTo(to *Durations) {
 	to.Total += time.Duration(t.total.Load())
 	for i := range t.buckets {
 		to.Buckets[i] += t.buckets[i].Load()
@@ -88,48 +88,48 @@ func (t *took) add(to *Durations) {
 
 // figures are what Stats needs from partitions that come and go.
 type figures struct {
-	mu      sync.Mutex
-	past    Durations // of those that went
-	live    map[int]func(*Stats)
-	came    int
-	letters map[string]uint64
-	told    teller // of them
+	mu          sync.Mutex
+	released    Durations // of those that went
+	live        map[int]func(*Stats)
+	nextID      int
+	deadLetters map[string]uint64
+	logger      deadLetterLogger // of them
 }
 
-// serve has a partition's figures added to the others', until it is over.
-func (f *figures) serve(add func(*Stats)) (over func()) {
-	told := f.told.serve()
+// addPartition has a partition's figures added to the others', until it is over.
+func (f *figures) addPartition(add func(*Stats)) (remove func()) {
+	removeFromLogger := f.logger.addPartition()
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.live == nil {
 		f.live = make(map[int]func(*Stats))
 	}
-	id := f.came
-	f.came++
+	id := f.nextID
+	f.nextID++
 	f.live[id] = add
 	return func() {
-		defer told()
+		defer removeFromLogger()
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		delete(f.live, id)
 		var last Stats
 		add(&last)
-		f.past.add(last.Calls)
+		f.released.add(last.Calls)
 	}
 }
 
-var causes = [...]string{"error", "panic", "timer", "no key", "refused"}
+var deadLetterCauses = [...]string{"error", "panic", "timer", "no key", "refused"}
 
-// letter counts a dead letter, and tells people of it.
-func (f *figures) letter(log *slog.Logger, user func(*FoldError), e *FoldError) {
+// reportDeadLetter counts a dead letter, and tells people of it.
+func (f *figures) reportDeadLetter(log *slog.Logger, callback func(*FoldError), e *FoldError) {
 	f.count(e)
-	f.told.letter(log, user, e)
+	f.logger.report(log, callback, e)
 }
 
 func (f *figures) count(e *FoldError) {
 	cause := "error"
-	_, panics := errors.AsType[*panicked](e.Err)
-	_, refused := errors.AsType[unwritable](e.Err)
+	_, panics := errors.AsType[*panicError](e.Err)
+	_, refused := errors.AsType[unwritableError](e.Err)
 	switch {
 	case errors.Is(e.Err, ErrNoKey):
 		cause = "no key"
@@ -142,18 +142,18 @@ func (f *figures) count(e *FoldError) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.letters == nil {
-		f.letters = make(map[string]uint64)
+	if f.deadLetters == nil {
+		f.deadLetters = make(map[string]uint64)
 	}
-	f.letters[cause]++
+	f.deadLetters[cause]++
 }
 
 func (f *figures) stats() Stats {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	s := Stats{Calls: f.past, DeadLetters: make(map[string]uint64)}
-	for _, cause := range causes {
-		s.DeadLetters[cause] = f.letters[cause]
+	s := Stats{Calls: f.released, DeadLetters: make(map[string]uint64)}
+	for _, cause := range deadLetterCauses {
+		s.DeadLetters[cause] = f.deadLetters[cause]
 	}
 	for _, add := range f.live {
 		add(&s)

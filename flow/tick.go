@@ -55,14 +55,14 @@ func (w *worker[S]) visit(key string, e *entry[S], visit func(k *Key[S]) error) 
 	w.mu.Lock()
 	c := w.newCall(key, e)
 	w.mu.Unlock()
-	if c.was, err = w.save(c); err != nil {
+	if c.before, err = w.checkpoint(c); err != nil {
 		return false, err
 	}
-	asBefore := false
-	recovered := e.stored != nil
+	succeeded := false
+	recovered := e.encoded != nil
 	defer func() {
-		if !asBefore && !w.plain || recovered && !changed { // whatever it did to the state in place
-			e.state, e.stored = nil, c.was.stored
+		if !succeeded && !w.shallowCopySafe || recovered && !changed { // whatever it did to the state in place
+			e.state, e.encoded = nil, c.before.encoded
 		}
 	}()
 	if err = w.decode(c, true); err != nil {
@@ -72,28 +72,28 @@ func (w *worker[S]) visit(key string, e *entry[S], visit func(k *Key[S]) error) 
 	if err = visit(c.k); err != nil {
 		return false, err
 	}
-	if w.revocable {
-		if err = w.encodes(c); err != nil {
+	if w.undoableTick {
+		if err = w.encodeResult(c); err != nil {
 			return false, fmt.Errorf("the state of key %q cannot be encoded: %w", key, err)
 		}
 	}
-	asBefore = true
+	succeeded = true
 	if !c.k.hasEffect() {
 		return false, nil
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	c.change = w.changes.of[e] // a visit may have visited it itself
+	c.change = w.changes.pending[e] // a visit may have visited it itself
 	w.apply(c)
-	w.change(c, nowhere, c.k.outputs)
+	w.bufferResult(c, noPosition, c.k.outputs)
 	return true, nil
 }
 
 // pause stops all workers between two steps, and reports whether it has. One that is at
 // something slow is waited for without the others.
 func (d *driver[S]) pause(ctx context.Context) bool {
-	for patience := 10 * time.Millisecond; ; patience *= 2 {
-		slow := d.stop(ctx, patience)
+	for timeout := 10 * time.Millisecond; ; timeout *= 2 {
+		slow := d.tryPause(ctx, timeout)
 		switch {
 		case ctx.Err() != nil:
 			return false
@@ -106,9 +106,9 @@ func (d *driver[S]) pause(ctx context.Context) bool {
 		case <-ctx.Done():
 			return false
 		}
-		if slow.standsStill() {
+		if slow.hasDetachedCalls() {
 			select {
-			case <-time.After(min(patience, time.Second)):
+			case <-time.After(min(timeout, time.Second)):
 			case <-ctx.Done():
 				return false
 			}
@@ -116,18 +116,18 @@ func (d *driver[S]) pause(ctx context.Context) bool {
 	}
 }
 
-// stop takes all workers' turns, or none, and returns the one that it has waited for in vain.
-func (d *driver[S]) stop(ctx context.Context, patience time.Duration) (slow *worker[S]) {
-	enough := time.NewTimer(patience)
-	defer enough.Stop()
+// tryPause takes all workers' turns, or none, and returns the one that it has waited for in vain.
+func (d *driver[S]) tryPause(ctx context.Context, timeout time.Duration) (slow *worker[S]) {
+	limit := time.NewTimer(timeout)
+	defer limit.Stop()
 	for i, w := range d.workers {
 		select {
 		case w.turn <- struct{}{}:
-			if !w.standsStill() {
+			if !w.hasDetachedCalls() {
 				continue
 			}
 			<-w.turn
-		case <-enough.C:
+		case <-limit.C:
 		case <-ctx.Done():
 		}
 		for _, w := range d.workers[:i] {
@@ -138,11 +138,11 @@ func (d *driver[S]) stop(ctx context.Context, patience time.Duration) (slow *wor
 	return nil
 }
 
-// standsStill reports whether a key waits for a call that does not return.
-func (w *worker[S]) standsStill() bool {
+// hasDetachedCalls reports whether a key waits for a call that does not return.
+func (w *worker[S]) hasDetachedCalls() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return len(w.away) > 0
+	return len(w.detachedCalls) > 0
 }
 
 // resume has the workers go on after a pause.
@@ -156,20 +156,20 @@ func (d *driver[S]) resume() {
 // tick calls Spec.Tick while all workers stand still, and commits what it changed before they
 // go on. What brokers may refuse of the events before is committed first, so that nothing
 // but the tick is at fault if they refuse the rest.
-func (d *driver[S]) tick(ctx context.Context, last place) error {
+func (d *driver[S]) tick(ctx context.Context, last position) error {
 	defer d.resume()
 	for _, w := range d.workers {
-		w.holdQuestions(true)
-		defer w.holdQuestions(false)
+		w.holdQueries(true)
+		defer w.holdQueries(false)
 	}
 	poison := d.f.spec.TimerPoison
 	for _, w := range d.workers {
-		w.hurryRisky()
+		w.flushUndoable()
 	}
-	for more := true; more || poison.goesOn() && d.changed(); {
-		want := wanted{-1, math.MaxInt}
-		if poison.goesOn() {
-			want = everything
+	for more := true; more || poison.needsRollback() && d.hasChanges(); {
+		want := selection{-1, math.MaxInt}
+		if poison.needsRollback() {
+			want = selectAll
 		}
 		t := d.collect(want, last)
 		if err := d.commitNow(ctx, t); err != nil {
@@ -177,79 +177,79 @@ func (d *driver[S]) tick(ctx context.Context, last place) error {
 		}
 		more = t.more
 	}
-	var broken error // not the tick's fault
-	pause := func(wait time.Duration) bool { return rest(ctx, d.p.Revoked(), wait) }
+	var fatalErr error // not the tick's fault
+	pause := func(backoff time.Duration) bool { return sleepUnlessRevoked(ctx, d.p.Revoked(), backoff) }
 	attempts, err := poison.attempt(pause, func() (err error) {
-		err, broken = d.tickOnce(ctx, last)
+		err, fatalErr = d.tickOnce(ctx, last)
 		return err
 	})
-	v := &verdict{why: err, attempts: attempts}
+	v := &deadLetterCause{err: err, attempts: attempts}
 	switch {
-	case err == nil || broken != nil:
-		return broken
+	case err == nil || fatalErr != nil:
+		return fatalErr
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
 	case attempts <= poison.retries:
 		return nil // revoked; the next owner's tick does it
 	case poison.topic == "":
-		return d.tickFailed(v)
+		return d.tickError(v)
 	}
-	t := d.collect(everything, last)
-	t.outputs, t.atomic, t.dead = []*kgo.Record{poison.letter(d.workers[0].origin(), nil, v)}, true, d.tickFailed(v)
+	t := d.collect(selectAll, last)
+	t.outputs, t.atomic, t.tickErr = []*kgo.Record{poison.deadLetterRecord(d.workers[0].placeholderEvent(), nil, v)}, true, d.tickError(v)
 	return d.commitNow(ctx, t)
 }
 
-func (d *driver[S]) tickFailed(v *verdict) *FoldError {
-	return &FoldError{Topic: d.p.Topic(), Partition: d.p.ID(), Offset: -1, Attempts: v.attempts, Err: v.why}
+func (d *driver[S]) tickError(v *deadLetterCause) *FoldError {
+	return &FoldError{Topic: d.p.Topic(), Partition: d.p.ID(), Offset: -1, Attempts: v.attempts, Err: v.err}
 }
 
 // tickOnce calls it, and undoes what it changed if it fails and the policy goes on.
-func (d *driver[S]) tickOnce(ctx context.Context, last place) (fault, broken error) {
-	goesOn := d.f.spec.TimerPoison.goesOn()
+func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatalErr error) {
+	undoable := d.f.spec.TimerPoison.needsRollback()
 	for _, w := range d.workers {
-		w.revocable = goesOn
+		w.undoableTick = undoable
 	}
 	tick := &Tick[S]{d: d}
-	d.ticking.Store(time.Now().UnixNano())
-	fault = guard(func() error {
-		defer d.ticking.Store(0)
+	d.tickStart.Store(time.Now().UnixNano())
+	tickErr = guard(func() error {
+		defer d.tickStart.Store(0)
 		return d.f.spec.Tick(ctx, tick)
 	})
 	var t *transaction[S]
-	if fault == nil && tick.changed {
-		t = d.collect(everything, last)
+	if tickErr == nil && tick.changed {
+		t = d.collect(selectAll, last)
 		t.outputs, t.atomic = tick.outputs, true
-		broken = d.commitNow(ctx, t)
+		fatalErr = d.commitNow(ctx, t)
 		var refused *persistence.RefusedError
-		if errors.As(broken, &refused) {
-			fault, broken = refused, nil
+		if errors.As(fatalErr, &refused) {
+			tickErr, fatalErr = refused, nil
 		}
 	}
-	if fault != nil && goesOn {
+	if tickErr != nil && undoable {
 		if t != nil {
-			d.loose = append(d.loose, t.loose...)
-			for _, p := range t.parts {
-				if _, broken = p.worker.refuse(p.change, nil); broken != nil {
-					return nil, broken
+			d.postponed = append(d.postponed, t.deadLetters...)
+			for _, p := range t.writes {
+				if _, fatalErr = p.worker.onRejected(p.change, nil); fatalErr != nil {
+					return nil, fatalErr
 				}
 			}
 		}
 		for _, w := range d.workers {
-			w.undo()
-			w.settle(nil, 0)
+			w.revertAll()
+			w.resolveQueries(nil, 0)
 		}
 	}
 	for _, w := range d.workers {
-		w.revocable = false
+		w.undoableTick = false
 	}
-	return fault, broken
+	return tickErr, fatalErr
 }
 
-// undo takes back all changes, which are a tick's.
-func (w *worker[S]) undo() {
+// revertAll takes back all changes, which are a tick's.
+func (w *worker[S]) revertAll() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, ch := range w.changes.of {
+	for _, ch := range w.changes.pending {
 		w.revert(ch)
 	}
 }

@@ -17,30 +17,30 @@ type timer struct {
 }
 
 const (
-	expiry       = ""
+	expiryTimer  = ""
 	timersHeader = "flow.timers"
 )
 
 // stored names: a user's timer without a name is not the expiry.
-const unnamed = "\x00"
+const escapePrefix = "\x00"
 
-func storedName(name string) string {
-	if name == "" || name[:1] == unnamed {
-		return unnamed + name
+func storedTimerName(name string) string {
+	if name == "" || name[:1] == escapePrefix {
+		return escapePrefix + name
 	}
 	return name
 }
 
-func usersName(stored string) string {
-	if stored != "" && stored[:1] == unnamed {
+func userTimerName(stored string) string {
+	if stored != "" && stored[:1] == escapePrefix {
 		return stored[1:]
 	}
 	return stored
 }
 
-// with returns the timers with one set, or, at 0, removed: the earliest first. The old ones
+// withTimer returns the timers with one set, or, at 0, removed: the earliest first. The old ones
 // stay as they are, for a step that is undone.
-func with(timers []timer, name string, at int64) []timer {
+func withTimer(timers []timer, name string, at int64) []timer {
 	all := make([]timer, 0, len(timers)+1)
 	for _, t := range timers {
 		if t.name != name {
@@ -49,13 +49,15 @@ func with(timers []timer, name string, at int64) []timer {
 	}
 	if at != 0 {
 		t := timer{name, at}
-		i, _ := slices.BinarySearchFunc(all, t, earlier)
+		i, _ := slices.BinarySearchFunc(all, t, compareTimers)
 		all = slices.Insert(all, i, t)
 	}
 	return all
 }
 
-func earlier(a, b timer) int { return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.name, b.name)) }
+func compareTimers(a, b timer) int {
+	return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.name, b.name))
+}
 
 // formatTimers writes "name=milliseconds&..." with names escaped as in a URL.
 func formatTimers(timers []timer) string {
@@ -84,7 +86,7 @@ func parseTimers(text string) ([]timer, error) {
 	for name, at := range values {
 		timers = append(timers, timer{unique.Make(name).Value(), at}) // not a slice of the text, which would stay
 	}
-	slices.SortFunc(timers, earlier)
+	slices.SortFunc(timers, compareTimers)
 	return timers, nil
 }
 
@@ -107,40 +109,40 @@ func parseNumbers(text string) (map[string]int64, error) {
 	return numbers, nil
 }
 
-// alarm is a key's place among those with timers: one for each, however often they are set.
-type alarm struct {
-	key     string
-	timers  []timer // never empty
-	index   int32   // in the heap; -1: it is out, while its key is busy
-	written int32   // see size; 0: not known yet
+// keyTimers is a key's place among those with timers: one for each, however often they are set.
+type keyTimers struct {
+	key        string
+	timers     []timer // never empty
+	index      int32   // in the heap; -1: it is out, while its key is busy
+	cachedSize int32   // see size; 0: not known yet
 }
 
 // size is that of what formatTimers writes. It is kept, since there may be many timers.
-func (a *alarm) size() int {
+func (a *keyTimers) size() int {
 	if a == nil {
 		return 0
 	}
-	if a.written == 0 {
-		a.written = int32(sizeOfTimers(a.timers))
+	if a.cachedSize == 0 {
+		a.cachedSize = int32(sizeOfTimers(a.timers))
 	}
-	return int(a.written)
+	return int(a.cachedSize)
 }
 
-// alarms is a heap, the earliest first.
-type alarms []*alarm
+// timerHeap is a heap, the earliest first.
+type timerHeap []*keyTimers
 
-func (h alarms) Len() int           { return len(h) }
-func (h alarms) Less(i, j int) bool { return h[i].timers[0].at < h[j].timers[0].at }
-func (h alarms) Swap(i, j int) {
+func (h timerHeap) Len() int           { return len(h) }
+func (h timerHeap) Less(i, j int) bool { return h[i].timers[0].at < h[j].timers[0].at }
+func (h timerHeap) Swap(i, j int) {
 	h[i], h[j] = h[j], h[i]
 	h[i].index, h[j].index = int32(i), int32(j)
 }
-func (h *alarms) Push(x any) {
-	a := x.(*alarm)
+func (h *timerHeap) Push(x any) {
+	a := x.(*keyTimers)
 	a.index = int32(len(*h))
 	*h = append(*h, a)
 }
-func (h *alarms) Pop() any {
+func (h *timerHeap) Pop() any {
 	old := *h
 	last := old[len(old)-1]
 	old[len(old)-1] = nil
@@ -149,38 +151,38 @@ func (h *alarms) Pop() any {
 	return last
 }
 
-// due counts the alarms from one on down whose time has come.
-func (h alarms) due(from int, now int64) int {
+// countDue counts the alarms from one on down whose time has come.
+func (h timerHeap) countDue(from int, now int64) int {
 	if from >= len(h) || h[from].timers[0].at > now {
 		return 0
 	}
-	return 1 + h.due(2*from+1, now) + h.due(2*from+2, now)
+	return 1 + h.countDue(2*from+1, now) + h.countDue(2*from+2, now)
 }
 
 // setTimers makes these the key's.
 func (w *worker[S]) setTimers(key string, e *entry[S], timers []timer) {
-	a := e.alarm
+	a := e.scheduled
 	switch {
 	case len(timers) > 0 && a == nil:
-		e.alarm = &alarm{key: key, timers: timers}
-		heap.Push(&w.alarms, e.alarm)
+		e.scheduled = &keyTimers{key: key, timers: timers}
+		heap.Push(&w.alarms, e.scheduled)
 	case len(timers) > 0 && a.index < 0:
-		a.timers, a.written = timers, 0
+		a.timers, a.cachedSize = timers, 0
 		heap.Push(&w.alarms, a)
 	case len(timers) > 0:
-		a.timers, a.written = timers, 0
+		a.timers, a.cachedSize = timers, 0
 		heap.Fix(&w.alarms, int(a.index))
 	case a != nil:
 		if a.index >= 0 {
 			heap.Remove(&w.alarms, int(a.index))
 		}
-		e.alarm = nil
+		e.scheduled = nil
 	}
 }
 
 func (e *entry[S]) timers() []timer {
-	if e.alarm == nil {
+	if e.scheduled == nil {
 		return nil
 	}
-	return e.alarm.timers
+	return e.scheduled.timers
 }

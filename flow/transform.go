@@ -58,35 +58,35 @@ type Transformer struct {
 
 // NewTransform checks a Transform, and reports all faults together.
 func NewTransform(spec Transform) (*Transformer, error) {
-	var faults []error
-	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
+	var errs []error
+	invalid := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	if spec.Each == nil {
-		fault("Each: required")
+		invalid("Each: required")
 	}
 	if err := spec.Poison.check(); err != nil {
-		faults = append(faults, err)
+		errs = append(errs, err)
 	}
-	checkBounds(fault, &spec.Workers, &spec.MaxInFlight, 100_000)
-	if len(faults) > 0 {
-		return nil, fmt.Errorf("flow: invalid Transform:\n%w", errors.Join(faults...))
+	checkBounds(invalid, &spec.Workers, &spec.MaxInFlight, 100_000)
+	if len(errs) > 0 {
+		return nil, fmt.Errorf("flow: invalid Transform:\n%w", errors.Join(errs...))
 	}
 	return &Transformer{spec: spec, slots: make(slots, spec.Workers)}, nil
 }
 
 // checkBounds checks what flows and transforms have in common, and fills in
 // defaults.
-func checkBounds(fault func(string, ...any), workers, inFlight *int, usual int) {
+func checkBounds(invalid func(string, ...any), workers, inFlight *int, defaultInFlight int) {
 	if *workers == 0 {
 		*workers = runtime.GOMAXPROCS(0)
 	}
 	if *workers < 1 {
-		fault("Workers %d: must be at least 1, or 0 for GOMAXPROCS", *workers)
+		invalid("Workers %d: must be at least 1, or 0 for GOMAXPROCS", *workers)
 	}
 	if *inFlight == 0 {
-		*inFlight = usual
+		*inFlight = defaultInFlight
 	}
 	if *inFlight < 1 {
-		fault("MaxInFlight %d: must be at least 1, or 0 for the default", *inFlight)
+		invalid("MaxInFlight %d: must be at least 1, or 0 for the default", *inFlight)
 	}
 }
 
@@ -99,24 +99,24 @@ func checkBounds(fault func(string, ...any), workers, inFlight *int, usual int) 
 //
 // When the partition is given up, what is done up to the first gap is committed,
 // and the rest is left to the next owner.
-type transforming struct {
-	t       *Transformer
-	p       *persistence.Partition
-	inputs  int
-	lanes   []*lane
-	next    int           // the lane of the next event without a key
-	waiting []*job        // what was handed out and is not committed, in order
-	bytes   int           // of their events
-	taken   atomic.Int64  // how many they are, for others
-	ready   int           // how many of them, from the first on, are transformed
-	idle    atomic.Bool   // no transaction is under way: the next answer begins one
-	some    chan struct{} // some job is answered while idle
-	lost    chan error    // a lane has lost its goroutine
+type transformDriver struct {
+	t        *Transformer
+	p        *persistence.Partition
+	inputs   int
+	lanes    []*lane
+	nextLane int           // the lane of the next event without a key
+	jobs     []*job        // what was handed out and is not committed, in order
+	bytes    int           // of their events
+	inFlight atomic.Int64  // how many they are, for others
+	ready    int           // how many of them, from the first on, are transformed
+	idle     atomic.Bool   // no transaction is under way: the next answer begins one
+	progress chan struct{} // some job is answered while idle
+	laneErr  chan error    // a lane has lost its goroutine
 
 	// See room.
-	made  atomic.Int64        // bytes of outputs that are not committed
-	first atomic.Pointer[job] // the first that is not transformed
-	waits atomic.Bool         // a lane does
+	outputBytes     atomic.Int64        // bytes of outputs that are not committed
+	firstUnfinished atomic.Pointer[job] // the first that is not transformed
+	laneWaiting     atomic.Bool         // a lane does
 }
 
 // maxBytesInFlight is far more than a transaction needs to be worth its round trips.
@@ -124,39 +124,39 @@ const maxBytesInFlight = 32 << 20
 
 // lane is a queue of events whose order counts: all those of a key are in one.
 type lane struct {
-	mu      sync.Mutex
-	jobs    []*job
-	wake    chan struct{}
-	current atomic.Pointer[job]
-	took    took
-	held    atomic.Bool // it has a slot
+	mu        sync.Mutex
+	jobs      []*job
+	wake      chan struct{}
+	current   atomic.Pointer[job]
+	durations durationHistogram
+	hasSlot   atomic.Bool // it has a slot
 }
 
 // job is one event. answered is set when outputs and err are.
 type job struct {
-	event    *kgo.Record // which Each may have changed, unless Poison goes on
-	topic    string      // which its Each may have changed, as the rest
-	place    place
-	key      []byte
-	bytes    int
-	began    atomic.Int64 // the present call
-	outputs  []*kgo.Record
-	made     int      // bytes of them, before any was refused
-	verdict  *verdict // not nil: the output is a dead letter
-	err      error
-	answered atomic.Bool
+	event       *kgo.Record // which Each may have changed, unless Poison goes on
+	topic       string      // which its Each may have changed, as the rest
+	position    position
+	key         []byte
+	bytes       int
+	startedAt   atomic.Int64 // the present call
+	outputs     []*kgo.Record
+	outputBytes int              // bytes of them, before any was refused
+	cause       *deadLetterCause // not nil: the output is a dead letter
+	err         error
+	finished    atomic.Bool
 }
 
 // Handle is one ownership of one partition: a persistence.Handler, for those who
 // call module.Run themselves.
 func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) error {
-	if err := checkInputs(p, t.spec.Poison); err != nil {
+	if err := checkDeadLettersNotConsumed(p, t.spec.Poison); err != nil {
 		return err
 	}
-	d := &transforming{t: t, p: p, inputs: len(p.Inputs()), some: make(chan struct{}, 1), lost: make(chan error, t.spec.Workers)}
+	d := &transformDriver{t: t, p: p, inputs: len(p.Inputs()), progress: make(chan struct{}, 1), laneErr: make(chan error, t.spec.Workers)}
 	work, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
-	defer t.serve(d.figures)()
+	defer t.addPartition(d.addStats)()
 	defer running.Wait()
 	defer func() {
 		cancel()
@@ -167,25 +167,25 @@ func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) erro
 	for range t.spec.Workers {
 		l := &lane{wake: make(chan struct{}, 1)}
 		d.lanes = append(d.lanes, l)
-		running.Go(func() { unlessExited(func() { d.work(work, l) }, func() { d.exited(l) }) })
+		running.Go(func() { unlessExited(func() { d.work(work, l) }, func() { d.onGoexit(l) }) })
 	}
-	polls := make(chan polled)
-	p.Watch(d.oldest, nil)
+	polls := make(chan pollResult)
+	p.Watch(d.oldestCall, nil)
 	running.Go(func() { poll(work, p, polls) })
 	return d.run(work, polls)
 }
 
-// oldest is the event that Each has been at for the longest time.
-func (d *transforming) oldest() (since time.Time, what string) {
+// oldestCall is the event that Each has been at for the longest time.
+func (d *transformDriver) oldestCall() (since time.Time, description string) {
 	first := int64(math.MaxInt64)
 	for _, l := range d.lanes {
 		if j := l.current.Load(); j != nil {
-			if at := j.began.Load(); at > 0 && at < first {
-				first, since, what = at, time.Unix(0, at), fmt.Sprintf("transforming event %d", j.place.offset)
+			if at := j.startedAt.Load(); at > 0 && at < first {
+				first, since, description = at, time.Unix(0, at), fmt.Sprintf("transforming event %d", j.position.offset)
 			}
 		}
 	}
-	return since, what
+	return since, description
 }
 
 // put takes jobs over.
@@ -209,7 +209,7 @@ func (l *lane) take() []*job {
 }
 
 // work transforms the events of a lane, in bursts as a flow's workers do.
-func (d *transforming) work(ctx context.Context, l *lane) {
+func (d *transformDriver) work(ctx context.Context, l *lane) {
 	for {
 		jobs := l.take()
 		if len(jobs) == 0 {
@@ -221,11 +221,11 @@ func (d *transforming) work(ctx context.Context, l *lane) {
 			}
 		}
 		for len(jobs) > 0 {
-			d.room(ctx, l, jobs[0])
+			d.waitForCapacity(ctx, l, jobs[0])
 			n := 0
 			select {
 			case d.t.slots <- struct{}{}:
-				l.held.Store(true)
+				l.hasSlot.Store(true)
 				n = d.burst(ctx, l, jobs)
 				d.returnSlot(l)
 			case <-d.p.Revoked(): // then they are left, which needs no slot
@@ -238,12 +238,12 @@ func (d *transforming) work(ctx context.Context, l *lane) {
 	}
 }
 
-// room waits while too many outputs are not committed. The first job that is not transformed does not, since the outputs
+// waitForCapacity waits while too many outputs are not committed. The first job that is not transformed does not, since the outputs
 // behind it wait for its own.
-func (d *transforming) room(ctx context.Context, l *lane, next *job) {
-	free := func() bool { return d.made.Load() < maxKept || d.first.Load() == next }
+func (d *transformDriver) waitForCapacity(ctx context.Context, l *lane, next *job) {
+	free := func() bool { return d.outputBytes.Load() < maxBufferedBytes || d.firstUnfinished.Load() == next }
 	for !free() {
-		d.waits.Store(true)
+		d.laneWaiting.Store(true)
 		if free() { // since the driver has looked whether a lane waits
 			return
 		}
@@ -257,14 +257,14 @@ func (d *transforming) room(ctx context.Context, l *lane, next *job) {
 	}
 }
 
-// tellLanes tells those that wait for room what has changed.
-func (d *transforming) tellLanes() {
+// wakeLanes tells those that wait for room what has changed.
+func (d *transformDriver) wakeLanes() {
 	var first *job
-	if d.ready < len(d.waiting) {
-		first = d.waiting[d.ready]
+	if d.ready < len(d.jobs) {
+		first = d.jobs[d.ready]
 	}
-	d.first.Store(first)
-	if d.waits.Swap(false) {
+	d.firstUnfinished.Store(first)
+	if d.laneWaiting.Swap(false) {
 		for _, l := range d.lanes {
 			poke(l.wake)
 		}
@@ -272,23 +272,23 @@ func (d *transforming) tellLanes() {
 }
 
 // burst answers at least one job, and returns how many.
-func (d *transforming) burst(ctx context.Context, l *lane, jobs []*job) int {
-	began, made := time.Now(), 0
-	defer func() { d.made.Add(int64(made)) }()
+func (d *transformDriver) burst(ctx context.Context, l *lane, jobs []*job) int {
+	began, outputBytes := time.Now(), 0
+	defer func() { d.outputBytes.Add(int64(outputBytes)) }()
 	for i, now := 0, began; i < len(jobs); i++ {
 		j := jobs[i]
 		l.current.Store(j)
-		d.try(ctx, l, j, now)
-		j.made = footprint(j.outputs)
-		made += j.made
-		j.answered.Store(true)
+		d.transform(ctx, l, j, now)
+		j.outputBytes = footprint(j.outputs)
+		outputBytes += j.outputBytes
+		j.finished.Store(true)
 		if d.idle.Load() {
-			poke(d.some)
+			poke(d.progress)
 		}
 		before := now
 		now = time.Now()
-		l.took.note(now.Sub(before))
-		if i+1 == burstSteps || now.Sub(began) >= burstTime || made >= burstMade {
+		l.durations.observe(now.Sub(before))
+		if i+1 == burstSteps || now.Sub(began) >= burstTime || outputBytes >= burstOutputBytes {
 			return i + 1
 		}
 	}
@@ -296,52 +296,52 @@ func (d *transforming) burst(ctx context.Context, l *lane, jobs []*job) int {
 }
 
 // returnSlot gives back a lane's slot, if it has one.
-func (d *transforming) returnSlot(l *lane) {
-	if l.held.Swap(false) {
+func (d *transformDriver) returnSlot(l *lane) {
+	if l.hasSlot.Swap(false) {
 		<-d.t.slots
 	}
 }
 
-// exited tells of the event by which a lane has lost its goroutine. Nothing behind it will be answered.
-func (d *transforming) exited(l *lane) {
-	d.lost <- d.failed(l.current.Load(), &verdict{why: errExited, attempts: 1})
+// onGoexit tells of the event by which a lane has lost its goroutine. Nothing behind it will be answered.
+func (d *transformDriver) onGoexit(l *lane) {
+	d.laneErr <- d.jobError(l.current.Load(), &deadLetterCause{err: errExited, attempts: 1})
 	d.returnSlot(l)
 }
 
-// errLeft marks an event that is left to the next owner.
-var errLeft = errors.New("left to the next owner")
+// errAbandoned marks an event that is left to the next owner.
+var errAbandoned = errors.New("left to the next owner")
 
-// try transforms an event, or makes a dead letter of it.
-func (d *transforming) try(ctx context.Context, l *lane, j *job, now time.Time) {
+// transform transforms an event, or makes a dead letter of it.
+func (d *transformDriver) transform(ctx context.Context, l *lane, j *job, now time.Time) {
 	select {
 	case <-d.p.Revoked():
-		j.err = errLeft
+		j.err = errAbandoned
 		return
 	default:
 	}
 	poison := d.t.spec.Poison
-	j.began.Store(now.UnixNano())
-	pause := func(wait time.Duration) (goOn bool) {
-		if !l.held.Swap(false) {
-			return rest(ctx, d.p.Revoked(), wait)
+	j.startedAt.Store(now.UnixNano())
+	pause := func(backoff time.Duration) (proceed bool) {
+		if !l.hasSlot.Swap(false) {
+			return sleepUnlessRevoked(ctx, d.p.Revoked(), backoff)
 		}
-		goOn, held := d.t.slots.rest(ctx, d.p.Revoked(), wait)
-		l.held.Store(held)
-		return goOn
+		proceed, held := d.t.slots.sleep(ctx, d.p.Revoked(), backoff)
+		l.hasSlot.Store(held)
+		return proceed
 	}
 	attempts, err := poison.attempt(pause, func() error {
-		if j.began.Load() == 0 { // again
-			j.began.Store(time.Now().UnixNano())
+		if j.startedAt.Load() == 0 { // again
+			j.startedAt.Store(time.Now().UnixNano())
 		}
-		defer j.began.Store(0)
+		defer j.startedAt.Store(0)
 		event := j.event
-		if poison.goesOn() {
-			event = clone(event)
+		if poison.needsRollback() {
+			event = cloneRecord(event)
 		}
-		of := event.Context
+		eventCtx := event.Context
 		return guard(func() (err error) {
-			j.outputs, err = d.t.spec.Each(within(ctx, of), event)
-			trace(j.outputs, of)
+			j.outputs, err = d.t.spec.Each(within(ctx, eventCtx), event)
+			trace(j.outputs, eventCtx)
 			return err
 		})
 	})
@@ -350,68 +350,68 @@ func (d *transforming) try(ctx context.Context, l *lane, j *job, now time.Time) 
 	case ctx.Err() != nil:
 		j.err = context.Cause(ctx)
 	case attempts <= poison.retries:
-		j.err = errLeft // revoked before it was tried as often as it may be
+		j.err = errAbandoned // revoked before it was tried as often as it may be
 	default:
-		j.err = d.deadLetter(j, &verdict{why: err, attempts: attempts})
+		j.err = d.deadLetter(j, &deadLetterCause{err: err, attempts: attempts})
 	}
 }
 
 // deadLetter makes a dead letter of an event, or an error that ends Run.
-func (d *transforming) deadLetter(j *job, v *verdict) error {
+func (d *transformDriver) deadLetter(j *job, v *deadLetterCause) error {
 	poison := d.t.spec.Poison
 	if poison.topic == "" {
-		return d.failed(j, v)
+		return d.jobError(j, v)
 	}
-	j.verdict, j.outputs = v, []*kgo.Record{poison.letter(j.event, j.event.Key, v)}
+	j.cause, j.outputs = v, []*kgo.Record{poison.deadLetterRecord(j.event, j.event.Key, v)}
 	return nil
 }
 
-func (d *transforming) failed(j *job, v *verdict) *FoldError {
-	return &FoldError{Topic: j.topic, Partition: d.p.ID(), Offset: j.place.offset, Key: j.key, Attempts: v.attempts, Err: v.why}
+func (d *transformDriver) jobError(j *job, v *deadLetterCause) *FoldError {
+	return &FoldError{Topic: j.topic, Partition: d.p.ID(), Offset: j.position.offset, Key: j.key, Attempts: v.attempts, Err: v.err}
 }
 
-func (d *transforming) run(ctx context.Context, polls <-chan polled) error {
+func (d *transformDriver) run(ctx context.Context, polls <-chan pollResult) error {
 	var (
-		applied  chan error // nil while no transaction is under way
-		applying int        // events in it
-		over     error      // why the partition is given up
+		applied    chan error // nil while no transaction is under way
+		applying   int        // events in it
+		releaseErr error      // why the partition is given up
 	)
 	revoked := d.p.Revoked()
 	for {
 		d.idle.Store(applied == nil) // before it looks, so that no answer is missed
-		if err := d.advance(); err != nil {
+		if err := d.countReady(); err != nil {
 			return err
 		}
-		d.tellLanes()
+		d.wakeLanes()
 		if applied == nil && d.ready > 0 {
-			applied, applying = make(chan error, 1), d.share()
-			jobs := d.waiting[:applying]
+			applied, applying = make(chan error, 1), d.batchSize()
+			jobs := d.jobs[:applying]
 			go unlessExited(func() { applied <- d.commit(ctx, jobs) }, func() { applied <- fmt.Errorf("DeadLettered: %w", errExited) })
 		}
-		if over != nil && applied == nil && d.settled() {
-			return over
+		if releaseErr != nil && applied == nil && d.allFinished() {
+			return releaseErr
 		}
 		in := polls
-		if d.full() || over != nil {
+		if d.full() || releaseErr != nil {
 			in = nil
 		}
 		select {
 		case got := <-in:
 			switch {
 			case got.err == nil:
-				d.handOut(got.events)
-			case isGivenUp(got.err):
-				over = got.err
+				d.dispatch(got.events)
+			case isReleased(got.err):
+				releaseErr = got.err
 			default:
 				return got.err
 			}
 		case <-revoked:
 			revoked = nil
-			if over == nil {
-				_, over = d.p.Poll(ctx) // says why, at once
+			if releaseErr == nil {
+				_, releaseErr = d.p.Poll(ctx) // says why, at once
 			}
-		case <-d.some:
-		case err := <-d.lost:
+		case <-d.progress:
+		case err := <-d.laneErr:
 			return err
 		case err := <-applied:
 			if err != nil {
@@ -427,67 +427,67 @@ func (d *transforming) run(ctx context.Context, polls <-chan polled) error {
 
 // commit commits the outputs of some events. Those that brokers will never take are dealt with as
 // Poison says.
-func (d *transforming) commit(ctx context.Context, jobs []*job) error {
-	b := persistence.Batch{FurtherThrough: d.upTo(jobs)}
+func (d *transformDriver) commit(ctx context.Context, jobs []*job) error {
+	b := persistence.Batch{FurtherThrough: d.lastEvents(jobs)}
 	for {
 		b.Outputs = make([]*kgo.Record, 0, len(jobs))
 		for _, j := range jobs {
 			b.Outputs = append(b.Outputs, j.outputs...)
 		}
 		if len(b.Outputs) == 0 {
-			return advance(d.p, b.FurtherThrough) // which does not wait
+			return advanceInputs(d.p, b.FurtherThrough) // which does not wait
 		}
 		err := d.p.Apply(ctx, b)
 		var refused *persistence.RefusedError
 		switch {
 		case err == nil:
 			for _, j := range jobs {
-				if j.verdict != nil {
-					d.t.letter(d.p.Logger(), d.t.spec.DeadLettered, d.failed(j, j.verdict))
+				if j.cause != nil {
+					d.t.reportDeadLetter(d.p.Logger(), d.t.spec.DeadLettered, d.jobError(j, j.cause))
 				}
 			}
 			return nil
 		case !errors.As(err, &refused):
 			return err
 		}
-		if err := d.refuse(jobs, refused); err != nil {
+		if err := d.onRejected(jobs, refused); err != nil {
 			return err
 		}
 	}
 }
 
-// upTo are the last events of each input.
-func (d *transforming) upTo(jobs []*job) (last []*kgo.Record) {
-	of := func(j *job) bool {
+// lastEvents are the last events of each input.
+func (d *transformDriver) lastEvents(jobs []*job) (last []*kgo.Record) {
+	hasTopic := func(j *job) bool {
 		return slices.ContainsFunc(last, func(r *kgo.Record) bool { return r.Topic == j.topic })
 	}
 	for i := len(jobs) - 1; i >= 0 && len(last) < d.inputs; i-- {
-		if j := jobs[i]; !of(j) {
-			last = append(last, &kgo.Record{Topic: j.topic, Partition: d.p.ID(), Offset: j.place.offset, LeaderEpoch: j.place.epoch})
+		if j := jobs[i]; !hasTopic(j) {
+			last = append(last, &kgo.Record{Topic: j.topic, Partition: d.p.ID(), Offset: j.position.offset, LeaderEpoch: j.position.epoch})
 		}
 	}
 	return last
 }
 
-// refuse makes dead letters of the events whose outputs were refused, and refused letters smaller.
-func (d *transforming) refuse(jobs []*job, e *persistence.RefusedError) error {
-	var of []*job // each output
+// onRejected makes dead letters of the events whose outputs were refused, and refused letters smaller.
+func (d *transformDriver) onRejected(jobs []*job, e *persistence.RefusedError) error {
+	var jobOfOutput []*job // each output
 	for _, j := range jobs {
 		for range j.outputs {
-			of = append(of, j)
+			jobOfOutput = append(jobOfOutput, j)
 		}
 	}
 	var last *job
 	for _, r := range e.Records {
-		j := of[r.Output]
+		j := jobOfOutput[r.Output]
 		if j == last {
 			continue
 		}
 		last = j
-		v := &verdict{why: fault{r, r.Output}.reason(), attempts: 1}
-		if j.verdict != nil {
-			if v = j.verdict.smaller(r); v == nil {
-				return d.failed(j, noLetter(r))
+		v := &deadLetterCause{err: rejectedRecord{r, r.Output}.reason(), attempts: 1}
+		if j.cause != nil {
+			if v = j.cause.smaller(r); v == nil {
+				return d.jobError(j, deadLetterRejected(r))
 			}
 		}
 		if err := d.deadLetter(j, v); err != nil {
@@ -497,11 +497,11 @@ func (d *transforming) refuse(jobs []*job, e *persistence.RefusedError) error {
 	return nil
 }
 
-// advance counts what is ready. An event that was left stops the count for good.
-func (d *transforming) advance() error {
-	for d.ready < len(d.waiting) && d.waiting[d.ready].answered.Load() {
-		switch err := d.waiting[d.ready].err; {
-		case errors.Is(err, errLeft):
+// countReady counts what is ready. An event that was left stops the count for good.
+func (d *transformDriver) countReady() error {
+	for d.ready < len(d.jobs) && d.jobs[d.ready].finished.Load() {
+		switch err := d.jobs[d.ready].err; {
+		case errors.Is(err, errAbandoned):
 			return nil
 		case err != nil:
 			return err
@@ -511,11 +511,11 @@ func (d *transforming) advance() error {
 	return nil
 }
 
-// share is how many of the events that are ready go into one transaction.
-func (d *transforming) share() int {
-	made := d.waiting[0].made
-	for i, j := range d.waiting[1:d.ready] {
-		if made += j.made; made > maxKept/2 {
+// batchSize is how many of the events that are ready go into one transaction.
+func (d *transformDriver) batchSize() int {
+	outputBytes := d.jobs[0].outputBytes
+	for i, j := range d.jobs[1:d.ready] {
+		if outputBytes += j.outputBytes; outputBytes > maxBufferedBytes/2 {
 			return i + 1
 		}
 	}
@@ -523,59 +523,59 @@ func (d *transforming) share() int {
 }
 
 // full reports whether enough is under way.
-func (d *transforming) full() bool {
-	return len(d.waiting) >= d.t.spec.MaxInFlight || d.bytes >= maxBytesInFlight
+func (d *transformDriver) full() bool {
+	return len(d.jobs) >= d.t.spec.MaxInFlight || d.bytes >= maxBytesInFlight
 }
 
 // drop forgets the first n events, which are committed.
-func (d *transforming) drop(n int) {
-	made := 0
-	for i, j := range d.waiting[:n] {
+func (d *transformDriver) drop(n int) {
+	outputBytes := 0
+	for i, j := range d.jobs[:n] {
 		d.bytes -= j.bytes
-		made += j.made
-		d.waiting[i] = nil
+		outputBytes += j.outputBytes
+		d.jobs[i] = nil
 	}
-	d.made.Add(-int64(made))
-	d.waiting, d.ready = d.waiting[n:], d.ready-n
-	d.taken.Store(int64(len(d.waiting)))
+	d.outputBytes.Add(-int64(outputBytes))
+	d.jobs, d.ready = d.jobs[n:], d.ready-n
+	d.inFlight.Store(int64(len(d.jobs)))
 }
 
-func (d *transforming) figures(s *Stats) {
-	s.InFlight += int(d.taken.Load())
+func (d *transformDriver) addStats(s *Stats) {
+	s.InFlight += int(d.inFlight.Load())
 	for _, l := range d.lanes {
-		l.took.add(&s.Calls)
+		l.durations.addTo(&s.Calls)
 	}
 }
 
-// settled reports whether all events are answered.
-func (d *transforming) settled() bool {
-	return !slices.ContainsFunc(d.waiting, func(j *job) bool { return !j.answered.Load() })
+// allFinished reports whether all events are answered.
+func (d *transformDriver) allFinished() bool {
+	return !slices.ContainsFunc(d.jobs, func(j *job) bool { return !j.finished.Load() })
 }
 
-// handOut gives events to the lanes of their keys.
-func (d *transforming) handOut(events []*kgo.Record) {
+// dispatch gives events to the lanes of their keys.
+func (d *transformDriver) dispatch(events []*kgo.Record) {
 	jobs := make([]job, len(events))
-	shares := make([][]*job, len(d.lanes))
-	for i := range shares {
-		shares[i] = make([]*job, 0, len(events)/len(shares)*5/4) // nothing, where few events come at a time
+	batches := make([][]*job, len(d.lanes))
+	for i := range batches {
+		batches[i] = make([]*job, 0, len(events)/len(batches)*5/4) // nothing, where few events come at a time
 	}
 	for i, e := range events {
 		j := &jobs[i]
-		j.event, j.topic, j.place, j.key, j.bytes = e, e.Topic, place{offset: e.Offset, epoch: e.LeaderEpoch}, e.Key, len(e.Key)+len(e.Value)
+		j.event, j.topic, j.position, j.key, j.bytes = e, e.Topic, position{offset: e.Offset, epoch: e.LeaderEpoch}, e.Key, len(e.Key)+len(e.Value)
 		d.bytes += j.bytes
-		n := d.next
+		n := d.nextLane
 		if len(e.Key) > 0 {
 			n = shard(e.Key, len(d.lanes))
 		} else {
-			d.next = (d.next + 1) % len(d.lanes)
+			d.nextLane = (d.nextLane + 1) % len(d.lanes)
 		}
-		shares[n] = append(shares[n], j)
-		d.waiting = append(d.waiting, j)
+		batches[n] = append(batches[n], j)
+		d.jobs = append(d.jobs, j)
 	}
-	d.taken.Store(int64(len(d.waiting)))
+	d.inFlight.Store(int64(len(d.jobs)))
 	for i, l := range d.lanes {
-		if len(shares[i]) > 0 {
-			l.put(shares[i])
+		if len(batches[i]) > 0 {
+			l.put(batches[i])
 		}
 	}
 }

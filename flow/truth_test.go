@@ -142,7 +142,7 @@ func TestAnEventThatEndsTheFlowIsNotPassed(t *testing.T) {
 // A partition that is given up leaves out what waits, also while others' folds have all the slots.
 func TestARevokeNeedsNoSlot(t *testing.T) {
 	slow := func(ctx context.Context) error { return pass(ctx, 10*time.Second) }
-	for name, made := range map[string]func() (func(context.Context, *persistence.Module) error, error){
+	for name, outputBytes := range map[string]func() (func(context.Context, *persistence.Module) error, error){
 		"a flow": func() (func(context.Context, *persistence.Module) error, error) {
 			f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Workers: 1, Fold: func(ctx context.Context, k *flow.Key[int], _ *kgo.Record) error {
 				k.State++
@@ -157,7 +157,7 @@ func TestARevokeNeedsNoSlot(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
-				run, err := made()
+				run, err := outputBytes()
 				require.NoError(t, err)
 				var modules [2]atomic.Pointer[persistence.Module]
 				var members []*persistencetest.Member // which share the slot
@@ -378,8 +378,8 @@ func TestWhatFailedIsUndoneWhateverTheCodecKeeps(t *testing.T) {
 			},
 			Tick: func(_ context.Context, tick *flow.Tick[[]byte]) error {
 				ticks.Add(1)
-				enough := errors.New("enough")
-				if err := tick.Each(func(k *flow.Key[[]byte]) error { k.State[0] = 'x'; return enough }); !errors.Is(err, enough) {
+				limit := errors.New("enough")
+				if err := tick.Each(func(k *flow.Key[[]byte]) error { k.State[0] = 'x'; return limit }); !errors.Is(err, limit) {
 					return err
 				}
 				return nil
@@ -598,8 +598,8 @@ func TestCodeThatEndsItsGoroutineEndsTheFlow(t *testing.T) {
 		return flow.Using("json", 1, encode, func(data []byte) (s string, err error) { return s, json.Unmarshal(data, &s) })
 	}
 	for name, c := range map[string]struct {
-		says string
-		made func(exit *bool) persistencetest.Run
+		says        string
+		outputBytes func(exit *bool) persistencetest.Run
 	}{
 		"a fold": {`event 1 of partition 0`, func(exit *bool) persistencetest.Run {
 			return over(flowOf(flow.Spec[string]{Fold: func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
@@ -657,7 +657,7 @@ func TestCodeThatEndsItsGoroutineEndsTheFlow(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(cl *persistencetest.Cluster) {
 				exit := true
-				run := c.made(&exit)
+				run := c.outputBytes(&exit)
 				cl.Produce(keyed("k", "1"), keyed("k", "exit"), keyed("k", "2"))
 				err := cl.Start(run).Wait()
 				require.ErrorContains(t, err, "runtime.Goexit")

@@ -32,27 +32,27 @@ func workerOf(spec Spec[counts]) *worker[counts] {
 	if err != nil {
 		panic(err)
 	}
-	return f.newWorker(newOrder([]persistence.Input{{Topic: "in"}}), 0, make(chan struct{}), new(atomic.Bool), make(chan struct{}, 1), func(err error) { panic(err) })
+	return f.newWorker(newSequencer([]persistence.Input{{Topic: "in"}}), 0, make(chan struct{}), new(atomic.Bool), make(chan struct{}, 1), func(err error) { panic(err) })
 }
 
 func tasks(keys ...string) (all []task) {
 	for i, k := range keys {
 		e := &kgo.Record{Topic: "in", Key: []byte(k), Offset: int64(i)}
-		all = append(all, task{event: e, place: place{offset: e.Offset, epoch: e.LeaderEpoch}, of: origin{offset: e.Offset}, key: e.Key})
+		all = append(all, task{event: e, position: position{offset: e.Offset, epoch: e.LeaderEpoch}, source: inputOffset{offset: e.Offset}, key: e.Key})
 	}
 	return all
 }
 
 // work takes bursts until there is nothing to do.
 func work(t *testing.T, w *worker[counts]) {
-	for w.wait() == 0 {
+	for w.idleTime() == 0 {
 		_, err := w.burst(context.Background(), 0) // one step each, since its time is over at once
 		require.NoError(t, err)
 	}
 }
 
-// working does so beside the test, and says when it is through.
-func working(t *testing.T, w *worker[counts]) (done chan struct{}) {
+// workInBackground does so beside the test, and says when it is through.
+func workInBackground(t *testing.T, w *worker[counts]) (done chan struct{}) {
 	done = make(chan struct{})
 	go func() {
 		defer close(done)
@@ -68,23 +68,23 @@ func TestWhatIsLeftOutIsNotPassed(t *testing.T) {
 		return nil
 	})
 	all := tasks("a", "b", "c", "d")
-	w.put(all[:2], 0, 3)
+	w.enqueue(all[:2], 0, 3)
 	work(t, w)
 	require.EqualValues(t, 2, w.done.Load())
-	w.drain.Store(true)
-	w.put(all[2:], 0, 3)
+	w.draining.Store(true)
+	w.enqueue(all[2:], 0, 3)
 	work(t, w)
 	require.EqualValues(t, 4, w.done.Load(), "they are through, in their way")
-	s := w.collect(everything)
-	require.Len(t, s.parts, 2)
-	require.EqualValues(t, 2, s.low.offset)
-	require.Empty(t, w.collect(everything).parts, "once")
+	s := w.collect(selectAll)
+	require.Len(t, s.writes, 2)
+	require.EqualValues(t, 2, s.firstUncollected.offset)
+	require.Empty(t, w.collect(selectAll).writes, "once")
 }
 
 // While a key is being folded its state may be half done: it is left for the next
 // time, together with its earlier events.
 func TestAKeyThatIsBeingFoldedIsLeftForLater(t *testing.T) {
-	half, goOn := make(chan struct{}), make(chan struct{})
+	half, proceed := make(chan struct{}), make(chan struct{})
 	w := newWorker(func(k *Key[counts], e *kgo.Record) error {
 		if k.State == nil {
 			k.State = make(counts)
@@ -92,56 +92,56 @@ func TestAKeyThatIsBeingFoldedIsLeftForLater(t *testing.T) {
 		k.State["half"]++
 		if e.Offset == 2 {
 			half <- struct{}{}
-			<-goOn
+			<-proceed
 		}
 		k.State["whole"]++
 		return nil
 	})
-	w.put(tasks("a", "b", "a", "c"), 0, 3)
-	done := working(t, w)
+	w.enqueue(tasks("a", "b", "a", "c"), 0, 3)
+	done := workInBackground(t, w)
 	<-half
-	s := w.collect(everything)
-	require.Len(t, s.parts, 1)
-	require.Equal(t, "b", string(s.parts[0].snapshot.Key))
-	require.EqualValues(t, 0, s.low.offset)
-	require.True(t, w.changed())
-	close(goOn)
+	s := w.collect(selectAll)
+	require.Len(t, s.writes, 1)
+	require.Equal(t, "b", string(s.writes[0].snapshot.Key))
+	require.EqualValues(t, 0, s.firstUncollected.offset)
+	require.True(t, w.hasChanges())
+	close(proceed)
 	<-done
-	s = w.collect(everything)
-	require.Len(t, s.parts, 2)
-	require.JSONEq(t, `{"half":2,"whole":2}`, string(s.parts[0].snapshot.Value))
-	require.EqualValues(t, 2, s.parts[0].snapshot.SourceOffset)
-	require.Equal(t, nowhere, s.low)
-	require.False(t, w.changed())
+	s = w.collect(selectAll)
+	require.Len(t, s.writes, 2)
+	require.JSONEq(t, `{"half":2,"whole":2}`, string(s.writes[0].snapshot.Value))
+	require.EqualValues(t, 2, s.writes[0].snapshot.SourceOffset)
+	require.Equal(t, noPosition, s.firstUncollected)
+	require.False(t, w.hasChanges())
 }
 
 // Folds wait where too much is kept until it is committed. What a key has made that is being folded again, perhaps for good,
 // is not among that.
 func TestWhatABusyKeyHasMadeHoldsUpNobody(t *testing.T) {
-	begun, goOn := make(chan struct{}), make(chan struct{})
+	begun, proceed := make(chan struct{}), make(chan struct{})
 	w := newWorker(func(k *Key[counts], e *kgo.Record) error {
 		if e.Offset == 0 {
 			k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, 1000)})
 			return nil
 		}
 		close(begun)
-		<-goOn
+		<-proceed
 		return nil
 	})
-	w.put(tasks("a", "a"), 0, 1)
-	done := working(t, w)
+	w.enqueue(tasks("a", "a"), 0, 1)
+	done := workInBackground(t, w)
 	<-begun
-	require.Greater(t, w.kept.Load(), int64(1000))
-	require.Empty(t, w.collect(everything).parts)
-	require.Zero(t, w.kept.Load())
-	close(goOn)
+	require.Greater(t, w.bufferedBytes.Load(), int64(1000))
+	require.Empty(t, w.collect(selectAll).writes)
+	require.Zero(t, w.bufferedBytes.Load())
+	close(proceed)
 	<-done
-	w.committed(w.collect(everything).parts, 2, []int64{2})
-	require.Zero(t, w.kept.Load())
+	w.onCommitted(w.collect(selectAll).writes, 2, []int64{2})
+	require.Zero(t, w.bufferedBytes.Load())
 }
 
-// keeping has a worker whose policy waits, and whose events may have to be folded again until then.
-func keeping() *worker[counts] {
+// newRollbackWorker has a worker whose policy waits, and whose events may have to be folded again until then.
+func newRollbackWorker() *worker[counts] {
 	return workerOf(Spec[counts]{Persist: Every(time.Hour), Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], _ *kgo.Record) error {
 		k.State = counts{strings.Repeat("x", 5000): 1}
 		return nil
@@ -150,45 +150,45 @@ func keeping() *worker[counts] {
 
 // Where much is kept for a policy that waits, all of it is written once, and not each event from then on.
 func TestAPolicyThatWaitsDoesSoAgainAfterMuchWasKept(t *testing.T) {
-	w := keeping()
+	w := newRollbackWorker()
 	const size = 1_000_000
 	keys := []string{"a", "b", "c", "d", "e", "f", "g", "h"}
 	written := 0
 	for _, next := range tasks(slices.Repeat(keys, 50)...) {
 		next.bytes = size
-		w.put([]task{next}, 0, next.place.offset)
+		w.enqueue([]task{next}, 0, next.position.offset)
 		work(t, w)
-		if w.hasty.Load() { // as the driver does
+		if w.flushRequested.Load() { // as the driver does
 			written++
-			parts := w.collect(wanted{-1, everything.most}).parts
+			parts := w.collect(selection{-1, selectAll.limit}).writes
 			require.Equal(t, len(keys), len(parts))
-			w.committed(parts, next.place.offset+1, []int64{next.place.offset})
+			w.onCommitted(parts, next.position.offset+1, []int64{next.position.offset})
 		}
 	}
-	require.InDelta(t, 50*len(keys)*size/(maxKept/2), written, 1)
+	require.InDelta(t, 50*len(keys)*size/(maxBufferedBytes/2), written, 1)
 }
 
 // What the states have seen of further inputs is forgotten once it is committed, however many keys there are.
 func TestMarksOfFurtherInputsAreForgotten(t *testing.T) {
 	w := newWorker(nil)
-	w.order = newOrder([]persistence.Input{{Topic: "in"}, {Topic: "another"}})
+	w.sequencer = newSequencer([]persistence.Input{{Topic: "in"}, {Topic: "another"}})
 	const keys = 100_000
 	for i := range int64(keys) {
 		e := &entry[counts]{source: -1}
 		w.keys[strconv.FormatInt(i, 10)] = e
-		w.saw(e, origin{input: 1, offset: i})
-		require.True(t, w.contains(e, origin{input: 1, offset: i}))
+		w.advanceSource(e, inputOffset{input: 1, offset: i})
+		require.True(t, w.contains(e, inputOffset{input: 1, offset: i}))
 		if i%100 == 99 {
-			w.committed(nil, i, []int64{-1, i - 10})
+			w.onCommitted(nil, i, []int64{-1, i - 10})
 		}
 	}
-	require.Less(t, len(w.further), 2000)
-	require.True(t, w.contains(w.keys[strconv.Itoa(keys-1)], origin{input: 1, offset: keys - 1}), "the last ones may come again")
-	unknown := marks{}.with("no input any more", 3)
-	w.mark(w.keys["1"], unknown)
-	w.marked = -1000
-	w.committed(nil, keys, []int64{-1, keys})
-	require.Equal(t, map[*entry[counts]]marks{w.keys["1"]: unknown}, w.further)
+	require.Less(t, len(w.secondary), 2000)
+	require.True(t, w.contains(w.keys[strconv.Itoa(keys-1)], inputOffset{input: 1, offset: keys - 1}), "the last ones may come again")
+	unknown := sourceOffsets{}.with("no input any more", 3)
+	w.setSecondary(w.keys["1"], unknown)
+	w.sizeAfterPrune = -1000
+	w.onCommitted(nil, keys, []int64{-1, keys})
+	require.Equal(t, map[*entry[counts]]sourceOffsets{w.keys["1"]: unknown}, w.secondary)
 }
 
 func events(keys ...string) (all []*kgo.Record) {
@@ -207,7 +207,7 @@ func TestAKeyHasOneAlarm(t *testing.T) {
 		return nil
 	})
 	for range 20 {
-		w.put(tasks("a", "b", "a", "a", "b"), 0, 4)
+		w.enqueue(tasks("a", "b", "a", "a", "b"), 0, 4)
 		for _, e := range w.keys {
 			e.source = -1
 		}
@@ -233,7 +233,7 @@ func TestATimerOfLessThanAMillisecondGoesOn(t *testing.T) {
 			k.SetTimer("t", k.Now().Add(500*time.Microsecond))
 			return nil
 		}})
-	w.put(tasks("a"), 10, 0)
+	w.enqueue(tasks("a"), 10, 0)
 	work(t, w)
 	require.Equal(t, 10, calls)
 }
@@ -242,14 +242,14 @@ func TestATimerOfLessThanAMillisecondGoesOn(t *testing.T) {
 func TestATransformIsFullByNumberAndByBytes(t *testing.T) {
 	f, err := NewTransform(Transform{MaxInFlight: 4, Each: func(context.Context, *kgo.Record) ([]*kgo.Record, error) { return nil, nil }})
 	require.NoError(t, err)
-	d := &transforming{t: f, lanes: []*lane{{wake: make(chan struct{}, 1)}}}
-	d.handOut(events("a", "b", "c"))
+	d := &transformDriver{t: f, lanes: []*lane{{wake: make(chan struct{}, 1)}}}
+	d.dispatch(events("a", "b", "c"))
 	require.False(t, d.full())
-	d.handOut(events("d"))
+	d.dispatch(events("d"))
 	require.True(t, d.full())
 	d.drop(3)
 	require.False(t, d.full())
-	d.handOut([]*kgo.Record{{Value: make([]byte, maxBytesInFlight)}})
+	d.dispatch([]*kgo.Record{{Value: make([]byte, maxBytesInFlight)}})
 	require.True(t, d.full())
 	d.drop(2)
 	require.False(t, d.full())
@@ -262,13 +262,13 @@ func TestAFlowIsFullByNumberAndByBytes(t *testing.T) {
 		e.Value = nil
 		return nil
 	}})
-	d := &driver[counts]{f: &Flow[counts]{spec: *w.spec}, order: w.order, workers: []*worker[counts]{w}}
+	d := &driver[counts]{f: &Flow[counts]{spec: *w.spec}, sequencer: w.sequencer, workers: []*worker[counts]{w}}
 	for _, more := range [][]*kgo.Record{
 		{{Key: []byte("a"), Offset: 0}, {Key: []byte("b"), Offset: 1}},
 		{{Key: []byte("a"), Offset: 2, Value: make([]byte, maxBytesInFlight)}},
 	} {
 		require.False(t, d.full())
-		d.handOut(more)
+		d.dispatch(more)
 		require.True(t, d.full())
 		work(t, w)
 	}
@@ -278,22 +278,22 @@ func TestAFlowIsFullByNumberAndByBytes(t *testing.T) {
 
 // Events that may have to be folded again are not kept until the policy's interval has passed, however long that is.
 func TestEventsThatAreKeptAreBounded(t *testing.T) {
-	w := keeping()
+	w := newRollbackWorker()
 	const size = 100_000
 	most := 0
 	for _, next := range tasks(slices.Repeat([]string{"a"}, 2000)...) {
 		next.bytes = size
-		w.put([]task{next}, 0, next.place.offset)
+		w.enqueue([]task{next}, 0, next.position.offset)
 		work(t, w)
-		if ch := w.changes.of[w.keys["a"]]; ch != nil {
+		if ch := w.changes.pending[w.keys["a"]]; ch != nil {
 			most = max(most, len(ch.steps))
 		}
-		if w.hasty.Load() { // as the driver does
-			w.committed(w.collect(wanted{-1, everything.most}).parts, next.place.offset+1, []int64{next.place.offset})
+		if w.flushRequested.Load() { // as the driver does
+			w.onCommitted(w.collect(selection{-1, selectAll.limit}).writes, next.position.offset+1, []int64{next.position.offset})
 		}
 	}
 	require.Greater(t, most, 100, "it is the policy that counts")
-	require.LessOrEqual(t, most, maxKept/size)
+	require.LessOrEqual(t, most, maxBufferedBytes/size)
 }
 
 func TestAKeyMayHaveManyTimers(t *testing.T) {
@@ -308,21 +308,21 @@ func TestAKeyMayHaveManyTimers(t *testing.T) {
 
 // docs/format.md says this of the header.
 func TestTimersAreStoredAsText(t *testing.T) {
-	timers := []timer{{storedName(""), 1}, {storedName("\x00a"), 2}, {expiry, 3}, {storedName("a b&="), 4}}
+	timers := []timer{{storedTimerName(""), 1}, {storedTimerName("\x00a"), 2}, {expiryTimer, 3}, {storedTimerName("a b&="), 4}}
 	text := formatTimers(timers)
 	require.Equal(t, "=3&%00=1&%00%00a=2&a+b%26%3D=4", text)
 	require.Equal(t, len(text), sizeOfTimers(timers))
 	read, err := parseTimers(text)
 	require.NoError(t, err)
 	require.Equal(t, timers, read)
-	require.Equal(t, []string{"", "\x00a", "a b&="}, []string{usersName(read[0].name), usersName(read[1].name), usersName(read[3].name)})
+	require.Equal(t, []string{"", "\x00a", "a b&="}, []string{userTimerName(read[0].name), userTimerName(read[1].name), userTimerName(read[3].name)})
 }
 
 func TestTheSizeOfTimersIsThatOfThePresentOnes(t *testing.T) {
 	w, e := newWorker(nil), new(entry[counts])
 	for _, timers := range [][]timer{{{"a", 1}}, {{"a", 1}, {"b", 2}}, nil, {{"long", 10}}} {
 		w.setTimers("k", e, timers)
-		require.Equal(t, len(formatTimers(timers)), e.alarm.size())
+		require.Equal(t, len(formatTimers(timers)), e.scheduled.size())
 	}
 }
 
@@ -343,33 +343,33 @@ func FuzzTimers(f *testing.F) {
 
 // A flow is full by the events that its workers are not through with.
 func TestAnEventThatIsFoldedAgainIsCountedOnce(t *testing.T) {
-	half, goOn := make(chan struct{}), make(chan struct{})
+	half, proceed := make(chan struct{}), make(chan struct{})
 	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"),
 		Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
 			if e.Offset == 1 && half != nil {
 				half <- struct{}{}
-				<-goOn
+				<-proceed
 				half = nil
 			}
 			k.Emit(&kgo.Record{Topic: "out"})
 			return nil
 		}})
 	all := tasks("a", "a")
-	w.put(all[:1], 0, 0)
+	w.enqueue(all[:1], 0, 0)
 	work(t, w)
-	s := w.collect(everything)
-	require.Len(t, s.parts, 1)
-	w.put(all[1:], 0, 1)
-	done := working(t, w)
+	s := w.collect(selectAll)
+	require.Len(t, s.writes, 1)
+	w.enqueue(all[1:], 0, 1)
+	done := workInBackground(t, w)
 	<-half
-	_, err := w.refuse(s.parts[0].change, []fault{{persistence.RefusedRecord{Snapshot: -1, Err: kerr.InvalidTimestamp}, 0}})
+	_, err := w.onRejected(s.writes[0].change, []rejectedRecord{{persistence.RefusedRecord{Snapshot: -1, Err: kerr.InvalidTimestamp}, 0}})
 	require.NoError(t, err)
-	close(goOn)
+	close(proceed)
 	<-done
 	require.EqualValues(t, 2, w.done.Load())
-	s = w.collect(everything)
-	require.Len(t, s.parts, 1)
-	require.Len(t, s.parts[0].change.outputs, 2, "the dead letter of the first, and the output of the second")
+	s = w.collect(selectAll)
+	require.Len(t, s.writes, 1)
+	require.Len(t, s.writes[0].change.outputs, 2, "the dead letter of the first, and the output of the second")
 }
 
 // What brokers refuse of a timer takes back what was done to its key since. Those events are not passed before they
@@ -377,7 +377,7 @@ func TestAnEventThatIsFoldedAgainIsCountedOnce(t *testing.T) {
 func TestEventsAfterARefusedTimerAreNotPassed(t *testing.T) {
 	for name, skipped := range map[string]bool{"an effect": false, "none": true} {
 		t.Run(name, func(t *testing.T) {
-			busy, goOn := make(chan struct{}), make(chan struct{})
+			busy, proceed := make(chan struct{}), make(chan struct{})
 			w := workerOf(Spec[counts]{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
 				Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
 					switch {
@@ -386,7 +386,7 @@ func TestEventsAfterARefusedTimerAreNotPassed(t *testing.T) {
 						k.SetTimer("t", time.UnixMilli(5))
 					case e.Offset == 2 && busy != nil:
 						busy <- struct{}{}
-						<-goOn
+						<-proceed
 						busy = nil
 					}
 					if k.State["closed"] > 0 && skipped {
@@ -401,39 +401,39 @@ func TestEventsAfterARefusedTimerAreNotPassed(t *testing.T) {
 					return nil
 				}})
 			all := tasks("a", "a", "a")
-			all[1].clock, all[2].clock = 5, 5
-			w.put(all[:1], 0, 0)
+			all[1].streamTime, all[2].streamTime = 5, 5
+			w.enqueue(all[:1], 0, 0)
 			work(t, w)
-			w.committed(w.collect(everything).parts, 1, []int64{0})
-			w.put(nil, 5, 0)
+			w.onCommitted(w.collect(selectAll).writes, 1, []int64{0})
+			w.enqueue(nil, 5, 0)
 			work(t, w)
 			if skipped {
-				w.put(all[1:2], 5, 1)
+				w.enqueue(all[1:2], 5, 1)
 				work(t, w)
 				all = all[1:]
 			}
-			s := w.collect(everything)
-			require.Equal(t, nowhere, s.low)
-			w.put(all[1:], 5, 2)
-			done := working(t, w)
+			s := w.collect(selectAll)
+			require.Equal(t, noPosition, s.firstUncollected)
+			w.enqueue(all[1:], 5, 2)
+			done := workInBackground(t, w)
 			<-busy
-			again, err := w.refuse(s.parts[0].change, []fault{{persistence.RefusedRecord{Snapshot: -1, Err: kerr.InvalidTimestamp}, 0}})
+			again, err := w.onRejected(s.writes[0].change, []rejectedRecord{{persistence.RefusedRecord{Snapshot: -1, Err: kerr.InvalidTimestamp}, 0}})
 			require.NoError(t, err)
 			require.EqualValues(t, 1, again.offset)
-			require.EqualValues(t, 1, w.low().offset)
-			close(goOn)
+			require.EqualValues(t, 1, w.firstUncollected().offset)
+			close(proceed)
 			<-done
-			s = w.collect(everything)
-			require.JSONEq(t, `{"folded":3}`, string(s.parts[0].snapshot.Value))
-			require.Len(t, s.parts[0].change.outputs, 1)
-			require.Equal(t, "dead", s.parts[0].change.outputs[0].Topic)
+			s = w.collect(selectAll)
+			require.JSONEq(t, `{"folded":3}`, string(s.writes[0].snapshot.Value))
+			require.Len(t, s.writes[0].change.outputs, 1)
+			require.Equal(t, "dead", s.writes[0].change.outputs[0].Topic)
 		})
 	}
 }
 
 // A timer that was refused, and that an event has moved since, is called when it is due.
 func TestATimerThatWasMovedIsNotJudgedBefore(t *testing.T) {
-	for name, f := range map[string]fault{
+	for name, f := range map[string]rejectedRecord{
 		"an output": {persistence.RefusedRecord{Snapshot: -1, Size: 5100, Limit: 5000, Err: kerr.MessageTooLarge}, 0},
 		"the state": {persistence.RefusedRecord{Output: -1, Size: 5100, Limit: 5000, Err: kerr.MessageTooLarge}, -1},
 	} {
@@ -451,21 +451,21 @@ func TestATimerThatWasMovedIsNotJudgedBefore(t *testing.T) {
 						return nil
 					}})
 				all := tasks("a", "a")
-				w.put(all[:1], 0, 0)
+				w.enqueue(all[:1], 0, 0)
 				work(t, w)
-				s := w.collect(everything)
-				w.put(all[1:], 0, 1)
+				s := w.collect(selectAll)
+				w.enqueue(all[1:], 0, 1)
 				work(t, w)
-				w.timerLast = true // another key's
-				_, err := w.refuse(s.parts[0].change, []fault{f})
+				w.lastWasTimer = true // another key's
+				_, err := w.onRejected(s.writes[0].change, []rejectedRecord{f})
 				require.NoError(t, err)
 				work(t, w)
 				size = 10
 				time.Sleep(time.Hour)
 				work(t, w)
-				s = w.collect(everything)
-				require.Len(t, s.parts[0].change.outputs, 1)
-				require.Equal(t, "out", s.parts[0].change.outputs[0].Topic)
+				s = w.collect(selectAll)
+				require.Len(t, s.writes[0].change.outputs, 1)
+				require.Equal(t, "out", s.writes[0].change.outputs[0].Topic)
 			})
 		})
 	}
@@ -474,7 +474,7 @@ func TestATimerThatWasMovedIsNotJudgedBefore(t *testing.T) {
 // An event that a timer has made ineffective is not passed before what the timer did is committed: if that is refused,
 // it is folded again.
 func TestASkippedEventWaitsForTheTimerBeforeIt(t *testing.T) {
-	busy, goOn := make(chan struct{}), make(chan struct{})
+	busy, proceed := make(chan struct{}), make(chan struct{})
 	w := workerOf(Spec[counts]{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
 		Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
 			switch e.Offset {
@@ -485,7 +485,7 @@ func TestASkippedEventWaitsForTheTimerBeforeIt(t *testing.T) {
 				k.Skip()
 			case 2:
 				busy <- struct{}{}
-				<-goOn
+				<-proceed
 			}
 			return nil
 		},
@@ -495,18 +495,18 @@ func TestASkippedEventWaitsForTheTimerBeforeIt(t *testing.T) {
 			return nil
 		}})
 	all := tasks("a", "a", "a")
-	w.put(all[:1], 0, 0)
+	w.enqueue(all[:1], 0, 0)
 	work(t, w)
-	w.committed(w.collect(everything).parts, 1, []int64{0})
-	w.put(nil, 5, 0)
+	w.onCommitted(w.collect(selectAll).writes, 1, []int64{0})
+	w.enqueue(nil, 5, 0)
 	work(t, w)
-	w.put(all[1:2], 5, 1)
+	w.enqueue(all[1:2], 5, 1)
 	work(t, w)
-	w.put(all[2:], 5, 2)
-	done := working(t, w)
+	w.enqueue(all[2:], 5, 2)
+	done := workInBackground(t, w)
 	<-busy
-	low := w.collect(everything).low
-	close(goOn)
+	low := w.collect(selectAll).firstUncollected
+	close(proceed)
 	<-done
 	require.EqualValues(t, 1, low.offset)
 }
@@ -526,29 +526,29 @@ func TestTimersAreCommittedOneByOneToo(t *testing.T) {
 			},
 			Timer: func(_ context.Context, k *Key[counts], _ string) error { k.State["timer"]++; return nil }})
 		all := tasks("a", "a")
-		w.put(all[:1], 0, 0)
+		w.enqueue(all[:1], 0, 0)
 		work(t, w)
-		w.committed(w.collect(everything).parts, 1, []int64{0})
-		w.put(all[1:], 0, 1)
+		w.onCommitted(w.collect(selectAll).writes, 1, []int64{0})
+		w.enqueue(all[1:], 0, 1)
 		work(t, w)
 		time.Sleep(time.Second)
 		work(t, w)
 		var written []string
 		for range 10 {
-			s := w.collect(everything)
-			if len(s.parts) == 0 {
+			s := w.collect(selectAll)
+			if len(s.writes) == 0 {
 				break
 			}
-			if value := string(s.parts[0].snapshot.Value); len(value) > 5000 {
-				_, err := w.refuse(s.parts[0].change, []fault{{persistence.RefusedRecord{Output: -1, Size: 6000, Err: kerr.MessageTooLarge}, -1}})
+			if value := string(s.writes[0].snapshot.Value); len(value) > 5000 {
+				_, err := w.onRejected(s.writes[0].change, []rejectedRecord{{persistence.RefusedRecord{Output: -1, Size: 6000, Err: kerr.MessageTooLarge}, -1}})
 				require.NoError(t, err)
 			} else {
 				written = append(written, value)
-				w.committed(s.parts, 2, []int64{1})
+				w.onCommitted(s.writes, 2, []int64{1})
 			}
 			work(t, w)
 		}
-		require.False(t, w.changed(), "it goes round")
+		require.False(t, w.hasChanges(), "it goes round")
 		require.Equal(t, `{"timer":1}`, written[len(written)-1])
 	})
 }
@@ -570,28 +570,28 @@ func TestATimerThatWaitsComesBeforeLaterEvents(t *testing.T) {
 		},
 		Timer: func(context.Context, *Key[counts], string) error { order = append(order, "t"); return nil }})
 	all := tasks("a", "a", "b")
-	all[1].clock, all[2].clock = 1, 10
-	w.put(all[:1], 0, 0)
+	all[1].streamTime, all[2].streamTime = 1, 10
+	w.enqueue(all[:1], 0, 0)
 	work(t, w)
-	w.committed(w.collect(everything).parts, 1, []int64{0})
-	w.put(all[1:2], 5, 1) // another worker has the event of 5
+	w.onCommitted(w.collect(selectAll).writes, 1, []int64{0})
+	w.enqueue(all[1:2], 5, 1) // another worker has the event of 5
 	work(t, w)
-	_, err := w.refuse(w.collect(everything).parts[0].change, []fault{{persistence.RefusedRecord{Output: -1, Size: 6000, Err: kerr.MessageTooLarge}, -1}})
+	_, err := w.onRejected(w.collect(selectAll).writes[0].change, []rejectedRecord{{persistence.RefusedRecord{Output: -1, Size: 6000, Err: kerr.MessageTooLarge}, -1}})
 	require.NoError(t, err)
-	w.put(all[2:], 10, 2)
+	w.enqueue(all[2:], 10, 2)
 	for range 5 {
 		work(t, w)
-		w.committed(w.collect(everything).parts, 0, []int64{-1})
+		w.onCommitted(w.collect(selectAll).writes, 0, []int64{-1})
 	}
 	require.Equal(t, []string{"0", "1", "t", "1", "t", "2"}, order)
 }
 
 // A key that is always being folded is committed step by step, too.
 func TestAKeyThatIsBusyWhenItIsRefusedIsTriedStepByStep(t *testing.T) {
-	at, goOn := make(chan struct{}), make(chan struct{})
+	at, proceed := make(chan struct{}), make(chan struct{})
 	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
 		at <- struct{}{}
-		<-goOn
+		<-proceed
 		if k.State == nil {
 			k.State = make(counts)
 		}
@@ -602,26 +602,26 @@ func TestAKeyThatIsBusyWhenItIsRefusedIsTriedStepByStep(t *testing.T) {
 	}})
 	refused := 0
 	commit := func() { // as the driver does
-		s := w.collect(everything)
-		for _, p := range s.parts {
+		s := w.collect(selectAll)
+		for _, p := range s.writes {
 			if len(p.snapshot.Value) > 5000 {
 				refused++
 				require.Less(t, refused, 10, "it goes round")
-				_, err := w.refuse(p.change, []fault{{persistence.RefusedRecord{Output: -1, Size: 6000, Err: kerr.MessageTooLarge}, -1}})
+				_, err := w.onRejected(p.change, []rejectedRecord{{persistence.RefusedRecord{Output: -1, Size: 6000, Err: kerr.MessageTooLarge}, -1}})
 				require.NoError(t, err)
 				return
 			}
 		}
-		w.committed(s.parts, 0, []int64{-1})
+		w.onCommitted(s.writes, 0, []int64{-1})
 	}
-	w.put(tasks("a", "a", "a"), 0, 2)
-	for w.wait() == 0 || w.changed() {
-		done := working(t, w)
+	w.enqueue(tasks("a", "a", "a"), 0, 2)
+	for w.idleTime() == 0 || w.hasChanges() {
+		done := workInBackground(t, w)
 		for more := true; more; {
 			select {
 			case <-at:
 				commit()
-				goOn <- struct{}{}
+				proceed <- struct{}{}
 			case <-done:
 				more = false
 			}
@@ -647,16 +647,16 @@ func TestARefusedTimerIsJudgedWhateverComesFirst(t *testing.T) {
 			return nil
 		}})
 	all := tasks("a", "a", "a", "a", "a", "a")
-	w.put(all[:1], 0, 0)
+	w.enqueue(all[:1], 0, 0)
 	work(t, w)
 	for i := 1; i < len(all); i++ {
-		s := w.collect(everything)
-		w.put(all[i:i+1], 0, int64(i)) // while the worker waits for a slot
-		if ch := s.parts[0].change; len(ch.outputs) > 0 && ch.outputs[0].Topic == "out" {
-			_, err := w.refuse(ch, []fault{{persistence.RefusedRecord{Snapshot: -1, Size: 5100, Limit: 5000, Err: kerr.MessageTooLarge}, 0}})
+		s := w.collect(selectAll)
+		w.enqueue(all[i:i+1], 0, int64(i)) // while the worker waits for a slot
+		if ch := s.writes[0].change; len(ch.outputs) > 0 && ch.outputs[0].Topic == "out" {
+			_, err := w.onRejected(ch, []rejectedRecord{{persistence.RefusedRecord{Snapshot: -1, Size: 5100, Limit: 5000, Err: kerr.MessageTooLarge}, 0}})
 			require.NoError(t, err)
 		} else {
-			w.committed(s.parts, int64(i), []int64{int64(i - 1)})
+			w.onCommitted(s.writes, int64(i), []int64{int64(i - 1)})
 		}
 		work(t, w)
 	}
@@ -679,46 +679,46 @@ func TestATimerThatIsSetAnewIsJudgedOnce(t *testing.T) {
 				k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, 5000)})
 				return nil
 			}})
-		w.put(tasks("a"), 0, 0)
+		w.enqueue(tasks("a"), 0, 0)
 		work(t, w)
-		s := w.collect(everything)
+		s := w.collect(selectAll)
 		time.Sleep(time.Second)
-		_, err := w.refuse(s.parts[0].change, []fault{{persistence.RefusedRecord{Snapshot: -1, Size: 5100, Limit: 5000, Err: kerr.MessageTooLarge}, 1}})
+		_, err := w.onRejected(s.writes[0].change, []rejectedRecord{{persistence.RefusedRecord{Snapshot: -1, Size: 5100, Limit: 5000, Err: kerr.MessageTooLarge}, 1}})
 		require.NoError(t, err)
-		w.committed(nil, 0, []int64{-1}) // the rest of the transaction
+		w.onCommitted(nil, 0, []int64{-1}) // the rest of the transaction
 		work(t, w)
 		require.Equal(t, 1, calls)
-		s = w.collect(everything)
-		require.Len(t, s.parts[0].change.outputs, 2)
-		require.Equal(t, "dead", s.parts[0].change.outputs[1].Topic)
+		s = w.collect(selectAll)
+		require.Len(t, s.writes[0].change.outputs, 2)
+		require.Equal(t, "dead", s.writes[0].change.outputs[1].Topic)
 	})
 }
 
-// written commits as the driver does, and returns the topics of what came of it.
-func written(t *testing.T, w *worker[counts]) (topics []string) {
+// commitAll commits as the driver does, and returns the topics of what came of it.
+func commitAll(t *testing.T, w *worker[counts]) (topics []string) {
 	for range 30 {
 		work(t, w)
-		s := w.collect(everything)
-		if len(s.parts) == 0 {
+		s := w.collect(selectAll)
+		if len(s.writes) == 0 {
 			return topics
 		}
-		ch := s.parts[0].change
-		var faults []fault
+		ch := s.writes[0].change
+		var faults []rejectedRecord
 		for i, o := range ch.outputs {
 			if len(o.Value) >= 5000 {
-				faults = append(faults, fault{persistence.RefusedRecord{Snapshot: -1, Output: i, Size: 5100, Limit: 5000, Err: kerr.MessageTooLarge}, i})
+				faults = append(faults, rejectedRecord{persistence.RefusedRecord{Snapshot: -1, Output: i, Size: 5100, Limit: 5000, Err: kerr.MessageTooLarge}, i})
 			}
 		}
 		if len(faults) > 0 {
-			_, err := w.refuse(ch, faults)
+			_, err := w.onRejected(ch, faults)
 			require.NoError(t, err)
-			w.committed(nil, 0, []int64{-1})
+			w.onCommitted(nil, 0, []int64{-1})
 			continue
 		}
 		for _, o := range ch.outputs {
 			topics = append(topics, o.Topic)
 		}
-		w.committed(s.parts, 0, []int64{-1})
+		w.onCommitted(s.writes, 0, []int64{-1})
 	}
 	t.Fatal("it goes round")
 	return nil
@@ -736,10 +736,10 @@ func TestTwoCallsOfATimerMayBeRefused(t *testing.T) {
 			return nil
 		}})
 	all := tasks("a", "a")
-	all[1].clock = 10
-	w.put(all, 20, 1)
-	require.Equal(t, []string{"dead", "dead"}, written(t, w))
-	require.Empty(t, w.changes.refused)
+	all[1].streamTime = 10
+	w.enqueue(all, 20, 1)
+	require.Equal(t, []string{"dead", "dead"}, commitAll(t, w))
+	require.Empty(t, w.changes.steps)
 }
 
 // A timer that sets itself again is not judged by what a later call does.
@@ -761,101 +761,101 @@ func TestOnlyTheCallThatIsAtFaultIsJudged(t *testing.T) {
 			k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, size)})
 			return nil
 		}})
-	w.put(tasks("a"), 100, 0)
-	require.Equal(t, []string{"out", "out", "dead"}, written(t, w))
+	w.enqueue(tasks("a"), 100, 0)
+	require.Equal(t, []string{"out", "out", "dead"}, commitAll(t, w))
 }
 
 func TestAFoldThatStandsStillHoldsUpItsOwnKeyAlone(t *testing.T) {
-	again, at, goOn, done := false, make(chan struct{}), make(chan struct{}), make(chan struct{})
+	again, at, proceed, done := false, make(chan struct{}), make(chan struct{}), make(chan struct{})
 	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
 		if again && e.Offset == 2 {
 			at <- struct{}{}
-			<-goOn
+			<-proceed
 		}
 		k.Emit(&kgo.Record{Topic: "out"})
 		return nil
 	}})
 	all := tasks("a", "a", "a", "a", "b")
-	w.put(all[:4], 0, 3)
+	w.enqueue(all[:4], 0, 3)
 	work(t, w)
-	_, err := w.refuse(w.collect(everything).parts[0].change, []fault{{persistence.RefusedRecord{Snapshot: -1, Err: kerr.InvalidTimestamp}, 0}})
+	_, err := w.onRejected(w.collect(selectAll).writes[0].change, []rejectedRecord{{persistence.RefusedRecord{Snapshot: -1, Err: kerr.InvalidTimestamp}, 0}})
 	require.NoError(t, err)
 	again = true
 	for range 2 {
 		_, err = w.burst(context.Background(), 0)
 		require.NoError(t, err)
 	}
-	s := w.collect(everything)
+	s := w.collect(selectAll)
 	go func() { _, _ = w.burst(context.Background(), 0); close(done) }()
 	<-at
-	now, _ := w.doing()
-	require.True(t, w.relieve(now.since, func() {}))
-	_, err = w.refuse(s.parts[0].change, []fault{{persistence.RefusedRecord{Output: -1, Size: 6000, Err: kerr.MessageTooLarge}, -1}})
+	now, _ := w.activities()
+	require.True(t, w.detachStuckCall(now.since, func() {}))
+	_, err = w.onRejected(s.writes[0].change, []rejectedRecord{{persistence.RefusedRecord{Output: -1, Size: 6000, Err: kerr.MessageTooLarge}, -1}})
 	require.NoError(t, err)
-	w.put(all[4:], 0, 4)
-	wait := w.wait()
+	w.enqueue(all[4:], 0, 4)
+	wait := w.idleTime()
 	again = false
-	close(goOn)
+	close(proceed)
 	<-done
 	require.Zero(t, wait)
 }
 
 // No state tells of an event whose key cannot be written, so nothing is kept of the key.
 func TestAKeyThatCannotBeWrittenIsForgottenAfterAFoldThatStoodStill(t *testing.T) {
-	stands, at, goOn := false, make(chan struct{}), make(chan struct{})
+	stands, at, proceed := false, make(chan struct{}), make(chan struct{})
 	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], _ *kgo.Record) error {
 		if stands {
 			at <- struct{}{}
-			<-goOn
+			<-proceed
 		}
 		k.State = counts{"n": 1}
 		return nil
 	}})
 	key := strings.Repeat("k", 5000)
-	w.put(tasks(key, key), 0, 1)
+	w.enqueue(tasks(key, key), 0, 1)
 	for range 2 { // the state is refused, and then also that there is none
 		work(t, w)
-		_, err := w.refuse(w.collect(everything).parts[0].change, []fault{{persistence.RefusedRecord{Output: -1, Size: 6000, Limit: 5500, Err: kerr.MessageTooLarge}, -1}})
+		_, err := w.onRejected(w.collect(selectAll).writes[0].change, []rejectedRecord{{persistence.RefusedRecord{Output: -1, Size: 6000, Limit: 5500, Err: kerr.MessageTooLarge}, -1}})
 		require.NoError(t, err)
 	}
 	stands = true
-	done := working(t, w)
+	done := workInBackground(t, w)
 	<-at
-	now, _ := w.doing()
-	require.True(t, w.relieve(now.since, func() {}))
-	close(goOn)
+	now, _ := w.activities()
+	require.True(t, w.detachStuckCall(now.since, func() {}))
+	close(proceed)
 	<-done
-	require.Len(t, w.loose, 2)
+	require.Len(t, w.standaloneDeadLetters, 2)
 	require.Empty(t, w.keys)
 }
 
 // A tick's own transaction is all or nothing, so what an event has done must be committed before.
 func TestATickIsToldOfWhatMayStillBeRefused(t *testing.T) {
-	busy, goOn := make(chan struct{}), make(chan struct{})
+	busy, proceed := make(chan struct{}), make(chan struct{})
 	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
 		switch e.Offset {
 		case 1:
 			busy <- struct{}{}
-			<-goOn
+			<-proceed
 		case 2:
 			k.Emit(&kgo.Record{Topic: "out"})
 		}
 		return nil
 	}})
 	all := tasks("a", "a", "a")
-	w.put(all[:1], 0, 0)
+	w.enqueue(all[:1], 0, 0)
 	work(t, w)
-	w.put(all[1:2], 0, 1)
-	done := working(t, w)
+	w.enqueue(all[1:2], 0, 1)
+	done := workInBackground(t, w)
 	<-busy
-	w.collect(everything)
-	close(goOn)
+	w.collect(selectAll)
+	close(proceed)
 	<-done
-	w.put(all[2:], 0, 2)
+	w.enqueue(all[2:], 0, 2)
 	work(t, w)
-	w.hurryRisky()
-	s := w.collect(wanted{-1, everything.most})
-	require.Len(t, s.parts, 1)
+	w.flushUndoable()
+	s := w.collect(selection{-1, selectAll.limit})
+	require.Len(t, s.writes, 1)
 	require.True(t, s.more)
 }
 
@@ -873,21 +873,21 @@ func TestADeletedKeyIsForgotten(t *testing.T) {
 		return nil
 	})
 	all := tasks("a", "a", "a")
-	w.put(all[:2], 0, 1)
+	w.enqueue(all[:2], 0, 1)
 	work(t, w)
-	s := w.collect(everything)
-	w.put(all[2:], 0, 2)
+	s := w.collect(selectAll)
+	w.enqueue(all[2:], 0, 2)
 	work(t, w)
-	w.committed(s.parts, 2, []int64{1})
+	w.onCommitted(s.writes, 2, []int64{1})
 	require.Len(t, w.keys, 1, "its last event may come again")
-	w.committed(nil, 10, []int64{9})
+	w.onCommitted(nil, 10, []int64{9})
 	require.Empty(t, w.keys)
 	require.Empty(t, w.tombstones)
 }
 
 // What a fold has done to a state in place before it failed answers no question.
 func TestAStateThatIsHalfDoneIsNoAnswer(t *testing.T) {
-	half, goOn := make(chan struct{}), make(chan struct{})
+	half, proceed := make(chan struct{}), make(chan struct{})
 	w := newWorker(func(k *Key[counts], e *kgo.Record) error {
 		if e.Offset == 0 {
 			k.State = counts{"n": 1}
@@ -895,37 +895,37 @@ func TestAStateThatIsHalfDoneIsNoAnswer(t *testing.T) {
 		}
 		k.State["n"]++
 		half <- struct{}{}
-		<-goOn
+		<-proceed
 		return errors.New("no good")
 	})
 	all := tasks("a", "a")
-	w.put(all[:1], 0, 0)
+	w.enqueue(all[:1], 0, 0)
 	work(t, w)
-	s := w.collect(everything)
-	w.committed(s.parts, 1, []int64{0})
-	w.settle(s.parts, 1)
-	w.put(all[1:], 0, 1)
+	s := w.collect(selectAll)
+	w.onCommitted(s.writes, 1, []int64{0})
+	w.resolveQueries(s.writes, 1)
+	w.enqueue(all[1:], 0, 1)
 	failed := make(chan error)
 	go func() {
 		_, err := w.burst(context.Background(), 0)
 		failed <- err
 	}()
 	<-half
-	answer := make(chan told[counts], 1)
-	w.ask(question[counts]{"a", answer})
-	close(goOn)
+	answer := make(chan queryResult[counts], 1)
+	w.submitQuery(query[counts]{"a", answer})
+	close(proceed)
 	require.ErrorContains(t, <-failed, "no good")
 	a, open := <-answer
-	require.False(t, open, "%v", a.plain)
-	require.ErrorContains(t, w.collect(everything).err, "no good", "nor is it persisted")
-	require.Zero(t, w.low().offset, "and no event is passed any more")
+	require.False(t, open, "%v", a.copied)
+	require.ErrorContains(t, w.collect(selectAll).err, "no good", "nor is it persisted")
+	require.Zero(t, w.firstUncollected().offset, "and no event is passed any more")
 }
 
 func TestAQuestionThatWasGivenUpIsForgotten(t *testing.T) {
 	w := newWorker(func(k *Key[counts], _ *kgo.Record) error { k.State = make(counts); return nil })
-	w.put(tasks("a"), 0, 0)
+	w.enqueue(tasks("a"), 0, 0)
 	work(t, w)
-	w.collect(everything) // a transaction is under way
+	w.collect(selectAll) // a transaction is under way
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	d := &driver[counts]{p: new(persistence.Partition), workers: []*worker[counts]{w}}
@@ -939,8 +939,8 @@ func TestAFloodOfDeadLettersIsCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var lines bytes.Buffer
 		log := slog.New(slog.NewTextHandler(&lines, nil))
-		var told teller
-		over := told.serve()
+		var told deadLetterLogger
+		over := told.addPartition()
 		counts := func() (all []string) {
 			told.mu.Lock()
 			defer told.mu.Unlock()
@@ -952,12 +952,12 @@ func TestAFloodOfDeadLettersIsCounted(t *testing.T) {
 		}
 		flood := func(n int) {
 			for range n {
-				told.letter(log, nil, &FoldError{Err: errors.New("no good")})
+				told.report(log, nil, &FoldError{Err: errors.New("no good")})
 			}
 		}
 		flood(500)
 		require.Equal(t, []string{"1"}, counts())
-		time.Sleep(tellEvery + time.Second)
+		time.Sleep(deadLetterLogInterval + time.Second)
 		synctest.Wait()
 		require.Equal(t, []string{"1", "499"}, counts(), "without another one")
 		flood(7)
