@@ -1,15 +1,15 @@
 package flow
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // call is the user's code at work for a key.
@@ -52,34 +52,19 @@ func (c *call[S]) first() position {
 }
 
 func (w *worker[S]) newCall(key string, e *entry[S]) *call[S] {
-	return w.initCall(new(call[S]), key, e, w.changes.pending[e])
+	return w.initCall(new(call[S]), key, e, w.buffer.get(e))
 }
 
 // initCall makes a call, which may have been another's, one for a key.
 func (w *worker[S]) initCall(c *call[S], key string, e *entry[S], ch *change[S]) *call[S] {
-	*c = call[S]{key: key, entry: e, change: ch, clock: w.streamTime, secondary: w.secondary[e], version: w.newerVersions[e]}
+	*c = call[S]{key: key, entry: e, change: ch, clock: w.inbox.streamTime, secondary: w.store.secondaryOffsets(e), version: w.store.newerVersion(e)}
 	return c
-}
-
-// errExited is the error of the user's code where it has ended the goroutine that called it.
-var errExited = errors.New("it has called runtime.Goexit, as FailNow of a test does")
-
-// unlessExited calls f, and exited if the user's code in it ends the goroutine: nothing can go on then.
-func unlessExited(f, exited func()) {
-	returned := false
-	defer func() {
-		if !returned {
-			exited()
-		}
-	}()
-	f()
-	returned = true
 }
 
 // onGoexit ends the flow, whose worker has lost its goroutine in a step: in its call, or when a state was encoded after.
 func (w *worker[S]) onGoexit(c *call[S]) {
-	err := fmt.Errorf("flow: encoding state: %w", errExited)
-	if c.err == errExited {
+	err := fmt.Errorf("flow: encoding state: %w", wait.ErrExited)
+	if c.err == wait.ErrExited {
 		err = w.callError(c)
 	}
 	w.markFailed(err)
@@ -87,39 +72,24 @@ func (w *worker[S]) onGoexit(c *call[S]) {
 	if c.detached { // and turn and slot are another's
 		return
 	}
-	<-w.turn
-	if !c.slotReleased {
-		<-w.slots
-	}
-}
-
-// callError is the error of a call that ends the flow.
-func (w *worker[S]) callError(c *call[S]) error {
-	e := &FoldError{Topic: w.topic, Partition: w.partition, Offset: -1, Key: []byte(c.key), Timer: userTimerName(c.timer), Attempts: c.attempts, Err: c.err}
-	if c.task != nil {
-		e.Topic, e.Offset = w.sequencer.inputs[c.task.source.input].Topic, c.task.source.offset
-	}
-	return e
+	w.exec.release(c)
 }
 
 // runUnlocked calls the user's code.
 func (w *worker[S]) runUnlocked(c *call[S], code func()) {
-	c.startedAt.Store(w.stepStart)
-	w.current = c
+	w.exec.begin(c)
 	w.mu.Unlock()
 	defer func() {
 		w.mu.Lock()
-		w.found(c)
+		if c.version > w.spec.Codec.Version() && c.entry.state != nil {
+			w.store.setNewerVersion(c.entry, c.version) // decoding dropped the version from the entry
+		}
 		if c.rejected != nil {
 			c.change = c.rejected
 		}
-		if c.detached {
-			delete(w.detachedCalls, c.entry)
-		} else {
-			w.current = nil
-		}
+		w.exec.end(c)
 	}()
-	unlessExited(code, func() { c.attempts, c.err = 1, errExited })
+	wait.UnlessExited(code, func() { c.attempts, c.err = 1, wait.ErrExited })
 }
 
 // callWithRetries calls the user's code for a key, again if it fails and the policy says so. The state
@@ -127,7 +97,7 @@ func (w *worker[S]) runUnlocked(c *call[S], code func()) {
 // of the entry is changed.
 func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Poison, code func(k *Key[S]) error) {
 	if w.rollbackEnabled {
-		if c.before, c.fatalErr = w.checkpoint(c); c.fatalErr != nil {
+		if c.before, c.fatalErr = w.codec.checkpoint(c); c.fatalErr != nil {
 			return
 		}
 	}
@@ -144,7 +114,7 @@ func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Pois
 		if slotReleased {
 			return sleepUnlessRevoked(ctx, w.revoked, d)
 		}
-		proceed, held := w.slots.sleep(ctx, w.revoked, d)
+		proceed, held := w.exec.slots.sleep(ctx, w.revoked, d)
 		c.slotReleased = !held
 		return proceed
 	}
@@ -153,16 +123,16 @@ func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Pois
 			c.startedAt.Store(time.Now().UnixNano())
 		}
 		defer c.startedAt.Store(0)
-		if c.fatalErr = w.decode(c, w.rollbackEnabled); c.fatalErr != nil {
+		if c.fatalErr = w.codec.decode(c, w.rollbackEnabled); c.fatalErr != nil {
 			return c.fatalErr // retried, but never a dead letter: the event is not at fault
 		}
 		c.k = w.keyFor(c)
 		err := guard(func() error { return code(c.k) })
 		if err == nil && w.rollbackEnabled {
-			err = w.encodeResult(c)
+			err = w.codec.encodeResult(c)
 		}
 		if err != nil {
-			c.undo(w)
+			w.undoAttempt(c)
 		}
 		return err
 	})
@@ -170,22 +140,11 @@ func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Pois
 		c.fatalErr = nil // if decoding failed, a revoke cut the retries short, and the next owner continues
 	}
 	if provisional != nil && c.err == nil && c.fatalErr == nil && provisional.recurs(c.k.outputs, c.k.hasEffect() && !c.k.readOnly()) {
-		c.undo(w)
+		w.undoAttempt(c)
 		confirmed := *provisional
 		confirmed.provisional = false
 		c.cause, c.attempts, c.err = &confirmed, confirmed.attempts, confirmed.err
 	}
-}
-
-// encodeResult encodes what the user's code has left, whose fault it is if that cannot be done.
-func (w *worker[S]) encodeResult(c *call[S]) error {
-	if c.k.deleted || !c.k.hasEffect() || c.k.readOnly() {
-		return nil
-	}
-	return guard(func() (err error) {
-		c.encoded, c.encodedVersion, err = encode(w.spec.Codec, c.k.State, c.version)
-		return err
-	})
 }
 
 // size is about that of the key's snapshot after the call.
@@ -199,113 +158,12 @@ func (c *call[S]) stateUnchanged() bool {
 	return c.readOnly() || c.cause != nil || c.k != nil && !c.k.hasEffect()
 }
 
-func (w *worker[S]) keyFor(c *call[S]) *Key[S] {
-	k := &Key[S]{key: c.key, exists: c.entry.exists(), partition: w.partition, stateIsBytes: w.stateIsBytes}
-	if c.entry.state != nil {
-		k.State = *c.entry.state
-	}
-	if c.task != nil {
-		k.input, k.offset = &w.sequencer.inputs[c.task.source.input], c.task.source.offset
-	}
-	if w.spec.Clock == StreamClock {
-		k.now = max(c.clock, 1) // no event has told the time yet
-	}
-	return k
-}
-
 // undo takes back what was done to the state in place.
-func (c *call[S]) undo(w *worker[S]) {
+func (w *worker[S]) undoAttempt(c *call[S]) {
 	c.encoded = nil
-	if w.rollbackEnabled && !w.shallowCopySafe {
+	if w.rollbackEnabled && !w.codec.shallowCopySafe {
 		c.entry.state, c.entry.encoded = nil, c.before.encoded
 	}
-}
-
-// checkpoint keeps a key as it is.
-func (w *worker[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
-	e := c.entry
-	s.source, s.secondary, s.newerVersion, s.timers = e.source, c.secondary, c.version, e.timers()
-	switch ch := c.change; {
-	case e.encoded != nil:
-		s.encoded = e.encoded
-	case e.state == nil:
-	case w.shallowCopySafe:
-		state := *e.state
-		s.state = &state
-	case ch != nil && ch.encoded != nil:
-		s.encoded = &encodedState{ch.encoded, ch.version}
-	default:
-		var data []byte
-		var version int
-		err := guard(func() (err error) {
-			data, version, err = encode(w.spec.Codec, *e.state, c.version)
-			return err
-		})
-		if err != nil {
-			return s, fmt.Errorf("flow: key %q: state cannot be encoded: %w", c.key, err)
-		}
-		s.encoded = &encodedState{data, version}
-	}
-	return s, nil
-}
-
-// decode makes a key's state usable. With keep, the bytes stay as they are.
-func (w *worker[S]) decode(c *call[S], keep bool) error {
-	e := c.entry
-	if e.encoded == nil {
-		return nil
-	}
-	data := e.encoded.data
-	if keep && !w.shallowCopySafe {
-		data = bytes.Clone(data) // a codec may make its state of the bytes themselves
-	}
-	var state S
-	err := guard(func() (err error) {
-		state, err = w.spec.Codec.Decode(data, e.encoded.version)
-		return err
-	})
-	if err != nil {
-		return fmt.Errorf("flow: key %q: snapshot of version %d cannot be decoded: %w", c.key, e.encoded.version, err)
-	}
-	c.version = e.encoded.version
-	e.state, e.encoded = &state, nil
-	return nil
-}
-
-// found remembers that a decoded state is of a newer version than what is written, where it goes back.
-func (w *worker[S]) found(c *call[S]) {
-	if c.version > w.spec.Codec.Version() && c.entry.state != nil {
-		w.newerVersions[c.entry] = c.version
-	}
-}
-
-// apply makes what the user's code left the key's.
-func (w *worker[S]) apply(c *call[S]) {
-	e, k := c.entry, c.k
-	switch {
-	case !k.hasEffect(), k.readOnly():
-		return
-	case k.deleted:
-		w.removeState(c)
-		return
-	}
-	if e.state == nil {
-		e.state = new(S)
-	}
-	*e.state = k.State
-	if len(k.timers) > 0 {
-		timers := e.timers()
-		for name, at := range k.timers {
-			timers = withTimer(timers, name, at)
-		}
-		w.setTimers(c.key, e, timers)
-	}
-}
-
-// removeState removes the state.
-func (w *worker[S]) removeState(c *call[S]) {
-	c.entry.state, c.entry.encoded, c.encoded, c.version = nil, nil, nil, 0
-	w.setTimers(c.key, c.entry, nil)
 }
 
 // cloneRecord is an event that its fold may change.
@@ -318,53 +176,3 @@ func cloneRecord(event *kgo.Record) *kgo.Record {
 	}
 	return &own
 }
-
-// activities says since when the user's code is at something, and at what: now, and of what stands still
-// the oldest.
-func (w *worker[S]) activities() (running, stuck activity) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.current != nil {
-		running = w.current.activity()
-	}
-	for _, c := range w.detachedCalls {
-		stuck = older(stuck, c.activity())
-	}
-	return running, stuck
-}
-
-// activity is something that the user's code is at.
-type activity struct {
-	since       int64 // 0: nothing
-	description string
-}
-
-func older(a, b activity) activity {
-	if a.since == 0 || b.since != 0 && b.since < a.since {
-		return b
-	}
-	return a
-}
-
-func (c *call[S]) activity() activity {
-	since := c.startedAt.Load()
-	switch {
-	case since == 0:
-		return activity{}
-	case c.task == nil:
-		return activity{since, fmt.Sprintf("timer %q of key %q", userTimerName(c.timer), c.key)}
-	}
-	return activity{since, fmt.Sprintf("folding event %d, key %q", c.task.source.offset, c.key)}
-}
-
-// checkpoint is a key as it was before a step.
-type checkpoint[S any] struct {
-	source       int64
-	secondary    sourceOffsets
-	newerVersion int           // see worker.newer
-	state        *S            // of a state that is a copy by itself
-	encoded      *encodedState // of any other
-	timers       []timer
-}
-
-func (s *checkpoint[S]) exists() bool { return s.state != nil || s.encoded != nil }

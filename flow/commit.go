@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // transaction is what is committed together.
@@ -60,7 +61,7 @@ func (d *driver[S]) collect(want selection, last position) *transaction[S] {
 	var collecting sync.WaitGroup
 	for i, w := range d.workers {
 		collecting.Go(func() {
-			unlessExited(func() { batches[i] = w.collect(want) }, func() { batches[i].err = fmt.Errorf("flow: encoding state: %w", errExited) })
+			wait.UnlessExited(func() { batches[i] = w.collect(want) }, func() { batches[i].err = fmt.Errorf("flow: encoding state: %w", wait.ErrExited) })
 		})
 	}
 	collecting.Wait()
@@ -80,7 +81,7 @@ func (d *driver[S]) collect(want selection, last position) *transaction[S] {
 // offsetOnlyTransaction is a transaction of the offset, over events that left nothing to persist, and the letters that
 // have waited for it.
 func (d *driver[S]) offsetOnlyTransaction() *transaction[S] {
-	t := &transaction[S]{d: d, last: d.last, firstUncollected: noPosition, deadLetters: d.postponed}
+	t := &transaction[S]{d: d, last: d.dispatcher.last, firstUncollected: noPosition, deadLetters: d.postponed}
 	d.postponed = nil
 	for _, w := range d.workers {
 		t.firstUncollected.lower(w.firstUncollected())
@@ -167,12 +168,12 @@ func (t *transaction[S]) notifyCommitted() {
 		if p.change.base != nil {
 			byWorker[p.worker] = append(byWorker[p.worker], p)
 		} else {
-			p.worker.releaseBytes(p.change)
+			p.worker.buffer.releaseBytes(p.change)
 		}
 	}
 	for _, l := range t.deadLetters {
 		if l.key == nil { // else the event was folded
-			t.d.workers[shard(nil, len(t.d.workers))].finish(sizeOf(l.event))
+			t.d.workers.forKey(nil).inbox.finish(sizeOf(l.event))
 		}
 	}
 	_, done := t.inputOffsets()

@@ -1,11 +1,8 @@
 package flow
 
 import (
+	"bytes"
 	"fmt"
-	"reflect"
-	"time"
-
-	"github.com/kafkafence/persistence"
 )
 
 // entry is what a worker keeps of a key at rest. There may be millions, so what only a
@@ -37,44 +34,12 @@ func (e *entry[S]) checkReadable(c Codec[S], key string) error {
 
 func (e *entry[S]) exists() bool { return e.state != nil || e.encoded != nil }
 
-// entryFromSnapshot makes an entry of a snapshot, which has a value.
-func entryFromSnapshot[S any](c Codec[S], s persistence.Snapshot) (e *entry[S], timers []timer, err error) {
-	tag := ""
-	for _, h := range s.Headers {
-		switch h.Key {
-		case codecHeader:
-			tag = string(h.Value)
-		case timersHeader:
-			if timers, err = parseTimers(string(h.Value)); err != nil {
-				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: header %s %q: %w", s.LogOffset, s.Key, timersHeader, h.Value, err)
-			}
-		}
+func (e *entry[S]) timers() []timer {
+	if e.scheduled == nil {
+		return nil
 	}
-	version, err := versionOf(c, tag)
-	if err != nil { // a later snapshot may replace it
-		return &entry[S]{source: s.SourceOffset, encoded: &encodedState{[]byte(tag), unreadableVersion}}, timers, nil
-	}
-	return &entry[S]{source: s.SourceOffset, encoded: &encodedState{s.Value, version}}, timers, nil
+	return e.scheduled.timers
 }
 
-// isShallowCopySafe reports whether a copy of a value shares nothing that can be changed with it.
-func isShallowCopySafe(t reflect.Type) bool {
-	switch t.Kind() {
-	case reflect.Array:
-		return isShallowCopySafe(t.Elem())
-	case reflect.Struct:
-		if t == reflect.TypeFor[time.Time]() {
-			return true
-		}
-		for i := range t.NumField() {
-			if !isShallowCopySafe(t.Field(i).Type) {
-				return false
-			}
-		}
-		return true
-	case reflect.String:
-		return true
-	default:
-		return t.Kind() <= reflect.Complex128 && t.Kind() != reflect.Invalid
-	}
-}
+// clone is a copy for a codec that makes its state of the bytes themselves.
+func (p *encodedState) clone() *encodedState { return &encodedState{bytes.Clone(p.data), p.version} }

@@ -49,18 +49,18 @@ func (p Persist) shouldFlush(folded, outputs int) bool {
 }
 
 // flushAllChanges makes all due that has changed up to now.
-func (d *driver[S]) flushAllChanges() { d.flushUntil = max(d.last.offset, 0) }
+func (d *driver[S]) flushAllChanges() { d.flushUntil = max(d.dispatcher.last.offset, 0) }
 
 // nextTransaction is the next transaction, of all whose turn has come. Where there is nothing, it only passes events.
 func (d *driver[S]) nextTransaction() *transaction[S] {
-	if d.flushUntil < 0 && d.atInFlightLimit() && d.idle() { // all are dead letters that wait for the offset, and so for other changes
+	if d.flushUntil < 0 && d.dispatcher.atInFlightLimit() && d.workers.idle() { // all are dead letters that wait for the offset, and so for other changes
 		d.flushAllChanges()
 	}
-	ready := slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return w.flushRequested.Load() })
-	if !ready && (d.flushUntil < 0 || !d.hasChanges()) {
+	ready := slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return w.buffer.flushRequested.Load() })
+	if !ready && (d.flushUntil < 0 || !d.workers.hasChanges()) {
 		return d.offsetOnlyTransaction()
 	}
-	t := d.collect(selection{d.flushUntil, d.keysPerWorker()}, d.last)
+	t := d.collect(selection{d.flushUntil, d.workers.keysPerWorker()}, d.dispatcher.last)
 	if !t.more {
 		d.flushUntil = -1
 	}

@@ -1,7 +1,6 @@
 package flow
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"runtime/debug"
@@ -77,49 +76,6 @@ func (p Poison) attempt(pause func(time.Duration) bool, call func() error) (atte
 		}
 		backoff *= 2
 	}
-}
-
-// sleepUnlessRevoked waits, and returns false if ctx ends or the partition is revoked first.
-func sleepUnlessRevoked(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
-	if d == 0 {
-		select {
-		case <-ctx.Done():
-			return false
-		case <-revoked:
-			return false
-		default:
-			return true
-		}
-	}
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-	case <-revoked:
-	}
-	return false
-}
-
-// slots are the tokens of those who run the user's code, of all partitions.
-type slots chan struct{}
-
-// sleep is rest for who has a slot, and lends it to others meanwhile. It has none after, if held is false.
-func (s slots) sleep(ctx context.Context, revoked <-chan struct{}, d time.Duration) (proceed, held bool) {
-	if d == 0 {
-		return sleepUnlessRevoked(ctx, revoked, d), true
-	}
-	<-s
-	if sleepUnlessRevoked(ctx, revoked, d) {
-		select {
-		case s <- struct{}{}:
-			return true, true
-		case <-ctx.Done():
-		case <-revoked:
-		}
-	}
-	return false, false
 }
 
 // guard turns a panic into an error, also that of an error which cannot say what it is.

@@ -29,7 +29,7 @@ func (t *Tick[S]) Partition() int32 { return t.d.p.ID() }
 // were recovered and not needed since are decoded for it.
 func (t *Tick[S]) Each(visit func(k *Key[S]) error) error {
 	for _, w := range t.d.workers {
-		for key, e := range w.keys {
+		for key, e := range w.store.all() {
 			if !e.exists() {
 				continue
 			}
@@ -55,25 +55,25 @@ func (w *worker[S]) visit(key string, e *entry[S], visit func(k *Key[S]) error) 
 	w.mu.Lock()
 	c := w.newCall(key, e)
 	w.mu.Unlock()
-	if c.before, err = w.checkpoint(c); err != nil {
+	if c.before, err = w.codec.checkpoint(c); err != nil {
 		return false, err
 	}
 	succeeded := false
 	recovered := e.encoded != nil
 	defer func() {
-		if !succeeded && !w.shallowCopySafe || recovered && !changed { // whatever it did to the state in place
+		if !succeeded && !w.codec.shallowCopySafe || recovered && !changed { // whatever it did to the state in place
 			e.state, e.encoded = nil, c.before.encoded
 		}
 	}()
-	if err = w.decode(c, true); err != nil {
+	if err = w.codec.decode(c, true); err != nil {
 		return false, err
 	}
 	c.k = w.keyFor(c)
 	if err = visit(c.k); err != nil {
 		return false, err
 	}
-	if w.undoableTick {
-		if err = w.encodeResult(c); err != nil {
+	if w.buffer.undoableTick {
+		if err = w.codec.encodeResult(c); err != nil {
 			return false, fmt.Errorf("the state of key %q cannot be encoded: %w", key, err)
 		}
 	}
@@ -83,81 +83,17 @@ func (w *worker[S]) visit(key string, e *entry[S], visit func(k *Key[S]) error) 
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	c.change = w.changes.pending[e] // a visit may have visited it itself
+	c.change = w.buffer.get(e) // a visit may have visited it itself
 	w.apply(c)
 	w.bufferResult(c, noPosition, c.k.outputs)
 	return true, nil
-}
-
-// pause stops all workers between two steps, and reports whether it has. One that is at
-// something slow is waited for without the others.
-func (d *driver[S]) pause(ctx context.Context) bool {
-	for timeout := 10 * time.Millisecond; ; timeout *= 2 {
-		slow := d.tryPause(ctx, timeout)
-		switch {
-		case ctx.Err() != nil:
-			return false
-		case slow == nil:
-			return true
-		}
-		select {
-		case slow.turn <- struct{}{}:
-			<-slow.turn
-		case <-ctx.Done():
-			return false
-		}
-		if slow.hasDetachedCalls() {
-			select {
-			case <-time.After(min(timeout, time.Second)):
-			case <-ctx.Done():
-				return false
-			}
-		}
-	}
-}
-
-// tryPause takes all workers' turns, or none, and returns the one that it has waited for in vain.
-func (d *driver[S]) tryPause(ctx context.Context, timeout time.Duration) (slow *worker[S]) {
-	limit := time.NewTimer(timeout)
-	defer limit.Stop()
-	for i, w := range d.workers {
-		select {
-		case w.turn <- struct{}{}:
-			if !w.hasDetachedCalls() {
-				continue
-			}
-			<-w.turn
-		case <-limit.C:
-		case <-ctx.Done():
-		}
-		for _, w := range d.workers[:i] {
-			<-w.turn
-		}
-		return w
-	}
-	return nil
-}
-
-// hasDetachedCalls reports whether a key waits for a call that does not return.
-func (w *worker[S]) hasDetachedCalls() bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return len(w.detachedCalls) > 0
-}
-
-// resume has the workers go on after a pause.
-func (d *driver[S]) resume() {
-	for _, w := range d.workers {
-		<-w.turn
-		poke(w.wake) // it may have timers now
-	}
 }
 
 // tick calls Spec.Tick while all workers stand still, and commits what it changed before they
 // go on. What brokers may refuse of the events before is committed first, so that nothing
 // but the tick is at fault if they refuse the rest.
 func (d *driver[S]) tick(ctx context.Context, last position) error {
-	defer d.resume()
+	defer d.workers.resume()
 	for _, w := range d.workers {
 		w.holdQueries(true)
 		defer w.holdQueries(false)
@@ -166,7 +102,7 @@ func (d *driver[S]) tick(ctx context.Context, last position) error {
 	for _, w := range d.workers {
 		w.flushUndoable()
 	}
-	for more := true; more || poison.needsRollback() && d.hasChanges(); {
+	for more := true; more || poison.needsRollback() && d.workers.hasChanges(); {
 		want := selection{-1, math.MaxInt}
 		if poison.needsRollback() {
 			want = selectAll
@@ -207,12 +143,12 @@ func (d *driver[S]) tickError(v *deadLetterCause) *FoldError {
 func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatalErr error) {
 	undoable := d.f.spec.TimerPoison.needsRollback()
 	for _, w := range d.workers {
-		w.undoableTick = undoable
+		w.buffer.undoableTick = undoable
 	}
 	tick := &Tick[S]{d: d}
-	d.tickStart.Store(time.Now().UnixNano())
+	d.supervisor.tickStart.Store(time.Now().UnixNano())
 	tickErr = guard(func() error {
-		defer d.tickStart.Store(0)
+		defer d.supervisor.tickStart.Store(0)
 		return d.f.spec.Tick(ctx, tick)
 	})
 	var t *transaction[S]
@@ -240,7 +176,7 @@ func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatal
 		}
 	}
 	for _, w := range d.workers {
-		w.undoableTick = false
+		w.buffer.undoableTick = false
 	}
 	return tickErr, fatalErr
 }
@@ -249,7 +185,7 @@ func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatal
 func (w *worker[S]) revertAll() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, ch := range w.changes.pending {
+	for _, ch := range w.buffer.pending {
 		w.revert(ch)
 	}
 }

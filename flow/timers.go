@@ -2,7 +2,6 @@ package flow
 
 import (
 	"cmp"
-	"container/heap"
 	"net/url"
 	"slices"
 	"strconv"
@@ -107,82 +106,4 @@ func parseNumbers(text string) (map[string]int64, error) {
 		}
 	}
 	return numbers, nil
-}
-
-// keyTimers is a key's place among those with timers: one for each, however often they are set.
-type keyTimers struct {
-	key        string
-	timers     []timer // never empty
-	index      int32   // in the heap; -1: it is out, while its key is busy
-	cachedSize int32   // see size; 0: not known yet
-}
-
-// size is that of what formatTimers writes. It is kept, since there may be many timers.
-func (a *keyTimers) size() int {
-	if a == nil {
-		return 0
-	}
-	if a.cachedSize == 0 {
-		a.cachedSize = int32(sizeOfTimers(a.timers))
-	}
-	return int(a.cachedSize)
-}
-
-// timerHeap is a heap, the earliest first.
-type timerHeap []*keyTimers
-
-func (h timerHeap) Len() int           { return len(h) }
-func (h timerHeap) Less(i, j int) bool { return h[i].timers[0].at < h[j].timers[0].at }
-func (h timerHeap) Swap(i, j int) {
-	h[i], h[j] = h[j], h[i]
-	h[i].index, h[j].index = int32(i), int32(j)
-}
-func (h *timerHeap) Push(x any) {
-	a := x.(*keyTimers)
-	a.index = int32(len(*h))
-	*h = append(*h, a)
-}
-func (h *timerHeap) Pop() any {
-	old := *h
-	last := old[len(old)-1]
-	old[len(old)-1] = nil
-	*h = old[:len(old)-1]
-	last.index = -1
-	return last
-}
-
-// countDue counts the alarms from one on down whose time has come.
-func (h timerHeap) countDue(from int, now int64) int {
-	if from >= len(h) || h[from].timers[0].at > now {
-		return 0
-	}
-	return 1 + h.countDue(2*from+1, now) + h.countDue(2*from+2, now)
-}
-
-// setTimers makes these the key's.
-func (w *worker[S]) setTimers(key string, e *entry[S], timers []timer) {
-	a := e.scheduled
-	switch {
-	case len(timers) > 0 && a == nil:
-		e.scheduled = &keyTimers{key: key, timers: timers}
-		heap.Push(&w.alarms, e.scheduled)
-	case len(timers) > 0 && a.index < 0:
-		a.timers, a.cachedSize = timers, 0
-		heap.Push(&w.alarms, a)
-	case len(timers) > 0:
-		a.timers, a.cachedSize = timers, 0
-		heap.Fix(&w.alarms, int(a.index))
-	case a != nil:
-		if a.index >= 0 {
-			heap.Remove(&w.alarms, int(a.index))
-		}
-		e.scheduled = nil
-	}
-}
-
-func (e *entry[S]) timers() []timer {
-	if e.scheduled == nil {
-		return nil
-	}
-	return e.scheduled.timers
 }

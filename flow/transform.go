@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // Transform is a loop without state: each event becomes any number of records,
@@ -167,7 +168,7 @@ func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) erro
 	for range t.spec.Workers {
 		l := &lane{wake: make(chan struct{}, 1)}
 		d.lanes = append(d.lanes, l)
-		running.Go(func() { unlessExited(func() { d.work(work, l) }, func() { d.onGoexit(l) }) })
+		running.Go(func() { wait.UnlessExited(func() { d.work(work, l) }, func() { d.onGoexit(l) }) })
 	}
 	polls := make(chan pollResult)
 	p.Watch(d.oldestCall, nil)
@@ -197,7 +198,7 @@ func (l *lane) put(jobs []*job) {
 		l.jobs = append(l.jobs, jobs...)
 	}
 	l.mu.Unlock()
-	poke(l.wake)
+	wait.Notify(l.wake)
 }
 
 func (l *lane) take() []*job {
@@ -266,7 +267,7 @@ func (d *transformDriver) wakeLanes() {
 	d.firstUnfinished.Store(first)
 	if d.laneWaiting.Swap(false) {
 		for _, l := range d.lanes {
-			poke(l.wake)
+			wait.Notify(l.wake)
 		}
 	}
 }
@@ -283,7 +284,7 @@ func (d *transformDriver) burst(ctx context.Context, l *lane, jobs []*job) int {
 		outputBytes += j.outputBytes
 		j.finished.Store(true)
 		if d.idle.Load() {
-			poke(d.progress)
+			wait.Notify(d.progress)
 		}
 		before := now
 		now = time.Now()
@@ -304,7 +305,7 @@ func (d *transformDriver) returnSlot(l *lane) {
 
 // onGoexit tells of the event by which a lane has lost its goroutine. Nothing behind it will be answered.
 func (d *transformDriver) onGoexit(l *lane) {
-	d.laneErr <- d.jobError(l.current.Load(), &deadLetterCause{err: errExited, attempts: 1})
+	d.laneErr <- d.jobError(l.current.Load(), &deadLetterCause{err: wait.ErrExited, attempts: 1})
 	d.returnSlot(l)
 }
 
@@ -386,7 +387,7 @@ func (d *transformDriver) run(ctx context.Context, polls <-chan pollResult) erro
 		if applied == nil && d.ready > 0 {
 			applied, applying = make(chan error, 1), d.batchSize()
 			jobs := d.jobs[:applying]
-			go unlessExited(func() { applied <- d.commit(ctx, jobs) }, func() { applied <- fmt.Errorf("DeadLettered: %w", errExited) })
+			go wait.UnlessExited(func() { applied <- d.commit(ctx, jobs) }, func() { applied <- fmt.Errorf("DeadLettered: %w", wait.ErrExited) })
 		}
 		if releaseErr != nil && applied == nil && d.allFinished() {
 			return releaseErr

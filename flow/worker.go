@@ -1,17 +1,13 @@
 package flow
 
 import (
-	"cmp"
-	"container/heap"
 	"context"
-	"fmt"
 	"reflect"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // A worker owns a share of a partition's keys, by their hash: its goroutine alone calls
@@ -37,109 +33,48 @@ import (
 //   - What a timer or a tick writes has seen all that the committed offset has passed.
 //   - A tick sees no key that is half done, and what it changes is committed as a whole.
 type worker[S any] struct {
-	spec            *Spec[S]
-	slots           slots
-	topic           string // the first input
-	partition       int32
-	sequencer       *sequencer
-	revoked         <-chan struct{}
-	draining        *atomic.Bool    // fold nothing more
-	progress        chan<- struct{} // something has been done
-	fail            func(error)
-	stopWaiting     func() // its goroutine is waited for no more
-	wake            chan struct{}
-	turn            chan struct{} // taken while it works, and by a tick to stop it
-	done            atomic.Int64  // events that it is through with
-	bytes           atomic.Int64  // of the others
-	bufferedBytes   atomic.Int64  // bytes that wait for a commit: see keep
-	throttled       atomic.Bool   // there are too many of them
-	durations       durationHistogram
-	flushRequested  atomic.Bool        // something is ready to be committed
-	backlog         atomic.Int64       // how many keys are
-	shallowCopySafe bool               // a copy of a state is a state of its own
-	stateIsBytes    bool               // a state is bytes
-	rollbackEnabled bool               // what a step changes may have to be undone
-	headers         []kgo.RecordHeader // of most snapshots
-	undoableTick    bool               // a tick's changes may have to be undone
+	workerConfig[S]
+	wake chan struct{} // signals that there may be work
 
-	mu                    sync.Mutex // the rest
-	events                taskQueue
-	replayQueue           []task // taken back, and so before all others
-	streamTime            int64  // the events' time, after the last one that was handed out
-	lastDispatched        int64  // its offset
-	keys                  map[string]*entry[S]
-	newerVersions         map[*entry[S]]int // versions of states that are newer than what is written
-	secondary             map[*entry[S]]sourceOffsets
-	sizeAfterPrune        int // how many of them were kept last time
-	alarms                timerHeap
-	stepStart             int64    // when the present step began
-	lastWasTimer          bool     // the last one was a timer's
-	reusable              *call[S] // of each step, unless another goroutine has taken over
-	current               *call[S] // of the user's code, now
-	detachedCalls         map[*entry[S]]*call[S]
-	firstAbandoned        position // the first event that was left out
-	stopped               bool     // fold nothing more
-	fatalErr              error    // why the flow ends: nothing more is persisted
-	standaloneDeadLetters []deadLetter
-	tombstones            []tombstone
-	changes               changes[S]
-	overFlushThreshold    bool              // all that was kept goes with the next transaction
-	deferred              []pendingWrite[S] // of keys that were busy when they were asked for
-
-	// See ask.go.
-	questions       []query[S]
-	commitInFlight  bool  // a transaction may be under way with some of its changes
-	tickRunning     bool  // a tick visits the keys
-	closed          bool  // the partition is given up
-	committedOffset int64 // all events below it are committed
+	mu         sync.Mutex // guards the fields below, with the exceptions that their types document
+	inbox      inbox
+	exec       executor[S]
+	store      stateStore[S]
+	timers     timerIndex[S]
+	buffer     writeBuffer[S]
+	rejections rejections[S]
+	queries    queryQueue[S]
+	fatalErr   error // the error that ends the flow; once it is set, nothing more is collected
 }
 
-func (f *Flow[S]) newWorker(order *sequencer, partition int32, revoked <-chan struct{}, drain *atomic.Bool, news chan<- struct{}, fail func(error)) *worker[S] {
+func (f *Flow[S]) newWorker(sequencer *sequencer, partition int32, revoked <-chan struct{}, draining *atomic.Bool, progress chan<- struct{}, fail func(error)) *worker[S] {
+	stateType := reflect.TypeFor[S]()
 	return &worker[S]{
-		spec: &f.spec, slots: f.slots, topic: order.inputs[0].Topic, partition: partition, sequencer: order, revoked: revoked, draining: drain, progress: news, fail: fail,
-		wake: make(chan struct{}, 1), turn: make(chan struct{}, 1),
-		shallowCopySafe: isShallowCopySafe(reflect.TypeFor[S]()),
-		stateIsBytes:    reflect.TypeFor[S]().Kind() == reflect.Slice && reflect.TypeFor[S]().Elem().Kind() == reflect.Uint8,
-		rollbackEnabled: f.spec.Poison.needsRollback() || f.spec.TimerPoison.needsRollback(),
-		headers:         []kgo.RecordHeader{{Key: codecHeader, Value: codecTag(f.spec.Codec)}},
-		firstAbandoned:  noPosition,
-		keys:            make(map[string]*entry[S]),
-		newerVersions:   make(map[*entry[S]]int),
-		secondary:       make(map[*entry[S]]sourceOffsets),
-		reusable:        new(call[S]),
-		detachedCalls:   make(map[*entry[S]]*call[S]),
-		changes:         newChanges[S](),
+		workerConfig: workerConfig[S]{
+			spec: &f.spec, codec: newStateCodec(f.spec.Codec),
+			topic: sequencer.inputs[0].Topic, partition: partition, sequencer: sequencer,
+			revoked: revoked, draining: draining, progress: progress, fail: fail,
+			stateIsBytes:    stateType.Kind() == reflect.Slice && stateType.Elem().Kind() == reflect.Uint8,
+			rollbackEnabled: f.spec.Poison.needsRollback() || f.spec.TimerPoison.needsRollback(),
+		},
+		wake:       make(chan struct{}, 1),
+		inbox:      inbox{firstAbandoned: noPosition},
+		exec:       newExecutor[S](f.slots),
+		store:      newStateStore[S](sequencer),
+		buffer:     newWriteBuffer[S](f.spec.Workers),
+		rejections: newRejections[S](),
 	}
-}
-
-// tombstone is a key that was deleted, and whose events may come again up to an offset.
-type tombstone struct {
-	key   string
-	until int64
 }
 
 // enqueue hands events out, which are the worker's from then on, and tells the events' time and the last one's place.
-func (w *worker[S]) enqueue(tasks []task, clock, last int64) {
-	bytes := 0
-	for i := range tasks {
-		bytes += tasks[i].bytes
-	}
-	w.bytes.Add(int64(bytes))
+func (w *worker[S]) enqueue(tasks []task, streamTime, last int64) {
+	w.inbox.addBytes(tasks)
 	w.mu.Lock()
-	w.events.put(tasks)
-	w.streamTime, w.lastDispatched = clock, last
-	due := w.spec.Clock == StreamClock && len(w.alarms) > 0 && w.alarms[0].timers[0].at <= clock
+	w.inbox.put(tasks, streamTime, last)
+	due := w.spec.Clock == StreamClock && w.timers.hasDue(streamTime)
 	w.mu.Unlock()
 	if len(tasks) > 0 || due {
-		poke(w.wake)
-	}
-}
-
-// poke wakes who waits for a channel of capacity one.
-func poke(wake chan<- struct{}) {
-	select {
-	case wake <- struct{}{}:
-	default:
+		wait.Notify(w.wake)
 	}
 }
 
@@ -154,7 +89,7 @@ func (w *worker[S]) run(ctx context.Context) {
 			if err != nil {
 				w.fail(err)
 			}
-			poke(w.progress)
+			wait.Notify(w.progress)
 			if detached || err != nil {
 				return
 			}
@@ -178,29 +113,29 @@ func (w *worker[S]) idleTime() time.Duration {
 	switch {
 	case !w.stopping() && w.blockedOnCommit():
 		return time.Hour
-	case hasTask || w.stopping() && w.events.len+len(w.replayQueue) > 0:
+	case hasTask || w.stopping() && w.inbox.len() > 0:
 		return 0
-	case len(w.alarms) == 0 || w.stopping() || w.changes.waits(w.alarms[0].key, w.keys[w.alarms[0].key]):
+	case w.timers.len() == 0 || w.stopping() || w.nextTimerAwaitsCommit():
 		return time.Hour
-	case w.spec.Clock == StreamClock && w.alarms[0].timers[0].at > w.streamTime:
+	case w.spec.Clock == StreamClock && w.timers.nextDue() > w.inbox.streamTime:
 		return time.Hour
 	case w.spec.Clock == StreamClock:
 		return 0
 	}
-	return max(time.Until(time.UnixMilli(w.alarms[0].timers[0].at)), 0)
+	return max(time.Until(time.UnixMilli(w.timers.nextDue())), 0)
 }
 
 // blockedOnCommit reports whether all wait for a commit: there is too much to be committed, or, by the events' time, a key waits that
 // nothing may overtake.
 func (w *worker[S]) blockedOnCommit() bool {
-	if w.throttled.Load() {
+	if w.buffer.throttled.Load() {
 		return true
 	}
 	if w.spec.Clock != StreamClock {
 		return false
 	}
-	for key := range w.changes.isolated {
-		if e := w.keys[key]; e != nil && !w.busy(e) && w.changes.waits(key, e) {
+	for key := range w.rejections.isolated {
+		if e := w.store.get(key); e != nil && !w.exec.busy(e) && w.awaitsCommit(key, e) {
 			return true
 		}
 	}
@@ -208,7 +143,18 @@ func (w *worker[S]) blockedOnCommit() bool {
 }
 
 // stopping reports whether nothing more is folded.
-func (w *worker[S]) stopping() bool { return w.stopped || w.draining.Load() }
+func (w *worker[S]) stopping() bool { return w.inbox.stopped || w.draining.Load() }
+
+// awaitsCommit reports whether a key is isolated and its previous step is not committed yet.
+func (w *worker[S]) awaitsCommit(key string, e *entry[S]) bool {
+	return w.rejections.isIsolated(key) && w.buffer.dirty(e)
+}
+
+// nextTimerAwaitsCommit is awaitsCommit for the key with the earliest timer, which must exist.
+func (w *worker[S]) nextTimerAwaitsCommit() bool {
+	key := w.timers.peek().key
+	return w.awaitsCommit(key, w.store.get(key))
+}
 
 // A burst is bounded so that what was done is told of, and others get the slot.
 const (
@@ -217,29 +163,9 @@ const (
 	burstOutputBytes = 1 << 20 // bytes of outputs
 )
 
-// acquire takes a slot and the turn. It waits for neither while it has the other: slots are other
-// partitions' too, and a tick wants the turn.
-func (w *worker[S]) acquire(ctx context.Context) error {
-	first, second := w.slots, w.turn
-	for {
-		select {
-		case first <- struct{}{}:
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		}
-		select {
-		case second <- struct{}{}:
-			return nil
-		default:
-			<-first
-			first, second = second, first
-		}
-	}
-}
-
 // burst takes some steps, at least one: the time may be over before the first.
 func (w *worker[S]) burst(ctx context.Context, limit time.Duration) (detached bool, err error) {
-	if err := w.acquire(ctx); err != nil {
+	if err := w.exec.acquire(ctx); err != nil {
 		return false, err
 	}
 	began := time.Now()
@@ -248,18 +174,13 @@ func (w *worker[S]) burst(ctx context.Context, limit time.Duration) (detached bo
 		before := now
 		now = time.Now()
 		if c != nil {
-			w.durations.observe(now.Sub(before))
+			w.exec.durations.observe(now.Sub(before))
 		}
 		if c != nil && c.detached {
 			return true, err // and turn and slot are another's
 		}
-		if c != nil && c.slotReleased {
-			<-w.turn
-			return false, err
-		}
-		if err != nil || !more || n == burstSteps || now.Sub(began) >= limit {
-			<-w.turn
-			<-w.slots
+		if c != nil && c.slotReleased || err != nil || !more || n == burstSteps || now.Sub(began) >= limit {
+			w.exec.release(c)
 			return false, err
 		}
 	}
@@ -267,55 +188,37 @@ func (w *worker[S]) burst(ctx context.Context, limit time.Duration) (detached bo
 
 // addStats adds the worker's to others'.
 func (w *worker[S]) addStats(s *Stats) {
-	w.durations.addTo(&s.Calls)
+	w.exec.durations.addTo(&s.Calls)
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s.InFlight += w.events.len + len(w.replayQueue) + len(w.detachedCalls)
-	for _, c := range w.detachedCalls {
-		s.InFlight += len(c.parked)
-	}
-	if w.current != nil {
-		s.InFlight++
-	}
-	s.Keys += len(w.keys)
-	s.Unsaved += len(w.changes.pending)
-	now := w.streamTime
+	s.InFlight += w.inbox.len() + w.exec.inFlight()
+	s.Keys += w.store.len()
+	s.Unsaved += len(w.buffer.pending)
+	now := w.inbox.streamTime
 	if w.spec.Clock == MachineClock {
 		now = time.Now().UnixMilli()
 	}
-	s.TimersDue += w.alarms.countDue(0, now)
+	s.TimersDue += w.timers.countDue(now)
 }
 
 // nextTask is the event whose turn it is.
 func (w *worker[S]) nextTask() (t *task, ok bool) {
-	switch {
-	case len(w.replayQueue) > 0:
-		t = &w.replayQueue[0]
-		if e := w.keys[string(t.key)]; w.detachedCalls[e] == nil && w.changes.waits(string(t.key), e) { // of one that is away, fold parks it
+	t = w.inbox.peek()
+	if w.inbox.replaying() {
+		// An event whose key has a detached call need not wait here, because fold parks it.
+		if e := w.store.getBytes(t.key); !w.exec.isDetached(e) && w.awaitsCommit(string(t.key), e) {
 			return nil, false
 		}
-		return t, true
-	case w.events.len > 0:
-		return w.events.first(), true
 	}
-	return nil, false
-}
-
-// take gives the event that next has found.
-func (w *worker[S]) take() (t *task) {
-	if len(w.replayQueue) == 0 {
-		return w.events.take()
-	}
-	t, w.replayQueue = &w.replayQueue[0], w.replayQueue[1:]
-	return t
+	return t, t != nil
 }
 
 // step takes one. It returns the call of the user's code, if there was one, and whether there may be more to do.
 func (w *worker[S]) step(ctx context.Context, clock time.Time) (c *call[S], more bool, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	own := w.reusable // another's by the end, if it stands still
-	unlessExited(func() { c, more, err = w.stepLocked(ctx, clock) }, func() { w.onGoexit(own) })
+	own := w.exec.reusable // another's by the end, if it stands still
+	wait.UnlessExited(func() { c, more, err = w.stepLocked(ctx, clock) }, func() { w.onGoexit(own) })
 	if err != nil {
 		w.markFailed(err)
 	}
@@ -326,32 +229,32 @@ func (w *worker[S]) step(ctx context.Context, clock time.Time) (c *call[S], more
 // turns; by the events' time, timers come before the events that are later.
 func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S], more bool, err error) {
 	if w.stopping() {
-		w.abandonAll()
+		w.inbox.abandonAll()
 		return nil, false, nil
 	}
 	if w.blockedOnCommit() {
 		return nil, false, nil
 	}
-	w.stepStart = clock.UnixNano()
+	w.exec.stepStart = clock.UnixNano()
 	t, hasTask := w.nextTask()
 	now := clock.UnixMilli()
 	if w.spec.Clock == StreamClock {
-		now = w.streamTime
+		now = w.inbox.streamTime
 		if hasTask {
 			now = t.streamTime
 		}
 	}
-	due := len(w.alarms) > 0 && w.alarms[0].timers[0].at <= now && !w.changes.waits(w.alarms[0].key, w.keys[w.alarms[0].key])
+	due := w.timers.hasDue(now) && !w.nextTimerAwaitsCommit()
 	switch {
-	case due && (!hasTask || !w.lastWasTimer || w.spec.Clock == StreamClock):
-		w.lastWasTimer = true
+	case due && (!hasTask || !w.exec.lastWasTimer || w.spec.Clock == StreamClock):
+		w.exec.lastWasTimer = true
 		c, err = w.fireTimer(ctx)
 	case hasTask:
-		w.lastWasTimer = false
-		c, err = w.fold(ctx, w.take())
+		w.exec.lastWasTimer = false
+		c, err = w.fold(ctx, w.inbox.take())
 		*t = task{}
 	default:
-		*w.reusable = call[S]{} // what it was given may be large
+		*w.exec.reusable = call[S]{} // what it was given may be large
 		return nil, false, nil
 	}
 	if c == nil {
@@ -360,8 +263,8 @@ func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S]
 	if err == nil {
 		err = w.takeDeferredWrite(c.change)
 	}
-	if err == nil && len(w.questions) > 0 {
-		w.retry(w.tryAnswer)
+	if err == nil && len(w.queries.waiting) > 0 {
+		w.queries.retry(w.tryAnswer)
 	}
 	if c.detached {
 		w.reattach(c)
@@ -371,62 +274,8 @@ func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S]
 
 // markFailed has nothing more persisted: an event is to come again, and its key may be half done.
 func (w *worker[S]) markFailed(err error) {
-	w.fatalErr, w.firstAbandoned = err, position{}
-	w.close()
-}
-
-// abandonAll leaves out all that waits.
-func (w *worker[S]) abandonAll() {
-	for _, t := range w.replayQueue {
-		w.firstAbandoned.lower(t.position)
-	}
-	if w.events.len > 0 {
-		w.firstAbandoned.lower(w.events.first().position)
-	}
-	w.done.Add(int64(len(w.replayQueue) + w.events.len))
-	w.replayQueue, w.events = nil, taskQueue{}
-}
-
-// firstUncollected is the first event whose effect is in nothing that was collected.
-func (w *worker[S]) firstUncollected() position {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.firstUncollectedLocked()
-}
-
-func (w *worker[S]) firstUncollectedLocked() position {
-	low := w.firstAbandoned
-	if w.current != nil {
-		low.lower(w.current.first())
-	}
-	for _, c := range w.detachedCalls {
-		low.lower(c.first())
-		if len(c.parked) > 0 {
-			low.lower(c.parked[0].position)
-		}
-	}
-	if len(w.replayQueue) > 0 {
-		low.lower(w.replayQueue[0].position)
-	}
-	if w.events.len > 0 {
-		low.lower(w.events.first().position)
-	}
-	if first := w.changes.withEvents.head; first != nil {
-		low.lower(first.first)
-	}
-	for _, p := range w.deferred {
-		low.lower(p.change.firstReplayed())
-	}
-	for _, l := range w.standaloneDeadLetters { // those of events that were folded again are in no order
-		low.lower(l.position)
-	}
-	return low
-}
-
-// finish is through with an event of so many bytes.
-func (w *worker[S]) finish(bytes int) {
-	w.done.Add(1)
-	w.bytes.Add(-int64(bytes))
+	w.fatalErr, w.inbox.firstAbandoned = err, position{}
+	w.queries.close()
 }
 
 // idle reports whether nothing waits or is being folded.
@@ -434,173 +283,9 @@ func (w *worker[S]) idle() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.stopping() {
-		w.abandonAll() // which needs no slot
+		w.inbox.abandonAll() // which needs no slot
 	}
-	return w.current == nil && w.events.len+len(w.replayQueue) == 0
-}
-
-// fold folds an event.
-func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
-	if len(t.key) == 0 { // it is finished when its letter is committed
-		keyErr := cmp.Or(t.keyErr, ErrNoKey)
-		if w.spec.Poison.topic == "" {
-			return nil, eventError(t.event, nil, 1, keyErr)
-		}
-		w.standaloneDeadLetters = append(w.standaloneDeadLetters, deadLetter{event: t.event, position: t.position, cause: &deadLetterCause{err: keyErr, attempts: 1}})
-		w.flushRequested.Store(true)
-		return nil, nil
-	}
-	e := w.keys[string(t.key)]
-	known := e != nil
-	switch {
-	case !known:
-		e = &entry[S]{source: -1}
-	case w.detachedCalls[e] != nil:
-		w.detachedCalls[e].parked = append(w.detachedCalls[e].parked, *t)
-		return nil, nil
-	case w.contains(e, t.source):
-		w.finish(t.bytes)
-		return nil, nil // it is a part of the state
-	}
-	ch, key := w.changes.pending[e], ""
-	if ch != nil {
-		key = ch.key
-	} else {
-		key = string(t.key)
-	}
-	c := w.initCall(w.reusable, key, e, ch)
-	c.task, c.clock, c.cause = t, t.streamTime, w.changes.takeCause(stepID{offset: t.position.offset}, 0, 0)
-	w.runUnlocked(c, func() {
-		w.callWithRetries(ctx, c, w.spec.Poison, func(k *Key[S]) error {
-			event := t.event
-			if w.rollbackEnabled {
-				event = cloneRecord(event)
-			}
-			eventCtx := event.Context // the event is the user's
-			err := w.spec.foldOf(w.sequencer.inputs[t.source.input].Topic)(within(ctx, eventCtx), k, event)
-			trace(k.outputs, eventCtx)
-			return err
-		})
-	})
-	w.finish(t.bytes)
-	if c.rejected != nil {
-		// What it was folded on is refused.
-		c.cause = nil
-		w.logNoOpStep(c)
-		w.revert(c.change)
-		return c, nil
-	}
-	var outputs []*kgo.Record
-	switch poison := w.spec.Poison; {
-	case c.fatalErr != nil:
-		return c, c.fatalErr
-	case c.err == nil && !c.k.hasEffect():
-		switch {
-		case !known && w.sequencer.multiInput(): // after a takeover, an event of another input may make the key before this one comes
-			w.keys[c.key] = e
-			w.advanceSource(e, t.source)
-			w.tombstones = append(w.tombstones, tombstone{c.key, w.lastDispatched})
-		case w.keys[c.key] != e:
-		case c.detached && w.isBlank(e):
-			w.delete(c.key) // which relieve has put there
-		default:
-			w.advanceSource(e, t.source)
-			w.logNoOpStep(c)
-			w.changes.countStep(c)
-		}
-		return c, nil
-	case c.err == nil:
-		w.apply(c)
-		outputs = c.k.outputs
-	case c.cause == nil && ctx.Err() != nil:
-		return c, context.Cause(ctx)
-	case c.cause == nil && c.attempts <= poison.retries:
-		// Revoked before it was tried as often as it may be.
-		w.firstAbandoned.lower(t.position)
-		w.stopped = true
-		return c, nil
-	case poison.topic == "":
-		return c, w.callError(c)
-	default:
-		v := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
-		if v.standalone {
-			w.standaloneDeadLetters = append(w.standaloneDeadLetters, deadLetter{t.event, t.key, t.position, v})
-			w.flushRequested.Store(true)
-			if c.detached && w.isBlank(e) {
-				w.delete(c.key) // which relieve has put there
-			}
-			return c, nil
-		}
-		outputs = []*kgo.Record{poison.deadLetterRecord(t.event, t.key, v)}
-		c.cause = v
-	}
-	if !known {
-		w.keys[c.key] = e
-	}
-	w.advanceSource(e, t.source)
-	w.bufferResult(c, t.position, outputs)
-	return c, nil
-}
-
-// fireTimer calls the first timer that is due. Each is looked at when its turn comes: the one before
-// may have moved or cancelled it, or deleted the key.
-func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
-	a := w.alarms[0]
-	e, t := w.keys[a.key], a.timers[0]
-	c := w.initCall(w.reusable, a.key, e, w.changes.pending[e])
-	c.timer, c.clock, c.sourceSum = t.name, t.at, w.sourceSum(e)
-	c.cause = w.changes.takeCause(stepID{key: a.key, timer: t.name}, c.clock, c.sourceSum)
-	if t.name == expiryTimer {
-		if w.rollbackEnabled {
-			if c.before, c.fatalErr = w.checkpoint(c); c.fatalErr != nil {
-				return nil, c.fatalErr
-			}
-		}
-		w.removeState(c)
-		w.bufferResult(c, noPosition, nil)
-		return nil, nil
-	}
-	w.runUnlocked(c, func() {
-		w.callWithRetries(ctx, c, w.spec.TimerPoison, func(k *Key[S]) error {
-			if w.spec.Timer == nil {
-				return fmt.Errorf("timer %q is due, but Spec.Timer is nil; set it", userTimerName(t.name))
-			}
-			return w.spec.Timer(ctx, k, userTimerName(t.name))
-		})
-	})
-	if c.rejected != nil {
-		w.revert(c.change) // and the timer is due again
-		return c, nil
-	}
-	var outputs []*kgo.Record
-	switch poison := w.spec.TimerPoison; {
-	case c.fatalErr != nil:
-		return c, c.fatalErr
-	case c.err == nil:
-		w.setTimers(a.key, e, withTimer(e.timers(), t.name, 0))
-		w.apply(c)
-		outputs = c.k.outputs
-	case c.cause == nil && ctx.Err() != nil:
-		return c, context.Cause(ctx)
-	case c.cause == nil && c.attempts <= poison.retries:
-		w.stopped = true // revoked: the next owner calls it
-		return c, nil
-	case poison.topic == "":
-		return c, w.callError(c)
-	default:
-		w.setTimers(a.key, e, withTimer(e.timers(), t.name, 0))
-		v := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
-		v.timer = userTimerName(t.name)
-		outputs = []*kgo.Record{poison.deadLetterRecord(w.placeholderEvent(), []byte(c.key), v)}
-		c.cause = v
-	}
-	w.bufferResult(c, noPosition, outputs)
-	return c, nil
-}
-
-// placeholderEvent stands for the event in a dead letter of a timer or a tick.
-func (w *worker[S]) placeholderEvent() *kgo.Record {
-	return &kgo.Record{Topic: w.topic, Partition: w.partition, Offset: -1}
+	return w.exec.current == nil && w.inbox.len() == 0
 }
 
 // detachStuckCall has another goroutine go on in place of one that stands still: only its key waits for it. start starts it with
@@ -608,23 +293,15 @@ func (w *worker[S]) placeholderEvent() *kgo.Record {
 func (w *worker[S]) detachStuckCall(since int64, start func()) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	c := w.current
-	if c == nil || c.startedAt.Load() != since {
+	c := w.exec.detach(since)
+	if c == nil {
 		return false
 	}
-	c.detached = true
-	w.reusable, w.current = new(call[S]), nil
-	w.detachedCalls[c.entry] = c
-	if w.keys[c.key] == nil {
-		w.keys[c.key] = c.entry // a new one's, where its next events find the call
+	if w.store.get(c.key) == nil {
+		w.store.put(c.key, c.entry) // a new one's, where its next events find the call
 	}
-	if a := c.entry.scheduled; a != nil {
-		heap.Remove(&w.alarms, int(a.index))
-	}
-	<-w.turn
-	if !c.slotReleased {
-		<-w.slots
-	}
+	w.timers.remove(c.entry)
+	w.exec.release(c)
 	start()
 	return true
 }
@@ -633,24 +310,27 @@ func (w *worker[S]) detachStuckCall(since int64, start func()) bool {
 func (w *worker[S]) returnSlot() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if c := w.current; c != nil && c.startedAt.Load() != 0 && !c.slotReleased { // else it returns the slot itself
-		c.slotReleased = true
-		<-w.slots
-	}
+	w.exec.releaseRunningSlot()
 }
 
 // reattach goes on with the key of a call that stood still.
 func (w *worker[S]) reattach(c *call[S]) {
-	if a := c.entry.scheduled; a != nil && a.index < 0 {
-		heap.Push(&w.alarms, a)
-	}
-	w.requeue(c.parked)
-	poke(w.wake)
-	poke(w.progress)
+	w.timers.add(c.entry)
+	w.inbox.requeue(c.parked)
+	wait.Notify(w.wake)
+	wait.Notify(w.progress)
 }
 
-// requeue has events folded before all others.
-func (w *worker[S]) requeue(tasks []task) {
-	w.replayQueue = append(w.replayQueue, tasks...)
-	slices.SortStableFunc(w.replayQueue, func(a, b task) int { return cmp.Compare(a.position.offset, b.position.offset) })
+// hasDetachedCalls reports whether a key waits for a call that does not return.
+func (w *worker[S]) hasDetachedCalls() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return len(w.exec.detachedCalls) > 0
+}
+
+// activities is executor.activities with the lock held.
+func (w *worker[S]) activities() (running, stuck activity) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.exec.activities()
 }

@@ -70,11 +70,11 @@ func TestWhatIsLeftOutIsNotPassed(t *testing.T) {
 	all := tasks("a", "b", "c", "d")
 	w.enqueue(all[:2], 0, 3)
 	work(t, w)
-	require.EqualValues(t, 2, w.done.Load())
+	require.EqualValues(t, 2, w.inbox.done.Load())
 	w.draining.Store(true)
 	w.enqueue(all[2:], 0, 3)
 	work(t, w)
-	require.EqualValues(t, 4, w.done.Load(), "they are through, in their way")
+	require.EqualValues(t, 4, w.inbox.done.Load(), "they are through, in their way")
 	s := w.collect(selectAll)
 	require.Len(t, s.writes, 2)
 	require.EqualValues(t, 2, s.firstUncollected.offset)
@@ -131,13 +131,13 @@ func TestWhatABusyKeyHasMadeHoldsUpNobody(t *testing.T) {
 	w.enqueue(tasks("a", "a"), 0, 1)
 	done := workInBackground(t, w)
 	<-begun
-	require.Greater(t, w.bufferedBytes.Load(), int64(1000))
+	require.Greater(t, w.buffer.bufferedBytes.Load(), int64(1000))
 	require.Empty(t, w.collect(selectAll).writes)
-	require.Zero(t, w.bufferedBytes.Load())
+	require.Zero(t, w.buffer.bufferedBytes.Load())
 	close(proceed)
 	<-done
 	w.onCommitted(w.collect(selectAll).writes, 2, []int64{2})
-	require.Zero(t, w.bufferedBytes.Load())
+	require.Zero(t, w.buffer.bufferedBytes.Load())
 }
 
 // newRollbackWorker has a worker whose policy waits, and whose events may have to be folded again until then.
@@ -158,7 +158,7 @@ func TestAPolicyThatWaitsDoesSoAgainAfterMuchWasKept(t *testing.T) {
 		next.bytes = size
 		w.enqueue([]task{next}, 0, next.position.offset)
 		work(t, w)
-		if w.flushRequested.Load() { // as the driver does
+		if w.buffer.flushRequested.Load() { // as the driver does
 			written++
 			parts := w.collect(selection{-1, selectAll.limit}).writes
 			require.Equal(t, len(keys), len(parts))
@@ -172,23 +172,24 @@ func TestAPolicyThatWaitsDoesSoAgainAfterMuchWasKept(t *testing.T) {
 func TestMarksOfFurtherInputsAreForgotten(t *testing.T) {
 	w := newWorker(nil)
 	w.sequencer = newSequencer([]persistence.Input{{Topic: "in"}, {Topic: "another"}})
+	w.store = newStateStore[counts](w.sequencer)
 	const keys = 100_000
 	for i := range int64(keys) {
 		e := &entry[counts]{source: -1}
-		w.keys[strconv.FormatInt(i, 10)] = e
-		w.advanceSource(e, inputOffset{input: 1, offset: i})
-		require.True(t, w.contains(e, inputOffset{input: 1, offset: i}))
+		w.store.put(strconv.FormatInt(i, 10), e)
+		w.store.advanceSource(e, inputOffset{input: 1, offset: i})
+		require.True(t, w.store.contains(e, inputOffset{input: 1, offset: i}))
 		if i%100 == 99 {
 			w.onCommitted(nil, i, []int64{-1, i - 10})
 		}
 	}
-	require.Less(t, len(w.secondary), 2000)
-	require.True(t, w.contains(w.keys[strconv.Itoa(keys-1)], inputOffset{input: 1, offset: keys - 1}), "the last ones may come again")
+	require.Less(t, len(w.store.secondary), 2000)
+	require.True(t, w.store.contains(w.store.get(strconv.Itoa(keys-1)), inputOffset{input: 1, offset: keys - 1}), "the last ones may come again")
 	unknown := sourceOffsets{}.with("no input any more", 3)
-	w.setSecondary(w.keys["1"], unknown)
-	w.sizeAfterPrune = -1000
+	w.store.setSecondary(w.store.get("1"), unknown)
+	w.store.sizeAfterPrune = -1000
 	w.onCommitted(nil, keys, []int64{-1, keys})
-	require.Equal(t, map[*entry[counts]]sourceOffsets{w.keys["1"]: unknown}, w.secondary)
+	require.Equal(t, map[*entry[counts]]sourceOffsets{w.store.get("1"): unknown}, w.store.secondary)
 }
 
 func events(keys ...string) (all []*kgo.Record) {
@@ -208,14 +209,14 @@ func TestAKeyHasOneAlarm(t *testing.T) {
 	})
 	for range 20 {
 		w.enqueue(tasks("a", "b", "a", "a", "b"), 0, 4)
-		for _, e := range w.keys {
+		for _, e := range w.store.all() {
 			e.source = -1
 		}
 		work(t, w)
 	}
-	require.Len(t, w.alarms, 2)
-	require.Equal(t, at.Add(-4*time.Second).UnixMilli(), w.alarms[0].timers[0].at, "the earliest first")
-	require.Len(t, w.alarms[0].timers, 2)
+	require.Len(t, w.timers.heap, 2)
+	require.Equal(t, at.Add(-4*time.Second).UnixMilli(), w.timers.nextDue(), "the earliest first")
+	require.Len(t, w.timers.peek().timers, 2)
 }
 
 // A timer that sets itself again is called once in a millisecond, however short its interval is.
@@ -262,7 +263,7 @@ func TestAFlowIsFullByNumberAndByBytes(t *testing.T) {
 		e.Value = nil
 		return nil
 	}})
-	d := &driver[counts]{f: &Flow[counts]{spec: *w.spec}, sequencer: w.sequencer, workers: []*worker[counts]{w}}
+	d := &dispatcher[counts]{spec: w.spec, sequencer: w.sequencer, workers: []*worker[counts]{w}}
 	for _, more := range [][]*kgo.Record{
 		{{Key: []byte("a"), Offset: 0}, {Key: []byte("b"), Offset: 1}},
 		{{Key: []byte("a"), Offset: 2, Value: make([]byte, maxBytesInFlight)}},
@@ -273,7 +274,7 @@ func TestAFlowIsFullByNumberAndByBytes(t *testing.T) {
 		work(t, w)
 	}
 	require.False(t, d.full())
-	require.Zero(t, w.bytes.Load())
+	require.Zero(t, w.inbox.bytes.Load())
 }
 
 // Events that may have to be folded again are not kept until the policy's interval has passed, however long that is.
@@ -285,10 +286,10 @@ func TestEventsThatAreKeptAreBounded(t *testing.T) {
 		next.bytes = size
 		w.enqueue([]task{next}, 0, next.position.offset)
 		work(t, w)
-		if ch := w.changes.pending[w.keys["a"]]; ch != nil {
+		if ch := w.buffer.pending[w.store.get("a")]; ch != nil {
 			most = max(most, len(ch.steps))
 		}
-		if w.flushRequested.Load() { // as the driver does
+		if w.buffer.flushRequested.Load() { // as the driver does
 			w.onCommitted(w.collect(selection{-1, selectAll.limit}).writes, next.position.offset+1, []int64{next.position.offset})
 		}
 	}
@@ -321,7 +322,7 @@ func TestTimersAreStoredAsText(t *testing.T) {
 func TestTheSizeOfTimersIsThatOfThePresentOnes(t *testing.T) {
 	w, e := newWorker(nil), new(entry[counts])
 	for _, timers := range [][]timer{{{"a", 1}}, {{"a", 1}, {"b", 2}}, nil, {{"long", 10}}} {
-		w.setTimers("k", e, timers)
+		w.timers.update("k", e, timers)
 		require.Equal(t, len(formatTimers(timers)), e.scheduled.size())
 	}
 }
@@ -366,7 +367,7 @@ func TestAnEventThatIsFoldedAgainIsCountedOnce(t *testing.T) {
 	require.NoError(t, err)
 	close(proceed)
 	<-done
-	require.EqualValues(t, 2, w.done.Load())
+	require.EqualValues(t, 2, w.inbox.done.Load())
 	s = w.collect(selectAll)
 	require.Len(t, s.writes, 1)
 	require.Len(t, s.writes[0].change.outputs, 2, "the dead letter of the first, and the output of the second")
@@ -456,7 +457,7 @@ func TestATimerThatWasMovedIsNotJudgedBefore(t *testing.T) {
 				s := w.collect(selectAll)
 				w.enqueue(all[1:], 0, 1)
 				work(t, w)
-				w.lastWasTimer = true // another key's
+				w.exec.lastWasTimer = true // another key's
 				_, err := w.onRejected(s.writes[0].change, []rejectedRecord{f})
 				require.NoError(t, err)
 				work(t, w)
@@ -739,7 +740,7 @@ func TestTwoCallsOfATimerMayBeRefused(t *testing.T) {
 	all[1].streamTime = 10
 	w.enqueue(all, 20, 1)
 	require.Equal(t, []string{"dead", "dead"}, commitAll(t, w))
-	require.Empty(t, w.changes.steps)
+	require.Empty(t, w.rejections.steps)
 }
 
 // A timer that sets itself again is not judged by what a later call does.
@@ -825,8 +826,8 @@ func TestAKeyThatCannotBeWrittenIsForgottenAfterAFoldThatStoodStill(t *testing.T
 	require.True(t, w.detachStuckCall(now.since, func() {}))
 	close(proceed)
 	<-done
-	require.Len(t, w.standaloneDeadLetters, 2)
-	require.Empty(t, w.keys)
+	require.Len(t, w.buffer.standaloneDeadLetters, 2)
+	require.Empty(t, w.store.entries)
 }
 
 // A tick's own transaction is all or nothing, so what an event has done must be committed before.
@@ -879,10 +880,10 @@ func TestADeletedKeyIsForgotten(t *testing.T) {
 	w.enqueue(all[2:], 0, 2)
 	work(t, w)
 	w.onCommitted(s.writes, 2, []int64{1})
-	require.Len(t, w.keys, 1, "its last event may come again")
+	require.Len(t, w.store.entries, 1, "its last event may come again")
 	w.onCommitted(nil, 10, []int64{9})
-	require.Empty(t, w.keys)
-	require.Empty(t, w.tombstones)
+	require.Empty(t, w.store.entries)
+	require.Empty(t, w.store.tombstones)
 }
 
 // What a fold has done to a state in place before it failed answers no question.
@@ -931,7 +932,7 @@ func TestAQuestionThatWasGivenUpIsForgotten(t *testing.T) {
 	d := &driver[counts]{p: new(persistence.Partition), workers: []*worker[counts]{w}}
 	_, err := d.get(ctx, "a")
 	require.ErrorIs(t, err, context.Canceled)
-	require.Empty(t, w.questions)
+	require.Empty(t, w.queries.waiting)
 }
 
 // In a flood of dead letters there is a line every ten seconds, and in the end all are counted.

@@ -1,14 +1,12 @@
 package flow
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"iter"
 	"slices"
-	"sync"
 
 	"github.com/kafkafence/persistence"
 )
@@ -109,7 +107,7 @@ func (f *Flow[S]) Find(ctx context.Context, key string) (answer Answer[S], searc
 
 func find[S any](ctx context.Context, key string, drivers []*driver[S]) (_ Answer[S], searched []int32, _ error) {
 	for _, d := range drivers {
-		if !d.workers[shard([]byte(key), len(d.workers))].lacks(key) {
+		if !d.workers.forKey([]byte(key)).lacks(key) {
 			got, err := d.get(ctx, key)
 			if errors.Is(err, ErrElsewhere) {
 				continue
@@ -129,24 +127,7 @@ func find[S any](ctx context.Context, key string, drivers []*driver[S]) (_ Answe
 func (w *worker[S]) lacks(key string) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return !w.closed && w.keys[key] == nil
-}
-
-// checkPlacement reports the recovered keys as evidence about the partitioner. The workers must not run yet.
-func (d *driver[S]) checkPlacement() {
-	if d.f.ownKey {
-		d.p.Placement().IgnoreRecordKeys()
-		return
-	}
-	d.p.Placement().Observe(d.p.ID(), func(yield func(string) bool) {
-		for _, w := range d.workers {
-			for key, e := range w.keys {
-				if e.exists() && !yield(key) {
-					return
-				}
-			}
-		}
-	})
+	return !w.queries.closed && w.store.get(key) == nil
 }
 
 // All goes through all states that this member has when it begins, partition by partition. Each is as Get gives it, and
@@ -253,7 +234,7 @@ func (p *pageBuilder) first() []pageKey {
 func (w *worker[S]) collectKeys(p *pageBuilder, driver int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for key := range w.keys {
+	for key := range w.store.all() {
 		p.add(key, driver)
 	}
 }
@@ -262,8 +243,8 @@ func (w *worker[S]) collectKeys(p *pageBuilder, driver int) {
 func (w *worker[S]) appendKeys(keys []string) []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	keys = slices.Grow(keys, len(w.keys))
-	for key := range w.keys {
+	keys = slices.Grow(keys, w.store.len())
+	for key := range w.store.all() {
 		keys = append(keys, key)
 	}
 	return keys
@@ -318,7 +299,7 @@ type pendingQuery[S any] struct {
 }
 
 func (d *driver[S]) submitQuery(key string) pendingQuery[S] {
-	q := pendingQuery[S]{d, d.workers[shard([]byte(key), len(d.workers))], key, make(chan queryResult[S], 1)}
+	q := pendingQuery[S]{d, d.workers.forKey([]byte(key)), key, make(chan queryResult[S], 1)}
 	q.worker.submitQuery(query[S]{key, q.result})
 	return q
 }
@@ -353,231 +334,4 @@ func (q pendingQuery[S]) answer(ctx context.Context) (a Answer[S], size int, err
 		q.worker.cancelQuery(q.result)
 		return a, 0, fmt.Errorf("flow: key %q: state is not committed yet: %w", q.key, context.Cause(ctx))
 	}
-}
-
-// servers are the partitions that a flow serves in this process.
-type servers[S any] struct {
-	mu      sync.Mutex
-	live    map[*driver[S]]bool
-	running map[string]int // modules that Run has the flow over, by their groups
-	peak    int            // the most that were at once, since there was none: one that has ended has its keys elsewhere
-}
-
-// addGroup counts a module of a group, until it is over.
-func (s *servers[S]) addGroup(name string) (remove func()) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.running == nil {
-		s.running = make(map[string]int)
-	}
-	s.running[name]++
-	s.peak = max(s.peak, len(s.running))
-	return func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		if s.running[name]--; s.running[name] == 0 {
-			delete(s.running, name)
-		}
-		if len(s.running) == 0 {
-			s.peak = 0
-		}
-	}
-}
-
-// peakGroups is how many may have a key: a group has it once.
-func (s *servers[S]) peakGroups() int {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.peak
-}
-
-func (s *servers[S]) all() (all []*driver[S]) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for d := range s.live {
-		all = append(all, d)
-	}
-	return all
-}
-
-// byModule groups the partitions by their module's Placement.
-func (s *servers[S]) byModule() map[*persistence.Placement][]*driver[S] {
-	modules := make(map[*persistence.Placement][]*driver[S])
-	for _, d := range s.all() {
-		modules[d.p.Placement()] = append(modules[d.p.Placement()], d)
-	}
-	return modules
-}
-
-// serve makes a recovered partition available to queries until over is called. Call it before the workers start.
-func (s *servers[S]) serve(d *driver[S]) (remove func()) {
-	d.checkPlacement()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.live == nil {
-		s.live = make(map[*driver[S]]bool)
-	}
-	s.live[d] = true
-	return func() {
-		s.mu.Lock()
-		delete(s.live, d)
-		s.mu.Unlock()
-		for _, w := range d.workers {
-			w.closeQueries()
-		}
-	}
-}
-
-// query asks for a key's state. Its channel has room for the answer, and is closed if there will be none.
-type query[S any] struct {
-	key    string
-	result chan<- queryResult[S]
-}
-
-// queryResult is a state as it is committed, or a copy of what makes it.
-type queryResult[S any] struct {
-	exists  bool
-	copied  *S
-	encoded *encodedState
-	offset  int64
-	err     error
-}
-
-// size is that of the state, if it was encoded.
-func (t queryResult[S]) size() int {
-	if t.encoded == nil {
-		return 0
-	}
-	return len(t.encoded.data)
-}
-
-// clone is a copy for a codec that makes its state of the bytes themselves.
-func (p *encodedState) clone() *encodedState { return &encodedState{bytes.Clone(p.data), p.version} }
-
-func (t queryResult[S]) state(f *Flow[S]) (state S, err error) {
-	if t.copied != nil {
-		return *t.copied, nil
-	}
-	err = guard(func() (err error) {
-		state, err = f.spec.Codec.Decode(t.encoded.data, t.encoded.version)
-		return err
-	})
-	return state, err
-}
-
-// Questions wait until it is certain what is committed of a key. A worker answers at once if nothing of its
-// keys is on its way to the brokers and the key is at rest. Else the next transaction's end decides: what it had of
-// the key is committed then, or, if it had nothing, the key is looked at again before the next one begins.
-
-func (w *worker[S]) submitQuery(q query[S]) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.closed {
-		close(q.result)
-		return
-	}
-	if !w.tryAnswer(q) {
-		w.questions = append(w.questions, q)
-	}
-}
-
-// cancelQuery forgets a question that nobody waits for any more.
-func (w *worker[S]) cancelQuery(result chan<- queryResult[S]) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.questions = slices.DeleteFunc(w.questions, func(q query[S]) bool { return q.result == result })
-}
-
-// tryAnswer reports false if it is not known yet what is committed.
-func (w *worker[S]) tryAnswer(q query[S]) bool {
-	e := w.keys[q.key]
-	switch {
-	case w.commitInFlight || w.tickRunning:
-		return false
-	case e == nil:
-		q.result <- queryResult[S]{offset: w.committedOffset}
-		return true
-	case w.busy(e), slices.ContainsFunc(w.deferred, func(p pendingWrite[S]) bool { return p.change.entry == e }):
-		return false
-	}
-	if ch := w.changes.pending[e]; ch != nil {
-		w.requestFlush(ch)
-		poke(w.progress)
-		return false
-	}
-	t := queryResult[S]{exists: e.exists(), offset: max(w.committedOffset, e.source+1)}
-	if t.exists {
-		before, err := w.checkpoint(w.newCall(q.key, e))
-		if t.copied, t.err = before.state, err; before.encoded != nil {
-			t.encoded = before.encoded.clone()
-		}
-	}
-	q.result <- t
-	return true
-}
-
-// resolveQueries answers what is known now that a transaction is committed, or there was none.
-func (w *worker[S]) resolveQueries(writes []pendingWrite[S], through int64) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.commitInFlight = false
-	w.committedOffset = max(w.committedOffset, through)
-	if len(w.questions) == 0 {
-		return
-	}
-	committed := make(map[string]pendingWrite[S])
-	for _, p := range writes {
-		if p.worker == w {
-			committed[p.change.key] = p
-		}
-	}
-	w.retry(func(q query[S]) bool {
-		p, ok := committed[q.key]
-		if !ok {
-			return w.tryAnswer(q)
-		}
-		t := queryResult[S]{exists: p.snapshot.Value != nil, offset: max(w.committedOffset, p.snapshot.SourceOffset+1)}
-		if t.exists {
-			t.encoded = (&encodedState{p.snapshot.Value, p.change.version}).clone()
-		}
-		q.result <- t
-		return true
-	})
-}
-
-// retry tries to answer all questions. There may be many, and folds go on while they wait for a transaction.
-func (w *worker[S]) retry(answer func(query[S]) bool) {
-	if w.commitInFlight && !w.closed {
-		return
-	}
-	remaining := w.questions[:0]
-	for _, q := range w.questions {
-		if !answer(q) {
-			remaining = append(remaining, q)
-		}
-	}
-	clear(w.questions[len(remaining):])
-	w.questions = remaining
-}
-
-// holdQueries has all questions wait while a tick visits the keys.
-func (w *worker[S]) holdQueries(hold bool) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.tickRunning = hold; !hold {
-		w.retry(w.tryAnswer)
-	}
-}
-
-// closeQueries leaves all questions without an answer, since the partition is given up.
-func (w *worker[S]) closeQueries() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.close()
-}
-
-// close is dismiss for who has the lock.
-func (w *worker[S]) close() {
-	w.closed = true
-	w.retry(func(q query[S]) bool { close(q.result); return true })
 }

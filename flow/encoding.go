@@ -1,0 +1,165 @@
+package flow
+
+import (
+	"bytes"
+	"fmt"
+	"reflect"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+)
+
+// stateCodec converts a key's state to and from snapshots and checkpoints with the user's Codec, whose
+// panics it returns as errors. It is immutable. Callers need exclusive access to the key.
+type stateCodec[S any] struct {
+	codec           Codec[S]
+	shallowCopySafe bool               // assigning an S makes an independent copy
+	headers         []kgo.RecordHeader // shared by snapshots of the current version that have no timers
+}
+
+func newStateCodec[S any](c Codec[S]) stateCodec[S] {
+	return stateCodec[S]{
+		codec:           c,
+		shallowCopySafe: isShallowCopySafe(reflect.TypeFor[S]()),
+		headers:         []kgo.RecordHeader{{Key: codecHeader, Value: codecTag(c)}},
+	}
+}
+
+// snapshot encodes a key.
+func (sc *stateCodec[S]) snapshot(ch *change[S], newerVersion int) (persistence.Snapshot, error) {
+	e := ch.entry
+	s := persistence.Snapshot{Key: []byte(ch.key), SourceOffset: e.source}
+	if !e.exists() {
+		return s, nil
+	}
+	switch {
+	case ch.encoded != nil:
+	case e.encoded != nil: // only its timers or its source have changed, so the codec is not needed
+		ch.encoded, ch.version = bytes.Clone(e.encoded.data), e.encoded.version
+	default:
+		err := guard(func() (err error) {
+			ch.encoded, ch.version, err = encode(sc.codec, *e.state, newerVersion)
+			return err
+		})
+		if err != nil {
+			return s, fmt.Errorf("state cannot be encoded: %w", err)
+		}
+	}
+	if s.Value = ch.encoded; s.Value == nil {
+		s.Value = []byte{} // nil would delete the key
+	}
+	s.Headers = sc.headers
+	if ch.version != sc.codec.Version() || e.scheduled != nil {
+		s.Headers = []kgo.RecordHeader{{Key: codecHeader, Value: tagOf(sc.codec, ch.version)}}
+	}
+	if e.scheduled != nil {
+		s.Headers = append(s.Headers, kgo.RecordHeader{Key: timersHeader, Value: []byte(formatTimers(e.scheduled.timers))})
+	}
+	return s, nil
+}
+
+// encodeResult encodes what the user's code has left, whose fault it is if that cannot be done.
+func (sc *stateCodec[S]) encodeResult(c *call[S]) error {
+	if c.k.deleted || !c.k.hasEffect() || c.k.readOnly() {
+		return nil
+	}
+	return guard(func() (err error) {
+		c.encoded, c.encodedVersion, err = encode(sc.codec, c.k.State, c.version)
+		return err
+	})
+}
+
+// checkpoint keeps a key as it is.
+func (sc *stateCodec[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
+	e := c.entry
+	s.source, s.secondary, s.newerVersion, s.timers = e.source, c.secondary, c.version, e.timers()
+	switch ch := c.change; {
+	case e.encoded != nil:
+		s.encoded = e.encoded
+	case e.state == nil:
+	case sc.shallowCopySafe:
+		state := *e.state
+		s.state = &state
+	case ch != nil && ch.encoded != nil:
+		s.encoded = &encodedState{ch.encoded, ch.version}
+	default:
+		var data []byte
+		var version int
+		err := guard(func() (err error) {
+			data, version, err = encode(sc.codec, *e.state, c.version)
+			return err
+		})
+		if err != nil {
+			return s, fmt.Errorf("flow: key %q: state cannot be encoded: %w", c.key, err)
+		}
+		s.encoded = &encodedState{data, version}
+	}
+	return s, nil
+}
+
+// decode makes a key's state usable. With keep, the bytes stay as they are.
+func (sc *stateCodec[S]) decode(c *call[S], keep bool) error {
+	e := c.entry
+	if e.encoded == nil {
+		return nil
+	}
+	data := e.encoded.data
+	if keep && !sc.shallowCopySafe {
+		data = bytes.Clone(data) // a codec may make its state of the bytes themselves
+	}
+	var state S
+	err := guard(func() (err error) {
+		state, err = sc.codec.Decode(data, e.encoded.version)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("flow: key %q: snapshot of version %d cannot be decoded: %w", c.key, e.encoded.version, err)
+	}
+	c.version = e.encoded.version
+	e.state, e.encoded = &state, nil
+	return nil
+}
+
+// entryFromSnapshot makes an entry of a snapshot, which has a value.
+func entryFromSnapshot[S any](c Codec[S], s persistence.Snapshot) (e *entry[S], timers []timer, err error) {
+	tag := ""
+	for _, h := range s.Headers {
+		switch h.Key {
+		case codecHeader:
+			tag = string(h.Value)
+		case timersHeader:
+			if timers, err = parseTimers(string(h.Value)); err != nil {
+				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: header %s %q: %w", s.LogOffset, s.Key, timersHeader, h.Value, err)
+			}
+		}
+	}
+	version, err := versionOf(c, tag)
+	if err != nil { // a later snapshot may replace it
+		return &entry[S]{source: s.SourceOffset, encoded: &encodedState{[]byte(tag), unreadableVersion}}, timers, nil
+	}
+	return &entry[S]{source: s.SourceOffset, encoded: &encodedState{s.Value, version}}, timers, nil
+}
+
+// isShallowCopySafe reports whether a copy of a value shares nothing that can be changed with it.
+func isShallowCopySafe(t reflect.Type) bool {
+	switch t.Kind() {
+	case reflect.Array:
+		return isShallowCopySafe(t.Elem())
+	case reflect.Struct:
+		if t == reflect.TypeFor[time.Time]() {
+			return true
+		}
+		for i := range t.NumField() {
+			if !isShallowCopySafe(t.Field(i).Type) {
+				return false
+			}
+		}
+		return true
+	case reflect.String:
+		return true
+	default:
+		return t.Kind() <= reflect.Complex128 && t.Kind() != reflect.Invalid
+	}
+}

@@ -1,0 +1,196 @@
+package flow
+
+import (
+	"context"
+	"time"
+)
+
+// executor tracks a worker's calls of user code and the two permits that running them requires: a slot
+// and the worker's turn. The calls and the step fields are guarded by worker.mu.
+//
+// A call that exceeds persistence.HandlerTimeout is detached: it keeps its goroutine and blocks its own
+// key, while a new goroutine continues with the worker's other keys.
+type executor[S any] struct {
+	slots       slots         // limits concurrent calls across all partitions
+	turn        chan struct{} // held by the worker during a burst, or by a tick to pause the worker
+	stopWaiting func()        // stops the supervisor from waiting for the worker's current goroutine
+	durations   durationHistogram
+
+	reusable      *call[S]               // reused by each step to avoid an allocation; replaced when it is detached
+	current       *call[S]               // the running call, or nil
+	detachedCalls map[*entry[S]]*call[S] // stuck calls that have not returned yet
+	stepStart     int64                  // when the current step began, in Unix nanoseconds
+	lastWasTimer  bool                   // the previous step fired a timer, so an event goes next
+}
+
+func newExecutor[S any](slots slots) executor[S] {
+	return executor[S]{slots: slots, turn: make(chan struct{}, 1), reusable: new(call[S]), detachedCalls: make(map[*entry[S]]*call[S])}
+}
+
+// acquire takes a slot and the turn. It waits for neither while it has the other: slots are other
+// partitions' too, and a tick wants the turn.
+func (x *executor[S]) acquire(ctx context.Context) error {
+	first, second := x.slots, x.turn
+	for {
+		select {
+		case first <- struct{}{}:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+		select {
+		case second <- struct{}{}:
+			return nil
+		default:
+			<-first
+			first, second = second, first
+		}
+	}
+}
+
+// release returns the turn, and the slot unless the last call, which may be nil, has returned it.
+func (x *executor[S]) release(last *call[S]) {
+	<-x.turn
+	if last == nil || !last.slotReleased {
+		<-x.slots
+	}
+}
+
+// releaseRunningSlot returns the slot of the current call if that is inside user code. Otherwise the
+// worker's goroutine returns the slot itself.
+func (x *executor[S]) releaseRunningSlot() {
+	if c := x.current; c != nil && c.startedAt.Load() != 0 && !c.slotReleased {
+		c.slotReleased = true
+		<-x.slots
+	}
+}
+
+// begin makes c the current call.
+func (x *executor[S]) begin(c *call[S]) {
+	c.startedAt.Store(x.stepStart)
+	x.current = c
+}
+
+// end records that a current or detached call has returned.
+func (x *executor[S]) end(c *call[S]) {
+	if c.detached {
+		delete(x.detachedCalls, c.entry)
+	} else {
+		x.current = nil
+	}
+}
+
+// detach detaches and returns the current call if it started at the given time, and otherwise returns
+// nil. The caller must release the call's permits.
+func (x *executor[S]) detach(startedAt int64) *call[S] {
+	c := x.current
+	if c == nil || c.startedAt.Load() != startedAt {
+		return nil
+	}
+	c.detached = true
+	x.reusable, x.current = new(call[S]), nil
+	x.detachedCalls[c.entry] = c
+	return c
+}
+
+// isDetached reports whether a key has a detached call.
+func (x *executor[S]) isDetached(e *entry[S]) bool { return x.detachedCalls[e] != nil }
+
+// park holds an event until the detached call of its key returns.
+func (x *executor[S]) park(e *entry[S], t *task) {
+	c := x.detachedCalls[e]
+	c.parked = append(c.parked, *t)
+}
+
+// callFor is the call of the user's code for a key; nil: it is at rest.
+func (x *executor[S]) callFor(e *entry[S]) *call[S] {
+	if x.current != nil && x.current.entry == e {
+		return x.current
+	}
+	return x.detachedCalls[e]
+}
+
+func (x *executor[S]) busy(e *entry[S]) bool { return x.callFor(e) != nil }
+
+// hasCalls reports whether any call is running, detached or not.
+func (x *executor[S]) hasCalls() bool { return x.current != nil || len(x.detachedCalls) > 0 }
+
+// inFlight returns the number of running calls and parked events.
+func (x *executor[S]) inFlight() (n int) {
+	for _, c := range x.detachedCalls {
+		n += 1 + len(c.parked)
+	}
+	if x.current != nil {
+		n++
+	}
+	return n
+}
+
+// first returns the position of the first event that is in a call or waits for one, or noPosition.
+func (x *executor[S]) first() position {
+	first := noPosition
+	if x.current != nil {
+		first.lower(x.current.first())
+	}
+	for _, c := range x.detachedCalls {
+		first.lower(c.first())
+		if len(c.parked) > 0 {
+			first.lower(c.parked[0].position)
+		}
+	}
+	return first
+}
+
+// activities says since when the user's code is at something, and at what: now, and of what stands still
+// the oldest.
+func (x *executor[S]) activities() (running, stuck activity) {
+	if x.current != nil {
+		running = x.current.activity()
+	}
+	for _, c := range x.detachedCalls {
+		stuck = older(stuck, c.activity())
+	}
+	return running, stuck
+}
+
+// slots are the tokens of those who run the user's code, of all partitions.
+type slots chan struct{}
+
+// sleep is rest for who has a slot, and lends it to others meanwhile. It has none after, if held is false.
+func (s slots) sleep(ctx context.Context, revoked <-chan struct{}, d time.Duration) (proceed, held bool) {
+	if d == 0 {
+		return sleepUnlessRevoked(ctx, revoked, d), true
+	}
+	<-s
+	if sleepUnlessRevoked(ctx, revoked, d) {
+		select {
+		case s <- struct{}{}:
+			return true, true
+		case <-ctx.Done():
+		case <-revoked:
+		}
+	}
+	return false, false
+}
+
+// sleepUnlessRevoked waits, and returns false if ctx ends or the partition is revoked first.
+func sleepUnlessRevoked(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
+	if d == 0 {
+		select {
+		case <-ctx.Done():
+			return false
+		case <-revoked:
+			return false
+		default:
+			return true
+		}
+	}
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-t.C:
+		return true
+	case <-ctx.Done():
+	case <-revoked:
+	}
+	return false
+}

@@ -1,0 +1,246 @@
+package flow
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// fold folds an event.
+func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
+	if len(t.key) == 0 { // it is finished when its letter is committed
+		keyErr := cmp.Or(t.keyErr, ErrNoKey)
+		if w.spec.Poison.topic == "" {
+			return nil, eventError(t.event, nil, 1, keyErr)
+		}
+		w.buffer.addDeadLetter(deadLetter{event: t.event, position: t.position, cause: &deadLetterCause{err: keyErr, attempts: 1}})
+		return nil, nil
+	}
+	e := w.store.getBytes(t.key)
+	known := e != nil
+	switch {
+	case !known:
+		e = &entry[S]{source: -1}
+	case w.exec.isDetached(e):
+		w.exec.park(e, t)
+		return nil, nil
+	case w.store.contains(e, t.source):
+		w.inbox.finish(t.bytes)
+		return nil, nil // it is a part of the state
+	}
+	ch, key := w.buffer.get(e), ""
+	if ch != nil {
+		key = ch.key
+	} else {
+		key = string(t.key)
+	}
+	c := w.initCall(w.exec.reusable, key, e, ch)
+	c.task, c.clock, c.cause = t, t.streamTime, w.rejections.takeCause(stepID{offset: t.position.offset}, 0, 0)
+	w.runUnlocked(c, func() {
+		w.callWithRetries(ctx, c, w.spec.Poison, func(k *Key[S]) error {
+			event := t.event
+			if w.rollbackEnabled {
+				event = cloneRecord(event)
+			}
+			eventCtx := event.Context // the event is the user's
+			err := w.spec.foldOf(w.sequencer.inputs[t.source.input].Topic)(within(ctx, eventCtx), k, event)
+			trace(k.outputs, eventCtx)
+			return err
+		})
+	})
+	w.inbox.finish(t.bytes)
+	if c.rejected != nil {
+		// What it was folded on is refused.
+		c.cause = nil
+		w.buffer.logNoOpStep(c)
+		w.revert(c.change)
+		return c, nil
+	}
+	var outputs []*kgo.Record
+	switch poison := w.spec.Poison; {
+	case c.fatalErr != nil:
+		return c, c.fatalErr
+	case c.err == nil && !c.k.hasEffect():
+		switch {
+		case !known && w.sequencer.multiInput(): // after a takeover, an event of another input may make the key before this one comes
+			w.store.put(c.key, e)
+			w.store.advanceSource(e, t.source)
+			w.store.addTombstone(c.key, w.inbox.lastDispatched)
+		case w.store.get(c.key) != e:
+		case c.detached && w.store.isBlank(e):
+			w.store.delete(c.key) // which relieve has put there
+		default:
+			w.store.advanceSource(e, t.source)
+			w.buffer.logNoOpStep(c)
+			w.rejections.countStep(c)
+		}
+		return c, nil
+	case c.err == nil:
+		w.apply(c)
+		outputs = c.k.outputs
+	case c.cause == nil && ctx.Err() != nil:
+		return c, context.Cause(ctx)
+	case c.cause == nil && c.attempts <= poison.retries:
+		// Revoked before it was tried as often as it may be.
+		w.inbox.stopAt(t.position)
+		return c, nil
+	case poison.topic == "":
+		return c, w.callError(c)
+	default:
+		v := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
+		if v.standalone {
+			w.buffer.addDeadLetter(deadLetter{t.event, t.key, t.position, v})
+			if c.detached && w.store.isBlank(e) {
+				w.store.delete(c.key) // which relieve has put there
+			}
+			return c, nil
+		}
+		outputs = []*kgo.Record{poison.deadLetterRecord(t.event, t.key, v)}
+		c.cause = v
+	}
+	if !known {
+		w.store.put(c.key, e)
+	}
+	w.store.advanceSource(e, t.source)
+	w.bufferResult(c, t.position, outputs)
+	return c, nil
+}
+
+// fireTimer calls the first timer that is due. Each is looked at when its turn comes: the one before
+// may have moved or cancelled it, or deleted the key.
+func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
+	next := w.timers.peek()
+	e, t := w.store.get(next.key), next.timers[0]
+	c := w.initCall(w.exec.reusable, next.key, e, w.buffer.get(e))
+	c.timer, c.clock, c.sourceSum = t.name, t.at, w.store.sourceSum(e)
+	c.cause = w.rejections.takeCause(stepID{key: next.key, timer: t.name}, c.clock, c.sourceSum)
+	if t.name == expiryTimer {
+		if w.rollbackEnabled {
+			if c.before, c.fatalErr = w.codec.checkpoint(c); c.fatalErr != nil {
+				return nil, c.fatalErr
+			}
+		}
+		w.removeState(c)
+		w.bufferResult(c, noPosition, nil)
+		return nil, nil
+	}
+	w.runUnlocked(c, func() {
+		w.callWithRetries(ctx, c, w.spec.TimerPoison, func(k *Key[S]) error {
+			if w.spec.Timer == nil {
+				return fmt.Errorf("timer %q is due, but Spec.Timer is nil; set it", userTimerName(t.name))
+			}
+			return w.spec.Timer(ctx, k, userTimerName(t.name))
+		})
+	})
+	if c.rejected != nil {
+		w.revert(c.change) // and the timer is due again
+		return c, nil
+	}
+	var outputs []*kgo.Record
+	switch poison := w.spec.TimerPoison; {
+	case c.fatalErr != nil:
+		return c, c.fatalErr
+	case c.err == nil:
+		w.timers.update(next.key, e, withTimer(e.timers(), t.name, 0))
+		w.apply(c)
+		outputs = c.k.outputs
+	case c.cause == nil && ctx.Err() != nil:
+		return c, context.Cause(ctx)
+	case c.cause == nil && c.attempts <= poison.retries:
+		w.inbox.stopAt(noPosition) // revoked: the next owner calls it
+		return c, nil
+	case poison.topic == "":
+		return c, w.callError(c)
+	default:
+		w.timers.update(next.key, e, withTimer(e.timers(), t.name, 0))
+		v := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
+		v.timer = userTimerName(t.name)
+		outputs = []*kgo.Record{poison.deadLetterRecord(w.placeholderEvent(), []byte(c.key), v)}
+		c.cause = v
+	}
+	w.bufferResult(c, noPosition, outputs)
+	return c, nil
+}
+
+// apply makes what the user's code left the key's.
+func (w *worker[S]) apply(c *call[S]) {
+	e, k := c.entry, c.k
+	switch {
+	case !k.hasEffect(), k.readOnly():
+		return
+	case k.deleted:
+		w.removeState(c)
+		return
+	}
+	if e.state == nil {
+		e.state = new(S)
+	}
+	*e.state = k.State
+	if len(k.timers) > 0 {
+		timers := e.timers()
+		for name, at := range k.timers {
+			timers = withTimer(timers, name, at)
+		}
+		w.timers.update(c.key, e, timers)
+	}
+}
+
+// removeState removes the state.
+func (w *worker[S]) removeState(c *call[S]) {
+	c.entry.state, c.entry.encoded, c.encoded, c.version = nil, nil, nil, 0
+	w.timers.update(c.key, c.entry, nil)
+}
+
+// bufferResult notes what a call has done to its key.
+func (w *worker[S]) bufferResult(c *call[S], at position, outputs []*kgo.Record) {
+	e, ch := c.entry, c.change
+	clean := ch == nil
+	if clean {
+		ch = &change[S]{key: c.key, entry: e, latest: -1, first: at, createdAt: w.inbox.lastDispatched}
+		w.buffer.add(ch)
+	} else if at != noPosition {
+		w.buffer.setFirstEvent(ch, at)
+	}
+	readOnly := c.readOnly()
+	ch.readOnly = readOnly && (clean || ch.readOnly)
+	if at != noPosition {
+		ch.latest = at.offset
+	}
+	if !readOnly {
+		version := c.version
+		if ch.encoded = c.encoded; c.encoded != nil {
+			version, ch.version = c.encodedVersion, c.encodedVersion
+		}
+		if version <= w.spec.Codec.Version() {
+			version = 0
+		}
+		w.store.setNewerVersion(e, version)
+	}
+	ch.stepCount++
+	if len(outputs) > 0 {
+		ch.outputs = append(ch.outputs, outputs...)
+		w.buffer.addBytes(ch, footprint(outputs))
+	} else if c.task != nil && c.task.event.Context != nil && len(ch.traceContexts) < mostTraced {
+		ch.traceContexts = append(ch.traceContexts, c.task.event.Context)
+	}
+	_, isolated := w.rejections.isolated[c.key]
+	if w.rollbackEnabled && (ch.base != nil || len(outputs) > 0 || w.buffer.inFlight[e] != nil || isolated || w.buffer.undoableTick || c.size() > safeSnapshotSize) {
+		if ch.base == nil {
+			before := c.before
+			ch.base, ch.basePersisted = &before, clean
+		}
+		size := c.size()
+		if n := len(ch.steps); c.stateUnchanged() && n > 0 {
+			size = ch.steps[n-1].size
+		}
+		s := c.step()
+		s.outputs, s.size = len(ch.outputs), size
+		w.buffer.logStep(ch, s)
+	}
+	if isolated || w.spec.Persist.shouldFlush(ch.stepCount, len(outputs)) {
+		w.buffer.requestFlush(ch)
+	}
+	w.rejections.countStep(c)
+}

@@ -1,0 +1,185 @@
+package flow
+
+import (
+	"slices"
+
+	"github.com/kafkafence/persistence/internal/wait"
+)
+
+// queryQueue holds the queries that wait until the committed state of their key is known. It is guarded
+// by worker.mu.
+//
+// A query is answered at once if no transaction is in flight and its key has neither a running call nor
+// an uncommitted change. Otherwise it is answered from the key's snapshot in the next transaction that
+// commits. If that has none, the key is checked again before the following transaction begins.
+type queryQueue[S any] struct {
+	waiting         []query[S]
+	commitInFlight  bool  // changes were collected and may not be committed yet
+	tickRunning     bool  // a tick is accessing the keys without the lock
+	closed          bool  // the ownership has ended or failed
+	committedOffset int64 // all events of the primary input below this offset are committed
+}
+
+// blocked reports whether the states in memory may differ from the committed ones even for keys without
+// a pending change.
+func (qq *queryQueue[S]) blocked() bool { return qq.commitInFlight || qq.tickRunning }
+
+// submit queues a query unless answer can answer it now. A closed queue closes the result channel.
+func (qq *queryQueue[S]) submit(q query[S], answer func(query[S]) bool) {
+	if qq.closed {
+		close(q.result)
+	} else if !answer(q) {
+		qq.waiting = append(qq.waiting, q)
+	}
+}
+
+// cancel removes the query with the given result channel.
+func (qq *queryQueue[S]) cancel(result chan<- queryResult[S]) {
+	qq.waiting = slices.DeleteFunc(qq.waiting, func(q query[S]) bool { return q.result == result })
+}
+
+// endCommit records that no transaction is in flight and that all events below offset are committed.
+func (qq *queryQueue[S]) endCommit(offset int64) {
+	qq.commitInFlight = false
+	qq.committedOffset = max(qq.committedOffset, offset)
+}
+
+// retry tries to answer all questions. There may be many, and folds go on while they wait for a transaction.
+func (qq *queryQueue[S]) retry(answer func(query[S]) bool) {
+	if qq.commitInFlight && !qq.closed {
+		return
+	}
+	remaining := qq.waiting[:0]
+	for _, q := range qq.waiting {
+		if !answer(q) {
+			remaining = append(remaining, q)
+		}
+	}
+	clear(qq.waiting[len(remaining):])
+	qq.waiting = remaining
+}
+
+// close is dismiss for who has the lock.
+func (qq *queryQueue[S]) close() {
+	qq.closed = true
+	qq.retry(func(q query[S]) bool { close(q.result); return true })
+}
+
+// query asks for a key's state. Its channel has room for the answer, and is closed if there will be none.
+type query[S any] struct {
+	key    string
+	result chan<- queryResult[S]
+}
+
+// queryResult is a state as it is committed, or a copy of what makes it.
+type queryResult[S any] struct {
+	exists  bool
+	copied  *S
+	encoded *encodedState
+	offset  int64
+	err     error
+}
+
+// size is that of the state, if it was encoded.
+func (t queryResult[S]) size() int {
+	if t.encoded == nil {
+		return 0
+	}
+	return len(t.encoded.data)
+}
+
+func (t queryResult[S]) state(f *Flow[S]) (state S, err error) {
+	if t.copied != nil {
+		return *t.copied, nil
+	}
+	err = guard(func() (err error) {
+		state, err = f.spec.Codec.Decode(t.encoded.data, t.encoded.version)
+		return err
+	})
+	return state, err
+}
+
+func (w *worker[S]) submitQuery(q query[S]) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.queries.submit(q, w.tryAnswer)
+}
+
+// cancelQuery forgets a question that nobody waits for any more.
+func (w *worker[S]) cancelQuery(result chan<- queryResult[S]) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.queries.cancel(result)
+}
+
+// tryAnswer reports false if it is not known yet what is committed.
+func (w *worker[S]) tryAnswer(q query[S]) bool {
+	e := w.store.get(q.key)
+	switch {
+	case w.queries.blocked():
+		return false
+	case e == nil:
+		q.result <- queryResult[S]{offset: w.queries.committedOffset}
+		return true
+	case w.exec.busy(e), containsEntry(w.buffer.deferred, e):
+		return false
+	}
+	if ch := w.buffer.get(e); ch != nil {
+		w.buffer.requestFlush(ch)
+		wait.Notify(w.progress)
+		return false
+	}
+	t := queryResult[S]{exists: e.exists(), offset: max(w.queries.committedOffset, e.source+1)}
+	if t.exists {
+		before, err := w.codec.checkpoint(w.newCall(q.key, e))
+		if t.copied, t.err = before.state, err; before.encoded != nil {
+			t.encoded = before.encoded.clone()
+		}
+	}
+	q.result <- t
+	return true
+}
+
+// resolveQueries answers what is known now that a transaction is committed, or there was none.
+func (w *worker[S]) resolveQueries(writes []pendingWrite[S], through int64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.queries.endCommit(through)
+	if len(w.queries.waiting) == 0 {
+		return
+	}
+	committed := make(map[string]pendingWrite[S])
+	for _, p := range writes {
+		if p.worker == w {
+			committed[p.change.key] = p
+		}
+	}
+	w.queries.retry(func(q query[S]) bool {
+		p, ok := committed[q.key]
+		if !ok {
+			return w.tryAnswer(q)
+		}
+		t := queryResult[S]{exists: p.snapshot.Value != nil, offset: max(w.queries.committedOffset, p.snapshot.SourceOffset+1)}
+		if t.exists {
+			t.encoded = (&encodedState{p.snapshot.Value, p.change.version}).clone()
+		}
+		q.result <- t
+		return true
+	})
+}
+
+// holdQueries has all questions wait while a tick visits the keys.
+func (w *worker[S]) holdQueries(hold bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.queries.tickRunning = hold; !hold {
+		w.queries.retry(w.tryAnswer)
+	}
+}
+
+// closeQueries leaves all questions without an answer, since the partition is given up.
+func (w *worker[S]) closeQueries() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.queries.close()
+}

@@ -1,0 +1,130 @@
+package flow
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kafkafence/persistence"
+)
+
+// restorer loads a partition's snapshots into the workers' state stores and timer indexes. It runs before
+// the workers start, so it takes no locks.
+type restorer[S any] struct {
+	spec      *Spec[S]
+	sequencer *sequencer
+	workers   workerSet[S]
+
+	committed       sourceOffsets // last committed offsets of the secondary inputs
+	previousKey     []byte        // key of the previous snapshot
+	previousOffsets sourceOffsets // secondary source offsets of the previous snapshot
+}
+
+// run recovers the partition. It fails if the codec cannot read the version of a key's latest snapshot.
+func (r *restorer[S]) run(ctx context.Context, p *persistence.Partition) error {
+	r.committed = sourceOffsets(nil).raisedTo(r.sequencer, r.sequencer.done)
+	read, err := p.Recover(ctx, r.apply, r.reset)
+	if err != nil {
+		return err
+	}
+	if topic := read.Topic; topic == r.spec.Poison.topic || topic == r.spec.TimerPoison.topic {
+		return fmt.Errorf("flow: dead-letter topic %q is the service's snapshot topic; use another topic", topic)
+	}
+	for _, w := range r.workers {
+		w.store.compact(read.Tombstones / int64(len(r.workers)))
+		w.timers.compact()
+		if err := r.finish(&w.store); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// apply replaces a key's state and timers with those of a snapshot.
+func (r *restorer[S]) apply(s persistence.Snapshot) error {
+	w := r.workers.forKey(s.Key)
+	old := w.store.getBytes(s.Key)
+	if old != nil {
+		w.timers.update("", old, nil)
+	}
+	secondary, err := parseSourceOffsets(s)
+	if err != nil {
+		return err
+	}
+	if !bytes.Equal(s.Key, r.previousKey) {
+		r.sequencer.inferFormerInputs(secondary, r.previousOffsets)
+	}
+	r.previousKey, r.previousOffsets = s.Key, secondary
+	if secondary.coveredBy(r.committed) {
+		secondary = nil
+	}
+	if s.Value == nil {
+		// A deleted key needs an entry only to skip events that may be replayed.
+		w.store.delete(string(s.Key))
+		e := &entry[S]{source: s.SourceOffset}
+		if w.store.setSecondary(e, secondary); w.store.mayBeReplayed(e, r.sequencer.done) {
+			w.store.put(string(s.Key), e)
+		} else {
+			w.store.setSecondary(e, nil)
+		}
+		return nil
+	}
+	e, timers, err := entryFromSnapshot(r.spec.Codec, s)
+	if err != nil {
+		return err
+	}
+	if old != nil {
+		*old = *e
+		w.store.setSecondary(old, secondary)
+		if len(timers) > 0 {
+			w.timers.update(string(s.Key), old, timers)
+		}
+		return nil
+	}
+	key := string(s.Key)
+	w.store.put(key, e)
+	w.store.setSecondary(e, secondary)
+	w.timers.update(key, e, timers)
+	return nil
+}
+
+// reset drops the keys loaded so far, when recovery restarts.
+func (r *restorer[S]) reset() {
+	for _, w := range r.workers {
+		w.store.reset()
+		w.timers.reset()
+	}
+}
+
+// finish checks that all recovered states are readable, and schedules the deleted keys to be dropped.
+func (r *restorer[S]) finish(store *stateStore[S]) error {
+	for key, e := range store.all() {
+		if err := e.checkReadable(r.spec.Codec, key); err != nil {
+			return err
+		}
+		if !e.exists() {
+			until := e.source
+			if r.sequencer.multiInput() {
+				until = 0 // positions are not offsets, so check at the first commit
+			}
+			store.addTombstone(key, until)
+		}
+	}
+	store.sortTombstones()
+	return nil
+}
+
+// restoreStreamTime sets the clock to the highest committed stream time of all inputs, before the workers start.
+func (r *restorer[S]) streamTime(p *persistence.Partition) (streamTime int64) {
+	if r.spec.Clock != StreamClock {
+		return 0
+	}
+	for _, in := range r.sequencer.inputs {
+		streamTime = max(streamTime, p.StreamTime(in.Topic).UnixMilli())
+	}
+	if at := time.UnixMilli(streamTime); time.Until(at) > time.Hour {
+		p.Logger().Warn("the committed stream time is in the future, so current events look late; check the producers' clocks, and see docs/operations.md for how to reset it", "stream_time", at)
+	}
+	return streamTime
+}

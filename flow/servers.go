@@ -1,0 +1,97 @@
+package flow
+
+import (
+	"sync"
+
+	"github.com/kafkafence/persistence"
+)
+
+// servers are the partitions that a flow serves in this process.
+type servers[S any] struct {
+	mu      sync.Mutex
+	live    map[*driver[S]]bool
+	running map[string]int // modules that Run has the flow over, by their groups
+	peak    int            // the most that were at once, since there was none: one that has ended has its keys elsewhere
+}
+
+// addGroup counts a module of a group, until it is over.
+func (s *servers[S]) addGroup(name string) (remove func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.running == nil {
+		s.running = make(map[string]int)
+	}
+	s.running[name]++
+	s.peak = max(s.peak, len(s.running))
+	return func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if s.running[name]--; s.running[name] == 0 {
+			delete(s.running, name)
+		}
+		if len(s.running) == 0 {
+			s.peak = 0
+		}
+	}
+}
+
+// peakGroups is how many may have a key: a group has it once.
+func (s *servers[S]) peakGroups() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.peak
+}
+
+func (s *servers[S]) all() (all []*driver[S]) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for d := range s.live {
+		all = append(all, d)
+	}
+	return all
+}
+
+// byModule groups the partitions by their module's Placement.
+func (s *servers[S]) byModule() map[*persistence.Placement][]*driver[S] {
+	modules := make(map[*persistence.Placement][]*driver[S])
+	for _, d := range s.all() {
+		modules[d.p.Placement()] = append(modules[d.p.Placement()], d)
+	}
+	return modules
+}
+
+// serve makes a recovered partition available to queries until over is called. Call it before the workers start.
+func (s *servers[S]) serve(d *driver[S]) (remove func()) {
+	d.checkPlacement()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.live == nil {
+		s.live = make(map[*driver[S]]bool)
+	}
+	s.live[d] = true
+	return func() {
+		s.mu.Lock()
+		delete(s.live, d)
+		s.mu.Unlock()
+		for _, w := range d.workers {
+			w.closeQueries()
+		}
+	}
+}
+
+// checkPlacement reports the recovered keys as evidence about the partitioner. The workers must not run yet.
+func (d *driver[S]) checkPlacement() {
+	if d.f.ownKey {
+		d.p.Placement().IgnoreRecordKeys()
+		return
+	}
+	d.p.Placement().Observe(d.p.ID(), func(yield func(string) bool) {
+		for _, w := range d.workers {
+			for key, e := range w.store.all() {
+				if e.exists() && !yield(key) {
+					return
+				}
+			}
+		}
+	})
+}

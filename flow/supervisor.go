@@ -1,0 +1,93 @@
+package flow
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// supervisor tracks the goroutines of one ownership and receives their first error. It reports running
+// user code to the partition's watchdog (persistence.Partition.Watch), and replaces the goroutine of a
+// worker whose call is stuck.
+type supervisor[S any] struct {
+	workers   workerSet[S]
+	running   sync.WaitGroup // all goroutines except those in detached calls
+	failed    chan error     // holds the first fatal error
+	tickStart atomic.Int64   // when the running Spec.Tick began, in Unix nanoseconds; 0 if none is running
+
+	// stallTimeout is the age of the last call that the watchdog found stuck, and so approximates its
+	// timeout. Only the watchdog's goroutine uses it.
+	stallTimeout time.Duration
+}
+
+// startWorker has a goroutine work. One that stands still is not waited for.
+func (s *supervisor[S]) startWorker(ctx context.Context, w *worker[S]) {
+	s.running.Add(1)
+	stopWaiting := sync.OnceFunc(s.running.Done)
+	w.exec.stopWaiting = stopWaiting
+	go func() {
+		defer stopWaiting()
+		w.run(ctx)
+	}()
+}
+
+func (s *supervisor[S]) fail(err error) {
+	select {
+	case s.failed <- err:
+	default:
+	}
+}
+
+// oldestCall is what the user's code has been at for the longest time. What was found to stand still is
+// told of until it returns, unless there is something new.
+func (s *supervisor[S]) oldestCall() (time.Time, string) {
+	running, stuck := activity{s.tickStart.Load(), "a tick"}, activity{}
+	for _, w := range s.workers {
+		current, detached := w.activities()
+		running, stuck = older(running, current), older(stuck, detached)
+	}
+	if running.since == 0 || stuck.since != 0 && time.Since(time.Unix(0, running.since)) < s.stallTimeout {
+		running = stuck
+	}
+	if running.since == 0 {
+		return time.Time{}, ""
+	}
+	return time.Unix(0, running.since), running.description
+}
+
+// detachStuckCall goes on without a fold that stands still.
+func (s *supervisor[S]) detachStuckCall(ctx context.Context, since time.Time) {
+	s.stallTimeout = time.Since(since)
+	for _, w := range s.workers {
+		if stopWaiting := w.exec.stopWaiting; w.detachStuckCall(since.UnixNano(), func() { s.startWorker(ctx, w) }) {
+			stopWaiting()
+			return
+		}
+	}
+}
+
+// activity is something that the user's code is at.
+type activity struct {
+	since       int64 // 0: nothing
+	description string
+}
+
+func older(a, b activity) activity {
+	if a.since == 0 || b.since != 0 && b.since < a.since {
+		return b
+	}
+	return a
+}
+
+func (c *call[S]) activity() activity {
+	since := c.startedAt.Load()
+	switch {
+	case since == 0:
+		return activity{}
+	case c.task == nil:
+		return activity{since, fmt.Sprintf("timer %q of key %q", userTimerName(c.timer), c.key)}
+	}
+	return activity{since, fmt.Sprintf("folding event %d, key %q", c.task.source.offset, c.key)}
+}

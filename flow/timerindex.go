@@ -1,0 +1,118 @@
+package flow
+
+import "container/heap"
+
+// timerIndex orders a worker's keys by their earliest timer. It is guarded by worker.mu. Times are Unix
+// milliseconds.
+type timerIndex[S any] struct {
+	heap timerHeap
+}
+
+// len returns the number of indexed keys.
+func (x *timerIndex[S]) len() int { return len(x.heap) }
+
+// peek returns the key with the earliest timer. The index must not be empty.
+func (x *timerIndex[S]) peek() *keyTimers { return x.heap[0] }
+
+// nextDue returns when the earliest timer is due. The index must not be empty.
+func (x *timerIndex[S]) nextDue() int64 { return x.peek().timers[0].at }
+
+// hasDue reports whether any timer is due at now.
+func (x *timerIndex[S]) hasDue(now int64) bool { return x.len() > 0 && x.nextDue() <= now }
+
+// countDue returns the number of keys with a timer that is due at now.
+func (x *timerIndex[S]) countDue(now int64) int { return x.heap.countDue(0, now) }
+
+// update replaces a key's timers, which must be sorted, and indexes the key if it has any.
+func (x *timerIndex[S]) update(key string, e *entry[S], timers []timer) {
+	switch scheduled := e.scheduled; {
+	case len(timers) > 0 && scheduled == nil:
+		e.scheduled = &keyTimers{key: key, timers: timers}
+		heap.Push(&x.heap, e.scheduled)
+	case len(timers) > 0:
+		scheduled.timers, scheduled.cachedSize = timers, 0
+		if scheduled.index < 0 {
+			heap.Push(&x.heap, scheduled)
+		} else {
+			heap.Fix(&x.heap, int(scheduled.index))
+		}
+	case scheduled != nil:
+		x.remove(e)
+		e.scheduled = nil
+	}
+}
+
+// remove takes a key out of the index. The key keeps its timers, but they do not fire until add or
+// update is called.
+func (x *timerIndex[S]) remove(e *entry[S]) {
+	if e.scheduled != nil && e.scheduled.index >= 0 {
+		heap.Remove(&x.heap, int(e.scheduled.index))
+	}
+}
+
+// add indexes a key that has timers and is not in the index.
+func (x *timerIndex[S]) add(e *entry[S]) {
+	if e.scheduled != nil && e.scheduled.index < 0 {
+		heap.Push(&x.heap, e.scheduled)
+	}
+}
+
+// reset empties the index, when recovery restarts.
+func (x *timerIndex[S]) reset() { x.heap = nil }
+
+// compact frees the capacity left over by keys that were deleted during recovery.
+func (x *timerIndex[S]) compact() { x.heap = append(timerHeap(nil), x.heap...) }
+
+// keyTimers is a key's place among those with timers: one for each, however often they are set.
+type keyTimers struct {
+	key        string
+	timers     []timer // never empty
+	index      int32   // in the heap; -1: it is out, while its key is busy
+	cachedSize int32   // see size; 0: not known yet
+}
+
+// size is that of what formatTimers writes. It is kept, since there may be many timers.
+func (a *keyTimers) size() int {
+	if a == nil {
+		return 0
+	}
+	if a.cachedSize == 0 {
+		a.cachedSize = int32(sizeOfTimers(a.timers))
+	}
+	return int(a.cachedSize)
+}
+
+// timerHeap is a heap, the earliest first.
+type timerHeap []*keyTimers
+
+func (h timerHeap) Len() int { return len(h) }
+
+func (h timerHeap) Less(i, j int) bool { return h[i].timers[0].at < h[j].timers[0].at }
+
+func (h timerHeap) Swap(i, j int) {
+	h[i], h[j] = h[j], h[i]
+	h[i].index, h[j].index = int32(i), int32(j)
+}
+
+func (h *timerHeap) Push(x any) {
+	a := x.(*keyTimers)
+	a.index = int32(len(*h))
+	*h = append(*h, a)
+}
+
+func (h *timerHeap) Pop() any {
+	old := *h
+	last := old[len(old)-1]
+	old[len(old)-1] = nil
+	*h = old[:len(old)-1]
+	last.index = -1
+	return last
+}
+
+// countDue counts the alarms from one on down whose time has come.
+func (h timerHeap) countDue(from int, now int64) int {
+	if from >= len(h) || h[from].timers[0].at > now {
+		return 0
+	}
+	return 1 + h.countDue(2*from+1, now) + h.countDue(2*from+2, now)
+}

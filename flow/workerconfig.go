@@ -1,0 +1,70 @@
+package flow
+
+import (
+	"fmt"
+	"sync/atomic"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// workerConfig is the part of a worker that is fixed at construction, and can be read without the lock.
+type workerConfig[S any] struct {
+	spec      *Spec[S]
+	codec     stateCodec[S]
+	topic     string // the primary input
+	partition int32
+	sequencer *sequencer
+
+	revoked  <-chan struct{} // closed when the partition is revoked
+	draining *atomic.Bool    // set by the driver to stop folding before it releases the partition
+	progress chan<- struct{} // wakes the driver
+	fail     func(error)     // ends the ownership with an error
+
+	stateIsBytes    bool // S is a byte slice
+	rollbackEnabled bool // a Poison policy continues after failures, so steps must be undoable
+}
+
+func (cfg *workerConfig[S]) keyFor(c *call[S]) *Key[S] {
+	k := &Key[S]{key: c.key, exists: c.entry.exists(), partition: cfg.partition, stateIsBytes: cfg.stateIsBytes}
+	if c.entry.state != nil {
+		k.State = *c.entry.state
+	}
+	if c.task != nil {
+		k.input, k.offset = &cfg.sequencer.inputs[c.task.source.input], c.task.source.offset
+	}
+	if cfg.spec.Clock == StreamClock {
+		k.now = max(c.clock, 1) // no event has told the time yet
+	}
+	return k
+}
+
+// placeholderEvent stands for the event in a dead letter of a timer or a tick.
+func (cfg *workerConfig[S]) placeholderEvent() *kgo.Record {
+	return &kgo.Record{Topic: cfg.topic, Partition: cfg.partition, Offset: -1}
+}
+
+// callError is the error of a call that ends the flow.
+func (cfg *workerConfig[S]) callError(c *call[S]) error {
+	e := &FoldError{Topic: cfg.topic, Partition: cfg.partition, Offset: -1, Key: []byte(c.key), Timer: userTimerName(c.timer), Attempts: c.attempts, Err: c.err}
+	if c.task != nil {
+		e.Topic, e.Offset = cfg.sequencer.inputs[c.task.source.input].Topic, c.task.source.offset
+	}
+	return e
+}
+
+// changeError names the last event of a change that ends the flow.
+func (cfg *workerConfig[S]) changeError(ch *change[S], cause error) error {
+	e := &FoldError{Topic: cfg.topic, Partition: cfg.partition, Offset: -1, Key: []byte(ch.key), Attempts: 1, Err: cause}
+	if ch.first != noPosition {
+		source := cfg.sequencer.at(ch.latest)
+		e.Topic, e.Offset = cfg.sequencer.inputs[source.input].Topic, source.offset
+	}
+	if ch.stepCount > 1 {
+		first := ""
+		if !cfg.sequencer.multiInput() && ch.first != noPosition {
+			first = fmt.Sprintf(", starting at offset %d", ch.first.offset)
+		}
+		e.Err = fmt.Errorf("caused by one of the %d changes since the last snapshot%s: %w", ch.stepCount, first, cause)
+	}
+	return e
+}
