@@ -46,7 +46,7 @@ func (b *writeBuffer[S]) dirty(e *entry[S]) bool { return b.pending[e] != nil ||
 // hasChanges reports whether any change waits to be collected.
 func (b *writeBuffer[S]) hasChanges() bool { return len(b.pending)+len(b.deferred) > 0 }
 
-// add puts a change among those that wait.
+// add makes a change pending.
 func (b *writeBuffer[S]) add(c *change[S]) {
 	b.pending[c.entry] = c
 	if c.first == noPosition {
@@ -62,7 +62,8 @@ func (b *writeBuffer[S]) remove(c *change[S]) {
 	delete(b.pending, c.entry)
 }
 
-// setFirstEvent notes the first event of a change that has had none: it is not passed before the change is committed.
+// setFirstEvent records the first event of a change that had none, so that the offset does not pass
+// the event before the change is committed.
 func (b *writeBuffer[S]) setFirstEvent(ch *change[S], at position) {
 	if ch.first == noPosition {
 		ch.unlink()
@@ -71,7 +72,8 @@ func (b *writeBuffer[S]) setFirstEvent(ch *change[S], at position) {
 	}
 }
 
-// logNoOpStep notes a step, if the ones before may have to be taken back.
+// logNoOpStep logs a call whose result is not buffered, if the key has an undo log. If earlier steps
+// are rolled back, the event must be replayed too, and may then have an effect.
 func (b *writeBuffer[S]) logNoOpStep(c *call[S]) {
 	ch := c.change
 	if ch == nil || ch.base == nil {
@@ -90,7 +92,7 @@ func (b *writeBuffer[S]) logNoOpStep(c *call[S]) {
 	}
 }
 
-// logStep keeps a step with its event, which may be folded again.
+// logStep appends a step to a change's undo log and accounts for the event that it retains.
 func (b *writeBuffer[S]) logStep(ch *change[S], s step) {
 	ch.steps = append(ch.steps, s)
 	bytes := recordOverhead
@@ -100,7 +102,7 @@ func (b *writeBuffer[S]) logStep(ch *change[S], s step) {
 	b.addBytes(ch, bytes)
 }
 
-// addBytes counts bytes that a change has until it is committed.
+// addBytes accounts for memory that a change holds until it is committed.
 func (b *writeBuffer[S]) addBytes(ch *change[S], bytes int) {
 	ch.bufferedBytes += bytes
 	b.bufferedBytes.Add(int64(bytes))
@@ -109,14 +111,15 @@ func (b *writeBuffer[S]) addBytes(ch *change[S], bytes int) {
 	}
 }
 
-// releaseBytes is for a change that is committed or taken back.
+// releaseBytes stops accounting for a change's memory. It needs no lock for a collected change
+// without an undo log.
 func (b *writeBuffer[S]) releaseBytes(ch *change[S]) {
 	b.bufferedBytes.Add(-int64(ch.bufferedBytes))
 	ch.bufferedBytes = 0
 }
 
-// checkFlushThreshold has all that is kept go with the next transaction, whatever the policy, before there is so much that folds have
-// to wait.
+// checkFlushThreshold flushes all changes that hold memory once flushThreshold is reached,
+// regardless of Spec.Persist, so that the worker need not be throttled.
 func (b *writeBuffer[S]) checkFlushThreshold() {
 	if b.overFlushThreshold = b.bufferedBytes.Load() >= b.flushThreshold; b.overFlushThreshold {
 		for _, ch := range b.pending {
@@ -127,7 +130,7 @@ func (b *writeBuffer[S]) checkFlushThreshold() {
 	}
 }
 
-// requestFlush has a change persisted with the next transaction.
+// requestFlush queues a change for the next transaction.
 func (b *writeBuffer[S]) requestFlush(ch *change[S]) {
 	if !ch.ready {
 		ch.ready = true
@@ -137,7 +140,8 @@ func (b *writeBuffer[S]) requestFlush(ch *change[S]) {
 	b.flushRequested.Store(true)
 }
 
-// flushUndoable has all persisted that brokers may refuse.
+// flushUndoable queues all changes that have an undo log, which are those that the brokers might
+// reject.
 func (b *writeBuffer[S]) flushUndoable() {
 	for _, ch := range b.pending {
 		if ch.base != nil {

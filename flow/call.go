@@ -12,34 +12,35 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// call is the user's code at work for a key.
+// call is one invocation of user code for a key, including its retries.
 type call[S any] struct {
 	key       string
 	entry     *entry[S]
-	change    *change[S]    // nil: everything of the key is persisted
-	task      *task         // nil: a timer
-	timer     string        // its stored name
-	clock     int64         // the events' time, or when the timer was due
-	sourceSum int64         // by the key, before a timer
-	secondary sourceOffsets // of the key, before
-	startedAt atomic.Int64
-	rejected  *change[S]       // brokers have refused what the key was; see refuse
-	cause     *deadLetterCause // it was refused before, and is not called
+	change    *change[S]       // the key's pending change, or nil
+	task      *task            // the event; nil for a timer or tick
+	timer     string           // stored name of the timer
+	clock     int64            // stream time, or the timer's due time, in Unix milliseconds
+	sourceSum int64            // for a timer, stateStore.sourceSum before the call
+	secondary sourceOffsets    // the key's secondary source offsets before the call
+	startedAt atomic.Int64     // start of the running attempt in Unix nanoseconds; 0 between attempts
+	rejected  *change[S]       // an earlier change that was rejected during the call; rolled back afterwards
+	cause     *deadLetterCause // why the step is dead-lettered; set in advance when a rejected step is replayed
 
-	k              *Key[S]
-	before         checkpoint[S]
-	version        int    // of the state that was there; 0: nothing
-	encoded        []byte // what it left, if that had to be known
-	encodedVersion int    // its version
+	k              *Key[S]       // passed to the last attempt
+	before         checkpoint[S] // the key before the call, if it may have to be rolled back
+	version        int           // codec version of the state before the call; 0 if it need not be preserved
+	encoded        []byte        // the resulting state, if it was encoded during the call
+	encodedVersion int           // codec version of encoded
 	attempts       int
-	err            error
-	fatalErr       error // not the user's code's: the flow ends
-	detached       bool  // another goroutine has taken the worker over
-	slotReleased   bool  // its slot is given back
-	parked         []task
+	err            error  // error of the last attempt
+	fatalErr       error  // codec failure on the existing state; ends the flow
+	detached       bool   // the call was stuck, and another goroutine now runs the worker
+	slotReleased   bool   // the call no longer holds a slot
+	parked         []task // events of the key that arrived while the call was detached
 }
 
-// first is the first event that has no effect yet: its own, or one that is folded again after it.
+// first returns the first event that the committed offset must not pass during the call: its own, or
+// an earlier one that will be replayed after it.
 func (c *call[S]) first() position {
 	first := noPosition
 	if c.task != nil {
@@ -55,13 +56,14 @@ func (w *worker[S]) newCall(key string, e *entry[S]) *call[S] {
 	return w.initCall(new(call[S]), key, e, w.buffer.get(e))
 }
 
-// initCall makes a call, which may have been another's, one for a key.
+// initCall resets c for a call on the given key.
 func (w *worker[S]) initCall(c *call[S], key string, e *entry[S], ch *change[S]) *call[S] {
 	*c = call[S]{key: key, entry: e, change: ch, clock: w.inbox.streamTime, secondary: w.store.secondaryOffsets(e), version: w.store.newerVersion(e)}
 	return c
 }
 
-// onGoexit ends the flow, whose worker has lost its goroutine in a step: in its call, or when a state was encoded after.
+// onGoexit ends the flow after user code called runtime.Goexit during a step, either in call c or in
+// the codec afterwards.
 func (w *worker[S]) onGoexit(c *call[S]) {
 	err := fmt.Errorf("flow: encoding state: %w", wait.ErrExited)
 	if c.err == wait.ErrExited {
@@ -69,13 +71,14 @@ func (w *worker[S]) onGoexit(c *call[S]) {
 	}
 	w.markFailed(err)
 	w.fail(err)
-	if c.detached { // and turn and slot are another's
+	if c.detached { // detachStuckCall has released the turn and the slot
 		return
 	}
 	w.exec.release(c)
 }
 
-// runUnlocked calls the user's code.
+// runUnlocked marks the key as busy and runs code without w.mu. It reacquires the lock even after
+// runtime.Goexit.
 func (w *worker[S]) runUnlocked(c *call[S], code func()) {
 	w.exec.begin(c)
 	w.mu.Unlock()
@@ -92,9 +95,9 @@ func (w *worker[S]) runUnlocked(c *call[S], code func()) {
 	wait.UnlessExited(code, func() { c.attempts, c.err = 1, wait.ErrExited })
 }
 
-// callWithRetries calls the user's code for a key, again if it fails and the policy says so. The state
-// is as before after a try that failed, whatever it did to it in place, and nothing else
-// of the entry is changed.
+// callWithRetries runs user code, retries it as the policy allows, and stores the outcome in c. If
+// rollback is enabled, a failed attempt's in-place changes to the state are undone. The entry's
+// timers and source offsets are not touched. It runs without w.mu.
 func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Poison, code func(k *Key[S]) error) {
 	if w.rollbackEnabled {
 		if c.before, c.fatalErr = w.codec.checkpoint(c); c.fatalErr != nil {
@@ -119,7 +122,7 @@ func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Pois
 		return proceed
 	}
 	c.attempts, c.err = policy.attempt(pause, func() error {
-		if c.startedAt.Load() == 0 { // again
+		if c.startedAt.Load() == 0 { // this is a retry
 			c.startedAt.Store(time.Now().UnixNano())
 		}
 		defer c.startedAt.Store(0)
@@ -147,18 +150,18 @@ func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Pois
 	}
 }
 
-// size is about that of the key's snapshot after the call.
+// size estimates the size of the key's snapshot after the call.
 func (c *call[S]) size() int { return len(c.key) + len(c.encoded) + c.entry.scheduled.size() }
 
-// readOnly reports whether the user's code has left the state as it was, and said so.
+// readOnly reports whether the call succeeded and Key.Unchanged applies to it.
 func (c *call[S]) readOnly() bool { return c.err == nil && c.k != nil && c.k.readOnly() }
 
-// stateUnchanged reports whether the state is as it was before the call, for whatever reason.
+// stateUnchanged reports whether the call was read-only, dead-lettered or skipped.
 func (c *call[S]) stateUnchanged() bool {
 	return c.readOnly() || c.cause != nil || c.k != nil && !c.k.hasEffect()
 }
 
-// undo takes back what was done to the state in place.
+// undoAttempt discards a failed attempt's in-place changes to the state.
 func (w *worker[S]) undoAttempt(c *call[S]) {
 	c.encoded = nil
 	if w.rollbackEnabled && !w.codec.shallowCopySafe {
@@ -166,7 +169,7 @@ func (w *worker[S]) undoAttempt(c *call[S]) {
 	}
 }
 
-// cloneRecord is an event that its fold may change.
+// cloneRecord returns a deep copy of an event, which user code may modify.
 func cloneRecord(event *kgo.Record) *kgo.Record {
 	own := *event
 	own.Key, own.Value = slices.Clone(event.Key), slices.Clone(event.Value)

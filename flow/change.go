@@ -6,33 +6,35 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// change is what is not persisted yet of a key.
+// change accumulates the uncommitted effects of one or more steps (events, timers or ticks) on a
+// key. It is committed as at most one snapshot, together with its outputs.
 type change[S any] struct {
-	// What each event needs is together, for the processor's cache.
+	// The fields that every event touches come first, to share a cache line.
 	key              string
-	encoded          []byte // the state, if that was needed before
-	latest           int64  // of its events; -1: there are only timers or ticks
+	encoded          []byte // the key's current state, if it is already encoded
+	latest           int64  // position of the last event; -1 if there are only timers or ticks
 	stepCount        int
-	ready            bool // its turn has come
-	collectAfterCall bool // while its key was busy
-	readOnly         bool // the state is as it was written before: see Key.Unchanged
-	basePersisted    bool // the base is persisted
+	ready            bool // queued for the next transaction
+	collectAfterCall bool // a collection skipped the change because its key was in a call
+	readOnly         bool // every step used Key.Unchanged, so the previous snapshot is still valid
+	basePersisted    bool // the undo log covers the whole change, so a rollback leaves nothing to write
 
 	entry         *entry[S]
-	first         position // of its events, or nowhere
-	createdAt     int64    // the last event that was handed out when it began
-	version       int      // of encoded
+	first         position // first event, or noPosition
+	createdAt     int64    // position of the last dispatched event when the change was created
+	version       int      // codec version of encoded
 	outputs       []*kgo.Record
-	traceContexts []context.Context // of events without outputs
+	traceContexts []context.Context // contexts of events without outputs, for tracing the commit
 
 	undoLog[S]
-	bufferedBytes int // bytes of outputs and steps
+	bufferedBytes int // memory held by the outputs and the undo log
 
-	list       *changeList[S]
+	list       *changeList[S] // the list that holds the change; nil unless it is pending
 	next, prev *change[S]
 }
 
-// firstReplayed is the first event that is folded again if the change is taken back, or nowhere.
+// firstReplayed returns the earliest event of the change or its undo log, or noPosition. The offset
+// must not pass it if the change is rolled back.
 func (ch *change[S]) firstReplayed() position {
 	first := ch.first
 	for i := range ch.steps {
@@ -43,10 +45,10 @@ func (ch *change[S]) firstReplayed() position {
 	return first
 }
 
-// changeList has changes in the order of their first events.
+// changeList is an intrusive doubly linked list, sorted by each change's first event.
 type changeList[S any] struct{ head, tail *change[S] }
 
-// insert is quick for a change whose event is the latest.
+// insert searches from the tail, so it takes constant time for changes that arrive in order.
 func (l *changeList[S]) insert(c *change[S]) {
 	after := l.tail
 	for after != nil && after.first.offset > c.first.offset {

@@ -8,7 +8,7 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// pendingWrite is a change on its way.
+// pendingWrite is a collected change with its encoded snapshot.
 type pendingWrite[S any] struct {
 	worker    *worker[S]
 	change    *change[S]
@@ -21,26 +21,25 @@ func containsEntry[S any](writes []pendingWrite[S], e *entry[S]) bool {
 	return slices.ContainsFunc(writes, func(p pendingWrite[S]) bool { return p.change.entry == e })
 }
 
-// workerBatch is a worker's part of a transaction.
+// workerBatch is one worker's contribution to a transaction.
 type workerBatch[S any] struct {
 	writes           []pendingWrite[S]
 	deadLetters      []deadLetter
-	firstUncollected position // the first event that is not persisted with it
-	more             bool     // there was too much for one transaction, or a key has two parts
+	firstUncollected position // first event that the transaction's offset must not pass
+	more             bool     // another transaction is needed: the limit was reached, or a key has a second write
 	err              error
 }
 
-// selection says which changes are to be persisted besides those whose turn has come, and how many
-// at the most.
+// selection says which changes to collect in addition to those queued by requestFlush.
 type selection struct {
-	until int64 // all that began when no later event had been handed out; -1: none
-	limit int
+	until int64 // include changes whose createdAt is at most this position; -1 for none
+	limit int   // maximum number of writes per worker
 }
 
 var selectAll = selection{math.MaxInt64, math.MaxInt}
 
-// collect gives what is to be persisted now. A key that is busy gives its part after the step that it
-// is at, for the next time.
+// collect encodes and returns the worker's changes for the next transaction. A key that is in a call
+// is encoded when the call returns, and goes into the following transaction.
 func (w *worker[S]) collect(want selection) (batch workerBatch[S]) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -62,7 +61,7 @@ func (w *worker[S]) collect(want selection) (batch workerBatch[S]) {
 	return batch
 }
 
-// takeWrite makes a change a part of a transaction. What is done to its key from now on is another change.
+// takeWrite encodes a pending change and marks it as in flight. The caller holds w.mu.
 func (w *worker[S]) takeWrite(ch *change[S]) (p pendingWrite[S], err error) {
 	snapshot, err := w.codec.snapshot(ch, w.store.newerVersion(ch.entry))
 	if err != nil {
@@ -72,8 +71,8 @@ func (w *worker[S]) takeWrite(ch *change[S]) (p pendingWrite[S], err error) {
 	return pendingWrite[S]{w, ch, snapshot, w.store.secondaryOffsets(ch.entry)}, nil
 }
 
-// takeDeferredWrite gives a key's part that was asked for during the step that is over: the key may be busy again
-// before anybody can ask.
+// takeDeferredWrite encodes a change that collect skipped during the call that just returned.
+// Without this, a hot key could be busy at every collection. The caller holds w.mu.
 func (w *worker[S]) takeDeferredWrite(ch *change[S]) error {
 	if ch == nil || !ch.collectAfterCall || ch.list == nil {
 		return nil
@@ -85,14 +84,15 @@ func (w *worker[S]) takeDeferredWrite(ch *change[S]) error {
 	return err
 }
 
-// hasChanges reports whether something is not persisted.
+// hasChanges reports whether any change waits to be collected.
 func (w *worker[S]) hasChanges() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.buffer.hasChanges()
 }
 
-// firstUncollected is the first event whose effect is in nothing that was collected.
+// firstUncollected returns the first event whose effect has not been collected, or noPosition. The
+// committed offset must not pass it.
 func (w *worker[S]) firstUncollected() position {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -106,7 +106,8 @@ func (w *worker[S]) firstUncollectedLocked() position {
 	return first
 }
 
-// onCommitted forgets what is persisted, with all events before a place, and the inputs up to offsets.
+// onCommitted frees the memory that a commit made unnecessary. All positions below before are
+// committed, and done has the last committed offset of each input.
 func (w *worker[S]) onCommitted(writes []pendingWrite[S], before int64, done []int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -13,27 +13,27 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// transaction is what is committed together.
+// transaction is the snapshots, outputs, dead letters and input offsets that are committed together.
 type transaction[S any] struct {
 	d                *driver[S]
 	writes           []pendingWrite[S]
-	snapshotWrites   []int // which of them each snapshot is of
+	snapshotWrites   []int // for each snapshot in the batch, its index in writes
 	deadLetters      []deadLetter
-	outputs          []*kgo.Record // of a tick
-	atomic           bool          // a tick's: all or nothing
-	last             position      // of the events that were handed out
-	firstUncollected position      // the first event that is not persisted with it
-	through          position      // the last event before that; offset -1: none
-	events           []*kgo.Record // see upTo
-	done             []int64       // see upTo; nil: not looked up for the present through
-	postponed        []deadLetter  // whose events are not passed
-	more             bool          // there was too much for one
-	collected        bool          // from the workers
-	tickErr          *FoldError    // of the tick, if it became a dead letter
+	outputs          []*kgo.Record // records emitted by a tick itself
+	atomic           bool          // a tick's transaction, which fails as a whole if a record is rejected
+	last             position      // last event dispatched before the collection
+	firstUncollected position      // first event whose effect is not included
+	through          position      // last event that the committed offset passes; offset -1 if none
+	events           []*kgo.Record // cached result of inputOffsets
+	done             []int64       // cached result of inputOffsets; nil after through changes
+	postponed        []deadLetter  // dead letters of events after through, left for a later transaction
+	more             bool          // changes remain that need another transaction
+	collected        bool          // built by collect, so the workers' queries wait for the outcome
+	tickErr          *FoldError    // set if the transaction carries the dead letter of a tick
 	err              error
 }
 
-// commitNow commits a transaction while no other is under way.
+// commitNow commits a transaction synchronously. No other transaction may be in flight.
 func (d *driver[S]) commitNow(ctx context.Context, t *transaction[S]) error {
 	if t.err == nil && t.empty() {
 		return d.advance(t)
@@ -45,7 +45,8 @@ func (d *driver[S]) commitNow(ctx context.Context, t *transaction[S]) error {
 	return t.err
 }
 
-// finishTransaction notes what a transaction has moved.
+// finishTransaction records the progress of a transaction if it succeeded, and keeps its postponed
+// dead letters.
 func (d *driver[S]) finishTransaction(t *transaction[S]) {
 	if t.err == nil {
 		d.advanced = max(d.advanced, t.through.offset)
@@ -55,7 +56,7 @@ func (d *driver[S]) finishTransaction(t *transaction[S]) {
 	d.postponed = append(d.postponed, t.postponed...)
 }
 
-// collect asks all workers for their shares.
+// collect builds a transaction from the changes of all workers, which are encoded in parallel.
 func (d *driver[S]) collect(want selection, last position) *transaction[S] {
 	batches := make([]workerBatch[S], len(d.workers))
 	var collecting sync.WaitGroup
@@ -78,8 +79,8 @@ func (d *driver[S]) collect(want selection, last position) *transaction[S] {
 	return t
 }
 
-// offsetOnlyTransaction is a transaction of the offset, over events that left nothing to persist, and the letters that
-// have waited for it.
+// offsetOnlyTransaction builds a transaction without snapshots. It moves the offset past events that
+// left nothing to write, and includes the dead letters that waited for that offset.
 func (d *driver[S]) offsetOnlyTransaction() *transaction[S] {
 	t := &transaction[S]{d: d, last: d.dispatcher.last, firstUncollected: noPosition, deadLetters: d.postponed}
 	d.postponed = nil
@@ -90,7 +91,8 @@ func (d *driver[S]) offsetOnlyTransaction() *transaction[S] {
 	return t
 }
 
-// computeThrough finds the last event before the first one that is not persisted.
+// computeThrough sets through to the event before firstUncollected, and postpones the dead letters
+// of later events.
 func (t *transaction[S]) computeThrough() {
 	t.done = nil
 	t.through = t.last
@@ -113,8 +115,8 @@ func (t *transaction[S]) computeThrough() {
 
 func (t *transaction[S]) empty() bool { return len(t.writes)+len(t.deadLetters)+len(t.outputs) == 0 }
 
-// inputOffsets is where the inputs are done with the transaction. It also declares the stream times of those offsets,
-// which are valid whether or not the transaction commits.
+// inputOffsets returns sequencer.upTo for the transaction. It also declares the stream times of
+// those offsets, which are valid whether or not the transaction commits.
 func (t *transaction[S]) inputOffsets() (events []*kgo.Record, done []int64) {
 	if t.done == nil {
 		t.events, t.done = t.d.sequencer.upTo(t.d.p.ID(), t.through)
@@ -127,7 +129,7 @@ func (t *transaction[S]) inputOffsets() (events []*kgo.Record, done []int64) {
 	return t.events, t.done
 }
 
-// advanceInputs moves the offsets of the inputs that have events up to there.
+// advanceInputs moves each event's input offset past that event, without waiting for a commit.
 func advanceInputs(p *persistence.Partition, events []*kgo.Record) error {
 	for _, e := range events {
 		if err := p.Advance(e); err != nil {
@@ -137,7 +139,7 @@ func advanceInputs(p *persistence.Partition, events []*kgo.Record) error {
 	return nil
 }
 
-// advance moves the offset, where there is nothing else to commit.
+// advance completes an empty transaction by moving the input offsets only.
 func (d *driver[S]) advance(t *transaction[S]) error {
 	t.resolveQueries()
 	d.postponed = append(d.postponed, t.postponed...)
@@ -151,7 +153,7 @@ func (d *driver[S]) advance(t *transaction[S]) error {
 	return advanceInputs(d.p, events)
 }
 
-// resolveQueries tells the workers that their shares are committed.
+// resolveQueries lets the workers answer the queries that waited for this transaction.
 func (t *transaction[S]) resolveQueries() {
 	if !t.collected {
 		return
@@ -162,6 +164,7 @@ func (t *transaction[S]) resolveQueries() {
 	}
 }
 
+// notifyCommitted lets the workers free the committed changes and dead letters.
 func (t *transaction[S]) notifyCommitted() {
 	byWorker := make(map[*worker[S]][]pendingWrite[S])
 	for _, p := range t.writes {
@@ -172,7 +175,7 @@ func (t *transaction[S]) notifyCommitted() {
 		}
 	}
 	for _, l := range t.deadLetters {
-		if l.key == nil { // else the event was folded
+		if l.key == nil { // events with a key were finished when they were folded
 			t.d.workers.forKey(nil).inbox.finish(sizeOf(l.event))
 		}
 	}
@@ -182,7 +185,8 @@ func (t *transaction[S]) notifyCommitted() {
 	}
 }
 
-// commit commits what can ever be written, and takes back the rest.
+// commit applies the transaction and stores any error in t.err. Unless the transaction is atomic, it
+// rolls back the keys whose records are rejected and retries with the rest.
 func (t *transaction[S]) commit(ctx context.Context) {
 	for {
 		b := t.batch()
@@ -209,7 +213,8 @@ func (t *transaction[S]) commit(ctx context.Context) {
 	}
 }
 
-// batch has the parts' snapshots in order, and their outputs, those of a tick, and the letters.
+// batch builds the Batch to apply. removeRejected relies on the order of its outputs: those of each
+// write, then the tick's, then the standalone dead letters.
 func (t *transaction[S]) batch() persistence.Batch {
 	n := len(t.outputs) + len(t.deadLetters)
 	for _, p := range t.writes {
@@ -218,16 +223,16 @@ func (t *transaction[S]) batch() persistence.Batch {
 	events, done := t.inputOffsets()
 	b := persistence.Batch{FurtherThrough: events, Snapshots: make([]persistence.Snapshot, 0, len(t.writes)), Outputs: make([]*kgo.Record, 0, n)}
 	passed := sourceOffsets(nil).raisedTo(t.d.sequencer, done)
-	header := passed.header() // the same for most
+	header := passed.header() // shared by most snapshots
 	t.snapshotWrites = t.snapshotWrites[:0]
 	for i, p := range t.writes {
 		b.Outputs = append(b.Outputs, p.change.outputs...)
 		b.Events = append(b.Events, p.change.traceContexts...)
 		if p.change.readOnly && p.change.latest <= t.through.offset {
-			continue // no replay comes upon its events, and the state is there
+			continue // the state is unchanged and its events will not be replayed
 		}
 		s := p.snapshot
-		if s.Value == nil || p.change.first == noPosition || t.d.sequencer.multiInput() { // see "What a key's state says"
+		if s.Value == nil || p.change.first == noPosition || t.d.sequencer.multiInput() { // see "Source offsets" at stateStore
 			s.SourceOffset = max(s.SourceOffset, done[0])
 		}
 		switch {
@@ -245,14 +250,14 @@ func (t *transaction[S]) batch() persistence.Batch {
 	return b
 }
 
-// removeRejected takes out what brokers will never take. The events of a key that is taken back are not
-// passed any more.
+// removeRejected rolls back and removes the writes with rejected records, and shrinks rejected dead
+// letters. It lowers through so that the offset does not pass the events to be replayed.
 func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
-	first := make([]int, len(t.writes)+1) // output of each part
+	first := make([]int, len(t.writes)+1) // index of each write's first output in the batch
 	for i, p := range t.writes {
 		first[i+1] = first[i] + len(p.change.outputs)
 	}
-	rejected := make(map[int][]rejectedRecord) // by part
+	rejected := make(map[int][]rejectedRecord) // by index in t.writes
 	for _, r := range e.Records {
 		if r.Snapshot >= 0 {
 			i := t.snapshotWrites[r.Snapshot]
@@ -286,7 +291,8 @@ func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
 	return nil
 }
 
-// reportDeadLetters tells of the dead letters that are committed.
+// reportDeadLetters counts and logs the committed dead letters, and passes them to
+// Spec.DeadLettered.
 func (t *transaction[S]) reportDeadLetters() {
 	report := func(e *FoldError) { t.d.f.reportDeadLetter(t.d.p.Logger(), t.d.f.spec.DeadLettered, e) }
 	if t.tickErr != nil {

@@ -16,37 +16,41 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// deadLetter is a dead letter that no key's state vouches for: it goes out together
-// with the offset that passes its event.
+// deadLetter is a standalone dead letter, for an event whose key is missing or cannot be written. No
+// snapshot can prevent its replay, so it must be committed together with the offset that passes its
+// event. Other dead letters are ordinary outputs of their key's change.
 type deadLetter struct {
 	event    *kgo.Record
-	key      []byte // nil: it has none
+	key      []byte // nil if the event has no key
 	position position
 	cause    *deadLetterCause
 }
 
 func (l *deadLetter) record(p Poison) *kgo.Record { return p.deadLetterRecord(l.event, l.key, l.cause) }
 
-// deadLetterCause says why something became a dead letter, and how much of it can be written.
+// deadLetterCause records why an event, timer or tick is dead-lettered, and how the record must be
+// shortened for the brokers to accept it.
 type deadLetterCause struct {
 	err         error
 	attempts    int
-	truncateBy  int  // bytes that its text is too long
-	omitted     int  // how many of parts are left out
-	standalone  bool // the key cannot be written: see letter
+	truncateBy  int  // number of bytes to cut from the error text
+	omitted     int  // number of leading omittableParts to omit
+	standalone  bool // no snapshot can be written for the key; see deadLetter
 	timer       string
-	provisional bool        // it holds if the same comes again
-	output      *kgo.Record // that was refused
+	provisional bool        // the step is run again, and fails only if recurs reports true
+	output      *kgo.Record // the rejected output, for recurs
 }
 
-// recurs reports whether the same has come again: a state that is to be written, where that cannot be, or an output as
-// large as that which was refused.
+// recurs reports whether a replayed step would be rejected again: it writes the state of an
+// unwritable key, or emits an output to the same topic that is at least as large as the rejected
+// one.
 func (v *deadLetterCause) recurs(outputs []*kgo.Record, writes bool) bool {
 	return v.standalone && writes || v.output != nil && slices.ContainsFunc(outputs, func(o *kgo.Record) bool {
 		return o != nil && o.Topic == v.output.Topic && sizeOf(o) >= sizeOf(v.output)
 	})
 }
 
+// sizeOf returns the total length of a record's key, value and headers.
 func sizeOf(r *kgo.Record) int {
 	size := len(r.Key) + len(r.Value)
 	for _, h := range r.Headers {
@@ -55,7 +59,7 @@ func sizeOf(r *kgo.Record) int {
 	return size
 }
 
-// footprint is about what records take in memory.
+// footprint estimates the memory that records use.
 func footprint(records []*kgo.Record) (bytes int) {
 	for _, r := range records {
 		if r != nil {
@@ -65,15 +69,17 @@ func footprint(records []*kgo.Record) (bytes int) {
 	return bytes
 }
 
-// recordOverhead is about what a record takes besides its own bytes.
+// recordOverhead estimates a record's memory beyond its key, value and headers.
 const recordOverhead = 256
 
-// omittableParts of a letter that can be left out, since the event has them.
+// omittableParts are the parts that an oversized dead letter drops, in order. They can still be read
+// from the original event.
 var omittableParts = [...]string{"headers", "value", "key"}
 
-// maxErrorText is enough for an error and the top of a stack.
+// maxErrorText limits the error header. It is enough for a message and the top of a stack trace.
 const maxErrorText = 4 << 10
 
+// text returns the error message, truncated at a UTF-8 boundary if necessary.
 func (v *deadLetterCause) text() string {
 	text := v.err.Error()
 	n := min(len(text), maxErrorText) - v.truncateBy
@@ -86,7 +92,9 @@ func (v *deadLetterCause) text() string {
 	return text[:max(n, 0)]
 }
 
-// smaller is for a letter that was refused; nil: there is nothing left to leave out.
+// smaller returns the cause to retry with after the dead letter was rejected. It truncates the error
+// text if that is enough, and otherwise omits the headers and value, and then the key. It returns
+// nil if nothing is left to omit.
 func (v *deadLetterCause) smaller(r persistence.RefusedRecord) *deadLetterCause {
 	next := *v
 	switch over := r.Size - r.Limit; {
@@ -102,12 +110,13 @@ func (v *deadLetterCause) smaller(r persistence.RefusedRecord) *deadLetterCause 
 	return &next
 }
 
-// deadLetterRejected is for a letter of which nothing is left to leave out.
+// deadLetterRejected returns the fatal cause for a dead letter that was rejected in its smallest
+// form.
 func deadLetterRejected(r persistence.RefusedRecord) *deadLetterCause {
 	return &deadLetterCause{err: fmt.Errorf("writing the dead letter: rejected even without key, value and headers: %w", r.Err), attempts: 1}
 }
 
-// The headers of a dead letter; the names of the first ones are Spring's.
+// Headers of a dead letter. The kafka_dlt names are those of Spring for Apache Kafka.
 const (
 	originalTopic     = "kafka_dlt-original-topic"
 	originalPartition = "kafka_dlt-original-partition"
@@ -122,8 +131,9 @@ const (
 
 var deadLetterHeaders = []string{originalTopic, originalPartition, originalOffset, originalTimestamp, exceptionMessage, flowKey, flowAttempts, flowTimer, flowOmitted}
 
-// deadLetterRecord makes the record of a dead letter. An event without an offset stands for a timer or
-// a tick. The letters of a state's key are in one partition, in order, whatever their events' keys are.
+// deadLetterRecord builds the record for the dead-letter topic. An event with a negative offset
+// represents a timer or tick. The record is partitioned by the state's key rather than the event's,
+// so each state's dead letters stay in order.
 func (p Poison) deadLetterRecord(event *kgo.Record, key []byte, v *deadLetterCause) *kgo.Record {
 	r := &kgo.Record{Topic: p.topic, Key: event.Key, Value: event.Value, Context: event.Context}
 	if key != nil {
@@ -161,18 +171,21 @@ func (p Poison) deadLetterRecord(event *kgo.Record, key []byte, v *deadLetterCau
 	return r
 }
 
-// deadLetterLogger tells people of dead letters, with one line in a while for all of them.
+// deadLetterLogger logs dead letters, with one summary line per deadLetterLogInterval. It is safe
+// for concurrent use.
 type deadLetterLogger struct {
 	mu         sync.Mutex
 	nextLog    time.Time
 	unlogged   int
-	logLatest  func()      // logs those since then
-	flushTimer *time.Timer // which does that, unless there are more before
-	partitions int         // partitions
+	logLatest  func()      // logs the latest dead letter and the unlogged count
+	flushTimer *time.Timer // calls flush at the end of the interval
+	partitions int         // number of partitions being processed
 }
 
 const deadLetterLogInterval = 10 * time.Second
 
+// report passes a dead letter to the user's callback, which may be nil, and logs it now or in the
+// next summary.
 func (t *deadLetterLogger) report(log *slog.Logger, callback func(*FoldError), e *FoldError) {
 	if callback != nil {
 		if err := guard(func() error { callback(e); return nil }); err != nil {
@@ -193,7 +206,7 @@ func (t *deadLetterLogger) report(log *slog.Logger, callback func(*FoldError), e
 	}
 }
 
-// flush tells of the letters that were not told of yet.
+// flush logs the summary of any unlogged dead letters.
 func (t *deadLetterLogger) flush() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -206,7 +219,8 @@ func (t *deadLetterLogger) flush() {
 	}
 }
 
-// addPartition counts a partition, until it is over. After the last one nothing is left to tell.
+// addPartition registers a partition until remove is called. Removing the last partition flushes the
+// log.
 func (t *deadLetterLogger) addPartition() (remove func()) {
 	count := func(n int) (left int) {
 		t.mu.Lock()

@@ -19,8 +19,8 @@ type dispatcher[S any] struct {
 	throttled  bool     // the workers are paused until a commit frees buffered bytes
 }
 
-// maxBufferedBytes is about how many bytes of outputs, and of events that may have to be folded again, a partition keeps until they
-// are committed: enough for one transaction, and for the next one to be made meanwhile.
+// maxBufferedBytes is the approximate limit on a partition's uncommitted outputs and events retained
+// for replay. It allows one transaction to be in flight while the next is built.
 const maxBufferedBytes = 2 * maxBytesInFlight
 
 // setStreamTime sets the initial stream time. The workers must not run yet.
@@ -31,7 +31,7 @@ func (d *dispatcher[S]) setStreamTime(streamTime int64) {
 	}
 }
 
-// keyOf is an event's key. A panic is the event's fault.
+// keyOf calls Spec.Key. A panic is returned as an error, which fails only this event.
 func (d *dispatcher[S]) keyOf(event *kgo.Record) (key []byte, err error) {
 	err = guard(func() error {
 		key = d.spec.Key(event)
@@ -40,11 +40,11 @@ func (d *dispatcher[S]) keyOf(event *kgo.Record) (key []byte, err error) {
 	return key, err
 }
 
-// dispatch gives events to the workers of their keys.
+// dispatch assigns positions and stream times to events, and enqueues each at the worker of its key.
 func (d *dispatcher[S]) dispatch(events []*kgo.Record) {
 	batches := make([][]task, len(d.workers))
 	for i := range batches {
-		batches[i] = make([]task, 0, len(events)/len(batches)*5/4) // nothing, where few events come at a time
+		batches[i] = make([]task, 0, len(events)/len(batches)*5/4) // capacity 0, and so no allocation, for small polls
 	}
 	for _, e := range events {
 		key, keyErr := d.keyOf(e)
@@ -60,7 +60,8 @@ func (d *dispatcher[S]) dispatch(events []*kgo.Record) {
 	}
 }
 
-// full reports whether enough is under way: events, or keys that are to be committed.
+// full reports whether polling must pause, because too many keys wait for a commit or too many
+// events are unfinished.
 func (d *dispatcher[S]) full() bool {
 	keys := int64(0)
 	for _, w := range d.workers {
@@ -69,7 +70,8 @@ func (d *dispatcher[S]) full() bool {
 	return keys >= 2*maxKeysPerCommit || d.atInFlightLimit()
 }
 
-// atInFlightLimit reports whether there are enough events that are neither folded nor, without a key, committed as dead letters.
+// atInFlightLimit reports whether the unfinished events have reached Spec.MaxInFlight or
+// maxBytesInFlight. An event without a key is unfinished until its dead letter is committed.
 func (d *dispatcher[S]) atInFlightLimit() bool {
 	events, bytes := d.dispatched, int64(0)
 	for _, w := range d.workers {
@@ -79,7 +81,8 @@ func (d *dispatcher[S]) atInFlightLimit() bool {
 	return events >= int64(d.spec.MaxInFlight) || bytes >= maxBytesInFlight
 }
 
-// applyBackpressure has the workers wait while too much is kept until it is committed.
+// applyBackpressure pauses the workers while they buffer maxBufferedBytes or more, and resumes them
+// afterwards.
 func (d *dispatcher[S]) applyBackpressure() {
 	buffered := int64(0)
 	for _, w := range d.workers {

@@ -14,23 +14,16 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// The driver is one ownership of a partition.
+// driver runs a flow for one ownership of a partition. After recovery, its loop dispatches polled
+// events to the workers, runs ticks, and commits the workers' changes together with the offset of
+// the first event whose effect is not included. On revocation the workers abandon their queued
+// events, and the driver commits all changes and returns.
 //
-//	recover       snapshots go to the workers of their keys
-//	until revoked
-//	  poll        events go to the workers of their keys, no more than
-//	              MaxInFlight
-//	  tick        while all workers wait
-//	  commit      when something's turn has come: ask all workers for their
-//	              share, and commit the shares together, with the offset
-//	              before the first event that is in none
-//	revoked       workers leave out what waits; commit everything; return
-//
-// One transaction is under way at a time, and meanwhile workers fold on: what has
-// changed by its end makes up the next one, so that transactions grow with the
-// load. A failed one ends the ownership and with it everything that is in memory,
-// so no effect that did not commit is ever built upon by another ownership. What brokers
-// will never take is taken back, and the rest is committed (commit.go).
+// One transaction is in flight at a time. The workers keep folding, and their changes form the next
+// transaction, so transactions grow with the load. A failed transaction ends the ownership and
+// discards all state in memory, so no later ownership builds on an uncommitted effect. The exception
+// is a record that the brokers will never accept: its key is rolled back and the rest is committed
+// (see transaction.commit).
 type driver[S any] struct {
 	f          *Flow[S]
 	p          *persistence.Partition
@@ -65,8 +58,8 @@ type pollResult struct {
 	err    error
 }
 
-// Handle is one ownership of one partition: a persistence.Handler, for those who
-// call module.Run themselves.
+// Handle recovers and processes one partition, and blocks until its ownership ends. It is a
+// [persistence.Handler] for callers that use Module.Run directly instead of [Flow.Run].
 func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	spec := &f.spec
 	if err := checkDeadLettersNotConsumed(p, spec.Poison, spec.TimerPoison); err != nil {
@@ -84,7 +77,7 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	work, cancel := context.WithCancel(ctx)
 	defer f.figures.addPartition(d.workers.addStats)()
 	defer d.supervisor.running.Wait()
-	defer f.serving.serve(d)() // is over first: a fold may never return
+	defer f.serving.serve(d)() // stop queries before waiting, because a fold may never return
 	defer func() {
 		cancel()
 		for _, w := range d.workers {
@@ -96,7 +89,8 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	}
 	p.Watch(d.supervisor.oldestCall, func(since time.Time) { d.supervisor.detachStuckCall(work, since) })
 	d.supervisor.running.Go(func() { poll(work, p, d.polled) })
-	result := make(chan error, 1) // Spec.Key may end its goroutine, and this one is the module's
+	// The loop gets its own goroutine, so that runtime.Goexit in Spec.Key cannot end the module's.
+	result := make(chan error, 1)
 	d.spawn("Key", func() { result <- d.run(work) })
 	select {
 	case err := <-result:
@@ -106,7 +100,8 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	}
 }
 
-// spawn has a goroutine do something in which the user's code may be called.
+// spawn runs do on a new goroutine. If user code calls runtime.Goexit there, the ownership fails
+// with an error that names the callback.
 func (d *driver[S]) spawn(description string, do func()) {
 	d.supervisor.running.Go(func() {
 		wait.UnlessExited(do, func() {
@@ -115,7 +110,7 @@ func (d *driver[S]) spawn(description string, do func()) {
 	})
 }
 
-// poll polls ahead of the driver, by one batch.
+// poll sends polled batches to the driver, staying one batch ahead, until Poll fails or ctx ends.
 func poll(ctx context.Context, p *persistence.Partition, to chan<- pollResult) {
 	for {
 		events, err := p.Poll(ctx)
@@ -130,7 +125,7 @@ func poll(ctx context.Context, p *persistence.Partition, to chan<- pollResult) {
 	}
 }
 
-// newTicker gives the time whenever it has passed; never, if it is 0.
+// newTicker returns a channel that ticks every d, or a nil channel if d is 0.
 func newTicker(d time.Duration) (passed <-chan time.Time, stop func()) {
 	if d == 0 {
 		return nil, func() {}
@@ -139,16 +134,17 @@ func newTicker(d time.Duration) (passed <-chan time.Time, stop func()) {
 	return t.C, t.Stop
 }
 
-// loopState is what the driver waits for while it serves.
+// loopState tracks the asynchronous operations of the driver's loop.
 type loopState[S any] struct {
-	commit     chan *transaction[S] // nil: no transaction is under way
-	pause      chan bool            // nil: no tick is due; gives true when all workers wait for it
-	paused     bool                 // they do
-	tick       chan error           // nil: none is under way
-	releaseErr error                // why the partition is given up
-	drained    bool                 // everything was collected since
+	commit     chan *transaction[S] // delivers the finished transaction; nil if none is in flight
+	pause      chan bool            // delivers true once the workers are paused; nil if no tick is due
+	paused     bool                 // the workers are paused for a tick
+	tick       chan error           // delivers the tick's result; nil if none is running
+	releaseErr error                // why the partition is being released; nil until then
+	drained    bool                 // the last changes before the release have been collected
 }
 
+// run is the driver's loop. It returns the error that ends the ownership.
 func (d *driver[S]) run(ctx context.Context) error {
 	persistDue, stop := newTicker(d.f.spec.Persist.interval)
 	defer stop()
@@ -178,7 +174,7 @@ func (d *driver[S]) run(ctx context.Context) error {
 		case <-revoked:
 			revoked = nil
 			if state.releaseErr == nil {
-				_, err := d.p.Poll(ctx) // says why, at once
+				_, err := d.p.Poll(ctx) // returns the reason without blocking
 				state.releaseErr = d.startDraining(err)
 			}
 		case <-d.progress:
@@ -208,8 +204,8 @@ func (d *driver[S]) run(ctx context.Context) error {
 	}
 }
 
-// startNext begins what is next, if nothing is under way: a tick, a transaction, or the end of the
-// ownership, whose reason it returns.
+// startNext starts a tick or a transaction, unless one is running. Once a released partition is
+// fully committed, it returns the reason for the release.
 func (d *driver[S]) startNext(ctx context.Context, state *loopState[S]) error {
 	var t *transaction[S]
 	switch {
@@ -248,11 +244,13 @@ func (d *driver[S]) startNext(ctx context.Context, state *loopState[S]) error {
 	return nil
 }
 
+// isReleased reports whether a Poll error means a revocation or a graceful shutdown, after which
+// final commits are still possible.
 func isReleased(err error) bool {
 	return errors.Is(err, persistence.ErrRevoked) || errors.Is(err, persistence.ErrClosed)
 }
 
-// startDraining makes the workers leave out what waits.
+// startDraining makes the workers abandon their queued events, and returns reason.
 func (d *driver[S]) startDraining(reason error) error {
 	d.draining.Store(true)
 	for _, w := range d.workers {
@@ -261,6 +259,6 @@ func (d *driver[S]) startDraining(reason error) error {
 	return reason
 }
 
-// maxKeysPerCommit is how many keys are committed at once. More would not be quicker, and outputs would
-// wait for them.
+// maxKeysPerCommit is the approximate limit on keys per transaction. Larger transactions would delay
+// outputs without raising throughput.
 const maxKeysPerCommit = 10_000

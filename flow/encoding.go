@@ -27,7 +27,8 @@ func newStateCodec[S any](c Codec[S]) stateCodec[S] {
 	}
 }
 
-// snapshot encodes a key.
+// snapshot encodes the state and timers of a changed key, or a tombstone if it has no state.
+// newerVersion comes from stateStore.newerVersion.
 func (sc *stateCodec[S]) snapshot(ch *change[S], newerVersion int) (persistence.Snapshot, error) {
 	e := ch.entry
 	s := persistence.Snapshot{Key: []byte(ch.key), SourceOffset: e.source}
@@ -36,7 +37,7 @@ func (sc *stateCodec[S]) snapshot(ch *change[S], newerVersion int) (persistence.
 	}
 	switch {
 	case ch.encoded != nil:
-	case e.encoded != nil: // only its timers or its source have changed, so the codec is not needed
+	case e.encoded != nil: // only timers or source offsets changed, so the codec is not needed
 		ch.encoded, ch.version = bytes.Clone(e.encoded.data), e.encoded.version
 	default:
 		err := guard(func() (err error) {
@@ -60,7 +61,8 @@ func (sc *stateCodec[S]) snapshot(ch *change[S], newerVersion int) (persistence.
 	return s, nil
 }
 
-// encodeResult encodes what the user's code has left, whose fault it is if that cannot be done.
+// encodeResult encodes the state that a call produced, so that an encoding error counts as a failure
+// of that call.
 func (sc *stateCodec[S]) encodeResult(c *call[S]) error {
 	if c.k.deleted || !c.k.hasEffect() || c.k.readOnly() {
 		return nil
@@ -71,7 +73,7 @@ func (sc *stateCodec[S]) encodeResult(c *call[S]) error {
 	})
 }
 
-// checkpoint keeps a key as it is.
+// checkpoint captures the key of a call in a form that in-place changes to the state cannot affect.
 func (sc *stateCodec[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
 	e := c.entry
 	s.source, s.secondary, s.newerVersion, s.timers = e.source, c.secondary, c.version, e.timers()
@@ -99,7 +101,8 @@ func (sc *stateCodec[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
 	return s, nil
 }
 
-// decode makes a key's state usable. With keep, the bytes stay as they are.
+// decode decodes the state of a call's key, if it is still encoded. Set preserveBytes if a
+// checkpoint shares the encoded bytes.
 func (sc *stateCodec[S]) decode(c *call[S], keep bool) error {
 	e := c.entry
 	if e.encoded == nil {
@@ -107,7 +110,7 @@ func (sc *stateCodec[S]) decode(c *call[S], keep bool) error {
 	}
 	data := e.encoded.data
 	if keep && !sc.shallowCopySafe {
-		data = bytes.Clone(data) // a codec may make its state of the bytes themselves
+		data = bytes.Clone(data) // the decoded state may alias its input
 	}
 	var state S
 	err := guard(func() (err error) {
@@ -122,7 +125,8 @@ func (sc *stateCodec[S]) decode(c *call[S], keep bool) error {
 	return nil
 }
 
-// entryFromSnapshot makes an entry of a snapshot, which has a value.
+// entryFromSnapshot converts a recovered snapshot, which must not be a tombstone, without decoding
+// the state.
 func entryFromSnapshot[S any](c Codec[S], s persistence.Snapshot) (e *entry[S], timers []timer, err error) {
 	tag := ""
 	for _, h := range s.Headers {
@@ -136,13 +140,14 @@ func entryFromSnapshot[S any](c Codec[S], s persistence.Snapshot) (e *entry[S], 
 		}
 	}
 	version, err := versionOf(c, tag)
-	if err != nil { // a later snapshot may replace it
+	if err != nil { // not an error yet, because a later snapshot may replace this one
 		return &entry[S]{source: s.SourceOffset, encoded: &encodedState{[]byte(tag), unreadableVersion}}, timers, nil
 	}
 	return &entry[S]{source: s.SourceOffset, encoded: &encodedState{s.Value, version}}, timers, nil
 }
 
-// isShallowCopySafe reports whether a copy of a value shares nothing that can be changed with it.
+// isShallowCopySafe reports whether a copy of a value of type t shares no mutable memory with the
+// original.
 func isShallowCopySafe(t reflect.Type) bool {
 	switch t.Kind() {
 	case reflect.Array:

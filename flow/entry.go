@@ -5,25 +5,26 @@ import (
 	"fmt"
 )
 
-// entry is what a worker keeps of a key at rest. There may be millions, so what only a
-// changed key needs is in its change.
+// entry is the in-memory record of one key. There may be millions, so data that only a modified key
+// needs is in its change.
 type entry[S any] struct {
-	source    int64         // see "What a key's state says" in worker.go; -1: nothing
-	state     *S            // nil: there is none, or it is in stored
-	encoded   *encodedState // a state as it was read, until it is needed
-	scheduled *keyTimers    // nil: no timers
+	source    int64         // offset of the last primary input event in the state, or -1; see stateStore
+	state     *S            // the decoded state; nil if there is none or it is still encoded
+	encoded   *encodedState // a recovered or rolled-back state, until it is first used
+	scheduled *keyTimers    // the key's timers, or nil
 }
 
-// encodedState is an encoded state.
+// encodedState is a state's bytes and the codec version that wrote them.
 type encodedState struct {
 	data    []byte
 	version int
 }
 
-// unreadableVersion is the version of a state that another release has to read; its data are the tag.
+// unreadableVersion marks a recovered state whose codec or version this release cannot read. Its
+// data holds the codec tag instead of the state.
 const unreadableVersion = 0
 
-// checkReadable says why a key's recovered state cannot be read.
+// checkReadable returns an error if the entry is marked with unreadableVersion.
 func (e *entry[S]) checkReadable(c Codec[S], key string) error {
 	if e.encoded == nil || e.encoded.version != unreadableVersion {
 		return nil
@@ -41,5 +42,5 @@ func (e *entry[S]) timers() []timer {
 	return e.scheduled.timers
 }
 
-// clone is a copy for a codec that makes its state of the bytes themselves.
+// clone returns a deep copy, which is safe to decode with a codec whose states alias their input.
 func (p *encodedState) clone() *encodedState { return &encodedState{bytes.Clone(p.data), p.version} }

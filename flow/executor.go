@@ -27,8 +27,8 @@ func newExecutor[S any](slots slots) executor[S] {
 	return executor[S]{slots: slots, turn: make(chan struct{}, 1), reusable: new(call[S]), detachedCalls: make(map[*entry[S]]*call[S])}
 }
 
-// acquire takes a slot and the turn. It waits for neither while it has the other: slots are other
-// partitions' too, and a tick wants the turn.
+// acquire takes a slot and the turn. It never waits for one while holding the other, because other
+// partitions need the slots and a tick needs the turn.
 func (x *executor[S]) acquire(ctx context.Context) error {
 	first, second := x.slots, x.turn
 	for {
@@ -101,7 +101,7 @@ func (x *executor[S]) park(e *entry[S], t *task) {
 	c.parked = append(c.parked, *t)
 }
 
-// callFor is the call of the user's code for a key; nil: it is at rest.
+// callFor returns the running call of a key, detached or not, or nil.
 func (x *executor[S]) callFor(e *entry[S]) *call[S] {
 	if x.current != nil && x.current.entry == e {
 		return x.current
@@ -140,8 +140,7 @@ func (x *executor[S]) first() position {
 	return first
 }
 
-// activities says since when the user's code is at something, and at what: now, and of what stands still
-// the oldest.
+// activities describes the current call and the oldest detached call.
 func (x *executor[S]) activities() (running, stuck activity) {
 	if x.current != nil {
 		running = x.current.activity()
@@ -152,10 +151,12 @@ func (x *executor[S]) activities() (running, stuck activity) {
 	return running, stuck
 }
 
-// slots are the tokens of those who run the user's code, of all partitions.
+// slots is a semaphore that limits concurrent calls of user code across all partitions. Sending
+// acquires a slot.
 type slots chan struct{}
 
-// sleep is rest for who has a slot, and lends it to others meanwhile. It has none after, if held is false.
+// sleep is sleepUnlessRevoked for a caller that holds a slot, which is released during the sleep.
+// held reports whether the caller holds a slot afterwards.
 func (s slots) sleep(ctx context.Context, revoked <-chan struct{}, d time.Duration) (proceed, held bool) {
 	if d == 0 {
 		return sleepUnlessRevoked(ctx, revoked, d), true
@@ -172,7 +173,7 @@ func (s slots) sleep(ctx context.Context, revoked <-chan struct{}, d time.Durati
 	return false, false
 }
 
-// sleepUnlessRevoked waits, and returns false if ctx ends or the partition is revoked first.
+// sleepUnlessRevoked waits for d. It returns false if ctx ends or the partition is revoked first.
 func sleepUnlessRevoked(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
 	if d == 0 {
 		select {

@@ -8,9 +8,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// fold folds an event.
+// fold runs the user's fold for one event and buffers the result, or applies Spec.Poison if it
+// fails. The caller holds w.mu, which is released during user code. The returned call is nil if the
+// event needed none. An error ends the flow.
 func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
-	if len(t.key) == 0 { // it is finished when its letter is committed
+	if len(t.key) == 0 { // the event counts as unfinished until its dead letter is committed
 		keyErr := cmp.Or(t.keyErr, ErrNoKey)
 		if w.spec.Poison.topic == "" {
 			return nil, eventError(t.event, nil, 1, keyErr)
@@ -28,7 +30,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 		return nil, nil
 	case w.store.contains(e, t.source):
 		w.inbox.finish(t.bytes)
-		return nil, nil // it is a part of the state
+		return nil, nil // a replayed event that the state already contains
 	}
 	ch, key := w.buffer.get(e), ""
 	if ch != nil {
@@ -44,7 +46,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 			if w.rollbackEnabled {
 				event = cloneRecord(event)
 			}
-			eventCtx := event.Context // the event is the user's
+			eventCtx := event.Context // read first, because the fold may modify the event
 			err := w.spec.foldOf(w.sequencer.inputs[t.source.input].Topic)(within(ctx, eventCtx), k, event)
 			trace(k.outputs, eventCtx)
 			return err
@@ -52,7 +54,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 	})
 	w.inbox.finish(t.bytes)
 	if c.rejected != nil {
-		// What it was folded on is refused.
+		// The brokers rejected the state that this fold started from. Roll back, and replay this event too.
 		c.cause = nil
 		w.buffer.logNoOpStep(c)
 		w.revert(c.change)
@@ -64,13 +66,15 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 		return c, c.fatalErr
 	case c.err == nil && !c.k.hasEffect():
 		switch {
-		case !known && w.sequencer.multiInput(): // after a takeover, an event of another input may make the key before this one comes
+		case !known && w.sequencer.multiInput():
+			// Remember the skip: after a takeover, an event of another input could create the key before this
+			// event is replayed.
 			w.store.put(c.key, e)
 			w.store.advanceSource(e, t.source)
 			w.store.addTombstone(c.key, w.inbox.lastDispatched)
 		case w.store.get(c.key) != e:
 		case c.detached && w.store.isBlank(e):
-			w.store.delete(c.key) // which relieve has put there
+			w.store.delete(c.key) // added only by detachStuckCall
 		default:
 			w.store.advanceSource(e, t.source)
 			w.buffer.logNoOpStep(c)
@@ -83,7 +87,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 	case c.cause == nil && ctx.Err() != nil:
 		return c, context.Cause(ctx)
 	case c.cause == nil && c.attempts <= poison.retries:
-		// Revoked before it was tried as often as it may be.
+		// A revocation interrupted the retries, so the next owner retries the event.
 		w.inbox.stopAt(t.position)
 		return c, nil
 	case poison.topic == "":
@@ -93,7 +97,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 		if v.standalone {
 			w.buffer.addDeadLetter(deadLetter{t.event, t.key, t.position, v})
 			if c.detached && w.store.isBlank(e) {
-				w.store.delete(c.key) // which relieve has put there
+				w.store.delete(c.key) // added only by detachStuckCall
 			}
 			return c, nil
 		}
@@ -108,8 +112,8 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 	return c, nil
 }
 
-// fireTimer calls the first timer that is due. Each is looked at when its turn comes: the one before
-// may have moved or cancelled it, or deleted the key.
+// fireTimer fires the earliest timer, which must be due. Timers are taken one at a time, because
+// each may move or cancel the next one, or delete the key. Locking and results are as for fold.
 func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 	next := w.timers.peek()
 	e, t := w.store.get(next.key), next.timers[0]
@@ -135,7 +139,7 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 		})
 	})
 	if c.rejected != nil {
-		w.revert(c.change) // and the timer is due again
+		w.revert(c.change) // the rollback makes the timer due again
 		return c, nil
 	}
 	var outputs []*kgo.Record
@@ -149,7 +153,7 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 	case c.cause == nil && ctx.Err() != nil:
 		return c, context.Cause(ctx)
 	case c.cause == nil && c.attempts <= poison.retries:
-		w.inbox.stopAt(noPosition) // revoked: the next owner calls it
+		w.inbox.stopAt(noPosition) // revoked during the retries; the next owner fires the timer
 		return c, nil
 	case poison.topic == "":
 		return c, w.callError(c)
@@ -164,7 +168,7 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 	return c, nil
 }
 
-// apply makes what the user's code left the key's.
+// apply stores the state and timers that a successful call left in its Key.
 func (w *worker[S]) apply(c *call[S]) {
 	e, k := c.entry, c.k
 	switch {
@@ -187,13 +191,14 @@ func (w *worker[S]) apply(c *call[S]) {
 	}
 }
 
-// removeState removes the state.
+// removeState deletes a key's state and timers. Its entry and source offsets remain.
 func (w *worker[S]) removeState(c *call[S]) {
 	c.entry.state, c.entry.encoded, c.encoded, c.version = nil, nil, nil, 0
 	w.timers.update(c.key, c.entry, nil)
 }
 
-// bufferResult notes what a call has done to its key.
+// bufferResult adds a finished call to its key's pending change, and requests a flush if
+// Spec.Persist requires one. at is the position of the event, or noPosition for a timer or tick.
 func (w *worker[S]) bufferResult(c *call[S], at position, outputs []*kgo.Record) {
 	e, ch := c.entry, c.change
 	clean := ch == nil
@@ -226,6 +231,8 @@ func (w *worker[S]) bufferResult(c *call[S], at position, outputs []*kgo.Record)
 		ch.traceContexts = append(ch.traceContexts, c.task.event.Context)
 	}
 	_, isolated := w.rejections.isolated[c.key]
+	// Log the step if the brokers could reject it or an earlier uncommitted step, or if a tick may be
+	// undone.
 	if w.rollbackEnabled && (ch.base != nil || len(outputs) > 0 || w.buffer.inFlight[e] != nil || isolated || w.buffer.undoableTick || c.size() > safeSnapshotSize) {
 		if ch.base == nil {
 			before := c.before

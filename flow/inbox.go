@@ -53,7 +53,7 @@ func (in *inbox) peek() *task {
 	return nil
 }
 
-// take gives the event that next has found.
+// take removes and returns the next task. The inbox must not be empty.
 func (in *inbox) take() (t *task) {
 	if len(in.replayQueue) == 0 {
 		return in.events.take()
@@ -62,13 +62,13 @@ func (in *inbox) take() (t *task) {
 	return t
 }
 
-// finish is through with an event of so many bytes.
+// finish counts an event of the given size as finished. It does not need the lock.
 func (in *inbox) finish(bytes int) {
 	in.done.Add(1)
 	in.bytes.Add(-int64(bytes))
 }
 
-// requeue has events folded before all others.
+// requeue adds tasks to the replay queue, ahead of all new events.
 func (in *inbox) requeue(tasks []task) {
 	in.replayQueue = append(in.replayQueue, tasks...)
 	slices.SortStableFunc(in.replayQueue, func(a, b task) int { return cmp.Compare(a.position.offset, b.position.offset) })
@@ -87,7 +87,7 @@ func (in *inbox) stopAt(at position) {
 	in.stopped = true
 }
 
-// abandonAll leaves out all that waits.
+// abandonAll drops the queued events, leaving them to the next owner.
 func (in *inbox) abandonAll() {
 	for _, t := range in.replayQueue {
 		in.firstAbandoned.lower(t.position)
@@ -111,24 +111,24 @@ func (in *inbox) first() position {
 	return first
 }
 
-// task is an event that waits.
+// task is an event that was dispatched to a worker.
 type task struct {
-	event      *kgo.Record // the fold may have changed it, unless worker.keeps is set
+	event      *kgo.Record // may be modified by the fold, unless rollback is enabled
 	position   position
 	source     inputOffset
 	key        []byte
-	streamTime int64 // the events' time
-	bytes      int   // of the event, as it came
-	keyErr     error // of Spec.Key
+	streamTime int64 // the partition's stream time including this event
+	bytes      int   // size of the event when it was polled
+	keyErr     error // set if Spec.Key panicked
 }
 
-// taskQueue has events in the batches in which they came.
+// taskQueue is a FIFO queue that keeps tasks in their original batches, to avoid copying them.
 type taskQueue struct {
-	batches [][]task // none is empty
-	len     int      // events
+	batches [][]task // no batch is empty
+	len     int      // total number of tasks
 }
 
-// put takes a batch over.
+// put appends a batch and takes ownership of it.
 func (q *taskQueue) put(batch []task) {
 	if len(batch) > 0 {
 		q.batches, q.len = append(q.batches, batch), q.len+len(batch)

@@ -11,29 +11,29 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Key is one key during one call of a fold or a timer. It must not be used after
-// the call, nor by other goroutines.
+// Key gives access to one key during a fold, a timer or a tick's visit. It must not be used after
+// that call returns, or by other goroutines.
 type Key[S any] struct {
-	// State is the key's state, the zero value if it has none. What the fold
-	// leaves here is the new state, even if it was changed in place.
+	// State is the key's state, or the zero value if it has none. Its value when the fold returns is the
+	// new state, including changes made in place.
 	State S
 
 	key          string
-	input        *persistence.Input // of the event; nil for a timer or a tick
-	offset       int64              // of the event
-	now          int64              // by the events' time; 0: by the clock
+	input        *persistence.Input // the event's input; nil for a timer or tick
+	offset       int64              // the event's offset
+	now          int64              // stream time in Unix milliseconds; 0 selects the wall clock
 	outputs      []*kgo.Record
-	timers       map[string]int64 // set or, with 0, cancelled
+	timers       map[string]int64 // due times set by this call, by stored name; 0 cancels
 	partition    int32
-	eventIDs     int32 // calls of EventID
-	stateIsBytes bool  // the state is bytes
+	eventIDs     int32 // number of EventID calls so far
+	stateIsBytes bool  // S is a byte slice
 	exists       bool
 	deleted      bool
 	skipped      bool
 	unchanged    bool
 }
 
-// Key returns the key's bytes, for reading.
+// Key returns the key's bytes.
 func (k *Key[S]) Key() []byte { return []byte(k.key) }
 
 // Exists reports whether the key has a state.
@@ -43,25 +43,24 @@ func (k *Key[S]) Exists() bool { return k.exists }
 // begins with the zero value.
 func (k *Key[S]) Delete() { k.deleted = true }
 
-// Skip says that the event changes nothing: the state is not written for it. It
-// undoes nothing, so leave a map or a slice in the state as it was before you call it. It
-// has no effect if something was emitted or a timer set.
+// Skip declares that the event changes nothing, so no snapshot is written for it. Skip does not undo
+// in-place changes, so do not modify maps or slices in the state. It has no effect if the call emits
+// a record, changes a timer or deletes the key.
 func (k *Key[S]) Skip() { k.skipped = true }
 
-// Unchanged is Skip for events that emit, as in a join that only reads the state: the
-// outputs are committed, and the state is not written again with them. What the fold has left
-// in State is dropped; a map or a slice in it has to be as it was. The outputs are there once,
-// whatever crashes. They are sent again if the group's offset is lost, or somebody sets it
-// back. It has no effect in a timer or a tick, or if the key is deleted or a timer set.
+// Unchanged is like [Key.Skip] for events that emit, as in a join that only reads the state: the
+// outputs are committed without a new snapshot. Assignments to State are discarded, and maps or
+// slices in it must not be modified. The outputs are exactly-once across crashes, but are produced
+// again if the group's offset is lost or reset to an earlier one. Unchanged has no effect in a timer
+// or tick, or if the call deletes the key or changes a timer.
 //
-// Where an event of another key takes long, the state may be written all the same.
+// The snapshot may still be written if another key holds back the committed offset.
 func (k *Key[S]) Unchanged() { k.unchanged = true }
 
-// Emit sends records to any topics, in order for each key, in the transaction
-// that commits the state of which their event is a part. The records belong to
-// the flow from then on, and share nothing with the state.
+// Emit produces records to any topics, in order per key, in the transaction that commits the effect
+// of this call. The flow takes ownership of the records, which must not share memory with the state.
 func (k *Key[S]) Emit(records ...*kgo.Record) {
-	if k.stateIsBytes { // which a later event may write over
+	if k.stateIsBytes { // a value may alias the state, which a later event may overwrite
 		for _, r := range records {
 			r.Value = bytes.Clone(r.Value)
 		}
@@ -69,8 +68,8 @@ func (k *Key[S]) Emit(records ...*kgo.Record) {
 	k.outputs = append(k.outputs, records...)
 }
 
-// EventID is the package's EventID of the event, with an index that counts the
-// calls. It is empty in a timer or a tick.
+// EventID returns [EventID] for the current event, with an index that starts at 0 and increases with
+// each call. It returns "" in a timer or tick.
 func (k *Key[S]) EventID() string {
 	if k.input == nil {
 		return ""
@@ -79,8 +78,8 @@ func (k *Key[S]) EventID() string {
 	return eventID(k.input.Topic, k.partition, k.offset, int(k.eventIDs)-1)
 }
 
-// Now is the time by which timers are called: see Spec.Clock. By StreamClock it is, in a timer, when that was due, and
-// in a tick that comes before the first event of an ownership, 1970.
+// Now returns the current time of Spec.Clock. With [StreamClock], it returns the due time in a
+// timer, and a time in 1970 in a tick that runs before the partition has any stream time.
 func (k *Key[S]) Now() time.Time {
 	if k.now > 0 {
 		return time.UnixMilli(k.now)
@@ -88,10 +87,9 @@ func (k *Key[S]) Now() time.Time {
 	return time.Now()
 }
 
-// EventID is a name for an event that is the same whenever it is processed: its
-// topic, partition and offset, and an index for those of which several things
-// come. A system that does something once for each name does it once for each
-// event, though folds may run again.
+// EventID returns an idempotency key for an event, made of its topic, partition and offset and an
+// index that distinguishes several side effects of one event. It is the same on every replay, so an
+// external system that deduplicates by it applies each side effect once.
 func EventID(event *kgo.Record, index int) string {
 	return eventID(event.Topic, event.Partition, event.Offset, index)
 }
@@ -100,11 +98,12 @@ func eventID(topic string, partition int32, offset int64, index int) string {
 	return fmt.Sprintf("%s/%d/%d/%d", topic, partition, offset, index)
 }
 
-// SetTimer makes Spec.Timer be called at a time, or soon after: not before its
-// partition is recovered, and in turn with the key's events. A timer of the same
-// name is replaced, also by an earlier one: with events that come late, keep the latest time in
-// the state, and set the timer by that. Timers are part of the state: they are written with it, are
-// there again after a recovery, and are gone when their call is committed.
+// SetTimer schedules a call of Spec.Timer at or soon after the given time. Timers fire only once the
+// partition is recovered, and never concurrently with the key's events.
+//
+// A timer with the same name is replaced, even by an earlier time. If events can arrive out of
+// order, keep the latest time in the state and set the timer from that. Timers are stored in the
+// snapshot, survive recovery, and are removed when their call is committed.
 func (k *Key[S]) SetTimer(name string, at time.Time) {
 	k.timer(storedTimerName(name), dueMillis(at))
 }
@@ -112,9 +111,9 @@ func (k *Key[S]) SetTimer(name string, at time.Time) {
 // CancelTimer removes a timer, if there is one.
 func (k *Key[S]) CancelTimer(name string) { k.timer(storedTimerName(name), 0) }
 
-// ExpireAt deletes the key at a time, or soon after, unless it is called again
-// with another one before, or with the zero time, for never. A replay does not fold
-// events from before the expiry again.
+// ExpireAt gives the key a TTL: it is deleted at or soon after the given time. A later call replaces
+// the time, and the zero time cancels the expiry. A replay does not fold events from before the
+// expiry again.
 func (k *Key[S]) ExpireAt(at time.Time) {
 	if at.IsZero() {
 		k.timer(expiryTimer, 0)
@@ -123,8 +122,8 @@ func (k *Key[S]) ExpireAt(at time.Time) {
 	k.timer(expiryTimer, dueMillis(at))
 }
 
-// dueMillis is a time in milliseconds, at least 1, and the next one if it lies between two: no timer is called before its
-// time. One that is too far away for them is the last there is.
+// dueMillis converts a time to Unix milliseconds, rounding up so that no timer fires early. The
+// result is clamped between 1 and math.MaxInt64.
 func dueMillis(at time.Time) int64 {
 	if at.Unix() > math.MaxInt64/1000-1 {
 		return math.MaxInt64
@@ -139,12 +138,12 @@ func (k *Key[S]) timer(name string, at int64) {
 	k.timers[name] = at
 }
 
-// hasEffect reports whether there is something to persist.
+// hasEffect reports whether the call produced anything to commit.
 func (k *Key[S]) hasEffect() bool {
 	return !k.skipped && !k.readOnly() || k.deleted || len(k.outputs) > 0 || len(k.timers) > 0
 }
 
-// readOnly reports whether the state is as it was, whatever was emitted.
+// readOnly reports whether Unchanged was called and applies.
 func (k *Key[S]) readOnly() bool {
 	return k.unchanged && k.input != nil && !k.deleted && len(k.timers) == 0
 }

@@ -6,26 +6,27 @@ import (
 	"time"
 )
 
-// Persist is a policy of when state is written. The zero value is EveryEvent.
+// Persist is a policy for when snapshots are written. The zero value is [EveryEvent]. Under any
+// policy, a key is also written when it emits outputs, when it is queried, when too much memory is
+// buffered, when a tick commits, and when the partition is released.
 type Persist struct {
 	every    int
 	interval time.Duration
 }
 
-// EveryEvent writes a key's state after each of its events. Events that come
-// while a transaction is under way go with the next one, in one snapshot for
-// each key.
+// EveryEvent writes a key's state after each of its events. Events folded while a transaction is in
+// flight go into the next one, as one snapshot per key.
 func EveryEvent() Persist { return EveryN(1) }
 
-// EveryN writes a key's state after n of its events. Every 5 s all keys that have
-// changed are written, too, since the committed offset waits for each. EveryN(0)
-// writes only then.
+// EveryN writes a key's state after n of its events. All changed keys are also written every 5 s,
+// because an unwritten key holds back the committed offset. EveryN(0) writes only at that interval.
 func EveryN(n int) Persist { return Persist{every: n, interval: 5 * time.Second} }
 
-// Every writes the state of all keys that have changed, each time that the
-// interval passes, at least 1 ms; 0 is EveryEvent.
+// Every writes the state of all changed keys at an interval of at least 1 ms. Every(0) is
+// [EveryEvent].
 func Every(interval time.Duration) Persist { return Persist{interval: interval} }
 
+// check validates the policy and replaces the zero value with the default.
 func (p *Persist) check() error {
 	switch {
 	case *p == Persist{}:
@@ -38,22 +39,21 @@ func (p *Persist) check() error {
 	return nil
 }
 
-// When a change is written is decided here. Its turn comes in two ways: by what it has itself, or
-// with all others when the interval has passed, or when too much is kept for them (press). A partition that is given
-// up, and a tick, wait for neither.
-
-// shouldFlush reports whether a key's change is to go with the next transaction. Outputs do not wait,
-// whatever the policy.
+// shouldFlush reports whether a change with the given numbers of steps and new outputs belongs in
+// the next transaction. Outputs are never delayed.
 func (p Persist) shouldFlush(folded, outputs int) bool {
 	return outputs > 0 || p.every > 0 && folded >= p.every
 }
 
-// flushAllChanges makes all due that has changed up to now.
+// flushAllChanges marks all changes made so far as due.
 func (d *driver[S]) flushAllChanges() { d.flushUntil = max(d.dispatcher.last.offset, 0) }
 
-// nextTransaction is the next transaction, of all whose turn has come. Where there is nothing, it only passes events.
+// nextTransaction collects the changes that are due. If there are none, the transaction only moves
+// the offset.
 func (d *driver[S]) nextTransaction() *transaction[S] {
-	if d.flushUntil < 0 && d.dispatcher.atInFlightLimit() && d.workers.idle() { // all are dead letters that wait for the offset, and so for other changes
+	if d.flushUntil < 0 && d.dispatcher.atInFlightLimit() && d.workers.idle() {
+		// The in-flight limit is filled by dead letters. They wait for the offset, which unwritten changes
+		// hold back.
 		d.flushAllChanges()
 	}
 	ready := slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return w.buffer.flushRequested.Load() })

@@ -12,38 +12,46 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Poison is what becomes of an event whose fold fails. Whatever it is, the state
-// is as it was before the fold, and nothing that the fold emitted goes out. The
-// zero value is Stop.
+// Poison is the error-handling policy for an event whose fold fails (a poison pill). Under every
+// policy, neither the state changes nor the outputs of the failed fold are committed. The zero value
+// is [Stop].
 type Poison struct {
 	retries int
 	backoff time.Duration
-	topic   string // dead letters; "" stops
+	topic   string // dead-letter topic; empty to stop the flow
 }
 
-// Stop ends Run with the fold's error. The event is folded again when the
-// service is started again.
+// Stop ends Run with the fold's error. The event is folded again when the service restarts.
 func Stop() Poison { return Poison{} }
 
-// Retry folds the event again, up to retries times, after backoff, which doubles
-// each time, and then goes on as then says. The key's other events wait, and their worker; other
-// partitions do not. What brokers have refused is not tried again. The retries of a Retry in then
-// are added. A Decode of the key's state that fails is retried in the same way; if it keeps failing, Run
-// ends even with DeadLetters, because the event is not at fault.
+// Retry folds the event again up to retries times, and applies the policy then if it still fails.
+// The delay starts at backoff and doubles each time. Retries block the key's worker, but not other
+// partitions. Records that the brokers rejected are not retried. If then is itself a Retry, the
+// counts are added.
+//
+// A failure to decode the key's state is retried in the same way. If it persists, Run ends even with
+// [DeadLetters], because the event is not at fault.
 func Retry(retries int, backoff time.Duration, then Poison) Poison {
 	then.retries, then.backoff = then.retries+retries, backoff
 	return then
 }
 
-// DeadLetters writes the event to a topic and goes on without it, in the
-// transaction that commits the offset past it. The record has the event's key,
-// value and headers, and in the headers that users of other frameworks know
-// where it came from and why: kafka_dlt-original-topic, -original-partition
-// (4 bytes, big endian), -original-offset (8 bytes), -original-timestamp (8 bytes,
-// milliseconds), -exception-message; and flow.key, flow.attempts (text) and, of a timer,
-// flow.timer. Those of an earlier letter are replaced. An event that is too large with them goes as a
-// reference to itself: flow.omitted lists what was left out. The topic must
-// exist when Run begins, and be none that the service consumes. An empty name is Stop.
+// DeadLetters writes the failed event to a dead-letter topic, in the transaction that marks it as
+// processed, and continues. The topic must exist when Run starts and must not be an input of the
+// service. An empty name means [Stop].
+//
+// The record has the event's key, value and headers, and the following headers, which replace those
+// of an earlier dead letter. Binary numbers are big-endian.
+//
+//	kafka_dlt-original-topic      text
+//	kafka_dlt-original-partition  4 bytes
+//	kafka_dlt-original-offset     8 bytes
+//	kafka_dlt-original-timestamp  8 bytes, Unix milliseconds
+//	kafka_dlt-exception-message   text
+//	flow.key                      the state's key
+//	flow.attempts                 decimal text
+//	flow.timer                    the timer's name, for a timer
+//	flow.omitted                  the parts omitted because the record was too large
 func DeadLetters(topic string) Poison { return Poison{topic: topic} }
 
 func (p Poison) check() error {
@@ -53,7 +61,7 @@ func (p Poison) check() error {
 	return nil
 }
 
-// checkInput refuses dead letters that are events again.
+// checkDeadLettersNotConsumed returns an error if a dead-letter topic is one of the inputs.
 func checkDeadLettersNotConsumed(partition *persistence.Partition, policies ...Poison) error {
 	for _, p := range policies {
 		if slices.ContainsFunc(partition.Inputs(), func(in persistence.Input) bool { return in.Topic == p.topic }) {
@@ -63,11 +71,12 @@ func checkDeadLettersNotConsumed(partition *persistence.Partition, policies ...P
 	return nil
 }
 
-// needsRollback reports whether something may come after a failure, so that it has to be undone.
+// needsRollback reports whether processing can continue after a failure, which must therefore be
+// undone.
 func (p Poison) needsRollback() bool { return p.topic != "" || p.retries > 0 }
 
-// attempt calls until there is no error, or as often as the policy says. Pause waits before the next
-// call, and returns false if there is to be none.
+// attempt runs call until it succeeds or the retries are exhausted. pause waits before each retry,
+// and returns false to stop early; attempts is then at most p.retries.
 func (p Poison) attempt(pause func(time.Duration) bool, call func() error) (attempts int, err error) {
 	backoff := p.backoff
 	for attempts = 1; ; attempts++ {
@@ -78,7 +87,8 @@ func (p Poison) attempt(pause func(time.Duration) bool, call func() error) (atte
 	}
 }
 
-// guard turns a panic into an error, also that of an error which cannot say what it is.
+// guard runs call and converts a panic into an error. It also catches a panic in the returned
+// error's Error method, as with a typed nil pointer.
 func guard(call func() error) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
@@ -98,17 +108,17 @@ type panicError struct {
 
 func (e *panicError) Error() string { return fmt.Sprintf("panic: %v\n%s", e.value, e.stack) }
 
-// ErrNoKey is the error of an event without a key: there is no state for it to be
-// folded into. Poison decides about it as if a fold had failed.
+// ErrNoKey is the error for an event without a key, which has no state to be folded into.
+// Spec.Poison handles it like a failed fold, without retries.
 var ErrNoKey = errors.New("the event has no key")
 
-// FoldError is an error or a panic of a fold, a transform, a timer or a tick.
+// FoldError reports an error or panic in a fold, transform, timer or tick.
 type FoldError struct {
 	Topic     string
 	Partition int32
-	Offset    int64  // of the event; -1 for a timer or a tick
-	Key       []byte // nil for a tick, and for an event without one
-	Timer     string // its name
+	Offset    int64  // the event's offset; -1 for a timer or tick
+	Key       []byte // nil for a tick or an event without a key
+	Timer     string // the timer's name, if a timer failed
 	Attempts  int
 	Err       error
 }

@@ -11,36 +11,38 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// ErrElsewhere means that this member does not serve the key's partition now: persistence.Module.Locate says
-// who does.
+// ErrElsewhere means that this member does not currently serve the key's partition. Use
+// [persistence.Module.Locate] to find the owner.
 var ErrElsewhere = errors.New("the key's partition is not served by this member")
 
-// Answer is a key's state as it is committed.
+// Answer is the committed state of a key.
 type Answer[S any] struct {
 	Key   string
 	State S
-	There bool // there is a state
-	// Partition and Offset are of the input: all of the key's events below Offset are in the state. Both are -1
-	// for an absent key under persistence.AnyPartition.
+	There bool // whether the key has a state
+	// Partition and Offset refer to the primary input: the state contains all of the key's events below
+	// Offset. Both are -1 for an absent key under persistence.AnyPartition.
 	Partition int32
 	Offset    int64
 }
 
-// Get returns a key's state as it is committed: never an effect that could still be undone. It holds up no
-// fold. If the key is being changed, it has that committed with the next transaction, and waits for it, or until
-// ctx ends. The state is the caller's own.
+// Get returns a copy of a key's committed state, never an effect that could still be rolled back. If
+// the key has uncommitted changes, Get adds them to the next transaction and blocks until that
+// commits or ctx ends. It is safe for concurrent use, and folds continue while it waits. Do not call
+// it from the flow's own folds, timers or ticks, because it may wait for them to return.
 //
-// The error is ErrElsewhere where another member serves the key's partition, or this one is not ready. With a Spec.Key
-// of one's own the partition is not known: then ErrElsewhere may also mean that there is no such key. A
-// member that was cut off from the brokers, and has not noticed, answers with what was committed before, for the session
-// timeout at most. Not for the flow's own folds, timers and ticks: a key that one of them is at waits for it.
+// The error is [ErrElsewhere] if another member serves the key's partition or this member has not
+// recovered it yet. With a custom Spec.Key the partition is unknown, so ErrElsewhere may also mean
+// that the key does not exist. A member that is disconnected from the brokers and has not noticed
+// may return stale state for up to the session timeout.
 //
-// Where Run has the flow over several modules, a key may have a state in any. That there is none is said only by a member
-// that serves the key's partition of each.
+// If the flow runs on several modules, any of them may have the key. It is reported as absent only
+// by a member that serves its partition in every module.
 //
-// Before it reports a key as absent, a member that does not serve all partitions verifies the partitioner, which may
-// ask the brokers (persistence.Placement.Verify). If that fails, the error is both ErrElsewhere and
-// persistence.ErrPartitioner: call Find on all members.
+// Before it reports a key as absent, a member that does not serve all partitions verifies the
+// partitioner, which may query the brokers ([persistence.Placement.Verify]). If that fails, the
+// error matches both ErrElsewhere and [persistence.ErrPartitioner]; call [Flow.Find] on all members
+// instead.
 func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 	none, missing, cause := Answer[S]{Key: key}, 0, ErrElsewhere
 	groups := f.serving.peakGroups()
@@ -51,7 +53,7 @@ func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 		case errors.Is(err, ErrElsewhere):
 		case got.There || err != nil:
 			return got, err
-		default: // unless another module has it
+		default: // absent here, but another module may have the key
 			none, missing = got, missing+1
 		}
 	}
@@ -130,10 +132,12 @@ func (w *worker[S]) lacks(key string) bool {
 	return !w.queries.closed && w.store.get(key) == nil
 }
 
-// All goes through all states that this member has when it begins, partition by partition. Each is as Get gives it, and
-// may have been asked for up to 256 keys before its turn. The loop may take its time, and holds up no fold; it needs
-// memory for a partition's keys. After an error, which may be ErrElsewhere where a partition was given up meanwhile, it
-// ends.
+// All iterates, partition by partition, over the states in the partitions that this member serves
+// when the iteration starts. Each state is read as by [Flow.Get], up to 256 keys ahead of the loop.
+// A slow loop does not block folds. All keeps a list of one partition's keys in memory.
+//
+// The iteration ends after an error, which is [ErrElsewhere] if a partition was released in the
+// meantime.
 func (f *Flow[S]) All(ctx context.Context) iter.Seq2[Answer[S], error] {
 	return func(yield func(Answer[S], error) bool) {
 		for _, d := range f.serving.all() {
@@ -150,10 +154,12 @@ func (f *Flow[S]) All(ctx context.Context) iter.Seq2[Answer[S], error] {
 	}
 }
 
-// Page returns the first n states whose keys come after one, in the order of their bytes, of all partitions that this
-// member serves, and which those are. Each state is as Get gives it; there are fewer than n only at the end. It needs a
-// look at each key, and no memory for them. The error may be ErrElsewhere, where a partition was given up meanwhile.
-// With several modules, a key's states come together, also where that makes more than n.
+// Page returns the first n states whose keys sort bytewise after the given key, and the partitions
+// that this member serves. Each state is read as by [Flow.Get]. Only the last page has fewer than n
+// states. Each call scans all keys, without copying them. The error is [ErrElsewhere] if a partition
+// was released in the meantime.
+//
+// With several modules, all states of a key are on the same page, even if it then has more than n.
 func (f *Flow[S]) Page(ctx context.Context, after string, n int) (states []Answer[S], partitions []int32, err error) {
 	page, partitions := f.After(ctx, after, n)
 	for a, err := range page {
@@ -165,8 +171,8 @@ func (f *Flow[S]) Page(ctx context.Context, after string, n int) (states []Answe
 	return states, partitions, nil
 }
 
-// After is Page for a loop that may end before it has n states, as when they are large: it has few in memory at a time.
-// After an error it ends.
+// After is like [Flow.Page], but returns an iterator that holds few states in memory at a time. Use
+// it if states are large or the loop may stop early. The iteration ends after an error.
 func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq2[Answer[S], error], partitions []int32) {
 	serving := f.serving.all()
 	for _, d := range serving {
@@ -175,7 +181,7 @@ func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq
 	slices.Sort(partitions)
 	return func(yield func(Answer[S], error) bool) {
 		last := ""
-		for after, remaining, scanSize := key, n, n; remaining > 0; scanSize = min(2*scanSize, max(n, 1<<16)) { // many keys may have no state
+		for after, remaining, scanSize := key, n, n; remaining > 0; scanSize = min(2*scanSize, max(n, 1<<16)) { // grows because many keys may be deleted
 			next := pageBuilder{after: after, size: scanSize}
 			for i, d := range serving {
 				for _, w := range d.workers {
@@ -197,15 +203,15 @@ func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq
 	}, partitions
 }
 
-// pageBuilder collects the first keys after one.
+// pageBuilder selects the size smallest keys greater than after, in memory proportional to size.
 type pageBuilder struct {
 	after string
 	size  int
 	keys  []pageKey
-	bound string // if not empty, later keys are too many
+	bound string // if not empty, keys greater than bound cannot be on the page
 }
 
-// pageKey is a key of one of the partitions. Those of several modules may have the same.
+// pageKey is a key and the index of the driver that has it. Several modules may have the same key.
 type pageKey struct {
 	key    string
 	driver int
@@ -221,7 +227,8 @@ func (p *pageBuilder) add(key string, driver int) {
 	}
 }
 
-// first are as many as the page has room for, and whatever has the last one's key, too: the next page begins after it.
+// first returns the keys of the page in order. It includes all duplicates of the last key, because
+// the next page starts after that key.
 func (p *pageBuilder) first() []pageKey {
 	slices.SortFunc(p.keys, func(a, b pageKey) int { return cmp.Compare(a.key, b.key) })
 	n := min(len(p.keys), p.size)
@@ -239,7 +246,7 @@ func (w *worker[S]) collectKeys(p *pageBuilder, driver int) {
 	}
 }
 
-// appendKeys adds the keys that have a state, as far as it is known now.
+// appendKeys appends all keys in the worker's store, which may include deleted ones.
 func (w *worker[S]) appendKeys(keys []string) []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -250,16 +257,17 @@ func (w *worker[S]) appendKeys(keys []string) []string {
 	return keys
 }
 
-// Many keys are asked for together, since all of them may wait for the same transaction. What their states take, in
-// memory and of the workers' time, is bounded: those that need not wait by their size, and the others by that of those
-// before.
+// Queries are submitted in batches, so that they can wait for the same transaction. To bound memory
+// and worker time, a batch is limited by the size of the results that are available at once, and by
+// the average size in the previous batch.
 const (
 	initialQueryBatch  = 16
 	maxQueryBatch      = 256
 	maxQueryBatchBytes = 1 << 20
 )
 
-// getAll asks for a number of keys, and gives the states of those that have one, in their order. After an error it ends.
+// getAll submits queries 0 to keys-1 in batches, and yields the existing states in that order. It
+// stops after an error.
 func getAll[S any](ctx context.Context, keys int, submit func(i int) pendingQuery[S]) iter.Seq2[Answer[S], error] {
 	return func(yield func(Answer[S], error) bool) {
 		for next, n := 0, initialQueryBatch; next < keys; {
@@ -284,13 +292,13 @@ func getAll[S any](ctx context.Context, keys int, submit func(i int) pendingQuer
 	}
 }
 
-// get asks for a key of the partition.
+// get queries one key of the partition and waits for the answer.
 func (d *driver[S]) get(ctx context.Context, key string) (Answer[S], error) {
 	a, _, err := d.submitQuery(key).answer(ctx)
 	return a, err
 }
 
-// pendingQuery is a key whose answer is under way.
+// pendingQuery is the caller's handle for a submitted query.
 type pendingQuery[S any] struct {
 	driver *driver[S]
 	worker *worker[S]
@@ -304,12 +312,13 @@ func (d *driver[S]) submitQuery(key string) pendingQuery[S] {
 	return q
 }
 
-// size is how many bytes of an answer are there already.
+// size returns the encoded size of the result if it has arrived, and otherwise 0. It does not
+// consume the result.
 func (q pendingQuery[S]) size() (bytes int) {
 	select {
 	case t, open := <-q.result:
 		if open {
-			q.result <- t // which has room for it, since there is one answer
+			q.result <- t // cannot block, because only one result is ever sent
 		}
 		return t.size()
 	default:
@@ -317,7 +326,7 @@ func (q pendingQuery[S]) size() (bytes int) {
 	}
 }
 
-// answer waits for it, and says how many bytes the state has, if it was encoded.
+// answer waits for the result and decodes it. size is the length of the state if it was encoded.
 func (q pendingQuery[S]) answer(ctx context.Context) (a Answer[S], size int, err error) {
 	a.Key, a.Partition = q.key, q.driver.p.ID()
 	select {

@@ -44,7 +44,9 @@ func (qq *queryQueue[S]) endCommit(offset int64) {
 	qq.committedOffset = max(qq.committedOffset, offset)
 }
 
-// retry tries to answer all questions. There may be many, and folds go on while they wait for a transaction.
+// retry calls answer for each waiting query, and keeps those for which it returns false. It runs
+// after every step, so it skips the scan while a transaction is in flight and no query can be
+// answered.
 func (qq *queryQueue[S]) retry(answer func(query[S]) bool) {
 	if qq.commitInFlight && !qq.closed {
 		return
@@ -59,19 +61,21 @@ func (qq *queryQueue[S]) retry(answer func(query[S]) bool) {
 	qq.waiting = remaining
 }
 
-// close is dismiss for who has the lock.
+// close ends all waiting and future queries without a result.
 func (qq *queryQueue[S]) close() {
 	qq.closed = true
 	qq.retry(func(q query[S]) bool { close(q.result); return true })
 }
 
-// query asks for a key's state. Its channel has room for the answer, and is closed if there will be none.
+// query is a request for a key's committed state. Its channel has capacity one, and is closed if the
+// ownership ends first.
 type query[S any] struct {
 	key    string
 	result chan<- queryResult[S]
 }
 
-// queryResult is a state as it is committed, or a copy of what makes it.
+// queryResult is a private copy of a committed state, either decoded (copied) or encoded. It
+// contains all of the key's events below offset.
 type queryResult[S any] struct {
 	exists  bool
 	copied  *S
@@ -80,7 +84,7 @@ type queryResult[S any] struct {
 	err     error
 }
 
-// size is that of the state, if it was encoded.
+// size returns the length of the encoded state, or 0 if it is not encoded.
 func (t queryResult[S]) size() int {
 	if t.encoded == nil {
 		return 0
@@ -88,6 +92,7 @@ func (t queryResult[S]) size() int {
 	return len(t.encoded.data)
 }
 
+// state returns the state, which must exist, decoding it if necessary.
 func (t queryResult[S]) state(f *Flow[S]) (state S, err error) {
 	if t.copied != nil {
 		return *t.copied, nil
@@ -105,14 +110,15 @@ func (w *worker[S]) submitQuery(q query[S]) {
 	w.queries.submit(q, w.tryAnswer)
 }
 
-// cancelQuery forgets a question that nobody waits for any more.
+// cancelQuery removes a query whose caller has stopped waiting.
 func (w *worker[S]) cancelQuery(result chan<- queryResult[S]) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.queries.cancel(result)
 }
 
-// tryAnswer reports false if it is not known yet what is committed.
+// tryAnswer answers a query if the key's committed state is known, and reports whether it did. It
+// requests a flush if the key has a pending change. The caller holds w.mu.
 func (w *worker[S]) tryAnswer(q query[S]) bool {
 	e := w.store.get(q.key)
 	switch {
@@ -140,7 +146,8 @@ func (w *worker[S]) tryAnswer(q query[S]) bool {
 	return true
 }
 
-// resolveQueries answers what is known now that a transaction is committed, or there was none.
+// resolveQueries answers waiting queries after the collected writes, if any, were committed with the
+// given input offset.
 func (w *worker[S]) resolveQueries(writes []pendingWrite[S], through int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -168,7 +175,7 @@ func (w *worker[S]) resolveQueries(writes []pendingWrite[S], through int64) {
 	})
 }
 
-// holdQueries has all questions wait while a tick visits the keys.
+// holdQueries suspends queries during a tick, or resumes them.
 func (w *worker[S]) holdQueries(hold bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -177,7 +184,7 @@ func (w *worker[S]) holdQueries(hold bool) {
 	}
 }
 
-// closeQueries leaves all questions without an answer, since the partition is given up.
+// closeQueries ends all queries without a result, when the ownership ends.
 func (w *worker[S]) closeQueries() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -19,14 +19,16 @@ func newRejections[S any]() rejections[S] {
 	return rejections[S]{steps: make(map[stepID]rejectedStep), isolated: make(map[string]int)}
 }
 
-// stepID names what brokers have refused: an event or a timer.
+// stepID identifies an event by its position, or a timer by its key and stored name.
 type stepID struct {
 	offset     int64
 	key, timer string
 }
 
-// rejectedStep is about one call of a timer, which is the same if it is due at the same time, or after the same events: an
-// event that sets it may be folded again, and others may come before it.
+// rejectedStep is the cause with which a replayed step fails. A timer call counts as the same step
+// if either its due time or the key's sourceSum is the same. One of them may differ, because a
+// replayed event may set the timer again and other events may be folded before it. Both are ignored
+// for events.
 type rejectedStep struct {
 	*deadLetterCause
 	due, sourceSum int64
@@ -39,7 +41,8 @@ func (r *rejections[S]) isIsolated(key string) bool {
 	return r.hasIsolatedKeys() && r.isolated[key] > 0
 }
 
-// countStep counts a step of a key that is committed after each. One that was judged before is no new one.
+// countStep counts a step of an isolated key, and ends the isolation after the last one.
+// Dead-lettered steps do not count.
 func (r *rejections[S]) countStep(c *call[S]) {
 	if n := r.isolated[c.key]; n > 1 && c.cause == nil {
 		r.isolated[c.key] = n - 1
@@ -48,11 +51,12 @@ func (r *rejections[S]) countStep(c *call[S]) {
 	}
 }
 
+// setCause makes a step fail with the given cause when it is replayed.
 func (r *rejections[S]) setCause(key string, s *step, v *deadLetterCause) {
 	r.steps[s.id(key)] = rejectedStep{v, s.due, s.sourceSum}
 }
 
-// takeCause gives the verdict on an event or a timer that is done again, for this one time.
+// takeCause returns and forgets the cause recorded for a step, or returns nil.
 func (r *rejections[S]) takeCause(s stepID, due, seen int64) *deadLetterCause {
 	j := r.steps[s]
 	delete(r.steps, s)
@@ -62,7 +66,9 @@ func (r *rejections[S]) takeCause(s stepID, due, seen int64) *deadLetterCause {
 	return j.deadLetterCause
 }
 
-// markFailedStep finds the step of a change that is at fault, for when it is done again.
+// markFailedStep finds the first step of a change that caused a rejection, and marks it to fail on
+// replay. It returns an error if the change has no undo log, or if even the smallest dead letter was
+// rejected.
 func (r *rejections[S]) markFailedStep(ch *change[S], rejected []rejectedRecord) error {
 	first, rejection := len(ch.steps), rejectedRecord{}
 	for _, f := range rejected {
@@ -79,15 +85,15 @@ func (r *rejections[S]) markFailedStep(ch *change[S], rejected []rejectedRecord)
 	}
 	if first > 0 && first < len(ch.steps) && ch.steps[first].task == nil &&
 		slices.ContainsFunc(ch.steps[:first], func(s step) bool { return s.task == nil && s.timer == ch.steps[first].timer }) {
-		first = -1 // an earlier call of that timer would be taken for it
+		first = -1 // on replay, an earlier call of the same timer would be mistaken for this one
 	}
 	for _, s := range ch.steps[:max(first, 0)] {
-		if s.cause != nil { // which holds: nothing changes before it
+		if s.cause != nil { // earlier dead letters stay valid, because the steps before them do not change
 			r.setCause(ch.key, &s, s.cause)
 		}
 	}
 	switch {
-	case first < 0: // nobody can tell which it is, until each is committed alone
+	case first < 0: // the step is unknown, so commit the steps separately to find it
 		r.isolated[ch.key] = len(ch.steps)
 	case first < len(ch.steps):
 		s := ch.steps[first]
@@ -95,7 +101,7 @@ func (r *rejections[S]) markFailedStep(ch *change[S], rejected []rejectedRecord)
 		switch {
 		case s.cause == nil:
 		case rejection.output < 0 && s.task != nil && len(ch.key) > safeSnapshotSize && !ch.base.exists():
-			// Not even that there is no state can be written: it is the key, and so all of its events.
+			// Even a tombstone was rejected, so the key itself is too large. That affects all its events.
 			for _, s := range ch.steps {
 				if s.task != nil {
 					r.setCause(ch.key, &s, s.standaloneCause(rejection.reason()))
@@ -121,15 +127,15 @@ func (r *rejections[S]) pruneTimers(store *stateStore[S]) {
 	}
 }
 
-// rejectedRecord is a record of a change that a broker refuses.
+// rejectedRecord is a snapshot or output of a change that the brokers will never accept.
 type rejectedRecord struct {
 	persistence.RefusedRecord
-	output int // of the change; -1: it is the snapshot
+	output int // index in the change's outputs, or -1 for the snapshot
 }
 
 func (f rejectedRecord) reason() error {
 	size := ""
-	if f.Size > 0 && f.Limit == 0 { // else the reason says it
+	if f.Size > 0 && f.Limit == 0 { // if the limit is known, Err already includes the size
 		size = fmt.Sprintf(" of %d bytes", f.Size)
 	}
 	if f.output < 0 {
@@ -138,7 +144,7 @@ func (f rejectedRecord) reason() error {
 	return unwritableError{fmt.Errorf("output%s for topic %q cannot be written: %w", size, f.Topic, f.Err)}
 }
 
-// unwritableError is an error about what brokers will never take.
+// unwritableError marks the error of a rejected record, so that Stats can count it by cause.
 type unwritableError struct{ error }
 
 func (e unwritableError) Unwrap() error { return e.error }

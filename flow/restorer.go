@@ -115,7 +115,8 @@ func (r *restorer[S]) finish(store *stateStore[S]) error {
 	return nil
 }
 
-// restoreStreamTime sets the clock to the highest committed stream time of all inputs, before the workers start.
+// streamTime returns the highest committed stream time of all inputs, or 0 unless the flow uses
+// StreamClock.
 func (r *restorer[S]) streamTime(p *persistence.Partition) (streamTime int64) {
 	if r.spec.Clock != StreamClock {
 		return 0

@@ -19,13 +19,14 @@ func (u *undoLog[S]) tasks() (tasks []task) {
 	return tasks
 }
 
-// findFailedStep finds the step that is at fault; -1: it is not known which.
+// findFailedStep returns the index of the step that emitted a rejected output or made the snapshot
+// too large, or -1 if that cannot be determined.
 func (u *undoLog[S]) findFailedStep(f rejectedRecord) int {
 	n := len(u.steps)
 	if n == 1 {
 		return 0
 	}
-	overhead := f.Size - u.steps[n-1].size // what all snapshots have
+	overhead := f.Size - u.steps[n-1].size // record bytes that step.size does not count
 	for i, s := range u.steps {
 		if f.output >= 0 && s.outputs > f.output || f.output < 0 && f.Limit > 0 && s.size+overhead > f.Limit {
 			return i
@@ -34,33 +35,34 @@ func (u *undoLog[S]) findFailedStep(f rejectedRecord) int {
 	return -1
 }
 
-// safeSnapshotSize is a size of a snapshot that every topic takes.
+// safeSnapshotSize is a snapshot size that every topic is assumed to accept, so it needs no undo
+// log.
 const safeSnapshotSize = 4 << 10
 
-// checkpoint is a key as it was before a step.
+// checkpoint is a key's state, source offsets and timers before a step.
 type checkpoint[S any] struct {
 	source       int64
 	secondary    sourceOffsets
-	newerVersion int           // see worker.newer
-	state        *S            // of a state that is a copy by itself
-	encoded      *encodedState // of any other
+	newerVersion int           // see stateStore.newerVersion
+	state        *S            // a copy of the state, if it was decoded and a shallow copy is safe
+	encoded      *encodedState // the encoded state, if it was not copied
 	timers       []timer
 }
 
 func (s *checkpoint[S]) exists() bool { return s.state != nil || s.encoded != nil }
 
-// step is one thing that was done to a key.
+// step is an item of an undo log: one event, timer or tick applied to a key.
 type step struct {
-	task      *task // nil: a timer
+	task      *task // the event; nil for a timer or tick
 	timer     string
-	due       int64            // when the timer was
-	sourceSum int64            // by the key, before it: see worker.seen
-	outputs   int              // of the change, after it
-	size      int              // of the key's snapshot, after it
-	cause     *deadLetterCause // not nil: it became a dead letter
+	due       int64            // the timer's due time
+	sourceSum int64            // stateStore.sourceSum before the timer fired
+	outputs   int              // number of outputs in the change after this step
+	size      int              // estimated snapshot size after this step
+	cause     *deadLetterCause // set if the step was dead-lettered
 }
 
-// step is what a call has done to its key.
+// step returns the undo log item for a call, with its own copy of the task.
 func (c *call[S]) step() step {
 	s := step{timer: c.timer, due: c.clock, sourceSum: c.sourceSum, cause: c.cause}
 	if c.task != nil {
@@ -77,17 +79,19 @@ func (s *step) id(key string) stepID {
 	return stepID{key: key, timer: s.timer}
 }
 
-// standaloneCause is the verdict on an event whose key cannot be written.
+// standaloneCause returns the dead-letter cause for an event whose key is too large for any
+// snapshot. Unless the event has already failed, the cause is provisional, because its replay may
+// write nothing.
 func (s *step) standaloneCause(err error) *deadLetterCause {
 	if s.cause != nil {
 		return &deadLetterCause{err: s.cause.err, attempts: s.cause.attempts, standalone: true}
 	}
-	return &deadLetterCause{err: err, attempts: 1, standalone: true, provisional: true} // it may write nothing
+	return &deadLetterCause{err: err, attempts: 1, standalone: true, provisional: true}
 }
 
-// onRejected takes a change back that was not committed, since brokers will never take it. All that was
-// done to its key since is done again, save the first step that is at fault: the later ones may do well
-// without it. It returns the first event of that, which is not persisted any more.
+// onRejected rolls back a change whose records the brokers will never accept. The key's steps are
+// replayed, and the first one that caused a rejection fails; later steps may succeed without it. It
+// returns the first replayed event, which the committed offset must not pass.
 func (w *worker[S]) onRejected(ch *change[S], rejected []rejectedRecord) (firstReplayed position, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -97,14 +101,15 @@ func (w *worker[S]) onRejected(ch *change[S], rejected []rejectedRecord) (firstR
 	w.buffer.onRejected(ch)
 	firstReplayed = ch.firstReplayed()
 	if c := w.exec.callFor(ch.entry); c != nil {
-		c.rejected = ch // it is taken back after the step
+		c.rejected = ch // rolled back when the call returns
 	} else {
 		w.revert(ch)
 	}
 	return firstReplayed, nil
 }
 
-// revert makes a key what it was before the steps of a change, and has their events folded again.
+// revert restores a key to the base of a change's undo log, and queues the logged events for replay.
+// The caller holds w.mu.
 func (w *worker[S]) revert(ch *change[S]) {
 	e, base, events := ch.entry, ch.base, ch.tasks()
 	w.store.restore(e, base)

@@ -12,25 +12,30 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// position is where an event stands among those of its partition: its offset, or, with several inputs, a number in the
-// order in which events were handed out. It is all that is kept of most events that were folded.
+// position orders the events of a partition. With one input, offset is the Kafka offset. With
+// several, it is a sequence number in dispatch order, valid for one ownership. For most folded
+// events, only the position is retained.
 type position struct {
 	offset int64
 	epoch  int32
-	// streamTime is the stream time before the event, or after it if the place is the inclusive end of a range
-	// (driver.last, transaction.through). It is used with a single input; order.out has the times of several.
+	// streamTime is the stream time before the event, or after it if the position is the inclusive end
+	// of a range (dispatcher.last, transaction.through). With several inputs, the timestamps in
+	// sequencer.pending are used instead.
 	streamTime int64
 }
 
+// noPosition means "no event", and sorts after every position.
 var noPosition = position{offset: math.MaxInt64}
 
+// lower sets p to q if q is earlier.
 func (p *position) lower(q position) {
 	if q.offset < p.offset {
 		*p = q
 	}
 }
 
-// inputOffset is an event's input, by its index, and its offset there.
+// inputOffset locates an event in Kafka: its offset, its leader epoch, and the index of its input,
+// where 0 is the primary input.
 type inputOffset struct {
 	offset int64
 	epoch  int32
@@ -43,16 +48,17 @@ type pendingEvent struct {
 	timestamp int64
 }
 
-// sequencer gives events their places, and knows up to where in the inputs a place comes.
+// sequencer assigns positions to a partition's events, and maps a position back to the input offsets
+// to commit. With one input the mapping is the identity, and the fields under mu never change.
 type sequencer struct {
 	inputs       []persistence.Input
-	begin        int64         // the first place
-	formerInputs sourceOffsets // how far topics were done, at least, that are no inputs any more
+	begin        int64         // first position of this ownership
+	formerInputs sourceOffsets // lower bounds on the committed offsets of topics that are no longer inputs
 
 	mu      sync.Mutex
-	next    int64
-	pending []pendingEvent // with several inputs: of the places that are not passed, from first on
-	done    []int64        // by input: the last offset that was passed, at least that before where it began
+	next    int64          // next position to assign
+	pending []pendingEvent // uncommitted events in order; the last has position next-1
+	done    []int64        // per input, the offset of the last committed event; initially Resume-1
 }
 
 func newSequencer(inputs []persistence.Input) *sequencer {
@@ -68,12 +74,12 @@ func newSequencer(inputs []persistence.Input) *sequencer {
 
 func (o *sequencer) multiInput() bool { return len(o.inputs) > 1 }
 
-// index is an input's; -1: the topic is none.
+// index returns the index of a topic among the inputs, or -1.
 func (o *sequencer) index(topic string) int {
 	return slices.IndexFunc(o.inputs, func(in persistence.Input) bool { return in.Topic == topic })
 }
 
-// add gives the next event its place.
+// add assigns a position to the next event.
 func (o *sequencer) add(event *kgo.Record) (position, inputOffset) {
 	source := inputOffset{offset: event.Offset, epoch: event.LeaderEpoch}
 	if !o.multiInput() {
@@ -87,8 +93,9 @@ func (o *sequencer) add(event *kgo.Record) (position, inputOffset) {
 	return position{offset: o.next - 1}, source
 }
 
-// upTo returns the last event of each input up to a place, as far as there is one that was not passed, and all
-// inputs' last offsets up to there. Each event's Timestamp is the highest of its input up to that event.
+// upTo maps a position to input offsets. events has the last uncommitted event at or before through
+// for each input that has one; its Timestamp is the highest of that input up to the event. done has
+// the last offset of every input at that position.
 func (o *sequencer) upTo(partition int32, through position) (events []*kgo.Record, done []int64) {
 	if !o.multiInput() {
 		if through.offset < 0 {
@@ -110,7 +117,7 @@ func (o *sequencer) upTo(partition int32, through position) (events []*kgo.Recor
 	return events, done
 }
 
-// at returns the event of a place that is not passed.
+// at returns the input and offset of the uncommitted event with the given position.offset.
 func (o *sequencer) at(offset int64) inputOffset {
 	if !o.multiInput() {
 		return inputOffset{offset: offset}
@@ -120,13 +127,13 @@ func (o *sequencer) at(offset int64) inputOffset {
 	return o.pending[offset-o.next+int64(len(o.pending))].inputOffset
 }
 
-// count is how many of out are up to a place.
+// count returns the number of pending events at or before through. The caller holds mu.
 func (o *sequencer) count(through position) int {
 	first := o.next - int64(len(o.pending))
 	return int(max(through.offset-first+1, 0))
 }
 
-// markCommitted forgets the events up to a place, which are committed.
+// markCommitted drops the pending events at or before through.
 func (o *sequencer) markCommitted(through position) {
 	if !o.multiInput() {
 		return
@@ -142,8 +149,9 @@ func (o *sequencer) markCommitted(through position) {
 	}
 }
 
-// inferFormerInputs learns from the marks of two keys how far a topic was done that is no input any more. An event has one key: if
-// both name it, one of them does because it was committed.
+// inferFormerInputs updates formerInputs from the source offsets of two different keys. An event has
+// only one key, so if both have the same offset for a topic, at least one of them got it from the
+// committed offset.
 func (o *sequencer) inferFormerInputs(one, other sourceOffsets) {
 	for _, at := range one {
 		if offset, ok := other.get(at.topic); ok && offset == at.offset && o.index(at.topic) < 0 {

@@ -6,15 +6,15 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// servers are the partitions that a flow serves in this process.
+// servers is the registry of the partitions for which a flow answers queries in this process.
 type servers[S any] struct {
 	mu      sync.Mutex
 	live    map[*driver[S]]bool
-	running map[string]int // modules that Run has the flow over, by their groups
-	peak    int            // the most that were at once, since there was none: one that has ended has its keys elsewhere
+	running map[string]int // number of modules in Flow.Run, by consumer group
+	peak    int            // highest len(running) since it was last 0; a stopped group's keys are served elsewhere
 }
 
-// addGroup counts a module of a group, until it is over.
+// addGroup registers a running module of a consumer group until remove is called.
 func (s *servers[S]) addGroup(name string) (remove func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -35,7 +35,7 @@ func (s *servers[S]) addGroup(name string) (remove func()) {
 	}
 }
 
-// peakGroups is how many may have a key: a group has it once.
+// peakGroups returns the number of consumer groups that may each have a state for a key.
 func (s *servers[S]) peakGroups() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -60,7 +60,8 @@ func (s *servers[S]) byModule() map[*persistence.Placement][]*driver[S] {
 	return modules
 }
 
-// serve makes a recovered partition available to queries until over is called. Call it before the workers start.
+// serve makes a recovered partition available to queries until remove is called. Call it before the
+// workers start.
 func (s *servers[S]) serve(d *driver[S]) (remove func()) {
 	d.checkPlacement()
 	s.mu.Lock()

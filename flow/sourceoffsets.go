@@ -11,9 +11,12 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// sourceOffsets are how far a state has seen the events of further inputs. They are not changed once they are a key's. Those
-// of topics that are no inputs any more stay, for the day when they are again. Others are forgotten once the committed
-// offsets are as far: no such event comes again, and what is written says so of every key.
+// sourceOffsets has, for each secondary input, the offset of the last event that a key's state
+// contains. A value is immutable once it is assigned to a key.
+//
+// Offsets of former inputs are kept in case the topic is consumed again. The others are dropped from
+// memory once the committed offsets cover them, because those events cannot be replayed and every
+// new snapshot includes the committed offsets.
 type sourceOffsets []topicOffset
 
 type topicOffset struct {
@@ -21,7 +24,7 @@ type topicOffset struct {
 	offset int64
 }
 
-// sourcesHeader has them in a snapshot, as "TOPIC=OFFSET&...".
+// sourcesHeader is the snapshot header that stores sourceOffsets as "TOPIC=OFFSET&...".
 const sourcesHeader = "flow.sources"
 
 func (m sourceOffsets) get(topic string) (offset int64, ok bool) {
@@ -33,6 +36,8 @@ func (m sourceOffsets) get(topic string) (offset int64, ok bool) {
 	return 0, false
 }
 
+// with returns the offsets with that of topic raised to at least offset. The receiver is not
+// modified.
 func (m sourceOffsets) with(topic string, offset int64) sourceOffsets {
 	i := slices.IndexFunc(m, func(at topicOffset) bool { return at.topic == topic })
 	switch {
@@ -46,7 +51,7 @@ func (m sourceOffsets) with(topic string, offset int64) sourceOffsets {
 	return m
 }
 
-// raisedTo raises the marks to where inputs are done.
+// raisedTo returns the offsets raised to at least done, which is indexed by input.
 func (m sourceOffsets) raisedTo(o *sequencer, done []int64) sourceOffsets {
 	for i, at := range done[1:] {
 		if at >= 0 {
@@ -56,7 +61,7 @@ func (m sourceOffsets) raisedTo(o *sequencer, done []int64) sourceOffsets {
 	return m
 }
 
-// coveredBy reports whether others are as far in all of them.
+// coveredBy reports whether others has an equal or higher offset for every topic of the receiver.
 func (m sourceOffsets) coveredBy(others sourceOffsets) bool {
 	for _, own := range m {
 		if at, ok := others.get(own.topic); !ok || at < own.offset {
@@ -74,7 +79,7 @@ func (m sourceOffsets) header() kgo.RecordHeader {
 	return kgo.RecordHeader{Key: sourcesHeader, Value: []byte(v.Encode())}
 }
 
-// parseSourceOffsets reads a snapshot's.
+// parseSourceOffsets parses a snapshot's sourcesHeader. It returns nil if there is none.
 func parseSourceOffsets(s persistence.Snapshot) (m sourceOffsets, err error) {
 	for _, h := range s.Headers {
 		if h.Key != sourcesHeader {

@@ -9,32 +9,33 @@ import (
 	"time"
 )
 
-// Stats are figures of a flow or a transform, over all partitions that it serves in this process.
+// Stats holds the metrics of a flow or transform, summed over its partitions in this process.
 type Stats struct {
-	// Calls are those of the user's code for an event or a timer, since the start of the process. The
-	// retries of an event, and the pauses between them, are one call.
+	// Calls is a histogram of all calls of user code for events and timers so far. An event's retries
+	// and their backoff count as one call.
 	Calls Durations
-	// DeadLetters are those that were committed since the start of the process, by cause: "error",
-	// "panic", "timer", "no key", and "refused" by the brokers. Each is there, also while it is 0.
+	// DeadLetters counts all dead letters committed so far, by cause: "error", "panic", "timer", "no
+	// key" and "refused" (rejected by the brokers). Every cause is present, even if its count is 0.
 	DeadLetters map[string]uint64
-	// InFlight is how many events were taken and are not done: not folded, or, by a transform, not
+	// InFlight is the number of polled events that are not yet folded or, for a transform, not yet
 	// committed.
 	InFlight int
-	// Keys is how many keys are in memory, and Unsaved how many of them have changes that are not
-	// committed yet. Both are 0 for a transform.
+	// Keys is the number of keys in memory, and Unsaved the number with changes that wait for a
+	// transaction. Both are 0 for a transform.
 	Keys, Unsaved int
-	// TimersDue is how many keys have a timer whose time has come, and that was not called yet.
+	// TimersDue is the number of keys with a timer that is due and has not fired.
 	TimersDue int
 }
 
-// Durations counts calls by how long they took.
+// Durations is a histogram of call durations.
 type Durations struct {
 	Total time.Duration
-	// Buckets has the calls that took up to each Bound, and in the end the longer ones. Each call is in one.
+	// Buckets counts each call once, in the first bucket whose Bound it does not exceed. The last bucket
+	// counts all longer calls.
 	Buckets [13]uint64
 }
 
-// Count is how many calls there were.
+// Count returns the total number of calls.
 func (d Durations) Count() (n uint64) {
 	for _, b := range d.Buckets {
 		n += b
@@ -42,8 +43,8 @@ func (d Durations) Count() (n uint64) {
 	return n
 }
 
-// Bound is what the calls of a bucket took at most: 4 µs for the first, and 4 times as much for each next
-// one, up to 17 s. The last bucket has none.
+// Bound returns a bucket's inclusive upper bound: 4 µs for the first, growing by a factor of 4 up
+// to about 17 s. The last bucket is unbounded.
 func (d Durations) Bound(bucket int) time.Duration { return 4 * time.Microsecond << (2 * bucket) }
 
 func (d *Durations) add(more Durations) {
@@ -53,7 +54,7 @@ func (d *Durations) add(more Durations) {
 	}
 }
 
-// Add adds the figures of another flow.
+// Add adds the metrics of another flow or transform to s.
 func (s *Stats) Add(more Stats) {
 	s.Calls.add(more.Calls)
 	for cause, n := range more.DeadLetters {
@@ -68,7 +69,7 @@ func (s *Stats) Add(more Stats) {
 	s.TimersDue += more.TimersDue
 }
 
-// durationHistogram counts the calls of one goroutine after the other.
+// durationHistogram is a Durations that can be read while it is updated.
 type durationHistogram struct {
 	total   atomic.Int64
 	buckets [len(Durations{}.Buckets)]atomic.Uint64
@@ -86,17 +87,19 @@ func (t *durationHistogram) addTo(to *Durations) {
 	}
 }
 
-// figures are what Stats needs from partitions that come and go.
+// figures aggregates Stats over the current and past partitions of a flow or transform. It is safe
+// for concurrent use.
 type figures struct {
 	mu          sync.Mutex
-	released    Durations // of those that went
-	live        map[int]func(*Stats)
+	released    Durations            // call durations of partitions that are no longer owned
+	live        map[int]func(*Stats) // per owned partition, a function that adds its metrics
 	nextID      int
 	deadLetters map[string]uint64
-	logger      deadLetterLogger // of them
+	logger      deadLetterLogger
 }
 
-// addPartition has a partition's figures added to the others', until it is over.
+// addPartition includes a partition's metrics until remove is called. Its call durations are kept
+// afterwards.
 func (f *figures) addPartition(add func(*Stats)) (remove func()) {
 	removeFromLogger := f.logger.addPartition()
 	f.mu.Lock()
@@ -120,7 +123,7 @@ func (f *figures) addPartition(add func(*Stats)) (remove func()) {
 
 var deadLetterCauses = [...]string{"error", "panic", "timer", "no key", "refused"}
 
-// reportDeadLetter counts a dead letter, and tells people of it.
+// reportDeadLetter counts and logs a committed dead letter, and passes it to the user's callback.
 func (f *figures) reportDeadLetter(log *slog.Logger, callback func(*FoldError), e *FoldError) {
 	f.count(e)
 	f.logger.report(log, callback, e)
@@ -161,8 +164,10 @@ func (f *figures) stats() Stats {
 	return s
 }
 
-// Stats returns the flow's present figures. It does not wait for folds.
+// Stats returns the flow's current metrics. It is safe for concurrent use and does not wait for
+// folds.
 func (f *Flow[S]) Stats() Stats { return f.figures.stats() }
 
-// Stats returns the transform's present figures. It does not wait for Each.
+// Stats returns the transform's current metrics. It is safe for concurrent use and does not wait for
+// Each.
 func (t *Transformer) Stats() Stats { return t.figures.stats() }

@@ -36,7 +36,7 @@ type stateStore[S any] struct {
 	tombstones     []tombstone // deleted keys that wait to be dropped, in order of tombstone.until
 }
 
-// tombstone is a key that was deleted, and whose events may come again up to an offset.
+// tombstone is a deleted key whose events may be replayed until position until is committed.
 type tombstone struct {
 	key   string
 	until int64
@@ -59,7 +59,7 @@ func (s *stateStore[S]) getBytes(key []byte) *entry[S] { return s.entries[string
 
 func (s *stateStore[S]) put(key string, e *entry[S]) { s.entries[key] = e }
 
-// delete drops a key.
+// delete drops a key's entry and source offsets.
 func (s *stateStore[S]) delete(key string) {
 	if len(s.secondary) > 0 {
 		delete(s.secondary, s.get(key))
@@ -116,6 +116,7 @@ func (s *stateStore[S]) restore(e *entry[S], to *checkpoint[S]) {
 // secondaryOffsets returns a key's source offsets in the secondary inputs.
 func (s *stateStore[S]) secondaryOffsets(e *entry[S]) sourceOffsets { return s.secondary[e] }
 
+// setSecondary replaces a key's source offsets in the secondary inputs.
 func (s *stateStore[S]) setSecondary(e *entry[S], m sourceOffsets) {
 	if len(m) > 0 {
 		s.secondary[e] = m
@@ -124,7 +125,7 @@ func (s *stateStore[S]) setSecondary(e *entry[S], m sourceOffsets) {
 	}
 }
 
-// contains reports whether an event is a part of a key's state.
+// contains reports whether an event is already folded into a key's state.
 func (s *stateStore[S]) contains(e *entry[S], event inputOffset) bool {
 	if event.input == 0 {
 		return event.offset <= e.source
@@ -133,7 +134,7 @@ func (s *stateStore[S]) contains(e *entry[S], event inputOffset) bool {
 	return ok && event.offset <= at
 }
 
-// advanceSource notes the last event that a key's state has seen.
+// advanceSource records an event as the last one of its input that a key's state contains.
 func (s *stateStore[S]) advanceSource(e *entry[S], event inputOffset) {
 	if event.input == 0 {
 		e.source = event.offset
@@ -142,7 +143,8 @@ func (s *stateStore[S]) advanceSource(e *entry[S], event inputOffset) {
 	s.setSecondary(e, s.secondaryOffsets(e).with(s.sequencer.inputs[event.input].Topic, event.offset))
 }
 
-// sourceSum grows with each event that a key's state has seen.
+// sourceSum returns the sum of a key's source offsets, which changes as events are folded. It helps
+// to recognize a timer call after a rollback; see rejectedStep.
 func (s *stateStore[S]) sourceSum(e *entry[S]) int64 {
 	n := e.source
 	for _, m := range s.secondaryOffsets(e) {
@@ -151,7 +153,8 @@ func (s *stateStore[S]) sourceSum(e *entry[S]) int64 {
 	return n
 }
 
-// pruneSecondary drops those that the committed offsets have passed, whenever there are twice as many as last time.
+// pruneSecondary drops the secondary source offsets that the committed offsets in done cover. To
+// amortize the scan, it waits until their number has doubled.
 func (s *stateStore[S]) pruneSecondary(done []int64) {
 	if len(s.secondary) < 2*s.sizeAfterPrune+1000 {
 		return
@@ -161,20 +164,21 @@ func (s *stateStore[S]) pruneSecondary(done []int64) {
 	s.sizeAfterPrune = len(s.secondary)
 }
 
-// isBlank reports whether nothing is known of a key.
+// isBlank reports whether an entry has neither state nor source offsets.
 func (s *stateStore[S]) isBlank(e *entry[S]) bool {
 	return e.source < 0 && !e.exists() && len(s.secondaryOffsets(e)) == 0
 }
 
-// pinnedByFormerInput reports whether a key is kept for good, though it is deleted: it has seen events of a topic that is no input now,
-// and they may come again when it is one.
+// pinnedByFormerInput reports whether a key must be kept even if it is deleted, because it contains
+// events of a former input that could be replayed if that topic is consumed again.
 func (s *stateStore[S]) pinnedByFormerInput(e *entry[S]) bool {
 	return slices.ContainsFunc(s.secondaryOffsets(e), func(at topicOffset) bool {
 		return s.sequencer.index(at.topic) < 0 && !sourceOffsets{at}.coveredBy(s.sequencer.formerInputs)
 	})
 }
 
-// mayBeReplayed reports whether events that a state has seen may come again, where the inputs are done up to offsets.
+// mayBeReplayed reports whether a key contains events beyond done, the last committed offset of each
+// input, or is pinned by a former input.
 func (s *stateStore[S]) mayBeReplayed(e *entry[S], done []int64) bool {
 	if e.source > done[0] || s.pinnedByFormerInput(e) {
 		return true

@@ -22,7 +22,8 @@ type supervisor[S any] struct {
 	stallTimeout time.Duration
 }
 
-// startWorker has a goroutine work. One that stands still is not waited for.
+// startWorker starts a goroutine for a worker. It counts in running until it ends or its call is
+// detached.
 func (s *supervisor[S]) startWorker(ctx context.Context, w *worker[S]) {
 	s.running.Add(1)
 	stopWaiting := sync.OnceFunc(s.running.Done)
@@ -33,6 +34,7 @@ func (s *supervisor[S]) startWorker(ctx context.Context, w *worker[S]) {
 	}()
 }
 
+// fail reports a fatal error without blocking. Only the first error is kept.
 func (s *supervisor[S]) fail(err error) {
 	select {
 	case s.failed <- err:
@@ -40,8 +42,9 @@ func (s *supervisor[S]) fail(err error) {
 	}
 }
 
-// oldestCall is what the user's code has been at for the longest time. What was found to stand still is
-// told of until it returns, unless there is something new.
+// oldestCall returns the start and description of the longest-running call or tick, or the zero
+// time. A detached call is reported until it returns, unless another call has become stuck and needs
+// to be detached too.
 func (s *supervisor[S]) oldestCall() (time.Time, string) {
 	running, stuck := activity{s.tickStart.Load(), "a tick"}, activity{}
 	for _, w := range s.workers {
@@ -57,7 +60,8 @@ func (s *supervisor[S]) oldestCall() (time.Time, string) {
 	return time.Unix(0, running.since), running.description
 }
 
-// detachStuckCall goes on without a fold that stands still.
+// detachStuckCall detaches the call that started at since, and continues its worker on a new
+// goroutine.
 func (s *supervisor[S]) detachStuckCall(ctx context.Context, since time.Time) {
 	s.stallTimeout = time.Since(since)
 	for _, w := range s.workers {
@@ -68,12 +72,13 @@ func (s *supervisor[S]) detachStuckCall(ctx context.Context, since time.Time) {
 	}
 }
 
-// activity is something that the user's code is at.
+// activity describes running user code for the watchdog.
 type activity struct {
-	since       int64 // 0: nothing
+	since       int64 // start in Unix nanoseconds; 0 if nothing is running
 	description string
 }
 
+// older returns the activity that started first, ignoring one that is not running.
 func older(a, b activity) activity {
 	if a.since == 0 || b.since != 0 && b.since < a.since {
 		return b

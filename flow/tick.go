@@ -12,21 +12,21 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Tick is one call of Spec.Tick. It must not be used after the call, nor by other
-// goroutines.
+// Tick gives access to a partition's keys during one call of Spec.Tick. It must not be used after
+// that call returns, or by other goroutines.
 type Tick[S any] struct {
 	d       *driver[S]
 	outputs []*kgo.Record
 	changed bool
 }
 
-// Partition is the partition's number.
+// Partition returns the partition number.
 func (t *Tick[S]) Partition() int32 { return t.d.p.ID() }
 
-// Each calls visit with each key of the partition that has a state, in no
-// particular order, and returns its first error. Visit is like a fold: the key's
-// state is written unless it says Skip, and is as before if it fails. States that
-// were recovered and not needed since are decoded for it.
+// Each calls visit for every key of the partition that has a state, in no particular order, and
+// stops at the first error, which it returns. As in a fold, the key's state is written unless visit
+// calls [Key.Skip], and is left unchanged if visit fails. Recovered states that have not been used
+// yet are decoded for the visit.
 func (t *Tick[S]) Each(visit func(k *Key[S]) error) error {
 	for _, w := range t.d.workers {
 		for key, e := range w.store.all() {
@@ -43,14 +43,14 @@ func (t *Tick[S]) Each(visit func(k *Key[S]) error) error {
 	return nil
 }
 
-// Emit sends records to any topics, in the transaction that commits what the tick
-// changed. The records belong to the flow from then on.
+// Emit produces records to any topics, in the transaction that commits the tick's changes. The flow
+// takes ownership of the records.
 func (t *Tick[S]) Emit(records ...*kgo.Record) {
 	t.outputs = append(t.outputs, records...)
 	t.changed = t.changed || len(records) > 0
 }
 
-// visit is a step of a tick. The worker stands still.
+// visit runs a tick's visitor on one key and buffers the result. The worker must be paused.
 func (w *worker[S]) visit(key string, e *entry[S], visit func(k *Key[S]) error) (changed bool, err error) {
 	w.mu.Lock()
 	c := w.newCall(key, e)
@@ -61,7 +61,7 @@ func (w *worker[S]) visit(key string, e *entry[S], visit func(k *Key[S]) error) 
 	succeeded := false
 	recovered := e.encoded != nil
 	defer func() {
-		if !succeeded && !w.codec.shallowCopySafe || recovered && !changed { // whatever it did to the state in place
+		if !succeeded && !w.codec.shallowCopySafe || recovered && !changed { // discard the decoded state and any in-place changes
 			e.state, e.encoded = nil, c.before.encoded
 		}
 	}()
@@ -83,15 +83,15 @@ func (w *worker[S]) visit(key string, e *entry[S], visit func(k *Key[S]) error) 
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	c.change = w.buffer.get(e) // a visit may have visited it itself
+	c.change = w.buffer.get(e) // a nested Each may have changed this key
 	w.apply(c)
 	w.bufferResult(c, noPosition, c.k.outputs)
 	return true, nil
 }
 
-// tick calls Spec.Tick while all workers stand still, and commits what it changed before they
-// go on. What brokers may refuse of the events before is committed first, so that nothing
-// but the tick is at fault if they refuse the rest.
+// tick runs Spec.Tick with the workers paused, so that it sees no partly folded key, commits its
+// changes atomically, and resumes the workers. Earlier changes that the brokers might reject are
+// committed first, so that a later rejection can be attributed to the tick.
 func (d *driver[S]) tick(ctx context.Context, last position) error {
 	defer d.workers.resume()
 	for _, w := range d.workers {
@@ -113,7 +113,7 @@ func (d *driver[S]) tick(ctx context.Context, last position) error {
 		}
 		more = t.more
 	}
-	var fatalErr error // not the tick's fault
+	var fatalErr error // a commit failure, to which TimerPoison does not apply
 	pause := func(backoff time.Duration) bool { return sleepUnlessRevoked(ctx, d.p.Revoked(), backoff) }
 	attempts, err := poison.attempt(pause, func() (err error) {
 		err, fatalErr = d.tickOnce(ctx, last)
@@ -126,7 +126,7 @@ func (d *driver[S]) tick(ctx context.Context, last position) error {
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
 	case attempts <= poison.retries:
-		return nil // revoked; the next owner's tick does it
+		return nil // revoked during the retries; the next owner runs its own tick
 	case poison.topic == "":
 		return d.tickError(v)
 	}
@@ -139,7 +139,8 @@ func (d *driver[S]) tickError(v *deadLetterCause) *FoldError {
 	return &FoldError{Topic: d.p.Topic(), Partition: d.p.ID(), Offset: -1, Attempts: v.attempts, Err: v.err}
 }
 
-// tickOnce calls it, and undoes what it changed if it fails and the policy goes on.
+// tickOnce makes one attempt to run and commit Spec.Tick. If the tick fails and TimerPoison
+// continues after failures, its changes are rolled back.
 func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatalErr error) {
 	undoable := d.f.spec.TimerPoison.needsRollback()
 	for _, w := range d.workers {
@@ -181,7 +182,7 @@ func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatal
 	return tickErr, fatalErr
 }
 
-// revertAll takes back all changes, which are a tick's.
+// revertAll rolls back all pending changes, which must all come from the failed tick.
 func (w *worker[S]) revertAll() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -190,7 +191,7 @@ func (w *worker[S]) revertAll() {
 	}
 }
 
-// checkTick finds the faults of a specification's tick.
+// checkTick validates Tick and TickEvery.
 func (s *Spec[S]) checkTick() error {
 	switch {
 	case s.Tick == nil && s.TickEvery != 0:

@@ -63,15 +63,16 @@ func (x *timerIndex[S]) reset() { x.heap = nil }
 // compact frees the capacity left over by keys that were deleted during recovery.
 func (x *timerIndex[S]) compact() { x.heap = append(timerHeap(nil), x.heap...) }
 
-// keyTimers is a key's place among those with timers: one for each, however often they are set.
+// keyTimers holds all timers of one key, and is that key's single element in the heap.
 type keyTimers struct {
 	key        string
-	timers     []timer // never empty
-	index      int32   // in the heap; -1: it is out, while its key is busy
-	cachedSize int32   // see size; 0: not known yet
+	timers     []timer // earliest first; never empty
+	index      int32   // index in the heap; -1 while the key has a detached call
+	cachedSize int32   // result of size; 0 until it is computed
 }
 
-// size is that of what formatTimers writes. It is kept, since there may be many timers.
+// size returns the length of the key's timers header, or 0 for a nil receiver. It is cached because
+// a key may have many timers.
 func (a *keyTimers) size() int {
 	if a == nil {
 		return 0
@@ -82,7 +83,7 @@ func (a *keyTimers) size() int {
 	return int(a.cachedSize)
 }
 
-// timerHeap is a heap, the earliest first.
+// timerHeap implements heap.Interface, ordered by each key's earliest timer.
 type timerHeap []*keyTimers
 
 func (h timerHeap) Len() int { return len(h) }
@@ -109,7 +110,7 @@ func (h *timerHeap) Pop() any {
 	return last
 }
 
-// countDue counts the alarms from one on down whose time has come.
+// countDue counts the keys with a due timer in the subtree rooted at index from.
 func (h timerHeap) countDue(from int, now int64) int {
 	if from >= len(h) || h[from].timers[0].at > now {
 		return 0

@@ -9,10 +9,10 @@ import (
 	"unique"
 )
 
-// timer is one of a key's timers. The one without a name is the key's expiry.
+// timer is one timer of a key, under its stored name. The empty name is reserved for Key.ExpireAt.
 type timer struct {
 	name string
-	at   int64 // due, in milliseconds
+	at   int64 // due time in Unix milliseconds
 }
 
 const (
@@ -20,7 +20,8 @@ const (
 	timersHeader = "flow.timers"
 )
 
-// stored names: a user's timer without a name is not the expiry.
+// escapePrefix is prepended to a user's timer name that is empty or starts with the prefix, so that
+// it cannot collide with expiryTimer.
 const escapePrefix = "\x00"
 
 func storedTimerName(name string) string {
@@ -37,8 +38,8 @@ func userTimerName(stored string) string {
 	return stored
 }
 
-// withTimer returns the timers with one set, or, at 0, removed: the earliest first. The old ones
-// stay as they are, for a step that is undone.
+// withTimer returns a sorted copy of timers in which the named timer is set, or removed if at is 0.
+// The original is not modified, because a checkpoint may share it.
 func withTimer(timers []timer, name string, at int64) []timer {
 	all := make([]timer, 0, len(timers)+1)
 	for _, t := range timers {
@@ -67,7 +68,7 @@ func formatTimers(timers []timer) string {
 	return v.Encode()
 }
 
-// sizeOfTimers is that of what formatTimers writes.
+// sizeOfTimers returns len(formatTimers(timers)) without building the string.
 func sizeOfTimers(timers []timer) (size int) {
 	var number [20]byte
 	for _, t := range timers {
@@ -83,16 +84,16 @@ func parseTimers(text string) ([]timer, error) {
 	}
 	timers := make([]timer, 0, len(values))
 	for name, at := range values {
-		timers = append(timers, timer{unique.Make(name).Value(), at}) // not a slice of the text, which would stay
+		timers = append(timers, timer{unique.Make(name).Value(), at}) // interned, so that the name does not retain the whole header
 	}
 	slices.SortFunc(timers, compareTimers)
 	return timers, nil
 }
 
-// parseNumbers reads "name=number&...", as headers have it.
+// parseNumbers parses a header value of the form "name=number&...".
 func parseNumbers(text string) (map[string]int64, error) {
 	numbers := make(map[string]int64)
-	for pair := range strings.SplitSeq(text, "&") { // url.ParseQuery takes 10,000 at most
+	for pair := range strings.SplitSeq(text, "&") { // url.ParseQuery is limited to 10,000 pairs
 		if pair == "" {
 			continue
 		}

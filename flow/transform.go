@@ -17,47 +17,43 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// Transform is a loop without state: each event becomes any number of records,
-// exactly once. It runs over a module with [persistence.Stateless].
+// Transform specifies a stateless processor that maps each event to any number of records, exactly
+// once. It runs on a module with [persistence.Stateless].
 type Transform struct {
-	// Each is called with each event and returns what it becomes, in any topics;
-	// nothing is allowed. Events of one key are given in order, one after another;
-	// others, and those without a key, side by side. An event whose outputs are
-	// committed once may be given more often, after a crash: EventID is the same
-	// each time. The outputs are the transform's from then on. An error or a panic
-	// is dealt with as Poison says. ctx is as in Spec.Fold.
-	// Each may change the event and send it on. Required.
+	// Each returns zero or more outputs for an event, for any topics. It is required. Events with the
+	// same key are passed in order, one at a time. Other events, including those without a key, are
+	// passed concurrently. After a crash an event may be passed again, with the same EventID, but its
+	// outputs are committed once.
+	//
+	// Each may modify and return the event. The transform takes ownership of the outputs. Poison handles
+	// errors and panics. ctx is as in Spec.Fold.
 	Each func(ctx context.Context, event *kgo.Record) (outputs []*kgo.Record, err error)
 
-	// Poison says what becomes of an event for which Each fails, or with an output that
-	// brokers refuse for its size, its timestamp or its topic's name; the default is
-	// Stop.
+	// Poison handles an event for which Each fails, or whose output the brokers reject because of its
+	// size, timestamp or topic name. The default is Stop.
 	Poison Poison
 
-	// DeadLettered is as in Spec.
+	// DeadLettered, if not nil, is called for each committed dead letter; see Spec.DeadLettered.
 	DeadLettered func(why *FoldError)
 
-	// Workers bounds how many calls of Each run at the same time, over all
-	// partitions of the member; the default is GOMAXPROCS. More suit calls that
-	// wait.
+	// Workers limits the concurrent calls of Each across all partitions of the member. The default is
+	// GOMAXPROCS. Raise it if Each waits for I/O.
 	Workers int
 
-	// MaxInFlight bounds how many events of a partition have been taken from the
-	// consumer and not been committed; the default is 100,000. When it is reached,
-	// or their keys and values have 32 MiB, the partition is not polled. Each is not called
-	// while the outputs that are not committed have some 64 MiB.
+	// MaxInFlight limits the polled but uncommitted events per partition. The default is 100,000.
+	// Polling pauses at this limit, or when their keys and values reach 32 MiB. Calls of Each pause
+	// while the uncommitted outputs exceed about 64 MiB.
 	MaxInFlight int
 }
 
-// Transformer is a Transform that was found to be sound. It may run over several
-// modules.
+// Transformer is a validated [Transform]. It may run on several modules.
 type Transformer struct {
 	spec  Transform
 	slots slots
 	figures
 }
 
-// NewTransform checks a Transform, and reports all faults together.
+// NewTransform validates a Transform and applies its defaults. The error lists all invalid fields.
 func NewTransform(spec Transform) (*Transformer, error) {
 	var errs []error
 	invalid := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
@@ -74,8 +70,7 @@ func NewTransform(spec Transform) (*Transformer, error) {
 	return &Transformer{spec: spec, slots: make(slots, spec.Workers)}, nil
 }
 
-// checkBounds checks what flows and transforms have in common, and fills in
-// defaults.
+// checkBounds validates Workers and MaxInFlight of a flow or transform, and applies their defaults.
 func checkBounds(invalid func(string, ...any), workers, inFlight *int, defaultInFlight int) {
 	if *workers == 0 {
 		*workers = runtime.GOMAXPROCS(0)
@@ -91,65 +86,66 @@ func checkBounds(invalid func(string, ...any), workers, inFlight *int, defaultIn
 	}
 }
 
-// One ownership of a partition. Workers transform events side by side, and what
-// is committed is always a run of events without a gap, from the committed offset
-// on: with no state, the offset is all there is to tell that an event is done. So
-// outputs come in the order of their events, and an event behind a slow one waits
-// for it. One transaction is under way at a time, and what is done by its end
-// makes up the next one, up to a size.
+// transformDriver runs a transform for one ownership of a partition. Lanes transform events
+// concurrently, but only a contiguous prefix of the events is committed, because without state only
+// the offset records that an event is done. Outputs therefore keep the order of their events, and a
+// slow event delays the commit of later ones. One transaction is in flight at a time; the events
+// finished by its end form the next one, up to a size limit.
 //
-// When the partition is given up, what is done up to the first gap is committed,
-// and the rest is left to the next owner.
+// When the partition is released, the finished prefix is committed and the rest is left to the next
+// owner.
 type transformDriver struct {
 	t        *Transformer
 	p        *persistence.Partition
 	inputs   int
 	lanes    []*lane
 	nextLane int           // the lane of the next event without a key
-	jobs     []*job        // what was handed out and is not committed, in order
-	bytes    int           // of their events
-	inFlight atomic.Int64  // how many they are, for others
-	ready    int           // how many of them, from the first on, are transformed
-	idle     atomic.Bool   // no transaction is under way: the next answer begins one
-	progress chan struct{} // some job is answered while idle
-	laneErr  chan error    // a lane has lost its goroutine
+	jobs     []*job        // dispatched and uncommitted jobs, in order
+	bytes    int           // total size of the events in jobs
+	inFlight atomic.Int64  // len(jobs), for other goroutines
+	ready    int           // length of the prefix of jobs that can be committed
+	idle     atomic.Bool   // no transaction is in flight, so a finished job must wake the loop
+	progress chan struct{} // signals that a job finished while idle was set
+	laneErr  chan error    // receives an error when Each calls runtime.Goexit
 
-	// See room.
-	outputBytes     atomic.Int64        // bytes of outputs that are not committed
-	firstUnfinished atomic.Pointer[job] // the first that is not transformed
-	laneWaiting     atomic.Bool         // a lane does
+	// Backpressure on outputs; see waitForCapacity.
+	outputBytes     atomic.Int64        // size of the uncommitted outputs
+	firstUnfinished atomic.Pointer[job] // the first job after the ready prefix
+	laneWaiting     atomic.Bool         // some lane is blocked in waitForCapacity
 }
 
-// maxBytesInFlight is far more than a transaction needs to be worth its round trips.
+// maxBytesInFlight limits the size of a partition's unfinished events. It is far more than a
+// transaction needs to amortize its round trips.
 const maxBytesInFlight = 32 << 20
 
-// lane is a queue of events whose order counts: all those of a key are in one.
+// lane is a queue of jobs that one goroutine processes in order. All events of a key use the same
+// lane.
 type lane struct {
 	mu        sync.Mutex
 	jobs      []*job
 	wake      chan struct{}
 	current   atomic.Pointer[job]
 	durations durationHistogram
-	hasSlot   atomic.Bool // it has a slot
+	hasSlot   atomic.Bool // the lane holds one of Transformer.slots
 }
 
-// job is one event. answered is set when outputs and err are.
+// job is one event and its result. The driver may read the result once finished is set.
 type job struct {
-	event       *kgo.Record // which Each may have changed, unless Poison goes on
-	topic       string      // which its Each may have changed, as the rest
+	event       *kgo.Record // may be modified by Each, unless Poison continues after failures
+	topic       string      // saved, like position and key, because Each may modify the event
 	position    position
 	key         []byte
 	bytes       int
-	startedAt   atomic.Int64 // the present call
+	startedAt   atomic.Int64 // start of the running attempt in Unix nanoseconds, or 0
 	outputs     []*kgo.Record
-	outputBytes int              // bytes of them, before any was refused
-	cause       *deadLetterCause // not nil: the output is a dead letter
+	outputBytes int              // size of the original outputs, even if they are rejected and replaced
+	cause       *deadLetterCause // set if the output is a dead letter
 	err         error
 	finished    atomic.Bool
 }
 
-// Handle is one ownership of one partition: a persistence.Handler, for those who
-// call module.Run themselves.
+// Handle processes one partition, and blocks until its ownership ends. It is a [persistence.Handler]
+// for callers that use Module.Run directly instead of [Transformer.Run].
 func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) error {
 	if err := checkDeadLettersNotConsumed(p, t.spec.Poison); err != nil {
 		return err
@@ -161,7 +157,7 @@ func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) erro
 	defer running.Wait()
 	defer func() {
 		cancel()
-		for _, l := range d.lanes { // a call may never return
+		for _, l := range d.lanes { // free the slots now, because a call may never return
 			d.returnSlot(l)
 		}
 	}()
@@ -176,7 +172,8 @@ func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) erro
 	return d.run(work, polls)
 }
 
-// oldestCall is the event that Each has been at for the longest time.
+// oldestCall returns the start and description of the longest-running call of Each, for the
+// watchdog.
 func (d *transformDriver) oldestCall() (since time.Time, description string) {
 	first := int64(math.MaxInt64)
 	for _, l := range d.lanes {
@@ -189,7 +186,7 @@ func (d *transformDriver) oldestCall() (since time.Time, description string) {
 	return since, description
 }
 
-// put takes jobs over.
+// put queues jobs and takes ownership of the slice.
 func (l *lane) put(jobs []*job) {
 	l.mu.Lock()
 	if len(l.jobs) == 0 {
@@ -209,7 +206,7 @@ func (l *lane) take() []*job {
 	return jobs
 }
 
-// work transforms the events of a lane, in bursts as a flow's workers do.
+// work processes a lane's jobs until ctx ends. It holds a slot for one burst at a time.
 func (d *transformDriver) work(ctx context.Context, l *lane) {
 	for {
 		jobs := l.take()
@@ -229,7 +226,7 @@ func (d *transformDriver) work(ctx context.Context, l *lane) {
 				l.hasSlot.Store(true)
 				n = d.burst(ctx, l, jobs)
 				d.returnSlot(l)
-			case <-d.p.Revoked(): // then they are left, which needs no slot
+			case <-d.p.Revoked(): // the jobs are only abandoned, which needs no slot
 				n = d.burst(ctx, l, jobs)
 			case <-ctx.Done():
 				return
@@ -239,13 +236,13 @@ func (d *transformDriver) work(ctx context.Context, l *lane) {
 	}
 }
 
-// waitForCapacity waits while too many outputs are not committed. The first job that is not transformed does not, since the outputs
-// behind it wait for its own.
+// waitForCapacity blocks while the uncommitted outputs are at maxBufferedBytes. The first unfinished
+// job is exempt, because later outputs cannot be committed without it.
 func (d *transformDriver) waitForCapacity(ctx context.Context, l *lane, next *job) {
 	free := func() bool { return d.outputBytes.Load() < maxBufferedBytes || d.firstUnfinished.Load() == next }
 	for !free() {
 		d.laneWaiting.Store(true)
-		if free() { // since the driver has looked whether a lane waits
+		if free() { // the driver may have freed capacity before it saw laneWaiting
 			return
 		}
 		select {
@@ -258,7 +255,7 @@ func (d *transformDriver) waitForCapacity(ctx context.Context, l *lane, next *jo
 	}
 }
 
-// wakeLanes tells those that wait for room what has changed.
+// wakeLanes publishes the first unfinished job, and wakes the lanes if any waits for capacity.
 func (d *transformDriver) wakeLanes() {
 	var first *job
 	if d.ready < len(d.jobs) {
@@ -272,7 +269,7 @@ func (d *transformDriver) wakeLanes() {
 	}
 }
 
-// burst answers at least one job, and returns how many.
+// burst finishes jobs up to the burst limits, but at least one, and returns their number.
 func (d *transformDriver) burst(ctx context.Context, l *lane, jobs []*job) int {
 	began, outputBytes := time.Now(), 0
 	defer func() { d.outputBytes.Add(int64(outputBytes)) }()
@@ -296,14 +293,15 @@ func (d *transformDriver) burst(ctx context.Context, l *lane, jobs []*job) int {
 	return len(jobs)
 }
 
-// returnSlot gives back a lane's slot, if it has one.
+// returnSlot releases a lane's slot, if it holds one.
 func (d *transformDriver) returnSlot(l *lane) {
 	if l.hasSlot.Swap(false) {
 		<-d.t.slots
 	}
 }
 
-// onGoexit tells of the event by which a lane has lost its goroutine. Nothing behind it will be answered.
+// onGoexit ends the ownership after Each called runtime.Goexit, because the lane's remaining jobs
+// will never finish.
 func (d *transformDriver) onGoexit(l *lane) {
 	d.laneErr <- d.jobError(l.current.Load(), &deadLetterCause{err: wait.ErrExited, attempts: 1})
 	d.returnSlot(l)
@@ -312,7 +310,7 @@ func (d *transformDriver) onGoexit(l *lane) {
 // errAbandoned marks an event that is left to the next owner.
 var errAbandoned = errors.New("left to the next owner")
 
-// transform transforms an event, or makes a dead letter of it.
+// transform calls Each for a job, applies Poison if it fails, and stores the result in the job.
 func (d *transformDriver) transform(ctx context.Context, l *lane, j *job, now time.Time) {
 	select {
 	case <-d.p.Revoked():
@@ -331,7 +329,7 @@ func (d *transformDriver) transform(ctx context.Context, l *lane, j *job, now ti
 		return proceed
 	}
 	attempts, err := poison.attempt(pause, func() error {
-		if j.startedAt.Load() == 0 { // again
+		if j.startedAt.Load() == 0 { // this is a retry
 			j.startedAt.Store(time.Now().UnixNano())
 		}
 		defer j.startedAt.Store(0)
@@ -351,13 +349,14 @@ func (d *transformDriver) transform(ctx context.Context, l *lane, j *job, now ti
 	case ctx.Err() != nil:
 		j.err = context.Cause(ctx)
 	case attempts <= poison.retries:
-		j.err = errAbandoned // revoked before it was tried as often as it may be
+		j.err = errAbandoned // a revocation interrupted the retries
 	default:
 		j.err = d.deadLetter(j, &deadLetterCause{err: err, attempts: attempts})
 	}
 }
 
-// deadLetter makes a dead letter of an event, or an error that ends Run.
+// deadLetter replaces a job's outputs with a dead letter. Without a dead-letter topic, it returns
+// the error that ends Run.
 func (d *transformDriver) deadLetter(j *job, v *deadLetterCause) error {
 	poison := d.t.spec.Poison
 	if poison.topic == "" {
@@ -371,15 +370,16 @@ func (d *transformDriver) jobError(j *job, v *deadLetterCause) *FoldError {
 	return &FoldError{Topic: j.topic, Partition: d.p.ID(), Offset: j.position.offset, Key: j.key, Attempts: v.attempts, Err: v.err}
 }
 
+// run dispatches events and commits their outputs. It returns the error that ends the ownership.
 func (d *transformDriver) run(ctx context.Context, polls <-chan pollResult) error {
 	var (
-		applied    chan error // nil while no transaction is under way
-		applying   int        // events in it
-		releaseErr error      // why the partition is given up
+		applied    chan error // delivers the transaction's result; nil if none is in flight
+		applying   int        // number of jobs in the transaction in flight
+		releaseErr error      // why the partition is being released; nil until then
 	)
 	revoked := d.p.Revoked()
 	for {
-		d.idle.Store(applied == nil) // before it looks, so that no answer is missed
+		d.idle.Store(applied == nil) // set before countReady, so that no finished job is missed
 		if err := d.countReady(); err != nil {
 			return err
 		}
@@ -409,7 +409,7 @@ func (d *transformDriver) run(ctx context.Context, polls <-chan pollResult) erro
 		case <-revoked:
 			revoked = nil
 			if releaseErr == nil {
-				_, releaseErr = d.p.Poll(ctx) // says why, at once
+				_, releaseErr = d.p.Poll(ctx) // returns the reason without blocking
 			}
 		case <-d.progress:
 		case err := <-d.laneErr:
@@ -426,8 +426,8 @@ func (d *transformDriver) run(ctx context.Context, polls <-chan pollResult) erro
 	}
 }
 
-// commit commits the outputs of some events. Those that brokers will never take are dealt with as
-// Poison says.
+// commit commits the outputs and offsets of jobs. If outputs are rejected, it applies Poison to
+// their events and retries.
 func (d *transformDriver) commit(ctx context.Context, jobs []*job) error {
 	b := persistence.Batch{FurtherThrough: d.lastEvents(jobs)}
 	for {
@@ -436,7 +436,7 @@ func (d *transformDriver) commit(ctx context.Context, jobs []*job) error {
 			b.Outputs = append(b.Outputs, j.outputs...)
 		}
 		if len(b.Outputs) == 0 {
-			return advanceInputs(d.p, b.FurtherThrough) // which does not wait
+			return advanceInputs(d.p, b.FurtherThrough) // does not wait for a commit
 		}
 		err := d.p.Apply(ctx, b)
 		var refused *persistence.RefusedError
@@ -457,7 +457,7 @@ func (d *transformDriver) commit(ctx context.Context, jobs []*job) error {
 	}
 }
 
-// lastEvents are the last events of each input.
+// lastEvents returns the last event of each input among jobs.
 func (d *transformDriver) lastEvents(jobs []*job) (last []*kgo.Record) {
 	hasTopic := func(j *job) bool {
 		return slices.ContainsFunc(last, func(r *kgo.Record) bool { return r.Topic == j.topic })
@@ -470,9 +470,9 @@ func (d *transformDriver) lastEvents(jobs []*job) (last []*kgo.Record) {
 	return last
 }
 
-// onRejected makes dead letters of the events whose outputs were refused, and refused letters smaller.
+// onRejected dead-letters the events whose outputs were rejected, and shrinks rejected dead letters.
 func (d *transformDriver) onRejected(jobs []*job, e *persistence.RefusedError) error {
-	var jobOfOutput []*job // each output
+	var jobOfOutput []*job
 	for _, j := range jobs {
 		for range j.outputs {
 			jobOfOutput = append(jobOfOutput, j)
@@ -498,7 +498,8 @@ func (d *transformDriver) onRejected(jobs []*job, e *persistence.RefusedError) e
 	return nil
 }
 
-// countReady counts what is ready. An event that was left stops the count for good.
+// countReady extends the ready prefix over finished jobs, and returns the error of a failed one. The
+// prefix never passes an abandoned job.
 func (d *transformDriver) countReady() error {
 	for d.ready < len(d.jobs) && d.jobs[d.ready].finished.Load() {
 		switch err := d.jobs[d.ready].err; {
@@ -512,7 +513,7 @@ func (d *transformDriver) countReady() error {
 	return nil
 }
 
-// batchSize is how many of the events that are ready go into one transaction.
+// batchSize returns how many ready jobs fit into one transaction, at least one.
 func (d *transformDriver) batchSize() int {
 	outputBytes := d.jobs[0].outputBytes
 	for i, j := range d.jobs[1:d.ready] {
@@ -523,12 +524,12 @@ func (d *transformDriver) batchSize() int {
 	return d.ready
 }
 
-// full reports whether enough is under way.
+// full reports whether polling must pause because too many events are uncommitted.
 func (d *transformDriver) full() bool {
 	return len(d.jobs) >= d.t.spec.MaxInFlight || d.bytes >= maxBytesInFlight
 }
 
-// drop forgets the first n events, which are committed.
+// drop removes the first n jobs after they are committed.
 func (d *transformDriver) drop(n int) {
 	outputBytes := 0
 	for i, j := range d.jobs[:n] {
@@ -548,17 +549,17 @@ func (d *transformDriver) addStats(s *Stats) {
 	}
 }
 
-// allFinished reports whether all events are answered.
+// allFinished reports whether every job has been transformed, has failed or was abandoned.
 func (d *transformDriver) allFinished() bool {
 	return !slices.ContainsFunc(d.jobs, func(j *job) bool { return !j.finished.Load() })
 }
 
-// dispatch gives events to the lanes of their keys.
+// dispatch queues each event in the lane of its key. Events without a key are spread round-robin.
 func (d *transformDriver) dispatch(events []*kgo.Record) {
 	jobs := make([]job, len(events))
 	batches := make([][]*job, len(d.lanes))
 	for i := range batches {
-		batches[i] = make([]*job, 0, len(events)/len(batches)*5/4) // nothing, where few events come at a time
+		batches[i] = make([]*job, 0, len(events)/len(batches)*5/4) // capacity 0, and so no allocation, for small polls
 	}
 	for i, e := range events {
 		j := &jobs[i]

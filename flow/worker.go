@@ -10,28 +10,13 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// A worker owns a share of a partition's keys, by their hash: its goroutine alone calls
-// the user's code for them, so their events stay in order. The driver puts events into
-// its queue, and now and then collects what is to be persisted (change.go).
+// worker processes the keys of a partition that hash to it. Its goroutine runs one step (an event or
+// a timer) at a time, so each key's events stay in order. The driver enqueues events and collects
+// the resulting changes for each transaction.
 //
-// The lock is not held while the user's code runs, so that a slow fold holds nobody up: its
-// key is left out of what is collected meanwhile, since the fold may be changing its state.
-//
-// # What a key's state says
-//
-// A replay leaves out the events up to a key's source offset. So the offset, or that a
-// key has none, never claims more than is true: each of the key's events up to it has its
-// effect in the state that is committed with it, or none for good, because it was skipped
-// or became a dead letter. From that follows:
-//
-//   - An event that is left out, when the partition is given up, stops all later ones.
-//   - A skipped event counts as seen.
-//   - A key that was deleted is forgotten only when the committed offset has passed its
-//     source: before, its events may come again, from a replay or a queue.
-//   - Each input has offsets of its own, and so a state has a source in each: see marks. A key that was forgotten may
-//     have had events of other inputs. So what is written has seen all that is committed there.
-//   - What a timer or a tick writes has seen all that the committed offset has passed.
-//   - A tick sees no key that is half done, and what it changes is committed as a whole.
+// The worker coordinates its components under one lock. The lock is released while user code runs,
+// so that a slow fold does not block commits or queries of other keys. The key of a running call is
+// busy: it is not collected, because the call may be modifying its state.
 type worker[S any] struct {
 	workerConfig[S]
 	wake chan struct{} // signals that there may be work
@@ -66,7 +51,8 @@ func (f *Flow[S]) newWorker(sequencer *sequencer, partition int32, revoked <-cha
 	}
 }
 
-// enqueue hands events out, which are the worker's from then on, and tells the events' time and the last one's place.
+// enqueue takes ownership of tasks. streamTime and last are the partition's stream time and the
+// position of its last dispatched event, which may have gone to another worker.
 func (w *worker[S]) enqueue(tasks []task, streamTime, last int64) {
 	w.inbox.addBytes(tasks)
 	w.mu.Lock()
@@ -78,7 +64,8 @@ func (w *worker[S]) enqueue(tasks []task, streamTime, last int64) {
 	}
 }
 
-// run works until ctx ends, or another goroutine has taken over.
+// run executes steps until ctx ends, a step fails, or a detached call returns. In the last case
+// another goroutine is already running the worker.
 func (w *worker[S]) run(ctx context.Context) {
 	wakeup := time.NewTimer(time.Hour)
 	defer wakeup.Stop()
@@ -105,7 +92,7 @@ func (w *worker[S]) run(ctx context.Context) {
 	}
 }
 
-// idleTime is how long there is nothing to do.
+// idleTime returns how long the worker may sleep unless it is woken, or 0 if it has work.
 func (w *worker[S]) idleTime() time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -125,8 +112,8 @@ func (w *worker[S]) idleTime() time.Duration {
 	return max(time.Until(time.UnixMilli(w.timers.nextDue())), 0)
 }
 
-// blockedOnCommit reports whether all wait for a commit: there is too much to be committed, or, by the events' time, a key waits that
-// nothing may overtake.
+// blockedOnCommit reports whether the whole worker must wait for a commit: either it is throttled,
+// or an isolated key is waiting and StreamClock forbids other keys to overtake it.
 func (w *worker[S]) blockedOnCommit() bool {
 	if w.buffer.throttled.Load() {
 		return true
@@ -142,7 +129,7 @@ func (w *worker[S]) blockedOnCommit() bool {
 	return false
 }
 
-// stopping reports whether nothing more is folded.
+// stopping reports whether the worker has stopped folding because the partition is being released.
 func (w *worker[S]) stopping() bool { return w.inbox.stopped || w.draining.Load() }
 
 // awaitsCommit reports whether a key is isolated and its previous step is not committed yet.
@@ -156,14 +143,15 @@ func (w *worker[S]) nextTimerAwaitsCommit() bool {
 	return w.awaitsCommit(key, w.store.get(key))
 }
 
-// A burst is bounded so that what was done is told of, and others get the slot.
+// Limits of a burst, after which a worker reports its progress and lets other workers have its slot.
 const (
 	burstSteps       = 256
 	burstTime        = 2 * time.Millisecond
-	burstOutputBytes = 1 << 20 // bytes of outputs
+	burstOutputBytes = 1 << 20 // applies only to transforms
 )
 
-// burst takes some steps, at least one: the time may be over before the first.
+// burst acquires a slot and runs steps until the time limit, but at least one. It reports whether
+// the last call was detached.
 func (w *worker[S]) burst(ctx context.Context, limit time.Duration) (detached bool, err error) {
 	if err := w.exec.acquire(ctx); err != nil {
 		return false, err
@@ -177,7 +165,7 @@ func (w *worker[S]) burst(ctx context.Context, limit time.Duration) (detached bo
 			w.exec.durations.observe(now.Sub(before))
 		}
 		if c != nil && c.detached {
-			return true, err // and turn and slot are another's
+			return true, err // detachStuckCall has released the turn and the slot
 		}
 		if c != nil && c.slotReleased || err != nil || !more || n == burstSteps || now.Sub(began) >= limit {
 			w.exec.release(c)
@@ -186,7 +174,7 @@ func (w *worker[S]) burst(ctx context.Context, limit time.Duration) (detached bo
 	}
 }
 
-// addStats adds the worker's to others'.
+// addStats adds the worker's counters to s.
 func (w *worker[S]) addStats(s *Stats) {
 	w.exec.durations.addTo(&s.Calls)
 	w.mu.Lock()
@@ -201,7 +189,8 @@ func (w *worker[S]) addStats(s *Stats) {
 	s.TimersDue += w.timers.countDue(now)
 }
 
-// nextTask is the event whose turn it is.
+// nextTask returns the next event without removing it, unless there is none or it must wait for a
+// commit.
 func (w *worker[S]) nextTask() (t *task, ok bool) {
 	t = w.inbox.peek()
 	if w.inbox.replaying() {
@@ -213,11 +202,12 @@ func (w *worker[S]) nextTask() (t *task, ok bool) {
 	return t, t != nil
 }
 
-// step takes one. It returns the call of the user's code, if there was one, and whether there may be more to do.
+// step processes one event or timer. It returns the call of user code, if there was one, and whether
+// there may be more work.
 func (w *worker[S]) step(ctx context.Context, clock time.Time) (c *call[S], more bool, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	own := w.exec.reusable // another's by the end, if it stands still
+	own := w.exec.reusable // read now, because detaching the call replaces it
 	wait.UnlessExited(func() { c, more, err = w.stepLocked(ctx, clock) }, func() { w.onGoexit(own) })
 	if err != nil {
 		w.markFailed(err)
@@ -225,8 +215,8 @@ func (w *worker[S]) step(ctx context.Context, clock time.Time) (c *call[S], more
 	return c, more, err
 }
 
-// stepLocked deals with the next event, or with a timer that is due. Where there are both they take
-// turns; by the events' time, timers come before the events that are later.
+// stepLocked folds the next event or fires a due timer. If both are ready they alternate, except
+// that with StreamClock a timer always fires before later events.
 func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S], more bool, err error) {
 	if w.stopping() {
 		w.inbox.abandonAll()
@@ -254,7 +244,7 @@ func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S]
 		c, err = w.fold(ctx, w.inbox.take())
 		*t = task{}
 	default:
-		*w.exec.reusable = call[S]{} // what it was given may be large
+		*w.exec.reusable = call[S]{} // drop references to the last event and state
 		return nil, false, nil
 	}
 	if c == nil {
@@ -272,24 +262,26 @@ func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S]
 	return c, true, err
 }
 
-// markFailed has nothing more persisted: an event is to come again, and its key may be half done.
+// markFailed stops all further snapshots, offset commits and queries. The failed event must be
+// replayed, and its key may be partly modified.
 func (w *worker[S]) markFailed(err error) {
 	w.fatalErr, w.inbox.firstAbandoned = err, position{}
 	w.queries.close()
 }
 
-// idle reports whether nothing waits or is being folded.
+// idle reports whether no event is queued or being folded. Detached calls are not counted.
 func (w *worker[S]) idle() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.stopping() {
-		w.inbox.abandonAll() // which needs no slot
+		w.inbox.abandonAll() // done here because the worker may be waiting for a slot
 	}
 	return w.exec.current == nil && w.inbox.len() == 0
 }
 
-// detachStuckCall has another goroutine go on in place of one that stands still: only its key waits for it. start starts it with
-// the lock, without which the old one cannot end before.
+// detachStuckCall detaches the current call if it started at since, and reports whether it did.
+// start must start a new goroutine for the worker. It runs under the lock, so that the old goroutine
+// cannot finish first.
 func (w *worker[S]) detachStuckCall(since int64, start func()) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -298,7 +290,7 @@ func (w *worker[S]) detachStuckCall(since int64, start func()) bool {
 		return false
 	}
 	if w.store.get(c.key) == nil {
-		w.store.put(c.key, c.entry) // a new one's, where its next events find the call
+		w.store.put(c.key, c.entry) // so that later events of a new key find the call
 	}
 	w.timers.remove(c.entry)
 	w.exec.release(c)
@@ -306,14 +298,15 @@ func (w *worker[S]) detachStuckCall(since int64, start func()) bool {
 	return true
 }
 
-// returnSlot gives others the slot of a call that is still at work when the ownership is over: it may never return.
+// returnSlot frees the slot of a call that is still running when the ownership ends, because the
+// call may never return.
 func (w *worker[S]) returnSlot() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.exec.releaseRunningSlot()
 }
 
-// reattach goes on with the key of a call that stood still.
+// reattach resumes the timers and parked events of a key whose detached call has returned.
 func (w *worker[S]) reattach(c *call[S]) {
 	w.timers.add(c.entry)
 	w.inbox.requeue(c.parked)
@@ -321,7 +314,7 @@ func (w *worker[S]) reattach(c *call[S]) {
 	wait.Notify(w.progress)
 }
 
-// hasDetachedCalls reports whether a key waits for a call that does not return.
+// hasDetachedCalls reports whether any key is blocked by a stuck call.
 func (w *worker[S]) hasDetachedCalls() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -24,6 +24,7 @@ type workerConfig[S any] struct {
 	rollbackEnabled bool // a Poison policy continues after failures, so steps must be undoable
 }
 
+// keyFor builds the Key that one attempt of a call passes to user code.
 func (cfg *workerConfig[S]) keyFor(c *call[S]) *Key[S] {
 	k := &Key[S]{key: c.key, exists: c.entry.exists(), partition: cfg.partition, stateIsBytes: cfg.stateIsBytes}
 	if c.entry.state != nil {
@@ -33,17 +34,17 @@ func (cfg *workerConfig[S]) keyFor(c *call[S]) *Key[S] {
 		k.input, k.offset = &cfg.sequencer.inputs[c.task.source.input], c.task.source.offset
 	}
 	if cfg.spec.Clock == StreamClock {
-		k.now = max(c.clock, 1) // no event has told the time yet
+		k.now = max(c.clock, 1) // the clock is 0 before any event, but 0 would select the wall clock
 	}
 	return k
 }
 
-// placeholderEvent stands for the event in a dead letter of a timer or a tick.
+// placeholderEvent returns the record that replaces the event in the dead letter of a timer or tick.
 func (cfg *workerConfig[S]) placeholderEvent() *kgo.Record {
 	return &kgo.Record{Topic: cfg.topic, Partition: cfg.partition, Offset: -1}
 }
 
-// callError is the error of a call that ends the flow.
+// callError returns the FoldError for a failed call.
 func (cfg *workerConfig[S]) callError(c *call[S]) error {
 	e := &FoldError{Topic: cfg.topic, Partition: cfg.partition, Offset: -1, Key: []byte(c.key), Timer: userTimerName(c.timer), Attempts: c.attempts, Err: c.err}
 	if c.task != nil {
@@ -52,7 +53,8 @@ func (cfg *workerConfig[S]) callError(c *call[S]) error {
 	return e
 }
 
-// changeError names the last event of a change that ends the flow.
+// changeError returns the FoldError for a change that cannot be written, attributed to its last
+// event.
 func (cfg *workerConfig[S]) changeError(ch *change[S], cause error) error {
 	e := &FoldError{Topic: cfg.topic, Partition: cfg.partition, Offset: -1, Key: []byte(ch.key), Attempts: 1, Err: cause}
 	if ch.first != noPosition {

@@ -17,8 +17,9 @@ func (ws workerSet[S]) forKey(key []byte) *worker[S] { return ws[shard(key, len(
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// shard spreads keys over n, each time in the same way, so that what goes wrong can be told again.
-// Kafka's partitioners have another hash: a partition's keys are in all shards.
+// shard maps a key to one of n shards. It is deterministic, so that failures can be reproduced, and
+// differs from the hashes of Kafka's partitioners, so that a partition's keys spread over all
+// shards.
 func shard(key []byte, n int) int { return int(crc32.Checksum(key, castagnoli) % uint32(n)) }
 
 func (ws workerSet[S]) addStats(s *Stats) {
@@ -27,18 +28,19 @@ func (ws workerSet[S]) addStats(s *Stats) {
 	}
 }
 
-// keysPerWorker is a worker's share of that.
+// keysPerWorker returns each worker's share of maxKeysPerCommit.
 func (ws workerSet[S]) keysPerWorker() int { return maxKeysPerCommit/len(ws) + 1 }
 
+// idle reports whether no worker has an event queued or being folded, apart from detached calls.
 func (ws workerSet[S]) idle() bool {
 	return !slices.ContainsFunc(ws, func(w *worker[S]) bool { return !w.idle() })
 }
 
-// hasChanges reports whether something is not persisted.
+// hasChanges reports whether any worker has a change that waits to be collected.
 func (ws workerSet[S]) hasChanges() bool { return slices.ContainsFunc(ws, (*worker[S]).hasChanges) }
 
-// pause stops all workers between two steps, and reports whether it has. One that is at
-// something slow is waited for without the others.
+// pause stops all workers between steps. It returns false if ctx ends first. While it waits for a
+// slow worker, the others keep running.
 func (ws workerSet[S]) pause(ctx context.Context) bool {
 	for timeout := 10 * time.Millisecond; ; timeout *= 2 {
 		slow := ws.tryPause(ctx, timeout)
@@ -64,7 +66,8 @@ func (ws workerSet[S]) pause(ctx context.Context) bool {
 	}
 }
 
-// tryPause takes all workers' turns, or none, and returns the one that it has waited for in vain.
+// tryPause takes the turns of all workers and returns nil. If a worker has a detached call or does
+// not yield in time, it releases all turns and returns that worker.
 func (ws workerSet[S]) tryPause(ctx context.Context, timeout time.Duration) (slow *worker[S]) {
 	limit := time.NewTimer(timeout)
 	defer limit.Stop()
@@ -86,10 +89,10 @@ func (ws workerSet[S]) tryPause(ctx context.Context, timeout time.Duration) (slo
 	return nil
 }
 
-// resume has the workers go on after a pause.
+// resume lets the workers continue after pause.
 func (ws workerSet[S]) resume() {
 	for _, w := range ws {
 		<-w.exec.turn
-		wait.Notify(w.wake) // it may have timers now
+		wait.Notify(w.wake) // the tick may have set timers
 	}
 }
