@@ -171,11 +171,11 @@ func (w *worker[S]) undoAttempt(c *call[S]) {
 
 // cloneRecord returns a deep copy of an event, which user code may modify.
 func cloneRecord(event *kgo.Record) *kgo.Record {
-	own := *event
-	own.Key, own.Value = slices.Clone(event.Key), slices.Clone(event.Value)
-	own.Headers = slices.Clone(event.Headers)
-	for i := range own.Headers {
-		own.Headers[i].Value = slices.Clone(own.Headers[i].Value)
+	clone := *event
+	clone.Key, clone.Value = slices.Clone(event.Key), slices.Clone(event.Value)
+	clone.Headers = slices.Clone(event.Headers)
+	for i := range clone.Headers {
+		clone.Headers[i].Value = slices.Clone(clone.Headers[i].Value)
 	}
-	return &own
+	return &clone
 }

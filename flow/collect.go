@@ -48,13 +48,13 @@ func (w *worker[S]) collect(want selection) (batch workerBatch[S]) {
 	}
 	w.queries.commitInFlight = true
 	batch = w.buffer.collect(want, w.exec.busy, w.takeWrite)
-	for _, p := range batch.writes {
-		if p.snapshot.Value == nil {
-			until := p.snapshot.SourceOffset
+	for _, write := range batch.writes {
+		if write.snapshot.Value == nil {
+			until := write.snapshot.SourceOffset
 			if w.sequencer.multiInput() {
 				until = w.inbox.lastDispatched
 			}
-			w.store.addTombstoneInOrder(p.change.key, until)
+			w.store.addTombstoneInOrder(write.change.key, until)
 		}
 	}
 	batch.firstUncollected = w.firstUncollectedLocked()
@@ -62,10 +62,10 @@ func (w *worker[S]) collect(want selection) (batch workerBatch[S]) {
 }
 
 // takeWrite encodes a pending change and marks it as in flight. The caller holds w.mu.
-func (w *worker[S]) takeWrite(ch *change[S]) (p pendingWrite[S], err error) {
+func (w *worker[S]) takeWrite(ch *change[S]) (write pendingWrite[S], err error) {
 	snapshot, err := w.codec.snapshot(ch, w.store.newerVersion(ch.entry))
 	if err != nil {
-		return p, w.changeError(ch, err)
+		return write, w.changeError(ch, err)
 	}
 	w.buffer.markInFlight(ch)
 	return pendingWrite[S]{w, ch, snapshot, w.store.secondaryOffsets(ch.entry)}, nil
@@ -77,9 +77,9 @@ func (w *worker[S]) takeDeferredWrite(ch *change[S]) error {
 	if ch == nil || !ch.collectAfterCall || ch.list == nil {
 		return nil
 	}
-	p, err := w.takeWrite(ch)
+	write, err := w.takeWrite(ch)
 	if err == nil {
-		w.buffer.addDeferred(p)
+		w.buffer.addDeferred(write)
 	}
 	return err
 }

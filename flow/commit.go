@@ -68,12 +68,12 @@ func (d *driver[S]) collect(want selection, last position) *transaction[S] {
 	collecting.Wait()
 	t := &transaction[S]{d: d, last: last, firstUncollected: noPosition, deadLetters: d.postponed, collected: true}
 	d.postponed = nil
-	for _, s := range batches {
-		t.err = errors.Join(t.err, s.err)
-		t.writes = append(t.writes, s.writes...)
-		t.deadLetters = append(t.deadLetters, s.deadLetters...)
-		t.firstUncollected.lower(s.firstUncollected)
-		t.more = t.more || s.more
+	for _, batch := range batches {
+		t.err = errors.Join(t.err, batch.err)
+		t.writes = append(t.writes, batch.writes...)
+		t.deadLetters = append(t.deadLetters, batch.deadLetters...)
+		t.firstUncollected.lower(batch.firstUncollected)
+		t.more = t.more || batch.more
 	}
 	t.computeThrough()
 	return t
@@ -102,15 +102,15 @@ func (t *transaction[S]) computeThrough() {
 	if t.through.offset < t.d.sequencer.begin {
 		t.through = position{offset: -1}
 	}
-	passed := t.deadLetters[:0]
+	included := t.deadLetters[:0]
 	for _, l := range t.deadLetters {
 		if l.position.offset <= t.through.offset {
-			passed = append(passed, l)
+			included = append(included, l)
 		} else {
 			t.postponed = append(t.postponed, l)
 		}
 	}
-	t.deadLetters = passed
+	t.deadLetters = included
 }
 
 func (t *transaction[S]) empty() bool { return len(t.writes)+len(t.deadLetters)+len(t.outputs) == 0 }
@@ -167,11 +167,11 @@ func (t *transaction[S]) resolveQueries() {
 // notifyCommitted lets the workers free the committed changes and dead letters.
 func (t *transaction[S]) notifyCommitted() {
 	byWorker := make(map[*worker[S]][]pendingWrite[S])
-	for _, p := range t.writes {
-		if p.change.base != nil {
-			byWorker[p.worker] = append(byWorker[p.worker], p)
+	for _, write := range t.writes {
+		if write.change.base != nil {
+			byWorker[write.worker] = append(byWorker[write.worker], write)
 		} else {
-			p.worker.buffer.releaseBytes(p.change)
+			write.worker.buffer.releaseBytes(write.change)
 		}
 	}
 	for _, l := range t.deadLetters {
@@ -217,28 +217,28 @@ func (t *transaction[S]) commit(ctx context.Context) {
 // write, then the tick's, then the standalone dead letters.
 func (t *transaction[S]) batch() persistence.Batch {
 	n := len(t.outputs) + len(t.deadLetters)
-	for _, p := range t.writes {
-		n += len(p.change.outputs)
+	for _, write := range t.writes {
+		n += len(write.change.outputs)
 	}
 	events, done := t.inputOffsets()
 	b := persistence.Batch{FurtherThrough: events, Snapshots: make([]persistence.Snapshot, 0, len(t.writes)), Outputs: make([]*kgo.Record, 0, n)}
-	passed := sourceOffsets(nil).raisedTo(t.d.sequencer, done)
-	header := passed.header() // shared by most snapshots
+	committed := sourceOffsets(nil).raisedTo(t.d.sequencer, done)
+	header := committed.header() // shared by most snapshots
 	t.snapshotWrites = t.snapshotWrites[:0]
-	for i, p := range t.writes {
-		b.Outputs = append(b.Outputs, p.change.outputs...)
-		b.Events = append(b.Events, p.change.traceContexts...)
-		if p.change.readOnly && p.change.latest <= t.through.offset {
+	for i, write := range t.writes {
+		b.Outputs = append(b.Outputs, write.change.outputs...)
+		b.Events = append(b.Events, write.change.traceContexts...)
+		if write.change.readOnly && write.change.latest <= t.through.offset {
 			continue // the state is unchanged and its events will not be replayed
 		}
-		s := p.snapshot
-		if s.Value == nil || p.change.first == noPosition || t.d.sequencer.multiInput() { // see "Source offsets" at stateStore
+		s := write.snapshot
+		if s.Value == nil || write.change.first == noPosition || t.d.sequencer.multiInput() { // see "Source offsets" at stateStore
 			s.SourceOffset = max(s.SourceOffset, done[0])
 		}
 		switch {
-		case !p.secondary.coveredBy(passed):
-			s.Headers = append(slices.Clip(s.Headers), p.secondary.raisedTo(t.d.sequencer, done).header())
-		case len(passed) > 0:
+		case !write.secondary.coveredBy(committed):
+			s.Headers = append(slices.Clip(s.Headers), write.secondary.raisedTo(t.d.sequencer, done).header())
+		case len(committed) > 0:
 			s.Headers = append(slices.Clip(s.Headers), header)
 		}
 		b.Snapshots, t.snapshotWrites = append(b.Snapshots, s), append(t.snapshotWrites, i)
@@ -254,8 +254,8 @@ func (t *transaction[S]) batch() persistence.Batch {
 // letters. It lowers through so that the offset does not pass the events to be replayed.
 func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
 	first := make([]int, len(t.writes)+1) // index of each write's first output in the batch
-	for i, p := range t.writes {
-		first[i+1] = first[i] + len(p.change.outputs)
+	for i, write := range t.writes {
+		first[i+1] = first[i] + len(write.change.outputs)
 	}
 	rejected := make(map[int][]rejectedRecord) // by index in t.writes
 	for _, r := range e.Records {
@@ -276,8 +276,8 @@ func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
 		l.cause = smaller
 	}
 	for i, fs := range rejected {
-		p := t.writes[i]
-		firstReplayed, err := p.worker.onRejected(p.change, fs)
+		write := t.writes[i]
+		firstReplayed, err := write.worker.onRejected(write.change, fs)
 		if err != nil {
 			return err
 		}
@@ -286,7 +286,7 @@ func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
 	for i := range rejected {
 		t.writes[i].worker = nil
 	}
-	t.writes = slices.DeleteFunc(t.writes, func(p pendingWrite[S]) bool { return p.worker == nil })
+	t.writes = slices.DeleteFunc(t.writes, func(write pendingWrite[S]) bool { return write.worker == nil })
 	t.computeThrough()
 	return nil
 }
@@ -298,12 +298,12 @@ func (t *transaction[S]) reportDeadLetters() {
 	if t.tickErr != nil {
 		report(t.tickErr)
 	}
-	for _, p := range t.writes {
-		for _, s := range p.change.steps {
+	for _, write := range t.writes {
+		for _, s := range write.change.steps {
 			if s.cause == nil {
 				continue
 			}
-			e := &FoldError{Topic: t.d.p.Topic(), Partition: t.d.p.ID(), Offset: -1, Key: []byte(p.change.key), Attempts: s.cause.attempts, Err: s.cause.err}
+			e := &FoldError{Topic: t.d.p.Topic(), Partition: t.d.p.ID(), Offset: -1, Key: []byte(write.change.key), Attempts: s.cause.attempts, Err: s.cause.err}
 			if s.task != nil {
 				e.Topic, e.Offset = t.d.sequencer.inputs[s.task.source.input].Topic, s.task.source.offset
 			} else {

@@ -44,9 +44,9 @@ type deadLetterCause struct {
 // recurs reports whether a replayed step would be rejected again: it writes the state of an
 // unwritable key, or emits an output to the same topic that is at least as large as the rejected
 // one.
-func (v *deadLetterCause) recurs(outputs []*kgo.Record, writes bool) bool {
-	return v.standalone && writes || v.output != nil && slices.ContainsFunc(outputs, func(o *kgo.Record) bool {
-		return o != nil && o.Topic == v.output.Topic && sizeOf(o) >= sizeOf(v.output)
+func (c *deadLetterCause) recurs(outputs []*kgo.Record, writes bool) bool {
+	return c.standalone && writes || c.output != nil && slices.ContainsFunc(outputs, func(o *kgo.Record) bool {
+		return o != nil && o.Topic == c.output.Topic && sizeOf(o) >= sizeOf(c.output)
 	})
 }
 
@@ -80,9 +80,9 @@ var omittableParts = [...]string{"headers", "value", "key"}
 const maxErrorText = 4 << 10
 
 // text returns the error message, truncated at a UTF-8 boundary if necessary.
-func (v *deadLetterCause) text() string {
-	text := v.err.Error()
-	n := min(len(text), maxErrorText) - v.truncateBy
+func (c *deadLetterCause) text() string {
+	text := c.err.Error()
+	n := min(len(text), maxErrorText) - c.truncateBy
 	if n >= len(text) {
 		return text
 	}
@@ -95,14 +95,14 @@ func (v *deadLetterCause) text() string {
 // smaller returns the cause to retry with after the dead letter was rejected. It truncates the error
 // text if that is enough, and otherwise omits the headers and value, and then the key. It returns
 // nil if nothing is left to omit.
-func (v *deadLetterCause) smaller(r persistence.RefusedRecord) *deadLetterCause {
-	next := *v
+func (c *deadLetterCause) smaller(r persistence.RefusedRecord) *deadLetterCause {
+	next := *c
 	switch over := r.Size - r.Limit; {
-	case v.omitted == len(omittableParts):
+	case c.omitted == len(omittableParts):
 		return nil
-	case v.omitted == 0 && r.Limit > 0 && over > 0 && over <= len(v.text()):
+	case c.omitted == 0 && r.Limit > 0 && over > 0 && over <= len(c.text()):
 		next.truncateBy += over
-	case v.omitted == 0:
+	case c.omitted == 0:
 		next.omitted = 2
 	default:
 		next.omitted++
@@ -134,7 +134,7 @@ var deadLetterHeaders = []string{originalTopic, originalPartition, originalOffse
 // deadLetterRecord builds the record for the dead-letter topic. An event with a negative offset
 // represents a timer or tick. The record is partitioned by the state's key rather than the event's,
 // so each state's dead letters stay in order.
-func (p Poison) deadLetterRecord(event *kgo.Record, key []byte, v *deadLetterCause) *kgo.Record {
+func (p Poison) deadLetterRecord(event *kgo.Record, key []byte, cause *deadLetterCause) *kgo.Record {
 	r := &kgo.Record{Topic: p.topic, Key: event.Key, Value: event.Value, Context: event.Context}
 	if key != nil {
 		persistence.PlaceBy(r, key)
@@ -144,10 +144,10 @@ func (p Poison) deadLetterRecord(event *kgo.Record, key []byte, v *deadLetterCau
 			r.Headers = append(r.Headers, h)
 		}
 	}
-	if v.omitted > 0 {
+	if cause.omitted > 0 {
 		r.Headers, r.Value = nil, nil
 	}
-	if v.omitted == len(omittableParts) {
+	if cause.omitted == len(omittableParts) {
 		r.Key, key = nil, nil
 	}
 	add := func(name string, value []byte) {
@@ -159,14 +159,14 @@ func (p Poison) deadLetterRecord(event *kgo.Record, key []byte, v *deadLetterCau
 		add(originalOffset, binary.BigEndian.AppendUint64(nil, uint64(event.Offset)))
 		add(originalTimestamp, binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli())))
 	}
-	add(exceptionMessage, []byte(v.text()))
+	add(exceptionMessage, []byte(cause.text()))
 	add(flowKey, key)
-	add(flowAttempts, strconv.AppendInt(nil, int64(v.attempts), 10))
+	add(flowAttempts, strconv.AppendInt(nil, int64(cause.attempts), 10))
 	if event.Offset < 0 && key != nil {
-		add(flowTimer, []byte(v.timer))
+		add(flowTimer, []byte(cause.timer))
 	}
-	if v.omitted > 0 {
-		add(flowOmitted, []byte(strings.Join(omittableParts[:v.omitted], ",")))
+	if cause.omitted > 0 {
+		add(flowOmitted, []byte(strings.Join(omittableParts[:cause.omitted], ",")))
 	}
 	return r
 }
@@ -186,52 +186,52 @@ const deadLetterLogInterval = 10 * time.Second
 
 // report passes a dead letter to the user's callback, which may be nil, and logs it now or in the
 // next summary.
-func (t *deadLetterLogger) report(log *slog.Logger, callback func(*FoldError), e *FoldError) {
+func (l *deadLetterLogger) report(log *slog.Logger, callback func(*FoldError), e *FoldError) {
 	if callback != nil {
 		if err := guard(func() error { callback(e); return nil }); err != nil {
 			log.Error("DeadLettered failed", "error", err)
 		}
 	}
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.unlogged++
-	t.logLatest = func() {
-		log.Warn("dead letter", "error", e, "letters", t.unlogged)
-		t.nextLog, t.unlogged = time.Now().Add(deadLetterLogInterval), 0
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.unlogged++
+	l.logLatest = func() {
+		log.Warn("dead letter", "error", e, "letters", l.unlogged)
+		l.nextLog, l.unlogged = time.Now().Add(deadLetterLogInterval), 0
 	}
-	if wait := time.Until(t.nextLog); wait <= 0 {
-		t.logLatest()
-	} else if t.flushTimer == nil {
-		t.flushTimer = time.AfterFunc(wait, t.flush)
+	if wait := time.Until(l.nextLog); wait <= 0 {
+		l.logLatest()
+	} else if l.flushTimer == nil {
+		l.flushTimer = time.AfterFunc(wait, l.flush)
 	}
 }
 
 // flush logs the summary of any unlogged dead letters.
-func (t *deadLetterLogger) flush() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.unlogged > 0 {
-		t.logLatest()
+func (l *deadLetterLogger) flush() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.unlogged > 0 {
+		l.logLatest()
 	}
-	if t.flushTimer != nil {
-		t.flushTimer.Stop()
-		t.flushTimer = nil
+	if l.flushTimer != nil {
+		l.flushTimer.Stop()
+		l.flushTimer = nil
 	}
 }
 
 // addPartition registers a partition until remove is called. Removing the last partition flushes the
 // log.
-func (t *deadLetterLogger) addPartition() (remove func()) {
+func (l *deadLetterLogger) addPartition() (remove func()) {
 	count := func(n int) (left int) {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		t.partitions += n
-		return t.partitions
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.partitions += n
+		return l.partitions
 	}
 	count(1)
 	return func() {
 		if count(-1) == 0 {
-			t.flush()
+			l.flush()
 		}
 	}
 }

@@ -35,7 +35,7 @@ func TestADeadLetterCanAlwaysBeWritten(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(cl *persistencetest.Cluster) {
-				spec := writer(func(context.Context, *flow.Key[string], *kgo.Record) error {
+				spec := appendingSpec(func(context.Context, *flow.Key[string], *kgo.Record) error {
 					return errors.New(strings.Repeat("long reason ", 1000))
 				})
 				spec.Poison = flow.DeadLetters("dead")
@@ -89,7 +89,7 @@ func TestAKeyThatIsTooLargeForASnapshotIsItsEventsFault(t *testing.T) {
 // A letter that is sent back and fails again replaces the headers of the one before.
 func TestALetterThatComesBackHasOneSetOfHeaders(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		spec := writer(func(context.Context, *flow.Key[string], *kgo.Record) error { return errors.New("no good") })
+		spec := appendingSpec(func(context.Context, *flow.Key[string], *kgo.Record) error { return errors.New("no good") })
 		spec.Poison = flow.DeadLetters("dead")
 		m := c.Start(service(spec))
 		next := &kgo.Record{Key: []byte("k"), Value: []byte("v"), Headers: []kgo.RecordHeader{{Key: "trace", Value: []byte("1")}}}
@@ -273,7 +273,7 @@ func TestManyDeadLettersWaitForNoPolicy(t *testing.T) {
 // The topic of dead letters is looked for before any event needs it.
 func TestATopicOfDeadLettersMustExist(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		spec := writer(func(context.Context, *flow.Key[string], *kgo.Record) error { return nil })
+		spec := appendingSpec(func(context.Context, *flow.Key[string], *kgo.Record) error { return nil })
 		spec.Poison = flow.DeadLetters("nowhere")
 		require.ErrorContains(t, c.Start(service(spec)).Wait(), `the topic of dead letters "nowhere": UNKNOWN_TOPIC_OR_PARTITION`)
 		tr, err := flow.NewTransform(flow.Transform{Poison: flow.DeadLetters("nowhere"), Each: func(context.Context, *kgo.Record) ([]*kgo.Record, error) { return nil, nil }})
@@ -297,7 +297,7 @@ func TestATopicOfDeadLettersMustExist(t *testing.T) {
 // A codec that panics is no event's fault, and whoever is told of dead letters may panic.
 func TestPanicsBesideFolds(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		spec := writer(func(_ context.Context, _ *flow.Key[string], e *kgo.Record) error {
+		spec := appendingSpec(func(_ context.Context, _ *flow.Key[string], e *kgo.Record) error {
 			if string(e.Value) == "bad" {
 				return errors.New("no good")
 			}
@@ -317,16 +317,16 @@ func TestPanicsBesideFolds(t *testing.T) {
 	})
 }
 
-// mute is an error whose text needs what a nil one does not have.
-type mute struct{ text string }
+// nilPanicError is an error whose text needs what a nil one does not have.
+type nilPanicError struct{ text string }
 
-func (e *mute) Error() string { return e.text }
+func (e *nilPanicError) Error() string { return e.text }
 
 func TestAnErrorThatCannotSayWhatItIsBecomesALetter(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		spec := writer(func(_ context.Context, _ *flow.Key[string], e *kgo.Record) error {
+		spec := appendingSpec(func(_ context.Context, _ *flow.Key[string], e *kgo.Record) error {
 			if string(e.Value) == "bad" {
-				return (*mute)(nil)
+				return (*nilPanicError)(nil)
 			}
 			return nil
 		})
@@ -350,7 +350,7 @@ func TestARetryHoldsUpNoOtherPartition(t *testing.T) {
 		}
 		return nil
 	}
-	spec := writer(func(_ context.Context, _ *flow.Key[string], e *kgo.Record) error { return failing(e.Key) })
+	spec := appendingSpec(func(_ context.Context, _ *flow.Key[string], e *kgo.Record) error { return failing(e.Key) })
 	spec.Workers, spec.Poison = 1, flow.Retry(1, 10*time.Minute, flow.DeadLetters("dead"))
 	transform := func(ctx context.Context, opts ...persistence.Option) error {
 		tr, err := flow.NewTransform(flow.Transform{Workers: 1, Poison: spec.Poison, Each: func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
@@ -430,7 +430,7 @@ func TestARefusedOutputOfATransformIsItsEventsFault(t *testing.T) {
 func TestTheLettersOfAStateAreInOnePartition(t *testing.T) {
 	persistencetest.Bubble(t, 4, func(c *persistencetest.Cluster) {
 		c.CreateTopic("dead")
-		spec := writer(func(context.Context, *flow.Key[string], *kgo.Record) error { return errors.New("no good") })
+		spec := appendingSpec(func(context.Context, *flow.Key[string], *kgo.Record) error { return errors.New("no good") })
 		spec.Key = func(e *kgo.Record) []byte { return e.Value[:1] }
 		spec.Poison = flow.DeadLetters("dead")
 		m := c.Start(service(spec))

@@ -102,10 +102,10 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 
 // spawn runs do on a new goroutine. If user code calls runtime.Goexit there, the ownership fails
 // with an error that names the callback.
-func (d *driver[S]) spawn(description string, do func()) {
+func (d *driver[S]) spawn(callback string, do func()) {
 	d.supervisor.running.Go(func() {
 		wait.UnlessExited(do, func() {
-			d.supervisor.fail(fmt.Errorf("flow: partition %d of %s: %s: %w", d.p.ID(), d.p.Topic(), description, wait.ErrExited))
+			d.supervisor.fail(fmt.Errorf("flow: partition %d of %s: %s: %w", d.p.ID(), d.p.Topic(), callback, wait.ErrExited))
 		})
 	})
 }
@@ -126,7 +126,7 @@ func poll(ctx context.Context, p *persistence.Partition, to chan<- pollResult) {
 }
 
 // newTicker returns a channel that ticks every d, or a nil channel if d is 0.
-func newTicker(d time.Duration) (passed <-chan time.Time, stop func()) {
+func newTicker(d time.Duration) (ticks <-chan time.Time, stop func()) {
 	if d == 0 {
 		return nil, func() {}
 	}

@@ -103,13 +103,13 @@ func (sc *stateCodec[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
 
 // decode decodes the state of a call's key, if it is still encoded. Set preserveBytes if a
 // checkpoint shares the encoded bytes.
-func (sc *stateCodec[S]) decode(c *call[S], keep bool) error {
+func (sc *stateCodec[S]) decode(c *call[S], preserveBytes bool) error {
 	e := c.entry
 	if e.encoded == nil {
 		return nil
 	}
 	data := e.encoded.data
-	if keep && !sc.shallowCopySafe {
+	if preserveBytes && !sc.shallowCopySafe {
 		data = bytes.Clone(data) // the decoded state may alias its input
 	}
 	var state S

@@ -43,4 +43,4 @@ func (e *entry[S]) timers() []timer {
 }
 
 // clone returns a deep copy, which is safe to decode with a codec whose states alias their input.
-func (p *encodedState) clone() *encodedState { return &encodedState{bytes.Clone(p.data), p.version} }
+func (s *encodedState) clone() *encodedState { return &encodedState{bytes.Clone(s.data), s.version} }

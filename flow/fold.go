@@ -93,16 +93,16 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 	case poison.topic == "":
 		return c, w.callError(c)
 	default:
-		v := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
-		if v.standalone {
-			w.buffer.addDeadLetter(deadLetter{t.event, t.key, t.position, v})
+		cause := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
+		if cause.standalone {
+			w.buffer.addDeadLetter(deadLetter{t.event, t.key, t.position, cause})
 			if c.detached && w.store.isBlank(e) {
 				w.store.delete(c.key) // added only by detachStuckCall
 			}
 			return c, nil
 		}
-		outputs = []*kgo.Record{poison.deadLetterRecord(t.event, t.key, v)}
-		c.cause = v
+		outputs = []*kgo.Record{poison.deadLetterRecord(t.event, t.key, cause)}
+		c.cause = cause
 	}
 	if !known {
 		w.store.put(c.key, e)
@@ -159,10 +159,10 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 		return c, w.callError(c)
 	default:
 		w.timers.update(next.key, e, withTimer(e.timers(), t.name, 0))
-		v := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
-		v.timer = userTimerName(t.name)
-		outputs = []*kgo.Record{poison.deadLetterRecord(w.placeholderEvent(), []byte(c.key), v)}
-		c.cause = v
+		cause := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
+		cause.timer = userTimerName(t.name)
+		outputs = []*kgo.Record{poison.deadLetterRecord(w.placeholderEvent(), []byte(c.key), cause)}
+		c.cause = cause
 	}
 	w.bufferResult(c, noPosition, outputs)
 	return c, nil

@@ -219,7 +219,7 @@ func TestAnInputIsAddedAndTakenAwayWhileTheServiceRuns(t *testing.T) {
 					var still atomic.Bool
 					spec := flow.Spec[int]{Codec: flow.JSON[int](1), Workers: 4, Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
 						for e.Topic == "another" && string(e.Key) == slow && still.Load() {
-							if err := pass(ctx, time.Second); err != nil {
+							if err := sleepCtx(ctx, time.Second); err != nil {
 								return err
 							}
 						}
@@ -300,11 +300,11 @@ func TestWhatAKeyHasSeenOfAnInputOutlivesIt(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		c.CreateInput("visits") // by its name it is not the first one
 		var still atomic.Bool
-		spec := writer(func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
+		spec := appendingSpec(func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
 			switch string(e.Value) {
 			case "slow":
 				if !still.Swap(true) {
-					return pass(ctx, time.Minute)
+					return sleepCtx(ctx, time.Minute)
 				}
 			case "delete":
 				k.Delete()
@@ -390,7 +390,7 @@ func TestASkippedEventStaysSkippedWhenAnotherInputHasMadeItsKey(t *testing.T) {
 		run := service(flow.Spec[string]{Codec: flow.JSON[string](1), Workers: 4, Fold: func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
 			switch {
 			case string(e.Value) == "slow" && !still.Swap(true):
-				return pass(ctx, time.Minute)
+				return sleepCtx(ctx, time.Minute)
 			case string(e.Value) == "order" && !k.Exists():
 				k.Skip()
 				return nil
@@ -547,7 +547,7 @@ func TestWhatOnlyReadsAStateDoesNotWriteIt(t *testing.T) {
 				k.Unchanged()
 			case "slow":
 				if !still.Swap(true) {
-					return pass(ctx, time.Minute)
+					return sleepCtx(ctx, time.Minute)
 				}
 			default:
 				k.State = string(e.Value)

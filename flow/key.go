@@ -105,21 +105,21 @@ func eventID(topic string, partition int32, offset int64, index int) string {
 // order, keep the latest time in the state and set the timer from that. Timers are stored in the
 // snapshot, survive recovery, and are removed when their call is committed.
 func (k *Key[S]) SetTimer(name string, at time.Time) {
-	k.timer(storedTimerName(name), dueMillis(at))
+	k.setTimer(storedTimerName(name), dueMillis(at))
 }
 
 // CancelTimer removes a timer, if there is one.
-func (k *Key[S]) CancelTimer(name string) { k.timer(storedTimerName(name), 0) }
+func (k *Key[S]) CancelTimer(name string) { k.setTimer(storedTimerName(name), 0) }
 
 // ExpireAt gives the key a TTL: it is deleted at or soon after the given time. A later call replaces
 // the time, and the zero time cancels the expiry. A replay does not fold events from before the
 // expiry again.
 func (k *Key[S]) ExpireAt(at time.Time) {
 	if at.IsZero() {
-		k.timer(expiryTimer, 0)
+		k.setTimer(expiryTimer, 0)
 		return
 	}
-	k.timer(expiryTimer, dueMillis(at))
+	k.setTimer(expiryTimer, dueMillis(at))
 }
 
 // dueMillis converts a time to Unix milliseconds, rounding up so that no timer fires early. The
@@ -131,7 +131,7 @@ func dueMillis(at time.Time) int64 {
 	return max(at.Add(time.Millisecond-1).UnixMilli(), 1)
 }
 
-func (k *Key[S]) timer(name string, at int64) {
+func (k *Key[S]) setTimer(name string, at int64) {
 	if k.timers == nil {
 		k.timers = make(map[string]int64)
 	}

@@ -16,17 +16,17 @@ import (
 // program's table: its records have no headers of ours, and the group's offset is
 // not this library's.
 
-// other is another program: its table is the snapshot topic, and its group is the service's.
-type other struct {
+// legacyProgram is another program: its table is the snapshot topic, and its group is the service's.
+type legacyProgram struct {
 	*testing.T
 	*persistencetest.Cluster
 	client *kgo.Client
 	group  string
 }
 
-func otherProgram(t *testing.T, c *persistencetest.Cluster) *other {
+func newLegacyProgram(t *testing.T, c *persistencetest.Cluster) *legacyProgram {
 	t.Helper()
-	o := &other{T: t, Cluster: c}
+	o := &legacyProgram{T: t, Cluster: c}
 	var err error
 	o.client, err = kgo.NewClient(c.Kafka()...)
 	require.NoError(t, err)
@@ -38,7 +38,7 @@ func otherProgram(t *testing.T, c *persistencetest.Cluster) *other {
 }
 
 // writes puts rows into its table.
-func (o *other) writes(rows ...string) {
+func (o *legacyProgram) writes(rows ...string) {
 	o.Helper()
 	for _, row := range events(rows...) {
 		row.Topic = o.Snapshots()
@@ -46,7 +46,7 @@ func (o *other) writes(rows ...string) {
 	}
 }
 
-func (o *other) commits(offset int64) {
+func (o *legacyProgram) commits(offset int64) {
 	o.Helper()
 	var offsets kadm.Offsets
 	offsets.AddOffset(o.Input(), 0, offset, -1)
@@ -55,7 +55,7 @@ func (o *other) commits(offset int64) {
 
 func TestAnotherProgramsTableIsTakenOver(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		other := otherProgram(t, c)
+		other := newLegacyProgram(t, c)
 		defer other.client.Close()
 		c.Produce(events("ann=x", "bob=x", "ann=x", "ann=x")...)
 		other.writes("ann=2", "bob=1")
@@ -82,7 +82,7 @@ func TestAnotherProgramsTableIsTakenOver(t *testing.T) {
 // would be folded into them once more: so the first start is to refuse.
 func TestATableWithoutItsOffsetIsRefusedIfAsked(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		other := otherProgram(t, c)
+		other := newLegacyProgram(t, c)
 		defer other.client.Close()
 		c.Produce(events("ann=x", "ann=x")...)
 		other.writes("ann=2")

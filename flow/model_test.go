@@ -39,8 +39,8 @@ type (
 	step    = model.Step
 )
 
-// trial is a program under way. Its rounds are those of the model.
-type trial struct {
+// modelRun is a program under way. Its rounds are those of the model.
+type modelRun struct {
 	program
 	c       *persistencetest.Cluster
 	mu      sync.Mutex
@@ -58,7 +58,7 @@ type member struct {
 	crashed atomic.Bool
 }
 
-func (r *trial) start() {
+func (r *modelRun) start() {
 	if len(r.members) == 3 {
 		return
 	}
@@ -92,13 +92,13 @@ func (r *trial) start() {
 	})
 }
 
-func (r *trial) failure() error {
+func (r *modelRun) failure() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.ended
 }
 
-func (r *trial) stop() error {
+func (r *modelRun) stop() error {
 	if len(r.members) == 0 {
 		return nil
 	}
@@ -112,7 +112,7 @@ func (r *trial) stop() error {
 }
 
 // produce writes an event, whose timers are due in this round.
-func (r *trial) produce(e task) {
+func (r *modelRun) produce(e task) {
 	began := model.RoundOf(time.Now().UnixMilli())
 	e.Timers = slices.Clone(e.Timers)
 	for i := range e.Timers {
@@ -138,7 +138,7 @@ func (r *trial) produce(e task) {
 }
 
 // settle waits until all events are committed, and then until the next round.
-func (r *trial) settle() error {
+func (r *modelRun) settle() error {
 	if len(r.members) == 0 {
 		r.start()
 	}
@@ -177,7 +177,7 @@ func (r *trial) settle() error {
 }
 
 // replay has the group begin anew, as an operator does.
-func (r *trial) replay() error {
+func (r *modelRun) replay() error {
 	if err := r.settle(); err != nil {
 		return err
 	}
@@ -190,7 +190,7 @@ func (r *trial) replay() error {
 	return nil
 }
 
-func (r *trial) tell() error {
+func (r *modelRun) play() error {
 	for _, s := range append(slices.Clone(r.Steps), step{Do: "round"}) {
 		var err error
 		switch s.Do {
@@ -237,7 +237,7 @@ func (p program) run(t *testing.T, verbose bool) (err error) {
 		for _, topic := range []string{"out", "dead", "sums"} {
 			c.CreateTopic(topic)
 		}
-		r := &trial{program: p, c: c, events: make(map[string][]model.Placed), inputs: []string{c.Input()}, verbose: verbose}
+		r := &modelRun{program: p, c: c, events: make(map[string][]model.Placed), inputs: []string{c.Input()}, verbose: verbose}
 		for i := 1; i < p.Inputs; i++ {
 			r.inputs = append(r.inputs, fmt.Sprint("another-", i))
 			c.CreateInput(r.inputs[i])
@@ -245,7 +245,7 @@ func (p program) run(t *testing.T, verbose bool) (err error) {
 		for range r.inputs {
 			r.end = append(r.end, make([]int64, p.Partitions))
 		}
-		err = r.tell()
+		err = r.play()
 	})
 	return err
 }

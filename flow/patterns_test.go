@@ -61,15 +61,15 @@ func (d *database) called() int {
 	return d.calls
 }
 
-var errLightning = errors.New("lightning")
+var errInjected = errors.New("lightning")
 
-// once makes a fold fail the first time that it meets an event, after all that the
+// failOnce makes a fold fail the first time that it meets an event, after all that the
 // others have done, and lets nothing of it be committed.
-func once(value string) func(*kgo.Record) error {
+func failOnce(value string) func(*kgo.Record) error {
 	var struck sync.Once
 	return func(e *kgo.Record) (err error) {
 		if string(e.Value) == value {
-			struck.Do(func() { err = errLightning })
+			struck.Do(func() { err = errInjected })
 		}
 		return err
 	}
@@ -77,7 +77,7 @@ func once(value string) func(*kgo.Record) error {
 
 func TestPatternIdempotentSink(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		db, lightning := newDatabase(), once("last")
+		db, lightning := newDatabase(), failOnce("last")
 		spec := flow.Spec[int]{Codec: flow.JSON[int](1), Persist: flow.Every(time.Hour), Workers: 1, Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
 			k.State++
 			db.insertOnce(k.EventID(), fmt.Sprintf("%s paid %s", e.Key, e.Value))
@@ -85,7 +85,7 @@ func TestPatternIdempotentSink(t *testing.T) {
 		}}
 		c.Produce(events("ann=1", "bob=2", "ann=3", "bob=last")...)
 		f := c.Start(service(spec))
-		require.ErrorIs(t, f.Wait(), errLightning)
+		require.ErrorIs(t, f.Wait(), errInjected)
 		require.Equal(t, 4, db.called())
 		require.LessOrEqual(t, c.Committed(0), int64(0))
 
@@ -98,7 +98,7 @@ func TestPatternIdempotentSink(t *testing.T) {
 
 func TestPatternOffsetWithTheResult(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		db, lightning := newDatabase(), once("8")
+		db, lightning := newDatabase(), failOnce("8")
 		spec := flow.Spec[int]{Codec: flow.JSON[int](1), Persist: flow.Every(time.Hour), Workers: 1, Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
 			amount, err := strconv.Atoi(string(e.Value))
 			if err != nil {
@@ -110,7 +110,7 @@ func TestPatternOffsetWithTheResult(t *testing.T) {
 		}}
 		c.Produce(events("ann=1", "bob=2", "ann=4", "bob=8")...)
 		f := c.Start(service(spec))
-		require.ErrorIs(t, f.Wait(), errLightning)
+		require.ErrorIs(t, f.Wait(), errInjected)
 		f = c.Start(service(spec))
 		c.Eventually("all is folded again", func() bool { return db.called() == 8 })
 		require.NoError(t, f.Stop())
@@ -133,7 +133,7 @@ func TestPatternOutboxAndRelay(t *testing.T) {
 		require.NoError(t, f.Stop())
 
 		// The relay delivers it, at least once, and the receiver keeps what it has seen.
-		receiver, lightning := newDatabase(), once("mail ann: order 2")
+		receiver, lightning := newDatabase(), failOnce("mail ann: order 2")
 		relay := flow.Transform{Workers: 1, Each: func(_ context.Context, r *kgo.Record) ([]*kgo.Record, error) {
 			receiver.insertOnce(string(r.Key), string(r.Value))
 			return nil, lightning(r)
@@ -141,7 +141,7 @@ func TestPatternOutboxAndRelay(t *testing.T) {
 		run := func() *persistencetest.Member {
 			return c.Start(transform(relay, consuming("out", "relay")...))
 		}
-		require.ErrorIs(t, run().Wait(), errLightning)
+		require.ErrorIs(t, run().Wait(), errInjected)
 		again := run()
 		c.Eventually("the third is delivered again", func() bool { return receiver.called() >= 4 })
 		require.NoError(t, again.Stop())
@@ -151,7 +151,7 @@ func TestPatternOutboxAndRelay(t *testing.T) {
 
 func TestPatternCommandEvents(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		lightning := once("take 30 for carl")
+		lightning := failOnce("take 30 for carl")
 		spec := flow.Spec[int]{Codec: flow.JSON[int](1), Workers: 4, Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
 			var amount int
 			var to string
@@ -170,7 +170,7 @@ func TestPatternCommandEvents(t *testing.T) {
 			return lightning(e)
 		}}
 		c.Produce(events("ann=add 100", "ann=take 20 for bob", "ann=take 30 for carl")...)
-		require.ErrorIs(t, c.Start(service(spec)).Wait(), errLightning)
+		require.ErrorIs(t, c.Start(service(spec)).Wait(), errInjected)
 		f := c.Start(service(spec))
 		c.Eventually("all has arrived", func() bool {
 			s := c.State()

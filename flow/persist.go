@@ -41,8 +41,8 @@ func (p *Persist) check() error {
 
 // shouldFlush reports whether a change with the given numbers of steps and new outputs belongs in
 // the next transaction. Outputs are never delayed.
-func (p Persist) shouldFlush(folded, outputs int) bool {
-	return outputs > 0 || p.every > 0 && folded >= p.every
+func (p Persist) shouldFlush(steps, outputs int) bool {
+	return outputs > 0 || p.every > 0 && steps >= p.every
 }
 
 // flushAllChanges marks all changes made so far as due.

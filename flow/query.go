@@ -316,11 +316,11 @@ func (d *driver[S]) submitQuery(key string) pendingQuery[S] {
 // consume the result.
 func (q pendingQuery[S]) size() (bytes int) {
 	select {
-	case t, open := <-q.result:
+	case result, open := <-q.result:
 		if open {
-			q.result <- t // cannot block, because only one result is ever sent
+			q.result <- result // cannot block, because only one result is ever sent
 		}
-		return t.size()
+		return result.size()
 	default:
 		return 0
 	}
@@ -330,15 +330,15 @@ func (q pendingQuery[S]) size() (bytes int) {
 func (q pendingQuery[S]) answer(ctx context.Context) (a Answer[S], size int, err error) {
 	a.Key, a.Partition = q.key, q.driver.p.ID()
 	select {
-	case t, open := <-q.result:
+	case result, open := <-q.result:
 		if !open {
 			return a, 0, fmt.Errorf("flow: key %q: %w", q.key, ErrElsewhere)
 		}
-		a.Offset, a.There = t.offset, t.exists
-		if err = t.err; err == nil && t.exists {
-			a.State, err = t.state(q.driver.f)
+		a.Offset, a.There = result.offset, result.exists
+		if err = result.err; err == nil && result.exists {
+			a.State, err = result.state(q.driver.f)
 		}
-		return a, t.size(), err
+		return a, result.size(), err
 	case <-ctx.Done():
 		q.worker.cancelQuery(q.result)
 		return a, 0, fmt.Errorf("flow: key %q: state is not committed yet: %w", q.key, context.Cause(ctx))

@@ -25,7 +25,7 @@ func counting(t *testing.T, spec flow.Spec[int], takes time.Duration) *flow.Flow
 	spec.Codec = flow.JSON[int](1)
 	spec.Fold = func(ctx context.Context, k *flow.Key[int], _ *kgo.Record) error {
 		k.State++
-		return pass(ctx, takes)
+		return sleepCtx(ctx, takes)
 	}
 	f, err := flow.New(spec)
 	require.NoError(t, err)
@@ -91,10 +91,10 @@ func TestAnAnswerIsWhatIsCommitted(t *testing.T) {
 	}
 }
 
-// slowEnds holds up the end of each transaction.
-type slowEnds time.Duration
+// slowEndTxn holds up the end of each transaction.
+type slowEndTxn time.Duration
 
-func (s slowEnds) OnBrokerWrite(_ kgo.BrokerMetadata, request int16, _ int, _, _ time.Duration, _ error) {
+func (s slowEndTxn) OnBrokerWrite(_ kgo.BrokerMetadata, request int16, _ int, _, _ time.Duration, _ error) {
 	if request == kmsg.EndTxn.Int16() {
 		time.Sleep(time.Duration(s))
 	}
@@ -112,7 +112,7 @@ func TestAllStatesAreThereSoonWhileTheyChange(t *testing.T) {
 			Fold:  func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error { return change(k) },
 			Timer: func(_ context.Context, k *flow.Key[int], _ string) error { return change(k) }})
 		require.NoError(t, err)
-		m := c.Start(over(f.Run, persistence.Kafka(kgo.WithHooks(slowEnds(30*time.Millisecond)))))
+		m := c.Start(over(f.Run, persistence.Kafka(kgo.WithHooks(slowEndTxn(30*time.Millisecond)))))
 		for i := range 300 {
 			c.Produce(keyed(fmt.Sprint("k", i), "1"))
 		}
@@ -248,8 +248,8 @@ func TestTheOwnerOfAKeyAnswers(t *testing.T) {
 	})
 }
 
-// another has the options of a second module, and gives it events.
-func another(t *testing.T, c *persistencetest.Cluster) (opts []persistence.Option, produce func(events ...*kgo.Record)) {
+// secondModule has the options of a second module, and gives it events.
+func secondModule(t *testing.T, c *persistencetest.Cluster) (opts []persistence.Option, produce func(events ...*kgo.Record)) {
 	c.CreateTopic("other")
 	opts = []persistence.Option{persistence.Kafka(kgo.ConsumerGroup("other"), kgo.ConsumeTopics("other")),
 		persistence.SnapshotTopic("others"), persistence.CreateSnapshotTopic(-1, nil), persistence.TransactionalIDPrefix("other")}
@@ -264,7 +264,7 @@ func another(t *testing.T, c *persistencetest.Cluster) (opts []persistence.Optio
 // A flow may run over several modules. A key may be in the topic of any, and where it is not says nothing.
 func TestAKeyIsFoundInAnyModule(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		others, produce := another(t, c)
+		others, produce := secondModule(t, c)
 		f := counting(t, flow.Spec[int]{}, 0)
 		first, second := c.Start(over(f.Run)), c.Start(over(f.Run, others...))
 		produce(keyed("k", "1"))
@@ -288,7 +288,7 @@ func TestAKeyIsFoundInAnyModule(t *testing.T) {
 // Each module may have a state of a key, and a page that ends there has them all: the next one begins after the key.
 func TestAPageHasAKeysStateInEachModule(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		others, produce := another(t, c)
+		others, produce := secondModule(t, c)
 		f := counting(t, flow.Spec[int]{}, 0)
 		first, second := c.Start(over(f.Run)), c.Start(over(f.Run, others...))
 		c.Produce(keyed("k", "1"))
@@ -334,7 +334,7 @@ func TestAKeyThatIsNowhereIsNotElsewhereAfterACrash(t *testing.T) {
 // Of two modules, each member serves the partition of one. What it does not find there may be in the other.
 func TestAKeyThatIsNotHereMayBeInAnotherModuleElsewhere(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		others, produce := another(t, c)
+		others, produce := secondModule(t, c)
 		one, two := counting(t, flow.Spec[int]{}, 0), counting(t, flow.Spec[int]{}, 0)
 		start := func(f *flow.Flow[int], more ...persistence.Option) *persistencetest.Member {
 			var module atomic.Pointer[persistence.Module]

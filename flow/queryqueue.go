@@ -85,20 +85,20 @@ type queryResult[S any] struct {
 }
 
 // size returns the length of the encoded state, or 0 if it is not encoded.
-func (t queryResult[S]) size() int {
-	if t.encoded == nil {
+func (r queryResult[S]) size() int {
+	if r.encoded == nil {
 		return 0
 	}
-	return len(t.encoded.data)
+	return len(r.encoded.data)
 }
 
 // state returns the state, which must exist, decoding it if necessary.
-func (t queryResult[S]) state(f *Flow[S]) (state S, err error) {
-	if t.copied != nil {
-		return *t.copied, nil
+func (r queryResult[S]) state(f *Flow[S]) (state S, err error) {
+	if r.copied != nil {
+		return *r.copied, nil
 	}
 	err = guard(func() (err error) {
-		state, err = f.spec.Codec.Decode(t.encoded.data, t.encoded.version)
+		state, err = f.spec.Codec.Decode(r.encoded.data, r.encoded.version)
 		return err
 	})
 	return state, err
@@ -135,42 +135,42 @@ func (w *worker[S]) tryAnswer(q query[S]) bool {
 		wait.Notify(w.progress)
 		return false
 	}
-	t := queryResult[S]{exists: e.exists(), offset: max(w.queries.committedOffset, e.source+1)}
-	if t.exists {
+	result := queryResult[S]{exists: e.exists(), offset: max(w.queries.committedOffset, e.source+1)}
+	if result.exists {
 		before, err := w.codec.checkpoint(w.newCall(q.key, e))
-		if t.copied, t.err = before.state, err; before.encoded != nil {
-			t.encoded = before.encoded.clone()
+		if result.copied, result.err = before.state, err; before.encoded != nil {
+			result.encoded = before.encoded.clone()
 		}
 	}
-	q.result <- t
+	q.result <- result
 	return true
 }
 
 // resolveQueries answers waiting queries after the collected writes, if any, were committed with the
 // given input offset.
-func (w *worker[S]) resolveQueries(writes []pendingWrite[S], through int64) {
+func (w *worker[S]) resolveQueries(writes []pendingWrite[S], offset int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.queries.endCommit(through)
+	w.queries.endCommit(offset)
 	if len(w.queries.waiting) == 0 {
 		return
 	}
 	committed := make(map[string]pendingWrite[S])
-	for _, p := range writes {
-		if p.worker == w {
-			committed[p.change.key] = p
+	for _, write := range writes {
+		if write.worker == w {
+			committed[write.change.key] = write
 		}
 	}
 	w.queries.retry(func(q query[S]) bool {
-		p, ok := committed[q.key]
+		write, ok := committed[q.key]
 		if !ok {
 			return w.tryAnswer(q)
 		}
-		t := queryResult[S]{exists: p.snapshot.Value != nil, offset: max(w.queries.committedOffset, p.snapshot.SourceOffset+1)}
-		if t.exists {
-			t.encoded = (&encodedState{p.snapshot.Value, p.change.version}).clone()
+		result := queryResult[S]{exists: write.snapshot.Value != nil, offset: max(w.queries.committedOffset, write.snapshot.SourceOffset+1)}
+		if result.exists {
+			result.encoded = (&encodedState{write.snapshot.Value, write.change.version}).clone()
 		}
-		q.result <- t
+		q.result <- result
 		return true
 	})
 }

@@ -52,18 +52,18 @@ func (r *rejections[S]) countStep(c *call[S]) {
 }
 
 // setCause makes a step fail with the given cause when it is replayed.
-func (r *rejections[S]) setCause(key string, s *step, v *deadLetterCause) {
-	r.steps[s.id(key)] = rejectedStep{v, s.due, s.sourceSum}
+func (r *rejections[S]) setCause(key string, s *step, cause *deadLetterCause) {
+	r.steps[s.id(key)] = rejectedStep{cause, s.due, s.sourceSum}
 }
 
 // takeCause returns and forgets the cause recorded for a step, or returns nil.
-func (r *rejections[S]) takeCause(s stepID, due, seen int64) *deadLetterCause {
-	j := r.steps[s]
-	delete(r.steps, s)
-	if due != j.due && seen != j.sourceSum {
+func (r *rejections[S]) takeCause(id stepID, due, sourceSum int64) *deadLetterCause {
+	rejected := r.steps[id]
+	delete(r.steps, id)
+	if due != rejected.due && sourceSum != rejected.sourceSum {
 		return nil
 	}
-	return j.deadLetterCause
+	return rejected.deadLetterCause
 }
 
 // markFailedStep finds the first step of a change that caused a rejection, and marks it to fail on
@@ -71,16 +71,16 @@ func (r *rejections[S]) takeCause(s stepID, due, seen int64) *deadLetterCause {
 // rejected.
 func (r *rejections[S]) markFailedStep(ch *change[S], rejected []rejectedRecord) error {
 	first, rejection := len(ch.steps), rejectedRecord{}
-	for _, f := range rejected {
+	for _, record := range rejected {
 		if ch.base == nil {
-			return f.reason()
+			return record.reason()
 		}
-		i := ch.findFailedStep(f)
+		i := ch.findFailedStep(record)
 		if i < first {
-			first, rejection = i, f
+			first, rejection = i, record
 		}
-		if i >= 0 && f.output >= 0 && f.Limit > 0 && ch.steps[i].cause == nil {
-			r.setCause(ch.key, &ch.steps[i], &deadLetterCause{err: f.reason(), attempts: 1, provisional: true, output: ch.outputs[f.output]})
+		if i >= 0 && record.output >= 0 && record.Limit > 0 && ch.steps[i].cause == nil {
+			r.setCause(ch.key, &ch.steps[i], &deadLetterCause{err: record.reason(), attempts: 1, provisional: true, output: ch.outputs[record.output]})
 		}
 	}
 	if first > 0 && first < len(ch.steps) && ch.steps[first].task == nil &&
@@ -97,7 +97,7 @@ func (r *rejections[S]) markFailedStep(ch *change[S], rejected []rejectedRecord)
 		r.isolated[ch.key] = len(ch.steps)
 	case first < len(ch.steps):
 		s := ch.steps[first]
-		v := &deadLetterCause{err: rejection.reason(), attempts: 1}
+		cause := &deadLetterCause{err: rejection.reason(), attempts: 1}
 		switch {
 		case s.cause == nil:
 		case rejection.output < 0 && s.task != nil && len(ch.key) > safeSnapshotSize && !ch.base.exists():
@@ -109,11 +109,11 @@ func (r *rejections[S]) markFailedStep(ch *change[S], rejected []rejectedRecord)
 			}
 			return nil
 		default:
-			if v = s.cause.smaller(rejection.RefusedRecord); v == nil {
+			if cause = s.cause.smaller(rejection.RefusedRecord); cause == nil {
 				return deadLetterRejected(rejection.RefusedRecord).err
 			}
 		}
-		r.setCause(ch.key, &s, v)
+		r.setCause(ch.key, &s, cause)
 	}
 	return nil
 }
@@ -133,15 +133,15 @@ type rejectedRecord struct {
 	output int // index in the change's outputs, or -1 for the snapshot
 }
 
-func (f rejectedRecord) reason() error {
+func (r rejectedRecord) reason() error {
 	size := ""
-	if f.Size > 0 && f.Limit == 0 { // if the limit is known, Err already includes the size
-		size = fmt.Sprintf(" of %d bytes", f.Size)
+	if r.Size > 0 && r.Limit == 0 { // if the limit is known, Err already includes the size
+		size = fmt.Sprintf(" of %d bytes", r.Size)
 	}
-	if f.output < 0 {
-		return unwritableError{fmt.Errorf("state%s cannot be written: %w", size, f.Err)}
+	if r.output < 0 {
+		return unwritableError{fmt.Errorf("state%s cannot be written: %w", size, r.Err)}
 	}
-	return unwritableError{fmt.Errorf("output%s for topic %q cannot be written: %w", size, f.Topic, f.Err)}
+	return unwritableError{fmt.Errorf("output%s for topic %q cannot be written: %w", size, r.Topic, r.Err)}
 }
 
 // unwritableError marks the error of a rejected record, so that Stats can count it by cause.

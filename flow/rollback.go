@@ -21,14 +21,14 @@ func (u *undoLog[S]) tasks() (tasks []task) {
 
 // findFailedStep returns the index of the step that emitted a rejected output or made the snapshot
 // too large, or -1 if that cannot be determined.
-func (u *undoLog[S]) findFailedStep(f rejectedRecord) int {
+func (u *undoLog[S]) findFailedStep(record rejectedRecord) int {
 	n := len(u.steps)
 	if n == 1 {
 		return 0
 	}
-	overhead := f.Size - u.steps[n-1].size // record bytes that step.size does not count
+	overhead := record.Size - u.steps[n-1].size // record bytes that step.size does not count
 	for i, s := range u.steps {
-		if f.output >= 0 && s.outputs > f.output || f.output < 0 && f.Limit > 0 && s.size+overhead > f.Limit {
+		if record.output >= 0 && s.outputs > record.output || record.output < 0 && record.Limit > 0 && s.size+overhead > record.Limit {
 			return i
 		}
 	}

@@ -62,100 +62,100 @@ type sequencer struct {
 }
 
 func newSequencer(inputs []persistence.Input) *sequencer {
-	o := &sequencer{inputs: inputs, begin: inputs[0].Resume}
+	s := &sequencer{inputs: inputs, begin: inputs[0].Resume}
 	if len(inputs) > 1 {
-		o.begin, o.next = 1, 1
+		s.begin, s.next = 1, 1
 	}
 	for _, in := range inputs {
-		o.done = append(o.done, in.Resume-1)
+		s.done = append(s.done, in.Resume-1)
 	}
-	return o
+	return s
 }
 
-func (o *sequencer) multiInput() bool { return len(o.inputs) > 1 }
+func (s *sequencer) multiInput() bool { return len(s.inputs) > 1 }
 
 // index returns the index of a topic among the inputs, or -1.
-func (o *sequencer) index(topic string) int {
-	return slices.IndexFunc(o.inputs, func(in persistence.Input) bool { return in.Topic == topic })
+func (s *sequencer) index(topic string) int {
+	return slices.IndexFunc(s.inputs, func(in persistence.Input) bool { return in.Topic == topic })
 }
 
 // add assigns a position to the next event.
-func (o *sequencer) add(event *kgo.Record) (position, inputOffset) {
+func (s *sequencer) add(event *kgo.Record) (position, inputOffset) {
 	source := inputOffset{offset: event.Offset, epoch: event.LeaderEpoch}
-	if !o.multiInput() {
+	if !s.multiInput() {
 		return position{offset: event.Offset, epoch: event.LeaderEpoch}, source
 	}
-	source.input = int32(o.index(event.Topic))
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.pending = append(o.pending, pendingEvent{source, event.Timestamp.UnixMilli()})
-	o.next++
-	return position{offset: o.next - 1}, source
+	source.input = int32(s.index(event.Topic))
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.pending = append(s.pending, pendingEvent{source, event.Timestamp.UnixMilli()})
+	s.next++
+	return position{offset: s.next - 1}, source
 }
 
 // upTo maps a position to input offsets. events has the last uncommitted event at or before through
 // for each input that has one; its Timestamp is the highest of that input up to the event. done has
 // the last offset of every input at that position.
-func (o *sequencer) upTo(partition int32, through position) (events []*kgo.Record, done []int64) {
-	if !o.multiInput() {
+func (s *sequencer) upTo(partition int32, through position) (events []*kgo.Record, done []int64) {
+	if !s.multiInput() {
 		if through.offset < 0 {
-			return nil, o.done
+			return nil, s.done
 		}
-		return []*kgo.Record{{Topic: o.inputs[0].Topic, Partition: partition, Offset: through.offset, LeaderEpoch: through.epoch, Timestamp: time.UnixMilli(through.streamTime)}}, []int64{through.offset}
+		return []*kgo.Record{{Topic: s.inputs[0].Topic, Partition: partition, Offset: through.offset, LeaderEpoch: through.epoch, Timestamp: time.UnixMilli(through.streamTime)}}, []int64{through.offset}
 	}
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	done = slices.Clone(o.done)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	done = slices.Clone(s.done)
 	last := make(map[int32]pendingEvent)
-	for _, event := range o.pending[:o.count(through)] {
+	for _, event := range s.pending[:s.count(through)] {
 		event.timestamp = max(event.timestamp, last[event.input].timestamp)
 		last[event.input], done[event.input] = event, event.offset
 	}
 	for _, i := range slices.Sorted(maps.Keys(last)) {
-		events = append(events, &kgo.Record{Topic: o.inputs[i].Topic, Partition: partition, Offset: last[i].offset, LeaderEpoch: last[i].epoch, Timestamp: time.UnixMilli(last[i].timestamp)})
+		events = append(events, &kgo.Record{Topic: s.inputs[i].Topic, Partition: partition, Offset: last[i].offset, LeaderEpoch: last[i].epoch, Timestamp: time.UnixMilli(last[i].timestamp)})
 	}
 	return events, done
 }
 
 // at returns the input and offset of the uncommitted event with the given position.offset.
-func (o *sequencer) at(offset int64) inputOffset {
-	if !o.multiInput() {
+func (s *sequencer) at(offset int64) inputOffset {
+	if !s.multiInput() {
 		return inputOffset{offset: offset}
 	}
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.pending[offset-o.next+int64(len(o.pending))].inputOffset
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.pending[offset-s.next+int64(len(s.pending))].inputOffset
 }
 
 // count returns the number of pending events at or before through. The caller holds mu.
-func (o *sequencer) count(through position) int {
-	first := o.next - int64(len(o.pending))
+func (s *sequencer) count(through position) int {
+	first := s.next - int64(len(s.pending))
 	return int(max(through.offset-first+1, 0))
 }
 
 // markCommitted drops the pending events at or before through.
-func (o *sequencer) markCommitted(through position) {
-	if !o.multiInput() {
+func (s *sequencer) markCommitted(through position) {
+	if !s.multiInput() {
 		return
 	}
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	n := o.count(through)
-	for _, event := range o.pending[:n] {
-		o.done[event.input] = event.offset
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	n := s.count(through)
+	for _, event := range s.pending[:n] {
+		s.done[event.input] = event.offset
 	}
-	if o.pending = o.pending[n:]; len(o.pending) == 0 {
-		o.pending = nil
+	if s.pending = s.pending[n:]; len(s.pending) == 0 {
+		s.pending = nil
 	}
 }
 
 // inferFormerInputs updates formerInputs from the source offsets of two different keys. An event has
 // only one key, so if both have the same offset for a topic, at least one of them got it from the
 // committed offset.
-func (o *sequencer) inferFormerInputs(one, other sourceOffsets) {
+func (s *sequencer) inferFormerInputs(one, other sourceOffsets) {
 	for _, at := range one {
-		if offset, ok := other.get(at.topic); ok && offset == at.offset && o.index(at.topic) < 0 {
-			o.formerInputs = o.formerInputs.with(at.topic, offset)
+		if offset, ok := other.get(at.topic); ok && offset == at.offset && s.index(at.topic) < 0 {
+			s.formerInputs = s.formerInputs.with(at.topic, offset)
 		}
 	}
 }

@@ -52,10 +52,10 @@ func (m sourceOffsets) with(topic string, offset int64) sourceOffsets {
 }
 
 // raisedTo returns the offsets raised to at least done, which is indexed by input.
-func (m sourceOffsets) raisedTo(o *sequencer, done []int64) sourceOffsets {
+func (m sourceOffsets) raisedTo(seq *sequencer, done []int64) sourceOffsets {
 	for i, at := range done[1:] {
 		if at >= 0 {
-			m = m.with(o.inputs[i+1].Topic, at)
+			m = m.with(seq.inputs[i+1].Topic, at)
 		}
 	}
 	return m

@@ -75,15 +75,15 @@ type durationHistogram struct {
 	buckets [len(Durations{}.Buckets)]atomic.Uint64
 }
 
-func (t *durationHistogram) observe(d time.Duration) {
-	t.total.Add(int64(d))
-	t.buckets[min(max(bits.Len64(uint64(max(d-1, 0)/time.Microsecond))-1, 0)/2, len(t.buckets)-1)].Add(1)
+func (h *durationHistogram) observe(d time.Duration) {
+	h.total.Add(int64(d))
+	h.buckets[min(max(bits.Len64(uint64(max(d-1, 0)/time.Microsecond))-1, 0)/2, len(h.buckets)-1)].Add(1)
 }
 
-func (t *durationHistogram) addTo(to *Durations) {
-	to.Total += time.Duration(t.total.Load())
-	for i := range t.buckets {
-		to.Buckets[i] += t.buckets[i].Load()
+func (h *durationHistogram) addTo(to *Durations) {
+	to.Total += time.Duration(h.total.Load())
+	for i := range h.buckets {
+		to.Buckets[i] += h.buckets[i].Load()
 	}
 }
 

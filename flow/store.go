@@ -159,8 +159,8 @@ func (s *stateStore[S]) pruneSecondary(done []int64) {
 	if len(s.secondary) < 2*s.sizeAfterPrune+1000 {
 		return
 	}
-	passed := sourceOffsets(nil).raisedTo(s.sequencer, done)
-	maps.DeleteFunc(s.secondary, func(_ *entry[S], m sourceOffsets) bool { return m.coveredBy(passed) })
+	committed := sourceOffsets(nil).raisedTo(s.sequencer, done)
+	maps.DeleteFunc(s.secondary, func(_ *entry[S], m sourceOffsets) bool { return m.coveredBy(committed) })
 	s.sizeAfterPrune = len(s.secondary)
 }
 

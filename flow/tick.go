@@ -119,7 +119,7 @@ func (d *driver[S]) tick(ctx context.Context, last position) error {
 		err, fatalErr = d.tickOnce(ctx, last)
 		return err
 	})
-	v := &deadLetterCause{err: err, attempts: attempts}
+	cause := &deadLetterCause{err: err, attempts: attempts}
 	switch {
 	case err == nil || fatalErr != nil:
 		return fatalErr
@@ -128,15 +128,15 @@ func (d *driver[S]) tick(ctx context.Context, last position) error {
 	case attempts <= poison.retries:
 		return nil // revoked during the retries; the next owner runs its own tick
 	case poison.topic == "":
-		return d.tickError(v)
+		return d.tickError(cause)
 	}
 	t := d.collect(selectAll, last)
-	t.outputs, t.atomic, t.tickErr = []*kgo.Record{poison.deadLetterRecord(d.workers[0].placeholderEvent(), nil, v)}, true, d.tickError(v)
+	t.outputs, t.atomic, t.tickErr = []*kgo.Record{poison.deadLetterRecord(d.workers[0].placeholderEvent(), nil, cause)}, true, d.tickError(cause)
 	return d.commitNow(ctx, t)
 }
 
-func (d *driver[S]) tickError(v *deadLetterCause) *FoldError {
-	return &FoldError{Topic: d.p.Topic(), Partition: d.p.ID(), Offset: -1, Attempts: v.attempts, Err: v.err}
+func (d *driver[S]) tickError(cause *deadLetterCause) *FoldError {
+	return &FoldError{Topic: d.p.Topic(), Partition: d.p.ID(), Offset: -1, Attempts: cause.attempts, Err: cause.err}
 }
 
 // tickOnce makes one attempt to run and commit Spec.Tick. If the tick fails and TimerPoison
@@ -165,8 +165,8 @@ func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatal
 	if tickErr != nil && undoable {
 		if t != nil {
 			d.postponed = append(d.postponed, t.deadLetters...)
-			for _, p := range t.writes {
-				if _, fatalErr = p.worker.onRejected(p.change, nil); fatalErr != nil {
+			for _, write := range t.writes {
+				if _, fatalErr = write.worker.onRejected(write.change, nil); fatalErr != nil {
 					return nil, fatalErr
 				}
 			}

@@ -118,7 +118,7 @@ func TestATickHoldsUpItsOwnPartition(t *testing.T) {
 					return nil
 				}
 				ticking.Store(true)
-				return pass(ctx, 5*time.Second)
+				return sleepCtx(ctx, 5*time.Second)
 			}}))
 		c.Eventually("it ticks", ticking.Load)
 		for i := range 40 {

@@ -73,14 +73,14 @@ type keyTimers struct {
 
 // size returns the length of the key's timers header, or 0 for a nil receiver. It is cached because
 // a key may have many timers.
-func (a *keyTimers) size() int {
-	if a == nil {
+func (kt *keyTimers) size() int {
+	if kt == nil {
 		return 0
 	}
-	if a.cachedSize == 0 {
-		a.cachedSize = int32(sizeOfTimers(a.timers))
+	if kt.cachedSize == 0 {
+		kt.cachedSize = int32(sizeOfTimers(kt.timers))
 	}
-	return int(a.cachedSize)
+	return int(kt.cachedSize)
 }
 
 // timerHeap implements heap.Interface, ordered by each key's earliest timer.

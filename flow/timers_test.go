@@ -37,7 +37,7 @@ func TestTimersAndEventsTakeTurns(t *testing.T) {
 					callsAtEvent.Store(called.Load())
 				default:
 					folded.Add(1)
-					return pass(ctx, 10*time.Millisecond)
+					return sleepCtx(ctx, 10*time.Millisecond)
 				}
 				return nil
 			},
@@ -45,7 +45,7 @@ func TestTimersAndEventsTakeTurns(t *testing.T) {
 				if called.Add(1) == 1 {
 					atFirstCall.Store(folded.Load())
 				}
-				return pass(ctx, 10*time.Millisecond)
+				return sleepCtx(ctx, 10*time.Millisecond)
 			}}
 		var all []*kgo.Record
 		for i := range timers {
@@ -343,7 +343,7 @@ func TestAKeyThatIsAlwaysBusyIsCommitted(t *testing.T) {
 					written, _ := strconv.Atoi(cluster.State()["a"])
 					behind = max(behind, k.State-written)
 					k.State++
-					return pass(ctx, 50*time.Millisecond)
+					return sleepCtx(ctx, 50*time.Millisecond)
 				}}
 				const events = 100
 				for range events {
@@ -362,9 +362,9 @@ func TestAKeyThatIsAlwaysBusyIsCommitted(t *testing.T) {
 // One that returns after all goes on where it was.
 func TestAFoldThatReturnsLateCounts(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		spec := writer(func(ctx context.Context, _ *flow.Key[string], e *kgo.Record) error {
+		spec := appendingSpec(func(ctx context.Context, _ *flow.Key[string], e *kgo.Record) error {
 			if string(e.Value) == "2" {
-				return pass(ctx, 30*time.Second)
+				return sleepCtx(ctx, 30*time.Second)
 			}
 			return nil
 		})

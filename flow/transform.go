@@ -357,17 +357,17 @@ func (d *transformDriver) transform(ctx context.Context, l *lane, j *job, now ti
 
 // deadLetter replaces a job's outputs with a dead letter. Without a dead-letter topic, it returns
 // the error that ends Run.
-func (d *transformDriver) deadLetter(j *job, v *deadLetterCause) error {
+func (d *transformDriver) deadLetter(j *job, cause *deadLetterCause) error {
 	poison := d.t.spec.Poison
 	if poison.topic == "" {
-		return d.jobError(j, v)
+		return d.jobError(j, cause)
 	}
-	j.cause, j.outputs = v, []*kgo.Record{poison.deadLetterRecord(j.event, j.event.Key, v)}
+	j.cause, j.outputs = cause, []*kgo.Record{poison.deadLetterRecord(j.event, j.event.Key, cause)}
 	return nil
 }
 
-func (d *transformDriver) jobError(j *job, v *deadLetterCause) *FoldError {
-	return &FoldError{Topic: j.topic, Partition: d.p.ID(), Offset: j.position.offset, Key: j.key, Attempts: v.attempts, Err: v.err}
+func (d *transformDriver) jobError(j *job, cause *deadLetterCause) *FoldError {
+	return &FoldError{Topic: j.topic, Partition: d.p.ID(), Offset: j.position.offset, Key: j.key, Attempts: cause.attempts, Err: cause.err}
 }
 
 // run dispatches events and commits their outputs. It returns the error that ends the ownership.
@@ -485,13 +485,13 @@ func (d *transformDriver) onRejected(jobs []*job, e *persistence.RefusedError) e
 			continue
 		}
 		last = j
-		v := &deadLetterCause{err: rejectedRecord{r, r.Output}.reason(), attempts: 1}
+		cause := &deadLetterCause{err: rejectedRecord{r, r.Output}.reason(), attempts: 1}
 		if j.cause != nil {
-			if v = j.cause.smaller(r); v == nil {
+			if cause = j.cause.smaller(r); cause == nil {
 				return d.jobError(j, deadLetterRejected(r))
 			}
 		}
-		if err := d.deadLetter(j, v); err != nil {
+		if err := d.deadLetter(j, cause); err != nil {
 			return err
 		}
 	}

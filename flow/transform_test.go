@@ -92,7 +92,7 @@ func TestTheOutputsOfATransformAreBounded(t *testing.T) {
 		}
 		m := c.Start(transform(flow.Transform{Workers: 2, Each: func(ctx context.Context, e *kgo.Record) (all []*kgo.Record, err error) {
 			if calls.Add(1); e.Offset == 0 {
-				err = pass(ctx, time.Second)
+				err = sleepCtx(ctx, time.Second)
 			}
 			for range outputs {
 				all = append(all, &kgo.Record{Topic: "out", Value: value})

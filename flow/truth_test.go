@@ -48,8 +48,8 @@ func over(run func(context.Context, *persistence.Module) error, more ...persiste
 	}
 }
 
-// pass takes a while, unless the partition is given up.
-func pass(ctx context.Context, d time.Duration) error {
+// sleepCtx takes a while, unless the partition is given up.
+func sleepCtx(ctx context.Context, d time.Duration) error {
 	select {
 	case <-time.After(d):
 		return nil
@@ -58,9 +58,9 @@ func pass(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// writer is a flow of strings that appends each event's value to its key's state and emits it,
+// appendingSpec is a flow of strings that appends each event's value to its key's state and emits it,
 // in virtual time. do may do more.
-func writer(do func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error) flow.Spec[string] {
+func appendingSpec(do func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error) flow.Spec[string] {
 	return flow.Spec[string]{Codec: flow.JSON[string](1), Fold: func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
 		k.State += string(e.Value)
 		k.Emit(&kgo.Record{Topic: "out", Key: e.Key, Value: e.Value})
@@ -77,12 +77,12 @@ func pairs(rs []*kgo.Record) (all []string) {
 	return all
 }
 
-func bubble(t *testing.T, tell func(c *persistencetest.Cluster)) {
+func bubble(t *testing.T, test func(c *persistencetest.Cluster)) {
 	t.Helper()
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.CreateTopic("out")
 		c.CreateTopic("dead")
-		tell(c)
+		test(c)
 	})
 }
 
@@ -91,7 +91,7 @@ func bubble(t *testing.T, tell func(c *persistencetest.Cluster)) {
 func TestAnEventThatIsLeftOutStopsTheLaterOnes(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		var tries atomic.Int32
-		spec := writer(func(_ context.Context, _ *flow.Key[string], e *kgo.Record) error {
+		spec := appendingSpec(func(_ context.Context, _ *flow.Key[string], e *kgo.Record) error {
 			if string(e.Value) == "1" && tries.Add(1) == 1 {
 				return errors.New("not yet")
 			}
@@ -123,7 +123,7 @@ func TestAnEventThatEndsTheFlowIsNotPassed(t *testing.T) {
 			},
 			Fold: func(ctx context.Context, _ *flow.Key[int], _ *kgo.Record) error {
 				folding.Store(true)
-				_ = pass(ctx, 3*time.Second)
+				_ = sleepCtx(ctx, 3*time.Second)
 				return errors.New("no good")
 			}}
 		m := c.Start(service(spec))
@@ -141,7 +141,7 @@ func TestAnEventThatEndsTheFlowIsNotPassed(t *testing.T) {
 
 // A partition that is given up leaves out what waits, also while others' folds have all the slots.
 func TestARevokeNeedsNoSlot(t *testing.T) {
-	slow := func(ctx context.Context) error { return pass(ctx, 10*time.Second) }
+	slow := func(ctx context.Context) error { return sleepCtx(ctx, 10*time.Second) }
 	for name, outputBytes := range map[string]func() (func(context.Context, *persistence.Module) error, error){
 		"a flow": func() (func(context.Context, *persistence.Module) error, error) {
 			f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Workers: 1, Fold: func(ctx context.Context, k *flow.Key[int], _ *kgo.Record) error {
@@ -204,10 +204,10 @@ func TestATimerIsLookedAtAgainWhenItsTurnComes(t *testing.T) {
 			bubble(t, func(cl *persistencetest.Cluster) {
 				var mu sync.Mutex
 				var called []string
-				spec := writer(func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
+				spec := appendingSpec(func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
 					k.SetTimer("a", time.Now().Add(time.Second))
 					k.SetTimer("b", time.Now().Add(time.Second+time.Millisecond))
-					return pass(ctx, 2*time.Second)
+					return sleepCtx(ctx, 2*time.Second)
 				})
 				spec.Timer = func(_ context.Context, k *flow.Key[string], name string) error {
 					mu.Lock()
@@ -240,9 +240,9 @@ func TestAReplayLeavesOutWhatIsDone(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {
 				member := func(workers int, slow time.Duration) persistencetest.Run {
-					spec := writer(func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
+					spec := appendingSpec(func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
 						if string(e.Key) == "slow" {
-							return pass(ctx, slow)
+							return sleepCtx(ctx, slow)
 						}
 						if string(e.Value) == "2" {
 							last(k)
@@ -311,7 +311,7 @@ func TestATickIsAllOrNothing(t *testing.T) {
 					Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
 						k.State++
 						if string(e.Value) == "slow" {
-							return pass(ctx, slow)
+							return sleepCtx(ctx, slow)
 						}
 						return nil
 					},
@@ -470,7 +470,7 @@ func TestOnlyTheFirstOfThoseThatAreRefusedTogetherIsAtFault(t *testing.T) {
 // An event that emits nil fails like any other, also if it has to be folded again for one before it.
 func TestAnOutputThatIsNilIsItsEventsFault(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		spec := writer(func(_ context.Context, k *flow.Key[string], e *kgo.Record) error {
+		spec := appendingSpec(func(_ context.Context, k *flow.Key[string], e *kgo.Record) error {
 			if string(e.Value) == "nil" {
 				k.Emit(nil)
 			}

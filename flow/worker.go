@@ -207,8 +207,8 @@ func (w *worker[S]) nextTask() (t *task, ok bool) {
 func (w *worker[S]) step(ctx context.Context, clock time.Time) (c *call[S], more bool, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	own := w.exec.reusable // read now, because detaching the call replaces it
-	wait.UnlessExited(func() { c, more, err = w.stepLocked(ctx, clock) }, func() { w.onGoexit(own) })
+	stepCall := w.exec.reusable // read now, because detaching the call replaces it
+	wait.UnlessExited(func() { c, more, err = w.stepLocked(ctx, clock) }, func() { w.onGoexit(stepCall) })
 	if err != nil {
 		w.markFailed(err)
 	}
