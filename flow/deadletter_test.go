@@ -275,7 +275,7 @@ func TestATopicOfDeadLettersMustExist(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		spec := appendingSpec(func(context.Context, *flow.Key[string], *kgo.Record) error { return nil })
 		spec.Poison = flow.DeadLetters("nowhere")
-		require.ErrorContains(t, c.Start(service(spec)).Wait(), `the topic of dead letters "nowhere": UNKNOWN_TOPIC_OR_PARTITION`)
+		require.ErrorContains(t, c.Start(service(spec)).Wait(), `dead-letter topic "nowhere": UNKNOWN_TOPIC_OR_PARTITION`)
 		tr, err := flow.NewTransform(flow.Transform{Poison: flow.DeadLetters("nowhere"), Each: func(context.Context, *kgo.Record) ([]*kgo.Record, error) { return nil, nil }})
 		require.NoError(t, err)
 		m := c.Start(func(ctx context.Context, opts ...persistence.Option) error {

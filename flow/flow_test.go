@@ -466,7 +466,7 @@ func TestVersions(t *testing.T) {
 		}
 		older, err := flow.New(v1)
 		require.NoError(t, err)
-		refused(older.Run, flow.ErrNewerSnapshot, `it says "json/3", and this program writes "json/1"`)
+		refused(older.Run, flow.ErrNewerSnapshot, `found "json/3", but this program writes "json/1"`)
 		require.Len(t, c.Read(c.Snapshots()), before)
 		other, err := flow.New(flow.Spec[[]byte]{Codec: flow.Bytes(), Fold: func(context.Context, *flow.Key[[]byte], *kgo.Record) error { return nil }})
 		require.NoError(t, err)
@@ -481,7 +481,7 @@ func TestASpecificationsFaultsAreReportedTogether(t *testing.T) {
 	}
 	_, err = flow.New(flow.Spec[int]{Codec: flow.JSON[int](3, func(b []byte) ([]byte, error) { return b, nil }), Persist: flow.EveryN(-1),
 		Fold: func(context.Context, *flow.Key[int], *kgo.Record) error { return nil }})
-	require.ErrorContains(t, err, "1 upgrades for version 3: 2 are required")
+	require.ErrorContains(t, err, "1 upgrades for version 3: pass 2")
 	require.ErrorContains(t, err, "EveryN(-1)")
 }
 

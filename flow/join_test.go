@@ -442,9 +442,9 @@ func TestInputsThatCannotMeetAreRefused(t *testing.T) {
 
 		spec := countingInputs()
 		spec.Folds = map[string]func(context.Context, *flow.Key[seen], *kgo.Record) error{"order": spec.Fold}
-		require.ErrorContains(t, c.Start(consumes(spec, []string{c.Input()})).Wait(), `Folds has one for "order", which is not among the inputs`)
+		require.ErrorContains(t, c.Start(consumes(spec, []string{c.Input()})).Wait(), `Folds has an entry for "order", which is not among the input topics`)
 		spec.Fold = nil
-		require.ErrorContains(t, c.Start(consumes(spec, []string{c.Input()})).Wait(), "Folds has none for input "+c.Input())
+		require.ErrorContains(t, c.Start(consumes(spec, []string{c.Input()})).Wait(), "no fold for input topic "+c.Input())
 	})
 }
 

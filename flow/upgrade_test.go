@@ -206,7 +206,7 @@ func TestAnOlderReleaseLeavesNewerStatesAlone(t *testing.T) {
 		require.Equal(t, its, older.at(persistence.StageRefused))
 		health := older.module.Load().Health()
 		require.ErrorIs(t, health.Ready(), ErrNewerSnapshot)
-		require.ErrorContains(t, health.Ready(), `it says "json/2", and this program writes "json/1"`)
+		require.ErrorContains(t, health.Ready(), `found "json/2", but this program writes "json/1"`)
 		require.NoError(t, health.Alive())
 		before := make(map[int32]int64)
 		for id := range int32(4) {
