@@ -11,19 +11,25 @@ import (
 	"github.com/kafkafence/persistence/internal/topics"
 )
 
-// Copartitions knows which partitions of the inputs the group has assigned here. An ownership has the same number of
-// all inputs: it begins when the last of them is assigned, and ends when the first is taken away. In between,
-// what is here waits.
+// Copartitions tracks which partitions of the input topics are assigned to this member. An ownership
+// covers one partition number in all inputs: it begins when the last of those partitions is
+// assigned, and ends as soon as one is revoked or lost. A number that is assigned for only some
+// inputs is not processed.
+//
+// The zero value is ready for concurrent use.
 type Copartitions struct {
-	mu   sync.Mutex
-	here map[int32]map[string]int64 // by number and topic: where kgo starts to consume; noPosition: not known
+	mu sync.Mutex
+	// assigned maps partition number and topic to the offset at which kgo starts to consume. The value
+	// is offsets.NoPosition until kgo has fetched the committed offset, and may later be positionMoved.
+	here map[int32]map[string]int64
 }
 
-// readOn marks an input that stays assigned after its ownership has ended. kgo reads on meanwhile, so the next
-// ownership has to move it back.
+// positionMoved marks an input that stays assigned after its ownership has ended. kgo keeps
+// consuming it, so the next ownership has to seek back.
 const readOn int64 = -2
 
-// Add notes what was assigned, and returns the numbers that are complete by it.
+// Add records newly assigned partitions, and returns the partition numbers that are now assigned for
+// all inputs.
 func (t *Copartitions) Add(inputs []*topics.InputTopic, assigned map[string][]int32) (complete []int32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -44,7 +50,8 @@ func (t *Copartitions) Add(inputs []*topics.InputTopic, assigned map[string][]in
 	return complete
 }
 
-// Remove notes what was taken away, and returns the numbers that were complete until then.
+// Remove records revoked or lost partitions, and returns the partition numbers whose ownerships end
+// as a result.
 func (t *Copartitions) Remove(inputs []*topics.InputTopic, gone map[string][]int32) (broken []int32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -68,7 +75,8 @@ func (t *Copartitions) Remove(inputs []*topics.InputTopic, gone map[string][]int
 	return broken
 }
 
-// Incomplete are the numbers that are here of some inputs and not of all.
+// Incomplete returns the sorted partition numbers that are assigned for some of the inputs but not
+// for all.
 func (t *Copartitions) Incomplete(inputs int) []int32 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -81,7 +89,7 @@ func (t *Copartitions) Incomplete(inputs int) []int32 {
 	return ids
 }
 
-// Has reports whether a partition of an input is here.
+// Has reports whether a partition of an input topic is assigned to this member.
 func (t *Copartitions) Has(topic string, id int32) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -89,8 +97,9 @@ func (t *Copartitions) Has(topic string, id int32) bool {
 	return here
 }
 
-// RecordFetchedOffsets notes where kgo starts to consume. The takeover decides; a missing offset only needs to be some
-// number, as the partition is paused.
+// RecordFetchedOffsets records the committed offsets that kgo fetched and will start to consume
+// from. It replaces a missing offset in byInput with 0. Any number will do, because the partition
+// stays paused until the takeover has chosen the real start.
 func (t *Copartitions) RecordFetchedOffsets(inputs []*topics.InputTopic, byInput map[string]map[int32]kgo.Offset) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -108,7 +117,7 @@ func (t *Copartitions) RecordFetchedOffsets(inputs []*topics.InputTopic, byInput
 	}
 }
 
-// ApplyFetchedOffsets tells an ownership's inputs where kgo starts, as far as it is known.
+// ApplyFetchedOffsets passes the offsets recorded so far to the inputs of an ownership.
 func (t *Copartitions) ApplyFetchedOffsets(p *Inputs) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -116,7 +125,7 @@ func (t *Copartitions) ApplyFetchedOffsets(p *Inputs) {
 		switch at, here := t.here[p.id][in.Topic.Name]; {
 		case !here || at == offsets.NoPosition:
 		case at == readOn:
-			in.SetFetchedOffset(offsets.NoPosition) // so it is moved to where the ownership begins
+			in.SetFetchedOffset(offsets.NoPosition) // forces a seek to the resume position
 		default:
 			in.SetFetchedOffset(at)
 		}

@@ -13,14 +13,14 @@ import (
 	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
-// What kgo cannot fetch by itself it hands over as an error, and most of it tries again:
-// with pauses that grow to 5 s, so that one error follows the other as long as the
-// trouble lasts.
+// kgo reports fetch errors from PollFetches and retries most of them, with a backoff of up to 5 s. A
+// persistent problem therefore appears as a streak of errors.
 const (
-	// inputPatience is how long an input may not be readable before that counts.
+	// inputGracePeriod is how long an input can be unreadable before it is reported as interrupted or
+	// has failed.
 	inputPatience = 30 * time.Second
-	// inputPause is how far apart two errors can be that belong to one trouble, at least. To find out that nobody
-	// answers, a connection takes 10 s, or what the user's options say.
+	// streakGap is the time without an error that ends a streak. It exceeds kgo's default dial timeout
+	// of 10 s; errorStreak.maxGap extends it for longer timeouts.
 	inputPause = 20 * time.Second
 )
 
@@ -38,18 +38,19 @@ func (l *Poller) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _ net
 	}
 }
 
-// trouble is a run of errors without a record in between.
+// errorStreak tracks consecutive fetch errors with no record between them. The zero value is an
+// empty streak.
 type trouble struct {
 	err         error
 	since, last time.Time
 	told        time.Time
-	took        time.Duration // to find out that nobody answers
+	took        time.Duration // duration of the last failed connection attempt
 }
 
-// pause is how far apart its errors can be.
+// maxGap returns the longest time between two errors of the same streak.
 func (t *trouble) pause() time.Duration { return max(inputPause, t.took+inputPause/2) }
 
-// note takes the next error, and returns how long there have been some.
+// add records an error, and returns how long the streak has lasted.
 func (t *trouble) note(err error, now time.Time) time.Duration {
 	if t.err == nil || now.Sub(t.last) > t.pause() {
 		t.since, t.told = now, time.Time{}
@@ -58,7 +59,7 @@ func (t *trouble) note(err error, now time.Time) time.Duration {
 	return now.Sub(t.since)
 }
 
-// tell reports whether the log is to have a run of errors now: once it has lasted, and then each minute.
+// shouldLog reports whether to log the streak now: after inputGracePeriod, and then once a minute.
 func (t *trouble) tell() bool {
 	if t.last.Sub(t.since) < inputPatience || t.last.Sub(t.told) < time.Minute {
 		return false
@@ -67,8 +68,8 @@ func (t *trouble) tell() bool {
 	return true
 }
 
-// lasting is the last error, if there have been some for so long that the partition
-// does not count as served.
+// persistentError returns the latest error if the streak is ongoing and has lasted for
+// inputGracePeriod, or else nil.
 func (t *trouble) lasting(now time.Time) error {
 	if t.err == nil || now.Sub(t.last) > t.pause() || t.last.Sub(t.since) < inputPatience {
 		return nil
@@ -76,8 +77,9 @@ func (t *trouble) lasting(now time.Time) error {
 	return t.err
 }
 
-// inputFailure decides what an error of a fetch means after so long a trouble: nil, if it
-// may pass, else ErrInput or ErrInputUnreadable with the error.
+// classifyFetchError decides what a fetch error means, given how long its streak has lasted. It
+// returns nil if the fetch should be retried. Otherwise it returns err wrapped in ErrInput or
+// ErrInputUnreadable.
 func inputFailure(err error, lasted time.Duration) error {
 	var broker *kerr.Error
 	_, loss := errors.AsType[*kgo.ErrDataLoss](err)
@@ -85,9 +87,9 @@ func inputFailure(err error, lasted time.Duration) error {
 	switch {
 	case loss || errors.Is(err, kerr.OffsetOutOfRange):
 		return fmt.Errorf("%w: %w", errdefs.ErrInput, err)
-	case errors.Is(err, kgo.ErrMaxDecompress): // kgo does not try again
+	case errors.Is(err, kgo.ErrMaxDecompress): // kgo does not retry
 		return unreadable(err, "raise kgo.MaxDecompressBatchBytes")
-	case strings.HasPrefix(err.Error(), "unknown magic "): // kgo goes on behind it
+	case strings.HasPrefix(err.Error(), "unknown magic "): // kgo skips the batch, which would lose records
 		return unreadable(err, damaged)
 	case patient:
 		return nil

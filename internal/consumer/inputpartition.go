@@ -16,47 +16,51 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// InputPartition is one partition of an input, as one ownership reads it: where it begins, the events
-// that wait for the handler, and up to where they are done.
+// InputPartition is one partition of one input topic during one ownership. It buffers records
+// between the Poller and the handler, and tracks the offset that can be committed. It is set up in
+// this order:
 //
-//	kgo fetches the committed offset    locate
-//	the takeover decides                begin
-//	the handler polls                   start, and then deliver and take
+//	SetFetchedOffset  kgo has fetched the committed offset
+//	Begin             the takeover has chosen the resume position
+//	activate          the handler has polled for the first time
+//
+// From then on the Poller calls deliver and the handler calls take, concurrently.
 type InputPartition struct {
 	Topic         *topics.InputTopic
 	ID            int32
 	log           *slog.Logger
 	Offsets       offsets.Tracker
-	OffsetFetched chan struct{}   // closed: kgo has fetched the committed offset
-	wake          chan<- struct{} // there is something to take
-	End           int64           // of the log, at the takeover
+	OffsetFetched chan struct{}   // closed once kgo has fetched the committed offset
+	wake          chan<- struct{} // signaled when records or an error may be ready to take
+	End           int64           // the log's end offset at the takeover
 
 	mu struct {
 		sync.Mutex
-		kgoAt  int64            // where kgo starts to consume by itself; noPosition: not known, or it has moved on
-		resume offsets.Position // where the ownership begins
-		left   int64            // kgoAt, if the ownership begins elsewhere and nothing has come from there yet
+		kgoAt  int64            // where kgo starts without a seek; offsets.NoPosition if unknown or outdated
+		resume offsets.Position // where the ownership starts to read
+		left   int64            // clientOffset if it differs from resume, until the first record arrives
 
-		active  bool  // between polls only
-		next    int64 // behind the last record that was read
+		active  bool  // whether polled records are accepted; changes only between polls
+		next    int64 // the offset after the last record read
 		batches []offsets.Batch
 		records int
 		bytes   int
-		since   time.Time // since when there are some
+		since   time.Time // when the buffer last became non-empty
 		paused  bool
-		err     error   // that ended the reading
-		trouble trouble // of any kind
-		fault   trouble // of those errors that end the reading if they last
+		err     error   // the error that ended reading permanently
+		trouble trouble // all fetch and connection errors
+		fault   trouble // only the errors that end reading if they persist
 		closed  bool
 	}
 }
 
-// maxWaiting is how many bytes of a partition's records wait for its handler before its
-// fetching is paused; it goes on at half of that. What kgo has fetched by then is thrown
-// away and fetched again, so a handler that is only a little behind must not come here:
-// it is several fetches of the default size (kgo.FetchMaxPartitionBytes).
+// maxBufferedBytes is the buffer size at which fetching a partition is paused. Fetching resumes at
+// half that size. Pausing discards what kgo has prefetched, so a handler that is only slightly
+// behind should not reach the limit: it is several times the default kgo.FetchMaxPartitionBytes.
 const maxWaiting = 16 << 20
 
+// NewInputPartition returns an inactive input that signals wake whenever a fetch result is
+// delivered.
 func NewInputPartition(topic *topics.InputTopic, id int32, log *slog.Logger, wake chan<- struct{}) *InputPartition {
 	in := &InputPartition{Topic: topic, ID: id, log: log, OffsetFetched: make(chan struct{}), wake: wake}
 	in.mu.kgoAt, in.mu.left = offsets.NoPosition, offsets.NoPosition
@@ -66,7 +70,8 @@ func NewInputPartition(topic *topics.InputTopic, id int32, log *slog.Logger, wak
 // String names the topic and the partition.
 func (in *InputPartition) String() string { return in.Topic.PartitionName(in.ID) }
 
-// SetFetchedOffset notes where kgo starts to consume.
+// SetFetchedOffset records the offset at which kgo starts to consume, and closes OffsetFetched. Only
+// the first call has an effect.
 func (in *InputPartition) SetFetchedOffset(at int64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -76,14 +81,14 @@ func (in *InputPartition) SetFetchedOffset(at int64) {
 	}
 }
 
-// unlocate notes that kgo is somewhere else by now, so that start has it moved.
+// requireSeek records that kgo's position may have moved, so that activate asks for a seek.
 func (in *InputPartition) unlocate() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.kgoAt = offsets.NoPosition
 }
 
-// isLocated reports whether kgo knows where to consume from.
+// hasFetchedOffset reports whether SetFetchedOffset has been called.
 func (in *InputPartition) isLocated() bool {
 	select {
 	case <-in.OffsetFetched:
@@ -93,9 +98,10 @@ func (in *InputPartition) isLocated() bool {
 	}
 }
 
-// Begin sets where the ownership resumes, once kgo is located. If the log does not have the position
-// any more where kgo has begun, nothing is lost by it: a group's offset can outlive the topic that it
-// was for.
+// Begin sets the position at which the ownership resumes. Call it after OffsetFetched is closed.
+//
+// If kgo started at another offset, data loss that it reports for that offset is ignored, because
+// the ownership does not read from there. This happens when a committed offset outlives its topic.
 func (in *InputPartition) Begin(resume offsets.Position, log wire.Span) {
 	in.End = log.End
 	in.Offsets.Start(resume)
@@ -110,20 +116,21 @@ func (in *InputPartition) Begin(resume offsets.Position, log wire.Span) {
 	}
 }
 
-// isLossAt reports whether kgo says that the log was cut below a position.
+// isDataLossAt reports whether err is kgo's report that the log was truncated below position.
 func isLossAt(err error, position int64) bool {
 	loss, ok := errors.AsType[*kgo.ErrDataLoss](err)
 	return ok && loss.ConsumedTo == position
 }
 
+// Resume returns the position that was passed to Begin.
 func (in *InputPartition) Resume() offsets.Position {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.mu.resume
 }
 
-// start takes what is polled from now on, and reports whether kgo must be moved to where the
-// ownership begins.
+// activate makes deliver accept records. It returns the resume position, and whether kgo must seek
+// to it.
 func (in *InputPartition) start() (at offsets.Position, move bool) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -131,13 +138,13 @@ func (in *InputPartition) start() (at offsets.Position, move bool) {
 	return in.mu.resume, in.mu.kgoAt != in.mu.resume.Offset
 }
 
-// deliver is called by the poller. An error ends the reading, unless it may pass.
+// deliver buffers the records of a fetch and handles its error. Only the Poller calls it.
 func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 	records, err := f.Records, f.Err
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.mu.closed || in.mu.err != nil {
-		return // after an error kgo may go on somewhere else
+		return // after an error, kgo may continue from another offset
 	}
 	if isLossAt(err, in.mu.left) {
 		return
@@ -145,7 +152,7 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 	switch {
 	case len(records) == 0:
 	case !in.mu.active:
-		in.mu.kgoAt = offsets.NoPosition // somebody has resumed the partition: start has them read again
+		in.mu.kgoAt = offsets.NoPosition // fetching was resumed early: drop the records and seek back later
 	default:
 		in.mu.left, in.mu.trouble, in.mu.fault = offsets.NoPosition, trouble{}, trouble{}
 		events, between := offsets.FilterControlRecords(records, &in.mu.next)
@@ -154,9 +161,8 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 		}
 		in.put(events)
 	}
-	// An error counts even before the first poll has taken effect: it is about
-	// the committed position, which kgo checks as soon as the partition is
-	// assigned.
+	// An error counts even before activation. It then concerns the committed offset, which kgo validates
+	// as soon as the partition is assigned.
 	if err != nil {
 		in.failed(err, time.Now())
 	}
@@ -167,22 +173,24 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 	wait.Notify(in.wake)
 }
 
-// failed decides about an error of a fetch. It is called with the lock.
+// handleErrorLocked records a fetch error, and ends reading if the error is fatal. The caller holds
+// in.mu.
 func (in *InputPartition) failed(err error, now time.Time) {
 	lasted := in.mu.trouble.note(err, now)
 	fault := time.Duration(0)
-	if inputFailure(err, inputPatience) != nil { // what may pass does not shorten the time that this one has
+	if inputFailure(err, inputPatience) != nil { // transient errors do not use up this error's grace period
 		fault = in.mu.fault.note(err, now)
 	}
 	if failure := inputFailure(err, fault); failure != nil {
 		in.mu.err = fmt.Errorf("persistence: %v: %w", in, failure)
 		in.log.Error("fetching the input failed permanently", "error", failure)
-	} else if !kerr.IsRetriable(err) || in.mu.trouble.tell() { // a change of leader is nothing to tell
+	} else if !kerr.IsRetriable(err) || in.mu.trouble.tell() { // a routine leader change is not logged
 		in.log.Warn("fetching the input failed; retrying", "error", err, "since", lasted)
 	}
 }
 
-// suspend notes why nothing can be fetched now, and how long it took to find that out. It is tried again, and ends nothing.
+// recordConnectError records a failed connection to the partition's leader. kgo retries, and the
+// error never ends reading.
 func (in *InputPartition) suspend(why error, took time.Duration) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -192,7 +200,7 @@ func (in *InputPartition) suspend(why error, took time.Duration) {
 	}
 }
 
-// put is called with the lock.
+// pushLocked appends a batch to the buffer. The caller holds in.mu.
 func (in *InputPartition) put(events offsets.Batch) {
 	if len(events.Records) == 0 {
 		return
@@ -204,7 +212,8 @@ func (in *InputPartition) put(events offsets.Batch) {
 	in.mu.records, in.mu.bytes = in.mu.records+len(events.Records), in.mu.bytes+events.Bytes
 }
 
-// take returns the next events, or what ended the reading; neither if there is nothing yet.
+// take returns the oldest buffered batch without blocking. If the buffer is empty, it returns the
+// error that ended reading, if any.
 func (in *InputPartition) take() ([]*kgo.Record, error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -214,7 +223,8 @@ func (in *InputPartition) take() ([]*kgo.Record, error) {
 	return in.next(), nil
 }
 
-// takeAll is take for all buffered events. It also returns the offset up to which the input has been read.
+// takeAll is like take, but drains the buffer. It also returns the offset up to which the input has
+// been read.
 func (in *InputPartition) takeAll() (all []*kgo.Record, position int64, err error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -228,7 +238,8 @@ func (in *InputPartition) takeAll() (all []*kgo.Record, position int64, err erro
 	return all, in.mu.next, nil
 }
 
-// next is called with the lock.
+// popLocked removes the oldest batch from a non-empty buffer, and resumes fetching once there is
+// room. The caller holds in.mu.
 func (in *InputPartition) next() []*kgo.Record {
 	next := in.mu.batches[0]
 	in.mu.batches[0] = offsets.Batch{}
@@ -243,20 +254,22 @@ func (in *InputPartition) next() []*kgo.Record {
 	return next.Records
 }
 
-// backlog is how many records wait, and since when there are some.
+// backlog returns the number of buffered records, and when the buffer last became non-empty.
 func (in *InputPartition) backlog() (int, time.Time) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.mu.records, in.mu.since
 }
 
-// Interrupted is why the input could not be read for a while, up to now.
+// Interrupted returns the latest error if fetching has been failing for inputGracePeriod, or else
+// nil.
 func (in *InputPartition) Interrupted() error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.mu.trouble.lasting(time.Now())
 }
 
+// Drop discards the buffered records and all later deliveries. Call it when the ownership ends.
 func (in *InputPartition) Drop() {
 	in.mu.Lock()
 	defer in.mu.Unlock()

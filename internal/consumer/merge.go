@@ -32,14 +32,14 @@ var mergeReasons = [...]string{interleave.LogEnd: "log end", interleave.Fetch: "
 // mergeLogInterval is the minimum time between two warnings of one kind about a partition's merge.
 const mergeLogInterval = time.Minute
 
-// merge connects a partition's inputs, Health and Trace to an interleave.Merger.
+// mergeState connects a partition's inputs, Health and Trace to an interleave.Merger.
 type merge struct {
 	mu     sync.Mutex         // never held during I/O or while user code runs
 	merger *interleave.Merger // nil before the first Poll
 	inputs []*InputPartition  // in tie order, as the merger numbers them
 	logs   []*interleave.Log  // one for each of inputs
 
-	waits       []interleave.Wait // of the last step
+	waits       []interleave.Wait // the inputs that the last step waited for
 	expired     int64
 	lastExpired MergeWaitInfo
 
@@ -48,8 +48,8 @@ type merge struct {
 	stallLogged  time.Time
 }
 
-// take returns the next events, or the error that ended the reading; neither if there is nothing yet. It blocks while
-// events wait for another input, until ctx ends or the partition is revoked.
+// take returns the next records, or the error that ended reading, or neither if nothing is buffered.
+// It blocks while records wait for another input, until ctx ends or the partition is revoked.
 func (p *Inputs) take(ctx context.Context) ([]*kgo.Record, error) {
 	if len(p.All) == 1 {
 		return p.Primary.take()
@@ -126,7 +126,8 @@ func inTieOrder(inputs []*InputPartition, names []string) []*InputPartition {
 	return slices.SortedStableFunc(slices.Values(inputs), func(a, b *InputPartition) int { return cmp.Compare(rank(a), rank(b)) })
 }
 
-// runMergeQuery outlives the Poll that started it, so that Polls with short deadlines still make progress.
+// runMergeQuery runs a query and passes the result to the merger. It outlives the Poll that started
+// it, so that Polls with short deadlines still make progress.
 func (p *Inputs) runMergeQuery(q interleave.Query) {
 	answer := p.merge.logs[q.Input].Run(p.ctx, q)
 	p.merge.mu.Lock()
@@ -176,8 +177,8 @@ func (p *Inputs) MergeStatus() (waits []MergeWaitInfo, expired int64, last Merge
 	return waits, m.expired, m.lastExpired
 }
 
-// MergeStall returns an error if Poll is waiting for an input that has made no progress for inputPatience, unless
-// MergeWait limits that wait.
+// MergeStall returns an error if Poll is waiting for an input that has made no progress for
+// inputGracePeriod, unless MergeWait limits that wait.
 func (p *Inputs) MergeStall() error {
 	for _, w := range p.mergeWaits() {
 		if idle := time.Since(w.Progressed); idle >= inputPatience && (w.Reason != interleave.Transaction || w.Err != nil) {
@@ -188,7 +189,8 @@ func (p *Inputs) MergeStall() error {
 	return nil
 }
 
-// Backlog is how many records wait for the handler, and since when there are some.
+// Backlog returns the number of records buffered for the handler, and the earliest time since which
+// an input's buffer has been non-empty.
 func (p *Inputs) Backlog() (records int, since time.Time) {
 	for _, in := range p.All {
 		n, from := in.backlog()

@@ -15,24 +15,25 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// Poller is the goroutine that polls the consumer. Whatever moves the consumer's
-// position is done by it, between polls, so that no polled records are under way
-// meanwhile.
+// Poller polls the group consumer and dispatches the results to the ownerships. It performs all
+// seeks itself, between polls, so that no record from the old position is delivered after a seek.
+// Set all exported fields before calling Run.
 type Poller struct {
 	Client *kgo.Client
 	Group  string
 	Log    *slog.Logger
-	Find   func(id int32) (*Inputs, error) // the partition's inputs, or why it is refused; neither if it is not assigned
-	All    func() []*Inputs                // of all partitions that are assigned and not refused
-	Fail   func(error)                     // ends Run
+	Find   func(id int32) (*Inputs, error) // returns a partition's inputs or its refusal; neither if it is not assigned
+	All    func() []*Inputs                // returns the inputs of all assigned partitions that are not refused
+	Fail   func(error)                     // ends the module's Run with an error
 
 	mu        sync.Mutex
-	kept      time.Time // since when the group keeps this member's place for another process
+	kept      time.Time // time of the first UNRELEASED_INSTANCE_ID since the last Start
 	starting  []*Inputs
 	interrupt context.CancelFunc
 }
 
-// Start has the poller fetch for a partition from its next poll on.
+// Start interrupts the current poll, so that the next one includes the inputs of a new ownership. It
+// does not block, and may be called from any goroutine.
 func (l *Poller) Start(p *Inputs) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -43,8 +44,9 @@ func (l *Poller) Start(p *Inputs) {
 	}
 }
 
+// Run polls until ctx ends or the client is closed.
 func (l *Poller) Run(ctx context.Context) {
-	for ctx.Err() == nil && l.Client.Context().Err() == nil { // else kgo returns at once, each time
+	for ctx.Err() == nil && l.Client.Context().Err() == nil { // polling a closed client would spin
 		poll, cancel := context.WithCancel(ctx)
 		l.mu.Lock()
 		starting := l.starting
@@ -57,7 +59,7 @@ func (l *Poller) Run(ctx context.Context) {
 	}
 }
 
-// begin has the client fetch for ownerships.
+// startOwnerships starts fetching for the ownerships that are not already being released.
 func (l *Poller) begin(starting []*Inputs) {
 	var inputs []*InputPartition
 	for _, p := range starting {
@@ -66,7 +68,7 @@ func (l *Poller) begin(starting []*Inputs) {
 		}
 	}
 	l.fetch(inputs)
-	for _, p := range starting { // one may have ended meanwhile
+	for _, p := range starting { // a successor that has appeared meanwhile cannot rely on kgo's position
 		if next, _ := l.Find(p.id); next != nil && next != p {
 			for _, in := range next.All {
 				in.unlocate()
@@ -75,8 +77,8 @@ func (l *Poller) begin(starting []*Inputs) {
 	}
 }
 
-// fetch has the client fetch for partitions from where their ownerships begin. It begins all its
-// fetches anew when it is moved, so what comes together is moved together.
+// seekAndResume starts fetching partitions at their resume positions. Each SetOffsets restarts all
+// of kgo's fetches, so the seeks are combined into one call.
 func (l *Poller) fetch(partitions []*InputPartition) {
 	if len(partitions) == 0 {
 		return
@@ -86,7 +88,7 @@ func (l *Poller) fetch(partitions []*InputPartition) {
 	for _, p := range partitions {
 		topic := p.Topic.Name
 		ids[topic] = append(ids[topic], p.ID)
-		if at, move := p.start(); move { // nothing is polled before it is
+		if at, move := p.start(); move { // no poll runs between this and the seek
 			if moves[topic] == nil {
 				moves[topic] = make(map[int32]kgo.EpochOffset)
 			}
@@ -99,8 +101,8 @@ func (l *Poller) fetch(partitions []*InputPartition) {
 	l.Client.ResumeFetchPartitions(ids)
 }
 
-// dispatchAll takes errors before records. After a loss kgo goes on from elsewhere, may
-// have records from there already, and has them before the error.
+// dispatchAll dispatches errors before records. After data loss kgo continues from another offset,
+// and one poll may list records from there before the error.
 func (l *Poller) dispatchAll(fetches kgo.Fetches) {
 	for _, failed := range []bool{true, false} {
 		fetches.EachPartition(func(f kgo.FetchTopicPartition) {
@@ -111,21 +113,21 @@ func (l *Poller) dispatchAll(fetches kgo.Fetches) {
 	}
 }
 
-// nudgeInterval is how long a fetch that kgo has forgotten is missing.
+// wakeInterval bounds how long a lost wakeup in kgo delays fetching. See WakeFetchers.
 const nudgeInterval = 250 * time.Millisecond
 
-// WakeFetchers has kgo look again whether there is something to fetch. Its fetch loop
-// of a broker reads the consumer's session first and joins it then. If the session is
-// replaced in between, as SetOffsets and every rebalance do, the loop ends, and
-// what the new session told it meanwhile is lost: nothing more is fetched from that
-// broker, until something else tells it (franz-go v1.22.3; seen in one of some
-// thousand takeovers). Resuming nothing tells it, and sends nothing where there is
-// nothing to fetch.
+// WakeFetchers periodically wakes kgo's fetch loops until ctx ends.
+//
+// It works around a lost wakeup in franz-go v1.22.3, seen once in several thousand takeovers. A
+// broker's fetch loop first loads the consumer session and then joins it. If SetOffsets or a
+// rebalance replaces the session in between, the loop exits and misses the new session's wakeup, so
+// nothing is fetched from that broker until the next one. Resuming an empty set of partitions wakes
+// the loops, and sends no request if there is nothing to fetch.
 func (l *Poller) WakeFetchers(ctx context.Context) {
 	wait.Every(ctx, nudgeInterval, func() { l.Client.ResumeFetchPartitions(nil) })
 }
 
-// dispatch hands fetched records, and errors of fetches, to their owner.
+// dispatch passes one partition's records or fetch error to its ownership.
 func (l *Poller) dispatch(f kgo.FetchTopicPartition) {
 	if f.Err != nil && l.dispatchCommon(f) {
 		return
@@ -137,38 +139,39 @@ func (l *Poller) dispatch(f kgo.FetchTopicPartition) {
 	}
 	switch {
 	case refused != nil:
-		// Its handler has polled before it refused. This is the one goroutine that resumes.
+		// The handler polled before it refused the partition. Pausing on this goroutine cannot race with
+		// seekAndResume.
 		l.Client.PauseFetchPartitions(map[string][]int32{f.Topic: {f.Partition}})
 	case in == nil:
-		if f.Err != nil && !kerr.IsRetriable(f.Err) { // those are told of every partition of the topic
+		if f.Err != nil && !kerr.IsRetriable(f.Err) { // kgo reports retriable errors for every partition of the topic
 			l.Log.Warn("fetch error for a partition that this member does not own", "topic", f.Topic, "partition", f.Partition, "error", f.Err)
 		}
 	case f.Err != nil && !in.isLocated() && (!kerr.IsRetriable(f.Err) || errdefs.IsAny(f.Err, kerr.UnknownTopicID, kerr.UnknownTopicOrPartition)):
-		// kgo asks for the committed offset once, when the partition is assigned, and
-		// consumes none for which it got an error until it joins the group anew. Other errors
-		// that may pass are of the metadata, which it asks for again.
+		// kgo fetches the committed offset once, on assignment. If that fails, it does not consume the
+		// partition until it rejoins the group. The other retriable errors come from metadata requests,
+		// which kgo does retry.
 		l.Fail(fmt.Errorf("persistence: fetching the committed offset of partition %d of %s: %w", p.id, f.Topic, f.Err))
 	default:
 		in.deliver(f)
 	}
 }
 
-// dispatchCommon deals with an error that is not one partition's, and reports whether it
-// is none.
+// handleGeneralError handles an error that is not specific to one partition, and reports whether
+// f.Err was such an error.
 func (l *Poller) dispatchCommon(f kgo.FetchTopicPartition) bool {
 	_, session := errors.AsType[*kgo.ErrGroupSession](f.Err)
 	switch {
 	case errors.Is(f.Err, context.Canceled) || errors.Is(f.Err, kgo.ErrClientClosed):
 	case session:
 		l.groupError(f.Err)
-	case f.Topic == "": // a request for a broker's partitions, whose size is over a limit
+	case f.Topic == "": // a whole request or response exceeded a size limit
 		for _, p := range l.All() {
 			for _, in := range p.All {
 				in.deliver(f)
 			}
 		}
-	case f.Partition < 0 && kerr.IsRetriable(f.Err): // its partitions say so if it lasts
-	case f.Partition < 0: // what is known of the topic stays in use
+	case f.Partition < 0 && kerr.IsRetriable(f.Err): // if the error persists, the topic's partitions report it
+	case f.Partition < 0: // kgo keeps using the topic's previous metadata
 		l.Log.Warn("refreshing the topic's metadata failed; retrying", "topic", f.Topic, "error", f.Err)
 	default:
 		return false
@@ -176,12 +179,14 @@ func (l *Poller) dispatchCommon(f kgo.FetchTopicPartition) bool {
 	return true
 }
 
-// placePatience is longer than a session that brokers allow by default under KIP-848 (group.consumer.max.session.timeout.ms,
-// 60 s). The process before may be this very one, if the answer to its first request was lost.
+// instanceIDTimeout is how long to wait for another process to release the group instance ID. It
+// exceeds the longest session that brokers allow by default under KIP-848
+// (group.consumer.max.session.timeout.ms, 60 s). The holder can be this same process, if the
+// response to its first heartbeat was lost.
 const placePatience = 75 * time.Second
 
-// groupError is what kgo says when the group session ended in an error. It joins
-// again by itself, which helps unless nobody will ever let it in.
+// handleGroupError handles the error that ended a group session. kgo rejoins by itself, so Fail is
+// called only if rejoining cannot succeed.
 func (l *Poller) groupError(err error) {
 	if errors.Is(err, kerr.GroupAuthorizationFailed) {
 		err = fmt.Errorf("%w (allow READ on the group)", err)

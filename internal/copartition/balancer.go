@@ -1,5 +1,6 @@
-// Package copartition divides partitions among the members of a group so that the same numbers of all
-// topics are together.
+// Package copartition provides group balancers for co-partitioned topics. When members have the same
+// subscriptions, partition N of every topic is assigned to the same member. The balancers distribute
+// partition numbers, and then expand each number to its partitions.
 package copartition
 
 import (
@@ -11,39 +12,44 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// ProtocolName is what members of a group agree on. Each release offers it.
+// ProtocolName is the Balancer's group protocol. It must not change, because members of different
+// releases share a group.
 const ProtocolName = "copartition-sticky"
 
-// numbers stands for all topics while kgo's sticky balancer divides.
+// virtualTopic stands in for all topics when kgo's sticky balancer distributes the partition
+// numbers.
 const numbers = "numbers"
 
-// Balancer is cooperative and sticky. It gives a member the same numbers of all topics that the member
-// subscribes to. One that subscribes to fewer than others has its numbers of those alone, and nobody has the
-// rest, as while a topic is added release by release. A number that topics do not all have is divided with those
-// that have it. Members with disjoint subscriptions are balanced independently.
+// Balancer is a cooperative, sticky balancer that assigns a member the same partition numbers of all
+// topics it subscribes to.
+//
+// If a member subscribes to fewer topics than others, as during a rolling deploy that adds an input,
+// the remaining topics' partitions with its numbers stay unassigned. If partition counts differ, a
+// number covers only the topics that have it. Members with disjoint subscriptions are balanced
+// independently.
 type Balancer struct {
-	kgo.GroupBalancer // what members tell of themselves is what they tell kgo's cooperative one
+	kgo.GroupBalancer // kgo's cooperative-sticky balancer, which encodes the member metadata
 	stale             func()
 
-	// Unassigned, if set before the first rebalance, is called on the leader for each topic with partitions that
-	// nobody gets, because the members with those numbers do not subscribe to it.
+	// Unassigned, if set before the first rebalance, is called on the leader for each topic with
+	// partitions that stay unassigned because the members with those numbers do not subscribe to it.
 	Unassigned func(topic string, partitions []int32)
 
 	mu   sync.Mutex
-	plan *kgo.ConsumerBalancer // of the last rebalance that this member led, until it is carried out
+	plan *kgo.ConsumerBalancer // the rebalance that this member leads, from MemberBalancer until it is balanced or synced
 }
 
-// New makes a Balancer for one client. stale is called when a static member that leads the group has got an
-// assignment from before, which does not fit the topics of now: the group has to rebalance. kgo finds that out for
-// its own balancers alone.
+// New returns a Balancer for one client. onStale must trigger a rebalance. It is called when a
+// static member rejoins as the leader and receives an old assignment that no longer fits the topics.
+// kgo detects that only for its own balancers.
 func New(stale func()) *Balancer {
 	return &Balancer{GroupBalancer: kgo.CooperativeStickyBalancer(), stale: stale}
 }
 
-// ProtocolName is called by kgo.
+// ProtocolName implements kgo.GroupBalancer.
 func (*Balancer) ProtocolName() string { return ProtocolName }
 
-// MemberBalancer is called by kgo.
+// MemberBalancer implements kgo.GroupBalancer. kgo calls it only on the leader.
 func (b *Balancer) MemberBalancer(members []kmsg.JoinGroupResponseMember) (kgo.GroupMemberBalancer, map[string]struct{}, error) {
 	c, err := kgo.NewConsumerBalancer(b, members)
 	if err != nil {
@@ -60,8 +66,9 @@ func (b *Balancer) note(c *kgo.ConsumerBalancer) (before *kgo.ConsumerBalancer) 
 	return before
 }
 
-// ParseSyncAssignment is called by kgo when a rebalance is over. A leader that was not asked for a plan in it is a
-// static member that has come back (KIP-814).
+// ParseSyncAssignment implements kgo.GroupBalancer. If kgo called MemberBalancer but skipped
+// Balance, this member is a static leader that has rejoined (KIP-814), and its assignment is checked
+// against a fresh plan.
 func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, error) {
 	got, err := b.GroupBalancer.ParseSyncAssignment(assignment)
 	c := b.note(nil)
@@ -73,7 +80,7 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 		counts[topic] = int32(len(t.Partitions))
 	}
 	if len(counts) < len(c.MemberTopics()) {
-		return got, nil // nobody knows yet
+		return got, nil // the metadata of some topics is not available yet
 	}
 	want := divide(c, counts, nil).AsMemberIDMap()[c.Info().LeaderID]
 	for _, ids := range want {
@@ -85,13 +92,14 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 	return got, nil
 }
 
-// Balance is called by kgo. It never fails: an error would take everything from all members.
+// Balance implements kgo.ConsumerBalancerBalance. It never fails, because an error would revoke all
+// members' partitions.
 func (b *Balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
 	b.note(nil)
 	return divide(c, topics, b.Unassigned)
 }
 
-// divide gives out the numbers, and then their partitions in all topics.
+// buildPlan assigns partition numbers to members, and expands them to the partitions of each topic.
 func divide(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func(string, []int32)) *kgo.BalancePlan {
 	plan := c.NewPlan()
 	for _, f := range families(c, topics) {
@@ -115,14 +123,15 @@ func divide(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func(st
 			}
 		}
 	}
-	plan.AdjustCooperative(c) // what somebody else still has comes in the next round
+	plan.AdjustCooperative(c) // a partition that another member still owns moves in the next rebalance
 	c.EachMember(func(m *kmsg.JoinGroupResponseMember, meta *kmsg.ConsumerMemberMetadata) {
 		keepWhole(plan.AsMemberIDMap()[m.MemberID], meta.Topics, topics)
 	})
 	return plan
 }
 
-// give divides a family's numbers, by member.
+// assignNumbers distributes a family's partition numbers with kgo's sticky balancer, and returns
+// them by member ID.
 func give(f family) map[string][]int32 {
 	count := f.count()
 	sticky := kgo.StickyBalancer()
@@ -143,7 +152,7 @@ func give(f family) map[string][]int32 {
 	given := make(map[string][]int32)
 	balancer, _, err := sticky.MemberBalancer(members)
 	if err != nil {
-		return given // it reads what it has written itself
+		return given // not expected: the balancer parses metadata that it has just encoded
 	}
 	into, err := balancer.(kgo.GroupMemberBalancerOrError).BalanceOrError(map[string]int32{numbers: count})
 	if err != nil {
@@ -155,7 +164,8 @@ func give(f family) map[string][]int32 {
 	return given
 }
 
-// keepWhole leaves a number out of which a member cannot have all topics yet.
+// dropIncomplete removes from a member's plan the numbers that it cannot get for all of its topics
+// yet.
 func keepWhole(planned map[string][]int32, subscribed []string, topics map[string]int32) {
 	has := make(map[int32]int)
 	for _, ids := range planned {

@@ -21,10 +21,11 @@ type family struct {
 	topics  map[string]int32
 }
 
-// count is the largest partition count of the family's topics.
+// count returns the largest partition count of the family's topics.
 func (f family) count() int32 { return slices.Max(slices.Collect(maps.Values(f.topics))) }
 
-// families partitions the members that subscribe to at least one topic. counts has each topic's partition count.
+// families groups the members that subscribe to at least one topic. counts has each topic's
+// partition count.
 func families(c *kgo.ConsumerBalancer, counts map[string]int32) (all []family) {
 	parent := make(map[string]string) // union-find over topics
 	root := func(topic string) string {

@@ -37,7 +37,7 @@ func (r alignedRange) MemberBalancer(members []kmsg.JoinGroupResponseMember) (kg
 func (alignedRange) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
 	plan := c.NewPlan()
 	for _, f := range families(c, topics) {
-		var owners []subscriber // by number
+		var owners []subscriber // indexed by partition number
 		for i, m := range f.members {
 			share := (int(f.count()) + len(f.members) - 1 - i) / len(f.members)
 			owners = append(owners, slices.Repeat([]subscriber{m}, share)...)

@@ -7,18 +7,19 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// What can be told of record batches by their headers alone.
+// This file inspects record batches by their headers, without decoding their records.
 
-// partBytes is about how much of an answer is decoded at a time.
+// partBytes is the approximate decompressed size of a part: the batches of a response that are
+// decoded together.
 const partBytes = 512 << 10
 
-// inflation is what compressed bytes are taken to grow to, when it is decided
-// how many batches are decoded at a time.
+// assumedCompressionRatio estimates the decompressed size of a batch when a response is split into
+// parts.
 const inflation = 8
 
-// header is the fixed beginning of a record batch.
+// header is the fixed-size header of a record batch.
 type header struct {
-	size         int // of the whole batch
+	size         int // bytes in the whole batch
 	first        int64
 	last         int64
 	producer     int64
@@ -31,8 +32,8 @@ type header struct {
 	control      bool
 }
 
-// readHeader reads the batch at the start of in. ok is false if there is none
-// that is complete, or one of the formats before Apache Kafka 0.11.
+// readHeader parses the header of the first batch in data. ok is false if the batch is incomplete or
+// has a format from before Apache Kafka 0.11.
 func readHeader(in []byte) (h header, ok bool) {
 	const (
 		lengthAt     = 8
@@ -66,7 +67,7 @@ func readHeader(in []byte) (h header, ok bool) {
 	return h, true
 }
 
-// headers iterates over the complete batches at the start of in.
+// headers iterates over the complete batches at the start of data.
 func headers(in []byte) iter.Seq[header] {
 	return func(yield func(header) bool) {
 		for h, ok := readHeader(in); ok && yield(h); h, ok = readHeader(in) {
@@ -75,9 +76,8 @@ func headers(in []byte) iter.Seq[header] {
 	}
 }
 
-// split cuts off the batches that are decoded next: at least one, if there is
-// one. What is left is empty, or begins with a complete batch. Old formats stay
-// together.
+// split returns the next part to decode, with at least one batch if data has any. rest is empty or
+// begins with a complete batch. Old message formats are not split.
 func split(in []byte) (part, rest []byte) {
 	end, weight := 0, 0
 	for weight < partBytes {
@@ -100,9 +100,8 @@ func split(in []byte) (part, rest []byte) {
 	return in[:end], in[end:]
 }
 
-// lastOffset finds the last offset of the complete batches in an answer, or
-// -1. It is only a guess at where to read on: what the position is, decoding
-// says.
+// lastOffset returns the last offset of the complete batches in data, or -1. It only predicts where
+// the next fetch starts; decoding determines the actual position.
 func lastOffset(in []byte) int64 {
 	last := int64(-1)
 	for h := range headers(in) {
@@ -111,9 +110,9 @@ func lastOffset(in []byte) int64 {
 	return last
 }
 
-// stillAborted leaves out the aborted transactions whose markers are in part: a
-// producer's transactions follow one another, so its first control batch behind
-// the start of an aborted one is that one's end.
+// stillAborted removes, in place, the aborted transactions that end in part. A producer's
+// transactions are sequential, so its first control batch after the start of an aborted transaction
+// is the abort marker.
 func stillAborted(aborted []kmsg.FetchResponseTopicPartitionAbortedTransaction, part []byte) []kmsg.FetchResponseTopicPartitionAbortedTransaction {
 	for h, ok := readHeader(part); ok && len(aborted) > 0; h, ok = readHeader(part) {
 		if h.control {

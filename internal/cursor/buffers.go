@@ -7,26 +7,26 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// buffers are what batches are decoded into: arenas of records, and slices for
-// what compressed batches inflate to. A part borrows them until it is released,
-// from whichever goroutine, and the next one decodes into them again.
+// buffers pools the memory for decoding: arenas of records, and byte slices for decompressed
+// batches. Each decoded part of a response borrows memory until Batch.Release, which any goroutine
+// may call.
 type buffers struct {
 	mu       sync.Mutex
 	free     loan
-	borrowed loan // by the part that is being decoded
+	borrowed loan // held by the part that is being decoded
 }
 
-// loan is what one part holds.
+// bufferSet is a set of buffers that are all free, or all held by one part.
 type loan struct {
-	arenas [][]kgo.Record // as long as they are used
+	arenas [][]kgo.Record // an arena's length is the number of its records in use
 	bytes  [][]byte
 }
 
-// arenaRecords is the size of an arena, unless one batch needs more. Many batches
-// hold a single record.
+// arenaRecords is the capacity of an arena, unless one batch needs more. Batches share arenas
+// because many hold a single record.
 const arenaRecords = 1024
 
-// GetRecords makes buffers a kgo.PoolRecords.
+// GetRecords implements kgo.PoolRecords.
 func (b *buffers) GetRecords(n int) []kgo.Record {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -50,11 +50,11 @@ func (b *buffers) arena(n int) []kgo.Record {
 	return make([]kgo.Record, 0, max(n, arenaRecords))
 }
 
-// PutRecords is called for a batch without a record to show: its part still
-// holds the arena.
+// PutRecords implements kgo.PoolRecords. kgo calls it for a batch that yields no record. It does
+// nothing, because the part still holds the arena.
 func (b *buffers) PutRecords([]kgo.Record) {}
 
-// inflater decompresses into borrowed slices.
+// pooledDecompressor decompresses into slices borrowed from buffers.
 type inflater struct {
 	*buffers
 	kgo.Decompressor
@@ -62,7 +62,7 @@ type inflater struct {
 
 func newInflater(b *buffers) inflater { return inflater{b, kgo.DefaultDecompressor(decompressed{b})} }
 
-// decompressed makes buffers a kgo.PoolDecompressBytes.
+// bytePool adapts buffers to kgo.PoolDecompressBytes.
 type decompressed struct{ *buffers }
 
 func (s decompressed) GetDecompressBytes([]byte, kgo.CompressionCodecType) []byte {
@@ -77,11 +77,11 @@ func (s decompressed) GetDecompressBytes([]byte, kgo.CompressionCodecType) []byt
 	return out
 }
 
-// PutDecompressBytes is called when decompressing failed.
+// PutDecompressBytes drops the slice. kgo calls it when decompression has failed.
 func (s decompressed) PutDecompressBytes([]byte) {}
 
-// Decompress notes what is returned, which is another slice than the one that was
-// offered if that was too short.
+// Decompress marks its result as borrowed. GetDecompressBytes cannot do that, because kgo replaces a
+// slice that is too short.
 func (i inflater) Decompress(src []byte, codec kgo.CompressionCodecType) ([]byte, error) {
 	out, err := i.Decompressor.Decompress(src, codec)
 	if err == nil && codec != kgo.CodecNone {
@@ -92,8 +92,8 @@ func (i inflater) Decompress(src []byte, codec kgo.CompressionCodecType) ([]byte
 	return out, err
 }
 
-// settle ends the decoding of a part, and returns the function that gives back
-// what it borrowed.
+// finishPart ends the decoding of a part, and returns the function that frees the buffers it
+// borrowed.
 func (b *buffers) settle() (release func()) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -101,7 +101,7 @@ func (b *buffers) settle() (release func()) {
 	b.borrowed = loan{}
 	return func() {
 		for i, arena := range held.arenas {
-			clear(arena) // a record would keep the answer that it was in
+			clear(arena) // a stale record would keep its fetch response in memory
 			held.arenas[i] = arena[:0]
 		}
 		b.mu.Lock()

@@ -1,10 +1,9 @@
 // Package cursor reads one partition with exact positions.
 //
-// A consumer sees only records, so it cannot tell how far it has read where
-// the log holds none to show: a commit marker, an aborted batch, a gap that
-// compaction left. A Cursor issues plain fetches and reports the offset after
-// everything that the broker returned, shown or not, beside the broker's own
-// bounds of the log.
+// A kgo consumer returns only records, so its caller cannot tell how far it has read past commit
+// markers, aborted batches or compacted offsets. A Cursor sends its own fetch requests, and reports
+// the offset after everything that the broker returned, together with the log's bounds. It never
+// skips an offset without proof that the offset holds no record to return.
 package cursor
 
 import (
@@ -32,28 +31,28 @@ type Cursor struct {
 	topic     wire.Topic
 	partition int32
 	maxBytes  int32
-	readable  int32 // the most that kgo takes
+	readable  int32 // the largest fetch size that fits kgo.BrokerMaxReadBytes
 	leader    int32
-	epoch     int32 // of the leader
+	epoch     int32 // the leader epoch; -1 if unknown
 	known     bool
 	pinned    bool  // the caller sets the leader
-	lacks     int64 // the position at which the leader had nothing, when it was last asked
-	refused   bool  // what kgo has in its cache may be outdated
+	lacks     int64 // the position of the last empty response; -1 if there was none
+	refused   bool  // a request failed, so the next leader lookup bypasses kgo's cache
 	inflate   kgo.Decompressor
-	unchecked bool // the brokers make no use of checksums
+	unchecked bool // kgo.DisableFetchCRCValidation is set
 	raw       bool
-	buffers   *buffers // nil: none is used again
+	buffers   *buffers // nil unless Reuse was called
 	hooks     []kgo.HookFetchBatchRead
 
-	rest  *response // of the last answer, not decoded yet
+	rest  *response // the undecoded remainder of the last response
 	tally tally
 
-	aheadCtx context.Context // nil: no reading ahead
+	aheadCtx context.Context // nil unless ReadAhead was called
 	ahead    *request
-	underWay sync.WaitGroup // those sent ahead, wanted or not
+	underWay sync.WaitGroup // counts the read-ahead requests, including abandoned ones
 }
 
-// request is a fetch that was sent ahead.
+// prefetch is a read-ahead request. Its result is valid once done is closed.
 type request struct {
 	position int64
 	done     chan struct{}
@@ -61,21 +60,22 @@ type request struct {
 	err      error
 }
 
-// response is a leader's answer, and who gave it.
+// response is one partition of a fetch response, with the leader that sent it.
 type response struct {
 	*kmsg.FetchResponseTopicPartition
 	leader, epoch int32
-	position      int64 // what was asked for, then how far it was decoded
+	position      int64 // the next offset to decode; initially the fetch offset
 }
 
-// New returns a cursor that asks for about maxBytes a fetch, and decompresses as its
-// client does (kgo.WithDecompressor).
+// New returns a cursor that requests about maxBytes per fetch. It uses the client's decompressor,
+// CRC setting and batch hooks.
 func New(cl *kgo.Client, topic wire.Topic, partition, maxBytes int32) *Cursor {
 	c := &Cursor{cl: cl, topic: topic, partition: partition, maxBytes: maxBytes, epoch: -1, lacks: -1, inflate: standard}
 	if d, _ := cl.OptValue(kgo.WithDecompressor).(kgo.Decompressor); d != nil && reflect.TypeOf(d) != reflect.TypeOf(standard) {
 		c.inflate = d
 	}
-	// kgo cuts the connection over an answer that is larger, and some of it is not batches.
+	// kgo closes the connection if a response exceeds BrokerMaxReadBytes. Leave room for the response's
+	// other fields.
 	c.readable, _ = cl.OptValue(kgo.BrokerMaxReadBytes).(int32)
 	c.readable -= c.readable / 8
 	c.unchecked, _ = cl.OptValue(kgo.DisableFetchCRCValidation).(bool)
@@ -88,22 +88,20 @@ func New(cl *kgo.Client, topic wire.Topic, partition, maxBytes int32) *Cursor {
 	return c
 }
 
-// standard is kgo's own, without the limit of kgo.MaxDecompressBatchBytes: that is against
-// strangers' input, and would keep acknowledged snapshots from being read.
+// defaultDecompressor is kgo's decompressor without the kgo.MaxDecompressBatchBytes limit. That
+// limit guards against untrusted input, and could make acknowledged snapshots unreadable.
 var standard = kgo.DefaultDecompressor()
 
-// Raw makes Fetch return everything that is in the log up to the high watermark:
-// records of open and aborted transactions too, and control records, from which
-// the fate of the others follows. It returns the cursor.
+// Raw makes Fetch return everything up to the high watermark, including control records and the
+// records of open and aborted transactions. It returns c.
 func (c *Cursor) Raw() *Cursor {
 	c.raw = true
 	return c
 }
 
-// Reuse makes Fetch decode into memory that Batch.Release has given back: the
-// records, and with bytes what their slices are of too, if it was compressed. What a
-// decompressor of the user's returns is never used again, since only he knows whose
-// it is. It returns the cursor.
+// Reuse makes Fetch recycle the kgo.Record structs of released batches and, if bytes is set, their
+// decompression buffers. The output of a user's decompressor is never recycled, because the cursor
+// does not own it. It returns c.
 func (c *Cursor) Reuse(bytes bool) *Cursor {
 	c.buffers = new(buffers)
 	if bytes && c.inflate == standard {
@@ -112,12 +110,12 @@ func (c *Cursor) Reuse(bytes bool) *Cursor {
 	return c
 }
 
-// SetMaxBytes makes the next requests ask for about this many bytes.
+// SetMaxBytes sets the approximate size of later fetches.
 func (c *Cursor) SetMaxBytes(maxBytes int32) { c.maxBytes = maxBytes }
 
-// ReadAhead makes Fetch ask for what follows before it returns, so that the
-// broker works while the caller does. ctx must outlive the Fetches. The function
-// returned ends what is under way, and waits for it.
+// ReadAhead makes Fetch send the next request before it returns, so that the broker and the caller
+// work concurrently. ctx must outlive all calls of Fetch. stop cancels the requests in flight and
+// waits for them.
 func (c *Cursor) ReadAhead(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	c.aheadCtx = ctx
@@ -127,11 +125,11 @@ func (c *Cursor) ReadAhead(ctx context.Context) (stop func()) {
 	}
 }
 
-// Batch is a part of what the leader returned.
+// Batch is one decoded part of a fetch response. It may span several Kafka record batches.
 type Batch struct {
-	Records []*kgo.Record // committed ones, unless Raw; their bytes are the caller's
+	Records []*kgo.Record // only committed records, unless Raw; the caller owns them until Release
 	Next    int64         // the position after everything in the part
-	Bytes   int           // as they came over the wire
+	Bytes   int           // size before decompression
 	Empty   bool          // the log has nothing readable at or after the position
 	Gap     bool          // some offset below Next has no record, marker or aborted record
 	Last    Fingerprint   // the last record batch below Next, if the part has one
@@ -140,32 +138,31 @@ type Batch struct {
 	LastStableOffset int64
 	LogStart         int64
 
-	Leader int32 // broker id
-	Epoch  int32 // leader epoch, -1: the brokers do not tell
+	Leader int32 // broker ID
+	Epoch  int32 // leader epoch; -1 if the brokers do not report it
 
 	release func()
 }
 
-// Release ends the use of the records, if the cursor is to Reuse them. It may be
-// called by any goroutine, once; without it they are garbage like any other.
+// Release returns the records' memory to a cursor that was set to Reuse it. Call it at most once,
+// from any goroutine. A batch that is not released is garbage collected.
 func (b Batch) Release() {
 	if b.release != nil {
 		b.release()
 	}
 }
 
-// ErrThrottled is returned when the broker answered without looking, as it
-// does to enforce a quota. Nothing is wrong; ask again.
+// ErrThrottled means that the broker returned no data in order to enforce a quota. The fetch can be
+// retried.
 var ErrThrottled = errors.New("the broker throttled the fetch to enforce a quota")
 
-// ErrRecreated means that the topic was deleted and created again since the
-// cursor's topic id was looked up: what was read belongs to a log that is gone.
+// ErrRecreated means that the topic's ID has changed, so the records read so far belong to a deleted
+// log.
 var ErrRecreated = errors.New("the topic was deleted and recreated during the read")
 
-// Fetch returns what follows position, without waiting for more to be written.
-// It decodes an answer of the leader part by part, so that what a batch inflates
-// to is in memory for one part at a time, and asks again when it has
-// returned all of it. After an error the leader is looked up again next time.
+// Fetch returns the records from position on, without waiting for new ones. To bound memory, each
+// call decodes one part of a response, and a new response is fetched when that one is used up. After
+// an error, the next call looks up the leader again.
 //
 // Batch.Next passes only offsets that were read or are proven to hold no record. An empty response
 // without such proof is ErrEmptyResponse.
@@ -179,7 +176,7 @@ func (c *Cursor) Fetch(ctx context.Context, position int64) (Batch, error) {
 	return b, nil
 }
 
-// forget makes the next request look the leader up, since this one failed.
+// invalidateLeader makes the next request look up the leader, unless err is ErrThrottled.
 func (c *Cursor) forget(err error) {
 	if !errors.Is(err, ErrThrottled) {
 		c.known, c.refused = false, true
@@ -208,7 +205,7 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 		Leader:           rp.leader,
 		Epoch:            rp.epoch,
 	}
-	if b.Empty { // Asked again for what it does not have, it may lead no more without having heard of it.
+	if b.Empty { // After two empty responses at one position, check the leader: it may not know that it was replaced.
 		c.known, c.lacks = c.known && c.lacks != position, position
 	}
 	end := rp.LastStableOffset
@@ -249,7 +246,7 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 	}
 	b.Records, b.Next = fp.Records, max(next, position)
 	b.Last, b.Gap = coverage(part, position, b.Next)
-	if len(rest) > 0 && b.Next > lastOffset(part) { // else kgo has taken a batch for cut off: it is asked for again
+	if len(rest) > 0 && b.Next > lastOffset(part) { // otherwise kgo treated a batch as incomplete, and it is fetched again
 		rp.AbortedTransactions = stillAborted(rp.AbortedTransactions, part)
 		rp.RecordBatches, rp.position = rest, b.Next
 		c.rest = rp
@@ -261,8 +258,7 @@ func (c *Cursor) decoding(position int64, level kgo.IsolationLevel) kgo.ProcessF
 	return kgo.ProcessFetchPartitionOpts{Offset: position, IsolationLevel: level, Topic: c.topic.Name, Partition: c.partition, DisableCRCValidation: c.unchecked}
 }
 
-// next returns what was asked for ahead, if it was for this position, or asks
-// now.
+// nextResponse returns the read-ahead response if it is for position, and otherwise sends a fetch.
 func (c *Cursor) next(ctx context.Context, position int64) (*response, error) {
 	if ahead := c.ahead; ahead != nil {
 		c.ahead = nil
@@ -283,7 +279,7 @@ func (c *Cursor) next(ctx context.Context, position int64) (*response, error) {
 	return ask(ctx, c.cl, c.leader, c.fetchRequest(position))
 }
 
-// send asks for a position in the background.
+// startPrefetch fetches from position in the background.
 func (c *Cursor) send(position int64) *request {
 	r := &request{position: position, done: make(chan struct{})}
 	req, leader := c.fetchRequest(position), c.leader
@@ -294,11 +290,11 @@ func (c *Cursor) send(position int64) *request {
 	return r
 }
 
-// fetchRequest carries the leader epoch that the cursor knows, and a leader of
-// another one refuses it.
+// fetchRequest builds a request with the cursor's leader epoch, so that a broker at another epoch
+// rejects it.
 //
-// Its limit is the partition's. The one for the whole answer is out of reach, which costs
-// nothing; kfake leaves the list of aborted transactions out of an answer that reaches it.
+// Only the partition's size is limited, which is enough for one partition. kfake omits the aborted
+// transactions from a response that reaches the request-level limit.
 func (c *Cursor) fetchRequest(position int64) *kmsg.FetchRequest {
 	r := kmsg.NewPtrFetchRequest()
 	r.MinBytes, r.MaxBytes, r.IsolationLevel, r.SessionEpoch = 1, math.MaxInt32, 1, -1
@@ -314,19 +310,18 @@ func (c *Cursor) fetchRequest(position int64) *kmsg.FetchRequest {
 	return r
 }
 
-// ask sends one fetch of one partition. What is done about an answer:
+// sendFetch sends a fetch for one partition. The response is handled as follows:
 //
-//   - No topics: the broker enforces a quota. kgo keeps to the throttle time by itself, on the
-//     same connection (KIP-219); ErrThrottled.
-//   - PreferredReadReplica: the broker has read nothing, whatever the bounds beside it say
-//     (KIP-392). It is asked again in a way that has no such answer. The replica may be
-//     behind, or fail, and the leader's bounds are what a recovery counts on.
-//   - An error, whatever its code: returned, and the leader is looked up next. CurrentLeader
-//     would save that; one look-up after a move is nothing.
-//   - Other partitions than the one asked for: left alone.
-//   - Batches that do not reach the position: no progress, which is for the caller to notice.
-//   - AbortedTransactions, in any order: kgo's decoding leaves out their records.
-//   - DivergingEpoch, SnapshotID, the session: only for who asks for them.
+//   - No topics: ErrThrottled. kgo itself waits out the throttle time on that connection (KIP-219).
+//   - PreferredReadReplica (KIP-392): the broker read nothing, whatever bounds it reports. The fetch
+//     is repeated as a leaderOnlyFetch, because a replica may lag or fail, and recovery relies on
+//     the leader's bounds.
+//   - Any error code: returned. CurrentLeader is ignored, since one lookup per leader change is
+//     cheap.
+//   - Other partitions: ignored.
+//   - Batches that end below the position: returned; the caller detects the lack of progress.
+//   - AbortedTransactions, in any order: kgo drops their records when it decodes.
+//   - DivergingEpoch, SnapshotID and fetch sessions: never requested.
 func ask(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest) (*response, error) {
 	rp, err := roundTrip(ctx, cl, leader, r, addressed(r))
 	if err == nil && rp.PreferredReadReplica >= 0 {
@@ -339,7 +334,7 @@ func ask(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest
 	return &response{rp, leader, asked.CurrentLeaderEpoch, asked.FetchOffset}, nil
 }
 
-// addressed returns r in a version that fits its topic, which may have no ID.
+// versionForTopic returns r, as a fetchByName if its topic has no ID.
 func addressed(r *kmsg.FetchRequest) kmsg.Request {
 	if r.Topics[0].TopicID == ([16]byte{}) {
 		return named{r}
@@ -347,20 +342,21 @@ func addressed(r *kmsg.FetchRequest) kmsg.Request {
 	return r
 }
 
-// named is a fetch of the last version that goes by the topic's name. Brokers whose inter.broker.protocol.version was
-// left below 2.8 give topics no ids, and say all the same that they speak newer ones.
+// fetchByName caps a fetch at the last version that identifies topics by name. Brokers with an
+// inter.broker.protocol.version below 2.8 assign no topic IDs, but still advertise newer versions.
 type named struct{ *kmsg.FetchRequest }
 
 func (named) MaxVersion() int16 { return 12 }
 
-// unredirected is a fetch of the last version that the leader always answers itself. Even
-// without a rack in the request, newer ones may be sent elsewhere by a replica.selector.class
-// of the operator's. It names the topic; the request before it had the topic's id checked.
+// leaderOnlyFetch caps a fetch at the last version that the leader always serves itself. A custom
+// replica.selector.class can redirect newer versions even if they name no rack. This version has no
+// topic ID, but the redirected request before it has verified the ID.
 type unredirected struct{ *kmsg.FetchRequest }
 
 func (unredirected) MaxVersion() int16 { return 10 }
 
-// roundTrip sends r, in the form of as, and finds its partition in the answer.
+// fetchPartition is like fetchPartitions for a request with one partition. It also returns that
+// partition's error.
 func roundTrip(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest, as kmsg.Request) (*kmsg.FetchResponseTopicPartition, error) {
 	partitions, err := exchange(ctx, cl, leader, r, as)
 	if err != nil {
@@ -375,7 +371,8 @@ func roundTrip(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchR
 	return nil, fmt.Errorf("the Fetch response omits partition %d of %s", asked.Partitions[0].Partition, asked.Topic)
 }
 
-// exchange sends r, in the form of as, and returns the partitions of its topic in the response.
+// fetchPartitions sends versioned, which is r or a version-capped wrapper of it, and returns the
+// response's partitions of r's topic.
 func exchange(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest, as kmsg.Request) (partitions []*kmsg.FetchResponseTopicPartition, err error) {
 	kresp, err := cl.Broker(int(leader)).Request(ctx, as)
 	if err != nil {
@@ -401,17 +398,17 @@ func exchange(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRe
 	return partitions, nil
 }
 
-// TxnStatus is what became of a record that was produced in a transaction.
+// TxnStatus is the outcome of the transaction that produced a record.
 type TxnStatus int
 
 const (
-	Open      TxnStatus = iota // its transaction is not over
-	Committed                  // read_committed readers see it
-	Aborted                    // it is there, and they do not
-	Gone                       // it is not there any more
+	Open      TxnStatus = iota // the record is not below the last stable offset yet
+	Committed                  // read_committed consumers see the record
+	Aborted                    // the record is in the log, but hidden from read_committed consumers
+	Gone                       // the record is no longer in the log
 )
 
-// TxnStatus looks at the record of an offset.
+// TxnStatus fetches the record at offset and returns the outcome of its transaction.
 func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error) {
 	rp, err := c.next(ctx, offset)
 	if err != nil {
@@ -421,8 +418,8 @@ func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error)
 	if rp.LastStableOffset <= offset {
 		return Open, nil
 	}
-	// Below the last stable offset a read_committed fetch holds the aborted
-	// records too, beside the list of what was aborted.
+	// A read_committed response also contains the aborted records, which the client filters out. So it
+	// can be decoded at both isolation levels.
 	for _, seen := range []struct {
 		level kgo.IsolationLevel
 		fate  TxnStatus
@@ -443,9 +440,10 @@ func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error)
 	return Gone, nil
 }
 
-// locate finds the partition's leader: in kgo's cache, and past it after an error.
+// lookUpLeader finds the partition's leader. It uses kgo's metadata cache unless a request has
+// failed.
 func (c *Cursor) locate(ctx context.Context) error {
-	maxAge := time.Duration(0) // as the client's options say
+	maxAge := time.Duration(0) // the client's own limit
 	if c.refused {
 		maxAge = 1
 	}
@@ -463,9 +461,9 @@ func (c *Cursor) locate(ctx context.Context) error {
 		if p.Leader < 0 {
 			return kerr.LeaderNotAvailable
 		}
-		c.topic.ID = t.TopicID // for a cursor that was made with the name alone
-		// Leaders refuse an epoch that is newer than theirs, so one that was followed by another is not gone back to.
-		// Without topic ids it may be another topic, whose epochs begin anew.
+		c.topic.ID = t.TopicID // the cursor may have been created with only the topic's name
+		// Never lower the epoch: a former leader then rejects the fetch, even if stale metadata names it.
+		// Without topic IDs a lower epoch is accepted, because the topic may have been recreated.
 		if c.leader = p.Leader; p.LeaderEpoch > c.epoch || t.TopicID == ([16]byte{}) {
 			c.epoch = p.LeaderEpoch
 		}

@@ -39,6 +39,8 @@ func (c *Cursor) skipEmpty(ctx context.Context, rp *response, end int64) (int64,
 	return min(next, end), nil
 }
 
+// nextBatchOffset probes the leader for the offset of the next batch after an empty response. It
+// returns the high watermark if there is provably none.
 func (c *Cursor) nextBatchOffset(ctx context.Context, rp *response) (int64, error) {
 	// The next batch may belong to an open transaction, which read_committed hides.
 	probe, err := c.fetchUncommitted(ctx, rp.position, 1)
@@ -69,7 +71,7 @@ func (c *Cursor) fetchUncommitted(ctx context.Context, offset int64, maxBytes in
 	return ask(ctx, c.cl, c.leader, r)
 }
 
-// logVersion changes when a replica's log does.
+// logVersion identifies one state of a replica's log. A tally is valid only while it is unchanged.
 type logVersion struct {
 	leader, epoch    int32
 	start, end, size int64

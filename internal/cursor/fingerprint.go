@@ -17,7 +17,7 @@ type Fingerprint struct {
 	CRC        uint32
 }
 
-// Survives reports whether now is the same batch, possibly rewritten by compaction.
+// Survives reports whether current is the same batch as f, possibly rewritten by compaction.
 func (f Fingerprint) Survives(now Fingerprint) bool {
 	const deleteHorizon = 0b100_0000 // set by the cleaner (KIP-534)
 	if now.Records < f.Records || now.Attributes&^f.Attributes&deleteHorizon != 0 {

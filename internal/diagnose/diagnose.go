@@ -1,3 +1,9 @@
+// Package diagnose queries the brokers to find out why a partition cannot be read to its end. It
+// only collects Facts; the root package draws the conclusion.
+//
+// Each lookup has its own timeout, and a failure is recorded in the Facts instead of being returned,
+// so diagnosing never hides the original stall. A transaction is reported as hanging only if that is
+// certain, because aborting a live one loses records.
 package diagnose
 
 import (
@@ -16,13 +22,9 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// A diagnosis is look-ups first (facts), then a pure conclusion. Each look-up
-// has a bound of its own, and one that fails leaves a note and nothing else: a
-// stall is never hidden by the search for its cause. The log's bounds are read again
-// in the end, so that a transaction that ended meanwhile is not reported as open.
-
-// Collect gathers the facts about a partition, for a target that was captured
-// under an epoch or for none.
+// Collect gathers the facts about a partition. target is the offset that a reader must reach, and
+// targetEpoch the leader epoch in which it was captured; either may be -1. The log's bounds are read
+// again at the end, so that a transaction that has ended meanwhile is not reported as open.
 func Collect(ctx context.Context, cl *kgo.Client, topic string, partition int32, target int64, targetEpoch int32) Facts {
 	l := looker{cl: cl, list: wire.NewLister(cl), adm: kadm.NewClient(cl), Facts: Facts{Topic: topic, Partition: partition, Now: time.Now(),
 		Target: target, TargetEpoch: targetEpoch, EpochEnd: -1, Leader: -1, LeaderEpoch: wire.NoEpoch, Bounds: wire.NoBounds}}
@@ -43,7 +45,7 @@ func Collect(ctx context.Context, cl *kgo.Client, topic string, partition int32,
 	return l.Facts
 }
 
-// looker fills in facts.
+// factCollector runs the lookups that fill in Facts.
 type looker struct {
 	cl   *kgo.Client
 	adm  *kadm.Client
@@ -51,6 +53,7 @@ type looker struct {
 	Facts
 }
 
+// addNote records that the lookup of subject failed.
 func (l *looker) note(what string, err error) {
 	l.Notes = append(l.Notes, fmt.Sprintf("%s: %v", what, err))
 }
@@ -75,14 +78,14 @@ func (l *looker) lookUpLeader(ctx context.Context) {
 	l.Leader, l.LeaderEpoch, l.Replicas, l.Leaderless = p.Leader, p.LeaderEpoch, p.Replicas, p.Leader < 0
 }
 
-// described is a topic as one broker sees it.
+// TopicMetadata is one broker's view of a topic.
 type described struct {
 	Partitions map[int32]kmsg.MetadataResponseTopicPartition
 	brokers    []kmsg.MetadataResponseBroker
 }
 
-// DescribeTopic asks the brokers one after the other for a topic's partitions: a
-// diagnosis is wanted just when one of them hangs.
+// DescribeTopic fetches a topic's metadata. It tries each broker in turn with a short timeout,
+// because a diagnosis is often needed while a broker is unresponsive.
 func DescribeTopic(ctx context.Context, cl *kgo.Client, topic string) (described, error) {
 	r := kmsg.NewPtrMetadataRequest()
 	t := kmsg.NewMetadataRequestTopic()
@@ -125,9 +128,8 @@ func (l *looker) lookUpBounds(ctx context.Context) {
 	l.Unreachable = err
 }
 
-// lookUpEpochEnd asks where the epoch ended that the target was captured under.
-// An end below the target means that another leader's log has gone on without
-// what was there, even if it is longer by now.
+// lookUpEpochEnd looks up the end offset of TargetEpoch after a leader change. An end below the
+// target means that the log was truncated, even if it has grown past the target since.
 func (l *looker) lookUpEpochEnd(ctx context.Context) {
 	if l.TargetEpoch < 0 || l.LeaderEpoch <= l.TargetEpoch {
 		return
@@ -142,8 +144,8 @@ func (l *looker) lookUpEpochEnd(ctx context.Context) {
 	l.EpochEnd = end
 }
 
-// lookUpTransactions asks the leader for the transactions that are open on the
-// partition, and the coordinators for what they know of them.
+// lookUpTransactions lists the partition's open transactions on its leader, and adds their state
+// from the coordinators.
 func (l *looker) lookUpTransactions(ctx context.Context) {
 	open, err := l.openTransactions(ctx)
 	if err != nil {
@@ -157,7 +159,7 @@ func (l *looker) lookUpTransactions(ctx context.Context) {
 	if !l.askCoordinators(ctx, open) {
 		return
 	}
-	// One that ended between the two answers looks like one that hangs.
+	// A transaction that ended between the two lookups appears to hang, so list them again.
 	again, err := l.openTransactions(ctx)
 	if err != nil {
 		l.note("whether the transactions are still open", err)
@@ -199,13 +201,13 @@ func (l *looker) openTransactions(ctx context.Context) ([]OpenTransaction, error
 	return open, nil
 }
 
-// underWay are the states of a transaction that its coordinator will end.
+// activeStates are the states of a transaction that its coordinator will eventually end.
 var underWay = []string{"Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"}
 
-// askCoordinators fills in what the coordinators know. A transaction hangs if its
-// producer's coordinator has none under way with this partition in it, or if no
-// coordinator has the producer and this client would see it. The result is whether any
-// hangs.
+// queryCoordinators fills in the coordinator fields of open, and reports whether any transaction is
+// hanging. A transaction hangs if its coordinator has no active transaction that includes this
+// partition, or if no coordinator lists its producer although all transactions are visible to this
+// client.
 func (l *looker) askCoordinators(ctx context.Context, open []OpenTransaction) (hanging bool) {
 	ctx, cancel := context.WithTimeout(ctx, 2*wire.LookupTimeout)
 	defer cancel()
@@ -217,7 +219,7 @@ func (l *looker) askCoordinators(ctx context.Context, open []OpenTransaction) (h
 	listed, notListed := l.adm.ListTransactions(ctx, ids, nil)
 	err = errors.Join(err, notListed)
 	var known kadm.DescribedTransactions
-	if len(listed) > 0 { // no ids would mean all
+	if len(listed) > 0 { // an empty list would describe all transactions
 		var err error
 		if known, err = l.adm.DescribeTransactions(ctx, listed.TransactionalIDs()...); err != nil {
 			l.note("the states of the open transactions", err)
@@ -261,24 +263,24 @@ func (l *looker) askCoordinators(ctx context.Context, open []OpenTransaction) (h
 	return hanging
 }
 
-// Facts are what was looked up about a partition, before anything is made of
-// them. What is not known is -1, or a note.
+// Facts are the results of the lookups about a partition. Unknown numbers are -1, and Notes lists
+// the lookups that failed.
 type Facts struct {
-	Cluster   kafkatool.Cluster // for commands
+	Cluster   kafkatool.Cluster // for the commands in the advice
 	Topic     string
 	Partition int32
 	Now       time.Time
 
 	Target      int64
 	TargetEpoch int32
-	EpochEnd    int64 // where the leader says that the target's epoch ended
+	EpochEnd    int64 // the end offset of TargetEpoch in the current leader's log
 
 	Leader      int32
-	Leaderless  bool // the cluster says that there is none
+	Leaderless  bool // the metadata shows that the partition has no leader
 	LeaderEpoch int32
 	Replicas    []int32
 	Bounds      wire.Bounds
-	Unreachable error // why the leader could not be asked
+	Unreachable error // the connection error, if the cluster or the leader did not respond
 
 	Transactions []OpenTransaction
 	Notes        []string
@@ -286,22 +288,21 @@ type Facts struct {
 
 // OpenTransaction mirrors the root package's type of the same name.
 type OpenTransaction struct {
-	// Of the partition's leader (DescribeProducers, KIP-664).
+	// These fields come from the partition's leader (DescribeProducers, KIP-664).
 	ProducerID       int64
 	ProducerEpoch    int16
 	CoordinatorEpoch int32
-	StartOffset      int64 // its first record here
+	StartOffset      int64 // the transaction's first offset in this partition
 	LastWritten      time.Time
 
-	// Of its coordinator (ListTransactions, DescribeTransactions). Coordinator
-	// is -1, and the others empty, where none knows it or could be asked.
-	Coordinator     int32 // broker id
+	// These fields come from the coordinator (ListTransactions, DescribeTransactions). If no coordinator
+	// reported the transaction, Coordinator is -1 and the others are zero.
+	Coordinator     int32 // broker ID
 	TransactionalID string
 	State           string
 	Started         time.Time
 	Timeout         time.Duration // transaction.timeout.ms
 
-	// Hanging: no coordinator will end it, and this client would see one that
-	// did. It is false where that is not certain.
+	// Hanging is set only if it is certain that no coordinator will end the transaction.
 	Hanging bool
 }

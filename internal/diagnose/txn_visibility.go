@@ -10,21 +10,22 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// A transaction that no coordinator tells of may still be alive: each leaves out of its
-// answer what its asker may not Describe, and a partition of the coordinators' own topic
-// that has no leader just now is answered for by nobody. To abort it would take
-// records away that its producer then commits. So it hangs only if this client would
-// have been told of it.
+// A transaction that no coordinator lists may still be active. Coordinators omit the transactional
+// IDs for which the client lacks the Describe ACL, and the IDs in a leaderless partition of
+// __transaction_state have no coordinator. Aborting such a transaction would remove records that its
+// producer then commits. This file checks that neither case applies before an unlisted transaction
+// is reported as hanging.
 
-// coordinatorsTopic is where the coordinators keep the transactions. Who leads a
-// partition coordinates the transactional ids in it.
+// txnStateTopic stores the state of transactions. The leader of each partition coordinates the
+// transactional IDs in it.
 const coordinatorsTopic = "__transaction_state"
 
-// coordinator is who answers for a share of all transactional ids, and since when.
+// coordinator is the leader of one partition of txnStateTopic, with its leader epoch.
 type coordinator struct{ broker, epoch int32 }
 
-// coordinators are all there are, by partition. It is an error if one is missing. None
-// means that the cluster has no such topic: it keeps its transactions elsewhere.
+// coordinators returns the coordinator of each partition of txnStateTopic, and fails if a partition
+// has none. It returns nil if the topic does not exist, as on clusters that store transactions
+// elsewhere.
 func (l *looker) coordinators(ctx context.Context) (map[int32]coordinator, error) {
 	found, err := DescribeTopic(ctx, l.cl, coordinatorsTopic)
 	if errors.Is(err, kerr.UnknownTopicOrPartition) {
@@ -43,9 +44,9 @@ func (l *looker) coordinators(ctx context.Context) (map[int32]coordinator, error
 	return all, nil
 }
 
-// seesEveryTransaction returns nil if this client was told of all transactions that are
-// under way, whosever they are, by those who were the coordinators before it asked.
-// Else it returns why that is not certain.
+// checkVisibility returns nil if the preceding ListTransactions covered all transactions: the
+// coordinators are the same as before that request, and this client may describe every transactional
+// ID. Otherwise it returns why the list may be incomplete.
 func (l *looker) seesEveryTransaction(ctx context.Context, before map[int32]coordinator) error {
 	after, err := l.coordinators(ctx)
 	if err != nil {
@@ -71,8 +72,8 @@ func (l *looker) seesEveryTransaction(ctx context.Context, before map[int32]coor
 	return nil
 }
 
-// transactionalIDACLs are those of all transactional ids. Whether there is an authorizer
-// is a setting of each broker.
+// transactionalIDACLs returns all ACLs on transactional IDs. It queries every broker, because the
+// authorizer is a per-broker setting.
 func (l *looker) transactionalIDACLs(ctx context.Context) (acls []kmsg.DescribeACLsResponseResource, err error) {
 	r := kmsg.NewPtrDescribeACLsRequest()
 	r.ResourceType, r.ResourcePatternType = kmsg.ACLResourceTypeTransactionalId, kmsg.ACLResourcePatternTypeAny
@@ -100,12 +101,12 @@ func (l *looker) transactionalIDACLs(ctx context.Context) (acls []kmsg.DescribeA
 	return acls, nil
 }
 
-// standIns are transactional ids that stand for all there can be. What decides about an
-// id are the ACLs of its own name, those of prefixes that it begins with, and those of
-// "*"; so it is decided about as about one of these: each name that has ACLs, and for
-// each such prefix, the empty one included, an id that begins with no longer one.
+// probeIDs returns a set of transactional IDs such that a client that may describe them all may
+// describe any ID. Access to an ID depends on the ACLs of its literal name, of its prefixes and of
+// "*". It is therefore enough to probe each literal name and, for each prefix including the empty
+// one, an ID that matches no longer prefix.
 func standIns(acls []kmsg.DescribeACLsResponseResource) []string {
-	const other = "\uE000" // for private use, so that it goes on no name that has ACLs
+	const other = "\uE000" // a private-use character, which no real ACL is expected to contain
 	ids := []string{other}
 	for _, a := range acls {
 		switch {

@@ -39,8 +39,8 @@ type Sink interface {
 type Progress struct {
 	Checkpoint
 	End     int64     // the last high watermark seen
-	AsOf    time.Time // the copy has all that was committed before; zero until that is first known
-	Err     error     // of the last attempt
+	AsOf    time.Time // the copy has every record committed before this time; zero until first known
+	Err     error     // the error of the last attempt, or nil
 	Removed bool      // the topic was recreated without this partition
 }
 
@@ -90,7 +90,7 @@ type follower struct {
 
 	listed   atomic.Pointer[time.Time] // when the set of partitions was last confirmed
 	settings atomic.Pointer[settings]
-	loading  atomic.Int32 // number of partitions
+	loading  atomic.Int32 // number of partitions that are loading
 	ready    atomic.Bool
 	missing  atomic.Bool // the last metadata response did not know the topic
 }
@@ -197,7 +197,8 @@ func (f *follower) awaitChange(ctx context.Context) layout {
 	return layout{}
 }
 
-// logStaleness runs beside the fetch loops, since those may be blocked in a request or in the sink.
+// logStaleness warns while partitions are stale. It has its own goroutine, since the fetch loops may
+// be blocked in a request or in the sink.
 func (f *follower) logStaleness(ctx context.Context) {
 	var warned time.Time
 	for sleep(ctx, 2*time.Second) {

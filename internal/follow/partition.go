@@ -60,7 +60,7 @@ type recount struct {
 
 type health struct {
 	asOf         time.Time
-	blockedSince time.Time // of the first failed attempt since the last progress; zero if there is none
+	blockedSince time.Time // time of the first failed attempt since the last progress; zero if there is none
 	err          error
 }
 

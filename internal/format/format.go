@@ -1,6 +1,8 @@
-// Package format is what this library writes into Kafka besides the user's own
-// bytes: the headers of a snapshot record and the metadata of an offset commit.
-// docs/format.md promises both; nothing here may change without a new version.
+// Package format defines what the library stores in Kafka besides the user's data: the headers of
+// snapshot records, the metadata of offset commits, and transactional IDs.
+//
+// The formats are specified in docs/format.md. Stored data must stay readable, and members of
+// different releases share a group, so an incompatible change needs a new format version.
 package format
 
 import (
@@ -14,23 +16,20 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Headers of a snapshot record. Their values are decimal text, so that any
-// tool shows them.
+// Header keys of a snapshot record. The values are text, so that any Kafka tool can display them.
 const (
 	// SourceOffset is the offset of the last input event folded into the
 	// snapshot.
 	SourceOffset = "persistence.source-offset"
-	// CommittableOffset is the input offset that the snapshot's own
-	// transaction committed: where its partition can safely resume. Only the last
-	// snapshot of a transaction has it: the newest record of a log is never compacted
-	// away, so the highest of all is always there.
+	// CommittableOffset is the input offset that the snapshot's transaction committed, from which the
+	// partition can safely resume. Only the last snapshot of a transaction has it. Compaction never
+	// removes a log's newest record, so the highest value always survives.
 	CommittableOffset = "persistence.committable-offset"
-	// Rebuild marks the tombstones of a rebuild: the offsets in the headers of
-	// earlier records count no more.
+	// Rebuild marks the tombstones of a rebuild. It invalidates the offsets in the headers of all
+	// earlier records.
 	Rebuild = "persistence.rebuild"
-	// InputID is the id of the input topic whose offsets the headers name. It is
-	// where CommittableOffset is. With several inputs there is one more for each of the others: see
-	// AppendInput.
+	// InputID is the topic ID of the primary input, on the record that has CommittableOffset. Additional
+	// headers with this key describe the secondary inputs: see AppendInput and AppendInputID.
 	InputID = "persistence.input-id"
 )
 
@@ -39,19 +38,19 @@ const reserved = "persistence."
 // Unknown stands for an offset that a record does not carry.
 const Unknown int64 = -1
 
-// Headers makes the headers of several snapshots, in memory that they share.
+// Headers builds the headers of many snapshots in shared buffers, to save allocations.
 type Headers struct {
 	all  []kgo.RecordHeader
 	text []byte
 }
 
-// NewHeaders has room for so many snapshots.
+// NewHeaders returns a Headers with capacity for the given number of snapshots.
 func NewHeaders(snapshots int) *Headers {
 	return &Headers{all: make([]kgo.RecordHeader, 0, snapshots), text: make([]byte, 0, 8*snapshots)}
 }
 
-// Of returns the user's headers followed by the library's own. A negative source
-// is left out. The given slice is not changed.
+// Of returns the user's headers followed by a SourceOffset header, which is omitted if source is
+// negative. It does not modify user.
 func (h *Headers) Of(user []kgo.RecordHeader, source int64) []kgo.RecordHeader {
 	if source < 0 {
 		return slices.Clip(user)
@@ -63,8 +62,8 @@ func (h *Headers) Of(user []kgo.RecordHeader, source int64) []kgo.RecordHeader {
 	return slices.Clip(h.all[first:])
 }
 
-// AppendCommittable adds what only the last snapshot of a transaction has: the offset that
-// the transaction commits, and the input topic's id as TopicID writes it.
+// AppendCommittable adds the headers of a transaction's last snapshot: the primary input's committed
+// offset, and its topic ID as encoded by TopicID.
 func AppendCommittable(hs []kgo.RecordHeader, committable int64, inputID string) []kgo.RecordHeader {
 	hs = append(hs, kgo.RecordHeader{Key: CommittableOffset, Value: strconv.AppendInt(nil, committable, 10)})
 	if inputID != "" {
@@ -73,16 +72,18 @@ func AppendCommittable(hs []kgo.RecordHeader, committable int64, inputID string)
 	return hs
 }
 
-// AppendInput adds the offset that the transaction commits of a further input, after AppendLast. The first
-// release looks at the first InputID alone, and shows users none.
+// AppendInput adds the committed offset of a secondary input, as TOPIC=OFFSET. Call it after
+// AppendCommittable. It reuses the InputID key because the first release reads only the first such
+// header and hides them all from users.
 func AppendInput(hs []kgo.RecordHeader, topic string, committable int64) []kgo.RecordHeader {
-	if !slices.ContainsFunc(hs, func(h kgo.RecordHeader) bool { return h.Key == InputID }) { // brokers without topic ids
+	if !slices.ContainsFunc(hs, func(h kgo.RecordHeader) bool { return h.Key == InputID }) { // brokers without topic IDs
 		hs = append(hs, kgo.RecordHeader{Key: InputID})
 	}
 	return append(hs, kgo.RecordHeader{Key: InputID, Value: fmt.Appendf(nil, "%s=%d", topic, committable)})
 }
 
-// InputsOf returns the id that a record carries, or "", and the offsets of further inputs by their topics.
+// InputsOf returns the primary input's topic ID, or "", and the committed offsets of the secondary
+// inputs by topic.
 func InputsOf(hs []kgo.RecordHeader) (id string, further map[string]int64) {
 	for _, h := range hs {
 		if h.Key != InputID {
@@ -123,9 +124,8 @@ func IsRebuild(hs []kgo.RecordHeader) bool {
 	return slices.ContainsFunc(hs, func(h kgo.RecordHeader) bool { return h.Key == Rebuild })
 }
 
-// SplitHeaders returns the user's own headers, without any that are Reserved, and
-// the two offsets, each Unknown where it is missing or not a number. The last
-// header of a name counts.
+// SplitHeaders returns the headers that are not Reserved, and the source and committable offsets. A
+// missing or malformed offset is Unknown. If an offset header is repeated, the last one wins.
 func SplitHeaders(hs []kgo.RecordHeader) (user []kgo.RecordHeader, source, committable int64) {
 	source, committable = Unknown, Unknown
 	for i := range hs {
@@ -146,6 +146,7 @@ func SplitHeaders(hs []kgo.RecordHeader) (user []kgo.RecordHeader, source, commi
 // Reserved reports whether a header name belongs to the library.
 func Reserved(name string) bool { return strings.HasPrefix(name, reserved) }
 
+// parseOffset parses a non-negative decimal number, or returns Unknown.
 func offset(text []byte) int64 {
 	n, err := strconv.ParseInt(string(text), 10, 64)
 	if err != nil || n < 0 {
@@ -154,36 +155,35 @@ func offset(text []byte) int64 {
 	return n
 }
 
-// Metadata travels in the metadata string of every offset commit.
+// Metadata is the content of the metadata string of an offset commit.
 type Metadata struct {
 	// End is a lower bound of the snapshot partition's log end once this
 	// commit is in effect: a later high watermark below it means that
 	// acknowledged snapshots are gone. Unknown where there is no snapshot topic.
 	End int64
-	// Owner names the ownership that committed, uniquely.
+	// Owner uniquely identifies the ownership that made the commit.
 	Owner string
-	// Transaction names the transaction that carried the commit, uniquely
-	// for its owner; empty for a commit outside of one. It is how a lost
-	// EndTxn reply is settled.
+	// Transaction identifies the commit's transaction among those of Owner; empty for a
+	// non-transactional commit. It resolves the outcome after a lost EndTxn response.
 	Transaction string
-	// Input and Snapshots are the ids of the input topic and of the snapshot topic
-	// as TopicID writes them; empty where the brokers have none.
+	// Input and Snapshots are the IDs of the input and snapshot topics, as encoded by TopicID; empty on
+	// brokers without topic IDs.
 	Input, Snapshots string
-	// Generation is the one that the owner's member had; 0 where it is not known.
+	// Generation is the group generation of the committing member; 0 if unknown.
 	Generation int32
-	// Since is when the owner took the partition over, in seconds since 1970 by its own clock; 0
-	// where it is not known.
+	// Since is the time of the takeover in Unix seconds, by the owner's clock; 0 if unknown.
 	Since int64
-	// Address is what the owner's member can be reached by; empty if it has none.
+	// Address is the address that the owning member advertises; empty if it has none.
 	Address string
-	// Shared names the transactional id of the transactions that the partition shares with others;
-	// empty if there are none. Whoever takes over must end that, too.
+	// Shared is the name of the shared transactional ID under which the partition may commit (see
+	// SharedTransactionalID), or empty. The next owner must fence that ID too.
 	Shared string
-	// Secondary are the topics of all inputs but this, and FurtherIDs their ids, in the same order.
+	// Secondary lists the secondary input topics, and SecondaryIDs their topic IDs in the same order.
 	Secondary, SecondaryIDs []string
-	// Former are topics that were further inputs and are none now, each as TOPIC:ID: see FormerBeside.
+	// Former lists the secondary inputs that were removed, each as TOPIC:ID. See RemovedInputs.
 	Former []string
-	// Primary is the topic of the first input, in a commit of a further one: see OfFurther.
+	// Primary names the primary input topic. It is set only in the commit of a secondary input: see
+	// ForSecondary.
 	Primary string
 	// PrimaryEnd repeats, in the commit of a secondary input, the End of the primary input's commit. It
 	// is 0 if there were no snapshots, or if an earlier release made the commit.
@@ -196,10 +196,12 @@ type Metadata struct {
 	Rebuilding bool
 }
 
-// maxFormer keeps the metadata within the 4,096 bytes that brokers allow by default, with the longest names.
+// maxFormer limits Metadata.Former, so that the metadata fits the brokers' default limit of 4,096
+// bytes even with the longest topic names.
 const maxFormer = 4
 
-// remembered are the further inputs and then the former ones, as TOPIC:ID. Those without an id are left out.
+// knownInputs returns the current and then the former secondary inputs, as TOPIC:ID. Inputs without
+// an ID are omitted.
 func (m Metadata) remembered() (all []string) {
 	for i, id := range m.SecondaryIDs {
 		if i < len(m.Secondary) && id != "" {
@@ -209,7 +211,7 @@ func (m Metadata) remembered() (all []string) {
 	return append(all, m.Former...)
 }
 
-// IDOf is the id that a topic had when it last was a further input; empty if that is not known.
+// IDOf returns the ID that a topic had when it was last a secondary input, or "" if unknown.
 func (m Metadata) IDOf(topic string) string {
 	for _, in := range m.remembered() {
 		if name, id, _ := strings.Cut(in, ":"); name == topic {
@@ -219,8 +221,9 @@ func (m Metadata) IDOf(topic string) string {
 	return ""
 }
 
-// RemovedInputs is Former for the commits that follow this one and have these inputs: what was taken away last comes
-// first. States go on naming offsets of such a topic, which are other events if it is made anew before it comes back.
+// RemovedInputs returns the value of Former for later commits that have the given inputs, most
+// recently removed first. Snapshots keep the offsets of a removed input, so its ID is needed to
+// detect that the topic was recreated before it is added again.
 func (m Metadata) RemovedInputs(inputs []string) (former []string) {
 	for _, in := range m.remembered() {
 		if name, _, _ := strings.Cut(in, ":"); !slices.Contains(inputs, name) && len(former) < maxFormer {
@@ -230,20 +233,21 @@ func (m Metadata) RemovedInputs(inputs []string) (former []string) {
 	return former
 }
 
-// OfFurther is the metadata for the commits of further inputs, which have the facts of the ownership beside them in
-// that of the first one. No release takes a partition over that consumes a further input and not the first, since the
-// offsets of states are the first one's.
+// OfFurther returns the minimal metadata of a secondary input's commit, without the fields that
+// ForSecondary adds.
 func OfFurther(first string, inputID string) string {
 	return Metadata{End: math.MaxInt64, Input: inputID, Primary: first}.String()
 }
 
-// ForSecondary returns the metadata of a secondary input's commit, given that of the primary input in
-// the same transaction. It repeats enough to check the snapshot log if the primary's offset is lost.
+// ForSecondary returns the metadata of a secondary input's commit, given that of the primary input
+// in the same transaction. It repeats enough to check the snapshot log if the primary's offset is
+// lost. End is the largest offset, so that no release takes the partition over with this input as
+// its primary one: the snapshots' source offsets refer to another topic.
 func (m Metadata) ForSecondary(primary, inputID string, streamTime int64) Metadata {
 	return Metadata{End: math.MaxInt64, Primary: primary, Input: inputID, Snapshots: m.Snapshots, PrimaryEnd: max(m.End, 0), StreamTime: streamTime}
 }
 
-// TopicID writes a topic id in metadata; empty for none.
+// TopicID encodes a topic ID for metadata and headers. The zero ID yields "".
 func TopicID(id [16]byte) string {
 	if id == [16]byte{} {
 		return ""
@@ -327,9 +331,9 @@ func (m Metadata) String() string {
 	return string(b)
 }
 
-// ParseMetadata reads what String wrote. ok is false if it vouches for no
-// snapshots, as when another program, an operator's tool or a service without
-// state committed the offset. Fields that this version does not know are skipped.
+// ParseMetadata parses the output of Metadata.String, skipping unknown fields. ok is false if the
+// metadata records no snapshot log end, as when another program, an operator's tool or a stateless
+// service committed the offset. For a stateless service, m still has the other fields.
 func ParseMetadata(s string) (m Metadata, ok bool) {
 	version, rest, _ := strings.Cut(s, ";")
 	if version != metadataV1 {

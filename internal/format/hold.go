@@ -6,19 +6,18 @@ import (
 	"strings"
 )
 
-// held is a field of the metadata of a commit that keeps everybody from taking the
-// partition over, while states move to more partitions than there were: that many.
+// holdField is the metadata field of a hold: a commit that blocks takeovers while state is
+// repartitioned. Its value is the previous partition count.
 const held = ";grown="
 
-// Hold makes the metadata of such a commit. It vouches for more snapshots than there can be,
-// so that a release that does not know the field refuses the partition as well.
+// Hold encodes m as a hold, given the previous partition count. It sets End to the largest offset,
+// so that releases which do not know holds also refuse the partition.
 func (m Metadata) Hold(partitions int) string {
 	m.End = math.MaxInt64
 	return m.String() + held + strconv.Itoa(partitions)
 }
 
-// HeldFrom reads what Hold wrote: how many partitions there were. ok is false for any other
-// metadata.
+// HeldFrom returns the partition count that Hold stored. ok is false if the metadata is not a hold.
 func HeldFrom(metadata string) (partitions int, ok bool) {
 	if m, ours := ParseMetadata(metadata); !ours || m.End != math.MaxInt64 {
 		return 0, false

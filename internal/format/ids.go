@@ -5,24 +5,24 @@ import (
 	"strings"
 )
 
-// The middle word keeps the library's transactional ids apart from those that applications choose
-// for producers of their own: two producers that share an id fence each other.
+// txnIDInfix keeps the library's transactional IDs distinct from those of the application's own
+// producers. Two producers with the same ID would fence each other.
 const (
 	middle = "-snapshot-"
 	shared = "shared-"
 )
 
-// TransactionalID is the one of a partition's owner.
+// TransactionalID returns the transactional ID that every owner of a partition uses.
 func TransactionalID(prefix string, partition int32) string {
 	return prefix + middle + strconv.Itoa(int(partition))
 }
 
-// SharedTransactionalID is the one for what partitions of a member commit together, by its name in
-// [Metadata].
+// SharedTransactionalID returns the transactional ID of a member's shared transactions. name is the
+// value of Metadata.Shared.
 func SharedTransactionalID(prefix, name string) string { return prefix + middle + shared + name }
 
-// ParseTransactionalID tells whose id it is: a partition's, or for -1 one that partitions share. It
-// reports false for all that are not the library's.
+// ParseTransactionalID returns the partition that a transactional ID belongs to, or -1 for a shared
+// ID. ok is false if the ID is not one of the library's with this prefix.
 func ParseTransactionalID(prefix, id string) (partition int32, ok bool) {
 	of, ok := strings.CutPrefix(id, prefix+middle)
 	if !ok {

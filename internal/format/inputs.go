@@ -72,7 +72,8 @@ func (s *InputSummary) Add(hs []kgo.RecordHeader) {
 	}
 }
 
-// raise parses TOPIC=NUMBER, or NUMBER for Primary, and keeps the highest number of each topic.
+// keepHighest parses TOPIC=NUMBER, or NUMBER for Primary, and keeps the highest number of each
+// topic.
 func raise(highest map[string]int64, pair []byte) map[string]int64 {
 	topic, number, named := bytes.Cut(pair, []byte("="))
 	if !named {

@@ -36,11 +36,11 @@ type progress struct {
 
 	lookingUp bool          // a QueryEnd or QueryBounds is in flight
 	lookedUp  time.Time     // when the last lookup returned
-	lookupErr error         // of the last lookup
+	lookupErr error         // the error of the last lookup
 	backoff   time.Duration // zero unless the last lookup failed
 	scanning  bool          // a QueryScan is in flight
 	scanned   time.Time     // when the last scan returned
-	scanErr   error         // of the last scan at this position
+	scanErr   error         // the error of the last scan at this position
 	scanDelay time.Duration
 }
 

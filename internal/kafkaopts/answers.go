@@ -8,23 +8,23 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Treatment is what becomes of an option of kgo that is given to Kafka.
+// Treatment is how the library handles a kgo option that is passed to persistence.Kafka.
 type Treatment int
 
 const (
-	Honoured   Treatment = iota // by every client that it is about
-	Overridden                  // accepted, and changes nothing
-	Refused                     // by New
+	Honoured   Treatment = iota // applied to every client that it concerns
+	Overridden                  // accepted, but has no effect
+	Refused                     // makes persistence.New fail
 )
 
-// Policy is the answer to one option.
+// Policy describes the handling of one kgo option.
 type Policy struct {
 	Name      string
 	Treatment Treatment
-	// why: what of the option is different than in kgo; why overriding it does no harm; or
-	// why it is refused, and what to use in its place.
+	// Why explains how an honoured option differs from plain kgo, why overriding the option is harmless,
+	// or why it is rejected and what to use instead.
 	Why string
-	// allowed is the value with which a refused option does no harm; nil: the zero one.
+	// allowed is the only accepted value of a Refused option. nil accepts the zero value.
 	allowed any
 }
 
@@ -37,7 +37,7 @@ const (
 	shares      = "a share group does not assign partitions exclusively; use ConsumerGroup"
 )
 
-// Policies has the answer to every option that kgo has, in kgo's order.
+// Policies lists every kgo option, in the order of kgo's source.
 var Policies = []Policy{
 	{Name: "ClientID"},
 	{Name: "SoftwareNameAndVersion"},
@@ -147,7 +147,7 @@ var Policies = []Policy{
 	{Name: "AutoCommitCallback", Treatment: Overridden, Why: "kgo commits nothing"},
 }
 
-// refusals names what a client was given and must not have.
+// checkPolicies returns an error that lists every Refused option set on cl, or nil.
 func refusals(cl *kgo.Client) error {
 	var faults []error
 	for _, o := range Policies {

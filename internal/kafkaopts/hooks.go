@@ -8,11 +8,13 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// traffic tells the user's hooks of the connections and requests of clients that they are
-// not shown: those for metrics register them when they are shown a client, and take them
-// away when it is closed, so that they bear one. They are shown the group's member.
+// trafficHooks forwards the connection and request events of auxiliary clients to the user's hooks,
+// but not the client lifecycle events. Metrics plugins register their collectors in OnNewClient and
+// unregister them in OnClientClosed, so they support only one client. That client is the group
+// consumer.
 type traffic []kgo.Hook
 
+// callHooks invokes call for each hook that implements H.
 func tell[H any](hooks []kgo.Hook, what func(H)) {
 	for _, hook := range hooks {
 		if h, ok := hook.(H); ok {
@@ -45,12 +47,12 @@ func (t traffic) OnBrokerThrottle(b kgo.BrokerMetadata, interval time.Duration, 
 	tell(t, func(h kgo.HookBrokerThrottle) { h.OnBrokerThrottle(b, interval, afterResponse) })
 }
 
-// OnFetchBatchRead is called by what reads snapshots: see cursor.
+// OnFetchBatchRead is called by package cursor, which decodes fetches outside of kgo's consumer.
 func (t traffic) OnFetchBatchRead(b kgo.BrokerMetadata, topic string, partition int32, m kgo.FetchBatchMetrics) {
 	tell(t, func(h kgo.HookFetchBatchRead) { h.OnFetchBatchRead(b, topic, partition, m) })
 }
 
-// TrafficOnly puts traffic in the place of the user's hooks.
+// TrafficOnly returns opts with the user's hooks wrapped in trafficHooks. It does not modify opts.
 func TrafficOnly(opts []kgo.Opt, hooks []kgo.Hook) []kgo.Opt {
 	if len(hooks) == 0 {
 		return opts
@@ -62,7 +64,8 @@ func TrafficOnly(opts []kgo.Opt, hooks []kgo.Hook) []kgo.Opt {
 	return append(others, kgo.WithHooks(traffic(hooks)))
 }
 
-// Others are the options of further clients beside one that has the user's hooks.
+// Others returns the options for an auxiliary client. It is TrafficOnly with the hooks that opts
+// contains.
 func Others(opts []kgo.Opt) ([]kgo.Opt, error) {
 	cl, err := Inspect(opts)
 	if err != nil {

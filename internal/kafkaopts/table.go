@@ -10,11 +10,11 @@ import (
 // NewTableClient returns a client that joins no group and consumes nothing by itself.
 func NewTableClient(kafka []kgo.Opt) (*kgo.Client, error) {
 	opts := slices.DeleteFunc(slices.Clone(kafka), func(o kgo.Opt) bool { return ofGroup(reflect.ValueOf(o)) || ofPatterns(o) })
-	// A cursor sends some fetches in an older version.
+	// MinVersions is cleared because a cursor sends some fetches in an older version.
 	return kgo.NewClient(append(opts, kgo.ConsumeTopics(), kgo.ConsumePartitions(nil), kgo.DisableClientMetrics(), kgo.MinVersions(nil))...)
 }
 
-// ofGroup reports whether an option is one of kgo's for groups, also where a type of the user's embeds it.
+// isGroupOption reports whether an option is a kgo.GroupOpt, or a user's type that embeds one.
 func ofGroup(o reflect.Value) bool {
 	switch {
 	case !o.IsValid():
@@ -34,11 +34,11 @@ func ofGroup(o reflect.Value) bool {
 	return false
 }
 
-// ofPatterns reports whether an option is about topics that are named by patterns. A client that consumes such takes no
-// partitions that it is asked to.
+// isRegexOption reports whether an option configures consuming by regular expression. A client in
+// that mode ignores explicitly added partitions.
 func ofPatterns(o kgo.Opt) bool {
 	cl, err := Inspect([]kgo.Opt{o})
-	if err != nil { // as with kgo.ConsumeExcludeTopics alone
+	if err != nil { // kgo.ConsumeExcludeTopics, for example, is valid only with kgo.ConsumeRegex
 		_, err = Inspect([]kgo.Opt{kgo.ConsumeRegex(), o})
 		return err == nil
 	}

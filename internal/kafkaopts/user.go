@@ -1,5 +1,8 @@
-// Package kafkaopts reads the kgo options that users hand to the library: what it needs to know of
-// them, which of them it refuses, and their hooks.
+// Package kafkaopts inspects and validates the kgo options that users pass to the library, and
+// derives the options of auxiliary clients from them.
+//
+// Every kgo option has an entry in Policies, and options that would break the fence are rejected.
+// Inspecting options opens no connection and calls none of the user's hooks.
 package kafkaopts
 
 import (
@@ -15,7 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// givenTo is the option of the library that takes those of kgo.
+// parentOption is the library option that takes kgo options. Errors begin with its name.
 const givenTo = "Kafka"
 
 // PartitionsFunc is one of kgo's group callbacks.
@@ -23,8 +26,8 @@ type PartitionsFunc = func(context.Context, *kgo.Client, map[string][]int32)
 
 // User is what the module needs to know of the user's kgo options.
 type User struct {
-	Topics            []string            // of the input, sorted
-	Balancers         []string            // names of those that the user has chosen; none: the library chooses
+	Topics            []string            // the input topics, sorted
+	Balancers         []string            // protocol names of the user's balancers; empty selects the library's default
 	GroupBalancers    []kgo.GroupBalancer // the balancers that Balancers names
 	BalanceRacks      bool
 	Group             string
@@ -34,28 +37,28 @@ type User struct {
 	OnRevoked         PartitionsFunc
 	OnLost            PartitionsFunc
 	Partitioner       kgo.Partitioner
-	MinVersions       *kversion.Versions // nil: none
+	MinVersions       *kversion.Versions // nil if there is no minimum
 	MaxVersions       *kversion.Versions
-	DefaultTopic      string // of outputs
+	DefaultTopic      string // the topic of outputs that name none
 	BatchMaxBytes     func(string) int32
 	Codecs            []kgo.CompressionCodec
 	Compressor        kgo.Compressor // nil: no compression
 	ProduceTimeout    time.Duration
 	UnknownRetries    int64
-	Rack              string // of the leaders to prefer for outputs; empty: none
+	Rack              string // outputs prefer leaders in this rack; empty for no preference
 	Hooks             []kgo.Hook
 	Context           context.Context
 	SessionTimeout    time.Duration
 	RebalanceTimeout  time.Duration
 	HeartbeatInterval time.Duration
-	FetchMaxWait      time.Duration // 500 ms unless given
+	FetchMaxWait      time.Duration // defaults to 500 ms
 	MetadataMinAge    time.Duration
 	MetadataMaxAge    time.Duration
-	ServerSide        bool // KIP-848 asked for
+	ServerSide        bool // kgo.ServerSideBalancer (KIP-848) is set
 }
 
-// Values that nobody would set: an option that still has one after the user's
-// options were applied was not among them.
+// Sentinel values that Read applies before the user's options. An option that still has its sentinel
+// afterwards was not set by the user.
 const (
 	unsetInterval = 987654321 * time.Nanosecond
 	unsetTxnLimit = 987654 * time.Millisecond
@@ -64,29 +67,33 @@ const (
 
 type unsetBalancer struct{ kgo.GroupBalancer }
 
-// maxInputs bounds the input topics: each commit names them.
+// maxInputs limits the number of input topics, because every commit's metadata lists them.
 const maxInputs = 8
 
-// Inspect returns a client that only answers OptValue, since a kgo option is opaque. kgo
-// shows a new client to its hooks before it starts anything, and the first of them gets out
-// there: nothing runs, nobody dials, and no hook of the user's sees a client that is none.
+// Inspect returns an unstarted client that supports only OptValue and OptValues, the only way to
+// read kgo's opaque options. It need not be closed.
+//
+// kgo calls the OnNewClient hooks before it starts anything. Inspect installs a first hook that
+// captures the client and panics out of NewClient, so no goroutine starts, no connection opens, and
+// the user's hooks never see the client.
 func Inspect(opts []kgo.Opt) (cl *kgo.Client, err error) {
 	var seen seeing
 	defer func() {
 		if cl = seen.client; cl != nil {
-			_ = recover() // seeing's own
+			_ = recover() // the panic of captureHook
 		}
 	}()
 	_, err = kgo.NewClient(append([]kgo.Opt{kgo.WithHooks(&seen)}, opts...)...)
 	return nil, err
 }
 
-// hooksOf are the user's hooks of an Ask client.
+// hooksOf returns the user's hooks of a client from Inspect.
 func hooksOf(cl *kgo.Client) []kgo.Hook {
 	hooks, _ := cl.OptValue(kgo.WithHooks).([]kgo.Hook)
-	return hooks[1:] // the first is Ask's
+	return hooks[1:] // the first is the captureHook
 }
 
+// captureHook stores the client under construction and aborts kgo.NewClient. See Inspect.
 type seeing struct{ client *kgo.Client }
 
 func (s *seeing) OnNewClient(cl *kgo.Client) {
@@ -94,8 +101,8 @@ func (s *seeing) OnNewClient(cl *kgo.Client) {
 	panic("persistence: aborting kgo.NewClient after capturing its options")
 }
 
-// Read reads the options, and refuses those that would break the fence, all at
-// once.
+// Read extracts the settings that the library needs from opts. Its error lists all options that are
+// missing or unsupported.
 func Read(opts []kgo.Opt) (User, error) {
 	neutral := []kgo.Opt{
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
@@ -106,7 +113,8 @@ func Read(opts []kgo.Opt) (User, error) {
 	}
 	cl, err := Inspect(slices.Concat(neutral, []kgo.Opt{kgo.ConsumerGroup(unsetGroup)}, opts))
 	if err != nil {
-		// Some that are refused here kgo refuses beside others, and does not say what to do.
+		// kgo rejects some combinations without naming a remedy. Check each option alone, to add the
+		// library's advice.
 		faults := []error{fmt.Errorf("%s: %w", givenTo, err)}
 		for _, o := range opts {
 			if cl, err := Inspect(append(neutral, o)); err == nil {
@@ -175,7 +183,7 @@ func Read(opts []kgo.Opt) (User, error) {
 			u.GroupBalancers = append(u.GroupBalancers, b)
 		}
 	}
-	// Only these give a member the same partitions of all topics.
+	// Of kgo's balancers, only range assigns a member the same partition numbers of all topics.
 	for _, name := range u.Balancers {
 		if together := kgo.RangeBalancer().ProtocolName(); len(topics) > 1 && name != together {
 			refuse("Balancers", fmt.Sprintf("%q can assign the same partition number of two inputs to different members; with several inputs, remove Balancers or use kgo.RangeBalancer", name))
@@ -187,15 +195,14 @@ func Read(opts []kgo.Opt) (User, error) {
 	return u, errors.Join(faults...)
 }
 
-// Start is where a partition begins that has neither a committed offset
-// nor snapshots.
+// Start is the start position of a partition that has neither a committed offset nor snapshots.
 type Start struct {
 	Timestamp int64 // for ListOffsets: wire.LogStart, wire.LogEnd, or milliseconds
-	Exact     int64 // -1: look timestamp up
+	Exact     int64 // the start offset, or -1 to look up Timestamp
 }
 
-// newStart finds out what a kgo.Offset stands for, which it tells only by
-// comparison.
+// newStart converts a kgo.Offset. Its fields are private, so it is compared with each supported
+// form.
 func newStart(o kgo.Offset) (Start, error) {
 	at := o.EpochOffset().Offset
 	for _, base := range []kgo.Offset{kgo.NewOffset(), kgo.NoResetOffset()} {

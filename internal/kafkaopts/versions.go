@@ -7,10 +7,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 )
 
-// requests are those that the library cannot do without, each with the first version that
-// will do. Below those of TxnOffsetCommit and OffsetFetch, which came with Apache Kafka 2.5, no
-// generation is checked in a transaction, and no open one waited for (KIP-447).
-// AddPartitionsToTxn is not among them, since kgo sends clients' version of it always.
+// requiredRequests lists the requests that the library needs, with their minimum versions. The fence
+// depends on the KIP-447 versions of Apache Kafka 2.5: TxnOffsetCommit checks the generation, and
+// OffsetFetch reports pending transactions. AddPartitionsToTxn is omitted, because kgo always
+// selects its client version itself.
 var requests = []struct {
 	key   kmsg.Key
 	first int16
@@ -22,9 +22,9 @@ var requests = []struct {
 
 const noFence = "because coordinators before Apache Kafka 2.5 do not check the generation in a transaction"
 
-// refuseVersions says which option leaves no version of a request that will do, and why;
-// nothing if there is one of each. The bounds are those of kgo.MinVersions and
-// kgo.MaxVersions, nil: none.
+// checkVersionRange checks that kgo.MinVersions and kgo.MaxVersions, which may be nil, leave a
+// usable version of every required request. It returns the offending option and the reason, or empty
+// strings.
 func refuseVersions(least, most *kversion.Versions) (option, why string) {
 	if most == nil {
 		return "", ""
@@ -43,7 +43,8 @@ func refuseVersions(least, most *kversion.Versions) (option, why string) {
 	return "", ""
 }
 
-// RefuseBroker says why a broker that speaks a request up to a version will not do, if so.
+// CheckBroker returns the reason why a broker is too old for the library or for minVersions, or "".
+// brokerMax returns the broker's highest version of a request.
 func RefuseBroker(least *kversion.Versions, top func(kmsg.Key) int16) string {
 	for _, r := range requests {
 		if have := top(r.key); have < r.first {

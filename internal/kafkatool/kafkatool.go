@@ -1,5 +1,5 @@
-// Package kafkatool writes commands for Apache Kafka's own tools, for a person to paste
-// into a shell.
+// Package kafkatool formats command lines for Apache Kafka's tools, which errors and diagnoses
+// suggest as remedies. Arguments are quoted, so a command is safe to paste into a POSIX shell.
 package kafkatool
 
 import (
@@ -14,17 +14,17 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl"
 )
 
-// Cluster is what the tools have to be told to reach a cluster.
+// Cluster holds the connection arguments of a command.
 type Cluster struct {
-	Brokers string // as they are advertised, with commas between them
-	Secured bool   // with TLS or SASL
+	Brokers string // advertised addresses, separated by commas
+	Secured bool   // the cluster needs TLS or SASL
 }
 
-// someBrokers is how many brokers a command names: they know the others.
+// maxBootstrapServers limits how many brokers a command lists.
 const someBrokers = 3
 
-// Of is the cluster of a client, whose brokers are those of an answer's metadata. TLS in
-// a dialer of the client's own cannot be seen.
+// Of returns the Cluster for a client and the brokers of a metadata response. It cannot detect TLS
+// inside a custom dialer.
 func Of(cl *kgo.Client, brokers []kmsg.MetadataResponseBroker) Cluster {
 	brokers = slices.SortedFunc(slices.Values(brokers), func(a, b kmsg.MetadataResponseBroker) int { return cmp.Compare(a.NodeID, b.NodeID) })
 	var addresses []string
@@ -36,7 +36,8 @@ func Of(cl *kgo.Client, brokers []kmsg.MetadataResponseBroker) Cluster {
 	return Cluster{Brokers: strings.Join(addresses, ","), Secured: tls || len(mechanisms) > 0}
 }
 
-// Command is a command line for kafka-NAME.sh. Print it last on its line, so that it can be copied.
+// Command returns a command line for kafka-NAME.sh. Print it last on its line, so that it can be
+// copied.
 func (c Cluster) Command(name string, args ...string) string {
 	words := []string{"kafka-" + name + ".sh", "--bootstrap-server", quote(cmp.Or(c.Brokers, "HOST:PORT"))}
 	if c.Secured {
@@ -48,7 +49,8 @@ func (c Cluster) Command(name string, args ...string) string {
 	return strings.Join(words, " ")
 }
 
-// Settings says, in parentheses, what FILE is in the commands. It is empty if they have none.
+// Settings returns a parenthesized explanation of the FILE placeholder in commands, or "" if they
+// have none.
 func (c Cluster) Settings() string {
 	if !c.Secured {
 		return ""
@@ -56,8 +58,8 @@ func (c Cluster) Settings() string {
 	return " (FILE has the tool's settings for TLS and SASL, such as security.protocol and sasl.jaas.config)"
 }
 
-// quote keeps a shell from reading anything but a word: a transactional id can have any
-// characters, and is somebody else's.
+// quote escapes a word for the shell. Arguments can be untrusted: another producer's transactional
+// ID may contain any characters.
 func quote(word string) string {
 	plain := func(r rune) bool {
 		return r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || strings.ContainsRune("-_./:=,@%+", r)

@@ -1,3 +1,5 @@
+// Package memwatch logs a warning when the Go heap approaches GOMEMLIMIT or the container's memory
+// limit. It only observes, and never changes the runtime's settings.
 package memwatch
 
 import (
@@ -13,18 +15,18 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// memory is what the process has, in bytes.
+// usage holds the process's heap size and memory limits, in bytes.
 type memory struct {
-	live      uint64 // in use on the heap, as of the last garbage collection
-	goal      uint64 // up to which the heap grows before the next one
-	limit     uint64 // GOMEMLIMIT, which the garbage collector keeps to
-	container uint64 // above which the kernel ends the process
+	live      uint64 // the live heap after the last garbage collection
+	goal      uint64 // the heap size that the next garbage collection aims for
+	limit     uint64 // GOMEMLIMIT, the garbage collector's soft limit
+	container uint64 // the cgroup limit, above which the kernel kills the process
 }
 
 const unlimited = math.MaxInt64
 
-// shortage says that memory is about to run out, and why. While less is in use, the heap fills what
-// the limit leaves it, which is as it should be.
+// warning returns the message to log if memory is about to run out, or "". A heap goal close to
+// GOMEMLIMIT is normal and is not reported.
 func (m memory) shortage() string {
 	switch {
 	case m.live > min(m.limit, m.container)/100*85:
@@ -40,7 +42,7 @@ const (
 	memoryReminder = 10 * time.Minute
 )
 
-// Run warns before memory runs out.
+// Run checks memory use until ctx ends, and logs at most one warning per warnInterval.
 func Run(ctx context.Context, log *slog.Logger) {
 	container := containerMemory("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 	samples := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/heap/goal:bytes"}, {Name: "/gc/gomemlimit:bytes"}}
@@ -55,14 +57,14 @@ func Run(ctx context.Context, log *slog.Logger) {
 	})
 }
 
-// containerMemory is the limit of the container, by the first of its files that there is.
+// containerMemory returns the limit in the first readable cgroup file, or unlimited.
 func containerMemory(files ...string) uint64 {
 	for _, f := range files {
 		if text, err := os.ReadFile(f); err == nil {
 			if n, err := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 64); err == nil {
 				return min(n, unlimited)
 			}
-			break // "max"
+			break // the file contains "max"
 		}
 	}
 	return unlimited

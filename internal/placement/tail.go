@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	tailOffsets    = 2048 // read of all partitions together
-	minTailOffsets = 16   // read of each partition
+	tailOffsets    = 2048 // offsets to read across all partitions
+	minTailOffsets = 16   // minimum offsets to read per partition
 	tailFetchBytes = 256 << 10
 	tailReaders    = 16
 	tailAttempts   = 4 // fetches of a partition that may make no progress

@@ -17,21 +17,18 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// The reading half of a recovery: what a fetch means is decided by
-// afterFetch, outOfRange and lineage; the fetcher sends them, a step ahead of the delivery.
-
-// step is what follows from a fetch.
+// step is the fetcher's next action after a fetch.
 type step int
 
 const (
-	stepOnward  step = iota // the position moved
+	stepOnward  step = iota // the position advanced
 	stepDone                // everything below the target is read
-	stepWait                // nothing to read yet
+	stepWait                // nothing is readable yet; retry after a backoff
 	stepRestart             // the records delivered so far may include deleted keys
 	stepCutOff              // the log ends below the target
 )
 
-// afterFetch decides what a fetch means that returned no error.
+// afterFetch chooses the step after a successful fetch at position.
 func afterFetch(position, target int64, b cursor.Batch) step {
 	switch {
 	case b.Next >= target:
@@ -45,7 +42,8 @@ func afterFetch(position, target int64, b cursor.Batch) step {
 	}
 }
 
-// outOfRange decides what OFFSET_OUT_OF_RANGE means, given the log as it was after it.
+// outOfRange chooses the step after OFFSET_OUT_OF_RANGE, given the log's span as looked up after the
+// error.
 func outOfRange(position, target int64, log wire.Span) step {
 	switch {
 	case log.Start > position:
@@ -53,27 +51,28 @@ func outOfRange(position, target int64, log wire.Span) step {
 	case log.End >= 0 && log.End < target:
 		return stepCutOff
 	default:
-		return stepWait // a leader that has not caught up
+		return stepWait // the leader has not caught up yet
 	}
 }
 
-// delivery is what the fetcher hands over: records, or the order to forget, or
-// how it ended.
+// delivery is a message from the fetcher to the Reader. It carries records, a request to reset the
+// receiver, or the outcome of the read (done or err).
 type delivery struct {
 	records []*kgo.Record
-	release func() // ends the use of the records
+	release func() // returns the records' memory for reuse
 	bytes   int
 	pos     int64
-	gap     bool // some offsets below pos were compacted
+	gap     bool // some offsets below position were compacted
 	forget  bool
 	done    bool
 	err     error
 }
 
-// fetcher reads ahead of the delivery by one fetch.
+// fetcher fetches on its own goroutine, one delivery ahead of the Reader that passes the records to
+// the receiver.
 type fetcher struct {
 	r     *Reader
-	epoch int32 // the leader epoch up to which the log is known to be whole
+	epoch int32 // the latest leader epoch whose log is known not to be truncated below the target
 	clock *stall
 	out   chan delivery
 }
@@ -82,7 +81,8 @@ func newFetcher(r *Reader) *fetcher {
 	return &fetcher{r: r, epoch: r.epoch, clock: newStall(r.StallTimeout, time.Now()), out: make(chan delivery)}
 }
 
-// send hands over, and leaves the time that it takes out of the deadline.
+// send blocks until the Reader takes d, and returns false if ctx ends first. It then restarts the
+// stall clock, so that a slow receiver does not count as a stall.
 func (f *fetcher) send(ctx context.Context, d delivery) bool {
 	select {
 	case f.out <- d:
@@ -93,9 +93,9 @@ func (f *fetcher) send(ctx context.Context, d delivery) bool {
 	return true
 }
 
-// CopyBytes gives the records bytes of their own: what a fetch returned is one buffer,
-// and a single slice of it keeps all of it in memory. It is done here and not in
-// the delivery, which has the receiver's work.
+// CopyBytes replaces the keys, values and user header values of records with copies. Fetched records
+// share one buffer, and retaining any slice of it keeps all of it in memory. The fetcher does the
+// copying, because the Reader's goroutine is busy with the receiver.
 func CopyBytes(records []*kgo.Record) {
 	for _, r := range records {
 		r.Key, r.Value = bytes.Clone(r.Key), bytes.Clone(r.Value)
@@ -107,9 +107,9 @@ func CopyBytes(records []*kgo.Record) {
 	}
 }
 
-// lineage checks, when the leader has changed, that the new one's log still has
-// everything below the target. A log that was cut and has grown again since
-// looks whole by its offsets.
+// checkTruncation verifies after a leader change that the new leader has everything below the
+// target. Offsets alone cannot show that, because a truncated log may have grown again. It returns
+// stepAdvance if the log is intact.
 func (f *fetcher) lineage(ctx context.Context, b cursor.Batch) (step, error) {
 	if f.epoch < 0 || b.Epoch <= f.epoch {
 		return stepOnward, nil
@@ -127,6 +127,7 @@ func (f *fetcher) lineage(ctx context.Context, b cursor.Batch) (step, error) {
 	return stepOnward, nil
 }
 
+// run fetches up to the target. Unless ctx ends, its last delivery has done or err set.
 func (f *fetcher) run(ctx context.Context) {
 	r := f.r
 	position, target := r.Info.Position, r.Info.Target
@@ -136,8 +137,8 @@ func (f *fetcher) run(ctx context.Context) {
 	}
 	cur := cursor.New(r.Client, r.Topic, r.Partition, 0).Reuse(r.Keep != KeepSlices)
 	defer cur.ReadAhead(ctx)()
-	var last error        // of the requests since the last progress
-	seen := wire.NoBounds // by the last fetch, if it was answered
+	var last error        // the latest error since the last successful fetch
+	seen := wire.NoBounds // from the last fetch, if it succeeded
 	pause := time.Duration(0)
 	start := position
 	replicas := make(map[int32]bool) // the brokers that were read from since start
@@ -148,7 +149,7 @@ func (f *fetcher) run(ctx context.Context) {
 		cancel()
 		var s step
 		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && last == nil && f.clock.left(time.Now()) <= 0 {
-			// The deadline cut the request short, which says nothing.
+			// The stall deadline canceled the request, so its error is not the cause of the stall.
 			f.send(ctx, delivery{err: r.stalled(ctx, f.clock, position, seen, nil)})
 			return
 		}
@@ -179,7 +180,7 @@ func (f *fetcher) run(ctx context.Context) {
 			return
 		default:
 			s = stepWait
-			expired := last != nil && f.clock.left(time.Now()) <= 0 // the earlier error says more than a timeout
+			expired := last != nil && f.clock.left(time.Now()) <= 0 // the earlier error is more useful than a timeout
 			if !expired && !errors.Is(err, cursor.ErrThrottled) {
 				last = err
 			}
@@ -190,7 +191,7 @@ func (f *fetcher) run(ctx context.Context) {
 			if r.Keep == KeepCopies {
 				CopyBytes(b.Records)
 			}
-			next := min(b.Next, target) // what is behind that is not handed over
+			next := min(b.Next, target) // records from the target on do not reach the receiver
 			if len(b.Records) > 0 || next > position {
 				if !f.send(ctx, delivery{records: b.Records, release: b.Release, bytes: b.Bytes, pos: next, gap: b.Gap}) {
 					return

@@ -6,22 +6,23 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Pool are the clients over which recoveries read side by side. A broker answers
-// the requests of a connection one after another, and kgo has one for all fetches from a
-// broker, so over a single client most recoveries would wait for the others' answers.
+// Pool gives each concurrent recovery its own client. kgo uses one connection per broker for all
+// fetches, and a broker serves a connection's requests in order, so recoveries that shared a client
+// would wait for each other. It is safe for concurrent use.
 type Pool struct {
 	NewClient func() (*kgo.Client, error)
 
 	mu   sync.Mutex
-	all  []*kgo.Client // the module's own is the first
+	all  []*kgo.Client // every client, including those in use
 	free []*kgo.Client
 }
 
+// NewPool returns a pool that owns the initial client, and calls newClient when it needs more.
 func NewPool(own *kgo.Client, more func() (*kgo.Client, error)) *Pool {
 	return &Pool{NewClient: more, all: []*kgo.Client{own}, free: []*kgo.Client{own}}
 }
 
-// take returns a client that no other recovery reads with, until it is given back.
+// get returns a client for the caller's exclusive use until put.
 func (r *Pool) take() (*kgo.Client, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -43,7 +44,7 @@ func (r *Pool) give(cl *kgo.Client) {
 	r.free = append(r.free, cl)
 }
 
-// Close closes them all, when no recovery runs any more.
+// Close closes all clients. No recovery may be running.
 func (r *Pool) Close() {
 	r.mu.Lock()
 	defer r.mu.Unlock()

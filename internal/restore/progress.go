@@ -6,13 +6,13 @@ import "time"
 type Progress struct {
 	Topic      string // snapshot topic
 	Partition  int32
-	Start      int64 // of the log when the recovery began; -1: not known yet
-	Position   int64 // behind what was read
-	Target     int64 // the high watermark up to which everything is read; -1: not known yet
-	Records    int64 // delivered, deletions included
-	Tombstones int64 // of them, deletions
-	Keyless    int64 // skipped
-	Bytes      int64 // as fetched
+	Start      int64 // the offset at which the read began; -1 if not known yet
+	Position   int64 // the next offset to read
+	Target     int64 // the offset at which the read ends; -1 if not known yet
+	Records    int64 // records delivered, including tombstones
+	Tombstones int64 // tombstones delivered
+	Keyless    int64 // records skipped because they have no key
+	Bytes      int64 // bytes fetched, before decompression
 	Restarts   int   // times the read started over because deleted keys may have been delivered
 	Took       time.Duration
 	Err        error

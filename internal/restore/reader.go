@@ -1,3 +1,23 @@
+// Package restore reads a partition of the snapshot topic to recover its state.
+//
+// A Reader delivers every snapshot committed below its target, or returns an error. The target is
+// the high watermark when the read starts, and never moves:
+//
+//	capture the log start offset, high watermark and leader epoch
+//	until the position reaches the target, fetch with read_committed:
+//	  progress:            deliver the records and restart the stall clock
+//	  no progress:         retry; a transaction is open or the broker cannot read
+//	  new leader epoch:    verify that the log was not truncated below the target
+//	  below the log start: reset the receiver and start over
+//	  above the log end:   fail; the log was truncated
+//
+// The read ends at a position, not at a record: the last offset is nearly always a commit marker,
+// and the last record may have been aborted or compacted. The target is not the last stable offset,
+// because an open transaction can hold that below committed snapshots, which the recovery would then
+// miss.
+//
+// Memory use does not depend on the topic's size. A Reader holds two fetch responses (one in flight,
+// one being decoded) and two decoded parts (one being built, one being delivered).
 package restore
 
 import (
@@ -18,30 +38,6 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
-
-// Recovery delivers every snapshot committed below the high watermark that is
-// captured at its start, or an error. The target never moves.
-//
-//	capture log start, high watermark and leader epoch
-//	until the position reaches the target
-//	  fetch (committed records, and the position behind everything returned)
-//	    progress: the stall deadline starts again
-//	    nothing: a transaction is open, or the broker cannot read now; ask again
-//	    another leader epoch: its log must still have the target
-//	    out of range: below the log start, begin again and let the receiver
-//	    forget; above the log end, the log was truncated
-//	  hand over what was read, while the next fetch is under way
-//
-// The end is a position and never a record: the last offset below a high
-// watermark is nearly always a commit marker, and the last record may have
-// been aborted or compacted away. The bound is the high watermark and not what
-// a read_committed reader takes for the end, the last stable offset: an open
-// transaction pins that below snapshots that are committed, and a recovery
-// bounded by it would miss them.
-//
-// Memory is bounded whatever the size of the topic: two answers of the leader
-// (one under way, one being decoded) and two decoded parts (one being made, one being
-// handed over).
 
 // Hooks report progress and build the public error types. Started, Progress and Done may be nil.
 type Hooks struct {
@@ -64,44 +60,46 @@ type Config struct {
 	List         wire.Lister
 	Topic        wire.Topic
 	Partition    int32
-	KnownEnd     int64 // of the log, before: it cannot end lower; -1: not known
-	TailOffsets  int64 // so many offsets before the target are read; 0: all
+	KnownEnd     int64 // a lower bound of the log's end offset; -1 if unknown
+	TailOffsets  int64 // read only this many offsets before the target; 0 reads all
 	StallTimeout time.Duration
 	FetchBytes   func(running int) int32
 	Keep         keeping
-	Slots        *Slots // nil: no other recoveries to mind
-	Pool         *Pool  // likewise
+	Slots        *Slots // limits concurrent recoveries; nil for no limit
+	Pool         *Pool  // supplies the client for fetching; required with Slots
 	Log          *slog.Logger
 	Hooks        Hooks
-	OnUpdate     func(*Progress) // is told the state, often
+	OnUpdate     func(*Progress) // called whenever the progress changes
 }
 
-// Reader is one run through a snapshot partition.
+// Reader reads one snapshot partition. It is not safe for concurrent use.
 type Reader struct {
 	Config
 
 	Info   Progress
 	sawGap bool // compaction has removed some of the offsets that were read
 	began  time.Time
-	stable int64 // when the target was captured
-	epoch  int32 // of the leader then
+	stable int64 // the last stable offset when the target was captured
+	epoch  int32 // the leader epoch when the target was captured
 }
 
-// keeping says what the receiver of a recovery does with the bytes.
+// KeepMode says whether the receiver may retain the bytes of records after its callback returns.
+// With the zero value, it must not.
 type keeping int
 
 const (
 	keepNothing keeping = iota
-	KeepCopies          // it may keep them, and gets copies
-	KeepSlices          // it may keep them, and gets slices of what was fetched
+	KeepCopies          // the receiver gets copies that it may retain
+	KeepSlices          // the receiver gets slices of the fetch buffer that it may retain
 )
 
-// maxRereads limits how often runVerified starts over.
+// maxRereads limits how often RunVerified starts over.
 const maxRereads = 3
 
-// RunVerified is run up to the high watermark, for a receiver that must see every deletion. During a
-// read that outlasts delete.retention.ms, the cleaner can remove the tombstone of a row that was already
-// delivered. The row is then gone too, so counting the log's records again reveals it.
+// RunVerified reads up to the high watermark like run, and verifies that the receiver saw every
+// deletion. During a read that outlasts retention (delete.retention.ms), the cleaner can remove the
+// tombstone of a row that was already delivered. The row is then gone too, so counting the log's
+// records again reveals it.
 func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, each func(*kgo.Record) error, forget func()) error {
 	for rereads := 0; ; rereads++ {
 		err := r.run(ctx, offsets.NoPosition, each, forget)
@@ -123,7 +121,9 @@ func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, each 
 	}
 }
 
-// run reads up to target, or to the high watermark of now.
+// run calls receive for each committed record with a key below target, or below the current high
+// watermark if target is offsets.NoPosition. If the read has to start over, it first calls reset,
+// which must discard everything received. Both callbacks run on the calling goroutine.
 func (r *Reader) run(ctx context.Context, target int64, each func(*kgo.Record) error, forget func()) (err error) {
 	r.began, r.epoch = time.Now(), wire.NoEpoch
 	r.Info = Progress{Topic: r.Topic.Name, Partition: r.Partition, Start: offsets.NoPosition, Position: offsets.NoPosition, Target: offsets.NoPosition}
@@ -196,10 +196,11 @@ func (r *Reader) run(ctx context.Context, target int64, each func(*kgo.Record) e
 	}
 }
 
-// progressInterval is how often a recovery tells how far it is.
+// progressInterval is how often a recovery logs its progress and calls Hooks.Progress.
 const progressInterval = 5 * time.Second
 
-// logProgress tells how far a slow recovery is, compared with the last time.
+// logProgress logs the recovery's rate, or that it is stalled if it is still at the previously
+// logged position.
 func (r *Reader) logProgress(info *Progress, before int64) {
 	sofar := []any{"position", info.Position, "target", info.Target, "records", info.Records, "bytes", info.Bytes, "for", info.Took.Round(time.Second)}
 	if info.Position == before {
@@ -211,7 +212,7 @@ func (r *Reader) logProgress(info *Progress, before int64) {
 		"estimate", info.Left().Round(time.Second))...)
 }
 
-// Publish shows the state of the recovery to Health.
+// Publish passes a copy of the current progress to OnUpdate, and returns the copy.
 func (r *Reader) Publish(err error) *Progress {
 	info := r.Info
 	info.Took, info.Err = time.Since(r.began), err
@@ -245,8 +246,9 @@ func (r *Reader) deliver(ctx context.Context, d delivery, each func(*kgo.Record)
 	return nil
 }
 
-// capture fixes the target. A broker that has not heard yet that it leads no more says that the log ends below what is
-// known of it, and is not believed; if that lasts, the log was truncated.
+// captureTarget looks up the log's bounds and sets the read's start and target. A former leader that
+// is unaware of its successor can report an end below KnownEnd or target, so the lookup is then
+// retried. If that persists until the stall deadline, the log was truncated.
 func (r *Reader) capture(ctx context.Context, target int64) error {
 	known := max(target, r.KnownEnd)
 	clock := newStall(r.StallTimeout, time.Now())
@@ -284,7 +286,8 @@ func (r *Reader) capture(ctx context.Context, target int64) error {
 	}
 }
 
-// whyShorter is the error of a log that is said to end below what is known of it.
+// shortLogError returns the error for a log that ends below its known end: cursor.ErrRecreated if
+// the topic ID has changed, or else a retriable error.
 func (r *Reader) whyShorter(ctx context.Context, end int64) error {
 	if t, _, err := wire.Describe(ctx, r.Client, r.Topic.Name, 1); err == nil && format.TopicIDsDiffer(format.TopicID(t.TopicID), format.TopicID(r.Topic.ID)) {
 		return cursor.ErrRecreated
@@ -296,7 +299,8 @@ func (r *Reader) impossible(err error) error {
 	return fmt.Errorf("persistence: recovery of partition %d of snapshot topic %s: %w", r.Partition, r.Topic.Name, err)
 }
 
-// warnIfHeld says at once what a recovery will have to wait for.
+// warnIfBlocked calls Hooks.Blocked if an open transaction holds the last stable offset below the
+// target.
 func (r *Reader) warnIfHeld(ctx context.Context) {
 	if r.stable >= r.Info.Target {
 		return
@@ -306,8 +310,8 @@ func (r *Reader) warnIfHeld(ctx context.Context) {
 	}
 }
 
-// stalled makes the error of a recovery that stands still. seen are the bounds
-// that the last fetch told, if it was answered.
+// stalledError diagnoses the partition and returns the error of a stalled recovery. lastBounds, from
+// the last fetch, are used if the current bounds cannot be looked up.
 func (r *Reader) stalled(ctx context.Context, clock *stall, position int64, seen wire.Bounds, cause error) error {
 	f := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, r.Info.Target, r.epoch)
 	if f.Bounds.End < 0 && seen.End >= 0 {

@@ -11,22 +11,23 @@ import (
 	"github.com/kafkafence/persistence/internal/offsets"
 )
 
-// Summary is what the headers of all snapshots say that were read.
+// Summary accumulates the headers of a partition's snapshots. Start from Unscanned, not from the
+// zero value.
 type Summary struct {
 	Records         int64
-	Committable     int64 // noPosition: none has the header
-	Source          int64 // noPosition: none has the header
+	Committable     int64 // the primary input's highest committable offset, or offsets.NoPosition
+	Source          int64 // the primary input's highest source offset, or offsets.NoPosition
 	InputID         string
-	Secondary       map[string]int64 // the highest committable offsets of further inputs, by topic
-	NewestSecondary map[string]int64 // the same, of the newest transaction only
-	Rebuild         bool             // the last one was a tombstone of a rebuild
-	Partial         bool             // that rebuild needed more transactions
-	Foreign         int64            // snapshots of another program after the last one of this library, without tombstones
-	LastForeign     int64            // the log offset of the newest of them
+	Secondary       map[string]int64 // the highest committable offset of each secondary input
+	NewestSecondary map[string]int64 // the secondary inputs' committable offsets in the newest transaction
+	Rebuild         bool             // the last record was a tombstone of a rebuild
+	Partial         bool             // the last rebuild is incomplete
+	Foreign         int64            // number of snapshots by another program after this library's last, excluding tombstones
+	LastForeign     int64            // the log offset of the newest foreign snapshot
 	inputs          format.InputSummary
 }
 
-// storedInput holds the header values of one input. Unknown offsets are noPosition.
+// StoredInput holds the header values of one input. Unknown offsets are offsets.NoPosition.
 type storedInput struct {
 	Committable, Source, StreamTime int64
 	ID                              string
@@ -46,9 +47,11 @@ func (s *Summary) OfInput(index int, topic string) storedInput {
 	return storedInput{offset(s.Secondary), offset(s.inputs.Sources), s.inputs.StreamTimes[topic], s.inputs.IDs[topic]}
 }
 
+// Unscanned is the Summary of no records.
 var Unscanned = Summary{Committable: offsets.NoPosition, Source: offsets.NoPosition}
 
-// Add takes a snapshot's headers in, and returns what they say of it.
+// Add adds the next record to the summary, and returns its user headers and source offset. A
+// rebuild's tombstone resets the summary.
 func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 	user, source, committable := format.SplitHeaders(rec.Headers)
 	if s.Rebuild = format.IsRebuild(rec.Headers); s.Rebuild {
@@ -80,7 +83,8 @@ func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 	return user, source
 }
 
-// Scan reads all snapshots below target for what their headers say.
+// Scan summarizes the snapshots below target, or below the high watermark if target is
+// offsets.NoPosition.
 func (r *Reader) Scan(ctx context.Context, target int64) (Summary, error) {
 	seen := Unscanned
 	err := r.run(ctx, target, func(rec *kgo.Record) error {
@@ -90,8 +94,8 @@ func (r *Reader) Scan(ctx context.Context, target int64) (Summary, error) {
 	return seen, err
 }
 
-// KnownKeys reads which keys the snapshots below target say something of. A tombstone does, too: up to which event
-// its key has seen all.
+// KnownKeys returns the sorted keys that have a record below target. Deleted keys are included,
+// because their tombstones still carry source offsets; keys that a rebuild deleted are not.
 func (r *Reader) KnownKeys(ctx context.Context, target int64) ([][]byte, error) {
 	known := make(map[string]struct{})
 	err := r.run(ctx, target, func(rec *kgo.Record) error {

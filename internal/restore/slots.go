@@ -6,9 +6,8 @@ import (
 	"sync"
 )
 
-// Slots lets a bounded number of recoveries run at a time, of those that
-// wait the smallest first: most partitions then serve sooner, and all of them take
-// about as long together as in any other order.
+// Slots is a semaphore that limits concurrent recoveries. It admits the smallest waiting recovery
+// first, which makes most partitions available sooner and hardly changes the total time.
 type Slots struct {
 	mu      sync.Mutex
 	all     int
@@ -18,13 +17,14 @@ type Slots struct {
 
 type waitingRecovery struct {
 	size    int64
-	granted chan struct{} // closed when it has its slot
+	granted chan struct{} // closed when the recovery gets a slot
 }
 
+// NewSlots returns Slots for n concurrent recoveries.
 func NewSlots(n int) *Slots { return &Slots{all: n, free: n} }
 
-// enter waits for a slot for a recovery of about size offsets, and reports
-// whether it got one before ctx ended.
+// acquire waits for a slot for a recovery of about size offsets, and reports whether it got one
+// before ctx ended.
 func (s *Slots) enter(ctx context.Context, size int64) bool {
 	s.mu.Lock()
 	if s.free > 0 {
@@ -47,12 +47,12 @@ func (s *Slots) enter(ctx context.Context, size int64) bool {
 	}
 	s.mu.Unlock()
 	if i < 0 {
-		s.leave() // it was given one just now
+		s.leave() // a slot was granted just as ctx ended
 	}
 	return false
 }
 
-// running is how many recoveries have a slot.
+// running returns the number of slots in use, or 1 if s is nil.
 func (s *Slots) running() int {
 	if s == nil {
 		return 1
@@ -62,6 +62,7 @@ func (s *Slots) running() int {
 	return s.all - s.free
 }
 
+// release passes a slot to the smallest waiting recovery, or frees it.
 func (s *Slots) leave() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -11,30 +11,33 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// InputTopic is one of those whose events are folded. What is asked about it goes through here.
+// InputTopic is a topic that the service consumes, with the clients to look up its offsets and
+// control its fetching.
 type InputTopic struct {
 	wire.Topic
 	consumer  *kgo.Client
 	reader    *kgo.Client
 	List      wire.Lister
-	Committed wire.CommittedOffsets // of the group, once the topic's id is known
-	listers   interleave.Listers    // for the merge
+	Committed wire.CommittedOffsets // the group's offsets; set by Preflight
+	listers   interleave.Listers    // one per leader, for MergeLog
 }
 
-// PartitionName is a partition's, for people.
+// PartitionName formats a partition for errors and logs.
 func (in *InputTopic) PartitionName(partition int32) string {
 	return fmt.Sprintf("partition %d of %s", partition, in.Name)
 }
 
+// Pause stops the group consumer from fetching the partitions.
 func (in *InputTopic) Pause(partitions ...int32) {
 	in.consumer.PauseFetchPartitions(map[string][]int32{in.Name: partitions})
 }
 
+// Resume undoes Pause.
 func (in *InputTopic) Resume(partitions ...int32) {
 	in.consumer.ResumeFetchPartitions(map[string][]int32{in.Name: partitions})
 }
 
-// MergeLog answers the merge's queries about a partition.
+// MergeLog returns the Log that runs the merge's queries for a partition.
 func (in *InputTopic) MergeLog(partition int32) *interleave.Log {
 	return &interleave.Log{Client: in.reader, Topic: in.Topic, Partition: partition, Lister: func() wire.Lister {
 		leader, _, _ := in.consumer.PartitionLeader(in.Name, partition)
@@ -42,12 +45,13 @@ func (in *InputTopic) MergeLog(partition int32) *interleave.Log {
 	}}
 }
 
-// Span looks up where a partition's log begins and ends.
+// Span looks up a partition's log start offset and high watermark.
 func (in *InputTopic) Span(ctx context.Context, partition int32) (wire.Span, error) {
 	return wire.ReadSpan(ctx, in.List, in.Name, partition)
 }
 
-// SpanForCommit is log for what a group has committed: see cutBelow.
+// SpanForCommit returns the span against which to validate a committed offset. See
+// LimitToTruncation.
 func (in *InputTopic) SpanForCommit(ctx context.Context, partition int32, committed wire.Commit) (wire.Span, error) {
 	log, err := in.Span(ctx, partition)
 	if err != nil {
@@ -59,8 +63,9 @@ func (in *InputTopic) SpanForCommit(ctx context.Context, partition int32, commit
 	return log, nil
 }
 
-// LimitToTruncation has a log that was cut below a committed offset, and has grown again, end where it was cut: the events behind
-// that are others. Where the leader does not tell, kgo finds out when it begins to fetch.
+// LimitToTruncation lowers log.End to the truncation point if the log was truncated below the
+// committed offset. The log may have grown again since, but with different records. If the lookup
+// fails, log is returned unchanged, and kgo detects the truncation when it starts to fetch.
 func LimitToTruncation(ctx context.Context, cl *kgo.Client, of kadm.PartitionDetail, log wire.Span, committed wire.Commit) wire.Span {
 	if committed.Epoch < 0 || of.LeaderEpoch <= committed.Epoch {
 		return log
@@ -74,7 +79,8 @@ func LimitToTruncation(ctx context.Context, cl *kgo.Client, of kadm.PartitionDet
 	return log
 }
 
-// OffsetAt looks up the first event that is as late as a timestamp, or where the next one will be.
+// OffsetAt returns the offset of the first record at or after a timestamp, or the last stable offset
+// if there is none.
 func (in *InputTopic) OffsetAt(ctx context.Context, partition int32, timestamp int64) (int64, error) {
 	at, _, err := in.List(ctx, in.Name, partition, timestamp, true)
 	if err == nil && at < 0 {

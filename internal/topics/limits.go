@@ -7,14 +7,14 @@ import (
 	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
-// limits are how large records may be.
+// Limits computes the size limits of produced records. It is safe for concurrent use.
 type limits struct {
 	cfg      *Config
-	Snapshot atomic.Int32 // max.message.bytes of the snapshot topic at the start; 0: not known
+	Snapshot atomic.Int32 // the snapshot topic's max.message.bytes at startup; 0 if unknown
 }
 
-// Batch bounds a batch of several records, before compression, by what the
-// snapshot topic takes.
+// Batch returns the maximum uncompressed size of a record batch: kgo.ProducerBatchMaxBytes, capped
+// by max.message.bytes for the snapshot topic.
 func (l *limits) Batch(topic string) int32 {
 	limit := l.cfg.batchMaxBytes(topic)
 	if topic == l.cfg.SnapshotTopic {
@@ -25,7 +25,7 @@ func (l *limits) Batch(topic string) int32 {
 	return limit
 }
 
-// batchMaxBytes is kgo.ProducerBatchMaxBytes.
+// batchMaxBytes returns the user's kgo.ProducerBatchMaxBytes for a topic, or kgo's default.
 func (c *Config) batchMaxBytes(topic string) int32 {
 	if c.User.BatchMaxBytes != nil {
 		return c.User.BatchMaxBytes(topic)
@@ -33,12 +33,12 @@ func (c *Config) batchMaxBytes(topic string) int32 {
 	return 1000012
 }
 
-// BatchOverhead is what a record batch and a record's own fields take at least
-// besides key, value and headers.
+// BatchOverhead is the minimum encoded size of a batch with one record, excluding key, value and
+// headers.
 const BatchOverhead = 68
 
-// Check refuses a record that is certainly too large, before it joins others. Of
-// any other the broker judges.
+// Check returns a *SizeError for a record that is certain to be too large, so that it cannot fail a
+// transaction with other writes. The broker may still reject a record that passes.
 func (l *limits) Check(topic string, size int) error {
 	if limit := l.Record(topic); size > limit {
 		return l.TooLarge(topic, size, limit)
@@ -46,8 +46,9 @@ func (l *limits) Check(topic string, size int) error {
 	return nil
 }
 
-// Record bounds a record: by what the client takes, which counts before compression,
-// and by what the topic takes if nothing is compressed.
+// Record returns the maximum size of a record's key, value and headers. The client's limit applies
+// before compression and the topic's limit after it, so the topic's is considered only if
+// compression is off.
 func (l *limits) Record(topic string) int {
 	if l.cfg.User.Compressor != nil {
 		return int(l.cfg.batchMaxBytes(topic)) - BatchOverhead
@@ -55,6 +56,7 @@ func (l *limits) Record(topic string) int {
 	return int(l.Batch(topic)) - BatchOverhead
 }
 
+// TooLarge returns a *SizeError that names the setting behind the limit.
 func (l *limits) TooLarge(topic string, size, limit int) error {
 	by := "kgo.ProducerBatchMaxBytes, which counts before compression"
 	if limit < int(l.cfg.batchMaxBytes(topic))-BatchOverhead {
@@ -63,7 +65,7 @@ func (l *limits) TooLarge(topic string, size, limit int) error {
 	return &SizeError{size, limit, fmt.Sprintf("%v: %d bytes for topic %s, but the limit is %d plus %d of batch overhead (%s)", errdefs.ErrRecordTooLarge, size, topic, limit, BatchOverhead, by)}
 }
 
-// SizeError is ErrRecordTooLarge with the numbers.
+// SizeError wraps ErrRecordTooLarge with the record's size and the limit, in bytes.
 type SizeError struct {
 	Size, Limit int
 	text        string

@@ -20,8 +20,8 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// preflight is what is checked before the group is joined, so that a service that cannot work
-// disturbs nobody. What it learns stays in the topics and the limits.
+// preflight runs the startup checks and stores what it learns in the Set. It runs before the group
+// is joined, so that a misconfigured service causes no rebalance.
 type preflight struct {
 	*Set
 	transactionVersion func(context.Context) (int16, error)
@@ -82,7 +82,7 @@ func (p *preflight) run(ctx context.Context) error {
 	return p.checkSnapshotConfig(ctx, snapshot)
 }
 
-// checkVersions refuses brokers that are too old for the fence, or for the user.
+// checkVersions fails if a broker is too old for the fence or for kgo.MinVersions.
 func (p *preflight) checkVersions(ctx context.Context) error {
 	brokers, err := p.adm.ApiVersions(ctx)
 	if err != nil {
@@ -112,8 +112,8 @@ func (p *preflight) checkVersions(ctx context.Context) error {
 	return nil
 }
 
-// checkTransactionTimeout compares it with what the brokers allow, if they say so to this client. Else
-// the first takeover is refused.
+// checkTransactionTimeout fails if TransactionTimeout exceeds the brokers' maximum. If this client
+// cannot read the maximum, the check passes, and the first takeover fails instead.
 func (p *preflight) checkTransactionTimeout(ctx context.Context) error {
 	if most, _ := wire.MaxTransactionTimeout(ctx, p.Reader); most > 0 && p.cfg.TxnTimeout > most {
 		return fmt.Errorf("persistence: TransactionTimeout %v exceeds the brokers' transaction.max.timeout.ms of %v; lower the option or raise the broker setting", p.cfg.TxnTimeout, most)
@@ -121,8 +121,7 @@ func (p *preflight) checkTransactionTimeout(ctx context.Context) error {
 	return nil
 }
 
-// checkCompression refuses a compressor of the user's if recoveries could not read what it
-// makes.
+// checkCompression fails if recovery could not decompress the output of the user's compressor.
 func (p *preflight) checkCompression() error {
 	if p.cfg.User.Compressor == nil {
 		return nil
@@ -130,7 +129,7 @@ func (p *preflight) checkCompression() error {
 	sample := bytes.Repeat([]byte("snapshot "), 100)
 	packed, codec := p.cfg.User.Compressor.Compress(new(bytes.Buffer), sample)
 	if packed == nil {
-		return nil // it is sent as it is
+		return nil // the batch would be sent uncompressed
 	}
 	decompressor, _ := p.Reader.OptValue(kgo.WithDecompressor).(kgo.Decompressor)
 	out, err := decompressor.Decompress(packed, codec)
@@ -143,6 +142,7 @@ func (p *preflight) checkCompression() error {
 	return nil
 }
 
+// createSnapshotTopic creates the compacted topic, and waits until it appears in the metadata.
 func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (kadm.TopicDetail, error) {
 	compact := "compact"
 	configs := map[string]*string{"cleanup.policy": &compact}
@@ -152,7 +152,7 @@ func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (ka
 	r, err := p.adm.CreateTopic(ctx, int32(partitions), p.cfg.Replication, configs, p.Snapshot.Name)
 	if err == nil {
 		p.cfg.Logger.Info("created the snapshot topic", "topic", p.Snapshot.Name, "partitions", partitions)
-	} else if !errors.Is(err, kerr.TopicAlreadyExists) { // as where another member did at the same time
+	} else if !errors.Is(err, kerr.TopicAlreadyExists) { // another member may have created it concurrently
 		return kadm.TopicDetail{}, fmt.Errorf("persistence: creating snapshot topic %s with %d partitions and replication %d: %w (%s)",
 			p.Snapshot.Name, partitions, p.cfg.Replication, err, r.ErrMessage)
 	}
@@ -167,6 +167,9 @@ func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (ka
 	}
 }
 
+// checkSnapshotConfig requires cleanup.policy=compact, stores the topic's size limit and tombstone
+// retention, and warns about weak replication. Without the DescribeConfigs ACL it only logs a
+// warning.
 func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail) error {
 	name := p.Snapshot.Name
 	rcs, err := p.adm.DescribeTopicConfigs(ctx, name)
@@ -203,7 +206,7 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 	if n, err := strconv.ParseInt(settings["max.message.bytes"], 10, 32); err == nil && n > 0 {
 		p.Limits.Snapshot.Store(int32(n))
 	}
-	if ms, err := strconv.ParseInt(settings["delete.retention.ms"], 10, 32); err == nil { // else over 24 days
+	if ms, err := strconv.ParseInt(settings["delete.retention.ms"], 10, 32); err == nil { // a value over 24 days overflows and leaves the default
 		p.TombstoneRetention = time.Duration(ms) * time.Millisecond
 	}
 	brokers, err := p.adm.ListBrokers(ctx)
@@ -218,7 +221,8 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 	return nil
 }
 
-// identifyInputs finds out which topics the inputs are, and how many partitions they have.
+// identifyInputs looks up the inputs' topic IDs and returns their partition count, which must be the
+// same for all.
 func (p *preflight) identifyInputs(ctx context.Context) (partitions int, err error) {
 	for i, in := range p.Inputs() {
 		found, err := p.lookUpInput(ctx, in.Name)

@@ -19,16 +19,17 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Of several inputs, one is the first. Its commits have the facts of the ownership in their metadata, and the source
-// offsets of snapshots are its own. So a service that had one input gets others, and may lose them again, without a
-// change to what is stored, and members of both releases can work in one group. Which input it is, the group's commits
-// say.
+// One of a service's inputs is the primary input. Its commit metadata describes the ownership, and
+// the source offsets in snapshot headers refer to it. A service can therefore add and remove
+// secondary inputs without changing stored data, and members with and without them can share a
+// group. The primary input is not configured: it is derived from the group's commits, or else from
+// the snapshots.
 
-// orderInputs puts the first input first.
+// orderInputs determines the primary input and moves it to the front of Inputs.
 func (p *preflight) orderInputs(ctx context.Context, partitions int) error {
 	inputs := p.Inputs()
 	if len(inputs) == 1 {
-		return nil // a takeover sees whether that is the first one
+		return nil // each takeover verifies that the only input is the primary one
 	}
 	commits, err := p.commitMetadata(ctx, inputs, partitions)
 	if err != nil {
@@ -60,7 +61,7 @@ func (p *preflight) orderInputs(ctx context.Context, partitions int) error {
 	return nil
 }
 
-// commitMetadata fetches that of all partitions, by topic.
+// commitMetadata fetches the metadata of the group's commits, indexed by topic and partition.
 func (p *preflight) commitMetadata(ctx context.Context, inputs []*InputTopic, partitions int) (map[string][]string, error) {
 	found := make(map[string][]string, len(inputs))
 	var asks []func() error
@@ -83,8 +84,8 @@ func (p *preflight) commitMetadata(ctx context.Context, inputs []*InputTopic, pa
 	return found, wait.Concurrently(asks...)
 }
 
-// rideOut tries again what fails for reasons that may pass, as where a topic has only just been made, for
-// RecoveryStallTimeout.
+// retry calls try with backoff until it succeeds, fails with a non-retriable error, or
+// RecoveryStallTimeout expires. Transient errors are common just after a topic is created.
 func (p *preflight) rideOut(ctx context.Context, try func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, p.cfg.StallTimeout)
 	defer cancel()
@@ -96,8 +97,9 @@ func (p *preflight) rideOut(ctx context.Context, try func(context.Context) error
 	}
 }
 
-// firstInput finds the primary input in the metadata of the group's commits, or returns "". If several
-// inputs were committed as the primary one, it returns the most recent, which is not certain.
+// primaryFromCommits finds the primary input in the metadata of the group's commits, or returns "".
+// If several inputs were committed as the primary one, it returns the most recent, and certain is
+// false.
 func firstInput(inputs []string, commits map[string][]string) (first string, certain bool, err error) {
 	latest, candidates := int64(-1), make(map[string]bool)
 	for _, topic := range inputs {
@@ -155,16 +157,19 @@ func unknownPrimary(candidates []wire.Topic) error {
 		"start once with only the inputs that the snapshots were written with, then add the others", names)
 }
 
-// notFirst refuses a service that does without the first input.
+// primaryNotConsumed returns the error for a service that consumes topic but not the primary input
+// that topic's commits name.
 func notFirst(topic, first string) error {
 	return fmt.Errorf("persistence: the group's offsets of %s were committed by a service whose primary input is %s, which this service does not consume; the snapshots refer to its offsets, so keep it in kgo.ConsumeTopics even if its records are ignored", topic, first)
 }
 
-// newestSnapshots is how many offsets of a log are read to find out whose it is: the last snapshot of each transaction
-// says so. A changelog that was moved here says nothing, and may be large.
+// primaryScanOffsets is how many offsets primaryFromSnapshots reads at the end of a log. The tail is
+// enough, because the last snapshot of every transaction identifies the input. A changelog migrated
+// from another library has no such headers, and may be too large to read in full.
 const newestSnapshots = 1000
 
-// firstOfSnapshots finds the first input by what the snapshots name, for a group that has lost its offsets.
+// primaryFromSnapshots finds the primary input in the snapshots' headers, for a group that has lost
+// its offsets. It returns "" if no snapshot that it read has an input offset.
 func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (string, error) {
 	logs, asks := make([]wire.Span, partitions), make([]func() error, partitions)
 	for id := range logs {
@@ -178,7 +183,7 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 	if err := wait.Concurrently(asks...); err != nil {
 		return "", fmt.Errorf("persistence: listing the offsets of snapshot topic %s: %w", p.Snapshot.Name, err)
 	}
-	var written []int32 // partitions, that with the most writes first
+	var written []int32 // non-empty partitions, highest end offset first
 	for id, log := range logs {
 		if !log.Empty() {
 			written = append(written, int32(id))
@@ -186,7 +191,7 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 	}
 	slices.SortFunc(written, func(a, b int32) int { return cmp.Compare(logs[b].End, logs[a].End) })
 	candidates, needed := p.All(), false
-	for _, id := range written { // an idle one may name a topic that is gone, or none if its snapshots were moved here
+	for _, id := range written { // an idle partition may name a deleted topic, or none if its snapshots were migrated
 		r := p.cfg.NewReader(p.Reader, p.Snapshot, id, p.cfg.StallTimeout, slog.New(slog.DiscardHandler))
 		r.TailOffsets = newestSnapshots
 		seen, err := r.Scan(ctx, offsets.NoPosition)
@@ -206,7 +211,7 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 	return "", nil
 }
 
-// CheckCommitIsPrimary refuses a partition whose states count their events by another input.
+// CheckCommitIsPrimary returns an error if topic's commit names another topic as the primary input.
 func CheckCommitIsPrimary(topic string, committed wire.Commit) error {
 	if meta, _ := format.ParseMetadata(committed.Metadata); meta.Primary != "" && meta.Primary != topic {
 		return notFirst(topic, meta.Primary)

@@ -1,3 +1,9 @@
+// Package topics holds the metadata of a module's input and snapshot topics, and validates it at
+// startup.
+//
+// After Set.Preflight succeeds, all topics exist with the same partition count, their IDs are
+// recorded, and the primary input is first in Set.Inputs. The IDs and the order never change
+// afterwards. The partition counts are refreshed when the group assigns a partition beyond them.
 package topics
 
 import (
@@ -36,25 +42,30 @@ type Config struct {
 	NewReader func(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *restore.Reader
 }
 
-// Set are those of a module: the inputs, and where the snapshots are.
+// Set holds a module's input topics and its snapshot topic. It is safe for concurrent use once
+// Preflight has returned.
 type Set struct {
 	Limits   *limits
 	cfg      *Config
 	Reader   *kgo.Client
 	adm      *kadm.Client
 	List     wire.Lister
-	ordered  atomic.Pointer[[]*InputTopic] // see inputs
-	Snapshot wire.Topic                    // its id is known once preflight has passed
-	// TombstoneRetention is the snapshot topic's delete.retention.ms, or Kafka's default if preflight may not read it.
+	ordered  atomic.Pointer[[]*InputTopic] // the inputs; Preflight moves the primary one to the front
+	Snapshot wire.Topic                    // Preflight sets its ID
+	// TombstoneRetention is the snapshot topic's delete.retention.ms, or Kafka's default if Preflight
+	// cannot read it.
 	TombstoneRetention time.Duration
-	// PrimaryUnproven is set by preflight if neither commits nor recent snapshots determined the primary input.
+	// PrimaryUnproven is set by Preflight if neither commits nor recent snapshots determined the primary
+	// input.
 	PrimaryUnproven bool
 	counts          struct {
 		sync.Mutex
-		inputs, snapshots int // see partitions
+		inputs, snapshots int // partition counts; 0 if not known yet
 	}
 }
 
+// NewSet returns a Set without doing I/O. consumer is the group consumer, and reader is the client
+// for lookups.
 func NewSet(cfg *Config, consumer, reader *kgo.Client) *Set {
 	t := &Set{cfg: cfg, Limits: &limits{cfg: cfg}, Reader: reader, adm: kadm.NewClient(reader), List: wire.NewLister(reader), Snapshot: wire.Topic{Name: cfg.SnapshotTopic}, TombstoneRetention: 24 * time.Hour}
 	var inputs []*InputTopic
@@ -65,21 +76,22 @@ func NewSet(cfg *Config, consumer, reader *kgo.Client) *Set {
 	return t
 }
 
-// Inputs are all of them, the first one first: see first.go.
+// Inputs returns the input topics, with the primary input first after Preflight. The caller must not
+// modify the slice.
 func (t *Set) Inputs() []*InputTopic { return *t.ordered.Load() }
 
-// Primary is the first one.
+// Primary returns the primary input.
 func (t *Set) Primary() *InputTopic { return t.Inputs()[0] }
 
-// Partitions says how many there are of each input topic, and of the snapshot topic if there is one; 0: that is
-// not known yet.
+// Partitions returns the partition counts of the inputs and of the snapshot topic, or 0 before
+// Preflight. Without a snapshot topic, both are the inputs' count.
 func (t *Set) Partitions() (inputs, snapshots int) {
 	t.counts.Lock()
 	defer t.counts.Unlock()
 	return t.counts.inputs, t.counts.snapshots
 }
 
-// count notes how many there are, and reports whether the inputs had another number.
+// setCounts stores the partition counts, and reports whether that of the inputs changed.
 func (t *Set) count(inputs, snapshots int) (changed bool) {
 	t.counts.Lock()
 	defer t.counts.Unlock()
@@ -88,7 +100,8 @@ func (t *Set) count(inputs, snapshots int) (changed bool) {
 	return changed
 }
 
-// IsRecreated reports whether one of the topics has another id than when Run began.
+// IsRecreated reports whether an input topic's ID has changed since Preflight. A failed lookup
+// counts as unchanged.
 func (t *Set) IsRecreated(ctx context.Context) bool {
 	return slices.ContainsFunc(t.Inputs(), func(in *InputTopic) bool {
 		now, _, err := wire.Describe(ctx, in.reader, in.Name, time.Millisecond)
@@ -96,6 +109,8 @@ func (t *Set) IsRecreated(ctx context.Context) bool {
 	})
 }
 
+// lookUpInput describes an input topic, and fails unless the topic exists and this client may read
+// it.
 func (t *Set) lookUpInput(ctx context.Context, topic string) (kadm.TopicDetail, error) {
 	found, err := t.describe(ctx, topic)
 	switch {
@@ -111,10 +126,11 @@ func (t *Set) lookUpInput(ctx context.Context, topic string) (kadm.TopicDetail, 
 	return found, mayUse(found, kadm.OpRead)
 }
 
-// mayUse refuses a topic that this client may describe and not use, as far as brokers tell.
+// checkACLs returns an error if the topic's metadata shows that this client lacks a required
+// operation.
 func mayUse(t kadm.TopicDetail, need ...kadm.ACLOperation) error {
 	if !slices.Contains(t.AuthorizedOperations, kadm.OpDescribe) {
-		return nil // they do not, since it was described
+		return nil // Describe succeeded, so this broker does not report authorized operations
 	}
 	for _, op := range need {
 		if !slices.Contains(t.AuthorizedOperations, op) {
@@ -124,13 +140,14 @@ func mayUse(t kadm.TopicDetail, need ...kadm.ACLOperation) error {
 	return nil
 }
 
-// describe looks a topic up. Err in the result has lasted: a broker may not have heard of
-// a new topic yet, which another one soon tells, or be in trouble that passes.
+// describe fetches a topic's metadata. It retries transient topic errors for RecoveryStallTimeout,
+// and an unknown topic for 500 ms, since brokers learn of new topics asynchronously. A topic error
+// that persists is returned in the result's Err.
 func (t *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, error) {
 	began := time.Now()
 	for pause := 10 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
-		ts, err := t.adm.ListTopics(kadm.WithAuthorizedOps(ctx), topic) // which is asked past kgo's cache
-		if errors.Is(err, kerr.TopicAuthorizationFailed) {              // with an answer for no topic
+		ts, err := t.adm.ListTopics(kadm.WithAuthorizedOps(ctx), topic) // bypasses kgo's cache
+		if errors.Is(err, kerr.TopicAuthorizationFailed) {              // kadm returns no topics with this error
 			return kadm.TopicDetail{Topic: topic, Err: err}, nil
 		} else if err != nil {
 			return kadm.TopicDetail{}, fmt.Errorf("persistence: describing topic %s: %w", topic, err)
@@ -152,8 +169,9 @@ func (t *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, err
 	}
 }
 
-// CheckPartition refuses a partition that the snapshot topic does not have, as
-// after the input has grown. It asks the cluster again before it does.
+// CheckPartition checks that an assigned partition can be taken over. For a partition beyond the
+// snapshot topic's known count, as after partitions were added to the input, it refreshes the counts
+// and returns ErrPartitionMismatch if they differ.
 func (t *Set) CheckPartition(ctx context.Context, id int32) error {
 	if _, known := t.Partitions(); int(id) < known {
 		return nil
@@ -190,7 +208,8 @@ func (t *Set) CheckPartition(ctx context.Context, id int32) error {
 		id, t.Primary().Name, inputs, t.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, evenOut(inputs, snapshots))
 }
 
-// evenOut says what to do about partition counts that differ.
+// partitionCountRemedy returns the advice for input and snapshot topics with different partition
+// counts.
 func evenOut(input, snapshots int) string {
 	use := fmt.Sprintf("use a snapshot topic with %d partitions", input)
 	if input < snapshots {
@@ -199,7 +218,7 @@ func evenOut(input, snapshots int) string {
 	return "if partitions were added to the input, move the state with fencectl repartition (--dry-run first); do not add partitions to the snapshot topic yourself, or moved keys lose their state; if there is no state yet, " + use
 }
 
-// All are the inputs as they are asked for.
+// All returns the names and IDs of the input topics, in the order of Inputs.
 func (t *Set) All() (all []wire.Topic) {
 	for _, in := range t.Inputs() {
 		all = append(all, in.Topic)

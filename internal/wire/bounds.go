@@ -7,21 +7,24 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// Span is a log's offsets, from start to before end; -1: not known.
+// Span is the offset range [Start, End) of a log. Unknown offsets are -1.
 type Span struct{ Start, End int64 }
 
+// Empty reports whether the span contains no offset.
 func (s Span) Empty() bool { return s.Start >= s.End }
 
-// Bounds are all that a leader tells of where a log ends; -1: not known.
+// Bounds is a log's Span with its last stable offset and leader epoch. Unknown values are -1.
 type Bounds struct {
 	Span
 	Stable int64 // the last stable offset
-	Epoch  int32 // of the leader that told the end
+	Epoch  int32 // the epoch of the leader that reported End
 }
 
+// NoBounds is the Bounds in which every value is unknown.
 var NoBounds = Bounds{Span{-1, -1}, -1, NoEpoch}
 
-// ReadSpan asks for a log's span, all of it or nothing.
+// ReadSpan looks up the log start offset and high watermark. If either lookup fails, both are
+// unknown.
 func ReadSpan(ctx context.Context, list Lister, topic string, partition int32) (Span, error) {
 	s := NoBounds.Span
 	err := wait.Concurrently(
@@ -40,7 +43,7 @@ func ReadSpan(ctx context.Context, list Lister, topic string, partition int32) (
 	return s, nil
 }
 
-// ReadBounds asks for a log's bounds, all of them or none.
+// ReadBounds looks up a log's bounds. If any lookup fails, it returns NoBounds with the error.
 func ReadBounds(ctx context.Context, list Lister, topic string, partition int32) (Bounds, error) {
 	b := NoBounds
 	err := wait.Concurrently(
@@ -63,7 +66,8 @@ func ReadBounds(ctx context.Context, list Lister, topic string, partition int32)
 	return b, nil
 }
 
-// LookupTimeout bounds each look-up.
+// LookupTimeout is the timeout that callers apply to a single metadata or offset lookup.
 const LookupTimeout = 5 * time.Second
 
+// NoEpoch stands for an unknown leader epoch.
 const NoEpoch int32 = -1

@@ -10,20 +10,21 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// A member that takes over hundreds of partitions asks several things about each, and a
-// broker answers the requests of a connection one after another. So questions that come
-// while a request of their kind is under way are sent together, in the next request.
-
-// merger sends questions of one kind together. They wait for the request before them, but
-// no longer than mergeWait: it may be held up by a broker that they do not need.
+// batcher combines concurrent queries of type Q into one request, and returns an answer of type A to
+// each caller. A member that takes over hundreds of partitions needs several lookups for each, and a
+// broker serves a connection's requests one at a time. So queries that arrive while a request is in
+// flight are sent together in the next one. A query never gets the result of a request that was sent
+// before it arrived.
 type merger[Q comparable, A any] struct {
-	ask func(map[Q]result[A]) // answers each
+	ask func(map[Q]result[A]) // sends one request, and stores a result under every key of the map
 
 	mu      sync.Mutex
 	waiting map[Q][]chan result[A]
 	asking  bool
 }
 
+// maxBatchWait limits how long queries wait for the previous request, which may be held up by a
+// broker that they do not need.
 const mergeWait = 50 * time.Millisecond
 
 type result[A any] struct {
@@ -35,6 +36,8 @@ func newMerger[Q comparable, A any](ask func(map[Q]result[A])) *merger[Q, A] {
 	return &merger[Q, A]{ask: ask, waiting: make(map[Q][]chan result[A])}
 }
 
+// get queues a query, and blocks until its result arrives or ctx ends. The end of ctx does not
+// cancel the request.
 func (m *merger[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
 	answered := make(chan result[A], 1)
 	m.mu.Lock()
@@ -52,6 +55,7 @@ func (m *merger[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
 	}
 }
 
+// run sends batches until no query is waiting.
 func (m *merger[Q, A]) run() {
 	for {
 		m.mu.Lock()
@@ -84,7 +88,8 @@ func (m *merger[Q, A]) run() {
 	}
 }
 
-// NewLister asks over a client.
+// NewLister returns a Lister that batches concurrent lookups with the same timestamp and isolation
+// level.
 func NewLister(cl *kgo.Client) Lister {
 	type kind struct {
 		at        int64
@@ -106,10 +111,11 @@ func NewLister(cl *kgo.Client) Lister {
 	}
 }
 
-// CommittedOffsets fetches a group's offsets in a topic, for many partitions.
+// CommittedOffsets fetches a group's committed offsets in one topic. Concurrent calls are batched
+// into one OffsetFetch.
 type CommittedOffsets struct{ stable, latest *merger[int32, Commit] }
 
-// NewCommittedOffsets asks over a client.
+// NewCommittedOffsets returns a CommittedOffsets that sends its requests with cl.
 func NewCommittedOffsets(cl *kgo.Client, group string, topic Topic) CommittedOffsets {
 	fetch := func(stable bool) *merger[int32, Commit] {
 		return newMerger(func(results map[int32]result[Commit]) {
@@ -125,12 +131,12 @@ func (c CommittedOffsets) Get(ctx context.Context, partition int32) (Commit, err
 	return c.stable.get(ctx, partition)
 }
 
-// Latest returns what is committed now, whatever is pending.
+// Latest returns a partition's committed offset, ignoring pending transactions.
 func (c CommittedOffsets) Latest(ctx context.Context, partition int32) (Commit, error) {
 	return c.latest.get(ctx, partition)
 }
 
-// Stable is Get, but waits until no such transaction is pending.
+// Stable is like Get, but waits until no transaction that may change the offset is pending.
 func (c CommittedOffsets) Stable(ctx context.Context, partition int32) (at Commit, err error) {
 	err = until(ctx, kerr.UnstableOffsetCommit, func() error {
 		at, err = c.Get(ctx, partition)
@@ -139,20 +145,21 @@ func (c CommittedOffsets) Stable(ctx context.Context, partition int32) (at Commi
 	return at, err
 }
 
-// Fencer ends transactions of others, by an InitProducerID of their transactional id. Those who ask
-// for the same id while a request is under way share the next.
+// Fencer fences other producers by sending InitProducerID for their transactional IDs. Calls for the
+// same ID that arrive while a request is in flight share the next request.
 type Fencer struct {
 	cl  *kgo.Client
 	mu  sync.Mutex
 	ids map[string]*merger[struct{}, struct{}]
 }
 
-// NewFencer asks over a client.
+// NewFencer returns a Fencer that sends its requests with cl.
 func NewFencer(cl *kgo.Client) *Fencer {
 	return &Fencer{cl: cl, ids: make(map[string]*merger[struct{}, struct{}])}
 }
 
-// of is the id's own: one whose transaction does not end holds up no other.
+// batcherFor returns the batcher of a transactional ID. Each ID has its own, so that a stuck
+// transaction does not delay the others.
 func (e *Fencer) of(id string) *merger[struct{}, struct{}] {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -165,14 +172,15 @@ func (e *Fencer) of(id string) *merger[struct{}, struct{}] {
 	return e.ids[id]
 }
 
-// Fence returns when nothing of the id is open any more, and nothing that its producer sends is
-// accepted.
+// Fence blocks until the transactional ID has no open transaction and its previous producer is
+// fenced, or ctx ends.
 func (e *Fencer) Fence(ctx context.Context, transactionalID string) error {
 	_, err := e.of(transactionalID).get(ctx, struct{}{})
 	return err
 }
 
-// NewTransactionVersion asks over a client, as [TransactionVersion] does.
+// NewTransactionVersion returns a function like [TransactionVersion] whose concurrent calls share
+// requests.
 func NewTransactionVersion(cl *kgo.Client) func(context.Context) (int16, error) {
 	type nothing struct{}
 	asked := newMerger(func(results map[nothing]result[int16]) {
@@ -186,13 +194,13 @@ func leftOut(what string, partition int32, topic string) error {
 	return fmt.Errorf("the %s response omits partition %d of %s", what, partition, topic)
 }
 
-// ListOffset asks a Lister about a single partition.
+// ListOffset looks up a single offset without batching. See [Lister] for the arguments.
 func ListOffset(ctx context.Context, cl *kgo.Client, topic string, partition int32, at int64, committed bool) (int64, error) {
 	offset, _, err := NewLister(cl)(ctx, topic, partition, at, committed)
 	return offset, err
 }
 
-// StableOffset asks CommittedOffsets about a single partition.
+// StableOffset is [CommittedOffsets.Stable] for a single lookup.
 func StableOffset(ctx context.Context, cl *kgo.Client, group string, topic Topic, partition int32) (Commit, error) {
 	return NewCommittedOffsets(cl, group, topic).Stable(ctx, partition)
 }

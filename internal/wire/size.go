@@ -2,7 +2,7 @@ package wire
 
 import "github.com/twmb/franz-go/pkg/kgo"
 
-// HeaderSize is what headers take at least.
+// HeaderSize returns a lower bound of the encoded size of record headers, in bytes.
 func HeaderSize(hs []kgo.RecordHeader) int {
 	n := 0
 	for i := range hs {

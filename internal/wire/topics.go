@@ -12,8 +12,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// Describe returns a topic's partitions with their leaders, and the brokers. It takes them
-// from kgo's cache if they are no older than maxAge; 0 is the client's own limit.
+// Describe returns a topic's metadata and the cluster's brokers. It uses kgo's cache if that is no
+// older than maxAge; 0 selects the client's own limit.
 func Describe(ctx context.Context, cl *kgo.Client, topic string, maxAge time.Duration) (kmsg.MetadataResponseTopic, []kmsg.MetadataResponseBroker, error) {
 	r := kmsg.NewPtrMetadataRequest()
 	t := kmsg.NewMetadataRequestTopic()
@@ -29,17 +29,17 @@ func Describe(ctx context.Context, cl *kgo.Client, topic string, maxAge time.Dur
 	return resp.Topics[0], resp.Brokers, kerr.ErrorForCode(resp.Topics[0].ErrorCode)
 }
 
-// Leaders is what a producer has to know about a topic. It is immutable.
+// Leaders is the topic metadata that a producer needs. It is immutable.
 type Leaders struct {
 	Topic
-	ByPartition []int32 // by partition, -1: none at present
-	All         []int32 // partitions
-	Available   []int32 // those that have a leader, and one in the rack if there are any
+	ByPartition []int32 // the broker ID of each partition's leader; -1 if it has none
+	All         []int32 // all partition numbers
+	Available   []int32 // partitions with a leader; only those in the preferred rack, if there are any
 	Brokers     map[int32]kgo.BrokerMetadata
 }
 
-// Topics caches topics' leaders for all producers of a member. Of several that ask for the
-// same topic at the same time, one sends a request.
+// Topics caches partition leaders for all producers of a member. Concurrent lookups of the same
+// topic share one request.
 type Topics struct {
 	cl     *kgo.Client
 	maxAge time.Duration
@@ -49,26 +49,27 @@ type Topics struct {
 	absent map[string]absence
 }
 
-// absence is a time during which every answer said that a topic does not exist.
+// absence is a period in which the brokers kept reporting that a topic does not exist.
 type absence struct{ since, last time.Time }
 
-// absenceAge is how long an absence is kept after the last question about its topic.
+// absenceTTL is how long an absence is remembered after the last lookup of its topic.
 const absenceAge = time.Minute
 
+// leaderLookup is a metadata request that is in flight, or its cached result.
 type question struct {
 	done    chan struct{}
-	leaders *Leaders // these and the rest after done
+	leaders *Leaders // leaders and err are set before done is closed
 	err     error
 	asked   time.Time
 }
 
-// NewTopics asks over a client, and anew once an answer is older than maxAge. Leaders in
-// the rack are preferred; empty: none are.
+// NewTopics returns a cache whose entries expire after maxAge. If rack is not empty,
+// Leaders.Available prefers leaders in that rack.
 func NewTopics(cl *kgo.Client, maxAge time.Duration, rack string) *Topics {
 	return &Topics{cl: cl, maxAge: maxAge, rack: rack, known: make(map[string]*question), absent: make(map[string]absence)}
 }
 
-// Leaders returns what is known of a topic, or asks.
+// Leaders returns a topic's leaders from the cache, or blocks to fetch them. Errors are not cached.
 func (t *Topics) Leaders(ctx context.Context, topic string) (*Leaders, error) {
 	t.mu.Lock()
 	q := t.known[topic]
@@ -86,8 +87,8 @@ func (t *Topics) Leaders(ctx context.Context, topic string) (*Leaders, error) {
 	}
 }
 
-// Forget drops what l says, after a leader that it names has refused a request. The next
-// call of Leaders asks the cluster.
+// Forget evicts l, unless a newer entry has replaced it. Call it after one of its leaders has
+// rejected a request.
 func (t *Topics) Forget(l *Leaders) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -96,8 +97,8 @@ func (t *Topics) Forget(l *Leaders) {
 	}
 }
 
-// UnknownFor returns for how long every answer has said that the topic does not exist; 0 if
-// the last one did not.
+// UnknownFor returns how long the brokers have been reporting that the topic does not exist. A
+// successful lookup resets it to 0.
 func (t *Topics) UnknownFor(topic string) time.Duration {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -105,7 +106,7 @@ func (t *Topics) UnknownFor(topic string) time.Duration {
 	return a.last.Sub(a.since)
 }
 
-// note keeps the absences up to date. t.mu is held.
+// trackAbsence updates the topic's absence with the result of a lookup. The caller holds t.mu.
 func (t *Topics) note(topic string, err error) {
 	switch now := time.Now(); {
 	case errors.Is(err, kerr.UnknownTopicOrPartition):
@@ -124,7 +125,7 @@ func (t *Topics) note(topic string, err error) {
 func (t *Topics) ask(topic string, q *question) {
 	d, brokers, err := Describe(t.cl.Context(), t.cl, topic, 1)
 	if err == nil && len(d.Partitions) == 0 {
-		err = kerr.LeaderNotAvailable // it is being made
+		err = kerr.LeaderNotAvailable // the topic is being created
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()

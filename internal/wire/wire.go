@@ -1,10 +1,10 @@
-// Package wire sends the requests that franz-go offers only through its own
-// producer and group consumer, or not at all: those of a transaction, stable offset
-// fetches, and log bounds.
+// Package wire sends the Kafka requests that franz-go offers only inside its own producer and group
+// consumer, or not at all: transaction requests, stable offset fetches, and lookups of log bounds
+// and leaders.
 //
-// Each function sends one request (resent while the answer says "not yet") and
-// returns the broker's error as a *kerr.Error, undecided: what it means for
-// the ownership is for the caller to say.
+// Transaction requests are retried on CONCURRENT_TRANSACTIONS, and stable offset fetches on
+// UNSTABLE_OFFSET_COMMIT. Other broker errors are returned as a *kerr.Error without interpretation:
+// the caller decides what they mean for an ownership.
 package wire
 
 import (
@@ -23,8 +23,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 )
 
-// Topic is a topic's name and id: newer requests go by the id, older ones by
-// the name, so both are filled in.
+// Topic is a topic's name and ID. Newer request versions use the ID and older ones the name, so both
+// are sent.
 type Topic struct {
 	Name string
 	ID   [16]byte
@@ -39,31 +39,31 @@ type Member struct {
 	Generation int32
 }
 
-// Commit is a partition's offset as a group commits it: the next one to read (-1: the group has
-// none), the leader epoch of the record before it (-1: unknown), and the metadata.
+// Commit is a group's committed offset for one partition. Offset is the next offset to read, or -1
+// if the group has none. Epoch is the leader epoch of the preceding record, or -1 if unknown.
 type Commit struct {
 	Offset   int64
 	Epoch    int32
 	Metadata string
 }
 
-// Producer is what identifies a transaction's producer.
+// Producer identifies a transactional producer.
 type Producer struct {
 	TransactionalID string
 	ID              int64
 	Epoch           int16
 }
 
-// The waits between two tries of what the broker answers "not yet". The markers of
-// a small transaction take about as long as an answer does, so the first tries follow one
-// another: an idle process sleeps for a millisecond at least, whatever a timer says.
+// Backoff of retryOn. The first attempts are made without a pause: writing a small transaction's
+// markers takes about one round trip, whereas an idle process cannot sleep for less than a
+// millisecond.
 const (
 	triesAtOnce = 3
 	minBackoff  = time.Millisecond
 	maxBackoff  = 20 * time.Millisecond
 )
 
-// until resends while send answers with again, and ends with ctx.
+// retryOn calls send until it returns anything other than the retriable error, or ctx ends.
 func until(ctx context.Context, again *kerr.Error, send func() error) error {
 	backoff := minBackoff
 	for tries := 1; ; tries++ {
@@ -85,9 +85,9 @@ func until(ctx context.Context, again *kerr.Error, send func() error) error {
 	}
 }
 
-// InitProducerID begins a producer's life, and waits until what its transactional id
-// had open is over. The coordinator ends a transaction that is open for longer than
-// timeout.
+// InitProducerID obtains a producer ID and epoch, which fences earlier producers with the
+// transactional ID. It blocks until their open transaction has ended. timeout is the new producer's
+// transaction timeout.
 func InitProducerID(ctx context.Context, cl kmsg.Requestor, transactionalID string, timeout time.Duration) (p Producer, err error) {
 	err = until(ctx, kerr.ConcurrentTransactions, func() error {
 		r := kmsg.NewPtrInitProducerIDRequest()
@@ -102,8 +102,8 @@ func InitProducerID(ctx context.Context, cl kmsg.Requestor, transactionalID stri
 	return p, err
 }
 
-// EndTxn commits or aborts the transaction, and returns the producer of the next one: from
-// transaction.version 2 on each has an epoch of its own.
+// EndTxn commits or aborts the transaction, and returns the Producer for the next one. From
+// transaction.version 2 on, every transaction has a new epoch.
 func EndTxn(ctx context.Context, cl kmsg.Requestor, p Producer, commit bool) (next Producer, err error) {
 	next = p
 	err = until(ctx, kerr.ConcurrentTransactions, func() error {
@@ -138,7 +138,7 @@ func AddPartitionsToTxn(ctx context.Context, cl kmsg.Requestor, p Producer, part
 		}
 		for _, t := range resp.Topics {
 			for _, p := range t.Partitions {
-				// The others are not attempted for the sake of the one that failed.
+				// OPERATION_NOT_ATTEMPTED only means that another partition failed. Prefer that partition's error.
 				if e := kerr.ErrorForCode(p.ErrorCode); err == nil || errors.Is(err, kerr.OperationNotAttempted) && e != nil {
 					err = e
 				}
@@ -162,16 +162,16 @@ func AddOffsetsToTxn(ctx context.Context, cl kmsg.Requestor, p Producer, group s
 	})
 }
 
-// Offsets are those of a topic's partitions.
+// Offsets holds the offsets to commit for one topic.
 type Offsets struct {
 	Topic
 	Partitions map[int32]Commit
 }
 
-// TxnOffsetCommit puts the offsets of topics' partitions into the open transaction; from
-// transaction.version 2 on it also opens it. A coordinator that refuses a member gives all partitions
-// the same error. If they differ, the result is a *kerr.Error only for errors that concern a single
-// offset and that a retry cannot fix.
+// TxnOffsetCommit adds offsets to the transaction; from transaction.version 2 on it also opens the
+// transaction. A coordinator that rejects the member returns the same error for all partitions. If
+// the errors differ, the result wraps a *kerr.Error only if that concerns a single offset and a
+// retry cannot fix it.
 func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Member, offsets []Offsets) error {
 	return until(ctx, kerr.ConcurrentTransactions, func() error {
 		r := kmsg.NewPtrTxnOffsetCommitRequest()
@@ -215,7 +215,8 @@ func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Membe
 	})
 }
 
-// rejectedOffset finds an offset that the coordinator will never accept. It may accept the others.
+// rejectedOffset returns an error for the first offset that the coordinator rejected permanently, or
+// nil.
 func rejectedOffset(offsets []Offsets, resp *kmsg.TxnOffsetCommitResponse) error {
 	for _, t := range resp.Topics {
 		for _, p := range t.Partitions {
@@ -234,7 +235,7 @@ func rejectedOffset(offsets []Offsets, resp *kmsg.TxnOffsetCommitResponse) error
 	return nil
 }
 
-// nameOf is the topic of an answer, which may go by the id.
+// topicName returns the name of a topic in the response, which may carry only the ID.
 func nameOf(offsets []Offsets, t kmsg.TxnOffsetCommitResponseTopic) string {
 	for _, o := range offsets {
 		if t.Topic == "" && t.TopicID == o.ID {
@@ -244,7 +245,8 @@ func nameOf(offsets []Offsets, t kmsg.TxnOffsetCommitResponseTopic) string {
 	return t.Topic
 }
 
-// MaxTransactionTimeout is the lowest limit of the brokers that tell theirs, or 0. The error says why others do not.
+// MaxTransactionTimeout returns the lowest transaction.max.timeout.ms among the brokers, or 0 if
+// none reported it. If only some brokers fail, it returns both a value and their errors.
 func MaxTransactionTimeout(ctx context.Context, cl *kgo.Client) (least time.Duration, err error) {
 	adm := kadm.NewClient(cl)
 	brokers, err := adm.ListBrokers(ctx)
@@ -280,7 +282,8 @@ func LeaveGroup(ctx context.Context, cl kmsg.Requestor, m Member) error {
 	return err
 }
 
-// committedOffsets fetches a group's offsets of a topic's partitions.
+// fetchCommittedOffsets sends one OffsetFetch for the partitions that are the keys of results, and
+// stores a result for each.
 func committedOffsets(ctx context.Context, cl *kgo.Client, group string, topic Topic, stable bool, results map[int32]result[Commit]) {
 	for id := range results {
 		results[id] = result[Commit]{err: leftOut("OffsetFetch", id, topic.Name)}
@@ -290,9 +293,9 @@ func committedOffsets(ctx context.Context, cl *kgo.Client, group string, topic T
 			results[id] = result[Commit]{err: err}
 		}
 	}
-	// Unlike for other requests, kgo does not look for another coordinator when the
-	// broker of the one that it knows cannot be reached, but when its metadata no
-	// longer has that broker. What is wrong with the topic, the answer says too.
+	// Refresh the metadata first. For OffsetFetch, unlike other requests, kgo replaces an unreachable
+	// coordinator only once that broker is gone from its metadata. The error can be ignored, because
+	// OffsetFetch reports topic errors too.
 	_, _, _ = Describe(ctx, cl, topic.Name, 0)
 	r := kmsg.NewPtrOffsetFetchRequest()
 	r.RequireStable = stable
@@ -310,7 +313,7 @@ func committedOffsets(ctx context.Context, cl *kgo.Client, group string, topic T
 		fail(err)
 		return
 	}
-	for _, g := range resp.Groups { // kgo puts an older broker's answer in here too
+	for _, g := range resp.Groups { // kgo also converts responses of older versions to this form
 		if err := kerr.ErrorForCode(g.ErrorCode); err != nil {
 			fail(err)
 			return
@@ -331,16 +334,16 @@ func committed(offset int64, epoch int32, metadata *string) Commit {
 	return c
 }
 
-// Timestamps that ListOffset understands besides milliseconds.
+// Special timestamps for a Lister.
 const (
 	LogStart int64 = -2
 	LogEnd   int64 = -1
 )
 
-// Lister looks up one offset of one partition: LogStart, LogEnd (the high
-// watermark, or the last stable offset when committed), or the first offset
-// at or after a timestamp (-1 if there is none). The epoch is that of the leader under
-// which it holds, for LogEnd (-1 where a broker does not tell).
+// Lister looks up one offset of a partition with ListOffsets. timestamp is LogStart, LogEnd (the
+// high watermark, or the last stable offset if committed is set), or a time in milliseconds, which
+// yields the first offset at or after it, or -1. For LogEnd, epoch is the leader epoch, or -1 if the
+// broker does not report it.
 type Lister func(ctx context.Context, topic string, partition int32, at int64, committed bool) (offset int64, epoch int32, err error)
 
 type place struct {
@@ -353,7 +356,8 @@ type listed struct {
 	epoch  int32
 }
 
-// listOffsets looks up offsets of partitions that may have different leaders.
+// listOffsets queries the leaders of the partitions that are the keys of results, and stores a
+// result for each.
 func listOffsets(ctx context.Context, cl *kgo.Client, at int64, committed bool, results map[place]result[listed]) {
 	r := kmsg.NewPtrListOffsetsRequest()
 	r.ReplicaID = -1
@@ -392,9 +396,9 @@ func listOffsets(ctx context.Context, cl *kgo.Client, at int64, committed bool, 
 	}
 }
 
-// EpochEnd asks the leader where a leader epoch ended in its log: the first
-// offset of the next epoch that the log has, or the log's end. -1: it does not
-// know. Corresponds to OffsetForLeaderEpoch (KIP-320).
+// EpochEnd returns the end offset of a leader epoch in the leader's log (OffsetForLeaderEpoch,
+// KIP-320): the first offset of the next epoch, or the log end. It returns -1 if the leader does not
+// know the epoch.
 func EpochEnd(ctx context.Context, cl *kgo.Client, leader int32, topic string, partition, epoch int32) (int64, error) {
 	r := kmsg.NewPtrOffsetForLeaderEpochRequest()
 	r.ReplicaID = -1
@@ -416,11 +420,11 @@ func EpochEnd(ctx context.Context, cl *kgo.Client, leader int32, topic string, p
 	return -1, fmt.Errorf("the OffsetForLeaderEpoch response omits partition %d of %s", partition, topic)
 }
 
-// TransactionVersion asks a broker for the cluster's finalized
-// transaction.version: 0 where there is none. The versions of requests that
-// brokers advertise do not tell.
+// TransactionVersion returns the cluster's finalized transaction.version, or 0 if it has none. It
+// cannot be derived from the request versions that brokers advertise.
 func TransactionVersion(ctx context.Context, cl *kgo.Client) (int16, error) {
-	// It names no software, so that kgo names the user's: brokers know the connection by it from then on.
+	// Leave the software name empty so that kgo fills in the user's. The broker labels the connection
+	// with it from then on.
 	r := kmsg.NewPtrApiVersionsRequest()
 	resp, err := r.RequestWith(ctx, cl)
 	if err != nil {
@@ -437,13 +441,12 @@ func TransactionVersion(ctx context.Context, cl *kgo.Client) (int16, error) {
 	return 0, nil
 }
 
-// perTransaction are the requests, with the versions, by which a client takes part in
-// transaction.version 2: it registers nothing any more, and gets an epoch for each
-// transaction.
+// txnV2Versions are the request versions from which a client uses transaction.version 2, where
+// partitions and offsets are registered implicitly and every transaction has a new epoch.
 var perTransaction = map[kmsg.Key]int16{kmsg.Produce: 12, kmsg.TxnOffsetCommit: 5, kmsg.EndTxn: 5}
 
-// Usable is the transaction.version that a client can go by on a cluster: below 2, if
-// the versions that the user capped (nil: none) leave only the older protocol.
+// Usable returns the transaction.version that a client can use: the cluster's, but at most 1 if the
+// user's kgo.MaxVersions rules out version 2. user may be nil.
 func Usable(user *kversion.Versions, transactionVersion int16) int16 {
 	if user == nil {
 		return transactionVersion
@@ -456,10 +459,9 @@ func Usable(user *kversion.Versions, transactionVersion int16) int16 {
 	return transactionVersion
 }
 
-// PinVersions caps what a transactional client sends to what the cluster's
-// transaction.version allows, even if the feature is raised while the client lives:
-// below 2, a newer version would skip registering offsets and partitions. Versions the
-// user capped already are kept.
+// PinVersions returns the maximum request versions for a transactional client, within the user's
+// own. Below transaction.version 2 it excludes the versions that skip registering offsets and
+// partitions, so the client keeps its protocol even if the cluster is upgraded while it runs.
 func PinVersions(user *kversion.Versions, transactionVersion int16) *kversion.Versions {
 	transactionVersion = Usable(user, transactionVersion)
 	if user == nil {
