@@ -18,21 +18,21 @@ func TestAnInputThatStaysIsReadFromWhereTheNextOwnershipBegins(t *testing.T) {
 		assigned.Add(inputs, map[string][]int32{topic: {0}})
 		assigned.RecordFetchedOffsets(inputs, map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(at)}})
 	}
-	moves := func() (moved []bool) {
+	seeks := func() (moved []bool) {
 		p := newTestInputs(t, discard, "orders", "profiles")
 		assigned.ApplyFetchedOffsets(p)
 		for _, in := range p.All {
-			require.True(t, in.isLocated())
+			require.True(t, in.hasFetchedOffset())
 			in.Begin(offsets.Position{Offset: 100}, wire.Span{})
-			_, move := in.start()
-			moved = append(moved, move)
+			_, seek := in.activate()
+			moved = append(moved, seek)
 		}
 		return moved
 	}
 	assign("orders", 100)
 	assign("profiles", 100)
-	require.Equal(t, []bool{false, false}, moves())
+	require.Equal(t, []bool{false, false}, seeks())
 	require.Equal(t, []int32{0}, assigned.Remove(inputs, map[string][]int32{"profiles": {0}}))
 	assign("profiles", 100)
-	require.Equal(t, []bool{true, false}, moves())
+	require.Equal(t, []bool{true, false}, seeks())
 }

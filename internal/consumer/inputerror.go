@@ -18,21 +18,21 @@ import (
 const (
 	// inputGracePeriod is how long an input can be unreadable before it is reported as interrupted or
 	// has failed.
-	inputPatience = 30 * time.Second
+	inputGracePeriod = 30 * time.Second
 	// streakGap is the time without an error that ends a streak. It exceeds kgo's default dial timeout
 	// of 10 s; errorStreak.maxGap extends it for longer timeouts.
-	inputPause = 20 * time.Second
+	streakGap = 20 * time.Second
 )
 
 // OnBrokerConnect implements kgo.HookBrokerConnect. kgo does not report an unreachable leader as a fetch error.
-func (l *Poller) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _ net.Conn, err error) {
+func (p *Poller) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _ net.Conn, err error) {
 	if err == nil {
 		return
 	}
-	for _, p := range l.All() {
-		for _, in := range p.All {
-			if leader, _, _ := l.Client.PartitionLeader(in.Topic.Name, in.ID); leader == b.NodeID {
-				in.suspend(err, took)
+	for _, ins := range p.All() {
+		for _, in := range ins.All {
+			if leader, _, _ := p.Client.PartitionLeader(in.Topic.Name, in.ID); leader == b.NodeID {
+				in.recordConnectError(err, took)
 			}
 		}
 	}
@@ -40,77 +40,77 @@ func (l *Poller) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _ net
 
 // errorStreak tracks consecutive fetch errors with no record between them. The zero value is an
 // empty streak.
-type trouble struct {
-	err         error
-	since, last time.Time
-	told        time.Time
-	took        time.Duration // duration of the last failed connection attempt
+type errorStreak struct {
+	err             error
+	firstAt, lastAt time.Time
+	loggedAt        time.Time
+	dialTime        time.Duration // duration of the last failed connection attempt
 }
 
 // maxGap returns the longest time between two errors of the same streak.
-func (t *trouble) pause() time.Duration { return max(inputPause, t.took+inputPause/2) }
+func (s *errorStreak) maxGap() time.Duration { return max(streakGap, s.dialTime+streakGap/2) }
 
 // add records an error, and returns how long the streak has lasted.
-func (t *trouble) note(err error, now time.Time) time.Duration {
-	if t.err == nil || now.Sub(t.last) > t.pause() {
-		t.since, t.told = now, time.Time{}
+func (s *errorStreak) add(err error, now time.Time) time.Duration {
+	if s.err == nil || now.Sub(s.lastAt) > s.maxGap() {
+		s.firstAt, s.loggedAt = now, time.Time{}
 	}
-	t.err, t.last = err, now
-	return now.Sub(t.since)
+	s.err, s.lastAt = err, now
+	return now.Sub(s.firstAt)
 }
 
 // shouldLog reports whether to log the streak now: after inputGracePeriod, and then once a minute.
-func (t *trouble) tell() bool {
-	if t.last.Sub(t.since) < inputPatience || t.last.Sub(t.told) < time.Minute {
+func (s *errorStreak) shouldLog() bool {
+	if s.lastAt.Sub(s.firstAt) < inputGracePeriod || s.lastAt.Sub(s.loggedAt) < time.Minute {
 		return false
 	}
-	t.told = t.last
+	s.loggedAt = s.lastAt
 	return true
 }
 
 // persistentError returns the latest error if the streak is ongoing and has lasted for
 // inputGracePeriod, or else nil.
-func (t *trouble) lasting(now time.Time) error {
-	if t.err == nil || now.Sub(t.last) > t.pause() || t.last.Sub(t.since) < inputPatience {
+func (s *errorStreak) persistentError(now time.Time) error {
+	if s.err == nil || now.Sub(s.lastAt) > s.maxGap() || s.lastAt.Sub(s.firstAt) < inputGracePeriod {
 		return nil
 	}
-	return t.err
+	return s.err
 }
 
 // classifyFetchError decides what a fetch error means, given how long its streak has lasted. It
 // returns nil if the fetch should be retried. Otherwise it returns err wrapped in ErrInput or
 // ErrInputUnreadable.
-func inputFailure(err error, lasted time.Duration) error {
-	var broker *kerr.Error
-	_, loss := errors.AsType[*kgo.ErrDataLoss](err)
-	patient := lasted < inputPatience
+func classifyFetchError(err error, lasted time.Duration) error {
+	var brokerErr *kerr.Error
+	_, dataLoss := errors.AsType[*kgo.ErrDataLoss](err)
+	inGracePeriod := lasted < inputGracePeriod
 	switch {
-	case loss || errors.Is(err, kerr.OffsetOutOfRange):
+	case dataLoss || errors.Is(err, kerr.OffsetOutOfRange):
 		return fmt.Errorf("%w: %w", errdefs.ErrInput, err)
 	case errors.Is(err, kgo.ErrMaxDecompress): // kgo does not retry
-		return unreadable(err, "raise kgo.MaxDecompressBatchBytes")
+		return unreadableError(err, "raise kgo.MaxDecompressBatchBytes")
 	case strings.HasPrefix(err.Error(), "unknown magic "): // kgo skips the batch, which would lose records
-		return unreadable(err, damaged)
-	case patient:
+		return unreadableError(err, corruptBatchRemedy)
+	case inGracePeriod:
 		return nil
 	case errors.Is(err, kerr.UnknownTopicID):
 		return fmt.Errorf("%w: the topic was deleted or recreated: %w", errdefs.ErrInput, err)
 	case errors.Is(err, kerr.TopicAuthorizationFailed):
-		return unreadable(err, "allow Read on the topic")
+		return unreadableError(err, "allow Read on the topic")
 	case errdefs.IsAny(err, kerr.UnsupportedCompressionType, kerr.UnsupportedVersion):
-		return unreadable(err, "the client's protocol version is too old, check kgo.MaxVersions")
+		return unreadableError(err, "the client's protocol version is too old, check kgo.MaxVersions")
 	case errdefs.IsNonRetriable(err):
-		return unreadable(err, "check the client's credentials and ACLs")
-	case errors.As(err, &broker):
+		return unreadableError(err, "check the client's credentials and ACLs")
+	case errors.As(err, &brokerErr):
 		return nil
 	case strings.Contains(err.Error(), "BrokerMax"):
-		return unreadable(err, "raise kgo.BrokerMaxReadBytes or kgo.BrokerMaxWriteBytes, or lower kgo.FetchMaxBytes")
+		return unreadableError(err, "raise kgo.BrokerMaxReadBytes or kgo.BrokerMaxWriteBytes, or lower kgo.FetchMaxBytes")
 	}
-	return unreadable(err, damaged)
+	return unreadableError(err, corruptBatchRemedy)
 }
 
-const damaged = "a batch is corrupt or needs another kgo.WithDecompressor; if no replica has an intact copy, move the group's offset past it and start once with OnMismatch(OffsetAhead, Accept)"
+const corruptBatchRemedy = "a batch is corrupt or needs another kgo.WithDecompressor; if no replica has an intact copy, move the group's offset past it and start once with OnMismatch(OffsetAhead, Accept)"
 
-func unreadable(err error, remedy string) error {
+func unreadableError(err error, remedy string) error {
 	return fmt.Errorf("%w: %w (%s)", errdefs.ErrInputUnreadable, err, remedy)
 }

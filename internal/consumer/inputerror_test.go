@@ -16,7 +16,7 @@ import (
 )
 
 func TestWhatAnErrorOfAFetchMeans(t *testing.T) {
-	const lasting = inputPatience
+	const lasting = inputGracePeriod
 	for _, c := range []struct {
 		err         error
 		once, later error // nil: it may pass
@@ -40,7 +40,7 @@ func TestWhatAnErrorOfAFetchMeans(t *testing.T) {
 		{kerr.UnknownTopicOrPartition, nil, nil, ""},
 	} {
 		for lasted, want := range map[time.Duration]error{0: c.once, lasting - 1: c.once, lasting: c.later, time.Hour: c.later} {
-			got := inputFailure(c.err, lasted)
+			got := classifyFetchError(c.err, lasted)
 			if want == nil {
 				require.NoError(t, got, "%v after %v", c.err, lasted)
 				continue
@@ -56,23 +56,23 @@ func TestWhatAnErrorOfAFetchMeans(t *testing.T) {
 func TestOneAnswerOfABrokerEndsNothing(t *testing.T) {
 	for code := range int16(200) {
 		if err := kerr.ErrorForCode(code); err != nil && !errors.Is(err, kerr.OffsetOutOfRange) {
-			require.NoError(t, inputFailure(err, 0))
+			require.NoError(t, classifyFetchError(err, 0))
 		}
 	}
 }
 
 func TestATroubleIsARunOfErrors(t *testing.T) {
-	var tr trouble
+	var tr errorStreak
 	at := func(d time.Duration) time.Time { return time.Unix(0, 0).Add(d) }
-	require.NoError(t, tr.lasting(at(0)))
-	for d := time.Duration(0); d < inputPatience; d += inputPause {
-		require.Equal(t, d, tr.note(kerr.UnknownServerError, at(d)))
-		require.NoError(t, tr.lasting(at(d)), "it may pass")
+	require.NoError(t, tr.persistentError(at(0)))
+	for d := time.Duration(0); d < inputGracePeriod; d += streakGap {
+		require.Equal(t, d, tr.add(kerr.UnknownServerError, at(d)))
+		require.NoError(t, tr.persistentError(at(d)), "it may pass")
 	}
-	require.Equal(t, inputPatience, tr.note(kerr.KafkaStorageError, at(inputPatience)))
-	require.Equal(t, kerr.KafkaStorageError, tr.lasting(at(inputPatience+inputPause)))
-	require.NoError(t, tr.lasting(at(inputPatience+inputPause+1)), "it has passed")
-	require.Zero(t, tr.note(kerr.UnknownServerError, at(inputPatience+inputPause+1)), "another one")
+	require.Equal(t, inputGracePeriod, tr.add(kerr.KafkaStorageError, at(inputGracePeriod)))
+	require.Equal(t, kerr.KafkaStorageError, tr.persistentError(at(inputGracePeriod+streakGap)))
+	require.NoError(t, tr.persistentError(at(inputGracePeriod+streakGap+1)), "it has passed")
+	require.Zero(t, tr.add(kerr.UnknownServerError, at(inputGracePeriod+streakGap+1)), "another one")
 }
 
 // kgo reads on behind some damages. Then the events there would be left out, and the
@@ -95,7 +95,7 @@ func TestNoDamageIsReadOver(t *testing.T) {
 			fp, next := read(damaged)
 			if fp.Err != nil && next > 5 {
 				passed++
-				require.Error(t, inputFailure(fp.Err, 0), "byte %d: %v", i, fp.Err)
+				require.Error(t, classifyFetchError(fp.Err, 0), "byte %d: %v", i, fp.Err)
 			}
 		}
 	}

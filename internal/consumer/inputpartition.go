@@ -36,34 +36,34 @@ type InputPartition struct {
 
 	mu struct {
 		sync.Mutex
-		kgoAt  int64            // where kgo starts without a seek; offsets.NoPosition if unknown or outdated
-		resume offsets.Position // where the ownership starts to read
-		left   int64            // clientOffset if it differs from resume, until the first record arrives
+		clientOffset    int64            // where kgo starts without a seek; offsets.NoPosition if unknown or outdated
+		resume          offsets.Position // where the ownership starts to read
+		abandonedOffset int64            // clientOffset if it differs from resume, until the first record arrives
 
-		active  bool  // whether polled records are accepted; changes only between polls
-		next    int64 // the offset after the last record read
-		batches []offsets.Batch
-		records int
-		bytes   int
-		since   time.Time // when the buffer last became non-empty
-		paused  bool
-		err     error   // the error that ended reading permanently
-		trouble trouble // all fetch and connection errors
-		fault   trouble // only the errors that end reading if they persist
-		closed  bool
+		active        bool  // whether polled records are accepted; changes only between polls
+		popLocked     int64 // the offset after the last record read
+		batches       []offsets.Batch
+		records       int
+		bytes         int
+		bufferedSince time.Time // when the buffer last became non-empty
+		paused        bool
+		err           error       // the error that ended reading permanently
+		allErrors     errorStreak // all fetch and connection errors
+		fatalErrors   errorStreak // only the errors that end reading if they persist
+		closed        bool
 	}
 }
 
 // maxBufferedBytes is the buffer size at which fetching a partition is paused. Fetching resumes at
 // half that size. Pausing discards what kgo has prefetched, so a handler that is only slightly
 // behind should not reach the limit: it is several times the default kgo.FetchMaxPartitionBytes.
-const maxWaiting = 16 << 20
+const maxBufferedBytes = 16 << 20
 
 // NewInputPartition returns an inactive input that signals wake whenever a fetch result is
 // delivered.
 func NewInputPartition(topic *topics.InputTopic, id int32, log *slog.Logger, wake chan<- struct{}) *InputPartition {
 	in := &InputPartition{Topic: topic, ID: id, log: log, OffsetFetched: make(chan struct{}), wake: wake}
-	in.mu.kgoAt, in.mu.left = offsets.NoPosition, offsets.NoPosition
+	in.mu.clientOffset, in.mu.abandonedOffset = offsets.NoPosition, offsets.NoPosition
 	return in
 }
 
@@ -72,24 +72,24 @@ func (in *InputPartition) String() string { return in.Topic.PartitionName(in.ID)
 
 // SetFetchedOffset records the offset at which kgo starts to consume, and closes OffsetFetched. Only
 // the first call has an effect.
-func (in *InputPartition) SetFetchedOffset(at int64) {
+func (in *InputPartition) SetFetchedOffset(offset int64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if !in.isLocated() {
-		in.mu.kgoAt = at
+	if !in.hasFetchedOffset() {
+		in.mu.clientOffset = offset
 		close(in.OffsetFetched)
 	}
 }
 
 // requireSeek records that kgo's position may have moved, so that activate asks for a seek.
-func (in *InputPartition) unlocate() {
+func (in *InputPartition) requireSeek() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.kgoAt = offsets.NoPosition
+	in.mu.clientOffset = offsets.NoPosition
 }
 
 // hasFetchedOffset reports whether SetFetchedOffset has been called.
-func (in *InputPartition) isLocated() bool {
+func (in *InputPartition) hasFetchedOffset() bool {
 	select {
 	case <-in.OffsetFetched:
 		return true
@@ -102,22 +102,22 @@ func (in *InputPartition) isLocated() bool {
 //
 // If kgo started at another offset, data loss that it reports for that offset is ignored, because
 // the ownership does not read from there. This happens when a committed offset outlives its topic.
-func (in *InputPartition) Begin(resume offsets.Position, log wire.Span) {
-	in.End = log.End
+func (in *InputPartition) Begin(resume offsets.Position, span wire.Span) {
+	in.End = span.End
 	in.Offsets.Start(resume)
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if in.mu.resume = resume; in.mu.kgoAt == resume.Offset {
+	if in.mu.resume = resume; in.mu.clientOffset == resume.Offset {
 		return
 	}
-	in.mu.left = in.mu.kgoAt
-	if isLossAt(in.mu.err, in.mu.left) {
+	in.mu.abandonedOffset = in.mu.clientOffset
+	if isDataLossAt(in.mu.err, in.mu.abandonedOffset) {
 		in.mu.err = nil
 	}
 }
 
 // isDataLossAt reports whether err is kgo's report that the log was truncated below position.
-func isLossAt(err error, position int64) bool {
+func isDataLossAt(err error, position int64) bool {
 	loss, ok := errors.AsType[*kgo.ErrDataLoss](err)
 	return ok && loss.ConsumedTo == position
 }
@@ -131,11 +131,11 @@ func (in *InputPartition) Resume() offsets.Position {
 
 // activate makes deliver accept records. It returns the resume position, and whether kgo must seek
 // to it.
-func (in *InputPartition) start() (at offsets.Position, move bool) {
+func (in *InputPartition) activate() (resume offsets.Position, seek bool) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.active, in.mu.next = true, in.mu.resume.Offset
-	return in.mu.resume, in.mu.kgoAt != in.mu.resume.Offset
+	in.mu.active, in.mu.popLocked = true, in.mu.resume.Offset
+	return in.mu.resume, in.mu.clientOffset != in.mu.resume.Offset
 }
 
 // deliver buffers the records of a fetch and handles its error. Only the Poller calls it.
@@ -146,27 +146,27 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 	if in.mu.closed || in.mu.err != nil {
 		return // after an error, kgo may continue from another offset
 	}
-	if isLossAt(err, in.mu.left) {
+	if isDataLossAt(err, in.mu.abandonedOffset) {
 		return
 	}
 	switch {
 	case len(records) == 0:
 	case !in.mu.active:
-		in.mu.kgoAt = offsets.NoPosition // fetching was resumed early: drop the records and seek back later
+		in.mu.clientOffset = offsets.NoPosition // fetching was resumed early: drop the records and seek back later
 	default:
-		in.mu.left, in.mu.trouble, in.mu.fault = offsets.NoPosition, trouble{}, trouble{}
-		events, between := offsets.FilterControlRecords(records, &in.mu.next)
-		if len(between) > 0 {
-			in.Offsets.AddGaps(between)
+		in.mu.abandonedOffset, in.mu.allErrors, in.mu.fatalErrors = offsets.NoPosition, errorStreak{}, errorStreak{}
+		batch, gaps := offsets.FilterControlRecords(records, &in.mu.popLocked)
+		if len(gaps) > 0 {
+			in.Offsets.AddGaps(gaps)
 		}
-		in.put(events)
+		in.pushLocked(batch)
 	}
 	// An error counts even before activation. It then concerns the committed offset, which kgo validates
 	// as soon as the partition is assigned.
 	if err != nil {
-		in.failed(err, time.Now())
+		in.handleErrorLocked(err, time.Now())
 	}
-	if in.mu.bytes >= maxWaiting && !in.mu.paused {
+	if in.mu.bytes >= maxBufferedBytes && !in.mu.paused {
 		in.mu.paused = true
 		in.Topic.Pause(in.ID)
 	}
@@ -175,41 +175,41 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 
 // handleErrorLocked records a fetch error, and ends reading if the error is fatal. The caller holds
 // in.mu.
-func (in *InputPartition) failed(err error, now time.Time) {
-	lasted := in.mu.trouble.note(err, now)
-	fault := time.Duration(0)
-	if inputFailure(err, inputPatience) != nil { // transient errors do not use up this error's grace period
-		fault = in.mu.fault.note(err, now)
+func (in *InputPartition) handleErrorLocked(err error, now time.Time) {
+	lasted := in.mu.allErrors.add(err, now)
+	fatalLasted := time.Duration(0)
+	if classifyFetchError(err, inputGracePeriod) != nil { // transient errors do not use up this error's grace period
+		fatalLasted = in.mu.fatalErrors.add(err, now)
 	}
-	if failure := inputFailure(err, fault); failure != nil {
+	if failure := classifyFetchError(err, fatalLasted); failure != nil {
 		in.mu.err = fmt.Errorf("persistence: %v: %w", in, failure)
 		in.log.Error("fetching the input failed permanently", "error", failure)
-	} else if !kerr.IsRetriable(err) || in.mu.trouble.tell() { // a routine leader change is not logged
+	} else if !kerr.IsRetriable(err) || in.mu.allErrors.shouldLog() { // a routine leader change is not logged
 		in.log.Warn("fetching the input failed; retrying", "error", err, "since", lasted)
 	}
 }
 
 // recordConnectError records a failed connection to the partition's leader. kgo retries, and the
 // error never ends reading.
-func (in *InputPartition) suspend(why error, took time.Duration) {
+func (in *InputPartition) recordConnectError(err error, dialTime time.Duration) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.trouble.took = took
-	if lasted := in.mu.trouble.note(why, time.Now()); in.mu.trouble.tell() {
-		in.log.Warn("the input partition's leader is unreachable; retrying", "error", why, "since", lasted)
+	in.mu.allErrors.dialTime = dialTime
+	if lasted := in.mu.allErrors.add(err, time.Now()); in.mu.allErrors.shouldLog() {
+		in.log.Warn("the input partition's leader is unreachable; retrying", "error", err, "since", lasted)
 	}
 }
 
 // pushLocked appends a batch to the buffer. The caller holds in.mu.
-func (in *InputPartition) put(events offsets.Batch) {
-	if len(events.Records) == 0 {
+func (in *InputPartition) pushLocked(batch offsets.Batch) {
+	if len(batch.Records) == 0 {
 		return
 	}
 	if in.mu.records == 0 {
-		in.mu.since = time.Now()
+		in.mu.bufferedSince = time.Now()
 	}
-	in.mu.batches = append(in.mu.batches, events)
-	in.mu.records, in.mu.bytes = in.mu.records+len(events.Records), in.mu.bytes+events.Bytes
+	in.mu.batches = append(in.mu.batches, batch)
+	in.mu.records, in.mu.bytes = in.mu.records+len(batch.Records), in.mu.bytes+batch.Bytes
 }
 
 // take returns the oldest buffered batch without blocking. If the buffer is empty, it returns the
@@ -220,7 +220,7 @@ func (in *InputPartition) take() ([]*kgo.Record, error) {
 	if len(in.mu.batches) == 0 {
 		return nil, in.mu.err
 	}
-	return in.next(), nil
+	return in.popLocked(), nil
 }
 
 // takeAll is like take, but drains the buffer. It also returns the offset up to which the input has
@@ -229,25 +229,25 @@ func (in *InputPartition) takeAll() (all []*kgo.Record, position int64, err erro
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if len(in.mu.batches) == 0 {
-		return nil, in.mu.next, in.mu.err
+		return nil, in.mu.popLocked, in.mu.err
 	}
-	all = in.next()
+	all = in.popLocked()
 	for len(in.mu.batches) > 0 {
-		all = append(all, in.next()...)
+		all = append(all, in.popLocked()...)
 	}
-	return all, in.mu.next, nil
+	return all, in.mu.popLocked, nil
 }
 
 // popLocked removes the oldest batch from a non-empty buffer, and resumes fetching once there is
 // room. The caller holds in.mu.
-func (in *InputPartition) next() []*kgo.Record {
+func (in *InputPartition) popLocked() []*kgo.Record {
 	next := in.mu.batches[0]
 	in.mu.batches[0] = offsets.Batch{}
 	if in.mu.batches = in.mu.batches[1:]; len(in.mu.batches) == 0 {
 		in.mu.batches = nil
 	}
 	in.mu.records, in.mu.bytes = in.mu.records-len(next.Records), in.mu.bytes-next.Bytes
-	if in.mu.paused && in.mu.bytes <= maxWaiting/2 {
+	if in.mu.paused && in.mu.bytes <= maxBufferedBytes/2 {
 		in.mu.paused = false
 		in.Topic.Resume(in.ID)
 	}
@@ -258,7 +258,7 @@ func (in *InputPartition) next() []*kgo.Record {
 func (in *InputPartition) backlog() (int, time.Time) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	return in.mu.records, in.mu.since
+	return in.mu.records, in.mu.bufferedSince
 }
 
 // Interrupted returns the latest error if fetching has been failing for inputGracePeriod, or else
@@ -266,7 +266,7 @@ func (in *InputPartition) backlog() (int, time.Time) {
 func (in *InputPartition) Interrupted() error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	return in.mu.trouble.lasting(time.Now())
+	return in.mu.allErrors.persistentError(time.Now())
 }
 
 // Drop discards the buffered records and all later deliveries. Call it when the ownership ends.

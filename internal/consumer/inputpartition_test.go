@@ -51,7 +51,7 @@ func TestALossWhereNobodyReadsIsNone(t *testing.T) {
 			if told == "after" {
 				p.Primary.deliver(fetched(nil, loss(7)))
 			}
-			p.Primary.start()
+			p.Primary.activate()
 			p.Primary.deliver(fetched([]*kgo.Record{{Offset: 6}}, nil))
 			records, err := p.Primary.take()
 			require.NoError(t, err)
@@ -70,8 +70,8 @@ func TestWhatComesBeforeTheFirstFetchIsReadAgain(t *testing.T) {
 		p.Primary.SetFetchedOffset(100)
 		p.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
 		p.Primary.deliver(fetched([]*kgo.Record{{Offset: 100}}, nil))
-		at, move := p.Primary.start()
-		require.True(t, move, "the client is behind the event")
+		at, seek := p.Primary.activate()
+		require.True(t, seek, "the client is behind the event")
 		require.EqualValues(t, 100, at.Offset)
 	})
 }
@@ -82,9 +82,9 @@ func TestAnOwnershipBeginsWhereItShouldThoughTheClientWasMovedForTheLastOne(t *t
 		next := newTestInputs(t, discard, "in")
 		next.Primary.SetFetchedOffset(100)
 		next.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
-		pollerOf(t, next).begin([]*Inputs{old})
-		_, move := next.Primary.start()
-		require.True(t, move)
+		pollerOf(t, next).startOwnerships([]*Inputs{old})
+		_, seek := next.Primary.activate()
+		require.True(t, seek)
 	})
 }
 
@@ -94,7 +94,7 @@ func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 	withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
 		p.Primary.SetFetchedOffset(1)
 		p.Primary.Begin(offsets.Position{Offset: 1}, wire.Span{})
-		p.Primary.start()
+		p.Primary.activate()
 		part := func(p kgo.FetchPartition) kgo.Fetch {
 			return kgo.Fetch{Topics: []kgo.FetchTopic{{Topic: "in", Partitions: []kgo.FetchPartition{p}}}}
 		}
@@ -138,11 +138,11 @@ func TestAnAnswerAfterALongTroubleEndsNothing(t *testing.T) {
 	withPartition(t, func(t *testing.T, _ context.Context, p *Inputs) {
 		in := p.Primary
 		for range 8 {
-			in.suspend(syscall.ECONNREFUSED, 0)
+			in.recordConnectError(syscall.ECONNREFUSED, 0)
 			time.Sleep(5 * time.Second)
 		}
 		require.ErrorIs(t, in.Interrupted(), syscall.ECONNREFUSED)
-		for began := time.Now(); time.Since(began) < inputPatience; time.Sleep(5 * time.Second) {
+		for began := time.Now(); time.Since(began) < inputGracePeriod; time.Sleep(5 * time.Second) {
 			in.deliver(fetched(nil, kerr.UnknownTopicID))
 			_, err := in.take()
 			require.NoError(t, err)
@@ -155,11 +155,11 @@ func TestAnAnswerAfterALongTroubleEndsNothing(t *testing.T) {
 
 // While a broker is away, its partitions are told of now and then.
 func TestALastingTroubleIsToldOnceAMinute(t *testing.T) {
-	var tr trouble
+	var tr errorStreak
 	told := 0
 	for d := time.Duration(0); d <= 5*time.Minute; d += time.Second {
-		tr.note(kerr.LeaderNotAvailable, time.Unix(0, 0).Add(d))
-		if tr.tell() {
+		tr.add(kerr.LeaderNotAvailable, time.Unix(0, 0).Add(d))
+		if tr.shouldLog() {
 			told++
 		}
 	}

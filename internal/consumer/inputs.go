@@ -41,45 +41,45 @@ type Inputs struct {
 	ctx   context.Context // ends when the partition is to be released
 	id    int32
 	log   *slog.Logger
-	merge merge
+	merge mergeState
 	wake  chan struct{} // signaled when there may be records to take
 }
 
 // NewInputs returns the inputs of a new ownership. ctx must end when the partition is to be released.
 func NewInputs(ctx context.Context, inputs []*topics.InputTopic, id int32, cfg Config) *Inputs {
-	p := &Inputs{cfg: cfg, ctx: ctx, id: id, wake: make(chan struct{}, 1)}
+	ins := &Inputs{cfg: cfg, ctx: ctx, id: id, wake: make(chan struct{}, 1)}
 	for _, topic := range inputs {
-		p.All = append(p.All, NewInputPartition(topic, id, cfg.Logger.With("topic", topic.Name, "partition", id), p.wake))
+		ins.All = append(ins.All, NewInputPartition(topic, id, cfg.Logger.With("topic", topic.Name, "partition", id), ins.wake))
 	}
-	p.Primary, p.log = p.All[0], p.All[0].log
-	return p
+	ins.Primary, ins.log = ins.All[0], ins.All[0].log
+	return ins
 }
 
 // InputOf returns the input that a record came from, or an error if it belongs to another topic or
 // partition.
-func (p *Inputs) InputOf(r *kgo.Record) (*InputPartition, error) {
-	for _, in := range p.All {
+func (ins *Inputs) InputOf(r *kgo.Record) (*InputPartition, error) {
+	for _, in := range ins.All {
 		if in.Topic.Name == r.Topic && in.ID == r.Partition {
 			return in, nil
 		}
 	}
-	return nil, fmt.Errorf("record of partition %d of %s does not belong to %v", r.Partition, r.Topic, p.Primary)
+	return nil, fmt.Errorf("record of partition %d of %s does not belong to %v", r.Partition, r.Topic, ins.Primary)
 }
 
 // Poll blocks until there are records, reading has failed, the partition is being released, or ctx ends.
-func (p *Inputs) Poll(ctx context.Context) ([]*kgo.Record, error) {
+func (ins *Inputs) Poll(ctx context.Context) ([]*kgo.Record, error) {
 	for {
-		if err := p.cfg.ReleaseReason(); err != nil {
+		if err := ins.cfg.ReleaseReason(); err != nil {
 			return nil, err
 		}
-		records, err := p.take(ctx)
-		p.cfg.OnProgress()
+		records, err := ins.take(ctx)
+		ins.cfg.OnProgress()
 		if len(records) > 0 || err != nil {
 			return records, err
 		}
 		select {
-		case <-p.wake:
-		case <-p.ctx.Done():
+		case <-ins.wake:
+		case <-ins.ctx.Done():
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}

@@ -33,7 +33,7 @@ var mergeReasons = [...]string{interleave.LogEnd: "log end", interleave.Fetch: "
 const mergeLogInterval = time.Minute
 
 // mergeState connects a partition's inputs, Health and Trace to an interleave.Merger.
-type merge struct {
+type mergeState struct {
 	mu     sync.Mutex         // never held during I/O or while user code runs
 	merger *interleave.Merger // nil before the first Poll
 	inputs []*InputPartition  // in tie order, as the merger numbers them
@@ -50,37 +50,37 @@ type merge struct {
 
 // take returns the next records, or the error that ended reading, or neither if nothing is buffered.
 // It blocks while records wait for another input, until ctx ends or the partition is revoked.
-func (p *Inputs) take(ctx context.Context) ([]*kgo.Record, error) {
-	if len(p.All) == 1 {
-		return p.Primary.take()
+func (ins *Inputs) take(ctx context.Context) ([]*kgo.Record, error) {
+	if len(ins.All) == 1 {
+		return ins.Primary.take()
 	}
-	p.merge.polling.Lock()
-	defer p.merge.polling.Unlock()
-	defer p.Merging.Store(false)
+	ins.merge.polling.Lock()
+	defer ins.merge.polling.Unlock()
+	defer ins.Merging.Store(false)
 	for {
-		step, err := p.mergeStep()
+		step, err := ins.mergeStep()
 		for _, w := range step.Expired {
-			p.reportMergeExpiry(p.merge.describe(w))
+			ins.reportMergeExpiry(ins.merge.describe(w))
 		}
 		if len(step.Waits) == 0 {
 			return step.Records, err
 		}
-		p.Merging.Store(true)
+		ins.Merging.Store(true)
 		for _, q := range step.Queries {
-			go p.runMergeQuery(q)
+			go ins.runMergeQuery(q)
 		}
-		if err := p.MergeStall(); err != nil && time.Since(p.merge.stallLogged) >= mergeLogInterval {
-			p.merge.stallLogged = time.Now()
-			p.log.Warn("the merge of the inputs is stalled", "error", err)
+		if err := ins.MergeStall(); err != nil && time.Since(ins.merge.stallLogged) >= mergeLogInterval {
+			ins.merge.stallLogged = time.Now()
+			ins.log.Warn("the merge of the inputs is stalled", "error", err)
 		}
 		var timer <-chan time.Time
 		if !step.Wake.IsZero() {
 			timer = time.After(time.Until(step.Wake))
 		}
 		select {
-		case <-p.wake:
+		case <-ins.wake:
 		case <-timer:
-		case <-p.ctx.Done():
+		case <-ins.ctx.Done():
 			return nil, nil
 		case <-ctx.Done():
 			return nil, nil
@@ -90,14 +90,14 @@ func (p *Inputs) take(ctx context.Context) ([]*kgo.Record, error) {
 
 // mergeStep refills the merger and asks it for the next step. Draining an input resumes its fetching, so the merge
 // never waits for an input that backpressure has paused.
-func (p *Inputs) mergeStep() (interleave.Step, error) {
-	m := &p.merge
+func (ins *Inputs) mergeStep() (interleave.Step, error) {
+	m := &ins.merge
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.merger == nil {
-		m.merger, m.inputs = interleave.New(len(p.All), p.cfg.MergeWait), inTieOrder(p.All, p.cfg.TieOrder)
+		m.merger, m.inputs = interleave.New(len(ins.All), ins.cfg.MergeWait), inTieOrder(ins.All, ins.cfg.TieOrder)
 		for _, in := range m.inputs {
-			m.logs = append(m.logs, in.Topic.MergeLog(p.id))
+			m.logs = append(m.logs, in.Topic.MergeLog(ins.id))
 		}
 	}
 	now := time.Now()
@@ -128,21 +128,21 @@ func inTieOrder(inputs []*InputPartition, names []string) []*InputPartition {
 
 // runMergeQuery runs a query and passes the result to the merger. It outlives the Poll that started
 // it, so that Polls with short deadlines still make progress.
-func (p *Inputs) runMergeQuery(q interleave.Query) {
-	answer := p.merge.logs[q.Input].Run(p.ctx, q)
-	p.merge.mu.Lock()
-	p.merge.merger.Answer(q, answer, time.Now())
-	p.merge.mu.Unlock()
-	wait.Notify(p.wake)
+func (ins *Inputs) runMergeQuery(q interleave.Query) {
+	answer := ins.merge.logs[q.Input].Run(ins.ctx, q)
+	ins.merge.mu.Lock()
+	ins.merge.merger.Answer(q, answer, time.Now())
+	ins.merge.mu.Unlock()
+	wait.Notify(ins.wake)
 }
 
-func (m *merge) describe(w interleave.Wait) MergeWaitInfo {
+func (m *mergeState) describe(w interleave.Wait) MergeWaitInfo {
 	in := m.inputs[w.Input]
 	return MergeWaitInfo{Topic: in.Topic.Name, Partition: in.ID, Reason: mergeReasons[w.Reason], Position: w.Position, End: w.End, Waited: time.Since(w.Since)}
 }
 
-func (p *Inputs) reportMergeExpiry(w MergeWaitInfo) {
-	m := &p.merge
+func (ins *Inputs) reportMergeExpiry(w MergeWaitInfo) {
+	m := &ins.merge
 	m.mu.Lock()
 	m.expired++
 	m.lastExpired = w
@@ -150,26 +150,26 @@ func (p *Inputs) reportMergeExpiry(w MergeWaitInfo) {
 	m.mu.Unlock()
 	if time.Since(m.expiryLogged) >= mergeLogInterval {
 		m.expiryLogged = time.Now()
-		p.log.Warn("MergeWait expired: an open transaction blocks an input, and its records may be processed after newer events; raise MergeWait above the duration of the producer's transactions",
-			"input", w.Topic, "offset", w.Position, "merge_wait", p.cfg.MergeWait, "times", times)
+		ins.log.Warn("MergeWait expired: an open transaction blocks an input, and its records may be processed after newer events; raise MergeWait above the duration of the producer's transactions",
+			"input", w.Topic, "offset", w.Position, "merge_wait", ins.cfg.MergeWait, "times", times)
 	}
-	p.cfg.OnMergeExpiry(w)
+	ins.cfg.OnMergeExpiry(w)
 }
 
 // mergeWaits returns what Poll is waiting for.
-func (p *Inputs) mergeWaits() []interleave.Wait {
-	if !p.Merging.Load() {
+func (ins *Inputs) mergeWaits() []interleave.Wait {
+	if !ins.Merging.Load() {
 		return nil
 	}
-	p.merge.mu.Lock()
-	defer p.merge.mu.Unlock()
-	return p.merge.waits
+	ins.merge.mu.Lock()
+	defer ins.merge.mu.Unlock()
+	return ins.merge.waits
 }
 
 // MergeStatus returns the inputs that Poll is waiting for, how often MergeWait has expired, and its last expiry.
-func (p *Inputs) MergeStatus() (waits []MergeWaitInfo, expired int64, last MergeWaitInfo) {
-	m := &p.merge
-	for _, w := range p.mergeWaits() {
+func (ins *Inputs) MergeStatus() (waits []MergeWaitInfo, expired int64, last MergeWaitInfo) {
+	m := &ins.merge
+	for _, w := range ins.mergeWaits() {
 		waits = append(waits, m.describe(w))
 	}
 	m.mu.Lock()
@@ -179,11 +179,11 @@ func (p *Inputs) MergeStatus() (waits []MergeWaitInfo, expired int64, last Merge
 
 // MergeStall returns an error if Poll is waiting for an input that has made no progress for
 // inputGracePeriod, unless MergeWait limits that wait.
-func (p *Inputs) MergeStall() error {
-	for _, w := range p.mergeWaits() {
-		if idle := time.Since(w.Progressed); idle >= inputPatience && (w.Reason != interleave.Transaction || w.Err != nil) {
+func (ins *Inputs) MergeStall() error {
+	for _, w := range ins.mergeWaits() {
+		if idle := time.Since(w.Progressed); idle >= inputGracePeriod && (w.Reason != interleave.Transaction || w.Err != nil) {
 			return errdefs.WithCause(fmt.Errorf("persistence: merging the inputs: %v has been at offset %d for %v (waiting for: %s) and holds up the other inputs; check its leader and the network",
-				p.merge.inputs[w.Input], w.Position, idle.Round(time.Second), mergeReasons[w.Reason]), w.Err)
+				ins.merge.inputs[w.Input], w.Position, idle.Round(time.Second), mergeReasons[w.Reason]), w.Err)
 		}
 	}
 	return nil
@@ -191,18 +191,18 @@ func (p *Inputs) MergeStall() error {
 
 // Backlog returns the number of records buffered for the handler, and the earliest time since which
 // an input's buffer has been non-empty.
-func (p *Inputs) Backlog() (records int, since time.Time) {
-	for _, in := range p.All {
+func (ins *Inputs) Backlog() (records int, since time.Time) {
+	for _, in := range ins.All {
 		n, from := in.backlog()
 		if n > 0 && (records == 0 || from.Before(since)) {
 			since = from
 		}
 		records += n
 	}
-	p.merge.mu.Lock()
-	defer p.merge.mu.Unlock()
-	if p.merge.merger != nil {
-		records += p.merge.merger.Buffered()
+	ins.merge.mu.Lock()
+	defer ins.merge.mu.Unlock()
+	if ins.merge.merger != nil {
+		records += ins.merge.merger.Buffered()
 	}
 	return records, since
 }

@@ -14,8 +14,8 @@ import (
 func TestEventsThatWaitToBeMergedAreABacklog(t *testing.T) {
 	p := newTestInputs(t, discard, "in", "more")
 	at := func(second int64) *kgo.Record { return &kgo.Record{Timestamp: time.Unix(second, 0)} }
-	p.All[0].put(offsets.Batch{Records: []*kgo.Record{at(1), at(2)}})
-	p.All[1].put(offsets.Batch{Records: []*kgo.Record{at(3), at(4), at(5)}})
+	p.All[0].pushLocked(offsets.Batch{Records: []*kgo.Record{at(1), at(2)}})
+	p.All[1].pushLocked(offsets.Batch{Records: []*kgo.Record{at(3), at(4), at(5)}})
 	take := func() []*kgo.Record {
 		records, err := p.take(t.Context())
 		require.NoError(t, err)

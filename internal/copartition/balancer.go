@@ -18,7 +18,7 @@ const ProtocolName = "copartition-sticky"
 
 // virtualTopic stands in for all topics when kgo's sticky balancer distributes the partition
 // numbers.
-const numbers = "numbers"
+const virtualTopic = "numbers"
 
 // Balancer is a cooperative, sticky balancer that assigns a member the same partition numbers of all
 // topics it subscribes to.
@@ -29,21 +29,21 @@ const numbers = "numbers"
 // independently.
 type Balancer struct {
 	kgo.GroupBalancer // kgo's cooperative-sticky balancer, which encodes the member metadata
-	stale             func()
+	onStale           func()
 
 	// Unassigned, if set before the first rebalance, is called on the leader for each topic with
 	// partitions that stay unassigned because the members with those numbers do not subscribe to it.
 	Unassigned func(topic string, partitions []int32)
 
-	mu   sync.Mutex
-	plan *kgo.ConsumerBalancer // the rebalance that this member leads, from MemberBalancer until it is balanced or synced
+	mu      sync.Mutex
+	pending *kgo.ConsumerBalancer // the rebalance that this member leads, from MemberBalancer until it is balanced or synced
 }
 
 // New returns a Balancer for one client. onStale must trigger a rebalance. It is called when a
 // static member rejoins as the leader and receives an old assignment that no longer fits the topics.
 // kgo detects that only for its own balancers.
-func New(stale func()) *Balancer {
-	return &Balancer{GroupBalancer: kgo.CooperativeStickyBalancer(), stale: stale}
+func New(onStale func()) *Balancer {
+	return &Balancer{GroupBalancer: kgo.CooperativeStickyBalancer(), onStale: onStale}
 }
 
 // ProtocolName implements kgo.GroupBalancer.
@@ -55,15 +55,15 @@ func (b *Balancer) MemberBalancer(members []kmsg.JoinGroupResponseMember) (kgo.G
 	if err != nil {
 		return nil, nil, err
 	}
-	b.note(c)
+	b.swapPending(c)
 	return c, c.MemberTopics(), nil
 }
 
-func (b *Balancer) note(c *kgo.ConsumerBalancer) (before *kgo.ConsumerBalancer) {
+func (b *Balancer) swapPending(c *kgo.ConsumerBalancer) (previous *kgo.ConsumerBalancer) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	before, b.plan = b.plan, c
-	return before
+	previous, b.pending = b.pending, c
+	return previous
 }
 
 // ParseSyncAssignment implements kgo.GroupBalancer. If kgo called MemberBalancer but skipped
@@ -71,7 +71,7 @@ func (b *Balancer) note(c *kgo.ConsumerBalancer) (before *kgo.ConsumerBalancer) 
 // against a fresh plan.
 func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, error) {
 	got, err := b.GroupBalancer.ParseSyncAssignment(assignment)
-	c := b.note(nil)
+	c := b.swapPending(nil)
 	if c == nil || err != nil {
 		return got, err
 	}
@@ -82,12 +82,12 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 	if len(counts) < len(c.MemberTopics()) {
 		return got, nil // the metadata of some topics is not available yet
 	}
-	want := divide(c, counts, nil).AsMemberIDMap()[c.Info().LeaderID]
+	want := buildPlan(c, counts, nil).AsMemberIDMap()[c.Info().LeaderID]
 	for _, ids := range want {
 		slices.Sort(ids)
 	}
 	if !maps.EqualFunc(got, want, slices.Equal) {
-		b.stale()
+		b.onStale()
 	}
 	return got, nil
 }
@@ -95,93 +95,93 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 // Balance implements kgo.ConsumerBalancerBalance. It never fails, because an error would revoke all
 // members' partitions.
 func (b *Balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
-	b.note(nil)
-	return divide(c, topics, b.Unassigned)
+	b.swapPending(nil)
+	return buildPlan(c, topics, b.Unassigned)
 }
 
 // buildPlan assigns partition numbers to members, and expands them to the partitions of each topic.
-func divide(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func(string, []int32)) *kgo.BalancePlan {
+func buildPlan(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func(string, []int32)) *kgo.BalancePlan {
 	plan := c.NewPlan()
 	for _, f := range families(c, topics) {
-		given := give(f)
+		assigned := assignNumbers(f)
 		for topic, count := range f.topics {
-			var left []int32
+			var unsubscribed []int32
 			for _, m := range f.members {
-				for _, n := range given[m.MemberID] {
+				for _, n := range assigned[m.MemberID] {
 					switch {
 					case n >= count:
 					case slices.Contains(m.meta.Topics, topic):
 						plan.AddPartition(m.JoinGroupResponseMember, topic, n)
 					default:
-						left = append(left, n)
+						unsubscribed = append(unsubscribed, n)
 					}
 				}
 			}
-			if len(left) > 0 && unassigned != nil {
-				slices.Sort(left)
-				unassigned(topic, left)
+			if len(unsubscribed) > 0 && unassigned != nil {
+				slices.Sort(unsubscribed)
+				unassigned(topic, unsubscribed)
 			}
 		}
 	}
 	plan.AdjustCooperative(c) // a partition that another member still owns moves in the next rebalance
 	c.EachMember(func(m *kmsg.JoinGroupResponseMember, meta *kmsg.ConsumerMemberMetadata) {
-		keepWhole(plan.AsMemberIDMap()[m.MemberID], meta.Topics, topics)
+		dropIncomplete(plan.AsMemberIDMap()[m.MemberID], meta.Topics, topics)
 	})
 	return plan
 }
 
 // assignNumbers distributes a family's partition numbers with kgo's sticky balancer, and returns
 // them by member ID.
-func give(f family) map[string][]int32 {
+func assignNumbers(f family) map[string][]int32 {
 	count := f.count()
 	sticky := kgo.StickyBalancer()
 	var members []kmsg.JoinGroupResponseMember
 	for _, m := range f.members {
-		has := make(map[int32]struct{})
+		ownedNumbers := make(map[int32]struct{})
 		for _, owned := range m.meta.OwnedPartitions {
 			for _, n := range owned.Partitions {
 				if n < count {
-					has[n] = struct{}{}
+					ownedNumbers[n] = struct{}{}
 				}
 			}
 		}
 		member := *m.JoinGroupResponseMember
-		member.ProtocolMetadata = sticky.JoinGroupMetadata([]string{numbers}, map[string][]int32{numbers: slices.Sorted(maps.Keys(has))}, m.meta.Generation)
+		member.ProtocolMetadata = sticky.JoinGroupMetadata([]string{virtualTopic}, map[string][]int32{virtualTopic: slices.Sorted(maps.Keys(ownedNumbers))}, m.meta.Generation)
 		members = append(members, member)
 	}
-	given := make(map[string][]int32)
+	assigned := make(map[string][]int32)
 	balancer, _, err := sticky.MemberBalancer(members)
 	if err != nil {
-		return given // not expected: the balancer parses metadata that it has just encoded
+		return assigned // not expected: the balancer parses metadata that it has just encoded
 	}
-	into, err := balancer.(kgo.GroupMemberBalancerOrError).BalanceOrError(map[string]int32{numbers: count})
+	plan, err := balancer.(kgo.GroupMemberBalancerOrError).BalanceOrError(map[string]int32{virtualTopic: count})
 	if err != nil {
-		return given
+		return assigned
 	}
-	for member, topics := range into.(*kgo.BalancePlan).AsMemberIDMap() {
-		given[member] = topics[numbers]
+	for member, topics := range plan.(*kgo.BalancePlan).AsMemberIDMap() {
+		assigned[member] = topics[virtualTopic]
 	}
-	return given
+	return assigned
 }
 
 // dropIncomplete removes from a member's plan the numbers that it cannot get for all of its topics
 // yet.
-func keepWhole(planned map[string][]int32, subscribed []string, topics map[string]int32) {
-	has := make(map[int32]int)
+func dropIncomplete(planned map[string][]int32, subscribed []string, topics map[string]int32) {
+	plannedTopics := make(map[int32]int)
 	for _, ids := range planned {
 		for _, n := range ids {
-			has[n]++
+			plannedTopics[n]++
 		}
 	}
 	for topic, ids := range planned {
 		planned[topic] = slices.DeleteFunc(ids, func(n int32) bool {
-			all := 0
+			requiredTopics := 0
 			for _, t := range subscribed {
 				if n < topics[t] {
-					all++
+					requiredTopics++
 				}
 			}
-			return has[n] < all
+			return plannedTopics[n] < requiredTopics
 		})
 		if len(planned[topic]) == 0 {
 			delete(planned, topic)

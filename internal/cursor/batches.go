@@ -15,7 +15,7 @@ const partBytes = 512 << 10
 
 // assumedCompressionRatio estimates the decompressed size of a batch when a response is split into
 // parts.
-const inflation = 8
+const assumedCompressionRatio = 8
 
 // header is the fixed-size header of a record batch.
 type header struct {
@@ -34,7 +34,7 @@ type header struct {
 
 // readHeader parses the header of the first batch in data. ok is false if the batch is incomplete or
 // has a format from before Apache Kafka 0.11.
-func readHeader(in []byte) (h header, ok bool) {
+func readHeader(data []byte) (h header, ok bool) {
 	const (
 		lengthAt     = 8
 		epochAt      = 12
@@ -47,64 +47,64 @@ func readHeader(in []byte) (h header, ok bool) {
 		recordsAt    = 57
 		headerSize   = 61
 	)
-	if len(in) < headerSize || in[magicAt] != 2 {
+	if len(data) < headerSize || data[magicAt] != 2 {
 		return header{}, false
 	}
-	h.size = int(int32(binary.BigEndian.Uint32(in[lengthAt:]))) + lengthAt + 4
-	if h.size < headerSize || h.size > len(in) {
+	h.size = int(int32(binary.BigEndian.Uint32(data[lengthAt:]))) + lengthAt + 4
+	if h.size < headerSize || h.size > len(data) {
 		return header{}, false
 	}
-	attributes := binary.BigEndian.Uint16(in[attributesAt:])
-	h.first = int64(binary.BigEndian.Uint64(in))
-	h.last = h.first + int64(int32(binary.BigEndian.Uint32(in[lastDeltaAt:])))
-	h.producer = int64(binary.BigEndian.Uint64(in[producerAt:]))
-	h.maxTimestamp = int64(binary.BigEndian.Uint64(in[maxTimeAt:]))
-	h.epoch = int32(binary.BigEndian.Uint32(in[epochAt:]))
-	h.records = int32(binary.BigEndian.Uint32(in[recordsAt:]))
-	h.crc, h.attributes = binary.BigEndian.Uint32(in[crcAt:]), attributes
+	attributes := binary.BigEndian.Uint16(data[attributesAt:])
+	h.first = int64(binary.BigEndian.Uint64(data))
+	h.last = h.first + int64(int32(binary.BigEndian.Uint32(data[lastDeltaAt:])))
+	h.producer = int64(binary.BigEndian.Uint64(data[producerAt:]))
+	h.maxTimestamp = int64(binary.BigEndian.Uint64(data[maxTimeAt:]))
+	h.epoch = int32(binary.BigEndian.Uint32(data[epochAt:]))
+	h.records = int32(binary.BigEndian.Uint32(data[recordsAt:]))
+	h.crc, h.attributes = binary.BigEndian.Uint32(data[crcAt:]), attributes
 	h.compressed = attributes&0b111 != 0
 	h.control = attributes&0b10_0000 != 0
 	return h, true
 }
 
 // headers iterates over the complete batches at the start of data.
-func headers(in []byte) iter.Seq[header] {
+func headers(data []byte) iter.Seq[header] {
 	return func(yield func(header) bool) {
-		for h, ok := readHeader(in); ok && yield(h); h, ok = readHeader(in) {
-			in = in[h.size:]
+		for h, ok := readHeader(data); ok && yield(h); h, ok = readHeader(data) {
+			data = data[h.size:]
 		}
 	}
 }
 
 // split returns the next part to decode, with at least one batch if data has any. rest is empty or
 // begins with a complete batch. Old message formats are not split.
-func split(in []byte) (part, rest []byte) {
-	end, weight := 0, 0
-	for weight < partBytes {
-		h, ok := readHeader(in[end:])
+func split(data []byte) (part, rest []byte) {
+	end, decodedSize := 0, 0
+	for decodedSize < partBytes {
+		h, ok := readHeader(data[end:])
 		if !ok {
 			if end == 0 {
-				return in, nil
+				return data, nil
 			}
-			return in[:end], nil
+			return data[:end], nil
 		}
 		end += h.size
-		weight += h.size
+		decodedSize += h.size
 		if h.compressed {
-			weight += (inflation - 1) * h.size
+			decodedSize += (assumedCompressionRatio - 1) * h.size
 		}
 	}
-	if _, ok := readHeader(in[end:]); !ok {
-		return in[:end], nil
+	if _, ok := readHeader(data[end:]); !ok {
+		return data[:end], nil
 	}
-	return in[:end], in[end:]
+	return data[:end], data[end:]
 }
 
 // lastOffset returns the last offset of the complete batches in data, or -1. It only predicts where
 // the next fetch starts; decoding determines the actual position.
-func lastOffset(in []byte) int64 {
+func lastOffset(data []byte) int64 {
 	last := int64(-1)
-	for h := range headers(in) {
+	for h := range headers(data) {
 		last = h.last
 	}
 	return last

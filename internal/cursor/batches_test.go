@@ -19,7 +19,7 @@ func TestAnAnswerIsDecodedInParts(t *testing.T) {
 		"lz4": kgo.Lz4Compression(), "zstd": kgo.ZstdCompression(),
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t)
+			b := newFixture(t)
 			cl := b.client(kgo.TransactionalID("writer"), kgo.ProducerBatchCompression(codec))
 			other := b.client(kgo.ProducerBatchCompression(codec))
 			var want []string
@@ -68,7 +68,7 @@ func TestAnAnswerIsDecodedInParts(t *testing.T) {
 }
 
 func TestAPositionElsewhereDropsWhatIsLeftOfAnAnswer(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	plain := b.client(kgo.ProducerBatchCompression(kgo.NoCompression()))
 	big := bytes.Repeat([]byte("x"), 400<<10)
 	for i := range 6 {

@@ -12,12 +12,12 @@ import (
 // may call.
 type buffers struct {
 	mu       sync.Mutex
-	free     loan
-	borrowed loan // held by the part that is being decoded
+	free     bufferSet
+	borrowed bufferSet // held by the part that is being decoded
 }
 
 // bufferSet is a set of buffers that are all free, or all held by one part.
-type loan struct {
+type bufferSet struct {
 	arenas [][]kgo.Record // an arena's length is the number of its records in use
 	bytes  [][]byte
 }
@@ -32,7 +32,7 @@ func (b *buffers) GetRecords(n int) []kgo.Record {
 	defer b.mu.Unlock()
 	last := len(b.borrowed.arenas) - 1
 	if last < 0 || cap(b.borrowed.arenas[last])-len(b.borrowed.arenas[last]) < n {
-		b.borrowed.arenas = append(b.borrowed.arenas, b.arena(n))
+		b.borrowed.arenas = append(b.borrowed.arenas, b.takeArena(n))
 		last++
 	}
 	arena := &b.borrowed.arenas[last]
@@ -41,7 +41,7 @@ func (b *buffers) GetRecords(n int) []kgo.Record {
 	return (*arena)[used : used+n : used+n]
 }
 
-func (b *buffers) arena(n int) []kgo.Record {
+func (b *buffers) takeArena(n int) []kgo.Record {
 	if i := slices.IndexFunc(b.free.arenas, func(a []kgo.Record) bool { return cap(a) >= n }); i >= 0 {
 		arena := b.free.arenas[i]
 		b.free.arenas = slices.Delete(b.free.arenas, i, i+1)
@@ -55,50 +55,52 @@ func (b *buffers) arena(n int) []kgo.Record {
 func (b *buffers) PutRecords([]kgo.Record) {}
 
 // pooledDecompressor decompresses into slices borrowed from buffers.
-type inflater struct {
+type pooledDecompressor struct {
 	*buffers
 	kgo.Decompressor
 }
 
-func newInflater(b *buffers) inflater { return inflater{b, kgo.DefaultDecompressor(decompressed{b})} }
+func newPooledDecompressor(b *buffers) pooledDecompressor {
+	return pooledDecompressor{b, kgo.DefaultDecompressor(bytePool{b})}
+}
 
 // bytePool adapts buffers to kgo.PoolDecompressBytes.
-type decompressed struct{ *buffers }
+type bytePool struct{ *buffers }
 
-func (s decompressed) GetDecompressBytes([]byte, kgo.CompressionCodecType) []byte {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	last := len(s.free.bytes) - 1
+func (p bytePool) GetDecompressBytes([]byte, kgo.CompressionCodecType) []byte {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	last := len(p.free.bytes) - 1
 	if last < 0 {
 		return nil
 	}
-	out := s.free.bytes[last]
-	s.free.bytes = s.free.bytes[:last]
+	out := p.free.bytes[last]
+	p.free.bytes = p.free.bytes[:last]
 	return out
 }
 
 // PutDecompressBytes drops the slice. kgo calls it when decompression has failed.
-func (s decompressed) PutDecompressBytes([]byte) {}
+func (p bytePool) PutDecompressBytes([]byte) {}
 
 // Decompress marks its result as borrowed. GetDecompressBytes cannot do that, because kgo replaces a
 // slice that is too short.
-func (i inflater) Decompress(src []byte, codec kgo.CompressionCodecType) ([]byte, error) {
-	out, err := i.Decompressor.Decompress(src, codec)
+func (d pooledDecompressor) Decompress(src []byte, codec kgo.CompressionCodecType) ([]byte, error) {
+	out, err := d.Decompressor.Decompress(src, codec)
 	if err == nil && codec != kgo.CodecNone {
-		i.mu.Lock()
-		defer i.mu.Unlock()
-		i.borrowed.bytes = append(i.borrowed.bytes, out)
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.borrowed.bytes = append(d.borrowed.bytes, out)
 	}
 	return out, err
 }
 
 // finishPart ends the decoding of a part, and returns the function that frees the buffers it
 // borrowed.
-func (b *buffers) settle() (release func()) {
+func (b *buffers) finishPart() (release func()) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	held := b.borrowed
-	b.borrowed = loan{}
+	b.borrowed = bufferSet{}
 	return func() {
 		for i, arena := range held.arenas {
 			clear(arena) // a stale record would keep its fetch response in memory

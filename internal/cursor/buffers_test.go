@@ -24,7 +24,7 @@ func TestReleasedMemoryIsUsedAgain(t *testing.T) {
 		"the broker's own bytes": {true, kgo.NoCompression(), false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t)
+			b := newFixture(t)
 			cl := b.client(kgo.ProducerBatchCompression(c.codec))
 			value := make([]byte, 10_000)
 			for i := range 4 {
@@ -63,7 +63,7 @@ func TestReleasedMemoryIsUsedAgain(t *testing.T) {
 
 // What was released keeps nothing in memory.
 func TestReleasedRecordsKeepNoAnswer(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	plain := b.client(kgo.ProducerBatchCompression(kgo.NoCompression()))
 	require.NoError(t, plain.ProduceSync(b.Ctx, &kgo.Record{Key: []byte("k"), Value: make([]byte, 100_000)}).FirstErr())
 	c := b.cursor().Reuse(true)
@@ -93,7 +93,7 @@ func TestArenasFitAnyBatch(t *testing.T) {
 	for _, n := range []int{1, 1, arenaRecords - 2, 1, arenaRecords, 3 * arenaRecords, 2} {
 		lend(n)
 	}
-	release := b.settle()
+	release := b.finishPart()
 	lend(5)
 	release()
 	rs := b.GetRecords(2 * arenaRecords)

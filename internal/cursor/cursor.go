@@ -27,36 +27,36 @@ import (
 // the requests of one connection in order, so a consumer's long poll on it
 // would hold each fetch up.
 type Cursor struct {
-	cl        *kgo.Client
-	topic     wire.Topic
-	partition int32
-	maxBytes  int32
-	readable  int32 // the largest fetch size that fits kgo.BrokerMaxReadBytes
-	leader    int32
-	epoch     int32 // the leader epoch; -1 if unknown
-	known     bool
-	pinned    bool  // the caller sets the leader
-	lacks     int64 // the position of the last empty response; -1 if there was none
-	refused   bool  // a request failed, so the next leader lookup bypasses kgo's cache
-	inflate   kgo.Decompressor
-	unchecked bool // kgo.DisableFetchCRCValidation is set
-	raw       bool
-	buffers   *buffers // nil unless Reuse was called
-	hooks     []kgo.HookFetchBatchRead
+	cl            *kgo.Client
+	topic         wire.Topic
+	partition     int32
+	maxBytes      int32
+	readLimit     int32 // the largest fetch size that fits kgo.BrokerMaxReadBytes
+	leader        int32
+	epoch         int32 // the leader epoch; -1 if unknown
+	leaderKnown   bool
+	pinned        bool  // the caller sets the leader
+	lastEmptyAt   int64 // the position of the last empty response; -1 if there was none
+	metadataStale bool  // a request failed, so the next leader lookup bypasses kgo's cache
+	decompressor  kgo.Decompressor
+	skipCRC       bool // kgo.DisableFetchCRCValidation is set
+	raw           bool
+	buffers       *buffers // nil unless Reuse was called
+	hooks         []kgo.HookFetchBatchRead
 
 	rest  *response // the undecoded remainder of the last response
 	tally tally
 
 	aheadCtx context.Context // nil unless ReadAhead was called
-	ahead    *request
-	underWay sync.WaitGroup // counts the read-ahead requests, including abandoned ones
+	ahead    *prefetch
+	inFlight sync.WaitGroup // counts the read-ahead requests, including abandoned ones
 }
 
 // prefetch is a read-ahead request. Its result is valid once done is closed.
-type request struct {
+type prefetch struct {
 	position int64
 	done     chan struct{}
-	answer   *response
+	response *response
 	err      error
 }
 
@@ -70,15 +70,15 @@ type response struct {
 // New returns a cursor that requests about maxBytes per fetch. It uses the client's decompressor,
 // CRC setting and batch hooks.
 func New(cl *kgo.Client, topic wire.Topic, partition, maxBytes int32) *Cursor {
-	c := &Cursor{cl: cl, topic: topic, partition: partition, maxBytes: maxBytes, epoch: -1, lacks: -1, inflate: standard}
-	if d, _ := cl.OptValue(kgo.WithDecompressor).(kgo.Decompressor); d != nil && reflect.TypeOf(d) != reflect.TypeOf(standard) {
-		c.inflate = d
+	c := &Cursor{cl: cl, topic: topic, partition: partition, maxBytes: maxBytes, epoch: -1, lastEmptyAt: -1, decompressor: defaultDecompressor}
+	if d, _ := cl.OptValue(kgo.WithDecompressor).(kgo.Decompressor); d != nil && reflect.TypeOf(d) != reflect.TypeOf(defaultDecompressor) {
+		c.decompressor = d
 	}
 	// kgo closes the connection if a response exceeds BrokerMaxReadBytes. Leave room for the response's
 	// other fields.
-	c.readable, _ = cl.OptValue(kgo.BrokerMaxReadBytes).(int32)
-	c.readable -= c.readable / 8
-	c.unchecked, _ = cl.OptValue(kgo.DisableFetchCRCValidation).(bool)
+	c.readLimit, _ = cl.OptValue(kgo.BrokerMaxReadBytes).(int32)
+	c.readLimit -= c.readLimit / 8
+	c.skipCRC, _ = cl.OptValue(kgo.DisableFetchCRCValidation).(bool)
 	hooks, _ := cl.OptValue(kgo.WithHooks).([]kgo.Hook)
 	for _, h := range hooks {
 		if h, ok := h.(kgo.HookFetchBatchRead); ok {
@@ -90,7 +90,7 @@ func New(cl *kgo.Client, topic wire.Topic, partition, maxBytes int32) *Cursor {
 
 // defaultDecompressor is kgo's decompressor without the kgo.MaxDecompressBatchBytes limit. That
 // limit guards against untrusted input, and could make acknowledged snapshots unreadable.
-var standard = kgo.DefaultDecompressor()
+var defaultDecompressor = kgo.DefaultDecompressor()
 
 // Raw makes Fetch return everything up to the high watermark, including control records and the
 // records of open and aborted transactions. It returns c.
@@ -104,8 +104,8 @@ func (c *Cursor) Raw() *Cursor {
 // does not own it. It returns c.
 func (c *Cursor) Reuse(bytes bool) *Cursor {
 	c.buffers = new(buffers)
-	if bytes && c.inflate == standard {
-		c.inflate = newInflater(c.buffers)
+	if bytes && c.decompressor == defaultDecompressor {
+		c.decompressor = newPooledDecompressor(c.buffers)
 	}
 	return c
 }
@@ -121,7 +121,7 @@ func (c *Cursor) ReadAhead(ctx context.Context) (stop func()) {
 	c.aheadCtx = ctx
 	return func() {
 		cancel()
-		c.underWay.Wait()
+		c.inFlight.Wait()
 	}
 }
 
@@ -170,16 +170,16 @@ func (c *Cursor) Fetch(ctx context.Context, position int64) (Batch, error) {
 	b, err := c.fetch(ctx, position)
 	if err != nil {
 		c.rest = nil
-		c.forget(err)
+		c.invalidateLeader(err)
 		return Batch{}, err
 	}
 	return b, nil
 }
 
 // invalidateLeader makes the next request look up the leader, unless err is ErrThrottled.
-func (c *Cursor) forget(err error) {
+func (c *Cursor) invalidateLeader(err error) {
 	if !errors.Is(err, ErrThrottled) {
-		c.known, c.refused = false, true
+		c.leaderKnown, c.metadataStale = false, true
 	}
 }
 
@@ -188,11 +188,11 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 	c.rest = nil
 	if rp == nil || rp.position != position {
 		var err error
-		if rp, err = c.next(ctx, position); err != nil {
+		if rp, err = c.nextResponse(ctx, position); err != nil {
 			return Batch{}, err
 		}
 		if after := lastOffset(rp.RecordBatches) + 1; c.aheadCtx != nil && after > position && after < rp.LastStableOffset {
-			c.ahead = c.send(after)
+			c.ahead = c.startPrefetch(after)
 		}
 	}
 	part, rest := split(rp.RecordBatches)
@@ -206,7 +206,7 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 		Epoch:            rp.epoch,
 	}
 	if b.Empty { // After two empty responses at one position, check the leader: it may not know that it was replaced.
-		c.known, c.lacks = c.known && c.lacks != position, position
+		c.leaderKnown, c.lastEmptyAt = c.leaderKnown && c.lastEmptyAt != position, position
 	}
 	end := rp.LastStableOffset
 	if c.raw {
@@ -222,24 +222,24 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 		return b, err
 	}
 	rp.RecordBatches = part
-	opts := c.decoding(position, kgo.ReadCommitted())
+	opts := c.decodeOptions(position, kgo.ReadCommitted())
 	if c.raw {
 		opts.IsolationLevel, opts.KeepControlRecords = kgo.ReadUncommitted(), true
 	}
 	if c.buffers != nil {
 		opts.Pools = []kgo.Pool{c.buffers}
 	}
-	var read func(kgo.FetchBatchMetrics)
+	var onBatch func(kgo.FetchBatchMetrics)
 	if len(c.hooks) > 0 {
-		read = func(m kgo.FetchBatchMetrics) {
+		onBatch = func(m kgo.FetchBatchMetrics) {
 			for _, h := range c.hooks {
 				h.OnFetchBatchRead(kgo.BrokerMetadata{NodeID: rp.leader}, c.topic.Name, c.partition, m)
 			}
 		}
 	}
-	fp, next := kgo.ProcessFetchPartition(opts, rp.FetchResponseTopicPartition, c.inflate, read)
+	fp, next := kgo.ProcessFetchPartition(opts, rp.FetchResponseTopicPartition, c.decompressor, onBatch)
 	if c.buffers != nil {
-		b.release = c.buffers.settle()
+		b.release = c.buffers.finishPart()
 	}
 	if fp.Err != nil {
 		return Batch{}, fmt.Errorf("the batch after offset %d cannot be read: %w", position, fp.Err)
@@ -254,38 +254,38 @@ func (c *Cursor) fetch(ctx context.Context, position int64) (Batch, error) {
 	return b, nil
 }
 
-func (c *Cursor) decoding(position int64, level kgo.IsolationLevel) kgo.ProcessFetchPartitionOpts {
-	return kgo.ProcessFetchPartitionOpts{Offset: position, IsolationLevel: level, Topic: c.topic.Name, Partition: c.partition, DisableCRCValidation: c.unchecked}
+func (c *Cursor) decodeOptions(position int64, level kgo.IsolationLevel) kgo.ProcessFetchPartitionOpts {
+	return kgo.ProcessFetchPartitionOpts{Offset: position, IsolationLevel: level, Topic: c.topic.Name, Partition: c.partition, DisableCRCValidation: c.skipCRC}
 }
 
 // nextResponse returns the read-ahead response if it is for position, and otherwise sends a fetch.
-func (c *Cursor) next(ctx context.Context, position int64) (*response, error) {
+func (c *Cursor) nextResponse(ctx context.Context, position int64) (*response, error) {
 	if ahead := c.ahead; ahead != nil {
 		c.ahead = nil
 		if ahead.position == position {
 			select {
 			case <-ahead.done:
-				return ahead.answer, ahead.err
+				return ahead.response, ahead.err
 			case <-ctx.Done():
 				return nil, ctx.Err()
 			}
 		}
 	}
-	if !c.known && !c.pinned {
-		if err := c.locate(ctx); err != nil {
+	if !c.leaderKnown && !c.pinned {
+		if err := c.lookUpLeader(ctx); err != nil {
 			return nil, err
 		}
 	}
-	return ask(ctx, c.cl, c.leader, c.fetchRequest(position))
+	return sendFetch(ctx, c.cl, c.leader, c.fetchRequest(position))
 }
 
 // startPrefetch fetches from position in the background.
-func (c *Cursor) send(position int64) *request {
-	r := &request{position: position, done: make(chan struct{})}
+func (c *Cursor) startPrefetch(position int64) *prefetch {
+	r := &prefetch{position: position, done: make(chan struct{})}
 	req, leader := c.fetchRequest(position), c.leader
-	c.underWay.Go(func() {
+	c.inFlight.Go(func() {
 		defer close(r.done)
-		r.answer, r.err = ask(c.aheadCtx, c.cl, leader, req)
+		r.response, r.err = sendFetch(c.aheadCtx, c.cl, leader, req)
 	})
 	return r
 }
@@ -304,7 +304,7 @@ func (c *Cursor) fetchRequest(position int64) *kmsg.FetchRequest {
 	t := kmsg.NewFetchRequestTopic()
 	t.Topic, t.TopicID = c.topic.Name, c.topic.ID
 	p := kmsg.NewFetchRequestTopicPartition()
-	p.Partition, p.FetchOffset, p.PartitionMaxBytes, p.CurrentLeaderEpoch = c.partition, position, min(c.maxBytes, c.readable), c.epoch
+	p.Partition, p.FetchOffset, p.PartitionMaxBytes, p.CurrentLeaderEpoch = c.partition, position, min(c.maxBytes, c.readLimit), c.epoch
 	t.Partitions = append(t.Partitions, p)
 	r.Topics = append(r.Topics, t)
 	return r
@@ -322,59 +322,59 @@ func (c *Cursor) fetchRequest(position int64) *kmsg.FetchRequest {
 //   - Batches that end below the position: returned; the caller detects the lack of progress.
 //   - AbortedTransactions, in any order: kgo drops their records when it decodes.
 //   - DivergingEpoch, SnapshotID and fetch sessions: never requested.
-func ask(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest) (*response, error) {
-	rp, err := roundTrip(ctx, cl, leader, r, addressed(r))
+func sendFetch(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest) (*response, error) {
+	rp, err := fetchPartition(ctx, cl, leader, r, versionForTopic(r))
 	if err == nil && rp.PreferredReadReplica >= 0 {
-		rp, err = roundTrip(ctx, cl, leader, r, unredirected{r})
+		rp, err = fetchPartition(ctx, cl, leader, r, leaderOnlyFetch{r})
 	}
 	if err != nil {
 		return nil, err
 	}
-	asked := r.Topics[0].Partitions[0]
-	return &response{rp, leader, asked.CurrentLeaderEpoch, asked.FetchOffset}, nil
+	requested := r.Topics[0].Partitions[0]
+	return &response{rp, leader, requested.CurrentLeaderEpoch, requested.FetchOffset}, nil
 }
 
 // versionForTopic returns r, as a fetchByName if its topic has no ID.
-func addressed(r *kmsg.FetchRequest) kmsg.Request {
+func versionForTopic(r *kmsg.FetchRequest) kmsg.Request {
 	if r.Topics[0].TopicID == ([16]byte{}) {
-		return named{r}
+		return fetchByName{r}
 	}
 	return r
 }
 
 // fetchByName caps a fetch at the last version that identifies topics by name. Brokers with an
 // inter.broker.protocol.version below 2.8 assign no topic IDs, but still advertise newer versions.
-type named struct{ *kmsg.FetchRequest }
+type fetchByName struct{ *kmsg.FetchRequest }
 
-func (named) MaxVersion() int16 { return 12 }
+func (fetchByName) MaxVersion() int16 { return 12 }
 
 // leaderOnlyFetch caps a fetch at the last version that the leader always serves itself. A custom
 // replica.selector.class can redirect newer versions even if they name no rack. This version has no
 // topic ID, but the redirected request before it has verified the ID.
-type unredirected struct{ *kmsg.FetchRequest }
+type leaderOnlyFetch struct{ *kmsg.FetchRequest }
 
-func (unredirected) MaxVersion() int16 { return 10 }
+func (leaderOnlyFetch) MaxVersion() int16 { return 10 }
 
 // fetchPartition is like fetchPartitions for a request with one partition. It also returns that
 // partition's error.
-func roundTrip(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest, as kmsg.Request) (*kmsg.FetchResponseTopicPartition, error) {
-	partitions, err := exchange(ctx, cl, leader, r, as)
+func fetchPartition(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest, versioned kmsg.Request) (*kmsg.FetchResponseTopicPartition, error) {
+	partitions, err := fetchPartitions(ctx, cl, leader, r, versioned)
 	if err != nil {
 		return nil, err
 	}
-	asked := &r.Topics[0]
+	requested := &r.Topics[0]
 	for _, rp := range partitions {
-		if rp.Partition == asked.Partitions[0].Partition {
+		if rp.Partition == requested.Partitions[0].Partition {
 			return rp, kerr.ErrorForCode(rp.ErrorCode)
 		}
 	}
-	return nil, fmt.Errorf("the Fetch response omits partition %d of %s", asked.Partitions[0].Partition, asked.Topic)
+	return nil, fmt.Errorf("the Fetch response omits partition %d of %s", requested.Partitions[0].Partition, requested.Topic)
 }
 
 // fetchPartitions sends versioned, which is r or a version-capped wrapper of it, and returns the
 // response's partitions of r's topic.
-func exchange(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest, as kmsg.Request) (partitions []*kmsg.FetchResponseTopicPartition, err error) {
-	kresp, err := cl.Broker(int(leader)).Request(ctx, as)
+func fetchPartitions(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRequest, versioned kmsg.Request) (partitions []*kmsg.FetchResponseTopicPartition, err error) {
+	kresp, err := cl.Broker(int(leader)).Request(ctx, versioned)
 	if err != nil {
 		return nil, err
 	}
@@ -385,10 +385,10 @@ func exchange(ctx context.Context, cl *kgo.Client, leader int32, r *kmsg.FetchRe
 	if len(resp.Topics) == 0 {
 		return nil, ErrThrottled
 	}
-	asked := &r.Topics[0]
+	requested := &r.Topics[0]
 	for i := range resp.Topics {
 		t := &resp.Topics[i]
-		if resp.Version < 13 && t.Topic != asked.Topic || resp.Version >= 13 && t.TopicID != asked.TopicID {
+		if resp.Version < 13 && t.Topic != requested.Topic || resp.Version >= 13 && t.TopicID != requested.TopicID {
 			continue
 		}
 		for j := range t.Partitions {
@@ -410,9 +410,9 @@ const (
 
 // TxnStatus fetches the record at offset and returns the outcome of its transaction.
 func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error) {
-	rp, err := c.next(ctx, offset)
+	rp, err := c.nextResponse(ctx, offset)
 	if err != nil {
-		c.forget(err)
+		c.invalidateLeader(err)
 		return Open, err
 	}
 	if rp.LastStableOffset <= offset {
@@ -420,16 +420,16 @@ func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error)
 	}
 	// A read_committed response also contains the aborted records, which the client filters out. So it
 	// can be decoded at both isolation levels.
-	for _, seen := range []struct {
-		level kgo.IsolationLevel
-		fate  TxnStatus
+	for _, view := range []struct {
+		level  kgo.IsolationLevel
+		status TxnStatus
 	}{{kgo.ReadCommitted(), Committed}, {kgo.ReadUncommitted(), Aborted}} {
-		fp, _ := kgo.ProcessFetchPartition(c.decoding(offset, seen.level), rp.FetchResponseTopicPartition, c.inflate, nil)
+		fp, _ := kgo.ProcessFetchPartition(c.decodeOptions(offset, view.level), rp.FetchResponseTopicPartition, c.decompressor, nil)
 		if fp.Err != nil {
 			return Open, fmt.Errorf("the batch at offset %d cannot be read: %w", offset, fp.Err)
 		}
 		if len(fp.Records) > 0 && fp.Records[0].Offset == offset {
-			return seen.fate, nil
+			return view.status, nil
 		}
 	}
 	if lastOffset(rp.RecordBatches) < offset {
@@ -442,9 +442,9 @@ func (c *Cursor) TxnStatus(ctx context.Context, offset int64) (TxnStatus, error)
 
 // lookUpLeader finds the partition's leader. It uses kgo's metadata cache unless a request has
 // failed.
-func (c *Cursor) locate(ctx context.Context) error {
+func (c *Cursor) lookUpLeader(ctx context.Context) error {
 	maxAge := time.Duration(0) // the client's own limit
-	if c.refused {
+	if c.metadataStale {
 		maxAge = 1
 	}
 	t, _, err := wire.Describe(ctx, c.cl, c.topic.Name, maxAge)
@@ -467,7 +467,7 @@ func (c *Cursor) locate(ctx context.Context) error {
 		if c.leader = p.Leader; p.LeaderEpoch > c.epoch || t.TopicID == ([16]byte{}) {
 			c.epoch = p.LeaderEpoch
 		}
-		c.known, c.refused = true, false
+		c.leaderKnown, c.metadataStale = true, false
 		return nil
 	}
 	return kerr.UnknownTopicOrPartition

@@ -24,31 +24,31 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// bench is a cluster with one compacted topic of one partition.
-type bench struct {
+// fixture is a cluster with one compacted topic of one partition.
+type fixture struct {
 	*faketest.Fixture
 	topic wire.Topic
 	cl    *kgo.Client
 }
 
-func newBench(t *testing.T) *bench {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
-	b := &bench{Fixture: faketest.New(t, kfake.NumBrokers(3))}
+	b := &fixture{Fixture: faketest.New(t, kfake.NumBrokers(3))}
 	require.NoError(t, b.CreateTopic("state", 1, map[string]string{"cleanup.policy": "compact", "delete.retention.ms": "0"}))
 	b.topic = wire.Topic{Name: "state", ID: b.TopicInfo("state").TopicID}
 	b.cl = b.client()
 	return b
 }
 
-func (b *bench) client(opts ...kgo.Opt) *kgo.Client {
+func (b *fixture) client(opts ...kgo.Opt) *kgo.Client {
 	b.Helper()
 	return b.Client(append([]kgo.Opt{kgo.DefaultProduceTopic("state")}, opts...)...)
 }
 
-func (b *bench) cursor() *Cursor { return New(b.cl, b.topic, 0, 1<<20) }
+func (b *fixture) cursor() *Cursor { return New(b.cl, b.topic, 0, 1<<20) }
 
 // write produces a batch.
-func (b *bench) write(cl *kgo.Client, keys ...string) {
+func (b *fixture) write(cl *kgo.Client, keys ...string) {
 	b.Helper()
 	var rs []*kgo.Record
 	for _, k := range keys {
@@ -58,13 +58,13 @@ func (b *bench) write(cl *kgo.Client, keys ...string) {
 }
 
 // transaction writes a batch and, behind it, a marker.
-func (b *bench) transaction(end kgo.TransactionEndTry, keys ...string) {
+func (b *fixture) transaction(end kgo.TransactionEndTry, keys ...string) {
 	b.Helper()
 	b.open(keys...)(end)
 }
 
 // open writes a batch in a transaction and leaves it open.
-func (b *bench) open(keys ...string) (end func(kgo.TransactionEndTry)) {
+func (b *fixture) open(keys ...string) (end func(kgo.TransactionEndTry)) {
 	b.Helper()
 	cl := b.client(kgo.TransactionalID("writer-of-" + strings.Join(keys, "-")))
 	require.NoError(b, cl.BeginTransaction())
@@ -76,11 +76,11 @@ func (b *bench) open(keys ...string) (end func(kgo.TransactionEndTry)) {
 	}
 }
 
-func (b *bench) bounds() *kfake.PartitionInfo { return b.PartitionInfo("state", 0) }
+func (b *fixture) bounds() *kfake.PartitionInfo { return b.PartitionInfo("state", 0) }
 
 // read fetches from position until there is nothing more, and returns
 // "offset:key" of each record, and where it ended.
-func (b *bench) read(c *Cursor, position int64) (records []string, end int64) {
+func (b *fixture) read(c *Cursor, position int64) (records []string, end int64) {
 	b.Helper()
 	for {
 		batch, err := c.Fetch(b.Ctx, position)
@@ -105,7 +105,7 @@ func (b *bench) read(c *Cursor, position int64) (records []string, end int64) {
 }
 
 func TestThePositionIsBehindMarkersAndAbortedRecords(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a", "b")                // 0, 1
 	b.transaction(kgo.TryCommit, "c")      // 2, marker 3
 	b.transaction(kgo.TryAbort, "x", "y")  // 4, 5, marker 6
@@ -127,7 +127,7 @@ func TestThePositionIsBehindMarkersAndAbortedRecords(t *testing.T) {
 }
 
 func TestEachFetchReportsTheLogsBounds(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a", "b")
 	b.transaction(kgo.TryCommit, "c")
 	require.NoError(t, b.DeleteRecords("state", 0, 1))
@@ -144,7 +144,7 @@ func TestEachFetchReportsTheLogsBounds(t *testing.T) {
 }
 
 func TestAnOpenTransactionHoldsThePosition(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	end := b.open("x", "y") // 1, 2
 	b.write(b.cl, "b")      // 3
@@ -164,7 +164,7 @@ func TestAnOpenTransactionHoldsThePosition(t *testing.T) {
 }
 
 func TestThePositionCrossesWhatCompactionTookAway(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "first") // 0
 	for range 5 {
 		b.write(b.cl, "a", "b") // 1 to 10
@@ -190,7 +190,7 @@ func TestThePositionCrossesWhatCompactionTookAway(t *testing.T) {
 }
 
 func TestALogThatWasEmptiedIsReadByItsPosition(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	c := b.cursor()
 	batch, err := c.Fetch(b.Ctx, 0)
 	require.NoError(t, err)
@@ -210,7 +210,7 @@ func TestALogThatWasEmptiedIsReadByItsPosition(t *testing.T) {
 }
 
 func TestAPositionOutsideOfTheLogIsOutOfRange(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a", "b", "c")
 	require.NoError(t, b.DeleteRecords("state", 0, 2))
 	c := b.cursor()
@@ -224,7 +224,7 @@ func TestAPositionOutsideOfTheLogIsOutOfRange(t *testing.T) {
 }
 
 func TestAMovedLeaderIsFoundAgain(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	c := b.cursor()
 	records, at := b.read(c, 0)
@@ -245,7 +245,7 @@ func TestAMovedLeaderIsFoundAgain(t *testing.T) {
 
 // A broker that is cut off from the others goes on answering as the leader that it was, and tells that it still is.
 func TestALeaderThatWasReplacedWithoutKnowingIsLeft(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	was, brokers, err := wire.Describe(b.Ctx, b.cl, "state", 0)
 	require.NoError(t, err)
@@ -315,7 +315,7 @@ func TestALeaderThatWasReplacedWithoutKnowingIsLeft(t *testing.T) {
 // Many cursors begin at once when a member takes partitions over, and the answer to
 // each question has the whole topic.
 func TestCursorsOfOneClientAskForTheLeaderOnce(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	cl := b.client(kgo.MetadataMinAge(time.Minute))
 	var asked atomic.Int32
@@ -339,7 +339,7 @@ func TestCursorsOfOneClientAskForTheLeaderOnce(t *testing.T) {
 }
 
 func TestEachPartitionIsReadFromItsOwnLeader(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	require.NoError(t, b.CreateTopic("many", 3, nil))
 	topic := wire.Topic{Name: "many", ID: b.TopicInfo("many").TopicID}
 	cl := b.client(kgo.RecordPartitioner(kgo.ManualPartitioner()))
@@ -355,7 +355,7 @@ func TestEachPartitionIsReadFromItsOwnLeader(t *testing.T) {
 }
 
 func TestAPartitionWithoutALeaderIsAskedForAgain(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	c := b.cursor()
 	leaderless := func(r kmsg.Request) (kmsg.Response, error, bool) {
@@ -377,7 +377,7 @@ func TestAPartitionWithoutALeaderIsAskedForAgain(t *testing.T) {
 }
 
 func TestWhatDoesNotExistIsAnError(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	_, err := New(b.cl, wire.Topic{Name: "missing"}, 0, 1<<20).Fetch(b.Ctx, 0)
 	require.ErrorIs(t, err, kerr.UnknownTopicOrPartition)
 	_, err = New(b.cl, b.topic, 9, 1<<20).Fetch(b.Ctx, 0)
@@ -389,7 +389,7 @@ func TestWhatDoesNotExistIsAnError(t *testing.T) {
 }
 
 // answer is what the next fetch is answered.
-func (b *bench) answer(edit func(req *kmsg.FetchRequest, resp *kmsg.FetchResponse)) {
+func (b *fixture) answer(edit func(req *kmsg.FetchRequest, resp *kmsg.FetchResponse)) {
 	b.ControlKey(kmsg.Fetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		req := r.(*kmsg.FetchRequest)
 		resp := req.ResponseKind().(*kmsg.FetchResponse)
@@ -399,7 +399,7 @@ func (b *bench) answer(edit func(req *kmsg.FetchRequest, resp *kmsg.FetchRespons
 }
 
 func TestAThrottledFetchIsNotAnEmptyLog(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	c := b.cursor()
 	b.answer(func(_ *kmsg.FetchRequest, resp *kmsg.FetchResponse) { resp.ThrottleMillis = 1 })
@@ -413,7 +413,7 @@ func TestAThrottledFetchIsNotAnEmptyLog(t *testing.T) {
 
 // A cluster that was upgraded may go on with an old inter.broker.protocol.version.
 func TestATopicThatHasNoIDIsReadByItsName(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	topic, brokers, err := wire.Describe(b.Ctx, b.cl, "state", 0)
 	require.NoError(t, err)
@@ -430,7 +430,7 @@ func TestATopicThatHasNoIDIsReadByItsName(t *testing.T) {
 
 // redirect makes every leader send its readers to another replica, with the log's true
 // bounds and nothing of the log. Requests before KIP-392 know nothing of that.
-func (b *bench) redirect() (sent *atomic.Int32) {
+func (b *fixture) redirect() (sent *atomic.Int32) {
 	sent = new(atomic.Int32)
 	b.ControlKey(kmsg.Fetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		b.KeepControl()
@@ -454,7 +454,7 @@ func (b *bench) redirect() (sent *atomic.Int32) {
 }
 
 func TestALeaderThatSendsReadersElsewhereIsReadAllTheSame(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	b.transaction(kgo.TryAbort, "x")  // 1, marker 2
 	b.transaction(kgo.TryCommit, "b") // 3, marker 4
@@ -477,7 +477,7 @@ func TestALeaderThatSendsReadersElsewhereIsReadAllTheSame(t *testing.T) {
 }
 
 func TestOnlyThePartitionThatWasAskedForIsLookedAt(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	for partitions, want := range map[[2]int32]string{{1, 0}: "", {1, 2}: "omits partition 0 of state"} {
 		b.answer(func(req *kmsg.FetchRequest, resp *kmsg.FetchResponse) {
@@ -502,7 +502,7 @@ func TestOnlyThePartitionThatWasAskedForIsLookedAt(t *testing.T) {
 
 // An answer may be as large as its limit, and the list of what was aborted is in it.
 func TestAbortedRecordsAreLeftOutOfAnswersOfAnySize(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	b.transaction(kgo.TryAbort, "x")
 	for range 20 {
@@ -515,7 +515,7 @@ func TestAbortedRecordsAreLeftOutOfAnswersOfAnySize(t *testing.T) {
 }
 
 func TestAnAnswerFitsWhatTheClientReads(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	cl := b.client(kgo.BrokerMaxReadBytes(20_000), kgo.FetchMaxBytes(20_000), kgo.ProducerBatchCompression(kgo.NoCompression()))
 	for range 50 {
 		b.write(cl, strings.Repeat("k", 1000))
@@ -551,7 +551,7 @@ func (c caesar) Decompress(src []byte, codec kgo.CompressionCodecType) ([]byte, 
 }
 
 func TestADecompressorOfTheUsersIsAsked(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	own := caesar{make(map[string][]byte)}
 	cl := b.client(kgo.WithCompressor(own), kgo.WithDecompressor(own))
 	b.write(cl, "a")
@@ -577,7 +577,7 @@ func TestADecompressorOfTheUsersIsAsked(t *testing.T) {
 }
 
 func TestTheBrokersErrorsAreReturned(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	c := b.cursor()
 	for _, code := range []*kerr.Error{kerr.FetchSessionTopicIDError, kerr.UnknownTopicID, kerr.UnknownServerError} {
@@ -596,7 +596,7 @@ func TestTheBrokersErrorsAreReturned(t *testing.T) {
 }
 
 func TestAFetchAsksForCommittedRecordsOfTheLeaderAndDoesNotWait(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	var got kmsg.FetchRequest
 	var node int32
@@ -622,7 +622,7 @@ func TestEveryCodecIsRead(t *testing.T) {
 		"lz4": kgo.Lz4Compression(), "zstd": kgo.ZstdCompression(),
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t)
+			b := newFixture(t)
 			cl := b.client(kgo.ProducerBatchCompression(codec))
 			value := bytes.Repeat([]byte("snapshot "), 3000)
 			require.NoError(t, cl.ProduceSync(b.Ctx, &kgo.Record{Key: []byte("a"), Value: value}, &kgo.Record{Key: []byte("b"), Value: value}).FirstErr())
@@ -643,7 +643,7 @@ func TestEveryCodecIsRead(t *testing.T) {
 }
 
 func TestASmallFetchReadsTheLogInPieces(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	var want []string
 	for i := range 20 {
 		k := strings.Repeat("k", 300) + fmt.Sprint(i)
@@ -664,7 +664,7 @@ func TestASmallFetchReadsTheLogInPieces(t *testing.T) {
 }
 
 func TestTheFateOfARecordIsTold(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "plain")                      // 0
 	b.transaction(kgo.TryCommit, "a", "b")      // 1, 2, marker 3
 	b.transaction(kgo.TryAbort, "c", "d")       // 4, 5, marker 6
@@ -690,7 +690,7 @@ func TestTheFateOfARecordIsTold(t *testing.T) {
 
 // Reading ahead changes nothing but when the broker is asked.
 func TestReadingAheadReadsTheSame(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	for i := range 30 {
 		b.transaction(kgo.TransactionEndTry(i%3 != 0), fmt.Sprint("x", i), fmt.Sprint("y", i))
 	}
@@ -732,7 +732,7 @@ func TestReadingAheadReadsTheSame(t *testing.T) {
 
 // What was asked for ahead and is not wanted any more is waited for, too.
 func TestNothingIsUnderWayOnceReadingAheadHasStopped(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	for range 5 {
 		b.write(b.cl, strings.Repeat("k", 300))
 	}
@@ -773,7 +773,7 @@ func FuzzLastOffset(f *testing.F) {
 }
 
 func TestADamagedBatchIsAnErrorAndNoProgress(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a", "b")
 	c := b.cursor()
 	raw := kmsg.NewPtrFetchRequest()
@@ -822,7 +822,7 @@ func TestADamagedBatchIsAnErrorAndNoProgress(t *testing.T) {
 }
 
 func TestARawCursorReturnsWhatIsNotCommittedAndTheMarkers(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")                // 0
 	b.transaction(kgo.TryCommit, "c") // 1, marker 2
 	b.transaction(kgo.TryAbort, "x")  // 3, marker 4
@@ -856,7 +856,7 @@ func (d *hesitant) Decompress(src []byte, codec kgo.CompressionCodecType) ([]byt
 
 // kgo takes a batch that it cannot decompress, behind another one, for cut off. The ones after it are in the same answer.
 func TestABatchThatCannotBeReadNowIsNotPassed(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	cl := b.client(kgo.ProducerBatchCompression(kgo.GzipCompression()))
 	large := make([]byte, 200<<10) // half of it shrinks, so that it is sent compressed
 	_, _ = rand.NewChaCha8([32]byte{1}).Read(large[:100<<10])

@@ -67,8 +67,8 @@ func (c *Cursor) nextBatchOffset(ctx context.Context, rp *response) (int64, erro
 
 func (c *Cursor) fetchUncommitted(ctx context.Context, offset int64, maxBytes int32) (*response, error) {
 	r := c.fetchRequest(offset)
-	r.IsolationLevel, r.Topics[0].Partitions[0].PartitionMaxBytes = 0, min(maxBytes, c.readable)
-	return ask(ctx, c.cl, c.leader, r)
+	r.IsolationLevel, r.Topics[0].Partitions[0].PartitionMaxBytes = 0, min(maxBytes, c.readLimit)
+	return sendFetch(ctx, c.cl, c.leader, r)
 }
 
 // logVersion identifies one state of a replica's log. A tally is valid only while it is unchanged.
@@ -79,7 +79,7 @@ type logVersion struct {
 
 // tally sums up the batches of a log from its start. It is kept between fetches, so that a log is read once.
 type tally struct {
-	of           logVersion
+	version      logVersion
 	next         int64
 	bytes        int64
 	maxTimestamp int64
@@ -92,8 +92,8 @@ func (c *Cursor) proveEmptyTail(ctx context.Context, rp *response) error {
 		return err
 	}
 	t := &c.tally
-	if v := (logVersion{rp.leader, rp.epoch, rp.LogStartOffset, rp.HighWatermark, size}); t.of != v {
-		*t = tally{of: v, next: rp.LogStartOffset, maxTimestamp: -1}
+	if v := (logVersion{rp.leader, rp.epoch, rp.LogStartOffset, rp.HighWatermark, size}); t.version != v {
+		*t = tally{version: v, next: rp.LogStartOffset, maxTimestamp: -1}
 	}
 	if err := c.tallyUpTo(ctx, rp.position); err != nil {
 		return err

@@ -10,7 +10,7 @@ import (
 )
 
 // answerEmpty answers the matching fetches with no batches and a log that ends at end.
-func (b *bench) answerEmpty(end int64, match func(offset int64) bool) {
+func (b *fixture) answerEmpty(end int64, match func(offset int64) bool) {
 	b.ControlKey(kmsg.Fetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		b.KeepControl()
 		if r := r.(*kmsg.FetchRequest); !match(r.Topics[0].Partitions[0].FetchOffset) {
@@ -41,7 +41,7 @@ func TestEmptyResponsesSkipOffsetsOnlyWithProof(t *testing.T) {
 		"unreadable tiered log":       {from: 0, end: 2, dirs: offloaded, err: "more records"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t)
+			b := newFixture(t)
 			b.write(b.cl, "a")
 			b.write(b.cl, "b")
 			b.answerEmpty(c.end, func(offset int64) bool { return offset >= c.from })
@@ -71,7 +71,7 @@ func TestEmptyResponsesSkipOffsetsOnlyWithProof(t *testing.T) {
 }
 
 func TestAGapBeforeAnOpenTransactionIsSkipped(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.write(b.cl, "a")
 	b.transaction(kgo.TryAbort, "aborted")
 	b.open("open")
@@ -83,7 +83,7 @@ func TestAGapBeforeAnOpenTransactionIsSkipped(t *testing.T) {
 }
 
 func TestABatchIsNotEmptyIfRecordsFollowTheSkippedGap(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	for _, key := range []string{"a", "b", "b", "c"} {
 		b.write(b.cl, key)
 	}

@@ -18,12 +18,12 @@ type Fingerprint struct {
 }
 
 // Survives reports whether current is the same batch as f, possibly rewritten by compaction.
-func (f Fingerprint) Survives(now Fingerprint) bool {
+func (f Fingerprint) Survives(current Fingerprint) bool {
 	const deleteHorizon = 0b100_0000 // set by the cleaner (KIP-534)
-	if now.Records < f.Records || now.Attributes&^f.Attributes&deleteHorizon != 0 {
-		f.Records, f.Attributes, f.CRC = now.Records, now.Attributes, now.CRC
+	if current.Records < f.Records || current.Attributes&^f.Attributes&deleteHorizon != 0 {
+		f.Records, f.Attributes, f.CRC = current.Records, current.Attributes, current.CRC
 	}
-	return f == now
+	return f == current
 }
 
 func (h header) fingerprint() Fingerprint {

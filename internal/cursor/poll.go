@@ -43,10 +43,10 @@ func Poll(ctx context.Context, wants []Want, maxWait time.Duration, maxBytes int
 		p := &t.Partitions[i]
 		p.Default()
 		p.Partition, p.FetchOffset, p.CurrentLeaderEpoch = w.Cursor.partition, w.Position, w.Cursor.epoch
-		p.PartitionMaxBytes = max(1, min(maxBytes, first.readable/2)/int32(len(wants))) // the first batch may exceed it
+		p.PartitionMaxBytes = max(1, min(maxBytes, first.readLimit/2)/int32(len(wants))) // the first batch may exceed it
 		index[p.Partition], polled[i].Next = i, w.Position
 	}
-	partitions, err := exchange(ctx, first.cl, first.leader, r, addressed(r))
+	partitions, err := fetchPartitions(ctx, first.cl, first.leader, r, versionForTopic(r))
 	if err != nil {
 		return nil, err
 	}

@@ -26,27 +26,27 @@ import (
 // targetEpoch the leader epoch in which it was captured; either may be -1. The log's bounds are read
 // again at the end, so that a transaction that has ended meanwhile is not reported as open.
 func Collect(ctx context.Context, cl *kgo.Client, topic string, partition int32, target int64, targetEpoch int32) Facts {
-	l := looker{cl: cl, list: wire.NewLister(cl), adm: kadm.NewClient(cl), Facts: Facts{Topic: topic, Partition: partition, Now: time.Now(),
+	c := factCollector{cl: cl, list: wire.NewLister(cl), adm: kadm.NewClient(cl), Facts: Facts{Topic: topic, Partition: partition, Now: time.Now(),
 		Target: target, TargetEpoch: targetEpoch, EpochEnd: -1, Leader: -1, LeaderEpoch: wire.NoEpoch, Bounds: wire.NoBounds}}
-	l.lookUpLeader(ctx)
-	if l.Leader < 0 {
-		return l.Facts
+	c.lookUpLeader(ctx)
+	if c.Leader < 0 {
+		return c.Facts
 	}
-	l.lookUpBounds(ctx)
-	l.lookUpEpochEnd(ctx)
-	if l.Bounds.Stable < max(l.Target, l.Bounds.End) {
-		l.lookUpTransactions(ctx)
-		bounded, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
+	c.lookUpBounds(ctx)
+	c.lookUpEpochEnd(ctx)
+	if c.Bounds.Stable < max(c.Target, c.Bounds.End) {
+		c.lookUpTransactions(ctx)
+		reqCtx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 		defer cancel()
-		if again, err := wire.ReadBounds(bounded, l.list, topic, partition); err == nil {
-			l.Bounds = again
+		if current, err := wire.ReadBounds(reqCtx, c.list, topic, partition); err == nil {
+			c.Bounds = current
 		}
 	}
-	return l.Facts
+	return c.Facts
 }
 
 // factCollector runs the lookups that fill in Facts.
-type looker struct {
+type factCollector struct {
 	cl   *kgo.Client
 	adm  *kadm.Client
 	list wire.Lister
@@ -54,56 +54,56 @@ type looker struct {
 }
 
 // addNote records that the lookup of subject failed.
-func (l *looker) note(what string, err error) {
-	l.Notes = append(l.Notes, fmt.Sprintf("%s: %v", what, err))
+func (c *factCollector) addNote(subject string, err error) {
+	c.Notes = append(c.Notes, fmt.Sprintf("%s: %v", subject, err))
 }
 
-func (l *looker) lookUpLeader(ctx context.Context) {
+func (c *factCollector) lookUpLeader(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
-	found, err := DescribeTopic(ctx, l.cl, l.Topic)
-	p, ok := found.Partitions[l.Partition]
+	found, err := DescribeTopic(ctx, c.cl, c.Topic)
+	p, ok := found.Partitions[c.Partition]
 	if err == nil && !ok {
 		err = kerr.UnknownTopicOrPartition
 	}
-	if broker := (*kerr.Error)(nil); errors.As(err, &broker) {
-		l.note("the partition's leader", err)
+	if brokerErr := (*kerr.Error)(nil); errors.As(err, &brokerErr) {
+		c.addNote("the partition's leader", err)
 		return
 	}
 	if err != nil {
-		l.Unreachable = err
+		c.Unreachable = err
 		return
 	}
-	l.Cluster = kafkatool.Of(l.cl, found.brokers)
-	l.Leader, l.LeaderEpoch, l.Replicas, l.Leaderless = p.Leader, p.LeaderEpoch, p.Replicas, p.Leader < 0
+	c.Cluster = kafkatool.Of(c.cl, found.brokers)
+	c.Leader, c.LeaderEpoch, c.Replicas, c.Leaderless = p.Leader, p.LeaderEpoch, p.Replicas, p.Leader < 0
 }
 
 // TopicMetadata is one broker's view of a topic.
-type described struct {
+type TopicMetadata struct {
 	Partitions map[int32]kmsg.MetadataResponseTopicPartition
 	brokers    []kmsg.MetadataResponseBroker
 }
 
 // DescribeTopic fetches a topic's metadata. It tries each broker in turn with a short timeout,
 // because a diagnosis is often needed while a broker is unresponsive.
-func DescribeTopic(ctx context.Context, cl *kgo.Client, topic string) (described, error) {
+func DescribeTopic(ctx context.Context, cl *kgo.Client, topic string) (TopicMetadata, error) {
 	r := kmsg.NewPtrMetadataRequest()
 	t := kmsg.NewMetadataRequestTopic()
 	t.Topic = kmsg.StringPtr(topic)
 	r.Topics = append(r.Topics, t)
 	err := errors.New("the client has no brokers")
 	for _, b := range slices.Concat(cl.DiscoveredBrokers(), cl.SeedBrokers()) {
-		bounded, cancel := context.WithTimeout(ctx, wire.LookupTimeout/3)
-		resp, asked := r.RequestWith(bounded, b)
+		reqCtx, cancel := context.WithTimeout(ctx, wire.LookupTimeout/3)
+		resp, reqErr := r.RequestWith(reqCtx, b)
 		cancel()
-		if asked != nil {
-			err = fmt.Errorf("no broker is reachable: %w", asked)
+		if reqErr != nil {
+			err = fmt.Errorf("no broker is reachable: %w", reqErr)
 			continue
 		}
-		found := described{make(map[int32]kmsg.MetadataResponseTopicPartition), resp.Brokers}
+		found := TopicMetadata{make(map[int32]kmsg.MetadataResponseTopicPartition), resp.Brokers}
 		for _, t := range resp.Topics {
 			if err := kerr.ErrorForCode(t.ErrorCode); err != nil {
-				return described{}, err
+				return TopicMetadata{}, err
 			}
 			for _, p := range t.Partitions {
 				found.Partitions[p.Partition] = p
@@ -111,80 +111,80 @@ func DescribeTopic(ctx context.Context, cl *kgo.Client, topic string) (described
 		}
 		return found, nil
 	}
-	return described{}, err
+	return TopicMetadata{}, err
 }
 
-func (l *looker) lookUpBounds(ctx context.Context) {
+func (c *factCollector) lookUpBounds(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
 	var err error
-	if l.Bounds, err = wire.ReadBounds(ctx, l.list, l.Topic, l.Partition); err == nil {
+	if c.Bounds, err = wire.ReadBounds(ctx, c.list, c.Topic, c.Partition); err == nil {
 		return
 	}
-	if broker := (*kerr.Error)(nil); errors.As(err, &broker) {
-		l.note("the log's bounds", err)
+	if brokerErr := (*kerr.Error)(nil); errors.As(err, &brokerErr) {
+		c.addNote("the log's bounds", err)
 		return
 	}
-	l.Unreachable = err
+	c.Unreachable = err
 }
 
 // lookUpEpochEnd looks up the end offset of TargetEpoch after a leader change. An end below the
 // target means that the log was truncated, even if it has grown past the target since.
-func (l *looker) lookUpEpochEnd(ctx context.Context) {
-	if l.TargetEpoch < 0 || l.LeaderEpoch <= l.TargetEpoch {
+func (c *factCollector) lookUpEpochEnd(ctx context.Context) {
+	if c.TargetEpoch < 0 || c.LeaderEpoch <= c.TargetEpoch {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
-	end, err := wire.EpochEnd(ctx, l.cl, l.Leader, l.Topic, l.Partition, l.TargetEpoch)
+	end, err := wire.EpochEnd(ctx, c.cl, c.Leader, c.Topic, c.Partition, c.TargetEpoch)
 	if err != nil {
-		l.note(fmt.Sprintf("where leader epoch %d ended", l.TargetEpoch), err)
+		c.addNote(fmt.Sprintf("where leader epoch %d ended", c.TargetEpoch), err)
 		return
 	}
-	l.EpochEnd = end
+	c.EpochEnd = end
 }
 
 // lookUpTransactions lists the partition's open transactions on its leader, and adds their state
 // from the coordinators.
-func (l *looker) lookUpTransactions(ctx context.Context) {
-	open, err := l.openTransactions(ctx)
+func (c *factCollector) lookUpTransactions(ctx context.Context) {
+	open, err := c.openTransactions(ctx)
 	if err != nil {
-		l.note("the transactions open on the partition", err)
+		c.addNote("the transactions open on the partition", err)
 		return
 	}
-	l.Transactions = open
+	c.Transactions = open
 	if len(open) == 0 {
 		return
 	}
-	if !l.askCoordinators(ctx, open) {
+	if !c.queryCoordinators(ctx, open) {
 		return
 	}
 	// A transaction that ended between the two lookups appears to hang, so list them again.
-	again, err := l.openTransactions(ctx)
+	current, err := c.openTransactions(ctx)
 	if err != nil {
-		l.note("whether the transactions are still open", err)
+		c.addNote("whether the transactions are still open", err)
 		for i := range open {
 			open[i].Hanging = false
 		}
 		return
 	}
-	l.Transactions = slices.DeleteFunc(open, func(t OpenTransaction) bool {
-		return !slices.ContainsFunc(again, func(a OpenTransaction) bool {
+	c.Transactions = slices.DeleteFunc(open, func(t OpenTransaction) bool {
+		return !slices.ContainsFunc(current, func(a OpenTransaction) bool {
 			return a.ProducerID == t.ProducerID && a.StartOffset == t.StartOffset
 		})
 	})
 }
 
-func (l *looker) openTransactions(ctx context.Context) ([]OpenTransaction, error) {
+func (c *factCollector) openTransactions(ctx context.Context) ([]OpenTransaction, error) {
 	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
 	set := make(kadm.TopicsSet)
-	set.Add(l.Topic, l.Partition)
-	described, err := l.adm.DescribeProducers(ctx, set)
+	set.Add(c.Topic, c.Partition)
+	described, err := c.adm.DescribeProducers(ctx, set)
 	if err != nil {
 		return nil, err
 	}
-	p, ok := described[l.Topic].Partitions[l.Partition]
+	p, ok := described[c.Topic].Partitions[c.Partition]
 	if !ok {
 		return nil, errors.New("the DescribeProducers response omits the partition")
 	}
@@ -202,54 +202,54 @@ func (l *looker) openTransactions(ctx context.Context) ([]OpenTransaction, error
 }
 
 // activeStates are the states of a transaction that its coordinator will eventually end.
-var underWay = []string{"Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"}
+var activeStates = []string{"Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"}
 
 // queryCoordinators fills in the coordinator fields of open, and reports whether any transaction is
 // hanging. A transaction hangs if its coordinator has no active transaction that includes this
 // partition, or if no coordinator lists its producer although all transactions are visible to this
 // client.
-func (l *looker) askCoordinators(ctx context.Context, open []OpenTransaction) (hanging bool) {
+func (c *factCollector) queryCoordinators(ctx context.Context, open []OpenTransaction) (hanging bool) {
 	ctx, cancel := context.WithTimeout(ctx, 2*wire.LookupTimeout)
 	defer cancel()
-	before, err := l.coordinators(ctx)
+	before, err := c.coordinators(ctx)
 	var ids []int64
 	for _, t := range open {
 		ids = append(ids, t.ProducerID)
 	}
-	listed, notListed := l.adm.ListTransactions(ctx, ids, nil)
-	err = errors.Join(err, notListed)
-	var known kadm.DescribedTransactions
+	listed, listErr := c.adm.ListTransactions(ctx, ids, nil)
+	err = errors.Join(err, listErr)
+	var described kadm.DescribedTransactions
 	if len(listed) > 0 { // an empty list would describe all transactions
 		var err error
-		if known, err = l.adm.DescribeTransactions(ctx, listed.TransactionalIDs()...); err != nil {
-			l.note("the states of the open transactions", err)
+		if described, err = c.adm.DescribeTransactions(ctx, listed.TransactionalIDs()...); err != nil {
+			c.addNote("the states of the open transactions", err)
 		}
 	}
-	owner := make(map[int64]kadm.ListedTransaction, len(listed))
+	byProducer := make(map[int64]kadm.ListedTransaction, len(listed))
 	for _, t := range listed {
-		owner[t.ProducerID] = t
+		byProducer[t.ProducerID] = t
 	}
-	if unseen := slices.ContainsFunc(ids, func(id int64) bool { return owner[id].TxnID == "" }); unseen {
+	if anyUnlisted := slices.ContainsFunc(ids, func(id int64) bool { return byProducer[id].TxnID == "" }); anyUnlisted {
 		if err == nil {
-			err = l.seesEveryTransaction(ctx, before)
+			err = c.checkVisibility(ctx, before)
 		}
 		if err != nil {
-			l.note("the transactional IDs of the open transactions", err)
+			c.addNote("the transactional IDs of the open transactions", err)
 		}
 	}
 	for i := range open {
 		t := &open[i]
-		entry, seen := owner[t.ProducerID]
-		if !seen {
+		entry, isListed := byProducer[t.ProducerID]
+		if !isListed {
 			t.Hanging = err == nil
 			hanging = hanging || t.Hanging
 			continue
 		}
 		t.TransactionalID, t.Coordinator, t.State = entry.TxnID, entry.Coordinator, entry.State
-		d, ok := known[entry.TxnID]
+		d, ok := described[entry.TxnID]
 		if !ok || d.Err != nil {
 			if d.Err != nil {
-				l.note(fmt.Sprintf("the state of transactional ID %s", entry.TxnID), d.Err)
+				c.addNote(fmt.Sprintf("the state of transactional ID %s", entry.TxnID), d.Err)
 			}
 			continue
 		}
@@ -257,7 +257,7 @@ func (l *looker) askCoordinators(ctx context.Context, open []OpenTransaction) (h
 		if d.StartTimestamp > 0 {
 			t.Started = time.UnixMilli(d.StartTimestamp)
 		}
-		t.Hanging = !d.Topics.Lookup(l.Topic, l.Partition) || !slices.Contains(underWay, d.State)
+		t.Hanging = !d.Topics.Lookup(c.Topic, c.Partition) || !slices.Contains(activeStates, d.State)
 		hanging = hanging || t.Hanging
 	}
 	return hanging

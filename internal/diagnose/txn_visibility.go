@@ -18,7 +18,7 @@ import (
 
 // txnStateTopic stores the state of transactions. The leader of each partition coordinates the
 // transactional IDs in it.
-const coordinatorsTopic = "__transaction_state"
+const txnStateTopic = "__transaction_state"
 
 // coordinator is the leader of one partition of txnStateTopic, with its leader epoch.
 type coordinator struct{ broker, epoch int32 }
@@ -26,18 +26,18 @@ type coordinator struct{ broker, epoch int32 }
 // coordinators returns the coordinator of each partition of txnStateTopic, and fails if a partition
 // has none. It returns nil if the topic does not exist, as on clusters that store transactions
 // elsewhere.
-func (l *looker) coordinators(ctx context.Context) (map[int32]coordinator, error) {
-	found, err := DescribeTopic(ctx, l.cl, coordinatorsTopic)
+func (c *factCollector) coordinators(ctx context.Context) (map[int32]coordinator, error) {
+	found, err := DescribeTopic(ctx, c.cl, txnStateTopic)
 	if errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return nil, nil
 	}
 	if err != nil {
-		return nil, fmt.Errorf("topic %s: %w", coordinatorsTopic, err)
+		return nil, fmt.Errorf("topic %s: %w", txnStateTopic, err)
 	}
 	all := make(map[int32]coordinator, len(found.Partitions))
 	for id, p := range found.Partitions {
 		if p.Leader < 0 {
-			return nil, fmt.Errorf("partition %d of topic %s has no leader", id, coordinatorsTopic)
+			return nil, fmt.Errorf("partition %d of topic %s has no leader", id, txnStateTopic)
 		}
 		all[id] = coordinator{p.Leader, p.LeaderEpoch}
 	}
@@ -47,20 +47,20 @@ func (l *looker) coordinators(ctx context.Context) (map[int32]coordinator, error
 // checkVisibility returns nil if the preceding ListTransactions covered all transactions: the
 // coordinators are the same as before that request, and this client may describe every transactional
 // ID. Otherwise it returns why the list may be incomplete.
-func (l *looker) seesEveryTransaction(ctx context.Context, before map[int32]coordinator) error {
-	after, err := l.coordinators(ctx)
+func (c *factCollector) checkVisibility(ctx context.Context, before map[int32]coordinator) error {
+	after, err := c.coordinators(ctx)
 	if err != nil {
 		return err
 	}
 	if !maps.Equal(before, after) {
 		return errors.New("the transaction coordinators changed during the lookup")
 	}
-	acls, err := l.transactionalIDACLs(ctx)
+	acls, err := c.transactionalIDACLs(ctx)
 	if err != nil {
 		return fmt.Errorf("describing the ACLs of transactional IDs: %w", err)
 	}
-	ids := standIns(acls)
-	described, err := l.adm.DescribeTransactions(ctx, ids...)
+	ids := probeIDs(acls)
+	described, err := c.adm.DescribeTransactions(ctx, ids...)
 	if err != nil {
 		return fmt.Errorf("this client cannot describe every transactional ID: %w", err)
 	}
@@ -74,28 +74,28 @@ func (l *looker) seesEveryTransaction(ctx context.Context, before map[int32]coor
 
 // transactionalIDACLs returns all ACLs on transactional IDs. It queries every broker, because the
 // authorizer is a per-broker setting.
-func (l *looker) transactionalIDACLs(ctx context.Context) (acls []kmsg.DescribeACLsResponseResource, err error) {
+func (c *factCollector) transactionalIDACLs(ctx context.Context) (acls []kmsg.DescribeACLsResponseResource, err error) {
 	r := kmsg.NewPtrDescribeACLsRequest()
 	r.ResourceType, r.ResourcePatternType = kmsg.ACLResourceTypeTransactionalId, kmsg.ACLResourcePatternTypeAny
 	r.Operation, r.PermissionType = kmsg.ACLOperationAny, kmsg.ACLPermissionTypeAny
-	brokers := l.cl.DiscoveredBrokers()
-	open := 0
+	brokers := c.cl.DiscoveredBrokers()
+	withoutAuthorizer := 0
 	for _, b := range brokers {
-		answer, err := b.RetriableRequest(ctx, r)
-		resp, _ := answer.(*kmsg.DescribeACLsResponse)
+		kresp, err := b.RetriableRequest(ctx, r)
+		resp, _ := kresp.(*kmsg.DescribeACLsResponse)
 		if err == nil {
 			err = kerr.ErrorForCode(resp.ErrorCode)
 		}
 		switch {
 		case errors.Is(err, kerr.SecurityDisabled):
-			open++
+			withoutAuthorizer++
 		case err != nil:
 			return nil, err
 		default:
 			acls = resp.Resources
 		}
 	}
-	if open > 0 && open < len(brokers) {
+	if withoutAuthorizer > 0 && withoutAuthorizer < len(brokers) {
 		return nil, errors.New("some brokers have an authorizer, and some have none")
 	}
 	return acls, nil
@@ -105,13 +105,13 @@ func (l *looker) transactionalIDACLs(ctx context.Context) (acls []kmsg.DescribeA
 // describe any ID. Access to an ID depends on the ACLs of its literal name, of its prefixes and of
 // "*". It is therefore enough to probe each literal name and, for each prefix including the empty
 // one, an ID that matches no longer prefix.
-func standIns(acls []kmsg.DescribeACLsResponseResource) []string {
-	const other = "\uE000" // a private-use character, which no real ACL is expected to contain
-	ids := []string{other}
+func probeIDs(acls []kmsg.DescribeACLsResponseResource) []string {
+	const unusedSuffix = "\uE000" // a private-use character, which no real ACL is expected to contain
+	ids := []string{unusedSuffix}
 	for _, a := range acls {
 		switch {
 		case a.ResourcePatternType == kmsg.ACLResourcePatternTypePrefixed:
-			ids = append(ids, a.ResourceName+other)
+			ids = append(ids, a.ResourceName+unusedSuffix)
 		case a.ResourceName != "*":
 			ids = append(ids, a.ResourceName)
 		}

@@ -33,7 +33,7 @@ const (
 	InputID = "persistence.input-id"
 )
 
-const reserved = "persistence."
+const reservedPrefix = "persistence."
 
 // Unknown stands for an offset that a record does not carry.
 const Unknown int64 = -1
@@ -55,11 +55,11 @@ func (h *Headers) Of(user []kgo.RecordHeader, source int64) []kgo.RecordHeader {
 	if source < 0 {
 		return slices.Clip(user)
 	}
-	first, digits := len(h.all), len(h.text)
+	headerStart, textStart := len(h.all), len(h.text)
 	h.text = strconv.AppendInt(h.text, source, 10)
 	h.all = append(h.all, user...)
-	h.all = append(h.all, kgo.RecordHeader{Key: SourceOffset, Value: h.text[digits:]})
-	return slices.Clip(h.all[first:])
+	h.all = append(h.all, kgo.RecordHeader{Key: SourceOffset, Value: h.text[textStart:]})
+	return slices.Clip(h.all[headerStart:])
 }
 
 // AppendCommittable adds the headers of a transaction's last snapshot: the primary input's committed
@@ -84,22 +84,22 @@ func AppendInput(hs []kgo.RecordHeader, topic string, committable int64) []kgo.R
 
 // InputsOf returns the primary input's topic ID, or "", and the committed offsets of the secondary
 // inputs by topic.
-func InputsOf(hs []kgo.RecordHeader) (id string, further map[string]int64) {
+func InputsOf(hs []kgo.RecordHeader) (id string, secondary map[string]int64) {
 	for _, h := range hs {
 		if h.Key != InputID {
 			continue
 		}
-		topic, at, is := strings.Cut(string(h.Value), "=")
-		if n := offset([]byte(at)); is && n != Unknown {
-			if further == nil {
-				further = make(map[string]int64)
+		topic, value, hasValue := strings.Cut(string(h.Value), "=")
+		if n := parseOffset([]byte(value)); hasValue && n != Unknown {
+			if secondary == nil {
+				secondary = make(map[string]int64)
 			}
-			further[topic] = n
-		} else if !is && id == "" {
+			secondary[topic] = n
+		} else if !hasValue && id == "" {
 			id = topic
 		}
 	}
-	return id, further
+	return id, secondary
 }
 
 // AppendRebuild marks a tombstone of a rebuild.
@@ -107,16 +107,16 @@ func AppendRebuild(hs []kgo.RecordHeader) []kgo.RecordHeader {
 	return append(hs, kgo.RecordHeader{Key: Rebuild, Value: []byte("1")})
 }
 
-const partial = "partial"
+const partialRebuild = "partial"
 
 // AppendPartialRebuild marks a tombstone of a rebuild that needs more transactions after this one.
 func AppendPartialRebuild(hs []kgo.RecordHeader) []kgo.RecordHeader {
-	return append(hs, kgo.RecordHeader{Key: Rebuild, Value: []byte(partial)})
+	return append(hs, kgo.RecordHeader{Key: Rebuild, Value: []byte(partialRebuild)})
 }
 
 // IsPartialRebuild reports whether AppendPartialRebuild marked the record.
 func IsPartialRebuild(hs []kgo.RecordHeader) bool {
-	return slices.ContainsFunc(hs, func(h kgo.RecordHeader) bool { return h.Key == Rebuild && string(h.Value) == partial })
+	return slices.ContainsFunc(hs, func(h kgo.RecordHeader) bool { return h.Key == Rebuild && string(h.Value) == partialRebuild })
 }
 
 // IsRebuild reports whether the record is a tombstone of a rebuild.
@@ -131,9 +131,9 @@ func SplitHeaders(hs []kgo.RecordHeader) (user []kgo.RecordHeader, source, commi
 	for i := range hs {
 		switch hs[i].Key {
 		case SourceOffset:
-			source = offset(hs[i].Value)
+			source = parseOffset(hs[i].Value)
 		case CommittableOffset:
-			committable = offset(hs[i].Value)
+			committable = parseOffset(hs[i].Value)
 		default:
 			if !Reserved(hs[i].Key) {
 				user = append(user, hs[i])
@@ -144,10 +144,10 @@ func SplitHeaders(hs []kgo.RecordHeader) (user []kgo.RecordHeader, source, commi
 }
 
 // Reserved reports whether a header name belongs to the library.
-func Reserved(name string) bool { return strings.HasPrefix(name, reserved) }
+func Reserved(name string) bool { return strings.HasPrefix(name, reservedPrefix) }
 
 // parseOffset parses a non-negative decimal number, or returns Unknown.
-func offset(text []byte) int64 {
+func parseOffset(text []byte) int64 {
 	n, err := strconv.ParseInt(string(text), 10, 64)
 	if err != nil || n < 0 {
 		return Unknown
@@ -202,7 +202,7 @@ const maxFormer = 4
 
 // knownInputs returns the current and then the former secondary inputs, as TOPIC:ID. Inputs without
 // an ID are omitted.
-func (m Metadata) remembered() (all []string) {
+func (m Metadata) knownInputs() (all []string) {
 	for i, id := range m.SecondaryIDs {
 		if i < len(m.Secondary) && id != "" {
 			all = append(all, m.Secondary[i]+":"+id)
@@ -213,7 +213,7 @@ func (m Metadata) remembered() (all []string) {
 
 // IDOf returns the ID that a topic had when it was last a secondary input, or "" if unknown.
 func (m Metadata) IDOf(topic string) string {
-	for _, in := range m.remembered() {
+	for _, in := range m.knownInputs() {
 		if name, id, _ := strings.Cut(in, ":"); name == topic {
 			return id
 		}
@@ -225,7 +225,7 @@ func (m Metadata) IDOf(topic string) string {
 // recently removed first. Snapshots keep the offsets of a removed input, so its ID is needed to
 // detect that the topic was recreated before it is added again.
 func (m Metadata) RemovedInputs(inputs []string) (former []string) {
-	for _, in := range m.remembered() {
+	for _, in := range m.knownInputs() {
 		if name, _, _ := strings.Cut(in, ":"); !slices.Contains(inputs, name) && len(former) < maxFormer {
 			former = append(former, in)
 		}
@@ -235,8 +235,8 @@ func (m Metadata) RemovedInputs(inputs []string) (former []string) {
 
 // OfFurther returns the minimal metadata of a secondary input's commit, without the fields that
 // ForSecondary adds.
-func OfFurther(first string, inputID string) string {
-	return Metadata{End: math.MaxInt64, Input: inputID, Primary: first}.String()
+func OfFurther(primary string, inputID string) string {
+	return Metadata{End: math.MaxInt64, Input: inputID, Primary: primary}.String()
 }
 
 // ForSecondary returns the metadata of a secondary input's commit, given that of the primary input
@@ -343,7 +343,7 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 	for field := range strings.SplitSeq(rest, ";") {
 		switch name, value, _ := strings.Cut(field, "="); name {
 		case "end":
-			m.End = offset([]byte(value))
+			m.End = parseOffset([]byte(value))
 		case "own":
 			m.Owner = value
 		case "txn":
@@ -365,13 +365,13 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 		case "first":
 			m.Primary = value
 		case "firstend":
-			m.PrimaryEnd = max(offset([]byte(value)), 0)
+			m.PrimaryEnd = max(parseOffset([]byte(value)), 0)
 		case "time":
-			m.StreamTime = max(offset([]byte(value)), 0)
+			m.StreamTime = max(parseOffset([]byte(value)), 0)
 		case "rebuilding":
 			m.Rebuilding = true
 		case "since":
-			m.Since = max(offset([]byte(value)), 0)
+			m.Since = max(parseOffset([]byte(value)), 0)
 		case "gen":
 			if n, err := strconv.ParseInt(value, 10, 32); err == nil {
 				m.Generation = max(int32(n), 0)

@@ -8,34 +8,36 @@ import (
 // txnIDInfix keeps the library's transactional IDs distinct from those of the application's own
 // producers. Two producers with the same ID would fence each other.
 const (
-	middle = "-snapshot-"
-	shared = "shared-"
+	txnIDInfix     = "-snapshot-"
+	sharedIDPrefix = "shared-"
 )
 
 // TransactionalID returns the transactional ID that every owner of a partition uses.
 func TransactionalID(prefix string, partition int32) string {
-	return prefix + middle + strconv.Itoa(int(partition))
+	return prefix + txnIDInfix + strconv.Itoa(int(partition))
 }
 
 // SharedTransactionalID returns the transactional ID of a member's shared transactions. name is the
 // value of Metadata.Shared.
-func SharedTransactionalID(prefix, name string) string { return prefix + middle + shared + name }
+func SharedTransactionalID(prefix, name string) string {
+	return prefix + txnIDInfix + sharedIDPrefix + name
+}
 
 // ParseTransactionalID returns the partition that a transactional ID belongs to, or -1 for a shared
 // ID. ok is false if the ID is not one of the library's with this prefix.
 func ParseTransactionalID(prefix, id string) (partition int32, ok bool) {
-	of, ok := strings.CutPrefix(id, prefix+middle)
+	suffix, ok := strings.CutPrefix(id, prefix+txnIDInfix)
 	if !ok {
 		return 0, false
 	}
-	if strings.HasPrefix(of, shared) {
+	if strings.HasPrefix(suffix, sharedIDPrefix) {
 		return -1, true
 	}
-	n, err := strconv.ParseInt(of, 10, 32)
+	n, err := strconv.ParseInt(suffix, 10, 32)
 	return int32(n), err == nil && n >= 0
 }
 
 // TopicIDsDiffer reports whether two topic IDs are both known and differ.
-func TopicIDsDiffer(named, present string) bool {
-	return named != "" && present != "" && named != present
+func TopicIDsDiffer(stored, current string) bool {
+	return stored != "" && current != "" && stored != current
 }

@@ -63,10 +63,10 @@ func (s *InputSummary) Add(hs []kgo.RecordHeader) {
 				s.IDs[string(topic)] = string(id)
 			}
 		case StreamTime:
-			s.StreamTimes = raise(s.StreamTimes, h.Value)
+			s.StreamTimes = keepHighest(s.StreamTimes, h.Value)
 		case FlowSources:
 			for pair := range bytes.SplitSeq(h.Value, []byte("&")) {
-				s.Sources = raise(s.Sources, pair)
+				s.Sources = keepHighest(s.Sources, pair)
 			}
 		}
 	}
@@ -74,12 +74,12 @@ func (s *InputSummary) Add(hs []kgo.RecordHeader) {
 
 // keepHighest parses TOPIC=NUMBER, or NUMBER for Primary, and keeps the highest number of each
 // topic.
-func raise(highest map[string]int64, pair []byte) map[string]int64 {
+func keepHighest(highest map[string]int64, pair []byte) map[string]int64 {
 	topic, number, named := bytes.Cut(pair, []byte("="))
 	if !named {
 		topic, number = nil, pair
 	}
-	n := offset(number)
+	n := parseOffset(number)
 	if old, ok := highest[string(topic)]; n == Unknown || ok && old >= n {
 		return highest
 	}

@@ -30,11 +30,11 @@ type Policy struct {
 
 // Reasons that several options share.
 const (
-	onlyMember  = "applies only to the group consumer"
-	atOnce      = "each transaction's records are sent immediately and together"
-	bounded     = "TransactionTimeout limits how long a write is retried"
-	onlyCommits = "the library commits offsets in its transactions; remove auto-commit options"
-	shares      = "a share group does not assign partitions exclusively; use ConsumerGroup"
+	whyConsumerOnly  = "applies only to the group consumer"
+	whyUnbuffered    = "each transaction's records are sent immediately and together"
+	whyTxnTimeout    = "TransactionTimeout limits how long a write is retried"
+	whyNoAutoCommit  = "the library commits offsets in its transactions; remove auto-commit options"
+	whyNoShareGroups = "a share group does not assign partitions exclusively; use ConsumerGroup"
 )
 
 // Policies lists every kgo option, in the order of kgo's source.
@@ -69,7 +69,7 @@ var Policies = []Policy{
 	{Name: "ConsiderMissingTopicDeletedAfter"},
 	{Name: "OnRebootstrapRequired", Why: "every client calls it, possibly concurrently"},
 	{Name: "DisableClientMetrics", Why: "only the group consumer sends client metrics"},
-	{Name: "UserMetricsFn", Why: onlyMember},
+	{Name: "UserMetricsFn", Why: whyConsumerOnly},
 	{Name: "AlwaysRetryEOF"},
 
 	{Name: "DefaultProduceTopic", Why: "applies only to outputs"},
@@ -82,31 +82,31 @@ var Policies = []Policy{
 	{Name: "WithCompressor"},
 	{Name: "ProducerBatchMaxBytes"},
 	{Name: "ProducerBatchMaxBytesFn"},
-	{Name: "MaxBufferedRecords", Treatment: Overridden, Why: atOnce},
-	{Name: "MaxBufferedBytes", Treatment: Overridden, Why: atOnce},
+	{Name: "MaxBufferedRecords", Treatment: Overridden, Why: whyUnbuffered},
+	{Name: "MaxBufferedBytes", Treatment: Overridden, Why: whyUnbuffered},
 	{Name: "RecordPartitioner", Why: "applies only to outputs; a snapshot goes to the partition number of its input"},
 	{Name: "RackAwarePartitioning"},
 	{Name: "ProduceRequestTimeout"},
-	{Name: "RecordRetries", Treatment: Overridden, Why: bounded},
+	{Name: "RecordRetries", Treatment: Overridden, Why: whyTxnTimeout},
 	{Name: "UnknownTopicRetries"},
 	{Name: "StopProducerOnDataLossDetected", Treatment: Overridden, Why: "after data loss the producer is replaced and its transaction is retried"},
 	{Name: "ProducerOnDataLossDetected", Treatment: Overridden, Why: "after data loss the producer is replaced and its transaction is retried; Trace.ProducerRenewed reports it"},
-	{Name: "ProducerLinger", Treatment: Overridden, Why: atOnce},
+	{Name: "ProducerLinger", Treatment: Overridden, Why: whyUnbuffered},
 	{Name: "ManualFlushing", Treatment: Refused, Why: "the library flushes each transaction itself; remove the option"},
-	{Name: "StreamingCompression", Treatment: Overridden, Why: atOnce},
-	{Name: "RecordDeliveryTimeout", Treatment: Overridden, Why: bounded},
+	{Name: "StreamingCompression", Treatment: Overridden, Why: whyUnbuffered},
+	{Name: "RecordDeliveryTimeout", Treatment: Overridden, Why: whyTxnTimeout},
 	{Name: "TransactionalID", Treatment: Refused, Why: "each partition has its own transactional ID; set TransactionalIDPrefix instead"},
-	{Name: "TransactionTimeout", Treatment: Refused, Why: "set persistence.TransactionTimeout instead", allowed: unsetTxnLimit},
+	{Name: "TransactionTimeout", Treatment: Refused, Why: "set persistence.TransactionTimeout instead", allowed: unsetTxnTimeout},
 
 	{Name: "FetchMaxWait", Why: "defaults to 500 ms; capped at half of MergeWait with several inputs"},
 	{Name: "FetchMaxBytes", Why: "applies only to the input; recovery uses RecoveryMaxBytes"},
-	{Name: "FetchMinBytes", Why: onlyMember},
-	{Name: "FetchMaxPartitionBytes", Why: onlyMember},
-	{Name: "MaxConcurrentFetches", Why: onlyMember},
+	{Name: "FetchMinBytes", Why: whyConsumerOnly},
+	{Name: "FetchMaxPartitionBytes", Why: whyConsumerOnly},
+	{Name: "MaxConcurrentFetches", Why: whyConsumerOnly},
 	{Name: "ConsumeStartOffset", Why: "only AtStart, AtEnd, At and AfterMilli are supported"},
 	{Name: "ConsumeResetOffset", Why: "sets the start offset if ConsumeStartOffset is absent; an out-of-range position is never reset"},
 	{Name: "Rack", Why: "applies to the input and to RackAwarePartitioning; recovery reads from the leaders"},
-	{Name: "BalanceRacks", Why: onlyMember},
+	{Name: "BalanceRacks", Why: whyConsumerOnly},
 	{Name: "FetchIsolationLevel", Treatment: Refused, Why: "records of aborted transactions would be processed; use read_committed", allowed: int8(1)},
 	{Name: "KeepControlRecords", Treatment: Refused, Why: "handlers would receive transaction markers as records; remove the option"},
 	{Name: "ConsumeTopics", Why: "at most eight, with the same number of partitions"},
@@ -114,17 +114,17 @@ var Policies = []Policy{
 	{Name: "ConsumeRegex", Treatment: Refused, Why: "topic patterns are not supported; list the input topics in ConsumeTopics"},
 	{Name: "ConsumeExcludeTopics", Treatment: Refused, Why: "topic patterns are not supported; list the input topics in ConsumeTopics"},
 	{Name: "DisableFetchSessions", Why: "recovery never uses fetch sessions"},
-	{Name: "ConsumePreferringLagFn", Why: onlyMember},
+	{Name: "ConsumePreferringLagFn", Why: whyConsumerOnly},
 	{Name: "WithDecompressor"},
 	{Name: "KeepRetryableFetchErrors", Why: "the library receives these errors, and a transient one does not end Run"},
 	{Name: "DisableFetchCRCValidation"},
-	{Name: "RecheckPreferredReplicaInterval", Why: onlyMember},
+	{Name: "RecheckPreferredReplicaInterval", Why: whyConsumerOnly},
 
 	{Name: "ConsumerGroup", Why: "required"},
-	{Name: "ShareGroup", Treatment: Refused, Why: shares},
-	{Name: "ShareMaxRecords", Treatment: Refused, Why: shares, allowed: int32(-1)},
-	{Name: "ShareMaxRecordsStrict", Treatment: Refused, Why: shares},
-	{Name: "ShareAckCallback", Treatment: Refused, Why: shares},
+	{Name: "ShareGroup", Treatment: Refused, Why: whyNoShareGroups},
+	{Name: "ShareMaxRecords", Treatment: Refused, Why: whyNoShareGroups, allowed: int32(-1)},
+	{Name: "ShareMaxRecordsStrict", Treatment: Refused, Why: whyNoShareGroups},
+	{Name: "ShareAckCallback", Treatment: Refused, Why: whyNoShareGroups},
 	{Name: "Balancers", Why: "with several inputs, only RangeBalancer and the default balancer keep them co-partitioned"},
 	{Name: "ServerSideBalancer"},
 	{Name: "SessionTimeout"},
@@ -137,30 +137,30 @@ var Policies = []Policy{
 	{Name: "OnPartitionsRevoked", Why: "called after the library's callback"},
 	{Name: "OnPartitionsLost", Why: "called after the library's callback"},
 	{Name: "OnPartitionsCallbackBlocked", Treatment: Overridden, Why: "nothing blocks without BlockRebalanceOnPoll"},
-	{Name: "OnOffsetsFetched", Why: onlyMember},
+	{Name: "OnOffsetsFetched", Why: whyConsumerOnly},
 	{Name: "DisableAutoCommit", Why: "auto-commit is always disabled"},
-	{Name: "GreedyAutoCommit", Treatment: Refused, Why: onlyCommits},
-	{Name: "AutoCommitInterval", Treatment: Refused, Why: onlyCommits + "; set persistence.CommitInterval instead", allowed: unsetInterval},
-	{Name: "AutoCommitMarks", Treatment: Refused, Why: onlyCommits},
+	{Name: "GreedyAutoCommit", Treatment: Refused, Why: whyNoAutoCommit},
+	{Name: "AutoCommitInterval", Treatment: Refused, Why: whyNoAutoCommit + "; set persistence.CommitInterval instead", allowed: unsetInterval},
+	{Name: "AutoCommitMarks", Treatment: Refused, Why: whyNoAutoCommit},
 	{Name: "InstanceID"},
 	{Name: "GroupProtocol"},
 	{Name: "AutoCommitCallback", Treatment: Overridden, Why: "kgo commits nothing"},
 }
 
 // checkPolicies returns an error that lists every Refused option set on cl, or nil.
-func refusals(cl *kgo.Client) error {
-	var faults []error
-	for _, o := range Policies {
-		if o.Treatment == Refused && !o.allows(cl.OptValue(o.Name)) {
-			faults = append(faults, fmt.Errorf("%s: kgo.%s: %s", givenTo, o.Name, o.Why))
+func checkPolicies(cl *kgo.Client) error {
+	var errs []error
+	for _, policy := range Policies {
+		if policy.Treatment == Refused && !policy.allows(cl.OptValue(policy.Name)) {
+			errs = append(errs, fmt.Errorf("%s: kgo.%s: %s", parentOption, policy.Name, policy.Why))
 		}
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }
 
-func (o Policy) allows(value any) bool {
-	if o.allowed != nil {
-		return value == o.allowed
+func (p Policy) allows(value any) bool {
+	if p.allowed != nil {
+		return value == p.allowed
 	}
 	v := reflect.ValueOf(value)
 	return v.IsZero() || (v.Kind() == reflect.Map || v.Kind() == reflect.Slice) && v.Len() == 0

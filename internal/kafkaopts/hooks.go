@@ -12,44 +12,44 @@ import (
 // but not the client lifecycle events. Metrics plugins register their collectors in OnNewClient and
 // unregister them in OnClientClosed, so they support only one client. That client is the group
 // consumer.
-type traffic []kgo.Hook
+type trafficHooks []kgo.Hook
 
 // callHooks invokes call for each hook that implements H.
-func tell[H any](hooks []kgo.Hook, what func(H)) {
+func callHooks[H any](hooks []kgo.Hook, call func(H)) {
 	for _, hook := range hooks {
 		if h, ok := hook.(H); ok {
-			what(h)
+			call(h)
 		}
 	}
 }
 
-func (t traffic) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, conn net.Conn, err error) {
-	tell(t, func(h kgo.HookBrokerConnect) { h.OnBrokerConnect(b, took, conn, err) })
+func (t trafficHooks) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, conn net.Conn, err error) {
+	callHooks(t, func(h kgo.HookBrokerConnect) { h.OnBrokerConnect(b, took, conn, err) })
 }
 
-func (t traffic) OnBrokerDisconnect(b kgo.BrokerMetadata, conn net.Conn) {
-	tell(t, func(h kgo.HookBrokerDisconnect) { h.OnBrokerDisconnect(b, conn) })
+func (t trafficHooks) OnBrokerDisconnect(b kgo.BrokerMetadata, conn net.Conn) {
+	callHooks(t, func(h kgo.HookBrokerDisconnect) { h.OnBrokerDisconnect(b, conn) })
 }
 
-func (t traffic) OnBrokerWrite(b kgo.BrokerMetadata, key int16, bytes int, waited, took time.Duration, err error) {
-	tell(t, func(h kgo.HookBrokerWrite) { h.OnBrokerWrite(b, key, bytes, waited, took, err) })
+func (t trafficHooks) OnBrokerWrite(b kgo.BrokerMetadata, key int16, bytes int, waited, took time.Duration, err error) {
+	callHooks(t, func(h kgo.HookBrokerWrite) { h.OnBrokerWrite(b, key, bytes, waited, took, err) })
 }
 
-func (t traffic) OnBrokerRead(b kgo.BrokerMetadata, key int16, bytes int, waited, took time.Duration, err error) {
-	tell(t, func(h kgo.HookBrokerRead) { h.OnBrokerRead(b, key, bytes, waited, took, err) })
+func (t trafficHooks) OnBrokerRead(b kgo.BrokerMetadata, key int16, bytes int, waited, took time.Duration, err error) {
+	callHooks(t, func(h kgo.HookBrokerRead) { h.OnBrokerRead(b, key, bytes, waited, took, err) })
 }
 
-func (t traffic) OnBrokerE2E(b kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E) {
-	tell(t, func(h kgo.HookBrokerE2E) { h.OnBrokerE2E(b, key, e2e) })
+func (t trafficHooks) OnBrokerE2E(b kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E) {
+	callHooks(t, func(h kgo.HookBrokerE2E) { h.OnBrokerE2E(b, key, e2e) })
 }
 
-func (t traffic) OnBrokerThrottle(b kgo.BrokerMetadata, interval time.Duration, afterResponse bool) {
-	tell(t, func(h kgo.HookBrokerThrottle) { h.OnBrokerThrottle(b, interval, afterResponse) })
+func (t trafficHooks) OnBrokerThrottle(b kgo.BrokerMetadata, interval time.Duration, afterResponse bool) {
+	callHooks(t, func(h kgo.HookBrokerThrottle) { h.OnBrokerThrottle(b, interval, afterResponse) })
 }
 
 // OnFetchBatchRead is called by package cursor, which decodes fetches outside of kgo's consumer.
-func (t traffic) OnFetchBatchRead(b kgo.BrokerMetadata, topic string, partition int32, m kgo.FetchBatchMetrics) {
-	tell(t, func(h kgo.HookFetchBatchRead) { h.OnFetchBatchRead(b, topic, partition, m) })
+func (t trafficHooks) OnFetchBatchRead(b kgo.BrokerMetadata, topic string, partition int32, m kgo.FetchBatchMetrics) {
+	callHooks(t, func(h kgo.HookFetchBatchRead) { h.OnFetchBatchRead(b, topic, partition, m) })
 }
 
 // TrafficOnly returns opts with the user's hooks wrapped in trafficHooks. It does not modify opts.
@@ -61,7 +61,7 @@ func TrafficOnly(opts []kgo.Opt, hooks []kgo.Hook) []kgo.Opt {
 		cl, err := Inspect([]kgo.Opt{o})
 		return err == nil && len(hooksOf(cl)) > 0
 	})
-	return append(others, kgo.WithHooks(traffic(hooks)))
+	return append(others, kgo.WithHooks(trafficHooks(hooks)))
 }
 
 // Others returns the options for an auxiliary client. It is TrafficOnly with the hooks that opts

@@ -19,7 +19,7 @@ import (
 )
 
 // parentOption is the library option that takes kgo options. Errors begin with its name.
-const givenTo = "Kafka"
+const parentOption = "Kafka"
 
 // PartitionsFunc is one of kgo's group callbacks.
 type PartitionsFunc = func(context.Context, *kgo.Client, map[string][]int32)
@@ -60,9 +60,9 @@ type User struct {
 // Sentinel values that Read applies before the user's options. An option that still has its sentinel
 // afterwards was not set by the user.
 const (
-	unsetInterval = 987654321 * time.Nanosecond
-	unsetTxnLimit = 987654 * time.Millisecond
-	unsetGroup    = "\x00"
+	unsetInterval   = 987654321 * time.Nanosecond
+	unsetTxnTimeout = 987654 * time.Millisecond
+	unsetGroup      = "\x00"
 )
 
 type unsetBalancer struct{ kgo.GroupBalancer }
@@ -77,13 +77,13 @@ const maxInputs = 8
 // captures the client and panics out of NewClient, so no goroutine starts, no connection opens, and
 // the user's hooks never see the client.
 func Inspect(opts []kgo.Opt) (cl *kgo.Client, err error) {
-	var seen seeing
+	var capture captureHook
 	defer func() {
-		if cl = seen.client; cl != nil {
+		if cl = capture.client; cl != nil {
 			_ = recover() // the panic of captureHook
 		}
 	}()
-	_, err = kgo.NewClient(append([]kgo.Opt{kgo.WithHooks(&seen)}, opts...)...)
+	_, err = kgo.NewClient(append([]kgo.Opt{kgo.WithHooks(&capture)}, opts...)...)
 	return nil, err
 }
 
@@ -94,56 +94,58 @@ func hooksOf(cl *kgo.Client) []kgo.Hook {
 }
 
 // captureHook stores the client under construction and aborts kgo.NewClient. See Inspect.
-type seeing struct{ client *kgo.Client }
+type captureHook struct{ client *kgo.Client }
 
-func (s *seeing) OnNewClient(cl *kgo.Client) {
-	s.client = cl
+func (h *captureHook) OnNewClient(cl *kgo.Client) {
+	h.client = cl
 	panic("persistence: aborting kgo.NewClient after capturing its options")
 }
 
 // Read extracts the settings that the library needs from opts. Its error lists all options that are
 // missing or unsupported.
 func Read(opts []kgo.Opt) (User, error) {
-	neutral := []kgo.Opt{
+	defaults := []kgo.Opt{
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.AutoCommitInterval(unsetInterval),
-		kgo.TransactionTimeout(unsetTxnLimit),
+		kgo.TransactionTimeout(unsetTxnTimeout),
 		kgo.Balancers(unsetBalancer{kgo.RangeBalancer()}),
 		kgo.FetchMaxWait(500 * time.Millisecond),
 	}
-	cl, err := Inspect(slices.Concat(neutral, []kgo.Opt{kgo.ConsumerGroup(unsetGroup)}, opts))
+	cl, err := Inspect(slices.Concat(defaults, []kgo.Opt{kgo.ConsumerGroup(unsetGroup)}, opts))
 	if err != nil {
 		// kgo rejects some combinations without naming a remedy. Check each option alone, to add the
 		// library's advice.
-		faults := []error{fmt.Errorf("%s: %w", givenTo, err)}
+		errs := []error{fmt.Errorf("%s: %w", parentOption, err)}
 		for _, o := range opts {
-			if cl, err := Inspect(append(neutral, o)); err == nil {
-				faults = append(faults, refusals(cl))
+			if cl, err := Inspect(append(defaults, o)); err == nil {
+				errs = append(errs, checkPolicies(cl))
 			}
 		}
-		return User{}, errors.Join(faults...)
+		return User{}, errors.Join(errs...)
 	}
-	faults := []error{refusals(cl)}
-	refuse := func(option, why string) { faults = append(faults, fmt.Errorf("%s: kgo.%s: %s", givenTo, option, why)) }
+	errs := []error{checkPolicies(cl)}
+	reject := func(option, reason string) {
+		errs = append(errs, fmt.Errorf("%s: kgo.%s: %s", parentOption, option, reason))
+	}
 
 	var u User
 	u.Group, _ = cl.OptValue(kgo.ConsumerGroup).(string)
 	if u.Group == "" || u.Group == unsetGroup {
-		refuse("ConsumerGroup", "a group is required, because writes are fenced by its generation")
+		reject("ConsumerGroup", "a group is required, because writes are fenced by its generation")
 	}
 	topics, _ := cl.OptValue(kgo.ConsumeTopics).([]string)
 	u.Topics = slices.Sorted(slices.Values(topics))
 	if len(topics) == 0 || len(topics) > maxInputs {
-		refuse("ConsumeTopics", fmt.Sprintf("from 1 to %d input topics are allowed, got %d %q", maxInputs, len(topics), u.Topics))
+		reject("ConsumeTopics", fmt.Sprintf("from 1 to %d input topics are allowed, got %d %q", maxInputs, len(topics), u.Topics))
 	}
 	start, _ := cl.OptValue(kgo.ConsumeStartOffset).(kgo.Offset)
 	if u.Start, err = newStart(start); err != nil {
-		refuse("ConsumeStartOffset", err.Error())
+		reject("ConsumeStartOffset", err.Error())
 	}
 	u.MaxVersions, _ = cl.OptValue(kgo.MaxVersions).(*kversion.Versions)
 	u.MinVersions, _ = cl.OptValue(kgo.MinVersions).(*kversion.Versions)
-	if option, why := refuseVersions(u.MinVersions, u.MaxVersions); why != "" {
-		refuse(option, why)
+	if option, reason := checkVersionRange(u.MinVersions, u.MaxVersions); reason != "" {
+		reject(option, reason)
 	}
 
 	if v := cl.OptValues(kgo.InstanceID); len(v) == 2 && v[1] == true {
@@ -185,14 +187,14 @@ func Read(opts []kgo.Opt) (User, error) {
 	}
 	// Of kgo's balancers, only range assigns a member the same partition numbers of all topics.
 	for _, name := range u.Balancers {
-		if together := kgo.RangeBalancer().ProtocolName(); len(topics) > 1 && name != together {
-			refuse("Balancers", fmt.Sprintf("%q can assign the same partition number of two inputs to different members; with several inputs, remove Balancers or use kgo.RangeBalancer", name))
+		if rangeName := kgo.RangeBalancer().ProtocolName(); len(topics) > 1 && name != rangeName {
+			reject("Balancers", fmt.Sprintf("%q can assign the same partition number of two inputs to different members; with several inputs, remove Balancers or use kgo.RangeBalancer", name))
 		}
 	}
 	if u.BalanceRacks && len(topics) > 1 {
-		refuse("BalanceRacks", "rack-aware assignment can give the same partition number of two inputs to different members; with several inputs, remove the option")
+		reject("BalanceRacks", "rack-aware assignment can give the same partition number of two inputs to different members; with several inputs, remove the option")
 	}
-	return u, errors.Join(faults...)
+	return u, errors.Join(errs...)
 }
 
 // Start is the start position of a partition that has neither a committed offset nor snapshots.

@@ -21,14 +21,14 @@ type Cluster struct {
 }
 
 // maxBootstrapServers limits how many brokers a command lists.
-const someBrokers = 3
+const maxBootstrapServers = 3
 
 // Of returns the Cluster for a client and the brokers of a metadata response. It cannot detect TLS
 // inside a custom dialer.
 func Of(cl *kgo.Client, brokers []kmsg.MetadataResponseBroker) Cluster {
 	brokers = slices.SortedFunc(slices.Values(brokers), func(a, b kmsg.MetadataResponseBroker) int { return cmp.Compare(a.NodeID, b.NodeID) })
 	var addresses []string
-	for _, b := range brokers[:min(someBrokers, len(brokers))] {
+	for _, b := range brokers[:min(maxBootstrapServers, len(brokers))] {
 		addresses = append(addresses, net.JoinHostPort(b.Host, strconv.Itoa(int(b.Port))))
 	}
 	tls, _ := cl.OptValue(kgo.DialTLS).(bool)
@@ -61,10 +61,10 @@ func (c Cluster) Settings() string {
 // quote escapes a word for the shell. Arguments can be untrusted: another producer's transactional
 // ID may contain any characters.
 func quote(word string) string {
-	plain := func(r rune) bool {
+	isSafe := func(r rune) bool {
 		return r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || strings.ContainsRune("-_./:=,@%+", r)
 	}
-	if word != "" && !strings.ContainsFunc(word, func(r rune) bool { return !plain(r) }) {
+	if word != "" && !strings.ContainsFunc(word, func(r rune) bool { return !isSafe(r) }) {
 		return word
 	}
 	return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"

@@ -16,7 +16,7 @@ import (
 )
 
 // usage holds the process's heap size and memory limits, in bytes.
-type memory struct {
+type usage struct {
 	live      uint64 // the live heap after the last garbage collection
 	goal      uint64 // the heap size that the next garbage collection aims for
 	limit     uint64 // GOMEMLIMIT, the garbage collector's soft limit
@@ -27,32 +27,32 @@ const unlimited = math.MaxInt64
 
 // warning returns the message to log if memory is about to run out, or "". A heap goal close to
 // GOMEMLIMIT is normal and is not reported.
-func (m memory) shortage() string {
+func (u usage) warning() string {
 	switch {
-	case m.live > min(m.limit, m.container)/100*85:
+	case u.live > min(u.limit, u.container)/100*85:
 		return "memory use is above 85% of the limit; raise the limit or add instances"
-	case m.goal > m.container/100*95:
+	case u.goal > u.container/100*95:
 		return "the heap may outgrow the container's memory limit and cause an OOM kill; set GOMEMLIMIT to 90% of that limit"
 	}
 	return ""
 }
 
 const (
-	memoryInterval = 2 * time.Second
-	memoryReminder = 10 * time.Minute
+	checkInterval = 2 * time.Second
+	warnInterval  = 10 * time.Minute
 )
 
 // Run checks memory use until ctx ends, and logs at most one warning per warnInterval.
 func Run(ctx context.Context, log *slog.Logger) {
 	container := containerMemory("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 	samples := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/heap/goal:bytes"}, {Name: "/gc/gomemlimit:bytes"}}
-	var said time.Time
-	wait.Every(ctx, memoryInterval, func() {
+	var warnedAt time.Time
+	wait.Every(ctx, checkInterval, func() {
 		metrics.Read(samples)
-		now := memory{samples[0].Value.Uint64(), samples[1].Value.Uint64(), samples[2].Value.Uint64(), container}
-		if short := now.shortage(); short != "" && time.Since(said) >= memoryReminder {
-			said = time.Now()
-			log.Warn(short, "in_use", now.live, "heap_grows_to", now.goal, "limit", min(now.limit, now.container))
+		current := usage{samples[0].Value.Uint64(), samples[1].Value.Uint64(), samples[2].Value.Uint64(), container}
+		if msg := current.warning(); msg != "" && time.Since(warnedAt) >= warnInterval {
+			warnedAt = time.Now()
+			log.Warn(msg, "in_use", current.live, "heap_grows_to", current.goal, "limit", min(current.limit, current.container))
 		}
 	})
 }

@@ -11,20 +11,20 @@ import (
 func TestMemoryIsShortBeforeItRunsOut(t *testing.T) {
 	const gib = 1 << 30
 	for _, c := range []struct {
-		memory
+		usage
 		want string
 	}{
-		{memory{50 * gib, 100 * gib, unlimited, unlimited}, ""},
-		{memory{gib / 2, gib * 9 / 10, gib * 9 / 10, gib}, ""}, // half is in use, and the heap fills the rest
-		{memory{gib * 8 / 10, gib * 9 / 10, gib * 9 / 10, gib}, "memory use is above 85%"},
-		{memory{gib * 9 / 10, 2 * gib, unlimited, gib}, "memory use is above 85%"},
-		{memory{gib / 2, gib, unlimited, gib}, "set GOMEMLIMIT"},
-		{memory{gib / 2, gib, 2 * gib, gib}, "set GOMEMLIMIT"},
+		{usage{50 * gib, 100 * gib, unlimited, unlimited}, ""},
+		{usage{gib / 2, gib * 9 / 10, gib * 9 / 10, gib}, ""}, // half is in use, and the heap fills the rest
+		{usage{gib * 8 / 10, gib * 9 / 10, gib * 9 / 10, gib}, "memory use is above 85%"},
+		{usage{gib * 9 / 10, 2 * gib, unlimited, gib}, "memory use is above 85%"},
+		{usage{gib / 2, gib, unlimited, gib}, "set GOMEMLIMIT"},
+		{usage{gib / 2, gib, 2 * gib, gib}, "set GOMEMLIMIT"},
 	} {
 		if c.want == "" {
-			require.Empty(t, c.shortage(), "%+v", c.memory)
+			require.Empty(t, c.warning(), "%+v", c.usage)
 		} else {
-			require.Contains(t, c.shortage(), c.want, "%+v", c.memory)
+			require.Contains(t, c.warning(), c.want, "%+v", c.usage)
 		}
 	}
 }

@@ -21,11 +21,11 @@ import (
 type step int
 
 const (
-	stepOnward  step = iota // the position advanced
-	stepDone                // everything below the target is read
-	stepWait                // nothing is readable yet; retry after a backoff
-	stepRestart             // the records delivered so far may include deleted keys
-	stepCutOff              // the log ends below the target
+	stepAdvance   step = iota // the position advanced
+	stepDone                  // everything below the target is read
+	stepWait                  // nothing is readable yet; retry after a backoff
+	stepRestart               // the records delivered so far may include deleted keys
+	stepTruncated             // the log ends below the target
 )
 
 // afterFetch chooses the step after a successful fetch at position.
@@ -34,7 +34,7 @@ func afterFetch(position, target int64, b cursor.Batch) step {
 	case b.Next >= target:
 		return stepDone
 	case b.Next > position:
-		return stepOnward
+		return stepAdvance
 	case b.LogStart > position:
 		return stepRestart
 	default:
@@ -49,7 +49,7 @@ func outOfRange(position, target int64, log wire.Span) step {
 	case log.Start > position:
 		return stepRestart
 	case log.End >= 0 && log.End < target:
-		return stepCutOff
+		return stepTruncated
 	default:
 		return stepWait // the leader has not caught up yet
 	}
@@ -58,27 +58,27 @@ func outOfRange(position, target int64, log wire.Span) step {
 // delivery is a message from the fetcher to the Reader. It carries records, a request to reset the
 // receiver, or the outcome of the read (done or err).
 type delivery struct {
-	records []*kgo.Record
-	release func() // returns the records' memory for reuse
-	bytes   int
-	pos     int64
-	gap     bool // some offsets below position were compacted
-	forget  bool
-	done    bool
-	err     error
+	records  []*kgo.Record
+	release  func() // returns the records' memory for reuse
+	bytes    int
+	position int64
+	gap      bool // some offsets below position were compacted
+	reset    bool
+	done     bool
+	err      error
 }
 
 // fetcher fetches on its own goroutine, one delivery ahead of the Reader that passes the records to
 // the receiver.
 type fetcher struct {
-	r     *Reader
-	epoch int32 // the latest leader epoch whose log is known not to be truncated below the target
-	clock *stall
-	out   chan delivery
+	reader *Reader
+	epoch  int32 // the latest leader epoch whose log is known not to be truncated below the target
+	clock  *stallClock
+	out    chan delivery
 }
 
 func newFetcher(r *Reader) *fetcher {
-	return &fetcher{r: r, epoch: r.epoch, clock: newStall(r.StallTimeout, time.Now()), out: make(chan delivery)}
+	return &fetcher{reader: r, epoch: r.epoch, clock: newStallClock(r.StallTimeout, time.Now()), out: make(chan delivery)}
 }
 
 // send blocks until the Reader takes d, and returns false if ctx ends first. It then restarts the
@@ -89,7 +89,7 @@ func (f *fetcher) send(ctx context.Context, d delivery) bool {
 	case <-ctx.Done():
 		return false
 	}
-	f.clock.progress(time.Now())
+	f.clock.restart(time.Now())
 	return true
 }
 
@@ -110,124 +110,124 @@ func CopyBytes(records []*kgo.Record) {
 // checkTruncation verifies after a leader change that the new leader has everything below the
 // target. Offsets alone cannot show that, because a truncated log may have grown again. It returns
 // stepAdvance if the log is intact.
-func (f *fetcher) lineage(ctx context.Context, b cursor.Batch) (step, error) {
+func (f *fetcher) checkTruncation(ctx context.Context, b cursor.Batch) (step, error) {
 	if f.epoch < 0 || b.Epoch <= f.epoch {
-		return stepOnward, nil
+		return stepAdvance, nil
 	}
-	ctx, cancel := f.clock.bound(ctx)
+	ctx, cancel := f.clock.requestContext(ctx)
 	defer cancel()
-	end, err := wire.EpochEnd(ctx, f.r.Client, b.Leader, f.r.Topic.Name, f.r.Partition, f.epoch)
+	end, err := wire.EpochEnd(ctx, f.reader.Client, b.Leader, f.reader.Topic.Name, f.reader.Partition, f.epoch)
 	if err != nil {
 		return stepWait, fmt.Errorf("looking up the end offset of leader epoch %d: %w", f.epoch, err)
 	}
-	if end >= 0 && end < f.r.Info.Target {
-		return stepCutOff, nil
+	if end >= 0 && end < f.reader.Info.Target {
+		return stepTruncated, nil
 	}
 	f.epoch = b.Epoch
-	return stepOnward, nil
+	return stepAdvance, nil
 }
 
 // run fetches up to the target. Unless ctx ends, its last delivery has done or err set.
 func (f *fetcher) run(ctx context.Context) {
-	r := f.r
+	r := f.reader
 	position, target := r.Info.Position, r.Info.Target
 	if position >= target {
-		f.send(ctx, delivery{done: true, pos: position})
+		f.send(ctx, delivery{done: true, position: position})
 		return
 	}
 	cur := cursor.New(r.Client, r.Topic, r.Partition, 0).Reuse(r.Keep != KeepSlices)
 	defer cur.ReadAhead(ctx)()
-	var last error        // the latest error since the last successful fetch
-	seen := wire.NoBounds // from the last fetch, if it succeeded
-	pause := time.Duration(0)
+	var lastErr error           // the latest error since the last successful fetch
+	lastBounds := wire.NoBounds // from the last fetch, if it succeeded
+	backoff := time.Duration(0)
 	start := position
 	replicas := make(map[int32]bool) // the brokers that were read from since start
 	for {
 		cur.SetMaxBytes(r.FetchBytes(r.Slots.running()))
-		bounded, cancel := f.clock.bound(ctx)
-		b, err := cur.Fetch(bounded, position)
+		reqCtx, cancel := f.clock.requestContext(ctx)
+		b, err := cur.Fetch(reqCtx, position)
 		cancel()
-		var s step
-		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && last == nil && f.clock.left(time.Now()) <= 0 {
+		var action step
+		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && lastErr == nil && f.clock.remaining(time.Now()) <= 0 {
 			// The stall deadline canceled the request, so its error is not the cause of the stall.
-			f.send(ctx, delivery{err: r.stalled(ctx, f.clock, position, seen, nil)})
+			f.send(ctx, delivery{err: r.stalledError(ctx, f.clock, position, lastBounds, nil)})
 			return
 		}
-		seen = wire.NoBounds
+		lastBounds = wire.NoBounds
 		switch {
 		case err == nil:
-			seen = wire.Bounds{Span: wire.Span{Start: b.LogStart, End: b.HighWatermark}, Stable: b.LastStableOffset, Epoch: b.Epoch}
-			if s, last = f.lineage(ctx, b); s == stepOnward {
-				s = afterFetch(position, target, b)
+			lastBounds = wire.Bounds{Span: wire.Span{Start: b.LogStart, End: b.HighWatermark}, Stable: b.LastStableOffset, Epoch: b.Epoch}
+			if action, lastErr = f.checkTruncation(ctx, b); action == stepAdvance {
+				action = afterFetch(position, target, b)
 				// Replicas are compacted independently: this one may have removed the tombstone of a row read from another.
 				if replicas[b.Leader] = true; b.Gap && len(replicas) > 1 {
-					s = stepRestart
+					action = stepRestart
 				}
 			}
 		case ctx.Err() != nil:
 			return
 		case errors.Is(err, kerr.OffsetOutOfRange):
-			bounded, cancel := f.clock.bound(ctx)
-			now, lookErr := wire.ReadSpan(bounded, r.List, r.Topic.Name, r.Partition)
+			reqCtx, cancel := f.clock.requestContext(ctx)
+			span, lookupErr := wire.ReadSpan(reqCtx, r.List, r.Topic.Name, r.Partition)
 			cancel()
-			s, last = stepWait, err
-			if lookErr == nil {
-				b.LogStart = now.Start
-				s = outOfRange(position, target, now)
+			action, lastErr = stepWait, err
+			if lookupErr == nil {
+				b.LogStart = span.Start
+				action = outOfRange(position, target, span)
 			}
 		case errdefs.IsNonRetriable(err) || errors.Is(err, cursor.ErrRecreated):
-			f.send(ctx, delivery{err: r.impossible(err)})
+			f.send(ctx, delivery{err: r.fatalError(err)})
 			return
 		default:
-			s = stepWait
-			expired := last != nil && f.clock.left(time.Now()) <= 0 // the earlier error is more useful than a timeout
+			action = stepWait
+			expired := lastErr != nil && f.clock.remaining(time.Now()) <= 0 // the earlier error is more useful than a timeout
 			if !expired && !errors.Is(err, cursor.ErrThrottled) {
-				last = err
+				lastErr = err
 			}
 		}
-		switch s {
-		case stepDone, stepOnward:
-			pause = 0
+		switch action {
+		case stepDone, stepAdvance:
+			backoff = 0
 			if r.Keep == KeepCopies {
 				CopyBytes(b.Records)
 			}
 			next := min(b.Next, target) // records from the target on do not reach the receiver
 			if len(b.Records) > 0 || next > position {
-				if !f.send(ctx, delivery{records: b.Records, release: b.Release, bytes: b.Bytes, pos: next, gap: b.Gap}) {
+				if !f.send(ctx, delivery{records: b.Records, release: b.Release, bytes: b.Bytes, position: next, gap: b.Gap}) {
 					return
 				}
 			}
 			position = next
-			if s == stepDone {
-				f.send(ctx, delivery{done: true, pos: target})
+			if action == stepDone {
+				f.send(ctx, delivery{done: true, position: target})
 				return
 			}
 			continue
 		case stepRestart:
-			why := "the leader of the compacted snapshot log changed"
+			reason := "the leader of the compacted snapshot log changed"
 			if b.LogStart > position {
-				why = "the snapshot log's start offset passed the recovery position"
+				reason = "the snapshot log's start offset passed the recovery position"
 			}
-			r.Log.Warn(why+"; starting over", "position", position, "log_start", b.LogStart)
+			r.Log.Warn(reason+"; starting over", "position", position, "log_start", b.LogStart)
 			clear(replicas)
-			if !f.send(ctx, delivery{forget: true}) {
+			if !f.send(ctx, delivery{reset: true}) {
 				return
 			}
-			position, pause = max(start, b.LogStart), 0
+			position, backoff = max(start, b.LogStart), 0
 			if position >= target {
-				f.send(ctx, delivery{done: true, pos: position})
+				f.send(ctx, delivery{done: true, position: position})
 				return
 			}
 			continue
-		case stepCutOff:
-			f.send(ctx, delivery{err: r.stalled(ctx, f.clock, position, seen, last)})
+		case stepTruncated:
+			f.send(ctx, delivery{err: r.stalledError(ctx, f.clock, position, lastBounds, lastErr)})
 			return
 		}
-		if f.clock.left(time.Now()) <= 0 {
-			f.send(ctx, delivery{err: r.stalled(ctx, f.clock, position, seen, last)})
+		if f.clock.remaining(time.Now()) <= 0 {
+			f.send(ctx, delivery{err: r.stalledError(ctx, f.clock, position, lastBounds, lastErr)})
 			return
 		}
-		pause = wait.Backoff(max(pause, time.Millisecond), 250*time.Millisecond)
-		wait.Sleep(ctx, min(pause, max(f.clock.left(time.Now()), 0)))
+		backoff = wait.Backoff(max(backoff, time.Millisecond), 250*time.Millisecond)
+		wait.Sleep(ctx, min(backoff, max(f.clock.remaining(time.Now()), 0)))
 	}
 }

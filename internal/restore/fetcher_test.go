@@ -17,9 +17,9 @@ func TestWhatAFetchMeansForARecovery(t *testing.T) {
 		b    cursor.Batch
 		want step
 	}{
-		{"records", cursor.Batch{Next: 15, LastStableOffset: 20, HighWatermark: 20}, stepOnward},
-		{"one offset", cursor.Batch{Next: 11, LastStableOffset: 11, HighWatermark: 20}, stepOnward},
-		{"up to one below the target", cursor.Batch{Next: 19, LastStableOffset: 20, HighWatermark: 20}, stepOnward},
+		{"records", cursor.Batch{Next: 15, LastStableOffset: 20, HighWatermark: 20}, stepAdvance},
+		{"one offset", cursor.Batch{Next: 11, LastStableOffset: 11, HighWatermark: 20}, stepAdvance},
+		{"up to one below the target", cursor.Batch{Next: 19, LastStableOffset: 20, HighWatermark: 20}, stepAdvance},
 		{"exactly to the target: the tail is a marker or a record", cursor.Batch{Next: 20, LastStableOffset: 20, HighWatermark: 20}, stepDone},
 		{"a batch that crosses the target", cursor.Batch{Next: 27, LastStableOffset: 30, HighWatermark: 30}, stepDone},
 		{"an empty response proves nothing", cursor.Batch{Next: 10, Empty: true, LastStableOffset: 20, HighWatermark: 20}, stepWait},
@@ -31,7 +31,7 @@ func TestWhatAFetchMeansForARecovery(t *testing.T) {
 		{"the log start is at the position", cursor.Batch{Next: 10, Empty: true, LogStart: 10, LastStableOffset: 10, HighWatermark: 20}, stepWait},
 		{"the log start overtook the position", cursor.Batch{Next: 10, Empty: true, LogStart: 11, LastStableOffset: 20, HighWatermark: 20}, stepRestart},
 		{"the log start overtook the target", cursor.Batch{Next: 10, Empty: true, LogStart: 40, LastStableOffset: 40, HighWatermark: 40}, stepRestart},
-		{"the log start is above what was read, which was there then", cursor.Batch{Next: 15, LogStart: 12, LastStableOffset: 20, HighWatermark: 20}, stepOnward},
+		{"the log start is above what was read, which was there then", cursor.Batch{Next: 15, LogStart: 12, LastStableOffset: 20, HighWatermark: 20}, stepAdvance},
 	} {
 		t.Run(c.name, func(t *testing.T) { require.Equal(t, c.want, afterFetch(position, target, c.b)) })
 	}
@@ -46,9 +46,9 @@ func TestWhatOutOfRangeMeansForARecovery(t *testing.T) {
 	}{
 		{"records were deleted past the position", wire.Span{Start: 11, End: 20}, stepRestart},
 		{"records were deleted past the target", wire.Span{Start: 50, End: 50}, stepRestart},
-		{"the log was truncated below the target", wire.Span{Start: 0, End: 8}, stepCutOff},
-		{"the log was truncated between position and target", wire.Span{Start: 0, End: 15}, stepCutOff},
-		{"the log was emptied and recreated", wire.Span{Start: 0, End: 0}, stepCutOff},
+		{"the log was truncated below the target", wire.Span{Start: 0, End: 8}, stepTruncated},
+		{"the log was truncated between position and target", wire.Span{Start: 0, End: 15}, stepTruncated},
+		{"the log was emptied and recreated", wire.Span{Start: 0, End: 0}, stepTruncated},
 		{"the log is whole again", wire.Span{Start: 0, End: 20}, stepWait},
 		{"the log went on", wire.Span{Start: 10, End: 30}, stepWait},
 		{"the end is not known", wire.Span{Start: 0, End: -1}, stepWait},
@@ -70,7 +70,7 @@ func TestNoFetchEndsARecoveryBelowItsTarget(t *testing.T) {
 		switch afterFetch(position, target, b) {
 		case stepDone:
 			require.True(t, b.Next >= target, "%d %d %+v", position, target, b)
-		case stepOnward:
+		case stepAdvance:
 			require.Greater(t, b.Next, position)
 			require.Less(t, b.Next, target)
 		case stepRestart:

@@ -18,37 +18,37 @@ type Pool struct {
 }
 
 // NewPool returns a pool that owns the initial client, and calls newClient when it needs more.
-func NewPool(own *kgo.Client, more func() (*kgo.Client, error)) *Pool {
-	return &Pool{NewClient: more, all: []*kgo.Client{own}, free: []*kgo.Client{own}}
+func NewPool(initial *kgo.Client, newClient func() (*kgo.Client, error)) *Pool {
+	return &Pool{NewClient: newClient, all: []*kgo.Client{initial}, free: []*kgo.Client{initial}}
 }
 
 // get returns a client for the caller's exclusive use until put.
-func (r *Pool) take() (*kgo.Client, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if last := len(r.free) - 1; last >= 0 {
-		cl := r.free[last]
-		r.free = r.free[:last]
+func (p *Pool) get() (*kgo.Client, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if last := len(p.free) - 1; last >= 0 {
+		cl := p.free[last]
+		p.free = p.free[:last]
 		return cl, nil
 	}
-	cl, err := r.NewClient()
+	cl, err := p.NewClient()
 	if err == nil {
-		r.all = append(r.all, cl)
+		p.all = append(p.all, cl)
 	}
 	return cl, err
 }
 
-func (r *Pool) give(cl *kgo.Client) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.free = append(r.free, cl)
+func (p *Pool) put(cl *kgo.Client) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.free = append(p.free, cl)
 }
 
 // Close closes all clients. No recovery may be running.
-func (r *Pool) Close() {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, cl := range r.all {
+func (p *Pool) Close() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, cl := range p.all {
 		cl.Close()
 	}
 }

@@ -19,9 +19,9 @@ type Progress struct {
 }
 
 // Left estimates the remaining time, or returns 0.
-func (i Progress) Left() time.Duration {
-	if i.Position <= i.Start || i.Target <= i.Position {
+func (p Progress) Left() time.Duration {
+	if p.Position <= p.Start || p.Target <= p.Position {
 		return 0
 	}
-	return time.Duration(float64(i.Took) * float64(i.Target-i.Position) / float64(i.Position-i.Start))
+	return time.Duration(float64(p.Took) * float64(p.Target-p.Position) / float64(p.Position-p.Start))
 }

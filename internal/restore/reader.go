@@ -64,7 +64,7 @@ type Config struct {
 	TailOffsets  int64 // read only this many offsets before the target; 0 reads all
 	StallTimeout time.Duration
 	FetchBytes   func(running int) int32
-	Keep         keeping
+	Keep         KeepMode
 	Slots        *Slots // limits concurrent recoveries; nil for no limit
 	Pool         *Pool  // supplies the client for fetching; required with Slots
 	Log          *slog.Logger
@@ -85,12 +85,12 @@ type Reader struct {
 
 // KeepMode says whether the receiver may retain the bytes of records after its callback returns.
 // With the zero value, it must not.
-type keeping int
+type KeepMode int
 
 const (
-	keepNothing keeping = iota
-	KeepCopies          // the receiver gets copies that it may retain
-	KeepSlices          // the receiver gets slices of the fetch buffer that it may retain
+	keepNothing KeepMode = iota
+	KeepCopies           // the receiver gets copies that it may retain
+	KeepSlices           // the receiver gets slices of the fetch buffer that it may retain
 )
 
 // maxRereads limits how often RunVerified starts over.
@@ -100,9 +100,9 @@ const maxRereads = 3
 // deletion. During a read that outlasts retention (delete.retention.ms), the cleaner can remove the
 // tombstone of a row that was already delivered. The row is then gone too, so counting the log's
 // records again reveals it.
-func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, each func(*kgo.Record) error, forget func()) error {
+func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, receive func(*kgo.Record) error, reset func()) error {
 	for rereads := 0; ; rereads++ {
-		err := r.run(ctx, offsets.NoPosition, each, forget)
+		err := r.run(ctx, offsets.NoPosition, receive, reset)
 		if r.Info.Restarts += rereads; err != nil || !r.sawGap || r.Info.Took <= retention/2 {
 			return err
 		}
@@ -114,17 +114,17 @@ func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, each 
 		}
 		err = fmt.Errorf("the log was compacted during a read of %v, so tombstones may have expired; raise delete.retention.ms from %d to over twice that time", r.Info.Took, retention.Milliseconds())
 		if rereads == maxRereads {
-			return r.impossible(err)
+			return r.fatalError(err)
 		}
 		r.Log.Warn("recovery is starting over", "error", err)
-		forget()
+		reset()
 	}
 }
 
 // run calls receive for each committed record with a key below target, or below the current high
 // watermark if target is offsets.NoPosition. If the read has to start over, it first calls reset,
 // which must discard everything received. Both callbacks run on the calling goroutine.
-func (r *Reader) run(ctx context.Context, target int64, each func(*kgo.Record) error, forget func()) (err error) {
+func (r *Reader) run(ctx context.Context, target int64, receive func(*kgo.Record) error, reset func()) (err error) {
 	r.began, r.epoch = time.Now(), wire.NoEpoch
 	r.Info = Progress{Topic: r.Topic.Name, Partition: r.Partition, Start: offsets.NoPosition, Position: offsets.NoPosition, Target: offsets.NoPosition}
 	r.Publish(nil)
@@ -138,20 +138,20 @@ func (r *Reader) run(ctx context.Context, target int64, each func(*kgo.Record) e
 	}()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	if err := r.capture(ctx, target); err != nil {
+	if err := r.captureTarget(ctx, target); err != nil {
 		return err
 	}
 	captured = true
 	r.Publish(nil)
 	if r.Slots != nil {
-		if !r.Slots.enter(ctx, r.Info.Target-r.Info.Start) {
+		if !r.Slots.acquire(ctx, r.Info.Target-r.Info.Start) {
 			return context.Cause(ctx)
 		}
-		defer r.Slots.leave()
-		if r.Client, err = r.Pool.take(); err != nil {
+		defer r.Slots.release()
+		if r.Client, err = r.Pool.get(); err != nil {
 			return err
 		}
-		defer r.Pool.give(r.Client)
+		defer r.Pool.put(r.Client)
 	}
 	r.began = time.Now()
 	report(r.Hooks.Started, r.Publish(nil))
@@ -161,10 +161,10 @@ func (r *Reader) run(ctx context.Context, target int64, each func(*kgo.Record) e
 	defer cancel()
 	f := newFetcher(r)
 	background.Go(func() { f.run(ctx) })
-	background.Go(func() { r.warnIfHeld(ctx) })
+	background.Go(func() { r.warnIfBlocked(ctx) })
 	progress := time.NewTicker(progressInterval)
 	defer progress.Stop()
-	told := offsets.NoPosition
+	loggedPosition := offsets.NoPosition
 	for {
 		select {
 		case d := <-f.out:
@@ -172,15 +172,15 @@ func (r *Reader) run(ctx context.Context, target int64, each func(*kgo.Record) e
 			case d.err != nil:
 				return d.err
 			case d.done:
-				r.Info.Position = d.pos
+				r.Info.Position = d.position
 				r.Log.Info("recovered", "records", r.Info.Records, "bytes", r.Info.Bytes, "target", r.Info.Target, "took", time.Since(r.began))
 				return nil
-			case d.forget:
+			case d.reset:
 				r.Info.Restarts++
 				r.Info.Records, r.Info.Tombstones, r.Info.Keyless = 0, 0, 0
-				forget()
+				reset()
 			default:
-				if err := r.deliver(ctx, d, each); err != nil {
+				if err := r.deliver(ctx, d, receive); err != nil {
 					return err
 				}
 				r.Publish(nil)
@@ -189,8 +189,8 @@ func (r *Reader) run(ctx context.Context, target int64, each func(*kgo.Record) e
 			return context.Cause(ctx)
 		case <-progress.C:
 			info := r.Publish(nil)
-			r.logProgress(info, told)
-			told = info.Position
+			r.logProgress(info, loggedPosition)
+			loggedPosition = info.Position
 			report(r.Hooks.Progress, info)
 		}
 	}
@@ -201,14 +201,14 @@ const progressInterval = 5 * time.Second
 
 // logProgress logs the recovery's rate, or that it is stalled if it is still at the previously
 // logged position.
-func (r *Reader) logProgress(info *Progress, before int64) {
-	sofar := []any{"position", info.Position, "target", info.Target, "records", info.Records, "bytes", info.Bytes, "for", info.Took.Round(time.Second)}
-	if info.Position == before {
-		r.Log.Info("recovery stalled", append(sofar, "fails_after", r.StallTimeout)...)
+func (r *Reader) logProgress(info *Progress, loggedPosition int64) {
+	attrs := []any{"position", info.Position, "target", info.Target, "records", info.Records, "bytes", info.Bytes, "for", info.Took.Round(time.Second)}
+	if info.Position == loggedPosition {
+		r.Log.Info("recovery stalled", append(attrs, "fails_after", r.StallTimeout)...)
 		return
 	}
 	rate := func(n int64) int64 { return int64(float64(n) / info.Took.Seconds()) }
-	r.Log.Info("recovering", append(sofar, "records_per_second", rate(info.Records), "bytes_per_second", rate(info.Bytes),
+	r.Log.Info("recovering", append(attrs, "records_per_second", rate(info.Records), "bytes_per_second", rate(info.Bytes),
 		"estimate", info.Left().Round(time.Second))...)
 }
 
@@ -220,8 +220,8 @@ func (r *Reader) Publish(err error) *Progress {
 	return &info
 }
 
-func (r *Reader) deliver(ctx context.Context, d delivery, each func(*kgo.Record) error) error {
-	r.Info.Position, r.sawGap = d.pos, r.sawGap || d.gap
+func (r *Reader) deliver(ctx context.Context, d delivery, receive func(*kgo.Record) error) error {
+	r.Info.Position, r.sawGap = d.position, r.sawGap || d.gap
 	r.Info.Bytes += int64(d.bytes)
 	for _, rec := range d.records {
 		if rec.Offset >= r.Info.Target {
@@ -238,7 +238,7 @@ func (r *Reader) deliver(ctx context.Context, d delivery, each func(*kgo.Record)
 		if rec.Value == nil {
 			r.Info.Tombstones++
 		}
-		if err := each(rec); err != nil {
+		if err := receive(rec); err != nil {
 			return err
 		}
 	}
@@ -249,18 +249,18 @@ func (r *Reader) deliver(ctx context.Context, d delivery, each func(*kgo.Record)
 // captureTarget looks up the log's bounds and sets the read's start and target. A former leader that
 // is unaware of its successor can report an end below KnownEnd or target, so the lookup is then
 // retried. If that persists until the stall deadline, the log was truncated.
-func (r *Reader) capture(ctx context.Context, target int64) error {
-	known := max(target, r.KnownEnd)
-	clock := newStall(r.StallTimeout, time.Now())
-	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
-		bounded, cancel := clock.bound(ctx)
-		b, err := wire.ReadBounds(bounded, r.List, r.Topic.Name, r.Partition)
-		if err == nil && b.End < known {
-			if r.Info.Target != known {
-				r.Info.Target = known
-				r.Log.Warn("the snapshot partition's high watermark is lower than previously seen; retrying", "end", b.End, "target", known, "waits_at_most", r.StallTimeout)
+func (r *Reader) captureTarget(ctx context.Context, target int64) error {
+	knownEnd := max(target, r.KnownEnd)
+	clock := newStallClock(r.StallTimeout, time.Now())
+	for backoff := 5 * time.Millisecond; ; backoff = wait.Backoff(backoff, time.Second) {
+		reqCtx, cancel := clock.requestContext(ctx)
+		b, err := wire.ReadBounds(reqCtx, r.List, r.Topic.Name, r.Partition)
+		if err == nil && b.End < knownEnd {
+			if r.Info.Target != knownEnd {
+				r.Info.Target = knownEnd
+				r.Log.Warn("the snapshot partition's high watermark is lower than previously seen; retrying", "end", b.End, "target", knownEnd, "waits_at_most", r.StallTimeout)
 			}
-			err = r.whyShorter(bounded, b.End)
+			err = r.shortLogError(reqCtx, b.End)
 		}
 		cancel()
 		if err == nil {
@@ -277,31 +277,31 @@ func (r *Reader) capture(ctx context.Context, target int64) error {
 			return context.Cause(ctx)
 		}
 		if errdefs.IsNonRetriable(err) || errors.Is(err, cursor.ErrRecreated) {
-			return r.impossible(err)
+			return r.fatalError(err)
 		}
-		if clock.left(time.Now()) <= 0 {
-			return r.stalled(ctx, clock, r.Info.Position, b, err)
+		if clock.remaining(time.Now()) <= 0 {
+			return r.stalledError(ctx, clock, r.Info.Position, b, err)
 		}
-		wait.Sleep(ctx, pause)
+		wait.Sleep(ctx, backoff)
 	}
 }
 
 // shortLogError returns the error for a log that ends below its known end: cursor.ErrRecreated if
 // the topic ID has changed, or else a retriable error.
-func (r *Reader) whyShorter(ctx context.Context, end int64) error {
+func (r *Reader) shortLogError(ctx context.Context, end int64) error {
 	if t, _, err := wire.Describe(ctx, r.Client, r.Topic.Name, 1); err == nil && format.TopicIDsDiffer(format.TopicID(t.TopicID), format.TopicID(r.Topic.ID)) {
 		return cursor.ErrRecreated
 	}
 	return fmt.Errorf("the leader reports high watermark %d, which is lower than previously seen", end)
 }
 
-func (r *Reader) impossible(err error) error {
+func (r *Reader) fatalError(err error) error {
 	return fmt.Errorf("persistence: recovery of partition %d of snapshot topic %s: %w", r.Partition, r.Topic.Name, err)
 }
 
 // warnIfBlocked calls Hooks.Blocked if an open transaction holds the last stable offset below the
 // target.
-func (r *Reader) warnIfHeld(ctx context.Context) {
+func (r *Reader) warnIfBlocked(ctx context.Context) {
 	if r.stable >= r.Info.Target {
 		return
 	}
@@ -312,15 +312,15 @@ func (r *Reader) warnIfHeld(ctx context.Context) {
 
 // stalledError diagnoses the partition and returns the error of a stalled recovery. lastBounds, from
 // the last fetch, are used if the current bounds cannot be looked up.
-func (r *Reader) stalled(ctx context.Context, clock *stall, position int64, seen wire.Bounds, cause error) error {
-	f := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, r.Info.Target, r.epoch)
-	if f.Bounds.End < 0 && seen.End >= 0 {
-		f.Bounds = seen
-		f.Notes = append(f.Notes, "the log's current bounds (showing those of the last fetch)")
-		if f.Unreachable != nil {
-			f.Notes = append(f.Notes, f.Unreachable.Error())
-			f.Unreachable = nil
+func (r *Reader) stalledError(ctx context.Context, clock *stallClock, position int64, lastBounds wire.Bounds, cause error) error {
+	facts := diagnose.Collect(ctx, r.Client, r.Topic.Name, r.Partition, r.Info.Target, r.epoch)
+	if facts.Bounds.End < 0 && lastBounds.End >= 0 {
+		facts.Bounds = lastBounds
+		facts.Notes = append(facts.Notes, "the log's current bounds (showing those of the last fetch)")
+		if facts.Unreachable != nil {
+			facts.Notes = append(facts.Notes, facts.Unreachable.Error())
+			facts.Unreachable = nil
 		}
 	}
-	return r.Hooks.Stalled(f, position, clock.stalled(time.Now()), cause)
+	return r.Hooks.Stalled(facts, position, clock.elapsed(time.Now()), cause)
 }

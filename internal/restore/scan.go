@@ -28,15 +28,15 @@ type Summary struct {
 }
 
 // StoredInput holds the header values of one input. Unknown offsets are offsets.NoPosition.
-type storedInput struct {
+type StoredInput struct {
 	Committable, Source, StreamTime int64
 	ID                              string
 }
 
 // OfInput returns the header values of the input with the given index; 0 is the primary input.
-func (s *Summary) OfInput(index int, topic string) storedInput {
+func (s *Summary) OfInput(index int, topic string) StoredInput {
 	if index == 0 {
-		return storedInput{s.Committable, s.Source, s.inputs.StreamTimes[format.Primary], s.InputID}
+		return StoredInput{s.Committable, s.Source, s.inputs.StreamTimes[format.Primary], s.InputID}
 	}
 	offset := func(byTopic map[string]int64) int64 {
 		if at, ok := byTopic[topic]; ok {
@@ -44,7 +44,7 @@ func (s *Summary) OfInput(index int, topic string) storedInput {
 		}
 		return offsets.NoPosition
 	}
-	return storedInput{offset(s.Secondary), offset(s.inputs.Sources), s.inputs.StreamTimes[topic], s.inputs.IDs[topic]}
+	return StoredInput{offset(s.Secondary), offset(s.inputs.Sources), s.inputs.StreamTimes[topic], s.inputs.IDs[topic]}
 }
 
 // Unscanned is the Summary of no records.
@@ -65,18 +65,18 @@ func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 		s.Foreign, s.LastForeign = s.Foreign+1, rec.Offset
 	}
 	s.inputs.Add(rec.Headers)
-	id, further := format.InputsOf(rec.Headers)
+	id, secondary := format.InputsOf(rec.Headers)
 	if committable >= 0 {
-		s.NewestSecondary = further
+		s.NewestSecondary = secondary
 	}
 	if id != "" {
 		s.InputID = id
 	}
-	for topic, at := range further {
+	for topic, offset := range secondary {
 		if s.Secondary == nil {
 			s.Secondary = make(map[string]int64)
 		}
-		s.Secondary[topic] = max(s.Secondary[topic], at)
+		s.Secondary[topic] = max(s.Secondary[topic], offset)
 	}
 	s.Records++
 	s.Committable, s.Source = max(s.Committable, committable), max(s.Source, source)
@@ -86,12 +86,12 @@ func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 // Scan summarizes the snapshots below target, or below the high watermark if target is
 // offsets.NoPosition.
 func (r *Reader) Scan(ctx context.Context, target int64) (Summary, error) {
-	seen := Unscanned
+	summary := Unscanned
 	err := r.run(ctx, target, func(rec *kgo.Record) error {
-		seen.Add(rec)
+		summary.Add(rec)
 		return nil
-	}, func() { seen = Unscanned })
-	return seen, err
+	}, func() { summary = Unscanned })
+	return summary, err
 }
 
 // KnownKeys returns the sorted keys that have a record below target. Deleted keys are included,

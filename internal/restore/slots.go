@@ -9,10 +9,10 @@ import (
 // Slots is a semaphore that limits concurrent recoveries. It admits the smallest waiting recovery
 // first, which makes most partitions available sooner and hardly changes the total time.
 type Slots struct {
-	mu      sync.Mutex
-	all     int
-	free    int
-	waiting []*waitingRecovery
+	mu       sync.Mutex
+	capacity int
+	free     int
+	waiting  []*waitingRecovery
 }
 
 type waitingRecovery struct {
@@ -21,11 +21,11 @@ type waitingRecovery struct {
 }
 
 // NewSlots returns Slots for n concurrent recoveries.
-func NewSlots(n int) *Slots { return &Slots{all: n, free: n} }
+func NewSlots(n int) *Slots { return &Slots{capacity: n, free: n} }
 
 // acquire waits for a slot for a recovery of about size offsets, and reports whether it got one
 // before ctx ended.
-func (s *Slots) enter(ctx context.Context, size int64) bool {
+func (s *Slots) acquire(ctx context.Context, size int64) bool {
 	s.mu.Lock()
 	if s.free > 0 {
 		s.free--
@@ -47,7 +47,7 @@ func (s *Slots) enter(ctx context.Context, size int64) bool {
 	}
 	s.mu.Unlock()
 	if i < 0 {
-		s.leave() // a slot was granted just as ctx ended
+		s.release() // a slot was granted just as ctx ended
 	}
 	return false
 }
@@ -59,11 +59,11 @@ func (s *Slots) running() int {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.all - s.free
+	return s.capacity - s.free
 }
 
 // release passes a slot to the smallest waiting recovery, or frees it.
-func (s *Slots) leave() {
+func (s *Slots) release() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.waiting) == 0 {

@@ -26,14 +26,14 @@ func TestNoMoreRecoveriesRunThanThereAreSlots(t *testing.T) {
 		end := make(chan struct{})
 		for i := range recoveries {
 			go func() {
-				if !s.enter(t.Context(), int64(i%7)) {
+				if !s.acquire(t.Context(), int64(i%7)) {
 					t.Error("no slot, although the context goes on")
 					return
 				}
 				running.Add(1)
 				<-end
 				running.Add(-1)
-				s.leave()
+				s.release()
 			}()
 		}
 		for left := int32(recoveries); left > 0; left-- {
@@ -51,23 +51,23 @@ func TestNoMoreRecoveriesRunThanThereAreSlots(t *testing.T) {
 func TestTheSmallestRecoveryThatWaitsIsNext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := NewSlots(1)
-		require.True(t, s.enter(t.Context(), 1000), "a free slot is for whoever comes")
+		require.True(t, s.acquire(t.Context(), 1000), "a free slot is for whoever comes")
 		type turn struct{ size, came int64 }
 		turns := make(chan turn)
 		var wg sync.WaitGroup
 		for came, size := range []int64{50, 7, 900, 7, 0, 300} {
 			wg.Go(func() {
-				if s.enter(t.Context(), size) {
+				if s.acquire(t.Context(), size) {
 					turns <- turn{size, int64(came)}
 				}
 			})
 			synctest.Wait() // until it waits
 		}
 		for _, want := range []turn{{0, 4}, {7, 1}, {7, 3}, {50, 0}, {300, 5}, {900, 2}} {
-			s.leave()
+			s.release()
 			require.Equal(t, want, <-turns)
 		}
-		s.leave()
+		s.release()
 		wg.Wait()
 		free, waiting := s.state()
 		require.Equal(t, 1, free)
@@ -78,18 +78,18 @@ func TestTheSmallestRecoveryThatWaitsIsNext(t *testing.T) {
 func TestARecoveryThatIsCancelledWhileItWaitsLeavesTheLine(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := NewSlots(1)
-		require.True(t, s.enter(t.Context(), 0))
+		require.True(t, s.acquire(t.Context(), 0))
 		ctx, cancel := context.WithCancel(t.Context())
 		cancelled, other := make(chan bool, 1), make(chan bool, 1)
-		go func() { cancelled <- s.enter(ctx, 1) }()
-		go func() { other <- s.enter(t.Context(), 2) }()
+		go func() { cancelled <- s.acquire(ctx, 1) }()
+		go func() { other <- s.acquire(t.Context(), 2) }()
 		synctest.Wait()
 		cancel()
 		require.False(t, <-cancelled)
 		require.Empty(t, other)
-		s.leave()
+		s.release()
 		require.True(t, <-other, "the slot goes to the one that still waits")
-		s.leave()
+		s.release()
 		free, _ := s.state()
 		require.Equal(t, 1, free)
 	})
@@ -101,23 +101,23 @@ func TestNoSlotIsLostWhenAGrantMeetsACancel(t *testing.T) {
 	for i := range 1000 {
 		synctest.Test(t, func(t *testing.T) {
 			s := NewSlots(1)
-			require.True(t, s.enter(t.Context(), 0))
+			require.True(t, s.acquire(t.Context(), 0))
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
 			result := make(chan bool, 1)
-			go func() { result <- s.enter(ctx, 0) }()
+			go func() { result <- s.acquire(ctx, 0) }()
 			synctest.Wait() // until it waits
 			granted := i%2 == 0
 			if granted {
-				s.leave()
+				s.release()
 				cancel()
 			} else {
 				cancel()
-				s.leave() // mostly before the waiter has taken itself out
+				s.release() // mostly before the waiter has taken itself out
 			}
 			require.Equal(t, granted, <-result)
 			if granted {
-				s.leave()
+				s.release()
 			}
 			free, waiting := s.state()
 			require.Equal(t, 1, free)

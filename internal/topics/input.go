@@ -66,13 +66,13 @@ func (in *InputTopic) SpanForCommit(ctx context.Context, partition int32, commit
 // LimitToTruncation lowers log.End to the truncation point if the log was truncated below the
 // committed offset. The log may have grown again since, but with different records. If the lookup
 // fails, log is returned unchanged, and kgo detects the truncation when it starts to fetch.
-func LimitToTruncation(ctx context.Context, cl *kgo.Client, of kadm.PartitionDetail, log wire.Span, committed wire.Commit) wire.Span {
-	if committed.Epoch < 0 || of.LeaderEpoch <= committed.Epoch {
+func LimitToTruncation(ctx context.Context, cl *kgo.Client, detail kadm.PartitionDetail, log wire.Span, committed wire.Commit) wire.Span {
+	if committed.Epoch < 0 || detail.LeaderEpoch <= committed.Epoch {
 		return log
 	}
 	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
-	end, err := wire.EpochEnd(ctx, cl, of.Leader, of.Topic, of.Partition, committed.Epoch)
+	end, err := wire.EpochEnd(ctx, cl, detail.Leader, detail.Topic, detail.Partition, committed.Epoch)
 	if err == nil && end >= 0 && end < committed.Offset {
 		log.End = end
 	}
@@ -82,9 +82,9 @@ func LimitToTruncation(ctx context.Context, cl *kgo.Client, of kadm.PartitionDet
 // OffsetAt returns the offset of the first record at or after a timestamp, or the last stable offset
 // if there is none.
 func (in *InputTopic) OffsetAt(ctx context.Context, partition int32, timestamp int64) (int64, error) {
-	at, _, err := in.List(ctx, in.Name, partition, timestamp, true)
-	if err == nil && at < 0 {
-		at, _, err = in.List(ctx, in.Name, partition, wire.LogEnd, true)
+	offset, _, err := in.List(ctx, in.Name, partition, timestamp, true)
+	if err == nil && offset < 0 {
+		offset, _, err = in.List(ctx, in.Name, partition, wire.LogEnd, true)
 	}
-	return at, err
+	return offset, err
 }

@@ -8,14 +8,14 @@ import (
 )
 
 // Limits computes the size limits of produced records. It is safe for concurrent use.
-type limits struct {
+type Limits struct {
 	cfg      *Config
 	Snapshot atomic.Int32 // the snapshot topic's max.message.bytes at startup; 0 if unknown
 }
 
 // Batch returns the maximum uncompressed size of a record batch: kgo.ProducerBatchMaxBytes, capped
 // by max.message.bytes for the snapshot topic.
-func (l *limits) Batch(topic string) int32 {
+func (l *Limits) Batch(topic string) int32 {
 	limit := l.cfg.batchMaxBytes(topic)
 	if topic == l.cfg.SnapshotTopic {
 		if n := l.Snapshot.Load(); n > 0 {
@@ -39,7 +39,7 @@ const BatchOverhead = 68
 
 // Check returns a *SizeError for a record that is certain to be too large, so that it cannot fail a
 // transaction with other writes. The broker may still reject a record that passes.
-func (l *limits) Check(topic string, size int) error {
+func (l *Limits) Check(topic string, size int) error {
 	if limit := l.Record(topic); size > limit {
 		return l.TooLarge(topic, size, limit)
 	}
@@ -49,7 +49,7 @@ func (l *limits) Check(topic string, size int) error {
 // Record returns the maximum size of a record's key, value and headers. The client's limit applies
 // before compression and the topic's limit after it, so the topic's is considered only if
 // compression is off.
-func (l *limits) Record(topic string) int {
+func (l *Limits) Record(topic string) int {
 	if l.cfg.User.Compressor != nil {
 		return int(l.cfg.batchMaxBytes(topic)) - BatchOverhead
 	}
@@ -57,12 +57,12 @@ func (l *limits) Record(topic string) int {
 }
 
 // TooLarge returns a *SizeError that names the setting behind the limit.
-func (l *limits) TooLarge(topic string, size, limit int) error {
-	by := "kgo.ProducerBatchMaxBytes, which counts before compression"
+func (l *Limits) TooLarge(topic string, size, limit int) error {
+	setting := "kgo.ProducerBatchMaxBytes, which counts before compression"
 	if limit < int(l.cfg.batchMaxBytes(topic))-BatchOverhead {
-		by = "max.message.bytes at startup; restart the service after raising it"
+		setting = "max.message.bytes at startup; restart the service after raising it"
 	}
-	return &SizeError{size, limit, fmt.Sprintf("%v: %d bytes for topic %s, but the limit is %d plus %d of batch overhead (%s)", errdefs.ErrRecordTooLarge, size, topic, limit, BatchOverhead, by)}
+	return &SizeError{size, limit, fmt.Sprintf("%v: %d bytes for topic %s, but the limit is %d plus %d of batch overhead (%s)", errdefs.ErrRecordTooLarge, size, topic, limit, BatchOverhead, setting)}
 }
 
 // SizeError wraps ErrRecordTooLarge with the record's size and the limit, in bytes.

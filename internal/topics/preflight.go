@@ -28,8 +28,8 @@ type preflight struct {
 }
 
 // Preflight checks the brokers and the topics, and blocks until it is done. It must succeed before the group is joined.
-func (t *Set) Preflight(ctx context.Context, transactionVersion func(context.Context) (int16, error)) error {
-	return (&preflight{t, transactionVersion}).run(ctx)
+func (s *Set) Preflight(ctx context.Context, transactionVersion func(context.Context) (int16, error)) error {
+	return (&preflight{s, transactionVersion}).run(ctx)
 }
 
 func (p *preflight) run(ctx context.Context) error {
@@ -42,7 +42,7 @@ func (p *preflight) run(ctx context.Context) error {
 		return err
 	}
 	if p.cfg.Stateless {
-		p.count(inputs, inputs)
+		p.setCounts(inputs, inputs)
 		return p.orderInputs(ctx, inputs)
 	}
 	if err := p.checkCompression(); err != nil {
@@ -66,16 +66,16 @@ func (p *preflight) run(ctx context.Context) error {
 	} else if snapshot.Err != nil {
 		return fmt.Errorf("persistence: snapshot topic %s: %w", p.Snapshot.Name, snapshot.Err)
 	}
-	if err := mayUse(snapshot, kadm.OpRead, kadm.OpWrite); err != nil {
+	if err := checkACLs(snapshot, kadm.OpRead, kadm.OpWrite); err != nil {
 		return err
 	}
 	snapshots := len(snapshot.Partitions)
 	if inputs != snapshots {
 		return fmt.Errorf("persistence: input topic %s has %d partitions and snapshot topic %s has %d: %w; %s",
-			p.Primary().Name, inputs, p.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, evenOut(inputs, snapshots))
+			p.Primary().Name, inputs, p.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, partitionCountRemedy(inputs, snapshots))
 	}
 	p.Snapshot.ID = snapshot.ID
-	p.count(inputs, snapshots)
+	p.setCounts(inputs, snapshots)
 	if err := p.orderInputs(ctx, inputs); err != nil {
 		return err
 	}
@@ -93,12 +93,12 @@ func (p *preflight) checkVersions(ctx context.Context) error {
 			p.cfg.Logger.Warn("requesting a broker's API versions failed; skipping its version check", "broker", b.NodeID, "error", b.Err)
 			continue
 		}
-		why := kafkaopts.RefuseBroker(p.cfg.User.MinVersions, func(key kmsg.Key) int16 {
-			top, _ := b.KeyMaxVersion(key.Int16())
-			return top
+		reason := kafkaopts.CheckBroker(p.cfg.User.MinVersions, func(key kmsg.Key) int16 {
+			maxVersion, _ := b.KeyMaxVersion(key.Int16())
+			return maxVersion
 		})
-		if why != "" {
-			return fmt.Errorf("persistence: broker %d %s", b.NodeID, why)
+		if reason != "" {
+			return fmt.Errorf("persistence: broker %d %s", b.NodeID, reason)
 		}
 	}
 	version, err := p.transactionVersion(ctx)
@@ -115,8 +115,8 @@ func (p *preflight) checkVersions(ctx context.Context) error {
 // checkTransactionTimeout fails if TransactionTimeout exceeds the brokers' maximum. If this client
 // cannot read the maximum, the check passes, and the first takeover fails instead.
 func (p *preflight) checkTransactionTimeout(ctx context.Context) error {
-	if most, _ := wire.MaxTransactionTimeout(ctx, p.Reader); most > 0 && p.cfg.TxnTimeout > most {
-		return fmt.Errorf("persistence: TransactionTimeout %v exceeds the brokers' transaction.max.timeout.ms of %v; lower the option or raise the broker setting", p.cfg.TxnTimeout, most)
+	if limit, _ := wire.MaxTransactionTimeout(ctx, p.Reader); limit > 0 && p.cfg.TxnTimeout > limit {
+		return fmt.Errorf("persistence: TransactionTimeout %v exceeds the brokers' transaction.max.timeout.ms of %v; lower the option or raise the broker setting", p.cfg.TxnTimeout, limit)
 	}
 	return nil
 }
@@ -127,12 +127,12 @@ func (p *preflight) checkCompression() error {
 		return nil
 	}
 	sample := bytes.Repeat([]byte("snapshot "), 100)
-	packed, codec := p.cfg.User.Compressor.Compress(new(bytes.Buffer), sample)
-	if packed == nil {
+	compressed, codec := p.cfg.User.Compressor.Compress(new(bytes.Buffer), sample)
+	if compressed == nil {
 		return nil // the batch would be sent uncompressed
 	}
 	decompressor, _ := p.Reader.OptValue(kgo.WithDecompressor).(kgo.Decompressor)
-	out, err := decompressor.Decompress(packed, codec)
+	out, err := decompressor.Decompress(compressed, codec)
 	if err == nil && !bytes.Equal(out, sample) {
 		err = errors.New("the decompressed bytes differ from the original")
 	}
@@ -156,12 +156,12 @@ func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (ka
 		return kadm.TopicDetail{}, fmt.Errorf("persistence: creating snapshot topic %s with %d partitions and replication %d: %w (%s)",
 			p.Snapshot.Name, partitions, p.cfg.Replication, err, r.ErrMessage)
 	}
-	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, 500*time.Millisecond) {
+	for backoff := 5 * time.Millisecond; ; backoff = wait.Backoff(backoff, 500*time.Millisecond) {
 		d, err := p.describe(ctx, p.Snapshot.Name)
 		if err != nil || d.Err == nil && len(d.Partitions) > 0 {
 			return d, err
 		}
-		if !wait.Sleep(ctx, pause) {
+		if !wait.Sleep(ctx, backoff) {
 			return d, fmt.Errorf("persistence: snapshot topic %s was created but is not in the brokers' metadata yet: %w", p.Snapshot.Name, ctx.Err())
 		}
 	}

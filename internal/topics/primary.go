@@ -35,21 +35,21 @@ func (p *preflight) orderInputs(ctx context.Context, partitions int) error {
 	if err != nil {
 		return fmt.Errorf("persistence: fetching the offsets of group %s: %w", p.cfg.User.Group, err)
 	}
-	first, certain, err := firstInput(p.cfg.User.Topics, commits)
+	primary, certain, err := primaryFromCommits(p.cfg.User.Topics, commits)
 	if err != nil {
 		return err
 	}
 	if !certain && !p.cfg.Stateless {
-		stored, err := p.firstOfSnapshots(ctx, partitions)
+		stored, err := p.primaryFromSnapshots(ctx, partitions)
 		if err != nil {
 			return err
 		}
 		// If no snapshot has an input offset, any input can be the primary one.
-		first, p.PrimaryUnproven = cmp.Or(stored, first), stored == ""
+		primary, p.PrimaryUnproven = cmp.Or(stored, primary), stored == ""
 	}
 	ordered := slices.Clone(inputs)
 	slices.SortStableFunc(ordered, func(a, b *InputTopic) int {
-		switch first {
+		switch primary {
 		case a.Name:
 			return -1
 		case b.Name:
@@ -64,13 +64,13 @@ func (p *preflight) orderInputs(ctx context.Context, partitions int) error {
 // commitMetadata fetches the metadata of the group's commits, indexed by topic and partition.
 func (p *preflight) commitMetadata(ctx context.Context, inputs []*InputTopic, partitions int) (map[string][]string, error) {
 	found := make(map[string][]string, len(inputs))
-	var asks []func() error
+	var lookups []func() error
 	for _, in := range inputs {
 		all := make([]string, partitions)
 		found[in.Name] = all
 		for id := range all {
-			asks = append(asks, func() error {
-				return p.rideOut(ctx, func(ctx context.Context) error {
+			lookups = append(lookups, func() error {
+				return p.retry(ctx, func(ctx context.Context) error {
 					last, err := in.Committed.Latest(ctx, int32(id))
 					if errors.Is(err, kerr.GroupIDNotFound) {
 						return nil
@@ -81,17 +81,17 @@ func (p *preflight) commitMetadata(ctx context.Context, inputs []*InputTopic, pa
 			})
 		}
 	}
-	return found, wait.Concurrently(asks...)
+	return found, wait.Concurrently(lookups...)
 }
 
 // retry calls try with backoff until it succeeds, fails with a non-retriable error, or
 // RecoveryStallTimeout expires. Transient errors are common just after a topic is created.
-func (p *preflight) rideOut(ctx context.Context, try func(context.Context) error) error {
+func (p *preflight) retry(ctx context.Context, try func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, p.cfg.StallTimeout)
 	defer cancel()
-	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
+	for backoff := 5 * time.Millisecond; ; backoff = wait.Backoff(backoff, time.Second) {
 		err := try(ctx)
-		if err == nil || errdefs.IsNonRetriable(err) || !wait.Sleep(ctx, pause) {
+		if err == nil || errdefs.IsNonRetriable(err) || !wait.Sleep(ctx, backoff) {
 			return err
 		}
 	}
@@ -100,45 +100,45 @@ func (p *preflight) rideOut(ctx context.Context, try func(context.Context) error
 // primaryFromCommits finds the primary input in the metadata of the group's commits, or returns "".
 // If several inputs were committed as the primary one, it returns the most recent, and certain is
 // false.
-func firstInput(inputs []string, commits map[string][]string) (first string, certain bool, err error) {
+func primaryFromCommits(inputs []string, commits map[string][]string) (primary string, certain bool, err error) {
 	latest, candidates := int64(-1), make(map[string]bool)
 	for _, topic := range inputs {
 		for _, text := range commits[topic] {
 			meta, _ := format.ParseMetadata(text)
 			switch {
 			case meta.Primary != "" && !slices.Contains(inputs, meta.Primary):
-				return "", false, notFirst(topic, meta.Primary)
+				return "", false, primaryNotConsumed(topic, meta.Primary)
 			case meta.Primary != "":
 				return meta.Primary, true, nil
 			case meta.Owner != "":
 				if candidates[topic] = true; meta.Since > latest {
-					first, latest = topic, meta.Since
+					primary, latest = topic, meta.Since
 				}
 			}
 		}
 	}
-	return first, len(candidates) == 1, nil
+	return primary, len(candidates) == 1, nil
 }
 
 // primaryCandidates returns the inputs that the primary offsets of the snapshots can belong to: the
 // one with the stored topic ID, or else all that the snapshots do not name as secondary inputs.
-func primaryCandidates(inputs []wire.Topic, seen restore.Summary) []wire.Topic {
+func primaryCandidates(inputs []wire.Topic, summary restore.Summary) []wire.Topic {
 	for _, in := range inputs {
-		if seen.InputID != "" && format.TopicID(in.ID) == seen.InputID {
+		if summary.InputID != "" && format.TopicID(in.ID) == summary.InputID {
 			return []wire.Topic{in}
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(inputs), func(in wire.Topic) bool {
-		stored := seen.OfInput(1, in.Name)
+		stored := summary.OfInput(1, in.Name)
 		return stored.Committable >= 0 || stored.Source >= 0
 	})
 }
 
 // CheckPrimary verifies that a partition's snapshots allow inputs[0] as the primary input. If no other
 // evidence chose that input (unproven), the snapshots must rule out all others.
-func CheckPrimary(inputs []wire.Topic, seen restore.Summary, unproven bool) error {
-	candidates := primaryCandidates(inputs, seen)
-	if !seen.HasPrimaryOffsets() || slices.Contains(candidates, inputs[0]) && (len(candidates) == 1 || !unproven) {
+func CheckPrimary(inputs []wire.Topic, summary restore.Summary, unproven bool) error {
+	candidates := primaryCandidates(inputs, summary)
+	if !summary.HasPrimaryOffsets() || slices.Contains(candidates, inputs[0]) && (len(candidates) == 1 || !unproven) {
 		return nil
 	}
 	return unknownPrimary(candidates)
@@ -159,53 +159,53 @@ func unknownPrimary(candidates []wire.Topic) error {
 
 // primaryNotConsumed returns the error for a service that consumes topic but not the primary input
 // that topic's commits name.
-func notFirst(topic, first string) error {
-	return fmt.Errorf("persistence: the group's offsets of %s were committed by a service whose primary input is %s, which this service does not consume; the snapshots refer to its offsets, so keep it in kgo.ConsumeTopics even if its records are ignored", topic, first)
+func primaryNotConsumed(topic, primary string) error {
+	return fmt.Errorf("persistence: the group's offsets of %s were committed by a service whose primary input is %s, which this service does not consume; the snapshots refer to its offsets, so keep it in kgo.ConsumeTopics even if its records are ignored", topic, primary)
 }
 
 // primaryScanOffsets is how many offsets primaryFromSnapshots reads at the end of a log. The tail is
 // enough, because the last snapshot of every transaction identifies the input. A changelog migrated
 // from another library has no such headers, and may be too large to read in full.
-const newestSnapshots = 1000
+const primaryScanOffsets = 1000
 
 // primaryFromSnapshots finds the primary input in the snapshots' headers, for a group that has lost
 // its offsets. It returns "" if no snapshot that it read has an input offset.
-func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (string, error) {
-	logs, asks := make([]wire.Span, partitions), make([]func() error, partitions)
+func (p *preflight) primaryFromSnapshots(ctx context.Context, partitions int) (string, error) {
+	logs, lookups := make([]wire.Span, partitions), make([]func() error, partitions)
 	for id := range logs {
-		asks[id] = func() error {
-			return p.rideOut(ctx, func(ctx context.Context) (err error) {
+		lookups[id] = func() error {
+			return p.retry(ctx, func(ctx context.Context) (err error) {
 				logs[id], err = wire.ReadSpan(ctx, p.List, p.Snapshot.Name, int32(id))
 				return err
 			})
 		}
 	}
-	if err := wait.Concurrently(asks...); err != nil {
+	if err := wait.Concurrently(lookups...); err != nil {
 		return "", fmt.Errorf("persistence: listing the offsets of snapshot topic %s: %w", p.Snapshot.Name, err)
 	}
-	var written []int32 // non-empty partitions, highest end offset first
+	var nonEmpty []int32 // non-empty partitions, highest end offset first
 	for id, log := range logs {
 		if !log.Empty() {
-			written = append(written, int32(id))
+			nonEmpty = append(nonEmpty, int32(id))
 		}
 	}
-	slices.SortFunc(written, func(a, b int32) int { return cmp.Compare(logs[b].End, logs[a].End) })
-	candidates, needed := p.All(), false
-	for _, id := range written { // an idle partition may name a deleted topic, or none if its snapshots were migrated
+	slices.SortFunc(nonEmpty, func(a, b int32) int { return cmp.Compare(logs[b].End, logs[a].End) })
+	candidates, hasOffsets := p.All(), false
+	for _, id := range nonEmpty { // an idle partition may name a deleted topic, or none if its snapshots were migrated
 		r := p.cfg.NewReader(p.Reader, p.Snapshot, id, p.cfg.StallTimeout, slog.New(slog.DiscardHandler))
-		r.TailOffsets = newestSnapshots
-		seen, err := r.Scan(ctx, offsets.NoPosition)
+		r.TailOffsets = primaryScanOffsets
+		summary, err := r.Scan(ctx, offsets.NoPosition)
 		if err != nil {
 			return "", err
 		}
-		if !seen.HasPrimaryOffsets() {
+		if !summary.HasPrimaryOffsets() {
 			continue
 		}
-		if candidates, needed = primaryCandidates(candidates, seen), true; len(candidates) == 1 {
+		if candidates, hasOffsets = primaryCandidates(candidates, summary), true; len(candidates) == 1 {
 			return candidates[0].Name, nil
 		}
 	}
-	if needed {
+	if hasOffsets {
 		return "", unknownPrimary(candidates)
 	}
 	return "", nil
@@ -214,7 +214,7 @@ func (p *preflight) firstOfSnapshots(ctx context.Context, partitions int) (strin
 // CheckCommitIsPrimary returns an error if topic's commit names another topic as the primary input.
 func CheckCommitIsPrimary(topic string, committed wire.Commit) error {
 	if meta, _ := format.ParseMetadata(committed.Metadata); meta.Primary != "" && meta.Primary != topic {
-		return notFirst(topic, meta.Primary)
+		return primaryNotConsumed(topic, meta.Primary)
 	}
 	return nil
 }

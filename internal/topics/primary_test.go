@@ -14,17 +14,17 @@ func TestWhatPassesAtTheStartIsRiddenOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &preflight{Set: NewSet(&Config{StallTimeout: 3 * time.Minute}, nil, nil)}
 		times := 0
-		require.NoError(t, p.rideOut(t.Context(), func(context.Context) error {
+		require.NoError(t, p.retry(t.Context(), func(context.Context) error {
 			if times++; times < 9 {
 				return kerr.NotLeaderForPartition
 			}
 			return nil
 		}))
 		require.Equal(t, 9, times)
-		require.ErrorIs(t, p.rideOut(t.Context(), func(context.Context) error { times++; return kerr.GroupAuthorizationFailed }), kerr.GroupAuthorizationFailed)
+		require.ErrorIs(t, p.retry(t.Context(), func(context.Context) error { times++; return kerr.GroupAuthorizationFailed }), kerr.GroupAuthorizationFailed)
 		require.Equal(t, 10, times, "nobody but a person can change that")
 		began := time.Now()
-		require.ErrorIs(t, p.rideOut(t.Context(), func(context.Context) error { return kerr.NotLeaderForPartition }), kerr.NotLeaderForPartition)
+		require.ErrorIs(t, p.retry(t.Context(), func(context.Context) error { return kerr.NotLeaderForPartition }), kerr.NotLeaderForPartition)
 		require.Equal(t, p.cfg.StallTimeout, time.Since(began))
 	})
 }
@@ -45,7 +45,7 @@ func TestTheGroupsCommitsSayWhichInputIsFirst(t *testing.T) {
 		"the first one is no input any more": {commits: map[string][]string{"a": {further + "gone"}}, fails: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			first, certain, err := firstInput([]string{"a", "b"}, c.commits)
+			first, certain, err := primaryFromCommits([]string{"a", "b"}, c.commits)
 			require.Equal(t, c.fails, err != nil)
 			require.Equal(t, c.first, first)
 			require.Equal(t, c.first != "" && !c.uncertain, certain)

@@ -45,7 +45,7 @@ type Config struct {
 // Set holds a module's input topics and its snapshot topic. It is safe for concurrent use once
 // Preflight has returned.
 type Set struct {
-	Limits   *limits
+	Limits   *Limits
 	cfg      *Config
 	Reader   *kgo.Client
 	adm      *kadm.Client
@@ -67,52 +67,52 @@ type Set struct {
 // NewSet returns a Set without doing I/O. consumer is the group consumer, and reader is the client
 // for lookups.
 func NewSet(cfg *Config, consumer, reader *kgo.Client) *Set {
-	t := &Set{cfg: cfg, Limits: &limits{cfg: cfg}, Reader: reader, adm: kadm.NewClient(reader), List: wire.NewLister(reader), Snapshot: wire.Topic{Name: cfg.SnapshotTopic}, TombstoneRetention: 24 * time.Hour}
+	s := &Set{cfg: cfg, Limits: &Limits{cfg: cfg}, Reader: reader, adm: kadm.NewClient(reader), List: wire.NewLister(reader), Snapshot: wire.Topic{Name: cfg.SnapshotTopic}, TombstoneRetention: 24 * time.Hour}
 	var inputs []*InputTopic
 	for _, name := range cfg.User.Topics {
-		inputs = append(inputs, &InputTopic{Topic: wire.Topic{Name: name}, consumer: consumer, reader: reader, List: t.List})
+		inputs = append(inputs, &InputTopic{Topic: wire.Topic{Name: name}, consumer: consumer, reader: reader, List: s.List})
 	}
-	t.ordered.Store(&inputs)
-	return t
+	s.ordered.Store(&inputs)
+	return s
 }
 
 // Inputs returns the input topics, with the primary input first after Preflight. The caller must not
 // modify the slice.
-func (t *Set) Inputs() []*InputTopic { return *t.ordered.Load() }
+func (s *Set) Inputs() []*InputTopic { return *s.ordered.Load() }
 
 // Primary returns the primary input.
-func (t *Set) Primary() *InputTopic { return t.Inputs()[0] }
+func (s *Set) Primary() *InputTopic { return s.Inputs()[0] }
 
 // Partitions returns the partition counts of the inputs and of the snapshot topic, or 0 before
 // Preflight. Without a snapshot topic, both are the inputs' count.
-func (t *Set) Partitions() (inputs, snapshots int) {
-	t.counts.Lock()
-	defer t.counts.Unlock()
-	return t.counts.inputs, t.counts.snapshots
+func (s *Set) Partitions() (inputs, snapshots int) {
+	s.counts.Lock()
+	defer s.counts.Unlock()
+	return s.counts.inputs, s.counts.snapshots
 }
 
 // setCounts stores the partition counts, and reports whether that of the inputs changed.
-func (t *Set) count(inputs, snapshots int) (changed bool) {
-	t.counts.Lock()
-	defer t.counts.Unlock()
-	changed = t.counts.inputs != inputs
-	t.counts.inputs, t.counts.snapshots = inputs, snapshots
+func (s *Set) setCounts(inputs, snapshots int) (changed bool) {
+	s.counts.Lock()
+	defer s.counts.Unlock()
+	changed = s.counts.inputs != inputs
+	s.counts.inputs, s.counts.snapshots = inputs, snapshots
 	return changed
 }
 
 // IsRecreated reports whether an input topic's ID has changed since Preflight. A failed lookup
 // counts as unchanged.
-func (t *Set) IsRecreated(ctx context.Context) bool {
-	return slices.ContainsFunc(t.Inputs(), func(in *InputTopic) bool {
-		now, _, err := wire.Describe(ctx, in.reader, in.Name, time.Millisecond)
-		return err == nil && now.TopicID != in.ID
+func (s *Set) IsRecreated(ctx context.Context) bool {
+	return slices.ContainsFunc(s.Inputs(), func(in *InputTopic) bool {
+		current, _, err := wire.Describe(ctx, in.reader, in.Name, time.Millisecond)
+		return err == nil && current.TopicID != in.ID
 	})
 }
 
 // lookUpInput describes an input topic, and fails unless the topic exists and this client may read
 // it.
-func (t *Set) lookUpInput(ctx context.Context, topic string) (kadm.TopicDetail, error) {
-	found, err := t.describe(ctx, topic)
+func (s *Set) lookUpInput(ctx context.Context, topic string) (kadm.TopicDetail, error) {
+	found, err := s.describe(ctx, topic)
 	switch {
 	case err != nil:
 		return found, err
@@ -123,16 +123,16 @@ func (t *Set) lookUpInput(ctx context.Context, topic string) (kadm.TopicDetail, 
 	case found.Err != nil:
 		return found, fmt.Errorf("persistence: input topic %s: %w", topic, found.Err)
 	}
-	return found, mayUse(found, kadm.OpRead)
+	return found, checkACLs(found, kadm.OpRead)
 }
 
 // checkACLs returns an error if the topic's metadata shows that this client lacks a required
 // operation.
-func mayUse(t kadm.TopicDetail, need ...kadm.ACLOperation) error {
+func checkACLs(t kadm.TopicDetail, required ...kadm.ACLOperation) error {
 	if !slices.Contains(t.AuthorizedOperations, kadm.OpDescribe) {
 		return nil // Describe succeeded, so this broker does not report authorized operations
 	}
-	for _, op := range need {
+	for _, op := range required {
 		if !slices.Contains(t.AuthorizedOperations, op) {
 			return fmt.Errorf("persistence: topic %s: %w (allow %s on the topic)", t.Topic, kerr.TopicAuthorizationFailed, op)
 		}
@@ -143,10 +143,10 @@ func mayUse(t kadm.TopicDetail, need ...kadm.ACLOperation) error {
 // describe fetches a topic's metadata. It retries transient topic errors for RecoveryStallTimeout,
 // and an unknown topic for 500 ms, since brokers learn of new topics asynchronously. A topic error
 // that persists is returned in the result's Err.
-func (t *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, error) {
+func (s *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, error) {
 	began := time.Now()
-	for pause := 10 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
-		ts, err := t.adm.ListTopics(kadm.WithAuthorizedOps(ctx), topic) // bypasses kgo's cache
+	for backoff := 10 * time.Millisecond; ; backoff = wait.Backoff(backoff, time.Second) {
+		ts, err := s.adm.ListTopics(kadm.WithAuthorizedOps(ctx), topic) // bypasses kgo's cache
 		if errors.Is(err, kerr.TopicAuthorizationFailed) {              // kadm returns no topics with this error
 			return kadm.TopicDetail{Topic: topic, Err: err}, nil
 		} else if err != nil {
@@ -156,15 +156,15 @@ func (t *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, err
 		if !ok {
 			d.Err = kerr.UnknownTopicOrPartition
 		}
-		patience, unknown := t.cfg.StallTimeout, errors.Is(d.Err, kerr.UnknownTopicOrPartition)
+		timeout, unknown := s.cfg.StallTimeout, errors.Is(d.Err, kerr.UnknownTopicOrPartition)
 		if unknown {
-			patience = min(patience, 500*time.Millisecond)
+			timeout = min(timeout, 500*time.Millisecond)
 		}
-		if d.Err == nil || errdefs.IsNonRetriable(d.Err) || errdefs.IsAny(d.Err, kerr.InvalidTopicException) || time.Since(began) >= patience || !wait.Sleep(ctx, pause) {
+		if d.Err == nil || errdefs.IsNonRetriable(d.Err) || errdefs.IsAny(d.Err, kerr.InvalidTopicException) || time.Since(began) >= timeout || !wait.Sleep(ctx, backoff) {
 			return d, nil
 		}
 		if !unknown {
-			t.cfg.Logger.Warn("describing a topic failed; retrying", "topic", topic, "error", d.Err)
+			s.cfg.Logger.Warn("describing a topic failed; retrying", "topic", topic, "error", d.Err)
 		}
 	}
 }
@@ -172,45 +172,45 @@ func (t *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, err
 // CheckPartition checks that an assigned partition can be taken over. For a partition beyond the
 // snapshot topic's known count, as after partitions were added to the input, it refreshes the counts
 // and returns ErrPartitionMismatch if they differ.
-func (t *Set) CheckPartition(ctx context.Context, id int32) error {
-	if _, known := t.Partitions(); int(id) < known {
+func (s *Set) CheckPartition(ctx context.Context, id int32) error {
+	if _, known := s.Partitions(); int(id) < known {
 		return nil
 	}
-	input, err := t.lookUpInput(ctx, t.Primary().Name)
+	input, err := s.lookUpInput(ctx, s.Primary().Name)
 	if err != nil {
 		return err
 	}
-	if t.cfg.Stateless {
-		t.count(len(input.Partitions), len(input.Partitions))
+	if s.cfg.Stateless {
+		s.setCounts(len(input.Partitions), len(input.Partitions))
 		return nil
 	}
-	snapshot, err := t.describe(ctx, t.Snapshot.Name)
+	snapshot, err := s.describe(ctx, s.Snapshot.Name)
 	if err != nil {
 		return err
 	}
 	if err := snapshot.Err; err != nil {
-		return fmt.Errorf("persistence: snapshot topic %s: %w", t.Snapshot.Name, err)
+		return fmt.Errorf("persistence: snapshot topic %s: %w", s.Snapshot.Name, err)
 	}
 	inputs, snapshots := len(input.Partitions), len(snapshot.Partitions)
-	if t.count(inputs, snapshots) {
+	if s.setCounts(inputs, snapshots) {
 		if snapshots > 0 && inputs%snapshots != 0 {
-			t.cfg.Logger.Error("partitions were added to the input topic, and the new count is not a multiple of the old one: keys that moved between existing partitions start with empty state; stop the service and run fencectl repartition",
-				"topic", t.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
+			s.cfg.Logger.Error("partitions were added to the input topic, and the new count is not a multiple of the old one: keys that moved between existing partitions start with empty state; stop the service and run fencectl repartition",
+				"topic", s.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
 		} else {
-			t.cfg.Logger.Warn("partitions were added to the input topic: the new partitions are not processed until their keys' state is moved; run fencectl repartition, first with --dry-run",
-				"topic", t.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
+			s.cfg.Logger.Warn("partitions were added to the input topic: the new partitions are not processed until their keys' state is moved; run fencectl repartition, first with --dry-run",
+				"topic", s.Primary().Name, "partitions", inputs, "snapshot_partitions", snapshots)
 		}
 	}
 	if inputs == snapshots {
 		return nil
 	}
 	return fmt.Errorf("persistence: taking over partition %d of %s: the input has %d partitions and snapshot topic %s has %d: %w; %s",
-		id, t.Primary().Name, inputs, t.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, evenOut(inputs, snapshots))
+		id, s.Primary().Name, inputs, s.Snapshot.Name, snapshots, errdefs.ErrPartitionMismatch, partitionCountRemedy(inputs, snapshots))
 }
 
 // partitionCountRemedy returns the advice for input and snapshot topics with different partition
 // counts.
-func evenOut(input, snapshots int) string {
+func partitionCountRemedy(input, snapshots int) string {
 	use := fmt.Sprintf("use a snapshot topic with %d partitions", input)
 	if input < snapshots {
 		return use
@@ -219,8 +219,8 @@ func evenOut(input, snapshots int) string {
 }
 
 // All returns the names and IDs of the input topics, in the order of Inputs.
-func (t *Set) All() (all []wire.Topic) {
-	for _, in := range t.Inputs() {
+func (s *Set) All() (all []wire.Topic) {
+	for _, in := range s.Inputs() {
 		all = append(all, in.Topic)
 	}
 	return all

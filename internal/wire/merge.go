@@ -15,40 +15,40 @@ import (
 // broker serves a connection's requests one at a time. So queries that arrive while a request is in
 // flight are sent together in the next one. A query never gets the result of a request that was sent
 // before it arrived.
-type merger[Q comparable, A any] struct {
-	ask func(map[Q]result[A]) // sends one request, and stores a result under every key of the map
+type batcher[Q comparable, A any] struct {
+	send func(map[Q]result[A]) // sends one request, and stores a result under every key of the map
 
 	mu      sync.Mutex
 	waiting map[Q][]chan result[A]
-	asking  bool
+	running bool
 }
 
 // maxBatchWait limits how long queries wait for the previous request, which may be held up by a
 // broker that they do not need.
-const mergeWait = 50 * time.Millisecond
+const maxBatchWait = 50 * time.Millisecond
 
 type result[A any] struct {
 	answer A
 	err    error
 }
 
-func newMerger[Q comparable, A any](ask func(map[Q]result[A])) *merger[Q, A] {
-	return &merger[Q, A]{ask: ask, waiting: make(map[Q][]chan result[A])}
+func newBatcher[Q comparable, A any](send func(map[Q]result[A])) *batcher[Q, A] {
+	return &batcher[Q, A]{send: send, waiting: make(map[Q][]chan result[A])}
 }
 
 // get queues a query, and blocks until its result arrives or ctx ends. The end of ctx does not
 // cancel the request.
-func (m *merger[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
-	answered := make(chan result[A], 1)
-	m.mu.Lock()
-	m.waiting[q] = append(m.waiting[q], answered)
-	if !m.asking {
-		m.asking = true
-		go m.run()
+func (b *batcher[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
+	reply := make(chan result[A], 1)
+	b.mu.Lock()
+	b.waiting[q] = append(b.waiting[q], reply)
+	if !b.running {
+		b.running = true
+		go b.run()
 	}
-	m.mu.Unlock()
+	b.mu.Unlock()
 	select {
-	case r := <-answered:
+	case r := <-reply:
 		return r.answer, r.err
 	case <-ctx.Done():
 		return a, ctx.Err()
@@ -56,12 +56,12 @@ func (m *merger[Q, A]) get(ctx context.Context, q Q) (a A, err error) {
 }
 
 // run sends batches until no query is waiting.
-func (m *merger[Q, A]) run() {
+func (b *batcher[Q, A]) run() {
 	for {
-		m.mu.Lock()
-		waiting := m.waiting
-		m.waiting, m.asking = make(map[Q][]chan result[A]), len(waiting) > 0
-		m.mu.Unlock()
+		b.mu.Lock()
+		waiting := b.waiting
+		b.waiting, b.running = make(map[Q][]chan result[A]), len(waiting) > 0
+		b.mu.Unlock()
 		if len(waiting) == 0 {
 			return
 		}
@@ -72,19 +72,19 @@ func (m *merger[Q, A]) run() {
 			for q := range waiting {
 				results[q] = result[A]{}
 			}
-			m.ask(results)
-			for q, all := range waiting {
-				for _, answered := range all {
-					answered <- results[q]
+			b.send(results)
+			for q, waiters := range waiting {
+				for _, reply := range waiters {
+					reply <- results[q]
 				}
 			}
 		}()
-		patience := time.NewTimer(mergeWait)
+		timer := time.NewTimer(maxBatchWait)
 		select {
 		case <-done:
-		case <-patience.C:
+		case <-timer.C:
 		}
-		patience.Stop()
+		timer.Stop()
 	}
 }
 
@@ -92,34 +92,36 @@ func (m *merger[Q, A]) run() {
 // level.
 func NewLister(cl *kgo.Client) Lister {
 	type kind struct {
-		at        int64
+		timestamp int64
 		committed bool
 	}
 	var mu sync.Mutex
-	kinds := make(map[kind]*merger[place, listed])
-	of := func(k kind) *merger[place, listed] {
+	batchers := make(map[kind]*batcher[topicPartition, listedOffset])
+	batcherFor := func(k kind) *batcher[topicPartition, listedOffset] {
 		mu.Lock()
 		defer mu.Unlock()
-		if kinds[k] == nil {
-			kinds[k] = newMerger(func(results map[place]result[listed]) { listOffsets(cl.Context(), cl, k.at, k.committed, results) })
+		if batchers[k] == nil {
+			batchers[k] = newBatcher(func(results map[topicPartition]result[listedOffset]) {
+				listOffsets(cl.Context(), cl, k.timestamp, k.committed, results)
+			})
 		}
-		return kinds[k]
+		return batchers[k]
 	}
-	return func(ctx context.Context, topic string, partition int32, at int64, committed bool) (int64, int32, error) {
-		l, err := of(kind{at, committed}).get(ctx, place{topic, partition})
+	return func(ctx context.Context, topic string, partition int32, timestamp int64, committed bool) (int64, int32, error) {
+		l, err := batcherFor(kind{timestamp, committed}).get(ctx, topicPartition{topic, partition})
 		return l.offset, l.epoch, err
 	}
 }
 
 // CommittedOffsets fetches a group's committed offsets in one topic. Concurrent calls are batched
 // into one OffsetFetch.
-type CommittedOffsets struct{ stable, latest *merger[int32, Commit] }
+type CommittedOffsets struct{ stable, latest *batcher[int32, Commit] }
 
 // NewCommittedOffsets returns a CommittedOffsets that sends its requests with cl.
 func NewCommittedOffsets(cl *kgo.Client, group string, topic Topic) CommittedOffsets {
-	fetch := func(stable bool) *merger[int32, Commit] {
-		return newMerger(func(results map[int32]result[Commit]) {
-			committedOffsets(cl.Context(), cl, group, topic, stable, results)
+	fetch := func(stable bool) *batcher[int32, Commit] {
+		return newBatcher(func(results map[int32]result[Commit]) {
+			fetchCommittedOffsets(cl.Context(), cl, group, topic, stable, results)
 		})
 	}
 	return CommittedOffsets{stable: fetch(true), latest: fetch(false)}
@@ -137,45 +139,45 @@ func (c CommittedOffsets) Latest(ctx context.Context, partition int32) (Commit, 
 }
 
 // Stable is like Get, but waits until no transaction that may change the offset is pending.
-func (c CommittedOffsets) Stable(ctx context.Context, partition int32) (at Commit, err error) {
-	err = until(ctx, kerr.UnstableOffsetCommit, func() error {
-		at, err = c.Get(ctx, partition)
+func (c CommittedOffsets) Stable(ctx context.Context, partition int32) (commit Commit, err error) {
+	err = retryOn(ctx, kerr.UnstableOffsetCommit, func() error {
+		commit, err = c.Get(ctx, partition)
 		return err
 	})
-	return at, err
+	return commit, err
 }
 
 // Fencer fences other producers by sending InitProducerID for their transactional IDs. Calls for the
 // same ID that arrive while a request is in flight share the next request.
 type Fencer struct {
-	cl  *kgo.Client
-	mu  sync.Mutex
-	ids map[string]*merger[struct{}, struct{}]
+	cl       *kgo.Client
+	mu       sync.Mutex
+	batchers map[string]*batcher[struct{}, struct{}]
 }
 
 // NewFencer returns a Fencer that sends its requests with cl.
 func NewFencer(cl *kgo.Client) *Fencer {
-	return &Fencer{cl: cl, ids: make(map[string]*merger[struct{}, struct{}])}
+	return &Fencer{cl: cl, batchers: make(map[string]*batcher[struct{}, struct{}])}
 }
 
 // batcherFor returns the batcher of a transactional ID. Each ID has its own, so that a stuck
 // transaction does not delay the others.
-func (e *Fencer) of(id string) *merger[struct{}, struct{}] {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if e.ids[id] == nil {
-		e.ids[id] = newMerger(func(results map[struct{}]result[struct{}]) {
-			_, err := InitProducerID(e.cl.Context(), e.cl, id, time.Second) // the timeout does not matter: no transaction follows
+func (f *Fencer) batcherFor(id string) *batcher[struct{}, struct{}] {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.batchers[id] == nil {
+		f.batchers[id] = newBatcher(func(results map[struct{}]result[struct{}]) {
+			_, err := InitProducerID(f.cl.Context(), f.cl, id, time.Second) // the timeout does not matter: no transaction follows
 			results[struct{}{}] = result[struct{}]{err: err}
 		})
 	}
-	return e.ids[id]
+	return f.batchers[id]
 }
 
 // Fence blocks until the transactional ID has no open transaction and its previous producer is
 // fenced, or ctx ends.
-func (e *Fencer) Fence(ctx context.Context, transactionalID string) error {
-	_, err := e.of(transactionalID).get(ctx, struct{}{})
+func (f *Fencer) Fence(ctx context.Context, transactionalID string) error {
+	_, err := f.batcherFor(transactionalID).get(ctx, struct{}{})
 	return err
 }
 
@@ -183,20 +185,20 @@ func (e *Fencer) Fence(ctx context.Context, transactionalID string) error {
 // requests.
 func NewTransactionVersion(cl *kgo.Client) func(context.Context) (int16, error) {
 	type nothing struct{}
-	asked := newMerger(func(results map[nothing]result[int16]) {
+	lookups := newBatcher(func(results map[nothing]result[int16]) {
 		version, err := TransactionVersion(cl.Context(), cl)
 		results[nothing{}] = result[int16]{version, err}
 	})
-	return func(ctx context.Context) (int16, error) { return asked.get(ctx, nothing{}) }
+	return func(ctx context.Context) (int16, error) { return lookups.get(ctx, nothing{}) }
 }
 
-func leftOut(what string, partition int32, topic string) error {
-	return fmt.Errorf("the %s response omits partition %d of %s", what, partition, topic)
+func missingPartitionError(request string, partition int32, topic string) error {
+	return fmt.Errorf("the %s response omits partition %d of %s", request, partition, topic)
 }
 
 // ListOffset looks up a single offset without batching. See [Lister] for the arguments.
-func ListOffset(ctx context.Context, cl *kgo.Client, topic string, partition int32, at int64, committed bool) (int64, error) {
-	offset, _, err := NewLister(cl)(ctx, topic, partition, at, committed)
+func ListOffset(ctx context.Context, cl *kgo.Client, topic string, partition int32, timestamp int64, committed bool) (int64, error) {
+	offset, _, err := NewLister(cl)(ctx, topic, partition, timestamp, committed)
 	return offset, err
 }
 

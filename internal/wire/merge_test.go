@@ -14,16 +14,16 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// asked is a merger of squares, and what it was asked together.
-type asked struct {
-	*merger[int, int]
+// recordingBatcher is a batcher of squares, and what it was asked together.
+type recordingBatcher struct {
+	*batcher[int, int]
 	requests chan int // how many questions, of each
 	answer   chan struct{}
 }
 
-func newAsked() *asked {
-	a := &asked{requests: make(chan int, 10), answer: make(chan struct{})}
-	a.merger = newMerger(func(results map[int]result[int]) {
+func newRecordingBatcher() *recordingBatcher {
+	a := &recordingBatcher{requests: make(chan int, 10), answer: make(chan struct{})}
+	a.batcher = newBatcher(func(results map[int]result[int]) {
 		a.requests <- len(results)
 		<-a.answer
 		for n := range results {
@@ -35,7 +35,7 @@ func newAsked() *asked {
 
 func TestWhatIsAskedMeanwhileGoesTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := newAsked()
+		a := newRecordingBatcher()
 		var right atomic.Int32
 		ask := func(n int) {
 			go func() {
@@ -66,35 +66,35 @@ func TestWhatIsAskedMeanwhileGoesTogether(t *testing.T) {
 
 func TestNobodyWaitsLongForAnAnswerToOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := newAsked()
+		a := newRecordingBatcher()
 		began := time.Now()
 		go func() { _, _ = a.get(t.Context(), 1) }()
 		synctest.Wait()
 		go func() { _, _ = a.get(t.Context(), 2) }()
 		require.Equal(t, 1, <-a.requests)
 		require.Equal(t, 1, <-a.requests, "though the first is not answered")
-		require.Equal(t, mergeWait, time.Since(began))
+		require.Equal(t, maxBatchWait, time.Since(began))
 		close(a.answer)
 	})
 }
 
 // Others' transactions can be ended whatever timeouts brokers allow.
 func TestATransactionIsEndedWhereTheyMustBeShort(t *testing.T) {
-	b := newBench(t, kfake.BrokerConfigs(map[string]string{"transaction.max.timeout.ms": "1000"}))
+	b := newFixture(t, kfake.BrokerConfigs(map[string]string{"transaction.max.timeout.ms": "1000"}))
 	require.NoError(t, NewFencer(b.cl).Fence(b.Ctx, "another's"))
 }
 
 // One that does not end holds up no other.
 func TestTransactionsAreEndedSideBySide(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	ctx, cancel := context.WithCancel(b.Ctx)
 	e := NewFencer(b.cl)
 	var ended sync.WaitGroup
 	defer ended.Wait()
 	defer cancel()
-	m := e.of("stuck")
+	m := e.batcherFor("stuck")
 	m.mu.Lock()
-	m.asking = true // the request before does not end
+	m.running = true // the request before does not end
 	m.mu.Unlock()
 	ended.Go(func() { _ = e.Fence(ctx, "stuck") })
 	require.Eventually(t, func() bool {
@@ -108,16 +108,16 @@ func TestTransactionsAreEndedSideBySide(t *testing.T) {
 // Partitions of several brokers are asked about together, and one broker's failure is
 // not the others'.
 func TestEachPartitionHasItsOwnAnswer(t *testing.T) {
-	b := newBench(t)
-	results := map[place]result[listed]{{"in", 0}: {}, {"in", 1}: {}, {"in", 2}: {}, {"state", 0}: {}, {"state", 7}: {}}
+	b := newFixture(t)
+	results := map[topicPartition]result[listedOffset]{{"in", 0}: {}, {"in", 1}: {}, {"in", 2}: {}, {"state", 0}: {}, {"state", 7}: {}}
 	b.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.ListOffsets}, Topic: "in", Partitions: []int32{1}, Err: kerr.TopicAuthorizationFailed})
 	listOffsets(b.Ctx, b.cl, LogEnd, false, results)
 	require.Len(t, results, 5)
 	for at, r := range results {
 		switch at {
-		case place{"in", 1}:
+		case topicPartition{"in", 1}:
 			require.ErrorIs(t, r.err, kerr.TopicAuthorizationFailed)
-		case place{"state", 7}:
+		case topicPartition{"state", 7}:
 			require.ErrorIs(t, r.err, kerr.UnknownTopicOrPartition)
 		default:
 			require.NoError(t, r.err, at)

@@ -36,7 +36,7 @@ func Scan(ctx context.Context, cl *kgo.Client, topic string, partition int32, fr
 			return err
 		}
 		if len(resp.Topics) != 1 || len(resp.Topics[0].Partitions) != 1 {
-			return leftOut("Fetch", partition, topic)
+			return missingPartitionError("Fetch", partition, topic)
 		}
 		opts := kgo.ProcessFetchPartitionOpts{KeepControlRecords: true, Offset: from, Topic: topic, Partition: partition}
 		fetched, next := kgo.ProcessFetchPartition(opts, &resp.Topics[0].Partitions[0], decompressor, nil)

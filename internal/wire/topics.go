@@ -45,7 +45,7 @@ type Topics struct {
 	maxAge time.Duration
 	rack   string
 	mu     sync.Mutex
-	known  map[string]*question
+	cache  map[string]*leaderLookup
 	absent map[string]absence
 }
 
@@ -53,35 +53,35 @@ type Topics struct {
 type absence struct{ since, last time.Time }
 
 // absenceTTL is how long an absence is remembered after the last lookup of its topic.
-const absenceAge = time.Minute
+const absenceTTL = time.Minute
 
 // leaderLookup is a metadata request that is in flight, or its cached result.
-type question struct {
-	done    chan struct{}
-	leaders *Leaders // leaders and err are set before done is closed
-	err     error
-	asked   time.Time
+type leaderLookup struct {
+	done      chan struct{}
+	leaders   *Leaders // leaders and err are set before done is closed
+	err       error
+	startedAt time.Time
 }
 
 // NewTopics returns a cache whose entries expire after maxAge. If rack is not empty,
 // Leaders.Available prefers leaders in that rack.
 func NewTopics(cl *kgo.Client, maxAge time.Duration, rack string) *Topics {
-	return &Topics{cl: cl, maxAge: maxAge, rack: rack, known: make(map[string]*question), absent: make(map[string]absence)}
+	return &Topics{cl: cl, maxAge: maxAge, rack: rack, cache: make(map[string]*leaderLookup), absent: make(map[string]absence)}
 }
 
 // Leaders returns a topic's leaders from the cache, or blocks to fetch them. Errors are not cached.
 func (t *Topics) Leaders(ctx context.Context, topic string) (*Leaders, error) {
 	t.mu.Lock()
-	q := t.known[topic]
-	if q == nil || time.Since(q.asked) > t.maxAge {
-		q = &question{done: make(chan struct{}), asked: time.Now()}
-		t.known[topic] = q
-		go t.ask(topic, q)
+	lookup := t.cache[topic]
+	if lookup == nil || time.Since(lookup.startedAt) > t.maxAge {
+		lookup = &leaderLookup{done: make(chan struct{}), startedAt: time.Now()}
+		t.cache[topic] = lookup
+		go t.fetch(topic, lookup)
 	}
 	t.mu.Unlock()
 	select {
-	case <-q.done:
-		return q.leaders, q.err
+	case <-lookup.done:
+		return lookup.leaders, lookup.err
 	case <-ctx.Done():
 		return nil, context.Cause(ctx)
 	}
@@ -92,8 +92,8 @@ func (t *Topics) Leaders(ctx context.Context, topic string) (*Leaders, error) {
 func (t *Topics) Forget(l *Leaders) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if q := t.known[l.Name]; q != nil && q.leaders == l {
-		delete(t.known, l.Name)
+	if lookup := t.cache[l.Name]; lookup != nil && lookup.leaders == l {
+		delete(t.cache, l.Name)
 	}
 }
 
@@ -107,10 +107,10 @@ func (t *Topics) UnknownFor(topic string) time.Duration {
 }
 
 // trackAbsence updates the topic's absence with the result of a lookup. The caller holds t.mu.
-func (t *Topics) note(topic string, err error) {
+func (t *Topics) trackAbsence(topic string, err error) {
 	switch now := time.Now(); {
 	case errors.Is(err, kerr.UnknownTopicOrPartition):
-		maps.DeleteFunc(t.absent, func(_ string, a absence) bool { return now.Sub(a.last) > absenceAge })
+		maps.DeleteFunc(t.absent, func(_ string, a absence) bool { return now.Sub(a.last) > absenceTTL })
 		a, ok := t.absent[topic]
 		if !ok {
 			a.since = now
@@ -122,19 +122,19 @@ func (t *Topics) note(topic string, err error) {
 	}
 }
 
-func (t *Topics) ask(topic string, q *question) {
+func (t *Topics) fetch(topic string, lookup *leaderLookup) {
 	d, brokers, err := Describe(t.cl.Context(), t.cl, topic, 1)
 	if err == nil && len(d.Partitions) == 0 {
 		err = kerr.LeaderNotAvailable // the topic is being created
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	defer close(q.done)
-	t.note(topic, err)
-	if q.err = err; err == nil {
-		q.leaders = newLeaders(topic, d, brokers, t.rack)
-	} else if t.known[topic] == q {
-		delete(t.known, topic)
+	defer close(lookup.done)
+	t.trackAbsence(topic, err)
+	if lookup.err = err; err == nil {
+		lookup.leaders = newLeaders(topic, d, brokers, t.rack)
+	} else if t.cache[topic] == lookup {
+		delete(t.cache, topic)
 	}
 }
 
@@ -151,19 +151,19 @@ func newLeaders(topic string, d kmsg.MetadataResponseTopic, brokers []kmsg.Metad
 			l.ByPartition[p.Partition] = p.Leader
 		}
 	}
-	var near []int32
+	var inRack []int32
 	for i, leader := range l.ByPartition {
 		l.All = append(l.All, int32(i))
 		if leader < 0 {
 			continue
 		}
 		l.Available = append(l.Available, int32(i))
-		if at := l.Brokers[leader].Rack; rack != "" && at != nil && *at == rack {
-			near = append(near, int32(i))
+		if leaderRack := l.Brokers[leader].Rack; rack != "" && leaderRack != nil && *leaderRack == rack {
+			inRack = append(inRack, int32(i))
 		}
 	}
-	if len(near) > 0 {
-		l.Available = near
+	if len(inRack) > 0 {
+		l.Available = inRack
 	}
 	return l
 }

@@ -58,20 +58,20 @@ type Producer struct {
 // markers takes about one round trip, whereas an idle process cannot sleep for less than a
 // millisecond.
 const (
-	triesAtOnce = 3
-	minBackoff  = time.Millisecond
-	maxBackoff  = 20 * time.Millisecond
+	immediateAttempts = 3
+	minBackoff        = time.Millisecond
+	maxBackoff        = 20 * time.Millisecond
 )
 
 // retryOn calls send until it returns anything other than the retriable error, or ctx ends.
-func until(ctx context.Context, again *kerr.Error, send func() error) error {
+func retryOn(ctx context.Context, retriable *kerr.Error, send func() error) error {
 	backoff := minBackoff
-	for tries := 1; ; tries++ {
+	for attempt := 1; ; attempt++ {
 		err := send()
-		if !errors.Is(err, again) {
+		if !errors.Is(err, retriable) {
 			return err
 		}
-		if tries < triesAtOnce && ctx.Err() == nil {
+		if attempt < immediateAttempts && ctx.Err() == nil {
 			continue
 		}
 		t := time.NewTimer(backoff)
@@ -89,7 +89,7 @@ func until(ctx context.Context, again *kerr.Error, send func() error) error {
 // transactional ID. It blocks until their open transaction has ended. timeout is the new producer's
 // transaction timeout.
 func InitProducerID(ctx context.Context, cl kmsg.Requestor, transactionalID string, timeout time.Duration) (p Producer, err error) {
-	err = until(ctx, kerr.ConcurrentTransactions, func() error {
+	err = retryOn(ctx, kerr.ConcurrentTransactions, func() error {
 		r := kmsg.NewPtrInitProducerIDRequest()
 		r.TransactionalID, r.TransactionTimeoutMillis = &transactionalID, int32(timeout.Milliseconds())
 		resp, err := r.RequestWith(ctx, cl)
@@ -106,7 +106,7 @@ func InitProducerID(ctx context.Context, cl kmsg.Requestor, transactionalID stri
 // transaction.version 2 on, every transaction has a new epoch.
 func EndTxn(ctx context.Context, cl kmsg.Requestor, p Producer, commit bool) (next Producer, err error) {
 	next = p
-	err = until(ctx, kerr.ConcurrentTransactions, func() error {
+	err = retryOn(ctx, kerr.ConcurrentTransactions, func() error {
 		r := kmsg.NewPtrEndTxnRequest()
 		r.TransactionalID, r.ProducerID, r.ProducerEpoch, r.Commit = p.TransactionalID, p.ID, p.Epoch, commit
 		resp, err := r.RequestWith(ctx, cl)
@@ -124,7 +124,7 @@ func EndTxn(ctx context.Context, cl kmsg.Requestor, p Producer, commit bool) (ne
 // AddPartitionsToTxn registers partitions, by topic, with the transaction, which the
 // broker does by itself from transaction.version 2 on.
 func AddPartitionsToTxn(ctx context.Context, cl kmsg.Requestor, p Producer, partitions map[string][]int32) error {
-	return until(ctx, kerr.ConcurrentTransactions, func() error {
+	return retryOn(ctx, kerr.ConcurrentTransactions, func() error {
 		r := kmsg.NewPtrAddPartitionsToTxnRequest()
 		r.TransactionalID, r.ProducerID, r.ProducerEpoch = p.TransactionalID, p.ID, p.Epoch
 		for topic, ids := range partitions {
@@ -151,7 +151,7 @@ func AddPartitionsToTxn(ctx context.Context, cl kmsg.Requestor, p Producer, part
 // AddOffsetsToTxn registers the group's offsets with the transaction, which
 // the broker does by itself from transaction.version 2 on.
 func AddOffsetsToTxn(ctx context.Context, cl kmsg.Requestor, p Producer, group string) error {
-	return until(ctx, kerr.ConcurrentTransactions, func() error {
+	return retryOn(ctx, kerr.ConcurrentTransactions, func() error {
 		r := kmsg.NewPtrAddOffsetsToTxnRequest()
 		r.TransactionalID, r.ProducerID, r.ProducerEpoch, r.Group = p.TransactionalID, p.ID, p.Epoch, group
 		resp, err := r.RequestWith(ctx, cl)
@@ -173,11 +173,11 @@ type Offsets struct {
 // the errors differ, the result wraps a *kerr.Error only if that concerns a single offset and a
 // retry cannot fix it.
 func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Member, offsets []Offsets) error {
-	return until(ctx, kerr.ConcurrentTransactions, func() error {
+	return retryOn(ctx, kerr.ConcurrentTransactions, func() error {
 		r := kmsg.NewPtrTxnOffsetCommitRequest()
 		r.TransactionalID, r.ProducerID, r.ProducerEpoch = p.TransactionalID, p.ID, p.Epoch
 		r.Group, r.MemberID, r.InstanceID, r.Generation = m.Group, m.ID, m.InstanceID, m.Generation
-		asked := 0
+		sent := 0
 		for _, topic := range offsets {
 			t := kmsg.NewTxnOffsetCommitRequestTopic()
 			t.Topic, t.TopicID = topic.Name, topic.ID
@@ -185,7 +185,7 @@ func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Membe
 				tp := kmsg.NewTxnOffsetCommitRequestTopicPartition()
 				tp.Partition, tp.Offset, tp.LeaderEpoch, tp.Metadata = partition, pos.Offset, pos.Epoch, &pos.Metadata
 				t.Partitions = append(t.Partitions, tp)
-				asked++
+				sent++
 			}
 			r.Topics = append(r.Topics, t)
 		}
@@ -196,20 +196,20 @@ func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Membe
 		if err := rejectedOffset(offsets, resp); err != nil {
 			return err
 		}
-		answered, code := 0, int16(0)
+		received, code := 0, int16(0)
 		for _, t := range resp.Topics {
 			for _, a := range t.Partitions {
-				if answered++; answered == 1 {
+				if received++; received == 1 {
 					code = a.ErrorCode
 				}
 				if a.ErrorCode != code {
 					return fmt.Errorf("the TxnOffsetCommit response has %v for partition %d of %s and %v for another",
-						kerr.ErrorForCode(a.ErrorCode), a.Partition, nameOf(offsets, t), kerr.ErrorForCode(code))
+						kerr.ErrorForCode(a.ErrorCode), a.Partition, topicName(offsets, t), kerr.ErrorForCode(code))
 				}
 			}
 		}
-		if answered != asked {
-			return fmt.Errorf("the TxnOffsetCommit response has %d partitions instead of %d", answered, asked)
+		if received != sent {
+			return fmt.Errorf("the TxnOffsetCommit response has %d partitions instead of %d", received, sent)
 		}
 		return kerr.ErrorForCode(code)
 	})
@@ -229,14 +229,14 @@ func rejectedOffset(offsets []Offsets, resp *kmsg.TxnOffsetCommitResponse) error
 			default:
 				continue
 			}
-			return fmt.Errorf("partition %d of %s: %w (%s)", p.Partition, nameOf(offsets, t), kerr.ErrorForCode(p.ErrorCode), remedy)
+			return fmt.Errorf("partition %d of %s: %w (%s)", p.Partition, topicName(offsets, t), kerr.ErrorForCode(p.ErrorCode), remedy)
 		}
 	}
 	return nil
 }
 
 // topicName returns the name of a topic in the response, which may carry only the ID.
-func nameOf(offsets []Offsets, t kmsg.TxnOffsetCommitResponseTopic) string {
+func topicName(offsets []Offsets, t kmsg.TxnOffsetCommitResponseTopic) string {
 	for _, o := range offsets {
 		if t.Topic == "" && t.TopicID == o.ID {
 			return o.Name
@@ -247,7 +247,7 @@ func nameOf(offsets []Offsets, t kmsg.TxnOffsetCommitResponseTopic) string {
 
 // MaxTransactionTimeout returns the lowest transaction.max.timeout.ms among the brokers, or 0 if
 // none reported it. If only some brokers fail, it returns both a value and their errors.
-func MaxTransactionTimeout(ctx context.Context, cl *kgo.Client) (least time.Duration, err error) {
+func MaxTransactionTimeout(ctx context.Context, cl *kgo.Client) (lowest time.Duration, err error) {
 	adm := kadm.NewClient(cl)
 	brokers, err := adm.ListBrokers(ctx)
 	if err != nil {
@@ -260,12 +260,12 @@ func MaxTransactionTimeout(ctx context.Context, cl *kgo.Client) (least time.Dura
 			if c.Key != "transaction.max.timeout.ms" || c.Value == nil {
 				continue
 			}
-			if ms, bad := strconv.ParseInt(*c.Value, 10, 64); bad == nil && (least == 0 || time.Duration(ms)*time.Millisecond < least) {
-				least = time.Duration(ms) * time.Millisecond
+			if ms, parseErr := strconv.ParseInt(*c.Value, 10, 64); parseErr == nil && (lowest == 0 || time.Duration(ms)*time.Millisecond < lowest) {
+				lowest = time.Duration(ms) * time.Millisecond
 			}
 		}
 	}
-	return least, err
+	return lowest, err
 }
 
 // LeaveGroup removes a member from its group.
@@ -284,9 +284,9 @@ func LeaveGroup(ctx context.Context, cl kmsg.Requestor, m Member) error {
 
 // fetchCommittedOffsets sends one OffsetFetch for the partitions that are the keys of results, and
 // stores a result for each.
-func committedOffsets(ctx context.Context, cl *kgo.Client, group string, topic Topic, stable bool, results map[int32]result[Commit]) {
+func fetchCommittedOffsets(ctx context.Context, cl *kgo.Client, group string, topic Topic, stable bool, results map[int32]result[Commit]) {
 	for id := range results {
-		results[id] = result[Commit]{err: leftOut("OffsetFetch", id, topic.Name)}
+		results[id] = result[Commit]{err: missingPartitionError("OffsetFetch", id, topic.Name)}
 	}
 	fail := func(err error) {
 		for id := range results {
@@ -320,13 +320,13 @@ func committedOffsets(ctx context.Context, cl *kgo.Client, group string, topic T
 		}
 		for _, t := range g.Topics {
 			for _, p := range t.Partitions {
-				results[p.Partition] = result[Commit]{committed(p.Offset, p.LeaderEpoch, p.Metadata), kerr.ErrorForCode(p.ErrorCode)}
+				results[p.Partition] = result[Commit]{newCommit(p.Offset, p.LeaderEpoch, p.Metadata), kerr.ErrorForCode(p.ErrorCode)}
 			}
 		}
 	}
 }
 
-func committed(offset int64, epoch int32, metadata *string) Commit {
+func newCommit(offset int64, epoch int32, metadata *string) Commit {
 	c := Commit{Offset: max(offset, -1), Epoch: epoch}
 	if metadata != nil {
 		c.Metadata = *metadata
@@ -344,21 +344,21 @@ const (
 // high watermark, or the last stable offset if committed is set), or a time in milliseconds, which
 // yields the first offset at or after it, or -1. For LogEnd, epoch is the leader epoch, or -1 if the
 // broker does not report it.
-type Lister func(ctx context.Context, topic string, partition int32, at int64, committed bool) (offset int64, epoch int32, err error)
+type Lister func(ctx context.Context, topic string, partition int32, timestamp int64, committed bool) (offset int64, epoch int32, err error)
 
-type place struct {
+type topicPartition struct {
 	topic     string
 	partition int32
 }
 
-type listed struct {
+type listedOffset struct {
 	offset int64
 	epoch  int32
 }
 
 // listOffsets queries the leaders of the partitions that are the keys of results, and stores a
 // result for each.
-func listOffsets(ctx context.Context, cl *kgo.Client, at int64, committed bool, results map[place]result[listed]) {
+func listOffsets(ctx context.Context, cl *kgo.Client, timestamp int64, committed bool, results map[topicPartition]result[listedOffset]) {
 	r := kmsg.NewPtrListOffsetsRequest()
 	r.ReplicaID = -1
 	if committed {
@@ -366,14 +366,14 @@ func listOffsets(ctx context.Context, cl *kgo.Client, at int64, committed bool, 
 	}
 	topics := make(map[string]*kmsg.ListOffsetsRequestTopic)
 	for q := range results {
-		results[q] = result[listed]{listed{0, -1}, leftOut("ListOffsets", q.partition, q.topic)}
+		results[q] = result[listedOffset]{listedOffset{0, -1}, missingPartitionError("ListOffsets", q.partition, q.topic)}
 		t := topics[q.topic]
 		if t == nil {
 			t = &kmsg.ListOffsetsRequestTopic{Topic: q.topic}
 			topics[q.topic] = t
 		}
 		p := kmsg.NewListOffsetsRequestTopicPartition()
-		p.Partition, p.Timestamp, p.CurrentLeaderEpoch = q.partition, at, -1
+		p.Partition, p.Timestamp, p.CurrentLeaderEpoch = q.partition, timestamp, -1
 		t.Partitions = append(t.Partitions, p)
 	}
 	for _, t := range topics {
@@ -383,14 +383,14 @@ func listOffsets(ctx context.Context, cl *kgo.Client, at int64, committed bool, 
 		if s.Err != nil {
 			for _, t := range s.Req.(*kmsg.ListOffsetsRequest).Topics {
 				for _, p := range t.Partitions {
-					results[place{t.Topic, p.Partition}] = result[listed]{listed{0, -1}, s.Err}
+					results[topicPartition{t.Topic, p.Partition}] = result[listedOffset]{listedOffset{0, -1}, s.Err}
 				}
 			}
 			continue
 		}
 		for _, t := range s.Resp.(*kmsg.ListOffsetsResponse).Topics {
 			for _, p := range t.Partitions {
-				results[place{t.Topic, p.Partition}] = result[listed]{listed{p.Offset, p.LeaderEpoch}, kerr.ErrorForCode(p.ErrorCode)}
+				results[topicPartition{t.Topic, p.Partition}] = result[listedOffset]{listedOffset{p.Offset, p.LeaderEpoch}, kerr.ErrorForCode(p.ErrorCode)}
 			}
 		}
 	}
@@ -443,7 +443,7 @@ func TransactionVersion(ctx context.Context, cl *kgo.Client) (int16, error) {
 
 // txnV2Versions are the request versions from which a client uses transaction.version 2, where
 // partitions and offsets are registered implicitly and every transaction has a new epoch.
-var perTransaction = map[kmsg.Key]int16{kmsg.Produce: 12, kmsg.TxnOffsetCommit: 5, kmsg.EndTxn: 5}
+var txnV2Versions = map[kmsg.Key]int16{kmsg.Produce: 12, kmsg.TxnOffsetCommit: 5, kmsg.EndTxn: 5}
 
 // Usable returns the transaction.version that a client can use: the cluster's, but at most 1 if the
 // user's kgo.MaxVersions rules out version 2. user may be nil.
@@ -451,8 +451,8 @@ func Usable(user *kversion.Versions, transactionVersion int16) int16 {
 	if user == nil {
 		return transactionVersion
 	}
-	for key, first := range perTransaction {
-		if v, ok := user.LookupMaxKeyVersion(key.Int16()); !ok || v < first {
+	for key, minVersion := range txnV2Versions {
+		if v, ok := user.LookupMaxKeyVersion(key.Int16()); !ok || v < minVersion {
 			return min(transactionVersion, 1)
 		}
 	}
@@ -469,8 +469,8 @@ func PinVersions(user *kversion.Versions, transactionVersion int16) *kversion.Ve
 	}
 	pinned := new(kversion.Versions)
 	user.EachMaxKeyVersion(func(k, v int16) {
-		if first, ok := perTransaction[kmsg.Key(k)]; ok && transactionVersion < 2 {
-			v = min(v, first-1)
+		if minVersion, ok := txnV2Versions[kmsg.Key(k)]; ok && transactionVersion < 2 {
+			v = min(v, minVersion-1)
 		}
 		pinned.SetMaxKeyVersion(k, v)
 	})

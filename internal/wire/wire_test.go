@@ -21,16 +21,16 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// bench is a cluster with an input topic, a state topic and a group.
-type bench struct {
+// fixture is a cluster with an input topic, a state topic and a group.
+type fixture struct {
 	*faketest.Fixture
 	input Topic
 	cl    *kgo.Client
 }
 
-func newBench(t *testing.T, opts ...kfake.Opt) *bench {
+func newFixture(t *testing.T, opts ...kfake.Opt) *fixture {
 	t.Helper()
-	b := &bench{Fixture: faketest.New(t, append([]kfake.Opt{kfake.NumBrokers(2), kfake.SeedTopics(3, "in"), kfake.SeedTopics(1, "state")}, opts...)...)}
+	b := &fixture{Fixture: faketest.New(t, append([]kfake.Opt{kfake.NumBrokers(2), kfake.SeedTopics(3, "in"), kfake.SeedTopics(1, "state")}, opts...)...)}
 	b.input = Topic{Name: "in", ID: b.TopicInfo("in").TopicID}
 	b.cl = b.Client()
 	return b
@@ -38,7 +38,7 @@ func newBench(t *testing.T, opts ...kfake.Opt) *bench {
 
 // join makes a member of the group and waits for its partitions: it has a generation
 // earlier, but until the group is stable a commit is refused.
-func (b *bench) join(opts ...kgo.Opt) Member {
+func (b *fixture) join(opts ...kgo.Opt) Member {
 	b.Helper()
 	assigned := make(chan struct{}, 100)
 	cl := b.Client(append([]kgo.Opt{kgo.ConsumerGroup("group"), kgo.ConsumeTopics("in"), kgo.DisableAutoCommit(), kgo.FetchMaxWait(50 * time.Millisecond),
@@ -54,12 +54,12 @@ func (b *bench) join(opts ...kgo.Opt) Member {
 
 // txn is a producer with an open transaction.
 type txn struct {
-	b  *bench
+	b  *fixture
 	cl *kgo.Client
 	Producer
 }
 
-func (b *bench) begin(version int16, id string) *txn {
+func (b *fixture) begin(version int16, id string) *txn {
 	b.Helper()
 	tx := &txn{b: b, cl: b.Client(kgo.TransactionalID(id), kgo.MaxVersions(PinVersions(nil, version)), kgo.ConcurrentTransactionsBackoff(time.Millisecond))}
 	require.NoError(b, tx.cl.BeginTransaction())
@@ -77,7 +77,7 @@ func (tx *txn) end(commit kgo.TransactionEndTry) {
 }
 
 // commit is an offset that the group has.
-func (b *bench) commit(m Member, partition int32, pos Commit) {
+func (b *fixture) commit(m Member, partition int32, pos Commit) {
 	b.Helper()
 	version, err := TransactionVersion(b.Ctx, b.cl)
 	require.NoError(b, err)
@@ -92,7 +92,7 @@ func (b *bench) commit(m Member, partition int32, pos Commit) {
 func TestAnOffsetInATransactionIsTheGroupsWhenItCommits(t *testing.T) {
 	for version := range int16(3) {
 		t.Run(fmt.Sprintf("transaction.version %d", version), func(t *testing.T) {
-			b := newBench(t)
+			b := newFixture(t)
 			m := b.join()
 			pos := Commit{Offset: 42, Epoch: 3, Metadata: "note"}
 			for i, end := range []kgo.TransactionEndTry{kgo.TryAbort, kgo.TryCommit} {
@@ -117,7 +117,7 @@ func TestAnOffsetInATransactionIsTheGroupsWhenItCommits(t *testing.T) {
 }
 
 func TestTheCommitCarriesAllThatIdentifiesTheMemberAndTheTopic(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	var got *kmsg.TxnOffsetCommitRequest
 	b.ControlKey(kmsg.TxnOffsetCommit.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		got = r.(*kmsg.TxnOffsetCommitRequest)
@@ -155,7 +155,7 @@ func TestTheCommitCarriesAllThatIdentifiesTheMemberAndTheTopic(t *testing.T) {
 }
 
 // The requests that are resent while the last transaction is still ending.
-func (b *bench) resent(tx *txn, m Member) map[kmsg.Key]func(context.Context) error {
+func (b *fixture) resent(tx *txn, m Member) map[kmsg.Key]func(context.Context) error {
 	return map[kmsg.Key]func(context.Context) error{
 		kmsg.AddOffsetsToTxn: func(ctx context.Context) error { return AddOffsetsToTxn(ctx, tx.cl, tx.Producer, "group") },
 		kmsg.TxnOffsetCommit: func(ctx context.Context) error {
@@ -169,7 +169,7 @@ func faultOf(key kmsg.Key, err *kerr.Error, count int) kfake.Fault {
 }
 
 func TestATransactionThatIsStillEndingIsWaitedFor(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	m := b.join()
 	tx := b.begin(0, "p")
 	calls := b.resent(tx, m)
@@ -181,7 +181,7 @@ func TestATransactionThatIsStillEndingIsWaitedFor(t *testing.T) {
 }
 
 func TestTheWaitForAnEndingTransactionEndsWithItsContext(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	m := b.join()
 	tx := b.begin(0, "p")
 	calls := b.resent(tx, m)
@@ -201,7 +201,7 @@ func TestTheWaitForAnEndingTransactionEndsWithItsContext(t *testing.T) {
 }
 
 func TestTheBrokersErrorIsReturnedUndecided(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	m := b.join()
 	tx := b.begin(0, "p")
 	for key, call := range b.resent(tx, m) {
@@ -216,7 +216,7 @@ func TestTheBrokersErrorIsReturnedUndecided(t *testing.T) {
 }
 
 func TestTheCoordinatorChecksTheMembership(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	m := b.join()
 	commit := func(m Member) error {
 		tx := b.begin(2, "p")
@@ -232,7 +232,7 @@ func TestTheCoordinatorChecksTheMembership(t *testing.T) {
 }
 
 func TestAnAnswerThatLeavesThePartitionOutIsAnError(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	empty := func(r kmsg.Request) (kmsg.Response, error, bool) { return r.ResponseKind(), nil, true }
 
 	b.ControlKey(kmsg.TxnOffsetCommit.Int16(), empty)
@@ -252,7 +252,7 @@ func TestAnAnswerThatLeavesThePartitionOutIsAnError(t *testing.T) {
 func TestStableOffsetWaitsForAPendingTransaction(t *testing.T) {
 	for _, end := range []kgo.TransactionEndTry{kgo.TryCommit, kgo.TryAbort} {
 		t.Run(fmt.Sprintf("committed: %v", end), func(t *testing.T) {
-			b := newBench(t)
+			b := newFixture(t)
 			m := b.join()
 			b.commit(m, 0, Commit{Offset: 3, Epoch: -1, Metadata: "before"})
 			tx := b.begin(2, "p")
@@ -286,7 +286,7 @@ func TestStableOffsetWaitsForAPendingTransaction(t *testing.T) {
 }
 
 func TestTheWaitForAStableOffsetEndsWithItsContext(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	tx := b.begin(2, "p")
 	require.NoError(t, TxnOffsetCommit(b.Ctx, tx.cl, tx.Producer, b.join(), []Offsets{{b.input, map[int32]Commit{0: Commit{Offset: 8, Epoch: -1}}}}))
 	asked := b.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.OffsetFetch}, Group: "group", Observe: true, Count: -1})
@@ -302,7 +302,7 @@ func TestTheWaitForAStableOffsetEndsWithItsContext(t *testing.T) {
 }
 
 func TestAnOffsetThatCannotBeFetchedIsAnError(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	answer := func(group, partition *kerr.Error) {
 		b.ControlKey(kmsg.OffsetFetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 			resp := r.ResponseKind().(*kmsg.OffsetFetchResponse)
@@ -342,7 +342,7 @@ func TestAnOffsetThatCannotBeFetchedIsAnError(t *testing.T) {
 
 // kgo remembers the coordinator, and asks a broker that is gone for ever.
 func TestTheCoordinatorsBrokerIsGone(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.join()
 	conns := make(chan net.Conn, 100)
 	cl := b.Client(kgo.Dialer(func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -370,7 +370,7 @@ func TestTheCoordinatorsBrokerIsGone(t *testing.T) {
 }
 
 func TestAnOffsetCanBeFetchedFromOldBrokers(t *testing.T) {
-	b := newBench(t, kfake.MaxVersions(kversion.V2_8_0()))
+	b := newFixture(t, kfake.MaxVersions(kversion.V2_8_0()))
 	m := b.join()
 	b.commit(m, 1, Commit{Offset: 6, Epoch: 1, Metadata: "old"})
 	c, err := StableOffset(b.Ctx, b.cl, "group", b.input, 1)
@@ -382,7 +382,7 @@ func TestAnOffsetCanBeFetchedFromOldBrokers(t *testing.T) {
 }
 
 func TestListOffset(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	at := func(ms int64) *kgo.Record {
 		return &kgo.Record{Topic: "state", Value: []byte("v"), Timestamp: time.UnixMilli(ms)}
 	}
@@ -431,7 +431,7 @@ func TestListOffset(t *testing.T) {
 
 // Brokers keep the name that a connection has told last, for their metrics and logs.
 func TestBrokersHearOnlyTheUsersNameOfTheSoftware(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	heard := make(chan string, 100)
 	b.ControlKey(kmsg.ApiVersions.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		req := r.(*kmsg.ApiVersionsRequest)
@@ -447,7 +447,7 @@ func TestBrokersHearOnlyTheUsersNameOfTheSoftware(t *testing.T) {
 }
 
 func TestTransactionVersionIsTheFinalizedFeature(t *testing.T) {
-	b := newBench(t, kfake.NumBrokers(1))
+	b := newFixture(t, kfake.NumBrokers(1))
 	for range 4 { // by then all connections are there, each of which begins with such a request
 		got, err := TransactionVersion(b.Ctx, b.cl)
 		require.NoError(t, err)
@@ -542,7 +542,7 @@ func TestPinVersions(t *testing.T) {
 
 // Where one partition cannot be added, the others are not attempted.
 func TestTheErrorOfPartitionsIsTheOneThatMatters(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	p, err := InitProducerID(b.Ctx, b.cl, "p", time.Minute)
 	require.NoError(t, err)
 	require.NoError(t, AddPartitionsToTxn(b.Ctx, b.cl, p, map[string][]int32{"in": {0, 1}, "state": {0}}))
@@ -566,7 +566,7 @@ func TestTheErrorOfPartitionsIsTheOneThatMatters(t *testing.T) {
 // Many who want to know a topic's leaders ask once, again only if they were wrong, and
 // a failure is not remembered.
 func TestTopicsAreAskedForOnce(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	asked := make(chan struct{}, 100)
 	b.ControlKey(kmsg.Metadata.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		b.KeepControl()
@@ -640,7 +640,7 @@ func TestWhatABrokerDoesNotKnowYetHasNoLeader(t *testing.T) {
 	l := newLeaders("t", kmsg.MetadataResponseTopic{Partitions: []kmsg.MetadataResponseTopicPartition{{Partition: 1, Leader: 3}, {Partition: 2, Leader: 3}}}, nil, "")
 	require.Equal(t, []int32{-1, 3}, l.ByPartition)
 
-	b := newBench(t)
+	b := newFixture(t)
 	b.ControlKey(kmsg.Metadata.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		resp := r.(*kmsg.MetadataRequest).ResponseKind().(*kmsg.MetadataResponse)
 		rt := kmsg.NewMetadataResponseTopic()
