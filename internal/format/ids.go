@@ -1,6 +1,7 @@
 package format
 
 import (
+	"encoding/base64"
 	"strconv"
 	"strings"
 )
@@ -40,4 +41,12 @@ func ParseTransactionalID(prefix, id string) (partition int32, ok bool) {
 // TopicIDsDiffer reports whether two topic IDs are both known and differ.
 func TopicIDsDiffer(stored, current string) bool {
 	return stored != "" && current != "" && stored != current
+}
+
+// TopicID encodes a topic ID for metadata and headers. The zero ID yields "".
+func TopicID(id [16]byte) string {
+	if id == [16]byte{} {
+		return ""
+	}
+	return base64.RawURLEncoding.EncodeToString(id[:])
 }

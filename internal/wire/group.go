@@ -1,0 +1,133 @@
+package wire
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+)
+
+// Member is a group membership as the coordinator checks it. Generation is
+// the member epoch under KIP-848.
+type Member struct {
+	Group      string
+	ID         string
+	InstanceID *string
+	Generation int32
+}
+
+// Commit is a group's committed offset for one partition. Offset is the next offset to read, or -1
+// if the group has none. Epoch is the leader epoch of the preceding record, or -1 if unknown.
+type Commit struct {
+	Offset   int64
+	Epoch    int32
+	Metadata string
+}
+
+// LeaveGroup removes a member from its group.
+func LeaveGroup(ctx context.Context, cl kmsg.Requestor, m Member) error {
+	r := kmsg.NewPtrLeaveGroupRequest()
+	r.Group, r.MemberID = m.Group, m.ID
+	member := kmsg.NewLeaveGroupRequestMember()
+	member.MemberID = m.ID
+	r.Members = append(r.Members, member)
+	resp, err := r.RequestWith(ctx, cl)
+	if err == nil {
+		err = kerr.ErrorForCode(resp.ErrorCode)
+	}
+	return err
+}
+
+// CommittedOffsets fetches a group's committed offsets in one topic. Concurrent calls are batched
+// into one OffsetFetch.
+type CommittedOffsets struct{ stable, latest *batcher[int32, Commit] }
+
+// NewCommittedOffsets returns a CommittedOffsets that sends its requests with cl.
+func NewCommittedOffsets(cl *kgo.Client, group string, topic Topic) CommittedOffsets {
+	fetch := func(stable bool) *batcher[int32, Commit] {
+		return newBatcher(func(results map[int32]result[Commit]) {
+			fetchCommittedOffsets(cl.Context(), cl, group, topic, stable, results)
+		})
+	}
+	return CommittedOffsets{stable: fetch(true), latest: fetch(false)}
+}
+
+// Get returns a partition's offset. While a transaction that may change it is pending, the
+// error is UNSTABLE_OFFSET_COMMIT (RequireStable, KIP-447).
+func (c CommittedOffsets) Get(ctx context.Context, partition int32) (Commit, error) {
+	return c.stable.get(ctx, partition)
+}
+
+// Latest returns a partition's committed offset, ignoring pending transactions.
+func (c CommittedOffsets) Latest(ctx context.Context, partition int32) (Commit, error) {
+	return c.latest.get(ctx, partition)
+}
+
+// Stable is like Get, but waits until no transaction that may change the offset is pending.
+func (c CommittedOffsets) Stable(ctx context.Context, partition int32) (commit Commit, err error) {
+	err = retryOn(ctx, kerr.UnstableOffsetCommit, func() error {
+		commit, err = c.Get(ctx, partition)
+		return err
+	})
+	return commit, err
+}
+
+// StableOffset is [CommittedOffsets.Stable] for a single lookup.
+func StableOffset(ctx context.Context, cl *kgo.Client, group string, topic Topic, partition int32) (Commit, error) {
+	return NewCommittedOffsets(cl, group, topic).Stable(ctx, partition)
+}
+
+// fetchCommittedOffsets sends one OffsetFetch for the partitions that are the keys of results, and
+// stores a result for each.
+func fetchCommittedOffsets(ctx context.Context, cl *kgo.Client, group string, topic Topic, stable bool, results map[int32]result[Commit]) {
+	for id := range results {
+		results[id] = result[Commit]{err: missingPartitionError("OffsetFetch", id, topic.Name)}
+	}
+	fail := func(err error) {
+		for id := range results {
+			results[id] = result[Commit]{err: err}
+		}
+	}
+	// Refresh the metadata first. For OffsetFetch, unlike other requests, kgo replaces an unreachable
+	// coordinator only once that broker is gone from its metadata. The error can be ignored, because
+	// OffsetFetch reports topic errors too.
+	_, _, _ = Describe(ctx, cl, topic.Name, 0)
+	r := kmsg.NewPtrOffsetFetchRequest()
+	r.RequireStable = stable
+	g := kmsg.NewOffsetFetchRequestGroup()
+	g.Group = group
+	gt := kmsg.NewOffsetFetchRequestGroupTopic()
+	gt.Topic, gt.TopicID, gt.Partitions = topic.Name, topic.ID, slices.Sorted(maps.Keys(results))
+	g.Topics = append(g.Topics, gt)
+	r.Groups = append(r.Groups, g)
+	resp, err := r.RequestWith(ctx, cl)
+	if err == nil {
+		err = kerr.ErrorForCode(resp.ErrorCode)
+	}
+	if err != nil {
+		fail(err)
+		return
+	}
+	for _, g := range resp.Groups { // kgo also converts responses of older versions to this form
+		if err := kerr.ErrorForCode(g.ErrorCode); err != nil {
+			fail(err)
+			return
+		}
+		for _, t := range g.Topics {
+			for _, p := range t.Partitions {
+				results[p.Partition] = result[Commit]{newCommit(p.Offset, p.LeaderEpoch, p.Metadata), kerr.ErrorForCode(p.ErrorCode)}
+			}
+		}
+	}
+}
+
+func newCommit(offset int64, epoch int32, metadata *string) Commit {
+	c := Commit{Offset: max(offset, -1), Epoch: epoch}
+	if metadata != nil {
+		c.Metadata = *metadata
+	}
+	return c
+}

@@ -1,0 +1,239 @@
+package wire
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+)
+
+// Producer identifies a transactional producer.
+type Producer struct {
+	TransactionalID string
+	ID              int64
+	Epoch           int16
+}
+
+// InitProducerID obtains a producer ID and epoch, which fences earlier producers with the
+// transactional ID. It blocks until their open transaction has ended. timeout is the new producer's
+// transaction timeout.
+func InitProducerID(ctx context.Context, cl kmsg.Requestor, transactionalID string, timeout time.Duration) (p Producer, err error) {
+	err = retryOn(ctx, kerr.ConcurrentTransactions, func() error {
+		r := kmsg.NewPtrInitProducerIDRequest()
+		r.TransactionalID, r.TransactionTimeoutMillis = &transactionalID, int32(timeout.Milliseconds())
+		resp, err := r.RequestWith(ctx, cl)
+		if err != nil {
+			return err
+		}
+		p = Producer{TransactionalID: transactionalID, ID: resp.ProducerID, Epoch: resp.ProducerEpoch}
+		return kerr.ErrorForCode(resp.ErrorCode)
+	})
+	return p, err
+}
+
+// EndTxn commits or aborts the transaction, and returns the Producer for the next one. From
+// transaction.version 2 on, every transaction has a new epoch.
+func EndTxn(ctx context.Context, cl kmsg.Requestor, p Producer, commit bool) (next Producer, err error) {
+	next = p
+	err = retryOn(ctx, kerr.ConcurrentTransactions, func() error {
+		r := kmsg.NewPtrEndTxnRequest()
+		r.TransactionalID, r.ProducerID, r.ProducerEpoch, r.Commit = p.TransactionalID, p.ID, p.Epoch, commit
+		resp, err := r.RequestWith(ctx, cl)
+		if err != nil {
+			return err
+		}
+		if resp.Version >= 5 && resp.ProducerID >= 0 {
+			next.ID, next.Epoch = resp.ProducerID, resp.ProducerEpoch
+		}
+		return kerr.ErrorForCode(resp.ErrorCode)
+	})
+	return next, err
+}
+
+// AddPartitionsToTxn registers partitions, by topic, with the transaction, which the
+// broker does by itself from transaction.version 2 on.
+func AddPartitionsToTxn(ctx context.Context, cl kmsg.Requestor, p Producer, partitions map[string][]int32) error {
+	return retryOn(ctx, kerr.ConcurrentTransactions, func() error {
+		r := kmsg.NewPtrAddPartitionsToTxnRequest()
+		r.TransactionalID, r.ProducerID, r.ProducerEpoch = p.TransactionalID, p.ID, p.Epoch
+		for topic, ids := range partitions {
+			t := kmsg.NewAddPartitionsToTxnRequestTopic()
+			t.Topic, t.Partitions = topic, ids
+			r.Topics = append(r.Topics, t)
+		}
+		resp, err := r.RequestWith(ctx, cl)
+		if err != nil {
+			return err
+		}
+		for _, t := range resp.Topics {
+			for _, p := range t.Partitions {
+				// OPERATION_NOT_ATTEMPTED only means that another partition failed. Prefer that partition's error.
+				if e := kerr.ErrorForCode(p.ErrorCode); err == nil || errors.Is(err, kerr.OperationNotAttempted) && e != nil {
+					err = e
+				}
+			}
+		}
+		return err
+	})
+}
+
+// AddOffsetsToTxn registers the group's offsets with the transaction, which
+// the broker does by itself from transaction.version 2 on.
+func AddOffsetsToTxn(ctx context.Context, cl kmsg.Requestor, p Producer, group string) error {
+	return retryOn(ctx, kerr.ConcurrentTransactions, func() error {
+		r := kmsg.NewPtrAddOffsetsToTxnRequest()
+		r.TransactionalID, r.ProducerID, r.ProducerEpoch, r.Group = p.TransactionalID, p.ID, p.Epoch, group
+		resp, err := r.RequestWith(ctx, cl)
+		if err != nil {
+			return err
+		}
+		return kerr.ErrorForCode(resp.ErrorCode)
+	})
+}
+
+// Offsets holds the offsets to commit for one topic.
+type Offsets struct {
+	Topic
+	Partitions map[int32]Commit
+}
+
+// TxnOffsetCommit adds offsets to the transaction; from transaction.version 2 on it also opens the
+// transaction. A coordinator that rejects the member returns the same error for all partitions. If
+// the errors differ, the result wraps a *kerr.Error only if that concerns a single offset and a
+// retry cannot fix it.
+func TxnOffsetCommit(ctx context.Context, cl kmsg.Requestor, p Producer, m Member, offsets []Offsets) error {
+	return retryOn(ctx, kerr.ConcurrentTransactions, func() error {
+		r := kmsg.NewPtrTxnOffsetCommitRequest()
+		r.TransactionalID, r.ProducerID, r.ProducerEpoch = p.TransactionalID, p.ID, p.Epoch
+		r.Group, r.MemberID, r.InstanceID, r.Generation = m.Group, m.ID, m.InstanceID, m.Generation
+		sent := 0
+		for _, topic := range offsets {
+			t := kmsg.NewTxnOffsetCommitRequestTopic()
+			t.Topic, t.TopicID = topic.Name, topic.ID
+			for partition, pos := range topic.Partitions {
+				tp := kmsg.NewTxnOffsetCommitRequestTopicPartition()
+				tp.Partition, tp.Offset, tp.LeaderEpoch, tp.Metadata = partition, pos.Offset, pos.Epoch, &pos.Metadata
+				t.Partitions = append(t.Partitions, tp)
+				sent++
+			}
+			r.Topics = append(r.Topics, t)
+		}
+		resp, err := r.RequestWith(ctx, cl)
+		if err != nil {
+			return err
+		}
+		if err := rejectedOffset(offsets, resp); err != nil {
+			return err
+		}
+		received, code := 0, int16(0)
+		for _, t := range resp.Topics {
+			for _, a := range t.Partitions {
+				if received++; received == 1 {
+					code = a.ErrorCode
+				}
+				if a.ErrorCode != code {
+					return fmt.Errorf("the TxnOffsetCommit response has %v for partition %d of %s and %v for another",
+						kerr.ErrorForCode(a.ErrorCode), a.Partition, topicName(offsets, t), kerr.ErrorForCode(code))
+				}
+			}
+		}
+		if received != sent {
+			return fmt.Errorf("the TxnOffsetCommit response has %d partitions instead of %d", received, sent)
+		}
+		return kerr.ErrorForCode(code)
+	})
+}
+
+// rejectedOffset returns an error for the first offset that the coordinator rejected permanently, or
+// nil.
+func rejectedOffset(offsets []Offsets, resp *kmsg.TxnOffsetCommitResponse) error {
+	for _, t := range resp.Topics {
+		for _, p := range t.Partitions {
+			var remedy string
+			switch p.ErrorCode {
+			case kerr.OffsetMetadataTooLarge.Code:
+				remedy = "raise the brokers' offset.metadata.max.bytes, or use fewer inputs or shorter topic names"
+			case kerr.TopicAuthorizationFailed.Code:
+				remedy = "allow Read on the topic"
+			default:
+				continue
+			}
+			return fmt.Errorf("partition %d of %s: %w (%s)", p.Partition, topicName(offsets, t), kerr.ErrorForCode(p.ErrorCode), remedy)
+		}
+	}
+	return nil
+}
+
+// topicName returns the name of a topic in the response, which may carry only the ID.
+func topicName(offsets []Offsets, t kmsg.TxnOffsetCommitResponseTopic) string {
+	for _, o := range offsets {
+		if t.Topic == "" && t.TopicID == o.ID {
+			return o.Name
+		}
+	}
+	return t.Topic
+}
+
+// MaxTransactionTimeout returns the lowest transaction.max.timeout.ms among the brokers, or 0 if
+// none reported it. If only some brokers fail, it returns both a value and their errors.
+func MaxTransactionTimeout(ctx context.Context, cl *kgo.Client) (lowest time.Duration, err error) {
+	adm := kadm.NewClient(cl)
+	brokers, err := adm.ListBrokers(ctx)
+	if err != nil {
+		return 0, err
+	}
+	configs, err := adm.DescribeBrokerConfigs(ctx, brokers.NodeIDs()...)
+	for _, b := range configs {
+		err = errors.Join(err, b.Err)
+		for _, c := range b.Configs {
+			if c.Key != "transaction.max.timeout.ms" || c.Value == nil {
+				continue
+			}
+			if ms, parseErr := strconv.ParseInt(*c.Value, 10, 64); parseErr == nil && (lowest == 0 || time.Duration(ms)*time.Millisecond < lowest) {
+				lowest = time.Duration(ms) * time.Millisecond
+			}
+		}
+	}
+	return lowest, err
+}
+
+// Fencer fences other producers by sending InitProducerID for their transactional IDs. Calls for the
+// same ID that arrive while a request is in flight share the next request.
+type Fencer struct {
+	cl       *kgo.Client
+	mu       sync.Mutex
+	batchers map[string]*batcher[struct{}, struct{}]
+}
+
+// NewFencer returns a Fencer that sends its requests with cl.
+func NewFencer(cl *kgo.Client) *Fencer {
+	return &Fencer{cl: cl, batchers: make(map[string]*batcher[struct{}, struct{}])}
+}
+
+// batcherFor returns the batcher of a transactional ID. Each ID has its own, so that a stuck
+// transaction does not delay the others.
+func (f *Fencer) batcherFor(id string) *batcher[struct{}, struct{}] {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.batchers[id] == nil {
+		f.batchers[id] = newBatcher(func(results map[struct{}]result[struct{}]) {
+			_, err := InitProducerID(f.cl.Context(), f.cl, id, time.Second) // the timeout does not matter: no transaction follows
+			results[struct{}{}] = result[struct{}]{err: err}
+		})
+	}
+	return f.batchers[id]
+}
+
+// Fence blocks until the transactional ID has no open transaction and its previous producer is
+// fenced, or ctx ends.
+func (f *Fencer) Fence(ctx context.Context, transactionalID string) error {
+	_, err := f.batcherFor(transactionalID).get(ctx, struct{}{})
+	return err
+}

@@ -1,0 +1,78 @@
+package wire
+
+import (
+	"context"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
+)
+
+// TransactionVersion returns the cluster's finalized transaction.version, or 0 if it has none. It
+// cannot be derived from the request versions that brokers advertise.
+func TransactionVersion(ctx context.Context, cl *kgo.Client) (int16, error) {
+	// Leave the software name empty so that kgo fills in the user's. The broker labels the connection
+	// with it from then on.
+	r := kmsg.NewPtrApiVersionsRequest()
+	resp, err := r.RequestWith(ctx, cl)
+	if err != nil {
+		return 0, err
+	}
+	if err := kerr.ErrorForCode(resp.ErrorCode); err != nil {
+		return 0, err
+	}
+	for _, f := range resp.FinalizedFeatures {
+		if f.Name == "transaction.version" {
+			return f.MaxVersionLevel, nil
+		}
+	}
+	return 0, nil
+}
+
+// txnV2Versions are the request versions from which a client uses transaction.version 2, where
+// partitions and offsets are registered implicitly and every transaction has a new epoch.
+var txnV2Versions = map[kmsg.Key]int16{kmsg.Produce: 12, kmsg.TxnOffsetCommit: 5, kmsg.EndTxn: 5}
+
+// Usable returns the transaction.version that a client can use: the cluster's, but at most 1 if the
+// user's kgo.MaxVersions rules out version 2. user may be nil.
+func Usable(user *kversion.Versions, transactionVersion int16) int16 {
+	if user == nil {
+		return transactionVersion
+	}
+	for key, minVersion := range txnV2Versions {
+		if v, ok := user.LookupMaxKeyVersion(key.Int16()); !ok || v < minVersion {
+			return min(transactionVersion, 1)
+		}
+	}
+	return transactionVersion
+}
+
+// PinVersions returns the maximum request versions for a transactional client, within the user's
+// own. Below transaction.version 2 it excludes the versions that skip registering offsets and
+// partitions, so the client keeps its protocol even if the cluster is upgraded while it runs.
+func PinVersions(user *kversion.Versions, transactionVersion int16) *kversion.Versions {
+	transactionVersion = Usable(user, transactionVersion)
+	if user == nil {
+		user = kversion.Stable()
+	}
+	pinned := new(kversion.Versions)
+	user.EachMaxKeyVersion(func(k, v int16) {
+		if minVersion, ok := txnV2Versions[kmsg.Key(k)]; ok && transactionVersion < 2 {
+			v = min(v, minVersion-1)
+		}
+		pinned.SetMaxKeyVersion(k, v)
+	})
+	return pinned
+}
+
+// NewTransactionVersion returns a function like [TransactionVersion] whose concurrent calls share
+// requests.
+func NewTransactionVersion(cl *kgo.Client) func(context.Context) (int16, error) {
+	type nothing struct{}
+	lookups := newBatcher(func(results map[nothing]result[int16]) {
+		version, err := TransactionVersion(cl.Context(), cl)
+		results[nothing{}] = result[int16]{version, err}
+	})
+	return func(ctx context.Context) (int16, error) { return lookups.get(ctx, nothing{}) }
+}
