@@ -41,7 +41,7 @@ type InputPartition struct {
 		abandonedOffset int64            // clientOffset if it differs from resume, until the first record arrives
 
 		active        bool  // whether polled records are accepted; changes only between polls
-		popLocked     int64 // the offset after the last record read
+		nextOffset    int64 // the offset after the last record read
 		batches       []offsets.Batch
 		records       int
 		bytes         int
@@ -134,7 +134,7 @@ func (in *InputPartition) Resume() offsets.Position {
 func (in *InputPartition) activate() (resume offsets.Position, seek bool) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.active, in.mu.popLocked = true, in.mu.resume.Offset
+	in.mu.active, in.mu.nextOffset = true, in.mu.resume.Offset
 	return in.mu.resume, in.mu.clientOffset != in.mu.resume.Offset
 }
 
@@ -155,7 +155,7 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 		in.mu.clientOffset = offsets.NoPosition // fetching was resumed early: drop the records and seek back later
 	default:
 		in.mu.abandonedOffset, in.mu.allErrors, in.mu.fatalErrors = offsets.NoPosition, errorStreak{}, errorStreak{}
-		batch, gaps := offsets.FilterControlRecords(records, &in.mu.popLocked)
+		batch, gaps := offsets.FilterControlRecords(records, &in.mu.nextOffset)
 		if len(gaps) > 0 {
 			in.Offsets.AddGaps(gaps)
 		}
@@ -229,13 +229,13 @@ func (in *InputPartition) takeAll() (all []*kgo.Record, position int64, err erro
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if len(in.mu.batches) == 0 {
-		return nil, in.mu.popLocked, in.mu.err
+		return nil, in.mu.nextOffset, in.mu.err
 	}
 	all = in.popLocked()
 	for len(in.mu.batches) > 0 {
 		all = append(all, in.popLocked()...)
 	}
-	return all, in.mu.popLocked, nil
+	return all, in.mu.nextOffset, nil
 }
 
 // popLocked removes the oldest batch from a non-empty buffer, and resumes fetching once there is
