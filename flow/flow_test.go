@@ -476,7 +476,7 @@ func TestVersions(t *testing.T) {
 
 func TestASpecificationsFaultsAreReportedTogether(t *testing.T) {
 	_, err := flow.New(flow.Spec[int]{Persist: flow.Every(1), Workers: -1, MaxInFlight: -2, Poison: flow.Retry(-1, 0, flow.Stop())})
-	for _, s := range []string{"Codec: required", "Fold: required", "Every(1ns): at least 1ms", "Workers -1", "MaxInFlight -2", "Retry(-1, 0s)"} {
+	for _, s := range []string{"Codec: required", "Fold: required", "Every(1ns): must be at least 1ms", "Workers -1", "MaxInFlight -2", "Retry(-1, 0s)"} {
 		require.ErrorContains(t, err, s)
 	}
 	_, err = flow.New(flow.Spec[int]{Codec: flow.JSON[int](3, func(b []byte) ([]byte, error) { return b, nil }), Persist: flow.EveryN(-1),

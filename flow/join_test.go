@@ -424,9 +424,9 @@ func TestTheFirstInputStays(t *testing.T) {
 		c.Eventually("both are taken over", func() bool { return c.CommittedOf("profiles", 0) >= 0 && c.CommittedOf("profiles", 1) >= 0 })
 		require.NoError(t, m.Stop())
 
-		require.ErrorContains(t, c.Start(consumes(countingInputs(), []string{"profiles"})).Wait(), "whose first input is "+c.Input())
+		require.ErrorContains(t, c.Start(consumes(countingInputs(), []string{"profiles"})).Wait(), "whose primary input is "+c.Input())
 		c.CreateInput("more")
-		require.ErrorContains(t, c.Start(consumes(countingInputs(), []string{"profiles", "more"})).Wait(), "consume it as well")
+		require.ErrorContains(t, c.Start(consumes(countingInputs(), []string{"profiles", "more"})).Wait(), "keep it in kgo.ConsumeTopics")
 	})
 }
 

@@ -171,7 +171,7 @@ func TestATickThatEndedItsGoroutineDoesNotStandStill(t *testing.T) {
 			persistence.WithTrace(persistence.Trace{HandlerStuck: func(e persistence.HandlerStuckError) { stuck <- e }})))
 		<-ticking
 		c.Produce(keyed("a", ""))
-		require.ErrorContains(t, m.Wait(), ": Tick: it has called runtime.Goexit")
+		require.ErrorContains(t, m.Wait(), ": Tick: called runtime.Goexit")
 		require.Equal(t, `folding event 0, key "a"`, (<-stuck).Doing)
 	})
 }
@@ -305,6 +305,6 @@ func TestATickThatFailsEndsTheFlow(t *testing.T) {
 		require.ErrorContains(t, err, "requires Tick")
 		spec.TickEvery = 0
 		_, err = flow.New(spec)
-		require.ErrorContains(t, err, "TickEvery 0s: at least 1ms")
+		require.ErrorContains(t, err, "TickEvery 0s: must be at least 1ms")
 	})
 }

@@ -632,10 +632,10 @@ func TestCodeThatEndsItsGoroutineEndsTheFlow(t *testing.T) {
 				})
 			}}))
 		}},
-		"a codec": {"the codec", func(exit *bool) persistencetest.Run {
+		"a codec": {"encoding state", func(exit *bool) persistencetest.Run {
 			return service(flow.Spec[string]{Codec: codec(exit), Fold: add})
 		}},
-		"a codec after a fold": {"the codec", func(exit *bool) persistencetest.Run {
+		"a codec after a fold": {"encoding state", func(exit *bool) persistencetest.Run {
 			f, err := flow.New(flow.Spec[string]{Workers: 1, Codec: codec(exit), Fold: func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
 				if *exit && string(e.Value) == "exit" {
 					time.Sleep(10 * time.Second) // meanwhile the state is asked for, which is given after the fold
@@ -688,7 +688,7 @@ func TestWhoIsToldOfALetterMayEndTheGoroutineToo(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {
 				c.Produce(keyed("k", "1"))
-				require.ErrorContains(t, c.Start(run).Wait(), "DeadLettered: it has called runtime.Goexit")
+				require.ErrorContains(t, c.Start(run).Wait(), "DeadLettered: called runtime.Goexit")
 				require.Len(t, c.Read("dead"), 1)
 				require.EqualValues(t, 1, c.Committed(0))
 			})
