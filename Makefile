@@ -140,3 +140,10 @@ fuzz: ## run every fuzz test of every module: FUZZTIME=30s each
 .PHONY: quickstart
 quickstart: ## run the quickstart example
 	$(GO) run ./examples/quickstart
+
+KAFKA_PORT = 9092
+
+.PHONY: kafka
+kafka: ## run a disposable broker on 127.0.0.1:9092: TOPICS="orders discounts"; needs Docker, or Java 17 and Maven
+	@cd integration && $(GO) build -o ../bin/devkafka ./kafkatest/devkafka
+	@bin/devkafka -port $(KAFKA_PORT) start $(TOPICS)

@@ -1,0 +1,93 @@
+package main
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// maxLineBytes is about the largest record that a broker accepts by default.
+const maxLineBytes = 1 << 20
+
+// connect returns a client once the broker at addr has responded. Without that
+// check, producing and consuming would wait forever for a missing broker.
+func connect(ctx context.Context, addr string, opts ...kgo.Opt) (*kgo.Client, error) {
+	client, err := kgo.NewClient(append(opts, kgo.SeedBrokers(addr))...)
+	if err != nil {
+		return nil, err
+	}
+	if err := client.Ping(ctx); err != nil {
+		client.Close()
+		return nil, fmt.Errorf("connect to %s: %w; start the broker with make kafka", addr, err)
+	}
+	return client, nil
+}
+
+// createTopics creates each topic with one replica.
+func createTopics(ctx context.Context, addr string, partitions int32, topics []string) error {
+	client, err := connect(ctx, addr)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	for _, topic := range topics {
+		if _, err := kadm.NewClient(client).CreateTopic(ctx, partitions, 1, nil, topic); err != nil {
+			return fmt.Errorf("create topic %s: %w", topic, err)
+		}
+	}
+	return nil
+}
+
+// produce writes one record for each non-empty line of in. The first colon
+// separates key and value, and a line without one is a tombstone.
+func produce(ctx context.Context, addr, topic string, in io.Reader) error {
+	client, err := connect(ctx, addr)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	lines := bufio.NewScanner(in)
+	lines.Buffer(nil, maxLineBytes)
+	for lines.Scan() {
+		if len(lines.Bytes()) == 0 {
+			continue
+		}
+		key, value, _ := bytes.Cut(lines.Bytes(), []byte(":"))
+		if err := client.ProduceSync(ctx, &kgo.Record{Topic: topic, Key: key, Value: value}).FirstErr(); err != nil {
+			return fmt.Errorf("produce to %s: %w", topic, err)
+		}
+	}
+	return lines.Err()
+}
+
+// consume prints the topic's committed records, in the format that produce
+// reads, until ctx is done.
+func consume(ctx context.Context, addr, topic string, out io.Writer) error {
+	client, err := connect(ctx, addr, kgo.ConsumeTopics(topic), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	// The consumer would wait silently for a topic that does not exist.
+	topics, err := kadm.NewClient(client).ListTopics(ctx, topic)
+	if err == nil {
+		err = topics.Error()
+	}
+	for err == nil {
+		fetches := client.PollFetches(ctx)
+		fetches.EachRecord(func(r *kgo.Record) {
+			if r.Value == nil {
+				fmt.Fprintf(out, "%s\n", r.Key)
+			} else {
+				fmt.Fprintf(out, "%s:%s\n", r.Key, r.Value)
+			}
+		})
+		err = fetches.Err()
+	}
+	return fmt.Errorf("consume %s: %w", topic, err)
+}

@@ -1,0 +1,41 @@
+package main
+
+import (
+	"context"
+	"io"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
+)
+
+func TestCommands(t *testing.T) {
+	cluster := kfake.MustCluster(kfake.NumBrokers(1))
+	defer cluster.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+
+	const records = "ann:tea\nbob:a:b\nempty:\ntombstone\n"
+	output, stdout := io.Pipe()
+	defer output.Close()
+	devkafka := func(args ...string) error {
+		return run(ctx, cluster.ListenAddrs()[0], 1, args, strings.NewReader(records+"\n"), stdout)
+	}
+
+	require.ErrorIs(t, devkafka(), errUsage)
+	require.ErrorIs(t, devkafka("produce"), errUsage)
+	require.ErrorContains(t, devkafka("start"), "choose another port")
+	require.ErrorIs(t, devkafka("consume", "orders"), kerr.UnknownTopicOrPartition)
+	require.NoError(t, devkafka("create", "orders"))
+	require.ErrorIs(t, devkafka("create", "orders"), kerr.TopicAlreadyExists)
+	require.NoError(t, devkafka("produce", "orders"))
+
+	go func() { stdout.CloseWithError(devkafka("consume", "orders")) }()
+	consumed := make([]byte, len(records))
+	_, err := io.ReadFull(output, consumed)
+	require.NoError(t, err)
+	require.Equal(t, records, string(consumed))
+}
