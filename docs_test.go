@@ -10,10 +10,12 @@ import (
 	"go/token"
 	"go/types"
 	"io"
+	"io/fs"
 	"math"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"reflect"
 	"regexp"
 	"slices"
 	"strconv"
@@ -21,14 +23,20 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/kafkaopts"
 )
 
-// packages are what the blocks of code in the pages may import.
-var packages = strings.Fields(`context encoding/binary errors fmt hash/fnv log net/http strconv time
-	github.com/twmb/franz-go/pkg/kgo github.com/kafkafence/persistence github.com/kafkafence/persistence/flow github.com/kafkafence/persistence/flow/answers`)
+// snippetImports are the packages that Go code in the manual may use.
+var snippetImports = strings.Fields(`bytes context crypto/tls encoding/binary encoding/json errors fmt hash/fnv log maps net net/http
+	os os/signal slices strconv strings syscall testing time
+	github.com/twmb/franz-go/pkg/kgo github.com/twmb/franz-go/pkg/sasl/scram
+	github.com/kafkafence/persistence github.com/kafkafence/persistence/persistencetest
+	github.com/kafkafence/persistence/flow github.com/kafkafence/persistence/flow/answers`)
 
-// surroundings are what the blocks leave to their readers.
-const surroundings = `
+// snippetVariables are the variables that a snippet may use without declaring them.
+const snippetVariables = `
 var (
 	ctx      context.Context
 	k        *flow.Key[int]
@@ -47,96 +55,208 @@ var (
 	}
 )`
 
-// Each block of Go in the pages is declarations, or the inside of a function, that compile.
-// Every block says what it is in, so that none is left out.
+// fencedBlock matches a Markdown code block, and captures its language and its code.
+var fencedBlock = regexp.MustCompile("(?ms)^ *```(.*?)\n(.*?)^ *```$")
+
+func readText(t *testing.T, file string) string {
+	t.Helper()
+	text, err := os.ReadFile(file)
+	require.NoError(t, err)
+	return string(text)
+}
+
+// repositoryFiles lists the files with the given extension, outside hidden directories.
+func repositoryFiles(t *testing.T, extension string) (files []string) {
+	t.Helper()
+	require.NoError(t, filepath.WalkDir(".", func(path string, entry fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case entry.IsDir() && path != "." && strings.HasPrefix(entry.Name(), "."):
+			return filepath.SkipDir
+		case filepath.Ext(path) == extension:
+			files = append(files, filepath.ToSlash(path))
+		}
+		return nil
+	}))
+	require.NotEmpty(t, files)
+	return files
+}
+
+// Every Go block in the README and in docs must type-check. The complete files
+// of a page form one package; any other block is checked alone, as a snippet.
+// Every block must name its language, so that none is skipped by accident.
 func TestTheCodeInThePagesCompiles(t *testing.T) {
 	if testing.Short() {
-		t.Skip("-short: it waits for the compiler")
+		t.Skip("-short: runs the compiler")
 	}
 	pages, err := filepath.Glob("docs/*.md")
 	require.NoError(t, err)
-	files := token.NewFileSet()
-	config := types.Config{Importer: importer.ForCompiler(files, "gc", exports(t))}
-	blocks := 0
-	for _, page := range pages {
-		text, err := os.ReadFile(page)
-		require.NoError(t, err)
-		for _, block := range regexp.MustCompile("(?ms)^```(.*?)\n(.*?)^```$").FindAllSubmatch(text, -1) {
-			language, code := string(block[1]), string(block[2])
-			require.NotEmpty(t, language, "%s: of what language is this?\n%s", page, code)
+	fset := token.NewFileSet()
+	config := types.Config{Importer: importer.ForCompiler(fset, "gc", exportData(t))}
+	snippets := 0
+	for _, page := range append(pages, "README.md") {
+		var program []*ast.File
+		for _, block := range fencedBlock.FindAllStringSubmatch(readText(t, page), -1) {
+			language, code := block[1], block[2]
+			require.NotEmpty(t, language, "%s: code block without a language:\n%s", page, code)
 			if language != "go" {
 				continue
 			}
-			blocks++
-			f, err := parse(files, code)
+			if strings.HasPrefix(code, "package ") {
+				file, err := parser.ParseFile(fset, page, code, 0)
+				require.NoError(t, err)
+				program = append(program, file)
+				continue
+			}
+			snippets++
+			file, err := parseSnippet(fset, code)
 			require.NoError(t, err, "%s:\n%s", page, code)
 			config.Error = func(err error) {
-				var fault types.Error
-				if errors.As(err, &fault); !fault.Soft { // else something is not used, which is for the reader to do
-					t.Errorf("%s: %v\n%s", page, fault.Msg, code)
+				// A snippet may have soft errors, such as unused variables and imports.
+				if typeErr, _ := errors.AsType[types.Error](err); !typeErr.Soft {
+					t.Errorf("%s: %v\n%s", page, typeErr.Msg, code)
 				}
 			}
-			_, _ = config.Check(page, files, []*ast.File{f}, nil)
+			_, _ = config.Check(page, fset, []*ast.File{file}, nil)
 		}
+		config.Error = func(err error) { t.Error(err) }
+		_, _ = config.Check(page, fset, program, nil)
 	}
-	require.NotZero(t, blocks)
+	require.NotZero(t, snippets)
 }
 
-// parse makes a file of a block.
-func parse(files *token.FileSet, code string) (*ast.File, error) {
+// parseSnippet parses code as top-level declarations, or else as a function body.
+func parseSnippet(fset *token.FileSet, code string) (*ast.File, error) {
 	head := "package page\n"
-	for _, p := range packages {
-		head += fmt.Sprintf("import %q\n", p)
+	for _, path := range snippetImports {
+		head += fmt.Sprintf("import %q\n", path)
 	}
-	head += surroundings
-	if f, err := parser.ParseFile(files, "", head+"\n"+code, 0); err == nil {
-		return f, nil
+	head += snippetVariables
+	if file, err := parser.ParseFile(fset, "", head+"\n"+code, 0); err == nil {
+		return file, nil
 	}
-	return parser.ParseFile(files, "", head+"\nfunc _() error {\n"+code+"\npanic(nil)\n}", 0)
+	return parser.ParseFile(fset, "", head+"\nfunc _() error {\n"+code+"\npanic(nil)\n}", 0)
 }
 
-// exports finds what the compiler has written of packages.
-func exports(t *testing.T) importer.Lookup {
-	list, err := exec.Command("go", append([]string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, packages...)...).Output()
+// exportData compiles snippetImports and returns a lookup for their export data.
+func exportData(t *testing.T) importer.Lookup {
+	list, err := exec.Command("go", append([]string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, snippetImports...)...).Output()
 	require.NoError(t, err)
-	of := make(map[string]string)
+	files := make(map[string]string)
 	for line := range strings.Lines(string(list)) {
 		path, file, _ := strings.Cut(strings.TrimSpace(line), " ")
-		of[path] = file
+		files[path] = file
 	}
-	return func(path string) (io.ReadCloser, error) { return os.Open(of[path]) }
+	return func(path string) (io.ReadCloser, error) { return os.Open(files[path]) }
 }
 
-// Whoever looks for something finds it where the design says.
-func TestTheFileMapHasEachFile(t *testing.T) {
-	text, err := os.ReadFile("docs/design.md")
-	require.NoError(t, err)
-	_, text, found := bytes.Cut(text, []byte("## File map"))
-	require.True(t, found)
-	var named []string
-	for _, row := range regexp.MustCompile(`(?m)^\| ([a-z][^|]*) \|`).FindAllSubmatch(text, -1) {
-		if string(row[1]) != "file" {
-			named = append(named, strings.Split(string(row[1]), ", ")...)
+func TestMarkdownLinksResolve(t *testing.T) {
+	link := regexp.MustCompile(`\]\(([^)\s]+)\)`)
+	inlineCode := regexp.MustCompile("`[^`]*`")
+	for _, page := range repositoryFiles(t, ".md") {
+		prose := inlineCode.ReplaceAllString(fencedBlock.ReplaceAllString(readText(t, page), ""), "")
+		for _, match := range link.FindAllStringSubmatch(prose, -1) {
+			if strings.Contains(match[1], "://") {
+				continue
+			}
+			path, anchor, _ := strings.Cut(match[1], "#")
+			target := page
+			if path != "" {
+				target = filepath.Join(filepath.Dir(page), path)
+			}
+			if _, err := os.Stat(target); err != nil {
+				t.Errorf("%s: link to %s: %v", page, match[1], err)
+			} else if anchor != "" && !headingAnchors(readText(t, target))[anchor] {
+				t.Errorf("%s: link to %s: no such heading", page, match[1])
+			}
 		}
 	}
-	files, err := filepath.Glob("*.go")
-	require.NoError(t, err)
-	flow, err := filepath.Glob("flow/*.go")
-	require.NoError(t, err)
-	files = append(files, flow...)
-	files = slices.DeleteFunc(files, func(f string) bool { return strings.HasSuffix(f, "_test.go") || filepath.Base(f) == "doc.go" })
-	packages, err := filepath.Glob("internal/*")
-	require.NoError(t, err)
-	for _, f := range slices.Concat(files, packages) {
-		require.Contains(t, named, f, "it is not in the file map")
+}
+
+// headingAnchors returns the anchors that GitHub generates for a page's headings.
+func headingAnchors(markdown string) map[string]bool {
+	heading := regexp.MustCompile(`(?m)^#+ (.*)$`)
+	punctuation := regexp.MustCompile(`[^\pL\pN _-]`)
+	anchors := make(map[string]bool)
+	for _, match := range heading.FindAllStringSubmatch(fencedBlock.ReplaceAllString(markdown, ""), -1) {
+		base := strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(match[1]), ""), " ", "-")
+		anchor := base
+		for n := 1; anchors[anchor]; n++ {
+			anchor = fmt.Sprintf("%s-%d", base, n)
+		}
+		anchors[anchor] = true
 	}
-	for _, n := range named {
-		_, err := os.Stat(n)
-		require.NoError(t, err, "the file map has it")
+	return anchors
+}
+
+// firstColumnCode returns the code spans in the first column of all tables in markdown.
+func firstColumnCode(markdown string) (spans []string) {
+	code := regexp.MustCompile("`([^`]+)`")
+	for _, cell := range regexp.MustCompile(`(?m)^\|[^|]*`).FindAllString(markdown, -1) {
+		for _, match := range code.FindAllStringSubmatch(cell, -1) {
+			spans = append(spans, match[1])
+		}
+	}
+	return spans
+}
+
+// The configuration reference must have a row for every Option, every field of
+// flow.Spec, and every franz-go option that the library rejects or ignores.
+func TestConfigurationPageIsComplete(t *testing.T) {
+	var settings []string
+	sources, err := filepath.Glob("*.go")
+	require.NoError(t, err)
+	constructor := regexp.MustCompile(`(?m)^func ([A-Z]\w*)\(.*\) Option \{`)
+	for _, source := range sources {
+		for _, match := range constructor.FindAllStringSubmatch(readText(t, source), -1) {
+			settings = append(settings, match[1])
+		}
+	}
+	require.Contains(t, settings, "SnapshotTopic")
+	for field := range reflect.TypeFor[flow.Spec[int]]().Fields() {
+		if field.IsExported() {
+			settings = append(settings, field.Name)
+		}
+	}
+	for _, policy := range kafkaopts.Policies {
+		if policy.Treatment == kafkaopts.Refused || policy.Treatment == kafkaopts.Overridden {
+			settings = append(settings, "kgo."+policy.Name)
+		}
+	}
+	documented := firstColumnCode(readText(t, "docs/configuration.md"))
+	for _, setting := range settings {
+		if !slices.Contains(documented, setting) {
+			t.Errorf("docs/configuration.md has no row for %s", setting)
+		}
 	}
 }
 
-// The figures of the README are those that the page about speed opens with.
+// Every fragment in a "Message" column of the troubleshooting page must occur in
+// a string literal of the library or of fencectl.
+func TestTroubleshootingQuotesRealMessages(t *testing.T) {
+	notProduct := regexp.MustCompile(`_test\.go$|^(benchmarks|examples|integration|internal/testing)/`)
+	var literals strings.Builder
+	for _, source := range slices.DeleteFunc(repositoryFiles(t, ".go"), notProduct.MatchString) {
+		file, err := parser.ParseFile(token.NewFileSet(), source, nil, parser.SkipObjectResolution)
+		require.NoError(t, err)
+		for node := range ast.Preorder(file) {
+			if literal, ok := node.(*ast.BasicLit); ok && literal.Kind == token.STRING {
+				literals.WriteString(literal.Value)
+			}
+		}
+	}
+	tables := regexp.MustCompile(`(?m)^\| Message .*\n(\|.*\n)+`).FindAllString(readText(t, "docs/troubleshooting.md"), -1)
+	fragments := firstColumnCode(strings.Join(tables, ""))
+	require.NotEmpty(t, fragments)
+	for _, fragment := range fragments {
+		if !strings.Contains(literals.String(), fragment) {
+			t.Errorf("docs/troubleshooting.md quotes %q, which no message contains", fragment)
+		}
+	}
+}
+
+// The README's figures must come from the first table of docs/performance.md.
 func TestTheReadmesFiguresAreThePagesOwn(t *testing.T) {
 	figures := func(file, after string) (found []float64) {
 		text, err := os.ReadFile(file)
@@ -153,7 +273,7 @@ func TestTheReadmesFiguresAreThePagesOwn(t *testing.T) {
 		}
 		return found
 	}
-	said := figures("README.md", "## Figures")
-	require.NotEmpty(t, said)
-	require.Subset(t, figures("docs/performance.md", "# Performance"), said)
+	quoted := figures("README.md", "## Figures")
+	require.NotEmpty(t, quoted)
+	require.Subset(t, figures("docs/performance.md", "# Performance"), quoted)
 }

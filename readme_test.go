@@ -25,12 +25,12 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// The programs that people copy run as they stand there, with another address for the
-// brokers. Each of them counts the orders of each customer, and goes on from there when it
-// is started again, also if its offset was set back, or its snapshots were deleted to be rebuilt; an order
-// without a value deletes its customer.
+// The programs in the README and in the package comments must run unchanged,
+// except for the broker address. Each counts orders per customer, and keeps its
+// counts through a restart, an offset reset and a rebuild. An order without a
+// value deletes its customer.
 func TestTheProgramsThatPeopleCopyRun(t *testing.T) {
-	require.Equal(t, programIn(t, "README.md"), programIn(t, "flow/doc.go"), "one program for both, so that there is one to read")
+	require.Equal(t, programIn(t, "README.md"), programIn(t, "flow/doc.go"), "the README and package flow must show the same program")
 	for file, discounts := range map[string][]string{"README.md": {"ann", "bob", "ann", "bob"}, "doc.go": nil} {
 		t.Run(file, func(t *testing.T) {
 			t.Parallel()
@@ -46,7 +46,7 @@ func TestTheProgramsThatPeopleCopyRun(t *testing.T) {
 			}{
 				{strings.Repeat("ann ", 10) + "bob carl", nil, map[string]string{"ann": "10", "bob": "1", "carl": "1"}},
 				{strings.Repeat("bob ", 9) + "-carl", nil, map[string]string{"ann": "10", "bob": "10"}},
-				{"carl -ann", setBack, map[string]string{"bob": "10", "carl": "1"}},
+				{"carl -ann", resetOffset, map[string]string{"bob": "10", "carl": "1"}},
 				{"dan", rebuild, map[string]string{"bob": "10", "carl": "1", "dan": "1"}},
 			} {
 				orders := strings.Fields(day.orders)
@@ -67,6 +67,27 @@ func TestTheProgramsThatPeopleCopyRun(t *testing.T) {
 			require.Equal(t, append(discounts, "no more"), got)
 		})
 	}
+}
+
+// The tests on the getting-started page must pass against the service on that page.
+func TestGettingStartedTestsPass(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs the compiler")
+	}
+	t.Parallel()
+	var sources []string
+	for _, block := range fencedBlock.FindAllStringSubmatch(readText(t, "docs/getting-started.md"), -1) {
+		if block[1] == "go" {
+			sources = append(sources, block[2])
+		}
+	}
+	require.Len(t, sources, 2)
+	dir := t.TempDir()
+	service, tests := filepath.Join(dir, "main.go"), filepath.Join(dir, "main_test.go")
+	require.NoError(t, os.WriteFile(service, []byte(sources[0]), 0o600))
+	require.NoError(t, os.WriteFile(tests, []byte(sources[1]), 0o600))
+	out, err := exec.Command("go", "test", "-vet=off", service, tests).CombinedOutput()
+	require.NoError(t, err, "%s", out)
 }
 
 // programIn returns the one block of code in a page, or in a package's comment.
@@ -105,9 +126,9 @@ func build(t *testing.T, text string) (program string) {
 	return program
 }
 
-// runUpTo runs a program until it has committed an offset, and then stops it as an
-// orchestrator does. It must have left the group by its end: its partitions would wait for
-// the session timeout otherwise.
+// runUpTo runs a program until it has committed offset, and then sends it SIGTERM.
+// The program must leave the group, or its partitions would stay unserved for the
+// session timeout.
 func runUpTo(t *testing.T, cluster *kfake.Cluster, program string, offset int64) {
 	t.Helper()
 	var log bytes.Buffer
@@ -136,8 +157,8 @@ func runUpTo(t *testing.T, cluster *kfake.Cluster, program string, offset int64)
 	require.Equal(t, "Empty", groups["orders"].State)
 }
 
-// setBack has the group begin with the first order, as an operator may.
-func setBack(t *testing.T, cluster *kfake.Cluster) {
+// resetOffset resets the group's offset to 0, as an operator would.
+func resetOffset(t *testing.T, cluster *kfake.Cluster) {
 	t.Helper()
 	cl, err := kgo.NewClient(kgo.SeedBrokers(cluster.ListenAddrs()...))
 	require.NoError(t, err)
@@ -145,7 +166,7 @@ func setBack(t *testing.T, cluster *kfake.Cluster) {
 	require.NoError(t, kadm.NewClient(cl).CommitAllOffsets(t.Context(), "orders", kadm.OffsetsList{{Topic: "orders", At: 0, LeaderEpoch: -1}}.Offsets()))
 }
 
-// rebuild deletes the snapshots, as a member does that OnMismatch tells to, and begins with the first order.
+// rebuild deletes the group's offset, and then the snapshots by a takeover with Rebuild.
 func rebuild(t *testing.T, cluster *kfake.Cluster) {
 	t.Helper()
 	cl, err := kgo.NewClient(kgo.SeedBrokers(cluster.ListenAddrs()...))
@@ -159,7 +180,7 @@ func rebuild(t *testing.T, cluster *kfake.Cluster) {
 	}, persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild))
 }
 
-// counts is what the next owner of the partition would go on from.
+// counts returns the state that the partition's next owner would recover.
 func counts(cluster *kfake.Cluster) map[string]string {
 	counts := make(map[string]string)
 	own(cluster, func(ctx context.Context, p *persistence.Partition) error {
