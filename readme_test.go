@@ -36,7 +36,7 @@ func TestTheProgramsThatPeopleCopyRun(t *testing.T) {
 			t.Parallel()
 			cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "discounts"))
 			defer cluster.Close()
-			program := build(t, strings.Replace(programIn(t, file), "localhost:9092", cluster.ListenAddrs()[0], 1))
+			program := buildProgram(t, strings.Replace(programIn(t, file), "localhost:9092", cluster.ListenAddrs()[0], 1))
 
 			var offset int64
 			for _, day := range []struct {
@@ -116,8 +116,8 @@ func programIn(t *testing.T, file string) string {
 	return programs[0]
 }
 
-// build compiles a program within this module.
-func build(t *testing.T, text string) (program string) {
+// buildProgram compiles a program within this module.
+func buildProgram(t *testing.T, text string) (program string) {
 	t.Helper()
 	program = filepath.Join(t.TempDir(), "program")
 	require.NoError(t, os.WriteFile(program+".go", []byte(text), 0o600))
