@@ -1,7 +1,7 @@
 package persistence_test
 
 import (
-	"go/build"
+	gobuild "go/build"
 	"os"
 	"slices"
 	"strings"
@@ -11,7 +11,7 @@ import (
 )
 
 func TestRootHoldsOnlyThePublicAPI(t *testing.T) {
-	root, err := build.ImportDir(".", 0)
+	root, err := gobuild.ImportDir(".", 0)
 	require.NoError(t, err)
 	require.ElementsMatch(t, strings.Fields(`doc.go persistence.go groupcommit.go recovery.go fence.go deadline.go options.go
 		partition.go ownership.go locate.go mismatch.go reconcile.go diagnosis.go health.go errors.go trace.go`),
@@ -42,7 +42,7 @@ func TestInternalPackagesImportOnlyLowerLayers(t *testing.T) {
 		require.True(t, strings.Contains(string(design), name), "add internal/%s to the package diagram in docs/design.md", name)
 		layer := slices.IndexFunc(layers, func(names []string) bool { return slices.Contains(names, name) })
 		require.NotEqual(t, -1, layer, "add internal/%s to layers", name)
-		pkg, err := build.ImportDir("internal/"+name, 0)
+		pkg, err := gobuild.ImportDir("internal/"+name, 0)
 		require.NoError(t, err)
 		require.NotEmpty(t, pkg.Doc, "internal/%s needs a package comment", name)
 		for _, path := range pkg.Imports {
