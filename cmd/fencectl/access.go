@@ -11,12 +11,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// What the credentials allow, as the brokers tell it: the operations of a topic or a
-// group come as a set of bits, by ACL operation.
-
+// operations is a list of required ACL operations.
 type operations []kmsg.ACLOperation
 
-// missing are the names of those that the set does not have.
+// missing returns the names of the operations that are not in authorized, which is Kafka's bit set
+// indexed by ACL operation.
 func (ops operations) missing(set int32) (names []string) {
 	for _, op := range ops {
 		if set&(1<<uint(op)) == 0 {
@@ -28,6 +27,8 @@ func (ops operations) missing(set int32) (names []string) {
 
 func (ops operations) String() string { return strings.Join(ops.missing(0), ", ") }
 
+// checkACLs checks that the credentials have the ACLs that the service needs on its topics, group
+// and transactional IDs.
 func (e *exam) access(ctx context.Context) {
 	acls := kmsg.NewPtrDescribeACLsRequest()
 	acls.ResourceType, acls.ResourcePatternType, acls.Operation, acls.PermissionType = kmsg.ACLResourceTypeAny, kmsg.ACLResourcePatternTypeAny, kmsg.ACLOperationAny, kmsg.ACLPermissionTypeAny
@@ -45,6 +46,8 @@ func (e *exam) access(ctx context.Context) {
 	e.idAccess(ctx)
 }
 
+// reportACLs compares the required operations on a resource with the authorized ones. Brokers send
+// math.MinInt32 when they omit the bit set.
 func (e *exam) allowed(what string, need operations, set int32, err error) {
 	missing := need.missing(set)
 	switch {
@@ -76,8 +79,9 @@ func (e *exam) topicAccess(ctx context.Context, topic string, need operations) {
 	e.allowed("topic "+topic, need, set, err)
 }
 
-// groupAccess sends the heartbeat of a member that there is not: it needs the same right as a member's,
-// and changes nothing. What is allowed on a group, newer brokers tell only once it exists.
+// checkGroupACLs sends a heartbeat for a nonexistent member, which requires Read on the group and
+// has no effect. DescribeGroups is not enough, because newer brokers report authorized operations
+// only for existing groups.
 func (e *exam) groupAccess(ctx context.Context) {
 	what := "ACLs of group " + e.group
 	r := kmsg.NewPtrHeartbeatRequest()
@@ -96,8 +100,8 @@ func (e *exam) groupAccess(ctx context.Context) {
 	}
 }
 
-// idAccess asks for the state of a transactional id of the service: the only thing
-// that can be asked without taking its producer's epoch. Write cannot be seen so.
+// checkTransactionalIDACLs checks Describe on one of the service's transactional IDs. Write is not
+// checked, because InitProducerID would fence the running service.
 func (e *exam) idAccess(ctx context.Context) {
 	id := e.prefix + "-snapshot-0"
 	what := "ACLs of TransactionalId " + e.prefix + "-snapshot-*"

@@ -8,11 +8,11 @@ import (
 	"strings"
 )
 
-// The file that Kafka's own tools take with --command-config: Java properties.
-
-// readCommandConfig takes from it what no option has said. It counts more than the environment, since it was named for
-// this run: else a redrive could go to another cluster than the one in the file. Properties that are about something else
-// than the connection are left alone, as Kafka's tools do.
+// readCommandConfig fills in the settings that no flag has set from a Java client properties file.
+// Unsupported properties are ignored.
+//
+// The file overrides the environment because it was chosen for this run. Otherwise a leftover
+// variable could send a redrive to a different cluster.
 func (s *settings) readCommandConfig(given map[string]bool) error {
 	text, err := os.ReadFile(s.commandConfig)
 	if err != nil {
@@ -66,7 +66,7 @@ var (
 	jaasEscape   = regexp.MustCompile(`\\(.)`)
 )
 
-// readLogin takes the mechanism, and the user and password of its JAAS configuration.
+// readSASL reads the SASL mechanism, and the user name and password in sasl.jaas.config.
 func (s *settings) readLogin(p map[string]string) error {
 	if err := setSASL(s, strings.ToLower(p["sasl.mechanism"])); err != nil {
 		return fmt.Errorf("sasl.mechanism %q: %w", p["sasl.mechanism"], err)
@@ -80,13 +80,14 @@ func (s *settings) readLogin(p map[string]string) error {
 	user, password := of(jaasUser), of(jaasPassword)
 	if s.saslUser = cmp.Or(s.saslUser, user); s.saslUser == user {
 		s.saslPassword = cmp.Or(password, s.saslPassword)
-	} else { // whom an option names, and whose password is in the environment
+	} else { // --sasl-user names a different user, so prefer the password from the environment
 		s.saslPassword = cmp.Or(s.saslPassword, password)
 	}
 	return nil
 }
 
-// properties reads Java's format: a line has a key and a value, with =, : or blanks between them.
+// parseProperties parses the Java properties format, in which =, : or whitespace separates a key
+// from its value. It decodes only the common escapes, and only in values.
 func properties(text string) map[string]string {
 	all := make(map[string]string)
 	for _, line := range propertyLines(text) {
@@ -105,11 +106,12 @@ func properties(text string) map[string]string {
 
 var lineEnd = regexp.MustCompile(`\r\n?|\n`)
 
-// propertyLines are those that have a property. One that ends in a backslash goes on in the next, unless the
-// backslash is escaped itself. A comment never does, and what a line goes on with is none.
+// propertyLines returns the logical lines of a properties file, without comments and blank lines. A
+// line that ends in an unescaped backslash continues on the next line. As in Java, a comment cannot
+// be continued, and a continuation line is never a comment.
 func propertyLines(text string) (all []string) {
 	begun := ""
-	for _, line := range lineEnd.Split(text+"\n", -1) { // so that the last ends, too
+	for _, line := range lineEnd.Split(text+"\n", -1) { // the added newline terminates a trailing continuation
 		line = strings.TrimLeft(line, " \t\f")
 		if begun == "" && (line == "" || strings.ContainsRune("#!", rune(line[0]))) {
 			continue

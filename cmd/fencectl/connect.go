@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 )
 
+// mechanisms maps each value of --sasl to its constructor.
 var mechanisms = map[string]func(user, password string) sasl.Mechanism{
 	"plain": func(user, password string) sasl.Mechanism {
 		return plain.Auth{User: user, Pass: password}.AsMechanism()
@@ -28,7 +29,8 @@ var mechanisms = map[string]func(user, password string) sasl.Mechanism{
 	},
 }
 
-// clientOptions are where the cluster is and how to log in.
+// ClientOptions returns the kgo options for the seed brokers, TLS and SASL. It returns a
+// *cli.UsageError if a certificate or key cannot be loaded.
 func (s *settings) clientOptions() ([]kgo.Opt, error) {
 	opts := []kgo.Opt{
 		kgo.SeedBrokers(s.brokers...), kgo.ClientID("fencectl"), kgo.DisableClientMetrics(),
@@ -47,13 +49,15 @@ func (s *settings) clientOptions() ([]kgo.Opt, error) {
 	return opts, nil
 }
 
-// connect makes a client and sees whether a broker answers.
+// Connect creates a client and blocks until a broker responds to it. The caller must close the
+// client.
 func connect(ctx context.Context, s *settings) (*kgo.Client, error) {
 	opts, err := s.clientOptions()
 	if err != nil {
 		return nil, err
 	}
-	// It gives up before the time is up, so that it is told what failed.
+	// Stop retrying before the command times out, so that the user sees the underlying error instead of
+	// a timeout.
 	cl, err := kgo.NewClient(append(opts, kgo.RetryTimeout(s.timeout/2))...)
 	if err != nil {
 		return nil, &usageError{err}

@@ -47,16 +47,18 @@ const (
 	fail status = "FAIL"
 )
 
-// exam collects findings.
+// checker runs doctor's checks and prints their findings.
 type exam struct {
 	*session
-	cut    func() error // why the exam is over before its end; nil: it is not
+	cut    func() error // returns non-nil once the command has timed out or was interrupted
 	failed bool
 }
 
+// report prints a finding, formatted from format and args. The remedy is omitted if the status is
+// ok.
 func (e *exam) tell(check string, s status, do, found string, args ...any) {
 	if e.cut() != nil {
-		return // a look-up that was cut short says nothing about the cluster
+		return // a canceled request says nothing about the cluster
 	}
 	e.failed = e.failed || s == fail
 	f := finding{Check: check, Status: s, Found: fmt.Sprintf(found, args...)}
@@ -70,7 +72,7 @@ func (e *exam) tell(check string, s status, do, found string, args ...any) {
 	e.out.line(f, "%s", text)
 }
 
-// judge tells ok if a condition holds, and else how bad it is.
+// expect reports a finding with status ok if passed is true, and with the given severity otherwise.
 func (e *exam) judge(check string, holds bool, otherwise status, do, found string, args ...any) {
 	if holds {
 		otherwise = ok
@@ -105,6 +107,8 @@ func doctor(ctx context.Context, s *session) error {
 	return nil
 }
 
+// checkBrokers checks that the brokers support generation fencing (KIP-447), and checks their
+// transaction settings.
 func (e *exam) brokers(ctx context.Context) error {
 	versions, err := e.adm.ApiVersions(ctx)
 	if err != nil {
@@ -143,8 +147,8 @@ func (e *exam) maxTimeout(ctx context.Context) {
 	}
 }
 
-// topics checks both topics, and returns how many partitions there are, 0 if that
-// is not known.
+// checkTopics checks the input and snapshot topics. It returns the partition count of the snapshot
+// topic, or else of the input, or 0 if neither can be described.
 func (e *exam) topics(ctx context.Context) int {
 	input, inputErr := e.topic(ctx, e.input)
 	if inputErr != nil {
@@ -171,11 +175,11 @@ func (e *exam) topics(ctx context.Context) int {
 	return len(state.Partitions)
 }
 
-// held finds a repartition that is not through.
+// checkUnfinishedRepartition fails if fencectl repartition still holds any partition.
 func (e *exam) held(ctx context.Context) {
 	committed, err := e.adm.FetchOffsetsForTopics(ctx, e.group, e.input)
 	if err != nil {
-		return // which the check of the ACLs tells, if there is a group
+		return // the group does not exist, or checkGroupACLs reports the error
 	}
 	n := 0
 	committed.Each(func(o kadm.OffsetResponse) {
@@ -208,7 +212,7 @@ func (e *exam) configs(ctx context.Context, replicas int) {
 	more := "With 1, an acknowledged snapshot can be lost with one disk"
 	if replicas >= 3 {
 		more += alter("min.insync.replicas=2")
-	} else { // 2 of 2 stop all writes with one broker, and 2 of 1 at once
+	} else { // a minimum of 2 blocks writes with one replica, or with two when a broker is down
 		more += ": set 2 when the topic has three replicas, not before, or writes could be rejected"
 	}
 	e.judge("min.insync.replicas", insync >= 2, warn, more, "%s", settings["min.insync.replicas"])
@@ -217,7 +221,8 @@ func (e *exam) configs(ctx context.Context, replicas int) {
 	e.tell("max.message.bytes", ok, "", "%s: larger snapshots are rejected", orDash(settings["max.message.bytes"]))
 }
 
-// prefixOwner looks for other producers that use the prefix.
+// checkPrefix warns about transactional IDs that have the service's prefix but are not the
+// service's.
 func (e *exam) prefixOwner(ctx context.Context, partitions int) {
 	known, err := e.ofPrefix(ctx)
 	if err != nil {
@@ -237,7 +242,8 @@ func (e *exam) prefixOwner(ctx context.Context, partitions int) {
 		own, e.prefix, len(strangers), strings.Join(strangers, " "))
 }
 
-// snapshotLog tells what keeps the snapshots from being read.
+// checkSnapshotsReadable reports conditions that would stall recovery, such as open or hanging
+// transactions.
 func (e *exam) snapshotLog(ctx context.Context, partitions int) {
 	if partitions == 0 {
 		return

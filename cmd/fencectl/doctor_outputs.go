@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// written are the topics that the service writes to besides its snapshots.
+// outputTopics returns the service's output topics, including its dead-letter topic.
 func (e *exam) written() []string {
 	if e.deadLetters == "" || slices.Contains(e.outputs, e.deadLetters) {
 		return e.outputs
@@ -16,7 +16,8 @@ func (e *exam) written() []string {
 	return append(slices.Clip(e.outputs), e.deadLetters)
 }
 
-// outputTopics checks them. What they lack stops the service when it first has something for them.
+// checkOutputTopics checks that the output topics exist and are replicated. The service itself would
+// notice a missing one only on its first write to it.
 func (e *exam) outputTopics(ctx context.Context) {
 	for _, topic := range e.written() {
 		of := "topic " + topic
@@ -39,7 +40,8 @@ func (e *exam) outputTopics(ctx context.Context) {
 	}
 }
 
-// letterSettings checks what the topic of dead letters keeps.
+// checkDeadLetterConfig checks that compaction, retention and the size limit of the dead-letter
+// topic do not lose dead letters.
 func (e *exam) letterSettings(ctx context.Context, settings map[string]string) {
 	policy := settings["cleanup.policy"]
 	e.judge("dead letters' cleanup.policy", !strings.Contains(policy, "compact"), fail, "A compacted topic keeps only the latest dead letter of each key and rejects records without a key: set cleanup.policy=delete", "%s", policy)

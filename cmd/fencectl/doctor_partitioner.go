@@ -14,13 +14,14 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// partitioner checks the keys of each input's newest records against --partitioner, as a member does.
+// checkPartitioner checks the keys of each input's latest records against --partitioner, as a
+// running service does.
 func (e *exam) partitioner(ctx context.Context) {
 	const check = "partitioner"
 	primary, err := e.topic(ctx, e.input)
 	n := len(primary.Partitions)
 	if err != nil || n < 2 {
-		return // the check of the topics reports the error
+		return // checkTopics reports the error, and one partition fits any partitioner
 	}
 	name, inputs := e.partitionerName(), e.allInputs(ctx)
 	assumed := func(key []byte, n int) int { return int(partitioners[name](key, n)) }
@@ -54,6 +55,7 @@ func (e *exam) partitioner(ctx context.Context) {
 	}
 }
 
+// newestKeys returns the keys of a topic's latest records, indexed by partition.
 func (e *exam) newestKeys(ctx context.Context, topic string) ([]map[string]bool, error) {
 	t, err := e.topic(ctx, topic)
 	if err != nil {
@@ -62,10 +64,10 @@ func (e *exam) newestKeys(ctx context.Context, topic string) ([]map[string]bool,
 	return placement.NewTail(e.cl, wire.Topic{Name: topic, ID: t.ID}, len(t.Partitions)).Read(ctx)
 }
 
-// allInputs returns --input and the other inputs that its commits name.
+// allInputs returns --input and the other input topics named in its commit metadata.
 func (e *exam) allInputs(ctx context.Context) []string {
 	inputs := []string{e.input}
-	committed, _ := e.adm.FetchOffsetsForTopics(ctx, e.group, e.input) // the check of the ACLs reports a refusal
+	committed, _ := e.adm.FetchOffsetsForTopics(ctx, e.group, e.input) // checkGroupACLs reports denied access
 	committed.Each(func(o kadm.OffsetResponse) {
 		meta, _ := format.ParseMetadata(o.Metadata)
 		for _, name := range append(meta.Secondary, meta.Primary) {

@@ -12,8 +12,9 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// hangingTransactions checks the service's transactions in all topics, and the outputs and offsets
-// for those of any producer.
+// checkHangingTransactions searches all topics for the service's hanging transactions. If there are
+// none, it checks whether another producer's transaction blocks the output topics or the group's
+// offsets.
 func (e *exam) hangingTransactions(ctx context.Context) {
 	const check = "transactions"
 	found, err := e.findHanging(ctx)
@@ -27,7 +28,7 @@ func (e *exam) hangingTransactions(ctx context.Context) {
 		return
 	}
 	for _, topic := range e.written() {
-		diagnoses, _ := persistence.Diagnose(ctx, e.cl, topic) // outputTopics reports a missing topic
+		diagnoses, _ := persistence.Diagnose(ctx, e.cl, topic) // checkOutputTopics reports a missing topic
 		for _, d := range diagnoses {
 			if d.Condition == persistence.TransactionHanging {
 				e.tell(check, fail, "", "partition %d of %s: %v", d.Partition, topic, d)
@@ -49,7 +50,7 @@ const pendingLimit = 3 * time.Second
 func (e *exam) stuckOffsets(ctx context.Context) (stuck []int32) {
 	input, err := e.topic(ctx, e.input)
 	if err != nil {
-		return nil // reported with the topics
+		return nil // checkTopics reports the error
 	}
 	offsets := wire.NewCommittedOffsets(e.cl, e.group, wire.Topic{Name: e.input, ID: input.ID})
 	results := make(chan int32)
@@ -70,6 +71,8 @@ func (e *exam) stuckOffsets(ctx context.Context) (stuck []int32) {
 	return stuck
 }
 
+// isStuck reports whether a partition's committed offset stays unstable and unchanged for
+// pendingLimit.
 func isStuck(ctx context.Context, offsets wire.CommittedOffsets, partition int32) bool {
 	first, _ := offsets.Latest(ctx, partition)
 	for began := time.Now(); time.Since(began) < pendingLimit; time.Sleep(100 * time.Millisecond) {

@@ -15,7 +15,8 @@ import (
 	"github.com/kafkafence/persistence/internal/hanging"
 )
 
-// settings are what the command line and the environment say.
+// settings holds the values parsed from the command line, the environment and --command-config. The
+// options table describes each of them.
 type settings struct {
 	brokers []string
 
@@ -34,7 +35,7 @@ type settings struct {
 
 	timeout   time.Duration
 	json      bool
-	partition int32 // -1: all
+	partition int32 // -1 selects all partitions
 
 	group              string
 	input              string
@@ -43,7 +44,7 @@ type settings struct {
 	transactionTimeout time.Duration
 	outputs            []string
 	deadLetters        string
-	limit              int // 0: none
+	limit              int // 0 means no limit
 	redrive            redriveSettings
 	repartition        repartitionSettings
 	transactionalID    string
@@ -52,7 +53,6 @@ type settings struct {
 	key                []byte
 }
 
-// The environment variables that are read.
 const (
 	brokersVariable  = "KAFKA_BROKERS"
 	passwordVariable = "FENCECTL_SASL_PASSWORD"
@@ -60,13 +60,14 @@ const (
 
 var setBrokers = list(func(s *settings) *[]string { return &s.brokers }, "HOST:PORT")
 
-// option is a flag.
+// option describes a command-line flag. An option without a placeholder is boolean.
 type option struct {
 	name, value, usage string
-	common             bool // all subcommands know it
+	common             bool // accepted by all subcommands
 	set                func(s *settings, value string) error
 }
 
+// options lists all flags in the order in which help prints them.
 var options = []option{
 	{"group", "GROUP", "the service's consumer group", false, text(func(s *settings) *string { return &s.group })},
 	{"input", "TOPIC", "the input topic", false, text(func(s *settings) *string { return &s.input })},
@@ -107,13 +108,15 @@ var options = []option{
 	{"sasl-password-file", "FILE", "file that contains the SASL password (default: the value of $" + passwordVariable + ")", true, text(func(s *settings) *string { return &s.passwordFile })},
 }
 
-// short are other names of options.
+// shortNames maps an option's name to its one-letter alias.
 var short = map[string]string{"format": "o"}
 
+// optionByName returns the named option. It panics if there is none.
 func named(name string) option {
 	return options[slices.IndexFunc(options, func(o option) bool { return o.name == name })]
 }
 
+// stringFlag returns a setter that stores a non-empty value in the given field.
 func text(field func(*settings) *string) func(*settings, string) error {
 	return func(s *settings, value string) error {
 		if value == "" {
@@ -199,11 +202,12 @@ func setSASL(s *settings, value string) error {
 	return nil
 }
 
-// usageError is a fault of the command line that shows only later.
+// UsageError marks an invalid command line that is detected after parsing, such as a partition that
+// does not exist. It makes fencectl exit with status 2.
 type usageError struct{ error }
 
-// parse reads a subcommand's arguments: options, before and after what is none.
-// All faults are reported together.
+// parse parses a subcommand's arguments. Options may come before or after the positional argument.
+// All errors are returned together, one per line.
 func parse(c command, args []string) (*settings, error) {
 	s := &settings{timeout: 30 * time.Second, transactionTimeout: time.Minute, partition: -1, keyFormat: "text", outcome: hanging.Unknown,
 		saslPassword: os.Getenv(passwordVariable)}
@@ -245,7 +249,7 @@ func parse(c command, args []string) (*settings, error) {
 		switch {
 		case errors.Is(err, flag.ErrHelp):
 			return nil, err
-		case err != nil: // a flag that is not known, or has no value
+		case err != nil: // unknown flag, or flag without its value
 			strange = true
 			fault("%w", err)
 		case len(args) > 0:
@@ -257,7 +261,7 @@ func parse(c command, args []string) (*settings, error) {
 			fault("--%s %s is required: %s", name, named(name).value, named(name).usage)
 		}
 	}
-	if !strange { // else what follows a flag that is not known counts as an argument
+	if !strange { // the value of an unknown flag would be misreported as an argument
 		if err := s.setArguments(c, arguments); err != nil {
 			faults = append(faults, err)
 		}
@@ -273,6 +277,8 @@ func parse(c command, args []string) (*settings, error) {
 	return s, errors.Join(faults...)
 }
 
+// setArguments validates the positional arguments. The only one that any subcommand takes is a
+// record key.
 func (s *settings) setArguments(c command, arguments []string) error {
 	switch {
 	case c.argument == "" && len(arguments) > 0:
@@ -303,6 +309,8 @@ func (s *settings) checkTLS(given map[string]bool) (faults []error) {
 	return faults
 }
 
+// resolveSASL validates the SASL settings and reads the password file, which overrides any other
+// password.
 func (s *settings) checkSASL(given map[string]bool) (faults []error) {
 	for _, name := range []string{"sasl-user", "sasl-password-file"} {
 		if given[name] && s.sasl == "" {

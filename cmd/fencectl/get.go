@@ -25,12 +25,12 @@ The exit status is 1 if the key has no snapshot or the latest one is a tombstone
 	run:   get,
 }
 
-// valueRow is a snapshot with its value.
+// valueRow is the JSON output of get: a snapshot with its headers and value.
 type valueRow struct {
 	keyRow
-	CommittableOffset int64             `json:"committable_offset"`    // -1: it has none
-	Headers           map[string]string `json:"headers,omitempty"`     // the user's, as text, the last of each name
-	HeaderList        []headerRow       `json:"header_list,omitempty"` // all of them
+	CommittableOffset int64             `json:"committable_offset"`    // -1 if the snapshot records none
+	Headers           map[string]string `json:"headers,omitempty"`     // user headers as text; the last duplicate wins
+	HeaderList        []headerRow       `json:"header_list,omitempty"` // user headers in order, including duplicates
 	Value             []byte            `json:"value_base64"`
 }
 
@@ -62,7 +62,7 @@ func get(ctx context.Context, s *session) error {
 		if newest == nil || found.Timestamp.After(newest.Timestamp) {
 			older, newest = newest, found
 		}
-		if older != nil && older.Value != nil { // a repartition leaves a tombstone
+		if older != nil && older.Value != nil { // an older tombstone is normal after a repartition
 			s.note("the key is in partition %d too; the newer one is shown; use --partition to select a partition", older.Partition)
 		}
 	}

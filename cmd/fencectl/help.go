@@ -32,6 +32,8 @@ including inline certificates and keys:
 Trailing spaces are not trimmed. Unicode escapes and ${...} variables are not expanded.
 `
 
+// help prints the overview, or the help of the subcommand named in args, and returns the exit
+// status.
 func help(args []string, stdout, stderr io.Writer) int {
 	if len(args) == 0 {
 		writeHelp(stdout)

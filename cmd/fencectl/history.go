@@ -34,14 +34,15 @@ type versionRow struct {
 	State             fate      `json:"state"`
 	Tombstone         bool      `json:"tombstone"`
 	Size              int       `json:"size"`
-	SourceOffset      int64     `json:"source_offset"`      // -1: it has none
-	CommittableOffset int64     `json:"committable_offset"` // -1: it has none
+	SourceOffset      int64     `json:"source_offset"`      // -1 if the snapshot records none
+	CommittableOffset int64     `json:"committable_offset"` // -1 if the snapshot records none
 	ProducerID        int64     `json:"producer_id"`
 	ProducerEpoch     int16     `json:"producer_epoch"`
 	Transactional     bool      `json:"transactional"`
 }
 
-// fate is what became of a record.
+// txnStatus is the status of the transaction that wrote a record. A non-transactional record counts
+// as committed.
 type fate string
 
 const (
@@ -80,11 +81,11 @@ func history(ctx context.Context, s *session) error {
 	return nil
 }
 
-// versions reads a partition once. A producer's transactions follow one another,
-// so the next marker of its id says what became of what it wrote before.
+// versions returns all versions of the requested key in a partition, in one pass. A producer has one
+// transaction at a time, so its next marker decides the status of all its undecided records.
 func (s *session) versions(ctx context.Context, t kadm.TopicDetail, partition int32) ([]versionRow, error) {
 	var all []versionRow
-	undecided := make(map[int64][]int) // by producer id, in all
+	undecided := make(map[int64][]int) // producer ID to indexes in rows
 	err := s.readRaw(ctx, t, partition, func(r *kgo.Record) {
 		if r.Attrs.IsControl() {
 			for _, i := range undecided[r.ProducerID] {

@@ -9,7 +9,7 @@ import (
 	"unicode/utf8"
 )
 
-// keyFormat is how keys are read and shown.
+// keyFormat is a value of --key-format: the encoding of record keys in arguments and output.
 type keyFormat string
 
 var keyFormats = map[keyFormat]struct {
@@ -36,8 +36,8 @@ var keyFormats = map[keyFormat]struct {
 func (f keyFormat) parse(s string) ([]byte, error) { return keyFormats[f].parse(s) }
 func (f keyFormat) show(key []byte) string         { return keyFormats[f].show(key) }
 
-// showText quotes what would spoil a terminal or a table, and what would be taken for another key that
-// is quoted.
+// formatText returns key as text. It quotes a key that is unprintable, or that looks like the quoted
+// form of another key, so that parseText can always reverse it.
 func showText(key []byte) string {
 	s := string(key)
 	if _, quoted := unquote(s); isPlain(s) && !quoted {
@@ -46,7 +46,7 @@ func showText(key []byte) string {
 	return strconv.Quote(s)
 }
 
-// parseText takes a key as showText shows it, or as it is.
+// parseText reverses formatText. Any other input is taken literally.
 func parseText(s string) ([]byte, error) {
 	if key, quoted := unquote(s); quoted {
 		return key, nil
@@ -54,7 +54,7 @@ func parseText(s string) ([]byte, error) {
 	return []byte(s), nil
 }
 
-// unquote reports whether this is how showText shows some key.
+// unquote reports whether s is the quoted form that formatText gives some key, and returns that key.
 func unquote(s string) (key []byte, quoted bool) {
 	text, err := strconv.Unquote(s)
 	return []byte(text), err == nil && showText([]byte(text)) == s

@@ -28,12 +28,12 @@ Unprintable keys are quoted, and get accepts the quoted form. For binary keys, u
 	run:   keys,
 }
 
-// keyRow is a key's newest snapshot.
+// keyRow describes a key's latest snapshot.
 type keyRow struct {
 	Partition    int32     `json:"partition"`
 	Key          string    `json:"key"`
-	Size         int       `json:"size"`          // of the value
-	SourceOffset int64     `json:"source_offset"` // -1: it has none
+	Size         int       `json:"size"`          // size of the value in bytes
+	SourceOffset int64     `json:"source_offset"` // -1 if the snapshot records none
 	LogOffset    int64     `json:"log_offset"`
 	Time         time.Time `json:"time"`
 }
@@ -65,6 +65,8 @@ func keys(ctx context.Context, s *session) error {
 	return nil
 }
 
+// liveKeys returns the latest committed snapshot of each key in a partition, sorted by formatted
+// key. Deleted keys are omitted.
 func (s *session) liveKeys(ctx context.Context, t kadm.TopicDetail, partition int32) ([]keyRow, error) {
 	live := make(map[string]keyRow)
 	err := s.readCommitted(ctx, t, partition, func(r *kgo.Record) {
@@ -73,7 +75,7 @@ func (s *session) liveKeys(ctx context.Context, t kadm.TopicDetail, partition in
 			return
 		}
 		if r.Key == nil {
-			return // no snapshot
+			return // a record without a key is not a snapshot
 		}
 		_, source, _ := format.SplitHeaders(r.Headers)
 		live[string(r.Key)] = keyRow{Partition: partition, Key: s.keyFormat.show(r.Key), Size: len(r.Value), SourceOffset: source, LogOffset: r.Offset, Time: r.Timestamp}

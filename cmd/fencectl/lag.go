@@ -29,7 +29,7 @@ In JSON, -1 means absent or unknown.`,
 	run:   lag,
 }
 
-// lagRow is one partition.
+// lagRow is the output of lag for one partition. Absent or unknown values are -1.
 type lagRow struct {
 	Partition     int32  `json:"partition"`
 	Committed     int64  `json:"committed"`
@@ -40,6 +40,7 @@ type lagRow struct {
 	SnapshotsOpen int64  `json:"snapshots_open"`
 }
 
+// lagTotal is the last row of the output: the sums of the known values.
 type lagTotal struct {
 	Total         bool  `json:"total"`
 	Partitions    int   `json:"partitions"`
@@ -48,13 +49,15 @@ type lagTotal struct {
 	SnapshotsOpen int64 `json:"snapshots_open"`
 }
 
-// bounds of a log, -1 where they are not known.
+// bounds holds the offsets that delimit a partition's log. Unknown offsets are -1.
 type bounds struct {
 	Start            int64 `json:"log_start"`
 	LastStableOffset int64 `json:"last_stable_offset"`
 	HighWatermark    int64 `json:"high_watermark"`
 }
 
+// unstable returns the number of offsets that open transactions hide from read_committed consumers,
+// or -1 if unknown.
 func (b bounds) open() int64 {
 	if b.HighWatermark < 0 || b.LastStableOffset < 0 {
 		return -1
@@ -62,7 +65,8 @@ func (b bounds) open() int64 {
 	return b.HighWatermark - b.LastStableOffset
 }
 
-// lag of a group that is to process this log.
+// lag returns the consumer lag for a committed offset, which is first clamped to the log, or -1 if
+// the bounds are unknown.
 func (b bounds) lag(committed int64) int64 {
 	if b.HighWatermark < 0 || b.Start < 0 {
 		return -1
@@ -83,7 +87,7 @@ func lag(ctx context.Context, s *session) error {
 		s.note("topic %s has %d partitions but %s has %d; for details, run fencectl doctor", s.input, len(input.Partitions), s.snapshots, len(snapshots.Partitions))
 	}
 	committed, err := s.adm.FetchOffsetsForTopics(ctx, s.group, s.input)
-	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) { // which not all brokers say
+	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) { // some brokers return no offsets instead of this error
 		return fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
 	some := false
@@ -121,7 +125,7 @@ func lag(ctx context.Context, s *session) error {
 	return errors.Join(append(unknown, logs.errors(partitions)...)...)
 }
 
-// logBounds are those of the input and the snapshot topic.
+// logBounds holds the ListOffsets results for the input and snapshot topics.
 type logBounds struct {
 	topics                []string
 	starts, stables, ends kadm.ListedOffsets
@@ -132,7 +136,7 @@ func (s *session) bounds(ctx context.Context) (l logBounds, err error) {
 	if l.starts, err = s.adm.ListStartOffsets(ctx, l.topics...); err != nil {
 		return l, fmt.Errorf("listing log start offsets: %w", err)
 	}
-	// The end comes last: no stable offset is above it then.
+	// List the high watermarks last, so that no last stable offset exceeds them.
 	if l.stables, err = s.adm.ListCommittedOffsets(ctx, l.topics...); err != nil {
 		return l, fmt.Errorf("listing last stable offsets: %w", err)
 	}
@@ -153,7 +157,7 @@ func (l logBounds) of(topic string, partition int32) bounds {
 	return bounds{at(l.starts), at(l.stables), at(l.ends)}
 }
 
-// errors are why bounds are not known, once for each partition.
+// errors returns the first ListOffsets error of each given partition in each topic.
 func (l logBounds) errors(partitions []int32) (errs []error) {
 	for _, topic := range l.topics {
 		for _, id := range partitions {

@@ -1,9 +1,12 @@
-// Command fencectl looks at what the persistence library keeps in Kafka: whether
-// a cluster is fit for it, how far a service is, which transactions are open,
-// and what the snapshots of a topic hold. It changes nothing and joins no group,
-// except for redrive, which replays dead letters, repartition, which moves states, and
-// resolve, which completes hanging transactions.
-// `fencectl help` lists its subcommands.
+// Command fencectl inspects and repairs the data that the persistence library stores in Kafka. It
+// checks a cluster's configuration, shows consumer lag, partition owners and open transactions, and
+// reads snapshots. Run "fencectl help" for usage.
+//
+// Only three subcommands write to the cluster: redrive replays dead letters, repartition moves state
+// after partitions were added, and resolve completes hanging transactions. The others are read-only
+// and join no consumer group.
+//
+// Results go to standard output, as text or JSON, and diagnostics to standard error.
 package main
 
 import (
@@ -24,12 +27,13 @@ import (
 // Exit statuses.
 const (
 	exitOK    = 0
-	exitWrong = 1 // something is wrong, and the output says what
+	exitWrong = 1 // the command found a problem and reported it
 	exitUsage = 2
-	exitBlind = 3 // the cluster could not be asked
+	exitBlind = 3 // the command could not finish: cluster unreachable, access denied or timeout
 )
 
-// errWrong ends a subcommand that has found and told something wrong.
+// errProblemFound makes fencectl exit with exitProblem. The subcommand has already printed the
+// problem, so this error is not printed.
 var errWrong = errors.New("a problem was found")
 
 func main() {
@@ -39,15 +43,15 @@ func main() {
 	os.Exit(status)
 }
 
-// command is a subcommand.
+// command describes a subcommand.
 type command struct {
 	name     string
-	argument string // its name; empty: it takes none
-	summary  string // one line
-	about    string // for help
+	argument string // name of the positional argument, or empty if there is none
+	summary  string // one line for the list of subcommands
+	about    string // text for "fencectl help NAME"
 	needs    []string
-	takes    []string          // options besides those needed and the common ones
-	usages   map[string]string // of options that mean something else here
+	takes    []string          // names of accepted options, besides the required and global ones
+	usages   map[string]string // help texts that replace the default ones, by option name
 	run      func(ctx context.Context, s *session) error
 }
 
@@ -64,7 +68,7 @@ func find(name string) (command, bool) {
 	return command{}, false
 }
 
-// session is one run of a subcommand.
+// session holds the settings, client and output streams of one run of a subcommand.
 type session struct {
 	*settings
 	cl  *kgo.Client
@@ -73,11 +77,12 @@ type session struct {
 	err io.Writer
 }
 
-// note tells what is not part of the result.
+// note prints a diagnostic line to standard error.
 func (s *session) note(format string, args ...any) {
 	fmt.Fprintf(s.err, "fencectl: "+format+"\n", args...)
 }
 
+// run executes a command line, given without the program name, and returns the exit status.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if len(args) == 0 {
 		writeHelp(stderr)
@@ -116,6 +121,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return s.status(ctx, err)
 }
 
+// run connects to the cluster, executes the subcommand and flushes its output.
 func (s *session) run(ctx context.Context, c command) error {
 	cl, err := connect(ctx, s.settings)
 	if err != nil {
@@ -133,6 +139,8 @@ func (s *session) run(ctx context.Context, c command) error {
 	return err
 }
 
+// exitStatus maps a subcommand's error to an exit status, and prints the error unless it was already
+// reported.
 func (s *session) status(ctx context.Context, err error) int {
 	var usage *usageError
 	switch {

@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// output writes results: as text, in tables and lines, or as JSON, one object a
-// line. What fails is remembered until flush.
+// output writes results either as text tables and lines, or as JSON with one object per line. Writes
+// are buffered, and flush returns the first write error.
 type output struct {
 	json  bool
 	w     *bufio.Writer
@@ -23,14 +23,14 @@ func newOutput(w io.Writer, json bool) *output {
 	return &output{json: json, w: buffered, table: tabwriter.NewWriter(buffered, 0, 8, 2, ' ', 0)}
 }
 
-// head begins a table.
+// header starts a table. It writes nothing in JSON mode.
 func (o *output) head(columns ...any) {
 	if !o.json {
 		o.cells(columns)
 	}
 }
 
-// row writes the object, or its cells in the table.
+// row writes object in JSON mode, and a table row of cells otherwise.
 func (o *output) row(object any, cells ...any) {
 	if o.json {
 		o.object(object)
@@ -39,7 +39,7 @@ func (o *output) row(object any, cells ...any) {
 	o.cells(cells)
 }
 
-// line writes the object, or a line of text behind the table.
+// line writes object in JSON mode, and a formatted line otherwise.
 func (o *output) line(object any, format string, args ...any) {
 	if o.json {
 		o.object(object)
@@ -48,7 +48,7 @@ func (o *output) line(object any, format string, args ...any) {
 	o.text(format, args...)
 }
 
-// text writes a line of text that has no object.
+// text ends the current table and writes a formatted line. It writes nothing in JSON mode.
 func (o *output) text(format string, args ...any) {
 	if o.json {
 		return
@@ -58,11 +58,11 @@ func (o *output) text(format string, args ...any) {
 }
 
 func (o *output) object(v any) {
-	// bufio remembers the error, and the objects have nothing that cannot be encoded.
+	// All row types can be encoded, and flush reports write errors.
 	_ = json.NewEncoder(o.w).Encode(v)
 }
 
-// raw writes bytes as they are.
+// raw writes b unmodified.
 func (o *output) raw(b []byte) error {
 	_, err := o.w.Write(b)
 	return err
@@ -81,7 +81,7 @@ func (o *output) cells(cells []any) {
 	fmt.Fprintln(o.table)
 }
 
-// widest is how much of a text a table has, whose lines are all as long as the longest.
+// maxCellWidth limits a table cell, in runes, because one long cell widens every row.
 const widest = 60
 
 func cut(text string) string {
@@ -99,7 +99,7 @@ func (o *output) flush() error {
 	return o.w.Flush()
 }
 
-// number shows an offset, or that there is none.
+// formatNumber formats an offset or ID, or returns "-" if it is negative, meaning absent.
 func number(n int64) string {
 	if n < 0 {
 		return "-"
@@ -107,6 +107,7 @@ func number(n int64) string {
 	return strconv.FormatInt(n, 10)
 }
 
+// FormatTime formats t as RFC 3339 in UTC, or returns "-" for the zero time.
 func instant(t time.Time) string {
 	if t.IsZero() {
 		return "-"

@@ -28,7 +28,7 @@ classic protocol is rebalancing, because its coordinator then reports no assignm
 	run:   owners,
 }
 
-// ownerRow is one partition.
+// ownerRow is the output of owners for one partition.
 type ownerRow struct {
 	Partition  int32      `json:"partition"`
 	Client     string     `json:"client,omitempty"`
@@ -88,14 +88,15 @@ func owners(ctx context.Context, s *session) error {
 	return nil
 }
 
-// member is one of the group, with what it has of the input.
+// member is a group member with its assigned partitions of the input topic.
 type member struct {
 	ownerRow
 	partitions []int32
 }
 
-// members are those of the group, under either of the group protocols; none if there is no such group.
-// While a classic group rebalances, they may seem to have nothing, and those of a cooperative one go on.
+// members returns the group's members under the classic or the KIP-848 protocol, or none if the
+// group does not exist. While a classic group is rebalancing, the assignments may be reported as
+// empty even though cooperative members keep processing.
 func (s *session) members(ctx context.Context) (all []member, rebalances bool, err error) {
 	add := func(client, host, id string, instance *string, partitions []int32) {
 		m := member{ownerRow{Client: client, Host: host, Member: id}, partitions}
@@ -111,7 +112,7 @@ func (s *session) members(ctx context.Context) (all []member, rebalances bool, e
 		}
 		return all, false, nil
 	}
-	// It is a classic group, or the brokers know no others.
+	// The group uses the classic protocol, or the brokers do not support KIP-848.
 	groups, err := s.adm.DescribeGroups(ctx, s.group)
 	if err == nil {
 		err = groups[s.group].Err

@@ -9,7 +9,6 @@ import (
 	"github.com/kafkafence/persistence/internal/placement"
 )
 
-// partitioners are the values of --partitioner. Each returns a key's partition among n.
 var partitioners = func() map[string]func(key []byte, n int) int32 {
 	all := make(map[string]func([]byte, int) int32)
 	for _, p := range placement.Known {
@@ -18,7 +17,6 @@ var partitioners = func() map[string]func(key []byte, n int) int32 {
 	return all
 }()
 
-// cameFrom is what redrive knows besides: each event goes back to its partition.
 const cameFrom = "original"
 
 func setPartitioner(s *settings, value string) error {

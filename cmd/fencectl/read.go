@@ -14,19 +14,16 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Reading a partition ends at an offset that is captured when it begins, so that it
-// ends although a service goes on to write.
-
+// fetchBytes is the size limit of a fetch request.
 const fetchBytes = 4 << 20
 
-// readCommitted reads the committed records of a partition, oldest first. An
-// open transaction is not waited for: what lies behind its first record is left
-// out, and that is told.
+// ReadCommitted calls visit for each committed record of a partition, in offset order. It does not
+// wait for an open transaction: it stops at the last stable offset and says so through Note.
 func (s *session) readCommitted(ctx context.Context, t kadm.TopicDetail, partition int32, each func(*kgo.Record)) error {
 	return s.readCommittedFrom(ctx, t, partition, 0, goOn(each))
 }
 
-// goOn never ends the reading.
+// visitAll adapts visit to a callback that never stops the read.
 func goOn(each func(*kgo.Record)) func(*kgo.Record) (more bool) {
 	return func(r *kgo.Record) bool {
 		each(r)
@@ -34,8 +31,8 @@ func goOn(each func(*kgo.Record)) func(*kgo.Record) (more bool) {
 	}
 }
 
-// readCommittedFrom begins at an offset, or at the log's start if that is above it,
-// and ends when more is false.
+// ReadCommittedFrom is like ReadCommitted, but starts at from or the log start offset, whichever is
+// higher, and stops when visit returns false.
 func (s *session) readCommittedFrom(ctx context.Context, t kadm.TopicDetail, partition int32, from int64, each func(*kgo.Record) (more bool)) error {
 	start, end, err := s.span(ctx, t.Topic, partition)
 	if err != nil {
@@ -55,7 +52,8 @@ func (s *session) readCommittedFrom(ctx context.Context, t kadm.TopicDetail, par
 	return s.read(ctx, c, t.Topic, partition, max(start, from), end, each)
 }
 
-// readRaw reads all records and markers of a partition, oldest first.
+// ReadUncommitted calls visit for every record of a partition up to the high watermark, including
+// aborted records, open transactions and transaction markers.
 func (s *session) readRaw(ctx context.Context, t kadm.TopicDetail, partition int32, each func(*kgo.Record)) error {
 	start, end, err := s.span(ctx, t.Topic, partition)
 	if err != nil {
@@ -65,6 +63,7 @@ func (s *session) readRaw(ctx context.Context, t kadm.TopicDetail, partition int
 	return s.read(ctx, c, t.Topic, partition, start, end, goOn(each))
 }
 
+// OffsetRange returns a partition's log start offset and high watermark.
 func (s *session) span(ctx context.Context, topic string, partition int32) (start, end int64, err error) {
 	if start, err = wire.ListOffset(ctx, s.cl, topic, partition, wire.LogStart, false); err == nil {
 		end, err = wire.ListOffset(ctx, s.cl, topic, partition, wire.LogEnd, false)
@@ -72,7 +71,8 @@ func (s *session) span(ctx context.Context, topic string, partition int32) (star
 	return start, end, readError(topic, partition, err)
 }
 
-// read goes from one offset to before another. An empty response does not end it: only the cursor's position does.
+// readRange visits the records with offsets in [from, to). It retries empty responses and transient
+// errors until ctx is done.
 func (s *session) read(ctx context.Context, c *cursor.Cursor, topic string, partition int32, from, to int64, each func(*kgo.Record) (more bool)) error {
 	for position := from; position < to; {
 		b, err := c.Fetch(ctx, position)
@@ -86,7 +86,7 @@ func (s *session) read(ctx context.Context, c *cursor.Cursor, topic string, part
 			position = b.Next
 		case err != nil && !mayPass(err):
 			return readError(topic, partition, err)
-		default: // a leader that changes, or has not caught up
+		default: // the leader is changing or has not caught up
 			select {
 			case <-time.After(20 * time.Millisecond):
 			case <-ctx.Done():
@@ -97,7 +97,8 @@ func (s *session) read(ctx context.Context, c *cursor.Cursor, topic string, part
 	return nil
 }
 
-// mayPass is true for errors of a single broker that another try may not meet.
+// IsTransient reports whether a retry may succeed. Errors without a Kafka error code, such as
+// network errors, are transient unless the topic was recreated.
 func mayPass(err error) bool {
 	var broker *kerr.Error
 	if errors.As(err, &broker) {
@@ -106,6 +107,7 @@ func mayPass(err error) bool {
 	return !errors.Is(err, cursor.ErrRecreated)
 }
 
+// ReadError adds the topic and partition to err. It returns nil if err is nil.
 func readError(topic string, partition int32, err error) error {
 	if err == nil {
 		return nil

@@ -74,16 +74,17 @@ type redriveSettings struct {
 	dryRun        bool
 }
 
+// selects reports whether the dead letter has a record to replay and passes the filters.
 func (s *redriveSettings) wants(l letter) bool {
 	return l.offset >= 0 && strings.Contains(l.why, s.match) && (s.original == "" || s.original == l.from.topic)
 }
 
-// tally is what became of letters.
+// Tally counts dead letters by outcome.
 type tally struct {
-	replayed  map[place]int // by where to
-	passed    int           // not wanted
-	malformed int           // passed over, as --skip-malformed says
-	failed    []failedRow   // wanted, and impossible to replay
+	replayed  map[place]int // replayed records by target partition
+	passed    int           // dead letters that were filtered out or have no record
+	malformed int           // invalid records skipped because of Config.SkipMalformed
+	failed    []failedRow   // selected dead letters that cannot be replayed
 }
 
 func newTally() tally { return tally{replayed: make(map[place]int)} }
@@ -101,6 +102,7 @@ func (t *tally) fail(l letter, why error) {
 	t.failed = append(t.failed, failedRow{Failed: true, Partition: l.Partition, Offset: l.Offset, OriginalTopic: l.from.topic, OriginalPartition: l.from.partition, OriginalOffset: l.offset, Why: why.Error()})
 }
 
+// TotalReplayed returns the number of replayed records in all partitions.
 func (t *tally) total() (n int) {
 	for _, at := range t.replayed {
 		n += at
@@ -108,14 +110,14 @@ func (t *tally) total() (n int) {
 	return n
 }
 
-// placeRow is how many events went to a partition.
+// replayedRow is the number of records replayed to one partition.
 type placeRow struct {
 	Topic     string `json:"topic"`
 	Partition int32  `json:"partition"`
 	Replayed  int    `json:"replayed"`
 }
 
-// failedRow is a letter that cannot be replayed, though the others are.
+// failedRow is the JSON output for a dead letter that cannot be replayed.
 type failedRow struct {
 	Failed            bool   `json:"failed"`
 	Partition         int32  `json:"partition"`
@@ -126,7 +128,7 @@ type failedRow struct {
 	Why               string `json:"why"`
 }
 
-// redriveTotal ends the output. With DryRun, it is what a run would do.
+// redriveTotal is the last row of the output. With DryRun, the counts are predictions.
 type redriveTotal struct {
 	Total      bool   `json:"total"`
 	DryRun     bool   `json:"dry_run"`
@@ -137,7 +139,7 @@ type redriveTotal struct {
 	Failed     int    `json:"failed"`
 }
 
-// letterRow is a letter that would be replayed.
+// deadLetterRow is the JSON output of --dry-run for a dead letter that would be replayed.
 type letterRow struct {
 	Partition         int32     `json:"partition"`
 	Offset            int64     `json:"offset"`
@@ -147,7 +149,7 @@ type letterRow struct {
 	OriginalOffset    int64     `json:"original_offset"`
 	OriginalTime      time.Time `json:"original_time"`
 	To                string    `json:"to"`
-	Attempts          int       `json:"attempts"` // 0: it does not say
+	Attempts          int       `json:"attempts"` // 0 if unknown
 	Why               string    `json:"why"`
 }
 
@@ -191,7 +193,8 @@ func comparePlaces(a, b place) int {
 	return cmp.Or(strings.Compare(a.topic, b.topic), cmp.Compare(a.partition, b.partition))
 }
 
-// tellTotal ends the output. The error says that letters cannot be replayed.
+// printTally prints the failures and the totals. It returns errProblemFound if any dead letter
+// failed.
 func (s *session) tellTotal(t tally, verb string) error {
 	for _, f := range t.failed {
 		s.out.line(f, "record %d of partition %d of %s, dead letter %d of partition %d: %s", f.OriginalOffset, f.OriginalPartition, f.OriginalTopic, f.Offset, f.Partition, f.Why)
@@ -204,8 +207,8 @@ func (s *session) tellTotal(t tally, verb string) error {
 	return nil
 }
 
-// show writes a letter's row for --dry-run. Only the first line of why it failed
-// fits a table: what follows is a panic's stack.
+// printDeadLetter prints a row for --dry-run. The table shows only the first line of the exception
+// message, since a stack trace may follow.
 func (s *session) show(l letter, to place) {
 	row := letterRow{Partition: l.Partition, Offset: l.Offset, Key: s.keyFormat.show(l.Key), OriginalTopic: l.from.topic, OriginalPartition: l.from.partition,
 		OriginalOffset: l.offset, OriginalTime: l.at, To: to.topic, Attempts: l.attempts, Why: l.why}
@@ -217,7 +220,8 @@ func (s *session) show(l letter, to place) {
 	s.out.row(row, row.Partition, row.Offset, row.Key, row.OriginalTopic, row.OriginalPartition, row.OriginalOffset, instant(l.at), row.To, attempts, showText([]byte(why)))
 }
 
-// unfit tells why letters cannot be replayed, the first few of them.
+// reportBlockedRedrive prints the first few problems that block the redrive, and returns
+// errProblemFound.
 func (s *session) unfit(faults []error) error {
 	const few = 10
 	for _, err := range faults[:min(few, len(faults))] {

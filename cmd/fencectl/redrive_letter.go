@@ -12,8 +12,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// The headers of a dead letter, as flow.DeadLetters writes them. The names are
-// Spring's, so letters of Spring's recoverer can be read too.
+// Headers that flow.DeadLetters writes. The kafka_dlt- names are those of Spring Kafka's
+// DeadLetterPublishingRecoverer, so its dead letters can be replayed too.
 const (
 	deadLetterPrefix  = "kafka_dlt-"
 	originalTopic     = deadLetterPrefix + "original-topic"
@@ -26,35 +26,36 @@ const (
 	flowOmitted       = "flow.omitted"
 )
 
-// What a letter can leave out, as flowOmitted says. It is with the event.
+// Values in the flow.omitted header: the parts that an oversized dead letter leaves out, which must
+// be read from the original record.
 const (
 	omittedHeaders = "headers"
 	omittedValue   = "value"
 	omittedKey     = "key"
 )
 
-// letter is a dead letter: an event, where it came from, and why it failed. That of a
-// timer or a tick has no event.
+// DeadLetter is a record of the dead-letter topic with its parsed headers.
 type letter struct {
 	*kgo.Record
 	from     place
-	offset   int64 // -1: there is no event
+	offset   int64 // -1 for a failed timer or tick, which has no original record
 	at       time.Time
 	why      string
-	attempts int      // 0: it does not say
-	omitted  []string // empty: the letter is the whole event
+	attempts int      // number of processing attempts, or 0 if unknown
+	omitted  []string // parts of the original record that the dead letter leaves out
 }
 
 func (l letter) omits(part string) bool { return slices.Contains(l.omitted, part) }
 
-// place is a partition of a topic.
+// TopicPartition identifies a partition.
 type place struct {
 	topic     string
 	partition int32
 }
 
-// parseLetter reads the headers. What says where the event belongs must be there;
-// why it failed, and after how many attempts, need not be.
+// parseDeadLetter parses the dead-letter headers of r and returns all errors together. The headers
+// that locate the original record are required; the exception message and attempt count are
+// optional.
 func parseLetter(r *kgo.Record) (letter, error) {
 	l := letter{Record: r}
 	var faults []error
@@ -92,7 +93,7 @@ func parseLetter(r *kgo.Record) (letter, error) {
 		l.offset = -1
 	} else {
 		l.offset = number(originalOffset, 8, 0)
-		l.at = time.UnixMilli(number(originalTimestamp, 8, -1)) // -1: it has none
+		l.at = time.UnixMilli(number(originalTimestamp, 8, -1)) // -1 means no timestamp
 	}
 	why, _ := header(r, exceptionMessage)
 	l.why = string(why)
@@ -113,7 +114,7 @@ func parseLetter(r *kgo.Record) (letter, error) {
 	return l, errors.Join(faults...)
 }
 
-// isOfTimer reports whether it is a flow's letter that names no event.
+// isTimerFailure reports whether flow wrote r for a failed timer or tick.
 func isOfTimer(r *kgo.Record) bool {
 	_, flows := header(r, flowAttempts)
 	_, offset := header(r, originalOffset)
@@ -121,8 +122,8 @@ func isOfTimer(r *kgo.Record) bool {
 	return flows && !offset && !timestamp
 }
 
-// header is the last one of a name: an event that was a dead letter before, and
-// kept its headers, has those of its newest failure last.
+// lastHeader returns the last header with the given name. A record that was dead-lettered more than
+// once can have several, and the last describes the latest failure.
 func header(r *kgo.Record, name string) (value []byte, found bool) {
 	for _, h := range slices.Backward(r.Headers) {
 		if h.Key == name {
@@ -132,7 +133,8 @@ func header(r *kgo.Record, name string) (value []byte, found bool) {
 	return nil, false
 }
 
-// event is the letter's event as it was, to be written elsewhere.
+// replayRecord returns the original record, addressed to the target partition and without
+// dead-letter headers. It shares its bytes with l.
 func (l letter) event(to place) *kgo.Record {
 	return &kgo.Record{Topic: to.topic, Partition: to.partition, Key: l.Key, Value: l.Value, Timestamp: l.at,
 		Headers: slices.DeleteFunc(slices.Clone(l.Headers), func(h kgo.RecordHeader) bool {

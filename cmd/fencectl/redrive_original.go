@@ -14,25 +14,24 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// A letter that would have been too large refers to its event, which is then read where
-// it came from.
-
-// errGone means that the event is not there any more: its topic's retention or compaction
-// has removed it, or the topic was deleted, or made anew.
+// errOriginalGone means that retention or compaction removed the original record, or that its topic
+// was deleted or recreated.
 var errGone = errors.New("the dead letter references a record that no longer exists")
 
-// originals reads events. It is for one goroutine.
+// originalReader fetches the records that oversized dead letters reference. It is not safe for
+// concurrent use.
 type originals struct {
 	*session
-	topics map[string]kadm.TopicDetail // without partitions: it does not exist
-	stable map[place]int64             // read_committed readers come this far at least
+	topics map[string]kadm.TopicDetail // cached metadata; a missing topic has no partitions
+	stable map[place]int64             // cached last stable offsets
 }
 
 func (s *session) originals() *originals {
 	return &originals{session: s, topics: make(map[string]kadm.TopicDetail), stable: make(map[place]int64)}
 }
 
-// complete returns a letter with all that was left out of it.
+// restoreOmitted returns l with the omitted parts filled in from the original record, or
+// errOriginalGone.
 func (o *originals) complete(ctx context.Context, l letter) (letter, error) {
 	if len(l.omitted) == 0 {
 		return l, nil
@@ -50,14 +49,15 @@ func (o *originals) complete(ctx context.Context, l letter) (letter, error) {
 	return l, nil
 }
 
-// isOf tells a letter's event from another one at its offset, in a topic that was made anew.
+// matches reports whether record is the original of l. A recreated topic can have a different record
+// at the same offset.
 func (l letter) isOf(event *kgo.Record) bool {
 	return event.Timestamp.UnixMilli() == l.at.UnixMilli() &&
 		(l.omits(omittedKey) || bytes.Equal(event.Key, l.Key)) &&
 		(l.omits(omittedValue) || bytes.Equal(event.Value, l.Value))
 }
 
-// read returns nil if there is nothing to read at the offset.
+// read returns the committed record at offset, or nil if there is none.
 func (o *originals) read(ctx context.Context, at place, offset int64) (event *kgo.Record, err error) {
 	t, known := o.topics[at.topic]
 	if !known {
@@ -76,7 +76,7 @@ func (o *originals) read(ctx context.Context, at place, offset int64) (event *kg
 		}
 		o.stable[at] = stable
 	}
-	if offset >= stable { // the event was committed when it was folded, so this is another log
+	if offset >= stable { // the original was stable when it was processed, so the log was replaced
 		return nil, nil
 	}
 	c := cursor.New(o.cl, wire.Topic{Name: at.topic, ID: t.ID}, at.partition, 1) // brokers return one batch at least

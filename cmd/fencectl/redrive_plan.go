@@ -12,15 +12,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// A redrive reads the letters twice: first to find out which there are and whether
-// each can be replayed, then to replay them. What it has found out bounds the
-// second reading: letters that come meanwhile, such as those of events that were
-// replayed and failed again, are for another run.
-//
-// The committed offset that the plan begins with may be behind: a transaction of
-// a run that was killed may still be about to commit. The replay begins where the
-// library says, and skips what the plan has and is done.
-
 // redrivePlan is what is to be done.
 type redrivePlan struct {
 	last    map[int32]int64 // each partition's last letter; none: there is nothing to do
@@ -28,8 +19,8 @@ type redrivePlan struct {
 	tally   tally // what there is to replay and to pass over
 }
 
-// plan looks at the letters, and refuses what cannot be replayed before anything
-// is written.
+// NewPlan reads and validates the pending dead letters in the given partitions of t, the dead-letter
+// topic. It writes nothing. Failed validations are returned in Plan.Problems, not as an error.
 func (s *session) plan(ctx context.Context, t kadm.TopicDetail, partitions []int32) (redrivePlan, error) {
 	p := redrivePlan{last: make(map[int32]int64), targets: make(map[string]*target), tally: newTally()}
 	committed, err := s.progress(ctx)
@@ -50,7 +41,7 @@ func (s *session) plan(ctx context.Context, t kadm.TopicDetail, partitions []int
 		if o, ok := committed.Lookup(s.redrive.topic, id); ok {
 			from = max(o.At, 0)
 		}
-		var unread error // an event that a letter refers to
+		var unread error // failure to read an original record or to describe a target
 		err := s.readCommittedFrom(ctx, t, id, from, func(r *kgo.Record) (more bool) {
 			p.last[id] = r.Offset
 			l, err := parseLetter(r)
@@ -98,8 +89,8 @@ func (s *session) plan(ctx context.Context, t kadm.TopicDetail, partitions []int
 	return p, nil
 }
 
-// progress is how far the group has come. A group that has offsets of another topic
-// is a service's, and is refused.
+// committedOffsets returns the redrive group's offsets. It returns a *cli.UsageError if the group
+// has offsets for another topic, since it then probably belongs to a service.
 func (s *session) progress(ctx context.Context) (kadm.OffsetResponses, error) {
 	committed, err := s.adm.FetchOffsets(ctx, s.group)
 	if errors.Is(err, kerr.GroupIDNotFound) {

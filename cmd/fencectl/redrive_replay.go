@@ -14,39 +14,34 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// The replay is a service without state, on the library itself: a transaction holds
-// the events of some letters and the offset behind them, under the group's fence. So
-// a run that is killed leaves each letter either replayed and behind the offset, or
-// neither.
-//
-// It is not a flow.Transform, since that has no end: a handler of its own stops at
-// the plan's last letter of each partition, and the run is over when all have.
-//
-// Static membership makes the next run of a group take over at once from one that
-// was killed, and fences off one that still runs.
-
 const (
+	// Static membership lets a new run take over from a killed one without waiting for the session
+	// timeout, and fences a run that is still alive.
 	redriveMember  = "fencectl-redrive" // group.instance.id
 	redriveSession = 10 * time.Second
-	// A transaction's letters: enough to be quick, few enough to fit in memory.
+	// RecordsPerTransaction and bytesPerTransaction limit a transaction, trading throughput against
+	// memory.
 	lettersPerTransaction = 100
 	bytesPerTransaction   = 1 << 20
-	// What a topic takes is for its brokers to say.
+	// maxBatchBytes is high, so that the topic's max.message.bytes is the effective limit.
 	redriveMaxBytes = 64 << 20
 )
 
-// replaying is one run.
+// replayer is the handler of a stateless persistence.Module that executes a Plan. It is not a
+// flow.Transform because it must stop at the last planned offset.
 type replaying struct {
 	*session
 	plan redrivePlan
-	stop context.CancelFunc // of Run
+	stop context.CancelFunc // cancels Module.Run
 
 	mu    sync.Mutex
-	todo  map[int32]bool // partitions that are not done
-	tally tally          // what was committed
+	todo  map[int32]bool // partitions that have not reached their last planned offset
+	tally tally          // outcomes of committed transactions
 }
 
-// replay carries the plan out, and says what was committed, whatever the error.
+// Replay executes the plan, which must have no Problems, and blocks until it finishes or ctx is
+// done. opts are the connection options, and warnings are logged to logOutput. The Tally counts what
+// was committed, even if there is an error.
 func (s *session) replay(ctx context.Context, p redrivePlan) (tally, error) {
 	opts, err := s.clientOptions()
 	if err != nil {
@@ -58,7 +53,7 @@ func (s *session) replay(ctx context.Context, p redrivePlan) (tally, error) {
 			kgo.ProducerBatchMaxBytes(redriveMaxBytes), kgo.InstanceID(redriveMember), kgo.Balancers(kgo.RangeBalancer()), kgo.SessionTimeout(redriveSession)),
 		persistence.Stateless(),
 		persistence.TransactionalIDPrefix(s.prefix),
-		persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept), // retention has removed letters
+		persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept), // retention may have deleted dead letters
 		persistence.Logger(slog.New(slog.NewTextHandler(s.err, &slog.HandlerOptions{Level: slog.LevelWarn}))),
 	)
 	if err != nil {
@@ -82,8 +77,8 @@ func (s *session) replay(ctx context.Context, p redrivePlan) (tally, error) {
 	return r.tally, err
 }
 
-// own replays the letters of a partition up to the plan's last one, and keeps the
-// partition until the run is over.
+// handlePartition replays a partition up to its last planned offset, and then keeps the ownership
+// until the partition is revoked.
 func (r *replaying) own(ctx context.Context, p *persistence.Partition) error {
 	last, planned := r.plan.last[p.ID()]
 	originals := r.originals()
@@ -103,7 +98,7 @@ func (r *replaying) own(ctx context.Context, p *persistence.Partition) error {
 	}
 	r.finish(p.ID())
 	<-p.Revoked()
-	_, err := p.Poll(ctx) // says why, at once
+	_, err := p.Poll(ctx) // returns immediately, with the reason that the ownership ended
 	return err
 }
 
@@ -116,17 +111,17 @@ func isClosed(c <-chan struct{}) bool {
 	}
 }
 
-// apply commits the first letters in one transaction, none behind the last, and returns how
-// many they were.
+// replayBatch replays a prefix of records, up to offset last, in one transaction. It returns the
+// length of that prefix.
 func (r *replaying) apply(ctx context.Context, p *persistence.Partition, letters []*kgo.Record, last int64, originals *originals) (n int, err error) {
 	var batch persistence.Batch
-	var sent []letter // those of the batch's outputs
+	var sent []letter // sent[i] is the source of batch.Outputs[i]
 	became := newTally()
 	for bytes := 0; n < min(len(letters), lettersPerTransaction) && bytes < bytesPerTransaction && letters[n].Offset <= last; n++ {
 		batch.Through = letters[n]
 		l, err := parseLetter(letters[n])
 		switch {
-		case err != nil: // the plan has allowed it
+		case err != nil: // only with SkipMalformed; otherwise the plan has a problem
 			became.malformed++
 			continue
 		case !r.redrive.wants(l):
@@ -153,7 +148,7 @@ func (r *replaying) apply(ctx context.Context, p *persistence.Partition, letters
 		if !ok {
 			return 0, err
 		}
-		for _, event := range slices.Backward(refused.Records) { // the others go without them
+		for _, event := range slices.Backward(refused.Records) { // retry without the rejected records
 			i := event.Output
 			became.fail(sent[i], event.Err)
 			sent, batch.Outputs = slices.Delete(sent, i, i+1), slices.Delete(batch.Outputs, i, i+1)
@@ -168,12 +163,12 @@ func (r *replaying) apply(ctx context.Context, p *persistence.Partition, letters
 	return n, nil
 }
 
-// place is as planned.
+// destination returns the partition for l, using the partition counts seen by the plan.
 func (r *replaying) place(l letter) place {
 	return r.redrive.place(l, r.plan.targets[cmp.Or(r.redrive.to, l.from.topic)], r.repartition.partitioner)
 }
 
-// finish ends the run with its last partition.
+// finish marks a partition as done, and stops the run after the last one.
 func (r *replaying) finish(partition int32) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

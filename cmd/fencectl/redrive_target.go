@@ -19,19 +19,19 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Where events go, and whether they can stay there.
-
-// target is a topic that events go to.
+// target holds the limits of a topic that records are replayed to, and statistics about those
+// records.
 type target struct {
-	partitions int           // 0: it does not exist
-	keeps      time.Duration // older events are deleted; 0: none are, as far as this client may know
-	takes      int           // bytes of a batch; 0: this client may not know it
+	partitions int           // 0 if the topic does not exist
+	keeps      time.Duration // 0 if unlimited, unknown or irrelevant because of Config.UseCurrentTime
+	takes      int           // max.message.bytes, or 0 if unknown
 	first      map[int32]letter
-	old        int            // events that it would delete
-	elsewhere  map[string]int // events whose keys' partition is another one today, by each partitioner
+	old        int            // number of records older than the retention
+	elsewhere  map[string]int // per partitioner, the number of records that it would place in another partition
 }
 
-// place is where a letter's event goes.
+// destination returns the partition that l is replayed to: the one that the configured partitioner
+// chooses, or else the original partition number.
 func (s *redriveSettings) place(l letter, to *target, partitioner string) place {
 	at := place{cmp.Or(s.to, l.from.topic), l.from.partition}
 	if partitioners[partitioner] != nil && len(l.Key) > 0 && to.partitions > 0 {
@@ -40,7 +40,7 @@ func (s *redriveSettings) place(l letter, to *target, partitioner string) place 
 	return at
 }
 
-// target looks a letter's up, once.
+// targetFor returns the target topic of l, and describes the topic on first use.
 func (p *redrivePlan) target(ctx context.Context, s *session, l letter) (*target, error) {
 	name := cmp.Or(s.redrive.to, l.from.topic)
 	if known := p.targets[name]; known != nil {
@@ -62,7 +62,8 @@ func (p *redrivePlan) target(ctx context.Context, s *session, l letter) (*target
 	return to, nil
 }
 
-// retention is how long a topic keeps an event, by the event's timestamp; 0: it is not known, or for ever.
+// retention returns how long a topic retains records, measured from the producer's timestamp. It
+// returns 0 if that is unknown or unlimited, or if the broker overwrites timestamps.
 func retention(set map[string]string) time.Duration {
 	ms, err := strconv.ParseInt(set["retention.ms"], 10, 64)
 	if err != nil || ms < 0 || ms > int64(100*365*24*time.Hour/time.Millisecond) ||
@@ -72,10 +73,11 @@ func retention(set map[string]string) time.Duration {
 	return time.Duration(ms) * time.Millisecond
 }
 
-// batchOf is what a batch adds to its record, without what the record's fields add.
+// BatchOverhead is the size in bytes of a Kafka record batch header.
 const batchOf = 61
 
-// refuses says that an event is too large for the topic, also compressed, as the replay writes it.
+// checkSize returns an error if the record exceeds the topic's max.message.bytes even after
+// compression.
 func (t *target) refuses(l letter) error {
 	raw := slices.Concat(l.Key, l.Value)
 	for _, h := range l.event(l.from).Headers {
@@ -84,7 +86,7 @@ func (t *target) refuses(l letter) error {
 	if t.takes == 0 || batchOf+len(raw) <= t.takes {
 		return nil
 	}
-	snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression()) // kgo's own default
+	snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression()) // kgo's default, which Replay uses
 	if err != nil {
 		return err
 	}
@@ -95,12 +97,12 @@ func (t *target) refuses(l letter) error {
 	return nil
 }
 
-// goes notes that a letter's event goes to a partition.
+// add includes a planned record in the statistics that checkTargets uses.
 func (t *target) goes(l letter, to place) {
 	if _, some := t.first[to.partition]; !some {
 		t.first[to.partition] = l
 	}
-	if t.keeps > 0 && l.at.UnixMilli() >= 0 && time.Since(l.at) > t.keeps { // else it has none
+	if t.keeps > 0 && l.at.UnixMilli() >= 0 && time.Since(l.at) > t.keeps { // a negative value means no timestamp
 		t.old++
 	}
 	for name, of := range partitioners {
@@ -110,7 +112,8 @@ func (t *target) goes(l letter, to place) {
 	}
 }
 
-// checkTargets finds what speaks against writing to them.
+// checkTargets returns the problems that block the replay: missing topics or partitions, records
+// older than the retention, and keys that now belong in other partitions.
 func (s *session) checkTargets(ctx context.Context, targets map[string]*target) (faults []error) {
 	for _, name := range slices.Sorted(maps.Keys(targets)) {
 		t := targets[name]
@@ -143,12 +146,14 @@ func (s *session) checkTargets(ctx context.Context, targets map[string]*target) 
 	return faults
 }
 
-// enoughKeys are so many that none of another partitioner's are all in one partition by chance.
+// MinSampleKeys is the number of distinct keys needed to detect a partitioner. Fewer could all fit
+// the wrong one by chance.
 const enoughKeys = 10
 
-// partitionerOf finds the producers' partitioner by the newest events of a topic's last partition: however often the
-// topic has grown, these came after that. It is empty if it is none that is known, if there are too few keys
-// to tell, or if this client may not read them.
+// detectPartitioner returns the name of the partitioner that fits the latest keys in a topic's last
+// partition. Only that partition is certain to have been written entirely under the current
+// partition count. The result is empty if no known partitioner fits, there are too few keys, or the
+// partition cannot be read.
 func (s *session) partitionerOf(ctx context.Context, topic string, partitions int) string {
 	last := int32(partitions - 1)
 	start, end, err := s.span(ctx, topic, last)

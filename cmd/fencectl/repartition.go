@@ -5,32 +5,6 @@ import (
 	"fmt"
 )
 
-// After an input has grown, a key's events go to another partition than its state is in.
-// A repartition moves the state there, and lets the group go on. What must hold of every
-// event is that it is folded into its key's state once:
-//
-//	in the key's partition now      It is folded by whoever has that partition: the
-//	                                state comes without its source offset, which counts
-//	                                another partition's events, so that none is taken for
-//	                                an old one. A new partition begins with its first event.
-//	                                In an old one the group's offset stays, and a key that
-//	                                had events below it has a state there, which is refused.
-//	in the partition that the key   It must be folded already: below the group's offset, or
-//	has left                        up to the state's source offset. The tombstone that is
-//	                                left there has that, so that a replay leaves it out.
-//	                                One that is not folded cannot be moved without its
-//	                                state, nor its state without it: the plan is refused,
-//	                                and the service has to fold it first.
-//	in any other                    The partitioner is another one. Refused.
-//
-// If the input has grown more than once meanwhile, this is done for one growth after the other.
-//
-// The move takes several transactions, and a member that started between them would take
-// moved keys for new ones. So first each partition is held (see repartition_move.go): by a
-// commit at the same offset whose metadata no takeover accepts. Only then does the snapshot
-// topic grow, which has kept members from starting until then. A crash leaves held partitions,
-// and the next run goes on: a transaction has moved a key, or not.
-
 var repartitionCommand = command{
 	name:    "repartition",
 	summary: "move state after partitions were added to the input topic",
@@ -76,25 +50,25 @@ ACLs: those of the service, and Alter on the snapshot topic.`,
 	run: repartition,
 }
 
-// repartitionSettings are the subcommand's own.
+// repartitionSettings holds the options specific to repartition, and its progress.
 type repartitionSettings struct {
 	partitioner string // empty: murmur2
-	from        int    // 0: as many as the snapshot topic has
+	from        int    // 0 means the snapshot topic's partition count
 	settled     bool
 	drain       bool
-	reached     int // partitions that the run has moved the states to already, when it goes on with another growth
+	reached     int // partition count reached by an earlier move of this run, or 0
 }
 
-// repartitionRow is a partition as it is after the move.
+// repartitionRow is the JSON form of repartition.PartitionSummary.
 type repartitionRow struct {
 	Partition int32 `json:"partition"`
-	Offset    int64 `json:"offset"` // where it goes on
-	Leave     int   `json:"leave"`  // keys
+	Offset    int64 `json:"offset"`
+	Leave     int   `json:"leave"`
 	Come      int   `json:"come"`
-	Bytes     int64 `json:"bytes"` // that come
+	Bytes     int64 `json:"bytes"`
 }
 
-// repartitionTotal ends the output.
+// repartitionTotal is the last row of the output.
 type repartitionTotal struct {
 	Total  bool  `json:"total"`
 	DryRun bool  `json:"dry_run"`
@@ -104,6 +78,8 @@ type repartitionTotal struct {
 	Bytes  int64 `json:"bytes"`
 }
 
+// runRepartition moves the state for the earliest pending expansion of the input, and calls itself
+// for the next one.
 func repartition(ctx context.Context, s *session) error {
 	if s.partition >= 0 {
 		return &usageError{fmt.Errorf("--partition %d is not allowed: repartition works on all partitions together", s.partition)}
@@ -154,6 +130,8 @@ func repartition(ctx context.Context, s *session) error {
 	return nil
 }
 
+// previewRepartition implements --dry-run. It fences no producer, so it is safe while the service is
+// running.
 func (s *session) dryRun(ctx context.Context, members int) error {
 	v, err := s.survey(ctx)
 	switch {
@@ -181,10 +159,11 @@ func (s *session) dryRun(ctx context.Context, members int) error {
 	return nil
 }
 
-// soon warns of what holds partitions: offsets of a group without members.
+// beforeHoldsExpire is the deadline for resuming a move. Holds are committed offsets of an empty
+// group, which the brokers eventually delete.
 const soon = "before the group offsets that block the service expire (offsets.retention.minutes, 7 days by default)"
 
-// moved ends what a run says that cannot go on.
+// repartitionProgress describes what this run has moved, for the end of a failure message.
 func (s *session) moved() string {
 	if n := s.repartition.reached; n > 0 {
 		return fmt.Sprintf("state was moved to %d partitions only; the service cannot start until the repartition is complete", n)
@@ -213,7 +192,8 @@ func (s *session) showPlan(v *survey) {
 	s.out.line(total, "from %d partitions to %d, %d keys with %d bytes move", total.From, total.To, total.Keys, total.Bytes)
 }
 
-// refuse says what is in the way and what to do about it.
+// reportBlockedMove prints the problems that block the move and the next step to take. It returns
+// errProblemFound.
 func (s *session) refuse(v *survey, members int) error {
 	for _, fault := range v.faults {
 		s.note("%s", fault)
@@ -224,7 +204,7 @@ func (s *session) refuse(v *survey, members int) error {
 		s.note("the backlog cannot be drained: %d is not a multiple of %d, so old partitions have records of keys whose state is in another partition. %s", v.to, v.from, s.otherwise())
 	case members > 0:
 		s.note("the service is running and will process this backlog: repeat with --dry-run until all checks pass, then stop the service")
-	case s.repartition.drain: // and --dry-run
+	case s.repartition.drain: // only reached with --dry-run
 		s.note("the service must process this backlog first, but cannot start yet: run this without --dry-run and follow the printed steps")
 		s.showDrain(v)
 	default:
@@ -237,7 +217,8 @@ func (s *session) refuse(v *survey, members int) error {
 	return errWrong
 }
 
-// drain lets the service start with the old partitions alone.
+// drain implements --drain: it lets the service start on the old partitions only, to process their
+// backlog.
 func (m *moving) drain(ctx context.Context) error {
 	v := m.v
 	if !v.unfolded || v.mixed {
@@ -254,10 +235,10 @@ func (m *moving) drain(ctx context.Context) error {
 	return nil
 }
 
-// drainRow is what is to be done when the old partitions are open.
+// drainRow is the JSON output of --drain: the steps that the operator must take next.
 type drainRow struct {
 	DryRun     bool     `json:"dry_run"`
-	Partitions int      `json:"partitions"` // the service can start with those below
+	Partitions int      `json:"partitions"` // the service can process partitions 0 to Partitions-1
 	Steps      []string `json:"steps"`
 }
 

@@ -22,53 +22,40 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// The move, in an order that matters:
-//
-//	take      for each partition, the epoch of its transactional id, as a takeover does:
-//	          what its last owner had open is over, and the owner fenced
-//	survey    what there is to move, and whether something is in the way
-//	hold      each partition, if nobody has committed since: commit the group's offset
-//	          again with metadata that no takeover accepts. Whoever had the partition finds
-//	          another's commit, and his ownership is over; whoever takes it over refuses it
-//	grow      the snapshot topic
-//	move      in each transaction some states, and tombstones where they were
-//	check     that each key is where its events go, and nowhere else
-//	release   each partition, by a commit as a service makes it; before another growth, hold it again
-//
-// A transaction that has failed is sent again, by a new producer: nobody else writes
-// here, so it does no harm if the first one was committed after all. A producer that is
-// fenced is not replaced, since a member has the partition then.
+var statesPerTransaction = 1000
 
-// A transaction's states: enough to be quick, few enough to fit in memory.
-var statesPerTransaction = 1000 // tests have fewer
-
+// bytesPerTransaction limits the snapshots that are buffered for one transaction.
 const stateBytes = 4 << 20
 
-// tries is how often a transaction is sent, and a run then ends.
+// maxAttempts is the number of times that a transaction is tried before the move fails.
 const tries = 10
 
-// moving is one run.
+// Mover executes the move for one expansion. Call Plan first and then, depending on the result, Move
+// or PrepareDrain. A Mover is not safe for concurrent use.
 type moving struct {
 	*session
 	v       *survey
 	clients *producer.Clients
-	version int16  // transaction.version
-	owner   string // names the run in its commits
+	version int16  // the cluster's transaction.version
+	owner   string // random ID that identifies this run in commit metadata
 	own     []*tenure
 }
 
-// tenure is a partition in the run's hands.
+// claim is the Mover's ownership of one partition.
 type tenure struct {
 	partition int32
-	producer  *producer.Producer // nil: to be made
+	producer  *producer.Producer // nil after a failure, until the next attempt
 	at        wire.Commit
 	held      bool
 
-	streamTime int64 // at that offset, in milliseconds; 0: none
+	streamTime int64 // stream time to commit, in milliseconds; 0 if there is none
 }
 
 var errTakenOver = errors.New("another process took over the partition; stop all instances of the service")
 
+// Move executes the plan, which must have no Problems. It then releases the partitions, unless
+// another expansion is pending. After an error, partitions may stay held until a later run completes
+// the move.
 func (m *moving) move(ctx context.Context) error {
 	if err := m.holdAll(ctx); err != nil {
 		return err
@@ -97,7 +84,8 @@ func (m *moving) moveAll(ctx context.Context) error {
 	return m.check(ctx)
 }
 
-// openOld lets the service have the old partitions, with all states, and holds the others.
+// PrepareDrain lets the service process the backlog of the old partitions. It returns all state to
+// them and releases them, and leaves the new partitions held.
 func (m *moving) openOld(ctx context.Context) error {
 	if err := m.holdAll(ctx); err != nil {
 		return err
@@ -111,8 +99,8 @@ func (m *moving) openOld(ctx context.Context) error {
 	return m.release(ctx, m.v.from)
 }
 
-// moveBack undoes what a run that was not through has moved: the service would take these keys for
-// new ones. It is a move from more partitions to fewer.
+// moveBack undoes an interrupted move by running it in reverse. Otherwise the draining service would
+// process the keys already moved with empty state.
 func (m *moving) moveBack(ctx context.Context) error {
 	v, back := m.v, *m.v
 	back.from, back.to, back.moves, back.faults = v.to, v.from, make(map[string]movedState), nil
@@ -129,7 +117,8 @@ func (m *moving) moveBack(ctx context.Context) error {
 	return m.moveAll(ctx)
 }
 
-// newMoving takes the partitions' transactional ids.
+// NewMover fences the service's producers by initializing the transactional ID of every input
+// partition. The group must have no members. The caller must call Close.
 func (s *session) newMoving(ctx context.Context) (*moving, error) {
 	input, err := s.topic(ctx, s.input)
 	if err != nil {
@@ -173,13 +162,15 @@ func (s *session) newMoving(ctx context.Context) (*moving, error) {
 	return m, nil
 }
 
+// Close closes the producers without releasing held partitions. It may be called more than once.
 func (m *moving) close() {
 	for _, t := range m.own {
 		t.drop()
 	}
 }
 
-// transact runs a transaction until it has committed. do may be called again.
+// transact calls write in a transaction and commits it, with retries. write must be idempotent,
+// because an attempt that returned an error may have committed.
 func (m *moving) transact(ctx context.Context, t *tenure, do func() error) error {
 	return m.again(ctx, t, func() error {
 		// Below transaction.version 2 a late request could end the next transaction.
@@ -198,7 +189,9 @@ func (m *moving) transact(ctx context.Context, t *tenure, do func() error) error
 	})
 }
 
-// again tries until it works, each time with a new producer.
+// retry calls attempt up to maxAttempts times, and closes the claim's producer after each failure.
+// It stops at a permanent error, or when the producer is fenced, since another process then owns the
+// partition.
 func (m *moving) again(ctx context.Context, t *tenure, try func() error) error {
 	pause := 10 * time.Millisecond
 	for n := 1; ; n++ {
@@ -222,8 +215,11 @@ func (m *moving) again(ctx context.Context, t *tenure, try func() error) error {
 	}
 }
 
-// take makes the partition's producer, unless somebody else has committed since it is held. Nothing
-// that an owner has open for the partition is open then, nor can be committed.
+// initProducer creates the partition's producer, which fences the previous owner and ends its open
+// transaction. It also fences the shared transactional ID named in the last commit.
+//
+// If this run already holds the partition, initProducer first checks that no other process has
+// committed, so that a retry does not fence a newer owner.
 func (m *moving) take(ctx context.Context, t *tenure) (err error) {
 	if t.held {
 		if err := m.stillHeld(ctx, t); err != nil {
@@ -236,7 +232,7 @@ func (m *moving) take(ctx context.Context, t *tenure) (err error) {
 	}
 	last, err := wire.NewCommittedOffsets(m.cl, m.group, m.inputTopic()).Latest(ctx, t.partition)
 	if errors.Is(err, kerr.GroupIDNotFound) {
-		return nil // which the survey reports
+		return nil // the plan reports the missing group
 	}
 	if meta, _ := format.ParseMetadata(last.Metadata); err == nil && meta.Shared != "" {
 		err = wire.NewFencer(m.cl).Fence(ctx, format.SharedTransactionalID(m.prefix, meta.Shared))
@@ -253,7 +249,7 @@ func (t *tenure) drop() {
 
 func (m *moving) inputTopic() wire.Topic { return wire.Topic{Name: m.input, ID: m.v.input.ID} }
 
-// stillHeld looks whether the last commit is the run's own.
+// verifyHold returns errTakenOver unless this run made the partition's last commit.
 func (m *moving) stillHeld(ctx context.Context, t *tenure) error {
 	last, err := wire.NewCommittedOffsets(m.cl, m.group, m.inputTopic()).Latest(ctx, t.partition)
 	if err == nil && !m.isOwn(last) {
@@ -267,8 +263,8 @@ func (m *moving) isOwn(c wire.Commit) bool {
 	return meta.Owner == m.owner
 }
 
-// commit puts the partition's offset into the transaction. The group is empty: no generation
-// is asked for.
+// commitOffset adds the partition's offset to the transaction. It uses generation -1, because the
+// Mover is not a member of the group.
 func (m *moving) commit(ctx context.Context, t *tenure, metadata string) error {
 	return t.producer.CommitOffsets(ctx, wire.Member{Group: m.group, Generation: -1},
 		[]wire.Offsets{{Topic: m.inputTopic(), Partitions: map[int32]wire.Commit{t.partition: {Offset: t.at.Offset, Epoch: t.at.Epoch, Metadata: metadata}}}})
@@ -278,7 +274,8 @@ func (m *moving) metadata(t *tenure, transaction string) format.Metadata {
 	return format.Metadata{Owner: m.owner, Transaction: transaction, Input: format.TopicID(m.v.input.ID), Snapshots: format.TopicID(m.v.state.ID), StreamTime: t.streamTime}
 }
 
-// holdAll keeps everybody from taking a partition over.
+// holdAll commits a hold on every partition, which makes takeovers fail. It returns errTakenOver if
+// another process has committed since the plan was made.
 func (m *moving) holdAll(ctx context.Context) error {
 	for _, t := range m.own {
 		l := &m.v.logs[t.partition]
@@ -302,14 +299,15 @@ func (m *moving) holdAll(ctx context.Context) error {
 	return nil
 }
 
-// grow gives the snapshot topic the input's partitions, and waits until they have leaders.
+// expandSnapshotTopic raises the snapshot topic's partition count to the input's, and waits until
+// all partitions have leaders.
 func (m *moving) grow(ctx context.Context) error {
 	if len(m.v.state.Partitions) < len(m.own) {
 		r, err := m.adm.UpdatePartitions(ctx, len(m.own), m.snapshots)
 		if err == nil {
 			err = r.Error()
 		}
-		if err != nil && !errors.Is(err, kerr.InvalidPartitions) { // which says that it has them
+		if err != nil && !errors.Is(err, kerr.InvalidPartitions) { // InvalidPartitions: the topic already has them
 			return fmt.Errorf("adding partitions to %s: %w", m.snapshots, err)
 		}
 	}
@@ -323,7 +321,7 @@ func (m *moving) grow(ctx context.Context) error {
 		}
 		if err == nil && led == len(m.own) {
 			m.v.state = t
-			_, _, err = wire.Describe(ctx, m.cl, m.snapshots, 1) // so that the client knows them too
+			_, _, err = wire.Describe(ctx, m.cl, m.snapshots, 1) // refresh the client's metadata
 			return err
 		}
 		select {
@@ -334,7 +332,7 @@ func (m *moving) grow(ctx context.Context) error {
 	}
 }
 
-// moveFrom moves the states out of a partition.
+// moveFrom moves the planned snapshots out of a partition, one batch per transaction.
 func (m *moving) moveFrom(ctx context.Context, partition int32) error {
 	var states []*kgo.Record
 	var failed error
@@ -360,7 +358,8 @@ func (m *moving) moveFrom(ctx context.Context, partition int32) error {
 	return errors.Join(err, failed)
 }
 
-// apart copies what is moved of a state. The record's own bytes keep all in memory that was fetched with them.
+// cloneSnapshot deep-copies the fields that are moved. Retaining r itself would keep its whole fetch
+// response in memory.
 func apart(r *kgo.Record) *kgo.Record {
 	headers := slices.Clone(r.Headers)
 	for i := range headers {
@@ -369,8 +368,8 @@ func apart(r *kgo.Record) *kgo.Record {
 	return &kgo.Record{Key: bytes.Clone(r.Key), Value: bytes.Clone(r.Value), Headers: headers, Timestamp: r.Timestamp}
 }
 
-// moveStates moves some states in one transaction. They are written before the tombstones,
-// so that even half of it, whatever ends it early, leaves none out.
+// moveBatch moves snapshots in one transaction. The copies are acknowledged before the tombstones
+// are sent, so no state is lost even if the transaction is ended prematurely.
 func (m *moving) moveStates(ctx context.Context, from *tenure, states []*kgo.Record) error {
 	return m.transact(ctx, from, func() error {
 		arrivals, tombstones := m.records(from.partition, states)
@@ -383,16 +382,17 @@ func (m *moving) moveStates(ctx context.Context, from *tenure, states []*kgo.Rec
 	})
 }
 
-// records are what a transaction writes. As in a service's, the last one for each partition
-// says where that goes on, should the group's offset be gone. The states are the newer ones, for
-// those who look for a key in all partitions, as a flow.View does.
+// buildRecords returns the copies for the new partitions and the tombstones for the old one. As in
+// the service's transactions, the last record per partition carries the resume offset, in case the
+// group's offsets are lost. Each copy has a later timestamp than its tombstone, so that readers of
+// all partitions, such as flow.View, prefer the copy.
 func (m *moving) records(from int32, states []*kgo.Record) (arrivals, tombstones []*kgo.Record) {
 	now := time.Now().UnixMilli()
 	for _, r := range states {
 		user, source, _ := format.SplitHeaders(r.Headers)
-		user = slices.DeleteFunc(user, func(h kgo.RecordHeader) bool { return h.Key == "flow.sources" }) // of inputs that were taken away: offsets of this partition
+		user = slices.DeleteFunc(user, func(h kgo.RecordHeader) bool { return h.Key == "flow.sources" }) // offsets of former secondary inputs, valid only in the old partition
 		home := m.v.home(string(r.Key))
-		if folded, was := m.v.logs[home].tombstones[string(r.Key)]; was { // it comes back, and so may events that it has
+		if folded, was := m.v.logs[home].tombstones[string(r.Key)]; was { // a returning key gets its source offset back, as its records may be redelivered
 			user = format.NewHeaders(1).Of(user, folded)
 		}
 		at := time.UnixMilli(max(now, r.Timestamp.UnixMilli()+1)) // the service's clock may be ahead of this one
@@ -408,12 +408,14 @@ func (m *moving) records(from int32, states []*kgo.Record) (arrivals, tombstones
 	return arrivals, tombstones
 }
 
+// withResumeHeaders returns r's headers plus the committable offset and stream time of its
+// partition.
 func (m *moving) committable(r *kgo.Record) []kgo.RecordHeader {
 	t := m.own[r.Partition]
 	return format.AppendStreamTime(format.AppendCommittable(slices.Clip(r.Headers), t.at.Offset, format.TopicID(m.v.input.ID)), format.Primary, t.streamTime)
 }
 
-// lastOfEach yields the last record for each partition.
+// lastPerPartition yields the last record for each partition.
 func lastOfEach(records []*kgo.Record) iter.Seq[*kgo.Record] {
 	return func(yield func(*kgo.Record) bool) {
 		seen := make(map[int32]bool)
@@ -426,7 +428,8 @@ func lastOfEach(records []*kgo.Record) iter.Seq[*kgo.Record] {
 	}
 }
 
-// check reads all snapshots again.
+// verifyMove rereads the snapshot topic and checks that every moved key exists and that no key is in
+// a wrong partition.
 func (m *moving) check(ctx context.Context) error {
 	found := 0
 	for id := range m.v.state.Partitions {
@@ -456,8 +459,8 @@ func (m *moving) check(ctx context.Context) error {
 	return nil
 }
 
-// holdOn holds the partitions for the next growth: a member that had them now would find events
-// of keys whose states are still elsewhere.
+// holdForNextExpansion renews the holds with the partition count just reached. The partitions cannot
+// be released yet, because they may have records of keys whose state arrives with the next move.
 func (m *moving) holdOn(ctx context.Context) error {
 	for _, t := range m.own[:m.v.to] {
 		if err := m.transact(ctx, t, func() error { return m.commit(ctx, t, m.metadata(t, "2").Hold(m.v.to)) }); err != nil {
@@ -467,7 +470,8 @@ func (m *moving) holdOn(ctx context.Context) error {
 	return nil
 }
 
-// release lets partitions up to a number be taken over.
+// release replaces the holds on the first count partitions with ordinary commits, so that the
+// service can take them over.
 func (m *moving) release(ctx context.Context, before int) error {
 	for _, t := range m.own[:before] {
 		start, end, err := m.span(ctx, m.snapshots, t.partition)
@@ -475,7 +479,7 @@ func (m *moving) release(ctx context.Context, before int) error {
 			return err
 		}
 		meta := m.metadata(t, "2")
-		if start < end || m.v.logs[t.partition].held { // else it was empty when the last owner committed, and is not missed
+		if start < end || m.v.logs[t.partition].held { // recording the end of a log that was already empty would make a takeover report lost snapshots
 			meta.End = end
 		}
 		if err := m.transact(ctx, t, func() error { return m.commit(ctx, t, meta.String()) }); err != nil {

@@ -40,16 +40,16 @@ type survey struct {
 	strange      bool // nor here: events are where no partitioner that is known puts them
 }
 
-// inputLog is what is known of a partition of the input.
+// inputPartition holds the offsets of one input partition at planning time.
 type inputLog struct {
-	committed  wire.Commit // the group's
+	committed  wire.Commit // the group's last commit; Offset is -1 if there is none
 	held       bool
 	start, end int64
-	look       int64            // events are looked at from here on
-	tombstones map[string]int64 // deleted keys whose events may come again: the last that is folded
+	look       int64            // first offset that checkRecords reads
+	tombstones map[string]int64 // source offset of each deleted key whose records may be redelivered
 }
 
-// resume is where the partition goes on.
+// resumeOffset returns the offset at which the service resumes consuming.
 func (l *inputLog) resume() int64 {
 	if l.committed.Offset < 0 {
 		return l.start
@@ -57,14 +57,14 @@ func (l *inputLog) resume() int64 {
 	return l.committed.Offset
 }
 
-// streamTime is the committed stream time in milliseconds, or 0.
+// streamTime returns the committed stream time in milliseconds, or 0.
 func (l *inputLog) streamTime() int64 {
 	meta, _ := format.ParseMetadata(l.committed.Metadata)
 	return meta.StreamTime
 }
 
-// streamTimeAfterMove is the latest stream time of a partition and of those that its keys can come from, so that no
-// key's clock goes back.
+// streamTimeAfterMove returns the latest stream time of a partition and of all partitions that its
+// keys can come from, so that stream time does not go backwards for any key.
 func (v *survey) streamTimeAfterMove(partition int) int64 {
 	latest := v.logs[partition].streamTime()
 	for source := range v.from {
@@ -75,30 +75,33 @@ func (v *survey) streamTimeAfterMove(partition int) int64 {
 	return latest
 }
 
-// movedState is a key's newest state.
+// snapshotRef locates the latest snapshot of a key that must move.
 type movedState struct {
 	partition int32
-	offset    int64 // in the snapshot log
-	source    int64 // -1: it has none
+	offset    int64 // offset in the snapshot partition
+	source    int64 // last input offset folded into the snapshot, or -1
 	size      int
-	at        time.Time // when it was written
-	tooLarge  int       // bytes, if the topic takes less: see movedSize
+	at        time.Time
+	tooLarge  int // result of movedSize if it exceeds max.message.bytes, otherwise 0
 }
 
-// lookBack is how many events are looked at that the group has committed, to see where
-// keys are.
+// SampleSize is the number of recent offsets per input partition that are sampled to check how keys
+// are partitioned.
 const lookBack = 1000
 
-// settling is how long producers need to learn of new partitions, by their defaults.
+// MetadataMaxAge is how long producers can take to discover new partitions. It is the default of
+// metadata.max.age.ms.
 const settling = 5 * time.Minute
 
+// newPartition returns the key's partition after the expansion.
 func (v *survey) home(key string) int32 { return v.place([]byte(key), v.to) }
 
-// left is where the key's events went before the growth.
+// oldPartition returns the key's partition before the expansion.
 func (v *survey) left(key string) int32 { return v.place([]byte(key), v.from) }
 
-// had is how many partitions there were when this one came, or before the first growth. The holds
-// of all partitions together have all counts, so that the next run knows them.
+// countBefore returns the partition count before the expansion that added the partition, or From for
+// an old partition. Each hold records this value, so that a later run can rebuild counts from the
+// holds.
 func (v *survey) had(partition int32) int {
 	n := v.from
 	for _, count := range v.counts {
@@ -113,11 +116,13 @@ func (v *survey) fault(format string, args ...any) {
 	v.faults = append(v.faults, fmt.Sprintf(format, args...))
 }
 
-// done reports whether nothing is left to do.
+// Done reports whether the repartition is already complete. It is meaningful only if there are no
+// Problems.
 func (v *survey) done() bool {
 	return len(v.moves) == 0 && !v.held && len(v.state.Partitions) == len(v.logs)
 }
 
+// buildPlan runs the checks in stages, and stops after the first stage that finds a problem.
 func (s *session) survey(ctx context.Context) (*survey, error) {
 	v := &survey{place: partitioners[s.partitionerName()], moves: make(map[string]movedState), grown: time.Now()}
 	var err error
@@ -163,7 +168,7 @@ func (s *session) survey(ctx context.Context) (*survey, error) {
 	case time.Since(v.grown) < settling:
 		v.fault("no record in the new partitions of %s is older than %v, so producers may have stale metadata. Retry later, or pass --settled if the partitions are older than that or all producers were stopped or restarted since they were added",
 			s.input, settling)
-	case time.Since(v.newest) > settling: // then nothing shows that events have the time at which they came
+	case time.Since(v.newest) > settling: // timestamps may not reflect arrival times
 		v.fault("the latest record of %s has timestamp %s, too old to show whether producers have discovered the new partitions (the topic is idle, or records carry old timestamps). Pass --settled if the partitions are older than %v or all producers were stopped or restarted since they were added",
 			s.input, instant(v.newest), settling)
 	}
@@ -177,7 +182,8 @@ func (s *session) partitionerName() string {
 	return s.repartition.partitioner
 }
 
-// lookUpInput finds out where the group is, and how many partitions there were.
+// loadOffsets loads the committed offset and log range of each input partition, and determines the
+// partition counts to move from and to.
 func (s *session) lookUpInput(ctx context.Context, v *survey) error {
 	v.logs = make([]inputLog, v.to)
 	known := false
@@ -222,7 +228,8 @@ func (s *session) lookUpInput(ctx context.Context, v *survey) error {
 	return nil
 }
 
-// checkAgreement refuses what a takeover would refuse: a mismatch must not be moved along.
+// checkConsistency adds a problem for each mismatch between offsets and snapshots. The move rewrites
+// the commit metadata, which could hide a mismatch from later takeovers.
 func (s *session) checkAgreement(ctx context.Context, v *survey) error {
 	for id := range v.from {
 		if v.logs[id].held {
@@ -239,10 +246,11 @@ func (s *session) checkAgreement(ctx context.Context, v *survey) error {
 	return nil
 }
 
-// surveyStates reads a partition of the snapshots.
+// scanSnapshots reads a snapshot partition and adds the keys that must leave it to the plan. It adds
+// a problem if the keys do not fit the partitioner or the input's record keys.
 func (s *session) surveyStates(ctx context.Context, v *survey, partition int32) error {
 	l := &v.logs[partition]
-	away := make(map[string]movedState) // keys whose events go elsewhere
+	away := make(map[string]movedState) // keys that belong in another partition
 	recent, err := s.recentKeys(ctx, v, partition)
 	if err != nil {
 		return err
@@ -257,14 +265,14 @@ func (s *session) surveyStates(ctx context.Context, v *survey, partition int32) 
 		states, known = states+1, known || recent[key]
 		delete(l.tombstones, key)
 		if r.Value == nil && source >= l.resume() {
-			l.tombstones[key] = source // also of a key that comes back here
+			l.tombstones[key] = source // also needed for a key that moves back to this partition
 		}
 		if v.home(key) == partition {
 			return true
 		}
 		if r.Value != nil {
 			moved := movedState{partition: partition, offset: r.Offset, source: source, size: recordSize(r), at: r.Timestamp}
-			if moved.size > v.takes/2 && v.takes > 0 { // few are
+			if moved.size > v.takes/2 && v.takes > 0 { // compress only the few snapshots near the limit
 				if n := v.movedSize(r); n > v.takes {
 					moved.tooLarge = n
 				}
@@ -282,7 +290,8 @@ func (s *session) surveyStates(ctx context.Context, v *survey, partition int32) 
 		v.fault("the last processed records of partition %d of %s have %d keys, and none of them has a snapshot. If state is keyed by record key, let the service process one more record that changes state, and retry. %s",
 			partition, s.input, len(recent), s.otherwise())
 	}
-	// All keys are at home in a single partition, also those that are not the events'.
+	// With one partition, any key fits any partitioner, so only input records can reveal custom state
+	// keys.
 	if v.from == 1 && partition == 0 && len(recent) == 0 && len(away) > 0 && s.repartition.partitioner == "" {
 		v.fault("%s had one partition and retains no processed record with a key, so it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
 			s.input, s.partitionerName(), s.otherwise())
@@ -308,7 +317,7 @@ func (s *session) surveyStates(ctx context.Context, v *survey, partition int32) 
 	return nil
 }
 
-// recentKeys are those of the last events that the group has committed.
+// recentKeys returns the record keys in the SampleSize offsets before the group's committed offset.
 func (s *session) recentKeys(ctx context.Context, v *survey, partition int32) (map[string]bool, error) {
 	l := &v.logs[partition]
 	keys := make(map[string]bool)
@@ -321,7 +330,7 @@ func (s *session) recentKeys(ctx context.Context, v *survey, partition int32) (m
 	return keys, err
 }
 
-// otherwise is what to do where states cannot be moved by their keys.
+// FallbackAdvice tells the operator how to repartition the input topic when state cannot be moved.
 func (s *session) otherwise() string {
 	return fmt.Sprintf("State cannot be moved with a custom partitioner or custom state keys (flow.Spec.Key). "+
 		"As a fallback, if %s still has all records, copy them in order to a new topic with enough partitions, keyed by state key, and start the service on it with a new group and snapshot topic; all outputs are then produced again",
@@ -336,8 +345,9 @@ func recordSize(r *kgo.Record) int {
 	return n
 }
 
-// movedSize is how many bytes a state has in a batch of its own when it is moved, at most. That can be more than it has
-// now: the service may compress it better, and the last state of a transaction has headers that others have not.
+// movedSize returns an upper bound on the size of a batch that holds only the moved snapshot. This
+// can exceed its current size: the service may use better compression, and the last snapshot of a
+// transaction gets extra headers.
 func (v *survey) movedSize(r *kgo.Record) int {
 	user, _, _ := format.SplitHeaders(r.Headers)
 	moved := kmsg.Record{Length: math.MaxInt32, Key: r.Key, Value: r.Value}
@@ -347,14 +357,15 @@ func (v *survey) movedSize(r *kgo.Record) int {
 	}
 	raw := moved.AppendTo(nil)
 	size := len(raw)
-	if snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression()); err == nil { // as newMoving has it
+	if snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression()); err == nil { // the codec that NewMover configures
 		packed, _ := snappy.Compress(new(bytes.Buffer), raw)
 		size = min(size, len(packed))
 	}
 	return batchOf + size
 }
 
-// checkSizes refuses states that could not be written where they go, while nothing is held yet.
+// checkSizes adds a problem if a moved snapshot would exceed max.message.bytes. Finding that out
+// during the move would leave the partitions held.
 func (s *session) checkSizes(v *survey) {
 	largest := ""
 	for key, state := range v.moves {
@@ -368,7 +379,8 @@ func (s *session) checkSizes(v *survey) {
 	}
 }
 
-// surveyTargets looks for keys that have begun anew where their events go now.
+// checkTargets adds a problem if the service has already processed moving keys in their new
+// partitions, starting from empty state.
 func (s *session) surveyTargets(ctx context.Context, v *survey) error {
 	targets := make(map[int32]bool)
 	for key := range v.moves {
@@ -381,7 +393,7 @@ func (s *session) surveyTargets(ctx context.Context, v *survey) error {
 		if _, exists := v.state.Partitions[id]; !exists {
 			continue
 		}
-		anew := make(map[string]string) // what there is of keys whose states are to come
+		anew := make(map[string]string) // moving key to the kind of record that it has here
 		err := s.readSettled(ctx, v.state, id, 0, func(r *kgo.Record) bool {
 			old, moves := v.moves[string(r.Key)]
 			switch {
@@ -406,8 +418,9 @@ func (s *session) surveyTargets(ctx context.Context, v *survey) error {
 	return nil
 }
 
-// isDeletedSince tells the tombstone of a key that a service has taken for a new one from those that are older than
-// the key's state, and from those that a move has left: where it had put the state before, these have no source.
+// isDeletedSince reports whether the service wrote the tombstone no earlier than the snapshot,
+// meaning that it processed the key without its state. Tombstones without a source offset do not
+// count: a move leaves those when it relocates a snapshot for the second time.
 func isDeletedSince(tombstone *kgo.Record, state movedState) bool {
 	_, source, _ := format.SplitHeaders(tombstone.Headers)
 	return source >= 0 && !tombstone.Timestamp.Before(state.at)
@@ -417,8 +430,9 @@ func (s *session) restore() string {
 	return "Two states of a key cannot be merged: restore the snapshots and group offsets from a backup taken before partitions were added, or copy the input to a new topic and reprocess it from scratch"
 }
 
-// surveyEvents looks where the events of keys are, and whether those are folded whose keys
-// have left.
+// checkRecords reads the recent and the unprocessed records of an input partition. It adds a problem
+// for unprocessed records of keys that leave the partition or never belonged in it, and for signs of
+// a producer with stale metadata.
 func (s *session) surveyEvents(ctx context.Context, v *survey, partition int32) error {
 	l := &v.logs[partition]
 	isNew, look := int(partition) >= v.from, l.look
@@ -442,12 +456,12 @@ func (s *session) surveyEvents(ctx context.Context, v *survey, partition int32) 
 			v.newest = r.Timestamp
 		}
 		if len(r.Key) == 0 {
-			return true // it has no state
+			return true // a record without a key has no state
 		}
 		key := string(r.Key)
-		home := v.home(key) == partition || v.place(r.Key, len(v.logs)) == partition // of a later growth
+		home := v.home(key) == partition || v.place(r.Key, len(v.logs)) == partition // after this expansion or the last one
 		left := v.left(key) == partition && !isNew
-		next := r.Offset >= l.resume() && !v.folded(partition, key, r.Offset) // the service would fold it
+		next := r.Offset >= l.resume() && !v.folded(partition, key, r.Offset) // the service has yet to fold this record
 		switch {
 		case home:
 			if next && !left && !isNew {
@@ -462,7 +476,7 @@ func (s *session) surveyEvents(ctx context.Context, v *survey, partition int32) 
 					late = r
 				}
 			}
-		case next: // those before may be from before an earlier growth
+		case next: // processed records may predate an earlier expansion
 			if strange++; strange == 1 {
 				example = r
 			}
@@ -491,7 +505,8 @@ func (s *session) surveyEvents(ctx context.Context, v *survey, partition int32) 
 	return nil
 }
 
-// folded reports whether a key's state has an event of the partition that the key leaves.
+// isFolded reports whether the record at offset is already covered by the key's moving snapshot or
+// tombstone in that partition.
 func (v *survey) folded(partition int32, key string, offset int64) bool {
 	if state, ok := v.moves[key]; ok && state.partition == partition {
 		return offset <= state.source
@@ -500,8 +515,8 @@ func (v *survey) folded(partition int32, key string, offset int64) bool {
 	return ok && offset <= source
 }
 
-// readSettled reads the committed records of a partition up to its end at the start, and
-// waits until no transaction is open below that.
+// ReadStable is like ReadCommittedFrom, but reads up to the current high watermark. It first blocks
+// until all transactions below that offset have ended, or ctx is done.
 func (s *session) readSettled(ctx context.Context, t kadm.TopicDetail, partition int32, from int64, each func(*kgo.Record) (more bool)) error {
 	start, end, err := s.span(ctx, t.Topic, partition)
 	if err != nil {

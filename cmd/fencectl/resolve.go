@@ -73,6 +73,8 @@ func resolve(ctx context.Context, s *session) error {
 	return errWrong
 }
 
+// completeTransaction writes the missing markers of t and reports whether it succeeded. It prints
+// any error.
 func (s *session) completeTransaction(ctx context.Context, t hanging.Transaction) bool {
 	err := s.finder().Complete(ctx, t, s.outcome)
 	if err != nil {

@@ -8,9 +8,7 @@ import (
 	"strings"
 )
 
-// What needs no cluster.
-
-// version says what this program was built of.
+// version prints the module version and the Go version of this binary.
 func version(w io.Writer) int {
 	of := "(unknown)"
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" {
@@ -20,7 +18,8 @@ func version(w io.Writer) int {
 	return exitOK
 }
 
-// completions are what shells run to know the subcommands and options.
+// completionScripts holds the completion script for each shell. The scripts call the hidden
+// subcommand "fencectl complete".
 var completions = map[string]string{
 	"bash": `_fencectl() {
 	COMPREPLY=($(compgen -W "$(fencectl complete "${COMP_WORDS[@]:1:COMP_CWORD-1}")" -- "${COMP_WORDS[COMP_CWORD]}"))
@@ -34,6 +33,7 @@ compdef _fencectl fencectl
 `,
 }
 
+// completion prints the completion script for the shell named in args.
 func completion(args []string, stdout, stderr io.Writer) int {
 	if len(args) == 1 && completions[args[0]] != "" {
 		fmt.Fprint(stdout, completions[args[0]])
@@ -43,7 +43,8 @@ func completion(args []string, stdout, stderr io.Writer) int {
 	return exitUsage
 }
 
-// complete lists what may follow some words.
+// complete prints the completion candidates after the words typed so far: the subcommand's options,
+// or the subcommands if words names none.
 func complete(words []string, w io.Writer) int {
 	words = commandFirst(words)
 	if len(words) > 0 {
@@ -63,7 +64,7 @@ func complete(words []string, w io.Writer) int {
 	return exitOK
 }
 
-// commandFirst moves the subcommand before the options that were written before it.
+// commandFirst moves the subcommand to the front of args, so that users can write options before it.
 func commandFirst(args []string) []string {
 	for i := 0; i < len(args); i++ {
 		name, isOption := strings.CutPrefix(args[i], "-")
@@ -73,7 +74,7 @@ func commandFirst(args []string) []string {
 		name = strings.TrimPrefix(name, "-")
 		for _, o := range options {
 			if o.value != "" && (o.name == name || short[o.name] == name) {
-				i++ // its value
+				i++ // skip the option's value
 			}
 		}
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 )
 
-// topic looks a topic up, and refuses what cannot be read.
+// Topic returns a topic's metadata, or an error if the topic does not exist or cannot be described.
 func (s *session) topic(ctx context.Context, name string) (kadm.TopicDetail, error) {
 	topics, err := s.adm.ListTopics(ctx, name)
 	if err == nil {
@@ -20,7 +20,7 @@ func (s *session) topic(ctx context.Context, name string) (kadm.TopicDetail, err
 	return topics[name], nil
 }
 
-// partitionsOf looks a topic up, and which of its partitions are meant.
+// selectPartitions returns a topic's metadata and the partitions that the subcommand should work on.
 func (s *session) partitionsOf(ctx context.Context, name string) (kadm.TopicDetail, []int32, error) {
 	t, err := s.topic(ctx, name)
 	if err != nil {
@@ -30,7 +30,7 @@ func (s *session) partitionsOf(ctx context.Context, name string) (kadm.TopicDeta
 	return t, partitions, err
 }
 
-// chosen are the topic's partitions, or the one that --partition names.
+// filterPartitions returns the partition given by --partition, or all partitions of t.
 func (s *session) chosen(t kadm.TopicDetail) ([]int32, error) {
 	if s.partition < 0 {
 		return t.Partitions.Numbers(), nil
@@ -41,7 +41,7 @@ func (s *session) chosen(t kadm.TopicDetail) ([]int32, error) {
 	return []int32{s.partition}, nil
 }
 
-// topicSettings are a topic's settings, those of the brokers included.
+// TopicConfig returns a topic's effective configuration, including broker defaults.
 func (s *session) topicSettings(ctx context.Context, name string) (map[string]string, error) {
 	configs, err := s.adm.DescribeTopicConfigs(ctx, name)
 	var of kadm.ResourceConfig

@@ -45,12 +45,13 @@ type transactionRow struct {
 	Partition int32  `json:"partition"`
 	persistence.OpenTransaction
 	EndsByItself time.Time             `json:"ends_by_itself,omitzero"`
-	Condition    persistence.Condition `json:"condition,omitempty"` // of the partition
+	Condition    persistence.Condition `json:"condition,omitempty"` // condition of the partition; set only on its first transaction
 	Advice       string                `json:"advice,omitempty"`
 	Commands     []string              `json:"commands,omitempty"`
 }
 
-// hangs is what is known of that: without an answer of its coordinator, nothing.
+// hangingCell returns the HANGING column. It is "-" if the transaction is not known to hang and no
+// coordinator described it.
 func (r transactionRow) hangs() string {
 	if !r.Hanging && r.Timeout == 0 {
 		return "-"
@@ -93,7 +94,7 @@ func transactions(ctx context.Context, s *session) error {
 		}
 		rows = append(rows, elsewhere...)
 	}
-	if len(rows) > 0 || len(unknown) == 0 { // else there may be one
+	if len(rows) > 0 || len(unknown) == 0 { // after a failed lookup, do not claim that none is open
 		s.showTransactions(rows)
 	}
 	if s.prefix != "" {
@@ -146,8 +147,8 @@ func (s *session) showTransactions(rows []transactionRow) {
 	}
 }
 
-// withoutSnapshots are the transactions under way for the service's ids that are
-// not among those shown.
+// inFlightWithoutSnapshots returns the service's in-flight transactions that are not in shown, the
+// transactions found on the snapshot partitions.
 func (s *session) withoutSnapshots(ctx context.Context, shown []transactionRow) (rows []transactionRow, err error) {
 	described, err := s.ofPrefix(ctx)
 	for _, d := range described.Sorted() {
@@ -166,17 +167,16 @@ func (s *session) withoutSnapshots(ctx context.Context, shown []transactionRow) 
 	return rows, err
 }
 
-// ofPrefix describes what the coordinators know of transactional ids that begin
-// with the prefix and a dash.
+// describeByPrefix describes the transactional IDs that begin with --prefix and a dash.
 func (s *session) ofPrefix(ctx context.Context) (kadm.DescribedTransactions, error) {
 	begin := s.prefix + "-"
 	listed, err := s.adm.ListTransactionsByTxPattern(ctx, nil, nil, "^"+regexp.QuoteMeta(begin)+".*")
 	if err != nil {
 		return nil, fmt.Errorf("listing transactional IDs that begin with %s: %w", begin, err)
 	}
-	// Brokers before Kafka 4.1 list all.
+	// Brokers before Kafka 4.1 ignore the pattern.
 	ids := slices.DeleteFunc(listed.TransactionalIDs(), func(id string) bool { return !strings.HasPrefix(id, begin) })
-	if len(ids) == 0 { // none would mean all
+	if len(ids) == 0 { // an empty list would describe all transactions
 		return nil, nil
 	}
 	described, err := s.adm.DescribeTransactions(ctx, ids...)

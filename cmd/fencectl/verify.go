@@ -30,7 +30,7 @@ In JSON, -1 means absent or unknown.`,
 	run:   verify,
 }
 
-// verifyRow is one partition.
+// verifyRow is the output of verify for one partition. Absent or unknown offsets are -1.
 type verifyRow struct {
 	Partition         int32         `json:"partition"`
 	Commit            string        `json:"commit"` // ours, foreign or none
@@ -65,7 +65,7 @@ func verify(ctx context.Context, s *session) error {
 	for _, id := range partitions {
 		i, err := s.inspect(ctx, id)
 		if err != nil {
-			blind = err // what was found before it is told all the same
+			blind = err // still report the partitions inspected so far
 			break
 		}
 		for _, e := range i.Errors {
@@ -99,8 +99,9 @@ func isMigrated(e *persistence.MismatchError) bool {
 	return e.Mismatch == persistence.OffsetBehind && (e.Committable < 0 || e.Committable == e.Committed)
 }
 
-// inspect looks at a partition, and again if something does not agree: the service
-// may have gone on between the look-ups.
+// Inspect runs inspector on one partition and returns only mismatches that a second inspection
+// confirms. An inspection takes several requests, so a running service that commits between them can
+// cause a false mismatch.
 func (s *session) inspect(ctx context.Context, partition int32) (persistence.Inspection, error) {
 	first, err := s.inspectOnce(ctx, partition)
 	if err != nil || len(first.Mismatches) == 0 {
@@ -120,7 +121,7 @@ func (s *session) inspect(ctx context.Context, partition int32) (persistence.Ins
 func (s *session) inspectOnce(ctx context.Context, partition int32) (persistence.Inspection, error) {
 	found, err := persistence.Inspector{
 		Client: s.cl, Group: s.group, Input: s.input, Snapshots: s.snapshots, Partitions: []int32{partition},
-		StallTimeout: s.timeout * 9 / 10, // then there is time to say what it waited for
+		StallTimeout: s.timeout * 9 / 10, // leave time to diagnose a stall
 	}.Inspect(ctx)
 	if err != nil {
 		return persistence.Inspection{}, err
