@@ -16,9 +16,9 @@ type operations []kmsg.ACLOperation
 
 // missing returns the names of the operations that are not in authorized, which is Kafka's bit set
 // indexed by ACL operation.
-func (ops operations) missing(set int32) (names []string) {
+func (ops operations) missing(authorized int32) (names []string) {
 	for _, op := range ops {
-		if set&(1<<uint(op)) == 0 {
+		if authorized&(1<<uint(op)) == 0 {
 			names = append(names, op.String())
 		}
 	}
@@ -29,61 +29,61 @@ func (ops operations) String() string { return strings.Join(ops.missing(0), ", "
 
 // checkACLs checks that the credentials have the ACLs that the service needs on its topics, group
 // and transactional IDs.
-func (e *exam) access(ctx context.Context) {
+func (e *checker) checkACLs(ctx context.Context) {
 	acls := kmsg.NewPtrDescribeACLsRequest()
 	acls.ResourceType, acls.ResourcePatternType, acls.Operation, acls.PermissionType = kmsg.ACLResourceTypeAny, kmsg.ACLResourcePatternTypeAny, kmsg.ACLOperationAny, kmsg.ACLPermissionTypeAny
 	if resp, err := acls.RequestWith(ctx, e.cl); err == nil && errors.Is(kerr.ErrorForCode(resp.ErrorCode), kerr.SecurityDisabled) {
-		e.tell("ACLs", ok, "", "the cluster has no authorizer: everything is allowed")
+		e.report("ACLs", statusOK, "", "the cluster has no authorizer: everything is allowed")
 		return
 	}
 	read, write, describe := kmsg.ACLOperationRead, kmsg.ACLOperationWrite, kmsg.ACLOperationDescribe
-	e.topicAccess(ctx, e.input, operations{read, describe})
-	e.topicAccess(ctx, e.snapshots, operations{read, write, describe, kmsg.ACLOperationDescribeConfigs})
-	for _, output := range e.written() {
-		e.topicAccess(ctx, output, operations{write, describe})
+	e.checkTopicACLs(ctx, e.input, operations{read, describe})
+	e.checkTopicACLs(ctx, e.snapshots, operations{read, write, describe, kmsg.ACLOperationDescribeConfigs})
+	for _, output := range e.outputTopics() {
+		e.checkTopicACLs(ctx, output, operations{write, describe})
 	}
-	e.groupAccess(ctx)
-	e.idAccess(ctx)
+	e.checkGroupACLs(ctx)
+	e.checkTransactionalIDACLs(ctx)
 }
 
 // reportACLs compares the required operations on a resource with the authorized ones. Brokers send
 // math.MinInt32 when they omit the bit set.
-func (e *exam) allowed(what string, need operations, set int32, err error) {
-	missing := need.missing(set)
+func (e *checker) reportACLs(resource string, required operations, authorized int32, err error) {
+	missing := required.missing(authorized)
 	switch {
 	case errors.Is(err, kerr.TopicAuthorizationFailed), errors.Is(err, kerr.GroupAuthorizationFailed):
-		e.tell("ACLs of "+what, fail, fmt.Sprintf("Allow %v", need), "%v", err)
+		e.report("ACLs of "+resource, statusFail, fmt.Sprintf("Allow %v", required), "%v", err)
 	case err != nil:
-		e.tell("ACLs of "+what, warn, fmt.Sprintf("Check that %v are allowed", need), "cannot check: %v", err)
-	case set == math.MinInt32:
-		e.tell("ACLs of "+what, warn, fmt.Sprintf("Check that %v are allowed", need), "the broker does not report authorized operations")
+		e.report("ACLs of "+resource, statusWarn, fmt.Sprintf("Check that %v are allowed", required), "cannot check: %v", err)
+	case authorized == math.MinInt32:
+		e.report("ACLs of "+resource, statusWarn, fmt.Sprintf("Check that %v are allowed", required), "the broker does not report authorized operations")
 	default:
-		e.judge("ACLs of "+what, len(missing) == 0, fail, "Grant the missing ACLs", "needed: %v; missing: %s", need, orDash(strings.Join(missing, ", ")))
+		e.expect("ACLs of "+resource, len(missing) == 0, statusFail, "Grant the missing ACLs", "needed: %v; missing: %s", required, orDash(strings.Join(missing, ", ")))
 	}
 }
 
-func (e *exam) topicAccess(ctx context.Context, topic string, need operations) {
+func (e *checker) checkTopicACLs(ctx context.Context, topic string, required operations) {
 	r := kmsg.NewPtrMetadataRequest()
 	t := kmsg.NewMetadataRequestTopic()
 	t.Topic = kmsg.StringPtr(topic)
 	r.Topics = append(r.Topics, t)
 	r.IncludeTopicAuthorizedOperations = true
 	resp, err := r.RequestWith(ctx, e.cl)
-	set := int32(math.MinInt32)
+	authorized := int32(math.MinInt32)
 	if err == nil {
-		err = errNotAnswered
+		err = errMissingFromResponse
 		for _, t := range resp.Topics {
-			set, err = t.AuthorizedOperations, kerr.ErrorForCode(t.ErrorCode)
+			authorized, err = t.AuthorizedOperations, kerr.ErrorForCode(t.ErrorCode)
 		}
 	}
-	e.allowed("topic "+topic, need, set, err)
+	e.reportACLs("topic "+topic, required, authorized, err)
 }
 
 // checkGroupACLs sends a heartbeat for a nonexistent member, which requires Read on the group and
 // has no effect. DescribeGroups is not enough, because newer brokers report authorized operations
 // only for existing groups.
-func (e *exam) groupAccess(ctx context.Context) {
-	what := "ACLs of group " + e.group
+func (e *checker) checkGroupACLs(ctx context.Context) {
+	check := "ACLs of group " + e.group
 	r := kmsg.NewPtrHeartbeatRequest()
 	r.Group, r.MemberID, r.Generation = e.group, "fencectl", 1
 	resp, err := r.RequestWith(ctx, e.cl)
@@ -92,34 +92,34 @@ func (e *exam) groupAccess(ctx context.Context) {
 	}
 	switch {
 	case errors.Is(err, kerr.GroupAuthorizationFailed):
-		e.tell(what, fail, "Allow READ", "%v", err)
+		e.report(check, statusFail, "Allow READ", "%v", err)
 	case err == nil, errors.Is(err, kerr.UnknownMemberID), errors.Is(err, kerr.GroupIDNotFound), errors.Is(err, kerr.IllegalGeneration), errors.Is(err, kerr.InconsistentGroupProtocol):
-		e.tell(what, ok, "", "READ is allowed")
+		e.report(check, statusOK, "", "READ is allowed")
 	default:
-		e.tell(what, warn, "Check that READ is allowed", "cannot check: %v", err)
+		e.report(check, statusWarn, "Check that READ is allowed", "cannot check: %v", err)
 	}
 }
 
 // checkTransactionalIDACLs checks Describe on one of the service's transactional IDs. Write is not
 // checked, because InitProducerID would fence the running service.
-func (e *exam) idAccess(ctx context.Context) {
+func (e *checker) checkTransactionalIDACLs(ctx context.Context) {
 	id := e.prefix + "-snapshot-0"
-	what := "ACLs of TransactionalId " + e.prefix + "-snapshot-*"
+	check := "ACLs of TransactionalId " + e.prefix + "-snapshot-*"
 	r := kmsg.NewPtrDescribeTransactionsRequest()
 	r.TransactionalIDs = []string{id}
 	resp, err := r.RequestWith(ctx, e.cl)
 	if err == nil {
-		err = errNotAnswered
+		err = errMissingFromResponse
 		for _, t := range resp.TransactionStates {
 			err = kerr.ErrorForCode(t.ErrorCode)
 		}
 	}
 	switch {
 	case err == nil, errors.Is(err, kerr.TransactionalIDNotFound):
-		e.tell(what, ok, "", "Describe is allowed on %s; Write is needed too, but cannot be checked without fencing the service", id)
+		e.report(check, statusOK, "", "Describe is allowed on %s; Write is needed too, but cannot be checked without fencing the service", id)
 	case errors.Is(err, kerr.TransactionalIDAuthorizationFailed):
-		e.tell(what, fail, "Allow Write and Describe", "%v", err)
+		e.report(check, statusFail, "Allow Write and Describe", "%v", err)
 	default:
-		e.tell(what, warn, "Check that Write and Describe are allowed", "cannot check: %v", err)
+		e.report(check, statusWarn, "Check that Write and Describe are allowed", "cannot check: %v", err)
 	}
 }

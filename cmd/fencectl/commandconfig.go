@@ -18,13 +18,13 @@ func (s *settings) readCommandConfig(given map[string]bool) error {
 	if err != nil {
 		return err
 	}
-	p := properties(string(text))
-	if servers := p["bootstrap.servers"]; servers != "" && !given["brokers"] {
+	props := parseProperties(string(text))
+	if servers := props["bootstrap.servers"]; servers != "" && !given["brokers"] {
 		if err := setBrokers(s, servers); err != nil {
 			return fmt.Errorf("bootstrap.servers %q: %w", servers, err)
 		}
 	}
-	protocol := strings.ToUpper(p["security.protocol"])
+	protocol := strings.ToUpper(props["security.protocol"])
 	switch protocol {
 	case "", "PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL":
 	default:
@@ -32,29 +32,29 @@ func (s *settings) readCommandConfig(given map[string]bool) error {
 	}
 	s.tls = s.tls || strings.HasSuffix(protocol, "SSL")
 	if strings.HasPrefix(protocol, "SASL") && !given["sasl"] {
-		if err := s.readLogin(p); err != nil {
+		if err := s.readSASL(props); err != nil {
 			return err
 		}
 	}
 	if !s.tls {
 		return nil
 	}
-	if how, set := p["ssl.endpoint.identification.algorithm"]; set && how == "" && s.tlsServerName == "" {
+	if algorithm, set := props["ssl.endpoint.identification.algorithm"]; set && algorithm == "" && s.tlsServerName == "" {
 		return fmt.Errorf("ssl.endpoint.identification.algorithm is empty, but disabling host name verification is not supported; pass --tls-server-name with a name from the brokers' certificates")
 	}
 	for _, store := range []struct {
 		name string
-		to   []*string
+		path []*string
 	}{{"truststore", []*string{&s.tlsCA}}, {"keystore", []*string{&s.tlsCert, &s.tlsKey}}} {
-		file := p["ssl."+store.name+".location"]
-		if file == "" || *store.to[0] != "" {
+		file := props["ssl."+store.name+".location"]
+		if file == "" || *store.path[0] != "" {
 			continue
 		}
-		if kind := p["ssl."+store.name+".type"]; !strings.EqualFold(kind, "PEM") {
+		if kind := props["ssl."+store.name+".type"]; !strings.EqualFold(kind, "PEM") {
 			return fmt.Errorf("ssl.%s.location %q: JKS and PKCS12 are not supported; set ssl.%[1]s.type=PEM and use a PEM file. Convert JKS to PKCS12 with keytool -importkeystore, and PKCS12 to PEM with: openssl pkcs12 -nodes -in STORE.p12 -out STORE.pem", store.name, file)
 		}
-		for _, to := range store.to {
-			*to = file
+		for _, path := range store.path {
+			*path = file
 		}
 	}
 	return nil
@@ -67,17 +67,17 @@ var (
 )
 
 // readSASL reads the SASL mechanism, and the user name and password in sasl.jaas.config.
-func (s *settings) readLogin(p map[string]string) error {
-	if err := setSASL(s, strings.ToLower(p["sasl.mechanism"])); err != nil {
-		return fmt.Errorf("sasl.mechanism %q: %w", p["sasl.mechanism"], err)
+func (s *settings) readSASL(props map[string]string) error {
+	if err := setSASL(s, strings.ToLower(props["sasl.mechanism"])); err != nil {
+		return fmt.Errorf("sasl.mechanism %q: %w", props["sasl.mechanism"], err)
 	}
-	of := func(what *regexp.Regexp) string {
-		if text := what.FindStringSubmatch(p["sasl.jaas.config"]); text != nil {
-			return jaasEscape.ReplaceAllString(text[1], "$1")
+	jaasOption := func(pattern *regexp.Regexp) string {
+		if match := pattern.FindStringSubmatch(props["sasl.jaas.config"]); match != nil {
+			return jaasEscape.ReplaceAllString(match[1], "$1")
 		}
 		return ""
 	}
-	user, password := of(jaasUser), of(jaasPassword)
+	user, password := jaasOption(jaasUser), jaasOption(jaasPassword)
 	if s.saslUser = cmp.Or(s.saslUser, user); s.saslUser == user {
 		s.saslPassword = cmp.Or(password, s.saslPassword)
 	} else { // --sasl-user names a different user, so prefer the password from the environment
@@ -88,8 +88,8 @@ func (s *settings) readLogin(p map[string]string) error {
 
 // parseProperties parses the Java properties format, in which =, : or whitespace separates a key
 // from its value. It decodes only the common escapes, and only in values.
-func properties(text string) map[string]string {
-	all := make(map[string]string)
+func parseProperties(text string) map[string]string {
+	props := make(map[string]string)
 	for _, line := range propertyLines(text) {
 		end := strings.IndexAny(line, "=: \t")
 		if end < 0 {
@@ -99,9 +99,9 @@ func properties(text string) map[string]string {
 		if value != "" && strings.ContainsRune("=:", rune(value[0])) {
 			value = strings.TrimLeft(value[1:], " \t")
 		}
-		all[line[:end]] = strings.NewReplacer(`\\`, `\`, `\:`, ":", `\=`, "=", `\#`, "#", `\!`, "!", `\ `, " ", `\t`, "\t", `\n`, "\n").Replace(value)
+		props[line[:end]] = strings.NewReplacer(`\\`, `\`, `\:`, ":", `\=`, "=", `\#`, "#", `\!`, "!", `\ `, " ", `\t`, "\t", `\n`, "\n").Replace(value)
 	}
-	return all
+	return props
 }
 
 var lineEnd = regexp.MustCompile(`\r\n?|\n`)
@@ -109,20 +109,20 @@ var lineEnd = regexp.MustCompile(`\r\n?|\n`)
 // propertyLines returns the logical lines of a properties file, without comments and blank lines. A
 // line that ends in an unescaped backslash continues on the next line. As in Java, a comment cannot
 // be continued, and a continuation line is never a comment.
-func propertyLines(text string) (all []string) {
-	begun := ""
+func propertyLines(text string) (lines []string) {
+	current := ""
 	for _, line := range lineEnd.Split(text+"\n", -1) { // the added newline terminates a trailing continuation
 		line = strings.TrimLeft(line, " \t\f")
-		if begun == "" && (line == "" || strings.ContainsRune("#!", rune(line[0]))) {
+		if current == "" && (line == "" || strings.ContainsRune("#!", rune(line[0]))) {
 			continue
 		}
-		begun += line
+		current += line
 		if backslashes := len(line) - len(strings.TrimRight(line, `\`)); backslashes%2 == 1 {
-			begun = strings.TrimSuffix(begun, `\`)
+			current = strings.TrimSuffix(current, `\`)
 			continue
 		}
-		all = append(all, begun)
-		begun = ""
+		lines = append(lines, current)
+		current = ""
 	}
-	return all
+	return lines
 }

@@ -12,7 +12,7 @@ func TestTheFileOfKafkasToolsSaysHowToConnect(t *testing.T) {
 	read := func(text string, args ...string) (*settings, error) {
 		file := filepath.Join(t.TempDir(), "client.properties")
 		require.NoError(t, os.WriteFile(file, []byte(text), 0o600))
-		c, _ := find("lag")
+		c, _ := findCommand("lag")
 		return parse(c, append([]string{"--group", "g", "--input", "i", "--snapshots", "s", "--command-config", file}, args...))
 	}
 	t.Setenv(brokersVariable, "")
@@ -78,14 +78,14 @@ func TestPropertiesGoOnInTheNextLine(t *testing.T) {
 		"a=b\\\\\\\nc":                         {"a": `b\c`},
 		"a=b\\":                                {"a": "b"},
 	} {
-		require.Equal(t, want, properties(text), "%q", text)
+		require.Equal(t, want, parseProperties(text), "%q", text)
 	}
 }
 
 func FuzzProperties(f *testing.F) {
 	f.Add("a=b\nc : d\\\n  e\n#f\n\\")
 	f.Fuzz(func(t *testing.T, text string) {
-		for key := range properties(text) {
+		for key := range parseProperties(text) {
 			require.NotContains(t, key, "\n")
 		}
 	})

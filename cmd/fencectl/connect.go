@@ -31,17 +31,17 @@ var mechanisms = map[string]func(user, password string) sasl.Mechanism{
 
 // ClientOptions returns the kgo options for the seed brokers, TLS and SASL. It returns a
 // *cli.UsageError if a certificate or key cannot be loaded.
-func (s *settings) clientOptions() ([]kgo.Opt, error) {
+func (s *settings) ClientOptions() ([]kgo.Opt, error) {
 	opts := []kgo.Opt{
 		kgo.SeedBrokers(s.brokers...), kgo.ClientID("fencectl"), kgo.DisableClientMetrics(),
 		kgo.DialTimeout(min(s.timeout/3, 10*time.Second)),
 	}
 	if s.tls {
-		c, err := s.tlsConfig()
+		config, err := s.tlsConfig()
 		if err != nil {
 			return nil, err
 		}
-		opts = append(opts, kgo.DialTLSConfig(c))
+		opts = append(opts, kgo.DialTLSConfig(config))
 	}
 	if s.sasl != "" {
 		opts = append(opts, kgo.SASL(mechanisms[s.sasl](s.saslUser, s.saslPassword)))
@@ -52,7 +52,7 @@ func (s *settings) clientOptions() ([]kgo.Opt, error) {
 // Connect creates a client and blocks until a broker responds to it. The caller must close the
 // client.
 func connect(ctx context.Context, s *settings) (*kgo.Client, error) {
-	opts, err := s.clientOptions()
+	opts, err := s.ClientOptions()
 	if err != nil {
 		return nil, err
 	}
@@ -70,13 +70,13 @@ func connect(ctx context.Context, s *settings) (*kgo.Client, error) {
 }
 
 func (s *settings) tlsConfig() (*tls.Config, error) {
-	c := &tls.Config{ServerName: s.tlsServerName}
+	config := &tls.Config{ServerName: s.tlsServerName}
 	if s.tlsCA != "" {
 		pem, err := os.ReadFile(s.tlsCA)
 		if err != nil {
 			return nil, &usageError{fmt.Errorf("--tls-ca: %w", err)}
 		}
-		if c.RootCAs = x509.NewCertPool(); !c.RootCAs.AppendCertsFromPEM(pem) {
+		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(pem) {
 			return nil, &usageError{fmt.Errorf("--tls-ca %q: the file contains no PEM certificate", s.tlsCA)}
 		}
 	}
@@ -85,9 +85,9 @@ func (s *settings) tlsConfig() (*tls.Config, error) {
 		if err != nil {
 			return nil, &usageError{fmt.Errorf("--tls-cert %q, --tls-key %q: %w", s.tlsCert, s.tlsKey, err)}
 		}
-		c.Certificates = []tls.Certificate{pair}
+		config.Certificates = []tls.Certificate{pair}
 	}
-	return c, nil
+	return config, nil
 }
 
-var errNotAnswered = errors.New("missing from the broker's response")
+var errMissingFromResponse = errors.New("missing from the broker's response")

@@ -16,9 +16,9 @@ import (
 
 // checkPartitioner checks the keys of each input's latest records against --partitioner, as a
 // running service does.
-func (e *exam) partitioner(ctx context.Context) {
+func (e *checker) checkPartitioner(ctx context.Context) {
 	const check = "partitioner"
-	primary, err := e.topic(ctx, e.input)
+	primary, err := e.Topic(ctx, e.input)
 	n := len(primary.Partitions)
 	if err != nil || n < 2 {
 		return // checkTopics reports the error, and one partition fits any partitioner
@@ -30,7 +30,7 @@ func (e *exam) partitioner(ctx context.Context) {
 	for _, input := range inputs {
 		partitions, err := e.newestKeys(ctx, input)
 		if err != nil {
-			e.tell(check, warn, "Check that "+input+" exists and that Read is allowed on it", "cannot check: %v", err)
+			e.report(check, statusWarn, "Check that "+input+" exists and that Read is allowed on it", "cannot check: %v", err)
 			return
 		}
 		for id, keys := range partitions {
@@ -45,19 +45,19 @@ func (e *exam) partitioner(ctx context.Context) {
 	}
 	switch err := monitor.Mismatch(); {
 	case errors.Is(err, placement.ErrNotCopartitioned):
-		e.tell(check, fail, "This does not apply if the inputs share no keys", "assuming %s: %v", name, err)
+		e.report(check, statusFail, "This does not apply if the inputs share no keys", "assuming %s: %v", name, err)
 	case err != nil:
-		e.tell(check, warn, "If the service has that option, pass --partitioner. This does not apply to a flow with Spec.Key", "assuming %s: %v", name, err)
+		e.report(check, statusWarn, "If the service has that option, pass --partitioner. This does not apply to a flow with Spec.Key", "assuming %s: %v", name, err)
 	case misplaced > 0:
-		e.tell(check, ok, "", "%d of %d sampled keys do not fit %s: too few to tell why, or written before partitions were added", misplaced, sampled, name)
+		e.report(check, statusOK, "", "%d of %d sampled keys do not fit %s: too few to tell why, or written before partitions were added", misplaced, sampled, name)
 	default:
-		e.tell(check, ok, "", "%d sampled keys, and none contradicts %s", sampled, name)
+		e.report(check, statusOK, "", "%d sampled keys, and none contradicts %s", sampled, name)
 	}
 }
 
 // newestKeys returns the keys of a topic's latest records, indexed by partition.
-func (e *exam) newestKeys(ctx context.Context, topic string) ([]map[string]bool, error) {
-	t, err := e.topic(ctx, topic)
+func (e *checker) newestKeys(ctx context.Context, topic string) ([]map[string]bool, error) {
+	t, err := e.Topic(ctx, topic)
 	if err != nil {
 		return nil, err
 	}
@@ -65,7 +65,7 @@ func (e *exam) newestKeys(ctx context.Context, topic string) ([]map[string]bool,
 }
 
 // allInputs returns --input and the other input topics named in its commit metadata.
-func (e *exam) allInputs(ctx context.Context) []string {
+func (e *checker) allInputs(ctx context.Context) []string {
 	inputs := []string{e.input}
 	committed, _ := e.adm.FetchOffsetsForTopics(ctx, e.group, e.input) // checkGroupACLs reports denied access
 	committed.Each(func(o kadm.OffsetResponse) {

@@ -13,7 +13,7 @@ import (
 )
 
 // fill writes 100 keys to a topic of two partitions.
-func (b *bench) fill(topic string, by kgo.PartitionerHasher) {
+func (b *fixture) fill(topic string, by kgo.PartitionerHasher) {
 	var records []*kgo.Record
 	for i := range 100 {
 		key := fmt.Append(nil, "key-", i)
@@ -23,25 +23,25 @@ func (b *bench) fill(topic string, by kgo.PartitionerHasher) {
 }
 
 func TestDoctorNamesThePartitioner(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.fill("orders", persistence.CRC32)
-	text, _ := b.call(exitOK, with("doctor", "--prefix", "p")...)
+	text, _ := b.call(exitOK, serviceArgs("doctor", "--prefix", "p")...)
 	require.Regexp(t, `warn  partitioner: .*keys of orders .* CRC32 \(librdkafka\)`, text)
-	text, _ = b.call(exitOK, with("doctor", "--prefix", "p", "--partitioner", "crc32")...)
+	text, _ = b.call(exitOK, serviceArgs("doctor", "--prefix", "p", "--partitioner", "crc32")...)
 	require.Contains(t, text, "ok    partitioner: 100 sampled keys")
-	b.call(exitUsage, with("doctor", "--prefix", "p", "--partitioner", "original")...)
+	b.call(exitUsage, serviceArgs("doctor", "--prefix", "p", "--partitioner", "original")...)
 
 	require.NoError(t, b.cluster.CreateTopic("profiles", 2, nil))
 	b.fill("profiles", persistence.FNV1a)
 	var offsets kadm.Offsets
 	offsets.Add(kadm.Offset{Topic: "orders", LeaderEpoch: -1, Metadata: format.Metadata{Secondary: []string{"profiles"}}.String()})
 	require.NoError(t, kadm.NewClient(b.client()).CommitAllOffsets(b.ctx, "g", offsets))
-	text, _ = b.call(exitWrong, with("doctor", "--prefix", "p")...)
+	text, _ = b.call(exitProblem, serviceArgs("doctor", "--prefix", "p")...)
 	require.Regexp(t, `FAIL  partitioner: .*orders fit CRC32 .*profiles fit FNV-1a`, text)
 }
 
 func TestGetAssumesNoPartitioner(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.fill("state", func(key []byte, n int) int { return 1 - persistence.Murmur2(key, n) })
 	text, _ := b.call(exitOK, "get", "key-7", "--snapshots", "state")
 	require.Equal(t, "key-7", text)

@@ -10,10 +10,10 @@ import (
 )
 
 func TestDoctorsCommandsRunAsPrinted(t *testing.T) {
-	b := newBench(t, kfake.EnableSASL(), kfake.Superuser("PLAIN", "admin", "secret"))
+	b := newFixture(t, kfake.EnableSASL(), kfake.Superuser("PLAIN", "admin", "secret"))
 	t.Setenv(passwordVariable, "secret")
 	require.NoError(t, b.cluster.CreateTopic("deletes", 2, map[string]string{"cleanup.policy": "delete"}))
-	text, _ := b.call(exitWrong, "doctor", "--group", "g", "--input", "orders", "--snapshots", "deletes", "--prefix", "p", "--sasl", "plain", "--sasl-user", "admin")
+	text, _ := b.call(exitProblem, "doctor", "--group", "g", "--input", "orders", "--snapshots", "deletes", "--prefix", "p", "--sasl", "plain", "--sasl-user", "admin")
 	commands := regexp.MustCompile(`kafka-configs\.sh .*`).FindAllString(text, -1)
 	require.NotEmpty(t, commands)
 	for _, command := range commands {

@@ -15,30 +15,30 @@ import (
 // checkHangingTransactions searches all topics for the service's hanging transactions. If there are
 // none, it checks whether another producer's transaction blocks the output topics or the group's
 // offsets.
-func (e *exam) hangingTransactions(ctx context.Context) {
+func (e *checker) checkHangingTransactions(ctx context.Context) {
 	const check = "transactions"
 	found, err := e.findHanging(ctx)
 	for _, t := range found {
-		e.tell(check, fail, e.finder().Remedy(), "%v", t)
+		e.report(check, statusFail, e.finder().Remedy(), "%v", t)
 	}
 	if err != nil {
-		e.tell(check, warn, "Run doctor again when all brokers are up", "%v", err)
+		e.report(check, statusWarn, "Run doctor again when all brokers are up", "%v", err)
 	}
 	if len(found) > 0 {
 		return
 	}
-	for _, topic := range e.written() {
+	for _, topic := range e.outputTopics() {
 		diagnoses, _ := persistence.Diagnose(ctx, e.cl, topic) // checkOutputTopics reports a missing topic
 		for _, d := range diagnoses {
 			if d.Condition == persistence.TransactionHanging {
-				e.tell(check, fail, "", "partition %d of %s: %v", d.Partition, topic, d)
+				e.report(check, statusFail, "", "partition %d of %s: %v", d.Partition, topic, d)
 			} else if d.Condition != persistence.Readable && len(d.Notes) > 0 {
-				e.tell(check, warn, "", "partition %d of %s: %v", d.Partition, topic, d)
+				e.report(check, statusWarn, "", "partition %d of %s: %v", d.Partition, topic, d)
 			}
 		}
 	}
 	if stuck := e.stuckOffsets(ctx); len(stuck) > 0 {
-		e.tell("offsets", fail, "", "partitions %v of %s have no stable offset: %v", stuck, e.input, e.finder().ExplainPending(ctx, e.group, pendingLimit))
+		e.report("offsets", statusFail, "", "partitions %v of %s have no stable offset: %v", stuck, e.input, e.finder().ExplainPending(ctx, e.group, pendingLimit))
 	}
 }
 
@@ -47,8 +47,8 @@ const pendingLimit = 3 * time.Second
 
 // stuckOffsets lists the input partitions whose offset stays pending and unchanged. It needs no
 // permission on __consumer_offsets.
-func (e *exam) stuckOffsets(ctx context.Context) (stuck []int32) {
-	input, err := e.topic(ctx, e.input)
+func (e *checker) stuckOffsets(ctx context.Context) (stuck []int32) {
+	input, err := e.Topic(ctx, e.input)
 	if err != nil {
 		return nil // checkTopics reports the error
 	}

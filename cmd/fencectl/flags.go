@@ -58,66 +58,66 @@ const (
 	passwordVariable = "FENCECTL_SASL_PASSWORD"
 )
 
-var setBrokers = list(func(s *settings) *[]string { return &s.brokers }, "HOST:PORT")
+var setBrokers = listFlag(func(s *settings) *[]string { return &s.brokers }, "HOST:PORT")
 
 // option describes a command-line flag. An option without a placeholder is boolean.
 type option struct {
-	name, value, usage string
-	common             bool // accepted by all subcommands
-	set                func(s *settings, value string) error
+	name, placeholder, usage string
+	global                   bool // accepted by all subcommands
+	set                      func(s *settings, value string) error
 }
 
 // options lists all flags in the order in which help prints them.
 var options = []option{
-	{"group", "GROUP", "the service's consumer group", false, text(func(s *settings) *string { return &s.group })},
-	{"input", "TOPIC", "the input topic", false, text(func(s *settings) *string { return &s.input })},
-	{"snapshots", "TOPIC", "the snapshot topic", false, text(func(s *settings) *string { return &s.snapshots })},
-	{"prefix", "PREFIX", "the service's TransactionalIDPrefix", false, text(func(s *settings) *string { return &s.prefix })},
-	{"transaction-timeout", "DURATION", "the service's TransactionTimeout (default 1m)", false, duration(func(s *settings) *time.Duration { return &s.transactionTimeout })},
-	{"outputs", "TOPIC,...", "the service's output topics", false, list(func(s *settings) *[]string { return &s.outputs }, "TOPIC")},
-	{"dead-letters", "TOPIC", "the service's dead-letter topic", false, text(func(s *settings) *string { return &s.deadLetters })},
-	{"limit", "N", "show at most N keys (default all)", false, positive(func(s *settings) *int { return &s.limit })},
+	{"group", "GROUP", "the service's consumer group", false, stringFlag(func(s *settings) *string { return &s.group })},
+	{"input", "TOPIC", "the input topic", false, stringFlag(func(s *settings) *string { return &s.input })},
+	{"snapshots", "TOPIC", "the snapshot topic", false, stringFlag(func(s *settings) *string { return &s.snapshots })},
+	{"prefix", "PREFIX", "the service's TransactionalIDPrefix", false, stringFlag(func(s *settings) *string { return &s.prefix })},
+	{"transaction-timeout", "DURATION", "the service's TransactionTimeout (default 1m)", false, durationFlag(func(s *settings) *time.Duration { return &s.transactionTimeout })},
+	{"outputs", "TOPIC,...", "the service's output topics", false, listFlag(func(s *settings) *[]string { return &s.outputs }, "TOPIC")},
+	{"dead-letters", "TOPIC", "the service's dead-letter topic", false, stringFlag(func(s *settings) *string { return &s.deadLetters })},
+	{"limit", "N", "show at most N keys (default all)", false, positiveIntFlag(func(s *settings) *int { return &s.limit })},
 	{"key-format", "FORMAT", "encoding of keys in arguments and output: text, hex or base64 (default text)", false, setKeyFormat},
-	{"topic", "TOPIC", "the dead-letter topic", false, text(func(s *settings) *string { return &s.redrive.topic })},
-	{"match", "TEXT", "select only dead letters whose exception message contains TEXT", false, text(func(s *settings) *string { return &s.redrive.match })},
-	{"original-topic", "TOPIC", "select only dead letters that came from this topic", false, text(func(s *settings) *string { return &s.redrive.original })},
-	{"now", "", "use the current time instead of the original timestamps", false, truth(func(s *settings) *bool { return &s.redrive.now })},
-	{"to", "TOPIC", "replay to this topic (default: each record's original topic)", false, text(func(s *settings) *string { return &s.redrive.to })},
-	{"max", "N", "replay at most N records (default all)", false, positive(func(s *settings) *int { return &s.redrive.max })},
-	{"skip-malformed", "", "skip records with missing or malformed dead-letter headers", false, truth(func(s *settings) *bool { return &s.redrive.skipMalformed })},
+	{"topic", "TOPIC", "the dead-letter topic", false, stringFlag(func(s *settings) *string { return &s.redrive.Topic })},
+	{"match", "TEXT", "select only dead letters whose exception message contains TEXT", false, stringFlag(func(s *settings) *string { return &s.redrive.Match })},
+	{"original-topic", "TOPIC", "select only dead letters that came from this topic", false, stringFlag(func(s *settings) *string { return &s.redrive.OriginalTopic })},
+	{"now", "", "use the current time instead of the original timestamps", false, boolFlag(func(s *settings) *bool { return &s.redrive.UseCurrentTime })},
+	{"to", "TOPIC", "replay to this topic (default: each record's original topic)", false, stringFlag(func(s *settings) *string { return &s.redrive.TargetTopic })},
+	{"max", "N", "replay at most N records (default all)", false, positiveIntFlag(func(s *settings) *int { return &s.redrive.MaxRecords })},
+	{"skip-malformed", "", "skip records with missing or malformed dead-letter headers", false, boolFlag(func(s *settings) *bool { return &s.redrive.SkipMalformed })},
 	{"partitioner", "NAME", "the producers' partitioner: murmur2 (Java, franz-go; default), fnv1a (Sarama) or crc32 (librdkafka)", false, setPartitioner},
-	{"from", "N", "the input's previous partition count, if the snapshot topic was already expanded; or its intermediate count, if the input was expanded twice", false, positive(func(s *settings) *int { return &s.repartition.from })},
-	{"settled", "", "confirm that all producers are stopped or have discovered the new partitions", false, truth(func(s *settings) *bool { return &s.repartition.settled })},
-	{"drain", "", "let the service start on the old partitions to process their backlog before the move", false, truth(func(s *settings) *bool { return &s.repartition.drain })},
-	{"transactional-id", "ID", "resolve only this transaction (default all)", false, text(func(s *settings) *string { return &s.transactionalID })},
+	{"from", "N", "the input's previous partition count, if the snapshot topic was already expanded; or its intermediate count, if the input was expanded twice", false, positiveIntFlag(func(s *settings) *int { return &s.repartition.from })},
+	{"settled", "", "confirm that all producers are stopped or have discovered the new partitions", false, boolFlag(func(s *settings) *bool { return &s.repartition.settled })},
+	{"drain", "", "let the service start on the old partitions to process their backlog before the move", false, boolFlag(func(s *settings) *bool { return &s.repartition.drain })},
+	{"transactional-id", "ID", "resolve only this transaction (default all)", false, stringFlag(func(s *settings) *string { return &s.transactionalID })},
 	{"outcome", "OUTCOME", "commit or abort, if the coordinator's log does not show it", false, setOutcome},
-	{"dry-run", "", "show what would be replayed, and change nothing", false, truth(func(s *settings) *bool { return &s.redrive.dryRun })},
+	{"dry-run", "", "show what would be replayed, and change nothing", false, boolFlag(func(s *settings) *bool { return &s.redrive.dryRun })},
 
 	{"partition", "N", "only this partition (default all)", true, setPartition},
 	{"brokers", "HOST:PORT,...", "bootstrap servers (default $" + brokersVariable + ", else localhost:9092)", true, setBrokers},
-	{"timeout", "DURATION", "time limit for the whole command (default 30s)", true, duration(func(s *settings) *time.Duration { return &s.timeout })},
+	{"timeout", "DURATION", "time limit for the whole command (default 30s)", true, durationFlag(func(s *settings) *time.Duration { return &s.timeout })},
 	{"format", "FORMAT", "output format: text, or json for one object per line (default text)", true, setFormat},
-	{"command-config", "FILE", "Kafka client properties file (see the limits below); overrides environment variables and is overridden by options", true, text(func(s *settings) *string { return &s.commandConfig })},
-	{"tls", "", "connect with TLS", true, truth(func(s *settings) *bool { return &s.tls })},
-	{"tls-ca", "FILE", "trust only the CA certificates in this PEM file", true, text(func(s *settings) *string { return &s.tlsCA })},
-	{"tls-cert", "FILE", "client certificate for mTLS, in PEM format", true, text(func(s *settings) *string { return &s.tlsCert })},
-	{"tls-key", "FILE", "unencrypted private key of the client certificate, in PEM format", true, text(func(s *settings) *string { return &s.tlsKey })},
-	{"tls-server-name", "NAME", "host name to verify in broker certificates (default: the broker's host)", true, text(func(s *settings) *string { return &s.tlsServerName })},
+	{"command-config", "FILE", "Kafka client properties file (see the limits below); overrides environment variables and is overridden by options", true, stringFlag(func(s *settings) *string { return &s.commandConfig })},
+	{"tls", "", "connect with TLS", true, boolFlag(func(s *settings) *bool { return &s.tls })},
+	{"tls-ca", "FILE", "trust only the CA certificates in this PEM file", true, stringFlag(func(s *settings) *string { return &s.tlsCA })},
+	{"tls-cert", "FILE", "client certificate for mTLS, in PEM format", true, stringFlag(func(s *settings) *string { return &s.tlsCert })},
+	{"tls-key", "FILE", "unencrypted private key of the client certificate, in PEM format", true, stringFlag(func(s *settings) *string { return &s.tlsKey })},
+	{"tls-server-name", "NAME", "host name to verify in broker certificates (default: the broker's host)", true, stringFlag(func(s *settings) *string { return &s.tlsServerName })},
 	{"sasl", "MECHANISM", "SASL mechanism: plain, scram-sha-256 or scram-sha-512", true, setSASL},
-	{"sasl-user", "NAME", "SASL user name", true, text(func(s *settings) *string { return &s.saslUser })},
-	{"sasl-password-file", "FILE", "file that contains the SASL password (default: the value of $" + passwordVariable + ")", true, text(func(s *settings) *string { return &s.passwordFile })},
+	{"sasl-user", "NAME", "SASL user name", true, stringFlag(func(s *settings) *string { return &s.saslUser })},
+	{"sasl-password-file", "FILE", "file that contains the SASL password (default: the value of $" + passwordVariable + ")", true, stringFlag(func(s *settings) *string { return &s.passwordFile })},
 }
 
 // shortNames maps an option's name to its one-letter alias.
-var short = map[string]string{"format": "o"}
+var shortNames = map[string]string{"format": "o"}
 
 // optionByName returns the named option. It panics if there is none.
-func named(name string) option {
+func optionByName(name string) option {
 	return options[slices.IndexFunc(options, func(o option) bool { return o.name == name })]
 }
 
 // stringFlag returns a setter that stores a non-empty value in the given field.
-func text(field func(*settings) *string) func(*settings, string) error {
+func stringFlag(field func(*settings) *string) func(*settings, string) error {
 	return func(s *settings, value string) error {
 		if value == "" {
 			return errors.New("must not be empty")
@@ -127,7 +127,7 @@ func text(field func(*settings) *string) func(*settings, string) error {
 	}
 }
 
-func duration(field func(*settings) *time.Duration) func(*settings, string) error {
+func durationFlag(field func(*settings) *time.Duration) func(*settings, string) error {
 	return func(s *settings, value string) error {
 		d, err := time.ParseDuration(value)
 		if err != nil || d <= 0 {
@@ -138,18 +138,18 @@ func duration(field func(*settings) *time.Duration) func(*settings, string) erro
 	}
 }
 
-func list(field func(*settings) *[]string, of string) func(*settings, string) error {
+func listFlag(field func(*settings) *[]string, placeholder string) func(*settings, string) error {
 	return func(s *settings, value string) error {
-		all := strings.Split(value, ",")
-		if slices.Contains(all, "") {
-			return fmt.Errorf("must be a comma-separated list of %s", of)
+		items := strings.Split(value, ",")
+		if slices.Contains(items, "") {
+			return fmt.Errorf("must be a comma-separated list of %s", placeholder)
 		}
-		*field(s) = all
+		*field(s) = items
 		return nil
 	}
 }
 
-func positive(field func(*settings) *int) func(*settings, string) error {
+func positiveIntFlag(field func(*settings) *int) func(*settings, string) error {
 	return func(s *settings, value string) error {
 		n, err := strconv.Atoi(value)
 		if err != nil || n < 1 {
@@ -160,7 +160,7 @@ func positive(field func(*settings) *int) func(*settings, string) error {
 	}
 }
 
-func truth(field func(*settings) *bool) func(*settings, string) error {
+func boolFlag(field func(*settings) *bool) func(*settings, string) error {
 	return func(s *settings, value string) (err error) {
 		if *field(s), err = strconv.ParseBool(value); err != nil {
 			return errors.New("must be true or false, or have no value")
@@ -211,38 +211,38 @@ type usageError struct{ error }
 func parse(c command, args []string) (*settings, error) {
 	s := &settings{timeout: 30 * time.Second, transactionTimeout: time.Minute, partition: -1, keyFormat: "text", outcome: hanging.Unknown,
 		saslPassword: os.Getenv(passwordVariable)}
-	var faults []error
-	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
+	var errs []error
+	addError := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 
 	if err := setBrokers(s, cmp.Or(os.Getenv(brokersVariable), "localhost:9092")); err != nil {
-		fault("$%s %q: %w", brokersVariable, os.Getenv(brokersVariable), err)
+		addError("$%s %q: %w", brokersVariable, os.Getenv(brokersVariable), err)
 	}
 	fs := flag.NewFlagSet(c.name, flag.ContinueOnError)
 	fs.SetOutput(io.Discard)
 	fs.Usage = func() {}
 	given := make(map[string]bool)
 	for _, o := range options {
-		if !c.knows(o) {
+		if !c.accepts(o) {
 			continue
 		}
 		set := func(value string) error {
 			given[o.name] = true
 			if err := o.set(s, value); err != nil {
-				fault("--%s %q: %w", o.name, value, err)
+				addError("--%s %q: %w", o.name, value, err)
 			}
 			return nil
 		}
-		if o.value == "" {
+		if o.placeholder == "" {
 			fs.BoolFunc(o.name, o.usage, set)
 		} else {
 			fs.Func(o.name, o.usage, set)
 		}
-		if name := short[o.name]; name != "" {
+		if name := shortNames[o.name]; name != "" {
 			fs.Func(name, o.usage, set)
 		}
 	}
 	var arguments []string
-	strange := false
+	hasBadFlag := false
 	for len(args) > 0 {
 		err := fs.Parse(args)
 		args = fs.Args()
@@ -250,31 +250,31 @@ func parse(c command, args []string) (*settings, error) {
 		case errors.Is(err, flag.ErrHelp):
 			return nil, err
 		case err != nil: // unknown flag, or flag without its value
-			strange = true
-			fault("%w", err)
+			hasBadFlag = true
+			addError("%w", err)
 		case len(args) > 0:
 			arguments, args = append(arguments, args[0]), args[1:]
 		}
 	}
-	for _, name := range c.needs {
+	for _, name := range c.required {
 		if !given[name] {
-			fault("--%s %s is required: %s", name, named(name).value, named(name).usage)
+			addError("--%s %s is required: %s", name, optionByName(name).placeholder, optionByName(name).usage)
 		}
 	}
-	if !strange { // the value of an unknown flag would be misreported as an argument
+	if !hasBadFlag { // the value of an unknown flag would be misreported as an argument
 		if err := s.setArguments(c, arguments); err != nil {
-			faults = append(faults, err)
+			errs = append(errs, err)
 		}
 	}
 	if s.commandConfig != "" {
 		if err := s.readCommandConfig(given); err != nil {
-			fault("--command-config %q: %w", s.commandConfig, err)
-			return s, errors.Join(faults...)
+			addError("--command-config %q: %w", s.commandConfig, err)
+			return s, errors.Join(errs...)
 		}
 	}
-	faults = append(faults, s.checkTLS(given)...)
-	faults = append(faults, s.checkSASL(given)...)
-	return s, errors.Join(faults...)
+	errs = append(errs, s.checkTLS(given)...)
+	errs = append(errs, s.resolveSASL(given)...)
+	return s, errors.Join(errs...)
 }
 
 // setArguments validates the positional arguments. The only one that any subcommand takes is a
@@ -297,41 +297,41 @@ func (s *settings) setArguments(c command, arguments []string) error {
 	return nil
 }
 
-func (s *settings) checkTLS(given map[string]bool) (faults []error) {
+func (s *settings) checkTLS(given map[string]bool) (errs []error) {
 	for _, name := range []string{"tls-ca", "tls-cert", "tls-key", "tls-server-name"} {
 		if given[name] && !s.tls {
-			faults = append(faults, fmt.Errorf("--%s requires --tls", name))
+			errs = append(errs, fmt.Errorf("--%s requires --tls", name))
 		}
 	}
 	if given["tls-cert"] != given["tls-key"] {
-		faults = append(faults, errors.New("--tls-cert and --tls-key must be used together"))
+		errs = append(errs, errors.New("--tls-cert and --tls-key must be used together"))
 	}
-	return faults
+	return errs
 }
 
 // resolveSASL validates the SASL settings and reads the password file, which overrides any other
 // password.
-func (s *settings) checkSASL(given map[string]bool) (faults []error) {
+func (s *settings) resolveSASL(given map[string]bool) (errs []error) {
 	for _, name := range []string{"sasl-user", "sasl-password-file"} {
 		if given[name] && s.sasl == "" {
-			faults = append(faults, fmt.Errorf("--%s requires --sasl", name))
+			errs = append(errs, fmt.Errorf("--%s requires --sasl", name))
 		}
 	}
 	if s.sasl == "" {
-		return faults
+		return errs
 	}
 	if s.saslUser == "" {
-		faults = append(faults, fmt.Errorf("--sasl %s: --sasl-user is required", s.sasl))
+		errs = append(errs, fmt.Errorf("--sasl %s: --sasl-user is required", s.sasl))
 	}
 	if s.passwordFile != "" {
 		password, err := os.ReadFile(s.passwordFile)
 		if err != nil {
-			return append(faults, fmt.Errorf("--sasl-password-file: %w", err))
+			return append(errs, fmt.Errorf("--sasl-password-file: %w", err))
 		}
 		s.saslPassword = strings.TrimRight(string(password), "\r\n")
 	}
 	if s.saslPassword == "" {
-		faults = append(faults, fmt.Errorf("--sasl %s: a password is required; use --sasl-password-file or set $%s", s.sasl, passwordVariable))
+		errs = append(errs, fmt.Errorf("--sasl %s: a password is required; use --sasl-password-file or set $%s", s.sasl, passwordVariable))
 	}
-	return faults
+	return errs
 }

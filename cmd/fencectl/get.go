@@ -14,15 +14,15 @@ var getCommand = command{
 	name:     "get",
 	argument: "KEY",
 	summary:  "print the latest committed snapshot of a key",
-	about: `Prints the latest committed snapshot of a key. In text format, the value is written to
+	description: `Prints the latest committed snapshot of a key. In text format, the value is written to
 standard output byte for byte, without a trailing newline, and its metadata to standard
 error. In JSON, the value is base64-encoded. All partitions are scanned in turn unless
 --partition selects one.
 
 The exit status is 1 if the key has no snapshot or the latest one is a tombstone.`,
-	needs: []string{"snapshots"},
-	takes: []string{"key-format"},
-	run:   get,
+	required: []string{"snapshots"},
+	optional: []string{"key-format"},
+	run:      runGet,
 }
 
 // valueRow is the JSON output of get: a snapshot with its headers and value.
@@ -39,15 +39,15 @@ type headerRow struct {
 	Value []byte `json:"value_base64"`
 }
 
-func get(ctx context.Context, s *session) error {
-	t, partitions, err := s.partitionsOf(ctx, s.snapshots)
+func runGet(ctx context.Context, s *session) error {
+	t, partitions, err := s.selectPartitions(ctx, s.snapshots)
 	if err != nil {
 		return err
 	}
 	var newest *kgo.Record
 	for _, id := range partitions {
 		var found *kgo.Record
-		err := s.readCommitted(ctx, t, id, func(r *kgo.Record) {
+		err := s.ReadCommitted(ctx, t, id, func(r *kgo.Record) {
 			if bytes.Equal(r.Key, s.key) {
 				found = r
 			}
@@ -67,26 +67,26 @@ func get(ctx context.Context, s *session) error {
 		}
 	}
 	if newest == nil {
-		s.note("key %s has no snapshot in %s", s.keyFormat.show(s.key), s.snapshots)
-		return errWrong
+		s.note("key %s has no snapshot in %s", s.keyFormat.format(s.key), s.snapshots)
+		return errProblemFound
 	}
 	_, source, committable := format.SplitHeaders(newest.Headers)
 	if newest.Value == nil {
-		s.note("key %s was deleted: partition %d, log offset %d, %s", s.keyFormat.show(s.key), newest.Partition, newest.Offset, instant(newest.Timestamp))
-		return errWrong
+		s.note("key %s was deleted: partition %d, log offset %d, %s", s.keyFormat.format(s.key), newest.Partition, newest.Offset, FormatTime(newest.Timestamp))
+		return errProblemFound
 	}
 	if s.json {
 		s.out.object(newValueRow(s.keyFormat, newest, source, committable))
 		return nil
 	}
 	s.note("partition %d, log offset %d, source offset %s, committable offset %s, %d bytes, %s",
-		newest.Partition, newest.Offset, number(source), number(committable), len(newest.Value), newest.Timestamp.UTC().Format(time.RFC3339Nano))
+		newest.Partition, newest.Offset, formatNumber(source), formatNumber(committable), len(newest.Value), newest.Timestamp.UTC().Format(time.RFC3339Nano))
 	return s.out.raw(newest.Value)
 }
 
 func newValueRow(f keyFormat, r *kgo.Record, source, committable int64) valueRow {
 	user, _, _ := format.SplitHeaders(r.Headers)
-	row := valueRow{keyRow{Partition: r.Partition, Key: f.show(r.Key), Size: len(r.Value), SourceOffset: source, LogOffset: r.Offset, Time: r.Timestamp},
+	row := valueRow{keyRow{Partition: r.Partition, Key: f.format(r.Key), Size: len(r.Value), SourceOffset: source, LogOffset: r.Offset, Time: r.Timestamp},
 		committable, nil, nil, r.Value}
 	for _, h := range user {
 		if row.Headers == nil {

@@ -39,7 +39,7 @@ func help(args []string, stdout, stderr io.Writer) int {
 		writeHelp(stdout)
 		return exitOK
 	}
-	c, ok := find(args[0])
+	c, ok := findCommand(args[0])
 	if !ok {
 		fmt.Fprintf(stderr, "fencectl: unknown subcommand %q; run fencectl help for a list\n", args[0])
 		return exitUsage
@@ -65,7 +65,7 @@ Usage: fencectl SUBCOMMAND [ARGUMENT] [OPTIONS]
 	fmt.Fprint(t, "  completion\tprint a bash, zsh or fish completion script: source <(fencectl completion bash)\n")
 	t.Flush()
 	fmt.Fprint(w, "\nGlobal options:\n")
-	command{}.writeOptions(w, func(o option) bool { return o.common })
+	command{}.writeOptions(w, func(o option) bool { return o.global })
 	fmt.Fprint(w, "\n"+commandConfigLimits+"\n"+exitStatuses)
 }
 
@@ -74,29 +74,29 @@ func (c command) writeHelp(w io.Writer) {
 	if c.argument != "" {
 		fmt.Fprintf(w, " %s", c.argument)
 	}
-	for _, name := range c.needs {
-		fmt.Fprintf(w, " --%s %s", name, named(name).value)
+	for _, name := range c.required {
+		fmt.Fprintf(w, " --%s %s", name, optionByName(name).placeholder)
 	}
-	fmt.Fprintf(w, " [OPTIONS]\n\n%s\n\nOptions:\n", c.about)
-	c.writeOptions(w, func(o option) bool { return !o.common && c.knows(o) })
+	fmt.Fprintf(w, " [OPTIONS]\n\n%s\n\nOptions:\n", c.description)
+	c.writeOptions(w, func(o option) bool { return !o.global && c.accepts(o) })
 	fmt.Fprint(w, "\nGlobal options:\n")
-	c.writeOptions(w, func(o option) bool { return o.common })
+	c.writeOptions(w, func(o option) bool { return o.global })
 	fmt.Fprint(w, "\n"+commandConfigLimits+"\n"+exitStatuses)
 }
 
-func (c command) knows(o option) bool {
-	return o.common || slices.Contains(c.needs, o.name) || slices.Contains(c.takes, o.name)
+func (c command) accepts(o option) bool {
+	return o.global || slices.Contains(c.required, o.name) || slices.Contains(c.optional, o.name)
 }
 
-func (c command) writeOptions(w io.Writer, which func(option) bool) {
+func (c command) writeOptions(w io.Writer, include func(option) bool) {
 	t := tabwriter.NewWriter(w, 0, 8, 2, ' ', 0)
 	for _, o := range options {
-		if which(o) {
+		if include(o) {
 			name := "--" + o.name
-			if short[o.name] != "" {
-				name = "-" + short[o.name] + ", " + name
+			if shortNames[o.name] != "" {
+				name = "-" + shortNames[o.name] + ", " + name
 			}
-			fmt.Fprintf(t, "  %s %s\t%s\n", name, o.value, cmp.Or(c.usages[o.name], o.usage))
+			fmt.Fprintf(t, "  %s %s\t%s\n", name, o.placeholder, cmp.Or(c.usages[o.name], o.usage))
 		}
 	}
 	t.Flush()

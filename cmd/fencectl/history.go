@@ -16,14 +16,14 @@ var historyCommand = command{
 	name:     "history",
 	argument: "KEY",
 	summary:  "list every retained version of a key, committed or not",
-	about: `Lists every version of a key that compaction has not removed, oldest first, up to the
+	description: `Lists every version of a key that compaction has not removed, oldest first, up to the
 current high watermark. STATE is the status of the version's transaction: committed,
 aborted or open. Recovery and read_committed consumers see only committed versions.
 
 The exit status is 1 if the key has no versions.`,
-	needs: []string{"snapshots"},
-	takes: []string{"key-format"},
-	run:   history,
+	required: []string{"snapshots"},
+	optional: []string{"key-format"},
+	run:      runHistory,
 }
 
 // versionRow is one version of a key.
@@ -31,7 +31,7 @@ type versionRow struct {
 	Partition         int32     `json:"partition"`
 	LogOffset         int64     `json:"log_offset"`
 	Time              time.Time `json:"time"`
-	State             fate      `json:"state"`
+	State             txnStatus `json:"state"`
 	Tombstone         bool      `json:"tombstone"`
 	Size              int       `json:"size"`
 	SourceOffset      int64     `json:"source_offset"`      // -1 if the snapshot records none
@@ -43,16 +43,16 @@ type versionRow struct {
 
 // txnStatus is the status of the transaction that wrote a record. A non-transactional record counts
 // as committed.
-type fate string
+type txnStatus string
 
 const (
-	open      fate = "open"
-	committed fate = "committed"
-	aborted   fate = "aborted"
+	txnOpen      txnStatus = "open"
+	txnCommitted txnStatus = "committed"
+	txnAborted   txnStatus = "aborted"
 )
 
-func history(ctx context.Context, s *session) error {
-	t, partitions, err := s.partitionsOf(ctx, s.snapshots)
+func runHistory(ctx context.Context, s *session) error {
+	t, partitions, err := s.selectPartitions(ctx, s.snapshots)
 	if err != nil {
 		return err
 	}
@@ -63,7 +63,7 @@ func history(ctx context.Context, s *session) error {
 			return err
 		}
 		if found == 0 && len(versions) > 0 {
-			s.out.head("PARTITION", "LOG OFFSET", "TIME", "STATE", "SIZE", "SOURCE OFFSET", "COMMITTABLE OFFSET", "PRODUCER ID", "EPOCH")
+			s.out.header("PARTITION", "LOG OFFSET", "TIME", "STATE", "SIZE", "SOURCE OFFSET", "COMMITTABLE OFFSET", "PRODUCER ID", "EPOCH")
 		}
 		found += len(versions)
 		for _, v := range versions {
@@ -71,12 +71,12 @@ func history(ctx context.Context, s *session) error {
 			if v.Tombstone {
 				size = "tombstone"
 			}
-			s.out.row(v, v.Partition, v.LogOffset, instant(v.Time), v.State, size, number(v.SourceOffset), number(v.CommittableOffset), number(v.ProducerID), number(int64(v.ProducerEpoch)))
+			s.out.row(v, v.Partition, v.LogOffset, FormatTime(v.Time), v.State, size, formatNumber(v.SourceOffset), formatNumber(v.CommittableOffset), formatNumber(v.ProducerID), formatNumber(int64(v.ProducerEpoch)))
 		}
 	}
 	if found == 0 {
-		s.note("key %s has no snapshot in %s", s.keyFormat.show(s.key), s.snapshots)
-		return errWrong
+		s.note("key %s has no snapshot in %s", s.keyFormat.format(s.key), s.snapshots)
+		return errProblemFound
 	}
 	return nil
 }
@@ -84,12 +84,12 @@ func history(ctx context.Context, s *session) error {
 // versions returns all versions of the requested key in a partition, in one pass. A producer has one
 // transaction at a time, so its next marker decides the status of all its undecided records.
 func (s *session) versions(ctx context.Context, t kadm.TopicDetail, partition int32) ([]versionRow, error) {
-	var all []versionRow
+	var rows []versionRow
 	undecided := make(map[int64][]int) // producer ID to indexes in rows
-	err := s.readRaw(ctx, t, partition, func(r *kgo.Record) {
+	err := s.ReadUncommitted(ctx, t, partition, func(r *kgo.Record) {
 		if r.Attrs.IsControl() {
 			for _, i := range undecided[r.ProducerID] {
-				all[i].State = markerFate(r)
+				rows[i].State = markerStatus(r)
 			}
 			delete(undecided, r.ProducerID)
 			return
@@ -98,21 +98,21 @@ func (s *session) versions(ctx context.Context, t kadm.TopicDetail, partition in
 			return
 		}
 		_, source, committable := format.SplitHeaders(r.Headers)
-		v := versionRow{Partition: partition, LogOffset: r.Offset, Time: r.Timestamp, State: committed, Tombstone: r.Value == nil, Size: len(r.Value),
+		v := versionRow{Partition: partition, LogOffset: r.Offset, Time: r.Timestamp, State: txnCommitted, Tombstone: r.Value == nil, Size: len(r.Value),
 			SourceOffset: source, CommittableOffset: committable, ProducerID: r.ProducerID, ProducerEpoch: r.ProducerEpoch, Transactional: r.Attrs.IsTransactional()}
 		if v.Transactional {
-			v.State = open
-			undecided[r.ProducerID] = append(undecided[r.ProducerID], len(all))
+			v.State = txnOpen
+			undecided[r.ProducerID] = append(undecided[r.ProducerID], len(rows))
 		}
-		all = append(all, v)
+		rows = append(rows, v)
 	})
-	return all, err
+	return rows, err
 }
 
-func markerFate(r *kgo.Record) fate {
+func markerStatus(r *kgo.Record) txnStatus {
 	var key kmsg.ControlRecordKey
 	if err := key.ReadFrom(r.Key); err == nil && key.Type == kmsg.ControlRecordKeyTypeCommit {
-		return committed
+		return txnCommitted
 	}
-	return aborted
+	return txnAborted
 }

@@ -16,7 +16,7 @@ var keyFormats = map[keyFormat]struct {
 	parse func(string) ([]byte, error)
 	show  func([]byte) string
 }{
-	"text": {parseText, showText},
+	"text": {parseText, formatText},
 	"hex": {func(s string) ([]byte, error) {
 		b, err := hex.DecodeString(s)
 		if err != nil {
@@ -34,13 +34,13 @@ var keyFormats = map[keyFormat]struct {
 }
 
 func (f keyFormat) parse(s string) ([]byte, error) { return keyFormats[f].parse(s) }
-func (f keyFormat) show(key []byte) string         { return keyFormats[f].show(key) }
+func (f keyFormat) format(key []byte) string       { return keyFormats[f].show(key) }
 
 // formatText returns key as text. It quotes a key that is unprintable, or that looks like the quoted
 // form of another key, so that parseText can always reverse it.
-func showText(key []byte) string {
+func formatText(key []byte) string {
 	s := string(key)
-	if _, quoted := unquote(s); isPlain(s) && !quoted {
+	if _, quoted := unquote(s); isPrintable(s) && !quoted {
 		return s
 	}
 	return strconv.Quote(s)
@@ -57,10 +57,10 @@ func parseText(s string) ([]byte, error) {
 // unquote reports whether s is the quoted form that formatText gives some key, and returns that key.
 func unquote(s string) (key []byte, quoted bool) {
 	text, err := strconv.Unquote(s)
-	return []byte(text), err == nil && showText([]byte(text)) == s
+	return []byte(text), err == nil && formatText([]byte(text)) == s
 }
 
-func isPlain(s string) bool {
+func isPrintable(s string) bool {
 	for _, r := range s {
 		if !unicode.IsPrint(r) || r == utf8.RuneError {
 			return false

@@ -15,15 +15,15 @@ func FuzzAKeyAsItIsShownIsFound(f *testing.F) {
 		f.Add([]byte(key))
 	}
 	f.Fuzz(func(t *testing.T, key []byte) {
-		got, err := parseText(showText(key))
+		got, err := parseText(formatText(key))
 		require.NoError(t, err)
-		require.True(t, bytes.Equal(key, got), "%q is shown as %s, which is taken for %q", key, showText(key), got)
+		require.True(t, bytes.Equal(key, got), "%q is shown as %s, which is taken for %q", key, formatText(key), got)
 	})
 }
 
 // A key of 20 kB does not make each line of the table as long.
 func TestATableWithALongKeyIsReadable(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.cl = b.client()
 	long := strings.Repeat("long", 5000)
 	headers := []kgo.RecordHeader{{Key: "h", Value: []byte{0xff}}, {Key: "h", Value: []byte("2")}}

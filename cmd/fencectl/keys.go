@@ -16,16 +16,16 @@ import (
 var keysCommand = command{
 	name:    "keys",
 	summary: "list the keys that have a snapshot",
-	about: `Lists the keys whose latest committed snapshot is not a tombstone, sorted within each
+	description: `Lists the keys whose latest committed snapshot is not a tombstone, sorted within each
 partition. Each row has the value size, the offset of the last input record folded into
 the state, and the snapshot's own offset and timestamp. All keys of a partition are
 loaded into memory.
 
 Unprintable keys are quoted, and get accepts the quoted form. For binary keys, use
 --key-format hex or base64. Long keys are truncated, except with --format json.`,
-	needs: []string{"snapshots"},
-	takes: []string{"limit", "key-format"},
-	run:   keys,
+	required: []string{"snapshots"},
+	optional: []string{"limit", "key-format"},
+	run:      runKeys,
 }
 
 // keyRow describes a key's latest snapshot.
@@ -38,29 +38,29 @@ type keyRow struct {
 	Time         time.Time `json:"time"`
 }
 
-func keys(ctx context.Context, s *session) error {
-	t, partitions, err := s.partitionsOf(ctx, s.snapshots)
+func runKeys(ctx context.Context, s *session) error {
+	t, partitions, err := s.selectPartitions(ctx, s.snapshots)
 	if err != nil {
 		return err
 	}
-	s.out.head("PARTITION", "KEY", "SIZE", "SOURCE OFFSET", "LOG OFFSET", "TIME")
-	shown, all := 0, 0
+	s.out.header("PARTITION", "KEY", "SIZE", "SOURCE OFFSET", "LOG OFFSET", "TIME")
+	shown, total := 0, 0
 	for _, id := range partitions {
 		live, err := s.liveKeys(ctx, t, id)
 		if err != nil {
 			return err
 		}
-		all += len(live)
+		total += len(live)
 		for _, row := range live {
 			if s.limit > 0 && shown == s.limit {
 				break
 			}
 			shown++
-			s.out.row(row, row.Partition, row.Key, row.Size, number(row.SourceOffset), row.LogOffset, instant(row.Time))
+			s.out.row(row, row.Partition, row.Key, row.Size, formatNumber(row.SourceOffset), row.LogOffset, FormatTime(row.Time))
 		}
 	}
-	if shown < all {
-		s.note("%d of %d keys are shown (--limit)", shown, all)
+	if shown < total {
+		s.note("%d of %d keys are shown (--limit)", shown, total)
 	}
 	return nil
 }
@@ -69,7 +69,7 @@ func keys(ctx context.Context, s *session) error {
 // key. Deleted keys are omitted.
 func (s *session) liveKeys(ctx context.Context, t kadm.TopicDetail, partition int32) ([]keyRow, error) {
 	live := make(map[string]keyRow)
-	err := s.readCommitted(ctx, t, partition, func(r *kgo.Record) {
+	err := s.ReadCommitted(ctx, t, partition, func(r *kgo.Record) {
 		if r.Value == nil {
 			delete(live, string(r.Key))
 			return
@@ -78,7 +78,7 @@ func (s *session) liveKeys(ctx context.Context, t kadm.TopicDetail, partition in
 			return // a record without a key is not a snapshot
 		}
 		_, source, _ := format.SplitHeaders(r.Headers)
-		live[string(r.Key)] = keyRow{Partition: partition, Key: s.keyFormat.show(r.Key), Size: len(r.Value), SourceOffset: source, LogOffset: r.Offset, Time: r.Timestamp}
+		live[string(r.Key)] = keyRow{Partition: partition, Key: s.keyFormat.format(r.Key), Size: len(r.Value), SourceOffset: source, LogOffset: r.Offset, Time: r.Timestamp}
 	})
 	rows := make([]keyRow, 0, len(live))
 	for _, row := range live {

@@ -12,7 +12,7 @@ import (
 var lagCommand = command{
 	name:    "lag",
 	summary: "show consumer lag and the offsets blocked by open transactions",
-	about: `Shows, for each partition, the group's committed offset and the log start offset, last
+	description: `Shows, for each partition, the group's committed offset and the log start offset, last
 stable offset (STABLE) and high watermark of the input and snapshot topics.
 
 LAG is the input's high watermark minus the committed offset. The log start offset is
@@ -25,8 +25,8 @@ report that much less lag while a transaction is open. On the snapshot topic, OP
 the range that a recovery would have to wait for.
 
 In JSON, -1 means absent or unknown.`,
-	needs: []string{"group", "input", "snapshots"},
-	run:   lag,
+	required: []string{"group", "input", "snapshots"},
+	run:      runLag,
 }
 
 // lagRow is the output of lag for one partition. Absent or unknown values are -1.
@@ -58,7 +58,7 @@ type bounds struct {
 
 // unstable returns the number of offsets that open transactions hide from read_committed consumers,
 // or -1 if unknown.
-func (b bounds) open() int64 {
+func (b bounds) unstable() int64 {
 	if b.HighWatermark < 0 || b.LastStableOffset < 0 {
 		return -1
 	}
@@ -74,12 +74,12 @@ func (b bounds) lag(committed int64) int64 {
 	return b.HighWatermark - min(max(committed, b.Start), b.HighWatermark)
 }
 
-func lag(ctx context.Context, s *session) error {
-	input, partitions, err := s.partitionsOf(ctx, s.input)
+func runLag(ctx context.Context, s *session) error {
+	input, partitions, err := s.selectPartitions(ctx, s.input)
 	if err != nil {
 		return err
 	}
-	snapshots, err := s.topic(ctx, s.snapshots)
+	snapshots, err := s.Topic(ctx, s.snapshots)
 	if err != nil {
 		return err
 	}
@@ -90,24 +90,24 @@ func lag(ctx context.Context, s *session) error {
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) { // some brokers return no offsets instead of this error
 		return fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
-	some := false
-	committed.Each(func(o kadm.OffsetResponse) { some = some || o.Err != nil || o.At >= 0 })
-	if !some {
+	hasOffsets := false
+	committed.Each(func(o kadm.OffsetResponse) { hasOffsets = hasOffsets || o.Err != nil || o.At >= 0 })
+	if !hasOffsets {
 		s.note("group %s does not exist or has no committed offsets for topic %s", s.group, s.input)
 	}
-	logs, err := s.bounds(ctx)
+	logs, err := s.listBounds(ctx)
 	if err != nil {
 		return err
 	}
-	s.out.head("PARTITION", "COMMITTED", "LAG", "INPUT START", "STABLE", "HIGH WATERMARK", "OPEN", "SNAPSHOTS START", "STABLE", "HIGH WATERMARK", "OPEN")
+	s.out.header("PARTITION", "COMMITTED", "LAG", "INPUT START", "STABLE", "HIGH WATERMARK", "OPEN", "SNAPSHOTS START", "STABLE", "HIGH WATERMARK", "OPEN")
 	total := lagTotal{Total: true, Partitions: len(partitions)}
-	var unknown []error
+	var lookupErrs []error
 	for _, id := range partitions {
-		row := lagRow{Partition: id, Committed: -1, Lag: -1, Input: logs.of(s.input, id), Snapshots: logs.of(s.snapshots, id)}
-		row.InputOpen, row.SnapshotsOpen = row.Input.open(), row.Snapshots.open()
+		row := lagRow{Partition: id, Committed: -1, Lag: -1, Input: logs.lookup(s.input, id), Snapshots: logs.lookup(s.snapshots, id)}
+		row.InputOpen, row.SnapshotsOpen = row.Input.unstable(), row.Snapshots.unstable()
 		offset, known := committed.Lookup(s.input, id)
 		if known && offset.Err != nil {
-			unknown = append(unknown, fmt.Errorf("fetching the committed offset of partition %d of topic %s: %w", id, s.input, offset.Err))
+			lookupErrs = append(lookupErrs, fmt.Errorf("fetching the committed offset of partition %d of topic %s: %w", id, s.input, offset.Err))
 		} else {
 			if known {
 				row.Committed = offset.At
@@ -117,12 +117,12 @@ func lag(ctx context.Context, s *session) error {
 		total.Lag += max(row.Lag, 0)
 		total.InputOpen += max(row.InputOpen, 0)
 		total.SnapshotsOpen += max(row.SnapshotsOpen, 0)
-		s.out.row(row, id, number(row.Committed), number(row.Lag),
-			number(row.Input.Start), number(row.Input.LastStableOffset), number(row.Input.HighWatermark), number(row.InputOpen),
-			number(row.Snapshots.Start), number(row.Snapshots.LastStableOffset), number(row.Snapshots.HighWatermark), number(row.SnapshotsOpen))
+		s.out.row(row, id, formatNumber(row.Committed), formatNumber(row.Lag),
+			formatNumber(row.Input.Start), formatNumber(row.Input.LastStableOffset), formatNumber(row.Input.HighWatermark), formatNumber(row.InputOpen),
+			formatNumber(row.Snapshots.Start), formatNumber(row.Snapshots.LastStableOffset), formatNumber(row.Snapshots.HighWatermark), formatNumber(row.SnapshotsOpen))
 	}
 	s.out.row(total, "all", "", total.Lag, "", "", "", total.InputOpen, "", "", "", total.SnapshotsOpen)
-	return errors.Join(append(unknown, logs.errors(partitions)...)...)
+	return errors.Join(append(lookupErrs, logs.errors(partitions)...)...)
 }
 
 // logBounds holds the ListOffsets results for the input and snapshot topics.
@@ -131,7 +131,7 @@ type logBounds struct {
 	starts, stables, ends kadm.ListedOffsets
 }
 
-func (s *session) bounds(ctx context.Context) (l logBounds, err error) {
+func (s *session) listBounds(ctx context.Context) (l logBounds, err error) {
 	l.topics = []string{s.input, s.snapshots}
 	if l.starts, err = s.adm.ListStartOffsets(ctx, l.topics...); err != nil {
 		return l, fmt.Errorf("listing log start offsets: %w", err)
@@ -146,15 +146,15 @@ func (s *session) bounds(ctx context.Context) (l logBounds, err error) {
 	return l, nil
 }
 
-func (l logBounds) of(topic string, partition int32) bounds {
-	at := func(listed kadm.ListedOffsets) int64 {
+func (l logBounds) lookup(topic string, partition int32) bounds {
+	offset := func(listed kadm.ListedOffsets) int64 {
 		o, ok := listed.Lookup(topic, partition)
 		if !ok || o.Err != nil {
 			return -1
 		}
 		return o.Offset
 	}
-	return bounds{at(l.starts), at(l.stables), at(l.ends)}
+	return bounds{offset(l.starts), offset(l.stables), offset(l.ends)}
 }
 
 // errors returns the first ListOffsets error of each given partition in each topic.

@@ -26,15 +26,15 @@ import (
 
 // Exit statuses.
 const (
-	exitOK    = 0
-	exitWrong = 1 // the command found a problem and reported it
-	exitUsage = 2
-	exitBlind = 3 // the command could not finish: cluster unreachable, access denied or timeout
+	exitOK         = 0
+	exitProblem    = 1 // the command found a problem and reported it
+	exitUsage      = 2
+	exitIncomplete = 3 // the command could not finish: cluster unreachable, access denied or timeout
 )
 
 // errProblemFound makes fencectl exit with exitProblem. The subcommand has already printed the
 // problem, so this error is not printed.
-var errWrong = errors.New("a problem was found")
+var errProblemFound = errors.New("a problem was found")
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -45,21 +45,21 @@ func main() {
 
 // command describes a subcommand.
 type command struct {
-	name     string
-	argument string // name of the positional argument, or empty if there is none
-	summary  string // one line for the list of subcommands
-	about    string // text for "fencectl help NAME"
-	needs    []string
-	takes    []string          // names of accepted options, besides the required and global ones
-	usages   map[string]string // help texts that replace the default ones, by option name
-	run      func(ctx context.Context, s *session) error
+	name        string
+	argument    string // name of the positional argument, or empty if there is none
+	summary     string // one line for the list of subcommands
+	description string // text for "fencectl help NAME"
+	required    []string
+	optional    []string          // names of accepted options, besides the required and global ones
+	usages      map[string]string // help texts that replace the default ones, by option name
+	run         func(ctx context.Context, s *session) error
 }
 
 func commands() []command {
 	return []command{doctorCommand, lagCommand, ownersCommand, transactionsCommand, keysCommand, getCommand, historyCommand, verifyCommand, redriveCommand, repartitionCommand, resolveCommand}
 }
 
-func find(name string) (command, bool) {
+func findCommand(name string) (command, bool) {
 	for _, c := range commands() {
 		if c.name == name {
 			return c, true
@@ -71,15 +71,15 @@ func find(name string) (command, bool) {
 // session holds the settings, client and output streams of one run of a subcommand.
 type session struct {
 	*settings
-	cl  *kgo.Client
-	adm *kadm.Client
-	out *output
-	err io.Writer
+	cl     *kgo.Client
+	adm    *kadm.Client
+	out    *output
+	stderr io.Writer
 }
 
 // note prints a diagnostic line to standard error.
 func (s *session) note(format string, args ...any) {
-	fmt.Fprintf(s.err, "fencectl: "+format+"\n", args...)
+	fmt.Fprintf(s.stderr, "fencectl: "+format+"\n", args...)
 }
 
 // run executes a command line, given without the program name, and returns the exit status.
@@ -98,27 +98,27 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	case "complete":
 		return complete(args[1:], stdout)
 	}
-	c, ok := find(args[0])
+	c, ok := findCommand(args[0])
 	if !ok {
 		fmt.Fprintf(stderr, "fencectl: unknown subcommand %q; run fencectl help for a list\n", args[0])
 		return exitUsage
 	}
-	set, err := parse(c, args[1:])
+	parsed, err := parse(c, args[1:])
 	switch {
 	case errors.Is(err, flag.ErrHelp):
 		return help([]string{c.name}, stdout, stderr)
 	case err != nil:
-		for fault := range strings.Lines(err.Error()) {
-			fmt.Fprintf(stderr, "fencectl %s: %s\n", c.name, strings.TrimSuffix(fault, "\n"))
+		for line := range strings.Lines(err.Error()) {
+			fmt.Fprintf(stderr, "fencectl %s: %s\n", c.name, strings.TrimSuffix(line, "\n"))
 		}
 		fmt.Fprintf(stderr, "for usage, run fencectl help %s\n", c.name)
 		return exitUsage
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, set.timeout, fmt.Errorf("timed out after %v; increase --timeout", set.timeout))
+	ctx, cancel := context.WithTimeoutCause(ctx, parsed.timeout, fmt.Errorf("timed out after %v; increase --timeout", parsed.timeout))
 	defer cancel()
-	s := &session{settings: set, out: newOutput(stdout, set.json), err: stderr}
+	s := &session{settings: parsed, out: newOutput(stdout, parsed.json), stderr: stderr}
 	err = s.run(ctx, c)
-	return s.status(ctx, err)
+	return s.exitStatus(ctx, err)
 }
 
 // run connects to the cluster, executes the subcommand and flushes its output.
@@ -133,21 +133,21 @@ func (s *session) run(ctx context.Context, c command) error {
 		s.note("warning: --sasl plain without --tls sends the password unencrypted")
 	}
 	err = c.run(ctx, s)
-	if flushed := s.out.flush(); flushed != nil {
-		err = errors.Join(err, fmt.Errorf("writing the output: %w", flushed))
+	if flushErr := s.out.flush(); flushErr != nil {
+		err = errors.Join(err, fmt.Errorf("writing the output: %w", flushErr))
 	}
 	return err
 }
 
 // exitStatus maps a subcommand's error to an exit status, and prints the error unless it was already
 // reported.
-func (s *session) status(ctx context.Context, err error) int {
+func (s *session) exitStatus(ctx context.Context, err error) int {
 	var usage *usageError
 	switch {
 	case err == nil:
 		return exitOK
-	case errors.Is(err, errWrong):
-		return exitWrong
+	case errors.Is(err, errProblemFound):
+		return exitProblem
 	case errors.As(err, &usage):
 		s.note("%v", err)
 		return exitUsage
@@ -156,5 +156,5 @@ func (s *session) status(ctx context.Context, err error) int {
 	if cause := context.Cause(ctx); cause != nil && !errors.Is(err, cause) {
 		s.note("%v", cause)
 	}
-	return exitBlind
+	return exitIncomplete
 }

@@ -46,9 +46,9 @@ func TestMain(m *testing.M) {
 
 const asCommand = "FENCECTL_TEST_AS_COMMAND"
 
-// bench is a cluster with a service's topics, in which the service has folded five
+// fixture is a cluster with a service's topics, in which the service has folded five
 // events and stopped: order-0 and order-1 twice, order-2 deleted.
-type bench struct {
+type fixture struct {
 	*testing.T
 	cluster *kfake.Cluster
 	ctx     context.Context
@@ -56,7 +56,7 @@ type bench struct {
 	brokers string
 }
 
-func newBench(t *testing.T, opts ...kfake.Opt) *bench {
+func newFixture(t *testing.T, opts ...kfake.Opt) *fixture {
 	t.Helper()
 	c, err := kfake.NewCluster(append([]kfake.Opt{kfake.NumBrokers(1), kfake.SeedTopics(2, "orders")}, opts...)...)
 	require.NoError(t, err)
@@ -64,10 +64,10 @@ func newBench(t *testing.T, opts ...kfake.Opt) *bench {
 	require.NoError(t, c.CreateTopic("state", 2, map[string]string{"cleanup.policy": "compact"}))
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	t.Cleanup(cancel)
-	return &bench{T: t, cluster: c, ctx: ctx, brokers: strings.Join(c.ListenAddrs(), ",")}
+	return &fixture{T: t, cluster: c, ctx: ctx, brokers: strings.Join(c.ListenAddrs(), ",")}
 }
 
-func (b *bench) client(opts ...kgo.Opt) *kgo.Client {
+func (b *fixture) client(opts ...kgo.Opt) *kgo.Client {
 	b.Helper()
 	cl, err := kgo.NewClient(append([]kgo.Opt{kgo.SeedBrokers(b.cluster.ListenAddrs()...), kgo.RecordPartitioner(kgo.ManualPartitioner())}, opts...)...)
 	require.NoError(b, err)
@@ -75,9 +75,9 @@ func (b *bench) client(opts ...kgo.Opt) *kgo.Client {
 	return cl
 }
 
-func served(t *testing.T) *bench {
+func newProcessedFixture(t *testing.T) *fixture {
 	t.Helper()
-	b := newBench(t)
+	b := newFixture(t)
 	b.cl = b.client()
 	for _, e := range []struct{ key, value string }{{"order-0", "1"}, {"order-1", "1"}, {"order-0", "2"}, {"order-2", "1"}, {"order-1", "2"}} {
 		require.NoError(b, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders", Key: []byte(e.key), Value: []byte(e.value)}).FirstErr())
@@ -119,7 +119,7 @@ func served(t *testing.T) *bench {
 }
 
 // call runs the command as a user does.
-func (b *bench) call(want int, args ...string) (stdout, stderr string) {
+func (b *fixture) call(want int, args ...string) (stdout, stderr string) {
 	b.Helper()
 	var out, err bytes.Buffer
 	got := run(b.ctx, append(args, "--brokers", b.brokers), &out, &err)
@@ -128,7 +128,7 @@ func (b *bench) call(want int, args ...string) (stdout, stderr string) {
 }
 
 // objects parses JSON, one object a line.
-func (b *bench) objects(text string) (all []map[string]any) {
+func (b *fixture) objects(text string) (all []map[string]any) {
 	b.Helper()
 	for line := range strings.Lines(text) {
 		var o map[string]any
@@ -138,22 +138,22 @@ func (b *bench) objects(text string) (all []map[string]any) {
 	return all
 }
 
-var service = []string{"--group", "g", "--input", "orders", "--snapshots", "state"}
+var serviceFlags = []string{"--group", "g", "--input", "orders", "--snapshots", "state"}
 
-func with(name string, more ...string) []string {
-	return append(append([]string{name}, service...), more...)
+func serviceArgs(name string, more ...string) []string {
+	return append(append([]string{name}, serviceFlags...), more...)
 }
 
 func TestASoundServiceIsFoundSound(t *testing.T) {
-	b := served(t)
-	text, _ := b.call(exitOK, with("doctor", "--prefix", "p")...)
+	b := newProcessedFixture(t)
+	text, _ := b.call(exitOK, serviceArgs("doctor", "--prefix", "p")...)
 	for _, s := range []string{"ok    partitions: orders has 2, state has 2", "ok    cleanup.policy: compact", "warn  replication", "ok    prefix: 2 transactional IDs of the service",
 		"ok    snapshots: all 2 partitions can be read to their ends", "ok    transaction.version: 2"} {
 		require.Contains(t, text, s)
 	}
 	require.NotContains(t, text, "FAIL")
 	require.NotContains(t, text, "min.insync.replicas=2", "with one replica that would stop all writes")
-	text, _ = b.call(exitOK, with("doctor", "--prefix", "p", "--format", "json")...)
+	text, _ = b.call(exitOK, serviceArgs("doctor", "--prefix", "p", "--format", "json")...)
 	checks := make(map[any]any)
 	for _, o := range b.objects(text) {
 		checks[o["check"]] = o["status"]
@@ -161,7 +161,7 @@ func TestASoundServiceIsFoundSound(t *testing.T) {
 	require.Equal(t, "ok", checks["cleanup.policy"])
 	require.Equal(t, "warn", checks["min.insync.replicas"])
 
-	text, _ = b.call(exitOK, with("verify", "--format", "json")...)
+	text, _ = b.call(exitOK, serviceArgs("verify", "--format", "json")...)
 	rows := b.objects(text)
 	require.Len(t, rows, 2)
 	require.Equal(t, "ours", rows[0]["commit"])
@@ -169,7 +169,7 @@ func TestASoundServiceIsFoundSound(t *testing.T) {
 	require.EqualValues(t, 5, rows[0]["committable_offset"])
 	require.Equal(t, "ours", rows[1]["commit"], "of the takeover")
 	require.Zero(t, rows[1]["committed"])
-	text, _ = b.call(exitOK, with("verify")...)
+	text, _ = b.call(exitOK, serviceArgs("verify")...)
 	require.Contains(t, text, "MISMATCHES")
 
 	text, _ = b.call(exitOK, "transactions", "--snapshots", "state", "--prefix", "p")
@@ -177,11 +177,11 @@ func TestASoundServiceIsFoundSound(t *testing.T) {
 }
 
 func TestLagIsToTheHighWatermark(t *testing.T) {
-	b := served(t)
+	b := newProcessedFixture(t)
 	tx := b.client(kgo.TransactionalID("other"))
 	require.NoError(t, tx.BeginTransaction())
 	require.NoError(t, tx.ProduceSync(b.ctx, &kgo.Record{Topic: "orders", Key: []byte("k")}, &kgo.Record{Topic: "state", Partition: 1, Key: []byte("k")}).FirstErr())
-	text, _ := b.call(exitOK, with("lag", "--format", "json")...)
+	text, _ := b.call(exitOK, serviceArgs("lag", "--format", "json")...)
 	rows := b.objects(text)
 	require.Len(t, rows, 3)
 	require.EqualValues(t, 5, rows[0]["committed"])
@@ -189,15 +189,15 @@ func TestLagIsToTheHighWatermark(t *testing.T) {
 	require.EqualValues(t, 1, rows[0]["input_open"])
 	require.EqualValues(t, 1, rows[1]["snapshots_open"])
 	require.EqualValues(t, 1, rows[2]["lag"], "in total")
-	text, _ = b.call(exitOK, with("lag", "--partition", "1", "--format", "json")...)
+	text, _ = b.call(exitOK, serviceArgs("lag", "--partition", "1", "--format", "json")...)
 	require.Len(t, b.objects(text), 2)
-	b.call(exitUsage, with("lag", "--partition", "9")...)
+	b.call(exitUsage, serviceArgs("lag", "--partition", "9")...)
 	_, note := b.call(exitOK, "lag", "--group", "gorp", "--input", "orders", "--snapshots", "state")
 	require.Contains(t, note, "group gorp does not exist or has no committed offsets")
 }
 
 func TestKeysAndValuesAreTheNewestCommitted(t *testing.T) {
-	b := served(t)
+	b := newProcessedFixture(t)
 	text, _ := b.call(exitOK, "keys", "--snapshots", "state")
 	require.Contains(t, text, "order-0")
 	require.Contains(t, text, "order-1")
@@ -211,14 +211,14 @@ func TestKeysAndValuesAreTheNewestCommitted(t *testing.T) {
 	require.Contains(t, note, "source offset 4")
 	text, _ = b.call(exitOK, "get", "--key-format", "hex", "--snapshots", "state", "--format", "json", "6f726465722d31")
 	require.Equal(t, "Mg==", b.objects(text)[0]["value_base64"])
-	_, note = b.call(exitWrong, "get", "order-2", "--snapshots", "state")
+	_, note = b.call(exitProblem, "get", "order-2", "--snapshots", "state")
 	require.Contains(t, note, "was deleted")
-	_, note = b.call(exitWrong, "get", "nobody", "--snapshots", "state")
+	_, note = b.call(exitProblem, "get", "nobody", "--snapshots", "state")
 	require.Contains(t, note, "no snapshot")
 }
 
 func TestGetSaysWhereAnOlderCopyIs(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.cl = b.client()
 	now := time.Now()
 	for key, newer := range map[string]int32{"a": 0, "b": 1} {
@@ -239,7 +239,7 @@ func TestGetSaysWhereAnOlderCopyIs(t *testing.T) {
 }
 
 func TestHistoryTellsWhatBecameOfEachVersion(t *testing.T) {
-	b := served(t)
+	b := newProcessedFixture(t)
 	for _, end := range []kgo.TransactionEndTry{kgo.TryAbort, kgo.TryCommit} {
 		tx := b.client(kgo.TransactionalID("other"))
 		require.NoError(t, tx.BeginTransaction())
@@ -256,7 +256,7 @@ func TestHistoryTellsWhatBecameOfEachVersion(t *testing.T) {
 		states = append(states, o["state"])
 	}
 	require.Equal(t, []any{"committed", "committed", "aborted", "committed", "open"}, states)
-	b.call(exitWrong, "history", "nobody", "--snapshots", "state")
+	b.call(exitProblem, "history", "nobody", "--snapshots", "state")
 
 	_, note := b.call(exitOK, "get", "order-1", "--snapshots", "state")
 	require.Contains(t, note, "has an open transaction: reading only up to the last stable offset")
@@ -266,32 +266,32 @@ func TestHistoryTellsWhatBecameOfEachVersion(t *testing.T) {
 	o := b.objects(text)[0]
 	require.Equal(t, "open", o["transactional_id"])
 	require.Equal(t, "transaction open", o["condition"])
-	text, _ = b.call(exitOK, with("doctor", "--prefix", "p")...)
+	text, _ = b.call(exitOK, serviceArgs("doctor", "--prefix", "p")...)
 	require.Contains(t, text, "warn  snapshots, partition 0: a transaction is open")
 }
 
 func TestDoctorLooksIntoOnePartition(t *testing.T) {
-	b := served(t)
+	b := newProcessedFixture(t)
 	tx := b.client(kgo.TransactionalID("open"))
 	require.NoError(t, tx.BeginTransaction())
 	require.NoError(t, tx.ProduceSync(b.ctx, &kgo.Record{Topic: "state", Partition: 1, Key: []byte("k")}).FirstErr())
-	text, _ := b.call(exitOK, with("doctor", "--prefix", "p", "--partition", "0")...)
+	text, _ := b.call(exitOK, serviceArgs("doctor", "--prefix", "p", "--partition", "0")...)
 	require.Contains(t, text, "ok    snapshots: partition 0 can be read to its end")
-	text, _ = b.call(exitOK, with("doctor", "--prefix", "p", "--partition", "1")...)
+	text, _ = b.call(exitOK, serviceArgs("doctor", "--prefix", "p", "--partition", "1")...)
 	require.Contains(t, text, "warn  snapshots, partition 1: a transaction is open")
-	_, note := b.call(exitUsage, with("doctor", "--prefix", "p", "--partition", "2")...)
+	_, note := b.call(exitUsage, serviceArgs("doctor", "--prefix", "p", "--partition", "2")...)
 	require.Contains(t, note, "--partition 2: the topic has only partitions 0 to 1")
 }
 
 func TestDoctorFindsWhatIsWrong(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	require.NoError(t, b.cluster.CreateTopic("deletes", 3, map[string]string{"cleanup.policy": "delete"}))
 	for _, id := range []string{"p-snapshot-shared-x", "p-3"} {
 		b.cl = b.client(kgo.TransactionalID(id))
 		_, _, err := b.cl.ProducerID(b.ctx)
 		require.NoError(t, err)
 	}
-	text, _ := b.call(exitWrong, "doctor", "--group", "g", "--input", "orders", "--snapshots", "deletes", "--prefix", "p", "--transaction-timeout", "20m")
+	text, _ := b.call(exitProblem, "doctor", "--group", "g", "--input", "orders", "--snapshots", "deletes", "--prefix", "p", "--transaction-timeout", "20m")
 	for _, s := range []string{
 		"FAIL  partitions: orders has 2, deletes has 3. The input and snapshot topics must be co-partitioned. Use a snapshot topic with 2",
 		"FAIL  cleanup.policy: delete. With delete, the state of keys that do not change is lost: kafka-configs.sh",
@@ -299,22 +299,22 @@ func TestDoctorFindsWhatIsWrong(t *testing.T) {
 	} {
 		require.Contains(t, text, s)
 	}
-	text, _ = b.call(exitWrong, "doctor", "--group", "g", "--input", "nothing", "--snapshots", "state", "--prefix", "p")
+	text, _ = b.call(exitProblem, "doctor", "--group", "g", "--input", "nothing", "--snapshots", "state", "--prefix", "p")
 	require.Contains(t, text, "FAIL  input topic: describing topic nothing: UNKNOWN_TOPIC_OR_PARTITION")
 }
 
 // What was not looked at any more is neither sound nor wrong.
 func TestDoctorThatRunsOutOfTimeSaysSo(t *testing.T) {
-	b := served(t)
-	_, release := b.hold(kmsg.DescribeTransactions, 1)
+	b := newProcessedFixture(t)
+	_, release := b.blockRequest(kmsg.DescribeTransactions, 1)
 	defer release(false)
-	text, note := b.call(exitBlind, with("doctor", "--prefix", "p", "--timeout", "2s")...)
+	text, note := b.call(exitIncomplete, serviceArgs("doctor", "--prefix", "p", "--timeout", "2s")...)
 	require.NotContains(t, text, "cannot check")
 	require.Contains(t, note, "timed out after 2s; increase --timeout")
 }
 
 func TestDoctorThatIsInterruptedBlamesNoTopic(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	ctx, interrupt := context.WithCancel(b.ctx)
 	b.ctx = ctx
 	b.cluster.ControlKey(kmsg.Metadata.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
@@ -325,16 +325,16 @@ func TestDoctorThatIsInterruptedBlamesNoTopic(t *testing.T) {
 		interrupt()
 		return nil, errors.New("lost"), true
 	})
-	text, note := b.call(exitBlind, with("doctor", "--prefix", "p")...)
+	text, note := b.call(exitIncomplete, serviceArgs("doctor", "--prefix", "p")...)
 	require.NotContains(t, text, "topic")
 	require.Contains(t, note, "not everything was checked: context canceled")
 }
 
 func TestDoctorChecksTheTopicsOfOutputsAndDeadLetters(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	require.NoError(t, b.cluster.CreateTopic("invoices", 2, nil))
 	require.NoError(t, b.cluster.CreateTopic("dead", 1, map[string]string{"cleanup.policy": "compact", "retention.ms": "3600000", "max.message.bytes": "1000"}))
-	text, _ := b.call(exitWrong, with("doctor", "--prefix", "p", "--outputs", "invoices,mails", "--dead-letters", "dead")...)
+	text, _ := b.call(exitProblem, serviceArgs("doctor", "--prefix", "p", "--outputs", "invoices,mails", "--dead-letters", "dead")...)
 	for _, s := range []string{
 		"warn  topic invoices: 2 partitions, 1 replicas, min.insync.replicas 1. Three replicas with min.insync.replicas=2",
 		"FAIL  topic mails: describing topic mails: UNKNOWN_TOPIC_OR_PARTITION",
@@ -344,25 +344,25 @@ func TestDoctorChecksTheTopicsOfOutputsAndDeadLetters(t *testing.T) {
 	} {
 		require.Contains(t, text, s)
 	}
-	_, note := b.call(exitUsage, with("doctor", "--prefix", "p", "--outputs", "a,,b")...)
+	_, note := b.call(exitUsage, serviceArgs("doctor", "--prefix", "p", "--outputs", "a,,b")...)
 	require.Contains(t, note, `--outputs "a,,b": must be a comma-separated list of TOPIC`)
 }
 
 func TestVerifyNamesAMismatch(t *testing.T) {
-	b := served(t)
+	b := newProcessedFixture(t)
 	var ahead kadm.Offsets
 	ahead.AddOffset("orders", 0, 5, -1)
 	require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders", Key: []byte("k")}).FirstErr())
 	ahead.AddOffset("orders", 0, 6, -1)
 	require.Eventually(t, func() bool { return kadm.NewClient(b.cl).CommitAllOffsets(b.ctx, "g", ahead) == nil }, 30*time.Second, 10*time.Millisecond)
-	text, _ := b.call(exitWrong, with("verify")...)
+	text, _ := b.call(exitProblem, serviceArgs("verify")...)
 	require.Contains(t, text, "OffsetAhead")
 	require.Contains(t, text, "OnMismatch(OffsetAhead, Resume)")
-	text, _ = b.call(exitWrong, with("verify", "--format", "json")...)
+	text, _ = b.call(exitProblem, serviceArgs("verify", "--format", "json")...)
 	require.Equal(t, "OffsetAhead", b.objects(text)[0]["mismatches"].([]any)[0].(map[string]any)["name"])
 
 	b.cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.ListOffsets}, Topic: "state", Partitions: []int32{1}, Err: kerr.TopicAuthorizationFailed, Count: -1})
-	text, note := b.call(exitWrong, with("verify")...)
+	text, note := b.call(exitProblem, serviceArgs("verify")...)
 	require.Contains(t, text, "OnMismatch(OffsetAhead, Resume)", "it is explained, although another partition cannot be looked at")
 	require.Contains(t, note, "inspecting partition 1 of orders and state: TOPIC_AUTHORIZATION_FAILED")
 }
@@ -396,13 +396,13 @@ func TestAClusterThatDoesNotAnswerIsNotTakenForASoundOne(t *testing.T) {
 	address := l.Addr().String()
 	require.NoError(t, l.Close())
 	var out, errs bytes.Buffer
-	require.Equal(t, exitBlind, run(context.Background(), []string{"transactions", "--snapshots", "state", "--brokers", address, "--timeout", "2s"}, &out, &errs))
+	require.Equal(t, exitIncomplete, run(context.Background(), []string{"transactions", "--snapshots", "state", "--brokers", address, "--timeout", "2s"}, &out, &errs))
 	require.Contains(t, errs.String(), "cannot connect to "+address)
 }
 
 func TestLoggingInAndTLS(t *testing.T) {
 	certificate, authority := newCertificate(t)
-	b := newBench(t, kfake.TLS(&tls.Config{Certificates: []tls.Certificate{certificate}}), kfake.EnableSASL(), kfake.Superuser("SCRAM-SHA-256", "admin", "secret"))
+	b := newFixture(t, kfake.TLS(&tls.Config{Certificates: []tls.Certificate{certificate}}), kfake.EnableSASL(), kfake.Superuser("SCRAM-SHA-256", "admin", "secret"))
 	ca := filepath.Join(t.TempDir(), "ca.pem")
 	require.NoError(t, os.WriteFile(ca, authority, 0o600))
 	password := filepath.Join(t.TempDir(), "password")
@@ -419,9 +419,9 @@ func TestLoggingInAndTLS(t *testing.T) {
 	text, _ = b.call(exitOK, secure...)
 	require.Equal(t, "v", text)
 	t.Setenv(passwordVariable, "wrong")
-	_, note := b.call(exitBlind, secure...)
+	_, note := b.call(exitIncomplete, secure...)
 	require.Contains(t, note, "cannot connect to")
-	b.call(exitBlind, "get", "k", "--snapshots", "state", "--timeout", "2s") // without TLS
+	b.call(exitIncomplete, "get", "k", "--snapshots", "state", "--timeout", "2s") // without TLS
 	b.call(exitUsage, "get", "k", "--snapshots", "state", "--tls", "--tls-ca", password)
 }
 
@@ -438,16 +438,16 @@ func TestDoctorChecksACLs(t *testing.T) {
 		allow(kmsg.ACLResourceTypeTopic, "orders", read, describe),
 		allow(kmsg.ACLResourceTypeTopic, "state", read, describe),
 		allow(kmsg.ACLResourceTypeGroup, "g", read, describe))
-	b := newBench(t, kfake.EnableSASL(), kfake.EnableACLs(), kfake.Superuser("PLAIN", "admin", "secret"), kfake.User("PLAIN", "service", "secret", acls...))
+	b := newFixture(t, kfake.EnableSASL(), kfake.EnableACLs(), kfake.Superuser("PLAIN", "admin", "secret"), kfake.User("PLAIN", "service", "secret", acls...))
 	t.Setenv(passwordVariable, "secret")
-	text, note := b.call(exitWrong, with("doctor", "--prefix", "p", "--sasl", "plain", "--sasl-user", "service")...)
+	text, note := b.call(exitProblem, serviceArgs("doctor", "--prefix", "p", "--sasl", "plain", "--sasl-user", "service")...)
 	require.Contains(t, text, "ok    ACLs of topic orders: needed: READ, DESCRIBE; missing: -")
 	require.Contains(t, text, "FAIL  ACLs of topic state: needed: READ, WRITE, DESCRIBE, DESCRIBE_CONFIGS; missing: WRITE, DESCRIBE_CONFIGS. Grant the missing ACLs")
 	require.Contains(t, text, "FAIL  ACLs of TransactionalId p-snapshot-*: TRANSACTIONAL_ID_AUTHORIZATION_FAILED")
 	require.Contains(t, text, "warn  snapshot topic's settings: cannot check: TOPIC_AUTHORIZATION_FAILED")
 	require.Contains(t, note, "sends the password unencrypted")
 
-	text, _ = b.call(exitOK, with("doctor", "--prefix", "p", "--sasl", "plain", "--sasl-user", "admin")...)
+	text, _ = b.call(exitOK, serviceArgs("doctor", "--prefix", "p", "--sasl", "plain", "--sasl-user", "admin")...)
 	require.Contains(t, text, "ok    ACLs of topic state")
 	require.Contains(t, text, "ok    ACLs of TransactionalId p-snapshot-*: Describe is allowed on p-snapshot-0; Write is needed too")
 }
@@ -458,7 +458,7 @@ func TestNobodyIsToldToEndATransactionThatHeMayNotSee(t *testing.T) {
 	read := kfake.ACL{Resource: kmsg.ACLResourceTypeTopic, Name: "state", Pattern: kmsg.ACLResourcePatternTypeLiteral, Operation: kmsg.ACLOperationRead, Allow: true}
 	describe := read
 	describe.Operation = kmsg.ACLOperationDescribe
-	b := newBench(t, kfake.EnableSASL(), kfake.EnableACLs(), kfake.Superuser("PLAIN", "admin", "secret"),
+	b := newFixture(t, kfake.EnableSASL(), kfake.EnableACLs(), kfake.Superuser("PLAIN", "admin", "secret"),
 		kfake.User("PLAIN", "service", "secret", read), kfake.User("PLAIN", "guest", "secret", describe))
 	t.Setenv(passwordVariable, "secret")
 	admin := b.client(kgo.SASL(plain.Auth{User: "admin", Pass: "secret"}.AsMechanism()), kgo.TransactionalID("migration"))
@@ -468,7 +468,7 @@ func TestNobodyIsToldToEndATransactionThatHeMayNotSee(t *testing.T) {
 	as := func(user string) []string {
 		return []string{"transactions", "--snapshots", "state", "--sasl", "plain", "--sasl-user", user}
 	}
-	text, note := b.call(exitBlind, as("service")...)
+	text, note := b.call(exitIncomplete, as("service")...)
 	row := strings.Fields(strings.Split(text, "\n")[1])
 	require.Equal(t, []string{"0", "-"}, row[:2])
 	require.Equal(t, "-", row[len(row)-1], "whether it hangs")
@@ -478,7 +478,7 @@ func TestNobodyIsToldToEndATransactionThatHeMayNotSee(t *testing.T) {
 		require.NotContains(t, text, ends)
 	}
 
-	text, note = b.call(exitBlind, as("guest")...)
+	text, note = b.call(exitIncomplete, as("guest")...)
 	require.Empty(t, text, "it is not known that none is open")
 	require.Contains(t, note, "the transactions open on the partition: TOPIC_AUTHORIZATION_FAILED")
 
@@ -490,7 +490,7 @@ func TestNobodyIsToldToEndATransactionThatHeMayNotSee(t *testing.T) {
 
 // What doctor advises can be done as it says.
 func TestDoctorAdvisesWhatATopicCanBear(t *testing.T) {
-	b := newBench(t, kfake.NumBrokers(3), kfake.EnableSASL(), kfake.Superuser("PLAIN", "admin", "secret"))
+	b := newFixture(t, kfake.NumBrokers(3), kfake.EnableSASL(), kfake.Superuser("PLAIN", "admin", "secret"))
 	admin := kadm.NewClient(b.client(kgo.SASL(plain.Auth{User: "admin", Pass: "secret"}.AsMechanism())))
 	t.Setenv(passwordVariable, "secret")
 	for replicas, advice := range map[int16]string{2: "set 2 when the topic has three replicas, not before", 3: "--command-config FILE --alter --entity-type topics --entity-name replicated-3 --add-config min.insync.replicas=2\n"} {
@@ -515,9 +515,9 @@ func newCertificate(t *testing.T) (tls.Certificate, []byte) {
 }
 
 func TestDoctorFailsWhileAnOffsetStaysPending(t *testing.T) {
-	b := served(t)
+	b := newProcessedFixture(t)
 	cl, ctx := b.client(), t.Context()
-	args := with("doctor", "--prefix", "p")
+	args := serviceArgs("doctor", "--prefix", "p")
 	value := func(flag string) string { return args[slices.Index(args, flag)+1] }
 	input, _, err := wire.Describe(ctx, cl, value("--input"), 0)
 	require.NoError(t, err)
@@ -525,12 +525,12 @@ func TestDoctorFailsWhileAnOffsetStaysPending(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, wire.TxnOffsetCommit(ctx, cl, id, wire.Member{Group: value("--group"), Generation: -1},
 		[]wire.Offsets{{Topic: wire.Topic{Name: *input.Topic, ID: input.TopicID}, Partitions: map[int32]wire.Commit{0: {Epoch: -1}}}}))
-	out, _ := b.call(exitWrong, args...)
+	out, _ := b.call(exitProblem, args...)
 	require.Regexp(t, `FAIL  offsets: .*__consumer_offsets.*offset-tool`, out)
 }
 
 func TestResolveRejectsUnsafeOptions(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.call(exitOK, "resolve", "--prefix", "p")
 	for _, args := range [][]string{{"--outcome", "abort"}, {"--outcome", "maybe", "--transactional-id", "x"}, {"--partition", "0"}} {
 		b.call(exitUsage, append([]string{"resolve", "--prefix", "p"}, args...)...)

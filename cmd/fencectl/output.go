@@ -24,7 +24,7 @@ func newOutput(w io.Writer, json bool) *output {
 }
 
 // header starts a table. It writes nothing in JSON mode.
-func (o *output) head(columns ...any) {
+func (o *output) header(columns ...any) {
 	if !o.json {
 		o.cells(columns)
 	}
@@ -74,7 +74,7 @@ func (o *output) cells(cells []any) {
 			fmt.Fprint(o.table, "\t")
 		}
 		if text, ok := c.(string); ok {
-			c = cut(text)
+			c = truncate(text)
 		}
 		fmt.Fprint(o.table, c)
 	}
@@ -82,14 +82,14 @@ func (o *output) cells(cells []any) {
 }
 
 // maxCellWidth limits a table cell, in runes, because one long cell widens every row.
-const widest = 60
+const maxCellWidth = 60
 
-func cut(text string) string {
-	if len(text) <= widest {
+func truncate(text string) string {
+	if len(text) <= maxCellWidth {
 		return text
 	}
-	if runes := []rune(text); len(runes) > widest {
-		return fmt.Sprintf("%s… (%d bytes)", string(runes[:widest-20]), len(text))
+	if runes := []rune(text); len(runes) > maxCellWidth {
+		return fmt.Sprintf("%s… (%d bytes)", string(runes[:maxCellWidth-20]), len(text))
 	}
 	return text
 }
@@ -100,7 +100,7 @@ func (o *output) flush() error {
 }
 
 // formatNumber formats an offset or ID, or returns "-" if it is negative, meaning absent.
-func number(n int64) string {
+func formatNumber(n int64) string {
 	if n < 0 {
 		return "-"
 	}
@@ -108,7 +108,7 @@ func number(n int64) string {
 }
 
 // FormatTime formats t as RFC 3339 in UTC, or returns "-" for the zero time.
-func instant(t time.Time) string {
+func FormatTime(t time.Time) string {
 	if t.IsZero() {
 		return "-"
 	}

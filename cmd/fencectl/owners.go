@@ -17,15 +17,15 @@ import (
 var ownersCommand = command{
 	name:    "owners",
 	summary: "show which group member owns each partition, and since when",
-	about: `Shows, for each input partition, the assigned member's client ID, host and
+	description: `Shows, for each input partition, the assigned member's client ID, host and
 group.instance.id. SINCE and GENERATION come from the last offset commit: the time of
 the committer's takeover, by its own clock, and its group generation. They describe
 the previous owner until a newly assigned member completes its takeover.
 
 The exit status is 1 if a partition has no member. It is 3 while a group that uses the
 classic protocol is rebalancing, because its coordinator then reports no assignments.`,
-	needs: []string{"group", "input"},
-	run:   owners,
+	required: []string{"group", "input"},
+	run:      runOwners,
 }
 
 // ownerRow is the output of owners for one partition.
@@ -40,50 +40,50 @@ type ownerRow struct {
 	Committed  int64      `json:"committed"`
 }
 
-func owners(ctx context.Context, s *session) error {
-	_, partitions, err := s.partitionsOf(ctx, s.input)
+func runOwners(ctx context.Context, s *session) error {
+	_, partitions, err := s.selectPartitions(ctx, s.input)
 	if err != nil {
 		return err
 	}
-	members, rebalances, err := s.members(ctx)
+	members, rebalancing, err := s.members(ctx)
 	if err != nil {
 		return err
 	}
-	has := make(map[int32]ownerRow)
+	ownerByPartition := make(map[int32]ownerRow)
 	for _, m := range members {
 		for _, id := range m.partitions {
-			has[id] = m.ownerRow
+			ownerByPartition[id] = m.ownerRow
 		}
 	}
 	committed, err := s.adm.FetchOffsetsForTopics(ctx, s.group, s.input)
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
 		return fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
-	s.out.head("PARTITION", "CLIENT", "HOST", "INSTANCE", "SINCE", "GENERATION", "COMMITTED")
-	alone := 0
+	s.out.header("PARTITION", "CLIENT", "HOST", "INSTANCE", "SINCE", "GENERATION", "COMMITTED")
+	unassigned := 0
 	for _, id := range partitions {
-		row, some := has[id]
-		if !some {
-			alone++
+		row, assigned := ownerByPartition[id]
+		if !assigned {
+			unassigned++
 		}
 		row.Partition, row.Committed = id, -1
 		since := time.Time{}
-		if at, ok := committed.Lookup(s.input, id); ok && at.Err == nil {
-			m, _ := format.ParseMetadata(at.Metadata)
-			row.Committed, row.Generation = at.At, m.Generation
+		if commit, ok := committed.Lookup(s.input, id); ok && commit.Err == nil {
+			m, _ := format.ParseMetadata(commit.Metadata)
+			row.Committed, row.Generation = commit.At, m.Generation
 			if m.Since > 0 {
 				since = time.Unix(m.Since, 0).UTC()
 				row.Since = &since
 			}
 		}
-		s.out.row(row, id, cmp.Or(row.Client, "-"), cmp.Or(row.Host, "-"), cmp.Or(row.Instance, "-"), instant(since), row.Generation, number(row.Committed))
+		s.out.row(row, id, cmp.Or(row.Client, "-"), cmp.Or(row.Host, "-"), cmp.Or(row.Instance, "-"), FormatTime(since), row.Generation, formatNumber(row.Committed))
 	}
-	if alone > 0 && rebalances {
+	if unassigned > 0 && rebalancing {
 		return fmt.Errorf("group %s is rebalancing, so its coordinator does not report assignments; try again", s.group)
 	}
-	if alone > 0 {
-		s.note("%d of %d partitions have no member and are not being processed", alone, len(partitions))
-		return errWrong
+	if unassigned > 0 {
+		s.note("%d of %d partitions have no member and are not being processed", unassigned, len(partitions))
+		return errProblemFound
 	}
 	return nil
 }
@@ -97,20 +97,20 @@ type member struct {
 // members returns the group's members under the classic or the KIP-848 protocol, or none if the
 // group does not exist. While a classic group is rebalancing, the assignments may be reported as
 // empty even though cooperative members keep processing.
-func (s *session) members(ctx context.Context) (all []member, rebalances bool, err error) {
+func (s *session) members(ctx context.Context) (members []member, rebalancing bool, err error) {
 	add := func(client, host, id string, instance *string, partitions []int32) {
 		m := member{ownerRow{Client: client, Host: host, Member: id}, partitions}
 		if instance != nil {
 			m.Instance = *instance
 		}
-		all = append(all, m)
+		members = append(members, m)
 	}
-	newer, err := s.adm.DescribeConsumerGroups(ctx, s.group)
-	if g := newer[s.group]; err == nil && g.Err == nil {
+	consumerGroups, err := s.adm.DescribeConsumerGroups(ctx, s.group)
+	if g := consumerGroups[s.group]; err == nil && g.Err == nil {
 		for _, m := range g.Members {
 			add(m.ClientID, m.ClientHost, m.MemberID, m.InstanceID, slices.Collect(maps.Keys(m.Assignment[s.input])))
 		}
-		return all, false, nil
+		return members, false, nil
 	}
 	// The group uses the classic protocol, or the brokers do not support KIP-848.
 	groups, err := s.adm.DescribeGroups(ctx, s.group)
@@ -122,7 +122,7 @@ func (s *session) members(ctx context.Context) (all []member, rebalances bool, e
 	}
 	for _, m := range groups[s.group].Members {
 		var partitions []int32
-		if c, heard := m.Assigned.AsConsumer(); heard {
+		if c, ok := m.Assigned.AsConsumer(); ok {
 			for _, t := range c.Topics {
 				if t.Topic == s.input {
 					partitions = append(partitions, t.Partitions...)
@@ -131,5 +131,5 @@ func (s *session) members(ctx context.Context) (all []member, rebalances bool, e
 		}
 		add(m.ClientID, m.ClientHost, m.MemberID, m.InstanceID, partitions)
 	}
-	return all, slices.Contains([]string{"PreparingRebalance", "CompletingRebalance"}, groups[s.group].State), nil
+	return members, slices.Contains([]string{"PreparingRebalance", "CompletingRebalance"}, groups[s.group].State), nil
 }

@@ -14,7 +14,7 @@ import (
 
 // integration has the same under KIP-848: kfake does not name the topics of an assignment.
 func TestOwnersSaysWhoHasAPartitionAndSinceWhen(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	began := time.Now().Truncate(time.Second)
 	m, err := persistence.New(persistence.SnapshotTopic("state"), persistence.TransactionalIDPrefix("p"), persistence.Kafka(
 		kgo.SeedBrokers(b.cluster.ListenAddrs()...), kgo.ConsumerGroup("g"), kgo.ConsumeTopics("orders"), kgo.ClientID("billing"), kgo.InstanceID("billing-1")))
@@ -47,15 +47,15 @@ func TestOwnersSaysWhoHasAPartitionAndSinceWhen(t *testing.T) {
 }
 
 func TestOwnersSaysWhereNobodyServes(t *testing.T) {
-	b := newBench(t)
-	text, why := b.call(exitWrong, "owners", "--group", "g", "--input", "orders")
+	b := newFixture(t)
+	text, why := b.call(exitProblem, "owners", "--group", "g", "--input", "orders")
 	require.Contains(t, text, "PARTITION")
 	require.Contains(t, why, "2 of 2 partitions have no member")
 }
 
 // Members of a classic group go on while it rebalances, and its coordinator does not say with what.
 func TestOwnersDoesNotTakeARebalanceForAnOutage(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.cluster.ControlKey(kmsg.DescribeGroups.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		resp := r.ResponseKind().(*kmsg.DescribeGroupsResponse)
 		g := kmsg.NewDescribeGroupsResponseGroup()
@@ -64,7 +64,7 @@ func TestOwnersDoesNotTakeARebalanceForAnOutage(t *testing.T) {
 		resp.Groups = append(resp.Groups, g)
 		return resp, nil, true
 	})
-	text, why := b.call(exitBlind, "owners", "--group", "g", "--input", "orders")
+	text, why := b.call(exitIncomplete, "owners", "--group", "g", "--input", "orders")
 	require.Contains(t, text, "PARTITION")
 	require.Contains(t, why, "group g is rebalancing")
 	require.NotContains(t, why, "have no member")

@@ -19,78 +19,78 @@ const fetchBytes = 4 << 20
 
 // ReadCommitted calls visit for each committed record of a partition, in offset order. It does not
 // wait for an open transaction: it stops at the last stable offset and says so through Note.
-func (s *session) readCommitted(ctx context.Context, t kadm.TopicDetail, partition int32, each func(*kgo.Record)) error {
-	return s.readCommittedFrom(ctx, t, partition, 0, goOn(each))
+func (s *session) ReadCommitted(ctx context.Context, t kadm.TopicDetail, partition int32, visit func(*kgo.Record)) error {
+	return s.ReadCommittedFrom(ctx, t, partition, 0, visitAll(visit))
 }
 
 // visitAll adapts visit to a callback that never stops the read.
-func goOn(each func(*kgo.Record)) func(*kgo.Record) (more bool) {
+func visitAll(visit func(*kgo.Record)) func(*kgo.Record) (more bool) {
 	return func(r *kgo.Record) bool {
-		each(r)
+		visit(r)
 		return true
 	}
 }
 
 // ReadCommittedFrom is like ReadCommitted, but starts at from or the log start offset, whichever is
 // higher, and stops when visit returns false.
-func (s *session) readCommittedFrom(ctx context.Context, t kadm.TopicDetail, partition int32, from int64, each func(*kgo.Record) (more bool)) error {
-	start, end, err := s.span(ctx, t.Topic, partition)
+func (s *session) ReadCommittedFrom(ctx context.Context, t kadm.TopicDetail, partition int32, from int64, visit func(*kgo.Record) (more bool)) error {
+	start, end, err := s.OffsetRange(ctx, t.Topic, partition)
 	if err != nil {
 		return err
 	}
 	stable, err := wire.ListOffset(ctx, s.cl, t.Topic, partition, wire.LogEnd, true)
 	if err != nil {
-		return readError(t.Topic, partition, err)
+		return ReadError(t.Topic, partition, err)
 	}
 	if stable < end {
 		s.note("partition %d of %s has an open transaction: reading only up to the last stable offset %d (high watermark %d); for details, run fencectl transactions",
 			partition, t.Topic, stable, end)
 		end = stable
 	}
-	c := cursor.New(s.cl, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
-	defer c.ReadAhead(ctx)()
-	return s.read(ctx, c, t.Topic, partition, max(start, from), end, each)
+	cur := cursor.New(s.cl, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
+	defer cur.ReadAhead(ctx)()
+	return s.readRange(ctx, cur, t.Topic, partition, max(start, from), end, visit)
 }
 
 // ReadUncommitted calls visit for every record of a partition up to the high watermark, including
 // aborted records, open transactions and transaction markers.
-func (s *session) readRaw(ctx context.Context, t kadm.TopicDetail, partition int32, each func(*kgo.Record)) error {
-	start, end, err := s.span(ctx, t.Topic, partition)
+func (s *session) ReadUncommitted(ctx context.Context, t kadm.TopicDetail, partition int32, visit func(*kgo.Record)) error {
+	start, end, err := s.OffsetRange(ctx, t.Topic, partition)
 	if err != nil {
 		return err
 	}
-	c := cursor.New(s.cl, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes).Raw()
-	return s.read(ctx, c, t.Topic, partition, start, end, goOn(each))
+	cur := cursor.New(s.cl, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes).Raw()
+	return s.readRange(ctx, cur, t.Topic, partition, start, end, visitAll(visit))
 }
 
 // OffsetRange returns a partition's log start offset and high watermark.
-func (s *session) span(ctx context.Context, topic string, partition int32) (start, end int64, err error) {
+func (s *session) OffsetRange(ctx context.Context, topic string, partition int32) (start, end int64, err error) {
 	if start, err = wire.ListOffset(ctx, s.cl, topic, partition, wire.LogStart, false); err == nil {
 		end, err = wire.ListOffset(ctx, s.cl, topic, partition, wire.LogEnd, false)
 	}
-	return start, end, readError(topic, partition, err)
+	return start, end, ReadError(topic, partition, err)
 }
 
 // readRange visits the records with offsets in [from, to). It retries empty responses and transient
 // errors until ctx is done.
-func (s *session) read(ctx context.Context, c *cursor.Cursor, topic string, partition int32, from, to int64, each func(*kgo.Record) (more bool)) error {
+func (s *session) readRange(ctx context.Context, cur *cursor.Cursor, topic string, partition int32, from, to int64, visit func(*kgo.Record) (more bool)) error {
 	for position := from; position < to; {
-		b, err := c.Fetch(ctx, position)
+		batch, err := cur.Fetch(ctx, position)
 		switch {
-		case err == nil && b.Next > position:
-			for _, r := range b.Records {
-				if r.Offset < to && !each(r) {
+		case err == nil && batch.Next > position:
+			for _, r := range batch.Records {
+				if r.Offset < to && !visit(r) {
 					return nil
 				}
 			}
-			position = b.Next
-		case err != nil && !mayPass(err):
-			return readError(topic, partition, err)
+			position = batch.Next
+		case err != nil && !IsTransient(err):
+			return ReadError(topic, partition, err)
 		default: // the leader is changing or has not caught up
 			select {
 			case <-time.After(20 * time.Millisecond):
 			case <-ctx.Done():
-				return readError(topic, partition, errors.Join(context.Cause(ctx), err))
+				return ReadError(topic, partition, errors.Join(context.Cause(ctx), err))
 			}
 		}
 	}
@@ -99,16 +99,16 @@ func (s *session) read(ctx context.Context, c *cursor.Cursor, topic string, part
 
 // IsTransient reports whether a retry may succeed. Errors without a Kafka error code, such as
 // network errors, are transient unless the topic was recreated.
-func mayPass(err error) bool {
-	var broker *kerr.Error
-	if errors.As(err, &broker) {
-		return broker.Retriable
+func IsTransient(err error) bool {
+	var kafkaErr *kerr.Error
+	if errors.As(err, &kafkaErr) {
+		return kafkaErr.Retriable
 	}
 	return !errors.Is(err, cursor.ErrRecreated)
 }
 
 // ReadError adds the topic and partition to err. It returns nil if err is nil.
-func readError(topic string, partition int32, err error) error {
+func ReadError(topic string, partition int32, err error) error {
 	if err == nil {
 		return nil
 	}

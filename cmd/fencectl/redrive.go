@@ -14,7 +14,7 @@ import (
 var redriveCommand = command{
 	name:    "redrive",
 	summary: "replay dead letters to their original topics",
-	about: `Replays the dead letters written by flow.DeadLetters, up to the current end of the
+	description: `Replays the dead letters written by flow.DeadLetters, up to the current end of the
 dead-letter topic (DLQ). Each record returns to its original topic and partition with
 its key, value, headers and timestamp; the dead-letter headers are removed. Records and
 progress are committed in one transaction, so each dead letter is replayed exactly once
@@ -52,66 +52,66 @@ ACLs:
   target topics                         Write, Describe; DescribeConfigs to check
                                         retention and size; Read to check partitioning
   topics of referenced records          Read`,
-	needs: []string{"topic"},
-	takes: []string{"original-topic", "to", "partitioner", "now", "match", "max", "skip-malformed", "dry-run", "key-format", "group", "prefix"},
+	required: []string{"topic"},
+	optional: []string{"original-topic", "to", "partitioner", "now", "match", "max", "skip-malformed", "dry-run", "key-format", "group", "prefix"},
 	usages: map[string]string{
 		"group":       "the redrive's own consumer group, not the service's (default TOPIC-redrive)",
 		"prefix":      "the redrive's own TransactionalIDPrefix, not the service's (default GROUP)",
 		"partitioner": "partition by key with murmur2 (Java, franz-go), fnv1a (Sarama) or crc32 (librdkafka), or force the original partition with original (default: the original partition, after checking that keys have not moved)",
 	},
-	run: redrive,
+	run: runRedrive,
 }
 
 // redriveSettings are the subcommand's own.
 type redriveSettings struct {
-	topic         string
-	match         string // empty: all
-	original      string // only events of this topic; empty: all
-	to            string // empty: where each event came from
-	now           bool   // events get the present time
-	max           int    // 0: all
-	skipMalformed bool
-	dryRun        bool
+	Topic          string
+	Match          string // empty: all
+	OriginalTopic  string // only events of this topic; empty: all
+	TargetTopic    string // empty: where each event came from
+	UseCurrentTime bool   // events get the present time
+	MaxRecords     int    // 0: all
+	SkipMalformed  bool
+	dryRun         bool
 }
 
 // selects reports whether the dead letter has a record to replay and passes the filters.
-func (s *redriveSettings) wants(l letter) bool {
-	return l.offset >= 0 && strings.Contains(l.why, s.match) && (s.original == "" || s.original == l.from.topic)
+func (s *redriveSettings) selects(l DeadLetter) bool {
+	return l.OriginalOffset >= 0 && strings.Contains(l.ExceptionMessage, s.Match) && (s.OriginalTopic == "" || s.OriginalTopic == l.Origin.Topic)
 }
 
 // Tally counts dead letters by outcome.
-type tally struct {
-	replayed  map[place]int // replayed records by target partition
-	passed    int           // dead letters that were filtered out or have no record
-	malformed int           // invalid records skipped because of Config.SkipMalformed
-	failed    []failedRow   // selected dead letters that cannot be replayed
+type Tally struct {
+	Replayed  map[TopicPartition]int // replayed records by target partition
+	Skipped   int                    // dead letters that were filtered out or have no record
+	Malformed int                    // invalid records skipped because of Config.SkipMalformed
+	Failures  []failedRow            // selected dead letters that cannot be replayed
 }
 
-func newTally() tally { return tally{replayed: make(map[place]int)} }
+func newTally() Tally { return Tally{Replayed: make(map[TopicPartition]int)} }
 
-func (t *tally) add(o tally) {
-	for to, n := range o.replayed {
-		t.replayed[to] += n
+func (t *Tally) add(other Tally) {
+	for to, n := range other.Replayed {
+		t.Replayed[to] += n
 	}
-	t.passed += o.passed
-	t.malformed += o.malformed
-	t.failed = append(t.failed, o.failed...)
+	t.Skipped += other.Skipped
+	t.Malformed += other.Malformed
+	t.Failures = append(t.Failures, other.Failures...)
 }
 
-func (t *tally) fail(l letter, why error) {
-	t.failed = append(t.failed, failedRow{Failed: true, Partition: l.Partition, Offset: l.Offset, OriginalTopic: l.from.topic, OriginalPartition: l.from.partition, OriginalOffset: l.offset, Why: why.Error()})
+func (t *Tally) addFailure(l DeadLetter, why error) {
+	t.Failures = append(t.Failures, failedRow{Failed: true, Partition: l.Partition, Offset: l.Offset, OriginalTopic: l.Origin.Topic, OriginalPartition: l.Origin.Partition, OriginalOffset: l.OriginalOffset, Why: why.Error()})
 }
 
 // TotalReplayed returns the number of replayed records in all partitions.
-func (t *tally) total() (n int) {
-	for _, at := range t.replayed {
-		n += at
+func (t *Tally) TotalReplayed() (n int) {
+	for _, count := range t.Replayed {
+		n += count
 	}
 	return n
 }
 
 // replayedRow is the number of records replayed to one partition.
-type placeRow struct {
+type replayedRow struct {
 	Topic     string `json:"topic"`
 	Partition int32  `json:"partition"`
 	Replayed  int    `json:"replayed"`
@@ -130,17 +130,17 @@ type failedRow struct {
 
 // redriveTotal is the last row of the output. With DryRun, the counts are predictions.
 type redriveTotal struct {
-	Total      bool   `json:"total"`
-	DryRun     bool   `json:"dry_run"`
-	Group      string `json:"group"`
-	Replayed   int    `json:"replayed"`
-	PassedOver int    `json:"passed_over"`
-	Malformed  int    `json:"malformed"`
-	Failed     int    `json:"failed"`
+	Total     bool   `json:"total"`
+	DryRun    bool   `json:"dry_run"`
+	Group     string `json:"group"`
+	Replayed  int    `json:"replayed"`
+	Skipped   int    `json:"passed_over"`
+	Malformed int    `json:"malformed"`
+	Failed    int    `json:"failed"`
 }
 
 // deadLetterRow is the JSON output of --dry-run for a dead letter that would be replayed.
-type letterRow struct {
+type deadLetterRow struct {
 	Partition         int32     `json:"partition"`
 	Offset            int64     `json:"offset"`
 	Key               string    `json:"key"`
@@ -153,83 +153,83 @@ type letterRow struct {
 	Why               string    `json:"why"`
 }
 
-func redrive(ctx context.Context, s *session) error {
-	s.group = cmp.Or(s.group, s.redrive.topic+"-redrive")
+func runRedrive(ctx context.Context, s *session) error {
+	s.group = cmp.Or(s.group, s.redrive.Topic+"-redrive")
 	s.prefix = cmp.Or(s.prefix, s.group)
-	if s.redrive.to == s.redrive.topic {
-		return &usageError{fmt.Errorf("--to %q: must differ from the dead-letter topic", s.redrive.to)}
+	if s.redrive.TargetTopic == s.redrive.Topic {
+		return &usageError{fmt.Errorf("--to %q: must differ from the dead-letter topic", s.redrive.TargetTopic)}
 	}
-	t, partitions, err := s.partitionsOf(ctx, s.redrive.topic)
+	t, partitions, err := s.selectPartitions(ctx, s.redrive.Topic)
 	if err != nil {
 		return err
 	}
 	if s.redrive.dryRun {
-		s.out.head("PARTITION", "OFFSET", "KEY", "ORIGINAL TOPIC", "PARTITION", "OFFSET", "TIME", "TO", "ATTEMPTS", "WHY")
+		s.out.header("PARTITION", "OFFSET", "KEY", "ORIGINAL TOPIC", "PARTITION", "OFFSET", "TIME", "TO", "ATTEMPTS", "WHY")
 	}
-	p, err := s.plan(ctx, t, partitions)
+	plan, err := s.plan(ctx, t, partitions)
 	if err != nil {
 		return err
 	}
 	if s.redrive.dryRun {
-		return s.tellTotal(p.tally, "would be replayed")
+		return s.printTally(plan.Tally, "would be replayed")
 	}
-	if p.tally.total() == 0 {
+	if plan.Tally.TotalReplayed() == 0 {
 		s.note("nothing to replay; the group's offsets are unchanged")
-		return s.tellTotal(p.tally, "replayed")
+		return s.printTally(plan.Tally, "replayed")
 	}
-	done, err := s.replay(ctx, p)
-	s.out.head("TOPIC", "PARTITION", "REPLAYED")
-	for _, to := range slices.SortedFunc(maps.Keys(done.replayed), comparePlaces) {
-		s.out.row(placeRow{to.topic, to.partition, done.replayed[to]}, to.topic, to.partition, done.replayed[to])
+	tally, err := s.replay(ctx, plan)
+	s.out.header("TOPIC", "PARTITION", "REPLAYED")
+	for _, to := range slices.SortedFunc(maps.Keys(tally.Replayed), compareTopicPartitions) {
+		s.out.row(replayedRow{to.Topic, to.Partition, tally.Replayed[to]}, to.Topic, to.Partition, tally.Replayed[to])
 	}
-	wrong := s.tellTotal(done, "replayed")
+	tallyErr := s.printTally(tally, "replayed")
 	if err != nil {
 		return fmt.Errorf("replay incomplete: %w; run the command again to resume", err)
 	}
-	return wrong
+	return tallyErr
 }
 
-func comparePlaces(a, b place) int {
-	return cmp.Or(strings.Compare(a.topic, b.topic), cmp.Compare(a.partition, b.partition))
+func compareTopicPartitions(a, b TopicPartition) int {
+	return cmp.Or(strings.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
 }
 
 // printTally prints the failures and the totals. It returns errProblemFound if any dead letter
 // failed.
-func (s *session) tellTotal(t tally, verb string) error {
-	for _, f := range t.failed {
+func (s *session) printTally(t Tally, verb string) error {
+	for _, f := range t.Failures {
 		s.out.line(f, "record %d of partition %d of %s, dead letter %d of partition %d: %s", f.OriginalOffset, f.OriginalPartition, f.OriginalTopic, f.Offset, f.Partition, f.Why)
 	}
-	row := redriveTotal{Total: true, DryRun: s.redrive.dryRun, Group: s.group, Replayed: t.total(), PassedOver: t.passed, Malformed: t.malformed, Failed: len(t.failed)}
-	s.out.line(row, "%d %s, %d skipped, %d malformed, %d failed", row.Replayed, verb, row.PassedOver, row.Malformed, row.Failed)
+	row := redriveTotal{Total: true, DryRun: s.redrive.dryRun, Group: s.group, Replayed: t.TotalReplayed(), Skipped: t.Skipped, Malformed: t.Malformed, Failed: len(t.Failures)}
+	s.out.line(row, "%d %s, %d skipped, %d malformed, %d failed", row.Replayed, verb, row.Skipped, row.Malformed, row.Failed)
 	if row.Failed > 0 {
-		return errWrong
+		return errProblemFound
 	}
 	return nil
 }
 
 // printDeadLetter prints a row for --dry-run. The table shows only the first line of the exception
 // message, since a stack trace may follow.
-func (s *session) show(l letter, to place) {
-	row := letterRow{Partition: l.Partition, Offset: l.Offset, Key: s.keyFormat.show(l.Key), OriginalTopic: l.from.topic, OriginalPartition: l.from.partition,
-		OriginalOffset: l.offset, OriginalTime: l.at, To: to.topic, Attempts: l.attempts, Why: l.why}
+func (s *session) printDeadLetter(l DeadLetter, to TopicPartition) {
+	row := deadLetterRow{Partition: l.Partition, Offset: l.Offset, Key: s.keyFormat.format(l.Key), OriginalTopic: l.Origin.Topic, OriginalPartition: l.Origin.Partition,
+		OriginalOffset: l.OriginalOffset, OriginalTime: l.OriginalTime, To: to.Topic, Attempts: l.Attempts, Why: l.ExceptionMessage}
 	attempts := "-"
-	if l.attempts > 0 {
-		attempts = strconv.Itoa(l.attempts)
+	if l.Attempts > 0 {
+		attempts = strconv.Itoa(l.Attempts)
 	}
-	why, _, _ := strings.Cut(l.why, "\n")
-	s.out.row(row, row.Partition, row.Offset, row.Key, row.OriginalTopic, row.OriginalPartition, row.OriginalOffset, instant(l.at), row.To, attempts, showText([]byte(why)))
+	firstLine, _, _ := strings.Cut(l.ExceptionMessage, "\n")
+	s.out.row(row, row.Partition, row.Offset, row.Key, row.OriginalTopic, row.OriginalPartition, row.OriginalOffset, FormatTime(l.OriginalTime), row.To, attempts, formatText([]byte(firstLine)))
 }
 
 // reportBlockedRedrive prints the first few problems that block the redrive, and returns
 // errProblemFound.
-func (s *session) unfit(faults []error) error {
-	const few = 10
-	for _, err := range faults[:min(few, len(faults))] {
+func (s *session) reportBlockedRedrive(problems []error) error {
+	const maxShown = 10
+	for _, err := range problems[:min(maxShown, len(problems))] {
 		s.note("%v", err)
 	}
-	if len(faults) > few {
-		s.note("and %d more", len(faults)-few)
+	if len(problems) > maxShown {
+		s.note("and %d more", len(problems)-maxShown)
 	}
 	s.note("nothing was replayed")
-	return errWrong
+	return errProblemFound
 }

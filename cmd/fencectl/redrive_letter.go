@@ -15,15 +15,15 @@ import (
 // Headers that flow.DeadLetters writes. The kafka_dlt- names are those of Spring Kafka's
 // DeadLetterPublishingRecoverer, so its dead letters can be replayed too.
 const (
-	deadLetterPrefix  = "kafka_dlt-"
-	originalTopic     = deadLetterPrefix + "original-topic"
-	originalPartition = deadLetterPrefix + "original-partition"
-	originalOffset    = deadLetterPrefix + "original-offset"
-	originalTimestamp = deadLetterPrefix + "original-timestamp"
-	exceptionMessage  = deadLetterPrefix + "exception-message"
-	flowKey           = "flow.key"
-	flowAttempts      = "flow.attempts"
-	flowOmitted       = "flow.omitted"
+	deadLetterPrefix = "kafka_dlt-"
+	headerTopic      = deadLetterPrefix + "original-topic"
+	headerPartition  = deadLetterPrefix + "original-partition"
+	headerOffset     = deadLetterPrefix + "original-offset"
+	headerTimestamp  = deadLetterPrefix + "original-timestamp"
+	headerMessage    = deadLetterPrefix + "exception-message"
+	headerKey        = "flow.key"
+	headerAttempts   = "flow.attempts"
+	headerOmitted    = "flow.omitted"
 )
 
 // Values in the flow.omitted header: the parts that an oversized dead letter leaves out, which must
@@ -35,96 +35,96 @@ const (
 )
 
 // DeadLetter is a record of the dead-letter topic with its parsed headers.
-type letter struct {
+type DeadLetter struct {
 	*kgo.Record
-	from     place
-	offset   int64 // -1 for a failed timer or tick, which has no original record
-	at       time.Time
-	why      string
-	attempts int      // number of processing attempts, or 0 if unknown
-	omitted  []string // parts of the original record that the dead letter leaves out
+	Origin           TopicPartition
+	OriginalOffset   int64 // -1 for a failed timer or tick, which has no original record
+	OriginalTime     time.Time
+	ExceptionMessage string
+	Attempts         int      // number of processing attempts, or 0 if unknown
+	omitted          []string // parts of the original record that the dead letter leaves out
 }
 
-func (l letter) omits(part string) bool { return slices.Contains(l.omitted, part) }
+func (l DeadLetter) omits(part string) bool { return slices.Contains(l.omitted, part) }
 
 // TopicPartition identifies a partition.
-type place struct {
-	topic     string
-	partition int32
+type TopicPartition struct {
+	Topic     string
+	Partition int32
 }
 
 // parseDeadLetter parses the dead-letter headers of r and returns all errors together. The headers
 // that locate the original record are required; the exception message and attempt count are
 // optional.
-func parseLetter(r *kgo.Record) (letter, error) {
-	l := letter{Record: r}
-	var faults []error
-	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
-	number := func(name string, size int, least int64) (n int64) {
-		v, found := header(r, name)
+func parseDeadLetter(r *kgo.Record) (DeadLetter, error) {
+	l := DeadLetter{Record: r}
+	var errs []error
+	addError := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+	intHeader := func(name string, size int, minimum int64) (n int64) {
+		v, found := lastHeader(r, name)
 		switch {
 		case !found:
-			fault("no header %s", name)
+			addError("no header %s", name)
 			return 0
 		case len(v) != size:
-			fault("header %s has %d bytes, expected %d (big endian)", name, len(v), size)
+			addError("header %s has %d bytes, expected %d (big endian)", name, len(v), size)
 			return 0
 		case size == 4:
 			n = int64(int32(binary.BigEndian.Uint32(v)))
 		default:
 			n = int64(binary.BigEndian.Uint64(v))
 		}
-		if n < least {
-			fault("header %s is %d, expected at least %d", name, n, least)
+		if n < minimum {
+			addError("header %s is %d, expected at least %d", name, n, minimum)
 		}
 		return n
 	}
-	topic, found := header(r, originalTopic)
-	switch l.from.topic = string(topic); {
+	topic, found := lastHeader(r, headerTopic)
+	switch l.Origin.Topic = string(topic); {
 	case !found:
-		fault("no header %s", originalTopic)
-	case l.from.topic == "":
-		fault("header %s is empty", originalTopic)
-	case l.from.topic == r.Topic:
-		fault("header %s names the dead-letter topic itself", originalTopic)
+		addError("no header %s", headerTopic)
+	case l.Origin.Topic == "":
+		addError("header %s is empty", headerTopic)
+	case l.Origin.Topic == r.Topic:
+		addError("header %s names the dead-letter topic itself", headerTopic)
 	}
-	l.from.partition = int32(number(originalPartition, 4, 0))
-	if isOfTimer(r) {
-		l.offset = -1
+	l.Origin.Partition = int32(intHeader(headerPartition, 4, 0))
+	if isTimerFailure(r) {
+		l.OriginalOffset = -1
 	} else {
-		l.offset = number(originalOffset, 8, 0)
-		l.at = time.UnixMilli(number(originalTimestamp, 8, -1)) // -1 means no timestamp
+		l.OriginalOffset = intHeader(headerOffset, 8, 0)
+		l.OriginalTime = time.UnixMilli(intHeader(headerTimestamp, 8, -1)) // -1 means no timestamp
 	}
-	why, _ := header(r, exceptionMessage)
-	l.why = string(why)
-	if v, found := header(r, flowAttempts); found {
+	message, _ := lastHeader(r, headerMessage)
+	l.ExceptionMessage = string(message)
+	if v, found := lastHeader(r, headerAttempts); found {
 		var err error
-		if l.attempts, err = strconv.Atoi(string(v)); err != nil || l.attempts < 1 {
-			fault("header %s is %q, expected a positive decimal integer", flowAttempts, v)
+		if l.Attempts, err = strconv.Atoi(string(v)); err != nil || l.Attempts < 1 {
+			addError("header %s is %q, expected a positive decimal integer", headerAttempts, v)
 		}
 	}
-	if v, found := header(r, flowOmitted); found {
+	if v, found := lastHeader(r, headerOmitted); found {
 		l.omitted = strings.Split(string(v), ",")
 		if slices.ContainsFunc(l.omitted, func(part string) bool {
 			return part != omittedHeaders && part != omittedValue && part != omittedKey
 		}) {
-			fault("header %s is %q, expected a comma-separated list of %s, %s or %s", flowOmitted, v, omittedHeaders, omittedValue, omittedKey)
+			addError("header %s is %q, expected a comma-separated list of %s, %s or %s", headerOmitted, v, omittedHeaders, omittedValue, omittedKey)
 		}
 	}
-	return l, errors.Join(faults...)
+	return l, errors.Join(errs...)
 }
 
 // isTimerFailure reports whether flow wrote r for a failed timer or tick.
-func isOfTimer(r *kgo.Record) bool {
-	_, flows := header(r, flowAttempts)
-	_, offset := header(r, originalOffset)
-	_, timestamp := header(r, originalTimestamp)
-	return flows && !offset && !timestamp
+func isTimerFailure(r *kgo.Record) bool {
+	_, hasAttempts := lastHeader(r, headerAttempts)
+	_, hasOffset := lastHeader(r, headerOffset)
+	_, hasTimestamp := lastHeader(r, headerTimestamp)
+	return hasAttempts && !hasOffset && !hasTimestamp
 }
 
 // lastHeader returns the last header with the given name. A record that was dead-lettered more than
 // once can have several, and the last describes the latest failure.
-func header(r *kgo.Record, name string) (value []byte, found bool) {
+func lastHeader(r *kgo.Record, name string) (value []byte, found bool) {
 	for _, h := range slices.Backward(r.Headers) {
 		if h.Key == name {
 			return h.Value, true
@@ -135,9 +135,9 @@ func header(r *kgo.Record, name string) (value []byte, found bool) {
 
 // replayRecord returns the original record, addressed to the target partition and without
 // dead-letter headers. It shares its bytes with l.
-func (l letter) event(to place) *kgo.Record {
-	return &kgo.Record{Topic: to.topic, Partition: to.partition, Key: l.Key, Value: l.Value, Timestamp: l.at,
+func (l DeadLetter) replayRecord(to TopicPartition) *kgo.Record {
+	return &kgo.Record{Topic: to.Topic, Partition: to.Partition, Key: l.Key, Value: l.Value, Timestamp: l.OriginalTime,
 		Headers: slices.DeleteFunc(slices.Clone(l.Headers), func(h kgo.RecordHeader) bool {
-			return strings.HasPrefix(h.Key, deadLetterPrefix) || h.Key == flowKey || h.Key == flowAttempts || h.Key == flowOmitted
+			return strings.HasPrefix(h.Key, deadLetterPrefix) || h.Key == headerKey || h.Key == headerAttempts || h.Key == headerOmitted
 		})}
 }

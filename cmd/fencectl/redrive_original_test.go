@@ -14,15 +14,15 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// refer writes a letter that refers to an event.
-func (b *bench) refer(event *kgo.Record, omitted string) {
+// produceReference writes a letter that refers to an event.
+func (b *fixture) produceReference(event *kgo.Record, omitted string) {
 	b.Helper()
 	l := &kgo.Record{Topic: "orders-dead", Headers: letterHeaders(map[string][]byte{
-		originalTopic:     []byte(event.Topic),
-		originalPartition: binary.BigEndian.AppendUint32(nil, uint32(event.Partition)),
-		originalOffset:    binary.BigEndian.AppendUint64(nil, uint64(event.Offset)),
-		originalTimestamp: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli())),
-		flowOmitted:       []byte(omitted),
+		headerTopic:     []byte(event.Topic),
+		headerPartition: binary.BigEndian.AppendUint32(nil, uint32(event.Partition)),
+		headerOffset:    binary.BigEndian.AppendUint64(nil, uint64(event.Offset)),
+		headerTimestamp: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli())),
+		headerOmitted:   []byte(omitted),
 	})}
 	if !strings.Contains(omitted, omittedKey) {
 		l.Key = event.Key
@@ -34,7 +34,7 @@ func (b *bench) refer(event *kgo.Record, omitted string) {
 }
 
 // deleteBefore is what retention does; -1: all is deleted.
-func (b *bench) deleteBefore(topic string, partition int32, offset int64) {
+func (b *fixture) deleteBefore(topic string, partition int32, offset int64) {
 	b.Helper()
 	deleted, err := kadm.NewClient(b.cl).DeleteRecords(b.ctx, kadm.OffsetsList{{Topic: topic, Partition: partition, At: offset}}.Offsets())
 	require.NoError(b, err)
@@ -42,11 +42,11 @@ func (b *bench) deleteBefore(topic string, partition int32, offset int64) {
 }
 
 func TestRedriveReadsTheEventsThatLettersReferTo(t *testing.T) {
-	b := deadBench(t, 1)
-	b.order("a0=1", "b1=2", "c0=3", "d1=4")
+	b := newDeadLetterFixture(t, 1)
+	b.produceOrders("a0=1", "b1=2", "c0=3", "d1=4")
 	events := append(b.read("orders", 0), b.read("orders", 1)...)
 	for i, omitted := range []string{"headers", "headers,value", "headers,value,key", "value"} {
-		b.refer(events[i], omitted)
+		b.produceReference(events[i], omitted)
 	}
 	text, _ := b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run")
 	require.Regexp(t, `\n0 +2 +b1 +orders +1 +0 `, text, "its key was left out of the letter")
@@ -64,15 +64,15 @@ func TestRedriveReadsTheEventsThatLettersReferTo(t *testing.T) {
 
 // The topics take events that a client does not by default, and letters refer to these.
 func TestRedriveOfALargeEvent(t *testing.T) {
-	b := deadBench(t, 1)
+	b := newDeadLetterFixture(t, 1)
 	large := "3000000"
 	_, err := kadm.NewClient(b.cl).AlterTopicConfigs(b.ctx, []kadm.AlterConfig{{Name: "max.message.bytes", Value: &large}}, "orders", "orders-dead")
 	require.NoError(t, err)
 	b.cl = b.client(kgo.ProducerBatchMaxBytes(3_000_000), kgo.ProducerBatchCompression(kgo.NoCompression()))
-	b.order("a0="+strings.Repeat("x", 1_400_000), "a0=small")
+	b.produceOrders("a0="+strings.Repeat("x", 1_400_000), "a0=small")
 	events := b.read("orders", 0)
 	for _, e := range events {
-		b.refer(e, "headers,value")
+		b.produceReference(e, "headers,value")
 	}
 	total, _ := b.redrive(exitOK)
 	require.EqualValues(t, 2, total["replayed"])
@@ -81,19 +81,19 @@ func TestRedriveOfALargeEvent(t *testing.T) {
 
 // A topic may have come to take less. What it refuses holds nothing else up.
 func TestRedriveNamesTheEventsThatATopicRefuses(t *testing.T) {
-	b := deadBench(t, 1)
+	b := newDeadLetterFixture(t, 1)
 	b.cl = b.client(kgo.ProducerBatchCompression(kgo.NoCompression()))
 	noise := make([]byte, 5000)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
-	b.order("a0=bad 0", "a0=bad "+string(noise), "a0=bad 2", "a0=bad 3"+string(noise), "a0=bad 4")
+	b.produceOrders("a0=bad 0", "a0=bad "+string(noise), "a0=bad 2", "a0=bad 3"+string(noise), "a0=bad 4")
 	b.fold("bad")
 	small := "2000"
 	_, err := kadm.NewClient(b.cl).AlterTopicConfigs(b.ctx, []kadm.AlterConfig{{Name: "max.message.bytes", Value: &small}}, "orders")
 	require.NoError(t, err)
-	text, _ := b.call(exitWrong, "redrive", "--topic", "orders-dead", "--dry-run")
+	text, _ := b.call(exitProblem, "redrive", "--topic", "orders-dead", "--dry-run")
 	require.Regexp(t, `\nrecord 1 of partition 0 of orders, dead letter \d+ of partition 0: .*MESSAGE_TOO_LARGE.*max.message.bytes is 2000`, text)
 	require.Contains(t, text, "\n3 would be replayed, 0 skipped, 0 malformed, 2 failed\n")
-	text, _ = b.call(exitWrong, "redrive", "--topic", "orders-dead")
+	text, _ = b.call(exitProblem, "redrive", "--topic", "orders-dead")
 	require.Regexp(t, `\nrecord 1 of partition 0 of orders, dead letter \d+ of partition 0: .*MESSAGE_TOO_LARGE`, text)
 	require.Regexp(t, `\nrecord 3 of partition 0 of orders, dead letter \d+ of partition 0: .*MESSAGE_TOO_LARGE`, text)
 	require.Contains(t, text, "\n3 replayed, 0 skipped, 0 malformed, 2 failed\n")
@@ -101,8 +101,8 @@ func TestRedriveNamesTheEventsThatATopicRefuses(t *testing.T) {
 }
 
 func TestRedriveNamesTheEventsThatAreGone(t *testing.T) {
-	b := deadBench(t, 1)
-	b.order("a0=0", "a0=1", "a0=2", "b1=3")
+	b := newDeadLetterFixture(t, 1)
+	b.produceOrders("a0=0", "a0=1", "a0=2", "b1=3")
 	writer := b.client(kgo.TransactionalID("writer"))
 	require.NoError(t, writer.BeginTransaction())
 	aborted := &kgo.Record{Topic: "orders", Key: []byte("a0")}
@@ -123,14 +123,14 @@ func TestRedriveNamesTheEventsThatAreGone(t *testing.T) {
 		other(func(e *kgo.Record) { e.Partition = 7 }),
 		other(func(e *kgo.Record) { e.Topic = "deleted" }),
 	} {
-		b.refer(gone, "headers,value")
+		b.produceReference(gone, "headers,value")
 	}
-	b.refer(events[2], "headers,value")
-	b.refer(b.read("orders", 1)[0], "headers,value")
+	b.produceReference(events[2], "headers,value")
+	b.produceReference(b.read("orders", 1)[0], "headers,value")
 	b.deleteBefore("orders", 0, 1)
 
 	const first = "\nrecord 0 of partition 0 of orders, dead letter 0 of partition 0: the dead letter references a record that no longer exists\n"
-	text, _ := b.call(exitWrong, "redrive", "--topic", "orders-dead", "--dry-run")
+	text, _ := b.call(exitProblem, "redrive", "--topic", "orders-dead", "--dry-run")
 	require.Contains(t, text, first)
 	require.Contains(t, text, "\n2 would be replayed, 0 skipped, 0 malformed, 7 failed\n")
 
@@ -139,7 +139,7 @@ func TestRedriveNamesTheEventsThatAreGone(t *testing.T) {
 	out, err := command.Output()
 	var exit *exec.ExitError
 	require.True(t, errors.As(err, &exit), "%v", err)
-	require.Equal(t, exitWrong, exit.ExitCode(), "%s", exit.Stderr)
+	require.Equal(t, exitProblem, exit.ExitCode(), "%s", exit.Stderr)
 	require.Contains(t, string(out), first)
 	require.Contains(t, string(out), "\nrecord 1 of partition 7 of orders, dead letter 5 of")
 	require.Contains(t, string(out), "\nrecord 1 of partition 0 of deleted, dead letter 6 of")
@@ -153,18 +153,18 @@ func TestRedriveNamesTheEventsThatAreGone(t *testing.T) {
 
 // An event may go between the look at it and the replay.
 func TestRedriveNamesAnEventThatGoesMeanwhile(t *testing.T) {
-	b := deadBench(t, 1)
-	b.order("a0=0", "a0=1")
+	b := newDeadLetterFixture(t, 1)
+	b.produceOrders("a0=0", "a0=1")
 	for _, e := range b.read("orders", 0) {
-		b.refer(e, "headers,value")
+		b.produceReference(e, "headers,value")
 	}
-	held, release := b.hold(kmsg.JoinGroup, 1)
-	ended := b.start(b.ctx)
+	held, release := b.blockRequest(kmsg.JoinGroup, 1)
+	ended := b.startRedrive(b.ctx)
 	b.await(held)
 	b.deleteBefore("orders", 0, 1)
 	release(true)
 	got := <-ended
-	require.Equal(t, exitWrong, got.status, got.stderr)
+	require.Equal(t, exitProblem, got.status, got.stderr)
 	require.Contains(t, got.stdout, "record 0 of partition 0 of orders, dead letter 0 of partition 0: ")
 	require.Contains(t, got.stdout, "\n1 replayed, 0 skipped, 0 malformed, 1 failed")
 	require.Equal(t, []string{"1", "1"}, b.values("orders", 0))

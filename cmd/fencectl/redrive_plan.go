@@ -14,84 +14,84 @@ import (
 
 // redrivePlan is what is to be done.
 type redrivePlan struct {
-	last    map[int32]int64 // each partition's last letter; none: there is nothing to do
-	targets map[string]*target
-	tally   tally // what there is to replay and to pass over
+	lastOffsets map[int32]int64 // each partition's last letter; none: there is nothing to do
+	targets     map[string]*target
+	Tally       Tally // what there is to replay and to pass over
 }
 
 // NewPlan reads and validates the pending dead letters in the given partitions of t, the dead-letter
 // topic. It writes nothing. Failed validations are returned in Plan.Problems, not as an error.
 func (s *session) plan(ctx context.Context, t kadm.TopicDetail, partitions []int32) (redrivePlan, error) {
-	p := redrivePlan{last: make(map[int32]int64), targets: make(map[string]*target), tally: newTally()}
-	committed, err := s.progress(ctx)
+	p := redrivePlan{lastOffsets: make(map[int32]int64), targets: make(map[string]*target), Tally: newTally()}
+	committed, err := s.committedOffsets(ctx)
 	if err != nil {
 		return p, err
 	}
-	if len(committed[s.redrive.topic]) == 0 {
+	if len(committed[s.redrive.Topic]) == 0 {
 		s.note("group %s has no offsets for topic %s, so it starts at the earliest dead letter; if it has run before, its offsets have expired (offsets.retention.minutes) and dead letters would be replayed again",
-			s.group, s.redrive.topic)
+			s.group, s.redrive.Topic)
 	}
 	var faults []error
 	originals := s.originals()
 	for _, id := range partitions {
-		if s.redrive.max > 0 && p.tally.total() == s.redrive.max {
+		if s.redrive.MaxRecords > 0 && p.Tally.TotalReplayed() == s.redrive.MaxRecords {
 			break
 		}
 		from := int64(0)
-		if o, ok := committed.Lookup(s.redrive.topic, id); ok {
+		if o, ok := committed.Lookup(s.redrive.Topic, id); ok {
 			from = max(o.At, 0)
 		}
-		var unread error // failure to read an original record or to describe a target
-		err := s.readCommittedFrom(ctx, t, id, from, func(r *kgo.Record) (more bool) {
-			p.last[id] = r.Offset
-			l, err := parseLetter(r)
+		var lookupErr error // failure to read an original record or to describe a target
+		err := s.ReadCommittedFrom(ctx, t, id, from, func(r *kgo.Record) (more bool) {
+			p.lastOffsets[id] = r.Offset
+			l, err := parseDeadLetter(r)
 			switch {
-			case err != nil && s.redrive.skipMalformed:
-				p.tally.malformed++
+			case err != nil && s.redrive.SkipMalformed:
+				p.Tally.Malformed++
 			case err != nil:
 				faults = append(faults, fmt.Errorf("record %d of partition %d of %s is not a valid dead letter: %s; --skip-malformed skips such records",
 					r.Offset, id, r.Topic, strings.ReplaceAll(err.Error(), "\n", ", ")))
-			case !s.redrive.wants(l):
-				p.tally.passed++
+			case !s.redrive.selects(l):
+				p.Tally.Skipped++
 			default:
-				if l, err = originals.complete(ctx, l); errors.Is(err, errGone) {
-					p.tally.fail(l, err)
+				if l, err = originals.restoreOmitted(ctx, l); errors.Is(err, errOriginalGone) {
+					p.Tally.addFailure(l, err)
 					break
 				} else if err != nil {
-					unread = err
+					lookupErr = err
 					return false
 				}
-				to, err := p.target(ctx, s, l)
+				target, err := p.targetFor(ctx, s, l)
 				if err != nil {
-					unread = err
+					lookupErr = err
 					return false
 				}
-				if err := to.refuses(l); err != nil {
-					p.tally.fail(l, err)
+				if err := target.checkSize(l); err != nil {
+					p.Tally.addFailure(l, err)
 					break
 				}
-				at := s.redrive.place(l, to, s.repartition.partitioner)
-				to.goes(l, at)
-				p.tally.replayed[at]++
+				destination := s.redrive.destination(l, target, s.repartition.partitioner)
+				target.add(l, destination)
+				p.Tally.Replayed[destination]++
 				if s.redrive.dryRun {
-					s.show(l, at)
+					s.printDeadLetter(l, destination)
 				}
 			}
-			return s.redrive.max == 0 || p.tally.total() < s.redrive.max
+			return s.redrive.MaxRecords == 0 || p.Tally.TotalReplayed() < s.redrive.MaxRecords
 		})
-		if err = cmp.Or(err, unread); err != nil {
+		if err = cmp.Or(err, lookupErr); err != nil {
 			return p, err
 		}
 	}
 	if faults = append(faults, s.checkTargets(ctx, p.targets)...); len(faults) > 0 {
-		return p, s.unfit(faults)
+		return p, s.reportBlockedRedrive(faults)
 	}
 	return p, nil
 }
 
 // committedOffsets returns the redrive group's offsets. It returns a *cli.UsageError if the group
 // has offsets for another topic, since it then probably belongs to a service.
-func (s *session) progress(ctx context.Context) (kadm.OffsetResponses, error) {
+func (s *session) committedOffsets(ctx context.Context) (kadm.OffsetResponses, error) {
 	committed, err := s.adm.FetchOffsets(ctx, s.group)
 	if errors.Is(err, kerr.GroupIDNotFound) {
 		return nil, nil
@@ -99,7 +99,7 @@ func (s *session) progress(ctx context.Context) (kadm.OffsetResponses, error) {
 		return nil, fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
 	for topic := range committed {
-		if topic != s.redrive.topic {
+		if topic != s.redrive.Topic {
 			return nil, &usageError{fmt.Errorf("--group %q has offsets for topic %s, so another consumer uses it; omit --group or choose an unused group", s.group, topic)}
 		}
 	}

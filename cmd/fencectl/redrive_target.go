@@ -22,40 +22,40 @@ import (
 // target holds the limits of a topic that records are replayed to, and statistics about those
 // records.
 type target struct {
-	partitions int           // 0 if the topic does not exist
-	keeps      time.Duration // 0 if unlimited, unknown or irrelevant because of Config.UseCurrentTime
-	takes      int           // max.message.bytes, or 0 if unknown
-	first      map[int32]letter
-	old        int            // number of records older than the retention
-	elsewhere  map[string]int // per partitioner, the number of records that it would place in another partition
+	partitions       int           // 0 if the topic does not exist
+	retention        time.Duration // 0 if unlimited, unknown or irrelevant because of Config.UseCurrentTime
+	maxMessageBytes  int           // max.message.bytes, or 0 if unknown
+	firstByPartition map[int32]DeadLetter
+	expired          int            // number of records older than the retention
+	misplaced        map[string]int // per partitioner, the number of records that it would place in another partition
 }
 
 // destination returns the partition that l is replayed to: the one that the configured partitioner
 // chooses, or else the original partition number.
-func (s *redriveSettings) place(l letter, to *target, partitioner string) place {
-	at := place{cmp.Or(s.to, l.from.topic), l.from.partition}
+func (s *redriveSettings) destination(l DeadLetter, to *target, partitioner string) TopicPartition {
+	destination := TopicPartition{cmp.Or(s.TargetTopic, l.Origin.Topic), l.Origin.Partition}
 	if partitioners[partitioner] != nil && len(l.Key) > 0 && to.partitions > 0 {
-		at.partition = partitioners[partitioner](l.Key, to.partitions)
+		destination.Partition = partitioners[partitioner](l.Key, to.partitions)
 	}
-	return at
+	return destination
 }
 
 // targetFor returns the target topic of l, and describes the topic on first use.
-func (p *redrivePlan) target(ctx context.Context, s *session, l letter) (*target, error) {
-	name := cmp.Or(s.redrive.to, l.from.topic)
+func (p *redrivePlan) targetFor(ctx context.Context, s *session, l DeadLetter) (*target, error) {
+	name := cmp.Or(s.redrive.TargetTopic, l.Origin.Topic)
 	if known := p.targets[name]; known != nil {
 		return known, nil
 	}
-	t, err := s.topic(ctx, name)
+	t, err := s.Topic(ctx, name)
 	if err != nil && !errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return nil, err
 	}
-	to := &target{partitions: len(t.Partitions), first: make(map[int32]letter), elsewhere: make(map[string]int)}
+	to := &target{partitions: len(t.Partitions), firstByPartition: make(map[int32]DeadLetter), misplaced: make(map[string]int)}
 	if to.partitions > 0 {
-		settings, _ := s.topicSettings(ctx, name)
-		to.takes, _ = strconv.Atoi(settings["max.message.bytes"])
-		if !s.redrive.now {
-			to.keeps = retention(settings)
+		settings, _ := s.TopicConfig(ctx, name)
+		to.maxMessageBytes, _ = strconv.Atoi(settings["max.message.bytes"])
+		if !s.redrive.UseCurrentTime {
+			to.retention = retention(settings)
 		}
 	}
 	p.targets[name] = to
@@ -64,115 +64,115 @@ func (p *redrivePlan) target(ctx context.Context, s *session, l letter) (*target
 
 // retention returns how long a topic retains records, measured from the producer's timestamp. It
 // returns 0 if that is unknown or unlimited, or if the broker overwrites timestamps.
-func retention(set map[string]string) time.Duration {
-	ms, err := strconv.ParseInt(set["retention.ms"], 10, 64)
+func retention(config map[string]string) time.Duration {
+	ms, err := strconv.ParseInt(config["retention.ms"], 10, 64)
 	if err != nil || ms < 0 || ms > int64(100*365*24*time.Hour/time.Millisecond) ||
-		!strings.Contains(set["cleanup.policy"], "delete") || set["message.timestamp.type"] == "LogAppendTime" {
+		!strings.Contains(config["cleanup.policy"], "delete") || config["message.timestamp.type"] == "LogAppendTime" {
 		return 0
 	}
 	return time.Duration(ms) * time.Millisecond
 }
 
 // BatchOverhead is the size in bytes of a Kafka record batch header.
-const batchOf = 61
+const BatchOverhead = 61
 
 // checkSize returns an error if the record exceeds the topic's max.message.bytes even after
 // compression.
-func (t *target) refuses(l letter) error {
+func (t *target) checkSize(l DeadLetter) error {
 	raw := slices.Concat(l.Key, l.Value)
-	for _, h := range l.event(l.from).Headers {
+	for _, h := range l.replayRecord(l.Origin).Headers {
 		raw = append(append(raw, h.Key...), h.Value...)
 	}
-	if t.takes == 0 || batchOf+len(raw) <= t.takes {
+	if t.maxMessageBytes == 0 || BatchOverhead+len(raw) <= t.maxMessageBytes {
 		return nil
 	}
 	snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression()) // kgo's default, which Replay uses
 	if err != nil {
 		return err
 	}
-	packed, _ := snappy.Compress(new(bytes.Buffer), raw)
-	if size := batchOf + len(packed); size > t.takes {
-		return fmt.Errorf("%w: %d bytes, but the topic's max.message.bytes is %d", kerr.MessageTooLarge, size, t.takes)
+	compressed, _ := snappy.Compress(new(bytes.Buffer), raw)
+	if size := BatchOverhead + len(compressed); size > t.maxMessageBytes {
+		return fmt.Errorf("%w: %d bytes, but the topic's max.message.bytes is %d", kerr.MessageTooLarge, size, t.maxMessageBytes)
 	}
 	return nil
 }
 
 // add includes a planned record in the statistics that checkTargets uses.
-func (t *target) goes(l letter, to place) {
-	if _, some := t.first[to.partition]; !some {
-		t.first[to.partition] = l
+func (t *target) add(l DeadLetter, to TopicPartition) {
+	if _, ok := t.firstByPartition[to.Partition]; !ok {
+		t.firstByPartition[to.Partition] = l
 	}
-	if t.keeps > 0 && l.at.UnixMilli() >= 0 && time.Since(l.at) > t.keeps { // a negative value means no timestamp
-		t.old++
+	if t.retention > 0 && l.OriginalTime.UnixMilli() >= 0 && time.Since(l.OriginalTime) > t.retention { // a negative value means no timestamp
+		t.expired++
 	}
-	for name, of := range partitioners {
-		if len(l.Key) > 0 && t.partitions > 0 && of(l.Key, t.partitions) != to.partition {
-			t.elsewhere[name]++
+	for name, partitionFor := range partitioners {
+		if len(l.Key) > 0 && t.partitions > 0 && partitionFor(l.Key, t.partitions) != to.Partition {
+			t.misplaced[name]++
 		}
 	}
 }
 
 // checkTargets returns the problems that block the replay: missing topics or partitions, records
 // older than the retention, and keys that now belong in other partitions.
-func (s *session) checkTargets(ctx context.Context, targets map[string]*target) (faults []error) {
+func (s *session) checkTargets(ctx context.Context, targets map[string]*target) (problems []error) {
 	for _, name := range slices.Sorted(maps.Keys(targets)) {
 		t := targets[name]
-		for _, id := range slices.Sorted(maps.Keys(t.first)) {
-			switch l := t.first[id]; {
+		for _, id := range slices.Sorted(maps.Keys(t.firstByPartition)) {
+			switch l := t.firstByPartition[id]; {
 			case t.partitions == 0:
-				faults = append(faults, fmt.Errorf("dead letter %d of partition %d of %s goes to topic %s, which does not exist: create it, or choose another topic with --to",
+				problems = append(problems, fmt.Errorf("dead letter %d of partition %d of %s goes to topic %s, which does not exist: create it, or choose another topic with --to",
 					l.Offset, l.Partition, l.Topic, name))
 			case int(id) >= t.partitions:
-				faults = append(faults, fmt.Errorf("dead letter %d of partition %d of %s goes to partition %d of topic %s, which has only partitions 0 to %d: partition by key with --partitioner, add partitions, or choose another topic with --to",
+				problems = append(problems, fmt.Errorf("dead letter %d of partition %d of %s goes to partition %d of topic %s, which has only partitions 0 to %d: partition by key with --partitioner, add partitions, or choose another topic with --to",
 					l.Offset, l.Partition, l.Topic, id, name, t.partitions-1))
 			}
 		}
-		if t.old > 0 {
-			faults = append(faults, fmt.Errorf("%d records are older than the retention of topic %s (retention.ms: %v) and could be deleted before they are consumed: pass --now to use the current time, or raise retention.ms", t.old, name, t.keeps))
+		if t.expired > 0 {
+			problems = append(problems, fmt.Errorf("%d records are older than the retention of topic %s (retention.ms: %v) and could be deleted before they are consumed: pass --now to use the current time, or raise retention.ms", t.expired, name, t.retention))
 		}
 		if s.repartition.partitioner != "" || t.partitions < 2 {
 			continue
 		}
-		known := s.partitionerOf(ctx, name, t.partitions)
-		switch n := t.elsewhere[cmp.Or(known, "murmur2")]; {
-		case n > 0 && known != "":
-			faults = append(faults, fmt.Errorf("%d records came from partitions of topic %s where their keys no longer belong, so the service would process them with empty state. Pass --partitioner %s to partition by key, or --partitioner %s to keep the original partitions",
-				n, name, known, cameFrom))
+		detected := s.detectPartitioner(ctx, name, t.partitions)
+		switch n := t.misplaced[cmp.Or(detected, "murmur2")]; {
+		case n > 0 && detected != "":
+			problems = append(problems, fmt.Errorf("%d records came from partitions of topic %s where their keys no longer belong, so the service would process them with empty state. Pass --partitioner %s to partition by key, or --partitioner %s to keep the original partitions",
+				n, name, detected, cameFrom))
 		case n > 0:
 			s.note("%d records go back to partitions of topic %s where their keys do not belong according to murmur2 (Java, franz-go); if partitions were added, pass --partitioner",
 				n, name)
 		}
 	}
-	return faults
+	return problems
 }
 
 // MinSampleKeys is the number of distinct keys needed to detect a partitioner. Fewer could all fit
 // the wrong one by chance.
-const enoughKeys = 10
+const MinSampleKeys = 10
 
 // detectPartitioner returns the name of the partitioner that fits the latest keys in a topic's last
 // partition. Only that partition is certain to have been written entirely under the current
 // partition count. The result is empty if no known partitioner fits, there are too few keys, or the
 // partition cannot be read.
-func (s *session) partitionerOf(ctx context.Context, topic string, partitions int) string {
+func (s *session) detectPartitioner(ctx context.Context, topic string, partitions int) string {
 	last := int32(partitions - 1)
-	start, end, err := s.span(ctx, topic, last)
+	start, end, err := s.OffsetRange(ctx, topic, last)
 	if err != nil {
 		return ""
 	}
 	seen := make(map[string]bool)
 	c := cursor.New(s.cl, wire.Topic{Name: topic}, last, fetchBytes).Raw() // which waits for no transaction
-	err = s.read(ctx, c, topic, last, max(start, end-lookBack), end, goOn(func(r *kgo.Record) {
+	err = s.readRange(ctx, c, topic, last, max(start, end-SampleSize), end, visitAll(func(r *kgo.Record) {
 		if len(r.Key) > 0 && !r.Attrs.IsControl() {
 			seen[string(r.Key)] = true
 		}
 	}))
-	if err != nil || len(seen) < enoughKeys {
+	if err != nil || len(seen) < MinSampleKeys {
 		return ""
 	}
 	keys := slices.Collect(maps.Keys(seen))
-	for name, of := range partitioners {
-		if !slices.ContainsFunc(keys, func(key string) bool { return of([]byte(key), partitions) != last }) {
+	for name, partitionFor := range partitioners {
+		if !slices.ContainsFunc(keys, func(key string) bool { return partitionFor([]byte(key), partitions) != last }) {
 			return name
 		}
 	}

@@ -24,10 +24,10 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// deadBench is a bench with a topic of dead letters, orders-dead.
-func deadBench(t *testing.T, partitions int32) *bench {
+// newDeadLetterFixture is a bench with a topic of dead letters, orders-dead.
+func newDeadLetterFixture(t *testing.T, partitions int32) *fixture {
 	t.Helper()
-	b := newBench(t)
+	b := newFixture(t)
 	require.NoError(t, b.cluster.CreateTopic("orders-dead", partitions, nil))
 	b.cl = b.client()
 	return b
@@ -36,8 +36,8 @@ func deadBench(t *testing.T, partitions int32) *bench {
 // ordered is when the events happened.
 var ordered = time.Now().Add(-time.Hour).Truncate(time.Second)
 
-// order writes events "key=value", each to the partition that its key ends with.
-func (b *bench) order(events ...string) {
+// produceOrders writes events "key=value", each to the partition that its key ends with.
+func (b *fixture) produceOrders(events ...string) {
 	b.Helper()
 	for _, e := range events {
 		key, value, _ := strings.Cut(e, "=")
@@ -49,7 +49,7 @@ func (b *bench) order(events ...string) {
 
 // startFlow starts a service that has a count for each key and makes dead letters
 // of the orders that fail names. The result ends it when it has come to the end.
-func (b *bench) startFlow(fail string) (end func()) {
+func (b *fixture) startFlow(fail string) (end func()) {
 	b.Helper()
 	f, err := flow.New(flow.Spec[int]{
 		Codec: flow.JSON[int](1),
@@ -83,10 +83,10 @@ func (b *bench) startFlow(fail string) (end func()) {
 	}
 }
 
-func (b *bench) fold(fail string) { b.startFlow(fail)() }
+func (b *fixture) fold(fail string) { b.startFlow(fail)() }
 
 // lag is how many records a group has not processed.
-func (b *bench) lag(group, topic string) (n int64) {
+func (b *fixture) lag(group, topic string) (n int64) {
 	b.Helper()
 	committed, err := kadm.NewClient(b.cl).FetchOffsets(b.ctx, group)
 	if err != nil {
@@ -106,16 +106,16 @@ func (b *bench) lag(group, topic string) (n int64) {
 }
 
 // read returns the committed records of a partition.
-func (b *bench) read(topic string, partition int32) (all []*kgo.Record) {
+func (b *fixture) read(topic string, partition int32) (all []*kgo.Record) {
 	b.Helper()
-	s := &session{cl: b.cl, adm: kadm.NewClient(b.cl), err: new(bytes.Buffer)}
-	t, err := s.topic(b.ctx, topic)
+	s := &session{cl: b.cl, adm: kadm.NewClient(b.cl), stderr: new(bytes.Buffer)}
+	t, err := s.Topic(b.ctx, topic)
 	require.NoError(b, err)
-	require.NoError(b, s.readCommitted(b.ctx, t, partition, func(r *kgo.Record) { all = append(all, r) }))
+	require.NoError(b, s.ReadCommitted(b.ctx, t, partition, func(r *kgo.Record) { all = append(all, r) }))
 	return all
 }
 
-func (b *bench) values(topic string, partition int32) (all []string) {
+func (b *fixture) values(topic string, partition int32) (all []string) {
 	b.Helper()
 	for _, r := range b.read(topic, partition) {
 		all = append(all, string(r.Value))
@@ -124,7 +124,7 @@ func (b *bench) values(topic string, partition int32) (all []string) {
 }
 
 // redrive runs the command, and returns the last object that it writes.
-func (b *bench) redrive(want int, args ...string) (total map[string]any, note string) {
+func (b *fixture) redrive(want int, args ...string) (total map[string]any, note string) {
 	b.Helper()
 	text, note := b.call(want, append([]string{"redrive", "--topic", "orders-dead", "--format", "json"}, args...)...)
 	if all := b.objects(text); len(all) > 0 {
@@ -134,8 +134,8 @@ func (b *bench) redrive(want int, args ...string) (total map[string]any, note st
 }
 
 func TestRedriveWritesEachEventBackOnce(t *testing.T) {
-	b := deadBench(t, 3)
-	b.order("a0=1", "b1=bad 1", "a0=bad 2", "c0=bad 3", "b1=2", "b1=bad 4")
+	b := newDeadLetterFixture(t, 3)
+	b.produceOrders("a0=1", "b1=bad 1", "a0=bad 2", "c0=bad 3", "b1=2", "b1=bad 4")
 	b.fold("bad")
 	text, _ := b.call(exitOK, "redrive", "--topic", "orders-dead")
 	require.Regexp(t, `(?s)TOPIC +PARTITION +REPLAYED\norders +0 +2\norders +1 +2\n4 replayed, 0 skipped, 0 malformed`, text)
@@ -168,8 +168,8 @@ func sortedTail(all []string, n int) []string {
 
 // An event that fails again comes behind the end, and is not chased.
 func TestRedriveEndsThoughEventsFailAgain(t *testing.T) {
-	b := deadBench(t, 1)
-	b.order("a0=bad 1", "a0=bad 2")
+	b := newDeadLetterFixture(t, 1)
+	b.produceOrders("a0=bad 1", "a0=bad 2")
 	end := b.startFlow("bad")
 	require.Eventually(t, func() bool { return len(b.read("orders-dead", 0)) == 2 }, 30*time.Second, 10*time.Millisecond)
 	for run := 1; run <= 2; run++ {
@@ -185,14 +185,14 @@ func TestRedriveEndsThoughEventsFailAgain(t *testing.T) {
 }
 
 func TestRedriveTakesOnlyWhatIsAskedFor(t *testing.T) {
-	b := deadBench(t, 1)
-	b.order("a0=bad apple", "b1=bad pear", "a0=bad plum", "b1=bad apple")
+	b := newDeadLetterFixture(t, 1)
+	b.produceOrders("a0=bad apple", "b1=bad pear", "a0=bad plum", "b1=bad apple")
 	b.fold("bad")
 	require.NoError(t, b.cluster.CreateTopic("repair", 2, nil))
 
 	text, note := b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run")
 	require.Regexp(t, `PARTITION +OFFSET +KEY +ORIGINAL TOPIC`, text)
-	require.Regexp(t, `\n0 +\d+ +b1 +orders +1 +0 +`+instant(ordered)+` +orders +2 +no bad pear, please\n`, text)
+	require.Regexp(t, `\n0 +\d+ +b1 +orders +1 +0 +`+FormatTime(ordered)+` +orders +2 +no bad pear, please\n`, text)
 	require.Contains(t, text, "4 would be replayed")
 	require.Contains(t, note, "group orders-dead-redrive has no offsets for topic orders-dead, so it starts at the earliest dead letter")
 	text, _ = b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run", "--match", "apple", "--to", "repair", "--key-format", "hex", "--format", "json")
@@ -224,9 +224,9 @@ func TestRedriveTakesOnlyWhatIsAskedFor(t *testing.T) {
 
 // One partition of the letters, while the others stay for another run.
 func TestRedriveOfOnePartition(t *testing.T) {
-	b := deadBench(t, 2)
+	b := newDeadLetterFixture(t, 2)
 	for p := range int32(2) {
-		require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders-dead", Partition: p, Key: []byte("k"), Headers: letterHeaders(map[string][]byte{originalPartition: {0, 0, 0, byte(p)}})}).FirstErr())
+		require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders-dead", Partition: p, Key: []byte("k"), Headers: letterHeaders(map[string][]byte{headerPartition: {0, 0, 0, byte(p)}})}).FirstErr())
 	}
 	total, _ := b.redrive(exitOK, "--partition", "1")
 	require.EqualValues(t, 1, total["replayed"])
@@ -240,8 +240,8 @@ func TestRedriveOfOnePartition(t *testing.T) {
 
 // Retention may remove letters before they are replayed.
 func TestRedriveGoesOnBehindLettersThatAreGone(t *testing.T) {
-	b := deadBench(t, 1)
-	b.bad(4)
+	b := newDeadLetterFixture(t, 1)
+	b.produceDeadLetters(4)
 	b.redrive(exitOK, "--max", "1")
 	gone := b.read("orders-dead", 0)[2].Offset
 	_, err := kadm.NewClient(b.cl).DeleteRecords(b.ctx, kadm.OffsetsList{{Topic: "orders-dead", At: gone}}.Offsets())
@@ -254,10 +254,10 @@ func TestRedriveGoesOnBehindLettersThatAreGone(t *testing.T) {
 
 // Letters that go between the look at them and the replay are not waited for.
 func TestRedriveDoesNotWaitForLettersThatHaveGone(t *testing.T) {
-	b := deadBench(t, 1)
-	b.bad(2)
-	held, release := b.hold(kmsg.JoinGroup, 1)
-	ended := b.start(b.ctx)
+	b := newDeadLetterFixture(t, 1)
+	b.produceDeadLetters(2)
+	held, release := b.blockRequest(kmsg.JoinGroup, 1)
+	ended := b.startRedrive(b.ctx)
 	b.await(held)
 	gone := kadm.OffsetsList{{Topic: "orders-dead", At: b.read("orders-dead", 0)[1].Offset + 1}}
 	_, err := kadm.NewClient(b.cl).DeleteRecords(b.ctx, gone.Offsets())
@@ -274,25 +274,25 @@ func TestRedriveWritesNothingIfALetterCannotBeReplayed(t *testing.T) {
 		changed map[string][]byte
 		want    string
 	}{
-		{"malformed", map[string][]byte{originalPartition: nil, originalOffset: {1}},
+		{"malformed", map[string][]byte{headerPartition: nil, headerOffset: {1}},
 			"record 1 of partition 0 of orders-dead is not a valid dead letter: no header kafka_dlt-original-partition, header kafka_dlt-original-offset has 1 bytes, expected 8 (big endian); --skip-malformed"},
-		{"of a topic that is gone", map[string][]byte{originalPartition: {0, 0, 0, 0}, originalTopic: []byte("gone")},
+		{"of a topic that is gone", map[string][]byte{headerPartition: {0, 0, 0, 0}, headerTopic: []byte("gone")},
 			"letter 1 of partition 0 of orders-dead goes to topic gone, which does not exist"},
-		{"of a partition that is gone", map[string][]byte{originalPartition: {0, 0, 0, 2}},
+		{"of a partition that is gone", map[string][]byte{headerPartition: {0, 0, 0, 2}},
 			"letter 1 of partition 0 of orders-dead goes to partition 2 of topic orders, which has only partitions 0 to 1"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			b := deadBench(t, 1)
-			sound := letterHeaders(map[string][]byte{originalPartition: {0, 0, 0, 1}})
+			b := newDeadLetterFixture(t, 1)
+			sound := letterHeaders(map[string][]byte{headerPartition: {0, 0, 0, 1}})
 			for _, headers := range [][]kgo.RecordHeader{sound, letterHeaders(tc.changed), sound} {
 				require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders-dead", Key: []byte("k"), Headers: headers}).FirstErr())
 			}
-			total, note := b.redrive(exitWrong)
+			total, note := b.redrive(exitProblem)
 			require.Nil(t, total)
 			require.Contains(t, note, tc.want)
 			require.Contains(t, note, "nothing was replayed")
 			require.Empty(t, b.read("orders", 1))
-			b.redrive(exitWrong, "--dry-run")
+			b.redrive(exitProblem, "--dry-run")
 			total, _ = b.redrive(exitOK, "--max", "1")
 			require.EqualValues(t, 1, total["replayed"], "it is not looked at yet")
 			if tc.name != "malformed" {
@@ -306,8 +306,8 @@ func TestRedriveWritesNothingIfALetterCannotBeReplayed(t *testing.T) {
 }
 
 func TestRedriveRefusesWhatIsNotItsOwn(t *testing.T) {
-	b := deadBench(t, 1)
-	b.order("a0=bad")
+	b := newDeadLetterFixture(t, 1)
+	b.produceOrders("a0=bad")
 	b.fold("bad")
 	_, note := b.redrive(exitUsage, "--to", "orders-dead")
 	require.Contains(t, note, "must differ from the dead-letter topic")
@@ -315,37 +315,37 @@ func TestRedriveRefusesWhatIsNotItsOwn(t *testing.T) {
 	require.Contains(t, note, "has offsets for topic orders, so another consumer uses it")
 	_, note = b.redrive(exitUsage, "--prefix", strings.Repeat("x", 300))
 	require.Contains(t, note, "TransactionalIDPrefix of 300 characters")
-	_, note = b.call(exitBlind, "redrive", "--topic", "nothing")
+	_, note = b.call(exitIncomplete, "redrive", "--topic", "nothing")
 	require.Contains(t, note, "topic nothing")
 	require.Len(t, b.read("orders", 0), 1)
 }
 
-// ended is what came of a command that was started.
-type ended struct {
+// commandResult is what came of a command that was started.
+type commandResult struct {
 	status         int
 	stdout, stderr string
 }
 
-// start runs the command meanwhile.
-func (b *bench) start(ctx context.Context) <-chan ended {
-	done := make(chan ended, 1)
+// startRedrive runs the command meanwhile.
+func (b *fixture) startRedrive(ctx context.Context) <-chan commandResult {
+	done := make(chan commandResult, 1)
 	go func() {
 		var out, errs bytes.Buffer
 		status := run(ctx, []string{"redrive", "--topic", "orders-dead", "--brokers", b.brokers}, &out, &errs)
-		done <- ended{status, out.String(), errs.String()}
+		done <- commandResult{status, out.String(), errs.String()}
 	}()
 	return done
 }
 
 // command is the program as a process of its own, not started yet.
-func (b *bench) command(args ...string) *exec.Cmd {
+func (b *fixture) command(args ...string) *exec.Cmd {
 	cmd := exec.Command(os.Args[0], append(args, "--brokers", b.brokers)...)
 	cmd.Env = append(os.Environ(), asCommand+"=1")
 	return cmd
 }
 
 // process runs the command meanwhile.
-func (b *bench) process(args ...string) *exec.Cmd {
+func (b *fixture) process(args ...string) *exec.Cmd {
 	b.Helper()
 	cmd := b.command(args...)
 	require.NoError(b, cmd.Start())
@@ -356,10 +356,10 @@ func (b *bench) process(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// hold makes the cluster hold the nth request of a kind of the redrive's only
+// blockRequest makes the cluster hold the nth request of a kind of the redrive's only
 // producer up until release is called, which says whether it is then handled or lost.
 // held tells when it has come.
-func (b *bench) hold(kind kmsg.Key, nth int) (held <-chan struct{}, release func(handle bool)) {
+func (b *fixture) blockRequest(kind kmsg.Key, nth int) (held <-chan struct{}, release func(handle bool)) {
 	come, gone := make(chan struct{}), make(chan bool, 1)
 	seen := 0
 	b.cluster.ControlKey(kind.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
@@ -375,7 +375,7 @@ func (b *bench) hold(kind kmsg.Key, nth int) (held <-chan struct{}, release func
 	return come, func(handle bool) { gone <- handle }
 }
 
-func (b *bench) await(c <-chan struct{}) {
+func (b *fixture) await(c <-chan struct{}) {
 	b.Helper()
 	select {
 	case <-c:
@@ -384,15 +384,15 @@ func (b *bench) await(c <-chan struct{}) {
 	}
 }
 
-// bad makes n orders of one key and their dead letters.
-func (b *bench) bad(n int) (values []string) {
+// produceDeadLetters makes n orders of one key and their dead letters.
+func (b *fixture) produceDeadLetters(n int) (values []string) {
 	b.Helper()
 	var events []string
 	for i := range n {
 		values = append(values, fmt.Sprintf("bad %d", i))
 		events = append(events, "a0="+values[i])
 	}
-	b.order(events...)
+	b.produceOrders(events...)
 	b.fold("bad")
 	require.Len(b, b.read("orders-dead", 0), n)
 	return values
@@ -401,7 +401,7 @@ func (b *bench) bad(n int) (values []string) {
 // A run that is killed leaves each letter replayed and behind the group's offset, or
 // neither, wherever it was; the next run goes on at once.
 func TestRedriveKilledInTheMiddleReplaysEachLetterOnce(t *testing.T) {
-	const letters = 3 * lettersPerTransaction
+	const letters = 3 * RecordsPerTransaction
 	for _, tc := range []struct {
 		name string
 		kind kmsg.Key
@@ -412,9 +412,9 @@ func TestRedriveKilledInTheMiddleReplaysEachLetterOnce(t *testing.T) {
 		{"with the end under way", kmsg.EndTxn, true},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			b := deadBench(t, 1)
-			want := b.bad(letters)
-			held, release := b.hold(tc.kind, 3) // the takeover's is the first
+			b := newDeadLetterFixture(t, 1)
+			want := b.produceDeadLetters(letters)
+			held, release := b.blockRequest(tc.kind, 3) // the takeover's is the first
 			first := b.process("redrive", "--topic", "orders-dead")
 			b.await(held)
 			require.NoError(t, first.Process.Kill())
@@ -436,23 +436,23 @@ func TestRedriveKilledInTheMiddleReplaysEachLetterOnce(t *testing.T) {
 
 // A second run takes over from one that hangs, which is refused when it goes on.
 func TestASecondRedriveTakesOver(t *testing.T) {
-	b := deadBench(t, 1)
-	want := b.bad(2 * lettersPerTransaction)
-	held, release := b.hold(kmsg.EndTxn, 3)
-	first := b.start(b.ctx)
+	b := newDeadLetterFixture(t, 1)
+	want := b.produceDeadLetters(2 * RecordsPerTransaction)
+	held, release := b.blockRequest(kmsg.EndTxn, 3)
+	first := b.startRedrive(b.ctx)
 	b.await(held)
 	b.redrive(exitOK)
 	release(true)
 	got := <-first
-	require.Equal(t, exitBlind, got.status)
+	require.Equal(t, exitIncomplete, got.status)
 	require.Contains(t, got.stderr, "run the command again to resume")
 	require.Equal(t, append(want, want...), b.values("orders", 0))
 }
 
 // What was replayed before an error is told, and the next run goes on behind it.
 func TestRedriveThatFailsInTheMiddleIsGoneOnWith(t *testing.T) {
-	b := deadBench(t, 1)
-	want := b.bad(3 * lettersPerTransaction)
+	b := newDeadLetterFixture(t, 1)
+	want := b.produceDeadLetters(3 * RecordsPerTransaction)
 	var passed []kmsg.Request // the takeover's, and one with letters
 	denied := b.cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.TxnOffsetCommit}, Group: "orders-dead-redrive", Err: kerr.GroupAuthorizationFailed, Count: -1, When: func(r kmsg.Request) bool {
 		if len(passed) < 2 && !slices.Contains(passed, r) {
@@ -460,7 +460,7 @@ func TestRedriveThatFailsInTheMiddleIsGoneOnWith(t *testing.T) {
 		}
 		return !slices.Contains(passed, r)
 	}})
-	text, note := b.call(exitBlind, "redrive", "--topic", "orders-dead", "--timeout", "5s")
+	text, note := b.call(exitIncomplete, "redrive", "--topic", "orders-dead", "--timeout", "5s")
 	done := len(b.values("orders", 0)) - len(want)
 	require.Positive(t, done)
 	require.Less(t, done, len(want))
@@ -473,29 +473,29 @@ func TestRedriveThatFailsInTheMiddleIsGoneOnWith(t *testing.T) {
 }
 
 func TestRedriveThatIsInterruptedSaysSo(t *testing.T) {
-	b := deadBench(t, 1)
-	b.bad(2)
-	held, release := b.hold(kmsg.InitProducerID, 1)
+	b := newDeadLetterFixture(t, 1)
+	b.produceDeadLetters(2)
+	held, release := b.blockRequest(kmsg.InitProducerID, 1)
 	defer release(false)
 	ctx, interrupt := context.WithCancel(b.ctx)
-	ended := b.start(ctx)
+	ended := b.startRedrive(ctx)
 	b.await(held)
 	interrupt()
 	got := <-ended
-	require.Equal(t, exitBlind, got.status)
+	require.Equal(t, exitIncomplete, got.status)
 	require.Contains(t, got.stdout, "\n0 replayed")
 	require.Contains(t, got.stderr, "context canceled; run the command again to resume")
 }
 
 // What a topic would delete at once is not written to it.
 func TestRedriveOfEventsThatTheirTopicNoLongerKeeps(t *testing.T) {
-	b := deadBench(t, 1)
-	b.order("a0=bad apple", "b1=good pear")
+	b := newDeadLetterFixture(t, 1)
+	b.produceOrders("a0=bad apple", "b1=good pear")
 	b.fold("bad")
 	minute := "60000"
 	_, err := kadm.NewClient(b.cl).AlterTopicConfigs(b.ctx, []kadm.AlterConfig{{Name: "retention.ms", Value: &minute}}, "orders")
 	require.NoError(t, err)
-	_, note := b.redrive(exitWrong)
+	_, note := b.redrive(exitProblem)
 	require.Contains(t, note, "1 records are older than the retention of topic orders (retention.ms: 1m0s)")
 	require.Contains(t, note, "nothing was replayed")
 	began := time.Now().Truncate(time.Millisecond)
@@ -507,8 +507,8 @@ func TestRedriveOfEventsThatTheirTopicNoLongerKeeps(t *testing.T) {
 
 // After an input has grown, events go where their keys belong now.
 func TestRedriveIntoATopicThatHasGrown(t *testing.T) {
-	b := deadBench(t, 1)
-	b.order("a0=bad apple", "b1=bad pear", "c1=bad plum")
+	b := newDeadLetterFixture(t, 1)
+	b.produceOrders("a0=bad apple", "b1=bad pear", "c1=bad plum")
 	b.fold("bad")
 	require.NoError(t, b.cluster.CreateTopic("grown", 16, nil))
 	_, note := b.call(exitOK, "redrive", "--topic", "orders-dead", "--to", "grown", "--dry-run")
@@ -524,16 +524,16 @@ func TestRedriveIntoATopicThatHasGrown(t *testing.T) {
 
 // Where a key's events went before its topic has grown, the service does not have the key's state any more.
 func TestRedriveDoesNotWriteWhereKeysHaveLeft(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	require.NoError(t, s.cluster.CreateTopic("orders-dead", 1, nil))
 	s.send(keysUpTo(100)...)
-	s.grow("in", 4)
+	s.expand("in", 4)
 	s.send(keysUpTo(100)...)
 	leaves := keyAt(t, "leaves", 0, 2)
-	headers := letterHeaders(map[string][]byte{originalTopic: []byte("in"), originalPartition: {0, 0, 0, 0}})
+	headers := letterHeaders(map[string][]byte{headerTopic: []byte("in"), headerPartition: {0, 0, 0, 0}})
 	require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "orders-dead", Key: []byte(leaves), Headers: headers}).FirstErr())
 
-	_, note := s.redrive(exitWrong)
+	_, note := s.redrive(exitProblem)
 	require.Contains(t, note, "1 records came from partitions of topic in where their keys no longer belong")
 	require.Contains(t, note, "nothing was replayed")
 	s.cl = s.client() // which knows all partitions
@@ -548,11 +548,11 @@ func TestRedriveDoesNotWriteWhereKeysHaveLeft(t *testing.T) {
 
 // With a partitioner of the producers' own, nothing shows whether keys have left.
 func TestRedriveIntoATopicWithAPartitionerOfItsOwn(t *testing.T) {
-	b := deadBench(t, 1)
-	for i := range 2 * enoughKeys {
-		b.order(fmt.Sprintf("%d-%d=fine", i, i%2))
+	b := newDeadLetterFixture(t, 1)
+	for i := range 2 * MinSampleKeys {
+		b.produceOrders(fmt.Sprintf("%d-%d=fine", i, i%2))
 	}
-	b.order("a0=bad", "b0=bad", "c0=bad", "d0=bad", "e0=bad", "f0=bad")
+	b.produceOrders("a0=bad", "b0=bad", "c0=bad", "d0=bad", "e0=bad", "f0=bad")
 	b.fold("bad")
 	total, note := b.redrive(exitOK)
 	require.EqualValues(t, 6, total["replayed"])
@@ -561,17 +561,17 @@ func TestRedriveIntoATopicWithAPartitionerOfItsOwn(t *testing.T) {
 
 // Letters of several inputs: those of one that is gone do not keep back the others.
 func TestRedriveOfOneInputsLetters(t *testing.T) {
-	b := deadBench(t, 1)
-	b.order("a0=bad apple")
+	b := newDeadLetterFixture(t, 1)
+	b.produceOrders("a0=bad apple")
 	b.fold("bad")
 	letter := b.read("orders-dead", 0)[0]
 	for i, h := range letter.Headers {
-		if h.Key == originalTopic {
+		if h.Key == headerTopic {
 			letter.Headers[i].Value = []byte("gone")
 		}
 	}
 	require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders-dead", Key: letter.Key, Value: letter.Value, Headers: letter.Headers}).FirstErr())
-	_, note := b.redrive(exitWrong)
+	_, note := b.redrive(exitProblem)
 	require.Contains(t, note, "goes to topic gone, which does not exist")
 	total, _ := b.redrive(exitOK, "--original-topic", "orders")
 	require.EqualValues(t, 1, total["replayed"])

@@ -8,7 +8,7 @@ import (
 var repartitionCommand = command{
 	name:    "repartition",
 	summary: "move state after partitions were added to the input topic",
-	about: `Adding partitions to the input topic sends many keys to a different partition, while
+	description: `Adding partitions to the input topic sends many keys to a different partition, while
 their state stays in the old one. This command expands the snapshot topic to match the
 input and moves the latest snapshot of each such key, with its headers and timers. Old
 partitions resume at the committed offset and new ones at their first record. No record
@@ -42,12 +42,12 @@ State must be keyed by record key: a custom flow.Spec.Key is not supported. Neit
 services with several inputs.
 
 ACLs: those of the service, and Alter on the snapshot topic.`,
-	needs: []string{"group", "input", "snapshots", "prefix"},
-	takes: []string{"partitioner", "from", "settled", "drain", "dry-run", "key-format", "transaction-timeout"},
+	required: []string{"group", "input", "snapshots", "prefix"},
+	optional: []string{"partitioner", "from", "settled", "drain", "dry-run", "key-format", "transaction-timeout"},
 	usages: map[string]string{
 		"dry-run": "show what would be moved, and change nothing",
 	},
-	run: repartition,
+	run: runRepartition,
 }
 
 // repartitionSettings holds the options specific to repartition, and its progress.
@@ -61,11 +61,11 @@ type repartitionSettings struct {
 
 // repartitionRow is the JSON form of repartition.PartitionSummary.
 type repartitionRow struct {
-	Partition int32 `json:"partition"`
-	Offset    int64 `json:"offset"`
-	Leave     int   `json:"leave"`
-	Come      int   `json:"come"`
-	Bytes     int64 `json:"bytes"`
+	Partition    int32 `json:"partition"`
+	ResumeOffset int64 `json:"offset"`
+	KeysOut      int   `json:"leave"`
+	KeysIn       int   `json:"come"`
+	BytesIn      int64 `json:"bytes"`
 }
 
 // repartitionTotal is the last row of the output.
@@ -80,7 +80,7 @@ type repartitionTotal struct {
 
 // runRepartition moves the state for the earliest pending expansion of the input, and calls itself
 // for the next one.
-func repartition(ctx context.Context, s *session) error {
+func runRepartition(ctx context.Context, s *session) error {
 	if s.partition >= 0 {
 		return &usageError{fmt.Errorf("--partition %d is not allowed: repartition works on all partitions together", s.partition)}
 	}
@@ -93,38 +93,38 @@ func repartition(ctx context.Context, s *session) error {
 	case err != nil:
 		return err
 	case s.redrive.dryRun:
-		return s.dryRun(ctx, members)
+		return s.previewRepartition(ctx, members)
 	case members > 0:
-		s.note("group %s has %d members: stop the service first (a killed instance remains a member until its session timeout), or preview the move with --dry-run; %s", s.group, members, s.moved())
-		return errWrong
+		s.note("group %s has %d members: stop the service first (a killed instance remains a member until its session timeout), or preview the move with --dry-run; %s", s.group, members, s.repartitionProgress())
+		return errProblemFound
 	}
 	m, err := s.newMoving(ctx)
 	if err != nil {
 		return err
 	}
-	defer m.close()
-	if m.v, err = s.survey(ctx); err != nil {
+	defer m.Close()
+	if m.movePlan, err = s.buildPlan(ctx); err != nil {
 		return err
 	}
 	if s.repartition.drain {
 		return m.drain(ctx)
 	}
-	if len(m.v.faults) > 0 {
-		return s.refuse(m.v, members)
+	if len(m.movePlan.Problems) > 0 {
+		return s.reportBlockedMove(m.movePlan, members)
 	}
-	s.showPlan(m.v)
-	if m.v.done() {
+	s.printMovePlan(m.movePlan)
+	if m.movePlan.Done() {
 		s.note("all state is in the correct partitions; there is nothing to do")
 		return nil
 	}
-	if err := m.move(ctx); err != nil {
-		return fmt.Errorf("repartition incomplete: %w; the service cannot start until it completes. Run the command again %s", err, soon)
+	if err := m.Move(ctx); err != nil {
+		return fmt.Errorf("repartition incomplete: %w; the service cannot start until it completes. Run the command again %s", err, beforeHoldsExpire)
 	}
-	if m.v.to < len(m.v.logs) {
-		s.note("state was moved to %d partitions; continuing with the next expansion", m.v.to)
-		m.close()
-		s.repartition.from, s.repartition.reached = 0, m.v.to
-		return repartition(ctx, s)
+	if m.movePlan.To < len(m.movePlan.partitions) {
+		s.note("state was moved to %d partitions; continuing with the next expansion", m.movePlan.To)
+		m.Close()
+		s.repartition.from, s.repartition.reached = 0, m.movePlan.To
+		return runRepartition(ctx, s)
 	}
 	s.note("all state is in the correct partitions; start the service")
 	return nil
@@ -132,106 +132,106 @@ func repartition(ctx context.Context, s *session) error {
 
 // previewRepartition implements --dry-run. It fences no producer, so it is safe while the service is
 // running.
-func (s *session) dryRun(ctx context.Context, members int) error {
-	v, err := s.survey(ctx)
+func (s *session) previewRepartition(ctx context.Context, members int) error {
+	v, err := s.buildPlan(ctx)
 	switch {
 	case err != nil:
 		return err
-	case len(v.faults) > 0:
-		return s.refuse(v, members)
+	case len(v.Problems) > 0:
+		return s.reportBlockedMove(v, members)
 	}
-	s.showPlan(v)
-	way, without := "all checks passed", "--dry-run"
-	if v.to < len(v.logs) {
-		way = fmt.Sprintf("all checks passed for the first move, to %d partitions; the next move can only be checked afterwards", v.to)
+	s.printMovePlan(v)
+	result, flagsToDrop := "all checks passed", "--dry-run"
+	if v.To < len(v.partitions) {
+		result = fmt.Sprintf("all checks passed for the first move, to %d partitions; the next move can only be checked afterwards", v.To)
 	}
 	if s.repartition.drain {
-		without += " and --drain"
+		flagsToDrop += " and --drain"
 	}
 	switch {
-	case v.done():
+	case v.Done():
 		s.note("all state is in the correct partitions; there is nothing to do")
 	case members > 0:
-		s.note("%s; stop the service (group %s has %d members), and run this without %s", way, s.group, members, without)
+		s.note("%s; stop the service (group %s has %d members), and run this without %s", result, s.group, members, flagsToDrop)
 	default:
-		s.note("%s; run this without %s", way, without)
+		s.note("%s; run this without %s", result, flagsToDrop)
 	}
 	return nil
 }
 
 // beforeHoldsExpire is the deadline for resuming a move. Holds are committed offsets of an empty
 // group, which the brokers eventually delete.
-const soon = "before the group offsets that block the service expire (offsets.retention.minutes, 7 days by default)"
+const beforeHoldsExpire = "before the group offsets that block the service expire (offsets.retention.minutes, 7 days by default)"
 
 // repartitionProgress describes what this run has moved, for the end of a failure message.
-func (s *session) moved() string {
+func (s *session) repartitionProgress() string {
 	if n := s.repartition.reached; n > 0 {
 		return fmt.Sprintf("state was moved to %d partitions only; the service cannot start until the repartition is complete", n)
 	}
 	return "nothing was moved"
 }
 
-func (s *session) showPlan(v *survey) {
-	rows := make([]repartitionRow, v.to)
+func (s *session) printMovePlan(v *Plan) {
+	rows := make([]repartitionRow, v.To)
 	for id := range rows {
-		rows[id].Partition, rows[id].Offset = int32(id), v.logs[id].resume()
+		rows[id].Partition, rows[id].ResumeOffset = int32(id), v.partitions[id].resumeOffset()
 	}
-	total := repartitionTotal{Total: true, DryRun: s.redrive.dryRun, From: v.from, To: v.to}
+	total := repartitionTotal{Total: true, DryRun: s.redrive.dryRun, From: v.From, To: v.To}
 	for key, state := range v.moves {
-		home := &rows[v.home(key)]
-		rows[state.partition].Leave++
-		home.Come++
-		home.Bytes += int64(state.size)
+		home := &rows[v.newPartition(key)]
+		rows[state.partition].KeysOut++
+		home.KeysIn++
+		home.BytesIn += int64(state.size)
 		total.Keys++
 		total.Bytes += int64(state.size)
 	}
-	s.out.head("PARTITION", "GOES ON AT", "KEYS THAT LEAVE", "KEYS THAT COME", "BYTES THAT COME")
+	s.out.header("PARTITION", "GOES ON AT", "KEYS THAT LEAVE", "KEYS THAT COME", "BYTES THAT COME")
 	for _, r := range rows {
-		s.out.row(r, r.Partition, r.Offset, r.Leave, r.Come, r.Bytes)
+		s.out.row(r, r.Partition, r.ResumeOffset, r.KeysOut, r.KeysIn, r.BytesIn)
 	}
 	s.out.line(total, "from %d partitions to %d, %d keys with %d bytes move", total.From, total.To, total.Keys, total.Bytes)
 }
 
 // reportBlockedMove prints the problems that block the move and the next step to take. It returns
 // errProblemFound.
-func (s *session) refuse(v *survey, members int) error {
-	for _, fault := range v.faults {
-		s.note("%s", fault)
+func (s *session) reportBlockedMove(v *Plan, members int) error {
+	for _, problem := range v.Problems {
+		s.note("%s", problem)
 	}
 	switch {
-	case !v.unfolded:
-	case v.mixed:
-		s.note("the backlog cannot be drained: %d is not a multiple of %d, so old partitions have records of keys whose state is in another partition. %s", v.to, v.from, s.otherwise())
+	case !v.HasBacklog:
+	case v.DrainUnsafe:
+		s.note("the backlog cannot be drained: %d is not a multiple of %d, so old partitions have records of keys whose state is in another partition. %s", v.To, v.From, s.otherwise())
 	case members > 0:
 		s.note("the service is running and will process this backlog: repeat with --dry-run until all checks pass, then stop the service")
 	case s.repartition.drain: // only reached with --dry-run
 		s.note("the service must process this backlog first, but cannot start yet: run this without --dry-run and follow the printed steps")
-		s.showDrain(v)
+		s.printDrainSteps(v)
 	default:
 		s.note("the service must process this backlog first, but cannot start yet: run this with --drain and follow the printed steps")
 	}
-	s.note("%s", s.moved())
-	if v.held {
-		s.note("partitions are held by an unfinished repartition: resume it %s", soon)
+	s.note("%s", s.repartitionProgress())
+	if v.Held {
+		s.note("partitions are held by an unfinished repartition: resume it %s", beforeHoldsExpire)
 	}
-	return errWrong
+	return errProblemFound
 }
 
 // drain implements --drain: it lets the service start on the old partitions only, to process their
 // backlog.
-func (m *moving) drain(ctx context.Context) error {
-	v := m.v
-	if !v.unfolded || v.mixed {
-		if len(v.faults) > 0 {
-			return m.refuse(v, 0)
+func (m *Mover) drain(ctx context.Context) error {
+	v := m.movePlan
+	if !v.HasBacklog || v.DrainUnsafe {
+		if len(v.Problems) > 0 {
+			return m.reportBlockedMove(v, 0)
 		}
 		m.note("there is no backlog to drain: run this without --drain; nothing was changed")
-		return errWrong
+		return errProblemFound
 	}
-	if err := m.openOld(ctx); err != nil {
-		return fmt.Errorf("preparing the drain: %w; run the command again %s", err, soon)
+	if err := m.PrepareDrain(ctx); err != nil {
+		return fmt.Errorf("preparing the drain: %w; run the command again %s", err, beforeHoldsExpire)
 	}
-	m.showDrain(v)
+	m.printDrainSteps(v)
 	return nil
 }
 
@@ -242,13 +242,13 @@ type drainRow struct {
 	Steps      []string `json:"steps"`
 }
 
-func (s *session) showDrain(v *survey) {
-	row := drainRow{DryRun: s.redrive.dryRun, Partitions: v.from}
-	if len(v.logs)%v.from != 0 {
+func (s *session) printDrainSteps(v *Plan) {
+	row := drainRow{DryRun: s.redrive.dryRun, Partitions: v.From}
+	if len(v.partitions)%v.From != 0 {
 		row.Steps = append(row.Steps, "Stop all producers until the last step. Otherwise their records would reach old partitions that do not have their keys' state.")
 	}
 	row.Steps = append(row.Steps,
-		fmt.Sprintf("Start the service with persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse). It will not report ready, because partitions %d to %d are refused.", v.from, len(v.logs)-1),
+		fmt.Sprintf("Start the service with persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse). It will not report ready, because partitions %d to %d are refused.", v.From, len(v.partitions)-1),
 		"Run this with --dry-run, and without --drain, until all checks pass.",
 		"Stop the service, and run this without --dry-run and --drain.",
 		"Start the service without that option.")
@@ -256,7 +256,7 @@ func (s *session) showDrain(v *survey) {
 	if row.DryRun {
 		when = "after a run without --dry-run"
 	}
-	text := fmt.Sprintf("The service can start with partitions 0 to %d %s. Follow these steps:", v.from-1, when)
+	text := fmt.Sprintf("The service can start with partitions 0 to %d %s. Follow these steps:", v.From-1, when)
 	for i, step := range row.Steps {
 		text += fmt.Sprintf("\n%d. %s", i+1, step)
 	}

@@ -22,30 +22,30 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-var statesPerTransaction = 1000
+var snapshotsPerTransaction = 1000
 
 // bytesPerTransaction limits the snapshots that are buffered for one transaction.
 const stateBytes = 4 << 20
 
 // maxAttempts is the number of times that a transaction is tried before the move fails.
-const tries = 10
+const maxAttempts = 10
 
 // Mover executes the move for one expansion. Call Plan first and then, depending on the result, Move
 // or PrepareDrain. A Mover is not safe for concurrent use.
-type moving struct {
+type Mover struct {
 	*session
-	v       *survey
-	clients *producer.Clients
-	version int16  // the cluster's transaction.version
-	owner   string // random ID that identifies this run in commit metadata
-	own     []*tenure
+	movePlan   *Plan
+	clients    *producer.Clients
+	txnVersion int16  // the cluster's transaction.version
+	owner      string // random ID that identifies this run in commit metadata
+	claims     []*claim
 }
 
 // claim is the Mover's ownership of one partition.
-type tenure struct {
+type claim struct {
 	partition int32
 	producer  *producer.Producer // nil after a failure, until the next attempt
-	at        wire.Commit
+	resume    wire.Commit
 	held      bool
 
 	streamTime int64 // stream time to commit, in milliseconds; 0 if there is none
@@ -56,80 +56,80 @@ var errTakenOver = errors.New("another process took over the partition; stop all
 // Move executes the plan, which must have no Problems. It then releases the partitions, unless
 // another expansion is pending. After an error, partitions may stay held until a later run completes
 // the move.
-func (m *moving) move(ctx context.Context) error {
+func (m *Mover) Move(ctx context.Context) error {
 	if err := m.holdAll(ctx); err != nil {
 		return err
 	}
-	if err := m.grow(ctx); err != nil {
+	if err := m.expandSnapshotTopic(ctx); err != nil {
 		return err
 	}
-	for _, t := range m.own[:m.v.to] {
-		t.streamTime = m.v.streamTimeAfterMove(int(t.partition))
+	for _, t := range m.claims[:m.movePlan.To] {
+		t.streamTime = m.movePlan.streamTimeAfterMove(int(t.partition))
 	}
 	if err := m.moveAll(ctx); err != nil {
 		return err
 	}
-	if m.v.to < len(m.v.logs) {
-		return m.holdOn(ctx)
+	if m.movePlan.To < len(m.movePlan.partitions) {
+		return m.holdForNextExpansion(ctx)
 	}
-	return m.release(ctx, m.v.to)
+	return m.release(ctx, m.movePlan.To)
 }
 
-func (m *moving) moveAll(ctx context.Context) error {
-	for id := range m.v.from {
+func (m *Mover) moveAll(ctx context.Context) error {
+	for id := range m.movePlan.From {
 		if err := m.moveFrom(ctx, int32(id)); err != nil {
 			return fmt.Errorf("moving state out of partition %d of %s: %w", id, m.snapshots, err)
 		}
 	}
-	return m.check(ctx)
+	return m.verifyMove(ctx)
 }
 
 // PrepareDrain lets the service process the backlog of the old partitions. It returns all state to
 // them and releases them, and leaves the new partitions held.
-func (m *moving) openOld(ctx context.Context) error {
+func (m *Mover) PrepareDrain(ctx context.Context) error {
 	if err := m.holdAll(ctx); err != nil {
 		return err
 	}
-	if err := m.grow(ctx); err != nil {
+	if err := m.expandSnapshotTopic(ctx); err != nil {
 		return err
 	}
 	if err := m.moveBack(ctx); err != nil {
 		return err
 	}
-	return m.release(ctx, m.v.from)
+	return m.release(ctx, m.movePlan.From)
 }
 
 // moveBack undoes an interrupted move by running it in reverse. Otherwise the draining service would
 // process the keys already moved with empty state.
-func (m *moving) moveBack(ctx context.Context) error {
-	v, back := m.v, *m.v
-	back.from, back.to, back.moves, back.faults = v.to, v.from, make(map[string]movedState), nil
-	m.v = &back
-	defer func() { m.v = v }()
-	for id := range back.state.Partitions {
-		if err := m.surveyStates(ctx, m.v, id); err != nil {
+func (m *Mover) moveBack(ctx context.Context) error {
+	forward, reverse := m.movePlan, *m.movePlan
+	reverse.From, reverse.To, reverse.moves, reverse.Problems = forward.To, forward.From, make(map[string]snapshotRef), nil
+	m.movePlan = &reverse
+	defer func() { m.movePlan = forward }()
+	for id := range reverse.snapshots.Partitions {
+		if err := m.scanSnapshots(ctx, m.movePlan, id); err != nil {
 			return err
 		}
 	}
-	if len(back.faults) > 0 {
-		return errors.New(strings.Join(back.faults, "; "))
+	if len(reverse.Problems) > 0 {
+		return errors.New(strings.Join(reverse.Problems, "; "))
 	}
 	return m.moveAll(ctx)
 }
 
 // NewMover fences the service's producers by initializing the transactional ID of every input
 // partition. The group must have no members. The caller must call Close.
-func (s *session) newMoving(ctx context.Context) (*moving, error) {
-	input, err := s.topic(ctx, s.input)
+func (s *session) newMoving(ctx context.Context) (*Mover, error) {
+	input, err := s.Topic(ctx, s.input)
 	if err != nil {
 		return nil, err
 	}
-	opts, err := s.clientOptions()
+	opts, err := s.ClientOptions()
 	if err != nil {
 		return nil, err
 	}
-	m := &moving{session: s, v: &survey{input: input}, owner: strconv.FormatUint(rand.Uint64(), 36)}
-	if m.version, err = wire.TransactionVersion(ctx, s.cl); err != nil {
+	m := &Mover{session: s, movePlan: &Plan{input: input}, owner: strconv.FormatUint(rand.Uint64(), 36)}
+	if m.txnVersion, err = wire.TransactionVersion(ctx, s.cl); err != nil {
 		return nil, fmt.Errorf("reading transaction.version: %w", err)
 	}
 	snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression())
@@ -141,7 +141,7 @@ func (s *session) newMoving(ctx context.Context) (*moving, error) {
 			return append(slices.Clone(opts), kgo.MaxVersions(wire.PinVersions(nil, version)))
 		},
 		Topics:                wire.NewTopics(s.cl, time.Second, ""),
-		Snapshots:             func() wire.Topic { return wire.Topic{Name: s.snapshots, ID: m.v.state.ID} },
+		Snapshots:             func() wire.Topic { return wire.Topic{Name: s.snapshots, ID: m.movePlan.snapshots.ID} },
 		TransactionTimeout:    s.transactionTimeout,
 		RecordPartitioner:     kgo.ManualPartitioner(),
 		Compressor:            snappy,
@@ -150,12 +150,12 @@ func (s *session) newMoving(ctx context.Context) (*moving, error) {
 		UnknownTopicRetries:   4,
 	}}
 	for id := range input.Partitions {
-		m.own = append(m.own, &tenure{partition: id})
+		m.claims = append(m.claims, &claim{partition: id})
 	}
-	slices.SortFunc(m.own, func(a, b *tenure) int { return cmp.Compare(a.partition, b.partition) })
-	for _, t := range m.own {
-		if err := m.again(ctx, t, func() error { return m.take(ctx, t) }); err != nil {
-			m.close()
+	slices.SortFunc(m.claims, func(a, b *claim) int { return cmp.Compare(a.partition, b.partition) })
+	for _, t := range m.claims {
+		if err := m.retry(ctx, t, func() error { return m.initProducer(ctx, t) }); err != nil {
+			m.Close()
 			return nil, err
 		}
 	}
@@ -163,26 +163,26 @@ func (s *session) newMoving(ctx context.Context) (*moving, error) {
 }
 
 // Close closes the producers without releasing held partitions. It may be called more than once.
-func (m *moving) close() {
-	for _, t := range m.own {
-		t.drop()
+func (m *Mover) Close() {
+	for _, t := range m.claims {
+		t.closeProducer()
 	}
 }
 
 // transact calls write in a transaction and commits it, with retries. write must be idempotent,
 // because an attempt that returned an error may have committed.
-func (m *moving) transact(ctx context.Context, t *tenure, do func() error) error {
-	return m.again(ctx, t, func() error {
+func (m *Mover) transact(ctx context.Context, t *claim, write func() error) error {
+	return m.retry(ctx, t, func() error {
 		// Below transaction.version 2 a late request could end the next transaction.
 		if t.producer != nil && t.producer.HasUnansweredRequest() {
-			t.drop()
+			t.closeProducer()
 		}
 		if t.producer == nil {
-			if err := m.take(ctx, t); err != nil {
+			if err := m.initProducer(ctx, t); err != nil {
 				return err
 			}
 		}
-		if err := do(); err != nil {
+		if err := write(); err != nil {
 			return err
 		}
 		return t.producer.End(ctx)
@@ -192,23 +192,23 @@ func (m *moving) transact(ctx context.Context, t *tenure, do func() error) error
 // retry calls attempt up to maxAttempts times, and closes the claim's producer after each failure.
 // It stops at a permanent error, or when the producer is fenced, since another process then owns the
 // partition.
-func (m *moving) again(ctx context.Context, t *tenure, try func() error) error {
-	pause := 10 * time.Millisecond
+func (m *Mover) retry(ctx context.Context, t *claim, attempt func() error) error {
+	backoff := 10 * time.Millisecond
 	for n := 1; ; n++ {
-		err := try()
+		err := attempt()
 		if err == nil {
 			return nil
 		}
-		t.drop()
+		t.closeProducer()
 		if errors.Is(err, kerr.ProducerFenced) || errors.Is(err, kerr.InvalidProducerEpoch) {
 			err = fmt.Errorf("%w (%w)", errTakenOver, err)
 		}
-		if n == tries || errors.Is(err, errTakenOver) || !mayPass(err) {
+		if n == maxAttempts || errors.Is(err, errTakenOver) || !IsTransient(err) {
 			return fmt.Errorf("partition %d of %s: %w", t.partition, m.input, err)
 		}
 		select {
-		case <-time.After(pause):
-			pause = wait.Backoff(pause, time.Second)
+		case <-time.After(backoff):
+			backoff = wait.Backoff(backoff, time.Second)
 		case <-ctx.Done():
 			return fmt.Errorf("partition %d of %s: %w", t.partition, m.input, errors.Join(context.Cause(ctx), err))
 		}
@@ -220,13 +220,13 @@ func (m *moving) again(ctx context.Context, t *tenure, try func() error) error {
 //
 // If this run already holds the partition, initProducer first checks that no other process has
 // committed, so that a retry does not fence a newer owner.
-func (m *moving) take(ctx context.Context, t *tenure) (err error) {
+func (m *Mover) initProducer(ctx context.Context, t *claim) (err error) {
 	if t.held {
-		if err := m.stillHeld(ctx, t); err != nil {
+		if err := m.verifyHold(ctx, t); err != nil {
 			return err
 		}
 	}
-	t.producer, err = m.clients.New(ctx, format.TransactionalID(m.prefix, t.partition), t.partition, m.version)
+	t.producer, err = m.clients.New(ctx, format.TransactionalID(m.prefix, t.partition), t.partition, m.txnVersion)
 	if err != nil || t.held {
 		return err
 	}
@@ -240,56 +240,56 @@ func (m *moving) take(ctx context.Context, t *tenure) (err error) {
 	return err
 }
 
-func (t *tenure) drop() {
+func (t *claim) closeProducer() {
 	if t.producer != nil {
 		t.producer.Close()
 		t.producer = nil
 	}
 }
 
-func (m *moving) inputTopic() wire.Topic { return wire.Topic{Name: m.input, ID: m.v.input.ID} }
+func (m *Mover) inputTopic() wire.Topic { return wire.Topic{Name: m.input, ID: m.movePlan.input.ID} }
 
 // verifyHold returns errTakenOver unless this run made the partition's last commit.
-func (m *moving) stillHeld(ctx context.Context, t *tenure) error {
+func (m *Mover) verifyHold(ctx context.Context, t *claim) error {
 	last, err := wire.NewCommittedOffsets(m.cl, m.group, m.inputTopic()).Latest(ctx, t.partition)
-	if err == nil && !m.isOwn(last) {
+	if err == nil && !m.isOwnCommit(last) {
 		err = errTakenOver
 	}
 	return err
 }
 
-func (m *moving) isOwn(c wire.Commit) bool {
+func (m *Mover) isOwnCommit(c wire.Commit) bool {
 	meta, _ := format.ParseMetadata(c.Metadata)
 	return meta.Owner == m.owner
 }
 
 // commitOffset adds the partition's offset to the transaction. It uses generation -1, because the
 // Mover is not a member of the group.
-func (m *moving) commit(ctx context.Context, t *tenure, metadata string) error {
+func (m *Mover) commitOffset(ctx context.Context, t *claim, metadata string) error {
 	return t.producer.CommitOffsets(ctx, wire.Member{Group: m.group, Generation: -1},
-		[]wire.Offsets{{Topic: m.inputTopic(), Partitions: map[int32]wire.Commit{t.partition: {Offset: t.at.Offset, Epoch: t.at.Epoch, Metadata: metadata}}}})
+		[]wire.Offsets{{Topic: m.inputTopic(), Partitions: map[int32]wire.Commit{t.partition: {Offset: t.resume.Offset, Epoch: t.resume.Epoch, Metadata: metadata}}}})
 }
 
-func (m *moving) metadata(t *tenure, transaction string) format.Metadata {
-	return format.Metadata{Owner: m.owner, Transaction: transaction, Input: format.TopicID(m.v.input.ID), Snapshots: format.TopicID(m.v.state.ID), StreamTime: t.streamTime}
+func (m *Mover) metadata(t *claim, transaction string) format.Metadata {
+	return format.Metadata{Owner: m.owner, Transaction: transaction, Input: format.TopicID(m.movePlan.input.ID), Snapshots: format.TopicID(m.movePlan.snapshots.ID), StreamTime: t.streamTime}
 }
 
 // holdAll commits a hold on every partition, which makes takeovers fail. It returns errTakenOver if
 // another process has committed since the plan was made.
-func (m *moving) holdAll(ctx context.Context) error {
-	for _, t := range m.own {
-		l := &m.v.logs[t.partition]
-		t.at = wire.Commit{Offset: l.resume(), Epoch: l.committed.Epoch}
-		t.streamTime = l.streamTime()
+func (m *Mover) holdAll(ctx context.Context) error {
+	for _, t := range m.claims {
+		input := &m.movePlan.partitions[t.partition]
+		t.resume = wire.Commit{Offset: input.resumeOffset(), Epoch: input.committed.Epoch}
+		t.streamTime = input.streamTime()
 		err := m.transact(ctx, t, func() error {
 			last, err := wire.StableOffset(ctx, m.cl, m.group, m.inputTopic(), t.partition)
 			if err != nil {
 				return err
 			}
-			if last != l.committed && !m.isOwn(last) {
+			if last != input.committed && !m.isOwnCommit(last) {
 				return errTakenOver
 			}
-			return m.commit(ctx, t, m.metadata(t, "1").Hold(m.v.had(t.partition)))
+			return m.commitOffset(ctx, t, m.metadata(t, "1").Hold(m.movePlan.countBefore(t.partition)))
 		})
 		if err != nil {
 			return err
@@ -301,9 +301,9 @@ func (m *moving) holdAll(ctx context.Context) error {
 
 // expandSnapshotTopic raises the snapshot topic's partition count to the input's, and waits until
 // all partitions have leaders.
-func (m *moving) grow(ctx context.Context) error {
-	if len(m.v.state.Partitions) < len(m.own) {
-		r, err := m.adm.UpdatePartitions(ctx, len(m.own), m.snapshots)
+func (m *Mover) expandSnapshotTopic(ctx context.Context) error {
+	if len(m.movePlan.snapshots.Partitions) < len(m.claims) {
+		r, err := m.adm.UpdatePartitions(ctx, len(m.claims), m.snapshots)
 		if err == nil {
 			err = r.Error()
 		}
@@ -312,15 +312,15 @@ func (m *moving) grow(ctx context.Context) error {
 		}
 	}
 	for {
-		t, err := m.topic(ctx, m.snapshots)
-		led := 0
-		for _, p := range t.Partitions {
+		topic, err := m.Topic(ctx, m.snapshots)
+		withLeader := 0
+		for _, p := range topic.Partitions {
 			if p.Leader >= 0 && p.Err == nil {
-				led++
+				withLeader++
 			}
 		}
-		if err == nil && led == len(m.own) {
-			m.v.state = t
+		if err == nil && withLeader == len(m.claims) {
+			m.movePlan.snapshots = topic
 			_, _, err = wire.Describe(ctx, m.cl, m.snapshots, 1) // refresh the client's metadata
 			return err
 		}
@@ -333,34 +333,34 @@ func (m *moving) grow(ctx context.Context) error {
 }
 
 // moveFrom moves the planned snapshots out of a partition, one batch per transaction.
-func (m *moving) moveFrom(ctx context.Context, partition int32) error {
-	var states []*kgo.Record
-	var failed error
+func (m *Mover) moveFrom(ctx context.Context, partition int32) error {
+	var batch []*kgo.Record
+	var moveErr error
 	size := 0
-	send := func() bool {
-		if len(states) > 0 {
-			failed = m.moveStates(ctx, m.own[partition], states)
+	flush := func() bool {
+		if len(batch) > 0 {
+			moveErr = m.moveBatch(ctx, m.claims[partition], batch)
 		}
-		states, size = nil, 0
-		return failed == nil
+		batch, size = nil, 0
+		return moveErr == nil
 	}
-	err := m.readSettled(ctx, m.v.state, partition, 0, func(r *kgo.Record) bool {
-		if state, moves := m.v.moves[string(r.Key)]; !moves || state.partition != partition || state.offset != r.Offset {
+	err := m.ReadStable(ctx, m.movePlan.snapshots, partition, 0, func(r *kgo.Record) bool {
+		if snapshot, moves := m.movePlan.moves[string(r.Key)]; !moves || snapshot.partition != partition || snapshot.offset != r.Offset {
 			return true
 		}
-		states = append(states, apart(r))
+		batch = append(batch, cloneSnapshot(r))
 		size += recordSize(r)
-		return len(states) < statesPerTransaction && size < stateBytes || send()
+		return len(batch) < snapshotsPerTransaction && size < stateBytes || flush()
 	})
-	if err == nil && failed == nil {
-		send()
+	if err == nil && moveErr == nil {
+		flush()
 	}
-	return errors.Join(err, failed)
+	return errors.Join(err, moveErr)
 }
 
 // cloneSnapshot deep-copies the fields that are moved. Retaining r itself would keep its whole fetch
 // response in memory.
-func apart(r *kgo.Record) *kgo.Record {
+func cloneSnapshot(r *kgo.Record) *kgo.Record {
 	headers := slices.Clone(r.Headers)
 	for i := range headers {
 		headers[i].Value = bytes.Clone(headers[i].Value)
@@ -370,10 +370,10 @@ func apart(r *kgo.Record) *kgo.Record {
 
 // moveBatch moves snapshots in one transaction. The copies are acknowledged before the tombstones
 // are sent, so no state is lost even if the transaction is ended prematurely.
-func (m *moving) moveStates(ctx context.Context, from *tenure, states []*kgo.Record) error {
+func (m *Mover) moveBatch(ctx context.Context, from *claim, snapshots []*kgo.Record) error {
 	return m.transact(ctx, from, func() error {
-		arrivals, tombstones := m.records(from.partition, states)
-		for _, records := range [][]*kgo.Record{arrivals, tombstones} {
+		copies, tombstones := m.buildRecords(from.partition, snapshots)
+		for _, records := range [][]*kgo.Record{copies, tombstones} {
 			if failed := from.producer.Produce(ctx, slices.Values(records), false); len(failed) > 0 {
 				return failed[0]
 			}
@@ -386,37 +386,37 @@ func (m *moving) moveStates(ctx context.Context, from *tenure, states []*kgo.Rec
 // the service's transactions, the last record per partition carries the resume offset, in case the
 // group's offsets are lost. Each copy has a later timestamp than its tombstone, so that readers of
 // all partitions, such as flow.View, prefer the copy.
-func (m *moving) records(from int32, states []*kgo.Record) (arrivals, tombstones []*kgo.Record) {
+func (m *Mover) buildRecords(from int32, snapshots []*kgo.Record) (copies, tombstones []*kgo.Record) {
 	now := time.Now().UnixMilli()
-	for _, r := range states {
+	for _, r := range snapshots {
 		user, source, _ := format.SplitHeaders(r.Headers)
 		user = slices.DeleteFunc(user, func(h kgo.RecordHeader) bool { return h.Key == "flow.sources" }) // offsets of former secondary inputs, valid only in the old partition
-		home := m.v.home(string(r.Key))
-		if folded, was := m.v.logs[home].tombstones[string(r.Key)]; was { // a returning key gets its source offset back, as its records may be redelivered
-			user = format.NewHeaders(1).Of(user, folded)
+		target := m.movePlan.newPartition(string(r.Key))
+		if sourceOffset, ok := m.movePlan.partitions[target].tombstones[string(r.Key)]; ok { // a returning key gets its source offset back, as its records may be redelivered
+			user = format.NewHeaders(1).Of(user, sourceOffset)
 		}
-		at := time.UnixMilli(max(now, r.Timestamp.UnixMilli()+1)) // the service's clock may be ahead of this one
-		arrivals = append(arrivals, &kgo.Record{Topic: m.snapshots, Partition: home, Key: r.Key, Value: r.Value, Headers: user, Timestamp: at})
-		tombstones = append(tombstones, &kgo.Record{Topic: m.snapshots, Partition: from, Key: r.Key, Headers: format.NewHeaders(1).Of(nil, source), Timestamp: at.Add(-time.Millisecond)})
+		timestamp := time.UnixMilli(max(now, r.Timestamp.UnixMilli()+1)) // the service's clock may be ahead of this one
+		copies = append(copies, &kgo.Record{Topic: m.snapshots, Partition: target, Key: r.Key, Value: r.Value, Headers: user, Timestamp: timestamp})
+		tombstones = append(tombstones, &kgo.Record{Topic: m.snapshots, Partition: from, Key: r.Key, Headers: format.NewHeaders(1).Of(nil, source), Timestamp: timestamp.Add(-time.Millisecond)})
 	}
-	for r := range lastOfEach(arrivals) {
-		r.Headers = m.committable(r)
+	for r := range lastPerPartition(copies) {
+		r.Headers = m.withResumeHeaders(r)
 	}
-	for r := range lastOfEach(tombstones) {
-		r.Headers = m.committable(r)
+	for r := range lastPerPartition(tombstones) {
+		r.Headers = m.withResumeHeaders(r)
 	}
-	return arrivals, tombstones
+	return copies, tombstones
 }
 
 // withResumeHeaders returns r's headers plus the committable offset and stream time of its
 // partition.
-func (m *moving) committable(r *kgo.Record) []kgo.RecordHeader {
-	t := m.own[r.Partition]
-	return format.AppendStreamTime(format.AppendCommittable(slices.Clip(r.Headers), t.at.Offset, format.TopicID(m.v.input.ID)), format.Primary, t.streamTime)
+func (m *Mover) withResumeHeaders(r *kgo.Record) []kgo.RecordHeader {
+	t := m.claims[r.Partition]
+	return format.AppendStreamTime(format.AppendCommittable(slices.Clip(r.Headers), t.resume.Offset, format.TopicID(m.movePlan.input.ID)), format.Primary, t.streamTime)
 }
 
 // lastPerPartition yields the last record for each partition.
-func lastOfEach(records []*kgo.Record) iter.Seq[*kgo.Record] {
+func lastPerPartition(records []*kgo.Record) iter.Seq[*kgo.Record] {
 	return func(yield func(*kgo.Record) bool) {
 		seen := make(map[int32]bool)
 		for _, r := range slices.Backward(records) {
@@ -430,15 +430,15 @@ func lastOfEach(records []*kgo.Record) iter.Seq[*kgo.Record] {
 
 // verifyMove rereads the snapshot topic and checks that every moved key exists and that no key is in
 // a wrong partition.
-func (m *moving) check(ctx context.Context) error {
+func (m *Mover) verifyMove(ctx context.Context) error {
 	found := 0
-	for id := range m.v.state.Partitions {
+	for id := range m.movePlan.snapshots.Partitions {
 		live := make(map[string]bool)
-		err := m.readSettled(ctx, m.v.state, id, 0, func(r *kgo.Record) bool {
-			switch _, moved := m.v.moves[string(r.Key)]; {
+		err := m.ReadStable(ctx, m.movePlan.snapshots, id, 0, func(r *kgo.Record) bool {
+			switch _, moved := m.movePlan.moves[string(r.Key)]; {
 			case r.Value == nil:
 				delete(live, string(r.Key))
-			case moved || m.v.home(string(r.Key)) != id:
+			case moved || m.movePlan.newPartition(string(r.Key)) != id:
 				live[string(r.Key)] = true
 			}
 			return true
@@ -447,23 +447,23 @@ func (m *moving) check(ctx context.Context) error {
 			return err
 		}
 		for key := range live {
-			if m.v.home(key) != id {
-				return fmt.Errorf("verifying the move: key %s is still in partition %d of %s, but belongs in %d", m.keyFormat.show([]byte(key)), id, m.snapshots, m.v.home(key))
+			if m.movePlan.newPartition(key) != id {
+				return fmt.Errorf("verifying the move: key %s is still in partition %d of %s, but belongs in %d", m.keyFormat.format([]byte(key)), id, m.snapshots, m.movePlan.newPartition(key))
 			}
 		}
 		found += len(live)
 	}
-	if found != len(m.v.moves) {
-		return fmt.Errorf("verifying the move: moved %d keys, but found %d", len(m.v.moves), found)
+	if found != len(m.movePlan.moves) {
+		return fmt.Errorf("verifying the move: moved %d keys, but found %d", len(m.movePlan.moves), found)
 	}
 	return nil
 }
 
 // holdForNextExpansion renews the holds with the partition count just reached. The partitions cannot
 // be released yet, because they may have records of keys whose state arrives with the next move.
-func (m *moving) holdOn(ctx context.Context) error {
-	for _, t := range m.own[:m.v.to] {
-		if err := m.transact(ctx, t, func() error { return m.commit(ctx, t, m.metadata(t, "2").Hold(m.v.to)) }); err != nil {
+func (m *Mover) holdForNextExpansion(ctx context.Context) error {
+	for _, t := range m.claims[:m.movePlan.To] {
+		if err := m.transact(ctx, t, func() error { return m.commitOffset(ctx, t, m.metadata(t, "2").Hold(m.movePlan.To)) }); err != nil {
 			return err
 		}
 	}
@@ -472,17 +472,17 @@ func (m *moving) holdOn(ctx context.Context) error {
 
 // release replaces the holds on the first count partitions with ordinary commits, so that the
 // service can take them over.
-func (m *moving) release(ctx context.Context, before int) error {
-	for _, t := range m.own[:before] {
-		start, end, err := m.span(ctx, m.snapshots, t.partition)
+func (m *Mover) release(ctx context.Context, count int) error {
+	for _, t := range m.claims[:count] {
+		start, end, err := m.OffsetRange(ctx, m.snapshots, t.partition)
 		if err != nil {
 			return err
 		}
 		meta := m.metadata(t, "2")
-		if start < end || m.v.logs[t.partition].held { // recording the end of a log that was already empty would make a takeover report lost snapshots
+		if start < end || m.movePlan.partitions[t.partition].held { // recording the end of a log that was already empty would make a takeover report lost snapshots
 			meta.End = end
 		}
-		if err := m.transact(ctx, t, func() error { return m.commit(ctx, t, meta.String()) }); err != nil {
+		if err := m.transact(ctx, t, func() error { return m.commitOffset(ctx, t, meta.String()) }); err != nil {
 			return err
 		}
 	}

@@ -29,31 +29,31 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// shop is a service on topics that grow. The state of a key is the list of its events,
+// repartitionFixture is a service on topics that grow. The state of a key is the list of its events,
 // and each event's output says how many there were by then, so that one which is left out,
 // counts twice or comes too early shows.
-type shop struct {
-	*bench
+type repartitionFixture struct {
+	*fixture
 	sent     map[string]int // events by key
 	keyOf    func(*kgo.Record) []byte
 	protocol []kgo.Opt // of the group
 }
 
-func newShop(t *testing.T, partitions int) *shop {
+func newRepartitionFixture(t *testing.T, partitions int) *repartitionFixture {
 	t.Helper()
-	b := newBench(t)
+	b := newFixture(t)
 	b.cl = b.client()
-	s := &shop{bench: b, sent: make(map[string]int)}
+	s := &repartitionFixture{fixture: b, sent: make(map[string]int)}
 	for _, topic := range []string{"in", "counts", "out"} {
 		require.NoError(t, b.cluster.CreateTopic(topic, int32(partitions), map[string]string{"cleanup.policy": map[bool]string{true: "compact", false: "delete"}[topic == "counts"]}))
 	}
 	return s
 }
 
-var shopArgs = []string{"repartition", "--group", "g", "--input", "in", "--snapshots", "counts", "--prefix", "p"}
+var repartitionArgs = []string{"repartition", "--group", "g", "--input", "in", "--snapshots", "counts", "--prefix", "p"}
 
 // send writes one more event of each key, by a producer that knows the partitions there are.
-func (s *shop) send(keys ...string) {
+func (s *repartitionFixture) send(keys ...string) {
 	s.Helper()
 	cl, err := kgo.NewClient(kgo.SeedBrokers(s.cluster.ListenAddrs()...), kgo.DefaultProduceTopic("in"))
 	require.NoError(s, err)
@@ -65,7 +65,7 @@ func (s *shop) send(keys ...string) {
 }
 
 // write puts one more event of each key into a partition, whatever the partitioner says.
-func (s *shop) write(partition int32, at time.Time, keys ...string) {
+func (s *repartitionFixture) write(partition int32, at time.Time, keys ...string) {
 	s.Helper()
 	var events []*kgo.Record
 	for _, key := range keys {
@@ -75,8 +75,8 @@ func (s *shop) write(partition int32, at time.Time, keys ...string) {
 	require.NoError(s, s.client().ProduceSync(s.ctx, events...).FirstErr())
 }
 
-// grow gives a topic more partitions.
-func (s *shop) grow(topic string, partitions int) {
+// expand gives a topic more partitions.
+func (s *repartitionFixture) expand(topic string, partitions int) {
 	s.Helper()
 	r, err := s.adm().UpdatePartitions(s.ctx, partitions, topic)
 	require.NoError(s, err)
@@ -87,9 +87,9 @@ func (s *shop) grow(topic string, partitions int) {
 	}, 30*time.Second, time.Millisecond)
 }
 
-// open starts the service. The result ends it once the group has processed what there is in
+// startService starts the service. The result ends it once the group has processed what there is in
 // the partitions up to a number.
-func (s *shop) open(opts ...persistence.Option) (m *persistence.Module, end func(partitions int) error) {
+func (s *repartitionFixture) startService(opts ...persistence.Option) (m *persistence.Module, end func(partitions int) error) {
 	s.Helper()
 	f, err := flow.New(flow.Spec[[]string]{
 		Codec: flow.JSON[[]string](1),
@@ -122,7 +122,7 @@ func (s *shop) open(opts ...persistence.Option) (m *persistence.Module, end func
 	return m, func(partitions int) error {
 		s.Helper()
 		defer stop()
-		for pause := time.Millisecond; s.behind(partitions) > 0; pause = wait.Backoff(pause, 50*time.Millisecond) {
+		for pause := time.Millisecond; s.inputLag(partitions) > 0; pause = wait.Backoff(pause, 50*time.Millisecond) {
 			select {
 			case err := <-ended:
 				return err
@@ -137,8 +137,8 @@ func (s *shop) open(opts ...persistence.Option) (m *persistence.Module, end func
 	}
 }
 
-// behind is how many events the group has not processed.
-func (s *shop) behind(partitions int) (n int64) {
+// inputLag is how many events the group has not processed.
+func (s *repartitionFixture) inputLag(partitions int) (n int64) {
 	s.Helper()
 	adm := kadm.NewClient(s.cl)
 	committed, err := adm.FetchOffsets(s.ctx, "g")
@@ -158,16 +158,16 @@ func (s *shop) behind(partitions int) (n int64) {
 	return n
 }
 
-func (s *shop) serve(partitions int) {
+func (s *repartitionFixture) serve(partitions int) {
 	s.Helper()
-	_, end := s.open()
+	_, end := s.startService()
 	require.NoError(s, end(partitions))
 }
 
-// serveOut ends when all timers have rung, too.
-func (s *shop) serveOut(partitions int) {
+// serveUntilTimersFire ends when all timers have rung, too.
+func (s *repartitionFixture) serveUntilTimersFire(partitions int) {
 	s.Helper()
-	_, end := s.open()
+	_, end := s.startService()
 	want := 0
 	for _, n := range s.sent {
 		want += n
@@ -185,7 +185,7 @@ func (s *shop) serveOut(partitions int) {
 }
 
 // outputs counts each.
-func (s *shop) outputs() map[string]int {
+func (s *repartitionFixture) outputs() map[string]int {
 	s.Helper()
 	all := make(map[string]int)
 	for id := range s.partitions("out") {
@@ -197,7 +197,7 @@ func (s *shop) outputs() map[string]int {
 }
 
 // audit compares the states and the outputs with what was sent.
-func (s *shop) audit(partitions int) {
+func (s *repartitionFixture) audit(partitions int) {
 	s.Helper()
 	s.cl = s.client() // which knows all partitions
 	states, homes := make(map[string][]string), make(map[string]int32)
@@ -214,7 +214,7 @@ func (s *shop) audit(partitions int) {
 			var events []string
 			require.NoError(s, json.Unmarshal(r.Value, &events))
 			states[key] = events
-			timers, _ := header(r, "flow.timers")
+			timers, _ := lastHeader(r, "flow.timers")
 			require.Contains(s, string(timers), fmt.Sprintf("far=%d", 4_000_000_000_000+int64(len(events))))
 			require.Equal(s, murmur2(r.Key, partitions), id, key)
 		}
@@ -235,9 +235,9 @@ func (s *shop) audit(partitions int) {
 	require.Len(s, states, len(s.sent))
 }
 
-func (s *shop) adm() *kadm.Client { return kadm.NewClient(s.cl) }
+func (s *repartitionFixture) adm() *kadm.Client { return kadm.NewClient(s.cl) }
 
-func (s *shop) partitions(topic string) int {
+func (s *repartitionFixture) partitions(topic string) int {
 	s.Helper()
 	t, err := s.adm().ListTopics(s.ctx, topic)
 	require.NoError(s, err)
@@ -252,32 +252,32 @@ func keysUpTo(n int) (all []string) {
 }
 
 func TestRepartitionMovesStatesToTheirEvents(t *testing.T) {
-	s := newShop(t, 4)
+	s := newRepartitionFixture(t, 4)
 	s.send(append(keysUpTo(40), keysUpTo(20)...)...)
 	s.serve(4)
-	s.grow("in", 8)
+	s.expand("in", 8)
 	s.send(keysUpTo(50)...)
 
-	text, note := s.call(exitOK, append(shopArgs, "--dry-run", "--settled")...)
+	text, note := s.call(exitOK, append(repartitionArgs, "--dry-run", "--settled")...)
 	require.Regexp(t, `from 4 partitions to 8, \d+ keys with \d+ bytes move`, text)
 	require.Contains(t, note, "all checks passed")
 	require.Equal(t, 4, s.partitions("counts"))
-	_, note = s.call(exitOK, append(shopArgs, "--settled")...)
+	_, note = s.call(exitOK, append(repartitionArgs, "--settled")...)
 	require.Contains(t, note, "start the service")
 	for _, key := range keysUpTo(20) {
 		text, _ = s.call(exitOK, "get", key, "--snapshots", "counts")
 		require.Equal(t, `["1","2"]`, text, key)
 	}
-	s.serveOut(8)
+	s.serveUntilTimersFire(8)
 	s.audit(8)
-	_, note = s.call(exitOK, append(shopArgs, "--settled")...)
+	_, note = s.call(exitOK, append(repartitionArgs, "--settled")...)
 	require.Contains(t, note, "there is nothing to do")
-	s.call(exitOK, with("verify")[0], "--group", "g", "--input", "in", "--snapshots", "counts")
+	s.call(exitOK, serviceArgs("verify")[0], "--group", "g", "--input", "in", "--snapshots", "counts")
 }
 
 // crash ends the run at the nth request of those that change something, which is
 // handled or lost.
-func (s *shop) crash(nth int, handled bool, args []string) int {
+func (s *repartitionFixture) crash(nth int, handled bool, args []string) int {
 	s.Helper()
 	ctx, kill := context.WithCancel(s.ctx)
 	defer kill()
@@ -304,11 +304,11 @@ func (s *shop) crash(nth int, handled bool, args []string) int {
 	return status
 }
 
-// cut ends runs early, until one has moved a state to a new partition, and returns its key.
-func (s *shop) cut(old int) (moved string) {
+// interruptMove ends runs early, until one has moved a state to a new partition, and returns its key.
+func (s *repartitionFixture) interruptMove(old int) (moved string) {
 	s.Helper()
 	for nth := 3 * s.partitions("in"); ; nth++ { // those before take and hold the partitions
-		s.crash(nth, true, append(shopArgs, "--settled"))
+		s.crash(nth, true, append(repartitionArgs, "--settled"))
 		s.cl = s.client() // which knows all partitions
 		for id := old; id < s.partitions("counts"); id++ {
 			for _, r := range s.read("counts", int32(id)) {
@@ -319,20 +319,20 @@ func (s *shop) cut(old int) (moved string) {
 }
 
 // drain has the service process what must come first, as the tool says, and ends with the move.
-func (s *shop) drain(old int, args ...string) {
+func (s *repartitionFixture) drain(old int, args ...string) {
 	s.Helper()
-	args = append(append(shopArgs, "--settled"), args...)
-	_, note := s.call(exitWrong, args...)
+	args = append(append(repartitionArgs, "--settled"), args...)
+	_, note := s.call(exitProblem, args...)
 	require.Contains(s, note, "run this with --drain")
 	for nth := 4; s.crash(nth, true, append(args, "--drain")) != exitOK; nth += 4 {
 	}
-	_, end := s.open(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
+	_, end := s.startService(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
 	require.NoError(s, end(old))
 	s.call(exitOK, args...)
 }
 
-// follow does what the tool asks for until it is through.
-func (s *shop) follow(args []string) {
+// followAdvice does what the tool asks for until it is through.
+func (s *repartitionFixture) followAdvice(args []string) {
 	s.Helper()
 	for range 5 {
 		var out, errs strings.Builder
@@ -345,21 +345,21 @@ func (s *shop) follow(args []string) {
 		found := regexp.MustCompile(`can start with partitions 0 to (\d+) now`).FindStringSubmatch(text)
 		require.NotNil(s, found, text)
 		last, _ := strconv.Atoi(found[1])
-		_, end := s.open(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
+		_, end := s.startService(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
 		require.NoError(s, end(last+1))
 	}
 	s.Fatal("it goes round")
 }
 
 func TestRepartitionKilledAnywhereLosesAndDoublesNothing(t *testing.T) {
-	defer func(n int) { statesPerTransaction = n }(statesPerTransaction)
-	statesPerTransaction = 3
+	defer func(n int) { snapshotsPerTransaction = n }(snapshotsPerTransaction)
+	snapshotsPerTransaction = 3
 	for seed := range faketest.Seeds(8) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 1))
 			from := 1 + r.IntN(4)
 			to := from + 1 + r.IntN(5)
-			s := newShop(t, from)
+			s := newRepartitionFixture(t, from)
 			some := func() (chosen []string) {
 				for range 60 {
 					chosen = append(chosen, fmt.Sprintf("key-%d", r.IntN(40)))
@@ -368,9 +368,9 @@ func TestRepartitionKilledAnywhereLosesAndDoublesNothing(t *testing.T) {
 			}
 			s.send(some()...)
 			s.serve(from)
-			s.grow("in", to)
+			s.expand("in", to)
 			s.send(some()...)
-			args := append(shopArgs, "--settled")
+			args := append(repartitionArgs, "--settled")
 			for range 1 + r.IntN(4) {
 				if s.crash(1+r.IntN(12*to), r.IntN(2) == 0, args) == exitOK {
 					break
@@ -379,12 +379,12 @@ func TestRepartitionKilledAnywhereLosesAndDoublesNothing(t *testing.T) {
 			if r.IntN(2) == 0 { // it grows again before the move is made up for
 				args = append(args, "--from", fmt.Sprint(to))
 				to *= 2 + r.IntN(2) // else the events between would be in the way
-				s.grow("in", to)
+				s.expand("in", to)
 				s.send(some()...)
 			}
-			s.follow(args)
+			s.followAdvice(args)
 			s.send(some()...)
-			s.serveOut(to)
+			s.serveUntilTimersFire(to)
 			s.audit(to)
 		})
 	}
@@ -400,80 +400,80 @@ func TestRepartitionAfterAGrowthUnderTheService(t *testing.T) {
 
 func growUnderTheService(t *testing.T, protocol []kgo.Opt) {
 	t.Helper()
-	s := newShop(t, 3)
+	s := newRepartitionFixture(t, 3)
 	s.protocol = protocol
 	s.send(keysUpTo(30)...)
-	m, end := s.open(persistence.Kafka(kgo.MetadataMinAge(50*time.Millisecond), kgo.MetadataMaxAge(100*time.Millisecond)))
-	require.Eventually(t, func() bool { return s.behind(3) == 0 }, 30*time.Second, time.Millisecond)
-	s.grow("in", 6)
+	m, end := s.startService(persistence.Kafka(kgo.MetadataMinAge(50*time.Millisecond), kgo.MetadataMaxAge(100*time.Millisecond)))
+	require.Eventually(t, func() bool { return s.inputLag(3) == 0 }, 30*time.Second, time.Millisecond)
+	s.expand("in", 6)
 	require.Eventually(t, func() bool {
 		_, err := m.Partition(5)
 		return errors.Is(err, persistence.ErrPartitionMismatch)
 	}, 30*time.Second, time.Millisecond)
 	s.send(keysUpTo(40)...)
-	require.Eventually(t, func() bool { return s.behind(3) == 0 }, 30*time.Second, time.Millisecond)
+	require.Eventually(t, func() bool { return s.inputLag(3) == 0 }, 30*time.Second, time.Millisecond)
 
-	_, note := s.call(exitWrong, append(shopArgs, "--dry-run")...)
+	_, note := s.call(exitProblem, append(repartitionArgs, "--dry-run")...)
 	require.Regexp(t, `a producer may have stale metadata. Retry in \d+m\d+s, or pass --settled`, note)
-	_, note = s.call(exitOK, append(shopArgs, "--dry-run", "--settled")...)
+	_, note = s.call(exitOK, append(repartitionArgs, "--dry-run", "--settled")...)
 	require.Contains(t, note, "stop the service (group g has 1 members)")
-	_, note = s.call(exitWrong, append(shopArgs, "--settled")...)
+	_, note = s.call(exitProblem, append(repartitionArgs, "--settled")...)
 	require.Contains(t, note, "group g has 1 members: stop the service first")
 	require.Equal(t, 3, s.partitions("counts"))
 	require.NoError(t, end(3))
-	s.call(exitOK, append(shopArgs, "--settled")...)
-	s.serveOut(6)
+	s.call(exitOK, append(repartitionArgs, "--settled")...)
+	s.serveUntilTimersFire(6)
 	s.audit(6)
 }
 
 // A service that was stopped with events left, when its input grew, has to fold them
 // before their keys' states move.
 func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	s.send(keysUpTo(30)...)
 	s.serve(2)
 	s.send(keysUpTo(30)...)
-	s.grow("in", 4)
+	s.expand("in", 4)
 	s.send(keysUpTo(40)...)
-	_, end := s.open()
+	_, end := s.startService()
 	refused := end(2)
 	require.ErrorIs(t, refused, persistence.ErrPartitionMismatch)
 	require.ErrorContains(t, refused, "fencectl repartition moves the states")
 	for _, more := range []string{"--dry-run", "--settled"} {
-		_, note := s.call(exitWrong, append(shopArgs, more)...)
+		_, note := s.call(exitProblem, append(repartitionArgs, more)...)
 		require.Contains(t, note, "unprocessed records whose keys now belong in other partitions, the first at offset")
 		require.Contains(t, note, "run this with --drain")
 	}
 	require.Equal(t, 2, s.partitions("counts"))
-	doctor := append([]string{"doctor"}, shopArgs[1:]...)
-	text, _ := s.call(exitWrong, doctor...)
+	doctor := append([]string{"doctor"}, repartitionArgs[1:]...)
+	text, _ := s.call(exitProblem, doctor...)
 	require.Contains(t, text, "If partitions were added to in, move the state with fencectl repartition")
 
-	text, note := s.call(exitWrong, append(shopArgs, "--drain", "--dry-run")...)
+	text, note := s.call(exitProblem, append(repartitionArgs, "--drain", "--dry-run")...)
 	require.Contains(t, note, "run this without --dry-run and follow the printed steps")
 	require.Contains(t, text, "The service can start with partitions 0 to 1 after a run without --dry-run")
-	text, _ = s.call(exitWrong, doctor...)
+	text, _ = s.call(exitProblem, doctor...)
 	require.NotContains(t, text, "held", "nothing was changed")
-	text, _ = s.call(exitOK, append(shopArgs, "--drain")...)
+	text, _ = s.call(exitOK, append(repartitionArgs, "--drain")...)
 	require.Contains(t, text, "The service can start with partitions 0 to 1 now")
 	require.Contains(t, text, "\n4. Start the service without that option.")
-	text, _ = s.call(exitOK, append(shopArgs, "--drain", "-o", "json")...)
+	text, _ = s.call(exitOK, append(repartitionArgs, "--drain", "-o", "json")...)
 	require.Len(t, s.objects(text)[0]["steps"], 4)
-	text, _ = s.call(exitWrong, doctor...)
+	text, _ = s.call(exitProblem, doctor...)
 	require.Contains(t, text, "FAIL  repartition: 2 partitions are held by an unfinished repartition")
-	_, end = s.open()
+	_, end = s.startService()
 	refused = end(4)
 	require.ErrorIs(t, refused, persistence.SnapshotsTruncated, "as it is, it does not start")
 	require.ErrorContains(t, refused, "Stop all members and run it again")
 	require.NotContains(t, refused.Error(), "Rebuild")
-	_, end = s.open(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
+	_, end = s.startService(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
 	require.NoError(t, end(2))
-	_, note = s.call(exitWrong, append(shopArgs, "--drain", "--settled")...)
+	_, note = s.call(exitProblem, append(repartitionArgs, "--drain", "--settled")...)
 	require.Contains(t, note, "no backlog to drain")
-	_, note = s.call(exitOK, append(shopArgs, "--drain", "--settled", "--dry-run")...)
+	_, note = s.call(exitOK, append(repartitionArgs, "--drain", "--settled", "--dry-run")...)
 	require.Contains(t, note, "run this without --dry-run and --drain")
-	s.call(exitOK, append(shopArgs, "--settled")...)
-	s.serveOut(4)
+	s.call(exitOK, append(repartitionArgs, "--settled")...)
+	s.serveUntilTimersFire(4)
 	s.audit(4)
 	text, _ = s.call(exitOK, doctor...)
 	require.NotContains(t, text, "held")
@@ -482,60 +482,60 @@ func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
 // A key whose state has moved already, when a run was cut short, may get an event in its old
 // partition. The service has to find the state there.
 func TestRepartitionCutShortBringsStatesBackToTheEventsLeft(t *testing.T) {
-	defer func(n int) { statesPerTransaction = n }(statesPerTransaction)
-	statesPerTransaction = 1
+	defer func(n int) { snapshotsPerTransaction = n }(snapshotsPerTransaction)
+	snapshotsPerTransaction = 1
 	for _, to := range []int{4, 3} {
 		t.Run(fmt.Sprint("to ", to), func(t *testing.T) {
-			s := newShop(t, 2)
+			s := newRepartitionFixture(t, 2)
 			s.send(keysUpTo(30)...)
 			s.serve(2)
-			s.grow("in", to)
-			moved := s.cut(2)
+			s.expand("in", to)
+			moved := s.interruptMove(2)
 			s.write(murmur2([]byte(moved), 2), time.Now(), moved)
 			s.drain(2)
 			s.send(keysUpTo(40)...)
-			s.serveOut(to)
+			s.serveUntilTimersFire(to)
 			s.audit(to)
 		})
 	}
 }
 
 func TestRepartitionAfterASecondGrowth(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	for from := 2; from < 8; from *= 2 {
 		s.send(keysUpTo(40)...)
-		s.serveOut(from)
-		s.grow("in", 2*from)
-		s.call(exitOK, append(shopArgs, "--settled")...)
+		s.serveUntilTimersFire(from)
+		s.expand("in", 2*from)
+		s.call(exitOK, append(repartitionArgs, "--settled")...)
 	}
 	s.send(keysUpTo(50)...)
-	s.serveOut(8)
+	s.serveUntilTimersFire(8)
 	s.audit(8)
 }
 
 // States go the way that their events went, one growth after the other.
 func TestRepartitionAfterTwoGrowthsAtOnce(t *testing.T) {
-	defer func(n int) { statesPerTransaction = n }(statesPerTransaction)
-	statesPerTransaction = 1
+	defer func(n int) { snapshotsPerTransaction = n }(snapshotsPerTransaction)
+	snapshotsPerTransaction = 1
 	for name, tc := range map[string]struct {
-		between func(*shop)
+		between func(*repartitionFixture)
 		args    []string
 	}{
-		"the first move was cut short": {func(s *shop) { s.cut(2) }, nil},
-		"none has begun":               {func(*shop) {}, []string{"--from", "4"}},
+		"the first move was cut short": {func(s *repartitionFixture) { s.interruptMove(2) }, nil},
+		"none has begun":               {func(*repartitionFixture) {}, []string{"--from", "4"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newShop(t, 2)
+			s := newRepartitionFixture(t, 2)
 			s.send(keysUpTo(30)...)
 			s.serve(2)
-			s.grow("in", 4)
+			s.expand("in", 4)
 			s.send(keysUpTo(40)...)
 			tc.between(s)
-			s.grow("in", 8)
+			s.expand("in", 8)
 			s.send(keysUpTo(10)...)
 			s.drain(4, tc.args...)
 			s.send(keysUpTo(50)...)
-			s.serveOut(8)
+			s.serveUntilTimersFire(8)
 			s.audit(8)
 		})
 	}
@@ -543,22 +543,22 @@ func TestRepartitionAfterTwoGrowthsAtOnce(t *testing.T) {
 
 // After the first of two moves, old partitions have events of keys whose states are elsewhere still.
 func TestRepartitionLetsNobodyStartBetweenTwoGrowths(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	s.send(keysUpTo(30)...)
 	s.serve(2)
-	s.grow("in", 4)
+	s.expand("in", 4)
 	s.send(keysUpTo(30)...)
-	s.grow("in", 6)
+	s.expand("in", 6)
 	s.send(keysUpTo(30)...)
-	_, note := s.call(exitOK, append(shopArgs, "--settled", "--from", "4", "--dry-run")...)
+	_, note := s.call(exitOK, append(repartitionArgs, "--settled", "--from", "4", "--dry-run")...)
 	require.Contains(t, note, "all checks passed for the first move, to 4 partitions; the next move can only be checked afterwards")
-	_, note = s.call(exitWrong, append(shopArgs, "--settled", "--from", "4")...)
+	_, note = s.call(exitProblem, append(repartitionArgs, "--settled", "--from", "4")...)
 	require.Contains(t, note, "continuing with the next expansion")
 	require.Contains(t, note, "the backlog cannot be drained: 6 is not a multiple of 4")
 	require.Contains(t, note, "state was moved to 4 partitions only")
 	require.NotContains(t, note, "nothing was moved")
 
-	m, _ := s.open(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
+	m, _ := s.startService(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
 	for id := range int32(6) {
 		require.Eventually(t, func() bool {
 			_, err := m.Partition(id)
@@ -569,15 +569,15 @@ func TestRepartitionLetsNobodyStartBetweenTwoGrowths(t *testing.T) {
 
 // Of a key that is in two partitions, a flow.View has the newer state, in whatever order it reads them.
 func TestRepartitionWritesTheNewerStateThoughItsClockIsBehind(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	leaves := keyAt(t, "leaves", 0, 2)
 	s.send(leaves)
 	s.serve(2)
 	before := s.read("counts", 0)[0]
 	ahead := time.Now().Add(time.Minute).Truncate(time.Millisecond)
 	require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Key: before.Key, Value: before.Value, Headers: before.Headers, Timestamp: ahead}).FirstErr())
-	s.grow("in", 4)
-	s.call(exitOK, append(shopArgs, "--settled")...)
+	s.expand("in", 4)
+	s.call(exitOK, append(repartitionArgs, "--settled")...)
 	s.cl = s.client() // which knows all partitions
 	moved := s.read("counts", 2)
 	require.Len(t, moved, 1)
@@ -601,7 +601,7 @@ func TestRepartitionWritesTheNewerStateThoughItsClockIsBehind(t *testing.T) {
 func TestAStateThatIsMovedKeepsNoFetchedBytesInMemory(t *testing.T) {
 	fetched := []byte("keyvaluemore")
 	r := &kgo.Record{Key: fetched[:3], Value: fetched[3:8], Headers: []kgo.RecordHeader{{Key: "h", Value: fetched[8:]}}, Timestamp: time.UnixMilli(7)}
-	kept := apart(r)
+	kept := cloneSnapshot(r)
 	require.Equal(t, r, kept)
 	clear(fetched)
 	require.Equal(t, "key value more", fmt.Sprintf("%s %s %s", kept.Key, kept.Value, kept.Headers[0].Value))
@@ -609,7 +609,7 @@ func TestAStateThatIsMovedKeepsNoFetchedBytesInMemory(t *testing.T) {
 
 // A service may compress a state better than the move does. Once partitions are held, it would be too late to find out.
 func TestRepartitionRefusesAStateThatDoesNotFitWhenItIsMoved(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	s.send(keysUpTo(30)...)
 	s.serve(2)
 	key, digits := keyAt(t, "large", 0, 2), make([]byte, 30_000)
@@ -624,142 +624,142 @@ func TestRepartitionRefusesAStateThatDoesNotFitWhenItIsMoved(t *testing.T) {
 	setLimit("20000")
 	service := s.client(kgo.ProducerBatchCompression(kgo.ZstdCompression()))
 	require.NoError(t, service.ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Key: []byte(key), Value: digits}).FirstErr())
-	s.grow("in", 4)
+	s.expand("in", 4)
 	var needed string
 	for _, more := range []string{"--dry-run", "--settled"} {
-		_, note := s.call(exitWrong, append(shopArgs, "--settled", more)...)
+		_, note := s.call(exitProblem, append(repartitionArgs, "--settled", more)...)
 		found := regexp.MustCompile(`the snapshot of key ` + key + ` needs up to \d+ bytes when moved, but the limit of topic counts is 20000: raise its max.message.bytes to (\d+)`).FindStringSubmatch(note)
 		require.NotNil(t, found, note)
 		needed = found[1]
 	}
-	text, _ := s.call(exitWrong, append([]string{"doctor"}, shopArgs[1:]...)...)
+	text, _ := s.call(exitProblem, append([]string{"doctor"}, repartitionArgs[1:]...)...)
 	require.NotContains(t, text, "held")
 	setLimit(needed)
-	s.call(exitOK, append(shopArgs, "--settled")...)
+	s.call(exitOK, append(repartitionArgs, "--settled")...)
 	text, _ = s.call(exitOK, "get", key, "--snapshots", "counts")
 	require.Equal(t, string(digits), text)
 }
 
 // A producer that does not know of the new partitions may write to an old one only now and then.
 func TestRepartitionWaitsForAProducerThatWritesSeldom(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	stays, leaves := keyAt(t, "stays", 0, 0), keyAt(t, "leaves", 0, 2)
-	s.write(0, time.Now(), append([]string{leaves}, slices.Repeat([]string{stays}, lookBack+1)...)...)
+	s.write(0, time.Now(), append([]string{leaves}, slices.Repeat([]string{stays}, SampleSize+1)...)...)
 	s.serve(2)
-	s.grow("in", 4)
-	s.write(2, time.Now().Add(-2*settling), leaves)
-	_, note := s.call(exitWrong, shopArgs...)
+	s.expand("in", 4)
+	s.write(2, time.Now().Add(-2*MetadataMaxAge), leaves)
+	_, note := s.call(exitProblem, repartitionArgs...)
 	require.Contains(t, note, "partition 0 of in received a record at ")
 	require.Contains(t, note, "a producer may have stale metadata")
 }
 
 // Where hardly any event comes, the last ones do not show that all producers know.
 func TestRepartitionAsksWhetherProducersKnowOfAYoungGrowth(t *testing.T) {
-	s := newShop(t, 2)
-	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*settling)
+	s := newRepartitionFixture(t, 2)
+	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*MetadataMaxAge)
 	s.write(0, before, leaves)
 	s.serve(2)
-	s.grow("in", 4)
-	_, note := s.call(exitWrong, shopArgs...)
+	s.expand("in", 4)
+	_, note := s.call(exitProblem, repartitionArgs...)
 	require.Contains(t, note, "no record in the new partitions of in is older than 5m0s")
 	s.write(2, time.Now(), leaves)
-	s.call(exitWrong, shopArgs...)
+	s.call(exitProblem, repartitionArgs...)
 	s.write(3, before, keyAt(t, "new", 1, 3))
-	s.call(exitOK, shopArgs...)
-	s.serveOut(4)
+	s.call(exitOK, repartitionArgs...)
+	s.serveUntilTimersFire(4)
 	s.audit(4)
 }
 
 // Events that were copied with their times say nothing of when the input has grown.
 func TestRepartitionDoesNotGoByTheTimesOfCopiedEvents(t *testing.T) {
-	s := newShop(t, 2)
-	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*settling)
+	s := newRepartitionFixture(t, 2)
+	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*MetadataMaxAge)
 	s.write(0, before, leaves)
 	s.serve(2)
-	s.grow("in", 4)
+	s.expand("in", 4)
 	s.write(2, before, leaves)
-	_, note := s.call(exitWrong, shopArgs...)
-	require.Contains(t, note, "the latest record of in has timestamp "+instant(before))
-	s.call(exitOK, append(shopArgs, "--settled")...)
+	_, note := s.call(exitProblem, repartitionArgs...)
+	require.Contains(t, note, "the latest record of in has timestamp "+FormatTime(before))
+	s.call(exitOK, append(repartitionArgs, "--settled")...)
 }
 
 // Snapshots that are gone, and were accepted as such, are not missed again.
 func TestRepartitionVouchesForNoSnapshotsThatTheServiceDoesNot(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	s.send(keysUpTo(30)...)
 	s.serve(2)
 	s.deleteBefore("counts", 1, -1)
-	m, end := s.open(persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
+	m, end := s.startService(persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
 	require.Eventually(t, func() bool {
 		h := m.Health()
 		return h.Ready() == nil && len(h.Partitions) == 2
 	}, 30*time.Second, time.Millisecond)
 	require.NoError(t, end(2))
-	s.grow("in", 4)
-	s.call(exitOK, append(shopArgs, "--settled")...)
+	s.expand("in", 4)
+	s.call(exitOK, append(repartitionArgs, "--settled")...)
 	s.send(keyAt(t, "new", 1, 1))
 	s.serve(4)
 }
 
 func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
-	grown := func(t *testing.T) *shop {
-		s := newShop(t, 2)
+	grown := func(t *testing.T) *repartitionFixture {
+		s := newRepartitionFixture(t, 2)
 		s.send(keysUpTo(30)...)
 		s.serve(2)
-		s.grow("in", 4)
+		s.expand("in", 4)
 		s.send(keysUpTo(30)...)
 		return s
 	}
 	for _, tc := range []struct {
 		name string
-		make func(t *testing.T) *shop
+		make func(t *testing.T) *repartitionFixture
 		args []string
 		want string
 	}{
 		{"another partitioner", grown, []string{"--partitioner", "crc32"}, "that --partitioner crc32 puts elsewhere, both with 2 partitions and with 4"},
 		{"a group that is not the service's", grown, []string{"--group", "other"}, "group other has no offsets for topic in"},
-		{"fewer partitions than snapshots", func(t *testing.T) *shop {
+		{"fewer partitions than snapshots", func(t *testing.T) *repartitionFixture {
 			s := grown(t)
-			s.grow("counts", 5)
+			s.expand("counts", 5)
 			return s
 		}, nil, "Kafka cannot remove partitions"},
-		{"keys that have begun anew", func(t *testing.T) *shop {
+		{"keys that have begun anew", func(t *testing.T) *repartitionFixture {
 			s := grown(t)
-			s.grow("counts", 4)
+			s.expand("counts", 4)
 			s.serve(4)
 			return s
 		}, []string{"--from", "2"}, "its keys restarted with empty state"},
-		{"keys that have begun anew in an old partition", func(t *testing.T) *shop {
-			s := newShop(t, 2)
+		{"keys that have begun anew in an old partition", func(t *testing.T) *repartitionFixture {
+			s := newRepartitionFixture(t, 2)
 			s.send(keysUpTo(30)...)
 			s.serve(2)
-			s.grow("in", 3)
-			s.grow("counts", 3)
+			s.expand("in", 3)
+			s.expand("counts", 3)
 			s.send(keysUpTo(30)...)
 			s.serve(3)
 			return s
 		}, []string{"--from", "2"}, "and a snapshot in 0, where it restarted with empty state"},
-		{"a key that has begun anew in an old partition, and was deleted there", func(t *testing.T) *shop {
-			s := newShop(t, 2)
+		{"a key that has begun anew in an old partition, and was deleted there", func(t *testing.T) *repartitionFixture {
+			s := newRepartitionFixture(t, 2)
 			key := keyWith(t, "gone", map[int]int32{2: 0, 3: 1})
 			s.send(key)
 			s.serve(2)
-			s.grow("in", 3)
+			s.expand("in", 3)
 			require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Partition: 1, Key: []byte(key), Headers: format.NewHeaders(1).Of(nil, 0)}).FirstErr())
 			return s
 		}, nil, "and a tombstone in 1, where it restarted with empty state"},
-		{"events that came before and after", func(t *testing.T) *shop {
-			s := newShop(t, 2)
+		{"events that came before and after", func(t *testing.T) *repartitionFixture {
+			s := newRepartitionFixture(t, 2)
 			s.send(keysUpTo(30)...)
 			s.serve(2)
 			s.send(keysUpTo(30)...)
-			s.grow("in", 3)
+			s.expand("in", 3)
 			s.send(keysUpTo(30)...)
 			return s
 		}, nil, "the backlog cannot be drained: 3 is not a multiple of 2"},
-		{"a topic that grew by hand, and nobody says from where", func(t *testing.T) *shop {
+		{"a topic that grew by hand, and nobody says from where", func(t *testing.T) *repartitionFixture {
 			s := grown(t)
-			s.grow("counts", 4)
+			s.expand("counts", 4)
 			return s
 		}, nil, "pass the previous count with --from"},
 	} {
@@ -767,16 +767,16 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 			s := tc.make(t)
 			before := s.partitions("counts")
 			for _, more := range []string{"--settled", "--dry-run"} {
-				_, note := s.call(exitWrong, append(append(shopArgs, more), tc.args...)...)
+				_, note := s.call(exitProblem, append(append(repartitionArgs, more), tc.args...)...)
 				require.Contains(t, note, tc.want)
 				require.Contains(t, note, "nothing was moved")
 			}
 			require.Equal(t, before, s.partitions("counts"))
 		})
 	}
-	_, note := grown(t).call(exitUsage, append(shopArgs, "--partition", "1")...)
+	_, note := grown(t).call(exitUsage, append(repartitionArgs, "--partition", "1")...)
 	require.Contains(t, note, "works on all partitions together")
-	_, note = grown(t).call(exitUsage, append(shopArgs, "--partitioner", "original")...)
+	_, note = grown(t).call(exitUsage, append(repartitionArgs, "--partitioner", "original")...)
 	require.Contains(t, note, "only redrive accepts it")
 }
 
@@ -816,7 +816,7 @@ func TestRepartitionLeavesOutWhatIsFoldedThoughItComesAgain(t *testing.T) {
 // repartitionAhead does so with a key that was in the first partition, while the input had those numbers of partitions.
 func repartitionAhead(t *testing.T, partitions map[int]int32, args ...string) {
 	t.Helper()
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	slow, gone := keyWith(t, "slow", map[int]int32{2: 0, 3: 0, 4: 0}), keyWith(t, "gone", partitions)
 	s.send(slow, gone, gone)
 	m, err := persistence.New(persistence.Kafka(kgo.SeedBrokers(s.cluster.ListenAddrs()...), kgo.ConsumerGroup("g"), kgo.ConsumeTopics("in"), kgo.FetchMaxWait(20*time.Millisecond)),
@@ -840,11 +840,11 @@ func repartitionAhead(t *testing.T, partitions map[int]int32, args ...string) {
 	})
 	require.NoError(t, err)
 	require.NoError(t, m.Close(s.ctx))
-	require.EqualValues(t, 3, s.behind(1))
-	s.grow("in", 4)
+	require.EqualValues(t, 3, s.inputLag(1))
+	s.expand("in", 4)
 	s.send(gone)
-	s.call(exitOK, append(shopArgs, args...)...)
-	s.serveOut(4)
+	s.call(exitOK, append(repartitionArgs, args...)...)
+	s.serveUntilTimersFire(4)
 	s.audit(4)
 }
 
@@ -852,28 +852,28 @@ func repartitionAhead(t *testing.T, partitions map[int]int32, args ...string) {
 func TestAMemberThatStartsDuringARepartitionIsRefused(t *testing.T) {
 	for name, kind := range map[string]kmsg.Key{"while states move": kmsg.Produce, "before they do": kmsg.CreatePartitions} {
 		t.Run(name, func(t *testing.T) {
-			s := newShop(t, 2)
+			s := newRepartitionFixture(t, 2)
 			s.send(keysUpTo(30)...)
 			s.serve(2)
-			s.grow("in", 4)
+			s.expand("in", 4)
 			s.send(keysUpTo(40)...)
-			held, release := s.hold(kind, 1)
+			held, release := s.blockRequest(kind, 1)
 			var errs strings.Builder
 			done := make(chan int, 1)
 			go func() {
-				done <- run(s.ctx, append(shopArgs, "--settled", "--brokers", s.brokers), io.Discard, &errs)
+				done <- run(s.ctx, append(repartitionArgs, "--settled", "--brokers", s.brokers), io.Discard, &errs)
 			}()
 			s.await(held)
 			if kind == kmsg.CreatePartitions {
-				s.grow("counts", 4)
+				s.expand("counts", 4)
 			}
-			_, end := s.open()
+			_, end := s.startService()
 			require.ErrorIs(t, end(4), persistence.SnapshotsTruncated)
 			release(true)
-			require.Equal(t, exitBlind, <-done, "it was fenced")
+			require.Equal(t, exitIncomplete, <-done, "it was fenced")
 			require.Contains(t, errs.String(), "Run the command again before the group offsets that block the service expire")
-			s.call(exitOK, append(shopArgs, "--settled")...)
-			s.serveOut(4)
+			s.call(exitOK, append(repartitionArgs, "--settled")...)
+			s.serveUntilTimersFire(4)
 			s.audit(4)
 		})
 	}
@@ -881,7 +881,7 @@ func TestAMemberThatStartsDuringARepartitionIsRefused(t *testing.T) {
 
 // A member that stands still may have a transaction open that its partitions share.
 func TestRepartitionEndsWhatPartitionsShare(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	s.send(keysUpTo(20)...)
 	s.serve(2)
 	committed, err := s.adm().FetchOffsets(s.ctx, "g")
@@ -897,61 +897,61 @@ func TestRepartitionEndsWhatPartitionsShare(t *testing.T) {
 	open := s.client(kgo.TransactionalID("p-snapshot-shared-x"))
 	require.NoError(t, open.BeginTransaction())
 	require.NoError(t, open.ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Key: []byte("key-1"), Value: []byte("stale")}).FirstErr())
-	s.grow("in", 4)
-	s.call(exitOK, append(shopArgs, "--settled")...)
+	s.expand("in", 4)
+	s.call(exitOK, append(repartitionArgs, "--settled")...)
 	require.Error(t, open.EndTransaction(s.ctx, kgo.TryCommit))
 	s.send(keysUpTo(30)...)
-	s.serveOut(4)
+	s.serveUntilTimersFire(4)
 	s.audit(4)
 }
 
 // States whose keys are not their events' cannot be found by them.
 func TestRepartitionRefusesKeysThatAreNotTheEvents(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	event, state := keyAt(t, "event", 1, 3), keyAt(t, "state", 1, 3)
 	s.keyOf = func(*kgo.Record) []byte { return []byte(state) }
 	s.send(event)
 	s.serve(2)
-	s.grow("in", 4)
-	_, note := s.call(exitWrong, append(shopArgs, "--settled")...)
+	s.expand("in", 4)
+	_, note := s.call(exitProblem, append(repartitionArgs, "--settled")...)
 	require.Contains(t, note, "the last processed records of partition 1 of in have 1 keys, and none of them has a snapshot")
 	require.Contains(t, note, "flow.Spec.Key")
 }
 
 // In a single partition every key is at home, so the events are all that tells, however many wait behind them.
 func TestRepartitionOfOnePartitionRefusesKeysThatAreNotTheEvents(t *testing.T) {
-	s := newShop(t, 1)
+	s := newRepartitionFixture(t, 1)
 	event, state := keyAt(t, "event", 0, 0), keyAt(t, "state", 1, 1)
 	s.keyOf = func(*kgo.Record) []byte { return []byte(state) }
 	s.send(event)
 	s.serve(1)
-	s.write(0, time.Now(), slices.Repeat([]string{event}, lookBack+1)...)
-	s.grow("in", 2)
-	_, note := s.call(exitWrong, append(shopArgs, "--settled")...)
+	s.write(0, time.Now(), slices.Repeat([]string{event}, SampleSize+1)...)
+	s.expand("in", 2)
+	_, note := s.call(exitProblem, append(repartitionArgs, "--settled")...)
 	require.Contains(t, note, "the last processed records of partition 0 of in have 1 keys, and none of them has a snapshot")
 }
 
 // Where retention has left no event that was processed, only the user knows.
 func TestRepartitionOfOnePartitionAsksWhoseKeysTheStatesHave(t *testing.T) {
-	s := newShop(t, 1)
+	s := newRepartitionFixture(t, 1)
 	s.send(keysUpTo(10)...)
-	s.serveOut(1)
+	s.serveUntilTimersFire(1)
 	s.deleteBefore("in", 0, -1)
-	s.grow("in", 2)
-	_, note := s.call(exitWrong, append(shopArgs, "--settled")...)
+	s.expand("in", 2)
+	_, note := s.call(exitProblem, append(repartitionArgs, "--settled")...)
 	require.Contains(t, note, "it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner murmur2")
-	s.call(exitOK, append(shopArgs, "--settled", "--partitioner", "murmur2")...)
+	s.call(exitOK, append(repartitionArgs, "--settled", "--partitioner", "murmur2")...)
 	s.serve(2)
 	s.audit(2)
 }
 
 // Between the look and the hold of a partition, a service may have processed more of it.
 func TestARepartitionDoesNotGoByWhatIsOutdated(t *testing.T) {
-	s := newShop(t, 2)
+	s := newRepartitionFixture(t, 2)
 	s.send(keysUpTo(30)...)
 	s.serve(2)
-	s.grow("in", 4)
-	s.grow("counts", 4)
+	s.expand("in", 4)
+	s.expand("counts", 4)
 	s.send(keysUpTo(30)...)
 	held, release := make(chan struct{}), make(chan struct{})
 	s.cluster.ControlKey(kmsg.TxnOffsetCommit.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
@@ -972,23 +972,23 @@ func TestARepartitionDoesNotGoByWhatIsOutdated(t *testing.T) {
 	var errs strings.Builder
 	done := make(chan int, 1)
 	go func() {
-		done <- run(s.ctx, append(shopArgs, "--settled", "--from", "2", "--brokers", s.brokers), io.Discard, &errs)
+		done <- run(s.ctx, append(repartitionArgs, "--settled", "--from", "2", "--brokers", s.brokers), io.Discard, &errs)
 	}()
 	s.await(held)
 	s.serve(4)
 	close(release)
-	require.Equal(t, exitBlind, <-done)
+	require.Equal(t, exitIncomplete, <-done)
 	require.Contains(t, errs.String(), "another process took over the partition; stop all instances")
-	require.Zero(t, s.behind(4), "its offsets stay")
+	require.Zero(t, s.inputLag(4), "its offsets stay")
 }
 
 func TestRepartitionRefusesSeveralInputs(t *testing.T) {
-	s := newShop(t, 4)
+	s := newRepartitionFixture(t, 4)
 	require.NoError(t, s.cluster.CreateTopic("profiles", 4, nil))
 	s.send("a", "b", "c")
-	_, end := s.open(persistence.Kafka(kgo.ConsumeTopics("in", "profiles")))
+	_, end := s.startService(persistence.Kafka(kgo.ConsumeTopics("in", "profiles")))
 	require.NoError(t, end(4))
-	s.grow("in", 8)
-	_, note := s.call(exitWrong, append(shopArgs, "--dry-run")...)
+	s.expand("in", 8)
+	_, note := s.call(exitProblem, append(repartitionArgs, "--dry-run")...)
 	require.Contains(t, note, "cannot repartition a service with several inputs: copy each input")
 }

@@ -14,7 +14,7 @@ import (
 var resolveCommand = command{
 	name:    "resolve",
 	summary: "complete the service's hanging transactions in all their partitions",
-	about: `Finds the service's transactions that their coordinator has ended but that are still
+	description: `Finds the service's transactions that their coordinator has ended but that are still
 open in a partition, reads each outcome from __transaction_state, and writes the
 missing markers. It searches all topics, including __consumer_offsets. It changes a
 transaction only if it knows all of its parts. The service can keep running, and the
@@ -24,10 +24,10 @@ It needs Read on the service's topics, __consumer_offsets and __transaction_stat
 Write on the service's transactional IDs, and Alter or ClusterAction on the cluster.
 
 The exit status is 1 if a transaction still hangs.`,
-	needs:  []string{"prefix"},
-	takes:  []string{"dry-run", "transactional-id", "outcome"},
-	usages: map[string]string{"dry-run": "list the transactions and change nothing", "partition": "not allowed: transactions are completed in all partitions"},
-	run:    resolve,
+	required: []string{"prefix"},
+	optional: []string{"dry-run", "transactional-id", "outcome"},
+	usages:   map[string]string{"dry-run": "list the transactions and change nothing", "partition": "not allowed: transactions are completed in all partitions"},
+	run:      runResolve,
 }
 
 func setOutcome(s *settings, value string) error {
@@ -43,7 +43,7 @@ type hangingRow struct {
 	Hanging bool `json:"hanging"`
 }
 
-func resolve(ctx context.Context, s *session) error {
+func runResolve(ctx context.Context, s *session) error {
 	switch {
 	case s.partition >= 0:
 		return &usageError{errors.New("--partition is not allowed: transactions are completed in all partitions")}
@@ -70,7 +70,7 @@ func resolve(ctx context.Context, s *session) error {
 	if incomplete != nil {
 		s.note("%v", incomplete)
 	}
-	return errWrong
+	return errProblemFound
 }
 
 // completeTransaction writes the missing markers of t and reports whether it succeeded. It prints
@@ -99,17 +99,17 @@ func (s *session) findHanging(ctx context.Context) ([]hanging.Transaction, error
 	var failures []error
 	for _, t := range topics.Sorted() {
 		for _, p := range t.Partitions.Sorted() {
-			if at := (hanging.Partition{Topic: t.Topic, ID: p.Partition}); p.Leader >= 0 {
-				partitions = append(partitions, at)
+			if partition := (hanging.Partition{Topic: t.Topic, ID: p.Partition}); p.Leader >= 0 {
+				partitions = append(partitions, partition)
 			} else {
-				failures = append(failures, fmt.Errorf("%v has no leader", at))
+				failures = append(failures, fmt.Errorf("%v has no leader", partition))
 			}
 		}
 	}
 	found, unchecked, err := s.finder().Find(ctx, partitions)
-	for at, err := range unchecked {
+	for partition, err := range unchecked {
 		if !errors.Is(err, kerr.TopicAuthorizationFailed) {
-			failures = append(failures, fmt.Errorf("%v: %w", at, err))
+			failures = append(failures, fmt.Errorf("%v: %w", partition, err))
 		}
 	}
 	if len(failures) > 0 {

@@ -10,17 +10,17 @@ import (
 
 // version prints the module version and the Go version of this binary.
 func version(w io.Writer) int {
-	of := "(unknown)"
+	release := "(unknown)"
 	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" {
-		of = info.Main.Version
+		release = info.Main.Version
 	}
-	fmt.Fprintf(w, "fencectl %s, %s\n", of, runtime.Version())
+	fmt.Fprintf(w, "fencectl %s, %s\n", release, runtime.Version())
 	return exitOK
 }
 
 // completionScripts holds the completion script for each shell. The scripts call the hidden
 // subcommand "fencectl complete".
-var completions = map[string]string{
+var completionScripts = map[string]string{
 	"bash": `_fencectl() {
 	COMPREPLY=($(compgen -W "$(fencectl complete "${COMP_WORDS[@]:1:COMP_CWORD-1}")" -- "${COMP_WORDS[COMP_CWORD]}"))
 }
@@ -35,8 +35,8 @@ compdef _fencectl fencectl
 
 // completion prints the completion script for the shell named in args.
 func completion(args []string, stdout, stderr io.Writer) int {
-	if len(args) == 1 && completions[args[0]] != "" {
-		fmt.Fprint(stdout, completions[args[0]])
+	if len(args) == 1 && completionScripts[args[0]] != "" {
+		fmt.Fprint(stdout, completionScripts[args[0]])
 		return exitOK
 	}
 	fmt.Fprintf(stderr, "fencectl completion %q: the shell must be bash, zsh or fish, as in: source <(fencectl completion bash)\n", args)
@@ -48,9 +48,9 @@ func completion(args []string, stdout, stderr io.Writer) int {
 func complete(words []string, w io.Writer) int {
 	words = commandFirst(words)
 	if len(words) > 0 {
-		if c, ok := find(words[0]); ok {
+		if c, ok := findCommand(words[0]); ok {
 			for _, o := range options {
-				if c.knows(o) {
+				if c.accepts(o) {
 					fmt.Fprintln(w, "--"+o.name)
 				}
 			}
@@ -73,7 +73,7 @@ func commandFirst(args []string) []string {
 		}
 		name = strings.TrimPrefix(name, "-")
 		for _, o := range options {
-			if o.value != "" && (o.name == name || short[o.name] == name) {
+			if o.placeholder != "" && (o.name == name || shortNames[o.name] == name) {
 				i++ // skip the option's value
 			}
 		}

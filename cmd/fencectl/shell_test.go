@@ -49,7 +49,7 @@ func TestBashCompletes(t *testing.T) {
 	if err != nil {
 		t.Skip("there is no bash")
 	}
-	script := completions["bash"] + `
+	script := completionScripts["bash"] + `
 fencectl() { [ "$*" = "complete lag" ] && printf -- "--group\n--input\n--format\n"; }
 COMP_WORDS=(fencectl lag --in) COMP_CWORD=2
 _fencectl

@@ -11,7 +11,7 @@ import (
 
 func TestRepartitionKeepsStreamTime(t *testing.T) {
 	for _, want := range [][]int64{{1000, 2000, 1000, 2000}, {2000, 2000, 2000}} {
-		s := newShop(t, 2)
+		s := newRepartitionFixture(t, 2)
 		s.send(keysUpTo(20)...)
 		s.serve(2)
 		committed, err := s.adm().FetchOffsets(s.ctx, "g")
@@ -25,8 +25,8 @@ func TestRepartitionKeepsStreamTime(t *testing.T) {
 		})
 		require.NoError(t, s.adm().CommitAllOffsets(s.ctx, "g", timed))
 
-		s.grow("in", len(want))
-		s.call(exitOK, append(shopArgs, "--settled")...)
+		s.expand("in", len(want))
+		s.call(exitOK, append(repartitionArgs, "--settled")...)
 		committed, err = s.adm().FetchOffsets(s.ctx, "g")
 		require.NoError(t, err)
 		s.cl = s.client()

@@ -9,7 +9,7 @@ import (
 )
 
 // Topic returns a topic's metadata, or an error if the topic does not exist or cannot be described.
-func (s *session) topic(ctx context.Context, name string) (kadm.TopicDetail, error) {
+func (s *session) Topic(ctx context.Context, name string) (kadm.TopicDetail, error) {
 	topics, err := s.adm.ListTopics(ctx, name)
 	if err == nil {
 		err = topics[name].Err
@@ -21,17 +21,17 @@ func (s *session) topic(ctx context.Context, name string) (kadm.TopicDetail, err
 }
 
 // selectPartitions returns a topic's metadata and the partitions that the subcommand should work on.
-func (s *session) partitionsOf(ctx context.Context, name string) (kadm.TopicDetail, []int32, error) {
-	t, err := s.topic(ctx, name)
+func (s *session) selectPartitions(ctx context.Context, name string) (kadm.TopicDetail, []int32, error) {
+	t, err := s.Topic(ctx, name)
 	if err != nil {
 		return t, nil, err
 	}
-	partitions, err := s.chosen(t)
+	partitions, err := s.filterPartitions(t)
 	return t, partitions, err
 }
 
 // filterPartitions returns the partition given by --partition, or all partitions of t.
-func (s *session) chosen(t kadm.TopicDetail) ([]int32, error) {
+func (s *session) filterPartitions(t kadm.TopicDetail) ([]int32, error) {
 	if s.partition < 0 {
 		return t.Partitions.Numbers(), nil
 	}
@@ -42,20 +42,20 @@ func (s *session) chosen(t kadm.TopicDetail) ([]int32, error) {
 }
 
 // TopicConfig returns a topic's effective configuration, including broker defaults.
-func (s *session) topicSettings(ctx context.Context, name string) (map[string]string, error) {
+func (s *session) TopicConfig(ctx context.Context, name string) (map[string]string, error) {
 	configs, err := s.adm.DescribeTopicConfigs(ctx, name)
-	var of kadm.ResourceConfig
+	var resource kadm.ResourceConfig
 	if err == nil {
-		of, err = configs.On(name, nil)
+		resource, err = configs.On(name, nil)
 	}
-	if err = cmp.Or(err, of.Err); err != nil {
+	if err = cmp.Or(err, resource.Err); err != nil {
 		return nil, err
 	}
-	set := make(map[string]string)
-	for _, c := range of.Configs {
+	config := make(map[string]string)
+	for _, c := range resource.Configs {
 		if c.Value != nil {
-			set[c.Key] = *c.Value
+			config[c.Key] = *c.Value
 		}
 	}
-	return set, nil
+	return config, nil
 }

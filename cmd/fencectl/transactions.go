@@ -19,7 +19,7 @@ import (
 var transactionsCommand = command{
 	name:    "transactions",
 	summary: "list open transactions on the snapshot topic, and how to end them",
-	about: `Lists the open transactions on the snapshot partitions, ordered by first offset. The
+	description: `Lists the open transactions on the snapshot partitions, ordered by first offset. The
 first one in each partition holds back the last stable offset and blocks recovery. A
 remedy for it is printed below the table; apply it, then run the command again for the
 next one.
@@ -33,9 +33,9 @@ credentials with Describe on the cluster, __transaction_state and all transactio
 (PARTITION is -); these can block the group's committed offset. It also lists the
 service's hanging transactions in all readable topics, including outputs and
 __consumer_offsets.`,
-	needs: []string{"snapshots"},
-	takes: []string{"prefix"},
-	run:   transactions,
+	required: []string{"snapshots"},
+	optional: []string{"prefix"},
+	run:      runTransactions,
 }
 
 // transactionRow is an open transaction. Partition is -1 for one that has no
@@ -52,15 +52,15 @@ type transactionRow struct {
 
 // hangingCell returns the HANGING column. It is "-" if the transaction is not known to hang and no
 // coordinator described it.
-func (r transactionRow) hangs() string {
+func (r transactionRow) hangingCell() string {
 	if !r.Hanging && r.Timeout == 0 {
 		return "-"
 	}
 	return strconv.FormatBool(r.Hanging)
 }
 
-func transactions(ctx context.Context, s *session) error {
-	_, partitions, err := s.partitionsOf(ctx, s.snapshots)
+func runTransactions(ctx context.Context, s *session) error {
+	_, partitions, err := s.selectPartitions(ctx, s.snapshots)
 	if err != nil {
 		return err
 	}
@@ -69,7 +69,7 @@ func transactions(ctx context.Context, s *session) error {
 		return err
 	}
 	var rows []transactionRow
-	var unknown []error
+	var lookupErrs []error
 	hanging := false
 	for _, d := range diagnoses {
 		for i, open := range d.Transactions {
@@ -81,60 +81,60 @@ func transactions(ctx context.Context, s *session) error {
 			rows = append(rows, row)
 		}
 		for _, note := range d.Notes {
-			unknown = append(unknown, fmt.Errorf("partition %d of topic %s: %s", d.Partition, d.Topic, note))
+			lookupErrs = append(lookupErrs, fmt.Errorf("partition %d of topic %s: %s", d.Partition, d.Topic, note))
 		}
 		if d.Condition != persistence.Readable && len(d.Transactions) == 0 {
-			unknown = append(unknown, fmt.Errorf("partition %d of topic %s: %v", d.Partition, d.Topic, d))
+			lookupErrs = append(lookupErrs, fmt.Errorf("partition %d of topic %s: %v", d.Partition, d.Topic, d))
 		}
 	}
 	if s.prefix != "" {
-		elsewhere, err := s.withoutSnapshots(ctx, rows)
+		inFlight, err := s.inFlightWithoutSnapshots(ctx, rows)
 		if err != nil {
-			unknown = append(unknown, err)
+			lookupErrs = append(lookupErrs, err)
 		}
-		rows = append(rows, elsewhere...)
+		rows = append(rows, inFlight...)
 	}
-	if len(rows) > 0 || len(unknown) == 0 { // after a failed lookup, do not claim that none is open
-		s.showTransactions(rows)
+	if len(rows) > 0 || len(lookupErrs) == 0 { // after a failed lookup, do not claim that none is open
+		s.printTransactions(rows)
 	}
 	if s.prefix != "" {
 		found, err := s.findHanging(ctx)
 		if err != nil {
-			unknown = append(unknown, err)
+			lookupErrs = append(lookupErrs, err)
 		}
 		for _, t := range found {
 			hanging = true
 			s.out.line(hangingRow{t, true}, "\n%v. %s", t, s.finder().Remedy())
 		}
 	}
-	for _, err := range unknown {
+	for _, err := range lookupErrs {
 		s.note("%v", err)
 	}
 	switch {
 	case hanging:
-		return errWrong
-	case len(unknown) > 0:
+		return errProblemFound
+	case len(lookupErrs) > 0:
 		return errors.New("some lookups failed, so the list may be incomplete")
 	}
 	return nil
 }
 
-func (s *session) showTransactions(rows []transactionRow) {
+func (s *session) printTransactions(rows []transactionRow) {
 	if len(rows) == 0 {
 		s.out.text("no transaction is open on %s", s.snapshots)
 		return
 	}
-	s.out.head("PARTITION", "TRANSACTIONAL ID", "PRODUCER ID", "EPOCH", "COORDINATOR", "STATE", "FIRST OFFSET", "STARTED", "TIMEOUT", "ENDS BY ITSELF", "HANGING")
+	s.out.header("PARTITION", "TRANSACTIONAL ID", "PRODUCER ID", "EPOCH", "COORDINATOR", "STATE", "FIRST OFFSET", "STARTED", "TIMEOUT", "ENDS BY ITSELF", "HANGING")
 	for _, r := range rows {
-		ends, timeout := instant(r.EndsByItself), "-"
+		ends, timeout := FormatTime(r.EndsByItself), "-"
 		if r.Hanging {
 			ends = "never"
 		}
 		if r.Timeout > 0 {
 			timeout = r.Timeout.String()
 		}
-		s.out.row(r, number(int64(r.Partition)), orDash(r.TransactionalID), r.ProducerID, r.ProducerEpoch, number(int64(r.Coordinator)), orDash(r.State),
-			number(r.StartOffset), instant(r.Started), timeout, ends, r.hangs())
+		s.out.row(r, formatNumber(int64(r.Partition)), orDash(r.TransactionalID), r.ProducerID, r.ProducerEpoch, formatNumber(int64(r.Coordinator)), orDash(r.State),
+			formatNumber(r.StartOffset), FormatTime(r.Started), timeout, ends, r.hangingCell())
 	}
 	for _, r := range rows {
 		if r.Advice == "" {
@@ -149,11 +149,11 @@ func (s *session) showTransactions(rows []transactionRow) {
 
 // inFlightWithoutSnapshots returns the service's in-flight transactions that are not in shown, the
 // transactions found on the snapshot partitions.
-func (s *session) withoutSnapshots(ctx context.Context, shown []transactionRow) (rows []transactionRow, err error) {
-	described, err := s.ofPrefix(ctx)
+func (s *session) inFlightWithoutSnapshots(ctx context.Context, shown []transactionRow) (rows []transactionRow, err error) {
+	described, err := s.describeByPrefix(ctx)
 	for _, d := range described.Sorted() {
-		at, ok := format.ParseTransactionalID(s.prefix, d.TxnID)
-		if !underWay(d) || !ok || s.partition >= 0 && at >= 0 && at != s.partition ||
+		partition, ok := format.ParseTransactionalID(s.prefix, d.TxnID)
+		if !isInFlight(d) || !ok || s.partition >= 0 && partition >= 0 && partition != s.partition ||
 			slices.ContainsFunc(shown, func(r transactionRow) bool { return r.TransactionalID == d.TxnID }) {
 			continue
 		}
@@ -168,25 +168,25 @@ func (s *session) withoutSnapshots(ctx context.Context, shown []transactionRow) 
 }
 
 // describeByPrefix describes the transactional IDs that begin with --prefix and a dash.
-func (s *session) ofPrefix(ctx context.Context) (kadm.DescribedTransactions, error) {
-	begin := s.prefix + "-"
-	listed, err := s.adm.ListTransactionsByTxPattern(ctx, nil, nil, "^"+regexp.QuoteMeta(begin)+".*")
+func (s *session) describeByPrefix(ctx context.Context) (kadm.DescribedTransactions, error) {
+	prefix := s.prefix + "-"
+	listed, err := s.adm.ListTransactionsByTxPattern(ctx, nil, nil, "^"+regexp.QuoteMeta(prefix)+".*")
 	if err != nil {
-		return nil, fmt.Errorf("listing transactional IDs that begin with %s: %w", begin, err)
+		return nil, fmt.Errorf("listing transactional IDs that begin with %s: %w", prefix, err)
 	}
 	// Brokers before Kafka 4.1 ignore the pattern.
-	ids := slices.DeleteFunc(listed.TransactionalIDs(), func(id string) bool { return !strings.HasPrefix(id, begin) })
+	ids := slices.DeleteFunc(listed.TransactionalIDs(), func(id string) bool { return !strings.HasPrefix(id, prefix) })
 	if len(ids) == 0 { // an empty list would describe all transactions
 		return nil, nil
 	}
 	described, err := s.adm.DescribeTransactions(ctx, ids...)
 	if err != nil {
-		err = fmt.Errorf("describing transactional IDs that begin with %s: %w", begin, err)
+		err = fmt.Errorf("describing transactional IDs that begin with %s: %w", prefix, err)
 	}
 	return described, err
 }
 
-func underWay(d kadm.DescribedTransaction) bool {
+func isInFlight(d kadm.DescribedTransaction) bool {
 	return slices.Contains([]string{"Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"}, d.State)
 }
 

@@ -11,7 +11,7 @@ import (
 var verifyCommand = command{
 	name:    "verify",
 	summary: "check that committed offsets, snapshots and input are consistent",
-	about: `Compares the group's committed offsets with the snapshots and the input log, as the
+	description: `Compares the group's committed offsets with the snapshots and the input log, as the
 library does during a takeover. This reads all snapshots. Each mismatch is printed with
 its OnMismatch name and the available choices, and makes the exit status 1. The service
 can keep running: a mismatch is reported only if a second inspection confirms it. The
@@ -26,8 +26,8 @@ or none, as they do after a correct migration.
   SOURCE       the highest input offset folded into any snapshot
 
 In JSON, -1 means absent or unknown.`,
-	needs: []string{"group", "input", "snapshots"},
-	run:   verify,
+	required: []string{"group", "input", "snapshots"},
+	run:      runVerify,
 }
 
 // verifyRow is the output of verify for one partition. Absent or unknown offsets are -1.
@@ -53,45 +53,45 @@ type mismatchRow struct {
 	Message string `json:"message"`
 }
 
-func verify(ctx context.Context, s *session) error {
-	_, partitions, err := s.partitionsOf(ctx, s.input)
+func runVerify(ctx context.Context, s *session) error {
+	_, partitions, err := s.selectPartitions(ctx, s.input)
 	if err != nil {
 		return err
 	}
-	s.out.head("PARTITION", "COMMIT", "COMMITTED", "INPUT START", "INPUT END", "SNAPSHOTS START", "SNAPSHOTS END", "VOUCHED END", "COMMITTABLE", "SOURCE", "RECORDS", "MISMATCHES")
+	s.out.header("PARTITION", "COMMIT", "COMMITTED", "INPUT START", "INPUT END", "SNAPSHOTS START", "SNAPSHOTS END", "VOUCHED END", "COMMITTABLE", "SOURCE", "RECORDS", "MISMATCHES")
 	var rows []verifyRow
-	var blind error
-	wrong := false
+	var inspectErr error
+	hasMismatch := false
 	for _, id := range partitions {
-		i, err := s.inspect(ctx, id)
+		inspection, err := s.inspect(ctx, id)
 		if err != nil {
-			blind = err // still report the partitions inspected so far
+			inspectErr = err // still report the partitions inspected so far
 			break
 		}
-		for _, e := range i.Errors {
+		for _, e := range inspection.Errors {
 			if isMigrated(e) {
 				s.note("partition %d of %s: another program committed offset %d, as expected after a migration; the service logs OffsetBehind once and resumes there", id, e.Topic, e.Committed)
 			}
 		}
-		i.Errors = slices.DeleteFunc(i.Errors, isMigrated)
-		row := newVerifyRow(i)
+		inspection.Errors = slices.DeleteFunc(inspection.Errors, isMigrated)
+		row := newVerifyRow(inspection)
 		rows = append(rows, row)
-		wrong = wrong || len(row.Mismatches) > 0
-		s.out.row(row, id, row.Commit, number(row.Committed), row.InputStart, row.InputEnd, row.SnapshotsStart, row.SnapshotsEnd,
-			number(row.VouchedEnd), number(row.CommittableOffset), number(row.SourceOffset), row.Records, len(row.Mismatches))
+		hasMismatch = hasMismatch || len(row.Mismatches) > 0
+		s.out.row(row, id, row.Commit, formatNumber(row.Committed), row.InputStart, row.InputEnd, row.SnapshotsStart, row.SnapshotsEnd,
+			formatNumber(row.VouchedEnd), formatNumber(row.CommittableOffset), formatNumber(row.SourceOffset), row.Records, len(row.Mismatches))
 	}
 	for _, row := range rows {
 		for _, m := range row.Mismatches {
 			s.out.text("\n%s", m.Message)
 		}
 	}
-	if !wrong {
-		return blind
+	if !hasMismatch {
+		return inspectErr
 	}
-	if blind != nil {
-		s.note("%v", blind)
+	if inspectErr != nil {
+		s.note("%v", inspectErr)
 	}
-	return errWrong
+	return errProblemFound
 }
 
 // isMigrated reports whether the only finding is that the commit is foreign: no snapshot contradicts its offset.
@@ -107,15 +107,15 @@ func (s *session) inspect(ctx context.Context, partition int32) (persistence.Ins
 	if err != nil || len(first.Mismatches) == 0 {
 		return first, err
 	}
-	again, err := s.inspectOnce(ctx, partition)
-	again.Errors = slices.DeleteFunc(again.Errors, func(e *persistence.MismatchError) bool {
+	second, err := s.inspectOnce(ctx, partition)
+	second.Errors = slices.DeleteFunc(second.Errors, func(e *persistence.MismatchError) bool {
 		return !slices.ContainsFunc(first.Errors, func(f *persistence.MismatchError) bool { return f.Mismatch == e.Mismatch && f.Topic == e.Topic })
 	})
-	again.Mismatches = nil
-	for _, e := range again.Errors {
-		again.Mismatches = append(again.Mismatches, e.Mismatch)
+	second.Mismatches = nil
+	for _, e := range second.Errors {
+		second.Mismatches = append(second.Mismatches, e.Mismatch)
 	}
-	return again, err
+	return second, err
 }
 
 func (s *session) inspectOnce(ctx context.Context, partition int32) (persistence.Inspection, error) {

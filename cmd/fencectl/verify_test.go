@@ -26,15 +26,15 @@ func TestVerifyWaitsForATransactionThatIsLongOpen(t *testing.T) {
 		set, err := parse(verifyCommand, []string{"--group", w.Group, "--input", w.Input, "--snapshots", w.State, "--timeout", "10m"})
 		require.NoError(t, err)
 		var out, errs bytes.Buffer
-		s := &session{settings: set, cl: w.Admin, adm: kadm.NewClient(w.Admin), out: newOutput(&out, set.json), err: &errs}
+		s := &session{settings: set, cl: w.Admin, adm: kadm.NewClient(w.Admin), out: newOutput(&out, set.json), stderr: &errs}
 		began := time.Now()
-		require.NoError(t, verify(w.Ctx, s))
+		require.NoError(t, runVerify(w.Ctx, s))
 		require.Greater(t, time.Since(began), 3*time.Minute, "until the cluster has ended it")
 	})
 }
 
 func TestVerifyPassesACorrectMigration(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	b.fill("orders", persistence.Murmur2)
 	b.fill("state", persistence.Murmur2)
 	adm := kadm.NewClient(b.client())
@@ -44,30 +44,30 @@ func TestVerifyPassesACorrectMigration(t *testing.T) {
 		require.NoError(t, adm.CommitAllOffsets(b.ctx, "g", offsets))
 	}
 	commit(0, 10)
-	text, _ := b.call(exitWrong, with("verify")...)
+	text, _ := b.call(exitProblem, serviceArgs("verify")...)
 	require.Contains(t, text, "OffsetMissing")
 	commit(1, 10)
-	_, note := b.call(exitOK, with("verify")...)
+	_, note := b.call(exitOK, serviceArgs("verify")...)
 	require.Contains(t, note, "as expected after a migration")
 }
 
 func TestVerifyFailsARewoundOffset(t *testing.T) {
-	b := served(t)
+	b := newProcessedFixture(t)
 	var offsets kadm.Offsets
 	offsets.AddOffset("orders", 0, 1, -1)
 	require.NoError(t, kadm.NewClient(b.cl).CommitAllOffsets(b.ctx, "g", offsets))
-	text, _ := b.call(exitWrong, with("verify")...)
+	text, _ := b.call(exitProblem, serviceArgs("verify")...)
 	require.Contains(t, text, "OffsetBehind")
 }
 
 func TestVerifyNamesTheSecondaryInput(t *testing.T) {
-	b := newBench(t)
+	b := newFixture(t)
 	require.NoError(t, b.cluster.CreateTopic("profiles", 2, nil))
 	var offsets kadm.Offsets
 	meta := format.Metadata{Secondary: []string{"profiles"}}
 	offsets.Add(kadm.Offset{Topic: "orders", LeaderEpoch: -1, Metadata: meta.String()})
 	offsets.Add(kadm.Offset{Topic: "profiles", At: 7, LeaderEpoch: -1, Metadata: meta.ForSecondary("orders", "", 0).String()})
 	require.NoError(t, kadm.NewClient(b.client()).CommitAllOffsets(b.ctx, "g", offsets))
-	text, _ := b.call(exitWrong, with("verify")...)
+	text, _ := b.call(exitProblem, serviceArgs("verify")...)
 	require.Regexp(t, "partition 0 of profiles.*OffsetAboveInput", text)
 }
