@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/connection"
 )
 
 func TestTheFileOfKafkasToolsSaysHowToConnect(t *testing.T) {
@@ -15,7 +17,7 @@ func TestTheFileOfKafkasToolsSaysHowToConnect(t *testing.T) {
 		c, _ := findCommand("lag")
 		return parse(c, append([]string{"--group", "g", "--input", "i", "--snapshots", "s", "--command-config", file}, args...))
 	}
-	t.Setenv(brokersVariable, "")
+	t.Setenv(connection.BrokersEnv, "")
 	const login = `# as the manual of Kafka has it
 bootstrap.servers = a:1,b:2
 security.protocol=SASL_SSL
@@ -29,28 +31,28 @@ retries=5
 `
 	s, err := read(login)
 	require.NoError(t, err)
-	require.Equal(t, []string{"a:1", "b:2"}, s.brokers)
-	require.Equal(t, "scram-sha-512 admin a \"b\" c /etc/ca.pem", s.sasl+" "+s.saslUser+" "+s.saslPassword+" "+s.tlsCA)
-	require.True(t, s.tls)
+	require.Equal(t, []string{"a:1", "b:2"}, s.conn.Brokers)
+	require.Equal(t, "scram-sha-512 admin a \"b\" c /etc/ca.pem", s.conn.Mechanism+" "+s.conn.User+" "+s.conn.Password+" "+s.conn.CAFile)
+	require.True(t, s.conn.TLS)
 
 	s, err = read(login, "--brokers", "c:3", "--sasl-user", "other", "--tls-ca", "mine.pem")
 	require.NoError(t, err)
-	require.Equal(t, []string{"c:3"}, s.brokers, "an option counts more")
-	require.Equal(t, "other mine.pem", s.saslUser+" "+s.tlsCA)
+	require.Equal(t, []string{"c:3"}, s.conn.Brokers, "an option counts more")
+	require.Equal(t, "other mine.pem", s.conn.User+" "+s.conn.CAFile)
 
-	t.Setenv(brokersVariable, "other:1")
-	t.Setenv(passwordVariable, "other's")
+	t.Setenv(connection.BrokersEnv, "other:1")
+	t.Setenv(connection.PasswordEnv, "other's")
 	s, err = read(login)
 	require.NoError(t, err)
-	require.Equal(t, []string{"a:1", "b:2"}, s.brokers, "the environment counts less")
-	require.Equal(t, `admin a "b" c`, s.saslUser+" "+s.saslPassword)
+	require.Equal(t, []string{"a:1", "b:2"}, s.conn.Brokers, "the environment counts less")
+	require.Equal(t, `admin a "b" c`, s.conn.User+" "+s.conn.Password)
 	s, err = read(login, "--sasl-user", "other")
 	require.NoError(t, err)
-	require.Equal(t, "other's", s.saslPassword, "the file's belongs to its own user")
+	require.Equal(t, "other's", s.conn.Password, "the file's belongs to its own user")
 	s, err = read("security.protocol=SSL")
 	require.NoError(t, err)
-	require.Equal(t, []string{"other:1"}, s.brokers, "the file names none")
-	t.Setenv(passwordVariable, "")
+	require.Equal(t, []string{"other:1"}, s.conn.Brokers, "the file names none")
+	t.Setenv(connection.PasswordEnv, "")
 
 	for text, why := range map[string]string{
 		"security.protocol=TLS":                                         "must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL",
@@ -64,29 +66,5 @@ retries=5
 	}
 	s, err = read("security.protocol=SSL\nssl.endpoint.identification.algorithm=", "--tls-server-name", "kafka")
 	require.NoError(t, err, "as the error says")
-	require.Equal(t, "kafka", s.tlsServerName)
-}
-
-// Lines end and go on as in Java.
-func TestPropertiesGoOnInTheNextLine(t *testing.T) {
-	for text, want := range map[string]map[string]string{
-		"# C:\\kafka\\\nsecurity.protocol=SSL": {"security.protocol": "SSL"},
-		"  ! off: \\\r\na=b":                   {"a": "b"},
-		"a=b\\\n  #c\nd=e":                     {"a": "b#c", "d": "e"},
-		"a=b\\\n\nc=d":                         {"a": "b", "c": "d"},
-		"a=C:\\\\kafka\\\\\nb=c":               {"a": `C:\kafka\`, "b": "c"},
-		"a=b\\\\\\\nc":                         {"a": `b\c`},
-		"a=b\\":                                {"a": "b"},
-	} {
-		require.Equal(t, want, parseProperties(text), "%q", text)
-	}
-}
-
-func FuzzProperties(f *testing.F) {
-	f.Add("a=b\nc : d\\\n  e\n#f\n\\")
-	f.Fuzz(func(t *testing.T, text string) {
-		for key := range parseProperties(text) {
-			require.NotContains(t, key, "\n")
-		}
-	})
+	require.Equal(t, "kafka", s.conn.ServerName)
 }

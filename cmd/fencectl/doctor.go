@@ -9,6 +9,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafkatool"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -81,8 +83,8 @@ func (e *checker) expect(check string, passed bool, severity checkStatus, remedy
 }
 
 func runDoctor(ctx context.Context, s *session) error {
-	if s.repartition.partitioner == cameFrom {
-		return &usageError{fmt.Errorf("--partitioner %s: only redrive accepts it; use murmur2, crc32 or fnv1a", cameFrom)}
+	if s.partitioner == partitioner.Original {
+		return &cli.UsageError{Err: fmt.Errorf("--partitioner %s: only redrive accepts it; use murmur2, crc32 or fnv1a", partitioner.Original)}
 	}
 	e := &checker{session: s, canceled: func() error { return context.Cause(ctx) }}
 	if err := e.checkBrokers(ctx); err != nil {
@@ -90,7 +92,7 @@ func runDoctor(ctx context.Context, s *session) error {
 	}
 	partitions := e.checkTopics(ctx)
 	if partitions > 0 && int(e.partition) >= partitions {
-		return &usageError{fmt.Errorf("--partition %d: the topic has only partitions 0 to %d", e.partition, partitions-1)}
+		return &cli.UsageError{Err: fmt.Errorf("--partition %d: the topic has only partitions 0 to %d", e.partition, partitions-1)}
 	}
 	e.checkPartitioner(ctx)
 	e.checkOutputTopics(ctx)
@@ -110,7 +112,7 @@ func runDoctor(ctx context.Context, s *session) error {
 // checkBrokers checks that the brokers support generation fencing (KIP-447), and checks their
 // transaction settings.
 func (e *checker) checkBrokers(ctx context.Context) error {
-	versions, err := e.adm.ApiVersions(ctx)
+	versions, err := e.client.Admin.ApiVersions(ctx)
 	if err != nil {
 		return fmt.Errorf("fetching the brokers' API versions: %w", err)
 	}
@@ -125,7 +127,7 @@ func (e *checker) checkBrokers(ctx context.Context) error {
 		e.expect(name, commit >= 3 && fetch >= 7, statusFail, "Apache Kafka 2.5 or newer is required: older coordinators do not check the generation in a transaction",
 			"%s, TxnOffsetCommit up to version %d, OffsetFetch up to %d", b.VersionGuess(), commit, fetch)
 	}
-	if v, err := wire.TransactionVersion(ctx, e.cl); err != nil {
+	if v, err := wire.TransactionVersion(ctx, e.client.Kafka); err != nil {
 		e.report("transaction.version", statusWarn, "Run doctor again", "cannot check: %v", err)
 	} else {
 		e.expect("transaction.version", v >= 2, statusWarn, "With version 2 the brokers reject late transactional requests, which the library must otherwise work around. On Kafka 4.0 or newer, enable it with kafka-features.sh upgrade", "%d", v)
@@ -136,7 +138,7 @@ func (e *checker) checkBrokers(ctx context.Context) error {
 
 func (e *checker) checkTransactionTimeout(ctx context.Context) {
 	const name = "transaction.max.timeout.ms"
-	limit, err := wire.MaxTransactionTimeout(ctx, e.cl)
+	limit, err := wire.MaxTransactionTimeout(ctx, e.client.Kafka)
 	switch {
 	case limit > 0:
 		e.expect(name, e.transactionTimeout <= limit, statusFail, "Lower TransactionTimeout, or raise transaction.max.timeout.ms on the brokers", "%v, and the service asks for %v", limit, e.transactionTimeout)
@@ -150,11 +152,11 @@ func (e *checker) checkTransactionTimeout(ctx context.Context) {
 // checkTopics checks the input and snapshot topics. It returns the partition count of the snapshot
 // topic, or else of the input, or 0 if neither can be described.
 func (e *checker) checkTopics(ctx context.Context) int {
-	input, inputErr := e.Topic(ctx, e.input)
+	input, inputErr := e.client.Topic(ctx, e.input)
 	if inputErr != nil {
 		e.report("input topic", statusFail, "Create it, or allow Describe on it", "%v", inputErr)
 	}
-	snapshots, err := e.Topic(ctx, e.snapshots)
+	snapshots, err := e.client.Topic(ctx, e.snapshots)
 	if err != nil {
 		e.report("snapshot topic", statusFail, "Create it with as many partitions as the input and cleanup.policy=compact, or let the service do so (CreateSnapshotTopic); or allow Describe on it", "%v", err)
 		return len(input.Partitions)
@@ -177,7 +179,7 @@ func (e *checker) checkTopics(ctx context.Context) int {
 
 // checkUnfinishedRepartition fails if fencectl repartition still holds any partition.
 func (e *checker) checkUnfinishedRepartition(ctx context.Context) {
-	committed, err := e.adm.FetchOffsetsForTopics(ctx, e.group, e.input)
+	committed, err := e.client.Admin.FetchOffsetsForTopics(ctx, e.group, e.input)
 	if err != nil {
 		return // the group does not exist, or checkGroupACLs reports the error
 	}
@@ -193,17 +195,17 @@ func (e *checker) checkUnfinishedRepartition(ctx context.Context) {
 }
 
 func (e *checker) checkSnapshotConfig(ctx context.Context, replicas int) {
-	settings, err := e.TopicConfig(ctx, e.snapshots)
+	settings, err := e.client.TopicConfig(ctx, e.snapshots)
 	if err != nil {
 		e.report("snapshot topic's settings", statusWarn, "Allow DescribeConfigs on "+e.snapshots+"; its cleanup.policy must be compact", "cannot check: %v", err)
 		return
 	}
-	_, brokers, err := wire.Describe(ctx, e.cl, e.snapshots, 0)
+	_, brokers, err := wire.Describe(ctx, e.client.Kafka, e.snapshots, 0)
 	if err != nil {
 		e.report("snapshot topic's settings", statusWarn, "Run doctor again", "cannot check: %v", err)
 		return
 	}
-	tool := kafkatool.Of(e.cl, brokers)
+	tool := kafkatool.Of(e.client.Kafka, brokers)
 	alter := func(setting string) string {
 		return tool.Settings() + ": " + tool.Command("configs", "--alter", "--entity-type", "topics", "--entity-name", e.snapshots, "--add-config", setting)
 	}
@@ -253,7 +255,7 @@ func (e *checker) checkSnapshotsReadable(ctx context.Context, partitions int) {
 	if e.partition >= 0 {
 		okMessage, selected = fmt.Sprintf("partition %d can be read to its end", e.partition), []int32{e.partition}
 	}
-	diagnoses, err := persistence.Diagnose(ctx, e.cl, e.snapshots, selected...)
+	diagnoses, err := persistence.Diagnose(ctx, e.client.Kafka, e.snapshots, selected...)
 	if err != nil {
 		e.report("snapshots", statusWarn, "Run doctor again", "cannot check readability: %v", err)
 		return

@@ -21,12 +21,12 @@ func (e *checker) outputTopics() []string {
 func (e *checker) checkOutputTopics(ctx context.Context) {
 	for _, topic := range e.outputTopics() {
 		check := "topic " + topic
-		t, err := e.Topic(ctx, topic)
+		t, err := e.client.Topic(ctx, topic)
 		if err != nil {
 			e.report(check, statusFail, "Create it, or allow Describe on it", "%v", err)
 			continue
 		}
-		settings, err := e.TopicConfig(ctx, topic)
+		settings, err := e.client.TopicConfig(ctx, topic)
 		if err != nil {
 			e.report(check, statusWarn, "Allow DescribeConfigs on it, to have its settings checked", "%d partitions; cannot check its configuration: %v", len(t.Partitions), err)
 			continue
@@ -49,7 +49,7 @@ func (e *checker) checkDeadLetterConfig(ctx context.Context, settings map[string
 		retention := time.Duration(ms) * time.Millisecond
 		e.expect("dead letters' retention.ms", retention >= 7*24*time.Hour, statusWarn, "Retain them for at least 7 days, to leave time for a redrive", "dead letters are deleted after %v", retention)
 	}
-	input, err := e.TopicConfig(ctx, e.input)
+	input, err := e.client.TopicConfig(ctx, e.input)
 	if err != nil {
 		return
 	}

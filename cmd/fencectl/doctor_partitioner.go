@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -9,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/placement"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -18,13 +20,13 @@ import (
 // running service does.
 func (e *checker) checkPartitioner(ctx context.Context) {
 	const check = "partitioner"
-	primary, err := e.Topic(ctx, e.input)
+	primary, err := e.client.Topic(ctx, e.input)
 	n := len(primary.Partitions)
 	if err != nil || n < 2 {
 		return // checkTopics reports the error, and one partition fits any partitioner
 	}
-	name, inputs := e.partitionerName(), e.allInputs(ctx)
-	assumed := func(key []byte, n int) int { return int(partitioners[name](key, n)) }
+	name, inputs := cmp.Or(e.partitioner, partitioner.Default), e.allInputs(ctx)
+	assumed := func(key []byte, n int) int { return int(partitioner.ByName[name](key, n)) }
 	monitor := placement.NewMonitor(placement.Config{Assumed: assumed, Inputs: inputs, Partitions: func() int { return n }, Log: slog.New(slog.DiscardHandler)})
 	sampled, misplaced := 0, 0
 	for _, input := range inputs {
@@ -57,17 +59,17 @@ func (e *checker) checkPartitioner(ctx context.Context) {
 
 // newestKeys returns the keys of a topic's latest records, indexed by partition.
 func (e *checker) newestKeys(ctx context.Context, topic string) ([]map[string]bool, error) {
-	t, err := e.Topic(ctx, topic)
+	t, err := e.client.Topic(ctx, topic)
 	if err != nil {
 		return nil, err
 	}
-	return placement.NewTail(e.cl, wire.Topic{Name: topic, ID: t.ID}, len(t.Partitions)).Read(ctx)
+	return placement.NewTail(e.client.Kafka, wire.Topic{Name: topic, ID: t.ID}, len(t.Partitions)).Read(ctx)
 }
 
 // allInputs returns --input and the other input topics named in its commit metadata.
 func (e *checker) allInputs(ctx context.Context) []string {
 	inputs := []string{e.input}
-	committed, _ := e.adm.FetchOffsetsForTopics(ctx, e.group, e.input) // checkGroupACLs reports denied access
+	committed, _ := e.client.Admin.FetchOffsetsForTopics(ctx, e.group, e.input) // checkGroupACLs reports denied access
 	committed.Each(func(o kadm.OffsetResponse) {
 		meta, _ := format.ParseMetadata(o.Metadata)
 		for _, name := range append(meta.Secondary, meta.Primary) {

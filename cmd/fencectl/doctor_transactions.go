@@ -28,7 +28,7 @@ func (e *checker) checkHangingTransactions(ctx context.Context) {
 		return
 	}
 	for _, topic := range e.outputTopics() {
-		diagnoses, _ := persistence.Diagnose(ctx, e.cl, topic) // checkOutputTopics reports a missing topic
+		diagnoses, _ := persistence.Diagnose(ctx, e.client.Kafka, topic) // checkOutputTopics reports a missing topic
 		for _, d := range diagnoses {
 			if d.Condition == persistence.TransactionHanging {
 				e.report(check, statusFail, "", "partition %d of %s: %v", d.Partition, topic, d)
@@ -48,11 +48,11 @@ const pendingLimit = 3 * time.Second
 // stuckOffsets lists the input partitions whose offset stays pending and unchanged. It needs no
 // permission on __consumer_offsets.
 func (e *checker) stuckOffsets(ctx context.Context) (stuck []int32) {
-	input, err := e.Topic(ctx, e.input)
+	input, err := e.client.Topic(ctx, e.input)
 	if err != nil {
 		return nil // checkTopics reports the error
 	}
-	offsets := wire.NewCommittedOffsets(e.cl, e.group, wire.Topic{Name: e.input, ID: input.ID})
+	offsets := wire.NewCommittedOffsets(e.client.Kafka, e.group, wire.Topic{Name: e.input, ID: input.ID})
 	results := make(chan int32)
 	for id := range input.Partitions {
 		go func() {

@@ -1,37 +1,27 @@
 package main
 
 import (
-	"cmp"
 	"errors"
 	"flag"
 	"fmt"
 	"io"
-	"os"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/connection"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive"
 	"github.com/kafkafence/persistence/internal/hanging"
 )
 
 // settings holds the values parsed from the command line, the environment and --command-config. The
 // options table describes each of them.
 type settings struct {
-	brokers []string
-
-	tls           bool
-	tlsCA         string
-	tlsCert       string
-	tlsKey        string
-	tlsServerName string
-
-	sasl         string // empty: none
-	saslUser     string
-	saslPassword string
-	passwordFile string
-
-	commandConfig string
+	conn connection.Config
 
 	timeout   time.Duration
 	json      bool
@@ -44,21 +34,16 @@ type settings struct {
 	transactionTimeout time.Duration
 	outputs            []string
 	deadLetters        string
-	limit              int // 0 means no limit
-	redrive            redriveSettings
+	limit              int    // 0 means no limit
+	partitioner        string // empty if not given
+	dryRun             bool
+	redrive            redrive.Config
 	repartition        repartitionSettings
 	transactionalID    string
 	outcome            hanging.Outcome
 	keyFormat          keyFormat
 	key                []byte
 }
-
-const (
-	brokersVariable  = "KAFKA_BROKERS"
-	passwordVariable = "FENCECTL_SASL_PASSWORD"
-)
-
-var setBrokers = listFlag(func(s *settings) *[]string { return &s.brokers }, "HOST:PORT")
 
 // option describes a command-line flag. An option without a placeholder is boolean.
 type option struct {
@@ -91,21 +76,21 @@ var options = []option{
 	{"drain", "", "let the service start on the old partitions to process their backlog before the move", false, boolFlag(func(s *settings) *bool { return &s.repartition.drain })},
 	{"transactional-id", "ID", "resolve only this transaction (default all)", false, stringFlag(func(s *settings) *string { return &s.transactionalID })},
 	{"outcome", "OUTCOME", "commit or abort, if the coordinator's log does not show it", false, setOutcome},
-	{"dry-run", "", "show what would be replayed, and change nothing", false, boolFlag(func(s *settings) *bool { return &s.redrive.dryRun })},
+	{"dry-run", "", "show what would be replayed, and change nothing", false, boolFlag(func(s *settings) *bool { return &s.dryRun })},
 
 	{"partition", "N", "only this partition (default all)", true, setPartition},
-	{"brokers", "HOST:PORT,...", "bootstrap servers (default $" + brokersVariable + ", else localhost:9092)", true, setBrokers},
+	{"brokers", "HOST:PORT,...", "bootstrap servers (default $" + connection.BrokersEnv + ", else localhost:9092)", true, func(s *settings, value string) error { return s.conn.SetBrokers(value) }},
 	{"timeout", "DURATION", "time limit for the whole command (default 30s)", true, durationFlag(func(s *settings) *time.Duration { return &s.timeout })},
 	{"format", "FORMAT", "output format: text, or json for one object per line (default text)", true, setFormat},
-	{"command-config", "FILE", "Kafka client properties file (see the limits below); overrides environment variables and is overridden by options", true, stringFlag(func(s *settings) *string { return &s.commandConfig })},
-	{"tls", "", "connect with TLS", true, boolFlag(func(s *settings) *bool { return &s.tls })},
-	{"tls-ca", "FILE", "trust only the CA certificates in this PEM file", true, stringFlag(func(s *settings) *string { return &s.tlsCA })},
-	{"tls-cert", "FILE", "client certificate for mTLS, in PEM format", true, stringFlag(func(s *settings) *string { return &s.tlsCert })},
-	{"tls-key", "FILE", "unencrypted private key of the client certificate, in PEM format", true, stringFlag(func(s *settings) *string { return &s.tlsKey })},
-	{"tls-server-name", "NAME", "host name to verify in broker certificates (default: the broker's host)", true, stringFlag(func(s *settings) *string { return &s.tlsServerName })},
-	{"sasl", "MECHANISM", "SASL mechanism: plain, scram-sha-256 or scram-sha-512", true, setSASL},
-	{"sasl-user", "NAME", "SASL user name", true, stringFlag(func(s *settings) *string { return &s.saslUser })},
-	{"sasl-password-file", "FILE", "file that contains the SASL password (default: the value of $" + passwordVariable + ")", true, stringFlag(func(s *settings) *string { return &s.passwordFile })},
+	{"command-config", "FILE", "Kafka client properties file (see the limits below); overrides environment variables and is overridden by options", true, stringFlag(func(s *settings) *string { return &s.conn.CommandConfig })},
+	{"tls", "", "connect with TLS", true, boolFlag(func(s *settings) *bool { return &s.conn.TLS })},
+	{"tls-ca", "FILE", "trust only the CA certificates in this PEM file", true, stringFlag(func(s *settings) *string { return &s.conn.CAFile })},
+	{"tls-cert", "FILE", "client certificate for mTLS, in PEM format", true, stringFlag(func(s *settings) *string { return &s.conn.CertFile })},
+	{"tls-key", "FILE", "unencrypted private key of the client certificate, in PEM format", true, stringFlag(func(s *settings) *string { return &s.conn.KeyFile })},
+	{"tls-server-name", "NAME", "host name to verify in broker certificates (default: the broker's host)", true, stringFlag(func(s *settings) *string { return &s.conn.ServerName })},
+	{"sasl", "MECHANISM", "SASL mechanism: plain, scram-sha-256 or scram-sha-512", true, func(s *settings, value string) error { return s.conn.SetMechanism(value) }},
+	{"sasl-user", "NAME", "SASL user name", true, stringFlag(func(s *settings) *string { return &s.conn.User })},
+	{"sasl-password-file", "FILE", "file that contains the SASL password (default: the value of $" + connection.PasswordEnv + ")", true, stringFlag(func(s *settings) *string { return &s.conn.PasswordFile })},
 }
 
 // shortNames maps an option's name to its one-letter alias.
@@ -140,9 +125,9 @@ func durationFlag(field func(*settings) *time.Duration) func(*settings, string) 
 
 func listFlag(field func(*settings) *[]string, placeholder string) func(*settings, string) error {
 	return func(s *settings, value string) error {
-		items := strings.Split(value, ",")
-		if slices.Contains(items, "") {
-			return fmt.Errorf("must be a comma-separated list of %s", placeholder)
+		items, err := cli.SplitList(value, placeholder)
+		if err != nil {
+			return err
 		}
 		*field(s) = items
 		return nil
@@ -194,28 +179,16 @@ func setKeyFormat(s *settings, value string) error {
 	return nil
 }
 
-func setSASL(s *settings, value string) error {
-	if _, ok := mechanisms[value]; !ok {
-		return errors.New("must be plain, scram-sha-256 or scram-sha-512")
-	}
-	s.sasl = value
-	return nil
-}
-
-// UsageError marks an invalid command line that is detected after parsing, such as a partition that
-// does not exist. It makes fencectl exit with status 2.
-type usageError struct{ error }
-
 // parse parses a subcommand's arguments. Options may come before or after the positional argument.
 // All errors are returned together, one per line.
 func parse(c command, args []string) (*settings, error) {
-	s := &settings{timeout: 30 * time.Second, transactionTimeout: time.Minute, partition: -1, keyFormat: "text", outcome: hanging.Unknown,
-		saslPassword: os.Getenv(passwordVariable)}
+	s := &settings{timeout: 30 * time.Second, transactionTimeout: time.Minute, partition: -1, keyFormat: "text", outcome: hanging.Unknown}
 	var errs []error
 	addError := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 
-	if err := setBrokers(s, cmp.Or(os.Getenv(brokersVariable), "localhost:9092")); err != nil {
-		addError("$%s %q: %w", brokersVariable, os.Getenv(brokersVariable), err)
+	var err error
+	if s.conn, err = connection.FromEnv(); err != nil {
+		errs = append(errs, err)
 	}
 	fs := flag.NewFlagSet(c.name, flag.ContinueOnError)
 	fs.SetOutput(io.Discard)
@@ -266,15 +239,7 @@ func parse(c command, args []string) (*settings, error) {
 			errs = append(errs, err)
 		}
 	}
-	if s.commandConfig != "" {
-		if err := s.readCommandConfig(given); err != nil {
-			addError("--command-config %q: %w", s.commandConfig, err)
-			return s, errors.Join(errs...)
-		}
-	}
-	errs = append(errs, s.checkTLS(given)...)
-	errs = append(errs, s.resolveSASL(given)...)
-	return s, errors.Join(errs...)
+	return s, errors.Join(append(errs, s.conn.Resolve(given))...)
 }
 
 // setArguments validates the positional arguments. The only one that any subcommand takes is a
@@ -297,41 +262,10 @@ func (s *settings) setArguments(c command, arguments []string) error {
 	return nil
 }
 
-func (s *settings) checkTLS(given map[string]bool) (errs []error) {
-	for _, name := range []string{"tls-ca", "tls-cert", "tls-key", "tls-server-name"} {
-		if given[name] && !s.tls {
-			errs = append(errs, fmt.Errorf("--%s requires --tls", name))
-		}
+func setPartitioner(s *settings, value string) error {
+	if partitioner.ByName[value] == nil && value != partitioner.Original {
+		return errors.New("must be one of " + strings.Join(slices.Sorted(maps.Keys(partitioner.ByName)), ", ") + "; redrive also accepts " + partitioner.Original)
 	}
-	if given["tls-cert"] != given["tls-key"] {
-		errs = append(errs, errors.New("--tls-cert and --tls-key must be used together"))
-	}
-	return errs
-}
-
-// resolveSASL validates the SASL settings and reads the password file, which overrides any other
-// password.
-func (s *settings) resolveSASL(given map[string]bool) (errs []error) {
-	for _, name := range []string{"sasl-user", "sasl-password-file"} {
-		if given[name] && s.sasl == "" {
-			errs = append(errs, fmt.Errorf("--%s requires --sasl", name))
-		}
-	}
-	if s.sasl == "" {
-		return errs
-	}
-	if s.saslUser == "" {
-		errs = append(errs, fmt.Errorf("--sasl %s: --sasl-user is required", s.sasl))
-	}
-	if s.passwordFile != "" {
-		password, err := os.ReadFile(s.passwordFile)
-		if err != nil {
-			return append(errs, fmt.Errorf("--sasl-password-file: %w", err))
-		}
-		s.saslPassword = strings.TrimRight(string(password), "\r\n")
-	}
-	if s.saslPassword == "" {
-		errs = append(errs, fmt.Errorf("--sasl %s: a password is required; use --sasl-password-file or set $%s", s.sasl, passwordVariable))
-	}
-	return errs
+	s.partitioner = value
+	return nil
 }

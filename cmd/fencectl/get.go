@@ -7,6 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -47,7 +48,7 @@ func runGet(ctx context.Context, s *session) error {
 	var newest *kgo.Record
 	for _, id := range partitions {
 		var found *kgo.Record
-		err := s.ReadCommitted(ctx, t, id, func(r *kgo.Record) {
+		err := s.client.ReadCommitted(ctx, t, id, func(r *kgo.Record) {
 			if bytes.Equal(r.Key, s.key) {
 				found = r
 			}
@@ -72,7 +73,7 @@ func runGet(ctx context.Context, s *session) error {
 	}
 	_, source, committable := format.SplitHeaders(newest.Headers)
 	if newest.Value == nil {
-		s.note("key %s was deleted: partition %d, log offset %d, %s", s.keyFormat.format(s.key), newest.Partition, newest.Offset, FormatTime(newest.Timestamp))
+		s.note("key %s was deleted: partition %d, log offset %d, %s", s.keyFormat.format(s.key), newest.Partition, newest.Offset, cli.FormatTime(newest.Timestamp))
 		return errProblemFound
 	}
 	if s.json {

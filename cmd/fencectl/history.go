@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -71,7 +72,7 @@ func runHistory(ctx context.Context, s *session) error {
 			if v.Tombstone {
 				size = "tombstone"
 			}
-			s.out.row(v, v.Partition, v.LogOffset, FormatTime(v.Time), v.State, size, formatNumber(v.SourceOffset), formatNumber(v.CommittableOffset), formatNumber(v.ProducerID), formatNumber(int64(v.ProducerEpoch)))
+			s.out.row(v, v.Partition, v.LogOffset, cli.FormatTime(v.Time), v.State, size, formatNumber(v.SourceOffset), formatNumber(v.CommittableOffset), formatNumber(v.ProducerID), formatNumber(int64(v.ProducerEpoch)))
 		}
 	}
 	if found == 0 {
@@ -86,7 +87,7 @@ func runHistory(ctx context.Context, s *session) error {
 func (s *session) versions(ctx context.Context, t kadm.TopicDetail, partition int32) ([]versionRow, error) {
 	var rows []versionRow
 	undecided := make(map[int64][]int) // producer ID to indexes in rows
-	err := s.ReadUncommitted(ctx, t, partition, func(r *kgo.Record) {
+	err := s.client.ReadUncommitted(ctx, t, partition, func(r *kgo.Record) {
 		if r.Attrs.IsControl() {
 			for _, i := range undecided[r.ProducerID] {
 				rows[i].State = markerStatus(r)

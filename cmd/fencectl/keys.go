@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -56,7 +57,7 @@ func runKeys(ctx context.Context, s *session) error {
 				break
 			}
 			shown++
-			s.out.row(row, row.Partition, row.Key, row.Size, formatNumber(row.SourceOffset), row.LogOffset, FormatTime(row.Time))
+			s.out.row(row, row.Partition, row.Key, row.Size, formatNumber(row.SourceOffset), row.LogOffset, cli.FormatTime(row.Time))
 		}
 	}
 	if shown < total {
@@ -69,7 +70,7 @@ func runKeys(ctx context.Context, s *session) error {
 // key. Deleted keys are omitted.
 func (s *session) liveKeys(ctx context.Context, t kadm.TopicDetail, partition int32) ([]keyRow, error) {
 	live := make(map[string]keyRow)
-	err := s.ReadCommitted(ctx, t, partition, func(r *kgo.Record) {
+	err := s.client.ReadCommitted(ctx, t, partition, func(r *kgo.Record) {
 		if r.Value == nil {
 			delete(live, string(r.Key))
 			return

@@ -79,14 +79,14 @@ func runLag(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	snapshots, err := s.Topic(ctx, s.snapshots)
+	snapshots, err := s.client.Topic(ctx, s.snapshots)
 	if err != nil {
 		return err
 	}
 	if len(input.Partitions) != len(snapshots.Partitions) {
 		s.note("topic %s has %d partitions but %s has %d; for details, run fencectl doctor", s.input, len(input.Partitions), s.snapshots, len(snapshots.Partitions))
 	}
-	committed, err := s.adm.FetchOffsetsForTopics(ctx, s.group, s.input)
+	committed, err := s.client.Admin.FetchOffsetsForTopics(ctx, s.group, s.input)
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) { // some brokers return no offsets instead of this error
 		return fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
@@ -133,14 +133,14 @@ type logBounds struct {
 
 func (s *session) listBounds(ctx context.Context) (l logBounds, err error) {
 	l.topics = []string{s.input, s.snapshots}
-	if l.starts, err = s.adm.ListStartOffsets(ctx, l.topics...); err != nil {
+	if l.starts, err = s.client.Admin.ListStartOffsets(ctx, l.topics...); err != nil {
 		return l, fmt.Errorf("listing log start offsets: %w", err)
 	}
 	// List the high watermarks last, so that no last stable offset exceeds them.
-	if l.stables, err = s.adm.ListCommittedOffsets(ctx, l.topics...); err != nil {
+	if l.stables, err = s.client.Admin.ListCommittedOffsets(ctx, l.topics...); err != nil {
 		return l, fmt.Errorf("listing last stable offsets: %w", err)
 	}
-	if l.ends, err = s.adm.ListEndOffsets(ctx, l.topics...); err != nil {
+	if l.ends, err = s.client.Admin.ListEndOffsets(ctx, l.topics...); err != nil {
 		return l, fmt.Errorf("listing high watermarks: %w", err)
 	}
 	return l, nil

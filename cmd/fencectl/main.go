@@ -20,8 +20,8 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 )
 
 // Exit statuses.
@@ -71,8 +71,7 @@ func findCommand(name string) (command, bool) {
 // session holds the settings, client and output streams of one run of a subcommand.
 type session struct {
 	*settings
-	cl     *kgo.Client
-	adm    *kadm.Client
+	client *cluster.Client
 	out    *output
 	stderr io.Writer
 }
@@ -123,13 +122,13 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 
 // run connects to the cluster, executes the subcommand and flushes its output.
 func (s *session) run(ctx context.Context, c command) error {
-	cl, err := connect(ctx, s.settings)
+	cl, err := s.conn.Connect(ctx, s.timeout)
 	if err != nil {
 		return err
 	}
 	defer cl.Close()
-	s.cl, s.adm = cl, kadm.NewClient(cl)
-	if s.sasl == "plain" && !s.tls {
+	s.client = cluster.NewClient(cl, s.note)
+	if s.conn.Mechanism == "plain" && !s.conn.TLS {
 		s.note("warning: --sasl plain without --tls sends the password unencrypted")
 	}
 	err = c.run(ctx, s)
@@ -142,7 +141,7 @@ func (s *session) run(ctx context.Context, c command) error {
 // exitStatus maps a subcommand's error to an exit status, and prints the error unless it was already
 // reported.
 func (s *session) exitStatus(ctx context.Context, err error) int {
-	var usage *usageError
+	var usage *cli.UsageError
 	switch {
 	case err == nil:
 		return exitOK

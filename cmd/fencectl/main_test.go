@@ -34,6 +34,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/connection"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -415,10 +416,10 @@ func TestLoggingInAndTLS(t *testing.T) {
 	secure := []string{"get", "k", "--snapshots", "state", "--tls", "--tls-ca", ca, "--sasl", "scram-sha-256", "--sasl-user", "admin", "--timeout", "5s"}
 	text, _ := b.call(exitOK, append(secure, "--sasl-password-file", password)...)
 	require.Equal(t, "v", text)
-	t.Setenv(passwordVariable, "secret")
+	t.Setenv(connection.PasswordEnv, "secret")
 	text, _ = b.call(exitOK, secure...)
 	require.Equal(t, "v", text)
-	t.Setenv(passwordVariable, "wrong")
+	t.Setenv(connection.PasswordEnv, "wrong")
 	_, note := b.call(exitIncomplete, secure...)
 	require.Contains(t, note, "cannot connect to")
 	b.call(exitIncomplete, "get", "k", "--snapshots", "state", "--timeout", "2s") // without TLS
@@ -439,7 +440,7 @@ func TestDoctorChecksACLs(t *testing.T) {
 		allow(kmsg.ACLResourceTypeTopic, "state", read, describe),
 		allow(kmsg.ACLResourceTypeGroup, "g", read, describe))
 	b := newFixture(t, kfake.EnableSASL(), kfake.EnableACLs(), kfake.Superuser("PLAIN", "admin", "secret"), kfake.User("PLAIN", "service", "secret", acls...))
-	t.Setenv(passwordVariable, "secret")
+	t.Setenv(connection.PasswordEnv, "secret")
 	text, note := b.call(exitProblem, serviceArgs("doctor", "--prefix", "p", "--sasl", "plain", "--sasl-user", "service")...)
 	require.Contains(t, text, "ok    ACLs of topic orders: needed: READ, DESCRIBE; missing: -")
 	require.Contains(t, text, "FAIL  ACLs of topic state: needed: READ, WRITE, DESCRIBE, DESCRIBE_CONFIGS; missing: WRITE, DESCRIBE_CONFIGS. Grant the missing ACLs")
@@ -460,7 +461,7 @@ func TestNobodyIsToldToEndATransactionThatHeMayNotSee(t *testing.T) {
 	describe.Operation = kmsg.ACLOperationDescribe
 	b := newFixture(t, kfake.EnableSASL(), kfake.EnableACLs(), kfake.Superuser("PLAIN", "admin", "secret"),
 		kfake.User("PLAIN", "service", "secret", read), kfake.User("PLAIN", "guest", "secret", describe))
-	t.Setenv(passwordVariable, "secret")
+	t.Setenv(connection.PasswordEnv, "secret")
 	admin := b.client(kgo.SASL(plain.Auth{User: "admin", Pass: "secret"}.AsMechanism()), kgo.TransactionalID("migration"))
 	require.NoError(t, admin.BeginTransaction())
 	require.NoError(t, admin.ProduceSync(b.ctx, &kgo.Record{Topic: "state", Key: []byte("k"), Value: []byte("v")}).FirstErr())
@@ -492,7 +493,7 @@ func TestNobodyIsToldToEndATransactionThatHeMayNotSee(t *testing.T) {
 func TestDoctorAdvisesWhatATopicCanBear(t *testing.T) {
 	b := newFixture(t, kfake.NumBrokers(3), kfake.EnableSASL(), kfake.Superuser("PLAIN", "admin", "secret"))
 	admin := kadm.NewClient(b.client(kgo.SASL(plain.Auth{User: "admin", Pass: "secret"}.AsMechanism())))
-	t.Setenv(passwordVariable, "secret")
+	t.Setenv(connection.PasswordEnv, "secret")
 	for replicas, advice := range map[int16]string{2: "set 2 when the topic has three replicas, not before", 3: "--command-config FILE --alter --entity-type topics --entity-name replicated-3 --add-config min.insync.replicas=2\n"} {
 		topic, compact, one := fmt.Sprint("replicated-", replicas), "compact", "1"
 		_, err := admin.CreateTopic(b.ctx, 2, replicas, map[string]*string{"cleanup.policy": &compact, "min.insync.replicas": &one}, topic)

@@ -7,7 +7,6 @@ import (
 	"io"
 	"strconv"
 	"text/tabwriter"
-	"time"
 )
 
 // output writes results either as text tables and lines, or as JSON with one object per line. Writes
@@ -105,12 +104,4 @@ func formatNumber(n int64) string {
 		return "-"
 	}
 	return strconv.FormatInt(n, 10)
-}
-
-// FormatTime formats t as RFC 3339 in UTC, or returns "-" for the zero time.
-func FormatTime(t time.Time) string {
-	if t.IsZero() {
-		return "-"
-	}
-	return t.UTC().Format(time.RFC3339)
 }

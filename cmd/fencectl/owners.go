@@ -11,6 +11,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -55,7 +56,7 @@ func runOwners(ctx context.Context, s *session) error {
 			ownerByPartition[id] = m.ownerRow
 		}
 	}
-	committed, err := s.adm.FetchOffsetsForTopics(ctx, s.group, s.input)
+	committed, err := s.client.Admin.FetchOffsetsForTopics(ctx, s.group, s.input)
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
 		return fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
@@ -76,7 +77,7 @@ func runOwners(ctx context.Context, s *session) error {
 				row.Since = &since
 			}
 		}
-		s.out.row(row, id, cmp.Or(row.Client, "-"), cmp.Or(row.Host, "-"), cmp.Or(row.Instance, "-"), FormatTime(since), row.Generation, formatNumber(row.Committed))
+		s.out.row(row, id, cmp.Or(row.Client, "-"), cmp.Or(row.Host, "-"), cmp.Or(row.Instance, "-"), cli.FormatTime(since), row.Generation, formatNumber(row.Committed))
 	}
 	if unassigned > 0 && rebalancing {
 		return fmt.Errorf("group %s is rebalancing, so its coordinator does not report assignments; try again", s.group)
@@ -105,7 +106,7 @@ func (s *session) members(ctx context.Context) (members []member, rebalancing bo
 		}
 		members = append(members, m)
 	}
-	consumerGroups, err := s.adm.DescribeConsumerGroups(ctx, s.group)
+	consumerGroups, err := s.client.Admin.DescribeConsumerGroups(ctx, s.group)
 	if g := consumerGroups[s.group]; err == nil && g.Err == nil {
 		for _, m := range g.Members {
 			add(m.ClientID, m.ClientHost, m.MemberID, m.InstanceID, slices.Collect(maps.Keys(m.Assignment[s.input])))
@@ -113,7 +114,7 @@ func (s *session) members(ctx context.Context) (members []member, rebalancing bo
 		return members, false, nil
 	}
 	// The group uses the classic protocol, or the brokers do not support KIP-848.
-	groups, err := s.adm.DescribeGroups(ctx, s.group)
+	groups, err := s.client.Admin.DescribeGroups(ctx, s.group)
 	if err == nil {
 		err = groups[s.group].Err
 	}

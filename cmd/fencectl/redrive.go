@@ -9,6 +9,9 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive"
 )
 
 var redriveCommand = command{
@@ -62,54 +65,6 @@ ACLs:
 	run: runRedrive,
 }
 
-// redriveSettings are the subcommand's own.
-type redriveSettings struct {
-	Topic          string
-	Match          string // empty: all
-	OriginalTopic  string // only events of this topic; empty: all
-	TargetTopic    string // empty: where each event came from
-	UseCurrentTime bool   // events get the present time
-	MaxRecords     int    // 0: all
-	SkipMalformed  bool
-	dryRun         bool
-}
-
-// selects reports whether the dead letter has a record to replay and passes the filters.
-func (s *redriveSettings) selects(l DeadLetter) bool {
-	return l.OriginalOffset >= 0 && strings.Contains(l.ExceptionMessage, s.Match) && (s.OriginalTopic == "" || s.OriginalTopic == l.Origin.Topic)
-}
-
-// Tally counts dead letters by outcome.
-type Tally struct {
-	Replayed  map[TopicPartition]int // replayed records by target partition
-	Skipped   int                    // dead letters that were filtered out or have no record
-	Malformed int                    // invalid records skipped because of Config.SkipMalformed
-	Failures  []failedRow            // selected dead letters that cannot be replayed
-}
-
-func newTally() Tally { return Tally{Replayed: make(map[TopicPartition]int)} }
-
-func (t *Tally) add(other Tally) {
-	for to, n := range other.Replayed {
-		t.Replayed[to] += n
-	}
-	t.Skipped += other.Skipped
-	t.Malformed += other.Malformed
-	t.Failures = append(t.Failures, other.Failures...)
-}
-
-func (t *Tally) addFailure(l DeadLetter, why error) {
-	t.Failures = append(t.Failures, failedRow{Failed: true, Partition: l.Partition, Offset: l.Offset, OriginalTopic: l.Origin.Topic, OriginalPartition: l.Origin.Partition, OriginalOffset: l.OriginalOffset, Why: why.Error()})
-}
-
-// TotalReplayed returns the number of replayed records in all partitions.
-func (t *Tally) TotalReplayed() (n int) {
-	for _, count := range t.Replayed {
-		n += count
-	}
-	return n
-}
-
 // replayedRow is the number of records replayed to one partition.
 type replayedRow struct {
 	Topic     string `json:"topic"`
@@ -157,27 +112,37 @@ func runRedrive(ctx context.Context, s *session) error {
 	s.group = cmp.Or(s.group, s.redrive.Topic+"-redrive")
 	s.prefix = cmp.Or(s.prefix, s.group)
 	if s.redrive.TargetTopic == s.redrive.Topic {
-		return &usageError{fmt.Errorf("--to %q: must differ from the dead-letter topic", s.redrive.TargetTopic)}
+		return &cli.UsageError{Err: fmt.Errorf("--to %q: must differ from the dead-letter topic", s.redrive.TargetTopic)}
 	}
 	t, partitions, err := s.selectPartitions(ctx, s.redrive.Topic)
 	if err != nil {
 		return err
 	}
-	if s.redrive.dryRun {
+	cfg := s.redrive
+	cfg.Group, cfg.Prefix, cfg.Partitioner = s.group, s.prefix, s.partitioner
+	if s.dryRun {
+		cfg.OnPlanned = s.printDeadLetter
 		s.out.header("PARTITION", "OFFSET", "KEY", "ORIGINAL TOPIC", "PARTITION", "OFFSET", "TIME", "TO", "ATTEMPTS", "WHY")
 	}
-	plan, err := s.plan(ctx, t, partitions)
+	plan, err := redrive.NewPlan(ctx, s.client, cfg, t, partitions)
 	if err != nil {
 		return err
 	}
-	if s.redrive.dryRun {
+	if len(plan.Problems) > 0 {
+		return s.reportBlockedRedrive(plan.Problems)
+	}
+	if s.dryRun {
 		return s.printTally(plan.Tally, "would be replayed")
 	}
 	if plan.Tally.TotalReplayed() == 0 {
 		s.note("nothing to replay; the group's offsets are unchanged")
 		return s.printTally(plan.Tally, "replayed")
 	}
-	tally, err := s.replay(ctx, plan)
+	opts, err := s.conn.ClientOptions(s.timeout)
+	if err != nil {
+		return err
+	}
+	tally, err := plan.Replay(ctx, opts, s.stderr)
 	s.out.header("TOPIC", "PARTITION", "REPLAYED")
 	for _, to := range slices.SortedFunc(maps.Keys(tally.Replayed), compareTopicPartitions) {
 		s.out.row(replayedRow{to.Topic, to.Partition, tally.Replayed[to]}, to.Topic, to.Partition, tally.Replayed[to])
@@ -189,17 +154,19 @@ func runRedrive(ctx context.Context, s *session) error {
 	return tallyErr
 }
 
-func compareTopicPartitions(a, b TopicPartition) int {
+func compareTopicPartitions(a, b redrive.TopicPartition) int {
 	return cmp.Or(strings.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
 }
 
 // printTally prints the failures and the totals. It returns errProblemFound if any dead letter
 // failed.
-func (s *session) printTally(t Tally, verb string) error {
-	for _, f := range t.Failures {
+func (s *session) printTally(t redrive.Tally, verb string) error {
+	for _, failure := range t.Failures {
+		f := failedRow{Failed: true, Partition: failure.Partition, Offset: failure.Offset, OriginalTopic: failure.Origin.Topic,
+			OriginalPartition: failure.Origin.Partition, OriginalOffset: failure.OriginalOffset, Why: failure.Err.Error()}
 		s.out.line(f, "record %d of partition %d of %s, dead letter %d of partition %d: %s", f.OriginalOffset, f.OriginalPartition, f.OriginalTopic, f.Offset, f.Partition, f.Why)
 	}
-	row := redriveTotal{Total: true, DryRun: s.redrive.dryRun, Group: s.group, Replayed: t.TotalReplayed(), Skipped: t.Skipped, Malformed: t.Malformed, Failed: len(t.Failures)}
+	row := redriveTotal{Total: true, DryRun: s.dryRun, Group: s.group, Replayed: t.TotalReplayed(), Skipped: t.Skipped, Malformed: t.Malformed, Failed: len(t.Failures)}
 	s.out.line(row, "%d %s, %d skipped, %d malformed, %d failed", row.Replayed, verb, row.Skipped, row.Malformed, row.Failed)
 	if row.Failed > 0 {
 		return errProblemFound
@@ -209,7 +176,7 @@ func (s *session) printTally(t Tally, verb string) error {
 
 // printDeadLetter prints a row for --dry-run. The table shows only the first line of the exception
 // message, since a stack trace may follow.
-func (s *session) printDeadLetter(l DeadLetter, to TopicPartition) {
+func (s *session) printDeadLetter(l redrive.DeadLetter, to redrive.TopicPartition) {
 	row := deadLetterRow{Partition: l.Partition, Offset: l.Offset, Key: s.keyFormat.format(l.Key), OriginalTopic: l.Origin.Topic, OriginalPartition: l.Origin.Partition,
 		OriginalOffset: l.OriginalOffset, OriginalTime: l.OriginalTime, To: to.Topic, Attempts: l.Attempts, Why: l.ExceptionMessage}
 	attempts := "-"
@@ -217,7 +184,7 @@ func (s *session) printDeadLetter(l DeadLetter, to TopicPartition) {
 		attempts = strconv.Itoa(l.Attempts)
 	}
 	firstLine, _, _ := strings.Cut(l.ExceptionMessage, "\n")
-	s.out.row(row, row.Partition, row.Offset, row.Key, row.OriginalTopic, row.OriginalPartition, row.OriginalOffset, FormatTime(l.OriginalTime), row.To, attempts, formatText([]byte(firstLine)))
+	s.out.row(row, row.Partition, row.Offset, row.Key, row.OriginalTopic, row.OriginalPartition, row.OriginalOffset, cli.FormatTime(l.OriginalTime), row.To, attempts, formatText([]byte(firstLine)))
 }
 
 // reportBlockedRedrive prints the first few problems that block the redrive, and returns

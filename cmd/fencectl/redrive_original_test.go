@@ -12,22 +12,24 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive/redrivetest"
 )
 
 // produceReference writes a letter that refers to an event.
 func (b *fixture) produceReference(event *kgo.Record, omitted string) {
 	b.Helper()
-	l := &kgo.Record{Topic: "orders-dead", Headers: letterHeaders(map[string][]byte{
-		headerTopic:     []byte(event.Topic),
-		headerPartition: binary.BigEndian.AppendUint32(nil, uint32(event.Partition)),
-		headerOffset:    binary.BigEndian.AppendUint64(nil, uint64(event.Offset)),
-		headerTimestamp: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli())),
-		headerOmitted:   []byte(omitted),
+	l := &kgo.Record{Topic: "orders-dead", Headers: redrivetest.Headers(map[string][]byte{
+		redrivetest.HeaderTopic:     []byte(event.Topic),
+		redrivetest.HeaderPartition: binary.BigEndian.AppendUint32(nil, uint32(event.Partition)),
+		redrivetest.HeaderOffset:    binary.BigEndian.AppendUint64(nil, uint64(event.Offset)),
+		redrivetest.HeaderTimestamp: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli())),
+		redrivetest.HeaderOmitted:   []byte(omitted),
 	})}
-	if !strings.Contains(omitted, omittedKey) {
+	if !strings.Contains(omitted, "key") {
 		l.Key = event.Key
 	}
-	if !strings.Contains(omitted, omittedValue) {
+	if !strings.Contains(omitted, "value") {
 		l.Value = event.Value
 	}
 	require.NoError(b, b.cl.ProduceSync(b.ctx, l).FirstErr())

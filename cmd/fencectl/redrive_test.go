@@ -21,6 +21,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive/redrivetest"
 	"github.com/kafkafence/persistence/flow"
 )
 
@@ -33,15 +37,12 @@ func newDeadLetterFixture(t *testing.T, partitions int32) *fixture {
 	return b
 }
 
-// ordered is when the events happened.
-var ordered = time.Now().Add(-time.Hour).Truncate(time.Second)
-
 // produceOrders writes events "key=value", each to the partition that its key ends with.
 func (b *fixture) produceOrders(events ...string) {
 	b.Helper()
 	for _, e := range events {
 		key, value, _ := strings.Cut(e, "=")
-		r := &kgo.Record{Topic: "orders", Partition: int32(key[len(key)-1] - '0'), Key: []byte(key), Value: []byte(value), Timestamp: ordered,
+		r := &kgo.Record{Topic: "orders", Partition: int32(key[len(key)-1] - '0'), Key: []byte(key), Value: []byte(value), Timestamp: redrivetest.OriginalTime,
 			Headers: []kgo.RecordHeader{{Key: "trace", Value: []byte(e)}}}
 		require.NoError(b, b.cl.ProduceSync(b.ctx, r).FirstErr())
 	}
@@ -108,10 +109,10 @@ func (b *fixture) lag(group, topic string) (n int64) {
 // read returns the committed records of a partition.
 func (b *fixture) read(topic string, partition int32) (all []*kgo.Record) {
 	b.Helper()
-	s := &session{cl: b.cl, adm: kadm.NewClient(b.cl), stderr: new(bytes.Buffer)}
-	t, err := s.Topic(b.ctx, topic)
+	client := cluster.NewClient(b.cl, func(string, ...any) {})
+	t, err := client.Topic(b.ctx, topic)
 	require.NoError(b, err)
-	require.NoError(b, s.ReadCommitted(b.ctx, t, partition, func(r *kgo.Record) { all = append(all, r) }))
+	require.NoError(b, client.ReadCommitted(b.ctx, t, partition, func(r *kgo.Record) { all = append(all, r) }))
 	return all
 }
 
@@ -192,7 +193,7 @@ func TestRedriveTakesOnlyWhatIsAskedFor(t *testing.T) {
 
 	text, note := b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run")
 	require.Regexp(t, `PARTITION +OFFSET +KEY +ORIGINAL TOPIC`, text)
-	require.Regexp(t, `\n0 +\d+ +b1 +orders +1 +0 +`+FormatTime(ordered)+` +orders +2 +no bad pear, please\n`, text)
+	require.Regexp(t, `\n0 +\d+ +b1 +orders +1 +0 +`+cli.FormatTime(redrivetest.OriginalTime)+` +orders +2 +no bad pear, please\n`, text)
 	require.Contains(t, text, "4 would be replayed")
 	require.Contains(t, note, "group orders-dead-redrive has no offsets for topic orders-dead, so it starts at the earliest dead letter")
 	text, _ = b.call(exitOK, "redrive", "--topic", "orders-dead", "--dry-run", "--match", "apple", "--to", "repair", "--key-format", "hex", "--format", "json")
@@ -226,7 +227,7 @@ func TestRedriveTakesOnlyWhatIsAskedFor(t *testing.T) {
 func TestRedriveOfOnePartition(t *testing.T) {
 	b := newDeadLetterFixture(t, 2)
 	for p := range int32(2) {
-		require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders-dead", Partition: p, Key: []byte("k"), Headers: letterHeaders(map[string][]byte{headerPartition: {0, 0, 0, byte(p)}})}).FirstErr())
+		require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders-dead", Partition: p, Key: []byte("k"), Headers: redrivetest.Headers(map[string][]byte{redrivetest.HeaderPartition: {0, 0, 0, byte(p)}})}).FirstErr())
 	}
 	total, _ := b.redrive(exitOK, "--partition", "1")
 	require.EqualValues(t, 1, total["replayed"])
@@ -274,17 +275,17 @@ func TestRedriveWritesNothingIfALetterCannotBeReplayed(t *testing.T) {
 		changed map[string][]byte
 		want    string
 	}{
-		{"malformed", map[string][]byte{headerPartition: nil, headerOffset: {1}},
+		{"malformed", map[string][]byte{redrivetest.HeaderPartition: nil, redrivetest.HeaderOffset: {1}},
 			"record 1 of partition 0 of orders-dead is not a valid dead letter: no header kafka_dlt-original-partition, header kafka_dlt-original-offset has 1 bytes, expected 8 (big endian); --skip-malformed"},
-		{"of a topic that is gone", map[string][]byte{headerPartition: {0, 0, 0, 0}, headerTopic: []byte("gone")},
+		{"of a topic that is gone", map[string][]byte{redrivetest.HeaderPartition: {0, 0, 0, 0}, redrivetest.HeaderTopic: []byte("gone")},
 			"letter 1 of partition 0 of orders-dead goes to topic gone, which does not exist"},
-		{"of a partition that is gone", map[string][]byte{headerPartition: {0, 0, 0, 2}},
+		{"of a partition that is gone", map[string][]byte{redrivetest.HeaderPartition: {0, 0, 0, 2}},
 			"letter 1 of partition 0 of orders-dead goes to partition 2 of topic orders, which has only partitions 0 to 1"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			b := newDeadLetterFixture(t, 1)
-			sound := letterHeaders(map[string][]byte{headerPartition: {0, 0, 0, 1}})
-			for _, headers := range [][]kgo.RecordHeader{sound, letterHeaders(tc.changed), sound} {
+			sound := redrivetest.Headers(map[string][]byte{redrivetest.HeaderPartition: {0, 0, 0, 1}})
+			for _, headers := range [][]kgo.RecordHeader{sound, redrivetest.Headers(tc.changed), sound} {
 				require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders-dead", Key: []byte("k"), Headers: headers}).FirstErr())
 			}
 			total, note := b.redrive(exitProblem)
@@ -401,7 +402,7 @@ func (b *fixture) produceDeadLetters(n int) (values []string) {
 // A run that is killed leaves each letter replayed and behind the group's offset, or
 // neither, wherever it was; the next run goes on at once.
 func TestRedriveKilledInTheMiddleReplaysEachLetterOnce(t *testing.T) {
-	const letters = 3 * RecordsPerTransaction
+	const letters = 3 * redrive.RecordsPerTransaction
 	for _, tc := range []struct {
 		name string
 		kind kmsg.Key
@@ -437,7 +438,7 @@ func TestRedriveKilledInTheMiddleReplaysEachLetterOnce(t *testing.T) {
 // A second run takes over from one that hangs, which is refused when it goes on.
 func TestASecondRedriveTakesOver(t *testing.T) {
 	b := newDeadLetterFixture(t, 1)
-	want := b.produceDeadLetters(2 * RecordsPerTransaction)
+	want := b.produceDeadLetters(2 * redrive.RecordsPerTransaction)
 	held, release := b.blockRequest(kmsg.EndTxn, 3)
 	first := b.startRedrive(b.ctx)
 	b.await(held)
@@ -452,7 +453,7 @@ func TestASecondRedriveTakesOver(t *testing.T) {
 // What was replayed before an error is told, and the next run goes on behind it.
 func TestRedriveThatFailsInTheMiddleIsGoneOnWith(t *testing.T) {
 	b := newDeadLetterFixture(t, 1)
-	want := b.produceDeadLetters(3 * RecordsPerTransaction)
+	want := b.produceDeadLetters(3 * redrive.RecordsPerTransaction)
 	var passed []kmsg.Request // the takeover's, and one with letters
 	denied := b.cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.TxnOffsetCommit}, Group: "orders-dead-redrive", Err: kerr.GroupAuthorizationFailed, Count: -1, When: func(r kmsg.Request) bool {
 		if len(passed) < 2 && !slices.Contains(passed, r) {
@@ -530,7 +531,7 @@ func TestRedriveDoesNotWriteWhereKeysHaveLeft(t *testing.T) {
 	s.expand("in", 4)
 	s.send(keysUpTo(100)...)
 	leaves := keyAt(t, "leaves", 0, 2)
-	headers := letterHeaders(map[string][]byte{headerTopic: []byte("in"), headerPartition: {0, 0, 0, 0}})
+	headers := redrivetest.Headers(map[string][]byte{redrivetest.HeaderTopic: []byte("in"), redrivetest.HeaderPartition: {0, 0, 0, 0}})
 	require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "orders-dead", Key: []byte(leaves), Headers: headers}).FirstErr())
 
 	_, note := s.redrive(exitProblem)
@@ -549,7 +550,7 @@ func TestRedriveDoesNotWriteWhereKeysHaveLeft(t *testing.T) {
 // With a partitioner of the producers' own, nothing shows whether keys have left.
 func TestRedriveIntoATopicWithAPartitionerOfItsOwn(t *testing.T) {
 	b := newDeadLetterFixture(t, 1)
-	for i := range 2 * MinSampleKeys {
+	for i := range 2 * redrive.MinSampleKeys {
 		b.produceOrders(fmt.Sprintf("%d-%d=fine", i, i%2))
 	}
 	b.produceOrders("a0=bad", "b0=bad", "c0=bad", "d0=bad", "e0=bad", "f0=bad")
@@ -566,7 +567,7 @@ func TestRedriveOfOneInputsLetters(t *testing.T) {
 	b.fold("bad")
 	letter := b.read("orders-dead", 0)[0]
 	for i, h := range letter.Headers {
-		if h.Key == headerTopic {
+		if h.Key == redrivetest.HeaderTopic {
 			letter.Headers[i].Value = []byte("gone")
 		}
 	}

@@ -3,6 +3,10 @@ package main
 import (
 	"context"
 	"fmt"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/repartition"
 )
 
 var repartitionCommand = command{
@@ -52,11 +56,22 @@ ACLs: those of the service, and Alter on the snapshot topic.`,
 
 // repartitionSettings holds the options specific to repartition, and its progress.
 type repartitionSettings struct {
-	partitioner string // empty: murmur2
-	from        int    // 0 means the snapshot topic's partition count
-	settled     bool
-	drain       bool
-	reached     int // partition count reached by an earlier move of this run, or 0
+	from    int // 0 means the snapshot topic's partition count
+	settled bool
+	drain   bool
+	reached int // partition count reached by an earlier move of this run, or 0
+}
+
+// snapshotsPerTransaction trades throughput against memory. Tests lower it to interrupt a move midway.
+var snapshotsPerTransaction = 1000
+
+func (s *session) repartitionConfig() repartition.Config {
+	return repartition.Config{
+		Group: s.group, Input: s.input, Snapshots: s.snapshots, Prefix: s.prefix,
+		Partitioner: s.partitioner, From: s.repartition.from, Settled: s.repartition.settled,
+		TransactionTimeout: s.transactionTimeout, SnapshotsPerTransaction: snapshotsPerTransaction,
+		FormatKey: s.keyFormat.format, Inspect: s.inspect,
+	}
 }
 
 // repartitionRow is the JSON form of repartition.PartitionSummary.
@@ -82,48 +97,53 @@ type repartitionTotal struct {
 // for the next one.
 func runRepartition(ctx context.Context, s *session) error {
 	if s.partition >= 0 {
-		return &usageError{fmt.Errorf("--partition %d is not allowed: repartition works on all partitions together", s.partition)}
+		return &cli.UsageError{Err: fmt.Errorf("--partition %d is not allowed: repartition works on all partitions together", s.partition)}
 	}
-	if s.repartition.partitioner == cameFrom {
-		return &usageError{fmt.Errorf("--partitioner %s: only redrive accepts it; use murmur2, crc32 or fnv1a", cameFrom)}
+	if s.partitioner == partitioner.Original {
+		return &cli.UsageError{Err: fmt.Errorf("--partitioner %s: only redrive accepts it; use murmur2, crc32 or fnv1a", partitioner.Original)}
 	}
 	all, _, err := s.members(ctx)
 	members := len(all)
 	switch {
 	case err != nil:
 		return err
-	case s.redrive.dryRun:
+	case s.dryRun:
 		return s.previewRepartition(ctx, members)
 	case members > 0:
 		s.note("group %s has %d members: stop the service first (a killed instance remains a member until its session timeout), or preview the move with --dry-run; %s", s.group, members, s.repartitionProgress())
 		return errProblemFound
 	}
-	m, err := s.newMoving(ctx)
+	opts, err := s.conn.ClientOptions(s.timeout)
 	if err != nil {
 		return err
 	}
-	defer m.Close()
-	if m.movePlan, err = s.buildPlan(ctx); err != nil {
+	mover, err := repartition.NewMover(ctx, s.client, opts, s.repartitionConfig())
+	if err != nil {
+		return err
+	}
+	defer mover.Close()
+	plan, err := mover.Plan(ctx)
+	if err != nil {
 		return err
 	}
 	if s.repartition.drain {
-		return m.drain(ctx)
+		return s.drain(ctx, mover, plan)
 	}
-	if len(m.movePlan.Problems) > 0 {
-		return s.reportBlockedMove(m.movePlan, members)
+	if len(plan.Problems) > 0 {
+		return s.reportBlockedMove(plan, members)
 	}
-	s.printMovePlan(m.movePlan)
-	if m.movePlan.Done() {
+	s.printMovePlan(plan)
+	if plan.Done() {
 		s.note("all state is in the correct partitions; there is nothing to do")
 		return nil
 	}
-	if err := m.Move(ctx); err != nil {
+	if err := mover.Move(ctx); err != nil {
 		return fmt.Errorf("repartition incomplete: %w; the service cannot start until it completes. Run the command again %s", err, beforeHoldsExpire)
 	}
-	if m.movePlan.To < len(m.movePlan.partitions) {
-		s.note("state was moved to %d partitions; continuing with the next expansion", m.movePlan.To)
-		m.Close()
-		s.repartition.from, s.repartition.reached = 0, m.movePlan.To
+	if plan.To < plan.InputPartitions() {
+		s.note("state was moved to %d partitions; continuing with the next expansion", plan.To)
+		mover.Close()
+		s.repartition.from, s.repartition.reached = 0, plan.To
 		return runRepartition(ctx, s)
 	}
 	s.note("all state is in the correct partitions; start the service")
@@ -133,23 +153,23 @@ func runRepartition(ctx context.Context, s *session) error {
 // previewRepartition implements --dry-run. It fences no producer, so it is safe while the service is
 // running.
 func (s *session) previewRepartition(ctx context.Context, members int) error {
-	v, err := s.buildPlan(ctx)
+	plan, err := repartition.NewPlan(ctx, s.client, s.repartitionConfig())
 	switch {
 	case err != nil:
 		return err
-	case len(v.Problems) > 0:
-		return s.reportBlockedMove(v, members)
+	case len(plan.Problems) > 0:
+		return s.reportBlockedMove(plan, members)
 	}
-	s.printMovePlan(v)
+	s.printMovePlan(plan)
 	result, flagsToDrop := "all checks passed", "--dry-run"
-	if v.To < len(v.partitions) {
-		result = fmt.Sprintf("all checks passed for the first move, to %d partitions; the next move can only be checked afterwards", v.To)
+	if plan.To < plan.InputPartitions() {
+		result = fmt.Sprintf("all checks passed for the first move, to %d partitions; the next move can only be checked afterwards", plan.To)
 	}
 	if s.repartition.drain {
 		flagsToDrop += " and --drain"
 	}
 	switch {
-	case v.Done():
+	case plan.Done():
 		s.note("all state is in the correct partitions; there is nothing to do")
 	case members > 0:
 		s.note("%s; stop the service (group %s has %d members), and run this without %s", result, s.group, members, flagsToDrop)
@@ -171,47 +191,37 @@ func (s *session) repartitionProgress() string {
 	return "nothing was moved"
 }
 
-func (s *session) printMovePlan(v *Plan) {
-	rows := make([]repartitionRow, v.To)
-	for id := range rows {
-		rows[id].Partition, rows[id].ResumeOffset = int32(id), v.partitions[id].resumeOffset()
-	}
-	total := repartitionTotal{Total: true, DryRun: s.redrive.dryRun, From: v.From, To: v.To}
-	for key, state := range v.moves {
-		home := &rows[v.newPartition(key)]
-		rows[state.partition].KeysOut++
-		home.KeysIn++
-		home.BytesIn += int64(state.size)
-		total.Keys++
-		total.Bytes += int64(state.size)
-	}
+func (s *session) printMovePlan(plan *repartition.Plan) {
+	total := repartitionTotal{Total: true, DryRun: s.dryRun, From: plan.From, To: plan.To}
 	s.out.header("PARTITION", "GOES ON AT", "KEYS THAT LEAVE", "KEYS THAT COME", "BYTES THAT COME")
-	for _, r := range rows {
-		s.out.row(r, r.Partition, r.ResumeOffset, r.KeysOut, r.KeysIn, r.BytesIn)
+	for _, r := range plan.Summary() {
+		total.Keys += r.KeysIn
+		total.Bytes += r.BytesIn
+		s.out.row(repartitionRow(r), r.Partition, r.ResumeOffset, r.KeysOut, r.KeysIn, r.BytesIn)
 	}
 	s.out.line(total, "from %d partitions to %d, %d keys with %d bytes move", total.From, total.To, total.Keys, total.Bytes)
 }
 
 // reportBlockedMove prints the problems that block the move and the next step to take. It returns
 // errProblemFound.
-func (s *session) reportBlockedMove(v *Plan, members int) error {
-	for _, problem := range v.Problems {
+func (s *session) reportBlockedMove(plan *repartition.Plan, members int) error {
+	for _, problem := range plan.Problems {
 		s.note("%s", problem)
 	}
 	switch {
-	case !v.HasBacklog:
-	case v.DrainUnsafe:
-		s.note("the backlog cannot be drained: %d is not a multiple of %d, so old partitions have records of keys whose state is in another partition. %s", v.To, v.From, s.otherwise())
+	case !plan.HasBacklog:
+	case plan.DrainUnsafe:
+		s.note("the backlog cannot be drained: %d is not a multiple of %d, so old partitions have records of keys whose state is in another partition. %s", plan.To, plan.From, repartition.FallbackAdvice(s.input))
 	case members > 0:
 		s.note("the service is running and will process this backlog: repeat with --dry-run until all checks pass, then stop the service")
 	case s.repartition.drain: // only reached with --dry-run
 		s.note("the service must process this backlog first, but cannot start yet: run this without --dry-run and follow the printed steps")
-		s.printDrainSteps(v)
+		s.printDrainSteps(plan)
 	default:
 		s.note("the service must process this backlog first, but cannot start yet: run this with --drain and follow the printed steps")
 	}
 	s.note("%s", s.repartitionProgress())
-	if v.Held {
+	if plan.Held {
 		s.note("partitions are held by an unfinished repartition: resume it %s", beforeHoldsExpire)
 	}
 	return errProblemFound
@@ -219,19 +229,18 @@ func (s *session) reportBlockedMove(v *Plan, members int) error {
 
 // drain implements --drain: it lets the service start on the old partitions only, to process their
 // backlog.
-func (m *Mover) drain(ctx context.Context) error {
-	v := m.movePlan
-	if !v.HasBacklog || v.DrainUnsafe {
-		if len(v.Problems) > 0 {
-			return m.reportBlockedMove(v, 0)
+func (s *session) drain(ctx context.Context, mover *repartition.Mover, plan *repartition.Plan) error {
+	if !plan.HasBacklog || plan.DrainUnsafe {
+		if len(plan.Problems) > 0 {
+			return s.reportBlockedMove(plan, 0)
 		}
-		m.note("there is no backlog to drain: run this without --drain; nothing was changed")
+		s.note("there is no backlog to drain: run this without --drain; nothing was changed")
 		return errProblemFound
 	}
-	if err := m.PrepareDrain(ctx); err != nil {
+	if err := mover.PrepareDrain(ctx); err != nil {
 		return fmt.Errorf("preparing the drain: %w; run the command again %s", err, beforeHoldsExpire)
 	}
-	m.printDrainSteps(v)
+	s.printDrainSteps(plan)
 	return nil
 }
 
@@ -242,13 +251,13 @@ type drainRow struct {
 	Steps      []string `json:"steps"`
 }
 
-func (s *session) printDrainSteps(v *Plan) {
-	row := drainRow{DryRun: s.redrive.dryRun, Partitions: v.From}
-	if len(v.partitions)%v.From != 0 {
+func (s *session) printDrainSteps(plan *repartition.Plan) {
+	row := drainRow{DryRun: s.dryRun, Partitions: plan.From}
+	if plan.InputPartitions()%plan.From != 0 {
 		row.Steps = append(row.Steps, "Stop all producers until the last step. Otherwise their records would reach old partitions that do not have their keys' state.")
 	}
 	row.Steps = append(row.Steps,
-		fmt.Sprintf("Start the service with persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse). It will not report ready, because partitions %d to %d are refused.", v.From, len(v.partitions)-1),
+		fmt.Sprintf("Start the service with persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse). It will not report ready, because partitions %d to %d are refused.", plan.From, plan.InputPartitions()-1),
 		"Run this with --dry-run, and without --drain, until all checks pass.",
 		"Stop the service, and run this without --dry-run and --drain.",
 		"Start the service without that option.")
@@ -256,7 +265,7 @@ func (s *session) printDrainSteps(v *Plan) {
 	if row.DryRun {
 		when = "after a run without --dry-run"
 	}
-	text := fmt.Sprintf("The service can start with partitions 0 to %d %s. Follow these steps:", v.From-1, when)
+	text := fmt.Sprintf("The service can start with partitions 0 to %d %s. Follow these steps:", plan.From-1, when)
 	for i, step := range row.Steps {
 		text += fmt.Sprintf("\n%d. %s", i+1, step)
 	}

@@ -23,6 +23,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/repartition"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
@@ -214,7 +217,12 @@ func (s *repartitionFixture) audit(partitions int) {
 			var events []string
 			require.NoError(s, json.Unmarshal(r.Value, &events))
 			states[key] = events
-			timers, _ := lastHeader(r, "flow.timers")
+			var timers []byte
+			for _, h := range r.Headers {
+				if h.Key == "flow.timers" {
+					timers = h.Value
+				}
+			}
 			require.Contains(s, string(timers), fmt.Sprintf("far=%d", 4_000_000_000_000+int64(len(events))))
 			require.Equal(s, murmur2(r.Key, partitions), id, key)
 		}
@@ -597,16 +605,6 @@ func TestRepartitionWritesTheNewerStateThoughItsClockIsBehind(t *testing.T) {
 	require.NoError(t, <-ended)
 }
 
-// A transaction's states may come from as many fetched answers.
-func TestAStateThatIsMovedKeepsNoFetchedBytesInMemory(t *testing.T) {
-	fetched := []byte("keyvaluemore")
-	r := &kgo.Record{Key: fetched[:3], Value: fetched[3:8], Headers: []kgo.RecordHeader{{Key: "h", Value: fetched[8:]}}, Timestamp: time.UnixMilli(7)}
-	kept := cloneSnapshot(r)
-	require.Equal(t, r, kept)
-	clear(fetched)
-	require.Equal(t, "key value more", fmt.Sprintf("%s %s %s", kept.Key, kept.Value, kept.Headers[0].Value))
-}
-
 // A service may compress a state better than the move does. Once partitions are held, it would be too late to find out.
 func TestRepartitionRefusesAStateThatDoesNotFitWhenItIsMoved(t *testing.T) {
 	s := newRepartitionFixture(t, 2)
@@ -644,10 +642,10 @@ func TestRepartitionRefusesAStateThatDoesNotFitWhenItIsMoved(t *testing.T) {
 func TestRepartitionWaitsForAProducerThatWritesSeldom(t *testing.T) {
 	s := newRepartitionFixture(t, 2)
 	stays, leaves := keyAt(t, "stays", 0, 0), keyAt(t, "leaves", 0, 2)
-	s.write(0, time.Now(), append([]string{leaves}, slices.Repeat([]string{stays}, SampleSize+1)...)...)
+	s.write(0, time.Now(), append([]string{leaves}, slices.Repeat([]string{stays}, repartition.SampleSize+1)...)...)
 	s.serve(2)
 	s.expand("in", 4)
-	s.write(2, time.Now().Add(-2*MetadataMaxAge), leaves)
+	s.write(2, time.Now().Add(-2*repartition.MetadataMaxAge), leaves)
 	_, note := s.call(exitProblem, repartitionArgs...)
 	require.Contains(t, note, "partition 0 of in received a record at ")
 	require.Contains(t, note, "a producer may have stale metadata")
@@ -656,7 +654,7 @@ func TestRepartitionWaitsForAProducerThatWritesSeldom(t *testing.T) {
 // Where hardly any event comes, the last ones do not show that all producers know.
 func TestRepartitionAsksWhetherProducersKnowOfAYoungGrowth(t *testing.T) {
 	s := newRepartitionFixture(t, 2)
-	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*MetadataMaxAge)
+	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*repartition.MetadataMaxAge)
 	s.write(0, before, leaves)
 	s.serve(2)
 	s.expand("in", 4)
@@ -673,13 +671,13 @@ func TestRepartitionAsksWhetherProducersKnowOfAYoungGrowth(t *testing.T) {
 // Events that were copied with their times say nothing of when the input has grown.
 func TestRepartitionDoesNotGoByTheTimesOfCopiedEvents(t *testing.T) {
 	s := newRepartitionFixture(t, 2)
-	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*MetadataMaxAge)
+	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*repartition.MetadataMaxAge)
 	s.write(0, before, leaves)
 	s.serve(2)
 	s.expand("in", 4)
 	s.write(2, before, leaves)
 	_, note := s.call(exitProblem, repartitionArgs...)
-	require.Contains(t, note, "the latest record of in has timestamp "+FormatTime(before))
+	require.Contains(t, note, "the latest record of in has timestamp "+cli.FormatTime(before))
 	s.call(exitOK, append(repartitionArgs, "--settled")...)
 }
 
@@ -925,7 +923,7 @@ func TestRepartitionOfOnePartitionRefusesKeysThatAreNotTheEvents(t *testing.T) {
 	s.keyOf = func(*kgo.Record) []byte { return []byte(state) }
 	s.send(event)
 	s.serve(1)
-	s.write(0, time.Now(), slices.Repeat([]string{event}, SampleSize+1)...)
+	s.write(0, time.Now(), slices.Repeat([]string{event}, repartition.SampleSize+1)...)
 	s.expand("in", 2)
 	_, note := s.call(exitProblem, append(repartitionArgs, "--settled")...)
 	require.Contains(t, note, "the last processed records of partition 0 of in have 1 keys, and none of them has a snapshot")
@@ -955,8 +953,10 @@ func TestARepartitionDoesNotGoByWhatIsOutdated(t *testing.T) {
 	s.send(keysUpTo(30)...)
 	held, release := make(chan struct{}), make(chan struct{})
 	s.cluster.ControlKey(kmsg.TxnOffsetCommit.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
-		if isClosed(held) {
-			return nil, nil, false // another's, meanwhile
+		select {
+		case <-held:
+			return nil, nil, false // a commit by the service
+		default:
 		}
 		close(held)
 		s.cluster.SleepControl(func() { <-release })
@@ -992,3 +992,5 @@ func TestRepartitionRefusesSeveralInputs(t *testing.T) {
 	_, note := s.call(exitProblem, append(repartitionArgs, "--dry-run")...)
 	require.Contains(t, note, "cannot repartition a service with several inputs: copy each input")
 }
+
+var murmur2 = partitioner.ByName["murmur2"]

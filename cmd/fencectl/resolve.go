@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/hanging"
 )
 
@@ -46,9 +47,9 @@ type hangingRow struct {
 func runResolve(ctx context.Context, s *session) error {
 	switch {
 	case s.partition >= 0:
-		return &usageError{errors.New("--partition is not allowed: transactions are completed in all partitions")}
+		return &cli.UsageError{Err: errors.New("--partition is not allowed: transactions are completed in all partitions")}
 	case s.outcome != hanging.Unknown && s.transactionalID == "":
-		return &usageError{errors.New("--outcome requires --transactional-id")}
+		return &cli.UsageError{Err: errors.New("--outcome requires --transactional-id")}
 	}
 	found, incomplete := s.findHanging(ctx)
 	found = slices.DeleteFunc(found, func(t hanging.Transaction) bool { return s.transactionalID != "" && t.ID != s.transactionalID })
@@ -57,7 +58,7 @@ func runResolve(ctx context.Context, s *session) error {
 	}
 	remaining := len(found)
 	for _, t := range found {
-		if !s.redrive.dryRun && s.completeTransaction(ctx, t) {
+		if !s.dryRun && s.completeTransaction(ctx, t) {
 			remaining--
 			s.out.line(hangingRow{t, false}, "%v\n    completed", t)
 		} else {
@@ -86,12 +87,14 @@ func (s *session) completeTransaction(ctx context.Context, t hanging.Transaction
 	return err == nil
 }
 
-func (s *session) finder() hanging.Finder { return hanging.Finder{Client: s.cl, Prefix: s.prefix} }
+func (s *session) finder() hanging.Finder {
+	return hanging.Finder{Client: s.client.Kafka, Prefix: s.prefix}
+}
 
 // findHanging searches all readable topics for the service's hanging transactions. An error means
 // that there may be more than it returns.
 func (s *session) findHanging(ctx context.Context) ([]hanging.Transaction, error) {
-	topics, err := s.adm.ListTopicsWithInternal(ctx)
+	topics, err := s.client.Admin.ListTopicsWithInternal(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("listing topics: %w", err)
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/format"
 )
 
@@ -64,7 +65,7 @@ func runTransactions(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	diagnoses, err := persistence.Diagnose(ctx, s.cl, s.snapshots, partitions...)
+	diagnoses, err := persistence.Diagnose(ctx, s.client.Kafka, s.snapshots, partitions...)
 	if err != nil {
 		return err
 	}
@@ -126,7 +127,7 @@ func (s *session) printTransactions(rows []transactionRow) {
 	}
 	s.out.header("PARTITION", "TRANSACTIONAL ID", "PRODUCER ID", "EPOCH", "COORDINATOR", "STATE", "FIRST OFFSET", "STARTED", "TIMEOUT", "ENDS BY ITSELF", "HANGING")
 	for _, r := range rows {
-		ends, timeout := FormatTime(r.EndsByItself), "-"
+		ends, timeout := cli.FormatTime(r.EndsByItself), "-"
 		if r.Hanging {
 			ends = "never"
 		}
@@ -134,7 +135,7 @@ func (s *session) printTransactions(rows []transactionRow) {
 			timeout = r.Timeout.String()
 		}
 		s.out.row(r, formatNumber(int64(r.Partition)), orDash(r.TransactionalID), r.ProducerID, r.ProducerEpoch, formatNumber(int64(r.Coordinator)), orDash(r.State),
-			formatNumber(r.StartOffset), FormatTime(r.Started), timeout, ends, r.hangingCell())
+			formatNumber(r.StartOffset), cli.FormatTime(r.Started), timeout, ends, r.hangingCell())
 	}
 	for _, r := range rows {
 		if r.Advice == "" {
@@ -170,7 +171,7 @@ func (s *session) inFlightWithoutSnapshots(ctx context.Context, shown []transact
 // describeByPrefix describes the transactional IDs that begin with --prefix and a dash.
 func (s *session) describeByPrefix(ctx context.Context) (kadm.DescribedTransactions, error) {
 	prefix := s.prefix + "-"
-	listed, err := s.adm.ListTransactionsByTxPattern(ctx, nil, nil, "^"+regexp.QuoteMeta(prefix)+".*")
+	listed, err := s.client.Admin.ListTransactionsByTxPattern(ctx, nil, nil, "^"+regexp.QuoteMeta(prefix)+".*")
 	if err != nil {
 		return nil, fmt.Errorf("listing transactional IDs that begin with %s: %w", prefix, err)
 	}
@@ -179,7 +180,7 @@ func (s *session) describeByPrefix(ctx context.Context) (kadm.DescribedTransacti
 	if len(ids) == 0 { // an empty list would describe all transactions
 		return nil, nil
 	}
-	described, err := s.adm.DescribeTransactions(ctx, ids...)
+	described, err := s.client.Admin.DescribeTransactions(ctx, ids...)
 	if err != nil {
 		err = fmt.Errorf("describing transactional IDs that begin with %s: %w", prefix, err)
 	}

@@ -99,7 +99,7 @@ func isMigrated(e *persistence.MismatchError) bool {
 	return e.Mismatch == persistence.OffsetBehind && (e.Committable < 0 || e.Committable == e.Committed)
 }
 
-// Inspect runs inspector on one partition and returns only mismatches that a second inspection
+// inspect checks one partition and returns only mismatches that a second inspection
 // confirms. An inspection takes several requests, so a running service that commits between them can
 // cause a false mismatch.
 func (s *session) inspect(ctx context.Context, partition int32) (persistence.Inspection, error) {
@@ -120,7 +120,7 @@ func (s *session) inspect(ctx context.Context, partition int32) (persistence.Ins
 
 func (s *session) inspectOnce(ctx context.Context, partition int32) (persistence.Inspection, error) {
 	found, err := persistence.Inspector{
-		Client: s.cl, Group: s.group, Input: s.input, Snapshots: s.snapshots, Partitions: []int32{partition},
+		Client: s.client.Kafka, Group: s.group, Input: s.input, Snapshots: s.snapshots, Partitions: []int32{partition},
 		StallTimeout: s.timeout * 9 / 10, // leave time to diagnose a stall
 	}.Inspect(ctx)
 	if err != nil {

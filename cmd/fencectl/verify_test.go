@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
@@ -26,7 +27,7 @@ func TestVerifyWaitsForATransactionThatIsLongOpen(t *testing.T) {
 		set, err := parse(verifyCommand, []string{"--group", w.Group, "--input", w.Input, "--snapshots", w.State, "--timeout", "10m"})
 		require.NoError(t, err)
 		var out, errs bytes.Buffer
-		s := &session{settings: set, cl: w.Admin, adm: kadm.NewClient(w.Admin), out: newOutput(&out, set.json), stderr: &errs}
+		s := &session{settings: set, client: cluster.NewClient(w.Admin, t.Logf), out: newOutput(&out, set.json), stderr: &errs}
 		began := time.Now()
 		require.NoError(t, runVerify(w.Ctx, s))
 		require.Greater(t, time.Since(began), 3*time.Minute, "until the cluster has ended it")

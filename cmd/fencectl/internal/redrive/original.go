@@ -1,4 +1,4 @@
-package main
+package redrive
 
 import (
 	"bytes"
@@ -10,7 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -21,13 +21,13 @@ var errOriginalGone = errors.New("the dead letter references a record that no lo
 // originalReader fetches the records that oversized dead letters reference. It is not safe for
 // concurrent use.
 type originalReader struct {
-	*session
+	client *cluster.Client
 	topics map[string]kadm.TopicDetail // cached metadata; a missing topic has no partitions
 	stable map[TopicPartition]int64    // cached last stable offsets
 }
 
-func (s *session) originals() *originalReader {
-	return &originalReader{session: s, topics: make(map[string]kadm.TopicDetail), stable: make(map[TopicPartition]int64)}
+func newOriginalReader(client *cluster.Client) *originalReader {
+	return &originalReader{client: client, topics: make(map[string]kadm.TopicDetail), stable: make(map[TopicPartition]int64)}
 }
 
 // restoreOmitted returns l with the omitted parts filled in from the original record, or
@@ -61,7 +61,7 @@ func (l DeadLetter) matches(record *kgo.Record) bool {
 func (o *originalReader) read(ctx context.Context, origin TopicPartition, offset int64) (record *kgo.Record, err error) {
 	t, known := o.topics[origin.Topic]
 	if !known {
-		if t, err = o.Topic(ctx, origin.Topic); err != nil && !errors.Is(err, kerr.UnknownTopicOrPartition) {
+		if t, err = o.client.Topic(ctx, origin.Topic); err != nil && !errors.Is(err, kerr.UnknownTopicOrPartition) {
 			return nil, fmt.Errorf("reading the record that a dead letter references: %w", err)
 		}
 		o.topics[origin.Topic] = t
@@ -71,21 +71,13 @@ func (o *originalReader) read(ctx context.Context, origin TopicPartition, offset
 	}
 	stable, known := o.stable[origin]
 	if !known {
-		if stable, err = wire.ListOffset(ctx, o.cl, origin.Topic, origin.Partition, wire.LogEnd, true); err != nil {
-			return nil, ReadError(origin.Topic, origin.Partition, err)
+		if stable, err = wire.ListOffset(ctx, o.client.Kafka, origin.Topic, origin.Partition, wire.LogEnd, true); err != nil {
+			return nil, cluster.ReadError(origin.Topic, origin.Partition, err)
 		}
 		o.stable[origin] = stable
 	}
 	if offset >= stable { // the original was stable when it was processed, so the log was replaced
 		return nil, nil
 	}
-	c := cursor.New(o.cl, wire.Topic{Name: origin.Topic, ID: t.ID}, origin.Partition, 1) // brokers return one batch at least
-	err = o.session.readRange(ctx, c, origin.Topic, origin.Partition, offset, offset+1, func(r *kgo.Record) bool {
-		record = r
-		return false
-	})
-	if errors.Is(err, kerr.OffsetOutOfRange) || errors.Is(err, cursor.ErrRecreated) {
-		return nil, nil
-	}
-	return record, err
+	return o.client.ReadAt(ctx, t, origin.Partition, offset)
 }

@@ -32,7 +32,7 @@ func (ops operations) String() string { return strings.Join(ops.missing(0), ", "
 func (e *checker) checkACLs(ctx context.Context) {
 	acls := kmsg.NewPtrDescribeACLsRequest()
 	acls.ResourceType, acls.ResourcePatternType, acls.Operation, acls.PermissionType = kmsg.ACLResourceTypeAny, kmsg.ACLResourcePatternTypeAny, kmsg.ACLOperationAny, kmsg.ACLPermissionTypeAny
-	if resp, err := acls.RequestWith(ctx, e.cl); err == nil && errors.Is(kerr.ErrorForCode(resp.ErrorCode), kerr.SecurityDisabled) {
+	if resp, err := acls.RequestWith(ctx, e.client.Kafka); err == nil && errors.Is(kerr.ErrorForCode(resp.ErrorCode), kerr.SecurityDisabled) {
 		e.report("ACLs", statusOK, "", "the cluster has no authorizer: everything is allowed")
 		return
 	}
@@ -68,7 +68,7 @@ func (e *checker) checkTopicACLs(ctx context.Context, topic string, required ope
 	t.Topic = kmsg.StringPtr(topic)
 	r.Topics = append(r.Topics, t)
 	r.IncludeTopicAuthorizedOperations = true
-	resp, err := r.RequestWith(ctx, e.cl)
+	resp, err := r.RequestWith(ctx, e.client.Kafka)
 	authorized := int32(math.MinInt32)
 	if err == nil {
 		err = errMissingFromResponse
@@ -86,7 +86,7 @@ func (e *checker) checkGroupACLs(ctx context.Context) {
 	check := "ACLs of group " + e.group
 	r := kmsg.NewPtrHeartbeatRequest()
 	r.Group, r.MemberID, r.Generation = e.group, "fencectl", 1
-	resp, err := r.RequestWith(ctx, e.cl)
+	resp, err := r.RequestWith(ctx, e.client.Kafka)
 	if err == nil {
 		err = kerr.ErrorForCode(resp.ErrorCode)
 	}
@@ -107,7 +107,7 @@ func (e *checker) checkTransactionalIDACLs(ctx context.Context) {
 	check := "ACLs of TransactionalId " + e.prefix + "-snapshot-*"
 	r := kmsg.NewPtrDescribeTransactionsRequest()
 	r.TransactionalIDs = []string{id}
-	resp, err := r.RequestWith(ctx, e.cl)
+	resp, err := r.RequestWith(ctx, e.client.Kafka)
 	if err == nil {
 		err = errMissingFromResponse
 		for _, t := range resp.TransactionStates {
@@ -123,3 +123,5 @@ func (e *checker) checkTransactionalIDACLs(ctx context.Context) {
 		e.report(check, statusWarn, "Check that Write and Describe are allowed", "cannot check: %v", err)
 	}
 }
+
+var errMissingFromResponse = errors.New("missing from the broker's response")

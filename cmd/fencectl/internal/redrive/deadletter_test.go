@@ -1,42 +1,18 @@
-package main
+package redrive
 
 import (
-	"encoding/binary"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
-)
 
-// headers are those of a sound letter, with some replaced, added or, with nil, left
-// out.
-func letterHeaders(changed map[string][]byte) (all []kgo.RecordHeader) {
-	sound := []kgo.RecordHeader{
-		{Key: headerTopic, Value: []byte("orders")},
-		{Key: headerPartition, Value: binary.BigEndian.AppendUint32(nil, 3)},
-		{Key: headerOffset, Value: binary.BigEndian.AppendUint64(nil, 1<<40)},
-		{Key: headerTimestamp, Value: binary.BigEndian.AppendUint64(nil, uint64(ordered.UnixMilli()))},
-		{Key: headerMessage, Value: []byte("no such customer")},
-		{Key: headerKey, Value: []byte("k")},
-		{Key: headerAttempts, Value: []byte("4")},
-		{Key: headerOmitted}, // only if it is among the changed
-	}
-	for _, h := range sound {
-		v, found := changed[h.Key]
-		switch {
-		case !found && h.Value != nil:
-			all = append(all, h)
-		case v != nil:
-			all = append(all, kgo.RecordHeader{Key: h.Key, Value: v})
-		}
-	}
-	return all
-}
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive/redrivetest"
+)
 
 func TestALetterSaysWhereItsEventCameFrom(t *testing.T) {
 	own := []kgo.RecordHeader{{Key: "trace", Value: []byte("1")}, {Key: "flow.of.goods", Value: nil}, {Key: "trace", Value: []byte("2")}}
-	r := &kgo.Record{Topic: "dead", Partition: 1, Offset: 9, Key: []byte("k"), Value: nil, Timestamp: time.Now(), Headers: append(own, letterHeaders(nil)...)}
+	r := &kgo.Record{Topic: "dead", Partition: 1, Offset: 9, Key: []byte("k"), Value: nil, Timestamp: time.Now(), Headers: append(own, redrivetest.Headers(nil)...)}
 	l, err := parseDeadLetter(r)
 	require.NoError(t, err)
 	require.Equal(t, TopicPartition{"orders", 3}, l.Origin)
@@ -46,15 +22,15 @@ func TestALetterSaysWhereItsEventCameFrom(t *testing.T) {
 
 	headers := len(r.Headers)
 	e := l.replayRecord(TopicPartition{"elsewhere", l.Origin.Partition})
-	require.Equal(t, &kgo.Record{Topic: "elsewhere", Partition: 3, Key: []byte("k"), Timestamp: time.UnixMilli(ordered.UnixMilli()), Headers: own}, e)
+	require.Equal(t, &kgo.Record{Topic: "elsewhere", Partition: 3, Key: []byte("k"), Timestamp: time.UnixMilli(redrivetest.OriginalTime.UnixMilli()), Headers: own}, e)
 	require.Len(t, r.Headers, headers, "the letter is as it was")
 	require.Equal(t, headerTopic, r.Headers[3].Key)
 }
 
 // An event that was replayed with its headers, and failed again, has two sets.
 func TestTheNewestFailureCounts(t *testing.T) {
-	older := letterHeaders(map[string][]byte{headerTopic: []byte("before"), headerMessage: []byte("older")})
-	l, err := parseDeadLetter(&kgo.Record{Headers: append(older, letterHeaders(nil)...)})
+	older := redrivetest.Headers(map[string][]byte{headerTopic: []byte("before"), headerMessage: []byte("older")})
+	l, err := parseDeadLetter(&kgo.Record{Headers: append(older, redrivetest.Headers(nil)...)})
 	require.NoError(t, err)
 	require.Equal(t, "orders", l.Origin.Topic)
 	require.Equal(t, "no such customer", l.ExceptionMessage)
@@ -63,7 +39,7 @@ func TestTheNewestFailureCounts(t *testing.T) {
 
 // Spring's recoverer does not count attempts.
 func TestALetterNeedNotSayWhy(t *testing.T) {
-	l, err := parseDeadLetter(&kgo.Record{Headers: letterHeaders(map[string][]byte{headerMessage: nil, headerKey: nil, headerAttempts: nil})})
+	l, err := parseDeadLetter(&kgo.Record{Headers: redrivetest.Headers(map[string][]byte{headerMessage: nil, headerKey: nil, headerAttempts: nil})})
 	require.NoError(t, err)
 	require.Zero(t, l.ExceptionMessage)
 	require.Zero(t, l.Attempts)
@@ -91,14 +67,14 @@ func TestMalformedLettersAreRefused(t *testing.T) {
 		{"two faults", map[string][]byte{headerTopic: nil, headerOffset: nil}, "no header kafka_dlt-original-topic\nno header kafka_dlt-original-offset"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			_, err := parseDeadLetter(&kgo.Record{Topic: "dead", Headers: letterHeaders(tc.changed)})
+			_, err := parseDeadLetter(&kgo.Record{Topic: "dead", Headers: redrivetest.Headers(tc.changed)})
 			require.ErrorContains(t, err, tc.want)
 		})
 	}
 }
 
 func TestTheLetterOfATimerHasNoEvent(t *testing.T) {
-	l, err := parseDeadLetter(&kgo.Record{Headers: letterHeaders(map[string][]byte{headerOffset: nil, headerTimestamp: nil})})
+	l, err := parseDeadLetter(&kgo.Record{Headers: redrivetest.Headers(map[string][]byte{headerOffset: nil, headerTimestamp: nil})})
 	require.NoError(t, err)
-	require.False(t, new(redriveSettings).selects(l))
+	require.False(t, new(Config).selects(l))
 }

@@ -1,10 +1,9 @@
-package main
+package connection
 
 import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -14,6 +13,8 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 	"github.com/twmb/franz-go/pkg/sasl/scram"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 )
 
 // mechanisms maps each value of --sasl to its constructor.
@@ -31,63 +32,62 @@ var mechanisms = map[string]func(user, password string) sasl.Mechanism{
 
 // ClientOptions returns the kgo options for the seed brokers, TLS and SASL. It returns a
 // *cli.UsageError if a certificate or key cannot be loaded.
-func (s *settings) ClientOptions() ([]kgo.Opt, error) {
+// timeout is the time limit of the whole command, from which the dial timeout is derived.
+func (c *Config) ClientOptions(timeout time.Duration) ([]kgo.Opt, error) {
 	opts := []kgo.Opt{
-		kgo.SeedBrokers(s.brokers...), kgo.ClientID("fencectl"), kgo.DisableClientMetrics(),
-		kgo.DialTimeout(min(s.timeout/3, 10*time.Second)),
+		kgo.SeedBrokers(c.Brokers...), kgo.ClientID("fencectl"), kgo.DisableClientMetrics(),
+		kgo.DialTimeout(min(timeout/3, 10*time.Second)),
 	}
-	if s.tls {
-		config, err := s.tlsConfig()
+	if c.TLS {
+		config, err := c.tlsConfig()
 		if err != nil {
 			return nil, err
 		}
 		opts = append(opts, kgo.DialTLSConfig(config))
 	}
-	if s.sasl != "" {
-		opts = append(opts, kgo.SASL(mechanisms[s.sasl](s.saslUser, s.saslPassword)))
+	if c.Mechanism != "" {
+		opts = append(opts, kgo.SASL(mechanisms[c.Mechanism](c.User, c.Password)))
 	}
 	return opts, nil
 }
 
 // Connect creates a client and blocks until a broker responds to it. The caller must close the
 // client.
-func connect(ctx context.Context, s *settings) (*kgo.Client, error) {
-	opts, err := s.ClientOptions()
+func (c *Config) Connect(ctx context.Context, timeout time.Duration) (*kgo.Client, error) {
+	opts, err := c.ClientOptions(timeout)
 	if err != nil {
 		return nil, err
 	}
 	// Stop retrying before the command times out, so that the user sees the underlying error instead of
 	// a timeout.
-	cl, err := kgo.NewClient(append(opts, kgo.RetryTimeout(s.timeout/2))...)
+	cl, err := kgo.NewClient(append(opts, kgo.RetryTimeout(timeout/2))...)
 	if err != nil {
-		return nil, &usageError{err}
+		return nil, &cli.UsageError{Err: err}
 	}
 	if err := cl.Ping(ctx); err != nil {
 		cl.Close()
-		return nil, fmt.Errorf("cannot connect to %s: %w", strings.Join(s.brokers, ","), err)
+		return nil, fmt.Errorf("cannot connect to %s: %w", strings.Join(c.Brokers, ","), err)
 	}
 	return cl, nil
 }
 
-func (s *settings) tlsConfig() (*tls.Config, error) {
-	config := &tls.Config{ServerName: s.tlsServerName}
-	if s.tlsCA != "" {
-		pem, err := os.ReadFile(s.tlsCA)
+func (c *Config) tlsConfig() (*tls.Config, error) {
+	config := &tls.Config{ServerName: c.ServerName}
+	if c.CAFile != "" {
+		pem, err := os.ReadFile(c.CAFile)
 		if err != nil {
-			return nil, &usageError{fmt.Errorf("--tls-ca: %w", err)}
+			return nil, &cli.UsageError{Err: fmt.Errorf("--tls-ca: %w", err)}
 		}
 		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, &usageError{fmt.Errorf("--tls-ca %q: the file contains no PEM certificate", s.tlsCA)}
+			return nil, &cli.UsageError{Err: fmt.Errorf("--tls-ca %q: the file contains no PEM certificate", c.CAFile)}
 		}
 	}
-	if s.tlsCert != "" {
-		pair, err := tls.LoadX509KeyPair(s.tlsCert, s.tlsKey)
+	if c.CertFile != "" {
+		pair, err := tls.LoadX509KeyPair(c.CertFile, c.KeyFile)
 		if err != nil {
-			return nil, &usageError{fmt.Errorf("--tls-cert %q, --tls-key %q: %w", s.tlsCert, s.tlsKey, err)}
+			return nil, &cli.UsageError{Err: fmt.Errorf("--tls-cert %q, --tls-key %q: %w", c.CertFile, c.KeyFile, err)}
 		}
 		config.Certificates = []tls.Certificate{pair}
 	}
 	return config, nil
 }
-
-var errMissingFromResponse = errors.New("missing from the broker's response")

@@ -1,9 +1,10 @@
-package main
+package redrive
 
 import (
 	"cmp"
 	"context"
 	"errors"
+	"io"
 	"log/slog"
 	"slices"
 	"sync"
@@ -12,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 )
 
 const (
@@ -30,8 +32,7 @@ const (
 // replayer is the handler of a stateless persistence.Module that executes a Plan. It is not a
 // flow.Transform because it must stop at the last planned offset.
 type replayer struct {
-	*session
-	plan redrivePlan
+	plan *Plan
 	stop context.CancelFunc // cancels Module.Run
 
 	mu      sync.Mutex
@@ -42,26 +43,22 @@ type replayer struct {
 // Replay executes the plan, which must have no Problems, and blocks until it finishes or ctx is
 // done. opts are the connection options, and warnings are logged to logOutput. The Tally counts what
 // was committed, even if there is an error.
-func (s *session) replay(ctx context.Context, p redrivePlan) (Tally, error) {
-	opts, err := s.ClientOptions()
-	if err != nil {
-		return newTally(), err
-	}
+func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) (Tally, error) {
 	m, err := persistence.New(
 		persistence.Kafka(opts...),
-		persistence.Kafka(kgo.ConsumerGroup(s.group), kgo.ConsumeTopics(s.redrive.Topic), kgo.RecordPartitioner(kgo.ManualPartitioner()),
+		persistence.Kafka(kgo.ConsumerGroup(p.cfg.Group), kgo.ConsumeTopics(p.cfg.Topic), kgo.RecordPartitioner(kgo.ManualPartitioner()),
 			kgo.ProducerBatchMaxBytes(maxBatchBytes), kgo.InstanceID(instanceID), kgo.Balancers(kgo.RangeBalancer()), kgo.SessionTimeout(sessionTimeout)),
 		persistence.Stateless(),
-		persistence.TransactionalIDPrefix(s.prefix),
+		persistence.TransactionalIDPrefix(p.cfg.Prefix),
 		persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept), // retention may have deleted dead letters
-		persistence.Logger(slog.New(slog.NewTextHandler(s.stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))),
+		persistence.Logger(slog.New(slog.NewTextHandler(logOutput, &slog.HandlerOptions{Level: slog.LevelWarn}))),
 	)
 	if err != nil {
-		return newTally(), &usageError{err}
+		return newTally(), &cli.UsageError{Err: err}
 	}
 	runCtx, stop := context.WithCancel(ctx)
 	defer stop()
-	r := &replayer{session: s, plan: p, stop: stop, pending: make(map[int32]bool), tally: newTally()}
+	r := &replayer{plan: p, stop: stop, pending: make(map[int32]bool), tally: newTally()}
 	for id := range p.lastOffsets {
 		r.pending[id] = true
 	}
@@ -81,7 +78,7 @@ func (s *session) replay(ctx context.Context, p redrivePlan) (Tally, error) {
 // until the partition is revoked.
 func (r *replayer) handlePartition(ctx context.Context, p *persistence.Partition) error {
 	last, planned := r.plan.lastOffsets[p.ID()]
-	originals := r.originals()
+	originals := newOriginalReader(r.plan.client)
 	for done := !planned || p.Resume() > last; !done; {
 		records, err := p.Poll(ctx)
 		if err != nil {
@@ -124,7 +121,7 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 		case err != nil: // only with SkipMalformed; otherwise the plan has a problem
 			tally.Malformed++
 			continue
-		case !r.redrive.selects(l):
+		case !r.plan.cfg.selects(l):
 			tally.Skipped++
 			continue
 		}
@@ -135,7 +132,7 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 			return 0, err
 		default:
 			record := l.replayRecord(r.destination(l))
-			if r.redrive.UseCurrentTime {
+			if r.plan.cfg.UseCurrentTime {
 				record.Timestamp = time.Time{}
 			}
 			sent = append(sent, l)
@@ -165,7 +162,7 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 
 // destination returns the partition for l, using the partition counts seen by the plan.
 func (r *replayer) destination(l DeadLetter) TopicPartition {
-	return r.redrive.destination(l, r.plan.targets[cmp.Or(r.redrive.TargetTopic, l.Origin.Topic)], r.repartition.partitioner)
+	return r.plan.cfg.destination(l, r.plan.targets[cmp.Or(r.plan.cfg.TargetTopic, l.Origin.Topic)])
 }
 
 // finish marks a partition as done, and stops the run after the last one.

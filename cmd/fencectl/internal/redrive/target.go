@@ -1,4 +1,4 @@
-package main
+package redrive
 
 import (
 	"bytes"
@@ -15,46 +15,46 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/internal/cursor"
-	"github.com/kafkafence/persistence/internal/wire"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
 )
 
 // target holds the limits of a topic that records are replayed to, and statistics about those
 // records.
 type target struct {
-	partitions       int           // 0 if the topic does not exist
-	retention        time.Duration // 0 if unlimited, unknown or irrelevant because of Config.UseCurrentTime
-	maxMessageBytes  int           // max.message.bytes, or 0 if unknown
-	firstByPartition map[int32]DeadLetter
-	expired          int            // number of records older than the retention
-	misplaced        map[string]int // per partitioner, the number of records that it would place in another partition
+	partitions       int                  // 0 if the topic does not exist
+	retention        time.Duration        // 0 if unlimited, unknown or irrelevant because of Config.UseCurrentTime
+	maxMessageBytes  int                  // max.message.bytes, or 0 if unknown
+	firstByPartition map[int32]DeadLetter // first dead letter for each partition, for error messages
+	expired          int                  // number of records older than the retention
+	misplaced        map[string]int       // per partitioner, the number of records that it would place in another partition
 }
 
 // destination returns the partition that l is replayed to: the one that the configured partitioner
 // chooses, or else the original partition number.
-func (s *redriveSettings) destination(l DeadLetter, to *target, partitioner string) TopicPartition {
-	destination := TopicPartition{cmp.Or(s.TargetTopic, l.Origin.Topic), l.Origin.Partition}
-	if partitioners[partitioner] != nil && len(l.Key) > 0 && to.partitions > 0 {
-		destination.Partition = partitioners[partitioner](l.Key, to.partitions)
+func (c *Config) destination(l DeadLetter, to *target) TopicPartition {
+	destination := TopicPartition{cmp.Or(c.TargetTopic, l.Origin.Topic), l.Origin.Partition}
+	if partitioner.ByName[c.Partitioner] != nil && len(l.Key) > 0 && to.partitions > 0 {
+		destination.Partition = partitioner.ByName[c.Partitioner](l.Key, to.partitions)
 	}
 	return destination
 }
 
 // targetFor returns the target topic of l, and describes the topic on first use.
-func (p *redrivePlan) targetFor(ctx context.Context, s *session, l DeadLetter) (*target, error) {
-	name := cmp.Or(s.redrive.TargetTopic, l.Origin.Topic)
+func (p *Plan) targetFor(ctx context.Context, l DeadLetter) (*target, error) {
+	name := cmp.Or(p.cfg.TargetTopic, l.Origin.Topic)
 	if known := p.targets[name]; known != nil {
 		return known, nil
 	}
-	t, err := s.Topic(ctx, name)
+	t, err := p.client.Topic(ctx, name)
 	if err != nil && !errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return nil, err
 	}
 	to := &target{partitions: len(t.Partitions), firstByPartition: make(map[int32]DeadLetter), misplaced: make(map[string]int)}
 	if to.partitions > 0 {
-		settings, _ := s.TopicConfig(ctx, name)
+		settings, _ := p.client.TopicConfig(ctx, name)
 		to.maxMessageBytes, _ = strconv.Atoi(settings["max.message.bytes"])
-		if !s.redrive.UseCurrentTime {
+		if !p.cfg.UseCurrentTime {
 			to.retention = retention(settings)
 		}
 	}
@@ -73,9 +73,6 @@ func retention(config map[string]string) time.Duration {
 	return time.Duration(ms) * time.Millisecond
 }
 
-// BatchOverhead is the size in bytes of a Kafka record batch header.
-const BatchOverhead = 61
-
 // checkSize returns an error if the record exceeds the topic's max.message.bytes even after
 // compression.
 func (t *target) checkSize(l DeadLetter) error {
@@ -83,7 +80,7 @@ func (t *target) checkSize(l DeadLetter) error {
 	for _, h := range l.replayRecord(l.Origin).Headers {
 		raw = append(append(raw, h.Key...), h.Value...)
 	}
-	if t.maxMessageBytes == 0 || BatchOverhead+len(raw) <= t.maxMessageBytes {
+	if t.maxMessageBytes == 0 || cluster.BatchOverhead+len(raw) <= t.maxMessageBytes {
 		return nil
 	}
 	snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression()) // kgo's default, which Replay uses
@@ -91,7 +88,7 @@ func (t *target) checkSize(l DeadLetter) error {
 		return err
 	}
 	compressed, _ := snappy.Compress(new(bytes.Buffer), raw)
-	if size := BatchOverhead + len(compressed); size > t.maxMessageBytes {
+	if size := cluster.BatchOverhead + len(compressed); size > t.maxMessageBytes {
 		return fmt.Errorf("%w: %d bytes, but the topic's max.message.bytes is %d", kerr.MessageTooLarge, size, t.maxMessageBytes)
 	}
 	return nil
@@ -105,7 +102,7 @@ func (t *target) add(l DeadLetter, to TopicPartition) {
 	if t.retention > 0 && l.OriginalTime.UnixMilli() >= 0 && time.Since(l.OriginalTime) > t.retention { // a negative value means no timestamp
 		t.expired++
 	}
-	for name, partitionFor := range partitioners {
+	for name, partitionFor := range partitioner.ByName {
 		if len(l.Key) > 0 && t.partitions > 0 && partitionFor(l.Key, t.partitions) != to.Partition {
 			t.misplaced[name]++
 		}
@@ -114,9 +111,9 @@ func (t *target) add(l DeadLetter, to TopicPartition) {
 
 // checkTargets returns the problems that block the replay: missing topics or partitions, records
 // older than the retention, and keys that now belong in other partitions.
-func (s *session) checkTargets(ctx context.Context, targets map[string]*target) (problems []error) {
-	for _, name := range slices.Sorted(maps.Keys(targets)) {
-		t := targets[name]
+func (p *Plan) checkTargets(ctx context.Context) (problems []error) {
+	for _, name := range slices.Sorted(maps.Keys(p.targets)) {
+		t := p.targets[name]
 		for _, id := range slices.Sorted(maps.Keys(t.firstByPartition)) {
 			switch l := t.firstByPartition[id]; {
 			case t.partitions == 0:
@@ -130,21 +127,24 @@ func (s *session) checkTargets(ctx context.Context, targets map[string]*target) 
 		if t.expired > 0 {
 			problems = append(problems, fmt.Errorf("%d records are older than the retention of topic %s (retention.ms: %v) and could be deleted before they are consumed: pass --now to use the current time, or raise retention.ms", t.expired, name, t.retention))
 		}
-		if s.repartition.partitioner != "" || t.partitions < 2 {
+		if p.cfg.Partitioner != "" || t.partitions < 2 {
 			continue
 		}
-		detected := s.detectPartitioner(ctx, name, t.partitions)
-		switch n := t.misplaced[cmp.Or(detected, "murmur2")]; {
+		detected := p.detectPartitioner(ctx, name, t.partitions)
+		switch n := t.misplaced[cmp.Or(detected, partitioner.Default)]; {
 		case n > 0 && detected != "":
 			problems = append(problems, fmt.Errorf("%d records came from partitions of topic %s where their keys no longer belong, so the service would process them with empty state. Pass --partitioner %s to partition by key, or --partitioner %s to keep the original partitions",
-				n, name, detected, cameFrom))
+				n, name, detected, partitioner.Original))
 		case n > 0:
-			s.note("%d records go back to partitions of topic %s where their keys do not belong according to murmur2 (Java, franz-go); if partitions were added, pass --partitioner",
+			p.client.Note("%d records go back to partitions of topic %s where their keys do not belong according to murmur2 (Java, franz-go); if partitions were added, pass --partitioner",
 				n, name)
 		}
 	}
 	return problems
 }
+
+// sampleSize is the number of offsets that detectPartitioner reads.
+const sampleSize = 1000
 
 // MinSampleKeys is the number of distinct keys needed to detect a partitioner. Fewer could all fit
 // the wrong one by chance.
@@ -154,24 +154,19 @@ const MinSampleKeys = 10
 // partition. Only that partition is certain to have been written entirely under the current
 // partition count. The result is empty if no known partitioner fits, there are too few keys, or the
 // partition cannot be read.
-func (s *session) detectPartitioner(ctx context.Context, topic string, partitions int) string {
+func (p *Plan) detectPartitioner(ctx context.Context, topic string, partitions int) string {
 	last := int32(partitions - 1)
-	start, end, err := s.OffsetRange(ctx, topic, last)
-	if err != nil {
-		return ""
-	}
 	seen := make(map[string]bool)
-	c := cursor.New(s.cl, wire.Topic{Name: topic}, last, fetchBytes).Raw() // which waits for no transaction
-	err = s.readRange(ctx, c, topic, last, max(start, end-SampleSize), end, visitAll(func(r *kgo.Record) {
+	err := p.client.ReadTail(ctx, topic, last, sampleSize, func(r *kgo.Record) {
 		if len(r.Key) > 0 && !r.Attrs.IsControl() {
 			seen[string(r.Key)] = true
 		}
-	}))
+	})
 	if err != nil || len(seen) < MinSampleKeys {
 		return ""
 	}
 	keys := slices.Collect(maps.Keys(seen))
-	for name, partitionFor := range partitioners {
+	for name, partitionFor := range partitioner.ByName {
 		if !slices.ContainsFunc(keys, func(key string) bool { return partitionFor([]byte(key), partitions) != last }) {
 			return name
 		}

@@ -1,0 +1,165 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// fetchBytes is the size limit of a fetch request.
+const fetchBytes = 4 << 20
+
+// ReadCommitted calls visit for each committed record of a partition, in offset order. It does not
+// wait for an open transaction: it stops at the last stable offset and says so through Note.
+func (c *Client) ReadCommitted(ctx context.Context, t kadm.TopicDetail, partition int32, visit func(*kgo.Record)) error {
+	return c.ReadCommittedFrom(ctx, t, partition, 0, visitAll(visit))
+}
+
+// visitAll adapts visit to a callback that never stops the read.
+func visitAll(visit func(*kgo.Record)) func(*kgo.Record) (more bool) {
+	return func(r *kgo.Record) bool {
+		visit(r)
+		return true
+	}
+}
+
+// ReadCommittedFrom is like ReadCommitted, but starts at from or the log start offset, whichever is
+// higher, and stops when visit returns false.
+func (c *Client) ReadCommittedFrom(ctx context.Context, t kadm.TopicDetail, partition int32, from int64, visit func(*kgo.Record) (more bool)) error {
+	start, end, err := c.OffsetRange(ctx, t.Topic, partition)
+	if err != nil {
+		return err
+	}
+	stable, err := wire.ListOffset(ctx, c.Kafka, t.Topic, partition, wire.LogEnd, true)
+	if err != nil {
+		return ReadError(t.Topic, partition, err)
+	}
+	if stable < end {
+		c.Note("partition %d of %s has an open transaction: reading only up to the last stable offset %d (high watermark %d); for details, run fencectl transactions",
+			partition, t.Topic, stable, end)
+		end = stable
+	}
+	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
+	defer cur.ReadAhead(ctx)()
+	return c.readRange(ctx, cur, t.Topic, partition, max(start, from), end, visit)
+}
+
+// ReadUncommitted calls visit for every record of a partition up to the high watermark, including
+// aborted records, open transactions and transaction markers.
+func (c *Client) ReadUncommitted(ctx context.Context, t kadm.TopicDetail, partition int32, visit func(*kgo.Record)) error {
+	start, end, err := c.OffsetRange(ctx, t.Topic, partition)
+	if err != nil {
+		return err
+	}
+	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes).Raw()
+	return c.readRange(ctx, cur, t.Topic, partition, start, end, visitAll(visit))
+}
+
+// OffsetRange returns a partition's log start offset and high watermark.
+func (c *Client) OffsetRange(ctx context.Context, topic string, partition int32) (start, end int64, err error) {
+	if start, err = wire.ListOffset(ctx, c.Kafka, topic, partition, wire.LogStart, false); err == nil {
+		end, err = wire.ListOffset(ctx, c.Kafka, topic, partition, wire.LogEnd, false)
+	}
+	return start, end, ReadError(topic, partition, err)
+}
+
+// readRange visits the records with offsets in [from, to). It retries empty responses and transient
+// errors until ctx is done.
+func (c *Client) readRange(ctx context.Context, cur *cursor.Cursor, topic string, partition int32, from, to int64, visit func(*kgo.Record) (more bool)) error {
+	for position := from; position < to; {
+		batch, err := cur.Fetch(ctx, position)
+		switch {
+		case err == nil && batch.Next > position:
+			for _, r := range batch.Records {
+				if r.Offset < to && !visit(r) {
+					return nil
+				}
+			}
+			position = batch.Next
+		case err != nil && !IsTransient(err):
+			return ReadError(topic, partition, err)
+		default: // the leader is changing or has not caught up
+			select {
+			case <-time.After(20 * time.Millisecond):
+			case <-ctx.Done():
+				return ReadError(topic, partition, errors.Join(context.Cause(ctx), err))
+			}
+		}
+	}
+	return nil
+}
+
+// IsTransient reports whether a retry may succeed. Errors without a Kafka error code, such as
+// network errors, are transient unless the topic was recreated.
+func IsTransient(err error) bool {
+	var kafkaErr *kerr.Error
+	if errors.As(err, &kafkaErr) {
+		return kafkaErr.Retriable
+	}
+	return !errors.Is(err, cursor.ErrRecreated)
+}
+
+// ReadError adds the topic and partition to err. It returns nil if err is nil.
+func ReadError(topic string, partition int32, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("reading partition %d of topic %s: %w", partition, topic, err)
+}
+
+// ReadStable is like ReadCommittedFrom, but reads up to the current high watermark. It first blocks
+// until all transactions below that offset have ended, or ctx is done.
+func (c *Client) ReadStable(ctx context.Context, t kadm.TopicDetail, partition int32, from int64, visit func(*kgo.Record) (more bool)) error {
+	start, end, err := c.OffsetRange(ctx, t.Topic, partition)
+	if err != nil {
+		return err
+	}
+	for stable := int64(-1); stable < end; {
+		if stable, err = wire.ListOffset(ctx, c.Kafka, t.Topic, partition, wire.LogEnd, true); err != nil {
+			return ReadError(t.Topic, partition, err)
+		}
+		if stable >= end {
+			break
+		}
+		select {
+		case <-time.After(5 * time.Millisecond):
+		case <-ctx.Done():
+			return ReadError(t.Topic, partition, fmt.Errorf("waiting for the open transaction at offset %d (see `fencectl transactions --snapshots %s`): %w", stable, t.Topic, context.Cause(ctx)))
+		}
+	}
+	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
+	defer cur.ReadAhead(ctx)()
+	return c.readRange(ctx, cur, t.Topic, partition, max(start, from), end, visit)
+}
+
+// ReadTail is like ReadUncommitted, but reads only the last n offsets.
+func (c *Client) ReadTail(ctx context.Context, topic string, partition int32, n int64, visit func(*kgo.Record)) error {
+	start, end, err := c.OffsetRange(ctx, topic, partition)
+	if err != nil {
+		return err
+	}
+	cur := cursor.New(c.Kafka, wire.Topic{Name: topic}, partition, fetchBytes).Raw()
+	return c.readRange(ctx, cur, topic, partition, max(start, end-n), end, visitAll(visit))
+}
+
+// ReadAt returns the committed record at offset, which must be below the last stable offset. It returns nil if the
+// record was aborted or removed, or if the topic was recreated.
+func (c *Client) ReadAt(ctx context.Context, t kadm.TopicDetail, partition int32, offset int64) (record *kgo.Record, err error) {
+	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, 1) // brokers return at least one batch
+	err = c.readRange(ctx, cur, t.Topic, partition, offset, offset+1, func(r *kgo.Record) bool {
+		record = r
+		return false
+	})
+	if errors.Is(err, kerr.OffsetOutOfRange) || errors.Is(err, cursor.ErrRecreated) {
+		return nil, nil
+	}
+	return record, err
+}

@@ -1,0 +1,22 @@
+// Package partitioner maps the values of --partitioner to the default partitioners of Kafka clients.
+package partitioner
+
+import (
+	"github.com/kafkafence/persistence/internal/placement"
+)
+
+const (
+	// Default is the partitioner that is assumed when the user names none.
+	Default = "murmur2"
+	// Original makes redrive keep each record's original partition. It is not in ByName.
+	Original = "original"
+)
+
+// ByName holds the known partitioners. Each returns a key's partition among n. The map must not be modified.
+var ByName = func() map[string]func(key []byte, n int) int32 {
+	all := make(map[string]func([]byte, int) int32)
+	for _, p := range placement.Known {
+		all[p.Flag] = func(key []byte, n int) int32 { return int32(p.Place(key, n)) }
+	}
+	return all
+}()

@@ -1,0 +1,41 @@
+package redrive
+
+// Tally counts dead letters by outcome.
+type Tally struct {
+	Replayed  map[TopicPartition]int // replayed records by target partition
+	Skipped   int                    // dead letters that were filtered out or have no record
+	Malformed int                    // invalid records skipped because of Config.SkipMalformed
+	Failures  []Failure              // selected dead letters that cannot be replayed
+}
+
+func newTally() Tally { return Tally{Replayed: make(map[TopicPartition]int)} }
+
+func (t *Tally) add(other Tally) {
+	for to, n := range other.Replayed {
+		t.Replayed[to] += n
+	}
+	t.Skipped += other.Skipped
+	t.Malformed += other.Malformed
+	t.Failures = append(t.Failures, other.Failures...)
+}
+
+// TotalReplayed returns the number of replayed records in all partitions.
+func (t *Tally) TotalReplayed() (n int) {
+	for _, count := range t.Replayed {
+		n += count
+	}
+	return n
+}
+
+// Failure is a dead letter that cannot be replayed. It does not block the others.
+type Failure struct {
+	Partition      int32 // partition of the dead letter
+	Offset         int64 // offset of the dead letter
+	Origin         TopicPartition
+	OriginalOffset int64
+	Err            error
+}
+
+func (t *Tally) addFailure(l DeadLetter, err error) {
+	t.Failures = append(t.Failures, Failure{Partition: l.Partition, Offset: l.Offset, Origin: l.Origin, OriginalOffset: l.OriginalOffset, Err: err})
+}

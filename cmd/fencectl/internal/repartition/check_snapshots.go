@@ -1,0 +1,194 @@
+package repartition
+
+import (
+	"bytes"
+	"context"
+	"math"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// checkConsistency adds a problem for each mismatch between offsets and snapshots. The move rewrites
+// the commit metadata, which could hide a mismatch from later takeovers.
+func (p *Plan) checkConsistency(ctx context.Context) error {
+	for id := range p.From {
+		if p.partitions[id].held {
+			continue
+		}
+		found, err := p.cfg.Inspect(ctx, int32(id))
+		if err != nil {
+			return err
+		}
+		for _, m := range found.Mismatches {
+			p.addProblem("partition %d of %s is inconsistent with its snapshots (%v); fix that first, as advised by fencectl verify", id, p.cfg.Input, m)
+		}
+	}
+	return nil
+}
+
+// scanSnapshots reads a snapshot partition and adds the keys that must leave it to the plan. It adds
+// a problem if the keys do not fit the partitioner or the input's record keys.
+func (p *Plan) scanSnapshots(ctx context.Context, partition int32) error {
+	input := &p.partitions[partition]
+	leaving := make(map[string]snapshotRef) // keys that belong in another partition
+	recent, err := p.recentKeys(ctx, partition)
+	if err != nil {
+		return err
+	}
+	snapshots, keysMatch := 0, len(recent) == 0
+	err = p.client.ReadStable(ctx, p.snapshots, partition, 0, func(r *kgo.Record) bool {
+		if len(r.Key) == 0 {
+			return true
+		}
+		key := string(r.Key)
+		_, source, _ := format.SplitHeaders(r.Headers)
+		snapshots, keysMatch = snapshots+1, keysMatch || recent[key]
+		delete(input.tombstones, key)
+		if r.Value == nil && source >= input.resumeOffset() {
+			input.tombstones[key] = source // also needed for a key that moves back to this partition
+		}
+		if p.newPartition(key) == partition {
+			return true
+		}
+		if r.Value != nil {
+			moved := snapshotRef{partition: partition, offset: r.Offset, sourceOffset: source, size: recordSize(r), timestamp: r.Timestamp}
+			if moved.size > p.maxMessageBytes/2 && p.maxMessageBytes > 0 { // compress only the few snapshots near the limit
+				if n := p.movedSize(r); n > p.maxMessageBytes {
+					moved.requiredLimit = n
+				}
+			}
+			leaving[key] = moved
+			return true
+		}
+		delete(leaving, key)
+		return true
+	})
+	if err != nil {
+		return err
+	}
+	if snapshots > 0 && !keysMatch {
+		p.addProblem("the last processed records of partition %d of %s have %d keys, and none of them has a snapshot. If state is keyed by record key, let the service process one more record that changes state, and retry. %s",
+			partition, p.cfg.Input, len(recent), FallbackAdvice(p.cfg.Input))
+	}
+	// With one partition, any key fits any partitioner, so only input records can reveal custom state
+	// keys.
+	if p.From == 1 && partition == 0 && len(recent) == 0 && len(leaving) > 0 && p.cfg.Partitioner == "" {
+		p.addProblem("%s had one partition and retains no processed record with a key, so it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
+			p.cfg.Input, p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))
+	}
+	misplaced, example := 0, ""
+	for key, snapshot := range leaving {
+		if p.oldPartition(key) == partition {
+			p.moves[key] = snapshot
+			continue
+		}
+		misplaced++
+		example = key
+	}
+	switch {
+	case misplaced == 0:
+	case p.From == p.To:
+		p.addProblem("partition %d of %s has state for %d keys that belong in other partitions, such as %s, although both topics have %d partitions. If partitions were added, pass the previous count with --from; otherwise the producers do not use --partitioner %s, or state is not keyed by record key",
+			partition, p.cfg.Snapshots, misplaced, p.cfg.FormatKey([]byte(example)), p.To, p.cfg.partitionerName())
+	default:
+		p.addProblem("partition %d of %s has state for %d keys that --partitioner %s puts elsewhere, both with %d partitions and with %d, such as %s: pass the producers' partitioner. %s",
+			partition, p.cfg.Snapshots, misplaced, p.cfg.partitionerName(), p.From, p.To, p.cfg.FormatKey([]byte(example)), FallbackAdvice(p.cfg.Input))
+	}
+	return nil
+}
+
+func recordSize(r *kgo.Record) int {
+	n := len(r.Key) + len(r.Value)
+	for _, h := range r.Headers {
+		n += len(h.Key) + len(h.Value)
+	}
+	return n
+}
+
+// movedSize returns an upper bound on the size of a batch that holds only the moved snapshot. This
+// can exceed its current size: the service may use better compression, and the last snapshot of a
+// transaction gets extra headers.
+func (p *Plan) movedSize(r *kgo.Record) int {
+	user, _, _ := format.SplitHeaders(r.Headers)
+	moved := kmsg.Record{Length: math.MaxInt32, Key: r.Key, Value: r.Value}
+	headers := format.AppendCommittable(format.NewHeaders(1).Of(user, math.MaxInt64), math.MaxInt64, format.TopicID(p.input.ID))
+	for _, h := range format.AppendStreamTime(headers, format.Primary, p.streamTimeAfterMove(int(p.newPartition(string(r.Key))))) {
+		moved.Headers = append(moved.Headers, kmsg.Header{Key: h.Key, Value: h.Value})
+	}
+	raw := moved.AppendTo(nil)
+	size := len(raw)
+	if snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression()); err == nil { // the codec that NewMover configures
+		compressed, _ := snappy.Compress(new(bytes.Buffer), raw)
+		size = min(size, len(compressed))
+	}
+	return cluster.BatchOverhead + size
+}
+
+// checkSizes adds a problem if a moved snapshot would exceed max.message.bytes. Finding that out
+// during the move would leave the partitions held.
+func (p *Plan) checkSizes() {
+	largest := ""
+	for key, snapshot := range p.moves {
+		if snapshot.requiredLimit > p.moves[largest].requiredLimit {
+			largest = key
+		}
+	}
+	if n := p.moves[largest].requiredLimit; n > 0 {
+		p.addProblem("the snapshot of key %s needs up to %d bytes when moved, but the limit of topic %s is %d: raise its max.message.bytes to %d or more, and retry",
+			p.cfg.FormatKey([]byte(largest)), n, p.cfg.Snapshots, p.maxMessageBytes, n)
+	}
+}
+
+// checkTargets adds a problem if the service has already processed moving keys in their new
+// partitions, starting from empty state.
+func (p *Plan) checkTargets(ctx context.Context) error {
+	targets := make(map[int32]bool)
+	for key := range p.moves {
+		targets[p.newPartition(key)] = true
+	}
+	for id := range targets {
+		if input := p.partitions[id]; int(id) >= p.From && !input.held && input.committed.Offset > 0 && input.committed.Offset != input.start {
+			p.addProblem("partition %d of %s was processed up to offset %d before state was moved there, so its keys restarted with empty state. %s", id, p.cfg.Input, input.committed.Offset, restoreAdvice)
+		}
+		if _, exists := p.snapshots.Partitions[id]; !exists {
+			continue
+		}
+		conflicts := make(map[string]string) // moving key to the kind of record that it has here
+		err := p.client.ReadStable(ctx, p.snapshots, id, 0, func(r *kgo.Record) bool {
+			old, moves := p.moves[string(r.Key)]
+			switch {
+			case !moves || old.partition == id:
+			case r.Value != nil:
+				conflicts[string(r.Key)] = "a snapshot"
+			case int(id) < p.From && isDeletedSince(r, old):
+				conflicts[string(r.Key)] = "a tombstone"
+			default:
+				delete(conflicts, string(r.Key))
+			}
+			return true
+		})
+		if err != nil {
+			return err
+		}
+		for key, kind := range conflicts {
+			p.addProblem("key %s has a snapshot in partition %d of %s and %s in %d, where it restarted with empty state. %s", p.cfg.FormatKey([]byte(key)), p.moves[key].partition, p.cfg.Snapshots, kind, id, restoreAdvice)
+			break
+		}
+	}
+	return nil
+}
+
+// isDeletedSince reports whether the service wrote the tombstone no earlier than the snapshot,
+// meaning that it processed the key without its state. Tombstones without a source offset do not
+// count: a move leaves those when it relocates a snapshot for the second time.
+func isDeletedSince(tombstone *kgo.Record, snapshot snapshotRef) bool {
+	_, source, _ := format.SplitHeaders(tombstone.Headers)
+	return source >= 0 && !tombstone.Timestamp.Before(snapshot.timestamp)
+}
+
+// restoreAdvice is the remedy for keys that have state in two partitions.
+const restoreAdvice = "Two states of a key cannot be merged: restore the snapshots and group offsets from a backup taken before partitions were added, or copy the input to a new topic and reprocess it from scratch"

@@ -1,0 +1,191 @@
+package repartition
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// maxAttempts is the number of times that a transaction is tried before the move fails.
+const maxAttempts = 10
+
+var errTakenOver = errors.New("another process took over the partition; stop all instances of the service")
+
+// claim is the Mover's ownership of one partition.
+type claim struct {
+	partition int32
+	producer  *producer.Producer // nil after a failure, until the next attempt
+	resume    wire.Commit        // input offset to commit
+	held      bool               // this run has committed a hold
+
+	streamTime int64 // stream time to commit, in milliseconds; 0 if there is none
+}
+
+func (c *claim) closeProducer() {
+	if c.producer != nil {
+		c.producer.Close()
+		c.producer = nil
+	}
+}
+
+// transact calls write in a transaction and commits it, with retries. write must be idempotent,
+// because an attempt that returned an error may have committed.
+func (m *Mover) transact(ctx context.Context, c *claim, write func() error) error {
+	return m.retry(ctx, c, func() error {
+		// Below transaction.version 2 a late request could end the next transaction.
+		if c.producer != nil && c.producer.HasUnansweredRequest() {
+			c.closeProducer()
+		}
+		if c.producer == nil {
+			if err := m.initProducer(ctx, c); err != nil {
+				return err
+			}
+		}
+		if err := write(); err != nil {
+			return err
+		}
+		return c.producer.End(ctx)
+	})
+}
+
+// retry calls attempt up to maxAttempts times, and closes the claim's producer after each failure.
+// It stops at a permanent error, or when the producer is fenced, since another process then owns the
+// partition.
+func (m *Mover) retry(ctx context.Context, c *claim, attempt func() error) error {
+	backoff := 10 * time.Millisecond
+	for n := 1; ; n++ {
+		err := attempt()
+		if err == nil {
+			return nil
+		}
+		c.closeProducer()
+		if errors.Is(err, kerr.ProducerFenced) || errors.Is(err, kerr.InvalidProducerEpoch) {
+			err = fmt.Errorf("%w (%w)", errTakenOver, err)
+		}
+		if n == maxAttempts || errors.Is(err, errTakenOver) || !cluster.IsTransient(err) {
+			return fmt.Errorf("partition %d of %s: %w", c.partition, m.cfg.Input, err)
+		}
+		select {
+		case <-time.After(backoff):
+			backoff = wait.Backoff(backoff, time.Second)
+		case <-ctx.Done():
+			return fmt.Errorf("partition %d of %s: %w", c.partition, m.cfg.Input, errors.Join(context.Cause(ctx), err))
+		}
+	}
+}
+
+// initProducer creates the partition's producer, which fences the previous owner and ends its open
+// transaction. It also fences the shared transactional ID named in the last commit.
+//
+// If this run already holds the partition, initProducer first checks that no other process has
+// committed, so that a retry does not fence a newer owner.
+func (m *Mover) initProducer(ctx context.Context, c *claim) (err error) {
+	if c.held {
+		if err := m.verifyHold(ctx, c); err != nil {
+			return err
+		}
+	}
+	c.producer, err = m.clients.New(ctx, format.TransactionalID(m.cfg.Prefix, c.partition), c.partition, m.txnVersion)
+	if err != nil || c.held {
+		return err
+	}
+	last, err := wire.NewCommittedOffsets(m.client.Kafka, m.cfg.Group, m.inputTopic()).Latest(ctx, c.partition)
+	if errors.Is(err, kerr.GroupIDNotFound) {
+		return nil // the plan reports the missing group
+	}
+	if meta, _ := format.ParseMetadata(last.Metadata); err == nil && meta.Shared != "" {
+		err = wire.NewFencer(m.client.Kafka).Fence(ctx, format.SharedTransactionalID(m.cfg.Prefix, meta.Shared))
+	}
+	return err
+}
+
+func (m *Mover) inputTopic() wire.Topic { return wire.Topic{Name: m.cfg.Input, ID: m.plan.input.ID} }
+
+// verifyHold returns errTakenOver unless this run made the partition's last commit.
+func (m *Mover) verifyHold(ctx context.Context, c *claim) error {
+	last, err := wire.NewCommittedOffsets(m.client.Kafka, m.cfg.Group, m.inputTopic()).Latest(ctx, c.partition)
+	if err == nil && !m.isOwnCommit(last) {
+		err = errTakenOver
+	}
+	return err
+}
+
+func (m *Mover) isOwnCommit(c wire.Commit) bool {
+	meta, _ := format.ParseMetadata(c.Metadata)
+	return meta.Owner == m.owner
+}
+
+// commitOffset adds the partition's offset to the transaction. It uses generation -1, because the
+// Mover is not a member of the group.
+func (m *Mover) commitOffset(ctx context.Context, c *claim, metadata string) error {
+	return c.producer.CommitOffsets(ctx, wire.Member{Group: m.cfg.Group, Generation: -1},
+		[]wire.Offsets{{Topic: m.inputTopic(), Partitions: map[int32]wire.Commit{c.partition: {Offset: c.resume.Offset, Epoch: c.resume.Epoch, Metadata: metadata}}}})
+}
+
+func (m *Mover) metadata(c *claim, transaction string) format.Metadata {
+	return format.Metadata{Owner: m.owner, Transaction: transaction, Input: format.TopicID(m.plan.input.ID), Snapshots: format.TopicID(m.plan.snapshots.ID), StreamTime: c.streamTime}
+}
+
+// holdAll commits a hold on every partition, which makes takeovers fail. It returns errTakenOver if
+// another process has committed since the plan was made.
+func (m *Mover) holdAll(ctx context.Context) error {
+	for _, c := range m.claims {
+		input := &m.plan.partitions[c.partition]
+		c.resume = wire.Commit{Offset: input.resumeOffset(), Epoch: input.committed.Epoch}
+		c.streamTime = input.streamTime()
+		err := m.transact(ctx, c, func() error {
+			last, err := wire.StableOffset(ctx, m.client.Kafka, m.cfg.Group, m.inputTopic(), c.partition)
+			if err != nil {
+				return err
+			}
+			if last != input.committed && !m.isOwnCommit(last) {
+				return errTakenOver
+			}
+			return m.commitOffset(ctx, c, m.metadata(c, "1").Hold(m.plan.countBefore(c.partition)))
+		})
+		if err != nil {
+			return err
+		}
+		c.held = true
+	}
+	return nil
+}
+
+// holdForNextExpansion renews the holds with the partition count just reached. The partitions cannot
+// be released yet, because they may have records of keys whose state arrives with the next move.
+func (m *Mover) holdForNextExpansion(ctx context.Context) error {
+	for _, c := range m.claims[:m.plan.To] {
+		if err := m.transact(ctx, c, func() error { return m.commitOffset(ctx, c, m.metadata(c, "2").Hold(m.plan.To)) }); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// release replaces the holds on the first count partitions with ordinary commits, so that the
+// service can take them over.
+func (m *Mover) release(ctx context.Context, count int) error {
+	for _, c := range m.claims[:count] {
+		start, end, err := m.client.OffsetRange(ctx, m.cfg.Snapshots, c.partition)
+		if err != nil {
+			return err
+		}
+		meta := m.metadata(c, "2")
+		if start < end || m.plan.partitions[c.partition].held { // recording the end of a log that was already empty would make a takeover report lost snapshots
+			meta.End = end
+		}
+		if err := m.transact(ctx, c, func() error { return m.commitOffset(ctx, c, meta.String()) }); err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,317 @@
+package repartition
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// bytesPerTransaction limits the snapshots that are buffered for one transaction.
+const bytesPerTransaction = 4 << 20
+
+// Mover executes the move for one expansion. Call Plan first and then, depending on the result, Move
+// or PrepareDrain. A Mover is not safe for concurrent use.
+type Mover struct {
+	cfg        Config
+	client     *cluster.Client
+	plan       *Plan
+	clients    *producer.Clients
+	txnVersion int16    // the cluster's transaction.version
+	owner      string   // random ID that identifies this run in commit metadata
+	claims     []*claim // indexed by partition
+}
+
+// Plan calls NewPlan, now that the service is fenced, and keeps the result for Move or PrepareDrain.
+func (m *Mover) Plan(ctx context.Context) (_ *Plan, err error) {
+	m.plan, err = NewPlan(ctx, m.client, m.cfg)
+	return m.plan, err
+}
+
+// Move executes the plan, which must have no Problems. It then releases the partitions, unless
+// another expansion is pending. After an error, partitions may stay held until a later run completes
+// the move.
+func (m *Mover) Move(ctx context.Context) error {
+	if err := m.holdAll(ctx); err != nil {
+		return err
+	}
+	if err := m.expandSnapshotTopic(ctx); err != nil {
+		return err
+	}
+	for _, c := range m.claims[:m.plan.To] {
+		c.streamTime = m.plan.streamTimeAfterMove(int(c.partition))
+	}
+	if err := m.moveAll(ctx); err != nil {
+		return err
+	}
+	if m.plan.To < len(m.plan.partitions) {
+		return m.holdForNextExpansion(ctx)
+	}
+	return m.release(ctx, m.plan.To)
+}
+
+func (m *Mover) moveAll(ctx context.Context) error {
+	for id := range m.plan.From {
+		if err := m.moveFrom(ctx, int32(id)); err != nil {
+			return fmt.Errorf("moving state out of partition %d of %s: %w", id, m.cfg.Snapshots, err)
+		}
+	}
+	return m.verifyMove(ctx)
+}
+
+// PrepareDrain lets the service process the backlog of the old partitions. It returns all state to
+// them and releases them, and leaves the new partitions held.
+func (m *Mover) PrepareDrain(ctx context.Context) error {
+	if err := m.holdAll(ctx); err != nil {
+		return err
+	}
+	if err := m.expandSnapshotTopic(ctx); err != nil {
+		return err
+	}
+	if err := m.moveBack(ctx); err != nil {
+		return err
+	}
+	return m.release(ctx, m.plan.From)
+}
+
+// moveBack undoes an interrupted move by running it in reverse. Otherwise the draining service would
+// process the keys already moved with empty state.
+func (m *Mover) moveBack(ctx context.Context) error {
+	forward, reverse := m.plan, *m.plan
+	reverse.From, reverse.To, reverse.moves, reverse.Problems = forward.To, forward.From, make(map[string]snapshotRef), nil
+	m.plan = &reverse
+	defer func() { m.plan = forward }()
+	for id := range reverse.snapshots.Partitions {
+		if err := reverse.scanSnapshots(ctx, id); err != nil {
+			return err
+		}
+	}
+	if len(reverse.Problems) > 0 {
+		return errors.New(strings.Join(reverse.Problems, "; "))
+	}
+	return m.moveAll(ctx)
+}
+
+// NewMover fences the service's producers by initializing the transactional ID of every input
+// partition. The group must have no members. The caller must call Close.
+// opts are the connection options for the Mover's own producers.
+func NewMover(ctx context.Context, client *cluster.Client, opts []kgo.Opt, cfg Config) (*Mover, error) {
+	input, err := client.Topic(ctx, cfg.Input)
+	if err != nil {
+		return nil, err
+	}
+	m := &Mover{cfg: cfg, client: client, plan: &Plan{input: input}, owner: strconv.FormatUint(rand.Uint64(), 36)}
+	if m.txnVersion, err = wire.TransactionVersion(ctx, m.client.Kafka); err != nil {
+		return nil, fmt.Errorf("reading transaction.version: %w", err)
+	}
+	snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression())
+	if err != nil {
+		return nil, err
+	}
+	m.clients = &producer.Clients{Config: producer.Config{
+		Options: func(version int16) []kgo.Opt {
+			return append(slices.Clone(opts), kgo.MaxVersions(wire.PinVersions(nil, version)))
+		},
+		Topics:                wire.NewTopics(m.client.Kafka, time.Second, ""),
+		Snapshots:             func() wire.Topic { return wire.Topic{Name: m.cfg.Snapshots, ID: m.plan.snapshots.ID} },
+		TransactionTimeout:    m.cfg.TransactionTimeout,
+		RecordPartitioner:     kgo.ManualPartitioner(),
+		Compressor:            snappy,
+		ProducerBatchMaxBytes: func(string) int32 { return 1000012 },
+		ProduceRequestTimeout: 10 * time.Second,
+		UnknownTopicRetries:   4,
+	}}
+	for id := range input.Partitions {
+		m.claims = append(m.claims, &claim{partition: id})
+	}
+	slices.SortFunc(m.claims, func(a, b *claim) int { return cmp.Compare(a.partition, b.partition) })
+	for _, c := range m.claims {
+		if err := m.retry(ctx, c, func() error { return m.initProducer(ctx, c) }); err != nil {
+			m.Close()
+			return nil, err
+		}
+	}
+	return m, nil
+}
+
+// Close closes the producers without releasing held partitions. It may be called more than once.
+func (m *Mover) Close() {
+	for _, c := range m.claims {
+		c.closeProducer()
+	}
+}
+
+// expandSnapshotTopic raises the snapshot topic's partition count to the input's, and waits until
+// all partitions have leaders.
+func (m *Mover) expandSnapshotTopic(ctx context.Context) error {
+	if len(m.plan.snapshots.Partitions) < len(m.claims) {
+		r, err := m.client.Admin.UpdatePartitions(ctx, len(m.claims), m.cfg.Snapshots)
+		if err == nil {
+			err = r.Error()
+		}
+		if err != nil && !errors.Is(err, kerr.InvalidPartitions) { // InvalidPartitions: the topic already has them
+			return fmt.Errorf("adding partitions to %s: %w", m.cfg.Snapshots, err)
+		}
+	}
+	for {
+		topic, err := m.client.Topic(ctx, m.cfg.Snapshots)
+		withLeader := 0
+		for _, p := range topic.Partitions {
+			if p.Leader >= 0 && p.Err == nil {
+				withLeader++
+			}
+		}
+		if err == nil && withLeader == len(m.claims) {
+			m.plan.snapshots = topic
+			_, _, err = wire.Describe(ctx, m.client.Kafka, m.cfg.Snapshots, 1) // refresh the client's metadata
+			return err
+		}
+		select {
+		case <-time.After(20 * time.Millisecond):
+		case <-ctx.Done():
+			return fmt.Errorf("waiting for the new partitions of %s: %w", m.cfg.Snapshots, errors.Join(context.Cause(ctx), err))
+		}
+	}
+}
+
+// moveFrom moves the planned snapshots out of a partition, one batch per transaction.
+func (m *Mover) moveFrom(ctx context.Context, partition int32) error {
+	var batch []*kgo.Record
+	var moveErr error
+	size := 0
+	flush := func() bool {
+		if len(batch) > 0 {
+			moveErr = m.moveBatch(ctx, m.claims[partition], batch)
+		}
+		batch, size = nil, 0
+		return moveErr == nil
+	}
+	err := m.client.ReadStable(ctx, m.plan.snapshots, partition, 0, func(r *kgo.Record) bool {
+		if snapshot, moves := m.plan.moves[string(r.Key)]; !moves || snapshot.partition != partition || snapshot.offset != r.Offset {
+			return true
+		}
+		batch = append(batch, cloneSnapshot(r))
+		size += recordSize(r)
+		return len(batch) < m.cfg.SnapshotsPerTransaction && size < bytesPerTransaction || flush()
+	})
+	if err == nil && moveErr == nil {
+		flush()
+	}
+	return errors.Join(err, moveErr)
+}
+
+// cloneSnapshot deep-copies the fields that are moved. Retaining r itself would keep its whole fetch
+// response in memory.
+func cloneSnapshot(r *kgo.Record) *kgo.Record {
+	headers := slices.Clone(r.Headers)
+	for i := range headers {
+		headers[i].Value = bytes.Clone(headers[i].Value)
+	}
+	return &kgo.Record{Key: bytes.Clone(r.Key), Value: bytes.Clone(r.Value), Headers: headers, Timestamp: r.Timestamp}
+}
+
+// moveBatch moves snapshots in one transaction. The copies are acknowledged before the tombstones
+// are sent, so no state is lost even if the transaction is ended prematurely.
+func (m *Mover) moveBatch(ctx context.Context, from *claim, snapshots []*kgo.Record) error {
+	return m.transact(ctx, from, func() error {
+		copies, tombstones := m.buildRecords(from.partition, snapshots)
+		for _, records := range [][]*kgo.Record{copies, tombstones} {
+			if failed := from.producer.Produce(ctx, slices.Values(records), false); len(failed) > 0 {
+				return failed[0]
+			}
+		}
+		return nil
+	})
+}
+
+// buildRecords returns the copies for the new partitions and the tombstones for the old one. As in
+// the service's transactions, the last record per partition carries the resume offset, in case the
+// group's offsets are lost. Each copy has a later timestamp than its tombstone, so that readers of
+// all partitions, such as flow.View, prefer the copy.
+func (m *Mover) buildRecords(from int32, snapshots []*kgo.Record) (copies, tombstones []*kgo.Record) {
+	now := time.Now().UnixMilli()
+	for _, r := range snapshots {
+		user, source, _ := format.SplitHeaders(r.Headers)
+		user = slices.DeleteFunc(user, func(h kgo.RecordHeader) bool { return h.Key == "flow.sources" }) // offsets of former secondary inputs, valid only in the old partition
+		target := m.plan.newPartition(string(r.Key))
+		if sourceOffset, ok := m.plan.partitions[target].tombstones[string(r.Key)]; ok { // a returning key gets its source offset back, as its records may be redelivered
+			user = format.NewHeaders(1).Of(user, sourceOffset)
+		}
+		timestamp := time.UnixMilli(max(now, r.Timestamp.UnixMilli()+1)) // the service's clock may be ahead of this one
+		copies = append(copies, &kgo.Record{Topic: m.cfg.Snapshots, Partition: target, Key: r.Key, Value: r.Value, Headers: user, Timestamp: timestamp})
+		tombstones = append(tombstones, &kgo.Record{Topic: m.cfg.Snapshots, Partition: from, Key: r.Key, Headers: format.NewHeaders(1).Of(nil, source), Timestamp: timestamp.Add(-time.Millisecond)})
+	}
+	for r := range lastPerPartition(copies) {
+		r.Headers = m.withResumeHeaders(r)
+	}
+	for r := range lastPerPartition(tombstones) {
+		r.Headers = m.withResumeHeaders(r)
+	}
+	return copies, tombstones
+}
+
+// withResumeHeaders returns r's headers plus the committable offset and stream time of its
+// partition.
+func (m *Mover) withResumeHeaders(r *kgo.Record) []kgo.RecordHeader {
+	c := m.claims[r.Partition]
+	return format.AppendStreamTime(format.AppendCommittable(slices.Clip(r.Headers), c.resume.Offset, format.TopicID(m.plan.input.ID)), format.Primary, c.streamTime)
+}
+
+// lastPerPartition yields the last record for each partition.
+func lastPerPartition(records []*kgo.Record) iter.Seq[*kgo.Record] {
+	return func(yield func(*kgo.Record) bool) {
+		seen := make(map[int32]bool)
+		for _, r := range slices.Backward(records) {
+			if !seen[r.Partition] && !yield(r) {
+				return
+			}
+			seen[r.Partition] = true
+		}
+	}
+}
+
+// verifyMove rereads the snapshot topic and checks that every moved key exists and that no key is in
+// a wrong partition.
+func (m *Mover) verifyMove(ctx context.Context) error {
+	found := 0
+	for id := range m.plan.snapshots.Partitions {
+		live := make(map[string]bool)
+		err := m.client.ReadStable(ctx, m.plan.snapshots, id, 0, func(r *kgo.Record) bool {
+			switch _, moved := m.plan.moves[string(r.Key)]; {
+			case r.Value == nil:
+				delete(live, string(r.Key))
+			case moved || m.plan.newPartition(string(r.Key)) != id:
+				live[string(r.Key)] = true
+			}
+			return true
+		})
+		if err != nil {
+			return err
+		}
+		for key := range live {
+			if m.plan.newPartition(key) != id {
+				return fmt.Errorf("verifying the move: key %s is still in partition %d of %s, but belongs in %d", m.cfg.FormatKey([]byte(key)), id, m.cfg.Snapshots, m.plan.newPartition(key))
+			}
+		}
+		found += len(live)
+	}
+	if found != len(m.plan.moves) {
+		return fmt.Errorf("verifying the move: moved %d keys, but found %d", len(m.plan.moves), found)
+	}
+	return nil
+}

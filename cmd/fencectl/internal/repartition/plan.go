@@ -1,0 +1,250 @@
+package repartition
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// Plan describes the move for one expansion of the input topic, and the problems that block it.
+type Plan struct {
+	// From and To are the partition counts before and after the earliest expansion whose state has not been moved.
+	From, To int
+	// Problems are the reasons why state cannot be moved, as messages for the operator.
+	Problems []string
+	// Held is set if an earlier, unfinished run still holds partitions.
+	Held bool
+	// HasBacklog is set if old partitions have unprocessed records of keys that leave them. The service must process
+	// these before the move. It is not set if records contradict the partitioner.
+	HasBacklog bool
+	// DrainUnsafe is set if old partitions have unprocessed records of keys whose state has yet to arrive there.
+	// Running the service would process them with empty state.
+	DrainUnsafe bool
+
+	cfg         Config
+	client      *cluster.Client
+	partitioner func(key []byte, n int) int32
+
+	input, snapshots kadm.TopicDetail
+	maxMessageBytes  int                    // limit of the snapshot topic, or 0 if unknown
+	counts           []int                  // the input's partition count before each pending expansion, then its current count
+	partitions       []inputPartition       // indexed by partition
+	moves            map[string]snapshotRef // snapshots to move, by key
+
+	expandedBy          time.Time // earliest timestamp seen in a new partition, or the planning time
+	latestTimestamp     time.Time // latest timestamp of the input records read
+	hasMisplacedRecords bool      // unprocessed records contradict the partitioner
+}
+
+// InputPartitions returns the input's current partition count. It exceeds To if another expansion is pending.
+func (p *Plan) InputPartitions() int { return len(p.partitions) }
+
+// PartitionSummary is the effect of a move on one partition.
+type PartitionSummary struct {
+	Partition       int32
+	ResumeOffset    int64 // input offset at which the service resumes
+	KeysOut, KeysIn int
+	BytesIn         int64
+}
+
+// Summary returns the effect of the move on partitions 0 to To-1. The plan must have no Problems.
+func (p *Plan) Summary() []PartitionSummary {
+	summary := make([]PartitionSummary, p.To)
+	for id := range summary {
+		summary[id].Partition, summary[id].ResumeOffset = int32(id), p.partitions[id].resumeOffset()
+	}
+	for key, snapshot := range p.moves {
+		summary[snapshot.partition].KeysOut++
+		target := &summary[p.newPartition(key)]
+		target.KeysIn++
+		target.BytesIn += int64(snapshot.size)
+	}
+	return summary
+}
+
+// inputPartition holds the offsets of one input partition at planning time.
+type inputPartition struct {
+	committed  wire.Commit      // the group's last commit; Offset is -1 if there is none
+	held       bool             // the last commit is a hold
+	start, end int64            // log start offset and high watermark
+	scanFrom   int64            // first offset that checkRecords reads
+	tombstones map[string]int64 // source offset of each deleted key whose records may be redelivered
+}
+
+// resumeOffset returns the offset at which the service resumes consuming.
+func (in *inputPartition) resumeOffset() int64 {
+	if in.committed.Offset < 0 {
+		return in.start
+	}
+	return in.committed.Offset
+}
+
+// streamTime returns the committed stream time in milliseconds, or 0.
+func (in *inputPartition) streamTime() int64 {
+	meta, _ := format.ParseMetadata(in.committed.Metadata)
+	return meta.StreamTime
+}
+
+// streamTimeAfterMove returns the latest stream time of a partition and of all partitions that its
+// keys can come from, so that stream time does not go backwards for any key.
+func (p *Plan) streamTimeAfterMove(partition int) int64 {
+	latest := p.partitions[partition].streamTime()
+	for source := range p.From {
+		if p.To%p.From != 0 || source == partition%p.From {
+			latest = max(latest, p.partitions[source].streamTime())
+		}
+	}
+	return latest
+}
+
+// snapshotRef locates the latest snapshot of a key that must move.
+type snapshotRef struct {
+	partition     int32
+	offset        int64 // offset in the snapshot partition
+	sourceOffset  int64 // last input offset folded into the snapshot, or -1
+	size          int
+	timestamp     time.Time
+	requiredLimit int // result of movedSize if it exceeds max.message.bytes, otherwise 0
+}
+
+// newPartition returns the key's partition after the expansion.
+func (p *Plan) newPartition(key string) int32 { return p.partitioner([]byte(key), p.To) }
+
+// oldPartition returns the key's partition before the expansion.
+func (p *Plan) oldPartition(key string) int32 { return p.partitioner([]byte(key), p.From) }
+
+// countBefore returns the partition count before the expansion that added the partition, or From for
+// an old partition. Each hold records this value, so that a later run can rebuild counts from the
+// holds.
+func (p *Plan) countBefore(partition int32) int {
+	n := p.From
+	for _, count := range p.counts {
+		if count <= int(partition) {
+			n = count
+		}
+	}
+	return n
+}
+
+func (p *Plan) addProblem(format string, args ...any) {
+	p.Problems = append(p.Problems, fmt.Sprintf(format, args...))
+}
+
+// Done reports whether the repartition is already complete. It is meaningful only if there are no
+// Problems.
+func (p *Plan) Done() bool {
+	return len(p.moves) == 0 && !p.Held && len(p.snapshots.Partitions) == len(p.partitions)
+}
+
+// NewPlan reads all snapshots and the recent and unprocessed input records, and changes nothing. It waits for open
+// transactions until ctx is done. Failed checks are returned in Plan.Problems, not as an error; the checks run in
+// stages and stop after the first stage with a problem.
+func NewPlan(ctx context.Context, client *cluster.Client, cfg Config) (*Plan, error) {
+	p := &Plan{cfg: cfg, client: client, partitioner: partitioner.ByName[cfg.partitionerName()], moves: make(map[string]snapshotRef), expandedBy: time.Now()}
+	var err error
+	if p.input, err = p.client.Topic(ctx, p.cfg.Input); err != nil {
+		return nil, err
+	}
+	if p.snapshots, err = p.client.Topic(ctx, p.cfg.Snapshots); err != nil {
+		return nil, err
+	}
+	settings, _ := p.client.TopicConfig(ctx, p.cfg.Snapshots)
+	p.maxMessageBytes, _ = strconv.Atoi(settings["max.message.bytes"])
+	p.From, p.To = len(p.snapshots.Partitions), len(p.input.Partitions)
+	if p.From > p.To {
+		p.addProblem("topic %s has %d partitions but %s only %d, and Kafka cannot remove partitions; use another snapshot topic", p.cfg.Snapshots, p.From, p.cfg.Input, p.To)
+		return p, nil
+	}
+	if err := p.loadOffsets(ctx); err != nil || len(p.Problems) > 0 {
+		return p, err
+	}
+	if err := p.checkConsistency(ctx); err != nil || len(p.Problems) > 0 {
+		return p, err
+	}
+	for id := range p.snapshots.Partitions {
+		if err := p.scanSnapshots(ctx, id); err != nil {
+			return nil, err
+		}
+	}
+	p.checkSizes()
+	if len(p.Problems) > 0 || p.Done() {
+		return p, nil
+	}
+	if err := p.checkTargets(ctx); err != nil || len(p.Problems) > 0 {
+		return p, err
+	}
+	for id := range p.To {
+		if err := p.checkRecords(ctx, int32(id)); err != nil {
+			return nil, err
+		}
+	}
+	p.HasBacklog = p.HasBacklog && !p.hasMisplacedRecords
+	switch {
+	case len(p.Problems) > 0 || p.cfg.Settled:
+	case time.Since(p.expandedBy) < MetadataMaxAge:
+		p.addProblem("no record in the new partitions of %s is older than %v, so producers may have stale metadata. Retry later, or pass --settled if the partitions are older than that or all producers were stopped or restarted since they were added",
+			p.cfg.Input, MetadataMaxAge)
+	case time.Since(p.latestTimestamp) > MetadataMaxAge: // timestamps may not reflect arrival times
+		p.addProblem("the latest record of %s has timestamp %s, too old to show whether producers have discovered the new partitions (the topic is idle, or records carry old timestamps). Pass --settled if the partitions are older than %v or all producers were stopped or restarted since they were added",
+			p.cfg.Input, cli.FormatTime(p.latestTimestamp), MetadataMaxAge)
+	}
+	return p, nil
+}
+
+// loadOffsets loads the committed offset and log range of each input partition, and determines the
+// partition counts to move from and to.
+func (p *Plan) loadOffsets(ctx context.Context) error {
+	p.partitions = make([]inputPartition, p.To)
+	hasOffsets := false
+	counts := []int{len(p.snapshots.Partitions), p.cfg.From}
+	for id := range p.partitions {
+		input := &p.partitions[id]
+		var err error
+		input.committed, err = wire.StableOffset(ctx, p.client.Kafka, p.cfg.Group, wire.Topic{Name: p.cfg.Input, ID: p.input.ID}, int32(id))
+		if errors.Is(err, kerr.GroupIDNotFound) {
+			input.committed.Offset, err = -1, nil
+		}
+		if err != nil {
+			return fmt.Errorf("fetching the offset of group %s for partition %d of %s: %w", p.cfg.Group, id, p.cfg.Input, err)
+		}
+		if input.start, input.end, err = p.client.OffsetRange(ctx, p.cfg.Input, int32(id)); err != nil {
+			return err
+		}
+		if meta, _ := format.ParseMetadata(input.committed.Metadata); len(meta.Secondary) > 0 || meta.Primary != "" {
+			p.addProblem("cannot repartition a service with several inputs: copy each input to a new topic with the desired partition count, partitioned by key, and start the service from scratch on those topics")
+			return nil
+		}
+		var n int
+		if n, input.held = format.HeldFrom(input.committed.Metadata); input.held {
+			p.Held, counts = true, append(counts, n)
+		}
+		hasOffsets = hasOffsets || input.committed.Offset >= 0
+		input.scanFrom = max(input.start, min(input.resumeOffset(), input.end-SampleSize))
+		input.tombstones = make(map[string]int64)
+		if input.committed.Offset < 0 && input.start > 0 {
+			p.client.Note("partition %d of %s: records below offset %d were deleted before the group processed them", id, p.cfg.Input, input.start)
+		}
+	}
+	if !hasOffsets {
+		p.addProblem("group %s has no offsets for topic %s: check --group; a service that has never run only needs a snapshot topic with %d partitions", p.cfg.Group, p.cfg.Input, p.To)
+	}
+	slices.Sort(counts)
+	p.counts = append(slices.Compact(slices.DeleteFunc(counts, func(n int) bool { return n == 0 || n >= len(p.partitions) })), len(p.partitions))
+	p.From, p.To = p.counts[0], p.counts[min(1, len(p.counts)-1)]
+	if p.To < len(p.partitions) {
+		p.client.Note("%s was expanded more than once, to %d partitions: the first move is from %d to %d", p.cfg.Input, len(p.partitions), p.From, p.To)
+	}
+	return nil
+}

@@ -1,0 +1,74 @@
+// Package repartition moves snapshots to their keys' new partitions after an expansion, that is, after partitions
+// were added to a service's input topic. Several expansions are handled one at a time, oldest first.
+//
+// # Invariant
+//
+// Every input record is folded into its key's state exactly once. There are three cases:
+//
+//   - The record is in the key's new partition. It is folded after the move. The snapshot arrives without its source
+//     offset, which refers to the old partition and would make new records look like duplicates. An added partition
+//     starts at its first record, and an existing one at the committed offset. If the service has already processed
+//     the key there, the key has two states and the move is blocked.
+//   - The record is in the key's old partition. It must already be folded: below the committed offset, or at or below
+//     the snapshot's source offset. The tombstone left behind keeps that source offset, so that a redelivered record
+//     is skipped. An unprocessed record blocks the move until the service has drained it.
+//   - The record is unprocessed and in any other partition. The producers use another partitioner, which blocks the move.
+//
+// # Steps
+//
+// A move takes several transactions, and a member that started between them would find state missing. Partitions are
+// therefore held during the move. A hold is an offset commit, at the unchanged offset, with metadata that makes
+// takeovers fail. The order of the steps matters:
+//
+//  1. Fence the previous owners, as a takeover does (NewMover).
+//  2. Find the snapshots to move and check the invariant (Mover.Plan).
+//  3. Hold every partition, provided that its commit has not changed since step 2.
+//  4. Expand the snapshot topic. Until now, its smaller partition count kept members from starting.
+//  5. Write each snapshot to its new partition and a tombstone to the old one, in the same transaction.
+//  6. Verify that every key is in its new partition only.
+//  7. Release the partitions with ordinary commits, or renew the holds if another expansion is pending.
+//
+// After a crash, the holds remain and each key is either moved or not, so the next run can resume.
+package repartition
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
+)
+
+// Config identifies the service and controls the move.
+type Config struct {
+	Group     string // the service's consumer group
+	Input     string // the input topic
+	Snapshots string // the snapshot topic
+	Prefix    string // the service's TransactionalIDPrefix
+
+	// Partitioner names the producers' partitioner, a key of partitioner.ByName. Empty means partitioner.Default.
+	Partitioner string
+	// From is an earlier partition count of the input that neither the snapshot topic nor a hold shows, or 0.
+	From int
+	// Settled skips the checks that all producers have discovered the new partitions.
+	Settled bool
+
+	TransactionTimeout      time.Duration
+	SnapshotsPerTransaction int
+
+	// FormatKey formats a record key for messages.
+	FormatKey func(key []byte) string
+	// Inspect compares a partition's committed offset with its snapshots and its input log.
+	Inspect func(ctx context.Context, partition int32) (persistence.Inspection, error)
+}
+
+func (c Config) partitionerName() string { return cmp.Or(c.Partitioner, partitioner.Default) }
+
+// FallbackAdvice tells the operator how to repartition the input topic when state cannot be moved.
+func FallbackAdvice(input string) string {
+	return fmt.Sprintf("State cannot be moved with a custom partitioner or custom state keys (flow.Spec.Key). "+
+		"As a fallback, if %s still has all records, copy them in order to a new topic with enough partitions, keyed by state key, and start the service on it with a new group and snapshot topic; all outputs are then produced again",
+		input)
+}
