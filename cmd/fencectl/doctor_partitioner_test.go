@@ -23,6 +23,7 @@ func (b *fixture) fill(topic string, by kgo.PartitionerHasher) {
 }
 
 func TestDoctorNamesThePartitioner(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	b.fill("orders", persistence.CRC32)
 	text, _ := b.call(exitOK, serviceArgs("doctor", "--prefix", "p")...)
@@ -41,6 +42,7 @@ func TestDoctorNamesThePartitioner(t *testing.T) {
 }
 
 func TestGetAssumesNoPartitioner(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	b.fill("state", func(key []byte, n int) int { return 1 - persistence.Murmur2(key, n) })
 	text, _ := b.call(exitOK, "get", "key-7", "--snapshots", "state")

@@ -23,6 +23,7 @@ func FuzzAKeyAsItIsShownIsFound(f *testing.F) {
 
 // A key of 20 kB does not make each line of the table as long.
 func TestATableWithALongKeyIsReadable(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	b.cl = b.client()
 	long := strings.Repeat("long", 5000)

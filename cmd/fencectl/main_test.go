@@ -47,8 +47,7 @@ func TestMain(m *testing.M) {
 
 const asCommand = "FENCECTL_TEST_AS_COMMAND"
 
-// fixture is a cluster with a service's topics, in which the service has folded five
-// events and stopped: order-0 and order-1 twice, order-2 deleted.
+// fixture is an in-process cluster with the topics "orders" and "state", of two partitions each.
 type fixture struct {
 	*testing.T
 	cluster *kfake.Cluster
@@ -76,6 +75,8 @@ func (b *fixture) client(opts ...kgo.Opt) *kgo.Client {
 	return cl
 }
 
+// newProcessedFixture returns a fixture whose service has folded five records and stopped: it updated
+// order-0 and order-1 twice each, and deleted order-2.
 func newProcessedFixture(t *testing.T) *fixture {
 	t.Helper()
 	b := newFixture(t)
@@ -146,6 +147,7 @@ func serviceArgs(name string, more ...string) []string {
 }
 
 func TestASoundServiceIsFoundSound(t *testing.T) {
+	t.Parallel()
 	b := newProcessedFixture(t)
 	text, _ := b.call(exitOK, serviceArgs("doctor", "--prefix", "p")...)
 	for _, s := range []string{"ok    partitions: orders has 2, state has 2", "ok    cleanup.policy: compact", "warn  replication", "ok    prefix: 2 transactional IDs of the service",
@@ -178,6 +180,7 @@ func TestASoundServiceIsFoundSound(t *testing.T) {
 }
 
 func TestLagIsToTheHighWatermark(t *testing.T) {
+	t.Parallel()
 	b := newProcessedFixture(t)
 	tx := b.client(kgo.TransactionalID("other"))
 	require.NoError(t, tx.BeginTransaction())
@@ -198,6 +201,7 @@ func TestLagIsToTheHighWatermark(t *testing.T) {
 }
 
 func TestKeysAndValuesAreTheNewestCommitted(t *testing.T) {
+	t.Parallel()
 	b := newProcessedFixture(t)
 	text, _ := b.call(exitOK, "keys", "--snapshots", "state")
 	require.Contains(t, text, "order-0")
@@ -219,6 +223,7 @@ func TestKeysAndValuesAreTheNewestCommitted(t *testing.T) {
 }
 
 func TestGetSaysWhereAnOlderCopyIs(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	b.cl = b.client()
 	now := time.Now()
@@ -240,6 +245,7 @@ func TestGetSaysWhereAnOlderCopyIs(t *testing.T) {
 }
 
 func TestHistoryTellsWhatBecameOfEachVersion(t *testing.T) {
+	t.Parallel()
 	b := newProcessedFixture(t)
 	for _, end := range []kgo.TransactionEndTry{kgo.TryAbort, kgo.TryCommit} {
 		tx := b.client(kgo.TransactionalID("other"))
@@ -272,6 +278,7 @@ func TestHistoryTellsWhatBecameOfEachVersion(t *testing.T) {
 }
 
 func TestDoctorLooksIntoOnePartition(t *testing.T) {
+	t.Parallel()
 	b := newProcessedFixture(t)
 	tx := b.client(kgo.TransactionalID("open"))
 	require.NoError(t, tx.BeginTransaction())
@@ -285,6 +292,7 @@ func TestDoctorLooksIntoOnePartition(t *testing.T) {
 }
 
 func TestDoctorFindsWhatIsWrong(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	require.NoError(t, b.cluster.CreateTopic("deletes", 3, map[string]string{"cleanup.policy": "delete"}))
 	for _, id := range []string{"p-snapshot-shared-x", "p-3"} {
@@ -315,6 +323,7 @@ func TestDoctorThatRunsOutOfTimeSaysSo(t *testing.T) {
 }
 
 func TestDoctorThatIsInterruptedBlamesNoTopic(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	ctx, interrupt := context.WithCancel(b.ctx)
 	b.ctx = ctx
@@ -332,6 +341,7 @@ func TestDoctorThatIsInterruptedBlamesNoTopic(t *testing.T) {
 }
 
 func TestDoctorChecksTheTopicsOfOutputsAndDeadLetters(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	require.NoError(t, b.cluster.CreateTopic("invoices", 2, nil))
 	require.NoError(t, b.cluster.CreateTopic("dead", 1, map[string]string{"cleanup.policy": "compact", "retention.ms": "3600000", "max.message.bytes": "1000"}))
@@ -350,6 +360,7 @@ func TestDoctorChecksTheTopicsOfOutputsAndDeadLetters(t *testing.T) {
 }
 
 func TestVerifyNamesAMismatch(t *testing.T) {
+	t.Parallel()
 	b := newProcessedFixture(t)
 	var ahead kadm.Offsets
 	ahead.AddOffset("orders", 0, 5, -1)
@@ -516,6 +527,7 @@ func newCertificate(t *testing.T) (tls.Certificate, []byte) {
 }
 
 func TestDoctorFailsWhileAnOffsetStaysPending(t *testing.T) {
+	t.Parallel()
 	b := newProcessedFixture(t)
 	cl, ctx := b.client(), t.Context()
 	args := serviceArgs("doctor", "--prefix", "p")
@@ -531,6 +543,7 @@ func TestDoctorFailsWhileAnOffsetStaysPending(t *testing.T) {
 }
 
 func TestResolveRejectsUnsafeOptions(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	b.call(exitOK, "resolve", "--prefix", "p")
 	for _, args := range [][]string{{"--outcome", "abort"}, {"--outcome", "maybe", "--transactional-id", "x"}, {"--partition", "0"}} {

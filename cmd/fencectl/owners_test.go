@@ -14,6 +14,7 @@ import (
 
 // integration has the same under KIP-848: kfake does not name the topics of an assignment.
 func TestOwnersSaysWhoHasAPartitionAndSinceWhen(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	began := time.Now().Truncate(time.Second)
 	m, err := persistence.New(persistence.SnapshotTopic("state"), persistence.TransactionalIDPrefix("p"), persistence.Kafka(
@@ -47,6 +48,7 @@ func TestOwnersSaysWhoHasAPartitionAndSinceWhen(t *testing.T) {
 }
 
 func TestOwnersSaysWhereNobodyServes(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	text, why := b.call(exitProblem, "owners", "--group", "g", "--input", "orders")
 	require.Contains(t, text, "PARTITION")
@@ -55,6 +57,7 @@ func TestOwnersSaysWhereNobodyServes(t *testing.T) {
 
 // Members of a classic group go on while it rebalances, and its coordinator does not say with what.
 func TestOwnersDoesNotTakeARebalanceForAnOutage(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	b.cluster.ControlKey(kmsg.DescribeGroups.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		resp := r.ResponseKind().(*kmsg.DescribeGroupsResponse)

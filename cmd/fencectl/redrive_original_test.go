@@ -16,7 +16,7 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/redrive/redrivetest"
 )
 
-// produceReference writes a letter that refers to an event.
+// produceReference writes a dead letter that omits parts of a record and references it instead.
 func (b *fixture) produceReference(event *kgo.Record, omitted string) {
 	b.Helper()
 	l := &kgo.Record{Topic: "orders-dead", Headers: redrivetest.Headers(map[string][]byte{
@@ -35,7 +35,7 @@ func (b *fixture) produceReference(event *kgo.Record, omitted string) {
 	require.NoError(b, b.cl.ProduceSync(b.ctx, l).FirstErr())
 }
 
-// deleteBefore is what retention does; -1: all is deleted.
+// deleteBefore deletes the records below offset, as retention does. An offset of -1 deletes all.
 func (b *fixture) deleteBefore(topic string, partition int32, offset int64) {
 	b.Helper()
 	deleted, err := kadm.NewClient(b.cl).DeleteRecords(b.ctx, kadm.OffsetsList{{Topic: topic, Partition: partition, At: offset}}.Offsets())
@@ -44,6 +44,7 @@ func (b *fixture) deleteBefore(topic string, partition int32, offset int64) {
 }
 
 func TestRedriveReadsTheEventsThatLettersReferTo(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceOrders("a0=1", "b1=2", "c0=3", "d1=4")
 	events := append(b.read("orders", 0), b.read("orders", 1)...)
@@ -66,6 +67,7 @@ func TestRedriveReadsTheEventsThatLettersReferTo(t *testing.T) {
 
 // The topics take events that a client does not by default, and letters refer to these.
 func TestRedriveOfALargeEvent(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	large := "3000000"
 	_, err := kadm.NewClient(b.cl).AlterTopicConfigs(b.ctx, []kadm.AlterConfig{{Name: "max.message.bytes", Value: &large}}, "orders", "orders-dead")
@@ -83,6 +85,7 @@ func TestRedriveOfALargeEvent(t *testing.T) {
 
 // A topic may have come to take less. What it refuses holds nothing else up.
 func TestRedriveNamesTheEventsThatATopicRefuses(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.cl = b.client(kgo.ProducerBatchCompression(kgo.NoCompression()))
 	noise := make([]byte, 5000)
@@ -103,6 +106,7 @@ func TestRedriveNamesTheEventsThatATopicRefuses(t *testing.T) {
 }
 
 func TestRedriveNamesTheEventsThatAreGone(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceOrders("a0=0", "a0=1", "a0=2", "b1=3")
 	writer := b.client(kgo.TransactionalID("writer"))
@@ -155,6 +159,7 @@ func TestRedriveNamesTheEventsThatAreGone(t *testing.T) {
 
 // An event may go between the look at it and the replay.
 func TestRedriveNamesAnEventThatGoesMeanwhile(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceOrders("a0=0", "a0=1")
 	for _, e := range b.read("orders", 0) {

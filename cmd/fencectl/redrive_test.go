@@ -28,7 +28,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// newDeadLetterFixture is a bench with a topic of dead letters, orders-dead.
+// newDeadLetterFixture returns a fixture with the dead-letter topic "orders-dead".
 func newDeadLetterFixture(t *testing.T, partitions int32) *fixture {
 	t.Helper()
 	b := newFixture(t)
@@ -135,6 +135,7 @@ func (b *fixture) redrive(want int, args ...string) (total map[string]any, note 
 }
 
 func TestRedriveWritesEachEventBackOnce(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 3)
 	b.produceOrders("a0=1", "b1=bad 1", "a0=bad 2", "c0=bad 3", "b1=2", "b1=bad 4")
 	b.fold("bad")
@@ -169,6 +170,7 @@ func sortedTail(all []string, n int) []string {
 
 // An event that fails again comes behind the end, and is not chased.
 func TestRedriveEndsThoughEventsFailAgain(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceOrders("a0=bad 1", "a0=bad 2")
 	end := b.startFlow("bad")
@@ -186,6 +188,7 @@ func TestRedriveEndsThoughEventsFailAgain(t *testing.T) {
 }
 
 func TestRedriveTakesOnlyWhatIsAskedFor(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceOrders("a0=bad apple", "b1=bad pear", "a0=bad plum", "b1=bad apple")
 	b.fold("bad")
@@ -225,6 +228,7 @@ func TestRedriveTakesOnlyWhatIsAskedFor(t *testing.T) {
 
 // One partition of the letters, while the others stay for another run.
 func TestRedriveOfOnePartition(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 2)
 	for p := range int32(2) {
 		require.NoError(t, b.cl.ProduceSync(b.ctx, &kgo.Record{Topic: "orders-dead", Partition: p, Key: []byte("k"), Headers: redrivetest.Headers(map[string][]byte{redrivetest.HeaderPartition: {0, 0, 0, byte(p)}})}).FirstErr())
@@ -241,6 +245,7 @@ func TestRedriveOfOnePartition(t *testing.T) {
 
 // Retention may remove letters before they are replayed.
 func TestRedriveGoesOnBehindLettersThatAreGone(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceDeadLetters(4)
 	b.redrive(exitOK, "--max", "1")
@@ -255,6 +260,7 @@ func TestRedriveGoesOnBehindLettersThatAreGone(t *testing.T) {
 
 // Letters that go between the look at them and the replay are not waited for.
 func TestRedriveDoesNotWaitForLettersThatHaveGone(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceDeadLetters(2)
 	held, release := b.blockRequest(kmsg.JoinGroup, 1)
@@ -270,6 +276,7 @@ func TestRedriveDoesNotWaitForLettersThatHaveGone(t *testing.T) {
 }
 
 func TestRedriveWritesNothingIfALetterCannotBeReplayed(t *testing.T) {
+	t.Parallel()
 	for _, tc := range []struct {
 		name    string
 		changed map[string][]byte
@@ -307,6 +314,7 @@ func TestRedriveWritesNothingIfALetterCannotBeReplayed(t *testing.T) {
 }
 
 func TestRedriveRefusesWhatIsNotItsOwn(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceOrders("a0=bad")
 	b.fold("bad")
@@ -321,13 +329,13 @@ func TestRedriveRefusesWhatIsNotItsOwn(t *testing.T) {
 	require.Len(t, b.read("orders", 0), 1)
 }
 
-// commandResult is what came of a command that was started.
+// commandResult is the outcome of a command that ran in the background.
 type commandResult struct {
 	status         int
 	stdout, stderr string
 }
 
-// startRedrive runs the command meanwhile.
+// startRedrive runs redrive in a goroutine.
 func (b *fixture) startRedrive(ctx context.Context) <-chan commandResult {
 	done := make(chan commandResult, 1)
 	go func() {
@@ -345,7 +353,7 @@ func (b *fixture) command(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// process runs the command meanwhile.
+// process starts the command as a child process.
 func (b *fixture) process(args ...string) *exec.Cmd {
 	b.Helper()
 	cmd := b.command(args...)
@@ -357,9 +365,8 @@ func (b *fixture) process(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// blockRequest makes the cluster hold the nth request of a kind of the redrive's only
-// producer up until release is called, which says whether it is then handled or lost.
-// held tells when it has come.
+// blockRequest blocks the nth request of a kind and closes held when it arrives. The argument of release
+// decides whether the request is then handled or dropped.
 func (b *fixture) blockRequest(kind kmsg.Key, nth int) (held <-chan struct{}, release func(handle bool)) {
 	come, gone := make(chan struct{}), make(chan bool, 1)
 	seen := 0
@@ -402,6 +409,7 @@ func (b *fixture) produceDeadLetters(n int) (values []string) {
 // A run that is killed leaves each letter replayed and behind the group's offset, or
 // neither, wherever it was; the next run goes on at once.
 func TestRedriveKilledInTheMiddleReplaysEachLetterOnce(t *testing.T) {
+	t.Parallel()
 	const letters = 3 * redrive.RecordsPerTransaction
 	for _, tc := range []struct {
 		name string
@@ -437,6 +445,7 @@ func TestRedriveKilledInTheMiddleReplaysEachLetterOnce(t *testing.T) {
 
 // A second run takes over from one that hangs, which is refused when it goes on.
 func TestASecondRedriveTakesOver(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	want := b.produceDeadLetters(2 * redrive.RecordsPerTransaction)
 	held, release := b.blockRequest(kmsg.EndTxn, 3)
@@ -474,6 +483,7 @@ func TestRedriveThatFailsInTheMiddleIsGoneOnWith(t *testing.T) {
 }
 
 func TestRedriveThatIsInterruptedSaysSo(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceDeadLetters(2)
 	held, release := b.blockRequest(kmsg.InitProducerID, 1)
@@ -490,6 +500,7 @@ func TestRedriveThatIsInterruptedSaysSo(t *testing.T) {
 
 // What a topic would delete at once is not written to it.
 func TestRedriveOfEventsThatTheirTopicNoLongerKeeps(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceOrders("a0=bad apple", "b1=good pear")
 	b.fold("bad")
@@ -508,6 +519,7 @@ func TestRedriveOfEventsThatTheirTopicNoLongerKeeps(t *testing.T) {
 
 // After an input has grown, events go where their keys belong now.
 func TestRedriveIntoATopicThatHasGrown(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceOrders("a0=bad apple", "b1=bad pear", "c1=bad plum")
 	b.fold("bad")
@@ -525,6 +537,7 @@ func TestRedriveIntoATopicThatHasGrown(t *testing.T) {
 
 // Where a key's events went before its topic has grown, the service does not have the key's state any more.
 func TestRedriveDoesNotWriteWhereKeysHaveLeft(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 2)
 	require.NoError(t, s.cluster.CreateTopic("orders-dead", 1, nil))
 	s.send(keysUpTo(100)...)
@@ -549,6 +562,7 @@ func TestRedriveDoesNotWriteWhereKeysHaveLeft(t *testing.T) {
 
 // With a partitioner of the producers' own, nothing shows whether keys have left.
 func TestRedriveIntoATopicWithAPartitionerOfItsOwn(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	for i := range 2 * redrive.MinSampleKeys {
 		b.produceOrders(fmt.Sprintf("%d-%d=fine", i, i%2))
@@ -562,6 +576,7 @@ func TestRedriveIntoATopicWithAPartitionerOfItsOwn(t *testing.T) {
 
 // Letters of several inputs: those of one that is gone do not keep back the others.
 func TestRedriveOfOneInputsLetters(t *testing.T) {
+	t.Parallel()
 	b := newDeadLetterFixture(t, 1)
 	b.produceOrders("a0=bad apple")
 	b.fold("bad")

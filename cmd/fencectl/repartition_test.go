@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -10,9 +9,7 @@ import (
 	"math/rand/v2"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -24,346 +21,41 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
-	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/repartition"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
-	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// repartitionFixture is a service on topics that grow. The state of a key is the list of its events,
-// and each event's output says how many there were by then, so that one which is left out,
-// counts twice or comes too early shows.
-type repartitionFixture struct {
-	*fixture
-	sent     map[string]int // events by key
-	keyOf    func(*kgo.Record) []byte
-	protocol []kgo.Opt // of the group
-}
-
-func newRepartitionFixture(t *testing.T, partitions int) *repartitionFixture {
-	t.Helper()
-	b := newFixture(t)
-	b.cl = b.client()
-	s := &repartitionFixture{fixture: b, sent: make(map[string]int)}
-	for _, topic := range []string{"in", "counts", "out"} {
-		require.NoError(t, b.cluster.CreateTopic(topic, int32(partitions), map[string]string{"cleanup.policy": map[bool]string{true: "compact", false: "delete"}[topic == "counts"]}))
-	}
-	return s
-}
-
-var repartitionArgs = []string{"repartition", "--group", "g", "--input", "in", "--snapshots", "counts", "--prefix", "p"}
-
-// send writes one more event of each key, by a producer that knows the partitions there are.
-func (s *repartitionFixture) send(keys ...string) {
-	s.Helper()
-	cl, err := kgo.NewClient(kgo.SeedBrokers(s.cluster.ListenAddrs()...), kgo.DefaultProduceTopic("in"))
-	require.NoError(s, err)
-	defer cl.Close()
-	for _, key := range keys {
-		s.sent[key]++
-		require.NoError(s, cl.ProduceSync(s.ctx, &kgo.Record{Key: []byte(key), Value: fmt.Append(nil, s.sent[key])}).FirstErr())
-	}
-}
-
-// write puts one more event of each key into a partition, whatever the partitioner says.
-func (s *repartitionFixture) write(partition int32, at time.Time, keys ...string) {
-	s.Helper()
-	var events []*kgo.Record
-	for _, key := range keys {
-		s.sent[key]++
-		events = append(events, &kgo.Record{Topic: "in", Partition: partition, Key: []byte(key), Value: fmt.Append(nil, s.sent[key]), Timestamp: at})
-	}
-	require.NoError(s, s.client().ProduceSync(s.ctx, events...).FirstErr())
-}
-
-// expand gives a topic more partitions.
-func (s *repartitionFixture) expand(topic string, partitions int) {
-	s.Helper()
-	r, err := s.adm().UpdatePartitions(s.ctx, partitions, topic)
-	require.NoError(s, err)
-	require.NoError(s, r.Error())
-	require.Eventually(s, func() bool {
-		t, err := s.adm().ListTopics(s.ctx, topic)
-		return err == nil && len(t[topic].Partitions) == partitions
-	}, 30*time.Second, time.Millisecond)
-}
-
-// startService starts the service. The result ends it once the group has processed what there is in
-// the partitions up to a number.
-func (s *repartitionFixture) startService(opts ...persistence.Option) (m *persistence.Module, end func(partitions int) error) {
-	s.Helper()
-	f, err := flow.New(flow.Spec[[]string]{
-		Codec: flow.JSON[[]string](1),
-		Key:   s.keyOf,
-		Fold: func(_ context.Context, k *flow.Key[[]string], e *kgo.Record) error {
-			k.State = append(k.State, string(e.Value))
-			k.SetTimer("bell-"+string(e.Value), time.Now().Add(200*time.Millisecond))
-			k.SetTimer("far", time.UnixMilli(4_000_000_000_000+int64(len(k.State))))
-			k.Emit(&kgo.Record{Topic: "out", Key: e.Key, Value: fmt.Appendf(nil, "%s of %d", e.Value, len(k.State))})
-			return nil
-		},
-		Timer: func(_ context.Context, k *flow.Key[[]string], name string) error {
-			k.Emit(&kgo.Record{Topic: "out", Key: k.Key(), Value: []byte(name)})
-			return nil
-		},
-		Workers: 2,
-	})
-	require.NoError(s, err)
-	m, err = persistence.New(append([]persistence.Option{
-		persistence.Kafka(kgo.SeedBrokers(s.cluster.ListenAddrs()...), kgo.ConsumerGroup("g"), kgo.ConsumeTopics("in"), kgo.FetchMaxWait(20*time.Millisecond)),
-		persistence.Kafka(s.protocol...), persistence.SnapshotTopic("counts"), persistence.TransactionalIDPrefix("p"), persistence.Logger(slog.New(slog.DiscardHandler))}, opts...)...)
-	require.NoError(s, err)
-	ctx, stop := context.WithCancel(s.ctx)
-	ended := make(chan error, 1)
-	go func() { ended <- f.Run(ctx, m) }()
-	s.Cleanup(func() {
-		stop()
-		_ = m.Close(context.Background())
-	})
-	return m, func(partitions int) error {
-		s.Helper()
-		defer stop()
-		for pause := time.Millisecond; s.inputLag(partitions) > 0; pause = wait.Backoff(pause, 50*time.Millisecond) {
-			select {
-			case err := <-ended:
-				return err
-			case <-time.After(pause):
-			}
-		}
-		stop()
-		if err := <-ended; err != nil {
-			return err
-		}
-		return m.Close(s.ctx)
-	}
-}
-
-// inputLag is how many events the group has not processed.
-func (s *repartitionFixture) inputLag(partitions int) (n int64) {
-	s.Helper()
-	adm := kadm.NewClient(s.cl)
-	committed, err := adm.FetchOffsets(s.ctx, "g")
-	if err != nil {
-		return 1
-	}
-	ends, err := adm.ListEndOffsets(s.ctx, "in")
-	require.NoError(s, err)
-	for id := range int32(partitions) {
-		end, _ := ends.Lookup("in", id)
-		at, ok := committed.Lookup("in", id)
-		if !ok {
-			return 1
-		}
-		n += end.Offset - at.At
-	}
-	return n
-}
-
-func (s *repartitionFixture) serve(partitions int) {
-	s.Helper()
-	_, end := s.startService()
-	require.NoError(s, end(partitions))
-}
-
-// serveUntilTimersFire ends when all timers have rung, too.
-func (s *repartitionFixture) serveUntilTimersFire(partitions int) {
-	s.Helper()
-	_, end := s.startService()
-	want := 0
-	for _, n := range s.sent {
-		want += n
-	}
-	require.Eventually(s, func() bool {
-		rung := 0
-		for output := range s.outputs() {
-			if strings.Contains(output, " bell-") {
-				rung++
-			}
-		}
-		return rung == want
-	}, 30*time.Second, 20*time.Millisecond)
-	require.NoError(s, end(partitions))
-}
-
-// outputs counts each.
-func (s *repartitionFixture) outputs() map[string]int {
-	s.Helper()
-	all := make(map[string]int)
-	for id := range s.partitions("out") {
-		for _, r := range s.read("out", int32(id)) {
-			all[string(r.Key)+" "+string(r.Value)]++
-		}
-	}
-	return all
-}
-
-// audit compares the states and the outputs with what was sent.
-func (s *repartitionFixture) audit(partitions int) {
-	s.Helper()
-	s.cl = s.client() // which knows all partitions
-	states, homes := make(map[string][]string), make(map[string]int32)
-	for id := range int32(partitions) {
-		live := make(map[string]*kgo.Record)
-		for _, r := range s.read("counts", id) {
-			if live[string(r.Key)] = r; r.Value == nil {
-				delete(live, string(r.Key))
-			}
-		}
-		for key, r := range live {
-			require.NotContains(s, states, key, "in partitions %d and %d", homes[key], id)
-			homes[key] = id
-			var events []string
-			require.NoError(s, json.Unmarshal(r.Value, &events))
-			states[key] = events
-			var timers []byte
-			for _, h := range r.Headers {
-				if h.Key == "flow.timers" {
-					timers = h.Value
-				}
-			}
-			require.Contains(s, string(timers), fmt.Sprintf("far=%d", 4_000_000_000_000+int64(len(events))))
-			require.Equal(s, murmur2(r.Key, partitions), id, key)
-		}
-	}
-	outputs := s.outputs()
-	want := 0
-	for key, n := range s.sent {
-		var events []string
-		for i := 1; i <= n; i++ {
-			events = append(events, fmt.Sprint(i))
-			require.Equal(s, 1, outputs[fmt.Sprintf("%s %d of %d", key, i, i)], "event %d of %s", i, key)
-			require.Equal(s, 1, outputs[fmt.Sprintf("%s bell-%d", key, i)], "timer %d of %s", i, key)
-			want += 2
-		}
-		require.Equal(s, events, states[key], key)
-	}
-	require.Len(s, outputs, want)
-	require.Len(s, states, len(s.sent))
-}
-
-func (s *repartitionFixture) adm() *kadm.Client { return kadm.NewClient(s.cl) }
-
-func (s *repartitionFixture) partitions(topic string) int {
-	s.Helper()
-	t, err := s.adm().ListTopics(s.ctx, topic)
-	require.NoError(s, err)
-	return len(t[topic].Partitions)
-}
-
-func keysUpTo(n int) (all []string) {
-	for i := range n {
-		all = append(all, fmt.Sprintf("key-%d", i))
-	}
-	return all
-}
-
 func TestRepartitionMovesStatesToTheirEvents(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 4)
 	s.send(append(keysUpTo(40), keysUpTo(20)...)...)
 	s.serve(4)
 	s.expand("in", 8)
 	s.send(keysUpTo(50)...)
 
-	text, note := s.call(exitOK, append(repartitionArgs, "--dry-run", "--settled")...)
+	text, note := s.repartition(exitOK, "--dry-run", "--settled")
 	require.Regexp(t, `from 4 partitions to 8, \d+ keys with \d+ bytes move`, text)
 	require.Contains(t, note, "all checks passed")
 	require.Equal(t, 4, s.partitions("counts"))
-	_, note = s.call(exitOK, append(repartitionArgs, "--settled")...)
+	_, note = s.repartition(exitOK, "--settled")
 	require.Contains(t, note, "start the service")
 	for _, key := range keysUpTo(20) {
 		text, _ = s.call(exitOK, "get", key, "--snapshots", "counts")
 		require.Equal(t, `["1","2"]`, text, key)
 	}
-	s.serveUntilTimersFire(8)
-	s.audit(8)
-	_, note = s.call(exitOK, append(repartitionArgs, "--settled")...)
+	s.serveAndAudit(8)
+	_, note = s.repartition(exitOK, "--settled")
 	require.Contains(t, note, "there is nothing to do")
 	s.call(exitOK, serviceArgs("verify")[0], "--group", "g", "--input", "in", "--snapshots", "counts")
 }
 
-// crash ends the run at the nth request of those that change something, which is
-// handled or lost.
-func (s *repartitionFixture) crash(nth int, handled bool, args []string) int {
-	s.Helper()
-	ctx, kill := context.WithCancel(s.ctx)
-	defer kill()
-	var mu sync.Mutex
-	seen := 0
-	for _, kind := range []kmsg.Key{kmsg.InitProducerID, kmsg.TxnOffsetCommit, kmsg.Produce, kmsg.EndTxn, kmsg.CreatePartitions} {
-		s.cluster.ControlKey(kind.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
-			mu.Lock()
-			defer mu.Unlock()
-			if ctx.Err() != nil {
-				return nil, nil, false
-			}
-			s.cluster.KeepControl()
-			if seen++; seen == nth {
-				kill()
-				return nil, fmt.Errorf("killed"), !handled
-			}
-			return nil, nil, false
-		})
-	}
-	var out, errs strings.Builder
-	status := run(ctx, append(args, "--brokers", s.brokers), &out, &errs)
-	s.Logf("crashed at request %d: %d %s", nth, status, errs.String())
-	return status
-}
-
-// interruptMove ends runs early, until one has moved a state to a new partition, and returns its key.
-func (s *repartitionFixture) interruptMove(old int) (moved string) {
-	s.Helper()
-	for nth := 3 * s.partitions("in"); ; nth++ { // those before take and hold the partitions
-		s.crash(nth, true, append(repartitionArgs, "--settled"))
-		s.cl = s.client() // which knows all partitions
-		for id := old; id < s.partitions("counts"); id++ {
-			for _, r := range s.read("counts", int32(id)) {
-				return string(r.Key)
-			}
-		}
-	}
-}
-
-// drain has the service process what must come first, as the tool says, and ends with the move.
-func (s *repartitionFixture) drain(old int, args ...string) {
-	s.Helper()
-	args = append(append(repartitionArgs, "--settled"), args...)
-	_, note := s.call(exitProblem, args...)
-	require.Contains(s, note, "run this with --drain")
-	for nth := 4; s.crash(nth, true, append(args, "--drain")) != exitOK; nth += 4 {
-	}
-	_, end := s.startService(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
-	require.NoError(s, end(old))
-	s.call(exitOK, args...)
-}
-
-// followAdvice does what the tool asks for until it is through.
-func (s *repartitionFixture) followAdvice(args []string) {
-	s.Helper()
-	for range 5 {
-		var out, errs strings.Builder
-		status := run(s.ctx, append(args, "--brokers", s.brokers), &out, &errs)
-		if status == exitOK {
-			return
-		}
-		require.Contains(s, errs.String(), "run this with --drain")
-		text, _ := s.call(exitOK, append(args, "--drain")...)
-		found := regexp.MustCompile(`can start with partitions 0 to (\d+) now`).FindStringSubmatch(text)
-		require.NotNil(s, found, text)
-		last, _ := strconv.Atoi(found[1])
-		_, end := s.startService(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
-		require.NoError(s, end(last+1))
-	}
-	s.Fatal("it goes round")
-}
-
 func TestRepartitionKilledAnywhereLosesAndDoublesNothing(t *testing.T) {
-	defer func(n int) { snapshotsPerTransaction = n }(snapshotsPerTransaction)
-	snapshotsPerTransaction = 3
+	setSnapshotsPerTransaction(t, 3)
 	for seed := range faketest.Seeds(8) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			t.Parallel()
 			r := rand.New(rand.NewPCG(seed, 1))
 			from := 1 + r.IntN(4)
 			to := from + 1 + r.IntN(5)
@@ -392,8 +84,7 @@ func TestRepartitionKilledAnywhereLosesAndDoublesNothing(t *testing.T) {
 			}
 			s.followAdvice(args)
 			s.send(some()...)
-			s.serveUntilTimersFire(to)
-			s.audit(to)
+			s.serveAndAudit(to)
 		})
 	}
 }
@@ -401,8 +92,12 @@ func TestRepartitionKilledAnywhereLosesAndDoublesNothing(t *testing.T) {
 // A service that runs while its input grows goes on with its old partitions, so that
 // what came to them is folded by the time that it is stopped.
 func TestRepartitionAfterAGrowthUnderTheService(t *testing.T) {
+	t.Parallel()
 	for name, protocol := range map[string][]kgo.Opt{"classic": nil, "KIP-848": {kgo.ServerSideBalancer(), kgo.Balancers(kgo.StickyBalancer())}} {
-		t.Run(name, func(t *testing.T) { growUnderTheService(t, protocol) })
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			growUnderTheService(t, protocol)
+		})
 	}
 }
 
@@ -421,25 +116,23 @@ func growUnderTheService(t *testing.T, protocol []kgo.Opt) {
 	s.send(keysUpTo(40)...)
 	require.Eventually(t, func() bool { return s.inputLag(3) == 0 }, 30*time.Second, time.Millisecond)
 
-	_, note := s.call(exitProblem, append(repartitionArgs, "--dry-run")...)
+	_, note := s.repartition(exitProblem, "--dry-run")
 	require.Regexp(t, `a producer may have stale metadata. Retry in \d+m\d+s, or pass --settled`, note)
-	_, note = s.call(exitOK, append(repartitionArgs, "--dry-run", "--settled")...)
+	_, note = s.repartition(exitOK, "--dry-run", "--settled")
 	require.Contains(t, note, "stop the service (group g has 1 members)")
-	_, note = s.call(exitProblem, append(repartitionArgs, "--settled")...)
+	_, note = s.repartition(exitProblem, "--settled")
 	require.Contains(t, note, "group g has 1 members: stop the service first")
 	require.Equal(t, 3, s.partitions("counts"))
 	require.NoError(t, end(3))
-	s.call(exitOK, append(repartitionArgs, "--settled")...)
-	s.serveUntilTimersFire(6)
-	s.audit(6)
+	s.repartition(exitOK, "--settled")
+	s.serveAndAudit(6)
 }
 
 // A service that was stopped with events left, when its input grew, has to fold them
 // before their keys' states move.
 func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
-	s := newRepartitionFixture(t, 2)
-	s.send(keysUpTo(30)...)
-	s.serve(2)
+	t.Parallel()
+	s := newFixtureWithState(t, 30)
 	s.send(keysUpTo(30)...)
 	s.expand("in", 4)
 	s.send(keysUpTo(40)...)
@@ -448,7 +141,7 @@ func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
 	require.ErrorIs(t, refused, persistence.ErrPartitionMismatch)
 	require.ErrorContains(t, refused, "fencectl repartition moves the states")
 	for _, more := range []string{"--dry-run", "--settled"} {
-		_, note := s.call(exitProblem, append(repartitionArgs, more)...)
+		_, note := s.repartition(exitProblem, more)
 		require.Contains(t, note, "unprocessed records whose keys now belong in other partitions, the first at offset")
 		require.Contains(t, note, "run this with --drain")
 	}
@@ -457,15 +150,15 @@ func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
 	text, _ := s.call(exitProblem, doctor...)
 	require.Contains(t, text, "If partitions were added to in, move the state with fencectl repartition")
 
-	text, note := s.call(exitProblem, append(repartitionArgs, "--drain", "--dry-run")...)
+	text, note := s.repartition(exitProblem, "--drain", "--dry-run")
 	require.Contains(t, note, "run this without --dry-run and follow the printed steps")
 	require.Contains(t, text, "The service can start with partitions 0 to 1 after a run without --dry-run")
 	text, _ = s.call(exitProblem, doctor...)
 	require.NotContains(t, text, "held", "nothing was changed")
-	text, _ = s.call(exitOK, append(repartitionArgs, "--drain")...)
+	text, _ = s.repartition(exitOK, "--drain")
 	require.Contains(t, text, "The service can start with partitions 0 to 1 now")
 	require.Contains(t, text, "\n4. Start the service without that option.")
-	text, _ = s.call(exitOK, append(repartitionArgs, "--drain", "-o", "json")...)
+	text, _ = s.repartition(exitOK, "--drain", "-o", "json")
 	require.Len(t, s.objects(text)[0]["steps"], 4)
 	text, _ = s.call(exitProblem, doctor...)
 	require.Contains(t, text, "FAIL  repartition: 2 partitions are held by an unfinished repartition")
@@ -476,13 +169,12 @@ func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
 	require.NotContains(t, refused.Error(), "Rebuild")
 	_, end = s.startService(persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Refuse))
 	require.NoError(t, end(2))
-	_, note = s.call(exitProblem, append(repartitionArgs, "--drain", "--settled")...)
+	_, note = s.repartition(exitProblem, "--drain", "--settled")
 	require.Contains(t, note, "no backlog to drain")
-	_, note = s.call(exitOK, append(repartitionArgs, "--drain", "--settled", "--dry-run")...)
+	_, note = s.repartition(exitOK, "--drain", "--settled", "--dry-run")
 	require.Contains(t, note, "run this without --dry-run and --drain")
-	s.call(exitOK, append(repartitionArgs, "--settled")...)
-	s.serveUntilTimersFire(4)
-	s.audit(4)
+	s.repartition(exitOK, "--settled")
+	s.serveAndAudit(4)
 	text, _ = s.call(exitOK, doctor...)
 	require.NotContains(t, text, "held")
 }
@@ -490,41 +182,37 @@ func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
 // A key whose state has moved already, when a run was cut short, may get an event in its old
 // partition. The service has to find the state there.
 func TestRepartitionCutShortBringsStatesBackToTheEventsLeft(t *testing.T) {
-	defer func(n int) { snapshotsPerTransaction = n }(snapshotsPerTransaction)
-	snapshotsPerTransaction = 1
+	setSnapshotsPerTransaction(t, 1)
 	for _, to := range []int{4, 3} {
 		t.Run(fmt.Sprint("to ", to), func(t *testing.T) {
-			s := newRepartitionFixture(t, 2)
-			s.send(keysUpTo(30)...)
-			s.serve(2)
+			t.Parallel()
+			s := newFixtureWithState(t, 30)
 			s.expand("in", to)
 			moved := s.interruptMove(2)
 			s.write(murmur2([]byte(moved), 2), time.Now(), moved)
 			s.drain(2)
 			s.send(keysUpTo(40)...)
-			s.serveUntilTimersFire(to)
-			s.audit(to)
+			s.serveAndAudit(to)
 		})
 	}
 }
 
 func TestRepartitionAfterASecondGrowth(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 2)
 	for from := 2; from < 8; from *= 2 {
 		s.send(keysUpTo(40)...)
 		s.serveUntilTimersFire(from)
 		s.expand("in", 2*from)
-		s.call(exitOK, append(repartitionArgs, "--settled")...)
+		s.repartition(exitOK, "--settled")
 	}
 	s.send(keysUpTo(50)...)
-	s.serveUntilTimersFire(8)
-	s.audit(8)
+	s.serveAndAudit(8)
 }
 
 // States go the way that their events went, one growth after the other.
 func TestRepartitionAfterTwoGrowthsAtOnce(t *testing.T) {
-	defer func(n int) { snapshotsPerTransaction = n }(snapshotsPerTransaction)
-	snapshotsPerTransaction = 1
+	setSnapshotsPerTransaction(t, 1)
 	for name, tc := range map[string]struct {
 		between func(*repartitionFixture)
 		args    []string
@@ -533,9 +221,8 @@ func TestRepartitionAfterTwoGrowthsAtOnce(t *testing.T) {
 		"none has begun":               {func(*repartitionFixture) {}, []string{"--from", "4"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newRepartitionFixture(t, 2)
-			s.send(keysUpTo(30)...)
-			s.serve(2)
+			t.Parallel()
+			s := newFixtureWithState(t, 30)
 			s.expand("in", 4)
 			s.send(keysUpTo(40)...)
 			tc.between(s)
@@ -543,24 +230,22 @@ func TestRepartitionAfterTwoGrowthsAtOnce(t *testing.T) {
 			s.send(keysUpTo(10)...)
 			s.drain(4, tc.args...)
 			s.send(keysUpTo(50)...)
-			s.serveUntilTimersFire(8)
-			s.audit(8)
+			s.serveAndAudit(8)
 		})
 	}
 }
 
 // After the first of two moves, old partitions have events of keys whose states are elsewhere still.
 func TestRepartitionLetsNobodyStartBetweenTwoGrowths(t *testing.T) {
-	s := newRepartitionFixture(t, 2)
-	s.send(keysUpTo(30)...)
-	s.serve(2)
+	t.Parallel()
+	s := newFixtureWithState(t, 30)
 	s.expand("in", 4)
 	s.send(keysUpTo(30)...)
 	s.expand("in", 6)
 	s.send(keysUpTo(30)...)
-	_, note := s.call(exitOK, append(repartitionArgs, "--settled", "--from", "4", "--dry-run")...)
+	_, note := s.repartition(exitOK, "--settled", "--from", "4", "--dry-run")
 	require.Contains(t, note, "all checks passed for the first move, to 4 partitions; the next move can only be checked afterwards")
-	_, note = s.call(exitProblem, append(repartitionArgs, "--settled", "--from", "4")...)
+	_, note = s.repartition(exitProblem, "--settled", "--from", "4")
 	require.Contains(t, note, "continuing with the next expansion")
 	require.Contains(t, note, "the backlog cannot be drained: 6 is not a multiple of 4")
 	require.Contains(t, note, "state was moved to 4 partitions only")
@@ -577,6 +262,7 @@ func TestRepartitionLetsNobodyStartBetweenTwoGrowths(t *testing.T) {
 
 // Of a key that is in two partitions, a flow.View has the newer state, in whatever order it reads them.
 func TestRepartitionWritesTheNewerStateThoughItsClockIsBehind(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 2)
 	leaves := keyAt(t, "leaves", 0, 2)
 	s.send(leaves)
@@ -585,7 +271,7 @@ func TestRepartitionWritesTheNewerStateThoughItsClockIsBehind(t *testing.T) {
 	ahead := time.Now().Add(time.Minute).Truncate(time.Millisecond)
 	require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Key: before.Key, Value: before.Value, Headers: before.Headers, Timestamp: ahead}).FirstErr())
 	s.expand("in", 4)
-	s.call(exitOK, append(repartitionArgs, "--settled")...)
+	s.repartition(exitOK, "--settled")
 	s.cl = s.client() // which knows all partitions
 	moved := s.read("counts", 2)
 	require.Len(t, moved, 1)
@@ -607,9 +293,8 @@ func TestRepartitionWritesTheNewerStateThoughItsClockIsBehind(t *testing.T) {
 
 // A service may compress a state better than the move does. Once partitions are held, it would be too late to find out.
 func TestRepartitionRefusesAStateThatDoesNotFitWhenItIsMoved(t *testing.T) {
-	s := newRepartitionFixture(t, 2)
-	s.send(keysUpTo(30)...)
-	s.serve(2)
+	t.Parallel()
+	s := newFixtureWithState(t, 30)
 	key, digits := keyAt(t, "large", 0, 2), make([]byte, 30_000)
 	for i, r := 0, rand.New(rand.NewPCG(1, 1)); i < len(digits); i++ {
 		digits[i] = '0' + byte(r.IntN(10))
@@ -625,7 +310,7 @@ func TestRepartitionRefusesAStateThatDoesNotFitWhenItIsMoved(t *testing.T) {
 	s.expand("in", 4)
 	var needed string
 	for _, more := range []string{"--dry-run", "--settled"} {
-		_, note := s.call(exitProblem, append(repartitionArgs, "--settled", more)...)
+		_, note := s.repartition(exitProblem, "--settled", more)
 		found := regexp.MustCompile(`the snapshot of key ` + key + ` needs up to \d+ bytes when moved, but the limit of topic counts is 20000: raise its max.message.bytes to (\d+)`).FindStringSubmatch(note)
 		require.NotNil(t, found, note)
 		needed = found[1]
@@ -633,59 +318,60 @@ func TestRepartitionRefusesAStateThatDoesNotFitWhenItIsMoved(t *testing.T) {
 	text, _ := s.call(exitProblem, append([]string{"doctor"}, repartitionArgs[1:]...)...)
 	require.NotContains(t, text, "held")
 	setLimit(needed)
-	s.call(exitOK, append(repartitionArgs, "--settled")...)
+	s.repartition(exitOK, "--settled")
 	text, _ = s.call(exitOK, "get", key, "--snapshots", "counts")
 	require.Equal(t, string(digits), text)
 }
 
 // A producer that does not know of the new partitions may write to an old one only now and then.
 func TestRepartitionWaitsForAProducerThatWritesSeldom(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 2)
 	stays, leaves := keyAt(t, "stays", 0, 0), keyAt(t, "leaves", 0, 2)
 	s.write(0, time.Now(), append([]string{leaves}, slices.Repeat([]string{stays}, repartition.SampleSize+1)...)...)
 	s.serve(2)
 	s.expand("in", 4)
 	s.write(2, time.Now().Add(-2*repartition.MetadataMaxAge), leaves)
-	_, note := s.call(exitProblem, repartitionArgs...)
+	_, note := s.repartition(exitProblem)
 	require.Contains(t, note, "partition 0 of in received a record at ")
 	require.Contains(t, note, "a producer may have stale metadata")
 }
 
 // Where hardly any event comes, the last ones do not show that all producers know.
 func TestRepartitionAsksWhetherProducersKnowOfAYoungGrowth(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 2)
 	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*repartition.MetadataMaxAge)
 	s.write(0, before, leaves)
 	s.serve(2)
 	s.expand("in", 4)
-	_, note := s.call(exitProblem, repartitionArgs...)
+	_, note := s.repartition(exitProblem)
 	require.Contains(t, note, "no record in the new partitions of in is older than 5m0s")
 	s.write(2, time.Now(), leaves)
-	s.call(exitProblem, repartitionArgs...)
+	s.repartition(exitProblem)
 	s.write(3, before, keyAt(t, "new", 1, 3))
-	s.call(exitOK, repartitionArgs...)
-	s.serveUntilTimersFire(4)
-	s.audit(4)
+	s.repartition(exitOK)
+	s.serveAndAudit(4)
 }
 
 // Events that were copied with their times say nothing of when the input has grown.
 func TestRepartitionDoesNotGoByTheTimesOfCopiedEvents(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 2)
 	leaves, before := keyAt(t, "leaves", 0, 2), time.Now().Add(-2*repartition.MetadataMaxAge)
 	s.write(0, before, leaves)
 	s.serve(2)
 	s.expand("in", 4)
 	s.write(2, before, leaves)
-	_, note := s.call(exitProblem, repartitionArgs...)
+	_, note := s.repartition(exitProblem)
 	require.Contains(t, note, "the latest record of in has timestamp "+cli.FormatTime(before))
-	s.call(exitOK, append(repartitionArgs, "--settled")...)
+	s.repartition(exitOK, "--settled")
 }
 
 // Snapshots that are gone, and were accepted as such, are not missed again.
 func TestRepartitionVouchesForNoSnapshotsThatTheServiceDoesNot(t *testing.T) {
-	s := newRepartitionFixture(t, 2)
-	s.send(keysUpTo(30)...)
-	s.serve(2)
+	t.Parallel()
+	s := newFixtureWithState(t, 30)
 	s.deleteBefore("counts", 1, -1)
 	m, end := s.startService(persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
 	require.Eventually(t, func() bool {
@@ -694,16 +380,15 @@ func TestRepartitionVouchesForNoSnapshotsThatTheServiceDoesNot(t *testing.T) {
 	}, 30*time.Second, time.Millisecond)
 	require.NoError(t, end(2))
 	s.expand("in", 4)
-	s.call(exitOK, append(repartitionArgs, "--settled")...)
+	s.repartition(exitOK, "--settled")
 	s.send(keyAt(t, "new", 1, 1))
 	s.serve(4)
 }
 
 func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
+	t.Parallel()
 	grown := func(t *testing.T) *repartitionFixture {
-		s := newRepartitionFixture(t, 2)
-		s.send(keysUpTo(30)...)
-		s.serve(2)
+		s := newFixtureWithState(t, 30)
 		s.expand("in", 4)
 		s.send(keysUpTo(30)...)
 		return s
@@ -728,9 +413,7 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 			return s
 		}, []string{"--from", "2"}, "its keys restarted with empty state"},
 		{"keys that have begun anew in an old partition", func(t *testing.T) *repartitionFixture {
-			s := newRepartitionFixture(t, 2)
-			s.send(keysUpTo(30)...)
-			s.serve(2)
+			s := newFixtureWithState(t, 30)
 			s.expand("in", 3)
 			s.expand("counts", 3)
 			s.send(keysUpTo(30)...)
@@ -747,9 +430,7 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 			return s
 		}, nil, "and a tombstone in 1, where it restarted with empty state"},
 		{"events that came before and after", func(t *testing.T) *repartitionFixture {
-			s := newRepartitionFixture(t, 2)
-			s.send(keysUpTo(30)...)
-			s.serve(2)
+			s := newFixtureWithState(t, 30)
 			s.send(keysUpTo(30)...)
 			s.expand("in", 3)
 			s.send(keysUpTo(30)...)
@@ -762,6 +443,7 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 		}, nil, "pass the previous count with --from"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
+			t.Parallel()
 			s := tc.make(t)
 			before := s.partitions("counts")
 			for _, more := range []string{"--settled", "--dry-run"} {
@@ -778,35 +460,16 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 	require.Contains(t, note, "only redrive accepts it")
 }
 
-// keyAt returns a key whose events are in one partition of 2 and in another of 4.
-func keyAt(t *testing.T, prefix string, of2, of4 int32) string {
-	t.Helper()
-	return keyWith(t, prefix, map[int]int32{2: of2, 4: of4})
-}
-
-// keyWith returns a key whose events are in certain partitions of so many.
-func keyWith(t *testing.T, prefix string, partitions map[int]int32) string {
-	t.Helper()
-	for i := range 1000 {
-		key, fits := fmt.Sprintf("%s-%d", prefix, i), true
-		for of, want := range partitions {
-			fits = fits && murmur2([]byte(key), of) == want
-		}
-		if fits {
-			return key
-		}
-	}
-	t.Fatal("there is none")
-	return ""
-}
-
 // The group's offset waits for the slowest key, and others' states are ahead of it. After
 // a crash their events come again to the partition that they have left.
 func TestRepartitionLeavesOutWhatIsFoldedThoughItComesAgain(t *testing.T) {
+	t.Parallel()
 	t.Run("to where it was", func(t *testing.T) {
+		t.Parallel()
 		repartitionAhead(t, map[int]int32{2: 0, 4: 2}, "--settled")
 	})
 	t.Run("to where it is again", func(t *testing.T) {
+		t.Parallel()
 		repartitionAhead(t, map[int]int32{2: 0, 3: 2, 4: 0}, "--settled", "--from", "3")
 	})
 }
@@ -841,18 +504,17 @@ func repartitionAhead(t *testing.T, partitions map[int]int32, args ...string) {
 	require.EqualValues(t, 3, s.inputLag(1))
 	s.expand("in", 4)
 	s.send(gone)
-	s.call(exitOK, append(repartitionArgs, args...)...)
-	s.serveUntilTimersFire(4)
-	s.audit(4)
+	s.repartition(exitOK, args...)
+	s.serveAndAudit(4)
 }
 
 // Between the transactions of a move nobody can take a partition over.
 func TestAMemberThatStartsDuringARepartitionIsRefused(t *testing.T) {
+	t.Parallel()
 	for name, kind := range map[string]kmsg.Key{"while states move": kmsg.Produce, "before they do": kmsg.CreatePartitions} {
 		t.Run(name, func(t *testing.T) {
-			s := newRepartitionFixture(t, 2)
-			s.send(keysUpTo(30)...)
-			s.serve(2)
+			t.Parallel()
+			s := newFixtureWithState(t, 30)
 			s.expand("in", 4)
 			s.send(keysUpTo(40)...)
 			held, release := s.blockRequest(kind, 1)
@@ -870,18 +532,16 @@ func TestAMemberThatStartsDuringARepartitionIsRefused(t *testing.T) {
 			release(true)
 			require.Equal(t, exitIncomplete, <-done, "it was fenced")
 			require.Contains(t, errs.String(), "Run the command again before the group offsets that block the service expire")
-			s.call(exitOK, append(repartitionArgs, "--settled")...)
-			s.serveUntilTimersFire(4)
-			s.audit(4)
+			s.repartition(exitOK, "--settled")
+			s.serveAndAudit(4)
 		})
 	}
 }
 
 // A member that stands still may have a transaction open that its partitions share.
 func TestRepartitionEndsWhatPartitionsShare(t *testing.T) {
-	s := newRepartitionFixture(t, 2)
-	s.send(keysUpTo(20)...)
-	s.serve(2)
+	t.Parallel()
+	s := newFixtureWithState(t, 20)
 	committed, err := s.adm().FetchOffsets(s.ctx, "g")
 	require.NoError(t, err)
 	var named kadm.Offsets
@@ -896,28 +556,29 @@ func TestRepartitionEndsWhatPartitionsShare(t *testing.T) {
 	require.NoError(t, open.BeginTransaction())
 	require.NoError(t, open.ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Key: []byte("key-1"), Value: []byte("stale")}).FirstErr())
 	s.expand("in", 4)
-	s.call(exitOK, append(repartitionArgs, "--settled")...)
+	s.repartition(exitOK, "--settled")
 	require.Error(t, open.EndTransaction(s.ctx, kgo.TryCommit))
 	s.send(keysUpTo(30)...)
-	s.serveUntilTimersFire(4)
-	s.audit(4)
+	s.serveAndAudit(4)
 }
 
 // States whose keys are not their events' cannot be found by them.
 func TestRepartitionRefusesKeysThatAreNotTheEvents(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 2)
 	event, state := keyAt(t, "event", 1, 3), keyAt(t, "state", 1, 3)
 	s.keyOf = func(*kgo.Record) []byte { return []byte(state) }
 	s.send(event)
 	s.serve(2)
 	s.expand("in", 4)
-	_, note := s.call(exitProblem, append(repartitionArgs, "--settled")...)
+	_, note := s.repartition(exitProblem, "--settled")
 	require.Contains(t, note, "the last processed records of partition 1 of in have 1 keys, and none of them has a snapshot")
 	require.Contains(t, note, "flow.Spec.Key")
 }
 
 // In a single partition every key is at home, so the events are all that tells, however many wait behind them.
 func TestRepartitionOfOnePartitionRefusesKeysThatAreNotTheEvents(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 1)
 	event, state := keyAt(t, "event", 0, 0), keyAt(t, "state", 1, 1)
 	s.keyOf = func(*kgo.Record) []byte { return []byte(state) }
@@ -925,29 +586,29 @@ func TestRepartitionOfOnePartitionRefusesKeysThatAreNotTheEvents(t *testing.T) {
 	s.serve(1)
 	s.write(0, time.Now(), slices.Repeat([]string{event}, repartition.SampleSize+1)...)
 	s.expand("in", 2)
-	_, note := s.call(exitProblem, append(repartitionArgs, "--settled")...)
+	_, note := s.repartition(exitProblem, "--settled")
 	require.Contains(t, note, "the last processed records of partition 0 of in have 1 keys, and none of them has a snapshot")
 }
 
 // Where retention has left no event that was processed, only the user knows.
 func TestRepartitionOfOnePartitionAsksWhoseKeysTheStatesHave(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 1)
 	s.send(keysUpTo(10)...)
 	s.serveUntilTimersFire(1)
 	s.deleteBefore("in", 0, -1)
 	s.expand("in", 2)
-	_, note := s.call(exitProblem, append(repartitionArgs, "--settled")...)
+	_, note := s.repartition(exitProblem, "--settled")
 	require.Contains(t, note, "it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner murmur2")
-	s.call(exitOK, append(repartitionArgs, "--settled", "--partitioner", "murmur2")...)
+	s.repartition(exitOK, "--settled", "--partitioner", "murmur2")
 	s.serve(2)
 	s.audit(2)
 }
 
 // Between the look and the hold of a partition, a service may have processed more of it.
 func TestARepartitionDoesNotGoByWhatIsOutdated(t *testing.T) {
-	s := newRepartitionFixture(t, 2)
-	s.send(keysUpTo(30)...)
-	s.serve(2)
+	t.Parallel()
+	s := newFixtureWithState(t, 30)
 	s.expand("in", 4)
 	s.expand("counts", 4)
 	s.send(keysUpTo(30)...)
@@ -983,14 +644,13 @@ func TestARepartitionDoesNotGoByWhatIsOutdated(t *testing.T) {
 }
 
 func TestRepartitionRefusesSeveralInputs(t *testing.T) {
+	t.Parallel()
 	s := newRepartitionFixture(t, 4)
 	require.NoError(t, s.cluster.CreateTopic("profiles", 4, nil))
 	s.send("a", "b", "c")
 	_, end := s.startService(persistence.Kafka(kgo.ConsumeTopics("in", "profiles")))
 	require.NoError(t, end(4))
 	s.expand("in", 8)
-	_, note := s.call(exitProblem, append(repartitionArgs, "--dry-run")...)
+	_, note := s.repartition(exitProblem, "--dry-run")
 	require.Contains(t, note, "cannot repartition a service with several inputs: copy each input")
 }
-
-var murmur2 = partitioner.ByName["murmur2"]

@@ -10,10 +10,9 @@ import (
 )
 
 func TestRepartitionKeepsStreamTime(t *testing.T) {
+	t.Parallel()
 	for _, want := range [][]int64{{1000, 2000, 1000, 2000}, {2000, 2000, 2000}} {
-		s := newRepartitionFixture(t, 2)
-		s.send(keysUpTo(20)...)
-		s.serve(2)
+		s := newFixtureWithState(t, 20)
 		committed, err := s.adm().FetchOffsets(s.ctx, "g")
 		require.NoError(t, err)
 		var timed kadm.Offsets
@@ -26,7 +25,7 @@ func TestRepartitionKeepsStreamTime(t *testing.T) {
 		require.NoError(t, s.adm().CommitAllOffsets(s.ctx, "g", timed))
 
 		s.expand("in", len(want))
-		s.call(exitOK, append(repartitionArgs, "--settled")...)
+		s.repartition(exitOK, "--settled")
 		committed, err = s.adm().FetchOffsets(s.ctx, "g")
 		require.NoError(t, err)
 		s.cl = s.client()

@@ -35,6 +35,7 @@ func TestVerifyWaitsForATransactionThatIsLongOpen(t *testing.T) {
 }
 
 func TestVerifyPassesACorrectMigration(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	b.fill("orders", persistence.Murmur2)
 	b.fill("state", persistence.Murmur2)
@@ -53,6 +54,7 @@ func TestVerifyPassesACorrectMigration(t *testing.T) {
 }
 
 func TestVerifyFailsARewoundOffset(t *testing.T) {
+	t.Parallel()
 	b := newProcessedFixture(t)
 	var offsets kadm.Offsets
 	offsets.AddOffset("orders", 0, 1, -1)
@@ -62,6 +64,7 @@ func TestVerifyFailsARewoundOffset(t *testing.T) {
 }
 
 func TestVerifyNamesTheSecondaryInput(t *testing.T) {
+	t.Parallel()
 	b := newFixture(t)
 	require.NoError(t, b.cluster.CreateTopic("profiles", 2, nil))
 	var offsets kadm.Offsets
