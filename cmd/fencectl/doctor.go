@@ -19,7 +19,7 @@ import (
 var doctorCommand = command{
 	name:    "doctor",
 	summary: "check that the brokers, topics and ACLs meet a service's requirements",
-	description: `Checks a service's requirements and prints one line per check: the status (ok, warn or
+	description: `Checks a service's requirements and prints, for each check, the status (ok, warn or
 FAIL), the finding and the remedy. FAIL means that the service would not start or would
 fail later. warn means that it would run, but risks data loss or delays, or that the
 check could not be made. Use the service's credentials, so that its ACLs are checked.

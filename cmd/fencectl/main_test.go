@@ -274,7 +274,7 @@ func TestHistoryTellsWhatBecameOfEachVersion(t *testing.T) {
 	require.Equal(t, "open", o["transactional_id"])
 	require.Equal(t, "transaction open", o["condition"])
 	text, _ = b.call(exitOK, serviceArgs("doctor", "--prefix", "p")...)
-	require.Contains(t, text, "warn  snapshots, partition 0: a transaction is open")
+	require.Contains(t, text, "warn  snapshots, partition 0: an open transaction")
 }
 
 func TestDoctorLooksIntoOnePartition(t *testing.T) {
@@ -286,7 +286,7 @@ func TestDoctorLooksIntoOnePartition(t *testing.T) {
 	text, _ := b.call(exitOK, serviceArgs("doctor", "--prefix", "p", "--partition", "0")...)
 	require.Contains(t, text, "ok    snapshots: partition 0 can be read to its end")
 	text, _ = b.call(exitOK, serviceArgs("doctor", "--prefix", "p", "--partition", "1")...)
-	require.Contains(t, text, "warn  snapshots, partition 1: a transaction is open")
+	require.Contains(t, text, "warn  snapshots, partition 1: an open transaction")
 	_, note := b.call(exitUsage, serviceArgs("doctor", "--prefix", "p", "--partition", "2")...)
 	require.Contains(t, note, "--partition 2: the topic has only partitions 0 to 1")
 }
@@ -485,7 +485,7 @@ func TestNobodyIsToldToEndATransactionThatHeMayNotSee(t *testing.T) {
 	require.Equal(t, []string{"0", "-"}, row[:2])
 	require.Equal(t, "-", row[len(row)-1], "whether it hangs")
 	require.Contains(t, text, "--command-config FILE find-hanging --topic state --partition 0")
-	require.Contains(t, note, "the transactional ids of the open transactions: ")
+	require.Contains(t, note, "the transactional IDs of the open transactions: ")
 	for _, ends := range []string{" abort ", "forceTerminateTransaction"} {
 		require.NotContains(t, text, ends)
 	}

@@ -139,7 +139,7 @@ func TestRepartitionAfterTheServiceHasProcessedTheRest(t *testing.T) {
 	_, end := s.startService()
 	refused := end(2)
 	require.ErrorIs(t, refused, persistence.ErrPartitionMismatch)
-	require.ErrorContains(t, refused, "fencectl repartition moves the states")
+	require.ErrorContains(t, refused, "move the state with fencectl repartition")
 	for _, more := range []string{"--dry-run", "--settled"} {
 		_, note := s.repartition(exitProblem, more)
 		require.Contains(t, note, "unprocessed records whose keys now belong in other partitions, the first at offset")
