@@ -25,7 +25,7 @@ func Scan(ctx context.Context, cl *kgo.Client, topic string, partition int32, fr
 	if int(partition) >= len(leaders.ByPartition) || leaders.ByPartition[partition] < 0 {
 		return kerr.LeaderNotAvailable
 	}
-	decompressor := kgo.DefaultDecompressor()
+	decompressor, _ := cl.OptValue(kgo.WithDecompressor).(kgo.Decompressor)
 	for from < end {
 		p := kmsg.NewFetchRequestTopicPartition()
 		p.Partition, p.FetchOffset, p.PartitionMaxBytes = partition, from, 4<<20
