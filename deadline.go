@@ -11,17 +11,17 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// RecoveryStalledError means that a recovery made no progress for
-// RecoveryStallTimeout, or cannot make any. Its Diagnosis was made from live
-// look-ups when the error was.
+// RecoveryStalledError reports that a recovery made no progress for [RecoveryStallTimeout], or
+// cannot make any. Its Diagnosis gives the cause and the remedy, based on broker lookups at the time
+// of the failure.
 type RecoveryStalledError struct {
 	Topic     string // snapshot topic
 	Partition int32
-	Target    int64         // the high watermark captured when the recovery began; -1: not captured
-	Position  int64         // the next offset to read; -1: none yet
-	Stalled   time.Duration // since the last progress
+	Target    int64         // high watermark when the recovery began; -1 if unknown
+	Position  int64         // next offset to read; -1 if reading has not started
+	Stalled   time.Duration // time since the last progress
 	Diagnosis Diagnosis
-	Cause     error // the last error of a request, if any
+	Cause     error // last request error, or nil
 }
 
 func (e *RecoveryStalledError) Error() string {
@@ -32,13 +32,13 @@ func (e *RecoveryStalledError) Error() string {
 	if e.Cause != nil {
 		fmt.Fprintf(&b, "\nlast error: %v", e.Cause)
 	}
-	fmt.Fprintf(&b, "\n%v", d) // last, since it may end in a command
+	fmt.Fprintf(&b, "\n%v", d) // last, because it may end in a command to copy
 	return b.String()
 }
 
 func (e *RecoveryStalledError) Unwrap() error { return e.Cause }
 
-// warnIfBlocked logs why a recovery has to wait, unless the cause has gone in the meantime.
+// warnIfBlocked logs why a recovery is waiting, unless the partition has become readable.
 func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
 	if d := conclude(f); d.Condition != Readable {
 		log.Warn("recovery is waiting for the snapshot partition to become readable", "target", f.Target,
@@ -46,6 +46,7 @@ func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
 	}
 }
 
+// newStalledError returns a *RecoveryStalledError with a diagnosis of the facts.
 func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, cause error) error {
 	d := conclude(f)
 	if d.Condition == Readable {
@@ -55,23 +56,14 @@ func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, ca
 	return &RecoveryStalledError{Topic: f.Topic, Partition: f.Partition, Target: f.Target, Position: position, Stalled: stalled, Diagnosis: d, Cause: cause}
 }
 
-// A handler that is stuck, in a deadlock or a call that never returns, would keep
-// its partition for ever: the group hears only heartbeats, and kgo has no
-// max.poll.interval.ms. The watchdog looks at each partition now and then:
-// records wait for the handler, and for a while it has neither polled, nor
-// advanced, nor had a write under way. A write that takes long is no sign of it:
-// that has deadlines of its own. A handler that works beside Poll says how long
-// that has taken.
-
-// StuckChoice is what HandlerTimeout does about a handler that is stuck.
+// StuckChoice selects what [HandlerTimeout] does about a stuck handler.
 type StuckChoice int
 
 const (
-	// Report logs it as an error, calls Trace.HandlerStuck, and makes
-	// Health.Alive fail.
+	// Report logs an error, calls Trace.HandlerStuck, and makes Health.Alive fail.
 	Report StuckChoice = iota
-	// EndRun does so, and Run gives all partitions up and ends with a
-	// *HandlerStuckError: one partition alone cannot be given back to a group.
+	// EndRun does the same as Report, and also shuts Run down with a *HandlerStuckError. All partitions
+	// are released, because a member cannot return a single partition to the group.
 	EndRun
 )
 
@@ -84,13 +76,13 @@ func (c StuckChoice) String() string {
 
 var stuckChoices = [...]string{"Report", "EndRun"}
 
-// HandlerStuckError says that a handler makes no progress.
+// HandlerStuckError reports that a handler made no progress for [HandlerTimeout].
 type HandlerStuckError struct {
 	Topic     string
 	Partition int32
-	Records   int           // that wait for it, at least
-	Stuck     time.Duration // since its last sign of progress, or since it began with Doing
-	Doing     string        // what it has done since, if it does that beside Poll: see Partition.Watch
+	Records   int           // lower bound on the number of records waiting for the handler
+	Stuck     time.Duration // time since the last progress, or since the work in Doing began
+	Doing     string        // the stuck background work (see Partition.Watch), or empty
 }
 
 func (e *HandlerStuckError) Error() string {
@@ -103,44 +95,46 @@ func (e *HandlerStuckError) Error() string {
 		"take a goroutine dump (SIGQUIT or net/http/pprof) to see where it is blocked", e.Partition, e.Topic, since)
 }
 
-// piece is one piece of the work that a handler does beside Poll.
+// workItem identifies one unit of a handler's background work.
 type piece struct {
-	since time.Time // zero: there is none
+	since time.Time // start time; zero if no work is in progress
 	what  string
 }
 
 func (p piece) is(other piece) bool { return p.since.Equal(other.since) && p.what == other.what }
 
-// beside is how a handler tells of that work.
+// workMonitor holds the callbacks passed to Partition.Watch.
 type beside struct {
 	oldest func() (time.Time, string)
 	stuck  func(time.Time)
 }
 
-// Watch has HandlerTimeout look at work that the handler does beside Poll as well: a handler that polls
-// all the time looks alive, whatever became of the records. oldest says since when the oldest piece
-// of it is under way and what it is, for people ("folding event 12, key \"k\""); the zero time: none is.
-// stuck, which may be nil, is called once for a piece that has been under way for longer than the
-// timeout, so that the handler can go on without it. Pieces that stand still one after another are
-// each found; two are the same if since and what are.
+// Watch extends [HandlerTimeout] to work that the handler runs in the background. Without it, a
+// handler that keeps polling looks healthy even if its workers are stuck.
 //
-// Both are called by another goroutine, not at the same time, and must not block. Without
-// HandlerTimeout, and while the partition is being given up, they are not called. Watch is called at
-// most once for a handle, before the first Poll.
+// oldest returns the start time and a description of the oldest work item in progress, such as
+// "folding event 12", or the zero time if there is none. stuck, which may be nil, is called once for
+// each item that exceeds the timeout, so that the handler can continue without it. An item is
+// identified by its start time and description, so consecutive stuck items are each reported.
+//
+// Both functions are called sequentially from another goroutine and must not block. They are not
+// called without HandlerTimeout, or while the partition is being released. Call Watch at most once
+// per handle, before the first Poll.
 func (p *Partition) Watch(oldest func() (since time.Time, what string), stuck func(since time.Time)) {
 	p.beside.Store(&beside{oldest, stuck})
 }
 
-// signs are a handler's last signs of progress.
+// progressSample is the watchdog's view of a handler at one moment.
 type signs struct {
-	records int       // that wait
-	waiting time.Time // since when there are some
-	last    time.Time // progress
-	waits   bool      // for a write, or in Poll for another input
-	work    piece     // the oldest beside Poll
+	records int       // number of records waiting to be polled
+	waiting time.Time // since when records have been waiting
+	last    time.Time // when the handler last polled, advanced or finished a write
+	waits   bool      // the handler is waiting for a write, or in Poll for another input
+	work    piece     // the oldest background work in progress
 }
 
-// stuck is how long a handler has made no progress; 0 if there is none to make.
+// stalledFor returns how long the handler has left records waiting without making progress. It
+// returns 0 if there are no records or the handler is waiting for the library.
 func (s signs) stuck(now time.Time) time.Duration {
 	if s.records == 0 || s.waits {
 		return 0
@@ -148,7 +142,7 @@ func (s signs) stuck(now time.Time) time.Duration {
 	return now.Sub(wait.Later(s.last, s.waiting))
 }
 
-// moves notes a sign of progress.
+// markProgress records that the handler has just made progress.
 func (p *Partition) moves() { p.moved.Store(time.Now().UnixNano()) }
 
 func (p *Partition) signs() signs {
@@ -160,7 +154,8 @@ func (p *Partition) signs() signs {
 	return s
 }
 
-// watchLoop looks at all handlers.
+// watchdogLoop checks all handlers four times per HandlerTimeout until ctx is canceled. It returns
+// at once if that option is not set.
 func (m *Module) watchLoop(ctx context.Context) {
 	if m.cfg.handlerTimeout == 0 {
 		return
@@ -174,7 +169,8 @@ func (m *Module) watchLoop(ctx context.Context) {
 	})
 }
 
-// watch judges one handler.
+// checkHandler updates the stuck status of a handler, and applies the StuckChoice once for each new
+// stall.
 func (m *Module) watch(p *Partition, s signs, now time.Time) {
 	stuck, found := s.stuck(now), piece{}
 	if !s.work.since.IsZero() && now.Sub(s.work.since) >= m.cfg.handlerTimeout {
@@ -188,7 +184,7 @@ func (m *Module) watch(p *Partition, s signs, now time.Time) {
 	}
 	e := &HandlerStuckError{Topic: p.Topic(), Partition: p.id, Records: s.records, Stuck: stuck, Doing: found.what}
 	if p.stuck.Swap(e) != nil && found.is(p.found) {
-		return // told already
+		return // already reported
 	}
 	p.found = found
 	p.log.Error("the handler is stuck", "records", s.records, "for", stuck.Round(time.Millisecond), "doing", found.what, "then", m.cfg.stuckChoice)

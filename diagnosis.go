@@ -23,26 +23,25 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Condition is what keeps a snapshot partition from being read up to its high
-// watermark.
+// Condition classifies what prevents a snapshot partition from being read up to its high watermark.
 type Condition int
 
 const (
-	// ConditionUnknown: none of the others could be made out. The Notes say
-	// what was tried.
+	// ConditionUnknown means that the cause could not be determined. Diagnosis.Notes lists the lookups
+	// that failed.
 	ConditionUnknown Condition = iota
-	// Readable: nothing does.
+	// Readable means that nothing blocks the partition.
 	Readable
-	// TransactionOpen: a transaction is not over. It ends by itself, at its
-	// timeout at the latest, if a coordinator knows it; where this client could
-	// not find out, the Notes say so.
+	// TransactionOpen means that an open transaction holds the last stable offset. If a coordinator
+	// knows the transaction, it ends at its timeout at the latest. Diagnosis.Notes says so if this
+	// client could not verify that.
 	TransactionOpen
-	// TransactionHanging: a transaction is open on the partition that no
-	// coordinator will end, so that nobody ever does but an operator.
+	// TransactionHanging means that the partition has an open transaction that no coordinator will end.
+	// It needs an operator.
 	TransactionHanging
-	// LogTruncated: the log has lost records below the target.
+	// LogTruncated means that the log has lost records below the target offset.
 	LogTruncated
-	// LeaderUnreachable: the partition has no leader, or it does not answer.
+	// LeaderUnreachable means that the partition has no leader, or that the leader does not respond.
 	LeaderUnreachable
 )
 
@@ -55,48 +54,49 @@ func (c Condition) String() string {
 	return conditions[c]
 }
 
-// MarshalText makes a Condition readable in JSON.
+// MarshalText encodes the Condition as its String value.
 func (c Condition) MarshalText() ([]byte, error) { return []byte(c.String()), nil }
 
-// Diagnosis is what the brokers said about one partition of a snapshot topic,
-// and what follows from it. A number that could not be read is -1, and Notes say
-// why.
+// Diagnosis explains whether one partition of a snapshot topic can be read to its end, and what to
+// do if it cannot. A number that could not be looked up is -1, and Notes gives the reason.
 type Diagnosis struct {
 	Condition Condition `json:"condition"`
 	Topic     string    `json:"topic"`
 	Partition int32     `json:"partition"`
 
-	// Target is the offset up to which everything has to be readable: a
-	// recovery's captured high watermark, or the present one.
+	// Target is the offset up to which the log must be readable: the high watermark when the recovery
+	// began or, for Diagnose, the current one.
 	Target           int64 `json:"target"`
 	LogStart         int64 `json:"log_start"`
 	LastStableOffset int64 `json:"last_stable_offset"`
 	HighWatermark    int64 `json:"high_watermark"`
 
-	Leader      int32 `json:"leader"` // broker id
+	Leader      int32 `json:"leader"` // broker ID
 	LeaderEpoch int32 `json:"leader_epoch"`
 
-	// LostFrom is the first offset of what a truncation took, up to Target.
-	// Else it is -1.
+	// LostFrom is the first offset lost to truncation, or -1 if none was lost. The loss extends up to
+	// Target.
 	LostFrom int64 `json:"lost_from"`
-	// TargetEpoch is the leader epoch under which Target was captured, or -1.
+	// TargetEpoch is the leader epoch in which Target was captured, or -1.
 	TargetEpoch int32 `json:"target_epoch"`
 
-	// Transactions are those open on the partition, by start offset: the
-	// first one holds the last stable offset.
+	// Transactions lists the partition's open transactions by start offset. The first one holds the last
+	// stable offset.
 	Transactions []OpenTransaction `json:"transactions,omitempty"`
 
-	// Finding says in a few sentences what was found.
+	// Finding gives the cause in its first line. Further lines give details.
 	Finding string `json:"finding"`
-	// Advice says what can be done, and what is lost by it. Commands are for it,
-	// with fencectl or Apache Kafka's own tools, and brokers' addresses as they advertise them.
-	// With TLS or SASL in this client's options they take a FILE of settings.
-	Advice   string   `json:"advice,omitempty"`
+	// Advice describes the remedy and any data loss that it involves.
+	Advice string `json:"advice,omitempty"`
+	// Commands are the fencectl or Apache Kafka commands that Advice refers to, with the brokers'
+	// advertised addresses. If this client uses TLS or SASL, they contain the placeholder FILE for a
+	// client properties file.
 	Commands []string `json:"commands,omitempty"`
-	// Notes are look-ups that failed, and so what is not known.
+	// Notes lists the lookups that failed.
 	Notes []string `json:"notes,omitempty"`
 }
 
+// String returns Finding, Notes, Advice and Commands, each starting on a new line.
 func (d Diagnosis) String() string {
 	var b strings.Builder
 	b.WriteString(d.Finding)
@@ -114,33 +114,36 @@ func (d Diagnosis) String() string {
 
 // OpenTransaction is a transaction that is open on a partition.
 type OpenTransaction struct {
-	// Of the partition's leader (DescribeProducers, KIP-664).
+	// These fields come from the partition's leader (DescribeProducers, KIP-664).
 	ProducerID       int64     `json:"producer_id"`
 	ProducerEpoch    int16     `json:"producer_epoch"`
 	CoordinatorEpoch int32     `json:"coordinator_epoch"`
-	StartOffset      int64     `json:"start_offset"` // its first record here
+	StartOffset      int64     `json:"start_offset"` // offset of its first record in this partition
 	LastWritten      time.Time `json:"last_written"`
 
-	// Of its coordinator (ListTransactions, DescribeTransactions). Coordinator
-	// is -1, and the others empty, where none knows it or could be asked.
-	Coordinator     int32         `json:"coordinator"` // broker id
+	// These fields come from the transaction coordinator (ListTransactions, DescribeTransactions). If no
+	// coordinator knows the transaction, or none could be queried, Coordinator is -1 and the others are
+	// zero.
+	Coordinator     int32         `json:"coordinator"` // broker ID
 	TransactionalID string        `json:"transactional_id,omitempty"`
 	State           string        `json:"state,omitempty"`
 	Started         time.Time     `json:"started,omitzero"`
 	Timeout         time.Duration `json:"timeout_ns,omitempty"` // transaction.timeout.ms
 
-	// Hanging: no coordinator will end it, and this client would see one that
-	// did. It is false where that is not certain.
+	// Hanging is true only if it is certain that no coordinator will end the transaction. That requires
+	// the ACLs listed at Diagnose.
 	Hanging bool `json:"hanging"`
 }
 
-// decided: it was committed or aborted, and what is missing are its markers.
+// awaitsMarkers reports whether the transaction is committed or aborted, but its markers are not all
+// written yet.
 func (t OpenTransaction) decided() bool {
 	return t.State == "PrepareCommit" || t.State == "PrepareAbort"
 }
 
-// Expires is when the coordinator aborts the transaction on its own; zero where
-// that is not known, or the transaction was ended and only its markers are missing.
+// Expires returns when the coordinator will abort the transaction for exceeding its timeout. It
+// returns the zero time if that is unknown, or if the transaction has ended and only its markers are
+// missing.
 func (t OpenTransaction) Expires() time.Time {
 	if t.Started.IsZero() || t.Timeout <= 0 || t.decided() {
 		return time.Time{}
@@ -169,7 +172,8 @@ func (t OpenTransaction) describe(now time.Time) string {
 	return b.String()
 }
 
-// conclude makes a diagnosis of the facts.
+// newDiagnosis derives a Diagnosis from the results of broker lookups. It does no I/O. If several
+// conditions apply, the first case of the switch wins.
 func conclude(f diagnose.Facts) Diagnosis {
 	d := Diagnosis{Topic: f.Topic, Partition: f.Partition, Target: f.Target, TargetEpoch: f.TargetEpoch,
 		LogStart: f.Bounds.Start, LastStableOffset: f.Bounds.Stable, HighWatermark: f.Bounds.End,
@@ -212,6 +216,7 @@ func conclude(f diagnose.Facts) Diagnosis {
 	return d
 }
 
+// explainTruncation fills in the diagnosis of a log that has lost records below the target.
 func (d *Diagnosis) truncated(f diagnose.Facts) {
 	d.Condition = LogTruncated
 	d.LostFrom = f.Bounds.End
@@ -233,7 +238,8 @@ func (d *Diagnosis) truncated(f diagnose.Facts) {
 		"This deletes the partition's snapshots, reprocesses the input from its log start and produces all outputs again. If the input no longer has all events, restore the snapshots from a backup instead"
 }
 
-// held is what to say of a log whose last stable offset is below the target.
+// explainOpenTransaction fills in the diagnosis of a log whose last stable offset is below the
+// target.
 func (d *Diagnosis) held(f diagnose.Facts) {
 	d.Condition = TransactionOpen
 	d.Finding = fmt.Sprintf("an open transaction holds the last stable offset at %d", f.Bounds.Stable)
@@ -284,19 +290,21 @@ func (d *Diagnosis) held(f diagnose.Facts) {
 	}
 }
 
-// Diagnose asks the brokers what keeps the partitions of a snapshot topic from
-// being read up to their high watermarks: all of them, or those given, in order.
-// It changes nothing, needs no group, and may be called at any time, by health
-// endpoints and tools; it takes a few requests to each broker, and some seconds
-// where brokers do not answer. cl can be any client of the cluster; the
-// caller closes it. ACLs: Read on the topic, and Describe on the transactional ids of those
-// who write there: what may not be seen is noted as not known. A transaction that no
-// coordinator tells of is said to hang only if this client could have seen it alive, for
-// which an authorizer must let it Describe the cluster, topic __transaction_state and all
-// transactional ids.
+// Diagnose asks the brokers what prevents the partitions of a snapshot topic from being read up to
+// their high watermarks. It returns one Diagnosis for each given partition, in order, or for all
+// partitions if none is given.
 //
-// The error is about the topic as a whole: it cannot be looked up, or does not
-// exist, or has no such partition.
+// Diagnose is read-only and needs no consumer group, so health endpoints and tools may call it at
+// any time. It blocks for a few requests to each broker, or for several seconds if brokers do not
+// respond. cl may be any client of the cluster, and is not closed.
+//
+// It needs the Read ACL on the topic and Describe on the transactional IDs that write to it. Lookups
+// that are denied appear in Diagnosis.Notes. A transaction that no coordinator lists is reported as
+// hanging only if the client would have seen an active one, which requires Describe on the cluster,
+// on topic __transaction_state and on all transactional IDs.
+//
+// Diagnose returns an error only if the topic cannot be looked up, the topic or a given partition
+// does not exist, or ctx is canceled.
 func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...int32) ([]Diagnosis, error) {
 	found, err := diagnose.DescribeTopic(ctx, cl, topic)
 	if err != nil {
@@ -327,7 +335,8 @@ func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...i
 	return diagnoses, nil
 }
 
-// lookUps run side by side, so that a broker that does not answer holds up many partitions once.
+// maxConcurrentDiagnoses limits how many partitions Diagnose examines at a time. Concurrency lets
+// the timeouts of an unresponsive broker overlap.
 const lookUps = 32
 
 // inspectionInterval is how often a member looks for transactions that stay open.
@@ -393,6 +402,7 @@ func (m *Module) reportPendingOffsets(ctx context.Context, waiting []*Partition)
 	m.pendingOffsets.Store(&reasons)
 }
 
+// pendingOffset returns why the takeover is waiting for a stable offset, or nil if it is not.
 func (p *Partition) pendingOffset() error {
 	if reasons := p.m.pendingOffsets.Load(); reasons != nil && !p.served() {
 		return (*reasons)[p]
@@ -400,8 +410,8 @@ func (p *Partition) pendingOffset() error {
 	return nil
 }
 
-// blockingTransaction describes the transaction that holds up the partition, or returns nil. It
-// sends no request. The caller must not hold p.mu.
+// blockingTransaction returns an error that describes the transaction blocking the partition, or
+// nil. It sends no request. The caller must not hold p.mu.
 func (p *Partition) blockingTransaction() error {
 	return cmp.Or(p.m.producers.Guard.Err(p.id), p.pendingOffset())
 }

@@ -1,29 +1,48 @@
-// Package persistence keeps the state of a Kafka consumer group in a compacted
-// topic, fenced: a member that has lost a partition can no longer overwrite
-// its state.
+// Package persistence stores the state of a Kafka stream processor in a compacted
+// topic, with fencing: a consumer that has lost a partition cannot overwrite that
+// partition's state. It is built on franz-go.
 //
-// A service folds the events of an input topic into state per key, and
-// snapshots that state to a compacted topic, so that another member can go on
-// from it. The consumer group decides who owns an input partition, but nothing
-// ties that to who may write the snapshots: an owner that was paused, and has
-// not noticed that its partition went elsewhere, overwrites a newer snapshot
-// with an older one. The next recovery then loads the older state and resumes
-// from the newer offset, and the events in between are lost from the state,
-// silently.
+// A consumer group decides which member reads a partition, but not which member
+// may write its state. A zombie, such as a process that was paused during a
+// rebalance, can overwrite new state with old state. The next owner then loads the
+// old state, resumes from the newer offset, and silently loses the events in
+// between. This package prevents that by committing state, outputs and input offsets
+// in one Kafka transaction that the brokers accept only from the current owner.
 //
-// This package puts the snapshots, the input offset and the consumer's live
-// group generation into one Kafka transaction. The group coordinator refuses
-// a stale generation, and with it everything in the transaction.
+// Most services should use [github.com/kafkafence/persistence/flow], which builds
+// exactly-once processing with typed per-key state on this package. Use this package
+// directly to write your own processing loop for each partition.
 //
-// Package flow, on top of this one, folds events into typed state per key, and is
-// what most services want. This package is for those that need the whole
-// partition in one hand.
+// # Terms
 //
-// There are only a few types. A [Module] is one member of a group. A
-// [Partition] is one ownership of one partition: it recovers its snapshots,
-// polls its events, and writes. A [Snapshot] is one key's state. A [Batch] is
-// what one transaction makes visible together: snapshots, outputs to any
-// topics, and the offset of the input that they complete.
+//   - A fold applies an input record, or event, to the state of a key, like an
+//     aggregator in Kafka Streams.
+//   - A snapshot is the complete state of one key, stored as one record in the
+//     compacted snapshot topic. That topic corresponds to a changelog in Kafka
+//     Streams or a group table in goka. Reading it back is called recovery.
+//   - An ownership is one uninterrupted period in which one member holds a partition.
+//     It ends when the partition is released, on revocation, loss, fencing or
+//     shutdown. If the partition returns to the same member, a new ownership begins.
+//   - A takeover starts an ownership. It fences the previous owner, checks that the
+//     committed offset, the snapshots and the input are consistent, and commits the
+//     offset to resume from.
+//   - The fence is the set of checks that reject a stale owner's transactions. The
+//     brokers check the producer epoch and the group generation (KIP-447). Whenever
+//     it replaces its producer or enters a new generation, an owner also checks that
+//     no other owner has committed.
+//   - Group commit combines concurrent writes into one transaction, as in a database
+//     log. The term does not refer to the consumer group.
+//
+// A service may consume several co-partitioned topics. One is the primary input
+// ([Partition.Topic]), whose commits identify the owner and to which the snapshots'
+// source offsets refer. The others are secondary inputs.
+//
+// # Usage
+//
+// A [Module] is one member of a consumer group. For each ownership it calls a
+// [Handler] with a [Partition]. The handler recovers its state, polls events, and
+// commits each changed [Snapshot], along with outputs and the input offset, in a
+// [Batch]. This program counts the orders of each customer:
 //
 //	package main
 //
@@ -58,9 +77,9 @@
 //		}
 //	}
 //
-//	// count counts the orders of each customer in one partition, as long as it is owned.
+//	// count counts the orders of each customer in one partition.
 //	func count(ctx context.Context, p *persistence.Partition) error {
-//		counts, last := make(map[string]int), int64(-1) // the last order that the snapshots count
+//		counts, last := make(map[string]int), int64(-1) // offset of the last order in the snapshots
 //		_, err := p.Recover(ctx, func(s persistence.Snapshot) (err error) {
 //			last = max(last, s.SourceOffset)
 //			if s.Value == nil { // deleted
@@ -76,14 +95,14 @@
 //		for {
 //			orders, err := p.Poll(ctx)
 //			if err != nil {
-//				return err // the partition is given up, and all that was polled is written
+//				return err // nothing to flush: all polled orders are committed
 //			}
 //			var changed []persistence.Snapshot
 //			for _, order := range orders {
-//				if order.Offset <= last { // somebody has set the group's offset back
+//				if order.Offset <= last { // already counted: the group's offset was reset
 //					continue
 //				}
-//				var count []byte // none if the customer is deleted, as an order without a value says
+//				var count []byte // stays nil for a tombstone, which deletes the customer
 //				if order.Value == nil {
 //					delete(counts, string(order.Key))
 //				} else {
@@ -99,42 +118,46 @@
 //		}
 //	}
 //
-// Apply with Through is the simplest loop: state and offset move together, so that one offset
-// says for all keys what is folded in. Where keys are written at different times,
-// Write them and Advance when all that an event touched is written; the
-// committed offset then trails the snapshots, and a takeover replays events that
-// some keys have seen. The fold must leave those out: an event at or below its
-// key's [Snapshot].SourceOffset has been folded in.
+// [Partition.Apply] with Batch.Through is the simplest way to commit. State and offset
+// move together, so one offset shows which events have been folded, for all keys.
+//
+// To write keys independently, use [Partition.Write], and call [Partition.Advance]
+// once the effects of an event and all earlier ones are written. The committed offset
+// then trails the snapshots, so the next owner replays events that some keys already
+// contain. The fold must skip events at or below their key's Snapshot.SourceOffset.
+//
+// For a consume-transform-produce service without state, see [Stateless].
 //
 // # Guarantees
 //
-//   - A write that returned nil is read by every later recovery, until a newer
-//     snapshot of its key replaces it.
-//   - A write that returned an error without [ErrUnknownOutcome] is never read
-//     by anybody. One with it may have committed.
-//   - After a partition was given up, no write of that ownership lands. One that
-//     was being ended when the time to give up ran out is settled before the
-//     next owner reads anything.
-//   - A batch is visible to read_committed readers as a whole or not at all,
-//     and the input offset moves only with it.
-//   - The committed offset never passes an event that the handler has not said is done.
-//   - Recovery delivers everything that was committed, or fails and says why: see
+//   - If a write returns nil, every later recovery reads it, until a newer snapshot
+//     of the same key replaces it.
+//   - If a write fails without [ErrUnknownOutcome], no recovery or read_committed
+//     consumer ever sees it. With ErrUnknownOutcome, it may have committed.
+//   - No write of an ownership commits after the partition has been released, except
+//     one whose commit was already in flight. That transaction is completed or
+//     aborted before the next owner reads anything.
+//   - A batch and its input offsets become visible to read_committed consumers
+//     together or not at all.
+//   - The committed offset never passes an event that the handler has not marked as
+//     processed.
+//   - Recovery delivers all committed state or fails with an explanation; see
 //     [RecoveryStalledError] and [Diagnosis].
-//   - A committed offset that does not fit the snapshots or the input is noticed
-//     at the takeover, and dealt with as [OnMismatch] says.
+//   - A takeover detects a committed offset that is inconsistent with the snapshots
+//     or the input, and handles it as set with [OnMismatch].
 //
 // # Assumptions
 //
-// Nothing else commits the group's offsets for the input, the prefix of
-// the transactional ids belongs to one service, and the snapshot topic is
-// compacted, never deleted from, and replicated so that acknowledged records
-// survive. Readers of the outputs must use read_committed.
+//   - No other program commits the group's offsets for the inputs.
+//   - No other service uses the same [TransactionalIDPrefix].
+//   - The snapshot topic is compacted, loses no records to retention or
+//     DeleteRecords, and is replicated so that acknowledged records survive.
+//   - Consumers of the outputs use read_committed.
 //
 // # Limits
 //
-// All inputs have as many partitions as the snapshot topic. Effects outside Kafka are not part of a
-// transaction. The handler must poll: one that is stuck keeps its partition for
-// ever, since the group hears only heartbeats, unless [HandlerTimeout] is set.
-//
-// A service without state is one with [Stateless].
+//   - All inputs and the snapshot topic must have the same partition count.
+//   - Side effects outside Kafka are not part of a transaction.
+//   - A stuck handler keeps its partition, because heartbeats continue in the
+//     background. Set [HandlerTimeout] to detect it.
 package persistence

@@ -10,87 +10,76 @@ import (
 	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
-// Errors that callers act on. They arrive wrapped, in a *WriteError where a
-// write failed, together with the broker's own error where there was one: test
-// with errors.Is.
+// Sentinel errors. Test for them with [errors.Is]: they are usually wrapped, together with the
+// broker's error if there was one. A failed write wraps them in a [*WriteError].
 var (
-	// ErrFenced means that the group coordinator went on refusing this
-	// ownership's generation, or that another owner has committed since:
-	// the partition is somebody else's, or will be. The handle is dead, and
-	// its state must be thrown away; if the member is still assigned the
-	// partition, the module takes it over anew and starts a new handler. A
-	// fence that the ownership survives is no error at all (see
-	// Trace.FenceSurvived).
+	// ErrFenced means that this member is a stale owner: the group coordinator kept rejecting its
+	// generation, or another owner has committed since its takeover. The handle is closed, and the
+	// handler must discard its state and return. If the partition is still assigned to this member, the
+	// module takes it over again and starts a new handler. A rejection that succeeds on retry is not an
+	// error; see Trace.FenceSurvived.
 	ErrFenced = errdefs.ErrFenced
 
-	// ErrRevoked means that the partition is being given up. From Poll it is
-	// the signal to flush and return: writes still work. From a write it
-	// means that the ownership is over.
+	// ErrRevoked means that the group has revoked the partition. From Poll, it tells the handler to
+	// flush and return; writes still work. From a write, it means that the ownership has ended.
 	ErrRevoked = errdefs.ErrRevoked
 
-	// ErrLost means that the group threw this member out, or that the
-	// session ended in an error: the partition is somebody else's already.
-	// Nothing more can be written and nothing was flushed. It is also the error during
-	// a broker outage, after which the module takes its partitions over again.
+	// ErrLost means that the member was removed from the group or its session failed, so the partition
+	// may already have another owner. Nothing was flushed, and all further writes fail. It is also
+	// returned during a broker outage, after which the module takes its partitions over again.
 	ErrLost = errdefs.ErrLost
 
-	// ErrClosed means that the module was closed or its Run ended.
+	// ErrClosed means that the module is shutting down or has shut down. As with ErrRevoked, a handler
+	// that receives it from Poll can still flush.
 	ErrClosed = errdefs.ErrClosed
 
-	// ErrNotJoined means that the member had no live generation, so that the
-	// coordinator would not have checked the commit. Nothing was sent.
+	// ErrNotJoined means that the member had no current generation, so the coordinator could not have
+	// fenced the write. Nothing was sent.
 	ErrNotJoined = errdefs.ErrNotJoined
 
 	// ErrNotOwned means that this member does not own the partition, or has
 	// not finished taking it over.
 	ErrNotOwned = errors.New("partition not owned by this member")
 
-	// ErrUnknownOutcome marks a write that may or may not have committed: the
-	// caller stopped waiting, or the ownership ended before a lost reply
-	// could be settled. A write's error without it means that the write
-	// certainly did not happen and never will.
+	// ErrUnknownOutcome marks a write that may or may not have committed: the caller stopped waiting, or
+	// a response was lost and the outcome could not be determined. A write that fails without
+	// ErrUnknownOutcome did not commit and never will.
 	ErrUnknownOutcome = errdefs.ErrUnknownOutcome
 
-	// ErrRecordTooLarge means that a record exceeds what the topic or the
-	// client accepts. Only its own caller fails, with a *RefusedError that says
-	// which record it is.
+	// ErrRecordTooLarge means that a record exceeds the size limit of the topic or the client. Only the
+	// write that contains the record fails, with a *RefusedError that identifies it.
 	ErrRecordTooLarge = errdefs.ErrRecordTooLarge
 
-	// ErrProducerConflict means that another producer with the same
-	// transactional id keeps taking over although the membership does not
-	// change: most likely a second service with the same
-	// TransactionalIDPrefix. Run ends with it.
+	// ErrProducerConflict means that the partition's producer is fenced repeatedly although the group is
+	// not rebalancing. Most likely another service uses the same TransactionalIDPrefix. It ends Run.
 	ErrProducerConflict = errdefs.ErrProducerConflict
 
-	// ErrPartitionMismatch means that the input and the snapshot topic do not
-	// have the same number of partitions, so that a key's state would not
-	// be in the partition of its events. Where the input has grown, fencectl repartition
-	// moves the states.
+	// ErrPartitionMismatch means that the inputs and the snapshot topic have different partition counts,
+	// so a key's state would not be in the same partition as its events. If partitions were added to the
+	// input, move the state with fencectl repartition.
 	ErrPartitionMismatch = errdefs.ErrPartitionMismatch
 
-	// ErrStateless means that a module with Stateless was asked for something
-	// that needs snapshots.
+	// ErrStateless means that a Stateless module was asked to write or recover snapshots.
 	ErrStateless = errors.New("the module is Stateless: it has no snapshots")
 
-	// ErrInput means that the input position is not in the log any more, or
-	// never was: retention passed it, or the topic was recreated. The library
-	// never moves to another position by itself; see OnMismatch.
+	// ErrInput means that the offset to read is not in the input log, because retention deleted it or
+	// the topic was truncated or recreated. The library never resets an offset automatically; see
+	// OnMismatch.
 	ErrInput = errdefs.ErrInput
 
-	// ErrInputUnreadable means that the input position is in the log, and that
-	// only an operator can make it readable: the broker does not allow it, or
-	// a batch is damaged or too large for this client. The text says what to
-	// do, and the chain has the cause. What may pass was given 30 s.
+	// ErrInputUnreadable means that the offset is in the input log, but cannot be read until an operator
+	// intervenes: access is denied, or a batch is corrupt or too large for this client. The error wraps
+	// the cause and states the remedy. Causes that may be transient are first retried for 30 s.
 	ErrInputUnreadable = errdefs.ErrInputUnreadable
 )
 
-// WriteError is the error of Write, Delete and Apply. Its chain holds the
-// reason. If errors.Is(err, ErrUnknownOutcome), the write may have committed;
-// otherwise it certainly did not and never will.
+// WriteError is the error type of [Partition.Write], [Partition.Delete] and [Partition.Apply]. It
+// wraps the cause. If errors.Is(err, ErrUnknownOutcome), the write may have committed; otherwise it
+// did not and never will.
 type WriteError struct {
-	Topic      string // input topic
+	Topic      string // primary input topic
 	Partition  int32
-	Generation int32 // the last one used or known, 0 if none
+	Generation int32 // last group generation used or known; 0 if none
 	Err        error
 }
 
@@ -104,21 +93,21 @@ func (e *WriteError) Error() string {
 
 func (e *WriteError) Unwrap() error { return e.Err }
 
-// UnflushedError lists what was not flushed when a member ended, since RevokeTimeout
-// had passed or Close's context had ended. Run and Close return it. The next owner
-// processes it again.
+// UnflushedError lists the work that was not committed at shutdown because [RevokeTimeout] expired
+// or the context passed to Close was canceled. [Module.Run] and [Module.Close] return it. The next
+// owner reprocesses the affected events.
 type UnflushedError struct {
 	Partitions []Unflushed
-	Err        error // why there was no more time
+	Err        error // why the flush was cut short
 }
 
-// Unflushed is one partition of an UnflushedError.
+// Unflushed describes the uncommitted work of one partition in an [UnflushedError].
 type Unflushed struct {
-	Topic          string // input
+	Topic          string // input topic
 	Partition      int32
 	Writes         int   // writes that were queued or in flight
 	HandlerRunning bool  // the handler had not returned
-	Committable    int64 // advanced to, but not committed; -1 if nothing was left
+	Committable    int64 // offset that was advanced to but not committed; -1 if none
 }
 
 func (e *UnflushedError) Error() string {
@@ -141,30 +130,34 @@ func (e *UnflushedError) Error() string {
 
 func (e *UnflushedError) Unwrap() error { return e.Err }
 
-// RefusedError lists the records of a batch that can never be written as they are: too large, a
-// timestamp that the topic does not take, no key for a compacted topic, a topic name that Kafka does
-// not allow. It is in the chain of the *WriteError of the batch, of which nothing was written; without
-// these records the rest can be. What is no record's own fault, such as a topic that does not
-// exist or a missing right, fails a write without it.
+// RefusedError lists the records of a batch that can never be written as they are, for example
+// because a record is too large, has a timestamp outside the topic's limits, lacks a key for a
+// compacted topic, or has an invalid topic name. It is wrapped in the batch's [*WriteError]. Nothing
+// in the batch was written, and the caller may retry without these records.
 //
-// errors.Is finds the reasons: ErrRecordTooLarge, and those of brokers as in package kerr.
+// Failures that are not caused by a record, such as a missing topic or ACL, do not produce a
+// RefusedError.
+//
+// [errors.Is] matches the cause of each record, such as [ErrRecordTooLarge] or a broker error from
+// package kerr.
 type RefusedError struct {
-	// Records are those that were found in one attempt, in the batch's order. Once they are
-	// left out, there may be further ones.
+	// Records are the invalid records found in one attempt, in batch order. A retry without them may
+	// find more.
 	Records []RefusedRecord
 }
 
-// RefusedRecord is one record of a RefusedError.
+// RefusedRecord identifies one record of a [RefusedError].
 type RefusedRecord struct {
-	Snapshot int    // index in Batch.Snapshots; -1: it is an output
-	Output   int    // index in Batch.Outputs; -1: it is a snapshot
-	Topic    string // it was for; empty if it has none
-	Key      []byte // the caller's own; not to be changed
-	Size     int    // bytes, as counted against Limit; 0: not known
-	Limit    int    // 0: not known
-	Err      error  // the reason
+	Snapshot int    // index in Batch.Snapshots; -1 for an output
+	Output   int    // index in Batch.Outputs; -1 for a snapshot
+	Topic    string // destination topic; empty if the record has none
+	Key      []byte // aliases the record's key; do not modify
+	Size     int    // size in bytes, as counted against Limit; 0 if unknown
+	Limit    int    // size limit in bytes; 0 if unknown
+	Err      error  // why the record was refused
 }
 
+// String describes the record, the cause and, if one is known, the remedy.
 func (r *RefusedRecord) String() string {
 	var b strings.Builder
 	if r.Snapshot >= 0 {
@@ -175,7 +168,7 @@ func (r *RefusedRecord) String() string {
 	if len(r.Key) > 0 {
 		fmt.Fprintf(&b, ", key %.64q", r.Key)
 	}
-	if r.Limit == 0 && r.Topic != "" { // else the reason says it
+	if r.Limit == 0 && r.Topic != "" { // a size error already names the topic and the size
 		fmt.Fprintf(&b, ", for topic %s", r.Topic)
 		if r.Size > 0 {
 			fmt.Fprintf(&b, ", %d bytes", r.Size)
@@ -191,7 +184,7 @@ func (r *RefusedRecord) String() string {
 	return b.String()
 }
 
-// maxNamed is how many records an error's text names.
+// maxRecordsInMessage limits how many records RefusedError.Error describes.
 const maxNamed = 3
 
 func (e *RefusedError) Error() string {
@@ -209,7 +202,7 @@ func (e *RefusedError) Error() string {
 	return b.String()
 }
 
-// Unwrap returns the reasons.
+// Unwrap returns the cause of each refused record.
 func (e *RefusedError) Unwrap() []error {
 	reasons := make([]error, len(e.Records))
 	for i := range e.Records {

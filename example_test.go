@@ -17,8 +17,8 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Recovery delivers every snapshot that was committed, oldest first; a later one
-// of a key replaces an earlier one.
+// Recover delivers every committed snapshot, oldest first. A later snapshot of a key replaces an
+// earlier one.
 func ExamplePartition_Recover() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
 	defer cluster.Close()
@@ -47,7 +47,7 @@ func ExamplePartition_Recover() {
 				}
 				return nil
 			},
-			func() { clear(state) }, // all will be delivered again
+			func() { clear(state) }, // discard the state if delivery starts over
 		)
 		fmt.Println(recovered.Records, "snapshots,", recovered.Tombstones, "deletion:", state)
 		return err
@@ -59,7 +59,7 @@ func ExamplePartition_Recover() {
 	// 3 snapshots, 1 deletion: map[apple:2]
 }
 
-// The newest snapshot of each key, where that is all that is wanted.
+// RecoverMap returns only the newest snapshot of each key.
 func ExamplePartition_RecoverMap() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
 	defer cluster.Close()
@@ -85,8 +85,9 @@ func ExamplePartition_RecoverMap() {
 	// pear: 1
 }
 
-// Endpoints for an orchestrator. A member that recovers is not ready; one whose
-// recovery stalled, or whose Run failed, is not alive.
+// This example serves readiness and liveness probes. A member is not ready until it has joined the
+// group and recovered. It is alive unless Run has failed, a recovery has stalled or a handler is
+// stuck.
 func ExampleModule_Health() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
 	defer cluster.Close()
@@ -128,8 +129,7 @@ func ExampleModule_Health() {
 	// /livez 200: ok
 }
 
-// What a health check or a tool can ask at any time: can everything in the
-// snapshot topic be read, and if not, why, and what to do.
+// Diagnose finds the open transaction that would block a recovery.
 func ExampleDiagnose() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders-count"))
 	defer cluster.Close()
@@ -144,7 +144,7 @@ func ExampleDiagnose() {
 		fmt.Println(err)
 		return
 	}
-	err = client.ProduceSync(ctx, &kgo.Record{Topic: "orders-count", Key: []byte("apple")}).FirstErr() // and never ends it
+	err = client.ProduceSync(ctx, &kgo.Record{Topic: "orders-count", Key: []byte("apple")}).FirstErr() // the transaction stays open
 	if err != nil {
 		fmt.Println(err)
 		return
@@ -158,15 +158,15 @@ func ExampleDiagnose() {
 	for _, d := range diagnoses {
 		fmt.Printf("partition %d: %v", d.Partition, d.Condition)
 		for _, t := range d.Transactions {
-			fmt.Printf(": %s, open since offset %d, ends by itself %v after it began", t.TransactionalID, t.StartOffset, t.Timeout)
+			fmt.Printf(": %s, open since offset %d, times out %v after it began", t.TransactionalID, t.StartOffset, t.Timeout)
 		}
 		fmt.Println()
 	}
 	// Output:
-	// partition 0: transaction open: migration, open since offset 0, ends by itself 40s after it began
+	// partition 0: transaction open: migration, open since offset 0, times out 40s after it began
 }
 
-// State, outputs and the input offset become visible together, or not at all.
+// Apply commits snapshots, outputs and the input offset atomically.
 func ExamplePartition_Apply() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders", "invoices"))
 	defer cluster.Close()
@@ -203,8 +203,8 @@ func ExamplePartition_Apply() {
 	// invoice 2: one pear
 }
 
-// Events that change nothing are advanced over. That costs no transaction: the
-// next one carries the offset, or the next commit interval, or giving up.
+// Advance marks events without effects as processed. It starts no transaction: here the offset is
+// committed when the partition is released.
 func ExamplePartition_Advance() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "orders"))
 	defer cluster.Close()
@@ -221,7 +221,7 @@ func ExamplePartition_Advance() {
 					return err
 				}
 				if string(order.Key) == "pear" {
-					return nil // "plum" is not done
+					return nil // "plum" stays unprocessed
 				}
 			}
 		}
@@ -232,8 +232,8 @@ func ExamplePartition_Advance() {
 	// committed offset: 2
 }
 
-// own runs a member of the group "orders" that owns the one partition of
-// "orders" until do is done.
+// own starts a member of group "orders", calls do as the owner of the only partition, and then shuts
+// the member down gracefully.
 func own(cluster *kfake.Cluster, do func(ctx context.Context, p *persistence.Partition) error, options ...persistence.Option) {
 	module, err := persistence.New(append(options,
 		persistence.Kafka(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.ConsumerGroup("orders"), kgo.ConsumeTopics("orders")),
@@ -264,7 +264,7 @@ func own(cluster *kfake.Cluster, do func(ctx context.Context, p *persistence.Par
 	}
 }
 
-// produce writes an event for each key, without a value for one that begins with a dash.
+// produce writes one event per key. A key of the form "-k" writes a tombstone for k.
 func produce(cluster *kfake.Cluster, topic string, keys ...string) {
 	cl, err := kgo.NewClient(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.DefaultProduceTopic(topic))
 	if err != nil {

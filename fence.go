@@ -22,56 +22,29 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// The fence.
+// takeover is one attempt to prepare a partition for recovery and writes. Its steps must run in this
+// order:
 //
-// A partition's state may be written by the ownership that took it over last, and by
-// nobody else. Two things that the brokers check hold that together, and nothing that
-// a client is told about the group:
+//  1. InitProducerID aborts or completes any transaction that a previous owner left
+//     open, so that none of its offsets or records are pending.
+//  2. Fetch the stable committed offset. If its metadata names a shared transactional
+//     ID, a previous owner could still commit with that ID: fence it and fetch again.
+//  3. Capture the snapshot log's high watermark, which now covers every snapshot that
+//     the committed offset depends on.
+//  4. Reconcile the committed offsets, the snapshots and the input logs.
+//  5. Claim the partition by committing the resume offset with a new owner ID, which
+//     shows any previous owner that it is stale.
 //
-//	the epoch       Everything of a partition is committed in transactions of its own
-//	                transactional id, the input offset too, or of one that those have
-//	                named (see shared.go). A takeover begins with InitProducerID for
-//	                both: whatever an earlier owner has open is over then, and whatever
-//	                it sends later is refused.
-//	the generation  Every transaction carries an offset commit with the member's live
-//	                generation, and the group coordinator refuses a stale one.
-//
-// Neither is enough by itself. A member that was thrown out and joined again has a live
-// generation, and maybe a handle from before; and an epoch goes to whoever calls
-// InitProducerID last, which may be a stale owner whose producer was fenced. So a
-// takeover ends with a commit that names the ownership, and whoever replaces a producer
-// looks, once he has the epoch, who committed last:
-//
-//	himself, or nobody since his takeover   he goes on: anybody else needs the epoch
-//	                                        to commit, and takes it from him
-//	somebody else                           his ownership is over
-//
-// So between a takeover and each commit of its ownership, no other has committed.
-
-// A takeover, in an order that matters:
-//
-//	InitProducerID    what a crashed owner left open is aborted or completed,
-//	                  so neither its offsets nor its records are pending
-//	offset fetch      stable: nothing can change it any more but this owner. If it names
-//	                  a shared id, an earlier owner may still commit with that: it is
-//	                  ended, and the offset fetched again (see shared.go)
-//	high watermark    captured after both, so that it covers every snapshot
-//	                  that the committed offset counts on
-//	reconcile         committed offset, snapshots and input log must agree
-//	claim             a commit of the offset to begin at, which names the ownership:
-//	                  whoever had the partition before finds it there (see fence.go)
-//
-// Recovery reads up to a high watermark that is captured no earlier.
-
-// takeover is one attempt to make a partition ready to be read and written.
+// Recovery reads up to a high watermark captured no earlier than step 3.
 type takeover struct {
 	*Partition
 	began  time.Time
-	member wire.Member // before it was asked what is committed
-	last   wire.Commit // before it
+	member wire.Member // member ID and generation, read before lastCommit was fetched
+	last   wire.Commit // the primary input's last commit before this takeover
 }
 
-// takeOver rides out trouble that may pass, for RecoveryStallTimeout.
+// takeOver runs a takeover. It retries transient errors for up to RecoveryStallTimeout in each
+// phase.
 func (p *Partition) takeOver() error {
 	t := &takeover{Partition: p, began: time.Now()}
 	facts, err := t.prepare()
@@ -93,12 +66,14 @@ func (p *Partition) takeOver() error {
 	return nil
 }
 
+// phaseContext returns the context for one phase of the takeover. It is canceled after
+// RecoveryStallTimeout, or when the release of the partition begins.
 func (t *takeover) bound() (context.Context, context.CancelFunc) {
 	patience := t.m.cfg.stallTimeout
 	return context.WithTimeoutCause(t.takeoverCtx, patience, fmt.Errorf("the takeover did not finish within %v (RecoveryStallTimeout)", patience))
 }
 
-// prepare ends what earlier owners may still do, and looks up what must agree.
+// prepare fences previous owners and looks up the facts to reconcile (steps 1 to 3).
 func (t *takeover) prepare() (facts takeoverFacts, err error) {
 	m := t.m
 	ctx, cancel := t.bound()
@@ -135,11 +110,13 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 	return facts, err
 }
 
-// partingWait is how long a last commit may be pending. An owner that gives a partition up in order
-// has done all by then, save that the markers are still being written.
+// finalCommitWait is how long a takeover waits for a pending offset commit before it looks for a
+// shared producer to fence. After a graceful release, only the transaction markers are outstanding,
+// and they take less time than this.
 const partingWait = 250 * time.Millisecond
 
-// inherit fetches what was committed, once nobody before this owner can commit any more.
+// fetchFinalCommit fences the shared producers of previous owners and returns the last commit, which
+// no previous owner can change any more.
 func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 	committed := t.inputs.Primary.Topic.Committed
 	bounded, cancel := context.WithTimeout(ctx, partingWait)
@@ -152,7 +129,7 @@ func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 	if err != nil {
 		return last, err
 	}
-	for ended := ""; ; pending = false { // somebody may have committed meanwhile, who shares others
+	for ended := ""; ; pending = false { // repeat, because a newer commit may name another shared producer
 		before, _ := format.ParseMetadata(last.Metadata)
 		others := before.Shared != "" && before.Shared != t.m.shared.Name && before.Shared != ended
 		if others {
@@ -170,11 +147,12 @@ func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 	}
 }
 
-// agree carries out what reconcile decides.
+// makePlan calls reconcile, reads the snapshots if it asks for them, and reports the mismatches
+// (step 4). For a rebuild, it also collects the keys to delete.
 func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 	decided := reconcile(facts, t.m.cfg.choice)
 	for decided.needScan || decided.needTail {
-		// Not under the takeover's deadline: reading has its own.
+		// The scan has its own stall timeout, so it does not use phaseContext.
 		reading := t.newRecovery()
 		if decided.needTail {
 			reading.TailOffsets = facts.snapshots.End - decided.tailFrom
@@ -215,16 +193,17 @@ func (t *takeover) agree(facts takeoverFacts) (plan, error) {
 	return decided, nil
 }
 
-// reportMismatch tells what was found and what is done about it.
+// reportMismatch logs and traces a mismatch and the choice applied to it.
 func (p *Partition) reportMismatch(e *MismatchError, c Choice) {
-	if c != Fail && c != Refuse { // else it is the error of Run, or of the partition
+	if c != Fail && c != Refuse { // these two are logged as the error of Run or of the partition
 		p.log.Warn("mismatch between committed offset, snapshots and input", "mismatch", e.Mismatch.String(), "choice", c, "error", e.summary(), "effect", e.effect(c))
 	}
 	p.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: e, Choice: c})
 }
 
-// claim moves the inputs to where the plan says, and commits that as the ownership's own. Its deadline is new,
-// since all snapshots may have been read for the plan.
+// claim positions the inputs at the plan's offsets, creates the group commit, and commits those
+// offsets with a new owner ID (step 5). In a rebuild, the first transaction of deleteSnapshots makes
+// that commit instead. claim starts a new timeout, because makePlan may have scanned all snapshots.
 func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	m := t.m
 	ctx, cancel := t.bound()
@@ -260,10 +239,11 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	return t.rideOut(ctx, "committing the resume offset", func() error { return t.commit.Claim(ctx) })
 }
 
-// newOwner is a random name for an ownership, unique over all of them.
+// newOwnerID returns a random ID for an ownership or a shared producer.
 func newOwner() string { return strconv.FormatUint(rand.Uint64(), 36) }
 
-// beginAt has an input begin where the plan says, or else the start policy.
+// beginAt positions an input at resume or, if that offset is negative, according to
+// kgo.ConsumeStartOffset.
 func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, resume offsets.Position, log wire.Span) error {
 	if resume.Offset < 0 {
 		err := t.rideOut(ctx, "resolving the start offset", func() error {
@@ -275,7 +255,7 @@ func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, res
 			return err
 		}
 	}
-	// kgo must have its own fetch behind it before it can be moved.
+	// kgo can seek only after it has fetched the committed offset itself.
 	select {
 	case <-in.OffsetFetched:
 	case <-ctx.Done():
@@ -285,8 +265,8 @@ func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, res
 	return nil
 }
 
-// startOffset resolves the user's start policy to a number that the log has. As with kgo, that is the nearest one to
-// an exact offset.
+// startOffset resolves kgo.ConsumeStartOffset to an offset in the log. As in kgo, an exact offset
+// outside the log is clamped to the nearest end.
 func (t *takeover) startOffset(ctx context.Context, in *consumer.InputPartition, log wire.Span) (int64, error) {
 	policy := t.m.cfg.user.Start
 	switch {
@@ -298,9 +278,9 @@ func (t *takeover) startOffset(ctx context.Context, in *consumer.InputPartition,
 	return in.Topic.OffsetAt(ctx, in.ID, policy.Timestamp)
 }
 
-// wipe deletes the snapshots of a partition that is to be rebuilt, in transactions that are small
-// enough to finish under a quota. All but the last mark the rebuild as incomplete, in the commit and in
-// the tombstones, so that the next owner continues it after a crash: see RebuildInterrupted.
+// deleteSnapshots writes a tombstone for each of rebuildKeys, in transactions that are small enough
+// to finish under a quota. All but the last mark the rebuild as incomplete, in the commit and in the
+// tombstones, so that the next owner continues it after a crash; see RebuildInterrupted.
 func (p *Partition) wipe() error {
 	keys, total := p.rebuild, len(p.rebuild)
 	if total == 0 {
@@ -331,10 +311,11 @@ func (p *Partition) wipe() error {
 	return nil
 }
 
-// firstWipeBytes is the size of the first transaction of a rebuild, and the smallest one.
+// minDeleteBytes is the initial and minimum size of the transactions of deleteSnapshots.
 const firstWipeBytes = 64 << 10
 
-// nextWipeBytes sizes the next transaction of a rebuild to take a small part of the transaction timeout.
+// nextDeleteBytes sizes the next transaction of deleteSnapshots, aiming for 1/16 to 1/4 of the
+// transaction timeout.
 func nextWipeBytes(bytes int, took, timeout time.Duration) int {
 	switch {
 	case took < timeout/16:
@@ -345,7 +326,8 @@ func nextWipeBytes(bytes int, took, timeout time.Duration) int {
 	return bytes
 }
 
-// rideOut tries again what fails for reasons that may pass.
+// retry calls try with backoff until it succeeds, the error is not retriable, or ctx is canceled.
+// operation names the step in logs and errors.
 func (p *Partition) rideOut(ctx context.Context, what string, try func() error) error {
 	var said errdefs.LastBrokerError
 	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
@@ -358,7 +340,7 @@ func (p *Partition) rideOut(ctx context.Context, what string, try func() error) 
 		case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
 			return err
 		case errors.Is(err, kerr.UnknownTopicID) && p.m.topics.IsRecreated(ctx):
-			// Not only a broker that has not heard of the topic yet.
+			// UnknownTopicID alone could also come from a broker with stale metadata, and is retried.
 			err = fmt.Errorf("an input topic was deleted and created again while this member was running: %w", err)
 		case !errdefs.IsNonRetriable(err):
 			p.log.Warn("takeover: "+what+" failed; retrying", "error", err)
@@ -372,7 +354,8 @@ func (p *Partition) rideOut(ctx context.Context, what string, try func() error) 
 	}
 }
 
-// lookUpFacts is what a takeover compares, without what the snapshots say.
+// lookUpFacts fetches the log bounds and the secondary inputs' commits for reconcile. committed is
+// the primary input's commit. It reads no snapshots.
 func (m *Module) lookUpFacts(ctx context.Context, partition int32, committed wire.Commit) (takeoverFacts, error) {
 	t := m.topics
 	f := takeoverFacts{stateless: m.cfg.stateless, snapshotTopic: t.Snapshot.Name, partition: partition,
@@ -392,8 +375,8 @@ func (m *Module) lookUpFacts(ctx context.Context, partition int32, committed wir
 	return f, err
 }
 
-// lookUpFurther does so for the inputs but the first. One transaction commits the offsets of all inputs, so theirs are
-// final once the first one's is.
+// lookUpSecondary fetches the commit and log bounds of each secondary input. One transaction commits
+// the offsets of all inputs, so these commits are final once the primary input's is.
 func (m *Module) lookUpFurther(ctx context.Context, partition int32) (all []inputFacts, err error) {
 	t := m.topics
 	for _, in := range t.Inputs()[1:] {
@@ -409,11 +392,8 @@ func (m *Module) lookUpFurther(ctx context.Context, partition int32) (all []inpu
 	return all, nil
 }
 
-// What follows when a partition stays assigned without being owned: because its
-// ownership was fenced or lost in an outage, its takeover failed, or its handler has refused it. The first
-// two may pass, so the partition is taken over again, with a new handle, recovery and position.
-
-// fenced ends an ownership that stayed refused, or that somebody else has followed.
+// onFenced ends an ownership whose generation the coordinator kept rejecting, or that another owner
+// has superseded. A producer conflict also ends Run.
 func (p *Partition) fenced(err error) {
 	p.log.Error("fenced; releasing the partition", "error", err)
 	p.kill(err)
@@ -426,7 +406,8 @@ func (p *Partition) fenced(err error) {
 // classic protocol, and possibly after a write has timed out and ended Run.
 var errOutage = fmt.Errorf("%w: the group coordinator was unreachable; the partition is taken over again if it is still assigned after the outage", ErrLost)
 
-// outageLoop gives up all partitions during a long outage. It returns when ctx ends.
+// outageLoop releases all partitions during a long coordinator outage. It returns when ctx is
+// canceled.
 func (m *Module) outageLoop(ctx context.Context) {
 	wait.Every(ctx, time.Second, func() {
 		m.group.OutageSince(time.Now()) // records an outage for writes that time out after it
@@ -445,6 +426,7 @@ func (p *Partition) loseIfOutage(since time.Time) {
 	}
 }
 
+// lose ends the ownership with errOutage, unless its release has already begun.
 func (p *Partition) lose() {
 	if p.giveUpReason() == nil {
 		p.log.Warn("releasing the partition until the group coordinator is reachable again")
@@ -452,8 +434,8 @@ func (p *Partition) lose() {
 	}
 }
 
-// retakeAfterOutage waits for the group coordinator and returns the partition's next handle, or nil
-// if the partition is no longer assigned.
+// reacquireAfterOutage waits for the group coordinator and returns the partition's next handle, or
+// nil if the partition is no longer assigned.
 func (m *Module) retakeAfterOutage(p *Partition) *Partition {
 	<-p.over
 	generation, began := m.group.Current().Generation, time.Now()
@@ -474,9 +456,10 @@ func (m *Module) retakeAfterOutage(p *Partition) *Partition {
 	})
 }
 
-// retake makes a new handle for a partition whose ownership was fenced although
-// it stays assigned: state and position start again from what is committed.
-// Nil: it is not to be taken over again.
+// reacquire returns a new handle for a partition that is still assigned after its ownership was
+// fenced or lost in an outage. The new ownership starts from the committed state and offset.
+// reacquire returns nil if the partition must not be taken over again, and ends Run if the fencing
+// persists within one generation.
 func (m *Module) retake(p *Partition) *Partition {
 	why := p.giveUpReason()
 	if errors.Is(why, errOutage) {
@@ -487,7 +470,7 @@ func (m *Module) retake(p *Partition) *Partition {
 	}
 	<-p.over
 	count := m.assigned.CountFence(p, m.group.Current().Generation, p.served(), time.Now(), m.cfg.user.SessionTimeout)
-	// A coordinator may go on refusing for as long as it keeps a member that it does not hear.
+	// The coordinator may keep rejecting commits until an unresponsive member's session has expired.
 	patience := commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()) + m.cfg.user.SessionTimeout
 	if count.Times >= group.MaxFences || time.Since(count.Last) > patience {
 		if m.assigned.IsCurrent(p) {
@@ -505,25 +488,27 @@ func (m *Module) retake(p *Partition) *Partition {
 	})
 }
 
-// follow makes the next handle of a partition; nil: it was revoked, lost or closed meanwhile.
-// tell is called before anybody can see the new one.
+// replaceHandle creates the handle that succeeds p. It returns nil if the partition has been revoked
+// or lost, or the module is shutting down. beforeReplace runs before other goroutines can see the
+// new handle.
 func (m *Module) follow(p *Partition, tell func()) *Partition {
 	return m.assigned.Replace(p, func(id int32) *Partition {
 		tell()
 		next := m.newPartition(id)
 		for _, in := range next.inputs.All {
-			in.SetFetchedOffset(offsets.NoPosition) // kgo's own fetch is long over, and its position is past what is committed
+			in.SetFetchedOffset(offsets.NoPosition) // force a seek: kgo will not fetch the offset again, and has consumed past it
 		}
 		return next
 	})
 }
 
-// awaitTurn waits until a takeover makes sense, and reports false when the partition is
-// gone. A takeover ends the ownership of whoever has the partition. So where somebody else
-// has committed since, this member waits until it knows that the partition is its own in a
-// generation that is not older than his was. That may take as long as the client's requests to
-// the group do: a member that is held up in one hears only later that it was thrown out, and
-// joins again then; nothing goes wrong meanwhile.
+// awaitConfirmedAssignment blocks until it is safe to take a fenced partition over again. It returns
+// false if the partition is no longer assigned.
+//
+// A takeover fences the current owner. So if another owner has committed, this member must first
+// know that the partition is assigned to it in a generation at least as new as that owner's. The
+// wait can last as long as a group request: a member that is blocked in one learns only afterwards
+// that it was removed, and then rejoins. Nothing is written in the meantime.
 func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, 500*time.Millisecond) {
 		if !m.assigned.IsCurrent(p) {
@@ -531,9 +516,9 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 		}
 		member := m.group.Current()
 		known := commit.Joined(member) && m.group.KnowsAssignment(member)
-		// A membership that was refused is over, unless the group still answers it. One with an
-		// instance id may be over too: the group gives it to the next process of that name
-		// without a new generation.
+		// In an unchanged generation, two kinds of membership need a new response from the coordinator as
+		// confirmation: one that was rejected, and a static one, which the group can pass to another process
+		// with the same instance ID without starting a new generation.
 		if member.Generation == fenced && (member.InstanceID != nil || errdefs.IsMembershipError(p.giveUpReason())) {
 			known = known && m.group.RespondedSince(at)
 		}
@@ -544,8 +529,8 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 	}
 }
 
-// isTurn decides by the group's commit whether an assigned partition may be taken over after
-// a fence under a generation.
+// mayReacquire reports whether the partition's last commit allows this member to take it over again.
+// It returns false if the commit cannot be fetched.
 func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
 	ctx, cancel := context.WithTimeout(m.ending, wire.LookupTimeout)
 	defer cancel()
@@ -558,13 +543,13 @@ func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
 	}
 	other, _ := format.ParseMetadata(last.Metadata)
 	his := cmp.Or(other.Generation, fenced)
-	// In one generation the group gives a partition to one member. If it is this one,
-	// the other did not know better, unless it is this one that the coordinator refuses.
+	// Within one generation, a partition is assigned to only one member. If the generations are equal,
+	// the other owner was therefore the stale one, unless the coordinator rejected this member.
 	return live > his || live == his && !errdefs.IsMembershipError(p.giveUpReason())
 }
 
-// takeoverFailed ends an ownership that never began, and returns the next
-// handle if the partition is to be tried again.
+// takeoverFailed handles a takeover that failed or was interrupted. It blocks until the takeover can
+// be retried and returns the handle for that, or returns nil if there is to be no retry.
 func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
 	var disagrees *refusal
 	p.loseIfOutage(time.Now())
@@ -572,7 +557,7 @@ func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
 	case errors.Is(p.giveUpReason(), errOutage):
 		return m.retakeAfterOutage(p)
 	case p.giveUpReason() != nil || err == nil:
-		return nil // given up meanwhile; whoever did that finishes it
+		return nil // the goroutine that began the release completes it
 	case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
 		p.fenced(err)
 		return m.retake(p)
@@ -580,7 +565,7 @@ func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
 		m.fail(errors.Join(err, p.blockingTransaction()))
 		return nil
 	}
-	// Only this partition: the others are where their events are.
+	// The problem affects only this partition, so keep serving the others.
 	if !m.refuse(p, err) {
 		return nil
 	}
@@ -592,8 +577,8 @@ func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
 	})
 }
 
-// refuse ends the ownership of a partition that is to be left alone, and reports whether it is
-// still assigned here.
+// refuse ends the ownership and marks the partition as refused. It reports whether the partition is
+// still assigned to this member.
 func (m *Module) refuse(p *Partition, why error) (stays bool) {
 	p.log.Error("partition refused", "error", why)
 	p.kill(why)
@@ -601,11 +586,12 @@ func (m *Module) refuse(p *Partition, why error) (stays bool) {
 	return m.assigned.Refuse(p, why)
 }
 
-// refusedInterval is how often a refused partition is looked at again.
+// refusedInterval is how often a refused takeover is checked again.
 const refusedInterval = 5 * time.Second
 
-// awaitRefused waits until look finds no reason any more to refuse a partition, and makes
-// its next handle then; nil if it was taken away meanwhile.
+// awaitRefusalResolved calls check every refusedInterval until it returns nil, and then returns the
+// partition's next handle. It returns nil if the partition is unassigned or the module shuts down
+// first.
 func (m *Module) awaitRefused(p *Partition, look func(context.Context) error) *Partition {
 	t := time.NewTicker(refusedInterval)
 	defer t.Stop()
@@ -625,8 +611,9 @@ func (m *Module) awaitRefused(p *Partition, look func(context.Context) error) *P
 	return nil
 }
 
-// lookAgain is nil if a refused partition may agree by now. It changes nothing, and
-// reads no snapshots: where they have changed, only a takeover can tell.
+// recheckMismatch returns nil if a refused takeover is worth retrying. It changes nothing and reads
+// no snapshots: it reuses the earlier scan if the snapshot log is unchanged, and otherwise leaves
+// the scan to the takeover.
 func (m *Module) lookAgain(ctx context.Context, before takeoverFacts) error {
 	committed, err := m.topics.Primary().Committed.Stable(ctx, before.partition)
 	if err != nil {

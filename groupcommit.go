@@ -20,32 +20,35 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Snapshot is one key's state.
+// Snapshot is the complete state of one key, stored as one record in the snapshot topic. Prefer
+// [NewSnapshot] to a struct literal.
 type Snapshot struct {
 	Key   []byte // required
 	Value []byte // nil deletes the key
-	// SourceOffset is the offset of the last input event folded into Value,
-	// written into a header. Negative: not known, and no header is written. See NewSnapshot.
-	// With several inputs it is that of the last event of Partition.Topic; what the state has seen of the
-	// others is for Value or Headers to say, as flow does.
+	// SourceOffset is the offset of the last input event folded into Value. It is stored in a header. A
+	// negative value means unknown, and omits the header.
+	//
+	// With several inputs, it refers to the primary input (Partition.Topic). Store the offsets of
+	// secondary inputs in Value or Headers, as package flow does.
 	SourceOffset int64
-	// Headers are the user's own. Names that begin with "persistence." are
-	// taken.
+	// Headers are application headers. Names that begin with "persistence." are reserved.
 	Headers []kgo.RecordHeader
 
-	// LogOffset and Timestamp are where and when the snapshot was written.
-	// Recover fills them in; a write ignores them.
+	// LogOffset and Timestamp are the record's offset and timestamp in the snapshot topic. Recover sets
+	// them; writes ignore them.
 	LogOffset int64
 	Timestamp time.Time
 
-	rebuild bool   // a tombstone of a rebuild
+	rebuild bool   // this is a tombstone written by a rebuild
 	partial bool   // the rebuild needs more transactions after this one
-	of      string // the topic of SourceOffset; empty: not known
+	of      string // topic of the event passed to NewSnapshot; empty if unknown
 }
 
-// NewSnapshot is a key's state after an input event, which may be nil if there was none. A nil
-// value deletes the key. Unlike a literal, it cannot leave the event out by accident: a
-// SourceOffset of 0 means that event 0 is in the state.
+// NewSnapshot returns the snapshot of a key after an event of the primary input. event may be nil if
+// no event caused the change. A nil value deletes the key. key and value are not copied.
+//
+// It is safer than a struct literal, in which an omitted SourceOffset claims that the event at
+// offset 0 has been folded in.
 func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 	s := Snapshot{Key: key, Value: value, SourceOffset: offsets.NoPosition}
 	if event != nil {
@@ -54,30 +57,34 @@ func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 	return s
 }
 
-// Batch is what one transaction makes visible together, or not at all.
+// Batch holds the snapshots, output records and input offsets that [Partition.Apply] commits
+// atomically. All fields are optional.
 type Batch struct {
+	// Snapshots are written to this partition of the snapshot topic, in order.
 	Snapshots []Snapshot
-	// Outputs are records for any topics, partitioned as the user's kgo
-	// options say. They are copied before they are sent. A topic that the brokers
-	// do not know, or do not let this client write to, is waited for as kgo does,
-	// 20 s by default, and then the batch fails.
+	// Outputs are records for any topic except the snapshot topic, partitioned according to the kgo
+	// options. An empty Topic is set to kgo.DefaultProduceTopic. The Record structs are copied before
+	// they are sent. If a topic is unknown or access to it is denied, the batch is retried as in kgo,
+	// for 20 s by default, and then fails.
 	Outputs []*kgo.Record
-	// Through is the input record up to which this batch completes the
-	// input, as by Advance, but only if the batch commits. May be nil.
+	// Through is the last input record that this batch completes. It has the effect of
+	// Partition.Advance, but only if the batch commits.
 	Through *kgo.Record
-	// FurtherThrough are such records of further inputs. May be nil.
+	// FurtherThrough is like Through, for a batch that completes records of several inputs.
 	FurtherThrough []*kgo.Record
-	// Events are the contexts of input events that the batch is about, for who follows transactions
-	// (see TransactionInfo.Contexts). Those of Outputs and Through are told of without it. May be nil.
+	// Events are the contexts of the input events behind this batch, for tracing; see
+	// TransactionInfo.Contexts. The contexts of Outputs and Through are included automatically.
 	Events []context.Context
 }
 
-// PlaceBy has an output go to the partition where one with another key would, by the user's partitioner. So
-// outputs that belong together stay in order, whatever their keys are. It sets the output's Context, whose
-// values stay. An output whose Context is made of that one goes there, too.
+// PlaceBy makes the configured partitioner place output by key instead of by output.Key. Use it to
+// keep related outputs with different keys in one partition, and so in order.
+//
+// It replaces output.Context with a derived context that keeps the existing values. Any output whose
+// Context derives from that one is placed by the same key.
 func PlaceBy(output *kgo.Record, key []byte) { producer.PlaceBy(output, key) }
 
-// ownHeaders bounds what the library's own headers add to a snapshot.
+// maxHeaderOverhead is an upper bound on the bytes that the library's headers add to a snapshot.
 const ownHeaders = 200
 
 const (
@@ -85,9 +92,11 @@ const (
 	topicNames   = `Kafka allows at most %d ASCII letters, digits, '.', '_' and '-', but not "." and ".."`
 )
 
-// newWrite checks a batch. Many goroutines live for one write, which takes less time
-// if it does with the stack that they are born with. So what makes errors, and needs
-// much of it, is in functions that have returned before the write is made.
+// newWrite validates a batch and converts it to a commit.Write.
+//
+// Callers often start one goroutine per write, and growing its stack is a measurable cost. Error
+// construction needs large stack frames, so it is kept in separate functions that return before the
+// write is submitted.
 func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
 	bytes, limit := 0, 0
 	if len(b.Snapshots) > 0 {
@@ -126,7 +135,8 @@ func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
 	return w, nil
 }
 
-// through is where a batch completes the inputs, of each; nil: nowhere.
+// throughPositions returns, for each input, the position after the last record that the batch
+// completes, or NoPosition. It returns nil if the batch completes no record.
 func (p *Partition) through(b Batch) ([]offsets.Position, error) {
 	if b.Through == nil && len(b.FurtherThrough) == 0 {
 		return nil, nil
@@ -151,8 +161,8 @@ func (p *Partition) through(b Batch) ([]offsets.Position, error) {
 	return all, nil
 }
 
-// checkSnapshot returns about the bytes that a snapshot takes. Without the library's own
-// headers they are limit at most.
+// checkSnapshot validates a snapshot and returns its approximate size in bytes. limit applies to the
+// size without the library's headers.
 func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 	if len(s.Key) == 0 {
 		return 0, errNoKey
@@ -172,7 +182,7 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 	return n + ownHeaders, nil
 }
 
-// checkOutput returns the bytes that an output takes. One without a topic gets
+// checkOutput validates an output and returns its size in bytes. It sets an empty topic to
 // kgo.DefaultProduceTopic.
 func (p *Partition) checkOutput(r *kgo.Record) (int, error) {
 	if r != nil && r.Topic == "" {
@@ -192,7 +202,7 @@ func (p *Partition) checkOutput(r *kgo.Record) (int, error) {
 	return n, p.m.topics.Limits.Check(r.Topic, n)
 }
 
-// isTopicName reports whether Kafka takes a name for a topic.
+// isTopicName reports whether a non-empty name is a valid Kafka topic name.
 func isTopicName(name string) bool {
 	for i := range len(name) {
 		switch c := name[i]; {
@@ -204,7 +214,8 @@ func isTopicName(name string) bool {
 	return len(name) <= maxTopicName && name != "." && name != ".."
 }
 
-// refusals lists what newWrite refuses of a batch. limit is a snapshot's.
+// refusedRecords returns a *RefusedError that lists all invalid records of a batch. limit is the
+// maximum size of a snapshot.
 func (p *Partition) refusals(b Batch, limit int) error {
 	e := new(RefusedError)
 	note := func(r RefusedRecord) {
@@ -272,40 +283,45 @@ func newRefusedError(records []commit.RefusedRecord) error {
 	return e
 }
 
-// Write commits snapshots, all in one transaction together with the current
-// offset advance. It blocks until the transaction has committed, and then
-// returns nil; a *WriteError says why it has not. Writes that wait at the same
-// time share a transaction. The order of one caller's writes is kept.
+// Write commits snapshots in one transaction, together with the offsets passed to
+// [Partition.Advance] so far. It blocks until the transaction has committed or failed. Concurrent
+// writes share a transaction (group commit), and the writes of one goroutine commit in order.
 //
-// The bytes are the library's until Write returns; when it returns with
-// ErrUnknownOutcome because ctx ended, they must not be changed later either.
+// The caller must not modify the snapshots or their bytes until Write returns. ctx limits only the
+// wait: if it is canceled while the transaction is in flight, Write returns [ErrUnknownOutcome], the
+// write may still commit, and the snapshots must never be modified again.
 //
-// ctx bounds only the caller's wait: a write whose caller has gone may still
-// commit, and then the error is ErrUnknownOutcome.
+// Every error is a [*WriteError]. Unless it wraps ErrUnknownOutcome, nothing was written. The cause
+// is one of:
 //
-// Errors, besides ctx's: a *RefusedError that lists records which can never be
-// written, with ErrRecordTooLarge or another reason; ErrRevoked, ErrLost,
-// ErrFenced and ErrClosed when the ownership is over; ErrNotJoined;
-// ErrProducerConflict; ErrStateless; ErrUnknownOutcome; and the brokers' own: at once where
-// only an operator can help, as with a missing right; after some 20 s for an output topic that is
-// unknown or may not be written to; else once TransactionTimeout has passed, or about twice that where it
-// waited for others that failed. The partition is still owned after them: write again, or return the error, which ends Run. Without
-// ErrUnknownOutcome, nothing was written.
+//   - [ErrRevoked], [ErrLost], [ErrFenced], [ErrClosed] or [ErrProducerConflict]: the
+//     ownership has ended.
+//   - A [*RefusedError]: some records can never be written, for example because of
+//     [ErrRecordTooLarge].
+//   - [ErrNotJoined], [ErrStateless] or ctx's error.
+//   - A broker error. The partition is still owned, so the handler may write again, or
+//     return the error to end Run.
+//
+// Broker errors that need an operator, such as a missing ACL, are returned at once, except that an
+// unknown or unauthorized output topic is retried for about 20 s. Other broker errors are retried
+// for [TransactionTimeout], or for about twice as long if the write was queued behind failing
+// writes.
 func (p *Partition) Write(ctx context.Context, snapshots ...Snapshot) error {
 	return p.Apply(ctx, Batch{Snapshots: snapshots})
 }
 
-// Delete removes a key by writing a tombstone, as Write does. source is the
-// offset of the last event folded in.
+// Delete removes a key by writing a tombstone. sourceOffset is the offset of the last event folded
+// into the key. Blocking, ownership of bytes and errors are as for [Partition.Write].
 func (p *Partition) Delete(ctx context.Context, key []byte, source int64) error {
 	return p.Apply(ctx, Batch{Snapshots: []Snapshot{{Key: key, SourceOffset: source}}})
 }
 
-// Apply commits a batch in one transaction: snapshots, outputs and input offset
-// become visible to read_committed readers together or not at all. Otherwise it
-// is like Write. A batch is never split over transactions, whatever its size;
-// one with nothing but Through commits that offset,
-// and an empty one does nothing.
+// Apply commits a batch in one transaction: its snapshots, outputs and input offsets become visible
+// to read_committed consumers together or not at all. Blocking, ownership of bytes and errors are as
+// for [Partition.Write].
+//
+// A batch is never split across transactions, whatever its size. A batch with only Through commits
+// that offset. An empty batch sends nothing, but fails if the ownership has ended.
 func (p *Partition) Apply(ctx context.Context, b Batch) error {
 	p.writes.Add(1)
 	defer func() {
@@ -325,6 +341,7 @@ func (p *Partition) Apply(ctx context.Context, b Batch) error {
 	return p.queue.Submit(ctx, p.handlerCtx, w, p.writeError)
 }
 
+// writeError wraps a non-nil err in a *WriteError with the current generation.
 func (p *Partition) writeError(err error) error {
 	if err == nil {
 		return nil
@@ -332,6 +349,8 @@ func (p *Partition) writeError(err error) error {
 	return &WriteError{Topic: p.Topic(), Partition: p.id, Generation: max(p.m.group.Current().Generation, 0), Err: err}
 }
 
+// snapshotPartitions returns the snapshot partitions of the given handles, to be checked for hanging
+// transactions.
 func (m *Module) snapshotPartitions(owned []*Partition) (all []hanging.Partition) {
 	if m.cfg.stateless {
 		return nil
@@ -342,8 +361,8 @@ func (m *Module) snapshotPartitions(owned []*Partition) (all []hanging.Partition
 	return all
 }
 
-// newShared makes the member's shared transactions. The name is new each time, so that no process
-// ends those of another that is still there.
+// newSharedCommitter creates the committer for transactions that span several partitions. Its
+// transactional ID is random, so that a starting process never fences one that is still running.
 func (m *Module) newShared() *commit.SharedCommitter {
 	s := commit.NewSharedCommitter(commit.Sharing(m.cfg.sharing), m.cfg.logger)
 	s.Name, s.Linger, s.Member, s.KnowsAssignment, s.Inputs = newOwner(), m.cfg.linger, m.group.Current, m.group.KnowsAssignment, m.topics.All
@@ -371,7 +390,7 @@ func (p *Partition) broker() commit.Broker {
 				return p.producer().Produce(ctx, records, singly)
 			},
 			End:   func(ctx context.Context) error { return p.producer().End(ctx) },
-			Leave: func() {}, // its successor does
+			Leave: func() {}, // the next producer's InitProducerID aborts the transaction
 		},
 		ReplaceProducer: func(ctx context.Context, why error) error {
 			began := time.Now()

@@ -16,25 +16,26 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Stage is how far a member has come with a partition.
+// Stage is the lifecycle stage of an assigned partition.
 type Stage int
 
 const (
-	// StageTakeover: it was assigned, and is being taken over, or waits for the
-	// same partition of another input to be assigned; Err says so then.
+	// StageTakeover means that the partition is being taken over, or that the member is waiting to be
+	// assigned the same partition of another input. PartitionHealth.Err reports the latter.
 	StageTakeover Stage = iota
-	// StageRecovery: the handler is running, and has not asked for events yet:
-	// it recovers.
+	// StageRecovery means that the handler is running but has not called Poll yet, normally because it
+	// is recovering its state.
 	StageRecovery
-	// StageServing: the handler polls.
+	// StageServing means that the handler has started polling.
 	StageServing
-	// StageLeaving: it is being given up.
+	// StageLeaving means that the partition is being released.
 	StageLeaving
-	// StageRefused: it is assigned, and was not taken over, or its handler has
-	// refused it; Err says why.
+	// StageRefused means that the partition is assigned but not served, because the takeover or the
+	// handler refused it. PartitionHealth.Err gives the reason.
 	StageRefused
-	// StageInterrupted: the handler polls, and for at least 30 s the input could
-	// not be read; Err says why. It is tried again, and may pass.
+	// StageInterrupted means that the handler has started polling, but an input has been unreadable for
+	// at least 30 s or a hanging transaction blocks the partition. PartitionHealth.Err gives the reason.
+	// The module keeps retrying.
 	StageInterrupted
 )
 
@@ -47,36 +48,36 @@ func (s Stage) String() string {
 	return stages[s]
 }
 
-// MarshalText makes a Stage readable in JSON.
+// MarshalText encodes the Stage as its String value.
 func (s Stage) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// Health is the state of a member, for readiness and liveness endpoints, also as JSON, which has
-// errors by their texts. It is read without asking Kafka.
+// Health is the status of a member at one moment, for readiness and liveness probes. It can be
+// encoded as JSON, in which errors appear as strings.
 type Health struct {
-	Joined     bool              // a live member of the group, which has answered within the session timeout, and not stopping
-	Partitions []PartitionHealth // those assigned to it, in order
-	Err        error             // why Run ended, or is ending; nil while it runs, and after Close
-	Missing    string            // what Ready says; empty: it is ready
+	Joined     bool              // the member is in the group, has heard from the coordinator within the session timeout, and is not shutting down
+	Partitions []PartitionHealth // the assigned partitions, in ascending order
+	Err        error             // the fatal error that ended or is ending Run; nil otherwise
+	Missing    string            // text of the error from Ready; empty if the member is ready
 
 	// Partitioner is an ErrPartitioner if sampled keys contradict InputPartitioner, and names the partitioner that
 	// fits. It fails Ready only if two inputs use different partitioners, which makes joins wrong.
 	Partitioner error `json:",omitempty"`
 }
 
-// PartitionHealth is the state of one assigned partition.
+// PartitionHealth is the status of one assigned partition.
 type PartitionHealth struct {
-	Topic     string // input
+	Topic     string // primary input topic
 	Partition int32
 	Stage     Stage
-	Waiting   int           // writes that are queued or in flight
-	Recovery  *RecoveryInfo // the present or last recovery; nil if none began
-	Err       error         // why it was refused or interrupted, or its recovery failed, or that its handler is stuck
+	Waiting   int           // number of writes queued or in flight
+	Recovery  *RecoveryInfo // the current or last recovery; nil if none has started
+	Err       error         // why the partition is refused, blocked or interrupted, or the error of a failed recovery or stuck handler
 	Why       string        // the text of Err
 	Merge     *MergeHealth  `json:",omitempty"` // the merge of several inputs; nil with one input
 }
 
-// texted is an error that JSON shows by its text. Most errors have nothing else to show, and one of a handler may have
-// fields that cannot be encoded, for which there would be no JSON at all.
+// textError makes encoding/json encode an error as its message. Most errors have no exported fields,
+// and a handler's error may have fields that would make the encoding fail.
 type texted struct{ error }
 
 func byText(err error) error {
@@ -90,7 +91,7 @@ func (e texted) Unwrap() error { return e.error }
 
 func (e texted) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
 
-// Health returns the member's present state. It does not block.
+// Health returns the member's current status. It sends no requests and does not block.
 func (m *Module) Health() Health {
 	member := m.group.Current()
 	h := Health{Partitions: []PartitionHealth{}}
@@ -159,8 +160,8 @@ func (p *Partition) health() PartitionHealth {
 	return h
 }
 
-// Ready is nil when the member has joined and serves everything that is assigned
-// to it, which may be nothing. Else it says what is missing.
+// Ready is the readiness check. It returns nil if the member has joined the group and is serving all
+// its assigned partitions, even if there are none. Otherwise the error lists what is not ready.
 func (h Health) Ready() error {
 	switch {
 	case h.Err != nil:
@@ -186,10 +187,9 @@ func (h Health) Ready() error {
 	return errors.Join(missing...)
 }
 
-// Alive is nil while the member can still come to serve by itself: not after Run
-// ended with an error, and not while a partition's recovery has failed for
-// want of progress or its handler is stuck (see HandlerTimeout). A recovery that
-// goes on is alive.
+// Alive is the liveness check. It returns an error if Run has failed, a recovery has failed with a
+// [*RecoveryStalledError], or a handler is stuck (see [HandlerTimeout]). A long recovery that is
+// making progress counts as alive.
 func (h Health) Alive() error {
 	if h.Err != nil {
 		return h.Err
@@ -207,10 +207,10 @@ func (h Health) Alive() error {
 type MergeHealth struct {
 	Waits       []MergeWaitInfo // the inputs that Poll is waiting for; short waits are normal
 	Expired     int64           // how often MergeWait has expired during this ownership
-	LastExpired *MergeWaitInfo  // the latest of those waits, or nil
+	LastExpired *MergeWaitInfo  // the last wait that expired, or nil
 }
 
-// MergeWaitInfo describes an input partition that holds up the events of the other inputs.
+// MergeWaitInfo describes an input partition that is delaying the events of the other inputs.
 type MergeWaitInfo struct {
 	Topic     string
 	Partition int32
@@ -238,25 +238,28 @@ func (p *Partition) mergeHealth() *MergeHealth {
 	return h
 }
 
-// Lag is how far the input of an assigned partition is ahead of what is done, in offsets. Markers
-// of transactions take offsets too; those that were read count as done.
+// Lag is the consumer lag of one assigned partition of one input. It is measured in offsets, not
+// records: transaction markers take up offsets too, and count as processed once they have been read.
 type Lag struct {
-	Topic     string // input
-	Partition int32  // with several inputs there is a Lag for each
-	Start     int64  // of the log
-	Done      int64  // the next event that is not done, as far as the partition is served; else what the group has committed, or -1
-	Stable    int64  // the last stable offset: what comes from there on waits for an open transaction
-	End       int64  // the high watermark
+	Topic     string // input topic
+	Partition int32
+	Start     int64 // log start offset
+	Done      int64 // next offset to process if the partition is owned; otherwise the committed offset, or -1
+	Stable    int64 // last stable offset; an open transaction blocks the records from here on
+	End       int64 // high watermark
 }
 
-// Behind is how many offsets are not done, those of Open included. It comes down to 0.
+// Behind returns the number of unprocessed offsets, including those counted by [Lag.Open]. It is 0
+// when the partition has caught up.
 func (l Lag) Behind() int64 { return l.End - min(max(l.Done, l.Start), l.End) }
 
-// Open is how many offsets wait for an open transaction of the input's producers.
+// Open returns the number of offsets blocked by an open transaction on the input.
 func (l Lag) Open() int64 { return l.End - l.Stable }
 
-// Lag asks the brokers, in a few requests for all assigned partitions, and returns them in order. It
-// blocks until they have answered or ctx ends. An error is about the partitions that are missing.
+// Lag returns the consumer lag of each assigned partition of each input, sorted by partition and
+// topic. It sends a few batched requests, and blocks until the brokers respond or ctx is canceled.
+// If some lookups fail, it returns the other results together with an error that names the failed
+// partitions.
 func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 	var all []Lag
 	var faults []error
@@ -282,7 +285,7 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 		}
 	})
 	inputs := m.topics.Inputs()
-	for _, id := range m.here.Incomplete(len(inputs)) { // until another input's is assigned here, too
+	for _, id := range m.here.Incomplete(len(inputs)) { // partitions assigned in only some inputs have no handle
 		for _, topic := range inputs {
 			if !handled[id] && m.here.Has(topic.Name, id) {
 				ask(consumer.NewInputPartition(topic, id, nil, nil), false)
@@ -296,8 +299,10 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 	return all, errors.Join(faults...)
 }
 
+// lagOf looks up the lag of one input partition. If it is not owned, the lag is measured from the
+// group's committed offset.
 func lagOf(ctx context.Context, in *consumer.InputPartition, owned bool) (Lag, error) {
-	done := in.Offsets.Committable().Offset // first: it may be at the end
+	done := in.Offsets.Committable().Offset // read before the log end, so that it cannot exceed it
 	if !owned {
 		last, err := in.Topic.Committed.Latest(ctx, in.ID)
 		if err != nil {
@@ -309,6 +314,6 @@ func lagOf(ctx context.Context, in *consumer.InputPartition, owned bool) (Lag, e
 	if err != nil {
 		return Lag{}, err
 	}
-	end := max(b.End, b.Stable) // which are asked for at the same time, while the log grows
+	end := max(b.End, b.Stable) // the two are fetched concurrently, so Stable can be newer than End
 	return Lag{Topic: in.Topic.Name, Partition: in.ID, Start: b.Start, Done: done, Stable: b.Stable, End: end}, nil
 }

@@ -20,9 +20,13 @@ import (
 
 const maxAddress = 255
 
-// Address is where other members reach this one: HOST:PORT or a URL. It is stored in the offset commits of the
-// member's partitions from the takeover until their release, so that Locate returns it on all members. At most 255
-// characters without ';'. New logs a warning if other hosts could not reach it, such as ":8080".
+// Address sets the HOST:PORT or URL at which other members can reach this one for interactive
+// queries, like application.server in Kafka Streams. It is stored in the offset commits of the
+// member's partitions from takeover to release, so that [Module.Locate] returns it on all members.
+// By default there is none.
+//
+// It may be up to 255 bytes long, without ';' or control characters. New logs a warning for an
+// address that other hosts could not reach, such as ":8080".
 func Address(address string) Option {
 	return option(func(c *config) { c.address = address })
 }
@@ -34,7 +38,8 @@ func checkAddress(address string) error {
 	return nil
 }
 
-// warnIfUnreachable only logs: a single member works with any address.
+// warnIfUnreachable logs a warning if other hosts could not reach the Address. This is not an error,
+// because a single member works with any address.
 func (m *Module) warnIfUnreachable() {
 	seeds, _ := m.reader.OptValue(kgo.SeedBrokers).([]string)
 	if err := address.Check(m.cfg.address, seeds); err != nil {
@@ -64,25 +69,27 @@ func FNV1a(key []byte, partitions int) int { return placement.FNV1a(key, partiti
 // search all partitions. It returns -1.
 func AnyPartition([]byte, int) int { return placement.Unknown }
 
-// ErrPartitioner means that a key may be in another partition than InputPartitioner gives it. To find the key, ask
-// all members that Locations returns.
+// ErrPartitioner means that a key may not be in the partition that [InputPartitioner] computes. To
+// find the key, query all members that [Module.Locations] returns.
 var ErrPartitioner = placement.ErrPartitioner
 
-// Location identifies the member that serves a partition. After a crash, it is the crashed member until the takeover.
+// Location identifies the member that owns a partition. After a crash, it identifies the crashed
+// member until the next takeover.
 type Location struct {
 	Topic     string
 	Partition int32
-	Here      bool      // it is this member, now
-	Address   string    // its Address; empty: it has none, or the partition has no owner
-	Since     time.Time // when it took the partition over, by its own clock; zero: not known
+	Here      bool      // this member is the owner
+	Address   string    // the owner's Address; empty if it has none or there is no owner
+	Since     time.Time // time of the takeover, by the owner's clock; zero if unknown or if Here is set
 }
 
-// Locate says who serves the partition of a key. It asks the group's coordinator unless it is this member, and
-// blocks until that has answered or ctx ends. What it says may be over when it is read, as while a partition
-// changes hands: whoever is asked there has to know whether the partition is his.
+// Locate returns the owner of the partition that [InputPartitioner] computes for key. Unless the
+// partition is assigned to this member, Locate queries the group coordinator, and blocks until it
+// responds or ctx is canceled. A rebalance can make the result stale at any time, so the member that
+// receives a forwarded query must check that it still owns the partition.
 //
-// The key's partition is the one that InputPartitioner gives it. The error is ErrPartitioner if that gives none, or
-// if Health.Partitioner reports a mismatch.
+// Locate returns [ErrPartitioner] if the key does not determine a partition, or if
+// Health.Partitioner reports a mismatch. It also fails before Run has looked up the topics.
 func (m *Module) Locate(ctx context.Context, key []byte) (Location, error) {
 	id, err := m.placement.PartitionOf(key), m.placement.monitor.Mismatch()
 	switch {
@@ -96,7 +103,9 @@ func (m *Module) Locate(ctx context.Context, key []byte) (Location, error) {
 	return Location{Topic: m.topics.Primary().Name, Partition: placement.Unknown}, fmt.Errorf("persistence: the partition of key %q is not known: %w", key, err)
 }
 
-// Locations says who serves each partition, as Locate does. There are none before the module runs.
+// Locations returns the owner of every partition, indexed by partition number. It blocks like
+// [Module.Locate], and its results can be stale in the same way. The slice is empty before Run has
+// looked up the topics.
 func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 	n, _ := m.topics.Partitions()
 	all := make([]Location, n)
@@ -110,6 +119,8 @@ func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 	return all, wait.Concurrently(asks...)
 }
 
+// locate returns the owner of a partition, from the local assignment or else from the last commit's
+// metadata.
 func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	at := Location{Topic: m.topics.Primary().Name, Partition: id}
 	switch p, refused := m.assigned.Find(id); {
@@ -130,11 +141,13 @@ func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	return at, nil
 }
 
-// HasKey reports whether InputPartitioner gives a key this partition.
+// HasKey reports whether [InputPartitioner] maps key to this partition. It does not check whether
+// the key has state.
 func (p *Partition) HasKey(key []byte) bool { return p.m.placement.PartitionOf(key) == p.id }
 
-// Placement is a module's knowledge of where keys are, for handlers that answer queries. Package flow uses it; its
-// users need not. Its methods are safe for concurrent use.
+// Placement maps keys to partitions and checks that mapping against observed keys, for handlers that
+// serve interactive queries. Package flow does this for its users. Its methods are safe for
+// concurrent use.
 type Placement struct {
 	topics   *topics.Set
 	monitor  *placement.Monitor
@@ -155,7 +168,7 @@ func newPlacement(cfg *config, t *topics.Set) *Placement {
 		return tail
 	}))
 	if cfg.stateless && len(cfg.user.Topics) == 1 && cfg.address == "" && cfg.inputPartitioner == nil {
-		p.IgnoreRecordKeys() // nothing depends on where they are
+		p.IgnoreRecordKeys() // no state, join or query depends on the partitioning
 	}
 	return p
 }
@@ -172,16 +185,18 @@ func (p *Placement) Partitions() int {
 	return n
 }
 
-// PartitionOf returns the partition that InputPartitioner gives a key, or -1.
+// PartitionOf returns the partition that [InputPartitioner] computes for key, or -1 if it is
+// unknown.
 func (p *Placement) PartitionOf(key []byte) int32 { return int32(p.monitor.PartitionOf(key)) }
 
-// Observe checks keys that have a state in a partition against InputPartitioner. Call it after a recovery.
+// Observe checks the keys of a partition's state against [InputPartitioner]; Health.Partitioner
+// reports a mismatch. Call it after a recovery.
 func (p *Placement) Observe(partition int32, keys iter.Seq[string]) {
 	p.monitor.ObserveStates(partition, keys)
 }
 
-// IgnoreRecordKeys turns off the sampling of input records, for a handler whose states have other keys. Call it
-// before the first Poll.
+// IgnoreRecordKeys turns off the sampling of input records, for a handler whose state keys differ
+// from the record keys. Call it before the first Poll.
 func (p *Placement) IgnoreRecordKeys() { p.monitor.IgnoreRecords() }
 
 // Verify returns nil if a key that is missing from its assumed partition can be reported as absent, and otherwise

@@ -7,84 +7,84 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// Mismatch is a disagreement between a group's committed offset, the snapshots
-// and the input log, found when a partition is taken over. What is done about
-// each is a Choice. It is an error, so that errors.Is(err, SnapshotsTruncated)
-// tells which one ended Run; the *MismatchError in the chain has the numbers.
+// Mismatch is a kind of inconsistency between the group's committed offset, the snapshots and the
+// input log. A takeover detects mismatches and applies the [Choice] set with [OnMismatch]. The
+// default is [Fail] unless stated below.
+//
+// Mismatch implements error, so that errors.Is(err, SnapshotsTruncated) identifies the one that
+// ended Run. The [*MismatchError] in the same chain has the offsets.
 type Mismatch int
 
 const (
-	// OffsetMissing: there are snapshots, but the group has no committed
-	// offset. It expired (offsets.retention.minutes), was deleted, or the
-	// group has a new name.
+	// OffsetMissing means that snapshots exist, but the group has no committed offset. The offset
+	// expired (offsets.retention.minutes) or was deleted, or the group was renamed. The default is
+	// Resume.
 	OffsetMissing Mismatch = iota
-	// OffsetAhead: an operator's tool or another program committed the
-	// offset, and it lies above what the snapshots account for. The events in
-	// between are in no state.
+	// OffsetAhead means that a tool or another program committed an offset beyond the events that the
+	// snapshots cover. The events in between would be missing from the state.
 	OffsetAhead
-	// OffsetBehind: an operator's tool or another program committed the
-	// offset, and it does not lie above what the snapshots account for, or they
-	// do not say. Events are replayed.
+	// OffsetBehind means that a tool or another program committed an offset within the events that the
+	// snapshots cover, or that the snapshots do not record what they cover. Events are replayed. The
+	// default is Accept.
 	OffsetBehind
-	// OffsetBelowInput: retention or DeleteRecords has removed the next event
-	// from the input log, and maybe more, before they were processed.
+	// OffsetBelowInput means that retention or DeleteRecords removed events from the input log before
+	// they were processed.
 	OffsetBelowInput
-	// OffsetAboveInput: the input log ends below the offset: it was truncated,
-	// or the topic was recreated.
+	// OffsetAboveInput means that the input log ends below the resume offset. The log was truncated, or
+	// the topic was recreated.
 	OffsetAboveInput
-	// InputRecreated: the offset was committed, or the snapshots were written,
-	// for an input topic with another topic id: that one was deleted, or is
-	// another cluster's.
+	// InputRecreated means that the committed offset or the snapshots refer to an input topic with a
+	// different topic ID. That topic was deleted or is on another cluster.
 	InputRecreated
-	// SourceAboveInput: a snapshot names a source event at or beyond the end
-	// of the input log: the input was truncated or recreated, or the
-	// snapshots come from somewhere else. Events below that source would
-	// be taken for folded in.
+	// SourceAboveInput means that a snapshot's source offset is at or beyond the end of the input log.
+	// The input was truncated or recreated, or the snapshots come from another input. New events up to
+	// that offset would be skipped as replays.
 	SourceAboveInput
-	// SnapshotsTruncated: snapshots that the group's last commit vouches for are
-	// gone: the log ends below them, by an unclean leader election or a lost disk,
-	// or the snapshot topic is another one than it names, and was made anew.
+	// SnapshotsTruncated means that snapshots on which the last commit depends are gone. Either the
+	// snapshot log ends below the offset recorded in the commit, after an unclean leader election or a
+	// lost disk, or the snapshot topic was recreated or replaced.
 	SnapshotsTruncated
-	// SnapshotsEmptied: all that the group's last commit vouches for was
-	// deleted from the snapshot log (DeleteRecords); or an operator's tool or
-	// another program committed the offset, events lie below it, and there is no
-	// snapshot at all. Accept is right for the latter if the service has never had
-	// any state there: it is new and begins at an offset that was set for it.
+	// SnapshotsEmptied means that DeleteRecords removed all snapshots on which the last commit depends.
+	// It also occurs if a tool or another program committed an offset past the start of the input and no
+	// snapshots exist. In that case, Accept is correct for a new service that is meant to start at that
+	// offset.
 	SnapshotsEmptied
-	// ForeignSnapshots: another program wrote snapshots after this library's last commit, and
-	// the input has unprocessed events. If that program folded them, as after a temporary return to
-	// an old service, they would be counted twice. Accept is right for manual corrections. Tombstones
-	// alone do not cause it.
+	// ForeignSnapshots means that another program wrote snapshots after this library's last commit, and
+	// that the input has unprocessed events. If that program folded those events, as after a temporary
+	// rollback to an old service, they would be counted twice. Accept is correct for manual corrections.
+	// Tombstones alone do not cause this mismatch.
 	ForeignSnapshots
-	// RebuildInterrupted: an earlier owner stopped while a Rebuild was deleting the
-	// snapshots. By default the rebuild continues.
+	// RebuildInterrupted means that a previous owner stopped while a Rebuild was deleting the snapshots.
+	// The default is Rebuild, which continues it.
 	RebuildInterrupted
 )
 
-// Choice is what a takeover does about a Mismatch.
+// Choice selects what a takeover does about a [Mismatch]. Not every choice is valid for every
+// mismatch; the text of a [MismatchError] lists the alternatives to Fail and their effects.
 type Choice int
 
 const (
-	// Fail ends Run with a *MismatchError. Nothing has been changed.
+	// Fail ends Run with a *MismatchError. Offsets and snapshots are unchanged.
 	Fail Choice = iota
-	// Accept goes on with what is there.
+	// Accept continues with the existing snapshots and offset. Depending on the mismatch, events may be
+	// skipped or processed twice.
 	Accept
-	// Resume goes on from the highest committable offset that the snapshots
-	// which are there account for: events are replayed, and none is left out.
-	// Only the input with the mismatch moves, unless snapshots were lost.
-	// A fold must leave out those at or below its key's SourceOffset.
+	// Resume continues from the highest committable offset recorded in the remaining snapshots, so
+	// events are replayed and none is skipped. Only the input with the mismatch moves, unless snapshots
+	// were lost. The fold must ignore events at or below their key's SourceOffset.
 	Resume
-	// Rebuild deletes the partition's snapshots and starts with the first event
-	// that the input log still has. The next owner continues an interrupted rebuild. State from events that
-	// retention has removed is lost. All keys are in memory meanwhile. Not for an input
-	// that has grown: what a key had before is in another partition's events.
+	// Rebuild deletes the partition's snapshots and reprocesses the input from its log start. State from
+	// events that retention has removed is lost, and all outputs are produced again. All keys are held
+	// in memory during the deletion. The next owner continues an interrupted rebuild.
+	//
+	// Do not use it after partitions were added to the input: a key's earlier events are then in another
+	// partition.
 	Rebuild
-	// Refuse leaves the partition alone, and nothing has been changed; the member's
-	// others go on. Health shows it as StageRefused with the *MismatchError, which
-	// Module.Partition returns too. Every few seconds the member looks again, and
-	// takes the partition over once it would not be refused. While members run, no
-	// tool can set the group's offset. With SourceAboveInput, all snapshots are read
-	// at each takeover for it.
+	// Refuse leaves the partition unserved and unchanged, while the member serves its other partitions.
+	// Health reports StageRefused with the *MismatchError, which Module.Partition also returns. The
+	// member checks again every 5 s, and takes the partition over once the mismatch is resolved. Note
+	// that Kafka does not let tools set a group's offsets while members are running. Choosing Refuse for
+	// SourceAboveInput makes every takeover scan all snapshots.
 	Refuse
 )
 
@@ -97,14 +97,14 @@ func (c Choice) String() string {
 
 var choiceNames = [...]string{"Fail", "Accept", "Resume", "Rebuild", "Refuse"}
 
+// mismatchSpec holds the texts and the valid choices of a Mismatch.
 type mismatchFacts struct {
 	name, meaning, lost string
 	choices             []Choice
-	accept              string // what Accept does
+	accept              string // describes the effect of Accept; empty if Accept is not valid
 }
 
-// mismatches says for each what has happened, what is lost by it, what is allowed, and
-// which the default is (the first).
+// mismatches is indexed by Mismatch. The first choice of each entry is the default.
 var mismatches = [...]mismatchFacts{
 	OffsetMissing: {"OffsetMissing", "snapshots exist, but the group has no committed offset",
 		"The offset expired or was deleted, or the group is new. Only the snapshot headers can show which events were processed",
@@ -143,7 +143,7 @@ var mismatches = [...]mismatchFacts{
 
 func (m Mismatch) known() bool { return m >= 0 && int(m) < len(mismatches) }
 
-// String is the constant's name.
+// String returns the name of the constant.
 func (m Mismatch) String() string {
 	if !m.known() {
 		return fmt.Sprintf("Mismatch(%d)", int(m))
@@ -151,6 +151,7 @@ func (m Mismatch) String() string {
 	return mismatches[m].name
 }
 
+// Error describes the cause in one line.
 func (m Mismatch) Error() string {
 	if !m.known() {
 		return m.String()
@@ -158,38 +159,38 @@ func (m Mismatch) Error() string {
 	return mismatches[m].meaning
 }
 
-// Agreement is what has to agree when a partition is taken over. A number that
-// is not known, or was not looked up, is -1.
+// Agreement holds the offsets and topic IDs that a takeover compares for one input partition. An
+// offset that is unknown or was not looked up is -1.
 type Agreement struct {
 	Topic         string // input topic
 	SnapshotTopic string // empty with Stateless
 	Partition     int32
 
-	Committed   int64  // the group's offset
-	Metadata    string // of that commit
-	InputStart  int64
-	InputEnd    int64
-	Start       int64 // of the snapshot log
-	End         int64
-	VouchedEnd  int64 // the snapshot log's end that the commit vouches for
-	Committable int64 // the highest committable offset that the snapshots give
-	Source      int64 // the highest source offset of the snapshots
-	Foreign     int64 // the number of snapshots that another program wrote after this library's last one; 0 if not looked up
+	Committed   int64  // the group's committed offset
+	Metadata    string // metadata of the committed offset
+	InputStart  int64  // start offset of the input log
+	InputEnd    int64  // end offset of the input log
+	Start       int64  // start offset of the snapshot log
+	End         int64  // end offset of the snapshot log
+	VouchedEnd  int64  // minimum end offset of the snapshot log, as recorded in the commit
+	Committable int64  // highest committable input offset recorded in the snapshots
+	Source      int64  // highest SourceOffset of the snapshots
+	Foreign     int64  // number of snapshots that another program wrote after this library's last one; 0 if not looked up
 
-	// Topic ids as the metadata has them, empty if not known or not looked up.
+	// Topic IDs, encoded as in commit metadata. Each is empty if it is unknown or was not looked up.
 	InputID     string
 	SnapshotsID string
-	SourceID    string // of the input topic that the newest snapshots name
+	SourceID    string // the input's topic ID according to the newest snapshots
 }
 
-// MismatchError says what a takeover or a recovery found. Its chain has the
-// Mismatch, and ErrInput where the input cannot be read from the offset.
+// MismatchError reports a [Mismatch] found by a takeover or a recovery. It wraps the Mismatch, and
+// also [ErrInput] if the resume offset is outside the input log.
 type MismatchError struct {
 	Mismatch Mismatch
 	Agreement
 }
 
-// summary describes the mismatch without giving advice.
+// summary describes the mismatch in one line without advice, for logs.
 func (e *MismatchError) summary() string {
 	text := e.headline()
 	if !e.Mismatch.known() {
@@ -209,6 +210,8 @@ func (e *MismatchError) subject() string {
 // failoverAdvice is the only advice for a mirrored cluster.
 const failoverAdvice = "follow docs/failover.md, because offsets that a mirror has translated are not exact"
 
+// Error gives the cause in the first line. The following lines give the offsets, the risk, the
+// manual repair and the available choices.
 func (e *MismatchError) Error() string {
 	meta, _ := format.ParseMetadata(e.Metadata)
 	_, held := format.HeldFrom(e.Metadata)
@@ -231,7 +234,7 @@ func (e *MismatchError) Error() string {
 		e.headline(), e.numbers(), mismatches[e.Mismatch].lost, e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "\n  "))
 }
 
-// effect is what a choice does, and empty for Fail.
+// effect describes what a choice does about this mismatch. It is empty for Fail.
 func (e *MismatchError) effect(c Choice) string {
 	wipes, loses := "deletes the partition's snapshots and ", "state from older events is lost, and "
 	if e.SnapshotTopic == "" {
@@ -257,12 +260,12 @@ func (e *MismatchError) effect(c Choice) string {
 	}
 }
 
-// repair is what a person can do outside of the program. Each was carried out as it
-// is written here: see internal/testing/scenario.
+// repair describes how an operator can fix the mismatch. The tests in internal/testing/scenario
+// follow these instructions, so change them together.
 func (e *MismatchError) repair() string {
 	cause := e.Mismatch
 	if format.TopicIDsDiffer(e.SourceID, e.InputID) && cause != RebuildInterrupted {
-		cause = InputRecreated // no offset in the snapshots is worth recommending
+		cause = InputRecreated // the offsets in the snapshots belong to another topic and must not be recommended
 	}
 	switch cause {
 	case RebuildInterrupted:
@@ -292,6 +295,7 @@ func (e *MismatchError) repair() string {
 	return set
 }
 
+// evidence describes the offsets and topic IDs that show the mismatch.
 func (e *MismatchError) numbers() string {
 	commit := "no offset is committed"
 	if e.Committed >= 0 {
@@ -333,7 +337,7 @@ func (e *MismatchError) numbers() string {
 	return text
 }
 
-// Unwrap has the Mismatch, and ErrInput where that is what it amounts to.
+// Unwrap returns the Mismatch, and also [ErrInput] for [OffsetBelowInput] and [OffsetAboveInput].
 func (e *MismatchError) Unwrap() []error {
 	if e.Mismatch == OffsetBelowInput || e.Mismatch == OffsetAboveInput {
 		return []error{e.Mismatch, ErrInput}

@@ -16,18 +16,19 @@ import (
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 )
 
-// Option configures New. Options are applied in order; a later one replaces an
-// earlier one, except Kafka and OnMismatch, which add.
+// Option configures [New]. Options are applied in order, and a later one overrides an earlier one of
+// the same kind, except that [Kafka] and [OnMismatch] accumulate.
 type Option interface{ apply(*config) }
 
 type option func(*config)
 
 func (o option) apply(c *config) { o(c) }
 
+// config holds the values of all options. newConfig validates and completes it.
 type config struct {
 	kafka  []kgo.Opt
-	others []kgo.Opt      // kafka, for the clients besides the group's member
-	user   kafkaopts.User // read from kafka
+	others []kgo.Opt      // the kgo options for all clients except the consumer
+	user   kafkaopts.User // settings extracted from the kgo options
 
 	snapshotTopic    string
 	stateless        bool
@@ -37,7 +38,7 @@ type config struct {
 	maxBytes         int
 	stallTimeout     time.Duration
 	recoveries       int
-	revokeTimeout    time.Duration // 0: half of the shorter of rebalance and session timeout
+	revokeTimeout    time.Duration // newConfig replaces 0 with the default
 	txnTimeout       time.Duration
 	sharing          Sharing
 	linger           time.Duration
@@ -47,12 +48,12 @@ type config struct {
 	replication      int16
 	topicConfigs     map[string]string
 	onMismatch       []mismatchChoice
-	chosen           string // what the environment says of them
+	chosen           string // value of PERSISTENCE_ON_MISMATCH
 	recoveryMaxBytes int
 	uncopied         bool
-	handlerTimeout   time.Duration // 0: none
+	handlerTimeout   time.Duration // 0 disables the watchdog
 	stuckChoice      StuckChoice
-	watched          bool // HandlerTimeout was given
+	watched          bool // distinguishes an invalid HandlerTimeout of 0 from the default
 	address          string
 	inputPartitioner kgo.PartitionerHasher
 	logger           *slog.Logger
@@ -74,123 +75,126 @@ func defaults() config {
 	}
 }
 
-// Kafka gives the franz-go options of the service: brokers, TLS, SASL, hooks,
-// balancers, fetch sizes, partition callbacks. Required, with at least
-// kgo.SeedBrokers, kgo.ConsumerGroup and kgo.ConsumeTopics with the input
-// topics, of which there may be eight with the same number of partitions. They go to all clients that the module makes, those of the group's member, of the
-// recoveries and of the producers; internal/kafkaopts has each option of kgo, and what becomes
-// of it.
+// Kafka sets the franz-go options, such as brokers, TLS, SASL, hooks, balancers and fetch sizes. It
+// is required, and must include kgo.SeedBrokers, kgo.ConsumerGroup and kgo.ConsumeTopics. There may
+// be up to eight input topics, all with the same partition count. The options apply to every client
+// that the module creates: the consumer, the recovery readers and the producers.
 //
-// Options that would break the fence are refused by New by name: an auto-commit
-// or transactional id of one's own, read_uncommitted, acks other than all,
-// direct partitions, regular expressions, share groups, versions from before Apache Kafka
-// 2.5. The module sets DisableAutoCommit and read_committed itself, and fetches with a max
-// wait of 500 ms unless kgo.FetchMaxWait says otherwise; with several inputs, of half of MergeWait at
-// most. The user's own partition callbacks are called after the module's.
+// New rejects options that would break the fence: autocommit options, a transactional ID,
+// read_uncommitted, acks other than all, direct partition assignment, topic regular expressions,
+// share groups, and protocol versions older than Apache Kafka 2.5.
 //
-// Records are partitioned, compressed and divided into batches as the options say. A write
-// goes at once and a transaction as a whole, within TransactionTimeout, so that the options
-// for buffering, lingering and retrying records change nothing. An output without a topic
-// goes to kgo.DefaultProduceTopic.
+// The module sets kgo.DisableAutoCommit and read_committed itself. kgo.FetchMaxWait defaults to 500
+// ms; with several inputs it is capped at half of [MergeWait], but not below 20 ms. The
+// application's partition callbacks run after the module's.
 //
-// Hooks are told of records as by kgo, and of the requests of all clients, side by side.
-// HookNewClient and HookClientClosed are called for the group's member alone, so that a
-// plugin for metrics registers them once.
+// Records are partitioned, compressed and batched according to the options, and an output without a
+// topic goes to kgo.DefaultProduceTopic. Options for buffering, lingering and retrying records have
+// no effect, because the module sends and retries whole transactions; see [TransactionLinger] and
+// [TransactionTimeout].
 //
-// The values of kgo.WithContext are in every client's context. When it ends, Run ends as
-// with its own, and what Close needs works until then.
+// Record hooks are called as in kgo, and request hooks are called concurrently by all clients.
+// HookNewClient and HookClientClosed are called only for the consumer, so that a metrics plugin
+// registers its metrics once.
 //
-// kgo.ConsumeStartOffset (or ConsumeResetOffset) says where a partition starts
-// that has neither a committed offset nor snapshots: its start (the default),
-// its end, an exact offset (or the nearest one that it has) or a time; say AtStart or AtEnd, since an offset that
-// says neither is kgo's end. A position that has fallen out of the log
-// is never reset: it ends the ownership with ErrInput.
+// Every client's context has the values of kgo.WithContext. Canceling that context shuts Run down
+// gracefully; the clients keep working until Close.
+//
+// kgo.ConsumeStartOffset (or kgo.ConsumeResetOffset) sets where a partition starts if it has neither
+// a committed offset nor snapshots: at the log start (the default), the log end, an exact offset
+// (clamped to the log) or a timestamp. A bare kgo.NewOffset() means the log end. Unlike with
+// auto.offset.reset, an out-of-range offset is never reset; it causes [ErrInput].
 func Kafka(opts ...kgo.Opt) Option {
 	return option(func(c *config) { c.kafka = append(c.kafka, opts...) })
 }
 
-// SnapshotTopic names the compacted topic that holds the snapshots. Required,
-// save with Stateless. It must have as many partitions as the input topic, and
-// cleanup.policy=compact.
+// SnapshotTopic sets the topic that stores the snapshots. It is required unless [Stateless] is set.
+// The topic must have cleanup.policy=compact and the same partition count as the inputs.
 func SnapshotTopic(topic string) Option {
 	return option(func(c *config) { c.snapshotTopic = topic })
 }
 
-// Stateless does without snapshots, in place of SnapshotTopic: for a loop that
-// consumes, transforms and produces. Outputs and the input offset are in one
-// transaction, under the same fence. There is no state to recover, so Recover and
-// snapshots are refused, and only the offset tells what is done: Batch.Through
-// must not pass an event whose outputs are not in this batch or an earlier one, and
-// the outputs of an event beyond it would be made again after a crash.
+// Stateless configures a consume-transform-produce service without a snapshot topic. Use it instead
+// of [SnapshotTopic]. Outputs and input offsets still commit in one fenced transaction. Recovering
+// or writing snapshots fails with [ErrStateless].
+//
+// Only the committed offset records progress, so commit an event's outputs in the batch whose
+// Through covers that event. After a crash, outputs that were left for a later batch are lost, and
+// outputs of events beyond Through are produced again.
 func Stateless() Option {
 	return option(func(c *config) { c.stateless = true })
 }
 
-// HandlerTimeout notices handlers that are stuck: while records wait, a handler
-// has for d neither polled, nor advanced, nor had a write under way; or something
-// that it does beside Poll has taken d (see Partition.Watch). At least 100 ms;
-// without this option nobody looks, and a stuck handler keeps its partition as long
-// as the process lives. A fold or a tick that may take long needs a longer d.
-// Corresponds to max.poll.interval.ms, which franz-go does not have.
+// HandlerTimeout enables the detection of stuck handlers, and sets what to do about them. A handler
+// is stuck if records are waiting and it has not polled, advanced or had a write in flight for d, or
+// if an item of its background work has been running for d (see [Partition.Watch]). It corresponds
+// to max.poll.interval.ms, which franz-go does not have.
+//
+// d must be at least 100 ms, and should exceed the slowest fold or tick. By default there is no
+// detection, and a stuck handler keeps its partition until the process exits.
 func HandlerTimeout(d time.Duration, then StuckChoice) Option {
 	return option(func(c *config) { c.handlerTimeout, c.stuckChoice, c.watched = d, then, true })
 }
 
-// TransactionalIDPrefix is what the producers' transactional ids begin with:
-// "PREFIX-snapshot-PARTITION". Required. It is like a group id: one for each
-// service, the same for all its members and all its releases, and used by
-// nobody else on the cluster. Stop the service to change it, since its members fence each
-// other by these ids. ACLs need Write and Describe on
-// transactional ids that begin with PREFIX-snapshot- (a prefixed pattern). Corresponds to transactional.id.
+// TransactionalIDPrefix sets the prefix of the producers' transactional IDs (transactional.id),
+// which have the form "PREFIX-snapshot-PARTITION". It is required, and may be up to 249 bytes long.
+//
+// Like a group ID, the prefix must be unique to the service within the cluster, and the same for all
+// its members and versions. Stop all members before changing it, because they fence each other
+// through these IDs. The service needs the Write and Describe ACLs on transactional IDs with the
+// prefix "PREFIX-snapshot-".
 func TransactionalIDPrefix(prefix string) Option {
 	return option(func(c *config) { c.prefix = prefix })
 }
 
-// CommitInterval is how often a partition's offset is committed that was advanced
-// (Advance) and that no write has carried: in a small transaction of the partition's own, or in one
-// with others (SharedTransactions). At least 10 ms; the default is 5 s. Corresponds to auto.commit.interval.ms.
+// CommitInterval sets how often offsets passed to [Partition.Advance] are committed if no write
+// commits them first. Each such commit is a small transaction, which partitions may share (see
+// [SharedTransactions]). The default is 5 s and the minimum 10 ms. It corresponds to
+// auto.commit.interval.ms.
 func CommitInterval(d time.Duration) Option {
 	return option(func(c *config) { c.commitInterval = d })
 }
 
-// MaxWritesPerTransaction bounds how many records one transaction
-// carries. One Write, Delete or Apply is never split, so a larger one goes
-// alone. At least 1; by default only MaxBytesPerTransaction bounds it, which is the
-// fastest: a transaction costs the same, whatever it carries. Offset advances do not
-// count.
+// MaxWritesPerTransaction limits the number of records in one transaction; offset advances do not
+// count. A single Write, Delete or Apply is never split, so one that exceeds the limit gets its own
+// transaction.
+//
+// The minimum is 1. By default only [MaxBytesPerTransaction] applies, which is fastest because most
+// of a transaction's cost is fixed.
 func MaxWritesPerTransaction(n int) Option {
 	return option(func(c *config) { c.maxWrites = n })
 }
 
-// MaxBytesPerTransaction bounds the bytes of keys, values and headers that one
-// transaction carries, under the same rule as MaxWritesPerTransaction. At
-// least 1; the default is 32 MiB.
+// MaxBytesPerTransaction limits the total size of the keys, values and headers in one transaction. A
+// single write that exceeds the limit gets its own transaction. The default is 32 MiB and the
+// minimum 1.
 func MaxBytesPerTransaction(n int) Option {
 	return option(func(c *config) { c.maxBytes = n })
 }
 
-// RecoveryStallTimeout is how long a recovery may stand still before it fails
-// with a *RecoveryStalledError. Each step forward restarts it, and time spent in
-// the receiver does not count. It should exceed the longest transaction timeout
-// of whoever writes to the snapshot topic. It also bounds what comes before a recovery,
-// the takeover, after which Run ends. At least 1 ms; the default is 3 min.
+// RecoveryStallTimeout sets how long a recovery may make no progress before it fails with a
+// [*RecoveryStalledError]. Any progress restarts the timer, and time spent in Recover's callback
+// does not count. It also limits how long a takeover retries before it ends Run.
+//
+// It should exceed the transaction timeout of every producer that writes to the snapshot topic. The
+// default is 3 min and the minimum 1 ms.
 func RecoveryStallTimeout(d time.Duration) Option {
 	return option(func(c *config) { c.stallTimeout = d })
 }
 
-// RecoveryConcurrency bounds how many partitions recover at the same time; of
-// those that wait the smallest goes first. At least 1; the default is 8.
+// RecoveryConcurrency limits how many partitions recover at the same time. Waiting partitions start
+// smallest first. The default is 8 and the minimum 1.
 func RecoveryConcurrency(n int) Option {
 	return option(func(c *config) { c.recoveries = n })
 }
 
-// RecoveryMaxBytes bounds what all recoveries of the module together ask brokers
-// for and have not delivered yet. Those that run have equal shares, and what was
-// asked for under a larger share stays until it is delivered, so that just after
-// others have started it may be half as much again. A batch that is larger than a
-// share is read all the same, since the broker returns at least one, and
-// compressed batches grow when they are decoded, one after another. At least 256
-// KiB for each of RecoveryConcurrency; the default is 32 MiB.
+// RecoveryMaxBytes limits the bytes that all recoveries together have requested from the brokers but
+// not yet delivered. Running recoveries get equal shares. The default is 32 MiB, and the minimum is
+// 256 KiB times [RecoveryConcurrency].
+//
+// The limit is soft. Just after more recoveries start, fetches made with the earlier, larger shares
+// can exceed it by half. A broker always returns at least one record batch, even if it is larger
+// than a share. Compressed batches grow as they are decoded, one at a time.
 func RecoveryMaxBytes(n int) Option {
 	return option(func(c *config) { c.recoveryMaxBytes = n })
 }
@@ -199,43 +203,43 @@ const maxLinger = 100 * time.Millisecond
 
 const maxMergeWait = time.Minute
 
+// minRecoveryBytes is the smallest share of RecoveryMaxBytes that a recovery may get.
 const minRecoveryBytes = 256 << 10
 
-// fetchBytes is how much one fetch of a recovery asks for while this many run. A
-// share holds one fetch that is under way, one that is being decoded, and about as
-// much decoded.
+// fetchBytes returns the size of one recovery fetch, given the number of running recoveries. It is a
+// third of a recovery's share, which must hold one fetch in flight, one being decoded, and about as
+// much decoded data.
 func (c *config) fetchBytes(running int) int32 {
 	return int32(min(c.recoveryMaxBytes/max(running, 1)/3, 16<<20))
 }
 
-// UncopiedSnapshots makes Recover hand over slices of the fetched batches
-// instead of copies. It saves an allocation and a copy for each snapshot, and
-// suits a receiver that decodes the bytes and drops them: one that keeps a
-// slice keeps the whole batch in memory.
+// UncopiedSnapshots makes [Partition.Recover] deliver slices of the fetched record batches instead
+// of copies, which saves an allocation and a copy per snapshot. Use it if the callback decodes the
+// bytes and drops them: retaining one slice keeps its whole batch in memory.
 func UncopiedSnapshots() Option {
 	return option(func(c *config) { c.uncopied = true })
 }
 
-// RevokeTimeout is how long the handlers of revoked partitions, all of them
-// together, have to flush and return, from the moment that the group asks. It
-// must be shorter than the group's rebalance timeout and session timeout
-// (kgo.RebalanceTimeout, kgo.SessionTimeout), since the group waits meanwhile;
-// the default is half of the shorter one. What is not flushed by then is
-// refused, and processed again by the next owner.
+// RevokeTimeout sets how long the handlers have to flush and return after a revocation or shutdown
+// begins. All affected partitions share one deadline. Writes that are not committed by then fail,
+// and the next owner reprocesses their events.
+//
+// The group waits in the meantime, so d must be shorter than both kgo.RebalanceTimeout and
+// kgo.SessionTimeout. The default is half of the shorter one.
 func RevokeTimeout(d time.Duration) Option {
 	return option(func(c *config) { c.revokeTimeout = d })
 }
 
-// Sharing says when partitions of a member commit together.
+// Sharing selects when the partitions of a member share a transaction; see [SharedTransactions].
 type Sharing int
 
 const (
 	// ShareWhenBusy shares transactions while many partitions commit at the same time. It is
 	// the default.
 	ShareWhenBusy Sharing = iota
-	// ShareAlways shares them however few commit, also where it is one.
+	// ShareAlways uses shared transactions even if only one partition is committing.
 	ShareAlways
-	// ShareNever has each partition commit alone, so that none waits for another.
+	// ShareNever gives each partition its own transactions, so that no partition waits for another.
 	ShareNever
 )
 
@@ -246,15 +250,15 @@ func (s Sharing) String() string {
 	return [...]string{"ShareWhenBusy", "ShareAlways", "ShareNever"}[s]
 }
 
-// SharedTransactions says when partitions of a member commit in one transaction. What brokers do
-// for a transaction hardly depends on its size, so this is many times cheaper for them. To callers
-// nothing changes but the time that it takes.
+// SharedTransactions sets when several partitions of a member commit in one transaction. Most of a
+// transaction's cost is fixed, so sharing greatly reduces the load on the brokers. It affects the
+// latency of writes, but not their guarantees. The default is [ShareWhenBusy].
 func SharedTransactions(s Sharing) Option { return option(func(c *config) { c.sharing = s }) }
 
-// TransactionLinger has each transaction wait so long for more before it begins. Each write takes
-// longer by that, and brokers have less to do: with many partitions that each write now and then,
-// far less. At most 100 ms; by default none waits but a shared one, for some
-// milliseconds. Corresponds to linger.ms.
+// TransactionLinger makes each transaction wait d for more writes before it begins. This adds d to
+// the write latency and reduces the load on the brokers, especially with many partitions that write
+// infrequently. The maximum is 100 ms. By default only shared transactions wait, for a few
+// milliseconds. It corresponds to linger.ms.
 func TransactionLinger(d time.Duration) Option { return option(func(c *config) { c.linger = d }) }
 
 // MergeWait limits how long events wait for an open transaction on another input. Poll merges several inputs by
@@ -277,32 +281,31 @@ func MergeTieOrder(topics ...string) Option {
 	return option(func(c *config) { c.tieOrder = topics })
 }
 
-// TransactionTimeout is when the broker aborts a transaction on its own, and
-// also how long a write is retried before it fails, or up to twice that behind others. At least 1 s and at most the
-// broker's transaction.max.timeout.ms; the default is 1 min. Corresponds to
-// transaction.timeout.ms.
+// TransactionTimeout sets transaction.timeout.ms, after which the coordinator aborts an open
+// transaction. It is also how long a write is retried; a write queued behind failing ones can take
+// twice as long. The default is 1 min. It must be between 1 s and the broker's
+// transaction.max.timeout.ms.
 func TransactionTimeout(d time.Duration) Option {
 	return option(func(c *config) { c.txnTimeout = d })
 }
 
-// CreateSnapshotTopic makes Run create the snapshot topic if it is missing,
-// with the partition count of the input topic, cleanup.policy=compact, and
-// this replication factor (-1: the cluster's default). The configs are the
-// topic's further settings. Without this option a missing topic is an error.
+// CreateSnapshotTopic makes Run create the snapshot topic if it does not exist, with the inputs'
+// partition count and cleanup.policy=compact. replication is the replication factor, or -1 for the
+// cluster's default. configs holds additional topic configs; it may be nil, and is not copied.
+// Without this option, a missing topic ends Run.
 func CreateSnapshotTopic(replication int16, configs map[string]string) Option {
 	return option(func(c *config) { c.create, c.replication, c.topicConfigs = true, replication, configs })
 }
 
-// OnMismatch says what a takeover does when the committed offset, the snapshots
-// and the input do not agree; each Mismatch says which choices it has in the
-// error, and which is the default: Fail wherever events or snapshots would be
-// lost, Resume for OffsetMissing, Accept for OffsetBehind. Whatever the choice,
-// it is logged, and told to Trace.Mismatch.
+// OnMismatch sets what a takeover does when it finds mismatch m. The default is [Resume] for
+// [OffsetMissing], [Accept] for [OffsetBehind], [Rebuild] for [RebuildInterrupted], and [Fail] for
+// all others. New rejects a choice that is not valid for m. Whatever the choice, the mismatch is
+// logged and passed to Trace.Mismatch.
 //
-// Set anything else than the default for one deployment, once the cause has been
-// dealt with: the first commit of the new owner makes everything agree again.
+// Override a default for one start only, after fixing the cause. The new owner's first commit makes
+// offsets and snapshots consistent again.
 //
-// A program as it is can be told, too, in its environment, which comes after its options:
+// To choose without changing the program, set an environment variable, which overrides the options:
 //
 //	PERSISTENCE_ON_MISMATCH=OffsetAhead=Resume,SnapshotsEmptied=Accept
 func OnMismatch(m Mismatch, c Choice) Option {
@@ -314,10 +317,11 @@ type mismatchChoice struct {
 	choice   Choice
 }
 
-// mismatchVariable has choices for a program as it is.
+// mismatchVariable is the environment variable that overrides OnMismatch.
 const mismatchVariable = "PERSISTENCE_ON_MISMATCH"
 
-// parseChoices reads them, such as OffsetAhead=Resume,SnapshotsEmptied=Accept.
+// parseChoices parses the value of mismatchVariable, such as
+// "OffsetAhead=Resume,SnapshotsEmptied=Accept".
 func parseChoices(text string) (all []mismatchChoice, err error) {
 	for part := range strings.SplitSeq(text, ",") {
 		name, choice, _ := strings.Cut(strings.TrimSpace(part), "=")
@@ -331,7 +335,7 @@ func parseChoices(text string) (all []mismatchChoice, err error) {
 	return all, nil
 }
 
-// choice is what to do about a mismatch.
+// choice returns the last choice configured for m, or its default.
 func (c *config) choice(m Mismatch) Choice {
 	for _, o := range slices.Backward(c.onMismatch) {
 		if o.mismatch == m {
@@ -341,19 +345,21 @@ func (c *config) choice(m Mismatch) Choice {
 	return mismatches[m].choices[0]
 }
 
-// Logger receives what an operator wants to know: Info for changes of
-// ownership, Warn for what was survived, Error for what needs a person. The
-// default is slog.Default().
+// Logger sets the module's logger. Ownership changes are logged at Info, problems that the module
+// handles itself at Warn, and problems that need an operator at Error. The default is
+// slog.Default(). New rejects nil.
 func Logger(l *slog.Logger) Option {
 	return option(func(c *config) { c.logger = l })
 }
 
-// WithTrace sets the functions that follow what the module does.
+// WithTrace sets the trace hooks, replacing those of an earlier WithTrace. [Module.AddTrace] adds
+// more.
 func WithTrace(t Trace) Option {
 	return option(func(c *config) { c.trace = t })
 }
 
-// newConfig applies the options and reports all faults together.
+// newConfig applies the options and the environment to the defaults, and reports all validation
+// errors together.
 func newConfig(opts []Option) (config, error) {
 	c := defaults()
 	for _, o := range opts {
@@ -449,7 +455,7 @@ func newConfig(opts []Option) (config, error) {
 		faults = append(faults, err)
 	} else {
 		c.user = user
-		// What has to be flushed, committed and left when the user's context ends needs clients.
+		// The clients must outlive the user's context to flush, commit and leave the group.
 		c.kafka = append(c.kafka, kgo.WithContext(context.WithoutCancel(user.Context)))
 		c.others = kafkaopts.TrafficOnly(c.kafka, user.Hooks)
 		limit := min(user.RebalanceTimeout, user.SessionTimeout)
@@ -479,6 +485,6 @@ func newConfig(opts []Option) (config, error) {
 
 const (
 	maxPrefix = 249
-	// What fits the protocol's milliseconds.
+	// maxTransactionTimeout is the largest timeout that fits the protocol's int32 of milliseconds.
 	maxTransactionTimeout = math.MaxInt32 * time.Millisecond
 )

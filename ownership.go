@@ -12,27 +12,13 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// Ownerships come and go in kgo's group callbacks, which the group waits for.
-// So nothing long happens in them: a takeover only starts there, and a revoke
-// is bounded by RevokeTimeout.
-//
-//	assigned  pause the partition; start the takeover; wait for its
-//	          InitProducerID, shortly, since kgo fetches the committed offset
-//	          next and would sleep a second over a crashed owner's open
-//	          transaction
-//	revoked   tell the handlers; wait for them; drain the queues; commit what
-//	          was advanced to; close the handles
-//	lost      close the handles; send nothing
-//
-// After revoked or lost has returned, no write of these ownerships can land, since the
-// handles are closed. But the fence does not count on being called, nor on when: kgo
-// has given a member the next generation before it said what is revoked, and has
-// kept a partition for a member that joined anew (see fence.go).
-
-// settleWait is how long the assigned callback waits until no offset is pending any more. kgo
-// fetches them when it returns, and where one is pending tries again only after a second.
+// pendingOffsetWait limits how long onAssigned waits for the takeovers to resolve pending offset
+// commits. kgo fetches the committed offsets when the callback returns, and backs off for a second
+// if one is pending.
 const settleWait = time.Second
 
+// onAssigned pauses the new partitions and starts a takeover for each one that is now assigned in
+// all inputs.
 func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[string][]int32) {
 	ids := m.here.Add(m.topics.Inputs(), assigned)
 	// kgo calls this once for each generation, even if nothing is new.
@@ -45,7 +31,7 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	}
 	m.shared.Expect(len(fresh))
 	for _, p := range fresh {
-		m.here.ApplyFetchedOffsets(p.inputs) // inputs that were assigned before
+		m.here.ApplyFetchedOffsets(p.inputs) // some of its inputs may have been assigned earlier
 		go m.own(p)
 	}
 	waiting, lacking := m.incomplete()
@@ -70,8 +56,8 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	m.group.RunCallback(ctx, m.cfg.user.OnAssigned, cl, assigned)
 }
 
-// incomplete are the partitions that are here of some inputs only: those that wait for others', and those that others
-// do not have.
+// incompletePartitions returns the partitions that are assigned to this member in only some inputs.
+// Those in waiting exist in all inputs, so a rebalance can complete them. Those in lacking do not.
 func (m *Module) incomplete() (waiting, lacking []int32) {
 	known, _ := m.topics.Partitions()
 	for _, id := range m.here.Incomplete(len(m.topics.Inputs())) {
@@ -105,7 +91,8 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 	return split
 }
 
-// onOffsetsFetched sees where kgo would start to consume.
+// onOffsetsFetched records the offsets at which kgo would start consuming, so that the poller knows
+// whether it has to seek.
 func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
 	m.here.RecordFetchedOffsets(m.topics.Inputs(), fetched)
 	for _, p := range m.assigned.Handles() {
@@ -114,6 +101,7 @@ func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int3
 	return fetched, nil
 }
 
+// onRevoked releases the revoked partitions gracefully, within RevokeTimeout.
 func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[string][]int32) {
 	bound, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
 	defer cancel()
@@ -121,6 +109,7 @@ func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[stri
 	m.group.RunCallback(ctx, m.cfg.user.OnRevoked, cl, revoked)
 }
 
+// onLost ends the ownerships of the lost partitions without flushing.
 func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]int32) {
 	parts := m.takeAway(cl, lost)
 	for _, p := range parts {
@@ -133,8 +122,8 @@ func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]i
 	m.group.RunCallback(ctx, m.cfg.user.OnLost, cl, lost)
 }
 
-// takeAway returns the ownerships that end because a partition of one of their inputs is gone. Those of their other
-// inputs may stay: they are paused until the next ownership.
+// unassign removes partitions from the assignment and returns the ownerships that must end. If the
+// same partition of another input stays assigned, it is paused until the next ownership.
 func (m *Module) takeAway(cl *kgo.Client, gone map[string][]int32) []*Partition {
 	inputs := m.topics.Inputs()
 	broken := m.here.Remove(inputs, gone)
@@ -148,7 +137,7 @@ func (m *Module) takeAway(cl *kgo.Client, gone map[string][]int32) []*Partition 
 	return m.assigned.Revoke(broken)
 }
 
-// forget removes a handle that is over.
+// removeHandle unregisters the handle of an ended ownership, and logs and traces the release once.
 func (m *Module) forget(p *Partition, why error, took time.Duration) {
 	if !m.assigned.Forget(p) {
 		return
@@ -157,8 +146,9 @@ func (m *Module) forget(p *Partition, why error, took time.Duration) {
 	m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: why, Took: took})
 }
 
-// own takes a partition over and runs its handler, again and again while the
-// partition stays assigned but was fenced or refused.
+// runOwnerships takes a partition over and runs its handler. It repeats this with a new handle if
+// the partition stays assigned after fencing, an outage or a refused takeover. Each assigned
+// partition has one goroutine that runs it.
 func (m *Module) own(p *Partition) {
 	defer m.handlers.Done()
 	for p != nil {
@@ -181,7 +171,7 @@ func (m *Module) own(p *Partition) {
 	}
 }
 
-// runHandler calls the handler of a partition that was taken over.
+// runHandler deletes the snapshots if a rebuild was chosen, and then calls the handler.
 func (m *Module) runHandler(p *Partition) error {
 	m.mu.Lock()
 	handler := m.mu.handler
@@ -195,7 +185,7 @@ func (m *Module) runHandler(p *Partition) error {
 	return handler(p.handlerCtx, p)
 }
 
-// handlerReturned decides what the end of a handler means.
+// handlerReturned ends Run unless the handler returned because its partition is being released.
 func (m *Module) handlerReturned(p *Partition, err error) {
 	reason := p.giveUpReason()
 	over := errors.Is(err, ErrRevoked) || errors.Is(err, ErrLost) || errors.Is(err, ErrFenced) || errors.Is(err, ErrClosed) ||
@@ -208,8 +198,9 @@ func (m *Module) handlerReturned(p *Partition, err error) {
 	}
 }
 
-// giveUp ends ownerships in order, all of them within ctx, and returns what was
-// cut off.
+// release ends ownerships gracefully. It signals the handlers, waits for them to return, drains the
+// write queues, waits for the final commits, and closes the handles. ctx limits the flush of all
+// partitions together. It returns the work that was not flushed in time.
 func (m *Module) giveUp(ctx context.Context, parts []*Partition, why error) (cut []Unflushed) {
 	if len(parts) == 0 {
 		return nil
@@ -246,7 +237,8 @@ func (m *Module) giveUp(ctx context.Context, parts []*Partition, why error) (cut
 	return cut
 }
 
-// awaitLoop waits until the queue is drained and the last offset committed.
+// awaitGroupCommit waits until the queue is drained and the final offset is committed, or until ctx
+// is canceled.
 func (p *Partition) awaitLoop(ctx context.Context) {
 	if !p.served() {
 		return
@@ -257,7 +249,7 @@ func (p *Partition) awaitLoop(ctx context.Context) {
 	}
 }
 
-// unflushed is what an ownership still has to do, if anything.
+// unflushed returns the partition's uncommitted work, and whether there is any.
 func (p *Partition) unflushed() (u Unflushed, left bool) {
 	u = Unflushed{Topic: p.Topic(), Partition: p.id, Writes: p.unanswered(), Committable: offsets.NoPosition}
 	select {

@@ -17,12 +17,12 @@ import (
 	"github.com/kafkafence/persistence/internal/producer"
 )
 
-// Partition is one ownership: one stay of one input partition at this member,
-// from the takeover until it is given up. A handle that outlives its ownership
-// is refused, even if the same member owns the partition again by then.
+// Partition is the handle to an assigned partition for one ownership. It is valid from the takeover
+// until the partition is released. After that its writes fail, even if the same member owns the
+// partition again.
 //
-// All methods may be called by any number of goroutines at once, save that the
-// records of one partition make sense only to one Poll after another.
+// Its methods are safe for concurrent use, but Poll must be called sequentially to preserve the
+// order of records.
 type Partition struct {
 	m   *Module
 	id  int32
@@ -30,21 +30,21 @@ type Partition struct {
 
 	inputs *consumer.Inputs
 	queue  *commit.Queue
-	commit *commit.GroupCommit
+	commit *commit.GroupCommit // nil until the takeover claims the partition
 
-	recovery atomic.Pointer[RecoveryInfo] // the present or last one
-	moved    atomic.Int64                 // when the handler last made progress, in nanoseconds
-	writes   atomic.Int32                 // that the handler waits for
-	stuck    atomic.Pointer[HandlerStuckError]
+	recovery atomic.Pointer[RecoveryInfo]      // progress of the current or last recovery
+	moved    atomic.Int64                      // when the handler last made progress, in Unix nanoseconds
+	writes   atomic.Int32                      // number of Apply calls in progress
+	stuck    atomic.Pointer[HandlerStuckError] // non-nil while the handler is stuck
 	beside   atomic.Pointer[beside]
-	found    piece    // of work beside Poll, the last one that stood still; the watchdog's own
-	rebuild  [][]byte // keys to delete before the handler starts
+	found    piece    // the work item last reported as stuck; only the watchdog uses it
+	rebuild  [][]byte // keys that a rebuild deletes before the handler starts
 
-	rebuilding atomic.Bool // those keys are being deleted, and nothing else may be written
+	rebuilding atomic.Bool // set until rebuildKeys are deleted; nothing else may be written meanwhile
 
-	// ctx is the ownership's own: its I/O runs under it until it is over.
-	// takeoverCtx ends as soon as the ownership is to be given up, and
-	// handlerCtx when the handler must not go on.
+	// ctx covers the ownership's I/O and is canceled when the ownership ends. The other two contexts
+	// derive from it. takeoverCtx is canceled as soon as the release begins, and handlerCtx when the
+	// handler may no longer flush.
 	ctx         context.Context
 	cancel      context.CancelCauseFunc
 	takeoverCtx context.Context
@@ -52,29 +52,30 @@ type Partition struct {
 	handlerCtx  context.Context
 	stopHandler context.CancelCauseFunc
 
-	nothingPending chan struct{} // closed: nobody before this owner has an offset pending, or the takeover failed
-	handlerDone    chan struct{} // closed: the handler returned, or never will run
-	loopDone       chan struct{} // closed: the group commit ended, or never began
-	over           chan struct{} // closed: the ownership is over and nothing of it is left
+	nothingPending chan struct{} // closed when no previous owner has a pending offset commit, or the takeover has failed
+	handlerDone    chan struct{} // closed when the handler has returned or will never run
+	loopDone       chan struct{} // closed when the group commit has stopped or will never run
+	over           chan struct{} // closed when the ownership has ended and its cleanup is complete
 
 	nothingPendingOnce sync.Once
 	activate           sync.Once
 	mu                 struct {
 		sync.Mutex
 		state    state
-		reason   error              // why it is given up, from revoking on
+		reason   error              // why the partition is being released; nil until then
 		producer *producer.Producer // nil before the takeover
-		looping  bool
-		polled   bool // the handler has asked for events
+		looping  bool               // the group commit was started; never reset
+		polled   bool               // the handler has called Poll
 	}
 }
 
+// ownershipState is the lifecycle state of a Partition. It only moves forward, and may skip states.
 type state int
 
 const (
 	takingOver state = iota
 	owned
-	revoking // Poll says so, writes still work
+	revoking // Poll fails, but writes still work
 	dead
 )
 
@@ -98,17 +99,17 @@ func (m *Module) newPartition(id int32) *Partition {
 	return p
 }
 
-// Topic returns the input topic; of several, the one that the states count their events by: see
-// Snapshot.SourceOffset.
+// Topic returns the name of the input topic. With several inputs, it returns the primary input, to
+// which Snapshot.SourceOffset refers.
 func (p *Partition) Topic() string { return p.inputs.Primary.Topic.Name }
 
-// Input is one of a partition's inputs.
+// Input describes one input topic of a [Partition].
 type Input struct {
 	Topic  string
-	Resume int64 // the offset that the ownership resumed from
+	Resume int64 // offset at which this ownership started consuming
 }
 
-// Inputs returns all inputs, that of Topic first.
+// Inputs returns all inputs in a new slice, the primary input first.
 func (p *Partition) Inputs() []Input {
 	all := make([]Input, len(p.inputs.All))
 	for i, in := range p.inputs.All {
@@ -117,28 +118,28 @@ func (p *Partition) Inputs() []Input {
 	return all
 }
 
-// String names the topic and the partition.
+// String returns the partition number and the primary input, as in "partition 3 of orders".
 func (p *Partition) String() string { return p.inputs.Primary.String() }
 
-// ID returns the partition number, of the input and the snapshot topic alike.
+// ID returns the partition number, which is the same in all inputs and in the snapshot topic.
 func (p *Partition) ID() int32 { return p.id }
 
-// Logger returns the module's logger, which names the topic and the partition in each line.
+// Logger returns the module's logger with topic and partition attributes added.
 func (p *Partition) Logger() *slog.Logger { return p.log }
 
-// Revoked returns a channel that is closed when the partition is to be given up,
-// for whatever reason, as Poll says. It is for a handler that waits for
-// something else than Poll.
+// Revoked returns a channel that is closed when the release of the partition begins, for any reason.
+// Use it in a handler that blocks on something other than Poll.
 func (p *Partition) Revoked() <-chan struct{} { return p.takeoverCtx.Done() }
 
-// Resume returns the input offset that this ownership resumed from, in Topic.
+// Resume returns the offset of the primary input at which this ownership started consuming.
 func (p *Partition) Resume() int64 { return p.inputs.Primary.Resume().Offset }
 
-// Advance states that everything of its input up to and including this record is done:
-// its effects are persisted, or it has none. The next transaction carries the
-// offset, or the next CommitInterval. Advance does not block and does not wait;
-// it never goes back, so that an earlier record changes nothing. After the
-// ownership is over it returns why, and has no effect.
+// Advance marks r and all earlier records of its input as processed. Call it only when their effects
+// are committed, or if they have none. The offset is committed with the next write, at the next
+// [CommitInterval], or on a graceful release.
+//
+// Advance does not block, and never moves an offset backwards. It fails without effect if r belongs
+// to another partition or the ownership has ended.
 func (p *Partition) Advance(r *kgo.Record) error {
 	in, err := p.inputs.InputOf(r)
 	if err != nil {
@@ -178,16 +179,17 @@ func (p *Partition) StreamTime(topic string) time.Time {
 	return time.Time{}
 }
 
-// Poll returns the partition's next input records, in order, and blocks until
-// there are some. Those of several inputs are merged by their timestamps: see MergeWait. When the partition is to be given up it returns ErrRevoked at
-// once: flush what must be flushed (writes still work, for RevokeTimeout at
-// most) and return from the handler. Other errors: ErrLost, ErrFenced and
-// ErrClosed when the ownership is over, ErrInput when the position is not in the
-// input any more, ErrInputUnreadable when only an operator can make it readable,
-// and ctx's. Trouble that may pass is ridden out: see StageInterrupted.
+// Poll blocks until input records are available and returns them in offset order. Records of several
+// inputs are merged by timestamp; see [MergeWait]. Fetching starts with the first call. The caller
+// owns the returned records.
 //
-// The first Poll starts the fetching: before it, nothing is fetched. The
-// records are the caller's.
+// Poll retries transient errors; see [StageInterrupted]. Besides ctx's error, it returns:
+//
+//   - [ErrRevoked] or [ErrClosed] as soon as a graceful release begins. Flush and return
+//     from the handler; writes work for up to [RevokeTimeout].
+//   - [ErrLost] or [ErrFenced] if the ownership has ended. Writes fail too.
+//   - [ErrInput] if the next offset is no longer in the input log.
+//   - [ErrInputUnreadable] if the input cannot be read until an operator intervenes.
 func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
 	p.activate.Do(func() {
 		p.mu.Lock()
@@ -200,7 +202,7 @@ func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
 	return records, err
 }
 
-// open is nil while the ownership may write, and why not otherwise.
+// checkWritable returns nil until the ownership has ended, and then the reason why it ended.
 func (p *Partition) open() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -210,7 +212,7 @@ func (p *Partition) open() error {
 	return nil
 }
 
-// giveUpReason is nil until the ownership is to be given up.
+// releaseReason returns nil until the release begins, and then the reason for the release.
 func (p *Partition) giveUpReason() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -223,7 +225,8 @@ func (p *Partition) producer() *producer.Producer {
 	return p.mu.producer
 }
 
-// setProducer installs a producer, unless the ownership is over.
+// setProducer installs next as the partition's producer. If the ownership has ended, it closes next
+// and returns false.
 func (p *Partition) setProducer(next *producer.Producer) bool {
 	p.mu.Lock()
 	if p.mu.state != dead {
@@ -236,8 +239,9 @@ func (p *Partition) setProducer(next *producer.Producer) bool {
 	return false
 }
 
-// endProducer closes the producer of an ownership, or of a takeover, that is over. What it has open
-// is left to the next owner, if there is to be one.
+// closeProducer closes the producer after an ownership has ended or a takeover has failed. It aborts
+// an open transaction if there may be no next owner, that is, at shutdown or after a failed takeover.
+// Otherwise the next owner's InitProducerID aborts it.
 func (p *Partition) endProducer() {
 	pr := p.producer()
 	if pr == nil {
@@ -249,8 +253,8 @@ func (p *Partition) endProducer() {
 	pr.Close()
 }
 
-// beginRevoke makes Poll say that the partition is to be given up, and ends a
-// takeover or recovery at once.
+// beginRelease starts a graceful release: Poll returns reason, and a running takeover or recovery is
+// canceled. Writes still work.
 func (p *Partition) beginRevoke(why error) {
 	p.mu.Lock()
 	if p.mu.state == dead || p.mu.state == revoking {
@@ -262,10 +266,9 @@ func (p *Partition) beginRevoke(why error) {
 	p.mu.Unlock()
 }
 
-// kill ends the ownership: every later call is refused, and whatever waits is
-// answered. Nothing more is written. It may be called by any goroutine and any
-// number of times; the first reason stays. over is closed when nothing of it is
-// left.
+// terminate ends the ownership immediately. Queued and future writes fail with reason, and nothing
+// more is sent. It does not wait for the cleanup, whose end closes p.released. Any goroutine may
+// call it; only the first call has an effect.
 func (p *Partition) kill(why error) {
 	p.mu.Lock()
 	if p.mu.state == dead {
@@ -274,7 +277,7 @@ func (p *Partition) kill(why error) {
 	}
 	p.mu.state, p.mu.reason = dead, why
 	looping := p.mu.looping
-	p.cancel(why) // before anybody is told the reason
+	p.cancel(why) // under the lock, so that ctx is canceled before any goroutine sees the new state
 	p.mu.Unlock()
 
 	p.queue.Fail(why, p.writeError)
@@ -293,8 +296,8 @@ func (p *Partition) kill(why error) {
 	}()
 }
 
-// startLoop starts the group commit, unless the ownership is over or to be
-// given up.
+// startGroupCommit marks the partition as owned and starts its group commit goroutine. It returns
+// false if the release has already begun.
 func (p *Partition) startLoop() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -309,14 +312,14 @@ func (p *Partition) startLoop() bool {
 	return true
 }
 
-// served reports whether the takeover was completed.
+// wasTakenOver reports whether the takeover completed. It stays true after the ownership has ended.
 func (p *Partition) served() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.mu.looping
 }
 
-// unanswered is how many writes are queued or in flight.
+// pendingWrites returns the number of writes that are queued or in flight.
 func (p *Partition) unanswered() int {
 	if !p.served() {
 		return p.queue.Len()
@@ -324,7 +327,7 @@ func (p *Partition) unanswered() int {
 	return p.queue.Len() + p.commit.InFlight()
 }
 
-// isOwned reports whether the takeover is done and the ownership not over.
+// isOwned reports whether the takeover has completed and the ownership has not ended.
 func (p *Partition) isOwned() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -24,28 +24,32 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Handler is one ownership of one partition. It is called when the partition
-// has been taken over, in a goroutine of its own, and must return when the
-// partition is given up: when Poll returns ErrRevoked or Partition.Revoked is
-// closed (flush first, writes still work), or when ctx ends (the partition is
-// lost, or there is no time left). ctx is the one to give to Recover, Poll and
-// the writes.
+// Handler processes one partition for the duration of one ownership. [Module.Run] calls it in its
+// own goroutine after the takeover. The handler should pass ctx to Recover, Poll and all writes.
 //
-// An error that is not about giving up (ErrRevoked, ErrLost, ErrFenced,
-// ErrClosed, ctx's own) ends Run, save one of RefusePartition. So does returning
-// nil while the partition is still owned, and runtime.Goexit, as by FailNow of a test.
+// The handler must return when the partition is released. If Poll returns an error or
+// [Partition.Revoked] is closed, it should flush and return: after a revocation and during a
+// graceful shutdown, writes work until [RevokeTimeout] expires. If ctx is canceled, the partition
+// was lost or fenced, or the timeout has expired, and writes fail.
+//
+// While the partition is being released, the handler may return nil, [ErrRevoked], [ErrLost],
+// [ErrFenced], [ErrClosed] or ctx's error. It may return an error from [RefusePartition] at any
+// time. Any other result ends Run, including nil while the partition is still owned, and
+// runtime.Goexit (as called by a test's FailNow).
 type Handler func(ctx context.Context, p *Partition) error
 
-// RefusePartition wraps why a handler leaves its partition alone. Returned from a Handler, only
-// this partition is refused, and Run goes on with the others: Health shows it as StageRefused with the
-// error, and the log names it. Its input is not fetched, and its committed offset stays. It is
-// for a state that this release cannot read, as when a newer one has written it during a
-// rolling deploy; so refuse before anything is written or advanced.
+// RefusePartition wraps cause in an error that a [Handler] returns to stop serving its partition
+// without ending Run. Use it for state that this version of the service cannot read, such as
+// snapshots that a newer version wrote during a rolling deploy. Refuse before writing or advancing
+// anything.
 //
-// This member does not try the partition again by itself, since a state does not change
-// while nobody owns it. It takes it over anew when the group assigns it anew, here after it was
-// elsewhere or in a rebalance that gives all partitions up first, and the next process does. A
-// handler whose partition is being given up anyway may return it too.
+// The partition stays assigned, but its input is not fetched and its committed offset does not move.
+// The error is logged, and [Module.Health] reports it with [StageRefused].
+//
+// The member does not retry, because state cannot change while the partition has no owner. The next
+// takeover happens when the group assigns the partition again: after it has moved to another member,
+// after an eager rebalance, or after a restart. A handler may also return this error while its
+// partition is being released.
 func RefusePartition(why error) error {
 	if why == nil {
 		why = errors.New("no reason given")
@@ -53,7 +57,7 @@ func RefusePartition(why error) error {
 	return &partitionRefusal{why}
 }
 
-// partitionRefusal is a handler's own decision.
+// handlerRefusal is the error that RefusePartition returns.
 type partitionRefusal struct{ why error }
 
 func (e *partitionRefusal) Error() string {
@@ -62,8 +66,9 @@ func (e *partitionRefusal) Error() string {
 
 func (e *partitionRefusal) Unwrap() error { return e.why }
 
-// Module is one member of a consumer group that keeps its state in a compacted
-// topic. Its methods are safe for concurrent use.
+// Module is one member of a consumer group that keeps its state in a compacted topic. Create it with
+// [New], start it with [Module.Run], and free it with [Module.Close]. Its methods are safe for
+// concurrent use.
 type Module struct {
 	cfg        config
 	topics     *topics.Set
@@ -74,32 +79,35 @@ type Module struct {
 	poller     *consumer.Poller
 	producers  *producer.Factory
 	shared     *commit.SharedCommitter
-	reader     *kgo.Client // everything else but consuming and producing
+	reader     *kgo.Client // client for lookups and recovery; it never joins the group or produces
 	readers    *restore.Pool
 	recoveries *restore.Slots
-	release    context.CancelFunc // the clients that are held for the first partitions
+	release    context.CancelFunc // drops the producer connections that preconnect holds open
 
-	pendingOffsets atomic.Pointer[map[*Partition]error] // why takeovers wait for a stable offset
+	pendingOffsets atomic.Pointer[map[*Partition]error] // why each blocked takeover is waiting for a stable offset
 
 	mu struct {
 		sync.Mutex
-		handler Handler // nil: Run was not called
-		failed  error   // what Run ends with
+		handler Handler // nil until Run is called
+		failed  error   // the fatal error that ends Run, for Health
 	}
-	handlers sync.WaitGroup // added to as long as partitions are assigned
-	running  sync.Map       // of *Partition: those whose handler has not returned
-	failure  chan error     // the first error that ends Run
+	handlers sync.WaitGroup // one runOwnerships goroutine per assigned partition
+	running  sync.Map       // set of the *Partition whose handlers have not returned
+	failure  chan error     // delivers the first fatal error to Run
 	stop     chan struct{}  // closed by Close
 	stopOnce sync.Once
-	stopCtx  atomic.Pointer[context.Context] // Close's, bounding the shutdown
-	ending   context.Context                 // ends when Run begins to end
-	end      context.CancelFunc              // ends it
-	ended    chan struct{}                   // closed when it has ended
-	flushErr error                           // what Run could not flush; read after ended
+	stopCtx  atomic.Pointer[context.Context] // the context of the first Close call, which limits the final flush
+	ending   context.Context                 // canceled when shutdown begins
+	end      context.CancelFunc              // cancels shutdownCtx
+	ended    chan struct{}                   // closed when Run returns
+	flushErr error                           // an *UnflushedError or nil; read only after runDone is closed
 }
 
-// New checks the configuration, all of it, and makes a Module. It does not talk
-// to Kafka; Run does. Close must be called in the end, whether Run was or not.
+// New validates the options and creates a Module. It does not connect to Kafka. [Kafka],
+// [TransactionalIDPrefix], and either [SnapshotTopic] or [Stateless] are required. The error lists
+// the invalid options, one per line.
+//
+// The caller must call [Module.Close], even if it never calls Run.
 func New(opts ...Option) (*Module, error) {
 	cfg, err := newConfig(opts)
 	if err != nil {
@@ -138,14 +146,14 @@ func New(opts ...Option) (*Module, error) {
 	return m, nil
 }
 
-// Client returns the consumer's client, for look-ups and metrics. It joins the
-// group when Run has checked the cluster. Polling it, seeking, or committing
-// with it takes records and offsets from under the library.
+// Client returns the consumer group client, for lookups and metrics. The client joins the group
+// after Run has checked the cluster. Do not poll, seek or commit with it, or close it: the module
+// would miss records or lose track of its offsets.
 func (m *Module) Client() *kgo.Client { return m.group.Client }
 
-// Partition returns the current handle of a partition, for code outside its
-// handler. The error is ErrNotOwned if this member does not own it or has not
-// finished taking it over, or says why it was refused.
+// Partition returns the current handle of a partition, for use outside its handler. It does not
+// block. It returns [ErrNotOwned] if this member does not own the partition or has not finished the
+// takeover. For a refused partition, it returns the reason for the refusal.
 func (m *Module) Partition(id int32) (*Partition, error) {
 	p, refused := m.assigned.Find(id)
 	if refused != nil {
@@ -157,15 +165,17 @@ func (m *Module) Partition(id int32) (*Partition, error) {
 	return p, nil
 }
 
-// Run checks the cluster, joins the group, and calls the handler for each
-// partition that is assigned to this member, until ctx ends, a handler fails,
-// or Close is called. Then it gives all partitions up as if they were revoked
-// (no new records, flush, commit), leaves the group, and returns: nil after ctx
-// or Close, else what went wrong, and an *UnflushedError if there was not
-// enough time to flush. It can be called once.
+// Run checks the cluster, joins the group, and calls handler for each partition assigned to this
+// member. It blocks until ctx is canceled, [Module.Close] is called, or a handler or takeover fails.
+// It then shuts down gracefully: Poll returns [ErrClosed], the handlers flush, the offsets are
+// committed, and the member leaves the group.
 //
-// Handlers have RevokeTimeout to flush; one that has not returned after twice
-// that is named in the error and left behind.
+// Run returns nil after cancellation or Close, and otherwise the error that stopped it. If the
+// handlers do not flush within [RevokeTimeout], the result includes an [*UnflushedError]. A handler
+// that has not returned after a second RevokeTimeout is named in the error, and its goroutine is
+// abandoned.
+//
+// Run can be called only once, and not after Close.
 func (m *Module) Run(ctx context.Context, handler Handler) error {
 	if handler == nil {
 		return errors.New("persistence: Run: a handler is required")
@@ -238,15 +248,17 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	return errors.Join(failure, err)
 }
 
-// hold has the producers' clients connected before partitions are assigned, if most of them will be needed at once.
+// preconnect connects the producer clients before the first assignment, if this member is likely to
+// need most of them. Otherwise all takeovers would start by connecting at the same time.
 func (m *Module) hold(ctx context.Context) {
 	partitions, _ := m.topics.Partitions()
-	if producer.NeedsMostClients(partitions, 0) && producer.NeedsMostClients(partitions, m.group.Size(ctx)) { // few need no question
+	if producer.NeedsMostClients(partitions, 0) && producer.NeedsMostClients(partitions, m.group.Size(ctx)) { // the first test saves the request for the group size
 		m.producers.Preconnect(ctx, partitions)
 	}
 }
 
-// commitLoop has offsets committed that no write carries.
+// commitLoop requests a commit every CommitInterval, for advanced offsets that no write has
+// committed. It returns when ctx is canceled.
 func (m *Module) commitLoop(ctx context.Context) {
 	wait.Every(ctx, m.cfg.commitInterval, func() {
 		for _, p := range m.assigned.Handles() {
@@ -257,7 +269,8 @@ func (m *Module) commitLoop(ctx context.Context) {
 	})
 }
 
-// shutDown gives everything up and leaves the group.
+// shutDown releases all partitions and then leaves the group. In this order, heartbeats continue
+// while the handlers flush.
 func (m *Module) shutDown() error {
 	all := m.assigned.End()
 	m.end()
@@ -278,8 +291,8 @@ func (m *Module) shutDown() error {
 	return errors.Join(flushErr, m.awaitHandlers())
 }
 
-// shutdownContext bounds the flush by RevokeTimeout and by Close's context,
-// which may come later.
+// flushContext returns the context for the final flush. It is canceled after RevokeTimeout or
+// together with the context passed to Close, even if Close is called during the flush.
 func (m *Module) shutdownContext() (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
 	ctx, cut := context.WithCancelCause(ctx)
@@ -302,7 +315,8 @@ func (m *Module) shutdownContext() (context.Context, context.CancelFunc) {
 	}
 }
 
-// awaitHandlers waits for handlers that were told to return.
+// awaitHandlers waits up to RevokeTimeout for the canceled handlers to return. The error names those
+// that did not.
 func (m *Module) awaitHandlers() error {
 	done := make(chan struct{})
 	go func() {
@@ -328,16 +342,19 @@ func (m *Module) awaitHandlers() error {
 	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return during shutdown; their context is canceled and their writes will fail", stuck, m.topics.Primary().Name)
 }
 
-// Close ends Run as if its ctx had ended, waits for it, and closes all clients.
-// It blocks until then. If ctx ends first, the flush is cut short. An
-// *UnflushedError lists what was not flushed, if anything. A group that waits for
-// another member, which may have died, is not waited for; where no broker answers, the
-// last request is given up after RevokeTimeout, or when ctx ends. Close may be called more
-// than once, but not by a handler, for which it would wait.
+// Close shuts Run down gracefully, waits for it to return, and closes all clients. If ctx is
+// canceled first, the flush is cut short. Close returns an [*UnflushedError] if anything was not
+// flushed, and otherwise nil.
+//
+// Close does not wait for a rebalance that is blocked on another member. If no broker responds, it
+// abandons its last request after [RevokeTimeout] or when ctx is canceled.
+//
+// Close may be called more than once. A handler must not call it, because Close waits for the
+// handlers.
 func (m *Module) Close(ctx context.Context) error {
 	m.stopCtx.CompareAndSwap(nil, &ctx)
 	m.stopOnce.Do(func() { close(m.stop) })
-	m.assigned.End() // first: Run asks with the lock
+	m.assigned.End() // before reading handler, so that a concurrent Run is either seen below or does not start
 	m.mu.Lock()
 	running := m.mu.handler != nil
 	m.mu.Unlock()
@@ -351,7 +368,7 @@ func (m *Module) Close(ctx context.Context) error {
 	return nil
 }
 
-// fail ends Run with an error; the first one counts.
+// fail makes Run shut down with err. Run returns the first such error; later ones are only logged.
 func (m *Module) fail(err error) {
 	select {
 	case m.failure <- err:
@@ -360,26 +377,24 @@ func (m *Module) fail(err error) {
 	}
 }
 
-// failed notes for Health what Run ends with.
+// recordFailure stores Run's fatal error for Health.
 func (m *Module) failed(err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.mu.failed = err
 }
 
-// What the clients are made with.
-
-// consumerOptions are those of the client that is the group's member. It joins
-// only when the input topic is added.
+// consumerOptions returns the options of the consumer group client. The client starts without
+// topics, so it joins the group only when Run adds the inputs.
 func (m *Module) consumerOptions() []kgo.Opt {
 	return slices.Concat(m.cfg.kafka, []kgo.Opt{
 		kgo.FetchMaxWait(m.cfg.fetchMaxWait()),
 		kgo.ConsumeTopics(),
 		kgo.DisableAutoCommit(),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
-		// They tell how far the input was read; no handler is given one.
+		// Transaction markers show how far the input has been read. Handlers never see them.
 		kgo.KeepControlRecords(),
-		// What kgo tries again by itself may last: see inputerror.go.
+		// An error that kgo retries can persist, so the poller must see it to report it.
 		kgo.KeepRetryableFetchErrors(),
 		// Missing offsets are resolved at takeover; AtStart only marks them.
 		kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()),
@@ -392,8 +407,9 @@ func (m *Module) consumerOptions() []kgo.Opt {
 	}, m.cfg.balancers(func() { go m.group.Client.ForceRebalance() }))
 }
 
-// fetchMaxWait caps the user's value when there are several inputs. A partition that starts or resumes is missing from
-// the fetches in flight, and the events of the other inputs wait until those have returned.
+// fetchMaxWait returns the user's kgo.FetchMaxWait, capped if there are several inputs. A partition
+// that starts or resumes is missing from the fetches in flight, and the events of the other inputs
+// wait until those fetches return.
 func (c *config) fetchMaxWait() time.Duration {
 	if len(c.user.Topics) < 2 || c.mergeWait == 0 {
 		return c.user.FetchMaxWait
@@ -401,8 +417,9 @@ func (c *config) fetchMaxWait() time.Duration {
 	return min(c.user.FetchMaxWait, max(20*time.Millisecond, c.mergeWait/2))
 }
 
-// balancers are those that members agree on. The one of our own keeps the same partitions of several inputs together. It
-// is offered with one input too, so that another can be added in an ordinary rolling deploy.
+// balancers returns the option that sets the group balancers, or nil to keep the user's or kgo's.
+// The copartition balancer assigns the same partition of all inputs to one member. It is offered
+// with a single input too, so that an input can be added in an ordinary rolling deploy.
 func (c *config) balancers(rebalance func()) []kgo.Opt {
 	u := &c.user
 	several := len(u.Topics) > 1
@@ -412,7 +429,7 @@ func (c *config) balancers(rebalance func()) []kgo.Opt {
 	case len(u.Balancers) > 0 || u.BalanceRacks:
 		return nil
 	case u.ServerSide && several:
-		return []kgo.Opt{kgo.Balancers(kgo.RangeBalancer())} // which brokers do in their way, together
+		return []kgo.Opt{kgo.Balancers(kgo.RangeBalancer())} // the broker's range assignor keeps the inputs co-partitioned
 	case u.ServerSide:
 		return nil
 	}
@@ -424,8 +441,8 @@ func (c *config) balancers(rebalance func()) []kgo.Opt {
 	return []kgo.Opt{kgo.Balancers(own, kgo.CooperativeStickyBalancer())}
 }
 
-// plainOptions are those of a client that consumes nothing. A group without
-// topics is never joined.
+// nonConsumerOptions returns the options common to all clients except the consumer. They still name
+// the group, but a client without topics never joins it.
 func (c *config) plainOptions() []kgo.Opt {
 	return slices.Concat(c.others, []kgo.Opt{
 		kgo.ConsumeTopics(),
@@ -434,27 +451,26 @@ func (c *config) plainOptions() []kgo.Opt {
 		kgo.OnPartitionsLost(nil),
 		kgo.DisableAutoCommit(),
 		kgo.DisableClientMetrics(),
-		// Run asks the brokers for these. Some requests are of older versions on purpose: those of
-		// transactions, and fetches that a leader must not send elsewhere.
+		// Run checks the brokers' versions itself. Transaction requests, and fetches that the leader must
+		// not redirect to a follower, use older versions on purpose.
 		kgo.MinVersions(nil),
-		// One compressor serves all partitions. Each client orders its codecs in
-		// place, so each gets its own.
+		// All partitions share one compressor. kgo reorders the codec slice in place, so each client needs a
+		// copy.
 		kgo.WithCompressor(c.user.Compressor),
 		kgo.ProducerBatchCompression(slices.Clone(c.user.Codecs)...),
 	})
 }
 
-// readerOptions are those of the client for everything else but producing.
+// readerOptions returns the options of the clients used for lookups and recovery.
 func (c *config) readerOptions() []kgo.Opt {
 	return append(c.plainOptions(),
-		// For so long kgo takes a topic's leaders from what it saw, unless one of them
-		// refuses. A takeover of many partitions asks for them thousands of times,
-		// and each answer has all partitions.
+		// kgo caches a topic's leaders for this long, unless a leader rejects a request. Taking over many
+		// partitions looks them up thousands of times, and each metadata response lists all partitions.
 		kgo.MetadataMinAge(min(time.Second, c.user.MetadataMinAge)))
 }
 
-// producerOptions are those of the clients that partitions' producers share. The cluster's
-// transaction.version says what they speak.
+// producerOptions returns the options of the clients that the partitions' producers share. The
+// cluster's transaction.version determines their request versions.
 func (c *config) producerOptions(transactionVersion int16) []kgo.Opt {
 	return append(c.plainOptions(), kgo.MaxVersions(wire.PinVersions(c.user.MaxVersions, transactionVersion)))
 }
@@ -483,6 +499,7 @@ func (m *Module) newPoller() *consumer.Poller {
 	}
 }
 
+// newProducers returns the factory for the module's transactional producers.
 func newProducers(cfg *config, set *topics.Set) *producer.Factory {
 	u := &cfg.user
 	return &producer.Factory{Prefix: cfg.prefix, MaxVersions: u.MaxVersions, TransactionVersion: wire.NewTransactionVersion(set.Reader), Fencer: wire.NewFencer(set.Reader), Clients: &producer.Clients{Config: producer.Config{

@@ -20,36 +20,24 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// At a takeover, the committed offsets, the snapshots and the input logs must agree. reconcile
-// compares them and decides where each input resumes. It does no I/O.
-//
-// Each input is checked separately, and a mismatch of one input moves only that input. Lost
-// snapshots and a rebuild affect all inputs. If there are several mismatches, the most careful
-// choice wins: Fail, Refuse, Rebuild, Resume, Accept.
-//
-// A commit made by this library records the topic IDs and the end of the snapshot log, so it can be
-// checked without reading the snapshots. An offset that is missing, or that a tool has set, is
-// compared with the highest committable offset in the snapshot headers: every event below that
-// offset has its effect in the log. Finding it takes a scan of the snapshot partition.
-
 // takeoverFacts holds the results of a takeover's lookups.
 type takeoverFacts struct {
 	stateless     bool // there is no snapshot topic
 	snapshotTopic string
-	snapshotID    string // as in commit metadata
+	snapshotID    string // topic ID, encoded as in commit metadata
 	partition     int32
 	snapshots     wire.Span
 	scanned       *restore.Summary // the whole snapshot log; nil if it has not been read
 	tail          *restore.Summary // the snapshot log after the last commit; nil if it has not been read
 
-	inputFacts // of the primary input
+	inputFacts // the primary input
 	further    []inputFacts
 }
 
 // inputFacts describes one partition of one input.
 type inputFacts struct {
 	input     string
-	inputID   string // as in commit metadata
+	inputID   string // topic ID, encoded as in commit metadata
 	committed wire.Commit
 	inputLog  wire.Span
 }
@@ -76,7 +64,7 @@ type inputCheck struct {
 	consumed   bool   // the commit of another input shows that the service consumed this one
 	added      bool   // a secondary input that the previous owner did not consume
 	recordedID string // the input's topic ID according to the commits
-	streamTime int64  // according to the snapshots
+	streamTime int64  // the input's stream time according to the snapshots
 	rewind     bool   // resume from the snapshots instead of the commit
 }
 
@@ -137,22 +125,23 @@ type plan struct {
 	needTail    bool // set takeoverFacts.tail, read from tailFrom, and call reconcile again
 	tailFrom    int64
 	findings    []finding
-	resume      []offsets.Position // of each input; noPosition: use the start policy
-	streamTimes []int64            // of each input at its resume offset
+	resume      []offsets.Position // resume position of each input; NoPosition means kgo.ConsumeStartOffset
+	streamTimes []int64            // stream time of each input at its resume offset
 	from        string             // the origin of the primary input's resume offset
 	rebuild     bool
-	err         error // a *refusal if the member keeps serving its other partitions
+	err         error // why the takeover must stop; a *mismatchRefusal if only this partition is affected
 }
 
+// finding is a detected mismatch and the choice that applies to it.
 type finding struct {
 	*MismatchError
 	choice Choice
 }
 
-// refusal is the error of a partition that is not taken over while the member serves the others.
+// mismatchRefusal is the error of a takeover that the choice Refuse has stopped.
 type refusal struct {
 	error
-	facts takeoverFacts // at the time of the refusal
+	facts takeoverFacts // the facts that led to the refusal, for recheckMismatch
 }
 
 func (r *refusal) Unwrap() error { return r.error }
@@ -166,11 +155,22 @@ type reconciler struct {
 	snapshotsLost bool
 }
 
+// reconcile compares the committed offsets, the snapshots and the input logs, and decides where each
+// input resumes. It does no I/O: if it needs the snapshots, it returns a plan that asks for them.
+//
+// Each input is checked separately, and a mismatch of one input moves only that input. Lost
+// snapshots and a rebuild affect all inputs. If there are several mismatches, the order of
+// precedence is Fail, Refuse, Rebuild, Resume, Accept.
+//
+// A commit made by this library records the topic IDs and the end of the snapshot log, so it can be
+// checked without reading the snapshots. An offset that is missing, or that a tool has set, is
+// compared with the highest committable offset in the snapshot headers: the effects of all events
+// below that offset are in the log. Finding it takes a scan of the snapshot partition.
 func reconcile(f takeoverFacts, choice func(Mismatch) Choice) plan {
 	r := &reconciler{takeoverFacts: &f, choice: choice, checks: f.checks()}
 	primary := r.checks[0]
 	if primary.meta.Rebuilding || !primary.ours && f.scanned != nil && f.scanned.Partial {
-		r.report(RebuildInterrupted, primary) // the remaining snapshots and offsets mean nothing
+		r.report(RebuildInterrupted, primary) // the snapshots are partly deleted, so the other checks do not apply
 		return r.finish()
 	}
 	for _, c := range r.checks {
@@ -370,45 +370,45 @@ const (
 	fromStart     = "input start"
 )
 
-// Inspection is what Inspect found about one partition.
+// Inspection is the result of [Inspector.Inspect] for one partition.
 type Inspection struct {
 	// Agreement describes the primary input.
 	Agreement
-	// Mismatches are what a takeover would find now, in any input; none if all agree.
+	// Mismatches lists what a takeover would find now, in any input. It is empty if the partition is
+	// consistent.
 	Mismatches []Mismatch
 	// Errors has the details of each element of Mismatches, including its input.
 	Errors []*MismatchError
-	// Snapshots says what was read.
+	// Snapshots holds the statistics of the snapshot scan.
 	Snapshots Recovered
 }
 
-// Inspector compares a group's committed offsets with the snapshots and the input log as a takeover
-// does, without being a member.
+// Inspector runs the consistency checks of a takeover without joining the group. Client, Group,
+// Input and Snapshots are required.
 type Inspector struct {
-	Client    *kgo.Client // any of the cluster that consumes nothing; the caller closes it
+	Client    *kgo.Client // any client of the cluster that is not consuming; the caller closes it
 	Group     string
-	Input     string // topic; the primary one (Partition.Topic): secondary inputs are found in the stored data
-	Snapshots string // topic
-	// Partitions are those to look at; the default is all of the input.
+	Input     string // primary input topic (Partition.Topic); secondary inputs are found in the stored data
+	Snapshots string // snapshot topic
+	// Partitions selects the partitions to inspect. The default is all partitions of Input.
 	Partitions []int32
-	// StallTimeout is how long a partition's snapshots are read without progress; the default is
-	// that of RecoveryStallTimeout.
+	// StallTimeout is how long the scan of a partition may make no progress. The default is 3 min.
 	StallTimeout time.Duration
 }
 
-// Inspect looks at one partition after another, and reads all snapshots for it. It changes
-// nothing and joins no group. What it finds of a running service may be outdated at once, so that
-// a mismatch counts only if it is there again the next time. It blocks until everything is read.
-// ACLs: Read on the snapshot topic, Describe on the input topics and the group.
+// Inspect checks the partitions one at a time, and blocks until it has read all their snapshots. It
+// is read-only. A running service can change the data during the check, so trust a mismatch only if
+// a second call reports it too. It needs the Read ACL on the snapshot topic, and Describe on the
+// inputs and the group.
 //
-// The error is about the look-ups: the topics and the group, or a *RecoveryStalledError. What was
-// found before it is returned, too.
+// Mismatches are results, not errors. If a lookup fails or a scan stalls ([*RecoveryStalledError]),
+// Inspect returns the error together with the results so far.
 func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
 	if i.Client == nil || i.Group == "" || i.Input == "" || i.Snapshots == "" || i.StallTimeout < 0 {
 		return nil, fmt.Errorf("persistence: Inspector: Client, Group, Input and Snapshots are required, and StallTimeout must not be negative; got Client set: %t, Group %q, Input %q, Snapshots %q, StallTimeout %v",
 			i.Client != nil, i.Group, i.Input, i.Snapshots, i.StallTimeout)
 	}
-	listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), i.Input, i.Snapshots) // past kgo's cache
+	listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), i.Input, i.Snapshots) // WithAuthorizedOps bypasses kgo's metadata cache
 	if err != nil {
 		return nil, fmt.Errorf("persistence: inspecting %s and %s: %w", i.Input, i.Snapshots, err)
 	}
@@ -433,11 +433,13 @@ func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
 	return found, nil
 }
 
-// Inspect is Inspector.Inspect with defaults, for all partitions or those given.
+// Inspect calls [Inspector.Inspect] with the default timeout, for the given partitions or, if none
+// is given, for all.
 func Inspect(ctx context.Context, cl *kgo.Client, group, input, snapshots string, partitions ...int32) ([]Inspection, error) {
 	return Inspector{Client: cl, Group: group, Input: input, Snapshots: snapshots, Partitions: partitions}.Inspect(ctx)
 }
 
+// inspectPartition collects the facts of one partition and reconciles them.
 func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots wire.Topic, partition int32) (Inspection, error) {
 	input := wire.Topic{Name: i.Input, ID: in.ID}
 	facts := takeoverFacts{inputFacts: inputFacts{input: input.Name, inputID: format.TopicID(input.ID)}, snapshotTopic: snapshots.Name, partition: partition, snapshotID: format.TopicID(snapshots.ID)}
@@ -464,12 +466,12 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 	if facts.further, err = i.secondaryInputs(ctx, list, facts); err != nil {
 		return Inspection{}, err
 	}
-	// Once more, since the commit vouches for its transaction's marker, which a broker
-	// may have written after it answered: all that was open is over now.
+	// Read the bounds again. The log end recorded in the commit includes the transaction's marker, which
+	// may have been written after the first read. The scan has waited for that marker.
 	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
 		return Inspection{}, err
 	}
-	// After the snapshots: their sources were in the input log before them.
+	// Read the input's bounds after the snapshots, so that they include every source offset seen.
 	if facts.inputLog, err = wire.ReadSpan(ctx, list, input.Name, partition); err != nil {
 		return Inspection{}, err
 	}
@@ -490,7 +492,7 @@ func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts 
 		names = slices.Sorted(maps.Keys(facts.scanned.NewestSecondary))
 	}
 	for _, name := range names {
-		listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), name) // past kgo's cache
+		listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), name) // WithAuthorizedOps bypasses kgo's metadata cache
 		if err = cmp.Or(err, listed[name].Err); err != nil {
 			return nil, fmt.Errorf("secondary input %s: %w", name, err)
 		}
@@ -508,5 +510,5 @@ func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts 
 	return all, nil
 }
 
-// mistrust leaves no mismatch out.
+// alwaysFail chooses Fail for every mismatch, so that no repair hides a later finding.
 func mistrust(Mismatch) Choice { return Fail }

@@ -20,34 +20,32 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Recovered says what a recovery read.
+// Recovered holds the statistics of a finished recovery.
 type Recovered = RecoveryInfo
 
-// Recover reads every committed snapshot of the partition, oldest first, and
-// calls each for one after the other; a later snapshot of a key replaces an
-// earlier one, and a nil Value means that the key is gone. Events up to its SourceOffset may
-// still come again, as to any other key. Snapshots that this
-// handle wrote before the call are included. The snapshot and its bytes are
-// the receiver's to keep, and keep nothing else in memory (see
-// UncopiedSnapshots).
+// Recover reads all committed snapshots of the partition, including those written through this
+// handle, and calls each for them sequentially, oldest first. A later snapshot of a key replaces an
+// earlier one. A nil Value means that the key was deleted; as for any key, events up to its
+// SourceOffset may still be replayed. The callback may retain the snapshot and its bytes, which are
+// copies unless [UncopiedSnapshots] is set.
 //
-// When records that were not read yet are deleted from the log's start
-// meanwhile (DeleteRecords), or compaction may have removed an unread tombstone,
-// what was delivered may hold keys that are gone:
-// forget is called, and everything is delivered again. It is also called where all
-// snapshots so far were deleted for a Rebuild: their SourceOffsets count no more, and
-// what is delivered next is all that there is.
+// forget must discard everything delivered so far, including source offsets. It is called if unread
+// records were removed by DeleteRecords, or compaction may have removed an unread tombstone;
+// delivery then restarts from the beginning. It is also called at the point in the log where a
+// [Rebuild] deleted all earlier snapshots. Both callbacks are required.
 //
-// Recover blocks until all is read. It waits for open transactions of others
-// on the snapshot partition, and rides out broker failures; after
-// RecoveryStallTimeout without progress, or at once where none can be made, it
-// fails with a *RecoveryStalledError, whose Diagnosis says why and what to do.
-// A *MismatchError says that the snapshots do not belong to the input; if the
-// input cannot be asked about that for as long, the error says so. Other
-// errors: that of each; ErrStateless; ErrRevoked, ErrLost and ErrClosed as soon
-// as the partition is to be given up; ctx's. After an error nothing is known to
-// be complete. At most RecoveryConcurrency recoveries run at a time, the
-// smallest first, within RecoveryMaxBytes together.
+// Recover blocks until it has read up to the high watermark. It waits for other producers' open
+// transactions and retries transient broker errors. [RecoveryConcurrency] and [RecoveryMaxBytes]
+// limit concurrent recoveries.
+//
+// After an error, treat the delivered state as incomplete. The errors are:
+//
+//   - A [*RecoveryStalledError] after [RecoveryStallTimeout] without progress, or at once
+//     if progress is impossible.
+//   - A [*MismatchError] if the snapshots do not belong to the input, or a timeout if the
+//     lookup for that check fails for RecoveryStallTimeout.
+//   - [ErrRevoked], [ErrLost], [ErrFenced] or [ErrClosed] as soon as the release begins.
+//   - [ErrStateless], ctx's error, or the error returned by each.
 func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forget func()) (Recovered, error) {
 	if each == nil || forget == nil {
 		return Recovered{}, errors.New("persistence: Recover: both functions are required")
@@ -72,7 +70,7 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 		before := seen.Rebuild
 		user, source := seen.Add(rec)
 		if seen.Rebuild && !before {
-			forget() // also what the receiver has of the source offsets before
+			forget() // source offsets from before the rebuild would make the fold skip the replay
 		}
 		return each(Snapshot{Key: rec.Key, Value: rec.Value, SourceOffset: source, Headers: user, LogOffset: rec.Offset, Timestamp: rec.Timestamp})
 	}, func() { seen = restore.Unscanned; forget() })
@@ -86,9 +84,11 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 	return Recovered(r.Info), err
 }
 
-// RecoverMap is Recover into a map: the newest snapshot of each key, without
-// the keys that are gone. All live keys are in memory then. Where keys are written at
-// different times, use Recover: an event of a deleted key may come again.
+// RecoverMap calls [Partition.Recover] and returns the newest snapshot of each key, omitting deleted
+// keys. The whole state is held in memory, and the caller owns the map.
+//
+// Use Recover instead if snapshots can be ahead of the committed offset. Events of a deleted key may
+// then be replayed, and only its tombstone's SourceOffset identifies them.
 func (p *Partition) RecoverMap(ctx context.Context) (map[string]Snapshot, Recovered, error) {
 	state := make(map[string]Snapshot)
 	stats, err := p.Recover(ctx, func(s Snapshot) error {
@@ -105,7 +105,8 @@ func (p *Partition) RecoverMap(ctx context.Context) (map[string]Snapshot, Recove
 	return state, stats, nil
 }
 
-// snapshotsEnd is where the snapshot log ends at least, by the takeover and by what was written since.
+// snapshotsEnd returns a lower bound on the end of the snapshot log, based on the takeover and later
+// writes. It returns NoPosition before the claim.
 func (p *Partition) snapshotsEnd() int64 {
 	if p.commit == nil {
 		return offsets.NoPosition
@@ -113,6 +114,8 @@ func (p *Partition) snapshotsEnd() int64 {
 	return p.commit.SnapshotsEnd()
 }
 
+// newSnapshotReader returns a reader for the partition's snapshots. It observes the module's
+// recovery limits, and reports its progress to Health and Trace.
 func (p *Partition) newRecovery() *restore.Reader {
 	m := p.m
 	return &restore.Reader{Config: restore.Config{
@@ -126,8 +129,8 @@ func (p *Partition) newRecovery() *restore.Reader {
 	}}
 }
 
-// newReading is a recovery of nobody's partition, by a client that consumes nothing. A stallTimeout of 0 is the
-// default.
+// newStandaloneReader returns a snapshot reader that is not tied to an ownership. cl must not be
+// consuming. A stallTimeout of 0 selects the default.
 func newReading(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *restore.Reader {
 	d := defaults()
 	return &restore.Reader{Config: restore.Config{
@@ -148,7 +151,7 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) e
 		if !isSourceAbove(stored.Source, in.End) {
 			continue
 		}
-		var log wire.Span // may have grown since the takeover
+		var log wire.Span // the log may have grown since the takeover
 		err := p.rideOut(ctx, "looking up the input log", func() (err error) {
 			log, err = in.Topic.Span(ctx, p.id)
 			return err
@@ -170,23 +173,27 @@ func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) e
 	return nil
 }
 
-// Table keeps a copy of a compacted topic that another application writes, such as a service's snapshots. The copy is
-// the caller's; flow.View is a ready-made one.
+// Table follows a compacted topic that another application writes, such as a service's snapshot
+// topic. The caller maintains its own copy of the data through the callbacks; flow.View is a
+// ready-made in-memory copy.
 //
-// Calls for one partition are sequential, calls for different partitions concurrent. A slow call delays other partitions.
+// Callbacks run sequentially for one partition and concurrently for different partitions. A slow
+// callback delays other partitions.
 type Table struct {
 	Topic string // required
-	// Each gets the committed records of a partition, oldest first: a later one of a key replaces an earlier
-	// one, and a nil Value deletes the key. It may keep the bytes. Its error ends Follow. Required.
+	// Each receives the committed records of a partition, oldest first. A later record of a key replaces
+	// an earlier one, and a nil Value deletes the key. Each may retain the bytes. Returning an error
+	// ends Follow. Required.
 	Each func(partition int32, s Snapshot) error
-	// Forget is called when the copy of a partition may be wrong: the log was truncated or recreated, or tombstones
-	// may have expired unread. The whole partition is then delivered again. Required.
+	// Forget must discard the copy of a partition. It is called if the log was truncated or recreated,
+	// or tombstones may have expired unread. The whole partition is then delivered again. Required.
 	Forget func(partition int32)
-	// CaughtUp is called when a partition is loaded, at first and after Forget. May be nil.
+	// CaughtUp is called when a partition has been loaded, initially and after each Forget. May be nil.
 	CaughtUp func(partition int32)
 	// Ready is called once, when all partitions have caught up. May be nil.
 	Ready func()
-	// StallTimeout is how long Follow retries without progress before Ready. The default is that of RecoveryStallTimeout.
+	// StallTimeout is how long Follow retries without progress during the initial load. The default is 3
+	// min.
 	StallTimeout time.Duration
 	// Logger is slog.Default() by default.
 	Logger *slog.Logger
@@ -196,29 +203,34 @@ type Table struct {
 	// Remove, if set, is called instead of Each for tombstones that carry this library's headers. They apply to their
 	// partition only: after a repartition, the key may be live in another one.
 	Remove func(partition int32, key []byte)
-	// Progress is called for each new partition and after each fetch, also an empty or failed one. May be nil.
+	// Progress is called for each new partition and after each fetch, including empty and failed ones.
+	// May be nil.
 	Progress func(partition int32, p TableProgress)
 }
 
-// TableProgress says how current the copy of a partition is.
+// TableProgress reports how up to date the copy of a partition is.
 type TableProgress struct {
 	Position int64 // the next offset to read
 	End      int64 // the last high watermark seen
 	// AsOf is a time before which all committed records were delivered and all added partitions reported. It is zero
 	// until the partition is first loaded.
 	AsOf    time.Time
-	Loading bool  // CaughtUp is still to come
+	Loading bool  // the partition is being loaded; CaughtUp will follow
 	Removed bool  // the topic was recreated without this partition
-	Err     error // of the last attempt, which is retried
+	Err     error // error of the last attempt, which will be retried
 }
 
-// Follow loads the table and delivers its changes until ctx ends, or that of kgo.WithContext. Then it returns nil. The
-// options say how the cluster is reached, as those of Kafka; group and topic options are ignored. Hooks that register
-// something with a client, as kprom does, need an instance of their own. ACLs: Read and DescribeConfigs on the topic.
+// Follow loads the table and then delivers its changes. It blocks until ctx or the context of
+// kgo.WithContext is canceled, and then returns nil.
 //
-// Before Ready it fails if the topic does not exist, is not compacted or may not be read, and after StallTimeout (with a
-// *RecoveryStalledError once the partitions are known). After Ready it retries all broker errors, and reports them to
-// Progress and the log. An error of Each and kgo.ErrMaxDecompress end it at any time.
+// Follow creates its own client from the options, ignoring group and topic options. Hooks that
+// register with a client, such as kprom, need a separate instance. It needs the Read and
+// DescribeConfigs ACLs on the topic.
+//
+// Before Ready, Follow fails if the topic is missing, not compacted or not authorized, or after
+// StallTimeout without progress (with a [*RecoveryStalledError] once the partitions are known).
+// After Ready, it retries all broker errors and reports them to Progress and the log. An error from
+// Each, or kgo.ErrMaxDecompress, ends it at any time.
 func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
 	if t.Topic == "" || t.Each == nil || t.Forget == nil || t.StallTimeout < 0 {
 		return fmt.Errorf("persistence: Table: Topic, Each and Forget are required, and StallTimeout must not be negative; got Topic %q, Each set: %t, Forget set: %t, StallTimeout %v", t.Topic, t.Each != nil, t.Forget != nil, t.StallTimeout)
@@ -230,7 +242,7 @@ func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
 	defer cl.Close()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(cl.Context(), cancel)() // which the options may have set
+	defer context.AfterFunc(cl.Context(), cancel)() // honors kgo.WithContext
 	log, timeout := cmp.Or(t.Logger, slog.Default()).With("topic", t.Topic), cmp.Or(t.StallTimeout, defaults().stallTimeout)
 	err = follow.Run(ctx, follow.Config{Client: cl, Topic: t.Topic, Sink: tableSink{ctx, t}, Logger: log, StallTimeout: timeout})
 	if ctx.Err() != nil {

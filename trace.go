@@ -10,47 +10,47 @@ import (
 	"github.com/kafkafence/persistence/internal/restore"
 )
 
-// Trace is told what the library does, for metrics and tests. Every field may
-// be nil. The functions are called from the goroutine that does the work, some
-// of them with a transaction open: they must be quick, safe for concurrent use,
-// and must not call the library. The structs may gain fields.
+// Trace is a set of hooks for metrics, tracing and tests. Register it with [WithTrace] or
+// [Module.AddTrace]. Any field may be nil.
+//
+// Hooks run synchronously on the module's goroutines, sometimes while a transaction is open. They
+// must return quickly, must be safe for concurrent use, and must not call into the module. Future
+// versions may add fields to Trace and to the structs passed to the hooks.
 type Trace struct {
-	// TakenOver is called when an ownership is ready, before its handler.
+	// TakenOver is called when a takeover completes, before the handler starts.
 	TakenOver func(TakeoverInfo)
-	// Mismatch is called for each disagreement that a takeover or a recovery
-	// finds between committed offset, snapshots and input.
+	// Mismatch is called for each Mismatch that a takeover or a recovery finds.
 	Mismatch func(MismatchInfo)
-	// GivenUp is called when an ownership is over.
+	// GivenUp is called when a partition has been released, for any reason.
 	GivenUp func(GiveUpInfo)
-	// RecoveryStarted, RecoveryProgress (every 5 s) and RecoveryDone follow each reading of a
-	// partition's snapshots: by Recover, and by a takeover that has to compare or to rebuild them.
+	// RecoveryStarted, RecoveryProgress (every 5 s) and RecoveryDone are called for each read of a
+	// partition's snapshots: by Recover, or by a takeover that checks or rebuilds them.
 	RecoveryStarted  func(RecoveryInfo)
 	RecoveryProgress func(RecoveryInfo)
 	RecoveryDone     func(RecoveryInfo)
-	// Transaction is called after each group-committed transaction, whatever
-	// became of it.
+	// Transaction is called after each group commit that contains records, whether it succeeded or
+	// failed.
 	Transaction func(TransactionInfo)
-	// FenceSurvived is called when a transaction that was refused under one
-	// generation committed under a newer one: the partition stayed here.
+	// FenceSurvived is called when a transaction was rejected in one generation and committed in a newer
+	// one, because the rebalance left the partition on this member.
 	FenceSurvived func(FenceInfo)
-	// Fenced is called when an ownership ends because it stayed refused, or because
-	// somebody else has committed since.
+	// Fenced is called when an ownership ends because the coordinator kept rejecting its generation, or
+	// because another owner has committed.
 	Fenced func(FenceInfo)
-	// HandlerStuck is called once for each time that a handler is found stuck:
-	// see HandlerTimeout.
+	// HandlerStuck is called once each time a handler becomes stuck; see HandlerTimeout.
 	HandlerStuck func(HandlerStuckError)
-	// ProducerRenewed is called when a partition's producer was replaced,
-	// which aborts whatever it had open.
+	// ProducerRenewed is called after a partition's producer was replaced, which aborts its open
+	// transaction.
 	ProducerRenewed func(RenewInfo)
-	// OffsetsCommitted is called after a partition's offset was committed alone, without
-	// snapshots or outputs: at a takeover, where a write has nothing else, and at a
-	// CommitInterval.
+	// OffsetsCommitted is called after each commit without snapshots or outputs, whether it succeeded or
+	// failed: at a takeover, for a batch without records, and at the CommitInterval.
 	OffsetsCommitted func(OffsetsInfo)
 	// MergeWaitExpired is called each time Poll stops waiting for an open transaction on an input: see MergeWait.
 	MergeWaitExpired func(MergeWaitInfo)
 }
 
-// and tells both, and has a function in each field, so that nobody asks whether there is one.
+// merge returns a Trace that calls t's hooks and then u's. No field of the result is nil, so callers
+// need no nil checks.
 func (t Trace) and(u Trace) Trace {
 	return Trace{
 		TakenOver:        both(t.TakenOver, u.TakenOver),
@@ -69,6 +69,7 @@ func (t Trace) and(u Trace) Trace {
 	}
 }
 
+// chainHooks returns a non-nil function that calls first and then second. Either may be nil.
 func both[T any](first, second func(T)) func(T) {
 	switch {
 	case first == nil && second == nil:
@@ -84,8 +85,7 @@ func both[T any](first, second func(T)) func(T) {
 	}
 }
 
-// Follow has t told of what the module does, besides the Trace of its options, for what is made around
-// a module, like metrics. It must come before Run, and may come more than once.
+// Follow is the original name of [Module.AddTrace] and does the same. Prefer AddTrace in new code.
 func (m *Module) Follow(t Trace) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -103,18 +103,18 @@ type TakeoverInfo struct {
 	Generation    int32
 	Resume        int64  // the input offset that processing resumes from
 	ResumeFrom    string // "committed", "snapshots", "start policy" or "input start"
-	HighWatermark int64  // of the snapshot partition
+	HighWatermark int64  // high watermark of the snapshot partition
 	Took          time.Duration
 }
 
-// MismatchInfo describes a mismatch and what is done about it.
+// MismatchInfo describes a mismatch and the choice that applies to it.
 type MismatchInfo struct {
 	*MismatchError
 	Choice Choice
 }
 
-// GiveUpInfo describes the end of an ownership. Reason is ErrRevoked, ErrLost,
-// ErrFenced or ErrClosed, possibly wrapped, or what the handler gave to RefusePartition.
+// GiveUpInfo describes the release of a partition. Reason is or wraps [ErrRevoked], [ErrLost],
+// [ErrFenced], [ErrClosed], or the error that the handler passed to [RefusePartition].
 type GiveUpInfo struct {
 	Topic     string
 	Partition int32
@@ -122,44 +122,45 @@ type GiveUpInfo struct {
 	Took      time.Duration
 }
 
-// RecoveryInfo describes a recovery, so far or in the end.
+// RecoveryInfo describes the progress or the result of a recovery.
 type RecoveryInfo struct {
 	Topic      string // snapshot topic
 	Partition  int32
-	Start      int64 // of the log when the recovery began; -1: not known yet
-	Position   int64 // behind what was read
-	Target     int64 // the high watermark up to which everything is read; -1: not known yet
-	Records    int64 // delivered, deletions included
-	Tombstones int64 // of them, deletions
-	Keyless    int64 // skipped
-	Bytes      int64 // as fetched
+	Start      int64 // log start offset when the recovery began; -1 if not known yet
+	Position   int64 // next offset to read
+	Target     int64 // high watermark at which the recovery ends; -1 if not known yet
+	Records    int64 // snapshots delivered, including tombstones
+	Tombstones int64 // tombstones delivered
+	Keyless    int64 // records skipped because they have no key
+	Bytes      int64 // bytes fetched
 	Restarts   int   // times the read started over because deleted keys may have been delivered
 	Took       time.Duration
 	Err        error
 }
 
-// Left estimates the time that is left from the offsets passed so far, 0 where
-// there is nothing to go by. Offsets are not records: a compacted log has gaps.
+// Left estimates the remaining time from the offsets read so far, or returns 0 if there is no
+// estimate yet. The estimate is rough, because a compacted log has gaps in its offsets.
 func (i RecoveryInfo) Left() time.Duration { return restore.Progress(i).Left() }
 
-// TransactionInfo describes one group-committed transaction.
+// TransactionInfo describes one group commit of a partition.
 type TransactionInfo struct {
 	Topic      string
 	Partition  int32
 	Generation int32
-	Writes     int // callers answered by it
-	Records    int // snapshots and outputs
+	Writes     int // number of Write, Delete and Apply calls that it completed
+	Records    int // number of snapshots and outputs
 	Offset     int64
 	Attempts   int
 	Took       time.Duration
 	Err        error
 
-	batch *[]*commit.Write // a pointer, since programs may compare the struct
+	batch *[]*commit.Write // a pointer keeps the struct comparable
 }
 
-// Contexts gives the contexts of the events that the transaction is about: of the outputs, of Batch.Through
-// and of Batch.Events. kgo's hooks set them, such as those of kotel; without any there are none. Some may
-// come more than once. It must not be called after Trace.Transaction has returned.
+// Contexts iterates over the contexts of the transaction's events: those of Batch.Outputs,
+// Batch.Through and Batch.Events. Record contexts are normally set by kgo hooks such as kotel's;
+// records without one are skipped. A context may appear more than once. Do not use Contexts or its
+// iterator after Trace.Transaction has returned.
 func (i TransactionInfo) Contexts() iter.Seq[context.Context] {
 	return func(yield func(context.Context) bool) {
 		if i.batch == nil {
@@ -180,8 +181,8 @@ func (i TransactionInfo) Contexts() iter.Seq[context.Context] {
 	}
 }
 
-// FenceInfo describes a refused generation. Current is the generation read
-// last; it equals Refused if none newer came.
+// FenceInfo describes a commit that the fence rejected. Refused is the generation of that commit.
+// Current is the member's latest generation, and equals Refused if no newer one arrived.
 type FenceInfo struct {
 	Topic     string
 	Partition int32
@@ -201,7 +202,8 @@ type RenewInfo struct {
 	Took          time.Duration
 }
 
-// OffsetsInfo describes a commit of an offset alone. Offsets is empty if it failed.
+// OffsetsInfo describes a commit without snapshots or outputs. Offsets maps the partition to its
+// committed offset, and is empty if the commit failed.
 type OffsetsInfo struct {
 	Topic      string
 	Generation int32
