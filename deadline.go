@@ -40,7 +40,7 @@ func (e *RecoveryStalledError) Unwrap() error { return e.Cause }
 
 // warnIfBlocked logs why a recovery is waiting, unless the partition has become readable.
 func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
-	if d := conclude(f); d.Condition != Readable {
+	if d := newDiagnosis(f); d.Condition != Readable {
 		log.Warn("recovery is waiting for the snapshot partition to become readable", "target", f.Target,
 			"last_stable_offset", d.LastStableOffset, "waits_at_most", timeout, "condition", d.Condition, "diagnosis", d)
 	}
@@ -48,7 +48,7 @@ func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
 
 // newStalledError returns a *RecoveryStalledError with a diagnosis of the facts.
 func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, cause error) error {
-	d := conclude(f)
+	d := newDiagnosis(f)
 	if d.Condition == Readable {
 		d.Condition = ConditionUnknown
 		d.Finding += " now; the cause of the stall is unknown"
@@ -68,13 +68,13 @@ const (
 )
 
 func (c StuckChoice) String() string {
-	if c < 0 || int(c) >= len(stuckChoices) {
+	if c < 0 || int(c) >= len(stuckChoiceNames) {
 		return fmt.Sprintf("StuckChoice(%d)", int(c))
 	}
-	return stuckChoices[c]
+	return stuckChoiceNames[c]
 }
 
-var stuckChoices = [...]string{"Report", "EndRun"}
+var stuckChoiceNames = [...]string{"Report", "EndRun"}
 
 // HandlerStuckError reports that a handler made no progress for [HandlerTimeout].
 type HandlerStuckError struct {
@@ -87,24 +87,26 @@ type HandlerStuckError struct {
 
 func (e *HandlerStuckError) Error() string {
 	stuck := e.Stuck.Round(time.Millisecond)
-	since := fmt.Sprintf("%d records are waiting, and it has not polled, advanced or written for %v", e.Records, stuck)
+	detail := fmt.Sprintf("%d records are waiting, and it has not polled, advanced or written for %v", e.Records, stuck)
 	if e.Doing != "" {
-		since = fmt.Sprintf("%s has taken %v so far", e.Doing, stuck)
+		detail = fmt.Sprintf("%s has taken %v so far", e.Doing, stuck)
 	}
 	return fmt.Sprintf("persistence: the handler of partition %d of %s is stuck: %s; "+
-		"take a goroutine dump (SIGQUIT or net/http/pprof) to see where it is blocked", e.Partition, e.Topic, since)
+		"take a goroutine dump (SIGQUIT or net/http/pprof) to see where it is blocked", e.Partition, e.Topic, detail)
 }
 
 // workItem identifies one unit of a handler's background work.
-type piece struct {
-	since time.Time // start time; zero if no work is in progress
-	what  string
+type workItem struct {
+	since       time.Time // start time; zero if no work is in progress
+	description string
 }
 
-func (p piece) is(other piece) bool { return p.since.Equal(other.since) && p.what == other.what }
+func (p workItem) equal(other workItem) bool {
+	return p.since.Equal(other.since) && p.description == other.description
+}
 
 // workMonitor holds the callbacks passed to Partition.Watch.
-type beside struct {
+type workMonitor struct {
 	oldest func() (time.Time, string)
 	stuck  func(time.Time)
 }
@@ -120,50 +122,50 @@ type beside struct {
 // Both functions are called sequentially from another goroutine and must not block. They are not
 // called without HandlerTimeout, or while the partition is being released. Call Watch at most once
 // per handle, before the first Poll.
-func (p *Partition) Watch(oldest func() (since time.Time, what string), stuck func(since time.Time)) {
-	p.beside.Store(&beside{oldest, stuck})
+func (p *Partition) Watch(oldest func() (since time.Time, description string), stuck func(since time.Time)) {
+	p.workMonitor.Store(&workMonitor{oldest, stuck})
 }
 
 // progressSample is the watchdog's view of a handler at one moment.
-type signs struct {
-	records int       // number of records waiting to be polled
-	waiting time.Time // since when records have been waiting
-	last    time.Time // when the handler last polled, advanced or finished a write
-	waits   bool      // the handler is waiting for a write, or in Poll for another input
-	work    piece     // the oldest background work in progress
+type progressSample struct {
+	records      int       // number of records waiting to be polled
+	waitingSince time.Time // since when records have been waiting
+	lastProgress time.Time // when the handler last polled, advanced or finished a write
+	blocked      bool      // the handler is waiting for a write, or in Poll for another input
+	work         workItem  // the oldest background work in progress
 }
 
 // stalledFor returns how long the handler has left records waiting without making progress. It
 // returns 0 if there are no records or the handler is waiting for the library.
-func (s signs) stuck(now time.Time) time.Duration {
-	if s.records == 0 || s.waits {
+func (s progressSample) stalledFor(now time.Time) time.Duration {
+	if s.records == 0 || s.blocked {
 		return 0
 	}
-	return now.Sub(wait.Later(s.last, s.waiting))
+	return now.Sub(wait.Later(s.lastProgress, s.waitingSince))
 }
 
 // markProgress records that the handler has just made progress.
-func (p *Partition) moves() { p.moved.Store(time.Now().UnixNano()) }
+func (p *Partition) markProgress() { p.lastProgress.Store(time.Now().UnixNano()) }
 
-func (p *Partition) signs() signs {
-	s := signs{last: time.Unix(0, p.moved.Load()), waits: p.writes.Load() > 0 || p.inputs.Merging.Load()}
-	s.records, s.waiting = p.inputs.Backlog()
-	if b := p.beside.Load(); b != nil {
-		s.work.since, s.work.what = b.oldest()
+func (p *Partition) sampleProgress() progressSample {
+	s := progressSample{lastProgress: time.Unix(0, p.lastProgress.Load()), blocked: p.activeWrites.Load() > 0 || p.inputs.Merging.Load()}
+	s.records, s.waitingSince = p.inputs.Backlog()
+	if monitor := p.workMonitor.Load(); monitor != nil {
+		s.work.since, s.work.description = monitor.oldest()
 	}
 	return s
 }
 
 // watchdogLoop checks all handlers four times per HandlerTimeout until ctx is canceled. It returns
 // at once if that option is not set.
-func (m *Module) watchLoop(ctx context.Context) {
+func (m *Module) watchdogLoop(ctx context.Context) {
 	if m.cfg.handlerTimeout == 0 {
 		return
 	}
 	wait.Every(ctx, m.cfg.handlerTimeout/4, func() {
 		for _, p := range m.assigned.Handles() {
-			if p.giveUpReason() == nil {
-				m.watch(p, p.signs(), time.Now())
+			if p.releaseReason() == nil {
+				m.checkHandler(p, p.sampleProgress(), time.Now())
 			}
 		}
 	})
@@ -171,26 +173,26 @@ func (m *Module) watchLoop(ctx context.Context) {
 
 // checkHandler updates the stuck status of a handler, and applies the StuckChoice once for each new
 // stall.
-func (m *Module) watch(p *Partition, s signs, now time.Time) {
-	stuck, found := s.stuck(now), piece{}
+func (m *Module) checkHandler(p *Partition, s progressSample, now time.Time) {
+	stalledFor, stuckItem := s.stalledFor(now), workItem{}
 	if !s.work.since.IsZero() && now.Sub(s.work.since) >= m.cfg.handlerTimeout {
-		stuck, found = now.Sub(s.work.since), s.work
+		stalledFor, stuckItem = now.Sub(s.work.since), s.work
 	}
-	if stuck < m.cfg.handlerTimeout {
+	if stalledFor < m.cfg.handlerTimeout {
 		if p.stuck.Swap(nil) != nil {
 			p.log.Info("the handler is no longer stuck")
 		}
 		return
 	}
-	e := &HandlerStuckError{Topic: p.Topic(), Partition: p.id, Records: s.records, Stuck: stuck, Doing: found.what}
-	if p.stuck.Swap(e) != nil && found.is(p.found) {
+	e := &HandlerStuckError{Topic: p.Topic(), Partition: p.id, Records: s.records, Stuck: stalledFor, Doing: stuckItem.description}
+	if p.stuck.Swap(e) != nil && stuckItem.equal(p.reportedWork) {
 		return // already reported
 	}
-	p.found = found
-	p.log.Error("the handler is stuck", "records", s.records, "for", stuck.Round(time.Millisecond), "doing", found.what, "then", m.cfg.stuckChoice)
+	p.reportedWork = stuckItem
+	p.log.Error("the handler is stuck", "records", s.records, "for", stalledFor.Round(time.Millisecond), "doing", stuckItem.description, "then", m.cfg.stuckChoice)
 	m.cfg.trace.HandlerStuck(*e)
-	if b := p.beside.Load(); b != nil && b.stuck != nil && !found.since.IsZero() {
-		b.stuck(found.since)
+	if monitor := p.workMonitor.Load(); monitor != nil && monitor.stuck != nil && !stuckItem.since.IsZero() {
+		monitor.stuck(stuckItem.since)
 	}
 	if m.cfg.stuckChoice == EndRun {
 		m.fail(e)

@@ -11,14 +11,14 @@ func TestAHandlerIsStuckOnlyWhileRecordsWaitForIt(t *testing.T) {
 	now := time.Unix(1000, 0)
 	ago := func(s int) time.Time { return now.Add(-time.Duration(s) * time.Second) }
 	for name, c := range map[string]struct {
-		signs
+		progressSample
 		want time.Duration
 	}{
-		"records wait, and it polled before they came": {signs{records: 3, waiting: ago(7), last: ago(50)}, 7 * time.Second},
-		"records wait, and it polled since":            {signs{records: 3, waiting: ago(7), last: ago(2)}, 2 * time.Second},
-		"nothing waits":                                {signs{records: 0, waiting: ago(7), last: ago(50)}, 0},
-		"it is writing":                                {signs{records: 3, waiting: ago(7), last: ago(50), waits: true}, 0},
+		"records wait, and it polled before they came": {progressSample{records: 3, waitingSince: ago(7), lastProgress: ago(50)}, 7 * time.Second},
+		"records wait, and it polled since":            {progressSample{records: 3, waitingSince: ago(7), lastProgress: ago(2)}, 2 * time.Second},
+		"nothing waits":                                {progressSample{records: 0, waitingSince: ago(7), lastProgress: ago(50)}, 0},
+		"it is writing":                                {progressSample{records: 3, waitingSince: ago(7), lastProgress: ago(50), blocked: true}, 0},
 	} {
-		require.Equal(t, c.want, c.stuck(now), name)
+		require.Equal(t, c.want, c.stalledFor(now), name)
 	}
 }

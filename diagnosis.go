@@ -45,13 +45,13 @@ const (
 	LeaderUnreachable
 )
 
-var conditions = [...]string{"unknown", "readable", "transaction open", "transaction hanging", "log truncated", "leader unreachable"}
+var conditionNames = [...]string{"unknown", "readable", "transaction open", "transaction hanging", "log truncated", "leader unreachable"}
 
 func (c Condition) String() string {
-	if c < 0 || int(c) >= len(conditions) {
+	if c < 0 || int(c) >= len(conditionNames) {
 		return fmt.Sprintf("Condition(%d)", int(c))
 	}
-	return conditions[c]
+	return conditionNames[c]
 }
 
 // MarshalText encodes the Condition as its String value.
@@ -137,7 +137,7 @@ type OpenTransaction struct {
 
 // awaitsMarkers reports whether the transaction is committed or aborted, but its markers are not all
 // written yet.
-func (t OpenTransaction) decided() bool {
+func (t OpenTransaction) awaitsMarkers() bool {
 	return t.State == "PrepareCommit" || t.State == "PrepareAbort"
 }
 
@@ -145,7 +145,7 @@ func (t OpenTransaction) decided() bool {
 // returns the zero time if that is unknown, or if the transaction has ended and only its markers are
 // missing.
 func (t OpenTransaction) Expires() time.Time {
-	if t.Started.IsZero() || t.Timeout <= 0 || t.decided() {
+	if t.Started.IsZero() || t.Timeout <= 0 || t.awaitsMarkers() {
 		return time.Time{}
 	}
 	return t.Started.Add(t.Timeout)
@@ -161,9 +161,9 @@ func (t OpenTransaction) describe(now time.Time) string {
 	if t.Coordinator >= 0 {
 		fmt.Fprintf(&b, ", coordinator broker %d, state %s", t.Coordinator, t.State)
 	}
-	if at := t.Expires(); !at.IsZero() {
+	if expires := t.Expires(); !expires.IsZero() {
 		fmt.Fprintf(&b, ", started at %s, timeout %v", t.Started.UTC().Format(time.RFC3339), t.Timeout)
-		if left := at.Sub(now).Round(time.Second); left > 0 {
+		if left := expires.Sub(now).Round(time.Second); left > 0 {
 			fmt.Fprintf(&b, ", expires in %v", left)
 		} else {
 			fmt.Fprintf(&b, ", overdue by %v", -left)
@@ -174,7 +174,7 @@ func (t OpenTransaction) describe(now time.Time) string {
 
 // newDiagnosis derives a Diagnosis from the results of broker lookups. It does no I/O. If several
 // conditions apply, the first case of the switch wins.
-func conclude(f diagnose.Facts) Diagnosis {
+func newDiagnosis(f diagnose.Facts) Diagnosis {
 	d := Diagnosis{Topic: f.Topic, Partition: f.Partition, Target: f.Target, TargetEpoch: f.TargetEpoch,
 		LogStart: f.Bounds.Start, LastStableOffset: f.Bounds.Stable, HighWatermark: f.Bounds.End,
 		Leader: f.Leader, LeaderEpoch: f.LeaderEpoch, LostFrom: -1, Notes: f.Notes}
@@ -187,7 +187,7 @@ func conclude(f diagnose.Facts) Diagnosis {
 	}
 	switch {
 	case f.Bounds.End >= 0 && f.Bounds.End < d.Target, f.EpochEnd >= 0 && f.EpochEnd < d.Target:
-		d.truncated(f)
+		d.explainTruncation(f)
 	case f.Leaderless:
 		d.Condition = LeaderUnreachable
 		d.Finding = fmt.Sprintf("the partition has no leader; its replicas are on brokers %v", f.Replicas)
@@ -208,7 +208,7 @@ func conclude(f diagnose.Facts) Diagnosis {
 		d.Condition = Readable
 		d.Finding = fmt.Sprintf("the log can be read up to %d", d.Target)
 	default:
-		d.held(f)
+		d.explainOpenTransaction(f)
 	}
 	if len(d.Commands) > 0 && strings.HasPrefix(d.Commands[0], "kafka-") {
 		d.Advice += f.Cluster.Settings()
@@ -217,7 +217,7 @@ func conclude(f diagnose.Facts) Diagnosis {
 }
 
 // explainTruncation fills in the diagnosis of a log that has lost records below the target.
-func (d *Diagnosis) truncated(f diagnose.Facts) {
+func (d *Diagnosis) explainTruncation(f diagnose.Facts) {
 	d.Condition = LogTruncated
 	d.LostFrom = f.Bounds.End
 	if f.EpochEnd >= 0 && (d.LostFrom < 0 || f.EpochEnd < d.LostFrom) {
@@ -240,16 +240,16 @@ func (d *Diagnosis) truncated(f diagnose.Facts) {
 
 // explainOpenTransaction fills in the diagnosis of a log whose last stable offset is below the
 // target.
-func (d *Diagnosis) held(f diagnose.Facts) {
+func (d *Diagnosis) explainOpenTransaction(f diagnose.Facts) {
 	d.Condition = TransactionOpen
 	d.Finding = fmt.Sprintf("an open transaction holds the last stable offset at %d", f.Bounds.Stable)
-	partition := []string{"--topic", f.Topic, "--partition", strconv.Itoa(int(f.Partition))}
-	command := func(name string, args ...string) {
+	partitionArgs := []string{"--topic", f.Topic, "--partition", strconv.Itoa(int(f.Partition))}
+	addCommand := func(name string, args ...string) {
 		d.Commands = append(d.Commands, f.Cluster.Command("transactions", slices.Concat([]string{name}, args)...))
 	}
 	if len(d.Transactions) == 0 {
 		d.Advice = "If a coordinator knows the transaction, it is aborted at its timeout. To identify it, run"
-		command("describe-producers", partition...)
+		addCommand("describe-producers", partitionArgs...)
 		return
 	}
 	first := d.Transactions[0]
@@ -257,9 +257,9 @@ func (d *Diagnosis) held(f diagnose.Facts) {
 	if n := len(d.Transactions) - 1; n > 0 {
 		d.Finding += fmt.Sprintf(" (and %d more after it)", n)
 	}
-	prefix, ofService := hanging.PrefixOf(first.TransactionalID)
+	prefix, isLibraryID := hanging.PrefixOf(first.TransactionalID)
 	switch {
-	case first.Hanging && ofService:
+	case first.Hanging && isLibraryID:
 		d.Condition = TransactionHanging
 		d.Finding += "\nIt is hanging: its coordinator ended it without writing a marker to this partition"
 		d.Advice = "Do not abort it: it may be committed in other partitions. Complete it in all of them, with administrator credentials"
@@ -274,19 +274,19 @@ func (d *Diagnosis) held(f diagnose.Facts) {
 		if first.State == "CompleteCommit" {
 			d.Advice = "Its producer's last transaction was committed, so these records may be acknowledged; save them first. " + d.Advice
 		}
-		command("abort", append(partition, "--start-offset", strconv.FormatInt(first.StartOffset, 10))...)
-	case first.decided():
+		addCommand("abort", append(partitionArgs, "--start-offset", strconv.FormatInt(first.StartOffset, 10))...)
+	case first.awaitsMarkers():
 		d.Advice = "The transaction has ended, but its marker is not written yet. Wait, or check the coordinator"
 	case first.TransactionalID != "":
 		d.Advice = "Wait, or check the service that uses this transactional ID. As a last resort, abort the transaction (Kafka 4.1+ tools). " +
 			"This discards its records in all partitions and fences the service's producer, which may stop the service"
-		command("forceTerminateTransaction", "--transactionalId", first.TransactionalID)
+		addCommand("forceTerminateTransaction", "--transactionalId", first.TransactionalID)
 	default:
 		d.Finding += "\nIts transactional ID could not be determined"
 		d.Advice = "Do not abort it: if a coordinator knows it, it ends at its timeout. Without the Describe ACL on all transactional IDs, an active transaction looks like a hanging one. " +
 			"With that ACL, run these read-only commands. The first maps producer IDs to transactional IDs; the second reports a hanging transaction once it is 15 minutes old"
-		command("list")
-		command("find-hanging", partition...)
+		addCommand("list")
+		addCommand("find-hanging", partitionArgs...)
 	}
 }
 
@@ -306,29 +306,29 @@ func (d *Diagnosis) held(f diagnose.Facts) {
 // Diagnose returns an error only if the topic cannot be looked up, the topic or a given partition
 // does not exist, or ctx is canceled.
 func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...int32) ([]Diagnosis, error) {
-	found, err := diagnose.DescribeTopic(ctx, cl, topic)
+	metadata, err := diagnose.DescribeTopic(ctx, cl, topic)
 	if err != nil {
 		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, err)
 	}
 	if len(partitions) == 0 {
-		partitions = slices.Sorted(maps.Keys(found.Partitions))
+		partitions = slices.Sorted(maps.Keys(metadata.Partitions))
 	}
 	for _, id := range partitions {
-		if _, ok := found.Partitions[id]; !ok {
-			return nil, fmt.Errorf("persistence: diagnosing topic %s: it has no partition %d, only 0 to %d", topic, id, len(found.Partitions)-1)
+		if _, ok := metadata.Partitions[id]; !ok {
+			return nil, fmt.Errorf("persistence: diagnosing topic %s: it has no partition %d, only 0 to %d", topic, id, len(metadata.Partitions)-1)
 		}
 	}
 	diagnoses := make([]Diagnosis, len(partitions))
-	var looking sync.WaitGroup
-	slots := make(chan struct{}, lookUps)
+	var wg sync.WaitGroup
+	slots := make(chan struct{}, maxConcurrentDiagnoses)
 	for i, id := range partitions {
 		slots <- struct{}{}
-		looking.Go(func() {
-			diagnoses[i] = conclude(diagnose.Collect(ctx, cl, topic, id, offsets.NoPosition, wire.NoEpoch))
+		wg.Go(func() {
+			diagnoses[i] = newDiagnosis(diagnose.Collect(ctx, cl, topic, id, offsets.NoPosition, wire.NoEpoch))
 			<-slots
 		})
 	}
-	looking.Wait()
+	wg.Wait()
 	if ctx.Err() != nil {
 		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, context.Cause(ctx))
 	}
@@ -337,7 +337,7 @@ func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...i
 
 // maxConcurrentDiagnoses limits how many partitions Diagnose examines at a time. Concurrency lets
 // the timeouts of an unresponsive broker overlap.
-const lookUps = 32
+const maxConcurrentDiagnoses = 32
 
 // inspectionInterval is how often a member looks for transactions that stay open.
 const inspectionInterval = 2 * time.Second
@@ -349,12 +349,12 @@ func (m *Module) inspectionLoop(ctx context.Context) {
 	wait.Every(ctx, inspectionInterval, func() {
 		starting := slices.DeleteFunc(m.assigned.Handles(), func(p *Partition) bool { return !p.isStarting() })
 		m.producers.Guard.Watch(m.snapshotPartitions(starting)...)
-		before := pending
+		previouslyPending := pending
 		if pending = withPendingOffset(ctx, starting); len(pending) > 0 {
 			m.producers.Guard.WatchOffsets(ctx)
 		}
 		m.producers.Guard.Inspect(ctx)
-		m.reportPendingOffsets(ctx, withPendingOffset(ctx, before))
+		m.reportPendingOffsets(ctx, withPendingOffset(ctx, previouslyPending))
 	})
 }
 
@@ -373,7 +373,7 @@ func withPendingOffset(ctx context.Context, partitions []*Partition) []*Partitio
 	var lookups sync.WaitGroup
 	for i, p := range partitions {
 		lookups.Go(func() {
-			if !p.served() && slices.ContainsFunc(p.inputs.All, func(in *consumer.InputPartition) bool {
+			if !p.wasTakenOver() && slices.ContainsFunc(p.inputs.All, func(in *consumer.InputPartition) bool {
 				_, err := in.Topic.Committed.Get(ctx, p.id)
 				return errors.Is(err, kerr.UnstableOffsetCommit)
 			}) {
@@ -404,7 +404,7 @@ func (m *Module) reportPendingOffsets(ctx context.Context, waiting []*Partition)
 
 // pendingOffset returns why the takeover is waiting for a stable offset, or nil if it is not.
 func (p *Partition) pendingOffset() error {
-	if reasons := p.m.pendingOffsets.Load(); reasons != nil && !p.served() {
+	if reasons := p.m.pendingOffsets.Load(); reasons != nil && !p.wasTakenOver() {
 		return (*reasons)[p]
 	}
 	return nil

@@ -115,7 +115,7 @@ func TestWhatFollowsFromTheFacts(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			f := readableFacts()
 			c.change(&f)
-			d := conclude(f)
+			d := newDiagnosis(f)
 			require.Equal(t, c.want, d.Condition, "%v", d)
 			if c.says != "" {
 				require.Equal(t, c.says, d.String())
@@ -134,7 +134,7 @@ func TestWhatFollowsFromTheFacts(t *testing.T) {
 func TestADiagnosisHoldsTheNumbersItWasMadeFrom(t *testing.T) {
 	f := readableFacts()
 	f.Bounds.Stable, f.Transactions, f.Notes = 10, []diagnose.OpenTransaction{openAt(10)}, []string{"a note"}
-	d := conclude(f)
+	d := newDiagnosis(f)
 	require.Equal(t, Diagnosis{Condition: TransactionOpen, Topic: "state", Partition: 3, Target: 20, TargetEpoch: 4,
 		LogStart: 5, LastStableOffset: 10, HighWatermark: 20, Leader: 1, LeaderEpoch: 4, LostFrom: -1,
 		Transactions: []OpenTransaction{OpenTransaction(openAt(10))}, Notes: []string{"a note"},
@@ -164,7 +164,7 @@ func TestConditionsHaveNames(t *testing.T) {
 	for c := ConditionUnknown; c <= LeaderUnreachable; c++ {
 		names[c.String()] = true
 	}
-	require.Len(t, names, len(conditions))
+	require.Len(t, names, len(conditionNames))
 	require.Equal(t, "Condition(6)", Condition(6).String())
 	require.Equal(t, "Condition(-1)", Condition(-1).String())
 }

@@ -185,13 +185,13 @@ func (r *RefusedRecord) String() string {
 }
 
 // maxRecordsInMessage limits how many records RefusedError.Error describes.
-const maxNamed = 3
+const maxRecordsInMessage = 3
 
 func (e *RefusedError) Error() string {
 	var b strings.Builder
 	for i := range e.Records {
-		if i == maxNamed {
-			fmt.Fprintf(&b, "; and %d more", len(e.Records)-maxNamed)
+		if i == maxRecordsInMessage {
+			fmt.Fprintf(&b, "; and %d more", len(e.Records)-maxRecordsInMessage)
 			break
 		}
 		if i > 0 {

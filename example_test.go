@@ -118,9 +118,9 @@ func ExampleModule_Health() {
 	mux.Handle("/livez", endpoint(persistence.Health.Alive))
 
 	get := func(path string) {
-		answer := httptest.NewRecorder()
-		mux.ServeHTTP(answer, httptest.NewRequest(http.MethodGet, path, nil))
-		fmt.Print(path, " ", answer.Code, ": ", answer.Body)
+		response := httptest.NewRecorder()
+		mux.ServeHTTP(response, httptest.NewRequest(http.MethodGet, path, nil))
+		fmt.Print(path, " ", response.Code, ": ", response.Body)
 	}
 	get("/readyz")
 	get("/livez")

@@ -38,9 +38,9 @@ import (
 // Recovery reads up to a high watermark captured no earlier than step 3.
 type takeover struct {
 	*Partition
-	began  time.Time
-	member wire.Member // member ID and generation, read before lastCommit was fetched
-	last   wire.Commit // the primary input's last commit before this takeover
+	began      time.Time
+	member     wire.Member // member ID and generation, read before lastCommit was fetched
+	lastCommit wire.Commit // the primary input's last commit before this takeover
 }
 
 // takeOver runs a takeover. It retries transient errors for up to RecoveryStallTimeout in each
@@ -51,7 +51,7 @@ func (p *Partition) takeOver() error {
 	if err != nil {
 		return err
 	}
-	plan, err := t.agree(facts)
+	plan, err := t.makePlan(facts)
 	if err != nil {
 		return err
 	}
@@ -68,23 +68,23 @@ func (p *Partition) takeOver() error {
 
 // phaseContext returns the context for one phase of the takeover. It is canceled after
 // RecoveryStallTimeout, or when the release of the partition begins.
-func (t *takeover) bound() (context.Context, context.CancelFunc) {
-	patience := t.m.cfg.stallTimeout
-	return context.WithTimeoutCause(t.takeoverCtx, patience, fmt.Errorf("the takeover did not finish within %v (RecoveryStallTimeout)", patience))
+func (t *takeover) phaseContext() (context.Context, context.CancelFunc) {
+	timeout := t.m.cfg.stallTimeout
+	return context.WithTimeoutCause(t.takeoverCtx, timeout, fmt.Errorf("the takeover did not finish within %v (RecoveryStallTimeout)", timeout))
 }
 
 // prepare fences previous owners and looks up the facts to reconcile (steps 1 to 3).
 func (t *takeover) prepare() (facts takeoverFacts, err error) {
 	m := t.m
-	ctx, cancel := t.bound()
+	ctx, cancel := t.phaseContext()
 	defer cancel()
 	if err = m.topics.CheckPartition(ctx, t.id); err != nil {
 		return facts, err
 	}
-	err = t.rideOut(ctx, "initializing the producer", func() error {
+	err = t.retry(ctx, "initializing the producer", func() error {
 		next, err := m.producers.ForPartition(ctx, t.id)
 		if err == nil && !t.setProducer(next) {
-			err = t.open()
+			err = t.checkWritable()
 		}
 		return err
 	})
@@ -92,19 +92,19 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 		return facts, err
 	}
 	t.member = m.group.Current()
-	err = t.rideOut(ctx, "fetching the committed offset", func() (err error) {
-		t.last, err = t.inherit(ctx)
+	err = t.retry(ctx, "fetching the committed offset", func() (err error) {
+		t.lastCommit, err = t.fetchFinalCommit(ctx)
 		return err
 	})
 	if err != nil {
 		return facts, err
 	}
 	t.markNothingPending()
-	if err = topics.CheckCommitIsPrimary(t.Topic(), t.last); err != nil {
+	if err = topics.CheckCommitIsPrimary(t.Topic(), t.lastCommit); err != nil {
 		return facts, err
 	}
-	err = t.rideOut(ctx, "listing log offsets", func() (err error) {
-		facts, err = m.lookUpFacts(ctx, t.id, t.last)
+	err = t.retry(ctx, "listing log offsets", func() (err error) {
+		facts, err = m.lookUpFacts(ctx, t.id, t.lastCommit)
 		return err
 	})
 	return facts, err
@@ -113,14 +113,14 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 // finalCommitWait is how long a takeover waits for a pending offset commit before it looks for a
 // shared producer to fence. After a graceful release, only the transaction markers are outstanding,
 // and they take less time than this.
-const partingWait = 250 * time.Millisecond
+const finalCommitWait = 250 * time.Millisecond
 
 // fetchFinalCommit fences the shared producers of previous owners and returns the last commit, which
 // no previous owner can change any more.
-func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
+func (t *takeover) fetchFinalCommit(ctx context.Context) (wire.Commit, error) {
 	committed := t.inputs.Primary.Topic.Committed
-	bounded, cancel := context.WithTimeout(ctx, partingWait)
-	last, err := committed.Stable(bounded, t.id)
+	waitCtx, cancel := context.WithTimeout(ctx, finalCommitWait)
+	last, err := committed.Stable(waitCtx, t.id)
 	cancel()
 	pending := err != nil && ctx.Err() == nil
 	if pending {
@@ -129,16 +129,16 @@ func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 	if err != nil {
 		return last, err
 	}
-	for ended := ""; ; pending = false { // repeat, because a newer commit may name another shared producer
-		before, _ := format.ParseMetadata(last.Metadata)
-		others := before.Shared != "" && before.Shared != t.m.shared.Name && before.Shared != ended
-		if others {
-			if err := t.m.producers.Fencer.Fence(ctx, format.SharedTransactionalID(t.m.cfg.prefix, before.Shared)); err != nil {
+	for fencedName := ""; ; pending = false { // repeat, because a newer commit may name another shared producer
+		meta, _ := format.ParseMetadata(last.Metadata)
+		mustFence := meta.Shared != "" && meta.Shared != t.m.shared.Name && meta.Shared != fencedName
+		if mustFence {
+			if err := t.m.producers.Fencer.Fence(ctx, format.SharedTransactionalID(t.m.cfg.prefix, meta.Shared)); err != nil {
 				return last, fmt.Errorf("fencing the shared producer of a previous owner: %w", err)
 			}
-			ended = before.Shared
+			fencedName = meta.Shared
 		}
-		if !others && !pending {
+		if !mustFence && !pending {
 			return last, nil
 		}
 		if last, err = committed.Stable(ctx, t.id); err != nil {
@@ -149,48 +149,48 @@ func (t *takeover) inherit(ctx context.Context) (wire.Commit, error) {
 
 // makePlan calls reconcile, reads the snapshots if it asks for them, and reports the mismatches
 // (step 4). For a rebuild, it also collects the keys to delete.
-func (t *takeover) agree(facts takeoverFacts) (plan, error) {
-	decided := reconcile(facts, t.m.cfg.choice)
-	for decided.needScan || decided.needTail {
+func (t *takeover) makePlan(facts takeoverFacts) (plan, error) {
+	result := reconcile(facts, t.m.cfg.choice)
+	for result.needScan || result.needTail {
 		// The scan has its own stall timeout, so it does not use phaseContext.
-		reading := t.newRecovery()
-		if decided.needTail {
-			reading.TailOffsets = facts.snapshots.End - decided.tailFrom
+		reader := t.newSnapshotReader()
+		if result.needTail {
+			reader.TailOffsets = facts.snapshots.End - result.tailFrom
 		}
-		seen, err := reading.Scan(t.takeoverCtx, facts.snapshots.End)
+		summary, err := reader.Scan(t.takeoverCtx, facts.snapshots.End)
 		if err != nil {
 			return plan{}, err
 		}
-		if decided.needTail {
-			facts.tail = &seen
+		if result.needTail {
+			facts.tail = &summary
 		} else {
-			facts.scanned = &seen
+			facts.scanned = &summary
 		}
-		decided = reconcile(facts, t.m.cfg.choice)
+		result = reconcile(facts, t.m.cfg.choice)
 	}
-	if facts.scanned != nil && !decided.rebuild {
+	if facts.scanned != nil && !result.rebuild {
 		if err := topics.CheckPrimary(t.m.topics.All(), *facts.scanned, t.m.topics.PrimaryUnproven); err != nil {
 			return plan{}, err
 		}
 	}
-	for _, f := range decided.findings {
-		if decided.err == nil {
+	for _, f := range result.findings {
+		if result.err == nil {
 			t.reportMismatch(f.MismatchError, f.choice)
 		} else { // no choice takes effect, so none is logged
 			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: f.MismatchError, Choice: f.choice})
 		}
 	}
-	if decided.err != nil {
-		return plan{}, decided.err
+	if result.err != nil {
+		return plan{}, result.err
 	}
-	if decided.rebuild && !t.m.cfg.stateless {
-		keys, err := t.newRecovery().KnownKeys(t.takeoverCtx, facts.snapshots.End)
+	if result.rebuild && !t.m.cfg.stateless {
+		keys, err := t.newSnapshotReader().KnownKeys(t.takeoverCtx, facts.snapshots.End)
 		if err != nil {
 			return plan{}, err
 		}
-		t.rebuild = keys
+		t.rebuildKeys = keys
 	}
-	return decided, nil
+	return result, nil
 }
 
 // reportMismatch logs and traces a mismatch and the choice applied to it.
@@ -206,7 +206,7 @@ func (p *Partition) reportMismatch(e *MismatchError, c Choice) {
 // that commit instead. claim starts a new timeout, because makePlan may have scanned all snapshots.
 func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	m := t.m
-	ctx, cancel := t.bound()
+	ctx, cancel := t.phaseContext()
 	defer cancel()
 	var inputOffsets commit.Trackers
 	for i, facts := range facts.inputs() {
@@ -225,30 +225,30 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 		MaxWrites: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
 		Timeout: m.cfg.txnTimeout, FenceWait: commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()),
 		Linger: m.cfg.linger, Broker: t.broker(), Shared: m.shared, Queue: t.queue, Offsets: inputOffsets, Hooks: t.commitHooks(), Log: t.log,
-		Owner: newOwner(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Secondary: m.topics.All()[1:],
-		Inherited: t.last, Member: t.member, LogEnd: end, Rebuild: len(t.rebuild) > 0, EndOwnership: t.fenced,
+		Owner: newOwnerID(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Secondary: m.topics.All()[1:],
+		Inherited: t.lastCommit, Member: t.member, LogEnd: end, Rebuild: len(t.rebuildKeys) > 0, EndOwnership: t.onFenced,
 	}
-	if before, hasState := format.ParseMetadata(t.last.Metadata); hasState && !plan.rebuild {
-		cfg.Former = before.RemovedInputs(m.cfg.user.Topics)
+	if previous, hasState := format.ParseMetadata(t.lastCommit.Metadata); hasState && !plan.rebuild {
+		cfg.Former = previous.RemovedInputs(m.cfg.user.Topics)
 	}
 	t.commit = commit.NewGroupCommit(cfg)
 	if cfg.Rebuild {
 		t.rebuilding.Store(true)
 		return nil
 	}
-	return t.rideOut(ctx, "committing the resume offset", func() error { return t.commit.Claim(ctx) })
+	return t.retry(ctx, "committing the resume offset", func() error { return t.commit.Claim(ctx) })
 }
 
 // newOwnerID returns a random ID for an ownership or a shared producer.
-func newOwner() string { return strconv.FormatUint(rand.Uint64(), 36) }
+func newOwnerID() string { return strconv.FormatUint(rand.Uint64(), 36) }
 
 // beginAt positions an input at resume or, if that offset is negative, according to
 // kgo.ConsumeStartOffset.
 func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, resume offsets.Position, log wire.Span) error {
 	if resume.Offset < 0 {
-		err := t.rideOut(ctx, "resolving the start offset", func() error {
-			at, err := t.startOffset(ctx, in, log)
-			resume = offsets.Position{Offset: at, Epoch: wire.NoEpoch}
+		err := t.retry(ctx, "resolving the start offset", func() error {
+			offset, err := t.startOffset(ctx, in, log)
+			resume = offsets.Position{Offset: offset, Epoch: wire.NoEpoch}
 			return err
 		})
 		if err != nil {
@@ -281,20 +281,20 @@ func (t *takeover) startOffset(ctx context.Context, in *consumer.InputPartition,
 // deleteSnapshots writes a tombstone for each of rebuildKeys, in transactions that are small enough
 // to finish under a quota. All but the last mark the rebuild as incomplete, in the commit and in the
 // tombstones, so that the next owner continues it after a crash; see RebuildInterrupted.
-func (p *Partition) wipe() error {
-	keys, total := p.rebuild, len(p.rebuild)
+func (p *Partition) deleteSnapshots() error {
+	keys, total := p.rebuildKeys, len(p.rebuildKeys)
 	if total == 0 {
 		return nil
 	}
-	p.rebuild = nil
-	for budget := firstWipeBytes; len(keys) > 0; {
-		if err := p.giveUpReason(); err != nil {
+	p.rebuildKeys = nil
+	for budget := minDeleteBytes; len(keys) > 0; {
+		if err := p.releaseReason(); err != nil {
 			return err
 		}
 		n := 0
 		budget = min(budget, p.m.cfg.maxBytes)
 		for bytes := 0; n < min(len(keys), p.m.cfg.maxWrites) && bytes < budget; n++ {
-			bytes += len(keys[n]) + ownHeaders
+			bytes += len(keys[n]) + maxHeaderOverhead
 		}
 		tombstones := make([]Snapshot, n)
 		for i := range tombstones {
@@ -304,7 +304,7 @@ func (p *Partition) wipe() error {
 		if err := p.Apply(p.handlerCtx, Batch{Snapshots: tombstones}); err != nil {
 			return fmt.Errorf("deleting snapshots for a rebuild: %w", err)
 		}
-		keys, budget = keys[n:], nextWipeBytes(budget, time.Since(began), p.m.cfg.txnTimeout)
+		keys, budget = keys[n:], nextDeleteBytes(budget, time.Since(began), p.m.cfg.txnTimeout)
 	}
 	p.rebuilding.Store(false)
 	p.log.Warn("deleted all snapshots for a rebuild", "keys", total, "resume", p.Resume())
@@ -312,26 +312,26 @@ func (p *Partition) wipe() error {
 }
 
 // minDeleteBytes is the initial and minimum size of the transactions of deleteSnapshots.
-const firstWipeBytes = 64 << 10
+const minDeleteBytes = 64 << 10
 
 // nextDeleteBytes sizes the next transaction of deleteSnapshots, aiming for 1/16 to 1/4 of the
 // transaction timeout.
-func nextWipeBytes(bytes int, took, timeout time.Duration) int {
+func nextDeleteBytes(bytes int, took, timeout time.Duration) int {
 	switch {
 	case took < timeout/16:
 		return bytes * 2
 	case took > timeout/4:
-		return max(bytes/2, firstWipeBytes)
+		return max(bytes/2, minDeleteBytes)
 	}
 	return bytes
 }
 
 // retry calls try with backoff until it succeeds, the error is not retriable, or ctx is canceled.
 // operation names the step in logs and errors.
-func (p *Partition) rideOut(ctx context.Context, what string, try func() error) error {
-	var said errdefs.LastBrokerError
+func (p *Partition) retry(ctx context.Context, operation string, try func() error) error {
+	var lastBrokerErr errdefs.LastBrokerError
 	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
-		err := said.Explain(try())
+		err := lastBrokerErr.Explain(try())
 		switch {
 		case err == nil:
 			return nil
@@ -343,14 +343,14 @@ func (p *Partition) rideOut(ctx context.Context, what string, try func() error) 
 			// UnknownTopicID alone could also come from a broker with stale metadata, and is retried.
 			err = fmt.Errorf("an input topic was deleted and created again while this member was running: %w", err)
 		case !errdefs.IsNonRetriable(err):
-			p.log.Warn("takeover: "+what+" failed; retrying", "error", err)
+			p.log.Warn("takeover: "+operation+" failed; retrying", "error", err)
 			wait.Sleep(ctx, pause)
 			continue
 		}
-		if err := p.giveUpReason(); err != nil {
+		if err := p.releaseReason(); err != nil {
 			return err
 		}
-		return fmt.Errorf("persistence: taking over %v: %s: %w", p, what, err)
+		return fmt.Errorf("persistence: taking over %v: %s: %w", p, operation, err)
 	}
 }
 
@@ -369,7 +369,7 @@ func (m *Module) lookUpFacts(ctx context.Context, partition int32, committed wir
 		f.inputLog, err = t.Primary().SpanForCommit(ctx, partition, committed)
 		return err
 	}, func() (err error) {
-		f.further, err = m.lookUpFurther(ctx, partition)
+		f.secondary, err = m.lookUpSecondary(ctx, partition)
 		return err
 	})
 	return f, err
@@ -377,7 +377,7 @@ func (m *Module) lookUpFacts(ctx context.Context, partition int32, committed wir
 
 // lookUpSecondary fetches the commit and log bounds of each secondary input. One transaction commits
 // the offsets of all inputs, so these commits are final once the primary input's is.
-func (m *Module) lookUpFurther(ctx context.Context, partition int32) (all []inputFacts, err error) {
+func (m *Module) lookUpSecondary(ctx context.Context, partition int32) (all []inputFacts, err error) {
 	t := m.topics
 	for _, in := range t.Inputs()[1:] {
 		f := inputFacts{input: in.Name, inputID: format.TopicID(in.ID)}
@@ -394,9 +394,9 @@ func (m *Module) lookUpFurther(ctx context.Context, partition int32) (all []inpu
 
 // onFenced ends an ownership whose generation the coordinator kept rejecting, or that another owner
 // has superseded. A producer conflict also ends Run.
-func (p *Partition) fenced(err error) {
+func (p *Partition) onFenced(err error) {
 	p.log.Error("fenced; releasing the partition", "error", err)
-	p.kill(err)
+	p.terminate(err)
 	if errors.Is(err, ErrProducerConflict) {
 		p.m.fail(fmt.Errorf("persistence: %v: %w", p, err))
 	}
@@ -428,29 +428,29 @@ func (p *Partition) loseIfOutage(since time.Time) {
 
 // lose ends the ownership with errOutage, unless its release has already begun.
 func (p *Partition) lose() {
-	if p.giveUpReason() == nil {
+	if p.releaseReason() == nil {
 		p.log.Warn("releasing the partition until the group coordinator is reachable again")
-		p.kill(errOutage)
+		p.terminate(errOutage)
 	}
 }
 
 // reacquireAfterOutage waits for the group coordinator and returns the partition's next handle, or
 // nil if the partition is no longer assigned.
-func (m *Module) retakeAfterOutage(p *Partition) *Partition {
-	<-p.over
+func (m *Module) reacquireAfterOutage(p *Partition) *Partition {
+	<-p.released
 	generation, began := m.group.Current().Generation, time.Now()
 	// The first response may say that the member was removed. kgo has acted on that by the second.
 	for range 2 {
 		for since := time.Now(); !m.group.RespondedSince(since); {
-			if !m.assigned.IsCurrent(p) || !wait.Sleep(m.ending, 100*time.Millisecond) {
+			if !m.assigned.IsCurrent(p) || !wait.Sleep(m.shutdownCtx, 100*time.Millisecond) {
 				return nil
 			}
 		}
 	}
-	if p.commit != nil && !m.awaitTurn(p, generation, began) {
+	if p.commit != nil && !m.awaitConfirmedAssignment(p, generation, began) {
 		return nil
 	}
-	return m.follow(p, func() {
+	return m.replaceHandle(p, func() {
 		p.log.Info("the group coordinator is reachable again; taking the partition over")
 		m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: errOutage})
 	})
@@ -460,40 +460,40 @@ func (m *Module) retakeAfterOutage(p *Partition) *Partition {
 // fenced or lost in an outage. The new ownership starts from the committed state and offset.
 // reacquire returns nil if the partition must not be taken over again, and ends Run if the fencing
 // persists within one generation.
-func (m *Module) retake(p *Partition) *Partition {
-	why := p.giveUpReason()
-	if errors.Is(why, errOutage) {
-		return m.retakeAfterOutage(p)
+func (m *Module) reacquire(p *Partition) *Partition {
+	reason := p.releaseReason()
+	if errors.Is(reason, errOutage) {
+		return m.reacquireAfterOutage(p)
 	}
-	if !errors.Is(why, ErrFenced) {
+	if !errors.Is(reason, ErrFenced) {
 		return nil
 	}
-	<-p.over
-	count := m.assigned.CountFence(p, m.group.Current().Generation, p.served(), time.Now(), m.cfg.user.SessionTimeout)
+	<-p.released
+	count := m.assigned.CountFence(p, m.group.Current().Generation, p.wasTakenOver(), time.Now(), m.cfg.user.SessionTimeout)
 	// The coordinator may keep rejecting commits until an unresponsive member's session has expired.
-	patience := commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()) + m.cfg.user.SessionTimeout
-	if count.Times >= group.MaxFences || time.Since(count.Last) > patience {
+	timeout := commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()) + m.cfg.user.SessionTimeout
+	if count.Times >= group.MaxFences || time.Since(count.Last) > timeout {
 		if m.assigned.IsCurrent(p) {
 			m.fail(fmt.Errorf("persistence: %v was fenced %d times in generation %d although it is still assigned to this member: %w",
-				p, count.Times, count.Generation, why))
+				p, count.Times, count.Generation, reason))
 		}
 		return nil
 	}
-	if !m.awaitTurn(p, count.Generation, time.Now()) {
+	if !m.awaitConfirmedAssignment(p, count.Generation, time.Now()) {
 		return nil
 	}
-	return m.follow(p, func() {
+	return m.replaceHandle(p, func() {
 		p.log.Warn("the fenced partition is still assigned to this member; taking it over again", "generation", count.Generation)
-		m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: why})
+		m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: reason})
 	})
 }
 
 // replaceHandle creates the handle that succeeds p. It returns nil if the partition has been revoked
 // or lost, or the module is shutting down. beforeReplace runs before other goroutines can see the
 // new handle.
-func (m *Module) follow(p *Partition, tell func()) *Partition {
+func (m *Module) replaceHandle(p *Partition, beforeReplace func()) *Partition {
 	return m.assigned.Replace(p, func(id int32) *Partition {
-		tell()
+		beforeReplace()
 		next := m.newPartition(id)
 		for _, in := range next.inputs.All {
 			in.SetFetchedOffset(offsets.NoPosition) // force a seek: kgo will not fetch the offset again, and has consumed past it
@@ -509,20 +509,20 @@ func (m *Module) follow(p *Partition, tell func()) *Partition {
 // know that the partition is assigned to it in a generation at least as new as that owner's. The
 // wait can last as long as a group request: a member that is blocked in one learns only afterwards
 // that it was removed, and then rejoins. Nothing is written in the meantime.
-func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
+func (m *Module) awaitConfirmedAssignment(p *Partition, fencedGeneration int32, fencedAt time.Time) bool {
 	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, 500*time.Millisecond) {
 		if !m.assigned.IsCurrent(p) {
 			return false
 		}
 		member := m.group.Current()
-		known := commit.Joined(member) && m.group.KnowsAssignment(member)
+		confirmed := commit.Joined(member) && m.group.KnowsAssignment(member)
 		// In an unchanged generation, two kinds of membership need a new response from the coordinator as
 		// confirmation: one that was rejected, and a static one, which the group can pass to another process
 		// with the same instance ID without starting a new generation.
-		if member.Generation == fenced && (member.InstanceID != nil || errdefs.IsMembershipError(p.giveUpReason())) {
-			known = known && m.group.RespondedSince(at)
+		if member.Generation == fencedGeneration && (member.InstanceID != nil || errdefs.IsMembershipError(p.releaseReason())) {
+			confirmed = confirmed && m.group.RespondedSince(fencedAt)
 		}
-		if known && m.isTurn(p, member.Generation, fenced) {
+		if confirmed && m.mayReacquire(p, member.Generation, fencedGeneration) {
 			return true
 		}
 		time.Sleep(pause)
@@ -531,8 +531,8 @@ func (m *Module) awaitTurn(p *Partition, fenced int32, at time.Time) bool {
 
 // mayReacquire reports whether the partition's last commit allows this member to take it over again.
 // It returns false if the commit cannot be fetched.
-func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
-	ctx, cancel := context.WithTimeout(m.ending, wire.LookupTimeout)
+func (m *Module) mayReacquire(p *Partition, generation, fencedGeneration int32) bool {
+	ctx, cancel := context.WithTimeout(m.shutdownCtx, wire.LookupTimeout)
 	defer cancel()
 	last, err := p.inputs.Primary.Topic.Committed.Latest(ctx, p.id)
 	if err != nil {
@@ -542,26 +542,26 @@ func (m *Module) isTurn(p *Partition, live, fenced int32) bool {
 		return true
 	}
 	other, _ := format.ParseMetadata(last.Metadata)
-	his := cmp.Or(other.Generation, fenced)
+	otherGeneration := cmp.Or(other.Generation, fencedGeneration)
 	// Within one generation, a partition is assigned to only one member. If the generations are equal,
 	// the other owner was therefore the stale one, unless the coordinator rejected this member.
-	return live > his || live == his && !errdefs.IsMembershipError(p.giveUpReason())
+	return generation > otherGeneration || generation == otherGeneration && !errdefs.IsMembershipError(p.releaseReason())
 }
 
 // takeoverFailed handles a takeover that failed or was interrupted. It blocks until the takeover can
 // be retried and returns the handle for that, or returns nil if there is to be no retry.
 func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
-	var disagrees *refusal
+	var mismatch *mismatchRefusal
 	p.loseIfOutage(time.Now())
 	switch {
-	case errors.Is(p.giveUpReason(), errOutage):
-		return m.retakeAfterOutage(p)
-	case p.giveUpReason() != nil || err == nil:
+	case errors.Is(p.releaseReason(), errOutage):
+		return m.reacquireAfterOutage(p)
+	case p.releaseReason() != nil || err == nil:
 		return nil // the goroutine that began the release completes it
 	case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
-		p.fenced(err)
-		return m.retake(p)
-	case !errors.Is(err, ErrPartitionMismatch) && !errors.As(err, &disagrees):
+		p.onFenced(err)
+		return m.reacquire(p)
+	case !errors.Is(err, ErrPartitionMismatch) && !errors.As(err, &mismatch):
 		m.fail(errors.Join(err, p.blockingTransaction()))
 		return nil
 	}
@@ -569,9 +569,9 @@ func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
 	if !m.refuse(p, err) {
 		return nil
 	}
-	return m.awaitRefused(p, func(ctx context.Context) error {
-		if disagrees != nil {
-			return m.lookAgain(ctx, disagrees.facts)
+	return m.awaitRefusalResolved(p, func(ctx context.Context) error {
+		if mismatch != nil {
+			return m.recheckMismatch(ctx, mismatch.facts)
 		}
 		return m.topics.CheckPartition(ctx, p.id)
 	})
@@ -579,11 +579,11 @@ func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
 
 // refuse ends the ownership and marks the partition as refused. It reports whether the partition is
 // still assigned to this member.
-func (m *Module) refuse(p *Partition, why error) (stays bool) {
-	p.log.Error("partition refused", "error", why)
-	p.kill(why)
-	<-p.over
-	return m.assigned.Refuse(p, why)
+func (m *Module) refuse(p *Partition, reason error) (stillAssigned bool) {
+	p.log.Error("partition refused", "error", reason)
+	p.terminate(reason)
+	<-p.released
+	return m.assigned.Refuse(p, reason)
 }
 
 // refusedInterval is how often a refused takeover is checked again.
@@ -592,20 +592,20 @@ const refusedInterval = 5 * time.Second
 // awaitRefusalResolved calls check every refusedInterval until it returns nil, and then returns the
 // partition's next handle. It returns nil if the partition is unassigned or the module shuts down
 // first.
-func (m *Module) awaitRefused(p *Partition, look func(context.Context) error) *Partition {
+func (m *Module) awaitRefusalResolved(p *Partition, check func(context.Context) error) *Partition {
 	t := time.NewTicker(refusedInterval)
 	defer t.Stop()
 	for m.assigned.IsCurrent(p) {
 		select {
 		case <-t.C:
-		case <-m.ending.Done():
+		case <-m.shutdownCtx.Done():
 			return nil
 		}
-		ctx, cancel := context.WithTimeout(m.ending, refusedInterval)
-		err := look(ctx)
+		ctx, cancel := context.WithTimeout(m.shutdownCtx, refusedInterval)
+		err := check(ctx)
 		cancel()
 		if err == nil {
-			return m.follow(p, func() {})
+			return m.replaceHandle(p, func() {})
 		}
 	}
 	return nil
@@ -614,17 +614,17 @@ func (m *Module) awaitRefused(p *Partition, look func(context.Context) error) *P
 // recheckMismatch returns nil if a refused takeover is worth retrying. It changes nothing and reads
 // no snapshots: it reuses the earlier scan if the snapshot log is unchanged, and otherwise leaves
 // the scan to the takeover.
-func (m *Module) lookAgain(ctx context.Context, before takeoverFacts) error {
-	committed, err := m.topics.Primary().Committed.Stable(ctx, before.partition)
+func (m *Module) recheckMismatch(ctx context.Context, previous takeoverFacts) error {
+	committed, err := m.topics.Primary().Committed.Stable(ctx, previous.partition)
 	if err != nil {
 		return err
 	}
-	now, err := m.lookUpFacts(ctx, before.partition, committed)
+	current, err := m.lookUpFacts(ctx, previous.partition, committed)
 	if err != nil {
 		return err
 	}
-	if now.snapshots == before.snapshots {
-		now.scanned, now.tail = before.scanned, before.tail
+	if current.snapshots == previous.snapshots {
+		current.scanned, current.tail = previous.scanned, previous.tail
 	}
-	return reconcile(now, m.cfg.choice).err
+	return reconcile(current, m.cfg.choice).err
 }

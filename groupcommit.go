@@ -39,9 +39,9 @@ type Snapshot struct {
 	LogOffset int64
 	Timestamp time.Time
 
-	rebuild bool   // this is a tombstone written by a rebuild
-	partial bool   // the rebuild needs more transactions after this one
-	of      string // topic of the event passed to NewSnapshot; empty if unknown
+	rebuild     bool   // this is a tombstone written by a rebuild
+	partial     bool   // the rebuild needs more transactions after this one
+	sourceTopic string // topic of the event passed to NewSnapshot; empty if unknown
 }
 
 // NewSnapshot returns the snapshot of a key after an event of the primary input. event may be nil if
@@ -52,7 +52,7 @@ type Snapshot struct {
 func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 	s := Snapshot{Key: key, Value: value, SourceOffset: offsets.NoPosition}
 	if event != nil {
-		s.SourceOffset, s.of = event.Offset, event.Topic
+		s.SourceOffset, s.sourceTopic = event.Offset, event.Topic
 	}
 	return s
 }
@@ -85,11 +85,11 @@ type Batch struct {
 func PlaceBy(output *kgo.Record, key []byte) { producer.PlaceBy(output, key) }
 
 // maxHeaderOverhead is an upper bound on the bytes that the library's headers add to a snapshot.
-const ownHeaders = 200
+const maxHeaderOverhead = 200
 
 const (
-	maxTopicName = 249
-	topicNames   = `Kafka allows at most %d ASCII letters, digits, '.', '_' and '-', but not "." and ".."`
+	maxTopicName  = 249
+	topicNameRule = `Kafka allows at most %d ASCII letters, digits, '.', '_' and '-', but not "." and ".."`
 )
 
 // newWrite validates a batch and converts it to a commit.Write.
@@ -108,27 +108,27 @@ func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
 	for i := range b.Snapshots {
 		n, err := p.checkSnapshot(&b.Snapshots[i], limit)
 		if err != nil {
-			return nil, p.refusals(b, limit)
+			return nil, p.refusedRecords(b, limit)
 		}
 		bytes += n
 	}
 	for _, r := range b.Outputs {
 		n, err := p.checkOutput(r)
 		if err != nil {
-			return nil, p.refusals(b, limit)
+			return nil, p.refusedRecords(b, limit)
 		}
 		bytes += n
 	}
-	through, err := p.through(b)
+	through, err := p.throughPositions(b)
 	if err != nil {
 		return nil, err
 	}
-	both := &struct { // one allocation
+	storage := &struct { // one allocation
 		commit.Write
 		list snapshotList
 	}{list: b.Snapshots}
-	w := &both.Write
-	*w = commit.Write{Snapshots: &both.list, Outputs: b.Outputs, Events: b.Events, Through: through, Bytes: bytes}
+	w := &storage.Write
+	*w = commit.Write{Snapshots: &storage.list, Outputs: b.Outputs, Events: b.Events, Through: through, Bytes: bytes}
 	if b.Through != nil && b.Through.Context != nil {
 		w.Events = append(slices.Clip(b.Events), b.Through.Context)
 	}
@@ -137,13 +137,13 @@ func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
 
 // throughPositions returns, for each input, the position after the last record that the batch
 // completes, or NoPosition. It returns nil if the batch completes no record.
-func (p *Partition) through(b Batch) ([]offsets.Position, error) {
+func (p *Partition) throughPositions(b Batch) ([]offsets.Position, error) {
 	if b.Through == nil && len(b.FurtherThrough) == 0 {
 		return nil, nil
 	}
-	all := make([]offsets.Position, len(p.inputs.All))
-	for i := range all {
-		all[i].Offset = offsets.NoPosition
+	positions := make([]offsets.Position, len(p.inputs.All))
+	for i := range positions {
+		positions[i].Offset = offsets.NoPosition
 	}
 	for _, r := range append(slices.Clip(b.FurtherThrough), b.Through) {
 		if r == nil {
@@ -153,12 +153,12 @@ func (p *Partition) through(b Batch) ([]offsets.Position, error) {
 		if err != nil {
 			return nil, fmt.Errorf("invalid Batch.Through: %w", err)
 		}
-		of := slices.Index(p.inputs.All, in)
-		if at := offsets.After(r); at.Offset > all[of].Offset {
-			all[of] = at
+		index := slices.Index(p.inputs.All, in)
+		if next := offsets.After(r); next.Offset > positions[index].Offset {
+			positions[index] = next
 		}
 	}
-	return all, nil
+	return positions, nil
 }
 
 // checkSnapshot validates a snapshot and returns its approximate size in bytes. limit applies to the
@@ -167,8 +167,8 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 	if len(s.Key) == 0 {
 		return 0, errNoKey
 	}
-	if s.of != "" && s.of != p.Topic() {
-		return 0, fmt.Errorf("snapshot was created from a record of topic %s, but SourceOffset must refer to the primary input %s; pass NewSnapshot a record of that topic, or nil", s.of, p.Topic())
+	if s.sourceTopic != "" && s.sourceTopic != p.Topic() {
+		return 0, fmt.Errorf("snapshot was created from a record of topic %s, but SourceOffset must refer to the primary input %s; pass NewSnapshot a record of that topic, or nil", s.sourceTopic, p.Topic())
 	}
 	for _, h := range s.Headers {
 		if format.Reserved(h.Key) {
@@ -179,7 +179,7 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 	if n > limit {
 		return 0, p.m.topics.Limits.TooLarge(p.m.cfg.snapshotTopic, n, limit)
 	}
-	return n + ownHeaders, nil
+	return n + maxHeaderOverhead, nil
 }
 
 // checkOutput validates an output and returns its size in bytes. It sets an empty topic to
@@ -194,7 +194,7 @@ func (p *Partition) checkOutput(r *kgo.Record) (int, error) {
 	case r.Topic == "":
 		return 0, errNoTopic
 	case !isTopicName(r.Topic):
-		return 0, fmt.Errorf("invalid topic name %.64q (%d bytes): "+topicNames, r.Topic, len(r.Topic), maxTopicName)
+		return 0, fmt.Errorf("invalid topic name %.64q (%d bytes): "+topicNameRule, r.Topic, len(r.Topic), maxTopicName)
 	case r.Topic == p.m.cfg.snapshotTopic:
 		return 0, fmt.Errorf("outputs cannot be written to the snapshot topic %s; use Snapshots", r.Topic)
 	}
@@ -216,17 +216,17 @@ func isTopicName(name string) bool {
 
 // refusedRecords returns a *RefusedError that lists all invalid records of a batch. limit is the
 // maximum size of a snapshot.
-func (p *Partition) refusals(b Batch, limit int) error {
+func (p *Partition) refusedRecords(b Batch, limit int) error {
 	e := new(RefusedError)
-	note := func(r RefusedRecord) {
-		if large, ok := errors.AsType[*topics.SizeError](r.Err); ok {
-			r.Size, r.Limit = large.Size, large.Limit
+	add := func(r RefusedRecord) {
+		if sizeErr, ok := errors.AsType[*topics.SizeError](r.Err); ok {
+			r.Size, r.Limit = sizeErr.Size, sizeErr.Limit
 		}
 		e.Records = append(e.Records, r)
 	}
 	for i := range b.Snapshots {
 		if _, err := p.checkSnapshot(&b.Snapshots[i], limit); err != nil {
-			note(RefusedRecord{Snapshot: i, Output: -1, Topic: p.m.cfg.snapshotTopic, Key: b.Snapshots[i].Key, Err: err})
+			add(RefusedRecord{Snapshot: i, Output: -1, Topic: p.m.cfg.snapshotTopic, Key: b.Snapshots[i].Key, Err: err})
 		}
 	}
 	for i, r := range b.Outputs {
@@ -235,7 +235,7 @@ func (p *Partition) refusals(b Batch, limit int) error {
 			if r != nil {
 				refused.Topic, refused.Key = r.Topic, r.Key
 			}
-			note(refused)
+			add(refused)
 		}
 	}
 	return e
@@ -312,8 +312,8 @@ func (p *Partition) Write(ctx context.Context, snapshots ...Snapshot) error {
 
 // Delete removes a key by writing a tombstone. sourceOffset is the offset of the last event folded
 // into the key. Blocking, ownership of bytes and errors are as for [Partition.Write].
-func (p *Partition) Delete(ctx context.Context, key []byte, source int64) error {
-	return p.Apply(ctx, Batch{Snapshots: []Snapshot{{Key: key, SourceOffset: source}}})
+func (p *Partition) Delete(ctx context.Context, key []byte, sourceOffset int64) error {
+	return p.Apply(ctx, Batch{Snapshots: []Snapshot{{Key: key, SourceOffset: sourceOffset}}})
 }
 
 // Apply commits a batch in one transaction: its snapshots, outputs and input offsets become visible
@@ -323,17 +323,17 @@ func (p *Partition) Delete(ctx context.Context, key []byte, source int64) error 
 // A batch is never split across transactions, whatever its size. A batch with only Through commits
 // that offset. An empty batch sends nothing, but fails if the ownership has ended.
 func (p *Partition) Apply(ctx context.Context, b Batch) error {
-	p.writes.Add(1)
+	p.activeWrites.Add(1)
 	defer func() {
-		p.moves()
-		p.writes.Add(-1)
+		p.markProgress()
+		p.activeWrites.Add(-1)
 	}()
 	w, err := p.newWrite(b)
 	if err == nil {
 		err = ctx.Err()
 	}
 	if err == nil && w.Records() == 0 && w.Through == nil {
-		return p.writeError(p.open())
+		return p.writeError(p.checkWritable())
 	}
 	if err != nil {
 		return p.writeError(err)
@@ -363,9 +363,9 @@ func (m *Module) snapshotPartitions(owned []*Partition) (all []hanging.Partition
 
 // newSharedCommitter creates the committer for transactions that span several partitions. Its
 // transactional ID is random, so that a starting process never fences one that is still running.
-func (m *Module) newShared() *commit.SharedCommitter {
+func (m *Module) newSharedCommitter() *commit.SharedCommitter {
 	s := commit.NewSharedCommitter(commit.Sharing(m.cfg.sharing), m.cfg.logger)
-	s.Name, s.Linger, s.Member, s.KnowsAssignment, s.Inputs = newOwner(), m.cfg.linger, m.group.Current, m.group.KnowsAssignment, m.topics.All
+	s.Name, s.Linger, s.Member, s.KnowsAssignment, s.Inputs = newOwnerID(), m.cfg.linger, m.group.Current, m.group.KnowsAssignment, m.topics.All
 	s.Init = func(ctx context.Context) (commit.SharedProducer, error) {
 		return m.producers.Reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.Name), producer.NoPartition, m.snapshotPartitions(m.assigned.Handles()))
 	}
@@ -377,12 +377,12 @@ func (p *Partition) broker() commit.Broker {
 	m := p.m
 	return commit.Broker{
 		Member:     m.group.Current,
-		CheckOwned: p.open,
+		CheckOwned: p.checkWritable,
 		Txn: commit.Txn{
-			CommitOffsets: func(ctx context.Context, member wire.Member, of []wire.Commit) error {
-				all := make([]wire.Offsets, len(of))
-				for i, at := range of {
-					all[i] = wire.Offsets{Topic: p.inputs.All[i].Topic.Topic, Partitions: map[int32]wire.Commit{p.id: at}}
+			CommitOffsets: func(ctx context.Context, member wire.Member, commits []wire.Commit) error {
+				all := make([]wire.Offsets, len(commits))
+				for i, c := range commits {
+					all[i] = wire.Offsets{Topic: p.inputs.All[i].Topic.Topic, Partitions: map[int32]wire.Commit{p.id: c}}
 				}
 				return p.producer().CommitOffsets(ctx, member, all)
 			},
@@ -392,7 +392,7 @@ func (p *Partition) broker() commit.Broker {
 			End:   func(ctx context.Context) error { return p.producer().End(ctx) },
 			Leave: func() {}, // the next producer's InitProducerID aborts the transaction
 		},
-		ReplaceProducer: func(ctx context.Context, why error) error {
+		ReplaceProducer: func(ctx context.Context, reason error) error {
 			began := time.Now()
 			old := p.producer()
 			next, err := m.producers.Reopen(ctx, old.ID().TransactionalID, p.id, m.snapshotPartitions([]*Partition{p}))
@@ -400,12 +400,12 @@ func (p *Partition) broker() commit.Broker {
 				return err
 			}
 			if !p.setProducer(next) {
-				return p.open()
+				return p.checkWritable()
 			}
 			old.Close()
 			id := next.ID()
-			m.cfg.trace.ProducerRenewed(RenewInfo{Topic: p.Topic(), Partition: p.id, ProducerID: id.ID, ProducerEpoch: id.Epoch, Reason: why, Took: time.Since(began)})
-			p.log.Info("producer replaced", "reason", why, "took", time.Since(began))
+			m.cfg.trace.ProducerRenewed(RenewInfo{Topic: p.Topic(), Partition: p.id, ProducerID: id.ID, ProducerEpoch: id.Epoch, Reason: reason, Took: time.Since(began)})
+			p.log.Info("producer replaced", "reason", reason, "took", time.Since(began))
 			return nil
 		},
 		StableCommit: func(ctx context.Context) (wire.Commit, error) { return p.inputs.Primary.Topic.Committed.Get(ctx, p.id) },

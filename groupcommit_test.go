@@ -18,8 +18,8 @@ func TestASnapshotOfAnEventHasItsOffset(t *testing.T) {
 	require.EqualValues(t, -1, NewSnapshot(nil, []byte("k"), nil).SourceOffset, "it says that it has none")
 }
 
-// certainlyNot asserts an error that promises that nothing was written.
-func certainlyNot(t testing.TB, err error) {
+// requireNotWritten asserts an error that promises that nothing was written.
+func requireNotWritten(t testing.TB, err error) {
 	t.Helper()
 	require.Error(t, err)
 	require.NotErrorIs(t, err, ErrUnknownOutcome)
@@ -31,7 +31,7 @@ func certainlyNot(t testing.TB, err error) {
 // refusedIn are the records that an error lists, without their reasons.
 func refusedIn(t *testing.T, err error) []RefusedRecord {
 	t.Helper()
-	certainlyNot(t, err)
+	requireNotWritten(t, err)
 	var e *RefusedError
 	require.ErrorAs(t, err, &e)
 	records := append([]RefusedRecord(nil), e.Records...)
@@ -43,10 +43,10 @@ func refusedIn(t *testing.T, err error) []RefusedRecord {
 }
 
 func TestAllRecordsThatCannotBeWrittenAreListedBeforehand(t *testing.T) {
-	m := offline(defaults(), "in")
+	m := offlineModule(defaults(), "in")
 	m.cfg.snapshotTopic = "state"
 	p := m.newPartition(0)
-	defer p.kill(ErrClosed)
+	defer p.terminate(ErrClosed)
 	limit := 1000012 - topics.BatchOverhead
 	err := p.Apply(t.Context(), Batch{
 		Snapshots: []Snapshot{{Key: []byte("good")}, {Value: []byte("v")}, {Key: []byte("big"), Value: make([]byte, limit)}},
@@ -79,11 +79,11 @@ func TestARefusedTimestampNamesTheTopicSetting(t *testing.T) {
 func TestAWriteWithAnEndedContextIsNotQueued(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	p := offline(defaults(), "in").newPartition(0)
-	defer p.kill(ErrClosed)
+	p := offlineModule(defaults(), "in").newPartition(0)
+	defer p.terminate(ErrClosed)
 	p.queue.Drain(ErrRevoked) // the error that a write would get from the queue
 	err := p.Write(ctx, Snapshot{Key: []byte("a")})
-	certainlyNot(t, err)
+	requireNotWritten(t, err)
 	require.ErrorIs(t, err, context.Canceled)
 	require.NotErrorIs(t, err, ErrRevoked)
 }

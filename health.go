@@ -39,13 +39,13 @@ const (
 	StageInterrupted
 )
 
-var stages = [...]string{"takeover", "recovery", "serving", "leaving", "refused", "interrupted"}
+var stageNames = [...]string{"takeover", "recovery", "serving", "leaving", "refused", "interrupted"}
 
 func (s Stage) String() string {
-	if s < 0 || int(s) >= len(stages) {
+	if s < 0 || int(s) >= len(stageNames) {
 		return fmt.Sprintf("Stage(%d)", int(s))
 	}
-	return stages[s]
+	return stageNames[s]
 }
 
 // MarshalText encodes the Stage as its String value.
@@ -78,18 +78,18 @@ type PartitionHealth struct {
 
 // textError makes encoding/json encode an error as its message. Most errors have no exported fields,
 // and a handler's error may have fields that would make the encoding fail.
-type texted struct{ error }
+type textError struct{ error }
 
-func byText(err error) error {
+func asTextError(err error) error {
 	if err == nil {
 		return nil
 	}
-	return texted{err}
+	return textError{err}
 }
 
-func (e texted) Unwrap() error { return e.error }
+func (e textError) Unwrap() error { return e.error }
 
-func (e texted) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
+func (e textError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
 
 // Health returns the member's current status. It sends no requests and does not block.
 func (m *Module) Health() Health {
@@ -103,26 +103,26 @@ func (m *Module) Health() Health {
 		}
 	})
 	h.Partitions = append(h.Partitions, m.splitPartitions()...)
-	_, lacking := m.incomplete()
+	_, lacking := m.incompletePartitions()
 	for _, id := range lacking {
 		h.Partitions = append(h.Partitions, PartitionHealth{Topic: m.topics.Primary().Name, Partition: id, Stage: StageRefused,
 			Err: fmt.Errorf("persistence: partition %d is not served because it does not exist in all inputs: %w", id, ErrPartitionMismatch)})
 	}
 	h.Joined = commit.Joined(member) && !ended && m.group.RespondedSince(time.Now().Add(-m.cfg.user.SessionTimeout))
 	m.mu.Lock()
-	h.Err = m.mu.failed
+	h.Err = m.mu.recordFailure
 	m.mu.Unlock()
 	slices.SortFunc(h.Partitions, func(a, b PartitionHealth) int { return cmp.Compare(a.Partition, b.Partition) })
-	h.Err = byText(h.Err)
-	h.Partitioner = byText(m.placement.monitor.Mismatch())
+	h.Err = asTextError(h.Err)
+	h.Partitioner = asTextError(m.placement.monitor.Mismatch())
 	for i := range h.Partitions {
 		p := &h.Partitions[i]
 		if p.Err != nil {
-			p.Why, p.Err = p.Err.Error(), byText(p.Err)
+			p.Why, p.Err = p.Err.Error(), asTextError(p.Err)
 		}
 		if p.Recovery != nil && p.Recovery.Err != nil {
-			shown := *p.Recovery
-			shown.Err, p.Recovery = byText(shown.Err), &shown
+			recovery := *p.Recovery
+			recovery.Err, p.Recovery = asTextError(recovery.Err), &recovery
 		}
 	}
 	if err := h.Ready(); err != nil {
@@ -132,7 +132,7 @@ func (m *Module) Health() Health {
 }
 
 func (p *Partition) health() PartitionHealth {
-	h := PartitionHealth{Topic: p.Topic(), Partition: p.id, Waiting: p.unanswered(), Recovery: p.recovery.Load(), Merge: p.mergeHealth()}
+	h := PartitionHealth{Topic: p.Topic(), Partition: p.id, Waiting: p.pendingWrites(), Recovery: p.recovery.Load(), Merge: p.mergeHealth()}
 	if h.Recovery != nil {
 		h.Err = h.Recovery.Err
 	}
@@ -147,13 +147,13 @@ func (p *Partition) health() PartitionHealth {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
-	case p.mu.state == revoking || p.mu.state == dead:
+	case p.mu.state == stateReleasing || p.mu.state == stateEnded:
 		h.Stage = StageLeaving
 	case p.mu.polled && interrupted != nil:
 		h.Stage, h.Err = StageInterrupted, errors.Join(interrupted, h.Err)
 	case p.mu.polled:
 		h.Stage = StageServing
-	case p.mu.state == owned:
+	case p.mu.state == stateOwned:
 		h.Stage = StageRecovery
 	}
 	h.Err = cmp.Or(h.Err, blocked)
@@ -261,42 +261,42 @@ func (l Lag) Open() int64 { return l.End - l.Stable }
 // If some lookups fail, it returns the other results together with an error that names the failed
 // partitions.
 func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
-	var all []Lag
-	var faults []error
+	var lags []Lag
+	var errs []error
 	var mu sync.Mutex
-	var asking sync.WaitGroup
-	ask := func(in *consumer.InputPartition, owned bool) {
-		asking.Go(func() {
+	var wg sync.WaitGroup
+	lookUp := func(in *consumer.InputPartition, owned bool) {
+		wg.Go(func() {
 			l, err := lagOf(ctx, in, owned)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
-				faults = append(faults, fmt.Errorf("persistence: fetching the lag of %v: %w", in, err))
+				errs = append(errs, fmt.Errorf("persistence: fetching the lag of %v: %w", in, err))
 			} else {
-				all = append(all, l)
+				lags = append(lags, l)
 			}
 		})
 	}
-	handled := make(map[int32]bool)
+	hasHandle := make(map[int32]bool)
 	m.assigned.Each(func(a *group.Assignment[*Partition]) {
-		handled[a.Handle.id] = true
+		hasHandle[a.Handle.id] = true
 		for _, in := range a.Handle.inputs.All {
-			ask(in, a.Handle.isOwned())
+			lookUp(in, a.Handle.isOwned())
 		}
 	})
 	inputs := m.topics.Inputs()
-	for _, id := range m.here.Incomplete(len(inputs)) { // partitions assigned in only some inputs have no handle
+	for _, id := range m.copartitions.Incomplete(len(inputs)) { // partitions assigned in only some inputs have no handle
 		for _, topic := range inputs {
-			if !handled[id] && m.here.Has(topic.Name, id) {
-				ask(consumer.NewInputPartition(topic, id, nil, nil), false)
+			if !hasHandle[id] && m.copartitions.Has(topic.Name, id) {
+				lookUp(consumer.NewInputPartition(topic, id, nil, nil), false)
 			}
 		}
 	}
-	asking.Wait()
-	slices.SortFunc(all, func(a, b Lag) int {
+	wg.Wait()
+	slices.SortFunc(lags, func(a, b Lag) int {
 		return cmp.Or(cmp.Compare(a.Partition, b.Partition), cmp.Compare(a.Topic, b.Topic))
 	})
-	return all, errors.Join(faults...)
+	return lags, errors.Join(errs...)
 }
 
 // lagOf looks up the lag of one input partition. If it is not owned, the lag is measured from the

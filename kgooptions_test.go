@@ -162,7 +162,7 @@ func TestTheProducersKeepTheUsersOptions(t *testing.T) {
 	c, err := configOf(t, validOptions(t, Kafka(kgo.RecordPartitioner(kgo.RoundRobinPartitioner()), kgo.WithCompressor(kgosamples.AnyCodec{}), kgo.ProducerBatchMaxBytes(7000),
 		kgo.ProduceRequestTimeout(7*time.Second), kgo.UnknownTopicRetries(7), kgo.WithHooks(hook)))...)
 	require.NoError(t, err)
-	p := newProducers(&c, topics.NewSet(c.topics(), nil, nil))
+	p := newProducers(&c, topics.NewSet(c.topicsConfig(), nil, nil))
 	require.Equal(t, producer.SnapshotPartitioner{Topic: "state", Other: kgo.RoundRobinPartitioner()}, p.RecordPartitioner)
 	require.Equal(t, kgosamples.AnyCodec{}, p.Compressor)
 	require.EqualValues(t, 7000, p.ProducerBatchMaxBytes("out"))

@@ -109,36 +109,36 @@ func (m *Module) Locate(ctx context.Context, key []byte) (Location, error) {
 func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 	n, _ := m.topics.Partitions()
 	all := make([]Location, n)
-	asks := make([]func() error, len(all))
+	lookups := make([]func() error, len(all))
 	for id := range all {
-		asks[id] = func() (err error) {
+		lookups[id] = func() (err error) {
 			all[id], err = m.locate(ctx, int32(id))
 			return err
 		}
 	}
-	return all, wait.Concurrently(asks...)
+	return all, wait.Concurrently(lookups...)
 }
 
 // locate returns the owner of a partition, from the local assignment or else from the last commit's
 // metadata.
 func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
-	at := Location{Topic: m.topics.Primary().Name, Partition: id}
+	location := Location{Topic: m.topics.Primary().Name, Partition: id}
 	switch p, refused := m.assigned.Find(id); {
-	case p != nil && p.served():
-		at.Here, at.Address = true, m.cfg.address
-		return at, nil
+	case p != nil && p.wasTakenOver():
+		location.Here, location.Address = true, m.cfg.address
+		return location, nil
 	case p != nil || refused != nil: // the last commit names a former owner
-		return at, nil
+		return location, nil
 	}
 	last, err := m.topics.Primary().Committed.Latest(ctx, id)
 	if err != nil {
-		return at, fmt.Errorf("persistence: locating the owner of %s: %w", m.topics.Primary().PartitionName(id), err)
+		return location, fmt.Errorf("persistence: locating the owner of %s: %w", m.topics.Primary().PartitionName(id), err)
 	}
 	meta, _ := format.ParseMetadata(last.Metadata)
-	if at.Address = meta.Address; meta.Since > 0 {
-		at.Since = time.Unix(meta.Since, 0)
+	if location.Address = meta.Address; meta.Since > 0 {
+		location.Since = time.Unix(meta.Since, 0)
 	}
-	return at, nil
+	return location, nil
 }
 
 // HasKey reports whether [InputPartitioner] maps key to this partition. It does not check whether

@@ -98,14 +98,14 @@ func (c Choice) String() string {
 var choiceNames = [...]string{"Fail", "Accept", "Resume", "Rebuild", "Refuse"}
 
 // mismatchSpec holds the texts and the valid choices of a Mismatch.
-type mismatchFacts struct {
-	name, meaning, lost string
-	choices             []Choice
-	accept              string // describes the effect of Accept; empty if Accept is not valid
+type mismatchSpec struct {
+	name, cause, risk string
+	choices           []Choice
+	accept            string // describes the effect of Accept; empty if Accept is not valid
 }
 
 // mismatches is indexed by Mismatch. The first choice of each entry is the default.
-var mismatches = [...]mismatchFacts{
+var mismatches = [...]mismatchSpec{
 	OffsetMissing: {"OffsetMissing", "snapshots exist, but the group has no committed offset",
 		"The offset expired or was deleted, or the group is new. Only the snapshot headers can show which events were processed",
 		[]Choice{Resume, Fail, Accept, Rebuild, Refuse}, "starts at kgo.ConsumeStartOffset; any skipped events will be missing from the state"},
@@ -156,7 +156,7 @@ func (m Mismatch) Error() string {
 	if !m.known() {
 		return m.String()
 	}
-	return mismatches[m].meaning
+	return mismatches[m].cause
 }
 
 // Agreement holds the offsets and topic IDs that a takeover compares for one input partition. An
@@ -196,7 +196,7 @@ func (e *MismatchError) summary() string {
 	if !e.Mismatch.known() {
 		return text
 	}
-	return fmt.Sprintf("%s (%s). %s", text, e.numbers(), mismatches[e.Mismatch].lost)
+	return fmt.Sprintf("%s (%s). %s", text, e.evidence(), mismatches[e.Mismatch].risk)
 }
 
 func (e *MismatchError) subject() string {
@@ -214,31 +214,31 @@ const failoverAdvice = "follow docs/failover.md, because offsets that a mirror h
 // manual repair and the available choices.
 func (e *MismatchError) Error() string {
 	meta, _ := format.ParseMetadata(e.Metadata)
-	_, held := format.HeldFrom(e.Metadata)
+	_, repartitioning := format.HeldFrom(e.Metadata)
 	switch {
 	case !e.Mismatch.known():
 		return e.summary()
-	case held && e.Mismatch == SnapshotsTruncated:
+	case repartitioning && e.Mismatch == SnapshotsTruncated:
 		return e.subject() + ": SnapshotsTruncated: fencectl repartition is running or was interrupted\nStop all members and run it again to finish moving the state. Until then, Refuse is the only safe choice"
 	case format.TopicIDsDiffer(meta.Input, e.InputID) && format.TopicIDsDiffer(meta.Snapshots, e.SnapshotsID):
 		return fmt.Sprintf("%s: %s: the group's offset was committed for topics with other topic IDs\nFound: %s.\nBoth the input and the snapshot topic differ, as on a mirror of another cluster. To fail over, %s",
-			e.subject(), e.Mismatch.String(), e.numbers(), failoverAdvice)
+			e.subject(), e.Mismatch.String(), e.evidence(), failoverAdvice)
 	}
 	var choices []string
 	for _, c := range mismatches[e.Mismatch].choices {
-		if does := e.effect(c); does != "" {
-			choices = append(choices, fmt.Sprintf("OnMismatch(%s, %v) %s", e.Mismatch.String(), c, does))
+		if effect := e.effect(c); effect != "" {
+			choices = append(choices, fmt.Sprintf("OnMismatch(%s, %v) %s", e.Mismatch.String(), c, effect))
 		}
 	}
 	return fmt.Sprintf("%s\nFound: %s.\n%s.\nTo repair it, %s.\nOr start once with one of these choices, set in code or with %s=%s=CHOICE:\n  %s",
-		e.headline(), e.numbers(), mismatches[e.Mismatch].lost, e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "\n  "))
+		e.headline(), e.evidence(), mismatches[e.Mismatch].risk, e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "\n  "))
 }
 
 // effect describes what a choice does about this mismatch. It is empty for Fail.
 func (e *MismatchError) effect(c Choice) string {
-	wipes, loses := "deletes the partition's snapshots and ", "state from older events is lost, and "
+	deletion, stateLoss := "deletes the partition's snapshots and ", "state from older events is lost, and "
 	if e.SnapshotTopic == "" {
-		wipes, loses = "", ""
+		deletion, stateLoss = "", ""
 	}
 	switch c {
 	case Accept:
@@ -252,7 +252,7 @@ func (e *MismatchError) effect(c Choice) string {
 		}
 		return "replays from the offset that the snapshots cover; no event is skipped, and outputs of events that are in no snapshot are produced again"
 	case Rebuild:
-		return wipes + "reprocesses the input from its log start; " + loses + "all outputs are produced again"
+		return deletion + "reprocesses the input from its log start; " + stateLoss + "all outputs are produced again"
 	case Refuse:
 		return "leaves this partition unserved until the mismatch is resolved; the other partitions keep running"
 	default:
@@ -288,15 +288,15 @@ func (e *MismatchError) repair() string {
 	if e.Committable < 0 {
 		return "stop all members and set the group's offset to the first event that is not in the snapshots"
 	}
-	set := fmt.Sprintf("stop all members and set the group's offset to %d", e.Committable)
+	advice := fmt.Sprintf("stop all members and set the group's offset to %d", e.Committable)
 	if e.Mismatch == OffsetBehind {
-		set += ", and leave the choice at Accept"
+		advice += ", and leave the choice at Accept"
 	}
-	return set
+	return advice
 }
 
 // evidence describes the offsets and topic IDs that show the mismatch.
-func (e *MismatchError) numbers() string {
+func (e *MismatchError) evidence() string {
 	commit := "no offset is committed"
 	if e.Committed >= 0 {
 		commit = fmt.Sprintf("offset %d is committed", e.Committed)

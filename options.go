@@ -26,52 +26,52 @@ func (o option) apply(c *config) { o(c) }
 
 // config holds the values of all options. newConfig validates and completes it.
 type config struct {
-	kafka  []kgo.Opt
-	others []kgo.Opt      // the kgo options for all clients except the consumer
-	user   kafkaopts.User // settings extracted from the kgo options
+	kafka            []kgo.Opt
+	nonConsumerKafka []kgo.Opt      // the kgo options for all clients except the consumer
+	user             kafkaopts.User // settings extracted from the kgo options
 
-	snapshotTopic    string
-	stateless        bool
-	prefix           string
-	commitInterval   time.Duration
-	maxWrites        int
-	maxBytes         int
-	stallTimeout     time.Duration
-	recoveries       int
-	revokeTimeout    time.Duration // newConfig replaces 0 with the default
-	txnTimeout       time.Duration
-	sharing          Sharing
-	linger           time.Duration
-	mergeWait        time.Duration
-	tieOrder         []string
-	create           bool
-	replication      int16
-	topicConfigs     map[string]string
-	onMismatch       []mismatchChoice
-	chosen           string // value of PERSISTENCE_ON_MISMATCH
-	recoveryMaxBytes int
-	uncopied         bool
-	handlerTimeout   time.Duration // 0 disables the watchdog
-	stuckChoice      StuckChoice
-	watched          bool // distinguishes an invalid HandlerTimeout of 0 from the default
-	address          string
-	inputPartitioner kgo.PartitionerHasher
-	logger           *slog.Logger
-	trace            Trace
+	snapshotTopic       string
+	stateless           bool
+	prefix              string
+	commitInterval      time.Duration
+	maxWrites           int
+	maxBytes            int
+	stallTimeout        time.Duration
+	recoveryConcurrency int
+	revokeTimeout       time.Duration // newConfig replaces 0 with the default
+	txnTimeout          time.Duration
+	sharing             Sharing
+	linger              time.Duration
+	mergeWait           time.Duration
+	tieOrder            []string
+	createTopic         bool
+	replication         int16
+	topicConfigs        map[string]string
+	onMismatch          []mismatchChoice
+	mismatchEnv         string // value of PERSISTENCE_ON_MISMATCH
+	recoveryMaxBytes    int
+	uncopied            bool
+	handlerTimeout      time.Duration // 0 disables the watchdog
+	stuckChoice         StuckChoice
+	handlerTimeoutSet   bool // distinguishes an invalid HandlerTimeout of 0 from the default
+	address             string
+	inputPartitioner    kgo.PartitionerHasher
+	logger              *slog.Logger
+	trace               Trace
 }
 
 func defaults() config {
 	return config{
-		commitInterval:   5 * time.Second,
-		maxWrites:        math.MaxInt,
-		maxBytes:         32 << 20,
-		stallTimeout:     3 * time.Minute,
-		recoveries:       8,
-		recoveryMaxBytes: 32 << 20,
-		txnTimeout:       time.Minute,
-		mergeWait:        200 * time.Millisecond,
-		replication:      -1,
-		logger:           slog.Default(),
+		commitInterval:      5 * time.Second,
+		maxWrites:           math.MaxInt,
+		maxBytes:            32 << 20,
+		stallTimeout:        3 * time.Minute,
+		recoveryConcurrency: 8,
+		recoveryMaxBytes:    32 << 20,
+		txnTimeout:          time.Minute,
+		mergeWait:           200 * time.Millisecond,
+		replication:         -1,
+		logger:              slog.Default(),
 	}
 }
 
@@ -132,8 +132,8 @@ func Stateless() Option {
 //
 // d must be at least 100 ms, and should exceed the slowest fold or tick. By default there is no
 // detection, and a stuck handler keeps its partition until the process exits.
-func HandlerTimeout(d time.Duration, then StuckChoice) Option {
-	return option(func(c *config) { c.handlerTimeout, c.stuckChoice, c.watched = d, then, true })
+func HandlerTimeout(d time.Duration, onStuck StuckChoice) Option {
+	return option(func(c *config) { c.handlerTimeout, c.stuckChoice, c.handlerTimeoutSet = d, onStuck, true })
 }
 
 // TransactionalIDPrefix sets the prefix of the producers' transactional IDs (transactional.id),
@@ -185,7 +185,7 @@ func RecoveryStallTimeout(d time.Duration) Option {
 // RecoveryConcurrency limits how many partitions recover at the same time. Waiting partitions start
 // smallest first. The default is 8 and the minimum 1.
 func RecoveryConcurrency(n int) Option {
-	return option(func(c *config) { c.recoveries = n })
+	return option(func(c *config) { c.recoveryConcurrency = n })
 }
 
 // RecoveryMaxBytes limits the bytes that all recoveries together have requested from the brokers but
@@ -294,7 +294,7 @@ func TransactionTimeout(d time.Duration) Option {
 // cluster's default. configs holds additional topic configs; it may be nil, and is not copied.
 // Without this option, a missing topic ends Run.
 func CreateSnapshotTopic(replication int16, configs map[string]string) Option {
-	return option(func(c *config) { c.create, c.replication, c.topicConfigs = true, replication, configs })
+	return option(func(c *config) { c.createTopic, c.replication, c.topicConfigs = true, replication, configs })
 }
 
 // OnMismatch sets what a takeover does when it finds mismatch m. The default is [Resume] for
@@ -325,7 +325,7 @@ const mismatchVariable = "PERSISTENCE_ON_MISMATCH"
 func parseChoices(text string) (all []mismatchChoice, err error) {
 	for part := range strings.SplitSeq(text, ",") {
 		name, choice, _ := strings.Cut(strings.TrimSpace(part), "=")
-		m := slices.IndexFunc(mismatches[:], func(m mismatchFacts) bool { return m.name == name })
+		m := slices.IndexFunc(mismatches[:], func(m mismatchSpec) bool { return m.name == name })
 		c := slices.Index(choiceNames[:], choice)
 		if m < 0 || c < 0 {
 			return nil, fmt.Errorf("%s=%s: invalid entry %q; use comma-separated MISMATCH=CHOICE pairs, such as OffsetAhead=Resume", mismatchVariable, text, part)
@@ -367,118 +367,118 @@ func newConfig(opts []Option) (config, error) {
 			o.apply(&c)
 		}
 	}
-	c.trace = c.trace.and(Trace{})
-	var faults []error
-	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
+	c.trace = c.trace.merge(Trace{})
+	var errs []error
+	invalid := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 
 	switch {
 	case c.stateless && c.snapshotTopic != "":
-		fault("SnapshotTopic %q: not allowed together with Stateless, which has no snapshots", c.snapshotTopic)
-	case c.stateless && c.create:
-		fault("CreateSnapshotTopic: not allowed together with Stateless, which has no snapshots")
+		invalid("SnapshotTopic %q: not allowed together with Stateless, which has no snapshots", c.snapshotTopic)
+	case c.stateless && c.createTopic:
+		invalid("CreateSnapshotTopic: not allowed together with Stateless, which has no snapshots")
 	case c.stateless:
 	case c.snapshotTopic == "":
-		fault(`SnapshotTopic "": a topic name is required, or Stateless for a service without state`)
+		invalid(`SnapshotTopic "": a topic name is required, or Stateless for a service without state`)
 	case !isTopicName(c.snapshotTopic):
-		fault("SnapshotTopic %q: "+topicNames, c.snapshotTopic, maxTopicName)
+		invalid("SnapshotTopic %q: "+topicNameRule, c.snapshotTopic, maxTopicName)
 	}
 	if c.prefix == "" {
-		fault(`TransactionalIDPrefix "": a name that no other service on the cluster uses is required`)
+		invalid(`TransactionalIDPrefix "": a name that no other service on the cluster uses is required`)
 	}
 	if len(c.prefix) > maxPrefix {
-		fault("TransactionalIDPrefix of %d characters: at most %d are allowed", len(c.prefix), maxPrefix)
+		invalid("TransactionalIDPrefix of %d characters: at most %d are allowed", len(c.prefix), maxPrefix)
 	}
 	if c.commitInterval < 10*time.Millisecond {
-		fault("CommitInterval %v: must be at least 10ms", c.commitInterval)
+		invalid("CommitInterval %v: must be at least 10ms", c.commitInterval)
 	}
 	if c.maxWrites < 1 {
-		fault("MaxWritesPerTransaction %d: must be at least 1", c.maxWrites)
+		invalid("MaxWritesPerTransaction %d: must be at least 1", c.maxWrites)
 	}
 	if c.maxBytes < 1 {
-		fault("MaxBytesPerTransaction %d: must be at least 1", c.maxBytes)
+		invalid("MaxBytesPerTransaction %d: must be at least 1", c.maxBytes)
 	}
 	if c.stallTimeout < time.Millisecond {
-		fault("RecoveryStallTimeout %v: must be at least 1ms", c.stallTimeout)
+		invalid("RecoveryStallTimeout %v: must be at least 1ms", c.stallTimeout)
 	}
-	if c.recoveries < 1 {
-		fault("RecoveryConcurrency %d: must be at least 1", c.recoveries)
+	if c.recoveryConcurrency < 1 {
+		invalid("RecoveryConcurrency %d: must be at least 1", c.recoveryConcurrency)
 	}
-	if c.recoveryMaxBytes < minRecoveryBytes*c.recoveries {
-		fault("RecoveryMaxBytes %d: must be at least %d (%d times RecoveryConcurrency %d)", c.recoveryMaxBytes, minRecoveryBytes*c.recoveries, minRecoveryBytes, c.recoveries)
+	if c.recoveryMaxBytes < minRecoveryBytes*c.recoveryConcurrency {
+		invalid("RecoveryMaxBytes %d: must be at least %d (%d times RecoveryConcurrency %d)", c.recoveryMaxBytes, minRecoveryBytes*c.recoveryConcurrency, minRecoveryBytes, c.recoveryConcurrency)
 	}
-	if c.chosen = os.Getenv(mismatchVariable); c.chosen != "" {
-		choices, err := parseChoices(c.chosen)
+	if c.mismatchEnv = os.Getenv(mismatchVariable); c.mismatchEnv != "" {
+		choices, err := parseChoices(c.mismatchEnv)
 		if err != nil {
-			faults = append(faults, err)
+			errs = append(errs, err)
 		}
 		c.onMismatch = append(c.onMismatch, choices...)
 	}
 	for _, o := range c.onMismatch {
 		if !o.mismatch.known() {
-			fault("OnMismatch(%s, %v): unknown mismatch", o.mismatch.String(), o.choice)
+			invalid("OnMismatch(%s, %v): unknown mismatch", o.mismatch.String(), o.choice)
 		} else if allowed := mismatches[o.mismatch].choices; !slices.Contains(allowed, o.choice) {
-			fault("OnMismatch(%s, %v): only %v are allowed", o.mismatch.String(), o.choice, allowed)
+			invalid("OnMismatch(%s, %v): only %v are allowed", o.mismatch.String(), o.choice, allowed)
 		}
 	}
 	if c.txnTimeout < time.Second || c.txnTimeout > maxTransactionTimeout {
-		fault("TransactionTimeout %v: must be at least 1s and at most %v, and must not exceed the broker's transaction.max.timeout.ms", c.txnTimeout, maxTransactionTimeout)
+		invalid("TransactionTimeout %v: must be at least 1s and at most %v, and must not exceed the broker's transaction.max.timeout.ms", c.txnTimeout, maxTransactionTimeout)
 	}
 	if c.sharing < ShareWhenBusy || c.sharing > ShareNever {
-		fault("SharedTransactions(%v): must be ShareWhenBusy, ShareAlways or ShareNever", c.sharing)
+		invalid("SharedTransactions(%v): must be ShareWhenBusy, ShareAlways or ShareNever", c.sharing)
 	}
 	if c.linger < 0 || c.linger > maxLinger {
-		fault("TransactionLinger %v: must be at least 0s and at most %v", c.linger, maxLinger)
+		invalid("TransactionLinger %v: must be at least 0s and at most %v", c.linger, maxLinger)
 	}
 	if c.mergeWait < 0 || c.mergeWait > maxMergeWait {
-		fault("MergeWait %v: must be at least 0s and at most %v", c.mergeWait, maxMergeWait)
+		invalid("MergeWait %v: must be at least 0s and at most %v", c.mergeWait, maxMergeWait)
 	}
 	if err := checkAddress(c.address); err != nil {
-		faults = append(faults, err)
+		errs = append(errs, err)
 	}
-	if c.create && c.replication != -1 && c.replication < 1 {
-		fault("CreateSnapshotTopic replication %d: must be at least 1, or -1 for the cluster's default", c.replication)
+	if c.createTopic && c.replication != -1 && c.replication < 1 {
+		invalid("CreateSnapshotTopic replication %d: must be at least 1, or -1 for the cluster's default", c.replication)
 	}
 	if v, ok := c.topicConfigs["cleanup.policy"]; ok && v != "compact" {
-		fault("CreateSnapshotTopic cleanup.policy=%s: only compact is allowed, since anything else deletes state", v)
+		invalid("CreateSnapshotTopic cleanup.policy=%s: only compact is allowed, since anything else deletes state", v)
 	}
-	if c.watched && c.handlerTimeout < 100*time.Millisecond {
-		fault("HandlerTimeout %v: must be at least 100ms", c.handlerTimeout)
+	if c.handlerTimeoutSet && c.handlerTimeout < 100*time.Millisecond {
+		invalid("HandlerTimeout %v: must be at least 100ms", c.handlerTimeout)
 	}
 	if c.stuckChoice != Report && c.stuckChoice != EndRun {
-		fault("HandlerTimeout %v: must be Report or EndRun", c.stuckChoice)
+		invalid("HandlerTimeout %v: must be Report or EndRun", c.stuckChoice)
 	}
 	if c.logger == nil {
-		fault("Logger nil: a *slog.Logger is required; use slog.New(slog.DiscardHandler) to disable logging")
+		invalid("Logger nil: a *slog.Logger is required; use slog.New(slog.DiscardHandler) to disable logging")
 	}
 	user, err := kafkaopts.Read(c.kafka)
 	if err != nil {
-		faults = append(faults, err)
+		errs = append(errs, err)
 	} else {
 		c.user = user
 		// The clients must outlive the user's context to flush, commit and leave the group.
 		c.kafka = append(c.kafka, kgo.WithContext(context.WithoutCancel(user.Context)))
-		c.others = kafkaopts.TrafficOnly(c.kafka, user.Hooks)
+		c.nonConsumerKafka = kafkaopts.TrafficOnly(c.kafka, user.Hooks)
 		limit := min(user.RebalanceTimeout, user.SessionTimeout)
 		switch {
 		case c.revokeTimeout == 0:
 			c.revokeTimeout = limit / 2
 		case c.revokeTimeout < 0 || c.revokeTimeout >= limit:
-			fault("RevokeTimeout %v: must be more than 0 and less than %v, the shorter of the group's rebalance timeout (%v) and session timeout (%v)",
+			invalid("RevokeTimeout %v: must be more than 0 and less than %v, the shorter of the group's rebalance timeout (%v) and session timeout (%v)",
 				c.revokeTimeout, limit, user.RebalanceTimeout, user.SessionTimeout)
 		}
 		for i, topic := range c.tieOrder {
 			if !slices.Contains(user.Topics, topic) {
-				fault("MergeTieOrder %q: not an input; kgo.ConsumeTopics has %q", topic, user.Topics)
+				invalid("MergeTieOrder %q: not an input; kgo.ConsumeTopics has %q", topic, user.Topics)
 			} else if slices.Contains(c.tieOrder[:i], topic) {
-				fault("MergeTieOrder %q: listed twice; list each input at most once", topic)
+				invalid("MergeTieOrder %q: listed twice; list each input at most once", topic)
 			}
 		}
 		if slices.Contains(user.Topics, c.snapshotTopic) {
-			fault("SnapshotTopic %q: it is an input topic; snapshots need a topic of their own", c.snapshotTopic)
+			invalid("SnapshotTopic %q: it is an input topic; snapshots need a topic of their own", c.snapshotTopic)
 		}
 	}
-	if len(faults) > 0 {
-		return config{}, fmt.Errorf("persistence: invalid configuration:\n%w", errors.Join(faults...))
+	if len(errs) > 0 {
+		return config{}, fmt.Errorf("persistence: invalid configuration:\n%w", errors.Join(errs...))
 	}
 	return c, nil
 }

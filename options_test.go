@@ -57,10 +57,10 @@ func TestTheDefaultsAreThoseThatAreDocumented(t *testing.T) {
 	require.Equal(t, math.MaxInt, c.maxWrites)
 	require.Equal(t, 32<<20, c.maxBytes)
 	require.Equal(t, 3*time.Minute, c.stallTimeout)
-	require.Equal(t, 8, c.recoveries)
+	require.Equal(t, 8, c.recoveryConcurrency)
 	require.Equal(t, time.Minute, c.txnTimeout)
 	require.Equal(t, 22500*time.Millisecond, c.revokeTimeout, "half of kgo's default of 45 s")
-	require.False(t, c.create)
+	require.False(t, c.createTopic)
 	require.Equal(t, 32<<20, c.recoveryMaxBytes)
 	require.EqualValues(t, 32<<20/3, c.fetchBytes(1), "alone")
 	require.EqualValues(t, 32<<20/24, c.fetchBytes(8))
@@ -96,14 +96,14 @@ func TestOptionsReachTheConfiguration(t *testing.T) {
 	require.Equal(t, 1, c.maxWrites)
 	require.Equal(t, 1, c.maxBytes)
 	require.Equal(t, time.Millisecond, c.stallTimeout)
-	require.Equal(t, 1, c.recoveries)
+	require.Equal(t, 1, c.recoveryConcurrency)
 	require.Equal(t, time.Second, c.revokeTimeout)
 	require.Equal(t, time.Second, c.txnTimeout)
 	require.Equal(t, Accept, c.choice(OffsetAhead))
 	require.Equal(t, Fail, c.choice(OffsetBelowInput))
 	require.EqualValues(t, 100<<10, c.fetchBytes(1))
 	require.True(t, c.uncopied)
-	require.True(t, c.create)
+	require.True(t, c.createTopic)
 	require.EqualValues(t, 3, c.replication)
 	require.Equal(t, map[string]string{"segment.bytes": "1000"}, c.topicConfigs)
 	require.Same(t, logger, c.logger)
@@ -471,7 +471,7 @@ func TestARecordThatCannotFitABatchIsRefusedBeforehand(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			cfg, err := configOf(t, validOptions(t, Kafka(c.kafka...))...)
 			require.NoError(t, err)
-			m := offline(cfg, "in")
+			m := offlineModule(cfg, "in")
 			m.topics.Limits.Snapshot.Store(c.topic)
 			require.NoError(t, m.topics.Limits.Check("state", c.limit-topics.BatchOverhead))
 			err = m.topics.Limits.Check("state", c.limit-topics.BatchOverhead+1)
@@ -485,7 +485,7 @@ func TestARecordThatCannotFitABatchIsRefusedBeforehand(t *testing.T) {
 			}
 
 			p := m.newPartition(0)
-			defer p.kill(ErrClosed)
+			defer p.terminate(ErrClosed)
 			err = p.Write(t.Context(), Snapshot{Key: []byte("small"), Value: []byte("v")}, Snapshot{Key: []byte("big"), Value: make([]byte, c.limit)})
 			require.ErrorIs(t, err, ErrRecordTooLarge)
 			require.ErrorContains(t, err, `snapshot 1, key "big"`)
@@ -498,7 +498,7 @@ func TestARecordThatCannotFitABatchIsRefusedBeforehand(t *testing.T) {
 }
 
 func TestABatchThatMakesNoSenseIsRefusedBeforehand(t *testing.T) {
-	m := offline(defaults(), "in")
+	m := offlineModule(defaults(), "in")
 	m.cfg.snapshotTopic = "state"
 	key := []byte("k")
 	for _, c := range []struct {
@@ -519,9 +519,9 @@ func TestABatchThatMakesNoSenseIsRefusedBeforehand(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			p := m.newPartition(0)
-			defer p.kill(ErrClosed)
+			defer p.terminate(ErrClosed)
 			err := p.Apply(t.Context(), c.b)
-			certainlyNot(t, err)
+			requireNotWritten(t, err)
 			require.ErrorContains(t, err, c.says)
 			require.Zero(t, p.queue.Len())
 		})
@@ -530,11 +530,11 @@ func TestABatchThatMakesNoSenseIsRefusedBeforehand(t *testing.T) {
 
 func TestAnEmptyBatchDoesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := offline(defaults(), "in").newPartition(0)
+		r := offlineModule(defaults(), "in").newPartition(0)
 		require.NoError(t, r.Write(t.Context()))
 		require.NoError(t, r.Apply(t.Context(), Batch{}))
 		require.Zero(t, r.queue.Len())
-		r.kill(ErrLost)
+		r.terminate(ErrLost)
 		require.ErrorIs(t, r.Apply(t.Context(), Batch{}), ErrLost, "but says that the ownership is over")
 	})
 }

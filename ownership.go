@@ -15,52 +15,52 @@ import (
 // pendingOffsetWait limits how long onAssigned waits for the takeovers to resolve pending offset
 // commits. kgo fetches the committed offsets when the callback returns, and backs off for a second
 // if one is pending.
-const settleWait = time.Second
+const pendingOffsetWait = time.Second
 
 // onAssigned pauses the new partitions and starts a takeover for each one that is now assigned in
 // all inputs.
 func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[string][]int32) {
-	ids := m.here.Add(m.topics.Inputs(), assigned)
+	ids := m.copartitions.Add(m.topics.Inputs(), assigned)
 	// kgo calls this once for each generation, even if nothing is new.
-	fresh := m.assigned.Assign(m.group.Current().Generation, ids, func(id int32) *Partition {
+	added := m.assigned.Assign(m.group.Current().Generation, ids, func(id int32) *Partition {
 		m.handlers.Add(1)
 		return m.newPartition(id)
 	})
 	if len(assigned) > 0 {
 		cl.PauseFetchPartitions(assigned)
 	}
-	m.shared.Expect(len(fresh))
-	for _, p := range fresh {
-		m.here.ApplyFetchedOffsets(p.inputs) // some of its inputs may have been assigned earlier
-		go m.own(p)
+	m.shared.Expect(len(added))
+	for _, p := range added {
+		m.copartitions.ApplyFetchedOffsets(p.inputs) // some of its inputs may have been assigned earlier
+		go m.runOwnerships(p)
 	}
-	waiting, lacking := m.incomplete()
+	waiting, lacking := m.incompletePartitions()
 	if len(waiting) > 0 {
 		m.cfg.logger.Warn("partitions are waiting because their inputs are assigned to different members; this resolves once all members consume the same inputs", "partitions", waiting)
 	}
 	if len(lacking) > 0 {
 		m.cfg.logger.Error("partitions are not served because they do not exist in all inputs; give all inputs the same partition count", "partitions", lacking)
 	}
-	timer := time.NewTimer(settleWait)
+	timer := time.NewTimer(pendingOffsetWait)
 	defer timer.Stop()
-	for _, p := range fresh {
+	for _, p := range added {
 		select {
 		case <-p.nothingPending:
 		case <-timer.C:
 			timer.Reset(0)
 		}
 	}
-	if len(fresh) > 0 {
-		m.release()
+	if len(added) > 0 {
+		m.stopPreconnect()
 	}
 	m.group.RunCallback(ctx, m.cfg.user.OnAssigned, cl, assigned)
 }
 
 // incompletePartitions returns the partitions that are assigned to this member in only some inputs.
 // Those in waiting exist in all inputs, so a rebalance can complete them. Those in lacking do not.
-func (m *Module) incomplete() (waiting, lacking []int32) {
+func (m *Module) incompletePartitions() (waiting, lacking []int32) {
 	known, _ := m.topics.Partitions()
-	for _, id := range m.here.Incomplete(len(m.topics.Inputs())) {
+	for _, id := range m.copartitions.Incomplete(len(m.topics.Inputs())) {
 		if int(id) < known {
 			waiting = append(waiting, id)
 		} else {
@@ -74,12 +74,12 @@ func (m *Module) incomplete() (waiting, lacking []int32) {
 // member serves them. A secondary input alone is not reported: the member with the primary input serves the partition
 // or reports it.
 func (m *Module) splitPartitions() (split []PartitionHealth) {
-	waiting, _ := m.incomplete()
+	waiting, _ := m.incompletePartitions()
 	primary := m.topics.Primary().Name
 	for _, id := range waiting {
 		var missing []string
 		for _, in := range m.topics.Inputs() {
-			if !m.here.Has(in.Name, id) {
+			if !m.copartitions.Has(in.Name, id) {
 				missing = append(missing, in.Name)
 			}
 		}
@@ -94,80 +94,80 @@ func (m *Module) splitPartitions() (split []PartitionHealth) {
 // onOffsetsFetched records the offsets at which kgo would start consuming, so that the poller knows
 // whether it has to seek.
 func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int32]kgo.Offset) (map[string]map[int32]kgo.Offset, error) {
-	m.here.RecordFetchedOffsets(m.topics.Inputs(), fetched)
+	m.copartitions.RecordFetchedOffsets(m.topics.Inputs(), fetched)
 	for _, p := range m.assigned.Handles() {
-		m.here.ApplyFetchedOffsets(p.inputs)
+		m.copartitions.ApplyFetchedOffsets(p.inputs)
 	}
 	return fetched, nil
 }
 
 // onRevoked releases the revoked partitions gracefully, within RevokeTimeout.
 func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[string][]int32) {
-	bound, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
+	flushCtx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
 	defer cancel()
-	m.giveUp(bound, m.takeAway(cl, revoked), ErrRevoked)
+	m.release(flushCtx, m.unassign(cl, revoked), ErrRevoked)
 	m.group.RunCallback(ctx, m.cfg.user.OnRevoked, cl, revoked)
 }
 
 // onLost ends the ownerships of the lost partitions without flushing.
 func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]int32) {
-	parts := m.takeAway(cl, lost)
-	for _, p := range parts {
-		p.kill(ErrLost)
+	handles := m.unassign(cl, lost)
+	for _, p := range handles {
+		p.terminate(ErrLost)
 	}
-	for _, p := range parts {
-		<-p.over
-		m.forget(p, ErrLost, 0)
+	for _, p := range handles {
+		<-p.released
+		m.removeHandle(p, ErrLost, 0)
 	}
 	m.group.RunCallback(ctx, m.cfg.user.OnLost, cl, lost)
 }
 
 // unassign removes partitions from the assignment and returns the ownerships that must end. If the
 // same partition of another input stays assigned, it is paused until the next ownership.
-func (m *Module) takeAway(cl *kgo.Client, gone map[string][]int32) []*Partition {
+func (m *Module) unassign(cl *kgo.Client, removed map[string][]int32) []*Partition {
 	inputs := m.topics.Inputs()
-	broken := m.here.Remove(inputs, gone)
-	if len(inputs) > 1 && len(broken) > 0 {
-		stay := make(map[string][]int32, len(inputs))
+	ids := m.copartitions.Remove(inputs, removed)
+	if len(inputs) > 1 && len(ids) > 0 {
+		toPause := make(map[string][]int32, len(inputs))
 		for _, in := range inputs {
-			stay[in.Name] = broken
+			toPause[in.Name] = ids
 		}
-		cl.PauseFetchPartitions(stay)
+		cl.PauseFetchPartitions(toPause)
 	}
-	return m.assigned.Revoke(broken)
+	return m.assigned.Revoke(ids)
 }
 
 // removeHandle unregisters the handle of an ended ownership, and logs and traces the release once.
-func (m *Module) forget(p *Partition, why error, took time.Duration) {
+func (m *Module) removeHandle(p *Partition, reason error, took time.Duration) {
 	if !m.assigned.Forget(p) {
 		return
 	}
-	p.log.Info("partition released", "reason", why, "took", took)
-	m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: why, Took: took})
+	p.log.Info("partition released", "reason", reason, "took", took)
+	m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: reason, Took: took})
 }
 
 // runOwnerships takes a partition over and runs its handler. It repeats this with a new handle if
 // the partition stays assigned after fencing, an outage or a refused takeover. Each assigned
 // partition has one goroutine that runs it.
-func (m *Module) own(p *Partition) {
+func (m *Module) runOwnerships(p *Partition) {
 	defer m.handlers.Done()
 	for p != nil {
 		err := p.takeOver()
 		p.markNothingPending()
-		if err != nil || !p.startLoop() {
-			p.endProducer()
+		if err != nil || !p.startGroupCommit() {
+			p.closeProducer()
 			close(p.handlerDone)
 			p = m.takeoverFailed(p, err)
 			continue
 		}
 		wait.UnlessExited(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, wait.ErrExited) })
-		if _, refused := errors.AsType[*partitionRefusal](err); !refused {
+		if _, refused := errors.AsType[*handlerRefusal](err); !refused {
 			m.handlerReturned(p, err)
-		} else if p.giveUpReason() == nil && m.refuse(p, err) {
+		} else if p.releaseReason() == nil && m.refuse(p, err) {
 			m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: err})
 			return
 		}
-		p = m.retake(p)
+		p = m.reacquire(p)
 	}
 }
 
@@ -176,10 +176,10 @@ func (m *Module) runHandler(p *Partition) error {
 	m.mu.Lock()
 	handler := m.mu.handler
 	m.mu.Unlock()
-	m.running.Store(p, nil)
+	m.runningHandlers.Store(p, nil)
 	defer close(p.handlerDone)
-	defer m.running.Delete(p)
-	if err := p.wipe(); err != nil {
+	defer m.runningHandlers.Delete(p)
+	if err := p.deleteSnapshots(); err != nil {
 		return err
 	}
 	return handler(p.handlerCtx, p)
@@ -187,13 +187,13 @@ func (m *Module) runHandler(p *Partition) error {
 
 // handlerReturned ends Run unless the handler returned because its partition is being released.
 func (m *Module) handlerReturned(p *Partition, err error) {
-	reason := p.giveUpReason()
-	over := errors.Is(err, ErrRevoked) || errors.Is(err, ErrLost) || errors.Is(err, ErrFenced) || errors.Is(err, ErrClosed) ||
+	reason := p.releaseReason()
+	isReleaseErr := errors.Is(err, ErrRevoked) || errors.Is(err, ErrLost) || errors.Is(err, ErrFenced) || errors.Is(err, ErrClosed) ||
 		p.handlerCtx.Err() != nil && errors.Is(err, p.handlerCtx.Err())
 	switch {
 	case reason == nil && err == nil:
 		m.fail(fmt.Errorf("persistence: the handler of %v returned nil although the partition is still owned; a handler must run until Poll returns an error", p))
-	case reason == nil || err != nil && !over:
+	case reason == nil || err != nil && !isReleaseErr:
 		m.fail(fmt.Errorf("persistence: the handler of %v failed: %w", p, err))
 	}
 }
@@ -201,57 +201,57 @@ func (m *Module) handlerReturned(p *Partition, err error) {
 // release ends ownerships gracefully. It signals the handlers, waits for them to return, drains the
 // write queues, waits for the final commits, and closes the handles. ctx limits the flush of all
 // partitions together. It returns the work that was not flushed in time.
-func (m *Module) giveUp(ctx context.Context, parts []*Partition, why error) (cut []Unflushed) {
-	if len(parts) == 0 {
+func (m *Module) release(ctx context.Context, handles []*Partition, reason error) (unflushed []Unflushed) {
+	if len(handles) == 0 {
 		return nil
 	}
 	began := time.Now()
-	for _, p := range parts {
-		p.beginRevoke(why)
+	for _, p := range handles {
+		p.beginRelease(reason)
 	}
-	for _, p := range parts {
+	for _, p := range handles {
 		select {
 		case <-p.handlerDone:
 		case <-ctx.Done():
 		}
 	}
-	for _, p := range parts {
-		p.queue.Drain(why)
+	for _, p := range handles {
+		p.queue.Drain(reason)
 	}
-	for _, p := range parts {
-		p.awaitLoop(ctx)
+	for _, p := range handles {
+		p.awaitGroupCommit(ctx)
 	}
-	for _, p := range parts {
+	for _, p := range handles {
 		if u, ok := p.unflushed(); ok && ctx.Err() != nil {
 			p.log.Error("flush timed out; the next owner will reprocess the uncommitted events", "reason", context.Cause(ctx),
 				"writes", u.Writes, "handler_running", u.HandlerRunning, "offset_not_committed", u.Committable)
-			cut = append(cut, u)
+			unflushed = append(unflushed, u)
 		}
-		p.stopHandler(why)
-		p.kill(why)
+		p.stopHandler(reason)
+		p.terminate(reason)
 	}
-	for _, p := range parts {
-		<-p.over
-		m.forget(p, why, time.Since(began))
+	for _, p := range handles {
+		<-p.released
+		m.removeHandle(p, reason, time.Since(began))
 	}
-	return cut
+	return unflushed
 }
 
 // awaitGroupCommit waits until the queue is drained and the final offset is committed, or until ctx
 // is canceled.
-func (p *Partition) awaitLoop(ctx context.Context) {
-	if !p.served() {
+func (p *Partition) awaitGroupCommit(ctx context.Context) {
+	if !p.wasTakenOver() {
 		return
 	}
 	select {
-	case <-p.loopDone:
+	case <-p.commitDone:
 	case <-ctx.Done():
 	}
 }
 
 // unflushed returns the partition's uncommitted work, and whether there is any.
-func (p *Partition) unflushed() (u Unflushed, left bool) {
-	u = Unflushed{Topic: p.Topic(), Partition: p.id, Writes: p.unanswered(), Committable: offsets.NoPosition}
+func (p *Partition) unflushed() (u Unflushed, ok bool) {
+	u = Unflushed{Topic: p.Topic(), Partition: p.id, Writes: p.pendingWrites(), Committable: offsets.NoPosition}
 	select {
 	case <-p.handlerDone:
 	default:

@@ -32,51 +32,51 @@ type Partition struct {
 	queue  *commit.Queue
 	commit *commit.GroupCommit // nil until the takeover claims the partition
 
-	recovery atomic.Pointer[RecoveryInfo]      // progress of the current or last recovery
-	moved    atomic.Int64                      // when the handler last made progress, in Unix nanoseconds
-	writes   atomic.Int32                      // number of Apply calls in progress
-	stuck    atomic.Pointer[HandlerStuckError] // non-nil while the handler is stuck
-	beside   atomic.Pointer[beside]
-	found    piece    // the work item last reported as stuck; only the watchdog uses it
-	rebuild  [][]byte // keys that a rebuild deletes before the handler starts
+	recovery     atomic.Pointer[RecoveryInfo]      // progress of the current or last recovery
+	lastProgress atomic.Int64                      // when the handler last made progress, in Unix nanoseconds
+	activeWrites atomic.Int32                      // number of Apply calls in progress
+	stuck        atomic.Pointer[HandlerStuckError] // non-nil while the handler is stuck
+	workMonitor  atomic.Pointer[workMonitor]
+	reportedWork workItem // the work item last reported as stuck; only the watchdog uses it
+	rebuildKeys  [][]byte // keys that a rebuild deletes before the handler starts
 
 	rebuilding atomic.Bool // set until rebuildKeys are deleted; nothing else may be written meanwhile
 
 	// ctx covers the ownership's I/O and is canceled when the ownership ends. The other two contexts
 	// derive from it. takeoverCtx is canceled as soon as the release begins, and handlerCtx when the
 	// handler may no longer flush.
-	ctx         context.Context
-	cancel      context.CancelCauseFunc
-	takeoverCtx context.Context
-	abandon     context.CancelCauseFunc
-	handlerCtx  context.Context
-	stopHandler context.CancelCauseFunc
+	ctx            context.Context
+	cancel         context.CancelCauseFunc
+	takeoverCtx    context.Context
+	cancelTakeover context.CancelCauseFunc
+	handlerCtx     context.Context
+	stopHandler    context.CancelCauseFunc
 
 	nothingPending chan struct{} // closed when no previous owner has a pending offset commit, or the takeover has failed
 	handlerDone    chan struct{} // closed when the handler has returned or will never run
-	loopDone       chan struct{} // closed when the group commit has stopped or will never run
-	over           chan struct{} // closed when the ownership has ended and its cleanup is complete
+	commitDone     chan struct{} // closed when the group commit has stopped or will never run
+	released       chan struct{} // closed when the ownership has ended and its cleanup is complete
 
 	nothingPendingOnce sync.Once
-	activate           sync.Once
+	startFetching      sync.Once
 	mu                 struct {
 		sync.Mutex
-		state    state
-		reason   error              // why the partition is being released; nil until then
-		producer *producer.Producer // nil before the takeover
-		looping  bool               // the group commit was started; never reset
-		polled   bool               // the handler has called Poll
+		state         ownershipState
+		reason        error              // why the partition is being released; nil until then
+		producer      *producer.Producer // nil before the takeover
+		commitStarted bool               // the group commit was started; never reset
+		polled        bool               // the handler has called Poll
 	}
 }
 
 // ownershipState is the lifecycle state of a Partition. It only moves forward, and may skip states.
-type state int
+type ownershipState int
 
 const (
-	takingOver state = iota
-	owned
-	revoking // Poll fails, but writes still work
-	dead
+	stateTakingOver ownershipState = iota
+	stateOwned
+	stateReleasing // Poll fails, but writes still work
+	stateEnded
 )
 
 func (m *Module) newPartition(id int32) *Partition {
@@ -86,14 +86,14 @@ func (m *Module) newPartition(id int32) *Partition {
 		queue:          commit.NewQueue(),
 		nothingPending: make(chan struct{}),
 		handlerDone:    make(chan struct{}),
-		loopDone:       make(chan struct{}),
-		over:           make(chan struct{}),
+		commitDone:     make(chan struct{}),
+		released:       make(chan struct{}),
 	}
 	p.ctx, p.cancel = context.WithCancelCause(context.Background())
-	p.takeoverCtx, p.abandon = context.WithCancelCause(p.ctx)
+	p.takeoverCtx, p.cancelTakeover = context.WithCancelCause(p.ctx)
 	p.handlerCtx, p.stopHandler = context.WithCancelCause(p.ctx)
 	p.inputs = consumer.NewInputs(p.takeoverCtx, m.topics.Inputs(), id, consumer.Config{
-		Logger: m.cfg.logger, MergeWait: m.cfg.mergeWait, TieOrder: m.cfg.tieOrder, ReleaseReason: p.giveUpReason, OnProgress: p.moves,
+		Logger: m.cfg.logger, MergeWait: m.cfg.mergeWait, TieOrder: m.cfg.tieOrder, ReleaseReason: p.releaseReason, OnProgress: p.markProgress,
 		OnMergeExpiry: func(w consumer.MergeWaitInfo) { m.cfg.trace.MergeWaitExpired(MergeWaitInfo(w)) },
 	})
 	return p
@@ -145,11 +145,11 @@ func (p *Partition) Advance(r *kgo.Record) error {
 	if err != nil {
 		return fmt.Errorf("persistence: Advance: %w", err)
 	}
-	if err := p.open(); err != nil {
+	if err := p.checkWritable(); err != nil {
 		return err
 	}
 	in.Offsets.Advance(offsets.After(r))
-	p.moves()
+	p.markProgress()
 	return nil
 }
 
@@ -191,7 +191,7 @@ func (p *Partition) StreamTime(topic string) time.Time {
 //   - [ErrInput] if the next offset is no longer in the input log.
 //   - [ErrInputUnreadable] if the input cannot be read until an operator intervenes.
 func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
-	p.activate.Do(func() {
+	p.startFetching.Do(func() {
 		p.mu.Lock()
 		p.mu.polled = true
 		p.mu.Unlock()
@@ -203,17 +203,17 @@ func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
 }
 
 // checkWritable returns nil until the ownership has ended, and then the reason why it ended.
-func (p *Partition) open() error {
+func (p *Partition) checkWritable() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.mu.state == dead {
+	if p.mu.state == stateEnded {
 		return p.mu.reason
 	}
 	return nil
 }
 
 // releaseReason returns nil until the release begins, and then the reason for the release.
-func (p *Partition) giveUpReason() error {
+func (p *Partition) releaseReason() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.mu.reason
@@ -229,7 +229,7 @@ func (p *Partition) producer() *producer.Producer {
 // and returns false.
 func (p *Partition) setProducer(next *producer.Producer) bool {
 	p.mu.Lock()
-	if p.mu.state != dead {
+	if p.mu.state != stateEnded {
 		p.mu.producer = next
 		p.mu.Unlock()
 		return true
@@ -242,12 +242,12 @@ func (p *Partition) setProducer(next *producer.Producer) bool {
 // closeProducer closes the producer after an ownership has ended or a takeover has failed. It aborts
 // an open transaction if there may be no next owner, that is, at shutdown or after a failed takeover.
 // Otherwise the next owner's InitProducerID aborts it.
-func (p *Partition) endProducer() {
+func (p *Partition) closeProducer() {
 	pr := p.producer()
 	if pr == nil {
 		return
 	}
-	if why := p.giveUpReason(); why == nil || errors.Is(why, ErrClosed) {
+	if reason := p.releaseReason(); reason == nil || errors.Is(reason, ErrClosed) {
 		pr.AbortLast()
 	}
 	pr.Close()
@@ -255,73 +255,73 @@ func (p *Partition) endProducer() {
 
 // beginRelease starts a graceful release: Poll returns reason, and a running takeover or recovery is
 // canceled. Writes still work.
-func (p *Partition) beginRevoke(why error) {
+func (p *Partition) beginRelease(reason error) {
 	p.mu.Lock()
-	if p.mu.state == dead || p.mu.state == revoking {
+	if p.mu.state == stateEnded || p.mu.state == stateReleasing {
 		p.mu.Unlock()
 		return
 	}
-	p.mu.state, p.mu.reason = revoking, why
-	p.abandon(why)
+	p.mu.state, p.mu.reason = stateReleasing, reason
+	p.cancelTakeover(reason)
 	p.mu.Unlock()
 }
 
 // terminate ends the ownership immediately. Queued and future writes fail with reason, and nothing
 // more is sent. It does not wait for the cleanup, whose end closes p.released. Any goroutine may
 // call it; only the first call has an effect.
-func (p *Partition) kill(why error) {
+func (p *Partition) terminate(reason error) {
 	p.mu.Lock()
-	if p.mu.state == dead {
+	if p.mu.state == stateEnded {
 		p.mu.Unlock()
 		return
 	}
-	p.mu.state, p.mu.reason = dead, why
-	looping := p.mu.looping
-	p.cancel(why) // under the lock, so that ctx is canceled before any goroutine sees the new state
+	p.mu.state, p.mu.reason = stateEnded, reason
+	commitStarted := p.mu.commitStarted
+	p.cancel(reason) // under the lock, so that ctx is canceled before any goroutine sees the new state
 	p.mu.Unlock()
 
-	p.queue.Fail(why, p.writeError)
-	if !looping {
-		close(p.loopDone)
+	p.queue.Fail(reason, p.writeError)
+	if !commitStarted {
+		close(p.commitDone)
 	}
 	for _, in := range p.inputs.All {
 		in.Drop()
 	}
 	go func() {
-		<-p.loopDone
-		if looping {
-			p.endProducer()
+		<-p.commitDone
+		if commitStarted {
+			p.closeProducer()
 		}
-		close(p.over)
+		close(p.released)
 	}()
 }
 
 // startGroupCommit marks the partition as owned and starts its group commit goroutine. It returns
 // false if the release has already begun.
-func (p *Partition) startLoop() bool {
+func (p *Partition) startGroupCommit() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.mu.state != takingOver {
+	if p.mu.state != stateTakingOver {
 		return false
 	}
-	p.mu.state, p.mu.looping = owned, true
+	p.mu.state, p.mu.commitStarted = stateOwned, true
 	go func() {
-		defer close(p.loopDone)
+		defer close(p.commitDone)
 		p.commit.Run(p.ctx)
 	}()
 	return true
 }
 
 // wasTakenOver reports whether the takeover completed. It stays true after the ownership has ended.
-func (p *Partition) served() bool {
+func (p *Partition) wasTakenOver() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.mu.looping
+	return p.mu.commitStarted
 }
 
 // pendingWrites returns the number of writes that are queued or in flight.
-func (p *Partition) unanswered() int {
-	if !p.served() {
+func (p *Partition) pendingWrites() int {
+	if !p.wasTakenOver() {
 		return p.queue.Len()
 	}
 	return p.queue.Len() + p.commit.InFlight()
@@ -331,7 +331,7 @@ func (p *Partition) unanswered() int {
 func (p *Partition) isOwned() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.mu.state == owned || p.mu.state == revoking && p.mu.looping
+	return p.mu.state == stateOwned || p.mu.state == stateReleasing && p.mu.commitStarted
 }
 
 func (p *Partition) markNothingPending() { p.nothingPendingOnce.Do(func() { close(p.nothingPending) }) }

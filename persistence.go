@@ -50,57 +50,57 @@ type Handler func(ctx context.Context, p *Partition) error
 // takeover happens when the group assigns the partition again: after it has moved to another member,
 // after an eager rebalance, or after a restart. A handler may also return this error while its
 // partition is being released.
-func RefusePartition(why error) error {
-	if why == nil {
-		why = errors.New("no reason given")
+func RefusePartition(cause error) error {
+	if cause == nil {
+		cause = errors.New("no reason given")
 	}
-	return &partitionRefusal{why}
+	return &handlerRefusal{cause}
 }
 
 // handlerRefusal is the error that RefusePartition returns.
-type partitionRefusal struct{ why error }
+type handlerRefusal struct{ cause error }
 
-func (e *partitionRefusal) Error() string {
-	return fmt.Sprintf("refused by the handler: %v", e.why)
+func (e *handlerRefusal) Error() string {
+	return fmt.Sprintf("refused by the handler: %v", e.cause)
 }
 
-func (e *partitionRefusal) Unwrap() error { return e.why }
+func (e *handlerRefusal) Unwrap() error { return e.cause }
 
 // Module is one member of a consumer group that keeps its state in a compacted topic. Create it with
 // [New], start it with [Module.Run], and free it with [Module.Close]. Its methods are safe for
 // concurrent use.
 type Module struct {
-	cfg        config
-	topics     *topics.Set
-	placement  *Placement
-	group      *group.Member
-	assigned   *group.Assignments[*Partition]
-	here       consumer.Copartitions
-	poller     *consumer.Poller
-	producers  *producer.Factory
-	shared     *commit.SharedCommitter
-	reader     *kgo.Client // client for lookups and recovery; it never joins the group or produces
-	readers    *restore.Pool
-	recoveries *restore.Slots
-	release    context.CancelFunc // drops the producer connections that preconnect holds open
+	cfg            config
+	topics         *topics.Set
+	placement      *Placement
+	group          *group.Member
+	assigned       *group.Assignments[*Partition]
+	copartitions   consumer.Copartitions
+	poller         *consumer.Poller
+	producers      *producer.Factory
+	shared         *commit.SharedCommitter
+	reader         *kgo.Client // client for lookups and recovery; it never joins the group or produces
+	readers        *restore.Pool
+	recoverySlots  *restore.Slots
+	stopPreconnect context.CancelFunc // drops the producer connections that preconnect holds open
 
 	pendingOffsets atomic.Pointer[map[*Partition]error] // why each blocked takeover is waiting for a stable offset
 
 	mu struct {
 		sync.Mutex
-		handler Handler // nil until Run is called
-		failed  error   // the fatal error that ends Run, for Health
+		handler       Handler // nil until Run is called
+		recordFailure error   // the fatal error that ends Run, for Health
 	}
-	handlers sync.WaitGroup // one runOwnerships goroutine per assigned partition
-	running  sync.Map       // set of the *Partition whose handlers have not returned
-	failure  chan error     // delivers the first fatal error to Run
-	stop     chan struct{}  // closed by Close
-	stopOnce sync.Once
-	stopCtx  atomic.Pointer[context.Context] // the context of the first Close call, which limits the final flush
-	ending   context.Context                 // canceled when shutdown begins
-	end      context.CancelFunc              // cancels shutdownCtx
-	ended    chan struct{}                   // closed when Run returns
-	flushErr error                           // an *UnflushedError or nil; read only after runDone is closed
+	handlers        sync.WaitGroup // one runOwnerships goroutine per assigned partition
+	runningHandlers sync.Map       // set of the *Partition whose handlers have not returned
+	failure         chan error     // delivers the first fatal error to Run
+	closing         chan struct{}  // closed by Close
+	closeOnce       sync.Once
+	closeCtx        atomic.Pointer[context.Context] // the context of the first Close call, which limits the final flush
+	shutdownCtx     context.Context                 // canceled when shutdown begins
+	beginShutdown   context.CancelFunc              // cancels shutdownCtx
+	runDone         chan struct{}                   // closed when Run returns
+	flushErr        error                           // an *UnflushedError or nil; read only after runDone is closed
 }
 
 // New validates the options and creates a Module. It does not connect to Kafka. [Kafka],
@@ -114,12 +114,12 @@ func New(opts ...Option) (*Module, error) {
 		return nil, err
 	}
 	m := &Module{
-		cfg:        cfg,
-		assigned:   group.NewAssignments[*Partition](),
-		recoveries: restore.NewSlots(cfg.recoveries),
-		failure:    make(chan error, 1),
-		stop:       make(chan struct{}),
-		ended:      make(chan struct{}),
+		cfg:           cfg,
+		assigned:      group.NewAssignments[*Partition](),
+		recoverySlots: restore.NewSlots(cfg.recoveryConcurrency),
+		failure:       make(chan error, 1),
+		closing:       make(chan struct{}),
+		runDone:       make(chan struct{}),
 	}
 	if err = kgo.ValidateOpts(m.cfg.producerOptions(2)...); err != nil {
 		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka, for the producers: %w", err)
@@ -128,7 +128,7 @@ func New(opts ...Option) (*Module, error) {
 	if m.reader, err = newReader(); err != nil {
 		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka: %w", err)
 	}
-	m.ending, m.end = context.WithCancel(m.reader.Context())
+	m.shutdownCtx, m.beginShutdown = context.WithCancel(m.reader.Context())
 	m.poller = m.newPoller()
 	m.group = group.NewMember(group.Config{User: cfg.user, TxnTimeout: cfg.txnTimeout, StallTimeout: cfg.stallTimeout, RevokeTimeout: cfg.revokeTimeout,
 		Logger: cfg.logger, KnowsAssignment: m.assigned.Knows}, m.reader)
@@ -137,12 +137,12 @@ func New(opts ...Option) (*Module, error) {
 		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka: %w", err)
 	}
 	m.readers = restore.NewPool(m.reader, newReader)
-	m.topics = topics.NewSet(m.cfg.topics(), m.group.Client, m.reader)
+	m.topics = topics.NewSet(m.cfg.topicsConfig(), m.group.Client, m.reader)
 	m.placement = newPlacement(&m.cfg, m.topics)
 	m.warnIfUnreachable()
 	m.poller.Client = m.group.Client
 	m.producers = newProducers(&m.cfg, m.topics)
-	m.shared = m.newShared()
+	m.shared = m.newSharedCommitter()
 	return m, nil
 }
 
@@ -187,62 +187,62 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	}
 	m.mu.handler = handler
 	m.mu.Unlock()
-	defer close(m.ended)
+	defer close(m.runDone)
 
-	ctx, end := context.WithCancel(ctx)
-	defer end()
-	defer context.AfterFunc(m.cfg.user.Context, end)()
+	ctx, cancelRun := context.WithCancel(ctx)
+	defer cancelRun()
+	defer context.AfterFunc(m.cfg.user.Context, cancelRun)()
 
-	work, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	setup, cancelSetup := context.WithCancel(ctx)
+	loopCtx, stopLoops := context.WithCancel(context.Background())
+	defer stopLoops()
+	setupCtx, cancelSetup := context.WithCancel(ctx)
 	defer cancelSetup()
 	go func() {
 		select {
-		case <-m.stop:
+		case <-m.closing:
 			cancelSetup()
-		case <-setup.Done():
+		case <-setupCtx.Done():
 		}
 	}()
-	if m.cfg.chosen != "" {
-		m.cfg.logger.Warn("mismatch choices are set in the environment; remove the variable after this start", mismatchVariable, m.cfg.chosen)
+	if m.cfg.mismatchEnv != "" {
+		m.cfg.logger.Warn("mismatch choices are set in the environment; remove the variable after this start", mismatchVariable, m.cfg.mismatchEnv)
 	}
-	if err := m.topics.Preflight(setup, m.producers.TransactionVersion); err != nil {
-		if setup.Err() != nil {
+	if err := m.topics.Preflight(setupCtx, m.producers.TransactionVersion); err != nil {
+		if setupCtx.Err() != nil {
 			return nil
 		}
-		m.failed(err)
+		m.recordFailure(err)
 		return err
 	}
 
 	var loops sync.WaitGroup
-	loops.Go(func() { m.poller.Run(work) })
-	loops.Go(func() { m.poller.WakeFetchers(work) })
-	loops.Go(func() { m.commitLoop(work) })
-	loops.Go(func() { m.watchLoop(work) })
-	loops.Go(func() { memwatch.Run(work, m.cfg.logger) })
-	loops.Go(func() { m.shared.Run(work) })
-	loops.Go(func() { m.outageLoop(work) })
-	loops.Go(func() { m.inspectionLoop(work) })
-	var held context.Context
-	held, m.release = context.WithCancel(work)
-	loops.Go(func() { m.hold(held) })
+	loops.Go(func() { m.poller.Run(loopCtx) })
+	loops.Go(func() { m.poller.WakeFetchers(loopCtx) })
+	loops.Go(func() { m.commitLoop(loopCtx) })
+	loops.Go(func() { m.watchdogLoop(loopCtx) })
+	loops.Go(func() { memwatch.Run(loopCtx, m.cfg.logger) })
+	loops.Go(func() { m.shared.Run(loopCtx) })
+	loops.Go(func() { m.outageLoop(loopCtx) })
+	loops.Go(func() { m.inspectionLoop(loopCtx) })
+	var preconnectCtx context.Context
+	preconnectCtx, m.stopPreconnect = context.WithCancel(loopCtx)
+	loops.Go(func() { m.preconnect(preconnectCtx) })
 	m.group.Client.AddConsumeTopics(m.cfg.user.Topics...)
 
 	var failure error
 	select {
 	case <-ctx.Done():
-	case <-m.stop:
+	case <-m.closing:
 	case failure = <-m.failure:
-		m.failed(failure)
+		m.recordFailure(failure)
 		m.cfg.logger.Error("fatal error; shutting down", "topic", m.topics.Primary().Name, "error", failure)
 	}
 	err := m.shutDown()
-	cancel()
+	stopLoops()
 	loops.Wait()
 	select {
-	case late := <-m.failure:
-		m.cfg.logger.Error("error during shutdown", "topic", m.topics.Primary().Name, "error", late)
+	case lateErr := <-m.failure:
+		m.cfg.logger.Error("error during shutdown", "topic", m.topics.Primary().Name, "error", lateErr)
 	default:
 	}
 	return errors.Join(failure, err)
@@ -250,7 +250,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 
 // preconnect connects the producer clients before the first assignment, if this member is likely to
 // need most of them. Otherwise all takeovers would start by connecting at the same time.
-func (m *Module) hold(ctx context.Context) {
+func (m *Module) preconnect(ctx context.Context) {
 	partitions, _ := m.topics.Partitions()
 	if producer.NeedsMostClients(partitions, 0) && producer.NeedsMostClients(partitions, m.group.Size(ctx)) { // the first test saves the request for the group size
 		m.producers.Preconnect(ctx, partitions)
@@ -272,15 +272,15 @@ func (m *Module) commitLoop(ctx context.Context) {
 // shutDown releases all partitions and then leaves the group. In this order, heartbeats continue
 // while the handlers flush.
 func (m *Module) shutDown() error {
-	all := m.assigned.End()
-	m.end()
+	handles := m.assigned.End()
+	m.beginShutdown()
 
-	bound, cancel := m.shutdownContext()
+	flushCtx, cancel := m.flushContext()
 	defer cancel()
 	var flushErr error
-	if cut := m.giveUp(bound, all, ErrClosed); len(cut) > 0 {
-		slices.SortFunc(cut, func(a, b Unflushed) int { return int(a.Partition - b.Partition) })
-		flushErr = &UnflushedError{Partitions: cut, Err: context.Cause(bound)}
+	if unflushed := m.release(flushCtx, handles, ErrClosed); len(unflushed) > 0 {
+		slices.SortFunc(unflushed, func(a, b Unflushed) int { return int(a.Partition - b.Partition) })
+		flushErr = &UnflushedError{Partitions: unflushed, Err: context.Cause(flushCtx)}
 	}
 
 	if err := m.group.Leave(); err != nil {
@@ -293,24 +293,24 @@ func (m *Module) shutDown() error {
 
 // flushContext returns the context for the final flush. It is canceled after RevokeTimeout or
 // together with the context passed to Close, even if Close is called during the flush.
-func (m *Module) shutdownContext() (context.Context, context.CancelFunc) {
+func (m *Module) flushContext() (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
-	ctx, cut := context.WithCancelCause(ctx)
+	ctx, cancelWithCause := context.WithCancelCause(ctx)
 	go func() {
 		select {
-		case <-m.stop:
+		case <-m.closing:
 		case <-ctx.Done():
 			return
 		}
-		closing := *m.stopCtx.Load()
+		closeCtx := *m.closeCtx.Load()
 		select {
-		case <-closing.Done():
-			cut(context.Cause(closing))
+		case <-closeCtx.Done():
+			cancelWithCause(context.Cause(closeCtx))
 		case <-ctx.Done():
 		}
 	}()
 	return ctx, func() {
-		cut(nil)
+		cancelWithCause(nil)
 		cancel()
 	}
 }
@@ -331,7 +331,7 @@ func (m *Module) awaitHandlers() error {
 	case <-t.C:
 	}
 	var stuck []int32
-	m.running.Range(func(p, _ any) bool {
+	m.runningHandlers.Range(func(p, _ any) bool {
 		stuck = append(stuck, p.(*Partition).id)
 		return true
 	})
@@ -352,14 +352,14 @@ func (m *Module) awaitHandlers() error {
 // Close may be called more than once. A handler must not call it, because Close waits for the
 // handlers.
 func (m *Module) Close(ctx context.Context) error {
-	m.stopCtx.CompareAndSwap(nil, &ctx)
-	m.stopOnce.Do(func() { close(m.stop) })
+	m.closeCtx.CompareAndSwap(nil, &ctx)
+	m.closeOnce.Do(func() { close(m.closing) })
 	m.assigned.End() // before reading handler, so that a concurrent Run is either seen below or does not start
 	m.mu.Lock()
 	running := m.mu.handler != nil
 	m.mu.Unlock()
 	if running {
-		<-m.ended
+		<-m.runDone
 	}
 	m.group.Close(ctx, m.readers.Close)
 	if running && m.flushErr != nil {
@@ -378,10 +378,10 @@ func (m *Module) fail(err error) {
 }
 
 // recordFailure stores Run's fatal error for Health.
-func (m *Module) failed(err error) {
+func (m *Module) recordFailure(err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.mu.failed = err
+	m.mu.recordFailure = err
 }
 
 // consumerOptions returns the options of the consumer group client. The client starts without
@@ -422,29 +422,29 @@ func (c *config) fetchMaxWait() time.Duration {
 // with a single input too, so that an input can be added in an ordinary rolling deploy.
 func (c *config) balancers(rebalance func()) []kgo.Opt {
 	u := &c.user
-	several := len(u.Topics) > 1
+	multiInput := len(u.Topics) > 1
 	switch {
 	case len(u.Balancers) > 0 && !u.BalanceRacks && !u.ServerSide:
 		return []kgo.Opt{kgo.Balancers(copartition.AlignRange(u.GroupBalancers)...)}
 	case len(u.Balancers) > 0 || u.BalanceRacks:
 		return nil
-	case u.ServerSide && several:
+	case u.ServerSide && multiInput:
 		return []kgo.Opt{kgo.Balancers(kgo.RangeBalancer())} // the broker's range assignor keeps the inputs co-partitioned
 	case u.ServerSide:
 		return nil
 	}
-	own := copartition.New(rebalance)
-	own.Unassigned = func(topic string, partitions []int32) {
+	balancer := copartition.New(rebalance)
+	balancer.Unassigned = func(topic string, partitions []int32) {
 		c.logger.Warn("partitions of an input are not consumed, because members of the group have different, overlapping inputs; finish the deploy, or give each service its own group",
 			"group", u.Group, "topic", topic, "partitions", partitions)
 	}
-	return []kgo.Opt{kgo.Balancers(own, kgo.CooperativeStickyBalancer())}
+	return []kgo.Opt{kgo.Balancers(balancer, kgo.CooperativeStickyBalancer())}
 }
 
 // nonConsumerOptions returns the options common to all clients except the consumer. They still name
 // the group, but a client without topics never joins it.
-func (c *config) plainOptions() []kgo.Opt {
-	return slices.Concat(c.others, []kgo.Opt{
+func (c *config) nonConsumerOptions() []kgo.Opt {
+	return slices.Concat(c.nonConsumerKafka, []kgo.Opt{
 		kgo.ConsumeTopics(),
 		kgo.OnPartitionsAssigned(nil),
 		kgo.OnPartitionsRevoked(nil),
@@ -463,7 +463,7 @@ func (c *config) plainOptions() []kgo.Opt {
 
 // readerOptions returns the options of the clients used for lookups and recovery.
 func (c *config) readerOptions() []kgo.Opt {
-	return append(c.plainOptions(),
+	return append(c.nonConsumerOptions(),
 		// kgo caches a topic's leaders for this long, unless a leader rejects a request. Taking over many
 		// partitions looks them up thousands of times, and each metadata response lists all partitions.
 		kgo.MetadataMinAge(min(time.Second, c.user.MetadataMinAge)))
@@ -472,12 +472,12 @@ func (c *config) readerOptions() []kgo.Opt {
 // producerOptions returns the options of the clients that the partitions' producers share. The
 // cluster's transaction.version determines their request versions.
 func (c *config) producerOptions(transactionVersion int16) []kgo.Opt {
-	return append(c.plainOptions(), kgo.MaxVersions(wire.PinVersions(c.user.MaxVersions, transactionVersion)))
+	return append(c.nonConsumerOptions(), kgo.MaxVersions(wire.PinVersions(c.user.MaxVersions, transactionVersion)))
 }
 
-func (c *config) topics() *topics.Config {
-	return &topics.Config{User: c.user, SnapshotTopic: c.snapshotTopic, Stateless: c.stateless, Create: c.create, Replication: c.replication,
-		TopicConfigs: c.topicConfigs, StallTimeout: c.stallTimeout, TxnTimeout: c.txnTimeout, Logger: c.logger, NewReader: newReading}
+func (c *config) topicsConfig() *topics.Config {
+	return &topics.Config{User: c.user, SnapshotTopic: c.snapshotTopic, Stateless: c.stateless, Create: c.createTopic, Replication: c.replication,
+		TopicConfigs: c.topicConfigs, StallTimeout: c.stallTimeout, TxnTimeout: c.txnTimeout, Logger: c.logger, NewReader: newStandaloneReader}
 }
 
 // newPoller returns a poller without a client, because the client needs it as a hook.

@@ -13,12 +13,12 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// offline is a module without Kafka.
-func offline(cfg config, inputs ...string) *Module {
+// offlineModule is a module without Kafka.
+func offlineModule(cfg config, inputs ...string) *Module {
 	cfg.user.Topics = inputs
 	m := &Module{cfg: cfg, assigned: group.NewAssignments[*Partition]()}
 	m.group = &group.Member{Client: new(kgo.Client)}
-	m.topics = topics.NewSet(m.cfg.topics(), m.group.Client, nil)
+	m.topics = topics.NewSet(m.cfg.topicsConfig(), m.group.Client, nil)
 	return m
 }
 
@@ -26,7 +26,7 @@ func offline(cfg config, inputs ...string) *Module {
 func TestNothingIsOpenWhereThereAreNoTransactions(t *testing.T) {
 	cfg := defaults()
 	cfg.snapshotTopic = "state"
-	in := offline(cfg, "in").newPartition(0).inputs.Primary
+	in := offlineModule(cfg, "in").newPartition(0).inputs.Primary
 	in.Offsets.Start(offsets.Position{Offset: 5})
 	in.Topic.List = func(_ context.Context, _ string, _ int32, at int64, committed bool) (int64, int32, error) {
 		switch {

@@ -31,7 +31,7 @@ type takeoverFacts struct {
 	tail          *restore.Summary // the snapshot log after the last commit; nil if it has not been read
 
 	inputFacts // the primary input
-	further    []inputFacts
+	secondary  []inputFacts
 }
 
 // inputFacts describes one partition of one input.
@@ -44,7 +44,7 @@ type inputFacts struct {
 
 // inputs returns the facts of all inputs, the primary one first.
 func (f *takeoverFacts) inputs() []inputFacts {
-	return append([]inputFacts{f.inputFacts}, f.further...)
+	return append([]inputFacts{f.inputFacts}, f.secondary...)
 }
 
 // hasNoSnapshots reports whether the partition is known to hold no snapshot.
@@ -60,7 +60,7 @@ type inputCheck struct {
 	Agreement
 	commit     wire.Commit
 	meta       format.Metadata
-	ours       bool   // this library made the commit
+	byLibrary  bool   // this library made the commit
 	consumed   bool   // the commit of another input shows that the service consumed this one
 	added      bool   // a secondary input that the previous owner did not consume
 	recordedID string // the input's topic ID according to the commits
@@ -70,7 +70,7 @@ type inputCheck struct {
 
 // checks prepares the check of each input, the primary one first.
 func (f *takeoverFacts) checks() []*inputCheck {
-	seen := cmp.Or(f.scanned, &restore.Unscanned)
+	summary := cmp.Or(f.scanned, &restore.Unscanned)
 	var all []*inputCheck
 	for i, in := range f.inputs() {
 		c := &inputCheck{commit: in.committed, Agreement: Agreement{
@@ -79,12 +79,12 @@ func (f *takeoverFacts) checks() []*inputCheck {
 			Start: f.snapshots.Start, End: f.snapshots.End, VouchedEnd: offsets.NoPosition, InputID: in.inputID, SnapshotsID: f.snapshotID,
 		}}
 		all = append(all, c)
-		stored := seen.OfInput(i, in.input)
+		stored := summary.OfInput(i, in.input)
 		c.Committable, c.Source, c.SourceID, c.streamTime = stored.Committable, stored.Source, stored.ID, stored.StreamTime
-		c.meta, c.ours = format.ParseMetadata(in.committed.Metadata)
+		c.meta, c.byLibrary = format.ParseMetadata(in.committed.Metadata)
 		c.recordedID = c.meta.Input
 		if i == 0 {
-			if c.ours {
+			if c.byLibrary {
 				c.VouchedEnd = c.meta.End
 			}
 			c.Foreign = f.foreignSnapshots(c.VouchedEnd)
@@ -92,16 +92,16 @@ func (f *takeoverFacts) checks() []*inputCheck {
 		}
 		primary := all[0]
 		c.Foreign = primary.Foreign
-		c.ours = c.meta.Primary != ""
+		c.byLibrary = c.meta.Primary != ""
 		c.recordedID = cmp.Or(primary.meta.IDOf(in.input), c.recordedID)
 		c.consumed = slices.Contains(primary.meta.Secondary, in.input)
-		primary.consumed = primary.consumed || c.ours
-		if primary.ours || primary.meta.Owner != "" {
+		primary.consumed = primary.consumed || c.byLibrary
+		if primary.byLibrary || primary.meta.Owner != "" {
 			c.added = !c.consumed
 			continue
 		}
 		// Snapshots of this library name every input. Those of another program may contain any.
-		c.added = !c.ours && primary.Committable >= 0 && c.Committable < 0 && c.Foreign == 0
+		c.added = !c.byLibrary && primary.Committable >= 0 && c.Committable < 0 && c.Foreign == 0
 		if c.meta.PrimaryEnd > 0 {
 			c.VouchedEnd = c.meta.PrimaryEnd
 		}
@@ -112,11 +112,11 @@ func (f *takeoverFacts) checks() []*inputCheck {
 // foreignSnapshots counts the snapshots that another program wrote after this library's last commit,
 // or after its last snapshot if recordedEnd is unknown.
 func (f *takeoverFacts) foreignSnapshots(recordedEnd int64) int64 {
-	seen := cmp.Or(f.scanned, f.tail, &restore.Unscanned)
-	if seen.LastForeign < recordedEnd || recordedEnd < 0 && seen.Committable < 0 {
+	summary := cmp.Or(f.scanned, f.tail, &restore.Unscanned)
+	if summary.LastForeign < recordedEnd || recordedEnd < 0 && summary.Committable < 0 {
 		return 0
 	}
-	return seen.Foreign
+	return summary.Foreign
 }
 
 // plan is the decision of reconcile.
@@ -139,12 +139,12 @@ type finding struct {
 }
 
 // mismatchRefusal is the error of a takeover that the choice Refuse has stopped.
-type refusal struct {
+type mismatchRefusal struct {
 	error
 	facts takeoverFacts // the facts that led to the refusal, for recheckMismatch
 }
 
-func (r *refusal) Unwrap() error { return r.error }
+func (r *mismatchRefusal) Unwrap() error { return r.error }
 
 // reconciler collects the findings of one call of reconcile.
 type reconciler struct {
@@ -169,7 +169,7 @@ type reconciler struct {
 func reconcile(f takeoverFacts, choice func(Mismatch) Choice) plan {
 	r := &reconciler{takeoverFacts: &f, choice: choice, checks: f.checks()}
 	primary := r.checks[0]
-	if primary.meta.Rebuilding || !primary.ours && f.scanned != nil && f.scanned.Partial {
+	if primary.meta.Rebuilding || !primary.byLibrary && f.scanned != nil && f.scanned.Partial {
 		r.report(RebuildInterrupted, primary) // the snapshots are partly deleted, so the other checks do not apply
 		return r.finish()
 	}
@@ -177,8 +177,8 @@ func reconcile(f takeoverFacts, choice func(Mismatch) Choice) plan {
 		r.checkCommit(c)
 	}
 	// Recover checks source offsets too, but too late for these two choices.
-	early := choice(SourceAboveInput) == Rebuild || choice(SourceAboveInput) == Refuse
-	if (r.needScan || early || r.has(Resume)) && f.isUnscanned() {
+	checkSourcesNow := choice(SourceAboveInput) == Rebuild || choice(SourceAboveInput) == Refuse
+	if (r.needScan || checkSourcesNow || r.hasChoice(Resume)) && f.isUnscanned() {
 		return plan{needScan: true}
 	}
 	r.needScan = false
@@ -208,7 +208,7 @@ func isSourceAbove(source, inputEnd int64) bool { return source > 0 && source >=
 // report records a mismatch of an input and returns the choice for it.
 func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
 	choice := r.choice(m)
-	if _, held := format.HeldFrom(c.Metadata); held && m == SnapshotsTruncated && choice != Refuse {
+	if _, repartitioning := format.HeldFrom(c.Metadata); repartitioning && m == SnapshotsTruncated && choice != Refuse {
 		choice = Fail // a repartition may have moved only some of the snapshots
 	}
 	r.findings = append(r.findings, finding{&MismatchError{m, c.Agreement}, choice})
@@ -218,27 +218,27 @@ func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
 		for _, other := range r.checks {
 			// Without the primary input's commit, an earlier release's secondary commit cannot show
 			// that the snapshots are complete.
-			unverifiable := c == r.checks[0] && other.ours && other.VouchedEnd < 0 && !r.hasNoSnapshots()
+			unverifiable := c == r.checks[0] && other.byLibrary && other.VouchedEnd < 0 && !r.hasNoSnapshots()
 			other.rewind = other.rewind || other == c || lost || unverifiable
 		}
 	}
 	return choice
 }
 
-func (r *reconciler) has(c Choice) bool {
+func (r *reconciler) hasChoice(c Choice) bool {
 	return slices.ContainsFunc(r.findings, func(f finding) bool { return f.choice == c })
 }
 
 // checkCommit compares an input's commit with the input topic and the snapshots.
 func (r *reconciler) checkCommit(c *inputCheck) {
 	recreated := format.TopicIDsDiffer(c.recordedID, c.InputID)
-	if recreated && r.report(InputRecreated, c) != Accept && !c.ours {
+	if recreated && r.report(InputRecreated, c) != Accept && !c.byLibrary {
 		return // the offsets belong to different topics and cannot be compared
 	}
-	if c.ours && !r.stateless {
+	if c.byLibrary && !r.stateless {
 		r.checkSnapshotLog(c)
 	}
-	if c.ours || c.added {
+	if c.byLibrary || c.added {
 		return
 	}
 	if r.isUnscanned() {
@@ -272,7 +272,7 @@ func (r *reconciler) checkOffsetSetByTool(c *inputCheck) {
 
 // isAhead reports whether a tool has set the offset past the highest committable offset.
 func (c *inputCheck) isAhead() bool {
-	return !c.ours && c.Committable >= 0 && c.Committed > c.Committable
+	return !c.byLibrary && c.Committable >= 0 && c.Committed > c.Committable
 }
 
 // checkSnapshotLog verifies that the snapshot log still holds the range that a commit recorded.
@@ -293,41 +293,41 @@ func (r *reconciler) checkSnapshotLog(c *inputCheck) {
 
 // chooseResume adds an input's resume offset to the plan and checks that the input log has it.
 func (r *reconciler) chooseResume(c *inputCheck) {
-	at, from, streamTime := offsets.Position{Offset: c.commit.Offset, Epoch: c.commit.Epoch}, fromCommit, c.streamTime
+	position, from, streamTime := offsets.Position{Offset: c.commit.Offset, Epoch: c.commit.Epoch}, fromCommit, c.streamTime
 	switch {
 	case c.rewind && c.Committable >= 0:
-		at, from = offsets.Position{Offset: c.Committable, Epoch: wire.NoEpoch}, fromSnapshots
-	case c.rewind && !c.added && (c.ours || c.consumed || r.hasNoSnapshots()): // no snapshot accounts for any event
-		at, from = offsets.Position{Offset: c.InputStart, Epoch: wire.NoEpoch}, fromStart
+		position, from = offsets.Position{Offset: c.Committable, Epoch: wire.NoEpoch}, fromSnapshots
+	case c.rewind && !c.added && (c.byLibrary || c.consumed || r.hasNoSnapshots()): // no snapshot accounts for any event
+		position, from = offsets.Position{Offset: c.InputStart, Epoch: wire.NoEpoch}, fromStart
 	case c.Committed < 0:
-		at, from = offsets.Position{Offset: offsets.NoPosition, Epoch: wire.NoEpoch}, fromPolicy
+		position, from = offsets.Position{Offset: offsets.NoPosition, Epoch: wire.NoEpoch}, fromPolicy
 	default:
 		streamTime = max(streamTime, c.meta.StreamTime)
 	}
 	resuming := *c
-	resuming.Committed = at.Offset
+	resuming.Committed = position.Offset
 	switch {
-	case r.has(Rebuild) || at.Offset < 0:
-	case at.Offset < c.InputStart:
+	case r.hasChoice(Rebuild) || position.Offset < 0:
+	case position.Offset < c.InputStart:
 		if r.report(OffsetBelowInput, &resuming) == Accept {
-			at = offsets.Position{Offset: c.InputStart, Epoch: wire.NoEpoch}
+			position = offsets.Position{Offset: c.InputStart, Epoch: wire.NoEpoch}
 		}
-	case at.Offset > c.InputEnd:
+	case position.Offset > c.InputEnd:
 		r.report(OffsetAboveInput, &resuming)
 	}
-	r.resume, r.streamTimes, r.from = append(r.resume, at), append(r.streamTimes, streamTime), cmp.Or(r.from, from)
+	r.resume, r.streamTimes, r.from = append(r.resume, position), append(r.streamTimes, streamTime), cmp.Or(r.from, from)
 }
 
 // exposedToForeignSnapshots returns an input with unprocessed events that the snapshots of another
 // program could already contain, or nil. Offsets that were moved ahead with those snapshots are the
 // other program's own, and OffsetAhead decides about them.
 func (r *reconciler) exposedToForeignSnapshots() *inputCheck {
-	if r.stateless || r.snapshotsLost || r.has(Rebuild) || r.has(Fail) || r.has(Refuse) {
+	if r.stateless || r.snapshotsLost || r.hasChoice(Rebuild) || r.hasChoice(Fail) || r.hasChoice(Refuse) {
 		return nil
 	}
 	movedAhead := slices.ContainsFunc(r.checks, (*inputCheck).isAhead)
 	for i, c := range r.checks {
-		setByOtherProgram := movedAhead && !c.ours && !c.rewind && c.Committed >= max(c.Committable, 0)
+		setByOtherProgram := movedAhead && !c.byLibrary && !c.rewind && c.Committed >= max(c.Committable, 0)
 		if !setByOtherProgram && max(r.resume[i].Offset, c.InputStart) < c.InputEnd {
 			return c
 		}
@@ -337,16 +337,16 @@ func (r *reconciler) exposedToForeignSnapshots() *inputCheck {
 
 // finish applies the choices that affect the whole partition.
 func (r *reconciler) finish() plan {
-	if r.has(Rebuild) {
+	if r.hasChoice(Rebuild) {
 		r.rebuild, r.from, r.resume, r.streamTimes = true, fromStart, nil, make([]int64, len(r.checks))
 		for _, c := range r.checks {
 			r.resume = append(r.resume, offsets.Position{Offset: c.InputStart, Epoch: wire.NoEpoch})
 		}
 	}
-	if r.has(Fail) {
+	if r.hasChoice(Fail) {
 		r.err = r.join(Fail)
-	} else if r.has(Refuse) {
-		r.err = &refusal{r.join(Refuse), *r.takeoverFacts}
+	} else if r.hasChoice(Refuse) {
+		r.err = &mismatchRefusal{r.join(Refuse), *r.takeoverFacts}
 	}
 	return r.plan
 }
@@ -421,14 +421,14 @@ func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
 	if len(partitions) == 0 {
 		partitions = listed[i.Input].Partitions.Numbers()
 	}
-	state := wire.Topic{Name: i.Snapshots, ID: listed[i.Snapshots].ID}
+	snapshotTopic := wire.Topic{Name: i.Snapshots, ID: listed[i.Snapshots].ID}
 	var found []Inspection
 	for _, id := range partitions {
-		one, err := i.partition(ctx, listed[i.Input], state, id)
+		inspection, err := i.inspectPartition(ctx, listed[i.Input], snapshotTopic, id)
 		if err != nil {
 			return found, fmt.Errorf("persistence: inspecting partition %d of %s and %s: %w", id, i.Input, i.Snapshots, err)
 		}
-		found = append(found, one)
+		found = append(found, inspection)
 	}
 	return found, nil
 }
@@ -440,7 +440,7 @@ func Inspect(ctx context.Context, cl *kgo.Client, group, input, snapshots string
 }
 
 // inspectPartition collects the facts of one partition and reconciles them.
-func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots wire.Topic, partition int32) (Inspection, error) {
+func (i Inspector) inspectPartition(ctx context.Context, in kadm.TopicDetail, snapshots wire.Topic, partition int32) (Inspection, error) {
 	input := wire.Topic{Name: i.Input, ID: in.ID}
 	facts := takeoverFacts{inputFacts: inputFacts{input: input.Name, inputID: format.TopicID(input.ID)}, snapshotTopic: snapshots.Name, partition: partition, snapshotID: format.TopicID(snapshots.ID)}
 	list := wire.NewLister(i.Client)
@@ -454,16 +454,16 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
 		return Inspection{}, err
 	}
-	r := newReading(i.Client, snapshots, partition, i.StallTimeout, slog.New(slog.DiscardHandler))
-	seen, err := r.Scan(ctx, facts.snapshots.End)
+	r := newStandaloneReader(i.Client, snapshots, partition, i.StallTimeout, slog.New(slog.DiscardHandler))
+	summary, err := r.Scan(ctx, facts.snapshots.End)
 	if err != nil {
 		return Inspection{}, err
 	}
-	facts.scanned = &seen
-	if err := topics.CheckPrimary([]wire.Topic{input}, seen, false); err != nil {
+	facts.scanned = &summary
+	if err := topics.CheckPrimary([]wire.Topic{input}, summary, false); err != nil {
 		return Inspection{}, err
 	}
-	if facts.further, err = i.secondaryInputs(ctx, list, facts); err != nil {
+	if facts.secondary, err = i.secondaryInputs(ctx, list, facts); err != nil {
 		return Inspection{}, err
 	}
 	// Read the bounds again. The log end recorded in the commit includes the transaction's marker, which
@@ -477,7 +477,7 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 	}
 	facts.inputLog = topics.LimitToTruncation(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
 	found := Inspection{Agreement: facts.checks()[0].Agreement, Snapshots: Recovered(r.Info)}
-	for _, f := range reconcile(facts, mistrust).findings {
+	for _, f := range reconcile(facts, alwaysFail).findings {
 		found.Mismatches, found.Errors = append(found.Mismatches, f.Mismatch), append(found.Errors, f.MismatchError)
 	}
 	return found, nil
@@ -486,9 +486,9 @@ func (i Inspector) partition(ctx context.Context, in kadm.TopicDetail, snapshots
 // secondaryInputs looks up the secondary inputs that the last commit names or, without a commit of this
 // library, the newest snapshots.
 func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts takeoverFacts) (all []inputFacts, err error) {
-	meta, ours := format.ParseMetadata(facts.committed.Metadata)
+	meta, byLibrary := format.ParseMetadata(facts.committed.Metadata)
 	names := meta.Secondary
-	if !ours {
+	if !byLibrary {
 		names = slices.Sorted(maps.Keys(facts.scanned.NewestSecondary))
 	}
 	for _, name := range names {
@@ -511,4 +511,4 @@ func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts 
 }
 
 // alwaysFail chooses Fail for every mismatch, so that no repair hides a later finding.
-func mistrust(Mismatch) Choice { return Fail }
+func alwaysFail(Mismatch) Choice { return Fail }

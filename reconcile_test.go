@@ -12,8 +12,8 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// agreeing are the facts of a takeover at which all is well.
-func agreeing() takeoverFacts {
+// consistentFacts are the facts of a takeover at which all is well.
+func consistentFacts() takeoverFacts {
 	return takeoverFacts{
 		snapshotTopic: "orders-state", partition: 3, snapshotID: "kept",
 		inputFacts: inputFacts{
@@ -342,7 +342,7 @@ func TestTakeoversAgree(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := agreeing()
+			f := consistentFacts()
 			if c.change != nil {
 				c.change(&f)
 			}
@@ -367,7 +367,7 @@ func TestTakeoversAgree(t *testing.T) {
 			require.Equal(t, c.want.found, found)
 			if c.want.fails {
 				require.Error(t, got.err)
-				var alone *refusal
+				var alone *mismatchRefusal
 				require.Equal(t, c.want.refused, errors.As(got.err, &alone))
 				return
 			}
@@ -425,9 +425,9 @@ func TestFurtherInputsAgree(t *testing.T) {
 		"the group has lost all offsets before it was added": {first: none, further: none, scanned: seen(nil), resume: []offsets.Position{{Offset: 30, Epoch: -1}, {Offset: -1, Epoch: -1}}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := agreeing()
+			f := consistentFacts()
 			f.committed, f.scanned = c.first, c.scanned
-			f.further = []inputFacts{{input: "profiles", committed: c.further, inputID: "there", inputLog: wire.Span{Start: 2, End: 20}}}
+			f.secondary = []inputFacts{{input: "profiles", committed: c.further, inputID: "there", inputLog: wire.Span{Start: 2, End: 20}}}
 			var cfg config
 			for m, choice := range c.choices {
 				cfg.onMismatch = append(cfg.onMismatch, mismatchChoice{m, choice})
@@ -449,7 +449,7 @@ func TestFurtherInputsAgree(t *testing.T) {
 
 // A takeover that fails over several names all of them.
 func TestAllMismatchesAreReportedTogether(t *testing.T) {
-	f := agreeing()
+	f := consistentFacts()
 	f.inputID, f.inputLog, f.snapshots.End = "there", wire.Span{Start: 0, End: 3}, 20
 	err := reconcile(f, new(config).choice).err
 	for _, m := range []Mismatch{InputRecreated, SnapshotsTruncated, OffsetAboveInput} {

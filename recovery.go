@@ -53,29 +53,29 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 	if p.m.cfg.stateless {
 		return Recovered{}, fmt.Errorf("persistence: Recover: %w", ErrStateless)
 	}
-	if err := p.giveUpReason(); err != nil {
+	if err := p.releaseReason(); err != nil {
 		return Recovered{}, err
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(p.takeoverCtx, func() { cancel(context.Cause(p.takeoverCtx)) })()
 
-	seen := restore.Unscanned
-	r := p.newRecovery()
+	summary := restore.Unscanned
+	r := p.newSnapshotReader()
 	r.Keep = restore.KeepCopies
 	if p.m.cfg.uncopied {
 		r.Keep = restore.KeepSlices
 	}
 	err := r.RunVerified(ctx, p.m.topics.TombstoneRetention, func(rec *kgo.Record) error {
-		before := seen.Rebuild
-		user, source := seen.Add(rec)
-		if seen.Rebuild && !before {
+		wasRebuild := summary.Rebuild
+		headers, source := summary.Add(rec)
+		if summary.Rebuild && !wasRebuild {
 			forget() // source offsets from before the rebuild would make the fold skip the replay
 		}
-		return each(Snapshot{Key: rec.Key, Value: rec.Value, SourceOffset: source, Headers: user, LogOffset: rec.Offset, Timestamp: rec.Timestamp})
-	}, func() { seen = restore.Unscanned; forget() })
+		return each(Snapshot{Key: rec.Key, Value: rec.Value, SourceOffset: source, Headers: headers, LogOffset: rec.Offset, Timestamp: rec.Timestamp})
+	}, func() { summary = restore.Unscanned; forget() })
 	if err == nil {
-		err = p.checkRecovered(ctx, &seen)
+		err = p.checkRecovered(ctx, &summary)
 	}
 	if err != nil {
 		r.Publish(err)
@@ -116,11 +116,11 @@ func (p *Partition) snapshotsEnd() int64 {
 
 // newSnapshotReader returns a reader for the partition's snapshots. It observes the module's
 // recovery limits, and reports its progress to Health and Trace.
-func (p *Partition) newRecovery() *restore.Reader {
+func (p *Partition) newSnapshotReader() *restore.Reader {
 	m := p.m
 	return &restore.Reader{Config: restore.Config{
 		Client: m.reader, List: m.topics.List, Topic: m.topics.Snapshot, Partition: p.id, KnownEnd: p.snapshotsEnd(), StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes,
-		Slots: m.recoveries, Pool: m.readers, Log: p.log, OnUpdate: func(i *restore.Progress) { p.recovery.Store((*RecoveryInfo)(i)) },
+		Slots: m.recoverySlots, Pool: m.readers, Log: p.log, OnUpdate: func(i *restore.Progress) { p.recovery.Store((*RecoveryInfo)(i)) },
 		Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError,
 			Started:  func(i restore.Progress) { m.cfg.trace.RecoveryStarted(RecoveryInfo(i)) },
 			Progress: func(i restore.Progress) { m.cfg.trace.RecoveryProgress(RecoveryInfo(i)) },
@@ -131,7 +131,7 @@ func (p *Partition) newRecovery() *restore.Reader {
 
 // newStandaloneReader returns a snapshot reader that is not tied to an ownership. cl must not be
 // consuming. A stallTimeout of 0 selects the default.
-func newReading(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *restore.Reader {
+func newStandaloneReader(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *restore.Reader {
 	d := defaults()
 	return &restore.Reader{Config: restore.Config{
 		Client: cl, List: wire.NewLister(cl), Topic: topic, Partition: partition, StallTimeout: cmp.Or(stallTimeout, d.stallTimeout), FetchBytes: d.fetchBytes,
@@ -141,18 +141,18 @@ func newReading(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout 
 
 // checkRecovered restores each input's stream time from the recovered snapshots, in case the last
 // commit had none, and verifies that their source offsets lie within the input logs.
-func (p *Partition) checkRecovered(ctx context.Context, seen *restore.Summary) error {
+func (p *Partition) checkRecovered(ctx context.Context, summary *restore.Summary) error {
 	timeout := p.m.cfg.stallTimeout
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("all snapshots were read, but listing the input's end offset timed out after %v (RecoveryStallTimeout)", timeout))
 	defer cancel()
 	for i, in := range p.inputs.All {
-		stored := seen.OfInput(i, in.Topic.Name)
+		stored := summary.OfInput(i, in.Topic.Name)
 		in.Offsets.StreamTime.Raise(0, stored.StreamTime)
 		if !isSourceAbove(stored.Source, in.End) {
 			continue
 		}
 		var log wire.Span // the log may have grown since the takeover
-		err := p.rideOut(ctx, "looking up the input log", func() (err error) {
+		err := p.retry(ctx, "looking up the input log", func() (err error) {
 			log, err = in.Topic.Span(ctx, p.id)
 			return err
 		})
@@ -271,8 +271,8 @@ func (s tableSink) Apply(partition int32, records []*kgo.Record) error {
 		case r.Value == nil && s.table.Remove != nil && slices.ContainsFunc(r.Headers, reserved):
 			s.table.Remove(partition, r.Key)
 		default:
-			user, source, _ := format.SplitHeaders(r.Headers)
-			if err := s.table.Each(partition, Snapshot{Key: r.Key, Value: r.Value, SourceOffset: source, Headers: user, LogOffset: r.Offset, Timestamp: r.Timestamp}); err != nil {
+			headers, source, _ := format.SplitHeaders(r.Headers)
+			if err := s.table.Each(partition, Snapshot{Key: r.Key, Value: r.Value, SourceOffset: source, Headers: headers, LogOffset: r.Offset, Timestamp: r.Timestamp}); err != nil {
 				return err
 			}
 		}

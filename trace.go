@@ -51,26 +51,26 @@ type Trace struct {
 
 // merge returns a Trace that calls t's hooks and then u's. No field of the result is nil, so callers
 // need no nil checks.
-func (t Trace) and(u Trace) Trace {
+func (t Trace) merge(u Trace) Trace {
 	return Trace{
-		TakenOver:        both(t.TakenOver, u.TakenOver),
-		Mismatch:         both(t.Mismatch, u.Mismatch),
-		GivenUp:          both(t.GivenUp, u.GivenUp),
-		RecoveryStarted:  both(t.RecoveryStarted, u.RecoveryStarted),
-		RecoveryProgress: both(t.RecoveryProgress, u.RecoveryProgress),
-		RecoveryDone:     both(t.RecoveryDone, u.RecoveryDone),
-		Transaction:      both(t.Transaction, u.Transaction),
-		FenceSurvived:    both(t.FenceSurvived, u.FenceSurvived),
-		Fenced:           both(t.Fenced, u.Fenced),
-		HandlerStuck:     both(t.HandlerStuck, u.HandlerStuck),
-		ProducerRenewed:  both(t.ProducerRenewed, u.ProducerRenewed),
-		OffsetsCommitted: both(t.OffsetsCommitted, u.OffsetsCommitted),
-		MergeWaitExpired: both(t.MergeWaitExpired, u.MergeWaitExpired),
+		TakenOver:        chainHooks(t.TakenOver, u.TakenOver),
+		Mismatch:         chainHooks(t.Mismatch, u.Mismatch),
+		GivenUp:          chainHooks(t.GivenUp, u.GivenUp),
+		RecoveryStarted:  chainHooks(t.RecoveryStarted, u.RecoveryStarted),
+		RecoveryProgress: chainHooks(t.RecoveryProgress, u.RecoveryProgress),
+		RecoveryDone:     chainHooks(t.RecoveryDone, u.RecoveryDone),
+		Transaction:      chainHooks(t.Transaction, u.Transaction),
+		FenceSurvived:    chainHooks(t.FenceSurvived, u.FenceSurvived),
+		Fenced:           chainHooks(t.Fenced, u.Fenced),
+		HandlerStuck:     chainHooks(t.HandlerStuck, u.HandlerStuck),
+		ProducerRenewed:  chainHooks(t.ProducerRenewed, u.ProducerRenewed),
+		OffsetsCommitted: chainHooks(t.OffsetsCommitted, u.OffsetsCommitted),
+		MergeWaitExpired: chainHooks(t.MergeWaitExpired, u.MergeWaitExpired),
 	}
 }
 
 // chainHooks returns a non-nil function that calls first and then second. Either may be nil.
-func both[T any](first, second func(T)) func(T) {
+func chainHooks[T any](first, second func(T)) func(T) {
 	switch {
 	case first == nil && second == nil:
 		return func(T) {}
@@ -79,9 +79,9 @@ func both[T any](first, second func(T)) func(T) {
 	case second == nil:
 		return first
 	}
-	return func(told T) {
-		first(told)
-		second(told)
+	return func(info T) {
+		first(info)
+		second(info)
 	}
 }
 
@@ -92,7 +92,7 @@ func (m *Module) Follow(t Trace) error {
 	if m.mu.handler != nil {
 		return errors.New("persistence: cannot add a trace after Run; call AddTrace or Follow before Run")
 	}
-	m.cfg.trace = m.cfg.trace.and(t)
+	m.cfg.trace = m.cfg.trace.merge(t)
 	return nil
 }
 

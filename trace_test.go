@@ -12,7 +12,7 @@ func TestTracesAreToldTogether(t *testing.T) {
 	follower := func(name string) Trace {
 		return Trace{GivenUp: func(GiveUpInfo) { told = append(told, name) }}
 	}
-	v := reflect.ValueOf(follower("first").and(Trace{}).and(follower("second")))
+	v := reflect.ValueOf(follower("first").merge(Trace{}).merge(follower("second")))
 	for i := range v.NumField() {
 		require.False(t, v.Field(i).IsNil(), v.Type().Field(i).Name)
 		v.Field(i).Call([]reflect.Value{reflect.Zero(v.Field(i).Type().In(0))})
