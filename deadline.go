@@ -38,24 +38,6 @@ func (e *RecoveryStalledError) Error() string {
 
 func (e *RecoveryStalledError) Unwrap() error { return e.Cause }
 
-// warnIfBlocked logs why a recovery is waiting, unless the partition has become readable.
-func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
-	if d := newDiagnosis(f); d.Condition != Readable {
-		log.Warn("recovery is waiting for the snapshot partition to become readable", "target", f.Target,
-			"last_stable_offset", d.LastStableOffset, "waits_at_most", timeout, "condition", d.Condition, "diagnosis", d)
-	}
-}
-
-// newStalledError returns a *RecoveryStalledError with a diagnosis of the facts.
-func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, cause error) error {
-	d := newDiagnosis(f)
-	if d.Condition == Readable {
-		d.Condition = ConditionUnknown
-		d.Finding += " now; the cause of the stall is unknown"
-	}
-	return &RecoveryStalledError{Topic: f.Topic, Partition: f.Partition, Target: f.Target, Position: position, Stalled: stalled, Diagnosis: d, Cause: cause}
-}
-
 // StuckChoice selects what [HandlerTimeout] does about a stuck handler.
 type StuckChoice int
 
@@ -95,6 +77,39 @@ func (e *HandlerStuckError) Error() string {
 		"take a goroutine dump (SIGQUIT or net/http/pprof) to see where it is blocked", e.Partition, e.Topic, detail)
 }
 
+// Watch extends [HandlerTimeout] to work that the handler runs in the background. Without it, a
+// handler that keeps polling looks healthy even if its workers are stuck.
+//
+// oldest returns the start time and a description of the oldest work item in progress, such as
+// "folding event 12", or the zero time if there is none. stuck, which may be nil, is called once for
+// each item that exceeds the timeout, so that the handler can continue without it. An item is
+// identified by its start time and description, so consecutive stuck items are each reported.
+//
+// Both functions are called sequentially from another goroutine and must not block. They are not
+// called without HandlerTimeout, or while the partition is being released. Call Watch at most once
+// per handle, before the first Poll.
+func (p *Partition) Watch(oldest func() (since time.Time, description string), stuck func(since time.Time)) {
+	p.workMonitor.Store(&workMonitor{oldest, stuck})
+}
+
+// warnIfBlocked logs why a recovery is waiting, unless the partition has become readable.
+func warnIfBlocked(log *slog.Logger, f diagnose.Facts, timeout time.Duration) {
+	if d := newDiagnosis(f); d.Condition != Readable {
+		log.Warn("recovery is waiting for the snapshot partition to become readable", "target", f.Target,
+			"last_stable_offset", d.LastStableOffset, "waits_at_most", timeout, "condition", d.Condition, "diagnosis", d)
+	}
+}
+
+// newStalledError returns a *RecoveryStalledError with a diagnosis of the facts.
+func newStalledError(f diagnose.Facts, position int64, stalled time.Duration, cause error) error {
+	d := newDiagnosis(f)
+	if d.Condition == Readable {
+		d.Condition = ConditionUnknown
+		d.Finding += " now; the cause of the stall is unknown"
+	}
+	return &RecoveryStalledError{Topic: f.Topic, Partition: f.Partition, Target: f.Target, Position: position, Stalled: stalled, Diagnosis: d, Cause: cause}
+}
+
 // workItem identifies one unit of a handler's background work.
 type workItem struct {
 	since       time.Time // start time; zero if no work is in progress
@@ -109,21 +124,6 @@ func (p workItem) equal(other workItem) bool {
 type workMonitor struct {
 	oldest func() (time.Time, string)
 	stuck  func(time.Time)
-}
-
-// Watch extends [HandlerTimeout] to work that the handler runs in the background. Without it, a
-// handler that keeps polling looks healthy even if its workers are stuck.
-//
-// oldest returns the start time and a description of the oldest work item in progress, such as
-// "folding event 12", or the zero time if there is none. stuck, which may be nil, is called once for
-// each item that exceeds the timeout, so that the handler can continue without it. An item is
-// identified by its start time and description, so consecutive stuck items are each reported.
-//
-// Both functions are called sequentially from another goroutine and must not block. They are not
-// called without HandlerTimeout, or while the partition is being released. Call Watch at most once
-// per handle, before the first Poll.
-func (p *Partition) Watch(oldest func() (since time.Time, description string), stuck func(since time.Time)) {
-	p.workMonitor.Store(&workMonitor{oldest, stuck})
 }
 
 // progressSample is the watchdog's view of a handler at one moment.

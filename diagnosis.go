@@ -23,39 +23,50 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Condition classifies what prevents a snapshot partition from being read up to its high watermark.
-type Condition int
-
-const (
-	// ConditionUnknown means that the cause could not be determined. Diagnosis.Notes lists the lookups
-	// that failed.
-	ConditionUnknown Condition = iota
-	// Readable means that nothing blocks the partition.
-	Readable
-	// TransactionOpen means that an open transaction holds the last stable offset. If a coordinator
-	// knows the transaction, it ends at its timeout at the latest. Diagnosis.Notes says so if this
-	// client could not verify that.
-	TransactionOpen
-	// TransactionHanging means that the partition has an open transaction that no coordinator will end.
-	// It needs an operator.
-	TransactionHanging
-	// LogTruncated means that the log has lost records below the target offset.
-	LogTruncated
-	// LeaderUnreachable means that the partition has no leader, or that the leader does not respond.
-	LeaderUnreachable
-)
-
-var conditionNames = [...]string{"unknown", "readable", "transaction open", "transaction hanging", "log truncated", "leader unreachable"}
-
-func (c Condition) String() string {
-	if c < 0 || int(c) >= len(conditionNames) {
-		return fmt.Sprintf("Condition(%d)", int(c))
+// Diagnose asks the brokers what prevents the partitions of a snapshot topic from being read up to
+// their high watermarks. It returns one Diagnosis for each given partition, in order, or for all
+// partitions if none is given.
+//
+// Diagnose is read-only and needs no consumer group, so health endpoints and tools may call it at
+// any time. It blocks for a few requests to each broker, or for several seconds if brokers do not
+// respond. cl may be any client of the cluster, and is not closed.
+//
+// It needs the Read ACL on the topic and Describe on the transactional IDs that write to it. Lookups
+// that are denied appear in Diagnosis.Notes. A transaction that no coordinator lists is reported as
+// hanging only if the client would have seen an active one, which requires Describe on the cluster,
+// on topic __transaction_state and on all transactional IDs.
+//
+// Diagnose returns an error only if the topic cannot be looked up, the topic or a given partition
+// does not exist, or ctx is canceled.
+func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...int32) ([]Diagnosis, error) {
+	metadata, err := diagnose.DescribeTopic(ctx, cl, topic)
+	if err != nil {
+		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, err)
 	}
-	return conditionNames[c]
+	if len(partitions) == 0 {
+		partitions = slices.Sorted(maps.Keys(metadata.Partitions))
+	}
+	for _, id := range partitions {
+		if _, ok := metadata.Partitions[id]; !ok {
+			return nil, fmt.Errorf("persistence: diagnosing topic %s: it has no partition %d, only 0 to %d", topic, id, len(metadata.Partitions)-1)
+		}
+	}
+	diagnoses := make([]Diagnosis, len(partitions))
+	var wg sync.WaitGroup
+	slots := make(chan struct{}, maxConcurrentDiagnoses)
+	for i, id := range partitions {
+		slots <- struct{}{}
+		wg.Go(func() {
+			diagnoses[i] = newDiagnosis(diagnose.Collect(ctx, cl, topic, id, offsets.NoPosition, wire.NoEpoch))
+			<-slots
+		})
+	}
+	wg.Wait()
+	if ctx.Err() != nil {
+		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, context.Cause(ctx))
+	}
+	return diagnoses, nil
 }
-
-// MarshalText encodes the Condition as its String value.
-func (c Condition) MarshalText() ([]byte, error) { return []byte(c.String()), nil }
 
 // Diagnosis explains whether one partition of a snapshot topic can be read to its end, and what to
 // do if it cannot. A number that could not be looked up is -1, and Notes gives the reason.
@@ -112,6 +123,40 @@ func (d Diagnosis) String() string {
 	return b.String()
 }
 
+// Condition classifies what prevents a snapshot partition from being read up to its high watermark.
+type Condition int
+
+const (
+	// ConditionUnknown means that the cause could not be determined. Diagnosis.Notes lists the lookups
+	// that failed.
+	ConditionUnknown Condition = iota
+	// Readable means that nothing blocks the partition.
+	Readable
+	// TransactionOpen means that an open transaction holds the last stable offset. If a coordinator
+	// knows the transaction, it ends at its timeout at the latest. Diagnosis.Notes says so if this
+	// client could not verify that.
+	TransactionOpen
+	// TransactionHanging means that the partition has an open transaction that no coordinator will end.
+	// It needs an operator.
+	TransactionHanging
+	// LogTruncated means that the log has lost records below the target offset.
+	LogTruncated
+	// LeaderUnreachable means that the partition has no leader, or that the leader does not respond.
+	LeaderUnreachable
+)
+
+var conditionNames = [...]string{"unknown", "readable", "transaction open", "transaction hanging", "log truncated", "leader unreachable"}
+
+func (c Condition) String() string {
+	if c < 0 || int(c) >= len(conditionNames) {
+		return fmt.Sprintf("Condition(%d)", int(c))
+	}
+	return conditionNames[c]
+}
+
+// MarshalText encodes the Condition as its String value.
+func (c Condition) MarshalText() ([]byte, error) { return []byte(c.String()), nil }
+
 // OpenTransaction is a transaction that is open on a partition.
 type OpenTransaction struct {
 	// These fields come from the partition's leader (DescribeProducers, KIP-664).
@@ -135,12 +180,6 @@ type OpenTransaction struct {
 	Hanging bool `json:"hanging"`
 }
 
-// awaitsMarkers reports whether the transaction is committed or aborted, but its markers are not all
-// written yet.
-func (t OpenTransaction) awaitsMarkers() bool {
-	return t.State == "PrepareCommit" || t.State == "PrepareAbort"
-}
-
 // Expires returns when the coordinator will abort the transaction for exceeding its timeout. It
 // returns the zero time if that is unknown, or if the transaction has ended and only its markers are
 // missing.
@@ -149,6 +188,12 @@ func (t OpenTransaction) Expires() time.Time {
 		return time.Time{}
 	}
 	return t.Started.Add(t.Timeout)
+}
+
+// awaitsMarkers reports whether the transaction is committed or aborted, but its markers are not all
+// written yet.
+func (t OpenTransaction) awaitsMarkers() bool {
+	return t.State == "PrepareCommit" || t.State == "PrepareAbort"
 }
 
 func (t OpenTransaction) describe(now time.Time) string {
@@ -288,51 +333,6 @@ func (d *Diagnosis) explainOpenTransaction(f diagnose.Facts) {
 		addCommand("list")
 		addCommand("find-hanging", partitionArgs...)
 	}
-}
-
-// Diagnose asks the brokers what prevents the partitions of a snapshot topic from being read up to
-// their high watermarks. It returns one Diagnosis for each given partition, in order, or for all
-// partitions if none is given.
-//
-// Diagnose is read-only and needs no consumer group, so health endpoints and tools may call it at
-// any time. It blocks for a few requests to each broker, or for several seconds if brokers do not
-// respond. cl may be any client of the cluster, and is not closed.
-//
-// It needs the Read ACL on the topic and Describe on the transactional IDs that write to it. Lookups
-// that are denied appear in Diagnosis.Notes. A transaction that no coordinator lists is reported as
-// hanging only if the client would have seen an active one, which requires Describe on the cluster,
-// on topic __transaction_state and on all transactional IDs.
-//
-// Diagnose returns an error only if the topic cannot be looked up, the topic or a given partition
-// does not exist, or ctx is canceled.
-func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...int32) ([]Diagnosis, error) {
-	metadata, err := diagnose.DescribeTopic(ctx, cl, topic)
-	if err != nil {
-		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, err)
-	}
-	if len(partitions) == 0 {
-		partitions = slices.Sorted(maps.Keys(metadata.Partitions))
-	}
-	for _, id := range partitions {
-		if _, ok := metadata.Partitions[id]; !ok {
-			return nil, fmt.Errorf("persistence: diagnosing topic %s: it has no partition %d, only 0 to %d", topic, id, len(metadata.Partitions)-1)
-		}
-	}
-	diagnoses := make([]Diagnosis, len(partitions))
-	var wg sync.WaitGroup
-	slots := make(chan struct{}, maxConcurrentDiagnoses)
-	for i, id := range partitions {
-		slots <- struct{}{}
-		wg.Go(func() {
-			diagnoses[i] = newDiagnosis(diagnose.Collect(ctx, cl, topic, id, offsets.NoPosition, wire.NoEpoch))
-			<-slots
-		})
-	}
-	wg.Wait()
-	if ctx.Err() != nil {
-		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, context.Cause(ctx))
-	}
-	return diagnoses, nil
 }
 
 // maxConcurrentDiagnoses limits how many partitions Diagnose examines at a time. Concurrency lets

@@ -77,6 +77,64 @@ type Batch struct {
 	Events []context.Context
 }
 
+// Write commits snapshots in one transaction, together with the offsets passed to
+// [Partition.Advance] so far. It blocks until the transaction has committed or failed. Concurrent
+// writes share a transaction (group commit), and the writes of one goroutine commit in order.
+//
+// The caller must not modify the snapshots or their bytes until Write returns. ctx limits only the
+// wait: if it is canceled while the transaction is in flight, Write returns [ErrUnknownOutcome], the
+// write may still commit, and the snapshots must never be modified again.
+//
+// Every error is a [*WriteError]. Unless it wraps ErrUnknownOutcome, nothing was written. The cause
+// is one of:
+//
+//   - [ErrRevoked], [ErrLost], [ErrFenced], [ErrClosed] or [ErrProducerConflict]: the
+//     ownership has ended.
+//   - A [*RefusedError]: some records can never be written, for example because of
+//     [ErrRecordTooLarge].
+//   - [ErrNotJoined], [ErrStateless] or ctx's error.
+//   - A broker error. The partition is still owned, so the handler may write again, or
+//     return the error to end Run.
+//
+// Broker errors that need an operator, such as a missing ACL, are returned at once, except that an
+// unknown or unauthorized output topic is retried for about 20 s. Other broker errors are retried
+// for [TransactionTimeout], or for about twice as long if the write was queued behind failing
+// writes.
+func (p *Partition) Write(ctx context.Context, snapshots ...Snapshot) error {
+	return p.Apply(ctx, Batch{Snapshots: snapshots})
+}
+
+// Delete removes a key by writing a tombstone. sourceOffset is the offset of the last event folded
+// into the key. Blocking, ownership of bytes and errors are as for [Partition.Write].
+func (p *Partition) Delete(ctx context.Context, key []byte, sourceOffset int64) error {
+	return p.Apply(ctx, Batch{Snapshots: []Snapshot{{Key: key, SourceOffset: sourceOffset}}})
+}
+
+// Apply commits a batch in one transaction: its snapshots, outputs and input offsets become visible
+// to read_committed consumers together or not at all. Blocking, ownership of bytes and errors are as
+// for [Partition.Write].
+//
+// A batch is never split across transactions, whatever its size. A batch with only Through commits
+// that offset. An empty batch sends nothing, but fails if the ownership has ended.
+func (p *Partition) Apply(ctx context.Context, b Batch) error {
+	p.activeWrites.Add(1)
+	defer func() {
+		p.markProgress()
+		p.activeWrites.Add(-1)
+	}()
+	w, err := p.newWrite(b)
+	if err == nil {
+		err = ctx.Err()
+	}
+	if err == nil && w.Records() == 0 && w.Through == nil {
+		return p.writeError(p.checkWritable())
+	}
+	if err != nil {
+		return p.writeError(err)
+	}
+	return p.queue.Submit(ctx, p.handlerCtx, w, p.writeError)
+}
+
 // PlaceBy makes the configured partitioner place output by key instead of by output.Key. Use it to
 // keep related outputs with different keys in one partition, and so in order.
 //
@@ -281,64 +339,6 @@ func newRefusedError(records []commit.RefusedRecord) error {
 		e.Records = append(e.Records, RefusedRecord(r))
 	}
 	return e
-}
-
-// Write commits snapshots in one transaction, together with the offsets passed to
-// [Partition.Advance] so far. It blocks until the transaction has committed or failed. Concurrent
-// writes share a transaction (group commit), and the writes of one goroutine commit in order.
-//
-// The caller must not modify the snapshots or their bytes until Write returns. ctx limits only the
-// wait: if it is canceled while the transaction is in flight, Write returns [ErrUnknownOutcome], the
-// write may still commit, and the snapshots must never be modified again.
-//
-// Every error is a [*WriteError]. Unless it wraps ErrUnknownOutcome, nothing was written. The cause
-// is one of:
-//
-//   - [ErrRevoked], [ErrLost], [ErrFenced], [ErrClosed] or [ErrProducerConflict]: the
-//     ownership has ended.
-//   - A [*RefusedError]: some records can never be written, for example because of
-//     [ErrRecordTooLarge].
-//   - [ErrNotJoined], [ErrStateless] or ctx's error.
-//   - A broker error. The partition is still owned, so the handler may write again, or
-//     return the error to end Run.
-//
-// Broker errors that need an operator, such as a missing ACL, are returned at once, except that an
-// unknown or unauthorized output topic is retried for about 20 s. Other broker errors are retried
-// for [TransactionTimeout], or for about twice as long if the write was queued behind failing
-// writes.
-func (p *Partition) Write(ctx context.Context, snapshots ...Snapshot) error {
-	return p.Apply(ctx, Batch{Snapshots: snapshots})
-}
-
-// Delete removes a key by writing a tombstone. sourceOffset is the offset of the last event folded
-// into the key. Blocking, ownership of bytes and errors are as for [Partition.Write].
-func (p *Partition) Delete(ctx context.Context, key []byte, sourceOffset int64) error {
-	return p.Apply(ctx, Batch{Snapshots: []Snapshot{{Key: key, SourceOffset: sourceOffset}}})
-}
-
-// Apply commits a batch in one transaction: its snapshots, outputs and input offsets become visible
-// to read_committed consumers together or not at all. Blocking, ownership of bytes and errors are as
-// for [Partition.Write].
-//
-// A batch is never split across transactions, whatever its size. A batch with only Through commits
-// that offset. An empty batch sends nothing, but fails if the ownership has ended.
-func (p *Partition) Apply(ctx context.Context, b Batch) error {
-	p.activeWrites.Add(1)
-	defer func() {
-		p.markProgress()
-		p.activeWrites.Add(-1)
-	}()
-	w, err := p.newWrite(b)
-	if err == nil {
-		err = ctx.Err()
-	}
-	if err == nil && w.Records() == 0 && w.Through == nil {
-		return p.writeError(p.checkWritable())
-	}
-	if err != nil {
-		return p.writeError(err)
-	}
-	return p.queue.Submit(ctx, p.handlerCtx, w, p.writeError)
 }
 
 // writeError wraps a non-nil err in a *WriteError with the current generation.

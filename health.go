@@ -16,81 +16,6 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Stage is the lifecycle stage of an assigned partition.
-type Stage int
-
-const (
-	// StageTakeover means that the partition is being taken over, or that the member is waiting to be
-	// assigned the same partition of another input. PartitionHealth.Err reports the latter.
-	StageTakeover Stage = iota
-	// StageRecovery means that the handler is running but has not called Poll yet, normally because it
-	// is recovering its state.
-	StageRecovery
-	// StageServing means that the handler has started polling.
-	StageServing
-	// StageLeaving means that the partition is being released.
-	StageLeaving
-	// StageRefused means that the partition is assigned but not served, because the takeover or the
-	// handler refused it. PartitionHealth.Err gives the reason.
-	StageRefused
-	// StageInterrupted means that the handler has started polling, but an input has been unreadable for
-	// at least 30 s or a hanging transaction blocks the partition. PartitionHealth.Err gives the reason.
-	// The module keeps retrying.
-	StageInterrupted
-)
-
-var stageNames = [...]string{"takeover", "recovery", "serving", "leaving", "refused", "interrupted"}
-
-func (s Stage) String() string {
-	if s < 0 || int(s) >= len(stageNames) {
-		return fmt.Sprintf("Stage(%d)", int(s))
-	}
-	return stageNames[s]
-}
-
-// MarshalText encodes the Stage as its String value.
-func (s Stage) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
-
-// Health is the status of a member at one moment, for readiness and liveness probes. It can be
-// encoded as JSON, in which errors appear as strings.
-type Health struct {
-	Joined     bool              // the member is in the group, has heard from the coordinator within the session timeout, and is not shutting down
-	Partitions []PartitionHealth // the assigned partitions, in ascending order
-	Err        error             // the fatal error that ended or is ending Run; nil otherwise
-	Missing    string            // text of the error from Ready; empty if the member is ready
-
-	// Partitioner is an ErrPartitioner if sampled keys contradict InputPartitioner, and names the partitioner that
-	// fits. It fails Ready only if two inputs use different partitioners, which makes joins wrong.
-	Partitioner error `json:",omitempty"`
-}
-
-// PartitionHealth is the status of one assigned partition.
-type PartitionHealth struct {
-	Topic     string // primary input topic
-	Partition int32
-	Stage     Stage
-	Waiting   int           // number of writes queued or in flight
-	Recovery  *RecoveryInfo // the current or last recovery; nil if none has started
-	Err       error         // why the partition is refused, blocked or interrupted, or the error of a failed recovery or stuck handler
-	Why       string        // the text of Err
-	Merge     *MergeHealth  `json:",omitempty"` // the merge of several inputs; nil with one input
-}
-
-// textError makes encoding/json encode an error as its message. Most errors have no exported fields,
-// and a handler's error may have fields that would make the encoding fail.
-type textError struct{ error }
-
-func asTextError(err error) error {
-	if err == nil {
-		return nil
-	}
-	return textError{err}
-}
-
-func (e textError) Unwrap() error { return e.error }
-
-func (e textError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
-
 // Health returns the member's current status. It sends no requests and does not block.
 func (m *Module) Health() Health {
 	member := m.group.Current()
@@ -131,33 +56,17 @@ func (m *Module) Health() Health {
 	return h
 }
 
-func (p *Partition) health() PartitionHealth {
-	h := PartitionHealth{Topic: p.Topic(), Partition: p.id, Waiting: p.pendingWrites(), Recovery: p.recovery.Load(), Merge: p.mergeHealth()}
-	if h.Recovery != nil {
-		h.Err = h.Recovery.Err
-	}
-	if e := p.stuck.Load(); e != nil {
-		h.Err = e
-	}
-	blocked := p.blockingTransaction()
-	interrupted := errors.Join(p.inputs.MergeStall(), blocked)
-	for _, in := range p.inputs.All {
-		interrupted = errors.Join(interrupted, in.Interrupted())
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	switch {
-	case p.mu.state == stateReleasing || p.mu.state == stateEnded:
-		h.Stage = StageLeaving
-	case p.mu.polled && interrupted != nil:
-		h.Stage, h.Err = StageInterrupted, errors.Join(interrupted, h.Err)
-	case p.mu.polled:
-		h.Stage = StageServing
-	case p.mu.state == stateOwned:
-		h.Stage = StageRecovery
-	}
-	h.Err = cmp.Or(h.Err, blocked)
-	return h
+// Health is the status of a member at one moment, for readiness and liveness probes. It can be
+// encoded as JSON, in which errors appear as strings.
+type Health struct {
+	Joined     bool              // the member is in the group, has heard from the coordinator within the session timeout, and is not shutting down
+	Partitions []PartitionHealth // the assigned partitions, in ascending order
+	Err        error             // the fatal error that ended or is ending Run; nil otherwise
+	Missing    string            // text of the error from Ready; empty if the member is ready
+
+	// Partitioner is an ErrPartitioner if sampled keys contradict InputPartitioner, and names the partitioner that
+	// fits. It fails Ready only if two inputs use different partitioners, which makes joins wrong.
+	Partitioner error `json:",omitempty"`
 }
 
 // Ready is the readiness check. It returns nil if the member has joined the group and is serving all
@@ -203,6 +112,53 @@ func (h Health) Alive() error {
 	return nil
 }
 
+// PartitionHealth is the status of one assigned partition.
+type PartitionHealth struct {
+	Topic     string // primary input topic
+	Partition int32
+	Stage     Stage
+	Waiting   int           // number of writes queued or in flight
+	Recovery  *RecoveryInfo // the current or last recovery; nil if none has started
+	Err       error         // why the partition is refused, blocked or interrupted, or the error of a failed recovery or stuck handler
+	Why       string        // the text of Err
+	Merge     *MergeHealth  `json:",omitempty"` // the merge of several inputs; nil with one input
+}
+
+// Stage is the lifecycle stage of an assigned partition.
+type Stage int
+
+const (
+	// StageTakeover means that the partition is being taken over, or that the member is waiting to be
+	// assigned the same partition of another input. PartitionHealth.Err reports the latter.
+	StageTakeover Stage = iota
+	// StageRecovery means that the handler is running but has not called Poll yet, normally because it
+	// is recovering its state.
+	StageRecovery
+	// StageServing means that the handler has started polling.
+	StageServing
+	// StageLeaving means that the partition is being released.
+	StageLeaving
+	// StageRefused means that the partition is assigned but not served, because the takeover or the
+	// handler refused it. PartitionHealth.Err gives the reason.
+	StageRefused
+	// StageInterrupted means that the handler has started polling, but an input has been unreadable for
+	// at least 30 s or a hanging transaction blocks the partition. PartitionHealth.Err gives the reason.
+	// The module keeps retrying.
+	StageInterrupted
+)
+
+var stageNames = [...]string{"takeover", "recovery", "serving", "leaving", "refused", "interrupted"}
+
+func (s Stage) String() string {
+	if s < 0 || int(s) >= len(stageNames) {
+		return fmt.Sprintf("Stage(%d)", int(s))
+	}
+	return stageNames[s]
+}
+
+// MarshalText encodes the Stage as its String value.
+func (s Stage) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+
 // MergeHealth is the state of the timestamp merge of a partition with several inputs.
 type MergeHealth struct {
 	Waits       []MergeWaitInfo // the inputs that Poll is waiting for; short waits are normal
@@ -220,22 +176,6 @@ type MergeWaitInfo struct {
 	Position int64 // the next offset to read
 	End      int64 // the offset to reach; -1 if it is not known yet
 	Waited   time.Duration
-}
-
-// mergeHealth returns nil for a partition with one input.
-func (p *Partition) mergeHealth() *MergeHealth {
-	if len(p.inputs.All) == 1 {
-		return nil
-	}
-	waits, expired, last := p.inputs.MergeStatus()
-	h := &MergeHealth{Expired: expired}
-	for _, w := range waits {
-		h.Waits = append(h.Waits, MergeWaitInfo(w))
-	}
-	if expired > 0 {
-		h.LastExpired = new(MergeWaitInfo(last))
-	}
-	return h
 }
 
 // Lag is the consumer lag of one assigned partition of one input. It is measured in offsets, not
@@ -297,6 +237,66 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 		return cmp.Or(cmp.Compare(a.Partition, b.Partition), cmp.Compare(a.Topic, b.Topic))
 	})
 	return lags, errors.Join(errs...)
+}
+
+// textError makes encoding/json encode an error as its message. Most errors have no exported fields,
+// and a handler's error may have fields that would make the encoding fail.
+type textError struct{ error }
+
+func asTextError(err error) error {
+	if err == nil {
+		return nil
+	}
+	return textError{err}
+}
+
+func (e textError) Unwrap() error { return e.error }
+
+func (e textError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
+
+func (p *Partition) health() PartitionHealth {
+	h := PartitionHealth{Topic: p.Topic(), Partition: p.id, Waiting: p.pendingWrites(), Recovery: p.recovery.Load(), Merge: p.mergeHealth()}
+	if h.Recovery != nil {
+		h.Err = h.Recovery.Err
+	}
+	if e := p.stuck.Load(); e != nil {
+		h.Err = e
+	}
+	blocked := p.blockingTransaction()
+	interrupted := errors.Join(p.inputs.MergeStall(), blocked)
+	for _, in := range p.inputs.All {
+		interrupted = errors.Join(interrupted, in.Interrupted())
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case p.mu.state == stateReleasing || p.mu.state == stateEnded:
+		h.Stage = StageLeaving
+	case p.mu.polled && interrupted != nil:
+		h.Stage, h.Err = StageInterrupted, errors.Join(interrupted, h.Err)
+	case p.mu.polled:
+		h.Stage = StageServing
+	case p.mu.state == stateOwned:
+		h.Stage = StageRecovery
+	}
+	h.Err = cmp.Or(h.Err, blocked)
+	return h
+}
+
+// mergeHealth returns nil for a partition with one input.
+func (p *Partition) mergeHealth() *MergeHealth {
+	if len(p.inputs.All) == 1 {
+		return nil
+	}
+	waits, expired, last := p.inputs.MergeStatus()
+	h := &MergeHealth{Expired: expired}
+	for _, w := range waits {
+		h.Waits = append(h.Waits, MergeWaitInfo(w))
+	}
+	if expired > 0 {
+		h.LastExpired = new(MergeWaitInfo(last))
+	}
+	return h
 }
 
 // lagOf looks up the lag of one input partition. If it is not owned, the lag is measured from the

@@ -18,8 +18,6 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-const maxAddress = 255
-
 // Address sets the HOST:PORT or URL at which other members can reach this one for interactive
 // queries, like application.server in Kafka Streams. It is stored in the offset commits of the
 // member's partitions from takeover to release, so that [Module.Locate] returns it on all members.
@@ -29,23 +27,6 @@ const maxAddress = 255
 // address that other hosts could not reach, such as ":8080".
 func Address(address string) Option {
 	return option(func(c *config) { c.address = address })
-}
-
-func checkAddress(address string) error {
-	if len(address) > maxAddress || strings.ContainsFunc(address, func(r rune) bool { return r == ';' || r < ' ' }) {
-		return fmt.Errorf("Address %q: at most %d characters are allowed, without ';' and control characters", address, maxAddress)
-	}
-	return nil
-}
-
-// warnIfUnreachable logs a warning if other hosts could not reach the Address. This is not an error,
-// because a single member works with any address.
-func (m *Module) warnIfUnreachable() {
-	seeds, _ := m.reader.OptValue(kgo.SeedBrokers).([]string)
-	if err := address.Check(m.cfg.address, seeds); err != nil {
-		m.cfg.logger.Warn("other members cannot reach this member's Address, so forwarded queries will fail; set it to a routable HOST:PORT",
-			"address", m.cfg.address, "error", err)
-	}
 }
 
 // InputPartitioner sets how the inputs' producers choose a key's partition: Murmur2, CRC32, FNV1a, AnyPartition, or a
@@ -119,28 +100,6 @@ func (m *Module) Locations(ctx context.Context) ([]Location, error) {
 	return all, wait.Concurrently(lookups...)
 }
 
-// locate returns the owner of a partition, from the local assignment or else from the last commit's
-// metadata.
-func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
-	location := Location{Topic: m.topics.Primary().Name, Partition: id}
-	switch p, refused := m.assigned.Find(id); {
-	case p != nil && p.wasTakenOver():
-		location.Here, location.Address = true, m.cfg.address
-		return location, nil
-	case p != nil || refused != nil: // the last commit names a former owner
-		return location, nil
-	}
-	last, err := m.topics.Primary().Committed.Latest(ctx, id)
-	if err != nil {
-		return location, fmt.Errorf("persistence: locating the owner of %s: %w", m.topics.Primary().PartitionName(id), err)
-	}
-	meta, _ := format.ParseMetadata(last.Metadata)
-	if location.Address = meta.Address; meta.Since > 0 {
-		location.Since = time.Unix(meta.Since, 0)
-	}
-	return location, nil
-}
-
 // HasKey reports whether [InputPartitioner] maps key to this partition. It does not check whether
 // the key has state.
 func (p *Partition) HasKey(key []byte) bool { return p.m.placement.PartitionOf(key) == p.id }
@@ -152,25 +111,6 @@ type Placement struct {
 	topics   *topics.Set
 	monitor  *placement.Monitor
 	verifier *placement.Verifier
-}
-
-func newPlacement(cfg *config, t *topics.Set) *Placement {
-	assumed := placement.FromProducer(cfg.user.Partitioner, func() string { return t.Primary().Name })
-	if cfg.inputPartitioner != nil {
-		assumed = placement.Checked(cfg.inputPartitioner)
-	}
-	p := &Placement{topics: t}
-	p.monitor = placement.NewMonitor(placement.Config{Assumed: assumed, Inputs: cfg.user.Topics, Snapshots: cfg.snapshotTopic, Partitions: p.Partitions, Log: cfg.logger})
-	p.verifier = placement.NewVerifier(p.monitor, sync.OnceValue(func() *placement.Tail {
-		_, partitions := t.Partitions()
-		tail := placement.NewTail(t.Reader, t.Snapshot, partitions)
-		tail.Tombstones = true
-		return tail
-	}))
-	if cfg.stateless && len(cfg.user.Topics) == 1 && cfg.address == "" && cfg.inputPartitioner == nil {
-		p.IgnoreRecordKeys() // no state, join or query depends on the partitioning
-	}
-	return p
 }
 
 // Placement returns the module's Placement.
@@ -203,3 +143,63 @@ func (p *Placement) IgnoreRecordKeys() { p.monitor.IgnoreRecords() }
 // ErrPartitioner. It samples the newest snapshots of all partitions, which blocks for up to 2 s: on each call until
 // enough keys (17 at most) have confirmed the partitioner, and then once a minute.
 func (p *Placement) Verify(ctx context.Context) error { return p.verifier.Verify(ctx) }
+
+const maxAddress = 255
+
+func checkAddress(address string) error {
+	if len(address) > maxAddress || strings.ContainsFunc(address, func(r rune) bool { return r == ';' || r < ' ' }) {
+		return fmt.Errorf("Address %q: at most %d characters are allowed, without ';' and control characters", address, maxAddress)
+	}
+	return nil
+}
+
+// warnIfUnreachable logs a warning if other hosts could not reach the Address. This is not an error,
+// because a single member works with any address.
+func (m *Module) warnIfUnreachable() {
+	seeds, _ := m.reader.OptValue(kgo.SeedBrokers).([]string)
+	if err := address.Check(m.cfg.address, seeds); err != nil {
+		m.cfg.logger.Warn("other members cannot reach this member's Address, so forwarded queries will fail; set it to a routable HOST:PORT",
+			"address", m.cfg.address, "error", err)
+	}
+}
+
+// locate returns the owner of a partition, from the local assignment or else from the last commit's
+// metadata.
+func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
+	location := Location{Topic: m.topics.Primary().Name, Partition: id}
+	switch p, refused := m.assigned.Find(id); {
+	case p != nil && p.wasTakenOver():
+		location.Here, location.Address = true, m.cfg.address
+		return location, nil
+	case p != nil || refused != nil: // the last commit names a former owner
+		return location, nil
+	}
+	last, err := m.topics.Primary().Committed.Latest(ctx, id)
+	if err != nil {
+		return location, fmt.Errorf("persistence: locating the owner of %s: %w", m.topics.Primary().PartitionName(id), err)
+	}
+	meta, _ := format.ParseMetadata(last.Metadata)
+	if location.Address = meta.Address; meta.Since > 0 {
+		location.Since = time.Unix(meta.Since, 0)
+	}
+	return location, nil
+}
+
+func newPlacement(cfg *config, t *topics.Set) *Placement {
+	assumed := placement.FromProducer(cfg.user.Partitioner, func() string { return t.Primary().Name })
+	if cfg.inputPartitioner != nil {
+		assumed = placement.Checked(cfg.inputPartitioner)
+	}
+	p := &Placement{topics: t}
+	p.monitor = placement.NewMonitor(placement.Config{Assumed: assumed, Inputs: cfg.user.Topics, Snapshots: cfg.snapshotTopic, Partitions: p.Partitions, Log: cfg.logger})
+	p.verifier = placement.NewVerifier(p.monitor, sync.OnceValue(func() *placement.Tail {
+		_, partitions := t.Partitions()
+		tail := placement.NewTail(t.Reader, t.Snapshot, partitions)
+		tail.Tombstones = true
+		return tail
+	}))
+	if cfg.stateless && len(cfg.user.Topics) == 1 && cfg.address == "" && cfg.inputPartitioner == nil {
+		p.IgnoreRecordKeys() // no state, join or query depends on the partitioning
+	}
+	return p
+}

@@ -59,6 +59,22 @@ const (
 	RebuildInterrupted
 )
 
+// String returns the name of the constant.
+func (m Mismatch) String() string {
+	if !m.known() {
+		return fmt.Sprintf("Mismatch(%d)", int(m))
+	}
+	return mismatches[m].name
+}
+
+// Error describes the cause in one line.
+func (m Mismatch) Error() string {
+	if !m.known() {
+		return m.String()
+	}
+	return mismatches[m].cause
+}
+
 // Choice selects what a takeover does about a [Mismatch]. Not every choice is valid for every
 // mismatch; the text of a [MismatchError] lists the alternatives to Fail and their effects.
 type Choice int
@@ -96,6 +112,69 @@ func (c Choice) String() string {
 }
 
 var choiceNames = [...]string{"Fail", "Accept", "Resume", "Rebuild", "Refuse"}
+
+// Agreement holds the offsets and topic IDs that a takeover compares for one input partition. An
+// offset that is unknown or was not looked up is -1.
+type Agreement struct {
+	Topic         string // input topic
+	SnapshotTopic string // empty with Stateless
+	Partition     int32
+
+	Committed   int64  // the group's committed offset
+	Metadata    string // metadata of the committed offset
+	InputStart  int64  // start offset of the input log
+	InputEnd    int64  // end offset of the input log
+	Start       int64  // start offset of the snapshot log
+	End         int64  // end offset of the snapshot log
+	VouchedEnd  int64  // minimum end offset of the snapshot log, as recorded in the commit
+	Committable int64  // highest committable input offset recorded in the snapshots
+	Source      int64  // highest SourceOffset of the snapshots
+	Foreign     int64  // number of snapshots that another program wrote after this library's last one; 0 if not looked up
+
+	// Topic IDs, encoded as in commit metadata. Each is empty if it is unknown or was not looked up.
+	InputID     string
+	SnapshotsID string
+	SourceID    string // the input's topic ID according to the newest snapshots
+}
+
+// MismatchError reports a [Mismatch] found by a takeover or a recovery. It wraps the Mismatch, and
+// also [ErrInput] if the resume offset is outside the input log.
+type MismatchError struct {
+	Mismatch Mismatch
+	Agreement
+}
+
+// Error gives the cause in the first line. The following lines give the offsets, the risk, the
+// manual repair and the available choices.
+func (e *MismatchError) Error() string {
+	meta, _ := format.ParseMetadata(e.Metadata)
+	_, repartitioning := format.HeldFrom(e.Metadata)
+	switch {
+	case !e.Mismatch.known():
+		return e.summary()
+	case repartitioning && e.Mismatch == SnapshotsTruncated:
+		return e.subject() + ": SnapshotsTruncated: fencectl repartition is running or was interrupted\nStop all members and run it again to finish moving the state. Until then, Refuse is the only safe choice"
+	case format.TopicIDsDiffer(meta.Input, e.InputID) && format.TopicIDsDiffer(meta.Snapshots, e.SnapshotsID):
+		return fmt.Sprintf("%s: %s: the group's offset was committed for topics with other topic IDs\nFound: %s.\nBoth the input and the snapshot topic differ, as on a mirror of another cluster. To fail over, %s",
+			e.subject(), e.Mismatch.String(), e.evidence(), failoverAdvice)
+	}
+	var choices []string
+	for _, c := range mismatches[e.Mismatch].choices {
+		if effect := e.effect(c); effect != "" {
+			choices = append(choices, fmt.Sprintf("OnMismatch(%s, %v) %s", e.Mismatch.String(), c, effect))
+		}
+	}
+	return fmt.Sprintf("%s\nFound: %s.\n%s.\nTo repair it, %s.\nOr start once with one of these choices, set in code or with %s=%s=CHOICE:\n  %s",
+		e.headline(), e.evidence(), mismatches[e.Mismatch].risk, e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "\n  "))
+}
+
+// Unwrap returns the Mismatch, and also [ErrInput] for [OffsetBelowInput] and [OffsetAboveInput].
+func (e *MismatchError) Unwrap() []error {
+	if e.Mismatch == OffsetBelowInput || e.Mismatch == OffsetAboveInput {
+		return []error{e.Mismatch, ErrInput}
+	}
+	return []error{e.Mismatch}
+}
 
 // mismatchSpec holds the texts and the valid choices of a Mismatch.
 type mismatchSpec struct {
@@ -143,51 +222,9 @@ var mismatches = [...]mismatchSpec{
 
 func (m Mismatch) known() bool { return m >= 0 && int(m) < len(mismatches) }
 
-// String returns the name of the constant.
-func (m Mismatch) String() string {
-	if !m.known() {
-		return fmt.Sprintf("Mismatch(%d)", int(m))
-	}
-	return mismatches[m].name
-}
-
-// Error describes the cause in one line.
-func (m Mismatch) Error() string {
-	if !m.known() {
-		return m.String()
-	}
-	return mismatches[m].cause
-}
-
-// Agreement holds the offsets and topic IDs that a takeover compares for one input partition. An
-// offset that is unknown or was not looked up is -1.
-type Agreement struct {
-	Topic         string // input topic
-	SnapshotTopic string // empty with Stateless
-	Partition     int32
-
-	Committed   int64  // the group's committed offset
-	Metadata    string // metadata of the committed offset
-	InputStart  int64  // start offset of the input log
-	InputEnd    int64  // end offset of the input log
-	Start       int64  // start offset of the snapshot log
-	End         int64  // end offset of the snapshot log
-	VouchedEnd  int64  // minimum end offset of the snapshot log, as recorded in the commit
-	Committable int64  // highest committable input offset recorded in the snapshots
-	Source      int64  // highest SourceOffset of the snapshots
-	Foreign     int64  // number of snapshots that another program wrote after this library's last one; 0 if not looked up
-
-	// Topic IDs, encoded as in commit metadata. Each is empty if it is unknown or was not looked up.
-	InputID     string
-	SnapshotsID string
-	SourceID    string // the input's topic ID according to the newest snapshots
-}
-
-// MismatchError reports a [Mismatch] found by a takeover or a recovery. It wraps the Mismatch, and
-// also [ErrInput] if the resume offset is outside the input log.
-type MismatchError struct {
-	Mismatch Mismatch
-	Agreement
+// headline is the first line of the error: the partition, the mismatch and its cause.
+func (e *MismatchError) headline() string {
+	return fmt.Sprintf("%s: %s: %s", e.subject(), e.Mismatch.String(), e.Mismatch.Error())
 }
 
 // summary describes the mismatch in one line without advice, for logs.
@@ -209,30 +246,6 @@ func (e *MismatchError) subject() string {
 
 // failoverAdvice is the only advice for a mirrored cluster.
 const failoverAdvice = "follow docs/failover.md, because offsets that a mirror has translated are not exact"
-
-// Error gives the cause in the first line. The following lines give the offsets, the risk, the
-// manual repair and the available choices.
-func (e *MismatchError) Error() string {
-	meta, _ := format.ParseMetadata(e.Metadata)
-	_, repartitioning := format.HeldFrom(e.Metadata)
-	switch {
-	case !e.Mismatch.known():
-		return e.summary()
-	case repartitioning && e.Mismatch == SnapshotsTruncated:
-		return e.subject() + ": SnapshotsTruncated: fencectl repartition is running or was interrupted\nStop all members and run it again to finish moving the state. Until then, Refuse is the only safe choice"
-	case format.TopicIDsDiffer(meta.Input, e.InputID) && format.TopicIDsDiffer(meta.Snapshots, e.SnapshotsID):
-		return fmt.Sprintf("%s: %s: the group's offset was committed for topics with other topic IDs\nFound: %s.\nBoth the input and the snapshot topic differ, as on a mirror of another cluster. To fail over, %s",
-			e.subject(), e.Mismatch.String(), e.evidence(), failoverAdvice)
-	}
-	var choices []string
-	for _, c := range mismatches[e.Mismatch].choices {
-		if effect := e.effect(c); effect != "" {
-			choices = append(choices, fmt.Sprintf("OnMismatch(%s, %v) %s", e.Mismatch.String(), c, effect))
-		}
-	}
-	return fmt.Sprintf("%s\nFound: %s.\n%s.\nTo repair it, %s.\nOr start once with one of these choices, set in code or with %s=%s=CHOICE:\n  %s",
-		e.headline(), e.evidence(), mismatches[e.Mismatch].risk, e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "\n  "))
-}
 
 // effect describes what a choice does about this mismatch. It is empty for Fail.
 func (e *MismatchError) effect(c Choice) string {
@@ -335,17 +348,4 @@ func (e *MismatchError) evidence() string {
 		text += fmt.Sprintf(" in topic ID %s, but this topic's ID is %s", meta.Snapshots, e.SnapshotsID)
 	}
 	return text
-}
-
-// Unwrap returns the Mismatch, and also [ErrInput] for [OffsetBelowInput] and [OffsetAboveInput].
-func (e *MismatchError) Unwrap() []error {
-	if e.Mismatch == OffsetBelowInput || e.Mismatch == OffsetAboveInput {
-		return []error{e.Mismatch, ErrInput}
-	}
-	return []error{e.Mismatch}
-}
-
-// headline is the first line of the error: the partition, the mismatch and its cause.
-func (e *MismatchError) headline() string {
-	return fmt.Sprintf("%s: %s: %s", e.subject(), e.Mismatch.String(), e.Mismatch.Error())
 }

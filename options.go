@@ -20,6 +20,242 @@ import (
 // the same kind, except that [Kafka] and [OnMismatch] accumulate.
 type Option interface{ apply(*config) }
 
+// Kafka sets the franz-go options, such as brokers, TLS, SASL, hooks, balancers and fetch sizes. It
+// is required, and must include kgo.SeedBrokers, kgo.ConsumerGroup and kgo.ConsumeTopics. There may
+// be up to eight input topics, all with the same partition count. The options apply to every client
+// that the module creates: the consumer, the recovery readers and the producers.
+//
+// New rejects options that would break the fence: autocommit options, a transactional ID,
+// read_uncommitted, acks other than all, direct partition assignment, topic regular expressions,
+// share groups, and protocol versions older than Apache Kafka 2.5.
+//
+// The module sets kgo.DisableAutoCommit and read_committed itself. kgo.FetchMaxWait defaults to 500
+// ms; with several inputs it is capped at half of [MergeWait], but not below 20 ms. The
+// application's partition callbacks run after the module's.
+//
+// Records are partitioned, compressed and batched according to the options, and an output without a
+// topic goes to kgo.DefaultProduceTopic. Options for buffering, lingering and retrying records have
+// no effect, because the module sends and retries whole transactions; see [TransactionLinger] and
+// [TransactionTimeout].
+//
+// Record hooks are called as in kgo, and request hooks are called concurrently by all clients.
+// HookNewClient and HookClientClosed are called only for the consumer, so that a metrics plugin
+// registers its metrics once.
+//
+// Every client's context has the values of kgo.WithContext. Canceling that context shuts Run down
+// gracefully; the clients keep working until Close.
+//
+// kgo.ConsumeStartOffset (or kgo.ConsumeResetOffset) sets where a partition starts if it has neither
+// a committed offset nor snapshots: at the log start (the default), the log end, an exact offset
+// (clamped to the log) or a timestamp. A bare kgo.NewOffset() means the log end. Unlike with
+// auto.offset.reset, an out-of-range offset is never reset; it causes [ErrInput].
+func Kafka(opts ...kgo.Opt) Option {
+	return option(func(c *config) { c.kafka = append(c.kafka, opts...) })
+}
+
+// SnapshotTopic sets the topic that stores the snapshots. It is required unless [Stateless] is set.
+// The topic must have cleanup.policy=compact and the same partition count as the inputs.
+func SnapshotTopic(topic string) Option {
+	return option(func(c *config) { c.snapshotTopic = topic })
+}
+
+// CreateSnapshotTopic makes Run create the snapshot topic if it does not exist, with the inputs'
+// partition count and cleanup.policy=compact. replication is the replication factor, or -1 for the
+// cluster's default. configs holds additional topic configs; it may be nil, and is not copied.
+// Without this option, a missing topic ends Run.
+func CreateSnapshotTopic(replication int16, configs map[string]string) Option {
+	return option(func(c *config) { c.createTopic, c.replication, c.topicConfigs = true, replication, configs })
+}
+
+// Stateless configures a consume-transform-produce service without a snapshot topic. Use it instead
+// of [SnapshotTopic]. Outputs and input offsets still commit in one fenced transaction. Recovering
+// or writing snapshots fails with [ErrStateless].
+//
+// Only the committed offset records progress, so commit an event's outputs in the batch whose
+// Through covers that event. After a crash, outputs that were left for a later batch are lost, and
+// outputs of events beyond Through are produced again.
+func Stateless() Option {
+	return option(func(c *config) { c.stateless = true })
+}
+
+// TransactionalIDPrefix sets the prefix of the producers' transactional IDs (transactional.id),
+// which have the form "PREFIX-snapshot-PARTITION". It is required, and may be up to 249 bytes long.
+//
+// Like a group ID, the prefix must be unique to the service within the cluster, and the same for all
+// its members and versions. Stop all members before changing it, because they fence each other
+// through these IDs. The service needs the Write and Describe ACLs on transactional IDs with the
+// prefix "PREFIX-snapshot-".
+func TransactionalIDPrefix(prefix string) Option {
+	return option(func(c *config) { c.prefix = prefix })
+}
+
+// CommitInterval sets how often offsets passed to [Partition.Advance] are committed if no write
+// commits them first. Each such commit is a small transaction, which partitions may share (see
+// [SharedTransactions]). The default is 5 s and the minimum 10 ms. It corresponds to
+// auto.commit.interval.ms.
+func CommitInterval(d time.Duration) Option {
+	return option(func(c *config) { c.commitInterval = d })
+}
+
+// MaxWritesPerTransaction limits the number of records in one transaction; offset advances do not
+// count. A single Write, Delete or Apply is never split, so one that exceeds the limit gets its own
+// transaction.
+//
+// The minimum is 1. By default only [MaxBytesPerTransaction] applies, which is fastest because most
+// of a transaction's cost is fixed.
+func MaxWritesPerTransaction(n int) Option {
+	return option(func(c *config) { c.maxWrites = n })
+}
+
+// MaxBytesPerTransaction limits the total size of the keys, values and headers in one transaction. A
+// single write that exceeds the limit gets its own transaction. The default is 32 MiB and the
+// minimum 1.
+func MaxBytesPerTransaction(n int) Option {
+	return option(func(c *config) { c.maxBytes = n })
+}
+
+// TransactionTimeout sets transaction.timeout.ms, after which the coordinator aborts an open
+// transaction. It is also how long a write is retried; a write queued behind failing ones can take
+// twice as long. The default is 1 min. It must be between 1 s and the broker's
+// transaction.max.timeout.ms.
+func TransactionTimeout(d time.Duration) Option {
+	return option(func(c *config) { c.txnTimeout = d })
+}
+
+// TransactionLinger makes each transaction wait d for more writes before it begins. This adds d to
+// the write latency and reduces the load on the brokers, especially with many partitions that write
+// infrequently. The maximum is 100 ms. By default only shared transactions wait, for a few
+// milliseconds. It corresponds to linger.ms.
+func TransactionLinger(d time.Duration) Option { return option(func(c *config) { c.linger = d }) }
+
+// SharedTransactions sets when several partitions of a member commit in one transaction. Most of a
+// transaction's cost is fixed, so sharing greatly reduces the load on the brokers. It affects the
+// latency of writes, but not their guarantees. The default is [ShareWhenBusy].
+func SharedTransactions(s Sharing) Option { return option(func(c *config) { c.sharing = s }) }
+
+// Sharing selects when the partitions of a member share a transaction; see [SharedTransactions].
+type Sharing int
+
+const (
+	// ShareWhenBusy shares transactions while many partitions commit at the same time. It is
+	// the default.
+	ShareWhenBusy Sharing = iota
+	// ShareAlways uses shared transactions even if only one partition is committing.
+	ShareAlways
+	// ShareNever gives each partition its own transactions, so that no partition waits for another.
+	ShareNever
+)
+
+func (s Sharing) String() string {
+	if s < ShareWhenBusy || s > ShareNever {
+		return fmt.Sprintf("Sharing(%d)", int(s))
+	}
+	return [...]string{"ShareWhenBusy", "ShareAlways", "ShareNever"}[s]
+}
+
+// RevokeTimeout sets how long the handlers have to flush and return after a revocation or shutdown
+// begins. All affected partitions share one deadline. Writes that are not committed by then fail,
+// and the next owner reprocesses their events.
+//
+// The group waits in the meantime, so d must be shorter than both kgo.RebalanceTimeout and
+// kgo.SessionTimeout. The default is half of the shorter one.
+func RevokeTimeout(d time.Duration) Option {
+	return option(func(c *config) { c.revokeTimeout = d })
+}
+
+// HandlerTimeout enables the detection of stuck handlers, and sets what to do about them. A handler
+// is stuck if records are waiting and it has not polled, advanced or had a write in flight for d, or
+// if an item of its background work has been running for d (see [Partition.Watch]). It corresponds
+// to max.poll.interval.ms, which franz-go does not have.
+//
+// d must be at least 100 ms, and should exceed the slowest fold or tick. By default there is no
+// detection, and a stuck handler keeps its partition until the process exits.
+func HandlerTimeout(d time.Duration, onStuck StuckChoice) Option {
+	return option(func(c *config) { c.handlerTimeout, c.stuckChoice, c.handlerTimeoutSet = d, onStuck, true })
+}
+
+// RecoveryStallTimeout sets how long a recovery may make no progress before it fails with a
+// [*RecoveryStalledError]. Any progress restarts the timer, and time spent in Recover's callback
+// does not count. It also limits how long a takeover retries before it ends Run.
+//
+// It should exceed the transaction timeout of every producer that writes to the snapshot topic. The
+// default is 3 min and the minimum 1 ms.
+func RecoveryStallTimeout(d time.Duration) Option {
+	return option(func(c *config) { c.stallTimeout = d })
+}
+
+// RecoveryConcurrency limits how many partitions recover at the same time. Waiting partitions start
+// smallest first. The default is 8 and the minimum 1.
+func RecoveryConcurrency(n int) Option {
+	return option(func(c *config) { c.recoveryConcurrency = n })
+}
+
+// RecoveryMaxBytes limits the bytes that all recoveries together have requested from the brokers but
+// not yet delivered. Running recoveries get equal shares. The default is 32 MiB, and the minimum is
+// 256 KiB times [RecoveryConcurrency].
+//
+// The limit is soft. Just after more recoveries start, fetches made with the earlier, larger shares
+// can exceed it by half. A broker always returns at least one record batch, even if it is larger
+// than a share. Compressed batches grow as they are decoded, one at a time.
+func RecoveryMaxBytes(n int) Option {
+	return option(func(c *config) { c.recoveryMaxBytes = n })
+}
+
+// UncopiedSnapshots makes [Partition.Recover] deliver slices of the fetched record batches instead
+// of copies, which saves an allocation and a copy per snapshot. Use it if the callback decodes the
+// bytes and drops them: retaining one slice keeps its whole batch in memory.
+func UncopiedSnapshots() Option {
+	return option(func(c *config) { c.uncopied = true })
+}
+
+// MergeWait limits how long events wait for an open transaction on another input. Poll merges several inputs by
+// timestamp, so that a profile that was written before an order comes before it. When the limit expires, Poll
+// continues without the records that the transaction blocks, logs a warning and calls Trace.MergeWaitExpired.
+//
+// The limit does not apply to committed records: Poll waits for them however slow the network is, and while their
+// leader is unavailable. PartitionHealth.Merge shows the input that Poll waits for.
+//
+// At most 1 min; the default is 200 ms. 0 disables all waiting: Poll merges only what has been fetched, so the order
+// across inputs depends on timing.
+func MergeWait(d time.Duration) Option { return option(func(c *config) { c.mergeWait = d }) }
+
+// MergeTieOrder sets the order of events from different inputs that have the same timestamp, which Kafka stores in
+// milliseconds. The listed inputs come first, in this order. The others follow in the default order: the primary
+// input (Partition.Topic), then by name. List the table side of a join, as in MergeTieOrder("profiles"). New rejects
+// a topic that is not an input or is listed twice.
+func MergeTieOrder(topics ...string) Option {
+	topics = slices.Clone(topics)
+	return option(func(c *config) { c.tieOrder = topics })
+}
+
+// OnMismatch sets what a takeover does when it finds mismatch m. The default is [Resume] for
+// [OffsetMissing], [Accept] for [OffsetBehind], [Rebuild] for [RebuildInterrupted], and [Fail] for
+// all others. New rejects a choice that is not valid for m. Whatever the choice, the mismatch is
+// logged and passed to Trace.Mismatch.
+//
+// Override a default for one start only, after fixing the cause. The new owner's first commit makes
+// offsets and snapshots consistent again.
+//
+// To choose without changing the program, set an environment variable, which overrides the options:
+//
+//	PERSISTENCE_ON_MISMATCH=OffsetAhead=Resume,SnapshotsEmptied=Accept
+func OnMismatch(m Mismatch, c Choice) Option {
+	return option(func(cfg *config) { cfg.onMismatch = append(cfg.onMismatch, mismatchChoice{m, c}) })
+}
+
+// Logger sets the module's logger. Ownership changes are logged at Info, problems that the module
+// handles itself at Warn, and problems that need an operator at Error. The default is
+// slog.Default(). New rejects nil.
+func Logger(l *slog.Logger) Option {
+	return option(func(c *config) { c.logger = l })
+}
+
+// WithTrace sets the trace hooks, replacing those of an earlier WithTrace. [Module.AddTrace] adds
+// more.
+func WithTrace(t Trace) Option {
+	return option(func(c *config) { c.trace = t })
+}
+
 type option func(*config)
 
 func (o option) apply(c *config) { o(c) }
@@ -75,130 +311,6 @@ func defaults() config {
 	}
 }
 
-// Kafka sets the franz-go options, such as brokers, TLS, SASL, hooks, balancers and fetch sizes. It
-// is required, and must include kgo.SeedBrokers, kgo.ConsumerGroup and kgo.ConsumeTopics. There may
-// be up to eight input topics, all with the same partition count. The options apply to every client
-// that the module creates: the consumer, the recovery readers and the producers.
-//
-// New rejects options that would break the fence: autocommit options, a transactional ID,
-// read_uncommitted, acks other than all, direct partition assignment, topic regular expressions,
-// share groups, and protocol versions older than Apache Kafka 2.5.
-//
-// The module sets kgo.DisableAutoCommit and read_committed itself. kgo.FetchMaxWait defaults to 500
-// ms; with several inputs it is capped at half of [MergeWait], but not below 20 ms. The
-// application's partition callbacks run after the module's.
-//
-// Records are partitioned, compressed and batched according to the options, and an output without a
-// topic goes to kgo.DefaultProduceTopic. Options for buffering, lingering and retrying records have
-// no effect, because the module sends and retries whole transactions; see [TransactionLinger] and
-// [TransactionTimeout].
-//
-// Record hooks are called as in kgo, and request hooks are called concurrently by all clients.
-// HookNewClient and HookClientClosed are called only for the consumer, so that a metrics plugin
-// registers its metrics once.
-//
-// Every client's context has the values of kgo.WithContext. Canceling that context shuts Run down
-// gracefully; the clients keep working until Close.
-//
-// kgo.ConsumeStartOffset (or kgo.ConsumeResetOffset) sets where a partition starts if it has neither
-// a committed offset nor snapshots: at the log start (the default), the log end, an exact offset
-// (clamped to the log) or a timestamp. A bare kgo.NewOffset() means the log end. Unlike with
-// auto.offset.reset, an out-of-range offset is never reset; it causes [ErrInput].
-func Kafka(opts ...kgo.Opt) Option {
-	return option(func(c *config) { c.kafka = append(c.kafka, opts...) })
-}
-
-// SnapshotTopic sets the topic that stores the snapshots. It is required unless [Stateless] is set.
-// The topic must have cleanup.policy=compact and the same partition count as the inputs.
-func SnapshotTopic(topic string) Option {
-	return option(func(c *config) { c.snapshotTopic = topic })
-}
-
-// Stateless configures a consume-transform-produce service without a snapshot topic. Use it instead
-// of [SnapshotTopic]. Outputs and input offsets still commit in one fenced transaction. Recovering
-// or writing snapshots fails with [ErrStateless].
-//
-// Only the committed offset records progress, so commit an event's outputs in the batch whose
-// Through covers that event. After a crash, outputs that were left for a later batch are lost, and
-// outputs of events beyond Through are produced again.
-func Stateless() Option {
-	return option(func(c *config) { c.stateless = true })
-}
-
-// HandlerTimeout enables the detection of stuck handlers, and sets what to do about them. A handler
-// is stuck if records are waiting and it has not polled, advanced or had a write in flight for d, or
-// if an item of its background work has been running for d (see [Partition.Watch]). It corresponds
-// to max.poll.interval.ms, which franz-go does not have.
-//
-// d must be at least 100 ms, and should exceed the slowest fold or tick. By default there is no
-// detection, and a stuck handler keeps its partition until the process exits.
-func HandlerTimeout(d time.Duration, onStuck StuckChoice) Option {
-	return option(func(c *config) { c.handlerTimeout, c.stuckChoice, c.handlerTimeoutSet = d, onStuck, true })
-}
-
-// TransactionalIDPrefix sets the prefix of the producers' transactional IDs (transactional.id),
-// which have the form "PREFIX-snapshot-PARTITION". It is required, and may be up to 249 bytes long.
-//
-// Like a group ID, the prefix must be unique to the service within the cluster, and the same for all
-// its members and versions. Stop all members before changing it, because they fence each other
-// through these IDs. The service needs the Write and Describe ACLs on transactional IDs with the
-// prefix "PREFIX-snapshot-".
-func TransactionalIDPrefix(prefix string) Option {
-	return option(func(c *config) { c.prefix = prefix })
-}
-
-// CommitInterval sets how often offsets passed to [Partition.Advance] are committed if no write
-// commits them first. Each such commit is a small transaction, which partitions may share (see
-// [SharedTransactions]). The default is 5 s and the minimum 10 ms. It corresponds to
-// auto.commit.interval.ms.
-func CommitInterval(d time.Duration) Option {
-	return option(func(c *config) { c.commitInterval = d })
-}
-
-// MaxWritesPerTransaction limits the number of records in one transaction; offset advances do not
-// count. A single Write, Delete or Apply is never split, so one that exceeds the limit gets its own
-// transaction.
-//
-// The minimum is 1. By default only [MaxBytesPerTransaction] applies, which is fastest because most
-// of a transaction's cost is fixed.
-func MaxWritesPerTransaction(n int) Option {
-	return option(func(c *config) { c.maxWrites = n })
-}
-
-// MaxBytesPerTransaction limits the total size of the keys, values and headers in one transaction. A
-// single write that exceeds the limit gets its own transaction. The default is 32 MiB and the
-// minimum 1.
-func MaxBytesPerTransaction(n int) Option {
-	return option(func(c *config) { c.maxBytes = n })
-}
-
-// RecoveryStallTimeout sets how long a recovery may make no progress before it fails with a
-// [*RecoveryStalledError]. Any progress restarts the timer, and time spent in Recover's callback
-// does not count. It also limits how long a takeover retries before it ends Run.
-//
-// It should exceed the transaction timeout of every producer that writes to the snapshot topic. The
-// default is 3 min and the minimum 1 ms.
-func RecoveryStallTimeout(d time.Duration) Option {
-	return option(func(c *config) { c.stallTimeout = d })
-}
-
-// RecoveryConcurrency limits how many partitions recover at the same time. Waiting partitions start
-// smallest first. The default is 8 and the minimum 1.
-func RecoveryConcurrency(n int) Option {
-	return option(func(c *config) { c.recoveryConcurrency = n })
-}
-
-// RecoveryMaxBytes limits the bytes that all recoveries together have requested from the brokers but
-// not yet delivered. Running recoveries get equal shares. The default is 32 MiB, and the minimum is
-// 256 KiB times [RecoveryConcurrency].
-//
-// The limit is soft. Just after more recoveries start, fetches made with the earlier, larger shares
-// can exceed it by half. A broker always returns at least one record batch, even if it is larger
-// than a share. Compressed batches grow as they are decoded, one at a time.
-func RecoveryMaxBytes(n int) Option {
-	return option(func(c *config) { c.recoveryMaxBytes = n })
-}
-
 const maxLinger = 100 * time.Millisecond
 
 const maxMergeWait = time.Minute
@@ -206,157 +318,11 @@ const maxMergeWait = time.Minute
 // minRecoveryBytes is the smallest share of RecoveryMaxBytes that a recovery may get.
 const minRecoveryBytes = 256 << 10
 
-// fetchBytes returns the size of one recovery fetch, given the number of running recoveries. It is a
-// third of a recovery's share, which must hold one fetch in flight, one being decoded, and about as
-// much decoded data.
-func (c *config) fetchBytes(running int) int32 {
-	return int32(min(c.recoveryMaxBytes/max(running, 1)/3, 16<<20))
-}
-
-// UncopiedSnapshots makes [Partition.Recover] deliver slices of the fetched record batches instead
-// of copies, which saves an allocation and a copy per snapshot. Use it if the callback decodes the
-// bytes and drops them: retaining one slice keeps its whole batch in memory.
-func UncopiedSnapshots() Option {
-	return option(func(c *config) { c.uncopied = true })
-}
-
-// RevokeTimeout sets how long the handlers have to flush and return after a revocation or shutdown
-// begins. All affected partitions share one deadline. Writes that are not committed by then fail,
-// and the next owner reprocesses their events.
-//
-// The group waits in the meantime, so d must be shorter than both kgo.RebalanceTimeout and
-// kgo.SessionTimeout. The default is half of the shorter one.
-func RevokeTimeout(d time.Duration) Option {
-	return option(func(c *config) { c.revokeTimeout = d })
-}
-
-// Sharing selects when the partitions of a member share a transaction; see [SharedTransactions].
-type Sharing int
-
 const (
-	// ShareWhenBusy shares transactions while many partitions commit at the same time. It is
-	// the default.
-	ShareWhenBusy Sharing = iota
-	// ShareAlways uses shared transactions even if only one partition is committing.
-	ShareAlways
-	// ShareNever gives each partition its own transactions, so that no partition waits for another.
-	ShareNever
+	maxPrefix = 249
+	// maxTransactionTimeout is the largest timeout that fits the protocol's int32 of milliseconds.
+	maxTransactionTimeout = math.MaxInt32 * time.Millisecond
 )
-
-func (s Sharing) String() string {
-	if s < ShareWhenBusy || s > ShareNever {
-		return fmt.Sprintf("Sharing(%d)", int(s))
-	}
-	return [...]string{"ShareWhenBusy", "ShareAlways", "ShareNever"}[s]
-}
-
-// SharedTransactions sets when several partitions of a member commit in one transaction. Most of a
-// transaction's cost is fixed, so sharing greatly reduces the load on the brokers. It affects the
-// latency of writes, but not their guarantees. The default is [ShareWhenBusy].
-func SharedTransactions(s Sharing) Option { return option(func(c *config) { c.sharing = s }) }
-
-// TransactionLinger makes each transaction wait d for more writes before it begins. This adds d to
-// the write latency and reduces the load on the brokers, especially with many partitions that write
-// infrequently. The maximum is 100 ms. By default only shared transactions wait, for a few
-// milliseconds. It corresponds to linger.ms.
-func TransactionLinger(d time.Duration) Option { return option(func(c *config) { c.linger = d }) }
-
-// MergeWait limits how long events wait for an open transaction on another input. Poll merges several inputs by
-// timestamp, so that a profile that was written before an order comes before it. When the limit expires, Poll
-// continues without the records that the transaction blocks, logs a warning and calls Trace.MergeWaitExpired.
-//
-// The limit does not apply to committed records: Poll waits for them however slow the network is, and while their
-// leader is unavailable. PartitionHealth.Merge shows the input that Poll waits for.
-//
-// At most 1 min; the default is 200 ms. 0 disables all waiting: Poll merges only what has been fetched, so the order
-// across inputs depends on timing.
-func MergeWait(d time.Duration) Option { return option(func(c *config) { c.mergeWait = d }) }
-
-// MergeTieOrder sets the order of events from different inputs that have the same timestamp, which Kafka stores in
-// milliseconds. The listed inputs come first, in this order. The others follow in the default order: the primary
-// input (Partition.Topic), then by name. List the table side of a join, as in MergeTieOrder("profiles"). New rejects
-// a topic that is not an input or is listed twice.
-func MergeTieOrder(topics ...string) Option {
-	topics = slices.Clone(topics)
-	return option(func(c *config) { c.tieOrder = topics })
-}
-
-// TransactionTimeout sets transaction.timeout.ms, after which the coordinator aborts an open
-// transaction. It is also how long a write is retried; a write queued behind failing ones can take
-// twice as long. The default is 1 min. It must be between 1 s and the broker's
-// transaction.max.timeout.ms.
-func TransactionTimeout(d time.Duration) Option {
-	return option(func(c *config) { c.txnTimeout = d })
-}
-
-// CreateSnapshotTopic makes Run create the snapshot topic if it does not exist, with the inputs'
-// partition count and cleanup.policy=compact. replication is the replication factor, or -1 for the
-// cluster's default. configs holds additional topic configs; it may be nil, and is not copied.
-// Without this option, a missing topic ends Run.
-func CreateSnapshotTopic(replication int16, configs map[string]string) Option {
-	return option(func(c *config) { c.createTopic, c.replication, c.topicConfigs = true, replication, configs })
-}
-
-// OnMismatch sets what a takeover does when it finds mismatch m. The default is [Resume] for
-// [OffsetMissing], [Accept] for [OffsetBehind], [Rebuild] for [RebuildInterrupted], and [Fail] for
-// all others. New rejects a choice that is not valid for m. Whatever the choice, the mismatch is
-// logged and passed to Trace.Mismatch.
-//
-// Override a default for one start only, after fixing the cause. The new owner's first commit makes
-// offsets and snapshots consistent again.
-//
-// To choose without changing the program, set an environment variable, which overrides the options:
-//
-//	PERSISTENCE_ON_MISMATCH=OffsetAhead=Resume,SnapshotsEmptied=Accept
-func OnMismatch(m Mismatch, c Choice) Option {
-	return option(func(cfg *config) { cfg.onMismatch = append(cfg.onMismatch, mismatchChoice{m, c}) })
-}
-
-type mismatchChoice struct {
-	mismatch Mismatch
-	choice   Choice
-}
-
-// mismatchVariable is the environment variable that overrides OnMismatch.
-const mismatchVariable = "PERSISTENCE_ON_MISMATCH"
-
-// parseChoices parses the value of mismatchVariable, such as
-// "OffsetAhead=Resume,SnapshotsEmptied=Accept".
-func parseChoices(text string) (all []mismatchChoice, err error) {
-	for part := range strings.SplitSeq(text, ",") {
-		name, choice, _ := strings.Cut(strings.TrimSpace(part), "=")
-		m := slices.IndexFunc(mismatches[:], func(m mismatchSpec) bool { return m.name == name })
-		c := slices.Index(choiceNames[:], choice)
-		if m < 0 || c < 0 {
-			return nil, fmt.Errorf("%s=%s: invalid entry %q; use comma-separated MISMATCH=CHOICE pairs, such as OffsetAhead=Resume", mismatchVariable, text, part)
-		}
-		all = append(all, mismatchChoice{Mismatch(m), Choice(c)})
-	}
-	return all, nil
-}
-
-// choice returns the last choice configured for m, or its default.
-func (c *config) choice(m Mismatch) Choice {
-	for _, o := range slices.Backward(c.onMismatch) {
-		if o.mismatch == m {
-			return o.choice
-		}
-	}
-	return mismatches[m].choices[0]
-}
-
-// Logger sets the module's logger. Ownership changes are logged at Info, problems that the module
-// handles itself at Warn, and problems that need an operator at Error. The default is
-// slog.Default(). New rejects nil.
-func Logger(l *slog.Logger) Option {
-	return option(func(c *config) { c.logger = l })
-}
-
-// WithTrace sets the trace hooks, replacing those of an earlier WithTrace. [Module.AddTrace] adds
-// more.
-func WithTrace(t Trace) Option {
-	return option(func(c *config) { c.trace = t })
-}
 
 // newConfig applies the options and the environment to the defaults, and reports all validation
 // errors together.
@@ -483,8 +449,42 @@ func newConfig(opts []Option) (config, error) {
 	return c, nil
 }
 
-const (
-	maxPrefix = 249
-	// maxTransactionTimeout is the largest timeout that fits the protocol's int32 of milliseconds.
-	maxTransactionTimeout = math.MaxInt32 * time.Millisecond
-)
+// fetchBytes returns the size of one recovery fetch, given the number of running recoveries. It is a
+// third of a recovery's share, which must hold one fetch in flight, one being decoded, and about as
+// much decoded data.
+func (c *config) fetchBytes(running int) int32 {
+	return int32(min(c.recoveryMaxBytes/max(running, 1)/3, 16<<20))
+}
+
+type mismatchChoice struct {
+	mismatch Mismatch
+	choice   Choice
+}
+
+// mismatchVariable is the environment variable that overrides OnMismatch.
+const mismatchVariable = "PERSISTENCE_ON_MISMATCH"
+
+// parseChoices parses the value of mismatchVariable, such as
+// "OffsetAhead=Resume,SnapshotsEmptied=Accept".
+func parseChoices(text string) (all []mismatchChoice, err error) {
+	for part := range strings.SplitSeq(text, ",") {
+		name, choice, _ := strings.Cut(strings.TrimSpace(part), "=")
+		m := slices.IndexFunc(mismatches[:], func(m mismatchSpec) bool { return m.name == name })
+		c := slices.Index(choiceNames[:], choice)
+		if m < 0 || c < 0 {
+			return nil, fmt.Errorf("%s=%s: invalid entry %q; use comma-separated MISMATCH=CHOICE pairs, such as OffsetAhead=Resume", mismatchVariable, text, part)
+		}
+		all = append(all, mismatchChoice{Mismatch(m), Choice(c)})
+	}
+	return all, nil
+}
+
+// choice returns the last choice configured for m, or its default.
+func (c *config) choice(m Mismatch) Choice {
+	for _, o := range slices.Backward(c.onMismatch) {
+		if o.mismatch == m {
+			return o.choice
+		}
+	}
+	return mismatches[m].choices[0]
+}

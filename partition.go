@@ -69,6 +69,109 @@ type Partition struct {
 	}
 }
 
+// Poll blocks until input records are available and returns them in offset order. Records of several
+// inputs are merged by timestamp; see [MergeWait]. Fetching starts with the first call. The caller
+// owns the returned records.
+//
+// Poll retries transient errors; see [StageInterrupted]. Besides ctx's error, it returns:
+//
+//   - [ErrRevoked] or [ErrClosed] as soon as a graceful release begins. Flush and return
+//     from the handler; writes work for up to [RevokeTimeout].
+//   - [ErrLost] or [ErrFenced] if the ownership has ended. Writes fail too.
+//   - [ErrInput] if the next offset is no longer in the input log.
+//   - [ErrInputUnreadable] if the input cannot be read until an operator intervenes.
+func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
+	p.startFetching.Do(func() {
+		p.mu.Lock()
+		p.mu.polled = true
+		p.mu.Unlock()
+		p.m.poller.Start(p.inputs)
+	})
+	records, err := p.inputs.Poll(ctx)
+	p.m.placement.monitor.ObserveRecords(records)
+	return records, err
+}
+
+// Advance marks r and all earlier records of its input as processed. Call it only when their effects
+// are committed, or if they have none. The offset is committed with the next write, at the next
+// [CommitInterval], or on a graceful release.
+//
+// Advance does not block, and never moves an offset backwards. It fails without effect if r belongs
+// to another partition or the ownership has ended.
+func (p *Partition) Advance(r *kgo.Record) error {
+	in, err := p.inputs.InputOf(r)
+	if err != nil {
+		return fmt.Errorf("persistence: Advance: %w", err)
+	}
+	if err := p.checkWritable(); err != nil {
+		return err
+	}
+	in.Offsets.Advance(offsets.After(r))
+	p.markProgress()
+	return nil
+}
+
+// Revoked returns a channel that is closed when the release of the partition begins, for any reason.
+// Use it in a handler that blocks on something other than Poll.
+func (p *Partition) Revoked() <-chan struct{} { return p.takeoverCtx.Done() }
+
+// ID returns the partition number, which is the same in all inputs and in the snapshot topic.
+func (p *Partition) ID() int32 { return p.id }
+
+// Topic returns the name of the input topic. With several inputs, it returns the primary input, to
+// which Snapshot.SourceOffset refers.
+func (p *Partition) Topic() string { return p.inputs.Primary.Topic.Name }
+
+// Input describes one input topic of a [Partition].
+type Input struct {
+	Topic  string
+	Resume int64 // offset at which this ownership started consuming
+}
+
+// Inputs returns all inputs in a new slice, the primary input first.
+func (p *Partition) Inputs() []Input {
+	all := make([]Input, len(p.inputs.All))
+	for i, in := range p.inputs.All {
+		all[i] = Input{in.Topic.Name, in.Resume().Offset}
+	}
+	return all
+}
+
+// String returns the partition number and the primary input, as in "partition 3 of orders".
+func (p *Partition) String() string { return p.inputs.Primary.String() }
+
+// Logger returns the module's logger with topic and partition attributes added.
+func (p *Partition) Logger() *slog.Logger { return p.log }
+
+// Resume returns the offset of the primary input at which this ownership started consuming.
+func (p *Partition) Resume() int64 { return p.inputs.Primary.Resume().Offset }
+
+// SetStreamTime declares the stream time of r's input once everything up to and including r is done:
+// normally the highest timestamp of those records. The time is stored, in milliseconds, by every
+// commit of an offset past r, so call it before Advance or Apply. Stream time never goes back. The
+// call does not block, and fails only for a record of another partition.
+func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
+	in, err := p.inputs.InputOf(r)
+	if err != nil {
+		return fmt.Errorf("persistence: SetStreamTime: %w", err)
+	}
+	in.Offsets.StreamTime.Raise(r.Offset+1, t.UnixMilli())
+	return nil
+}
+
+// StreamTime returns an input's stream time at its committable offset, as this owner or an earlier
+// one declared it with SetStreamTime. Call it after Recover, which restores the time from the
+// snapshots if the last commit had none. It is zero if no time is known, after a Rebuild, and for a
+// topic that is not an input. It does not block.
+func (p *Partition) StreamTime(topic string) time.Time {
+	if in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id}); err == nil {
+		if millis := in.Offsets.StreamTime.At(in.Offsets.Committable().Offset); millis > 0 {
+			return time.UnixMilli(millis)
+		}
+	}
+	return time.Time{}
+}
+
 // ownershipState is the lifecycle state of a Partition. It only moves forward, and may skip states.
 type ownershipState int
 
@@ -97,109 +200,6 @@ func (m *Module) newPartition(id int32) *Partition {
 		OnMergeExpiry: func(w consumer.MergeWaitInfo) { m.cfg.trace.MergeWaitExpired(MergeWaitInfo(w)) },
 	})
 	return p
-}
-
-// Topic returns the name of the input topic. With several inputs, it returns the primary input, to
-// which Snapshot.SourceOffset refers.
-func (p *Partition) Topic() string { return p.inputs.Primary.Topic.Name }
-
-// Input describes one input topic of a [Partition].
-type Input struct {
-	Topic  string
-	Resume int64 // offset at which this ownership started consuming
-}
-
-// Inputs returns all inputs in a new slice, the primary input first.
-func (p *Partition) Inputs() []Input {
-	all := make([]Input, len(p.inputs.All))
-	for i, in := range p.inputs.All {
-		all[i] = Input{in.Topic.Name, in.Resume().Offset}
-	}
-	return all
-}
-
-// String returns the partition number and the primary input, as in "partition 3 of orders".
-func (p *Partition) String() string { return p.inputs.Primary.String() }
-
-// ID returns the partition number, which is the same in all inputs and in the snapshot topic.
-func (p *Partition) ID() int32 { return p.id }
-
-// Logger returns the module's logger with topic and partition attributes added.
-func (p *Partition) Logger() *slog.Logger { return p.log }
-
-// Revoked returns a channel that is closed when the release of the partition begins, for any reason.
-// Use it in a handler that blocks on something other than Poll.
-func (p *Partition) Revoked() <-chan struct{} { return p.takeoverCtx.Done() }
-
-// Resume returns the offset of the primary input at which this ownership started consuming.
-func (p *Partition) Resume() int64 { return p.inputs.Primary.Resume().Offset }
-
-// Advance marks r and all earlier records of its input as processed. Call it only when their effects
-// are committed, or if they have none. The offset is committed with the next write, at the next
-// [CommitInterval], or on a graceful release.
-//
-// Advance does not block, and never moves an offset backwards. It fails without effect if r belongs
-// to another partition or the ownership has ended.
-func (p *Partition) Advance(r *kgo.Record) error {
-	in, err := p.inputs.InputOf(r)
-	if err != nil {
-		return fmt.Errorf("persistence: Advance: %w", err)
-	}
-	if err := p.checkWritable(); err != nil {
-		return err
-	}
-	in.Offsets.Advance(offsets.After(r))
-	p.markProgress()
-	return nil
-}
-
-// SetStreamTime declares the stream time of r's input once everything up to and including r is done:
-// normally the highest timestamp of those records. The time is stored, in milliseconds, by every
-// commit of an offset past r, so call it before Advance or Apply. Stream time never goes back. The
-// call does not block, and fails only for a record of another partition.
-func (p *Partition) SetStreamTime(r *kgo.Record, t time.Time) error {
-	in, err := p.inputs.InputOf(r)
-	if err != nil {
-		return fmt.Errorf("persistence: SetStreamTime: %w", err)
-	}
-	in.Offsets.StreamTime.Raise(r.Offset+1, t.UnixMilli())
-	return nil
-}
-
-// StreamTime returns an input's stream time at its committable offset, as this owner or an earlier
-// one declared it with SetStreamTime. Call it after Recover, which restores the time from the
-// snapshots if the last commit had none. It is zero if no time is known, after a Rebuild, and for a
-// topic that is not an input. It does not block.
-func (p *Partition) StreamTime(topic string) time.Time {
-	if in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id}); err == nil {
-		if millis := in.Offsets.StreamTime.At(in.Offsets.Committable().Offset); millis > 0 {
-			return time.UnixMilli(millis)
-		}
-	}
-	return time.Time{}
-}
-
-// Poll blocks until input records are available and returns them in offset order. Records of several
-// inputs are merged by timestamp; see [MergeWait]. Fetching starts with the first call. The caller
-// owns the returned records.
-//
-// Poll retries transient errors; see [StageInterrupted]. Besides ctx's error, it returns:
-//
-//   - [ErrRevoked] or [ErrClosed] as soon as a graceful release begins. Flush and return
-//     from the handler; writes work for up to [RevokeTimeout].
-//   - [ErrLost] or [ErrFenced] if the ownership has ended. Writes fail too.
-//   - [ErrInput] if the next offset is no longer in the input log.
-//   - [ErrInputUnreadable] if the input cannot be read until an operator intervenes.
-func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
-	p.startFetching.Do(func() {
-		p.mu.Lock()
-		p.mu.polled = true
-		p.mu.Unlock()
-		p.m.poller.Start(p.inputs)
-	})
-	records, err := p.inputs.Poll(ctx)
-	p.m.placement.monitor.ObserveRecords(records)
-	return records, err
 }
 
 // checkWritable returns nil until the ownership has ended, and then the reason why it ended.

@@ -24,48 +24,6 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Handler processes one partition for the duration of one ownership. [Module.Run] calls it in its
-// own goroutine after the takeover. The handler should pass ctx to Recover, Poll and all writes.
-//
-// The handler must return when the partition is released. If Poll returns an error or
-// [Partition.Revoked] is closed, it should flush and return: after a revocation and during a
-// graceful shutdown, writes work until [RevokeTimeout] expires. If ctx is canceled, the partition
-// was lost or fenced, or the timeout has expired, and writes fail.
-//
-// While the partition is being released, the handler may return nil, [ErrRevoked], [ErrLost],
-// [ErrFenced], [ErrClosed] or ctx's error. It may return an error from [RefusePartition] at any
-// time. Any other result ends Run, including nil while the partition is still owned, and
-// runtime.Goexit (as called by a test's FailNow).
-type Handler func(ctx context.Context, p *Partition) error
-
-// RefusePartition wraps cause in an error that a [Handler] returns to stop serving its partition
-// without ending Run. Use it for state that this version of the service cannot read, such as
-// snapshots that a newer version wrote during a rolling deploy. Refuse before writing or advancing
-// anything.
-//
-// The partition stays assigned, but its input is not fetched and its committed offset does not move.
-// The error is logged, and [Module.Health] reports it with [StageRefused].
-//
-// The member does not retry, because state cannot change while the partition has no owner. The next
-// takeover happens when the group assigns the partition again: after it has moved to another member,
-// after an eager rebalance, or after a restart. A handler may also return this error while its
-// partition is being released.
-func RefusePartition(cause error) error {
-	if cause == nil {
-		cause = errors.New("no reason given")
-	}
-	return &handlerRefusal{cause}
-}
-
-// handlerRefusal is the error that RefusePartition returns.
-type handlerRefusal struct{ cause error }
-
-func (e *handlerRefusal) Error() string {
-	return fmt.Sprintf("refused by the handler: %v", e.cause)
-}
-
-func (e *handlerRefusal) Unwrap() error { return e.cause }
-
 // Module is one member of a consumer group that keeps its state in a compacted topic. Create it with
 // [New], start it with [Module.Run], and free it with [Module.Close]. Its methods are safe for
 // concurrent use.
@@ -144,25 +102,6 @@ func New(opts ...Option) (*Module, error) {
 	m.producers = newProducers(&m.cfg, m.topics)
 	m.shared = m.newSharedCommitter()
 	return m, nil
-}
-
-// Client returns the consumer group client, for lookups and metrics. The client joins the group
-// after Run has checked the cluster. Do not poll, seek or commit with it, or close it: the module
-// would miss records or lose track of its offsets.
-func (m *Module) Client() *kgo.Client { return m.group.Client }
-
-// Partition returns the current handle of a partition, for use outside its handler. It does not
-// block. It returns [ErrNotOwned] if this member does not own the partition or has not finished the
-// takeover. For a refused partition, it returns the reason for the refusal.
-func (m *Module) Partition(id int32) (*Partition, error) {
-	p, refused := m.assigned.Find(id)
-	if refused != nil {
-		return nil, refused
-	}
-	if p == nil || !p.isOwned() || p.rebuilding.Load() {
-		return nil, fmt.Errorf("persistence: %s: %w", m.topics.Primary().PartitionName(id), ErrNotOwned)
-	}
-	return p, nil
 }
 
 // Run checks the cluster, joins the group, and calls handler for each partition assigned to this
@@ -247,6 +186,93 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	}
 	return errors.Join(failure, err)
 }
+
+// Close shuts Run down gracefully, waits for it to return, and closes all clients. If ctx is
+// canceled first, the flush is cut short. Close returns an [*UnflushedError] if anything was not
+// flushed, and otherwise nil.
+//
+// Close does not wait for a rebalance that is blocked on another member. If no broker responds, it
+// abandons its last request after [RevokeTimeout] or when ctx is canceled.
+//
+// Close may be called more than once. A handler must not call it, because Close waits for the
+// handlers.
+func (m *Module) Close(ctx context.Context) error {
+	m.closeCtx.CompareAndSwap(nil, &ctx)
+	m.closeOnce.Do(func() { close(m.closing) })
+	m.assigned.End() // before reading handler, so that a concurrent Run is either seen below or does not start
+	m.mu.Lock()
+	running := m.mu.handler != nil
+	m.mu.Unlock()
+	if running {
+		<-m.runDone
+	}
+	m.group.Close(ctx, m.readers.Close)
+	if running && m.flushErr != nil {
+		return m.flushErr
+	}
+	return nil
+}
+
+// Partition returns the current handle of a partition, for use outside its handler. It does not
+// block. It returns [ErrNotOwned] if this member does not own the partition or has not finished the
+// takeover. For a refused partition, it returns the reason for the refusal.
+func (m *Module) Partition(id int32) (*Partition, error) {
+	p, refused := m.assigned.Find(id)
+	if refused != nil {
+		return nil, refused
+	}
+	if p == nil || !p.isOwned() || p.rebuilding.Load() {
+		return nil, fmt.Errorf("persistence: %s: %w", m.topics.Primary().PartitionName(id), ErrNotOwned)
+	}
+	return p, nil
+}
+
+// Client returns the consumer group client, for lookups and metrics. The client joins the group
+// after Run has checked the cluster. Do not poll, seek or commit with it, or close it: the module
+// would miss records or lose track of its offsets.
+func (m *Module) Client() *kgo.Client { return m.group.Client }
+
+// Handler processes one partition for the duration of one ownership. [Module.Run] calls it in its
+// own goroutine after the takeover. The handler should pass ctx to Recover, Poll and all writes.
+//
+// The handler must return when the partition is released. If Poll returns an error or
+// [Partition.Revoked] is closed, it should flush and return: after a revocation and during a
+// graceful shutdown, writes work until [RevokeTimeout] expires. If ctx is canceled, the partition
+// was lost or fenced, or the timeout has expired, and writes fail.
+//
+// While the partition is being released, the handler may return nil, [ErrRevoked], [ErrLost],
+// [ErrFenced], [ErrClosed] or ctx's error. It may return an error from [RefusePartition] at any
+// time. Any other result ends Run, including nil while the partition is still owned, and
+// runtime.Goexit (as called by a test's FailNow).
+type Handler func(ctx context.Context, p *Partition) error
+
+// RefusePartition wraps cause in an error that a [Handler] returns to stop serving its partition
+// without ending Run. Use it for state that this version of the service cannot read, such as
+// snapshots that a newer version wrote during a rolling deploy. Refuse before writing or advancing
+// anything.
+//
+// The partition stays assigned, but its input is not fetched and its committed offset does not move.
+// The error is logged, and [Module.Health] reports it with [StageRefused].
+//
+// The member does not retry, because state cannot change while the partition has no owner. The next
+// takeover happens when the group assigns the partition again: after it has moved to another member,
+// after an eager rebalance, or after a restart. A handler may also return this error while its
+// partition is being released.
+func RefusePartition(cause error) error {
+	if cause == nil {
+		cause = errors.New("no reason given")
+	}
+	return &handlerRefusal{cause}
+}
+
+// handlerRefusal is the error that RefusePartition returns.
+type handlerRefusal struct{ cause error }
+
+func (e *handlerRefusal) Error() string {
+	return fmt.Sprintf("refused by the handler: %v", e.cause)
+}
+
+func (e *handlerRefusal) Unwrap() error { return e.cause }
 
 // preconnect connects the producer clients before the first assignment, if this member is likely to
 // need most of them. Otherwise all takeovers would start by connecting at the same time.
@@ -340,32 +366,6 @@ func (m *Module) awaitHandlers() error {
 	}
 	slices.Sort(stuck)
 	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return during shutdown; their context is canceled and their writes will fail", stuck, m.topics.Primary().Name)
-}
-
-// Close shuts Run down gracefully, waits for it to return, and closes all clients. If ctx is
-// canceled first, the flush is cut short. Close returns an [*UnflushedError] if anything was not
-// flushed, and otherwise nil.
-//
-// Close does not wait for a rebalance that is blocked on another member. If no broker responds, it
-// abandons its last request after [RevokeTimeout] or when ctx is canceled.
-//
-// Close may be called more than once. A handler must not call it, because Close waits for the
-// handlers.
-func (m *Module) Close(ctx context.Context) error {
-	m.closeCtx.CompareAndSwap(nil, &ctx)
-	m.closeOnce.Do(func() { close(m.closing) })
-	m.assigned.End() // before reading handler, so that a concurrent Run is either seen below or does not start
-	m.mu.Lock()
-	running := m.mu.handler != nil
-	m.mu.Unlock()
-	if running {
-		<-m.runDone
-	}
-	m.group.Close(ctx, m.readers.Close)
-	if running && m.flushErr != nil {
-		return m.flushErr
-	}
-	return nil
 }
 
 // fail makes Run shut down with err. Run returns the first such error; later ones are only logged.

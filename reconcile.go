@@ -20,6 +20,149 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
+// Inspector runs the consistency checks of a takeover without joining the group. Client, Group,
+// Input and Snapshots are required.
+type Inspector struct {
+	Client    *kgo.Client // any client of the cluster that is not consuming; the caller closes it
+	Group     string
+	Input     string // primary input topic (Partition.Topic); secondary inputs are found in the stored data
+	Snapshots string // snapshot topic
+	// Partitions selects the partitions to inspect. The default is all partitions of Input.
+	Partitions []int32
+	// StallTimeout is how long the scan of a partition may make no progress. The default is 3 min.
+	StallTimeout time.Duration
+}
+
+// Inspect checks the partitions one at a time, and blocks until it has read all their snapshots. It
+// is read-only. A running service can change the data during the check, so trust a mismatch only if
+// a second call reports it too. It needs the Read ACL on the snapshot topic, and Describe on the
+// inputs and the group.
+//
+// Mismatches are results, not errors. If a lookup fails or a scan stalls ([*RecoveryStalledError]),
+// Inspect returns the error together with the results so far.
+func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
+	if i.Client == nil || i.Group == "" || i.Input == "" || i.Snapshots == "" || i.StallTimeout < 0 {
+		return nil, fmt.Errorf("persistence: Inspector: Client, Group, Input and Snapshots are required, and StallTimeout must not be negative; got Client set: %t, Group %q, Input %q, Snapshots %q, StallTimeout %v",
+			i.Client != nil, i.Group, i.Input, i.Snapshots, i.StallTimeout)
+	}
+	listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), i.Input, i.Snapshots) // WithAuthorizedOps bypasses kgo's metadata cache
+	if err != nil {
+		return nil, fmt.Errorf("persistence: inspecting %s and %s: %w", i.Input, i.Snapshots, err)
+	}
+	for _, name := range []string{i.Input, i.Snapshots} {
+		if err := listed[name].Err; err != nil {
+			return nil, fmt.Errorf("persistence: inspecting topic %s: %w", name, err)
+		}
+	}
+	partitions := i.Partitions
+	if len(partitions) == 0 {
+		partitions = listed[i.Input].Partitions.Numbers()
+	}
+	snapshotTopic := wire.Topic{Name: i.Snapshots, ID: listed[i.Snapshots].ID}
+	var found []Inspection
+	for _, id := range partitions {
+		inspection, err := i.inspectPartition(ctx, listed[i.Input], snapshotTopic, id)
+		if err != nil {
+			return found, fmt.Errorf("persistence: inspecting partition %d of %s and %s: %w", id, i.Input, i.Snapshots, err)
+		}
+		found = append(found, inspection)
+	}
+	return found, nil
+}
+
+// Inspect calls [Inspector.Inspect] with the default timeout, for the given partitions or, if none
+// is given, for all.
+func Inspect(ctx context.Context, cl *kgo.Client, group, input, snapshots string, partitions ...int32) ([]Inspection, error) {
+	return Inspector{Client: cl, Group: group, Input: input, Snapshots: snapshots, Partitions: partitions}.Inspect(ctx)
+}
+
+// Inspection is the result of [Inspector.Inspect] for one partition.
+type Inspection struct {
+	// Agreement describes the primary input.
+	Agreement
+	// Mismatches lists what a takeover would find now, in any input. It is empty if the partition is
+	// consistent.
+	Mismatches []Mismatch
+	// Errors has the details of each element of Mismatches, including its input.
+	Errors []*MismatchError
+	// Snapshots holds the statistics of the snapshot scan.
+	Snapshots Recovered
+}
+
+// inspectPartition collects the facts of one partition and reconciles them.
+func (i Inspector) inspectPartition(ctx context.Context, in kadm.TopicDetail, snapshots wire.Topic, partition int32) (Inspection, error) {
+	input := wire.Topic{Name: i.Input, ID: in.ID}
+	facts := takeoverFacts{inputFacts: inputFacts{input: input.Name, inputID: format.TopicID(input.ID)}, snapshotTopic: snapshots.Name, partition: partition, snapshotID: format.TopicID(snapshots.ID)}
+	list := wire.NewLister(i.Client)
+	var err error
+	if facts.committed, err = wire.StableOffset(ctx, i.Client, i.Group, input, partition); err != nil {
+		return Inspection{}, err
+	}
+	if meta, _ := format.ParseMetadata(facts.committed.Metadata); meta.Primary != "" {
+		return Inspection{}, fmt.Errorf("this topic is a secondary input; inspect the primary input, %s", meta.Primary)
+	}
+	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
+		return Inspection{}, err
+	}
+	r := newStandaloneReader(i.Client, snapshots, partition, i.StallTimeout, slog.New(slog.DiscardHandler))
+	summary, err := r.Scan(ctx, facts.snapshots.End)
+	if err != nil {
+		return Inspection{}, err
+	}
+	facts.scanned = &summary
+	if err := topics.CheckPrimary([]wire.Topic{input}, summary, false); err != nil {
+		return Inspection{}, err
+	}
+	if facts.secondary, err = i.secondaryInputs(ctx, list, facts); err != nil {
+		return Inspection{}, err
+	}
+	// Read the bounds again. The log end recorded in the commit includes the transaction's marker, which
+	// may have been written after the first read. The scan has waited for that marker.
+	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
+		return Inspection{}, err
+	}
+	// Read the input's bounds after the snapshots, so that they include every source offset seen.
+	if facts.inputLog, err = wire.ReadSpan(ctx, list, input.Name, partition); err != nil {
+		return Inspection{}, err
+	}
+	facts.inputLog = topics.LimitToTruncation(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
+	found := Inspection{Agreement: facts.checks()[0].Agreement, Snapshots: Recovered(r.Info)}
+	for _, f := range reconcile(facts, alwaysFail).findings {
+		found.Mismatches, found.Errors = append(found.Mismatches, f.Mismatch), append(found.Errors, f.MismatchError)
+	}
+	return found, nil
+}
+
+// secondaryInputs looks up the secondary inputs that the last commit names or, without a commit of this
+// library, the newest snapshots.
+func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts takeoverFacts) (all []inputFacts, err error) {
+	meta, byLibrary := format.ParseMetadata(facts.committed.Metadata)
+	names := meta.Secondary
+	if !byLibrary {
+		names = slices.Sorted(maps.Keys(facts.scanned.NewestSecondary))
+	}
+	for _, name := range names {
+		listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), name) // WithAuthorizedOps bypasses kgo's metadata cache
+		if err = cmp.Or(err, listed[name].Err); err != nil {
+			return nil, fmt.Errorf("secondary input %s: %w", name, err)
+		}
+		topic := listed[name]
+		in := inputFacts{input: name, inputID: format.TopicID(topic.ID)}
+		if in.committed, err = wire.StableOffset(ctx, i.Client, i.Group, wire.Topic{Name: name, ID: topic.ID}, facts.partition); err != nil {
+			return nil, err
+		}
+		if in.inputLog, err = wire.ReadSpan(ctx, list, name, facts.partition); err != nil {
+			return nil, err
+		}
+		in.inputLog = topics.LimitToTruncation(ctx, i.Client, topic.Partitions[facts.partition], in.inputLog, in.committed)
+		all = append(all, in)
+	}
+	return all, nil
+}
+
+// alwaysFail chooses Fail for every mismatch, so that no repair hides a later finding.
+func alwaysFail(Mismatch) Choice { return Fail }
+
 // takeoverFacts holds the results of a takeover's lookups.
 type takeoverFacts struct {
 	stateless     bool // there is no snapshot topic
@@ -131,6 +274,14 @@ type plan struct {
 	rebuild     bool
 	err         error // why the takeover must stop; a *mismatchRefusal if only this partition is affected
 }
+
+// Values of TakeoverInfo.ResumeFrom.
+const (
+	fromCommit    = "committed"
+	fromSnapshots = "snapshots"
+	fromPolicy    = "start policy"
+	fromStart     = "input start"
+)
 
 // finding is a detected mismatch and the choice that applies to it.
 type finding struct {
@@ -361,154 +512,3 @@ func (r *reconciler) join(c Choice) error {
 	}
 	return errors.Join(all...)
 }
-
-// Values of TakeoverInfo.ResumeFrom.
-const (
-	fromCommit    = "committed"
-	fromSnapshots = "snapshots"
-	fromPolicy    = "start policy"
-	fromStart     = "input start"
-)
-
-// Inspection is the result of [Inspector.Inspect] for one partition.
-type Inspection struct {
-	// Agreement describes the primary input.
-	Agreement
-	// Mismatches lists what a takeover would find now, in any input. It is empty if the partition is
-	// consistent.
-	Mismatches []Mismatch
-	// Errors has the details of each element of Mismatches, including its input.
-	Errors []*MismatchError
-	// Snapshots holds the statistics of the snapshot scan.
-	Snapshots Recovered
-}
-
-// Inspector runs the consistency checks of a takeover without joining the group. Client, Group,
-// Input and Snapshots are required.
-type Inspector struct {
-	Client    *kgo.Client // any client of the cluster that is not consuming; the caller closes it
-	Group     string
-	Input     string // primary input topic (Partition.Topic); secondary inputs are found in the stored data
-	Snapshots string // snapshot topic
-	// Partitions selects the partitions to inspect. The default is all partitions of Input.
-	Partitions []int32
-	// StallTimeout is how long the scan of a partition may make no progress. The default is 3 min.
-	StallTimeout time.Duration
-}
-
-// Inspect checks the partitions one at a time, and blocks until it has read all their snapshots. It
-// is read-only. A running service can change the data during the check, so trust a mismatch only if
-// a second call reports it too. It needs the Read ACL on the snapshot topic, and Describe on the
-// inputs and the group.
-//
-// Mismatches are results, not errors. If a lookup fails or a scan stalls ([*RecoveryStalledError]),
-// Inspect returns the error together with the results so far.
-func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
-	if i.Client == nil || i.Group == "" || i.Input == "" || i.Snapshots == "" || i.StallTimeout < 0 {
-		return nil, fmt.Errorf("persistence: Inspector: Client, Group, Input and Snapshots are required, and StallTimeout must not be negative; got Client set: %t, Group %q, Input %q, Snapshots %q, StallTimeout %v",
-			i.Client != nil, i.Group, i.Input, i.Snapshots, i.StallTimeout)
-	}
-	listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), i.Input, i.Snapshots) // WithAuthorizedOps bypasses kgo's metadata cache
-	if err != nil {
-		return nil, fmt.Errorf("persistence: inspecting %s and %s: %w", i.Input, i.Snapshots, err)
-	}
-	for _, name := range []string{i.Input, i.Snapshots} {
-		if err := listed[name].Err; err != nil {
-			return nil, fmt.Errorf("persistence: inspecting topic %s: %w", name, err)
-		}
-	}
-	partitions := i.Partitions
-	if len(partitions) == 0 {
-		partitions = listed[i.Input].Partitions.Numbers()
-	}
-	snapshotTopic := wire.Topic{Name: i.Snapshots, ID: listed[i.Snapshots].ID}
-	var found []Inspection
-	for _, id := range partitions {
-		inspection, err := i.inspectPartition(ctx, listed[i.Input], snapshotTopic, id)
-		if err != nil {
-			return found, fmt.Errorf("persistence: inspecting partition %d of %s and %s: %w", id, i.Input, i.Snapshots, err)
-		}
-		found = append(found, inspection)
-	}
-	return found, nil
-}
-
-// Inspect calls [Inspector.Inspect] with the default timeout, for the given partitions or, if none
-// is given, for all.
-func Inspect(ctx context.Context, cl *kgo.Client, group, input, snapshots string, partitions ...int32) ([]Inspection, error) {
-	return Inspector{Client: cl, Group: group, Input: input, Snapshots: snapshots, Partitions: partitions}.Inspect(ctx)
-}
-
-// inspectPartition collects the facts of one partition and reconciles them.
-func (i Inspector) inspectPartition(ctx context.Context, in kadm.TopicDetail, snapshots wire.Topic, partition int32) (Inspection, error) {
-	input := wire.Topic{Name: i.Input, ID: in.ID}
-	facts := takeoverFacts{inputFacts: inputFacts{input: input.Name, inputID: format.TopicID(input.ID)}, snapshotTopic: snapshots.Name, partition: partition, snapshotID: format.TopicID(snapshots.ID)}
-	list := wire.NewLister(i.Client)
-	var err error
-	if facts.committed, err = wire.StableOffset(ctx, i.Client, i.Group, input, partition); err != nil {
-		return Inspection{}, err
-	}
-	if meta, _ := format.ParseMetadata(facts.committed.Metadata); meta.Primary != "" {
-		return Inspection{}, fmt.Errorf("this topic is a secondary input; inspect the primary input, %s", meta.Primary)
-	}
-	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
-		return Inspection{}, err
-	}
-	r := newStandaloneReader(i.Client, snapshots, partition, i.StallTimeout, slog.New(slog.DiscardHandler))
-	summary, err := r.Scan(ctx, facts.snapshots.End)
-	if err != nil {
-		return Inspection{}, err
-	}
-	facts.scanned = &summary
-	if err := topics.CheckPrimary([]wire.Topic{input}, summary, false); err != nil {
-		return Inspection{}, err
-	}
-	if facts.secondary, err = i.secondaryInputs(ctx, list, facts); err != nil {
-		return Inspection{}, err
-	}
-	// Read the bounds again. The log end recorded in the commit includes the transaction's marker, which
-	// may have been written after the first read. The scan has waited for that marker.
-	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
-		return Inspection{}, err
-	}
-	// Read the input's bounds after the snapshots, so that they include every source offset seen.
-	if facts.inputLog, err = wire.ReadSpan(ctx, list, input.Name, partition); err != nil {
-		return Inspection{}, err
-	}
-	facts.inputLog = topics.LimitToTruncation(ctx, i.Client, in.Partitions[partition], facts.inputLog, facts.committed)
-	found := Inspection{Agreement: facts.checks()[0].Agreement, Snapshots: Recovered(r.Info)}
-	for _, f := range reconcile(facts, alwaysFail).findings {
-		found.Mismatches, found.Errors = append(found.Mismatches, f.Mismatch), append(found.Errors, f.MismatchError)
-	}
-	return found, nil
-}
-
-// secondaryInputs looks up the secondary inputs that the last commit names or, without a commit of this
-// library, the newest snapshots.
-func (i Inspector) secondaryInputs(ctx context.Context, list wire.Lister, facts takeoverFacts) (all []inputFacts, err error) {
-	meta, byLibrary := format.ParseMetadata(facts.committed.Metadata)
-	names := meta.Secondary
-	if !byLibrary {
-		names = slices.Sorted(maps.Keys(facts.scanned.NewestSecondary))
-	}
-	for _, name := range names {
-		listed, err := kadm.NewClient(i.Client).ListTopics(kadm.WithAuthorizedOps(ctx), name) // WithAuthorizedOps bypasses kgo's metadata cache
-		if err = cmp.Or(err, listed[name].Err); err != nil {
-			return nil, fmt.Errorf("secondary input %s: %w", name, err)
-		}
-		topic := listed[name]
-		in := inputFacts{input: name, inputID: format.TopicID(topic.ID)}
-		if in.committed, err = wire.StableOffset(ctx, i.Client, i.Group, wire.Topic{Name: name, ID: topic.ID}, facts.partition); err != nil {
-			return nil, err
-		}
-		if in.inputLog, err = wire.ReadSpan(ctx, list, name, facts.partition); err != nil {
-			return nil, err
-		}
-		in.inputLog = topics.LimitToTruncation(ctx, i.Client, topic.Partitions[facts.partition], in.inputLog, in.committed)
-		all = append(all, in)
-	}
-	return all, nil
-}
-
-// alwaysFail chooses Fail for every mismatch, so that no repair hides a later finding.
-func alwaysFail(Mismatch) Choice { return Fail }

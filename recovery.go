@@ -20,9 +20,6 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// Recovered holds the statistics of a finished recovery.
-type Recovered = RecoveryInfo
-
 // Recover reads all committed snapshots of the partition, including those written through this
 // handle, and calls each for them sequentially, oldest first. A later snapshot of a key replaces an
 // earlier one. A nil Value means that the key was deleted; as for any key, events up to its
@@ -105,73 +102,8 @@ func (p *Partition) RecoverMap(ctx context.Context) (map[string]Snapshot, Recove
 	return state, stats, nil
 }
 
-// snapshotsEnd returns a lower bound on the end of the snapshot log, based on the takeover and later
-// writes. It returns NoPosition before the claim.
-func (p *Partition) snapshotsEnd() int64 {
-	if p.commit == nil {
-		return offsets.NoPosition
-	}
-	return p.commit.SnapshotsEnd()
-}
-
-// newSnapshotReader returns a reader for the partition's snapshots. It observes the module's
-// recovery limits, and reports its progress to Health and Trace.
-func (p *Partition) newSnapshotReader() *restore.Reader {
-	m := p.m
-	return &restore.Reader{Config: restore.Config{
-		Client: m.reader, List: m.topics.List, Topic: m.topics.Snapshot, Partition: p.id, KnownEnd: p.snapshotsEnd(), StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes,
-		Slots: m.recoverySlots, Pool: m.readers, Log: p.log, OnUpdate: func(i *restore.Progress) { p.recovery.Store((*RecoveryInfo)(i)) },
-		Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError,
-			Started:  func(i restore.Progress) { m.cfg.trace.RecoveryStarted(RecoveryInfo(i)) },
-			Progress: func(i restore.Progress) { m.cfg.trace.RecoveryProgress(RecoveryInfo(i)) },
-			Done:     func(i restore.Progress) { m.cfg.trace.RecoveryDone(RecoveryInfo(i)) },
-		},
-	}}
-}
-
-// newStandaloneReader returns a snapshot reader that is not tied to an ownership. cl must not be
-// consuming. A stallTimeout of 0 selects the default.
-func newStandaloneReader(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *restore.Reader {
-	d := defaults()
-	return &restore.Reader{Config: restore.Config{
-		Client: cl, List: wire.NewLister(cl), Topic: topic, Partition: partition, StallTimeout: cmp.Or(stallTimeout, d.stallTimeout), FetchBytes: d.fetchBytes,
-		Log: log, Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError}, OnUpdate: func(*restore.Progress) {},
-	}}
-}
-
-// checkRecovered restores each input's stream time from the recovered snapshots, in case the last
-// commit had none, and verifies that their source offsets lie within the input logs.
-func (p *Partition) checkRecovered(ctx context.Context, summary *restore.Summary) error {
-	timeout := p.m.cfg.stallTimeout
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("all snapshots were read, but listing the input's end offset timed out after %v (RecoveryStallTimeout)", timeout))
-	defer cancel()
-	for i, in := range p.inputs.All {
-		stored := summary.OfInput(i, in.Topic.Name)
-		in.Offsets.StreamTime.Raise(0, stored.StreamTime)
-		if !isSourceAbove(stored.Source, in.End) {
-			continue
-		}
-		var log wire.Span // the log may have grown since the takeover
-		err := p.retry(ctx, "looking up the input log", func() (err error) {
-			log, err = in.Topic.Span(ctx, p.id)
-			return err
-		})
-		if err != nil {
-			return err
-		}
-		if !isSourceAbove(stored.Source, log.End) {
-			continue
-		}
-		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.Topic.Name, SnapshotTopic: p.m.topics.Snapshot.Name, Partition: p.id,
-			InputStart: log.Start, InputEnd: log.End, Source: stored.Source,
-			Committed: in.Resume().Offset, Start: offsets.NoPosition, End: offsets.NoPosition, VouchedEnd: offsets.NoPosition, Committable: offsets.NoPosition}}
-		c := p.m.cfg.choice(SourceAboveInput)
-		if p.reportMismatch(e, c); c == Fail {
-			return e
-		}
-	}
-	return nil
-}
+// Recovered holds the statistics of a finished recovery.
+type Recovered = RecoveryInfo
 
 // Table follows a compacted topic that another application writes, such as a service's snapshot
 // topic. The caller maintains its own copy of the data through the callbacks; flow.View is a
@@ -252,6 +184,74 @@ func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
 		err = newStalledError(diagnose.Collect(ctx, cl, t.Topic, s.Partition, s.Target, s.LeaderEpoch), s.Position, time.Since(s.Since), s.Cause)
 	}
 	return fmt.Errorf("persistence: table %s: %w", t.Topic, err)
+}
+
+// snapshotsEnd returns a lower bound on the end of the snapshot log, based on the takeover and later
+// writes. It returns NoPosition before the claim.
+func (p *Partition) snapshotsEnd() int64 {
+	if p.commit == nil {
+		return offsets.NoPosition
+	}
+	return p.commit.SnapshotsEnd()
+}
+
+// newSnapshotReader returns a reader for the partition's snapshots. It observes the module's
+// recovery limits, and reports its progress to Health and Trace.
+func (p *Partition) newSnapshotReader() *restore.Reader {
+	m := p.m
+	return &restore.Reader{Config: restore.Config{
+		Client: m.reader, List: m.topics.List, Topic: m.topics.Snapshot, Partition: p.id, KnownEnd: p.snapshotsEnd(), StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes,
+		Slots: m.recoverySlots, Pool: m.readers, Log: p.log, OnUpdate: func(i *restore.Progress) { p.recovery.Store((*RecoveryInfo)(i)) },
+		Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError,
+			Started:  func(i restore.Progress) { m.cfg.trace.RecoveryStarted(RecoveryInfo(i)) },
+			Progress: func(i restore.Progress) { m.cfg.trace.RecoveryProgress(RecoveryInfo(i)) },
+			Done:     func(i restore.Progress) { m.cfg.trace.RecoveryDone(RecoveryInfo(i)) },
+		},
+	}}
+}
+
+// newStandaloneReader returns a snapshot reader that is not tied to an ownership. cl must not be
+// consuming. A stallTimeout of 0 selects the default.
+func newStandaloneReader(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *restore.Reader {
+	d := defaults()
+	return &restore.Reader{Config: restore.Config{
+		Client: cl, List: wire.NewLister(cl), Topic: topic, Partition: partition, StallTimeout: cmp.Or(stallTimeout, d.stallTimeout), FetchBytes: d.fetchBytes,
+		Log: log, Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError}, OnUpdate: func(*restore.Progress) {},
+	}}
+}
+
+// checkRecovered restores each input's stream time from the recovered snapshots, in case the last
+// commit had none, and verifies that their source offsets lie within the input logs.
+func (p *Partition) checkRecovered(ctx context.Context, summary *restore.Summary) error {
+	timeout := p.m.cfg.stallTimeout
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("all snapshots were read, but listing the input's end offset timed out after %v (RecoveryStallTimeout)", timeout))
+	defer cancel()
+	for i, in := range p.inputs.All {
+		stored := summary.OfInput(i, in.Topic.Name)
+		in.Offsets.StreamTime.Raise(0, stored.StreamTime)
+		if !isSourceAbove(stored.Source, in.End) {
+			continue
+		}
+		var log wire.Span // the log may have grown since the takeover
+		err := p.retry(ctx, "looking up the input log", func() (err error) {
+			log, err = in.Topic.Span(ctx, p.id)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		if !isSourceAbove(stored.Source, log.End) {
+			continue
+		}
+		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.Topic.Name, SnapshotTopic: p.m.topics.Snapshot.Name, Partition: p.id,
+			InputStart: log.Start, InputEnd: log.End, Source: stored.Source,
+			Committed: in.Resume().Offset, Start: offsets.NoPosition, End: offsets.NoPosition, VouchedEnd: offsets.NoPosition, Committable: offsets.NoPosition}}
+		c := p.m.cfg.choice(SourceAboveInput)
+		if p.reportMismatch(e, c); c == Fail {
+			return e
+		}
+	}
+	return nil
 }
 
 // tableSink adapts a Table's functions to follow.Sink.

@@ -49,42 +49,6 @@ type Trace struct {
 	MergeWaitExpired func(MergeWaitInfo)
 }
 
-// merge returns a Trace that calls t's hooks and then u's. No field of the result is nil, so callers
-// need no nil checks.
-func (t Trace) merge(u Trace) Trace {
-	return Trace{
-		TakenOver:        chainHooks(t.TakenOver, u.TakenOver),
-		Mismatch:         chainHooks(t.Mismatch, u.Mismatch),
-		GivenUp:          chainHooks(t.GivenUp, u.GivenUp),
-		RecoveryStarted:  chainHooks(t.RecoveryStarted, u.RecoveryStarted),
-		RecoveryProgress: chainHooks(t.RecoveryProgress, u.RecoveryProgress),
-		RecoveryDone:     chainHooks(t.RecoveryDone, u.RecoveryDone),
-		Transaction:      chainHooks(t.Transaction, u.Transaction),
-		FenceSurvived:    chainHooks(t.FenceSurvived, u.FenceSurvived),
-		Fenced:           chainHooks(t.Fenced, u.Fenced),
-		HandlerStuck:     chainHooks(t.HandlerStuck, u.HandlerStuck),
-		ProducerRenewed:  chainHooks(t.ProducerRenewed, u.ProducerRenewed),
-		OffsetsCommitted: chainHooks(t.OffsetsCommitted, u.OffsetsCommitted),
-		MergeWaitExpired: chainHooks(t.MergeWaitExpired, u.MergeWaitExpired),
-	}
-}
-
-// chainHooks returns a non-nil function that calls first and then second. Either may be nil.
-func chainHooks[T any](first, second func(T)) func(T) {
-	switch {
-	case first == nil && second == nil:
-		return func(T) {}
-	case first == nil:
-		return second
-	case second == nil:
-		return first
-	}
-	return func(info T) {
-		first(info)
-		second(info)
-	}
-}
-
 // Follow is the original name of [Module.AddTrace] and does the same. Prefer AddTrace in new code.
 func (m *Module) Follow(t Trace) error {
 	m.mu.Lock()
@@ -210,4 +174,40 @@ type OffsetsInfo struct {
 	Offsets    map[int32]int64
 	Took       time.Duration
 	Err        error
+}
+
+// merge returns a Trace that calls t's hooks and then u's. No field of the result is nil, so callers
+// need no nil checks.
+func (t Trace) merge(u Trace) Trace {
+	return Trace{
+		TakenOver:        chainHooks(t.TakenOver, u.TakenOver),
+		Mismatch:         chainHooks(t.Mismatch, u.Mismatch),
+		GivenUp:          chainHooks(t.GivenUp, u.GivenUp),
+		RecoveryStarted:  chainHooks(t.RecoveryStarted, u.RecoveryStarted),
+		RecoveryProgress: chainHooks(t.RecoveryProgress, u.RecoveryProgress),
+		RecoveryDone:     chainHooks(t.RecoveryDone, u.RecoveryDone),
+		Transaction:      chainHooks(t.Transaction, u.Transaction),
+		FenceSurvived:    chainHooks(t.FenceSurvived, u.FenceSurvived),
+		Fenced:           chainHooks(t.Fenced, u.Fenced),
+		HandlerStuck:     chainHooks(t.HandlerStuck, u.HandlerStuck),
+		ProducerRenewed:  chainHooks(t.ProducerRenewed, u.ProducerRenewed),
+		OffsetsCommitted: chainHooks(t.OffsetsCommitted, u.OffsetsCommitted),
+		MergeWaitExpired: chainHooks(t.MergeWaitExpired, u.MergeWaitExpired),
+	}
+}
+
+// chainHooks returns a non-nil function that calls first and then second. Either may be nil.
+func chainHooks[T any](first, second func(T)) func(T) {
+	switch {
+	case first == nil && second == nil:
+		return func(T) {}
+	case first == nil:
+		return second
+	case second == nil:
+		return first
+	}
+	return func(info T) {
+		first(info)
+		second(info)
+	}
 }
