@@ -11,6 +11,14 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
+// This file reports work that has stopped making progress: stalled recoveries and stuck handlers.
+//
+// A stuck handler would keep its partition indefinitely, because kgo keeps sending heartbeats and has
+// no max.poll.interval.ms. A watchdog therefore samples each partition. A handler is stuck if records
+// are waiting and it has not polled, advanced or written for HandlerTimeout, or if background work
+// reported through Partition.Watch has run for that long. Waiting for a write does not count, because
+// writes have their own timeout.
+
 // RecoveryStalledError reports that a recovery made no progress for [RecoveryStallTimeout], or
 // cannot make any. Its Diagnosis gives the cause and the remedy, based on broker lookups at the time
 // of the failure.

@@ -23,6 +23,10 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
+// This file explains why a partition is blocked. internal/diagnose collects facts from the brokers,
+// and newDiagnosis turns them into a cause and a remedy. inspectionLoop watches for transactions that
+// block a running member's partitions.
+
 // Diagnose asks the brokers what prevents the partitions of a snapshot topic from being read up to
 // their high watermarks. It returns one Diagnosis for each given partition, in order, or for all
 // partitions if none is given.

@@ -10,6 +10,8 @@ import (
 	"github.com/kafkafence/persistence/internal/errdefs"
 )
 
+// This file defines the sentinel errors, and the error types of writes and shutdown.
+
 // Sentinel errors. Test for them with [errors.Is]: they are usually wrapped, together with the
 // broker's error if there was one. A failed write wraps them in a [*WriteError].
 var (

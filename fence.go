@@ -22,6 +22,30 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
+// This file implements the takeover, which establishes the fence, and the reacquisition of a partition
+// that is still assigned after fencing, an outage or a refused takeover. internal/commit enforces the
+// fence for each transaction.
+//
+// The invariant: between a takeover and any commit of that ownership, no other ownership has
+// committed. It does not depend on what a client believes about the group, but on two checks by the
+// brokers:
+//
+//   - The producer epoch. All records and offsets of a partition are committed with the partition's
+//     transactional ID, or with a shared ID that an earlier commit of the partition has named. A
+//     takeover calls InitProducerID for both, which ends a previous owner's open transactions and
+//     makes the brokers reject its later requests.
+//   - The group generation. Every transaction includes an offset commit with the member's current
+//     generation, and the group coordinator rejects a stale one.
+//
+// Neither check is sufficient alone. A member that was removed and has rejoined has a valid
+// generation, but may still hold an old handle. And the epoch goes to the last caller of
+// InitProducerID, which may be a stale owner replacing its fenced producer.
+//
+// A takeover therefore ends by committing a new owner ID, and an owner that replaces its producer
+// reads the last commit once it holds the new epoch. If another owner has committed since the
+// takeover, the ownership ends with ErrFenced. Otherwise it is safe to continue, because another owner
+// must bump the epoch again before it can commit.
+
 // takeover is one attempt to prepare a partition for recovery and writes. Its steps must run in this
 // order:
 //

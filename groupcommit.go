@@ -20,6 +20,10 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
+// This file holds the write API. It validates batches and submits them to internal/commit, where one
+// goroutine per partition combines all queued writes into a fenced transaction. The adapters at the
+// end connect that package to Kafka and to the public types.
+
 // Snapshot is the complete state of one key, stored as one record in the snapshot topic. Prefer
 // [NewSnapshot] to a struct literal.
 type Snapshot struct {

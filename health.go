@@ -16,6 +16,9 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
+// This file reports a member's status: readiness and liveness from local state, and consumer lag from
+// the brokers.
+
 // Health returns the member's current status. It sends no requests and does not block.
 func (m *Module) Health() Health {
 	member := m.group.Current()

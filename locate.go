@@ -18,6 +18,9 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
+// This file supports interactive queries: it maps a key to its partition, and a partition to the
+// member that owns it.
+
 // Address sets the HOST:PORT or URL at which other members can reach this one for interactive
 // queries, like application.server in Kafka Streams. It is stored in the offset commits of the
 // member's partitions from takeover to release, so that [Module.Locate] returns it on all members.

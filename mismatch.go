@@ -7,6 +7,9 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
+// This file defines the inconsistencies that a takeover can find, the choices for handling them, and
+// their error texts. reconcile.go detects them.
+
 // Mismatch is a kind of inconsistency between the group's committed offset, the snapshots and the
 // input log. A takeover detects mismatches and applies the [Choice] set with [OnMismatch]. The
 // default is [Fail] unless stated below.

@@ -16,6 +16,9 @@ import (
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 )
 
+// This file defines the options of New, with their defaults and validation. Address and
+// InputPartitioner are in locate.go, and internal/kafkaopts validates the kgo options.
+
 // Option configures [New]. Options are applied in order, and a later one overrides an earlier one of
 // the same kind, except that [Kafka] and [OnMismatch] accumulate.
 type Option interface{ apply(*config) }

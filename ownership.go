@@ -12,6 +12,19 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
+// This file starts and ends ownerships from kgo's rebalance callbacks. The group waits for these
+// callbacks, so each one is limited in time:
+//
+//   - onAssigned pauses the new partitions, starts their takeovers in the background, and waits
+//     up to pendingOffsetWait for them to end any transaction of a crashed owner.
+//   - onRevoked lets the handlers flush, commits the final offsets and closes the handles,
+//     within RevokeTimeout.
+//   - onLost closes the handles without sending anything.
+//
+// Once onRevoked or onLost returns, the closed handles reject all writes. The fence (see fence.go)
+// does not depend on these callbacks or their timing: kgo can move to the next generation before it
+// reports a revocation, and can keep a partition for a member that has rejoined the group.
+
 // pendingOffsetWait limits how long onAssigned waits for the takeovers to resolve pending offset
 // commits. kgo fetches the committed offsets when the callback returns, and backs off for a second
 // if one is pending.

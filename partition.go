@@ -17,6 +17,9 @@ import (
 	"github.com/kafkafence/persistence/internal/producer"
 )
 
+// This file defines Partition, the handle of one ownership, and its state transitions. Its write
+// methods are in groupcommit.go and its recovery methods in recovery.go.
+
 // Partition is the handle to an assigned partition for one ownership. It is valid from the takeover
 // until the partition is released. After that its writes fail, even if the same member owns the
 // partition again.

@@ -24,6 +24,9 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
+// This file defines Module: its construction, its run and shutdown sequence, and the options of its
+// Kafka clients.
+
 // Module is one member of a consumer group that keeps its state in a compacted topic. Create it with
 // [New], start it with [Module.Run], and free it with [Module.Close]. Its methods are safe for
 // concurrent use.

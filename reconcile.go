@@ -20,6 +20,10 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
+// This file checks that the committed offsets, the snapshots and the input logs are consistent. Every
+// takeover calls reconcile, and Inspector runs the same checks from outside the group. mismatch.go
+// defines the possible findings.
+
 // Inspector runs the consistency checks of a takeover without joining the group. Client, Group,
 // Input and Snapshots are required.
 type Inspector struct {

@@ -20,6 +20,9 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
+// This file holds the two ways to read a snapshot topic. Partition.Recover restores an owner's state
+// through internal/restore. Table follows another application's topic through internal/follow.
+
 // Recover reads all committed snapshots of the partition, including those written through this
 // handle, and calls each for them sequentially, oldest first. A later snapshot of a key replaces an
 // earlier one. A nil Value means that the key was deleted; as for any key, events up to its

@@ -10,6 +10,8 @@ import (
 	"github.com/kafkafence/persistence/internal/restore"
 )
 
+// This file defines the trace hooks and the values passed to them.
+
 // Trace is a set of hooks for metrics, tracing and tests. Register it with [WithTrace] or
 // [Module.AddTrace]. Any field may be nil.
 //
