@@ -51,8 +51,10 @@ type Trace struct {
 	MergeWaitExpired func(MergeWaitInfo)
 }
 
-// Follow is the original name of [Module.AddTrace] and does the same. Prefer AddTrace in new code.
-func (m *Module) Follow(t Trace) error {
+// AddTrace registers more trace hooks on an existing module, such as those of a metrics exporter. They
+// run after the hooks of [WithTrace] and of earlier AddTrace calls. AddTrace does not block. It
+// returns an error, and registers nothing, once [Module.Run] has been called.
+func (m *Module) AddTrace(t Trace) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.mu.handler != nil {
@@ -61,6 +63,9 @@ func (m *Module) Follow(t Trace) error {
 	m.cfg.trace = m.cfg.trace.merge(t)
 	return nil
 }
+
+// Follow is the original name of [Module.AddTrace] and does the same. Prefer AddTrace in new code.
+func (m *Module) Follow(t Trace) error { return m.AddTrace(t) }
 
 // TakeoverInfo describes a takeover.
 type TakeoverInfo struct {

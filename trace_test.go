@@ -1,10 +1,15 @@
 package persistence
 
 import (
+	"context"
+	"log/slog"
 	"reflect"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
 )
 
 func TestTracesAreToldTogether(t *testing.T) {
@@ -18,4 +23,30 @@ func TestTracesAreToldTogether(t *testing.T) {
 		v.Field(i).Call([]reflect.Value{reflect.Zero(v.Field(i).Type().In(0))})
 	}
 	require.Equal(t, []string{"first", "second"}, told)
+}
+
+func TestAddTraceAndFollowAppendHooksUntilRun(t *testing.T) {
+	var calls []string
+	record := func(name string) Trace {
+		return Trace{TakenOver: func(TakeoverInfo) { calls = append(calls, name) }}
+	}
+	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "in"))
+	defer cluster.Close()
+	m, err := New(Kafka(kgo.SeedBrokers(cluster.ListenAddrs()...), kgo.ConsumerGroup("g"), kgo.ConsumeTopics("in")),
+		Stateless(), TransactionalIDPrefix("trace"), Logger(slog.New(slog.DiscardHandler)), WithTrace(record("WithTrace")))
+	require.NoError(t, err)
+	defer m.Close(context.Background())
+	require.NoError(t, m.AddTrace(record("AddTrace")))
+	require.NoError(t, m.Follow(record("Follow")))
+
+	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
+	defer stop()
+	require.NoError(t, m.Run(ctx, func(_ context.Context, p *Partition) error {
+		stop()
+		<-p.Revoked()
+		return nil
+	}))
+	require.Equal(t, []string{"WithTrace", "AddTrace", "Follow"}, calls)
+	require.ErrorContains(t, m.AddTrace(Trace{}), "before Run")
+	require.ErrorContains(t, m.Follow(Trace{}), "before Run")
 }
