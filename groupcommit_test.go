@@ -64,7 +64,7 @@ func TestAllRecordsThatCannotBeWrittenAreListedBeforehand(t *testing.T) {
 	}, refusedIn(t, err))
 	require.ErrorIs(t, err, ErrRecordTooLarge)
 	require.ErrorContains(t, err, `snapshot 1, for topic state: no key`)
-	require.ErrorContains(t, err, fmt.Sprintf(`snapshot 2, key "big": record too large: %d bytes for topic state, where %d are allowed`, limit+3, limit))
+	require.ErrorContains(t, err, fmt.Sprintf(`snapshot 2, key "big": record too large: %d bytes for topic state, but the limit is %d`, limit+3, limit))
 	require.ErrorContains(t, err, "; and 4 more")
 	require.Zero(t, p.queue.Len())
 }

@@ -175,10 +175,10 @@ func kafkaFaults() []fault {
 	return []fault{
 		{"too many topics", kafka(kgo.ConsumeTopics("a", "b", "c", "d", "e", "f", "g", "h", "i")), []string{"kgo.ConsumeTopics", "from 1 to 8", "got 9", `"a"`, `"i"`}},
 		{"no topics", kafka(kgo.ConsumeTopics()), []string{"kgo.ConsumeTopics", "from 1 to 8", "got 0"}},
-		{"several topics, and a balancer that splits them", kafka(kgo.ConsumeTopics("in", "more"), kgo.Balancers(kgo.RangeBalancer(), kgo.CooperativeStickyBalancer())), []string{"kgo.Balancers", `"cooperative-sticky"`, "leave Balancers out, or use kgo.RangeBalancer"}},
+		{"several topics, and a balancer that splits them", kafka(kgo.ConsumeTopics("in", "more"), kgo.Balancers(kgo.RangeBalancer(), kgo.CooperativeStickyBalancer())), []string{"kgo.Balancers", `"cooperative-sticky"`, "remove Balancers or use kgo.RangeBalancer"}},
 		{"no group", kafka(kgo.ConsumerGroup("")), []string{"kgo.ConsumerGroup", "required"}},
-		{"no reset but from a commit", kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtCommitted())), []string{"kgo.ConsumeStartOffset", "AtStart, AtEnd, At and AfterMilli"}},
-		{"relative to the end", kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd().Relative(-10))), []string{"kgo.ConsumeStartOffset", "AtStart, AtEnd, At and AfterMilli"}},
+		{"no reset but from a commit", kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtCommitted())), []string{"kgo.ConsumeStartOffset", "AtStart, AtEnd, At or AfterMilli"}},
+		{"relative to the end", kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd().Relative(-10))), []string{"kgo.ConsumeStartOffset", "AtStart, AtEnd, At or AfterMilli"}},
 		{"relative to the start", kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtStart().Relative(3))), []string{"kgo.ConsumeStartOffset"}},
 		{"relative to a reset offset", kafka(kgo.ConsumeResetOffset(kgo.NewOffset().AtEnd().Relative(-10))), []string{"kgo.ConsumeStartOffset"}},
 		{"back in time", kafka(kgo.ConsumeStartOffset(kgo.LookbackOffset(time.Hour))), []string{"kgo.ConsumeStartOffset"}},
@@ -186,15 +186,15 @@ func kafkaFaults() []fault {
 		{"a time before all times", kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AfterMilli(-5))), []string{"kgo.ConsumeStartOffset"}},
 
 		{"cancelled produces", kafka(kgo.AllowIdempotentProduceCancellation()), []string{"ancel"}},
-		{"several topics, and racks", kafka(kgo.ConsumeTopics("in", "more"), kgo.BalanceRacks()), []string{"kgo.BalanceRacks", "with several inputs leave it out"}},
+		{"several topics, and racks", kafka(kgo.ConsumeTopics("in", "more"), kgo.BalanceRacks()), []string{"kgo.BalanceRacks", "with several inputs, remove the option"}},
 		{"partitions", kafka(kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{"other": {0: kgo.NewOffset()}})), []string{"Kafka", "direct-partition", "kgo.ConsumePartitions", "use ConsumeTopics"}},
 		{"partitions without a group", kafka(kgo.ConsumerGroup(""), kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{"other": {0: kgo.NewOffset()}})), []string{"Kafka", "group"}},
 		{"a share group", kafka(kgo.ShareGroup("s")), []string{"Kafka", "kgo.ShareGroup", "use ConsumerGroup"}},
 		{"fewer acks with idempotence", kafka(kgo.RequiredAcks(kgo.NoAck())), []string{"Kafka", "acks"}},
-		{"versions without the fence", kafka(kgo.MaxVersions(kversion.V2_4_0())), []string{"kgo.MaxVersions", "TxnOffsetCommit", "up to version 2", "kversion.V2_5_0"}},
-		{"offsets that wait for no transaction", kafka(kgo.MaxVersions(capped(kmsg.OffsetFetch, 6))), []string{"kgo.MaxVersions", "OffsetFetch", "up to version 6", "kversion.V2_5_0"}},
-		{"versions that leave something out", kafka(kgo.MaxVersions(capped(kmsg.EndTxn, -1))), []string{"kgo.MaxVersions", "leaves out EndTxn"}},
-		{"versions from above on", kafka(kgo.MinVersions(kversion.V4_0_0()), kgo.MaxVersions(kversion.V3_0_0())), []string{"kgo.MinVersions", "MaxVersions allows"}},
+		{"versions without the fence", kafka(kgo.MaxVersions(kversion.V2_4_0())), []string{"kgo.MaxVersions", "TxnOffsetCommit", "capped at version 2", "kversion.V2_5_0"}},
+		{"offsets that wait for no transaction", kafka(kgo.MaxVersions(capped(kmsg.OffsetFetch, 6))), []string{"kgo.MaxVersions", "OffsetFetch", "capped at version 6", "kversion.V2_5_0"}},
+		{"versions that leave something out", kafka(kgo.MaxVersions(capped(kmsg.EndTxn, -1))), []string{"kgo.MaxVersions", "EndTxn is missing"}},
+		{"versions from above on", kafka(kgo.MinVersions(kversion.V4_0_0()), kgo.MaxVersions(kversion.V3_0_0())), []string{"kgo.MinVersions", "MaxVersions caps"}},
 		{"no brokers", kafka(kgo.SeedBrokers()), []string{"Kafka", "seed brokers"}},
 		{"no codec", kafka(kgo.WithHooks(3)), []string{"Kafka", "hook"}},
 	}
@@ -479,7 +479,7 @@ func TestARecordThatCannotFitABatchIsRefusedBeforehand(t *testing.T) {
 			require.ErrorContains(t, err, fmt.Sprint(c.limit-topics.BatchOverhead+1))
 			require.ErrorContains(t, err, fmt.Sprint(c.limit-topics.BatchOverhead))
 			require.ErrorContains(t, err, "topic state")
-			require.Equal(t, c.limit == int(c.topic), strings.Contains(err.Error(), "restart it after raising"), "it is read once")
+			require.Equal(t, c.limit == int(c.topic), strings.Contains(err.Error(), "restart the service after raising"), "it is read once")
 			if c.limit == int(c.topic) {
 				require.NoError(t, m.topics.Limits.Check("out", c.limit), "other topics have limits of their own")
 			}
@@ -514,7 +514,7 @@ func TestABatchThatMakesNoSenseIsRefusedBeforehand(t *testing.T) {
 		{"an output for no topic", Batch{Outputs: []*kgo.Record{{}}}, "output 0: no topic"},
 		{"an output for a topic that cannot be", Batch{Outputs: []*kgo.Record{{Topic: strings.Repeat("t", 250)}}}, "(250 bytes)"},
 		{"an output for the snapshot topic", Batch{Outputs: []*kgo.Record{{Topic: "state"}}}, "use Snapshots"},
-		{"another partition's record", Batch{Snapshots: []Snapshot{{Key: key}}, Through: &kgo.Record{Topic: "in", Partition: 4}}, "record of partition 4 of in given to partition 0 of in"},
+		{"another partition's record", Batch{Snapshots: []Snapshot{{Key: key}}, Through: &kgo.Record{Topic: "in", Partition: 4}}, "record of partition 4 of in does not belong to partition 0 of in"},
 		{"another topic's record", Batch{Snapshots: []Snapshot{{Key: key}}, Through: &kgo.Record{Topic: "out"}}, "record of partition 0 of out"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
