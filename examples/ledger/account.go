@@ -12,20 +12,19 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// The service: accounts, and transfers between them.
+// This file is the service: accounts and transfers between them.
 //
-// A transfer touches two accounts, which may be in different partitions, at different
-// members. A fold has only its own key's state, so it takes the money from the sender
-// and sends a command to the receiver, as an event of the same topic. Both are in one
-// transaction: there is no moment at which money has left and is not on its way.
+// The two accounts of a transfer may belong to different members, and a fold can change only its own
+// key. So the fold debits the sender and emits a credit event for the receiver to the input topic.
+// The debit and the credit event commit in one transaction, so no money is lost.
 
-// event is on the input topic, under the key of the account that it is for.
+// event is the value of an input record. The record's key is the account.
 type event struct {
 	ID     string `json:"id"`
 	Kind   string `json:"kind"` // open, transfer or credit
 	Amount int    `json:"amount"`
-	To     string `json:"to,omitempty"`   // of a transfer
-	From   string `json:"from,omitempty"` // of a credit
+	To     string `json:"to,omitempty"`   // receiver of a transfer
+	From   string `json:"from,omitempty"` // sender of a credit
 }
 
 // account is the state of a key.
@@ -33,23 +32,23 @@ type account struct {
 	Balance int `json:"balance"`
 }
 
-// notification is what an account's owner is told.
+// notification tells an account holder about a debit or credit.
 type notification struct {
-	ID      string `json:"id"` // of the transfer
+	ID      string `json:"id"` // transfer ID
 	Account string `json:"account"`
-	Amount  int    `json:"amount"` // negative: it was paid
+	Amount  int    `json:"amount"` // negative for a debit
 }
 
 var errOverdraft = errors.New("overdraft")
 
-// ledger is the service's topics.
+// ledger is the service. Its fields are topic names.
 type ledger struct{ input, snapshots, notifications, refused string }
 
-// fold is called with the events of an account, one after another.
+// fold applies one event to its account.
 func (l ledger) fold(_ context.Context, k *flow.Key[account], r *kgo.Record) error {
 	var e event
 	if err := json.Unmarshal(r.Value, &e); err != nil {
-		return err // goes to the dead letters, as every error of a fold does here
+		return err // Spec.Poison sends failed events to the dead-letter topic
 	}
 	switch e.Kind {
 	case "open":
@@ -70,7 +69,7 @@ func (l ledger) fold(_ context.Context, k *flow.Key[account], r *kgo.Record) err
 	return nil
 }
 
-// run runs one member of the service until ctx ends.
+// run runs one member of the service until ctx is canceled.
 func (l ledger) run(ctx context.Context, opts ...persistence.Option) error {
 	accounts, err := flow.New(flow.Spec[account]{
 		Codec:  flow.JSON[account](1),
@@ -90,7 +89,7 @@ func (l ledger) run(ctx context.Context, opts ...persistence.Option) error {
 func record(topic, key string, value any) *kgo.Record {
 	text, err := json.Marshal(value)
 	if err != nil {
-		panic(err) // these types can be marshalled
+		panic(err) // unreachable for this example's types
 	}
 	return &kgo.Record{Topic: topic, Key: []byte(key), Value: text}
 }

@@ -10,14 +10,17 @@ import (
 	"github.com/kafkafence/persistence/examples/internal/stage"
 )
 
-// books is what a read_committed reader finds.
+// books holds the committed contents of the service's topics.
 type books struct {
-	asked         map[string]event // transfers, by id
-	from          map[string]string
-	opened        map[string]int // by account
+	// transfers holds the requested transfers by ID.
+	asked map[string]event
+	// senders maps each transfer ID to the debited account.
+	from map[string]string
+	// openingBalances and balances are the initial and final amounts per account.
+	opened        map[string]int
 	balances      map[string]int
 	notifications []notification
-	refused       []string // ids
+	refused       []string // IDs of dead-lettered transfers
 }
 
 func read(ctx context.Context, s *stage.Stage, l ledger) (books, error) {
@@ -74,9 +77,8 @@ func read(ctx context.Context, s *stage.Stage, l ledger) (books, error) {
 	return b, nil
 }
 
-// audit checks the books: every transfer was either carried out, with one
-// notification on each side, or refused once, and the balances are what follows
-// from that.
+// audit checks that every transfer was either completed, with one notification per side, or rejected
+// once. It also checks that the balances match the notifications and add up to money.
 func (b books) audit(money, transfers int) error {
 	if len(b.asked) != transfers {
 		return fmt.Errorf("%d transfers were asked for, and %d are in the input", transfers, len(b.asked))

@@ -1,7 +1,6 @@
-// Ledger keeps accounts with a flow: transfers with balances, overdrafts refused to
-// a dead-letter topic, and a notification for each payment. Two members share the
-// work, and one of them is cut off in the middle of it. In the end it is audited:
-// money was neither made nor lost, and each notification is there once.
+// Ledger transfers money between accounts with a flow. It emits a notification for each payment and
+// sends overdrafts to a dead-letter topic. One of two members is disconnected halfway through. A
+// final audit checks that no money was created or lost and that each notification was written once.
 //
 // The service is in account.go, and the audit in audit.go.
 package main

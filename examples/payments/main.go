@@ -1,5 +1,8 @@
-// Payments joins two topics by key, orders and customers' profiles, and looks rates up in a third. One of two
-// members is cut off in the middle, and in the end any can be asked for any customer. The service is in payments.go.
+// Payments joins orders with customer profiles by key, and looks up exchange rates in a view. One of
+// two members is disconnected halfway through. The example then checks every customer's state with
+// an HTTP query.
+//
+// The service is in payments.go.
 package main
 
 import (

@@ -15,27 +15,28 @@ import (
 	"github.com/kafkafence/persistence/flow/answers"
 )
 
-// customer is a state: what the profile says, and what was ordered.
+// customer is the state of a key: the profile and the order totals.
 type customer struct {
 	Name, Currency string
 	Orders, Cents  int
 }
 
-// topics are those that the service reads, and those that it writes.
+// topics holds the service's topic names.
 type topics struct{ orders, profiles, rates, customers, invoices, statements, rejected string }
 
-// payments joins orders with their customers' profiles, and looks the rates of currencies up.
+// newFlow returns a flow that joins each order with its customer's profile and emits an invoice. It
+// emits a statement when a customer has not ordered for statementDelay.
 func (t topics) payments(rates *flow.View[int], quiet time.Duration) (*flow.Flow[customer], error) {
 	type key = *flow.Key[customer]
 	return flow.New(flow.Spec[customer]{
 		Codec: flow.JSON[customer](1),
 		Folds: map[string]func(context.Context, key, *kgo.Record) error{
 			t.profiles: func(_ context.Context, k key, profile *kgo.Record) error {
-				if profile.Value == nil { // the customer is gone
+				if profile.Value == nil { // tombstone
 					k.Delete()
 					return nil
 				}
-				return json.Unmarshal(profile.Value, &k.State) // name and currency
+				return json.Unmarshal(profile.Value, &k.State) // sets Name and Currency
 			},
 			t.orders: func(_ context.Context, k key, order *kgo.Record) error {
 				cents, there := rates.Get(k.State.Currency)
@@ -48,19 +49,20 @@ func (t topics) payments(rates *flow.View[int], quiet time.Duration) (*flow.Flow
 				return nil
 			},
 		},
-		Timer: func(_ context.Context, k key, _ string) error { // there was no order for a while
+		Timer: func(_ context.Context, k key, _ string) error { // no order for statementDelay
 			k.Emit(&kgo.Record{Topic: t.statements, Key: k.Key(), Value: fmt.Appendf(nil, "%d orders", k.State.Orders)})
 			return nil
 		},
-		Poison: flow.DeadLetters(t.rejected), // orders of nobody, or without a rate
+		Poison: flow.DeadLetters(t.rejected), // orders without a profile or a rate
 	})
 }
 
-// run is one member, which can be asked for customers at an address. opts are its group's.
+// run runs one member until ctx is canceled. It registers the query handler on mux, which other
+// members reach at address. The brokers and the group come from opts.
 func (t topics) run(ctx context.Context, rates *flow.View[int], quiet time.Duration, mux *http.ServeMux, address string, opts ...persistence.Option) error {
 	f, err := t.payments(rates, quiet)
 	module, err2 := persistence.New(append(opts, persistence.Kafka(kgo.ConsumeTopics(t.orders, t.profiles)), persistence.Address(address),
-		persistence.MergeTieOrder(t.profiles), // a profile comes before an order of the same millisecond
+		persistence.MergeTieOrder(t.profiles), // on equal timestamps, fold the profile first
 		persistence.SnapshotTopic(t.customers), persistence.CreateSnapshotTopic(-1, nil))...)
 	if err := errors.Join(err, err2); err != nil {
 		return err

@@ -14,13 +14,13 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 )
 
-// connection is how brokers are reached, as the environment says. Passwords and certificates are files, and
-// are read for each connection: so they can be replaced while the service runs.
+// connectionOptions returns the broker, TLS and SASL options from the environment. Password and
+// certificate files are read for each new connection, so they can be rotated without a restart.
 //
 //	KAFKA_BROKERS                     host:port,...
-//	KAFKA_CA                          the certificate, in PEM, that the brokers' are signed with; without it there is no TLS
-//	KAFKA_CERTIFICATE, KAFKA_KEY      the service's own, in PEM, if the brokers want one
-//	KAFKA_USER, KAFKA_PASSWORD_FILE   for SCRAM-SHA-512
+//	KAFKA_CA                          PEM file with the CA certificate; enables TLS
+//	KAFKA_CERTIFICATE, KAFKA_KEY      PEM files with the client certificate and key, for mTLS
+//	KAFKA_USER, KAFKA_PASSWORD_FILE   credentials for SCRAM-SHA-512
 func connection() []kgo.Opt {
 	opts := []kgo.Opt{kgo.SeedBrokers(strings.Split(os.Getenv("KAFKA_BROKERS"), ",")...)}
 	if ca := os.Getenv("KAFKA_CA"); ca != "" {

@@ -4,7 +4,7 @@ kind: Deployment
 metadata:
   name: orders
 spec:
-  replicas: 3                          # as many as the input has partitions, at most
+  replicas: 3                          # at most the partition count of the input
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:

@@ -1,13 +1,18 @@
-// Production is a service with what people run beside one: TLS and a password that may change, metrics for
-// Prometheus, traces for OpenTelemetry, endpoints for probes, and an end in order. It counts the orders of
-// each customer, and gives a discount for every tenth. kubernetes.yaml runs it; to try it:
+// Production is a deployable service with TLS, SASL, credential rotation, Prometheus metrics,
+// OpenTelemetry traces, health probes and graceful shutdown. It counts each customer's orders and
+// emits a discount for every tenth. Deploy it with kubernetes.yaml, or run it locally:
 //
 //	KAFKA_BROKERS=localhost:9092 go run .
 //	curl localhost:8080/ready localhost:8080/customers/ann localhost:8080/metrics
 //
-// Its topics have to be there: orders, orders-count with as many partitions and cleanup.policy=compact,
-// orders-discounts and orders-dead. Another NAME changes "orders" in all of them. With several members, ADDRESS is
-// where the others reach this one, to ask for its customers; the default is port 8080 of POD_IP.
+// First create the topics orders, orders-discounts, orders-dead and orders-count. The last needs
+// cleanup.policy=compact and as many partitions as orders.
+//
+// The service reads these environment variables, and those in connection.go:
+//
+//	NAME      replaces "orders" in topic, group and transactional ID names
+//	LISTEN    HTTP listen address; the default is :8080
+//	ADDRESS   where other members forward queries; the default is port 8080 of POD_IP
 package main
 
 import (
@@ -42,7 +47,7 @@ func main() {
 	}
 }
 
-// name is what the topics, the group and the transactional ids begin with.
+// serviceName returns the prefix of the topics, the group and the transactional IDs.
 func name() string {
 	if name := os.Getenv("NAME"); name != "" {
 		return name
@@ -50,7 +55,8 @@ func name() string {
 	return "orders"
 }
 
-// address is where other members reach this one. JoinHostPort adds the brackets that an IPv6 address needs.
+// advertisedAddress returns the address at which other members reach this one. JoinHostPort adds the
+// brackets that IPv6 needs.
 func address() string {
 	if ip := os.Getenv("POD_IP"); ip != "" && os.Getenv("ADDRESS") == "" {
 		return net.JoinHostPort(ip, "8080")
@@ -110,7 +116,7 @@ func run(ctx context.Context) (err error) {
 	return orders.Run(ctx, module)
 }
 
-// serve has the endpoints for Prometheus, for probes and for customers' states until stop is called.
+// serve starts the HTTP server for metrics, probes and queries. It runs until stop is called.
 func serve(module *persistence.Module, orders *flow.Flow[customer], registry *prometheus.Registry) (stop func() error, err error) {
 	mux := http.NewServeMux()
 	mux.Handle("/metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))

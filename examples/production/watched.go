@@ -18,12 +18,12 @@ import (
 	"github.com/kafkafence/persistence/tracing"
 )
 
-// watched is who is told what the service does: Prometheus, and OpenTelemetry if OTEL_EXPORTER_OTLP_ENDPOINT
-// says where it is.
+// telemetry exports Prometheus metrics and, if OTEL_EXPORTER_OTLP_ENDPOINT is set, OpenTelemetry
+// traces.
 type watched struct {
 	registry *prometheus.Registry
-	spans    *trace.TracerProvider // may be nil
-	hooks    []kgo.Hook            // of franz-go, for all connections, records and requests
+	spans    *trace.TracerProvider // nil if tracing is disabled
+	hooks    []kgo.Hook            // instrument the franz-go clients
 }
 
 func newWatched(ctx context.Context) (*watched, error) {
@@ -43,7 +43,7 @@ func newWatched(ctx context.Context) (*watched, error) {
 	return w, nil
 }
 
-// follow comes before the module runs.
+// instrument registers the metrics and traces of a module. Call it before Run.
 func (w *watched) follow(module *persistence.Module, flows ...metrics.Flow) error {
 	if err := w.registry.Register(metrics.New(module, flows...)); err != nil || w.spans == nil {
 		return err
@@ -51,7 +51,7 @@ func (w *watched) follow(module *persistence.Module, flows ...metrics.Flow) erro
 	return tracing.Follow(module, w.spans)
 }
 
-// close sends what is left of the traces.
+// close flushes the remaining spans.
 func (w *watched) close() error {
 	if w.spans == nil {
 		return nil

@@ -40,9 +40,8 @@ func TestWhatIsNoMessageIsRefused(t *testing.T) {
 	require.ErrorContains(t, err, "proto")
 }
 
-// A version before the present one is upgraded first.
 func TestAnOlderVersionIsUpgraded(t *testing.T) {
-	c := protobuf.Codec[durationpb.Duration](2, func(data []byte) ([]byte, error) { // it was in minutes
+	c := protobuf.Codec[durationpb.Duration](2, func(data []byte) ([]byte, error) { // version 1 stored minutes
 		old := new(durationpb.Duration)
 		if err := proto.Unmarshal(data, old); err != nil {
 			return nil, err

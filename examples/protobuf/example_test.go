@@ -16,7 +16,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// fillBaskets counts the articles in each customer's basket, until ctx ends.
+// fillBaskets counts the articles in each customer's basket until ctx is canceled.
 func fillBaskets(ctx context.Context, brokers ...string) error {
 	baskets, err := flow.New(flow.Spec[*structpb.Struct]{
 		Codec: protobuf.Codec[structpb.Struct](1),
@@ -45,9 +45,8 @@ func fillBaskets(ctx context.Context, brokers ...string) error {
 	return errors.Join(baskets.Run(ctx, module), module.Close(context.Background()))
 }
 
-// A basket for each customer, as a message with a map. The service stops between
-// two days, and goes on from its snapshots. Another program reads them, as it
-// reads any message.
+// Example keeps each customer's basket in a protobuf message. The service restarts between two
+// articles and recovers from its snapshots, which a plain consumer reads and prints.
 func Example() {
 	cluster := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(1, "articles"))
 	defer cluster.Close()
@@ -64,7 +63,7 @@ func Example() {
 		ctx, stop := context.WithCancel(context.Background())
 		ended := make(chan error, 1)
 		go func() {
-			defer stop() // so that nobody waits for it
+			defer stop() // unblocks PollFetches if the service fails
 			ended <- fillBaskets(ctx, cluster.ListenAddrs()...)
 		}()
 		for _, customer := range []string{"ann", "bob"} {

@@ -5,14 +5,14 @@ import (
 	"slices"
 )
 
-// verdict is what became of the events.
+// auditResult counts the events that were lost or counted twice.
 type verdict struct {
 	lost       int64
 	duplicated int64
-	wrong      string // the first account that is not as it must be
+	wrong      string // describes the incorrect accounts; empty if there are none
 }
 
-// compare holds the accounts against the ledger.
+// compare checks the recovered accounts against the expected totals.
 func (l ledger) compare(accounts map[string]*account) (v verdict) {
 	var wrong []string
 	for key, must := range l {

@@ -9,8 +9,7 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// event is one deposit or withdrawal. N numbers the events of its key: 1, 2, 3
-// and so on.
+// event is a deposit or withdrawal. N is its sequence number within the key, starting at 1.
 type event struct {
 	N      int64 `json:"n"`
 	Amount int64 `json:"amount"`
@@ -19,31 +18,27 @@ type event struct {
 // account is the state of one key.
 type account struct {
 	Balance int64 `json:"balance"`
-	Events  int64 `json:"events"` // how many were folded in
-	Last    int64 `json:"last"`   // the number of the last one
+	Events  int64 `json:"events"` // number of events folded
+	Last    int64 `json:"last"`   // highest sequence number folded
 
-	// Would be raised if an event were skipped or folded in twice. They are
-	// part of the state so that no crash can hide one.
+	// Lost and Duplicated count gaps and repeats in the sequence numbers. They are part of the state so
+	// that a crash cannot hide them.
 	Lost       int64 `json:"lost"`
 	Duplicated int64 `json:"duplicated"`
 
-	// through is the offset of the last event folded in. It travels beside
-	// the value, as the snapshot's SourceOffset.
+	// sourceOffset is the offset of the last event folded. It is stored in Snapshot.SourceOffset, not in
+	// the JSON value.
 	through int64
 }
 
-// newAccount is the state before the first event. Offsets begin at 0, so
-// nothing is -1.
+// newAccount returns an empty account. Its source offset is -1 because 0 is a valid offset.
 func newAccount() *account { return &account{through: -1} }
 
-// fold takes one input record into its account, and reports whether it changed
-// anything.
+// fold applies an input record to its account and reports whether the account changed.
 //
-// After a takeover some events come again: the group's committed offset is
-// never ahead of the snapshots, but it may be behind some of them. A snapshot
-// knows which event was the last in it, so an event at or below that offset is
-// already in the state and must be left out. This check is what makes each
-// event count exactly once.
+// A takeover can replay events, because the group's committed offset may be behind some snapshots,
+// though never ahead. An event at or below the source offset is already in the state. Skipping it
+// makes each event count exactly once.
 func fold(a *account, r *kgo.Record) (changed bool, err error) {
 	if r.Offset <= a.through {
 		return false, nil
@@ -66,15 +61,15 @@ func fold(a *account, r *kgo.Record) (changed bool, err error) {
 	return true, nil
 }
 
-// snapshot is the account as it is written.
+// snapshot encodes the account for Partition.Write.
 func (a *account) snapshot(key string) (persistence.Snapshot, error) {
 	value, err := json.Marshal(a)
 	return persistence.Snapshot{Key: []byte(key), Value: value, SourceOffset: a.through}, err
 }
 
-// load puts a recovered snapshot into the state. The last one of a key counts,
-// and one without a value says that the key is gone. Its events may come again
-// all the same, so an empty account remembers the last one that was folded in.
+// load stores a recovered snapshot in accounts, replacing any earlier one of the key. A tombstone
+// leaves an empty account that keeps the source offset, so that replayed events cannot restore the
+// deleted key.
 func load(accounts map[string]*account, s persistence.Snapshot) error {
 	a := newAccount()
 	if s.Value != nil {

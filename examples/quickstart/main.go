@@ -1,13 +1,10 @@
-// Quickstart folds the events of an input topic into a balance for each of some
-// thousand accounts, and keeps the balances with the library, without a flow.
+// Quickstart keeps account balances with the core API, without package flow.
 //
-// Two members share the partitions. One of them is cut off in the middle
-// without a goodbye, the other takes its partitions over, and a third joins. In
-// the end the balances are read back by a fresh recovery, and each is
-// compared with what it must be: no event lost, none counted twice.
+// Two members share the partitions. One is disconnected halfway through, the other takes over, and a
+// third joins. A final recovery reads the balances and checks that no event was lost or counted
+// twice.
 //
-// How the library is used is in member.go; how a fold meets the same event again
-// and does not count it twice, in fold.go.
+// member.go shows how to use the library, and fold.go how to skip replayed events.
 package main
 
 import (
@@ -25,7 +22,7 @@ import (
 
 func main() { new(story).example().Main() }
 
-// story is what the flags say, and the fold, which the tests break.
+// scenario holds the flag values and the fold, which tests replace with faulty ones.
 type story struct {
 	events     int
 	keys       int
@@ -68,8 +65,7 @@ func (s *story) tell(ctx context.Context, on *stage.Stage) (string, error) {
 	svc := &service{stage: on, snapshots: on.Topic("quickstart-accounts"), fold: s.fold, tally: new(tally)}
 	input, group := topics[0], on.Group("quickstart")
 
-	// A and B share the partitions. The first that has written something is cut off in the middle: with few keys, the
-	// other may have nothing to write.
+	// Disconnect the member that writes first, since with few keys the other may have nothing to write.
 	var members []*stage.Member
 	wrote := make(chan int, 2)
 	for i, name := range []string{"A", "B"} {
@@ -90,7 +86,7 @@ func (s *story) tell(ctx context.Context, on *stage.Stage) (string, error) {
 	rng := rand.New(rand.NewPCG(s.seed, 0))
 	var batch []*kgo.Record
 	for made := range s.events {
-		key := made // each key once, and then any
+		key := made // use each key once, then random keys
 		if key >= s.keys {
 			key = rng.IntN(s.keys)
 		}
@@ -142,7 +138,7 @@ func (s *story) tell(ctx context.Context, on *stage.Stage) (string, error) {
 	return text, nil
 }
 
-// ledger is what each account must hold in the end.
+// ledger holds the expected final totals of each account.
 type ledger map[string]entry
 
 type entry struct {
@@ -150,7 +146,7 @@ type entry struct {
 	balance int64
 }
 
-// draw makes the next event of a key and enters it into the ledger.
+// nextEvent returns a random event for key and adds it to the expected totals.
 func (l ledger) draw(topic, key string, rng *rand.Rand) *kgo.Record {
 	e := l[key]
 	amount := rng.Int64N(201) - 100
@@ -159,7 +155,7 @@ func (l ledger) draw(topic, key string, rng *rand.Rand) *kgo.Record {
 	l[key] = e
 	value, err := json.Marshal(event{N: e.events, Amount: amount})
 	if err != nil {
-		panic(err) // two numbers can be marshalled
+		panic(err) // unreachable for a struct of integers
 	}
 	return &kgo.Record{Topic: topic, Key: []byte(key), Value: value}
 }

@@ -20,7 +20,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 var small = []string{"-events", "6000", "-keys", "200", "-partitions", "4"}
 
-// terminal is a standard output that calls a func when a text has appeared.
+// terminal captures output and calls onMatch once text has appeared.
 type terminal struct {
 	mu   sync.Mutex
 	buf  bytes.Buffer
@@ -57,7 +57,7 @@ func TestEachEventCountsOnceThoughAMemberIsCutOff(t *testing.T) {
 	require.Regexp(t, `persisted; [1-9]\d* events came again`, out.buf.String())
 }
 
-// Whichever of the members has the partition of the only key.
+// Different partition counts place the only key on different members.
 func TestOneKeyIsEnough(t *testing.T) {
 	for _, partitions := range []string{"2", "3", "4", "5"} {
 		t.Run(partitions, func(t *testing.T) {
@@ -140,7 +140,8 @@ func TestFlagsAreChecked(t *testing.T) {
 	}
 }
 
-// fencectl repartition leaves such a snapshot where a key was, and the key's events may come there again.
+// fencectl repartition leaves such a tombstone in a key's old partition, where its events may be
+// replayed.
 func TestAnAccountThatIsGoneDoesNotComeBackWithItsOldEvents(t *testing.T) {
 	accounts := make(map[string]*account)
 	require.NoError(t, load(accounts, persistence.Snapshot{Key: []byte("a"), SourceOffset: 7, Value: []byte(`{"balance":5,"events":1,"last":1}`)}))

@@ -13,23 +13,23 @@ import (
 	"github.com/kafkafence/persistence/examples/internal/stage"
 )
 
-// service is what its members have in common.
+// service holds the settings for running a member.
 type service struct {
 	stage     *stage.Stage
-	snapshots string // topic
+	snapshots string
 	fold      func(*account, *kgo.Record) (bool, error)
-	written   func() // is told of each write; may be nil
+	written   func() // called after each write; may be nil
 
 	*tally
 }
 
-// tally is of all members.
+// counters are shared by all members.
 type tally struct {
-	owners  atomic.Int64 // ownerships so far
-	replays atomic.Int64 // events that came again
+	owners  atomic.Int64 // number of takeovers
+	replays atomic.Int64 // number of replayed events that were skipped
 }
 
-// run runs one member of the service until ctx ends.
+// run runs one member of the service until ctx is canceled.
 func (s *service) run(ctx context.Context, opts ...persistence.Option) error {
 	module, err := persistence.New(append(opts,
 		persistence.SnapshotTopic(s.snapshots),
@@ -42,9 +42,8 @@ func (s *service) run(ctx context.Context, opts ...persistence.Option) error {
 	return errors.Join(module.Run(ctx, s.own), module.Close(context.Background()))
 }
 
-// own is one ownership of one partition: called when it has been taken over, and
-// to return when it is given up. The state belongs to the ownership; the next
-// one, here or elsewhere, recovers its own.
+// handlePartition is called after each takeover and returns when the partition is revoked or lost.
+// The state is local to this call: the next ownership recovers it again, even on the same member.
 func (s *service) own(ctx context.Context, p *persistence.Partition) error {
 	s.owners.Add(1)
 	accounts, err := recoverAll(ctx, p)
@@ -55,8 +54,7 @@ func (s *service) own(ctx context.Context, p *persistence.Partition) error {
 	for {
 		events, err := p.Poll(ctx)
 		if err != nil {
-			// Given up. Everything polled so far is written, so there
-			// is nothing to flush.
+			// The ownership is ending. All polled events are written, so there is nothing to flush.
 			return err
 		}
 		changed := make(map[string]*account)
@@ -75,13 +73,12 @@ func (s *service) own(ctx context.Context, p *persistence.Partition) error {
 			}
 		}
 		if err := write(ctx, p, changed); err != nil {
-			// Not written, or at least not known to be: the state in
-			// memory is ahead of the snapshots, so it must go.
+			// The write failed or its outcome is unknown. Returning discards the in-memory state, which may be
+			// ahead of the snapshots.
 			return err
 		}
-		// Only now, when their effect is persisted, are the events done. The
-		// next transaction carries the offset. (Batch.Through of Apply would
-		// have put it into the same one.)
+		// Mark the events as processed only after their snapshots have committed. The next transaction
+		// commits the offset. Apply with Batch.Through would commit both together.
 		if err := p.Advance(events[len(events)-1]); err != nil {
 			return err
 		}
@@ -112,8 +109,8 @@ func write(ctx context.Context, p *persistence.Partition, changed map[string]*ac
 	return p.Write(ctx, snapshots...)
 }
 
-// readBack is a fresh owner of all partitions, in the same group: it reads what
-// the next owner after a restart would find.
+// readBack starts a new member that recovers all partitions, and returns the accounts that it finds.
+// All other members must have stopped.
 func (s *service) readBack(ctx context.Context, group, input string) (map[string]*account, error) {
 	type part struct {
 		resume   int64
@@ -132,7 +129,7 @@ func (s *service) readBack(ctx context.Context, group, input string) (map[string
 				return err
 			}
 			parts <- part{p.Resume(), p.ID(), accounts}
-			_, err = p.Poll(ctx) // there is nothing, until the partition is given up
+			_, err = p.Poll(ctx) // no events remain, so this blocks until shutdown
 			return err
 		}), module.Close(context.Background()))
 	})

@@ -1,7 +1,6 @@
-// Sessions makes sessions of page views with a flow: a timer for each user ends the
-// session when the user was idle for a while, and expiry deletes what nobody wants a
-// summary of. The member that set the timers is stopped before they are due, and
-// another one calls them.
+// Sessions groups page views into session windows with a flow. A timer closes each user's session
+// after an idle timeout, and bots' sessions expire without a summary. The member that set the timers
+// stops before they are due, and they fire on the next owner.
 //
 // The service is in session.go.
 package main
@@ -24,7 +23,7 @@ func main() { example.Main() }
 
 const (
 	users = 40
-	views = 5 // of each user, in each of two sessions
+	views = 5 // each user has two sessions
 )
 
 func tell(ctx context.Context, s *stage.Stage) (string, error) {
@@ -55,7 +54,7 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 	if err := s.Settle(ctx, group, svc.input, a); err != nil {
 		return "", err
 	}
-	if err := a.Stop(); err != nil { // with all timers set
+	if err := a.Stop(); err != nil { // the timers are still pending
 		return "", err
 	}
 	open, err := s.States(ctx, svc.snapshots)
@@ -95,7 +94,7 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 	return fmt.Sprintf("users=%d summaries=%d views=%d left=0 lost=0 duplicated=0", users, len(all), 2*users*views), nil
 }
 
-// awaitNobody waits until no session is left.
+// waitForSessionsToClose waits until every key in the snapshot topic is deleted.
 func awaitNobody(ctx context.Context, s *stage.Stage, svc sessions) error {
 	look := time.NewTicker(20 * time.Millisecond)
 	defer look.Stop()
@@ -124,9 +123,8 @@ func summaries(ctx context.Context, s *stage.Stage, svc sessions) (all []summary
 	return all, err
 }
 
-// audit checks that each view of a user is in one summary, and each session in one.
-// (How many sessions there are is for the clock to say: on a machine that stands
-// still for long, a user was idle.)
+// audit checks that every page view is counted once and that no session has two summaries. It does
+// not check the number of sessions, because a pause of the machine can split one.
 func audit(all []summary) error {
 	of := make(map[string]int)
 	seen := make(map[summary]bool)

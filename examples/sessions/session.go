@@ -12,23 +12,23 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// The service: a user's page views make up a session, which ends when there was none
-// for a while. Then a summary is put out and the session is deleted.
+// This file is the service. When a user has been idle for the timeout, it emits a summary of the
+// session and deletes the state.
 
-// session is the state of a user who is here.
+// session is the state of an active user.
 type session struct {
 	Views int   `json:"views"`
-	Since int64 `json:"since"` // offset of the first
+	Since int64 `json:"since"` // offset of the first page view
 }
 
-// summary is what becomes of it.
+// summary is the output for a closed session.
 type summary struct {
 	User  string `json:"user"`
 	Since int64  `json:"since"`
 	Views int    `json:"views"`
 }
 
-// sessions is the service's topics and its patience.
+// sessions is the service: its topic names and the idle time that closes a session.
 type sessions struct {
 	input, snapshots, summaries string
 	idle                        time.Duration
@@ -42,12 +42,12 @@ func (s sessions) fold(_ context.Context, k *flow.Key[session], view *kgo.Record
 	}
 	k.State.Views++
 	if string(view.Value) == bot {
-		// Nobody wants a summary of it: the key is deleted, and that is all.
+		// Bots need no summary, and expiry deletes the key without calling Spec.Timer.
 		k.ExpireAt(time.Now().Add(s.idle))
 		return nil
 	}
-	// Replaces the timer of the view before. It is kept with the state, so that it is
-	// called by whoever owns the user then.
+	// This replaces the previous view's timer. Timers are stored with the state, so they survive a
+	// takeover.
 	k.SetTimer("idle", time.Now().Add(s.idle))
 	return nil
 }
@@ -62,7 +62,7 @@ func (s sessions) timer(_ context.Context, k *flow.Key[session], _ string) error
 	return nil
 }
 
-// run runs one member of the service until ctx ends.
+// run runs one member of the service until ctx is canceled.
 func (s sessions) run(ctx context.Context, opts ...persistence.Option) error {
 	f, err := flow.New(flow.Spec[session]{Codec: flow.JSON[session](1), Fold: s.fold, Timer: s.timer})
 	if err != nil {

@@ -1,6 +1,6 @@
-// Transform consumes, transforms and produces without state, exactly once: lines of
-// text become orders, some of them in two topics, and what cannot be read goes to a
-// dead-letter topic. One of two members is cut off in the middle.
+// Transform is a stateless, exactly-once consume-transform-produce loop. It parses lines of text
+// into orders, copies large orders to a second topic, and sends malformed lines to a dead-letter
+// topic. One of two members is disconnected halfway through.
 //
 // The service is in transform.go.
 package main
@@ -27,7 +27,7 @@ const (
 	customers = 30
 )
 
-// line is the i-th line, its customer, and what must become of it.
+// line returns input line i and its customer, and reports whether it is a large order or malformed.
 func line(i int) (text, customer string, large, bad bool) {
 	customer, amount := fmt.Sprint("customer-", i%customers), i*7%1000
 	if i%101 == 50 {
@@ -83,14 +83,14 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 	return fmt.Sprintf("lines=%d orders=%d large=%d refused=%d lost=0 duplicated=0 in_order=true", lines, count(got[0]), count(got[1]), count(got[2])), nil
 }
 
-// ids are the numbers of the lines that a topic's records came from, by customer, in
-// the order of the log.
+// readLineNumbers returns the input line numbers of a topic's records, per customer and in offset
+// order.
 func ids(ctx context.Context, s *stage.Stage, topic string) (map[string][]int, error) {
 	records, err := s.Read(ctx, topic)
 	all := make(map[string][]int)
 	for _, r := range records {
 		var o order
-		if json.Unmarshal(r.Value, &o) != nil { // a dead letter is a line
+		if json.Unmarshal(r.Value, &o) != nil { // a dead-letter record holds the original line
 			number, _, _ := strings.Cut(string(r.Value), ",")
 			if _, err := fmt.Sscan(number, &o.ID); err != nil {
 				return nil, err
@@ -108,7 +108,8 @@ func count(of map[string][]int) (n int) {
 	return n
 }
 
-// audit compares orders, large orders and refused lines with what they must be.
+// audit compares the line numbers of the orders, large orders and rejected lines, in that order,
+// with the expected ones.
 func audit(got [3]map[string][]int) error {
 	want := [3]map[string][]int{{}, {}, {}}
 	for i := range lines {

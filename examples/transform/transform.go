@@ -14,19 +14,19 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// The service: lines of text become orders in JSON, large ones in a topic of their
-// own. It has no state, and so needs no snapshot topic.
+// This file is the service. It is stateless, so it needs no snapshot topic.
 
-// order is what becomes of a line like "17,ann,250".
+// order is the parsed form of a line such as "17,ann,250".
 type order struct {
 	ID       int    `json:"id"`
 	Customer string `json:"customer"`
 	Amount   int    `json:"amount"`
 }
 
-// splitter is the service's topics.
+// splitter is the service. Its fields are topic names.
 type splitter struct{ input, orders, large, refused string }
 
+// parseLine converts a line to a JSON order. A large order goes to both output topics.
 func (s splitter) each(_ context.Context, line *kgo.Record) ([]*kgo.Record, error) {
 	fields := strings.Split(string(line.Value), ",")
 	if len(fields) != 3 {
@@ -51,7 +51,7 @@ func (s splitter) each(_ context.Context, line *kgo.Record) ([]*kgo.Record, erro
 	return outputs, nil
 }
 
-// run runs one member of the service until ctx ends.
+// run runs one member of the service until ctx is canceled.
 func (s splitter) run(ctx context.Context, opts ...persistence.Option) error {
 	t, err := flow.NewTransform(flow.Transform{Each: s.each, Poison: flow.DeadLetters(s.refused)})
 	if err != nil {

@@ -19,26 +19,26 @@ type fencedOwner struct {
 	scene   *scene
 	process *pausable
 	module  *persistence.Module
-	ended   chan error // what Run returned
+	ended   chan error // receives the result of Run
 
-	recovered chan held // after each takeover
-	saved     chan held // after each write that committed
+	recovered chan held // receives the state after each takeover
+	saved     chan held // receives the state after each committed write
 	refused   chan error
 
-	// The balance with which the process is paused, between fold and write.
+	// pauseAtBalance is the balance at which the handler pauses between fold and write, or -1 for never.
 	pauseWith int
 	asleep    chan struct{}
 	awake     chan struct{}
-	wake      func() // closes awake
+	wake      func() // closes unpaused; heartbeats stay blocked
 }
 
-// held is a balance and the offset to go on from.
+// checkpoint is a balance and the next input offset to read.
 type held struct {
 	balance int
 	next    int64
 }
 
-// join starts a member. It is paused when its balance is pauseWith, if ever.
+// startFencedOwner starts a member that pauses when its balance reaches pauseAtBalance.
 func (s *scene) join(ctx context.Context, pauseWith int) (o *fencedOwner, err error) {
 	o = &fencedOwner{scene: s, process: newPausable(), ended: make(chan error, 1), pauseWith: pauseWith,
 		recovered: make(chan held, 100), saved: make(chan held, 100), refused: make(chan error, 100),
@@ -54,14 +54,14 @@ func (s *scene) join(ctx context.Context, pauseWith int) (o *fencedOwner, err er
 	if err != nil {
 		return nil, err
 	}
-	context.AfterFunc(ctx, o.resume) // an interrupt wakes it, too
+	context.AfterFunc(ctx, o.resume) // cancellation also ends the pause
 	go func() { o.ended <- o.module.Run(ctx, o.own) }()
 	return o, nil
 }
 
-// own is one ownership of the partition.
+// handlePartition recovers the balance, then folds and persists deposits until the ownership ends.
 func (o *fencedOwner) own(ctx context.Context, p *persistence.Partition) error {
-	balance, through := 0, int64(-1) // through: the last deposit in the balance
+	balance, through := 0, int64(-1) // sourceOffset is that of the last deposit folded
 	_, err := p.Recover(ctx, func(s persistence.Snapshot) (err error) {
 		through = s.SourceOffset
 		balance, err = amount(s.Value)
@@ -79,7 +79,7 @@ func (o *fencedOwner) own(ctx context.Context, p *persistence.Partition) error {
 		}
 		for _, r := range deposits {
 			if r.Offset <= through {
-				continue // in the balance already
+				continue // replayed deposit
 			}
 			n, err := amount(r.Value)
 			if err != nil {
@@ -90,21 +90,20 @@ func (o *fencedOwner) own(ctx context.Context, p *persistence.Partition) error {
 
 		o.perhapsPause(ctx, balance)
 
-		// The balance, the offset and the generation of this member in one
-		// transaction: a stale owner can move neither of the first two.
+		// The snapshot and the offset commit in one fenced transaction, so a stale owner can change neither.
 		err = p.Apply(ctx, persistence.Batch{
 			Snapshots: []persistence.Snapshot{{Key: []byte(account), Value: []byte(strconv.Itoa(balance)), SourceOffset: through}},
 			Through:   deposits[len(deposits)-1],
 		})
 		if err != nil {
 			o.refused <- err
-			return err // and with it goes the balance in memory
+			return err // discards the in-memory balance
 		}
 		o.saved <- held{balance, through + 1}
 	}
 }
 
-// perhapsPause is where the process of the first owner sleeps.
+// maybePause blocks the handler and the heartbeats if balance equals pauseAtBalance.
 func (o *fencedOwner) perhapsPause(ctx context.Context, balance int) {
 	if balance != o.pauseWith {
 		return
@@ -117,7 +116,7 @@ func (o *fencedOwner) perhapsPause(ctx context.Context, balance int) {
 	}
 }
 
-// await waits for something that an owner tells.
+// await receives from ch. It fails if the member exits or ctx is canceled first.
 func await[T any](ctx context.Context, o *fencedOwner, what string, from <-chan T) (v T, err error) {
 	select {
 	case v = <-from:
@@ -130,7 +129,7 @@ func await[T any](ctx context.Context, o *fencedOwner, what string, from <-chan 
 	}
 }
 
-// foldUntil makes deposits up to an offset and waits until they are persisted.
+// foldUntil produces deposits up to offset and waits until they are persisted.
 func (o *fencedOwner) foldUntil(ctx context.Context, offset int) (h held, err error) {
 	if err := o.scene.depositUntil(ctx, offset); err != nil {
 		return h, err
@@ -141,7 +140,7 @@ func (o *fencedOwner) foldUntil(ctx context.Context, offset int) (h held, err er
 	return h, err
 }
 
-// resume ends the pause, if it is in one.
+// resume unblocks both the heartbeats and the handler.
 func (o *fencedOwner) resume() {
 	o.process.resume()
 	o.wake()
@@ -156,6 +155,7 @@ func (o *fencedOwner) stop() {
 	}
 }
 
+// runFenced runs the scenario with the library.
 func tellFenced(ctx context.Context, s *scene) (out outcome, err error) {
 	one, err := s.join(ctx, stale*deposit)
 	if err != nil {
@@ -225,7 +225,7 @@ func tellFenced(ctx context.Context, s *scene) (out outcome, err error) {
 	return out, nil
 }
 
-// wokenWrite waits for what became of the stale write.
+// awaitStaleWrite waits for the stale owner's write. writeErr is nil if that write committed.
 func wokenWrite(ctx context.Context, one *fencedOwner) (answer, err error) {
 	select {
 	case answer = <-one.refused:
@@ -237,11 +237,9 @@ func wokenWrite(ctx context.Context, one *fencedOwner) (answer, err error) {
 	}
 }
 
-// refusedByBroker tells the two fences apart. The broker's comes with its error:
-// the partition has a newer producer, or the group no member with this id and generation
-// any more. Had the member heard
-// of its loss before, the library would have refused the write itself, with
-// ErrLost or ErrRevoked, and sent nothing.
+// rejectedByBroker reports whether a broker rejected the write for a stale producer epoch, member ID
+// or generation. A member that already knows it lost the partition sends nothing and returns ErrLost
+// or ErrRevoked instead.
 func refusedByBroker(err error) bool {
 	var broker *kerr.Error
 	return errors.Is(err, persistence.ErrFenced) && errors.As(err, &broker)

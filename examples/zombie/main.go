@@ -1,14 +1,14 @@
-// Zombie shows how a stale owner corrupts state, and how the library prevents
-// it: the same story, told twice at the same time on topics of their own.
+// Zombie shows how a stale owner corrupts state, and how fencing prevents it.
 //
-// An account is fed by deposits of 10. Its owner has snapshotted 100, folds in
-// one more deposit, and is paused before it writes 110. The group gives the
-// partition to a second owner, which goes on to 150, snapshots that, and
-// commits its offset. Then the first one wakes up, does not know yet, and writes
-// what it was about to write.
+// An account receives deposits of 10. Its owner has written a snapshot of 100, folds one more
+// deposit, and pauses before writing 110. The group reassigns the partition to a second owner, which
+// writes 150 and commits its offset. The first owner then resumes, unaware of the rebalance, and
+// writes 110.
+//
+// The scenario runs twice, concurrently and on separate topics:
 //
 //	plain.go   without the library: the write is accepted
-//	fenced.go  with it: the write is refused
+//	fenced.go  with the library: the write is rejected
 package main
 
 import (
@@ -31,27 +31,27 @@ shows what becomes of the state. Takes about 3 s in this process, and up to
 
 func main() { example.Main() }
 
-// The plot. Offsets and balances go together: each deposit is 10.
+// The balance at each step of the scenario is the input offset times deposit.
 const (
 	account = "account-1"
 	deposit = 10
 
-	first  = 10 // the first owner snapshots 100 here
-	stale  = 11 // and is paused with 110 here
-	newer  = 15 // the second owner snapshots 150 here
-	ending = 17 // the third ends with 170 here
+	first  = 10 // owner 1 writes 100
+	stale  = 11 // owner 1 pauses with 110
+	newer  = 15 // owner 2 writes 150
+	ending = 17 // owner 3 should reach 170
 )
 
-// outcome is what became of one telling.
+// outcome is the result of one variant of the scenario.
 type outcome struct {
-	stale     int   // the first owner's balance, not written when it was paused
-	newer     int   // the second owner's, snapshotted
-	write     error // what the first one's write was answered with
+	stale     int   // owner 1's unwritten balance when it paused
+	newer     int   // the balance that owner 2 wrote
+	write     error // the error of owner 1's stale write
 	refused   bool
-	byBroker  bool  // and not by the member itself
-	committed int64 // the group's offset after all that
-	recovered int   // the balance that the next owner recovers
-	resumed   int64 // the offset that it goes on from
+	byBroker  bool  // the rejection came from a broker, not from the member
+	committed int64 // the group's offset after the stale write
+	recovered int   // the balance that owner 3 recovered
+	resumed   int64 // the offset at which owner 3 resumed
 	final     int   // the balance after two more deposits
 }
 
@@ -62,7 +62,7 @@ func (o outcome) fence() string {
 	return "its own member, which had been told of its loss by then"
 }
 
-// tell tells the story twice, side by side.
+// runScenario runs both variants concurrently and compares them.
 func tell(ctx context.Context, on *stage.Stage) (string, error) {
 	on.Partitions = 1
 	var plain, fenced outcome
@@ -106,7 +106,7 @@ func tell(ctx context.Context, on *stage.Stage) (string, error) {
 		lost, ending*deposit, fenced.fence()), nil
 }
 
-// compare prints the two outcomes.
+// printComparison prints the two outcomes as a table.
 func compare(w io.Writer, plain, fenced outcome) {
 	fmt.Fprintln(w)
 	tw := tabwriter.NewWriter(w, 0, 0, 3, ' ', 0)
@@ -132,7 +132,7 @@ func compare(w io.Writer, plain, fenced outcome) {
 	fmt.Fprintf(w, "\nrefused by %s:\n  %v\n\n", fenced.fence(), fenced.write)
 }
 
-// scene is what one telling plays on: an input topic, a snapshot topic, a group.
+// variant holds the topics and the group of one run, with or without the library.
 type scene struct {
 	on        *stage.Stage
 	name      string
@@ -156,7 +156,7 @@ func (s *scene) say(format string, args ...any) {
 	s.on.Say("%-8s %s", s.name, fmt.Sprintf(format, args...))
 }
 
-// depositUntil makes deposits until the input ends at an offset.
+// depositUntil produces deposits until the input's end offset equals offset.
 func (s *scene) depositUntil(ctx context.Context, offset int) error {
 	for ; s.deposits < offset; s.deposits++ {
 		r := &kgo.Record{Topic: s.input, Key: []byte(account), Value: []byte(strconv.Itoa(deposit))}
@@ -167,7 +167,7 @@ func (s *scene) depositUntil(ctx context.Context, offset int) error {
 	return nil
 }
 
-// member are the kgo options of an owner in the group.
+// groupOptions returns the kgo options that all owners share.
 func (s *scene) member() []kgo.Opt {
 	return []kgo.Opt{kgo.SeedBrokers(s.on.Brokers...), kgo.ConsumerGroup(s.group), kgo.ConsumeTopics(s.input),
 		kgo.SessionTimeout(s.on.Session), kgo.HeartbeatInterval(s.on.Session / 10)}

@@ -36,7 +36,7 @@ func TestAStaleWriteCorruptsWithoutTheLibraryAndIsRefusedWithIt(t *testing.T) {
 	require.Contains(t, out.String(), kerr.ProducerFenced.Error())
 }
 
-// interrupter is a standard output that calls a func when a text has appeared.
+// interrupter captures output and calls onMatch after text has appeared.
 type interrupter struct {
 	mu   sync.Mutex
 	buf  bytes.Buffer

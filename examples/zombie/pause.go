@@ -9,17 +9,15 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// pausable makes a stale owner, and a reliable one.
+// heartbeatGate turns a member into a stale owner reproducibly.
 //
-// A process that was paused for longer than its session wakes up in the middle
-// of whatever it was doing, and until its next heartbeat is answered it cannot
-// know that the group went on without it. That window is short, and the write
-// must fall into it. So only the heartbeats are held back, and are let go when
-// the write has had its answer: to the group the member is silent, and the
-// write goes out as that of any owner that has not been told yet.
+// A process that pauses beyond its session timeout does not know that it lost its partitions until
+// its next heartbeat response. The stale write must happen in that short window. Blocking only the
+// heartbeats keeps the window open: the session expires, but the member's other requests still reach
+// the brokers.
 type pausable struct {
 	mu   sync.Mutex
-	gate chan struct{} // closed: heartbeats pass
+	gate chan struct{} // closed while heartbeats are allowed
 }
 
 func newPausable() *pausable {
@@ -28,14 +26,14 @@ func newPausable() *pausable {
 	return p
 }
 
-// pause holds heartbeats back from now on.
+// pause blocks heartbeats until resume is called.
 func (p *pausable) pause() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.gate = make(chan struct{})
 }
 
-// resume lets them go.
+// resume unblocks heartbeats. It does nothing if they are not blocked.
 func (p *pausable) resume() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -46,7 +44,7 @@ func (p *pausable) resume() {
 	}
 }
 
-// dial is for kgo.Dialer.
+// dial is a kgo.Dialer function whose connections obey the gate.
 func (p *pausable) dial(ctx context.Context, network, host string) (net.Conn, error) {
 	c, err := new(net.Dialer).DialContext(ctx, network, host)
 	if err != nil {
@@ -62,8 +60,8 @@ type pausableConn struct {
 	closed chan struct{}
 }
 
-// Write is called by kgo with one request at a time: four bytes of size, and two
-// that say what it is.
+// Write blocks a Heartbeat request while the gate is paused. kgo writes one request per call,
+// starting with a 4-byte size and a 2-byte API key.
 func (c *pausableConn) Write(b []byte) (int, error) {
 	if len(b) >= 6 && int16(binary.BigEndian.Uint16(b[4:])) == kmsg.Heartbeat.Int16() {
 		c.p.mu.Lock()

@@ -7,8 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// plainOwner is what many services do: a consumer in a group, a producer for
-// the snapshots, and nothing that ties the two together.
+// plainOwner is an unfenced member: a group consumer and an independent snapshot producer.
 type plainOwner struct {
 	scene    *scene
 	consumer *kgo.Client
@@ -17,13 +16,13 @@ type plainOwner struct {
 
 	balance int
 	next    int64       // the offset to consume next
-	last    *kgo.Record // the last one consumed
+	last    *kgo.Record // the last record consumed
 }
 
-// own joins the group and waits for the partition, then recovers.
+// startPlainOwner joins the group, waits for the partition and recovers the balance.
 func (s *scene) own(ctx context.Context) (o *plainOwner, err error) {
 	o = &plainOwner{scene: s, process: newPausable()}
-	context.AfterFunc(ctx, o.process.resume) // an interrupt wakes it, too
+	context.AfterFunc(ctx, o.process.resume) // cancellation also ends the pause
 	assigned := make(chan struct{}, 10)
 	o.consumer, err = kgo.NewClient(append(s.member(), kgo.DisableAutoCommit(), kgo.Dialer(o.process.dial),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
@@ -57,7 +56,7 @@ func (s *scene) own(ctx context.Context) (o *plainOwner, err error) {
 	return o, nil
 }
 
-// newest reads the snapshot topic to its end: the last one counts.
+// latestBalance returns the value of the snapshot topic's last record, or 0 if it is empty.
 func (s *scene) newest(ctx context.Context) (balance int, err error) {
 	end, err := s.on.End(ctx, s.snapshots, 0)
 	if err != nil || end == 0 {
@@ -81,7 +80,7 @@ func (s *scene) newest(ctx context.Context) (balance int, err error) {
 	}
 }
 
-// foldUntil folds deposits in until an offset, up to which they are made first.
+// foldUntil produces deposits up to offset and adds them to the in-memory balance.
 func (o *plainOwner) foldUntil(ctx context.Context, offset int) error {
 	if err := o.scene.depositUntil(ctx, offset); err != nil {
 		return err
@@ -103,14 +102,14 @@ func (o *plainOwner) foldUntil(ctx context.Context, offset int) error {
 	return nil
 }
 
-// snapshot writes the balance. Nothing asks whether the partition is still
-// owned: it is a record like any other.
+// snapshot writes the balance as an ordinary record, which the broker accepts even from a stale
+// owner.
 func (o *plainOwner) snapshot(ctx context.Context) error {
 	return o.producer.ProduceSync(ctx, &kgo.Record{Key: []byte(account), Value: []byte(strconv.Itoa(o.balance))}).FirstErr()
 }
 
-// save snapshots and then commits the offset. The commit the group would refuse
-// to a stale owner, but by then the snapshot is written.
+// save writes a snapshot and then commits the offset. The coordinator would reject a stale owner's
+// commit, but only after the snapshot is written.
 func (o *plainOwner) save(ctx context.Context) error {
 	if err := o.snapshot(ctx); err != nil {
 		return err
@@ -124,6 +123,7 @@ func (o *plainOwner) stop() {
 	o.producer.Close()
 }
 
+// runPlain runs the scenario without the library.
 func tellPlain(ctx context.Context, s *scene) (out outcome, err error) {
 	one, err := s.own(ctx)
 	if err != nil {

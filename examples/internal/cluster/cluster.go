@@ -1,5 +1,6 @@
-// Package cluster gives the examples a Kafka cluster to run on, in this process
-// or a real one. Nothing in it is about the library.
+// Package cluster provides the Kafka cluster for the examples, either in-process or real. Topic and
+// group names are unique to a run, and Close deletes only those. The package does not use the
+// library.
 package cluster
 
 import (
@@ -16,11 +17,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Cluster is where an example runs.
+// Cluster is a connection to the Kafka cluster that an example runs on.
 type Cluster struct {
 	Brokers []string
-	// Session is the group session timeout to use: how long a member that
-	// fell silent keeps its partitions. Short, so that the examples are.
+	// SessionTimeout is the group session timeout that members should use. It is short so that takeovers
+	// happen quickly.
 	Session time.Duration
 
 	fake    *kfake.Cluster
@@ -31,14 +32,13 @@ type Cluster struct {
 	groups  []string
 }
 
-// Open connects to a comma-separated list of brokers, or starts a cluster in
-// this process if it is empty. Close must be called in the end.
+// Open connects to a comma-separated list of brokers, or starts an in-process cluster if the list is
+// empty. The caller must call Close.
 func Open(ctx context.Context, brokers string) (*Cluster, error) {
 	c := &Cluster{started: strconv.FormatInt(time.Now().UnixNano(), 36)}
 	if brokers != "" {
 		c.Brokers = strings.Split(brokers, ",")
-		// The shortest that brokers allow by default
-		// (group.min.session.timeout.ms).
+		// This is the brokers' default group.min.session.timeout.ms.
 		c.Session = 6 * time.Second
 	} else {
 		fake, err := kfake.NewCluster(kfake.NumBrokers(3), kfake.BrokerConfigs(map[string]string{"group.min.session.timeout.ms": "1000"}))
@@ -62,7 +62,7 @@ func Open(ctx context.Context, brokers string) (*Cluster, error) {
 	return c, nil
 }
 
-// String names the cluster.
+// String describes the cluster for progress messages.
 func (c *Cluster) String() string {
 	if c.fake != nil {
 		return "a Kafka cluster in this process"
@@ -70,19 +70,20 @@ func (c *Cluster) String() string {
 	return strings.Join(c.Brokers, ",")
 }
 
-// Topic makes a unique topic name. Close deletes the topic.
+// TopicName returns a topic name that is unique to this run, without creating the topic. Close
+// deletes the topic.
 func (c *Cluster) Topic(name string) string {
 	c.topics = append(c.topics, name+"-"+c.started)
 	return c.topics[len(c.topics)-1]
 }
 
-// Group makes a unique group name. Close deletes the group.
+// GroupName returns a group ID that is unique to this run. Close deletes the group.
 func (c *Cluster) Group(name string) string {
 	c.groups = append(c.groups, name+"-"+c.started)
 	return c.groups[len(c.groups)-1]
 }
 
-// CreateTopic creates a topic and waits until it can be used.
+// CreateTopic creates a topic and waits until all its partitions have a leader.
 func (c *Cluster) CreateTopic(ctx context.Context, topic string, partitions int, configs map[string]*string) error {
 	if _, err := c.admin.CreateTopic(ctx, int32(partitions), -1, configs, topic); err != nil {
 		return fmt.Errorf("creating topic %s: %w", topic, err)
@@ -100,7 +101,7 @@ func (c *Cluster) CreateTopic(ctx context.Context, topic string, partitions int,
 	}
 }
 
-// End returns the end of a partition's log.
+// EndOffset returns a partition's high watermark.
 func (c *Cluster) End(ctx context.Context, topic string, partition int32) (int64, error) {
 	ends, err := c.admin.ListEndOffsets(ctx, topic)
 	if err != nil {
@@ -110,7 +111,7 @@ func (c *Cluster) End(ctx context.Context, topic string, partition int32) (int64
 	return end.Offset, end.Err
 }
 
-// Committed returns a group's committed offset.
+// CommittedOffset returns a group's committed offset for a partition.
 func (c *Cluster) Committed(ctx context.Context, group, topic string, partition int32) (int64, error) {
 	offsets, err := c.admin.FetchOffsets(ctx, group)
 	if err != nil {
@@ -120,8 +121,8 @@ func (c *Cluster) Committed(ctx context.Context, group, topic string, partition 
 	return offset.At, offset.Err
 }
 
-// Close deletes what was created on a real cluster, or ends the one in this
-// process.
+// Close deletes this run's topics and groups from a real cluster, or shuts down the in-process
+// cluster.
 func (c *Cluster) Close() error {
 	if c.fake != nil {
 		defer c.fake.Close()
@@ -144,8 +145,8 @@ func (c *Cluster) Close() error {
 	groups, groupErr := c.admin.DeleteGroups(ctx, c.groups...)
 	err = errors.Join(err, groupErr)
 	for _, g := range groups {
-		// A member that was cut off may be in it still. When it has timed out,
-		// the broker drops the group, whose offsets went with the topics.
+		// A disconnected member may still be in the group. The broker removes the group after that session
+		// expires, because its offsets were deleted with the topics.
 		if g.Err != nil && !errors.Is(g.Err, kerr.GroupIDNotFound) && !errors.Is(g.Err, kerr.NonEmptyGroup) {
 			err = errors.Join(err, fmt.Errorf("deleting group %s: %w", g.Group, g.Err))
 		}

@@ -9,17 +9,18 @@ import (
 
 var errCut = errors.New("the wire is cut")
 
-// Wire is a member's network, which can be cut.
+// Network tracks one member's connections so that an example can simulate a network failure. It is
+// safe for concurrent use.
 type Wire struct {
 	mu    sync.Mutex
 	dead  bool
 	conns map[net.Conn]struct{}
 }
 
-// NewWire makes one that is whole.
+// NewNetwork returns a connected Network.
 func NewWire() *Wire { return &Wire{conns: make(map[net.Conn]struct{})} }
 
-// Dial is for kgo.Dialer.
+// Dial is a kgo.Dialer function that fails after Disconnect.
 func (w *Wire) Dial(ctx context.Context, network, host string) (net.Conn, error) {
 	if w.IsCut() {
 		return nil, errCut
@@ -38,14 +39,14 @@ func (w *Wire) Dial(ctx context.Context, network, host string) (net.Conn, error)
 	return c, nil
 }
 
-// IsCut reports whether it was cut.
+// Disconnected reports whether Disconnect was called.
 func (w *Wire) IsCut() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.dead
 }
 
-// Cut breaks all connections, and no new one is made from then on.
+// Disconnect closes all connections and makes later dials fail.
 func (w *Wire) Cut() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

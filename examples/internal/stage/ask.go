@@ -15,7 +15,8 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-// Serve has a handler at an address of its own, until stop.
+// Serve starts an HTTP server on a free loopback port. It returns the server's mux, its base URL and
+// a function that stops it.
 func (s *Stage) Serve() (mux *http.ServeMux, address string, stop func()) {
 	mux = http.NewServeMux()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -28,7 +29,8 @@ func (s *Stage) Serve() (mux *http.ServeMux, address string, stop func()) {
 	return mux, "http://" + listener.Addr().String(), func() { server.Close(); <-over }
 }
 
-// Ask gets JSON, again while the answer is that it is too early.
+// GetJSON decodes the response to a GET request into result. It retries status 503, which members
+// return during a rebalance or recovery.
 func (s *Stage) Ask(ctx context.Context, url string, into any) error {
 	client := &http.Client{Transport: new(http.Transport)}
 	defer client.CloseIdleConnections()
@@ -54,7 +56,8 @@ func (s *Stage) Ask(ctx context.Context, url string, into any) error {
 	}
 }
 
-// Once waits until a topic has n committed records with such an end, and fails if one of them is there twice.
+// WaitForUnique waits until a topic has at least n committed records whose "KEY VALUE" text ends in
+// suffix, and returns their number. It fails if any of them is duplicated.
 func (s *Stage) Once(ctx context.Context, topic string, n int, end string) (int, error) {
 	for {
 		records, err := s.Read(ctx, topic)
@@ -82,14 +85,15 @@ func (s *Stage) Once(ctx context.Context, topic string, n int, end string) (int,
 	}
 }
 
-// Table makes a compacted topic.
+// CreateCompactedTopic creates a compacted topic and returns its unique name.
 func (s *Stage) Table(ctx context.Context, name string) (string, error) {
 	compact := "compact"
 	name = s.Topic(name)
 	return name, s.CreateTopic(ctx, name, s.Partitions, map[string]*string{"cleanup.policy": &compact})
 }
 
-// View writes what is known first, runs a view of a table, and returns when it is ready.
+// StartView produces the seed records, starts a view of the table and waits until it is ready. The
+// caller must call stop.
 func View[S any](ctx context.Context, s *Stage, of flow.Table[S], first ...*kgo.Record) (v *flow.View[S], stop func(), err error) {
 	if err := s.Produce(ctx, first...); err != nil {
 		return nil, nil, err

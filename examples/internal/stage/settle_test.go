@@ -17,8 +17,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// A member that processes an event of partition 1 and writes what follows from it
-// to partition 0, after Settle has looked at partition 0.
+// Simulates a member that processes an event of partition 1 and emits to partition 0, after
+// WaitUntilProcessed has checked partition 0.
 func TestSettleSeesWhatIsWrittenWhileItLooks(t *testing.T) {
 	const partitions = 4
 	fake := kfake.MustCluster(kfake.NumBrokers(1), kfake.SeedTopics(partitions, "in"))
@@ -52,7 +52,7 @@ func TestSettleSeesWhatIsWrittenWhileItLooks(t *testing.T) {
 			done := make(chan struct{})
 			go func() { defer close(done); produce(0); commit(1, 1) }()
 			fake.SleepControl(func() { <-done })
-		case 4 * partitions: // it has looked often enough
+		case 4 * partitions: // several complete checks have run
 			cancel()
 		}
 		return nil, nil, false

@@ -1,6 +1,5 @@
-// Package stage is what the examples have in common: flags, a cluster,
-// members that come and go, and reading what is committed. Nothing in it is about
-// how the library is used.
+// Package demo runs the examples: it parses flags, opens a cluster, starts and disconnects members,
+// and reads committed records. A real service needs none of this.
 package stage
 
 import (
@@ -23,34 +22,36 @@ import (
 	"github.com/kafkafence/persistence/examples/internal/cluster"
 )
 
-// Stage is where a story is told.
+// Env is the environment of one run of an example.
 type Stage struct {
 	*cluster.Cluster
-	Client     *kgo.Client // partitions by key, as every client of the story
-	Partitions int         // of every topic
+	Client     *kgo.Client // uses the default partitioner, as the members do
+	Partitions int         // partition count of every topic
 	Log        *slog.Logger
 	Out        io.Writer
 	began      time.Time
 	mu         sync.Mutex
 }
 
-// Example is a program that tells a story, and ends with a line that says "ok:" or "failed:".
+// Example is a program that runs a scenario and prints a final line starting with "ok:" or
+// "failed:".
 type Example struct {
 	Name  string
 	About string
-	Flags func(fs *flag.FlagSet)                              // further ones; may be nil
-	Check func() error                                        // of what they say; may be nil
-	Tell  func(ctx context.Context, s *Stage) (string, error) // what the line says after ok:
+	Flags func(fs *flag.FlagSet)                              // registers additional flags; may be nil
+	Check func() error                                        // validates the parsed flags; may be nil
+	Tell  func(ctx context.Context, s *Stage) (string, error) // returns the text to print after "ok:"
 }
 
-// Main is the program.
+// Main runs the example with the process's arguments and exits.
 func (e Example) Main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // the second Ctrl-C ends the program at once
+	context.AfterFunc(ctx, stop) // a second Ctrl-C exits immediately
 	os.Exit(e.Run(ctx, os.Args[1:], os.Stdout, os.Stderr))
 }
 
-// Run returns the exit status.
+// Run runs the example and returns its exit status: 0 for success, 1 for failure and 2 for invalid
+// arguments.
 func (e Example) Run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	fs := flag.NewFlagSet(e.Name, flag.ContinueOnError)
 	fs.SetOutput(stderr)
@@ -107,14 +108,14 @@ func open(ctx context.Context, brokers string, log *slog.Logger, stdout io.Write
 	return tell(ctx, s)
 }
 
-// Say tells something, with the time.
+// Logf prints a progress line with the elapsed time. It is safe for concurrent use.
 func (s *Stage) Say(format string, args ...any) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	fmt.Fprintf(s.Out, "%5.2fs  %s\n", time.Since(s.began).Seconds(), fmt.Sprintf(format, args...))
 }
 
-// Topics makes topics and returns their names.
+// CreateTopics creates topics and returns their unique names.
 func (s *Stage) Topics(ctx context.Context, names ...string) ([]string, error) {
 	for i, name := range names {
 		names[i] = s.Topic(name)
@@ -125,26 +126,24 @@ func (s *Stage) Topics(ctx context.Context, names ...string) ([]string, error) {
 	return names, nil
 }
 
-// Produce writes records to a topic, each to the partition of its key.
+// Produce writes records, partitioned by key, and waits for the acknowledgements.
 func (s *Stage) Produce(ctx context.Context, records ...*kgo.Record) error {
 	return s.Client.ProduceSync(ctx, records...).FirstErr()
 }
 
-// Member is one instance of a service. In real life each runs in a process of its
-// own.
+// Member is one instance of a service. In production, each would be a separate process.
 type Member struct {
 	Name string
 	s    *Stage
 	wire *cluster.Wire
 	stop context.CancelFunc
-	owns chan struct{} // closed when it has a partition
+	owns chan struct{} // closed at the member's first takeover
 	done chan struct{}
 	err  error
 }
 
-// Start runs a member until it is stopped or cut off. Run makes a module with the
-// options and runs a flow over it; the options are those of a group that reads the
-// input.
+// Start calls run in a new goroutine, with the options for a member of group that consumes input.
+// The run function must pass them to persistence.New and block until its context is canceled.
 func (s *Stage) Start(ctx context.Context, name, group, input string, run func(ctx context.Context, opts ...persistence.Option) error) *Member {
 	ctx, stop := context.WithCancel(ctx)
 	m := &Member{Name: name, s: s, wire: cluster.NewWire(), stop: stop, owns: make(chan struct{}), done: make(chan struct{})}
@@ -155,7 +154,7 @@ func (s *Stage) Start(ctx context.Context, name, group, input string, run func(c
 		m.err = run(ctx,
 			persistence.Kafka(kgo.SeedBrokers(s.Brokers...), kgo.ConsumerGroup(group), kgo.ConsumeTopics(input), kgo.Dialer(m.wire.Dial),
 				kgo.SessionTimeout(s.Session), kgo.HeartbeatInterval(s.Session/6), kgo.FetchMaxWait(100*time.Millisecond),
-				// kfake may wait for a member that was cut off in a rebalance until this has passed.
+				// During a rebalance, kfake may wait this long for a disconnected member.
 				kgo.RebalanceTimeout(2*s.Session)),
 			persistence.TransactionalIDPrefix(group),
 			persistence.WithTrace(persistence.Trace{TakenOver: func(i persistence.TakeoverInfo) {
@@ -168,8 +167,8 @@ func (s *Stage) Start(ctx context.Context, name, group, input string, run func(c
 	return m
 }
 
-// Own waits until the member owns a partition: one that has none can be cut off
-// without any harm.
+// WaitForPartition waits until the member owns a partition, so that disconnecting it causes a
+// takeover.
 func (m *Member) Own(ctx context.Context) error {
 	select {
 	case <-m.owns:
@@ -181,7 +180,7 @@ func (m *Member) Own(ctx context.Context) error {
 	}
 }
 
-// Stop ends the member in order.
+// Stop shuts the member down gracefully and returns its error.
 func (m *Member) Stop() error {
 	m.s.Say("member %s stops", m.Name)
 	m.stop()
@@ -192,21 +191,21 @@ func (m *Member) Stop() error {
 	return nil
 }
 
-// CutOff is what a pulled cable does: nothing reaches the brokers any more, no
-// write, no abort, and no word that the member leaves the group.
+// Disconnect simulates a crash. The member can no longer write, abort its transaction or leave the
+// group.
 func (m *Member) CutOff() {
 	m.wire.Cut()
 	m.s.Say("member %s is cut off; the group will notice within %v", m.Name, m.s.Session)
 }
 
-// Await waits for the end of a member that was cut off.
+// StopDisconnected stops a disconnected member and ignores its error, which is expected.
 func (m *Member) Await() {
 	m.stop()
 	<-m.done
 }
 
-// Settle waits until the group has processed all of the input, in which its own
-// members may go on writing, or until a member has failed.
+// WaitUntilProcessed waits until the group has committed all of input, including records that the
+// service itself emits to it. It fails if one of the given members exits.
 func (s *Stage) Settle(ctx context.Context, group, input string, members ...*Member) error {
 	look := time.NewTicker(20 * time.Millisecond)
 	defer look.Stop()
@@ -233,10 +232,9 @@ func (s *Stage) Settle(ctx context.Context, group, input string, members ...*Mem
 	}
 }
 
-// settled looks at all committed offsets, and then at all ends. If they agree, there
-// was a moment between the two at which nothing was on its way. Partition by
-// partition it could not be told: one that was looked at may be written to by
-// the event of one that was not.
+// caughtUp reports whether the group has no lag. It reads all committed offsets before any end
+// offset, so equal values prove that nothing was in flight in between. Comparing one partition at a
+// time would miss records emitted to a partition that was already checked.
 func (s *Stage) settled(ctx context.Context, group, input string) (bool, error) {
 	committed := make([]int64, s.Partitions)
 	for id := range committed {
@@ -244,7 +242,7 @@ func (s *Stage) settled(ctx context.Context, group, input string) (bool, error) 
 		if err != nil {
 			return false, err
 		}
-		committed[id] = max(at, 0) // -1: nothing yet
+		committed[id] = max(at, 0) // -1 means no committed offset
 	}
 	for id, at := range committed {
 		end, err := s.End(ctx, input, int32(id))
@@ -255,7 +253,7 @@ func (s *Stage) settled(ctx context.Context, group, input string) (bool, error) 
 	return true, nil
 }
 
-// stable is where a read_committed reader of a partition comes to its end.
+// lastStableOffset returns the end of a partition as a read_committed consumer sees it.
 func (s *Stage) stable(ctx context.Context, topic string, partition int32) (int64, error) {
 	ends, err := kadm.NewClient(s.Client).ListCommittedOffsets(ctx, topic)
 	if err != nil {
@@ -265,7 +263,7 @@ func (s *Stage) stable(ctx context.Context, topic string, partition int32) (int6
 	return end.Offset, end.Err
 }
 
-// Read returns what is committed in a topic, each partition's records in order.
+// ReadCommitted returns a topic's committed records, ordered by partition and offset.
 func (s *Stage) Read(ctx context.Context, topic string) (all []*kgo.Record, err error) {
 	for id := range int32(s.Partitions) {
 		records, err := s.read(ctx, topic, id)
@@ -302,7 +300,7 @@ func (s *Stage) read(ctx context.Context, topic string, partition int32) (all []
 	return all, nil
 }
 
-// States is the newest snapshot of each key in a snapshot topic.
+// States returns the latest snapshot value of each key that has not been deleted.
 func (s *Stage) States(ctx context.Context, topic string) (map[string][]byte, error) {
 	records, err := s.Read(ctx, topic)
 	states := make(map[string][]byte)
