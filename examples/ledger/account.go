@@ -55,7 +55,7 @@ func (l ledger) fold(_ context.Context, k *flow.Key[account], r *kgo.Record) err
 		k.State.Balance += e.Amount
 	case "transfer":
 		if e.Amount > k.State.Balance {
-			return fmt.Errorf("%w: %d of %d", errOverdraft, e.Amount, k.State.Balance)
+			return fmt.Errorf("%w: amount %d exceeds balance %d", errOverdraft, e.Amount, k.State.Balance)
 		}
 		k.State.Balance -= e.Amount
 		k.Emit(record(l.input, e.To, event{ID: e.ID, Kind: "credit", Amount: e.Amount, From: string(r.Key)}),
@@ -64,7 +64,7 @@ func (l ledger) fold(_ context.Context, k *flow.Key[account], r *kgo.Record) err
 		k.State.Balance += e.Amount
 		k.Emit(record(l.notifications, string(r.Key), notification{e.ID, string(r.Key), e.Amount}))
 	default:
-		return fmt.Errorf("kind %q: open, transfer and credit are known", e.Kind)
+		return fmt.Errorf("unknown event kind %q: use open, transfer or credit", e.Kind)
 	}
 	return nil
 }

@@ -81,7 +81,7 @@ func read(ctx context.Context, s *stage.Stage, l ledger) (books, error) {
 // once. It also checks that the balances match the notifications and add up to money.
 func (b books) audit(money, transfers int) error {
 	if len(b.asked) != transfers {
-		return fmt.Errorf("%d transfers were asked for, and %d are in the input", transfers, len(b.asked))
+		return fmt.Errorf("%d transfers were produced, but %d are in the input", transfers, len(b.asked))
 	}
 	paid, received, refused := make(map[string]int), make(map[string]int), make(map[string]int)
 	balances := maps.Clone(b.opened)
@@ -100,7 +100,7 @@ func (b books) audit(money, transfers int) error {
 		carriedOut := paid[id] == 1 && received[id] == 1 && refused[id] == 0
 		wasRefused := paid[id] == 0 && received[id] == 0 && refused[id] == 1
 		if !carriedOut && !wasRefused {
-			return fmt.Errorf("transfer %s of %d from %s to %s was paid %d times, received %d times and refused %d times",
+			return fmt.Errorf("transfer %s of %d from %s to %s was paid %d times, received %d times and rejected %d times",
 				id, b.asked[id].Amount, b.from[id], b.asked[id].To, paid[id], received[id], refused[id])
 		}
 	}
@@ -111,14 +111,14 @@ func (b books) audit(money, transfers int) error {
 		case !ok:
 			return fmt.Errorf("%s has no state", key)
 		case have != balances[key]:
-			return fmt.Errorf("%s has %d, and its notifications make it %d", key, have, balances[key])
+			return fmt.Errorf("%s has %d, but its notifications imply %d", key, have, balances[key])
 		case have < 0:
 			return fmt.Errorf("%s is overdrawn: %d", key, have)
 		}
 		sum += have
 	}
 	if sum != money || len(b.balances) != len(balances) {
-		return fmt.Errorf("the %d accounts have %d together, instead of %d accounts with %d", len(b.balances), sum, len(balances), money)
+		return fmt.Errorf("the %d accounts have %d in total, want %d accounts with %d", len(b.balances), sum, len(balances), money)
 	}
 	return nil
 }

@@ -15,9 +15,10 @@ import (
 	"github.com/kafkafence/persistence/examples/internal/stage"
 )
 
-var example = stage.Example{Name: "ledger", Tell: tell, About: `Transfers money between accounts while one of two members is cut off, and audits
-the books in the end. Takes some seconds in this process, and up to 20 s on a real
-cluster, whose topics it deletes afterwards.`}
+var example = stage.Example{Name: "ledger", Tell: tell, About: `Transfers money between accounts, disconnects one of two members, and audits
+the balances.
+Takes a few seconds in-process and up to 20 s on a real cluster.
+Deletes its topics afterwards.`}
 
 func main() { example.Main() }
 
@@ -40,7 +41,7 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 	if err := b.Own(ctx); err != nil {
 		return "", err
 	}
-	s.Say("%d accounts are opened, with %d each", accounts, opening)
+	s.Say("opening %d accounts with a balance of %d each", accounts, opening)
 	for i := range accounts {
 		if err := s.Produce(ctx, record(l.input, name(i), event{ID: fmt.Sprint("o", i), Kind: "open", Amount: opening})); err != nil {
 			return "", err
@@ -50,7 +51,7 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 		return "", err
 	}
 
-	s.Say("%d transfers are asked for", transfers)
+	s.Say("producing %d transfers", transfers)
 	rng := rand.New(rand.NewPCG(1, 1))
 	var batch []*kgo.Record
 	for i := range transfers {
@@ -70,7 +71,7 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 	if err := s.Settle(ctx, group, l.input, a, c); err != nil {
 		return "", err
 	}
-	s.Say("all is processed")
+	s.Say("all events are processed")
 	if err := a.Stop(); err != nil {
 		return "", err
 	}

@@ -16,7 +16,7 @@ func TestTheBooksBalanceThoughAMemberIsCutOff(t *testing.T) {
 	status := example.Run(t.Context(), nil, &out, io.Discard)
 	require.Zero(t, status, out.String())
 	require.Regexp(t, `\nok: accounts=50 money=50000 transfers=3000 refused=[1-9]\d* notifications=\d+ lost=0 duplicated=0\n$`, out.String())
-	require.Contains(t, out.String(), "member B is cut off")
+	require.Contains(t, out.String(), "member B is disconnected")
 }
 
 func TestTheAuditSeesWhatIsWrong(t *testing.T) {
@@ -37,8 +37,8 @@ func TestTheAuditSeesWhatIsWrong(t *testing.T) {
 	}{
 		"a notification is missing":     {func(b *books) { b.notifications = b.notifications[:1] }, "received 0 times"},
 		"a notification is there twice": {func(b *books) { b.notifications = append(b.notifications, notification{"t0", "a", -30}) }, "paid 2 times"},
-		"a refusal is missing":          {func(b *books) { b.refused = nil }, "refused 0 times"},
-		"refused and carried out":       {func(b *books) { b.refused = append(b.refused, "t0") }, "refused 1 times"},
+		"a refusal is missing":          {func(b *books) { b.refused = nil }, "rejected 0 times"},
+		"refused and carried out":       {func(b *books) { b.refused = append(b.refused, "t0") }, "rejected 1 times"},
 		"money was made":                {func(b *books) { b.balances["a"]++ }, "a has 71"},
 		"an account is gone":            {func(b *books) { delete(b.balances, "b") }, "b has no state"},
 		"an account is too many":        {func(b *books) { b.balances["c"] = 0 }, "the 3 accounts"},

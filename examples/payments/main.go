@@ -17,8 +17,10 @@ import (
 	"github.com/kafkafence/persistence/flow"
 )
 
-var example = stage.Example{Name: "payments", Tell: tell, About: `Joins orders with their customers while one of two members is cut off. Takes some
-seconds in this process, and up to 20 s on a real cluster, whose topics it deletes afterwards.`}
+var example = stage.Example{Name: "payments", Tell: tell, About: `Joins orders with customer profiles, disconnects one of two members, and
+queries the results over HTTP.
+Takes a few seconds in-process and up to 20 s on a real cluster.
+Deletes its topics afterwards.`}
 
 func main() { example.Main() }
 
@@ -38,7 +40,7 @@ func tell(ctx context.Context, on *stage.Stage) (string, error) {
 	for i := range customers {
 		first = append(first, &kgo.Record{Topic: t.profiles, Key: name(i), Value: fmt.Appendf(nil, `{"Name":"Customer %d","Currency":%q}`, i, []string{"EUR", "SEK"}[i%2])})
 	}
-	first = append(first, &kgo.Record{Topic: t.profiles, Key: []byte("somebody who has left")})
+	first = append(first, &kgo.Record{Topic: t.profiles, Key: []byte("deleted-customer")})
 	rates, stop, err := stage.View(ctx, on, flow.Table[int]{Topic: t.rates, Codec: flow.JSON[int](1)}, first...)
 	if err != nil {
 		return "", err
@@ -73,7 +75,7 @@ func tell(ctx context.Context, on *stage.Stage) (string, error) {
 	if err := on.Settle(ctx, group, t.orders, a, c); err != nil {
 		return "", err
 	}
-	on.Say("curl %s/customers/%s, and so on", address, name(0))
+	on.Say("querying each customer, starting with GET %s/customers/%s", address, name(0))
 	for i := range customers {
 		var got customer
 		want := customer{fmt.Sprint("Customer ", i), []string{"EUR", "SEK"}[i%2], orders / customers, orders / customers * []int{100, 9}[i%2]}
@@ -81,7 +83,7 @@ func tell(ctx context.Context, on *stage.Stage) (string, error) {
 			return "", fmt.Errorf("querying %s: %w", name(i), err)
 		}
 		if got != want {
-			return "", fmt.Errorf("%s is %+v, and should be %+v", name(i), got, want)
+			return "", fmt.Errorf("%s is %+v, want %+v", name(i), got, want)
 		}
 	}
 	invoices, err := on.Once(ctx, t.invoices, orders, " cents")

@@ -16,5 +16,5 @@ func TestOrdersMeetTheirCustomersThoughAMemberIsCutOff(t *testing.T) {
 	status := example.Run(t.Context(), nil, &out, io.Discard)
 	require.Zero(t, status, out.String())
 	require.Regexp(t, `\nok: customers=40 orders=2000 invoices=2000 statements=40 lost=0 duplicated=0\n$`, out.String())
-	require.Contains(t, out.String(), "member B is cut off")
+	require.Contains(t, out.String(), "member B is disconnected")
 }

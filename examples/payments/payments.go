@@ -41,7 +41,7 @@ func (t topics) payments(rates *flow.View[int], quiet time.Duration) (*flow.Flow
 			t.orders: func(_ context.Context, k key, order *kgo.Record) error {
 				cents, there := rates.Get(k.State.Currency)
 				if !there {
-					return fmt.Errorf("there is no rate for %q", k.State.Currency)
+					return fmt.Errorf("no exchange rate for currency %q", k.State.Currency)
 				}
 				k.State.Orders, k.State.Cents = k.State.Orders+1, k.State.Cents+cents
 				k.Emit(&kgo.Record{Topic: t.invoices, Key: order.Key, Value: fmt.Appendf(nil, "%s: %s pays %d cents", order.Value, k.State.Name, cents)})

@@ -48,7 +48,7 @@ func tlsOf(ca, certificate, key string) (*tls.Config, error) {
 	}
 	config := &tls.Config{RootCAs: x509.NewCertPool()}
 	if !config.RootCAs.AppendCertsFromPEM(text) {
-		return nil, fmt.Errorf("KAFKA_CA: %s has no certificate in PEM", ca)
+		return nil, fmt.Errorf("KAFKA_CA: %s contains no PEM certificate", ca)
 	}
 	if certificate != "" {
 		own, err := tls.LoadX509KeyPair(certificate, key)

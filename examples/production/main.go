@@ -42,7 +42,7 @@ func main() {
 	defer stop()
 	slog.SetDefault(slog.New(slog.NewJSONHandler(os.Stderr, nil)))
 	if err := run(ctx); err != nil {
-		slog.Error("the service has ended", "error", err)
+		slog.Error("service failed", "error", err)
 		os.Exit(1)
 	}
 }
@@ -71,7 +71,7 @@ func counting() (*flow.Flow[customer], error) {
 		Codec: flow.JSON[customer](1),
 		Fold: func(_ context.Context, k *flow.Key[customer], order *kgo.Record) error {
 			if !json.Valid(order.Value) {
-				return errors.New("the order is no JSON")
+				return errors.New("the order is not valid JSON")
 			}
 			if k.State.Orders++; k.State.Orders%10 == 0 {
 				k.Emit(&kgo.Record{Topic: name() + "-discounts", Key: order.Key, Value: fmt.Appendf(nil, `{"after":%d}`, k.State.Orders)})

@@ -45,7 +45,7 @@ func fold(a *account, r *kgo.Record) (changed bool, err error) {
 	}
 	var e event
 	if err := json.Unmarshal(r.Value, &e); err != nil {
-		return false, fmt.Errorf("event at offset %d of partition %d: %w", r.Offset, r.Partition, err)
+		return false, fmt.Errorf("decoding the event at offset %d of partition %d: %w", r.Offset, r.Partition, err)
 	}
 	a.through = r.Offset
 
@@ -74,7 +74,7 @@ func load(accounts map[string]*account, s persistence.Snapshot) error {
 	a := newAccount()
 	if s.Value != nil {
 		if err := json.Unmarshal(s.Value, a); err != nil {
-			return fmt.Errorf("snapshot of %s at offset %d: %w", s.Key, s.LogOffset, err)
+			return fmt.Errorf("decoding the snapshot of %s at offset %d: %w", s.Key, s.LogOffset, err)
 		}
 	}
 	a.through = s.SourceOffset

@@ -35,14 +35,15 @@ func (s *story) example() stage.Example {
 	if s.fold == nil {
 		s.fold = fold
 	}
-	return stage.Example{Name: "quickstart", Tell: s.tell, Check: s.check, About: `Folds numbered events into snapshots while members of the group come and go,
-then proves that none was lost and none counted twice. Takes about 5 s in this
-process, and up to 20 s on a real cluster, whose topics it deletes afterwards.`,
+	return stage.Example{Name: "quickstart", Tell: s.tell, Check: s.check, About: `Folds events into snapshots while members fail and join, and checks that no
+event was lost or counted twice.
+Takes a few seconds in-process and up to 20 s on a real cluster.
+Deletes its topics afterwards.`,
 		Flags: func(fs *flag.FlagSet) {
-			fs.IntVar(&s.events, "events", 60_000, "how many events are produced")
-			fs.IntVar(&s.keys, "keys", 3_000, "how many keys they are for")
-			fs.IntVar(&s.partitions, "partitions", 6, "how many partitions the topics have")
-			fs.Uint64Var(&s.seed, "seed", 1, "what the events are drawn from")
+			fs.IntVar(&s.events, "events", 60_000, "number of events to produce")
+			fs.IntVar(&s.keys, "keys", 3_000, "number of distinct keys")
+			fs.IntVar(&s.partitions, "partitions", 6, "number of partitions per topic")
+			fs.Uint64Var(&s.seed, "seed", 1, "random seed for the events")
 		}}
 }
 
@@ -51,7 +52,7 @@ func (s *story) check() error {
 	case s.partitions < 2:
 		return fmt.Errorf("-partitions %d: at least 2 are needed, one for each member", s.partitions)
 	case s.keys < 1 || s.events < s.keys:
-		return fmt.Errorf("-events %d -keys %d: at least one key, and one event for each, are needed", s.events, s.keys)
+		return fmt.Errorf("-events %d -keys %d: need at least one key and one event for each key", s.events, s.keys)
 	}
 	return nil
 }
@@ -81,7 +82,7 @@ func (s *story) tell(ctx context.Context, on *stage.Stage) (string, error) {
 		gone, stays = members[i], members[1-i]
 		gone.CutOff()
 	}
-	on.Say("%d events come in, for %d accounts", s.events, s.keys)
+	on.Say("producing %d events for %d accounts", s.events, s.keys)
 	books := make(ledger)
 	rng := rand.New(rand.NewPCG(s.seed, 0))
 	var batch []*kgo.Record
@@ -111,14 +112,14 @@ func (s *story) tell(ctx context.Context, on *stage.Stage) (string, error) {
 		case i := <-wrote:
 			cutOff(i)
 		case <-ctx.Done():
-			return "", fmt.Errorf("waiting for a member to write something: %w", context.Cause(ctx))
+			return "", fmt.Errorf("waiting for the first write: %w", context.Cause(ctx))
 		}
 	}
 	c := on.Start(ctx, "C", group, input, svc.run)
 	if err := on.Settle(ctx, group, input, stays, c); err != nil {
 		return "", err
 	}
-	on.Say("all is persisted; %d events came again after a takeover and were left out", svc.replays.Load())
+	on.Say("all events are persisted; %d replayed events were skipped", svc.replays.Load())
 	for _, m := range []*stage.Member{stays, c} {
 		if err := m.Stop(); err != nil {
 			return "", err

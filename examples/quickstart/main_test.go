@@ -52,9 +52,9 @@ func TestEachEventCountsOnceThoughAMemberIsCutOff(t *testing.T) {
 	status := new(story).example().Run(t.Context(), small, &out, io.Discard)
 	require.Regexp(t, `^ok: events=6000 keys=200 owners=\d+ lost=0 duplicated=0$`, out.last(), out.buf.String())
 	require.Zero(t, status)
-	require.Regexp(t, `member [AB] is cut off`, out.buf.String())
-	require.Regexp(t, `taken over by [ABC], resumed at [1-9]\d*`, out.buf.String())
-	require.Regexp(t, `persisted; [1-9]\d* events came again`, out.buf.String())
+	require.Regexp(t, `member [AB] is disconnected`, out.buf.String())
+	require.Regexp(t, `taken over by [ABC], resumed at offset [1-9]\d*`, out.buf.String())
+	require.Regexp(t, `persisted; [1-9]\d* replayed events were skipped`, out.buf.String())
 }
 
 // Different partition counts place the only key on different members.
@@ -114,7 +114,7 @@ func TestAnUnreachableClusterIsNamed(t *testing.T) {
 	t.Parallel()
 	var out terminal
 	status := new(story).example().Run(t.Context(), []string{"-brokers", "127.0.0.1:1"}, &out, io.Discard)
-	require.Regexp(t, `^failed: no broker of \[127\.0\.0\.1:1\] answers`, out.last())
+	require.Regexp(t, `^failed: cannot connect to brokers \[127\.0\.0\.1:1\]`, out.last())
 	require.Equal(t, 1, status)
 }
 

@@ -147,7 +147,7 @@ func (s *service) readBack(ctx context.Context, group, input string) (map[string
 				all[key] = a
 			}
 		case <-ctx.Done():
-			return nil, fmt.Errorf("while reading back: %w", context.Cause(ctx))
+			return nil, fmt.Errorf("recovering the final state: %w", context.Cause(ctx))
 		}
 	}
 	s.stage.Say("read back %d accounts in a fresh recovery", len(all))

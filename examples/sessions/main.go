@@ -16,8 +16,8 @@ import (
 	"github.com/kafkafence/persistence/examples/internal/stage"
 )
 
-var example = stage.Example{Name: "sessions", Tell: tell, About: `Makes sessions of page views, with timers that outlive the member that set them,
-and checks that each view is in one summary. Takes some seconds.`}
+var example = stage.Example{Name: "sessions", Tell: tell, About: `Groups page views into sessions with timers that survive a takeover, and
+checks that each view is counted once. Takes a few seconds.`}
 
 func main() { example.Main() }
 
@@ -47,7 +47,7 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 	}
 
 	a := s.Start(ctx, "A", group, svc.input, svc.run)
-	s.Say("%d users and 3 bots browse", users)
+	s.Say("producing page views for %d users and 3 bots", users)
 	if err := browse(); err != nil {
 		return "", err
 	}
@@ -62,14 +62,14 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 		return "", err
 	}
 	if len(open) == 0 {
-		return "", fmt.Errorf("no session was open when A had stopped, so this run shows nothing: the machine is too slow for sessions of %v", svc.idle)
+		return "", fmt.Errorf("inconclusive run: all sessions reached the idle timeout of %v before member A stopped; retry on a less busy machine", svc.idle)
 	}
-	s.Say("%d sessions are open, with their timers in their snapshots", len(open))
+	s.Say("%d sessions are open; their timers are stored in the snapshots", len(open))
 	b := s.Start(ctx, "B", group, svc.input, svc.run)
 	if err := awaitNobody(ctx, s, svc); err != nil {
 		return "", err
 	}
-	s.Say("all sessions have ended, by timers that A set and B called; the users come back")
+	s.Say("the timers set by A fired on B and closed all sessions; producing more page views")
 	if err := browse(); err != nil {
 		return "", err
 	}
@@ -79,7 +79,7 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 	if err := awaitNobody(ctx, s, svc); err != nil {
 		return "", err
 	}
-	s.Say("all sessions have ended again, and the bots have expired")
+	s.Say("all sessions are closed again, and the bots have expired")
 	if err := b.Stop(); err != nil {
 		return "", err
 	}
@@ -139,11 +139,11 @@ func audit(all []summary) error {
 	for u := range users {
 		user := fmt.Sprint("user-", u)
 		if of[user] != 2*views {
-			return fmt.Errorf("the summaries of %s have %d views, instead of %d", user, of[user], 2*views)
+			return fmt.Errorf("the summaries of %s have %d views, want %d", user, of[user], 2*views)
 		}
 	}
 	if len(of) != users {
-		return fmt.Errorf("%d users have summaries, instead of %d", len(of), users)
+		return fmt.Errorf("%d users have summaries, want %d", len(of), users)
 	}
 	return nil
 }

@@ -25,7 +25,7 @@ func TestTheAuditSeesWhatIsWrong(t *testing.T) {
 		sound = append(sound, summary{fmt.Sprint("user-", u), 0, views}, summary{fmt.Sprint("user-", u), 9, views})
 	}
 	require.NoError(t, audit(sound))
-	require.ErrorContains(t, audit(sound[1:]), "the summaries of user-0 have 5 views, instead of 10")
+	require.ErrorContains(t, audit(sound[1:]), "the summaries of user-0 have 5 views, want 10")
 	require.ErrorContains(t, audit(append(sound, summary{"user-3", 9, views})), "the session of user-3 since 9 has two summaries")
 	require.ErrorContains(t, audit(append(sound, summary{"user-3", 20, 1})), "the summaries of user-3 have 11 views")
 	require.ErrorContains(t, audit(append(sound, summary{"bot-0", 1, 1})), "41 users")

@@ -16,9 +16,10 @@ import (
 	"github.com/kafkafence/persistence/examples/internal/stage"
 )
 
-var example = stage.Example{Name: "transform", Tell: tell, About: `Makes orders of lines of text while one of two members is cut off, and checks that
-each line became what it must, once and in order. Takes some seconds in this
-process, and up to 20 s on a real cluster, whose topics it deletes afterwards.`}
+var example = stage.Example{Name: "transform", Tell: tell, About: `Parses lines into orders, disconnects one of two members, and checks that
+each output is written once and in order.
+Takes a few seconds in-process and up to 20 s on a real cluster.
+Deletes its topics afterwards.`}
 
 func main() { example.Main() }
 
@@ -48,7 +49,7 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 	if err := b.Own(ctx); err != nil {
 		return "", err
 	}
-	s.Say("%d lines come in", lines)
+	s.Say("producing %d lines", lines)
 	var batch []*kgo.Record
 	for i := range lines {
 		text, customer, _, _ := line(i)
@@ -65,7 +66,7 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 	if err := s.Settle(ctx, group, svc.input, a); err != nil {
 		return "", err
 	}
-	s.Say("all is processed")
+	s.Say("all events are processed")
 	if err := a.Stop(); err != nil {
 		return "", err
 	}
@@ -124,11 +125,11 @@ func audit(got [3]map[string][]int) error {
 			want[0][customer] = append(want[0][customer], i)
 		}
 	}
-	for i, what := range []string{"orders", "large orders", "refused lines"} {
+	for i, what := range []string{"orders", "large orders", "rejected lines"} {
 		for c := range customers {
 			customer := fmt.Sprint("customer-", c)
 			if fmt.Sprint(got[i][customer]) != fmt.Sprint(want[i][customer]) {
-				return fmt.Errorf("the %s of %s are of lines %v, instead of %v", what, customer, got[i][customer], want[i][customer])
+				return fmt.Errorf("the %s of %s come from lines %v, want %v", what, customer, got[i][customer], want[i][customer])
 			}
 		}
 	}

@@ -30,15 +30,15 @@ type splitter struct{ input, orders, large, refused string }
 func (s splitter) each(_ context.Context, line *kgo.Record) ([]*kgo.Record, error) {
 	fields := strings.Split(string(line.Value), ",")
 	if len(fields) != 3 {
-		return nil, fmt.Errorf("%q: three fields are expected", line.Value)
+		return nil, fmt.Errorf("parsing line %q: want ID,CUSTOMER,AMOUNT", line.Value)
 	}
 	id, err := strconv.Atoi(fields[0])
 	if err != nil {
-		return nil, fmt.Errorf("the id: %w", err)
+		return nil, fmt.Errorf("parsing the ID: %w", err)
 	}
 	amount, err := strconv.Atoi(fields[2])
 	if err != nil {
-		return nil, fmt.Errorf("the amount: %w", err)
+		return nil, fmt.Errorf("parsing the amount: %w", err)
 	}
 	text, err := json.Marshal(order{id, fields[1], amount})
 	if err != nil {

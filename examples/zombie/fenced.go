@@ -123,7 +123,7 @@ func await[T any](ctx context.Context, o *fencedOwner, what string, from <-chan 
 		return v, nil
 	case err := <-o.ended:
 		o.ended <- err
-		return v, fmt.Errorf("waiting for %s: the member ended: %w", what, err)
+		return v, fmt.Errorf("waiting for %s: the member exited: %w", what, err)
 	case <-ctx.Done():
 		return v, fmt.Errorf("waiting for %s: %w", what, context.Cause(ctx))
 	}
@@ -166,7 +166,7 @@ func tellFenced(ctx context.Context, s *scene) (out outcome, err error) {
 	if err != nil {
 		return out, err
 	}
-	s.say("owner 1: %d snapshotted, offset %d committed", h.balance, h.next)
+	s.say("owner 1: wrote balance %d, committed offset %d", h.balance, h.next)
 	if err := s.depositUntil(ctx, stale); err != nil {
 		return out, err
 	}
@@ -174,7 +174,7 @@ func tellFenced(ctx context.Context, s *scene) (out outcome, err error) {
 		return out, err
 	}
 	out.stale = one.pauseWith
-	s.say("owner 1: paused with %d, not written yet", out.stale)
+	s.say("owner 1: paused before writing balance %d", out.stale)
 
 	two, err := s.join(ctx, -1)
 	if err != nil {
@@ -189,7 +189,7 @@ func tellFenced(ctx context.Context, s *scene) (out outcome, err error) {
 		return out, err
 	}
 	out.newer = h.balance
-	s.say("owner 2: %d snapshotted, offset %d committed", h.balance, h.next)
+	s.say("owner 2: wrote balance %d, committed offset %d", h.balance, h.next)
 
 	one.wake()
 	if out.write, err = wokenWrite(ctx, one); err != nil {
@@ -197,7 +197,7 @@ func tellFenced(ctx context.Context, s *scene) (out outcome, err error) {
 	}
 	out.refused, out.byBroker = out.write != nil, refusedByBroker(out.write)
 	if out.refused {
-		s.say("owner 1: woke up, its snapshot of %d was refused", out.stale)
+		s.say("owner 1: woke up, its snapshot of %d was rejected", out.stale)
 	} else {
 		s.say("owner 1: woke up, its snapshot of %d was accepted", out.stale)
 	}
@@ -221,7 +221,7 @@ func tellFenced(ctx context.Context, s *scene) (out outcome, err error) {
 		return out, err
 	}
 	out.final = h.balance
-	s.say("owner 3: %d", h.balance)
+	s.say("owner 3: final balance %d", h.balance)
 	return out, nil
 }
 

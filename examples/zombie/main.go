@@ -25,9 +25,10 @@ import (
 	"github.com/kafkafence/persistence/examples/internal/stage"
 )
 
-var example = stage.Example{Name: "zombie", Tell: tell, About: `Lets a stale owner write its snapshot, without the library and with it, and
-shows what becomes of the state. Takes about 3 s in this process, and up to
-20 s on a real cluster, whose topics it deletes afterwards.`}
+var example = stage.Example{Name: "zombie", Tell: tell, About: `Lets a stale owner write a snapshot, with and without fencing, and compares
+the resulting state.
+Takes a few seconds in-process and up to 20 s on a real cluster.
+Deletes its topics afterwards.`}
 
 func main() { example.Main() }
 
@@ -59,7 +60,7 @@ func (o outcome) fence() string {
 	if o.byBroker {
 		return "the broker"
 	}
-	return "its own member, which had been told of its loss by then"
+	return "the member itself"
 }
 
 // runScenario runs both variants concurrently and compares them.
@@ -98,9 +99,9 @@ func tell(ctx context.Context, on *stage.Stage) (string, error) {
 	lost := ending*deposit - plain.final
 	switch {
 	case fenced.final != ending*deposit || !fenced.refused:
-		return "", fmt.Errorf("with the library the balance is %d where it must be %d", fenced.final, ending*deposit)
+		return "", fmt.Errorf("with the library the balance is %d, want %d", fenced.final, ending*deposit)
 	case lost == 0:
-		return "", errors.New("without the library nothing was lost, so this run shows nothing")
+		return "", errors.New("inconclusive run: the unfenced write lost no deposits")
 	}
 	return fmt.Sprintf("without the library %d of %d were lost; with it the stale write was refused by %s and nothing was lost",
 		lost, ending*deposit, fenced.fence()), nil
@@ -113,23 +114,23 @@ func compare(w io.Writer, plain, fenced outcome) {
 	row := func(what string, cell func(o outcome) string) {
 		fmt.Fprintf(tw, "%s\t%s\t%s\n", what, cell(plain), cell(fenced))
 	}
-	fmt.Fprintln(tw, "\twithout the library\twith it")
-	row("owner 1, paused with", func(o outcome) string { return strconv.Itoa(o.stale) })
-	row("owner 2, snapshotted", func(o outcome) string { return strconv.Itoa(o.newer) })
+	fmt.Fprintln(tw, "\twithout the library\twith the library")
+	row("owner 1 pauses with", func(o outcome) string { return strconv.Itoa(o.stale) })
+	row("owner 2 writes", func(o outcome) string { return strconv.Itoa(o.newer) })
 	row("owner 1 wakes up and writes", func(o outcome) string {
 		if o.refused {
-			return "refused"
+			return "rejected"
 		}
 		return "accepted"
 	})
 	row("committed offset", func(o outcome) string { return strconv.FormatInt(o.committed, 10) })
 	row("owner 3 recovers", func(o outcome) string { return fmt.Sprintf("%d, resumes at %d", o.recovered, o.resumed) })
 	row("two deposits later", func(o outcome) string { return strconv.Itoa(o.final) })
-	row(fmt.Sprintf("where %d is right", ending*deposit), func(o outcome) string {
+	row(fmt.Sprintf("compared with the correct %d", ending*deposit), func(o outcome) string {
 		return fmt.Sprintf("%d lost", ending*deposit-o.final)
 	})
 	tw.Flush()
-	fmt.Fprintf(w, "\nrefused by %s:\n  %v\n\n", fenced.fence(), fenced.write)
+	fmt.Fprintf(w, "\nrejected by %s:\n  %v\n\n", fenced.fence(), fenced.write)
 }
 
 // variant holds the topics and the group of one run, with or without the library.
@@ -176,7 +177,7 @@ func (s *scene) member() []kgo.Opt {
 func amount(text []byte) (int, error) {
 	n, err := strconv.Atoi(string(text))
 	if err != nil {
-		return 0, fmt.Errorf("not an amount: %w", err)
+		return 0, fmt.Errorf("parsing the amount: %w", err)
 	}
 	return n, nil
 }

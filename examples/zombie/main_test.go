@@ -31,9 +31,9 @@ func TestAStaleWriteCorruptsWithoutTheLibraryAndIsRefusedWithIt(t *testing.T) {
 	require.Equal(t, "ok: without the library 40 of 170 were lost; with it the stale write was refused by the broker and nothing was lost",
 		lastLine(out.String()), out.String())
 	require.Zero(t, status)
-	require.Regexp(t, `owner 1 wakes up and writes +accepted +refused`, out.String())
+	require.Regexp(t, `owner 1 wakes up and writes +accepted +rejected`, out.String())
 	require.Regexp(t, `owner 3 recovers +110, resumes at 15 +150, resumes at 15`, out.String())
-	require.Contains(t, out.String(), kerr.ProducerFenced.Error())
+	require.Contains(t, out.String(), kerr.ProducerFenced.Message)
 }
 
 // interrupter captures output and calls onMatch after text has appeared.

@@ -136,13 +136,13 @@ func tellPlain(ctx context.Context, s *scene) (out outcome, err error) {
 	if err := one.save(ctx); err != nil {
 		return out, err
 	}
-	s.say("owner 1: %d snapshotted, offset %d committed", one.balance, one.next)
+	s.say("owner 1: wrote balance %d, committed offset %d", one.balance, one.next)
 	if err := one.foldUntil(ctx, stale); err != nil {
 		return out, err
 	}
 	one.process.pause()
 	out.stale = one.balance
-	s.say("owner 1: paused with %d, not written yet", one.balance)
+	s.say("owner 1: paused before writing balance %d", one.balance)
 
 	two, err := s.own(ctx)
 	if err != nil {
@@ -157,7 +157,7 @@ func tellPlain(ctx context.Context, s *scene) (out outcome, err error) {
 		return out, err
 	}
 	out.newer = two.balance
-	s.say("owner 2: %d snapshotted, offset %d committed", two.balance, two.next)
+	s.say("owner 2: wrote balance %d, committed offset %d", two.balance, two.next)
 
 	if err := one.snapshot(ctx); err != nil {
 		out.refused, out.write = true, err
@@ -182,6 +182,6 @@ func tellPlain(ctx context.Context, s *scene) (out outcome, err error) {
 		return out, err
 	}
 	out.final = three.balance
-	s.say("owner 3: %d", three.balance)
+	s.say("owner 3: final balance %d", three.balance)
 	return out, nil
 }

@@ -43,7 +43,7 @@ func Open(ctx context.Context, brokers string) (*Cluster, error) {
 	} else {
 		fake, err := kfake.NewCluster(kfake.NumBrokers(3), kfake.BrokerConfigs(map[string]string{"group.min.session.timeout.ms": "1000"}))
 		if err != nil {
-			return nil, fmt.Errorf("starting a cluster in this process: %w", err)
+			return nil, fmt.Errorf("starting the in-process cluster: %w", err)
 		}
 		c.fake, c.Brokers, c.Session = fake, fake.ListenAddrs(), 2*time.Second
 	}
@@ -57,7 +57,7 @@ func Open(ctx context.Context, brokers string) (*Cluster, error) {
 	defer cancel()
 	if err := client.Ping(bounded); err != nil {
 		c.Close()
-		return nil, fmt.Errorf("no broker of %v answers: %w", c.Brokers, err)
+		return nil, fmt.Errorf("cannot connect to brokers %v: %w", c.Brokers, err)
 	}
 	return c, nil
 }
@@ -65,7 +65,7 @@ func Open(ctx context.Context, brokers string) (*Cluster, error) {
 // String describes the cluster for progress messages.
 func (c *Cluster) String() string {
 	if c.fake != nil {
-		return "a Kafka cluster in this process"
+		return "an in-process Kafka cluster"
 	}
 	return strings.Join(c.Brokers, ",")
 }
@@ -96,7 +96,7 @@ func (c *Cluster) CreateTopic(ctx context.Context, topic string, partitions int,
 		select {
 		case <-time.After(10 * time.Millisecond):
 		case <-ctx.Done():
-			return fmt.Errorf("topic %s was created, but is not there yet: %w", topic, context.Cause(ctx))
+			return fmt.Errorf("waiting for the leaders of new topic %s: %w", topic, context.Cause(ctx))
 		}
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"sync"
 )
 
-var errCut = errors.New("the wire is cut")
+var errCut = errors.New("simulated network failure")
 
 // Network tracks one member's connections so that an example can simulate a network failure. It is
 // safe for concurrent use.

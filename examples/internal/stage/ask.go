@@ -21,7 +21,7 @@ func (s *Stage) Serve() (mux *http.ServeMux, address string, stop func()) {
 	mux = http.NewServeMux()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
-		panic(fmt.Errorf("no port is free on 127.0.0.1: %w", err))
+		panic(fmt.Errorf("listening on 127.0.0.1: %w", err))
 	}
 	server := &http.Server{Handler: mux}
 	over := make(chan error, 1)
@@ -68,7 +68,7 @@ func (s *Stage) Once(ctx context.Context, topic string, n int, end string) (int,
 		for _, r := range records {
 			is := string(r.Key) + " " + string(r.Value)
 			if found[is] {
-				return 0, fmt.Errorf("%s has %q twice", topic, is)
+				return 0, fmt.Errorf("topic %s has a duplicate of record %q", topic, is)
 			}
 			if strings.HasSuffix(is, end) {
 				found[is] = true
@@ -80,7 +80,7 @@ func (s *Stage) Once(ctx context.Context, topic string, n int, end string) (int,
 		select {
 		case <-time.After(50 * time.Millisecond):
 		case <-ctx.Done():
-			return 0, fmt.Errorf("%s has %d of %d records: %w", topic, len(found), n, context.Cause(ctx))
+			return 0, fmt.Errorf("waiting for topic %s: got %d of %d records: %w", topic, len(found), n, context.Cause(ctx))
 		}
 	}
 }

@@ -55,8 +55,8 @@ func (e Example) Main() {
 func (e Example) Run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	fs := flag.NewFlagSet(e.Name, flag.ContinueOnError)
 	fs.SetOutput(stderr)
-	brokers := fs.String("brokers", "", "run on these brokers, `host:port,...`; without it, on a cluster in this process")
-	verbose := fs.Bool("v", false, "show the library's log, on the standard error")
+	brokers := fs.String("brokers", "", "seed brokers as `host:port,...` (default: an in-process cluster)")
+	verbose := fs.Bool("v", false, "print the library's log to stderr")
 	if e.Flags != nil {
 		e.Flags(fs)
 	}
@@ -104,7 +104,7 @@ func open(ctx context.Context, brokers string, log *slog.Logger, stdout io.Write
 	}
 	defer cl.Close()
 	s := &Stage{Cluster: c, Client: cl, Partitions: 4, Log: log, Out: stdout, began: time.Now()}
-	s.Say("on %s", c)
+	s.Say("running on %s", c)
 	return tell(ctx, s)
 }
 
@@ -158,7 +158,7 @@ func (s *Stage) Start(ctx context.Context, name, group, input string, run func(c
 				kgo.RebalanceTimeout(2*s.Session)),
 			persistence.TransactionalIDPrefix(group),
 			persistence.WithTrace(persistence.Trace{TakenOver: func(i persistence.TakeoverInfo) {
-				s.Say("partition %d taken over by %s, resumed at %d", i.Partition, name, i.Resume)
+				s.Say("partition %d taken over by %s, resumed at offset %d", i.Partition, name, i.Resume)
 				owns()
 			}}),
 			persistence.CommitInterval(100*time.Millisecond),
@@ -174,7 +174,7 @@ func (m *Member) Own(ctx context.Context) error {
 	case <-m.owns:
 		return nil
 	case <-m.done:
-		return fmt.Errorf("member %s ended: %w", m.Name, m.err)
+		return fmt.Errorf("member %s exited: %w", m.Name, m.err)
 	case <-ctx.Done():
 		return fmt.Errorf("waiting for member %s to own a partition: %w", m.Name, context.Cause(ctx))
 	}
@@ -195,7 +195,7 @@ func (m *Member) Stop() error {
 // group.
 func (m *Member) CutOff() {
 	m.wire.Cut()
-	m.s.Say("member %s is cut off; the group will notice within %v", m.Name, m.s.Session)
+	m.s.Say("member %s is disconnected; its session expires within %v", m.Name, m.s.Session)
 }
 
 // StopDisconnected stops a disconnected member and ignores its error, which is expected.
@@ -217,7 +217,7 @@ func (s *Stage) Settle(ctx context.Context, group, input string, members ...*Mem
 		for _, m := range members {
 			select {
 			case <-m.done:
-				return fmt.Errorf("member %s ended: %w", m.Name, m.err)
+				return fmt.Errorf("member %s exited: %w", m.Name, m.err)
 			default:
 			}
 		}
@@ -225,7 +225,7 @@ func (s *Stage) Settle(ctx context.Context, group, input string, members ...*Mem
 		case <-look.C:
 		case <-ctx.Done():
 			if err != nil {
-				return fmt.Errorf("waiting until %s is processed: %w; the last look at it: %v", input, context.Cause(ctx), err)
+				return fmt.Errorf("waiting until %s is processed: %w; last error: %v", input, context.Cause(ctx), err)
 			}
 			return fmt.Errorf("waiting until %s is processed: %w", input, context.Cause(ctx))
 		}
