@@ -42,7 +42,7 @@ type notification struct {
 var errOverdraft = errors.New("overdraft")
 
 // ledger is the service. Its fields are topic names.
-type ledger struct{ input, snapshots, notifications, refused string }
+type ledger struct{ input, snapshots, notifications, deadLetters string }
 
 // fold applies one event to its account.
 func (l ledger) fold(_ context.Context, k *flow.Key[account], r *kgo.Record) error {
@@ -58,11 +58,11 @@ func (l ledger) fold(_ context.Context, k *flow.Key[account], r *kgo.Record) err
 			return fmt.Errorf("%w: amount %d exceeds balance %d", errOverdraft, e.Amount, k.State.Balance)
 		}
 		k.State.Balance -= e.Amount
-		k.Emit(record(l.input, e.To, event{ID: e.ID, Kind: "credit", Amount: e.Amount, From: string(r.Key)}),
-			record(l.notifications, string(r.Key), notification{e.ID, string(r.Key), -e.Amount}))
+		k.Emit(jsonRecord(l.input, e.To, event{ID: e.ID, Kind: "credit", Amount: e.Amount, From: string(r.Key)}),
+			jsonRecord(l.notifications, string(r.Key), notification{e.ID, string(r.Key), -e.Amount}))
 	case "credit":
 		k.State.Balance += e.Amount
-		k.Emit(record(l.notifications, string(r.Key), notification{e.ID, string(r.Key), e.Amount}))
+		k.Emit(jsonRecord(l.notifications, string(r.Key), notification{e.ID, string(r.Key), e.Amount}))
 	default:
 		return fmt.Errorf("unknown event kind %q: use open, transfer or credit", e.Kind)
 	}
@@ -74,7 +74,7 @@ func (l ledger) run(ctx context.Context, opts ...persistence.Option) error {
 	accounts, err := flow.New(flow.Spec[account]{
 		Codec:  flow.JSON[account](1),
 		Fold:   l.fold,
-		Poison: flow.DeadLetters(l.refused),
+		Poison: flow.DeadLetters(l.deadLetters),
 	})
 	if err != nil {
 		return err
@@ -86,7 +86,7 @@ func (l ledger) run(ctx context.Context, opts ...persistence.Option) error {
 	return errors.Join(accounts.Run(ctx, module), module.Close(context.Background()))
 }
 
-func record(topic, key string, value any) *kgo.Record {
+func jsonRecord(topic, key string, value any) *kgo.Record {
 	text, err := json.Marshal(value)
 	if err != nil {
 		panic(err) // unreachable for this example's types

@@ -7,25 +7,25 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/kafkafence/persistence/examples/internal/stage"
+	"github.com/kafkafence/persistence/examples/internal/demo"
 )
 
 // books holds the committed contents of the service's topics.
 type books struct {
 	// transfers holds the requested transfers by ID.
-	asked map[string]event
+	transfers map[string]event
 	// senders maps each transfer ID to the debited account.
-	from map[string]string
+	senders map[string]string
 	// openingBalances and balances are the initial and final amounts per account.
-	opened        map[string]int
-	balances      map[string]int
-	notifications []notification
-	refused       []string // IDs of dead-lettered transfers
+	openingBalances map[string]int
+	balances        map[string]int
+	notifications   []notification
+	rejected        []string // IDs of dead-lettered transfers
 }
 
-func read(ctx context.Context, s *stage.Stage, l ledger) (books, error) {
-	b := books{asked: make(map[string]event), from: make(map[string]string), opened: make(map[string]int), balances: make(map[string]int)}
-	input, err := s.Read(ctx, l.input)
+func readBooks(ctx context.Context, env *demo.Env, l ledger) (books, error) {
+	b := books{transfers: make(map[string]event), senders: make(map[string]string), openingBalances: make(map[string]int), balances: make(map[string]int)}
+	input, err := env.ReadCommitted(ctx, l.input)
 	if err != nil {
 		return b, err
 	}
@@ -36,34 +36,34 @@ func read(ctx context.Context, s *stage.Stage, l ledger) (books, error) {
 		}
 		switch e.Kind {
 		case "open":
-			b.opened[string(r.Key)] += e.Amount
+			b.openingBalances[string(r.Key)] += e.Amount
 		case "transfer":
-			b.asked[e.ID], b.from[e.ID] = e, string(r.Key)
+			b.transfers[e.ID], b.senders[e.ID] = e, string(r.Key)
 		}
 	}
-	told, err := s.Read(ctx, l.notifications)
+	notifications, err := env.ReadCommitted(ctx, l.notifications)
 	if err != nil {
 		return b, err
 	}
-	for _, r := range told {
+	for _, r := range notifications {
 		var n notification
 		if err := json.Unmarshal(r.Value, &n); err != nil {
 			return b, err
 		}
 		b.notifications = append(b.notifications, n)
 	}
-	refused, err := s.Read(ctx, l.refused)
+	rejected, err := env.ReadCommitted(ctx, l.deadLetters)
 	if err != nil {
 		return b, err
 	}
-	for _, r := range refused {
+	for _, r := range rejected {
 		var e event
 		if err := json.Unmarshal(r.Value, &e); err != nil {
 			return b, err
 		}
-		b.refused = append(b.refused, e.ID)
+		b.rejected = append(b.rejected, e.ID)
 	}
-	states, err := s.States(ctx, l.snapshots)
+	states, err := env.States(ctx, l.snapshots)
 	if err != nil {
 		return b, err
 	}
@@ -80,11 +80,11 @@ func read(ctx context.Context, s *stage.Stage, l ledger) (books, error) {
 // audit checks that every transfer was either completed, with one notification per side, or rejected
 // once. It also checks that the balances match the notifications and add up to money.
 func (b books) audit(money, transfers int) error {
-	if len(b.asked) != transfers {
-		return fmt.Errorf("%d transfers were produced, but %d are in the input", transfers, len(b.asked))
+	if len(b.transfers) != transfers {
+		return fmt.Errorf("%d transfers were produced, but %d are in the input", transfers, len(b.transfers))
 	}
-	paid, received, refused := make(map[string]int), make(map[string]int), make(map[string]int)
-	balances := maps.Clone(b.opened)
+	paid, received, rejected := make(map[string]int), make(map[string]int), make(map[string]int)
+	balances := maps.Clone(b.openingBalances)
 	for _, n := range b.notifications {
 		if n.Amount < 0 {
 			paid[n.ID]++
@@ -93,29 +93,29 @@ func (b books) audit(money, transfers int) error {
 		}
 		balances[n.Account] += n.Amount
 	}
-	for _, id := range b.refused {
-		refused[id]++
+	for _, id := range b.rejected {
+		rejected[id]++
 	}
-	for _, id := range slices.Sorted(maps.Keys(b.asked)) {
-		carriedOut := paid[id] == 1 && received[id] == 1 && refused[id] == 0
-		wasRefused := paid[id] == 0 && received[id] == 0 && refused[id] == 1
-		if !carriedOut && !wasRefused {
+	for _, id := range slices.Sorted(maps.Keys(b.transfers)) {
+		completed := paid[id] == 1 && received[id] == 1 && rejected[id] == 0
+		wasRejected := paid[id] == 0 && received[id] == 0 && rejected[id] == 1
+		if !completed && !wasRejected {
 			return fmt.Errorf("transfer %s of %d from %s to %s was paid %d times, received %d times and rejected %d times",
-				id, b.asked[id].Amount, b.from[id], b.asked[id].To, paid[id], received[id], refused[id])
+				id, b.transfers[id].Amount, b.senders[id], b.transfers[id].To, paid[id], received[id], rejected[id])
 		}
 	}
 	sum := 0
 	for _, key := range slices.Sorted(maps.Keys(balances)) {
-		have, ok := b.balances[key]
+		got, ok := b.balances[key]
 		switch {
 		case !ok:
 			return fmt.Errorf("%s has no state", key)
-		case have != balances[key]:
-			return fmt.Errorf("%s has %d, but its notifications imply %d", key, have, balances[key])
-		case have < 0:
-			return fmt.Errorf("%s is overdrawn: %d", key, have)
+		case got != balances[key]:
+			return fmt.Errorf("%s has %d, but its notifications imply %d", key, got, balances[key])
+		case got < 0:
+			return fmt.Errorf("%s is overdrawn: %d", key, got)
 		}
-		sum += have
+		sum += got
 	}
 	if sum != money || len(b.balances) != len(balances) {
 		return fmt.Errorf("the %d accounts have %d in total, want %d accounts with %d", len(b.balances), sum, len(balances), money)

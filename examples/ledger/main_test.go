@@ -20,34 +20,34 @@ func TestTheBooksBalanceThoughAMemberIsCutOff(t *testing.T) {
 }
 
 func TestTheAuditSeesWhatIsWrong(t *testing.T) {
-	sound := func() books {
+	valid := func() books {
 		return books{
-			asked:         map[string]event{"t0": {ID: "t0", Amount: 30, To: "b"}, "t1": {ID: "t1", Amount: 500, To: "a"}},
-			from:          map[string]string{"t0": "a", "t1": "b"},
-			opened:        map[string]int{"a": 100, "b": 100},
-			balances:      map[string]int{"a": 70, "b": 130},
-			notifications: []notification{{"t0", "a", -30}, {"t0", "b", 30}},
-			refused:       []string{"t1"},
+			transfers:       map[string]event{"t0": {ID: "t0", Amount: 30, To: "b"}, "t1": {ID: "t1", Amount: 500, To: "a"}},
+			senders:         map[string]string{"t0": "a", "t1": "b"},
+			openingBalances: map[string]int{"a": 100, "b": 100},
+			balances:        map[string]int{"a": 70, "b": 130},
+			notifications:   []notification{{"t0", "a", -30}, {"t0", "b", 30}},
+			rejected:        []string{"t1"},
 		}
 	}
-	require.NoError(t, sound().audit(200, 2))
+	require.NoError(t, valid().audit(200, 2))
 	for name, c := range map[string]struct {
 		change func(b *books)
 		says   string
 	}{
 		"a notification is missing":     {func(b *books) { b.notifications = b.notifications[:1] }, "received 0 times"},
 		"a notification is there twice": {func(b *books) { b.notifications = append(b.notifications, notification{"t0", "a", -30}) }, "paid 2 times"},
-		"a refusal is missing":          {func(b *books) { b.refused = nil }, "rejected 0 times"},
-		"refused and carried out":       {func(b *books) { b.refused = append(b.refused, "t0") }, "rejected 1 times"},
+		"a refusal is missing":          {func(b *books) { b.rejected = nil }, "rejected 0 times"},
+		"refused and carried out":       {func(b *books) { b.rejected = append(b.rejected, "t0") }, "rejected 1 times"},
 		"money was made":                {func(b *books) { b.balances["a"]++ }, "a has 71"},
 		"an account is gone":            {func(b *books) { delete(b.balances, "b") }, "b has no state"},
 		"an account is too many":        {func(b *books) { b.balances["c"] = 0 }, "the 3 accounts"},
 		"an account is overdrawn": {func(b *books) {
-			b.opened["a"], b.balances["a"] = 20, -10
+			b.openingBalances["a"], b.balances["a"] = 20, -10
 		}, "overdrawn"},
-		"a transfer is missing": {func(b *books) { delete(b.asked, "t1") }, "1 are in the input"},
+		"a transfer is missing": {func(b *books) { delete(b.transfers, "t1") }, "1 are in the input"},
 	} {
-		b := sound()
+		b := valid()
 		c.change(&b)
 		require.ErrorContains(t, b.audit(200, 2), c.says, name)
 	}

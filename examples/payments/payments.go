@@ -26,7 +26,7 @@ type topics struct{ orders, profiles, rates, customers, invoices, statements, re
 
 // newFlow returns a flow that joins each order with its customer's profile and emits an invoice. It
 // emits a statement when a customer has not ordered for statementDelay.
-func (t topics) payments(rates *flow.View[int], quiet time.Duration) (*flow.Flow[customer], error) {
+func (t topics) newFlow(rates *flow.View[int], statementDelay time.Duration) (*flow.Flow[customer], error) {
 	type key = *flow.Key[customer]
 	return flow.New(flow.Spec[customer]{
 		Codec: flow.JSON[customer](1),
@@ -39,13 +39,13 @@ func (t topics) payments(rates *flow.View[int], quiet time.Duration) (*flow.Flow
 				return json.Unmarshal(profile.Value, &k.State) // sets Name and Currency
 			},
 			t.orders: func(_ context.Context, k key, order *kgo.Record) error {
-				cents, there := rates.Get(k.State.Currency)
-				if !there {
+				cents, ok := rates.Get(k.State.Currency)
+				if !ok {
 					return fmt.Errorf("no exchange rate for currency %q", k.State.Currency)
 				}
 				k.State.Orders, k.State.Cents = k.State.Orders+1, k.State.Cents+cents
 				k.Emit(&kgo.Record{Topic: t.invoices, Key: order.Key, Value: fmt.Appendf(nil, "%s: %s pays %d cents", order.Value, k.State.Name, cents)})
-				k.SetTimer("statement", time.Now().Add(quiet))
+				k.SetTimer("statement", time.Now().Add(statementDelay))
 				return nil
 			},
 		},
@@ -59,12 +59,12 @@ func (t topics) payments(rates *flow.View[int], quiet time.Duration) (*flow.Flow
 
 // run runs one member until ctx is canceled. It registers the query handler on mux, which other
 // members reach at address. The brokers and the group come from opts.
-func (t topics) run(ctx context.Context, rates *flow.View[int], quiet time.Duration, mux *http.ServeMux, address string, opts ...persistence.Option) error {
-	f, err := t.payments(rates, quiet)
-	module, err2 := persistence.New(append(opts, persistence.Kafka(kgo.ConsumeTopics(t.orders, t.profiles)), persistence.Address(address),
+func (t topics) run(ctx context.Context, rates *flow.View[int], statementDelay time.Duration, mux *http.ServeMux, address string, opts ...persistence.Option) error {
+	f, err := t.newFlow(rates, statementDelay)
+	module, moduleErr := persistence.New(append(opts, persistence.Kafka(kgo.ConsumeTopics(t.orders, t.profiles)), persistence.Address(address),
 		persistence.MergeTieOrder(t.profiles), // on equal timestamps, fold the profile first
 		persistence.SnapshotTopic(t.customers), persistence.CreateSnapshotTopic(-1, nil))...)
-	if err := errors.Join(err, err2); err != nil {
+	if err := errors.Join(err, moduleErr); err != nil {
 		return err
 	}
 	mux.Handle("GET /customers/{key}", &answers.Handler[customer]{Flow: f, Module: module})

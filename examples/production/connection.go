@@ -21,11 +21,11 @@ import (
 //	KAFKA_CA                          PEM file with the CA certificate; enables TLS
 //	KAFKA_CERTIFICATE, KAFKA_KEY      PEM files with the client certificate and key, for mTLS
 //	KAFKA_USER, KAFKA_PASSWORD_FILE   credentials for SCRAM-SHA-512
-func connection() []kgo.Opt {
+func connectionOptions() []kgo.Opt {
 	opts := []kgo.Opt{kgo.SeedBrokers(strings.Split(os.Getenv("KAFKA_BROKERS"), ",")...)}
 	if ca := os.Getenv("KAFKA_CA"); ca != "" {
 		opts = append(opts, kgo.Dialer(func(ctx context.Context, network, host string) (net.Conn, error) {
-			config, err := tlsOf(ca, os.Getenv("KAFKA_CERTIFICATE"), os.Getenv("KAFKA_KEY"))
+			config, err := loadTLSConfig(ca, os.Getenv("KAFKA_CERTIFICATE"), os.Getenv("KAFKA_KEY"))
 			if err != nil {
 				return nil, err
 			}
@@ -41,7 +41,7 @@ func connection() []kgo.Opt {
 	return opts
 }
 
-func tlsOf(ca, certificate, key string) (*tls.Config, error) {
+func loadTLSConfig(ca, certificate, key string) (*tls.Config, error) {
 	text, err := os.ReadFile(ca)
 	if err != nil {
 		return nil, err
@@ -51,11 +51,11 @@ func tlsOf(ca, certificate, key string) (*tls.Config, error) {
 		return nil, fmt.Errorf("KAFKA_CA: %s contains no PEM certificate", ca)
 	}
 	if certificate != "" {
-		own, err := tls.LoadX509KeyPair(certificate, key)
+		clientCert, err := tls.LoadX509KeyPair(certificate, key)
 		if err != nil {
 			return nil, err
 		}
-		config.Certificates = []tls.Certificate{own}
+		config.Certificates = []tls.Certificate{clientCert}
 	}
 	return config, nil
 }

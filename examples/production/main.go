@@ -48,7 +48,7 @@ func main() {
 }
 
 // serviceName returns the prefix of the topics, the group and the transactional IDs.
-func name() string {
+func serviceName() string {
 	if name := os.Getenv("NAME"); name != "" {
 		return name
 	}
@@ -57,7 +57,7 @@ func name() string {
 
 // advertisedAddress returns the address at which other members reach this one. JoinHostPort adds the
 // brackets that IPv6 needs.
-func address() string {
+func advertisedAddress() string {
 	if ip := os.Getenv("POD_IP"); ip != "" && os.Getenv("ADDRESS") == "" {
 		return net.JoinHostPort(ip, "8080")
 	}
@@ -66,7 +66,7 @@ func address() string {
 
 type customer struct{ Orders int }
 
-func counting() (*flow.Flow[customer], error) {
+func newOrderCounter() (*flow.Flow[customer], error) {
 	return flow.New(flow.Spec[customer]{
 		Codec: flow.JSON[customer](1),
 		Fold: func(_ context.Context, k *flow.Key[customer], order *kgo.Record) error {
@@ -74,41 +74,41 @@ func counting() (*flow.Flow[customer], error) {
 				return errors.New("the order is not valid JSON")
 			}
 			if k.State.Orders++; k.State.Orders%10 == 0 {
-				k.Emit(&kgo.Record{Topic: name() + "-discounts", Key: order.Key, Value: fmt.Appendf(nil, `{"after":%d}`, k.State.Orders)})
+				k.Emit(&kgo.Record{Topic: serviceName() + "-discounts", Key: order.Key, Value: fmt.Appendf(nil, `{"after":%d}`, k.State.Orders)})
 			}
 			return nil
 		},
-		Poison: flow.DeadLetters(name() + "-dead"),
+		Poison: flow.DeadLetters(serviceName() + "-dead"),
 	})
 }
 
 func run(ctx context.Context) (err error) {
-	orders, err := counting()
+	orders, err := newOrderCounter()
 	if err != nil {
 		return err
 	}
-	watched, err := newWatched(ctx)
+	tel, err := newTelemetry(ctx)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, watched.close()) }()
+	defer func() { err = errors.Join(err, tel.close()) }()
 	module, err := persistence.New(
-		persistence.Kafka(kgo.ConsumerGroup(name()), kgo.ConsumeTopics(name()), kgo.WithHooks(watched.hooks...),
+		persistence.Kafka(kgo.ConsumerGroup(serviceName()), kgo.ConsumeTopics(serviceName()), kgo.WithHooks(tel.hooks...),
 			kgo.HeartbeatInterval(300*time.Millisecond), kgo.SessionTimeout(10*time.Second)),
-		persistence.Kafka(connection()...),
-		persistence.SnapshotTopic(name()+"-count"),
-		persistence.TransactionalIDPrefix(name()),
+		persistence.Kafka(connectionOptions()...),
+		persistence.SnapshotTopic(serviceName()+"-count"),
+		persistence.TransactionalIDPrefix(serviceName()),
 		persistence.HandlerTimeout(5*time.Minute, persistence.EndRun),
-		persistence.Address(address()),
+		persistence.Address(advertisedAddress()),
 	)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, module.Close(context.Background())) }()
-	if err := watched.follow(module, orders); err != nil {
+	if err := tel.instrument(module, orders); err != nil {
 		return err
 	}
-	stop, err := serve(module, orders, watched.registry)
+	stop, err := serve(module, orders, tel.registry)
 	if err != nil {
 		return err
 	}
@@ -121,20 +121,20 @@ func serve(module *persistence.Module, orders *flow.Flow[customer], registry *pr
 	mux := http.NewServeMux()
 	mux.Handle("/metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
 	mux.Handle("GET /customers/{key}", &answers.Handler[customer]{Flow: orders, Module: module})
-	probe := func(path string, of func(persistence.Health) error) {
+	probe := func(path string, check func(persistence.Health) error) {
 		mux.HandleFunc(path, func(w http.ResponseWriter, _ *http.Request) {
-			if err := of(module.Health()); err != nil {
+			if err := check(module.Health()); err != nil {
 				http.Error(w, err.Error(), http.StatusServiceUnavailable)
 			}
 		})
 	}
 	probe("/ready", persistence.Health.Ready)
 	probe("/alive", persistence.Health.Alive)
-	at := os.Getenv("LISTEN")
-	if at == "" {
-		at = ":8080"
+	listenAddr := os.Getenv("LISTEN")
+	if listenAddr == "" {
+		listenAddr = ":8080"
 	}
-	listener, err := net.Listen("tcp", at)
+	listener, err := net.Listen("tcp", listenAddr)
 	if err != nil {
 		return nil, err
 	}

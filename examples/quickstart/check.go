@@ -6,24 +6,24 @@ import (
 )
 
 // auditResult counts the events that were lost or counted twice.
-type verdict struct {
+type auditResult struct {
 	lost       int64
 	duplicated int64
-	wrong      string // describes the incorrect accounts; empty if there are none
+	problem    string // describes the incorrect accounts; empty if there are none
 }
 
 // compare checks the recovered accounts against the expected totals.
-func (l ledger) compare(accounts map[string]*account) (v verdict) {
+func (l ledger) compare(accounts map[string]*account) (result auditResult) {
 	var wrong []string
-	for key, must := range l {
+	for key, want := range l {
 		a := accounts[key]
 		if a == nil {
 			a = newAccount()
 		}
-		v.lost += a.Lost + must.events - a.Last
-		v.duplicated += a.Duplicated
-		if a.Balance != must.balance || a.Events != must.events || a.Last != must.events || a.Lost > 0 || a.Duplicated > 0 {
-			wrong = append(wrong, fmt.Sprintf("%s is %+v, want %d events and a balance of %d", key, *a, must.events, must.balance))
+		result.lost += a.Lost + want.events - a.Last
+		result.duplicated += a.Duplicated
+		if a.Balance != want.balance || a.Events != want.events || a.Last != want.events || a.Lost > 0 || a.Duplicated > 0 {
+			wrong = append(wrong, fmt.Sprintf("%s is %+v, want %d events and a balance of %d", key, *a, want.events, want.balance))
 		}
 	}
 	for key, a := range accounts {
@@ -32,7 +32,7 @@ func (l ledger) compare(accounts map[string]*account) (v verdict) {
 		}
 	}
 	if slices.Sort(wrong); len(wrong) > 0 {
-		v.wrong = fmt.Sprintf("%d accounts are wrong, for example: %s", len(wrong), wrong[0])
+		result.problem = fmt.Sprintf("%d accounts are wrong, for example: %s", len(wrong), wrong[0])
 	}
-	return v
+	return result
 }

@@ -28,11 +28,11 @@ type account struct {
 
 	// sourceOffset is the offset of the last event folded. It is stored in Snapshot.SourceOffset, not in
 	// the JSON value.
-	through int64
+	sourceOffset int64
 }
 
 // newAccount returns an empty account. Its source offset is -1 because 0 is a valid offset.
-func newAccount() *account { return &account{through: -1} }
+func newAccount() *account { return &account{sourceOffset: -1} }
 
 // fold applies an input record to its account and reports whether the account changed.
 //
@@ -40,14 +40,14 @@ func newAccount() *account { return &account{through: -1} }
 // though never ahead. An event at or below the source offset is already in the state. Skipping it
 // makes each event count exactly once.
 func fold(a *account, r *kgo.Record) (changed bool, err error) {
-	if r.Offset <= a.through {
+	if r.Offset <= a.sourceOffset {
 		return false, nil
 	}
 	var e event
 	if err := json.Unmarshal(r.Value, &e); err != nil {
 		return false, fmt.Errorf("decoding the event at offset %d of partition %d: %w", r.Offset, r.Partition, err)
 	}
-	a.through = r.Offset
+	a.sourceOffset = r.Offset
 
 	switch next := a.Last + 1; {
 	case e.N > next:
@@ -64,7 +64,7 @@ func fold(a *account, r *kgo.Record) (changed bool, err error) {
 // snapshot encodes the account for Partition.Write.
 func (a *account) snapshot(key string) (persistence.Snapshot, error) {
 	value, err := json.Marshal(a)
-	return persistence.Snapshot{Key: []byte(key), Value: value, SourceOffset: a.through}, err
+	return persistence.Snapshot{Key: []byte(key), Value: value, SourceOffset: a.sourceOffset}, err
 }
 
 // load stores a recovered snapshot in accounts, replacing any earlier one of the key. A tombstone
@@ -77,7 +77,7 @@ func load(accounts map[string]*account, s persistence.Snapshot) error {
 			return fmt.Errorf("decoding the snapshot of %s at offset %d: %w", s.Key, s.LogOffset, err)
 		}
 	}
-	a.through = s.SourceOffset
+	a.sourceOffset = s.SourceOffset
 	accounts[string(s.Key)] = a
 	return nil
 }

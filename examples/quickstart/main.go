@@ -17,13 +17,13 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/examples/internal/stage"
+	"github.com/kafkafence/persistence/examples/internal/demo"
 )
 
-func main() { new(story).example().Main() }
+func main() { new(scenario).example().Main() }
 
 // scenario holds the flag values and the fold, which tests replace with faulty ones.
-type story struct {
+type scenario struct {
 	events     int
 	keys       int
 	partitions int
@@ -31,11 +31,11 @@ type story struct {
 	fold       func(*account, *kgo.Record) (bool, error)
 }
 
-func (s *story) example() stage.Example {
+func (s *scenario) example() demo.Example {
 	if s.fold == nil {
 		s.fold = fold
 	}
-	return stage.Example{Name: "quickstart", Tell: s.tell, Check: s.check, About: `Folds events into snapshots while members fail and join, and checks that no
+	return demo.Example{Name: "quickstart", Scenario: s.run, Check: s.validate, About: `Folds events into snapshots while members fail and join, and checks that no
 event was lost or counted twice.
 Takes a few seconds in-process and up to 20 s on a real cluster.
 Deletes its topics afterwards.`,
@@ -47,7 +47,7 @@ Deletes its topics afterwards.`,
 		}}
 }
 
-func (s *story) check() error {
+func (s *scenario) validate() error {
 	switch {
 	case s.partitions < 2:
 		return fmt.Errorf("-partitions %d: at least 2 are needed, one for each member", s.partitions)
@@ -57,98 +57,98 @@ func (s *story) check() error {
 	return nil
 }
 
-func (s *story) tell(ctx context.Context, on *stage.Stage) (string, error) {
-	on.Partitions = s.partitions
-	topics, err := on.Topics(ctx, "quickstart-events")
+func (s *scenario) run(ctx context.Context, env *demo.Env) (string, error) {
+	env.Partitions = s.partitions
+	topics, err := env.CreateTopics(ctx, "quickstart-events")
 	if err != nil {
 		return "", err
 	}
-	svc := &service{stage: on, snapshots: on.Topic("quickstart-accounts"), fold: s.fold, tally: new(tally)}
-	input, group := topics[0], on.Group("quickstart")
+	svc := &service{env: env, snapshotTopic: env.TopicName("quickstart-accounts"), fold: s.fold, counters: new(counters)}
+	input, group := topics[0], env.GroupName("quickstart")
 
 	// Disconnect the member that writes first, since with few keys the other may have nothing to write.
-	var members []*stage.Member
+	var members []*demo.Member
 	wrote := make(chan int, 2)
 	for i, name := range []string{"A", "B"} {
-		own := *svc
-		own.written = sync.OnceFunc(func() { wrote <- i })
-		members = append(members, on.Start(ctx, name, group, input, own.run))
+		instance := *svc
+		instance.onWrite = sync.OnceFunc(func() { wrote <- i })
+		members = append(members, env.Start(ctx, name, group, input, instance.run))
 	}
-	if err := members[1].Own(ctx); err != nil {
+	if err := members[1].WaitForPartition(ctx); err != nil {
 		return "", err
 	}
-	var gone, stays *stage.Member
-	cutOff := func(i int) {
-		gone, stays = members[i], members[1-i]
-		gone.CutOff()
+	var disconnected, survivor *demo.Member
+	disconnect := func(i int) {
+		disconnected, survivor = members[i], members[1-i]
+		disconnected.Disconnect()
 	}
-	on.Say("producing %d events for %d accounts", s.events, s.keys)
-	books := make(ledger)
+	env.Logf("producing %d events for %d accounts", s.events, s.keys)
+	expected := make(ledger)
 	rng := rand.New(rand.NewPCG(s.seed, 0))
 	var batch []*kgo.Record
-	for made := range s.events {
-		key := made // use each key once, then random keys
+	for n := range s.events {
+		key := n // use each key once, then random keys
 		if key >= s.keys {
 			key = rng.IntN(s.keys)
 		}
-		batch = append(batch, books.draw(input, fmt.Sprintf("account-%d", key+1), rng))
-		if len(batch) < 100 && made < s.events-1 {
+		batch = append(batch, expected.nextEvent(input, fmt.Sprintf("account-%d", key+1), rng))
+		if len(batch) < 100 && n < s.events-1 {
 			continue
 		}
-		if err := on.Produce(ctx, batch...); err != nil {
+		if err := env.Produce(ctx, batch...); err != nil {
 			return "", err
 		}
 		batch = nil
-		if made >= s.events/2 && gone == nil {
+		if n >= s.events/2 && disconnected == nil {
 			select {
 			case i := <-wrote:
-				cutOff(i)
+				disconnect(i)
 			default:
 			}
 		}
 	}
-	if gone == nil {
+	if disconnected == nil {
 		select {
 		case i := <-wrote:
-			cutOff(i)
+			disconnect(i)
 		case <-ctx.Done():
 			return "", fmt.Errorf("waiting for the first write: %w", context.Cause(ctx))
 		}
 	}
-	c := on.Start(ctx, "C", group, input, svc.run)
-	if err := on.Settle(ctx, group, input, stays, c); err != nil {
+	c := env.Start(ctx, "C", group, input, svc.run)
+	if err := env.WaitUntilProcessed(ctx, group, input, survivor, c); err != nil {
 		return "", err
 	}
-	on.Say("all events are persisted; %d replayed events were skipped", svc.replays.Load())
-	for _, m := range []*stage.Member{stays, c} {
+	env.Logf("all events are persisted; %d replayed events were skipped", svc.replays.Load())
+	for _, m := range []*demo.Member{survivor, c} {
 		if err := m.Stop(); err != nil {
 			return "", err
 		}
 	}
-	gone.Await()
+	disconnected.StopDisconnected()
 
 	accounts, err := svc.readBack(ctx, group, input)
 	if err != nil {
 		return "", err
 	}
-	v := books.compare(accounts)
-	text := fmt.Sprintf("events=%d keys=%d owners=%d lost=%d duplicated=%d", s.events, len(accounts), svc.owners.Load(), v.lost, v.duplicated)
-	if v.wrong != "" {
-		return "", fmt.Errorf("%s: %s", text, v.wrong)
+	result := expected.compare(accounts)
+	text := fmt.Sprintf("events=%d keys=%d owners=%d lost=%d duplicated=%d", s.events, len(accounts), svc.takeovers.Load(), result.lost, result.duplicated)
+	if result.problem != "" {
+		return "", fmt.Errorf("%s: %s", text, result.problem)
 	}
 	return text, nil
 }
 
 // ledger holds the expected final totals of each account.
-type ledger map[string]entry
+type ledger map[string]totals
 
-type entry struct {
+type totals struct {
 	events  int64
 	balance int64
 }
 
 // nextEvent returns a random event for key and adds it to the expected totals.
-func (l ledger) draw(topic, key string, rng *rand.Rand) *kgo.Record {
+func (l ledger) nextEvent(topic, key string, rng *rand.Rand) *kgo.Record {
 	e := l[key]
 	amount := rng.Int64N(201) - 100
 	e.events++

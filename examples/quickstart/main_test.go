@@ -22,19 +22,19 @@ var small = []string{"-events", "6000", "-keys", "200", "-partitions", "4"}
 
 // terminal captures output and calls onMatch once text has appeared.
 type terminal struct {
-	mu   sync.Mutex
-	buf  bytes.Buffer
-	text string
-	then func()
+	mu      sync.Mutex
+	buf     bytes.Buffer
+	text    string
+	onMatch func()
 }
 
 func (t *terminal) Write(b []byte) (int, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n, err := t.buf.Write(b)
-	if t.then != nil && strings.Contains(t.buf.String(), t.text) {
-		t.then()
-		t.then = nil
+	if t.onMatch != nil && strings.Contains(t.buf.String(), t.text) {
+		t.onMatch()
+		t.onMatch = nil
 	}
 	return n, err
 }
@@ -49,7 +49,7 @@ func (t *terminal) last() string {
 func TestEachEventCountsOnceThoughAMemberIsCutOff(t *testing.T) {
 	t.Parallel()
 	var out terminal
-	status := new(story).example().Run(t.Context(), small, &out, io.Discard)
+	status := new(scenario).example().Run(t.Context(), small, &out, io.Discard)
 	require.Regexp(t, `^ok: events=6000 keys=200 owners=\d+ lost=0 duplicated=0$`, out.last(), out.buf.String())
 	require.Zero(t, status)
 	require.Regexp(t, `member [AB] is disconnected`, out.buf.String())
@@ -65,7 +65,7 @@ func TestOneKeyIsEnough(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			var out terminal
-			status := new(story).example().Run(ctx, []string{"-events", "300", "-keys", "1", "-partitions", partitions}, &out, io.Discard)
+			status := new(scenario).example().Run(ctx, []string{"-events", "300", "-keys", "1", "-partitions", partitions}, &out, io.Discard)
 			require.Zero(t, status, out.buf.String())
 		})
 	}
@@ -79,7 +79,7 @@ func TestABrokenFoldFails(t *testing.T) {
 		verdict string
 	}{
 		{"one that counts what comes again", func(a *account, r *kgo.Record) (bool, error) {
-			a.through = -1
+			a.sourceOffset = -1
 			return fold(a, r)
 		}, `^failed: .* lost=0 duplicated=[1-9]\d*: \d+ accounts are wrong`},
 		{"one that leaves an event out", func(a *account, r *kgo.Record) (bool, error) {
@@ -91,7 +91,7 @@ func TestABrokenFoldFails(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
-			s := story{fold: tc.fold}
+			s := scenario{fold: tc.fold}
 			var out terminal
 			status := s.example().Run(t.Context(), small, &out, io.Discard)
 			require.Regexp(t, tc.verdict, out.last(), out.buf.String())
@@ -104,8 +104,8 @@ func TestAnInterruptEndsTheRunInOrder(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	out := terminal{text: "taken over", then: cancel}
-	status := new(story).example().Run(ctx, small, &out, io.Discard)
+	out := terminal{text: "taken over", onMatch: cancel}
+	status := new(scenario).example().Run(ctx, small, &out, io.Discard)
 	require.Regexp(t, `^failed: .*context canceled$`, out.last())
 	require.Equal(t, 1, status)
 }
@@ -113,7 +113,7 @@ func TestAnInterruptEndsTheRunInOrder(t *testing.T) {
 func TestAnUnreachableClusterIsNamed(t *testing.T) {
 	t.Parallel()
 	var out terminal
-	status := new(story).example().Run(t.Context(), []string{"-brokers", "127.0.0.1:1"}, &out, io.Discard)
+	status := new(scenario).example().Run(t.Context(), []string{"-brokers", "127.0.0.1:1"}, &out, io.Discard)
 	require.Regexp(t, `^failed: cannot connect to brokers \[127\.0\.0\.1:1\]`, out.last())
 	require.Equal(t, 1, status)
 }
@@ -133,7 +133,7 @@ func TestFlagsAreChecked(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			var stdout, stderr bytes.Buffer
-			require.Equal(t, tc.status, new(story).example().Run(t.Context(), tc.args, &stdout, &stderr))
+			require.Equal(t, tc.status, new(scenario).example().Run(t.Context(), tc.args, &stdout, &stderr))
 			require.Contains(t, stderr.String(), tc.stderr)
 			require.Empty(t, stdout.String())
 		})
@@ -146,14 +146,14 @@ func TestAnAccountThatIsGoneDoesNotComeBackWithItsOldEvents(t *testing.T) {
 	accounts := make(map[string]*account)
 	require.NoError(t, load(accounts, persistence.Snapshot{Key: []byte("a"), SourceOffset: 7, Value: []byte(`{"balance":5,"events":1,"last":1}`)}))
 	require.NoError(t, load(accounts, persistence.Snapshot{Key: []byte("a"), SourceOffset: 7}))
-	require.Equal(t, &account{through: 7}, accounts["a"])
+	require.Equal(t, &account{sourceOffset: 7}, accounts["a"])
 	changed, err := fold(accounts["a"], &kgo.Record{Offset: 7, Value: []byte(`{"n":1,"amount":5}`)})
 	require.NoError(t, err)
 	require.False(t, changed)
 }
 
 func TestTheVerdictComparesEachAccount(t *testing.T) {
-	books := ledger{"a": {events: 3, balance: 30}}
+	expected := ledger{"a": {events: 3, balance: 30}}
 	for _, tc := range []struct {
 		name       string
 		accounts   map[string]*account
@@ -170,13 +170,13 @@ func TestTheVerdictComparesEachAccount(t *testing.T) {
 		{"an account is too many", map[string]*account{"a": {Balance: 30, Events: 3, Last: 3}, "b": {}}, 0, 0, "b is"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			v := books.compare(tc.accounts)
-			require.Equal(t, tc.lost, v.lost)
-			require.Equal(t, tc.duplicated, v.duplicated)
+			result := expected.compare(tc.accounts)
+			require.Equal(t, tc.lost, result.lost)
+			require.Equal(t, tc.duplicated, result.duplicated)
 			if tc.wrong == "" {
-				require.Empty(t, v.wrong)
+				require.Empty(t, result.problem)
 			} else {
-				require.Contains(t, v.wrong, tc.wrong)
+				require.Contains(t, result.problem, tc.wrong)
 			}
 		})
 	}

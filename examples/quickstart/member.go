@@ -10,47 +10,47 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/examples/internal/stage"
+	"github.com/kafkafence/persistence/examples/internal/demo"
 )
 
 // service holds the settings for running a member.
 type service struct {
-	stage     *stage.Stage
-	snapshots string
-	fold      func(*account, *kgo.Record) (bool, error)
-	written   func() // called after each write; may be nil
+	env           *demo.Env
+	snapshotTopic string
+	fold          func(*account, *kgo.Record) (bool, error)
+	onWrite       func() // called after each write; may be nil
 
-	*tally
+	*counters
 }
 
 // counters are shared by all members.
-type tally struct {
-	owners  atomic.Int64 // number of takeovers
-	replays atomic.Int64 // number of replayed events that were skipped
+type counters struct {
+	takeovers atomic.Int64 // number of takeovers
+	replays   atomic.Int64 // number of replayed events that were skipped
 }
 
 // run runs one member of the service until ctx is canceled.
 func (s *service) run(ctx context.Context, opts ...persistence.Option) error {
 	module, err := persistence.New(append(opts,
-		persistence.SnapshotTopic(s.snapshots),
+		persistence.SnapshotTopic(s.snapshotTopic),
 		persistence.CreateSnapshotTopic(-1, nil), // or create it yourself: compacted, with as many partitions as the input
 		persistence.CommitInterval(time.Second),
 	)...)
 	if err != nil {
 		return err
 	}
-	return errors.Join(module.Run(ctx, s.own), module.Close(context.Background()))
+	return errors.Join(module.Run(ctx, s.handlePartition), module.Close(context.Background()))
 }
 
 // handlePartition is called after each takeover and returns when the partition is revoked or lost.
 // The state is local to this call: the next ownership recovers it again, even on the same member.
-func (s *service) own(ctx context.Context, p *persistence.Partition) error {
-	s.owners.Add(1)
+func (s *service) handlePartition(ctx context.Context, p *persistence.Partition) error {
+	s.takeovers.Add(1)
 	accounts, err := recoverAll(ctx, p)
 	if err != nil {
 		return err
 	}
-	s.stage.Say("partition %d: recovered %d accounts", p.ID(), len(accounts))
+	s.env.Logf("partition %d: recovered %d accounts", p.ID(), len(accounts))
 	for {
 		events, err := p.Poll(ctx)
 		if err != nil {
@@ -82,8 +82,8 @@ func (s *service) own(ctx context.Context, p *persistence.Partition) error {
 		if err := p.Advance(events[len(events)-1]); err != nil {
 			return err
 		}
-		if s.written != nil {
-			s.written()
+		if s.onWrite != nil {
+			s.onWrite()
 		}
 	}
 }
@@ -112,14 +112,14 @@ func write(ctx context.Context, p *persistence.Partition, changed map[string]*ac
 // readBack starts a new member that recovers all partitions, and returns the accounts that it finds.
 // All other members must have stopped.
 func (s *service) readBack(ctx context.Context, group, input string) (map[string]*account, error) {
-	type part struct {
+	type recovered struct {
 		resume   int64
 		id       int32
 		accounts map[string]*account
 	}
-	parts := make(chan part, s.stage.Partitions)
-	reader := s.stage.Start(ctx, "D", group, input, func(ctx context.Context, opts ...persistence.Option) error {
-		module, err := persistence.New(append(opts, persistence.SnapshotTopic(s.snapshots))...)
+	results := make(chan recovered, s.env.Partitions)
+	reader := s.env.Start(ctx, "D", group, input, func(ctx context.Context, opts ...persistence.Option) error {
+		module, err := persistence.New(append(opts, persistence.SnapshotTopic(s.snapshotTopic))...)
 		if err != nil {
 			return err
 		}
@@ -128,16 +128,16 @@ func (s *service) readBack(ctx context.Context, group, input string) (map[string
 			if err != nil {
 				return err
 			}
-			parts <- part{p.Resume(), p.ID(), accounts}
+			results <- recovered{p.Resume(), p.ID(), accounts}
 			_, err = p.Poll(ctx) // no events remain, so this blocks until shutdown
 			return err
 		}), module.Close(context.Background()))
 	})
 	all := make(map[string]*account)
-	for range s.stage.Partitions {
+	for range s.env.Partitions {
 		select {
-		case p := <-parts:
-			if end, err := s.stage.End(ctx, input, p.id); err != nil || p.resume != end {
+		case p := <-results:
+			if end, err := s.env.EndOffset(ctx, input, p.id); err != nil || p.resume != end {
 				return nil, fmt.Errorf("partition %d resumes at %d, but its input ends at %d and all of it was persisted (%v)", p.id, p.resume, end, err)
 			}
 			for key, a := range p.accounts {
@@ -150,6 +150,6 @@ func (s *service) readBack(ctx context.Context, group, input string) (map[string
 			return nil, fmt.Errorf("recovering the final state: %w", context.Cause(ctx))
 		}
 	}
-	s.stage.Say("read back %d accounts in a fresh recovery", len(all))
+	s.env.Logf("read back %d accounts in a fresh recovery", len(all))
 	return all, reader.Stop()
 }

@@ -13,29 +13,29 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/examples/internal/stage"
+	"github.com/kafkafence/persistence/examples/internal/demo"
 )
 
-var example = stage.Example{Name: "sessions", Tell: tell, About: `Groups page views into sessions with timers that survive a takeover, and
+var example = demo.Example{Name: "sessions", Scenario: runScenario, About: `Groups page views into sessions with timers that survive a takeover, and
 checks that each view is counted once. Takes a few seconds.`}
 
 func main() { example.Main() }
 
 const (
-	users = 40
-	views = 5 // each user has two sessions
+	users           = 40
+	viewsPerSession = 5 // each user has two sessions
 )
 
-func tell(ctx context.Context, s *stage.Stage) (string, error) {
-	topics, err := s.Topics(ctx, "views", "summaries")
+func runScenario(ctx context.Context, env *demo.Env) (string, error) {
+	topics, err := env.CreateTopics(ctx, "views", "summaries")
 	if err != nil {
 		return "", err
 	}
-	svc := sessions{input: topics[0], snapshots: s.Topic("sessions"), summaries: topics[1], idle: 1500 * time.Millisecond}
-	group := s.Group("sessions")
-	browse := func() error {
+	svc := sessions{input: topics[0], snapshots: env.TopicName("sessions"), summaries: topics[1], idleTimeout: 1500 * time.Millisecond}
+	group := env.GroupName("sessions")
+	produceViews := func() error {
 		var batch []*kgo.Record
-		for range views {
+		for range viewsPerSession {
 			for u := range users {
 				batch = append(batch, &kgo.Record{Topic: svc.input, Key: fmt.Append(nil, "user-", u), Value: []byte("/")})
 			}
@@ -43,107 +43,107 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 		for b := range 3 {
 			batch = append(batch, &kgo.Record{Topic: svc.input, Key: fmt.Append(nil, "bot-", b), Value: []byte(bot)})
 		}
-		return s.Produce(ctx, batch...)
+		return env.Produce(ctx, batch...)
 	}
 
-	a := s.Start(ctx, "A", group, svc.input, svc.run)
-	s.Say("producing page views for %d users and 3 bots", users)
-	if err := browse(); err != nil {
+	a := env.Start(ctx, "A", group, svc.input, svc.run)
+	env.Logf("producing page views for %d users and 3 bots", users)
+	if err := produceViews(); err != nil {
 		return "", err
 	}
-	if err := s.Settle(ctx, group, svc.input, a); err != nil {
+	if err := env.WaitUntilProcessed(ctx, group, svc.input, a); err != nil {
 		return "", err
 	}
 	if err := a.Stop(); err != nil { // the timers are still pending
 		return "", err
 	}
-	open, err := s.States(ctx, svc.snapshots)
+	open, err := env.States(ctx, svc.snapshots)
 	if err != nil {
 		return "", err
 	}
 	if len(open) == 0 {
-		return "", fmt.Errorf("inconclusive run: all sessions reached the idle timeout of %v before member A stopped; retry on a less busy machine", svc.idle)
+		return "", fmt.Errorf("inconclusive run: all sessions reached the idle timeout of %v before member A stopped; retry on a less busy machine", svc.idleTimeout)
 	}
-	s.Say("%d sessions are open; their timers are stored in the snapshots", len(open))
-	b := s.Start(ctx, "B", group, svc.input, svc.run)
-	if err := awaitNobody(ctx, s, svc); err != nil {
+	env.Logf("%d sessions are open; their timers are stored in the snapshots", len(open))
+	b := env.Start(ctx, "B", group, svc.input, svc.run)
+	if err := waitForSessionsToClose(ctx, env, svc); err != nil {
 		return "", err
 	}
-	s.Say("the timers set by A fired on B and closed all sessions; producing more page views")
-	if err := browse(); err != nil {
+	env.Logf("the timers set by A fired on B and closed all sessions; producing more page views")
+	if err := produceViews(); err != nil {
 		return "", err
 	}
-	if err := s.Settle(ctx, group, svc.input, b); err != nil {
+	if err := env.WaitUntilProcessed(ctx, group, svc.input, b); err != nil {
 		return "", err
 	}
-	if err := awaitNobody(ctx, s, svc); err != nil {
+	if err := waitForSessionsToClose(ctx, env, svc); err != nil {
 		return "", err
 	}
-	s.Say("all sessions are closed again, and the bots have expired")
+	env.Logf("all sessions are closed again, and the bots have expired")
 	if err := b.Stop(); err != nil {
 		return "", err
 	}
 
-	all, err := summaries(ctx, s, svc)
+	summaries, err := readSummaries(ctx, env, svc)
 	if err != nil {
 		return "", err
 	}
-	if err := audit(all); err != nil {
+	if err := audit(summaries); err != nil {
 		return "", err
 	}
-	return fmt.Sprintf("users=%d summaries=%d views=%d left=0 lost=0 duplicated=0", users, len(all), 2*users*views), nil
+	return fmt.Sprintf("users=%d summaries=%d views=%d left=0 lost=0 duplicated=0", users, len(summaries), 2*users*viewsPerSession), nil
 }
 
 // waitForSessionsToClose waits until every key in the snapshot topic is deleted.
-func awaitNobody(ctx context.Context, s *stage.Stage, svc sessions) error {
-	look := time.NewTicker(20 * time.Millisecond)
-	defer look.Stop()
+func waitForSessionsToClose(ctx context.Context, env *demo.Env, svc sessions) error {
+	ticker := time.NewTicker(20 * time.Millisecond)
+	defer ticker.Stop()
 	for {
-		left, err := s.States(ctx, svc.snapshots)
-		if err != nil || len(left) == 0 {
+		open, err := env.States(ctx, svc.snapshots)
+		if err != nil || len(open) == 0 {
 			return err
 		}
 		select {
-		case <-look.C:
+		case <-ticker.C:
 		case <-ctx.Done():
-			return fmt.Errorf("waiting until %d sessions end: %w", len(left), context.Cause(ctx))
+			return fmt.Errorf("waiting until %d sessions end: %w", len(open), context.Cause(ctx))
 		}
 	}
 }
 
-func summaries(ctx context.Context, s *stage.Stage, svc sessions) (all []summary, err error) {
-	records, err := s.Read(ctx, svc.summaries)
+func readSummaries(ctx context.Context, env *demo.Env, svc sessions) (summaries []summary, err error) {
+	records, err := env.ReadCommitted(ctx, svc.summaries)
 	for _, r := range records {
-		var one summary
-		if err := json.Unmarshal(r.Value, &one); err != nil {
+		var item summary
+		if err := json.Unmarshal(r.Value, &item); err != nil {
 			return nil, err
 		}
-		all = append(all, one)
+		summaries = append(summaries, item)
 	}
-	return all, err
+	return summaries, err
 }
 
 // audit checks that every page view is counted once and that no session has two summaries. It does
 // not check the number of sessions, because a pause of the machine can split one.
-func audit(all []summary) error {
-	of := make(map[string]int)
+func audit(summaries []summary) error {
+	viewsByUser := make(map[string]int)
 	seen := make(map[summary]bool)
-	for _, one := range all {
-		of[one.User] += one.Views
-		session := summary{User: one.User, Since: one.Since}
+	for _, item := range summaries {
+		viewsByUser[item.User] += item.Views
+		session := summary{User: item.User, Since: item.Since}
 		if seen[session] {
-			return fmt.Errorf("the session of %s since %d has two summaries", one.User, one.Since)
+			return fmt.Errorf("the session of %s since %d has two summaries", item.User, item.Since)
 		}
 		seen[session] = true
 	}
 	for u := range users {
 		user := fmt.Sprint("user-", u)
-		if of[user] != 2*views {
-			return fmt.Errorf("the summaries of %s have %d views, want %d", user, of[user], 2*views)
+		if viewsByUser[user] != 2*viewsPerSession {
+			return fmt.Errorf("the summaries of %s have %d views, want %d", user, viewsByUser[user], 2*viewsPerSession)
 		}
 	}
-	if len(of) != users {
-		return fmt.Errorf("%d users have summaries, want %d", len(of), users)
+	if len(viewsByUser) != users {
+		return fmt.Errorf("%d users have summaries, want %d", len(viewsByUser), users)
 	}
 	return nil
 }

@@ -20,13 +20,13 @@ func TestEachViewIsInOneSummary(t *testing.T) {
 }
 
 func TestTheAuditSeesWhatIsWrong(t *testing.T) {
-	var sound []summary
+	var valid []summary
 	for u := range users {
-		sound = append(sound, summary{fmt.Sprint("user-", u), 0, views}, summary{fmt.Sprint("user-", u), 9, views})
+		valid = append(valid, summary{fmt.Sprint("user-", u), 0, viewsPerSession}, summary{fmt.Sprint("user-", u), 9, viewsPerSession})
 	}
-	require.NoError(t, audit(sound))
-	require.ErrorContains(t, audit(sound[1:]), "the summaries of user-0 have 5 views, want 10")
-	require.ErrorContains(t, audit(append(sound, summary{"user-3", 9, views})), "the session of user-3 since 9 has two summaries")
-	require.ErrorContains(t, audit(append(sound, summary{"user-3", 20, 1})), "the summaries of user-3 have 11 views")
-	require.ErrorContains(t, audit(append(sound, summary{"bot-0", 1, 1})), "41 users")
+	require.NoError(t, audit(valid))
+	require.ErrorContains(t, audit(valid[1:]), "the summaries of user-0 have 5 views, want 10")
+	require.ErrorContains(t, audit(append(valid, summary{"user-3", 9, viewsPerSession})), "the session of user-3 since 9 has two summaries")
+	require.ErrorContains(t, audit(append(valid, summary{"user-3", 20, 1})), "the summaries of user-3 have 11 views")
+	require.ErrorContains(t, audit(append(valid, summary{"bot-0", 1, 1})), "41 users")
 }

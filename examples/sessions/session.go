@@ -31,7 +31,7 @@ type summary struct {
 // sessions is the service: its topic names and the idle time that closes a session.
 type sessions struct {
 	input, snapshots, summaries string
-	idle                        time.Duration
+	idleTimeout                 time.Duration
 }
 
 const bot = "bot"
@@ -43,16 +43,16 @@ func (s sessions) fold(_ context.Context, k *flow.Key[session], view *kgo.Record
 	k.State.Views++
 	if string(view.Value) == bot {
 		// Bots need no summary, and expiry deletes the key without calling Spec.Timer.
-		k.ExpireAt(time.Now().Add(s.idle))
+		k.ExpireAt(time.Now().Add(s.idleTimeout))
 		return nil
 	}
 	// This replaces the previous view's timer. Timers are stored with the state, so they survive a
 	// takeover.
-	k.SetTimer("idle", time.Now().Add(s.idle))
+	k.SetTimer("idle", time.Now().Add(s.idleTimeout))
 	return nil
 }
 
-func (s sessions) timer(_ context.Context, k *flow.Key[session], _ string) error {
+func (s sessions) closeSession(_ context.Context, k *flow.Key[session], _ string) error {
 	text, err := json.Marshal(summary{string(k.Key()), k.State.Since, k.State.Views})
 	if err != nil {
 		return err
@@ -64,7 +64,7 @@ func (s sessions) timer(_ context.Context, k *flow.Key[session], _ string) error
 
 // run runs one member of the service until ctx is canceled.
 func (s sessions) run(ctx context.Context, opts ...persistence.Option) error {
-	f, err := flow.New(flow.Spec[session]{Codec: flow.JSON[session](1), Fold: s.fold, Timer: s.timer})
+	f, err := flow.New(flow.Spec[session]{Codec: flow.JSON[session](1), Fold: s.fold, Timer: s.closeSession})
 	if err != nil {
 		return err
 	}

@@ -13,10 +13,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/examples/internal/stage"
+	"github.com/kafkafence/persistence/examples/internal/demo"
 )
 
-var example = stage.Example{Name: "transform", Tell: tell, About: `Parses lines into orders, disconnects one of two members, and checks that
+var example = demo.Example{Name: "transform", Scenario: runScenario, About: `Parses lines into orders, disconnects one of two members, and checks that
 each output is written once and in order.
 Takes a few seconds in-process and up to 20 s on a real cluster.
 Deletes its topics afterwards.`}
@@ -29,7 +29,7 @@ const (
 )
 
 // line returns input line i and its customer, and reports whether it is a large order or malformed.
-func line(i int) (text, customer string, large, bad bool) {
+func line(i int) (text, customer string, large, malformed bool) {
 	customer, amount := fmt.Sprint("customer-", i%customers), i*7%1000
 	if i%101 == 50 {
 		return fmt.Sprintf("%d,%s,a lot", i, customer), customer, false, true
@@ -37,44 +37,44 @@ func line(i int) (text, customer string, large, bad bool) {
 	return fmt.Sprintf("%d,%s,%d", i, customer, amount), customer, amount >= 900, false
 }
 
-func tell(ctx context.Context, s *stage.Stage) (string, error) {
-	topics, err := s.Topics(ctx, "lines", "orders", "large-orders", "refused-lines")
+func runScenario(ctx context.Context, env *demo.Env) (string, error) {
+	topics, err := env.CreateTopics(ctx, "lines", "orders", "large-orders", "refused-lines")
 	if err != nil {
 		return "", err
 	}
-	svc := splitter{input: topics[0], orders: topics[1], large: topics[2], refused: topics[3]}
-	group := s.Group("splitter")
-	a := s.Start(ctx, "A", group, svc.input, svc.run)
-	b := s.Start(ctx, "B", group, svc.input, svc.run)
-	if err := b.Own(ctx); err != nil {
+	svc := splitter{input: topics[0], orders: topics[1], large: topics[2], deadLetters: topics[3]}
+	group := env.GroupName("splitter")
+	a := env.Start(ctx, "A", group, svc.input, svc.run)
+	b := env.Start(ctx, "B", group, svc.input, svc.run)
+	if err := b.WaitForPartition(ctx); err != nil {
 		return "", err
 	}
-	s.Say("producing %d lines", lines)
+	env.Logf("producing %d lines", lines)
 	var batch []*kgo.Record
 	for i := range lines {
 		text, customer, _, _ := line(i)
 		if batch = append(batch, &kgo.Record{Topic: svc.input, Key: []byte(customer), Value: []byte(text)}); len(batch) == 100 {
-			if err := s.Produce(ctx, batch...); err != nil {
+			if err := env.Produce(ctx, batch...); err != nil {
 				return "", err
 			}
 			batch = nil
 		}
 		if i == lines/2 {
-			b.CutOff()
+			b.Disconnect()
 		}
 	}
-	if err := s.Settle(ctx, group, svc.input, a); err != nil {
+	if err := env.WaitUntilProcessed(ctx, group, svc.input, a); err != nil {
 		return "", err
 	}
-	s.Say("all events are processed")
+	env.Logf("all events are processed")
 	if err := a.Stop(); err != nil {
 		return "", err
 	}
-	b.Await()
+	b.StopDisconnected()
 
 	var got [3]map[string][]int
-	for i, topic := range []string{svc.orders, svc.large, svc.refused} {
-		if got[i], err = ids(ctx, s, topic); err != nil {
+	for i, topic := range []string{svc.orders, svc.large, svc.deadLetters} {
+		if got[i], err = readLineNumbers(ctx, env, topic); err != nil {
 			return "", err
 		}
 	}
@@ -86,9 +86,9 @@ func tell(ctx context.Context, s *stage.Stage) (string, error) {
 
 // readLineNumbers returns the input line numbers of a topic's records, per customer and in offset
 // order.
-func ids(ctx context.Context, s *stage.Stage, topic string) (map[string][]int, error) {
-	records, err := s.Read(ctx, topic)
-	all := make(map[string][]int)
+func readLineNumbers(ctx context.Context, env *demo.Env, topic string) (map[string][]int, error) {
+	records, err := env.ReadCommitted(ctx, topic)
+	byCustomer := make(map[string][]int)
 	for _, r := range records {
 		var o order
 		if json.Unmarshal(r.Value, &o) != nil { // a dead-letter record holds the original line
@@ -97,14 +97,14 @@ func ids(ctx context.Context, s *stage.Stage, topic string) (map[string][]int, e
 				return nil, err
 			}
 		}
-		all[string(r.Key)] = append(all[string(r.Key)], o.ID)
+		byCustomer[string(r.Key)] = append(byCustomer[string(r.Key)], o.ID)
 	}
-	return all, err
+	return byCustomer, err
 }
 
-func count(of map[string][]int) (n int) {
-	for _, all := range of {
-		n += len(all)
+func count(byCustomer map[string][]int) (n int) {
+	for _, numbers := range byCustomer {
+		n += len(numbers)
 	}
 	return n
 }
@@ -114,9 +114,9 @@ func count(of map[string][]int) (n int) {
 func audit(got [3]map[string][]int) error {
 	want := [3]map[string][]int{{}, {}, {}}
 	for i := range lines {
-		_, customer, large, bad := line(i)
+		_, customer, large, malformed := line(i)
 		switch {
-		case bad:
+		case malformed:
 			want[2][customer] = append(want[2][customer], i)
 		case large:
 			want[1][customer] = append(want[1][customer], i)
@@ -125,11 +125,11 @@ func audit(got [3]map[string][]int) error {
 			want[0][customer] = append(want[0][customer], i)
 		}
 	}
-	for i, what := range []string{"orders", "large orders", "rejected lines"} {
+	for i, label := range []string{"orders", "large orders", "rejected lines"} {
 		for c := range customers {
 			customer := fmt.Sprint("customer-", c)
 			if fmt.Sprint(got[i][customer]) != fmt.Sprint(want[i][customer]) {
-				return fmt.Errorf("the %s of %s come from lines %v, want %v", what, customer, got[i][customer], want[i][customer])
+				return fmt.Errorf("the %s of %s come from lines %v, want %v", label, customer, got[i][customer], want[i][customer])
 			}
 		}
 	}

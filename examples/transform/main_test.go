@@ -19,13 +19,13 @@ func TestEachLineBecomesWhatItMustThoughAMemberIsCutOff(t *testing.T) {
 }
 
 func TestTheAuditSeesWhatIsWrong(t *testing.T) {
-	sound := func() (got [3]map[string][]int) {
+	valid := func() (got [3]map[string][]int) {
 		for i := range got {
 			got[i] = make(map[string][]int)
 		}
 		for i := range lines {
-			_, customer, large, bad := line(i)
-			if bad {
+			_, customer, large, malformed := line(i)
+			if malformed {
 				got[2][customer] = append(got[2][customer], i)
 				continue
 			}
@@ -36,7 +36,7 @@ func TestTheAuditSeesWhatIsWrong(t *testing.T) {
 		}
 		return got
 	}
-	require.NoError(t, audit(sound()))
+	require.NoError(t, audit(valid()))
 	for name, change := range map[string]func(got [3]map[string][]int){
 		"an order is missing":            func(got [3]map[string][]int) { got[0]["customer-3"] = got[0]["customer-3"][1:] },
 		"an order is there twice":        func(got [3]map[string][]int) { got[0]["customer-3"] = append(got[0]["customer-3"], 3) },
@@ -45,7 +45,7 @@ func TestTheAuditSeesWhatIsWrong(t *testing.T) {
 		"a refused line is missing":      func(got [3]map[string][]int) { clear(got[2]) },
 		"a refused line is an order too": func(got [3]map[string][]int) { got[0]["customer-20"] = append(got[0]["customer-20"], 50) },
 	} {
-		got := sound()
+		got := valid()
 		change(got)
 		require.Error(t, audit(got), name)
 	}

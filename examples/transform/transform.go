@@ -24,10 +24,10 @@ type order struct {
 }
 
 // splitter is the service. Its fields are topic names.
-type splitter struct{ input, orders, large, refused string }
+type splitter struct{ input, orders, large, deadLetters string }
 
 // parseLine converts a line to a JSON order. A large order goes to both output topics.
-func (s splitter) each(_ context.Context, line *kgo.Record) ([]*kgo.Record, error) {
+func (s splitter) parseLine(_ context.Context, line *kgo.Record) ([]*kgo.Record, error) {
 	fields := strings.Split(string(line.Value), ",")
 	if len(fields) != 3 {
 		return nil, fmt.Errorf("parsing line %q: want ID,CUSTOMER,AMOUNT", line.Value)
@@ -53,7 +53,7 @@ func (s splitter) each(_ context.Context, line *kgo.Record) ([]*kgo.Record, erro
 
 // run runs one member of the service until ctx is canceled.
 func (s splitter) run(ctx context.Context, opts ...persistence.Option) error {
-	t, err := flow.NewTransform(flow.Transform{Each: s.each, Poison: flow.DeadLetters(s.refused)})
+	t, err := flow.NewTransform(flow.Transform{Each: s.parseLine, Poison: flow.DeadLetters(s.deadLetters)})
 	if err != nil {
 		return err
 	}

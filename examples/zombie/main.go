@@ -22,10 +22,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/examples/internal/stage"
+	"github.com/kafkafence/persistence/examples/internal/demo"
 )
 
-var example = stage.Example{Name: "zombie", Tell: tell, About: `Lets a stale owner write a snapshot, with and without fencing, and compares
+var example = demo.Example{Name: "zombie", Scenario: runScenario, About: `Lets a stale owner write a snapshot, with and without fencing, and compares
 the resulting state.
 Takes a few seconds in-process and up to 20 s on a real cluster.
 Deletes its topics afterwards.`}
@@ -37,18 +37,18 @@ const (
 	account = "account-1"
 	deposit = 10
 
-	first  = 10 // owner 1 writes 100
-	stale  = 11 // owner 1 pauses with 110
-	newer  = 15 // owner 2 writes 150
-	ending = 17 // owner 3 should reach 170
+	firstOffset = 10 // owner 1 writes 100
+	staleOffset = 11 // owner 1 pauses with 110
+	newerOffset = 15 // owner 2 writes 150
+	finalOffset = 17 // owner 3 should reach 170
 )
 
 // outcome is the result of one variant of the scenario.
 type outcome struct {
 	stale     int   // owner 1's unwritten balance when it paused
 	newer     int   // the balance that owner 2 wrote
-	write     error // the error of owner 1's stale write
-	refused   bool
+	writeErr  error // the error of owner 1's stale write
+	rejected  bool
 	byBroker  bool  // the rejection came from a broker, not from the member
 	committed int64 // the group's offset after the stale write
 	recovered int   // the balance that owner 3 recovered
@@ -56,7 +56,7 @@ type outcome struct {
 	final     int   // the balance after two more deposits
 }
 
-func (o outcome) fence() string {
+func (o outcome) rejectedBy() string {
 	if o.byBroker {
 		return "the broker"
 	}
@@ -64,61 +64,61 @@ func (o outcome) fence() string {
 }
 
 // runScenario runs both variants concurrently and compares them.
-func tell(ctx context.Context, on *stage.Stage) (string, error) {
-	on.Partitions = 1
+func runScenario(ctx context.Context, env *demo.Env) (string, error) {
+	env.Partitions = 1
 	var plain, fenced outcome
-	ctx, abandon := context.WithCancelCause(ctx)
-	defer abandon(nil)
-	var both sync.WaitGroup
-	one := func(name string, tell func(context.Context, *scene) (outcome, error), into *outcome) error {
-		s, err := newScene(ctx, on, name)
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	var wg sync.WaitGroup
+	start := func(name string, run func(context.Context, *variant) (outcome, error), result *outcome) error {
+		v, err := newVariant(ctx, env, name)
 		if err != nil {
 			return err
 		}
-		both.Go(func() {
+		wg.Go(func() {
 			var err error
-			if *into, err = tell(ctx, s); err != nil {
-				abandon(fmt.Errorf("%s: %w", name, err))
+			if *result, err = run(ctx, v); err != nil {
+				cancel(fmt.Errorf("%s: %w", name, err))
 			}
 		})
 		return nil
 	}
-	err := one("without", tellPlain, &plain)
+	err := start("without", runPlain, &plain)
 	if err == nil {
-		err = one("with", tellFenced, &fenced)
+		err = start("with", runFenced, &fenced)
 	}
 	if err != nil {
-		abandon(err)
+		cancel(err)
 	}
-	both.Wait()
+	wg.Wait()
 	if err := context.Cause(ctx); err != nil {
 		return "", err
 	}
 
-	compare(on.Out, plain, fenced)
-	lost := ending*deposit - plain.final
+	printComparison(env.Out, plain, fenced)
+	lost := finalOffset*deposit - plain.final
 	switch {
-	case fenced.final != ending*deposit || !fenced.refused:
-		return "", fmt.Errorf("with the library the balance is %d, want %d", fenced.final, ending*deposit)
+	case fenced.final != finalOffset*deposit || !fenced.rejected:
+		return "", fmt.Errorf("with the library the balance is %d, want %d", fenced.final, finalOffset*deposit)
 	case lost == 0:
 		return "", errors.New("inconclusive run: the unfenced write lost no deposits")
 	}
 	return fmt.Sprintf("without the library %d of %d were lost; with it the stale write was refused by %s and nothing was lost",
-		lost, ending*deposit, fenced.fence()), nil
+		lost, finalOffset*deposit, fenced.rejectedBy()), nil
 }
 
 // printComparison prints the two outcomes as a table.
-func compare(w io.Writer, plain, fenced outcome) {
+func printComparison(w io.Writer, plain, fenced outcome) {
 	fmt.Fprintln(w)
 	tw := tabwriter.NewWriter(w, 0, 0, 3, ' ', 0)
-	row := func(what string, cell func(o outcome) string) {
-		fmt.Fprintf(tw, "%s\t%s\t%s\n", what, cell(plain), cell(fenced))
+	row := func(label string, cell func(o outcome) string) {
+		fmt.Fprintf(tw, "%s\t%s\t%s\n", label, cell(plain), cell(fenced))
 	}
 	fmt.Fprintln(tw, "\twithout the library\twith the library")
 	row("owner 1 pauses with", func(o outcome) string { return strconv.Itoa(o.stale) })
 	row("owner 2 writes", func(o outcome) string { return strconv.Itoa(o.newer) })
 	row("owner 1 wakes up and writes", func(o outcome) string {
-		if o.refused {
+		if o.rejected {
 			return "rejected"
 		}
 		return "accepted"
@@ -126,16 +126,16 @@ func compare(w io.Writer, plain, fenced outcome) {
 	row("committed offset", func(o outcome) string { return strconv.FormatInt(o.committed, 10) })
 	row("owner 3 recovers", func(o outcome) string { return fmt.Sprintf("%d, resumes at %d", o.recovered, o.resumed) })
 	row("two deposits later", func(o outcome) string { return strconv.Itoa(o.final) })
-	row(fmt.Sprintf("compared with the correct %d", ending*deposit), func(o outcome) string {
-		return fmt.Sprintf("%d lost", ending*deposit-o.final)
+	row(fmt.Sprintf("compared with the correct %d", finalOffset*deposit), func(o outcome) string {
+		return fmt.Sprintf("%d lost", finalOffset*deposit-o.final)
 	})
 	tw.Flush()
-	fmt.Fprintf(w, "\nrejected by %s:\n  %v\n\n", fenced.fence(), fenced.write)
+	fmt.Fprintf(w, "\nrejected by %s:\n  %v\n\n", fenced.rejectedBy(), fenced.writeErr)
 }
 
 // variant holds the topics and the group of one run, with or without the library.
-type scene struct {
-	on        *stage.Stage
+type variant struct {
+	env       *demo.Env
 	name      string
 	input     string
 	snapshots string
@@ -143,25 +143,25 @@ type scene struct {
 	deposits  int
 }
 
-func newScene(ctx context.Context, on *stage.Stage, name string) (*scene, error) {
-	inputs, err := on.Topics(ctx, "zombie-"+name+"-deposits")
+func newVariant(ctx context.Context, env *demo.Env, name string) (*variant, error) {
+	inputs, err := env.CreateTopics(ctx, "zombie-"+name+"-deposits")
 	if err != nil {
 		return nil, err
 	}
-	s := &scene{on: on, name: name, input: inputs[0], snapshots: on.Topic("zombie-" + name + "-balances"), group: on.Group("zombie-" + name)}
+	v := &variant{env: env, name: name, input: inputs[0], snapshots: env.TopicName("zombie-" + name + "-balances"), group: env.GroupName("zombie-" + name)}
 	compact := "compact"
-	return s, on.CreateTopic(ctx, s.snapshots, on.Partitions, map[string]*string{"cleanup.policy": &compact})
+	return v, env.CreateTopic(ctx, v.snapshots, env.Partitions, map[string]*string{"cleanup.policy": &compact})
 }
 
-func (s *scene) say(format string, args ...any) {
-	s.on.Say("%-8s %s", s.name, fmt.Sprintf(format, args...))
+func (v *variant) logf(format string, args ...any) {
+	v.env.Logf("%-8s %s", v.name, fmt.Sprintf(format, args...))
 }
 
 // depositUntil produces deposits until the input's end offset equals offset.
-func (s *scene) depositUntil(ctx context.Context, offset int) error {
-	for ; s.deposits < offset; s.deposits++ {
-		r := &kgo.Record{Topic: s.input, Key: []byte(account), Value: []byte(strconv.Itoa(deposit))}
-		if err := s.on.Produce(ctx, r); err != nil {
+func (v *variant) depositUntil(ctx context.Context, offset int) error {
+	for ; v.deposits < offset; v.deposits++ {
+		r := &kgo.Record{Topic: v.input, Key: []byte(account), Value: []byte(strconv.Itoa(deposit))}
+		if err := v.env.Produce(ctx, r); err != nil {
 			return err
 		}
 	}
@@ -169,12 +169,12 @@ func (s *scene) depositUntil(ctx context.Context, offset int) error {
 }
 
 // groupOptions returns the kgo options that all owners share.
-func (s *scene) member() []kgo.Opt {
-	return []kgo.Opt{kgo.SeedBrokers(s.on.Brokers...), kgo.ConsumerGroup(s.group), kgo.ConsumeTopics(s.input),
-		kgo.SessionTimeout(s.on.Session), kgo.HeartbeatInterval(s.on.Session / 10)}
+func (v *variant) groupOptions() []kgo.Opt {
+	return []kgo.Opt{kgo.SeedBrokers(v.env.Brokers...), kgo.ConsumerGroup(v.group), kgo.ConsumeTopics(v.input),
+		kgo.SessionTimeout(v.env.SessionTimeout), kgo.HeartbeatInterval(v.env.SessionTimeout / 10)}
 }
 
-func amount(text []byte) (int, error) {
+func parseAmount(text []byte) (int, error) {
 	n, err := strconv.Atoi(string(text))
 	if err != nil {
 		return 0, fmt.Errorf("parsing the amount: %w", err)

@@ -38,10 +38,10 @@ func TestAStaleWriteCorruptsWithoutTheLibraryAndIsRefusedWithIt(t *testing.T) {
 
 // interrupter captures output and calls onMatch after text has appeared.
 type interrupter struct {
-	mu   sync.Mutex
-	buf  bytes.Buffer
-	text string
-	then func()
+	mu      sync.Mutex
+	buf     bytes.Buffer
+	text    string
+	onMatch func()
 }
 
 func (i *interrupter) Write(b []byte) (int, error) {
@@ -49,7 +49,7 @@ func (i *interrupter) Write(b []byte) (int, error) {
 	defer i.mu.Unlock()
 	n, err := i.buf.Write(b)
 	if strings.Contains(i.buf.String(), i.text) {
-		i.then()
+		i.onMatch()
 	}
 	return n, err
 }
@@ -58,7 +58,7 @@ func TestAnInterruptEndsTheRunInOrder(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	out := interrupter{text: "paused", then: cancel}
+	out := interrupter{text: "paused", onMatch: cancel}
 	require.Equal(t, 1, example.Run(ctx, nil, &out, io.Discard))
 	require.Regexp(t, `^failed: .*context canceled$`, lastLine(out.buf.String()))
 }
@@ -85,8 +85,8 @@ func TestFlagsAreChecked(t *testing.T) {
 
 func TestTheTwoFencesAreToldApart(t *testing.T) {
 	write := func(err error) error { return &persistence.WriteError{Err: err} }
-	require.True(t, refusedByBroker(write(fmt.Errorf("%w: %w", persistence.ErrFenced, kerr.IllegalGeneration))))
-	require.False(t, refusedByBroker(write(persistence.ErrLost)))
-	require.False(t, refusedByBroker(write(fmt.Errorf("%w: %w", persistence.ErrLost, kerr.UnknownMemberID))))
-	require.False(t, refusedByBroker(errors.New("something else")))
+	require.True(t, rejectedByBroker(write(fmt.Errorf("%w: %w", persistence.ErrFenced, kerr.IllegalGeneration))))
+	require.False(t, rejectedByBroker(write(persistence.ErrLost)))
+	require.False(t, rejectedByBroker(write(fmt.Errorf("%w: %w", persistence.ErrLost, kerr.UnknownMemberID))))
+	require.False(t, rejectedByBroker(errors.New("something else")))
 }

@@ -9,10 +9,10 @@ import (
 
 // plainOwner is an unfenced member: a group consumer and an independent snapshot producer.
 type plainOwner struct {
-	scene    *scene
-	consumer *kgo.Client
-	producer *kgo.Client
-	process  *pausable
+	variant    *variant
+	consumer   *kgo.Client
+	producer   *kgo.Client
+	heartbeats *heartbeatGate
 
 	balance int
 	next    int64       // the offset to consume next
@@ -20,21 +20,21 @@ type plainOwner struct {
 }
 
 // startPlainOwner joins the group, waits for the partition and recovers the balance.
-func (s *scene) own(ctx context.Context) (o *plainOwner, err error) {
-	o = &plainOwner{scene: s, process: newPausable()}
-	context.AfterFunc(ctx, o.process.resume) // cancellation also ends the pause
+func (v *variant) startPlainOwner(ctx context.Context) (o *plainOwner, err error) {
+	o = &plainOwner{variant: v, heartbeats: newHeartbeatGate()}
+	context.AfterFunc(ctx, o.heartbeats.resume) // cancellation also ends the pause
 	assigned := make(chan struct{}, 10)
-	o.consumer, err = kgo.NewClient(append(s.member(), kgo.DisableAutoCommit(), kgo.Dialer(o.process.dial),
+	o.consumer, err = kgo.NewClient(append(v.groupOptions(), kgo.DisableAutoCommit(), kgo.Dialer(o.heartbeats.dial),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 		kgo.OnPartitionsAssigned(func(_ context.Context, _ *kgo.Client, got map[string][]int32) {
-			if len(got[s.input]) > 0 {
+			if len(got[v.input]) > 0 {
 				assigned <- struct{}{}
 			}
 		}))...)
 	if err != nil {
 		return nil, err
 	}
-	o.producer, err = kgo.NewClient(kgo.SeedBrokers(s.on.Brokers...), kgo.DefaultProduceTopic(s.snapshots), kgo.Dialer(o.process.dial))
+	o.producer, err = kgo.NewClient(kgo.SeedBrokers(v.env.Brokers...), kgo.DefaultProduceTopic(v.snapshots), kgo.Dialer(o.heartbeats.dial))
 	if err != nil {
 		o.consumer.Close()
 		return nil, err
@@ -45,9 +45,9 @@ func (s *scene) own(ctx context.Context) (o *plainOwner, err error) {
 		o.stop()
 		return nil, context.Cause(ctx)
 	}
-	if o.next, err = s.on.Committed(ctx, s.group, s.input, 0); err == nil {
+	if o.next, err = v.env.CommittedOffset(ctx, v.group, v.input, 0); err == nil {
 		o.next = max(o.next, 0)
-		o.balance, err = s.newest(ctx)
+		o.balance, err = v.latestBalance(ctx)
 	}
 	if err != nil {
 		o.stop()
@@ -57,12 +57,12 @@ func (s *scene) own(ctx context.Context) (o *plainOwner, err error) {
 }
 
 // latestBalance returns the value of the snapshot topic's last record, or 0 if it is empty.
-func (s *scene) newest(ctx context.Context) (balance int, err error) {
-	end, err := s.on.End(ctx, s.snapshots, 0)
+func (v *variant) latestBalance(ctx context.Context) (balance int, err error) {
+	end, err := v.env.EndOffset(ctx, v.snapshots, 0)
 	if err != nil || end == 0 {
 		return 0, err
 	}
-	cl, err := kgo.NewClient(kgo.SeedBrokers(s.on.Brokers...), kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{s.snapshots: {0: kgo.NewOffset().AtStart()}}))
+	cl, err := kgo.NewClient(kgo.SeedBrokers(v.env.Brokers...), kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{v.snapshots: {0: kgo.NewOffset().AtStart()}}))
 	if err != nil {
 		return 0, err
 	}
@@ -73,7 +73,7 @@ func (s *scene) newest(ctx context.Context) (balance int, err error) {
 			return 0, err
 		}
 		for _, r := range fetches.Records() {
-			if balance, err = amount(r.Value); err != nil || r.Offset >= end-1 {
+			if balance, err = parseAmount(r.Value); err != nil || r.Offset >= end-1 {
 				return balance, err
 			}
 		}
@@ -82,7 +82,7 @@ func (s *scene) newest(ctx context.Context) (balance int, err error) {
 
 // foldUntil produces deposits up to offset and adds them to the in-memory balance.
 func (o *plainOwner) foldUntil(ctx context.Context, offset int) error {
-	if err := o.scene.depositUntil(ctx, offset); err != nil {
+	if err := o.variant.depositUntil(ctx, offset); err != nil {
 		return err
 	}
 	for o.next < int64(offset) {
@@ -91,7 +91,7 @@ func (o *plainOwner) foldUntil(ctx context.Context, offset int) error {
 			return err
 		}
 		for _, r := range fetches.Records() {
-			n, err := amount(r.Value)
+			n, err := parseAmount(r.Value)
 			if err != nil {
 				return err
 			}
@@ -118,70 +118,70 @@ func (o *plainOwner) save(ctx context.Context) error {
 }
 
 func (o *plainOwner) stop() {
-	o.process.resume()
+	o.heartbeats.resume()
 	o.consumer.Close()
 	o.producer.Close()
 }
 
 // runPlain runs the scenario without the library.
-func tellPlain(ctx context.Context, s *scene) (out outcome, err error) {
-	one, err := s.own(ctx)
+func runPlain(ctx context.Context, v *variant) (out outcome, err error) {
+	owner1, err := v.startPlainOwner(ctx)
 	if err != nil {
 		return out, err
 	}
-	defer one.stop()
-	if err := one.foldUntil(ctx, first); err != nil {
+	defer owner1.stop()
+	if err := owner1.foldUntil(ctx, firstOffset); err != nil {
 		return out, err
 	}
-	if err := one.save(ctx); err != nil {
+	if err := owner1.save(ctx); err != nil {
 		return out, err
 	}
-	s.say("owner 1: wrote balance %d, committed offset %d", one.balance, one.next)
-	if err := one.foldUntil(ctx, stale); err != nil {
+	v.logf("owner 1: wrote balance %d, committed offset %d", owner1.balance, owner1.next)
+	if err := owner1.foldUntil(ctx, staleOffset); err != nil {
 		return out, err
 	}
-	one.process.pause()
-	out.stale = one.balance
-	s.say("owner 1: paused before writing balance %d", one.balance)
+	owner1.heartbeats.pause()
+	out.stale = owner1.balance
+	v.logf("owner 1: paused before writing balance %d", owner1.balance)
 
-	two, err := s.own(ctx)
+	owner2, err := v.startPlainOwner(ctx)
 	if err != nil {
 		return out, err
 	}
-	defer two.stop()
-	s.say("owner 2: took over, recovered %d at offset %d", two.balance, two.next)
-	if err := two.foldUntil(ctx, newer); err != nil {
+	defer owner2.stop()
+	v.logf("owner 2: took over, recovered %d at offset %d", owner2.balance, owner2.next)
+	if err := owner2.foldUntil(ctx, newerOffset); err != nil {
 		return out, err
 	}
-	if err := two.save(ctx); err != nil {
+	if err := owner2.save(ctx); err != nil {
 		return out, err
 	}
-	out.newer = two.balance
-	s.say("owner 2: wrote balance %d, committed offset %d", two.balance, two.next)
+	out.newer = owner2.balance
+	v.logf("owner 2: wrote balance %d, committed offset %d", owner2.balance, owner2.next)
 
-	if err := one.snapshot(ctx); err != nil {
-		out.refused, out.write = true, err
-		s.say("owner 1: woke up, its snapshot of %d failed: %v", one.balance, err)
+	if err := owner1.snapshot(ctx); err != nil {
+		out.rejected, out.writeErr = true, err
+		v.logf("owner 1: woke up, its snapshot of %d failed: %v", owner1.balance, err)
 	} else {
-		s.say("owner 1: woke up, its snapshot of %d was accepted", one.balance)
+		v.logf("owner 1: woke up, its snapshot of %d was accepted", owner1.balance)
 	}
-	if out.committed, err = s.on.Committed(ctx, s.group, s.input, 0); err != nil {
+	if out.committed, err = v.env.CommittedOffset(ctx, v.group, v.input, 0); err != nil {
 		return out, err
 	}
-	one.stop()
-	two.stop()
+	owner1.stop()
+	owner2.stop()
 
-	three, err := s.own(ctx)
+	owner3, err := v.startPlainOwner(ctx)
 	if err != nil {
 		return out, err
 	}
-	defer three.stop()
-	out.recovered, out.resumed = three.balance, three.next
-	s.say("owner 3: recovered %d at offset %d", three.balance, three.next)
-	if err := three.foldUntil(ctx, ending); err != nil {
+	defer owner3.stop()
+	out.recovered, out.resumed = owner3.balance, owner3.next
+	v.logf("owner 3: recovered %d at offset %d", owner3.balance, owner3.next)
+	if err := owner3.foldUntil(ctx, finalOffset); err != nil {
 		return out, err
 	}
-	out.final = three.balance
-	s.say("owner 3: final balance %d", three.balance)
+	out.final = owner3.balance
+	v.logf("owner 3: final balance %d", owner3.balance)
 	return out, nil
 }

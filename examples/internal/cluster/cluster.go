@@ -22,30 +22,30 @@ type Cluster struct {
 	Brokers []string
 	// SessionTimeout is the group session timeout that members should use. It is short so that takeovers
 	// happen quickly.
-	Session time.Duration
+	SessionTimeout time.Duration
 
-	fake    *kfake.Cluster
-	client  *kgo.Client
-	admin   *kadm.Client
-	started string
-	topics  []string
-	groups  []string
+	fake   *kfake.Cluster
+	client *kgo.Client
+	admin  *kadm.Client
+	runID  string
+	topics []string
+	groups []string
 }
 
 // Open connects to a comma-separated list of brokers, or starts an in-process cluster if the list is
 // empty. The caller must call Close.
 func Open(ctx context.Context, brokers string) (*Cluster, error) {
-	c := &Cluster{started: strconv.FormatInt(time.Now().UnixNano(), 36)}
+	c := &Cluster{runID: strconv.FormatInt(time.Now().UnixNano(), 36)}
 	if brokers != "" {
 		c.Brokers = strings.Split(brokers, ",")
 		// This is the brokers' default group.min.session.timeout.ms.
-		c.Session = 6 * time.Second
+		c.SessionTimeout = 6 * time.Second
 	} else {
 		fake, err := kfake.NewCluster(kfake.NumBrokers(3), kfake.BrokerConfigs(map[string]string{"group.min.session.timeout.ms": "1000"}))
 		if err != nil {
 			return nil, fmt.Errorf("starting the in-process cluster: %w", err)
 		}
-		c.fake, c.Brokers, c.Session = fake, fake.ListenAddrs(), 2*time.Second
+		c.fake, c.Brokers, c.SessionTimeout = fake, fake.ListenAddrs(), 2*time.Second
 	}
 	client, err := kgo.NewClient(kgo.SeedBrokers(c.Brokers...), kgo.MetadataMinAge(10*time.Millisecond))
 	if err != nil {
@@ -53,9 +53,9 @@ func Open(ctx context.Context, brokers string) (*Cluster, error) {
 		return nil, err
 	}
 	c.client, c.admin = client, kadm.NewClient(client)
-	bounded, cancel := context.WithTimeout(ctx, 5*time.Second)
+	pingCtx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	if err := client.Ping(bounded); err != nil {
+	if err := client.Ping(pingCtx); err != nil {
 		c.Close()
 		return nil, fmt.Errorf("cannot connect to brokers %v: %w", c.Brokers, err)
 	}
@@ -72,14 +72,14 @@ func (c *Cluster) String() string {
 
 // TopicName returns a topic name that is unique to this run, without creating the topic. Close
 // deletes the topic.
-func (c *Cluster) Topic(name string) string {
-	c.topics = append(c.topics, name+"-"+c.started)
+func (c *Cluster) TopicName(name string) string {
+	c.topics = append(c.topics, name+"-"+c.runID)
 	return c.topics[len(c.topics)-1]
 }
 
 // GroupName returns a group ID that is unique to this run. Close deletes the group.
-func (c *Cluster) Group(name string) string {
-	c.groups = append(c.groups, name+"-"+c.started)
+func (c *Cluster) GroupName(name string) string {
+	c.groups = append(c.groups, name+"-"+c.runID)
 	return c.groups[len(c.groups)-1]
 }
 
@@ -102,7 +102,7 @@ func (c *Cluster) CreateTopic(ctx context.Context, topic string, partitions int,
 }
 
 // EndOffset returns a partition's high watermark.
-func (c *Cluster) End(ctx context.Context, topic string, partition int32) (int64, error) {
+func (c *Cluster) EndOffset(ctx context.Context, topic string, partition int32) (int64, error) {
 	ends, err := c.admin.ListEndOffsets(ctx, topic)
 	if err != nil {
 		return 0, err
@@ -112,7 +112,7 @@ func (c *Cluster) End(ctx context.Context, topic string, partition int32) (int64
 }
 
 // CommittedOffset returns a group's committed offset for a partition.
-func (c *Cluster) Committed(ctx context.Context, group, topic string, partition int32) (int64, error) {
+func (c *Cluster) CommittedOffset(ctx context.Context, group, topic string, partition int32) (int64, error) {
 	offsets, err := c.admin.FetchOffsets(ctx, group)
 	if err != nil {
 		return 0, err

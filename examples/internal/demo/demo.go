@@ -1,6 +1,6 @@
 // Package demo runs the examples: it parses flags, opens a cluster, starts and disconnects members,
 // and reads committed records. A real service needs none of this.
-package stage
+package demo
 
 import (
 	"context"
@@ -23,24 +23,24 @@ import (
 )
 
 // Env is the environment of one run of an example.
-type Stage struct {
+type Env struct {
 	*cluster.Cluster
 	Client     *kgo.Client // uses the default partitioner, as the members do
 	Partitions int         // partition count of every topic
 	Log        *slog.Logger
 	Out        io.Writer
-	began      time.Time
+	start      time.Time
 	mu         sync.Mutex
 }
 
 // Example is a program that runs a scenario and prints a final line starting with "ok:" or
 // "failed:".
 type Example struct {
-	Name  string
-	About string
-	Flags func(fs *flag.FlagSet)                              // registers additional flags; may be nil
-	Check func() error                                        // validates the parsed flags; may be nil
-	Tell  func(ctx context.Context, s *Stage) (string, error) // returns the text to print after "ok:"
+	Name     string
+	About    string
+	Flags    func(fs *flag.FlagSet)                              // registers additional flags; may be nil
+	Check    func() error                                        // validates the parsed flags; may be nil
+	Scenario func(ctx context.Context, env *Env) (string, error) // returns the text to print after "ok:"
 }
 
 // Main runs the example with the process's arguments and exits.
@@ -83,16 +83,16 @@ func (e Example) Run(ctx context.Context, args []string, stdout, stderr io.Write
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
-	verdict, err := open(ctx, *brokers, log, stdout, e.Tell)
+	summary, err := runOnCluster(ctx, *brokers, log, stdout, e.Scenario)
 	if err != nil {
 		fmt.Fprintln(stdout, "failed:", err)
 		return 1
 	}
-	fmt.Fprintln(stdout, "ok:", verdict)
+	fmt.Fprintln(stdout, "ok:", summary)
 	return 0
 }
 
-func open(ctx context.Context, brokers string, log *slog.Logger, stdout io.Writer, tell func(context.Context, *Stage) (string, error)) (verdict string, err error) {
+func runOnCluster(ctx context.Context, brokers string, log *slog.Logger, stdout io.Writer, scenario func(context.Context, *Env) (string, error)) (summary string, err error) {
 	c, err := cluster.Open(ctx, brokers)
 	if err != nil {
 		return "", err
@@ -103,23 +103,23 @@ func open(ctx context.Context, brokers string, log *slog.Logger, stdout io.Write
 		return "", err
 	}
 	defer cl.Close()
-	s := &Stage{Cluster: c, Client: cl, Partitions: 4, Log: log, Out: stdout, began: time.Now()}
-	s.Say("running on %s", c)
-	return tell(ctx, s)
+	env := &Env{Cluster: c, Client: cl, Partitions: 4, Log: log, Out: stdout, start: time.Now()}
+	env.Logf("running on %s", c)
+	return scenario(ctx, env)
 }
 
 // Logf prints a progress line with the elapsed time. It is safe for concurrent use.
-func (s *Stage) Say(format string, args ...any) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	fmt.Fprintf(s.Out, "%5.2fs  %s\n", time.Since(s.began).Seconds(), fmt.Sprintf(format, args...))
+func (env *Env) Logf(format string, args ...any) {
+	env.mu.Lock()
+	defer env.mu.Unlock()
+	fmt.Fprintf(env.Out, "%5.2fs  %s\n", time.Since(env.start).Seconds(), fmt.Sprintf(format, args...))
 }
 
 // CreateTopics creates topics and returns their unique names.
-func (s *Stage) Topics(ctx context.Context, names ...string) ([]string, error) {
+func (env *Env) CreateTopics(ctx context.Context, names ...string) ([]string, error) {
 	for i, name := range names {
-		names[i] = s.Topic(name)
-		if err := s.CreateTopic(ctx, names[i], s.Partitions, nil); err != nil {
+		names[i] = env.TopicName(name)
+		if err := env.CreateTopic(ctx, names[i], env.Partitions, nil); err != nil {
 			return nil, err
 		}
 	}
@@ -127,51 +127,51 @@ func (s *Stage) Topics(ctx context.Context, names ...string) ([]string, error) {
 }
 
 // Produce writes records, partitioned by key, and waits for the acknowledgements.
-func (s *Stage) Produce(ctx context.Context, records ...*kgo.Record) error {
-	return s.Client.ProduceSync(ctx, records...).FirstErr()
+func (env *Env) Produce(ctx context.Context, records ...*kgo.Record) error {
+	return env.Client.ProduceSync(ctx, records...).FirstErr()
 }
 
 // Member is one instance of a service. In production, each would be a separate process.
 type Member struct {
-	Name string
-	s    *Stage
-	wire *cluster.Wire
-	stop context.CancelFunc
-	owns chan struct{} // closed at the member's first takeover
-	done chan struct{}
-	err  error
+	Name     string
+	env      *Env
+	network  *cluster.Network
+	stop     context.CancelFunc
+	tookOver chan struct{} // closed at the member's first takeover
+	done     chan struct{}
+	err      error
 }
 
 // Start calls run in a new goroutine, with the options for a member of group that consumes input.
 // The run function must pass them to persistence.New and block until its context is canceled.
-func (s *Stage) Start(ctx context.Context, name, group, input string, run func(ctx context.Context, opts ...persistence.Option) error) *Member {
+func (env *Env) Start(ctx context.Context, name, group, input string, run func(ctx context.Context, opts ...persistence.Option) error) *Member {
 	ctx, stop := context.WithCancel(ctx)
-	m := &Member{Name: name, s: s, wire: cluster.NewWire(), stop: stop, owns: make(chan struct{}), done: make(chan struct{})}
-	s.Say("member %s joins", name)
-	owns := sync.OnceFunc(func() { close(m.owns) })
+	m := &Member{Name: name, env: env, network: cluster.NewNetwork(), stop: stop, tookOver: make(chan struct{}), done: make(chan struct{})}
+	env.Logf("member %s joins", name)
+	markTookOver := sync.OnceFunc(func() { close(m.tookOver) })
 	go func() {
 		defer close(m.done)
 		m.err = run(ctx,
-			persistence.Kafka(kgo.SeedBrokers(s.Brokers...), kgo.ConsumerGroup(group), kgo.ConsumeTopics(input), kgo.Dialer(m.wire.Dial),
-				kgo.SessionTimeout(s.Session), kgo.HeartbeatInterval(s.Session/6), kgo.FetchMaxWait(100*time.Millisecond),
+			persistence.Kafka(kgo.SeedBrokers(env.Brokers...), kgo.ConsumerGroup(group), kgo.ConsumeTopics(input), kgo.Dialer(m.network.Dial),
+				kgo.SessionTimeout(env.SessionTimeout), kgo.HeartbeatInterval(env.SessionTimeout/6), kgo.FetchMaxWait(100*time.Millisecond),
 				// During a rebalance, kfake may wait this long for a disconnected member.
-				kgo.RebalanceTimeout(2*s.Session)),
+				kgo.RebalanceTimeout(2*env.SessionTimeout)),
 			persistence.TransactionalIDPrefix(group),
 			persistence.WithTrace(persistence.Trace{TakenOver: func(i persistence.TakeoverInfo) {
-				s.Say("partition %d taken over by %s, resumed at offset %d", i.Partition, name, i.Resume)
-				owns()
+				env.Logf("partition %d taken over by %s, resumed at offset %d", i.Partition, name, i.Resume)
+				markTookOver()
 			}}),
 			persistence.CommitInterval(100*time.Millisecond),
-			persistence.Logger(s.Log.With("member", name)))
+			persistence.Logger(env.Log.With("member", name)))
 	}()
 	return m
 }
 
 // WaitForPartition waits until the member owns a partition, so that disconnecting it causes a
 // takeover.
-func (m *Member) Own(ctx context.Context) error {
+func (m *Member) WaitForPartition(ctx context.Context) error {
 	select {
-	case <-m.owns:
+	case <-m.tookOver:
 		return nil
 	case <-m.done:
 		return fmt.Errorf("member %s exited: %w", m.Name, m.err)
@@ -182,7 +182,7 @@ func (m *Member) Own(ctx context.Context) error {
 
 // Stop shuts the member down gracefully and returns its error.
 func (m *Member) Stop() error {
-	m.s.Say("member %s stops", m.Name)
+	m.env.Logf("member %s stops", m.Name)
 	m.stop()
 	<-m.done
 	if m.err != nil {
@@ -193,25 +193,25 @@ func (m *Member) Stop() error {
 
 // Disconnect simulates a crash. The member can no longer write, abort its transaction or leave the
 // group.
-func (m *Member) CutOff() {
-	m.wire.Cut()
-	m.s.Say("member %s is disconnected; its session expires within %v", m.Name, m.s.Session)
+func (m *Member) Disconnect() {
+	m.network.Disconnect()
+	m.env.Logf("member %s is disconnected; its session expires within %v", m.Name, m.env.SessionTimeout)
 }
 
 // StopDisconnected stops a disconnected member and ignores its error, which is expected.
-func (m *Member) Await() {
+func (m *Member) StopDisconnected() {
 	m.stop()
 	<-m.done
 }
 
 // WaitUntilProcessed waits until the group has committed all of input, including records that the
 // service itself emits to it. It fails if one of the given members exits.
-func (s *Stage) Settle(ctx context.Context, group, input string, members ...*Member) error {
-	look := time.NewTicker(20 * time.Millisecond)
-	defer look.Stop()
+func (env *Env) WaitUntilProcessed(ctx context.Context, group, input string, members ...*Member) error {
+	ticker := time.NewTicker(20 * time.Millisecond)
+	defer ticker.Stop()
 	for {
-		settled, err := s.settled(ctx, group, input)
-		if settled {
+		done, err := env.caughtUp(ctx, group, input)
+		if done {
 			return nil
 		}
 		for _, m := range members {
@@ -222,7 +222,7 @@ func (s *Stage) Settle(ctx context.Context, group, input string, members ...*Mem
 			}
 		}
 		select {
-		case <-look.C:
+		case <-ticker.C:
 		case <-ctx.Done():
 			if err != nil {
 				return fmt.Errorf("waiting until %s is processed: %w; last error: %v", input, context.Cause(ctx), err)
@@ -235,18 +235,18 @@ func (s *Stage) Settle(ctx context.Context, group, input string, members ...*Mem
 // caughtUp reports whether the group has no lag. It reads all committed offsets before any end
 // offset, so equal values prove that nothing was in flight in between. Comparing one partition at a
 // time would miss records emitted to a partition that was already checked.
-func (s *Stage) settled(ctx context.Context, group, input string) (bool, error) {
-	committed := make([]int64, s.Partitions)
+func (env *Env) caughtUp(ctx context.Context, group, input string) (bool, error) {
+	committed := make([]int64, env.Partitions)
 	for id := range committed {
-		at, err := s.Committed(ctx, group, input, int32(id))
+		offset, err := env.CommittedOffset(ctx, group, input, int32(id))
 		if err != nil {
 			return false, err
 		}
-		committed[id] = max(at, 0) // -1 means no committed offset
+		committed[id] = max(offset, 0) // -1 means no committed offset
 	}
-	for id, at := range committed {
-		end, err := s.End(ctx, input, int32(id))
-		if err != nil || end != at {
+	for id, offset := range committed {
+		end, err := env.EndOffset(ctx, input, int32(id))
+		if err != nil || end != offset {
 			return false, err
 		}
 	}
@@ -254,8 +254,8 @@ func (s *Stage) settled(ctx context.Context, group, input string) (bool, error) 
 }
 
 // lastStableOffset returns the end of a partition as a read_committed consumer sees it.
-func (s *Stage) stable(ctx context.Context, topic string, partition int32) (int64, error) {
-	ends, err := kadm.NewClient(s.Client).ListCommittedOffsets(ctx, topic)
+func (env *Env) lastStableOffset(ctx context.Context, topic string, partition int32) (int64, error) {
+	ends, err := kadm.NewClient(env.Client).ListCommittedOffsets(ctx, topic)
 	if err != nil {
 		return 0, err
 	}
@@ -264,9 +264,9 @@ func (s *Stage) stable(ctx context.Context, topic string, partition int32) (int6
 }
 
 // ReadCommitted returns a topic's committed records, ordered by partition and offset.
-func (s *Stage) Read(ctx context.Context, topic string) (all []*kgo.Record, err error) {
-	for id := range int32(s.Partitions) {
-		records, err := s.read(ctx, topic, id)
+func (env *Env) ReadCommitted(ctx context.Context, topic string) (all []*kgo.Record, err error) {
+	for id := range int32(env.Partitions) {
+		records, err := env.readPartition(ctx, topic, id)
 		if err != nil {
 			return nil, err
 		}
@@ -275,12 +275,12 @@ func (s *Stage) Read(ctx context.Context, topic string) (all []*kgo.Record, err 
 	return all, nil
 }
 
-func (s *Stage) read(ctx context.Context, topic string, partition int32) (all []*kgo.Record, err error) {
-	end, err := s.stable(ctx, topic, partition)
+func (env *Env) readPartition(ctx context.Context, topic string, partition int32) (all []*kgo.Record, err error) {
+	end, err := env.lastStableOffset(ctx, topic, partition)
 	if err != nil || end == 0 {
 		return nil, err
 	}
-	cl, err := kgo.NewClient(kgo.SeedBrokers(s.Brokers...), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords(), kgo.FetchMaxWait(50*time.Millisecond),
+	cl, err := kgo.NewClient(kgo.SeedBrokers(env.Brokers...), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords(), kgo.FetchMaxWait(50*time.Millisecond),
 		kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{topic: {partition: kgo.NewOffset().AtStart()}}))
 	if err != nil {
 		return nil, err
@@ -301,8 +301,8 @@ func (s *Stage) read(ctx context.Context, topic string, partition int32) (all []
 }
 
 // States returns the latest snapshot value of each key that has not been deleted.
-func (s *Stage) States(ctx context.Context, topic string) (map[string][]byte, error) {
-	records, err := s.Read(ctx, topic)
+func (env *Env) States(ctx context.Context, topic string) (map[string][]byte, error) {
+	records, err := env.ReadCommitted(ctx, topic)
 	states := make(map[string][]byte)
 	for _, r := range records {
 		if states[string(r.Key)] = r.Value; r.Value == nil {

@@ -1,4 +1,4 @@
-package stage
+package demo
 
 import (
 	"context"
@@ -31,23 +31,23 @@ func TestSettleSeesWhatIsWrittenWhileItLooks(t *testing.T) {
 	cl, err := kgo.NewClient(kgo.SeedBrokers(c.Brokers...), kgo.RecordPartitioner(kgo.ManualPartitioner()))
 	require.NoError(t, err)
 	defer cl.Close()
-	s := &Stage{Cluster: c, Client: cl, Partitions: partitions}
+	env := &Env{Cluster: c, Client: cl, Partitions: partitions}
 	adm := kadm.NewClient(cl)
-	commit := func(partition int32, at int64) {
+	commit := func(partition int32, offset int64) {
 		var o kadm.Offsets
-		o.AddOffset("in", partition, at, -1)
+		o.AddOffset("in", partition, offset, -1)
 		require.NoError(t, adm.CommitAllOffsets(ctx, "g", o))
 	}
 	produce := func(partition int32) {
-		require.NoError(t, s.Produce(ctx, &kgo.Record{Topic: "in", Partition: partition, Value: []byte("x")}))
+		require.NoError(t, env.Produce(ctx, &kgo.Record{Topic: "in", Partition: partition, Value: []byte("x")}))
 	}
 	produce(0)
 	commit(0, 1)
 	produce(1)
-	var looks atomic.Int32
+	var fetches atomic.Int32
 	fake.ControlKey(int16(kmsg.OffsetFetch), func(kmsg.Request) (kmsg.Response, error, bool) {
 		fake.KeepControl()
-		switch looks.Add(1) {
+		switch fetches.Add(1) {
 		case 2:
 			done := make(chan struct{})
 			go func() { defer close(done); produce(0); commit(1, 1) }()
@@ -57,5 +57,5 @@ func TestSettleSeesWhatIsWrittenWhileItLooks(t *testing.T) {
 		}
 		return nil, nil, false
 	})
-	require.ErrorIs(t, s.Settle(ctx, "g", "in"), context.Canceled, "partition 0 ends at 2, and 1 is committed")
+	require.ErrorIs(t, env.WaitUntilProcessed(ctx, "g", "in"), context.Canceled, "partition 0 ends at 2, and 1 is committed")
 }

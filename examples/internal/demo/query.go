@@ -1,4 +1,4 @@
-package stage
+package demo
 
 import (
 	"context"
@@ -17,21 +17,21 @@ import (
 
 // Serve starts an HTTP server on a free loopback port. It returns the server's mux, its base URL and
 // a function that stops it.
-func (s *Stage) Serve() (mux *http.ServeMux, address string, stop func()) {
+func (env *Env) Serve() (mux *http.ServeMux, address string, stop func()) {
 	mux = http.NewServeMux()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		panic(fmt.Errorf("listening on 127.0.0.1: %w", err))
 	}
 	server := &http.Server{Handler: mux}
-	over := make(chan error, 1)
-	go func() { over <- server.Serve(listener) }()
-	return mux, "http://" + listener.Addr().String(), func() { server.Close(); <-over }
+	done := make(chan error, 1)
+	go func() { done <- server.Serve(listener) }()
+	return mux, "http://" + listener.Addr().String(), func() { server.Close(); <-done }
 }
 
 // GetJSON decodes the response to a GET request into result. It retries status 503, which members
 // return during a rebalance or recovery.
-func (s *Stage) Ask(ctx context.Context, url string, into any) error {
+func (env *Env) GetJSON(ctx context.Context, url string, result any) error {
 	client := &http.Client{Transport: new(http.Transport)}
 	defer client.CloseIdleConnections()
 	for {
@@ -39,39 +39,39 @@ func (s *Stage) Ask(ctx context.Context, url string, into any) error {
 		if err != nil {
 			return err
 		}
-		answer, err := client.Do(request)
+		response, err := client.Do(request)
 		if err != nil {
 			return err
 		}
-		if answer.StatusCode != http.StatusServiceUnavailable {
-			err = json.NewDecoder(answer.Body).Decode(into)
-			return errors.Join(err, answer.Body.Close())
+		if response.StatusCode != http.StatusServiceUnavailable {
+			err = json.NewDecoder(response.Body).Decode(result)
+			return errors.Join(err, response.Body.Close())
 		}
-		answer.Body.Close()
+		response.Body.Close()
 		select {
 		case <-time.After(50 * time.Millisecond):
 		case <-ctx.Done():
-			return fmt.Errorf("%s: %s: %w", url, answer.Status, context.Cause(ctx))
+			return fmt.Errorf("%s: %s: %w", url, response.Status, context.Cause(ctx))
 		}
 	}
 }
 
 // WaitForUnique waits until a topic has at least n committed records whose "KEY VALUE" text ends in
 // suffix, and returns their number. It fails if any of them is duplicated.
-func (s *Stage) Once(ctx context.Context, topic string, n int, end string) (int, error) {
+func (env *Env) WaitForUnique(ctx context.Context, topic string, n int, suffix string) (int, error) {
 	for {
-		records, err := s.Read(ctx, topic)
+		records, err := env.ReadCommitted(ctx, topic)
 		if err != nil {
 			return 0, err
 		}
 		found := make(map[string]bool)
 		for _, r := range records {
-			is := string(r.Key) + " " + string(r.Value)
-			if found[is] {
-				return 0, fmt.Errorf("topic %s has a duplicate of record %q", topic, is)
+			text := string(r.Key) + " " + string(r.Value)
+			if found[text] {
+				return 0, fmt.Errorf("topic %s has a duplicate of record %q", topic, text)
 			}
-			if strings.HasSuffix(is, end) {
-				found[is] = true
+			if strings.HasSuffix(text, suffix) {
+				found[text] = true
 			}
 		}
 		if len(found) >= n {
@@ -86,26 +86,26 @@ func (s *Stage) Once(ctx context.Context, topic string, n int, end string) (int,
 }
 
 // CreateCompactedTopic creates a compacted topic and returns its unique name.
-func (s *Stage) Table(ctx context.Context, name string) (string, error) {
+func (env *Env) CreateCompactedTopic(ctx context.Context, name string) (string, error) {
 	compact := "compact"
-	name = s.Topic(name)
-	return name, s.CreateTopic(ctx, name, s.Partitions, map[string]*string{"cleanup.policy": &compact})
+	name = env.TopicName(name)
+	return name, env.CreateTopic(ctx, name, env.Partitions, map[string]*string{"cleanup.policy": &compact})
 }
 
 // StartView produces the seed records, starts a view of the table and waits until it is ready. The
 // caller must call stop.
-func View[S any](ctx context.Context, s *Stage, of flow.Table[S], first ...*kgo.Record) (v *flow.View[S], stop func(), err error) {
-	if err := s.Produce(ctx, first...); err != nil {
+func StartView[S any](ctx context.Context, env *Env, table flow.Table[S], seed ...*kgo.Record) (v *flow.View[S], stop func(), err error) {
+	if err := env.Produce(ctx, seed...); err != nil {
 		return nil, nil, err
 	}
-	of.Logger = s.Log
-	if v, err = flow.NewView(of); err != nil {
+	table.Logger = env.Log
+	if v, err = flow.NewView(table); err != nil {
 		return nil, nil, err
 	}
-	running, cancel := context.WithCancel(ctx)
-	over := make(chan error, 1)
-	go func() { over <- v.Run(running, kgo.SeedBrokers(s.Brokers...)) }()
-	stop = func() { cancel(); <-over }
+	runCtx, cancel := context.WithCancel(ctx)
+	done := make(chan error, 1)
+	go func() { done <- v.Run(runCtx, kgo.SeedBrokers(env.Brokers...)) }()
+	stop = func() { cancel(); <-done }
 	if err := v.Ready(ctx); err != nil {
 		stop()
 		return nil, nil, err

@@ -1,0 +1,57 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+)
+
+var errDisconnected = errors.New("simulated network failure")
+
+// Network tracks one member's connections so that an example can simulate a network failure. It is
+// safe for concurrent use.
+type Network struct {
+	mu           sync.Mutex
+	disconnected bool
+	conns        map[net.Conn]struct{}
+}
+
+// NewNetwork returns a connected Network.
+func NewNetwork() *Network { return &Network{conns: make(map[net.Conn]struct{})} }
+
+// Dial is a kgo.Dialer function that fails after Disconnect.
+func (n *Network) Dial(ctx context.Context, network, host string) (net.Conn, error) {
+	if n.Disconnected() {
+		return nil, errDisconnected
+	}
+	c, err := new(net.Dialer).DialContext(ctx, network, host)
+	if err != nil {
+		return nil, err
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.disconnected {
+		c.Close()
+		return nil, errDisconnected
+	}
+	n.conns[c] = struct{}{}
+	return c, nil
+}
+
+// Disconnected reports whether Disconnect was called.
+func (n *Network) Disconnected() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.disconnected
+}
+
+// Disconnect closes all connections and makes later dials fail.
+func (n *Network) Disconnect() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.disconnected = true
+	for c := range n.conns {
+		c.Close()
+	}
+}
