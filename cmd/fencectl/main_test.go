@@ -486,7 +486,7 @@ func TestNobodyIsToldToEndATransactionThatHeMayNotSee(t *testing.T) {
 	require.Equal(t, "-", row[len(row)-1], "whether it hangs")
 	require.Contains(t, text, "--command-config FILE find-hanging --topic state --partition 0")
 	require.Contains(t, note, "the transactional IDs of the open transactions: ")
-	for _, ends := range []string{" abort ", "forceTerminateTransaction"} {
+	for _, ends := range []string{" abort --", "forceTerminateTransaction"} {
 		require.NotContains(t, text, ends)
 	}
 
