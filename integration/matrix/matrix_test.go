@@ -43,7 +43,7 @@ func conclude() error {
 	all := results.All()
 	text, err := os.ReadFile(*page)
 	if err == nil {
-		err = os.WriteFile(*page, []byte(matrix.Page(string(text), all, handovers, time.Since(began))), 0o644)
+		err = os.WriteFile(*page, []byte(matrix.Page(string(text), all, handovers)), 0o644)
 	}
 	survived, fatal := 0, 0
 	for _, r := range all {

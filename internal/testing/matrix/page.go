@@ -5,14 +5,13 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 )
 
 // mark is where the generated part of the page begins.
 const mark = "<!-- make matrix writes what follows -->"
 
 // Page replaces the generated part of a page.
-func Page(page string, results []Result, handovers []Handover, _ time.Duration) string {
+func Page(page string, results []Result, handovers []Handover) string {
 	intro, _, _ := strings.Cut(page, mark)
 	var b strings.Builder
 	b.WriteString(intro + mark + "\n\n")

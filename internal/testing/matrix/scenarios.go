@@ -42,18 +42,18 @@ func Scenarios() []Scenario {
 		{Name: "a member joins", Tell: joins,
 			Doc: "A second member joins one that owns everything."},
 		{Name: "a member leaves", Tell: leaves,
-			Doc:   "One of two members ends in order.",
+			Doc:   "One of two members shuts down gracefully.",
 			Needs: func(c *Cluster, p Protocol) bool { return !(c.KeepsStatic && p.KIP848 && p.Static) }},
 		{Name: "SIGKILL", Tell: killed, Processes: true,
 			Doc: "One of two members is killed."},
 		{Name: "SIGSTOP and SIGCONT", Tell: paused, Processes: true,
-			Doc: "One of two members stands still with writes under way until the other has its partitions, and wakes."},
+			Doc: "One of two members is paused with writes in flight until the other owns its partitions, then resumes."},
 		{Name: "JoinGroup held up", Tell: heldUp(kmsg.JoinGroup), Needs: oneClassic,
-			Doc: "A member joins again so late that its session is over and another has its partitions."},
+			Doc: "A member joins again so late that its session expires and another member owns its partitions."},
 		{Name: "SyncGroup held up", Tell: heldUp(kmsg.SyncGroup), Needs: oneClassic,
-			Doc: "A member hears of its assignment so late that its session is over and another has its partitions."},
+			Doc: "A member receives its assignment so late that its session expires and another member owns its partitions."},
 		{Name: "heartbeat held up", Tell: heldUp(kmsg.Heartbeat), Needs: one,
-			Doc: "A member's heartbeat takes so long that its session is over and another has its partitions; it writes meanwhile."},
+			Doc: "A member's heartbeat takes so long that its session expires and another member owns its partitions; it writes meanwhile."},
 		{Name: "eager and back", Tell: eagerAndBack,
 			Doc:   "A member that can only be eager joins a cooperative group, and leaves.",
 			Needs: func(c *Cluster, p Protocol) bool { return oneClassic(c, p) && !p.Eager }},
@@ -72,19 +72,19 @@ func Scenarios() []Scenario {
 		{Name: "a long recovery", Tell: longRecovery,
 			Doc: "A member recovers for longer than its session and rebalance timeouts."},
 		{Name: "revoked with a full queue", Tell: revokedWithQueue,
-			Doc: "A member joins while another has a thousand writes for each partition to make."},
+			Doc: "A member joins while another has a thousand writes queued for each partition."},
 		{Name: "rebalance storm", Tell: storm,
 			Doc: "A third member joins and leaves every second."},
 		{Name: "lost requests and replies", Tell: lostReplies,
 			Doc: "Requests of the transaction protocol are lost, and replies to them, before and after a rebalance."},
 		{Name: "static restart", Tell: staticRestart, Needs: static,
-			Doc: "A static member ends in order and is back within its session timeout."},
+			Doc: "A static member shuts down gracefully and is back within its session timeout."},
 		{Name: "static crash", Tell: staticCrash, Needs: static, Processes: true,
 			Doc: "A static member is killed, and started again at once."},
 		{Name: "static twin", Tell: staticTwin, Needs: static,
 			Doc: "A static member is started a second time while its old process is alive."},
 		{Name: "another prefix", Tell: anotherPrefix, Processes: true,
-			Doc: "SIGSTOP and SIGCONT, and the member that takes over is of a deployment with another transactional id prefix."},
+			Doc: "SIGSTOP and SIGCONT, and the member that takes over belongs to a deployment with another transactional id prefix."},
 		{Name: "the group coordinator moves", Tell: groupCoordinatorMoves, Needs: several,
 			Doc: "The group gets another coordinator, twice."},
 		{Name: "the transaction coordinator moves", Tell: transactionCoordinatorMoves, Needs: several,
@@ -94,7 +94,7 @@ func Scenarios() []Scenario {
 		{Name: "a broker is killed", Tell: brokerKilled, Needs: several,
 			Doc: "One of three brokers is killed, and comes back."},
 		{Name: "the input grows", Tell: inputGrows,
-			Doc: "The input topic gets a partition more under a running member, and the snapshot topic later."},
+			Doc: "The input topic gets another partition under a running member, and the snapshot topic later."},
 		{Name: "offset reset forward", Tell: resetForward,
 			Doc: "An operator moves the group's offsets past events while it is down."},
 		{Name: "offset reset back", Tell: resetBack,
@@ -106,15 +106,15 @@ func Scenarios() []Scenario {
 		{Name: "retention behind transactions", Tell: retentionBehindTransactions, Needs: oneEmpty,
 			Doc: "The input is written in transactions. All of it is processed, and then deleted by retention while the service is down."},
 		{Name: "input recreated, offsets set", Tell: inputRecreatedAndSet,
-			Doc:   "The input topic is deleted and made anew, and a tool sets the group's offsets then.",
+			Doc:   "The input topic is deleted and recreated, and a tool sets the group's offsets then.",
 			Needs: func(c *Cluster, p Protocol) bool { return oneEmpty(c, p) && !c.Timeless }},
 		{Name: "snapshots recreated, offsets set", Tell: snapshotsRecreatedAndSet, Needs: oneEmpty,
-			Doc: "The snapshot topic is deleted and made anew, and a tool sets the group's offsets then."},
+			Doc: "The snapshot topic is deleted and recreated, and a tool sets the group's offsets then."},
 		{Name: "input recreated", Tell: inputRecreated,
-			Doc:   "The input topic is deleted and made anew under a running member.",
+			Doc:   "The input topic is deleted and recreated under a running member.",
 			Needs: func(c *Cluster, _ Protocol) bool { return !c.Timeless }},
 		{Name: "snapshots recreated", Tell: snapshotsRecreated,
-			Doc: "The snapshot topic is deleted and made anew under a running member."},
+			Doc: "The snapshot topic is deleted and recreated under a running member."},
 		{Name: "transactional id expired", Tell: idExpired, Needs: func(c *Cluster, _ Protocol) bool { return c.IDsExpire },
 			Doc: "Nothing happens until the broker has forgotten the transactional ids."},
 	}
@@ -584,7 +584,7 @@ func (s *Service) recreated(topic string, set bool) string {
 	s.Again(a).Owns(partitions)
 	feed()
 	s.Flows() // the group's offsets are still those from before, where there was nothing to delete
-	return "the member ends, and the next one is refused: " + why + "; then Rebuild"
+	return "the member exits, and the next one is refused: " + why + "; then Rebuild"
 }
 
 func idExpired(s *Service) string {
@@ -614,7 +614,7 @@ func idExpired(s *Service) string {
 	feed()
 	s.Flows()
 	if len(a.said(renewed)) == 0 {
-		return "went on with the same producers"
+		return "continued with the same producers"
 	}
 	return "producers renewed"
 }
