@@ -443,9 +443,9 @@ func (m *Module) outageLoop(ctx context.Context) {
 	})
 }
 
-// loseIfOutage ends the ownership if the group coordinator was unreachable after the given time.
+// loseIfOutage ends the ownership if the group coordinator is unreachable, or was after the given time.
 func (p *Partition) loseIfOutage(since time.Time) {
-	if p.m.group.OutageSince(since) {
+	if p.m.group.OutageSince(since) || p.m.group.Unreachable(p.ctx) {
 		p.lose()
 	}
 }

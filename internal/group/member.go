@@ -15,8 +15,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -84,6 +86,21 @@ func (m *Member) OutageSince(since time.Time) bool {
 	// the write counts too.
 	threshold := m.cfg.TxnTimeout * 3 / 4
 	return m.lastOutage.Load() >= since.UnixNano() || min(time.Since(since), m.conns.silence()) > threshold
+}
+
+// probeTimeout is how long Unreachable waits for the coordinator.
+const probeTimeout = 2 * time.Second
+
+// Unreachable reports whether the coordinator responds to neither a new request nor a heartbeat. It
+// detects an outage that is too recent for OutageSince, and blocks for up to probeTimeout.
+func (m *Member) Unreachable(ctx context.Context) bool {
+	start := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	probe := kmsg.NewPtrDescribeGroupsRequest()
+	probe.Groups = []string{m.cfg.User.Group}
+	_, err := probe.RequestWith(ctx, m.reader)
+	return err != nil && !errdefs.IsNonRetriable(err) && !m.RespondedSince(start)
 }
 
 // minSilence exceeds the longest KIP-848 heartbeat interval that brokers allow by default.

@@ -1,17 +1,12 @@
 package explore
 
 import (
-	"fmt"
-	"regexp"
-	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
-
-var writeTimeout = regexp.MustCompile("not (committed|settled) within")
 
 // outage makes all brokers unreachable for members and views, and checks that no member of the
 // group exits. It blocks until the members have had time to rejoin, and postpones the later steps.
@@ -32,12 +27,7 @@ func (s *tale) outage(step Step) {
 		return n.Disconnect()
 	})
 	s.inOutage.Store(true)
-	// A write that times out this early was stalled by another step while the coordinator was
-	// reachable, so the exit is not counted against the outage.
-	early := s.TransactionTimeout * 3 / 4
-	time.Sleep(early)
-	members = slices.DeleteFunc(members, func(l *life) bool { return writeTimeout.MatchString(fmt.Sprint(l.module.Health().Err)) })
-	time.Sleep(step.For - early)
+	time.Sleep(step.For)
 	s.inOutage.Store(false)
 	lift()
 	s.say("  the outage ends")
