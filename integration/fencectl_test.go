@@ -94,13 +94,13 @@ func TestFencectl(t *testing.T) {
 
 	text, _ := call(0, append([]string{"doctor", "--prefix", w.Prefix}, service...)...)
 	for _, s := range []string{"ok    cleanup.policy: compact", "ok    transaction.version: 2", "ok    transaction.max.timeout.ms", "the cluster has no authorizer",
-		"ok    prefix: 1 transactional ids of the service", "all 1 partitions can be read to their ends"} {
+		"ok    prefix: 1 transactional IDs of the service", "all 1 partitions can be read to their ends"} {
 		require.Contains(t, text, s)
 	}
 	_, note := call(0, append([]string{"lag"}, service...)...)
 	require.Empty(t, note)
 	_, note = call(0, "lag", "--group", w.Group+"-not", "--input", w.Input, "--snapshots", w.State)
-	require.Contains(t, note, "there is no group "+w.Group+"-not")
+	require.Contains(t, note, "group "+w.Group+"-not does not exist")
 	call(0, append([]string{"verify"}, service...)...)
 	text, _ = call(0, "keys", "--snapshots", w.State)
 	require.Len(t, strings.Split(strings.TrimSpace(text), "\n"), 3, "a head and two keys")
@@ -127,7 +127,7 @@ func TestFencectl(t *testing.T) {
 		{Key: "kafka_dlt-exception-message", Value: []byte("no good")}, {Key: "flow.key", Value: []byte("a")}, {Key: "flow.attempts", Value: []byte("1")}}}
 	require.NoError(t, w.Admin.ProduceSync(w.Ctx, letter).FirstErr())
 	_, why := call(1, "redrive", "--topic", dead)
-	require.Contains(t, why, "--now gives them the present time", "it is of 2024")
+	require.Contains(t, why, "pass --now to use the current time", "it is of 2024")
 	for _, replayed := range []string{"1 replayed", "0 replayed"} {
 		text, _ = call(0, "redrive", "--topic", dead, "--now")
 		require.Contains(t, text, replayed)

@@ -112,6 +112,6 @@ func TestAWriteWaitsForTheRightToATopic(t *testing.T) {
 	w.Eventually("the topic is closed again", closed)
 	err = o.Apply(w.Ctx, b)
 	require.ErrorIs(t, err, kerr.TopicAuthorizationFailed)
-	require.ErrorContains(t, err, "topic "+out+" may not be written to; allow")
+	require.ErrorContains(t, err, "not authorized to write to topic "+out)
 	require.False(t, errors.As(err, new(*persistence.RefusedError)))
 }

@@ -90,7 +90,7 @@ func TestATransactionIsCondemnedOnlyByWhoWouldSeeItAlive(t *testing.T) {
 		require.Equal(t, persistence.TransactionOpen, d.Condition)
 		require.False(t, d.Transactions[0].Hanging)
 		require.Empty(t, d.Transactions[0].TransactionalID)
-		require.Contains(t, d.Notes[0], "may not describe every transactional id")
+		require.Contains(t, d.Notes[0], "cannot describe every transactional ID")
 		require.Len(t, d.Commands, 2)
 		require.NotContains(t, run(d.Commands[0]), alive.ID, "nor does the tool see it")
 		require.Contains(t, run(d.Commands[1]), "StartOffset", id)

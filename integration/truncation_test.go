@@ -136,7 +136,7 @@ func TestATruncationIsNoticed(t *testing.T) {
 			require.Equal(t, left, d.LostFrom)
 			require.Greater(t, d.LeaderEpoch, d.TargetEpoch)
 			require.EqualValues(t, u.follower.ID(), d.Leader)
-			require.ErrorContains(t, err, fmt.Sprintf("offsets %d to %d are gone from the log: they were written under leader epoch %d at the latest, and broker %d leads with epoch %d",
+			require.ErrorContains(t, err, fmt.Sprintf("offsets %d to %d are gone from the log\nThey were written in leader epoch %d or earlier; broker %d is the leader in epoch %d",
 				left, target-1, d.TargetEpoch, d.Leader, d.LeaderEpoch))
 			require.Less(t, stalled.Stalled, 2*time.Minute, "at once and not at the deadline")
 		})

@@ -159,7 +159,7 @@ func TestAHandlerThatEndsItsGoroutineEndsRun(t *testing.T) {
 			runtime.Goexit()
 			return nil
 		}, nil)
-		require.EqualError(w, m.Wait(), "persistence: the handler of partition 0 of "+w.Input+" failed: it has called runtime.Goexit, as FailNow of a test does")
+		require.EqualError(w, m.Wait(), "persistence: the handler of partition 0 of "+w.Input+" failed: called runtime.Goexit, for example through t.FailNow")
 	})
 }
 

@@ -92,12 +92,12 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 		"the leader answers nothing": {
 			broken: func(w *kit.Env, c *kfake.Cluster) { silence(c, c.LeaderFor(w.State, 0), everyKey...) },
 			want:   persistence.LeaderUnreachable,
-			says:   "does not answer: ",
+			says:   "is not responding: ",
 		},
 		"the leader does not tell the log's bounds in time": {
 			broken: func(w *kit.Env, c *kfake.Cluster) { silence(c, c.LeaderFor(w.State, 0), kmsg.ListOffsets) },
 			want:   persistence.LeaderUnreachable,
-			says:   "does not answer: ",
+			says:   "is not responding: ",
 		},
 		"the partition has no leader": {
 			broken: leaderless,
@@ -114,7 +114,7 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 				c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.ListOffsets}, Err: kerr.TopicAuthorizationFailed, Count: -1})
 			},
 			want:  persistence.ConditionUnknown,
-			says:  "the log's bounds cannot be read",
+			says:  "cannot read the log's start and end offsets",
 			notes: []string{"the log's bounds: TOPIC_AUTHORIZATION_FAILED"},
 		},
 		"the client may not see the producers": {
@@ -123,7 +123,7 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 				c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.DescribeProducers}, Err: kerr.TopicAuthorizationFailed, Count: -1})
 			},
 			want:  persistence.TransactionOpen,
-			says:  "a transaction is open and holds the last stable offset at 1",
+			says:  "an open transaction holds the last stable offset at 1",
 			notes: []string{"the transactions open on the partition: TOPIC_AUTHORIZATION_FAILED"},
 			then: func(w *kit.Env, d persistence.Diagnosis) {
 				require.Empty(w, d.Transactions)
@@ -137,7 +137,7 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 			},
 			want:  persistence.TransactionOpen,
 			says:  "open since offset 1",
-			notes: []string{"the transactional ids of the open transactions: "},
+			notes: []string{"the transactional IDs of the open transactions: "},
 			then: func(w *kit.Env, d persistence.Diagnosis) {
 				require.False(w, d.Transactions[0].Hanging, "nobody has said that it does")
 				require.Empty(w, d.Transactions[0].TransactionalID)
@@ -161,14 +161,14 @@ func TestDiagnoseSaysWhatItCouldFindOut(t *testing.T) {
 			},
 			want:  persistence.TransactionOpen,
 			says:  "-holds",
-			notes: []string{"the state of transactional id ", "-holds: UNKNOWN_SERVER_ERROR"},
+			notes: []string{"the state of transactional ID ", "-holds: UNKNOWN_SERVER_ERROR"},
 			then:  notDescribed,
 		},
 		"no coordinator knows the transaction": {
 			open:   true,
 			broken: func(_ *kit.Env, c *kfake.Cluster) { forgetTransactions(c) },
 			want:   persistence.TransactionHanging,
-			says:   "No coordinator has it under way",
+			says:   "no coordinator is tracking it",
 			then: func(w *kit.Env, d persistence.Diagnosis) {
 				require.Contains(w, d.Commands[0], "abort --topic "+w.State+" --partition 0 --start-offset 1")
 			},
@@ -267,7 +267,7 @@ func TestDiagnoseFailsWhereNoBrokerAnswers(t *testing.T) {
 		}
 		began := time.Now()
 		_, err := persistence.Diagnose(w.Ctx, w.Admin, w.State)
-		require.ErrorContains(w, err, "diagnosing topic "+w.State+": no broker answers: ")
+		require.ErrorContains(w, err, "diagnosing topic "+w.State+": no broker is reachable: ")
 		require.Less(w, time.Since(began), 30*time.Second)
 	})
 }
@@ -322,5 +322,5 @@ func TestAnInspectionEndsAfterItsTime(t *testing.T) {
 
 func TestAnInspectionSaysWhatItNeeds(t *testing.T) {
 	_, err := persistence.Inspector{Group: "g", Input: "in"}.Inspect(t.Context())
-	require.EqualError(t, err, `persistence: Inspector: a Client, Group, Input and Snapshots are required, and no StallTimeout below 0; they are false, "g", "in", "" and 0s`)
+	require.EqualError(t, err, `persistence: Inspector: Client, Group, Input and Snapshots are required, and StallTimeout must not be negative; got Client set: false, Group "g", Input "in", Snapshots "", StallTimeout 0s`)
 }

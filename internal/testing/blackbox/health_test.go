@@ -34,7 +34,7 @@ func TestAMemberThatHearsNothingForASessionIsNotReady(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		require.NoError(w, m.Module.Health().Ready(), "the group waits for it")
 		time.Sleep(6 * time.Second)
-		require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group now")
+		require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group")
 		n.Mend()
 		w.Eventually("it is ready again", ready)
 	})
@@ -65,7 +65,7 @@ func TestHealthFollowsAPartitionFromTakeoverToServing(t *testing.T) {
 			return err
 		}, []kgo.Opt{n.Opt()})
 		join.Await()
-		require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group now")
+		require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group")
 		require.NoError(w, m.Module.Health().Alive())
 		join.Release()
 
@@ -249,7 +249,7 @@ func TestHealthIsReadableAsJSON(t *testing.T) {
 			require.NoError(w, json.Unmarshal(text, &got))
 		}
 		look()
-		require.Equal(w, "not a member of the group now", got.Missing)
+		require.Equal(w, "not a member of the group", got.Missing)
 		require.NotNil(w, got.Partitions)
 		w.Eventually("one partition serves, and one is refused", func() bool {
 			look()
@@ -315,7 +315,7 @@ func TestALogLineSaysThatMemoryRunsOut(t *testing.T) {
 		m.Own()
 		time.Sleep(time.Minute)
 		require.NoError(w, m.Stop())
-		require.Equal(w, 1, strings.Count(log.String(), "memory runs out"), log.String())
+		require.Equal(w, 1, strings.Count(log.String(), "memory use is above 85%"), log.String())
 		require.Contains(w, log.String(), "limit=1048576")
 	})
 }

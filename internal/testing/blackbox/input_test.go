@@ -182,7 +182,7 @@ func TestAPartitionThatTheConsumerGaveUpEndsRun(t *testing.T) {
 					When: func(r kmsg.Request) bool { return r.(*kmsg.OffsetFetchRequest).Groups[0].MemberID != nil }}) // kgo's own
 				err := w.Start(false).Wait()
 				require.ErrorIs(w, err, fault)
-				require.ErrorContains(w, err, "its committed offset was not told")
+				require.ErrorContains(w, err, "fetching the committed offset of partition")
 			})
 		})
 	}
@@ -267,7 +267,7 @@ func TestTheLogGivesOneAdviceAboutAnInputThatHasGrown(t *testing.T) {
 					return book.Has("partition refused", "partition=2 ") && book.Has("partition refused", fmt.Sprintf("partition=%d ", to-1))
 				})
 				require.Equal(w, stop, book.Has("stop the service"))
-				require.Equal(w, !stop, book.Has("the old partitions go on"))
+				require.Equal(w, !stop, book.Has("the new partitions are not processed"))
 			})
 		})
 	}

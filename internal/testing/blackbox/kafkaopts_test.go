@@ -72,8 +72,8 @@ func TestTheLeastVersionsAreAskedOfTheBrokers(t *testing.T) {
 			require.NoError(t, m.Stop())
 
 			err = w.StartKafka(false, []kgo.Opt{kgo.MinVersions(kversion.V4_1_0())}).Wait()
-			require.ErrorContains(t, err, "persistence: broker 0 speaks ")
-			require.ErrorContains(t, err, "kgo.MinVersions asks for ")
+			require.ErrorContains(t, err, "persistence: broker 0 supports ")
+			require.ErrorContains(t, err, "kgo.MinVersions requires ")
 		})
 	}
 }

@@ -42,7 +42,7 @@ func TestBrokersWithoutTheGenerationCheckAreRefused(t *testing.T) {
 				return
 			}
 			err := m.Wait()
-			require.ErrorContains(w, err, "version 3 is needed, which came with Apache Kafka 2.5")
+			require.ErrorContains(w, err, "version 3 is required, because coordinators before Apache Kafka 2.5")
 			require.Nil(w, cluster.GroupInfo(w.Group), "the group was joined")
 		})
 	}
@@ -51,7 +51,7 @@ func TestBrokersWithoutTheGenerationCheckAreRefused(t *testing.T) {
 func TestATransactionTimeoutThatBrokersRefuseIsRefusedBeforeJoining(t *testing.T) {
 	w, cluster := clusterWorld(t, 1, kfake.BrokerConfigs(map[string]string{"transaction.max.timeout.ms": "300000"}))
 	err := w.Start(false, persistence.TransactionTimeout(10*time.Minute)).Wait()
-	require.ErrorContains(t, err, "TransactionTimeout 10m0s: the brokers allow 5m0s at most")
+	require.ErrorContains(t, err, "TransactionTimeout 10m0s exceeds the brokers' transaction.max.timeout.ms of 5m0s")
 	require.Nil(t, cluster.GroupInfo(w.Group), "the group was joined")
 	require.NoError(t, w.Start(false, persistence.TransactionTimeout(5*time.Minute)).Own().Write(w.Ctx, value("1")))
 }
@@ -138,7 +138,7 @@ func TestSettingsThatMayNotBeReadAreAWarning(t *testing.T) {
 	book := w.LogRecorder()
 	m := w.Start(false, persistence.Logger(book.Logger()))
 	o := m.Own()
-	require.True(w, book.Has("level=WARN", "settings may not be read", "allow DescribeConfigs"))
+	require.True(w, book.Has("level=WARN", "not authorized to read the snapshot topic's configuration", "allow DescribeConfigs"))
 	w.Produce(0, "e")
 	require.NoError(w, o.Apply(w.Ctx, persistence.Batch{Snapshots: []persistence.Snapshot{{Key: []byte("k"), Value: []byte("1")}}, Through: o.Events(w, 1)[0]}))
 	require.EqualValues(w, 1, w.Committed(0).Offset)

@@ -266,7 +266,7 @@ func TestAnOwnerIsToldThatItsSnapshotsWereRecreated(t *testing.T) {
 		w.Recreate(w.State)
 		began := time.Now()
 		_, _, err := own.RecoverMap(w.Ctx)
-		require.ErrorContains(w, err, "created again")
+		require.ErrorContains(w, err, "recreated")
 		require.Less(w, time.Since(began), 10*time.Second)
 	})
 }
@@ -345,7 +345,7 @@ func TestRecoveryDoesNotWaitForTheInputForGood(t *testing.T) {
 		<-m.Done()
 		err := m.Wait()
 		require.ErrorIs(w, err, kerr.UnknownServerError)
-		require.ErrorContains(w, err, "where the input ends was not told within 10s (RecoveryStallTimeout)")
+		require.ErrorContains(w, err, "listing the input's end offset timed out after 10s (RecoveryStallTimeout)")
 		require.Equal(w, limit, took.Round(time.Second))
 	})
 }
@@ -755,7 +755,7 @@ func TestARecoveryReportsItsProgress(t *testing.T) {
 		require.EqualValues(w, 1, reports[1].Records)
 		require.Equal(w, 10*time.Second, reports[1].Took.Round(time.Second))
 		require.True(w, book.Has("level=INFO", "msg=recovering", "position=2", "target=3", "records_per_second=", "bytes_per_second=", "estimate="))
-		require.True(w, book.Has("level=INFO", `msg="recovery stands still"`, "position=2", "target=3", "for=10s", "fails_after=3m0s"))
+		require.True(w, book.Has("level=INFO", `msg="recovery stalled"`, "position=2", "target=3", "for=10s", "fails_after=3m0s"))
 		require.Equal(w, "1", o.State["open"])
 	})
 }

@@ -126,21 +126,21 @@ func TestOnlyAClientThatSeesEveryTransactionSaysThatOneHangs(t *testing.T) {
 			allow(w, kadm.NewACLs().TransactionalIDs("*"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 			allow(w, kadm.NewACLs().Topics("__transaction_state"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 		}},
-		"it may describe only its own": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.Env) {
+		"it may describe only its own": {want: persistence.TransactionOpen, note: "cannot describe every transactional ID", grant: func(w *kit.Env) {
 			allow(w, kadm.NewACLs().Clusters(), kadm.ACLPatternLiteral, kadm.OpDescribe)
 			allow(w, kadm.NewACLs().Topics("__transaction_state"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 		}},
-		"it may not describe one": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.Env) {
+		"it may not describe one": {want: persistence.TransactionOpen, note: "cannot describe every transactional ID", grant: func(w *kit.Env) {
 			everything(w)
 			deny(w, kadm.NewACLs().TransactionalIDs("secret"), kadm.ACLPatternLiteral, kadm.OpDescribe)
 		}},
-		"it may not describe those that begin with something": {want: persistence.TransactionOpen, note: "may not describe every transactional id", grant: func(w *kit.Env) {
+		"it may not describe those that begin with something": {want: persistence.TransactionOpen, note: "cannot describe every transactional ID", grant: func(w *kit.Env) {
 			everything(w)
 			deny(w, kadm.NewACLs().TransactionalIDs("secret-"), kadm.ACLPatternPrefixed, kadm.OpDescribe)
 		}},
 		"a share of the transactions has no coordinator": {want: persistence.TransactionOpen, note: "partition 1 of topic __transaction_state has no leader", grant: everything,
 			breaks: func(_ *kit.Env, c *kfake.Cluster) { coordinatorsAre(c, []int32{0}, []int32{-1}) }},
-		"a coordinator changes while they are asked": {want: persistence.TransactionOpen, note: "the coordinators have changed meanwhile", grant: everything,
+		"a coordinator changes while they are asked": {want: persistence.TransactionOpen, note: "the transaction coordinators changed during the lookup", grant: everything,
 			breaks: func(_ *kit.Env, c *kfake.Cluster) { coordinatorsAre(c, []int32{0, 0}, []int32{1, 2}) }},
 		"each coordinator stays": {want: persistence.TransactionHanging, grant: everything,
 			breaks: func(_ *kit.Env, c *kfake.Cluster) { coordinatorsAre(c, []int32{0}, []int32{1}) }},

@@ -89,7 +89,7 @@ func TestWorkBesidePollIsWatched(t *testing.T) {
 		time.Sleep(time.Minute) // virtual: as long as several reports would take
 		require.Empty(w, reports, "it is told once")
 		require.Empty(w, j.stuck)
-		require.False(w, book.Has("the handler goes on"))
+		require.False(w, book.Has("the handler is no longer stuck"))
 
 		third := j.begin("a tick")
 		j.end() // it goes on without the first
@@ -98,7 +98,7 @@ func TestWorkBesidePollIsWatched(t *testing.T) {
 		require.Error(w, m.Module.Health().Alive())
 		j.end()
 		w.Eventually("it is alive again", func() bool { return m.Module.Health().Alive() == nil })
-		w.Eventually("that is told", func() bool { return book.Has("the handler goes on") })
+		w.Eventually("that is told", func() bool { return book.Has("the handler is no longer stuck") })
 		require.Equal(w, "a tick", (<-reports).Doing)
 		require.Equal(w, third, <-j.stuck)
 		j.end()

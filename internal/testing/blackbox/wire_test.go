@@ -167,7 +167,7 @@ func TestWhatTheUsersCompressorMakesIsRecovered(t *testing.T) {
 	require.NoError(t, err)
 	codec := disguised{zstd, kgo.DefaultDecompressor()}
 	w, c := clusterWorld(t, 1)
-	require.ErrorContains(t, w.StartKafka(false, []kgo.Opt{kgo.WithCompressor(codec)}).Wait(), "kgo.WithDecompressor does not go with it")
+	require.ErrorContains(t, w.StartKafka(false, []kgo.Opt{kgo.WithCompressor(codec)}).Wait(), "set a matching kgo.WithDecompressor")
 	require.Nil(t, c.GroupInfo(w.Group), "the group was joined")
 
 	both := []kgo.Opt{kgo.WithCompressor(codec), kgo.WithDecompressor(codec)}

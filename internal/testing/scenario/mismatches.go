@@ -202,7 +202,7 @@ func setOffset(w *Env, e *persistence.MismatchError, _ []*kgo.Record) []persiste
 	return nil
 }
 
-const fromBackup = "stop all members, make the snapshot topic anew from a backup of its committed records, headers included, and delete the group's offsets"
+const fromBackup = "stop all members, recreate the snapshot topic from a backup of its committed records, headers included, and delete the group's offsets"
 
 func restore(w *Env, _ *persistence.MismatchError, backup []*kgo.Record) []persistence.Option {
 	w.Recreate(w.State)
@@ -216,7 +216,7 @@ func restore(w *Env, _ *persistence.MismatchError, backup []*kgo.Record) []persi
 	return nil
 }
 
-const withoutOrigin = "stop all members, copy the snapshots to a new snapshot topic, without the headers flow.sources and those that begin with persistence., and set the group's offsets to the first events that are not in them"
+const withoutOrigin = "stop all members, copy the snapshots to a new snapshot topic without the headers flow.sources and persistence.*, and set the group's offsets to the first events that are not in the snapshots"
 
 func forgetOrigin(next int64) func(*Env, *persistence.MismatchError, []*kgo.Record) []persistence.Option {
 	return func(w *Env, _ *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
@@ -294,7 +294,7 @@ func beginsLater(w *Env) {
 	w.SetOffset(0, 2)
 	_, err := w.fold()
 	require.ErrorIs(w, err, persistence.SnapshotsEmptied)
-	require.ErrorContains(w, err, "OnMismatch(SnapshotsEmptied, Accept) goes on at the group's offset with what is there, which is right for a service that has had no state")
+	require.ErrorContains(w, err, "OnMismatch(SnapshotsEmptied, Accept) continues at the group's offset with any remaining snapshots, which is correct for a service that has had no state")
 	got, err := w.fold(persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept))
 	require.ErrorIs(w, err, kit.ErrDone)
 	require.Equal(w, outcome{2, folded{"a": "2"}, "a2"}, got)

@@ -355,7 +355,7 @@ func transactionNeverEnds(w *Env) {
 	require.Equal(w, "Ongoing", held.State)
 	require.WithinDuration(w, time.Now(), held.Started, time.Minute)
 	require.Equal(w, held.Started.Add(held.Timeout), held.Expires())
-	require.Contains(w, stalled.Error(), fmt.Sprintf("transactional id %q, producer id %d, epoch %d, open since offset %d", f.ID, id, epoch, open))
+	require.Contains(w, stalled.Error(), fmt.Sprintf("transactional ID %q, producer ID %d, epoch %d, open since offset %d", f.ID, id, epoch, open))
 	require.Contains(w, stalled.Error(), "forceTerminateTransaction --transactionalId "+f.ID)
 	f.End(kgo.TryAbort)
 }
@@ -384,7 +384,7 @@ func recreatedInMidRecovery(w *Env) {
 	w.Recreate(w.State)
 	close(recreated)
 	require.Error(w, m.Wait())
-	require.ErrorContains(w, <-recovered, "deleted and created again")
+	require.ErrorContains(w, <-recovered, "deleted and recreated")
 }
 
 func recoveriesRebalanced() (all []Scenario) {
@@ -611,7 +611,7 @@ func recreatedBetweenRuns(w *Env) {
 	require.ErrorAs(w, err, &truncated)
 	require.Equal(w, end, truncated.VouchedEnd)
 	require.EqualValues(w, 1, truncated.End)
-	require.Contains(w, err.Error(), fmt.Sprintf("the snapshot log holds offsets 0 to 1, and the commit vouches for everything below %d", end))
+	require.Contains(w, err.Error(), fmt.Sprintf("the snapshot log holds offsets 0 to 1, and the last commit requires everything below %d", end))
 
 	m = w.Start(false, persistence.OnMismatch(persistence.SnapshotsTruncated, persistence.Accept))
 	o = m.Own()

@@ -107,8 +107,8 @@ func inputGrows(w *Env) {
 		return errors.Is(err, persistence.ErrPartitionMismatch)
 	})
 	_, err := m.Module.Partition(12)
-	require.ErrorContains(w, err, fmt.Sprintf("partition 12 of %s is not taken over: the input has 16 partitions and snapshot topic %s has 8", w.Input, w.State))
-	require.True(w, book.Has("level=WARN", "keys have moved to other partitions", "partitions=16", "snapshot_partitions=8"))
+	require.ErrorContains(w, err, fmt.Sprintf("taking over partition 12 of %s: the input has 16 partitions and snapshot topic %s has 8", w.Input, w.State))
+	require.True(w, book.Has("level=WARN", "partitions were added to the input topic", "partitions=16", "snapshot_partitions=8"))
 	w.Eventually("all new partitions are refused", func() bool {
 		for id := range int32(8) {
 			if _, err := m.Module.Partition(8 + id); !errors.Is(err, persistence.ErrPartitionMismatch) {

@@ -83,7 +83,7 @@ func twoServices(w *Env) {
 	}
 	err := kit.Await(w, results)
 	require.ErrorIs(w, err, persistence.ErrProducerConflict)
-	require.ErrorContains(w, err, "second service")
+	require.ErrorContains(w, err, "no other service")
 }
 
 // When another InitProducerID takes the epoch in mid-transaction, the producer
