@@ -97,9 +97,7 @@
 // whose key is missing or too large to write.
 //
 // To rebuild the state, reset the offsets and start the service once with
-//
-//	persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild)
-//
+// persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild).
 // The rebuild starts at the input's log start offset. State from older events is lost.
 //
 // # Timers, TTL and ticks

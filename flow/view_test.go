@@ -182,7 +182,7 @@ func TestAViewSaysWhatIsWrong(t *testing.T) {
 			is    error
 		}{
 			"no topic":       {flow.Table[int]{Topic: "nothing", Codec: flow.JSON[int](2)}, "UNKNOWN_TOPIC_OR_PARTITION", nil},
-			"not compacted":  {flow.Table[int]{Topic: "events", Codec: flow.JSON[int](2)}, "cleanup.policy=delete, where compact is needed", nil},
+			"not compacted":  {flow.Table[int]{Topic: "events", Codec: flow.JSON[int](2)}, "cleanup.policy=delete, so retention would delete idle keys", nil},
 			"an older codec": {flow.Table[int]{Topic: c.Snapshots(), Codec: flow.JSON[int](1)}, `key "a"`, flow.ErrNewerSnapshot},
 			"another codec":  {flow.Table[int]{Topic: c.Snapshots(), Codec: flow.Using("gob", 2, unused, neither)}, `key "a"`, flow.ErrOtherCodec},
 		} {
@@ -363,7 +363,7 @@ func TestAViewEndsWhereItsFunctionsEndTheGoroutine(t *testing.T) {
 				write("2")
 				<-ended
 				what, _, _ := strings.Cut(name, " ")
-				require.ErrorContains(t, v.Ready(context.Background()), what+`: key "ann": it has called runtime.Goexit`)
+				require.ErrorContains(t, v.Ready(context.Background()), what+`: key "ann": called runtime.Goexit`)
 			})
 		})
 	}

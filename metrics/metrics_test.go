@@ -152,7 +152,7 @@ func TestACollectorThatComesTooLateCannotBeRegistered(t *testing.T) {
 	over, cancel := context.WithCancel(context.Background())
 	cancel()
 	require.NoError(t, m.Run(over, func(context.Context, *persistence.Partition) error { return nil }))
-	require.ErrorContains(t, prometheus.NewRegistry().Register(metrics.New(m)), "call it before")
+	require.ErrorContains(t, prometheus.NewRegistry().Register(metrics.New(m)), "before Run")
 }
 
 // The page has each metric, as it is, and no other.
