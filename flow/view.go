@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/rows"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // Table configures a [View].
@@ -130,7 +131,7 @@ func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 			}
 		}}
 	followErr := make(chan error, 1)
-	go unlessExited(func() { followErr <- table.Follow(followCtx, kafka...) }, func() { followErr <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, errExited) })
+	go wait.UnlessExited(func() { followErr <- table.Follow(followCtx, kafka...) }, func() { followErr <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, wait.ErrExited) })
 	select {
 	case v.err = <-followErr:
 	case <-v.failureCtx.Done(): // do not wait for Follow: other calls of Changed may be blocked on a mutex that a panic left locked
@@ -313,7 +314,7 @@ func (v *View[S]) notify(c rowChange[S]) {
 // guard runs a user callback and converts a panic into an error. If the callback calls
 // runtime.Goexit, which ends the goroutine that reads the topic, guard fails the view.
 func (v *View[S]) guard(callback, key string, call func() error) (err error) {
-	unlessExited(func() { err = guard(call) }, func() { v.fail(callback, key, errExited) })
+	wait.UnlessExited(func() { err = guard(call) }, func() { v.fail(callback, key, wait.ErrExited) })
 	return err
 }
 
