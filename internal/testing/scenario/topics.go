@@ -76,7 +76,7 @@ func deletingSnapshots(w *Env) {
 		w.CreateTopic(state, 1, map[string]string{"cleanup.policy": policy})
 		err := w.Start(false, persistence.SnapshotTopic(state)).Wait()
 		require.ErrorContains(w, err, fmt.Sprintf("snapshot topic %s has cleanup.policy=%s", state, policy))
-		require.ErrorContains(w, err, "would be lost")
+		require.ErrorContains(w, err, "retention would delete the state of idle keys")
 		require.ErrorContains(w, err, fmt.Sprintf("kafka-configs.sh --bootstrap-server %s --alter --entity-type topics --entity-name %s --add-config cleanup.policy=compact", strings.Join(w.Brokers, ","), state))
 	}
 	w.neverJoined()
