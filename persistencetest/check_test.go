@@ -384,7 +384,7 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 				return counts[string(e.Key)], string(e.Key) != "k1" || n >= 16
 			})
 			return s
-		}, `key "k1" has the state`},
+		}, `key "k1" has state`},
 		"it is not deterministic": {"members come and go", func() Service {
 			var n atomic.Int64
 			return counter(func(f *flow.Spec[int]) {
