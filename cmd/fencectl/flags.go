@@ -218,7 +218,11 @@ func parse(c command, args []string) (*settings, error) {
 	hasBadFlag := false
 	for len(args) > 0 {
 		err := fs.Parse(args)
-		args = fs.Args()
+		if err != nil && fs.NArg() == len(args) { // package flag does not consume a malformed flag
+			args = args[1:]
+		} else {
+			args = fs.Args()
+		}
 		switch {
 		case errors.Is(err, flag.ErrHelp):
 			return nil, err

@@ -387,6 +387,8 @@ func TestFaultsOfTheCommandLineAreReportedTogether(t *testing.T) {
 		require.Contains(t, err.String(), s)
 	}
 	require.Empty(t, out.String())
+	require.Equal(t, exitUsage, run(context.Background(), []string{"lag", "---group"}, &out, &err))
+	require.Contains(t, err.String(), "bad flag syntax: ---group")
 	require.Equal(t, exitUsage, run(context.Background(), nil, &out, &err))
 	require.Equal(t, exitUsage, run(context.Background(), []string{"nothing"}, &out, &err))
 	require.Equal(t, exitUsage, run(context.Background(), []string{"help", "nothing"}, &out, &err))
