@@ -220,7 +220,7 @@ func TestConfigurationPageIsComplete(t *testing.T) {
 		}
 	}
 	for _, policy := range kafkaopts.Policies {
-		if policy.Treatment == kafkaopts.Refused || policy.Treatment == kafkaopts.Overridden {
+		if policy.Treatment == kafkaopts.Rejected || policy.Treatment == kafkaopts.Overridden {
 			settings = append(settings, "kgo."+policy.Name)
 		}
 	}

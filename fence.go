@@ -246,14 +246,14 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	}
 	cfg := commit.Config{
 		Topic: t.Topic(), Partition: t.id, SnapshotTopic: m.topics.Snapshot.Name, SnapshotID: facts.snapshotID, LogStart: facts.snapshots.Start,
-		MaxWrites: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
+		MaxRecords: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
 		Timeout: m.cfg.txnTimeout, FenceWait: commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()),
 		Linger: m.cfg.linger, Broker: t.broker(), Shared: m.shared, Queue: t.queue, Offsets: inputOffsets, Hooks: t.commitHooks(), Log: t.log,
 		Owner: newOwnerID(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Secondary: m.topics.All()[1:],
 		Inherited: t.lastCommit, Member: t.member, LogEnd: end, Rebuild: len(t.rebuildKeys) > 0, EndOwnership: t.onFenced,
 	}
 	if previous, hasState := format.ParseMetadata(t.lastCommit.Metadata); hasState && !plan.rebuild {
-		cfg.Former = previous.RemovedInputs(m.cfg.user.Topics)
+		cfg.FormerInputs = previous.RemovedInputs(m.cfg.user.Topics)
 	}
 	t.commit = commit.NewGroupCommit(cfg)
 	if cfg.Rebuild {

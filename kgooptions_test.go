@@ -115,7 +115,7 @@ func TestEveryOptionOfKgoIsTreatedAsItsAnswerSays(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				user := append([]kgo.Opt{kgo.SeedBrokers("broker.invalid:9092"), kgo.ConsumerGroup("orders"), kgo.ConsumeTopics("in")}, opts...)
 				m, err := New(SnapshotTopic("state"), TransactionalIDPrefix("orders"), Kafka(user...))
-				if o.Treatment == kafkaopts.Refused {
+				if o.Treatment == kafkaopts.Rejected {
 					name := o.Name
 					if strings.HasPrefix(name, "Share") {
 						name = "ShareGroup" // without which kgo takes none of them

@@ -173,7 +173,7 @@ func (m *Module) runOwnerships(p *Partition) {
 			p = m.takeoverFailed(p, err)
 			continue
 		}
-		wait.UnlessExited(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, wait.ErrExited) })
+		wait.OnGoexit(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, wait.ErrExited) })
 		if _, refused := errors.AsType[*handlerRefusal](err); !refused {
 			m.handlerReturned(p, err)
 		} else if p.releaseReason() == nil && m.refuse(p, err) {

@@ -135,7 +135,7 @@ type Input struct {
 func (p *Partition) Inputs() []Input {
 	all := make([]Input, len(p.inputs.All))
 	for i, in := range p.inputs.All {
-		all[i] = Input{in.Topic.Name, in.Resume().Offset}
+		all[i] = Input{in.Topic.Name, in.ResumePosition().Offset}
 	}
 	return all
 }
@@ -147,7 +147,7 @@ func (p *Partition) String() string { return p.inputs.Primary.String() }
 func (p *Partition) Logger() *slog.Logger { return p.log }
 
 // Resume returns the offset of the primary input at which this ownership started consuming.
-func (p *Partition) Resume() int64 { return p.inputs.Primary.Resume().Offset }
+func (p *Partition) Resume() int64 { return p.inputs.Primary.ResumePosition().Offset }
 
 // SetStreamTime declares the stream time of r's input once everything up to and including r is done:
 // normally the highest timestamp of those records. The time is stored, in milliseconds, by every

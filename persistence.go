@@ -507,7 +507,7 @@ func newProducers(cfg *config, set *topics.Set) *producer.Factory {
 	u := &cfg.user
 	return &producer.Factory{Prefix: cfg.prefix, MaxVersions: u.MaxVersions, TransactionVersion: wire.NewTransactionVersion(set.Reader), Fencer: wire.NewFencer(set.Reader), Clients: &producer.Clients{Config: producer.Config{
 		Options:               cfg.producerOptions,
-		Topics:                wire.NewTopics(set.Reader, u.MetadataMaxAge, u.Rack),
+		Topics:                wire.NewLeaderCache(set.Reader, u.MetadataMaxAge, u.Rack),
 		Guard:                 hanging.NewGuard(hanging.Finder{Client: set.Reader, Prefix: cfg.prefix}, u.Group, cfg.logger),
 		Snapshots:             func() wire.Topic { return set.Snapshot },
 		TransactionTimeout:    cfg.txnTimeout,

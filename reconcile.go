@@ -226,7 +226,7 @@ func (f *takeoverFacts) checks() []*inputCheck {
 			Start: f.snapshots.Start, End: f.snapshots.End, VouchedEnd: offsets.NoPosition, InputID: in.inputID, SnapshotsID: f.snapshotID,
 		}}
 		all = append(all, c)
-		stored := summary.OfInput(i, in.input)
+		stored := summary.Input(i, in.input)
 		c.Committable, c.Source, c.SourceID, c.streamTime = stored.Committable, stored.Source, stored.ID, stored.StreamTime
 		c.meta, c.byLibrary = format.ParseMetadata(in.committed.Metadata)
 		c.recordedID = c.meta.Input

@@ -402,7 +402,7 @@ func TestFurtherInputsAgree(t *testing.T) {
 		found          []Mismatch // of profiles
 		resume         []offsets.Position
 	}{
-		"all is well":                     {first: first("profiles"), further: wire.Commit{Offset: 8, Epoch: 1, Metadata: format.OfFurther("orders", "there")}, resume: []offsets.Position{{Offset: 40, Epoch: 7}, {Offset: 8, Epoch: 1}}},
+		"all is well":                     {first: first("profiles"), further: wire.Commit{Offset: 8, Epoch: 1, Metadata: format.SecondaryMetadata("orders", "there")}, resume: []offsets.Position{{Offset: 40, Epoch: 7}, {Offset: 8, Epoch: 1}}},
 		"it is new":                       {first: first(), further: none, resume: []offsets.Position{{Offset: 40, Epoch: 7}, {Offset: -1, Epoch: -1}}},
 		"it is new, beside another one":   {first: first("other"), further: none, resume: []offsets.Position{{Offset: 40, Epoch: 7}, {Offset: -1, Epoch: -1}}},
 		"it is new, and begins somewhere": {first: first(), further: tool, resume: []offsets.Position{{Offset: 40, Epoch: 7}, {Offset: 5, Epoch: -1}}},
@@ -413,12 +413,12 @@ func TestFurtherInputsAgree(t *testing.T) {
 			choices: map[Mismatch]Choice{OffsetAhead: Accept}, found: []Mismatch{OffsetAhead}, resume: []offsets.Position{{Offset: 40, Epoch: 7}, {Offset: 11, Epoch: -1}}},
 		"a tool has set it back": {first: first("profiles"), further: tool, scanned: seen(map[string]int64{"profiles": 9}),
 			found: []Mismatch{OffsetBehind}, resume: []offsets.Position{{Offset: 40, Epoch: 7}, {Offset: 5, Epoch: -1}}},
-		"it was made anew": {first: first("profiles"), further: wire.Commit{Offset: 8, Epoch: 1, Metadata: format.OfFurther("orders", "gone")},
+		"it was made anew": {first: first("profiles"), further: wire.Commit{Offset: 8, Epoch: 1, Metadata: format.SecondaryMetadata("orders", "gone")},
 			choices: map[Mismatch]Choice{InputRecreated: Rebuild}, found: []Mismatch{InputRecreated}, resume: []offsets.Position{{Offset: 10, Epoch: -1}, {Offset: 2, Epoch: -1}}},
 		"it was made anew, and its offsets went with it": {first: knew("gone"), further: none,
 			choices: map[Mismatch]Choice{InputRecreated: Rebuild}, found: []Mismatch{InputRecreated}, resume: []offsets.Position{{Offset: 10, Epoch: -1}, {Offset: 2, Epoch: -1}}},
 		"it is the same, and its offsets are gone": {first: knew("there"), further: none, scan: true},
-		"its log ends early": {first: first("profiles"), further: wire.Commit{Offset: 80, Epoch: 1, Metadata: format.OfFurther("orders", "there")},
+		"its log ends early": {first: first("profiles"), further: wire.Commit{Offset: 80, Epoch: 1, Metadata: format.SecondaryMetadata("orders", "there")},
 			choices: map[Mismatch]Choice{OffsetAboveInput: Rebuild}, found: []Mismatch{OffsetAboveInput}, resume: []offsets.Position{{Offset: 10, Epoch: -1}, {Offset: 2, Epoch: -1}}},
 		"the group has lost all offsets": {first: none, further: none, scanned: seen(map[string]int64{"profiles": 9}),
 			found: []Mismatch{OffsetMissing}, resume: []offsets.Position{{Offset: 30, Epoch: -1}, {Offset: 9, Epoch: -1}}},

@@ -230,7 +230,7 @@ func (p *Partition) checkRecovered(ctx context.Context, summary *restore.Summary
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("all snapshots were read, but listing the input's end offset timed out after %v (RecoveryStallTimeout)", timeout))
 	defer cancel()
 	for i, in := range p.inputs.All {
-		stored := summary.OfInput(i, in.Topic.Name)
+		stored := summary.Input(i, in.Topic.Name)
 		in.Offsets.StreamTime.Raise(0, stored.StreamTime)
 		if !isSourceAbove(stored.Source, in.End) {
 			continue
@@ -248,7 +248,7 @@ func (p *Partition) checkRecovered(ctx context.Context, summary *restore.Summary
 		}
 		e := &MismatchError{SourceAboveInput, Agreement{Topic: in.Topic.Name, SnapshotTopic: p.m.topics.Snapshot.Name, Partition: p.id,
 			InputStart: log.Start, InputEnd: log.End, Source: stored.Source,
-			Committed: in.Resume().Offset, Start: offsets.NoPosition, End: offsets.NoPosition, VouchedEnd: offsets.NoPosition, Committable: offsets.NoPosition}}
+			Committed: in.ResumePosition().Offset, Start: offsets.NoPosition, End: offsets.NoPosition, VouchedEnd: offsets.NoPosition, Committable: offsets.NoPosition}}
 		c := p.m.cfg.choice(SourceAboveInput)
 		if p.reportMismatch(e, c); c == Fail {
 			return e

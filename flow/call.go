@@ -92,7 +92,7 @@ func (w *worker[S]) runUnlocked(c *call[S], code func()) {
 		}
 		w.exec.end(c)
 	}()
-	wait.UnlessExited(code, func() { c.attempts, c.err = 1, wait.ErrExited })
+	wait.OnGoexit(code, func() { c.attempts, c.err = 1, wait.ErrExited })
 }
 
 // callWithRetries runs user code, retries it as the policy allows, and stores the outcome in c. If

@@ -210,10 +210,10 @@ var ErrNewerSnapshot = errors.New("snapshot has a newer schema version than this
 // refused, as with [persistence.RefusePartition], and left unchanged.
 var ErrOtherCodec = errors.New("snapshot was written by a different codec")
 
-// refusal converts a recovery error into the error that the partition handler returns. If the
+// classifyRecoveryError converts a recovery error into the error that the partition handler returns. If the
 // snapshots need a different codec or release, only that partition is refused and the others keep
 // running.
-func refusal(err error) error {
+func classifyRecoveryError(err error) error {
 	if errors.Is(err, persistence.ErrStateless) {
 		return fmt.Errorf("flow: %w: a flow needs persistence.SnapshotTopic; without state, use Transform", err)
 	}

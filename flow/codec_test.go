@@ -215,12 +215,12 @@ func TestRefusedTags(t *testing.T) {
 
 func TestOnlyWhatAnotherReleaseReadsIsLeftToIt(t *testing.T) {
 	for _, err := range []error{ErrNewerSnapshot, ErrOtherCodec} {
-		refused := refusal(fmt.Errorf("recovering: %w", err))
+		refused := classifyRecoveryError(fmt.Errorf("recovering: %w", err))
 		require.ErrorIs(t, refused, err)
 		require.ErrorContains(t, refused, "refused by the handler")
 	}
 	other := errors.New("no network")
-	require.Equal(t, other, refusal(other))
+	require.Equal(t, other, classifyRecoveryError(other))
 }
 
 // A tag is taken only as it is written, and for a version that can be decoded.

@@ -62,7 +62,7 @@ func (d *driver[S]) collect(want selection, last position) *transaction[S] {
 	var collecting sync.WaitGroup
 	for i, w := range d.workers {
 		collecting.Go(func() {
-			wait.UnlessExited(func() { batches[i] = w.collect(want) }, func() { batches[i].err = fmt.Errorf("flow: encoding state: %w", wait.ErrExited) })
+			wait.OnGoexit(func() { batches[i] = w.collect(want) }, func() { batches[i].err = fmt.Errorf("flow: encoding state: %w", wait.ErrExited) })
 		})
 	}
 	collecting.Wait()

@@ -10,21 +10,21 @@ import (
 // distributed traces continue through a flow. A record only has a Context if a kgo hook, such as
 // kotel, sets one.
 
-// mostTraced limits the event contexts that one key's pending change keeps for tracing. It is
+// maxTracedEvents limits the event contexts that one key's pending change keeps for tracing. It is
 // OpenTelemetry's default limit on links per span.
-const mostTraced = 128
+const maxTracedEvents = 128
 
-// within returns the context for a user callback: ctx plus the values of the event's context, which
+// withEventValues returns the context for a user callback: ctx plus the values of the event's context, which
 // may be nil.
-func within(ctx, event context.Context) context.Context {
+func withEventValues(ctx, event context.Context) context.Context {
 	if event == nil {
 		return ctx
 	}
 	return eventContext{ctx, event}
 }
 
-// trace sets the event's context on each output that has no Context of its own.
-func trace(outputs []*kgo.Record, event context.Context) {
+// propagateContext sets the event's context on each output that has no Context of its own.
+func propagateContext(outputs []*kgo.Record, event context.Context) {
 	if event == nil {
 		return
 	}

@@ -70,9 +70,9 @@ func TestATraceGoesThrough(t *testing.T) {
 	}})
 	require.NoError(t, err)
 	for name, run := range map[string]func(persistence.Option) persistencetest.Run{
-		"flow": func(o persistence.Option) persistencetest.Run { return over(accounts.Run, o) },
+		"flow": func(o persistence.Option) persistencetest.Run { return runOnModule(accounts.Run, o) },
 		"transform": func(o persistence.Option) persistencetest.Run {
-			return over(transform.Run, o, persistence.SnapshotTopic(""), persistence.Stateless())
+			return runOnModule(transform.Run, o, persistence.SnapshotTopic(""), persistence.Stateless())
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

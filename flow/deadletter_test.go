@@ -359,7 +359,7 @@ func TestARetryHoldsUpNoOtherPartition(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		return over(tr.Run, persistence.SnapshotTopic(""), persistence.Stateless())(ctx, opts...)
+		return runOnModule(tr.Run, persistence.SnapshotTopic(""), persistence.Stateless())(ctx, opts...)
 	}
 	for name, run := range map[string]persistencetest.Run{"flow": service(spec), "transform": transform} {
 		t.Run(name, func(t *testing.T) {

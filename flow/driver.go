@@ -71,11 +71,11 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	d := f.newDriver(p)
 	restorer := restorer[S]{spec: spec, sequencer: d.sequencer, workers: d.workers}
 	if err := restorer.run(ctx, p); err != nil {
-		return refusal(err)
+		return classifyRecoveryError(err)
 	}
 	d.dispatcher.setStreamTime(restorer.streamTime(p))
 	work, cancel := context.WithCancel(ctx)
-	defer f.figures.addPartition(d.workers.addStats)()
+	defer f.statsRegistry.addPartition(d.workers.addStats)()
 	defer d.supervisor.running.Wait()
 	defer f.serving.serve(d)() // stop queries before waiting, because a fold may never return
 	defer func() {
@@ -104,7 +104,7 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 // with an error that names the callback.
 func (d *driver[S]) spawn(callback string, do func()) {
 	d.supervisor.running.Go(func() {
-		wait.UnlessExited(do, func() {
+		wait.OnGoexit(do, func() {
 			d.supervisor.fail(fmt.Errorf("flow: partition %d of %s: %s: %w", d.p.ID(), d.p.Topic(), callback, wait.ErrExited))
 		})
 	})

@@ -451,7 +451,7 @@ func TestVersions(t *testing.T) {
 		before := len(c.Read(c.Snapshots()))
 		refused := func(run func(context.Context, *persistence.Module) error, why error, text string) {
 			var module atomic.Pointer[persistence.Module]
-			r := c.Start(over(func(ctx context.Context, m *persistence.Module) error {
+			r := c.Start(runOnModule(func(ctx context.Context, m *persistence.Module) error {
 				module.Store(m)
 				return run(ctx, m)
 			}))

@@ -47,8 +47,8 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 				event = cloneRecord(event)
 			}
 			eventCtx := event.Context // read first, because the fold may modify the event
-			err := w.spec.foldOf(w.sequencer.inputs[t.source.input].Topic)(within(ctx, eventCtx), k, event)
-			trace(k.outputs, eventCtx)
+			err := w.spec.foldOf(w.sequencer.inputs[t.source.input].Topic)(withEventValues(ctx, eventCtx), k, event)
+			propagateContext(k.outputs, eventCtx)
 			return err
 		})
 	})
@@ -227,7 +227,7 @@ func (w *worker[S]) bufferResult(c *call[S], at position, outputs []*kgo.Record)
 	if len(outputs) > 0 {
 		ch.outputs = append(ch.outputs, outputs...)
 		w.buffer.addBytes(ch, footprint(outputs))
-	} else if c.task != nil && c.task.event.Context != nil && len(ch.traceContexts) < mostTraced {
+	} else if c.task != nil && c.task.event.Context != nil && len(ch.traceContexts) < maxTracedEvents {
 		ch.traceContexts = append(ch.traceContexts, c.task.event.Context)
 	}
 	_, isolated := w.rejections.isolated[c.key]

@@ -184,7 +184,7 @@ func TestAPartitionThatOneInputLacksIsRefused(t *testing.T) {
 		var module atomic.Pointer[persistence.Module]
 		f, err := flow.New(countingInputs())
 		require.NoError(t, err)
-		m := c.Start(over(func(ctx context.Context, m *persistence.Module) error {
+		m := c.Start(runOnModule(func(ctx context.Context, m *persistence.Module) error {
 			module.Store(m)
 			return f.Run(ctx, m)
 		}, persistence.Kafka(kgo.ConsumeTopics(c.Input(), "profiles"), kgo.MetadataMaxAge(time.Second), kgo.MetadataMinAge(100*time.Millisecond))))
@@ -357,7 +357,7 @@ func TestKeysThatWereDeletedBeforeAnInputWentAreForgotten(t *testing.T) {
 
 		f, err := flow.New(spec)
 		require.NoError(t, err)
-		m = c.Start(over(f.Run, persistence.Kafka(kgo.ConsumeTopics(c.Input()))))
+		m = c.Start(runOnModule(f.Run, persistence.Kafka(kgo.ConsumeTopics(c.Input()))))
 		c.Produce(keyed("b", "delete"))
 		c.Eventually("only one key is left", func() bool { return c.Committed(0) == 3 && f.Stats().Keys == 1 })
 		require.NoError(t, m.Stop())
@@ -482,7 +482,7 @@ func TestOffsetsOfSeveralInputsAreFoundInTheSnapshots(t *testing.T) {
 		f, err := flow.New(countingInputs())
 		require.NoError(t, err)
 		begun := make(chan []persistence.Input, 1)
-		m = c.Start(over(func(ctx context.Context, m *persistence.Module) error {
+		m = c.Start(runOnModule(func(ctx context.Context, m *persistence.Module) error {
 			return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
 				if p.ID() == 0 {
 					begun <- p.Inputs()

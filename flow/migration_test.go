@@ -30,7 +30,7 @@ func newLegacyProgram(t *testing.T, c *persistencetest.Cluster) *legacyProgram {
 	var err error
 	o.client, err = kgo.NewClient(c.Kafka()...)
 	require.NoError(t, err)
-	require.NoError(t, c.Start(over(func(_ context.Context, m *persistence.Module) error {
+	require.NoError(t, c.Start(runOnModule(func(_ context.Context, m *persistence.Module) error {
 		o.group = m.Client().OptValue(kgo.ConsumerGroup).(string)
 		return nil
 	})).Wait())

@@ -67,7 +67,7 @@ func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 // another one may have an older state of the key.
 func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persistence.Placement, drivers []*driver[S]) (Answer[S], error) {
 	none := Answer[S]{Key: key, Partition: -1, Offset: -1}
-	if !f.ownKey {
+	if !f.customKey {
 		none.Partition = placement.PartitionOf([]byte(key))
 	}
 	if assumed := none.Partition; assumed >= 0 {
@@ -85,7 +85,7 @@ func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persis
 	switch {
 	case got.There || err != nil:
 		return got, err
-	case f.ownKey:
+	case f.customKey:
 		return none, ErrElsewhere
 	case len(searched) == placement.Partitions():
 		return none, nil

@@ -48,7 +48,7 @@ func TestAnAnswerIsWhatIsCommitted(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {
 				f := counting(t, spec, 20*time.Millisecond)
-				m := c.Start(over(f.Run))
+				m := c.Start(runOnModule(f.Run))
 				for i := range 300 {
 					c.Produce(keyed("k"+strconv.Itoa(i%3), "1"))
 				}
@@ -112,7 +112,7 @@ func TestAllStatesAreThereSoonWhileTheyChange(t *testing.T) {
 			Fold:  func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error { return change(k) },
 			Timer: func(_ context.Context, k *flow.Key[int], _ string) error { return change(k) }})
 		require.NoError(t, err)
-		m := c.Start(over(f.Run, persistence.Kafka(kgo.WithHooks(slowEndTxn(30*time.Millisecond)))))
+		m := c.Start(runOnModule(f.Run, persistence.Kafka(kgo.WithHooks(slowEndTxn(30*time.Millisecond)))))
 		for i := range 300 {
 			c.Produce(keyed(fmt.Sprint("k", i), "1"))
 		}
@@ -147,7 +147,7 @@ func TestAFlowThatHasEndedAnswersNoMore(t *testing.T) {
 			return nil
 		}})
 		require.NoError(t, err)
-		m := c.Start(over(f.Run))
+		m := c.Start(runOnModule(f.Run))
 		c.Produce(keyed("a", "1"))
 		c.Settle(m)
 		_, err = f.Get(context.Background(), "a")
@@ -175,7 +175,7 @@ func TestAnAnswerComesAfterATickThatWasRefused(t *testing.T) {
 			}
 			return nil
 		}}, 0)
-		m := c.Start(over(f.Run))
+		m := c.Start(runOnModule(f.Run))
 		c.Produce(keyed("a", "1"))
 		c.Settle(m)
 		c.Eventually("it has been tried again", func() bool { return ticks.Load() == 2 })
@@ -266,7 +266,7 @@ func TestAKeyIsFoundInAnyModule(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		others, produce := secondModule(t, c)
 		f := counting(t, flow.Spec[int]{}, 0)
-		first, second := c.Start(over(f.Run)), c.Start(over(f.Run, others...))
+		first, second := c.Start(runOnModule(f.Run)), c.Start(runOnModule(f.Run, others...))
 		produce(keyed("k", "1"))
 		c.Eventually("both serve, and the key is folded", func() bool {
 			states, partitions, err := f.Page(context.Background(), "", 1)
@@ -290,7 +290,7 @@ func TestAPageHasAKeysStateInEachModule(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		others, produce := secondModule(t, c)
 		f := counting(t, flow.Spec[int]{}, 0)
-		first, second := c.Start(over(f.Run)), c.Start(over(f.Run, others...))
+		first, second := c.Start(runOnModule(f.Run)), c.Start(runOnModule(f.Run, others...))
 		c.Produce(keyed("k", "1"))
 		produce(keyed("k", "1"), keyed("k", "1"), keyed("l", "1"))
 		page := func(after string) (counts []int) {
@@ -313,11 +313,11 @@ func TestAPageHasAKeysStateInEachModule(t *testing.T) {
 func TestAKeyThatIsNowhereIsNotElsewhereAfterACrash(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		f := counting(t, flow.Spec[int]{}, 0)
-		m := c.Start(over(f.Run))
+		m := c.Start(runOnModule(f.Run))
 		c.Produce(keyed("a", "1"))
 		c.Settle(m)
 		m.Crash()
-		m = c.Start(over(f.Run))
+		m = c.Start(runOnModule(f.Run))
 		c.Produce(keyed("a", "1"))
 		c.Settle(m)
 		c.Eventually("the one before is given up", func() bool {
@@ -338,7 +338,7 @@ func TestAKeyThatIsNotHereMayBeInAnotherModuleElsewhere(t *testing.T) {
 		one, two := counting(t, flow.Spec[int]{}, 0), counting(t, flow.Spec[int]{}, 0)
 		start := func(f *flow.Flow[int], more ...persistence.Option) *persistencetest.Member {
 			var module atomic.Pointer[persistence.Module]
-			member := c.Start(over(func(ctx context.Context, m *persistence.Module) error {
+			member := c.Start(runOnModule(func(ctx context.Context, m *persistence.Module) error {
 				module.Store(m)
 				return f.Run(ctx, m)
 			}, more...))

@@ -6,8 +6,8 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// servers is the registry of the partitions for which a flow answers queries in this process.
-type servers[S any] struct {
+// queryRegistry is the registry of the partitions for which a flow answers queries in this process.
+type queryRegistry[S any] struct {
 	mu      sync.Mutex
 	live    map[*driver[S]]bool
 	running map[string]int // number of modules in Flow.Run, by consumer group
@@ -15,7 +15,7 @@ type servers[S any] struct {
 }
 
 // addGroup registers a running module of a consumer group until remove is called.
-func (s *servers[S]) addGroup(name string) (remove func()) {
+func (s *queryRegistry[S]) addGroup(name string) (remove func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.running == nil {
@@ -36,13 +36,13 @@ func (s *servers[S]) addGroup(name string) (remove func()) {
 }
 
 // peakGroups returns the number of consumer groups that may each have a state for a key.
-func (s *servers[S]) peakGroups() int {
+func (s *queryRegistry[S]) peakGroups() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.peak
 }
 
-func (s *servers[S]) all() (all []*driver[S]) {
+func (s *queryRegistry[S]) all() (all []*driver[S]) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for d := range s.live {
@@ -52,7 +52,7 @@ func (s *servers[S]) all() (all []*driver[S]) {
 }
 
 // byModule groups the partitions by their module's Placement.
-func (s *servers[S]) byModule() map[*persistence.Placement][]*driver[S] {
+func (s *queryRegistry[S]) byModule() map[*persistence.Placement][]*driver[S] {
 	modules := make(map[*persistence.Placement][]*driver[S])
 	for _, d := range s.all() {
 		modules[d.p.Placement()] = append(modules[d.p.Placement()], d)
@@ -62,7 +62,7 @@ func (s *servers[S]) byModule() map[*persistence.Placement][]*driver[S] {
 
 // serve makes a recovered partition available to queries until remove is called. Call it before the
 // workers start.
-func (s *servers[S]) serve(d *driver[S]) (remove func()) {
+func (s *queryRegistry[S]) serve(d *driver[S]) (remove func()) {
 	d.checkPlacement()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -82,7 +82,7 @@ func (s *servers[S]) serve(d *driver[S]) (remove func()) {
 
 // checkPlacement reports the recovered keys as evidence about the partitioner. The workers must not run yet.
 func (d *driver[S]) checkPlacement() {
-	if d.f.ownKey {
+	if d.f.customKey {
 		d.p.Placement().IgnoreRecordKeys()
 		return
 	}

@@ -129,9 +129,9 @@ const (
 type Flow[S any] struct {
 	spec  Spec[S]
 	slots slots // semaphore that limits concurrent folds to Spec.Workers
-	figures
-	serving servers[S]
-	ownKey  bool // whether the user supplied Spec.Key
+	statsRegistry
+	serving   queryRegistry[S]
+	customKey bool // whether the user supplied Spec.Key
 }
 
 // New validates spec, applies its defaults and returns a Flow. The error lists all invalid fields.
@@ -167,7 +167,7 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 	if len(errs) > 0 {
 		return nil, fmt.Errorf("flow: invalid Spec: %w", errors.Join(errs...))
 	}
-	return &Flow[S]{spec: spec, slots: make(slots, spec.Workers), ownKey: ownKey}, nil
+	return &Flow[S]{spec: spec, slots: make(slots, spec.Workers), customKey: ownKey}, nil
 }
 
 // foldOf returns the fold function for a topic, or nil if it has none.

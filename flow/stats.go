@@ -87,9 +87,9 @@ func (h *durationHistogram) addTo(to *Durations) {
 	}
 }
 
-// figures aggregates Stats over the current and past partitions of a flow or transform. It is safe
+// statsRegistry aggregates Stats over the current and past partitions of a flow or transform. It is safe
 // for concurrent use.
-type figures struct {
+type statsRegistry struct {
 	mu          sync.Mutex
 	released    Durations            // call durations of partitions that are no longer owned
 	live        map[int]func(*Stats) // per owned partition, a function that adds its metrics
@@ -100,7 +100,7 @@ type figures struct {
 
 // addPartition includes a partition's metrics until remove is called. Its call durations are kept
 // afterwards.
-func (f *figures) addPartition(add func(*Stats)) (remove func()) {
+func (f *statsRegistry) addPartition(add func(*Stats)) (remove func()) {
 	removeFromLogger := f.logger.addPartition()
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -124,12 +124,12 @@ func (f *figures) addPartition(add func(*Stats)) (remove func()) {
 var deadLetterCauses = [...]string{"error", "panic", "timer", "no key", "refused"}
 
 // reportDeadLetter counts and logs a committed dead letter, and passes it to the user's callback.
-func (f *figures) reportDeadLetter(log *slog.Logger, callback func(*FoldError), e *FoldError) {
+func (f *statsRegistry) reportDeadLetter(log *slog.Logger, callback func(*FoldError), e *FoldError) {
 	f.count(e)
 	f.logger.report(log, callback, e)
 }
 
-func (f *figures) count(e *FoldError) {
+func (f *statsRegistry) count(e *FoldError) {
 	cause := "error"
 	_, panics := errors.AsType[*panicError](e.Err)
 	_, refused := errors.AsType[unwritableError](e.Err)
@@ -151,7 +151,7 @@ func (f *figures) count(e *FoldError) {
 	f.deadLetters[cause]++
 }
 
-func (f *figures) stats() Stats {
+func (f *statsRegistry) stats() Stats {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	s := Stats{Calls: f.released, DeadLetters: make(map[string]uint64)}
@@ -166,8 +166,8 @@ func (f *figures) stats() Stats {
 
 // Stats returns the flow's current metrics. It is safe for concurrent use and does not wait for
 // folds.
-func (f *Flow[S]) Stats() Stats { return f.figures.stats() }
+func (f *Flow[S]) Stats() Stats { return f.statsRegistry.stats() }
 
 // Stats returns the transform's current metrics. It is safe for concurrent use and does not wait for
 // Each.
-func (t *Transformer) Stats() Stats { return t.figures.stats() }
+func (t *Transformer) Stats() Stats { return t.statsRegistry.stats() }

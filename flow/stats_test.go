@@ -42,7 +42,7 @@ func TestStatsSayWhatAFlowDoes(t *testing.T) {
 		require.NoError(t, err)
 		event := func(key, value string) *kgo.Record { return &kgo.Record{Key: []byte(key), Value: []byte(value)} }
 		c.Produce(event("a", "good"), event("b", "bad"), event("c", "panic"), event("", "no key"), event("d", "timer"), event("e", "large"), event("f", "slow"))
-		m := c.Start(over(f.Run))
+		m := c.Start(runOnModule(f.Run))
 		c.Settle(m)
 		time.Sleep(2 * time.Minute)
 		c.Settle(m)
@@ -79,7 +79,7 @@ func TestStatsSayWhatATransformDoes(t *testing.T) {
 			return nil, nil
 		}})
 		require.NoError(t, err)
-		m := c.Start(over(tr.Run, persistence.SnapshotTopic(""), persistence.Stateless()))
+		m := c.Start(runOnModule(tr.Run, persistence.SnapshotTopic(""), persistence.Stateless()))
 		c.Produce(&kgo.Record{Value: []byte("bad")})
 		c.Settle(m)
 		require.Equal(t, map[string]uint64{"error": 1, "panic": 0, "no key": 0, "timer": 0, "refused": 0}, tr.Stats().DeadLetters)

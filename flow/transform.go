@@ -50,7 +50,7 @@ type Transform struct {
 type Transformer struct {
 	spec  Transform
 	slots slots
-	figures
+	statsRegistry
 }
 
 // NewTransform validates a Transform and applies its defaults. The error lists all invalid fields.
@@ -164,7 +164,7 @@ func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) erro
 	for range t.spec.Workers {
 		l := &lane{wake: make(chan struct{}, 1)}
 		d.lanes = append(d.lanes, l)
-		running.Go(func() { wait.UnlessExited(func() { d.work(work, l) }, func() { d.onGoexit(l) }) })
+		running.Go(func() { wait.OnGoexit(func() { d.work(work, l) }, func() { d.onGoexit(l) }) })
 	}
 	polls := make(chan pollResult)
 	p.Watch(d.oldestCall, nil)
@@ -339,8 +339,8 @@ func (d *transformDriver) transform(ctx context.Context, l *lane, j *job, now ti
 		}
 		eventCtx := event.Context
 		return guard(func() (err error) {
-			j.outputs, err = d.t.spec.Each(within(ctx, eventCtx), event)
-			trace(j.outputs, eventCtx)
+			j.outputs, err = d.t.spec.Each(withEventValues(ctx, eventCtx), event)
+			propagateContext(j.outputs, eventCtx)
 			return err
 		})
 	})
@@ -387,7 +387,7 @@ func (d *transformDriver) run(ctx context.Context, polls <-chan pollResult) erro
 		if applied == nil && d.ready > 0 {
 			applied, applying = make(chan error, 1), d.batchSize()
 			jobs := d.jobs[:applying]
-			go wait.UnlessExited(func() { applied <- d.commit(ctx, jobs) }, func() { applied <- fmt.Errorf("DeadLettered: %w", wait.ErrExited) })
+			go wait.OnGoexit(func() { applied <- d.commit(ctx, jobs) }, func() { applied <- fmt.Errorf("DeadLettered: %w", wait.ErrExited) })
 		}
 		if releaseErr != nil && applied == nil && d.allFinished() {
 			return releaseErr

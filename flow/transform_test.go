@@ -27,7 +27,7 @@ func transform(spec flow.Transform, more ...persistence.Option) persistencetest.
 		if err != nil {
 			return err
 		}
-		return over(f.Run, append([]persistence.Option{persistence.SnapshotTopic(""), persistence.Stateless()}, more...)...)(ctx, opts...)
+		return runOnModule(f.Run, append([]persistence.Option{persistence.SnapshotTopic(""), persistence.Stateless()}, more...)...)(ctx, opts...)
 	}
 }
 
@@ -258,7 +258,7 @@ func TestAnEachThatEndsItsGoroutineEndsARevoke(t *testing.T) {
 		require.NoError(t, err)
 		c.Produce(events("=0", "=1", "=2", "=3", "=4", "=5")...)
 		handled := make(chan error, 1)
-		m := c.Start(over(func(ctx context.Context, m *persistence.Module) error {
+		m := c.Start(runOnModule(func(ctx context.Context, m *persistence.Module) error {
 			return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
 				err := tr.Handle(ctx, p)
 				handled <- err
@@ -290,7 +290,7 @@ func TestATransformsFaultsAreReportedTogether(t *testing.T) {
 // A module without snapshots says so to whoever asks for them.
 func TestAStatelessModuleHasNoSnapshots(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		r := c.Start(over(func(ctx context.Context, m *persistence.Module) error {
+		r := c.Start(runOnModule(func(ctx context.Context, m *persistence.Module) error {
 			return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
 				_, err := p.Recover(ctx, func(persistence.Snapshot) error { return nil }, func() {})
 				require.ErrorIs(t, err, persistence.ErrStateless)

@@ -32,12 +32,12 @@ func service[S any](spec flow.Spec[S], more ...persistence.Option) persistencete
 		if err != nil {
 			return err
 		}
-		return over(f.Run, more...)(ctx, opts...)
+		return runOnModule(f.Run, more...)(ctx, opts...)
 	}
 }
 
-// over runs something that is made already over a module.
-func over(run func(context.Context, *persistence.Module) error, more ...persistence.Option) persistencetest.Run {
+// runOnModule runs something that is made already over a module.
+func runOnModule(run func(context.Context, *persistence.Module) error, more ...persistence.Option) persistencetest.Run {
 	return func(ctx context.Context, opts ...persistence.Option) error {
 		m, err := persistence.New(append(opts, more...)...)
 		if err != nil {
@@ -162,7 +162,7 @@ func TestARevokeNeedsNoSlot(t *testing.T) {
 				var modules [2]atomic.Pointer[persistence.Module]
 				var members []*persistencetest.Member // which share the slot
 				for i := range modules {
-					members = append(members, c.Start(over(func(ctx context.Context, m *persistence.Module) error {
+					members = append(members, c.Start(runOnModule(func(ctx context.Context, m *persistence.Module) error {
 						modules[i].Store(m)
 						return run(ctx, m)
 					})))
@@ -602,19 +602,19 @@ func TestCodeThatEndsItsGoroutineEndsTheFlow(t *testing.T) {
 		outputBytes func(exit *bool) persistencetest.Run
 	}{
 		"a fold": {`event 1 of partition 0`, func(exit *bool) persistencetest.Run {
-			return over(flowOf(flow.Spec[string]{Fold: func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
+			return runOnModule(flowOf(flow.Spec[string]{Fold: func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
 				exits(*exit && string(e.Value) == "exit")
 				return add(ctx, k, e)
 			}}))
 		}},
 		"a key": {": Key: ", func(exit *bool) persistencetest.Run {
-			return over(flowOf(flow.Spec[string]{Fold: add, Key: func(e *kgo.Record) []byte {
+			return runOnModule(flowOf(flow.Spec[string]{Fold: add, Key: func(e *kgo.Record) []byte {
 				exits(*exit && string(e.Value) == "exit")
 				return e.Key
 			}}))
 		}},
 		"a timer": {`the timer "t" of key "k"`, func(exit *bool) persistencetest.Run {
-			return over(flowOf(flow.Spec[string]{Fold: func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
+			return runOnModule(flowOf(flow.Spec[string]{Fold: func(ctx context.Context, k *flow.Key[string], e *kgo.Record) error {
 				k.SetTimer("t", time.Now().Add(time.Second))
 				return add(ctx, k, e)
 			}, Timer: func(context.Context, *flow.Key[string], string) error {
@@ -623,7 +623,7 @@ func TestCodeThatEndsItsGoroutineEndsTheFlow(t *testing.T) {
 			}}))
 		}},
 		"a tick": {": Tick: ", func(exit *bool) persistencetest.Run {
-			return over(flowOf(flow.Spec[string]{Fold: add, TickEvery: time.Second, Tick: func(_ context.Context, tick *flow.Tick[string]) error {
+			return runOnModule(flowOf(flow.Spec[string]{Fold: add, TickEvery: time.Second, Tick: func(_ context.Context, tick *flow.Tick[string]) error {
 				return tick.Each(func(k *flow.Key[string]) error {
 					k.State += "half"
 					exits(*exit)
@@ -643,7 +643,7 @@ func TestCodeThatEndsItsGoroutineEndsTheFlow(t *testing.T) {
 				return add(ctx, k, e)
 			}})
 			require.NoError(t, err)
-			return over(f.Run)
+			return runOnModule(f.Run)
 		}},
 		"a transform": {"event 1 of partition 0", func(exit *bool) persistencetest.Run {
 			tr, err := flow.NewTransform(flow.Transform{Workers: 1, Poison: flow.DeadLetters("dead"), Each: func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
@@ -651,7 +651,7 @@ func TestCodeThatEndsItsGoroutineEndsTheFlow(t *testing.T) {
 				return []*kgo.Record{{Topic: "out", Value: e.Value}}, nil
 			}})
 			require.NoError(t, err)
-			return over(tr.Run, persistence.SnapshotTopic(""), persistence.Stateless())
+			return runOnModule(tr.Run, persistence.SnapshotTopic(""), persistence.Stateless())
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -684,7 +684,7 @@ func TestWhoIsToldOfALetterMayEndTheGoroutineToo(t *testing.T) {
 	tr, err := flow.NewTransform(flow.Transform{Poison: flow.DeadLetters("dead"), DeadLettered: exit,
 		Each: func(context.Context, *kgo.Record) ([]*kgo.Record, error) { return nil, no }})
 	require.NoError(t, err)
-	for name, run := range map[string]persistencetest.Run{"flow": over(f.Run), "transform": over(tr.Run, persistence.SnapshotTopic(""), persistence.Stateless())} {
+	for name, run := range map[string]persistencetest.Run{"flow": runOnModule(f.Run), "transform": runOnModule(tr.Run, persistence.SnapshotTopic(""), persistence.Stateless())} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {
 				c.Produce(keyed("k", "1"))

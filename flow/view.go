@@ -131,7 +131,7 @@ func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 			}
 		}}
 	followErr := make(chan error, 1)
-	go wait.UnlessExited(func() { followErr <- table.Follow(followCtx, kafka...) }, func() { followErr <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, wait.ErrExited) })
+	go wait.OnGoexit(func() { followErr <- table.Follow(followCtx, kafka...) }, func() { followErr <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, wait.ErrExited) })
 	select {
 	case v.err = <-followErr:
 	case <-v.failureCtx.Done(): // do not wait for Follow: other calls of Changed may be blocked on a mutex that a panic left locked
@@ -314,7 +314,7 @@ func (v *View[S]) notify(c rowChange[S]) {
 // guard runs a user callback and converts a panic into an error. If the callback calls
 // runtime.Goexit, which ends the goroutine that reads the topic, guard fails the view.
 func (v *View[S]) guard(callback, key string, call func() error) (err error) {
-	wait.UnlessExited(func() { err = guard(call) }, func() { v.fail(callback, key, wait.ErrExited) })
+	wait.OnGoexit(func() { err = guard(call) }, func() { v.fail(callback, key, wait.ErrExited) })
 	return err
 }
 

@@ -208,7 +208,7 @@ func (w *worker[S]) step(ctx context.Context, clock time.Time) (c *call[S], more
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	stepCall := w.exec.reusable // read now, because detaching the call replaces it
-	wait.UnlessExited(func() { c, more, err = w.stepLocked(ctx, clock) }, func() { w.onGoexit(stepCall) })
+	wait.OnGoexit(func() { c, more, err = w.stepLocked(ctx, clock) }, func() { w.onGoexit(stepCall) })
 	if err != nil {
 		w.markFailed(err)
 	}

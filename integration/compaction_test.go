@@ -53,7 +53,7 @@ func TestCompactedLogsOnARealBroker(t *testing.T) {
 		w.Put("filler", "1")
 		return string(w.Read(w.State, 0)[1].Key) == "filler"
 	})
-	network.Mend()
+	network.Reconnect()
 	requireCurrent(view)
 	require.True(t, log.Has("tombstones among them may have expired"), "the rewritten batch is still recognized")
 

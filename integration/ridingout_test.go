@@ -81,7 +81,7 @@ func TestARecoveryRidesOutWhatHappensToTheCluster(t *testing.T) {
 			w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
 			w.Seed()
 			const records = 24
-			last := w.PutMuch(records)
+			last := w.PutLarge(records)
 			begun, goOn := make(chan struct{}), make(chan struct{})
 			var offsets []int64
 			var first sync.Once

@@ -124,7 +124,7 @@ func (r *scenarioRun) lostReplies() {
 	r.Settle(a)
 	var faults []*kit.Fault
 	for _, key := range []kmsg.Key{kmsg.TxnOffsetCommit, kmsg.Produce, kmsg.EndTxn} {
-		faults = append(faults, a.net.Next(key, kit.LoseRequest), a.net.Next(key, kit.LoseReply), a.net.Next(key, kit.LoseReply).Final())
+		faults = append(faults, a.net.Next(key, kit.LoseRequest), a.net.Next(key, kit.LoseReply), a.net.Next(key, kit.LoseReply).NonRetriable())
 	}
 	for r.nextEvent < len(r.service.Events) {
 		r.produce(1)

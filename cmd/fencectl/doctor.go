@@ -205,7 +205,7 @@ func (e *checker) checkSnapshotConfig(ctx context.Context, replicas int) {
 		e.report("snapshot topic's settings", statusWarn, "Run doctor again", "cannot check: %v", err)
 		return
 	}
-	tool := kafkatool.Of(e.client.Kafka, brokers)
+	tool := kafkatool.NewCluster(e.client.Kafka, brokers)
 	alter := func(setting string) string {
 		return tool.Settings() + ": " + tool.Command("configs", "--alter", "--entity-type", "topics", "--entity-name", e.snapshots, "--add-config", setting)
 	}

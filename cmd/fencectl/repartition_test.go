@@ -426,7 +426,7 @@ func TestRepartitionRefusesWhatItCannotMove(t *testing.T) {
 			s.send(key)
 			s.serve(2)
 			s.expand("in", 3)
-			require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Partition: 1, Key: []byte(key), Headers: format.NewHeaders(1).Of(nil, 0)}).FirstErr())
+			require.NoError(t, s.client().ProduceSync(s.ctx, &kgo.Record{Topic: "counts", Partition: 1, Key: []byte(key), Headers: format.NewHeaders(1).WithSource(nil, 0)}).FirstErr())
 			return s
 		}, nil, "and a tombstone in 1, where it restarted with empty state"},
 		{"events that came before and after", func(t *testing.T) *repartitionFixture {

@@ -71,9 +71,9 @@ type Config struct {
 	Address       string        // address that the member advertises for queries, if any
 	InputID       string        // topic ID of the primary input, for the commit metadata
 	Secondary     []wire.Topic  // secondary inputs
-	Former        []string      // topics that are no longer inputs, for the commit metadata
+	FormerInputs  []string      // topics that are no longer inputs, for the commit metadata
 	Inherited     wire.Commit   // the group's commit at the takeover
-	MaxWrites     int           // limit on the records in one transaction
+	MaxRecords    int           // limit on the records in one transaction
 	MaxBytes      int           // limit on the bytes in one transaction
 	Timeout       time.Duration // how long a batch is retried (TransactionTimeout)
 	FenceWait     time.Duration // wait for a new generation after a rejected one; see OwnershipWait

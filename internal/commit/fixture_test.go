@@ -424,7 +424,7 @@ func newFixture(t testing.TB, tweak ...func(*GroupCommit)) *fixture {
 	}
 	r.commit = NewGroupCommit(Config{
 		Topic: "in", Partition: 0, SnapshotTopic: "state",
-		MaxWrites: math.MaxInt, MaxBytes: 32 << 20,
+		MaxRecords: math.MaxInt, MaxBytes: 32 << 20,
 		Timeout: testPatience, FenceWait: testFenceWait,
 		Queue: r.queue, Offsets: Trackers{&r.tracker}, Log: slog.New(slog.DiscardHandler), Owner: "owner", Inherited: wire.Commit{Metadata: "inherited"}, Member: wire.Member{ID: "member", Generation: 1},
 		Broker: Broker{

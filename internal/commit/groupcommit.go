@@ -97,7 +97,7 @@ func (g *GroupCommit) Run(ctx context.Context) {
 			g.waitForMoreWrites(ctx)
 		}
 		var batch []*Write
-		batch, drained = g.Queue.take(g.MaxWrites, g.MaxBytes)
+		batch, drained = g.Queue.take(g.MaxRecords, g.MaxBytes)
 		due := g.offsetDue.Swap(false) || drained
 		g.finalCommit = drained
 		switch {

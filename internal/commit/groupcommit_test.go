@@ -63,10 +63,10 @@ func TestTransactionsKeepTheirBounds(t *testing.T) {
 		writes []int // records of each
 		want   []int // records of each transaction
 	}{
-		{"writes, up to the bound", func(g *GroupCommit) { g.MaxWrites = 4 }, []int{1, 1, 1, 1, 1, 1}, []int{4, 2}},
-		{"a write that does not fit waits for the next", func(g *GroupCommit) { g.MaxWrites = 4 }, []int{3, 2, 1}, []int{3, 3}},
-		{"one over the bound goes alone and whole", func(g *GroupCommit) { g.MaxWrites = 4 }, []int{1, 9, 1}, []int{1, 9, 1}},
-		{"one at a time", func(g *GroupCommit) { g.MaxWrites = 1 }, []int{1, 1, 2}, []int{1, 1, 2}},
+		{"writes, up to the bound", func(g *GroupCommit) { g.MaxRecords = 4 }, []int{1, 1, 1, 1, 1, 1}, []int{4, 2}},
+		{"a write that does not fit waits for the next", func(g *GroupCommit) { g.MaxRecords = 4 }, []int{3, 2, 1}, []int{3, 3}},
+		{"one over the bound goes alone and whole", func(g *GroupCommit) { g.MaxRecords = 4 }, []int{1, 9, 1}, []int{1, 9, 1}},
+		{"one at a time", func(g *GroupCommit) { g.MaxRecords = 1 }, []int{1, 1, 2}, []int{1, 1, 2}},
 		{"bytes, up to the bound", func(g *GroupCommit) { g.MaxBytes = 3*ownHeaders + 50 }, []int{1, 1, 1, 1}, []int{3, 1}},
 		{"one over the byte bound goes alone and whole", func(g *GroupCommit) { g.MaxBytes = 3*ownHeaders + 50 }, []int{1, 7, 1, 1}, []int{1, 7, 2}},
 	} {
@@ -102,7 +102,7 @@ func TestTransactionsKeepTheirBounds(t *testing.T) {
 
 func TestTheCommittedOffsetNeverLeadsTheWritesItCovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 1 })
+		r := newFixture(t, func(g *GroupCommit) { g.MaxRecords = 1 })
 		open := r.gate(t)
 		require.NoError(t, r.Advance(input(4)))
 		a := r.start(context.Background(), -1, "a")
@@ -1279,7 +1279,7 @@ func TestAWriteDoesNotWaitForTransactionTimeoutOfEachBeforeIt(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 1 })
+				r := newFixture(t, func(g *GroupCommit) { g.MaxRecords = 1 })
 				c.script(r)
 				c.before(r)
 				start := time.Now()
@@ -1296,7 +1296,7 @@ func TestAWriteDoesNotWaitForTransactionTimeoutOfEachBeforeIt(t *testing.T) {
 // A write whose own time is up when its turn comes has enough to find out whose the partition is.
 func TestAWriteBehindOneThatFailedOutlivesARebalance(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 1 })
+		r := newFixture(t, func(g *GroupCommit) { g.MaxRecords = 1 })
 		r.onOffset = func(ctx context.Context, n int, m wire.Member) error {
 			switch {
 			case n < 2: // the first write, and the question whose the partition is
@@ -1320,7 +1320,7 @@ func TestAWriteBehindSlowOnesHasTransactionTimeoutOfItsOwn(t *testing.T) {
 	for name, answer := range map[string]error{"they commit": nil, "they are refused": kerr.InvalidRecord} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 1 })
+				r := newFixture(t, func(g *GroupCommit) { g.MaxRecords = 1 })
 				r.onProduce = func(ctx context.Context, _ int, records []*kgo.Record) []error {
 					if !wait.Sleep(ctx, testPatience*9/10) {
 						return []error{ctx.Err()}
@@ -1399,7 +1399,7 @@ func TestACancelledCallerHarmsNobodyElse(t *testing.T) {
 
 func TestDrainAnswersWhatIsQueuedAndRefusesTheRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newFixture(t, func(g *GroupCommit) { g.MaxWrites = 2 })
+		r := newFixture(t, func(g *GroupCommit) { g.MaxRecords = 2 })
 		open := r.gate(t)
 		var waiting []*pendingWrite
 		for i := range 5 {

@@ -105,7 +105,7 @@ func (c *chaos) injectFaults(r *fixture) {
 				if r.singly.Load() || c.pick(2) == 0 {
 					errs = append(errs, &producer.RecordError{Record: rec, Err: kerr.InvalidRecord})
 				} else {
-					errs = append(errs, producer.ErrSomeRefused)
+					errs = append(errs, producer.ErrBatchRejected)
 				}
 			} else if c.happens(0.3) {
 				errs = append(errs, transientErrors[c.pick(len(transientErrors))])
@@ -318,7 +318,7 @@ var rates = []float64{0, 0.02, 0.1, 0.3}
 // withChaos makes bounds and trouble of an ownership.
 func withChaos(c *chaos) func(*GroupCommit) {
 	return func(g *GroupCommit) {
-		g.MaxWrites = 1 + c.pick(30)
+		g.MaxRecords = 1 + c.pick(30)
 		g.MaxBytes = 200 + c.pick(3000)
 		g.Timeout = time.Second
 	}

@@ -40,7 +40,7 @@ func (b *recordBuilder) all(yield func(*kgo.Record) bool) {
 	for _, w := range b.batch {
 		for i := range w.Snapshots.Len() {
 			s, r := w.Snapshots.At(i), next()
-			r.Topic, r.Partition, r.Key, r.Value, r.Headers = b.g.SnapshotTopic, b.g.Partition, s.Key, s.Value, headers.Of(s.Headers, s.SourceOffset)
+			r.Topic, r.Partition, r.Key, r.Value, r.Headers = b.g.SnapshotTopic, b.g.Partition, s.Key, s.Value, headers.WithSource(s.Headers, s.SourceOffset)
 			if s.Partial {
 				r.Headers = format.AppendPartialRebuild(r.Headers)
 			} else if s.Rebuild {

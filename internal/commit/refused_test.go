@@ -107,12 +107,12 @@ func TestWhichRecordsAreRefusedIsFoundOut(t *testing.T) {
 			for _, rec := range records {
 				switch {
 				case string(rec.Key) == "once" && !r.singly.Load():
-					errs = append(errs, producer.ErrSomeRefused)
+					errs = append(errs, producer.ErrBatchRejected)
 				case string(rec.Key) != "bad":
 				case r.singly.Load():
 					errs = append(errs, &producer.RecordError{Record: rec, Err: kerr.InvalidRecord})
 				default:
-					errs = append(errs, fmt.Errorf("of some: %w", producer.ErrSomeRefused))
+					errs = append(errs, fmt.Errorf("of some: %w", producer.ErrBatchRejected))
 				}
 			}
 			return errs

@@ -126,7 +126,7 @@ func (p *sharedEpoch) Produce(ctx context.Context, records iter.Seq[*kgo.Record]
 		case cursed(r) && p.c.pick(2) == 0:
 			errs = append(errs, &producer.RecordError{Record: r, Err: kerr.InvalidRecord})
 		case cursed(r):
-			errs = append(errs, producer.ErrSomeRefused)
+			errs = append(errs, producer.ErrBatchRejected)
 		case p.c.happens(0.1):
 			errs = append(errs, transientErrors[p.c.pick(len(transientErrors))])
 		default:
@@ -198,7 +198,7 @@ func (p *sharedEpoch) IsSlow(r *kgo.Record) bool {
 	return p.c.happens(0.01)
 }
 
-func (p *sharedEpoch) Ordered() bool { return true }
+func (p *sharedEpoch) BumpsEpochPerTxn() bool { return true }
 
 func (p *sharedEpoch) HasUnansweredRequest() bool {
 	was := p.doubt

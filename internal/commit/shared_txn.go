@@ -86,7 +86,7 @@ type SharedProducer interface {
 	Close()
 	HasUnansweredRequest() bool
 	IsSlow(*kgo.Record) bool
-	Ordered() bool
+	BumpsEpochPerTxn() bool
 }
 
 // producerSession is the lifetime of one shared producer, from its InitProducerID to the next.
@@ -288,7 +288,7 @@ func (s *SharedCommitter) replaceProducer(ctx context.Context, session *producer
 	}
 	s.endSession()
 	session.producer.Close()
-	if session.producer.Ordered() {
+	if session.producer.BumpsEpochPerTxn() {
 		wait.Notify(s.wake)
 		return
 	}

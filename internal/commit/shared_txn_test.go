@@ -164,7 +164,7 @@ func (p *lateAbort) HasUnansweredRequest() bool {
 	return was
 }
 
-func (p *lateAbort) Ordered() bool { return false }
+func (p *lateAbort) BumpsEpochPerTxn() bool { return false }
 
 // A request that ends a transaction without effect, and may come once more, has no next transaction to end.
 func TestNothingFollowsAnAbortThatMayStillArrive(t *testing.T) {

@@ -75,7 +75,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	a.sharedID, a.nextSession = g.nextSharedID()
 	g.sharedID = cmp.Or(a.sharedID, g.sharedID) // set now, because the transaction may commit despite an error
 	send := func(m wire.Member) error {
-		metadata := format.Metadata{End: recordedEnd, Owner: g.Owner, Transaction: a.name, Input: g.InputID, Snapshots: g.SnapshotID, Generation: m.Generation, Since: g.Since, Address: g.Address, Shared: a.sharedID, Former: g.Former}
+		metadata := format.Metadata{End: recordedEnd, Owner: g.Owner, Transaction: a.name, Input: g.InputID, Snapshots: g.SnapshotID, Generation: m.Generation, Since: g.Since, Address: g.Address, Shared: a.sharedID, Former: g.FormerInputs}
 		metadata.Rebuilding = a.rebuilding
 		if g.finalCommit {
 			metadata.Address = "" // another process may get this address, and must not be sent queries
@@ -97,7 +97,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 		// Prefer a producer-fenced error, so that the retry checks for a newer owner before InitProducerID
 		// bumps the epoch.
 		fail(stageProduce, errs[max(0, slices.IndexFunc(errs, errdefs.IsProducerFenced))])
-		g.isolateRecords = slices.ContainsFunc(errs, func(err error) bool { return errors.Is(err, producer.ErrSomeRefused) })
+		g.isolateRecords = slices.ContainsFunc(errs, func(err error) bool { return errors.Is(err, producer.ErrBatchRejected) })
 		// Permanent rejections take precedence over transient errors.
 		if a.rejected = records.rejectedWrites(errs); len(a.rejected) > 0 {
 			a.outcome, g.isolateRecords = recordsRejected, false

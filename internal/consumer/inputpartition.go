@@ -122,8 +122,8 @@ func isDataLossAt(err error, position int64) bool {
 	return ok && loss.ConsumedTo == position
 }
 
-// Resume returns the position that was passed to Begin.
-func (in *InputPartition) Resume() offsets.Position {
+// ResumePosition returns the position that was passed to Begin.
+func (in *InputPartition) ResumePosition() offsets.Position {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.mu.resume

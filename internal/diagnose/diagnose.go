@@ -74,7 +74,7 @@ func (c *factCollector) lookUpLeader(ctx context.Context) {
 		c.Unreachable = err
 		return
 	}
-	c.Cluster = kafkatool.Of(c.cl, found.brokers)
+	c.Cluster = kafkatool.NewCluster(c.cl, found.brokers)
 	c.Leader, c.LeaderEpoch, c.Replicas, c.Leaderless = p.Leader, p.LeaderEpoch, p.Replicas, p.Leader < 0
 }
 

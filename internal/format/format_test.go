@@ -11,8 +11,8 @@ import (
 func TestHeadersSurviveTheRoundTripBesideTheUsersOwn(t *testing.T) {
 	mine := []kgo.RecordHeader{{Key: "codec", Value: []byte("json")}}
 	all := NewHeaders(1) // more than it has room for
-	first, second, third := all.Of(mine, 17), all.Of(mine[:1:1], 4), all.Of(mine, Unknown)
-	last := AppendCommittable(all.Of(nil, 18), 12, "3Qm1bJ0hT0ih2DvYl6ZPZw")
+	first, second, third := all.WithSource(mine, 17), all.WithSource(mine[:1:1], 4), all.WithSource(mine, Unknown)
+	last := AppendCommittable(all.WithSource(nil, 18), 12, "3Qm1bJ0hT0ih2DvYl6ZPZw")
 	require.Equal(t, []kgo.RecordHeader{{Key: "codec", Value: []byte("json")}, {Key: "persistence.source-offset", Value: []byte("17")}}, first, "the wire form is a promise")
 	require.Equal(t, []kgo.RecordHeader{{Key: "codec", Value: []byte("json")}, {Key: "persistence.source-offset", Value: []byte("4")}}, second)
 	require.Equal(t, mine, third, "an unknown source writes no header")
@@ -63,7 +63,7 @@ func TestHeadersOfALaterReleaseAreNotTheUsers(t *testing.T) {
 func TestHeadersAreAddedToOneRecordAlone(t *testing.T) {
 	mine := make([]kgo.RecordHeader, 1, 4)
 	all := NewHeaders(4)
-	hs := [][]kgo.RecordHeader{all.Of(nil, 1), all.Of(nil, 2), all.Of(mine, Unknown), all.Of(nil, 3)}
+	hs := [][]kgo.RecordHeader{all.WithSource(nil, 1), all.WithSource(nil, 2), all.WithSource(mine, Unknown), all.WithSource(nil, 3)}
 	for _, h := range hs {
 		AppendRebuild(h)
 	}
@@ -92,14 +92,14 @@ func TestMetadataRoundTrip(t *testing.T) {
 		"persistence:1;end=9;own=o;in=i;snap=s": {End: 9, Owner: "o", Input: "i", Snapshots: "s"},
 		"persistence:1;end=9;further=a,b":       {End: 9, Secondary: []string{"a", "b"}},
 		"persistence:1;end=9;former=a:x,b:y":    {End: 9, Former: []string{"a:x", "b:y"}},
-		OfFurther("orders", "i"):                {End: math.MaxInt64, Input: "i", Primary: "orders"},
+		SecondaryMetadata("orders", "i"):        {End: math.MaxInt64, Input: "i", Primary: "orders"},
 	} {
 		require.Equal(t, want, m.String(), "the wire form is a promise")
 		got, ok := ParseMetadata(want)
 		require.True(t, ok)
 		require.Equal(t, m, got)
 	}
-	require.Equal(t, "persistence:1;end=9223372036854775807;in=i;first=orders", OfFurther("orders", "i"))
+	require.Equal(t, "persistence:1;end=9223372036854775807;in=i;first=orders", SecondaryMetadata("orders", "i"))
 	got, ok := ParseMetadata("persistence:1;new=x;end=9;txn=a")
 	require.True(t, ok, "unknown fields are skipped")
 	require.Equal(t, Metadata{End: 9, Transaction: "a"}, got)

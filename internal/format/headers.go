@@ -42,9 +42,9 @@ func NewHeaders(snapshots int) *Headers {
 	return &Headers{all: make([]kgo.RecordHeader, 0, snapshots), text: make([]byte, 0, 8*snapshots)}
 }
 
-// Of returns the user's headers followed by a SourceOffset header, which is omitted if source is
+// WithSource returns the user's headers followed by a SourceOffset header, which is omitted if source is
 // negative. It does not modify user.
-func (h *Headers) Of(user []kgo.RecordHeader, source int64) []kgo.RecordHeader {
+func (h *Headers) WithSource(user []kgo.RecordHeader, source int64) []kgo.RecordHeader {
 	if source < 0 {
 		return slices.Clip(user)
 	}

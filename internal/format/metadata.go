@@ -85,9 +85,9 @@ func (m Metadata) RemovedInputs(inputs []string) (former []string) {
 	return former
 }
 
-// OfFurther returns the minimal metadata of a secondary input's commit, without the fields that
+// SecondaryMetadata returns the minimal metadata of a secondary input's commit, without the fields that
 // ForSecondary adds.
-func OfFurther(primary string, inputID string) string {
+func SecondaryMetadata(primary string, inputID string) string {
 	return Metadata{End: math.MaxInt64, Input: inputID, Primary: primary}.String()
 }
 

@@ -64,9 +64,9 @@ func TrafficOnly(opts []kgo.Opt, hooks []kgo.Hook) []kgo.Opt {
 	return append(others, kgo.WithHooks(trafficHooks(hooks)))
 }
 
-// Others returns the options for an auxiliary client. It is TrafficOnly with the hooks that opts
+// AuxiliaryOptions returns the options for an auxiliary client. It is TrafficOnly with the hooks that opts
 // contains.
-func Others(opts []kgo.Opt) ([]kgo.Opt, error) {
+func AuxiliaryOptions(opts []kgo.Opt) ([]kgo.Opt, error) {
 	cl, err := Inspect(opts)
 	if err != nil {
 		return nil, err

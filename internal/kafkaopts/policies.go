@@ -14,7 +14,7 @@ type Treatment int
 const (
 	Honoured   Treatment = iota // applied to every client that it concerns
 	Overridden                  // accepted, but has no effect
-	Refused                     // makes persistence.New fail
+	Rejected                    // makes persistence.New fail
 )
 
 // Policy describes the handling of one kgo option.
@@ -56,7 +56,7 @@ var Policies = []Policy{
 	{Name: "RequestRetries"},
 	{Name: "RetryTimeout"},
 	{Name: "RetryTimeoutFn"},
-	{Name: "AllowAutoTopicCreation", Treatment: Refused, Why: "a missing input or snapshot topic would be created with the broker's default partition count and cleanup.policy; create the topics, or set CreateSnapshotTopic"},
+	{Name: "AllowAutoTopicCreation", Treatment: Rejected, Why: "a missing input or snapshot topic would be created with the broker's default partition count and cleanup.policy; create the topics, or set CreateSnapshotTopic"},
 	{Name: "BrokerMaxWriteBytes"},
 	{Name: "BrokerMaxReadBytes"},
 	{Name: "MaxDecompressBatchBytes", Why: "applies only to the input, because acknowledged snapshots must stay readable"},
@@ -73,10 +73,10 @@ var Policies = []Policy{
 	{Name: "AlwaysRetryEOF"},
 
 	{Name: "DefaultProduceTopic", Why: "applies only to outputs"},
-	{Name: "DefaultProduceTopicAlways", Treatment: Refused, Why: "it would send snapshots to another topic; set DefaultProduceTopic or the records' topic"},
-	{Name: "RequiredAcks", Treatment: Refused, Why: "an acknowledged snapshot could be lost without acks from all in-sync replicas; remove the option", allowed: kgo.AllISRAcks()},
-	{Name: "DisableIdempotentWrite", Treatment: Refused, Why: "transactions need the idempotent producer; remove the option"},
-	{Name: "AllowIdempotentProduceCancellation", Treatment: Refused, Why: "records of a transaction cannot be canceled individually; remove the option"},
+	{Name: "DefaultProduceTopicAlways", Treatment: Rejected, Why: "it would send snapshots to another topic; set DefaultProduceTopic or the records' topic"},
+	{Name: "RequiredAcks", Treatment: Rejected, Why: "an acknowledged snapshot could be lost without acks from all in-sync replicas; remove the option", allowed: kgo.AllISRAcks()},
+	{Name: "DisableIdempotentWrite", Treatment: Rejected, Why: "transactions need the idempotent producer; remove the option"},
+	{Name: "AllowIdempotentProduceCancellation", Treatment: Rejected, Why: "records of a transaction cannot be canceled individually; remove the option"},
 	{Name: "MaxProduceRequestsInflightPerBroker", Treatment: Overridden, Why: "kgo allows only its default of 1, as for every idempotent producer"},
 	{Name: "ProducerBatchCompression"},
 	{Name: "WithCompressor"},
@@ -92,11 +92,11 @@ var Policies = []Policy{
 	{Name: "StopProducerOnDataLossDetected", Treatment: Overridden, Why: "after data loss the producer is replaced and its transaction is retried"},
 	{Name: "ProducerOnDataLossDetected", Treatment: Overridden, Why: "after data loss the producer is replaced and its transaction is retried; Trace.ProducerRenewed reports it"},
 	{Name: "ProducerLinger", Treatment: Overridden, Why: whyUnbuffered},
-	{Name: "ManualFlushing", Treatment: Refused, Why: "the library flushes each transaction itself; remove the option"},
+	{Name: "ManualFlushing", Treatment: Rejected, Why: "the library flushes each transaction itself; remove the option"},
 	{Name: "StreamingCompression", Treatment: Overridden, Why: whyUnbuffered},
 	{Name: "RecordDeliveryTimeout", Treatment: Overridden, Why: whyTxnTimeout},
-	{Name: "TransactionalID", Treatment: Refused, Why: "each partition has its own transactional ID; set TransactionalIDPrefix instead"},
-	{Name: "TransactionTimeout", Treatment: Refused, Why: "set persistence.TransactionTimeout instead", allowed: unsetTxnTimeout},
+	{Name: "TransactionalID", Treatment: Rejected, Why: "each partition has its own transactional ID; set TransactionalIDPrefix instead"},
+	{Name: "TransactionTimeout", Treatment: Rejected, Why: "set persistence.TransactionTimeout instead", allowed: unsetTxnTimeout},
 
 	{Name: "FetchMaxWait", Why: "defaults to 500 ms; capped at half of MergeWait with several inputs"},
 	{Name: "FetchMaxBytes", Why: "applies only to the input; recovery uses RecoveryMaxBytes"},
@@ -107,12 +107,12 @@ var Policies = []Policy{
 	{Name: "ConsumeResetOffset", Why: "sets the start offset if ConsumeStartOffset is absent; an out-of-range position is never reset"},
 	{Name: "Rack", Why: "applies to the input and to RackAwarePartitioning; recovery reads from the leaders"},
 	{Name: "BalanceRacks", Why: whyConsumerOnly},
-	{Name: "FetchIsolationLevel", Treatment: Refused, Why: "records of aborted transactions would be processed; use read_committed", allowed: int8(1)},
-	{Name: "KeepControlRecords", Treatment: Refused, Why: "handlers would receive transaction markers as records; remove the option"},
+	{Name: "FetchIsolationLevel", Treatment: Rejected, Why: "records of aborted transactions would be processed; use read_committed", allowed: int8(1)},
+	{Name: "KeepControlRecords", Treatment: Rejected, Why: "handlers would receive transaction markers as records; remove the option"},
 	{Name: "ConsumeTopics", Why: "at most eight, with the same number of partitions"},
-	{Name: "ConsumePartitions", Treatment: Refused, Why: "a partition owned outside of the group has no generation and cannot be fenced; use ConsumeTopics"},
-	{Name: "ConsumeRegex", Treatment: Refused, Why: "topic patterns are not supported; list the input topics in ConsumeTopics"},
-	{Name: "ConsumeExcludeTopics", Treatment: Refused, Why: "topic patterns are not supported; list the input topics in ConsumeTopics"},
+	{Name: "ConsumePartitions", Treatment: Rejected, Why: "a partition owned outside of the group has no generation and cannot be fenced; use ConsumeTopics"},
+	{Name: "ConsumeRegex", Treatment: Rejected, Why: "topic patterns are not supported; list the input topics in ConsumeTopics"},
+	{Name: "ConsumeExcludeTopics", Treatment: Rejected, Why: "topic patterns are not supported; list the input topics in ConsumeTopics"},
 	{Name: "DisableFetchSessions", Why: "recovery never uses fetch sessions"},
 	{Name: "ConsumePreferringLagFn", Why: whyConsumerOnly},
 	{Name: "WithDecompressor"},
@@ -121,27 +121,27 @@ var Policies = []Policy{
 	{Name: "RecheckPreferredReplicaInterval", Why: whyConsumerOnly},
 
 	{Name: "ConsumerGroup", Why: "required"},
-	{Name: "ShareGroup", Treatment: Refused, Why: whyNoShareGroups},
-	{Name: "ShareMaxRecords", Treatment: Refused, Why: whyNoShareGroups, allowed: int32(-1)},
-	{Name: "ShareMaxRecordsStrict", Treatment: Refused, Why: whyNoShareGroups},
-	{Name: "ShareAckCallback", Treatment: Refused, Why: whyNoShareGroups},
+	{Name: "ShareGroup", Treatment: Rejected, Why: whyNoShareGroups},
+	{Name: "ShareMaxRecords", Treatment: Rejected, Why: whyNoShareGroups, allowed: int32(-1)},
+	{Name: "ShareMaxRecordsStrict", Treatment: Rejected, Why: whyNoShareGroups},
+	{Name: "ShareAckCallback", Treatment: Rejected, Why: whyNoShareGroups},
 	{Name: "Balancers", Why: "with several inputs, only RangeBalancer and the default balancer keep them co-partitioned"},
 	{Name: "ServerSideBalancer"},
 	{Name: "SessionTimeout"},
 	{Name: "RebalanceTimeout"},
 	{Name: "HeartbeatInterval"},
 	{Name: "RequireStableFetchOffsets", Treatment: Overridden, Why: "kgo always requires stable offsets"},
-	{Name: "BlockRebalanceOnPoll", Treatment: Refused, Why: "the library does the polling, and a handler has RevokeTimeout to flush; remove the option"},
-	{Name: "AdjustFetchOffsetsFn", Treatment: Refused, Why: "the consumer must start at the offset that the takeover commits; use ConsumeStartOffset"},
+	{Name: "BlockRebalanceOnPoll", Treatment: Rejected, Why: "the library does the polling, and a handler has RevokeTimeout to flush; remove the option"},
+	{Name: "AdjustFetchOffsetsFn", Treatment: Rejected, Why: "the consumer must start at the offset that the takeover commits; use ConsumeStartOffset"},
 	{Name: "OnPartitionsAssigned", Why: "called after the library's callback"},
 	{Name: "OnPartitionsRevoked", Why: "called after the library's callback"},
 	{Name: "OnPartitionsLost", Why: "called after the library's callback"},
 	{Name: "OnPartitionsCallbackBlocked", Treatment: Overridden, Why: "nothing blocks without BlockRebalanceOnPoll"},
 	{Name: "OnOffsetsFetched", Why: whyConsumerOnly},
 	{Name: "DisableAutoCommit", Why: "auto-commit is always disabled"},
-	{Name: "GreedyAutoCommit", Treatment: Refused, Why: whyNoAutoCommit},
-	{Name: "AutoCommitInterval", Treatment: Refused, Why: whyNoAutoCommit + "; set persistence.CommitInterval instead", allowed: unsetInterval},
-	{Name: "AutoCommitMarks", Treatment: Refused, Why: whyNoAutoCommit},
+	{Name: "GreedyAutoCommit", Treatment: Rejected, Why: whyNoAutoCommit},
+	{Name: "AutoCommitInterval", Treatment: Rejected, Why: whyNoAutoCommit + "; set persistence.CommitInterval instead", allowed: unsetInterval},
+	{Name: "AutoCommitMarks", Treatment: Rejected, Why: whyNoAutoCommit},
 	{Name: "InstanceID"},
 	{Name: "GroupProtocol"},
 	{Name: "AutoCommitCallback", Treatment: Overridden, Why: "kgo commits nothing"},
@@ -151,7 +151,7 @@ var Policies = []Policy{
 func checkPolicies(cl *kgo.Client) error {
 	var errs []error
 	for _, policy := range Policies {
-		if policy.Treatment == Refused && !policy.allows(cl.OptValue(policy.Name)) {
+		if policy.Treatment == Rejected && !policy.allows(cl.OptValue(policy.Name)) {
 			errs = append(errs, fmt.Errorf("%s: kgo.%s: %s", parentOption, policy.Name, policy.Why))
 		}
 	}

@@ -15,7 +15,7 @@ import (
 func TestATableTakesAllOptionsOfAModule(t *testing.T) {
 	type named struct{ kgo.Opt } // as some have them, to log them
 	for _, o := range kafkaopts.Policies {
-		if o.Treatment == kafkaopts.Refused {
+		if o.Treatment == kafkaopts.Rejected {
 			continue
 		}
 		t.Run(o.Name, func(t *testing.T) {

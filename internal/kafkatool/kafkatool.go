@@ -23,9 +23,9 @@ type Cluster struct {
 // maxBootstrapServers limits how many brokers a command lists.
 const maxBootstrapServers = 3
 
-// Of returns the Cluster for a client and the brokers of a metadata response. It cannot detect TLS
+// NewCluster returns the Cluster for a client and the brokers of a metadata response. It cannot detect TLS
 // inside a custom dialer.
-func Of(cl *kgo.Client, brokers []kmsg.MetadataResponseBroker) Cluster {
+func NewCluster(cl *kgo.Client, brokers []kmsg.MetadataResponseBroker) Cluster {
 	brokers = slices.SortedFunc(slices.Values(brokers), func(a, b kmsg.MetadataResponseBroker) int { return cmp.Compare(a.NodeID, b.NodeID) })
 	var addresses []string
 	for _, b := range brokers[:min(maxBootstrapServers, len(brokers))] {

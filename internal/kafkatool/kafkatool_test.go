@@ -26,7 +26,7 @@ func TestACommandNamesBrokersAsTheyAreAdvertised(t *testing.T) {
 			cl, err := kgo.NewClient(append(c.opts, kgo.SeedBrokers("seed:9"))...)
 			require.NoError(t, err)
 			defer cl.Close()
-			require.Equal(t, c.want, Of(cl, brokers).Command("topics", "--describe"))
+			require.Equal(t, c.want, NewCluster(cl, brokers).Command("topics", "--describe"))
 		})
 	}
 }

@@ -32,7 +32,7 @@ import (
 type Config struct {
 	// Options returns the client options for the given transaction.version.
 	Options func(transactionVersion int16) []kgo.Opt
-	Topics  *wire.Topics
+	Topics  *wire.LeaderCache
 	// Guard checks partitions for hanging transactions; nil disables the checks.
 	Guard *hanging.Guard
 	// Snapshots returns the snapshot topic's name and ID as found at startup. A different ID later means

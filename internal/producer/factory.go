@@ -75,5 +75,5 @@ func (f *Factory) usableVersion(ctx context.Context) (int16, error) {
 	if err != nil {
 		return 0, fmt.Errorf("looking up transaction.version: %w", err)
 	}
-	return wire.Usable(f.MaxVersions, version), nil
+	return wire.UsableTxnVersion(f.MaxVersions, version), nil
 }

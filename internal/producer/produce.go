@@ -42,7 +42,7 @@ func (c *client) maxWrite() int {
 //
 // The result is empty on success. Otherwise it has a *RecordError for each record that can never be
 // written, a *TopicError for a topic that cannot be written to, and other errors, which may be
-// transient. With isolateRecords, each record is sent in its own batch; see ErrSomeRefused.
+// transient. With isolateRecords, each record is sent in its own batch; see ErrBatchRejected.
 //
 // From transaction.version 2 on, a batch is sent as soon as it is full, so brokers append the first
 // records of a large transaction while the last are being built. See leaderStreams for the order of

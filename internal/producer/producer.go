@@ -131,9 +131,9 @@ func (p *Producer) end(ctx context.Context, commit bool) error {
 // producer of shared transactions tracks this.
 func (p *Producer) IsSlow(r *kgo.Record) bool { return p.slow[topicPartition{r.Topic, r.Partition}] }
 
-// Ordered reports whether a delayed request is unable to affect a later transaction. That holds from
+// BumpsEpochPerTxn reports whether a delayed request is unable to affect a later transaction. That holds from
 // transaction.version 2 on, where every transaction has a new epoch.
-func (p *Producer) Ordered() bool { return p.client.version >= 2 }
+func (p *Producer) BumpsEpochPerTxn() bool { return p.client.version >= 2 }
 
 // HasUnansweredRequest reports whether, since the previous call, a request got no response and could
 // still take effect in a later transaction. The request may be that of another producer on the same

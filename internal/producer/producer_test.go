@@ -42,7 +42,7 @@ func newFixture(t *testing.T, version int16, more ...kgo.Opt) *fixture {
 			return append([]kgo.Opt{kgo.SeedBrokers(b.ListenAddrs()...), kgo.DisableClientMetrics(), kgo.MetadataMinAge(10 * time.Millisecond),
 				kgo.MaxVersions(wire.PinVersions(nil, version))}, more...)
 		},
-		Topics:                wire.NewTopics(b.Client(), time.Minute, ""),
+		Topics:                wire.NewLeaderCache(b.Client(), time.Minute, ""),
 		Snapshots:             func() wire.Topic { return wire.Topic{} },
 		TransactionTimeout:    time.Minute,
 		RecordPartitioner:     kgo.ManualPartitioner(),

@@ -46,9 +46,9 @@ func (e *TopicError) Error() string {
 
 func (e *TopicError) Unwrap() error { return e.Err }
 
-// ErrSomeRefused means that a leader rejected a batch without identifying the invalid records. Retry
+// ErrBatchRejected means that a leader rejected a batch without identifying the invalid records. Retry
 // with isolateRecords to get a RecordError for each.
-var ErrSomeRefused = errors.New("the broker rejected a batch without identifying the invalid records; retrying with one record per batch")
+var ErrBatchRejected = errors.New("the broker rejected a batch without identifying the invalid records; retrying with one record per batch")
 
 // handleRejection sets b.err from a Produce error code, and b.rejected if the records at fault are
 // known. If a batch of several records is too large, it lowers the topic's batch limit for the
@@ -86,7 +86,7 @@ func (b *batch) handleRejection(p *Producer, code error, result *kmsg.ProduceRes
 		case len(b.records) == 1:
 			b.rejected = []*RecordError{{Record: b.records[0], Err: detailed}}
 		default:
-			b.err = fmt.Errorf("topic %s: %w (%v)", b.topic.Name, ErrSomeRefused, detailed)
+			b.err = fmt.Errorf("topic %s: %w (%v)", b.topic.Name, ErrBatchRejected, detailed)
 		}
 	case kerr.TopicAuthorizationFailed, kerr.PolicyViolation, kerr.UnsupportedForMessageFormat, kerr.UnsupportedCompressionType, kerr.CorruptMessage:
 		b.err = p.recordDenial(b.topic.Name, detailed)

@@ -81,7 +81,7 @@ func TestRecordsThatTheLeaderDoesNotNameAreFoundSingly(t *testing.T) {
 	})
 	errs := b.producer(0).Produce(b.Ctx, slices.Values(rs[:2]), false)
 	require.Len(t, errs, 1)
-	require.ErrorIs(t, errs[0], ErrSomeRefused)
+	require.ErrorIs(t, errs[0], ErrBatchRejected)
 	require.NotErrorIs(t, errs[0], kerr.InvalidRecord, "it is no verdict")
 	require.ErrorContains(t, errs[0], "one of 2")
 	refused := refusedOf(t, b.producer(0).Produce(b.Ctx, slices.Values(rs), true))
@@ -131,7 +131,7 @@ func TestAMissingRightIsWaitedFor(t *testing.T) {
 			require.Empty(t, attempts())
 			require.Equal(t, 3, late.Hits())
 
-			b.Topics = wire.NewTopics(b.Client(), time.Minute, "")
+			b.Topics = wire.NewLeaderCache(b.Client(), time.Minute, "")
 			never := b.Fault(kfake.Fault{Keys: []kmsg.Key{c.key}, Topic: "out", Err: kerr.TopicAuthorizationFailed, Count: -1})
 			start := time.Now()
 			var denied *TopicError

@@ -33,8 +33,8 @@ type StoredInput struct {
 	ID                              string
 }
 
-// OfInput returns the header values of the input with the given index; 0 is the primary input.
-func (s *Summary) OfInput(index int, topic string) StoredInput {
+// Input returns the header values of the input with the given index; 0 is the primary input.
+func (s *Summary) Input(index int, topic string) StoredInput {
 	if index == 0 {
 		return StoredInput{s.Committable, s.Source, s.inputs.StreamTimes[format.Primary], s.InputID}
 	}

@@ -199,7 +199,7 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 		if err != nil {
 			return fmt.Errorf("persistence: describing snapshot topic %s: %w", name, err)
 		}
-		cluster := kafkatool.Of(p.Reader, brokers)
+		cluster := kafkatool.NewCluster(p.Reader, brokers)
 		return fmt.Errorf("persistence: snapshot topic %s has cleanup.policy=%s, so retention would delete the state of idle keys; set it to compact%s with %s",
 			name, policy, cluster.Settings(), cluster.Command("configs", "--alter", "--entity-type", "topics", "--entity-name", name, "--add-config", "cleanup.policy=compact"))
 	}

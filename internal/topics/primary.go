@@ -129,7 +129,7 @@ func primaryCandidates(inputs []wire.Topic, summary restore.Summary) []wire.Topi
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(inputs), func(in wire.Topic) bool {
-		stored := summary.OfInput(1, in.Name)
+		stored := summary.Input(1, in.Name)
 		return stored.Committable >= 0 || stored.Source >= 0
 	})
 }

@@ -33,9 +33,9 @@ func Concurrently(fs ...func() error) error {
 // ErrExited reports that user code ended its goroutine with runtime.Goexit instead of returning.
 var ErrExited = errors.New("called runtime.Goexit, for example through t.FailNow")
 
-// UnlessExited calls f, and calls exited if f ends the goroutine with runtime.Goexit. A panic
+// OnGoexit calls f, and calls exited if f ends the goroutine with runtime.Goexit. A panic
 // propagates without a call of exited, so that no misleading error is reported before the crash.
-func UnlessExited(f, exited func()) {
+func OnGoexit(f, exited func()) {
 	returned := false
 	defer func() {
 		if v := recover(); v != nil {

@@ -38,9 +38,9 @@ type Leaders struct {
 	Brokers     map[int32]kgo.BrokerMetadata
 }
 
-// Topics caches partition leaders for all producers of a member. Concurrent lookups of the same
+// LeaderCache caches partition leaders for all producers of a member. Concurrent lookups of the same
 // topic share one request.
-type Topics struct {
+type LeaderCache struct {
 	cl     *kgo.Client
 	maxAge time.Duration
 	rack   string
@@ -63,14 +63,14 @@ type leaderLookup struct {
 	startedAt time.Time
 }
 
-// NewTopics returns a cache whose entries expire after maxAge. If rack is not empty,
+// NewLeaderCache returns a cache whose entries expire after maxAge. If rack is not empty,
 // Leaders.Available prefers leaders in that rack.
-func NewTopics(cl *kgo.Client, maxAge time.Duration, rack string) *Topics {
-	return &Topics{cl: cl, maxAge: maxAge, rack: rack, cache: make(map[string]*leaderLookup), absent: make(map[string]absence)}
+func NewLeaderCache(cl *kgo.Client, maxAge time.Duration, rack string) *LeaderCache {
+	return &LeaderCache{cl: cl, maxAge: maxAge, rack: rack, cache: make(map[string]*leaderLookup), absent: make(map[string]absence)}
 }
 
 // Leaders returns a topic's leaders from the cache, or blocks to fetch them. Errors are not cached.
-func (t *Topics) Leaders(ctx context.Context, topic string) (*Leaders, error) {
+func (t *LeaderCache) Leaders(ctx context.Context, topic string) (*Leaders, error) {
 	t.mu.Lock()
 	lookup := t.cache[topic]
 	if lookup == nil || time.Since(lookup.startedAt) > t.maxAge {
@@ -89,7 +89,7 @@ func (t *Topics) Leaders(ctx context.Context, topic string) (*Leaders, error) {
 
 // Forget evicts l, unless a newer entry has replaced it. Call it after one of its leaders has
 // rejected a request.
-func (t *Topics) Forget(l *Leaders) {
+func (t *LeaderCache) Forget(l *Leaders) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if lookup := t.cache[l.Name]; lookup != nil && lookup.leaders == l {
@@ -99,7 +99,7 @@ func (t *Topics) Forget(l *Leaders) {
 
 // UnknownFor returns how long the brokers have been reporting that the topic does not exist. A
 // successful lookup resets it to 0.
-func (t *Topics) UnknownFor(topic string) time.Duration {
+func (t *LeaderCache) UnknownFor(topic string) time.Duration {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	a := t.absent[topic]
@@ -107,7 +107,7 @@ func (t *Topics) UnknownFor(topic string) time.Duration {
 }
 
 // trackAbsence updates the topic's absence with the result of a lookup. The caller holds t.mu.
-func (t *Topics) trackAbsence(topic string, err error) {
+func (t *LeaderCache) trackAbsence(topic string, err error) {
 	switch now := time.Now(); {
 	case errors.Is(err, kerr.UnknownTopicOrPartition):
 		maps.DeleteFunc(t.absent, func(_ string, a absence) bool { return now.Sub(a.last) > absenceTTL })
@@ -122,7 +122,7 @@ func (t *Topics) trackAbsence(topic string, err error) {
 	}
 }
 
-func (t *Topics) fetch(topic string, lookup *leaderLookup) {
+func (t *LeaderCache) fetch(topic string, lookup *leaderLookup) {
 	d, brokers, err := Describe(t.cl.Context(), t.cl, topic, 1)
 	if err == nil && len(d.Partitions) == 0 {
 		err = kerr.LeaderNotAvailable // the topic is being created

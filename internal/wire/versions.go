@@ -34,9 +34,9 @@ func TransactionVersion(ctx context.Context, cl *kgo.Client) (int16, error) {
 // partitions and offsets are registered implicitly and every transaction has a new epoch.
 var txnV2Versions = map[kmsg.Key]int16{kmsg.Produce: 12, kmsg.TxnOffsetCommit: 5, kmsg.EndTxn: 5}
 
-// Usable returns the transaction.version that a client can use: the cluster's, but at most 1 if the
+// UsableTxnVersion returns the transaction.version that a client can use: the cluster's, but at most 1 if the
 // user's kgo.MaxVersions rules out version 2. user may be nil.
-func Usable(user *kversion.Versions, transactionVersion int16) int16 {
+func UsableTxnVersion(user *kversion.Versions, transactionVersion int16) int16 {
 	if user == nil {
 		return transactionVersion
 	}
@@ -52,7 +52,7 @@ func Usable(user *kversion.Versions, transactionVersion int16) int16 {
 // own. Below transaction.version 2 it excludes the versions that skip registering offsets and
 // partitions, so the client keeps its protocol even if the cluster is upgraded while it runs.
 func PinVersions(user *kversion.Versions, transactionVersion int16) *kversion.Versions {
-	transactionVersion = Usable(user, transactionVersion)
+	transactionVersion = UsableTxnVersion(user, transactionVersion)
 	if user == nil {
 		user = kversion.Stable()
 	}

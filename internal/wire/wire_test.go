@@ -529,7 +529,7 @@ func TestPinVersions(t *testing.T) {
 				user = c.user
 			}
 			want := versions(user)
-			require.Equal(t, c.usable, Usable(c.user, c.version))
+			require.Equal(t, c.usable, UsableTxnVersion(c.user, c.version))
 			pinned := versions(PinVersions(c.user, c.version))
 			require.Equal(t, want, versions(user), "the user's own are not changed")
 			for key, v := range c.capped {
@@ -575,7 +575,7 @@ func TestTopicsAreAskedForOnce(t *testing.T) {
 		}
 		return nil, nil, false
 	})
-	topics := NewTopics(b.cl, time.Minute, "")
+	topics := NewLeaderCache(b.cl, time.Minute, "")
 	answers := make(chan *Leaders, 50)
 	for range cap(answers) {
 		go func() {
@@ -614,7 +614,7 @@ func TestTopicsAreAskedForOnce(t *testing.T) {
 	_, err = topics.Leaders(b.Ctx, "new")
 	require.NoError(t, err)
 
-	old := NewTopics(b.cl, 0, "")
+	old := NewLeaderCache(b.cl, 0, "")
 	first, err = old.Leaders(b.Ctx, "in")
 	require.NoError(t, err)
 	second, err = old.Leaders(b.Ctx, "in")
@@ -648,7 +648,7 @@ func TestWhatABrokerDoesNotKnowYetHasNoLeader(t *testing.T) {
 		resp.Topics = append(resp.Topics, rt)
 		return resp, nil, true
 	})
-	topics := NewTopics(b.Client(), time.Minute, "")
+	topics := NewLeaderCache(b.Client(), time.Minute, "")
 	_, err := topics.Leaders(b.Ctx, "in")
 	require.ErrorIs(t, err, kerr.LeaderNotAvailable)
 	_, err = topics.Leaders(b.Ctx, "in")

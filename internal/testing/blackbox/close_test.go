@@ -133,7 +133,7 @@ func TestAStaticMemberWaitsForItsPlace(t *testing.T) {
 		require.ErrorIs(w, twin.Wait(), kerr.UnreleasedInstanceID)
 		require.Greater(w, time.Since(began), time.Minute)
 		require.NoError(w, m.Stop())
-		net.Mend()
+		net.Reconnect()
 		_ = crashed.Stop()
 	})
 }

@@ -454,7 +454,7 @@ func TestTheClientDoesNotWaitForAnEarlierOwnersSharedTransaction(t *testing.T) {
 		}
 		end.Await()
 		inits := na.All(kmsg.InitProducerID, kit.Hold)
-		heartbeats := na.Strand(a.Module.Client())
+		heartbeats := na.MakeZombie(a.Module.Client())
 
 		b := w.StartKafka(false, []kgo.Opt{nb.Opt()}, always)
 		b.OwnAll(4)

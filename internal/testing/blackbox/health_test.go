@@ -35,7 +35,7 @@ func TestAMemberThatHearsNothingForASessionIsNotReady(t *testing.T) {
 		require.NoError(w, m.Module.Health().Ready(), "the group waits for it")
 		time.Sleep(6 * time.Second)
 		require.ErrorContains(w, m.Module.Health().Ready(), "not a member of the group")
-		n.Mend()
+		n.Reconnect()
 		w.Eventually("it is ready again", ready)
 	})
 }

@@ -152,7 +152,7 @@ func TestLostCommitIsResolvedBehindForeignTransaction(t *testing.T) {
 		foreign := w.Foreign("slow", kgo.TransactionTimeout(10*time.Minute))
 		foreign.Begin("foreign", "1")
 		for i := range 3 { // after the first lost request, only the log shows an outcome
-			network.Next(kmsg.EndTxn, kit.LoseRequest).Final()
+			network.Next(kmsg.EndTxn, kit.LoseRequest).NonRetriable()
 			require.NoError(t, o.Write(w.Ctx, persistence.Snapshot{Key: fmt.Append(nil, i), Value: []byte("1"), SourceOffset: -1}))
 		}
 		foreign.End(kgo.TryAbort)

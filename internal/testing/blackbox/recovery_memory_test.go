@@ -20,7 +20,7 @@ import (
 // No recovery asks for more than its share of RecoveryMaxBytes leaves for a fetch.
 func TestARecoveryAsksForItsShare(t *testing.T) {
 	w, c := clusterWorld(t, 1)
-	w.PutMuch(4)
+	w.PutLarge(4)
 	var most atomic.Int32
 	c.ControlKey(kmsg.Fetch.Int16(), func(kreq kmsg.Request) (kmsg.Response, error, bool) {
 		c.KeepControl()

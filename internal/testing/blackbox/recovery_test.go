@@ -281,7 +281,7 @@ func TestRecoveryRidesOutWhatPasses(t *testing.T) {
 		t.Run(err.Message, func(t *testing.T) {
 			inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 				w.Seed()
-				last := w.PutMuch(9)
+				last := w.PutLarge(9)
 				handle := c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Fetch}, Topic: w.State, Err: err, Count: 5,
 					When: func(r kmsg.Request) bool { return r.(*kmsg.FetchRequest).Topics[0].Partitions[0].FetchOffset > 0 }})
 				var offsets []int64
@@ -353,7 +353,7 @@ func TestRecoveryDoesNotWaitForTheInputForGood(t *testing.T) {
 func TestRecoveryGoesOnWithTheNewLeader(t *testing.T) {
 	w, c := clusterWorld(t, 1)
 	w.Seed()
-	w.PutMuch(24)
+	w.PutLarge(24)
 	move := func() error { return c.MoveTopicPartition(w.State, 0, (c.LeaderFor(w.State, 0)+1)%3) }
 	n := 0
 	m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
@@ -432,7 +432,7 @@ func TestSlowButMovingIsNotAStall(t *testing.T) {
 func TestASlowReceiverIsNeverAStall(t *testing.T) {
 	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
 		w.Seed()
-		w.PutMuch(24)
+		w.PutLarge(24)
 		first := make(map[int64]kmsg.Request) // at each position
 		c.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Fetch}, Topic: w.State, Err: kerr.NotLeaderForPartition, Count: -1,
 			When: func(r kmsg.Request) bool {

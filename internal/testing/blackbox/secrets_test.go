@@ -62,7 +62,7 @@ func TestAPasswordChangesWhileTheServiceRuns(t *testing.T) {
 		require.NoError(w, altered.Error())
 		refusing.Store(true)
 		n.Cut()
-		n.Mend()
+		n.Reconnect()
 		w.Produce(0, "2")
 		time.Sleep(2 * time.Minute)
 		require.ErrorContains(w, m.Module.Health().Ready(), "not a member")

@@ -185,7 +185,7 @@ func TestViewReloadsOnlyIfTombstonesMayHaveExpired(t *testing.T) {
 				if time.Sleep(c.outage); c.compact {
 					f.cluster.Compact()
 				}
-				f.network.Mend()
+				f.network.Reconnect()
 				require.Equal(f, map[string]int{"kept": 1, "new": 1}, f.synced(v))
 				require.Equal(f, c.reload, f.log.Has("reloading"))
 			})
@@ -263,7 +263,7 @@ func TestViewAppliesTombstonesAcrossPartitions(t *testing.T) {
 		f.reconnect()
 		f.write(1, "deleted", "")
 		f.write(1, "moved", "2")
-		f.write(0, "moved", "", format.NewHeaders(1).Of(nil, 7)...) // as a repartition leaves it
+		f.write(0, "moved", "", format.NewHeaders(1).WithSource(nil, 7)...) // as a repartition leaves it
 		require.Equal(f, map[string]int{"moved": 2}, f.synced(v))
 		require.Equal(f, map[string]int{"moved": 2}, f.synced(f.start(flow.Table[int]{})))
 	})
@@ -300,7 +300,7 @@ func TestViewRetriesFromItsFirstRequest(t *testing.T) {
 		f.network.Cut()
 		v := f.start(flow.Table[int]{})
 		require.ErrorContains(f, f.start(flow.Table[int]{StallTimeout: time.Minute}).Ready(f.Ctx), "StallTimeout")
-		f.network.Mend()
+		f.network.Reconnect()
 		require.Len(f, f.synced(v), 1)
 	})
 }
@@ -318,7 +318,7 @@ func TestViewReportsStalenessAndLag(t *testing.T) {
 		require.Error(f, v.Status().Err)
 		require.True(f, f.log.Has("the table is stale"))
 		time.Sleep(4 * time.Minute) // StallTimeout no longer applies
-		f.network.Mend()
+		f.network.Reconnect()
 		f.synced(v)
 		require.True(f, v.Status().CaughtUp)
 

@@ -36,7 +36,7 @@ func Disturb(ctx context.Context, seed uint64, n *kit.Network, pace, most time.D
 			time.AfterFunc(over, n.All(kmsg.Heartbeat, kit.Hold).Release)
 		case cutOff:
 			n.Cut()
-			time.AfterFunc(over, n.Mend)
+			time.AfterFunc(over, n.Reconnect)
 		}
 	}
 }

@@ -435,7 +435,7 @@ func (s *tale) memberIDs() map[string]bool {
 				continue
 			}
 			id := join.MemberID
-			if answer, ok := e.Answer.(*kmsg.JoinGroupResponse); ok && id == "" {
+			if answer, ok := e.Response.(*kmsg.JoinGroupResponse); ok && id == "" {
 				id = answer.MemberID
 			}
 			if id != "" {

@@ -56,7 +56,7 @@ func (s *tale) do(step Step) {
 		l.net.Cut()
 		time.AfterFunc(step.For, func() {
 			if !l.isCrashed() {
-				l.net.Mend()
+				l.net.Reconnect()
 			}
 		})
 	case crash:

@@ -23,7 +23,7 @@ func TestLimitBandwidthDelaysResponsesBySize(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, _ := Virtual(t)
 		env := NewEnv(t, b, 1)
-		env.PutMuch(1)
+		env.PutLarge(1)
 		n := env.NewNetwork()
 		n.LimitBandwidth(300_000)
 		require.Equal(t, 3*time.Second, timeToFetch(env, n))

@@ -165,7 +165,7 @@ func (env *Env) Options(kafka []kgo.Opt, more ...persistence.Option) []persisten
 		persistence.SnapshotTopic(env.State),
 		persistence.TransactionalIDPrefix(env.Prefix),
 		persistence.CommitInterval(50 * time.Millisecond),
-		persistence.RecoveryMaxBytes(12 << 20), // fetches of 4 MiB: see PutMuch
+		persistence.RecoveryMaxBytes(12 << 20), // fetches of 4 MiB: see PutLarge
 		persistence.Logger(slog.New(slog.NewTextHandler(logWriter{env.TB}, &slog.HandlerOptions{Level: slog.LevelDebug}))),
 	}, more...)
 }

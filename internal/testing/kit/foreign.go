@@ -24,9 +24,9 @@ func (env *Env) Put(pairs ...string) {
 	require.NoError(env, env.Admin.ProduceSync(env.Ctx, env.Records(0, pairs...)...).FirstErr())
 }
 
-// PutMuch writes n records of 900 kB to snapshot partition 0, with keys "0", "1" and so on. Recovery
+// PutLarge writes n records of 900 kB to snapshot partition 0, with keys "0", "1" and so on. Recovery
 // then needs one fetch for every four or five records. It returns the last record's offset.
-func (env *Env) PutMuch(n int) int64 {
+func (env *Env) PutLarge(n int) int64 {
 	env.Helper()
 	cl := env.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerBatchMaxBytes(1000000))
 	value := make([]byte, 900_000)

@@ -40,7 +40,7 @@ type Network struct {
 // Exchange is a recorded request and its response.
 type Exchange struct {
 	kmsg.Request
-	Answer kmsg.Response // nil if no response arrived, or if responses with this API key are not decoded
+	Response kmsg.Response // nil if no response arrived, or if responses with this API key are not decoded
 }
 
 // Action is the effect of a Fault on a request.
@@ -164,9 +164,9 @@ func (f *Fault) Release() {
 	})
 }
 
-// Final makes a lost request or response fail with an error that kgo does not retry, like a TLS
+// NonRetriable makes a lost request or response fail with an error that kgo does not retry, like a TLS
 // error.
-func (f *Fault) Final() *Fault {
+func (f *Fault) NonRetriable() *Fault {
 	f.n.mu.Lock()
 	defer f.n.mu.Unlock()
 	f.nonRetriable = true
@@ -222,14 +222,14 @@ func (n *Network) Heal() {
 	}
 }
 
-// Mend ends a Cut.
-func (n *Network) Mend() {
+// Reconnect ends a Cut.
+func (n *Network) Reconnect() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.cut = false
 }
 
-// Cut breaks all connections and rejects new ones until Mend or Heal, as if the process had been
+// Cut breaks all connections and rejects new ones until Reconnect or Heal, as if the process had been
 // killed.
 func (n *Network) Cut() {
 	n.mu.Lock()
@@ -239,7 +239,7 @@ func (n *Network) Cut() {
 }
 
 // Disconnect breaks all connections and rejects new ones until reconnect is called. Calls may
-// overlap, and Mend and Heal do not end them.
+// overlap, and Reconnect and Heal do not end them.
 func (n *Network) Disconnect() (reconnect func()) {
 	n.mu.Lock()
 	n.disconnects++
@@ -424,7 +424,7 @@ func (c *conn) Read(b []byte) (int, error) {
 			if i, ok := c.inFlight[correlation]; ok && !broken {
 				delete(c.inFlight, correlation)
 				e := &c.n.log[i]
-				e.Answer = parseLoggedResponse(e.Request, response)
+				e.Response = parseLoggedResponse(e.Request, response)
 				response, delay = c.n.degrade(e.Request, response)
 			}
 		}
@@ -589,7 +589,7 @@ func parseResponse(req kmsg.Request, frame []byte) (header []byte, resp kmsg.Res
 // OffsetError returns the error of the first partition in a TxnOffsetCommit response, or an error if
 // there is no such response.
 func (e Exchange) OffsetError() error {
-	a, ok := e.Answer.(*kmsg.TxnOffsetCommitResponse)
+	a, ok := e.Response.(*kmsg.TxnOffsetCommitResponse)
 	if !ok {
 		return errors.New("no answer")
 	}
@@ -649,10 +649,10 @@ func (env *Env) Evict(member string) {
 	require.NoError(env, kerr.ErrorForCode(resp.Members[0].ErrorCode))
 }
 
-// Strand turns a member into a zombie, like a process that was paused past its session timeout. It
+// MakeZombie turns a member into a zombie, like a process that was paused past its session timeout. It
 // evicts the member and holds its heartbeats, so the member does not notice until the fault is
 // released.
-func (n *Network) Strand(cl *kgo.Client) *Fault {
+func (n *Network) MakeZombie(cl *kgo.Client) *Fault {
 	n.env.Helper()
 	f := n.All(kmsg.Heartbeat, Hold)
 	f.Await()

@@ -347,7 +347,7 @@ func LateStaticJoin(w *Env) {
 	mark := nb.Mark()
 	w.Eventually("the new one's heartbeat is answered", func() bool {
 		for _, e := range nb.Log(mark) {
-			if beat, ok := e.Answer.(*kmsg.HeartbeatResponse); ok {
+			if beat, ok := e.Response.(*kmsg.HeartbeatResponse); ok {
 				require.NoError(w, kerr.ErrorForCode(beat.ErrorCode))
 				return true
 			}

@@ -140,7 +140,7 @@ func disagreements() []disagreement {
 		arrange: func(w *Env) []*kgo.Record {
 			w.foldAll(six...)
 			foreign := w.Records(0, "x", "from elsewhere")[0]
-			foreign.Headers = format.AppendCommittable(format.NewHeaders(1).Of(nil, 50), 3, "")
+			foreign.Headers = format.AppendCommittable(format.NewHeaders(1).WithSource(nil, 50), 3, "")
 			require.NoError(w, w.Admin.ProduceSync(w.Ctx, foreign).FirstErr())
 			return nil
 		},

@@ -182,7 +182,7 @@ func corruption(w *Env) {
 	n := w.NewNetwork()
 	stale := w.naive(n.Opt())
 	stale.fold(3)
-	n.Strand(stale.cl)
+	n.MakeZombie(stale.cl)
 
 	w.Produce(0, "d", "e")
 	owner := w.naive()
@@ -204,7 +204,7 @@ func corruptionPrevented(w *Env) {
 	a := w.StartKafka(false, []kgo.Opt{n.Opt()})
 	stale := a.Own()
 	events := stale.Events(w, 3)
-	n.Strand(a.Module.Client())
+	n.MakeZombie(a.Module.Client())
 
 	w.Produce(0, "d", "e")
 	var renewed atomic.Int64
@@ -235,7 +235,7 @@ func staleOffset(w *Env) {
 	a := w.StartKafka(false, []kgo.Opt{n.Opt()}, persistence.CommitInterval(time.Hour))
 	stale := a.Own()
 	events := stale.Events(w, 2)
-	heartbeats := n.Strand(a.Module.Client())
+	heartbeats := n.MakeZombie(a.Module.Client())
 	owner := w.Start(false).Own()
 	require.NoError(w, owner.Apply(w.Ctx, persistence.Batch{Through: owner.Events(w, 2)[1]}))
 	err := stale.Apply(w.Ctx, persistence.Batch{Through: events[0]})
@@ -254,7 +254,7 @@ func staleBeforeInit(w *Env) {
 	a := w.StartKafka(false, []kgo.Opt{na.Opt()})
 	stale := a.Own()
 	require.NoError(w, stale.Write(w.Ctx, snapshot("k", "1", 0)))
-	na.Strand(a.Module.Client())
+	na.MakeZombie(a.Module.Client())
 	init := nb.All(kmsg.InitProducerID, kit.Hold)
 	b := w.StartKafka(false, []kgo.Opt{nb.Opt()})
 	init.Await()
@@ -328,7 +328,7 @@ func otherPrefix(w *Env) {
 	result := make(chan error, 1)
 	go func() { result <- stale.Write(w.Ctx, snapshot("k", "2", 0)) }()
 	end.Await()
-	na.Strand(a.Module.Client())
+	na.MakeZombie(a.Module.Client())
 
 	second := Env{w.Copy()}
 	second.Prefix += "-second"
@@ -805,7 +805,7 @@ func (w *Env) checkNeverBack(n *kit.Network) {
 	for _, e := range n.Log(0) {
 		switch r := e.Request.(type) {
 		case *kmsg.OffsetCommitRequest:
-			a, ok := e.Answer.(*kmsg.OffsetCommitResponse)
+			a, ok := e.Response.(*kmsg.OffsetCommitResponse)
 			if !ok {
 				continue
 			}
@@ -825,7 +825,7 @@ func (w *Env) checkNeverBack(n *kit.Network) {
 				pending[r.TransactionalID] = map[int32]int64{p.Partition: p.Offset}
 			}
 		case *kmsg.EndTxnRequest:
-			if a, ok := e.Answer.(*kmsg.EndTxnResponse); ok && a.ErrorCode == 0 && r.Commit {
+			if a, ok := e.Response.(*kmsg.EndTxnResponse); ok && a.ErrorCode == 0 && r.Commit {
 				commit(pending[r.TransactionalID])
 			}
 			delete(pending, r.TransactionalID)

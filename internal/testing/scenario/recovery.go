@@ -303,7 +303,7 @@ func logStartOvertakes(w *Env) {
 	far := w.Records(0, "far", "1")
 	far[0].Headers = []kgo.RecordHeader{{Key: format.SourceOffset, Value: []byte("1000")}}
 	require.NoError(w, w.Admin.ProduceSync(w.Ctx, far...).FirstErr())
-	last := w.PutMuch(24)
+	last := w.PutLarge(24)
 	var log []string
 	var got persistence.Recovered
 	m := w.Handle(func(ctx context.Context, p *persistence.Partition) (err error) {
@@ -364,7 +364,7 @@ func transactionNeverEnds(w *Env) {
 // no state.
 func recreatedInMidRecovery(w *Env) {
 	w.Seed()
-	w.PutMuch(24)
+	w.PutLarge(24)
 	reached, recreated := make(chan struct{}), make(chan struct{})
 	recovered := make(chan error, 1)
 	m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
@@ -535,7 +535,7 @@ func resumeFromSnapshots(w *Env) {
 		require.NoError(w, o.Write(w.Ctx, snapshots("j", "1")...))
 		require.NoError(w, o.Apply(w.Ctx, persistence.Batch{Snapshots: snapshots("k", "1"), Through: rs[id]}))
 		// Copied here from elsewhere, out of order.
-		require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.State, Partition: id, Key: []byte("l"), Headers: format.AppendCommittable(format.NewHeaders(1).Of(nil, 0), 0, "")}).FirstErr())
+		require.NoError(w, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.State, Partition: id, Key: []byte("l"), Headers: format.AppendCommittable(format.NewHeaders(1).WithSource(nil, 0), 0, "")}).FirstErr())
 		// Committed, but in no snapshot's header.
 		require.NoError(w, o.Apply(w.Ctx, persistence.Batch{Through: rs[3]}))
 		require.EqualValues(w, 4, w.Committed(id).Offset)

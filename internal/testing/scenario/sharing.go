@@ -83,7 +83,7 @@ func sharedByAStaleOwner(w *Env) {
 	answers := w.together(stale, "stale")
 	end.Await()
 	inits := n.All(kmsg.InitProducerID, kit.Hold)
-	heartbeats := n.Strand(a.Module.Client())
+	heartbeats := n.MakeZombie(a.Module.Client())
 
 	b := w.StartKafka(false, []kgo.Opt{nb.Opt()}, always())
 	owners := b.OwnAll(4)

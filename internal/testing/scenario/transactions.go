@@ -173,7 +173,7 @@ func (c lostEnd) tell(w *Env) {
 	}
 	end := n.Next(kmsg.EndTxn, c.do)
 	if c.final {
-		end.Final()
+		end.NonRetriable()
 	}
 	ctx, cancel := context.WithCancel(w.Ctx)
 	defer cancel()
@@ -461,7 +461,7 @@ func lostReplies(w *Env) {
 				event := o.Events(w, 1)[0]
 				f := n.Next(key, do)
 				if final {
-					f.Final()
+					f.NonRetriable()
 				}
 				require.NoError(w, o.Apply(w.Ctx, persistence.Batch{Snapshots: []persistence.Snapshot{snapshot("k", value, event.Offset)}, Through: event}), value)
 				require.Positive(w, f.Hits(), value)
@@ -485,7 +485,7 @@ func lostInTakeover(do kit.Action) func(w *Env) {
 			f := n.Next(key, do)
 			switch key {
 			case kmsg.InitProducerID, kmsg.OffsetFetch, kmsg.ListOffsets, kmsg.Fetch:
-				f.Final()
+				f.NonRetriable()
 			}
 			m := w.StartKafka(false, []kgo.Opt{n.Opt()})
 			o := m.Own()

@@ -115,7 +115,7 @@ func recordSize(r *kgo.Record) int {
 func (p *Plan) movedSize(r *kgo.Record) int {
 	user, _, _ := format.SplitHeaders(r.Headers)
 	moved := kmsg.Record{Length: math.MaxInt32, Key: r.Key, Value: r.Value}
-	headers := format.AppendCommittable(format.NewHeaders(1).Of(user, math.MaxInt64), math.MaxInt64, format.TopicID(p.input.ID))
+	headers := format.AppendCommittable(format.NewHeaders(1).WithSource(user, math.MaxInt64), math.MaxInt64, format.TopicID(p.input.ID))
 	for _, h := range format.AppendStreamTime(headers, format.Primary, p.streamTimeAfterMove(int(p.newPartition(string(r.Key))))) {
 		moved.Headers = append(moved.Headers, kmsg.Header{Key: h.Key, Value: h.Value})
 	}

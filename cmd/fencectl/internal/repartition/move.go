@@ -127,7 +127,7 @@ func NewMover(ctx context.Context, client *cluster.Client, opts []kgo.Opt, cfg C
 		Options: func(version int16) []kgo.Opt {
 			return append(slices.Clone(opts), kgo.MaxVersions(wire.PinVersions(nil, version)))
 		},
-		Topics:                wire.NewTopics(m.client.Kafka, time.Second, ""),
+		Topics:                wire.NewLeaderCache(m.client.Kafka, time.Second, ""),
 		Snapshots:             func() wire.Topic { return wire.Topic{Name: m.cfg.Snapshots, ID: m.plan.snapshots.ID} },
 		TransactionTimeout:    m.cfg.TransactionTimeout,
 		RecordPartitioner:     kgo.ManualPartitioner(),
@@ -250,11 +250,11 @@ func (m *Mover) buildRecords(from int32, snapshots []*kgo.Record) (copies, tombs
 		user = slices.DeleteFunc(user, func(h kgo.RecordHeader) bool { return h.Key == "flow.sources" }) // offsets of former secondary inputs, valid only in the old partition
 		target := m.plan.newPartition(string(r.Key))
 		if sourceOffset, ok := m.plan.partitions[target].tombstones[string(r.Key)]; ok { // a returning key gets its source offset back, as its records may be redelivered
-			user = format.NewHeaders(1).Of(user, sourceOffset)
+			user = format.NewHeaders(1).WithSource(user, sourceOffset)
 		}
 		timestamp := time.UnixMilli(max(now, r.Timestamp.UnixMilli()+1)) // the service's clock may be ahead of this one
 		copies = append(copies, &kgo.Record{Topic: m.cfg.Snapshots, Partition: target, Key: r.Key, Value: r.Value, Headers: user, Timestamp: timestamp})
-		tombstones = append(tombstones, &kgo.Record{Topic: m.cfg.Snapshots, Partition: from, Key: r.Key, Headers: format.NewHeaders(1).Of(nil, source), Timestamp: timestamp.Add(-time.Millisecond)})
+		tombstones = append(tombstones, &kgo.Record{Topic: m.cfg.Snapshots, Partition: from, Key: r.Key, Headers: format.NewHeaders(1).WithSource(nil, source), Timestamp: timestamp.Add(-time.Millisecond)})
 	}
 	for r := range lastPerPartition(copies) {
 		r.Headers = m.withResumeHeaders(r)
