@@ -260,7 +260,7 @@ func (p *partition) step(ctx context.Context, b cursor.Batch, sent, received tim
 		p.blockedSince = time.Time{}
 	} else if p.blockedSince.IsZero() {
 		p.blockedSince = time.Now()
-		p.log.Warn("an open transaction blocks loading the table; recovery waits", "last_stable_offset", b.LastStableOffset, "target", p.target)
+		p.log.Warn("an open transaction blocks loading the table; waiting for it to end", "last_stable_offset", b.LastStableOffset, "target", p.target)
 	}
 	return nil
 }

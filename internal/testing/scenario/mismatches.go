@@ -347,7 +347,7 @@ func setWithoutState(w *Env) {
 	}
 	_, err := resumed()
 	require.ErrorIs(w, err, persistence.OffsetAboveInput)
-	require.ErrorContains(w, err, "stop all members and set the group's offset to the next event to process. Or")
+	require.ErrorContains(w, err, "stop all members and set the group's offset to the next event to process.\nOr")
 	require.NotContains(w, err.Error(), "snapshot")
 	w.SetOffset(0, 2)
 	at, err := resumed()
