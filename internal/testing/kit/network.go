@@ -395,9 +395,9 @@ func (c *conn) deliverDelayed(b []byte, correlation int32) error {
 	defer c.readMu.Unlock()
 	defer c.Conn.Close()
 	c.Conn.SetReadDeadline(time.Now().Add(Timeout))
-	if _, err := c.Conn.Write(b); err != nil {
-		return err
-	}
+	// An in-memory connection has no buffer, so the broker may not take the request until its earlier
+	// responses have been read. If the write fails, the read fails too.
+	go c.Conn.Write(b)
 	for {
 		response, err := readFrame(c.Conn)
 		if err != nil || int32(binary.BigEndian.Uint32(response[4:])) == correlation {
