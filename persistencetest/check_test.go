@@ -429,6 +429,8 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 		}, "nothing to compare"},
 		"it has no snapshots, and does not say so": {"truncation", func() Service {
 			return counter(func(f *flow.Spec[int]) {
+				// With several keys, one that commits ahead of the offset gets a snapshot despite Unchanged.
+				f.Key = func(*kgo.Record) []byte { return []byte("all") }
 				f.Fold = func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
 					k.Emit(&kgo.Record{Topic: "out", Key: e.Key, Value: e.Value})
 					k.Unchanged()
