@@ -392,6 +392,7 @@ func (r *reconciler) checkCommit(c *inputCheck) {
 	}
 	if c.byLibrary && !r.stateless {
 		r.checkSnapshotLog(c)
+		r.checkReturningInput(c)
 	}
 	if c.byLibrary || c.added {
 		return
@@ -408,6 +409,21 @@ func (r *reconciler) checkCommit(c *inputCheck) {
 	}
 	if c.Committed >= 0 && !r.stateless {
 		r.checkOffsetSetByTool(c)
+	}
+}
+
+// checkReturningInput checks a secondary input that was removed and is consumed again. A rebuild in
+// between deleted the effects of its events but did not reset its offset. A rebuild also clears the
+// list of former inputs in the primary input's commit, so an input on that list needs no scan.
+func (r *reconciler) checkReturningInput(c *inputCheck) {
+	unlisted := c.InputID != "" && r.checks[0].meta.IDOf(c.Topic) == ""
+	switch {
+	case !c.added || !unlisted || c.meta.PrimaryEnd == 0 || c.Committed <= c.InputStart:
+	case r.isUnscanned():
+		r.needScan = true
+	case c.Committable < 0 && c.Source < 0:
+		c.added = false
+		r.report(SnapshotsEmptied, c)
 	}
 }
 
@@ -452,7 +468,7 @@ func (r *reconciler) chooseResume(c *inputCheck) {
 	switch {
 	case c.rewind && c.Committable >= 0:
 		position, from = offsets.Position{Offset: c.Committable, Epoch: wire.NoEpoch}, fromSnapshots
-	case c.rewind && !c.added && (c.byLibrary || c.consumed || r.hasNoSnapshots()): // no snapshot accounts for any event
+	case c.rewind && !c.added && (r.snapshotsLost || r.hasNoSnapshots() && c.Committed >= 0): // no snapshot accounts for any event
 		position, from = offsets.Position{Offset: c.InputStart, Epoch: wire.NoEpoch}, fromStart
 	case c.Committed < 0:
 		position, from = offsets.Position{Offset: offsets.NoPosition, Epoch: wire.NoEpoch}, fromPolicy

@@ -173,6 +173,24 @@ func TestMismatchesAreJudgedPerInput(t *testing.T) {
 			s.requireMismatch(s.drain(failIfMissing), persistence.OffsetMissing, lost)
 		})
 	}
+	runTally(t, "without snapshots, a deleted offset follows the start policy", func(s *tally) {
+		s.Secondary = []string{"refunds"}
+		s.send("refunds", "read", 3)
+		require.NoError(s, s.drain())
+		s.deleteOffset("refunds")
+		require.NoError(s, s.drain(persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd()))))
+		require.Len(s, s.Read("out", 0), 3)
+	})
+	runTally(t, "an input returns after a rebuild without it", func(s *tally) {
+		s.addRefunds()
+		s.Secondary = nil
+		s.setOffset("sales", 0)
+		require.NoError(s, s.drain(persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild)))
+		s.Secondary = []string{"refunds"}
+		s.requireMismatch(s.drain(), persistence.SnapshotsEmptied, "refunds")
+		require.NoError(s, s.drain(persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Resume)))
+		require.Equal(s, "9", s.Values(0)["k"])
+	})
 	runTally(t, "the secondary commit reveals lost snapshots", func(s *tally) {
 		s.addRefunds()
 		s.deleteOffset("sales")
