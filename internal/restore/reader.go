@@ -81,9 +81,10 @@ const maxRereads = 3
 // tombstone of a row that was already delivered. The row is then gone too, so counting the log's
 // records again reveals it.
 func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, receive func(*kgo.Record) error, reset func()) error {
+	target, restarts := offsets.NoPosition, 0
 	for rereads := 0; ; rereads++ {
-		err := r.run(ctx, offsets.NoPosition, receive, reset)
-		if r.Info.Restarts += rereads; err != nil || !r.sawGap || r.Info.Took <= retention/2 {
+		err := r.run(ctx, target, receive, reset)
+		if r.Info.Restarts += restarts; err != nil || !r.sawGap || r.Info.Took <= retention/2 {
 			return err
 		}
 		recount := &Reader{Config: r.Config}
@@ -97,6 +98,7 @@ func (r *Reader) RunVerified(ctx context.Context, retention time.Duration, recei
 			return r.fatalError(err)
 		}
 		r.Log.Warn("recovery is starting over", "error", err)
+		target, restarts = r.Info.Target, r.Info.Restarts+1
 		reset()
 	}
 }
