@@ -5,9 +5,12 @@ import (
 	"sync/atomic"
 )
 
-// writeBuffer holds a worker's uncommitted changes and tracks which of them the next transaction must
-// include. A change is pending until it is collected, and then in flight until it is committed or rolled
-// back. The buffer is guarded by worker.mu, except for the atomic fields, which the driver uses.
+// writeBuffer holds a worker's uncommitted changes and tracks which of them the next transaction
+// must include. A change is pending until it is collected, and then in flight until it is committed
+// or rolled back. A step is an event, timer or tick applied to a key, and a call runs the step's
+// user code. A change has an undo log if its base is not nil.
+//
+// The buffer is guarded by worker.mu, except for the atomic fields, which the driver uses.
 type writeBuffer[S any] struct {
 	pending       map[*entry[S]]*change[S] // changes not collected yet, at most one per key
 	inFlight      map[*entry[S]]*change[S] // collected changes that have an undo log
@@ -22,7 +25,7 @@ type writeBuffer[S any] struct {
 	overFlushThreshold bool  // the threshold has triggered a flush; checked again after each commit
 	undoableTick       bool  // a tick is running whose changes may have to be rolled back
 
-	bufferedBytes  atomic.Int64 // size of the outputs and undo logs that wait for a commit
+	bufferedBytes  atomic.Int64 // size of the outputs and undo logs that wait for a commit, except those that collect released for busy keys
 	throttled      atomic.Bool  // pauses the worker while the partition buffers maxBufferedBytes or more
 	flushRequested atomic.Bool  // something is queued for the next transaction
 	backlog        atomic.Int64 // number of keys queued for the next transaction
@@ -72,9 +75,9 @@ func (b *writeBuffer[S]) setFirstEvent(ch *change[S], at position) {
 	}
 }
 
-// logNoOpStep logs a call whose result is not buffered, if the key has an undo log. If earlier steps
+// logUnbufferedStep logs a call whose result is not buffered, if the key has an undo log. If earlier steps
 // are rolled back, the event must be replayed too, and may then have an effect.
-func (b *writeBuffer[S]) logNoOpStep(c *call[S]) {
+func (b *writeBuffer[S]) logUnbufferedStep(c *call[S]) {
 	ch := c.change
 	if ch == nil || ch.base == nil {
 		ch = b.inFlight[c.entry]
@@ -86,6 +89,7 @@ func (b *writeBuffer[S]) logNoOpStep(c *call[S]) {
 			s.size = ch.steps[n-1].size
 		}
 		b.logStep(ch, s)
+		// A change is on a list while it is pending.
 		if c.task != nil && ch.list != nil {
 			b.setFirstEvent(ch, c.task.position)
 		}
@@ -140,8 +144,7 @@ func (b *writeBuffer[S]) requestFlush(ch *change[S]) {
 	b.flushRequested.Store(true)
 }
 
-// flushUndoable queues all changes that have an undo log, which are those that the brokers might
-// reject.
+// flushUndoable queues all pending changes that have an undo log.
 func (b *writeBuffer[S]) flushUndoable() {
 	for _, ch := range b.pending {
 		if ch.base != nil {
@@ -162,9 +165,10 @@ func (b *writeBuffer[S]) addDeferred(write pendingWrite[S]) {
 	b.flushRequested.Store(true)
 }
 
-// collect removes and returns the dead letters, the deferred writes, the ready changes and the changes
-// that want selects. takeWrite must encode a change and call markInFlight. A change whose key is busy
-// stays pending, and is marked to be collected when the call returns.
+// collect removes and returns the dead letters, the deferred writes, the ready changes and the
+// changes that want selects; an until of math.MaxInt64 selects all. It stops at want.limit writes
+// and then sets the batch's more field. takeWrite must encode a change and call markInFlight. A
+// change whose key is busy stays pending, and is marked to be collected when the call returns.
 func (b *writeBuffer[S]) collect(want selection, busy func(*entry[S]) bool, takeWrite func(*change[S]) (pendingWrite[S], error)) (batch workerBatch[S]) {
 	batch.deadLetters, b.standaloneDeadLetters = b.standaloneDeadLetters, nil
 	deferred, changedAgain := b.deferred, false
@@ -232,7 +236,7 @@ func (b *writeBuffer[S]) onCommitted(writes []pendingWrite[S]) {
 		if b.inFlight[ch.entry] == ch {
 			delete(b.inFlight, ch.entry)
 		}
-		b.releaseBytes(ch) // logNoOpStep can no longer add to it
+		b.releaseBytes(ch) // logUnbufferedStep can no longer add to it
 	}
 	b.checkFlushThreshold()
 }

@@ -7,7 +7,7 @@ import (
 )
 
 // dispatcher routes a partition's events to the workers of their keys, and limits the memory used by
-// unfolded events and uncommitted results. Only the driver's loop uses it.
+// events that are not folded yet and by uncommitted results. Only the driver's loop uses it.
 type dispatcher[S any] struct {
 	spec      *Spec[S]
 	sequencer *sequencer
@@ -50,6 +50,8 @@ func (d *dispatcher[S]) dispatch(events []*kgo.Record) {
 		key, keyErr := d.keyOf(e)
 		i := shard(key, len(d.workers))
 		at, source := d.sequencer.add(e)
+		// The event's position holds the stream time before the event; its task and d.last hold the time
+		// after it.
 		at.streamTime, d.streamTime = d.streamTime, max(d.streamTime, e.Timestamp.UnixMilli())
 		batches[i] = append(batches[i], task{e, at, source, key, d.streamTime, sizeOf(e), keyErr})
 		d.last = position{at.offset, at.epoch, d.streamTime}
@@ -71,7 +73,8 @@ func (d *dispatcher[S]) full() bool {
 }
 
 // atInFlightLimit reports whether the unfinished events have reached Spec.MaxInFlight or
-// maxBytesInFlight. An event without a key is unfinished until its dead letter is committed.
+// maxBytesInFlight. An event is finished once it is folded, even if it is not committed yet. An
+// event without a key is unfinished until its dead letter is committed.
 func (d *dispatcher[S]) atInFlightLimit() bool {
 	events, bytes := d.dispatched, int64(0)
 	for _, w := range d.workers {

@@ -56,7 +56,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 	if c.rejected != nil {
 		// The brokers rejected the state that this fold started from. Roll back, and replay this event too.
 		c.cause = nil
-		w.buffer.logNoOpStep(c)
+		w.buffer.logUnbufferedStep(c)
 		w.revert(c.change)
 		return c, nil
 	}
@@ -77,7 +77,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 			w.store.delete(c.key) // added only by detachStuckCall
 		default:
 			w.store.advanceSource(e, t.source)
-			w.buffer.logNoOpStep(c)
+			w.buffer.logUnbufferedStep(c)
 			w.rejections.countStep(c)
 		}
 		return c, nil

@@ -67,12 +67,12 @@ func (x *timerIndex[S]) compact() { x.heap = append(timerHeap(nil), x.heap...) }
 type keyTimers struct {
 	key        string
 	timers     []timer // earliest first; never empty
-	index      int32   // index in the heap; -1 while the key has a detached call
+	index      int32   // index in the heap; -1 while it is out of the heap because the key's user code is stuck
 	cachedSize int32   // result of size; 0 until it is computed
 }
 
-// size returns the length of the key's timers header, or 0 for a nil receiver. It is cached because
-// a key may have many timers.
+// size returns the length in bytes of the snapshot header that stores the key's timers, or 0 for a
+// nil receiver. It is cached because a key may have many timers.
 func (kt *keyTimers) size() int {
 	if kt == nil {
 		return 0

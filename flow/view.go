@@ -84,7 +84,7 @@ type rowChange[S any] struct {
 func NewView[S any](t Table[S]) (*View[S], error) {
 	var errs []error
 	if t.Topic == "" {
-		errs = append(errs, errors.New("Topic: required"))
+		errs = append(errs, errors.New("a Topic is required"))
 	}
 	if t.MaxStaleness != 0 && t.MaxStaleness < minMaxStaleness {
 		errs = append(errs, fmt.Errorf("MaxStaleness is %v; use at least %v, or 0 for no limit", t.MaxStaleness, minMaxStaleness))

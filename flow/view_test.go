@@ -167,7 +167,7 @@ func TestAViewEndsWhereItsDecompressorRefusesAState(t *testing.T) {
 
 func TestAViewSaysWhatIsWrong(t *testing.T) {
 	_, err := flow.NewView(flow.Table[int]{})
-	require.ErrorContains(t, err, "Topic: required")
+	require.ErrorContains(t, err, "a Topic is required")
 	require.ErrorContains(t, err, "Codec: required")
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		spec := flow.Spec[int]{Codec: flow.JSON[int](2), Fold: func(_ context.Context, k *flow.Key[int], _ *kgo.Record) error { k.State++; return nil }}

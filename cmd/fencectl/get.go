@@ -29,7 +29,7 @@ The exit status is 1 if the key has no snapshot or the latest one is a tombstone
 // valueRow is the JSON output of get: a snapshot with its headers and value.
 type valueRow struct {
 	keyRow
-	CommittableOffset int64             `json:"committable_offset"`    // -1 if the snapshot records none
+	CommittableOffset int64             `json:"committable_offset"`    // input offset that the snapshot's transaction committed; -1 unless it is that transaction's last snapshot
 	Headers           map[string]string `json:"headers,omitempty"`     // user headers as text; the last duplicate wins
 	HeaderList        []headerRow       `json:"header_list,omitempty"` // user headers in order, including duplicates
 	Value             []byte            `json:"value_base64"`

@@ -29,7 +29,7 @@ const (
 	exitOK         = 0
 	exitProblem    = 1 // the command found a problem and reported it
 	exitUsage      = 2
-	exitIncomplete = 3 // the command could not finish: cluster unreachable, access denied or timeout
+	exitIncomplete = 3 // any other failure, such as an unreachable cluster, denied access, a timeout or an interruption
 )
 
 // errProblemFound makes fencectl exit with exitProblem. The subcommand has already printed the

@@ -80,7 +80,7 @@ func (v *variant) latestBalance(ctx context.Context) (balance int, err error) {
 	}
 }
 
-// foldUntil produces deposits up to offset and adds them to the in-memory balance.
+// foldUntil produces the deposits below offset and adds them to the in-memory balance.
 func (o *plainOwner) foldUntil(ctx context.Context, offset int) error {
 	if err := o.variant.depositUntil(ctx, offset); err != nil {
 		return err
@@ -140,6 +140,8 @@ func runPlain(ctx context.Context, v *variant) (out outcome, err error) {
 	if err := owner1.foldUntil(ctx, staleOffset); err != nil {
 		return out, err
 	}
+	// Only heartbeats are blocked, and they stay blocked, so owner 1 writes before it learns that it has
+	// lost the partition.
 	owner1.heartbeats.pause()
 	out.stale = owner1.balance
 	v.logf("owner 1: paused before writing balance %d", owner1.balance)

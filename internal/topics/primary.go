@@ -19,7 +19,7 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// One of a service's inputs is the primary input. Its commit metadata describes the ownership, and
+// One of a service's inputs is the primary input. Its commit metadata identifies the owner, and
 // the source offsets in snapshot headers refer to it. A service can therefore add and remove
 // secondary inputs without changing stored data, and members with and without them can share a
 // group. The primary input is not configured: it is derived from the group's commits, or else from
@@ -44,7 +44,7 @@ func (p *preflight) orderInputs(ctx context.Context, partitions int) error {
 		if err != nil {
 			return err
 		}
-		// If no snapshot has an input offset, any input can be the primary one.
+		// If no snapshot depends on which input is the primary one, any input can be.
 		primary, p.PrimaryUnproven = cmp.Or(stored, primary), stored == ""
 	}
 	ordered := slices.Clone(inputs)
@@ -105,6 +105,7 @@ func primaryFromCommits(inputs []string, commits map[string][]string) (primary s
 	for _, topic := range inputs {
 		for _, text := range commits[topic] {
 			meta, _ := format.ParseMetadata(text)
+			// Only the commit of a secondary input sets Primary. Only that of the primary input sets Owner.
 			switch {
 			case meta.Primary != "" && !slices.Contains(inputs, meta.Primary):
 				return "", false, primaryNotConsumed(topic, meta.Primary)
@@ -129,6 +130,7 @@ func primaryCandidates(inputs []wire.Topic, summary restore.Summary) []wire.Topi
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(inputs), func(in wire.Topic) bool {
+		// Any index but 0 looks up a secondary input by its name.
 		stored := summary.Input(1, in.Name)
 		return stored.Committable >= 0 || stored.Source >= 0
 	})
@@ -168,8 +170,8 @@ func primaryNotConsumed(topic, primary string) error {
 // from another library has no such headers, and may be too large to read in full.
 const primaryScanOffsets = 1000
 
-// primaryFromSnapshots finds the primary input in the snapshots' headers, for a group that has lost
-// its offsets. It returns "" if no snapshot that it read has an input offset.
+// primaryFromSnapshots finds the primary input in the snapshots' headers, when the group's commits
+// are missing or ambiguous. It returns "" if no snapshot that it read depends on the primary input.
 func (p *preflight) primaryFromSnapshots(ctx context.Context, partitions int) (string, error) {
 	logs, lookups := make([]wire.Span, partitions), make([]func() error, partitions)
 	for id := range logs {
@@ -191,7 +193,7 @@ func (p *preflight) primaryFromSnapshots(ctx context.Context, partitions int) (s
 	}
 	slices.SortFunc(nonEmpty, func(a, b int32) int { return cmp.Compare(logs[b].End, logs[a].End) })
 	candidates, hasOffsets := p.All(), false
-	for _, id := range nonEmpty { // an idle partition may name a deleted topic, or none if its snapshots were migrated
+	for _, id := range nonEmpty { // an idle partition's snapshots may hold a deleted input's topic ID, or no ID if they were migrated
 		r := p.cfg.NewReader(p.Reader, p.Snapshot, id, p.cfg.StallTimeout, slog.New(slog.DiscardHandler))
 		r.TailOffsets = primaryScanOffsets
 		summary, err := r.Scan(ctx, offsets.NoPosition)

@@ -6,7 +6,8 @@ import (
 )
 
 const (
-	// Default is the partitioner that is assumed when the user names none.
+	// Default is the partitioner that doctor and repartition assume when the user names none. Redrive
+	// then keeps the original partitions, and uses Default only for a warning.
 	Default = "murmur2"
 	// Original makes redrive keep each record's original partition. It is not in ByName.
 	Original = "original"

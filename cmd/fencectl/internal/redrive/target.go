@@ -110,7 +110,8 @@ func (t *target) add(l DeadLetter, to TopicPartition) {
 }
 
 // checkTargets returns the problems that block the replay: missing topics or partitions, records
-// older than the retention, and keys that now belong in other partitions.
+// older than the retention, and keys that now belong in other partitions. Such keys block it only if
+// a partitioner is detected and none is configured.
 func (p *Plan) checkTargets(ctx context.Context) (problems []error) {
 	for _, name := range slices.Sorted(maps.Keys(p.targets)) {
 		t := p.targets[name]
