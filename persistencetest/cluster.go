@@ -90,8 +90,6 @@ func newCluster(t testing.TB, partitions int32) *Cluster {
 	}))
 	enableGuestSASL(cluster)
 	backend.Opts = append(backend.Opts, kgo.SASL(guestMechanism{}), kgo.DialTLSConfig(nil))
-	// The finalizer of kgo's zstd decoder crashes the process if the decoder was created in a bubble.
-	backend.Opts = append(backend.Opts, kgo.ProducerBatchCompression(kgo.SnappyCompression()))
 	env := kit.NewEnv(t, backend, partitions)
 	env.Ctx = context.Background() // the default context expires after minutes, but days of virtual time may elapse
 	return &Cluster{env: env, partitioner: kgo.StickyKeyPartitioner(nil).ForTopic(env.Input), ends: make(map[topicPartition]endOffsets)}
@@ -349,6 +347,9 @@ func (c *Cluster) Start(run Run) *Member {
 	// infrequent.
 	opts := c.env.Options([]kgo.Opt{net.Opt(), kgo.SessionTimeout(sessionTimeout), kgo.RebalanceTimeout(sessionTimeout),
 		kgo.HeartbeatInterval(heartbeatInterval), kgo.FetchMaxWait(time.Second)})
+	// The finalizer of kgo's zstd decoder crashes the process if the decoder was created in a bubble.
+	// Each member needs its own option, because kgo reorders the codecs in place.
+	opts = append(opts, persistence.Kafka(kgo.ProducerBatchCompression(kgo.SnappyCompression())))
 	opts = append(opts, persistence.RecoveryMaxBytes(math.MaxInt)) // large enough for any RecoveryConcurrency that the service sets
 	if c.stateless {
 		opts = append(opts, persistence.SnapshotTopic(""), persistence.Stateless())

@@ -1119,7 +1119,9 @@ func TestTheCommittedOffsetIsTrustedAgainWhenADoubtIsOver(t *testing.T) {
 				require.NoError(t, r.write("a"))
 				synctest.Wait()
 				time.Sleep(c.since)
-				r.onEnd = func(_ context.Context, n int) (bool, error) { return n > 1, first(n-1, io.EOF) }
+				synctest.Wait() // an offset refresh may be due at the same instant
+				ended := r.count("end")
+				r.onEnd = func(_ context.Context, n int) (bool, error) { return n > ended, first(n-ended, io.EOF) }
 				r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) {
 					return cursor.Open, kerr.TopicAuthorizationFailed
 				}
