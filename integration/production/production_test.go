@@ -109,7 +109,7 @@ func TestAMissingRightIsNamed(t *testing.T) {
 			p := s.run(name)
 			words := strings.ReplaceAll(missing.to.String(), "_", "")
 			p.eventually("it names the right", func() bool {
-				return regexp.MustCompile("(?i)" + name + missing.name + ".*allow [^:]*" + words + "|allow [^:]*" + words + ".*" + name + missing.name).MatchString(p.says())
+				return regexp.MustCompile("(?i)" + name + missing.name + ".*(allow|grant) [^:]*" + words + "|(allow|grant) [^:]*" + words + ".*" + name + missing.name).MatchString(p.says())
 			})
 			if missing.on != "transactional id" {
 				require.Regexp(t, "FAIL  ACLs of "+missing.on+" "+name+missing.name+":.*"+missing.to.String(), s.doctor(name))
