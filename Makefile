@@ -49,7 +49,7 @@ real-kafka:
 # CPU-bound work runs at low priority while the tests on a real Kafka wait for brokers.
 .PHONY: background
 background:
-	@for target in lint api race-build explore; do nice -n 19 $(MAKE) $$target || exit 1; done
+	@for target in lint api race-build explore; do GOGC=400 nice -n 19 $(MAKE) $$target || exit 1; done
 
 # GOGC=400 trades memory for about a quarter of staticcheck's CPU time.
 STATICCHECK = GOGC=400 $(GO) tool -modfile=$(CURDIR)/tools/go.mod staticcheck
@@ -67,11 +67,12 @@ api: ## check that the exported API is compatible with every release
 		GO=$(GO) tools/apicheck.sh $$release $(PUBLIC_MODULES) || status=1; \
 	done; exit $$status
 
-RACE_PACKAGES = . ./flow/... ./internal/...
+# The slowest package comes first, so that the others run beside it.
+RACE_PACKAGES = ./internal/testing/blackbox ./flow/... . ./internal/...
 
 .PHONY: race
 race: ## run the library's in-process tests with the race detector and fewer seeds
-	$(TEST) -race -short $(RACE_PACKAGES)
+	GORACE=atexit_sleep_ms=0 $(TEST) -race -short -p 3 $(RACE_PACKAGES)
 
 # Fills the build cache for race.
 .PHONY: race-build
