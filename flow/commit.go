@@ -130,7 +130,7 @@ func (t *transaction[S]) inputOffsets() (events []*kgo.Record, done []int64) {
 }
 
 // advanceInputs moves each event's input offset past that event, without waiting for a commit.
-func advanceInputs(p *persistence.Partition, events []*kgo.Record) error {
+func advanceInputs(p partition, events []*kgo.Record) error {
 	for _, e := range events {
 		if err := p.Advance(e); err != nil {
 			return err

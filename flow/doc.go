@@ -6,7 +6,8 @@
 // the state of its key. A snapshot is a key's encoded state in a compacted topic,
 // like a changelog record in Kafka Streams. A [Spec] defines the fold, and a [Flow]
 // runs it on a [persistence.Module], which handles rebalances, recovery and zombie
-// fencing. To unit test a flow, use package persistencetest.
+// fencing. A [TestDriver] unit tests a Spec without Kafka, and package persistencetest
+// tests a whole service under faults.
 //
 //	package main
 //

@@ -26,7 +26,8 @@ import (
 // (see transaction.commit).
 type driver[S any] struct {
 	f          *Flow[S]
-	p          *persistence.Partition
+	p          partition
+	placement  *persistence.Placement // set when the partition starts to serve queries
 	sequencer  *sequencer
 	workers    workerSet[S]
 	dispatcher dispatcher[S]
@@ -41,7 +42,7 @@ type driver[S any] struct {
 	postponed  []deadLetter // standalone dead letters whose events the offset cannot pass yet
 }
 
-func (f *Flow[S]) newDriver(p *persistence.Partition) *driver[S] {
+func (f *Flow[S]) newDriver(p partition) *driver[S] {
 	d := &driver[S]{f: f, p: p, sequencer: newSequencer(p.Inputs()), progress: make(chan struct{}, 1), polled: make(chan pollResult), advanced: -1, flushUntil: -1}
 	for range f.spec.Workers {
 		w := f.newWorker(d.sequencer, p.ID(), p.Revoked(), &d.draining, d.progress, d.supervisor.fail)
@@ -58,22 +59,33 @@ type pollResult struct {
 	err    error
 }
 
+// restore checks the flow against a partition's inputs, and returns a driver that holds the
+// partition's recovered state. Its workers do not run yet.
+func (f *Flow[S]) restore(ctx context.Context, p partition) (*driver[S], error) {
+	spec := &f.spec
+	if err := checkDeadLettersNotConsumed(p, spec.Poison, spec.TimerPoison); err != nil {
+		return nil, err
+	}
+	if err := spec.checkFolds(p); err != nil {
+		return nil, err
+	}
+	d := f.newDriver(p)
+	restorer := d.newRestorer()
+	if err := restorer.run(ctx, p); err != nil {
+		return nil, classifyRecoveryError(err)
+	}
+	d.dispatcher.setStreamTime(restorer.streamTime(p))
+	return d, nil
+}
+
 // Handle recovers and processes one partition, and blocks until its ownership ends. It is a
 // [persistence.Handler] for callers that use Module.Run directly instead of [Flow.Run].
 func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
-	spec := &f.spec
-	if err := checkDeadLettersNotConsumed(p, spec.Poison, spec.TimerPoison); err != nil {
+	d, err := f.restore(ctx, p)
+	if err != nil {
 		return err
 	}
-	if err := spec.checkFolds(p); err != nil {
-		return err
-	}
-	d := f.newDriver(p)
-	restorer := restorer[S]{spec: spec, sequencer: d.sequencer, workers: d.workers}
-	if err := restorer.run(ctx, p); err != nil {
-		return classifyRecoveryError(err)
-	}
-	d.dispatcher.setStreamTime(restorer.streamTime(p))
+	d.placement = p.Placement()
 	work, cancel := context.WithCancel(ctx)
 	defer f.statsRegistry.addPartition(d.workers.addStats)()
 	defer d.supervisor.running.Wait()
@@ -91,7 +103,7 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	d.supervisor.running.Go(func() { poll(work, p, d.polled) })
 	// The loop gets its own goroutine, so that runtime.Goexit in Spec.Key cannot end the module's.
 	result := make(chan error, 1)
-	d.spawn("Key", func() { result <- d.run(work) })
+	d.spawn("Key", func() { result <- d.run(work, p) })
 	select {
 	case err := <-result:
 		return err
@@ -145,7 +157,7 @@ type loopState[S any] struct {
 }
 
 // run is the driver's loop. It returns the error that ends the ownership.
-func (d *driver[S]) run(ctx context.Context) error {
+func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
 	persistDue, stop := newTicker(d.f.spec.Persist.interval)
 	defer stop()
 	tickDue, stop := newTicker(d.f.spec.TickEvery)
@@ -174,7 +186,7 @@ func (d *driver[S]) run(ctx context.Context) error {
 		case <-revoked:
 			revoked = nil
 			if state.releaseErr == nil {
-				_, err := d.p.Poll(ctx) // returns the reason without blocking
+				_, err := p.Poll(ctx) // returns the reason without blocking
 				state.releaseErr = d.startDraining(err)
 			}
 		case <-d.progress:

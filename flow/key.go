@@ -21,7 +21,7 @@ type Key[S any] struct {
 	key          string
 	input        *persistence.Input // the event's input; nil for a timer or tick
 	offset       int64              // the event's offset
-	now          int64              // stream time in Unix milliseconds; 0 selects the wall clock
+	now          int64              // stream time or simulated time in Unix milliseconds; 0 selects the wall clock
 	outputs      []*kgo.Record
 	timers       map[string]int64 // due times set by this call, by stored name; 0 cancels
 	partition    int32

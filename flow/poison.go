@@ -62,9 +62,9 @@ func (p Poison) check() error {
 }
 
 // checkDeadLettersNotConsumed returns an error if a dead-letter topic is one of the inputs.
-func checkDeadLettersNotConsumed(partition *persistence.Partition, policies ...Poison) error {
+func checkDeadLettersNotConsumed(part partition, policies ...Poison) error {
 	for _, p := range policies {
-		if slices.ContainsFunc(partition.Inputs(), func(in persistence.Input) bool { return in.Topic == p.topic }) {
+		if slices.ContainsFunc(part.Inputs(), func(in persistence.Input) bool { return in.Topic == p.topic }) {
 			return fmt.Errorf("flow: dead-letter topic %q is consumed by the service itself, so each dead letter would fail again; use another topic", p.topic)
 		}
 	}

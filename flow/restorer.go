@@ -21,8 +21,12 @@ type restorer[S any] struct {
 	previousOffsets sourceOffsets // secondary source offsets of the previous snapshot
 }
 
+func (d *driver[S]) newRestorer() *restorer[S] {
+	return &restorer[S]{spec: &d.f.spec, sequencer: d.sequencer, workers: d.workers}
+}
+
 // run recovers the partition. It fails if the codec cannot read the version of a key's latest snapshot.
-func (r *restorer[S]) run(ctx context.Context, p *persistence.Partition) error {
+func (r *restorer[S]) run(ctx context.Context, p partition) error {
 	r.committed = sourceOffsets(nil).raisedTo(r.sequencer, r.sequencer.done)
 	read, err := p.Recover(ctx, r.apply, r.reset)
 	if err != nil {
@@ -117,7 +121,7 @@ func (r *restorer[S]) finish(store *stateStore[S]) error {
 
 // streamTime returns the highest committed stream time of all inputs, or 0 unless the flow uses
 // StreamClock.
-func (r *restorer[S]) streamTime(p *persistence.Partition) (streamTime int64) {
+func (r *restorer[S]) streamTime(p partition) (streamTime int64) {
 	if r.spec.Clock != StreamClock {
 		return 0
 	}

@@ -55,7 +55,7 @@ func (s *queryRegistry[S]) all() (all []*driver[S]) {
 func (s *queryRegistry[S]) byModule() map[*persistence.Placement][]*driver[S] {
 	modules := make(map[*persistence.Placement][]*driver[S])
 	for _, d := range s.all() {
-		modules[d.p.Placement()] = append(modules[d.p.Placement()], d)
+		modules[d.placement] = append(modules[d.placement], d)
 	}
 	return modules
 }
@@ -83,10 +83,10 @@ func (s *queryRegistry[S]) serve(d *driver[S]) (remove func()) {
 // checkPlacement reports the recovered keys as evidence about the partitioner. The workers must not run yet.
 func (d *driver[S]) checkPlacement() {
 	if d.f.customKey {
-		d.p.Placement().IgnoreRecordKeys()
+		d.placement.IgnoreRecordKeys()
 		return
 	}
-	d.p.Placement().Observe(d.p.ID(), func(yield func(string) bool) {
+	d.placement.Observe(d.p.ID(), func(yield func(string) bool) {
 		for _, w := range d.workers {
 			for key, e := range w.store.all() {
 				if e.exists() && !yield(key) {

@@ -8,8 +8,6 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/kafkafence/persistence"
 )
 
 // Spec defines a stateful processor with one state of type S per key. Codec and either Fold or Folds
@@ -132,6 +130,8 @@ type Flow[S any] struct {
 	statsRegistry
 	serving   queryRegistry[S]
 	customKey bool // whether the user supplied Spec.Key
+
+	simulatedTime *time.Time // replaces the wall clock; nil except in a TestDriver
 }
 
 // New validates spec, applies its defaults and returns a Flow. The error lists all invalid fields.
@@ -180,7 +180,7 @@ func (s *Spec[S]) foldOf(topic string) func(ctx context.Context, k *Key[S], even
 
 // checkFolds verifies that every input topic has a fold and that every entry of Folds names an input
 // topic.
-func (s *Spec[S]) checkFolds(p *persistence.Partition) error {
+func (s *Spec[S]) checkFolds(p partition) error {
 	var inputs []string
 	for _, in := range p.Inputs() {
 		inputs = append(inputs, in.Topic)

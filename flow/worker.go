@@ -36,7 +36,7 @@ func (f *Flow[S]) newWorker(sequencer *sequencer, partition int32, revoked <-cha
 	stateType := reflect.TypeFor[S]()
 	return &worker[S]{
 		workerConfig: workerConfig[S]{
-			spec: &f.spec, codec: newStateCodec(f.spec.Codec),
+			spec: &f.spec, codec: newStateCodec(f.spec.Codec), simulatedTime: f.simulatedTime,
 			topic: sequencer.inputs[0].Topic, partition: partition, sequencer: sequencer,
 			revoked: revoked, draining: draining, progress: progress, fail: fail,
 			stateIsBytes:    stateType.Kind() == reflect.Slice && stateType.Elem().Kind() == reflect.Uint8,
@@ -109,7 +109,7 @@ func (w *worker[S]) idleTime() time.Duration {
 	case w.spec.Clock == StreamClock:
 		return 0
 	}
-	return max(time.Until(time.UnixMilli(w.timers.nextDue())), 0)
+	return max(time.UnixMilli(w.timers.nextDue()).Sub(w.now()), 0)
 }
 
 // blockedOnCommit reports whether the whole worker must wait for a commit: either it is throttled,
@@ -156,11 +156,11 @@ func (w *worker[S]) burst(ctx context.Context, limit time.Duration) (detached bo
 	if err := w.exec.acquire(ctx); err != nil {
 		return false, err
 	}
-	began := time.Now()
+	began := w.now()
 	for now, n := began, 1; ; n++ {
 		c, more, err := w.step(ctx, now)
 		before := now
-		now = time.Now()
+		now = w.now()
 		if c != nil {
 			w.exec.durations.observe(now.Sub(before))
 		}
@@ -184,7 +184,7 @@ func (w *worker[S]) addStats(s *Stats) {
 	s.Unsaved += len(w.buffer.pending)
 	now := w.inbox.streamTime
 	if w.spec.Clock == MachineClock {
-		now = time.Now().UnixMilli()
+		now = w.now().UnixMilli()
 	}
 	s.TimersDue += w.timers.countDue(now)
 }

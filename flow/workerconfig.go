@@ -3,6 +3,7 @@ package flow
 import (
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 )
@@ -15,6 +16,8 @@ type workerConfig[S any] struct {
 	partition int32
 	sequencer *sequencer
 
+	simulatedTime *time.Time // see Flow.simulatedTime
+
 	revoked  <-chan struct{} // closed when the partition is revoked
 	draining *atomic.Bool    // set by the driver to stop folding before it releases the partition
 	progress chan<- struct{} // wakes the driver
@@ -22,6 +25,14 @@ type workerConfig[S any] struct {
 
 	stateIsBytes    bool // S is a byte slice
 	rollbackEnabled bool // a Poison policy continues after failures, so steps must be undoable
+}
+
+// now returns the wall-clock time.
+func (cfg *workerConfig[S]) now() time.Time {
+	if cfg.simulatedTime != nil {
+		return *cfg.simulatedTime
+	}
+	return time.Now()
 }
 
 // keyFor builds the Key that one attempt of a call passes to user code.
@@ -35,6 +46,8 @@ func (cfg *workerConfig[S]) keyFor(c *call[S]) *Key[S] {
 	}
 	if cfg.spec.Clock == StreamClock {
 		k.now = max(c.clock, 1) // the clock is 0 before any event, but 0 would select the wall clock
+	} else if cfg.simulatedTime != nil {
+		k.now = cfg.simulatedTime.UnixMilli()
 	}
 	return k
 }

@@ -142,7 +142,7 @@ func (r *Service) fold(ctx context.Context, k *flow.Key[State], record *kgo.Reco
 		spoil(k.State.log)
 		k.State.sum = 1000
 		k.Emit(&kgo.Record{Topic: r.prefix + "out", Key: k.Key(), Value: []byte("of a fold that failed")})
-		k.SetTimer("of a fold that failed", time.Now())
+		k.SetTimer("of a fold that failed", k.Now())
 		return e.fail()
 	}
 	r.make(k, e.obey(k.State, k.Exists()))
@@ -191,7 +191,7 @@ func (r *Service) timer(_ context.Context, k *flow.Key[State], name string) erro
 		k.Emit(&kgo.Record{Topic: r.prefix + "out", Key: k.Key(), Value: make([]byte, TooLarge)})
 		return nil
 	}
-	at := time.Now().UnixMilli()
+	at := k.Now().UnixMilli()
 	if r.timeless() {
 		at = 0 // it depends on other keys' events
 	}

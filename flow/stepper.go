@@ -1,0 +1,99 @@
+package flow
+
+import (
+	"bytes"
+	"context"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+)
+
+// stepper runs one ownership of a partition on the caller's goroutine and on a simulated clock. It
+// replaces only the scheduling, that is, driver.run and worker.run: it takes one step at a time and
+// commits after each. It is the TestDriver's only contact with the engine, and must not be used after
+// an error.
+type stepper[S any] struct {
+	d        *driver[S]
+	w        *worker[S] // the only worker, so that the order of steps is deterministic
+	restorer *restorer[S]
+}
+
+// newStepper validates spec and recovers p. The caller may change *now between calls of the stepper.
+func newStepper[S any](spec Spec[S], p partition, now *time.Time) (*stepper[S], error) {
+	f, err := New(spec)
+	if err != nil {
+		return nil, err
+	}
+	f.simulatedTime, f.spec.Workers = now, 1
+	f.spec.Poison.backoff, f.spec.TimerPoison.backoff = 0, 0
+	d, err := f.restore(context.Background(), p)
+	if err != nil {
+		return nil, err
+	}
+	return &stepper[S]{d: d, w: d.workers[0], restorer: d.newRestorer()}, nil
+}
+
+// dispatch queues an event for a later step, and takes ownership of it.
+func (s *stepper[S]) dispatch(event *kgo.Record) { s.d.dispatcher.dispatch([]*kgo.Record{event}) }
+
+// idleTime returns 0 if an event is queued or a timer is due, and otherwise a time during which no
+// timer becomes due.
+func (s *stepper[S]) idleTime() time.Duration { return s.w.idleTime() }
+
+// step folds one event or fires one timer, and commits the result. If a record is rejected, the
+// engine rolls the key back and the following steps repeat its work.
+func (s *stepper[S]) step() error {
+	defer s.d.f.logger.flush() // stops the logger's timer
+	ctx := context.Background()
+	if _, err := s.w.burst(ctx, 0); err != nil {
+		return err
+	}
+	return s.d.commitNow(ctx, s.d.collect(selectAll, s.d.dispatcher.last))
+}
+
+// tick runs Spec.Tick and commits the result.
+func (s *stepper[S]) tick() error {
+	defer s.d.f.logger.flush()
+	ctx := context.Background()
+	s.d.workers.pause(ctx)
+	return s.d.tick(ctx, s.d.dispatcher.last)
+}
+
+// reload replaces a key in memory with its latest snapshot, as a recovery would, so that the key's
+// next call decodes the state. The snapshot must not be a tombstone.
+func (s *stepper[S]) reload(snapshot persistence.Snapshot) error {
+	snapshot.Value = bytes.Clone(snapshot.Value) // the decoded state may alias its input
+	return s.restorer.apply(snapshot)
+}
+
+// decodedSnapshot is the content of a snapshot.
+type decodedSnapshot[S any] struct {
+	state  S
+	timers map[string]time.Time // by the user's name; nil if there are none
+	expiry time.Time            // zero if there is none
+}
+
+// decode returns the content of a snapshot, which must not be a tombstone.
+func (s *stepper[S]) decode(snapshot persistence.Snapshot) (decoded decodedSnapshot[S], err error) {
+	e, timers, err := entryFromSnapshot(s.w.spec.Codec, snapshot)
+	if err != nil {
+		return decoded, err
+	}
+	if err := s.w.codec.decode(&call[S]{key: string(snapshot.Key), entry: e}, true); err != nil {
+		return decoded, err
+	}
+	decoded.state = *e.state
+	for _, t := range timers {
+		if t.name == expiryTimer {
+			decoded.expiry = time.UnixMilli(t.at)
+			continue
+		}
+		if decoded.timers == nil {
+			decoded.timers = make(map[string]time.Time)
+		}
+		decoded.timers[userTimerName(t.name)] = time.UnixMilli(t.at)
+	}
+	return decoded, nil
+}
