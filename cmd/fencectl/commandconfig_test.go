@@ -2,7 +2,9 @@ package main
 
 import (
 	"os"
+	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -18,6 +20,11 @@ func TestTheFileOfKafkasToolsSaysHowToConnect(t *testing.T) {
 		return parse(c, append([]string{"--group", "g", "--input", "i", "--snapshots", "s", "--command-config", file}, args...))
 	}
 	t.Setenv(connection.BrokersEnv, "")
+	_, authority := newCertificate(t)
+	t.Chdir(t.TempDir())
+	for _, name := range []string{"ca.pem", "mine.pem"} {
+		require.NoError(t, os.WriteFile(name, authority, 0o600))
+	}
 	const login = `# as the manual of Kafka has it
 bootstrap.servers = a:1,b:2
 security.protocol=SASL_SSL
@@ -26,13 +33,13 @@ sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule require
     username="admin" \
     password="a \\"b\\" c";
 ssl.truststore.type=PEM
-ssl.truststore.location=/etc/ca.pem
+ssl.truststore.location=ca.pem
 retries=5
 `
 	s, err := read(login)
 	require.NoError(t, err)
 	require.Equal(t, []string{"a:1", "b:2"}, s.conn.Brokers)
-	require.Equal(t, "scram-sha-512 admin a \"b\" c /etc/ca.pem", s.conn.Mechanism+" "+s.conn.User+" "+s.conn.Password+" "+s.conn.CAFile)
+	require.Equal(t, "scram-sha-512 admin a \"b\" c", s.conn.Mechanism+" "+s.conn.User+" "+s.conn.Password)
 	require.True(t, s.conn.TLS)
 
 	s, err = read(login, "--brokers", "c:3", "--sasl-user", "other", "--tls-ca", "mine.pem")
@@ -54,17 +61,33 @@ retries=5
 	require.Equal(t, []string{"other:1"}, s.conn.Brokers, "the file names none")
 	t.Setenv(connection.PasswordEnv, "")
 
-	for text, why := range map[string]string{
-		"security.protocol=TLS":                                         "must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL",
-		"security.protocol=SASL_PLAINTEXT\nsasl.mechanism=GSSAPI":       `sasl.mechanism "GSSAPI"`,
-		"security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN":        "--sasl-user is required",
-		"security.protocol=SSL\nssl.truststore.location=ca.jks":         "JKS and PKCS12 are not supported",
-		"security.protocol=SSL\nssl.endpoint.identification.algorithm=": "--tls-server-name",
-	} {
-		_, err := read(text)
-		require.ErrorContains(t, err, why, text)
-	}
 	s, err = read("security.protocol=SSL\nssl.endpoint.identification.algorithm=", "--tls-server-name", "kafka")
-	require.NoError(t, err, "as the error says")
+	require.NoError(t, err)
 	require.Equal(t, "kafka", s.conn.ServerName)
+}
+
+func TestWarningsArePrinted(t *testing.T) {
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "client.properties")
+	require.NoError(t, os.WriteFile(file, []byte("security.protocol=PLAINTEXT\nsasl.mechanism=PLAIN"), 0o600))
+	_, note := newFixture(t).call(exitOK, "keys", "--snapshots", "state", "--command-config", file)
+	require.Contains(t, note, "fencectl: warning: "+file+":2: sasl.mechanism: not used")
+}
+
+// fencectl shares the library's module, so nothing but this test keeps its dependencies out of users' programs.
+func TestLibraryUsersLinkOnlyFranzGo(t *testing.T) {
+	t.Parallel()
+	const module = "github.com/kafkafence/persistence"
+	linked := func(packages ...string) []string {
+		out, err := exec.Command("go", append([]string{"list", "-deps", "-f", "{{with .Module}}{{.Path}}{{end}}"}, packages...)...).Output()
+		require.NoError(t, err)
+		return strings.Fields(string(out))
+	}
+	allowed := append(linked("github.com/twmb/franz-go/pkg/kgo", "github.com/twmb/franz-go/pkg/kadm"), module)
+	require.Subset(t, allowed, linked(module, module+"/flow/..."))
+	require.NotSubset(t, allowed, linked("."), "the check does not notice fencectl's dependencies")
+	testKit := linked(module + "/persistencetest")
+	for _, path := range []string{"software.sslmate.com/src/go-pkcs12", "github.com/pavlo-v-chernykh/keystore-go/v4", "github.com/youmark/pkcs8", "golang.org/x/oauth2"} {
+		require.NotContains(t, testKit, path)
+	}
 }

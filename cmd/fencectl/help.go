@@ -17,19 +17,14 @@ const exitStatuses = `Exit status:
      or the command timed out or was interrupted
 `
 
-const commandConfigLimits = `--command-config supports only these Java client properties and ignores all others,
-including inline certificates and keys:
-  bootstrap.servers
-  security.protocol
-  sasl.mechanism                  PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512; no Kerberos,
-                                  OAuth or AWS IAM
-  sasl.jaas.config                username and password, in double quotes
-  ssl.truststore.location, .type  PEM only; no JKS or PKCS12
-  ssl.keystore.location, .type    PEM only, with an unencrypted private key
-  ssl.endpoint.identification.algorithm
-                                  host name verification cannot be disabled; an empty
-                                  value requires --tls-server-name
-Trailing spaces are not trimmed. Unicode escapes and ${...} variables are not expanded.
+const commandConfigHelp = `--command-config reads the properties file of a Java or librdkafka client:
+  bootstrap.servers, security.protocol
+  ssl.*    truststores and keystores in JKS, PKCS12 or PEM, inline PEM, encrypted keys
+  sasl.*   PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER with client credentials, and
+           AWS_MSK_IAM with $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY; no Kerberos
+  ${env:NAME}, and Kafka's file and directory config providers
+A security setting that is not applied is named in an error or a warning. Other keys are
+ignored. Host name verification cannot be disabled; use --tls-server-name.
 `
 
 // help prints the overview, or the help of the subcommand named in args, and returns the exit
@@ -66,7 +61,7 @@ Usage: fencectl SUBCOMMAND [ARGUMENT] [OPTIONS]
 	t.Flush()
 	fmt.Fprint(w, "\nGlobal options:\n")
 	command{}.writeOptions(w, func(o option) bool { return o.global })
-	fmt.Fprint(w, "\n"+commandConfigLimits+"\n"+exitStatuses)
+	fmt.Fprint(w, "\n"+commandConfigHelp+"\n"+exitStatuses)
 }
 
 func (c command) writeHelp(w io.Writer) {
@@ -81,7 +76,7 @@ func (c command) writeHelp(w io.Writer) {
 	c.writeOptions(w, func(o option) bool { return !o.global && c.accepts(o) })
 	fmt.Fprint(w, "\nGlobal options:\n")
 	c.writeOptions(w, func(o option) bool { return o.global })
-	fmt.Fprint(w, "\n"+commandConfigLimits+"\n"+exitStatuses)
+	fmt.Fprint(w, "\n"+commandConfigHelp+"\n"+exitStatuses)
 }
 
 func (c command) accepts(o option) bool {

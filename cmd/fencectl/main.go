@@ -122,15 +122,15 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 
 // run connects to the cluster, executes the subcommand and flushes its output.
 func (s *session) run(ctx context.Context, c command) error {
+	for _, warning := range s.conn.Warnings {
+		s.note("warning: %s", warning)
+	}
 	cl, err := s.conn.Connect(ctx, s.timeout)
 	if err != nil {
 		return err
 	}
 	defer cl.Close()
 	s.client = cluster.NewClient(cl, s.note)
-	if s.conn.Mechanism == "plain" && !s.conn.TLS {
-		s.note("warning: --sasl plain without --tls sends the password unencrypted")
-	}
 	err = c.run(ctx, s)
 	if flushErr := s.out.flush(); flushErr != nil {
 		err = errors.Join(err, fmt.Errorf("writing the output: %w", flushErr))

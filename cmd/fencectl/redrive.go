@@ -138,11 +138,7 @@ func runRedrive(ctx context.Context, s *session) error {
 		s.note("nothing to replay; the group's offsets are unchanged")
 		return s.printTally(plan.Tally, "replayed")
 	}
-	opts, err := s.conn.ClientOptions(s.timeout)
-	if err != nil {
-		return err
-	}
-	tally, err := plan.Replay(ctx, opts, s.stderr)
+	tally, err := plan.Replay(ctx, s.conn.ClientOptions(s.timeout), s.stderr)
 	s.out.header("TOPIC", "PARTITION", "REPLAYED")
 	for _, to := range slices.SortedFunc(maps.Keys(tally.Replayed), compareTopicPartitions) {
 		s.out.row(replayedRow{to.Topic, to.Partition, tally.Replayed[to]}, to.Topic, to.Partition, tally.Replayed[to])

@@ -113,11 +113,7 @@ func runRepartition(ctx context.Context, s *session) error {
 		s.note("group %s has %d members: stop the service first (a killed instance remains a member until its session timeout), or preview the move with --dry-run; %s", s.group, members, s.repartitionProgress())
 		return errProblemFound
 	}
-	opts, err := s.conn.ClientOptions(s.timeout)
-	if err != nil {
-		return err
-	}
-	mover, err := repartition.NewMover(ctx, s.client, opts, s.repartitionConfig())
+	mover, err := repartition.NewMover(ctx, s.client, s.conn.ClientOptions(s.timeout), s.repartitionConfig())
 	if err != nil {
 		return err
 	}

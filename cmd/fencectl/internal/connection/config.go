@@ -1,17 +1,26 @@
 // Package connection resolves fencectl's broker, TLS and SASL settings and creates clients from them.
 //
 // Flags override the --command-config file, which overrides the environment. As an exception, no flag turns off
-// TLS when the file enables it. Certificate verification cannot be disabled, and errors never contain the password.
+// TLS when the file enables it. Certificate verification cannot be disabled. Each security setting in the file is
+// applied, or named in an error or a warning. Errors and warnings never contain secrets.
 package connection
 
 import (
 	"cmp"
+	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
+	"io/fs"
 	"os"
+	"regexp"
+	"slices"
 	"strings"
 
-	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/twmb/franz-go/pkg/sasl"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/properties"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/token"
 )
 
 // Environment variables that provide defaults.
@@ -27,7 +36,7 @@ type Config struct {
 	TLS        bool
 	CAFile     string // PEM; empty means the system's CA certificates
 	CertFile   string // PEM client certificate, for mTLS
-	KeyFile    string // unencrypted PEM key for CertFile
+	KeyFile    string // PEM key for CertFile
 	ServerName string // name to verify in broker certificates; empty means the broker's host
 
 	Mechanism    string // SASL mechanism, set by SetMechanism; empty disables SASL
@@ -35,79 +44,123 @@ type Config struct {
 	Password     string
 	PasswordFile string
 
-	CommandConfig string // path of a Java client properties file
+	CommandConfig string // path of a Kafka client properties file
+
+	Warnings []string // set by Resolve, for the caller to print before connecting
+
+	listeners []string // the lower-case LISTENER:// prefixes of Brokers
+
+	// Set by Resolve.
+	tlsConfig *tls.Config    // nil without TLS
+	mechanism sasl.Mechanism // nil without SASL
+	token     token.Source   // nil without OAUTHBEARER
 }
 
 // FromEnv returns the settings in the environment. The brokers default to localhost:9092.
 func FromEnv() (Config, error) {
 	c := Config{Password: os.Getenv(PasswordEnv)}
 	if err := c.SetBrokers(cmp.Or(os.Getenv(BrokersEnv), "localhost:9092")); err != nil {
-		return c, fmt.Errorf("$%s %q: %w", BrokersEnv, os.Getenv(BrokersEnv), err)
+		return c, fmt.Errorf("$%s %s: %w", BrokersEnv, quoteIfSafe(os.Getenv(BrokersEnv)), err)
 	}
 	return c, nil
 }
 
-// SetBrokers sets Brokers from a comma-separated list.
-func (c *Config) SetBrokers(value string) (err error) {
-	c.Brokers, err = cli.SplitList(value, "HOST:PORT")
-	return err
+var brokerAddress = regexp.MustCompile(`^(?:([\w-]+)://)?([\pL\w.%:\[\]-]+)$`)
+
+// SetBrokers sets Brokers from a comma-separated list of [LISTENER://]HOST:PORT.
+func (c *Config) SetBrokers(value string) error {
+	errSyntax := errors.New("must be a comma-separated list of HOST:PORT")
+	var brokers, listeners []string
+	for _, item := range properties.List(value) {
+		match := brokerAddress.FindStringSubmatch(item)
+		if match == nil {
+			return errSyntax
+		}
+		brokers = append(brokers, match[2])
+		if match[1] != "" {
+			listeners = append(listeners, strings.ToLower(match[1]))
+		}
+	}
+	if len(brokers) == 0 {
+		return errSyntax
+	}
+	c.Brokers, c.listeners = brokers, listeners
+	return nil
 }
 
-// SetMechanism sets Mechanism, or returns an error if the mechanism is not supported.
+// SetMechanism sets Mechanism, or returns an error if the mechanism cannot be configured with flags.
 func (c *Config) SetMechanism(value string) error {
-	if _, ok := mechanisms[value]; !ok {
-		return errors.New("must be plain, scram-sha-256 or scram-sha-512")
+	if !slices.Contains([]string{plainName, scram256Name, scram512Name, mskIAMName}, value) {
+		return errors.New("must be plain, scram-sha-256, scram-sha-512 or aws-msk-iam; for OAuth, use --command-config")
 	}
 	c.Mechanism = value
 	return nil
 }
 
-// Resolve reads CommandConfig and PasswordFile, and validates the result. given holds the names of the flags on the
-// command line, without dashes. Validation errors are returned together, one per line.
+// Resolve reads all files that the settings name, and validates the result. It does not use the network. given holds
+// the names of the flags on the command line, without dashes. Errors are returned together, one per line.
 func (c *Config) Resolve(given map[string]bool) error {
-	if c.CommandConfig != "" {
-		if err := c.readCommandConfig(given); err != nil {
-			return fmt.Errorf("--command-config %q: %w", c.CommandConfig, err)
-		}
+	f, err := openCommandConfig(c.CommandConfig)
+	if err != nil {
+		return err
 	}
-	return errors.Join(append(c.checkTLS(given), c.resolveSASL(given)...)...)
+	r := &resolver{Config: c, file: f, given: given}
+	r.resolve()
+	c.Warnings = r.warnings
+	return errors.Join(r.errs...)
 }
 
-func (c *Config) checkTLS(given map[string]bool) (errs []error) {
-	for _, name := range []string{"tls-ca", "tls-cert", "tls-key", "tls-server-name"} {
-		if given[name] && !c.TLS {
-			errs = append(errs, fmt.Errorf("--%s requires --tls", name))
-		}
-	}
-	if given["tls-cert"] != given["tls-key"] {
-		errs = append(errs, errors.New("--tls-cert and --tls-key must be used together"))
-	}
-	return errs
+// resolver combines the flags, the file and the environment. It collects errors and warnings in the file's report.
+type resolver struct {
+	*Config
+	*file
+	given map[string]bool
 }
 
-// resolveSASL validates the SASL settings and reads the password file, which overrides any other
-// password.
-func (c *Config) resolveSASL(given map[string]bool) (errs []error) {
-	for _, name := range []string{"sasl-user", "sasl-password-file"} {
-		if given[name] && c.Mechanism == "" {
-			errs = append(errs, fmt.Errorf("--%s requires --sasl", name))
+func (r *resolver) resolve() {
+	if !r.given["brokers"] {
+		servers := r.get("bootstrap.servers", "metadata.broker.list")
+		if err := r.SetBrokers(servers.value); err != nil && servers.isSet() {
+			r.reject(servers, "%s: %v", servers.quoted(), err)
 		}
 	}
-	if c.Mechanism == "" {
-		return errs
+	protocol := r.get("security.protocol")
+	name := strings.ToLower(protocol.value)
+	if protocol.isPresent() && !slices.Contains([]string{"plaintext", "ssl", "sasl_plaintext", "sasl_ssl"}, name) {
+		r.reject(protocol, "%s: must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL", protocol.quoted())
 	}
-	if c.User == "" {
-		errs = append(errs, fmt.Errorf("--sasl %s: --sasl-user is required", c.Mechanism))
+	if len(r.errs) > 0 {
+		return // the remaining settings would be misreported as unused
 	}
-	if c.PasswordFile != "" {
-		password, err := os.ReadFile(c.PasswordFile)
-		if err != nil {
-			return append(errs, fmt.Errorf("--sasl-password-file: %w", err))
+	r.selectListener(append(slices.Clone(r.listeners), name))
+	r.TLS = r.TLS || strings.HasSuffix(name, "ssl")
+	fileHasSASL := strings.HasPrefix(name, "sasl")
+	r.resolveTLS()
+	r.resolveSASL(fileHasSASL)
+	for _, listener := range r.listeners {
+		if strings.HasSuffix(listener, "ssl") && !r.TLS || strings.HasPrefix(listener, "sasl") && !fileHasSASL && r.Mechanism == "" {
+			r.errorf("a broker address starts with %s://, which does not enable TLS or SASL; set security.protocol, or pass --tls or --sasl", strings.ToUpper(listener))
+			break
 		}
-		c.Password = strings.TrimRight(string(password), "\r\n")
 	}
-	if c.Password == "" {
-		errs = append(errs, fmt.Errorf("--sasl %s: a password is required; use --sasl-password-file or set $%s", c.Mechanism, PasswordEnv))
+	r.reportUnused(protocol.isSet())
+}
+
+// maxFileSize limits every file that is read. Java's own truststore has about 200 kB.
+const maxFileSize = 4 << 20
+
+// readFile reads a file or a pipe. Its errors omit the path, which a mistake in a properties file can fill with a secret.
+func readFile(path string) (data []byte, err error) {
+	f, err := os.Open(path)
+	if err == nil {
+		defer f.Close()
+		data, err = io.ReadAll(io.LimitReader(f, maxFileSize+1))
 	}
-	return errs
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
+		return nil, pathErr.Err
+	}
+	if len(data) > maxFileSize {
+		return nil, fmt.Errorf("the file is larger than %d MiB", maxFileSize>>20)
+	}
+	return data, err
 }

@@ -1,0 +1,159 @@
+package connection
+
+import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"os"
+	"path/filepath"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/certstore"
+)
+
+// source is a store, certificate or key that is given either as a path or inline.
+type source struct{ path, inline setting }
+
+func (s source) isSet() bool { return s.path.isSet() || s.inline.isSet() }
+
+// setting returns the setting to name in messages.
+func (s source) setting() setting {
+	if s.path.isSet() {
+		return s.path
+	}
+	return s.inline
+}
+
+// load returns the source's content. If it fails, it records an error.
+func (f *file) load(s source) (data []byte, ok bool) {
+	switch {
+	case s.path.isSet() && s.inline.isSet():
+		f.reject(s.inline, "contradicts %s; remove one of them", s.path.origin)
+		return nil, false
+	case s.inline.isSet():
+		return []byte(s.inline.value), true
+	}
+	data, err := readFile(s.path.value)
+	if err != nil {
+		f.reject(s.path, "%s: %v", s.path.quoted(), err)
+	}
+	return data, err == nil
+}
+
+// storeType checks a store's declared type. The content decides how the store is read, as it does in Java for JKS and PKCS12.
+func (f *file) storeType(s setting) { f.requireOneOf(s, "JKS", "PKCS12", "PEM") }
+
+// warnOverridden names the sources that a flag replaces.
+func (f *file) warnOverridden(flag string, sources ...source) {
+	for _, s := range sources {
+		if s.isSet() {
+			f.warnf("%s: not used, because --%s is given", s.setting().origin, flag)
+		}
+	}
+}
+
+// brokerAuthorities returns the CA certificates for the brokers, or nil for the system's.
+func (r *resolver) brokerAuthorities() *x509.CertPool {
+	store := source{r.get("ssl.truststore.location", "ssl.ca.location"), r.get("ssl.truststore.certificates", "ssl.ca.pem")}
+	if r.CAFile != "" {
+		r.warnOverridden("tls-ca", store)
+		return r.authorities(source{path: flagSetting("tls-ca", r.CAFile)}, "")
+	}
+	r.storeType(r.get("ssl.truststore.type"))
+	return r.authorities(store, r.get("ssl.truststore.password").value)
+}
+
+// authorities loads a truststore. It returns nil, which means the system's CA certificates, if none is set.
+func (f *file) authorities(store source, password string) *x509.CertPool {
+	if !store.isSet() || store.path.value == "probe" && !store.inline.isSet() { // librdkafka's word for the system's
+		return nil
+	}
+	var data []byte
+	if entries, err := os.ReadDir(store.path.value); err == nil && !store.inline.isSet() { // librdkafka accepts a directory
+		for _, entry := range entries {
+			content, _ := readFile(filepath.Join(store.path.value, entry.Name())) // skips subdirectories
+			data = append(append(data, '\n'), content...)
+		}
+	} else if content, ok := f.load(store); ok {
+		data = content
+	} else {
+		return nil
+	}
+	certificates, err := certstore.Trusted(data, password)
+	if err != nil {
+		f.rejectStore(store, err, "ssl.truststore.password")
+	}
+	pool := x509.NewCertPool()
+	for _, c := range certificates {
+		pool.AddCert(c)
+	}
+	return pool
+}
+
+// identities returns the client certificates for mTLS.
+func (r *resolver) identities() []tls.Certificate {
+	store := source{path: r.get("ssl.keystore.location")}
+	chain := source{r.get("ssl.certificate.location"), r.get("ssl.keystore.certificate.chain", "ssl.certificate.pem")}
+	key := source{r.get("ssl.key.location"), r.get("ssl.keystore.key", "ssl.key.pem")}
+	if r.CertFile != "" {
+		r.warnOverridden("tls-cert", store, chain, key)
+		return r.pemIdentity(source{path: flagSetting("tls-cert", r.CertFile)}, source{path: flagSetting("tls-key", r.KeyFile)})
+	}
+	r.storeType(r.get("ssl.keystore.type"))
+	switch {
+	case store.isSet() && (chain.isSet() || key.isSet()):
+		r.reject(store.path, "contradicts %s; remove one of them", cmp.Or(chain.setting().origin, key.setting().origin))
+	case store.isSet():
+		return r.storedIdentities(store)
+	case chain.isSet() && key.isSet():
+		return r.pemIdentity(chain, key)
+	case chain.isSet():
+		r.reject(chain.setting(), "the private key is missing; set ssl.keystore.key or ssl.key.location")
+	case key.isSet():
+		r.reject(key.setting(), "the certificate is missing; set ssl.keystore.certificate.chain or ssl.certificate.location")
+	}
+	return nil
+}
+
+func (f *file) storedIdentities(store source) []tls.Certificate {
+	data, ok := f.load(store)
+	if !ok {
+		return nil
+	}
+	identities, err := certstore.Identities(data, f.get("ssl.keystore.password").value, f.get("ssl.key.password").value)
+	if err != nil {
+		f.rejectStore(store, err, "ssl.keystore.password")
+	}
+	return identities
+}
+
+func (f *file) pemIdentity(chain, key source) []tls.Certificate {
+	chainPEM, hasChain := f.load(chain)
+	keyPEM, hasKey := f.load(key)
+	if !hasChain || !hasKey {
+		return nil
+	}
+	identity, err := certstore.PEMIdentity(chainPEM, keyPEM, f.get("ssl.key.password").value)
+	switch {
+	case errors.Is(err, certstore.ErrKeyPassword):
+		f.rejectStore(key, err, "")
+	case err != nil:
+		f.reject(chain.setting(), "with %s: %v", key.setting().origin, err)
+	}
+	return []tls.Certificate{identity}
+}
+
+// rejectStore records an error from package certstore. passwordKey is the key of the store's password.
+func (f *file) rejectStore(s source, err error, passwordKey string) {
+	message := err.Error()
+	switch {
+	case errors.Is(err, certstore.ErrStorePassword):
+		message += "; check " + passwordKey
+	case errors.Is(err, certstore.ErrKeyPassword):
+		message += "; check ssl.key.password"
+	}
+	if s.path.isSet() {
+		message = s.path.quoted() + ": " + message
+	}
+	f.reject(s.setting(), "%s", message)
+}

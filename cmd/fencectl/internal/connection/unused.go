@@ -1,0 +1,79 @@
+package connection
+
+import (
+	"regexp"
+	"strings"
+	"unicode"
+)
+
+var (
+	securityWord = regexp.MustCompile(`(^|\.)(ssl|tls|sasl|security|https)(\.|$)`)
+	// clientKey matches the security keys of the Kafka client itself, as opposed to those with a prefix.
+	clientKey = regexp.MustCompile(`^(enable\.)?(ssl|tls|sasl|security|https)(\.|$)`)
+	// secureProtocol matches a value that belongs to security.protocol, or that has swallowed its line.
+	secureProtocol = regexp.MustCompile(`(?i)(^|[=:\s])["']?(ssl|sasl_ssl|sasl_plaintext)["',;\s]*$|security\.protocol`)
+
+	// harmlessKey matches the keys that change neither whom fencectl trusts nor how it authenticates: tuning, broker
+	// settings, the settings of a store or a mechanism that is not in use, and those of a Schema Registry client.
+	harmlessKey = regexp.MustCompile(`^(` + strings.Join([]string{
+		`ssl\.(keymanager\.algorithm|secure\.random\.implementation|client\.auth|principal\.mapping\.rules|allow\.(dn|san)\.changes)`,
+		`ssl\.(key|keystore|truststore)\.(password|type)`,
+		`sasl\.login\.(refresh|retry|connect|read)\..*`,
+		`sasl\.(kerberos\..*|enabled\.mechanisms|mechanism\.(inter\.broker|controller)\.protocol|server\..*)`,
+		`sasl\.oauthbearer\.(jwks\..*|expected\..*|clock\.skew\.seconds|(scope|sub)\.claim\.name)`,
+		`schema\.registry\..*`,
+		`security\.inter\.broker\.protocol`,
+	}, "|") + `)$`)
+)
+
+// normalizeKey undoes the differences in case, separators, quotes and invisible characters that make Kafka overlook a key.
+func normalizeKey(key string) string {
+	return strings.Map(func(r rune) rune {
+		switch {
+		case r == '_' || r == '-':
+			return '.'
+		case r == '"' || r == '\'' || r > unicode.MaxASCII || r <= ' ':
+			return -1
+		}
+		return unicode.ToLower(r)
+	}, key)
+}
+
+func isSecurityKey(key string) bool { return securityWord.MatchString(normalizeKey(key)) }
+
+// reportUnused names each security setting that was not applied. It is a warning if the connection is certain to be
+// as secure as the file asks for, and an error otherwise. hasProtocol tells whether security.protocol is set.
+func (r *resolver) reportUnused(hasProtocol bool) {
+	hasFailed := len(r.errs) > 0
+	for _, e := range r.unread() {
+		if !isSecurityKey(e.Key) {
+			if !hasProtocol && !r.TLS && secureProtocol.MatchString(e.Value) {
+				r.errorf("%s:%d: this line seems to set the protocol, but its key is not security.protocol; check the spelling, and any backslash at its end", r.path, e.Line)
+			}
+			continue
+		}
+		origin, key := r.origin(e), normalizeKey(e.Key)
+		isSASL := strings.Contains(key, "sasl") || strings.HasPrefix(key, "https")
+		isEnabled := isSASL && r.Mechanism != "" || !isSASL && r.TLS
+		switch {
+		case trim(e.Literal) == "": // the same as not set
+		case harmlessKey.MatchString(e.Key):
+			r.warnf("%s: not used", origin)
+		case !isEnabled && !hasProtocol:
+			r.errorf("%s: has no effect, because security.protocol is not set; set it to SSL, SASL_SSL, SASL_PLAINTEXT or PLAINTEXT", origin)
+		case !clientKey.MatchString(key):
+			r.warnf("%s: not used, because of its prefix", origin)
+		case strings.HasPrefix(key, "security") || !isEnabled && key != e.Key:
+			r.errorf("%s: not supported; check the spelling, or remove it", origin)
+		case !isEnabled:
+			r.warnf("%s: not used with this security.protocol", origin)
+		case isSASL && r.given["sasl"]:
+			r.warnf("%s: not used, because --sasl is given", origin)
+		case hasFailed: // an earlier error may be the reason why the key was not read
+		case isSASL:
+			r.errorf("%s: not supported with the mechanism %s; check the spelling, or remove it", origin, r.Mechanism)
+		default:
+			r.errorf("%s: not supported; check the spelling, or remove it", origin)
+		}
+	}
+}
