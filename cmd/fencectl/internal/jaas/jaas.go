@@ -24,7 +24,7 @@ type Option struct {
 }
 
 // Parse parses "CLASS FLAG NAME=VALUE ...;" with the quotes, escapes and comments that Kafka allows. It also accepts
-// unquoted values with digits and punctuation, and a missing semicolon unless the last value is unquoted.
+// unquoted values with digits and most punctuation, and a missing semicolon unless the last value is unquoted.
 func Parse(text string) (Module, error) {
 	s := &scanner{text: []rune(text)}
 	var m Module
@@ -47,7 +47,7 @@ func Parse(text string) (Module, error) {
 		}
 		value, quoted := s.token(";")
 		if value == "" && !quoted {
-			return Module{}, s.fail("expected a value")
+			return Module{}, s.fail("expected a value; put values in quotes")
 		}
 		m.Options = append(m.Options, Option{name, value, quoted && !s.atEnd() && s.text[s.pos] <= ' '})
 		needsSemicolon = !quoted
@@ -93,7 +93,7 @@ func (s *scanner) skipSpace() {
 				s.pos++
 			}
 			s.pos = min(s.pos+2, len(s.text))
-		case s.at('/', '/'):
+		case s.text[s.pos] == '/': // in Java, one slash is enough
 			for !s.atLineEnd() {
 				s.pos++
 			}
@@ -119,8 +119,8 @@ func (s *scanner) token(delimiters string) (text string, quoted bool) {
 		}
 	}
 	start := s.pos
-	delimiters += `"'`
-	for !s.atEnd() && s.text[s.pos] > ' ' && !strings.ContainsRune(delimiters, s.text[s.pos]) && !s.at('/', '/') && !s.at('/', '*') {
+	delimiters += `"'/`
+	for !s.atEnd() && s.text[s.pos] > ' ' && !strings.ContainsRune(delimiters, s.text[s.pos]) {
 		s.pos++
 	}
 	return string(s.text[start:s.pos]), false
