@@ -28,9 +28,11 @@ The exit status is 1 if any check fails, and 3 if the checks did not finish in t
 	required: []string{"group", "input", "snapshots", "prefix"},
 	optional: []string{"transaction-timeout", "outputs", "dead-letters", "partitioner"},
 	usages: map[string]string{
+		"input":     "an input topic; for a service with several, repeat the option or separate them with commas",
 		"partition": "check only this snapshot partition for readability (default all)",
 	},
-	run: runDoctor,
+	severalInputs: true,
+	run:           runDoctor,
 }
 
 // finding is the result of one check.
@@ -155,6 +157,14 @@ func (e *checker) checkTopics(ctx context.Context) int {
 	input, inputErr := e.client.Topic(ctx, e.input)
 	if inputErr != nil {
 		e.report("input topic", statusFail, "Create it, or allow Describe on it", "%v", inputErr)
+	}
+	for _, name := range e.otherInputs {
+		if other, err := e.client.Topic(ctx, name); err != nil {
+			e.report("input topic", statusFail, "Create it, or allow Describe on it", "%v", err)
+		} else if inputErr == nil {
+			e.expect("partitions", len(other.Partitions) == len(input.Partitions), statusFail, "All inputs must have the same number of partitions",
+				"%s has %d, %s has %d", e.input, len(input.Partitions), name, len(other.Partitions))
+		}
 	}
 	snapshots, err := e.client.Topic(ctx, e.snapshots)
 	if err != nil {

@@ -37,7 +37,9 @@ func (e *checker) checkACLs(ctx context.Context) {
 		return
 	}
 	read, write, describe := kmsg.ACLOperationRead, kmsg.ACLOperationWrite, kmsg.ACLOperationDescribe
-	e.checkTopicACLs(ctx, e.input, operations{read, describe})
+	for _, input := range e.inputs() {
+		e.checkTopicACLs(ctx, input, operations{read, describe})
+	}
 	e.checkTopicACLs(ctx, e.snapshots, operations{read, write, describe, kmsg.ACLOperationDescribeConfigs})
 	for _, output := range e.outputTopics() {
 		e.checkTopicACLs(ctx, output, operations{write, describe})

@@ -49,11 +49,15 @@ func (e *checker) checkDeadLetterConfig(ctx context.Context, settings map[string
 		retention := time.Duration(ms) * time.Millisecond
 		e.expect("dead letters' retention.ms", retention >= 7*24*time.Hour, statusWarn, "Retain them for at least 7 days, to leave time for a redrive", "dead letters are deleted after %v", retention)
 	}
-	input, err := e.client.TopicConfig(ctx, e.input)
-	if err != nil {
-		return
+	inputLimit := 0 // the largest of the inputs' limits
+	for _, name := range e.inputs() {
+		input, err := e.client.TopicConfig(ctx, name)
+		if err != nil {
+			return
+		}
+		n, _ := strconv.Atoi(input["max.message.bytes"])
+		inputLimit = max(inputLimit, n)
 	}
 	limit, _ := strconv.Atoi(settings["max.message.bytes"])
-	inputLimit, _ := strconv.Atoi(input["max.message.bytes"])
 	e.expect("dead letters' max.message.bytes", limit >= inputLimit, statusWarn, "An oversized dead letter only references its input record, which retention may delete: use at least the input's limit", "%d, and the input has %d", limit, inputLimit)
 }

@@ -35,6 +35,9 @@ func (e *checker) checkPartitioner(ctx context.Context) {
 			e.report(check, statusWarn, "Check that "+input+" exists and that Read is allowed on it", "cannot check: %v", err)
 			return
 		}
+		if len(partitions) != n && slices.Contains(e.otherInputs, input) {
+			return // checkTopics reports the different partition counts
+		}
 		for id, keys := range partitions {
 			delete(keys, "")
 			for key := range keys {
@@ -68,7 +71,7 @@ func (e *checker) newestKeys(ctx context.Context, topic string) ([]map[string]bo
 
 // allInputs returns --input and the other input topics named in its commit metadata.
 func (e *checker) allInputs(ctx context.Context) []string {
-	inputs := []string{e.input}
+	inputs := e.inputs()
 	committed, _ := e.client.Admin.FetchOffsetsForTopics(ctx, e.group, e.input) // checkGroupACLs reports denied access
 	committed.Each(func(o kadm.OffsetResponse) {
 		meta, _ := format.ParseMetadata(o.Metadata)

@@ -24,3 +24,23 @@ func TestDoctorsCommandsRunAsPrinted(t *testing.T) {
 		require.Regexp(t, `\|--add-config\|[a-z.]+=\w+\|$`, string(words))
 	}
 }
+
+func TestDoctorChecksEveryInput(t *testing.T) {
+	t.Parallel()
+	b := newFixture(t, kfake.SeedTopics(2, "payments"), kfake.SeedTopics(3, "wider"))
+	text, _ := b.call(exitOK, serviceArgs("doctor", "--prefix", "p", "--input", "payments")...)
+	require.Contains(t, text, "orders has 2, payments has 2")
+	text, _ = b.call(exitProblem, serviceArgs("doctor", "--prefix", "p", "--input", "wider,missing", "--input", "payments", "--outputs", "absent", "--outputs", "payments")...)
+	require.Regexp(t, `FAIL +partitions: orders has 2, wider has 3`, text)
+	require.Regexp(t, `FAIL +input topic: .*missing`, text)
+	require.Regexp(t, `FAIL +topic absent`, text)
+}
+
+func TestARepeatedOptionIsNotDroppedSilently(t *testing.T) {
+	c, _ := findCommand("lag")
+	_, err := parse(c, serviceArgs("lag", "--input", "other")[1:])
+	require.ErrorContains(t, err, "lag takes one input topic")
+	s, err := parse(c, serviceArgs("lag", "--input", "orders", "--group", "g", "--snapshots", "other")[1:])
+	require.NoError(t, err)
+	require.Equal(t, []string{`--snapshots takes one value: "other" replaces "state"`}, s.warnings)
+}

@@ -21,7 +21,8 @@ import (
 // settings holds the values parsed from the command line, the environment and --command-config. The
 // options table describes each of them.
 type settings struct {
-	conn connection.Config
+	conn     connection.Config
+	warnings []string // printed before connecting
 
 	timeout   time.Duration
 	json      bool
@@ -29,6 +30,7 @@ type settings struct {
 
 	group              string
 	input              string
+	otherInputs        []string // the inputs after the first; only for a command with severalInputs
 	snapshots          string
 	prefix             string
 	transactionTimeout time.Duration
@@ -55,7 +57,7 @@ type option struct {
 // options lists all flags in the order in which help prints them.
 var options = []option{
 	{"group", "GROUP", "the service's consumer group", false, stringFlag(func(s *settings) *string { return &s.group })},
-	{"input", "TOPIC", "the input topic", false, stringFlag(func(s *settings) *string { return &s.input })},
+	{"input", "TOPIC", "the input topic", false, addInputs},
 	{"snapshots", "TOPIC", "the snapshot topic", false, stringFlag(func(s *settings) *string { return &s.snapshots })},
 	{"prefix", "PREFIX", "the service's TransactionalIDPrefix", false, stringFlag(func(s *settings) *string { return &s.prefix })},
 	{"transaction-timeout", "DURATION", "the service's TransactionTimeout (default 1m)", false, durationFlag(func(s *settings) *time.Duration { return &s.transactionTimeout })},
@@ -96,6 +98,9 @@ var options = []option{
 // shortNames maps an option's name to its one-letter alias.
 var shortNames = map[string]string{"format": "o"}
 
+// accumulating lists the options whose values add up if they are repeated. For the others, the last value applies.
+var accumulating = []string{"input", "outputs"}
+
 // optionByName returns the named option. It panics if there is none.
 func optionByName(name string) option {
 	return options[slices.IndexFunc(options, func(o option) bool { return o.name == name })]
@@ -129,9 +134,30 @@ func listFlag(field func(*settings) *[]string, placeholder string) func(*setting
 		if err != nil {
 			return err
 		}
-		*field(s) = items
+		for _, item := range items {
+			if !slices.Contains(*field(s), item) {
+				*field(s) = append(*field(s), item)
+			}
+		}
 		return nil
 	}
+}
+
+func addInputs(s *settings, value string) error {
+	inputs := s.inputs()
+	if err := listFlag(func(*settings) *[]string { return &inputs }, "TOPIC")(s, value); err != nil {
+		return err
+	}
+	s.input, s.otherInputs = inputs[0], inputs[1:]
+	return nil
+}
+
+// inputs returns all topics in --input.
+func (s *settings) inputs() []string {
+	if s.input == "" {
+		return nil
+	}
+	return append([]string{s.input}, s.otherInputs...)
 }
 
 func positiveIntFlag(field func(*settings) *int) func(*settings, string) error {
@@ -198,8 +224,12 @@ func parse(c command, args []string) (*settings, error) {
 		if !c.accepts(o) {
 			continue
 		}
+		var previous string
 		set := func(value string) error {
-			given[o.name] = true
+			if given[o.name] && value != previous && !slices.Contains(accumulating, o.name) {
+				s.warnings = append(s.warnings, fmt.Sprintf("--%s takes one value: %q replaces %q", o.name, value, previous))
+			}
+			given[o.name], previous = true, value
 			if err := o.set(s, value); err != nil {
 				addError("--%s %q: %w", o.name, value, err)
 			}
@@ -238,12 +268,17 @@ func parse(c command, args []string) (*settings, error) {
 			addError("--%s %s is required: %s", name, optionByName(name).placeholder, optionByName(name).usage)
 		}
 	}
+	if len(s.otherInputs) > 0 && !c.severalInputs {
+		addError("--input %q: %s takes one input topic", s.inputs(), c.name)
+	}
 	if !hasBadFlag { // the value of an unknown flag would be misreported as an argument
 		if err := s.setArguments(c, arguments); err != nil {
 			errs = append(errs, err)
 		}
 	}
-	return s, errors.Join(append(errs, s.conn.Resolve(given))...)
+	errs = append(errs, s.conn.Resolve(given))
+	s.warnings = append(s.warnings, s.conn.Warnings...)
+	return s, errors.Join(errs...)
 }
 
 // setArguments validates the positional arguments. The only one that any subcommand takes is a

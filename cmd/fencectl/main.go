@@ -45,14 +45,15 @@ func main() {
 
 // command describes a subcommand.
 type command struct {
-	name        string
-	argument    string // name of the positional argument, or empty if there is none
-	summary     string // one line for the list of subcommands
-	description string // text for "fencectl help NAME"
-	required    []string
-	optional    []string          // names of accepted options, besides the required and global ones
-	usages      map[string]string // help texts that replace the default ones, by option name
-	run         func(ctx context.Context, s *session) error
+	name          string
+	argument      string // name of the positional argument, or empty if there is none
+	summary       string // one line for the list of subcommands
+	description   string // text for "fencectl help NAME"
+	required      []string
+	optional      []string          // names of accepted options, besides the required and global ones
+	usages        map[string]string // help texts that replace the default ones, by option name
+	severalInputs bool              // --input may name more than one topic
+	run           func(ctx context.Context, s *session) error
 }
 
 func commands() []command {
@@ -122,7 +123,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 
 // run connects to the cluster, executes the subcommand and flushes its output.
 func (s *session) run(ctx context.Context, c command) error {
-	for _, warning := range s.conn.Warnings {
+	for _, warning := range s.warnings {
 		s.note("warning: %s", warning)
 	}
 	cl, err := s.conn.Connect(ctx, s.timeout)
