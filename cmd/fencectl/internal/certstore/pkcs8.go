@@ -44,6 +44,9 @@ func decryptPKCS8(der []byte, password string, certificate []byte) (key crypto.P
 	switch scheme := info.Scheme.Algorithm.String(); scheme {
 	case oidPBES2:
 		key, err = pkcs8.ParsePKCS8PrivateKey(der, []byte(password))
+		if err != nil && strings.Contains(err.Error(), "unsupported hash") { // only package pkcs12 has HMAC-SHA512
+			key, _, _, err = pkcs12.DecodeChain(wrapInPKCS12(der, certificate, password), password)
+		}
 	case oidSHA1And3K, oidSHA1RC2, oidSHA1RC240:
 		key, _, _, err = pkcs12.DecodeChain(wrapInPKCS12(der, certificate, password), password)
 	default:
@@ -52,7 +55,7 @@ func decryptPKCS8(der []byte, password string, certificate []byte) (key crypto.P
 	switch {
 	case err == nil:
 		return key, nil
-	case strings.Contains(err.Error(), "unsupported"):
+	case strings.Contains(err.Error(), "supported"): // "unsupported" or "not supported"
 		return nil, fmt.Errorf("cannot decrypt the private key: %w; convert it with: openssl pkcs8 -topk8 -v2 aes256", err)
 	}
 	return nil, ErrKeyPassword

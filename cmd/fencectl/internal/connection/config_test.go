@@ -89,8 +89,9 @@ func TestBrokenContinuationsRevealNoSecret(t *testing.T) {
 func TestWarningsNameUnusedSettings(t *testing.T) {
 	inTempDir(t)
 	for text, want := range map[string]string{
-		"security.protocol=PLAINTEXT\nssl.keystore.location=a":   "client.properties:2: ssl.keystore.location: not used with this security.protocol",
-		withTLS + "sasl.mechanism=PLAIN":                         "sasl.mechanism: not used with this security.protocol",
+		"security.protocol=PLAINTEXT\nssl.keystore.location=a": "client.properties:2: ssl.keystore.location: not used with this security.protocol",
+		"":                               "connecting without TLS",
+		withTLS + "sasl.mechanism=PLAIN": "sasl.mechanism: not used with this security.protocol",
 		"security.protocol=SSL\nsecurity.protocol=PLAINTEXT":     "security.protocol: overrides line 1",
 		alice + "sasl.login.refresh.buffer.seconds=1":            "sasl.login.refresh.buffer.seconds: not used",
 		alice + "producer.sasl.mechanism=GSSAPI":                 "because of its prefix",

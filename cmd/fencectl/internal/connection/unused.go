@@ -45,6 +45,9 @@ func isSecurityKey(key string) bool { return securityWord.MatchString(normalizeK
 // as secure as the file asks for, and an error otherwise. hasProtocol tells whether security.protocol is set.
 func (r *resolver) reportUnused(hasProtocol bool) {
 	hasFailed := len(r.errs) > 0
+	if r.path != "" && len(r.read) == 0 && !r.TLS { // such as the empty output of a failed command
+		r.warnf("%s: the file has no setting that fencectl uses; connecting without TLS", r.path)
+	}
 	for _, e := range r.unread() {
 		if !isSecurityKey(e.Key) {
 			if !hasProtocol && !r.TLS && secureProtocol.MatchString(e.Value) {
