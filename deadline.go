@@ -136,7 +136,7 @@ type workMonitor struct {
 
 // progressSample is the watchdog's view of a handler at one moment.
 type progressSample struct {
-	records      int       // number of records waiting to be polled
+	records      int       // number of records waiting to be polled, or for Done
 	waitingSince time.Time // since when records have been waiting
 	lastProgress time.Time // when the handler last polled, advanced or finished a write
 	blocked      bool      // the handler is waiting for a write, or in Poll for another input
@@ -156,8 +156,11 @@ func (s progressSample) stalledFor(now time.Time) time.Duration {
 func (p *Partition) markProgress() { p.lastProgress.Store(time.Now().UnixNano()) }
 
 func (p *Partition) sampleProgress() progressSample {
-	s := progressSample{lastProgress: time.Unix(0, p.lastProgress.Load()), blocked: p.activeWrites.Load() > 0 || p.inputs.Merging.Load()}
+	s := progressSample{lastProgress: time.Unix(0, p.lastProgress.Load()), blocked: p.activeCalls.Load() > 0 || p.inputs.Merging.Load()}
 	s.records, s.waitingSince = p.inputs.Backlog()
+	if n, since := p.outstanding.Len(); n > 0 {
+		s.records, s.waitingSince = s.records+n, since
+	}
 	if monitor := p.workMonitor.Load(); monitor != nil {
 		s.work.since, s.work.description = monitor.oldest()
 	}

@@ -9,9 +9,13 @@
 // between. This package prevents that by committing state, outputs and input offsets
 // in one Kafka transaction that the brokers accept only from the current owner.
 //
-// Most services should use [github.com/kafkafence/persistence/flow], which builds
-// exactly-once processing with typed per-key state on this package. Use this package
-// directly to write your own processing loop for each partition.
+// There are three ways to use it:
+//
+//	flow           a function per key, with typed state and timers; for most services
+//	Module.Poll    your own poll loop and concurrency; for an existing processor
+//	Module.Run     a handler per partition, with its own state structure and batches
+//
+// [github.com/kafkafence/persistence/flow] builds exactly-once processing on this package.
 //
 // # Terms
 //
@@ -37,12 +41,29 @@
 // ([Partition.Topic]), whose commits identify the owner and to which the snapshots'
 // source offsets refer. The others are secondary inputs.
 //
-// # Usage
+// # With your own poll loop
 //
-// A [Module] is one member of a consumer group. For each ownership it calls a
-// [Handler] with a [Partition]. The handler recovers its state, polls events, and
-// commits each changed [Snapshot], along with outputs and the input offset, in a
-// [Batch]. This program counts the orders of each customer:
+// A [Module] is one member of a consumer group. [Module.Poll] returns records whose
+// Context identifies their ownership. Process the records of one key in order, and
+// different keys on as many goroutines as you like:
+//
+//	state, _, err := module.Recover(record.Context, record.Key)
+//	if err == nil && !state.Contains(record) { // not a replay
+//		err = module.Write(record.Context, state.Update(record, fold(state.Value, record)))
+//	}
+//	if err == nil {
+//		err = module.Done(record)
+//	}
+//	if errors.Is(err, persistence.ErrNotOwned) {
+//		err = nil // the partition has moved, and its next owner receives the record
+//	}
+//
+// # With a handler per partition
+//
+// For each ownership, [Module.Run] calls a [Handler] with a [Partition]. The handler
+// recovers its state, polls events, and commits each changed [Snapshot], along with
+// outputs and the input offset, in a [Batch]. This program counts the orders of each
+// customer:
 //
 //	package main
 //
@@ -121,8 +142,8 @@
 // [Partition.Apply] with Batch.Through is the simplest way to commit. State and offset
 // move together, so one offset shows which events have been folded, for all keys.
 //
-// To write keys independently, use [Partition.Write], and call [Partition.Advance]
-// once the effects of an event and all earlier ones are written. The committed offset
+// To write keys independently, use [Partition.Write], and call [Partition.Done] once
+// the effects of an event are written. The committed offset
 // then trails the snapshots, so the next owner replays events that some keys already
 // contain. The fold must skip events at or below their key's Snapshot.SourceOffset.
 //

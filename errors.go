@@ -39,8 +39,11 @@ var (
 	// fenced the write. Nothing was sent.
 	ErrNotJoined = errdefs.ErrNotJoined
 
-	// ErrNotOwned means that this member does not own the partition, or has
-	// not finished taking it over.
+	// ErrNotOwned means that this member does not own the partition, or has not finished taking it over.
+	//
+	// From Module.Recover, Write, Apply and Done, it means that the context's ownership has ended. That is
+	// not a failure: drop the record and carry on, because the next owner receives it again. The error
+	// also matches the reason, such as ErrRevoked or ErrFenced.
 	ErrNotOwned = errors.New("partition not owned by this member")
 
 	// ErrUnknownOutcome marks a write that may or may not have committed: the caller stopped waiting, or
@@ -75,7 +78,7 @@ var (
 	ErrInputUnreadable = errdefs.ErrInputUnreadable
 )
 
-// WriteError is the error type of [Partition.Write], [Partition.Delete] and [Partition.Apply]. It
+// WriteError is the error type of the Write, Delete and Apply methods of [Partition] and [Module]. It
 // wraps the cause. If errors.Is(err, ErrUnknownOutcome), the write may have committed; otherwise it
 // did not and never will.
 type WriteError struct {

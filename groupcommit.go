@@ -11,12 +11,15 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/topics"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -32,20 +35,21 @@ type Snapshot struct {
 	// SourceOffset is the offset of the last input event folded into Value. It is stored in a header. A
 	// negative value means unknown, and omits the header.
 	//
-	// With several inputs, it refers to the primary input (Partition.Topic). Store the offsets of
-	// secondary inputs in Value or Headers, as package flow does.
+	// With several inputs, it refers to the primary input (Partition.Topic). Snapshot.Update stores the
+	// offsets of secondary inputs in Headers.
 	SourceOffset int64
 	// Headers are application headers. Names that begin with "persistence." are reserved.
 	Headers []kgo.RecordHeader
 
-	// LogOffset and Timestamp are the record's offset and timestamp in the snapshot topic. Recover sets
-	// them; writes ignore them.
+	// LogOffset and Timestamp are the record's offset and timestamp in the snapshot topic.
+	// Partition.Recover sets them; writes ignore them.
 	LogOffset int64
 	Timestamp time.Time
 
-	rebuild     bool   // this is a tombstone written by a rebuild
-	partial     bool   // the rebuild needs more transactions after this one
-	sourceTopic string // topic of the event passed to NewSnapshot; empty if unknown
+	rebuild     bool       // this is a tombstone written by a rebuild
+	partial     bool       // the rebuild needs more transactions after this one
+	sourceTopic string     // topic of the event passed to NewSnapshot; empty if unknown
+	polledBy    *Partition // the ownership that polled the event behind this snapshot; nil if none did
 }
 
 // NewSnapshot returns the snapshot of a key after an event of the primary input. event may be nil if
@@ -56,9 +60,50 @@ type Snapshot struct {
 func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 	s := Snapshot{Key: key, Value: value, SourceOffset: offsets.NoPosition}
 	if event != nil {
-		s.SourceOffset, s.sourceTopic = event.Offset, event.Topic
+		s.SourceOffset, s.sourceTopic, s.polledBy = event.Offset, event.Topic, ownerctx.Handle[Partition](event.Context)
 	}
 	return s
+}
+
+// Contains reports whether a polled event of the snapshot's key is already folded into it, and must be
+// skipped. That is the case for a replay after a takeover. It also works for the results of
+// [Module.Recover] for a deleted or unknown key. With several inputs, write the snapshots with
+// [Snapshot.Update].
+func (s Snapshot) Contains(event *kgo.Record) bool {
+	if p := ownerctx.Handle[Partition](event.Context); p != nil && event.Topic != p.Topic() {
+		return event.Offset <= format.SourceOf(s.Headers, event.Topic)
+	}
+	return event.Offset <= s.SourceOffset
+}
+
+// Update returns the key's next snapshot, after a polled event of any input. A nil value deletes the
+// key. value is not copied. Only the key and the source offsets are carried over. The source offsets
+// of secondary inputs are stored in a header, so append to the result's Headers instead of replacing
+// them.
+func (s Snapshot) Update(event *kgo.Record, value []byte) Snapshot {
+	next := NewSnapshot(event, s.Key, value)
+	p := next.polledBy
+	if p == nil || len(p.inputs.All) == 1 {
+		next.SourceOffset = max(next.SourceOffset, s.SourceOffset)
+		return next
+	}
+	// Every key contains the events below the committable offsets, even if its tombstone was forgotten.
+	var sources []byte
+	for _, in := range p.inputs.All {
+		offset := in.Offsets.Committable().Offset - 1
+		if in.Topic.Name == event.Topic {
+			offset = max(offset, event.Offset)
+		}
+		if in == p.inputs.Primary {
+			next.SourceOffset, next.sourceTopic = max(offset, s.SourceOffset), in.Topic.Name
+		} else {
+			sources = format.AppendSource(sources, in.Topic.Name, max(offset, format.SourceOf(s.Headers, in.Topic.Name)))
+		}
+	}
+	if sources != nil {
+		next.Headers = []kgo.RecordHeader{{Key: format.FlowSources, Value: sources}}
+	}
+	return next
 }
 
 // Batch holds the snapshots, output records and input offsets that [Partition.Apply] commits
@@ -79,6 +124,94 @@ type Batch struct {
 	// Events are the contexts of the input events behind this batch, for tracing; see
 	// TransactionInfo.Contexts. The contexts of Outputs and Through are included automatically.
 	Events []context.Context
+}
+
+// Write commits snapshots to the partition that ctx belongs to, like [Partition.Write]. ctx must be or
+// derive from the Context of a polled record, or a handler's ctx. Concurrent writes share a transaction.
+// Write does not mark a record as processed; call [Module.Done] afterwards.
+//
+// If the ownership has ended, the error matches [ErrNotOwned], even if this member owns the partition
+// again. After any other error, write again or stop: skipping the event loses it. Write also fails inside
+// a flow, and for a snapshot whose event was not polled in the same ownership.
+func (m *Module) Write(ctx context.Context, snapshots ...Snapshot) error {
+	return m.Apply(ctx, Batch{Snapshots: snapshots})
+}
+
+// Apply commits a batch to the partition that ctx belongs to, like [Partition.Apply]. ctx and the errors
+// are as for [Module.Write].
+//
+// Batch.Through completes all earlier records of its input too, so it is only for loops that process a
+// partition in order. Concurrent workers must use [Module.Done]. A Through that arrives after a later
+// one has committed is a fatal error of the module.
+func (m *Module) Apply(ctx context.Context, b Batch) error {
+	p, err := m.ownershipOf(ctx)
+	if err != nil && p == nil {
+		return fmt.Errorf("persistence: write: %w", err)
+	}
+	var overtaken *kgo.Record
+	if err == nil {
+		overtaken, err = p.checkPolled(&b)
+	}
+	if err != nil {
+		return p.writeError(err)
+	}
+	if c := consumer.PolledFrom(ctx); c != nil && c.Hooked() {
+		b.Events = append(slices.Clip(b.Events), ctx)
+	}
+	err = p.onceJoined(ctx, func() error { return p.Apply(ctx, b) })
+	if overtaken != nil { // only now, so that the event's effects are not lost
+		m.fail(overtakenError(overtaken))
+	}
+	return p.markIfReleased(err)
+}
+
+func overtakenError(r *kgo.Record) error {
+	return fmt.Errorf("persistence: the offset of partition %d of %s passed record %d before that was processed, so a crash could have lost it; "+
+		"Batch.Through completes all earlier records, so use Done for records that finish out of order", r.Partition, r.Topic, r.Offset)
+}
+
+// onceJoined calls write, and repeats it after ErrNotJoined until the member has rejoined, the ownership
+// has ended or TransactionTimeout has passed.
+func (p *Partition) onceJoined(ctx context.Context, write func() error) error {
+	err := write()
+	for pause, waited := time.Duration(0), time.Duration(0); err != nil && errors.Is(err, ErrNotJoined) && waited < p.m.cfg.txnTimeout; waited += pause {
+		pause = wait.Backoff(pause, 250*time.Millisecond)
+		wait.Sleep(ctx, pause)
+		err = write()
+	}
+	return err
+}
+
+// checkPolled verifies that this ownership polled all events that a batch refers to. overtaken is a
+// Through record that the committable offset has passed too early, or nil.
+func (p *Partition) checkPolled(b *Batch) (overtaken *kgo.Record, err error) {
+	for i := range b.Snapshots {
+		if s := &b.Snapshots[i]; s.sourceTopic != "" && s.polledBy != p {
+			return nil, foreignEventError(s)
+		}
+	}
+	for i := range len(b.FurtherThrough) + 1 {
+		r := b.Through
+		if i > 0 {
+			r = b.FurtherThrough[i-1]
+		}
+		if r == nil {
+			continue
+		}
+		c, err := p.outstanding.Find(r)
+		if err != nil {
+			return nil, fmt.Errorf("invalid Batch.Through: %w", err)
+		}
+		if c.MarkThrough() {
+			overtaken = r
+		}
+	}
+	return overtaken, nil
+}
+
+func foreignEventError(s *Snapshot) error {
+	return fmt.Errorf("the snapshot of key %.64q was created from offset %d of %s, but %w, so the write would not be fenced; "+
+		"consume with Module.Poll or Partition.Poll, and pass the same record's Context", s.Key, s.SourceOffset, s.sourceTopic, consumer.ErrNotPolled)
 }
 
 // Write commits snapshots in one transaction, together with the offsets passed to
@@ -121,10 +254,10 @@ func (p *Partition) Delete(ctx context.Context, key []byte, sourceOffset int64) 
 // A batch is never split across transactions, whatever its size. A batch with only Through commits
 // that offset. An empty batch sends nothing, but fails if the ownership has ended.
 func (p *Partition) Apply(ctx context.Context, b Batch) error {
-	p.activeWrites.Add(1)
+	p.activeCalls.Add(1)
 	defer func() {
 		p.markProgress()
-		p.activeWrites.Add(-1)
+		p.activeCalls.Add(-1)
 	}()
 	w, err := p.newWrite(b)
 	if err == nil {
@@ -136,7 +269,10 @@ func (p *Partition) Apply(ctx context.Context, b Batch) error {
 	if err != nil {
 		return p.writeError(err)
 	}
-	return p.queue.Submit(ctx, p.handlerCtx, w, p.writeError)
+	if err = p.queue.Submit(ctx, p.handlerCtx, w, p.writeError); err != nil && errors.Is(err, ErrUnknownOutcome) {
+		p.cache.Doubt()
+	}
+	return err
 }
 
 // PlaceBy makes the configured partitioner place output by key instead of by output.Key. Use it to
@@ -231,6 +367,9 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 	}
 	if s.sourceTopic != "" && s.sourceTopic != p.Topic() {
 		return 0, fmt.Errorf("snapshot was created from a record of topic %s, but SourceOffset must refer to the primary input %s; pass NewSnapshot a record of that topic, or nil", s.sourceTopic, p.Topic())
+	}
+	if s.sourceTopic != "" && s.polledBy != p && !p.outstanding.HasPolled(s.SourceOffset) {
+		return 0, foreignEventError(s)
 	}
 	for _, h := range s.Headers {
 		if format.Reserved(h.Key) {
@@ -329,6 +468,8 @@ func (p *Partition) commitHooks() commit.Hooks {
 		OffsetsCommitted: func(i commit.OffsetsInfo) { trace.OffsetsCommitted(OffsetsInfo(i)) },
 		FenceSurvived:    func(i commit.FenceInfo) { trace.FenceSurvived(FenceInfo(i)) },
 		Fenced:           func(i commit.FenceInfo) { trace.Fenced(FenceInfo(i)) },
+		Committed:        p.cacheCommitted,
+		OutcomeUnknown:   p.cache.Invalidate,
 		WriteError: func(generation int32, err error) error {
 			return &WriteError{Topic: p.Topic(), Partition: p.id, Generation: generation, Err: err}
 		},

@@ -135,7 +135,7 @@ const (
 	// assigned the same partition of another input. PartitionHealth.Err reports the latter.
 	StageTakeover Stage = iota
 	// StageRecovery means that the handler is running but has not called Poll yet, normally because it
-	// is recovering its state.
+	// is recovering its state, or that Module.Recover is reading the snapshots.
 	StageRecovery
 	// StageServing means that the handler has started polling.
 	StageServing
@@ -270,11 +270,14 @@ func (p *Partition) health() PartitionHealth {
 	for _, in := range p.inputs.All {
 		interrupted = errors.Join(interrupted, in.Interrupted())
 	}
+	loading := p.cache.Loading()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
 	case p.mu.state == stateReleasing || p.mu.state == stateEnded:
 		h.Stage = StageLeaving
+	case loading:
+		h.Stage = StageRecovery
 	case p.mu.polled && interrupted != nil:
 		h.Stage, h.Err = StageInterrupted, errors.Join(interrupted, h.Err)
 	case p.mu.polled:

@@ -14,13 +14,13 @@ func TestRootHoldsOnlyThePublicAPI(t *testing.T) {
 	root, err := gobuild.ImportDir(".", 0)
 	require.NoError(t, err)
 	require.ElementsMatch(t, strings.Fields(`doc.go persistence.go groupcommit.go recovery.go fence.go deadline.go options.go
-		partition.go ownership.go locate.go mismatch.go reconcile.go diagnosis.go health.go errors.go trace.go`),
+		partition.go poll.go ownership.go locate.go mismatch.go reconcile.go diagnosis.go health.go errors.go trace.go`),
 		root.GoFiles, "new machinery belongs in an internal package")
 }
 
 // layers lists the internal packages from the bottom up. A package may import only lower layers.
 var layers = [][]string{
-	{"address", "copartition", "errdefs", "format", "jsoncheck", "kafkatool", "streamtime", "wait"},
+	{"address", "copartition", "errdefs", "format", "jsoncheck", "kafkatool", "ownerctx", "snapshotcache", "streamtime", "wait"},
 	{"memwatch", "wire"},
 	{"cursor", "diagnose", "hanging", "kafkaopts", "offsets"},
 	{"follow", "interleave", "placement", "producer", "restore"},

@@ -117,6 +117,12 @@ func MaxBytesPerTransaction(n int) Option {
 	return option(func(c *config) { c.maxBytes = n })
 }
 
+// MaxOutstandingRecords limits how far a partition is polled past its oldest record that is not done;
+// see [Partition.Done]. Polling also pauses at 64 MiB of such records. The limit bounds memory, the work
+// that a revocation waits for, and the replay after a crash. A program that holds records back until it
+// flushes must flush before it reaches the limit. The default is 5,000 and the minimum 1.
+func MaxOutstandingRecords(n int) Option { return option(func(c *config) { c.maxOutstanding = n }) }
+
 // TransactionTimeout sets transaction.timeout.ms, after which the coordinator aborts an open
 // transaction. It is also how long a write is retried; a write queued behind failing ones can take
 // twice as long. The default is 1 min. It must be between 1 s and the broker's
@@ -167,9 +173,10 @@ func RevokeTimeout(d time.Duration) Option {
 }
 
 // HandlerTimeout enables the detection of stuck handlers, and sets what to do about them. A handler
-// is stuck if records are waiting and it has not polled, advanced or had a write in flight for d, or
-// if an item of its background work has been running for d (see [Partition.Watch]). It corresponds
-// to max.poll.interval.ms, which franz-go does not have.
+// is stuck if records are waiting for Poll or Done and it has not polled, advanced or had a write in
+// flight for d, or if an item of its background work has been running for d (see [Partition.Watch]).
+// The same applies to each partition under [Module.Poll]. It corresponds to max.poll.interval.ms,
+// which franz-go does not have.
 //
 // d must be at least 100 ms, and should exceed the slowest fold or tick. By default there is no
 // detection, and a stuck handler keeps its partition until the process exits.
@@ -275,6 +282,7 @@ type config struct {
 	commitInterval      time.Duration
 	maxWrites           int
 	maxBytes            int
+	maxOutstanding      int
 	stallTimeout        time.Duration
 	recoveryConcurrency int
 	revokeTimeout       time.Duration // newConfig replaces 0 with the default
@@ -304,6 +312,7 @@ func defaults() config {
 		commitInterval:      5 * time.Second,
 		maxWrites:           math.MaxInt,
 		maxBytes:            32 << 20,
+		maxOutstanding:      5000,
 		stallTimeout:        3 * time.Minute,
 		recoveryConcurrency: 8,
 		recoveryMaxBytes:    32 << 20,
@@ -365,6 +374,9 @@ func newConfig(opts []Option) (config, error) {
 	}
 	if c.maxBytes < 1 {
 		invalid("MaxBytesPerTransaction %d: must be at least 1", c.maxBytes)
+	}
+	if c.maxOutstanding < 1 {
+		invalid("MaxOutstandingRecords %d: must be at least 1", c.maxOutstanding)
 	}
 	if c.stallTimeout < time.Millisecond {
 		invalid("RecoveryStallTimeout %v: must be at least 1ms", c.stallTimeout)

@@ -14,7 +14,9 @@ import (
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/snapshotcache"
 )
 
 // This file defines Partition, the handle of one ownership, and its state transitions. Its write
@@ -31,13 +33,15 @@ type Partition struct {
 	id  int32
 	log *slog.Logger
 
-	inputs *consumer.Inputs
-	queue  *commit.Queue
-	commit *commit.GroupCommit // nil until the takeover claims the partition
+	inputs      *consumer.Inputs
+	outstanding *consumer.Outstanding
+	cache       snapshotcache.Cache[cachedSnapshot] // serves Module.Recover
+	queue       *commit.Queue
+	commit      *commit.GroupCommit // nil until the takeover claims the partition
 
 	recovery     atomic.Pointer[RecoveryInfo]      // progress of the current or last recovery
 	lastProgress atomic.Int64                      // when the handler last made progress, in Unix nanoseconds
-	activeWrites atomic.Int32                      // number of Apply calls in progress
+	activeCalls  atomic.Int32                      // number of Apply and Module.Recover calls in progress
 	stuck        atomic.Pointer[HandlerStuckError] // non-nil while the handler is stuck
 	workMonitor  atomic.Pointer[workMonitor]
 	reportedWork workItem // the work item last reported as stuck; only the watchdog uses it
@@ -60,6 +64,8 @@ type Partition struct {
 	commitDone     chan struct{} // closed when the group commit has stopped or will never run
 	released       chan struct{} // closed when the ownership has ended and its cleanup is complete
 
+	recoveryAborted chan struct{} // closed if the release interrupts Module.Recover, so that outstanding records cannot finish
+
 	nothingPendingOnce sync.Once
 	startFetching      sync.Once
 	mu                 struct {
@@ -74,7 +80,8 @@ type Partition struct {
 
 // Poll blocks until input records are available and returns them in offset order. Records of several
 // inputs are merged by timestamp; see [MergeWait]. Fetching starts with the first call. The caller
-// owns the returned records.
+// owns the returned records. Each record's Context identifies this ownership and is canceled with the
+// handler's. It keeps the values that kgo hooks have set.
 //
 // Poll retries transient errors; see [StageInterrupted]. Besides ctx's error, it returns:
 //
@@ -84,15 +91,7 @@ type Partition struct {
 //   - [ErrInput] if the next offset is no longer in the input log.
 //   - [ErrInputUnreadable] if the input cannot be read until an operator intervenes.
 func (p *Partition) Poll(ctx context.Context) ([]*kgo.Record, error) {
-	p.startFetching.Do(func() {
-		p.mu.Lock()
-		p.mu.polled = true
-		p.mu.Unlock()
-		p.m.poller.Start(p.inputs)
-	})
-	records, err := p.inputs.Poll(ctx)
-	p.m.placement.monitor.ObserveRecords(records)
-	return records, err
+	return p.poll(ctx, noRecordLimit)
 }
 
 // Advance marks r and all earlier records of its input as processed. Call it only when their effects
@@ -188,20 +187,23 @@ const (
 func (m *Module) newPartition(id int32) *Partition {
 	p := &Partition{
 		m: m, id: id,
-		log:            m.cfg.logger.With("topic", m.topics.Primary().Name, "partition", id),
-		queue:          commit.NewQueue(),
-		nothingPending: make(chan struct{}),
-		handlerDone:    make(chan struct{}),
-		commitDone:     make(chan struct{}),
-		released:       make(chan struct{}),
+		log:             m.cfg.logger.With("topic", m.topics.Primary().Name, "partition", id),
+		queue:           commit.NewQueue(),
+		nothingPending:  make(chan struct{}),
+		handlerDone:     make(chan struct{}),
+		commitDone:      make(chan struct{}),
+		released:        make(chan struct{}),
+		recoveryAborted: make(chan struct{}),
 	}
 	p.ctx, p.cancel = context.WithCancelCause(context.Background())
 	p.takeoverCtx, p.cancelTakeover = context.WithCancelCause(p.ctx)
-	p.handlerCtx, p.stopHandler = context.WithCancelCause(p.ctx)
+	p.handlerCtx, p.stopHandler = context.WithCancelCause(ownerctx.With(p.ctx, p))
 	p.inputs = consumer.NewInputs(p.takeoverCtx, m.topics.Inputs(), id, consumer.Config{
 		Logger: m.cfg.logger, MergeWait: m.cfg.mergeWait, TieOrder: m.cfg.tieOrder, ReleaseReason: p.releaseReason, OnProgress: p.markProgress,
 		OnMergeExpiry: func(w consumer.MergeWaitInfo) { m.cfg.trace.MergeWaitExpired(MergeWaitInfo(w)) },
 	})
+	p.outstanding = consumer.NewOutstanding(p.handlerCtx, p.inputs, m.cfg.maxOutstanding)
+	p.cache.Source = p.cacheSource()
 	return p
 }
 
@@ -290,6 +292,7 @@ func (p *Partition) terminate(reason error) {
 	for _, in := range p.inputs.All {
 		in.Drop()
 	}
+	p.cache.Close(reason)
 	go func() {
 		<-p.commitDone
 		if commitStarted {

@@ -28,8 +28,8 @@ import (
 // Kafka clients.
 
 // Module is one member of a consumer group that keeps its state in a compacted topic. Create it with
-// [New], start it with [Module.Run], and free it with [Module.Close]. Its methods are safe for
-// concurrent use.
+// [New], drive it with either [Module.Run] or [Module.Poll], and free it with [Module.Close]. Its
+// methods are safe for concurrent use.
 type Module struct {
 	cfg            config
 	topics         *topics.Set
@@ -49,8 +49,9 @@ type Module struct {
 
 	mu struct {
 		sync.Mutex
-		handler       Handler // nil until Run is called
-		recordFailure error   // the fatal error that ends Run, for Health
+		handler       Handler           // nil until Run or Poll is called
+		handoff       *consumer.Handoff // nil unless the module is driven by Poll
+		recordFailure error             // the fatal error that ends Run, for Health
 	}
 	handlers        sync.WaitGroup // one runOwnerships goroutine per assigned partition
 	runningHandlers sync.Map       // set of the *Partition whose handlers have not returned
@@ -117,19 +118,29 @@ func New(opts ...Option) (*Module, error) {
 // that has not returned after a second RevokeTimeout is named in the error, and its goroutine is
 // abandoned.
 //
-// Run can be called only once, and not after Close.
+// Run can be called only once, not after Close, and not together with [Module.Poll].
 func (m *Module) Run(ctx context.Context, handler Handler) error {
 	if handler == nil {
 		return errors.New("persistence: Run: a handler is required")
 	}
 	m.mu.Lock()
-	if m.mu.handler != nil || m.assigned.HasEnded() {
+	switch {
+	case m.mu.handoff != nil:
+		m.mu.Unlock()
+		return errRunAndPoll
+	case m.mu.handler != nil || m.assigned.HasEnded():
 		m.mu.Unlock()
 		return errors.New("persistence: Run can be called once, and not after Close; create a new Module")
 	}
 	m.mu.handler = handler
 	m.mu.Unlock()
+	return m.run(ctx)
+}
+
+// run implements Run, once the handler is set.
+func (m *Module) run(ctx context.Context) error {
 	defer close(m.runDone)
+	defer m.beginShutdown() // wakes Poll if the checks fail
 
 	ctx, cancelRun := context.WithCancel(ctx)
 	defer cancelRun()
@@ -194,6 +205,9 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 // canceled first, the flush is cut short. Close returns an [*UnflushedError] if anything was not
 // flushed, and otherwise nil.
 //
+// With [Module.Poll], Close commits the queued writes and the offsets of the records that are done. It
+// does not wait for outstanding records, which the next owner processes, so stop the workers first.
+//
 // Close does not wait for a rebalance that is blocked on another member. If no broker responds, it
 // abandons its last request after [RevokeTimeout] or when ctx is canceled.
 //
@@ -231,12 +245,14 @@ func (m *Module) Partition(id int32) (*Partition, error) {
 }
 
 // Client returns the consumer group client, for lookups and metrics. The client joins the group
-// after Run has checked the cluster. Do not poll, seek or commit with it, or close it: the module
-// would miss records or lose track of its offsets.
+// after Run has checked the cluster. Do not seek or commit with it, or close it: the module would lose
+// track of its offsets. Polling it is a fatal error, raised before any record can be skipped; use
+// [Module.Poll].
 func (m *Module) Client() *kgo.Client { return m.group.Client }
 
 // Handler processes one partition for the duration of one ownership. [Module.Run] calls it in its
-// own goroutine after the takeover. The handler should pass ctx to Recover, Poll and all writes.
+// own goroutine after the takeover. The handler should pass ctx to Recover, Poll and all writes. ctx
+// identifies the ownership, so it also works with [Module.Recover] and [Module.Write].
 //
 // The handler must return when the partition is released. If Poll returns an error or
 // [Partition.Revoked] is closed, it should flush and return: after a revocation and during a

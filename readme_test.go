@@ -90,21 +90,21 @@ func TestGettingStartedTestsPass(t *testing.T) {
 	require.NoError(t, err, "%s", out)
 }
 
-// programIn returns the one block of code in a page, or in a package's comment.
+// programIn returns the one complete program in a page, or in a package's comment.
 func programIn(t *testing.T, file string) string {
 	t.Helper()
 	text, err := os.ReadFile(file)
 	require.NoError(t, err)
 	var programs []string
 	if filepath.Ext(file) == ".md" {
-		for _, block := range regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(text, -1) {
+		for _, block := range regexp.MustCompile("(?s)```go\n(package .*?)```").FindAllSubmatch(text, -1) {
 			programs = append(programs, string(block[1]))
 		}
 	} else {
 		f, err := parser.ParseFile(token.NewFileSet(), file, text, parser.ParseComments|parser.PackageClauseOnly)
 		require.NoError(t, err)
 		for _, block := range new(comment.Parser).Parse(f.Doc.Text()).Content {
-			if code, ok := block.(*comment.Code); ok {
+			if code, ok := block.(*comment.Code); ok && strings.HasPrefix(code.Text, "package ") {
 				programs = append(programs, code.Text)
 			}
 		}

@@ -1,27 +1,125 @@
 package persistence
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/commit"
+	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/follow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/restore"
+	"github.com/kafkafence/persistence/internal/snapshotcache"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// This file holds the two ways to read a snapshot topic. Partition.Recover restores an owner's state
-// through internal/restore. Table follows another application's topic through internal/follow.
+// This file holds the ways to read a snapshot topic. Partition.Recover restores an owner's state through
+// internal/restore, and Module.Recover looks one key up in internal/snapshotcache. Table follows another
+// application's topic through internal/follow.
+
+// Recover returns the latest committed snapshot of key in the partition that ctx belongs to, including
+// the acknowledged writes of this ownership. ctx must be or derive from the Context of a polled record,
+// or a handler's ctx. The caller owns the returned bytes. LogOffset and Timestamp are not set.
+//
+// If the key is deleted or was never written, the result is false, and the snapshot has a nil Value.
+// [Snapshot.Contains] and [Snapshot.Update] work in every case.
+//
+// The first call of an ownership runs [Partition.Recover] and keeps the snapshots in memory. It blocks
+// until that has finished or ctx ends; the recovery continues for the other callers. Later calls are map
+// lookups, so call Recover for every event instead of keeping state that could outlive the ownership.
+// After [ErrUnknownOutcome], it blocks until the outcome is certain.
+//
+// If the ownership has ended, the error matches [ErrNotOwned]. Other errors are those of
+// Partition.Recover, and a failed recovery is not repeated within the ownership. Recover also fails
+// inside a flow.
+func (m *Module) Recover(ctx context.Context, key []byte) (Snapshot, bool, error) {
+	s := Snapshot{Key: key, SourceOffset: offsets.NoPosition}
+	p, err := m.ownershipOf(ctx)
+	if err == nil && len(key) == 0 {
+		err = errNoKey
+	}
+	if err != nil {
+		return s, false, fmt.Errorf("persistence: Recover: %w", err)
+	}
+	p.activeCalls.Add(1)
+	defer p.activeCalls.Add(-1)
+	cached, found, err := p.cache.Get(ctx, key)
+	if found {
+		cached = cached.clone()
+		s.Value, s.SourceOffset, s.Headers = cached.value, cached.source, cached.headers
+	}
+	return s, s.Value != nil, p.markIfReleased(err)
+}
+
+// cachedSnapshot is the part of a snapshot that Module.Recover returns.
+type cachedSnapshot struct {
+	value   []byte
+	source  int64
+	headers []kgo.RecordHeader
+}
+
+func (s cachedSnapshot) clone() cachedSnapshot {
+	s.value, s.headers = bytes.Clone(s.value), slices.Clone(s.headers)
+	for i := range s.headers {
+		s.headers[i].Value = bytes.Clone(s.headers[i].Value)
+	}
+	return s
+}
+
+// cacheSource connects the cache of Module.Recover to the partition.
+func (p *Partition) cacheSource() snapshotcache.Source[cachedSnapshot] {
+	abort := sync.OnceFunc(func() { close(p.recoveryAborted) })
+	return snapshotcache.Source[cachedSnapshot]{
+		Load: func(put func([]byte, cachedSnapshot), reset func()) error {
+			defer p.markProgress()
+			_, err := p.Recover(p.handlerCtx, func(s Snapshot) error {
+				put(s.Key, cachedSnapshot{s.Value, s.SourceOffset, s.Headers}.clone())
+				return nil
+			}, reset)
+			if reason := p.releaseReason(); err != nil && reason != nil {
+				abort()
+				return reason
+			}
+			return err
+		},
+		Barrier: func() error {
+			return p.onceJoined(p.handlerCtx, func() error {
+				return p.queue.Submit(p.handlerCtx, p.handlerCtx, &commit.Write{Snapshots: new(snapshotList)}, p.writeError)
+			})
+		},
+		Deleted: func(s cachedSnapshot) bool { return s.value == nil },
+		Obsolete: func(s cachedSnapshot) bool {
+			return s.source < p.inputs.Primary.Offsets.Committable().Offset && !slices.ContainsFunc(p.inputs.All[1:], func(in *consumer.InputPartition) bool {
+				return format.SourceOf(s.headers, in.Topic.Name) >= in.Offsets.Committable().Offset
+			})
+		},
+	}
+}
+
+// cacheCommitted records a committed batch for Module.Recover.
+func (p *Partition) cacheCommitted(batch []*commit.Write) {
+	if !p.cache.Used() {
+		return
+	}
+	for _, w := range batch {
+		for i := range w.Snapshots.Len() {
+			s := w.Snapshots.At(i)
+			p.cache.Put(s.Key, cachedSnapshot{s.Value, max(s.SourceOffset, offsets.NoPosition), s.Headers}.clone())
+		}
+	}
+}
 
 // Recover reads all committed snapshots of the partition, including those written through this
 // handle, and calls each for them sequentially, oldest first. A later snapshot of a key replaces an

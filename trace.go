@@ -129,8 +129,8 @@ type TransactionInfo struct {
 }
 
 // Contexts iterates over the contexts of the transaction's events: those of Batch.Outputs,
-// Batch.Through and Batch.Events. Record contexts are normally set by kgo hooks such as kotel's;
-// records without one are skipped. A context may appear more than once. Do not use Contexts or its
+// Batch.Through and Batch.Events. Spans are normally added to them by kgo hooks such as kotel's;
+// records without a context are skipped. A context may appear more than once. Do not use Contexts or its
 // iterator after Trace.Transaction has returned.
 func (i TransactionInfo) Contexts() iter.Seq[context.Context] {
 	return func(yield func(context.Context) bool) {

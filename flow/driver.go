@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -81,6 +82,7 @@ func (f *Flow[S]) restore(ctx context.Context, p partition) (*driver[S], error) 
 // Handle recovers and processes one partition, and blocks until its ownership ends. It is a
 // [persistence.Handler] for callers that use Module.Run directly instead of [Flow.Run].
 func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
+	ctx = ownerctx.Managed(ctx)
 	d, err := f.restore(ctx, p)
 	if err != nil {
 		return err

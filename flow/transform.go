@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -147,6 +148,7 @@ type job struct {
 // Handle processes one partition, and blocks until its ownership ends. It is a [persistence.Handler]
 // for callers that use Module.Run directly instead of [Transformer.Run].
 func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) error {
+	ctx = ownerctx.Managed(ctx)
 	if err := checkDeadLettersNotConsumed(p, t.spec.Poison); err != nil {
 		return err
 	}

@@ -402,6 +402,8 @@ const (
 func newFixture(t testing.TB, tweak ...func(*GroupCommit)) *fixture {
 	r := &fixture{fakeBroker: newFakeBroker(t), testPartition: newTestPartition()}
 	hooks := Hooks{
+		Committed:        func([]*Write) {},
+		OutcomeUnknown:   func() {},
 		OffsetsCommitted: func(OffsetsInfo) {},
 		WriteError:       func(generation int32, err error) error { return &writeError{generation, err} },
 		RefusedError:     func(records []RefusedRecord) error { return &refusedError{records} },

@@ -213,6 +213,14 @@ func (g *GroupCommit) commit(ctx context.Context, batch []*Write) {
 		}
 		result = g.commitWithRetries(ctx, batch)
 	}
+	switch result.outcome {
+	case committed:
+		g.Hooks.Committed(batch)
+	case outcomeUnknown:
+		if len(batch) > 0 {
+			g.Hooks.OutcomeUnknown()
+		}
+	}
 	if result.fatal {
 		// End the ownership before completing the writes. A handler may return the error at once, which
 		// would count as a handler failure if the partition were still owned.

@@ -10,6 +10,10 @@ type Hooks struct {
 	FenceSurvived    func(FenceInfo)
 	Fenced           func(FenceInfo)
 
+	// Committed and OutcomeUnknown are called in commit order, before the batch's writes are completed.
+	Committed      func(batch []*Write)
+	OutcomeUnknown func()
+
 	WriteError   func(generation int32, err error) error // wraps the error of a write
 	RefusedError func([]RefusedRecord) error             // lists the rejected records of one write
 	ErrTruncated error                                   // wrapped if the snapshot log has lost acknowledged records

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -34,13 +35,17 @@ type Inputs struct {
 	log   *slog.Logger
 	merge mergeState
 	wake  chan struct{} // signaled when there may be records to take
+
+	advanced chan struct{} // signaled when the committable offset of an input has moved
 }
 
 // NewInputs returns the inputs of a new ownership. ctx must end when the partition is to be released.
 func NewInputs(ctx context.Context, inputs []*topics.InputTopic, id int32, cfg Config) *Inputs {
-	ins := &Inputs{cfg: cfg, ctx: ctx, id: id, wake: make(chan struct{}, 1)}
+	ins := &Inputs{cfg: cfg, ctx: ctx, id: id, wake: make(chan struct{}, 1), advanced: make(chan struct{}, 1)}
 	for _, topic := range inputs {
-		ins.All = append(ins.All, NewInputPartition(topic, id, cfg.Logger.With("topic", topic.Name, "partition", id), ins.wake))
+		in := NewInputPartition(topic, id, cfg.Logger.With("topic", topic.Name, "partition", id), ins.wake)
+		in.Offsets.Advanced = ins.advanced
+		ins.All = append(ins.All, in)
 	}
 	ins.Primary, ins.log = ins.All[0], ins.All[0].log
 	return ins
@@ -49,12 +54,15 @@ func NewInputs(ctx context.Context, inputs []*topics.InputTopic, id int32, cfg C
 // InputOf returns the input that a record came from, or an error if it belongs to another topic or
 // partition.
 func (ins *Inputs) InputOf(r *kgo.Record) (*InputPartition, error) {
-	for _, in := range ins.All {
-		if in.Topic.Name == r.Topic && in.ID == r.Partition {
-			return in, nil
-		}
+	if i := ins.indexOf(r); i >= 0 {
+		return ins.All[i], nil
 	}
 	return nil, fmt.Errorf("record of partition %d of %s does not belong to %v", r.Partition, r.Topic, ins.Primary)
+}
+
+// indexOf returns the index in All of the input that a record came from, or -1.
+func (ins *Inputs) indexOf(r *kgo.Record) int {
+	return slices.IndexFunc(ins.All, func(in *InputPartition) bool { return in.Topic.Name == r.Topic && in.ID == r.Partition })
 }
 
 // Poll blocks until there are records, reading has failed, the partition is being released, or ctx ends.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -25,6 +26,8 @@ type Poller struct {
 	Find   func(id int32) (*Inputs, error) // returns a partition's inputs or its refusal; neither if it is not assigned
 	All    func() []*Inputs                // returns the inputs of all assigned partitions that are not refused
 	Fail   func(error)                     // ends the module's Run with an error
+
+	foreignPoll atomic.Bool // set once the application has polled Client
 
 	mu                  sync.Mutex
 	instanceIDHeldSince time.Time // time of the first UNRELEASED_INSTANCE_ID since the last Start
@@ -46,6 +49,7 @@ func (p *Poller) Start(ins *Inputs) {
 
 // Run polls until ctx ends or the client is closed.
 func (p *Poller) Run(ctx context.Context) {
+	ctx = context.WithValue(ctx, pollerKey{}, p)
 	for ctx.Err() == nil && p.Client.Context().Err() == nil { // polling a closed client would spin
 		pollCtx, cancel := context.WithCancel(ctx)
 		p.mu.Lock()
@@ -55,7 +59,24 @@ func (p *Poller) Run(ctx context.Context) {
 		p.startOwnerships(starting)
 		fetches := p.Client.PollFetches(pollCtx)
 		cancel()
+		if p.foreignPoll.Load() {
+			return // these records may follow some that the other poll took
+		}
 		p.dispatchAll(fetches)
+	}
+}
+
+// pollerKey is the context key that identifies the Poller's own polls.
+type pollerKey struct{}
+
+var errForeignPoll = errors.New("persistence: Module.Client() was polled directly, which takes records away from the module; " +
+	"no offset past them was committed. Use Module.Poll, or Partition.Poll in a handler")
+
+// OnPollStart implements kgo.HookPollStart. If the poll is not the Poller's, it stops all deliveries
+// and fails the module. kgo calls it before the poll takes any record.
+func (p *Poller) OnPollStart(ctx context.Context) {
+	if (ctx == nil || ctx.Value(pollerKey{}) != p) && !p.foreignPoll.Swap(true) {
+		p.Fail(errForeignPoll)
 	}
 }
 

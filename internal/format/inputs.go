@@ -12,8 +12,8 @@ const (
 	// StreamTime is the header beside CommittableOffset that holds an input's stream time at that
 	// offset: MILLISECONDS for the primary input, TOPIC=MILLISECONDS for a secondary one.
 	StreamTime = "persistence.stream-time"
-	// FlowSources is the header in which package flow stores the source offsets of secondary inputs,
-	// as TOPIC=OFFSET&TOPIC=OFFSET. Topic names never need escaping.
+	// FlowSources is the header in which package flow and Snapshot.Update store the source offsets of
+	// secondary inputs, as TOPIC=OFFSET&TOPIC=OFFSET. Topic names never need escaping.
 	FlowSources = "flow.sources"
 )
 
@@ -41,6 +41,33 @@ func AppendStreamTime(hs []kgo.RecordHeader, topic string, millis int64) []kgo.R
 		return append(hs, kgo.RecordHeader{Key: StreamTime, Value: strconv.AppendInt(nil, millis, 10)})
 	}
 	return append(hs, kgo.RecordHeader{Key: StreamTime, Value: fmt.Appendf(nil, "%s=%d", topic, millis)})
+}
+
+// AppendSource adds an input's source offset to the value of a FlowSources header. A negative offset is
+// left out.
+func AppendSource(value []byte, topic string, offset int64) []byte {
+	if offset < 0 {
+		return value
+	}
+	if len(value) > 0 {
+		value = append(value, '&')
+	}
+	return strconv.AppendInt(append(append(value, topic...), '='), offset, 10)
+}
+
+// SourceOf returns a secondary input's offset in the FlowSources header, or Unknown.
+func SourceOf(hs []kgo.RecordHeader, topic string) int64 {
+	for _, h := range hs {
+		if h.Key != FlowSources {
+			continue
+		}
+		for pair := range bytes.SplitSeq(h.Value, []byte("&")) {
+			if name, number, _ := bytes.Cut(pair, []byte("=")); string(name) == topic {
+				return parseOffset(number)
+			}
+		}
+	}
+	return Unknown
 }
 
 // InputSummary accumulates per-input header values over the records of a snapshot partition. The

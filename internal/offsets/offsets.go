@@ -6,11 +6,13 @@
 package offsets
 
 import (
+	"container/heap"
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/streamtime"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // Position is an input offset to commit: the next to read, and the leader epoch
@@ -30,11 +32,13 @@ func After(r *kgo.Record) Position { return Position{r.Offset + 1, r.LeaderEpoch
 // ownership. It is safe for concurrent use.
 type Tracker struct {
 	StreamTime streamtime.Index
+	Advanced   chan<- struct{} // signaled when the committable offset has moved; may be nil
 
 	mu struct {
 		sync.Mutex
 		committable Position
 		gaps        gaps
+		finished    finishedRanges
 		committed   Position
 	}
 }
@@ -53,16 +57,37 @@ func (t *Tracker) Advance(to Position) {
 	t.advanceLocked(to)
 }
 
-// advanceLocked raises the committable offset to the given position, or to the end of the gap that
-// contains it.
-func (t *Tracker) advanceLocked(to Position) {
-	if to.Offset < t.mu.committable.Offset {
-		return
+// Finish marks the events in [from, to) as processed, whether or not the earlier ones are.
+func (t *Tracker) Finish(from int64, to Position) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if from <= t.mu.committable.Offset {
+		t.advanceLocked(to)
+	} else {
+		heap.Push(&t.mu.finished, gap{from, to})
 	}
-	next, passed := t.mu.gaps.skip(to)
-	t.mu.gaps = t.mu.gaps.dropFirst(passed)
-	if next.Offset > t.mu.committable.Offset {
-		t.mu.committable = next
+}
+
+// advanceLocked raises the committable offset to the given position, and on through the gaps and
+// finished ranges that follow without an unprocessed event between them.
+func (t *Tracker) advanceLocked(to Position) {
+	before := t.mu.committable.Offset
+	for {
+		if to.Offset >= t.mu.committable.Offset {
+			next, passed := t.mu.gaps.skip(to)
+			t.mu.gaps = t.mu.gaps.dropFirst(passed)
+			if next.Offset > t.mu.committable.Offset {
+				t.mu.committable = next
+			}
+		}
+		if len(t.mu.finished) == 0 || t.mu.finished[0].from > t.mu.committable.Offset {
+			break
+		}
+		to = t.mu.finished[0].to
+		heap.Pop(&t.mu.finished)
+	}
+	if t.mu.committable.Offset > before {
+		wait.Notify(t.Advanced)
 	}
 }
 

@@ -55,3 +55,10 @@ func (n *Network) Disconnect() {
 		c.Close()
 	}
 }
+
+// Reconnect allows dials again.
+func (n *Network) Reconnect() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.disconnected = false
+}

@@ -198,6 +198,12 @@ func (m *Member) Disconnect() {
 	m.env.Logf("member %s is disconnected; its session expires within %v", m.Name, m.env.SessionTimeout)
 }
 
+// Reconnect ends a Disconnect. The member does not know that its partitions have moved meanwhile.
+func (m *Member) Reconnect() {
+	m.network.Reconnect()
+	m.env.Logf("member %s is connected again", m.Name)
+}
+
 // StopDisconnected stops a disconnected member and ignores its error, which is expected.
 func (m *Member) StopDisconnected() {
 	m.stop()

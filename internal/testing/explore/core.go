@@ -65,7 +65,7 @@ const (
 )
 
 func (s *core) options() []persistence.Option {
-	return []persistence.Option{persistence.Kafka(kgo.RecordPartitioner(kgo.ManualPartitioner()))}
+	return []persistence.Option{persistence.Kafka(kgo.RecordPartitioner(kgo.ManualPartitioner())), persistence.MaxOutstandingRecords(max(s.Outstanding, 1))}
 }
 
 func (s *core) event(int32) *kgo.Record {
@@ -74,6 +74,9 @@ func (s *core) event(int32) *kgo.Record {
 }
 
 func (s *core) serve(ctx context.Context, m *persistence.Module, l *life) error {
+	if l.habit == Embedded {
+		return s.pollLoop(ctx, m, l)
+	}
 	return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error { return s.handle(ctx, p, l) })
 }
 
@@ -83,6 +86,7 @@ func (s *core) rest() time.Duration { return 0 }
 type ledger struct {
 	s      *core
 	p      *persistence.Partition
+	apply  func(context.Context, persistence.Batch) error
 	number int // of the ownership
 	mu     sync.Mutex
 	counts map[string]count
@@ -90,19 +94,18 @@ type ledger struct {
 	last   *kgo.Record
 }
 
-func (s *core) handle(ctx context.Context, p *persistence.Partition, l *life) error {
-	g := &ledger{s: s, p: p, counts: make(map[string]count), dirty: make(map[string][]int)}
+// recoverLedger reads an ownership's state with read, and checks that it has every acknowledged write.
+func (s *core) recoverLedger(p *persistence.Partition, l *life, read func(each func(persistence.Snapshot) error, forget func()) error) (*ledger, error) {
+	g := &ledger{s: s, p: p, apply: p.Apply, counts: make(map[string]count), dirty: make(map[string][]int)}
 	s.mu.Lock()
 	must := maps.Clone(s.acked)
 	s.mu.Unlock()
-	_, err := p.Recover(ctx, func(snapshot persistence.Snapshot) error {
-		var c count
-		_, err := fmt.Sscanf(string(snapshot.Value), "%d %d", &c.n, &c.source)
-		g.counts[string(snapshot.Key)] = c
+	err := read(func(snapshot persistence.Snapshot) (err error) {
+		g.counts[string(snapshot.Key)], err = parseCount(snapshot)
 		return err
 	}, func() { clear(g.counts) })
 	if err != nil {
-		return err
+		return nil, err
 	}
 	s.mu.Lock()
 	g.number = len(s.owners)
@@ -113,6 +116,22 @@ func (s *core) handle(ctx context.Context, p *persistence.Partition, l *life) er
 		if c, ok := g.counts[at.key]; at.partition == p.ID() && (!ok || c.source < source) {
 			s.fault("LOST: member %s recovered %s of partition %d as %+v, and event %d was acknowledged", l.name, at.key, p.ID(), c, source)
 		}
+	}
+	return g, nil
+}
+
+func parseCount(snapshot persistence.Snapshot) (c count, err error) {
+	_, err = fmt.Sscanf(string(snapshot.Value), "%d %d", &c.n, &c.source)
+	return c, err
+}
+
+func (s *core) handle(ctx context.Context, p *persistence.Partition, l *life) error {
+	g, err := s.recoverLedger(p, l, func(each func(persistence.Snapshot) error, forget func()) error {
+		_, err := p.Recover(ctx, each, forget)
+		return err
+	})
+	if err != nil {
+		return err
 	}
 	for polls := 1; ; polls++ {
 		events, err := g.poll(ctx)
@@ -237,7 +256,7 @@ func (g *ledger) write(ctx context.Context, keys []string, through *kgo.Record) 
 	}
 	g.mu.Unlock()
 	w.size = len(b.Snapshots) + len(b.Outputs)
-	err := g.p.Apply(ctx, b)
+	err := g.apply(ctx, b)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	w.err, w.done = err, true

@@ -91,6 +91,10 @@ var deliberate = []fault{
 		"	return slices.DeleteFunc(slices.Clone(inputs), func", "	return inputs[:1]\n	return slices.DeleteFunc(slices.Clone(inputs), func", 1000},
 	{"a write that times out in an outage ends Run", "groupcommit.go",
 		"p.loseIfOutage,", "func(time.Time) {},", 1000},
+	{"Done passes earlier records", "internal/offsets/offsets.go",
+		"	if from <= t.mu.committable.Offset {\n", "	if from <= t.mu.committable.Offset || true {\n", 1000},
+	{"Recover guesses after an unknown outcome", "groupcommit.go",
+		"		p.cache.Doubt()\n", "", 1000},
 	{"a tick's sum goes out before its states", "flow/tick.go",
 		"t = d.collect(selectAll, last)", "t = d.collect(selection{-1, 0}, last)", 1000},
 }

@@ -30,6 +30,8 @@ type History struct {
 	First        int                   // how many of them are there at the beginning
 	Share        []persistence.Sharing // transactions, by member
 	Linger       time.Duration         // of transactions
+	Outstanding  int                   // MaxOutstandingRecords of the members with a poll loop
+	WriteTimeout time.Duration         // how long they wait for the first attempt of a write
 	Lazy         int                   // polls that the lazy ones let pass
 
 	Length             time.Duration // after it, everything heals
@@ -63,6 +65,7 @@ const (
 	Apart      Habit = "apart"        // the offset later
 	Lazy       Habit = "lazy"         // many polls together, and what is left when the partition goes
 	SideBySide Habit = "side by side" // a batch for each key, at the same time
+	Embedded   Habit = "poll loop"    // Module.Poll, with concurrent keys that call Module.Recover, Apply and Done
 )
 
 // Step is one thing that happens.
@@ -151,6 +154,9 @@ func (h History) String() string {
 	fmt.Fprintf(&b, "sessions %v, heartbeats %v, transactions %v, commits every %v, %d of the members %q at first (lazy: %d polls), who share transactions %v and wait %v for more\n",
 		h.Session, h.Heartbeat, h.TransactionTimeout, h.CommitInterval, h.First, h.Members, h.Lazy, h.Share, h.Linger)
 	fmt.Fprintf(&b, "%+v\n", h.Conditions)
+	if h.Outstanding > 0 {
+		fmt.Fprintf(&b, "%d outstanding records, writes time out after %v\n", h.Outstanding, h.WriteTimeout)
+	}
 	if h.Service == onJoin {
 		fmt.Fprintf(&b, "%+v\n", h.Join)
 	} else if h.Service != onCore {
@@ -280,6 +286,7 @@ func New(seed uint64) History {
 		}
 	}
 	h.addConditions(rand.New(rand.NewPCG(seed, 4)))
+	h.addPollLoops(rand.New(rand.NewPCG(seed, 5)))
 	return h
 }
 

@@ -1,0 +1,239 @@
+package consumer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// maxOutstandingBytes limits the keys, values and headers of one ownership's outstanding records.
+const maxOutstandingBytes = 64 << 20
+
+// Outstanding hands an ownership's records to code that may finish them in any order. A record is
+// outstanding from Poll until its input's committable offset has passed it.
+//
+// Each record's Context remembers where the previous record of its input ended, so Done needs no list of
+// the polled records, and a handler that never calls Done costs no memory. The list exists only to
+// apply backpressure, from the first call of Bound or Done on. All methods are safe for concurrent use.
+type Outstanding struct {
+	inputs  *Inputs
+	owner   context.Context // the parent of every record's Context
+	limit   int
+	bounded atomic.Bool
+	polling chan struct{} // held during Poll, so that records are linked in offset order
+
+	mu struct {
+		sync.Mutex
+		next   []int64       // for each input, the offset after its last polled record; nil before the first Poll
+		held   []*kgo.Record // taken from the inputs, but not returned yet
+		window []*Polled     // the polled records from the oldest outstanding one on, if bounded
+		bytes  int           // total size of window
+		since  time.Time     // when window last became non-empty
+	}
+}
+
+// NewOutstanding returns an Outstanding that allows limit records. owner must end with the ownership.
+func NewOutstanding(owner context.Context, inputs *Inputs, limit int) *Outstanding {
+	return &Outstanding{inputs: inputs, owner: owner, limit: limit, polling: make(chan struct{}, 1)}
+}
+
+// Bound turns backpressure on.
+func (o *Outstanding) Bound() { o.bounded.Store(true) }
+
+// Poll is like Inputs.Poll, but returns at most max records and sets their contexts. If backpressure
+// is on, it also blocks while the limit is reached.
+func (o *Outstanding) Poll(ctx context.Context, max int) ([]*kgo.Record, error) {
+	select {
+	case o.polling <- struct{}{}:
+	default:
+		select {
+		case o.polling <- struct{}{}:
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
+	}
+	defer func() { <-o.polling }()
+	if err := o.awaitRoom(ctx); err != nil {
+		return nil, err
+	}
+	if records := o.release(nil, max); len(records) > 0 {
+		o.inputs.cfg.OnProgress()
+		return records, nil
+	}
+	records, err := o.inputs.Poll(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return o.release(records, max), nil
+}
+
+// awaitRoom blocks until another record may become outstanding. It warns if that takes long, because
+// the usual cause is a record for which Done is never called.
+func (o *Outstanding) awaitRoom(ctx context.Context) error {
+	var warn <-chan time.Time
+	for {
+		if err := o.inputs.cfg.ReleaseReason(); err != nil {
+			return err
+		}
+		oldest, full := o.oldest()
+		if !full {
+			return nil
+		}
+		if warn == nil {
+			warn = time.After(inputGracePeriod)
+		}
+		select {
+		case <-o.inputs.advanced:
+		case <-warn:
+			oldest.input().log.Warn("polling is paused because too many records are outstanding; call Done for every polled record, or raise MaxOutstandingRecords",
+				"oldest_offset", oldest.end.Offset-1, "limit", o.limit)
+		case <-o.inputs.ctx.Done():
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}
+
+// oldest returns the oldest outstanding record, or nil, and whether the limit is reached.
+func (o *Outstanding) oldest() (oldest *Polled, full bool) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.trimLocked()
+	if len(o.mu.window) == 0 {
+		return nil, false
+	}
+	return o.mu.window[0], o.fullLocked()
+}
+
+func (o *Outstanding) fullLocked() bool {
+	return len(o.mu.window) >= o.limit || o.mu.bytes >= maxOutstandingBytes
+}
+
+// trimLocked removes the records that are no longer outstanding from the front of the window.
+func (o *Outstanding) trimLocked() {
+	for len(o.mu.window) > 0 && o.mu.window[0].passed() {
+		o.mu.bytes -= int(o.mu.window[0].bytes)
+		o.mu.window[0] = nil
+		o.mu.window = o.mu.window[1:]
+	}
+}
+
+// release returns as many of the held records as the limits allow, with their contexts set. taken
+// replaces the held records unless it is nil.
+func (o *Outstanding) release(taken []*kgo.Record, max int) []*kgo.Record {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if taken != nil {
+		o.mu.held = taken
+	}
+	if o.mu.next == nil {
+		for _, in := range o.inputs.All {
+			o.mu.next = append(o.mu.next, in.ResumePosition().Offset)
+		}
+	}
+	bounded, n := o.bounded.Load(), min(len(o.mu.held), max)
+	if bounded {
+		n = min(n, o.limit-len(o.mu.window))
+	}
+	if len(o.mu.window) == 0 {
+		o.mu.since = time.Now()
+	}
+	contexts := make([]Polled, n)
+	for i, r := range o.mu.held[:n] {
+		if bounded && o.fullLocked() {
+			n = i
+			break
+		}
+		c, index := &contexts[i], o.inputs.indexOf(r)
+		c.o, c.hooked, c.index, c.from, c.end = o, r.Context, uint8(index), o.mu.next[index], offsets.After(r)
+		o.mu.next[index], r.Context = r.Offset+1, c
+		if bounded {
+			c.bytes = int32(min(len(r.Key)+len(r.Value)+wire.HeaderSize(r.Headers), maxOutstandingBytes))
+			o.mu.window, o.mu.bytes = append(o.mu.window, c), o.mu.bytes+int(c.bytes)
+		}
+	}
+	records := o.mu.held[:n:n]
+	if o.mu.held = o.mu.held[n:]; len(o.mu.held) == 0 {
+		o.mu.held = nil
+	}
+	return records
+}
+
+// ErrNotPolled means that a record's Context does not come from the ownership's Poll.
+var ErrNotPolled = errors.New("the record was not polled in this ownership")
+
+// Find returns the context that Poll gave to r.
+func (o *Outstanding) Find(r *kgo.Record) (*Polled, error) {
+	c := PolledFrom(r.Context)
+	if c == nil || c.o != o {
+		return nil, fmt.Errorf("offset %d of partition %d of %s: %w; pass a record from Poll, and keep its Context or derive from it", r.Offset, r.Partition, r.Topic, ErrNotPolled)
+	}
+	if in := c.input(); r.Offset != c.end.Offset-1 || r.Topic != in.Topic.Name || r.Partition != in.ID {
+		return nil, fmt.Errorf("offset %d of partition %d of %s has the Context of offset %d of %v; do not change a polled record's position, and produce a copy to forward it", r.Offset, r.Partition, r.Topic, c.end.Offset-1, in)
+	}
+	return c, nil
+}
+
+// Done marks one record as processed. Calling it again has no effect.
+func (o *Outstanding) Done(r *kgo.Record) error {
+	c, err := o.Find(r)
+	if err != nil {
+		return err
+	}
+	if !o.bounded.Load() {
+		o.Bound()
+	}
+	if c.state.Or(stateDone)&stateDone == 0 {
+		c.input().Offsets.Finish(c.from, c.end)
+	}
+	return nil
+}
+
+// HasPolled reports whether the ownership has received the primary input up to and including offset,
+// or started after it.
+func (o *Outstanding) HasPolled(offset int64) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.mu.next == nil {
+		return offset < o.inputs.Primary.ResumePosition().Offset
+	}
+	return offset < o.mu.next[0]
+}
+
+// Withdraw takes back the last n polled records, which never reached the application, so that Drain
+// does not wait for them. Poll must not be called afterwards.
+func (o *Outstanding) Withdraw(n int) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.mu.window = o.mu.window[:max(len(o.mu.window)-n, 0)]
+}
+
+// Drain blocks until no record is outstanding or ctx ends. It calls advanced at the start, and whenever
+// a committable offset has moved. Poll must not be running.
+func (o *Outstanding) Drain(ctx context.Context, advanced func()) {
+	for oldest, _ := o.oldest(); oldest != nil; oldest, _ = o.oldest() {
+		advanced()
+		select {
+		case <-o.inputs.advanced:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// Len returns the number of records from the oldest outstanding one on, and since when there have been
+// any. It is 0 without backpressure.
+func (o *Outstanding) Len() (records int, since time.Time) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.trimLocked()
+	return len(o.mu.window), o.mu.since
+}

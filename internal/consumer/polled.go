@@ -1,0 +1,66 @@
+package consumer
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"github.com/kafkafence/persistence/internal/offsets"
+)
+
+// Polled is the Context of a record that Outstanding.Poll returned. It ends with the ownership, and has
+// the values of the ownership's context and of the context that a kgo hook gave to the record.
+type Polled struct {
+	o      *Outstanding
+	hooked context.Context  // the record's Context before Poll; may be nil
+	from   int64            // the offset after the previous record of the same input
+	end    offsets.Position // the position after this record
+	bytes  int32
+	state  atomic.Uint32
+	index  uint8 // the input's index in Inputs.All
+}
+
+// Bits of Polled.state.
+const (
+	stateDone    = 1 << iota // Done was called for the record
+	stateThrough             // a batch has named the record as its last
+)
+
+type polledKey struct{}
+
+// PolledFrom returns the Polled that ctx is or derives from. It returns nil if there is none or ctx is
+// nil.
+func PolledFrom(ctx context.Context) *Polled {
+	if ctx == nil {
+		return nil
+	}
+	c, _ := ctx.Value(polledKey{}).(*Polled)
+	return c
+}
+
+func (c *Polled) Deadline() (time.Time, bool) { return c.o.owner.Deadline() }
+func (c *Polled) Done() <-chan struct{}       { return c.o.owner.Done() }
+func (c *Polled) Err() error                  { return c.o.owner.Err() }
+
+// Value prefers the ownership's context, in which context.Cause looks for the reason of the release.
+func (c *Polled) Value(key any) any {
+	if key == (polledKey{}) {
+		return c
+	}
+	if v := c.o.owner.Value(key); v != nil || c.hooked == nil {
+		return v
+	}
+	return c.hooked.Value(key)
+}
+
+// Hooked reports whether a kgo hook gave the record a context, as tracing does.
+func (c *Polled) Hooked() bool { return c.hooked != nil }
+
+// MarkThrough notes that a batch completes the record. It reports whether the record was overtaken: the
+// committable offset has passed it although neither Done nor a batch has named it before.
+func (c *Polled) MarkThrough() (overtaken bool) { return c.state.Or(stateThrough) == 0 && c.passed() }
+
+func (c *Polled) input() *InputPartition { return c.o.inputs.All[c.index] }
+
+// passed reports whether the committable offset is past the record.
+func (c *Polled) passed() bool { return c.input().Offsets.Committable().Offset >= c.end.Offset }

@@ -1,0 +1,30 @@
+// Package ownerctx stores in a context the ownership that it belongs to, and whether a flow manages
+// that ownership's state. Both values are inherited by derived contexts.
+package ownerctx
+
+import "context"
+
+type (
+	handleKey  struct{}
+	managedKey struct{}
+)
+
+// With returns a context that carries the handle of an ownership.
+func With[H any](ctx context.Context, handle *H) context.Context {
+	return context.WithValue(ctx, handleKey{}, handle)
+}
+
+// Handle returns the handle that ctx carries. It returns nil if there is none or ctx is nil.
+func Handle[H any](ctx context.Context) *H {
+	if ctx == nil {
+		return nil
+	}
+	handle, _ := ctx.Value(handleKey{}).(*H)
+	return handle
+}
+
+// Managed marks ctx as that of a flow or transform, which tracks offsets and writes state itself.
+func Managed(ctx context.Context) context.Context { return context.WithValue(ctx, managedKey{}, true) }
+
+// IsManaged reports whether ctx derives from a result of Managed.
+func IsManaged(ctx context.Context) bool { return ctx.Value(managedKey{}) != nil }

@@ -1,0 +1,222 @@
+package persistence
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/consumer"
+	"github.com/kafkafence/persistence/internal/ownerctx"
+)
+
+// This file supports programs with their own poll loop: Module.Poll, Done, and the lookup of an
+// ownership from a context. Module.Write and Module.Apply are in groupcommit.go, and Module.Recover is
+// in recovery.go.
+
+// Poll blocks until input records are available, and returns fewer than 1,000 of them. It is the
+// alternative to [Module.Run] for programs with their own loop; using both is an error. The first call
+// checks the cluster and joins the group. Call Poll from one goroutine: the records of a partition are
+// then in the order of [Partition.Poll]. The caller owns them.
+//
+// Each record's Context identifies the ownership that it came from, and is canceled when that ends. Pass
+// it to [Module.Recover], [Module.Write] and [Module.Apply], and call [Module.Done] for every record.
+// A partition is paused while it has [MaxOutstandingRecords].
+//
+// A revocation waits up to [RevokeTimeout] for the partition's outstanding records, and writes work in
+// the meantime. When such a wait begins, [Revoked] is closed and Poll returns once with no records and
+// no error, so that a caller that holds records back can flush them.
+//
+// Rebalances and transient broker errors are not returned. The error is one of:
+//
+//   - ctx's error. The module keeps running.
+//   - [ErrClosed], after [Module.Close] or the end of kgo.WithContext.
+//   - The fatal error that [Module.Run] would return. The caller may flush, and must call Close.
+func (m *Module) Poll(ctx context.Context) ([]*kgo.Record, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, context.Cause(ctx)
+	}
+	handoff, err := m.startPolling()
+	if err != nil {
+		return nil, err
+	}
+	if m.shutdownCtx.Err() == nil {
+		if records := handoff.Take(ctx, m.shutdownCtx.Done()); len(records) > 0 || m.shutdownCtx.Err() == nil {
+			if len(records) == 0 {
+				err = context.Cause(ctx)
+			}
+			return records, err
+		}
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.mu.recordFailure != nil {
+		return nil, m.mu.recordFailure
+	}
+	return nil, errPollClosed
+}
+
+var errPollClosed = fmt.Errorf("persistence: Poll: %w", ErrClosed)
+
+// startPolling starts the module on the first call, and returns the source of Poll's records.
+func (m *Module) startPolling() (*consumer.Handoff, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	switch {
+	case m.mu.handoff != nil:
+		return m.mu.handoff, nil
+	case m.mu.handler != nil:
+		return nil, errRunAndPoll
+	case m.assigned.HasEnded():
+		return nil, errPollClosed
+	}
+	handoff := consumer.NewHandoff()
+	m.mu.handoff = handoff
+	m.mu.handler = func(ctx context.Context, p *Partition) error { return p.offerRecords(ctx, handoff) }
+	go m.run(context.Background()) // Poll and Close return its errors
+	return handoff, nil
+}
+
+var errRunAndPoll = errors.New("persistence: a Module is driven either by Run or by Poll, not by both; inside a handler, use Partition.Poll")
+
+// offerRecords is the handler of a module that is driven by Poll. When the partition is released, it
+// waits for the outstanding records, and has each advance committed in case RevokeTimeout expires.
+func (p *Partition) offerRecords(ctx context.Context, handoff *consumer.Handoff) error {
+	err := handoff.Offer(p.outstanding, func(max int) ([]*kgo.Record, error) { return p.poll(ctx, max) })
+	if p.releaseReason() == nil {
+		return err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() {
+		select {
+		case <-p.m.closing:
+		case <-p.recoveryAborted:
+		case <-ctx.Done():
+		}
+		cancel()
+	}()
+	p.outstanding.Drain(ctx, p.commit.CommitSoon)
+	return err
+}
+
+// poll implements Partition.Poll, with a limit on the number of records.
+func (p *Partition) poll(ctx context.Context, max int) (records []*kgo.Record, err error) {
+	p.startFetching.Do(func() {
+		p.mu.Lock()
+		p.mu.polled = true
+		p.mu.Unlock()
+		p.m.poller.Start(p.inputs)
+	})
+	if ownerctx.IsManaged(ctx) { // a flow tracks its records itself
+		records, err = p.inputs.Poll(ctx)
+	} else {
+		records, err = p.outstanding.Poll(ctx, max)
+	}
+	p.m.placement.monitor.ObserveRecords(records)
+	return records, err
+}
+
+// noRecordLimit makes poll return everything that is buffered.
+const noRecordLimit = math.MaxInt
+
+// Done marks one polled record as processed, like [Partition.Done]. The record's Context selects the
+// partition. If its ownership has ended, the error matches [ErrNotOwned].
+func (m *Module) Done(record *kgo.Record) error {
+	if record == nil {
+		return errNilRecord
+	}
+	p, err := m.ownershipOf(record.Context)
+	if err != nil {
+		return fmt.Errorf("persistence: Done: %w", err)
+	}
+	return p.markIfReleased(p.Done(record))
+}
+
+var errNilRecord = errors.New("persistence: Done: the record is nil")
+
+// Done marks one polled record as processed. Call it when the record's effects are committed, or if it
+// has none. Unlike [Partition.Advance], it accepts records in any order: the committable offset is that
+// of the oldest record that is not done. Records above it are replayed after a takeover, even if they
+// are done; see [Snapshot.Contains].
+//
+// Once Done has been called, Poll blocks while the partition has [MaxOutstandingRecords].
+//
+// Done does not block, and a second call for a record has no effect. It fails if the ownership has
+// ended, or if the record's Context is not derived from the one that this ownership's Poll set.
+func (p *Partition) Done(record *kgo.Record) error {
+	if record == nil {
+		return errNilRecord
+	}
+	if err := p.checkWritable(); err != nil {
+		return err
+	}
+	if err := p.outstanding.Done(record); err != nil {
+		return fmt.Errorf("persistence: Done: %w", err)
+	}
+	p.markProgress()
+	return nil
+}
+
+// Revoked returns [Partition.Revoked] of the ownership that ctx belongs to: a channel that is closed
+// when its release begins. Writes work until ctx itself is canceled. For a context without an
+// ownership, the channel is already closed.
+func Revoked(ctx context.Context) <-chan struct{} {
+	if p := ownerctx.Handle[Partition](ctx); p != nil {
+		return p.Revoked()
+	}
+	closed := make(chan struct{})
+	close(closed)
+	return closed
+}
+
+var (
+	errNoOwnership = errors.New("the context belongs to no ownership; pass the Context of a record from Module.Poll or Partition.Poll, or a handler's ctx. " +
+		"Records of another consumer cannot be used, because its partitions are not fenced")
+	errOtherModule = errors.New("the context belongs to an ownership of another Module; call the Module that polled the record")
+	errManaged     = errors.New("called from inside a flow, which manages the state and the offsets itself; use Key.State and Key.Emit, or return the outputs")
+)
+
+// ownershipOf returns the ownership that ctx belongs to. It fails if that has ended.
+func (m *Module) ownershipOf(ctx context.Context) (*Partition, error) {
+	switch p := ownerctx.Handle[Partition](ctx); {
+	case p == nil:
+		return nil, errNoOwnership
+	case p.m != m:
+		return nil, errOtherModule
+	case ownerctx.IsManaged(ctx):
+		return nil, errManaged
+	case p.handlerCtx.Err() != nil:
+		return p, notOwnedError{context.Cause(p.handlerCtx)}
+	default:
+		return p, nil
+	}
+}
+
+// markIfReleased makes err match ErrNotOwned if the ownership accepts no more work. That state is
+// final, so a caller that carries on cannot write a later event of a key after skipping an earlier one.
+func (p *Partition) markIfReleased(err error) error {
+	if err == nil {
+		return nil
+	}
+	reason := p.releaseReason()
+	if reason == nil || p.handlerCtx.Err() == nil && !errors.Is(err, reason) {
+		return err
+	}
+	if write, ok := err.(*WriteError); ok {
+		marked := *write
+		marked.Err = p.markIfReleased(write.Err)
+		return &marked
+	}
+	if !errors.Is(err, reason) {
+		err = fmt.Errorf("%w: %w", reason, err)
+	}
+	return notOwnedError{err}
+}
+
+// notOwnedError adds ErrNotOwned to the reason why an ownership has ended, without changing its text.
+type notOwnedError struct{ error }
+
+func (e notOwnedError) Unwrap() []error { return []error{e.error, ErrNotOwned} }
