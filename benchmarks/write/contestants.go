@@ -19,7 +19,10 @@ type ours struct {
 	brokers  []string
 	state    string
 	opts     []persistence.Option
-	together bool // one call writes it all
+	together bool              // one call writes it all
+	embedded bool              // Module.Write with the handler's context, instead of Partition.Write
+	cached   bool              // Module.Recover has been called, so each write also updates its cache
+	contexts []context.Context // the handler's context of each partition
 	module   *persistence.Module
 	owned    []*persistence.Partition
 	stop     context.CancelFunc
@@ -29,7 +32,7 @@ type ours struct {
 func (o *ours) String() string { return o.name }
 
 func (o *ours) open(ctx context.Context, input, state string, w workload) (err error) {
-	o.state = state
+	o.state, o.contexts = state, make([]context.Context, w.partitions)
 	o.module, err = persistence.New(append(o.opts,
 		persistence.Kafka(kgo.SeedBrokers(o.brokers...), kgo.ConsumerGroup(state), kgo.ConsumeTopics(input), kgo.ProducerBatchCompression(kgo.NoCompression()),
 			kgo.RecordPartitioner(kgo.ManualPartitioner())),
@@ -41,7 +44,13 @@ func (o *ours) open(ctx context.Context, input, state string, w workload) (err e
 	o.stop, o.ended = stop, make(chan error, 1)
 	owned := make(chan *persistence.Partition)
 	go func() {
-		o.ended <- o.module.Run(run, func(_ context.Context, p *persistence.Partition) error {
+		o.ended <- o.module.Run(run, func(ctx context.Context, p *persistence.Partition) error {
+			o.contexts[p.ID()] = ctx
+			if o.cached {
+				if _, _, err := o.module.Recover(ctx, keyOf(0)); err != nil {
+					return err
+				}
+			}
 			select {
 			case owned <- p:
 			case <-p.Revoked():
@@ -78,6 +87,9 @@ func (o *ours) write(ctx context.Context, w workload) (figures, error) {
 		s := persistence.Snapshot{Key: key, Value: value, SourceOffset: 0}
 		if w.outputs > 0 {
 			return o.owned[partition].Apply(ctx, persistence.Batch{Snapshots: []persistence.Snapshot{s}, Outputs: w.made(o.state, value)})
+		}
+		if o.embedded {
+			return o.module.Write(o.contexts[partition], s)
 		}
 		return o.owned[partition].Write(ctx, s)
 	})

@@ -70,6 +70,7 @@ var workloads = []workload{
 	{"steady-1-partition", steady, 200_000, 100, 1, false, 0},
 	{"steady-16-partitions", steady, 200_000, 100, 16, false, 0},
 	{"steady-200-partitions", steady, 200_000, 100, 200, false, 0},
+	{moduleWrite, steady, 200_000, 100, 1, false, 0},
 	{"paced-200-partitions", paced, 15 * pacedRate, 100, 200, false, 0},
 }
 
@@ -81,6 +82,9 @@ func Cases() (all []bench.Case) {
 	}
 	return all
 }
+
+// moduleWrite compares Module.Write, with and without the cache of Module.Recover, to Partition.Write.
+const moduleWrite = "steady-module-write"
 
 const oneCall = "ours, in one call"
 
@@ -95,6 +99,9 @@ func contestants(env bench.Env, w workload) []contestant {
 		}
 	}
 	switch {
+	case strings.HasSuffix(w.name, moduleWrite):
+		all = []contestant{&ours{name: "ours", brokers: env.Brokers, embedded: true, cached: true},
+			&ours{name: "Partition.Write", brokers: env.Brokers}, &ours{name: "Module.Write without Recover", brokers: env.Brokers, embedded: true}}
 	case w.outputs > 0:
 		all = append(all, &session{brokers: env.Brokers})
 	case w.kind == oneByOne:
