@@ -1,36 +1,37 @@
 package persistencetest
 
 import (
-	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
 )
 
 // Service describes the service that [Check] tests.
-//
-// Check supports one input topic and generates its name, so a flow must use Spec.Fold rather than
-// Spec.Folds. To test a join, use [Bubble] and see [Cluster.CreateInput].
 type Service struct {
 	// Run runs one instance of the service. Required.
 	Run Run
 	// Events are the input records, in order. At least six are required so that faults can be injected
-	// between them; the more transactions they cause, the better the coverage. Events without a
-	// Timestamp get the same one in every run, 1 ms apart from the start of the virtual clock.
-	// [Cluster.Produce] describes how Topic and Partition are replaced.
+	// between them; the more transactions they cause, the better the coverage. Each goes to the input
+	// that its Topic names, which may be empty if there is only one. Events without a Timestamp get the
+	// same one in every run, 1 ms apart from the start of the virtual clock. [Cluster.Produce] describes
+	// how the partition is chosen.
 	Events []*kgo.Record
+	// Inputs lists the topics that the service consumes. The default is the topics of Events. Set it if
+	// an input has no events, such as a topic to which the service itself rekeys.
+	Inputs []string
+	// SnapshotTopic is the name of the snapshot topic. By default it is generated.
+	SnapshotTopic string
 	// Outputs lists the topics that the service produces to, including dead-letter topics. Check creates
-	// them. It fails if the service writes neither outputs nor snapshots, since there is nothing to
-	// compare.
+	// them. It fails if the service writes no outputs, snapshots or External entries, since there is
+	// nothing to compare.
 	Outputs []string
 	// Partitions is the partition count of every topic. The default is 2.
 	Partitions int32
@@ -46,15 +47,70 @@ type Service struct {
 	Rest time.Duration
 	// Equal reports whether two output records are equivalent. The default compares keys and values.
 	Equal func(a, b *kgo.Record) bool
+	// Setup, if not nil, is called before each run, when the topics exist and no member has started. Use
+	// it to create the table of a view, or an empty fake of an external system.
+	Setup func(c *Cluster)
+	// External, if not nil, returns the contents of the external system that the service writes to, such
+	// as the rows of a fake database. It is called after each run, and compared like the state. Setup
+	// must empty that system.
+	External func() map[string]string
+	// EmptyStates declares that the states are meant to have no content, as in a set of keys. Without
+	// it, a service fails if each snapshot is "{}", which encoding/json writes for a struct with only
+	// unexported fields.
+	EmptyStates bool
+	// Skip names the [Scenarios] that do not apply to the service; see Scenario.Doc. [Check] reports them
+	// as skipped.
+	Skip []string
+}
+
+// inputs returns the names of the input topics, or nil if the service leaves its input unnamed.
+func (s Service) inputs() []string {
+	if len(s.Inputs) > 0 {
+		return s.Inputs
+	}
+	var names []string
+	for _, e := range s.Events {
+		if e.Topic != "" && !slices.Contains(names, e.Topic) {
+			names = append(names, e.Topic)
+		}
+	}
+	return names
+}
+
+// validate returns the first mistake in the description of the service.
+func (s Service) validate() error {
+	switch {
+	case s.Run == nil:
+		return errors.New("Service.Run is required")
+	case len(s.Events) < 6:
+		return fmt.Errorf("Service.Events: got %d; at least six are required so that faults can be injected between them", len(s.Events))
+	case s.Stateless && s.SnapshotTopic != "":
+		return fmt.Errorf("Service.SnapshotTopic %q: not allowed together with Stateless", s.SnapshotTopic)
+	case s.External != nil && s.Setup == nil:
+		return errors.New("Service.External: Setup is required too, to empty the external system before each run")
+	}
+	inputs := s.inputs()
+	for i, e := range s.Events {
+		if !slices.Contains(inputs, e.Topic) && (e.Topic != "" || len(inputs) > 1) {
+			return fmt.Errorf("Service.Events[%d] has Topic %q; it must be one of the inputs %q", i, e.Topic, inputs)
+		}
+	}
+	var names []string
+	for _, scenario := range Scenarios() {
+		names = append(names, scenario.Name)
+	}
+	for _, name := range s.Skip {
+		if !slices.Contains(names, name) {
+			return fmt.Errorf("Service.Skip: there is no scenario %q; the scenarios are %q", name, names)
+		}
+	}
+	return nil
 }
 
 // Check verifies that a service processes its events exactly once. It runs the service twice without
 // faults, and then once per scenario as a subtest. After each scenario, every event must be
 // committed, and state and outputs must match the runs without faults, with no output lost or
 // duplicated. Output order is ignored, because it is not defined across keys.
-//
-// To skip a scenario that does not apply to the service (see Scenario.Doc), call [Scenario.Check]
-// for each of the other [Scenarios] instead.
 func Check(t *testing.T, s Service) {
 	t.Helper()
 	want, ok := expectedOutcome(t, s)
@@ -66,7 +122,10 @@ func Check(t *testing.T, s Service) {
 			continue
 		}
 		t.Run(scenario.Name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) { scenario.check(t, s, want) })
+			if slices.Contains(s.Skip, scenario.Name) {
+				t.Skip("listed in Service.Skip")
+			}
+			scenario.checkIn(bubbles(t), s, want)
 		})
 	}
 }
@@ -76,9 +135,18 @@ type Scenario struct {
 	Name string
 	Doc  string // describes the fault, and which services should skip the scenario
 
-	needsState      bool   // the scenario does not apply to stateless services
-	extraOutputHint string // explains unexpected outputs in a failure message; optional
-	run             func(r *scenarioRun)
+	needsState bool  // the scenario does not apply to stateless services
+	hints      hints // optional
+	run        func(r *scenarioRun)
+	// reference, if not nil, replaces the usual run without faults. A scenario needs it if its events get
+	// other offsets, on which results such as flow.EventID depend.
+	reference func(r *scenarioRun)
+}
+
+// hints name the likely cause of differences, in place of the general explanations.
+type hints struct {
+	extraOutput string // an output is duplicated or unexpected
+	lostEvent   string // a state is wrong or an output is missing
 }
 
 // Check is like the function [Check], but runs only this scenario.
@@ -88,8 +156,32 @@ func (s Scenario) Check(t *testing.T, service Service) {
 		t.Fatalf("scenario %q needs a stateful service, but Service.Stateless is set", s.Name)
 	}
 	if want, ok := expectedOutcome(t, service); ok {
-		bubble(t, func(t *testing.T) { s.check(t, service, want) })
+		s.checkIn(bubbles(t), service, want)
 	}
+}
+
+// runner runs a function in a new bubble, and reports whether the test has not failed. This package's
+// tests replace it to capture failures.
+type runner func(func(t testing.TB)) (ok bool)
+
+func bubbles(t *testing.T) runner {
+	return func(f func(testing.TB)) bool {
+		t.Helper()
+		bubble(t, func(t *testing.T) { f(t) })
+		return !t.Failed()
+	}
+}
+
+// checkIn runs the scenario, after its reference run if it has one.
+func (s Scenario) checkIn(inBubble runner, service Service, want outcome) {
+	if s.reference != nil && !inBubble(func(t testing.TB) {
+		r := newScenarioRun(t, service, want.snapshotTopic)
+		s.reference(r)
+		want = r.outcome()
+	}) {
+		return
+	}
+	inBubble(func(t testing.TB) { s.check(t, service, want) })
 }
 
 // expectedOutcome runs the service twice without faults and returns the outcome. It fails the test
@@ -108,27 +200,22 @@ func expectedOutcome(t *testing.T, s Service) (want outcome, ok bool) {
 
 func checkDeterministic(t testing.TB, s Service, runs [2]outcome) bool {
 	t.Helper()
-	differences := s.compare(runs[0], runs[1], "")
+	differences := s.compare(runs[0], runs[1], hints{})
 	for _, difference := range differences {
 		t.Errorf("the service is not deterministic: two runs without faults differ: %s", difference)
 	}
 	return len(differences) == 0
 }
 
-// check runs the scenario and compares its outcome with want. It takes a testing.TB so that this
-// package's tests can capture its failures.
+// check runs the scenario and compares its outcome with want.
 func (s Scenario) check(t testing.TB, service Service, want outcome) {
 	t.Helper()
-	r := newScenarioRun(t, service)
-	if want.snapshotTopic != "" {
-		r.env.CreateTopic(want.snapshotTopic, r.env.Partitions, map[string]string{"cleanup.policy": "compact"})
-		r.env.State = want.snapshotTopic
-	}
+	r := newScenarioRun(t, service, want.snapshotTopic)
 	s.run(r)
 	if r.skipComparison {
 		return
 	}
-	for _, difference := range service.compare(want, r.outcome(), s.extraOutputHint) {
+	for _, difference := range service.compare(want, r.outcome(), s.hints) {
 		t.Errorf("%s: %s", s.Name, difference)
 	}
 }
@@ -136,19 +223,23 @@ func (s Scenario) check(t testing.TB, service Service, want outcome) {
 // runWithoutFaults validates s, runs it on all events and returns the outcome.
 func runWithoutFaults(t testing.TB, s Service) outcome {
 	t.Helper()
-	require.NotNil(t, s.Run, "Service.Run is required")
-	if len(s.Events) < 6 {
-		t.Fatalf("Service.Events: got %d; at least six are required so that faults can be injected between them", len(s.Events))
+	if err := s.validate(); err != nil {
+		t.Fatalf("%v", err)
 	}
-	r := newScenarioRun(t, s)
+	r := newScenarioRun(t, s, "")
 	m := r.start()
 	r.produce(len(s.Events))
 	r.Settle(m)
-	require.NoError(t, m.Stop())
-	if r.neverWritten(s.Outputs...) && (s.Stateless || r.neverWritten(r.snapshotTopic())) {
-		t.Fatalf("the service wrote neither snapshots nor outputs, so there is nothing to compare; list its topics in Service.Outputs, or test it with Bubble")
+	r.stop(m)
+	o := r.outcome()
+	var snapshots []*kgo.Record
+	if !s.Stateless {
+		snapshots = r.Read(r.snapshotTopic())
 	}
-	return r.outcome()
+	if err := s.checkComparable(o, snapshots); err != nil {
+		t.Fatalf("%v", err)
+	}
+	return o
 }
 
 // neverWritten reports whether no record, not even a tombstone, was ever written to any of the
@@ -175,12 +266,24 @@ type scenarioRun struct {
 	skipComparison bool // set by a scenario that expects the service to fail
 }
 
-func newScenarioRun(t testing.TB, s Service) *scenarioRun {
+// newScenarioRun creates the cluster and the topics. snapshotTopic, if not empty, is the snapshot topic
+// that the service sets after the options that it receives.
+func newScenarioRun(t testing.TB, s Service, snapshotTopic string) *scenarioRun {
+	t.Helper()
 	start := time.Now() // read before the cluster starts, so that it is the same in every bubble
 	c := newCluster(t, cmp.Or(s.Partitions, 2))
 	c.stateless = s.Stateless
+	if inputs := s.inputs(); len(inputs) > 0 {
+		c.SetInputs(inputs...)
+	}
+	if name := cmp.Or(snapshotTopic, s.SnapshotTopic); name != "" {
+		c.SetSnapshots(name)
+	}
 	for _, topic := range s.Outputs {
 		c.CreateTopic(topic)
+	}
+	if s.Setup != nil {
+		s.Setup(c)
 	}
 	return &scenarioRun{Cluster: c, TB: t, service: s, startedAt: start}
 }
@@ -201,7 +304,7 @@ func (r *scenarioRun) Eventually(what string, condition func() bool) {
 // Service.Rest.
 func (r *scenarioRun) Settle(members ...*Member) {
 	r.Helper()
-	r.Eventually(settleDescription, func() bool { return r.settled(members) })
+	r.Eventually(settleDescription+" (unless it is a flow, the service must pass each event to Done, Advance or Batch.Through)", func() bool { return r.settled(members) })
 	if r.nextEvent == len(r.service.Events) {
 		time.Sleep(r.service.Rest)
 	}
@@ -214,6 +317,31 @@ func (r *scenarioRun) start() *Member {
 	return r.Start(func(ctx context.Context, opts ...persistence.Option) error {
 		return r.service.Run(ctx, append(opts, persistence.RevokeTimeout(0), persistence.RecoveryStallTimeout(3*time.Minute))...)
 	})
+}
+
+// stop shuts a member down, and fails the test if it returns an error other than a report of that
+// shutdown, as a loop around Module.Poll may.
+func (r *scenarioRun) stop(m *Member) {
+	r.Helper()
+	if err := m.Stop(); !isShutdown(err) {
+		r.Fatalf("a member exited: %v", err)
+	}
+}
+
+// isShutdown reports whether err is nil, or each error joined in it reports an orderly shutdown.
+func isShutdown(err error) bool {
+	switch err := err.(type) {
+	case nil:
+		return true
+	case *persistence.UnflushedError:
+		return false
+	case interface{ Unwrap() []error }:
+		return !slices.ContainsFunc(err.Unwrap(), func(err error) bool { return !isShutdown(err) })
+	}
+	if cause := errors.Unwrap(err); cause != nil {
+		return isShutdown(cause)
+	}
+	return errors.Is(err, context.Canceled) || errors.Is(err, persistence.ErrClosed)
 }
 
 // produce writes up to n of the remaining events to the input topic.
@@ -237,75 +365,4 @@ func (r *scenarioRun) produceThird() {
 		n = len(r.service.Events) - r.nextEvent
 	}
 	r.produce(n)
-}
-
-// outcome is the state and output that a read_committed consumer sees after a run.
-type outcome struct {
-	snapshotTopic string // set only if the service overrides the cluster's snapshot topic
-	state         map[string]string
-	outputs       map[string][]*kgo.Record
-}
-
-func (r *scenarioRun) outcome() outcome {
-	r.Helper()
-	o := outcome{outputs: make(map[string][]*kgo.Record)}
-	if !r.service.Stateless {
-		r.env.Settle()
-		o.state = r.State()
-		if topic := r.snapshotTopic(); topic != r.env.State {
-			o.snapshotTopic = topic
-		}
-	}
-	for _, topic := range r.service.Outputs {
-		o.outputs[topic] = r.Read(topic)
-	}
-	return o
-}
-
-// compare returns a failure message for each difference between two outcomes. extraOutputHint, if
-// not empty, is appended to messages about unexpected outputs.
-func (s Service) compare(want, got outcome, extraOutputHint string) (differences []string) {
-	for _, key := range slices.Sorted(maps.Keys(want.state)) {
-		switch value, ok := got.state[key]; {
-		case !ok:
-			differences = append(differences, fmt.Sprintf("key %q has no state, want %.200q", key, want.state[key]))
-		case value != want.state[key]:
-			differences = append(differences, fmt.Sprintf("key %q has state %.200q, want %.200q: an event was folded twice, was skipped, or saw uncommitted state", key, value, want.state[key]))
-		}
-	}
-	for _, key := range slices.Sorted(maps.Keys(got.state)) {
-		if _, ok := want.state[key]; !ok {
-			differences = append(differences, fmt.Sprintf("key %q has state %.200q, want none", key, got.state[key]))
-		}
-	}
-	for _, topic := range slices.Sorted(maps.Keys(want.outputs)) {
-		unmatched := slices.Clone(got.outputs[topic])
-		for _, w := range want.outputs[topic] {
-			i := slices.IndexFunc(unmatched, func(g *kgo.Record) bool { return s.equal(w, g) })
-			if i < 0 {
-				differences = append(differences, fmt.Sprintf("topic %s is missing the record %q=%.200q: it was lost or has different content", topic, w.Key, w.Value))
-				continue
-			}
-			unmatched = slices.Delete(unmatched, i, i+1)
-		}
-		for _, g := range unmatched {
-			duplicate := slices.ContainsFunc(want.outputs[topic], func(w *kgo.Record) bool { return s.equal(w, g) })
-			detail, hint := "which a run without faults does not produce", extraOutputHint
-			if duplicate {
-				detail, hint = "which is a duplicate", cmp.Or(extraOutputHint, "it was produced outside its event's transaction")
-			}
-			if hint != "" {
-				detail += ": " + hint
-			}
-			differences = append(differences, fmt.Sprintf("topic %s has the record %q=%.200q, %s", topic, g.Key, g.Value, detail))
-		}
-	}
-	return differences
-}
-
-func (s Service) equal(a, b *kgo.Record) bool {
-	if s.Equal != nil {
-		return s.Equal(a, b)
-	}
-	return bytes.Equal(a.Key, b.Key) && bytes.Equal(a.Value, b.Value)
 }

@@ -10,7 +10,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -114,6 +113,76 @@ func deduplicatingFold(counts map[string]persistence.Snapshot, e *kgo.Record) (p
 	return increment(counts, e), true
 }
 
+// eachEvent is a counting handler that calls write for each new event and the snapshot that it causes.
+func eachEvent(write func(context.Context, *persistence.Partition, *kgo.Record, persistence.Snapshot) error) Service {
+	h := func(ctx context.Context, p *persistence.Partition) error {
+		counts, _, err := p.RecoverMap(ctx)
+		for err == nil {
+			var events []*kgo.Record
+			events, err = p.Poll(ctx)
+			for _, e := range events {
+				if s, ok := deduplicatingFold(counts, e); ok {
+					counts[string(e.Key)] = s
+					err = write(ctx, p, e, s)
+				} else {
+					err = p.Advance(e)
+				}
+				if err != nil {
+					break
+				}
+			}
+		}
+		return err
+	}
+	return Service{Events: events(24), Run: func(ctx context.Context, opts ...persistence.Option) error {
+		return withModule(ctx, opts, func(ctx context.Context, m *persistence.Module) error { return m.Run(ctx, h) })
+	}}
+}
+
+// flowOf is a flow with a JSON state whose fold does not depend on the event.
+func flowOf[S any](fold func(*flow.Key[S])) Run {
+	return func(ctx context.Context, opts ...persistence.Option) error {
+		f, err := flow.New(flow.Spec[S]{Codec: flow.JSON[S](1), Fold: func(_ context.Context, k *flow.Key[S], _ *kgo.Record) error {
+			fold(k)
+			return nil
+		}})
+		if err != nil {
+			return err
+		}
+		return withModule(ctx, opts, f.Run)
+	}
+}
+
+func TestAHandlerThatAdvancesAfterItsWritePasses(t *testing.T) {
+	require.Empty(t, findings(t, "failed writes", eachEvent(func(ctx context.Context, p *persistence.Partition, e *kgo.Record, s persistence.Snapshot) error {
+		if err := p.Write(ctx, s); err != nil {
+			return err
+		}
+		return p.Advance(e)
+	})))
+}
+
+func TestASetOfKeysPasses(t *testing.T) {
+	declared := Service{Events: events(6), EmptyStates: true, Run: flowOf(func(*flow.Key[struct{}]) {})}
+	require.Empty(t, findings(t, "members come and go", declared))
+	withOutputs := Service{Events: events(6), Outputs: []string{"out"}, Run: flowOf(func(k *flow.Key[struct{}]) {
+		if !k.Exists() {
+			k.Emit(&kgo.Record{Topic: "out", Key: k.Key()})
+		}
+	})}
+	require.Empty(t, findings(t, "members come and go", withOutputs))
+}
+
+func TestOnlyErrorsThatReportAShutdownAreIgnored(t *testing.T) {
+	for _, err := range []error{nil, context.Canceled, errors.Join(fmt.Errorf("polling: %w", context.Canceled), persistence.ErrClosed)} {
+		require.True(t, isShutdown(err), "%v", err)
+	}
+	unflushed := &persistence.UnflushedError{Err: context.Canceled}
+	for _, err := range []error{errors.New("other"), unflushed, fmt.Errorf("run: %w", errors.Join(context.Canceled, unflushed))} {
+		require.False(t, isShutdown(err), "%v", err)
+	}
+}
+
 func TestASoundFlowPasses(t *testing.T) { Check(t, counter(nil)) }
 
 // withOptions is a service with options of its own, as it has them in production.
@@ -206,12 +275,13 @@ func late(rest time.Duration) Service {
 	return s
 }
 
-func TestEventsMayHaveTheirTopicOfProduction(t *testing.T) {
-	s := counter(nil)
-	for _, e := range s.Events {
-		e.Topic = "orders"
-	}
-	require.Empty(t, findings(t, "members come and go", s))
+func TestCheckKeepsTheTopicNames(t *testing.T) {
+	s := Service{Events: events(6), SnapshotTopic: "orders-state", Run: topicLogger("orders")}
+	s.Setup = func(c *Cluster) { require.Equal(c.env, "orders-state", c.Snapshots()) }
+	s.Events[1].Topic = "orders"
+	want, ok := expectedOutcome(t, s)
+	require.True(t, ok)
+	require.Equal(t, `["orders","orders"]`, want.state["k0"])
 }
 
 // Such as one of sessions, which are all over in the end.
@@ -259,7 +329,7 @@ func TestOutputsThatLeaveTheStateUnchangedComeAgainInOneScenario(t *testing.T) {
 // A recovery that does not wait would begin without them.
 func TestAHangingTransactionHidesSnapshots(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		k := newScenarioRun(t, counter(nil))
+		k := newScenarioRun(t, counter(nil), "")
 		run, hidden := k.service.Run, make([]int64, k.env.Partitions) // when the last member starts
 		k.service.Run = func(ctx context.Context, opts ...persistence.Option) error {
 			for id := range hidden {
@@ -305,24 +375,15 @@ func findings(t *testing.T, name string, s Service) (said []string) {
 			continue
 		}
 		var runs [2]outcome
-		caught := func(f func(r *recorder)) {
-			synctest.Test(t, func(t *testing.T) {
-				r := &recorder{TB: t}
-				defer func() {
-					said = append(said, r.said...)
-					if got := recover(); got != nil && got != (stop{}) {
-						panic(got)
-					}
-				}()
-				f(r)
-			})
+		caught := func(f func(testing.TB)) bool {
+			said = append(said, failures(t, f)...)
+			return len(said) == 0
 		}
 		for i := range runs {
-			caught(func(r *recorder) { runs[i] = runWithoutFaults(r, s) })
+			caught(func(t testing.TB) { runs[i] = runWithoutFaults(t, s) })
 		}
-		caught(func(r *recorder) { checkDeterministic(r, s, runs) })
-		if len(said) == 0 {
-			caught(func(r *recorder) { scenario.check(r, s, runs[0]) })
+		if caught(func(t testing.TB) { checkDeterministic(t, s, runs) }) {
+			scenario.checkIn(caught, s, runs[0])
 		}
 		return said
 	}
@@ -439,13 +500,68 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 			})
 		}, "Service.Stateless"},
 		"it takes longer than it says": {"members come and go", func() Service { return late(30 * time.Second) }, "Service.Rest"},
-		"its events are of two topics": {"members come and go", func() Service {
+		"an event of a join has no topic": {"members come and go", func() Service {
 			s := counter(nil)
-			for i, e := range s.Events {
-				e.Topic = []string{"orders", "profiles"}[i%2]
-			}
+			s.Events[0].Topic, s.Events[1].Topic = "orders", "profiles"
 			return s
-		}, `CreateInput("profiles")`},
+		}, `Service.Events[2] has Topic ""`},
+		"an event's topic is no input": {"members come and go", func() Service {
+			s := counter(nil)
+			s.Inputs, s.Events[3].Topic = []string{"orders"}, "order"
+			return s
+		}, `Service.Events[3] has Topic "order"`},
+		"it skips an unknown scenario": {"members come and go", func() Service {
+			s := counter(nil)
+			s.Skip = []string{"duplicates"}
+			return s
+		}, `there is no scenario "duplicates"`},
+		"it advances before it writes": {"failed writes", func() Service {
+			return eachEvent(func(ctx context.Context, p *persistence.Partition, e *kgo.Record, s persistence.Snapshot) error {
+				if err := p.Advance(e); err != nil {
+					return err
+				}
+				return p.Write(ctx, s)
+			})
+		}, "Call Advance or Done only after the write"},
+		"it ignores the error of a write": {"failed writes", func() Service {
+			return eachEvent(func(ctx context.Context, p *persistence.Partition, e *kgo.Record, s persistence.Snapshot) error {
+				_ = p.Write(ctx, s)
+				return p.Advance(e)
+			})
+		}, "although its write failed"},
+		"it never advances": {"members come and go", func() Service {
+			return eachEvent(func(ctx context.Context, p *persistence.Partition, _ *kgo.Record, s persistence.Snapshot) error {
+				return p.Write(ctx, s)
+			})
+		}, "must pass each event to Done, Advance or Batch.Through"},
+		"it only advances": {"members come and go", func() Service {
+			return eachEvent(func(_ context.Context, p *persistence.Partition, e *kgo.Record, _ persistence.Snapshot) error {
+				return p.Advance(e)
+			})
+		}, "wrote neither snapshots nor outputs"},
+		"a handler stores its state as {}": {"members come and go", func() Service {
+			return eachEvent(func(ctx context.Context, p *persistence.Partition, e *kgo.Record, s persistence.Snapshot) error {
+				s.Value = []byte("{}")
+				return p.Apply(ctx, persistence.Batch{Snapshots: []persistence.Snapshot{s}, Through: e})
+			})
+		}, "every state is stored as {}"},
+		"a codec stores the state as {}": {"members come and go", func() Service {
+			return counter(func(f *flow.Spec[int]) {
+				f.Codec = flow.Using("own", 1, func(int) ([]byte, error) { return []byte("{}\n"), nil }, func([]byte) (int, error) { return 0, nil })
+			})
+		}, "every state is stored as {}"},
+		"flow.JSON stores the state as {}": {"members come and go", func() Service {
+			type state struct {
+				Count int `json:"-"`
+			}
+			return Service{Events: events(24), Run: flowOf(func(k *flow.Key[state]) { k.State.Count++ })}
+		}, "every state is stored as {}"},
+		"a side effect is not idempotent": {"crash before the end", func() Service {
+			var calls atomic.Int64
+			return Service{Events: events(24), Run: flowOf(func(k *flow.Key[int]) { k.State++; calls.Add(1) }),
+				Setup:    func(*Cluster) { calls.Store(0) },
+				External: func() map[string]string { return map[string]string{"calls": fmt.Sprint(calls.Load())} }}
+		}, "is not idempotent"},
 		"there is too little to do": {"members come and go", func() Service {
 			s := counter(nil)
 			s.Events = s.Events[:5]

@@ -26,7 +26,7 @@ import (
 )
 
 // Run runs one instance of a service until ctx is canceled. It must create a module with opts, run
-// and close it, and return the error of Module.Run.
+// and close it, and return the error of Module.Run or of its loop around Module.Poll.
 //
 // opts set the brokers, consumer group, topics and transactional ID prefix. Pass them after the
 // service's own options so that they take precedence. The service's TLS and SASL settings are then
@@ -43,10 +43,11 @@ type Run func(ctx context.Context, opts ...persistence.Option) error
 // test's goroutine.
 type Cluster struct {
 	env         *kit.Env
+	brokers     *kfake.Cluster
 	stateless   bool
 	partitioner kgo.TopicPartitioner
 	ends        map[topicPartition]endOffsets // cache for endOfEvents
-	inputAlias  string                        // the unknown Topic that Produce has mapped to the generated input, if any
+	first       firstInput
 }
 
 type topicPartition struct {
@@ -92,56 +93,24 @@ func newCluster(t testing.TB, partitions int32) *Cluster {
 	backend.Opts = append(backend.Opts, kgo.SASL(guestMechanism{}), kgo.DialTLSConfig(nil))
 	env := kit.NewEnv(t, backend, partitions)
 	env.Ctx = context.Background() // the default context expires after minutes, but days of virtual time may elapse
-	return &Cluster{env: env, partitioner: kgo.StickyKeyPartitioner(nil).ForTopic(env.Input), ends: make(map[topicPartition]endOffsets)}
+	env.Input = defaultInput
+	c := &Cluster{env: env, brokers: cluster, partitioner: kgo.StickyKeyPartitioner(nil).ForTopic(env.Input), ends: make(map[topicPartition]endOffsets)}
+	c.createTopicNow(defaultInput)
+	return c
 }
-
-// Input returns the name of the input topic, which is generated for each cluster.
-func (c *Cluster) Input() string { return c.env.Input }
-
-// CreateInput creates an additional input topic, for testing joins. Members that are started
-// afterwards consume it as well as the generated topic, [Cluster.Input].
-//
-// A flow that sets only Spec.Folds therefore fails with "no fold for input topic". Either use Input
-// as the name of one of its topics, or call CreateInput for all of them and override the
-// subscription after the options that [Run] receives:
-//
-//	opts = append(opts, persistence.Kafka(kgo.ConsumeTopics("orders", "profiles")))
-func (c *Cluster) CreateInput(name string) {
-	c.env.Helper()
-	c.CreateTopic(name)
-	c.env.Secondary = append(c.env.Secondary, name)
-}
-
-// inputEnvs returns one copy of the environment per input topic, with Input set to that topic.
-func (c *Cluster) inputEnvs() (all []*kit.Env) {
-	for _, name := range append([]string{c.env.Input}, c.env.Secondary...) {
-		env := c.env.Copy()
-		env.Input = name
-		all = append(all, env)
-	}
-	return all
-}
-
-// Snapshots returns the name of the snapshot topic, which is generated for each cluster.
-func (c *Cluster) Snapshots() string { return c.env.State }
 
 // Kafka returns the options for connecting another client to the cluster, such as a flow.View.
 func (c *Cluster) Kafka() []kgo.Opt {
 	return append([]kgo.Opt{kgo.SeedBrokers(c.env.Brokers...)}, c.env.Opts...)
 }
 
-// CreateTopic creates an output topic with as many partitions as the input topic.
-func (c *Cluster) CreateTopic(name string) {
-	c.env.Helper()
-	c.env.CreateTopic(name, c.env.Partitions, nil)
-}
-
 // Produce writes copies of the events in order, and waits for their acknowledgment.
 //
-// An event whose Topic was created with [Cluster.CreateInput] goes to that topic. Every other event
-// goes to [Cluster.Input], and the service sees that generated name in Record.Topic, not the name
-// given here. Code that selects on a production topic name does not match such events. Using two
-// different unknown topic names fails the test.
+// An event goes to the input that its Topic names, or to [Cluster.Input] if Topic is empty.
+//
+// A test with one input need not call [Cluster.SetInputs]: the Topic of the first event names the
+// input, if it is produced before [Cluster.Start] or directly after it. Later than that, events with
+// an unknown Topic go to Input under its existing name. A second unknown Topic fails the test.
 //
 // The partition is chosen by the default key hash of kgo and the Java producer, and Record.Partition
 // is ignored. All events without a key go to the partition of the empty key. A zero Timestamp is
@@ -149,28 +118,15 @@ func (c *Cluster) CreateTopic(name string) {
 func (c *Cluster) Produce(events ...*kgo.Record) {
 	c.env.Helper()
 	for _, e := range events {
-		record := *e
-		record.Topic, record.Partition = c.resolveInput(e.Topic), c.partitionOf(e.Key)
-		require.NoError(c.env, c.env.Admin.ProduceSync(c.env.Ctx, &record).FirstErr())
+		c.produce(c.resolveInput(e.Topic), e)
 	}
 }
 
-// resolveInput returns the topic that an event with the given Topic is produced to. The first
-// unknown name becomes an alias of the generated input. A second one fails the test, because two
-// inputs would silently be merged.
-func (c *Cluster) resolveInput(topic string) string {
+func (c *Cluster) produce(topic string, r *kgo.Record) {
 	c.env.Helper()
-	switch {
-	case slices.Contains(c.env.Secondary, topic):
-		return topic
-	case topic == "" || topic == c.env.Input || topic == c.inputAlias:
-	case c.inputAlias == "":
-		c.inputAlias = topic
-	default:
-		c.env.Fatalf("producing an event with Topic %q: earlier events for the primary input have Topic %q; if the service has several inputs, test it in a Bubble and call CreateInput(%[1]q) before it starts; if it has one, leave Topic empty",
-			topic, c.inputAlias)
-	}
-	return c.env.Input
+	record := *r
+	record.Topic, record.Partition = topic, c.partitionOf(r.Key)
+	require.NoError(c.env, c.env.Admin.ProduceSync(c.env.Ctx, &record).FirstErr())
 }
 
 func (c *Cluster) partitionOf(key []byte) int32 {
@@ -272,25 +228,40 @@ func (c *Cluster) settled(members []*Member) bool {
 			running++
 		}
 	}
-	for _, env := range c.inputEnvs() {
-		for id := range env.Partitions {
-			end, committed := c.endOfEvents(env.Input, id), max(env.Committed(id).Offset, 0)
-			if committed > env.End(env.Input, id) {
-				env.Fatalf("committed offset %d of partition %d is past the end of the input (%d)", committed, id, end)
+	// The offsets are read before the logs' ends, because a service may emit to its own inputs. Those
+	// events are in the log by the time that the offset of their cause is committed.
+	offsets := c.resumeOffsets()
+	for _, input := range c.inputs() {
+		for id := range c.env.Partitions {
+			end, committed := c.endOfEvents(input, id), offsets[topicPartition{input, id}]
+			if committed > c.env.End(input, id) {
+				c.env.Fatalf("committed offset %d of partition %d of %s is past the end of the input (%d)", committed, id, input, end)
 			}
 			if committed >= end {
 				continue
 			}
 			if running == 0 {
 				for _, m := range members {
-					env.Errorf("a member exited: %v", m.err)
+					c.env.Errorf("a member exited: %v", m.err)
 				}
-				env.Fatalf("no member is running, but committed offset %d of partition %d has not reached the end of the input (%d)", committed, id, end)
+				c.env.Fatalf("no member is running, but committed offset %d of partition %d of %s has not reached the end of the input (%d)", committed, id, input, end)
 			}
 			return false
 		}
 	}
 	return true
+}
+
+// resumeOffsets returns the offset at which the next owner of each input partition resumes.
+func (c *Cluster) resumeOffsets() map[topicPartition]int64 {
+	c.env.Helper()
+	all := make(map[topicPartition]int64)
+	for _, env := range c.inputEnvs() {
+		for id := range env.Partitions {
+			all[topicPartition{env.Input, id}] = max(env.Committed(id).Offset, 0)
+		}
+	}
+	return all
 }
 
 // endOffsets holds a partition's high watermark and the offset after its last committed event. They
@@ -356,9 +327,13 @@ func (c *Cluster) Start(run Run) *Member {
 	}
 	ctx, cancel := context.WithCancel(c.env.Ctx)
 	m := &Member{cluster: c, net: net, cancel: cancel, done: make(chan struct{})}
+	additional := slices.Clone(c.env.Secondary)
 	go func() {
 		defer close(m.done)
-		m.err = run(ctx, opts...)
+		if !c.inputsAreNamed() {
+			time.Sleep(time.Millisecond) // lets a Produce directly after Start name the input
+		}
+		m.err = run(ctx, append(opts, persistence.Kafka(kgo.ConsumeTopics(c.subscription(additional)...)))...)
 	}()
 	c.env.Cleanup(func() { _ = m.Stop() })
 	return m

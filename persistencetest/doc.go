@@ -2,7 +2,7 @@
 // It runs them on an in-process Kafka cluster in virtual time, so tests need no
 // broker and do not wait for timeouts.
 //
-// [Check] injects crashes, rebalances, zombie owners and lost requests, and verifies
+// [Check] injects crashes, rebalances, zombie owners and failed writes, and verifies
 // exactly-once processing by comparing state and outputs with a run without faults:
 //
 //	func TestMyService(t *testing.T) {
@@ -16,8 +16,13 @@
 // A flow passes if its only effects are its state and the records that it emits. So
 // does a handler that writes with Apply and skips events at or below their key's
 // SourceOffset. The scenarios detect code that bypasses those mechanisms: outputs
-// sent by a separate producer, state kept in a variable across rebalances, and
-// events that are folded twice.
+// sent by a separate producer, state kept in a variable across rebalances, events
+// that are folded twice, and offsets that advance before their writes have committed.
+// Check also fails a service that writes nothing, or stores every state as "{}".
+//
+// The service sees its own topic names: each event goes to the input that its Topic
+// names, so a join needs no further setup. To check writes to another system, use a
+// fake of it and set Service.External.
 //
 // To assert specific results or write your own scenario, use [Bubble]. It provides a
 // [Cluster] on which the test produces events and starts, stops and crashes members.
@@ -30,10 +35,8 @@
 // events, not on when they are processed. It runs the service twice to verify that.
 // If the service has timers, set Service.Rest.
 //
-// The input topic has a generated name, and the service sees that name in
-// Record.Topic. Check supports only that one input. A join, or a flow that selects
-// folds by production topic name, needs Bubble and the setup described at
-// [Cluster.CreateInput].
+// Events that a service emits to its own inputs interleave with the others differently
+// in each run. Its results must not depend on that order, or on those inputs' offsets.
 //
 // Virtual time cannot advance while a goroutine waits on a real network, so [Run]
 // must not open listeners or use HTTP clients. Start them in main. If health probes

@@ -70,8 +70,7 @@ func TestJoinWithProductionTopicNames(t *testing.T) {
 		return nil
 	}
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
-		c.CreateInput("orders")
-		c.CreateInput("profiles")
+		c.SetInputs("orders", "profiles")
 		member := c.Start(func(ctx context.Context, opts ...persistence.Option) error {
 			join, err := flow.New(flow.Spec[int]{
 				Codec: flow.JSON[int](1),
@@ -80,8 +79,6 @@ func TestJoinWithProductionTopicNames(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			// Leave out the generated input topic, which has no fold.
-			opts = append(opts, persistence.Kafka(kgo.ConsumeTopics("orders", "profiles")))
 			module, err := persistence.New(opts...)
 			if err != nil {
 				return err

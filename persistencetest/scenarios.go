@@ -2,11 +2,11 @@ package persistencetest
 
 import (
 	"errors"
-	"maps"
-	"slices"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -29,12 +29,15 @@ func Scenarios() []Scenario {
 			Doc: "A member joins while another member's transaction is between TxnOffsetCommit and EndTxn."},
 		{Name: "lost replies", run: (*scenarioRun).lostReplies,
 			Doc: "TxnOffsetCommit, Produce and EndTxn requests and their responses are dropped, one after another."},
+		{Name: "failed writes", run: (*scenarioRun).failedWrites,
+			Doc:   "The brokers reject a member's records, but accept its offsets. The member shuts down, and another must process the events whose writes failed.",
+			hints: hints{lostEvent: "an event's offset was committed although its write failed. Call Advance or Done only after the write has returned nil, or use Batch.Through"}},
 		{Name: "duplicate delivery", needsState: true, run: (*scenarioRun).duplicateDelivery,
-			Doc:             "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. Skip it yourself if a flow emits with Key.Unchanged or dead-letters events without a key: no snapshot records those events, so their outputs are produced again.",
-			extraOutputHint: "its event was redelivered and not deduplicated. That is expected for outputs emitted with Key.Unchanged and for dead-letter records of events without a key; in those cases, skip this scenario"},
+			Doc:   "The group's offsets are reset to the start of the input, so all events are redelivered. Check skips this for stateless services, which cannot deduplicate. Skip it yourself if a flow emits with Key.Unchanged or dead-letters events without a key: no snapshot records those events, so their outputs are produced again.",
+			hints: hints{extraOutput: "its event was redelivered and not deduplicated. That is expected for outputs emitted with Key.Unchanged and for dead-letter records of events without a key; in those cases, skip this scenario with Service.Skip"}},
 		{Name: "hanging transaction", needsState: true, run: (*scenarioRun).hangingTransaction,
-			Doc: "Another producer has an open transaction on the snapshot topic, which hides later committed snapshots. Recovery must wait for it to end instead of loading incomplete state."},
-		{Name: "trailing markers", run: (*scenarioRun).trailingMarkers,
+			Doc: "Another producer has an open transaction on the snapshot topic, which hides later committed snapshots. Recovery must wait for it to end instead of loading incomplete state. Skip this scenario if the service only writes its state and never recovers it."},
+		{Name: "trailing markers", run: (*scenarioRun).trailingMarkers, reference: (*scenarioRun).trailingMarkersReference,
 			Doc: "The input and snapshot topics end in aborted records and transaction markers."},
 		{Name: "truncation", needsState: true, run: (*scenarioRun).truncation,
 			Doc: "The snapshot topic is deleted and recreated. The service must fail with a *persistence.MismatchError. Skip this scenario if the service overrides that with OnMismatch."},
@@ -53,14 +56,14 @@ func (r *scenarioRun) joinAndLeave() {
 	r.Settle(a)
 	b := r.start()
 	r.produceThird()
-	require.NoError(r, a.Stop())
+	r.stop(a)
 	r.Settle(b)
 	c := r.start()
 	r.produceThird()
 	r.Settle(b, c)
-	require.NoError(r, b.Stop())
+	r.stop(b)
 	r.Settle(c)
-	require.NoError(r, c.Stop())
+	r.stop(c)
 }
 
 func (r *scenarioRun) staleOwner() {
@@ -93,7 +96,7 @@ func (r *scenarioRun) crash(key kmsg.Key, action kit.Action) {
 	b := r.start()
 	r.produceThird()
 	r.Settle(b)
-	require.NoError(r, b.Stop())
+	r.stop(b)
 }
 
 func (r *scenarioRun) crashBeforeEndTxn() { r.crash(kmsg.EndTxn, kit.Hold) }
@@ -130,10 +133,27 @@ func (r *scenarioRun) lostReplies() {
 		r.produce(1)
 		r.Settle(a)
 	}
-	require.NoError(r, a.Stop())
+	r.stop(a)
 	if faults[0].Hits() == 0 {
 		r.Fatalf("cannot drop requests: the service started no transaction after its first event")
 	}
+}
+
+func (r *scenarioRun) failedWrites() {
+	a := r.start()
+	r.produceThird()
+	r.Settle(a)
+	// The error is not retriable and blames no record, so the write fails at once and is no dead letter.
+	rejection := r.brokers.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Produce}, Err: kerr.TransactionalIDAuthorizationFailed, Count: -1,
+		When: func(req kmsg.Request) bool { return req.(*kmsg.ProduceRequest).TransactionID != nil }})
+	r.produceThird()
+	a.exitsWithin(10 * time.Second) // a service with a delayed persist policy writes only when it stops
+	_ = a.Stop()                    // a correct service returns the error of its write
+	rejection.Remove()
+	b := r.start()
+	r.produceThird()
+	r.Settle(b)
+	r.stop(b)
 }
 
 func (r *scenarioRun) duplicateDelivery() {
@@ -141,12 +161,12 @@ func (r *scenarioRun) duplicateDelivery() {
 	r.produceThird()
 	r.produceThird()
 	r.Settle(a)
-	require.NoError(r, a.Stop())
+	r.stop(a)
 	r.Rewind()
 	b := r.start()
 	r.produceThird()
 	r.Settle(b)
-	require.NoError(r, b.Stop())
+	r.stop(b)
 }
 
 func (r *scenarioRun) hangingTransaction() {
@@ -154,62 +174,72 @@ func (r *scenarioRun) hangingTransaction() {
 	r.produceThird()
 	r.Settle(a)
 	foreign := r.env.Foreign("hanging")
-	foreign.BeginOn(slices.Collect(maps.Keys(r.resumeOffsets()))...)
+	var partitions []int32
+	for id := range r.env.Partitions {
+		partitions = append(partitions, id)
+	}
+	foreign.BeginOn(partitions...)
 	r.produceThird()
 	time.Sleep(10 * time.Second) // not Settle: a service with a delayed persist policy may commit only when it stops
-	require.NoError(r, a.Stop())
+	r.stop(a)
 	before := r.resumeOffsets()
 	b := r.start()
 	r.produceThird()
 	time.Sleep(30 * time.Second) // long enough to finish a recovery that wrongly ignores the open transaction
-	for id, offset := range r.resumeOffsets() {
-		if offset > before[id] {
-			r.Errorf("partition %d was processed although an open transaction hides committed snapshots; recover the partition before processing it", id)
+	for tp, offset := range r.resumeOffsets() {
+		if offset > before[tp] {
+			r.Errorf("%s partition %d was processed although an open transaction hides committed snapshots; recover the partition before processing it", tp.topic, tp.partition)
 		}
 	}
 	foreign.End(kgo.TryAbort)
 	r.Settle(b)
-	require.NoError(r, b.Stop())
+	r.stop(b)
 }
 
-// resumeOffsets returns the input offset at which each partition's next owner resumes.
-func (r *scenarioRun) resumeOffsets() map[int32]int64 {
+// abortRecords appends an aborted record and its marker to every partition of the inputs and of the
+// snapshot topic.
+func (r *scenarioRun) abortRecords() {
 	r.Helper()
-	all := make(map[int32]int64)
-	for id := range r.env.Partitions {
-		all[id] = max(r.Committed(id), 0)
+	topics := r.inputs()
+	if !r.service.Stateless {
+		topics = append(topics, r.env.State)
 	}
-	return all
+	producer := r.env.Client(kgo.TransactionalID(r.env.Input+"-aborting"), kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10*time.Millisecond))
+	require.NoError(r, producer.BeginTransaction())
+	for _, topic := range topics {
+		for id := range r.env.Partitions {
+			require.NoError(r, producer.ProduceSync(r.env.Ctx, &kgo.Record{Topic: topic, Partition: id, Key: []byte("aborted"), Value: []byte("aborted")}).FirstErr())
+		}
+	}
+	producer.PurgeTopicsFromProducing("") // waits until kgo has registered the produced topics; otherwise EndTransaction may do nothing
+	require.NoError(r, producer.EndTransaction(r.env.Ctx, kgo.TryAbort))
 }
 
 func (r *scenarioRun) trailingMarkers() {
-	abort := func(topics ...string) {
-		producer := r.env.Client(kgo.TransactionalID(r.env.Input+"-aborting"), kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.MetadataMinAge(10*time.Millisecond))
-		require.NoError(r, producer.BeginTransaction())
-		for _, topic := range topics {
-			for id := range r.env.Partitions {
-				require.NoError(r, producer.ProduceSync(r.env.Ctx, &kgo.Record{Topic: topic, Partition: id, Key: []byte("aborted"), Value: []byte("aborted")}).FirstErr())
-			}
-		}
-		producer.PurgeTopicsFromProducing("") // waits until kgo has registered the produced topics; otherwise EndTransaction may do nothing
-		require.NoError(r, producer.EndTransaction(r.env.Ctx, kgo.TryAbort))
-	}
-	topics := []string{r.env.Input, r.env.State}
-	if r.service.Stateless {
-		topics = topics[:1]
-	}
-	abort(topics...)
+	r.abortRecords()
 	a := r.start()
 	r.produceThird()
-	abort(topics...)
+	r.abortRecords()
 	r.produceThird()
 	r.Settle(a)
-	require.NoError(r, a.Stop())
-	abort(topics...)
+	r.stop(a)
+	r.abortRecords()
 	b := r.start()
 	r.produceThird()
 	r.Settle(b)
-	require.NoError(r, b.Stop())
+	r.stop(b)
+}
+
+// trailingMarkersReference gives the events the offsets that they have in trailingMarkers. One member
+// processes them all, so it recovers no snapshots.
+func (r *scenarioRun) trailingMarkersReference() {
+	a := r.start()
+	for range 3 {
+		r.abortRecords()
+		r.produceThird()
+	}
+	r.Settle(a)
+	r.stop(a)
 }
 
 func (r *scenarioRun) truncation() {
@@ -217,7 +247,7 @@ func (r *scenarioRun) truncation() {
 	r.produceThird()
 	r.produceThird()
 	r.Settle(a)
-	require.NoError(r, a.Stop())
+	r.stop(a)
 	if r.neverWritten(r.env.State) {
 		r.Fatalf("cannot delete snapshots: the service has written no snapshots; if it never does, set Service.Stateless")
 	}
@@ -237,7 +267,7 @@ func (r *scenarioRun) truncation() {
 func (r *scenarioRun) stopAllowingFenced(members ...*Member) {
 	r.Helper()
 	for _, m := range members {
-		if err := m.Stop(); err != nil && !errors.Is(err, persistence.ErrFenced) && !errors.Is(err, persistence.ErrLost) {
+		if err := m.Stop(); !isShutdown(err) && !errors.Is(err, persistence.ErrFenced) && !errors.Is(err, persistence.ErrLost) {
 			r.Errorf("a member exited: %v", err)
 		}
 	}

@@ -1,0 +1,128 @@
+package persistencetest
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// This file reads the result of a run and compares it with that of another.
+
+// outcome is the state and output that a read_committed consumer sees after a run.
+type outcome struct {
+	snapshotTopic string // set only if the service overrides the cluster's snapshot topic
+	state         map[string]string
+	outputs       map[string][]*kgo.Record
+	external      map[string]string // the result of Service.External
+}
+
+func (r *scenarioRun) outcome() outcome {
+	r.Helper()
+	o := outcome{outputs: make(map[string][]*kgo.Record)}
+	if !r.service.Stateless {
+		r.env.Settle()
+		o.state = r.State()
+		if topic := r.snapshotTopic(); topic != r.env.State {
+			o.snapshotTopic = topic
+		}
+	}
+	for _, topic := range r.service.Outputs {
+		o.outputs[topic] = r.Read(topic)
+	}
+	if r.service.External != nil {
+		o.external = maps.Clone(r.service.External())
+	}
+	return o
+}
+
+// compare returns a failure message for each difference between two outcomes.
+func (s Service) compare(want, got outcome, h hints) (differences []string) {
+	differences = slices.Concat(
+		compareValues("state", want.state, got.state, cmp.Or(h.lostEvent, "an event was folded twice, was skipped, or saw uncommitted state")),
+		compareValues("external value", want.external, got.external, cmp.Or(h.lostEvent, "a side effect was lost, or is not idempotent")))
+	for _, topic := range slices.Sorted(maps.Keys(want.outputs)) {
+		unmatched := slices.Clone(got.outputs[topic])
+		for _, w := range want.outputs[topic] {
+			i := slices.IndexFunc(unmatched, func(g *kgo.Record) bool { return s.equal(w, g) })
+			if i < 0 {
+				differences = append(differences, fmt.Sprintf("topic %s is missing the record %q=%.200q: %s", topic, w.Key, w.Value, cmp.Or(h.lostEvent, "it was lost or has different content")))
+				continue
+			}
+			unmatched = slices.Delete(unmatched, i, i+1)
+		}
+		for _, g := range unmatched {
+			duplicate := slices.ContainsFunc(want.outputs[topic], func(w *kgo.Record) bool { return s.equal(w, g) })
+			detail, hint := "which a run without faults does not produce", h.extraOutput
+			if duplicate {
+				detail, hint = "which is a duplicate", cmp.Or(h.extraOutput, "it was produced outside its event's transaction")
+			}
+			if hint != "" {
+				detail += ": " + hint
+			}
+			differences = append(differences, fmt.Sprintf("topic %s has the record %q=%.200q, %s", topic, g.Key, g.Value, detail))
+		}
+	}
+	return differences
+}
+
+// compareValues returns a failure message for each key whose value differs. noun names the values.
+func compareValues(noun string, want, got map[string]string, hint string) (differences []string) {
+	for _, key := range slices.Sorted(maps.Keys(want)) {
+		switch value, ok := got[key]; {
+		case !ok:
+			differences = append(differences, fmt.Sprintf("key %q has no %s, want %.200q: %s", key, noun, want[key], hint))
+		case value != want[key]:
+			differences = append(differences, fmt.Sprintf("key %q has %s %.200q, want %.200q: %s", key, noun, value, want[key], hint))
+		}
+	}
+	for _, key := range slices.Sorted(maps.Keys(got)) {
+		if _, ok := want[key]; !ok {
+			differences = append(differences, fmt.Sprintf("key %q has %s %.200q, want none", key, noun, got[key]))
+		}
+	}
+	return differences
+}
+
+func (s Service) equal(a, b *kgo.Record) bool {
+	if s.Equal != nil {
+		return s.Equal(a, b)
+	}
+	return bytes.Equal(a.Key, b.Key) && bytes.Equal(a.Value, b.Value)
+}
+
+// checkComparable rejects the result of a run without faults if it could not show a lost or duplicated
+// event, so that every scenario would pass. snapshots are all records of the snapshot topic.
+func (s Service) checkComparable(o outcome, snapshots []*kgo.Record) error {
+	hasOutputs := len(o.external) > 0
+	for _, records := range o.outputs {
+		hasOutputs = hasOutputs || len(records) > 0
+	}
+	if !hasOutputs && len(snapshots) == 0 {
+		return errors.New("the service wrote neither snapshots nor outputs, so there is nothing to compare; if it does write, list its topics in Service.Outputs or set Service.External")
+	}
+	var empty *kgo.Record
+	for _, snapshot := range snapshots {
+		switch {
+		case snapshot.Value == nil:
+		case string(bytes.TrimSpace(snapshot.Value)) != "{}":
+			return nil
+		default:
+			empty = snapshot
+		}
+	}
+	// flow.New has verified that flow.JSON stores the state's type, so a set of keys that is observable
+	// through its outputs needs no declaration.
+	if empty == nil || s.EmptyStates || hasOutputs && slices.ContainsFunc(empty.Headers, isFlowJSON) {
+		return nil
+	}
+	return fmt.Errorf("every state is stored as {}, such as that of key %q, so its content is lost at each restart; encoding/json stores only exported fields. If the states are meant to be empty, set Service.EmptyStates", empty.Key)
+}
+
+func isFlowJSON(h kgo.RecordHeader) bool {
+	return h.Key == "flow.codec" && bytes.HasPrefix(h.Value, []byte("json/"))
+}

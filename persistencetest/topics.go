@@ -1,0 +1,171 @@
+package persistencetest
+
+import (
+	"slices"
+	"sync"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// This file names and creates a Cluster's topics, and decides which inputs its members consume.
+
+// defaultInput is the name of the first input unless the test names it. It is the same in every
+// cluster, because it appears in results such as flow.EventID.
+const defaultInput = "sample-input"
+
+var compacted = map[string]string{"cleanup.policy": "compact"}
+
+// firstInput tracks the input that Cluster.Input returns, whose name is in Cluster.env.Input. The
+// mutex guards that name too, because members read it in their own goroutines.
+type firstInput struct {
+	sync.Mutex
+	inUse    bool   // the test or a member has used the name, so it can no longer change
+	declared bool   // SetInputs was called
+	omitted  bool   // a member was started with only the topics of CreateInput
+	alias    string // the unknown Topic that Produce has mapped to this input, if any
+}
+
+// SetInputs creates the input topics under the service's own names. Members consume exactly these
+// topics, and any that [Cluster.CreateInput] adds later. Call it once, before any other use of the
+// inputs.
+func (c *Cluster) SetInputs(names ...string) {
+	c.env.Helper()
+	c.first.Lock()
+	defer c.first.Unlock()
+	switch {
+	case len(names) == 0:
+		c.env.Fatalf("SetInputs: at least one topic is required")
+	case len(slices.Compact(slices.Sorted(slices.Values(names)))) < len(names) || slices.Contains(names, ""):
+		c.env.Fatalf("input topics %q: list each topic once, with a name that is not empty", names)
+	case c.first.inUse || len(c.env.Secondary) > 0:
+		c.env.Fatalf("SetInputs(%q): the cluster's inputs are already in use; call it once, before Input, CreateInput, Produce and Start", names)
+	}
+	for _, name := range names {
+		c.createTopicNow(name)
+	}
+	c.env.Input, c.env.Secondary = names[0], slices.Clone(names[1:])
+	c.first.inUse, c.first.declared = true, true
+}
+
+// Input returns the name of the first input topic. That is the first name passed to
+// [Cluster.SetInputs], or else the Topic of the first event (see [Cluster.Produce]), or else
+// "sample-input". The name does not change after this call. Input may be called from any goroutine.
+func (c *Cluster) Input() string {
+	c.first.Lock()
+	defer c.first.Unlock()
+	c.first.inUse = true
+	return c.env.Input
+}
+
+// CreateInput creates another input topic, which members consume if they are started afterwards. Use
+// it to test a deploy that adds an input; otherwise [Cluster.SetInputs] is simpler.
+//
+// Members also consume [Cluster.Input], unless CreateInput has created two or more topics and the
+// test has not used that input before it starts them.
+func (c *Cluster) CreateInput(name string) {
+	c.env.Helper()
+	c.CreateTopic(name)
+	if name != c.env.Input && !slices.Contains(c.env.Secondary, name) {
+		c.env.Secondary = append(c.env.Secondary, name)
+	}
+}
+
+// subscription returns the topics that a new member consumes, given the additional inputs at its
+// start.
+func (c *Cluster) subscription(additional []string) []string {
+	c.first.Lock()
+	defer c.first.Unlock()
+	if !c.first.inUse && len(additional) >= 2 {
+		c.first.omitted = true
+		return additional
+	}
+	c.first.inUse, c.first.omitted = true, false
+	return append([]string{c.env.Input}, additional...)
+}
+
+// inputsAreNamed reports whether Produce can no longer rename the first input.
+func (c *Cluster) inputsAreNamed() bool {
+	c.first.Lock()
+	defer c.first.Unlock()
+	return c.first.inUse
+}
+
+// resolveInput returns the topic that an event with the given Topic is produced to. A second unknown
+// name fails the test, because two inputs would silently be merged.
+func (c *Cluster) resolveInput(topic string) string {
+	c.env.Helper()
+	if slices.Contains(c.env.Secondary, topic) {
+		return topic
+	}
+	c.first.Lock()
+	defer c.first.Unlock()
+	switch {
+	case c.first.omitted:
+		c.env.Fatalf("producing an event with Topic %q: the members consume only %q; use one of these topics, or list all inputs in SetInputs", topic, c.env.Secondary)
+	case topic == "" || topic == c.env.Input || topic == c.first.alias:
+	case c.first.declared:
+		c.env.Fatalf("producing an event with Topic %q: the inputs are %q; use one of them, or add the topic to Service.Inputs or SetInputs", topic, c.inputs())
+	case !c.first.inUse:
+		c.createTopicNow(topic)
+		c.env.Input, c.first.alias = topic, topic
+	case c.first.alias == "":
+		c.first.alias = topic
+		c.env.Logf("events with Topic %q go to the input %q, which was already in use; to keep their topic, call SetInputs first", topic, c.env.Input)
+	default:
+		c.env.Fatalf("producing an event with Topic %q: earlier events have Topic %q; if the service has several inputs, call SetInputs(%[2]q, %[1]q) first", topic, c.first.alias)
+	}
+	c.first.inUse = true
+	return c.env.Input
+}
+
+func (c *Cluster) inputs() []string { return append([]string{c.env.Input}, c.env.Secondary...) }
+
+// inputEnvs returns one copy of the environment per input topic, with Input set to that topic.
+func (c *Cluster) inputEnvs() (all []*kit.Env) {
+	for _, name := range c.inputs() {
+		env := c.env.Copy()
+		env.Input = name
+		all = append(all, env)
+	}
+	return all
+}
+
+// SetSnapshots creates a snapshot topic under the service's own name. Members that are started
+// afterwards use it.
+func (c *Cluster) SetSnapshots(name string) {
+	c.env.Helper()
+	c.env.CreateTopic(name, c.env.Partitions, compacted)
+	c.env.State = name
+}
+
+// Snapshots returns the name of the snapshot topic. It is generated unless [Cluster.SetSnapshots] was
+// called.
+func (c *Cluster) Snapshots() string { return c.env.State }
+
+// CreateTopic creates an output topic with as many partitions as the input topic.
+func (c *Cluster) CreateTopic(name string) {
+	c.env.Helper()
+	c.env.CreateTopic(name, c.env.Partitions, nil)
+}
+
+// CreateTable creates a compacted topic for a flow.View, and writes copies of the rows to it. Their
+// Topic and Partition are ignored.
+func (c *Cluster) CreateTable(name string, rows ...*kgo.Record) {
+	c.env.Helper()
+	c.env.CreateTopic(name, c.env.Partitions, compacted)
+	for _, row := range rows {
+		c.produce(name, row)
+	}
+}
+
+// createTopicNow creates a topic unless it exists. No virtual time passes, so a member that is about
+// to start finds the topic.
+func (c *Cluster) createTopicNow(name string) {
+	c.env.Helper()
+	if c.brokers.TopicInfo(name) == nil {
+		require.NoError(c.env, c.brokers.CreateTopic(name, c.env.Partitions, nil), "creating topic %q", name)
+	}
+}
