@@ -58,6 +58,9 @@ var (
 // fencedBlock matches a Markdown code block, and captures its language and its code.
 var fencedBlock = regexp.MustCompile("(?ms)^ *```(.*?)\n(.*?)^ *```$")
 
+// quotedBlock matches a Go block that a comment marks as a copy, and captures the source file and the code.
+var quotedBlock = regexp.MustCompile("(?ms)^<!-- compiled in (\\S+) -->\n```go\n(.*?)^```$")
+
 func readText(t *testing.T, file string) string {
 	t.Helper()
 	text, err := os.ReadFile(file)
@@ -86,6 +89,7 @@ func repositoryFiles(t *testing.T, extension string) (files []string) {
 // Every Go block in the README and in docs must type-check. The complete files
 // of a page form one package; any other block is checked alone, as a snippet.
 // Every block must name its language, so that none is skipped by accident.
+// A block that needs another module's dependencies is compiled there: see quotedBlock.
 func TestTheCodeInThePagesCompiles(t *testing.T) {
 	if testing.Short() {
 		t.Skip("-short: runs the compiler")
@@ -97,7 +101,11 @@ func TestTheCodeInThePagesCompiles(t *testing.T) {
 	snippets := 0
 	for _, page := range append(pages, "README.md") {
 		var program []*ast.File
-		for _, block := range fencedBlock.FindAllStringSubmatch(readText(t, page), -1) {
+		text := readText(t, page)
+		for _, quote := range quotedBlock.FindAllStringSubmatch(text, -1) {
+			require.Contains(t, readText(t, quote[1]), quote[2], "%s differs from %s", page, quote[1])
+		}
+		for _, block := range fencedBlock.FindAllStringSubmatch(quotedBlock.ReplaceAllString(text, ""), -1) {
 			language, code := block[1], block[2]
 			require.NotEmpty(t, language, "%s: code block without a language:\n%s", page, code)
 			if language != "go" {

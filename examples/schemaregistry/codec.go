@@ -1,0 +1,72 @@
+package schemaregistry
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/sr"
+
+	"github.com/kafkafence/persistence/flow"
+)
+
+// Codec is a flow.Codec for values of type T. It is safe for concurrent use.
+type Codec[T any] struct {
+	decoder  *Decoder[T]
+	schemaID int
+	version  int
+}
+
+var _ flow.Codec[int] = (*Codec[int])(nil)
+
+// NewCodec registers the Avro schema of T under a subject, and returns a codec that writes it. It
+// retries until ctx is canceled, unless the registry rejects the schema or the credentials.
+//
+// Increment version, which starts at 1, whenever the schema of a state changes. An older release
+// then refuses the new snapshots, instead of rewriting them without the fields that it does not know.
+func NewCodec[T any](ctx context.Context, registry *sr.Client, subject, schema string, version int) (*Codec[T], error) {
+	decoder, err := NewDecoder[T](registry, schema)
+	if err != nil {
+		return nil, err
+	}
+	isRejection := func(e *sr.ResponseError) bool {
+		return e.StatusCode < 500 && e.StatusCode != http.StatusRequestTimeout && e.StatusCode != http.StatusTooManyRequests
+	}
+	id, err := retry(ctx, isRejection, func() (int, error) {
+		return registry.RegisterSchema(ctx, subject, sr.Schema{Schema: schema, Type: sr.TypeAvro}, -1, -1)
+	})
+	if err != nil {
+		return nil, fmt.Errorf("registering the schema of subject %q: %w", subject, err)
+	}
+	decoder.resolved.Store(id, decoder.schema)
+	return &Codec[T]{decoder: decoder, schemaID: id, version: version}, nil
+}
+
+// ID returns "avro".
+func (c *Codec[T]) ID() string { return "avro" }
+
+// Version returns the version that was passed to NewCodec.
+func (c *Codec[T]) Version() int { return c.version }
+
+// Encode returns a state or an output in the wire format. It never contacts the registry: a flow
+// treats a failure of Encode as a failure of the event.
+func (c *Codec[T]) Encode(value T) ([]byte, error) {
+	data, err := header.AppendEncode(nil, c.schemaID, nil)
+	if err != nil {
+		return nil, err
+	}
+	return c.decoder.schema.AppendEncode(data, &value)
+}
+
+// decodeTimeout limits Decode, which has no context that ends with the ownership.
+const decodeTimeout = 10 * time.Second
+
+// Decode decodes a state. It contacts the registry only for a snapshot with an older schema, and
+// retries for ten seconds. After that the flow retries as Spec.Poison allows, and then stops without
+// writing a dead letter.
+func (c *Codec[T]) Decode(data []byte, _ int) (T, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), decodeTimeout)
+	defer cancel()
+	return c.decoder.Unmarshal(ctx, data)
+}
