@@ -13,10 +13,10 @@ TEST = $(GO) test -vet=off -count=1 -parallel $(PARALLEL) -timeout 30m
 MAKEFLAGS += --no-print-directory
 
 # The tests of IN_PROCESS_MODULES need only Go. The other modules also need a real Kafka.
-IN_PROCESS_MODULES = . metrics tracing examples/protobuf examples/production
+IN_PROCESS_MODULES = . metrics tracing examples/protobuf examples/schemaregistry examples/production
 MODULES = $(IN_PROCESS_MODULES) integration benchmarks
 
-# The exported API of PUBLIC_MODULES stays compatible with each of RELEASES.
+# Each of PUBLIC_MODULES can be installed alone, and its exported API stays compatible with each of RELEASES.
 PUBLIC_MODULES = . metrics tracing integration examples/protobuf
 RELEASES = 1b02e0b eb5b0df
 
@@ -35,7 +35,7 @@ unit: test
 
 # Tests with real-time deadlines run one target at a time, so that they do not starve each other.
 .PHONY: test-all
-test-all: test ## test, then integration, bench-short, lint, api, explore and race
+test-all: test ## test, then integration, bench-short, lint, api, installable, explore and race
 	@$(MAKE) -j 2 real-kafka background
 	@$(MAKE) race
 	@command -v prometheus >/dev/null || echo "the dashboard and the alerts were NOT tested: install prometheus and promtool"
@@ -49,7 +49,7 @@ real-kafka:
 # CPU-bound work runs at low priority while the tests on a real Kafka wait for brokers.
 .PHONY: background
 background:
-	@for target in lint api race-build explore; do GOGC=400 nice -n 19 $(MAKE) $$target || exit 1; done
+	@for target in lint api installable race-build explore; do GOGC=400 nice -n 19 $(MAKE) $$target || exit 1; done
 
 # GOGC=400 trades memory for about a quarter of staticcheck's CPU time.
 STATICCHECK = GOGC=400 $(GO) tool -modfile=$(CURDIR)/tools/go.mod staticcheck
@@ -66,6 +66,17 @@ api: ## check that the exported API is compatible with every release
 	@status=0; for release in $(RELEASES); do \
 		GO=$(GO) tools/apicheck.sh $$release $(PUBLIC_MODULES) || status=1; \
 	done; exit $$status
+
+.PHONY: installable
+installable: ## check that go get can fetch and compile each public module alone, from a local git URL
+	@GO=$(GO) tools/installcheck.sh $(PUBLIC_MODULES)
+
+# A nested module that needs a change of the root module must require a commit that has it.
+COMMIT = main
+
+.PHONY: pin
+pin: ## make the nested modules require the root module at a commit that is on main: COMMIT=main
+	@GO=$(GO) tools/pin.sh $(COMMIT) $(MODULES)
 
 # The slowest package comes first, so that the others run beside it.
 RACE_PACKAGES = ./internal/testing/blackbox ./flow/... . ./internal/...

@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/Shopify/toxiproxy/v2 v2.5.0
-	github.com/kafkafence/persistence v0.0.0-00010101000000-000000000000
-	github.com/kafkafence/persistence/integration v0.0.0-00010101000000-000000000000
+	github.com/kafkafence/persistence v0.0.0-20261225130922-a931ebe7caf3
+	github.com/kafkafence/persistence/integration v0.0.0-20261225130922-a931ebe7caf3
 	github.com/rs/zerolog v1.28.0
 	github.com/shirou/gopsutil/v4 v4.26.6
 	github.com/stretchr/testify v1.12.1
