@@ -14,11 +14,13 @@
 //	}
 //
 // A flow passes if its only effects are its state and the records that it emits. So
-// does a handler that writes with Apply and skips events at or below their key's
-// SourceOffset. The scenarios detect code that bypasses those mechanisms: outputs
-// sent by a separate producer, state kept in a variable across rebalances, events
-// that are folded twice, and offsets that advance before their writes have committed.
-// Check also fails a service that writes nothing, or stores every state as "{}".
+// does a handler, or a loop around Module.Poll, that writes with Apply and skips the
+// events that their key's snapshot already contains.
+//
+// The scenarios detect code that bypasses those mechanisms: outputs sent by a separate
+// producer, state kept in a variable across rebalances, events that are folded twice,
+// and a call of Advance or Done before the event's write has committed. Check also
+// fails a service that writes nothing, or stores every state as "{}".
 //
 // The service sees its own topic names: each event goes to the input that its Topic
 // names, so a join needs no further setup. To check writes to another system, use a

@@ -173,22 +173,29 @@ func (r *scenarioRun) hangingTransaction() {
 	a := r.start()
 	r.produceThird()
 	r.Settle(a)
-	foreign := r.env.Foreign("hanging")
+	// The first member may not have recovered a partition without snapshots yet, because Module.Recover
+	// reads on first use. An open transaction there would block it.
 	var partitions []int32
 	for id := range r.env.Partitions {
-		partitions = append(partitions, id)
+		if r.env.End(r.env.State, id) > 0 {
+			partitions = append(partitions, id)
+		}
 	}
+	foreign := r.env.Foreign("hanging")
 	foreign.BeginOn(partitions...)
 	r.produceThird()
 	time.Sleep(10 * time.Second) // not Settle: a service with a delayed persist policy may commit only when it stops
 	r.stop(a)
-	before := r.resumeOffsets()
+	ends := make(map[int32]int64)
+	for _, id := range partitions {
+		ends[id] = r.env.End(r.env.State, id)
+	}
 	b := r.start()
 	r.produceThird()
 	time.Sleep(30 * time.Second) // long enough to finish a recovery that wrongly ignores the open transaction
-	for tp, offset := range r.resumeOffsets() {
-		if offset > before[tp] {
-			r.Errorf("%s partition %d was processed although an open transaction hides committed snapshots; recover the partition before processing it", tp.topic, tp.partition)
+	for _, id := range partitions {
+		if r.env.End(r.env.State, id) > ends[id] {
+			r.Errorf("partition %d was processed although an open transaction hides committed snapshots; recover the partition before writing to it", id)
 		}
 	}
 	foreign.End(kgo.TryAbort)
