@@ -24,7 +24,8 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 		want[burst+"-in-one-call"] = bursts
 	}
 	shared := []string{"plain", "ours, each partition alone"}
-	for steady, peers := range map[string][]string{"write-steady-1-partition": plain, "write-steady-16-partitions": shared, "write-steady-200-partitions": shared} {
+	for steady, peers := range map[string][]string{"write-steady-1-partition": plain, "write-steady-16-partitions": shared, "write-steady-200-partitions": shared,
+		"write-steady-module-write": {"Partition.Write", "Module.Write without Recover"}} {
 		want[steady], want[steady+"-p50"], want[steady+"-p99"] = peers, peers, peers
 	}
 	want["write-paced-200-partitions-p50"], want["write-paced-200-partitions-p99"] = shared, shared
