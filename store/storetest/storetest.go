@@ -1,0 +1,98 @@
+// Package storetest checks an implementation of [store.Store].
+package storetest
+
+import (
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/store"
+)
+
+// Run compares a store with a map under seeded random operations, across Clear, Close and Open. newStore
+// must return an empty store. Run does not simulate crashes or damage.
+func Run(t *testing.T, newStore func(t *testing.T) store.Store) {
+	for seed := range uint64(4) {
+		r, s, model := rand.New(rand.NewPCG(seed, 0)), newStore(t), make(map[string]string)
+		db, err := s.Open(t.Context())
+		require.NoError(t, err)
+		for step := range 200 {
+			ops := randomOps(r, model)
+			require.NoError(t, db.Write(ops))
+			for _, op := range ops {
+				clear(op.Key)
+				clear(op.Value)
+			}
+			switch r.IntN(100) {
+			case 0:
+				require.NoError(t, db.Clear())
+				clear(model)
+			case 1:
+				require.NoError(t, db.Flush())
+			case 2:
+				require.NoError(t, db.Close())
+				_, _, err = db.Get([]byte("k"))
+				require.ErrorIs(t, err, store.ErrClosed)
+				db, err = s.Open(t.Context())
+				require.NoError(t, err)
+			}
+			key := randomKey(r)
+			value, found, err := db.Get(key)
+			require.NoError(t, err)
+			want, wantFound := model[string(key)]
+			require.Equal(t, []any{want, wantFound}, []any{string(value), found}, "seed %d, step %d: Get(%q)", seed, step, key)
+			checkScan(t, db, model, string(randomKey(r)), string(randomKey(r)), 1+r.IntN(2000))
+		}
+		require.Positive(t, db.Stats().CacheBudget)
+		require.NoError(t, db.Close())
+	}
+}
+
+// randomKey returns a short key, so that many are equal to or prefixes of others.
+func randomKey(r *rand.Rand) []byte {
+	key := make([]byte, 1+r.IntN(6))
+	for i := range key {
+		key[i] = []byte{0, 1, 'k', 0xff}[r.IntN(4)]
+	}
+	return key
+}
+
+// randomOps returns one write, and applies it to the model.
+func randomOps(r *rand.Rand, model map[string]string) (ops []store.Op) {
+	for range r.IntN(100) {
+		op := store.Op{Key: randomKey(r)}
+		switch n := r.IntN(2000); {
+		case n == 0:
+			op.Kind, op.Value = store.DeleteRange, randomKey(r)
+			if slices.Compare(op.Key, op.Value) >= 0 {
+				continue
+			}
+			maps.DeleteFunc(model, func(key, _ string) bool { return key >= string(op.Key) && key < string(op.Value) })
+		case n < 400:
+			op.Kind = store.Delete
+			delete(model, string(op.Key))
+		default:
+			op.Value = randomKey(r)[1:]
+			model[string(op.Key)] = string(op.Value)
+		}
+		ops = append(ops, op)
+	}
+	return ops
+}
+
+func checkScan(t *testing.T, db store.DB, model map[string]string, from, to string, limit int) {
+	var want, got []string
+	for _, key := range slices.Sorted(maps.Keys(model)) {
+		if key >= from && key < to && len(want) < limit {
+			want = append(want, key+"="+model[key])
+		}
+	}
+	require.NoError(t, db.Scan([]byte(from), []byte(to), func(key, value []byte) bool {
+		got = append(got, string(key)+"="+string(value))
+		return len(got) < limit
+	}))
+	require.Equal(t, want, got, "Scan(%q, %q)", from, to)
+}
