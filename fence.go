@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -174,7 +175,12 @@ func (t *takeover) fetchFinalCommit(ctx context.Context) (wire.Commit, error) {
 // makePlan calls reconcile, reads the snapshots if it asks for them, and reports the mismatches
 // (step 4). For a rebuild, it also collects the keys to delete.
 func (t *takeover) makePlan(facts takeoverFacts) (plan, error) {
-	result := reconcile(facts, t.m.cfg.choice)
+	choice := t.m.cfg.choice
+	result := reconcile(facts, choice)
+	if result.needScan && t.copyHasValidSources(facts) {
+		choice = t.m.cfg.choiceWithoutSourceScan
+		result = reconcile(facts, choice)
+	}
 	for result.needScan || result.needTail {
 		// The scan has its own stall timeout, so it does not use phaseContext.
 		reader := t.newSnapshotReader()
@@ -190,7 +196,7 @@ func (t *takeover) makePlan(facts takeoverFacts) (plan, error) {
 		} else {
 			facts.scanned = &summary
 		}
-		result = reconcile(facts, t.m.cfg.choice)
+		result = reconcile(facts, choice)
 	}
 	if facts.scanned != nil && !result.rebuild {
 		if err := topics.CheckPrimary(t.m.topics.All(), *facts.scanned, t.m.topics.PrimaryUnproven); err != nil {
@@ -252,9 +258,17 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 		Owner: newOwnerID(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.inputID, Secondary: m.topics.All()[1:],
 		Inherited: t.lastCommit, Member: t.member, LogEnd: end, Rebuild: len(t.rebuildKeys) > 0, EndOwnership: t.onFenced,
 	}
-	if previous, hasState := format.ParseMetadata(t.lastCommit.Metadata); hasState && !plan.rebuild {
+	previous, hasState := format.ParseMetadata(t.lastCommit.Metadata)
+	if hasState && !plan.rebuild {
 		cfg.FormerInputs = previous.RemovedInputs(m.cfg.user.Topics)
 	}
+	if hasState && len(plan.findings) == 0 {
+		t.history = previous.History
+	}
+	if t.history == "" && m.cfg.store != nil {
+		t.history = newOwnerID()
+	}
+	cfg.History = t.history
 	t.commit = commit.NewGroupCommit(cfg)
 	if cfg.Rebuild {
 		t.rebuilding.Store(true)
@@ -488,6 +502,9 @@ func (m *Module) reacquire(p *Partition) *Partition {
 	reason := p.releaseReason()
 	if errors.Is(reason, errOutage) {
 		return m.reacquireAfterOutage(p)
+	}
+	if errors.Is(reason, replica.ErrDiscarded) {
+		return m.reacquireAfterDiscard(p, reason)
 	}
 	if !errors.Is(reason, ErrFenced) {
 		return nil

@@ -266,6 +266,9 @@ func (p *Partition) Apply(ctx context.Context, b Batch) error {
 	if err == nil && w.Records() == 0 && w.Through == nil {
 		return p.writeError(p.checkWritable())
 	}
+	if lease := p.lease.Load(); err == nil && lease != nil && len(b.Snapshots) > 0 {
+		err = lease.AwaitRoom(ctx)
+	}
 	if err != nil {
 		return p.writeError(err)
 	}

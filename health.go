@@ -42,6 +42,7 @@ func (m *Module) Health() Health {
 	m.mu.Unlock()
 	slices.SortFunc(h.Partitions, func(a, b PartitionHealth) int { return cmp.Compare(a.Partition, b.Partition) })
 	h.Err = asTextError(h.Err)
+	h.Store = m.storeHealth()
 	h.Partitioner = asTextError(m.placement.monitor.Mismatch())
 	for i := range h.Partitions {
 		p := &h.Partitions[i]
@@ -70,6 +71,9 @@ type Health struct {
 	// Partitioner is an ErrPartitioner if sampled keys contradict InputPartitioner, and names the partitioner that
 	// fits. It fails Ready only if two inputs use different partitioners, which makes joins wrong.
 	Partitioner error `json:",omitempty"`
+
+	// Store describes the local copies of the state. It is nil without them, and until they are opened.
+	Store *StoreHealth `json:",omitempty"`
 }
 
 // Ready is the readiness check. It returns nil if the member has joined the group and is serving all
@@ -266,6 +270,9 @@ func (p *Partition) health() PartitionHealth {
 		h.Err = e
 	}
 	blocked := p.blockingTransaction()
+	if lease := p.lease.Load(); lease != nil {
+		blocked = cmp.Or(blocked, lease.Blocked())
+	}
 	interrupted := errors.Join(p.inputs.MergeStall(), blocked)
 	for _, in := range p.inputs.All {
 		interrupted = errors.Join(interrupted, in.Interrupted())

@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/kafkaopts"
+	"github.com/kafkafence/persistence/store"
 )
 
 // This file defines the options of New, with their defaults and validation. Address and
@@ -211,6 +212,21 @@ func RecoveryMaxBytes(n int) Option {
 	return option(func(c *config) { c.recoveryMaxBytes = n })
 }
 
+// LocalStore keeps the state in s instead of in memory, so that it can be larger than memory and survives
+// a restart. A takeover then reads only the snapshots that the store lacks. Use pebblestore.New for a
+// store on disk. Each Module needs its own store.
+//
+// The store holds only committed snapshots, read back from Kafka. A copy that may be wrong is discarded and
+// restored, and any other error of the store ends Run. [Partition.Recover] delivers each key's newest
+// snapshot, in key order. By default there is no store. New rejects one together with [Stateless].
+func LocalStore(s store.Store) Option {
+	return option(func(c *config) { c.store, c.storeSet = s, true })
+}
+
+// KeepUnusedCopies sets how long the local copy of a partition is kept after this member has stopped
+// owning it or standing by for it. The default is 1 h and the minimum 1 min.
+func KeepUnusedCopies(d time.Duration) Option { return option(func(c *config) { c.keepUnused = d }) }
+
 // UncopiedSnapshots makes [Partition.Recover] deliver slices of the fetched record batches instead
 // of copies, which saves an allocation and a copy per snapshot. Use it if the callback decodes the
 // bytes and drops them: retaining one slice keeps its whole batch in memory.
@@ -298,6 +314,9 @@ type config struct {
 	mismatchEnv         string // value of PERSISTENCE_ON_MISMATCH
 	recoveryMaxBytes    int
 	uncopied            bool
+	store               store.Store // nil keeps the state in memory, without local copies
+	storeSet            bool        // distinguishes an invalid LocalStore of nil from the default
+	keepUnused          time.Duration
 	handlerTimeout      time.Duration // 0 disables the watchdog
 	stuckChoice         StuckChoice
 	handlerTimeoutSet   bool // distinguishes an invalid HandlerTimeout of 0 from the default
@@ -319,6 +338,7 @@ func defaults() config {
 		txnTimeout:          time.Minute,
 		mergeWait:           200 * time.Millisecond,
 		replication:         -1,
+		keepUnused:          time.Hour,
 		logger:              slog.Default(),
 	}
 }
@@ -374,6 +394,15 @@ func newConfig(opts []Option) (config, error) {
 	}
 	if c.maxBytes < 1 {
 		invalid("MaxBytesPerTransaction %d: must be at least 1", c.maxBytes)
+	}
+	if c.storeSet && c.store == nil {
+		invalid("LocalStore nil: a store is required, such as pebblestore.New(dir, budget)")
+	}
+	if c.store != nil && c.stateless {
+		invalid("LocalStore: not allowed together with Stateless, which has no snapshots")
+	}
+	if c.keepUnused < time.Minute {
+		invalid("KeepUnusedCopies %v: must be at least 1m", c.keepUnused)
 	}
 	if c.maxOutstanding < 1 {
 		invalid("MaxOutstandingRecords %d: must be at least 1", c.maxOutstanding)

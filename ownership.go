@@ -195,6 +195,9 @@ func (m *Module) runHandler(p *Partition) error {
 	if err := p.deleteSnapshots(); err != nil {
 		return err
 	}
+	if copies := m.copies.Load(); copies != nil {
+		p.acquireCopy(copies)
+	}
 	return handler(p.handlerCtx, p)
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/snapshotcache"
 )
 
@@ -36,6 +37,8 @@ type Partition struct {
 	inputs      *consumer.Inputs
 	outstanding *consumer.Outstanding
 	cache       snapshotcache.Cache[cachedSnapshot] // serves Module.Recover
+	lease       atomic.Pointer[replica.Lease]       // the local copy; nil without a store, and until the handler starts
+	history     string                              // see format.Metadata.History; set by the claim
 	queue       *commit.Queue
 	commit      *commit.GroupCommit // nil until the takeover claims the partition
 
@@ -197,7 +200,11 @@ func (m *Module) newPartition(id int32) *Partition {
 	}
 	p.ctx, p.cancel = context.WithCancelCause(context.Background())
 	p.takeoverCtx, p.cancelTakeover = context.WithCancelCause(p.ctx)
-	p.handlerCtx, p.stopHandler = context.WithCancelCause(ownerctx.With(p.ctx, p))
+	handlerCtx := ownerctx.With(p.ctx, p)
+	if m.cfg.store != nil {
+		handlerCtx = ownerctx.With(handlerCtx, &replica.Opener{Open: p.openCopy})
+	}
+	p.handlerCtx, p.stopHandler = context.WithCancelCause(handlerCtx)
 	p.inputs = consumer.NewInputs(p.takeoverCtx, m.topics.Inputs(), id, consumer.Config{
 		Logger: m.cfg.logger, MergeWait: m.cfg.mergeWait, TieOrder: m.cfg.tieOrder, ReleaseReason: p.releaseReason, OnProgress: p.markProgress,
 		OnMergeExpiry: func(w consumer.MergeWaitInfo) { m.cfg.trace.MergeWaitExpired(MergeWaitInfo(w)) },

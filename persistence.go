@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/hanging"
 	"github.com/kafkafence/persistence/internal/memwatch"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -43,7 +44,8 @@ type Module struct {
 	reader         *kgo.Client // client for lookups and recovery; it never joins the group or produces
 	readers        *restore.Pool
 	recoverySlots  *restore.Slots
-	stopPreconnect context.CancelFunc // drops the producer connections that preconnect holds open
+	copies         atomic.Pointer[replica.Set] // nil without a local store, and until Run has opened it
+	stopPreconnect context.CancelFunc          // drops the producer connections that preconnect holds open
 
 	pendingOffsets atomic.Pointer[map[*Partition]error] // why each blocked takeover is waiting for a stable offset
 
@@ -160,7 +162,12 @@ func (m *Module) run(ctx context.Context) error {
 	if m.cfg.mismatchEnv != "" {
 		m.cfg.logger.Warn("mismatch choices are set in the environment; remove the variable after this start", mismatchVariable, m.cfg.mismatchEnv)
 	}
-	if err := m.topics.Preflight(setupCtx, m.producers.TransactionVersion); err != nil {
+	closeStore := func() error { return nil }
+	err := m.topics.Preflight(setupCtx, m.producers.TransactionVersion)
+	if err == nil && m.cfg.store != nil {
+		closeStore, err = m.openStore(setupCtx)
+	}
+	if err != nil {
 		if setupCtx.Err() != nil {
 			return nil
 		}
@@ -190,9 +197,10 @@ func (m *Module) run(ctx context.Context) error {
 		m.recordFailure(failure)
 		m.cfg.logger.Error("fatal error; shutting down", "topic", m.topics.Primary().Name, "error", failure)
 	}
-	err := m.shutDown()
+	err = m.shutDown()
 	stopLoops()
 	loops.Wait()
+	err = errors.Join(err, closeStore())
 	select {
 	case lateErr := <-m.failure:
 		m.cfg.logger.Error("error during shutdown", "topic", m.topics.Primary().Name, "error", lateErr)

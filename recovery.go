@@ -20,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/snapshotcache"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -36,10 +37,10 @@ import (
 // If the key is deleted or was never written, the result is false, and the snapshot has a nil Value.
 // [Snapshot.Contains] and [Snapshot.Update] work in every case.
 //
-// The first call of an ownership runs [Partition.Recover] and keeps the snapshots in memory. It blocks
-// until that has finished or ctx ends; the recovery continues for the other callers. Later calls are map
-// lookups, so call Recover for every event instead of keeping state that could outlive the ownership.
-// After [ErrUnknownOutcome], it blocks until the outcome is certain.
+// The first call of an ownership runs [Partition.Recover] and keeps the snapshots in memory, or in the
+// [LocalStore]. It blocks until that has finished or ctx ends; the recovery continues for the other
+// callers. Later calls are local lookups, so call Recover for every event instead of keeping state that
+// could outlive the ownership. After [ErrUnknownOutcome], it blocks until the outcome is certain.
 //
 // If the ownership has ended, the error matches [ErrNotOwned]. Other errors are those of
 // Partition.Recover, and a failed recovery is not repeated within the ownership. Recover also fails
@@ -56,7 +57,12 @@ func (m *Module) Recover(ctx context.Context, key []byte) (Snapshot, bool, error
 	p.activeCalls.Add(1)
 	defer p.activeCalls.Add(-1)
 	cached, found, err := p.cache.Get(ctx, key)
-	if found {
+	if lease := p.lease.Load(); lease != nil && err == nil { // the cache has no rows, and has only waited for the copy
+		var row replica.Row
+		if row, found, err = lease.Get(key); found && err == nil {
+			s.Value, s.SourceOffset, s.Headers = row.Value, row.Source, row.Headers
+		}
+	} else if found {
 		cached = cached.clone()
 		s.Value, s.SourceOffset, s.Headers = cached.value, cached.source, cached.headers
 	}
@@ -84,10 +90,15 @@ func (p *Partition) cacheSource() snapshotcache.Source[cachedSnapshot] {
 	return snapshotcache.Source[cachedSnapshot]{
 		Load: func(put func([]byte, cachedSnapshot), reset func()) error {
 			defer p.markProgress()
-			_, err := p.Recover(p.handlerCtx, func(s Snapshot) error {
-				put(s.Key, cachedSnapshot{s.Value, s.SourceOffset, s.Headers}.clone())
-				return nil
-			}, reset)
+			var err error
+			if p.lease.Load() != nil {
+				_, err = p.openCopy(p.handlerCtx)
+			} else {
+				_, err = p.Recover(p.handlerCtx, func(s Snapshot) error {
+					put(s.Key, cachedSnapshot{s.Value, s.SourceOffset, s.Headers}.clone())
+					return nil
+				}, reset)
+			}
 			if reason := p.releaseReason(); err != nil && reason != nil {
 				abort()
 				return reason
@@ -110,6 +121,10 @@ func (p *Partition) cacheSource() snapshotcache.Source[cachedSnapshot] {
 
 // cacheCommitted records a committed batch for Module.Recover.
 func (p *Partition) cacheCommitted(batch []*commit.Write) {
+	if lease := p.lease.Load(); lease != nil {
+		p.overlayCommitted(lease, batch)
+		return
+	}
 	if !p.cache.Used() {
 		return
 	}
@@ -126,6 +141,9 @@ func (p *Partition) cacheCommitted(batch []*commit.Write) {
 // earlier one. A nil Value means that the key was deleted; as for any key, events up to its
 // SourceOffset may still be replayed. The callback may retain the snapshot and its bytes, which are
 // copies unless [UncopiedSnapshots] is set.
+//
+// With a [LocalStore], Recover first updates the local copy, and then delivers only the newest snapshot of
+// each key, in key order.
 //
 // forget must discard everything delivered so far, including source offsets. It is called if unread
 // records were removed by DeleteRecords, or compaction may have removed an unread tombstone;
@@ -154,9 +172,11 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 	if err := p.releaseReason(); err != nil {
 		return Recovered{}, err
 	}
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	defer context.AfterFunc(p.takeoverCtx, func() { cancel(context.Cause(p.takeoverCtx)) })()
+	ctx, cancel := p.untilReleased(ctx)
+	defer cancel()
+	if lease := p.lease.Load(); lease != nil {
+		return p.recoverFromCopy(ctx, lease, each)
+	}
 
 	summary := restore.Unscanned
 	r := p.newSnapshotReader()
@@ -180,6 +200,16 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 	}
 	r.Info.Err = err
 	return Recovered(r.Info), err
+}
+
+// untilReleased returns a context that also ends when the release of the partition begins.
+func (p *Partition) untilReleased(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	stop := context.AfterFunc(p.takeoverCtx, func() { cancel(context.Cause(p.takeoverCtx)) })
+	return ctx, func() {
+		stop()
+		cancel(nil)
+	}
 }
 
 // RecoverMap calls [Partition.Recover] and returns the newest snapshot of each key, omitting deleted

@@ -67,6 +67,7 @@ type Config struct {
 	SnapshotID    string        // ID of the snapshot topic, for the commit metadata
 	LogStart      int64         // start offset of the snapshot log at the takeover
 	Owner         string        // identifies this ownership in the commit metadata
+	History       string        // identifies the state since its last rebuild, for the commit metadata
 	Since         int64         // start of the ownership, in Unix seconds
 	Address       string        // address that the member advertises for queries, if any
 	InputID       string        // topic ID of the primary input, for the commit metadata

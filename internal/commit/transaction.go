@@ -76,7 +76,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	g.sharedID = cmp.Or(a.sharedID, g.sharedID) // set now, because the transaction may commit despite an error
 	send := func(m wire.Member) error {
 		metadata := format.Metadata{End: recordedEnd, Owner: g.Owner, Transaction: a.name, Input: g.InputID, Snapshots: g.SnapshotID, Generation: m.Generation, Since: g.Since, Address: g.Address, Shared: a.sharedID, Former: g.FormerInputs}
-		metadata.Rebuilding = a.rebuilding
+		metadata.Rebuilding, metadata.History = a.rebuilding, g.History
 		if g.finalCommit {
 			metadata.Address = "" // another process may get this address, and must not be sent queries
 		}

@@ -22,6 +22,7 @@ type Checkpoint struct {
 	Identity
 	History     string             // changes when the writer discards its state; empty for tables
 	Loading     bool               // the read from the log start is not complete
+	Unverified  bool               // the load may have missed a tombstone, and must be recounted
 	Records     int64              // delivered since the load began
 	LogStart    int64              // the copy has no row below it
 	Next        int64              // the next offset to read
@@ -97,8 +98,8 @@ func divergence(c Checkpoint, o Observation) string {
 	var none cursor.Fingerprint
 	switch r := o.Resumption; {
 	case r == nil:
-	case r.Stored && (c.Loading || !c.hasTopicID()):
-		return "the stored checkpoint is incomplete or has no topic ID"
+	case r.Stored && !c.hasTopicID():
+		return "the stored checkpoint has no topic ID"
 	case r.LogEnd < c.Next:
 		return "the log was truncated"
 	case c.Last == none:

@@ -41,7 +41,7 @@ func TestCheck(t *testing.T) {
 	expect(Discard, "other topic", func() { o.TopicID[0]++ })
 	expect(Keep, "running without an ID", noID)
 	expect(Discard, "stored without an ID", noID, func() { r.Stored = true })
-	expect(Discard, "stored during a load", loading, func() { r.Stored = true })
+	expect(Keep, "stored during a load", loading, func() { r.Stored = true })
 	expect(Discard, "truncated", func() { r.LogEnd = 9 })
 	expect(Trim, "log start at the position", func() { o.LogStart = 10 })
 	expect(Discard, "log start above the position", func() { o.LogStart = 11 })

@@ -6,10 +6,12 @@
 package follow
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -17,6 +19,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // Sink holds the copy. Calls for one partition are sequential, calls for different partitions concurrent.
@@ -38,21 +42,39 @@ type Sink interface {
 // Progress is the state of a partition. Its Checkpoint covers exactly the records applied so far.
 type Progress struct {
 	Checkpoint
-	End     int64     // the last high watermark seen
-	AsOf    time.Time // the copy has every record committed before this time; zero until first known
-	Err     error     // the error of the last attempt, or nil
-	Removed bool      // the topic was recreated without this partition
+	End        int64      // the last high watermark seen
+	AsOf       time.Time  // the copy has every record committed before this time; zero until first known
+	Reached    time.Time  // like AsOf, but ignores partitions that may have been added
+	Validation Validation // the last check of the copy against the leader
+	Recounted  int64      // the position of the second pass over a load, if one is running
+	Err        error      // the error of the last attempt, or nil
+	Removed    bool       // the topic was recreated without this partition
 }
 
-// Config configures Run. Only Resume and History are optional.
+// Validation describes a check that the log continues a copy, or the start of a load.
+type Validation struct {
+	Number int64     // the partition's value in Config.Select before the check
+	At     time.Time // zero if there was no check since Run began or the copy was discarded
+	End    int64     // the high watermark at the check
+}
+
+// Config configures Run. The fields from Resume on are optional.
 type Config struct {
 	Client       *kgo.Client // must not fetch for anything else
 	Topic        string
 	Sink         Sink
 	Logger       *slog.Logger
-	StallTimeout time.Duration        // how long to retry without progress before Sink.Ready
-	Resume       map[int32]Checkpoint // copies that the sink already has; they are loaded only if Check discards them
-	History      map[int32]string     // the current values of Checkpoint.History
+	StallTimeout time.Duration // how long to retry without progress before Sink.Ready
+
+	// Resume returns the copies that the sink already has. They are loaded only if Check discards them.
+	Resume func() map[int32]Checkpoint
+	// History looks up the current value of Checkpoint.History.
+	History func(ctx context.Context, partition int32) (string, error)
+	// Select returns the partitions to follow instead of all. It is called again when Reselect is signaled.
+	// Raising a partition's number requests a Validation. With Select, Run retries all broker errors from the
+	// start and never calls Sink.Ready.
+	Select   func() map[int32]int64
+	Reselect <-chan struct{}
 }
 
 // StalledError means that a partition's load made no progress for Config.StallTimeout.
@@ -86,7 +108,10 @@ type follower struct {
 
 	// These change only while no fetch loop runs.
 	layout     layout
-	partitions []*partition
+	partitions map[int32]*partition
+	selected   map[int32]int64 // the last result of Select
+
+	described time.Time // when the metadata was last refreshed; only run's goroutine uses it
 
 	listed   atomic.Pointer[time.Time] // when the set of partitions was last confirmed
 	settings atomic.Pointer[settings]
@@ -98,7 +123,8 @@ type follower struct {
 // Run follows the topic until ctx ends, and returns the cause. Before Sink.Ready, it fails on errors that retrying cannot
 // fix and after StallTimeout. From then on it retries all broker errors and reports them as Progress.
 func Run(ctx context.Context, cfg Config) error {
-	f := &follower{Config: cfg, refresh: make(chan struct{}, 1)}
+	f := &follower{Config: cfg, refresh: make(chan struct{}, 1), partitions: make(map[int32]*partition)}
+	f.ready.Store(cfg.Select != nil)
 	f.ctx, f.fail = context.WithCancelCause(ctx)
 	defer f.fail(nil)
 	f.listed.Store(new(time.Time))
@@ -110,6 +136,7 @@ func Run(ctx context.Context, cfg Config) error {
 
 func (f *follower) run(ctx context.Context) error {
 	next, err := f.connect(ctx)
+	f.described = time.Now()
 	for err == nil {
 		f.adopt(next)
 		stop := f.startLoops(ctx)
@@ -120,31 +147,58 @@ func (f *follower) run(ctx context.Context) error {
 	return err
 }
 
-// adopt makes the partitions match a layout.
+// adopt makes the partitions match a layout and the selection.
 func (f *follower) adopt(next layout) {
-	recreated := next.Identity != f.layout.Identity || len(next.leaders) < len(f.partitions)
+	recreated := next.Identity != f.layout.Identity || len(next.leaders) < len(f.layout.leaders)
 	f.layout = next
-	if recreated {
-		for _, p := range f.partitions {
+	var stored map[int32]Checkpoint
+	if f.Resume != nil {
+		stored = f.Resume()
+	}
+	wanted := f.selection(stored)
+	for id, p := range f.partitions {
+		if _, ok := wanted[id]; !ok {
+			p.leave()
+		} else if recreated {
 			p.discard("the topic was recreated")
 		}
 	}
-	count := len(next.leaders)
-	for id := range f.Resume {
-		count = max(count, int(id)+1)
-	}
-	for id := len(f.partitions); id < count; id++ {
-		f.partitions = append(f.partitions, newPartition(f, int32(id)))
-	}
-	for _, p := range f.partitions[len(next.leaders):] {
-		p.remove()
-	}
-	f.partitions, f.Resume = f.partitions[:len(next.leaders)], nil
-	for id, p := range f.partitions {
-		p.assign(next.leaders[id])
+	for _, id := range slices.Sorted(maps.Keys(wanted)) {
+		if f.Select != nil && f.partitions[id] == nil && int(id) >= len(next.leaders) {
+			wait.Notify(f.refresh) // the partition has just been added
+			continue
+		}
+		if f.partitions[id] == nil {
+			f.partitions[id] = newPartition(f, id, stored)
+		}
+		if p := f.partitions[id]; int(id) < len(next.leaders) {
+			p.assign(next.leaders[id], wanted[id])
+		} else {
+			p.remove()
+		}
 	}
 	f.listed.Store(&next.requested)
 	f.checkReady()
+}
+
+// selection returns the partitions to follow, with their validation numbers. Without Select, it includes
+// those that have a copy but no longer exist.
+func (f *follower) selection(stored map[int32]Checkpoint) map[int32]int64 {
+	if f.Select != nil {
+		f.selected = f.Select()
+		return f.selected
+	}
+	all := make(map[int32]int64)
+	for id := range f.layout.leaders {
+		all[int32(id)] = 0
+	}
+	for id := range stored {
+		all[id] = 0
+	}
+	for id := range f.partitions {
+		all[id] = 0
+	}
+	return all
 }
 
 func (f *follower) checkReady() {
@@ -153,10 +207,14 @@ func (f *follower) checkReady() {
 	}
 }
 
+func (f *follower) sorted() []*partition {
+	return slices.SortedFunc(maps.Values(f.partitions), func(a, b *partition) int { return cmp.Compare(a.id, b.id) })
+}
+
 func (f *follower) startLoops(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	byLeader := make(map[int32][]*partition)
-	for _, p := range f.partitions {
+	for _, p := range f.sorted() {
 		byLeader[p.leader.id] = append(byLeader[p.leader.id], p)
 	}
 	var wg sync.WaitGroup
@@ -167,34 +225,66 @@ func (f *follower) startLoops(ctx context.Context) (stop func()) {
 	return func() { cancel(); wg.Wait() }
 }
 
-// awaitChange refreshes the metadata until it differs from the layout in use, or ctx ends.
+// awaitChange blocks until the metadata or the selection has changed, or ctx ends. It returns the layout
+// to use.
 func (f *follower) awaitChange(ctx context.Context) layout {
+	ctx, cancel := context.WithCancel(ctx)
+	var watcher sync.WaitGroup
+	defer watcher.Wait()
+	defer cancel()
+	watcher.Go(func() {
+		defer cancel()
+		for {
+			select {
+			case <-f.Reselect:
+				if !maps.Equal(f.Select(), f.selected) {
+					return
+				}
+			case <-ctx.Done():
+				return
+			}
+		}
+	})
+	return f.awaitLayout(ctx)
+}
+
+// awaitLayout refreshes the metadata until it differs from the layout in use, or ctx ends.
+func (f *follower) awaitLayout(ctx context.Context) layout {
 	var pause time.Duration
 	var warned time.Time
 	for sleep(ctx, pause) {
 		select {
 		case <-f.refresh:
 			pause = backoff(pause, metadataInterval)
-		case <-time.After(metadataInterval):
+		case <-time.After(metadataInterval - time.Since(f.described)):
 			pause = 0
 		case <-ctx.Done():
 		}
 		next, err := f.describe(ctx)
+		if ctx.Err() != nil {
+			break
+		}
+		f.described = time.Now()
 		f.missing.Store(errors.Is(err, kerr.UnknownTopicOrPartition))
 		if err != nil {
-			if ctx.Err() == nil && due(&warned) {
+			if due(&warned) {
 				f.Logger.Warn("cannot refresh the table's metadata; retrying", "error", err)
 			}
 			continue
 		}
-		next = f.layout.merge(next, func(id int) bool { return f.partitions[id].published.Load().stuck() })
+		next = f.layout.merge(next, func(id int) bool {
+			p := f.partitions[int32(id)]
+			return p == nil && id < len(next.leaders) || p != nil && p.published.Load().stuck()
+		})
 		if next.Identity != f.layout.Identity || !slices.Equal(next.leaders, f.layout.leaders) {
 			return next
 		}
 		f.listed.Store(&next.requested)
 		_, _ = f.readSettings(ctx, time.Minute) // a partition that needs them reports the error
 	}
-	return layout{}
+	current := f.layout
+	current.requested = *f.listed.Load()
+	return current
 }
 
 // logStaleness warns while partitions are stale. It has its own goroutine, since the fetch loops may
@@ -204,7 +294,7 @@ func (f *follower) logStaleness(ctx context.Context) {
 	for sleep(ctx, 2*time.Second) {
 		var stale []int32
 		var cause error
-		for _, p := range f.partitions {
+		for _, p := range f.sorted() {
 			if s := p.published.Load(); s.stale() {
 				if stale = append(stale, p.id); s.err != nil {
 					cause = s.err

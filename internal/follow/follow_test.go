@@ -44,7 +44,7 @@ func TestRunResumesFromAValidCheckpoint(t *testing.T) {
 		require.NoError(t, cl.ProduceSync(b.Ctx, &kgo.Record{Topic: "t", Key: []byte(key)}).FirstErr())
 		ctx, stop := context.WithCancel(b.Ctx)
 		r := &recorder{stop: stop}
-		err := Run(ctx, Config{Client: cl, Topic: "t", Sink: r, Logger: slog.New(slog.DiscardHandler), StallTimeout: time.Minute, Resume: resume})
+		err := Run(ctx, Config{Client: cl, Topic: "t", Sink: r, Logger: slog.New(slog.DiscardHandler), StallTimeout: time.Minute, Resume: func() map[int32]Checkpoint { return resume }})
 		require.ErrorIs(t, err, context.Canceled)
 		resume = map[int32]Checkpoint{0: r.last}
 		return r.events

@@ -30,33 +30,40 @@ type partition struct {
 	health
 	reading
 
-	pause   time.Duration
-	retryAt time.Time
+	responses int64 // counts the fetch responses
+	requested int64 // the number of the Validation that Config.Select has requested
+	pause     time.Duration
+	retryAt   time.Time
 }
 
 // reading is the state that a discard resets.
 type reading struct {
 	Checkpoint
-	cursor    *cursor.Cursor
-	started   bool      // Checkpoint has a position
-	stored    bool      // Checkpoint is from Config.Resume and not validated yet
-	prepared  bool      // the partition can be fetched without validation
-	urgent    bool      // the next fetch must not wait
-	confirmed time.Time // when the log was last known to continue the copy
-	began     time.Time // when the load asked for its target
-	target    int64     // where the load ends
-	end       int64     // the last high watermark seen
-	stable    milestone // for Checkpoint.Fresh
-	high      milestone // for health.asOf
-	recount   *recount  // set if the load may have missed a tombstone
+	cursor           *cursor.Cursor
+	started          bool      // Checkpoint has a position
+	stored           bool      // Checkpoint is from Config.Resume and not validated yet
+	prepared         bool      // the partition can be fetched without validation
+	urgent           bool      // the next fetch must not wait
+	confirmed        time.Time // when the log was last known to continue the copy
+	began            time.Time // when the load asked for its target
+	target           int64     // where the load ends
+	end              int64     // the last high watermark seen
+	stable           milestone // for Checkpoint.Fresh
+	high             milestone // for health.asOf
+	recount          *recount  // set while an Unverified load is read again
+	validation       Validation
+	history          observedHistory // the last result of Config.History
+	validatedHistory string          // the history before the last validation; adopted when its end is reached
+}
+
+type observedHistory struct {
+	value     string
+	responses int64 // the value of partition.responses before the lookup
 }
 
 // recount is a second pass over a load. The cleaner removes a row before the tombstone that deletes it, so a load whose
 // records are all still in the log has missed no deletion.
-type recount struct {
-	running       bool
-	next, records int64
-}
+type recount struct{ next, records int64 }
 
 type health struct {
 	asOf         time.Time
@@ -71,10 +78,10 @@ func (h *health) stale() bool {
 	return h.stuck() || !h.asOf.IsZero() && time.Since(h.asOf) > staleAfter
 }
 
-func newPartition(f *follower, id int32) *partition {
+func newPartition(f *follower, id int32, stored map[int32]Checkpoint) *partition {
 	p := &partition{f: f, id: id, log: f.Logger.With("partition", id)}
 	p.reset()
-	if c, ok := f.Resume[id]; ok {
+	if c, ok := stored[id]; ok {
 		p.Checkpoint, p.started, p.stored = c, true, true
 	}
 	if p.Loading {
@@ -90,9 +97,9 @@ func (p *partition) reset() {
 	p.cursor.Pin(p.leader.id, p.leader.epoch)
 }
 
-func (p *partition) assign(l leader) {
-	if l != p.leader {
-		p.leader, p.prepared, p.retryAt = l, false, time.Time{}
+func (p *partition) assign(l leader, validation int64) {
+	if l != p.leader || validation != p.requested {
+		p.leader, p.requested, p.prepared, p.retryAt = l, validation, false, time.Time{}
 		p.cursor.Pin(l.id, l.epoch)
 	}
 }
@@ -102,7 +109,7 @@ func (p *partition) discard(reason string) {
 		p.f.loading.Add(1)
 	}
 	if !p.Loading || p.Records > 0 {
-		p.log.Warn("reloading a partition of the table", "reason", reason, "position", p.Next)
+		p.log.Warn("discarding the local copy of a partition and loading it again", "reason", reason, "position", p.Next)
 		p.f.Sink.Discard(p.id)
 	}
 	p.reset()
@@ -113,10 +120,18 @@ func (p *partition) remove() {
 	p.discard("the partition no longer exists")
 	p.f.Sink.Loaded(p.id)
 	p.f.Sink.Progress(p.id, Progress{Removed: true})
-	p.f.loading.Add(-1)
+	p.leave()
 }
 
-func (p *partition) recounting() bool { return p.recount != nil && p.recount.running }
+// leave stops following the partition.
+func (p *partition) leave() {
+	if p.Loading {
+		p.f.loading.Add(-1)
+	}
+	delete(p.f.partitions, p.id)
+}
+
+func (p *partition) recounting() bool { return p.recount != nil }
 
 func (p *partition) position() int64 {
 	if p.recounting() {
@@ -134,6 +149,9 @@ func (p *partition) prepare(ctx context.Context) error {
 		return kerr.LeaderNotAvailable
 	}
 	asked := time.Now()
+	if err := p.readHistory(ctx); err != nil { // before the bounds, so that they include the start of that history
+		return err
+	}
 	start, end, err := p.bounds(ctx)
 	if err != nil {
 		return err
@@ -142,14 +160,44 @@ func (p *partition) prepare(ctx context.Context) error {
 		if valid, err := p.validate(ctx, start, end); !valid {
 			return err
 		}
+		if p.stored && p.Loading {
+			p.target, p.began = end, asked
+		}
 	} else {
-		p.Checkpoint = Checkpoint{Identity: p.f.layout.Identity, History: p.f.History[p.id], Loading: true,
+		p.Checkpoint = Checkpoint{Identity: p.f.layout.Identity, History: p.history.value, Loading: true,
 			LogStart: start, Next: start, Retention: p.f.settings.Load().retention, Fresh: asked.Round(0)}
 		p.target, p.began = end, asked
 	}
 	p.LeaderEpoch, p.end, p.confirmed = p.leader.epoch, end, time.Now()
 	p.started, p.stored, p.prepared, p.urgent = true, false, true, true
+	p.validation, p.validatedHistory = Validation{p.requested, asked, end}, p.history.value
+	p.adoptHistory()
+	if p.f.Select != nil {
+		p.publish() // a takeover may be waiting for the validation
+	}
 	return nil
+}
+
+// readHistory looks up the current history, if the topic has one.
+func (p *partition) readHistory(ctx context.Context) error {
+	if p.f.History == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	value, err := p.f.History(ctx, p.id)
+	if err == nil {
+		p.history = observedHistory{value, p.responses}
+	}
+	return err
+}
+
+// adoptHistory accepts the history of the last validation once the copy has every record that the log had
+// then. A rebuild that began that history has been read by now.
+func (p *partition) adoptHistory() {
+	if p.Next >= p.validation.End {
+		p.History = p.validatedHistory
+	}
 }
 
 func (p *partition) bounds(ctx context.Context) (start, end int64, err error) {
@@ -188,7 +236,7 @@ func (p *partition) validate(ctx context.Context, start, end int64) (valid bool,
 
 // enforce carries out what Check decides, and reports whether the copy is kept.
 func (p *partition) enforce(o Observation) bool {
-	o.Identity, o.History, o.LeaderEpoch = p.f.layout.Identity, p.f.History[p.id], p.leader.epoch
+	o.Identity, o.History, o.LeaderEpoch = p.f.layout.Identity, p.history.value, p.leader.epoch
 	action, reason := Check(p.Checkpoint, o)
 	switch action {
 	case Keep:
@@ -197,7 +245,7 @@ func (p *partition) enforce(o Observation) bool {
 		p.discard(reason)
 		return false
 	case Recount:
-		p.recount = new(recount)
+		p.Unverified = true
 	}
 	if o.LogStart > p.LogStart {
 		if p.Records > 0 && !p.f.Sink.Trim(p.id, o.LogStart) {
@@ -224,6 +272,7 @@ func (p *partition) consume(ctx context.Context, polled cursor.Polled, sent, rec
 	if p.hasTopicID() {
 		p.confirmed = received
 	}
+	p.responses++
 	p.cursor.Use(polled)
 	for more := true; more && p.f.ctx.Err() == nil; more = p.cursor.Buffered() {
 		buffered := p.cursor.Buffered()
@@ -233,6 +282,7 @@ func (p *partition) consume(ctx context.Context, polled cursor.Polled, sent, rec
 		}
 		if !buffered {
 			received = time.Now()
+			p.responses++
 		}
 		if err := p.step(ctx, b, sent, received); err != nil || !p.prepared {
 			return err
@@ -260,7 +310,7 @@ func (p *partition) step(ctx context.Context, b cursor.Batch, sent, received tim
 		p.blockedSince = time.Time{}
 	} else if p.blockedSince.IsZero() {
 		p.blockedSince = time.Now()
-		p.log.Warn("an open transaction blocks loading the table; waiting for it to end", "last_stable_offset", b.LastStableOffset, "target", p.target)
+		p.log.Warn("an open transaction blocks loading the local copy; waiting for it to end", "last_stable_offset", b.LastStableOffset, "target", p.target)
 	}
 	return nil
 }
@@ -269,6 +319,11 @@ func (p *partition) apply(ctx context.Context, b cursor.Batch, sent, received ti
 	if b.Gap { // the retention may have been lowered during an outage
 		if _, err := p.f.readSettings(ctx, time.Second); err != nil {
 			return err
+		}
+		if p.Records > 0 && p.history.responses != p.responses { // a rebuild precedes the compaction of its tombstones
+			if err := p.readHistory(ctx); err != nil {
+				return err
+			}
 		}
 	}
 	p.Retention = min(p.Retention, p.f.settings.Load().retention)
@@ -288,12 +343,13 @@ func (p *partition) apply(ctx context.Context, b cursor.Batch, sent, received ti
 	if b.Gap { // a missing record may have been replaced by one above the offsets that were awaited
 		p.target, p.high.offset = max(p.target, b.LastStableOffset), max(p.high.offset, b.LastStableOffset)
 	}
-	if p.Next >= b.LastStableOffset {
-		p.History = p.f.History[p.id]
-	}
+	p.adoptHistory()
 	p.stable.advance(&p.Fresh, p.Next, b.LastStableOffset, sent.Round(0))
 	if !p.Loading {
 		p.high.advance(&p.asOf, p.Next, b.HighWatermark, sent)
+	}
+	if len(b.Records) > 0 && p.f.Resume != nil {
+		p.publish() // a sink that stores its copy writes the records with this checkpoint
 	}
 	return nil
 }
@@ -311,14 +367,14 @@ func (p *partition) count(b cursor.Batch) {
 func (p *partition) advanceLoad() {
 	switch r := p.recount; {
 	case !p.Loading || p.Next < p.target || p.f.ctx.Err() != nil:
-	case r != nil && !r.running:
-		r.running, r.next, p.urgent = true, p.LogStart, true
+	case p.Unverified && r == nil:
+		p.recount, p.urgent = &recount{next: p.LogStart}, true
 	case r != nil && r.next < p.Next:
 	case r != nil && r.records != p.Records:
 		p.discard("the log was compacted during a load that took over half of delete.retention.ms; raise that setting if this repeats")
 	default:
-		p.Loading, p.recount, p.urgent, p.err, p.asOf = false, nil, true, nil, p.began
-		p.log.Info("loaded a partition of the table", "records", p.Records, "position", p.Next, "took", time.Since(p.began))
+		p.Loading, p.Unverified, p.recount, p.urgent, p.err, p.asOf = false, false, nil, true, nil, p.began
+		p.log.Info("loaded the local copy of a partition", "records", p.Records, "position", p.Next, "took", time.Since(p.began))
 		p.f.Sink.Loaded(p.id)
 		p.publish()
 		p.f.loading.Add(-1)
@@ -367,5 +423,9 @@ func (p *partition) publish() {
 	if listed := *p.f.listed.Load(); listed.Before(asOf) {
 		asOf = listed // later records may be in a partition that is not known yet
 	}
-	p.f.Sink.Progress(p.id, Progress{Checkpoint: p.Checkpoint, End: max(p.end, p.Next), AsOf: asOf, Err: p.err})
+	progress := Progress{Checkpoint: p.Checkpoint, End: max(p.end, p.Next), AsOf: asOf, Reached: p.asOf, Validation: p.validation, Err: p.err}
+	if p.recounting() {
+		progress.Recounted = p.recount.next
+	}
+	p.f.Sink.Progress(p.id, progress)
 }

@@ -59,9 +59,9 @@ func (f *follower) connect(ctx context.Context) (layout, error) {
 			}
 		}
 		switch waited := time.Since(began); {
-		case ctx.Err() != nil, permanent(err), errors.Is(err, kerr.UnknownTopicOrPartition) && waited >= creationGrace:
+		case ctx.Err() != nil, f.Select == nil && (permanent(err) || errors.Is(err, kerr.UnknownTopicOrPartition) && waited >= creationGrace):
 			return l, err
-		case waited >= f.StallTimeout:
+		case f.Select == nil && waited >= f.StallTimeout:
 			return l, fmt.Errorf("no metadata within %v (StallTimeout); check the broker addresses: %w", f.StallTimeout, err)
 		case due(&warned):
 			f.Logger.Warn("cannot read the table's metadata; retrying", "error", err, "timeout", f.StallTimeout)

@@ -3,6 +3,7 @@ package format
 import (
 	"bytes"
 	"fmt"
+	"iter"
 	"strconv"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -57,17 +58,25 @@ func AppendSource(value []byte, topic string, offset int64) []byte {
 
 // SourceOf returns a secondary input's offset in the FlowSources header, or Unknown.
 func SourceOf(hs []kgo.RecordHeader, topic string) int64 {
-	for _, h := range hs {
-		if h.Key != FlowSources {
-			continue
-		}
-		for pair := range bytes.SplitSeq(h.Value, []byte("&")) {
-			if name, number, _ := bytes.Cut(pair, []byte("=")); string(name) == topic {
-				return parseOffset(number)
-			}
+	for name, offset := range Sources(LastHeader(hs, FlowSources)) {
+		if string(name) == topic {
+			return offset
 		}
 	}
 	return Unknown
+}
+
+// Sources iterates over the topics and offsets in the value of a FlowSources header. It skips malformed
+// entries.
+func Sources(value []byte) iter.Seq2[[]byte, int64] {
+	return func(yield func([]byte, int64) bool) {
+		for pair := range bytes.SplitSeq(value, []byte("&")) {
+			topic, number, _ := bytes.Cut(pair, []byte("="))
+			if offset := parseOffset(number); offset != Unknown && !yield(topic, offset) {
+				return
+			}
+		}
+	}
 }
 
 // InputSummary accumulates per-input header values over the records of a snapshot partition. The

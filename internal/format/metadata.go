@@ -46,6 +46,10 @@ type Metadata struct {
 	// Rebuilding is set while a rebuild has deleted only some of the snapshots. End is then written as
 	// the largest offset, so that releases which do not know this field refuse the partition.
 	Rebuilding bool
+	// History identifies the state since its last rebuild or other mismatch. A local copy that has missed
+	// compacted records is valid only while it stays the same. Empty if no member with a local store has
+	// committed since.
+	History string
 }
 
 // maxFormer limits Metadata.Former, so that the metadata fits the brokers' default limit of 4,096
@@ -169,6 +173,10 @@ func (m Metadata) String() string {
 		b = append(b, ";time="...)
 		b = strconv.AppendInt(b, m.StreamTime, 10)
 	}
+	if m.History != "" {
+		b = append(b, ";history="...)
+		b = append(b, m.History...)
+	}
 	if m.Rebuilding {
 		b = append(b, ";rebuilding=1"...)
 	}
@@ -214,6 +222,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.StreamTime = max(parseOffset([]byte(value)), 0)
 		case "rebuilding":
 			m.Rebuilding = true
+		case "history":
+			m.History = value
 		case "since":
 			m.Since = max(parseOffset([]byte(value)), 0)
 		case "gen":

@@ -5,13 +5,13 @@ package ownerctx
 import "context"
 
 type (
-	handleKey  struct{}
-	managedKey struct{}
+	handleKey[H any] struct{}
+	managedKey       struct{}
 )
 
-// With returns a context that carries the handle of an ownership.
+// With returns a context that carries a handle of an ownership. It can carry one of each type.
 func With[H any](ctx context.Context, handle *H) context.Context {
-	return context.WithValue(ctx, handleKey{}, handle)
+	return context.WithValue(ctx, handleKey[H]{}, handle)
 }
 
 // Handle returns the handle that ctx carries. It returns nil if there is none or ctx is nil.
@@ -19,7 +19,7 @@ func Handle[H any](ctx context.Context) *H {
 	if ctx == nil {
 		return nil
 	}
-	handle, _ := ctx.Value(handleKey{}).(*H)
+	handle, _ := ctx.Value(handleKey[H]{}).(*H)
 	return handle
 }
 

@@ -24,7 +24,7 @@ type Summary struct {
 	Partial         bool             // the last rebuild is incomplete
 	Foreign         int64            // number of snapshots by another program after this library's last, excluding tombstones
 	LastForeign     int64            // the log offset of the newest foreign snapshot
-	inputs          format.InputSummary
+	Inputs          format.InputSummary
 }
 
 // StoredInput holds the header values of one input. Unknown offsets are offsets.NoPosition.
@@ -36,7 +36,7 @@ type StoredInput struct {
 // Input returns the header values of the input with the given index; 0 is the primary input.
 func (s *Summary) Input(index int, topic string) StoredInput {
 	if index == 0 {
-		return StoredInput{s.Committable, s.Source, s.inputs.StreamTimes[format.Primary], s.InputID}
+		return StoredInput{s.Committable, s.Source, s.Inputs.StreamTimes[format.Primary], s.InputID}
 	}
 	offset := func(byTopic map[string]int64) int64 {
 		if at, ok := byTopic[topic]; ok {
@@ -44,7 +44,14 @@ func (s *Summary) Input(index int, topic string) StoredInput {
 		}
 		return offsets.NoPosition
 	}
-	return StoredInput{offset(s.Secondary), offset(s.inputs.Sources), s.inputs.StreamTimes[topic], s.inputs.IDs[topic]}
+	return StoredInput{offset(s.Secondary), offset(s.Inputs.Sources), s.Inputs.StreamTimes[topic], s.Inputs.IDs[topic]}
+}
+
+// Clone returns a copy that later calls of Add do not change.
+func (s Summary) Clone() Summary {
+	s.Secondary = maps.Clone(s.Secondary)
+	s.Inputs = format.InputSummary{IDs: maps.Clone(s.Inputs.IDs), Sources: maps.Clone(s.Inputs.Sources), StreamTimes: maps.Clone(s.Inputs.StreamTimes)}
+	return s
 }
 
 // Unscanned is the Summary of no records.
@@ -64,7 +71,7 @@ func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 	case source < 0 && rec.Value != nil:
 		s.Foreign, s.LastForeign = s.Foreign+1, rec.Offset
 	}
-	s.inputs.Add(rec.Headers)
+	s.Inputs.Add(rec.Headers)
 	id, secondary := format.InputsOf(rec.Headers)
 	if committable >= 0 {
 		s.NewestSecondary = secondary

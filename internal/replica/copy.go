@@ -1,0 +1,158 @@
+package replica
+
+import (
+	"sync"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/follow"
+)
+
+// localCopy is the local copy of one partition.
+type localCopy struct {
+	id int32
+
+	// writing serializes all changes of the copy in the store. It is taken before Set.mu.
+	writing sync.Mutex
+	writer  writer
+	saved   follow.Checkpoint // the last checkpoint written
+	sweptAt time.Time
+
+	// These fields are guarded by Set.mu. progress and summary cover exactly the rows in the store.
+	progress    follow.Progress
+	summary     Summary
+	stored      bool          // the store has a checkpoint of the copy
+	changed     chan struct{} // closed and replaced whenever progress changes
+	leases      map[*Lease]struct{}
+	standby     bool
+	validation  int64 // the number of validations requested
+	unusedSince time.Time
+	bytes       int64 // keys and values read by this process
+	records     int64
+	discards    int
+}
+
+func (c *localCopy) notifyLocked() {
+	close(c.changed)
+	c.changed = make(chan struct{})
+}
+
+const (
+	// idleSaveInterval is how often the checkpoint of an idle partition is written, to keep it fresh.
+	idleSaveInterval = 10 * time.Second
+	sweepInterval    = 10 * time.Second
+	sweepLimit       = 4096
+	// defaultRetention applies to tombstones if the topic's delete.retention.ms is unknown.
+	defaultRetention = 24 * time.Hour
+)
+
+// sink passes the follower's results to the copies of a Set.
+type sink struct{ *Set }
+
+// change calls do with exclusive access to a copy's writer, unless the store has failed. An error of do
+// fails the store.
+func (s *Set) change(id int32, do func(c *localCopy) error) error {
+	s.mu.Lock()
+	c := s.copyLocked(id)
+	s.mu.Unlock()
+	c.writing.Lock()
+	defer c.writing.Unlock()
+	if err := s.failure(); err != nil {
+		return err
+	}
+	return s.fail(do(c))
+}
+
+func (s sink) Apply(id int32, records []*kgo.Record) error {
+	return s.change(id, func(c *localCopy) error {
+		rebuilt, err := c.writer.apply(records)
+		bytes := 0
+		for _, r := range records {
+			bytes += len(r.Key) + len(r.Value)
+		}
+		s.mu.Lock()
+		c.bytes, c.records = c.bytes+int64(bytes), c.records+int64(len(records))
+		s.mu.Unlock()
+		if rebuilt {
+			s.endLeases(c, "another owner has rebuilt the state")
+		}
+		return err
+	})
+}
+
+func (s sink) Trim(id int32, logStart int64) bool {
+	_ = s.change(id, func(c *localCopy) error { return c.writer.trim(logStart, c.saved) }) // an error stops the follower
+	return true
+}
+
+func (s sink) Discard(id int32) {
+	_ = s.change(id, func(c *localCopy) error { return s.discard(c) })
+}
+
+// discard deletes a copy. The caller holds c.writing.
+func (s *Set) discard(c *localCopy) error {
+	s.mu.Lock()
+	s.resetLocked(c)
+	s.mu.Unlock()
+	s.endLeases(c, "it no longer matches the log")
+	c.saved = follow.Checkpoint{}
+	return c.writer.discard()
+}
+
+// resetLocked marks a copy as empty, so that no Lease opens on it.
+func (s *Set) resetLocked(c *localCopy) {
+	if c.stored {
+		c.discards++
+	}
+	c.progress, c.summary, c.stored = follow.Progress{Checkpoint: follow.Checkpoint{Loading: true}}, newSummary(), false
+	c.notifyLocked()
+}
+
+func (s sink) Progress(id int32, p follow.Progress) {
+	_ = s.change(id, func(c *localCopy) error {
+		w, started := &c.writer, !p.Fresh.IsZero()
+		if started && !p.Loading && len(w.ops) == 0 && time.Since(c.sweptAt) >= sweepInterval {
+			retention := p.Retention
+			if retention == follow.Unknown {
+				retention = defaultRetention
+			}
+			if err := w.sweep(time.Now().Add(-retention), sweepLimit); err != nil {
+				return err
+			}
+			if len(w.ops) < sweepLimit { // otherwise there may be more
+				c.sweptAt = time.Now()
+			}
+		}
+		unchanged := c.saved
+		unchanged.Fresh = p.Fresh
+		save := started && (len(w.ops) > 0 || unchanged != p.Checkpoint || p.Fresh.Sub(c.saved.Fresh) >= idleSaveInterval)
+		if save {
+			if err := w.commit(p.Checkpoint); err != nil {
+				return err
+			}
+			c.saved = p.Checkpoint
+		}
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if c.progress = p; save {
+			c.summary, c.stored = w.summary.clone(), true
+		}
+		for l := range c.leases {
+			l.overlay.dropBelow(p.Next)
+		}
+		c.notifyLocked()
+		return nil
+	})
+	if s.cfg.OnProgress != nil && s.failure() == nil {
+		s.cfg.OnProgress(id, p)
+	}
+}
+
+func (sink) Loaded(int32) {}
+
+func (s sink) Ready() {
+	if s.cfg.OnReady != nil {
+		s.cfg.OnReady()
+	}
+}

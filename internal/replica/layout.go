@@ -1,0 +1,136 @@
+package replica
+
+import (
+	"encoding/binary"
+	"fmt"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/store"
+)
+
+// This file encodes the keys and rows in the store. docs/format.md specifies them.
+
+// layoutVersion changes with any incompatible change of this file or of checkpoint.
+const layoutVersion = "1"
+
+// First bytes of keys.
+const (
+	versionPrefix    = 'v'
+	checkpointPrefix = 'c' // followed by the partition
+	dataPrefix       = 'p' // followed by the partition and a kind
+)
+
+// Kinds of a partition's data.
+const (
+	kindDeleted = 'd' // log offset of a tombstone -> its key
+	kindRow     = 'r' // key -> row
+	kindTimer   = 't' // earliest due time and key -> nothing
+)
+
+// dataKeyLen is the length of the result of dataKey.
+const dataKeyLen = 6
+
+func checkpointKey(id int32) []byte {
+	return binary.BigEndian.AppendUint32([]byte{checkpointPrefix}, uint32(id))
+}
+
+// dataKey returns the prefix of one kind of a partition's keys, with capacity for more bytes.
+func dataKey(id int32, kind byte, more int) []byte {
+	return append(binary.BigEndian.AppendUint32(append(make([]byte, 0, dataKeyLen+more), dataPrefix), uint32(id)), kind)
+}
+
+func rowKey(id int32, key []byte) []byte { return append(dataKey(id, kindRow, len(key)), key...) }
+
+func timerKey(id int32, at int64, key []byte) []byte {
+	return append(binary.BigEndian.AppendUint64(dataKey(id, kindTimer, 8+len(key)), uint64(at)^1<<63), key...)
+}
+
+func deletedKey(id int32, offset int64) []byte {
+	return binary.BigEndian.AppendUint64(dataKey(id, kindDeleted, 8), uint64(offset))
+}
+
+// deleteData returns the operation that removes a partition's rows and indexes.
+func deleteData(id int32) store.Op {
+	return store.Op{Kind: store.DeleteRange, Key: dataKey(id, 0, 0), Value: dataKey(id, 0xff, 0)}
+}
+
+// Row is the newest record of a key.
+type Row struct {
+	Key       []byte
+	Value     []byte             // nil for a tombstone
+	Source    int64              // the source offset, or -1
+	Headers   []kgo.RecordHeader // without the library's
+	Offset    int64              // offset in the log; -1 for a write that has not been read back
+	Timestamp time.Time          // zero for a write that has not been read back
+	ByLibrary bool               // the record has headers of this library
+}
+
+// size returns the approximate memory of a row.
+func (r *Row) size() int {
+	n := 160 + len(r.Key) + len(r.Value)
+	for _, h := range r.Headers {
+		n += 40 + len(h.Value)
+	}
+	return n
+}
+
+// appendRow encodes all fields but the key.
+func appendRow(b []byte, r *Row) []byte {
+	flags := byte(0)
+	if r.ByLibrary {
+		flags = 1
+	}
+	b = append(b, flags)
+	for _, n := range [...]int64{r.Offset, r.Timestamp.UnixMilli(), r.Source, int64(len(r.Headers))} {
+		b = binary.AppendVarint(b, n)
+	}
+	for _, h := range r.Headers {
+		b = appendBytes(append(binary.AppendVarint(b, int64(len(h.Key))), h.Key...), h.Value)
+	}
+	return appendBytes(b, r.Value)
+}
+
+func appendBytes(b, data []byte) []byte {
+	if data == nil {
+		return binary.AppendVarint(b, -1)
+	}
+	return append(binary.AppendVarint(b, int64(len(data))), data...)
+}
+
+// parseRow decodes the result of appendRow. The row aliases key and data.
+func parseRow(key, data []byte) (Row, error) {
+	if len(data) > 0 {
+		d := decoder{rest: data[1:]}
+		r := Row{Key: key, ByLibrary: data[0]&1 != 0, Offset: d.int(), Timestamp: time.UnixMilli(d.int()), Source: d.int()}
+		for n := d.int(); n > 0 && !d.failed; n-- {
+			r.Headers = append(r.Headers, kgo.RecordHeader{Key: string(d.bytes()), Value: d.bytes()})
+		}
+		if r.Value = d.bytes(); !d.failed && len(d.rest) == 0 {
+			return r, nil
+		}
+	}
+	return Row{}, fmt.Errorf("%w: the row of key %.64q cannot be decoded", store.ErrDamaged, key)
+}
+
+type decoder struct {
+	rest   []byte
+	failed bool
+}
+
+func (d *decoder) int() int64 {
+	n, size := binary.Varint(d.rest)
+	d.rest, d.failed = d.rest[max(size, 0):], d.failed || size <= 0
+	return n
+}
+
+func (d *decoder) bytes() (b []byte) {
+	switch n := d.int(); {
+	case n < -1 || n > int64(len(d.rest)):
+		d.failed = true
+	case n >= 0:
+		b, d.rest = d.rest[:n:n], d.rest[n:]
+	}
+	return b
+}

@@ -1,0 +1,77 @@
+package replica
+
+import "sync"
+
+// overlay holds the owner's committed writes until the log reader has put them into the store. It is safe
+// for concurrent use.
+type overlay struct {
+	mu      sync.RWMutex
+	newest  map[string]*Row
+	batches []overlayBatch // in commit order
+	bytes   int64
+	next    int64 // the store has all records below this offset
+}
+
+// overlayBatch holds the rows of one transaction.
+type overlayBatch struct {
+	rows []Row
+	end  int64 // a log offset above all of them
+}
+
+func (o *overlay) add(rows []Row, end int64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if end <= o.next {
+		return
+	}
+	if o.newest == nil {
+		o.newest = make(map[string]*Row, len(rows))
+	}
+	for i := range rows {
+		o.newest[string(rows[i].Key)] = &rows[i]
+		o.bytes += int64(rows[i].size())
+	}
+	o.batches = append(o.batches, overlayBatch{rows, end})
+}
+
+// dropBelow removes the transactions that end at or below next.
+func (o *overlay) dropBelow(next int64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.next = next
+	n := 0
+	for n < len(o.batches) && o.batches[n].end <= next {
+		n++
+	}
+	if n == len(o.batches) {
+		o.newest, o.batches, o.bytes = nil, nil, 0
+		return
+	}
+	for _, b := range o.batches[:n] {
+		for i := range b.rows {
+			row := &b.rows[i]
+			if o.bytes -= int64(row.size()); o.newest[string(row.Key)] == row {
+				delete(o.newest, string(row.Key))
+			}
+		}
+	}
+	clear(o.batches[:n])
+	o.batches = o.batches[n:]
+}
+
+// get returns a key's newest row, which must not be modified, or nil.
+func (o *overlay) get(key []byte) *Row {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	return o.newest[string(key)]
+}
+
+// extent returns the overlay's size in bytes and the end of its newest transaction, or zeros.
+func (o *overlay) extent() (bytes, end int64) {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	if len(o.batches) == 0 {
+		return 0, 0
+	}
+	return o.bytes, o.batches[len(o.batches)-1].end
+}

@@ -1,0 +1,214 @@
+package replica
+
+import (
+	"bytes"
+	"encoding/binary"
+	"encoding/json"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/follow"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/store"
+)
+
+// writer turns one partition's records into store operations. It collects them until commit writes them
+// together with their checkpoint. It is not safe for concurrent use.
+type writer struct {
+	db      store.DB
+	id      int32
+	summary Summary // includes ops
+	ops     []store.Op
+	cleared bool // ops deletes all stored rows
+
+	previousKey, previousSources []byte // of the last record that had secondary source offsets
+	sweptUntil                   int64  // no tombstone below this log offset is stored
+}
+
+// apply adds the operations for records. commit must be called before the next apply. It reports whether
+// the records contain the start of a rebuild.
+func (w *writer) apply(records []*kgo.Record) (rebuilt bool, err error) {
+	rows, newest := make([]Row, 0, len(records)), make(map[string]int, len(records))
+	for _, r := range records {
+		if r.Key == nil {
+			continue
+		}
+		wasRebuild := w.summary.Headers.Rebuild
+		headers, source := w.summary.Headers.Add(r)
+		if w.summary.Headers.Rebuild {
+			if !wasRebuild {
+				w.summary, rows, rebuilt = Summary{Headers: w.summary.Headers}, rows[:0], true
+				w.ops, w.cleared = append(w.ops[:0], deleteData(w.id)), true
+				w.previousSources = nil
+				clear(newest)
+			}
+			continue
+		}
+		if sources := format.LastHeader(headers, format.FlowSources); sources != nil {
+			if !bytes.Equal(r.Key, w.previousKey) {
+				w.summary.addSharedSources(sources, w.previousSources)
+			}
+			w.previousKey, w.previousSources = append(w.previousKey[:0], r.Key...), append(w.previousSources[:0], sources...)
+		}
+		row := Row{Key: r.Key, Value: r.Value, Source: source, Headers: headers, Offset: r.Offset, Timestamp: r.Timestamp, ByLibrary: len(headers) < len(r.Headers)}
+		if i, ok := newest[string(r.Key)]; ok {
+			rows[i] = row
+		} else {
+			newest[string(r.Key)], rows = len(rows), append(rows, row)
+		}
+	}
+	for i := range rows {
+		if err := w.put(&rows[i]); err != nil {
+			return rebuilt, err
+		}
+	}
+	return rebuilt, nil
+}
+
+// put replaces a key's row. It reads the previous one only to maintain the timer index or the key count.
+func (w *writer) put(row *Row) error {
+	key := rowKey(w.id, row.Key)
+	if !w.cleared && (w.summary.HasTimers || !w.summary.Estimated || isSampled(row.Key)) {
+		old, found, err := getRow(w.db, key)
+		if err != nil {
+			return err
+		}
+		if found {
+			w.unindex(&old)
+		}
+	}
+	w.ops = append(w.ops, store.Op{Key: key, Value: appendRow(make([]byte, 0, row.size()-128), row)})
+	if row.Value == nil {
+		w.ops = append(w.ops, store.Op{Key: deletedKey(w.id, row.Offset), Value: key[dataKeyLen:]})
+		return nil
+	}
+	w.summary.count(row.Key, 1)
+	w.summary.addCodec(row.Headers)
+	if at, ok := format.EarliestTimer(row.Headers); ok {
+		w.ops, w.summary.HasTimers = append(w.ops, store.Op{Key: timerKey(w.id, at, row.Key)}), true
+	}
+	return nil
+}
+
+// unindex removes a row from the timer index and the key count. sweep removes stale index entries of
+// tombstones.
+func (w *writer) unindex(old *Row) {
+	if old.Value == nil {
+		return
+	}
+	w.summary.count(old.Key, -1)
+	if at, ok := format.EarliestTimer(old.Headers); ok {
+		w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: timerKey(w.id, at, old.Key)})
+	}
+}
+
+// commit writes the collected operations and their checkpoint atomically.
+func (w *writer) commit(c follow.Checkpoint) error {
+	encoded, err := json.Marshal(checkpoint{c, w.summary})
+	if err == nil {
+		err = w.db.Write(append(w.ops, store.Op{Key: checkpointKey(w.id), Value: encoded}))
+	}
+	w.ops, w.cleared = nil, false
+	return err
+}
+
+// discard deletes the copy and its checkpoint.
+func (w *writer) discard() error {
+	*w = writer{db: w.db, id: w.id, summary: newSummary()}
+	return w.db.Write([]store.Op{deleteData(w.id), {Kind: store.Delete, Key: checkpointKey(w.id)}})
+}
+
+// trim deletes the rows below logStart, in several writes. c must have the previous log start, so that an
+// interrupted trim is repeated.
+func (w *writer) trim(logStart int64, c follow.Checkpoint) error {
+	for after := []byte(nil); ; {
+		rows, err := scanRows(w.db, w.id, after, scanRowLimit)
+		if len(rows) == 0 || err != nil {
+			return err
+		}
+		for i := range rows {
+			if row := &rows[i]; row.Offset < logStart {
+				w.unindex(row)
+				w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: rowKey(w.id, row.Key)})
+			}
+		}
+		if after = rows[len(rows)-1].Key; len(w.ops) > 0 {
+			if err := w.commit(c); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+// sweep adds operations that delete up to limit tombstones. A tombstone goes once it is older than
+// expiry, like the one in the log, and its events are not replayed any more. No operation may be pending.
+func (w *writer) sweep(expiry time.Time, limit int) error {
+	var offsets []int64
+	var keys [][]byte
+	err := w.db.Scan(deletedKey(w.id, w.sweptUntil), dataKey(w.id, kindDeleted+1, 0), func(index, key []byte) bool {
+		offsets, keys = append(offsets, int64(binary.BigEndian.Uint64(index[dataKeyLen:]))), append(keys, rowKey(w.id, key))
+		return len(keys) < limit
+	})
+	for i := 0; i < len(keys) && err == nil; i++ {
+		var row Row
+		var found bool
+		if row, found, err = getRow(w.db, keys[i]); found && row.Offset == offsets[i] {
+			if row.Timestamp.After(expiry) || w.mayBeReplayed(&row) {
+				break
+			}
+			w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: keys[i]})
+		}
+		w.ops, w.sweptUntil = append(w.ops, store.Op{Kind: store.Delete, Key: deletedKey(w.id, offsets[i])}), offsets[i]+1
+	}
+	return err
+}
+
+// mayBeReplayed reports whether a row contains an event that the newest commit in the log has not passed.
+func (w *writer) mayBeReplayed(row *Row) bool {
+	h := &w.summary.Headers
+	for topic, committable := range h.NewestSecondary {
+		if format.SourceOf(row.Headers, topic) >= committable {
+			return true
+		}
+	}
+	return h.Committable >= 0 && row.Source >= h.Committable
+}
+
+// getRow reads the row under a result of rowKey.
+func getRow(db store.DB, key []byte) (Row, bool, error) {
+	data, found, err := db.Get(key)
+	if !found || err != nil {
+		return Row{}, false, err
+	}
+	row, err := parseRow(key[dataKeyLen:], data)
+	return row, err == nil, err
+}
+
+// Limits of one scan, so that no iterator stays open while the caller works.
+const (
+	scanRowLimit  = 1024
+	scanByteLimit = 1 << 20
+)
+
+// scanRows returns up to limit rows whose keys follow after, or the first rows if after is nil. It returns
+// fewer if they are large, and none only at the end. The caller owns them.
+func scanRows(db store.DB, id int32, after []byte, limit int) (rows []Row, err error) {
+	from, size := rowKey(id, after), 0
+	if after != nil {
+		from = append(from, 0)
+	}
+	scanErr := db.Scan(from, dataKey(id, kindRow+1, 0), func(key, data []byte) bool {
+		n := len(key) - dataKeyLen
+		both := slices.Concat(key[dataKeyLen:], data)
+		var row Row
+		row, err = parseRow(both[:n:n], both[n:])
+		rows, size = append(rows, row), size+len(both)
+		return err == nil && len(rows) < limit && size < scanByteLimit
+	})
+	if scanErr != nil {
+		return nil, scanErr
+	}
+	return rows, err
+}
