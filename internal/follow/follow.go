@@ -252,11 +252,11 @@ func (f *follower) awaitChange(ctx context.Context) layout {
 func (f *follower) awaitLayout(ctx context.Context) layout {
 	var pause time.Duration
 	var warned time.Time
-	for sleep(ctx, pause) {
+	for interval := metadataInterval - time.Since(f.described); sleep(ctx, pause); interval = metadataInterval {
 		select {
 		case <-f.refresh:
 			pause = backoff(pause, metadataInterval)
-		case <-time.After(metadataInterval - time.Since(f.described)):
+		case <-time.After(interval):
 			pause = 0
 		case <-ctx.Done():
 		}

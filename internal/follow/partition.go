@@ -109,7 +109,7 @@ func (p *partition) discard(reason string) {
 		p.f.loading.Add(1)
 	}
 	if !p.Loading || p.Records > 0 {
-		p.log.Warn("discarding the local copy of a partition and loading it again", "reason", reason, "position", p.Next)
+		p.log.Warn("discarding the local copy of a partition and reloading it", "reason", reason, "position", p.Next)
 		p.f.Sink.Discard(p.id)
 	}
 	p.reset()

@@ -59,7 +59,9 @@ func follow(w *kit.Env, opts ...kgo.Opt) *copied {
 
 // waits reports whether a partition cannot be read to its end yet.
 func (c *copied) waits(partition int32) func() bool {
-	return func() bool { return c.log.Has("blocks loading the local copy", fmt.Sprintf("partition=%d ", partition)) }
+	return func() bool {
+		return c.log.Has("blocks loading the local copy", fmt.Sprintf("partition=%d ", partition))
+	}
 }
 
 func (c *copied) has(partition int32, want map[string]string) func() bool {

@@ -390,29 +390,35 @@ func TestRecoverAfterAnUnknownOutcome(t *testing.T) {
 		"unresolved, but committed":   {kit.LoseReply, true, "new"},
 		"unresolved, and rolled back": {kit.LoseRequest, true, "old"},
 	} {
-		t.Run(name, func(t *testing.T) {
-			pollTest(t, func(t *testing.T, w *kit.Env) {
-				w.Produce(0, "k", "k")
-				network := w.NewNetwork()
-				p := newPoller(w, []kgo.Opt{network.Opt()}, persistence.TransactionTimeout(2*time.Second))
-				records := p.take(2)
-				r := records[1]
-				require.NoError(t, p.Write(r.Context, p.state(r).Update(records[0], []byte("old"))))
-				ctx, cancel := context.WithTimeout(r.Context, time.Second)
-				defer cancel()
-				network.All(kmsg.EndTxn, c.action)
-				if c.unresolved {
-					ctx = r.Context
-					network.All(kmsg.OffsetFetch, kit.LoseRequest)
-				}
-				err := p.Write(ctx, p.state(r).Update(r, []byte("new")))
-				require.ErrorIs(t, err, persistence.ErrUnknownOutcome)
-				require.NotErrorIs(t, err, persistence.ErrNotOwned)
-				time.AfterFunc(100*time.Millisecond, network.Heal)
-				require.Equal(t, c.want, string(p.state(r).Value))
-				require.Equal(t, c.want, w.Values(0)["k"])
+		for _, local := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%s, local store %t", name, local), func(t *testing.T) {
+				pollTest(t, func(t *testing.T, w *kit.Env) {
+					opts := []persistence.Option{persistence.TransactionTimeout(2 * time.Second)}
+					if local {
+						opts = withStore(newFaultyStore(), opts...)
+					}
+					w.Produce(0, "k", "k")
+					network := w.NewNetwork()
+					p := newPoller(w, []kgo.Opt{network.Opt()}, opts...)
+					records := p.take(2)
+					r := records[1]
+					require.NoError(t, p.Write(r.Context, p.state(r).Update(records[0], []byte("old"))))
+					ctx, cancel := context.WithTimeout(r.Context, time.Second)
+					defer cancel()
+					network.All(kmsg.EndTxn, c.action)
+					if c.unresolved {
+						ctx = r.Context
+						network.All(kmsg.OffsetFetch, kit.LoseRequest)
+					}
+					err := p.Write(ctx, p.state(r).Update(r, []byte("new")))
+					require.ErrorIs(t, err, persistence.ErrUnknownOutcome)
+					require.NotErrorIs(t, err, persistence.ErrNotOwned)
+					time.AfterFunc(100*time.Millisecond, network.Heal)
+					require.Equal(t, c.want, string(p.state(r).Value))
+					require.Equal(t, c.want, w.Values(0)["k"])
+				})
 			})
-		})
+		}
 	}
 }
 
