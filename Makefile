@@ -13,11 +13,11 @@ TEST = $(GO) test -vet=off -count=1 -parallel $(PARALLEL) -timeout 30m
 MAKEFLAGS += --no-print-directory
 
 # The tests of IN_PROCESS_MODULES need only Go. The other modules also need a real Kafka.
-IN_PROCESS_MODULES = . metrics tracing examples/protobuf examples/schemaregistry examples/production
+IN_PROCESS_MODULES = . metrics tracing pebblestore examples/protobuf examples/schemaregistry examples/production
 MODULES = $(IN_PROCESS_MODULES) integration benchmarks
 
 # Each of PUBLIC_MODULES can be installed alone, and its exported API stays compatible with each of RELEASES.
-PUBLIC_MODULES = . metrics tracing integration examples/protobuf
+PUBLIC_MODULES = . metrics tracing pebblestore integration examples/protobuf
 RELEASES = 1b02e0b eb5b0df
 
 .DEFAULT_GOAL := help

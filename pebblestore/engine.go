@@ -1,0 +1,255 @@
+package pebblestore
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/bloom"
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kafkafence/persistence/store"
+)
+
+// engine is one opening of Pebble. Its first error is final: every later call returns it, the disk is no
+// longer changed (see guardedFS), and Pebble is closed, so that it stops retrying in the background.
+type engine struct {
+	failure *failure
+	pebble  *pebble.DB   // nil if opening failed
+	inUse   sync.RWMutex // held for reading during calls of pebble, and for writing to close it
+	changed chan struct{}
+	stop    chan struct{}
+	stopped chan struct{}
+
+	diskBytes atomic.Int64
+	// backlog is set while compactions are too far behind, and closed when they have caught up.
+	backlog atomic.Pointer[chan struct{}]
+	// writes counts the completed writes, and flushed is a count that a completed flush has covered.
+	writes, flushed atomic.Int64
+}
+
+// maxSublevels is the depth of level 0 at which writes wait for compactions.
+const maxSublevels = 16
+
+// openEngine opens or creates the database in dir. If that fails, the result has failed. It must be closed
+// either way.
+func openEngine(fs vfs.FS, dir string, cache *pebble.Cache, memTableSize uint64) *engine {
+	e := &engine{failure: newFailure(), changed: make(chan struct{}, 1), stop: make(chan struct{}), stopped: make(chan struct{})}
+	if e.fail(e.openPebble(dir, e.options(fs, cache, memTableSize))); e.pebble == nil {
+		close(e.stopped)
+		return e
+	}
+	e.measure()
+	go e.supervise()
+	return e
+}
+
+func (e *engine) openPebble(dir string, options *pebble.Options) (err error) {
+	defer func() {
+		if r := recover(); r != nil { // Pebble panics on some inconsistent manifests
+			err = fmt.Errorf("opening Pebble: %v", r)
+		}
+	}()
+	// Without this, Pebble would silently replace a database whose manifest marker is missing.
+	names, _ := options.FS.List(dir) // Open reports the error
+	options.ErrorIfNotExists = slices.ContainsFunc(names, func(name string) bool { return strings.HasSuffix(name, ".sst") })
+	e.pebble, err = pebble.Open(dir, options)
+	return err
+}
+
+func (e *engine) options(fs vfs.FS, cache *pebble.Cache, memTableSize uint64) *pebble.Options {
+	o := &pebble.Options{
+		FS:     guardedFS{fs, e.failure},
+		Logger: logger{e},
+		EventListener: &pebble.EventListener{
+			BackgroundError: e.fail,
+			DataCorruption:  func(info pebble.DataCorruptionInfo) { e.fail(info.Details) },
+			FlushEnd:        func(pebble.FlushInfo) { e.notify() },
+			CompactionEnd:   func(pebble.CompactionInfo) { e.notify() },
+			TableDeleted:    func(pebble.TableDeleteInfo) { e.notify() },
+		},
+		// A fixed version, so that upgrading Pebble does not change the files. This one adds a checksum to
+		// the footers of tables.
+		FormatMajorVersion: pebble.FormatTableFormatV6,
+		// Kafka is the log. Memtables are flushed in order and hold whole batches, so a crash keeps a prefix.
+		DisableWAL:   true,
+		Cache:        cache,
+		MemTableSize: memTableSize,
+		// Pebble's own wait would never end after compactions have failed. See engine.backlog.
+		L0StopWritesThreshold:      math.MaxInt32,
+		L0CompactionThreshold:      8,
+		CompactionConcurrencyRange: func() (int, int) { return 1, 2 },
+		MaxManifestFileSize:        1 << 20, // opening replays the manifest
+	}
+	o.ApplyCompressionSettings(func() pebble.DBCompressionSettings { return pebble.DBCompressionFastest })
+	for i := range o.Levels {
+		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
+	}
+	o.Levels[len(o.Levels)-1].FilterPolicy = pebble.NoFilterPolicy // Get does not read the last level's filters
+	return o
+}
+
+// logger drops Pebble's log. The errors that matter also reach the event listener or a caller.
+type logger struct{ *engine }
+
+func (logger) Infof(string, ...any)                {}
+func (logger) Errorf(string, ...any)               {}
+func (l logger) Fatalf(format string, args ...any) { l.fail(fmt.Errorf(format, args...)) }
+
+// fail records an error from Pebble, unless it is nil.
+func (e *engine) fail(err error) {
+	if err != nil {
+		e.failure.set(classify(err))
+	}
+}
+
+func (e *engine) notify() {
+	select {
+	case e.changed <- struct{}{}:
+	default:
+	}
+}
+
+// supervise calls measure whenever the files change, and closes Pebble after a failure or on request.
+func (e *engine) supervise() {
+	defer close(e.stopped)
+	for running := true; running; {
+		select {
+		case <-e.changed:
+			e.measure()
+		case <-e.failure.done:
+			running = false
+		case <-e.stop:
+			running = false
+		}
+	}
+	e.inUse.Lock()
+	defer e.inUse.Unlock()
+	e.fail(e.pebble.Close())
+}
+
+// measure updates diskBytes and backlog.
+func (e *engine) measure() {
+	m := e.pebble.Metrics()
+	e.diskBytes.Store(int64(m.DiskSpaceUsage()))
+	if m.Levels[0].Sublevels >= maxSublevels {
+		e.backlog.CompareAndSwap(nil, new(make(chan struct{})))
+	} else if backlog := e.backlog.Swap(nil); backlog != nil {
+		close(*backlog)
+	}
+}
+
+// use calls do unless the engine has failed. An error of do fails the engine. use returns the engine's
+// failure, which may be the cause of that error.
+func (e *engine) use(do func() error) error {
+	e.inUse.RLock()
+	defer e.inUse.RUnlock()
+	if e.failure.err() == nil {
+		e.fail(do())
+	}
+	return e.failure.err()
+}
+
+// await blocks until done is closed or the engine fails.
+func (e *engine) await(done <-chan struct{}) {
+	select {
+	case <-done:
+	case <-e.failure.done:
+	}
+}
+
+func (e *engine) get(key []byte) (value []byte, found bool, err error) {
+	err = e.use(func() error {
+		stored, closer, err := e.pebble.Get(key)
+		if err == pebble.ErrNotFound {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		value, found = append([]byte{}, stored...), true
+		return closer.Close()
+	})
+	if err != nil {
+		return nil, false, err
+	}
+	return value, found, nil
+}
+
+func (e *engine) scan(from, to []byte, each func(key, value []byte) bool) error {
+	return e.use(func() (err error) {
+		if slices.Compare(from, to) >= 0 {
+			return nil
+		}
+		iter, err := e.pebble.NewIter(&pebble.IterOptions{LowerBound: from, UpperBound: to})
+		if err != nil {
+			return err
+		}
+		defer func() { e.fail(iter.Close()) }()
+		for iter.First(); iter.Valid(); iter.Next() {
+			if value, err := iter.ValueAndErr(); err != nil || !each(iter.Key(), value) {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+func (e *engine) write(ops []store.Op) error {
+	if backlog := e.backlog.Load(); backlog != nil {
+		e.await(*backlog)
+	}
+	return e.use(func() (err error) {
+		size := 16
+		for _, op := range ops {
+			size += 12 + len(op.Key) + len(op.Value)
+		}
+		batch := e.pebble.NewBatchWithSize(size)
+		defer batch.Close()
+		for _, op := range ops {
+			switch {
+			case op.Kind == store.Put:
+				err = batch.Set(op.Key, op.Value, nil)
+			case op.Kind == store.Delete:
+				err = batch.Delete(op.Key, nil)
+			case op.Kind == store.DeleteRange && slices.Compare(op.Key, op.Value) < 0:
+				err = batch.DeleteRange(op.Key, op.Value, nil)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		defer e.writes.Add(1)
+		return batch.Commit(pebble.NoSync)
+	})
+}
+
+// flush does not touch the disk if nothing was written since the last flush.
+func (e *engine) flush() error {
+	return e.use(func() error {
+		writes := e.writes.Load()
+		if writes == e.flushed.Load() {
+			return nil
+		}
+		done, err := e.pebble.AsyncFlush()
+		if err == nil {
+			e.await(done)
+			e.flushed.Store(writes)
+		}
+		return err
+	})
+}
+
+// close closes Pebble without flushing, and returns the engine's failure. No other call may overlap or
+// follow it, unless the engine has failed.
+func (e *engine) close() error {
+	select {
+	case e.stop <- struct{}{}:
+		<-e.stopped
+	case <-e.stopped:
+	}
+	return e.failure.err()
+}

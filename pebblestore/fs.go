@@ -1,0 +1,145 @@
+package pebblestore
+
+import (
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// privateFS creates directories and files that only the user can access.
+type privateFS struct{ vfs.FS }
+
+func (p privateFS) MkdirAll(dir string, _ os.FileMode) error { return p.FS.MkdirAll(dir, 0o700) }
+
+func (p privateFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	file, err := p.FS.Create(name, category)
+	if err == nil {
+		_ = os.Chmod(name, 0o600) // some file systems have no modes; on the others, the directory is private too
+	}
+	return file, err
+}
+
+// guardedFS hides failed writes from Pebble, which would exit the process, panic, or retry forever while
+// writers wait, depending on the file. It records the error instead. Once the engine has failed for any
+// reason, it skips every change and reports success. The disk then stays as a crash at that moment would
+// have left it, and Pebble can finish its flushes and close.
+type guardedFS struct {
+	vfs.FS
+	failure *failure
+}
+
+// change runs an operation that changes the disk, unless the engine has failed. It always returns nil.
+func (f *failure) change(do func() error) error {
+	if f.err() == nil {
+		f.set(do())
+	}
+	return nil
+}
+
+// openForWriting returns the guarded result of open, or a file that discards writes.
+func (g guardedFS) openForWriting(open func() (vfs.File, error)) (vfs.File, error) {
+	var file vfs.File
+	_ = g.failure.change(func() error {
+		opened, err := open()
+		if err == nil {
+			file = opened
+		}
+		return err
+	})
+	if file == nil {
+		file = vfs.NewMemFile(nil)
+	}
+	return guardedFile{file, g.failure}, nil
+}
+
+func (g guardedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	return g.openForWriting(func() (vfs.File, error) { return g.FS.Create(name, category) })
+}
+
+func (g guardedFS) OpenReadWrite(name string, category vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
+	return g.openForWriting(func() (vfs.File, error) { return g.FS.OpenReadWrite(name, category, opts...) })
+}
+
+func (g guardedFS) ReuseForWrite(oldName, newName string, category vfs.DiskWriteCategory) (vfs.File, error) {
+	return g.openForWriting(func() (vfs.File, error) { return g.FS.ReuseForWrite(oldName, newName, category) })
+}
+
+func (g guardedFS) OpenDir(name string) (vfs.File, error) {
+	dir, err := g.FS.OpenDir(name)
+	if err != nil {
+		return nil, err
+	}
+	return guardedFile{dir, g.failure}, nil
+}
+
+func (g guardedFS) Remove(name string) error {
+	return g.failure.change(func() error {
+		if err := g.FS.Remove(name); !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+		return nil
+	})
+}
+
+func (g guardedFS) RemoveAll(name string) error {
+	return g.failure.change(func() error { return g.FS.RemoveAll(name) })
+}
+
+func (g guardedFS) Rename(oldName, newName string) error {
+	return g.failure.change(func() error { return g.FS.Rename(oldName, newName) })
+}
+
+func (g guardedFS) Link(oldName, newName string) error {
+	return g.failure.change(func() error { return g.FS.Link(oldName, newName) })
+}
+
+func (g guardedFS) MkdirAll(dir string, mode os.FileMode) error {
+	return g.failure.change(func() error { return g.FS.MkdirAll(dir, mode) })
+}
+
+// Lock does nothing, because the store holds the lock of the parent directory, also during Clear.
+func (guardedFS) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil }
+
+func (g guardedFS) Unwrap() vfs.FS { return g.FS }
+
+// guardedFile is a file or directory of a guardedFS.
+type guardedFile struct {
+	vfs.File
+	failure *failure
+}
+
+func (f guardedFile) Write(p []byte) (int, error) {
+	return len(p), f.failure.change(func() error {
+		_, err := f.File.Write(p)
+		return err
+	})
+}
+
+func (f guardedFile) WriteAt(p []byte, offset int64) (int, error) {
+	return len(p), f.failure.change(func() error {
+		_, err := f.File.WriteAt(p, offset)
+		return err
+	})
+}
+
+func (f guardedFile) SyncTo(length int64) (fullSync bool, _ error) {
+	_ = f.failure.change(func() (err error) {
+		fullSync, err = f.File.SyncTo(length)
+		return err
+	})
+	return fullSync, nil
+}
+
+func (f guardedFile) Sync() error     { return f.failure.change(f.File.Sync) }
+func (f guardedFile) SyncData() error { return f.failure.change(f.File.SyncData) }
+
+// Preallocate does nothing. Pebble uses it only for the write-ahead log, which stays empty.
+func (guardedFile) Preallocate(_, _ int64) error { return nil }
+
+func (f guardedFile) Close() error {
+	f.failure.set(f.File.Close())
+	return nil
+}

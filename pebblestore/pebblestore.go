@@ -1,0 +1,69 @@
+// Package pebblestore keeps local copies of snapshot partitions on disk, so that state can be larger than
+// memory and a takeover reads only the end of the log. It uses Pebble, and needs no server and no cgo.
+// Pass the result of [New] to [github.com/kafkafence/persistence.LocalStore].
+package pebblestore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/kafkafence/persistence/store"
+)
+
+// New returns a store in the directory dir. It does no I/O: the errors below are returned when the store
+// is opened, for example by Module.Run.
+//
+// The directory is created if it is missing. It must be writable and used for nothing else; only lost+found
+// is tolerated, so that it can be the root of a volume. Each module and view needs its own. If another
+// process holds it, opening waits 5 seconds and then fails. The files are private to the user, and may be
+// deleted while the store is closed.
+//
+// memoryBudget is in bytes and at least 1 MiB; 64 << 20 is a good start. It covers any number of
+// partitions. Half is for decoded states, and half for Pebble's write buffers and block cache. The process
+// needs more than that, for Kafka's buffers and the garbage collector.
+//
+// Damaged or missing files are restored from Kafka. Any other failure, such as a full disk, ends the
+// service with an error and leaves the data as it was at the last flush.
+func New(dir string, memoryBudget int64) store.Store {
+	return &config{dir: dir, budget: memoryBudget, fs: privateFS{vfs.Default}, lockWait: 5 * time.Second}
+}
+
+const minBudget = 1 << 20
+
+// config implements store.Store.
+type config struct {
+	dir      string
+	budget   int64
+	fs       vfs.FS        // the file system for Pebble's files
+	lockWait time.Duration // long enough for a killed predecessor to exit
+}
+
+func (c *config) Open(ctx context.Context) (store.DB, error) {
+	if c.dir == "" {
+		return nil, errors.New("pebblestore: the directory name is empty; name a directory for the store")
+	}
+	if c.budget < minBudget {
+		return nil, fmt.Errorf("pebblestore: the memory budget is %d bytes, but must be at least 1 MiB; pass 64 << 20 for 64 MiB", c.budget)
+	}
+	dir, err := lockDirectory(ctx, c.dir, c.lockWait)
+	if err != nil {
+		return nil, describe(c.dir, err)
+	}
+	d := &db{cfg: c, dir: dir, cache: pebble.NewCache(c.budget - c.cacheBudget())}
+	d.lastStats.Store(&store.Stats{CacheBudget: c.cacheBudget()})
+	if err := d.startEngine(); err != nil && !errors.Is(err, store.ErrDamaged) {
+		return nil, d.Close() // returns the engine's failure
+	}
+	return d, nil
+}
+
+// cacheBudget returns the library's part of the budget. Pebble gets the rest, and subtracts its memtables
+// from the block cache.
+func (c *config) cacheBudget() int64 { return c.budget / 2 }
+
+func (c *config) memTableSize() uint64 { return uint64(min(max(c.budget/8, 256<<10), 64<<20)) }
