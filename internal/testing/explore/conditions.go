@@ -60,6 +60,11 @@ func (h *History) addConditions(r *rand.Rand) {
 			add(Step{At: anyTime(), Do: pick(r, growTable, trimTable)})
 		}
 	}
+	h.sortSteps()
+}
+
+// sortSteps orders the steps by time, and drops those after the end.
+func (h *History) sortSteps() {
 	h.Steps = slices.DeleteFunc(h.Steps, func(s Step) bool { return s.At >= h.Length })
 	slices.SortStableFunc(h.Steps, func(a, b Step) int { return cmp.Compare(a.At, b.At) })
 }

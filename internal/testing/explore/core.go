@@ -24,9 +24,10 @@ type core struct {
 	random *rand.Rand
 
 	// Guarded by tale.mu.
-	acked  map[place]int64 // the source offsets of the newest acknowledged snapshots
-	writes []*write
-	owners []owner
+	acked   map[place]int64 // the source offsets of the newest acknowledged snapshots
+	writes  []*write
+	owners  []owner
+	scratch map[int32]int // the number of writes of each partition, with Stores.Scratch
 }
 
 // place is a key of a partition.
@@ -101,7 +102,9 @@ func (s *core) recoverLedger(p *persistence.Partition, l *life, read func(each f
 	must := maps.Clone(s.acked)
 	s.mu.Unlock()
 	err := read(func(snapshot persistence.Snapshot) (err error) {
-		g.counts[string(snapshot.Key)], err = parseCount(snapshot)
+		if !isScratch(snapshot.Key) {
+			g.counts[string(snapshot.Key)], err = parseCount(snapshot)
+		}
 		return err
 	}, func() { clear(g.counts) })
 	if err != nil {
@@ -244,6 +247,11 @@ func (g *ledger) write(ctx context.Context, keys []string, through *kgo.Record) 
 	s.mu.Lock()
 	number := len(s.writes)
 	s.writes = append(s.writes, w)
+	if s.Stores.Scratch && len(keys) > 0 {
+		s.scratch[w.partition]++
+		b.Snapshots = scratchSnapshots(s.scratch[w.partition])
+	}
+	scratch := len(b.Snapshots)
 	s.mu.Unlock()
 	g.mu.Lock()
 	for _, key := range keys {
@@ -255,7 +263,7 @@ func (g *ledger) write(ctx context.Context, keys []string, through *kgo.Record) 
 		delete(g.dirty, key)
 	}
 	g.mu.Unlock()
-	w.size = len(b.Snapshots) + len(b.Outputs)
+	w.size = len(b.Snapshots) - scratch + len(b.Outputs)
 	err := g.apply(ctx, b)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -264,7 +272,7 @@ func (g *ledger) write(ctx context.Context, keys []string, through *kgo.Record) 
 		s.note("write %d of ownership %d: %v", number, g.number, err)
 		return err
 	}
-	for _, snapshot := range b.Snapshots {
+	for _, snapshot := range b.Snapshots[scratch:] {
 		at := place{g.p.ID(), string(snapshot.Key)}
 		s.acked[at] = max(s.acked[at], snapshot.SourceOffset)
 	}

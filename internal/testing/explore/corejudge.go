@@ -76,6 +76,9 @@ func before(events []int64, offset int64) (n int, last int64) {
 func (j *judge) snapshots(id int32, events map[string][]int64) map[string][]snapshot {
 	s, all, owner := j.s, make(map[string][]snapshot), -1
 	for _, r := range s.logs[s.w.State][id].records {
+		if isScratch(r.Key) {
+			continue
+		}
 		key, at := string(r.Key), snapshot{offset: r.Offset}
 		if _, err := fmt.Sscanf(string(r.Value), snapshotText, &at.n, &at.source, &at.write, &at.owner); err != nil {
 			s.fault("STRANGE: the snapshot %q", r.Value)

@@ -95,6 +95,11 @@ var deliberate = []fault{
 		"	if from <= t.mu.committable.Offset {\n", "	if from <= t.mu.committable.Offset || true {\n", 1000},
 	{"Recover guesses after an unknown outcome", "groupcommit.go",
 		"		p.cache.Doubt()\n", "", 1000},
+	{"a local checkpoint is written ahead of its rows", "internal/replica/writer.go",
+		"		err = w.db.Write(append(w.ops, store.Op{Key: checkpointKey(w.id), Value: encoded}))\n",
+		"		_ = w.db.Write([]store.Op{{Key: checkpointKey(w.id), Value: encoded}})\n		err = w.db.Write(w.ops)\n", 1000},
+	{"a local copy misses a tombstone", "internal/follow/checkpoint.go",
+		"	case gap && !tombstonesRetained(c, o.Time):\n", "	case gap && !tombstonesRetained(c, o.Time) && c.History == \"\":\n", 1000},
 	{"a tick's sum goes out before its states", "flow/tick.go",
 		"t = d.collect(selectAll, last)", "t = d.collect(selection{-1, 0}, last)", 1000},
 }

@@ -43,7 +43,8 @@ type History struct {
 	Abreast            bool          // they come to all partitions at the same time
 
 	Conditions
-	Join Join // if Service is onJoin
+	Stores Stores
+	Join   Join // if Service is onJoin
 
 	Steps []Step
 	Anew  string // in the end, this topic is deleted and made again
@@ -134,7 +135,7 @@ func (s Step) String() string {
 		return fmt.Sprintf("%s%s, for %v, at most %d per member (-1: no limit)", at, s.Do, s.For, s.Times)
 	case pin, outage, silentOutage, cutViews:
 		return fmt.Sprintf("%s%s, for %v", at, s.Do, s.For)
-	case crash, evict, join, leave:
+	case crash, evict, join, leave, damageDisk:
 		return fmt.Sprintf("%smember %d: %s", at, s.Member, s.Do)
 	}
 	return fmt.Sprintf("%smember %d: %s, for %v", at, s.Member, s.Do, s.For)
@@ -154,6 +155,9 @@ func (h History) String() string {
 	fmt.Fprintf(&b, "sessions %v, heartbeats %v, transactions %v, commits every %v, %d of the members %q at first (lazy: %d polls), who share transactions %v and wait %v for more\n",
 		h.Session, h.Heartbeat, h.TransactionTimeout, h.CommitInterval, h.First, h.Members, h.Lazy, h.Share, h.Linger)
 	fmt.Fprintf(&b, "%+v\n", h.Conditions)
+	if h.Stores.CacheBudget > 0 {
+		fmt.Fprintf(&b, "local copies: %+v\n", h.Stores)
+	}
 	if h.Outstanding > 0 {
 		fmt.Fprintf(&b, "%d outstanding records, writes time out after %v\n", h.Outstanding, h.WriteTimeout)
 	}
@@ -287,6 +291,7 @@ func New(seed uint64) History {
 	}
 	h.addConditions(rand.New(rand.NewPCG(seed, 4)))
 	h.addPollLoops(rand.New(rand.NewPCG(seed, 5)))
+	h.addStores(rand.New(rand.NewPCG(seed, 6)))
 	return h
 }
 

@@ -28,6 +28,7 @@ func (s *tale) judge() {
 		}
 	}
 	s.service.judge()
+	s.judgeCopies()
 	if s.lookup != nil {
 		s.lookup.judge()
 	}

@@ -35,6 +35,7 @@ type life struct {
 	name    string
 	habit   Habit
 	net     *kit.Network
+	disk    *disk // nil without a local store
 	module  *persistence.Module
 	cancel  context.CancelFunc
 	still   time.Time // its handlers stand still until then
@@ -108,6 +109,9 @@ func (s *tale) live(seat *seat) bool {
 		return false
 	}
 	l.name = fmt.Sprintf("%d.%d", seat.number, len(seat.lives)+1)
+	if len(s.Stores.Disks) > 0 {
+		l.disk = s.newDisk(seat)
+	}
 	seat.lives = append(seat.lives, l)
 	s.mu.Unlock()
 	over := make(chan struct{})
@@ -175,13 +179,17 @@ func (s *tale) options(seat *seat, l *life) []persistence.Option {
 	if s.has(forget, forgetInput) { // nor that events were passed, of which no snapshot tells and which retention has deleted
 		more = append(more, persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept))
 	}
+	if l.disk != nil {
+		more = append(more, persistence.LocalStore(l.disk))
+	}
 	share := persistence.ShareAlways
 	if seat.number < len(s.Share) {
 		share = s.Share[seat.number]
 	}
 	return s.w.Options(kafka, append(more, persistence.SharedTransactions(share), persistence.TransactionLinger(s.Linger), persistence.CommitInterval(s.CommitInterval), persistence.TransactionTimeout(s.TransactionTimeout),
 		persistence.RecoveryStallTimeout(time.Minute),
-		persistence.WithTrace(persistence.Trace{Fenced: func(f persistence.FenceInfo) { s.turnedAway(l, f.Partition, f.Err) }}), persistence.Logger(s.logger(l.name)))...)
+		persistence.WithTrace(persistence.Trace{Fenced: func(f persistence.FenceInfo) { s.turnedAway(l, f.Partition, f.Err) },
+			RecoveryDone: func(i persistence.RecoveryInfo) { s.noteCopy(l, i) }}), persistence.Logger(s.logger(l.name)))...)
 }
 
 func (s *tale) logger(name string) *slog.Logger {

@@ -11,6 +11,8 @@
 //	outage.go        broker outages, which members must survive
 //	member.go        starts and stops members
 //	core.go          a service on the core that counts events by key
+//	pollloop.go      members of that service that use Module.Poll
+//	stores.go        local stores, checked against a full recovery
 //	flow.go          flows and transforms, whose events say what to do
 //	join.go          a join, checked against timestamp order
 //	queries.go       checks that Get never denies an existing key
@@ -88,6 +90,7 @@ type tale struct {
 	answers []*kfake.FaultHandle
 	samples []sample
 	rewound []rewound
+	copies  []acceptedCopy
 	verdict Verdict
 	service service
 }
@@ -145,6 +148,9 @@ func (s *tale) prepare(t *testing.T) {
 	}
 	s.c, s.w = c, kit.NewEnv(t, b, s.Partitions)
 	s.w.Ctx = context.Background()
+	if s.Stores.Scratch {
+		s.expireTombstones()
+	}
 	if s.Program.Inputs > 1 {
 		s.w.Secondary = []string{s.topic("too")}
 		s.w.CreateTopic(s.topic("too"), s.Partitions, nil)
@@ -196,7 +202,7 @@ func (s *tale) prepare(t *testing.T) {
 func (s *tale) newService() service {
 	r := rand.New(rand.NewPCG(s.Seed, 2))
 	if s.Service == onCore {
-		return &core{tale: s, random: r, acked: make(map[place]int64)}
+		return &core{tale: s, random: r, acked: make(map[place]int64), scratch: make(map[int32]int)}
 	}
 	if s.Service == onJoin {
 		return s.newJoin(r)

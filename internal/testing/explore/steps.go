@@ -31,7 +31,7 @@ func (s *tale) do(step Step) {
 	s.mu.Unlock()
 	if l == nil || l.module == nil {
 		switch step.Do {
-		case hold, lose, loseAnswer, holdAnswer, delay, pause, noHeartbeat, still, fail, cutOff, crash, evict:
+		case hold, lose, loseAnswer, holdAnswer, delay, pause, noHeartbeat, still, fail, cutOff, crash, evict, damageDisk:
 			return
 		}
 	}
@@ -63,6 +63,8 @@ func (s *tale) do(step Step) {
 		close(l.crashed)
 		l.net.Cut()
 		l.cancel()
+	case damageDisk:
+		l.disk.damage()
 	case evict:
 		if id, _ := l.module.Client().GroupMetadata(); id != "" {
 			s.throwOut(id)

@@ -1,0 +1,240 @@
+package explore
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/replica"
+	"github.com/kafkafence/persistence/store"
+)
+
+// Stores describes the members' local copies. The zero value keeps all state in memory.
+type Stores struct {
+	Disks       []DiskFate // what a member finds when it starts again, in turn; empty without local stores
+	CacheBudget int64
+	// Scratch makes a core service also create and delete keys, whose tombstones expire after
+	// tombstoneRetention.
+	Scratch bool
+}
+
+// DiskFate is what happens to a local store between two members in one seat.
+type DiskFate string
+
+const (
+	diskKept    DiskFate = "kept"    // a crash loses some of the writes after the last flush
+	diskLost    DiskFate = "lost"    // the store is empty
+	diskStale   DiskFate = "stale"   // the store is restored from an old backup
+	diskDamaged DiskFate = "damaged" // the store reports damage when it is opened
+)
+
+// damageDisk is a step.
+const damageDisk = "its local store is damaged"
+
+// addStores gives the members of some stateful services local stores, and adds steps that exercise them.
+func (h *History) addStores(r *rand.Rand) {
+	if h.Service == transform || r.IntN(2) == 0 {
+		return
+	}
+	h.Stores.CacheBudget, h.Stores.Scratch = pick[int64](r, 1, 1<<20), h.Service == onCore
+	for range 3 {
+		h.Stores.Disks = append(h.Stores.Disks, pick(r, diskKept, diskKept, diskKept, diskStale, diskLost, diskDamaged))
+	}
+	anyTime := func() time.Duration { return time.Duration(r.Int64N(int64(h.Length))).Truncate(time.Millisecond) }
+	member := r.IntN(h.First)
+	h.Steps = append(h.Steps, Step{At: anyTime(), Do: pick(r, crash, crash, damageDisk), Member: member})
+	if r.IntN(2) == 0 { // the member is away while others write, and the log is compacted
+		at, away := anyTime()/2, pick(r, 2*time.Second, 2*tombstoneRetention)
+		h.Steps = append(h.Steps, Step{At: at, Do: join, Member: (member + 1) % len(h.Members)}, Step{At: at, Do: leave, Member: member},
+			Step{At: at + away, Do: compact}, Step{At: at + away + time.Second, Do: join, Member: member})
+	}
+	h.sortSteps()
+}
+
+// expireTombstones shortens the snapshot topic's delete.retention.ms.
+func (s *tale) expireTombstones() {
+	retention := fmt.Sprint(tombstoneRetention.Milliseconds())
+	_, err := kadm.NewClient(s.w.Admin).AlterTopicConfigs(s.w.Ctx, []kadm.AlterConfig{{Name: "delete.retention.ms", Value: &retention}}, s.w.State)
+	require.NoError(s.w, err)
+}
+
+// scratchPrefix starts the keys that a core service creates and deletes apart from its counts.
+const scratchPrefix = "scratch"
+
+func isScratch(key []byte) bool { return bytes.HasPrefix(key, []byte(scratchPrefix)) }
+
+// scratchSnapshots returns the nth write's changes: it creates one key, and deletes an earlier one.
+func scratchSnapshots(n int) []persistence.Snapshot {
+	return []persistence.Snapshot{
+		persistence.NewSnapshot(nil, fmt.Append(nil, scratchPrefix, n), []byte("live")),
+		persistence.NewSnapshot(nil, fmt.Append(nil, scratchPrefix, n-3), nil),
+	}
+}
+
+// disk is one member's store. It records all writes, so that the next member can start from any prefix.
+type disk struct {
+	store.DB
+	mu      sync.Mutex
+	writes  [][]store.Op
+	flushed int // number of writes that survive a crash
+	damaged bool
+}
+
+// newDisk returns the store of a seat's next member. The caller holds s.mu.
+func (s *tale) newDisk(seat *seat) *disk {
+	db, _ := store.Memory(s.Stores.CacheBudget).Open(s.w.Ctx)
+	d := &disk{DB: db}
+	if len(seat.lives) == 0 {
+		return d
+	}
+	previous := seat.lives[len(seat.lives)-1]
+	old, r := previous.disk, rand.New(rand.NewPCG(s.Seed, uint64(seat.number<<16+len(seat.lives))))
+	old.mu.Lock()
+	defer old.mu.Unlock()
+	fate, surviving := s.Stores.Disks[(seat.number+len(seat.lives))%len(s.Stores.Disks)], old.flushed+r.IntN(len(old.writes)-old.flushed+1)
+	switch fate {
+	case diskLost:
+		surviving = 0
+	case diskStale:
+		surviving = r.IntN(surviving + 1)
+	}
+	s.note("the store of member %s is %s: %d of %d writes", previous.name, fate, surviving, len(old.writes))
+	d.writes, d.flushed, d.damaged = slices.Clone(old.writes[:surviving]), surviving, old.damaged || fate == diskDamaged
+	for _, ops := range d.writes {
+		_ = db.Write(ops) // an open store in memory cannot fail
+	}
+	return d
+}
+
+func (d *disk) Open(context.Context) (store.DB, error) { return d, nil }
+
+// use calls do with the lock held, unless the store is damaged.
+func (d *disk) use(do func() error) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.damaged {
+		return store.ErrDamaged
+	}
+	return do()
+}
+
+func (d *disk) Get(key []byte) (value []byte, found bool, err error) {
+	err = d.use(func() (err error) {
+		value, found, err = d.DB.Get(key)
+		return err
+	})
+	return value, found, err
+}
+
+func (d *disk) Scan(from, to []byte, each func(key, value []byte) bool) error {
+	return d.use(func() error { return d.DB.Scan(from, to, each) })
+}
+
+func (d *disk) Write(ops []store.Op) error {
+	ops = slices.Clone(ops)
+	for i, op := range ops {
+		ops[i].Key, ops[i].Value = bytes.Clone(op.Key), bytes.Clone(op.Value)
+	}
+	return d.use(func() error {
+		d.writes = append(d.writes, ops)
+		return d.DB.Write(ops)
+	})
+}
+
+func (d *disk) Flush() error {
+	return d.use(func() error {
+		d.flushed = len(d.writes)
+		return nil
+	})
+}
+
+// Close keeps the data readable for the checks. Damage does not make it fail.
+func (d *disk) Close() error {
+	_ = d.Flush()
+	return nil
+}
+
+func (d *disk) Clear() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.writes, d.flushed, d.damaged = nil, 0, false
+	return d.DB.Clear()
+}
+
+func (d *disk) damage() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.damaged = true
+}
+
+// acceptedCopy is the content of a local copy when a recovery accepted it.
+type acceptedCopy struct {
+	member    string
+	partition int32
+	next      int64
+	rows      []replica.Row
+}
+
+// noteCopy records the copy behind a successful recovery.
+func (s *tale) noteCopy(l *life, i persistence.RecoveryInfo) {
+	if l.disk == nil || i.Err != nil {
+		return
+	}
+	c, loaded := acceptedCopy{member: l.name, partition: i.Partition}, false
+	err := l.disk.use(func() (err error) {
+		c.rows, c.next, loaded, err = replica.Dump(l.disk.DB, i.Partition)
+		return err
+	})
+	if err != nil && !errors.Is(err, store.ErrDamaged) {
+		s.fault("COPY: member %s, partition %d: %v", l.name, i.Partition, err)
+	}
+	if loaded {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.copies = append(s.copies, c)
+	}
+}
+
+// judgeCopies checks that the live rows of each accepted copy are those of a full recovery up to the
+// copy's position.
+func (s *tale) judgeCopies() {
+	for _, c := range s.copies {
+		log := s.logs[s.w.State][c.partition]
+		if log.gaps {
+			continue
+		}
+		describe := func(offset int64, value []byte) string { return fmt.Sprintf("%s at offset %d", value, offset) }
+		got, want := make(map[string]string), make(map[string]string)
+		for _, row := range c.rows {
+			if row.Value != nil {
+				got[string(row.Key)] = describe(row.Offset, row.Value)
+			}
+		}
+		for _, r := range log.records {
+			switch key := string(r.Key); {
+			case r.Offset >= c.next:
+				// If the log continues, compaction may have removed the key's records before the copy read them.
+				if s.has(compact) {
+					delete(got, key)
+					delete(want, key)
+				}
+			case r.Value == nil:
+				delete(want, key)
+			default:
+				want[key] = describe(r.Offset, r.Value)
+			}
+		}
+		if diff := difference(got, want); diff != "" {
+			s.fault("COPY: member %s accepted partition %d up to offset %d, but %s", c.member, c.partition, c.next, diff)
+		}
+	}
+}
