@@ -222,8 +222,17 @@ func (l *Lease) share(quarters int64) int64 {
 }
 
 // CacheBytes returns how much memory the holder may use for decoded states. It changes with the number of
-// leases.
-func (l *Lease) CacheBytes() int64 { return l.share(3) }
+// leases, and never exceeds the store's whole budget.
+func (l *Lease) CacheBytes() int64 { return min(l.share(3), l.set.budget) }
+
+// Topic returns the name of the copied topic.
+func (l *Lease) Topic() string { return l.set.cfg.Topic }
+
+// AppendUnstoredKeys appends the keys above after whose newest committed rows may not be in the store yet, in
+// no particular order. It does not block. Together with a later call of Rows, it replaces CatchUp.
+func (l *Lease) AppendUnstoredKeys(keys []string, after string) []string {
+	return l.overlay.appendKeys(keys, after)
+}
 
 // CountLookups adds to the statistics of the holder's cache.
 func (l *Lease) CountLookups(hits, misses int64) {

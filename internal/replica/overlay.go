@@ -66,6 +66,17 @@ func (o *overlay) get(key []byte) *Row {
 	return o.newest[string(key)]
 }
 
+func (o *overlay) appendKeys(keys []string, after string) []string {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	for key := range o.newest {
+		if key > after {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
+
 // extent returns the overlay's size in bytes and the end of its newest transaction, or zeros.
 func (o *overlay) extent() (bytes, end int64) {
 	o.mu.RLock()
