@@ -68,6 +68,10 @@ func (w *worker[S]) takeWrite(ch *change[S]) (write pendingWrite[S], err error) 
 		return write, w.changeError(ch, err)
 	}
 	w.buffer.markInFlight(ch)
+	if cache := w.store.cache; cache != nil {
+		cache.beginWrite(ch)
+		cache.resize(cache.item(ch.entry), len(snapshot.Value), len(w.store.secondaryOffsets(ch.entry)))
+	}
 	return pendingWrite[S]{w, ch, snapshot, w.store.secondaryOffsets(ch.entry)}, nil
 }
 
@@ -116,6 +120,9 @@ func (w *worker[S]) onCommitted(writes []pendingWrite[S], before int64, done []i
 	w.store.pruneSecondary(done)
 	if !w.exec.hasCalls() && !w.inbox.replaying() { // otherwise a replayed event may set a timer again
 		w.rejections.pruneTimers(&w.store)
+	}
+	if w.store.cache != nil {
+		w.releaseCommitted(writes, done)
 	}
 	if w.rejections.hasIsolatedKeys() {
 		wait.Notify(w.wake)

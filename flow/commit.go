@@ -168,7 +168,7 @@ func (t *transaction[S]) resolveQueries() {
 func (t *transaction[S]) notifyCommitted() {
 	byWorker := make(map[*worker[S]][]pendingWrite[S])
 	for _, write := range t.writes {
-		if write.change.base != nil {
+		if write.change.base != nil || t.d.lease != nil {
 			byWorker[write.worker] = append(byWorker[write.worker], write)
 		} else {
 			write.worker.buffer.releaseBytes(write.change)

@@ -115,11 +115,16 @@
 //
 // # Memory and backpressure
 //
-// All state of the assigned partitions is held in memory, and stays encoded until it
+// By default, all state of the assigned partitions is held in memory, encoded until it
 // is first used. Deleted keys are remembered while their events could be redelivered.
 // A key takes about as much memory as in a Go map, plus some tens of bytes if it has
 // a timer; docs/performance.md has measurements. Uncommitted changes take additional
 // memory, potentially for every key if Spec.Persist delays writes.
+//
+// With [persistence.LocalStore], memory holds only the recently used keys and the
+// earliest timers, within the store's budget. Other keys are read from the store and
+// decoded when they are needed, so only what the codec encodes outlasts a fold. A
+// changed key is written before it is evicted, whatever Spec.Persist says.
 //
 // Spec.MaxInFlight limits the events that are polled but not yet folded. Folds also
 // wait for a commit when a partition's uncommitted outputs, together with the events

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/ownerctx"
+	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -29,6 +30,7 @@ type driver[S any] struct {
 	f          *Flow[S]
 	p          partition
 	placement  *persistence.Placement // set when the partition starts to serve queries
+	lease      *replica.Lease         // the partition's local copy; nil without a local store
 	sequencer  *sequencer
 	workers    workerSet[S]
 	dispatcher dispatcher[S]
@@ -45,9 +47,9 @@ type driver[S any] struct {
 
 func (f *Flow[S]) newDriver(p partition) *driver[S] {
 	d := &driver[S]{f: f, p: p, sequencer: newSequencer(p.Inputs()), progress: make(chan struct{}, 1), polled: make(chan pollResult), advanced: -1, flushUntil: -1}
-	for range f.spec.Workers {
+	for i := range f.spec.Workers {
 		w := f.newWorker(d.sequencer, p.ID(), p.Revoked(), &d.draining, d.progress, d.supervisor.fail)
-		w.queries.committedOffset = p.Resume()
+		w.index, w.queries.committedOffset = i, p.Resume()
 		d.workers = append(d.workers, w)
 	}
 	d.dispatcher = dispatcher[S]{spec: &f.spec, sequencer: d.sequencer, workers: d.workers, last: position{offset: -1}}
@@ -72,7 +74,13 @@ func (f *Flow[S]) restore(ctx context.Context, p partition) (*driver[S], error) 
 	}
 	d := f.newDriver(p)
 	restorer := d.newRestorer()
-	if err := restorer.run(ctx, p); err != nil {
+	var err error
+	if opener := ownerctx.Handle[replica.Opener](ctx); opener != nil {
+		err = d.openCopy(ctx, ownerctx.Handle[persistence.Partition](ctx), opener)
+	} else {
+		err = restorer.run(ctx, p)
+	}
+	if err != nil {
 		return nil, classifyRecoveryError(err)
 	}
 	d.dispatcher.setStreamTime(restorer.streamTime(p))
@@ -89,7 +97,7 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 	}
 	d.placement = p.Placement()
 	work, cancel := context.WithCancel(ctx)
-	defer f.statsRegistry.addPartition(d.workers.addStats)()
+	defer f.statsRegistry.addPartition(d.addStats)()
 	defer d.supervisor.running.Wait()
 	defer f.serving.serve(d)() // stop queries before waiting, because a fold may never return
 	defer func() {
@@ -111,6 +119,15 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 		return err
 	case err := <-d.supervisor.failed:
 		return err
+	}
+}
+
+// addStats adds the partition's metrics to s.
+func (d *driver[S]) addStats(s *Stats) {
+	d.workers.addStats(s)
+	if d.lease != nil {
+		summary := d.lease.Summary()
+		s.Keys += int(summary.Keys())
 	}
 }
 
@@ -164,6 +181,11 @@ func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
 	defer stop()
 	tickDue, stop := newTicker(d.f.spec.TickEvery)
 	defer stop()
+	var shrinkDue <-chan time.Time
+	if d.lease != nil {
+		shrinkDue, stop = newTicker(cacheShrinkInterval)
+		defer stop()
+	}
 	var state loopState[S]
 	revoked := d.p.Revoked()
 	for {
@@ -172,7 +194,7 @@ func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
 		}
 		d.dispatcher.applyBackpressure()
 		in := d.polled
-		if d.dispatcher.full() || state.releaseErr != nil {
+		if d.dispatcher.full() || d.awaitsOffset() || state.releaseErr != nil {
 			in = nil
 		}
 		select {
@@ -200,6 +222,8 @@ func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
 			}
 		case <-persistDue:
 			d.flushAllChanges()
+		case <-shrinkDue:
+			d.shrinkCaches()
 		case <-tickDue:
 			if state.pause == nil && state.releaseErr == nil {
 				paused := make(chan bool, 1)
@@ -212,6 +236,7 @@ func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
 				return err
 			}
 			state.tick, state.pause, state.paused = nil, nil, false
+			d.shrinkCaches()
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}

@@ -40,11 +40,7 @@ func (sc *stateCodec[S]) snapshot(ch *change[S], newerVersion int) (persistence.
 	case e.encoded != nil: // only timers or source offsets changed, so the codec is not needed
 		ch.encoded, ch.version = bytes.Clone(e.encoded.data), e.encoded.version
 	default:
-		err := guard(func() (err error) {
-			ch.encoded, ch.version, err = encode(sc.codec, *e.state, newerVersion)
-			return err
-		})
-		if err != nil {
+		if err := sc.encodeChange(ch, newerVersion); err != nil {
 			return s, fmt.Errorf("state cannot be encoded: %w", err)
 		}
 	}
@@ -59,6 +55,17 @@ func (sc *stateCodec[S]) snapshot(ch *change[S], newerVersion int) (persistence.
 		s.Headers = append(s.Headers, kgo.RecordHeader{Key: timersHeader, Value: []byte(formatTimers(e.scheduled.timers))})
 	}
 	return s, nil
+}
+
+// encodeChange stores the encoding of a key's decoded state in its change, unless that fails.
+func (sc *stateCodec[S]) encodeChange(ch *change[S], newerVersion int) error {
+	return guard(func() error {
+		data, version, err := encode(sc.codec, *ch.entry.state, newerVersion)
+		if err == nil {
+			ch.encoded, ch.version = data, version
+		}
+		return err
+	})
 }
 
 // encodeResult encodes the state that a call produced, so that an encoding error counts as a failure

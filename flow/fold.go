@@ -249,5 +249,8 @@ func (w *worker[S]) bufferResult(c *call[S], at position, outputs []*kgo.Record)
 	if isolated || w.spec.Persist.shouldFlush(ch.stepCount, len(outputs)) {
 		w.buffer.requestFlush(ch)
 	}
+	if w.store.cache != nil {
+		w.measure(ch)
+	}
 	w.rejections.countStep(c)
 }

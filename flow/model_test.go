@@ -24,6 +24,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/model"
 	"github.com/kafkafence/persistence/persistencetest"
+	"github.com/kafkafence/persistence/store"
 )
 
 var (
@@ -51,11 +52,13 @@ type modelRun struct {
 	end     [][]int64                 // of each partition of each input
 	inputs  []string
 	verbose bool
+	stores  []store.Store // of the stopped members, for the next ones
 }
 
 type member struct {
 	*persistencetest.Member
 	crashed atomic.Bool
+	store   store.Store // nil without one
 }
 
 func (r *modelRun) start() {
@@ -66,10 +69,20 @@ func (r *modelRun) start() {
 	if len(r.Workers) > 0 {
 		spec.Workers = r.Workers[r.started%len(r.Workers)]
 	}
+	var local store.Store
+	if n := len(r.stores); n > 0 {
+		local, r.stores = r.stores[n-1], r.stores[:n-1]
+	} else if r.Store {
+		local = store.Memory(int64(r.CacheBytes))
+	}
+	m.store = local
 	r.started++
 	r.members = append(r.members, m)
 	m.Member = r.c.Start(func(ctx context.Context, opts ...persistence.Option) error {
 		opts = append(opts, model.Program(r.program).Options()...)
+		if local != nil {
+			opts = append(opts, persistence.LocalStore(local))
+		}
 		if !r.verbose {
 			opts = append(opts, persistence.Logger(slog.New(slog.DiscardHandler)))
 		}
@@ -107,6 +120,9 @@ func (r *modelRun) stop() error {
 	var slow *persistence.UnflushedError // than the time for a revoke
 	if err := m.Stop(); err != nil && !errors.As(err, &slow) {
 		return fmt.Errorf("a member that was stopped: %w", err)
+	}
+	if m.store != nil {
+		r.stores = append(r.stores, m.store)
 	}
 	return nil
 }
@@ -384,24 +400,41 @@ func TestSmallPrograms(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			p.Partitions = 1
-			if err := p.run(t, testing.Verbose()); err != nil {
-				t.Error(err)
+			for _, p.Store = range []bool{false, true} {
+				if err := p.run(t, testing.Verbose()); err != nil {
+					t.Errorf("with a store: %v: %v", p.Store, err)
+				}
 			}
 		})
 	}
 }
 
-func TestRandomPrograms(t *testing.T) {
+func TestRandomPrograms(t *testing.T) { runRandomPrograms(t, model.Random) }
+
+// The cache holds at most a few keys and one timer per worker, so nearly every step loads or evicts.
+func TestRandomProgramsOverAStore(t *testing.T) {
+	runRandomPrograms(t, func(seed uint64) model.Program {
+		p := model.Random(seed)
+		p.Store, p.CacheBytes = true, []int{0, 0, 1200, 4000}[seed%4]
+		if seed%2 == 1 {
+			p.Workers = []int{1, 2} // so that keys compete for a cache
+		}
+		return p
+	})
+}
+
+func runRandomPrograms(t *testing.T, random func(seed uint64) model.Program) {
+	name := t.Name()
 	for seed := *modelSeed; seed < *modelSeed+faketest.Seeds(*modelPrograms); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
-			p := program(model.Random(seed))
+			p := program(random(seed))
 			err := p.run(t, *modelPrograms == 1 && testing.Verbose())
 			if err == nil {
 				return
 			}
 			small, why := p.shrink(t, err)
-			t.Errorf("%v\n\nthis fails, too: %v\nin %s\n\nagain: go test ./flow -run TestRandomPrograms -model.seed=%d -model.programs=1", err, why, show(reflect.ValueOf(small), ""), seed)
+			t.Errorf("%v\n\nthis fails, too: %v\nin %s\n\nagain: go test ./flow -run '%s$' -model.seed=%d -model.programs=1", err, why, show(reflect.ValueOf(small), ""), name, seed)
 		})
 	}
 }

@@ -8,7 +8,8 @@ import (
 
 // Persist is a policy for when snapshots are written. The zero value is [EveryEvent]. Under any
 // policy, a key is also written when it emits outputs, when it is queried, when too much memory is
-// buffered, when a tick commits, and when the partition is released.
+// buffered, when a tick commits, when it is evicted from the cache of a local store, and when the
+// partition is released.
 type Persist struct {
 	every    int
 	interval time.Duration
@@ -54,6 +55,9 @@ func (d *driver[S]) nextTransaction() *transaction[S] {
 	if d.flushUntil < 0 && d.dispatcher.atInFlightLimit() && d.workers.idle() {
 		// The in-flight limit is filled by dead letters. They wait for the offset, which unwritten changes
 		// hold back.
+		d.flushAllChanges()
+	}
+	if d.awaitsOffset() {
 		d.flushAllChanges()
 	}
 	ready := slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return w.buffer.flushRequested.Load() })

@@ -125,29 +125,32 @@ func find[S any](ctx context.Context, key string, drivers []*driver[S]) (_ Answe
 }
 
 // lacks reports, without waiting for a transaction, that a key has no committed state. A deleted key keeps its entry
-// until the tombstone is committed.
+// until the tombstone is committed. With a local store, only a query can tell.
 func (w *worker[S]) lacks(key string) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return !w.queries.closed && w.store.get(key) == nil
+	return !w.queries.closed && w.store.cache == nil && w.store.get(key) == nil
 }
 
 // All iterates, partition by partition, over the states in the partitions that this member serves
 // when the iteration starts. Each state is read as by [Flow.Get], up to 256 keys ahead of the loop.
-// A slow loop does not block folds. All keeps a list of one partition's keys in memory.
+// A slow loop does not block folds. All keeps a list of one partition's keys in memory, except with a
+// [persistence.LocalStore], from which it reads them as it goes.
 //
 // The iteration ends after an error, which is [ErrElsewhere] if a partition was released in the
 // meantime.
 func (f *Flow[S]) All(ctx context.Context) iter.Seq2[Answer[S], error] {
 	return func(yield func(Answer[S], error) bool) {
 		for _, d := range f.serving.all() {
-			var keys []string
-			for _, w := range d.workers {
-				keys = w.appendKeys(keys)
-			}
-			for a, err := range getAll(ctx, len(keys), func(i int) pendingQuery[S] { return d.submitQuery(keys[i]) }) {
-				if !yield(a, err) || err != nil {
+			for keys, err := range d.keyBatches(ctx) {
+				if err != nil {
+					yield(Answer[S]{Partition: d.p.ID()}, err)
 					return
+				}
+				for a, err := range getAll(ctx, len(keys), func(i int) pendingQuery[S] { return d.submitQuery(keys[i]) }) {
+					if !yield(a, err) || err != nil {
+						return
+					}
 				}
 			}
 		}
@@ -156,8 +159,10 @@ func (f *Flow[S]) All(ctx context.Context) iter.Seq2[Answer[S], error] {
 
 // Page returns the first n states whose keys sort bytewise after the given key, and the partitions
 // that this member serves. Each state is read as by [Flow.Get]. Only the last page has fewer than n
-// states. Each call scans all keys, without copying them. The error is [ErrElsewhere] if a partition
-// was released in the meantime.
+// states. The error is [ErrElsewhere] if a partition was released in the meantime.
+//
+// Each call scans all keys in memory, without copying them. With a [persistence.LocalStore], it reads
+// only the page's range of keys, including recently deleted ones, and the keys that are being written.
 //
 // With several modules, all states of a key are on the same page, even if it then has more than n.
 func (f *Flow[S]) Page(ctx context.Context, after string, n int) (states []Answer[S], partitions []int32, err error) {
@@ -184,9 +189,15 @@ func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq
 		for after, remaining, scanSize := key, n, n; remaining > 0; scanSize = min(2*scanSize, max(n, 1<<16)) { // grows because many keys may be deleted
 			next := pageBuilder{after: after, size: scanSize}
 			for i, d := range serving {
-				for _, w := range d.workers {
-					w.collectKeys(&next, i)
+				if d.lease == nil {
+					for _, w := range d.workers {
+						w.collectKeys(&next, i)
+					}
 				}
+			}
+			if err := collectStoredKeys(ctx, &next, serving); err != nil {
+				yield(Answer[S]{}, err)
+				return
 			}
 			found := next.first()
 			if len(found) == 0 {
@@ -333,6 +344,9 @@ func (q pendingQuery[S]) answer(ctx context.Context) (a Answer[S], size int, err
 	case result, open := <-q.result:
 		if !open {
 			return a, 0, fmt.Errorf("flow: key %q: %w", q.key, ErrElsewhere)
+		}
+		if result.stored {
+			result = q.driver.readStored(q.key, result.offset)
 		}
 		a.Offset, a.There = result.offset, result.exists
 		if err = result.err; err == nil && result.exists {

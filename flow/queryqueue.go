@@ -77,6 +77,7 @@ type query[S any] struct {
 // queryResult is a private copy of a committed state, either decoded (copied) or encoded. It
 // contains all of the key's events below offset.
 type queryResult[S any] struct {
+	stored  bool // the key is not cached, so the receiver must read it from the local store
 	exists  bool
 	copied  *S
 	encoded *encodedState
@@ -122,6 +123,9 @@ func (w *worker[S]) cancelQuery(result chan<- queryResult[S]) {
 func (w *worker[S]) tryAnswer(q query[S]) bool {
 	e := w.store.get(q.key)
 	switch {
+	case e == nil && w.store.cache != nil:
+		q.result <- queryResult[S]{stored: true, offset: w.queries.committedOffset}
+		return true
 	case w.queries.blocked():
 		return false
 	case e == nil:

@@ -41,6 +41,16 @@ func (r *rejections[S]) isIsolated(key string) bool {
 	return r.hasIsolatedKeys() && r.isolated[key] > 0
 }
 
+// concerns reports whether a key is isolated, or has a timer that must fail when it fires again.
+func (r *rejections[S]) concerns(key string) bool {
+	for id := range r.steps {
+		if id.key == key {
+			return true
+		}
+	}
+	return r.isIsolated(key)
+}
+
 // countStep counts a step of an isolated key, and ends the isolation after the last one.
 // Dead-lettered steps do not count.
 func (r *rejections[S]) countStep(c *call[S]) {

@@ -3,7 +3,6 @@ package flow
 import (
 	"bytes"
 	"context"
-	"fmt"
 	"time"
 
 	"github.com/kafkafence/persistence"
@@ -32,8 +31,8 @@ func (r *restorer[S]) run(ctx context.Context, p partition) error {
 	if err != nil {
 		return err
 	}
-	if topic := read.Topic; topic == r.spec.Poison.topic || topic == r.spec.TimerPoison.topic {
-		return fmt.Errorf("flow: dead-letter topic %q is the service's snapshot topic; use another topic", topic)
+	if err := r.spec.checkSnapshotTopic(read.Topic); err != nil {
+		return err
 	}
 	for _, w := range r.workers {
 		w.store.compact(read.Tombstones / int64(len(r.workers)))

@@ -99,6 +99,9 @@ func (w *worker[S]) onRejected(ch *change[S], rejected []rejectedRecord) (firstR
 		return noPosition, w.changeError(ch, err)
 	}
 	w.buffer.onRejected(ch)
+	if w.store.cache != nil {
+		w.store.cache.endWrite(ch, false)
+	}
 	firstReplayed = ch.firstReplayed()
 	if c := w.exec.callFor(ch.entry); c != nil {
 		c.rejected = ch // rolled back when the call returns

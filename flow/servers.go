@@ -86,6 +86,10 @@ func (d *driver[S]) checkPlacement() {
 		d.placement.IgnoreRecordKeys()
 		return
 	}
+	if d.lease != nil {
+		d.observeStoredKeys()
+		return
+	}
 	d.placement.Observe(d.p.ID(), func(yield func(string) bool) {
 		for _, w := range d.workers {
 			for key, e := range w.store.all() {

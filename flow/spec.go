@@ -178,6 +178,14 @@ func (s *Spec[S]) foldOf(topic string) func(ctx context.Context, k *Key[S], even
 	return s.Fold
 }
 
+// checkSnapshotTopic fails if the snapshot topic is also a dead-letter topic.
+func (s *Spec[S]) checkSnapshotTopic(topic string) error {
+	if topic == s.Poison.topic || topic == s.TimerPoison.topic {
+		return fmt.Errorf("flow: dead-letter topic %q is the service's snapshot topic; use another topic", topic)
+	}
+	return nil
+}
+
 // checkFolds verifies that every input topic has a fold and that every entry of Folds names an input
 // topic.
 func (s *Spec[S]) checkFolds(p partition) error {

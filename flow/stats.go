@@ -21,9 +21,11 @@ type Stats struct {
 	// committed.
 	InFlight int
 	// Keys is the number of keys in memory, and Unsaved the number with changes that wait for a
-	// transaction. Both are 0 for a transform.
+	// transaction. Both are 0 for a transform. With a [persistence.LocalStore], Keys is the number of states
+	// in the store, estimated for a partition with more than 20,000.
 	Keys, Unsaved int
-	// TimersDue is the number of keys with a timer that is due and has not fired.
+	// TimersDue is the number of keys with a timer that is due and has not fired. With a local store, it
+	// counts only the earliest timers, which are in memory.
 	TimersDue int
 }
 

@@ -11,6 +11,9 @@ import (
 // recovery and ticks, when the worker does not run. An entry's address identifies its key in other
 // components, so an entry must not be replaced while it has a change or a running call.
 //
+// With a local store it holds only some of the keys, and its stateCache decides which. That includes
+// deleted keys, whose source offsets are then read from their tombstones.
+//
 // # Source offsets
 //
 // A replay skips a key's events up to its source offset. The offset must therefore never claim too
@@ -27,6 +30,7 @@ import (
 type stateStore[S any] struct {
 	sequencer *sequencer // describes the partition's inputs
 	entries   map[string]*entry[S]
+	cache     *stateCache[S] // nil without a local store
 
 	// Attributes that few keys have are kept in separate maps, to keep entry small.
 	newerVersions map[*entry[S]]int           // codec versions above the one that this release writes
@@ -59,11 +63,21 @@ func (s *stateStore[S]) getBytes(key []byte) *entry[S] { return s.entries[string
 
 func (s *stateStore[S]) put(key string, e *entry[S]) { s.entries[key] = e }
 
-// delete drops a key's entry and source offsets.
+// delete drops the entry and source offsets of a key without state. A cache keeps them until they are evicted.
 func (s *stateStore[S]) delete(key string) {
+	if s.cache != nil {
+		return
+	}
 	if len(s.secondary) > 0 {
 		delete(s.secondary, s.get(key))
 	}
+	delete(s.entries, key)
+}
+
+// evict drops a key that the local store has.
+func (s *stateStore[S]) evict(key string, e *entry[S]) {
+	s.setSecondary(e, nil)
+	s.setNewerVersion(e, 0)
 	delete(s.entries, key)
 }
 
@@ -136,6 +150,9 @@ func (s *stateStore[S]) contains(e *entry[S], event inputOffset) bool {
 
 // advanceSource records an event as the last one of its input that a key's state contains.
 func (s *stateStore[S]) advanceSource(e *entry[S], event inputOffset) {
+	if s.cache != nil {
+		s.cache.item(e).advanced = true
+	}
 	if event.input == 0 {
 		e.source = event.offset
 		return
@@ -180,21 +197,14 @@ func (s *stateStore[S]) pinnedByFormerInput(e *entry[S]) bool {
 // mayBeReplayed reports whether a key contains events beyond done, the last committed offset of each
 // input, or is pinned by a former input.
 func (s *stateStore[S]) mayBeReplayed(e *entry[S], done []int64) bool {
-	if e.source > done[0] || s.pinnedByFormerInput(e) {
-		return true
-	}
-	m := s.secondaryOffsets(e)
-	for i := 1; i < len(done) && len(m) > 0; i++ {
-		if at, ok := m.get(s.sequencer.inputs[i].Topic); ok && at > done[i] {
-			return true
-		}
-	}
-	return false
+	return keyOffsets{e.source, s.secondaryOffsets(e)}.beyond(s.sequencer, done) || s.pinnedByFormerInput(e)
 }
 
 // addTombstone schedules a key without state to be dropped once position until is committed.
 func (s *stateStore[S]) addTombstone(key string, until int64) {
-	s.tombstones = append(s.tombstones, tombstone{key, until})
+	if s.cache == nil {
+		s.tombstones = append(s.tombstones, tombstone{key, until})
+	}
 }
 
 // addTombstoneInOrder is like addTombstone, and raises until if needed to keep the queue sorted.

@@ -18,6 +18,12 @@ type Tick[S any] struct {
 	d       *driver[S]
 	outputs []*kgo.Record
 	changed bool
+
+	// These fields are used only with a local store.
+	ctx          context.Context
+	changedKeys  int
+	changedBytes int64
+	storeErr     error // ends the ownership
 }
 
 // Partition returns the partition number.
@@ -27,7 +33,15 @@ func (t *Tick[S]) Partition() int32 { return t.d.p.ID() }
 // stops at the first error, which it returns. As in a fold, the key's state is written unless visit
 // calls [Key.Skip], and is left unchanged if visit fails. Recovered states that have not been used
 // yet are decoded for the visit.
+//
+// With a [persistence.LocalStore], Each reads all of the partition's keys from the store while its folds
+// wait. Only the changed keys stay in memory, until the tick commits. Once they take 64 MiB, which is
+// about 90,000 states of 100 bytes, Each returns [ErrTickTooLarge]. If Spec.Tick then returns nil, the
+// changes so far are committed. An error of the store ends the ownership, whatever Spec.Tick returns.
 func (t *Tick[S]) Each(visit func(k *Key[S]) error) error {
+	if t.d.lease != nil {
+		return t.eachStored(visit)
+	}
 	for _, w := range t.d.workers {
 		for key, e := range w.store.all() {
 			if !e.exists() {
@@ -146,12 +160,15 @@ func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatal
 	for _, w := range d.workers {
 		w.buffer.undoableTick = undoable
 	}
-	tick := &Tick[S]{d: d}
+	tick := &Tick[S]{d: d, ctx: ctx}
 	d.supervisor.tickStart.Store(time.Now().UnixNano())
 	tickErr = guard(func() error {
 		defer d.supervisor.tickStart.Store(0)
 		return d.f.spec.Tick(ctx, tick)
 	})
+	if tick.storeErr != nil {
+		return nil, tick.storeErr
+	}
 	var t *transaction[S]
 	if tickErr == nil && tick.changed {
 		t = d.collect(selectAll, last)

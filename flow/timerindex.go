@@ -3,9 +3,30 @@ package flow
 import "container/heap"
 
 // timerIndex orders a worker's keys by their earliest timer. It is guarded by worker.mu. Times are Unix
-// milliseconds.
+// milliseconds. With a local store, the heap has only the cached keys, and so do all methods but earliest
+// and storedGoesFirst.
 type timerIndex[S any] struct {
-	heap timerHeap
+	heap   timerHeap
+	stored *timerWindow // the timers of the other keys; nil without a local store
+}
+
+// earliest returns a time before which no timer is due, or never if there is no timer.
+func (x *timerIndex[S]) earliest() int64 {
+	at := int64(never)
+	if x.len() > 0 {
+		at = x.nextDue()
+	}
+	if x.stored != nil {
+		at = min(at, x.stored.nextDue())
+	}
+	return at
+}
+
+// storedGoesFirst reports whether a key that is not cached may have a timer that is due at now, and earlier
+// than all others.
+func (x *timerIndex[S]) storedGoesFirst(now int64) bool {
+	at := x.stored.nextDue()
+	return at <= now && at != never && !x.hasDue(at)
 }
 
 // len returns the number of indexed keys.

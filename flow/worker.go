@@ -57,7 +57,7 @@ func (w *worker[S]) enqueue(tasks []task, streamTime, last int64) {
 	w.inbox.addBytes(tasks)
 	w.mu.Lock()
 	w.inbox.put(tasks, streamTime, last)
-	due := w.spec.Clock == StreamClock && w.timers.hasDue(streamTime)
+	due := w.spec.Clock == StreamClock && w.timers.earliest() <= streamTime
 	w.mu.Unlock()
 	if len(tasks) > 0 || due {
 		wait.Notify(w.wake)
@@ -70,6 +70,12 @@ func (w *worker[S]) run(ctx context.Context) {
 	wakeup := time.NewTimer(time.Hour)
 	defer wakeup.Stop()
 	for {
+		if w.store.cache != nil {
+			if err := w.maintainCache(ctx); err != nil {
+				w.fail(err)
+				return
+			}
+		}
 		idle := w.idleTime()
 		if idle == 0 {
 			detached, err := w.burst(ctx, burstTime)
@@ -97,25 +103,26 @@ func (w *worker[S]) idleTime() time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	_, hasTask := w.nextTask()
+	due := w.timers.earliest()
 	switch {
 	case !w.stopping() && w.blockedOnCommit():
 		return time.Hour
 	case hasTask || w.stopping() && w.inbox.len() > 0:
 		return 0
-	case w.timers.len() == 0 || w.stopping() || w.nextTimerAwaitsCommit():
+	case due == never || w.stopping() || w.timers.len() > 0 && w.nextTimerAwaitsCommit():
 		return time.Hour
-	case w.spec.Clock == StreamClock && w.timers.nextDue() > w.inbox.streamTime:
+	case w.spec.Clock == StreamClock && due > w.inbox.streamTime:
 		return time.Hour
 	case w.spec.Clock == StreamClock:
 		return 0
 	}
-	return max(time.UnixMilli(w.timers.nextDue()).Sub(w.now()), 0)
+	return max(time.UnixMilli(due).Sub(w.now()), 0)
 }
 
-// blockedOnCommit reports whether the whole worker must wait for a commit: either it is throttled,
-// or an isolated key is waiting and StreamClock forbids other keys to overtake it.
+// blockedOnCommit reports whether the whole worker must wait for a commit: it is throttled, its cache
+// is full of changes, or an isolated key is waiting and StreamClock forbids other keys to overtake it.
 func (w *worker[S]) blockedOnCommit() bool {
-	if w.buffer.throttled.Load() {
+	if w.buffer.throttled.Load() || w.store.cache != nil && w.store.cache.full() {
 		return true
 	}
 	if w.spec.Clock != StreamClock {
@@ -180,13 +187,22 @@ func (w *worker[S]) addStats(s *Stats) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	s.InFlight += w.inbox.len() + w.exec.inFlight()
-	s.Keys += w.store.len()
 	s.Unsaved += len(w.buffer.pending)
-	now := w.inbox.streamTime
-	if w.spec.Clock == MachineClock {
-		now = w.now().UnixMilli()
-	}
+	now := w.clockNow()
 	s.TimersDue += w.timers.countDue(now)
+	if w.store.cache == nil {
+		s.Keys += w.store.len()
+	} else {
+		s.TimersDue += w.timers.stored.countDue(now, func(key string) bool { return w.store.get(key) != nil })
+	}
+}
+
+// clockNow returns the time of Spec.Clock in Unix milliseconds. The caller holds w.mu.
+func (w *worker[S]) clockNow() int64 {
+	if w.spec.Clock == StreamClock {
+		return w.inbox.streamTime
+	}
+	return w.now().UnixMilli()
 }
 
 // nextTask returns the next event without removing it, unless there is none or it must wait for a
@@ -234,9 +250,17 @@ func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S]
 			now = t.streamTime
 		}
 	}
-	due := w.timers.hasDue(now) && !w.nextTimerAwaitsCommit()
+	timerTurn := !hasTask || !w.exec.lastWasTimer || w.spec.Clock == StreamClock
+	if w.store.cache != nil {
+		switch ready, err := w.prepareStep(t, now, timerTurn); {
+		case err != nil || ready == stepNeedsTimers:
+			return nil, false, err
+		case ready == stepReloaded:
+			return w.stepLocked(ctx, clock)
+		}
+	}
 	switch {
-	case due && (!hasTask || !w.exec.lastWasTimer || w.spec.Clock == StreamClock):
+	case timerTurn && w.timers.hasDue(now) && !w.nextTimerAwaitsCommit():
 		w.exec.lastWasTimer = true
 		c, err = w.fireTimer(ctx)
 	case hasTask:

@@ -14,6 +14,7 @@ type workerConfig[S any] struct {
 	codec     stateCodec[S]
 	topic     string // the primary input
 	partition int32
+	index     int // in the partition's workerSet
 	sequencer *sequencer
 
 	simulatedTime *time.Time // see Flow.simulatedTime

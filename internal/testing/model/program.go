@@ -32,6 +32,8 @@ type Program struct {
 	TicksGiveUp int  // the first ones end at the first key, after they have changed it in place
 	Timeout     int  // ms after which a fold stands still; 0: never
 	Keeps       bool // the codec keeps slices of what it decodes
+	Store       bool // each member has a local store
+	CacheBytes  int  // the store's cache budget
 	Steps       []Step
 }
 

@@ -1,0 +1,109 @@
+package flow
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/replica"
+)
+
+// This file connects a driver to its partition's copy in a local store.
+
+const (
+	// placementSample is how many stored rows a takeover reads as evidence about the partitioner.
+	placementSample = 256
+	// cacheShrinkInterval is how soon an idle partition gives up memory after the member has gained others.
+	cacheShrinkInterval = 2 * time.Second
+)
+
+// openCopy replaces the recovery into memory. It checks the local copy as restorer.run checks the snapshots,
+// and gives each worker an empty cache.
+func (d *driver[S]) openCopy(ctx context.Context, p *persistence.Partition, opener *replica.Opener) (err error) {
+	if d.lease, err = opener.Open(ctx); err != nil {
+		return err
+	}
+	if err := d.f.spec.checkSnapshotTopic(d.lease.Topic()); err != nil {
+		return err
+	}
+	summary := d.lease.Summary()
+	if err := d.checkStoredCodecs(ctx, p, &summary); err != nil {
+		return err
+	}
+	for topic, offset := range summary.CommittedSources {
+		if d.sequencer.index(topic) < 0 {
+			d.sequencer.formerInputs = d.sequencer.formerInputs.with(topic, offset)
+		}
+	}
+	for _, w := range d.workers {
+		w.store.cache = newStateCache[S](d.lease, len(d.workers), d.sequencer.done)
+		w.timers.stored = newTimerWindow(w.store.cache.limits.timers)
+	}
+	return nil
+}
+
+// checkStoredCodecs fails if the codec cannot read a stored state. The summary also lists the tags of replaced
+// snapshots, so the rows decide if one of them is unreadable.
+func (d *driver[S]) checkStoredCodecs(ctx context.Context, p *persistence.Partition, summary *replica.Summary) error {
+	codec := d.f.spec.Codec
+	unreadable := func(tag string) bool { _, err := versionOf(codec, tag); return err != nil }
+	if !summary.ManyCodecs && !slices.ContainsFunc(summary.Codecs, unreadable) {
+		return nil
+	}
+	for rows := newRowCursor(d.lease, nil, maxRowChunk); ; {
+		row, err := rows.next(ctx)
+		if row == nil {
+			return err
+		}
+		if _, _, err := entryFromRow(codec, *row); err != nil {
+			return err
+		}
+		select {
+		case <-p.Revoked():
+			_, err := p.Poll(ctx) // returns the reason without blocking
+			return err
+		default:
+		}
+	}
+}
+
+// observeStoredKeys passes the first stored keys to Placement.Observe.
+func (d *driver[S]) observeStoredKeys() {
+	rows, _ := d.lease.Rows(nil, placementSample) // an error of the store also ends the ownership
+	d.placement.Observe(d.p.ID(), func(yield func(string) bool) {
+		for _, row := range rows {
+			if row.Value != nil && !yield(string(row.Key)) {
+				return
+			}
+		}
+	})
+}
+
+// shrinkCaches applies the current memory budget to the workers' caches, if they have any.
+func (d *driver[S]) shrinkCaches() {
+	if d.lease != nil {
+		for _, w := range d.workers {
+			w.shrinkCache()
+		}
+	}
+}
+
+// awaitsOffset reports whether a cache is full of source offsets that only a higher committed offset releases.
+func (d *driver[S]) awaitsOffset() bool {
+	return d.lease != nil && slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return w.store.cache.skipped.full.Load() })
+}
+
+// readStored returns the committed state of a key that was not cached when all events below offset were
+// committed.
+func (d *driver[S]) readStored(key string, offset int64) queryResult[S] {
+	row, found, err := d.lease.Get([]byte(key))
+	if err != nil || !found {
+		return queryResult[S]{offset: offset, err: queryErrorOf(err)}
+	}
+	e, _, err := entryFromRow(d.f.spec.Codec, row)
+	if err != nil {
+		return queryResult[S]{offset: offset, err: err}
+	}
+	return queryResult[S]{exists: e.exists(), encoded: e.encoded, offset: max(offset, e.source+1)}
+}
