@@ -32,7 +32,7 @@ func LeaveGroup(ctx context.Context, cl kmsg.Requestor, m Member) error {
 	r := kmsg.NewPtrLeaveGroupRequest()
 	r.Group, r.MemberID = m.Group, m.ID
 	member := kmsg.NewLeaveGroupRequestMember()
-	member.MemberID = m.ID
+	member.MemberID, member.InstanceID = m.ID, m.InstanceID
 	r.Members = append(r.Members, member)
 	resp, err := r.RequestWith(ctx, cl)
 	if err == nil {
