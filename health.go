@@ -43,6 +43,10 @@ func (m *Module) Health() Health {
 	slices.SortFunc(h.Partitions, func(a, b PartitionHealth) int { return cmp.Compare(a.Partition, b.Partition) })
 	h.Err = asTextError(h.Err)
 	h.Store = m.storeHealth()
+	if m.standbys != nil {
+		h.WarmingUp, h.HandingOver = m.standbys.State()
+		h.HandingOver = h.HandingOver && !ended
+	}
 	h.Partitioner = asTextError(m.placement.monitor.Mismatch())
 	for i := range h.Partitions {
 		p := &h.Partitions[i]
@@ -74,18 +78,34 @@ type Health struct {
 
 	// Store describes the local copies of the state. It is nil without them, and until they are opened.
 	Store *StoreHealth `json:",omitempty"`
+
+	// WarmingUp lists the partitions whose copies a new member with Standbys is still waiting for. It stays empty
+	// once all of them have been warm, or WarmUpTimeout has passed.
+	WarmingUp []int32 `json:",omitempty"`
+	// HandingOver is true while a stopping member waits for other members to take its partitions over.
+	HandingOver bool `json:",omitempty"`
 }
 
 // Ready is the readiness check. It returns nil if the member has joined the group and is serving all
 // its assigned partitions, even if there are none. Otherwise the error lists what is not ready.
+//
+// With [Standbys], a new member is ready only after its copies have become warm, so that a rolling deploy
+// does not stop the next member too early. A copy that falls behind later does not affect readiness.
 func (h Health) Ready() error {
 	switch {
 	case h.Err != nil:
 		return h.Err
+	case h.HandingOver:
+		return errors.New("handing partitions over before stopping")
+	case !h.Joined && len(h.WarmingUp) > 0:
+		return fmt.Errorf("not a member of the group; warming up the copies of partitions %v", h.WarmingUp)
 	case !h.Joined:
 		return errors.New("not a member of the group")
 	}
 	var missing []error
+	if len(h.WarmingUp) > 0 {
+		missing = append(missing, fmt.Errorf("warming up the copies of partitions %v", h.WarmingUp))
+	}
 	if errors.Is(h.Partitioner, placement.ErrNotCopartitioned) {
 		missing = append(missing, h.Partitioner)
 	}

@@ -14,7 +14,7 @@ func TestRootHoldsOnlyThePublicAPI(t *testing.T) {
 	root, err := gobuild.ImportDir(".", 0)
 	require.NoError(t, err)
 	require.ElementsMatch(t, strings.Fields(`doc.go persistence.go groupcommit.go recovery.go fence.go deadline.go options.go
-		partition.go poll.go localstore.go ownership.go locate.go mismatch.go reconcile.go diagnosis.go health.go errors.go trace.go`),
+		partition.go poll.go localstore.go standby.go ownership.go locate.go mismatch.go reconcile.go diagnosis.go health.go errors.go trace.go`),
 		root.GoFiles, "new machinery belongs in an internal package")
 }
 
@@ -25,7 +25,7 @@ var layers = [][]string{
 	{"cursor", "diagnose", "hanging", "kafkaopts", "offsets"},
 	{"follow", "interleave", "placement", "producer", "restore"},
 	{"commit", "replica", "topics"},
-	{"consumer", "group"},
+	{"consumer", "group", "standby"},
 }
 
 func TestInternalPackagesImportOnlyLowerLayers(t *testing.T) {

@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/replica"
+	"github.com/kafkafence/persistence/internal/standby"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -34,6 +35,7 @@ type CopyHealth struct {
 	Partition int32
 	Owned     bool
 	Standby   bool          // the member follows the partition without owning it
+	Warm      bool          // the copy is followed, and a takeover would not wait for it
 	Restoring bool          // the first read of the partition is not complete
 	Start     int64         // the log's start offset
 	Position  int64         // the next offset to read
@@ -55,7 +57,7 @@ func (m *Module) storeHealth() *StoreHealth {
 	stats, hits, misses := copies.Stats()
 	h := &StoreHealth{DiskBytes: stats.DiskBytes, CacheHits: hits, CacheMisses: misses, BlockHits: stats.BlockHits, BlockMisses: stats.BlockMisses}
 	for _, s := range copies.Status() {
-		c := CopyHealth{Partition: s.Partition, Owned: s.Leased, Standby: s.Standby && !s.Leased, Restoring: s.Loading,
+		c := CopyHealth{Partition: s.Partition, Owned: s.Leased, Standby: s.Standby && !s.Leased, Warm: standby.IsWarm(s, time.Now()), Restoring: s.Loading,
 			Start: s.Start, Position: s.Position, End: s.End, Behind: -1, Keys: s.Keys, Discards: s.Discards, Err: asTextError(s.Err)}
 		if !s.Reached.IsZero() {
 			c.Behind = time.Since(s.Reached)

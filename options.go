@@ -18,7 +18,8 @@ import (
 )
 
 // This file defines the options of New, with their defaults and validation. Address and
-// InputPartitioner are in locate.go, and internal/kafkaopts validates the kgo options.
+// InputPartitioner are in locate.go, the options for standbys are in standby.go, and internal/kafkaopts
+// validates the kgo options.
 
 // Option configures [New]. Options are applied in order, and a later one overrides an earlier one of
 // the same kind, except that [Kafka] and [OnMismatch] accumulate.
@@ -196,7 +197,8 @@ func RecoveryStallTimeout(d time.Duration) Option {
 }
 
 // RecoveryConcurrency limits how many partitions recover at the same time. Waiting partitions start
-// smallest first. The default is 8 and the minimum 1.
+// smallest first. With [Standbys], it also limits how many copies a member warms up at the same time.
+// The default is 8 and the minimum 1.
 func RecoveryConcurrency(n int) Option {
 	return option(func(c *config) { c.recoveryConcurrency = n })
 }
@@ -317,7 +319,10 @@ type config struct {
 	store               store.Store // nil keeps the state in memory, without local copies
 	storeSet            bool        // distinguishes an invalid LocalStore of nil from the default
 	keepUnused          time.Duration
-	handlerTimeout      time.Duration // 0 disables the watchdog
+	standbys            int
+	warmUpTimeout       *time.Duration // nil until set or completed
+	handoverTimeout     *time.Duration // nil until set or completed
+	handlerTimeout      time.Duration  // 0 disables the watchdog
 	stuckChoice         StuckChoice
 	handlerTimeoutSet   bool // distinguishes an invalid HandlerTimeout of 0 from the default
 	address             string
@@ -487,6 +492,7 @@ func newConfig(opts []Option) (config, error) {
 			invalid("SnapshotTopic %q: it is an input topic; snapshots need a topic of their own", c.snapshotTopic)
 		}
 	}
+	c.completeStandbys(invalid)
 	if len(errs) > 0 {
 		return config{}, fmt.Errorf("persistence: invalid configuration:\n%w", errors.Join(errs...))
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/restore"
+	"github.com/kafkafence/persistence/internal/standby"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -45,6 +46,7 @@ type Module struct {
 	readers        *restore.Pool
 	recoverySlots  *restore.Slots
 	copies         atomic.Pointer[replica.Set] // nil without a local store, and until Run has opened it
+	standbys       *standby.Manager            // nil without Standbys
 	stopPreconnect context.CancelFunc          // drops the producer connections that preconnect holds open
 
 	pendingOffsets atomic.Pointer[map[*Partition]error] // why each blocked takeover is waiting for a stable offset
@@ -96,6 +98,7 @@ func New(opts ...Option) (*Module, error) {
 	m.poller = m.newPoller()
 	m.group = group.NewMember(group.Config{User: cfg.user, TxnTimeout: cfg.txnTimeout, StallTimeout: cfg.stallTimeout, RevokeTimeout: cfg.revokeTimeout,
 		Logger: cfg.logger, KnowsAssignment: m.assigned.Knows}, m.reader)
+	m.standbys = m.newStandbys()
 	if err = m.group.Open(m.consumerOptions()); err != nil {
 		m.reader.Close()
 		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka: %w", err)
@@ -113,7 +116,8 @@ func New(opts ...Option) (*Module, error) {
 // Run checks the cluster, joins the group, and calls handler for each partition assigned to this
 // member. It blocks until ctx is canceled, [Module.Close] is called, or a handler or takeover fails.
 // It then shuts down gracefully: Poll returns [ErrClosed], the handlers flush, the offsets are
-// committed, and the member leaves the group.
+// committed, and the member leaves the group. With [Standbys], it first keeps serving until warm members
+// have taken its partitions over; see [HandoverTimeout].
 //
 // Run returns nil after cancellation or Close, and otherwise the error that stopped it. If the
 // handlers do not flush within [RevokeTimeout], the result includes an [*UnflushedError]. A handler
@@ -187,13 +191,25 @@ func (m *Module) run(ctx context.Context) error {
 	var preconnectCtx context.Context
 	preconnectCtx, m.stopPreconnect = context.WithCancel(loopCtx)
 	loops.Go(func() { m.preconnect(preconnectCtx) })
-	m.group.Client.AddConsumeTopics(m.cfg.user.Topics...)
+	if m.standbys != nil {
+		m.standbys.Start(m.copies.Load())
+		loops.Go(func() { m.standbys.Run(loopCtx) })
+	}
+	var joining sync.WaitGroup
+	joining.Go(func() { m.join(setupCtx) })
 
 	var failure error
 	select {
 	case <-ctx.Done():
 	case <-m.closing:
 	case failure = <-m.failure:
+	}
+	cancelSetup()
+	joining.Wait()
+	if failure == nil {
+		failure = m.handOver()
+	}
+	if failure != nil {
 		m.recordFailure(failure)
 		m.cfg.logger.Error("fatal error; shutting down", "topic", m.topics.Primary().Name, "error", failure)
 	}
@@ -216,17 +232,22 @@ func (m *Module) run(ctx context.Context) error {
 // With [Module.Poll], Close commits the queued writes and the offsets of the records that are done. It
 // does not wait for outstanding records, which the next owner processes, so stop the workers first.
 //
-// Close does not wait for a rebalance that is blocked on another member. If no broker responds, it
-// abandons its last request after [RevokeTimeout] or when ctx is canceled.
+// With [Standbys], Close first waits up to [HandoverTimeout] for other members to take the partitions
+// over. Poll returns records in the meantime, so call Close from another goroutine to keep serving.
+//
+// Otherwise Close does not wait for a rebalance that is blocked on another member. If no broker responds,
+// it abandons its last request after [RevokeTimeout] or when ctx is canceled.
 //
 // Close may be called more than once. A handler must not call it, because Close waits for the
 // handlers.
 func (m *Module) Close(ctx context.Context) error {
 	m.closeCtx.CompareAndSwap(nil, &ctx)
 	m.closeOnce.Do(func() { close(m.closing) })
-	m.assigned.End() // before reading handler, so that a concurrent Run is either seen below or does not start
 	m.mu.Lock()
 	running := m.mu.handler != nil
+	if !running || m.standbys == nil { // a member that hands its partitions over keeps serving
+		m.assigned.End() // under the lock, so that a concurrent Run has either been seen or does not start
+	}
 	m.mu.Unlock()
 	if running {
 		<-m.runDone
@@ -431,7 +452,7 @@ func (m *Module) consumerOptions() []kgo.Opt {
 		kgo.OnPartitionsLost(m.onLost),
 		kgo.AdjustFetchOffsetsFn(m.onOffsetsFetched),
 		kgo.WithHooks(m.poller),
-	}, m.cfg.balancers(func() { go m.group.Client.ForceRebalance() }))
+	}, m.cfg.balancers(m.standbys, func() { go m.group.Rebalance() }))
 }
 
 // fetchMaxWait returns the user's kgo.FetchMaxWait, capped if there are several inputs. A partition
@@ -447,7 +468,7 @@ func (c *config) fetchMaxWait() time.Duration {
 // balancers returns the option that sets the group balancers, or nil to keep the user's or kgo's.
 // The copartition balancer assigns the same partition of all inputs to one member. It is offered
 // with a single input too, so that an input can be added in an ordinary rolling deploy.
-func (c *config) balancers(rebalance func()) []kgo.Opt {
+func (c *config) balancers(standbys *standby.Manager, rebalance func()) []kgo.Opt {
 	u := &c.user
 	multiInput := len(u.Topics) > 1
 	switch {
@@ -465,7 +486,11 @@ func (c *config) balancers(rebalance func()) []kgo.Opt {
 		c.logger.Warn("partitions of an input are not consumed, because members of the group have different, overlapping inputs; finish the deploy, or give each service its own group",
 			"group", u.Group, "topic", topic, "partitions", partitions)
 	}
-	return []kgo.Opt{kgo.Balancers(balancer, kgo.CooperativeStickyBalancer())}
+	all := []kgo.GroupBalancer{balancer, kgo.CooperativeStickyBalancer()}
+	if standbys != nil {
+		all = standbys.Balancers(balancer.Unassigned, all...)
+	}
+	return []kgo.Opt{kgo.Balancers(all...)}
 }
 
 // nonConsumerOptions returns the options common to all clients except the consumer. They still name

@@ -82,7 +82,7 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 	if len(counts) < len(c.MemberTopics()) {
 		return got, nil // the metadata of some topics is not available yet
 	}
-	want := buildPlan(c, counts, nil).AsMemberIDMap()[c.Info().LeaderID]
+	want := Plan(c, counts, nil, assignSticky).AsMemberIDMap()[c.Info().LeaderID]
 	for _, ids := range want {
 		slices.Sort(ids)
 	}
@@ -96,21 +96,25 @@ func (b *Balancer) ParseSyncAssignment(assignment []byte) (map[string][]int32, e
 // members' partitions.
 func (b *Balancer) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
 	b.swapPending(nil)
-	return buildPlan(c, topics, b.Unassigned)
+	return Plan(c, topics, b.Unassigned, assignSticky)
 }
 
-// buildPlan assigns partition numbers to members, and expands them to the partitions of each topic.
-func buildPlan(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func(string, []int32)) *kgo.BalancePlan {
+// AssignFunc distributes the partition numbers below count, and returns them by member ID.
+type AssignFunc func(count int32, members []Subscriber) map[string][]int32
+
+// Plan calls assign for each set of members with overlapping subscriptions, and expands the numbers to the
+// partitions of each topic. For unassigned, which may be nil, see Balancer.Unassigned.
+func Plan(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func(string, []int32), assign AssignFunc) *kgo.BalancePlan {
 	plan := c.NewPlan()
 	for _, f := range families(c, topics) {
-		assigned := assignNumbers(f)
+		assigned := assign(f.count(), f.members)
 		for topic, count := range f.topics {
 			var unsubscribed []int32
 			for _, m := range f.members {
 				for _, n := range assigned[m.MemberID] {
 					switch {
 					case n >= count:
-					case slices.Contains(m.meta.Topics, topic):
+					case slices.Contains(m.Meta.Topics, topic):
 						plan.AddPartition(m.JoinGroupResponseMember, topic, n)
 					default:
 						unsubscribed = append(unsubscribed, n)
@@ -130,15 +134,13 @@ func buildPlan(c *kgo.ConsumerBalancer, topics map[string]int32, unassigned func
 	return plan
 }
 
-// assignNumbers distributes a family's partition numbers with kgo's sticky balancer, and returns
-// them by member ID.
-func assignNumbers(f family) map[string][]int32 {
-	count := f.count()
+// assignSticky is the AssignFunc that uses kgo's sticky balancer.
+func assignSticky(count int32, subscribers []Subscriber) map[string][]int32 {
 	sticky := kgo.StickyBalancer()
 	var members []kmsg.JoinGroupResponseMember
-	for _, m := range f.members {
+	for _, m := range subscribers {
 		ownedNumbers := make(map[int32]struct{})
-		for _, owned := range m.meta.OwnedPartitions {
+		for _, owned := range m.Meta.OwnedPartitions {
 			for _, n := range owned.Partitions {
 				if n < count {
 					ownedNumbers[n] = struct{}{}
@@ -146,7 +148,7 @@ func assignNumbers(f family) map[string][]int32 {
 			}
 		}
 		member := *m.JoinGroupResponseMember
-		member.ProtocolMetadata = sticky.JoinGroupMetadata([]string{virtualTopic}, map[string][]int32{virtualTopic: slices.Sorted(maps.Keys(ownedNumbers))}, m.meta.Generation)
+		member.ProtocolMetadata = sticky.JoinGroupMetadata([]string{virtualTopic}, map[string][]int32{virtualTopic: slices.Sorted(maps.Keys(ownedNumbers))}, m.Meta.Generation)
 		members = append(members, member)
 	}
 	assigned := make(map[string][]int32)

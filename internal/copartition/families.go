@@ -8,16 +8,16 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
-// subscriber is a member of the group with its subscription.
-type subscriber struct {
+// Subscriber is a member of the group with its subscription.
+type Subscriber struct {
 	*kmsg.JoinGroupResponseMember
-	meta *kmsg.ConsumerMemberMetadata
+	Meta *kmsg.ConsumerMemberMetadata
 }
 
 // family is a set of members whose subscriptions overlap, directly or through other members: the releases of one
 // service. Families share no topic, and each divides all partition numbers among its own members.
 type family struct {
-	members []subscriber // in the order of the group's members
+	members []Subscriber // in the order of the group's members
 	topics  map[string]int32
 }
 
@@ -52,7 +52,7 @@ func families(c *kgo.ConsumerBalancer, counts map[string]int32) (all []family) {
 			all = append(all, family{topics: make(map[string]int32)})
 		}
 		f := &all[index[name]]
-		f.members = append(f.members, subscriber{m, meta})
+		f.members = append(f.members, Subscriber{m, meta})
 		for _, topic := range meta.Topics {
 			f.topics[topic] = counts[topic]
 		}

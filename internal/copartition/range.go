@@ -37,13 +37,13 @@ func (r alignedRange) MemberBalancer(members []kmsg.JoinGroupResponseMember) (kg
 func (alignedRange) Balance(c *kgo.ConsumerBalancer, topics map[string]int32) kgo.IntoSyncAssignment {
 	plan := c.NewPlan()
 	for _, f := range families(c, topics) {
-		var owners []subscriber // indexed by partition number
+		var owners []Subscriber // indexed by partition number
 		for i, m := range f.members {
 			share := (int(f.count()) + len(f.members) - 1 - i) / len(f.members)
-			owners = append(owners, slices.Repeat([]subscriber{m}, share)...)
+			owners = append(owners, slices.Repeat([]Subscriber{m}, share)...)
 		}
 		for topic, count := range f.topics {
-			lacks := func(m subscriber) bool { return !slices.Contains(m.meta.Topics, topic) }
+			lacks := func(m Subscriber) bool { return !slices.Contains(m.Meta.Topics, topic) }
 			subscribers := slices.DeleteFunc(slices.Clone(f.members), lacks)
 			for n, owner := range owners[:count] {
 				if lacks(owner) { // other clients in the group rely on range to assign every partition

@@ -7,13 +7,17 @@
 package group
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -55,6 +59,7 @@ type Member struct {
 	cancelClient     context.CancelFunc // cancels Client's context
 	runningCallbacks atomic.Int32       // number of the user's rebalance callbacks in progress
 	lastOutage       atomic.Int64       // when the coordinator was last found unreachable, in Unix nanoseconds
+	givesUpInstance  atomic.Bool        // Leave removes a static member too
 	closeOnce        sync.Once
 	closed           chan struct{}
 }
@@ -125,6 +130,37 @@ func (m *Member) Size(ctx context.Context) int {
 	return len(groups[name].Members)
 }
 
+// ServedByOthers asks the coordinator whether the group has members, none of which has this member's instance
+// ID. If so, no partition waits for this member to join.
+func (m *Member) ServedByOthers(ctx context.Context) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	adm, name := kadm.NewClient(m.reader), m.cfg.User.Group
+	var instances []*string
+	if groups, err := adm.DescribeConsumerGroups(ctx, name); err == nil && groups[name].Err == nil {
+		for _, member := range groups[name].Members {
+			instances = append(instances, member.InstanceID)
+		}
+	} else { // the group is classic or missing, or the brokers lack KIP-848
+		groups, err := adm.DescribeGroups(ctx, name)
+		if err = cmp.Or(err, groups[name].Err); err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
+			return false, err
+		}
+		for _, member := range groups[name].Members {
+			instances = append(instances, member.InstanceID)
+		}
+	}
+	own := m.cfg.User.InstanceID
+	return len(instances) > 0 && !slices.ContainsFunc(instances, func(id *string) bool { return id != nil && own != nil && *id == *own }), nil
+}
+
+// Rebalance makes the member rejoin the group. It does not wait for that.
+func (m *Member) Rebalance() { m.Client.ForceRebalance() }
+
+// GiveUpInstance makes Leave remove a static member from the group. Otherwise the member would block
+// rebalances until its next process starts or its session expires.
+func (m *Member) GiveUpInstance() { m.givesUpInstance.Store(true) }
+
 // leaveJoinTimeout is how long Leave waits for a rebalance in progress to finish.
 const leaveJoinTimeout = 500 * time.Millisecond
 
@@ -133,10 +169,20 @@ const leaveJoinTimeout = 500 * time.Millisecond
 // kgo first waits for a pending JoinGroup, which can take until a crashed member's session expires.
 // So after leaveJoinTimeout, and once no user callback is running, Leave sends LeaveGroup over the
 // reader client and closes the consumer's connections. A static member sends no LeaveGroup, so that
-// the next process with its instance ID keeps the assignment.
+// the next process with its instance ID keeps the assignment, unless GiveUpInstance was called.
 func (m *Member) Leave() error {
 	ctx, cancel := context.WithTimeout(context.Background(), m.cfg.RevokeTimeout)
 	defer cancel()
+	member := m.Current()
+	err := m.stopConsumer(ctx)
+	if member.ID != "" && member.InstanceID != nil && m.givesUpInstance.Load() {
+		err = errors.Join(err, wire.LeaveGroup(ctx, m.reader, member))
+	}
+	return err
+}
+
+// stopConsumer ends kgo's group session, and removes a dynamic member from the group.
+func (m *Member) stopConsumer(ctx context.Context) error {
 	left := make(chan error, 1)
 	go func() { left <- m.Client.LeaveGroupContext(ctx) }()
 	if m.ServerSide() { // KIP-848 has no JoinGroup to wait for

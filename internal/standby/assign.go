@@ -1,0 +1,330 @@
+package standby
+
+import (
+	"cmp"
+	"math"
+	"slices"
+)
+
+// Member is a member of the group as its leader sees it.
+type Member struct {
+	Report
+	Rack       string
+	Generation int32   // the last generation that the member has joined
+	Owned      []int32 // the partitions that it owned then
+}
+
+// Share is one member's part of an assignment. Assign leaves Process, Layout and SecondRound to its caller.
+type Share struct {
+	Owned []int32
+	Orders
+}
+
+// acceptableLag is the number of offsets that a takeover reads without noticeable delay.
+const acceptableLag = 10_000
+
+// Assign divides the partitions below count among at least one member, and returns their shares in the
+// same order. It is deterministic, and ignores partitions that do not exist.
+//
+// A partition that nobody serves goes to the member with the best copy, even if that leaves the group
+// unbalanced. Balance is restored by moves that wait until their recipient is warm.
+func Assign(count int32, members []Member) []Share {
+	a := newAssignment(count, members)
+	a.placeUrgent()
+	if !a.allLeaving {
+		a.balance()
+	}
+	a.placeStandbys()
+
+	for _, p := range a.partitions {
+		if p.owner == nil || p.owner == p.next {
+			p.next.share.Owned = append(p.next.share.Owned, p.id)
+		} else {
+			p.next.share.Promised = append(p.next.share.Promised, p.id)
+		}
+		if p.target != p.next {
+			p.target.share.Incoming = append(p.target.share.Incoming, p.id)
+		}
+		for _, m := range p.standbys {
+			m.share.Standby = append(m.share.Standby, p.id)
+		}
+	}
+	shares := make([]Share, len(members))
+	for i, m := range a.members {
+		shares[i] = m.share
+		shares[i].Alone, shares[i].Leaving, shares[i].AllLeaving = len(members) == 1, m.Leaving, a.allLeaving
+	}
+	return shares
+}
+
+type assignment struct {
+	members    []*member
+	staying    []*member // the members that can receive partitions; all of them if allLeaving
+	allLeaving bool
+	generation int32 // the newest of the members
+	partitions []*partition
+}
+
+type member struct {
+	Member
+	copies   map[int32]Copy
+	stays    bool
+	load     int             // partitions whose target it is
+	quota    int             // its load in a balanced group
+	standbys int             // partitions that it stands by for
+	backs    map[*member]int // the same, by their owner
+	share    Share
+}
+
+type partition struct {
+	id       int32
+	owner    *member // nil if there is none
+	next     *member // the owner after this rebalance and its second round
+	target   *member // the owner once all warm-ups have ended
+	standbys []*member
+
+	anyWarm bool  // a staying member has a warm copy
+	best    int64 // the highest position of a staying member's copy
+}
+
+func newAssignment(count int32, members []Member) *assignment {
+	a := &assignment{generation: -1, allLeaving: !slices.ContainsFunc(members, func(m Member) bool { return !m.Leaving })}
+	for id := range count {
+		a.partitions = append(a.partitions, &partition{id: id})
+	}
+	for _, reported := range members {
+		m := &member{Member: reported, copies: make(map[int32]Copy, len(reported.Copies)), stays: !reported.Leaving || a.allLeaving, backs: make(map[*member]int)}
+		a.members, a.generation = append(a.members, m), max(a.generation, m.Generation)
+		if m.stays {
+			a.staying = append(a.staying, m)
+		}
+		for _, id := range m.Owned {
+			if p := a.find(id); p != nil && (p.owner == nil || p.owner.Generation < m.Generation) {
+				p.owner = m
+			}
+		}
+		for _, c := range m.Copies {
+			if p := a.find(c.Partition); p != nil {
+				if m.copies[p.id] = c; m.stays {
+					p.anyWarm, p.best = p.anyWarm || c.Has(Warm), max(p.best, c.Position)
+				}
+			}
+		}
+	}
+	return a
+}
+
+func (a *assignment) find(id int32) *partition {
+	if id < 0 || int(id) >= len(a.partitions) {
+		return nil
+	}
+	return a.partitions[id]
+}
+
+// served reports whether moving the partition interrupts its processing. An owner that took it over after the
+// time limit counts as serving, or the partition would return to the previous owner.
+func (p *partition) served() bool {
+	if p.owner == nil {
+		return false
+	}
+	c := p.owner.copies[p.id]
+	return !c.Has(Restoring) || c.Has(Overdue)
+}
+
+// hasBestCopy reports whether no staying member would recover the partition noticeably sooner than m.
+func (p *partition) hasBestCopy(m *member) bool {
+	c := m.copies[p.id]
+	if p.anyWarm {
+		return c.Has(Warm)
+	}
+	return p.best == 0 || c.Position > 0 && c.Position >= p.best-acceptableLag
+}
+
+// canTake reports whether the partition may move to m now.
+func (p *partition) canTake(m *member) bool {
+	return m.copies[p.id].Has(Warm|Overdue) || !p.served() && p.hasBestCopy(m)
+}
+
+func (p *partition) setTarget(m *member) {
+	if p.target != nil {
+		p.target.load--
+	}
+	p.target = m
+	m.load++
+}
+
+// successors returns the members to which a partition should move at once, regardless of balance. It is not
+// empty for a partition without an owner.
+func (a *assignment) successors(p *partition) []*member {
+	switch {
+	case p.owner == nil:
+		promised := filter(a.staying, func(m *member) bool { return m.Generation == a.generation && m.copies[p.id].Has(Promised) })
+		if len(promised) > 0 {
+			return promised
+		}
+		return filter(a.staying, p.hasBestCopy)
+	case a.allLeaving:
+		return nil
+	case !p.owner.stays:
+		return filter(a.staying, p.canTake)
+	case !p.served() && !p.hasBestCopy(p.owner):
+		// Copies that are being restored side by side would pass the partition back and forth.
+		return filter(a.staying, func(m *member) bool { return p.hasBestCopy(m) && !m.copies[p.id].Has(Restoring) })
+	}
+	return nil
+}
+
+// placeUrgent finds the next owner of the partitions whose owner is missing, leaving or restoring.
+func (a *assignment) placeUrgent() {
+	type choice struct {
+		*partition
+		successors []*member
+	}
+	var urgent []choice
+	for _, p := range a.partitions {
+		if successors := a.successors(p); len(successors) > 0 {
+			urgent = append(urgent, choice{p, successors})
+		} else {
+			p.next = p.owner
+			p.setTarget(p.owner)
+		}
+	}
+	slices.SortStableFunc(urgent, func(x, y choice) int { return cmp.Compare(len(x.successors), len(y.successors)) })
+	for _, p := range urgent {
+		p.next = slices.MinFunc(p.successors, func(x, y *member) int {
+			return cmp.Or(cmp.Compare(x.load, y.load), cmp.Compare(y.copies[p.id].Position, x.copies[p.id].Position))
+		})
+		p.setTarget(p.next)
+	}
+}
+
+// balance gives each staying member its quota with the fewest moves, and prefers moves that need the least
+// reading. The quotas depend only on the loads, so a warm-up is not in vain unless the group changes.
+func (a *assignment) balance() {
+	byLoad := slices.Clone(a.staying)
+	slices.SortStableFunc(byLoad, func(x, y *member) int { return cmp.Compare(y.load, x.load) })
+	for i, m := range byLoad {
+		if m.quota = len(a.partitions) / len(byLoad); i < len(a.partitions)%len(byLoad) {
+			m.quota++
+		}
+	}
+	hasRoom := func(m *member) bool { return m.load < m.quota }
+	isSurplus := func(p *partition) bool { return p.target.load > p.target.quota }
+	moveTo := func(p *partition, m *member) {
+		if p.setTarget(m); p.canTake(m) {
+			p.next = m
+		}
+	}
+
+	type move struct {
+		*partition
+		to   *member
+		copy Copy
+	}
+	var moves []move
+	for _, m := range filter(a.staying, hasRoom) {
+		for _, c := range m.Copies {
+			if p := a.find(c.Partition); p != nil && isSurplus(p) {
+				moves = append(moves, move{p, m, c})
+			}
+		}
+	}
+	slices.SortStableFunc(moves, func(x, y move) int {
+		return cmp.Or(
+			prefer(x.canTake(x.to), y.canTake(y.to)),
+			prefer(x.copy.Has(Incoming), y.copy.Has(Incoming)),
+			prefer(x.next != x.owner, y.next != y.owner), // it moves anyway
+			prefer(!x.copy.Has(Restoring), !y.copy.Has(Restoring)),
+			cmp.Compare(x.best-x.copy.Position, y.best-y.copy.Position))
+	})
+	for _, m := range moves {
+		if isSurplus(m.partition) && hasRoom(m.to) {
+			moveTo(m.partition, m.to)
+		}
+	}
+	for _, p := range a.partitions {
+		if isSurplus(p) {
+			moveTo(p, slices.MinFunc(filter(a.staying, hasRoom), func(x, y *member) int { return cmp.Compare(x.load, y.load) }))
+		}
+	}
+}
+
+// placeStandbys chooses the standbys of each partition. In descending priority, they are in different racks,
+// do not exceed an equal share, already have a copy, and divide each owner's partitions among many members.
+// A member that warms up to own the partition is not one of them.
+func (a *assignment) placeStandbys() {
+	wanted := len(a.staying) - 1
+	for _, m := range a.members {
+		if m.Standbys > 0 { // 0 if the report was unreadable
+			wanted = min(wanted, int(m.Standbys))
+		}
+	}
+	limit := int(math.Ceil(float64(wanted*len(a.partitions)) / float64(len(a.staying))))
+	eligible := func(p *partition) []*member {
+		return filter(a.staying, func(m *member) bool { return m != p.next && m != p.target })
+	}
+	follows := func(p *partition, m *member) bool { return m.copies[p.id].Has(Standby | Warm) }
+	for _, onlyFollowers := range []bool{true, false} {
+		for _, p := range a.partitions {
+			if len(p.standbys) == wanted {
+				continue
+			}
+			candidates := eligible(p)
+			if len(candidates) <= wanted {
+				for _, m := range candidates[len(p.standbys):] {
+					p.addStandby(m)
+				}
+				continue
+			}
+			racks := map[string]bool{"": true, p.next.Rack: true}
+			for _, m := range p.standbys {
+				racks[m.Rack] = true
+			}
+			for len(p.standbys) < wanted {
+				candidates = slices.DeleteFunc(candidates, func(m *member) bool { return slices.Contains(p.standbys, m) })
+				m := slices.MinFunc(candidates, func(x, y *member) int {
+					cx, cy := x.copies[p.id], y.copies[p.id]
+					return cmp.Or(
+						prefer(!racks[x.Rack], !racks[y.Rack]),
+						prefer(x.standbys < limit, y.standbys < limit),
+						prefer(cx.Has(Standby), cy.Has(Standby)),
+						prefer(cx.Has(Warm), cy.Has(Warm)),
+						prefer(cx.Position > 0, cy.Position > 0),
+						cmp.Compare(x.backs[p.next], y.backs[p.next]),
+						cmp.Compare(x.standbys, y.standbys))
+				})
+				if onlyFollowers && !follows(p, m) {
+					break
+				}
+				p.addStandby(m)
+				racks[m.Rack] = true
+			}
+		}
+	}
+}
+
+func (p *partition) addStandby(m *member) {
+	p.standbys = append(p.standbys, m)
+	m.standbys++
+	m.backs[p.next]++
+}
+
+// prefer compares two candidates so that one with a property sorts before one without it.
+func prefer(x, y bool) int {
+	switch {
+	case x == y:
+		return 0
+	case x:
+		return -1
+	}
+	return 1
+}
+
+func filter[T any](all []T, keep func(T) bool) (kept []T) {
+	for _, v := range all {
+		if keep(v) {
+			kept = append(kept, v)
+		}
+	}
+	return kept
+}
