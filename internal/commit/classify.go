@@ -76,6 +76,9 @@ const (
 	// cleanCommitsToReset is the number of first-attempt commits after which the count restarts. A few
 	// succeed even during a conflict, while the other side replaces its producer.
 	cleanCommitsToReset = 10
+	// minUnconfirmedConflict is how long fences must last if nothing commits between them. A stale owner and
+	// its successor also fence each other, until the backoff lets one of them reach the group coordinator.
+	minUnconfirmedConflict = 2 * time.Second
 )
 
 // conflictDetector detects a second service, in another group or on another topic, that uses the
@@ -85,8 +88,10 @@ const (
 type conflictDetector struct {
 	generation   int32
 	fences       int
+	firstFence   time.Time
 	lastFence    time.Time
-	cleanCommits int // commits that succeeded at the first attempt since lastFence
+	confirmed    bool // a transaction has committed since firstFence, so the generation was valid
+	cleanCommits int  // commits that succeeded at the first attempt since lastFence
 }
 
 // recordFence counts a producer fence and reports whether the count indicates a conflict.
@@ -94,13 +99,19 @@ func (d *conflictDetector) recordFence(generation int32, now time.Time) bool {
 	if generation != d.generation || now.Sub(d.lastFence) > producerFenceWindow {
 		*d = conflictDetector{generation: generation}
 	}
+	if d.fences == 0 {
+		d.firstFence, d.confirmed = now, false
+	}
 	d.lastFence, d.cleanCommits = now, 0
 	d.fences++
-	return d.fences >= maxProducerFences
+	return d.fences >= maxProducerFences && (d.confirmed || now.Sub(d.firstFence) >= minUnconfirmedConflict)
 }
 
-// recordCleanCommit counts a transaction that committed at its first attempt.
-func (d *conflictDetector) recordCleanCommit() {
+// recordCommit counts a transaction that committed after the given number of attempts.
+func (d *conflictDetector) recordCommit(attempts int) {
+	if d.confirmed = true; attempts > 1 {
+		return
+	}
 	if d.cleanCommits++; d.cleanCommits >= cleanCommitsToReset {
 		d.fences = 0
 	}

@@ -872,12 +872,13 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newFixture(t)
 			r.onProduce = fence
+			began := time.Now()
 			first := r.start(context.Background(), -1, "k")
 			err := <-first.err
 			require.ErrorIs(t, err, errdefs.ErrProducerConflict)
 			require.ErrorIs(t, err, kerr.ProducerFenced)
 			requireNotCommitted(t, err)
-			require.Equal(t, maxProducerFences, r.count("produce"), "the retries stop")
+			require.InDelta(t, minUnconfirmedConflict, time.Since(began), float64(time.Second), "the retries stop")
 			synctest.Wait()
 			require.Len(t, r.fatals(), 1)
 			require.ErrorIs(t, r.fatals()[0], errdefs.ErrProducerConflict)
@@ -905,7 +906,19 @@ func TestAProducerThatIsFencedAgainAndAgainHasARival(t *testing.T) {
 			r.onEnd = func(context.Context, int) (bool, error) { return false, kerr.ProducerFenced }
 			err := r.write("k")
 			require.ErrorIs(t, err, errdefs.ErrProducerConflict)
-			require.Equal(t, maxProducerFences, r.count("end"))
+			require.GreaterOrEqual(t, r.count("end"), maxProducerFences)
+		})
+	})
+	t.Run("not in a short contest with a stale owner", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			r := newFixture(t)
+			r.onProduce = func(ctx context.Context, n int, rs []*kgo.Record) []error {
+				if n < 2*maxProducerFences {
+					return []error{kerr.ProducerFenced}
+				}
+				return nil
+			}
+			require.NoError(t, r.write("k"))
 		})
 	})
 	t.Run("not if the membership moves", func(t *testing.T) {

@@ -73,9 +73,7 @@ func (g *GroupCommit) commitWithRetries(ctx context.Context, batch []*Write) (re
 		switch a.outcome {
 		case committed:
 			result.outcome, result.err = committed, nil
-			if result.attempts == 1 {
-				g.conflicts.recordCleanCommit()
-			}
+			g.conflicts.recordCommit(result.attempts)
 			g.reportFenceSurvived(a.survivedFence)
 			return result
 		case generationRejected:
