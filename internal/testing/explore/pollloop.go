@@ -149,7 +149,7 @@ func (loop *pollLoop) process(g *ledger, r *kgo.Record) error {
 		err = g.write(ctx, []string{key}, nil)
 		cancel()
 		switch {
-		case errors.Is(err, persistence.ErrRevoked):
+		case errors.Is(err, persistence.ErrRevoked) && (loop.Outstanding < 10 || loop.Linger < 10*time.Millisecond): // otherwise a backlog may outlast RevokeTimeout
 			loop.turnedAway(loop.life, r.Partition, err)
 			return err
 		case errors.Is(err, persistence.ErrNotOwned) || errors.Is(err, persistence.SnapshotsTruncated):
