@@ -13,6 +13,8 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/standby"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 var ownersCommand = command{
@@ -22,6 +24,12 @@ var ownersCommand = command{
 group.instance.id. SINCE and GENERATION come from the last offset commit: the time of
 the committer's takeover, by its own clock, and its group generation. They describe
 the previous owner until a newly assigned member completes its takeover.
+
+If the group has standbys, STANDBYS lists the members that follow each partition.
+"incoming" marks a member that will own it once its copy is warm. The lag, in offsets,
+is that of the last rebalance, and "?" if the member was not following the partition
+then. Only the members know their current lag: see their health or metrics. Standbys
+are not visible under KIP-848, or while a member lacks the Standbys option.
 
 The exit status is 1 if a partition has no member. It is 3 while a group that uses the
 classic protocol is rebalancing, because its coordinator then reports no assignments.`,
@@ -39,6 +47,8 @@ type ownerRow struct {
 	Since      *time.Time `json:"since,omitempty"`
 	Generation int32      `json:"generation,omitempty"`
 	Committed  int64      `json:"committed"`
+
+	Standbys []standbyRow `json:"standbys,omitempty"`
 }
 
 func runOwners(ctx context.Context, s *session) error {
@@ -51,23 +61,32 @@ func runOwners(ctx context.Context, s *session) error {
 		return err
 	}
 	ownerByPartition := make(map[int32]ownerRow)
+	standbys := make(map[int32][]standbyRow)
+	var reported time.Time
 	for _, m := range members {
 		for _, id := range m.partitions {
 			ownerByPartition[id] = m.ownerRow
+		}
+		for id, row := range m.standbys {
+			standbys[id], reported = append(standbys[id], row), wait.Later(reported, row.Reported)
 		}
 	}
 	committed, err := s.client.Admin.FetchOffsetsForTopics(ctx, s.group, s.input)
 	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
 		return fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
 	}
-	s.out.header("PARTITION", "CLIENT", "HOST", "INSTANCE", "SINCE", "GENERATION", "COMMITTED")
+	header := []any{"PARTITION", "CLIENT", "HOST", "INSTANCE", "SINCE", "GENERATION", "COMMITTED"}
+	if len(standbys) > 0 {
+		header = append(header, "STANDBYS")
+	}
+	s.out.header(header...)
 	unassigned := 0
 	for _, id := range partitions {
 		row, assigned := ownerByPartition[id]
 		if !assigned {
 			unassigned++
 		}
-		row.Partition, row.Committed = id, -1
+		row.Partition, row.Committed, row.Standbys = id, -1, standbys[id]
 		since := time.Time{}
 		if commit, ok := committed.Lookup(s.input, id); ok && commit.Err == nil {
 			m, _ := format.ParseMetadata(commit.Metadata)
@@ -77,7 +96,11 @@ func runOwners(ctx context.Context, s *session) error {
 				row.Since = &since
 			}
 		}
-		s.out.row(row, id, cmp.Or(row.Client, "-"), cmp.Or(row.Host, "-"), cmp.Or(row.Instance, "-"), cli.FormatTime(since), row.Generation, formatNumber(row.Committed))
+		cells := []any{id, cmp.Or(row.Client, "-"), cmp.Or(row.Host, "-"), cmp.Or(row.Instance, "-"), cli.FormatTime(since), row.Generation, formatNumber(row.Committed), formatStandbys(row.Standbys)}
+		s.out.row(row, cells[:len(header)]...)
+	}
+	if len(standbys) > 0 {
+		s.note("the lag of standbys is as of the last rebalance (%s); the members' health and metrics show the current lag", cli.FormatTime(reported))
 	}
 	if unassigned > 0 && rebalancing {
 		return fmt.Errorf("group %s is rebalancing, so its coordinator does not report assignments; try again", s.group)
@@ -93,6 +116,7 @@ func runOwners(ctx context.Context, s *session) error {
 type member struct {
 	ownerRow
 	partitions []int32
+	standbys   map[int32]standbyRow
 }
 
 // members returns the group's members under the classic or the KIP-848 protocol, or none if the
@@ -100,7 +124,7 @@ type member struct {
 // empty even though cooperative members keep processing.
 func (s *session) members(ctx context.Context) (members []member, rebalancing bool, err error) {
 	add := func(client, host, id string, instance *string, partitions []int32) {
-		m := member{ownerRow{Client: client, Host: host, Member: id}, partitions}
+		m := member{ownerRow: ownerRow{Client: client, Host: host, Member: id}, partitions: partitions}
 		if instance != nil {
 			m.Instance = *instance
 		}
@@ -131,6 +155,10 @@ func (s *session) members(ctx context.Context) (members []member, rebalancing bo
 			}
 		}
 		add(m.ClientID, m.ClientHost, m.MemberID, m.InstanceID, partitions)
+		if join, ok := m.Join.AsConsumer(); ok && groups[s.group].Protocol == standby.ProtocolName && slices.Contains(join.Topics, s.input) {
+			added := &members[len(members)-1]
+			added.standbys = standbysOf(m, added.ownerRow)
+		}
 	}
 	return members, slices.Contains([]string{"PreparingRebalance", "CompletingRebalance"}, groups[s.group].State), nil
 }

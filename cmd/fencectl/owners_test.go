@@ -47,6 +47,43 @@ func TestOwnersSaysWhoHasAPartitionAndSinceWhen(t *testing.T) {
 	require.NoError(t, m.Close(b.ctx))
 }
 
+func TestOwnersListsStandbys(t *testing.T) {
+	t.Parallel()
+	b := newFixture(t)
+	start := func(name string) *persistence.Module {
+		m, err := persistence.New(persistence.SnapshotTopic("state"), persistence.TransactionalIDPrefix("p"), persistence.Standbys(1), persistence.HandoverTimeout(0),
+			persistence.Kafka(kgo.SeedBrokers(b.cluster.ListenAddrs()...), kgo.ConsumerGroup("g"), kgo.ConsumeTopics("orders"), kgo.InstanceID(name), kgo.HeartbeatInterval(100*time.Millisecond)))
+		require.NoError(t, err)
+		t.Cleanup(func() { m.Close(context.Background()) })
+		go m.Run(b.ctx, func(ctx context.Context, p *persistence.Partition) error {
+			_, err := p.Poll(ctx)
+			return err
+		})
+		return m
+	}
+	serves := func(m *persistence.Module, partitions int) {
+		require.Eventually(t, func() bool { h := m.Health(); return h.Ready() == nil && len(h.Partitions) == partitions }, time.Minute, 10*time.Millisecond)
+	}
+	serves(start("x"), 2)
+	serves(start("y"), 1)
+
+	text, note := b.call(exitOK, "owners", "--group", "g", "--input", "orders")
+	require.Regexp(t, `STANDBYS\n`, text)
+	require.Regexp(t, ` x .* y\(lag=0\)\n`, text)
+	require.Regexp(t, ` y .* x\(lag=0\)\n`, text)
+	require.Contains(t, note, "as of the last rebalance")
+	for _, o := range b.objects(first(b.call(exitOK, "owners", "-o", "json", "--group", "g", "--input", "orders"))) {
+		standby := o["standbys"].([]any)[0].(map[string]any)
+		require.NotEqual(t, o["instance"], standby["instance"])
+		require.Equal(t, true, standby["warm"])
+	}
+}
+
+func TestStandbysWithoutAReportHaveNoLag(t *testing.T) {
+	require.Equal(t, "-", formatStandbys(nil))
+	require.Equal(t, "x(lag=7),billing@127.0.0.1(lag=?,incoming)", formatStandbys([]standbyRow{{Instance: "x", Lag: new(int64(7))}, {Client: "billing", Host: "/127.0.0.1", Incoming: true}}))
+}
+
 func TestOwnersSaysWhereNobodyServes(t *testing.T) {
 	t.Parallel()
 	b := newFixture(t)
