@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"sync"
+	"time"
 )
 
 var errDisconnected = errors.New("simulated network failure")
@@ -61,4 +62,26 @@ func (n *Network) Reconnect() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.disconnected = false
+}
+
+// SlowDialer returns a kgo.Dialer function whose connections each receive at most bytesPerSecond.
+func SlowDialer(bytesPerSecond int) func(ctx context.Context, network, host string) (net.Conn, error) {
+	return func(ctx context.Context, network, host string) (net.Conn, error) {
+		c, err := new(net.Dialer).DialContext(ctx, network, host)
+		if err != nil {
+			return nil, err
+		}
+		return slowConn{c, bytesPerSecond}, nil
+	}
+}
+
+type slowConn struct {
+	net.Conn
+	bytesPerSecond int
+}
+
+func (c slowConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b[:min(len(b), c.bytesPerSecond/20)]) // short pauses keep Close quick
+	time.Sleep(time.Duration(n) * time.Second / time.Duration(c.bytesPerSecond))
+	return n, err
 }
