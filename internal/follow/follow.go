@@ -35,7 +35,7 @@ type Sink interface {
 	Loaded(partition int32)
 	// Progress is called for a new partition, and after every response or error.
 	Progress(partition int32, p Progress)
-	// Ready is called once, when no partition is loading for the first time.
+	// Ready is called once, when no partition is loading or resuming for the first time.
 	Ready()
 }
 
@@ -49,6 +49,9 @@ type Progress struct {
 	Recounted  int64      // the position of the second pass over a load, if one is running
 	Err        error      // the error of the last attempt, or nil
 	Removed    bool       // the topic was recreated without this partition
+	// Resuming is set for a complete copy from Config.Resume until it has been validated and has reached the
+	// end that the log had then. It is never set with Config.Select.
+	Resuming bool
 }
 
 // Validation describes a check that the log continues a copy, or the start of a load.
@@ -115,7 +118,7 @@ type follower struct {
 
 	listed   atomic.Pointer[time.Time] // when the set of partitions was last confirmed
 	settings atomic.Pointer[settings]
-	loading  atomic.Int32 // number of partitions that are loading
+	loading  atomic.Int32 // number of partitions that are loading or resuming
 	ready    atomic.Bool
 	missing  atomic.Bool // the last metadata response did not know the topic
 }

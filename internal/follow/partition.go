@@ -42,6 +42,7 @@ type reading struct {
 	cursor           *cursor.Cursor
 	started          bool      // Checkpoint has a position
 	stored           bool      // Checkpoint is from Config.Resume and not validated yet
+	resuming         bool      // see Progress.Resuming
 	prepared         bool      // the partition can be fetched without validation
 	urgent           bool      // the next fetch must not wait
 	confirmed        time.Time // when the log was last known to continue the copy
@@ -83,13 +84,17 @@ func newPartition(f *follower, id int32, stored map[int32]Checkpoint) *partition
 	p.reset()
 	if c, ok := stored[id]; ok {
 		p.Checkpoint, p.started, p.stored = c, true, true
+		p.resuming = !c.Loading && f.Select == nil
 	}
-	if p.Loading {
+	if p.incomplete() {
 		f.loading.Add(1)
 	}
 	p.publish()
 	return p
 }
+
+// incomplete reports whether the partition has yet to reach its target, and so delays Sink.Ready.
+func (p *partition) incomplete() bool { return p.Loading || p.resuming }
 
 func (p *partition) reset() {
 	p.reading = reading{Checkpoint: Checkpoint{Loading: true}, target: Unknown}
@@ -105,7 +110,7 @@ func (p *partition) assign(l leader, validation int64) {
 }
 
 func (p *partition) discard(reason string) {
-	if !p.Loading {
+	if !p.incomplete() {
 		p.f.loading.Add(1)
 	}
 	if !p.Loading || p.Records > 0 {
@@ -125,7 +130,7 @@ func (p *partition) remove() {
 
 // leave stops following the partition.
 func (p *partition) leave() {
-	if p.Loading {
+	if p.incomplete() {
 		p.f.loading.Add(-1)
 	}
 	delete(p.f.partitions, p.id)
@@ -160,7 +165,7 @@ func (p *partition) prepare(ctx context.Context) error {
 		if valid, err := p.validate(ctx, start, end); !valid {
 			return err
 		}
-		if p.stored && p.Loading {
+		if p.resuming || p.stored && p.Loading {
 			p.target, p.began = end, asked
 		}
 	} else {
@@ -306,7 +311,7 @@ func (p *partition) step(ctx context.Context, b cursor.Batch, sent, received tim
 	} else if err := p.apply(ctx, b, sent, received); err != nil {
 		return err
 	}
-	if b.Next > position || !p.Loading || b.Next >= p.target {
+	if b.Next > position || !p.incomplete() || b.Next >= p.target {
 		p.blockedSince = time.Time{}
 	} else if p.blockedSince.IsZero() {
 		p.blockedSince = time.Now()
@@ -345,7 +350,7 @@ func (p *partition) apply(ctx context.Context, b cursor.Batch, sent, received ti
 	}
 	p.adoptHistory()
 	p.stable.advance(&p.Fresh, p.Next, b.LastStableOffset, sent.Round(0))
-	if !p.Loading {
+	if !p.incomplete() {
 		p.high.advance(&p.asOf, p.Next, b.HighWatermark, sent)
 	}
 	if len(b.Records) > 0 && p.f.Resume != nil {
@@ -366,16 +371,18 @@ func (p *partition) count(b cursor.Batch) {
 // advanceLoad moves a load that has reached its target to the next phase.
 func (p *partition) advanceLoad() {
 	switch r := p.recount; {
-	case !p.Loading || p.Next < p.target || p.f.ctx.Err() != nil:
+	case !p.incomplete() || p.Next < p.target || p.f.ctx.Err() != nil:
 	case p.Unverified && r == nil:
 		p.recount, p.urgent = &recount{next: p.LogStart}, true
 	case r != nil && r.next < p.Next:
 	case r != nil && r.records != p.Records:
 		p.discard("the log was compacted during a load that took over half of delete.retention.ms; raise that setting if this repeats")
 	default:
-		p.Loading, p.Unverified, p.recount, p.urgent, p.err, p.asOf = false, false, nil, true, nil, p.began
-		p.log.Info("loaded the local copy of a partition", "records", p.Records, "position", p.Next, "took", time.Since(p.began))
-		p.f.Sink.Loaded(p.id)
+		if p.Loading {
+			p.log.Info("loaded the local copy of a partition", "records", p.Records, "position", p.Next, "took", time.Since(p.began))
+			p.f.Sink.Loaded(p.id)
+		}
+		p.Loading, p.resuming, p.Unverified, p.recount, p.urgent, p.err, p.asOf = false, false, false, nil, true, nil, p.began
 		p.publish()
 		p.f.loading.Add(-1)
 		p.f.checkReady()
@@ -396,7 +403,7 @@ func (p *partition) endAttempt(ctx context.Context, err error) {
 	switch starting := !p.f.ready.Load(); {
 	case errors.Is(err, kgo.ErrMaxDecompress), starting && permanent(err):
 		p.f.fail(err)
-	case starting && p.Loading && !p.blockedSince.IsZero() && time.Since(p.blockedSince) >= p.f.StallTimeout:
+	case starting && p.incomplete() && !p.blockedSince.IsZero() && time.Since(p.blockedSince) >= p.f.StallTimeout:
 		p.f.fail(&StalledError{p.id, p.leader.epoch, p.Next, p.target, p.blockedSince, err})
 	}
 }
@@ -423,7 +430,7 @@ func (p *partition) publish() {
 	if listed := *p.f.listed.Load(); listed.Before(asOf) {
 		asOf = listed // later records may be in a partition that is not known yet
 	}
-	progress := Progress{Checkpoint: p.Checkpoint, End: max(p.end, p.Next), AsOf: asOf, Reached: p.asOf, Validation: p.validation, Err: p.err}
+	progress := Progress{Checkpoint: p.Checkpoint, End: max(p.end, p.Next), AsOf: asOf, Reached: p.asOf, Validation: p.validation, Err: p.err, Resuming: p.resuming}
 	if p.recounting() {
 		progress.Recounted = p.recount.next
 	}
