@@ -26,6 +26,7 @@ type localCopy struct {
 	changed     chan struct{} // closed and replaced whenever progress changes
 	leases      map[*Lease]struct{}
 	standby     bool
+	listed      bool  // the follower reports the partition; only with Config.All
 	validation  int64 // the number of validations requested
 	unusedSince time.Time
 	bytes       int64 // keys and values read by this process
@@ -66,7 +67,13 @@ func (s *Set) change(id int32, do func(c *localCopy) error) error {
 
 func (s sink) Apply(id int32, records []*kgo.Record) error {
 	return s.change(id, func(c *localCopy) error {
-		rebuilt, err := c.writer.apply(records)
+		var rebuilt bool
+		var err error
+		if s.cfg.All {
+			err = c.writer.applyForView(records, s.cfg.Inspect)
+		} else {
+			rebuilt, err = c.writer.apply(records)
+		}
 		bytes := 0
 		for _, r := range records {
 			bytes += len(r.Key) + len(r.Value)
@@ -94,6 +101,7 @@ func (s sink) Discard(id int32) {
 func (s *Set) discard(c *localCopy) error {
 	s.mu.Lock()
 	s.resetLocked(c)
+	s.endReaderLocked()
 	s.mu.Unlock()
 	s.endLeases(c, "it no longer matches the log")
 	c.saved = follow.Checkpoint{}
@@ -117,7 +125,11 @@ func (s sink) Progress(id int32, p follow.Progress) {
 			if retention == follow.Unknown {
 				retention = defaultRetention
 			}
-			if err := w.sweep(time.Now().Add(-retention), sweepLimit); err != nil {
+			decide := w.expireBefore(time.Now().Add(-retention))
+			if s.cfg.All {
+				decide = s.expireForView(w, p.Next)
+			}
+			if err := w.sweep(decide, sweepLimit); err != nil {
 				return err
 			}
 			if len(w.ops) < sweepLimit { // otherwise there may be more
@@ -140,6 +152,9 @@ func (s sink) Progress(id int32, p follow.Progress) {
 		}
 		for l := range c.leases {
 			l.overlay.dropBelow(p.Next)
+		}
+		if s.cfg.All {
+			s.updateReaderLocked(c)
 		}
 		c.notifyLocked()
 		return nil

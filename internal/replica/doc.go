@@ -1,7 +1,7 @@
 // Package replica keeps local copies of a compacted topic's partitions in a store.DB.
 //
 // A Set follows the partitions that its member owns or stands by for, through internal/follow. A Lease
-// gives one ownership, or a view, read access to one copy.
+// gives one ownership read access to one copy. A Reader gives a view read access to all of them.
 //
 // # Invariants
 //

@@ -15,6 +15,15 @@ import (
 // layoutVersion changes with any incompatible change of this file or of checkpoint.
 const layoutVersion = "1"
 
+// layout returns the version of the Set's store. Copies that were made with Config.All lack headers and
+// indexes that an owner needs, and the other way round.
+func (s *Set) layout() string {
+	if s.cfg.All {
+		return "view " + layoutVersion
+	}
+	return layoutVersion
+}
+
 // First bytes of keys.
 const (
 	versionPrefix    = 'v'
@@ -24,9 +33,10 @@ const (
 
 // Kinds of a partition's data.
 const (
-	kindDeleted = 'd' // log offset of a tombstone -> its key
-	kindRow     = 'r' // key -> row
-	kindTimer   = 't' // earliest due time and key -> nothing
+	kindDeleted    = 'd' // log offset of a tombstone -> its key
+	kindRow        = 'r' // key -> row
+	kindTimer      = 't' // earliest due time and key -> nothing
+	kindUnreadable = 'u' // log offset of a row that Config.Inspect has marked -> its key
 )
 
 // dataKeyLen is the length of the result of dataKey.
@@ -51,6 +61,10 @@ func deletedKey(id int32, offset int64) []byte {
 	return binary.BigEndian.AppendUint64(dataKey(id, kindDeleted, 8), uint64(offset))
 }
 
+func unreadableKey(id int32, offset int64) []byte {
+	return binary.BigEndian.AppendUint64(dataKey(id, kindUnreadable, 8), uint64(offset))
+}
+
 // deleteData returns the operation that removes a partition's rows and indexes.
 func deleteData(id int32) store.Op {
 	return store.Op{Kind: store.DeleteRange, Key: dataKey(id, 0, 0), Value: dataKey(id, 0xff, 0)}
@@ -58,13 +72,14 @@ func deleteData(id int32) store.Op {
 
 // Row is the newest record of a key.
 type Row struct {
-	Key       []byte
-	Value     []byte             // nil for a tombstone
-	Source    int64              // the source offset, or -1
-	Headers   []kgo.RecordHeader // without the library's
-	Offset    int64              // offset in the log; -1 for a write that has not been read back
-	Timestamp time.Time          // zero for a write that has not been read back
-	ByLibrary bool               // the record has headers of this library
+	Key        []byte
+	Value      []byte             // nil for a tombstone
+	Source     int64              // the source offset, or -1
+	Headers    []kgo.RecordHeader // without the library's
+	Offset     int64              // offset in the log; -1 for a write that has not been read back
+	Timestamp  time.Time          // zero for a write that has not been read back
+	ByLibrary  bool               // the record has headers of this library
+	Unreadable bool               // set by Config.Inspect
 }
 
 // size returns the approximate memory of a row.
@@ -81,6 +96,9 @@ func appendRow(b []byte, r *Row) []byte {
 	flags := byte(0)
 	if r.ByLibrary {
 		flags = 1
+	}
+	if r.Unreadable {
+		flags |= 2
 	}
 	b = append(b, flags)
 	for _, n := range [...]int64{r.Offset, r.Timestamp.UnixMilli(), r.Source, int64(len(r.Headers))} {
@@ -103,7 +121,7 @@ func appendBytes(b, data []byte) []byte {
 func parseRow(key, data []byte) (Row, error) {
 	if len(data) > 0 {
 		d := decoder{rest: data[1:]}
-		r := Row{Key: key, ByLibrary: data[0]&1 != 0, Offset: d.int(), Timestamp: time.UnixMilli(d.int()), Source: d.int()}
+		r := Row{Key: key, ByLibrary: data[0]&1 != 0, Unreadable: data[0]&2 != 0, Offset: d.int(), Timestamp: time.UnixMilli(d.int()), Source: d.int()}
 		for n := d.int(); n > 0 && !d.failed; n-- {
 			r.Headers = append(r.Headers, kgo.RecordHeader{Key: string(d.bytes()), Value: d.bytes()})
 		}

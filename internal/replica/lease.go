@@ -117,14 +117,12 @@ func (l *Lease) check(err error) error {
 
 // Sync blocks until the leader has confirmed the copy and the copy has reached the log's current end, and
 // at least knownEnd. It calls progress, which may be nil, for each change in the meantime; target is -1
-// until it is known. With Config.All, it only waits until the copy is loaded.
+// until it is known.
 func (l *Lease) Sync(ctx context.Context, knownEnd int64, progress func(s Status, target int64)) error {
 	s, c := l.set, l.copy
 	l.recording.Store(true)
 	s.mu.Lock()
-	if !s.cfg.All {
-		c.validation++
-	}
+	c.validation++
 	validation := c.validation
 	s.mu.Unlock()
 	wait.Notify(s.selection)

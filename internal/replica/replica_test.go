@@ -60,7 +60,7 @@ func TestRowsAndIndexesAgreeWithModel(t *testing.T) {
 				require.NoError(t, w.trim(limit, follow.Checkpoint{}))
 				maps.DeleteFunc(model, func(_ string, r *kgo.Record) bool { return r.Offset < limit })
 			case 1:
-				require.NoError(t, w.sweep(time.UnixMilli(limit), 1000))
+				require.NoError(t, w.sweep(w.expireBefore(time.UnixMilli(limit)), 1000))
 				w.mustApply(t)
 				maps.DeleteFunc(model, func(_ string, r *kgo.Record) bool { return r.Value == nil && r.Offset <= limit })
 			}
@@ -116,7 +116,7 @@ func TestATombstoneStaysWhileItsEventsMayBeReplayed(t *testing.T) {
 	w.mustApply(t, &kgo.Record{Key: []byte("deleted"), Headers: format.AppendCommittable(source, 7, "")})
 	for _, committable := range []int64{7, 8} {
 		w.mustApply(t, &kgo.Record{Key: []byte("other"), Value: []byte{}, Offset: committable, Headers: format.AppendCommittable(nil, committable, "")})
-		require.NoError(t, w.sweep(time.Now(), 10))
+		require.NoError(t, w.sweep(w.expireBefore(time.Now()), 10))
 		w.mustApply(t)
 		_, found, err := getRow(w.db, rowKey(0, []byte("deleted")))
 		require.NoError(t, err)

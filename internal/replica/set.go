@@ -34,8 +34,12 @@ type Config struct {
 	// whose readers do not use source offsets.
 	History func(ctx context.Context, partition int32) (string, error)
 
-	// All follows every partition, as a view does. Run then fails like follow.Run before OnReady.
+	// All follows every partition, as a view does. Run then fails like follow.Run before OnReady. Use
+	// Set.Reader instead of leases.
 	All bool
+	// Inspect is required with All. It is called for each row before the row is stored, and may set
+	// Row.Unreadable. The row is valid during the call. Calls for one partition are sequential.
+	Inspect func(partition int32, row *Row)
 	// OnProgress and OnReady are optional, and called like the methods of follow.Sink. The rows that a
 	// progress covers are already in the store. OnReady is called again after damage was repaired.
 	OnProgress func(partition int32, p follow.Progress)
@@ -54,6 +58,7 @@ type Set struct {
 	leases    atomic.Int64
 	hits      atomic.Int64
 	misses    atomic.Int64
+	reader    atomic.Pointer[Reader] // changes under mu; see Set.Reader
 
 	mu     sync.Mutex
 	copies map[int32]*localCopy
@@ -88,8 +93,8 @@ func (s *Set) load() error {
 		return err
 	case !found:
 		return s.writeVersion()
-	case string(version) != layoutVersion:
-		return fmt.Errorf("%w: version %.16q, not %s", errOtherLayout, version, layoutVersion)
+	case string(version) != s.layout():
+		return fmt.Errorf("%w: version %.16q, not %s", errOtherLayout, version, s.layout())
 	}
 	scanErr := s.db.Scan([]byte{checkpointPrefix}, []byte{checkpointPrefix + 1}, func(key, value []byte) bool {
 		var stored checkpoint
@@ -108,7 +113,7 @@ func (s *Set) load() error {
 
 // writeVersion starts a new store. It deletes any data that has no version.
 func (s *Set) writeVersion() error {
-	return s.db.Write([]store.Op{{Kind: store.DeleteRange, Key: []byte{0}, Value: []byte{0xff}}, {Key: []byte{versionPrefix}, Value: []byte(layoutVersion)}})
+	return s.db.Write([]store.Op{{Kind: store.DeleteRange, Key: []byte{0}, Value: []byte{0xff}}, {Key: []byte{versionPrefix}, Value: []byte(s.layout())}})
 }
 
 // clear deletes all copies. The follower must not be running.
@@ -118,6 +123,7 @@ func (s *Set) clear(reason error) error {
 		c.writing.Lock()
 		s.mu.Lock()
 		s.resetLocked(c)
+		c.listed = false
 		s.mu.Unlock()
 		c.writer, c.saved = writer{db: s.db, id: c.id, summary: newSummary()}, follow.Checkpoint{}
 		c.writing.Unlock()
@@ -192,7 +198,9 @@ func (s *Set) follow(ctx context.Context) error {
 	})
 	background.Go(func() {
 		wait.Every(ctx, flushInterval, func() {
-			s.removeUnused()
+			if !s.cfg.All {
+				s.removeUnused()
+			}
 			_ = s.fail(s.db.Flush())
 		})
 	})
@@ -292,6 +300,7 @@ func (s *Set) fail(err error) error {
 	err = fmt.Errorf("local store of %s: %w", s.cfg.Topic, err)
 	s.mu.Lock()
 	first := s.failed.CompareAndSwap(nil, &err)
+	s.endReaderLocked()
 	var ended []*Lease
 	for _, c := range s.copies {
 		if first && errors.Is(err, store.ErrDamaged) {

@@ -34,6 +34,7 @@ type Summary struct {
 	// LiveKeys counts the keys with a value, until Estimated is set. SampledKeys counts those in the sample.
 	LiveKeys, SampledKeys int64
 	Estimated             bool
+	Unreadable            int64 `json:",omitempty"` // the number of rows that Config.Inspect has marked
 }
 
 // Counting keys costs a read for each write, so from maxExactKeys on only one key in sampleRate is counted.

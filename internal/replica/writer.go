@@ -25,6 +25,7 @@ type writer struct {
 
 	previousKey, previousSources []byte // of the last record that had secondary source offsets
 	sweptUntil                   int64  // no tombstone below this log offset is stored
+	aging                        aging  // only with Config.All
 }
 
 // apply adds the operations for records. commit must be called before the next apply. It reports whether
@@ -67,10 +68,10 @@ func (w *writer) apply(records []*kgo.Record) (rebuilt bool, err error) {
 	return rebuilt, nil
 }
 
-// put replaces a key's row. It reads the previous one only to maintain the timer index or the key count.
+// put replaces a key's row. It reads the previous one only to maintain an index or the key count.
 func (w *writer) put(row *Row) error {
 	key := rowKey(w.id, row.Key)
-	if !w.cleared && (w.summary.HasTimers || !w.summary.Estimated || isSampled(row.Key)) {
+	if !w.cleared && (w.summary.HasTimers || w.summary.Unreadable > 0 || !w.summary.Estimated || isSampled(row.Key)) {
 		old, found, err := getRow(w.db, key)
 		if err != nil {
 			return err
@@ -86,19 +87,27 @@ func (w *writer) put(row *Row) error {
 	}
 	w.summary.count(row.Key, 1)
 	w.summary.addCodec(row.Headers)
+	if row.Unreadable {
+		w.ops = append(w.ops, store.Op{Key: unreadableKey(w.id, row.Offset), Value: key[dataKeyLen:]})
+		w.summary.Unreadable++
+	}
 	if at, ok := format.EarliestTimer(row.Headers); ok {
 		w.ops, w.summary.HasTimers = append(w.ops, store.Op{Key: timerKey(w.id, at, row.Key)}), true
 	}
 	return nil
 }
 
-// unindex removes a row from the timer index and the key count. sweep removes stale index entries of
+// unindex removes a row from the indexes and the key count. sweep removes stale index entries of
 // tombstones.
 func (w *writer) unindex(old *Row) {
 	if old.Value == nil {
 		return
 	}
 	w.summary.count(old.Key, -1)
+	if old.Unreadable {
+		w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: unreadableKey(w.id, old.Offset)})
+		w.summary.Unreadable--
+	}
 	if at, ok := format.EarliestTimer(old.Headers); ok {
 		w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: timerKey(w.id, at, old.Key)})
 	}
@@ -142,9 +151,29 @@ func (w *writer) trim(logStart int64, c follow.Checkpoint) error {
 	}
 }
 
-// sweep adds operations that delete up to limit tombstones. A tombstone goes once it is older than
-// expiry, like the one in the log, and its events are not replayed any more. No operation may be pending.
-func (w *writer) sweep(expiry time.Time, limit int) error {
+// fate is what a sweep does with a tombstone.
+type fate int
+
+const (
+	postpone fate = iota // ends the sweep, and the next one starts here
+	drop
+	retain // until the key is written again
+)
+
+// expireBefore drops a tombstone once it is older than expiry, like the one in the log, and its events are
+// not replayed any more.
+func (w *writer) expireBefore(expiry time.Time) func(*Row) fate {
+	return func(row *Row) fate {
+		if row.Timestamp.After(expiry) || w.mayBeReplayed(row) {
+			return postpone
+		}
+		return drop
+	}
+}
+
+// sweep visits up to limit tombstones in log order, and adds the operations that carry out their fate. No
+// operation may be pending.
+func (w *writer) sweep(decide func(*Row) fate, limit int) error {
 	var offsets []int64
 	var keys [][]byte
 	err := w.db.Scan(deletedKey(w.id, w.sweptUntil), dataKey(w.id, kindDeleted+1, 0), func(index, key []byte) bool {
@@ -155,10 +184,11 @@ func (w *writer) sweep(expiry time.Time, limit int) error {
 		var row Row
 		var found bool
 		if row, found, err = getRow(w.db, keys[i]); found && row.Offset == offsets[i] {
-			if row.Timestamp.After(expiry) || w.mayBeReplayed(&row) {
+			if f := decide(&row); f == postpone {
 				break
+			} else if f == drop {
+				w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: keys[i]})
 			}
-			w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: keys[i]})
 		}
 		w.ops, w.sweptUntil = append(w.ops, store.Op{Kind: store.Delete, Key: deletedKey(w.id, offsets[i])}), offsets[i]+1
 	}
