@@ -1,13 +1,10 @@
 package flow
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"iter"
 	"log/slog"
-	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -17,7 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// Table configures a [View].
+// Table configures a [View] or a [StoredView].
 type Table[S any] struct {
 	// Topic is the compacted topic to read, such as the snapshot topic of this or another service.
 	// Required.
@@ -29,7 +26,8 @@ type Table[S any] struct {
 	// concurrent for different keys.
 	//
 	// Changed must return quickly, because it blocks updates of the view. If it panics or calls
-	// runtime.Goexit, [View.Run] fails and Changed is not called again.
+	// runtime.Goexit, [View.Run] fails and Changed is not called again. A [StoredView] does not
+	// support Changed.
 	Changed func(key string, state S, ok bool)
 	// Logger receives the view's log messages. The default is slog.Default().
 	Logger *slog.Logger
@@ -47,31 +45,21 @@ type Table[S any] struct {
 
 // View is a read-only, in-memory copy of all partitions of a compacted topic, like a GlobalKTable in
 // Kafka Streams or a View in goka. It contains only committed records, normally within milliseconds
-// of their commit.
+// of their commit. For a topic that does not fit in memory, use a [StoredView].
 //
 // Its methods are safe for concurrent use and may be called from a fold. Lookups are not repeatable:
 // an event that is folded again after a crash may see newer rows than the first time.
 type View[S any] struct {
+	*viewCore
 	table      Table[S]
-	ready      chan struct{}
-	done       chan struct{}           // closed when Run returns
-	failureCtx context.Context         // canceled, with the cause, when a Table callback or an undecodable row fails the view
-	setFailure context.CancelCauseFunc // cancels failureCtx, which makes Run return
-
 	policyLock chan struct{} // held while Table.Undecodable is applied
-	err        error         // Run's result; read only after done is closed
 
-	mu             sync.RWMutex
+	// These fields are guarded by mu.
 	rows           *rows.Table[S]
-	partitions     map[int32]persistence.TableProgress
 	notifying      map[string][]rowChange[S] // keys with a call of Changed in progress, and their later changes
 	pendingChanges []rowChange[S]            // changes that the current update must pass to Changed
-	startedAt      time.Time                 // when Run was called
 	lastExpiry     time.Time                 // when tombstones were last expired
 }
-
-// minMaxStaleness is above the staleness of a healthy view.
-const minMaxStaleness = 10 * time.Second
 
 // rowChange holds the arguments for one call of Table.Changed.
 type rowChange[S any] struct {
@@ -82,23 +70,13 @@ type rowChange[S any] struct {
 
 // NewView validates t and returns an empty view. Call [View.Run] to load it.
 func NewView[S any](t Table[S]) (*View[S], error) {
-	var errs []error
-	if t.Topic == "" {
-		errs = append(errs, errors.New("a Topic is required"))
+	core, err := newViewCore(t)
+	if err != nil {
+		return nil, err
 	}
-	if t.MaxStaleness != 0 && t.MaxStaleness < minMaxStaleness {
-		errs = append(errs, fmt.Errorf("MaxStaleness is %v; use at least %v, or 0 for no limit", t.MaxStaleness, minMaxStaleness))
-	}
-	if t.StallTimeout < 0 {
-		errs = append(errs, fmt.Errorf("StallTimeout is %v; it must not be negative", t.StallTimeout))
-	}
-	if err := errors.Join(append(errs, checkCodec(t.Codec))...); err != nil {
-		return nil, fmt.Errorf("flow: invalid Table: %w", err)
-	}
-	v := &View[S]{table: t, ready: make(chan struct{}), done: make(chan struct{}), policyLock: make(chan struct{}, 1),
-		partitions: make(map[int32]persistence.TableProgress), notifying: make(map[string][]rowChange[S])}
-	v.failureCtx, v.setFailure = context.WithCancelCause(context.Background())
+	v := &View[S]{viewCore: core, table: t, policyLock: make(chan struct{}, 1), notifying: make(map[string][]rowChange[S])}
 	v.rows = rows.New(v.queueChange)
+	v.countUndecodable = v.rows.Undecodable
 	return v, nil
 }
 
@@ -113,31 +91,22 @@ func NewView[S any](t Table[S]) (*View[S], error) {
 // [persistence.Table.Follow], on an undecodable row (for example [ErrNewerSnapshot] or
 // [ErrOtherCodec]), and on a panic in Table.Changed.
 func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
-	v.mu.Lock()
-	alreadyRun := !v.startedAt.IsZero()
-	v.startedAt = cmp.Or(v.startedAt, time.Now())
-	v.mu.Unlock()
-	if alreadyRun {
-		return errors.New("flow: View.Run was already called; create a new View")
-	}
-	defer close(v.done)
+	return v.run(func() error { return v.follow(ctx, kafka) })
+}
+
+func (v *View[S]) follow(ctx context.Context, kafka []kgo.Opt) error {
 	followCtx, stop := context.WithCancel(ctx)
 	defer stop()
 	table := persistence.Table{Topic: v.table.Topic, StallTimeout: v.table.StallTimeout, Logger: v.table.Logger,
-		Each: v.put, Remove: v.remove, Trim: v.trim, Forget: v.beginReload, CaughtUp: v.endReload, Progress: v.recordProgress,
-		Ready: func() {
-			if v.failureCtx.Err() == nil {
-				close(v.ready)
-			}
-		}}
+		Each: v.put, Remove: v.remove, Trim: v.trim, Forget: v.beginReload, CaughtUp: v.endReload, Progress: v.recordProgress, Ready: v.markReady}
 	followErr := make(chan error, 1)
 	go wait.OnGoexit(func() { followErr <- table.Follow(followCtx, kafka...) }, func() { followErr <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, wait.ErrExited) })
 	select {
-	case v.err = <-followErr:
+	case err := <-followErr:
+		return err
 	case <-v.failureCtx.Done(): // do not wait for Follow: other calls of Changed may be blocked on a mutex that a panic left locked
+		return nil
 	}
-	v.err = cmp.Or(context.Cause(v.failureCtx), v.err)
-	return v.err
 }
 
 // Ready blocks until the view contains everything that was committed when Run started. It fails if
@@ -146,33 +115,15 @@ func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 // Ready is suitable for a readiness probe. After Run has failed it returns Run's error, even if the
 // view was ready before, because the rows are no longer updated. It also fails while the view's
 // staleness exceeds Table.MaxStaleness.
-func (v *View[S]) Ready(ctx context.Context) error {
-	select {
-	case <-v.ready:
-	case <-v.done:
-	case <-ctx.Done():
-	}
-	stopped := isClosed(v.done)
-	switch {
-	case stopped && v.err != nil:
-		return v.err
-	case isClosed(v.ready):
-		return v.checkStaleness()
-	case stopped:
-		return fmt.Errorf("flow: the view of %s stopped before it finished loading", v.table.Topic)
-	default:
-		return fmt.Errorf("flow: the view of %s is still loading: %w", v.table.Topic, context.Cause(ctx))
-	}
-}
+func (v *View[S]) Ready(ctx context.Context) error { return v.awaitReady(ctx) }
 
-func isClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
-	}
-}
+// Status reports how current the view is. It sends no request.
+func (v *View[S]) Status() ViewStatus { return v.status() }
+
+// Sync blocks until the view has everything that was committed before the call, including records in added partitions and
+// behind open transactions. That takes up to about 7 seconds in a healthy view. It fails when ctx or Run ends. Do not call
+// it from the Table's functions.
+func (v *View[S]) Sync(ctx context.Context) error { return v.sync(ctx) }
 
 // Get returns a key's state and whether the key exists. It reads memory only and does not wait for
 // the view to be ready. The state is shared and must not be modified.
@@ -213,13 +164,7 @@ func (v *View[S]) put(partition int32, s persistence.Snapshot) error {
 	key := string(s.Key)
 	r := rows.Record[S]{Partition: partition, Offset: s.LogOffset, Timestamp: s.Timestamp.UnixMilli(), Tombstone: s.Value == nil}
 	if !r.Tombstone {
-		r.Err = v.guard("Decode", key, func() error {
-			version, err := versionOf(v.table.Codec, codecTagOf(s.Headers))
-			if err == nil {
-				r.State, err = v.table.Codec.Decode(s.Value, version)
-			}
-			return err
-		})
+		r.State, r.Err = decodeRow(v.viewCore, v.table.Codec, key, s.Value, s.Headers)
 	}
 	v.update(func() { v.rows.Put(key, r) })
 	return nil
@@ -262,13 +207,7 @@ func (v *View[S]) applyUndecodablePolicy() bool {
 	}
 	v.mu.RUnlock()
 	for key, r := range final {
-		cause := fmt.Errorf("the row at offset %d of partition %d cannot be decoded: %w", r.Offset, r.Partition, r.Err)
-		if v.table.Undecodable == nil {
-			v.fail("Decode", key, fmt.Errorf("%w; correct or delete the row, or set Table.Undecodable", cause))
-			break
-		}
-		if err := v.guard("Undecodable", key, func() error { return v.table.Undecodable(key, cause) }); err != nil {
-			v.fail("Undecodable", key, err)
+		if !v.maySkip(key, r.Partition, r.Offset, r.Err) {
 			break
 		}
 		v.update(func() { v.rows.Skip(key, r) })
@@ -276,13 +215,33 @@ func (v *View[S]) applyUndecodablePolicy() bool {
 	return v.failureCtx.Err() == nil
 }
 
-func codecTagOf(headers []kgo.RecordHeader) string {
-	for _, h := range headers {
-		if h.Key == codecHeader {
-			return string(h.Value)
-		}
+// tombstoneGrace is how long a tombstone is retained, so that it still hides an older row of its key
+// that arrives late in another partition.
+const tombstoneGrace = time.Minute
+
+// recordProgress stores a partition's read position. It first applies Table.Undecodable to rows that
+// are now known to have no correction, so that Status and Sync never report progress past an
+// unhandled row. It also expires old tombstones.
+func (v *View[S]) recordProgress(partition int32, p persistence.TableProgress) {
+	v.mu.Lock()
+	v.announceProgress(partition, &p)
+	if !p.Loading {
+		v.rows.Reached(partition, p.Position, p.End)
 	}
-	return ""
+	undecided, _ := v.rows.Undecodable()
+	v.mu.Unlock()
+	if undecided > 0 && !v.applyUndecodablePolicy() {
+		return
+	}
+
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.publishProgress(partition, p)
+	if time.Since(v.lastExpiry) >= tombstoneGrace {
+		v.lastExpiry = time.Now()
+		asOf, _ := v.oldestAsOf()
+		v.rows.ExpireTombstones(asOf.Add(-tombstoneGrace))
+	}
 }
 
 // queueChange queues a change for Table.Changed; the caller holds mu. If another partition's
@@ -309,20 +268,6 @@ func (v *View[S]) notify(c rowChange[S]) {
 			v.fail("Changed", c.key, err)
 		}
 	}
-}
-
-// guard runs a user callback and converts a panic into an error. If the callback calls
-// runtime.Goexit, which ends the goroutine that reads the topic, guard fails the view.
-func (v *View[S]) guard(callback, key string, call func() error) (err error) {
-	wait.OnGoexit(func() { err = guard(call) }, func() { v.fail(callback, key, wait.ErrExited) })
-	return err
-}
-
-// fail logs the error of the named callback and makes Run return it.
-func (v *View[S]) fail(callback, key string, cause error) {
-	err := fmt.Errorf("flow: %s: key %q: %w", callback, key, cause)
-	cmp.Or(v.table.Logger, slog.Default()).Error("view failed, stopping it", "topic", v.table.Topic, "error", err)
-	v.setFailure(err)
 }
 
 // nextChange dequeues a change of key that arrived while Table.Changed was running for it. If there

@@ -9,7 +9,7 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// ViewStatus describes how up to date a [View] is.
+// ViewStatus describes how up to date a [View] or a [StoredView] is.
 type ViewStatus struct {
 	// CaughtUp is true if the view is running, and the last fetch of every partition succeeded and reached its end.
 	CaughtUp bool
@@ -28,12 +28,7 @@ type ViewStatus struct {
 	Err error
 }
 
-// tombstoneGrace is how long a tombstone is retained, so that it still hides an older row of its key
-// that arrives late in another partition.
-const tombstoneGrace = time.Minute
-
-// Status reports how current the view is. It sends no request.
-func (v *View[S]) Status() ViewStatus {
+func (v *viewCore) status() ViewStatus {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	var s ViewStatus
@@ -43,7 +38,7 @@ func (v *View[S]) Status() ViewStatus {
 		}
 	}
 	asOf, loading := v.oldestAsOf()
-	undecided, skipped := v.rows.Undecodable()
+	undecided, skipped := v.countUndecodable()
 	if s.Undecodable = skipped; isClosed(v.ready) {
 		s.AsOf = asOf
 		s.CaughtUp = !loading && s.Lag == 0 && s.Err == nil && undecided == 0
@@ -57,44 +52,41 @@ func (v *View[S]) Status() ViewStatus {
 	return s
 }
 
-// Sync blocks until the view has everything that was committed before the call, including records in added partitions and
-// behind open transactions. That takes up to about 7 seconds in a healthy view. It fails when ctx or Run ends. Do not call
-// it from the Table's functions.
-func (v *View[S]) Sync(ctx context.Context) error {
+func (v *viewCore) sync(ctx context.Context) error {
 	called := time.Now()
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
 	for {
 		select {
 		case <-tick.C:
-			if v.Status().AsOf.After(called) {
+			if v.status().AsOf.After(called) {
 				return nil
 			}
 		case <-v.done:
-			return cmp.Or(v.err, fmt.Errorf("flow: syncing the view of %s: Run has returned", v.table.Topic))
+			return cmp.Or(v.err, fmt.Errorf("flow: syncing the view of %s: Run has returned", v.topic))
 		case <-ctx.Done():
-			return fmt.Errorf("flow: syncing the view of %s: %w", v.table.Topic, context.Cause(ctx))
+			return fmt.Errorf("flow: syncing the view of %s: %w", v.topic, context.Cause(ctx))
 		}
 	}
 }
 
 // checkStaleness returns an error if the view's staleness exceeds Table.MaxStaleness.
-func (v *View[S]) checkStaleness() error {
-	limit := v.table.MaxStaleness
+func (v *viewCore) checkStaleness() error {
+	limit := v.maxStaleness
 	if limit == 0 {
 		return nil
 	}
-	s := v.Status()
+	s := v.status()
 	if s.Staleness <= limit {
 		return nil
 	}
-	return fmt.Errorf("flow: the view of %s is stale by %v (MaxStaleness is %v): %w", v.table.Topic, s.Staleness.Round(time.Second), limit,
+	return fmt.Errorf("flow: the view of %s is stale by %v (MaxStaleness is %v): %w", v.topic, s.Staleness.Round(time.Second), limit,
 		cmp.Or(s.Err, fmt.Errorf("last known lag is %d offsets", s.Lag)))
 }
 
 // oldestAsOf returns the earliest AsOf of all partitions, and whether any is loading. The caller
 // holds mu.
-func (v *View[S]) oldestAsOf() (asOf time.Time, loading bool) {
+func (v *viewCore) oldestAsOf() (asOf time.Time, loading bool) {
 	first := true
 	for _, p := range v.partitions {
 		if first || p.AsOf.Before(asOf) {
@@ -105,11 +97,9 @@ func (v *View[S]) oldestAsOf() (asOf time.Time, loading bool) {
 	return asOf, loading
 }
 
-// recordProgress stores a partition's read position. It first applies Table.Undecodable to rows that
-// are now known to have no correction, so that Status and Sync never report progress past an
-// unhandled row. It also expires old tombstones.
-func (v *View[S]) recordProgress(partition int32, p persistence.TableProgress) {
-	v.mu.Lock()
+// announceProgress records whether a partition is loading, but not yet its position. It completes p for
+// publishProgress. The caller holds mu.
+func (v *viewCore) announceProgress(partition int32, p *persistence.TableProgress) {
 	last, known := v.partitions[partition]
 	if !known {
 		last.AsOf, _ = v.oldestAsOf() // a new partition had no records at the view's current AsOf
@@ -117,23 +107,11 @@ func (v *View[S]) recordProgress(partition int32, p persistence.TableProgress) {
 	p.AsOf = cmp.Or(p.AsOf, last.AsOf)
 	last.Loading = p.Loading
 	v.partitions[partition] = last
-	if !p.Loading {
-		v.rows.Reached(partition, p.Position, p.End)
-	}
-	undecided, _ := v.rows.Undecodable()
-	v.mu.Unlock()
-	if undecided > 0 && !v.applyUndecodablePolicy() {
-		return
-	}
+}
 
-	v.mu.Lock()
-	defer v.mu.Unlock()
+// publishProgress makes a partition's position visible to Status and Sync. The caller holds mu.
+func (v *viewCore) publishProgress(partition int32, p persistence.TableProgress) {
 	if v.partitions[partition] = p; p.Removed {
 		delete(v.partitions, partition)
-	}
-	if time.Since(v.lastExpiry) >= tombstoneGrace {
-		v.lastExpiry = time.Now()
-		asOf, _ := v.oldestAsOf()
-		v.rows.ExpireTombstones(asOf.Add(-tombstoneGrace))
 	}
 }

@@ -110,7 +110,7 @@ func (t *Table[S]) EndReload(partition int32) {
 // it had when the record arrived.
 func (t *Table[S]) Reached(partition int32, position, end int64) {
 	for key, final := range t.undecided {
-		if winner(t.candidates[key]).Partition != partition {
+		if Winner(t.candidates[key]).Partition != partition {
 			continue
 		}
 		if final == noPosition {
@@ -128,7 +128,7 @@ func (t *Table[S]) FinalErrors() map[string]Record[S] {
 	records := map[string]Record[S]{}
 	for key, final := range t.undecided {
 		if final == 0 {
-			records[key] = winner(t.candidates[key])
+			records[key] = Winner(t.candidates[key])
 		}
 	}
 	return records
@@ -136,7 +136,7 @@ func (t *Table[S]) FinalErrors() map[string]Record[S] {
 
 // Skip hides a key that FinalErrors returned, unless its record was replaced since.
 func (t *Table[S]) Skip(key string, r Record[S]) {
-	if current := winner(t.candidates[key]); current.Err != nil && current.Partition == r.Partition && current.Offset == r.Offset {
+	if current := Winner(t.candidates[key]); current.Err != nil && current.Partition == r.Partition && current.Offset == r.Offset {
 		delete(t.undecided, key)
 		t.skipped[key] = struct{}{}
 		t.hide(key)
@@ -177,9 +177,9 @@ func (t *Table[S]) replace(key string, partition int32, replacement ...Record[S]
 	if r, ok := t.visible[key]; ok && len(records) == 0 {
 		records = append(records, r)
 	}
-	previousWinner := winner(records).Partition
+	previousWinner := Winner(records).Partition
 	records = append(slices.DeleteFunc(records, func(r Record[S]) bool { return r.Partition == partition }), replacement...)
-	best := winner(records)
+	best := Winner(records)
 
 	delete(t.deleted, key)
 	if len(records) == 0 || len(records) == 1 && !best.Tombstone && best.Err == nil {
@@ -218,8 +218,8 @@ func (t *Table[S]) hide(key string) {
 	}
 }
 
-// winner returns the record that determines a key's row, or a tombstone if there are no records.
-func winner[S any](records []Record[S]) Record[S] {
+// Winner returns the record that determines a key's row, or a tombstone if there are no records.
+func Winner[S any](records []Record[S]) Record[S] {
 	if len(records) == 0 {
 		return Record[S]{Partition: noPartition, Tombstone: true}
 	}

@@ -24,6 +24,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/store"
 )
 
 const viewRetention = 20 * time.Second
@@ -34,14 +35,23 @@ type viewFixture struct {
 	cluster *kfake.Cluster
 	network *kit.Network
 	log     *kit.LogRecorder
+	stored  bool // start returns stored views
 }
 
+// withViewFixture runs a test with views in memory, and with stored views.
 func withViewFixture(t *testing.T, partitions int32, test func(f *viewFixture), opts ...kfake.Opt) {
+	t.Run("memory", func(t *testing.T) {
+		withStoredViews(t, partitions, func(f *viewFixture) { f.stored = false; test(f) }, opts...)
+	})
+	t.Run("stored", func(t *testing.T) { withStoredViews(t, partitions, test, opts...) })
+}
+
+func withStoredViews(t *testing.T, partitions int32, test func(f *viewFixture), opts ...kfake.Opt) {
 	synctest.Test(t, func(t *testing.T) {
 		backend, c := kit.Virtual(t, opts...)
 		w := kit.NewEnv(t, backend, 1)
 		w.State, w.Ctx = "table", t.Context()
-		f := &viewFixture{w, c, w.NewNetwork(), w.LogRecorder()}
+		f := &viewFixture{w, c, w.NewNetwork(), w.LogRecorder(), true}
 		f.create(partitions)
 		test(f)
 	})
@@ -71,24 +81,94 @@ func (f *viewFixture) write(partition int32, key, value string, headers ...kgo.R
 	require.NoError(f, f.Admin.ProduceSync(f.Ctx, r).FirstErr())
 }
 
-func (f *viewFixture) start(table flow.Table[int], opts ...kgo.Opt) *flow.View[int] {
-	table.Topic, table.Codec, table.Logger = f.State, flow.JSON[int](1), f.log.Logger()
-	v, err := flow.NewView(table)
-	require.NoError(f, err)
-	var wg sync.WaitGroup
-	wg.Go(func() { _ = v.Run(f.Ctx, append(opts, kgo.SeedBrokers(f.Brokers...), f.network.Opt())...) }) // Ready has the error
-	f.Cleanup(wg.Wait)
+// runningView is a view of either kind.
+type runningView struct {
+	commonView
+	stored *flow.StoredView[int] // nil for a view in memory
+	store  *faultyStore
+	rows   func() map[string]int
+	stop   func() error // returns the result of Run
+}
+
+type commonView interface {
+	Run(context.Context, ...kgo.Opt) error
+	Ready(context.Context) error
+	Sync(context.Context) error
+	Status() flow.ViewStatus
+}
+
+func (f *viewFixture) start(table flow.Table[int], opts ...kgo.Opt) *runningView {
+	if f.stored {
+		return f.startOn(newFaultyStore(), table, opts...)
+	}
+	return f.startOn(nil, table, opts...)
+}
+
+// startOn starts a stored view, or a view in memory if s is nil.
+func (f *viewFixture) startOn(s *faultyStore, table flow.Table[int], opts ...kgo.Opt) *runningView {
+	table.Topic, table.Logger = f.State, f.log.Logger()
+	if table.Codec == nil {
+		table.Codec = flow.JSON[int](1)
+	}
+	v := &runningView{store: s}
+	if s == nil {
+		view, err := flow.NewView(table)
+		require.NoError(f, err)
+		v.commonView, v.rows = view, func() map[string]int { return maps.Collect(view.All()) }
+	} else {
+		view, err := flow.NewStoredView(table, s)
+		require.NoError(f, err)
+		v.commonView, v.stored, v.rows = view, view, func() map[string]int { return f.storedRows(view) }
+	}
+	ctx, cancel := context.WithCancel(f.Ctx)
+	result := make(chan error, 1)
+	go func() { result <- v.Run(ctx, append(opts, kgo.SeedBrokers(f.Brokers...), f.network.Opt())...) }()
+	v.stop = sync.OnceValue(func() error { cancel(); return <-result })
+	f.Cleanup(func() { _ = v.stop() }) // Ready has the error
 	return v
 }
 
-func (f *viewFixture) synced(v *flow.View[int]) map[string]int {
+// storedRows also checks that Range is in key order and agrees with Get.
+func (f *viewFixture) storedRows(v *flow.StoredView[int]) map[string]int {
+	rows, previous := map[string]int{}, ""
+	require.NoError(f, v.Range(f.Ctx, func(key string, n int) bool {
+		require.Less(f, previous, key)
+		got, ok, err := v.Get(f.Ctx, key)
+		require.Equal(f, []any{n, true, nil}, []any{got, ok, err}, key)
+		rows[key], previous = n, key
+		return true
+	}))
+	return rows
+}
+
+func (f *viewFixture) synced(v *runningView) map[string]int {
 	f.Helper()
 	ctx, cancel := context.WithTimeout(f.Ctx, 2*time.Minute)
 	defer cancel()
 	err := v.Sync(ctx)
 	require.NoError(f, err, "%+v", v.Status())
-	return maps.Collect(v.All())
+	return v.rows()
 }
+
+// observedCodec calls observe with each state that it decodes, and fails if that does.
+type observedCodec struct {
+	flow.Codec[int]
+	observe func(n int) error
+}
+
+func observing(observe func(n int) error) flow.Codec[int] {
+	return observedCodec{flow.JSON[int](1), observe}
+}
+
+func (c observedCodec) Decode(data []byte, version int) (int, error) {
+	n, err := c.Codec.Decode(data, version)
+	if err != nil {
+		return 0, err
+	}
+	return n, c.observe(n)
+}
+
+func skipUndecodable(string, error) error { return nil }
 
 // contents is the model: the decodable last rows of a topic whose keys each stay in one partition.
 func (f *viewFixture) contents() map[string]int {
@@ -122,15 +202,27 @@ func TestViewEqualsItsTopicAfterRandomEvents(t *testing.T) {
 }
 
 func (f *viewFixture) runRandomEvents(rng *rand.Rand) {
-	v := f.start(flow.Table[int]{StallTimeout: time.Hour, Undecodable: func(string, error) error { return nil }}, kgo.FetchMaxBytes(100<<rng.IntN(8)))
+	table, fetch := flow.Table[int]{StallTimeout: time.Hour, Undecodable: skipUndecodable}, kgo.FetchMaxBytes(100<<rng.IntN(8))
+	v := f.start(table, fetch)
 	for round := range 5 {
 		if rng.IntN(2) == 0 {
 			f.network.Cut()
 		}
+		stopAt := rng.IntN(30)
+		restart := f.stored && stopAt < 20
 		for step := range 20 {
+			if restart && step == stopAt {
+				require.NoError(f, v.stop())
+			}
 			f.randomEvent(rng, fmt.Sprint(round*100+step))
 		}
 		f.network.Heal()
+		if restart {
+			v = f.startOn(v.store, table, fetch)
+			require.Equal(f, f.contents(), v.rows(), "first read after the restart in round %d", round)
+		} else if f.stored && stopAt < 23 {
+			v.store.failure.Store(&store.ErrDamaged)
+		}
 		require.Equal(f, f.contents(), f.synced(v), "round %d", round)
 	}
 }
@@ -197,18 +289,19 @@ func TestViewLoadThatOutlastsTombstonesIsVerified(t *testing.T) {
 	for _, deleted := range []string{"1", "never written"} {
 		withViewFixture(t, 1, func(f *viewFixture) {
 			for i := range 6 {
-				f.write(0, fmt.Sprint(i), "1")
+				f.write(0, fmt.Sprint(i), fmt.Sprint(i))
 			}
 			f.write(0, deleted, "")
-			f.write(0, "last", "1")
+			f.write(0, "last", "6")
 			pause := sync.OnceFunc(func() { time.Sleep(viewRetention); f.cluster.Compact() })
-			v := f.start(flow.Table[int]{Changed: func(key string, _ int, _ bool) {
-				if key == "1" {
+			v := f.start(flow.Table[int]{Codec: observing(func(n int) error {
+				if n == 1 {
 					pause()
 				}
-			}}, kgo.FetchMaxBytes(1))
+				return nil
+			})}, kgo.FetchMaxBytes(1))
 			require.NoError(f, v.Ready(f.Ctx))
-			require.Equal(f, f.contents(), maps.Collect(v.All()))
+			require.Equal(f, f.contents(), v.rows())
 			require.Equal(f, deleted == "1", f.log.Has("reloading"))
 		})
 	}
@@ -243,7 +336,7 @@ func TestViewFollowsAtOnceAndAcrossLeaderChanges(t *testing.T) {
 			for partition := range 4 {
 				f.write(int32(partition), fmt.Sprint(partition), "1")
 				time.Sleep(10 * time.Millisecond)
-				require.Equal(f, partition+2, v.Len())
+				require.Len(f, v.rows(), partition+2)
 			}
 			f.cluster.ShufflePartitionLeaders()
 			f.write(0, "moved", "1")
