@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/kafkaopts"
+	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -222,7 +223,11 @@ func RecoveryMaxBytes(n int) Option {
 // restored, and any other error of the store ends Run. [Partition.Recover] delivers each key's newest
 // snapshot, in key order. By default there is no store. New rejects one together with [Stateless].
 func LocalStore(s store.Store) Option {
-	return option(func(c *config) { c.store, c.storeSet = s, true })
+	return option(func(c *config) {
+		if _, substitute := s.(replica.Substitute); !substitute || c.store != nil {
+			c.store, c.storeSet = s, true
+		}
+	})
 }
 
 // KeepUnusedCopies sets how long the local copy of a partition is kept after this member has stopped

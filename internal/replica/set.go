@@ -46,6 +46,9 @@ type Config struct {
 	OnReady    func()
 }
 
+// Substitute is a store for tests. The LocalStore option uses it only in place of an earlier option's store.
+type Substitute struct{ store.Store }
+
 // Set holds the copies of one topic in one store. Call Open, Run and Close, in this order. The other
 // methods are safe for concurrent use after Open.
 type Set struct {
