@@ -22,6 +22,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -32,6 +33,9 @@ import (
 // service's own options so that they take precedence. The service's TLS and SASL settings are then
 // ignored. Settings that must be unique per process, such as kgo.InstanceID, must be unique per
 // call.
+//
+// If the service's own options include [persistence.LocalStore], opts replace that store with one in
+// memory, and the service's store is never opened. See [Cluster.Start].
 //
 // Run must not open listeners or use HTTP clients, because virtual time cannot advance while a
 // goroutine waits on a real network. After one minute in that state, the test binary panics with the
@@ -48,6 +52,7 @@ type Cluster struct {
 	partitioner kgo.TopicPartitioner
 	ends        map[topicPartition]endOffsets // cache for endOfEvents
 	first       firstInput
+	disks       diskPool
 }
 
 type topicPartition struct {
@@ -296,11 +301,12 @@ func (c *Cluster) Rewind() {
 
 // Member is one instance of the service, started by [Cluster.Start].
 type Member struct {
-	cluster *Cluster
-	net     *kit.Network
-	cancel  context.CancelFunc
-	done    chan struct{}
-	err     error
+	cluster     *Cluster
+	net         *kit.Network
+	cancel      context.CancelFunc
+	done        chan struct{}
+	err         error
+	releaseDisk func() // passes the contents of the local store on to the next member
 }
 
 const (
@@ -311,6 +317,11 @@ const (
 // Start runs an instance of the service in a new goroutine, and stops it at the end of the test. The
 // group's session timeout is six seconds. If the service sets a RevokeTimeout that is not shorter
 // than that, override it after opts.
+//
+// If the service has a local store, each member gets its own in memory, with a cache of 1 MiB. It has the
+// contents left by the member that stopped or crashed last, as after a restart on the same disk. It is empty if
+// there is no such member, or another one has taken its contents. To choose the store yourself, add
+// [persistence.LocalStore] after opts.
 func (c *Cluster) Start(run Run) *Member {
 	c.env.Helper()
 	net := c.env.NewNetwork()
@@ -326,10 +337,13 @@ func (c *Cluster) Start(run Run) *Member {
 		opts = append(opts, persistence.SnapshotTopic(""), persistence.Stateless())
 	}
 	ctx, cancel := context.WithCancel(c.env.Ctx)
-	m := &Member{cluster: c, net: net, cancel: cancel, done: make(chan struct{})}
+	disk, releaseDisk := c.disks.take()
+	opts = append(opts, persistence.LocalStore(replica.Substitute{Store: disk}))
+	m := &Member{cluster: c, net: net, cancel: cancel, done: make(chan struct{}), releaseDisk: releaseDisk}
 	additional := slices.Clone(c.env.Secondary)
 	go func() {
 		defer close(m.done)
+		defer releaseDisk()
 		if !c.inputsAreNamed() {
 			time.Sleep(time.Millisecond) // lets a Produce directly after Start name the input
 		}
@@ -381,6 +395,7 @@ func (m *Member) Wait() error {
 // leave the group. Its partitions are reassigned after the session timeout of six seconds.
 func (m *Member) Crash() {
 	m.net.Cut()
+	m.releaseDisk()
 	// kfake never starts the session timeout of a member that disconnects during JoinGroup, so its
 	// partitions would never be reassigned. Remove the member explicitly.
 	time.AfterFunc(sessionTimeout, func() {

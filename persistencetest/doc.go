@@ -26,6 +26,9 @@
 // names, so a join needs no further setup. To check writes to another system, use a
 // fake of it and set Service.External.
 //
+// A service with persistence.LocalStore needs no changes. Each member gets a store in
+// memory instead, whose contents pass to the next member after a stop or crash.
+//
 // To assert specific results or write your own scenario, use [Bubble]. It provides a
 // [Cluster] on which the test produces events and starts, stops and crashes members.
 // time.Sleep advances the virtual clock. While a member runs, each hour costs about
