@@ -1,0 +1,17 @@
+package flow
+
+// InMemory returns how many keys and timers of uncached keys a flow with a local store holds, and the
+// estimated bytes of the keys.
+func (f *Flow[S]) InMemory() (keys, timers int, bytes int64) {
+	for _, d := range f.serving.all() {
+		for _, w := range d.workers {
+			w.mu.Lock()
+			cache := w.store.cache
+			keys += w.store.len() + len(cache.skipped.keys) + len(w.store.tombstones)
+			timers += len(w.timers.stored.timers)
+			bytes += cache.recent.bytes + cache.pinned.bytes
+			w.mu.Unlock()
+		}
+	}
+	return keys, timers, bytes
+}
