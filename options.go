@@ -69,6 +69,10 @@ func SnapshotTopic(topic string) Option {
 // partition count and cleanup.policy=compact. replication is the replication factor, or -1 for the
 // cluster's default. configs holds additional topic configs; it may be nil, and is not copied.
 // Without this option, a missing topic ends Run.
+//
+// Unless configs sets them, the topic gets segment.bytes of 64 MiB and segment.ms of 4 hours, because Kafka
+// does not compact the newest segment and a restore must read all of it. If the brokers reject either
+// default, the topic is created without it and a warning is logged. An existing topic is not changed.
 func CreateSnapshotTopic(replication int16, configs map[string]string) Option {
 	return option(func(c *config) { c.createTopic, c.replication, c.topicConfigs = true, replication, configs })
 }

@@ -144,17 +144,8 @@ func (p *preflight) checkCompression() error {
 
 // createSnapshotTopic creates the compacted topic, and waits until it appears in the metadata.
 func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (kadm.TopicDetail, error) {
-	compact := "compact"
-	configs := map[string]*string{"cleanup.policy": &compact}
-	for k, v := range p.cfg.TopicConfigs {
-		configs[k] = &v
-	}
-	r, err := p.adm.CreateTopic(ctx, int32(partitions), p.cfg.Replication, configs, p.Snapshot.Name)
-	if err == nil {
-		p.cfg.Logger.Info("created the snapshot topic", "topic", p.Snapshot.Name, "partitions", partitions)
-	} else if !errors.Is(err, kerr.TopicAlreadyExists) { // another member may have created it concurrently
-		return kadm.TopicDetail{}, fmt.Errorf("persistence: creating snapshot topic %s with %d partitions and replication %d: %w (%s)",
-			p.Snapshot.Name, partitions, p.cfg.Replication, err, r.ErrMessage)
+	if err := p.create(ctx, partitions); err != nil {
+		return kadm.TopicDetail{}, err
 	}
 	for backoff := 5 * time.Millisecond; ; backoff = wait.Backoff(backoff, 500*time.Millisecond) {
 		d, err := p.describe(ctx, p.Snapshot.Name)
