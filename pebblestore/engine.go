@@ -25,14 +25,16 @@ type engine struct {
 	stop    chan struct{}
 	stopped chan struct{}
 
-	diskBytes atomic.Int64
+	diskBytes   atomic.Int64
+	compactions atomic.Int64 // in progress
 	// backlog is set while compactions are too far behind, and closed when they have caught up.
 	backlog atomic.Pointer[chan struct{}]
 	// writes counts the completed writes, and flushed is a count that a completed flush has covered.
 	writes, flushed atomic.Int64
 }
 
-// maxSublevels is the depth of level 0 at which writes wait for compactions.
+// maxSublevels is the number of sublevels in level 0 at which writes wait for running compactions. They
+// must not wait for others, because Pebble need not start one.
 const maxSublevels = 16
 
 // openEngine opens or creates the database in dir. If that fails, the result has failed. It must be closed
@@ -69,7 +71,8 @@ func (e *engine) options(fs vfs.FS, cache *pebble.Cache, memTableSize uint64) *p
 			BackgroundError: e.fail,
 			DataCorruption:  func(info pebble.DataCorruptionInfo) { e.fail(info.Details) },
 			FlushEnd:        func(pebble.FlushInfo) { e.notify() },
-			CompactionEnd:   func(pebble.CompactionInfo) { e.notify() },
+			CompactionBegin: func(pebble.CompactionInfo) { e.compactions.Add(1); e.notify() },
+			CompactionEnd:   func(pebble.CompactionInfo) { e.compactions.Add(-1); e.notify() },
 			TableDeleted:    func(pebble.TableDeleteInfo) { e.notify() },
 		},
 		// A fixed version, so that upgrading Pebble does not change the files. This one adds a checksum to
@@ -136,7 +139,7 @@ func (e *engine) supervise() {
 func (e *engine) measure() {
 	m := e.pebble.Metrics()
 	e.diskBytes.Store(int64(m.DiskSpaceUsage()))
-	if m.Levels[0].Sublevels >= maxSublevels {
+	if m.Levels[0].Sublevels >= maxSublevels && e.compactions.Load() > 0 {
 		e.backlog.CompareAndSwap(nil, new(make(chan struct{})))
 	} else if backlog := e.backlog.Swap(nil); backlog != nil {
 		close(*backlog)

@@ -15,6 +15,7 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -282,12 +283,8 @@ func TestAWaitingWriteReturns(t *testing.T) {
 			}()
 			require.Eventually(t, func() bool { return e.backlog.Load() != nil || c.held == errorfs.OpCreate && isStalledByPebble() }, patience, time.Millisecond)
 			close(release)
-			select {
-			case err := <-result:
-				require.ErrorIs(t, err, c.result)
-			case <-time.After(patience):
-				panic("a write or Close hangs") // prints the stacks; the cleanup would hang too
-			}
+			defer panicIfStuck().Stop()
+			require.ErrorIs(t, <-result, c.result)
 		})
 	}
 }
@@ -298,4 +295,22 @@ func isStalledByPebble() bool {
 	return slices.ContainsFunc(strings.Split(string(stacks[:runtime.Stack(stacks, true)]), "\n\n"), func(stack string) bool {
 		return strings.Contains(stack, "sync.Cond.Wait") && strings.Contains(stack, "maybeInduceWriteStall")
 	})
+}
+
+// Each table overlaps only the previous one. Level 0 then has many sublevels, but Pebble does not compact it.
+func TestWritesDoNotWaitForACompactionThatNeverStarts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		db := open(t, on(vfs.NewMem(), t.TempDir(), nil))
+		defer panicIfStuck().Stop()
+		for i := range 2 * maxSublevels {
+			require.NoError(t, db.Write([]store.Op{{Key: rowKey(i)}, {Key: rowKey(i + 1)}}))
+			require.NoError(t, db.Flush())
+		}
+	})
+}
+
+// panicIfStuck returns a timer that ends the process. Failing the test would not do, because its cleanup
+// would wait for the stuck call.
+func panicIfStuck() *time.Timer {
+	return time.AfterFunc(patience, func() { panic("a call of the store hangs") })
 }
