@@ -165,7 +165,7 @@ func (s *tale) options(seat *seat, l *life) []persistence.Option {
 		kafka = append(kafka, kgo.Balancers(kgo.RangeBalancer()))
 	case "cooperative": // as the library chooses
 	default:
-		if kafka = append(kafka, kgo.ServerSideBalancer()); len(s.w.Secondary) == 0 {
+		if kafka = append(kafka, kgo.ServerSideBalancer()); len(s.w.Secondary) == 0 && s.Stores.Standbys == 0 {
 			kafka = append(kafka, kgo.Balancers(kgo.StickyBalancer()))
 		}
 	}
@@ -179,9 +179,7 @@ func (s *tale) options(seat *seat, l *life) []persistence.Option {
 	if s.has(forget, forgetInput) { // nor that events were passed, of which no snapshot tells and which retention has deleted
 		more = append(more, persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept))
 	}
-	if l.disk != nil {
-		more = append(more, persistence.LocalStore(l.disk))
-	}
+	more = append(more, s.storeOptions(seat, l)...)
 	share := persistence.ShareAlways
 	if seat.number < len(s.Share) {
 		share = s.Share[seat.number]

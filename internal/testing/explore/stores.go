@@ -25,6 +25,9 @@ type Stores struct {
 	// Scratch makes a core service also create and delete keys, whose tombstones expire after
 	// tombstoneRetention.
 	Scratch bool
+	// Standbys is the argument of persistence.Standbys. With Partly, the member in seat 1 lacks the option.
+	Standbys int
+	Partly   bool
 }
 
 // DiskFate is what happens to a local store between two members in one seat.
@@ -58,6 +61,36 @@ func (h *History) addStores(r *rand.Rand) {
 			Step{At: at + away, Do: compact}, Step{At: at + away + time.Second, Do: join, Member: member})
 	}
 	h.sortSteps()
+	if r.IntN(3) > 0 {
+		h.addStandbys(r)
+	}
+}
+
+// addStandbys gives the members standbys, sometimes in memory.
+func (h *History) addStandbys(r *rand.Rand) {
+	h.Stores.Standbys, h.Stores.Partly = persistence.AllMembers, r.IntN(6) == 0
+	if h.Protocol != "KIP-848" {
+		h.Protocol, h.Stores.Standbys = "cooperative", pick(r, 1, 1, 2)
+	}
+	if !h.has(damageDisk) && r.IntN(4) == 0 {
+		h.Stores.Disks = nil
+	}
+}
+
+// hasStandbys reports whether the members in a seat use persistence.Standbys.
+func (h *History) hasStandbys(seat *seat) bool {
+	return h.Stores.Standbys > 0 && !(h.Stores.Partly && seat.number == 1)
+}
+
+// storeOptions returns a member's options for its local copies.
+func (s *tale) storeOptions(seat *seat, l *life) (opts []persistence.Option) {
+	if l.disk != nil {
+		opts = append(opts, persistence.LocalStore(l.disk))
+	}
+	if s.hasStandbys(seat) {
+		opts = append(opts, persistence.Standbys(s.Stores.Standbys), persistence.WarmUpTimeout(2*s.Session))
+	}
+	return opts
 }
 
 // expireTombstones shortens the snapshot topic's delete.retention.ms.
