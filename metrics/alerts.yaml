@@ -46,3 +46,18 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} is sending records to its dead letter queue (cause: {{ $labels.cause }})"
           description: "The failed events were skipped. List the dead-letter records and their errors with `fencectl redrive --topic TOPIC --dry-run`"
+
+      - alert: PersistenceStandbyNotWarm
+        expr: persistence_store_copy_warm{role="standby"} == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby of partition {{ $labels.partition }} on {{ $labels.instance }} in group {{ $labels.group }} is behind"
+          description: "A failover would have to wait for it. If persistence_store_restore_progress_ratio is rising, it is still being restored. Otherwise check the instance's disk and log, and `fencectl transactions` for an open transaction on the snapshot topic."
+
+      - alert: PersistenceLocalCopyDiscarded
+        expr: sum by (group, instance) (increase(persistence_store_copy_discards_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of group {{ $labels.group }} discarded local state and restores it from Kafka"
+          description: "No data is lost. The log gives the reason, such as a damaged file, a truncated topic or a disk that was away for over half of delete.retention.ms."

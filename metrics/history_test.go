@@ -53,6 +53,14 @@ func tell(t *testing.T) *history {
 		s.dial = cl.OptValue(kgo.Dialer).(func(context.Context, string, string) (net.Conn, error))
 		cl.Close()
 		h.began = time.Now()
+		damaged := newDisk()
+		withStandbys := func(run func()) {
+			one, other := s.member("c", damaged.options()...), s.member("d", newDisk().options()...)
+			run()
+			require.NoError(t, one.Stop())
+			require.NoError(t, other.Stop())
+		}
+		withStandbys(func() { s.pass(12 * time.Minute) })
 		a, b := s.member("a"), s.member("b")
 		s.pass(30 * time.Minute)
 		require.NoError(t, b.Stop())
@@ -87,6 +95,18 @@ func tell(t *testing.T) *history {
 		end()
 		s.pass(30 * time.Minute)
 		require.NoError(t, a.Stop())
+
+		withStandbys(func() {
+			s.pass(2 * time.Minute)
+			end = s.holdUp(*s.snapshots.Load(), 0)
+			endOther := s.holdUp(*s.snapshots.Load(), 1)
+			s.pass(12 * time.Minute)
+			damaged.damaged.Store(true)
+			s.pass(time.Minute)
+			end()
+			endOther()
+			s.pass(time.Minute)
+		})
 		h.to = time.Now()
 	})
 	_, err := expfmt.FinalizeOpenMetrics(&h.scrapes)
@@ -95,7 +115,7 @@ func tell(t *testing.T) *history {
 }
 
 // member starts one, whose metrics have its name.
-func (s *scene) member(name string) *persistencetest.Member {
+func (s *scene) member(name string, more ...persistence.Option) *persistencetest.Member {
 	return s.Start(func(ctx context.Context, opts ...persistence.Option) error {
 		f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Poison: flow.DeadLetters("dead"), Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
 			switch string(e.Value) {
@@ -115,7 +135,7 @@ func (s *scene) member(name string) *persistencetest.Member {
 		if name == "b" {
 			opts = append(opts, persistence.Kafka(kgo.Dialer(s.cut)))
 		}
-		m, err := persistence.New(opts...)
+		m, err := persistence.New(append(opts, more...)...)
 		if err != nil {
 			return err
 		}
@@ -141,7 +161,7 @@ func (s *scene) cut(ctx context.Context, network, host string) (net.Conn, error)
 
 // holdUp opens a transaction on a partition, which end commits.
 func (s *scene) holdUp(topic string, partition int32) (end func()) {
-	cl, err := kgo.NewClient(append(s.Kafka(), kgo.TransactionalID("migration"), kgo.TransactionTimeout(15*time.Minute),
+	cl, err := kgo.NewClient(append(s.Kafka(), kgo.TransactionalID("migration-"+strconv.Itoa(int(partition))), kgo.TransactionTimeout(15*time.Minute),
 		kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
 	require.NoError(s, err)
 	require.NoError(s, cl.BeginTransaction())

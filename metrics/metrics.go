@@ -1,5 +1,5 @@
 // Package metrics exports Prometheus metrics for a module and the flows that run on it, including
-// readiness, consumer lag, transactions, fencing and dead-letter records:
+// readiness, consumer lag, transactions, fencing, dead-letter records, standbys and the local store:
 //
 //	prometheus.MustRegister(metrics.New(module, accounts))
 //

@@ -32,7 +32,7 @@ var (
 	calls       = scrapeMetric{"flow_call_duration_seconds", "Duration of fold, timer and transform calls, including retries.", nil}
 	deadLetters = scrapeMetric{"flow_dead_letters_total", "Records committed to the dead letter queue (DLQ), by cause.", []string{"cause"}}
 	inFlight    = scrapeMetric{"flow_events_in_flight", "Events that were polled but not yet folded or, in a transform, not yet committed.", nil}
-	keys        = scrapeMetric{"flow_keys", "Number of keys held in memory.", nil}
+	keys        = scrapeMetric{"flow_keys", "Number of keys held in memory, or with a local store in the copies of owned partitions.", nil}
 	dirtyKeys   = scrapeMetric{"flow_keys_unsaved", "Number of dirty keys, which have uncommitted changes.", nil}
 	timersDue   = scrapeMetric{"flow_timers_due", "Number of keys with a timer that is due but has not fired yet.", nil}
 )
@@ -54,7 +54,7 @@ func (c *Collector) Describe(ch chan<- *prometheus.Desc) {
 	if len(c.flows) > 0 {
 		scraped = append(scraped, calls, deadLetters, inFlight, keys, dirtyKeys, timersDue)
 	}
-	for _, m := range scraped {
+	for _, m := range append(scraped, storeMetrics...) {
 		ch <- c.desc(m)
 	}
 }
@@ -68,7 +68,11 @@ func (c *Collector) Collect(ch chan<- prometheus.Metric) {
 	sendGauge := func(m scrapeMetric, value float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(c.desc(m), prometheus.GaugeValue, value, labels...)
 	}
-	c.collectHealth(sendGauge)
+	h := c.module.Health()
+	collectHealth(sendGauge, h)
+	if h.Store != nil {
+		c.collectStore(ch, sendGauge, h.Store)
+	}
 	for _, l := range c.cachedLag() {
 		sendGauge(lag, float64(l.Behind()), l.Topic, partitionLabel(l.Partition))
 		sendGauge(openOffsets, float64(l.Open()), l.Topic, partitionLabel(l.Partition))
@@ -78,8 +82,7 @@ func (c *Collector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-func (c *Collector) collectHealth(sendGauge func(m scrapeMetric, value float64, labels ...string)) {
-	h := c.module.Health()
+func collectHealth(sendGauge func(m scrapeMetric, value float64, labels ...string), h persistence.Health) {
 	sendGauge(joined, boolValue(h.Joined))
 	sendGauge(ready, boolValue(h.Ready() == nil))
 	perStage := make(map[persistence.Stage]int)
