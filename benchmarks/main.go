@@ -4,9 +4,9 @@
 //	go run . [flags]
 //
 // It starts a real Kafka, warms it up, and runs the cases of the packages write, flow,
-// keys, recovery and ownership, each of which says what it compares and why that is fair. Each
-// result is a JSON object on a line of the standard output, behind one that describes the
-// run; the rest goes to the standard error. In a comparison a ratio above 1 means that this
+// keys, recovery, ownership and localstate, each of which says what it compares and why that is
+// fair. Each result is a JSON object on a line of the standard output, behind one that describes
+// the run; the rest goes to the standard error. In a comparison a ratio above 1 means that this
 // library is better. With -results, a file gets the lines too, and go run ./report makes
 // docs/performance.md of it.
 package main
@@ -32,6 +32,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 	"github.com/kafkafence/persistence/benchmarks/keys"
+	"github.com/kafkafence/persistence/benchmarks/localstate"
 	"github.com/kafkafence/persistence/benchmarks/ownership"
 	"github.com/kafkafence/persistence/benchmarks/recovery"
 	"github.com/kafkafence/persistence/benchmarks/write"
@@ -39,11 +40,11 @@ import (
 
 // cases are all that there are.
 func cases() []bench.Case {
-	return slices.Concat(write.Cases(), flow.Cases(), keys.Cases(), recovery.Cases(), ownership.Cases())
+	return slices.Concat(write.Cases(), flow.Cases(), keys.Cases(), recovery.Cases(), ownership.Cases(), localstate.Cases())
 }
 
 func main() {
-	child.Main(keys.Holding, keys.Serving, recovery.Child, ownership.Child, ownership.Restarted)
+	child.Main(keys.Holding, keys.Serving, localstate.Member, recovery.Child, ownership.Child, ownership.Restarted)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // the second Ctrl-C ends the program at once
 	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr))

@@ -18,13 +18,14 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 	"github.com/kafkafence/persistence/benchmarks/keys"
+	"github.com/kafkafence/persistence/benchmarks/localstate"
 	"github.com/kafkafence/persistence/benchmarks/ownership"
 	"github.com/kafkafence/persistence/benchmarks/recovery"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 )
 
 func TestMain(m *testing.M) {
-	child.Main(keys.Holding, keys.Serving, recovery.Child, ownership.Child)
+	child.Main(keys.Holding, keys.Serving, localstate.Member, recovery.Child, ownership.Child)
 	goleak.VerifyTestMain(m)
 }
 
@@ -87,6 +88,7 @@ func TestEverySuiteBesideItsPeers(t *testing.T) {
 	t.Setenv("GORACE", "atexit_sleep_ms=0") // of the children
 	t.Setenv("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC")
 	const streams, clients = "kafka-streams exactly_once_v2", "kafka-clients"
+	rocksDB := []string{streams + ", RocksDB"}
 	burst := []string{"plain", "plain, a goroutine for each", clients + " tuned, 256 a transaction, records first", clients + " tuned, 256 a transaction, offset first"}
 	for cases, want := range map[string]map[string][]string{
 		"write-(one-writer-500x50B|burst-10000x10KiB)": {
@@ -102,6 +104,11 @@ func TestEverySuiteBesideItsPeers(t *testing.T) {
 			"recovery-100000x1KiB-16-partitions":          {"kgo-loop-16MiB", "kgo-loop", clients, clients + " tuned", streams, streams + ", tuned"},
 			"recovery-100000x1KiB-16-partitions-uncopied": {"kgo-loop-16MiB-uncopied"},
 			"recovery-memory":                             nil,
+		},
+		"state-recovery-1M-keys": {
+			"state-recovery-1M-keys":         nil,
+			"state-recovery-1M-keys-restore": rocksDB, "state-recovery-1M-keys-peak-memory": rocksDB, "state-recovery-1M-keys-memory": rocksDB,
+			"state-recovery-1M-keys-after-stop": rocksDB, "state-recovery-1M-keys-after-sigkill": rocksDB,
 		},
 		"(owned|takeover)-1-partition": {
 			"owned-1-partition":           nil,

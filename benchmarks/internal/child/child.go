@@ -44,17 +44,26 @@ func (p Program[Spec, Report]) Serve(ctx context.Context, spec Spec) (got Report
 	}, nil)
 }
 
-func (p Program[Spec, Report]) start(ctx context.Context, spec Spec, end func(*os.Process) error, env []string) (got Report, err error) {
+// Command returns the command of a child, for a caller that reads its output while it runs. The child is
+// killed when ctx ends, and exits when its standard input ends.
+func (p Program[Spec, Report]) Command(ctx context.Context, spec Spec) (*exec.Cmd, error) {
 	encoded, err := json.Marshal(spec)
 	if err != nil {
-		return got, err
+		return nil, err
 	}
 	self, err := os.Executable()
+	if err != nil {
+		return nil, err
+	}
+	return exec.CommandContext(ctx, self, flag, p.name, string(encoded)), nil
+}
+
+func (p Program[Spec, Report]) start(ctx context.Context, spec Spec, end func(*os.Process) error, env []string) (got Report, err error) {
+	cmd, err := p.Command(ctx, spec)
 	if err != nil {
 		return got, err
 	}
 	var stdout, stderr bytes.Buffer
-	cmd := exec.CommandContext(ctx, self, flag, p.name, string(encoded))
 	cmd.Env = append(os.Environ(), env...)
 	cmd.Cancel = func() error { return end(cmd.Process) }
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr

@@ -7,16 +7,26 @@ import (
 )
 
 // PeakMemory is the highest resident set that this process ever had, in bytes.
-func PeakMemory() (int64, error) { return status("VmHWM") }
+func PeakMemory() (int64, error) { return status(os.Getpid(), "VmHWM") }
 
 // Memory is the resident set of this process, in bytes.
-func Memory() (int64, error) { return status("VmRSS") }
+func Memory() (int64, error) { return status(os.Getpid(), "VmRSS") }
 
 // FileMemory is how much of that is pages of files, which is the executable, in bytes.
-func FileMemory() (int64, error) { return status("RssFile") }
+func FileMemory() (int64, error) { return status(os.Getpid(), "RssFile") }
 
-func status(field string) (int64, error) {
-	status, err := os.ReadFile("/proc/self/status")
+// MemoryOf returns the current and the highest resident set of another process, in bytes.
+func MemoryOf(pid int) (resident, peak int64, err error) {
+	if resident, err = status(pid, "VmRSS"); err != nil {
+		return 0, 0, err
+	}
+	peak, err = status(pid, "VmHWM")
+	return resident, peak, err
+}
+
+func status(pid int, field string) (int64, error) {
+	path := fmt.Sprintf("/proc/%d/status", pid)
+	status, err := os.ReadFile(path)
 	if err != nil {
 		return 0, fmt.Errorf("the memory of a process is measured on Linux only: %w", err)
 	}
@@ -24,12 +34,12 @@ func status(field string) (int64, error) {
 		if rest, ok := strings.CutPrefix(line, field+":"); ok {
 			var kib int64
 			if _, err := fmt.Sscanf(rest, "%d kB", &kib); err != nil {
-				return 0, fmt.Errorf("/proc/self/status says %q: %w", line, err)
+				return 0, fmt.Errorf("%s says %q: %w", path, line, err)
 			}
 			return kib << 10, nil
 		}
 	}
-	return 0, fmt.Errorf("/proc/self/status has no %s", field)
+	return 0, fmt.Errorf("%s has no %s", path, field)
 }
 
 // MiB is how results tell bytes of memory.

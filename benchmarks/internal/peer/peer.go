@@ -15,6 +15,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -43,7 +44,7 @@ func (p *Pool) Get(ctx context.Context, class, name string) (*Process, error) {
 	if running := p.running[key]; running != nil && !running.hasEnded() {
 		return running, nil
 	}
-	started, err := start(ctx, class, p.brokers, p.progress)
+	started, err := p.Start(ctx, class, Options{})
 	if err == nil {
 		p.running[key] = started
 	}
@@ -55,7 +56,7 @@ func (p *Pool) Close() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, running := range p.running {
-		running.close()
+		running.Close()
 	}
 	clear(p.running)
 }
@@ -110,18 +111,32 @@ func Build(ctx context.Context, progress func(string, ...any)) error {
 	return os.WriteFile(filepath.Join(dir(), "target", builtMarker), nil, 0o644)
 }
 
-// start starts a class of the project, with the brokers as its argument.
-func start(ctx context.Context, class string, brokers []string, progress func(string, ...any)) (*Process, error) {
+// Options change how a virtual machine is started.
+type Options struct {
+	JVMArgs []string // override the defaults, such as -Xmx2g
+	Env     []string // in addition to this process's environment
+}
+
+// Start starts a class of the project, with the brokers as its argument. The pool does not keep the
+// process: the caller must close or kill it.
+func (p *Pool) Start(ctx context.Context, class string, o Options) (*Process, error) {
 	if err := Missing(); err != nil {
 		return nil, fmt.Errorf("%w; -java=false does without them", err)
 	}
-	if err := Build(ctx, progress); err != nil {
+	if err := Build(ctx, p.progress); err != nil {
 		return nil, err
 	}
-	p := &Process{said: make(chan string, 100), ended: make(chan struct{})}
 	target := filepath.Join(dir(), "target")
-	p.cmd = exec.Command("java", "-Xms512m", "-Xmx2g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error",
-		"-cp", filepath.Join(target, "classes")+string(os.PathListSeparator)+filepath.Join(target, "lib", "*"), class, strings.Join(brokers, ","))
+	cmd := exec.Command("java", slices.Concat([]string{"-Xms512m", "-Xmx2g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"}, o.JVMArgs,
+		[]string{"-cp", filepath.Join(target, "classes") + string(os.PathListSeparator) + filepath.Join(target, "lib", "*"), class, strings.Join(p.brokers, ",")})...)
+	cmd.Env = append(os.Environ(), o.Env...)
+	return StartCommand(cmd, nil)
+}
+
+// StartCommand starts any program that writes lines like a peer. hear is as for [Process.Hear], and may
+// be nil. The caller must close or kill the process.
+func StartCommand(cmd *exec.Cmd, hear func(line string) bool) (*Process, error) {
+	p := &Process{cmd: cmd, hear: hear, said: make(chan string, 100), ended: make(chan struct{})}
 	p.cmd.Stderr = &p.stderr
 	p.reaped = sync.OnceValue(p.cmd.Wait)
 	var err error
@@ -219,8 +234,33 @@ func (p *Process) Ask(ctx context.Context, want, format string, args ...any) (re
 // patience is how long a peer has to end by itself.
 const patience = 10 * time.Second
 
-// close ends it.
-func (p *Process) close() {
+// Pid returns the process ID.
+func (p *Process) Pid() int { return p.cmd.Process.Pid }
+
+// Signal sends a signal and waits until the process has ended. It returns an error unless the exit status is 0.
+func (p *Process) Signal(ctx context.Context, signal os.Signal) error {
+	if err := p.cmd.Process.Signal(signal); err != nil {
+		return err
+	}
+	select {
+	case <-p.ended:
+	case <-ctx.Done():
+		return fmt.Errorf("waiting for the peer to end: %w", context.Cause(ctx))
+	}
+	if p.reaped() != nil {
+		return p.Failure()
+	}
+	return nil
+}
+
+// Kill ends the process with SIGKILL and waits for that. It does nothing if the process has ended.
+func (p *Process) Kill() {
+	_ = p.cmd.Process.Kill()
+	p.Close()
+}
+
+// Close ends the process by closing its input, and kills it if that takes too long.
+func (p *Process) Close() {
 	_ = p.stdin.Close() // it ends at the end of its input
 	kill := time.AfterFunc(patience, func() { _ = p.cmd.Process.Kill() })
 	defer kill.Stop()

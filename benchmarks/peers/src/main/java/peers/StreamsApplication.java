@@ -19,6 +19,11 @@ final class StreamsApplication implements AutoCloseable {
     private final Path dir = Files.createTempDirectory("streams-peer-");
 
     StreamsApplication(String brokers, String id, Topology topology, int partitions, int commitMs, boolean tuned) throws IOException {
+        streams = create(topology, properties(brokers, id, dir, partitions, commitMs, tuned));
+    }
+
+    /** Returns the configuration that all peers start from. */
+    static Properties properties(String brokers, String id, Path dir, int partitions, int commitMs, boolean tuned) {
         Properties p = new Properties();
         p.put(StreamsConfig.BOOTSTRAP_SERVERS_CONFIG, brokers);
         p.put(StreamsConfig.APPLICATION_ID_CONFIG, id);
@@ -37,11 +42,17 @@ final class StreamsApplication implements AutoCloseable {
             p.put(StreamsConfig.BUFFERED_RECORDS_PER_PARTITION_CONFIG, 80_000 / Math.max(partitions, 4));
             p.put(StreamsConfig.STATESTORE_CACHE_MAX_BYTES_CONFIG, 256L << 20);
         }
-        streams = new KafkaStreams(topology, p);
+        return p;
+    }
+
+    /** Returns an instance that ends the virtual machine if one of its threads fails. */
+    static KafkaStreams create(Topology topology, Properties p) {
+        KafkaStreams streams = new KafkaStreams(topology, p);
         streams.setUncaughtExceptionHandler(e -> {
             Peer.fail(e);
             return StreamThreadExceptionResponse.SHUTDOWN_CLIENT;
         });
+        return streams;
     }
 
     /** Ends it, and leaves the group, so that the next member need not wait for this one. */
