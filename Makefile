@@ -132,7 +132,7 @@ bench-short: ## test the benchmarks with few records, in process and with their 
 	cd benchmarks && $(TEST) -p 2 ./...
 
 .PHONY: soak
-soak: ## kill and pause processes and real brokers at random for ten minutes: SOAK="-for 1h -seed 7"
+soak: ## kill and pause processes and real brokers at random for ten minutes: SOAK="-for 1h -seed 7", or "-store /var/tmp"
 	cd integration && $(GO) run ./soak $(SOAK)
 
 .PHONY: matrix

@@ -15,6 +15,7 @@ type injuries struct {
 	kills, pauses int
 	others        int // see disturb.go
 	suspects      []suspect
+	disk          *diskCounts // nil without -store
 }
 
 // asleep is how long a paused member sleeps, which is longer than its session.

@@ -54,6 +54,7 @@ type verdict struct {
 	wrong          []string // anything else
 	ahead          []string // committed offsets ahead of what was persisted
 	outputs, deads int
+	disk           *diskCounts // nil without -store
 }
 
 // check compares the logs with what a model makes of the input.
@@ -143,5 +144,8 @@ func (v verdict) String() string {
 	}
 	fmt.Fprintf(&b, "%s: inputs=%d kills=%d lost=%d duplicated=%d wrong=%d ahead=%d outputs=%d dead=%d paused=%d disturbed=%d",
 		word, v.inputs, v.kills+v.pauses, len(v.lost), len(v.duplicated), len(v.wrong), len(v.ahead), v.outputs, v.deads, v.pauses, v.others)
+	if v.disk != nil {
+		fmt.Fprint(&b, " ", v.disk)
+	}
 	return b.String()
 }

@@ -109,5 +109,6 @@ func (ms *members) leave(m *member) error {
 	if m.err != nil && m.cmd.ProcessState.ExitCode() != unflushed {
 		ms.tell("%s ended: %v: %s", m.name, m.err, m.stderr.last())
 	}
-	return ms.start()
+	_, err := ms.start(m.store)
+	return err
 }

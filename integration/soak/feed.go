@@ -27,7 +27,7 @@ func (w *world) feed(ctx context.Context, rate int) *feed {
 	return f
 }
 
-func keyOf(number int) string { return fmt.Sprintf("k%02d", number%keys) }
+func (w *world) keyOf(number int) string { return fmt.Sprintf("k%02d", number%w.keys) }
 
 func (f *feed) run(ctx context.Context, w *world, rate int) {
 	const every = 20 * time.Millisecond
@@ -50,7 +50,7 @@ func (f *feed) run(ctx context.Context, w *world, rate int) {
 			f.next++
 			f.mu.Unlock()
 			// Not under ctx: a record that is taken back has an unknown fate.
-			w.client.Produce(context.Background(), &kgo.Record{Topic: w.input, Partition: int32(n % keys % partitions), Key: []byte(keyOf(n)), Value: []byte(strconv.Itoa(n))},
+			w.client.Produce(context.Background(), &kgo.Record{Topic: w.input, Partition: int32(n % w.keys % partitions), Key: []byte(w.keyOf(n)), Value: []byte(strconv.Itoa(n))},
 				func(_ *kgo.Record, err error) {
 					if err == nil {
 						f.mu.Lock()

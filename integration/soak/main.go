@@ -3,11 +3,16 @@
 // there exactly once, in outputs, dead letters and state, for a read_committed
 // reader. The last line begins with ok or failed.
 //
+// With -store DIR, the members keep their state on disk and have standbys. There is
+// then one broker, and the only fault is SIGKILL of members, -kills times.
+//
 //	run      starts a cluster of three nodes, and tells the story        main.go
 //	members  three processes, this program started again, of one group   member.go
 //	naive    the same without the fence, which the check must see        naive.go
 //	chaos    kills and pauses, from a seed                                chaos.go
 //	disturb  what histories of internal/testing/explore do, besides               disturb.go
+//	disk     a member's store, and the events that it reports             disk.go
+//	kills    the chaos with -store                                        kills.go
 //	feed     numbered inputs, all the while                               feed.go
 //	reader   everything that is committed, as it comes                    reader.go
 //	check    what is wrong with it, without I/O                           check.go
@@ -22,6 +27,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/signal"
+	"path/filepath"
 	"syscall"
 	"time"
 
@@ -43,6 +49,8 @@ type config struct {
 	persist time.Duration // 0: each event
 	rate    int           // inputs a second
 	pace    time.Duration // about how often something is killed or paused
+	store   string        // the directory in which the members' stores are created; empty: state in memory
+	kills   int           // with store, the least number of SIGKILLs
 }
 
 func parse(args []string, stderr io.Writer) (config, error) {
@@ -55,11 +63,19 @@ func parse(args []string, stderr io.Writer) (config, error) {
 	fs.DurationVar(&cfg.persist, "persist", 100*time.Millisecond, "how often state is persisted; 0: with each event")
 	fs.IntVar(&cfg.rate, "rate", 300, "inputs a second")
 	fs.DurationVar(&cfg.pace, "pace", 4*time.Second, "about how often a member and a broker are killed or paused")
+	fs.StringVar(&cfg.store, "store", "", "keep the state on disk, with standbys, in a temporary directory below this one; -kills then replaces -for and -pace")
+	fs.IntVar(&cfg.kills, "kills", 200, "with -store, how many times members are killed, at least")
 	if err := fs.Parse(args); err != nil {
 		return cfg, err
 	}
 	cfg.fence = *fence == "on"
+	given := make(map[string]bool)
+	fs.Visit(func(f *flag.Flag) { given[f.Name] = true })
 	switch {
+	case cfg.store != "" && (given["for"] || given["pace"] || given["fence"]):
+		return cfg, errors.New("-for, -pace and -fence do not apply with -store; use -kills")
+	case given["kills"] && (cfg.store == "" || cfg.kills < 1):
+		return cfg, fmt.Errorf("-kills %d: at least 1 is allowed, and only with -store", cfg.kills)
 	case fs.NArg() > 0:
 		return cfg, fmt.Errorf("unexpected argument %q", fs.Arg(0))
 	case *fence != "on" && *fence != "off":
@@ -89,7 +105,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	tell := func(format string, args ...any) {
 		fmt.Fprintf(stderr, "%6.1fs  %s\n", time.Since(began).Seconds(), fmt.Sprintf(format, args...))
 	}
-	cluster, err := kafkatest.New(ctx, append(nodes(), kafkatest.Logf(tell))...)
+	cluster, err := kafkatest.New(ctx, append(cfg.nodes(), kafkatest.Logf(tell))...)
 	if err != nil {
 		fmt.Fprintln(stdout, "failed:", err)
 		return 1
@@ -99,7 +115,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 }
 
 // nodes is the cluster that the soak needs.
-func nodes() []kafkatest.Option {
+func (cfg config) nodes() []kafkatest.Option {
+	if cfg.store != "" {
+		return nil
+	}
 	return []kafkatest.Option{kafkatest.Nodes(3), kafkatest.NodeControl()}
 }
 
@@ -119,11 +138,25 @@ func report(ctx context.Context, cfg config, cluster *kafkatest.Cluster, stdout 
 
 // soak is the story. The error is of what kept it from being told.
 func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, tell func(string, ...any)) (verdict, error) {
+	stores := make([]string, memberCount)
+	if cfg.store == "" {
+		tell("seed %d, fence %v, for %v", cfg.seed, cfg.fence, cfg.lasts)
+	} else {
+		dir, err := os.MkdirTemp(cfg.store, "soak-")
+		if err != nil {
+			return verdict{}, fmt.Errorf("-store: %w", err)
+		}
+		defer os.RemoveAll(dir)
+		for i := range stores {
+			stores[i] = filepath.Join(dir, fmt.Sprint("store-", i))
+		}
+		cfg.lasts = time.Duration(cfg.kills) * 15 * time.Second // only a limit
+		tell("seed %d, %d kills, stores in %s", cfg.seed, cfg.kills, dir)
+	}
 	ctx, cancel := context.WithTimeout(ctx, cfg.lasts+5*time.Minute)
 	defer cancel()
-	tell("seed %d, fence %v, for %v", cfg.seed, cfg.fence, cfg.lasts)
-	tell("Kafka %s from %s, three nodes", cluster.Version(), cluster.Backend())
-	w, err := newWorld(ctx, cluster.Brokers())
+	tell("Kafka %s from %s, brokers: %d", cluster.Version(), cluster.Backend(), len(cluster.Brokers()))
+	w, err := newWorld(ctx, cfg, cluster.Brokers())
 	if err != nil {
 		return verdict{}, err
 	}
@@ -131,8 +164,8 @@ func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, tell func
 
 	members := newMembers(cfg, w, tell)
 	defer members.killAll()
-	for range memberCount {
-		if err := members.start(); err != nil {
+	for _, store := range stores {
+		if _, err := members.start(store); err != nil {
 			return verdict{}, err
 		}
 	}
@@ -144,7 +177,12 @@ func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, tell func
 	feed := w.feed(ctx, cfg.rate)
 	defer feed.stop()
 
-	hurt, err := chaos(ctx, cfg, w, cluster, members, reader, feed, tell)
+	var hurt injuries
+	if cfg.store == "" {
+		hurt, err = chaos(ctx, cfg, w, cluster, members, reader, feed, tell)
+	} else {
+		hurt, err = killRepeatedly(ctx, cfg, w, members, reader, tell)
+	}
 	if err != nil {
 		return verdict{}, err
 	}
@@ -179,5 +217,6 @@ func conclude(ctx context.Context, w *world, reader *reader, feed *feed, hurt in
 	logs.states = states.states()
 	v := check(logs)
 	v.kills, v.pauses, v.others, v.ahead = hurt.kills, hurt.pauses, hurt.others, reader.ahead(hurt.suspects)
+	v.disk = hurt.disk
 	return v, nil
 }

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"os/signal"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -44,6 +45,9 @@ func memberMain() {
 	often, worse := time.ParseDuration(pace)
 	switch err = errors.Join(err, bad, worse); {
 	case err != nil:
+	case os.Getenv(storeEnv) != "":
+		instance, options := diskOptions(os.Getenv(storeEnv))
+		err = fenced(ctx, w, every, instance, options...)
 	case fence == "true":
 		err = fenced(ctx, w, every, disturbed(ctx, seed, often))
 	default:
@@ -68,22 +72,30 @@ func membership(w world) []kgo.Opt {
 
 var errPoison = errors.New("it is poison")
 
-// fenced is a member that uses the library.
-func fenced(ctx context.Context, w world, every time.Duration, network kgo.Opt) error {
+// paddedState is a state as it is stored.
+type paddedState struct {
+	state
+	Padding string `json:",omitempty"`
+}
+
+// fenced is a member that uses the library. disk is empty if its state is in memory.
+func fenced(ctx context.Context, w world, every time.Duration, kafka kgo.Opt, disk ...persistence.Option) error {
 	policy := flow.EveryEvent()
 	if every > 0 {
 		policy = flow.Every(every)
 	}
-	f, err := flow.New(flow.Spec[state]{
-		Codec:   flow.JSON[state](1),
+	f, err := flow.New(flow.Spec[paddedState]{
+		Codec:   flow.JSON[paddedState](1),
 		Persist: policy,
 		Poison:  flow.DeadLetters(w.dead),
-		Fold: func(_ context.Context, k *flow.Key[state], e *kgo.Record) error {
+		Fold: func(_ context.Context, k *flow.Key[paddedState], e *kgo.Record) error {
 			number := numberOf(e.Value)
 			if isPoison(number) {
 				return errPoison
 			}
-			k.State = k.State.fold(number)
+			if k.State.state = k.State.fold(number); len(disk) > 0 {
+				k.State.Padding = fmt.Sprintf("%0*d", diskPadding, number)
+			}
 			k.Emit(&kgo.Record{Topic: w.output, Key: e.Key, Value: []byte(strconv.Itoa(number) + ":" + strconv.Itoa(k.State.Count))})
 			return nil
 		},
@@ -91,18 +103,21 @@ func fenced(ctx context.Context, w world, every time.Duration, network kgo.Opt) 
 	if err != nil {
 		return err
 	}
-	module, err := persistence.New(
-		persistence.Kafka(append(membership(w), network)...),
+	module, err := persistence.New(append(disk,
+		persistence.Kafka(append(membership(w), kafka)...),
 		persistence.SnapshotTopic(w.state),
 		persistence.TransactionalIDPrefix(w.group),
 		persistence.TransactionTimeout(10*time.Second),
 		persistence.CommitInterval(500*time.Millisecond),
 		persistence.Logger(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))),
-	)
+	)...)
 	if err != nil {
 		return err
 	}
 	defer module.Close(context.Background())
+	if len(disk) > 0 {
+		go printRestores(ctx, module)
+	}
 	return f.Run(ctx, module)
 }
 
@@ -120,6 +135,8 @@ type members struct {
 type member struct {
 	name   string
 	cmd    *exec.Cmd
+	store  string // its directory; empty without -store
+	events *events
 	stderr tail
 	ended  chan struct{}
 	err    error // once ended
@@ -130,37 +147,43 @@ func newMembers(cfg config, w *world, tell func(string, ...any)) *members {
 	return &members{spec: w.spec(cfg), seed: cfg.seed, tell: tell}
 }
 
-func (ms *members) start() error {
+// start starts a member with the given store directory, which may be empty.
+func (ms *members) start(store string) (*member, error) {
 	self, err := os.Executable()
 	if err != nil {
-		return err
+		return nil, err
 	}
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	ms.started++
-	m := &member{name: fmt.Sprintf("member %d", ms.started), cmd: exec.Command(self, "-test.run=^$"), ended: make(chan struct{})}
-	m.cmd.Env = append(os.Environ(), fmt.Sprint(memberEnv, "=", ms.spec, " ", ms.seed+uint64(ms.started)))
-	m.cmd.Stderr = &m.stderr
+	m := &member{name: fmt.Sprintf("member %d", ms.started), cmd: exec.Command(self, "-test.run=^$"), store: store, events: newEvents(), ended: make(chan struct{})}
+	m.cmd.Env = append(os.Environ(), fmt.Sprint(memberEnv, "=", ms.spec, " ", ms.seed+uint64(ms.started)), storeEnv+"="+store)
+	m.cmd.Stdout, m.cmd.Stderr = m.events, &m.stderr
 	if err := m.cmd.Start(); err != nil {
-		return fmt.Errorf("starting a member: %w", err)
+		return nil, fmt.Errorf("starting a member: %w", err)
 	}
 	go func() {
 		m.err = m.cmd.Wait()
 		close(m.ended)
 	}()
 	ms.running = append(ms.running, m)
-	return nil
+	return m, nil
+}
+
+func (ms *members) all() []*member {
+	ms.mu.Lock()
+	defer ms.mu.Unlock()
+	return slices.Clone(ms.running)
 }
 
 // replace starts a member for each that has ended.
 func (ms *members) replace() error {
 	ms.mu.Lock()
-	var left []*member
-	gone := 0
+	var left, gone []*member
 	for _, m := range ms.running {
 		select {
 		case <-m.ended:
-			gone++
+			gone = append(gone, m)
 			ms.tell("%s ended: %v: %s", m.name, m.err, m.stderr.last())
 		default:
 			left = append(left, m)
@@ -168,8 +191,8 @@ func (ms *members) replace() error {
 	}
 	ms.running = left
 	ms.mu.Unlock()
-	for range gone {
-		if err := ms.start(); err != nil {
+	for _, m := range gone {
+		if _, err := ms.start(m.store); err != nil {
 			return err
 		}
 	}
@@ -194,17 +217,18 @@ func (ms *members) pick(n int) *member {
 
 // kill ends a process, which is replaced.
 func (ms *members) kill(m *member) error {
+	ms.remove(m)
+	_, err := ms.start(m.store)
+	return err
+}
+
+// remove kills a process and waits for its end.
+func (ms *members) remove(m *member) {
 	_ = m.cmd.Process.Kill() // it may have ended by itself
 	<-m.ended
 	ms.mu.Lock()
-	for i := range ms.running {
-		if ms.running[i] == m {
-			ms.running = append(ms.running[:i], ms.running[i+1:]...)
-			break
-		}
-	}
-	ms.mu.Unlock()
-	return ms.start()
+	defer ms.mu.Unlock()
+	ms.running = slices.DeleteFunc(ms.running, func(other *member) bool { return other == m })
 }
 
 // freeze stops a process as SIGSTOP does, and thaw lets it go on.
@@ -232,6 +256,8 @@ func (ms *members) stopAll(ctx context.Context) error {
 			return fmt.Errorf("%s did not end: %w", m.name, context.Cause(ctx))
 		}
 		switch {
+		case m.foundDamage() != nil:
+			return m.foundDamage()
 		case m.err != nil && m.cmd.ProcessState.ExitCode() == unflushed:
 			ms.tell("%s: %s", m.name, m.stderr.last())
 		case m.err != nil:

@@ -105,7 +105,7 @@ func recoverNaively(ctx context.Context, w world, id int32) (map[string]state, e
 		}
 		fetches.EachRecord(func(r *kgo.Record) {
 			var s state
-			if json.Unmarshal(r.Value, &s) == nil && int32(s.Last%keys%partitions) == id {
+			if json.Unmarshal(r.Value, &s) == nil && int32(s.Last%memoryKeys%partitions) == id {
 				all[string(r.Key)] = s
 			}
 			if r.Offset+1 >= left[r.Partition] {

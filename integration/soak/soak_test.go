@@ -23,7 +23,7 @@ func soakWith(t *testing.T, args ...string) (last string, status int) {
 	cfg, err := parse(args, io.Discard)
 	require.NoError(t, err)
 	var out bytes.Buffer
-	status = report(t.Context(), cfg, kafkatest.Start(t, nodes()...), &out, t.Logf)
+	status = report(t.Context(), cfg, kafkatest.Start(t, cfg.nodes()...), &out, t.Logf)
 	t.Log(out.String())
 	lines := strings.Split(strings.TrimSpace(out.String()), "\n")
 	return lines[len(lines)-1], status
@@ -34,6 +34,12 @@ func TestSoak(t *testing.T) {
 	last, status := soakWith(t, "-for", "30s", "-pace", "2s")
 	require.Zero(t, status)
 	require.Regexp(t, `^ok: inputs=[0-9]+ kills=[0-9]+ lost=0 duplicated=0 `, last)
+}
+
+func TestSoakOnDisk(t *testing.T) {
+	last, status := soakWith(t, "-store", t.TempDir(), "-kills", "4")
+	require.Zero(t, status)
+	require.Regexp(t, `^ok: inputs=[0-9]+ kills=[4-6] lost=0 duplicated=0 `, last)
 }
 
 // Without the fence the same soak finds what goes wrong, so it can see it. Chance decides when: a stale

@@ -15,7 +15,7 @@ import (
 const (
 	memberCount = 3
 	partitions  = 6
-	keys        = 60
+	memoryKeys  = 60 // without -store
 )
 
 // world is the topics and the group.
@@ -23,6 +23,7 @@ type world struct {
 	brokers                    []string
 	input, state, output, dead string
 	group                      string
+	keys                       int
 	client                     *kgo.Client
 	adm                        *kadm.Client
 }
@@ -34,21 +35,25 @@ func impatient(brokers []string) []kgo.Opt {
 		kgo.MetadataMinAge(250 * time.Millisecond), kgo.RetryTimeout(15 * time.Second)}
 }
 
-func newWorld(ctx context.Context, brokers []string) (*world, error) {
+func newWorld(ctx context.Context, cfg config, brokers []string) (*world, error) {
 	name := "soak-" + strconv.FormatUint(rand.Uint64(), 36)
-	w := &world{brokers: brokers, input: name + "-in", state: name + "-state", output: name + "-out", dead: name + "-dead", group: name}
+	w := &world{brokers: brokers, input: name + "-in", state: name + "-state", output: name + "-out", dead: name + "-dead", group: name, keys: memoryKeys}
+	replicas, inSync := int16(3), "2"
+	if cfg.store != "" {
+		w.keys, replicas, inSync = diskKeys, 1, "1"
+	}
 	var err error
 	if w.client, err = kgo.NewClient(append(impatient(brokers), kgo.RecordPartitioner(kgo.ManualPartitioner()))...); err != nil {
 		return nil, err
 	}
 	w.adm = kadm.NewClient(w.client)
-	two, compact := "2", "compact"
+	compact := "compact"
 	for _, topic := range []string{w.input, w.state, w.output, w.dead} {
-		configs := map[string]*string{"min.insync.replicas": &two}
+		configs := map[string]*string{"min.insync.replicas": &inSync}
 		if topic == w.state {
 			configs["cleanup.policy"] = &compact
 		}
-		if _, err := w.adm.CreateTopic(ctx, partitions, 3, configs, topic); err != nil {
+		if _, err := w.adm.CreateTopic(ctx, partitions, replicas, configs, topic); err != nil {
 			w.close()
 			return nil, fmt.Errorf("creating %s: %w", topic, err)
 		}
