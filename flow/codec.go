@@ -56,7 +56,7 @@ func Bytes() Codec[[]byte] {
 }
 
 // Using returns a codec built from an encode and a decode function, for formats such as Protobuf or
-// Avro. There is no built-in Schema Registry client. Upgrades work as for [JSON].
+// Avro. For a Schema Registry, see examples/schemaregistry. Upgrades work as for [JSON].
 func Using[S any](id string, version int, encode func(S) ([]byte, error), decode func([]byte) (S, error), upgrades ...Upgrade) Codec[S] {
 	return codec[S]{id: id, version: version, encode: encode, decode: decode, upgrades: upgrades}
 }
