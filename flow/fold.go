@@ -90,7 +90,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 		// A revocation interrupted the retries, so the next owner retries the event.
 		w.inbox.stopAt(t.position)
 		return c, nil
-	case poison.topic == "":
+	case !poison.deadLetters(c.err):
 		return c, w.callError(c)
 	default:
 		cause := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
@@ -155,7 +155,7 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 	case c.cause == nil && c.attempts <= poison.retries:
 		w.inbox.stopAt(noPosition) // revoked during the retries; the next owner fires the timer
 		return c, nil
-	case poison.topic == "":
+	case !poison.deadLetters(c.err):
 		return c, w.callError(c)
 	default:
 		w.timers.update(next.key, e, withTimer(e.timers(), t.name, 0))

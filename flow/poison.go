@@ -75,6 +75,12 @@ func checkDeadLettersNotConsumed(part partition, policies ...Poison) error {
 // undone.
 func (p Poison) needsRollback() bool { return p.topic != "" || p.retries > 0 }
 
+// deadLetters reports whether a call that has finally failed with err becomes a dead letter. A view that
+// cannot be read is not the fault of an event or timer, so that error stops the flow.
+func (p Poison) deadLetters(err error) bool {
+	return p.topic != "" && !errors.Is(err, ErrViewUnavailable)
+}
+
 // attempt runs call until it succeeds or the retries are exhausted. pause waits before each retry,
 // and returns false to stop early; attempts is then at most p.retries.
 func (p Poison) attempt(pause func(time.Duration) bool, call func() error) (attempts int, err error) {

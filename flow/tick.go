@@ -141,7 +141,7 @@ func (d *driver[S]) tick(ctx context.Context, last position) error {
 		return context.Cause(ctx)
 	case attempts <= poison.retries:
 		return nil // revoked during the retries; the next owner runs its own tick
-	case poison.topic == "":
+	case !poison.deadLetters(err):
 		return d.tickError(cause)
 	}
 	t := d.collect(selectAll, last)

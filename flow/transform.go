@@ -361,7 +361,7 @@ func (d *transformDriver) transform(ctx context.Context, l *lane, j *job, now ti
 // the error that ends Run.
 func (d *transformDriver) deadLetter(j *job, cause *deadLetterCause) error {
 	poison := d.t.spec.Poison
-	if poison.topic == "" {
+	if !poison.deadLetters(cause.err) {
 		return d.jobError(j, cause)
 	}
 	j.cause, j.outputs = cause, []*kgo.Record{poison.deadLetterRecord(j.event, j.event.Key, cause)}

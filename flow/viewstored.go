@@ -217,12 +217,26 @@ func (v *StoredView[S]) Range(ctx context.Context, each func(key string, state S
 			}
 		}
 	}
-	return fmt.Errorf("flow: reading the view of %s: %w", v.topic, context.Cause(ctx))
+	return unavailableError{fmt.Errorf("flow: reading the view of %s: %w", v.topic, context.Cause(ctx))}
 }
+
+// ErrViewUnavailable is matched by the errors of a [StoredView]'s reads. If a fold, timer, tick or transform
+// returns such an error, [Retry] applies, but Run then stops instead of writing a dead letter.
+var ErrViewUnavailable = errors.New("the view cannot be read")
+
+// unavailableError adds ErrViewUnavailable to an error without changing its text.
+type unavailableError struct{ error }
+
+func (e unavailableError) Unwrap() []error { return []error{e.error, ErrViewUnavailable} }
 
 // read calls attempt once the copy is complete, and again if the copy was discarded meanwhile or attempt
 // returns errUndecided.
-func (v *StoredView[S]) read(ctx context.Context, attempt func(*replica.Reader) error) error {
+func (v *StoredView[S]) read(ctx context.Context, attempt func(*replica.Reader) error) (err error) {
+	defer func() {
+		if err != nil {
+			err = unavailableError{err}
+		}
+	}()
 	for {
 		advanced := *v.advanced.Load()
 		if isClosed(v.done) {

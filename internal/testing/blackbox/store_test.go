@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/store"
 )
@@ -270,4 +271,28 @@ func TestUnusedCopiesAreRemoved(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		require.Empty(t, m.Module.Health().Store.Copies)
 	})
+}
+
+func TestAViewThatCannotBeReadCausesNoDeadLetter(t *testing.T) {
+	for _, service := range []string{"flow", "transform"} {
+		t.Run(service, func(t *testing.T) {
+			pollTest(t, func(t *testing.T, w *kit.Env) {
+				s, failure := newFaultyStore(), errors.New("input/output error")
+				s.failure.Store(&failure)
+				view, err := flow.NewStoredView(flow.Table[int]{Topic: w.State, Codec: flow.JSON[int](1)}, s)
+				require.NoError(t, err)
+				require.ErrorIs(t, view.Run(w.Ctx, append(w.Opts, kgo.SeedBrokers(w.Brokers...))...), failure)
+				lookUp := func(ctx context.Context) error { _, _, err := view.Get(ctx, "k"); return err }
+				f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Poison: flow.DeadLetters("out"),
+					Fold: func(ctx context.Context, _ *flow.Key[int], _ *kgo.Record) error { return lookUp(ctx) }})
+				require.NoError(t, err)
+				x, err := flow.NewTransform(flow.Transform{Poison: flow.DeadLetters("out"),
+					Each: func(ctx context.Context, _ *kgo.Record) ([]*kgo.Record, error) { return nil, lookUp(ctx) }})
+				require.NoError(t, err)
+				w.Produce(0, "k")
+				require.ErrorIs(t, w.Handle(map[string]persistence.Handler{"flow": f.Handle, "transform": x.Handle}[service], nil).Wait(), failure)
+				require.Empty(t, w.Read("out", 0))
+			})
+		})
+	}
 }
