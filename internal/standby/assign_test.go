@@ -302,6 +302,17 @@ func TestWarmUpsAreLimited(t *testing.T) {
 	require.Equal(t, []int32{0, 3, 4, 5}, m.followed(), "a stalled warm-up does not count")
 }
 
+func TestNoWarmUpStartsDuringAPromotion(t *testing.T) {
+	now, m := time.Unix(1e9, 0), newTracker(Limits{1, 8, time.Hour}, 1)
+	m.accept(now, nil, Orders{Process: 1, Standby: []int32{0}}, false)
+	m.observe(now, nil)
+	m.accept(now, []int32{0}, Orders{Process: 1, Standby: []int32{1}}, false)
+	m.observe(now, nil)
+	require.Equal(t, []int32{0}, m.followed())
+	m.observe(now.Add(promotionWait), nil)
+	require.Equal(t, []int32{0, 1}, m.followed())
+}
+
 func BenchmarkAssign(b *testing.B) {
 	members := slices.Repeat([]Member{reporting(nil)}, 100)
 	for b.Loop() {

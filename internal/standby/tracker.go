@@ -19,6 +19,8 @@ const (
 	// batchWait is how long an incoming partition that is warm waits for the member's other warm-ups. They
 	// would need another rebalance, and their large fetches would delay its takeover.
 	batchWait = 5 * time.Second
+	// promotionWait is how long no warm-up starts after a copy of the member was promoted, for the same reason.
+	promotionWait = 2 * time.Second
 	// yieldAfter is how long an owner restores its copy before it offers the partition to a standby.
 	yieldAfter = 500 * time.Millisecond
 	// syncWait lets the other members receive their assignments, which the start of a rebalance would void.
@@ -54,6 +56,7 @@ type tracker struct {
 	copies     map[int32]*trackedCopy // the owned partitions and those in orders
 	negotiates bool                   // the last assignment came with orders
 	assignedAt time.Time              // zero before the first assignment
+	promotedAt time.Time              // of the last assignment that gave or promised the member a partition that it was following
 	rounds     int                    // consecutive assignments that announced a second round
 	outdated   bool                   // the assignment was made for an earlier process, and does not fit this one
 
@@ -128,7 +131,7 @@ func (t *tracker) observe(now time.Time, all []replica.Status) {
 		}
 	}
 	for _, id := range slices.Concat(t.orders.Incoming, t.orders.Standby) {
-		if c := t.copies[id]; !c.followed && free > 0 {
+		if c := t.copies[id]; !c.followed && free > 0 && now.Sub(t.promotedAt) >= promotionWait {
 			c.follow(now, t.statusOf(id))
 			free--
 		}
@@ -233,6 +236,9 @@ func (t *tracker) setRoles(now time.Time, owned []int32, o Orders) {
 			c := t.copies[id]
 			if c == nil {
 				c = new(trackedCopy)
+			}
+			if c.followed && c.role != role(r) && role(r) <= rolePromised {
+				t.promotedAt = now
 			}
 			if c.role != role(r) {
 				c.role, c.since = role(r), now

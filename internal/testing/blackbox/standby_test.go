@@ -55,7 +55,14 @@ type standbyMember struct {
 func standbyTest(t *testing.T, partitions int32, test func(t *testing.T, g *standbyGroup)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		backend, _ := kit.Virtual(t)
+		t.Cleanup(func() { time.Sleep(time.Second) }) // kgo may still be dialing for a killed member
+		backend, cluster := kit.Virtual(t)
+		// Unlike Kafka, kfake reports all offsets of a group as unstable while any partition commits, and kgo then
+		// delays a takeover by a second. Its InitProducerID ends transactions at once, so offsets are stable anyway.
+		cluster.ControlKey(kmsg.OffsetFetch.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			r.(*kmsg.OffsetFetchRequest).RequireStable = false
+			return nil, nil, false
+		})
 		g := &standbyGroup{Env: kit.NewEnv(t, backend, partitions), serving: map[int32]*standbyMember{}, stoppedAt: map[int32]time.Time{}}
 		g.Ctx = t.Context()
 		test(t, g)
@@ -172,6 +179,9 @@ func (g *standbyGroup) produceUntil(what string, condition func() bool) {
 func (g *standbyGroup) balance(members ...*standbyMember) []standbyTakeover {
 	g.Helper()
 	g.produceUntil("the group is balanced and warm", func() bool {
+		if g.hasUnstartedStandbys(members) {
+			return false
+		}
 		return !slices.ContainsFunc(members, func(m *standbyMember) bool {
 			h := m.Module.Health()
 			return len(g.served(m)) != int(g.Partitions)/len(members) || h.Ready() != nil ||
@@ -179,8 +189,8 @@ func (g *standbyGroup) balance(members ...*standbyMember) []standbyTakeover {
 		})
 	})
 	g.produce()
-	time.Sleep(time.Second)
 	for id := range g.Partitions {
+		g.Eventually("all events are committed", func() bool { return g.Committed(id).Offset == int64(g.produced) })
 		require.Equal(g, strconv.Itoa(g.produced), g.Values(id)["count"])
 	}
 	g.mu.Lock()
@@ -188,6 +198,24 @@ func (g *standbyGroup) balance(members ...*standbyMember) []standbyTakeover {
 	takeovers := g.takeovers
 	g.takeovers = nil
 	return takeovers
+}
+
+// hasUnstartedStandbys reports whether the group has assigned more standbys than the members are following.
+func (g *standbyGroup) hasUnstartedStandbys(members []*standbyMember) bool {
+	if len(members) < 2 || g.describe().Protocol != "copartition-warm" {
+		return false
+	}
+	standbys := int32(0)
+	for _, m := range members {
+		if local := m.Module.Health().Store; local != nil {
+			for _, c := range local.Copies {
+				if c.Standby {
+					standbys++
+				}
+			}
+		}
+	}
+	return standbys < g.Partitions
 }
 
 // requireWarm checks that there were takeovers, and that each was quick and did not restore its partition.
