@@ -10,9 +10,9 @@ replace (
 
 require (
 	github.com/Shopify/toxiproxy/v2 v2.5.0
-	github.com/kafkafence/persistence v0.0.0-20261225194422-fc90e5b9ecad
-	github.com/kafkafence/persistence/integration v0.0.0-20261225194422-fc90e5b9ecad
-	github.com/kafkafence/persistence/pebblestore v0.0.0-20261225194422-fc90e5b9ecad
+	github.com/kafkafence/persistence v0.0.0-20261225195432-5edc776b098a
+	github.com/kafkafence/persistence/integration v0.0.0-20261225195432-5edc776b098a
+	github.com/kafkafence/persistence/pebblestore v0.0.0-20261225195432-5edc776b098a
 	github.com/rs/zerolog v1.28.0
 	github.com/shirou/gopsutil/v4 v4.26.6
 	github.com/stretchr/testify v1.12.1

@@ -9,9 +9,9 @@ replace (
 )
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20261225194422-fc90e5b9ecad
-	github.com/kafkafence/persistence/metrics v0.0.0-20261225194422-fc90e5b9ecad
-	github.com/kafkafence/persistence/tracing v0.0.0-20261225194422-fc90e5b9ecad
+	github.com/kafkafence/persistence v0.0.0-20261225195432-5edc776b098a
+	github.com/kafkafence/persistence/metrics v0.0.0-20261225195432-5edc776b098a
+	github.com/kafkafence/persistence/tracing v0.0.0-20261225195432-5edc776b098a
 	github.com/prometheus/client_golang v1.25.0
 	github.com/twmb/franz-go v1.22.4
 	github.com/twmb/franz-go/plugin/kotel v1.7.1
