@@ -138,7 +138,7 @@ func (s *core) handle(ctx context.Context, p *persistence.Partition, l *life) er
 	}
 	for polls := 1; ; polls++ {
 		events, err := g.poll(ctx)
-		s.stand(l)
+		s.stand(context.Background(), l)
 		if errors.Is(err, persistence.ErrRevoked) || errors.Is(err, persistence.ErrClosed) {
 			if refused := g.flush(ctx); refused != nil { // which it may be, unless all is in order
 				s.turnedAway(l, p.ID(), refused)
@@ -173,13 +173,13 @@ func (g *ledger) poll(ctx context.Context) ([]*kgo.Record, error) {
 	return events, err
 }
 
-// stand stands still as long as it is told to.
-func (s *tale) stand(l *life) {
+// stand blocks while a step has stalled the member's handlers, or until ctx ends.
+func (s *tale) stand(ctx context.Context, l *life) {
 	for {
 		s.mu.Lock()
 		left := time.Until(l.still)
 		s.mu.Unlock()
-		if left <= 0 || s.isHealed() {
+		if left <= 0 || s.isHealed() || ctx.Err() != nil {
 			return
 		}
 		time.Sleep(min(left, time.Second))

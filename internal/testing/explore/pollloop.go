@@ -51,7 +51,7 @@ func (s *core) pollLoop(ctx context.Context, m *persistence.Module, l *life) err
 	loop.ctx, loop.stop = context.WithCancelCause(ctx)
 	for loop.ctx.Err() == nil {
 		records, err := m.Poll(loop.ctx)
-		s.stand(l)
+		s.stand(loop.ctx, l)
 		for _, r := range records {
 			if s.fails(l) {
 				err = errors.New("injected failure")
