@@ -137,6 +137,10 @@ func (r *reader) states() map[string]state {
 	defer r.mu.Unlock()
 	all := make(map[string]state)
 	for _, rec := range r.records[r.w.state] {
+		if rec.Value == nil { // a key whose only inputs were dead letters has a tombstone with its source offset
+			delete(all, string(rec.Key))
+			continue
+		}
 		var s state
 		if json.Unmarshal(rec.Value, &s) != nil {
 			s.Count = -1
