@@ -69,7 +69,7 @@ func TestExplore(t *testing.T) {
 	}
 	all.Wait()
 	if !t.Failed() {
-		fmt.Printf("ok: %d histories from seed %d on, with %d writes, in %v; %d are void, for what the in-process cluster did\n", told.Load(), *first, writes.Load(), time.Since(began).Round(time.Second), void.Load())
+		fmt.Printf("ok: %d histories from seed %d on, with %d writes, in %v; %d are void because of faults in the in-process cluster\n", told.Load(), *first, writes.Load(), time.Since(began).Round(time.Second), void.Load())
 	}
 }
 

@@ -124,6 +124,8 @@ func (h History) Run(t *testing.T, verbose bool) Verdict {
 }
 
 func (s *tale) prepare(t *testing.T) {
+	// Virtual time stops when the test ends, so the last cleanup lets requests that timers have sent finish.
+	t.Cleanup(func() { time.Sleep(2 * requestDelay) })
 	var network kfake.VirtualNetwork
 	ms := func(d time.Duration) string { return strconv.FormatInt(d.Milliseconds(), 10) }
 	opts := []kfake.Opt{kfake.Ports([]int{9092, 9093, 9094}[:s.Brokers]...), kfake.ListenFn(network.Listen), kfake.BrokerConfigs(map[string]string{
@@ -228,12 +230,14 @@ func (s *tale) inputs() []string { return append([]string{s.w.Input}, s.w.Second
 // topic is where outputs, dead letters or sums go.
 func (s *tale) topic(kind string) string { return s.w.Input + "-" + kind }
 
-// far is a connection on which a request takes some time, so that whoever asks again at once
-// does not stop the clock.
+const requestDelay = 200 * time.Microsecond
+
+// far is a connection that delays each request, so that a client that retries at once does not stop
+// virtual time.
 type far struct{ net.Conn }
 
 func (c far) Write(b []byte) (int, error) {
-	time.Sleep(200 * time.Microsecond)
+	time.Sleep(requestDelay)
 	return c.Conn.Write(b)
 }
 
