@@ -79,7 +79,7 @@ func (v *viewCore) run(follow func() error) error {
 
 // markReady ends the first load. Calls must be sequential.
 func (v *viewCore) markReady() {
-	if v.failureCtx.Err() == nil && !isClosed(v.ready) {
+	if v.failureCtx.Err() == nil && !wait.IsClosed(v.ready) {
 		close(v.ready)
 	}
 }
@@ -90,25 +90,16 @@ func (v *viewCore) awaitReady(ctx context.Context) error {
 	case <-v.done:
 	case <-ctx.Done():
 	}
-	stopped := isClosed(v.done)
+	stopped := wait.IsClosed(v.done)
 	switch {
 	case stopped && v.err != nil:
 		return v.err
-	case isClosed(v.ready):
+	case wait.IsClosed(v.ready):
 		return v.checkStaleness()
 	case stopped:
 		return fmt.Errorf("flow: the view of %s stopped before it finished loading", v.topic)
 	default:
 		return fmt.Errorf("flow: the view of %s is still loading: %w", v.topic, context.Cause(ctx))
-	}
-}
-
-func isClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // ViewStatus describes how up to date a [View] or a [StoredView] is.
@@ -39,14 +40,14 @@ func (v *viewCore) status() ViewStatus {
 	}
 	asOf, loading := v.oldestAsOf()
 	undecided, skipped := v.countUndecodable()
-	if s.Undecodable = skipped; isClosed(v.ready) {
+	if s.Undecodable = skipped; wait.IsClosed(v.ready) {
 		s.AsOf = asOf
 		s.CaughtUp = !loading && s.Lag == 0 && s.Err == nil && undecided == 0
 	}
 	if !v.startedAt.IsZero() {
 		s.Staleness = time.Since(cmp.Or(s.AsOf, v.startedAt))
 	}
-	if isClosed(v.done) {
+	if wait.IsClosed(v.done) {
 		s.CaughtUp, s.Err = false, v.err
 	}
 	return s

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/internal/follow"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/replica"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -239,11 +240,11 @@ func (v *StoredView[S]) read(ctx context.Context, attempt func(*replica.Reader) 
 	}()
 	for {
 		advanced := *v.advanced.Load()
-		if isClosed(v.done) {
+		if wait.IsClosed(v.done) {
 			return cmp.Or(v.err, fmt.Errorf("flow: reading the view of %s: Run has returned", v.topic))
 		}
 		waitsFor := "is still loading"
-		if isClosed(v.ready) && v.failureCtx.Err() == nil {
+		if wait.IsClosed(v.ready) && v.failureCtx.Err() == nil {
 			err := replica.ErrDiscarded
 			if r := v.copies.Load().Reader(); r != nil {
 				err = attempt(r)

@@ -88,3 +88,13 @@ func Notify(wake chan<- struct{}) {
 func Backoff(delay, limit time.Duration) time.Duration {
 	return min(max(2*delay, time.Millisecond), limit)
 }
+
+// IsClosed reports, without blocking, whether c is closed. Nothing may be sent on c.
+func IsClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 const (
@@ -84,7 +85,7 @@ func (r *replayer) handlePartition(ctx context.Context, p *persistence.Partition
 		if err != nil {
 			return err
 		}
-		for len(records) > 0 && !done && !isClosed(p.Revoked()) {
+		for len(records) > 0 && !done && !wait.IsClosed(p.Revoked()) {
 			n, err := r.replayBatch(ctx, p, records, last, originals)
 			if err != nil {
 				return err
@@ -97,15 +98,6 @@ func (r *replayer) handlePartition(ctx context.Context, p *persistence.Partition
 	<-p.Revoked()
 	_, err := p.Poll(ctx) // returns immediately, with the reason that the ownership ended
 	return err
-}
-
-func isClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
-	}
 }
 
 // replayBatch replays a prefix of records, up to offset last, in one transaction. It returns the
