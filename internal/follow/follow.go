@@ -78,6 +78,9 @@ type Config struct {
 	// start and never calls Sink.Ready.
 	Select   func() map[int32]int64
 	Reselect <-chan struct{}
+	// Awaited reports whether a takeover is waiting for a partition. It is called after a Validation. If the
+	// copy is complete, its missing records are then fetched before the backlogs of other partitions.
+	Awaited func(partition int32) bool
 }
 
 // StalledError means that a partition's load made no progress for Config.StallTimeout.

@@ -97,12 +97,17 @@ func (l *fetchLoop) prepare(ctx context.Context) {
 	})
 }
 
-// plan returns the partitions to fetch, and how long the broker may hold the request.
+// plan returns the partitions to fetch, and how long the broker may hold the request. A response is usable
+// only once all of it has arrived, so a fetch for a takeover leaves out the partitions that may have a backlog.
 func (l *fetchLoop) plan() (active []*partition, wants []cursor.Want, wait time.Duration) {
 	wait = l.maxWait
+	takeover := slices.ContainsFunc(l.partitions, (*partition).hasPriority)
 	for _, p := range l.partitions {
 		if pause := time.Until(p.retryAt); pause > 0 || !p.prepared {
 			wait = min(wait, max(pause, 0)+time.Millisecond)
+			continue
+		}
+		if takeover && p.urgent && !p.hasPriority() {
 			continue
 		}
 		if p.urgent {

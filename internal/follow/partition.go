@@ -17,6 +17,7 @@ import (
 const (
 	ownFetchBytes = 256 << 10        // for a partition whose next batch did not fit into the leader's fetch
 	revalidateAge = 30 * time.Second // how long a copy stays trusted without a response that has the topic's ID
+	priorityTime  = time.Second      // how long a takeover may suspend the reading of other partitions' backlogs
 )
 
 // partition reads one partition. One goroutine uses it at a time; others read only id and published.
@@ -45,6 +46,7 @@ type reading struct {
 	resuming         bool      // see Progress.Resuming
 	prepared         bool      // the partition can be fetched without validation
 	urgent           bool      // the next fetch must not wait
+	priorityUntil    time.Time // see hasPriority
 	confirmed        time.Time // when the log was last known to continue the copy
 	began            time.Time // when the load asked for its target
 	target           int64     // where the load ends
@@ -177,10 +179,19 @@ func (p *partition) prepare(ctx context.Context) error {
 	p.started, p.stored, p.prepared, p.urgent = true, false, true, true
 	p.validation, p.validatedHistory = Validation{p.requested, asked, end}, p.history.value
 	p.adoptHistory()
+	if !p.Loading && p.f.Awaited != nil && p.f.Awaited(p.id) {
+		p.priorityUntil = time.Now().Add(priorityTime)
+	}
 	if p.f.Select != nil {
 		p.publish() // a takeover may be waiting for the validation
 	}
 	return nil
+}
+
+// hasPriority reports whether a takeover is waiting for the partition's next records. The priority expires,
+// because an open transaction can block the takeover for long.
+func (p *partition) hasPriority() bool {
+	return p.prepared && p.Next < p.validation.End && time.Now().Before(p.priorityUntil)
 }
 
 // readHistory looks up the current history, if the topic has one.

@@ -212,7 +212,7 @@ func (s *Set) follow(ctx context.Context) error {
 		cfg.History = s.history
 	}
 	if !s.cfg.All {
-		cfg.Select, cfg.Reselect = s.selected, s.selection
+		cfg.Select, cfg.Reselect, cfg.Awaited = s.selected, s.selection, s.awaited
 	}
 	err := follow.Run(ctx, cfg)
 	return cmp.Or(s.failure(), err)
@@ -258,6 +258,18 @@ func (s *Set) selected() map[int32]int64 {
 		}
 	}
 	return validations
+}
+
+// awaited implements follow.Config.Awaited.
+func (s *Set) awaited(id int32) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for l := range s.copyLocked(id).leases {
+		if !l.open {
+			return true
+		}
+	}
+	return false
 }
 
 // Standby replaces the set of partitions that are followed without a Lease. It does not block.
