@@ -13,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
+	"github.com/kafkafence/persistence/internal/flowhooks"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/producer"
@@ -50,7 +51,8 @@ type Partition struct {
 	reportedWork workItem // the work item last reported as stuck; only the watchdog uses it
 	rebuildKeys  [][]byte // keys that a rebuild deletes before the handler starts
 
-	rebuilding atomic.Bool // set until rebuildKeys are deleted; nothing else may be written meanwhile
+	rebuilding  atomic.Bool // set until rebuildKeys are deleted; nothing else may be written meanwhile
+	collections atomic.Bool // the partition has snapshot format 2
 
 	// ctx covers the ownership's I/O and is canceled when the ownership ends. The other two contexts
 	// derive from it. takeoverCtx is canceled as soon as the release begins, and handlerCtx when the
@@ -200,7 +202,7 @@ func (m *Module) newPartition(id int32) *Partition {
 	}
 	p.ctx, p.cancel = context.WithCancelCause(context.Background())
 	p.takeoverCtx, p.cancelTakeover = context.WithCancelCause(p.ctx)
-	handlerCtx := ownerctx.With(p.ctx, p)
+	handlerCtx := ownerctx.With(ownerctx.With(p.ctx, p), p.flowHooks())
 	if m.cfg.store != nil {
 		handlerCtx = ownerctx.With(handlerCtx, &replica.Opener{Open: p.openCopy})
 	}
@@ -212,6 +214,21 @@ func (m *Module) newPartition(id int32) *Partition {
 	p.outstanding = consumer.NewOutstanding(p.handlerCtx, p.inputs, m.cfg.maxOutstanding)
 	p.cache.Source = p.cacheSource()
 	return p
+}
+
+func (p *Partition) flowHooks() *flowhooks.Hooks {
+	return &flowhooks.Hooks{
+		EnableCollections: func() { p.collections.Store(true) },
+		MergeBy:           func(timeOf func(*kgo.Record) int64) { p.inputs.MergeBy(timeOf) },
+		IsProcessed: func(ctx context.Context, topic string) (bool, error) {
+			in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id})
+			if err != nil {
+				return false, err
+			}
+			log, err := in.Topic.Span(ctx, p.id)
+			return err == nil && in.Offsets.Committable().Offset >= log.End, err
+		},
+	}
 }
 
 // checkWritable returns nil until the ownership has ended, and then the reason why it ended.

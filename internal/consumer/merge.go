@@ -43,7 +43,8 @@ type mergeState struct {
 	expired     int64
 	lastExpired MergeWaitInfo
 
-	polling      sync.Mutex // serializes take, and guards the fields below
+	polling      sync.Mutex              // serializes take, and guards the fields below
+	timeOf       func(*kgo.Record) int64 // see MergeBy; nil for the record timestamp
 	expiryLogged time.Time
 	stallLogged  time.Time
 }
@@ -107,12 +108,37 @@ func (ins *Inputs) mergeStep() (interleave.Step, error) {
 			if err != nil {
 				return interleave.Step{}, err
 			}
-			m.merger.Add(i, records, position, now)
+			times := m.timesOf(records)
+			if m.merger.Add(i, records, position, now); times != nil {
+				m.merger.SetTimes(i, times)
+			}
 		}
 	}
 	step := m.merger.Next(now)
 	m.waits = step.Waits
 	return step, nil
+}
+
+// MergeBy implements flowhooks.Hooks.MergeBy.
+func (ins *Inputs) MergeBy(timeOf func(*kgo.Record) int64) {
+	ins.merge.polling.Lock()
+	defer ins.merge.polling.Unlock()
+	ins.merge.timeOf = timeOf
+}
+
+// timesOf returns the times by which to merge records, or nil for their timestamps. The caller holds mu, which is
+// released while user code runs.
+func (m *mergeState) timesOf(records []*kgo.Record) []int64 {
+	if m.timeOf == nil || len(records) == 0 {
+		return nil
+	}
+	m.mu.Unlock()
+	defer m.mu.Lock()
+	times := make([]int64, len(records))
+	for i, r := range records {
+		times[i] = m.timeOf(r)
+	}
+	return times
 }
 
 // inTieOrder returns the inputs of the listed topics, followed by the others.

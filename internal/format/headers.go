@@ -117,8 +117,8 @@ func IsRebuild(hs []kgo.RecordHeader) bool {
 	return slices.ContainsFunc(hs, func(h kgo.RecordHeader) bool { return h.Key == Rebuild })
 }
 
-// SplitHeaders returns the headers that are not Reserved, and the source and committable offsets. A
-// missing or malformed offset is Unknown. If an offset header is repeated, the last one wins.
+// SplitHeaders returns the headers that are not Reserved, any KindHeader, and the source and committable
+// offsets. A missing or malformed offset is Unknown. If an offset header is repeated, the last one wins.
 func SplitHeaders(hs []kgo.RecordHeader) (user []kgo.RecordHeader, source, committable int64) {
 	source, committable = Unknown, Unknown
 	for i := range hs {
@@ -128,7 +128,7 @@ func SplitHeaders(hs []kgo.RecordHeader) (user []kgo.RecordHeader, source, commi
 		case CommittableOffset:
 			committable = parseOffset(hs[i].Value)
 		default:
-			if !Reserved(hs[i].Key) {
+			if !Reserved(hs[i].Key) || hs[i].Key == KindHeader {
 				user = append(user, hs[i])
 			}
 		}

@@ -77,6 +77,7 @@ type Merger struct {
 type input struct {
 	progress
 	records []*kgo.Record
+	times   []int64   // one for each of records, or nil to use their timestamps
 	arrival int       // value of Merger.arrivals when records were added
 	since   time.Time // when this input began to hold up the others; zero if it does not
 }
@@ -109,8 +110,20 @@ func (m *Merger) Add(input int, records []*kgo.Record, position int64, now time.
 	in.advance(position, now)
 	if len(records) > 0 {
 		m.arrivals++
-		in.records, in.arrival, in.since = records, m.arrivals, time.Time{}
+		in.records, in.times, in.arrival, in.since = records, nil, m.arrivals, time.Time{}
 	}
+}
+
+// SetTimes replaces the timestamps of the records that Add has just given an input, for the purpose of merging. It
+// takes ownership of times, which has Unix milliseconds for each record.
+func (m *Merger) SetTimes(input int, times []int64) { m.inputs[input].times = times }
+
+// firstTime returns the time of the first buffered record.
+func (in *input) firstTime() int64 {
+	if in.times != nil {
+		return in.times[len(in.times)-len(in.records)]
+	}
+	return in.records[0].Timestamp.UnixMilli()
 }
 
 // Answer records the result of a query. A failed query is repeated by a later Step.
@@ -203,7 +216,7 @@ func (m *Merger) release() []*kgo.Record {
 	for {
 		first := heads[0]
 		for _, in := range heads[1:] {
-			if in.records[0].Timestamp.Before(first.records[0].Timestamp) {
+			if in.firstTime() < first.firstTime() {
 				first = in
 			}
 		}

@@ -60,16 +60,20 @@ type batcher struct {
 	refreshed      map[string]bool // topics whose metadata was refreshed in case they have gained partitions
 }
 
-// add appends r to its partition's open batch. The partitioner sees routing, which is r or a copy
-// with another key (see PlaceBy). If r starts a new batch, add returns the partition's previous one.
+// add appends r to its partition's open batch. routing is as in Producer.route. If r starts a new batch,
+// add returns the partition's previous one.
 func (bt *batcher) add(ctx context.Context, r, routing *kgo.Record) (full *batch, err error) {
 	if bt.topic == nil || bt.topic.Name != r.Topic {
 		if err = bt.lookUpTopic(ctx, r); err != nil {
 			return nil, err
 		}
 	}
-	requested := routing.Partition
-	if r.Partition, err = bt.p.choosePartition(bt.topic, routing, bt.openBatches); err != nil && !bt.refreshed[r.Topic] {
+	requested := r.Partition
+	if routing == nil {
+		if int(requested) >= len(bt.topic.All) {
+			return nil, fmt.Errorf("partition %d of %s is missing from the metadata: %w", requested, r.Topic, kerr.NotLeaderForPartition)
+		}
+	} else if r.Partition, err = bt.p.choosePartition(bt.topic, routing, bt.openBatches); err != nil && !bt.refreshed[r.Topic] {
 		if bt.refreshed == nil {
 			bt.refreshed = make(map[string]bool)
 		}

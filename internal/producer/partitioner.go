@@ -1,7 +1,6 @@
 package producer
 
 import (
-	"context"
 	"fmt"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -61,32 +60,6 @@ func (b *backlog) Next() (int, int64) {
 		return i, 0
 	}
 	return i, last.priorRecords + int64(len(last.records))
-}
-
-// partitionKeyContext is a record context that carries the key to partition by. It is retrieved with
-// Value rather than a type assertion, because tracing may wrap the record's context.
-type partitionKeyContext struct {
-	context.Context
-	key []byte
-}
-
-// partitionKeyLookup is the context key under which a partitionKeyContext returns itself.
-type partitionKeyLookup struct{}
-
-func (p *partitionKeyContext) Value(key any) any {
-	if key == (partitionKeyLookup{}) {
-		return p
-	}
-	return p.Context.Value(key)
-}
-
-// PlaceBy makes Produce choose r's partition by key instead of r.Key. It replaces r.Context.
-func PlaceBy(r *kgo.Record, key []byte) {
-	parent := r.Context
-	if parent == nil {
-		parent = context.Background()
-	}
-	r.Context = &partitionKeyContext{parent, key}
 }
 
 // SnapshotPartitioner keeps snapshots in the partition that they are given and

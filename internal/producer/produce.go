@@ -53,17 +53,7 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], i
 	sendCtx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	out := leaderStreams{p: p, ctx: sendCtx, cancel: cancel, queues: make(map[int32]chan []*batch), joining: make(chan struct{}, 1)}
-	for r := range records {
-		routing := r // the record that the partitioner sees
-		if r.Context == nil {
-			r.Context = ctx
-		} else if keyCtx, ok := r.Context.Value(partitionKeyLookup{}).(*partitionKeyContext); ok {
-			rekeyed := *r
-			rekeyed.Key, routing = keyCtx.key, &rekeyed
-			if r.Context == keyCtx {
-				r.Context = keyCtx.Context
-			}
-		}
+	for r, routing := range p.route(ctx, records) {
 		if r.Timestamp.IsZero() {
 			r.Timestamp = now
 		}

@@ -17,11 +17,17 @@ func Dump(db store.DB, id int32) (rows []Row, next int64, loaded bool, err error
 	if !found || err != nil || c.Loading {
 		return nil, 0, false, err
 	}
-	for after := []byte(nil); ; after = rows[len(rows)-1].Key {
-		more, err := scanRows(db, id, after, scanRowLimit)
-		if len(more) == 0 || err != nil {
-			return rows, c.Next, err == nil, err
+	for _, kind := range []byte{kindRow, kindEntry} {
+		for after := []byte(nil); ; after = rows[len(rows)-1].Key {
+			more, err := scanRows(db, id, kind, after, scanRowLimit)
+			if err != nil {
+				return nil, 0, false, err
+			}
+			if len(more) == 0 {
+				break
+			}
+			rows = append(rows, more...)
 		}
-		rows = append(rows, more...)
 	}
+	return rows, c.Next, true, nil
 }

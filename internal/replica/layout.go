@@ -7,6 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -34,6 +35,7 @@ const (
 // Kinds of a partition's data.
 const (
 	kindDeleted    = 'd' // log offset of a tombstone -> its key
+	kindEntry      = 'e' // key -> row, for a live record of a collection
 	kindRow        = 'r' // key -> row
 	kindTimer      = 't' // earliest due time and key -> nothing
 	kindUnreadable = 'u' // log offset of a row that Config.Inspect has marked -> its key
@@ -52,6 +54,8 @@ func dataKey(id int32, kind byte, more int) []byte {
 }
 
 func rowKey(id int32, key []byte) []byte { return append(dataKey(id, kindRow, len(key)), key...) }
+
+func entryKey(id int32, key []byte) []byte { return append(dataKey(id, kindEntry, len(key)), key...) }
 
 func timerKey(id int32, at int64, key []byte) []byte {
 	return append(binary.BigEndian.AppendUint64(dataKey(id, kindTimer, 8+len(key)), uint64(at)^1<<63), key...)
@@ -75,11 +79,17 @@ type Row struct {
 	Key        []byte
 	Value      []byte             // nil for a tombstone
 	Source     int64              // the source offset, or -1
-	Headers    []kgo.RecordHeader // without the library's
+	Headers    []kgo.RecordHeader // without the library's, except for format.KindHeader
 	Offset     int64              // offset in the log; -1 for a write that has not been read back
 	Timestamp  time.Time          // zero for a write that has not been read back
 	ByLibrary  bool               // the record has headers of this library
 	Unreadable bool               // set by Config.Inspect
+}
+
+// inCollection reports whether the row is an entry or a cleanup record. Such rows are kept apart from the others,
+// and their tombstones are not kept, because they have no source offsets.
+func (r *Row) inCollection() bool {
+	return format.HasKeyPrefix(r.Key) && format.KindOf(r.Headers) != format.KindSnapshot
 }
 
 // size returns the approximate memory of a row.

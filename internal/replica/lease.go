@@ -282,7 +282,7 @@ func (r Row) Clone() Row {
 // nil after starts at the first. It returns fewer if they are large, and none only at the end. The caller
 // owns them. Call CatchUp first to include the newest writes.
 func (l *Lease) Rows(after []byte, limit int) ([]Row, error) {
-	rows, err := scanRows(l.set.db, l.copy.id, after, min(limit, scanRowLimit))
+	rows, err := scanRows(l.set.db, l.copy.id, kindRow, after, min(limit, scanRowLimit))
 	return rows, l.check(err)
 }
 

@@ -1,13 +1,18 @@
 package replica
 
-import "sync"
+import (
+	"sync"
+
+	"github.com/kafkafence/persistence/internal/ordered"
+)
 
 // overlay holds the owner's committed writes until the log reader has put them into the store. It is safe
 // for concurrent use.
 type overlay struct {
 	mu      sync.RWMutex
 	newest  map[string]*Row
-	batches []overlayBatch // in commit order
+	entries ordered.Map[*Row] // like newest, for the rows of collections
+	batches []overlayBatch    // in commit order
 	bytes   int64
 	next    int64 // the store has all records below this offset
 }
@@ -27,8 +32,13 @@ func (o *overlay) add(rows []Row, end int64) {
 	if o.newest == nil {
 		o.newest = make(map[string]*Row, len(rows))
 	}
+	edit := ordered.NewBatch()
 	for i := range rows {
-		o.newest[string(rows[i].Key)] = &rows[i]
+		if rows[i].inCollection() {
+			o.entries = o.entries.With(edit, string(rows[i].Key), &rows[i])
+		} else {
+			o.newest[string(rows[i].Key)] = &rows[i]
+		}
 		o.bytes += int64(rows[i].size())
 	}
 	o.batches = append(o.batches, overlayBatch{rows, end})
@@ -44,14 +54,19 @@ func (o *overlay) dropBelow(next int64) {
 		n++
 	}
 	if n == len(o.batches) {
-		o.newest, o.batches, o.bytes = nil, nil, 0
+		o.newest, o.entries, o.batches, o.bytes = nil, ordered.Map[*Row]{}, nil, 0
 		return
 	}
+	edit := ordered.NewBatch()
 	for _, b := range o.batches[:n] {
 		for i := range b.rows {
 			row := &b.rows[i]
 			if o.bytes -= int64(row.size()); o.newest[string(row.Key)] == row {
 				delete(o.newest, string(row.Key))
+			} else if row.inCollection() {
+				if newest, _ := o.entries.Get(string(row.Key)); newest == row {
+					o.entries = o.entries.Without(edit, string(row.Key))
+				}
 			}
 		}
 	}
@@ -64,6 +79,13 @@ func (o *overlay) get(key []byte) *Row {
 	o.mu.RLock()
 	defer o.mu.RUnlock()
 	return o.newest[string(key)]
+}
+
+// currentEntries returns the rows of collections, which must not be modified.
+func (o *overlay) currentEntries() ordered.Map[*Row] {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	return o.entries
 }
 
 func (o *overlay) appendKeys(keys []string, after string) []string {

@@ -106,7 +106,7 @@ func (r *Reader) Rows(after []byte) (keys [][]Located, err error) {
 	var last []byte // all partitions have been read up to this key
 	ids := r.Partitions()
 	for _, id := range ids {
-		rows, err := scanRows(r.set.db, id, after, max(scanRowLimit/len(ids), minPartitionRows))
+		rows, err := scanRows(r.set.db, id, kindRow, after, max(scanRowLimit/len(ids), minPartitionRows))
 		if err != nil {
 			return nil, r.check(err)
 		}

@@ -31,6 +31,11 @@ type Summary struct {
 	// former: the highest source offset that consecutive records of different keys have shared.
 	CommittedSources map[string]int64
 	HasTimers        bool
+	// HasCollections is set by the first entry or cleanup record. UnknownKind is the error for the first record
+	// that this release cannot interpret. PrefixedKey is set if a snapshot's key has started with format.KeyPrefix.
+	HasCollections bool   `json:",omitempty"`
+	UnknownKind    string `json:",omitempty"`
+	PrefixedKey    bool   `json:",omitempty"`
 	// LiveKeys counts the keys with a value, until Estimated is set. SampledKeys counts those in the sample.
 	LiveKeys, SampledKeys int64
 	Estimated             bool
@@ -68,6 +73,17 @@ func (s *Summary) count(key []byte, delta int64) {
 	if !s.Estimated {
 		s.LiveKeys += delta
 		s.Estimated = s.LiveKeys > maxExactKeys
+	}
+}
+
+func (s *Summary) addKind(row *Row) {
+	kind := format.KindOf(row.Headers)
+	if kind == format.KindSnapshot {
+		s.PrefixedKey = s.PrefixedKey || format.HasKeyPrefix(row.Key)
+	} else if _, _, err := format.ParseKey(kind, row.Key); err == nil {
+		s.HasCollections = true
+	} else if s.UnknownKind == "" {
+		s.UnknownKind = err.Error()
 	}
 }
 

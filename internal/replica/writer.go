@@ -70,6 +70,10 @@ func (w *writer) apply(records []*kgo.Record) (rebuilt bool, err error) {
 
 // put replaces a key's row. It reads the previous one only to maintain an index or the key count.
 func (w *writer) put(row *Row) error {
+	if w.summary.addKind(row); row.inCollection() {
+		w.putEntry(row)
+		return nil
+	}
 	key := rowKey(w.id, row.Key)
 	if !w.cleared && (w.summary.HasTimers || w.summary.Unreadable > 0 || !w.summary.Estimated || isSampled(row.Key)) {
 		old, found, err := getRow(w.db, key)
@@ -95,6 +99,16 @@ func (w *writer) put(row *Row) error {
 		w.ops, w.summary.HasTimers = append(w.ops, store.Op{Key: timerKey(w.id, at, row.Key)}), true
 	}
 	return nil
+}
+
+// putEntry replaces or deletes the row of a collection's record.
+func (w *writer) putEntry(row *Row) {
+	if row.Value == nil {
+		w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: entryKey(w.id, row.Key)})
+		return
+	}
+	w.ops = append(w.ops, store.Op{Key: entryKey(w.id, row.Key), Value: appendRow(make([]byte, 0, row.size()-128), row)})
+	w.summary.addCodec(row.Headers)
 }
 
 // unindex removes a row from the indexes and the key count. sweep removes stale index entries of
@@ -132,15 +146,24 @@ func (w *writer) discard() error {
 // trim deletes the rows below logStart, in several writes. c must have the previous log start, so that an
 // interrupted trim is repeated.
 func (w *writer) trim(logStart int64, c follow.Checkpoint) error {
+	if err := w.trimKind(kindEntry, logStart, c); err != nil {
+		return err
+	}
+	return w.trimKind(kindRow, logStart, c)
+}
+
+func (w *writer) trimKind(kind byte, logStart int64, c follow.Checkpoint) error {
 	for after := []byte(nil); ; {
-		rows, err := scanRows(w.db, w.id, after, scanRowLimit)
+		rows, err := scanRows(w.db, w.id, kind, after, scanRowLimit)
 		if len(rows) == 0 || err != nil {
 			return err
 		}
 		for i := range rows {
 			if row := &rows[i]; row.Offset < logStart {
-				w.unindex(row)
-				w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: rowKey(w.id, row.Key)})
+				if kind == kindRow {
+					w.unindex(row)
+				}
+				w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: append(dataKey(w.id, kind, len(row.Key)), row.Key...)})
 			}
 		}
 		if after = rows[len(rows)-1].Key; len(w.ops) > 0 {
@@ -224,21 +247,29 @@ const (
 
 // scanRows returns up to limit rows whose keys follow after, or the first rows if after is nil. It returns
 // fewer if they are large, and none only at the end. The caller owns them.
-func scanRows(db store.DB, id int32, after []byte, limit int) (rows []Row, err error) {
-	from, size := rowKey(id, after), 0
+func scanRows(db store.DB, id int32, kind byte, after []byte, limit int) ([]Row, error) {
+	from := append(dataKey(id, kind, len(after)+1), after...)
 	if after != nil {
 		from = append(from, 0)
 	}
-	scanErr := db.Scan(from, dataKey(id, kindRow+1, 0), func(key, data []byte) bool {
+	rows, _, err := scanRange(db, from, dataKey(id, kind+1, 0), limit)
+	return rows, err
+}
+
+// scanRange is scanRows for the store keys in [from, to). more is set if it stopped at a limit.
+func scanRange(db store.DB, from, to []byte, limit int) (rows []Row, more bool, err error) {
+	size := 0
+	scanErr := db.Scan(from, to, func(key, data []byte) bool {
 		n := len(key) - dataKeyLen
 		both := slices.Concat(key[dataKeyLen:], data)
 		var row Row
 		row, err = parseRow(both[:n:n], both[n:])
 		rows, size = append(rows, row), size+len(both)
-		return err == nil && len(rows) < limit && size < scanByteLimit
+		more = len(rows) >= limit || size >= scanByteLimit
+		return err == nil && !more
 	})
 	if scanErr != nil {
-		return nil, scanErr
+		return nil, false, scanErr
 	}
-	return rows, err
+	return rows, more, err
 }

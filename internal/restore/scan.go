@@ -68,7 +68,7 @@ func (s *Summary) Add(rec *kgo.Record) (user []kgo.RecordHeader, source int64) {
 	switch {
 	case committable >= 0:
 		s.Foreign, s.Partial = 0, s.Partial && s.Rebuild
-	case source < 0 && rec.Value != nil:
+	case source < 0 && rec.Value != nil && format.KindOf(user) == format.KindSnapshot:
 		s.Foreign, s.LastForeign = s.Foreign+1, rec.Offset
 	}
 	s.Inputs.Add(rec.Headers)

@@ -1,0 +1,22 @@
+// Package flowhooks connects package flow to the parts of an ownership that are not public API. The root
+// package puts a Hooks into each handler's context; see ownerctx.Handle.
+package flowhooks
+
+import (
+	"context"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// Hooks belongs to one ownership. Its functions are safe for concurrent use.
+type Hooks struct {
+	// EnableCollections switches the partition to snapshot format 2, from the next transaction on. Writes may
+	// then have a format.KindHeader. It does not block.
+	EnableCollections func()
+	// MergeBy makes Poll merge the inputs by the given time, in Unix milliseconds, instead of by the record
+	// timestamp. Call it before the first Poll.
+	MergeBy func(timeOf func(*kgo.Record) int64)
+	// IsProcessed asks an input's leader for the high watermark, and reports whether the committable offset has
+	// reached it.
+	IsProcessed func(ctx context.Context, topic string) (bool, error)
+}

@@ -1,0 +1,63 @@
+package format
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+)
+
+// Headers of the records in a rekeyed topic. Times are Unix milliseconds.
+const (
+	// FlowRekeyed marks an event. See Rekeyed.
+	FlowRekeyed = "flow.rekeyed"
+	// FlowWatermark marks a record without key and value, which is not an event. See Watermark.
+	FlowWatermark = "flow.watermark"
+)
+
+// Rekeyed holds the times of a rekeyed event.
+type Rekeyed struct {
+	EventTime  int64
+	SourceTime int64 // the time of the event's source partition, including the event
+}
+
+// Bytes returns EVENT_TIME,SOURCE_TIME.
+func (r Rekeyed) Bytes() []byte {
+	return strconv.AppendInt(append(strconv.AppendInt(make([]byte, 0, 27), r.EventTime, 10), ','), r.SourceTime, 10)
+}
+
+// ParseRekeyed parses the result of Rekeyed.Bytes.
+func ParseRekeyed(value []byte) (Rekeyed, error) {
+	event, source, _ := strings.Cut(string(value), ",")
+	r := Rekeyed{parseOffset([]byte(event)), parseOffset([]byte(source))}
+	if r.EventTime == Unknown || r.SourceTime < r.EventTime {
+		return Rekeyed{}, fmt.Errorf("header %s: %.64q is not EVENT_TIME,SOURCE_TIME", FlowRekeyed, value)
+	}
+	return r, nil
+}
+
+// Watermark promises that all later events from one source partition have a SourceTime of at least Time.
+type Watermark struct {
+	Source     string // the source topics, separated by "+"
+	Partition  int
+	Partitions int // the source topics' partition count
+	Time       int64
+}
+
+// maxSourcePartitions bounds the memory that a malformed Watermark can claim.
+const maxSourcePartitions = 1 << 16
+
+// Bytes returns SOURCE,PARTITION,PARTITIONS,TIME.
+func (w Watermark) Bytes() []byte {
+	return fmt.Appendf(nil, "%s,%d,%d,%d", w.Source, w.Partition, w.Partitions, w.Time)
+}
+
+// ParseWatermark parses the result of Watermark.Bytes.
+func ParseWatermark(value []byte) (Watermark, error) {
+	if fields := strings.Split(string(value), ","); len(fields) == 4 {
+		partition, partitions, at := parseOffset([]byte(fields[1])), parseOffset([]byte(fields[2])), parseOffset([]byte(fields[3]))
+		if partition != Unknown && partition < partitions && partitions <= maxSourcePartitions && at != Unknown {
+			return Watermark{fields[0], int(partition), int(partitions), at}, nil
+		}
+	}
+	return Watermark{}, fmt.Errorf("header %s: %.64q is not SOURCE,PARTITION,PARTITIONS,TIME", FlowWatermark, value)
+}

@@ -1,0 +1,158 @@
+// Package ordered provides an immutable map that is sorted by its string keys. A change returns a new map
+// that shares most of its memory with the old one, so keeping an old version for a rollback or for a
+// concurrent reader costs nothing.
+package ordered
+
+import (
+	"iter"
+	"math/rand/v2"
+	"sync/atomic"
+)
+
+// Map is a treap: lookups and changes take logarithmic expected time, whatever the keys. The zero value is
+// empty. A Map is safe for concurrent use, except as described at Batch.
+type Map[V any] struct {
+	root *node[V]
+	len  int
+}
+
+type node[V any] struct {
+	key         string
+	value       V
+	left, right *node[V]
+	priority    uint32
+	batch       Batch // the batch that created the node, and may still modify it
+}
+
+// Batch lets a series of changes modify the nodes that it has created, instead of copying them again. Such a
+// change invalidates the batch's earlier results, so none of them may be in use. With the zero Batch, every
+// change copies.
+type Batch uint64
+
+var lastBatch atomic.Uint64
+
+// NewBatch returns a Batch that has created no nodes.
+func NewBatch() Batch { return Batch(lastBatch.Add(1)) }
+
+// Len returns the number of keys.
+func (m Map[V]) Len() int { return m.len }
+
+// Get returns a key's value.
+func (m Map[V]) Get(key string) (value V, ok bool) {
+	if found, value, ok := m.Seek(key); ok && found == key {
+		return value, true
+	}
+	return value, false
+}
+
+// Seek returns the first key that is at least from, and its value.
+func (m Map[V]) Seek(from string) (key string, value V, ok bool) {
+	var first *node[V]
+	for n := m.root; n != nil; {
+		switch {
+		case n.key == from:
+			return n.key, n.value, true
+		case n.key < from:
+			n = n.right
+		default:
+			first, n = n, n.left
+		}
+	}
+	if first == nil {
+		return "", value, false
+	}
+	return first.key, first.value, true
+}
+
+// From iterates in order over the keys that are at least from.
+func (m Map[V]) From(from string) iter.Seq2[string, V] {
+	return func(yield func(string, V) bool) { m.root.visit(from, yield) }
+}
+
+func (n *node[V]) visit(from string, yield func(string, V) bool) bool {
+	for ; n != nil; n = n.right {
+		if n.key >= from && (!n.left.visit(from, yield) || !yield(n.key, n.value)) {
+			return false
+		}
+	}
+	return true
+}
+
+// With returns the map in which key has the given value.
+func (m Map[V]) With(b Batch, key string, value V) Map[V] {
+	m.root = m.root.insert(b, key, value, &m.len)
+	return m
+}
+
+// Without returns the map that lacks key.
+func (m Map[V]) Without(b Batch, key string) Map[V] {
+	if _, ok := m.Get(key); ok {
+		m.root, m.len = m.root.remove(b, key), m.len-1
+	}
+	return m
+}
+
+// writable returns n if the batch created it, and otherwise a copy.
+func (n *node[V]) writable(b Batch) *node[V] {
+	if b != 0 && n.batch == b {
+		return n
+	}
+	clone := *n
+	clone.batch = b
+	return &clone
+}
+
+// insert returns a node that the caller may modify.
+func (n *node[V]) insert(b Batch, key string, value V, count *int) *node[V] {
+	if n == nil {
+		*count++
+		return &node[V]{key: key, value: value, priority: rand.Uint32(), batch: b}
+	}
+	switch n = n.writable(b); {
+	case key == n.key:
+		n.value = value
+	case key < n.key:
+		if n.left = n.left.insert(b, key, value, count); n.left.priority > n.priority {
+			top := n.left
+			n.left, top.right = top.right, n
+			return top
+		}
+	default:
+		if n.right = n.right.insert(b, key, value, count); n.right.priority > n.priority {
+			top := n.right
+			n.right, top.left = top.left, n
+			return top
+		}
+	}
+	return n
+}
+
+// remove requires that the key exists.
+func (n *node[V]) remove(b Batch, key string) *node[V] {
+	if key == n.key {
+		return join(b, n.left, n.right)
+	}
+	if n = n.writable(b); key < n.key {
+		n.left = n.left.remove(b, key)
+	} else {
+		n.right = n.right.remove(b, key)
+	}
+	return n
+}
+
+// join merges two trees. All keys of low must sort before those of high.
+func join[V any](b Batch, low, high *node[V]) *node[V] {
+	switch {
+	case low == nil:
+		return high
+	case high == nil:
+		return low
+	case low.priority > high.priority:
+		low = low.writable(b)
+		low.right = join(b, low.right, high)
+		return low
+	}
+	high = high.writable(b)
+	high.left = join(b, low, high.left)
+	return high
+}

@@ -1,0 +1,63 @@
+package replica
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/kafkafence/persistence/store"
+)
+
+// This file reads the entries and cleanup records of collections. Keys are those of the Kafka records.
+
+// Entry returns the live row of a collection's record. The caller owns it. Entry may read the disk, but never
+// waits for Kafka.
+func (l *Lease) Entry(key []byte) (Row, bool, error) {
+	if row, ok := l.overlay.currentEntries().Get(string(key)); ok {
+		return row.Clone(), row.Value != nil, l.check(nil)
+	}
+	row, found, err := getRow(l.set.db, entryKey(l.copy.id, key))
+	return row, found, l.check(err)
+}
+
+// Entries returns the first live rows of collections whose keys are in [from, to), in order. It visits at most
+// limit rows in the store and as many recent writes. next is where to continue, or nil at the end of the range.
+// There may be no rows before the end. Ownership and blocking are as for Entry.
+func (l *Lease) Entries(from, to []byte, limit int) (rows []Row, next []byte, err error) {
+	recent := l.overlay.currentEntries() // first, because rows move from here to the store
+	stored, next, err := scanEntries(l.set.db, l.copy.id, from, to, limit)
+	if err = l.check(err); err != nil {
+		return nil, nil, err
+	}
+	if next != nil {
+		to = next
+	}
+	for key, row := range recent.From(string(from)) {
+		if key >= string(to) {
+			break
+		}
+		n, replaced := slices.BinarySearchFunc(stored, row.Key, func(r Row, key []byte) int { return bytes.Compare(r.Key, key) })
+		rows, stored = append(rows, stored[:n]...), stored[n:]
+		if limit--; limit < 0 {
+			return rows, []byte(key), nil
+		}
+		if replaced {
+			stored = stored[1:]
+		}
+		if row.Value != nil {
+			rows = append(rows, row.Clone())
+		}
+	}
+	return append(rows, stored...), next, nil
+}
+
+// scanEntries is Lease.Entries for the store alone.
+func scanEntries(db store.DB, id int32, from, to []byte, limit int) (rows []Row, next []byte, err error) {
+	if bytes.Compare(from, to) >= 0 {
+		return nil, nil, nil
+	}
+	rows, more, err := scanRange(db, entryKey(id, from), entryKey(id, to), min(limit, scanRowLimit))
+	if more {
+		next = append(bytes.Clone(rows[len(rows)-1].Key), 0)
+	}
+	return rows, next, err
+}
