@@ -1,6 +1,8 @@
 package format
 
 import (
+	"errors"
+	"fmt"
 	"math"
 	"slices"
 	"strconv"
@@ -50,6 +52,51 @@ type Metadata struct {
 	// compacted records is valid only while it stays the same. Empty if no member with a local store has
 	// committed since.
 	History string
+	// Format is the snapshot format of the partition; 0 and 1 both mean the original one. It is set only in
+	// the commit of the primary input. Any later format is encoded so that earlier releases refuse the partition.
+	Format int
+}
+
+// CollectionsFormat is the snapshot format that adds collections, and the highest that this release knows.
+const CollectionsFormat = 2
+
+// ErrNewerFormat means that a commit names a snapshot format above CollectionsFormat.
+var ErrNewerFormat = errors.New("unknown snapshot format")
+
+// CheckFormat returns an error that matches ErrNewerFormat if this release does not know m.Format.
+func (m Metadata) CheckFormat() error {
+	if m.Format > CollectionsFormat {
+		return fmt.Errorf("%w %d: a newer release wrote it, and this one reads formats up to %d; upgrade the library", ErrNewerFormat, m.Format, CollectionsFormat)
+	}
+	return nil
+}
+
+// The sentinel of a snapshot format is these two texts around its number. It is no valid topic name or ID.
+const (
+	sentinelPrefix = "(snapshot format "
+	sentinelSuffix = ": upgrade the library)"
+)
+
+// appendSentinel appends the fields that make earlier releases refuse a snapshot format. Release eb5b0df
+// always refuses a first input that it does not consume. Release 1b02e0b knows only end and in: it finds two
+// mismatches, and stops unless OnMismatch overrides both.
+func appendSentinel(b []byte, format int) []byte {
+	b = append(b, ";first="+sentinelPrefix...)
+	b = strconv.AppendInt(b, int64(format), 10)
+	return append(b, sentinelSuffix+";end=9223372036854775807;in=none"...)
+}
+
+// parseSentinel returns the snapshot format that the value of the field "first" names, or 0.
+func parseSentinel(first string) int {
+	number, hasPrefix := strings.CutPrefix(first, sentinelPrefix)
+	number, hasSuffix := strings.CutSuffix(number, sentinelSuffix)
+	if !hasPrefix || !hasSuffix {
+		return 0
+	}
+	if n, err := strconv.Atoi(number); err == nil && n >= CollectionsFormat {
+		return n
+	}
+	return 0
 }
 
 // maxFormer limits Metadata.Former, so that the metadata fits the brokers' default limit of 4,096
@@ -113,8 +160,13 @@ func (m Metadata) String() string {
 	if m.Rebuilding {
 		m.End = math.MaxInt64
 	}
+	endField, inputField := ";end=", ";in="
+	if m.Format >= CollectionsFormat {
+		b = appendSentinel(b, m.Format)
+		endField, inputField, m.Primary = ";logend=", ";input=", ""
+	}
 	if m.End != Unknown {
-		b = append(b, ";end="...)
+		b = append(b, endField...)
 		b = strconv.AppendInt(b, m.End, 10)
 	}
 	if m.Owner != "" {
@@ -126,7 +178,7 @@ func (m Metadata) String() string {
 		b = append(b, m.Transaction...)
 	}
 	if m.Input != "" {
-		b = append(b, ";in="...)
+		b = append(b, inputField...)
 		b = append(b, m.Input...)
 	}
 	if m.Snapshots != "" {
@@ -192,6 +244,7 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 		return Metadata{}, false
 	}
 	m.End = Unknown
+	logEnd, input := m.End, "" // replace end and in after a sentinel has taken those
 	for field := range strings.SplitSeq(rest, ";") {
 		switch name, value, _ := strings.Cut(field, "="); name {
 		case "end":
@@ -202,6 +255,10 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.Transaction = value
 		case "in":
 			m.Input = value
+		case "logend":
+			logEnd = parseOffset([]byte(value))
+		case "input":
+			input = value
 		case "snap":
 			m.Snapshots = value
 		case "addr":
@@ -231,6 +288,9 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 				m.Generation = max(int32(n), 0)
 			}
 		}
+	}
+	if m.Format = parseSentinel(m.Primary); m.Format != 0 {
+		m.Primary, m.End, m.Input = "", logEnd, input
 	}
 	if m.Rebuilding {
 		m.End = math.MaxInt64
