@@ -28,10 +28,14 @@ help: ## list the targets
 
 .PHONY: test unit
 test: ## run the in-process tests once; needs only Go
+	@tools/summarize.sh $(MAKE) test-modules
+unit: test
+
+.PHONY: test-modules
+test-modules:
 	@status=0; for module in $(IN_PROCESS_MODULES); do \
 		(cd $$module && $(TEST) -p $(PACKAGES) ./...) || status=1; \
 	done; exit $$status
-unit: test
 
 # Tests with real-time deadlines run one target at a time, so that they do not starve each other.
 .PHONY: test-all
@@ -83,7 +87,7 @@ RACE_PACKAGES = ./internal/testing/blackbox ./flow/... . ./internal/...
 
 .PHONY: race
 race: ## run the library's in-process tests with the race detector and fewer seeds
-	GORACE=atexit_sleep_ms=0 $(TEST) -race -short -p 3 $(RACE_PACKAGES)
+	GORACE=atexit_sleep_ms=0 tools/summarize.sh $(TEST) -race -short -p 3 $(RACE_PACKAGES)
 
 # Fills the build cache for race.
 .PHONY: race-build
