@@ -75,7 +75,7 @@ type Config struct {
 	History func(ctx context.Context, partition int32) (string, error)
 	// Select returns the partitions to follow instead of all. It is called again when Reselect is signaled.
 	// Raising a partition's number requests a Validation. With Select, Run retries all broker errors from the
-	// start and never calls Sink.Ready.
+	// start and never calls Sink.Ready, and its log speaks of local copies instead of a table.
 	Select   func() map[int32]int64
 	Reselect <-chan struct{}
 	// Awaited reports whether a takeover is waiting for a partition. It is called after a Validation. If the
@@ -274,7 +274,7 @@ func (f *follower) awaitLayout(ctx context.Context) layout {
 		f.missing.Store(errors.Is(err, kerr.UnknownTopicOrPartition))
 		if err != nil {
 			if due(&warned) {
-				f.Logger.Warn("cannot refresh the table's metadata; retrying", "error", err)
+				f.Logger.Warn("cannot refresh the topic's metadata; retrying", "error", err)
 			}
 			continue
 		}
@@ -296,6 +296,10 @@ func (f *follower) awaitLayout(ctx context.Context) layout {
 // logStaleness warns while partitions are stale. It has its own goroutine, since the fetch loops may
 // be blocked in a request or in the sink.
 func (f *follower) logStaleness(ctx context.Context) {
+	staleMessage, recoveredMessage := "the table is stale; check brokers, open transactions and slow callbacks", "the table is being updated again"
+	if f.Select != nil {
+		staleMessage, recoveredMessage = "local copies are stale; check brokers, open transactions and the disk", "local copies are being updated again"
+	}
 	var warned time.Time
 	for sleep(ctx, 2*time.Second) {
 		var stale []int32
@@ -308,10 +312,10 @@ func (f *follower) logStaleness(ctx context.Context) {
 			}
 		}
 		if len(stale) > 0 && due(&warned) {
-			f.Logger.Warn("the table is stale; check brokers, open transactions and slow callbacks", "partitions", stale, "error", cause)
+			f.Logger.Warn(staleMessage, "partitions", stale, "error", cause)
 		} else if len(stale) == 0 && !warned.IsZero() {
 			warned = time.Time{}
-			f.Logger.Info("the table is being updated again")
+			f.Logger.Info(recoveredMessage)
 		}
 	}
 }

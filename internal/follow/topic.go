@@ -64,7 +64,7 @@ func (f *follower) connect(ctx context.Context) (layout, error) {
 		case f.Select == nil && waited >= f.StallTimeout:
 			return l, fmt.Errorf("no metadata within %v (StallTimeout); check the broker addresses: %w", f.StallTimeout, err)
 		case due(&warned):
-			f.Logger.Warn("cannot read the table's metadata; retrying", "error", err, "timeout", f.StallTimeout)
+			f.Logger.Warn("cannot read the topic's metadata; retrying", "error", err, "timeout", f.StallTimeout)
 		}
 	}
 	return layout{}, context.Cause(ctx)
@@ -125,7 +125,7 @@ func (f *follower) checkSettings(s *settings) error {
 		return fmt.Errorf("the topic has cleanup.policy=%s, so retention would delete idle keys; set it to compact", s.policy)
 	}
 	if s.retention == Unknown {
-		f.Logger.Warn("cannot read the table's settings, so cleanup.policy is not checked and every offset gap causes a reload; allow DescribeConfigs on the topic")
+		f.Logger.Warn("cannot read the topic's settings, so cleanup.policy is not checked and every offset gap causes a reload; allow DescribeConfigs on the topic")
 	}
 	return nil
 }

@@ -352,6 +352,19 @@ func TestAStandbyOfAnEmptiedLogBecomesWarm(t *testing.T) {
 	})
 }
 
+func TestStaleCopiesAreLogged(t *testing.T) {
+	standbyTest(t, 1, func(t *testing.T, g *standbyGroup) {
+		g.balance(g.start(nil))
+		b := g.start(nil)
+		g.produceUntil("b has a copy", func() bool { return b.log.Has("loaded the local copy") })
+		fault := b.network.EmptyFetches(g.State, -1)
+		g.produceUntil("b warns", func() bool { return b.log.Has("local copies are stale", "partitions=[0]") })
+		fault.Release()
+		g.produceUntil("b has caught up", func() bool { return b.log.Has("local copies are being updated again") })
+		require.False(t, b.log.Has("the table"))
+	})
+}
+
 func TestAPromotedStandbyHasNothingOfAnAbortedTransaction(t *testing.T) {
 	standbyTest(t, 1, func(t *testing.T, g *standbyGroup) {
 		network, disk := g.NewNetwork(), persistence.LocalStore(store.Memory(1<<20))
