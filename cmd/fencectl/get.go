@@ -1,14 +1,15 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/inventory"
 )
 
 var getCommand = command{
@@ -18,7 +19,8 @@ var getCommand = command{
 	description: `Prints the latest committed snapshot of a key. In text format, the value is written to
 standard output byte for byte, without a trailing newline, and its metadata to standard
 error. In JSON, the value is base64-encoded. All partitions are scanned in turn unless
---partition selects one.
+--partition selects one. The metadata includes the size of each of the key's
+collections; fencectl entries lists their contents.
 
 The exit status is 1 if the key has no snapshot or the latest one is a tombstone.`,
 	required: []string{"snapshots"},
@@ -41,20 +43,47 @@ type headerRow struct {
 }
 
 func runGet(ctx context.Context, s *session) error {
-	t, partitions, err := s.selectPartitions(ctx, s.snapshots)
+	newest, err := s.findSnapshot(ctx, func(inventory.Identity, *kgo.Record) error { return nil })
 	if err != nil {
 		return err
 	}
-	var newest *kgo.Record
-	for _, id := range partitions {
+	_, source, committable := format.SplitHeaders(newest.Headers)
+	row := newValueRow(s.keyFormat, newest, source, committable)
+	if row.Collections, err = collectionSizesOf(newest); err != nil {
+		return cluster.ReadError(s.snapshots, newest.Partition, err)
+	}
+	if s.json {
+		s.out.object(row)
+		return nil
+	}
+	s.note("partition %d, log offset %d, source offset %s, committable offset %s, %d bytes, %s",
+		newest.Partition, newest.Offset, formatNumber(source), formatNumber(committable), len(newest.Value), newest.Timestamp.UTC().Format(time.RFC3339Nano))
+	if len(row.Collections) > 0 {
+		s.note("entries per collection: %s; list them with fencectl entries", row.Collections)
+	}
+	return s.out.raw(newest.Value)
+}
+
+// findSnapshot returns the latest committed snapshot of the requested key, and passes all of the key's records to
+// visit. If the key has no snapshot or was deleted, it says so and returns errProblemFound.
+func (s *session) findSnapshot(ctx context.Context, visit cluster.SnapshotVisitor) (newest *kgo.Record, err error) {
+	t, partitions, err := s.selectPartitions(ctx, s.snapshots)
+	if err != nil {
+		return nil, err
+	}
+	for _, partition := range partitions {
 		var found *kgo.Record
-		err := s.client.ReadCommitted(ctx, t, id, func(r *kgo.Record) {
-			if bytes.Equal(r.Key, s.key) {
+		err := s.client.ReadSnapshots(ctx, t, partition, func(id inventory.Identity, r *kgo.Record) error {
+			if id.Key != string(s.key) {
+				return nil
+			}
+			if id.Kind == format.KindSnapshot {
 				found = r
 			}
+			return visit(id, r)
 		})
 		if err != nil {
-			return err
+			return nil, err
 		}
 		if found == nil {
 			continue
@@ -69,20 +98,13 @@ func runGet(ctx context.Context, s *session) error {
 	}
 	if newest == nil {
 		s.note("key %s has no snapshot in %s", s.keyFormat.format(s.key), s.snapshots)
-		return errProblemFound
+		return nil, errProblemFound
 	}
-	_, source, committable := format.SplitHeaders(newest.Headers)
 	if newest.Value == nil {
 		s.note("key %s was deleted: partition %d, log offset %d, %s", s.keyFormat.format(s.key), newest.Partition, newest.Offset, cli.FormatTime(newest.Timestamp))
-		return errProblemFound
+		return nil, errProblemFound
 	}
-	if s.json {
-		s.out.object(newValueRow(s.keyFormat, newest, source, committable))
-		return nil
-	}
-	s.note("partition %d, log offset %d, source offset %s, committable offset %s, %d bytes, %s",
-		newest.Partition, newest.Offset, formatNumber(source), formatNumber(committable), len(newest.Value), newest.Timestamp.UTC().Format(time.RFC3339Nano))
-	return s.out.raw(newest.Value)
+	return newest, nil
 }
 
 func newValueRow(f keyFormat, r *kgo.Record, source, committable int64) valueRow {

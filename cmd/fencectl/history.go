@@ -1,7 +1,7 @@
 package main
 
 import (
-	"bytes"
+	"cmp"
 	"context"
 	"time"
 
@@ -10,7 +10,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/inventory"
 )
 
 var historyCommand = command{
@@ -20,6 +22,7 @@ var historyCommand = command{
 	description: `Lists every version of a key that compaction has not removed, oldest first, up to the
 current high watermark. STATE is the status of the version's transaction: committed,
 aborted or open. Recovery and read_committed consumers see only committed versions.
+COLLECTIONS has the number of entries in each collection of that version.
 
 The exit status is 1 if the key has no versions.`,
 	required: []string{"snapshots"},
@@ -40,6 +43,8 @@ type versionRow struct {
 	ProducerID        int64     `json:"producer_id"`
 	ProducerEpoch     int16     `json:"producer_epoch"`
 	Transactional     bool      `json:"transactional"`
+
+	Collections collectionSizes `json:"collections,omitempty"`
 }
 
 // txnStatus is the status of the transaction that wrote a record. A non-transactional record counts
@@ -64,7 +69,7 @@ func runHistory(ctx context.Context, s *session) error {
 			return err
 		}
 		if found == 0 && len(versions) > 0 {
-			s.out.header("PARTITION", "LOG OFFSET", "TIME", "STATE", "SIZE", "SOURCE OFFSET", "COMMITTABLE OFFSET", "PRODUCER ID", "EPOCH")
+			s.out.header("PARTITION", "LOG OFFSET", "TIME", "STATE", "SIZE", "SOURCE OFFSET", "COMMITTABLE OFFSET", "PRODUCER ID", "EPOCH", "COLLECTIONS")
 		}
 		found += len(versions)
 		for _, v := range versions {
@@ -72,7 +77,7 @@ func runHistory(ctx context.Context, s *session) error {
 			if v.Tombstone {
 				size = "tombstone"
 			}
-			s.out.row(v, v.Partition, v.LogOffset, cli.FormatTime(v.Time), v.State, size, formatNumber(v.SourceOffset), formatNumber(v.CommittableOffset), formatNumber(v.ProducerID), formatNumber(int64(v.ProducerEpoch)))
+			s.out.row(v, v.Partition, v.LogOffset, cli.FormatTime(v.Time), v.State, size, formatNumber(v.SourceOffset), formatNumber(v.CommittableOffset), formatNumber(v.ProducerID), formatNumber(int64(v.ProducerEpoch)), v.Collections)
 		}
 	}
 	if found == 0 {
@@ -86,6 +91,7 @@ func runHistory(ctx context.Context, s *session) error {
 // transaction at a time, so its next marker decides the status of all its undecided records.
 func (s *session) versions(ctx context.Context, t kadm.TopicDetail, partition int32) ([]versionRow, error) {
 	var rows []versionRow
+	var formatErr error
 	undecided := make(map[int64][]int) // producer ID to indexes in rows
 	err := s.client.ReadUncommitted(ctx, t, partition, func(r *kgo.Record) {
 		if r.Attrs.IsControl() {
@@ -95,19 +101,22 @@ func (s *session) versions(ctx context.Context, t kadm.TopicDetail, partition in
 			delete(undecided, r.ProducerID)
 			return
 		}
-		if r.Key == nil || !bytes.Equal(r.Key, s.key) {
+		id, err := inventory.Identify(r)
+		if formatErr = cmp.Or(formatErr, err); err != nil || id.Kind != format.KindSnapshot || id.Key != string(s.key) {
 			return
 		}
 		_, source, committable := format.SplitHeaders(r.Headers)
 		v := versionRow{Partition: partition, LogOffset: r.Offset, Time: r.Timestamp, State: txnCommitted, Tombstone: r.Value == nil, Size: len(r.Value),
 			SourceOffset: source, CommittableOffset: committable, ProducerID: r.ProducerID, ProducerEpoch: r.ProducerEpoch, Transactional: r.Attrs.IsTransactional()}
+		v.Collections, err = collectionSizesOf(r)
+		formatErr = cmp.Or(formatErr, err)
 		if v.Transactional {
 			v.State = txnOpen
 			undecided[r.ProducerID] = append(undecided[r.ProducerID], len(rows))
 		}
 		rows = append(rows, v)
 	})
-	return rows, err
+	return rows, cmp.Or(err, cluster.ReadError(t.Topic, partition, formatErr))
 }
 
 func markerStatus(r *kgo.Record) txnStatus {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/inventory"
 )
 
 var keysCommand = command{
@@ -19,8 +20,8 @@ var keysCommand = command{
 	summary: "list the keys that have a snapshot",
 	description: `Lists the keys whose latest committed snapshot is not a tombstone, sorted within each
 partition. Each row has the value size, the offset of the last input record folded into
-the state, and the snapshot's own offset and timestamp. All keys of a partition are
-loaded into memory.
+the state, and the snapshot's own offset and timestamp. For a key with collections, it
+also has the number of entries in each. All keys of a partition are loaded into memory.
 
 Unprintable keys are quoted, and get accepts the quoted form. For binary keys, use
 --key-format hex or base64. Long keys are truncated, except with --format json.`,
@@ -37,6 +38,8 @@ type keyRow struct {
 	SourceOffset int64     `json:"source_offset"` // -1 if the snapshot records none
 	LogOffset    int64     `json:"log_offset"`
 	Time         time.Time `json:"time"`
+
+	Collections collectionSizes `json:"collections,omitempty"`
 }
 
 func runKeys(ctx context.Context, s *session) error {
@@ -44,7 +47,7 @@ func runKeys(ctx context.Context, s *session) error {
 	if err != nil {
 		return err
 	}
-	s.out.header("PARTITION", "KEY", "SIZE", "SOURCE OFFSET", "LOG OFFSET", "TIME")
+	s.out.header("PARTITION", "KEY", "SIZE", "SOURCE OFFSET", "LOG OFFSET", "TIME", "COLLECTIONS")
 	shown, total := 0, 0
 	for _, id := range partitions {
 		live, err := s.liveKeys(ctx, t, id)
@@ -57,7 +60,7 @@ func runKeys(ctx context.Context, s *session) error {
 				break
 			}
 			shown++
-			s.out.row(row, row.Partition, row.Key, row.Size, formatNumber(row.SourceOffset), row.LogOffset, cli.FormatTime(row.Time))
+			s.out.row(row, row.Partition, row.Key, row.Size, formatNumber(row.SourceOffset), row.LogOffset, cli.FormatTime(row.Time), row.Collections)
 		}
 	}
 	if shown < total {
@@ -70,16 +73,18 @@ func runKeys(ctx context.Context, s *session) error {
 // key. Deleted keys are omitted.
 func (s *session) liveKeys(ctx context.Context, t kadm.TopicDetail, partition int32) ([]keyRow, error) {
 	live := make(map[string]keyRow)
-	err := s.client.ReadCommitted(ctx, t, partition, func(r *kgo.Record) {
-		if r.Value == nil {
-			delete(live, string(r.Key))
-			return
+	err := s.client.ReadSnapshots(ctx, t, partition, func(id inventory.Identity, r *kgo.Record) error {
+		if id.Kind != format.KindSnapshot {
+			return nil
 		}
-		if r.Key == nil {
-			return // a record without a key is not a snapshot
+		if r.Value == nil {
+			delete(live, id.Key)
+			return nil
 		}
 		_, source, _ := format.SplitHeaders(r.Headers)
-		live[string(r.Key)] = keyRow{Partition: partition, Key: s.keyFormat.format(r.Key), Size: len(r.Value), SourceOffset: source, LogOffset: r.Offset, Time: r.Timestamp}
+		sizes, err := collectionSizesOf(r)
+		live[id.Key] = keyRow{Partition: partition, Key: s.keyFormat.format(r.Key), Size: len(r.Value), SourceOffset: source, LogOffset: r.Offset, Time: r.Timestamp, Collections: sizes}
+		return err
 	})
 	rows := make([]keyRow, 0, len(live))
 	for _, row := range live {

@@ -14,9 +14,10 @@ var repartitionCommand = command{
 	summary: "move state after partitions were added to the input topic",
 	description: `Adding partitions to the input topic sends many keys to a different partition, while
 their state stays in the old one. This command expands the snapshot topic to match the
-input and moves the latest snapshot of each such key, with its headers and timers. Old
-partitions resume at the committed offset and new ones at their first record. No record
-is skipped or processed twice.
+input and moves the latest snapshot of each such key, with its headers, timers and
+collections. Old partitions resume at the committed offset and new ones at their first
+record. No record is skipped or processed twice. Each partition gets the latest stream
+time of the partitions that its keys come from, so records that wait in it can be late.
 
 Start with --dry-run, which changes nothing and works while the service is running. The
 move itself requires an empty group. If a check fails, the output gives the remedy,
@@ -41,7 +42,8 @@ until the move completes. It is blocked through the group's offsets, which expir
 offsets.retention.minutes (7 days by default). Finish before then, or the service could
 start with part of its state missing.
 
-Each moving key is kept in memory with about 300 bytes of overhead; values are streamed.
+Each moving key or entry is kept in memory with about 300 bytes of overhead; values are
+streamed, and a large collection moves in many transactions.
 State must be keyed by record key: a custom flow.Spec.Key is not supported. Neither are
 services with several inputs.
 
@@ -80,17 +82,19 @@ type repartitionRow struct {
 	ResumeOffset int64 `json:"offset"`
 	KeysOut      int   `json:"leave"`
 	KeysIn       int   `json:"come"`
+	EntriesIn    int   `json:"entries,omitempty"`
 	BytesIn      int64 `json:"bytes"`
 }
 
 // repartitionTotal is the last row of the output.
 type repartitionTotal struct {
-	Total  bool  `json:"total"`
-	DryRun bool  `json:"dry_run"`
-	From   int   `json:"from"`
-	To     int   `json:"to"`
-	Keys   int   `json:"keys"`
-	Bytes  int64 `json:"bytes"`
+	Total   bool  `json:"total"`
+	DryRun  bool  `json:"dry_run"`
+	From    int   `json:"from"`
+	To      int   `json:"to"`
+	Keys    int   `json:"keys"`
+	Entries int   `json:"entries,omitempty"`
+	Bytes   int64 `json:"bytes"`
 }
 
 // runRepartition moves the state for the earliest pending expansion of the input, and calls itself
@@ -192,10 +196,14 @@ func (s *session) printMovePlan(plan *repartition.Plan) {
 	s.out.header("PARTITION", "GOES ON AT", "KEYS THAT LEAVE", "KEYS THAT COME", "BYTES THAT COME")
 	for _, r := range plan.Summary() {
 		total.Keys += r.KeysIn
+		total.Entries += r.EntriesIn
 		total.Bytes += r.BytesIn
 		s.out.row(repartitionRow(r), r.Partition, r.ResumeOffset, r.KeysOut, r.KeysIn, r.BytesIn)
 	}
 	s.out.line(total, "from %d partitions to %d, %d keys with %d bytes move", total.From, total.To, total.Keys, total.Bytes)
+	if total.Entries > 0 {
+		s.out.text("these bytes include %d entries of collections", total.Entries)
+	}
 }
 
 // reportBlockedMove prints the problems that block the move and the next step to take. It returns

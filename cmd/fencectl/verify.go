@@ -17,6 +17,10 @@ its OnMismatch name and the available choices, and makes the exit status 1. The 
 can keep running: a mismatch is reported only if a second inspection confirms it. The
 command waits for open transactions on the snapshot topic, within --timeout.
 
+If the service has collections, a second read compares each snapshot with its entries,
+whose subkeys are loaded into memory. Missing or stray entries are reported as
+CollectionsDamaged. Entries that wait for their cleanup are normal.
+
 An offset committed by another program passes if the snapshots record the same offset
 or none, as they do after a correct migration.
 
@@ -45,6 +49,8 @@ type verifyRow struct {
 	SourceOffset      int64         `json:"source_offset"`
 	Records           int64         `json:"records"`
 	Tombstones        int64         `json:"tombstones"`
+	Entries           int           `json:"entries"`          // visible entries of all collections
+	PendingCleanups   int           `json:"pending_cleanups"` // dropped collections that still have records
 	Mismatches        []mismatchRow `json:"mismatches"`
 }
 
@@ -75,6 +81,9 @@ func runVerify(ctx context.Context, s *session) error {
 		}
 		inspection.Errors = slices.DeleteFunc(inspection.Errors, isMigrated)
 		row := newVerifyRow(inspection)
+		if inspectErr = s.verifyCollections(ctx, inspection, &row); inspectErr != nil {
+			break
+		}
 		rows = append(rows, row)
 		hasMismatch = hasMismatch || len(row.Mismatches) > 0
 		s.out.row(row, id, row.Commit, formatNumber(row.Committed), row.InputStart, row.InputEnd, row.SnapshotsStart, row.SnapshotsEnd,

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 )
 
 // Headers of the records in a rekeyed topic. Times are Unix milliseconds.
@@ -41,6 +43,11 @@ type Watermark struct {
 	Partition  int
 	Partitions int // the source topics' partition count
 	Time       int64
+}
+
+// IsWatermarkRecord reports whether r carries a Watermark instead of an event.
+func IsWatermarkRecord(r *kgo.Record) bool {
+	return len(r.Key) == 0 && LastHeader(r.Headers, FlowWatermark) != nil
 }
 
 // maxSourcePartitions bounds the memory that a malformed Watermark can claim.

@@ -45,8 +45,8 @@ func (c *Client) ReadCommittedFrom(ctx context.Context, t kadm.TopicDetail, part
 	if stable < end {
 		c.Note("partition %d of %s has an open transaction: reading only up to the last stable offset %d (high watermark %d); for details, run fencectl transactions",
 			partition, t.Topic, stable, end)
-		end = stable
 	}
+	end = stable // unlike the high watermark, it is never inside a transaction
 	cur := cursor.New(c.Kafka, wire.Topic{Name: t.Topic, ID: t.ID}, partition, fetchBytes)
 	defer cur.ReadAhead(ctx)()
 	return c.readRange(ctx, cur, t.Topic, partition, max(start, from), end, visit)

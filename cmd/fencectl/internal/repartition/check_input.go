@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -20,17 +21,24 @@ const SampleSize = 1000
 // metadata.max.age.ms.
 const MetadataMaxAge = 5 * time.Minute
 
-// recentKeys returns the record keys in the SampleSize offsets before the group's committed offset.
+// recentKeys returns the record keys in the SampleSize offsets before the group's committed offset. It looks
+// further back if those have only watermark records, as in an idle rekeyed topic.
 func (p *Plan) recentKeys(ctx context.Context, partition int32) (map[string]bool, error) {
 	input := &p.partitions[partition]
 	keys := make(map[string]bool)
-	err := p.client.ReadStable(ctx, p.input, partition, input.resumeOffset()-SampleSize, func(r *kgo.Record) bool {
-		if r.Offset < input.resumeOffset() && len(r.Key) > 0 {
-			keys[string(r.Key)] = true
+	for size := int64(SampleSize); ; size *= 8 {
+		from, hasWatermarks := input.resumeOffset()-size, false
+		err := p.client.ReadStable(ctx, p.input, partition, from, func(r *kgo.Record) bool {
+			if r.Offset < input.resumeOffset() && len(r.Key) > 0 {
+				keys[string(r.Key)] = true
+			}
+			hasWatermarks = hasWatermarks || format.IsWatermarkRecord(r)
+			return r.Offset < input.resumeOffset()
+		})
+		if err != nil || len(keys) > 0 || !hasWatermarks || from <= input.start {
+			return keys, err
 		}
-		return r.Offset < input.resumeOffset()
-	})
-	return keys, err
+	}
 }
 
 // checkRecords reads the recent and the unprocessed records of an input partition. It adds a problem
@@ -48,10 +56,14 @@ func (p *Plan) checkRecords(ctx context.Context, partition int32) error {
 			scanFrom = min(scanFrom, recent)
 		}
 	}
-	var misplaced, backlog, awaitingState int
+	var misplaced, backlog, awaitingState, overtaken int
+	timeAfterMove := p.streamTimeAfterMove(int(partition))
 	var firstMisplaced, firstBacklog *kgo.Record
 	var lastStaleWrite time.Time
 	err := p.client.ReadStable(ctx, p.input, partition, scanFrom, func(r *kgo.Record) bool {
+		if format.IsWatermarkRecord(r) {
+			return true // its timestamp says nothing about those of the events
+		}
 		if isNew && r.Timestamp.Before(p.expandedBy) {
 			p.expandedBy = r.Timestamp
 		}
@@ -69,6 +81,9 @@ func (p *Plan) checkRecords(ctx context.Context, partition int32) error {
 		case belongsNow:
 			if unprocessed && !belongedBefore && !isNew {
 				awaitingState++
+			}
+			if unprocessed && timeAfterMove > input.streamTime() && r.Timestamp.UnixMilli() < timeAfterMove {
+				overtaken++
 			}
 		case belongedBefore:
 			if r.Timestamp.After(lastStaleWrite) {
@@ -99,6 +114,10 @@ func (p *Plan) checkRecords(ctx context.Context, partition int32) error {
 	if backlog > 0 {
 		p.HasBacklog = true
 		p.addProblem("partition %d of %s has %d unprocessed records whose keys now belong in other partitions, the first at %s", partition, p.cfg.Input, backlog, describe(firstBacklog))
+	}
+	if overtaken > 0 {
+		p.client.Note("partition %d of %s inherits the stream time %s, and has %d unprocessed records with earlier timestamps: windows will report those beyond their grace period as late",
+			partition, p.cfg.Input, cli.FormatTime(time.UnixMilli(timeAfterMove)), overtaken)
 	}
 	p.DrainUnsafe = p.DrainUnsafe || awaitingState > 0
 	if backlog == 0 && misplaced == 0 && !p.cfg.Settled && time.Since(lastStaleWrite) < MetadataMaxAge {

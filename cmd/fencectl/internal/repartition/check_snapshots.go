@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/inventory"
 )
 
 // checkConsistency adds a problem for each mismatch between offsets and snapshots. The move rewrites
@@ -34,38 +35,36 @@ func (p *Plan) checkConsistency(ctx context.Context) error {
 // a problem if the keys do not fit the partitioner or the input's record keys.
 func (p *Plan) scanSnapshots(ctx context.Context, partition int32) error {
 	input := &p.partitions[partition]
-	leaving := make(map[string]snapshotRef) // keys that belong in another partition
+	leaving := make(map[string]snapshotRef) // records that belong in another partition
 	recent, err := p.recentKeys(ctx, partition)
 	if err != nil {
 		return err
 	}
 	snapshots, keysMatch := 0, len(recent) == 0
-	err = p.client.ReadStable(ctx, p.snapshots, partition, 0, func(r *kgo.Record) bool {
-		if len(r.Key) == 0 {
-			return true
-		}
-		key := string(r.Key)
+	err = p.client.ReadStableSnapshots(ctx, p.snapshots, partition, func(id inventory.Identity, r *kgo.Record) error {
 		_, source, _ := format.SplitHeaders(r.Headers)
-		snapshots, keysMatch = snapshots+1, keysMatch || recent[key]
-		delete(input.tombstones, key)
-		if r.Value == nil && source >= input.resumeOffset() {
-			input.tombstones[key] = source // also needed for a key that moves back to this partition
-		}
-		if p.newPartition(key) == partition {
-			return true
-		}
-		if r.Value != nil {
-			moved := snapshotRef{partition: partition, offset: r.Offset, sourceOffset: source, size: recordSize(r), timestamp: r.Timestamp}
-			if moved.size > p.maxMessageBytes/2 && p.maxMessageBytes > 0 { // compress only the few snapshots near the limit
-				if n := p.movedSize(r); n > p.maxMessageBytes {
-					moved.requiredLimit = n
-				}
+		if id.Kind == format.KindSnapshot {
+			snapshots, keysMatch = snapshots+1, keysMatch || recent[id.Key]
+			delete(input.tombstones, id.Key)
+			if r.Value == nil && source >= input.resumeOffset() {
+				input.tombstones[id.Key] = source // also needed for a key that moves back to this partition
 			}
-			leaving[key] = moved
-			return true
+		} else {
+			p.format = max(p.format, format.CollectionsFormat)
 		}
-		delete(leaving, key)
-		return true
+		target := p.newPartition(id.Key)
+		if target == partition || r.Value == nil {
+			delete(leaving, string(r.Key))
+			return nil
+		}
+		moved := snapshotRef{kind: id.Kind, key: id.Key, partition: partition, target: target, offset: r.Offset, sourceOffset: source, size: recordSize(r), timestamp: r.Timestamp}
+		if moved.size > p.maxMessageBytes/2 && p.maxMessageBytes > 0 { // compress only the few snapshots near the limit
+			if n := p.movedSize(r, target); n > p.maxMessageBytes {
+				moved.requiredLimit = n
+			}
+		}
+		leaving[string(r.Key)] = moved
+		return nil
 	})
 	if err != nil {
 		return err
@@ -80,16 +79,15 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) error {
 		p.addProblem("%s had one partition and retains no processed record with a key, so it is unknown whether state is keyed by record key. If it is, confirm by naming the producers' partitioner, such as --partitioner %s. %s",
 			p.cfg.Input, p.cfg.partitionerName(), FallbackAdvice(p.cfg.Input))
 	}
-	misplaced, example := 0, ""
-	for key, snapshot := range leaving {
-		if p.oldPartition(key) == partition {
-			p.moves[key] = snapshot
+	misplacedKeys, example := make(map[string]bool), ""
+	for recordKey, record := range leaving {
+		if p.oldPartition(record.key) == partition {
+			p.moves[recordKey] = record
 			continue
 		}
-		misplaced++
-		example = key
+		misplacedKeys[record.key], example = true, record.key
 	}
-	switch {
+	switch misplaced := len(misplacedKeys); {
 	case misplaced == 0:
 	case p.From == p.To:
 		p.addProblem("partition %d of %s has state for %d keys that belong in other partitions, such as %s, although both topics have %d partitions. If partitions were added, pass the previous count with --from; otherwise the producers do not use --partitioner %s, or state is not keyed by record key",
@@ -112,11 +110,11 @@ func recordSize(r *kgo.Record) int {
 // movedSize returns an upper bound on the size of a batch that holds only the moved snapshot. This
 // can exceed its current size: the service may use better compression, and the last snapshot of a
 // transaction gets extra headers.
-func (p *Plan) movedSize(r *kgo.Record) int {
+func (p *Plan) movedSize(r *kgo.Record, target int32) int {
 	user, _, _ := format.SplitHeaders(r.Headers)
 	moved := kmsg.Record{Length: math.MaxInt32, Key: r.Key, Value: r.Value}
 	headers := format.AppendCommittable(format.NewHeaders(1).WithSource(user, math.MaxInt64), math.MaxInt64, format.TopicID(p.input.ID))
-	for _, h := range format.AppendStreamTime(headers, format.Primary, p.streamTimeAfterMove(int(p.newPartition(string(r.Key))))) {
+	for _, h := range format.AppendStreamTime(headers, format.Primary, p.streamTimeAfterMove(int(target))) {
 		moved.Headers = append(moved.Headers, kmsg.Header{Key: h.Key, Value: h.Value})
 	}
 	raw := moved.AppendTo(nil)
@@ -138,8 +136,12 @@ func (p *Plan) checkSizes() {
 		}
 	}
 	if n := p.moves[largest].requiredLimit; n > 0 {
-		p.addProblem("the snapshot of key %s needs up to %d bytes when moved, but the limit of topic %s is %d: raise its max.message.bytes to %d or more, and retry",
-			p.cfg.FormatKey([]byte(largest)), n, p.cfg.Snapshots, p.maxMessageBytes, n)
+		record := "the snapshot"
+		if p.moves[largest].kind != format.KindSnapshot {
+			record = "an entry"
+		}
+		p.addProblem("%s of key %s needs up to %d bytes when moved, but the limit of topic %s is %d: raise its max.message.bytes to %d or more, and retry",
+			record, p.cfg.FormatKey([]byte(p.moves[largest].key)), n, p.cfg.Snapshots, p.maxMessageBytes, n)
 	}
 }
 
@@ -147,8 +149,8 @@ func (p *Plan) checkSizes() {
 // partitions, starting from empty state.
 func (p *Plan) checkTargets(ctx context.Context) error {
 	targets := make(map[int32]bool)
-	for key := range p.moves {
-		targets[p.newPartition(key)] = true
+	for _, record := range p.moves {
+		targets[record.target] = true
 	}
 	for id := range targets {
 		if input := p.partitions[id]; int(id) >= p.From && !input.held && input.committed.Offset > 0 && input.committed.Offset != input.start {
@@ -162,6 +164,7 @@ func (p *Plan) checkTargets(ctx context.Context) error {
 			old, moves := p.moves[string(r.Key)]
 			switch {
 			case !moves || old.partition == id:
+			case old.kind != format.KindSnapshot: // an interrupted move leaves copies of entries
 			case r.Value != nil:
 				conflicts[string(r.Key)] = "a snapshot"
 			case int(id) < p.From && isDeletedSince(r, old):

@@ -134,7 +134,7 @@ func (m *Mover) commitOffset(ctx context.Context, c *claim, metadata string) err
 // metadata returns the commit metadata for a partition. transaction numbers the commits of this
 // run: "1" for the hold, and "2" for its release or renewal.
 func (m *Mover) metadata(c *claim, transaction string) format.Metadata {
-	return format.Metadata{Owner: m.owner, Transaction: transaction, Input: format.TopicID(m.plan.input.ID), Snapshots: format.TopicID(m.plan.snapshots.ID), StreamTime: c.streamTime}
+	return format.Metadata{Owner: m.owner, Transaction: transaction, Input: format.TopicID(m.plan.input.ID), Snapshots: format.TopicID(m.plan.snapshots.ID), StreamTime: c.streamTime, Format: m.plan.format}
 }
 
 // holdAll commits a hold on every partition, which makes takeovers fail. It returns errTakenOver if

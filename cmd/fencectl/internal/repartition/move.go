@@ -18,6 +18,7 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/inventory"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -189,28 +190,58 @@ func (m *Mover) expandSnapshotTopic(ctx context.Context) error {
 	}
 }
 
-// moveFrom moves the planned snapshots out of a partition, one batch per transaction.
+// phase is one pass over the records that leave a partition.
+type phase struct {
+	entries      bool // the pass handles entries, instead of snapshots and cleanup records
+	copy, delete bool
+}
+
+// phases are in the order that the package comment explains.
+var phases = []phase{{entries: true, copy: true}, {copy: true, delete: true}, {entries: true, delete: true}}
+
+func (p phase) handles(record snapshotRef) bool {
+	return p.entries == (record.kind == format.KindEntry)
+}
+
+// moveFrom moves the planned records out of a partition.
 func (m *Mover) moveFrom(ctx context.Context, partition int32) error {
+	now := time.Now() // the same in all phases, so that an entry's tombstone is older than its copy
+	for _, phase := range phases {
+		if err := m.runPhase(ctx, partition, phase, now); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// runPhase writes the records of one phase, one batch per transaction.
+func (m *Mover) runPhase(ctx context.Context, partition int32, phase phase, now time.Time) error {
+	remaining := 0
+	for _, record := range m.plan.moves {
+		if record.partition == partition && phase.handles(record) {
+			remaining++
+		}
+	}
+	if remaining == 0 {
+		return nil
+	}
 	var batch []*kgo.Record
 	var moveErr error
 	size := 0
-	flush := func() bool {
-		if len(batch) > 0 {
-			moveErr = m.moveBatch(ctx, m.claims[partition], batch)
-		}
-		batch, size = nil, 0
-		return moveErr == nil
-	}
 	err := m.client.ReadStable(ctx, m.plan.snapshots, partition, 0, func(r *kgo.Record) bool {
-		if snapshot, moves := m.plan.moves[string(r.Key)]; !moves || snapshot.partition != partition || snapshot.offset != r.Offset {
+		if record, moves := m.plan.moves[string(r.Key)]; !moves || record.partition != partition || record.offset != r.Offset || !phase.handles(record) {
 			return true
 		}
 		batch = append(batch, cloneSnapshot(r))
 		size += recordSize(r)
-		return len(batch) < m.cfg.SnapshotsPerTransaction && size < bytesPerTransaction || flush()
+		if remaining--; remaining == 0 || len(batch) == m.cfg.SnapshotsPerTransaction || size >= bytesPerTransaction {
+			moveErr = m.moveBatch(ctx, m.claims[partition], batch, phase, now)
+			batch, size = nil, 0
+		}
+		return moveErr == nil && remaining > 0
 	})
-	if err == nil && moveErr == nil {
-		flush()
+	if err == nil && moveErr == nil && remaining > 0 {
+		err = fmt.Errorf("%d records have changed since the move was planned; stop all programs that write to the topic", remaining)
 	}
 	return errors.Join(err, moveErr)
 }
@@ -225,12 +256,19 @@ func cloneSnapshot(r *kgo.Record) *kgo.Record {
 	return &kgo.Record{Key: bytes.Clone(r.Key), Value: bytes.Clone(r.Value), Headers: headers, Timestamp: r.Timestamp}
 }
 
-// moveBatch moves snapshots in one transaction. The copies are acknowledged before the tombstones
+// moveBatch writes one transaction of a phase. The copies are acknowledged before the tombstones
 // are sent, so no state is lost even if the transaction is ended prematurely.
-func (m *Mover) moveBatch(ctx context.Context, from *claim, snapshots []*kgo.Record) error {
+func (m *Mover) moveBatch(ctx context.Context, from *claim, snapshots []*kgo.Record, phase phase, now time.Time) error {
 	return m.transact(ctx, from, func() error {
-		copies, tombstones := m.buildRecords(from.partition, snapshots)
-		for _, records := range [][]*kgo.Record{copies, tombstones} {
+		copies, tombstones := m.buildRecords(from.partition, snapshots, now)
+		var writes [][]*kgo.Record
+		if phase.copy {
+			writes = append(writes, copies)
+		}
+		if phase.delete {
+			writes = append(writes, tombstones)
+		}
+		for _, records := range writes {
 			if failed := from.producer.Produce(ctx, slices.Values(records), false); len(failed) > 0 {
 				return failed[0]
 			}
@@ -243,18 +281,21 @@ func (m *Mover) moveBatch(ctx context.Context, from *claim, snapshots []*kgo.Rec
 // the service's transactions, the last record per partition carries the resume offset, in case the
 // group's offsets are lost. Each copy has a later timestamp than its tombstone, so that readers of
 // all partitions, such as flow.View, prefer the copy.
-func (m *Mover) buildRecords(from int32, snapshots []*kgo.Record) (copies, tombstones []*kgo.Record) {
-	now := time.Now().UnixMilli()
+func (m *Mover) buildRecords(from int32, snapshots []*kgo.Record, now time.Time) (copies, tombstones []*kgo.Record) {
 	for _, r := range snapshots {
 		user, source, _ := format.SplitHeaders(r.Headers)
 		user = slices.DeleteFunc(user, func(h kgo.RecordHeader) bool { return h.Key == "flow.sources" }) // offsets of former secondary inputs, valid only in the old partition
-		target := m.plan.newPartition(string(r.Key))
+		target := m.plan.moves[string(r.Key)].target
+		var kind []kgo.RecordHeader
+		if k := format.KindOf(user); k != format.KindSnapshot {
+			kind = append(kind, k.Header())
+		}
 		if sourceOffset, ok := m.plan.partitions[target].tombstones[string(r.Key)]; ok { // a returning key gets its source offset back, as its records may be redelivered
 			user = format.NewHeaders(1).WithSource(user, sourceOffset)
 		}
-		timestamp := time.UnixMilli(max(now, r.Timestamp.UnixMilli()+1)) // the service's clock may be ahead of this one
+		timestamp := time.UnixMilli(max(now.UnixMilli(), r.Timestamp.UnixMilli()+1)) // the service's clock may be ahead of this one
 		copies = append(copies, &kgo.Record{Topic: m.cfg.Snapshots, Partition: target, Key: r.Key, Value: r.Value, Headers: user, Timestamp: timestamp})
-		tombstones = append(tombstones, &kgo.Record{Topic: m.cfg.Snapshots, Partition: from, Key: r.Key, Headers: format.NewHeaders(1).WithSource(nil, source), Timestamp: timestamp.Add(-time.Millisecond)})
+		tombstones = append(tombstones, &kgo.Record{Topic: m.cfg.Snapshots, Partition: from, Key: r.Key, Headers: format.NewHeaders(1).WithSource(kind, source), Timestamp: timestamp.Add(-time.Millisecond)})
 	}
 	for r := range lastPerPartition(copies) {
 		r.Headers = m.withResumeHeaders(r)
@@ -285,25 +326,25 @@ func lastPerPartition(records []*kgo.Record) iter.Seq[*kgo.Record] {
 	}
 }
 
-// verifyMove rereads the snapshot topic and checks that every moved key exists and that no key is in
+// verifyMove rereads the snapshot topic and checks that every moved record exists and that none is in
 // a wrong partition.
 func (m *Mover) verifyMove(ctx context.Context) error {
 	found := 0
 	for id := range m.plan.snapshots.Partitions {
-		live := make(map[string]bool)
-		err := m.client.ReadStable(ctx, m.plan.snapshots, id, 0, func(r *kgo.Record) bool {
+		live := make(map[string]string) // record key to the state's key
+		err := m.client.ReadStableSnapshots(ctx, m.plan.snapshots, id, func(record inventory.Identity, r *kgo.Record) error {
 			switch _, moved := m.plan.moves[string(r.Key)]; {
 			case r.Value == nil:
 				delete(live, string(r.Key))
-			case moved || m.plan.newPartition(string(r.Key)) != id:
-				live[string(r.Key)] = true
+			case moved || m.plan.newPartition(record.Key) != id:
+				live[string(r.Key)] = record.Key
 			}
-			return true
+			return nil
 		})
 		if err != nil {
 			return err
 		}
-		for key := range live {
+		for _, key := range live {
 			if m.plan.newPartition(key) != id {
 				return fmt.Errorf("verifying the move: key %s is still in partition %d of %s, but belongs in %d", m.cfg.FormatKey([]byte(key)), id, m.cfg.Snapshots, m.plan.newPartition(key))
 			}
@@ -311,7 +352,7 @@ func (m *Mover) verifyMove(ctx context.Context) error {
 		found += len(live)
 	}
 	if found != len(m.plan.moves) {
-		return fmt.Errorf("verifying the move: moved %d keys, but found %d", len(m.plan.moves), found)
+		return fmt.Errorf("verifying the move: moved %d records, but found %d", len(m.plan.moves), found)
 	}
 	return nil
 }

@@ -41,7 +41,8 @@ type Plan struct {
 	maxMessageBytes  int                    // limit of the snapshot topic, or 0 if unknown
 	counts           []int                  // the input's partition count before each pending expansion, then its current count
 	partitions       []inputPartition       // indexed by partition
-	moves            map[string]snapshotRef // snapshots to move, by key
+	moves            map[string]snapshotRef // records to move, by record key
+	format           int                    // the highest snapshot format in the commits and records
 
 	expandedBy          time.Time // earliest timestamp seen in a new partition, or the planning time
 	latestTimestamp     time.Time // latest timestamp of the input records read
@@ -56,6 +57,7 @@ type PartitionSummary struct {
 	Partition       int32
 	ResumeOffset    int64 // input offset at which the service resumes
 	KeysOut, KeysIn int
+	EntriesIn       int
 	BytesIn         int64
 }
 
@@ -65,11 +67,16 @@ func (p *Plan) Summary() []PartitionSummary {
 	for id := range summary {
 		summary[id].Partition, summary[id].ResumeOffset = int32(id), p.partitions[id].resumeOffset()
 	}
-	for key, snapshot := range p.moves {
-		summary[snapshot.partition].KeysOut++
-		target := &summary[p.newPartition(key)]
-		target.KeysIn++
-		target.BytesIn += int64(snapshot.size)
+	for _, record := range p.moves {
+		target := &summary[record.target]
+		target.BytesIn += int64(record.size)
+		switch record.kind {
+		case format.KindSnapshot:
+			summary[record.partition].KeysOut++
+			target.KeysIn++
+		case format.KindEntry:
+			target.EntriesIn++
+		}
 	}
 	return summary
 }
@@ -109,14 +116,16 @@ func (p *Plan) streamTimeAfterMove(partition int) int64 {
 	return latest
 }
 
-// snapshotRef locates the latest snapshot of a key that must move.
+// snapshotRef locates the latest version of a snapshot, entry or cleanup record that must move.
 type snapshotRef struct {
-	partition     int32
-	offset        int64 // offset in the snapshot partition
-	sourceOffset  int64 // last input offset folded into the snapshot, or -1
-	size          int
-	timestamp     time.Time
-	requiredLimit int // result of movedSize if it exceeds max.message.bytes, otherwise 0
+	kind              format.Kind
+	key               string // the state's key, which decides the partition
+	partition, target int32
+	offset            int64 // offset in the snapshot partition
+	sourceOffset      int64 // last input offset folded into the snapshot, or -1
+	size              int
+	timestamp         time.Time
+	requiredLimit     int // result of movedSize if it exceeds max.message.bytes, otherwise 0
 }
 
 // newPartition returns the key's partition after the expansion.
@@ -222,7 +231,12 @@ func (p *Plan) loadOffsets(ctx context.Context) error {
 		if input.start, input.end, err = p.client.OffsetRange(ctx, p.cfg.Input, int32(id)); err != nil {
 			return err
 		}
-		if meta, _ := format.ParseMetadata(input.committed.Metadata); len(meta.Secondary) > 0 || meta.Primary != "" {
+		meta, _ := format.ParseMetadata(input.committed.Metadata)
+		if err := meta.CheckFormat(); err != nil {
+			return fmt.Errorf("partition %d of %s: %w", id, p.cfg.Input, err)
+		}
+		p.format = max(p.format, meta.Format)
+		if len(meta.Secondary) > 0 || meta.Primary != "" {
 			p.addProblem("cannot repartition a service with several inputs: copy each input to a new topic with the desired partition count, partitioned by key, and start the service from scratch on those topics")
 			return nil
 		}

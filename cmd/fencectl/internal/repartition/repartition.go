@@ -29,6 +29,13 @@
 //  7. Release the partitions with ordinary commits, or renew the holds if another expansion is pending.
 //
 // After a crash, the holds remain and each key is either moved or not, so the next run can resume.
+//
+// # Collections
+//
+// Entries and cleanup records follow the key that they belong to. A key's entries may not fit one transaction, so
+// step 5 first copies them, then moves the snapshots and cleanup records, and then deletes the original entries.
+// The partition that has a snapshot therefore always has all its entries, as a flow.View needs. After a crash, an
+// entry can be in both partitions. The copies are equal, because the holds have kept the service from running.
 package repartition
 
 import (

@@ -1,0 +1,71 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/inventory"
+)
+
+// collectionsDamaged names the mismatch between a snapshot and its entries. Takeovers do not check for it, so it
+// has no OnMismatch choice.
+const collectionsDamaged = "CollectionsDamaged"
+
+// maxCollectionProblems limits the messages per partition.
+const maxCollectionProblems = 20
+
+// verifyCollections compares a partition's snapshots with their entries, and adds the result to row.
+func (s *session) verifyCollections(ctx context.Context, inspection persistence.Inspection, row *verifyRow) error {
+	meta, ours := format.ParseMetadata(inspection.Metadata)
+	if err := meta.CheckFormat(); err != nil {
+		return fmt.Errorf("partition %d of %s: %w", row.Partition, s.input, err)
+	}
+	if ours && meta.Format < format.CollectionsFormat {
+		return nil
+	}
+	if _, held := format.HeldFrom(inspection.Metadata); held {
+		return nil // an unfinished repartition has entries in two partitions, and is reported as such
+	}
+	report, err := s.checkCollections(ctx, row.Partition)
+	if first := report.Problems; err == nil && len(first) > 0 {
+		// Compaction can remove an entry whose newer version is beyond the end of the read.
+		suspects := make(map[format.CollectionID]bool)
+		for _, p := range first {
+			suspects[p.CollectionID] = true
+		}
+		report, err = s.checkCollections(ctx, row.Partition)
+		report.Problems = slices.DeleteFunc(report.Problems, func(p inventory.Problem) bool { return !suspects[p.CollectionID] })
+	}
+	if err != nil {
+		return err
+	}
+	row.Entries, row.PendingCleanups = report.Entries, report.Cleanups
+	if report.Cleanups > 0 {
+		s.note("partition %d of %s: the entries of %d dropped collections are not all deleted yet; the partition's owner continues with that", row.Partition, s.snapshots, report.Cleanups)
+	}
+	if n := len(report.Problems); n > maxCollectionProblems {
+		s.note("partition %d of %s: %d of %d damaged collections are shown", row.Partition, s.snapshots, maxCollectionProblems, n)
+		report.Problems = report.Problems[:maxCollectionProblems]
+	}
+	for _, p := range report.Problems {
+		row.Mismatches = append(row.Mismatches, mismatchRow{collectionsDamaged, fmt.Sprintf(
+			"partition %d of %s: %s: collection %s of key %s: %s. Records were lost, or another program changed them; restore the snapshots from a backup, or rebuild the partition",
+			row.Partition, s.snapshots, collectionsDamaged, p.Name, s.keyFormat.format([]byte(p.Key)), p.Detail)})
+	}
+	return nil
+}
+
+func (s *session) checkCollections(ctx context.Context, partition int32) (inventory.Report, error) {
+	t, err := s.client.Topic(ctx, s.snapshots)
+	if err != nil {
+		return inventory.Report{}, err
+	}
+	contents := inventory.New()
+	err = s.client.ReadSnapshots(ctx, t, partition, func(id inventory.Identity, r *kgo.Record) error { return contents.Add(id, r, false) })
+	return contents.Check(), err
+}

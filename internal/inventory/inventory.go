@@ -1,0 +1,173 @@
+// Package inventory derives the collections of a snapshot partition from its records, for tools and tests. It
+// does no I/O and needs no codec.
+package inventory
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// Identity says what a record of the snapshot topic belongs to. A snapshot has only a Key.
+type Identity struct {
+	Kind format.Kind
+	format.CollectionID
+	Subkey string
+}
+
+// Identify parses a record's kind and key. The error matches format.ErrUnknownKind.
+func Identify(r *kgo.Record) (Identity, error) {
+	kind := format.KindOf(r.Headers)
+	if kind == format.KindSnapshot {
+		return Identity{CollectionID: format.CollectionID{Key: string(r.Key)}}, nil
+	}
+	id, subkey, err := format.ParseKey(kind, r.Key)
+	if err != nil {
+		return Identity{}, fmt.Errorf("offset %d: %w", r.Offset, err)
+	}
+	return Identity{kind, id, subkey}, nil
+}
+
+// Entry is the latest version of one entry of a collection.
+type Entry struct {
+	Collection string
+	Subkey     string // as stored
+	Tag        format.EntryTag
+	Value      []byte
+	Offset     int64
+}
+
+// IntegerSubkey returns the subkey in decimal. ok is false if the collection's keys are not integers.
+func (e Entry) IntegerSubkey() (decimal string, ok bool) {
+	if len(e.Subkey) != 8 {
+		return "", false
+	}
+	switch n := binary.BigEndian.Uint64([]byte(e.Subkey)); e.Tag.KeyType {
+	case "int":
+		return strconv.FormatInt(int64(n^1<<63), 10), true
+	case "uint":
+		return strconv.FormatUint(n, 10), true
+	}
+	return "", false
+}
+
+// Partition accumulates the committed records of one snapshot partition. It is not safe for concurrent use.
+type Partition struct {
+	heads    map[string][]format.Collection // only keys that have collections
+	entries  map[format.CollectionID]map[string]Entry
+	cleanups map[format.CollectionID]bool
+}
+
+// New returns an empty Partition.
+func New() *Partition {
+	return &Partition{make(map[string][]format.Collection), make(map[format.CollectionID]map[string]Entry), make(map[format.CollectionID]bool)}
+}
+
+// Add applies the next record, whose Identity is id. It copies the value of an entry if keepValue is set, and
+// retains no other part of r. It fails if a snapshot's list of collections is malformed.
+func (p *Partition) Add(id Identity, r *kgo.Record, keepValue bool) error {
+	switch {
+	case id.Kind == format.KindSnapshot:
+		collections, err := format.CollectionsOf(r.Headers)
+		if err != nil {
+			return fmt.Errorf("offset %d: %w", r.Offset, err)
+		}
+		if delete(p.heads, id.Key); r.Value != nil && len(collections) > 0 {
+			p.heads[id.Key] = collections
+		}
+	case id.Kind == format.KindCleanup && r.Value == nil:
+		delete(p.cleanups, id.CollectionID)
+	case id.Kind == format.KindCleanup:
+		p.cleanups[id.CollectionID] = true
+	case r.Value == nil:
+		if delete(p.entries[id.CollectionID], id.Subkey); len(p.entries[id.CollectionID]) == 0 {
+			delete(p.entries, id.CollectionID)
+		}
+	default:
+		e := Entry{Collection: id.Name, Subkey: id.Subkey, Offset: r.Offset}
+		e.Tag, _ = format.ParseEntryTag(string(format.LastHeader(r.Headers, format.FlowCodec)))
+		if keepValue {
+			e.Value = bytes.Clone(r.Value)
+		}
+		if p.entries[id.CollectionID] == nil {
+			p.entries[id.CollectionID] = make(map[string]Entry)
+		}
+		p.entries[id.CollectionID][id.Subkey] = e
+	}
+	return nil
+}
+
+// Keys returns the sorted keys that have collections.
+func (p *Partition) Keys() []string { return slices.Sorted(maps.Keys(p.heads)) }
+
+// Visible returns the entries of the generations that a key's snapshot names, sorted by collection and subkey.
+func (p *Partition) Visible(key string) (all []Entry) {
+	for _, c := range p.heads[key] {
+		all = slices.AppendSeq(all, maps.Values(p.entries[format.CollectionID{Key: key, Name: c.Name, Generation: c.Generation}]))
+	}
+	slices.SortFunc(all, func(a, b Entry) int {
+		return cmp.Or(cmp.Compare(a.Collection, b.Collection), cmp.Compare(a.Subkey, b.Subkey))
+	})
+	return all
+}
+
+// Problem is a disagreement between a key's snapshot and the records of one of its collections.
+type Problem struct {
+	format.CollectionID
+	Detail string
+}
+
+// Report is the result of Partition.Check.
+type Report struct {
+	Entries  int       // visible entries
+	Cleanups int       // dropped collections whose entries the owner is still deleting
+	Problems []Problem // sorted by key and collection
+}
+
+// Check compares the snapshots with the entries and cleanup records. The records added so far must end at a
+// transaction boundary.
+func (p *Partition) Check() Report {
+	report := Report{Cleanups: len(p.cleanups)}
+	addProblem := func(id format.CollectionID, detail string, args ...any) {
+		report.Problems = append(report.Problems, Problem{id, fmt.Sprintf(detail, args...)})
+	}
+	current := make(map[format.CollectionID]bool)
+	for key, collections := range p.heads {
+		for _, c := range collections {
+			id := format.CollectionID{Key: key, Name: c.Name, Generation: c.Generation}
+			entries, hidden := p.entries[id], 0
+			current[id] = true
+			report.Entries += len(entries)
+			for subkey := range entries {
+				if subkey < c.Low {
+					hidden++
+				}
+			}
+			switch {
+			case len(entries) != c.Len:
+				addProblem(id, "the snapshot counts %d entries, but the topic has %d", c.Len, len(entries))
+			case hidden > 0:
+				addProblem(id, "%d entries sort before the lower bound in the snapshot, so iterations miss them", hidden)
+			case p.cleanups[id]:
+				addProblem(id, "it has a cleanup record although it is in use, so its %d entries may be deleted", c.Len)
+			}
+		}
+	}
+	for id, entries := range p.entries {
+		if !current[id] && !p.cleanups[id] {
+			addProblem(id, "%d entries of generation %x have neither a snapshot nor a cleanup record, so they are never read or deleted", len(entries), id.Generation)
+		}
+	}
+	slices.SortFunc(report.Problems, func(a, b Problem) int {
+		return cmp.Or(cmp.Compare(a.Key, b.Key), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Generation, b.Generation))
+	})
+	return report
+}
