@@ -6,10 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
@@ -18,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/replica"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -66,6 +69,8 @@ type takeover struct {
 	began      time.Time
 	member     wire.Member // member ID and generation, read before lastCommit was fetched
 	lastCommit wire.Commit // the primary input's last commit before this takeover
+
+	hasCollections bool // makePlan has read the snapshots, and found records of collections that stay
 }
 
 // takeOver runs a takeover. It retries transient errors for up to RecoveryStallTimeout in each
@@ -125,6 +130,9 @@ func (t *takeover) prepare() (facts takeoverFacts, err error) {
 		return facts, err
 	}
 	t.markNothingPending()
+	if meta, _ := format.ParseMetadata(t.lastCommit.Metadata); meta.CheckFormat() != nil {
+		return facts, t.formatError(meta.CheckFormat())
+	}
 	if err = topics.CheckCommitIsPrimary(t.Topic(), t.lastCommit); err != nil {
 		return facts, err
 	}
@@ -199,6 +207,10 @@ func (t *takeover) makePlan(facts takeoverFacts) (plan, error) {
 		result = reconcile(facts, choice)
 	}
 	if facts.scanned != nil && !result.rebuild {
+		if err := facts.scanned.Kinds.Unknown; err != nil {
+			return plan{}, t.formatError(err)
+		}
+		t.hasCollections = facts.scanned.Kinds.HasCollections
 		if err := topics.CheckPrimary(t.m.topics.All(), *facts.scanned, t.m.topics.PrimaryUnproven); err != nil {
 			return plan{}, err
 		}
@@ -262,6 +274,7 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	if hasState && !plan.rebuild {
 		cfg.FormerInputs = previous.RemovedInputs(m.cfg.user.Topics)
 	}
+	cfg.Format = t.snapshotFormat(previous, plan)
 	if hasState && len(plan.findings) == 0 {
 		t.history = previous.History
 	}
@@ -275,6 +288,18 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 		return nil
 	}
 	return t.retry(ctx, "committing the resume offset", func() error { return t.commit.Claim(ctx) })
+}
+
+// snapshotFormat returns the format for the ownership's first commit. The records decide if the previous commit
+// has lost it, as after a reset of the offset.
+func (t *takeover) snapshotFormat(previous format.Metadata, plan plan) int {
+	switch {
+	case t.hasCollections || slices.ContainsFunc(t.rebuildKeys, func(k restore.KnownKey) bool { return k.Kind != format.KindSnapshot }):
+		return format.CollectionsFormat
+	case plan.rebuild && !t.m.cfg.stateless && len(t.rebuildKeys) == 0: // the claim completes the rebuild
+		return 0
+	}
+	return previous.Format
 }
 
 // newOwnerID returns a random ID for an ownership or a shared producer.
@@ -332,11 +357,14 @@ func (p *Partition) deleteSnapshots() error {
 		n := 0
 		budget = min(budget, p.m.cfg.maxBytes)
 		for bytes := 0; n < min(len(keys), p.m.cfg.maxWrites) && bytes < budget; n++ {
-			bytes += len(keys[n]) + maxHeaderOverhead
+			bytes += len(keys[n].Key) + maxHeaderOverhead
 		}
 		tombstones := make([]Snapshot, n)
 		for i := range tombstones {
-			tombstones[i] = Snapshot{Key: keys[i], SourceOffset: offsets.NoPosition, rebuild: true, partial: n < len(keys)}
+			tombstones[i] = Snapshot{Key: keys[i].Key, SourceOffset: offsets.NoPosition, rebuild: true, partial: n < len(keys)}
+			if kind := keys[i].Kind; kind != format.KindSnapshot {
+				tombstones[i].Headers = []kgo.RecordHeader{kind.Header()}
+			}
 		}
 		began := time.Now()
 		if err := p.Apply(p.handlerCtx, Batch{Snapshots: tombstones}); err != nil {
@@ -602,6 +630,9 @@ func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
 	case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
 		p.onFenced(err)
 		return m.reacquire(p)
+	case errors.Is(err, ErrSnapshotFormat): // only another release can serve the partition
+		m.refuse(p, err)
+		return nil
 	case !errors.Is(err, ErrPartitionMismatch) && !errors.As(err, &mismatch):
 		m.fail(errors.Join(err, p.blockingTransaction()))
 		return nil

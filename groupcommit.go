@@ -375,7 +375,7 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 		return 0, foreignEventError(s)
 	}
 	for _, h := range s.Headers {
-		if format.Reserved(h.Key) && (h.Key != format.KindHeader || !p.collections.Load()) {
+		if format.Reserved(h.Key) && (h.Key != format.KindHeader || !s.rebuild && !p.collections.Load()) {
 			return 0, fmt.Errorf("header %q is reserved for the library; use another name", h.Key)
 		}
 	}

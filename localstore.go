@@ -3,6 +3,7 @@ package persistence
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/replica"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/standby"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -180,9 +182,16 @@ func (p *Partition) syncCopy(ctx context.Context, lease *replica.Lease) (Recover
 	return info, err
 }
 
-// checkCopy is checkRecovered for a local copy. Its summary also covers records that compaction has removed
+// checkCopy is checkKinds and checkRecovered for a local copy. Its summary also covers records that compaction has removed
 // from the log, so a source offset above an input is confirmed by reading the log.
 func (p *Partition) checkCopy(ctx context.Context, copied replica.Summary) error {
+	kinds := restore.Kinds{HasCollections: copied.HasCollections}
+	if copied.UnknownKind != "" {
+		kinds.Unknown = errors.New(copied.UnknownKind)
+	}
+	if err := p.checkKinds(ctx, kinds); err != nil {
+		return err
+	}
 	summary := copied.Headers
 	for i, in := range p.inputs.All {
 		source := summary.Input(i, in.Topic.Name).Source
@@ -203,12 +212,8 @@ func (p *Partition) checkCopy(ctx context.Context, copied replica.Summary) error
 func (p *Partition) recoverFromCopy(ctx context.Context, lease *replica.Lease, each func(Snapshot) error) (Recovered, error) {
 	info, err := p.syncCopy(ctx, lease)
 	info.Records = 0
-	for after := []byte(nil); err == nil; {
-		var rows []replica.Row
-		if rows, err = lease.Rows(after, 1024); len(rows) == 0 {
-			break
-		}
-		after = append([]byte{}, rows[len(rows)-1].Key...)
+	var rows []replica.Row
+	deliver := func() {
 		for i := 0; i < len(rows) && err == nil; i++ {
 			r := &rows[i]
 			if info.Records++; r.Value == nil {
@@ -218,6 +223,16 @@ func (p *Partition) recoverFromCopy(ctx context.Context, lease *replica.Lease, e
 				err = each(Snapshot{Key: r.Key, Value: r.Value, SourceOffset: r.Source, Headers: r.Headers, LogOffset: r.Offset, Timestamp: r.Timestamp})
 			}
 		}
+	}
+	// Only a flow gets here with collections. As in the log, entries come before their key's snapshot.
+	for from := []byte(format.KeyPrefix); err == nil && from != nil; deliver() {
+		rows, from, err = lease.Entries(from, format.PrefixEnd([]byte(format.KeyPrefix)), 1024)
+	}
+	for after := []byte(nil); err == nil; deliver() {
+		if rows, err = lease.Rows(after, 1024); len(rows) == 0 {
+			break
+		}
+		after = append([]byte{}, rows[len(rows)-1].Key...)
 	}
 	info.Err = err
 	p.recovery.Store(new(info))

@@ -174,10 +174,16 @@ func (m *Module) runOwnerships(p *Partition) {
 			continue
 		}
 		wait.OnGoexit(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, wait.ErrExited) })
-		if _, refused := errors.AsType[*handlerRefusal](err); !refused {
+		var refusal error
+		if reason := p.releaseReason(); errors.Is(reason, ErrSnapshotFormat) {
+			refusal = reason // the recovery has ended the ownership, whatever the handler made of that
+		} else if _, refused := errors.AsType[*handlerRefusal](err); !refused {
 			m.handlerReturned(p, err)
-		} else if p.releaseReason() == nil && m.refuse(p, err) {
-			m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: err})
+		} else if reason == nil {
+			refusal = err
+		}
+		if refusal != nil && m.refuse(p, refusal) {
+			m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: refusal})
 			return
 		}
 		p = m.reacquire(p)

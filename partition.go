@@ -14,10 +14,12 @@ import (
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/flowhooks"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/replica"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/snapshotcache"
 )
 
@@ -48,11 +50,11 @@ type Partition struct {
 	activeCalls  atomic.Int32                      // number of Apply and Module.Recover calls in progress
 	stuck        atomic.Pointer[HandlerStuckError] // non-nil while the handler is stuck
 	workMonitor  atomic.Pointer[workMonitor]
-	reportedWork workItem // the work item last reported as stuck; only the watchdog uses it
-	rebuildKeys  [][]byte // keys that a rebuild deletes before the handler starts
+	reportedWork workItem           // the work item last reported as stuck; only the watchdog uses it
+	rebuildKeys  []restore.KnownKey // keys that a rebuild deletes before the handler starts
 
 	rebuilding  atomic.Bool // set until rebuildKeys are deleted; nothing else may be written meanwhile
-	collections atomic.Bool // the partition has snapshot format 2
+	collections atomic.Bool // writes may contain the records of collections
 
 	// ctx covers the ownership's I/O and is canceled when the ownership ends. The other two contexts
 	// derive from it. takeoverCtx is canceled as soon as the release begins, and handlerCtx when the
@@ -218,8 +220,11 @@ func (m *Module) newPartition(id int32) *Partition {
 
 func (p *Partition) flowHooks() *flowhooks.Hooks {
 	return &flowhooks.Hooks{
-		EnableCollections: func() { p.collections.Store(true) },
-		MergeBy:           func(timeOf func(*kgo.Record) int64) { p.inputs.MergeBy(timeOf) },
+		EnableCollections: func() {
+			p.commit.SetFormat(format.CollectionsFormat) // first, so that no such record commits without it
+			p.collections.Store(true)
+		},
+		MergeBy: func(timeOf func(*kgo.Record) int64) { p.inputs.MergeBy(timeOf) },
 		IsProcessed: func(ctx context.Context, topic string) (bool, error) {
 			in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id})
 			if err != nil {

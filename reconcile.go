@@ -42,8 +42,8 @@ type Inspector struct {
 // a second call reports it too. It needs the Read ACL on the snapshot topic, and Describe on the
 // inputs and the group.
 //
-// Mismatches are results, not errors. If a lookup fails or a scan stalls ([*RecoveryStalledError]),
-// Inspect returns the error together with the results so far.
+// Mismatches are results, not errors. If a lookup fails, a scan stalls ([*RecoveryStalledError]) or a newer
+// release wrote the state ([ErrSnapshotFormat]), Inspect returns the error together with the results so far.
 func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
 	if i.Client == nil || i.Group == "" || i.Input == "" || i.Snapshots == "" || i.StallTimeout < 0 {
 		return nil, fmt.Errorf("persistence: Inspector: Client, Group, Input and Snapshots are required, and StallTimeout must not be negative; got Client set: %t, Group %q, Input %q, Snapshots %q, StallTimeout %v",
@@ -89,7 +89,7 @@ type Inspection struct {
 	Mismatches []Mismatch
 	// Errors has the details of each element of Mismatches, including its input.
 	Errors []*MismatchError
-	// Snapshots holds the statistics of the snapshot scan.
+	// Snapshots holds the statistics of the snapshot scan, which count the records of collections too.
 	Snapshots Recovered
 }
 
@@ -102,7 +102,11 @@ func (i Inspector) inspectPartition(ctx context.Context, in kadm.TopicDetail, sn
 	if facts.committed, err = wire.StableOffset(ctx, i.Client, i.Group, input, partition); err != nil {
 		return Inspection{}, err
 	}
-	if meta, _ := format.ParseMetadata(facts.committed.Metadata); meta.Primary != "" {
+	meta, _ := format.ParseMetadata(facts.committed.Metadata)
+	if err := meta.CheckFormat(); err != nil {
+		return Inspection{}, fmt.Errorf("%w: %w", ErrSnapshotFormat, err)
+	}
+	if meta.Primary != "" {
 		return Inspection{}, fmt.Errorf("this topic is a secondary input; inspect the primary input, %s", meta.Primary)
 	}
 	if facts.snapshots, err = wire.ReadSpan(ctx, list, snapshots.Name, partition); err != nil {
@@ -112,6 +116,9 @@ func (i Inspector) inspectPartition(ctx context.Context, in kadm.TopicDetail, sn
 	summary, err := r.Scan(ctx, facts.snapshots.End)
 	if err != nil {
 		return Inspection{}, err
+	}
+	if err := summary.Kinds.Unknown; err != nil {
+		return Inspection{}, fmt.Errorf("%w: %w", ErrSnapshotFormat, err)
 	}
 	facts.scanned = &summary
 	if err := topics.CheckPrimary([]wire.Topic{input}, summary, false); err != nil {

@@ -20,6 +20,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/snapshotcache"
@@ -160,6 +161,8 @@ func (p *Partition) cacheCommitted(batch []*commit.Write) {
 //     if progress is impossible.
 //   - A [*MismatchError] if the snapshots do not belong to the input, or a timeout if the
 //     lookup for that check fails for RecoveryStallTimeout.
+//   - [ErrSnapshotFormat] if the partition has records that the handler cannot interpret. The
+//     ownership has then ended, and the partition is refused.
 //   - [ErrRevoked], [ErrLost], [ErrFenced] or [ErrClosed] as soon as the release begins.
 //   - [ErrStateless], ctx's error, or the error returned by each.
 func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forget func()) (Recovered, error) {
@@ -178,7 +181,7 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 		return p.recoverFromCopy(ctx, lease, each)
 	}
 
-	summary := restore.Unscanned
+	summary, kinds, isFlow := restore.Unscanned, restore.Kinds{}, ownerctx.IsManaged(ctx)
 	r := p.newSnapshotReader()
 	r.Keep = restore.KeepCopies
 	if p.m.cfg.uncopied {
@@ -190,8 +193,17 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 		if summary.Rebuild && !wasRebuild {
 			forget() // source offsets from before the rebuild would make the fold skip the replay
 		}
+		switch kind, known := kinds.Add(rec); {
+		case !known || kind != format.KindSnapshot && !isFlow:
+			return nil // not an error yet, because a rebuild later in the log may have deleted the record
+		case summary.Rebuild && format.HasKeyPrefix(rec.Key):
+			return nil // forget has dropped the entry; a rebuild by an earlier release omits the kind
+		}
 		return each(Snapshot{Key: rec.Key, Value: rec.Value, SourceOffset: source, Headers: headers, LogOffset: rec.Offset, Timestamp: rec.Timestamp})
-	}, func() { summary = restore.Unscanned; forget() })
+	}, func() { summary, kinds = restore.Unscanned, restore.Kinds{}; forget() })
+	if err == nil {
+		err = p.checkKinds(ctx, kinds)
+	}
 	if err == nil {
 		err = p.checkRecovered(ctx, &summary)
 	}
@@ -200,6 +212,32 @@ func (p *Partition) Recover(ctx context.Context, each func(Snapshot) error, forg
 	}
 	r.Info.Err = err
 	return Recovered(r.Info), err
+}
+
+var errNeedsFlow = errors.New("the state has collections, which only a flow can read; run the flow, or rebuild the partition")
+
+// checkKinds ends the ownership if the recovery found records that the handler cannot interpret, so that a handler
+// that ignores the error cannot write either. It also restores a format that the last commit has lost.
+func (p *Partition) checkKinds(ctx context.Context, kinds restore.Kinds) error {
+	cause := kinds.Unknown
+	if cause == nil && kinds.HasCollections {
+		if ownerctx.IsManaged(ctx) {
+			p.commit.SetFormat(format.CollectionsFormat)
+			return nil
+		}
+		cause = errNeedsFlow
+	}
+	if cause == nil {
+		return nil
+	}
+	if p.releaseReason() == nil {
+		p.terminate(p.formatError(cause))
+	}
+	return p.releaseReason()
+}
+
+func (p *Partition) formatError(cause error) error {
+	return fmt.Errorf("persistence: %v: %w: %w", p, ErrSnapshotFormat, cause)
 }
 
 // untilReleased returns a context that also ends when the release of the partition begins.
@@ -238,7 +276,7 @@ type Recovered = RecoveryInfo
 
 // Table follows a compacted topic that another application writes, such as a service's snapshot
 // topic. The caller maintains its own copy of the data through the callbacks; flow.View is a
-// ready-made in-memory copy.
+// ready-made in-memory copy. A Table omits the entries of a flow's collections.
 //
 // Callbacks run sequentially for one partition and concurrently for different partitions. A slow
 // callback delays other partitions.
@@ -293,7 +331,7 @@ type TableProgress struct {
 // Before Ready, Follow fails if the topic is missing, not compacted or not authorized, or after
 // StallTimeout without progress (with a [*RecoveryStalledError] once the partitions are known).
 // After Ready, it retries all broker errors and reports them to Progress and the log. An error from
-// Each, or kgo.ErrMaxDecompress, ends it at any time.
+// Each, [ErrSnapshotFormat] or kgo.ErrMaxDecompress ends it at any time.
 func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
 	if t.Topic == "" || t.Each == nil || t.Forget == nil || t.StallTimeout < 0 {
 		return fmt.Errorf("persistence: Table: Topic, Each and Forget are required, and StallTimeout must not be negative; got Topic %q, Each set: %t, Forget set: %t, StallTimeout %v", t.Topic, t.Each != nil, t.Forget != nil, t.StallTimeout)
@@ -385,7 +423,8 @@ func (p *Partition) checkRecovered(ctx context.Context, summary *restore.Summary
 	return nil
 }
 
-// tableSink adapts a Table's functions to follow.Sink.
+// tableSink adapts a Table's functions to follow.Sink. If ctx is ownerctx.Managed, as for a view, Each also
+// receives the records of collections and their tombstones, with their kind header.
 type tableSink struct {
 	ctx   context.Context
 	table Table
@@ -394,12 +433,17 @@ type tableSink struct {
 func (s tableSink) Apply(partition int32, records []*kgo.Record) error {
 	restore.CopyBytes(records)
 	reserved := func(h kgo.RecordHeader) bool { return format.Reserved(h.Key) }
+	isView := ownerctx.IsManaged(s.ctx)
 	for _, r := range records {
-		switch {
+		var kinds restore.Kinds
+		switch kind, known := kinds.Add(r); {
 		case s.ctx.Err() != nil:
 			return s.ctx.Err()
 		case r.Key == nil:
-		case r.Value == nil && s.table.Remove != nil && slices.ContainsFunc(r.Headers, reserved):
+		case kinds.Unknown != nil:
+			return fmt.Errorf("offset %d of partition %d: %w: %w", r.Offset, partition, ErrSnapshotFormat, kinds.Unknown)
+		case !known || kind != format.KindSnapshot && !isView:
+		case r.Value == nil && kind == format.KindSnapshot && s.table.Remove != nil && slices.ContainsFunc(r.Headers, reserved):
 			s.table.Remove(partition, r.Key)
 		default:
 			headers, source, _ := format.SplitHeaders(r.Headers)

@@ -90,4 +90,5 @@ type Config struct {
 	Member  wire.Member // the membership before the inherited commit was fetched
 	LogEnd  int64       // end offset of the snapshot log at the takeover, or format.Unknown without snapshots
 	Rebuild bool        // the first writes are the tombstones of a rebuild
+	Format  int         // the snapshot format at the takeover; see GroupCommit.SetFormat
 }

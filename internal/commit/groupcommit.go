@@ -14,13 +14,28 @@ import (
 
 // NewGroupCommit returns a group commit that is ready for Claim and Run.
 func NewGroupCommit(cfg Config) *GroupCommit {
-	g := &GroupCommit{Config: cfg, verifiedMember: cfg.Member, rebuilding: cfg.Rebuild}
+	g := &GroupCommit{Config: cfg, verifiedMember: cfg.Member, rebuilding: cfg.Rebuild, committedFormat: cfg.Format}
+	g.snapshotFormat.Store(int64(cfg.Format))
 	g.snapshotsEnd.Store(cfg.LogEnd)
 	return g
 }
 
 // SnapshotsEnd returns a lower bound of the snapshot log's end. It is safe for concurrent use.
 func (g *GroupCommit) SnapshotsEnd() int64 { return g.snapshotsEnd.Load() }
+
+// SetFormat sets the snapshot format in the metadata of all later transactions, and requests one if that is
+// a change. Only the last transaction of a rebuild resets it. SetFormat does not block and is safe for
+// concurrent use.
+func (g *GroupCommit) SetFormat(snapshotFormat int) {
+	if g.snapshotFormat.Swap(int64(snapshotFormat)) != int64(snapshotFormat) {
+		g.CommitSoon()
+	}
+}
+
+// hasUncommittedChange reports whether a transaction without writes would commit new offsets or a new format.
+func (g *GroupCommit) hasUncommittedChange() bool {
+	return g.Offsets.dirty() || int(g.snapshotFormat.Load()) != g.committedFormat
+}
 
 // InFlight returns the number of writes in the current transaction. It is safe for concurrent use.
 func (g *GroupCommit) InFlight() int { return int(g.inFlight.Load()) }
@@ -31,9 +46,10 @@ type GroupCommit struct {
 	Config
 
 	// These fields are shared with other goroutines.
-	inFlight     atomic.Int64 // number of writes in the current transaction
-	offsetDue    atomic.Bool  // set by CommitSoon: commit advanced offsets even without a write
-	snapshotsEnd atomic.Int64 // lower bound of the snapshot log's end offset
+	inFlight       atomic.Int64 // number of writes in the current transaction
+	offsetDue      atomic.Bool  // set by CommitSoon: commit advanced offsets even without a write
+	snapshotsEnd   atomic.Int64 // lower bound of the snapshot log's end offset
+	snapshotFormat atomic.Int64 // see SetFormat
 
 	// The remaining fields are used only by Claim and then by Run's goroutine.
 
@@ -42,6 +58,8 @@ type GroupCommit struct {
 	// rebuilding is set until all tombstones of a rebuild have committed. It suppresses offset-only
 	// commits, which would hide from the next owner that a rebuild is needed.
 	rebuilding bool
+	// committedFormat is the snapshot format in the last commit.
+	committedFormat int
 	// finalCommit is set once the queue is closed and empty: the next commit is the ownership's last.
 	finalCommit bool
 	// sequence is the number of the latest transaction attempt.
@@ -101,7 +119,7 @@ func (g *GroupCommit) Run(ctx context.Context) {
 		due := g.offsetDue.Swap(false) || drained
 		g.finalCommit = drained
 		switch {
-		case len(batch) > 0 || !g.rebuilding && (due && g.Offsets.dirty() || drained && (g.sharedID != "" || g.Address != "")):
+		case len(batch) > 0 || !g.rebuilding && (due && g.hasUncommittedChange() || drained && (g.sharedID != "" || g.Address != "")):
 			g.inFlight.Store(int64(len(batch)))
 			g.commit(ctx, batch)
 			g.inFlight.Store(0)

@@ -35,6 +35,8 @@ type attemptResult struct {
 	offsetUnreliable bool             // committedOffsetUnreliable was true when the attempt began
 	endTooHigh       bool             // the log end in the commit metadata counts markers that take no offset
 	rebuilding       bool             // the transaction deletes some snapshots for a rebuild, and more must follow
+	rebuilt          bool             // the transaction completes a rebuild
+	format           int              // snapshot format in the commit metadata
 }
 
 // attempt runs one transaction: it commits the offsets, produces the batch's records and sends
@@ -63,7 +65,10 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	for _, w := range batch {
 		snapshots += w.Snapshots.Len()
 	}
-	a.session, a.rebuilding = session, isPartialRebuild(batch)
+	a.session = session
+	if a.rebuilding, a.rebuilt = rebuildStage(batch); !a.rebuilt {
+		a.format = int(g.snapshotFormat.Load())
+	}
 	logEnd := g.minLogEnd(session)
 	a.snapshotsEnd = logEnd + int64(snapshots)
 	recordedEnd := g.recordedLogEnd(a.snapshotsEnd)
@@ -76,7 +81,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	g.sharedID = cmp.Or(a.sharedID, g.sharedID) // set now, because the transaction may commit despite an error
 	send := func(m wire.Member) error {
 		metadata := format.Metadata{End: recordedEnd, Owner: g.Owner, Transaction: a.name, Input: g.InputID, Snapshots: g.SnapshotID, Generation: m.Generation, Since: g.Since, Address: g.Address, Shared: a.sharedID, Former: g.FormerInputs}
-		metadata.Rebuilding, metadata.History = a.rebuilding, g.History
+		metadata.Rebuilding, metadata.History, metadata.Format = a.rebuilding, g.History, a.format
 		if g.finalCommit {
 			metadata.Address = "" // another process may get this address, and must not be sent queries
 		}
@@ -181,7 +186,10 @@ func (g *GroupCommit) nextSharedID() (sharedID string, session *producerSession)
 // onCommitted updates the offsets, the shared session and the known end of the snapshot log after a
 // transaction has committed.
 func (g *GroupCommit) onCommitted(a attemptResult) {
-	g.rebuilding = a.rebuilding
+	g.rebuilding, g.committedFormat = a.rebuilding, a.format
+	if a.rebuilt {
+		g.snapshotFormat.Store(0)
+	}
 	g.session, g.sharedID, g.lastCommitSession, g.lastProgress = a.nextSession, a.sharedID, a.session, time.Now()
 	g.committedAt = g.lastProgress
 	g.Offsets.markCommitted(a.positions)

@@ -53,7 +53,11 @@ func countBytes(batch []*Write) (n int) {
 	return n
 }
 
-// isPartialRebuild reports whether a rebuild is still incomplete once the batch has committed.
-func isPartialRebuild(batch []*Write) bool {
-	return len(batch) > 0 && batch[0].Snapshots.Len() > 0 && batch[0].Snapshots.At(0).Partial
+// rebuildStage reports whether the batch belongs to a rebuild that needs more transactions, or completes one.
+func rebuildStage(batch []*Write) (partial, complete bool) {
+	if len(batch) == 0 || batch[0].Snapshots.Len() == 0 {
+		return false, false
+	}
+	first := batch[0].Snapshots.At(0)
+	return first.Partial, first.Rebuild && !first.Partial
 }

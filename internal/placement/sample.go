@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"math"
 	"math/bits"
+
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 const (
@@ -22,6 +24,9 @@ type Sample struct {
 // the key.
 func (s *Sample) Add(assumed Func, key []byte, partition, n int) (changed bool) {
 	if len(key) == 0 || n < 2 || len(s.misplaced) == sampleSize { // librdkafka places empty keys at random
+		return false
+	}
+	if format.HasKeyPrefix(key) { // a record of a collection is in the partition of the key that owns it
 		return false
 	}
 	if s.matching == nil {

@@ -7,7 +7,16 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
 )
+
+func TestRecordsOfCollectionsAreNoEvidence(t *testing.T) {
+	var s Sample
+	for i := range 100 {
+		require.False(t, s.Add(Murmur2, format.CollectionID{Key: "k", Name: "items"}.EntryKey(fmt.Sprint(i)), 0, 4))
+	}
+}
 
 func TestSampleOfRandomTopics(t *testing.T) {
 	for seed := range uint64(200) {

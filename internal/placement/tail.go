@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -22,7 +23,7 @@ const (
 	tailAttempts   = 4 // fetches of a partition that may make no progress
 )
 
-// Tail reads the keys of a topic's newest records. It is not safe for concurrent use.
+// Tail reads the keys of a topic's newest records, except those of collections. It is not safe for concurrent use.
 type Tail struct {
 	// Tombstones makes a record without a value remove its key from the result.
 	Tombstones bool
@@ -80,7 +81,7 @@ func (t *Tail) read(ctx context.Context, id int32, end int64) (map[string]bool, 
 		}
 		for _, r := range b.Records {
 			switch {
-			case r.Attrs.IsControl():
+			case r.Attrs.IsControl() || format.HasKeyPrefix(r.Key):
 			case t.Tombstones && r.Value == nil:
 				delete(keys, string(r.Key))
 			default:

@@ -25,6 +25,7 @@ type Summary struct {
 	Foreign         int64            // number of snapshots by another program after this library's last, excluding tombstones
 	LastForeign     int64            // the log offset of the newest foreign snapshot
 	Inputs          format.InputSummary
+	Kinds           Kinds `json:"-"` // set by Scan, not by Add
 }
 
 // StoredInput holds the header values of one input. Unknown offsets are offsets.NoPosition.
@@ -96,26 +97,33 @@ func (r *Reader) Scan(ctx context.Context, target int64) (Summary, error) {
 	summary := Unscanned
 	err := r.run(ctx, target, func(rec *kgo.Record) error {
 		summary.Add(rec)
+		summary.Kinds.Add(rec)
 		return nil
 	}, func() { summary = Unscanned })
 	return summary, err
 }
 
+// KnownKey is a record key, and the kind of its newest record.
+type KnownKey struct {
+	Key  []byte
+	Kind format.Kind
+}
+
 // KnownKeys returns the sorted keys that have a record below target. Deleted keys are included,
 // because their tombstones still carry source offsets; keys that a rebuild deleted are not.
-func (r *Reader) KnownKeys(ctx context.Context, target int64) ([][]byte, error) {
-	known := make(map[string]struct{})
+func (r *Reader) KnownKeys(ctx context.Context, target int64) ([]KnownKey, error) {
+	known := make(map[string]format.Kind)
 	err := r.run(ctx, target, func(rec *kgo.Record) error {
 		if format.IsRebuild(rec.Headers) {
 			delete(known, string(rec.Key))
 		} else {
-			known[string(rec.Key)] = struct{}{}
+			known[string(rec.Key)] = format.KindOf(rec.Headers)
 		}
 		return nil
 	}, func() { clear(known) })
-	keys := make([][]byte, 0, len(known))
+	keys := make([]KnownKey, 0, len(known))
 	for _, k := range slices.Sorted(maps.Keys(known)) {
-		keys = append(keys, []byte(k))
+		keys = append(keys, KnownKey{[]byte(k), known[k]})
 	}
 	return keys, err
 }
