@@ -118,8 +118,8 @@ func (c *stateCache[S]) use(e *entry[S]) {
 }
 
 // resize estimates an item's memory. A decoded state is assumed to take twice the bytes of its encoding.
-func (c *stateCache[S]) resize(it *cacheItem[S], stateBytes, secondaryOffsets int) {
-	size := int64(cacheItemBytes + int(reflect.TypeFor[S]().Size()) + len(it.key) + 2*stateBytes + timerBytes*len(it.entry.timers()) + secondaryBytes*secondaryOffsets)
+func (c *stateCache[S]) resize(it *cacheItem[S], stateBytes, otherBytes int) {
+	size := int64(cacheItemBytes + int(reflect.TypeFor[S]().Size()) + len(it.key) + 2*stateBytes + timerBytes*len(it.entry.timers()) + otherBytes)
 	it.list.bytes += size - it.size
 	it.size, it.stateBytes = size, int32(stateBytes)
 }

@@ -92,6 +92,10 @@ func (w *worker[S]) install(key string, row replica.Row) (*cacheItem[S], error) 
 	if err != nil {
 		return nil, err
 	}
+	collections, err := parseCollections(snapshotOfRow(row))
+	if err != nil {
+		return nil, err
+	}
 	cache, it := w.store.cache, &cacheItem[S]{entry: *loaded, key: key, unused: true}
 	e := &it.entry
 	if skipped, ok := cache.skipped.take(key); ok {
@@ -103,7 +107,8 @@ func (w *worker[S]) install(key string, row replica.Row) (*cacheItem[S], error) 
 	}
 	w.timers.update(key, e, timers)
 	cache.add(it)
-	cache.resize(it, len(row.Value), len(secondary))
+	w.store.setCollections(e, collections)
+	w.resize(it, len(row.Value))
 	return it, nil
 }
 
@@ -119,7 +124,12 @@ func (w *worker[S]) measure(ch *change[S]) {
 	if ch.encoded != nil || !e.exists() {
 		stateBytes = len(ch.encoded)
 	}
-	w.store.cache.resize(it, stateBytes, len(w.store.secondaryOffsets(e)))
+	w.resize(it, stateBytes)
+}
+
+// resize updates the estimated memory of a cached key. The caller holds w.mu.
+func (w *worker[S]) resize(it *cacheItem[S], stateBytes int) {
+	w.store.cache.resize(it, stateBytes, secondaryBytes*len(w.store.secondaryOffsets(&it.entry))+w.store.collectionsOf(&it.entry).Bytes())
 }
 
 // pinned reports whether an item must stay cached. If the reason is a change that waits for a commit, it
@@ -197,6 +207,11 @@ func (w *worker[S]) evictUnpinned() {
 func (w *worker[S]) releaseCommitted(writes []pendingWrite[S], done []int64) {
 	for _, write := range writes {
 		w.store.cache.endWrite(write.change, true)
+		if e := write.change.entry; write.entries != nil {
+			w.store.setCollections(e, write.entries.Committed(w.store.collectionsOf(e)))
+			it := w.store.cache.item(e)
+			w.resize(it, int(it.stateBytes))
+		}
 	}
 	w.store.cache.skipped.advance(w.sequencer, done)
 	w.evictUnpinned()

@@ -9,6 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -19,13 +20,14 @@ type call[S any] struct {
 	change    *change[S]       // the key's pending change, or nil
 	task      *task            // the event; nil for a timer or tick
 	timer     string           // stored name of the timer
-	clock     int64            // stream time, or the timer's due time, in Unix milliseconds
+	clock     int64            // the result of Key.Now for event time, in Unix milliseconds
 	sourceSum int64            // for a timer, stateStore.sourceSum before the call
 	secondary sourceOffsets    // the key's secondary source offsets before the call
 	startedAt atomic.Int64     // start of the running attempt in Unix nanoseconds; 0 between attempts
 	rejected  *change[S]       // an earlier change that was rejected during the call; rolled back afterwards
 	cause     *deadLetterCause // why the step is dead-lettered; set in advance when a rejected step is replayed
 
+	scope          callScope
 	k              *Key[S]       // passed to the last attempt
 	before         checkpoint[S] // the key before the call, if it may have to be rolled back
 	version        int           // codec version of the state before the call; 0 if it need not be preserved
@@ -59,6 +61,7 @@ func (w *worker[S]) newCall(key string, e *entry[S]) *call[S] {
 // initCall resets c for a call on the given key.
 func (w *worker[S]) initCall(c *call[S], key string, e *entry[S], ch *change[S]) *call[S] {
 	*c = call[S]{key: key, entry: e, change: ch, clock: w.inbox.streamTime, secondary: w.store.secondaryOffsets(e), version: w.store.newerVersion(e)}
+	c.scope.config, c.scope.key, c.scope.collections = &w.scope, key, w.store.collectionsOf(e)
 	return c
 }
 
@@ -131,6 +134,11 @@ func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Pois
 		}
 		c.k = w.keyFor(c)
 		err := guard(func() error { return code(c.k) })
+		if c.scope.err != nil {
+			if err = c.scope.err; endsTheFlow(err) {
+				c.fatalErr = err
+			}
+		}
 		if err == nil && w.rollbackEnabled {
 			err = w.codec.encodeResult(c)
 		}
@@ -152,6 +160,14 @@ func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy Pois
 
 // size estimates the size of the key's snapshot after the call.
 func (c *call[S]) size() int { return len(c.key) + len(c.encoded) + c.entry.scheduled.size() }
+
+// entryChanges returns the editor of a successful call that has changed a collection, and otherwise nil.
+func (c *call[S]) entryChanges() *entries.Editor {
+	if c.err != nil || !c.scope.changedEntries() {
+		return nil
+	}
+	return c.scope.editor
+}
 
 // readOnly reports whether the call succeeded and Key.Unchanged applies to it.
 func (c *call[S]) readOnly() bool { return c.err == nil && c.k != nil && c.k.readOnly() }

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/jsoncheck"
 )
 
@@ -217,7 +218,7 @@ func classifyRecoveryError(err error) error {
 	if errors.Is(err, persistence.ErrStateless) {
 		return fmt.Errorf("flow: %w: a flow needs persistence.SnapshotTopic; without state, use Transform", err)
 	}
-	if errors.Is(err, ErrNewerSnapshot) || errors.Is(err, ErrOtherCodec) {
+	if errors.Is(err, ErrNewerSnapshot) || errors.Is(err, ErrOtherCodec) || errors.Is(err, format.ErrUnknownKind) {
 		return persistence.RefusePartition(err)
 	}
 	return err

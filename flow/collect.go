@@ -4,7 +4,11 @@ import (
 	"math"
 	"slices"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -14,6 +18,7 @@ type pendingWrite[S any] struct {
 	change    *change[S]
 	snapshot  persistence.Snapshot
 	secondary sourceOffsets
+	entries   *entries.Write // nil if the key has no collections
 }
 
 // containsEntry reports whether one of the writes is for the given key.
@@ -68,11 +73,17 @@ func (w *worker[S]) takeWrite(ch *change[S]) (write pendingWrite[S], err error) 
 		return write, w.changeError(ch, err)
 	}
 	w.buffer.markInFlight(ch)
+	changes := w.store.collectionsOf(ch.entry).Take(ch.key, w.store.cache != nil)
+	if changes != nil {
+		if w.store.setCollections(ch.entry, changes.Next); changes.Header != nil {
+			snapshot.Headers = append(slices.Clip(snapshot.Headers), kgo.RecordHeader{Key: format.FlowCollections, Value: changes.Header})
+		}
+	}
 	if cache := w.store.cache; cache != nil {
 		cache.beginWrite(ch)
-		cache.resize(cache.item(ch.entry), len(snapshot.Value), len(w.store.secondaryOffsets(ch.entry)))
+		w.resize(cache.item(ch.entry), len(snapshot.Value))
 	}
-	return pendingWrite[S]{w, ch, snapshot, w.store.secondaryOffsets(ch.entry)}, nil
+	return pendingWrite[S]{w, ch, snapshot, w.store.secondaryOffsets(ch.entry), changes}, nil
 }
 
 // takeDeferredWrite encodes a change that collect skipped during the call that just returned.

@@ -17,19 +17,20 @@ import (
 type transaction[S any] struct {
 	d                *driver[S]
 	writes           []pendingWrite[S]
-	snapshotWrites   []int // for each snapshot in the batch, its index in writes
+	snapshotWrites   []int // for each snapshot in the batch except cleanup, its index in writes
 	deadLetters      []deadLetter
-	outputs          []*kgo.Record // records emitted by a tick itself
-	atomic           bool          // a tick's transaction, which fails as a whole if a record is rejected
-	last             position      // last event dispatched before the collection
-	firstUncollected position      // first event whose effect is not included
-	through          position      // last event that the committed offset passes; offset -1 if none
-	events           []*kgo.Record // cached result of inputOffsets
-	done             []int64       // cached result of inputOffsets; nil after through changes
-	postponed        []deadLetter  // dead letters of events after through, left for a later transaction
-	more             bool          // changes remain that need another transaction
-	collected        bool          // built by collect, so the workers' queries wait for the outcome
-	tickErr          *FoldError    // set if the transaction carries the dead letter of a tick
+	outputs          []*kgo.Record          // records emitted by a tick itself, or watermark records
+	cleanup          []persistence.Snapshot // tombstones of dropped collections
+	atomic           bool                   // a tick's transaction, which fails as a whole if a record is rejected
+	last             position               // last event dispatched before the collection
+	firstUncollected position               // first event whose effect is not included
+	through          position               // last event that the committed offset passes; offset -1 if none
+	events           []*kgo.Record          // cached result of inputOffsets
+	done             []int64                // cached result of inputOffsets; nil after through changes
+	postponed        []deadLetter           // dead letters of events after through, left for a later transaction
+	more             bool                   // changes remain that need another transaction
+	collected        bool                   // built by collect, so the workers' queries wait for the outcome
+	tickErr          *FoldError             // set if the transaction carries the dead letter of a tick
 	err              error
 }
 
@@ -52,6 +53,11 @@ func (d *driver[S]) finishTransaction(t *transaction[S]) {
 		d.advanced = max(d.advanced, t.through.offset)
 		t.resolveQueries()
 		d.sequencer.markCommitted(t.through)
+		for _, write := range t.writes {
+			if write.entries != nil {
+				d.cleaner.Add(write.entries.Garbage)
+			}
+		}
 	}
 	d.postponed = append(d.postponed, t.postponed...)
 }
@@ -113,14 +119,16 @@ func (t *transaction[S]) computeThrough() {
 	t.deadLetters = included
 }
 
-func (t *transaction[S]) empty() bool { return len(t.writes)+len(t.deadLetters)+len(t.outputs) == 0 }
+func (t *transaction[S]) empty() bool {
+	return len(t.writes)+len(t.deadLetters)+len(t.outputs)+len(t.cleanup) == 0
+}
 
 // inputOffsets returns sequencer.upTo for the transaction. It also declares the stream times of
 // those offsets, which are valid whether or not the transaction commits.
 func (t *transaction[S]) inputOffsets() (events []*kgo.Record, done []int64) {
 	if t.done == nil {
 		t.events, t.done = t.d.sequencer.upTo(t.d.p.ID(), t.through)
-		if t.d.f.spec.Clock == StreamClock {
+		if t.d.f.spec.Clock.followsEvents() {
 			for _, e := range t.events {
 				_ = t.d.p.SetStreamTime(e, e.Timestamp) // fails only for a record of another partition
 			}
@@ -231,6 +239,11 @@ func (t *transaction[S]) batch() persistence.Batch {
 		if write.change.readOnly && write.change.latest <= t.through.offset {
 			continue // the state is unchanged and its events will not be replayed
 		}
+		if write.entries != nil { // before the key's snapshot, so that a reader finds the entries that it lists
+			for _, record := range write.entries.Records {
+				b.Snapshots, t.snapshotWrites = append(b.Snapshots, record), append(t.snapshotWrites, i)
+			}
+		}
 		s := write.snapshot
 		if s.Value == nil || write.change.first == noPosition || t.d.sequencer.multiInput() { // see "Source offsets" at stateStore
 			s.SourceOffset = max(s.SourceOffset, done[0])
@@ -243,7 +256,7 @@ func (t *transaction[S]) batch() persistence.Batch {
 		}
 		b.Snapshots, t.snapshotWrites = append(b.Snapshots, s), append(t.snapshotWrites, i)
 	}
-	b.Outputs = append(b.Outputs, t.outputs...)
+	b.Snapshots, b.Outputs = append(b.Snapshots, t.cleanup...), append(b.Outputs, t.outputs...)
 	for i := range t.deadLetters {
 		b.Outputs = append(b.Outputs, t.deadLetters[i].record(t.d.f.spec.Poison))
 	}
@@ -259,9 +272,16 @@ func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
 	}
 	rejected := make(map[int][]rejectedRecord) // by index in t.writes
 	for _, r := range e.Records {
+		if own := r.Output - first[len(t.writes)]; r.Snapshot >= len(t.snapshotWrites) || own >= 0 && own < len(t.outputs) {
+			return fmt.Errorf("flow: committing: %w", e) // no event is at fault
+		}
 		if r.Snapshot >= 0 {
 			i := t.snapshotWrites[r.Snapshot]
-			rejected[i] = append(rejected[i], rejectedRecord{r, -1})
+			record := rejectedRecord{r, rejectedSnapshot}
+			if r.Snapshot+1 < len(t.snapshotWrites) && t.snapshotWrites[r.Snapshot+1] == i { // a write's snapshot comes last
+				record.output = rejectedEntry
+			}
+			rejected[i] = append(rejected[i], record)
 			continue
 		}
 		if i, _ := slices.BinarySearch(first, r.Output+1); i <= len(t.writes) {

@@ -153,12 +153,7 @@ func (p Poison) deadLetterRecord(event *kgo.Record, key []byte, cause *deadLette
 	add := func(name string, value []byte) {
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: name, Value: value})
 	}
-	add(originalTopic, []byte(event.Topic))
-	add(originalPartition, binary.BigEndian.AppendUint32(nil, uint32(event.Partition)))
-	if event.Offset >= 0 {
-		add(originalOffset, binary.BigEndian.AppendUint64(nil, uint64(event.Offset)))
-		add(originalTimestamp, binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli())))
-	}
+	r.Headers = appendOrigin(r.Headers, event)
 	add(exceptionMessage, []byte(cause.text()))
 	add(flowKey, key)
 	add(flowAttempts, strconv.AppendInt(nil, int64(cause.attempts), 10))
@@ -169,6 +164,19 @@ func (p Poison) deadLetterRecord(event *kgo.Record, key []byte, cause *deadLette
 		add(flowOmitted, []byte(strings.Join(omittableParts[:cause.omitted], ",")))
 	}
 	return r
+}
+
+// appendOrigin appends the headers that say where an event came from.
+func appendOrigin(headers []kgo.RecordHeader, event *kgo.Record) []kgo.RecordHeader {
+	headers = append(headers,
+		kgo.RecordHeader{Key: originalTopic, Value: []byte(event.Topic)},
+		kgo.RecordHeader{Key: originalPartition, Value: binary.BigEndian.AppendUint32(nil, uint32(event.Partition))})
+	if event.Offset < 0 {
+		return headers
+	}
+	return append(headers,
+		kgo.RecordHeader{Key: originalOffset, Value: binary.BigEndian.AppendUint64(nil, uint64(event.Offset))},
+		kgo.RecordHeader{Key: originalTimestamp, Value: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli()))})
 }
 
 // deadLetterLogger logs dead letters, with one summary line per deadLetterLogInterval. It is safe

@@ -1,20 +1,27 @@
 package flow
 
 import (
+	"time"
+
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/watermark"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // dispatcher routes a partition's events to the workers of their keys, and limits the memory used by
 // events that are not folded yet and by uncommitted results. Only the driver's loop uses it.
 type dispatcher[S any] struct {
-	spec      *Spec[S]
-	sequencer *sequencer
-	workers   workerSet[S]
+	spec         *Spec[S]
+	sequencer    *sequencer
+	workers      workerSet[S]
+	now          func() time.Time
+	clock        *watermark.Clock // nil without WatermarkClock
+	reservesKeys bool             // the partition has collections, so keys must not start with format.KeyPrefix
 
 	dispatched int64    // number of events dispatched so far
-	streamTime int64    // highest event timestamp so far, in Unix milliseconds
+	streamTime int64    // the highest event time so far, or the watermark, in Unix milliseconds
 	last       position // the last dispatched event; its offset is -1 before the first
 	throttled  bool     // the workers are paused until a commit frees buffered bytes
 }
@@ -37,29 +44,95 @@ func (d *dispatcher[S]) keyOf(event *kgo.Record) (key []byte, err error) {
 		key = d.spec.Key(event)
 		return nil
 	})
+	if d.reservesKeys && format.HasKeyPrefix(key) {
+		return nil, errReservedKey
+	}
 	return key, err
 }
 
-// dispatch assigns positions and stream times to events, and enqueues each at the worker of its key.
-func (d *dispatcher[S]) dispatch(events []*kgo.Record) {
+// dispatch assigns positions and times to records, and enqueues each event at the worker of its key. It
+// also passes the clock to all workers.
+func (d *dispatcher[S]) dispatch(records []*kgo.Record) {
 	batches := make([][]task, len(d.workers))
 	for i := range batches {
-		batches[i] = make([]task, 0, len(events)/len(batches)*5/4) // capacity 0, and so no allocation, for small polls
+		batches[i] = make([]task, 0, len(records)/len(batches)*5/4) // capacity 0, and so no allocation, for small polls
 	}
-	for _, e := range events {
-		key, keyErr := d.keyOf(e)
-		i := shard(key, len(d.workers))
-		at, source := d.sequencer.add(e)
+	now, latest := d.now(), time.Now()
+	if now.After(latest) { // a TestDriver's clock may be on either side of the real one
+		latest = now
+	}
+	for _, record := range records {
+		t := task{event: record, source: d.sequencer.sourceOf(record), bytes: sizeOf(record)}
+		input, before := int(t.source.input), d.streamTime
+		isEvent := d.prepare(&t, latest)
+		timestamp := t.eventTime
+		if d.clock != nil {
+			d.clock.Touch(input, now.UnixMilli())
+			d.streamTime, timestamp = d.clock.Watermark(), d.clock.Time(input)
+		} else {
+			d.streamTime = max(d.streamTime, t.eventTime)
+			t.inputTime = d.streamTime
+		}
 		// The event's position holds the stream time before the event; its task and d.last hold the time
 		// after it.
-		at.streamTime, d.streamTime = d.streamTime, max(d.streamTime, e.Timestamp.UnixMilli())
-		batches[i] = append(batches[i], task{e, at, source, key, d.streamTime, sizeOf(e), keyErr})
-		d.last = position{at.offset, at.epoch, d.streamTime}
+		t.position = d.sequencer.add(t.source, timestamp)
+		t.position.streamTime, t.streamTime = before, d.streamTime
+		d.last = position{t.position.offset, t.position.epoch, d.streamTime}
+		if isEvent {
+			i := shard(t.key, len(d.workers))
+			batches[i], d.dispatched = append(batches[i], t), d.dispatched+1
+		}
 	}
-	d.dispatched += int64(len(events))
+	if d.clock != nil {
+		d.streamTime = d.clock.Watermark()
+	}
 	for i, w := range d.workers {
 		w.enqueue(batches[i], d.streamTime, d.last.offset)
 	}
+}
+
+// prepare determines the key and the times of a record, and moves the watermark clock. It returns false for
+// a watermark record, which needs no fold. Timestamps are validated against now.
+func (d *dispatcher[S]) prepare(t *task, now time.Time) (isEvent bool) {
+	input := int(t.source.input)
+	if header := watermarkHeader(t.event); header != nil {
+		t.err = d.announce(input, header, now)
+		return t.err != nil
+	}
+	rekey := d.spec.rekeyOf(t.event.Topic)
+	if rekey == nil {
+		t.key, t.err = d.keyOf(t.event)
+	}
+	if !d.spec.checksTimestamps() {
+		t.eventTime = t.event.Timestamp.UnixMilli()
+		return true
+	}
+	if rekey == nil && len(t.key) == 0 {
+		return true
+	}
+	times, err := d.spec.timesOf(t.event, now)
+	switch t.eventTime, t.rekeyed, t.err = times.EventTime, times.rekeyed, err; {
+	case err != nil || d.clock == nil:
+		return true
+	case t.rekeyed:
+		t.inputTime = d.clock.Rekeyed(input, times.Rekeyed)
+	default:
+		t.inputTime = d.clock.Event(input, t.eventTime)
+	}
+	if rekey != nil {
+		t.forwarded, t.key, t.err = rekey.forward(t.event, format.Rekeyed{EventTime: t.eventTime, SourceTime: t.inputTime})
+	}
+	return true
+}
+
+// announce applies a watermark record. A time in the future counts only up to Spec.MaxClockSkew.
+func (d *dispatcher[S]) announce(input int, header []byte, now time.Time) error {
+	w, err := format.ParseWatermark(header)
+	if err != nil || d.clock == nil {
+		return err
+	}
+	w.Time = min(w.Time, now.Add(d.spec.MaxClockSkew).UnixMilli())
+	return d.clock.Announce(input, w)
 }
 
 // full reports whether polling must pause, because too many keys wait for a commit or too many

@@ -11,6 +11,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/internal/flowhooks"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -31,10 +33,13 @@ type driver[S any] struct {
 	p          partition
 	placement  *persistence.Placement // set when the partition starts to serve queries
 	lease      *replica.Lease         // the partition's local copy; nil without a local store
+	hooks      *flowhooks.Hooks       // nil in a TestDriver
 	sequencer  *sequencer
 	workers    workerSet[S]
 	dispatcher dispatcher[S]
 	supervisor supervisor[S]
+	cleaner    entries.Cleaner
+	watermarks watermarkState
 
 	draining atomic.Bool   // tells the workers to stop folding
 	progress chan struct{} // signals that a worker has made progress
@@ -49,10 +54,10 @@ func (f *Flow[S]) newDriver(p partition) *driver[S] {
 	d := &driver[S]{f: f, p: p, sequencer: newSequencer(p.Inputs()), progress: make(chan struct{}, 1), polled: make(chan pollResult), advanced: -1, flushUntil: -1}
 	for i := range f.spec.Workers {
 		w := f.newWorker(d.sequencer, p.ID(), p.Revoked(), &d.draining, d.progress, d.supervisor.fail)
-		w.index, w.queries.committedOffset = i, p.Resume()
+		w.index, w.queries.committedOffset, w.onLate = i, p.Resume(), d.reportLate
 		d.workers = append(d.workers, w)
 	}
-	d.dispatcher = dispatcher[S]{spec: &f.spec, sequencer: d.sequencer, workers: d.workers, last: position{offset: -1}}
+	d.dispatcher = dispatcher[S]{spec: &f.spec, now: f.now, sequencer: d.sequencer, workers: d.workers, last: position{offset: -1}}
 	d.supervisor = supervisor[S]{workers: d.workers, failed: make(chan error, 1)}
 	return d
 }
@@ -73,18 +78,28 @@ func (f *Flow[S]) restore(ctx context.Context, p partition) (*driver[S], error) 
 		return nil, err
 	}
 	d := f.newDriver(p)
-	restorer := d.newRestorer()
-	var err error
-	if opener := ownerctx.Handle[replica.Opener](ctx); opener != nil {
-		err = d.openCopy(ctx, ownerctx.Handle[persistence.Partition](ctx), opener)
-	} else {
-		err = restorer.run(ctx, p)
+	d.hooks = ownerctx.Handle[flowhooks.Hooks](ctx)
+	hasCollections, err := d.recoverState(ctx)
+	if err == nil {
+		err = d.enableCollections(ctx, hasCollections)
 	}
 	if err != nil {
 		return nil, classifyRecoveryError(err)
 	}
-	d.dispatcher.setStreamTime(restorer.streamTime(p))
+	d.startClock()
 	return d, nil
+}
+
+// recoverState opens the partition's local copy, or else reads its snapshots into memory.
+func (d *driver[S]) recoverState(ctx context.Context) (hasCollections bool, err error) {
+	if opener := ownerctx.Handle[replica.Opener](ctx); opener != nil {
+		err = d.openCopy(ctx, ownerctx.Handle[persistence.Partition](ctx), opener)
+		return err == nil && d.lease.Summary().HasCollections, err
+	}
+	restorer := d.newRestorer()
+	err = restorer.run(ctx, d.p)
+	d.cleaner.Add(restorer.entries.Garbage())
+	return restorer.entries.Used(), err
 }
 
 // Handle recovers and processes one partition, and blocks until its ownership ends. It is a
@@ -110,7 +125,7 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 		d.supervisor.startWorker(work, w)
 	}
 	p.Watch(d.supervisor.oldestCall, func(since time.Time) { d.supervisor.detachStuckCall(work, since) })
-	d.supervisor.running.Go(func() { poll(work, p, d.polled) })
+	d.spawn("Timestamp", func() { poll(work, p, d.polled) })
 	// The loop gets its own goroutine, so that runtime.Goexit in Spec.Key cannot end the module's.
 	result := make(chan error, 1)
 	d.spawn("Key", func() { result <- d.run(work, p) })
@@ -125,6 +140,9 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 // addStats adds the partition's metrics to s.
 func (d *driver[S]) addStats(s *Stats) {
 	d.workers.addStats(s)
+	if d.f.spec.Clock == WatermarkClock {
+		s.lowerWatermark(time.UnixMilli(d.workers[0].streamTime()))
+	}
 	if d.lease != nil {
 		summary := d.lease.Summary()
 		s.Keys += int(summary.Keys())
@@ -186,6 +204,12 @@ func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
 		shrinkDue, stop = newTicker(cacheShrinkInterval)
 		defer stop()
 	}
+	var watermarkDue <-chan time.Time
+	if d.dispatcher.clock != nil {
+		watermarkDue, stop = newTicker(announceInterval)
+		defer stop()
+	}
+	idle := make(chan idleInputs, 1)
 	var state loopState[S]
 	revoked := d.p.Revoked()
 	for {
@@ -224,6 +248,10 @@ func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
 			d.flushAllChanges()
 		case <-shrinkDue:
 			d.shrinkCaches()
+		case <-watermarkDue:
+			d.maintainWatermark(ctx, idle)
+		case inputs := <-idle:
+			d.advanceIdle(inputs)
 		case <-tickDue:
 			if state.pause == nil && state.releaseErr == nil {
 				paused := make(chan bool, 1)

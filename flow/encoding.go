@@ -83,7 +83,7 @@ func (sc *stateCodec[S]) encodeResult(c *call[S]) error {
 // checkpoint captures the key of a call in a form that in-place changes to the state cannot affect.
 func (sc *stateCodec[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
 	e := c.entry
-	s.source, s.secondary, s.newerVersion, s.timers = e.source, c.secondary, c.version, e.timers()
+	s.source, s.secondary, s.newerVersion, s.timers, s.collections = e.source, c.secondary, c.version, e.timers(), c.scope.collections
 	switch ch := c.change; {
 	case e.encoded != nil:
 		s.encoded = e.encoded

@@ -13,7 +13,7 @@ import (
 // event needed none. An error ends the flow.
 func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 	if len(t.key) == 0 { // the event counts as unfinished until its dead letter is committed
-		keyErr := cmp.Or(t.keyErr, ErrNoKey)
+		keyErr := cmp.Or(t.err, ErrNoKey)
 		if w.spec.Poison.topic == "" {
 			return nil, eventError(t.event, nil, 1, keyErr)
 		}
@@ -39,18 +39,12 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 		key = string(t.key)
 	}
 	c := w.initCall(w.exec.reusable, key, e, ch)
-	c.task, c.clock, c.cause = t, t.streamTime, w.rejections.takeCause(stepID{offset: t.position.offset}, 0, 0)
+	c.task, c.clock, c.cause = t, t.inputTime, w.rejections.takeCause(stepID{offset: t.position.offset}, 0, 0)
+	if t.err != nil && c.cause == nil {
+		c.cause = &deadLetterCause{err: t.err, attempts: 1}
+	}
 	w.runUnlocked(c, func() {
-		w.callWithRetries(ctx, c, w.spec.Poison, func(k *Key[S]) error {
-			event := t.event
-			if w.rollbackEnabled {
-				event = cloneRecord(event)
-			}
-			eventCtx := event.Context // read first, because the fold may modify the event
-			err := w.spec.foldOf(w.sequencer.inputs[t.source.input].Topic)(withEventValues(ctx, eventCtx), k, event)
-			propagateContext(k.outputs, eventCtx)
-			return err
-		})
+		w.callWithRetries(ctx, c, w.spec.Poison, func(k *Key[S]) error { return w.callFold(ctx, k, t) })
 	})
 	w.inbox.finish(t.bytes)
 	if c.rejected != nil {
@@ -59,6 +53,9 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 		w.buffer.logUnbufferedStep(c)
 		w.revert(c.change)
 		return c, nil
+	}
+	if c.scope.late && c.err == nil {
+		w.onLate(t)
 	}
 	var outputs []*kgo.Record
 	switch poison := w.spec.Poison; {
@@ -110,6 +107,26 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 	w.store.advanceSource(e, t.source)
 	w.bufferResult(c, t.position, outputs)
 	return c, nil
+}
+
+// callFold makes one attempt to fold an event. It runs without w.mu.
+func (w *worker[S]) callFold(ctx context.Context, k *Key[S], t *task) error {
+	if t.forwarded != nil {
+		k.deleted = !k.exists
+		k.Emit(t.forwarded)
+		return nil
+	}
+	event := t.event
+	if t.rekeyed {
+		event = asBeforeRekeying(event, t.eventTime)
+	}
+	if w.rollbackEnabled {
+		event = cloneRecord(event)
+	}
+	eventCtx := event.Context // read first, because the fold may modify the event
+	err := w.spec.foldOf(w.sequencer.inputs[t.source.input].Topic)(withEventValues(ctx, eventCtx), k, event)
+	propagateContext(k.outputs, eventCtx)
+	return err
 }
 
 // fireTimer fires the earliest timer, which must be due. Timers are taken one at a time, because
@@ -168,9 +185,12 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 	return c, nil
 }
 
-// apply stores the state and timers that a successful call left in its Key.
+// apply stores the state, timers and collections that a successful call left in its Key.
 func (w *worker[S]) apply(c *call[S]) {
 	e, k := c.entry, c.k
+	if changes := c.entryChanges(); changes != nil {
+		w.store.setCollections(e, changes.Result())
+	}
 	switch {
 	case !k.hasEffect(), k.readOnly():
 		return
@@ -191,10 +211,11 @@ func (w *worker[S]) apply(c *call[S]) {
 	}
 }
 
-// removeState deletes a key's state and timers. Its entry and source offsets remain.
+// removeState deletes a key's state, timers and collections. Its entry and source offsets remain.
 func (w *worker[S]) removeState(c *call[S]) {
 	c.entry.state, c.entry.encoded, c.encoded, c.version = nil, nil, nil, 0
 	w.timers.update(c.key, c.entry, nil)
+	w.store.setCollections(c.entry, w.store.collectionsOf(c.entry).Cleared(c.key))
 }
 
 // bufferResult adds a finished call to its key's pending change, and requests a flush if
@@ -230,10 +251,15 @@ func (w *worker[S]) bufferResult(c *call[S], at position, outputs []*kgo.Record)
 	} else if c.task != nil && c.task.event.Context != nil && len(ch.traceContexts) < maxTracedEvents {
 		ch.traceContexts = append(ch.traceContexts, c.task.event.Context)
 	}
+	largestEntry := 0
+	if changes := c.entryChanges(); changes != nil {
+		largestEntry = changes.Largest
+		w.buffer.addBytes(ch, max(changes.Bytes, 0))
+	}
 	_, isolated := w.rejections.isolated[c.key]
 	// Log the step if the brokers could reject it or an earlier uncommitted step, or if a tick may be
 	// undone.
-	if w.rollbackEnabled && (ch.base != nil || len(outputs) > 0 || w.buffer.inFlight[e] != nil || isolated || w.buffer.undoableTick || c.size() > safeSnapshotSize) {
+	if w.rollbackEnabled && (ch.base != nil || len(outputs) > 0 || w.buffer.inFlight[e] != nil || isolated || w.buffer.undoableTick || max(c.size(), largestEntry) > safeSnapshotSize) {
 		if ch.base == nil {
 			before := c.before
 			ch.base, ch.basePersisted = &before, clean

@@ -13,7 +13,7 @@ import (
 type inbox struct {
 	events         taskQueue
 	replayQueue    []task   // rolled-back or parked events, sorted by position; taken before events
-	streamTime     int64    // the partition's stream time after the last dispatched event
+	streamTime     int64    // the partition's stream time or watermark after the last dispatched event
 	lastDispatched int64    // position of the last event dispatched to any worker of the partition
 	firstAbandoned position // first event left to the next owner, or noPosition
 	stopped        bool     // set when a revocation interrupted retries; nothing is folded afterwards
@@ -117,9 +117,13 @@ type task struct {
 	position   position
 	source     inputOffset
 	key        []byte
-	streamTime int64 // the partition's stream time including this event
-	bytes      int   // size of the event when it was polled
-	keyErr     error // set if Spec.Key panicked
+	streamTime int64 // the partition's stream time or watermark, including this event
+	inputTime  int64 // the result of Key.Now for event time
+	eventTime  int64
+	bytes      int         // size of the event when it was polled
+	err        error       // why the event cannot be folded: its key or its time is invalid
+	forwarded  *kgo.Record // the output that replaces the fold; see Rekey
+	rekeyed    bool        // the event was forwarded by a Rekey
 }
 
 // taskQueue is a FIFO queue that keeps tasks in their original batches, to avoid copying them.

@@ -19,6 +19,7 @@ type Key[S any] struct {
 	State S
 
 	key          string
+	scope        *callScope
 	input        *persistence.Input // the event's input; nil for a timer or tick
 	offset       int64              // the event's offset
 	now          int64              // stream time or simulated time in Unix milliseconds; 0 selects the wall clock
@@ -36,23 +37,25 @@ type Key[S any] struct {
 // Key returns the key's bytes.
 func (k *Key[S]) Key() []byte { return []byte(k.key) }
 
+func (k *Key[S]) callScope() *callScope { return k.scope }
+
 // Exists reports whether the key has a state.
 func (k *Key[S]) Exists() bool { return k.exists }
 
-// Delete removes the key's state and timers when the fold returns. The next event
+// Delete removes the key's state, timers and collections when the fold returns. The next event
 // begins with the zero value.
 func (k *Key[S]) Delete() { k.deleted = true }
 
 // Skip declares that the event changes nothing, so no snapshot is written for it. Skip does not undo
 // in-place changes, so do not modify maps or slices in the state. It has no effect if the call emits
-// a record, changes a timer or deletes the key.
+// a record, changes a timer or a collection, or deletes the key.
 func (k *Key[S]) Skip() { k.skipped = true }
 
 // Unchanged is like [Key.Skip] for events that emit, as in a join that only reads the state: the
 // outputs are committed without a new snapshot. Assignments to State are discarded, and maps or
 // slices in it must not be modified. The outputs are exactly-once across crashes, but are produced
 // again if the group's offset is lost or reset to an earlier one. Unchanged has no effect in a timer
-// or tick, or if the call deletes the key or changes a timer.
+// or tick, or if the call deletes the key or changes a timer or a collection.
 //
 // The snapshot may still be written if another key holds back the committed offset.
 func (k *Key[S]) Unchanged() { k.unchanged = true }
@@ -78,8 +81,9 @@ func (k *Key[S]) EventID() string {
 	return eventID(k.input.Topic, k.partition, k.offset, int(k.eventIDs)-1)
 }
 
-// Now returns the current time of Spec.Clock. With [StreamClock], it returns the due time in a
-// timer, and a time in 1970 in a tick that runs before the partition has any stream time.
+// Now returns the current time of Spec.Clock. With event time, it returns the due time in a timer,
+// and a time in 1970 in a tick that runs before the partition has any. With [WatermarkClock], it returns
+// the time of the event's own input in a fold, and the watermark in a tick.
 func (k *Key[S]) Now() time.Time {
 	if k.now > 0 {
 		return time.UnixMilli(k.now)
@@ -140,10 +144,10 @@ func (k *Key[S]) setTimer(name string, at int64) {
 
 // hasEffect reports whether the call produced anything to commit.
 func (k *Key[S]) hasEffect() bool {
-	return !k.skipped && !k.readOnly() || k.deleted || len(k.outputs) > 0 || len(k.timers) > 0
+	return !k.skipped && !k.readOnly() || k.deleted || len(k.outputs) > 0 || len(k.timers) > 0 || k.scope.changedEntries()
 }
 
 // readOnly reports whether Unchanged was called and applies.
 func (k *Key[S]) readOnly() bool {
-	return k.unchanged && k.input != nil && !k.deleted && len(k.timers) == 0
+	return k.unchanged && k.input != nil && !k.deleted && len(k.timers) == 0 && !k.scope.changedEntries()
 }

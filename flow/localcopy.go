@@ -3,9 +3,11 @@ package flow
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/replica"
 )
 
@@ -36,7 +38,9 @@ func (d *driver[S]) openCopy(ctx context.Context, p *persistence.Partition, open
 			d.sequencer.formerInputs = d.sequencer.formerInputs.with(topic, offset)
 		}
 	}
+	d.cleaner.Store = d.lease
 	for _, w := range d.workers {
+		w.scope.store = d.lease
 		w.store.cache = newStateCache[S](d.lease, len(d.workers), d.sequencer.done)
 		w.timers.stored = newTimerWindow(w.store.cache.limits.timers)
 	}
@@ -47,7 +51,13 @@ func (d *driver[S]) openCopy(ctx context.Context, p *persistence.Partition, open
 // snapshots, so the rows decide if one of them is unreadable.
 func (d *driver[S]) checkStoredCodecs(ctx context.Context, p *persistence.Partition, summary *replica.Summary) error {
 	codec := d.f.spec.Codec
-	unreadable := func(tag string) bool { _, err := versionOf(codec, tag); return err != nil }
+	if err := d.checkStoredEntries(ctx, summary); err != nil {
+		return err
+	}
+	unreadable := func(tag string) bool {
+		_, err := versionOf(codec, tag)
+		return err != nil && !strings.Contains(tag, " ") // only the tags of collections have spaces
+	}
 	if !summary.ManyCodecs && !slices.ContainsFunc(summary.Codecs, unreadable) {
 		return nil
 	}
@@ -66,6 +76,27 @@ func (d *driver[S]) checkStoredCodecs(ctx context.Context, p *persistence.Partit
 		default:
 		}
 	}
+}
+
+// checkStoredEntries is checkStoredCodecs for the entries of collections.
+func (d *driver[S]) checkStoredEntries(ctx context.Context, summary *replica.Summary) error {
+	spec := &d.f.spec
+	if !summary.ManyCodecs && !slices.ContainsFunc(summary.Codecs, func(tag string) bool { return spec.checkEntryTag(tag) != nil }) {
+		return nil
+	}
+	from := []byte(format.EntryPrefix)
+	for end := format.PrefixEnd(from); from != nil && ctx.Err() == nil; {
+		rows, next, err := d.lease.Entries(from, end, maxRowChunk)
+		if from = next; err != nil {
+			return err
+		}
+		for _, row := range rows {
+			if err := spec.checkEntryTag(string(format.LastHeader(row.Headers, codecHeader))); err != nil {
+				return err
+			}
+		}
+	}
+	return context.Cause(ctx)
 }
 
 // observeStoredKeys passes the first stored keys to Placement.Observe.

@@ -49,9 +49,19 @@ func (p Persist) shouldFlush(steps, outputs int) bool {
 // flushAllChanges marks all changes made so far as due.
 func (d *driver[S]) flushAllChanges() { d.flushUntil = max(d.dispatcher.last.offset, 0) }
 
-// nextTransaction collects the changes that are due. If there are none, the transaction only moves
-// the offset.
+// nextTransaction returns the changes that are due, together with the driver's own records.
 func (d *driver[S]) nextTransaction() *transaction[S] {
+	t := d.collectDue()
+	d.addCleanup(t)
+	d.addAnnouncements(t)
+	return t
+}
+
+// collectDue collects the changes that are due. If there are none, the transaction only moves the offset.
+func (d *driver[S]) collectDue() *transaction[S] {
+	if d.cleaner.Len() >= maxCleanupBacklog {
+		return d.offsetOnlyTransaction()
+	}
 	if d.flushUntil < 0 && d.dispatcher.atInFlightLimit() && d.workers.idle() {
 		// The in-flight limit is filled by dead letters. They wait for the offset, which unwritten changes
 		// hold back.

@@ -54,6 +54,8 @@ func Retry(retries int, backoff time.Duration, then Poison) Poison {
 //	flow.omitted                  the parts omitted because the record was too large
 func DeadLetters(topic string) Poison { return Poison{topic: topic} }
 
+func (p Poison) outputTopic() outputTopic { return outputTopic{"dead-letter topic", p.topic} }
+
 func (p Poison) check() error {
 	if p.retries < 0 || p.backoff < 0 {
 		return fmt.Errorf("Poison: Retry(%d, %v): retries and backoff must not be negative", p.retries, p.backoff)

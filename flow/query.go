@@ -44,10 +44,18 @@ type Answer[S any] struct {
 // error matches both ErrElsewhere and [persistence.ErrPartitioner]; call [Flow.Find] on all members
 // instead.
 func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
+	return f.get(ctx, key, func(d *driver[S]) (Answer[S], error) { return d.get(ctx, key) })
+}
+
+// partitionReader reads one key from a partition.
+type partitionReader[S any] func(*driver[S]) (Answer[S], error)
+
+// get calls read for the partitions that may have a key, until one has it. Errors are as for Get.
+func (f *Flow[S]) get(ctx context.Context, key string, read partitionReader[S]) (Answer[S], error) {
 	none, missing, cause := Answer[S]{Key: key}, 0, ErrElsewhere
 	groups := f.serving.peakGroups()
 	for placement, drivers := range f.serving.byModule() {
-		switch got, err := f.getInModule(ctx, key, placement, drivers); {
+		switch got, err := f.getInModule(ctx, key, placement, drivers, read); {
 		case errors.Is(err, persistence.ErrPartitioner):
 			cause = err
 		case errors.Is(err, ErrElsewhere):
@@ -65,7 +73,7 @@ func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 
 // getInModule is Get for one module's partitions. The assumed partition goes first: after partitions were added,
 // another one may have an older state of the key.
-func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persistence.Placement, drivers []*driver[S]) (Answer[S], error) {
+func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persistence.Placement, drivers []*driver[S], read partitionReader[S]) (Answer[S], error) {
 	none := Answer[S]{Key: key, Partition: -1, Offset: -1}
 	if !f.customKey {
 		none.Partition = placement.PartitionOf([]byte(key))
@@ -74,14 +82,14 @@ func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persis
 		err := ErrElsewhere
 		for _, d := range drivers { // an ownership that is ending may be listed beside its successor
 			if d.p.ID() == assumed && errors.Is(err, ErrElsewhere) {
-				none, err = d.get(ctx, key)
+				none, err = read(d)
 			}
 		}
 		if none.There || err != nil {
 			return none, err
 		}
 	}
-	got, searched, err := find(ctx, key, drivers)
+	got, searched, err := find(key, drivers, read)
 	switch {
 	case got.There || err != nil:
 		return got, err
@@ -104,13 +112,13 @@ func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persis
 // If it finds no state, it returns the partitions that it searched, sorted; the key is absent once all members'
 // results cover all partitions. It never returns ErrElsewhere.
 func (f *Flow[S]) Find(ctx context.Context, key string) (answer Answer[S], searched []int32, err error) {
-	return find(ctx, key, f.serving.all())
+	return find(key, f.serving.all(), func(d *driver[S]) (Answer[S], error) { return d.get(ctx, key) })
 }
 
-func find[S any](ctx context.Context, key string, drivers []*driver[S]) (_ Answer[S], searched []int32, _ error) {
+func find[S any](key string, drivers []*driver[S], read partitionReader[S]) (_ Answer[S], searched []int32, _ error) {
 	for _, d := range drivers {
 		if !d.workers.forKey([]byte(key)).lacks(key) {
-			got, err := d.get(ctx, key)
+			got, err := read(d)
 			if errors.Is(err, ErrElsewhere) {
 				continue
 			}
@@ -339,22 +347,27 @@ func (q pendingQuery[S]) size() (bytes int) {
 
 // answer waits for the result and decodes it. size is the length of the state if it was encoded.
 func (q pendingQuery[S]) answer(ctx context.Context) (a Answer[S], size int, err error) {
-	a.Key, a.Partition = q.key, q.driver.p.ID()
+	result, err := q.await(ctx)
+	a = Answer[S]{Key: q.key, Partition: q.driver.p.ID(), Offset: result.offset, There: result.exists}
+	if err == nil && result.exists {
+		a.State, err = result.state(q.driver.f)
+	}
+	return a, result.size(), err
+}
+
+// await waits for the result, and reads it from the local store if the key is not cached.
+func (q pendingQuery[S]) await(ctx context.Context) (queryResult[S], error) {
 	select {
 	case result, open := <-q.result:
 		if !open {
-			return a, 0, fmt.Errorf("flow: key %q: %w", q.key, ErrElsewhere)
+			return result, fmt.Errorf("flow: key %q: %w", q.key, ErrElsewhere)
 		}
 		if result.stored {
 			result = q.driver.readStored(q.key, result.offset)
 		}
-		a.Offset, a.There = result.offset, result.exists
-		if err = result.err; err == nil && result.exists {
-			a.State, err = result.state(q.driver.f)
-		}
-		return a, result.size(), err
+		return result, result.err
 	case <-ctx.Done():
 		q.worker.cancelQuery(q.result)
-		return a, 0, fmt.Errorf("flow: key %q: state is not committed yet: %w", q.key, context.Cause(ctx))
+		return queryResult[S]{}, fmt.Errorf("flow: key %q: state is not committed yet: %w", q.key, context.Cause(ctx))
 	}
 }

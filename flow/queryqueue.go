@@ -3,6 +3,7 @@ package flow
 import (
 	"slices"
 
+	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -77,12 +78,13 @@ type query[S any] struct {
 // queryResult is a private copy of a committed state, either decoded (copied) or encoded. It
 // contains all of the key's events below offset.
 type queryResult[S any] struct {
-	stored  bool // the key is not cached, so the receiver must read it from the local store
-	exists  bool
-	copied  *S
-	encoded *encodedState
-	offset  int64
-	err     error
+	stored      bool // the key is not cached, so the receiver must read it from the local store
+	exists      bool
+	copied      *S
+	encoded     *encodedState
+	collections *entries.Set // valid only without a local store
+	offset      int64
+	err         error
 }
 
 // size returns the length of the encoded state, or 0 if it is not encoded.
@@ -139,7 +141,7 @@ func (w *worker[S]) tryAnswer(q query[S]) bool {
 		wait.Notify(w.progress)
 		return false
 	}
-	result := queryResult[S]{exists: e.exists(), offset: max(w.queries.committedOffset, e.source+1)}
+	result := queryResult[S]{exists: e.exists(), collections: w.store.collectionsOf(e), offset: max(w.queries.committedOffset, e.source+1)}
 	if result.exists {
 		before, err := w.codec.checkpoint(w.newCall(q.key, e))
 		if result.copied, result.err = before.state, err; before.encoded != nil {
@@ -173,6 +175,9 @@ func (w *worker[S]) resolveQueries(writes []pendingWrite[S], offset int64) {
 		result := queryResult[S]{exists: write.snapshot.Value != nil, offset: max(w.queries.committedOffset, write.snapshot.SourceOffset+1)}
 		if result.exists {
 			result.encoded = (&encodedState{write.snapshot.Value, write.change.version}).clone()
+		}
+		if write.entries != nil {
+			result.collections = write.entries.Next
 		}
 		q.result <- result
 		return true

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // rejections remembers which steps produced records that the brokers rejected, so that those steps fail
@@ -110,7 +111,7 @@ func (r *rejections[S]) markFailedStep(ch *change[S], rejected []rejectedRecord)
 		cause := &deadLetterCause{err: rejection.reason(), attempts: 1}
 		switch {
 		case s.cause == nil:
-		case rejection.output < 0 && s.task != nil && len(ch.key) > safeSnapshotSize && !ch.base.exists():
+		case rejection.output == rejectedSnapshot && s.task != nil && len(ch.key) > safeSnapshotSize && !ch.base.exists():
 			// Even a tombstone was rejected, so the key itself is too large. That affects all its events.
 			for _, s := range ch.steps {
 				if s.task != nil {
@@ -140,13 +141,22 @@ func (r *rejections[S]) pruneTimers(store *stateStore[S]) {
 // rejectedRecord is a snapshot or output of a change that the brokers will never accept.
 type rejectedRecord struct {
 	persistence.RefusedRecord
-	output int // index in the change's outputs, or -1 for the snapshot
+	output int // index in the change's outputs, or rejectedSnapshot or rejectedEntry
 }
+
+const (
+	rejectedSnapshot = -1
+	rejectedEntry    = -2 // a record of one of the key's collections
+)
 
 func (r rejectedRecord) reason() error {
 	size := ""
 	if r.Size > 0 && r.Limit == 0 { // if the limit is known, Err already includes the size
 		size = fmt.Sprintf(" of %d bytes", r.Size)
+	}
+	if r.output == rejectedEntry {
+		id, subkey, _ := format.ParseKey(format.KindEntry, r.Key)
+		return unwritableError{fmt.Errorf("collection %q: entry %.64q%s cannot be written: %w", id.Name, subkey, size, r.Err)}
 	}
 	if r.output < 0 {
 		return unwritableError{fmt.Errorf("state%s cannot be written: %w", size, r.Err)}

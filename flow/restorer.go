@@ -3,9 +3,11 @@ package flow
 import (
 	"bytes"
 	"context"
-	"time"
+	"fmt"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // restorer loads a partition's snapshots into the workers' state stores and timer indexes. It runs before
@@ -14,6 +16,7 @@ type restorer[S any] struct {
 	spec      *Spec[S]
 	sequencer *sequencer
 	workers   workerSet[S]
+	entries   entries.Loader
 
 	committed       sourceOffsets // last committed offsets of the secondary inputs
 	previousKey     []byte        // key of the previous snapshot
@@ -44,12 +47,16 @@ func (r *restorer[S]) run(ctx context.Context, p partition) error {
 	return nil
 }
 
-// apply replaces a key's state and timers with those of a snapshot.
+// apply replaces a key's state and timers with those of a snapshot, or loads a record of a collection.
 func (r *restorer[S]) apply(s persistence.Snapshot) error {
+	if kind := format.KindOf(s.Headers); kind != format.KindSnapshot {
+		return r.entries.Add(kind, s)
+	}
 	w := r.workers.forKey(s.Key)
 	old := w.store.getBytes(s.Key)
 	if old != nil {
 		w.timers.update("", old, nil)
+		w.store.setCollections(old, nil)
 	}
 	secondary, err := parseSourceOffsets(s)
 	if err != nil {
@@ -77,8 +84,13 @@ func (r *restorer[S]) apply(s persistence.Snapshot) error {
 	if err != nil {
 		return err
 	}
+	collections, err := parseCollections(s)
+	if err != nil {
+		return err
+	}
 	if old != nil {
 		*old = *e
+		w.store.setCollections(old, collections)
 		w.store.setSecondary(old, secondary)
 		if len(timers) > 0 {
 			w.timers.update(string(s.Key), old, timers)
@@ -87,24 +99,41 @@ func (r *restorer[S]) apply(s persistence.Snapshot) error {
 	}
 	key := string(s.Key)
 	w.store.put(key, e)
+	w.store.setCollections(e, collections)
 	w.store.setSecondary(e, secondary)
 	w.timers.update(key, e, timers)
 	return nil
 }
 
+// parseCollections returns the collections that a snapshot lists, without their entries.
+func parseCollections(s persistence.Snapshot) (*entries.Set, error) {
+	set, err := entries.Parse(s.Headers)
+	if err != nil {
+		return nil, fmt.Errorf("flow: snapshot %d, key %q: %w", s.LogOffset, s.Key, err)
+	}
+	return set, nil
+}
+
 // reset drops the keys loaded so far, when recovery restarts.
 func (r *restorer[S]) reset() {
+	r.entries = entries.Loader{}
 	for _, w := range r.workers {
 		w.store.reset()
 		w.timers.reset()
 	}
 }
 
-// finish checks that all recovered states are readable, and schedules the deleted keys to be dropped.
+// finish gives the keys their entries, checks that everything is readable, and schedules the deleted keys to
+// be dropped.
 func (r *restorer[S]) finish(store *stateStore[S]) error {
 	for key, e := range store.all() {
 		if err := e.checkReadable(r.spec.Codec, key); err != nil {
 			return err
+		}
+		if set := store.collectionsOf(e); set != nil {
+			if err := r.entries.Attach(key, set, r.spec.checkEntryTag); err != nil {
+				return err
+			}
 		}
 		if !e.exists() {
 			until := e.source
@@ -116,19 +145,4 @@ func (r *restorer[S]) finish(store *stateStore[S]) error {
 	}
 	store.sortTombstones()
 	return nil
-}
-
-// streamTime returns the highest committed stream time of all inputs, or 0 unless the flow uses
-// StreamClock.
-func (r *restorer[S]) streamTime(p partition) (streamTime int64) {
-	if r.spec.Clock != StreamClock {
-		return 0
-	}
-	for _, in := range r.sequencer.inputs {
-		streamTime = max(streamTime, p.StreamTime(in.Topic).UnixMilli())
-	}
-	if at := time.UnixMilli(streamTime); time.Until(at) > time.Hour {
-		p.Logger().Warn("the committed stream time is in the future, so current events look late; check the producers' clocks, and see docs/operations.md for how to reset it", "stream_time", at)
-	}
-	return streamTime
 }

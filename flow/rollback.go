@@ -1,6 +1,9 @@
 package flow
 
-import "github.com/kafkafence/persistence/internal/wait"
+import (
+	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/internal/wait"
+)
 
 // undoLog allows a change to be rolled back if the brokers reject it. It is kept only if a Poison policy
 // continues after failures, and starts at the first step that could be rejected.
@@ -26,6 +29,9 @@ func (u *undoLog[S]) findFailedStep(record rejectedRecord) int {
 	if n == 1 {
 		return 0
 	}
+	if record.output == rejectedEntry {
+		return -1
+	}
 	overhead := record.Size - u.steps[n-1].size // record bytes that step.size does not count
 	for i, s := range u.steps {
 		if record.output >= 0 && s.outputs > record.output || record.output < 0 && record.Limit > 0 && s.size+overhead > record.Limit {
@@ -39,7 +45,7 @@ func (u *undoLog[S]) findFailedStep(record rejectedRecord) int {
 // log.
 const safeSnapshotSize = 4 << 10
 
-// checkpoint is a key's state, source offsets and timers before a step.
+// checkpoint is a key's state, source offsets, timers and collections before a step.
 type checkpoint[S any] struct {
 	source       int64
 	secondary    sourceOffsets
@@ -47,6 +53,7 @@ type checkpoint[S any] struct {
 	state        *S            // a copy of the state, if it was decoded and a shallow copy is safe
 	encoded      *encodedState // the encoded state, if it was not copied
 	timers       []timer
+	collections  *entries.Set
 }
 
 func (s *checkpoint[S]) exists() bool { return s.state != nil || s.encoded != nil }

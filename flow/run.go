@@ -13,13 +13,13 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Run verifies that the dead-letter topics exist, then calls [persistence.Module.Run] with the flow
+// Run verifies that the Spec's output topics exist, then calls [persistence.Module.Run] with the flow
 // as the handler. It blocks until ctx is canceled, the module is closed or a fatal error occurs.
 // Canceling ctx starts a graceful shutdown. The caller closes the module afterwards.
 func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
 	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
 	defer f.serving.addGroup(group)()
-	if err := checkDeadLetterTopics(ctx, module.Client(), f.spec.Poison, f.spec.TimerPoison); err != nil {
+	if err := checkOutputTopics(ctx, module.Client(), f.spec.outputTopics()...); err != nil {
 		return err
 	}
 	return module.Run(ctx, f.Handle)
@@ -28,7 +28,7 @@ func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
 // Run verifies that the dead-letter topic exists, then calls [persistence.Module.Run] with the
 // transform as the handler. It blocks and shuts down like [Flow.Run].
 func (t *Transformer) Run(ctx context.Context, module *persistence.Module) error {
-	if err := checkDeadLetterTopics(ctx, module.Client(), t.spec.Poison); err != nil {
+	if err := checkOutputTopics(ctx, module.Client(), t.spec.Poison.outputTopic()); err != nil {
 		return err
 	}
 	return module.Run(ctx, t.Handle)
@@ -37,23 +37,23 @@ func (t *Transformer) Run(ctx context.Context, module *persistence.Module) error
 // topicPropagationTimeout is how long a newly created topic may take to appear in broker metadata.
 const topicPropagationTimeout = 10 * time.Second
 
-// checkDeadLetterTopics fails if a policy's dead-letter topic is missing, invalid or not authorized.
-// Without this check at startup, the mistake would only show at the first failed event, possibly
+// checkOutputTopics fails if one of the topics is missing, invalid or not authorized.
+// Without this check at startup, the mistake would only show at the first failed or late event, possibly
 // months later.
-func checkDeadLetterTopics(ctx context.Context, client *kgo.Client, policies ...Poison) error {
-	for _, p := range policies {
-		if p.topic == "" {
+func checkOutputTopics(ctx context.Context, client *kgo.Client, outputs ...outputTopic) error {
+	for _, output := range outputs {
+		if output.name == "" {
 			continue
 		}
 		for start := time.Now(); ; {
-			topics, err := kadm.NewClient(client).ListTopics(ctx, p.topic)
+			topics, err := kadm.NewClient(client).ListTopics(ctx, output.name)
 			if err == nil {
-				err = topics[p.topic].Err
+				err = topics[output.name].Err
 			}
 			unknown := errors.Is(err, kerr.UnknownTopicOrPartition)
 			if !unknown || time.Since(start) > topicPropagationTimeout {
 				if unknown || errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.InvalidTopicException) {
-					return fmt.Errorf("flow: checking dead-letter topic %q: %w; create it, and grant this client Describe and Write ACLs on it", p.topic, err)
+					return fmt.Errorf("flow: checking %s %q: %w; create it, and grant this client Describe and Write ACLs on it", output.role, output.name, err)
 				}
 				break // the topic exists, or the cluster has a problem that module.Run will report
 			}

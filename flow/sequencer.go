@@ -79,18 +79,25 @@ func (s *sequencer) index(topic string) int {
 	return slices.IndexFunc(s.inputs, func(in persistence.Input) bool { return in.Topic == topic })
 }
 
-// add assigns a position to the next event.
-func (s *sequencer) add(event *kgo.Record) (position, inputOffset) {
-	source := inputOffset{offset: event.Offset, epoch: event.LeaderEpoch}
-	if !s.multiInput() {
-		return position{offset: event.Offset, epoch: event.LeaderEpoch}, source
+// sourceOf returns the input and offset of a record.
+func (s *sequencer) sourceOf(record *kgo.Record) inputOffset {
+	source := inputOffset{offset: record.Offset, epoch: record.LeaderEpoch}
+	if s.multiInput() {
+		source.input = int32(s.index(record.Topic))
 	}
-	source.input = int32(s.index(event.Topic))
+	return source
+}
+
+// add assigns a position to the next record. Once the record is committed, its input's time is at least timestamp.
+func (s *sequencer) add(source inputOffset, timestamp int64) position {
+	if !s.multiInput() {
+		return position{offset: source.offset, epoch: source.epoch}
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.pending = append(s.pending, pendingEvent{source, event.Timestamp.UnixMilli()})
+	s.pending = append(s.pending, pendingEvent{source, timestamp})
 	s.next++
-	return position{offset: s.next - 1}, source
+	return position{offset: s.next - 1}
 }
 
 // upTo maps a position to input offsets. events has the last uncommitted event at or before through

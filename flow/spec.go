@@ -10,8 +10,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Spec defines a stateful processor with one state of type S per key. Codec and either Fold or Folds
-// are required.
+// Spec defines a stateful processor with one state of type S per key. Codec and one of Fold, Folds
+// and Rekey are required.
 //
 // With several input topics, events are merged by timestamp (see [persistence.MergeWait]) and
 // event.Topic identifies the source. The topics must be co-partitioned: same keys, partitioner and
@@ -36,6 +36,13 @@ type Spec[S any] struct {
 	// every input topic has an entry. An entry for a topic that the module does not consume makes Run
 	// fail.
 	Folds map[string]func(ctx context.Context, k *Key[S], event *kgo.Record) error
+
+	// Rekey lists the inputs whose events are forwarded under a new key instead of being folded.
+	Rekey []Rekey
+
+	// Collections lists the maps that each key has beside its state; see [Map]. Setting it switches the
+	// snapshot topic to a format that earlier releases of the library refuse; see docs/upgrades.md.
+	Collections []Collection
 
 	// Timer is called when a timer set with [Key.SetTimer] is due. It never runs concurrently with a
 	// fold of the same key. Errors and panics are handled according to TimerPoison.
@@ -90,6 +97,28 @@ type Spec[S any] struct {
 	// [MachineClock].
 	Clock Clock
 
+	// Timestamp extracts an event's time, like a TimestampExtractor in Kafka Streams. The default is the
+	// record's timestamp. The result drives the clock and orders the merge of several inputs. Timestamp
+	// must be deterministic and safe for concurrent use, must not modify the event, and may be called twice
+	// for it. It is not called for a rekeyed event, which carries its time. For errors, see [ErrTimestamp].
+	Timestamp func(event *kgo.Record) (time.Time, error)
+
+	// MaxClockSkew is how far an event's time may lie in the future, with Timestamp or [WatermarkClock].
+	// The default is one minute. The reference is the broker's timestamp if the topic uses LogAppendTime, and
+	// otherwise this member's clock when it reads the event.
+	MaxClockSkew time.Duration
+
+	// IdleTimeout lets quiet inputs advance under [WatermarkClock]. While an input is fully processed and
+	// has had no event for this long, its time follows the wall clock minus IdleTimeout. Results then depend
+	// on when events arrive: older ones are late. It must be at least 1 s. By default a quiet input holds
+	// the watermark back. For a rekeyed topic, the sending service's setting applies.
+	IdleTimeout time.Duration
+
+	// LateTopic receives the events passed to [Key.ReportLate], in the transaction that marks them as
+	// processed. It must exist when Run starts, and must not be an input. By default, late events are only
+	// counted and logged.
+	LateTopic string
+
 	// Workers limits how many folds run in parallel across all of the member's partitions. The default
 	// is GOMAXPROCS. Raise it if folds block on I/O.
 	Workers int
@@ -120,6 +149,15 @@ const (
 	// between two events: millions of times if one timestamp is years ahead. Set the timer in Fold to
 	// make it fire only once.
 	StreamClock
+	// WatermarkClock is event time that does not depend on restarts or on the order in which inputs are
+	// merged. Each input has its own time: the highest event time read from it, committed with its offset.
+	// In a fold, [Key.Now] is the time of the event's own input, and decides whether the event is late. Timers
+	// fire when the watermark, the lowest time of all inputs, reaches them. So an event that is not late by
+	// Key.Now always comes before the timer that closes its window.
+	//
+	// An input without events holds all timers back; see Spec.IdleTimeout. Event times are validated before
+	// they move the clock; see [ErrTimestamp]. Package window builds on this clock.
+	WatermarkClock
 )
 
 // Flow is a validated [Spec] that is ready to run. It is safe for concurrent use and may run on
@@ -141,7 +179,7 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 	if err := errors.Join(checkCodec(spec.Codec), checkLossless(spec.Codec)); err != nil {
 		errs = append(errs, err)
 	}
-	if spec.Fold == nil && len(spec.Folds) == 0 {
+	if spec.Fold == nil && len(spec.Folds)+len(spec.Rekey) == 0 {
 		invalid("Fold: required")
 	}
 	ownKey := spec.Key != nil
@@ -160,14 +198,25 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 	if err := spec.TimerPoison.check(); err != nil {
 		errs = append(errs, fmt.Errorf("Timer%w", err))
 	}
-	if spec.Clock != MachineClock && spec.Clock != StreamClock {
-		invalid("Clock %d: must be MachineClock or StreamClock", spec.Clock)
+	spec.Collections, spec.Rekey = slices.Clone(spec.Collections), slices.Clone(spec.Rekey)
+	if err := spec.checkCollections(); err != nil {
+		errs = append(errs, err)
 	}
+	spec.checkEventTime(invalid)
+	spec.checkRekey(invalid)
 	checkBounds(invalid, &spec.Workers, &spec.MaxInFlight, 10_000)
 	if len(errs) > 0 {
 		return nil, fmt.Errorf("flow: invalid Spec: %w", errors.Join(errs...))
 	}
 	return &Flow[S]{spec: spec, slots: make(slots, spec.Workers), customKey: ownKey}, nil
+}
+
+// now returns the wall-clock time.
+func (f *Flow[S]) now() time.Time {
+	if f.simulatedTime != nil {
+		return *f.simulatedTime
+	}
+	return time.Now()
 }
 
 // foldOf returns the fold function for a topic, or nil if it has none.
@@ -178,22 +227,44 @@ func (s *Spec[S]) foldOf(topic string) func(ctx context.Context, k *Key[S], even
 	return s.Fold
 }
 
-// checkSnapshotTopic fails if the snapshot topic is also a dead-letter topic.
+// outputTopic is a topic that the flow itself writes to.
+type outputTopic struct{ role, name string }
+
+// outputTopics returns the topics that the Spec names as outputs. Unset ones have an empty name.
+func (s *Spec[S]) outputTopics() []outputTopic {
+	all := []outputTopic{s.Poison.outputTopic(), s.TimerPoison.outputTopic(), {"late-event topic", s.LateTopic}}
+	for _, r := range s.Rekey {
+		all = append(all, outputTopic{"rekeyed topic", r.To})
+	}
+	return all
+}
+
+// checkSnapshotTopic fails if the snapshot topic is also one of the outputTopics.
 func (s *Spec[S]) checkSnapshotTopic(topic string) error {
-	if topic == s.Poison.topic || topic == s.TimerPoison.topic {
-		return fmt.Errorf("flow: dead-letter topic %q is the service's snapshot topic; use another topic", topic)
+	for _, output := range s.outputTopics() {
+		if output.name == topic {
+			return fmt.Errorf("flow: %s %q is the service's snapshot topic; use another topic", output.role, topic)
+		}
 	}
 	return nil
 }
 
-// checkFolds verifies that every input topic has a fold and that every entry of Folds names an input
-// topic.
+// checkFolds verifies that every input topic has a fold and that every entry of Folds and Rekey names
+// an input topic.
 func (s *Spec[S]) checkFolds(p partition) error {
 	var inputs []string
 	for _, in := range p.Inputs() {
 		inputs = append(inputs, in.Topic)
-		if s.foldOf(in.Topic) == nil {
+		if in.Topic == s.LateTopic {
+			return fmt.Errorf("flow: Spec.LateTopic %q is consumed by the service itself; use another topic", in.Topic)
+		}
+		if s.foldOf(in.Topic) == nil && s.rekeyOf(in.Topic) == nil {
 			return fmt.Errorf("flow: no fold for input topic %s; add it to Spec.Folds, or set Spec.Fold", in.Topic)
+		}
+	}
+	for _, r := range s.Rekey {
+		if !slices.Contains(inputs, r.From) {
+			return fmt.Errorf("flow: Spec.Rekey has an entry for %q, which is not among the input topics %q; remove the entry, or add the topic to kgo.ConsumeTopics", r.From, inputs)
 		}
 	}
 	for topic := range s.Folds {

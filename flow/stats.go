@@ -27,6 +27,12 @@ type Stats struct {
 	// TimersDue is the number of keys with a timer that is due and has not fired. With a local store, it
 	// counts only the earliest timers, which are in memory.
 	TimersDue int
+	// LateEvents counts the calls of [Key.ReportLate] so far. An event that is folded again after a crash or a
+	// rollback counts again.
+	LateEvents uint64
+	// Watermark is the lowest watermark of the partitions, which is the Unix epoch while an input has had no
+	// event. It is zero without partitions, and without [WatermarkClock].
+	Watermark time.Time
 }
 
 // Durations is a histogram of call durations.
@@ -69,6 +75,14 @@ func (s *Stats) Add(more Stats) {
 	s.Keys += more.Keys
 	s.Unsaved += more.Unsaved
 	s.TimersDue += more.TimersDue
+	s.LateEvents += more.LateEvents
+	s.lowerWatermark(more.Watermark)
+}
+
+func (s *Stats) lowerWatermark(to time.Time) {
+	if s.Watermark.IsZero() || !to.IsZero() && to.Before(s.Watermark) {
+		s.Watermark = to
+	}
 }
 
 // durationHistogram is a Durations that can be read while it is updated.
@@ -98,6 +112,9 @@ type statsRegistry struct {
 	nextID      int
 	deadLetters map[string]uint64
 	logger      deadLetterLogger
+
+	lateEvents atomic.Uint64
+	lateLogged atomic.Int64 // when a late event was last logged, in Unix milliseconds
 }
 
 // addPartition includes a partition's metrics until remove is called. Its call durations are kept
@@ -156,7 +173,7 @@ func (f *statsRegistry) count(e *FoldError) {
 func (f *statsRegistry) stats() Stats {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	s := Stats{Calls: f.released, DeadLetters: make(map[string]uint64)}
+	s := Stats{Calls: f.released, LateEvents: f.lateEvents.Load(), DeadLetters: make(map[string]uint64)}
 	for _, cause := range deadLetterCauses {
 		s.DeadLetters[cause] = f.deadLetters[cause]
 	}

@@ -53,6 +53,21 @@ func (s *stepper[S]) step() error {
 	return s.d.commitNow(ctx, s.d.collect(selectAll, s.d.dispatcher.last))
 }
 
+// catchUp does the work that the driver's loop does in the background: it deletes dropped collections, advances idle
+// inputs and announces the time to rekeyed topics. All events must be folded.
+func (s *stepper[S]) catchUp() error {
+	d := s.d
+	if d.f.spec.IdleTimeout > 0 {
+		d.advanceIdle(d.quietInputs(d.f.now()))
+	}
+	for d.watermarks.announceDue = true; d.watermarks.announceDue || d.cleaner.Len() > 0; {
+		if err := d.commitNow(context.Background(), d.nextTransaction()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // tick runs Spec.Tick and commits the result.
 func (s *stepper[S]) tick() error {
 	defer s.d.f.logger.flush()
@@ -65,6 +80,8 @@ func (s *stepper[S]) tick() error {
 // next call decodes the state. The snapshot must not be a tombstone.
 func (s *stepper[S]) reload(snapshot persistence.Snapshot) error {
 	snapshot.Value = bytes.Clone(snapshot.Value) // the decoded state may alias its input
+	e := s.w.store.getBytes(snapshot.Key)
+	defer s.w.store.setCollections(e, s.w.store.collectionsOf(e)) // entries are always encoded
 	return s.restorer.apply(snapshot)
 }
 

@@ -5,6 +5,8 @@ import (
 	"iter"
 	"maps"
 	"slices"
+
+	"github.com/kafkafence/persistence/flow/internal/entries"
 )
 
 // stateStore holds the keys of one worker in memory. It is guarded by worker.mu, except during
@@ -35,6 +37,7 @@ type stateStore[S any] struct {
 	// Attributes that few keys have are kept in separate maps, to keep entry small.
 	newerVersions map[*entry[S]]int           // codec versions above the one that this release writes
 	secondary     map[*entry[S]]sourceOffsets // source offsets in the secondary inputs
+	collections   map[*entry[S]]*entries.Set
 
 	sizeAfterPrune int         // len(secondary) after the last pruneSecondary
 	tombstones     []tombstone // deleted keys that wait to be dropped, in order of tombstone.until
@@ -52,6 +55,7 @@ func newStateStore[S any](sequencer *sequencer) stateStore[S] {
 		entries:       make(map[string]*entry[S]),
 		newerVersions: make(map[*entry[S]]int),
 		secondary:     make(map[*entry[S]]sourceOffsets),
+		collections:   make(map[*entry[S]]*entries.Set),
 	}
 }
 
@@ -78,6 +82,7 @@ func (s *stateStore[S]) delete(key string) {
 func (s *stateStore[S]) evict(key string, e *entry[S]) {
 	s.setSecondary(e, nil)
 	s.setNewerVersion(e, 0)
+	s.setCollections(e, nil)
 	delete(s.entries, key)
 }
 
@@ -90,11 +95,12 @@ func (s *stateStore[S]) len() int { return len(s.entries) }
 func (s *stateStore[S]) reset() {
 	clear(s.entries)
 	clear(s.secondary)
+	clear(s.collections)
 }
 
 // compact frees unused memory after a recovery that deleted about the given number of keys.
 func (s *stateStore[S]) compact(deleted int64) {
-	s.entries, s.secondary = shrink(s.entries, deleted), shrink(s.secondary, deleted)
+	s.entries, s.secondary, s.collections = shrink(s.entries, deleted), shrink(s.secondary, deleted), shrink(s.collections, deleted)
 }
 
 // shrink copies a map that has lost most of its entries, because a Go map never releases its buckets.
@@ -120,11 +126,24 @@ func (s *stateStore[S]) setNewerVersion(e *entry[S], version int) {
 	}
 }
 
-// restore resets a key's state and source offsets, but not its timers, to a checkpoint.
+// collectionsOf returns a key's collections, including their uncommitted changes.
+func (s *stateStore[S]) collectionsOf(e *entry[S]) *entries.Set { return s.collections[e] }
+
+// setCollections replaces a key's collections.
+func (s *stateStore[S]) setCollections(e *entry[S], set *entries.Set) {
+	if set != nil {
+		s.collections[e] = set
+	} else if len(s.collections) > 0 {
+		delete(s.collections, e)
+	}
+}
+
+// restore resets a key's state, collections and source offsets, but not its timers, to a checkpoint.
 func (s *stateStore[S]) restore(e *entry[S], to *checkpoint[S]) {
 	e.source, e.state, e.encoded = to.source, to.state, to.encoded
 	s.setNewerVersion(e, to.newerVersion)
 	s.setSecondary(e, to.secondary)
+	s.setCollections(e, to.collections)
 }
 
 // secondaryOffsets returns a key's source offsets in the secondary inputs.

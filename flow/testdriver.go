@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/memlog"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // TestDriver unit tests a [Spec] without Kafka, like the TopologyTestDriver of Kafka Streams. It runs
@@ -41,8 +42,8 @@ type TestDriver[S any] struct {
 
 // TestConfig describes the environment of a [TestDriver]. All fields are optional.
 type TestConfig struct {
-	// Inputs are the input topics, as in kgo.ConsumeTopics. The default is the topics in Spec.Folds, or
-	// else one topic named "input".
+	// Inputs are the input topics, as in kgo.ConsumeTopics. The default is the topics in Spec.Folds and
+	// Spec.Rekey, or else one topic named "input". A Rekey's To is among them only if it has a fold.
 	Inputs []string
 	// Start is the initial time of the simulated clock, which must be after the Unix epoch. The default
 	// is midnight UTC on 1 January 2000.
@@ -61,6 +62,11 @@ func NewTestDriver[S any](spec Spec[S], config TestConfig) (*TestDriver[S], erro
 	inputs := config.Inputs
 	if len(inputs) == 0 {
 		inputs = slices.Sorted(maps.Keys(spec.Folds))
+		for _, r := range spec.Rekey {
+			if inputs = append(inputs, r.From); spec.Fold != nil {
+				inputs = append(inputs, r.To)
+			}
+		}
 	}
 	if len(inputs) == 0 {
 		inputs = []string{"input"}
@@ -99,8 +105,9 @@ func startTestDriver[S any](d *TestDriver[S]) (*TestDriver[S], error) {
 // driver stops with an error if one event causes more than about 100,000 such calls.
 //
 // Topic may be empty if there is only one input. A zero Timestamp is set to [TestDriver.Now]; other
-// timestamps do not move that clock. Partition and Offset are assigned by the driver. If an event is
-// nil or its topic is not an input, nothing is sent and the driver keeps running.
+// timestamps do not move that clock. Spec.MaxClockSkew counts from the later of that clock and the real
+// one. Partition and Offset are assigned by the driver. If an event is nil or its topic is not an
+// input, nothing is sent and the driver keeps running.
 func (d *TestDriver[S]) Send(events ...*kgo.Record) error {
 	if d.err != nil {
 		return d.err
@@ -115,8 +122,8 @@ func (d *TestDriver[S]) Send(events ...*kgo.Record) error {
 // Advance moves the simulated clock forward. It stops at each timer, expiry and tick on the way, so
 // each runs at its due time. Timers run before a tick that is due at the same time.
 //
-// With [StreamClock], Advance runs only ticks, because stream time follows the events' timestamps.
-// Send an event afterwards to fire the timers.
+// With event time, Advance runs only ticks and Spec.IdleTimeout, because that clock follows the events'
+// timestamps. Send an event afterwards to fire the timers.
 func (d *TestDriver[S]) Advance(by time.Duration) error {
 	if by < 0 {
 		return fmt.Errorf("flow: TestDriver.Advance(%v): the duration must not be negative", by)
@@ -213,6 +220,11 @@ const maxFollowUpSteps = 100_000
 func (d *TestDriver[S]) settle() error {
 	sent, budget := d.partition.Undelivered(), d.maxSteps+len(d.keys)
 	for {
+		if d.partition.Undelivered() == 0 && d.engine.idleTime() > 0 {
+			if err := d.engine.catchUp(); err != nil {
+				return err
+			}
+		}
 		if d.engine.idleTime() > 0 {
 			event := d.partition.Next()
 			if event == nil {
@@ -246,7 +258,7 @@ func (d *TestDriver[S]) tick() error {
 func (d *TestDriver[S]) load(snapshots []persistence.Snapshot) error {
 	for _, s := range snapshots {
 		delete(d.keys, string(s.Key))
-		if s.Value == nil {
+		if s.Value == nil || format.KindOf(s.Headers) != format.KindSnapshot {
 			continue
 		}
 		decoded, err := d.engine.decode(s)

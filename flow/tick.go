@@ -15,15 +15,15 @@ import (
 // Tick gives access to a partition's keys during one call of Spec.Tick. It must not be used after
 // that call returns, or by other goroutines.
 type Tick[S any] struct {
-	d       *driver[S]
-	outputs []*kgo.Record
-	changed bool
+	d        *driver[S]
+	outputs  []*kgo.Record
+	changed  bool
+	storeErr error // stored data could not be read, which ends the ownership
 
 	// These fields are used only with a local store.
 	ctx          context.Context
 	changedKeys  int
 	changedBytes int64
-	storeErr     error // ends the ownership
 }
 
 // Partition returns the partition number.
@@ -39,9 +39,18 @@ func (t *Tick[S]) Partition() int32 { return t.d.p.ID() }
 // about 90,000 states of 100 bytes, Each returns [ErrTickTooLarge]. If Spec.Tick then returns nil, the
 // changes so far are committed. An error of the store ends the ownership, whatever Spec.Tick returns.
 func (t *Tick[S]) Each(visit func(k *Key[S]) error) error {
+	each := t.eachInMemory
 	if t.d.lease != nil {
-		return t.eachStored(visit)
+		each = t.eachStored
 	}
+	err := each(visit)
+	if endsTheFlow(err) {
+		t.storeErr = err
+	}
+	return err
+}
+
+func (t *Tick[S]) eachInMemory(visit func(k *Key[S]) error) error {
 	for _, w := range t.d.workers {
 		for key, e := range w.store.all() {
 			if !e.exists() {
@@ -83,7 +92,7 @@ func (w *worker[S]) visit(key string, e *entry[S], visit func(k *Key[S]) error) 
 		return false, err
 	}
 	c.k = w.keyFor(c)
-	if err = visit(c.k); err != nil {
+	if err = c.scope.run(func() error { return visit(c.k) }); err != nil {
 		return false, err
 	}
 	if w.buffer.undoableTick {

@@ -72,6 +72,7 @@ func (t *Tick[S]) visitStored(row replica.Row, visit func(k *Key[S]) error) (err
 	if err != nil || !it.entry.exists() {
 		return t.fail(classifyRecoveryError(err))
 	}
+	sizeBefore := it.size
 	changed, err := w.visit(it.key, &it.entry, visit)
 	t.changed = t.changed || changed
 	w.mu.Lock()
@@ -82,6 +83,8 @@ func (t *Tick[S]) visitStored(row replica.Row, visit func(k *Key[S]) error) (err
 	if changed && !wasChanged {
 		t.changedKeys++
 		t.changedBytes += it.size + changeBytes
+	} else if changed {
+		t.changedBytes += it.size - sizeBefore
 	}
 	if err == nil && changed && t.changedBytes > maxTickBytes {
 		return fmt.Errorf("flow: %w: %d keys take more than %d MiB until they commit; call Key.Skip for unchanged keys, change fewer keys in each tick, or use timers",

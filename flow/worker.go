@@ -37,6 +37,7 @@ func (f *Flow[S]) newWorker(sequencer *sequencer, partition int32, revoked <-cha
 	return &worker[S]{
 		workerConfig: workerConfig[S]{
 			spec: &f.spec, codec: newStateCodec(f.spec.Codec), simulatedTime: f.simulatedTime,
+			scope: scopeConfig{clock: f.spec.Clock, lateTopic: f.spec.LateTopic, multiInput: sequencer.multiInput(), declared: f.spec.Collections},
 			topic: sequencer.inputs[0].Topic, partition: partition, sequencer: sequencer,
 			revoked: revoked, draining: draining, progress: progress, fail: fail,
 			stateIsBytes:    stateType.Kind() == reflect.Slice && stateType.Elem().Kind() == reflect.Uint8,
@@ -57,7 +58,7 @@ func (w *worker[S]) enqueue(tasks []task, streamTime, last int64) {
 	w.inbox.addBytes(tasks)
 	w.mu.Lock()
 	w.inbox.put(tasks, streamTime, last)
-	due := w.spec.Clock == StreamClock && w.timers.earliest() <= streamTime
+	due := w.spec.Clock.followsEvents() && w.timers.earliest() <= streamTime
 	w.mu.Unlock()
 	if len(tasks) > 0 || due {
 		wait.Notify(w.wake)
@@ -111,21 +112,21 @@ func (w *worker[S]) idleTime() time.Duration {
 		return 0
 	case due == never || w.stopping() || w.timers.len() > 0 && w.nextTimerAwaitsCommit():
 		return time.Hour
-	case w.spec.Clock == StreamClock && due > w.inbox.streamTime:
+	case w.spec.Clock.followsEvents() && due > w.inbox.streamTime:
 		return time.Hour
-	case w.spec.Clock == StreamClock:
+	case w.spec.Clock.followsEvents():
 		return 0
 	}
 	return max(time.UnixMilli(due).Sub(w.now()), 0)
 }
 
 // blockedOnCommit reports whether the whole worker must wait for a commit: it is throttled, its cache
-// is full of changes, or an isolated key is waiting and StreamClock forbids other keys to overtake it.
+// is full of changes, or an isolated key is waiting and event time forbids other keys to overtake it.
 func (w *worker[S]) blockedOnCommit() bool {
 	if w.buffer.throttled.Load() || w.store.cache != nil && w.store.cache.full() {
 		return true
 	}
-	if w.spec.Clock != StreamClock {
+	if !w.spec.Clock.followsEvents() {
 		return false
 	}
 	for key := range w.rejections.isolated {
@@ -197,9 +198,16 @@ func (w *worker[S]) addStats(s *Stats) {
 	}
 }
 
+// streamTime returns the partition's stream time or watermark.
+func (w *worker[S]) streamTime() int64 {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.inbox.streamTime
+}
+
 // clockNow returns the time of Spec.Clock in Unix milliseconds. The caller holds w.mu.
 func (w *worker[S]) clockNow() int64 {
-	if w.spec.Clock == StreamClock {
+	if w.spec.Clock.followsEvents() {
 		return w.inbox.streamTime
 	}
 	return w.now().UnixMilli()
@@ -232,7 +240,7 @@ func (w *worker[S]) step(ctx context.Context, clock time.Time) (c *call[S], more
 }
 
 // stepLocked folds the next event or fires a due timer. If both are ready they alternate, except
-// that with StreamClock a timer always fires before later events.
+// that with event time a timer always fires before later events.
 func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S], more bool, err error) {
 	if w.stopping() {
 		w.inbox.abandonAll()
@@ -244,13 +252,13 @@ func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S]
 	w.exec.stepStart = clock.UnixNano()
 	t, hasTask := w.nextTask()
 	now := clock.UnixMilli()
-	if w.spec.Clock == StreamClock {
+	if w.spec.Clock.followsEvents() {
 		now = w.inbox.streamTime
 		if hasTask {
 			now = t.streamTime
 		}
 	}
-	timerTurn := !hasTask || !w.exec.lastWasTimer || w.spec.Clock == StreamClock
+	timerTurn := !hasTask || !w.exec.lastWasTimer || w.spec.Clock.followsEvents()
 	if w.store.cache != nil {
 		switch ready, err := w.prepareStep(t, now, timerTurn); {
 		case err != nil || ready == stepNeedsTimers:

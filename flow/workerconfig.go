@@ -12,6 +12,7 @@ import (
 type workerConfig[S any] struct {
 	spec      *Spec[S]
 	codec     stateCodec[S]
+	scope     scopeConfig
 	topic     string // the primary input
 	partition int32
 	index     int // in the partition's workerSet
@@ -23,6 +24,7 @@ type workerConfig[S any] struct {
 	draining *atomic.Bool    // set by the driver to stop folding before it releases the partition
 	progress chan<- struct{} // wakes the driver
 	fail     func(error)     // ends the ownership with an error
+	onLate   func(*task)     // counts and logs a late event
 
 	stateIsBytes    bool // S is a byte slice
 	rollbackEnabled bool // a Poison policy continues after failures, so steps must be undoable
@@ -38,14 +40,15 @@ func (cfg *workerConfig[S]) now() time.Time {
 
 // keyFor builds the Key that one attempt of a call passes to user code.
 func (cfg *workerConfig[S]) keyFor(c *call[S]) *Key[S] {
-	k := &Key[S]{key: c.key, exists: c.entry.exists(), partition: cfg.partition, stateIsBytes: cfg.stateIsBytes}
+	c.scope.task, c.scope.editor, c.scope.late, c.scope.err = c.task, nil, false, nil
+	k := &Key[S]{key: c.key, scope: &c.scope, exists: c.entry.exists(), partition: cfg.partition, stateIsBytes: cfg.stateIsBytes}
 	if c.entry.state != nil {
 		k.State = *c.entry.state
 	}
 	if c.task != nil {
 		k.input, k.offset = &cfg.sequencer.inputs[c.task.source.input], c.task.source.offset
 	}
-	if cfg.spec.Clock == StreamClock {
+	if cfg.spec.Clock.followsEvents() {
 		k.now = max(c.clock, 1) // the clock is 0 before any event, but 0 would select the wall clock
 	} else if cfg.simulatedTime != nil {
 		k.now = cfg.simulatedTime.UnixMilli()

@@ -32,10 +32,9 @@ type Summary struct {
 	CommittedSources map[string]int64
 	HasTimers        bool
 	// HasCollections is set by the first entry or cleanup record. UnknownKind is the error for the first record
-	// that this release cannot interpret. PrefixedKey is set if a snapshot's key has started with format.KeyPrefix.
+	// that this release cannot interpret.
 	HasCollections bool   `json:",omitempty"`
 	UnknownKind    string `json:",omitempty"`
-	PrefixedKey    bool   `json:",omitempty"`
 	// LiveKeys counts the keys with a value, until Estimated is set. SampledKeys counts those in the sample.
 	LiveKeys, SampledKeys int64
 	Estimated             bool
@@ -79,8 +78,9 @@ func (s *Summary) count(key []byte, delta int64) {
 func (s *Summary) addKind(row *Row) {
 	kind := format.KindOf(row.Headers)
 	if kind == format.KindSnapshot {
-		s.PrefixedKey = s.PrefixedKey || format.HasKeyPrefix(row.Key)
-	} else if _, _, err := format.ParseKey(kind, row.Key); err == nil {
+		return
+	}
+	if _, _, err := format.ParseKey(kind, row.Key); err == nil {
 		s.HasCollections = true
 	} else if s.UnknownKind == "" {
 		s.UnknownKind = err.Error()

@@ -6,6 +6,7 @@ package memlog
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -14,6 +15,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // Log is the data that survives a restart. Stored records are never modified.
@@ -128,6 +131,25 @@ func (l *Log) Outputs(topic string) (outputs []*kgo.Record) {
 // modified.
 func (l *Log) Snapshots() []persistence.Snapshot {
 	return slices.SortedFunc(maps.Values(l.snapshots), func(a, b persistence.Snapshot) int { return cmp.Compare(a.LogOffset, b.LogOffset) })
+}
+
+// Entries returns the committed entries of a key that q selects.
+func (l *Log) Entries(key string, q entries.Query) ([]entries.Row, error) {
+	set, err := entries.Parse(l.snapshots[key].Headers)
+	if set == nil {
+		return nil, err
+	}
+	var loader entries.Loader
+	prefix := format.CollectionID{Key: key, Name: q.Name, Generation: set.Generation(q.Name)}.EntryKey("")
+	for _, s := range l.snapshots {
+		if bytes.HasPrefix(s.Key, prefix) {
+			err = errors.Join(err, loader.Add(format.KindOf(s.Headers), s))
+		}
+	}
+	if err = errors.Join(err, loader.Attach(key, set, func(string) error { return nil })); err != nil {
+		return nil, err
+	}
+	return set.Read(key, nil, q)
 }
 
 func cloneRecord(r *kgo.Record) *kgo.Record {

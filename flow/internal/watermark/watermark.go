@@ -1,0 +1,142 @@
+// Package watermark computes the event time of one partition from its inputs. It does no I/O and reads no clock.
+//
+// Each input has its own time, which never decreases. An ordinary input's time is the highest timestamp read
+// from it. A rekeyed input mixes events from several source partitions that advance independently, so its time
+// is the lowest that they have announced. The watermark is the lowest time of all inputs.
+//
+// Invariant: the time that Event or Rekeyed returns is at least the watermark. An event that is in time by its
+// own input therefore never finds its window closed, whatever the order in which the inputs are merged.
+package watermark
+
+import (
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// Input is the initial state of one input. All times are Unix milliseconds, and 0 until the first event.
+type Input struct {
+	Topic   string
+	Time    int64
+	Rekeyed bool // known in advance; otherwise the first announcement shows it
+}
+
+type input struct {
+	Input
+	lastRecord int64              // wall-clock time of the last record
+	sources    map[string][]int64 // the announced time of each source partition
+}
+
+// Clock holds the times of a partition's inputs, which are numbered from 0. It is not safe for concurrent use.
+type Clock struct {
+	inputs    []input
+	watermark int64
+	highest   int64
+}
+
+// New returns a clock whose inputs count as quiet since the wall-clock time now.
+func New(inputs []Input, now int64) *Clock {
+	c := &Clock{inputs: make([]input, len(inputs))}
+	for i, in := range inputs {
+		c.inputs[i] = input{Input: in, lastRecord: now}
+	}
+	c.update()
+	return c
+}
+
+// Watermark returns the lowest time of all inputs.
+func (c *Clock) Watermark() int64 { return c.watermark }
+
+// Highest returns the highest event time since New.
+func (c *Clock) Highest() int64 { return c.highest }
+
+// Time returns an input's time.
+func (c *Clock) Time(i int) int64 { return c.inputs[i].Time }
+
+// Raise moves an input's time forward to t.
+func (c *Clock) Raise(i int, t int64) {
+	if in := &c.inputs[i]; t > in.Time {
+		in.Time = t
+		c.update()
+	}
+}
+
+func (c *Clock) update() {
+	c.watermark = math.MaxInt64
+	for i := range c.inputs {
+		c.watermark = min(c.watermark, c.inputs[i].Time)
+	}
+}
+
+// Event records an event that was not rekeyed, and returns the time that decides whether it is late. On a
+// rekeyed input it moves no clock, because no source has announced it.
+func (c *Clock) Event(i int, eventTime int64) int64 {
+	if c.highest = max(c.highest, eventTime); !c.inputs[i].Rekeyed {
+		c.Raise(i, eventTime)
+	}
+	return c.inputs[i].Time
+}
+
+// Rekeyed is Event for a rekeyed event, which is judged by the time of its source partition.
+func (c *Clock) Rekeyed(i int, r format.Rekeyed) int64 {
+	c.highest = max(c.highest, r.EventTime)
+	return max(r.SourceTime, c.inputs[i].Time)
+}
+
+// maxSources limits the memory that announcements can claim.
+const maxSources = 16
+
+// Announce records the progress of a source partition. Partitions that have announced nothing hold the input's
+// time where it is.
+func (c *Clock) Announce(i int, w format.Watermark) error {
+	in := &c.inputs[i]
+	times, known := in.sources[w.Source]
+	if !known && len(in.sources) == maxSources {
+		return fmt.Errorf("more than %d services rekey events to %s; give each its own topic", maxSources, in.Topic)
+	}
+	if in.sources == nil {
+		in.sources, in.Rekeyed = make(map[string][]int64), true
+	}
+	if len(times) < w.Partitions {
+		times = append(times, make([]int64, w.Partitions-len(times))...)
+		in.sources[w.Source] = times
+	}
+	wasSlowest := times[w.Partition] <= in.Time
+	if times[w.Partition] = max(times[w.Partition], w.Time); wasSlowest {
+		_, _, t := in.slowestSource()
+		c.Raise(i, t)
+	}
+	return nil
+}
+
+func (in *input) slowestSource() (source string, partition int, t int64) {
+	t = math.MaxInt64
+	for name, times := range in.sources {
+		if lowest := slices.Min(times); lowest < t {
+			source, partition, t = name, slices.Index(times, lowest), lowest
+		}
+	}
+	return source, partition, t
+}
+
+// Touch records that an input has delivered a record at the wall-clock time now.
+func (c *Clock) Touch(i int, now int64) { c.inputs[i].lastRecord = now }
+
+// IsIdle reports whether an idle timeout may raise an input to the wall-clock time since: it is behind that time
+// and has been quiet from then on. A rekeyed input is never idle, because its sources announce their own idleness.
+func (c *Clock) IsIdle(i int, since int64) bool {
+	in := &c.inputs[i]
+	return !in.Rekeyed && in.Time < since && in.lastRecord <= since
+}
+
+// Slowest describes the input or source partition that holds the watermark back.
+func (c *Clock) Slowest() string {
+	in := &c.inputs[slices.IndexFunc(c.inputs, func(in input) bool { return in.Time == c.watermark })]
+	if len(in.sources) == 0 {
+		return in.Topic
+	}
+	source, partition, _ := in.slowestSource()
+	return fmt.Sprintf("%s, which is rekeyed from partition %d of %s", in.Topic, partition, source)
+}
