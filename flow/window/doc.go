@@ -1,0 +1,31 @@
+// Package window provides event-time windows for package flow: aggregations in tumbling, hopping and
+// session windows ([Count], [Aggregate]), a windowed join of two streams ([Join], [LeftJoin]) and
+// deduplication ([Deduplicate]).
+//
+// Each constructor validates its arguments and returns a [flow.Spec] that uses [flow.WatermarkClock].
+// Set further fields, such as Timestamp, Rekey, LateTopic, IdleTimeout or Poison, and pass it to
+// [flow.New]. Do not change Clock, Codec, Collections, Fold, Folds or Timer. Durations must be whole
+// milliseconds, up to 100 years.
+//
+// Final results and late events depend only on the input logs, not on restarts or on the order in
+// which inputs are fetched, unless IdleTimeout is set. Late events are passed to [flow.Key.ReportLate].
+// A closed window frees its state, and a key without open windows is deleted. The manual page
+// docs/windows.md explains time, lateness and rekeying.
+//
+// # Output functions
+//
+// An output function builds the record for a result, or returns nil to produce nothing. It may be
+// called concurrently for different keys, and again for the same result after a failure. The flow
+// takes ownership of the record. A nil Key is replaced by the state's key, and a zero Timestamp by
+// the event time of the result.
+//
+// An error is handled by Spec.Poison if an event caused the result, and by Spec.TimerPoison if a
+// window closed. Keep the default, [flow.Stop], unless a result may be lost: a timer's dead letter
+// has the error but no value, and the window is then discarded. The key's other windows still close.
+//
+// # Changing a definition
+//
+// Snapshots record the kind of operation and its durations. A partition that has open windows of
+// another definition is refused with [flow.ErrOtherCodec] and left unchanged. Deploy the new definition
+// as a new service, with its own consumer group and snapshot topic.
+package window

@@ -1,0 +1,65 @@
+package window
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow"
+)
+
+// eventCodec stores the result of encodeEvent.
+var eventCodec = flow.Using("event", 1, func(data []byte) ([]byte, error) { return bytes.Clone(data), nil },
+	func(data []byte) ([]byte, error) { return data, nil })
+
+var errMalformedEvent = errors.New("window: a buffered event is malformed")
+
+// encodeEvent serializes an event's topic, key and value, and the key and value of each header. Each
+// field is preceded by its length as a varint, which is -1 for nil.
+func encodeEvent(event *kgo.Record) []byte {
+	data := make([]byte, 0, len(event.Topic)+len(event.Key)+len(event.Value)+8)
+	add := func(field []byte) {
+		length := int64(len(field))
+		if field == nil {
+			length = -1
+		}
+		data = append(binary.AppendVarint(data, length), field...)
+	}
+	add([]byte(event.Topic))
+	add(event.Key)
+	add(event.Value)
+	for _, h := range event.Headers {
+		add([]byte(h.Key))
+		add(h.Value)
+	}
+	return data
+}
+
+// decodeEvent reverses encodeEvent and sets the timestamp to at. The record shares no memory with data.
+func decodeEvent(data []byte, at int64) (*kgo.Record, error) {
+	data = bytes.Clone(data)
+	malformed := false
+	next := func() (field []byte) {
+		length, n := binary.Varint(data)
+		switch {
+		case n <= 0 || length < -1 || length > int64(len(data)-n):
+			malformed, data = true, nil
+		case length == -1:
+			data = data[n:]
+		default:
+			end := n + int(length)
+			field, data = data[n:end:end], data[end:]
+		}
+		return field
+	}
+	event := &kgo.Record{Topic: string(next()), Key: next(), Value: next(), Timestamp: utc(at)}
+	for len(data) > 0 {
+		event.Headers = append(event.Headers, kgo.RecordHeader{Key: string(next()), Value: next()})
+	}
+	if malformed {
+		return nil, errMalformedEvent
+	}
+	return event, nil
+}

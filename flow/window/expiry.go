@@ -1,0 +1,110 @@
+package window
+
+import (
+	"context"
+
+	"github.com/kafkafence/persistence/flow"
+)
+
+// A key has one close timer, however many entries it has. Each call closes at most one entry and sets
+// the timer for the next, so a call's work is bounded and a failure affects one result.
+//
+// A dead-lettered timer is removed, which would leave the key's entries open for ever. The discard
+// timer therefore follows 1 ms behind. It fires only if the close timer has not moved it, and removes
+// the failed entry without calling user code.
+const (
+	closeTimer   = "close"
+	discardTimer = "discard"
+)
+
+// schedule makes sure that the close timer fires no later than due.
+func schedule(k *stateKey, due int64) {
+	if k.State.due == 0 || due < k.State.due {
+		k.State.due = due
+		k.SetTimer(closeTimer, utc(due))
+		k.SetTimer(discardTimer, utc(due+1))
+	}
+}
+
+// queue is a map whose entries close in the order of their keys.
+type queue[K flow.MapKey, V any] struct {
+	*flow.Map[K, V]
+	// due returns the watermark at which an entry closes.
+	due func(key K) int64
+	// output, if not nil, emits the result of an entry that closes.
+	output func(k *stateKey, key K, value V) error
+	// removed, if not nil, deletes the entry's companion in another map.
+	removed func(k *stateKey, key K)
+}
+
+// add stores a new entry and schedules its closing.
+func (q *queue[K, V]) add(k *stateKey, key K, value V) {
+	q.Of(k).Put(key, value)
+	schedule(k, q.due(key))
+}
+
+func (q *queue[K, V]) first(k *stateKey) (key K, value V, ok bool) {
+	if entries := q.Of(k); entries.Len() > 0 {
+		for key, value := range entries.All() {
+			return key, value, true
+		}
+	}
+	return key, value, false
+}
+
+// closeFirst removes the first entry if it is due, and reports whether it was.
+func (q *queue[K, V]) closeFirst(k *stateKey, timer string) (bool, error) {
+	key, value, ok := q.first(k)
+	if !ok || q.due(key) > k.State.due {
+		return false, nil
+	}
+	if q.output != nil && timer == closeTimer {
+		if err := q.output(k, key, value); err != nil {
+			return false, err
+		}
+	}
+	q.Of(k).Delete(key)
+	if q.removed != nil {
+		q.removed(k, key)
+	}
+	return true, nil
+}
+
+func (q *queue[K, V]) scheduleFirst(k *stateKey) {
+	if key, _, ok := q.first(k); ok {
+		schedule(k, q.due(key))
+	}
+}
+
+// anyQueue is a queue of any key and value type.
+type anyQueue interface {
+	closeFirst(k *stateKey, timer string) (bool, error)
+	scheduleFirst(k *stateKey)
+}
+
+// closeEntries returns the Spec.Timer for the given queues. Entries that are due at the same time close
+// in the order of the queues. The key is deleted when all queues are empty.
+func closeEntries(queues ...anyQueue) func(context.Context, *stateKey, string) error {
+	return func(_ context.Context, k *stateKey, timer string) error {
+		if k.Clock() != flow.WatermarkClock {
+			return errClock
+		}
+		for _, q := range queues {
+			closed, err := q.closeFirst(k, timer)
+			if err != nil {
+				return err
+			}
+			if closed {
+				break
+			}
+		}
+		k.State.due = 0
+		for _, q := range queues {
+			q.scheduleFirst(k)
+		}
+		if k.State.due == 0 {
+			k.Delete()
+		}
+		return nil
+	}
+}

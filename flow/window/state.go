@@ -1,0 +1,103 @@
+package window
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow"
+)
+
+// State is the per-key state of the specs in this package. It is opaque: windows and buffered events
+// are stored in the key's collections. Like the results, neither depends on the merge order.
+type State struct {
+	due int64 // when the first entry closes, in Unix milliseconds
+}
+
+type (
+	stateKey = flow.Key[State]
+	foldFunc = func(context.Context, *stateKey, *kgo.Record) error
+)
+
+// stateCodec returns the codec of State. The definition is part of its ID, so that flow refuses
+// snapshots that were written under another one.
+func stateCodec(definition string) flow.Codec[State] {
+	return flow.Using("window:"+definition, 1, func(s State) ([]byte, error) { return int64Codec.Encode(s.due) },
+		func(data []byte) (State, error) {
+			due, err := int64Codec.Decode(data, 1)
+			return State{due}, err
+		})
+}
+
+// int64Codec stores a number as a varint.
+var int64Codec = flow.Using("varint", 1, func(n int64) ([]byte, error) {
+	return binary.AppendVarint(nil, n), nil
+}, func(data []byte) (int64, error) {
+	n, size := binary.Varint(data)
+	if size <= 0 || size != len(data) {
+		return 0, fmt.Errorf("window: malformed varint %x", data)
+	}
+	return n, nil
+})
+
+// sortable encodes a number for use in a map key. Negative numbers, which occur only as the lower
+// bound of a range, count as 0.
+func sortable(n int64) string {
+	var b [8]byte
+	binary.BigEndian.PutUint64(b[:], uint64(max(n, 0)))
+	return string(b[:])
+}
+
+// leadingNumber decodes the result of sortable at the start of a map key.
+func leadingNumber(key string) int64 { return int64(binary.BigEndian.Uint64([]byte(key[:8]))) }
+
+const digestSize = 16
+
+// digest returns a collision-resistant hash, so that data of any length fits into a map key.
+func digest(data []byte) string {
+	sum := sha256.Sum256(data)
+	return string(sum[:digestSize])
+}
+
+var errClock = errors.New("window: Spec.Clock was changed, but windows need flow.WatermarkClock; keep the clock that the constructor set")
+
+// timedFold adapts a fold that needs the time of the event and of its input, in Unix milliseconds.
+func timedFold(fold func(k *stateKey, event *kgo.Record, at, now int64) error) foldFunc {
+	return func(_ context.Context, k *stateKey, event *kgo.Record) error {
+		if k.Clock() != flow.WatermarkClock {
+			return errClock
+		}
+		return fold(k, event, k.EventTime().UnixMilli(), k.Now().UnixMilli())
+	}
+}
+
+// dropLate reports a late event that changes no window.
+func dropLate(k *stateKey, event *kgo.Record) {
+	k.ReportLate(event)
+	if k.Exists() {
+		k.Skip()
+	} else {
+		k.Delete() // with a LateTopic, Skip would create a state that no timer deletes
+	}
+}
+
+// emit produces the record that an output function returned, if any. at is its default timestamp.
+func emit(k *stateKey, record *kgo.Record, at int64) {
+	if record == nil {
+		return
+	}
+	if record.Key == nil {
+		record.Key = k.Key()
+	}
+	if record.Timestamp.IsZero() {
+		record.Timestamp = utc(at)
+	}
+	k.Emit(record)
+}
+
+func utc(millis int64) time.Time { return time.UnixMilli(millis).UTC() }

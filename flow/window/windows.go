@@ -1,0 +1,87 @@
+package window
+
+import (
+	"fmt"
+	"time"
+)
+
+// Windows defines how the events of a key are grouped in time. Use [Tumbling], [Hopping] or
+// [Sessions]. [Count] and [Aggregate] report invalid durations.
+type Windows struct {
+	kind                      kind
+	size, advance, gap, grace time.Duration
+}
+
+type kind int
+
+const (
+	tumbling kind = iota + 1
+	hopping
+	sessions
+)
+
+// Tumbling returns adjacent windows of the given size, aligned to the Unix epoch. A window includes
+// its start and excludes its end. It closes when the watermark reaches end+grace, and an event is
+// late if the time of its own input has reached that point.
+func Tumbling(size, grace time.Duration) Windows {
+	return Windows{kind: tumbling, size: size, advance: size, grace: grace}
+}
+
+// Hopping is like [Tumbling], but a window starts at every multiple of advance, so windows overlap.
+// advance must not exceed size, and an event may belong to at most 10,000 windows. No window starts
+// before the Unix epoch.
+//
+// An event counts in each of its windows that is still open. It is reported as late, once, if any of
+// them is closed.
+func Hopping(size, advance, grace time.Duration) Windows {
+	return Windows{kind: hopping, size: size, advance: advance, grace: grace}
+}
+
+// Sessions returns windows of events that are at most gap apart. A session starts at its first event
+// and ends at its last, both inclusive. An event between two sessions can merge them. A session closes
+// when the watermark exceeds end+gap+grace.
+//
+// With one input that is not rekeyed, an event is late if the session that it would form or join is
+// closed, as in Kafka Streams. With several sources, that would depend on the merge order, so an event
+// is late if it is more than grace behind the time of its own input.
+func Sessions(gap, grace time.Duration) Windows {
+	return Windows{kind: sessions, gap: gap, grace: grace}
+}
+
+// String describes the windows, for example as "tumbling(1m0s,10s)".
+func (w Windows) String() string {
+	switch w.kind { // stored in snapshots, as part of the codec ID
+	case tumbling:
+		return fmt.Sprintf("tumbling(%v,%v)", w.size, w.grace)
+	case hopping:
+		return fmt.Sprintf("hopping(%v,%v,%v)", w.size, w.advance, w.grace)
+	case sessions:
+		return fmt.Sprintf("sessions(%v,%v)", w.gap, w.grace)
+	}
+	return "undefined"
+}
+
+func (w Windows) check(p *problems) {
+	before := len(*p)
+	switch w.kind {
+	case tumbling:
+		p.millis("size", w.size, time.Millisecond)
+	case hopping:
+		size, advance := p.millis("size", w.size, time.Millisecond), p.millis("advance", w.advance, time.Millisecond)
+		switch {
+		case len(*p) > before:
+		case advance > size:
+			p.add("advance %v: must be at most the size, %v, or events between two windows would be lost; the order of the arguments is size, advance, grace", w.advance, w.size)
+		case divideUp(size, advance) > maxWindowsPerEvent:
+			p.add("size %v and advance %v put an event into %d windows, but the limit is %d; use an advance of at least %v",
+				w.size, w.advance, divideUp(size, advance), maxWindowsPerEvent, time.Duration(divideUp(size, maxWindowsPerEvent))*time.Millisecond)
+		}
+	case sessions:
+		p.millis("gap", w.gap, time.Millisecond)
+	default:
+		p.add("Windows: required; use window.Tumbling, window.Hopping or window.Sessions")
+	}
+	p.millis("grace", w.grace, 0)
+}
+
+func divideUp(a, b int64) int64 { return (a + b - 1) / b }
