@@ -21,6 +21,10 @@ func TestTheEmbedExampleRuns(t *testing.T) {
 	require.Regexp(t, `\nok: customers=40 orders=1200 .*lost=0 duplicated=0\n`, runExample(t, "embed"))
 }
 
+func TestTheWindowsExampleRuns(t *testing.T) {
+	require.Contains(t, runExample(t, "windows"), "\nok: pages=5 windows=50 views=3000 late=1 lost=0 duplicated=0\n")
+}
+
 // runExample runs an example on the shared cluster, in parallel with other tests, and returns its output.
 func runExample(t *testing.T, name string) string {
 	t.Parallel()
