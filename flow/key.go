@@ -22,7 +22,7 @@ type Key[S any] struct {
 	scope        *callScope
 	input        *persistence.Input // the event's input; nil for a timer or tick
 	offset       int64              // the event's offset
-	now          int64              // stream time or simulated time in Unix milliseconds; 0 selects the wall clock
+	now          int64              // stream time or simulated time in Unix milliseconds; 0 selects the wall clock, except with WatermarkClock
 	outputs      []*kgo.Record
 	timers       map[string]int64 // due times set by this call, by stored name; 0 cancels
 	partition    int32
@@ -85,7 +85,7 @@ func (k *Key[S]) EventID() string {
 // and a time in 1970 in a tick that runs before the partition has any. With [WatermarkClock], it returns
 // the time of the event's own input in a fold, and the watermark in a tick.
 func (k *Key[S]) Now() time.Time {
-	if k.now > 0 {
+	if k.now > 0 || k.Clock() == WatermarkClock {
 		return time.UnixMilli(k.now)
 	}
 	return time.Now()

@@ -48,7 +48,9 @@ func (cfg *workerConfig[S]) keyFor(c *call[S]) *Key[S] {
 	if c.task != nil {
 		k.input, k.offset = &cfg.sequencer.inputs[c.task.source.input], c.task.source.offset
 	}
-	if cfg.spec.Clock.followsEvents() {
+	if cfg.spec.Clock == WatermarkClock {
+		k.now = c.clock
+	} else if cfg.spec.Clock == StreamClock {
 		k.now = max(c.clock, 1) // the clock is 0 before any event, but 0 would select the wall clock
 	} else if cfg.simulatedTime != nil {
 		k.now = cfg.simulatedTime.UnixMilli()

@@ -473,3 +473,10 @@ func TestOnlyThePublicAPIOfFlowIsImported(t *testing.T) {
 	outsideStandardLibrary := slices.DeleteFunc(pkg.Imports, func(path string) bool { return !strings.Contains(path, ".") })
 	require.Equal(t, []string{"github.com/kafkafence/persistence/flow", "github.com/twmb/franz-go/pkg/kgo"}, outsideStandardLibrary)
 }
+
+func TestAFirstEventAtTheEpochIsNotLate(t *testing.T) {
+	d := drive(t, count(t, window.Tumbling(ms, 0), window.Final))
+	d.send("input", 0)
+	d.watermark(1)
+	require.Equal(t, []string{"0-1=1"}, values(d.results()))
+}
