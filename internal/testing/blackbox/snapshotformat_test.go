@@ -2,7 +2,9 @@ package blackbox
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"math/rand/v2"
 	"regexp"
 	"slices"
 	"strconv"
@@ -19,6 +21,7 @@ import (
 	"github.com/kafkafence/persistence/internal/flowhooks"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/ownerctx"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/store"
 )
@@ -382,4 +385,37 @@ func TestReconciliationWithCollections(t *testing.T) {
 		startManaged(s.Env, opts...)
 		s.Eventually("the recovery restores the format", func() bool { return committedFormat(s.Env, 0) == 2 })
 	})
+}
+
+// The model: a partition is in format 2, and only a flow can own it, from its first entry until the next rebuild.
+func TestSnapshotFormatInRandomHistories(t *testing.T) {
+	for seed := range faketest.Seeds(5) {
+		runWithEachStore(t, fmt.Sprint("seed ", seed), func(s *tally, opts ...persistence.Option) {
+			random, hasCollections := rand.New(rand.NewPCG(seed, 0)), false
+			s.Seed()
+			for range 10 {
+				var choices []persistence.Option
+				switch random.IntN(5) {
+				case 0, 1:
+					s.writeCollections(itemEntry("a", [][]byte{nil, {1}}[random.IntN(2)]), headOfK())
+					hasCollections = true
+				case 2:
+					s.DeleteGroup()
+				case 3:
+					s.SetOffset(0, 0)
+				case 4:
+					s.DeleteGroup()
+					choices, hasCollections = append(choices, persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild)), false
+				}
+				m := s.Start(false, append(choices, opts...)...)
+				s.Eventually("the handler recovers or is refused", func() bool {
+					_, err := m.Module.Partition(0)
+					return m.Owned() > 0 || errors.Is(err, persistence.ErrSnapshotFormat)
+				})
+				require.Equal(s, hasCollections, m.Owned() == 0)
+				require.NoError(s, m.Stop())
+				require.Equal(s, hasCollections, committedFormat(s.Env, 0) == 2)
+			}
+		})
+	}
 }
