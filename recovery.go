@@ -423,8 +423,7 @@ func (p *Partition) checkRecovered(ctx context.Context, summary *restore.Summary
 	return nil
 }
 
-// tableSink adapts a Table's functions to follow.Sink. If ctx is ownerctx.Managed, as for a view, Each also
-// receives the records of collections and their tombstones, with their kind header.
+// tableSink adapts a Table's functions to follow.Sink.
 type tableSink struct {
 	ctx   context.Context
 	table Table
@@ -433,17 +432,16 @@ type tableSink struct {
 func (s tableSink) Apply(partition int32, records []*kgo.Record) error {
 	restore.CopyBytes(records)
 	reserved := func(h kgo.RecordHeader) bool { return format.Reserved(h.Key) }
-	isView := ownerctx.IsManaged(s.ctx)
 	for _, r := range records {
 		var kinds restore.Kinds
-		switch kind, known := kinds.Add(r); {
+		switch kind, _ := kinds.Add(r); {
 		case s.ctx.Err() != nil:
 			return s.ctx.Err()
 		case r.Key == nil:
 		case kinds.Unknown != nil:
 			return fmt.Errorf("offset %d of partition %d: %w: %w", r.Offset, partition, ErrSnapshotFormat, kinds.Unknown)
-		case !known || kind != format.KindSnapshot && !isView:
-		case r.Value == nil && kind == format.KindSnapshot && s.table.Remove != nil && slices.ContainsFunc(r.Headers, reserved):
+		case kind != format.KindSnapshot:
+		case r.Value == nil && s.table.Remove != nil && slices.ContainsFunc(r.Headers, reserved):
 			s.table.Remove(partition, r.Key)
 		default:
 			headers, source, _ := format.SplitHeaders(r.Headers)

@@ -256,8 +256,8 @@ func TestOnlyAFlowRecoversCollections(t *testing.T) {
 func TestATableOmitsCollections(t *testing.T) {
 	runTally(t, "and fails on an unknown kind", func(s *tally) {
 		s.writeCollections(itemEntry("a", []byte("1")), itemEntry("a", nil), itemsCleanup(), headOfK())
-		follow := func(ctx context.Context) (seen []format.Kind, err error) {
-			ctx, stop := context.WithCancel(ctx)
+		follow := func() (seen []format.Kind, err error) {
+			ctx, stop := context.WithCancel(s.Ctx)
 			defer stop()
 			err = persistence.Table{Topic: s.State, Ready: stop, Forget: func(int32) {},
 				Remove: func(_ int32, key []byte) { s.Errorf("Remove was called for %q", key) },
@@ -268,15 +268,12 @@ func TestATableOmitsCollections(t *testing.T) {
 			}.Follow(ctx, append(slices.Clone(s.Opts), kgo.SeedBrokers(s.Brokers...))...)
 			return seen, err
 		}
-		seen, err := follow(s.Ctx)
+		seen, err := follow()
 		require.NoError(s, err)
 		require.Equal(s, []format.Kind{format.KindSnapshot}, seen)
-		seen, err = follow(ownerctx.Managed(s.Ctx))
-		require.NoError(s, err)
-		require.Equal(s, []format.Kind{format.KindEntry, format.KindEntry, format.KindCleanup, format.KindSnapshot}, seen, "a view receives them")
 
 		s.writeCollections(futureRecord())
-		_, err = follow(s.Ctx)
+		_, err = follow()
 		require.ErrorIs(s, err, persistence.ErrSnapshotFormat)
 	})
 }
@@ -313,6 +310,12 @@ func TestARebuildDeletesCollections(t *testing.T) {
 	runWithEachStore(t, "at once", func(s *tally, opts ...persistence.Option) {
 		fill(s, 3)
 		requireRebuilt(s, append(opts, rebuild)...)
+	})
+	runWithEachStore(t, "by a flow without collections", func(s *tally, opts ...persistence.Option) {
+		fill(s, 3)
+		require.NoError(s, s.drain(append(opts, rebuild)...))
+		require.Equal(s, map[string]string{"k": "1"}, s.Values(0))
+		require.Zero(s, committedFormat(s.Env, 0))
 	})
 	for name, meanwhile := range map[string]func(*tally){"interrupted": func(*tally) {}, "interrupted, and the offset is lost": func(s *tally) { s.DeleteGroup() }} {
 		runWithEachStore(t, name, func(s *tally, opts ...persistence.Option) {
