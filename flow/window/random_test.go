@@ -254,7 +254,7 @@ func (p *program) service(t *testing.T) persistencetest.Run {
 }
 
 // service returns a member that runs spec.
-func service(spec flow.Spec[window.State], own ...persistence.Option) persistencetest.Run {
+func service[S any](spec flow.Spec[S], own ...persistence.Option) persistencetest.Run {
 	return func(ctx context.Context, opts ...persistence.Option) error {
 		f, err := flow.New(spec)
 		if err != nil {

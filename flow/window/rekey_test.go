@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -79,5 +80,25 @@ func TestALaggingSourcePartitionHoldsWindowsOpen(t *testing.T) {
 		c.Start(run)
 		c.Produce(lagging[2:]...)
 		requireFiveMinutes(t, c, 18)
+	})
+}
+
+// The sender's second partition stays empty, so only its idle timeout lets the receiver close windows.
+func TestAnotherServiceCanRekeyAndAnnounceIdleness(t *testing.T) {
+	persistencetest.Bubble(t, 2, func(c *persistencetest.Cluster) {
+		c.SetInputs("views", "by-page")
+		c.CreateTopic("results")
+		c.CreateTopic("late")
+		c.Produce(views("user")[:30]...)
+		receiver := count(t, window.Tumbling(time.Minute, 10*time.Second), window.Final)
+		receiver.LateTopic = "late"
+		c.Start(service(receiver, persistence.Kafka(kgo.ConsumeTopics("by-page"))))
+		sender := flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.WatermarkClock, IdleTimeout: 20 * time.Second,
+			Rekey: []flow.Rekey{{From: "views", To: "by-page", Key: func(e *kgo.Record) ([]byte, error) { return e.Value, nil }}}}
+		c.Start(service(sender, persistence.Kafka(kgo.ConsumerGroup("sender"), kgo.ConsumeTopics("views")),
+			persistence.TransactionalIDPrefix("sender"), persistence.SnapshotTopic("sender-state"), persistence.CreateSnapshotTopic(-1, nil)))
+		time.Sleep(15 * time.Second)
+		require.Empty(t, values(c.Read("results")))
+		requireFiveMinutes(t, c, 6)
 	})
 }
