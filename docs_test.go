@@ -33,7 +33,8 @@ var snippetImports = strings.Fields(`bytes context crypto/tls encoding/binary en
 	os os/signal slices strconv strings sync syscall testing time
 	github.com/twmb/franz-go/pkg/kgo github.com/twmb/franz-go/pkg/sasl/scram
 	github.com/kafkafence/persistence github.com/kafkafence/persistence/persistencetest
-	github.com/kafkafence/persistence/store github.com/kafkafence/persistence/flow github.com/kafkafence/persistence/flow/answers`)
+	github.com/kafkafence/persistence/store github.com/kafkafence/persistence/flow github.com/kafkafence/persistence/flow/answers
+	github.com/kafkafence/persistence/flow/window`)
 
 // snippetVariables are the variables that a snippet may use without declaring them.
 const snippetVariables = `

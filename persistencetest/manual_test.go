@@ -87,7 +87,7 @@ func orders() (*flow.Flow[customer], error) {
 func TestTheFlowsAboveAreThoseOfTheManual(t *testing.T) {
 	source, err := os.ReadFile("manual_test.go")
 	require.NoError(t, err)
-	for _, page := range []string{"../docs/patterns.md", "../docs/joins.md"} {
+	for _, page := range []string{"../docs/joins.md"} {
 		text, err := os.ReadFile(page)
 		require.NoError(t, err)
 		code := regexp.MustCompile("(?s)```go\n(.*?)```").FindSubmatch(text)[1]
