@@ -2,6 +2,7 @@ package flow
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/kafkafence/persistence/flow/internal/entries"
@@ -13,7 +14,8 @@ type Entry[K MapKey, V any] struct {
 	Value V
 }
 
-// Source is where [Map.Lookup] and [Map.Page] read committed entries: a *[Flow], a *[View] or a *[TestDriver].
+// Source is where [Map.Lookup] and [Map.Page] read committed entries: a *[Flow], *[View], *[StoredView] or
+// *[TestDriver].
 type Source interface {
 	// readEntries returns the visible entries of a key that q selects.
 	readEntries(ctx context.Context, key string, q entries.Query) ([]entries.Row, error)
@@ -66,7 +68,7 @@ func (m *Map[K, V]) read(ctx context.Context, source Source, key string, q entri
 }
 
 func (f *Flow[S]) readEntries(ctx context.Context, key string, q entries.Query) (rows []entries.Row, err error) {
-	_, err = f.get(ctx, key, func(d *driver[S]) (Answer[S], error) {
+	read := func(d *driver[S]) (Answer[S], error) {
 		result, err := d.submitQuery(key).await(ctx)
 		if err == nil && d.lease == nil {
 			rows, err = result.collections.Read(key, nil, q)
@@ -74,7 +76,18 @@ func (f *Flow[S]) readEntries(ctx context.Context, key string, q entries.Query) 
 			rows, err = d.readStoredEntries(ctx, key, q)
 		}
 		return Answer[S]{Key: key, There: result.exists, Partition: d.p.ID()}, err
-	})
+	}
+	partition, known := entries.PartitionOf(ctx)
+	if !known {
+		_, err = f.get(ctx, key, read)
+		return rows, err
+	}
+	err = fmt.Errorf("flow: key %q: %w", key, ErrElsewhere)
+	for _, d := range f.serving.all() { // an ownership that is ending may be listed beside its successor
+		if d.p.ID() == partition && errors.Is(err, ErrElsewhere) {
+			_, err = read(d)
+		}
+	}
 	return rows, err
 }
 

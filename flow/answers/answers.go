@@ -4,8 +4,9 @@
 //
 //	http.Handle("GET /customers/{key}", &answers.Handler[Customer]{Flow: customers, Module: module})
 //
-// [Handler.Pages] lists all keys. Every member must register the handlers at the same paths and
-// advertise its address with [persistence.Address]. A forwarded request is never forwarded again.
+// [Handler.Pages] lists all keys, and [Entries] serves a key's collections. Every member must register
+// the handlers at the same paths and advertise its address with [persistence.Address]. A forwarded
+// request is never forwarded again.
 //
 // The handlers do no authentication or authorization. Wrap them in your own middleware, and list the
 // headers that it needs in Handler.Forward.
@@ -55,16 +56,48 @@ type Handler[S any] struct {
 
 // ServeHTTP implements http.Handler.
 func (h *Handler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	key := r.PathValue("key")
-	switch {
-	case r.Method != http.MethodGet && r.Method != http.MethodHead:
-		w.Header().Set("Allow", "GET, HEAD")
-		http.Error(w, "only GET is allowed", http.StatusMethodNotAllowed)
-		return
-	case key == "":
-		http.Error(w, "a key is required: the handler's pattern needs {key}", http.StatusBadRequest)
-		return
+	if key, ok := requestedKey(w, r); ok {
+		keyQuery[S]{Handler: h, body: h.stateBody}.serve(w, r, key)
 	}
+}
+
+func (h *Handler[S]) stateBody(_ context.Context, a flow.Answer[S]) (body []byte, contentType string, err error) {
+	if body, contentType, err = h.encode(a.State); err != nil {
+		err = &statusError{status: http.StatusInternalServerError, error: fmt.Errorf("the state of key %q cannot be encoded: %w", a.Key, err)}
+	}
+	return body, contentType, err
+}
+
+// requestedKey returns the {key} of a valid request, and responds to any other.
+func requestedKey(w http.ResponseWriter, r *http.Request) (key string, ok bool) {
+	if !allowMethod(w, r) {
+		return "", false
+	}
+	if key = r.PathValue("key"); key == "" {
+		http.Error(w, "a key is required: the handler's pattern needs {key}", http.StatusBadRequest)
+	}
+	return key, key != ""
+}
+
+// allowMethod reports whether a request is a GET or HEAD, and responds to any other.
+func allowMethod(w http.ResponseWriter, r *http.Request) bool {
+	if r.Method == http.MethodGet || r.Method == http.MethodHead {
+		return true
+	}
+	w.Header().Set("Allow", "GET, HEAD")
+	http.Error(w, "only GET is allowed", http.StatusMethodNotAllowed)
+	return false
+}
+
+// keyQuery routes a request about one key to the member that has the key.
+type keyQuery[S any] struct {
+	*Handler[S]
+	// body returns the response on that member, if the key has a state. Its error goes to writeError.
+	body    func(context.Context, flow.Answer[S]) (body []byte, contentType string, err error)
+	entries bool // the request is for Entries
+}
+
+func (h keyQuery[S]) serve(w http.ResponseWriter, r *http.Request, key string) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.timeout())
 	defer cancel()
 	w.Header().Set(groupHeader, h.group())
@@ -79,20 +112,20 @@ func (h *Handler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case err != nil:
 		writeError(w, classifyLocalError(ctx, err))
 	default:
-		h.writeAnswer(w, a)
+		h.writeAnswer(ctx, w, a)
 	}
 }
 
-func (h *Handler[S]) writeAnswer(w http.ResponseWriter, a flow.Answer[S]) {
+func (h keyQuery[S]) writeAnswer(ctx context.Context, w http.ResponseWriter, a flow.Answer[S]) {
 	w.Header().Set(partitionHeader, strconv.Itoa(int(a.Partition)))
 	w.Header().Set(offsetHeader, strconv.FormatInt(a.Offset, 10))
 	if !a.There {
 		http.Error(w, fmt.Sprintf("key %q has no state", a.Key), http.StatusNotFound)
 		return
 	}
-	body, contentType, err := h.encode(a.State)
+	body, contentType, err := h.body(ctx, a)
 	if err != nil {
-		http.Error(w, fmt.Sprintf("the state of key %q cannot be encoded: %v", a.Key, err), http.StatusInternalServerError)
+		writeError(w, err)
 		return
 	}
 	w.Header().Set("Content-Type", contentType)
@@ -102,7 +135,7 @@ func (h *Handler[S]) writeAnswer(w http.ResponseWriter, a flow.Answer[S]) {
 
 // forward handles a key that Flow.Get did not find on this member, by querying the owner of the
 // partition that the partitioner chooses for it.
-func (h *Handler[S]) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
+func (h keyQuery[S]) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
 	switch loc, err := h.Module.Locate(ctx, []byte(key)); {
 	case errors.Is(err, persistence.ErrPartitioner):
 		h.search(ctx, w, r, key, misplacedKeys)
@@ -123,8 +156,8 @@ func (h *Handler[S]) forward(ctx context.Context, w http.ResponseWriter, r *http
 
 // queryOwner forwards the request to a partition's owner and relays the response. If the response
 // shows that the key may be in another partition, it searches all members instead.
-func (h *Handler[S]) queryOwner(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, loc persistence.Location) {
-	switch resp, err := h.queryPeer(ctx, r, loc.Address, peerRequest{method: r.Method, uri: requestURI(r), requiredHeader: partitionHeader}); {
+func (h keyQuery[S]) queryOwner(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, loc persistence.Location) {
+	switch resp, err := h.queryPeer(ctx, r, loc.Address, peerRequest{method: r.Method, uri: requestURI(r), requiredHeader: partitionHeader, entries: h.entries}); {
 	case err != nil:
 		writeError(w, err)
 	case slices.Contains(resp.partitions(partitionsHeader), loc.Partition):
@@ -146,12 +179,12 @@ const (
 )
 
 // searchForPeer answers another member's request for a key that Get did not find.
-func (h *Handler[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, misplaced bool) {
+func (h keyQuery[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, misplaced bool) {
 	switch a, searched, err := h.Flow.Find(ctx, key); {
 	case err != nil:
 		writeError(w, classifyLocalError(ctx, err))
 	case a.There && r.Header.Get(searchHeader) != "":
-		h.writeAnswer(w, a)
+		h.writeAnswer(ctx, w, a)
 	default:
 		setPartitions(w.Header(), searchedHeader, searched)
 		if !misplaced { // a legacy member would start a search that skips its own partitions
@@ -162,14 +195,14 @@ func (h *Handler[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r
 }
 
 // search queries all members for a key. It responds with 404 only if every partition was searched.
-func (h *Handler[S]) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, reason searchReason) {
+func (h keyQuery[S]) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, reason searchReason) {
 	local, searched, err := h.Flow.Find(ctx, key)
 	if err != nil {
 		writeError(w, classifyLocalError(ctx, err))
 		return
 	}
 	if local.There {
-		h.writeAnswer(w, local)
+		h.writeAnswer(ctx, w, local)
 		return
 	}
 	locations, err := h.Module.Locations(ctx)
@@ -178,10 +211,10 @@ func (h *Handler[S]) search(ctx context.Context, w http.ResponseWriter, r *http.
 		return
 	}
 	responses, err := queryAllPeers(locations, func(address string) (response, error) {
-		return h.queryPeer(ctx, r, address, peerRequest{method: r.Method, uri: requestURI(r), requiredHeader: partitionHeader, search: true})
+		return h.queryPeer(ctx, r, address, peerRequest{method: r.Method, uri: requestURI(r), requiredHeader: partitionHeader, entries: h.entries, search: true})
 	})
 	for _, resp := range responses {
-		if resp.status == http.StatusOK {
+		if resp.status == http.StatusOK || h.entries && resp.status == http.StatusNotFound { // the member has the key, but not the entry
 			resp.relay(w)
 			return
 		}

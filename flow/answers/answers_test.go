@@ -78,6 +78,10 @@ func (h *hosts) start(c *persistencetest.Cluster, name string) *persistencetest.
 		mux := http.NewServeMux()
 		mux.Handle("/counts/{key}", handler)
 		mux.Handle("GET /counts", handler.Pages())
+		for _, suffix := range []string{"", "/{subkey}"} {
+			mux.Handle("/counts/{key}/words"+suffix, answers.Entries(handler, words))
+			mux.Handle("/counts/{key}/positions"+suffix, answers.Entries(handler, positions))
+		}
 		h.mu.Lock()
 		h.of[name], h.modules[name] = mux, m
 		h.mu.Unlock()

@@ -56,18 +56,12 @@ const (
 )
 
 func (h pagesHandler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	query, queryErr := url.ParseQuery(r.URL.RawQuery)
-	limit, err := strconv.Atoi(cmp.Or(query.Get("limit"), "100"))
-	switch {
-	case r.Method != http.MethodGet && r.Method != http.MethodHead:
-		w.Header().Set("Allow", "GET, HEAD")
-		http.Error(w, "only GET is allowed", http.StatusMethodNotAllowed)
+	if !allowMethod(w, r) {
 		return
-	case queryErr != nil: // ignoring a malformed cursor would return the first page forever
-		http.Error(w, fmt.Sprintf("invalid query string: %v; URL-encode the parameters", queryErr), http.StatusBadRequest)
-		return
-	case err != nil || limit < 1 || limit > maxPageStates:
-		http.Error(w, fmt.Sprintf("limit=%s: must be between 1 and %d", query.Get("limit"), maxPageStates), http.StatusBadRequest)
+	}
+	query, limit, err := parsePageQuery(r)
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), h.timeout())
@@ -92,6 +86,17 @@ func (h pagesHandler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	setPartitions(w.Header(), partitionsHeader, p.partitions)
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(p)
+}
+
+// parsePageQuery returns a request's parameters and its page size.
+func parsePageQuery(r *http.Request) (query url.Values, limit int, err error) {
+	if query, err = url.ParseQuery(r.URL.RawQuery); err != nil { // ignoring a malformed cursor would return the first page forever
+		return nil, 0, fmt.Errorf("invalid query string: %w; URL-encode the parameters", err)
+	}
+	if limit, err = strconv.Atoi(cmp.Or(query.Get("limit"), "100")); err != nil || limit < 1 || limit > maxPageStates {
+		return nil, 0, fmt.Errorf("limit=%s: must be between 1 and %d", query.Get("limit"), maxPageStates)
+	}
+	return query, limit, nil
 }
 
 // withAfter returns a URI with its after parameter replaced.

@@ -31,6 +31,7 @@ const (
 	lengthHeader   = "Persistence-Length"   // size of the encoded state; unlike Content-Length, it survives proxies and compression
 	searchHeader   = "Persistence-Search"   // the request is for all of the member's partitions
 	searchedHeader = "Persistence-Searched" // the partitions that were searched without finding the key
+	entriesHeader  = "Persistence-Entries"  // the response is from Entries, not from another route that matches the path
 
 	maxBody = 64 << 20
 )
@@ -40,6 +41,7 @@ type peerRequest struct {
 	method, uri    string
 	requiredHeader string // a response without this header did not come from this handler
 	search         bool
+	entries        bool // the response must have entriesHeader
 }
 
 // response is a member's complete response.
@@ -123,6 +125,10 @@ func (r response) validate(q peerRequest, group string) error {
 	}
 	if other := r.header.Get(groupHeader); other != "" && other != group {
 		return fmt.Errorf("it belongs to group %s, not %s; check persistence.Address", other, group)
+	}
+	answered := r.status == http.StatusOK || r.status == http.StatusNotFound || len(r.header.Values(searchedHeader))+len(r.header.Values(partitionsHeader)) > 0
+	if q.entries && answered && r.header.Get(entriesHeader) == "" {
+		return fmt.Errorf("status %d without the header %s: it does not serve entries at this path; upgrade it, and register answers.Entries on every member", r.status, entriesHeader)
 	}
 	switch r.status {
 	case http.StatusServiceUnavailable:
