@@ -5,8 +5,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/kafkafence/persistence"
+	"github.com/twmb/franz-go/pkg/kgo"
 )
 
 // A key may have been in another partition before, which is read side by side with the one that it is in now.
@@ -14,8 +13,9 @@ func TestAViewHasTheNewerOfTwoPartitions(t *testing.T) {
 	v, err := NewView(Table[[]byte]{Topic: "t", Codec: Bytes()})
 	require.NoError(t, err)
 	now := time.Now()
+	sink := viewSink[[]byte]{v, t.Context()}
 	put := func(partition int32, value []byte, at time.Time) {
-		require.NoError(t, v.put(partition, persistence.Snapshot{Key: []byte("a"), Value: value, Timestamp: at}))
+		require.NoError(t, sink.Apply(partition, []*kgo.Record{{Key: []byte("a"), Value: value, Timestamp: at}}))
 	}
 	put(1, []byte("new"), now)
 	put(0, []byte("old"), now.Add(-time.Hour))
@@ -30,8 +30,9 @@ func TestAViewStaysAsItWasWhileItIsReadAnew(t *testing.T) {
 	now := time.Now()
 	v, err := NewView(Table[[]byte]{Topic: "t", Codec: Bytes()})
 	require.NoError(t, err)
+	sink := viewSink[[]byte]{v, t.Context()}
 	put := func(partition int32, value string, at time.Time) {
-		require.NoError(t, v.put(partition, persistence.Snapshot{Key: []byte("a"), Value: []byte(value), Timestamp: at}))
+		require.NoError(t, sink.Apply(partition, []*kgo.Record{{Key: []byte("a"), Value: []byte(value), Timestamp: at}}))
 	}
 	has := func(want string) {
 		state, _ := v.Get("a")
@@ -39,19 +40,19 @@ func TestAViewStaysAsItWasWhileItIsReadAnew(t *testing.T) {
 	}
 	put(0, "1", now)
 	put(0, "2", now)
-	v.beginReload(0)
+	sink.Discard(0)
 	put(0, "1", now)
 	has("2")
 	put(0, "2", now)
-	v.endReload(0)
+	sink.Loaded(0)
 	has("2")
 
 	// The topic is restored from a backup, and the key is in another partition there.
-	v.beginReload(0)
-	v.beginReload(1)
+	sink.Discard(0)
+	sink.Discard(1)
 	put(1, "restored", now.Add(-time.Hour))
 	has("2")
-	v.endReload(1)
-	v.endReload(0)
+	sink.Loaded(1)
+	sink.Loaded(0)
 	has("restored")
 }

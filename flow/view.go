@@ -1,6 +1,7 @@
 package flow
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"iter"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/rows"
+	"github.com/kafkafence/persistence/internal/follow"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -24,6 +26,8 @@ type Table[S any] struct {
 	// Changed, if not nil, is called after each change of a row, including during the initial load. For
 	// a deleted row, state is the zero value and ok is false. Calls are ordered per key and may be
 	// concurrent for different keys.
+	//
+	// A change of a key's collections is reported as a change of its row.
 	//
 	// Changed must return quickly, because it blocks updates of the view. If it panics or calls
 	// runtime.Goexit, [View.Run] fails and Changed is not called again. A [StoredView] does not
@@ -47,6 +51,9 @@ type Table[S any] struct {
 // Kafka Streams or a View in goka. It contains only committed records, normally within milliseconds
 // of their commit. For a topic that does not fit in memory, use a [StoredView].
 //
+// The entries of a flow's collections are not rows. Read them with [Map.Lookup] and [Map.Page], which like
+// [View.Get] do not wait.
+//
 // Its methods are safe for concurrent use and may be called from a fold. Lookups are not repeatable:
 // an event that is folded again after a crash may see newer rows than the first time.
 type View[S any] struct {
@@ -56,6 +63,7 @@ type View[S any] struct {
 
 	// These fields are guarded by mu.
 	rows           *rows.Table[S]
+	collections    rows.Collections
 	notifying      map[string][]rowChange[S] // keys with a call of Changed in progress, and their later changes
 	pendingChanges []rowChange[S]            // changes that the current update must pass to Changed
 	lastExpiry     time.Time                 // when tombstones were last expired
@@ -95,16 +103,19 @@ func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
 }
 
 func (v *View[S]) follow(ctx context.Context, kafka []kgo.Opt) error {
-	followCtx, stop := context.WithCancel(ctx)
-	defer stop()
-	table := persistence.Table{Topic: v.table.Topic, StallTimeout: v.table.StallTimeout, Logger: v.table.Logger,
-		Each: v.put, Remove: v.remove, Trim: v.trim, Forget: v.beginReload, CaughtUp: v.endReload, Progress: v.recordProgress, Ready: v.markReady}
+	read := func(ctx context.Context, cl *kgo.Client) error {
+		err := follow.Run(ctx, follow.Config{Client: cl, Topic: v.topic, Sink: viewSink[S]{v, ctx}, Logger: v.log(), StallTimeout: cmp.Or(v.table.StallTimeout, defaultViewStallTimeout)})
+		if ctx.Err() != nil {
+			return nil
+		}
+		return v.diagnose(ctx, cl, err)
+	}
 	followErr := make(chan error, 1)
-	go wait.OnGoexit(func() { followErr <- table.Follow(followCtx, kafka...) }, func() { followErr <- fmt.Errorf("flow: the view of %s: %w", v.table.Topic, wait.ErrExited) })
+	go wait.OnGoexit(func() { followErr <- v.withClient(ctx, kafka, read) }, func() { followErr <- fmt.Errorf("flow: the view of %s: %w", v.topic, wait.ErrExited) })
 	select {
 	case err := <-followErr:
 		return err
-	case <-v.failureCtx.Done(): // do not wait for Follow: other calls of Changed may be blocked on a mutex that a panic left locked
+	case <-v.failureCtx.Done(): // do not wait for the follower: other calls of Changed may be blocked on a mutex that a panic left locked
 		return nil
 	}
 }
@@ -155,31 +166,6 @@ func (v *View[S]) All() iter.Seq2[string, S] {
 		}
 	}
 }
-
-// put decodes and applies a record.
-func (v *View[S]) put(partition int32, s persistence.Snapshot) error {
-	if v.failureCtx.Err() != nil {
-		return context.Cause(v.failureCtx)
-	}
-	key := string(s.Key)
-	r := rows.Record[S]{Partition: partition, Offset: s.LogOffset, Timestamp: s.Timestamp.UnixMilli(), Tombstone: s.Value == nil}
-	if !r.Tombstone {
-		r.State, r.Err = decodeRow(v.viewCore, v.table.Codec, key, s.Value, s.Headers)
-	}
-	v.update(func() { v.rows.Put(key, r) })
-	return nil
-}
-
-func (v *View[S]) remove(partition int32, key []byte) {
-	v.update(func() { v.rows.Remove(string(key), partition) })
-}
-
-func (v *View[S]) trim(partition int32, logStart int64) {
-	v.update(func() { v.rows.Trim(partition, logStart) })
-}
-
-func (v *View[S]) beginReload(partition int32) { v.update(func() { v.rows.BeginReload(partition) }) }
-func (v *View[S]) endReload(partition int32)   { v.update(func() { v.rows.EndReload(partition) }) }
 
 // update changes the rows under the lock, and then calls Changed. A view that has failed is not changed.
 func (v *View[S]) update(change func()) {

@@ -8,14 +8,12 @@ import (
 	"maps"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/rows"
 	"github.com/kafkafence/persistence/internal/follow"
-	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/store"
@@ -26,6 +24,7 @@ import (
 //
 // Its reads can block and fail. They wait while the copy is incomplete: until the view is first ready, and
 // while a discarded copy is loaded again. A key is never reported as absent because of a reload or an error.
+// The same holds for the entries that [Map.Lookup] and [Map.Page] read from it.
 //
 // Its methods are safe for concurrent use and may be called from a fold, but not from the Table's functions.
 type StoredView[S any] struct {
@@ -38,9 +37,6 @@ type StoredView[S any] struct {
 	// advanced is closed and replaced whenever a read that has to wait may be able to continue.
 	advanced atomic.Pointer[chan struct{}]
 }
-
-// defaultViewStallTimeout is the default of Table.StallTimeout.
-const defaultViewStallTimeout = 3 * time.Minute
 
 // NewStoredView validates t and returns a view that keeps its rows in s, such as the result of
 // pebblestore.New. Each view needs its own store. Call [StoredView.Run] to open it.
@@ -70,24 +66,10 @@ func NewStoredView[S any](t Table[S], s store.Store) (*StoredView[S], error) {
 // It takes the same options and fails for the same reasons as [View.Run], and also on errors of the store. A
 // damaged store is cleared and loaded again instead.
 func (v *StoredView[S]) Run(ctx context.Context, kafka ...kgo.Opt) error {
-	return v.run(func() error {
-		if err := v.follow(ctx, kafka); err != nil {
-			return fmt.Errorf("flow: the view of %s: %w", v.topic, err)
-		}
-		return nil
-	})
+	return v.run(func() error { return v.withClient(ctx, kafka, v.follow) })
 }
 
-func (v *StoredView[S]) follow(ctx context.Context, kafka []kgo.Opt) error {
-	cl, err := kafkaopts.NewTableClient(kafka)
-	if err != nil {
-		return err
-	}
-	defer cl.Close()
-	ctx, stop := context.WithCancel(ctx)
-	defer stop()
-	defer context.AfterFunc(cl.Context(), stop)() // honors kgo.WithContext
-	defer context.AfterFunc(v.failureCtx, stop)()
+func (v *StoredView[S]) follow(ctx context.Context, cl *kgo.Client) error {
 	copies, err := replica.Open(ctx, replica.Config{Store: v.store, Client: cl, Topic: v.topic, Logger: v.log(), StallTimeout: cmp.Or(v.table.StallTimeout, defaultViewStallTimeout),
 		All: true, Inspect: v.badRows.inspect, OnProgress: v.recordProgress, OnReady: v.endLoad})
 	if err != nil {
@@ -97,26 +79,7 @@ func (v *StoredView[S]) follow(ctx context.Context, kafka []kgo.Opt) error {
 		return err
 	}
 	v.copies.Store(copies)
-	err = copies.Run(ctx)
-	if stalled, ok := errors.AsType[*follow.StalledError](err); ok {
-		err = v.diagnose(ctx, cl, stalled)
-	}
-	return errors.Join(err, copies.Close())
-}
-
-// diagnose adds the cause to the error of a stalled load, if it can be looked up.
-func (v *StoredView[S]) diagnose(ctx context.Context, cl *kgo.Client, s *follow.StalledError) error {
-	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
-	defer cancel()
-	e := &persistence.RecoveryStalledError{Topic: v.topic, Partition: s.Partition, Target: s.Target, Position: s.Position, Stalled: time.Since(s.Since), Cause: s.Cause}
-	found, err := persistence.Diagnose(ctx, cl, v.topic, s.Partition)
-	if err != nil {
-		return errors.Join(s, err)
-	}
-	if e.Diagnosis = found[0]; e.Diagnosis.Condition == persistence.Readable {
-		e.Diagnosis.Condition = persistence.ConditionUnknown
-	}
-	return e
+	return errors.Join(v.diagnose(ctx, cl, copies.Run(ctx)), copies.Close())
 }
 
 // recordProgress applies Table.Undecodable before it publishes a position, so that Status and Sync never
@@ -169,20 +132,26 @@ func (v *StoredView[S]) Sync(ctx context.Context) error { return v.sync(ctx) }
 // Get waits while the copy is incomplete, and while the key's row is undecodable and a correction may still
 // follow in the log. It fails if ctx ends during such a wait, if the store fails, or if Run has returned.
 func (v *StoredView[S]) Get(ctx context.Context, key string) (state S, ok bool, err error) {
-	err = v.read(ctx, func(r *replica.Reader) error {
-		candidates, err := r.Get([]byte(key))
-		latest, exists := latestRow(candidates)
-		if err != nil || !exists {
-			return err
-		}
-		decoded, err := v.decode(&latest.Row)
-		if err != nil {
-			return v.badRows.confirmSkipped(ctx, r, key)
-		}
-		state, ok = decoded, true
-		return nil
+	var row *replica.Located
+	err = v.read(ctx, func(r *replica.Reader) (err error) {
+		state, row, err = v.visibleRow(ctx, r, key)
+		return err
 	})
-	return state, ok, err
+	return state, row != nil, err
+}
+
+// visibleRow returns a key's state and the row that it is from. The row is nil if the key is absent, and on an error.
+func (v *StoredView[S]) visibleRow(ctx context.Context, r *replica.Reader, key string) (none S, _ *replica.Located, _ error) {
+	candidates, err := r.Get([]byte(key))
+	latest, exists := latestRow(candidates)
+	if err != nil || !exists {
+		return none, nil, err
+	}
+	state, err := v.decode(&latest.Row)
+	if err != nil {
+		return none, nil, v.badRows.confirmSkipped(ctx, r, key)
+	}
+	return state, latest, nil
 }
 
 // Range calls each for the keys in bytewise order, until it returns false. It waits and fails like

@@ -66,6 +66,11 @@ func (s *Set) change(id int32, do func(c *localCopy) error) error {
 }
 
 func (s sink) Apply(id int32, records []*kgo.Record) error {
+	if s.cfg.All {
+		if err := CheckKinds(id, records); err != nil {
+			return err
+		}
+	}
 	return s.change(id, func(c *localCopy) error {
 		var rebuilt bool
 		var err error

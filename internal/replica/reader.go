@@ -4,12 +4,14 @@ import (
 	"bytes"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -118,6 +120,31 @@ func (r *Reader) Rows(after []byte) (keys [][]Located, err error) {
 		}
 	}
 	all = slices.DeleteFunc(all, func(l Located) bool { return bytes.Compare(l.Key, last) > 0 })
+	return groupByKey(all), r.check(nil)
+}
+
+// Entries returns the first entries whose record keys are in [from, to), in order. Each has a row for every
+// partition that has it. It reads at most limit rows of a partition. next is where to continue, or nil at the end.
+func (r *Reader) Entries(from, to []byte, limit int) (keys [][]Located, next []byte, err error) {
+	var all []Located
+	for _, id := range r.Partitions() {
+		rows, unread, err := scanEntries(r.set.db, id, from, to, limit)
+		if err != nil {
+			return nil, nil, r.check(err)
+		}
+		if unread != nil {
+			to, next = unread, unread
+		}
+		for _, row := range rows {
+			all = append(all, Located{row, id})
+		}
+	}
+	all = slices.DeleteFunc(all, func(l Located) bool { return bytes.Compare(l.Key, to) >= 0 })
+	return groupByKey(all), next, r.check(nil)
+}
+
+// groupByKey sorts rows and splits them into one slice per key.
+func groupByKey(all []Located) (keys [][]Located) {
 	slices.SortFunc(all, func(a, b Located) int { return bytes.Compare(a.Key, b.Key) })
 	for len(all) > 0 {
 		n := 1
@@ -126,7 +153,7 @@ func (r *Reader) Rows(after []byte) (keys [][]Located, err error) {
 		}
 		keys, all = append(keys, all[:n:n]), all[n:]
 	}
-	return keys, r.check(nil)
+	return keys
 }
 
 // Unreadable returns keys of a partition's rows that Config.Inspect has marked and whose log offsets are in
@@ -148,8 +175,23 @@ func (r *Reader) Unreadable(id int32, from, to int64) (keys []string, next int64
 	return keys, next, r.check(err)
 }
 
-// applyForView is like apply, but keeps only the codec header. The tombstones of a rebuild are ordinary
-// ones here, because a view shows the rows that the log has.
+// CheckKinds returns an error for the first of a partition's records that a view cannot interpret. It matches
+// format.ErrUnknownKind. The tombstones of a rebuild may be of any kind.
+func CheckKinds(partition int32, records []*kgo.Record) error {
+	var kinds restore.Kinds
+	for _, r := range records {
+		if r.Key == nil {
+			continue
+		}
+		if kinds.Add(r); kinds.Unknown != nil {
+			return fmt.Errorf("offset %d of partition %d: %w", r.Offset, partition, kinds.Unknown)
+		}
+	}
+	return nil
+}
+
+// applyForView is like apply, but keeps only the headers that a view reads, and no cleanup records. The
+// tombstones of a rebuild are ordinary ones here, because a view shows the rows that the log has.
 func (w *writer) applyForView(records []*kgo.Record, inspect func(int32, *Row)) error {
 	newest := make(map[string]*kgo.Record, len(records))
 	for _, r := range records {
@@ -158,16 +200,19 @@ func (w *writer) applyForView(records []*kgo.Record, inspect func(int32, *Row)) 
 		}
 	}
 	for _, r := range records {
-		if newest[string(r.Key)] != r {
+		kind := format.KindOf(r.Headers)
+		if newest[string(r.Key)] != r || kind != format.KindSnapshot && kind != format.KindEntry {
 			continue
 		}
 		row := Row{Key: r.Key, Value: r.Value, Source: format.Unknown, Offset: r.Offset, Timestamp: r.Timestamp}
 		for _, h := range r.Headers {
-			if row.ByLibrary = row.ByLibrary || format.Reserved(h.Key); h.Key == format.FlowCodec {
+			if row.ByLibrary = row.ByLibrary || format.Reserved(h.Key); h.Key == format.FlowCodec || h.Key == format.FlowCollections || h.Key == format.KindHeader {
 				row.Headers = append(row.Headers, h)
 			}
 		}
-		inspect(w.id, &row)
+		if kind == format.KindSnapshot {
+			inspect(w.id, &row)
+		}
 		if err := w.put(&row); err != nil {
 			return err
 		}

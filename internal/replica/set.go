@@ -37,7 +37,7 @@ type Config struct {
 	// All follows every partition, as a view does. Run then fails like follow.Run before OnReady. Use
 	// Set.Reader instead of leases.
 	All bool
-	// Inspect is required with All. It is called for each row before the row is stored, and may set
+	// Inspect is required with All. It is called for each row but entries before the row is stored, and may set
 	// Row.Unreadable. The row is valid during the call. Calls for one partition are sequential.
 	Inspect func(partition int32, row *Row)
 	// OnProgress and OnReady are optional, and called like the methods of follow.Sink. The rows that a

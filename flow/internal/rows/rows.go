@@ -50,6 +50,12 @@ func (t *Table[S]) Get(key string) (S, bool) {
 	return r.State, ok
 }
 
+// PartitionOf returns the partition that a key's visible row is from.
+func (t *Table[S]) PartitionOf(key string) (int32, bool) {
+	r, ok := t.visible[key]
+	return r.Partition, ok
+}
+
 // Len returns the number of visible rows.
 func (t *Table[S]) Len() int { return len(t.visible) }
 
