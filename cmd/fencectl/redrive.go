@@ -47,6 +47,8 @@ Dead letters of timers and ticks have no record and are skipped.
 
 A replayed record has a new offset, so the service processes it after any newer records
 of its key. It keeps its timestamp, which retention is based on, unless --now is given.
+An event from a topic of flow.Rekey returns to that topic and keeps its event time, even
+with --now. Like any replayed event, it is late if its window has closed meanwhile.
 
 ACLs:
   dead-letter topic                     Read, Describe

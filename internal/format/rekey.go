@@ -16,6 +16,10 @@ const (
 	FlowWatermark = "flow.watermark"
 )
 
+// RekeyLanePrefix starts the keys of the tombstones that hold the source offsets of forwarded events. These keys
+// have no state.
+const RekeyLanePrefix = "flow.rekey/"
+
 // Rekeyed holds the times of a rekeyed event.
 type Rekeyed struct {
 	EventTime  int64

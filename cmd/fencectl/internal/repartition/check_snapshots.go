@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"math"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -42,6 +43,10 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) error {
 	}
 	snapshots, keysMatch := 0, len(recent) == 0
 	err = p.client.ReadStableSnapshots(ctx, p.snapshots, partition, func(id inventory.Identity, r *kgo.Record) error {
+		if r.Value == nil && id.Kind == format.KindSnapshot && strings.HasPrefix(id.Key, format.RekeyLanePrefix) {
+			delete(leaving, id.Key)
+			return nil // its source offset belongs to the partition, and to no record key
+		}
 		_, source, _ := format.SplitHeaders(r.Headers)
 		if id.Kind == format.KindSnapshot {
 			snapshots, keysMatch = snapshots+1, keysMatch || recent[id.Key]
