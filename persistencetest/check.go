@@ -40,7 +40,7 @@ type Service struct {
 	Stateless bool
 	// Rest is how much virtual time to wait after the last event before comparing results. Set it if the
 	// service has timers, or a flow.Persist policy that delays writes. Each hour costs about one second
-	// of CPU time per run.
+	// of CPU time per run. Event-time timers need no Rest, unless they depend on flow.Spec.IdleTimeout.
 	//
 	// Faults delay events, so a wall-clock timer that is due between two events can fire in a different
 	// order. Make all timers due after the last event, or use [Bubble].
@@ -109,7 +109,7 @@ func (s Service) validate() error {
 
 // Check verifies that a service processes its events exactly once. It runs the service twice without
 // faults, and then once per scenario as a subtest. After each scenario, every event must be
-// committed, and state and outputs must match the runs without faults, with no output lost or
+// committed, and state, collections and outputs must match the runs without faults, with no output lost or
 // duplicated. Output order is ignored, because it is not defined across keys.
 func Check(t *testing.T, s Service) {
 	t.Helper()
@@ -304,7 +304,7 @@ func (r *scenarioRun) Eventually(what string, condition func() bool) {
 // Service.Rest.
 func (r *scenarioRun) Settle(members ...*Member) {
 	r.Helper()
-	r.Eventually(settleDescription+" (unless it is a flow, the service must pass each event to Done, Advance or Batch.Through)", func() bool { return r.settled(members) })
+	r.Eventually(settleDescription+" (unless it is a flow, the service must pass each event to Done, Advance or Batch.Through)", r.settledCondition(members))
 	if r.nextEvent == len(r.service.Events) {
 		time.Sleep(r.service.Rest)
 	}

@@ -157,18 +157,6 @@ func (c *Cluster) CommittedOf(input string, partition int32) int64 {
 	return env.Committed(partition).Offset
 }
 
-// State returns the latest committed snapshot value of each key, as encoded by the service. Deleted
-// keys are omitted.
-func (c *Cluster) State() map[string]string {
-	c.env.Helper()
-	state, env := make(map[string]string), *c.env
-	env.State = c.snapshotTopic()
-	for id := range c.env.Partitions {
-		maps.Copy(state, env.Values(id))
-	}
-	return state
-}
-
 // snapshotTopic returns the snapshot topic that the service actually uses, since it may override the
 // generated one.
 func (c *Cluster) snapshotTopic() string {
@@ -191,13 +179,19 @@ func (c *Cluster) snapshotTopic() string {
 	return c.env.State
 }
 
-// Read returns a topic's committed records, ordered by partition and offset.
+// Read returns a topic's committed records, ordered by partition and offset. It omits the watermark records of
+// a rekeyed topic.
 func (c *Cluster) Read(topic string) (all []*kgo.Record) {
 	c.env.Helper()
 	for id := range c.env.Partitions {
-		all = append(all, c.env.Read(topic, id)...)
+		all = append(all, c.readEvents(topic, id)...)
 	}
 	return all
+}
+
+func (c *Cluster) readEvents(topic string, partition int32) []*kgo.Record {
+	c.env.Helper()
+	return slices.DeleteFunc(c.env.Read(topic, partition), format.IsWatermarkRecord)
 }
 
 // Eventually waits until condition returns true. After one minute of virtual time it fails the test
@@ -214,18 +208,43 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 // Settle waits until the group has committed every event in the input topics. It fails the test
 // after one minute of virtual time, or with the members' errors if all of the given members exit
 // first.
+//
+// If the service's clock follows its events and one of the members is running, Settle also waits for the
+// effects of the time that those events have reached: the watermark records of rekeyed topics, and the timers
+// that are due in all of a partition's inputs. It does not wait for flow.Spec.IdleTimeout; call time.Sleep first.
 func (c *Cluster) Settle(members ...*Member) {
 	c.env.Helper()
-	c.Eventually(settleDescription, func() bool { return c.settled(members) })
+	c.Eventually(settleDescription, c.settledCondition(members))
 }
 
-const settleDescription = "all events to be committed"
+const settleDescription = "all events, and any timers that they make due, to be committed"
 
-// settled reports whether every input event is committed. It fails the test if events remain and
-// none of the members is running.
-func (c *Cluster) settled(members []*Member) bool {
-	c.env.Helper()
-	running := 0
+// settledCondition returns the condition for which one call of Settle waits.
+func (c *Cluster) settledCondition(members []*Member) func() bool {
+	// The times are fixed for as long as no event arrives, because an idle timeout raises them forever.
+	var times inputTimes
+	var timesAt map[topicPartition]int64
+	return func() bool {
+		c.env.Helper()
+		ends, ok := c.eventsCommitted(members)
+		if !ok || countRunning(members) == 0 {
+			return ok
+		}
+		if !maps.Equal(ends, timesAt) {
+			times, timesAt = c.committedTimes(), ends
+		}
+		if len(times) == 0 {
+			return true
+		}
+		if !c.reachedTimes(times) {
+			return false
+		}
+		ends, ok = c.eventsCommitted(members) // timers may have emitted to the inputs
+		return ok && maps.Equal(ends, timesAt)
+	}
+}
+
+func countRunning(members []*Member) (running int) {
 	for _, m := range members {
 		select {
 		case <-m.done:
@@ -233,6 +252,15 @@ func (c *Cluster) settled(members []*Member) bool {
 			running++
 		}
 	}
+	return running
+}
+
+// eventsCommitted reports whether every input event is committed, and if so returns the offset after each
+// partition's last event. It fails the test if events remain and none of the members is running.
+func (c *Cluster) eventsCommitted(members []*Member) (ends map[topicPartition]int64, ok bool) {
+	c.env.Helper()
+	running := countRunning(members)
+	ends = make(map[topicPartition]int64)
 	// The offsets are read before the logs' ends, because a service may emit to its own inputs. Those
 	// events are in the log by the time that the offset of their cause is committed.
 	offsets := c.resumeOffsets()
@@ -243,6 +271,7 @@ func (c *Cluster) settled(members []*Member) bool {
 				c.env.Fatalf("committed offset %d of partition %d of %s is past the end of the input (%d)", committed, id, input, end)
 			}
 			if committed >= end {
+				ends[topicPartition{input, id}] = end
 				continue
 			}
 			if running == 0 {
@@ -251,10 +280,10 @@ func (c *Cluster) settled(members []*Member) bool {
 				}
 				c.env.Fatalf("no member is running, but committed offset %d of partition %d of %s has not reached the end of the input (%d)", committed, id, input, end)
 			}
-			return false
+			return nil, false
 		}
 	}
-	return true
+	return ends, true
 }
 
 // resumeOffsets returns the offset at which the next owner of each input partition resumes.
@@ -270,7 +299,7 @@ func (c *Cluster) resumeOffsets() map[topicPartition]int64 {
 }
 
 // endOffsets holds a partition's high watermark and the offset after its last committed event. They
-// differ if the log ends in aborted records or transaction markers, which the group need not commit.
+// differ if the log ends in aborted records, transaction markers or watermark records, which the group need not commit.
 type endOffsets struct{ log, events int64 }
 
 // endOfEvents returns the offset after a partition's last committed event.
@@ -281,7 +310,7 @@ func (c *Cluster) endOfEvents(topic string, partition int32) int64 {
 		return cached.events
 	}
 	s := endOffsets{log: end}
-	if events := c.env.Read(topic, partition); len(events) > 0 {
+	if events := c.readEvents(topic, partition); len(events) > 0 {
 		s.events = events[len(events)-1].Offset + 1
 	}
 	c.ends[tp] = s

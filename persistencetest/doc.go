@@ -38,7 +38,7 @@
 //
 // Check needs a deterministic service: state and outputs must depend only on the
 // events, not on when they are processed. It runs the service twice to verify that.
-// If the service has timers, set Service.Rest.
+// If the service has wall-clock timers, set Service.Rest.
 //
 // Events that a service emits to its own inputs interleave with the others differently
 // in each run. Its results must not depend on that order, or on those inputs' offsets.

@@ -9,6 +9,8 @@ import (
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // This file reads the result of a run and compares it with that of another.
@@ -17,6 +19,7 @@ import (
 type outcome struct {
 	snapshotTopic string // set only if the service overrides the cluster's snapshot topic
 	state         map[string]string
+	entries       map[string]map[string]string // see entriesByName
 	outputs       map[string][]*kgo.Record
 	external      map[string]string // the result of Service.External
 }
@@ -26,7 +29,8 @@ func (r *scenarioRun) outcome() outcome {
 	o := outcome{outputs: make(map[string][]*kgo.Record)}
 	if !r.service.Stateless {
 		r.env.Settle()
-		o.state = r.State()
+		state, entries := r.readState()
+		o.state, o.entries = state, entriesByName(entries)
 		if topic := r.snapshotTopic(); topic != r.env.State {
 			o.snapshotTopic = topic
 		}
@@ -42,9 +46,15 @@ func (r *scenarioRun) outcome() outcome {
 
 // compare returns a failure message for each difference between two outcomes.
 func (s Service) compare(want, got outcome, h hints) (differences []string) {
+	stateHint := cmp.Or(h.lostEvent, "an event was folded twice, was skipped, or saw uncommitted state")
 	differences = slices.Concat(
-		compareValues("state", want.state, got.state, cmp.Or(h.lostEvent, "an event was folded twice, was skipped, or saw uncommitted state")),
+		compareValues("state", want.state, got.state, stateHint),
 		compareValues("external value", want.external, got.external, cmp.Or(h.lostEvent, "a side effect was lost, or is not idempotent")))
+	entryNames := slices.AppendSeq(slices.Collect(maps.Keys(want.entries)), maps.Keys(got.entries))
+	slices.Sort(entryNames)
+	for _, name := range slices.Compact(entryNames) {
+		differences = append(differences, compareValues(name, want.entries[name], got.entries[name], stateHint)...)
+	}
 	for _, topic := range slices.Sorted(maps.Keys(want.outputs)) {
 		unmatched := slices.Clone(got.outputs[topic])
 		for _, w := range want.outputs[topic] {
@@ -109,6 +119,8 @@ func (s Service) checkComparable(o outcome, snapshots []*kgo.Record) error {
 	for _, snapshot := range snapshots {
 		switch {
 		case snapshot.Value == nil:
+		case format.KindOf(snapshot.Headers) != format.KindSnapshot: // the content is in collections
+			return nil
 		case string(bytes.TrimSpace(snapshot.Value)) != "{}":
 			return nil
 		default:

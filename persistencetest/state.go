@@ -1,0 +1,86 @@
+package persistencetest
+
+import (
+	"fmt"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/inventory"
+)
+
+// This file reads the committed states and collections.
+
+// State returns the latest committed snapshot value of each key, as encoded by the service. Deleted
+// keys are omitted. For a key's collections, see [Cluster.Entries].
+func (c *Cluster) State() map[string]string {
+	c.env.Helper()
+	state, _ := c.readState()
+	return state
+}
+
+// Entries returns the committed entries of one key's collection, which has the name passed to flow.NewMap.
+// Integer subkeys are in decimal, and values are as encoded by the service. The result is empty if the key or
+// the collection does not exist.
+func (c *Cluster) Entries(key, collection string) map[string]string {
+	c.env.Helper()
+	_, all := c.readState()
+	entries := make(map[string]string)
+	for _, e := range all[key] {
+		if e.Collection == collection {
+			entries[subkeyText(e)] = string(e.Value)
+		}
+	}
+	return entries
+}
+
+func subkeyText(e inventory.Entry) string {
+	if decimal, ok := e.IntegerSubkey(); ok {
+		return decimal
+	}
+	return e.Subkey
+}
+
+// readState returns each key's value and visible entries.
+func (c *Cluster) readState() (state map[string]string, entries map[string][]inventory.Entry) {
+	c.env.Helper()
+	state, entries = make(map[string]string), make(map[string][]inventory.Entry)
+	topic := c.snapshotTopic()
+	for partition := range c.env.Partitions {
+		values, contents := make(map[string]string), inventory.New()
+		for _, r := range c.env.Read(topic, partition) {
+			id, err := inventory.Identify(r)
+			if err == nil {
+				err = contents.Add(id, r, true)
+			}
+			require.NoError(c.env, err, "reading partition %d of %s", partition, topic)
+			switch {
+			case id.Kind != format.KindSnapshot:
+			case r.Value == nil:
+				delete(values, id.Key)
+			default:
+				values[id.Key] = string(r.Value)
+			}
+		}
+		for key, value := range values {
+			state[key], entries[key] = value, contents.Visible(key)
+		}
+	}
+	return state, entries
+}
+
+// entriesByName groups entries for compareValues: by a noun that names the collection and the subkey, and then by
+// key. Generations are left out, because they are random.
+func entriesByName(entries map[string][]inventory.Entry) map[string]map[string]string {
+	byName := make(map[string]map[string]string)
+	for key, all := range entries {
+		for _, e := range all {
+			name := fmt.Sprintf("entry %s[%q]", e.Collection, subkeyText(e))
+			if byName[name] == nil {
+				byName[name] = make(map[string]string)
+			}
+			byName[name][key] = string(e.Value)
+		}
+	}
+	return byName
+}
