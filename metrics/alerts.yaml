@@ -47,6 +47,13 @@ groups:
           summary: "Group {{ $labels.group }} is sending records to its dead letter queue (cause: {{ $labels.cause }})"
           description: "The failed events were skipped. List the dead-letter records and their errors with `fencectl redrive --topic TOPIC --dry-run`"
 
+      - alert: PersistenceLateEvents
+        expr: sum by (group) (increase(persistence_flow_late_events_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} is receiving events after their windows have closed"
+          description: "The results lack these events. The log names examples, and Spec.LateTopic receives all of them if it is set. Check the producers' clocks and delays, or raise the grace period or Spec.IdleTimeout."
+
       - alert: PersistenceStandbyNotWarm
         expr: persistence_store_copy_warm{role="standby"} == 0
         for: 10m

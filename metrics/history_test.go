@@ -68,7 +68,7 @@ func tell(t *testing.T) *history {
 		s.pass(45 * time.Minute)
 		h.fell = time.Now()
 
-		c.Produce(&kgo.Record{Key: []byte("no value")})
+		c.Produce(&kgo.Record{Key: []byte("no value")}, &kgo.Record{Key: []byte("k"), Value: []byte("late")})
 		s.pass(30 * time.Minute)
 
 		c.Produce(&kgo.Record{Key: []byte("k"), Value: []byte("stands still")})
@@ -117,10 +117,12 @@ func tell(t *testing.T) *history {
 // member starts one, whose metrics have its name.
 func (s *scene) member(name string, more ...persistence.Option) *persistencetest.Member {
 	return s.Start(func(ctx context.Context, opts ...persistence.Option) error {
-		f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Poison: flow.DeadLetters("dead"), Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
+		f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Poison: flow.DeadLetters("dead"), Clock: flow.WatermarkClock, Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
 			switch string(e.Value) {
 			case "":
 				return errors.New("nothing to count")
+			case "late":
+				k.ReportLate(e)
 			case "stands still":
 				time.Sleep(30 * time.Minute)
 			}

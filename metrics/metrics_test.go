@@ -70,6 +70,7 @@ func TestAServiceShowsWhatItDoes(t *testing.T) {
 				shown[strings.TrimPrefix(f.GetName(), "persistence_")+" "+labels] = m.GetGauge().GetValue() + m.GetCounter().GetValue() + float64(m.GetHistogram().GetSampleCount())
 			}
 		}
+		require.NotContains(t, shown, "flow_watermark_timestamp_seconds ")
 		for name, want := range map[string]float64{
 			"ready ": 1, "joined ": 1, "partitions serving": 2, "partitions refused": 0,
 			"input_lag_offsets 0": 0, "input_lag_offsets 1": 0, "input_open_offsets 0": 0, "writes_waiting 0": 0,
@@ -83,6 +84,45 @@ func TestAServiceShowsWhatItDoes(t *testing.T) {
 		}
 		require.Positive(t, shown["transaction_duration_seconds committed"])
 		require.Equal(t, shown["transaction_duration_seconds committed"], shown["transaction_records "])
+		require.NoError(t, m.Stop())
+	})
+}
+
+func TestEventTimeIsExported(t *testing.T) {
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Clock: flow.WatermarkClock, Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
+			if k.EventTime().Before(k.Now()) {
+				k.ReportLate(e)
+			}
+			return nil
+		}})
+		require.NoError(t, err)
+		registry := prometheus.NewPedanticRegistry()
+		m := c.Start(func(ctx context.Context, opts ...persistence.Option) error {
+			module, err := persistence.New(opts...)
+			if err != nil {
+				return err
+			}
+			defer module.Close(context.Background())
+			registry.MustRegister(metrics.New(module, f))
+			return f.Run(ctx, module)
+		})
+		shown := func() map[string]float64 {
+			families, err := registry.Gather()
+			require.NoError(t, err)
+			values := make(map[string]float64)
+			for _, f := range families {
+				if name := strings.TrimPrefix(f.GetName(), "persistence_flow_"); name == "late_events_total" || name == "watermark_timestamp_seconds" {
+					values[name] = f.Metric[0].GetGauge().GetValue() + f.Metric[0].GetCounter().GetValue()
+				}
+			}
+			return values
+		}
+		c.Eventually("the flow to serve its partition", func() bool { return len(shown()) == 2 })
+		require.Equal(t, map[string]float64{"late_events_total": 0, "watermark_timestamp_seconds": 0}, shown())
+		c.Produce(&kgo.Record{Key: []byte("a"), Timestamp: time.UnixMilli(7500)}, &kgo.Record{Key: []byte("a"), Timestamp: time.UnixMilli(1000)})
+		c.Settle(m)
+		require.Equal(t, map[string]float64{"late_events_total": 1, "watermark_timestamp_seconds": 7.5}, shown())
 		require.NoError(t, m.Stop())
 	})
 }

@@ -35,6 +35,8 @@ var (
 	keys        = scrapeMetric{"flow_keys", "Number of keys held in memory, or with a local store in the copies of owned partitions.", nil}
 	dirtyKeys   = scrapeMetric{"flow_keys_unsaved", "Number of dirty keys, which have uncommitted changes.", nil}
 	timersDue   = scrapeMetric{"flow_timers_due", "Number of keys with a timer that is due but has not fired yet.", nil}
+	lateEvents  = scrapeMetric{"flow_late_events_total", "Events that came too late for their window, or that a fold reported as late.", nil}
+	watermark   = scrapeMetric{"flow_watermark_timestamp_seconds", "Lowest watermark of the member's partitions, as Unix time; 0 while an input has had no event. Present only with WatermarkClock.", nil}
 )
 
 func (c *Collector) desc(m scrapeMetric) *prometheus.Desc {
@@ -52,7 +54,7 @@ func (c *Collector) Describe(ch chan<- *prometheus.Desc) {
 	}
 	scraped := []scrapeMetric{ready, joined, stages, lag, openOffsets, mergeWait, pendingWrites, progress, remaining}
 	if len(c.flows) > 0 {
-		scraped = append(scraped, calls, deadLetters, inFlight, keys, dirtyKeys, timersDue)
+		scraped = append(scraped, calls, deadLetters, inFlight, keys, dirtyKeys, timersDue, lateEvents, watermark)
 	}
 	for _, m := range append(scraped, storeMetrics...) {
 		ch <- c.desc(m)
@@ -136,6 +138,10 @@ func (c *Collector) collectFlows(ch chan<- prometheus.Metric, sendGauge func(m s
 	sendGauge(keys, float64(total.Keys))
 	sendGauge(dirtyKeys, float64(total.Unsaved))
 	sendGauge(timersDue, float64(total.TimersDue))
+	ch <- prometheus.MustNewConstMetric(c.desc(lateEvents), prometheus.CounterValue, float64(total.LateEvents))
+	if !total.Watermark.IsZero() {
+		sendGauge(watermark, float64(total.Watermark.UnixMilli())/1000)
+	}
 }
 
 func partitionLabel(partition int32) string { return strconv.Itoa(int(partition)) }
