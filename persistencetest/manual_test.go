@@ -20,41 +20,22 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
-// Check must accept every pattern of docs/patterns.md and docs/joins.md.
+// Check must accept every pattern of docs/patterns.md, docs/windows.md and docs/joins.md.
 
-func countPerMinute() (*flow.Flow[map[string]int], error) {
-	const size, grace = time.Minute, 10 * time.Second
-	type counts = map[string]int // by window start
-	return flow.New(flow.Spec[counts]{
-		Codec: flow.JSON[counts](1),
-		Clock: flow.StreamClock,
-		Fold: func(_ context.Context, k *flow.Key[counts], e *kgo.Record) error {
-			start := e.Timestamp.Truncate(size)
-			closesAt := start.Add(size + grace)
-			if !k.Now().Before(closesAt) {
-				k.Skip() // late event: its window has closed
-				return nil
-			}
-			if k.State == nil {
-				k.State = counts{}
-			}
-			window := start.UTC().Format(time.RFC3339)
-			k.State[window]++
-			k.SetTimer(window, closesAt)
-			return nil
-		},
-		Timer: func(_ context.Context, k *flow.Key[counts], window string) error {
-			k.Emit(&kgo.Record{Topic: "counts", Key: k.Key(), Value: fmt.Appendf(nil, "%s %d", window, k.State[window])})
-			delete(k.State, window)
-			if len(k.State) == 0 {
-				k.Delete()
-			}
-			return nil
-		},
-	})
+func countPerMinute() (*flow.Flow[window.State], error) {
+	spec, err := window.Count(window.Tumbling(time.Minute, 10*time.Second), window.Final,
+		func(r window.Result[int64]) (*kgo.Record, error) {
+			return &kgo.Record{Topic: "counts", Value: fmt.Appendf(nil, "%s %d", r.Start.Format(time.RFC3339), r.Value)}, nil
+		})
+	if err != nil {
+		return nil, err
+	}
+	spec.LateTopic = "late-events"
+	return flow.New(spec)
 }
 
 type customer struct {
@@ -87,7 +68,7 @@ func orders() (*flow.Flow[customer], error) {
 func TestTheFlowsAboveAreThoseOfTheManual(t *testing.T) {
 	source, err := os.ReadFile("manual_test.go")
 	require.NoError(t, err)
-	for _, page := range []string{"../docs/joins.md"} {
+	for _, page := range []string{"../docs/windows.md", "../docs/joins.md"} {
 		text, err := os.ReadFile(page)
 		require.NoError(t, err)
 		code := regexp.MustCompile("(?s)```go\n(.*?)```").FindSubmatch(text)[1]
@@ -141,7 +122,7 @@ func records(text string) (all []*kgo.Record) {
 // payments returns events for both partitions, 25 seconds apart except for a late one.
 func payments() []*kgo.Record {
 	all := records("pay/ann=1 pay/bob=2 pay/eve=3 pay/ann=4 pay/ann=1 pay/bob=6 pay/eve=7 pay/ann=8 pay/bob=2 pay/ann=10 pay/eve=11 pay/bob=12")
-	start := time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)
+	start := time.Date(1999, 1, 1, 0, 0, 0, 0, time.UTC)
 	for i, r := range all {
 		r.Timestamp = start.Add(time.Duration(i) * 25 * time.Second)
 	}
@@ -205,7 +186,7 @@ func TestCheckAcceptsThePatternsOfTheManual(t *testing.T) {
 	}
 	var sink, totals, mailer database
 	for name, s := range map[string]Service{
-		"windows": {Run: service(countPerMinute), Outputs: []string{"counts"}},
+		"windows": {Run: service(countPerMinute), Outputs: []string{"counts", "late-events"}},
 		"state TTL": {Run: jsonFlow(flow.Spec[int]{Clock: flow.StreamClock, Fold: func(ctx context.Context, k key, e *kgo.Record) error {
 			k.ExpireAt(k.Now().Add(80 * time.Second))
 			return add(ctx, k, e)
