@@ -10,6 +10,7 @@ replace (
 
 require (
 	github.com/Shopify/toxiproxy/v2 v2.5.0
+	github.com/gofrs/flock v0.13.2
 	github.com/kafkafence/persistence v0.0.0-20261225195432-5edc776b098a
 	github.com/kafkafence/persistence/integration v0.0.0-20261225195432-5edc776b098a
 	github.com/kafkafence/persistence/pebblestore v0.0.0-20261225195432-5edc776b098a
@@ -62,7 +63,6 @@ require (
 	github.com/go-logr/logr v1.4.3 // indirect
 	github.com/go-logr/stdr v1.2.2 // indirect
 	github.com/go-ole/go-ole v1.3.0 // indirect
-	github.com/gofrs/flock v0.13.2 // indirect
 	github.com/gogo/protobuf v1.3.2 // indirect
 	github.com/golang/freetype v0.0.0-20170609003504-e2365dfdc4a0 // indirect
 	github.com/golang/snappy v0.0.5-0.20231225225746-43d5d4cd4e0e // indirect

@@ -19,6 +19,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/gofrs/flock"
 )
 
 // Pool is the peers that run. They stay from one case to the next, since a virtual
@@ -90,17 +92,23 @@ func Missing() error {
 	return nil
 }
 
-var building sync.Mutex
-
 // builtMarker is written to the target directory after a complete build. The jar does not prove one,
 // because Maven copies the dependencies after it has written the jar.
 const builtMarker = "built"
 
 // Build compiles the peers with Maven, unless they are up to date. The first build downloads dependencies
-// and can take minutes, so call it before anything that has a deadline. It is safe for concurrent use.
+// and can take minutes, so call it before anything that has a deadline. It is safe for concurrent use, also by
+// several processes, such as the tests of two packages.
 func Build(ctx context.Context, progress func(string, ...any)) error {
-	building.Lock()
-	defer building.Unlock()
+	target := filepath.Join(dir(), "target")
+	if err := os.MkdirAll(target, 0o755); err != nil {
+		return err
+	}
+	lock := flock.New(filepath.Join(target, "lock"))
+	if _, err := lock.TryLockContext(ctx, 50*time.Millisecond); err != nil {
+		return fmt.Errorf("waiting for another build of the peers: %w", err)
+	}
+	defer lock.Close()
 	if !stale(dir()) {
 		return nil
 	}
@@ -108,7 +116,7 @@ func Build(ctx context.Context, progress func(string, ...any)) error {
 	if out, err := exec.CommandContext(ctx, "mvn", "-q", "-B", "-f", filepath.Join(dir(), "pom.xml"), "package").CombinedOutput(); err != nil {
 		return fmt.Errorf("building the peers: %w\n%s", err, out)
 	}
-	return os.WriteFile(filepath.Join(dir(), "target", builtMarker), nil, 0o644)
+	return os.WriteFile(filepath.Join(target, builtMarker), nil, 0o644)
 }
 
 // Options change how a virtual machine is started.

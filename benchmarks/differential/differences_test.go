@@ -1,0 +1,106 @@
+package differential
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// Each case is an item of "Differences from Kafka Streams" in docs/windows.md.
+func TestIntendedDifferences(t *testing.T) {
+	for _, c := range []struct {
+		name          string
+		op            operator
+		events        string // TOPIC KEY TIME VALUE, ...
+		streams, ours string // the results of key k as VALUE@TIMESTAMP, then the late events
+	}{
+		{
+			"a join does not use an event that is older than the grace period", join(5, 5, 0, "inner"),
+			"left k 100 a, right x 101 b, right k 100 c",
+			"a&c@100", "late:c",
+		}, {
+			"a join waits for an input that is behind", join(5, 5, 0, "left"),
+			"left k 100 a, left x 200 b, right k 100 c",
+			"a&none@100", "a&c@100",
+		}, {
+			"a left join gives an out-of-order event the whole grace period", join(1, 1, 10, "left"),
+			"left x 105 a, left k 100 b, right k 100 c",
+			"b&none@100 b&c@100", "b&c@100",
+		}, {
+			"a join with a bound of zero finds the pair at its other bound", join(0, 5, 0, "inner"),
+			"left k 100 a, left x 105 b, right k 105 c",
+			"", "a&c@105",
+		}, {
+			"a join uses nil values", join(5, 5, 0, "inner"),
+			"left k 100 a, right k 100 -",
+			"late:-", "a&-@100",
+		}, {
+			"a window waits for an input that is behind", timeWindows(10, 10, 0, final),
+			"left k 109 a, left x 200 b, right k 109 c",
+			"100..110=+a@109 late:c", "100..110=+a+c@109",
+		}, {
+			"a time window's final result has the window's last millisecond as its timestamp", timeWindows(10, 10, 0, final),
+			"left k 103 a",
+			"100..110=+a@103", "100..110=+a@109",
+		}, {
+			"an update has the timestamp of its event", timeWindows(10, 10, 0, updates),
+			"left k 105 a, left k 103 b",
+			"100..110=+a@105 100..110=+a+b@105", "100..110=+a@105 100..110=+a+b@103",
+		}, {
+			"a closed session is not reopened", sessions(5, 0, final),
+			"left k 100 a, left x 106 b, left k 104 c",
+			"100..100=+a@100 100..104=+a+c@104", "100..100=+a@100 104..104=+c@104",
+		}, {
+			"a session stays open while an event can extend it, unlike with suppress", sessions(5, 0, suppress),
+			"left k 100 a, left x 105 b, left k 105 c",
+			"100..100=+a@100 100..105=+a+c@105", "100..105=+a+c@105",
+		}, {
+			"sessions of several sources do not use an event that is older than the grace period", sessions(5, 0, final),
+			"left k 100 a, right x 101 b, right k 100 c",
+			"100..100=+a+c@100", "100..100=+a@100 late:c",
+		}, {
+			"a session is retracted only if its bounds change", sessions(5, 0, updates),
+			"left k 100 a, left k 104 b, left k 104 c",
+			"100..100=+a@100 100..100=retracted@100 100..104=+a+b@104 100..104=retracted@104 100..104=+a+b+c@104",
+			"100..100=+a@100 100..100=retracted@104 100..104=+a+b@104 100..104=+a+b+c@104",
+		}, {
+			"deduplication does not forward an event that is older than the grace period", deduplication(5, 0),
+			"left x 101 a, left k 100 b",
+			"b@100", "late:b",
+		}, {
+			"deduplication of several sources forwards the earliest event", deduplication(5, 5),
+			"left k 102 a1, right k 100 a2",
+			"a1@102", "a2@100",
+		},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			var events []event
+			for text := range strings.SplitSeq(c.events, ",") {
+				var e event
+				_, err := fmt.Sscan(text, &e.topic, &e.key, &e.time, &e.value)
+				require.NoError(t, err)
+				events = append(events, e)
+			}
+			for _, topic := range topicsOf(events) {
+				events = append(events, event{topic, closingKey, 1000, topic})
+			}
+			require.Equal(t, c.streams, describe(runStreams(t, c.op, events), events), "Kafka Streams")
+			require.Equal(t, c.ours, describe(runOurs(t, c.op, events), events), "flow/window")
+		})
+	}
+}
+
+func describe(o outcome, events []event) string {
+	var words []string
+	for _, r := range o.results {
+		if r.Key == "k" {
+			words = append(words, fmt.Sprintf("%s@%d", r.Value, r.Timestamp))
+		}
+	}
+	for _, i := range o.late {
+		words = append(words, "late:"+events[i].value)
+	}
+	return strings.Join(words, " ")
+}
