@@ -85,7 +85,7 @@ func (t *topics) run(ctx context.Context, c contestant) (f figures, err error) {
 		}
 		return f, t.checkOutputs(ctx, r.output, sent)
 	}
-	end, err := t.awaitCommitted(ctx, group)
+	end, err := t.awaitCommitted(ctx, group, t.workload.events)
 	if err = errors.Join(err, r.stop()); err != nil {
 		return f, err
 	}
@@ -96,15 +96,18 @@ func (t *topics) run(ctx context.Context, c contestant) (f figures, err error) {
 		f.p99 = float64(took[len(took)*99/100]) / float64(time.Millisecond)
 		f.answers = float64(len(took)) / seconds
 	}
+	if t.workload.kind.counts() {
+		return f, t.checkCounts(ctx, r.output)
+	}
 	if t.workload.kind.folds() {
 		return f, t.checkState(ctx, r.output)
 	}
 	return f, t.checkOutputs(ctx, r.output, t.workload.events)
 }
 
-// awaitCommitted waits until the group has committed all events, and returns when
+// awaitCommitted waits until the group has committed that many events, and returns when
 // that was seen.
-func (t *topics) awaitCommitted(ctx context.Context, group string) (time.Time, error) {
+func (t *topics) awaitCommitted(ctx context.Context, group string, events int) (time.Time, error) {
 	look := time.NewTicker(5 * time.Millisecond)
 	defer look.Stop()
 	sum := int64(0)
@@ -112,7 +115,7 @@ func (t *topics) awaitCommitted(ctx context.Context, group string) (time.Time, e
 		select {
 		case <-look.C:
 		case <-ctx.Done():
-			return time.Time{}, fmt.Errorf("waiting for the committed offset, which is %d of %d: %w", sum, t.workload.events, context.Cause(ctx))
+			return time.Time{}, fmt.Errorf("waiting for the committed offset, which is %d of %d: %w", sum, events, context.Cause(ctx))
 		}
 		found, err := t.Admin.FetchOffsets(ctx, group)
 		if err != nil {
@@ -124,7 +127,7 @@ func (t *topics) awaitCommitted(ctx context.Context, group string) (time.Time, e
 				sum += max(o.At, 0)
 			}
 		}
-		if sum >= int64(t.workload.events) {
+		if sum >= int64(events) {
 			return time.Now(), nil
 		}
 	}

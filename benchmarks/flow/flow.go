@@ -14,6 +14,9 @@
 // topic has; a fold that is asked answers for its keys meanwhile. What a contestant leaves is read and checked:
 // every event has had its effect, once.
 //
+// A count emits one final result per key and tumbling window of a minute, from events that are out of order.
+// windowmemory.go measures its memory over a long run, and entrybytes.go what a changed map entry writes.
+//
 // A round is each contestant once, every second round the other way round, after one
 // that warms everything up. The peers' virtual machines live through all rounds.
 package flow
@@ -51,11 +54,14 @@ const (
 	join
 	joinLatency
 	asked
+	count        // in tumbling windows
+	countNewKeys // likewise, with new keys in each window
 )
 
-func (k kind) paced() bool { return k == loopLatency || k == joinLatency }
-func (k kind) joins() bool { return k == join || k == joinLatency }
-func (k kind) folds() bool { return k == fold || k == asked }
+func (k kind) paced() bool  { return k == loopLatency || k == joinLatency }
+func (k kind) joins() bool  { return k == join || k == joinLatency }
+func (k kind) counts() bool { return k == count || k == countNewKeys }
+func (k kind) folds() bool  { return k == fold || k == asked }
 
 var workloads = []workload{
 	{"fold-50B-1-partition", fold, 1, 1_000_000, 50, 10_000},
@@ -68,15 +74,16 @@ var workloads = []workload{
 	{"join-50B-4-partitions", join, 4, 500_000, 50, 10_000},
 	{"join-latency-50-a-second", joinLatency, 1, 400, 50, 100},
 	{"asked-50B-4-partitions", asked, 4, 2_000_000, 50, 10_000},
+	{"tumbling-count-4-partitions", count, 4, 1_000_000, 50, 10_000},
 }
 
-// Cases are the workloads.
+// Cases are the workloads, and two measurements of size.
 func Cases() (all []bench.Case) {
 	for _, w := range workloads {
 		w.name = "flow-" + w.name
 		all = append(all, bench.Case{Name: w.name, Run: w.run})
 	}
-	return all
+	return append(all, bench.Case{Name: windowMemoryCase, Run: windowMemory}, bench.Case{Name: entryBytesCase, Run: entryBytes})
 }
 
 // contestants of a workload; the first is ours.
@@ -85,6 +92,9 @@ func contestants(env bench.Env, w workload) []contestant {
 	const streams = "kafka-streams exactly_once_v2"
 	if w.kind == asked {
 		return []contestant{{"ours", folding(env.Brokers, 0)}, {"asked by 8 callers", folding(env.Brokers, 8)}}
+	}
+	if w.kind.counts() {
+		return countContestants(env, streams)
 	}
 	if w.kind.joins() {
 		all := []contestant{{"ours", joining(env.Brokers)}}
@@ -133,7 +143,7 @@ func (w workload) run(ctx context.Context, env bench.Env) (err error) {
 	}
 	if !w.kind.paced() {
 		env.Progress("%s: filling the input with %d events", w.name, w.events)
-		if err := t.fill(ctx); err != nil {
+		if err := t.fill(ctx, 0, w.events); err != nil {
 			return err
 		}
 	}

@@ -22,6 +22,8 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 		"flow-join-50B-4-partitions": alone, "flow-join-latency-50-a-second-p50": alone, "flow-join-latency-50-a-second-p99": alone,
 		"flow-asked-50B-4-partitions":       {"asked by 8 callers", "answers while it folds", "an answer, 99th percentile"},
 		"flow-loop-latency-50-a-second-p50": session, "flow-loop-latency-50-a-second-p99": session,
+		"flow-tumbling-count-4-partitions": alone, "flow-map-one-changed-entry": {"one state"},
+		"flow-tumbling-memory": {"live heap after a tenth of the run", "live heap after the whole run", "largest live heap after any tenth"},
 	}, benchtest.Run(t, Cases(), 2, 0.002))
 }
 
@@ -76,6 +78,23 @@ func TestWrongOutputsFail(t *testing.T) {
 	require.ErrorContains(t, of(0, 1, 2, 2, 3), "event 2 twice")
 	require.ErrorContains(t, of(0, 3, 1, 2), "event 1 after that of 3")
 	require.ErrorContains(t, of(0, 1, 2, 3, 4), "none of the 4 events")
+}
+
+func TestWrongCountsFail(t *testing.T) {
+	of := func(counts ...int64) error {
+		tp, topic := left(t, count, func(tp *topics) (all []*kgo.Record) {
+			for i, n := range counts {
+				event := tp.record(i % 2) // the other two events close the windows
+				all = append(all, &kgo.Record{Key: event.Key, Value: countValue(event.Timestamp.Truncate(windowSize), n)})
+			}
+			return all
+		})
+		return tp.checkCounts(t.Context(), topic)
+	}
+	require.NoError(t, of(1, 1))
+	require.ErrorContains(t, of(1, 2), "the count 2 instead of 1")
+	require.ErrorContains(t, of(1), "lacks the counts of 1 windows")
+	require.ErrorContains(t, of(1, 1, 1), "repeated or unexpected")
 }
 
 // Whoever ends by itself is not waited for.

@@ -20,6 +20,7 @@ type topics struct {
 	input    string
 	profiles string // of a join's keys
 	runs     int
+	created  time.Time // the timestamps of a count's events are before it
 }
 
 func newTopics(ctx context.Context, brokers []string, w workload) (*topics, error) {
@@ -27,7 +28,7 @@ func newTopics(ctx context.Context, brokers []string, w workload) (*topics, erro
 	if err != nil {
 		return nil, err
 	}
-	t := &topics{Topics: made, brokers: brokers, workload: w, events: newEvents(w.bytes, w.keys), input: made.Name + "-in"}
+	t := &topics{Topics: made, brokers: brokers, workload: w, events: newEvents(w.bytes, w.keys), input: made.Name + "-in", created: time.Now()}
 	if err := t.create(ctx, t.input); err != nil {
 		return nil, errors.Join(err, t.Close())
 	}
@@ -53,13 +54,21 @@ func (t *topics) describe(ctx context.Context) error {
 	return t.Client.ProduceSync(ctx, all...).FirstErr()
 }
 
-// fill makes the input, uncompressed, so that neither side is measured by its
+// record returns event i of the input.
+func (t *topics) record(i int) *kgo.Record {
+	if t.workload.kind.counts() {
+		return t.timedRecord(i)
+	}
+	return t.events.record(t.input, t.workload.partitions, i)
+}
+
+// fill writes the events in [from, to) to the input, uncompressed, so that neither side is measured by its
 // decompression.
-func (t *topics) fill(ctx context.Context) error {
+func (t *topics) fill(ctx context.Context, from, to int) error {
 	var once sync.Once
 	var failed error
-	for i := range t.workload.events {
-		t.Client.Produce(ctx, t.events.record(t.input, t.workload.partitions, i), func(_ *kgo.Record, err error) {
+	for i := from; i < to; i++ {
+		t.Client.Produce(ctx, t.record(i), func(_ *kgo.Record, err error) {
 			if err != nil {
 				once.Do(func() { failed = err })
 			}

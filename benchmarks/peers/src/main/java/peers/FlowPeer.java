@@ -1,17 +1,23 @@
 package peers;
 
 import java.nio.ByteBuffer;
+import java.time.Duration;
 import java.util.Map;
 import java.util.concurrent.atomic.AtomicBoolean;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 import org.apache.kafka.common.serialization.Serdes;
+import org.apache.kafka.streams.KeyValue;
 import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.Topology;
 import org.apache.kafka.streams.kstream.Consumed;
+import org.apache.kafka.streams.kstream.EmitStrategy;
 import org.apache.kafka.streams.kstream.KTable;
 import org.apache.kafka.streams.kstream.Materialized;
 import org.apache.kafka.streams.kstream.Produced;
+import org.apache.kafka.streams.kstream.Suppressed;
+import org.apache.kafka.streams.kstream.TimeWindows;
+import org.apache.kafka.streams.kstream.Windowed;
 import org.apache.kafka.streams.processor.api.ContextualProcessor;
 import org.apache.kafka.streams.processor.api.Processor;
 import org.apache.kafka.streams.processor.api.ProcessorContext;
@@ -25,11 +31,13 @@ import org.apache.kafka.streams.state.Stores;
  *
  * <pre>
  *   start APPLICATION INPUT COMMIT_MS PARTITIONS stock|tuned fold|OUTPUT [PROFILES]  answered by "first" at the first event
+ *   count APPLICATION INPUT COMMIT_MS PARTITIONS OUTPUT SIZE_MS GRACE_MS suppress|close  likewise
  *   stop                                                                             answered by "stopped"
  * </pre>
  *
  * The state is what the flow's is: eight bytes that count the key's events, and the rest of the last
- * one. OUTPUT is the topic of a loop, or of a join with the table PROFILES.
+ * one. OUTPUT is the topic of a loop, or of a join with the table PROFILES. "count" is always tuned, and writes
+ * the final count of each key and tumbling window: the window's start and the count, in eight bytes each.
  */
 public final class FlowPeer {
 
@@ -46,6 +54,12 @@ public final class FlowPeer {
                     Topology topology = words[6].equals("fold") ? fold(words[2], tuned)
                         : words.length > 7 ? join(words[2], words[6], words[7]) : loop(words[2], words[6]);
                     running[0] = new StreamsApplication(args[0], words[1], topology, Integer.parseInt(words[4]), Integer.parseInt(words[3]), tuned);
+                    running[0].streams.start();
+                }
+                case "count" -> {
+                    TimeWindows windows = TimeWindows.ofSizeAndGrace(Duration.ofMillis(Long.parseLong(words[6])), Duration.ofMillis(Long.parseLong(words[7])));
+                    Topology topology = count(words[2], words[5], windows, words[8].equals("suppress"));
+                    running[0] = new StreamsApplication(args[0], words[1], topology, Integer.parseInt(words[4]), Integer.parseInt(words[3]), true);
                     running[0].streams.start();
                 }
                 case "stop" -> {
@@ -88,6 +102,28 @@ public final class FlowPeer {
             .peek((key, event) -> begin(first))
             .join(table, (event, profile) -> LoopPeer.output(event))
             .to(output, Produced.with(Serdes.ByteArray(), Serdes.ByteArray()));
+        return builder.build();
+    }
+
+    /** Final results come either from a suppression buffer behind the cache, or from the store, which then has no cache. */
+    private static Topology count(String input, String output, TimeWindows windows, boolean suppress) {
+        AtomicBoolean first = new AtomicBoolean();
+        StreamsBuilder builder = new StreamsBuilder();
+        Duration size = Duration.ofMillis(windows.size());
+        // With the minimum retention, an in-memory store drops a window before its result is read from it.
+        Duration retention = size.multipliedBy(suppress ? 1 : 4).plusMillis(windows.gracePeriodMs());
+        KTable<Windowed<String>, Long> counts = builder.stream(input, Consumed.with(Serdes.String(), Serdes.ByteArray()))
+            .peek((key, event) -> begin(first))
+            .groupByKey()
+            .windowedBy(windows)
+            .emitStrategy(suppress ? EmitStrategy.onWindowUpdate() : EmitStrategy.onWindowClose())
+            .count(Materialized.as(Stores.inMemoryWindowStore(STORE, retention, size, false)));
+        if (suppress) {
+            counts = counts.suppress(Suppressed.untilWindowCloses(Suppressed.BufferConfig.unbounded()).withName("final"));
+        }
+        counts.toStream()
+            .map((key, count) -> KeyValue.pair(key.key(), ByteBuffer.allocate(16).putLong(key.window().start()).putLong(count).array()))
+            .to(output, Produced.with(Serdes.String(), Serdes.ByteArray()));
         return builder.build();
     }
 

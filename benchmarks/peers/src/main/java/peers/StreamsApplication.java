@@ -41,6 +41,8 @@ final class StreamsApplication implements AutoCloseable {
             p.put(StreamsConfig.restoreConsumerPrefix("fetch.max.wait.ms"), 10);
             p.put(StreamsConfig.BUFFERED_RECORDS_PER_PARTITION_CONFIG, 80_000 / Math.max(partitions, 4));
             p.put(StreamsConfig.STATESTORE_CACHE_MAX_BYTES_CONFIG, 256L << 20);
+            // By default, windows that close within a second of the last check wait for one more event.
+            p.put(StreamsConfig.InternalConfig.EMIT_INTERVAL_MS_KSTREAMS_WINDOWED_AGGREGATION, 0L);
         }
         return p;
     }

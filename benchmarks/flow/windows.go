@@ -1,0 +1,131 @@
+package flow
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
+	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
+)
+
+// The tumbling windows of a count.
+const (
+	windowSize      = time.Minute
+	windowGrace     = 5 * time.Second
+	eventsPerWindow = 20 // of each key, on average
+)
+
+// timedRecord returns event i of a count. Events are out of order, within the grace period. The last event of
+// each partition only closes the windows.
+func (t *topics) timedRecord(i int) *kgo.Record {
+	w := t.workload
+	perWindow := w.keys * eventsPerWindow
+	at := t.created.Add(-time.Duration(w.events/perWindow+5) * windowSize).Truncate(windowSize).
+		Add(time.Duration(i) * (windowSize / time.Duration(perWindow)))
+	r := t.events.record(t.input, w.partitions, i)
+	if p := w.events - 1 - i; p < int(w.partitions) {
+		r.Partition, r.Key, r.Timestamp = int32(p), fmt.Appendf(nil, "closing-%d", p), at.Add(windowSize+2*windowGrace)
+		return r
+	}
+	if w.kind == countNewKeys {
+		r.Key = fmt.Appendf(r.Key, "-%04d", i/perWindow)
+	}
+	r.Timestamp = at.Add(-time.Duration(i) * 7919 * time.Millisecond % windowGrace)
+	return r
+}
+
+// countValue is the value of a count's output on both sides.
+func countValue(start time.Time, count int64) []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), uint64(start.UnixMilli())), uint64(count))
+}
+
+// countContestants returns ours, and Kafka Streams with each of its two ways to emit final results.
+func countContestants(env bench.Env, streams string) []contestant {
+	all := []contestant{{"ours", counting(env.Brokers)}}
+	if env.Java == nil {
+		return all
+	}
+	p := peers{env.Java}
+	return append(all,
+		contestant{streams + ", tuned, suppress", p.counting(every, "suppress")},
+		contestant{streams + ", tuned, suppress, commits every second", p.counting(time.Second, "suppress")},
+		contestant{streams + ", tuned, on window close", p.counting(every, "close")})
+}
+
+// counting emits the final count of each key and window.
+func counting(brokers []string) func(context.Context, job) (running, error) {
+	return func(ctx context.Context, j job) (running, error) {
+		spec, err := window.Count(window.Tumbling(windowSize, windowGrace), window.Final, func(r window.Result[int64]) (*kgo.Record, error) {
+			return &kgo.Record{Topic: j.output, Value: countValue(r.Start, r.Value)}, nil
+		})
+		if err != nil {
+			return running{}, err
+		}
+		fold := spec.Fold
+		spec.Fold = func(ctx context.Context, k *flow.Key[window.State], event *kgo.Record) error {
+			j.first()
+			return fold(ctx, k, event)
+		}
+		spec.Persist = flow.Every(every)
+		f, err := flow.New(spec)
+		if err != nil {
+			return running{}, err
+		}
+		state := j.group + "-state"
+		r, err := over(ctx, brokers, j, j.output, f.Run, persistence.SnapshotTopic(state), persistence.CreateSnapshotTopic(-1, nil))
+		r.made = []string{state}
+		return r, err
+	}
+}
+
+// counting is the same count in Kafka Streams, with in-memory stores.
+func (p peers) counting(commit time.Duration, emit string) func(context.Context, job) (running, error) {
+	return func(ctx context.Context, j job) (running, error) {
+		r, err := p.begin(ctx, "peers.FlowPeer", j, j.output, "count %s %s %d %d %s %d %d %s",
+			j.group, j.input, commit.Milliseconds(), j.partitions, j.output, windowSize.Milliseconds(), windowGrace.Milliseconds(), emit)
+		r.made = []string{j.group + "-store-changelog", j.group + "-final-store-changelog"}
+		return r, err
+	}
+}
+
+// checkCounts requires exactly one committed output for each key and window, with the right count.
+func (t *topics) checkCounts(ctx context.Context, topic string) error {
+	type keyWindow struct {
+		key   string
+		start int64
+	}
+	missing := make(map[keyWindow]uint64)
+	for i := range t.workload.events - int(t.workload.partitions) {
+		r := t.timedRecord(i)
+		missing[keyWindow{string(r.Key), r.Timestamp.Truncate(windowSize).UnixMilli()}]++
+	}
+	var fault error
+	err := kafka.Committed(ctx, t.brokers, topic, func(r *kgo.Record) {
+		if fault != nil {
+			return
+		}
+		if len(r.Value) != 16 {
+			fault = fmt.Errorf("%s has the output %x, which is not a count", topic, r.Value)
+			return
+		}
+		w, count := keyWindow{string(r.Key), int64(binary.BigEndian.Uint64(r.Value))}, binary.BigEndian.Uint64(r.Value[8:])
+		if want, ok := missing[w]; !ok {
+			fault = fmt.Errorf("%s has a repeated or unexpected count for %+v", topic, w)
+		} else if count != want {
+			fault = fmt.Errorf("%s has the count %d instead of %d for %+v", topic, count, want, w)
+		}
+		delete(missing, w)
+	})
+	if err = errors.Join(err, fault); err == nil && len(missing) > 0 {
+		return fmt.Errorf("%s lacks the counts of %d windows", topic, len(missing))
+	}
+	return err
+}
