@@ -78,13 +78,13 @@ func (s *Spec[S]) checkCollections() error {
 	names := make(map[string]bool)
 	for i, c := range s.Collections {
 		if c == nil {
-			return fmt.Errorf("Collections[%d]: is nil; use NewMap", i)
+			return fmt.Errorf("Collections: item %d is nil; use NewMap", i)
 		}
 		if err := c.check(); err != nil {
-			return fmt.Errorf("Collections[%d]: %w", i, err)
+			return fmt.Errorf("Collections: item %d: %w", i, err)
 		}
 		if names[c.Name()] {
-			return fmt.Errorf("Collections[%d]: the name %q is used twice; give each its own", i, c.Name())
+			return fmt.Errorf("Collections: the name %q is used twice; give each its own", c.Name())
 		}
 		names[c.Name()] = true
 	}

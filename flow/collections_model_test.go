@@ -26,6 +26,8 @@ import (
 
 var randomMaps = []*flow.Map[string, string]{flow.NewMap[string]("a", flow.JSON[string](1)), flow.NewMap[string]("ab", flow.JSON[string](1))}
 
+var largeEntries = flow.NewMap[string]("large", flow.JSON[string](1))
+
 // mapScript is an event that operates on its key's maps. It emits a digest of everything that it has read.
 type mapScript struct {
 	Ops   []mapOp
@@ -104,9 +106,9 @@ func foldMapScript(ctx context.Context, k *flow.Key[string], e *kgo.Record) erro
 	case "fail":
 		return errors.New("failed after changing entries")
 	case "large entry":
-		randomMaps[0].Of(k).Put(fmt.Sprint("~", e.Offset), strings.Repeat("x", 1<<20))
+		largeEntries.Of(k).Put(fmt.Sprint("~", e.Offset), strings.Repeat("x", 1<<14))
 	case "large output":
-		k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, 1<<20)})
+		k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, 1<<14)})
 	}
 	return sleepCtx(ctx, script.Sleep)
 }
@@ -143,17 +145,14 @@ func (k *modelKey) fold(script mapScript) {
 	}
 }
 
-func randomMapScript(random *rand.Rand, faults bool) (s mapScript) {
+func randomMapScript(random *rand.Rand, endings []string) (s mapScript) {
 	pick := func(from ...string) string { return from[random.IntN(len(from))] }
 	for range random.IntN(4) {
 		s.Ops = append(s.Ops, mapOp{Map: random.IntN(2), Do: pick("put", "put", "put", "fill", "delete", "delete", "get", "range", "range", "drain", "pop", "pop", "clear"),
 			Key: pick("", "a", "a1", "b", "b2", "c"), To: pick("b", "b3", "z"), Value: fmt.Sprint(random.IntN(1000))})
 	}
-	switch n := random.IntN(25); {
-	case n < 2:
-		s.End = "delete"
-	case n < 5 && faults:
-		s.End = pick("fail", "large entry", "large output")
+	if random.IntN(6) == 0 {
+		s.End = pick(endings...)
 	}
 	s.Quiet, s.Sleep = random.IntN(2) == 0, []time.Duration{0, 0, 0, 3 * time.Millisecond, 40 * time.Millisecond}[random.IntN(5)]
 	return s
@@ -182,17 +181,18 @@ func TestRandomProgramsWithCollections(t *testing.T) {
 
 func runMapScripts(t *testing.T, c *persistencetest.Cluster, seed uint64) {
 	random := rand.New(rand.NewPCG(seed, 0))
-	spec := flow.Spec[string]{Codec: flow.JSON[string](1), Fold: foldMapScript, Collections: []flow.Collection{randomMaps[0], randomMaps[1]},
+	spec := flow.Spec[string]{Codec: flow.JSON[string](1), Fold: foldMapScript, Collections: []flow.Collection{randomMaps[0], randomMaps[1], largeEntries},
 		Workers: 1 + random.IntN(3), Persist: []flow.Persist{flow.EveryEvent(), flow.EveryN(4)}[random.IntN(2)]}
-	faults := random.IntN(4) > 0
-	if faults {
+	// A large entry is not rejected if its key is deleted before it is written, so no program has both.
+	endings := [][]string{{"delete"}, {"delete", "fail", "large output"}, {"fail", "large entry", "large output"}}[random.IntN(3)]
+	if len(endings) > 1 {
 		spec.Poison = flow.DeadLetters("dead")
 	}
 	f, err := flow.New(spec)
 	require.NoError(t, err)
 	var members []*persistencetest.Member
 	start := func() {
-		var opts []persistence.Option
+		opts := []persistence.Option{persistence.Kafka(kgo.ProducerBatchMaxBytes(1 << 14))}
 		if seed%2 == 0 {
 			opts = append(opts, persistence.LocalStore(store.Memory(int64(random.IntN(2)*20_000))))
 		}
@@ -207,7 +207,7 @@ func runMapScripts(t *testing.T, c *persistencetest.Cluster, seed uint64) {
 	for range 8 {
 		var burst []*kgo.Record
 		for range random.IntN(25) {
-			key, script := keys[random.IntN(len(keys))], randomMapScript(random, faults)
+			key, script := keys[random.IntN(len(keys))], randomMapScript(random, endings)
 			value, _ := json.Marshal(script)
 			model[key].fold(script)
 			burst = append(burst, keyed(key, string(value)))
@@ -241,7 +241,7 @@ func runMapScripts(t *testing.T, c *persistencetest.Cluster, seed uint64) {
 		require.NoError(t, members[0].Stop())
 		members = members[1:]
 	}
-	time.Sleep(time.Minute) // a crashed member's session expires
+	time.Sleep(15 * time.Second) // a crashed member's session expires
 	for key, want := range model {
 		require.Equal(t, want.outputs, outputs[key], "outputs of %q", key)
 		require.Equal(t, want.dead, dead[key], "dead letters of %q", key)

@@ -265,15 +265,15 @@ func TestALargeKeyIsDeletedInSmallStepsAcrossACrash(t *testing.T) {
 		trace := persistence.WithTrace(persistence.Trace{Transaction: func(i persistence.TransactionInfo) {
 			if filled.Load() {
 				largest.observe(i.Records)
+				time.Sleep(time.Second) // so that the crash comes during the cleanup
 			}
 		}})
-		first := c.Start(service(numbersSpec(nil), append(local(), trace, persistence.TransactionLinger(time.Second))...))
+		first := c.Start(service(numbersSpec(nil), append(local(), trace)...))
 		commit := func(all ...string) {
-			end := c.Committed(0) + int64(len(all))
+			end := max(c.Committed(0), 0) + int64(len(all))
 			c.Produce(events(all...)...)
 			c.Eventually("the commit", func() bool { return c.Committed(0) >= end })
 		}
-		c.Eventually("the takeover", func() bool { return c.Committed(0) == 0 })
 		commit(fmt.Sprint("k=fill ", entries))
 		time.Sleep(time.Second)
 		filled.Store(true)

@@ -110,8 +110,19 @@
 //
 // Timers are stored in the key's snapshot and survive restarts and rebalances.
 // Spec.Clock selects wall-clock time (processing time) or event time. Due timers
-// and events are interleaved, so neither starves the other. There are no built-in
-// tumbling or hopping windows; build them from state and timers.
+// and events are interleaved, so neither starves the other.
+//
+// # Event time and windows
+//
+// With [WatermarkClock], lateness and timers depend only on the input logs, and not on
+// restarts or fetch order. Spec.Timestamp extracts the time from an event, and [Rekey]
+// carries it through a repartition topic. Package window builds tumbling, hopping and
+// session windows, windowed joins and deduplication on that clock.
+//
+// # Collections
+//
+// A state is written as a whole. For a key with many items, use a [Map]: only its
+// changed entries are written.
 //
 // # Memory and backpressure
 //
