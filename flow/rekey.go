@@ -67,7 +67,7 @@ func (s *Spec[S]) rekeyOf(topic string) *Rekey {
 // hold the source offsets that keep a replay from forwarding an event twice.
 var rekeyLanes = func() (lanes [16][]byte) {
 	for i := range lanes {
-		lanes[i] = strconv.AppendInt([]byte("flow.rekey/"), int64(i), 10)
+		lanes[i] = strconv.AppendInt([]byte(format.RekeyLanePrefix), int64(i), 10)
 	}
 	return lanes
 }()
