@@ -283,6 +283,9 @@ func (t *takeover) claim(facts takeoverFacts, plan plan) error {
 	}
 	cfg.History = t.history
 	t.commit = commit.NewGroupCommit(cfg)
+	if !plan.rebuild {
+		t.commit.RaiseWatermark(previous.Watermark)
+	}
 	if cfg.Rebuild {
 		t.rebuilding.Store(true)
 		return nil

@@ -224,7 +224,8 @@ func (p *Partition) flowHooks() *flowhooks.Hooks {
 			p.commit.SetFormat(format.CollectionsFormat) // first, so that no such record commits without it
 			p.collections.Store(true)
 		},
-		MergeBy: func(timeOf func(*kgo.Record) int64) { p.inputs.MergeBy(timeOf) },
+		RaiseWatermark: func(millis int64) { p.commit.RaiseWatermark(millis) },
+		MergeBy:        func(timeOf func(*kgo.Record) int64) { p.inputs.MergeBy(timeOf) },
 		IsProcessed: func(ctx context.Context, topic string) (bool, error) {
 			in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id})
 			if err != nil {

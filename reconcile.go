@@ -482,6 +482,9 @@ func (r *reconciler) chooseResume(c *inputCheck) {
 	default:
 		streamTime = max(streamTime, c.meta.StreamTime)
 	}
+	if c.added { // its older events must not reopen closed windows
+		streamTime = max(streamTime, r.checks[0].meta.Watermark)
+	}
 	resuming := *c
 	resuming.Committed = position.Offset
 	switch {

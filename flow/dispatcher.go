@@ -18,6 +18,7 @@ type dispatcher[S any] struct {
 	workers      workerSet[S]
 	now          func() time.Time
 	clock        *watermark.Clock // nil without WatermarkClock
+	onWatermark  func(int64)      // called before any timer can fire by a watermark
 	reservesKeys bool             // the partition has collections, so keys must not start with format.KeyPrefix
 
 	dispatched int64    // number of events dispatched so far
@@ -85,6 +86,7 @@ func (d *dispatcher[S]) dispatch(records []*kgo.Record) {
 	}
 	if d.clock != nil {
 		d.streamTime = d.clock.Watermark()
+		d.onWatermark(d.streamTime)
 	}
 	for i, w := range d.workers {
 		w.enqueue(batches[i], d.streamTime, d.last.offset)

@@ -295,3 +295,19 @@ func TestInvalidEventTimeSettingsAreRejected(t *testing.T) {
 		require.ErrorContains(t, err, want)
 	}
 }
+
+func TestAnAddedInputDoesNotReopenClosedWindows(t *testing.T) {
+	bubble(t, func(c *persistencetest.Cluster) {
+		c.Produce(events("k=1", "k=70")...)
+		for range 2 { // the second owner inherits the watermark
+			m := c.Start(service(minuteCounts()))
+			time.Sleep(10 * time.Second)
+			require.NoError(t, m.Stop())
+		}
+		c.CreateInput("added")
+		c.Produce(inTopic("added", "k=2", "k=65", "k=130")...)
+		c.Produce(events("k=130")...)
+		c.Settle(c.Start(service(minuteCounts())))
+		require.Equal(t, []string{"k@0=1", "k@1=2"}, values(c.Read("out")))
+	})
+}

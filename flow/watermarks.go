@@ -60,7 +60,10 @@ func (d *driver[S]) startClock() {
 	}
 	now := d.f.now()
 	d.dispatcher.clock = watermark.New(inputs, now.UnixMilli())
-	d.dispatcher.setStreamTime(d.dispatcher.clock.Watermark())
+	if d.dispatcher.onWatermark = func(int64) {}; d.hooks != nil {
+		d.dispatcher.onWatermark = d.hooks.RaiseWatermark
+	}
+	d.dispatcher.dispatch(nil)
 	d.watermarks = watermarkState{announcers: newAnnouncers(spec.Rekey), idleChecked: now, stallChecked: now, stallWatermark: d.dispatcher.clock.Watermark()}
 }
 

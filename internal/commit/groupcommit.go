@@ -23,6 +23,12 @@ func NewGroupCommit(cfg Config) *GroupCommit {
 // SnapshotsEnd returns a lower bound of the snapshot log's end. It is safe for concurrent use.
 func (g *GroupCommit) SnapshotsEnd() int64 { return g.snapshotsEnd.Load() }
 
+// RaiseWatermark sets a lower bound for format.Metadata.Watermark in all later transactions. It does not block.
+// Calls must not overlap.
+func (g *GroupCommit) RaiseWatermark(millis int64) {
+	g.watermark.Store(max(g.watermark.Load(), millis))
+}
+
 // SetFormat sets the snapshot format in the metadata of all later transactions, and requests one if that is
 // a change. Only the last transaction of a rebuild resets it. SetFormat does not block and is safe for
 // concurrent use.
@@ -50,6 +56,7 @@ type GroupCommit struct {
 	offsetDue      atomic.Bool  // set by CommitSoon: commit advanced offsets even without a write
 	snapshotsEnd   atomic.Int64 // lower bound of the snapshot log's end offset
 	snapshotFormat atomic.Int64 // see SetFormat
+	watermark      atomic.Int64 // see RaiseWatermark
 
 	// The remaining fields are used only by Claim and then by Run's goroutine.
 

@@ -81,7 +81,7 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	g.sharedID = cmp.Or(a.sharedID, g.sharedID) // set now, because the transaction may commit despite an error
 	send := func(m wire.Member) error {
 		metadata := format.Metadata{End: recordedEnd, Owner: g.Owner, Transaction: a.name, Input: g.InputID, Snapshots: g.SnapshotID, Generation: m.Generation, Since: g.Since, Address: g.Address, Shared: a.sharedID, Former: g.FormerInputs}
-		metadata.Rebuilding, metadata.History, metadata.Format = a.rebuilding, g.History, a.format
+		metadata.Rebuilding, metadata.History, metadata.Format, metadata.Watermark = a.rebuilding, g.History, a.format, g.watermark.Load()
 		if g.finalCommit {
 			metadata.Address = "" // another process may get this address, and must not be sent queries
 		}

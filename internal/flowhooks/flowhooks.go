@@ -13,6 +13,8 @@ type Hooks struct {
 	// EnableCollections switches the partition to snapshot format 2, from the next transaction on. Writes may
 	// then have a format.KindHeader. It does not block.
 	EnableCollections func()
+	// RaiseWatermark stores a watermark in all later commits; see format.Metadata.Watermark. Calls must not overlap.
+	RaiseWatermark func(millis int64)
 	// MergeBy makes Poll merge the inputs by the given time, in Unix milliseconds, instead of by the record
 	// timestamp. Call it before the first Poll.
 	MergeBy func(timeOf func(*kgo.Record) int64)

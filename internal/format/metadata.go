@@ -45,6 +45,9 @@ type Metadata struct {
 	// StreamTime is the input's stream time at the committed offset, in milliseconds since 1970; 0 if
 	// it has none.
 	StreamTime int64
+	// Watermark is the highest watermark by which a flow may have fired timers, in milliseconds since 1970; 0 if
+	// there is none. It can be ahead of the committed offsets. An input that is added later starts at this time.
+	Watermark int64
 	// Rebuilding is set while a rebuild has deleted only some of the snapshots. End is then written as
 	// the largest offset, so that releases which do not know this field refuse the partition.
 	Rebuilding bool
@@ -225,6 +228,10 @@ func (m Metadata) String() string {
 		b = append(b, ";time="...)
 		b = strconv.AppendInt(b, m.StreamTime, 10)
 	}
+	if m.Watermark > 0 {
+		b = append(b, ";watermark="...)
+		b = strconv.AppendInt(b, m.Watermark, 10)
+	}
 	if m.History != "" {
 		b = append(b, ";history="...)
 		b = append(b, m.History...)
@@ -277,6 +284,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.PrimaryEnd = max(parseOffset([]byte(value)), 0)
 		case "time":
 			m.StreamTime = max(parseOffset([]byte(value)), 0)
+		case "watermark":
+			m.Watermark = max(parseOffset([]byte(value)), 0)
 		case "rebuilding":
 			m.Rebuilding = true
 		case "history":
