@@ -99,8 +99,9 @@ func TestEverySuiteBesideItsPeers(t *testing.T) {
 			"flow-join-50B-4-partitions": {streams, streams + ", tuned"},
 			"flow-loop-50B-4-partitions": {"session", streams, streams + ", tuned", clients, clients + " tuned"},
 		},
-		"flow-tumbling-count": {"flow-tumbling-count-4-partitions": {
-			streams + ", tuned, suppress", streams + ", tuned, suppress, commits every second", streams + ", tuned, on window close"}},
+		"flow-tumbling-count-commit-100ms": {
+			"flow-tumbling-count-commit-100ms": {streams + ", tuned, suppress", streams + ", tuned, on window close"},
+		},
 		"keys-memory-bytes": {"keys-memory-bytes": nil},
 		"recovery-(100000x1KiB-16-partitions|memory)$": {
 			"recovery-100000x1KiB-16-partitions":          {"kgo-loop-16MiB", "kgo-loop", clients, clients + " tuned", streams, streams + ", tuned"},

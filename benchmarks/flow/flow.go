@@ -54,13 +54,14 @@ const (
 	join
 	joinLatency
 	asked
-	count        // in tumbling windows
-	countNewKeys // likewise, with new keys in each window
+	count            // in tumbling windows
+	countEverySecond // likewise, but both sides commit once per second
+	countNewKeys     // like count, with new keys in each window
 )
 
 func (k kind) paced() bool  { return k == loopLatency || k == joinLatency }
 func (k kind) joins() bool  { return k == join || k == joinLatency }
-func (k kind) counts() bool { return k == count || k == countNewKeys }
+func (k kind) counts() bool { return k == count || k == countEverySecond || k == countNewKeys }
 func (k kind) folds() bool  { return k == fold || k == asked }
 
 var workloads = []workload{
@@ -74,7 +75,8 @@ var workloads = []workload{
 	{"join-50B-4-partitions", join, 4, 500_000, 50, 10_000},
 	{"join-latency-50-a-second", joinLatency, 1, 400, 50, 100},
 	{"asked-50B-4-partitions", asked, 4, 2_000_000, 50, 10_000},
-	{"tumbling-count-4-partitions", count, 4, 1_000_000, 50, 10_000},
+	{"tumbling-count-commit-100ms", count, 4, 1_000_000, 50, 10_000},
+	{"tumbling-count-commit-1s", countEverySecond, 4, 3_000_000, 50, 10_000},
 }
 
 // Cases are the workloads, and two measurements of size.
@@ -94,7 +96,7 @@ func contestants(env bench.Env, w workload) []contestant {
 		return []contestant{{"ours", folding(env.Brokers, 0)}, {"asked by 8 callers", folding(env.Brokers, 8)}}
 	}
 	if w.kind.counts() {
-		return countContestants(env, streams)
+		return countContestants(env, w, streams)
 	}
 	if w.kind.joins() {
 		all := []contestant{{"ours", joining(env.Brokers)}}

@@ -22,7 +22,7 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 		"flow-join-50B-4-partitions": alone, "flow-join-latency-50-a-second-p50": alone, "flow-join-latency-50-a-second-p99": alone,
 		"flow-asked-50B-4-partitions":       {"asked by 8 callers", "answers while it folds", "an answer, 99th percentile"},
 		"flow-loop-latency-50-a-second-p50": session, "flow-loop-latency-50-a-second-p99": session,
-		"flow-tumbling-count-4-partitions": alone, "flow-map-one-changed-entry": {"one state"},
+		"flow-tumbling-count-commit-100ms": alone, "flow-tumbling-count-commit-1s": alone, "flow-map-one-changed-entry": {"one state"},
 		"flow-tumbling-memory": {"live heap after a tenth of the run", "live heap after the whole run", "largest live heap after any tenth"},
 	}, benchtest.Run(t, Cases(), 2, 0.002))
 }

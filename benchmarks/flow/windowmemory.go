@@ -58,7 +58,7 @@ func heapAfterEachStage(ctx context.Context, brokers []string, w workload) (heap
 		return nil, err
 	}
 	before := liveHeap()
-	r, err := counting(brokers)(ctx, j)
+	r, err := counting(brokers, every)(ctx, j)
 	if err != nil {
 		return nil, err
 	}

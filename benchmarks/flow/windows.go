@@ -47,21 +47,26 @@ func countValue(start time.Time, count int64) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), uint64(start.UnixMilli())), uint64(count))
 }
 
-// countContestants returns ours, and Kafka Streams with each of its two ways to emit final results.
-func countContestants(env bench.Env, streams string) []contestant {
-	all := []contestant{{"ours", counting(env.Brokers)}}
-	if env.Java == nil {
-		return all
+// countContestants returns ours, and Kafka Streams with the same commit interval. A longer interval lets a
+// cache combine more changes of a key. Kafka Streams has no cache if it emits on window close, so that is
+// measured only with the short interval.
+func countContestants(env bench.Env, w workload, streams string) []contestant {
+	commit := every
+	if w.kind == countEverySecond {
+		commit = time.Second
 	}
-	p := peers{env.Java}
-	return append(all,
-		contestant{streams + ", tuned, suppress", p.counting(every, "suppress")},
-		contestant{streams + ", tuned, suppress, commits every second", p.counting(time.Second, "suppress")},
-		contestant{streams + ", tuned, on window close", p.counting(every, "close")})
+	all, p := []contestant{{"ours", counting(env.Brokers, commit)}}, peers{env.Java}
+	if env.Java != nil {
+		all = append(all, contestant{streams + ", tuned, suppress", p.counting(commit, "suppress")})
+		if commit == every {
+			all = append(all, contestant{streams + ", tuned, on window close", p.counting(commit, "close")})
+		}
+	}
+	return all
 }
 
 // counting emits the final count of each key and window.
-func counting(brokers []string) func(context.Context, job) (running, error) {
+func counting(brokers []string, commit time.Duration) func(context.Context, job) (running, error) {
 	return func(ctx context.Context, j job) (running, error) {
 		spec, err := window.Count(window.Tumbling(windowSize, windowGrace), window.Final, func(r window.Result[int64]) (*kgo.Record, error) {
 			return &kgo.Record{Topic: j.output, Value: countValue(r.Start, r.Value)}, nil
@@ -74,7 +79,7 @@ func counting(brokers []string) func(context.Context, job) (running, error) {
 			j.first()
 			return fold(ctx, k, event)
 		}
-		spec.Persist = flow.Every(every)
+		spec.Persist = flow.Every(commit)
 		f, err := flow.New(spec)
 		if err != nil {
 			return running{}, err
