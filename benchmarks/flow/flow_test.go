@@ -3,18 +3,22 @@ package flow
 import (
 	"context"
 	"errors"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"go.uber.org/goleak"
 
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestEveryCaseWritesItsResults(t *testing.T) {
+	// This case differs from the other count only in its commit interval, which the test would have to wait for.
+	cases := slices.DeleteFunc(Cases(), func(c bench.Case) bool { return c.Name == "flow-tumbling-count-commit-1s" })
 	alone, session := []string{"ours"}, []string{"session"}
 	require.Equal(t, map[string][]string{
 		"flow-fold-50B-1-partition": alone, "flow-fold-50B-4-partitions": alone,
@@ -22,9 +26,9 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 		"flow-join-50B-4-partitions": alone, "flow-join-latency-50-a-second-p50": alone, "flow-join-latency-50-a-second-p99": alone,
 		"flow-asked-50B-4-partitions":       {"asked by 8 callers", "answers while it folds", "an answer, 99th percentile"},
 		"flow-loop-latency-50-a-second-p50": session, "flow-loop-latency-50-a-second-p99": session,
-		"flow-tumbling-count-commit-100ms": alone, "flow-tumbling-count-commit-1s": alone, "flow-map-one-changed-entry": {"one state"},
+		"flow-tumbling-count-commit-100ms": alone, "flow-map-one-changed-entry": {"one state"},
 		"flow-tumbling-memory": {"live heap after a tenth of the run", "live heap after the whole run", "largest live heap after any tenth"},
-	}, benchtest.Run(t, Cases(), 2, 0.002))
+	}, benchtest.Run(t, cases, 2, 0.002))
 }
 
 // left is a topic with these values, as a contestant would leave it.
