@@ -2,6 +2,8 @@ package flow
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"time"
 )
 
@@ -113,6 +115,15 @@ func (x *executor[S]) busy(e *entry[S]) bool { return x.callFor(e) != nil }
 
 // hasCalls reports whether any call is running, detached or not.
 func (x *executor[S]) hasCalls() bool { return x.current != nil || len(x.detachedCalls) > 0 }
+
+// calls returns the running calls, detached or not.
+func (x *executor[S]) calls() []*call[S] {
+	all := slices.Collect(maps.Values(x.detachedCalls))
+	if x.current != nil {
+		all = append(all, x.current)
+	}
+	return all
+}
 
 // inFlight returns the number of running calls and parked events.
 func (x *executor[S]) inFlight() (n int) {

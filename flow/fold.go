@@ -39,6 +39,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 		key = string(t.key)
 	}
 	c := w.initCall(w.exec.reusable, key, e, ch)
+	w.beforeCall(c)
 	c.task, c.clock, c.cause = t, t.inputTime, w.rejections.takeCause(stepID{offset: t.position.offset}, 0, 0)
 	if t.err != nil && c.cause == nil {
 		c.cause = &deadLetterCause{err: t.err, attempts: 1}
@@ -135,6 +136,7 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 	next := w.timers.peek()
 	e, t := w.store.get(next.key), next.timers[0]
 	c := w.initCall(w.exec.reusable, next.key, e, w.buffer.get(e))
+	w.beforeCall(c)
 	c.timer, c.clock, c.sourceSum = t.name, t.at, w.store.sourceSum(e)
 	c.cause = w.rejections.takeCause(stepID{key: next.key, timer: t.name}, c.clock, c.sourceSum)
 	if t.name == expiryTimer {
@@ -145,6 +147,7 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 		}
 		w.removeState(c)
 		w.bufferResult(c, noPosition, nil)
+		w.afterCall(c)
 		return nil, nil
 	}
 	w.runUnlocked(c, func() {

@@ -28,7 +28,7 @@ type Answer[S any] struct {
 
 // Get returns a copy of a key's committed state, never an effect that could still be rolled back. If
 // the key has uncommitted changes, Get adds them to the next transaction and blocks until that
-// commits or ctx ends. It is safe for concurrent use, and folds continue while it waits. Do not call
+// commits or ctx ends; [Flow.LastCommitted] does not wait. It is safe for concurrent use, and folds continue while it waits. Do not call
 // it from the flow's own folds, timers or ticks, because it may wait for them to return.
 //
 // The error is [ErrElsewhere] if another member serves the key's partition or this member has not
@@ -169,7 +169,8 @@ func (f *Flow[S]) All(ctx context.Context) iter.Seq2[Answer[S], error] {
 // that this member serves. Each state is read as by [Flow.Get]. Only the last page has fewer than n
 // states. The error is [ErrElsewhere] if a partition was released in the meantime.
 //
-// Each call scans all keys in memory, without copying them. With a [persistence.LocalStore], it reads
+// The first call sorts the keys in memory. Later calls use that index, which takes 16 bytes per key, so
+// their cost depends on the page's size. With a [persistence.LocalStore], a call reads
 // only the page's range of keys, including recently deleted ones, and the keys that are being written.
 //
 // With several modules, all states of a key are on the same page, even if it then has more than n.
@@ -236,8 +237,11 @@ type pageKey struct {
 	driver int
 }
 
+// isPast reports whether a key is known to sort after the page.
+func (p *pageBuilder) isPast(key string) bool { return p.bound != "" && key > p.bound }
+
 func (p *pageBuilder) add(key string, driver int) {
-	if key <= p.after || p.bound != "" && key > p.bound {
+	if key <= p.after || p.isPast(key) {
 		return
 	}
 	if p.keys = append(p.keys, pageKey{key, driver}); len(p.keys) >= 2*p.size+64 {
@@ -257,23 +261,11 @@ func (p *pageBuilder) first() []pageKey {
 	return p.keys[:n]
 }
 
-func (w *worker[S]) collectKeys(p *pageBuilder, driver int) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for key := range w.store.all() {
-		p.add(key, driver)
-	}
-}
-
 // appendKeys appends all keys in the worker's store, which may include deleted ones.
 func (w *worker[S]) appendKeys(keys []string) []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	keys = slices.Grow(keys, w.store.len())
-	for key := range w.store.all() {
-		keys = append(keys, key)
-	}
-	return keys
+	return w.store.appendKeys(keys)
 }
 
 // Queries are submitted in batches, so that they can wait for the same transaction. To bound memory
@@ -348,11 +340,18 @@ func (q pendingQuery[S]) size() (bytes int) {
 // answer waits for the result and decodes it. size is the length of the state if it was encoded.
 func (q pendingQuery[S]) answer(ctx context.Context) (a Answer[S], size int, err error) {
 	result, err := q.await(ctx)
-	a = Answer[S]{Key: q.key, Partition: q.driver.p.ID(), Offset: result.offset, There: result.exists}
-	if err == nil && result.exists {
-		a.State, err = result.state(q.driver.f)
-	}
+	result.err = err
+	a, err = q.driver.answerOf(q.key, result)
 	return a, result.size(), err
+}
+
+// answerOf decodes the result of a query.
+func (d *driver[S]) answerOf(key string, result queryResult[S]) (a Answer[S], err error) {
+	a = Answer[S]{Key: key, Partition: d.p.ID(), Offset: result.offset, There: result.exists}
+	if err = result.err; err == nil && result.exists {
+		a.State, err = result.state(d.f)
+	}
+	return a, err
 }
 
 // await waits for the result, and reads it from the local store if the key is not cached.

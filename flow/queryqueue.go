@@ -158,6 +158,7 @@ func (w *worker[S]) resolveQueries(writes []pendingWrite[S], offset int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.queries.endCommit(offset)
+	w.updateCommitted(writes)
 	if len(w.queries.waiting) == 0 {
 		return
 	}

@@ -10,8 +10,9 @@ import (
 type queryRegistry[S any] struct {
 	mu      sync.Mutex
 	live    map[*driver[S]]bool
-	running map[string]int // number of modules in Flow.Run, by consumer group
-	peak    int            // highest len(running) since it was last 0; a stopped group's keys are served elsewhere
+	modules map[*persistence.Placement][]*driver[S] // the result of byModule; nil after live has changed
+	running map[string]int                          // number of modules in Flow.Run, by consumer group
+	peak    int                                     // highest len(running) since it was last 0; a stopped group's keys are served elsewhere
 }
 
 // addGroup registers a running module of a consumer group until remove is called.
@@ -51,13 +52,17 @@ func (s *queryRegistry[S]) all() (all []*driver[S]) {
 	return all
 }
 
-// byModule groups the partitions by their module's Placement.
+// byModule groups the partitions by their module's Placement. The caller must not modify the result.
 func (s *queryRegistry[S]) byModule() map[*persistence.Placement][]*driver[S] {
-	modules := make(map[*persistence.Placement][]*driver[S])
-	for _, d := range s.all() {
-		modules[d.placement] = append(modules[d.placement], d)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.modules == nil {
+		s.modules = make(map[*persistence.Placement][]*driver[S])
+		for d := range s.live {
+			s.modules[d.placement] = append(s.modules[d.placement], d)
+		}
 	}
-	return modules
+	return s.modules
 }
 
 // serve makes a recovered partition available to queries until remove is called. Call it before the
@@ -69,10 +74,11 @@ func (s *queryRegistry[S]) serve(d *driver[S]) (remove func()) {
 	if s.live == nil {
 		s.live = make(map[*driver[S]]bool)
 	}
-	s.live[d] = true
+	s.live[d], s.modules = true, nil
 	return func() {
 		s.mu.Lock()
 		delete(s.live, d)
+		s.modules = nil
 		s.mu.Unlock()
 		for _, w := range d.workers {
 			w.closeQueries()

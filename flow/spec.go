@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -168,6 +169,8 @@ type Flow[S any] struct {
 	statsRegistry
 	serving   queryRegistry[S]
 	customKey bool // whether the user supplied Spec.Key
+
+	keepCommitted atomic.Bool // LastCommitted has been called
 
 	simulatedTime *time.Time // replaces the wall clock; nil except in a TestDriver
 }

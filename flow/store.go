@@ -33,6 +33,7 @@ type stateStore[S any] struct {
 	sequencer *sequencer // describes the partition's inputs
 	entries   map[string]*entry[S]
 	cache     *stateCache[S] // nil without a local store
+	index     *keyIndex      // nil until a page is requested
 
 	// Attributes that few keys have are kept in separate maps, to keep entry small.
 	newerVersions map[*entry[S]]int           // codec versions above the one that this release writes
@@ -65,7 +66,12 @@ func (s *stateStore[S]) get(key string) *entry[S] { return s.entries[key] }
 // getBytes is like get, and does not allocate a string for the key.
 func (s *stateStore[S]) getBytes(key []byte) *entry[S] { return s.entries[string(key)] }
 
-func (s *stateStore[S]) put(key string, e *entry[S]) { s.entries[key] = e }
+func (s *stateStore[S]) put(key string, e *entry[S]) {
+	if s.entries[key] = e; s.index != nil {
+		s.index.added = s.index.added.With(s.index.batch, key, struct{}{})
+		s.countChange()
+	}
+}
 
 // delete drops the entry and source offsets of a key without state. A cache keeps them until they are evicted.
 func (s *stateStore[S]) delete(key string) {
@@ -75,7 +81,9 @@ func (s *stateStore[S]) delete(key string) {
 	if len(s.secondary) > 0 {
 		delete(s.secondary, s.get(key))
 	}
-	delete(s.entries, key)
+	if delete(s.entries, key); s.index != nil {
+		s.countChange()
+	}
 }
 
 // evict drops a key that the local store has.
@@ -88,6 +96,11 @@ func (s *stateStore[S]) evict(key string, e *entry[S]) {
 
 // all iterates over the entries in no particular order, including those of deleted keys.
 func (s *stateStore[S]) all() iter.Seq2[string, *entry[S]] { return maps.All(s.entries) }
+
+// appendKeys appends the keys in no particular order, including deleted ones.
+func (s *stateStore[S]) appendKeys(keys []string) []string {
+	return slices.AppendSeq(slices.Grow(keys, len(s.entries)), maps.Keys(s.entries))
+}
 
 func (s *stateStore[S]) len() int { return len(s.entries) }
 

@@ -77,7 +77,13 @@ func (t *Tick[S]) Emit(records ...*kgo.Record) {
 func (w *worker[S]) visit(key string, e *entry[S], visit func(k *Key[S]) error) (changed bool, err error) {
 	w.mu.Lock()
 	c := w.newCall(key, e)
+	w.beforeCall(c)
 	w.mu.Unlock()
+	defer func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.afterCall(c)
+	}()
 	if c.before, err = w.codec.checkpoint(c); err != nil {
 		return false, err
 	}

@@ -19,7 +19,8 @@ import (
 // busy: it is not collected, because the call may be modifying its state.
 type worker[S any] struct {
 	workerConfig[S]
-	wake chan struct{} // signals that there may be work
+	wake     chan struct{} // signals that there may be work
+	indexing sync.Mutex    // held while the key index is built or read; acquired before mu
 
 	mu         sync.Mutex // guards the fields below, with the exceptions that their types document
 	inbox      inbox
@@ -29,6 +30,7 @@ type worker[S any] struct {
 	buffer     writeBuffer[S]
 	rejections rejections[S]
 	queries    queryQueue[S]
+	committed  committedStates[S]
 	fatalErr   error // the error that ends the flow; once it is set, nothing more is collected
 }
 
@@ -36,7 +38,7 @@ func (f *Flow[S]) newWorker(sequencer *sequencer, partition int32, revoked <-cha
 	stateType := reflect.TypeFor[S]()
 	return &worker[S]{
 		workerConfig: workerConfig[S]{
-			spec: &f.spec, codec: newStateCodec(f.spec.Codec), simulatedTime: f.simulatedTime,
+			spec: &f.spec, codec: newStateCodec(f.spec.Codec), simulatedTime: f.simulatedTime, keepCommitted: &f.keepCommitted,
 			scope: scopeConfig{clock: f.spec.Clock, lateTopic: f.spec.LateTopic, multiInput: sequencer.multiInput(), declared: f.spec.Collections},
 			topic: sequencer.inputs[0].Topic, partition: partition, sequencer: sequencer,
 			revoked: revoked, draining: draining, progress: progress, fail: fail,
@@ -282,7 +284,7 @@ func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S]
 	if c == nil {
 		return nil, true, err
 	}
-	if err == nil {
+	if w.afterCall(c); err == nil {
 		err = w.takeDeferredWrite(c.change)
 	}
 	if err == nil && len(w.queries.waiting) > 0 {

@@ -18,7 +18,8 @@ type workerConfig[S any] struct {
 	index     int // in the partition's workerSet
 	sequencer *sequencer
 
-	simulatedTime *time.Time // see Flow.simulatedTime
+	simulatedTime *time.Time   // see Flow.simulatedTime
+	keepCommitted *atomic.Bool // see Flow.keepCommitted
 
 	revoked  <-chan struct{} // closed when the partition is revoked
 	draining *atomic.Bool    // set by the driver to stop folding before it releases the partition

@@ -52,6 +52,9 @@ type Handler[S any] struct {
 	Client *http.Client
 	// Patience is the timeout for each request, including forwarding. The default is 5 seconds.
 	Patience time.Duration
+	// LastCommitted makes this member answer with [flow.Flow.LastCommitted], which does not wait for a key's
+	// uncommitted changes. Pages, entries and the search for a misplaced key still wait.
+	LastCommitted bool
 }
 
 // ServeHTTP implements http.Handler.
@@ -101,7 +104,11 @@ func (h keyQuery[S]) serve(w http.ResponseWriter, r *http.Request, key string) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.timeout())
 	defer cancel()
 	w.Header().Set(groupHeader, h.group())
-	switch a, err := h.Flow.Get(ctx, key); {
+	get := h.Flow.Get
+	if h.LastCommitted {
+		get = h.Flow.LastCommitted
+	}
+	switch a, err := get(ctx, key); {
 	case r.Header.Get(forwardedHeader) != "" && errors.Is(err, flow.ErrElsewhere),
 		r.Header.Get(searchHeader) != "" && err == nil && !a.There:
 		h.searchForPeer(ctx, w, r, key, errors.Is(err, persistence.ErrPartitioner))
