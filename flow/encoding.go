@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"reflect"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -16,7 +17,7 @@ import (
 type stateCodec[S any] struct {
 	codec           Codec[S]
 	shallowCopySafe bool               // assigning an S makes an independent copy
-	headers         []kgo.RecordHeader // shared by snapshots of the current version that have no timers
+	headers         []kgo.RecordHeader // shared by snapshots of the current version
 }
 
 func newStateCodec[S any](c Codec[S]) stateCodec[S] {
@@ -48,11 +49,11 @@ func (sc *stateCodec[S]) snapshot(ch *change[S], newerVersion int) (persistence.
 		s.Value = []byte{} // nil would delete the key
 	}
 	s.Headers = sc.headers
-	if ch.version != sc.codec.Version() || e.scheduled != nil {
+	if ch.version != sc.codec.Version() {
 		s.Headers = []kgo.RecordHeader{{Key: codecHeader, Value: tagOf(sc.codec, ch.version)}}
 	}
 	if e.scheduled != nil {
-		s.Headers = append(s.Headers, kgo.RecordHeader{Key: timersHeader, Value: []byte(formatTimers(e.scheduled.timers))})
+		s.Headers = append(slices.Clip(s.Headers), kgo.RecordHeader{Key: timersHeader, Value: formatTimers(e.scheduled.timers)})
 	}
 	return s, nil
 }

@@ -59,13 +59,20 @@ func compareTimers(a, b timer) int {
 	return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.name, b.name))
 }
 
-// formatTimers writes "name=milliseconds&..." with names escaped as in a URL.
-func formatTimers(timers []timer) string {
-	v := make(url.Values, len(timers))
-	for _, t := range timers {
-		v.Set(t.name, strconv.FormatInt(t.at, 10))
+// formatTimers writes "name=milliseconds&..." in the order of the names, which are escaped as in a URL.
+func formatTimers(timers []timer) []byte {
+	byName := func(a, b timer) int { return cmp.Compare(a.name, b.name) }
+	if !slices.IsSortedFunc(timers, byName) {
+		timers = slices.SortedFunc(slices.Values(timers), byName)
 	}
-	return v.Encode()
+	text := make([]byte, 0, 24*len(timers))
+	for i, t := range timers {
+		if i > 0 {
+			text = append(text, '&')
+		}
+		text = strconv.AppendInt(append(append(text, url.QueryEscape(t.name)...), '='), t.at, 10)
+	}
+	return text
 }
 
 // sizeOfTimers returns len(formatTimers(timers)) without building the string.

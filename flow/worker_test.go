@@ -302,7 +302,7 @@ func TestAKeyMayHaveManyTimers(t *testing.T) {
 	for i := range timers {
 		timers[i] = timer{strconv.Itoa(i), int64(i + 1)}
 	}
-	read, err := parseTimers(formatTimers(timers))
+	read, err := parseTimers(string(formatTimers(timers)))
 	require.NoError(t, err)
 	require.Equal(t, timers, read)
 }
@@ -310,7 +310,7 @@ func TestAKeyMayHaveManyTimers(t *testing.T) {
 // docs/format.md says this of the header.
 func TestTimersAreStoredAsText(t *testing.T) {
 	timers := []timer{{storedTimerName(""), 1}, {storedTimerName("\x00a"), 2}, {expiryTimer, 3}, {storedTimerName("a b&="), 4}}
-	text := formatTimers(timers)
+	text := string(formatTimers(timers))
 	require.Equal(t, "=3&%00=1&%00%00a=2&a+b%26%3D=4", text)
 	require.Equal(t, len(text), sizeOfTimers(timers))
 	read, err := parseTimers(text)
@@ -336,7 +336,7 @@ func FuzzTimers(f *testing.F) {
 		if err != nil {
 			return
 		}
-		again, err := parseTimers(formatTimers(timers))
+		again, err := parseTimers(string(formatTimers(timers)))
 		require.NoError(t, err)
 		require.Equal(t, timers, again)
 	})

@@ -54,13 +54,29 @@ type Aggregation[A any] struct {
 	Output func(Result[A]) (*kgo.Record, error)
 }
 
-// Count returns a spec that counts the events of each key and window. It is a shorthand for
-// [Aggregate].
+// timeWindows stores the open tumbling or hopping windows of a key by their start.
+type timeWindows[A any] struct {
+	get    func(k *stateKey, start int64) A
+	put    func(k *stateKey, start int64, value A)
+	queues []anyQueue
+}
+
+// inMap stores all windows in the given queue.
+func inMap[A any](open *queue[int64, A]) timeWindows[A] {
+	return timeWindows[A]{
+		get:    func(k *stateKey, start int64) A { value, _ := open.Of(k).Get(start); return value },
+		put:    func(k *stateKey, start int64, value A) { open.Of(k).Put(start, value) },
+		queues: []anyQueue{open},
+	}
+}
+
+// Count returns a spec that counts the events of each key and window. It is faster than the same
+// count with [Aggregate].
 func Count(windows Windows, emit Emit, output func(Result[int64]) (*kgo.Record, error)) (flow.Spec[State], error) {
-	return Aggregate(Aggregation[int64]{
+	return aggregate(counts, Aggregation[int64]{
 		Windows: windows,
 		Emit:    emit,
-		Codec:   int64Codec,
+		Codec:   countCodec,
 		Add:     func(n int64, _ *kgo.Record) (int64, error) { return n + 1, nil },
 		Merge:   func(a, b int64) int64 { return a + b },
 		Output:  output,
@@ -69,15 +85,19 @@ func Count(windows Windows, emit Emit, output func(Result[int64]) (*kgo.Record, 
 
 // Aggregate returns a spec that aggregates the events of each key and window. The error lists all
 // invalid fields.
-func Aggregate[A any](a Aggregation[A]) (flow.Spec[State], error) {
+func Aggregate[A any](a Aggregation[A]) (flow.Spec[State], error) { return aggregate(inMap[A], a) }
+
+func aggregate[A any](storage func(*queue[int64, A]) timeWindows[A], a Aggregation[A]) (flow.Spec[State], error) {
 	if err := a.check(); err != nil {
 		return flow.Spec[State]{}, err
 	}
-	build := a.timeWindowSpec
+	var spec flow.Spec[State]
 	if a.Windows.kind == sessions {
-		build = a.sessionSpec
+		spec = a.sessionSpec()
+	} else {
+		spec = a.timeWindowSpec(storage)
 	}
-	spec, emit := build(), "final"
+	emit := "final"
 	if a.Emit == Updates {
 		emit = "updates"
 	}
@@ -117,8 +137,8 @@ func (a *Aggregation[A]) output(k *stateKey, start, end, at int64, r Result[A]) 
 	return nil
 }
 
-// timeWindowSpec stores tumbling and hopping windows by their start.
-func (a *Aggregation[A]) timeWindowSpec() flow.Spec[State] {
+// timeWindowSpec returns the spec for tumbling and hopping windows.
+func (a *Aggregation[A]) timeWindowSpec(storage func(*queue[int64, A]) timeWindows[A]) flow.Spec[State] {
 	size, advance, grace := a.Windows.size.Milliseconds(), a.Windows.advance.Milliseconds(), a.Windows.grace.Milliseconds()
 	open := &queue[int64, A]{Map: flow.NewMap[int64]("windows", a.Codec), due: func(start int64) int64 { return start + size + grace }}
 	if a.Emit == Final {
@@ -126,6 +146,7 @@ func (a *Aggregation[A]) timeWindowSpec() flow.Spec[State] {
 			return a.output(k, start, start+size, start+size-1, Result[A]{Value: value})
 		}
 	}
+	windows := storage(open)
 	fold := func(k *stateKey, event *kgo.Record, at, now int64) error {
 		// startAfter returns the first window start that is greater than t.
 		startAfter := func(t int64) int64 { return max(t+advance, 0) / advance * advance }
@@ -135,14 +156,12 @@ func (a *Aggregation[A]) timeWindowSpec() flow.Spec[State] {
 			dropLate(k, event)
 			return nil
 		}
-		windows := open.Of(k)
 		for start := firstOpen; start <= at; start += advance {
-			value, _ := windows.Get(start)
-			value, err := a.Add(value, event)
+			value, err := a.Add(windows.get(k, start), event)
 			if err != nil {
 				return err
 			}
-			windows.Put(start, value)
+			windows.put(k, start, value)
 			if a.Emit == Updates {
 				if err := a.output(k, start, start+size, at, Result[A]{Value: value}); err != nil {
 					return err
@@ -155,7 +174,7 @@ func (a *Aggregation[A]) timeWindowSpec() flow.Spec[State] {
 		}
 		return nil
 	}
-	return flow.Spec[State]{Fold: timedFold(fold), Timer: closeEntries(open), Collections: []flow.Collection{open.Map}}
+	return flow.Spec[State]{Fold: timedFold(fold), Timer: closeEntries(windows.queues...), Collections: []flow.Collection{open.Map}}
 }
 
 // sessionSpec stores sessions by end and start. Open sessions do not overlap, so that is their order

@@ -17,6 +17,8 @@ import (
 // are stored in the key's collections. Like the results, neither depends on the merge order.
 type State struct {
 	due int64 // when the first entry closes, in Unix milliseconds
+
+	newestStart, newestCount int64 // a count's newest window; see counts
 }
 
 type (
@@ -27,12 +29,34 @@ type (
 // stateCodec returns the codec of State. The definition is part of its ID, so that flow refuses
 // snapshots that were written under another one.
 func stateCodec(definition string) flow.Codec[State] {
-	return flow.Using("window:"+definition, 1, func(s State) ([]byte, error) { return int64Codec.Encode(s.due) },
-		func(data []byte) (State, error) {
-			due, err := int64Codec.Decode(data, 1)
-			return State{due}, err
-		})
+	return flow.Using("window:"+definition, 1, encodeState, decodeState)
 }
+
+// encodeState writes the fields as varints. The last two are omitted unless the state has a count.
+func encodeState(s State) ([]byte, error) {
+	data := binary.AppendVarint(make([]byte, 0, 16), s.due)
+	if s.newestCount > 0 {
+		data = binary.AppendVarint(binary.AppendVarint(data, s.newestStart), s.newestCount)
+	}
+	return data, nil
+}
+
+func decodeState(data []byte) (s State, err error) {
+	rest := data
+	for i, field := range [...]*int64{&s.due, &s.newestStart, &s.newestCount} {
+		n, size := binary.Varint(rest)
+		if size <= 0 {
+			break
+		}
+		if *field, rest = n, rest[size:]; len(rest) == 0 && (i == 0 || s.newestCount > 0) {
+			return s, nil
+		}
+	}
+	return State{}, fmt.Errorf("window: malformed state %x", data)
+}
+
+// countCodec is int64Codec under another ID, because a count's snapshots differ from those of other aggregates.
+var countCodec = flow.Using("count", 1, int64Codec.Encode, func(data []byte) (int64, error) { return int64Codec.Decode(data, 1) })
 
 // int64Codec stores a number as a varint.
 var int64Codec = flow.Using("varint", 1, func(n int64) ([]byte, error) {

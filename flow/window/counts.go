@@ -1,0 +1,53 @@
+package window
+
+// Most events belong to their key's newest window. A count keeps that window in the State, so that such an
+// event changes no collection and a commit writes one record for the key instead of two.
+
+// newestCount is the queue of at most one window that State holds. It closes after all others.
+type newestCount struct{ older *queue[int64, int64] }
+
+// counts returns the storage for a count whose older windows are in the given queue.
+func counts(older *queue[int64, int64]) timeWindows[int64] {
+	return timeWindows[int64]{
+		get: func(k *stateKey, start int64) (n int64) {
+			if s := &k.State; start == s.newestStart {
+				n = s.newestCount
+			} else if start < s.newestStart {
+				n, _ = older.Of(k).Get(start)
+			}
+			return n
+		},
+		put: func(k *stateKey, start, n int64) {
+			s := &k.State
+			if start < s.newestStart {
+				older.Of(k).Put(start, n)
+				return
+			}
+			if start > s.newestStart && s.newestCount > 0 {
+				older.Of(k).Put(s.newestStart, s.newestCount)
+			}
+			s.newestStart, s.newestCount = start, n
+		},
+		queues: []anyQueue{older, newestCount{older}},
+	}
+}
+
+func (c newestCount) closeFirst(k *stateKey, timer string) (bool, error) {
+	s := &k.State
+	if s.newestCount == 0 || c.older.due(s.newestStart) > s.due {
+		return false, nil
+	}
+	if c.older.output != nil && timer == closeTimer {
+		if err := c.older.output(k, s.newestStart, s.newestCount); err != nil {
+			return false, err
+		}
+	}
+	s.newestCount = 0
+	return true, nil
+}
+
+func (c newestCount) scheduleFirst(k *stateKey) {
+	if k.State.newestCount > 0 {
+		schedule(k, c.older.due(k.State.newestStart))
+	}
+}
