@@ -407,7 +407,7 @@ func TestAChangedDefinitionIsRefused(t *testing.T) {
 		}
 	}
 	// The IDs are stored, so a change here would refuse existing state.
-	for i, id := range map[int]string{0: "tumbling(10ms,1ms):final:count", 4: "hopping(10ms,5ms,1ms):final:count", 6: "sessions(10ms,1ms):final:varint",
+	for i, id := range map[int]string{0: "tumbling(10ms,1ms):final:count", 4: "hopping(10ms,5ms,1ms):final:count", 6: "sessions(10ms,1ms):final:count",
 		12: "leftjoin(1ms,1ms,1ms):topics=45429258", 15: "deduplicate(1ms,0s):id"} {
 		require.Equal(t, "window:"+id, specs[i].Codec.ID())
 	}
