@@ -19,9 +19,9 @@ type optionFunc func(*config)
 
 func (f optionFunc) apply(c *config) { f(c) }
 
-// Nodes sets the number of nodes, 1 (the default) or 3. Each node is a broker
-// and a controller at once. Internal topics have as many replicas as there are
-// nodes, and of three replicas two must be in sync.
+// Nodes sets the number of nodes, 1 (the default), 3 or 6. Each node is a broker
+// and a controller at once. With several nodes, topics have three replicas by
+// default, of which two must be in sync.
 //
 // A given cluster (KAFKA_BROKERS) satisfies it if it has at least n brokers.
 func Nodes(n int) Option { return optionFunc(func(c *config) { c.nodes = n }) }
@@ -150,8 +150,8 @@ func (c *config) validate() error {
 	var faults []string
 	fault := func(format string, args ...any) { faults = append(faults, fmt.Sprintf(format, args...)) }
 
-	if c.nodes != 1 && c.nodes != 3 {
-		fault("Nodes(%d): only 1 and 3 are supported", c.nodes)
+	if c.nodes != 1 && c.nodes != 3 && c.nodes != 6 {
+		fault("Nodes(%d): only 1, 3 and 6 are supported", c.nodes)
 	}
 	if v := c.transactionVersion; v != nil && (*v < 0 || *v > 2) {
 		fault("TransactionVersion(%d): only 0, 1 and 2 exist", *v)

@@ -31,7 +31,8 @@ var reservedProperties = []string{
 // quickSettings make a broker answer soon rather than be gentle to a
 // production machine. A release ignores those it does not know.
 func quickSettings(nodes int) map[string]string {
-	replicas, minISR := strconv.Itoa(nodes), strconv.Itoa(nodes/2+1)
+	factor := min(nodes, 3)
+	replicas, minISR := strconv.Itoa(factor), strconv.Itoa(factor/2+1)
 	return map[string]string{
 		"auto.create.topics.enable": "false",
 
