@@ -118,15 +118,16 @@ which-kafka:
 docker: ## run some integration tests in containers, if Docker is running or root can start it
 	@PARALLEL=$(PARALLEL) integration/docker.sh
 
-# bench appends its results to this file. Pass RESULTS= to discard them, for example with -scale.
-RESULTS ?= $(CURDIR)/docs/performance/results.jsonl
-
 .PHONY: bench
-bench: ## run the benchmarks and their peers on a real Kafka; needs Java 17 and Maven; BENCH=-help lists the flags
-	@cd benchmarks && $(GO) run . -results '$(RESULTS)' $(BENCH)
+bench: ## run benchmarks by name on a real Kafka and print the results: BENCH="-case REGEXP", or -help; needs Java 17 and Maven
+	@cd benchmarks && $(GO) run . $(BENCH)
+
+.PHONY: bench-headline
+bench-headline: ## run the suite of docs/performance.md and replace its results; 17 minutes; BENCH="-rerun STEP" repeats a step
+	@cd benchmarks && $(GO) run . -headline $(BENCH)
 
 .PHONY: bench-report
-bench-report: ## generate docs/performance.md and its charts from the saved results
+bench-report: ## generate docs/performance.md, its charts and the README's figures from the results of bench-headline
 	@cd benchmarks && $(GO) run ./report
 
 # Each parallel test starts up to two JVMs, so fewer run at once.

@@ -1,7 +1,6 @@
 package persistence_test
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"go/ast"
@@ -11,14 +10,12 @@ import (
 	"go/types"
 	"io"
 	"io/fs"
-	"math"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"reflect"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -263,26 +260,4 @@ func TestTroubleshootingQuotesRealMessages(t *testing.T) {
 			t.Errorf("docs/troubleshooting.md quotes %q, which no message contains", fragment)
 		}
 	}
-}
-
-// The README's figures must come from the first table of docs/performance.md.
-func TestTheReadmesFiguresAreThePagesOwn(t *testing.T) {
-	figures := func(file, after string) (found []float64) {
-		text, err := os.ReadFile(file)
-		require.NoError(t, err)
-		_, text, _ = bytes.Cut(text, []byte(after))
-		_, text, _ = bytes.Cut(text, []byte("|---"))
-		text, _, _ = bytes.Cut(text, []byte("\n\n"))
-		for _, row := range regexp.MustCompile(`(?m)^\|[^|]*\|([^|]*)\|`).FindAllSubmatch(text, -1) {
-			for _, figure := range regexp.MustCompile(`[0-9][0-9.,]*`).FindAllString(string(row[1]), -1) {
-				n, err := strconv.ParseFloat(strings.ReplaceAll(figure, ",", ""), 64)
-				require.NoError(t, err)
-				found = append(found, math.Round(n))
-			}
-		}
-		return found
-	}
-	quoted := figures("README.md", "## Figures")
-	require.NotEmpty(t, quoted)
-	require.Subset(t, figures("docs/performance.md", "# Performance"), quoted)
 }

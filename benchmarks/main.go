@@ -1,14 +1,15 @@
-// Benchmarks measures this library beside its peers: a plain producer, franz-go's own
-// loops, Apache's Java client and Kafka Streams, on the same broker in one run.
+// Benchmarks compares this library with a plain producer, franz-go's own loops, Apache's Java client,
+// Kafka Streams and an earlier release, on the same brokers in one run.
 //
 //	go run . [flags]
 //
-// It starts a real Kafka, warms it up, and runs the cases of the packages write, flow,
-// keys, recovery, ownership and localstate, each of which says what it compares and why that is
-// fair. Each result is a JSON object on a line of the standard output, behind one that describes
-// the run; the rest goes to the standard error. In a comparison a ratio above 1 means that this
-// library is better. With -results, a file gets the lines too, and go run ./report makes
-// docs/performance.md of it.
+// It starts a real Kafka, warms it up, and runs the cases of the packages write, flow, keys, recovery,
+// ownership, localstate and release, each of which describes its method. It prints one JSON object per line
+// to standard output: a description of the run, then the results. Progress goes to standard error. In a
+// comparison, a ratio above 1 means that this library is better.
+//
+// With -headline it runs the suite of package headline instead, and replaces the file from which
+// go run ./report generates docs/performance.md.
 package main
 
 import (
@@ -26,6 +27,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/flow"
+	"github.com/kafkafence/persistence/benchmarks/headline"
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
@@ -35,22 +37,23 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/localstate"
 	"github.com/kafkafence/persistence/benchmarks/ownership"
 	"github.com/kafkafence/persistence/benchmarks/recovery"
+	"github.com/kafkafence/persistence/benchmarks/release"
 	"github.com/kafkafence/persistence/benchmarks/write"
 )
 
-// cases are all that there are.
 func cases() []bench.Case {
-	return slices.Concat(write.Cases(), flow.Cases(), keys.Cases(), recovery.Cases(), ownership.Cases(), localstate.Cases())
+	return slices.Concat(write.Cases(), flow.Cases(), keys.Cases(), recovery.Cases(), ownership.Cases(), localstate.Cases(), release.Cases())
 }
 
 func main() {
-	child.Main(keys.Holding, keys.Serving, localstate.Member, recovery.Child, ownership.Child, ownership.Restarted)
+	child.Main(keys.Holding, keys.Serving, localstate.Member, recovery.Child, ownership.Child, ownership.Restarted, release.Child)
+	headline.WorkerMain(cases())
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // the second Ctrl-C ends the program at once
 	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr))
 }
 
-// config is what the flags say.
+// config holds the parsed flags.
 type config struct {
 	brokers  []string
 	networks []kafka.Network
@@ -60,7 +63,13 @@ type config struct {
 	java     bool
 	warm     time.Duration
 	profile  string
+	peers    *regexp.Regexp
+	release  bool
+
+	headline bool
 	results  string
+	rerun    []string
+	limit    time.Duration
 }
 
 // run is the whole program. It returns the exit status.
@@ -77,23 +86,41 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	progress := func(format string, args ...any) {
 		fmt.Fprintf(stderr, "%6s  %s\n", time.Since(began).Round(time.Second), fmt.Sprintf(format, args...))
 	}
-	if err := cfg.measureAll(ctx, stdout, progress); err != nil {
+	if cfg.headline {
+		err = cfg.runHeadline(ctx, stderr, progress)
+	} else {
+		err = cfg.measureAll(ctx, stdout, progress)
+	}
+	if err != nil {
 		fmt.Fprintln(stderr, "failed:", err)
 		return 1
 	}
 	return 0
 }
 
-// measureAll runs the cases on one network after another.
-func (cfg config) measureAll(ctx context.Context, stdout io.Writer, progress func(string, ...any)) (err error) {
-	if cfg.results != "" {
-		file, err := result.Append(cfg.results)
-		if err != nil {
-			return fmt.Errorf("-results: %w", err)
-		}
-		defer file.Close()
-		stdout = io.MultiWriter(stdout, file)
+// runHeadline builds the peers, so that no step's time limit includes that, and runs the headline suite.
+func (cfg config) runHeadline(ctx context.Context, log io.Writer, progress func(string, ...any)) error {
+	if len(cfg.brokers) > 0 || os.Getenv("KAFKA_BROKERS") != "" {
+		return errors.New("-headline starts a cluster for each of its networks; remove -brokers and KAFKA_BROKERS")
 	}
+	if cfg.java {
+		if err := peer.Missing(); err != nil {
+			return err
+		}
+		if err := peer.Build(ctx, progress); err != nil {
+			return err
+		}
+	}
+	if err := release.Prepare(ctx); err != nil {
+		progress("%v", err)
+	}
+	runner := headline.Runner{Steps: headline.Suite(), Results: cfg.results, Rerun: cfg.rerun, Rounds: cfg.rounds, Scale: cfg.scale,
+		Java: cfg.java, Warm: cfg.warm, Limit: cfg.limit, Log: log, Progress: progress}
+	return runner.Run(ctx)
+}
+
+// measureAll runs the cases on one network after another.
+func (cfg config) measureAll(ctx context.Context, stdout io.Writer, progress func(string, ...any)) error {
 	for _, n := range cfg.networks {
 		if err := cfg.measure(ctx, n, result.NewLines(stdout), progress); err != nil {
 			return err
@@ -111,11 +138,11 @@ func (cfg config) measure(ctx context.Context, n kafka.Network, out *result.Line
 	defer func() { err = errors.Join(err, cluster.Close()) }()
 	if cfg.warm > 0 {
 		progress("warming the brokers up for %v", cfg.warm)
-		if err := kafka.WarmUp(ctx, cluster.Brokers, cfg.warm); err != nil {
+		if err := cluster.WarmUp(ctx, cfg.warm); err != nil {
 			return err
 		}
 	}
-	env := bench.Env{Brokers: cluster.Brokers, Rounds: cfg.rounds, Scale: cfg.scale, Out: out.On(n.String()), Progress: progress}
+	env := bench.Env{Brokers: cluster.Brokers, Rounds: cfg.rounds, Scale: cfg.scale, Peers: cfg.peers, Release: cfg.release, Out: out.On(n.String()), Progress: progress}
 	run, err := result.Begin(cluster.Version, cfg.rounds, cfg.scale)
 	if err == nil {
 		err = env.Out.Write(run)
@@ -149,21 +176,40 @@ func (cfg config) measure(ctx context.Context, n kafka.Network, out *result.Line
 func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	fs := flag.NewFlagSet("benchmarks", flag.ContinueOnError)
 	fs.SetOutput(stderr)
-	brokers := fs.String("brokers", "", "measure on these brokers, `host:port,...`; without it, on KAFKA_BROKERS or a Kafka that is started for it")
-	networks := fs.String("network", kafka.Local, "how the Kafka that is started is reached, one after another: `"+strings.Join(kafka.Networks(), ",")+"`")
-	fs.IntVar(&cfg.rounds, "rounds", 5, "how many rounds are measured, after one that is not")
-	fs.Float64Var(&cfg.scale, "scale", 1, "how much there is to do, to the full amount; less is quicker and says less")
-	pattern := fs.String("case", "", "measure only the cases whose name matches this `regexp`; -list has the names")
-	list := fs.Bool("list", false, "list the cases and end")
-	fs.BoolVar(&cfg.java, "java", true, "with the peers in Java, which need Java 17 and Maven")
-	fs.DurationVar(&cfg.warm, "warm", 30*time.Second, "how long the brokers are kept busy first; one that was just started is several times slower")
-	fs.StringVar(&cfg.results, "results", "", "append the results to this `file` too")
-	fs.StringVar(&cfg.profile, "cpuprofile", "", "write a profile of the Go side to this `file`")
+	brokers := fs.String("brokers", "", "use these brokers, `host:port,...`; the default is KAFKA_BROKERS, or else a new cluster")
+	networks := fs.String("network", kafka.Local, "the clusters to start, one after another: `"+strings.Join(kafka.Networks(), ",")+"`")
+	fs.IntVar(&cfg.rounds, "rounds", 3, "the number of measured rounds, after one that warms up")
+	fs.Float64Var(&cfg.scale, "scale", 1, "the fraction of each case's full size; smaller is quicker and less accurate")
+	pattern := fs.String("case", "", "run only the cases whose name matches this `regexp`")
+	peers := fs.String("peers", "", "in the write, flow, recovery, state and release cases, run only the peers whose name matches this `regexp`")
+	list := fs.Bool("list", false, "list the cases, or the steps of -headline, and exit")
+	fs.BoolVar(&cfg.java, "java", true, "include the Java peers, which need Java 17 and Maven")
+	fs.DurationVar(&cfg.warm, "warm", 20*time.Second, "how long to warm up the brokers; a new broker is several times slower")
+	fs.StringVar(&cfg.profile, "cpuprofile", "", "write a CPU profile of the Go side to this `file`")
+	fs.BoolVar(&cfg.headline, "headline", false, "run the suite of docs/performance.md, which chooses its own cases, peers and networks")
+	fs.StringVar(&cfg.results, "results", "../docs/performance/results.jsonl", "with -headline, the `file` to replace")
+	rerun := fs.String("rerun", "", "with -headline, repeat only these `steps`, separated by commas, and replace them in the file")
+	fs.DurationVar(&cfg.limit, "limit", 18*time.Minute, "with -headline, skip the steps that remain after this time")
+	cfg.release = true
 	if err := fs.Parse(args); err != nil {
 		return cfg, err
 	}
 	var faults []error
 	fault := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
+	fs.Visit(func(f *flag.Flag) {
+		switch {
+		case cfg.headline && slices.Contains([]string{"network", "case", "peers", "cpuprofile"}, f.Name):
+			fault("-%s cannot be combined with -headline", f.Name)
+		case !cfg.headline && slices.Contains([]string{"results", "rerun", "limit"}, f.Name):
+			fault("-%s needs -headline", f.Name)
+		}
+	})
+	if *rerun != "" {
+		cfg.rerun = strings.Split(*rerun, ",")
+	}
+	if cfg.peers, err = regexp.Compile(*peers); err != nil {
+		fault("-peers %q: a regular expression is expected: %w", *peers, err)
+	}
 	if *brokers != "" {
 		cfg.brokers = strings.Split(*brokers, ",")
 	}
@@ -191,6 +237,12 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	}
 	if cfg.warm < 0 {
 		fault("-warm %v: 0 or more is allowed", cfg.warm)
+	}
+	if len(faults) == 0 && *list && cfg.headline {
+		for _, s := range headline.Suite() {
+			fmt.Fprintf(stderr, "%-30s %-36s about %v\n", s.ID(), s.Case, s.Expected)
+		}
+		return cfg, flag.ErrHelp
 	}
 	if len(faults) == 0 && *list {
 		for _, c := range cfg.cases {

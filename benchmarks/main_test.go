@@ -5,13 +5,14 @@ import (
 	"context"
 	"errors"
 	"os"
-	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/kafkafence/persistence/benchmarks/headline"
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
@@ -31,8 +32,8 @@ func TestMain(m *testing.M) {
 
 func TestFaultyFlagsAreReportedTogether(t *testing.T) {
 	var stdout, stderr bytes.Buffer
-	require.Equal(t, 2, run(t.Context(), []string{"-rounds", "0", "-scale", "2", "-case", "(", "-network", "local,moon", "-warm", "-1s", "more"}, &stdout, &stderr))
-	for _, want := range []string{"-rounds 0", "-scale 2", `-case "("`, `-network "moon"`, "-warm -1s", `unexpected argument "more"`} {
+	require.Equal(t, 2, run(t.Context(), []string{"-rounds", "0", "-scale", "2", "-case", "(", "-network", "local,moon", "-warm", "-1s", "-peers", "[", "-rerun", "local/fold", "more"}, &stdout, &stderr))
+	for _, want := range []string{"-rounds 0", "-scale 2", `-case "("`, `-network "moon"`, "-warm -1s", `-peers "["`, "-rerun needs -headline", `unexpected argument "more"`} {
 		require.Contains(t, stderr.String(), want)
 	}
 	require.Empty(t, stdout.String())
@@ -49,37 +50,36 @@ func TestNoTwoCasesShareAName(t *testing.T) {
 	}
 }
 
-func TestResultsAreKeptWithTheirRun(t *testing.T) {
+func TestEveryHeadlineStepHasACaseAndANetwork(t *testing.T) {
+	for _, s := range headline.Suite() {
+		require.True(t, slices.ContainsFunc(cases(), func(c bench.Case) bool { return c.Name == s.Case }), s.ID())
+		_, err := kafka.ParseNetwork(s.Network)
+		require.NoError(t, err, s.ID())
+	}
+}
+
+func TestResultsNameTheirNetwork(t *testing.T) {
 	n, err := kafka.ParseNetwork("2ms")
 	require.NoError(t, err)
 	var out bytes.Buffer
-	results := filepath.Join(t.TempDir(), "results.jsonl")
-	cfg := config{brokers: []string{"127.0.0.1:1"}, networks: []kafka.Network{n}, rounds: 3, scale: 1, results: results, cases: []bench.Case{{Name: "it", Run: func(_ context.Context, env bench.Env) error {
+	cfg := config{brokers: []string{"127.0.0.1:1"}, networks: []kafka.Network{n}, rounds: 3, scale: 1, cases: []bench.Case{{Name: "it", Run: func(_ context.Context, env bench.Env) error {
 		require.Equal(t, 3, env.Rounds)
 		require.Nil(t, env.Java)
 		return env.Out.Write(result.Compared{Case: "a", Peer: "b"})
 	}}}}
 	require.NoError(t, cfg.measureAll(t.Context(), &out, t.Logf))
-	runs, err := result.Newest(out.Bytes())
-	require.NoError(t, err)
-	require.Len(t, runs, 1)
-	require.Equal(t, []any{result.Compared{Case: "a", Peer: "b", Network: "2ms"}}, runs[0].Results)
-	require.Equal(t, "2ms", runs[0].Run.Network)
-	require.Equal(t, 3, runs[0].Run.Rounds)
-	kept, err := os.ReadFile(results)
-	require.NoError(t, err)
-	require.Equal(t, out.String(), string(kept))
+	var o result.Outcome
+	require.NoError(t, o.Collect(out.Bytes()))
+	require.Equal(t, []result.Compared{{Case: "a", Peer: "b", Network: "2ms"}}, o.Compared)
 
 	cfg.cases[0].Run = func(context.Context, bench.Env) error { return errors.New("no luck") }
 	require.EqualError(t, cfg.measureAll(t.Context(), &out, t.Logf), "it: no luck")
 }
 
-// Every suite beside all of its peers, on a real Kafka. What they write and read is
-// checked by the cases themselves, and nothing is expected of the times.
+// Runs one case of each package with its Java peers on a real Kafka. The cases check their own outputs.
 //
-// The cases that are left out have the same contestants with other numbers, and most of the
-// time goes to virtual machines and groups that begin: with all of them it takes minutes.
-// The suites' own tests run them all on a cluster in this process, without Java.
+// Starting JVMs and groups takes most of the time, so this test leaves out cases that differ only in size,
+// and peers that differ only in their settings. Each package's own test runs all cases in process, without Java.
 func TestEverySuiteBesideItsPeers(t *testing.T) {
 	if err := peer.Missing(); err != nil && os.Getenv("REQUIRE_KAFKA") != "1" {
 		t.Skipf("%v (set REQUIRE_KAFKA=1 to fail instead)", err)
@@ -89,22 +89,20 @@ func TestEverySuiteBesideItsPeers(t *testing.T) {
 	t.Setenv("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC")
 	const streams, clients = "kafka-streams exactly_once_v2", "kafka-clients"
 	rocksDB := []string{streams + ", RocksDB"}
-	burst := []string{"plain", "plain, a goroutine for each", clients + " tuned, 256 a transaction, records first", clients + " tuned, 256 a transaction, offset first"}
 	for cases, want := range map[string]map[string][]string{
-		"write-(one-writer-500x50B|burst-10000x10KiB)": {
-			"write-one-writer-500x50B": {"offset last", "plain", "session", clients + ", records first", clients + " tuned, records first", clients + " tuned, offset first"},
-			"write-burst-10000x10KiB":  burst, "write-burst-10000x10KiB-in-one-call": burst,
+		"write-one-writer-500x50B": {
+			"write-one-writer-500x50B": {"offset last", "plain", "session", clients + " tuned, records first", clients + " tuned, offset first"},
 		},
 		"flow-(loop|join)-50B-4-partitions": {
-			"flow-join-50B-4-partitions": {streams, streams + ", tuned"},
-			"flow-loop-50B-4-partitions": {"session", streams, streams + ", tuned", clients, clients + " tuned"},
+			"flow-join-50B-4-partitions": {streams + ", tuned"},
+			"flow-loop-50B-4-partitions": {"session", streams + ", tuned", clients + " tuned"},
 		},
 		"flow-tumbling-count-commit-100ms": {
 			"flow-tumbling-count-commit-100ms": {streams + ", tuned, suppress", streams + ", tuned, on window close"},
 		},
 		"keys-memory-bytes": {"keys-memory-bytes": nil},
 		"recovery-(100000x1KiB-16-partitions|memory)$": {
-			"recovery-100000x1KiB-16-partitions":          {"kgo-loop-16MiB", "kgo-loop", clients, clients + " tuned", streams, streams + ", tuned"},
+			"recovery-100000x1KiB-16-partitions":          {"kgo-loop-16MiB", "kgo-loop", clients + " tuned", streams + ", tuned"},
 			"recovery-100000x1KiB-16-partitions-uncopied": {"kgo-loop-16MiB-uncopied"},
 			"recovery-memory":                             nil,
 		},
@@ -120,21 +118,19 @@ func TestEverySuiteBesideItsPeers(t *testing.T) {
 	} {
 		t.Run(cases, func(t *testing.T) {
 			t.Parallel()
-			args := []string{"-brokers", strings.Join(k.Brokers(), ","), "-case", cases, "-rounds", "1", "-scale", "0.0005", "-warm", "0"}
+			args := []string{"-brokers", strings.Join(k.Brokers(), ","), "-case", cases, "-rounds", "1", "-scale", "0.0005", "-warm", "0",
+				"-peers", "tuned|RocksDB|^(plain|session|offset last|kgo-loop)"}
 			var stdout, stderr bytes.Buffer
 			require.Zero(t, run(t.Context(), args, &stdout, &stderr), &stderr)
 			t.Log(&stderr)
-			runs, err := result.Newest(stdout.Bytes())
-			require.NoError(t, err)
-			require.Len(t, runs, 1)
+			var o result.Outcome
+			require.NoError(t, o.Collect(stdout.Bytes()))
 			found := make(map[string][]string)
-			for _, r := range runs[0].Results {
-				switch r := r.(type) {
-				case result.Compared:
-					found[r.Case] = append(found[r.Case], r.Peer)
-				case result.Measured:
-					found[r.Case] = nil
-				}
+			for _, m := range o.Measured {
+				found[m.Case] = nil
+			}
+			for _, c := range o.Compared {
+				found[c.Case] = append(found[c.Case], c.Peer)
 			}
 			require.Equal(t, want, found)
 		})

@@ -1,24 +1,21 @@
-// Package flow measures this library's flows and loops from end to end beside Kafka Streams
-// with exactly_once_v2, franz-go's GroupTransactSession and Apache's Java client.
+// Package flow compares this library's flows and loops, end to end, with Kafka Streams under
+// exactly_once_v2, franz-go's GroupTransactSession and Apache's Java client.
 //
-// A fold counts the events of each of 10,000 keys and keeps the last one; its state
-// is persisted every 100 ms. A loop makes one output of each event and has no state.
-// Kafka Streams commits every 100 ms, this library's loop whenever the transaction
-// before has ended.
+// A fold counts the events of each of 10,000 keys and keeps the last one; its state is persisted every
+// 100 ms. A loop makes one output from each event and has no state. Kafka Streams commits every 100 ms, and
+// this library's loop as soon as the previous transaction has ended. A join makes an output from each event
+// whose key has a profile in another topic. In the "asked" case, callers read keys during a fold.
 //
-// For throughput the input is there before they start. The clock runs from the
-// first event that is taken to when the group's committed offset, which is in the last
-// transaction, has reached the end of the input; the same eyes look at all, every
-// 5 ms. For latency, an event is sent every 20 ms, and its clock runs until a
-// read_committed reader has its output. A join makes an output of each event whose key has a profile, which another
-// topic has; a fold that is asked answers for its keys meanwhile. What a contestant leaves is read and checked:
-// every event has had its effect, once.
+// For throughput, the input is written first. The clock runs from the first processed event until the
+// group's committed offset, which is polled every 5 ms, reaches the end of the input. For latency, an event
+// is sent every 20 ms, and its clock runs until a read_committed reader has its output. Outputs and states
+// are read back to check that every event took effect exactly once.
 //
 // A count emits one final result per key and tumbling window of a minute, from events that are out of order.
 // windowmemory.go measures its memory over a long run, and entrybytes.go what a changed map entry writes.
 //
-// A round is each contestant once, every second round the other way round, after one
-// that warms everything up. The peers' virtual machines live through all rounds.
+// In a round each contestant runs once, and the order is reversed from round to round. The first round only
+// warms up. The peers' JVMs live through all rounds.
 package flow
 
 import (
@@ -32,10 +29,10 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
 
-// every is how often state is persisted, and Kafka Streams commits.
+// every is the interval at which state is persisted and Kafka Streams commits.
 const every = 100 * time.Millisecond
 
-// workload is a case.
+// workload is the definition of a case.
 type workload struct {
 	name       string
 	kind       kind
@@ -129,9 +126,9 @@ func contestants(env bench.Env, w workload) []contestant {
 	return all
 }
 
-// run lets the rounds of a case run and writes the results.
+// run runs the rounds of a case and writes the results.
 func (w workload) run(ctx context.Context, env bench.Env) (err error) {
-	w.keys = env.Scaled(w.keys, 10)
+	w.keys = min(w.keys, env.Scaled(w.keys, 10))
 	w.events = env.Scaled(w.events, 20)
 	t, err := newTopics(ctx, env.Brokers, w)
 	if err != nil {
@@ -149,7 +146,7 @@ func (w workload) run(ctx context.Context, env bench.Env) (err error) {
 			return err
 		}
 	}
-	all := contestants(env, w)
+	all := bench.Select(env, contestants(env, w), func(c contestant) string { return c.name })
 	names := make([]string, len(all))
 	for i, c := range all {
 		names[i] = c.name
@@ -168,7 +165,7 @@ func (w workload) run(ctx context.Context, env bench.Env) (err error) {
 	return report(env.Out, w, names, rounds)
 }
 
-// report writes what our side is compared with the others; alone, with itself.
+// report compares this library with each peer, or with itself if there is none.
 func report(out *result.Lines, w workload, names []string, rounds map[string][]figures) error {
 	ours := rounds[names[0]]
 	each := result.Each[figures]

@@ -113,10 +113,10 @@ func (s scenario) run(ctx context.Context, env bench.Env) (err error) {
 	defer fail(nil)
 
 	c := &contest{Env: env, name: s.name, contestants: []contestant{onDisk}, services: make(map[contestant]*service)}
-	if s.withMemory {
+	if s.withMemory && env.Includes(inMemory) {
 		c.contestants = append(c.contestants, inMemory)
 	}
-	if env.Java != nil {
+	if env.Java != nil && env.Includes(streams) {
 		c.contestants = append(c.contestants, streams)
 	}
 	defer func() {

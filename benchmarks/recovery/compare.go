@@ -12,8 +12,8 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
 
-// Recovery beside others that read the same. Every reader reads the same log from its
-// start to its end, committed records only, into maps of the newest value of each key:
+// These cases compare recovery with other readers. Each reads the committed records of the same log, from
+// start to end, into maps of each key's newest value:
 //
 //	ours                      Recover as it is by default: every snapshot is a copy
 //	ours, uncopied            Recover with UncopiedSnapshots: slices of what was fetched
@@ -23,33 +23,30 @@ import (
 //	kafka-clients             Apache's Java consumer in such a loop; tuned, it asks for 16 MiB too
 //	kafka-streams             Kafka Streams, which restores an in-memory store; tuned in the same way
 //
-// Those are compared that store the same: copies, which keep nothing else in
-// memory, or slices, which keep what was fetched with them.
+// Readers that store copies are compared with each other, and so are readers that store slices, which retain
+// the whole fetched batch.
 //
-// A round is each reader once, those that are compared one after the other, and
-// every second round the other way round, so that a change of the machine's mood
-// meets all of them. Before each clock starts, garbage is collected, in the peers in Java
-// too. The memory stays with the processes, so that nobody waits for the operating system
-// to clear pages: a virtual machine of Java keeps its heap anyway. The clocks do not include connecting, nor the takeover, nor how Kafka
-// Streams comes to its tasks and looks up where the log ends.
+// In a round each reader runs once, and the order is reversed from round to round. Garbage is collected before
+// each clock starts, in Java too, but the memory is not returned to the operating system. The clocks exclude
+// connecting, the takeover, and Kafka Streams' task assignment and lookup of the log's end.
 
 // A reader reads the log once.
 type reader func(context.Context) (tally, time.Duration, error)
 
-// contestant is a reader with its name, and that of ours which it is compared with.
+// contestant is a named reader. A peer also names the variant of this library that it is compared with.
 type contestant struct {
-	name   string
-	read   reader
-	beside string
+	name         string
+	read         reader
+	comparedWith string
 }
 
-// The names of ours.
+// The variants of this library.
 const (
 	ours         = "ours"
 	oursUncopied = "ours, uncopied"
 )
 
-// comparison is a case that compares.
+// comparison is the definition of a case with peers.
 type comparison struct {
 	name    string
 	filling filling
@@ -85,7 +82,7 @@ func contestants(env bench.Env, t *topics, copied, uncopied []*persistence.Parti
 			contestant{"kafka-streams exactly_once_v2", p.streams("stock"), ours},
 			contestant{"kafka-streams exactly_once_v2, tuned", p.streams("tuned"), ours})
 	}
-	return all
+	return slices.DeleteFunc(all, func(c contestant) bool { return c.comparedWith != "" && !env.Includes(c.name) })
 }
 
 // compare runs the rounds and writes the results.
@@ -118,13 +115,13 @@ func (c comparison) compare(ctx context.Context, env bench.Env, all []contestant
 	}
 	for _, one := range all {
 		name := c.name
-		switch one.beside {
+		switch one.comparedWith {
 		case "":
 			continue
 		case oursUncopied:
 			name += "-uncopied"
 		}
-		if err := env.Out.Write(result.Compare(name, "records/s", perSecond[one.beside], one.name, perSecond[one.name])); err != nil {
+		if err := env.Out.Write(result.Compare(name, "records/s", perSecond[one.comparedWith], one.name, perSecond[one.name])); err != nil {
 			return err
 		}
 	}

@@ -1,11 +1,9 @@
-// Report makes docs/performance.md, with its charts, from the results that the
-// benchmarks have kept.
+// Report generates docs/performance.md, its charts and the README's table of figures from
+// docs/performance/results.jsonl, which holds one run of the headline suite.
 //
-//	go run ./report [-docs DIR]
+//	go run ./report [-root DIR]
 //
-// The words are in performance.md.tmpl, the goals in goals.go; every figure is from
-// DIR/performance/results.jsonl, which is left with those results only that no later run
-// has replaced.
+// The text is in performance.md.tmpl, and rows.go chooses the figures.
 package main
 
 import (
@@ -14,39 +12,51 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+
+	"github.com/kafkafence/persistence/benchmarks/internal/result"
+)
+
+// Paths, relative to the repository's root.
+const (
+	readmePath  = "README.md"
+	pagePath    = "docs/performance.md"
+	chartsPath  = "docs/performance"
+	resultsPath = chartsPath + "/results.jsonl"
 )
 
 func main() {
-	docs := flag.String("docs", filepath.Join("..", "docs"), "the `directory` of performance.md")
+	root := flag.String("root", "..", "the repository's root `directory`")
 	flag.Parse()
-	if err := write(*docs); err != nil {
+	if err := write(*root); err != nil {
 		fmt.Fprintln(os.Stderr, "failed:", err)
 		os.Exit(1)
 	}
 }
 
-const (
-	page    = "performance.md"
-	charts  = "performance"
-	results = charts + "/results.jsonl"
-)
-
-// write makes all files in the directory anew.
-func write(docs string) error {
-	kept, err := os.ReadFile(filepath.Join(docs, results))
+// write replaces the generated files, and removes charts that the page no longer has.
+func write(root string) error {
+	files, err := generateFrom(root)
 	if err != nil {
 		return err
 	}
-	files, err := generate(kept)
-	if err != nil {
-		return err
-	}
-	old, err := filepath.Glob(filepath.Join(docs, charts, "*.svg"))
+	old, err := filepath.Glob(filepath.Join(root, chartsPath, "*.svg"))
 	for _, chart := range old {
 		err = errors.Join(err, os.Remove(chart))
 	}
 	for name, content := range files {
-		err = errors.Join(err, os.WriteFile(filepath.Join(docs, name), content, 0o644))
+		err = errors.Join(err, os.WriteFile(filepath.Join(root, name), content, 0o644))
 	}
 	return err
+}
+
+func generateFrom(root string) (map[string][]byte, error) {
+	results, err := result.Load(filepath.Join(root, resultsPath))
+	if err != nil {
+		return nil, err
+	}
+	readme, err := os.ReadFile(filepath.Join(root, readmePath))
+	if err != nil {
+		return nil, err
+	}
+	return generate(results, readme)
 }

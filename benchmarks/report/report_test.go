@@ -5,6 +5,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -12,134 +13,86 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/benchmarks/headline"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
 
-func run(day int, network string) result.Run {
-	return result.Run{Began: time.Date(2026, 1, day, 12, 0, 0, 0, time.UTC), Network: network, Kafka: "4.4.0", Go: "go1.26", FranzGo: "v1.22.3", OS: "linux/amd64", CPU: "a CPU", CPUs: 2, Memory: 23.54, Rounds: 5, Scale: 1}
+const emptyReadme = "before\n" + readmeBegin + "old\n" + readmeEnd + "after\n"
+
+func compared(name, peer string, ratio float64) result.Compared {
+	return result.Compared{Case: name, Ours: 400 * ratio, Peer: peer, PeerValue: 400, Unit: "events/s", Ratio: ratio, Min: ratio / 2, Max: ratio * 2, Rounds: 3}
 }
 
-func writes(network, name, peer string, ratio float64) result.Compared {
-	return result.Compared{Case: name, Network: network, Ours: 400 * ratio, Peer: peer, PeerValue: 400, Unit: "writes/s", Ratio: ratio, Min: ratio / 2, Max: ratio * 2, Rounds: 5}
+func generated(t *testing.T, scale float64, outcomes ...result.Outcome) map[string][]byte {
+	t.Helper()
+	files, err := generate(&result.File{Run: result.Run{Began: time.Unix(0, 0), Rounds: 3, Scale: scale}, Outcomes: outcomes}, []byte(emptyReadme))
+	require.NoError(t, err)
+	return files
 }
 
-// lines has the rows of a page, and what stands alone, that contain a word.
-func lines(page, word string) (found []string) {
-	for line := range strings.Lines(page) {
-		if strings.Contains(line, word) {
-			found = append(found, strings.TrimSpace(line))
-		}
+func TestThePageShowsTheBestPeerAndEveryLoss(t *testing.T) {
+	files := generated(t, 1,
+		result.Outcome{Network: "10ms", Step: "loop-50B", Workload: "Loop", Compared: []result.Compared{
+			compared("loop", "kafka-streams, tuned", 3), compared("loop", "kafka-clients tuned", 0.8)}},
+		result.Outcome{Network: "local", Step: "fold", Workload: "Fold", Rerun: true, Compared: []result.Compared{compared("fold", "kafka-streams, tuned", 2)}},
+		result.Outcome{Network: "10ms", Step: "200-partitions", Workload: "Writers", Compared: []result.Compared{
+			compared("steady-p99", "plain", 0.1), compared("steady", "plain", 0.25)}},
+		result.Outcome{Network: "2ms", Step: "fold", Workload: "Fold", Error: "it hung"})
+	page := string(files[pagePath])
+	for _, want := range []string{
+		"| Loop (10 ms round trip) | 320 events/s | Java client: 400 | 0.8 (0.4–1.6) |\n",
+		"|---|\n| Writers (10 ms round trip) | plain producer | 0.25 | all |\n| Loop (10 ms round trip) | Java client | 0.8 | some |\n\n",
+		"| Fold (2 ms round trip) | not measured |",
+		"have no figures: `2ms/fold`.", "together with their peers: `local/fold`.",
+		"](performance/throughput.svg)",
+	} {
+		require.Contains(t, page, want)
 	}
-	return found
+	require.NotContains(t, page, "trial run")
+	require.NotContains(t, page, "state.svg")
+	require.Contains(t, string(files[chartsPath+"/throughput.svg"]), "0.8 × Java client")
+	require.Equal(t, "before\n"+readmeBegin+"\n| Workload | Result | Compared with | Ratio |\n|---|---|---|---|\n"+
+		"| Fold | 800 events/s | Kafka Streams | 2 |\n| Loop (10 ms round trip) | 320 events/s | Java client | 0.8 |\n"+
+		"| Writers (10 ms round trip) | 100 events/s | plain producer | 0.25 |\n\n"+readmeEnd+"after\n", string(files[readmePath]))
 }
 
-func TestThePageSaysWhatTheResultsSay(t *testing.T) {
-	small := run(2, "local")
-	small.Scale = 0.1
-	kept, err := result.Encode([]result.Kept{
-		{Run: run(1, "local"), Results: []any{
-			writes("local", "write-one-writer-500x50B", "plain", 0.5),
-			writes("local", "write-one-writer-500x50B", "kafka-clients, records first", 12),
-			writes("local", "write-one-writer-500x50B", "kafka-clients tuned, records first", 3),
-			writes("local", "write-one-writer-500x50B", "kafka-clients tuned, offset first", 1.1),
-			writes("local", "write-burst-100000x100B", "plain, a goroutine for each", 0.9),
-			writes("local", "flow-fold-50B-1-partition", "ours", 1),
-			result.Measured{Case: "owned-200-partitions", Network: "local", Metric: "memory at the most, besides the executable", Value: 41.26, Unit: "MiB", Min: 39, Max: 50, Rounds: 5},
-		}},
-		{Run: small, Results: []any{result.Measured{Case: "nobody-knows", Network: "local", Metric: "speed", Value: 1234567, Unit: "m/s", Min: 1, Max: 2e6, Rounds: 5}}},
-		{Run: run(3, "2ms"), Results: []any{writes("2ms", "write-one-writer-500x50B", "plain", 0.25)}},
-	})
-	require.NoError(t, err)
-	files, err := generate(kept)
-	require.NoError(t, err)
-	page := string(files[page])
+func TestAScaledRunIsMarked(t *testing.T) {
+	files := generated(t, 0.1)
+	require.Contains(t, string(files[pagePath]), "trial run at 0.1")
+	require.Contains(t, string(files[readmePath]), "trial run at 0.1")
+}
 
-	require.Equal(t, []string{"| One write after another | 200 writes/s |  |"}, lines(page, "| One write after another"))
+func TestAReadmeWithoutMarkersIsRefused(t *testing.T) {
+	_, err := generate(&result.File{}, []byte("text\n"))
+	require.ErrorContains(t, err, "README.md needs the lines")
+}
 
-	goals := lines(page, "One writer, one write after another |")
-	require.Equal(t, []string{
-		"| One writer, one write after another | kafka-clients with defaults | 8 × | 12 (6 to 24) | reached | 1 |",
-		"| One writer, one write after another | kafka-clients, tuned, in its better order | 1.2 × | 1.1 (0.55 to 2.2) | **missed** | 1 |",
-	}, goals)
-	require.Equal(t, []string{"| 100,000 writes of 100 B at once, a goroutine for each | a plain idempotent producer, likewise | 0.9 × | 0.9 (0.45 to 1.8) | reached | 1 |"}, lines(page, "| 100,000 writes of 100 B at once"))
-	require.Contains(t, page, "| 10,000 writes of 10 KiB at once, a goroutine for each | a plain idempotent producer, likewise | 0.95 × | not measured |  |  |\n")
-	require.Contains(t, page, "| under 40 MiB | 41.3 (39 to 50) MiB | **missed** | 1 |\n")
-
-	require.Contains(t, page, "| `write-one-writer-500x50B` | 200 writes/s | plain | 400 | 0.5 (0.25 to 1) | 1 |\n"+
-		"| `write-one-writer-500x50B` | 4,800 writes/s | kafka-clients, records first | 400 | 12 (6 to 24) | 1 |\n")
-	require.Contains(t, page, "| `write-one-writer-500x50B` | beside plain | 0.5 (0.25 to 1) | 0.25 (0.125 to 0.5) |  |  | 1; 3 |\n")
-	require.Contains(t, page, "## Other cases\n\n| case |  | this library | run |\n|---|---|---|---|\n| `nobody-knows` | speed | 1,230,000 (1 to 2,000,000) m/s | 2, with 0.1 of the amount |\n")
-	require.NotContains(t, page, "flow-fold", "it had no peer")
-	require.Contains(t, page, "| 1 | 2026-01-01 12:00 UTC | local | 4.4.0 | go1.26, franz-go v1.22.3 | 2 CPUs, a CPU, 23.5 GiB, linux/amd64 | 5 |\n")
-
-	names := slices.Sorted(maps.Keys(files))
-	require.Equal(t, []string{"performance.md", "performance/delays.svg", "performance/results.jsonl", "performance/writes.svg"}, names)
-	for _, name := range names {
-		if strings.HasSuffix(name, ".svg") {
-			require.Contains(t, page, "]("+name+")")
-			require.Contains(t, string(files[name]), "kafka-clients tuned, offset first")
-		}
+func TestThePageAndTheSuiteHaveTheSameSteps(t *testing.T) {
+	shown, measured := make(map[string]bool), make(map[string]bool)
+	for _, row := range slices.Concat(append(slices.Collect(maps.Values(groups)), summaryRows)...) {
+		shown[row.step] = true
 	}
-}
-
-func TestAGridHasARowForEachCase(t *testing.T) {
-	one := func(name, metric, unit string, value float64) measured {
-		return measured{Measured: result.Measured{Case: name, Network: "local", Metric: metric, Value: value, Unit: unit, Min: value / 2, Max: value * 2}}
+	for _, quoted := range regexp.MustCompile(`"(local|\d[\w-]+)/[\w-]+"`).FindAllString(pageTemplate, -1) {
+		shown[strings.Trim(quoted, `"`)] = true
 	}
-	r := &report{runs: []result.Run{run(1, "local")}, shown: make(map[string]bool), measured: []measured{
-		one("a", "speed", "m/s", 4), one("a", "weight", "kg", 6), one("b", "weight", "kg", 8), one("c", "speed", "m/s", 10)}}
-	require.Equal(t, "| case | speed, m/s | weight, kg | run |\n|---|---|---|---|\n| `a` | 4 (2 to 8) | 6 (3 to 12) | 1 |\n| `b` |  | 8 (4 to 16) | 1 |\n", r.Grid("a|b"))
-	require.Equal(t, "c", r.Others())
-	require.Equal(t, "*Not measured yet.*\n", r.Grid("d"))
+	for _, s := range headline.Suite() {
+		measured[s.ID()] = true
+	}
+	require.Equal(t, measured, shown)
 }
 
-func TestAMissedGoalSaysWhy(t *testing.T) {
-	r := &report{runs: make([]result.Run, 1), compared: []compared{{Compared: writes("local", "a", "p", 0.9)}}}
-	was := goals
-	defer func() { goals = was }()
-	goals = []goal{{what: "It", cases: "a", beside: peer{"them", "p"}, atLeast: 1, why: "It is slow."}}
-	require.Contains(t, r.Goals(), "\n\nIt, beside them: It is slow.\n")
-	goals[0].atLeast = 0.9
-	require.NotContains(t, r.Goals(), "slow")
-}
-
-func TestWhatIsReplacedGoes(t *testing.T) {
-	docs := t.TempDir()
-	before, err := result.Encode([]result.Kept{{Run: run(1, "local"), Results: []any{writes("local", "a", "p", 1)}}})
+func TestTheGeneratedFilesAreCurrent(t *testing.T) {
+	root := filepath.Join("..", "..")
+	files, err := generateFrom(root)
 	require.NoError(t, err)
-	newest, err := result.Encode([]result.Kept{{Run: run(2, "local"), Results: []any{writes("local", "a", "p", 2)}}})
-	require.NoError(t, err)
-	require.NoError(t, os.Mkdir(filepath.Join(docs, charts), 0o755))
-	require.NoError(t, os.WriteFile(filepath.Join(docs, results), append(before, newest...), 0o644))
-	old := filepath.Join(docs, charts, "old.svg")
-	require.NoError(t, os.WriteFile(old, nil, 0o644))
-	require.NoError(t, write(docs))
-	require.NoFileExists(t, old)
-	left, err := os.ReadFile(filepath.Join(docs, results))
-	require.NoError(t, err)
-	require.Equal(t, string(newest), string(left))
-	require.FileExists(t, filepath.Join(docs, page))
-}
-
-// The page in docs is that of the results beside it.
-func TestThePageIsNotStale(t *testing.T) {
-	docs := filepath.Join("..", "..", "docs")
-	kept, err := os.ReadFile(filepath.Join(docs, results))
-	require.NoError(t, err)
-	files, err := generate(kept)
-	require.NoError(t, err)
-	had, err := filepath.Glob(filepath.Join(docs, charts, "*"))
-	require.NoError(t, err)
-	for _, file := range append(had, filepath.Join(docs, page)) {
-		name, err := filepath.Rel(docs, file)
+	for name, want := range files {
+		got, err := os.ReadFile(filepath.Join(root, name))
 		require.NoError(t, err)
-		content, err := os.ReadFile(file)
-		require.NoError(t, err)
-		name = filepath.ToSlash(name)
-		require.True(t, bytes.Equal(files[name], content), "%s: make bench-report", name)
-		delete(files, name)
+		require.True(t, bytes.Equal(want, got), "%s is outdated: run make bench-report", name)
 	}
-	require.Empty(t, slices.Collect(maps.Keys(files)), "make bench-report")
+	charts, err := filepath.Glob(filepath.Join(root, chartsPath, "*.svg"))
+	require.NoError(t, err)
+	require.Len(t, charts, len(files)-2, "there are unused charts: run make bench-report")
 }
 
 func TestNumbersHaveThreeDigits(t *testing.T) {

@@ -1,8 +1,9 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
-	"regexp"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -11,10 +12,12 @@ import (
 	"golang.org/x/text/message"
 	textnumber "golang.org/x/text/number"
 
-	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
+	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
 
-// table is one of Markdown; the first row is its head.
+const notMeasured = "not measured"
+
+// table is a Markdown table. The first row is its header.
 type table [][]string
 
 func (t table) String() string {
@@ -30,172 +33,115 @@ func (t table) String() string {
 
 var english = message.NewPrinter(language.English)
 
-// number is x with three digits that count. It is rounded first, since textnumber makes 0.1 of 0.9999.
+// number formats x with three significant digits. It rounds first, because textnumber turns 0.9999 into 0.1.
 func number(x float64) string {
 	x, _ = strconv.ParseFloat(strconv.FormatFloat(x, 'g', 3, 64), 64)
 	return english.Sprint(textnumber.Decimal(x, textnumber.Precision(3), textnumber.MaxFractionDigits(9)))
 }
 
-func between(value, lowest, highest float64) string {
-	return fmt.Sprintf("%s (%s to %s)", number(value), number(lowest), number(highest))
-}
-
-func (c compared) figure() string { return between(c.Ratio, c.Min, c.Max) }
-func (m measured) figure() string { return between(m.Value, m.Min, m.Max) + " " + m.Unit }
-
-// run is how the tables refer to one.
-func (r *report) run(i int) string {
-	if scale := r.runs[i].Scale; scale < 1 {
-		return fmt.Sprintf("%d, with %s of the amount", i+1, number(scale))
+func ratioWithRange(c result.Compared) string {
+	if c.Rounds == 1 {
+		return number(c.Ratio) + " (one sample)"
 	}
-	return fmt.Sprint(i + 1)
+	return fmt.Sprintf("%s (%s–%s)", number(c.Ratio), number(c.Min), number(c.Max))
 }
 
-// Runs shows how each was made.
-func (r *report) Runs() string {
-	t := table{{"run", "began", "network", "Kafka", "built with", "machine", "rounds"}}
-	for i, run := range r.runs {
-		if run.Kafka == "" {
-			run.Kafka = "not known"
-		}
-		t = append(t, []string{r.run(i), run.Began.Format("2006-01-02 15:04 UTC"), run.Network, run.Kafka, run.Go + ", franz-go " + run.FranzGo,
-			fmt.Sprintf("%d CPUs, %s, %s GiB, %s", run.CPUs, run.CPU, number(run.Memory), run.OS), fmt.Sprint(run.Rounds)})
+// Table lists the comparisons of a group.
+func (r *report) Table(group string) (string, error) {
+	rows, ok := groups[group]
+	if !ok {
+		return "", fmt.Errorf("there is no group %q", group)
 	}
-	return tables(t)
+	t := table{{"Workload", "This library", "Peer", "Ratio"}}
+	for _, row := range rows {
+		if c, ok := r.comparison(row); ok {
+			t = append(t, []string{r.title(row), number(c.Ours) + " " + c.Unit, peerName(c.Peer) + ": " + number(c.PeerValue), ratioWithRange(c)})
+		} else {
+			t = append(t, []string{r.title(row), notMeasured, "", ""})
+		}
+	}
+	return t.String(), nil
 }
 
-// Table shows what was measured locally in the cases whose whole names match, in the
-// order of the patterns.
-func (r *report) Table(cases ...string) string {
-	beside := table{{"case", "this library", "beside", "the other", "ratio", "run"}}
-	alone := table{{"case", "", "this library", "run"}}
-	for _, pattern := range cases {
-		for _, c := range r.on(kafka.Local, pattern, ".*") {
-			beside = append(beside, []string{r.show(c.Case), number(c.Ours) + " " + c.Unit, c.Peer, number(c.PeerValue), c.figure(), r.run(c.run)})
-		}
-		for _, m := range r.measured {
-			if m.Network == kafka.Local && whole(pattern).MatchString(m.Case) {
-				alone = append(alone, []string{r.show(m.Case), m.Metric, m.figure(), r.run(m.run)})
+// Losses lists every comparison of the groups whose ratio is below 1, the worst first.
+func (r *report) Losses() string {
+	type loss struct {
+		title string
+		result.Compared
+	}
+	var losses []loss
+	for _, group := range slices.Sorted(maps.Keys(groups)) {
+		for _, row := range groups[group] {
+			if c, ok := r.comparison(row); ok && c.Ratio < 1 {
+				losses = append(losses, loss{r.title(row), c})
 			}
 		}
 	}
-	return tables(beside.brief(2), alone.brief(1))
+	if losses == nil {
+		return "No comparison of this run has a ratio below 1.\n"
+	}
+	slices.SortStableFunc(losses, func(a, b loss) int { return cmp.Compare(a.Ratio, b.Ratio) })
+	t := table{{"Workload", "Peer", "Ratio", "Rounds lost"}}
+	for _, l := range losses {
+		lost := "all"
+		if l.Max >= 1 {
+			lost = "some"
+		}
+		t = append(t, []string{l.title, peerName(l.Peer), number(l.Ratio), lost})
+	}
+	return t.String()
 }
 
-// Grid shows figures of this library that were measured locally, with a row for each case
-// whose whole name matches and a column for each metric, in the order in which they came.
-func (r *report) Grid(cases string) string {
-	var rows, columns []string
-	cells := make(map[[2]string]measured)
-	for _, m := range r.measured {
-		if m.Network != kafka.Local || !whole(cases).MatchString(m.Case) {
-			continue
-		}
-		column := m.Metric + ", " + m.Unit
-		if !slices.Contains(rows, m.Case) {
-			rows = append(rows, m.Case)
-		}
-		if !slices.Contains(columns, column) {
-			columns = append(columns, column)
-		}
-		cells[[2]string{m.Case, column}] = m
-	}
-	t := table{slices.Concat([]string{"case"}, columns, []string{"run"})}
-	for _, name := range rows {
-		row, run := []string{r.show(name)}, ""
-		for _, column := range columns {
-			figure := ""
-			if m, ok := cells[[2]string{name, column}]; ok {
-				figure, run = between(m.Value, m.Min, m.Max), r.run(m.run)
-			}
-			row = append(row, figure)
-		}
-		t = append(t, append(row, run))
-	}
-	return tables(t)
+// Ours, Peer and Ratio return one figure of a step's comparison with the best matching peer.
+func (r *report) Ours(step, suffix, peers string) string {
+	return r.figure(row{step: step, suffix: suffix, peers: peers}, func(c result.Compared) string { return number(c.Ours) + " " + c.Unit })
 }
 
-// brief leaves the first cells of a row empty where they are those of the row above.
-func (t table) brief(cells int) table {
-	for i := len(t) - 1; i > 0; i-- {
-		if slices.Equal(t[i][:cells], t[i-1][:cells]) {
-			clear(t[i][:cells])
-		}
-	}
-	return t
+func (r *report) Peer(step, suffix, peers string) string {
+	return r.figure(row{step: step, suffix: suffix, peers: peers}, func(c result.Compared) string { return number(c.PeerValue) + " " + c.Unit })
 }
 
-// show notes that the page has a case.
-func (r *report) show(name string) string {
-	r.shown[name] = true
-	return code(name)
+func (r *report) Ratio(step, suffix, peers string) string {
+	return r.figure(row{step: step, suffix: suffix, peers: peers}, ratioWithRange)
 }
 
-func code(name string) string { return "`" + name + "`" }
-
-// tables are those that have rows.
-func tables(all ...table) string {
-	var text []string
-	for _, t := range all {
-		if len(t) > 1 {
-			text = append(text, t.String())
+// Duration returns the time that n writes took: for this library, or else for the peer.
+func (r *report) Duration(n float64, ours bool, step, peers string) string {
+	return r.figure(row{step: step, peers: peers}, func(c result.Compared) string {
+		if ours {
+			return number(1000*n/c.Ours) + " ms"
 		}
-	}
-	if len(text) == 0 {
-		return "*Not measured yet.*\n"
-	}
-	return strings.Join(text, "\n")
+		return number(1000*n/c.PeerValue) + " ms"
+	})
 }
 
-// Others is a pattern for the cases that no table has had so far; "" if there are none.
-func (r *report) Others() string {
-	var cases []string
-	add := func(network, name string) {
-		if pattern := regexp.QuoteMeta(name); network == kafka.Local && !r.shown[name] && !slices.Contains(cases, pattern) {
-			cases = append(cases, pattern)
-		}
+func (r *report) figure(of row, format func(result.Compared) string) string {
+	if c, ok := r.comparison(of); ok {
+		return format(c)
 	}
-	for _, c := range r.compared {
-		add(c.Network, c.Case)
-	}
-	for _, m := range r.measured {
-		add(m.Network, m.Case)
-	}
-	return strings.Join(cases, "|")
+	return notMeasured
 }
 
-// Networks shows what was measured on others than the local one, beside that.
-func (r *report) Networks() string {
-	type row struct{ name, about string }
-	type cell struct{ figure, run string }
-	cells := make(map[row]map[string]cell)
-	var order []row
-	add := func(name, about, network, figure string, run int) {
-		at := row{name, about}
-		if cells[at] == nil {
-			order, cells[at] = append(order, at), make(map[string]cell)
+// Metric returns a figure that has no peer, with its range.
+func (r *report) Metric(step, metric string) string {
+	for _, m := range r.Find(step).Measured {
+		if m.Metric == metric {
+			return fmt.Sprintf("%s %s (%s to %s)", number(m.Value), m.Unit, number(m.Min), number(m.Max))
 		}
-		cells[at][network] = cell{figure, r.run(run)}
 	}
-	for _, c := range r.compared {
-		add(c.Case, "beside "+c.Peer, c.Network, c.figure(), c.run)
-	}
-	for _, m := range r.measured {
-		add(m.Case, m.Metric, m.Network, m.figure(), m.run)
-	}
-	t := table{slices.Concat([]string{"case", ""}, kafka.Networks(), []string{"runs"})}
-	for _, at := range order {
-		if _, local := cells[at][kafka.Local]; local && len(cells[at]) == 1 {
-			continue
+	return notMeasured
+}
+
+// BytesPerKey adds up metrics in MiB, and divides them by the number of keys at full scale.
+func (r *report) BytesPerKey(step string, keys float64, metrics ...string) string {
+	sum, found := 0.0, 0
+	for _, m := range r.Find(step).Measured {
+		if slices.Contains(metrics, m.Metric) {
+			sum, found = sum+m.Value, found+1
 		}
-		cols, runs := []string{code(at.name), at.about}, []string{}
-		for _, n := range kafka.Networks() {
-			c, ok := cells[at][n]
-			if cols = append(cols, c.figure); ok {
-				runs = append(runs, c.run)
-			}
-		}
-		t = append(t, append(cols, strings.Join(runs, "; ")))
 	}
-	return tables(t)
+	if found < len(metrics) {
+		return notMeasured
+	}
+	return number(sum*(1<<20)/(keys*r.Run.Scale)) + " bytes"
 }

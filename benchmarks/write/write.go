@@ -1,27 +1,22 @@
-// Package write measures how fast fenced writes are, beside a producer without a fence and
-// other transactional clients.
+// Package write compares fenced writes with a producer without a fence, and with other transactional clients.
 //
-// The contestants, each of which writes the same records to a topic, acknowledged by
-// all replicas, without compression:
+// Each contestant writes the same uncompressed records to a topic, acknowledged by all replicas:
 //
-//	ours            Partition.Write: one goroutine, or one for each write
-//	offset last     the same transaction in the order that suggests itself: record, offset, end
-//	plain           an idempotent franz-go producer: the floor, with no fence and no
-//	                offset. In a burst one goroutine hands it everything; beside it, "a
-//	                goroutine for each" waits for its record as a writer of ours does
-//	session         franz-go's GroupTransactSession: polls an input record for each transaction
-//	kafka-clients   Apache's Java client in its own group commit: a transaction for each
-//	                batch, with the group's offset; with its defaults, and tuned, in both
-//	                orders of offset and records
+//	ours            Partition.Write, from one goroutine or from one per write
+//	offset last     the same transaction in the usual order: record, offset, end
+//	plain           an idempotent franz-go producer, with no fence and no offset. In a burst, one
+//	                goroutine submits all records; in "a goroutine for each", each waits for its own
+//	session         franz-go's GroupTransactSession, which polls one input record per transaction
+//	kafka-clients   Apache's Java client with one transaction per batch, including the group's offset;
+//	                with default and tuned settings, and in both orders of offset and records
 //
-// A burst is all writes at once: each by a goroutine of its own, and beside that, as "in
-// one call", all in one Write. A steady load is a thousand
-// goroutines, each of which writes again as soon as its last write is acknowledged; if it is
-// paced, they make 5,000 writes a second together, and the time of each runs from when it was due.
-// With outputs, each write brings a record for each partition of another topic.
+// A burst submits all writes at once: each from its own goroutine or, "in one call", all in one Write. In a
+// steady load, each of a thousand goroutines writes again as soon as its last write is acknowledged. In a paced
+// load they make 5,000 writes per second together, and each write's time runs from when it was due. With
+// outputs, each write includes one record for each partition of another topic.
 //
-// A round is each contestant once, every second round the other way round, after one
-// that warms everything up.
+// In a round each contestant runs once, and the order is reversed from round to round. The first round only
+// warms up.
 package write
 
 import (
@@ -36,14 +31,14 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
 
-// workload is a case.
+// workload is the definition of a case.
 type workload struct {
 	name       string
 	kind       kind
 	writes     int
 	bytes      int
 	partitions int
-	bounds     bool // also with other bounds of a transaction
+	bounds     bool // also measure several values of MaxWritesPerTransaction
 	outputs    int  // partitions of another topic, each of which gets a record with each write
 }
 
@@ -64,6 +59,7 @@ const (
 var workloads = []workload{
 	{"one-writer-500x50B", oneByOne, 500, 50, 1, false, 0},
 	{"one-writer-200x50B-with-6-outputs", oneByOne, 200, 50, 1, false, 6},
+	{"burst-500x50B", burst, 500, 50, 1, false, 0},
 	{"burst-2000x10KiB", burst, 2_000, 10 << 10, 1, true, 0},
 	{"burst-10000x10KiB", burst, 10_000, 10 << 10, 1, false, 0},
 	{"burst-100000x100B", burst, 100_000, 100, 1, false, 0},
@@ -129,7 +125,7 @@ func contestants(env bench.Env, w workload) []contestant {
 	return all
 }
 
-// run lets the rounds of a case run and writes the results.
+// run runs the rounds of a case and writes the results.
 func (w workload) run(ctx context.Context, env bench.Env) (err error) {
 	w.writes = env.Scaled(w.writes, 10)
 	t, err := newTopics(env.Brokers)
@@ -137,7 +133,7 @@ func (w workload) run(ctx context.Context, env bench.Env) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, t.Close()) }()
-	all := contestants(env, w)
+	all := bench.Select(env, contestants(env, w), contestant.String)
 	names := make([]string, len(all))
 	for i, c := range all {
 		names[i] = c.String()
@@ -181,8 +177,7 @@ func (w workload) run(ctx context.Context, env bench.Env) (err error) {
 	return report(env.Out, w, names, figures)
 }
 
-// report writes what our side is compared with the others. Ours in one call is a case of
-// its own, and other bounds are no peers.
+// report compares this library with each peer. The single call and the transaction limits get their own case names.
 func report(out *result.Lines, w workload, names []string, rounds map[string][]figures) error {
 	compare := func(name, ours, peer string) error {
 		var lines []result.Compared
@@ -208,7 +203,7 @@ func report(out *result.Lines, w workload, names []string, rounds map[string][]f
 			err = errors.Join(err, compare(w.name+"-bounds", names[0], peer))
 		default:
 			err = errors.Join(err, compare(w.name, names[0], peer))
-			if w.kind == burst {
+			if slices.Contains(names, oneCall) {
 				err = errors.Join(err, compare(w.name+"-in-one-call", oneCall, peer))
 			}
 		}

@@ -11,16 +11,15 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// Every case with few writes and without the Java client: what was written is
-// counted by the command itself, and nothing is expected of the times.
+// Runs every case with few writes and without Java. The cases count the written records themselves.
 func TestEveryCaseWritesItsResults(t *testing.T) {
 	found := benchtest.Run(t, Cases(), 2, 0.005)
 	plain := []string{"plain"}
 	bursts := []string{"plain", "plain, a goroutine for each"}
 	want := map[string][]string{"write-one-writer-500x50B": {"offset last", "plain", "session"}, "write-one-writer-200x50B-with-6-outputs": {"session"},
-		"write-burst-2000x10KiB": bursts, "write-burst-10000x10KiB": bursts, "write-burst-100000x100B": bursts,
+		"write-burst-500x50B": bursts, "write-burst-2000x10KiB": bursts, "write-burst-10000x10KiB": bursts, "write-burst-100000x100B": bursts,
 		"write-burst-2000x10KiB-bounds": {"ours, MaxWritesPerTransaction 1", "ours, MaxWritesPerTransaction 16", "ours, MaxWritesPerTransaction 256", "ours, MaxWritesPerTransaction 1024"}}
-	for _, burst := range []string{"write-burst-2000x10KiB", "write-burst-10000x10KiB", "write-burst-100000x100B"} {
+	for _, burst := range []string{"write-burst-500x50B", "write-burst-2000x10KiB", "write-burst-10000x10KiB", "write-burst-100000x100B"} {
 		want[burst+"-in-one-call"] = bursts
 	}
 	shared := []string{"plain", "ours, each partition alone"}
@@ -32,7 +31,6 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 	require.Equal(t, want, found)
 }
 
-// What a contestant leaves is counted.
 func TestAMissingRecordFails(t *testing.T) {
 	brokers := benchtest.Fake(t)
 	tp, err := newTopics(brokers)

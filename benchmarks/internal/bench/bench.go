@@ -1,31 +1,42 @@
-// Package bench is what the benchmarks' suites and the program that runs them agree
-// on: a suite is some cases, and a case gets its Kafka, its peers and its output.
+// Package bench defines a benchmark case and the environment that the runner gives it.
 package bench
 
 import (
 	"context"
+	"regexp"
+	"slices"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
 
-// Case is one thing that is measured. It checks what it measures: what was written
-// or read must be right, or it fails.
+// Case is one benchmark. Run fails if a contestant writes or reads wrong data.
 type Case struct {
 	Name string
 	Run  func(context.Context, Env) error
 }
 
-// Env is what a case gets.
+// Env is the environment of a case.
 type Env struct {
 	Brokers []string
-	Rounds  int        // that count, after one that warms up
-	Scale   float64    // how much there is to do, to the full amount
-	Java    *peer.Pool // the peers that are written in Java; nil: without them
+	Rounds  int            // measured rounds, after one that warms up
+	Scale   float64        // multiplies the amount of work
+	Java    *peer.Pool     // nil: skip the Java peers
+	Release bool           // also measure the last release, built from the git history
+	Peers   *regexp.Regexp // selects peers by name; nil: all
 	Out     *result.Lines
-	// Progress tells a human.
+	// Progress logs a line for the user.
 	Progress func(format string, args ...any)
 }
 
-// Scaled is n, or less of it.
+// Scaled returns n times the scale, but no less than atLeast.
 func (e Env) Scaled(n, atLeast int) int { return max(int(float64(n)*e.Scale), atLeast) }
+
+// Includes reports whether a peer is selected.
+func (e Env) Includes(peer string) bool { return e.Peers == nil || e.Peers.MatchString(peer) }
+
+// Select returns the first contestant, which is this library, and the selected peers among the others.
+func Select[C any](e Env, contestants []C, name func(C) string) []C {
+	peers := slices.DeleteFunc(slices.Clone(contestants[1:]), func(c C) bool { return !e.Includes(name(c)) })
+	return slices.Concat(contestants[:1], peers)
+}

@@ -1,4 +1,4 @@
-// Package kafka is how the benchmarks come to a Kafka, and what they look at there.
+// Package kafka starts the clusters of the benchmarks, creates their topics and reads them back.
 package kafka
 
 import (
@@ -11,9 +11,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// Committed calls each with the committed records of a topic, each partition's in
-// order. It waits for the transactions that are open: one whose end was acknowledged is,
-// until its markers are written.
+// Committed calls each for every committed record of a topic, in order within a partition. It waits for open
+// transactions, which include acknowledged ones whose markers are not written yet.
 func Committed(ctx context.Context, brokers []string, topic string, each func(*kgo.Record)) error {
 	cl, err := kgo.NewClient(kgo.SeedBrokers(brokers...), kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords(), kgo.FetchMaxPartitionBytes(16<<20))
 	if err != nil {
@@ -44,7 +43,7 @@ func Committed(ctx context.Context, brokers []string, topic string, each func(*k
 			if !r.Attrs.IsControl() {
 				each(r)
 			}
-			if r.Offset+1 >= left[r.Partition] { // which the last marker is too
+			if r.Offset+1 >= left[r.Partition] { // the last offset may be a marker
 				delete(left, r.Partition)
 			}
 		})
@@ -52,10 +51,10 @@ func Committed(ctx context.Context, brokers []string, topic string, each func(*k
 	return nil
 }
 
-// WarmUp keeps the brokers busy, mostly with small transactions, since their virtual
+// warmUp keeps the brokers busy, mostly with small transactions, since their virtual
 // machines take minutes to become fast.
-func WarmUp(ctx context.Context, brokers []string, lasts time.Duration) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, lasts+time.Minute)
+func warmUp(ctx context.Context, brokers []string, duration time.Duration) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, duration+time.Minute)
 	defer cancel()
 	t, err := NewTopics(brokers, "warm-up")
 	if err != nil {
@@ -63,11 +62,11 @@ func WarmUp(ctx context.Context, brokers []string, lasts time.Duration) (err err
 	}
 	defer func() { err = errors.Join(err, t.Close()) }()
 	topic := t.Name
-	if err := t.Create(ctx, topic, 4, nil); err != nil {
+	if err := t.Create(ctx, topic, 12, nil); err != nil {
 		return err
 	}
 	const writers = 8
-	until := time.Now().Add(lasts)
+	until := time.Now().Add(duration)
 	errs := make(chan error, writers)
 	for i := range writers {
 		go func() { errs <- transact(ctx, brokers, topic, fmt.Sprint(topic, i), until) }()

@@ -2,26 +2,22 @@ package kafka
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"strings"
 	"time"
 
-	"github.com/Shopify/toxiproxy/v2"
-	"github.com/rs/zerolog"
-
 	"github.com/kafkafence/persistence/integration/kafkatest"
 )
 
-// Network is where a benchmark's Kafka is.
+// Network describes a cluster: its size and its distance from the clients.
 type Network struct {
 	name      string
 	nodes     int
-	roundTrip time.Duration // that is added to the way between client and node
+	roundTrip time.Duration // added between the clients and each node
 }
 
-// Local is the name of the network that is none: a single node on this machine.
+// Local names the network of one node without a delay.
 const Local = "local"
 
 var networks = []Network{
@@ -29,9 +25,11 @@ var networks = []Network{
 	{name: "2ms", nodes: 1, roundTrip: 2 * time.Millisecond},
 	{name: "10ms", nodes: 1, roundTrip: 10 * time.Millisecond},
 	{name: "3-nodes", nodes: 3}, // replication factor 3, of which 2 must be in sync
+	// Topics have one replica: on a small machine, replication between six nodes would take most of the CPU time.
+	{name: "6-nodes-10ms", nodes: 6, roundTrip: 10 * time.Millisecond},
 }
 
-// Networks are the names of those that there are.
+// Networks returns the names of all networks.
 func Networks() (names []string) {
 	for _, n := range networks {
 		names = append(names, n.name)
@@ -39,7 +37,7 @@ func Networks() (names []string) {
 	return names
 }
 
-// ParseNetwork returns the one with this name.
+// ParseNetwork returns the network with the given name.
 func ParseNetwork(name string) (Network, error) {
 	for _, n := range networks {
 		if n.name == name {
@@ -51,87 +49,78 @@ func ParseNetwork(name string) (Network, error) {
 
 func (n Network) String() string { return n.name }
 
-// Cluster is a Kafka that serves a benchmark.
+// Nodes returns the number of brokers.
+func (n Network) Nodes() int { return n.nodes }
+
+// Cluster is the Kafka cluster of a benchmark.
 type Cluster struct {
 	Brokers []string
-	Version string // "" if it was given
-	close   []func() error
+	Version string             // empty for an existing cluster
+	started *kafkatest.Cluster // nil for an existing cluster
+	network Network
+	proxies proxies
 }
 
-// Close ends it, if it was started for the benchmark.
-func (c *Cluster) Close() error {
-	var errs []error
-	for _, f := range c.close {
-		errs = append(errs, f())
+// Close stops the cluster, if Start started it.
+func (c *Cluster) Close() (err error) {
+	if c.started != nil {
+		err = c.started.Close()
 	}
-	return errors.Join(errs...)
+	c.proxies.close()
+	return err
 }
 
-// Start starts one, unless the brokers are given, by the command or by
-// KAFKA_BROKERS.
-func Start(ctx context.Context, given []string, n Network, progress func(string, ...any)) (*Cluster, error) {
-	if env := os.Getenv("KAFKA_BROKERS"); len(given) == 0 && env != "" {
-		given = strings.Split(env, ",")
+// Start starts a cluster, unless the argument or KAFKA_BROKERS names existing brokers.
+func Start(ctx context.Context, existing []string, n Network, progress func(string, ...any)) (c *Cluster, err error) {
+	if env := os.Getenv("KAFKA_BROKERS"); len(existing) == 0 && env != "" {
+		existing = strings.Split(env, ",")
 	}
-	if len(given) > 0 {
-		return &Cluster{Brokers: given}, nil
+	if len(existing) > 0 {
+		return &Cluster{Brokers: existing}, nil
 	}
-	// As a broker runs that is there for long, not one that starts quickly.
-	opts := []kafkatest.Option{
-		kafkatest.JVMArgs("-Xms1g", "-Xmx2g", "-XX:TieredStopAtLevel=4", "-XX:-UseSerialGC", "-XX:+UseG1GC"),
-		kafkatest.BrokerConfig("log.cleaner.backoff.ms", "15000"),
-		kafkatest.Logf(progress), kafkatest.Nodes(n.nodes),
-	}
-	var d delay
-	if n.roundTrip > 0 {
-		d.oneWay = n.roundTrip / 2
-		opts = append(opts, kafkatest.Advertise(d.before))
-	}
-	k, err := kafkatest.New(ctx, opts...)
-	if err != nil {
-		return nil, errors.Join(err, d.close())
-	}
-	progress("Kafka %s from %s, %s", k.Version(), k.Backend(), n.describe())
-	return &Cluster{Brokers: k.Brokers(), Version: k.Version(), close: []func() error{k.Close, d.close}}, nil
-}
-
-func (n Network) describe() string {
-	switch {
-	case n.roundTrip > 0:
-		return fmt.Sprintf("%v away", n.roundTrip)
-	case n.nodes > 1:
-		return fmt.Sprintf("%d nodes", n.nodes)
-	}
-	return "one node"
-}
-
-// delay is a TCP proxy before each node that holds what passes back for a while,
-// without limiting how much passes.
-type delay struct {
-	oneWay  time.Duration
-	proxies []*toxiproxy.Proxy
-}
-
-// before starts one before a node.
-func (d *delay) before(node string) (string, error) {
-	server := toxiproxy.NewServer(toxiproxy.NewMetricsContainer(nil), zerolog.Nop())
-	p := toxiproxy.NewProxy(server, node, "127.0.0.1:0", node)
-	for _, way := range []string{"upstream", "downstream"} {
-		toxic := fmt.Sprintf(`{"type":"latency","stream":%q,"attributes":{"latency":%d}}`, way, d.oneWay.Milliseconds())
-		if _, err := p.Toxics.AddToxicJson(strings.NewReader(toxic)); err != nil {
-			return "", fmt.Errorf("a delay: %w", err)
+	opts := []kafkatest.Option{kafkatest.BrokerConfig("log.cleaner.backoff.ms", "15000"), kafkatest.Logf(progress), kafkatest.Nodes(n.nodes)}
+	if n.nodes <= 3 {
+		// The settings of a long-running broker, instead of those for a quick start.
+		opts = append(opts, kafkatest.JVMArgs("-Xms1g", "-Xmx2g", "-XX:TieredStopAtLevel=4", "-XX:-UseSerialGC", "-XX:+UseG1GC"))
+	} else {
+		// Six optimizing compilers would compete with the benchmark for minutes, so these keep the quick settings.
+		for name, value := range map[string]string{
+			"default.replication.factor": "1", "min.insync.replicas": "1",
+			// kafkatest's short timeouts expire when six nodes share a few processors.
+			"broker.heartbeat.interval.ms": "2000", "broker.session.timeout.ms": "18000",
+			"controller.quorum.election.timeout.ms": "2000", "controller.quorum.fetch.timeout.ms": "6000", "controller.quorum.request.timeout.ms": "5000",
+		} {
+			opts = append(opts, kafkatest.BrokerConfig(name, value))
 		}
 	}
-	if err := p.Start(); err != nil {
-		return "", fmt.Errorf("a proxy: %w", err)
+	c = &Cluster{}
+	if n.roundTrip > 0 {
+		opts = append(opts, kafkatest.Advertise(c.proxies.add))
 	}
-	d.proxies = append(d.proxies, p)
-	return p.Listen, nil
+	if c.started, err = kafkatest.New(ctx, opts...); err != nil {
+		c.proxies.close()
+		return nil, err
+	}
+	c.SwitchTo(n)
+	c.Brokers, c.Version = c.started.Brokers(), c.started.Version()
+	progress("Kafka %s from %s, network %s", c.Version, c.started.Backend(), n)
+	return c, nil
 }
 
-func (d *delay) close() error {
-	for _, p := range d.proxies {
-		p.Stop()
-	}
-	return nil
+// CanSwitchTo reports whether n differs from the cluster's network only in the length of the delay.
+func (c *Cluster) CanSwitchTo(n Network) bool {
+	return n.nodes == c.network.nodes && n.roundTrip > 0 && c.network.roundTrip > 0
+}
+
+// SwitchTo applies the delay of n, also to open connections.
+func (c *Cluster) SwitchTo(n Network) {
+	c.network = n
+	c.proxies.setRoundTrip(n.roundTrip)
+}
+
+// WarmUp keeps the brokers busy for a time. It suspends the delay, which would leave them mostly idle.
+func (c *Cluster) WarmUp(ctx context.Context, d time.Duration) error {
+	c.proxies.setRoundTrip(0)
+	defer c.SwitchTo(c.network)
+	return warmUp(ctx, c.Brokers, d)
 }

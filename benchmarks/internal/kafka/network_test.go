@@ -9,8 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A delay holds back, in both directions, and changes nothing.
-func TestADelayHoldsBack(t *testing.T) {
+func TestAProxyDelaysBothDirections(t *testing.T) {
 	echo, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer echo.Close()
@@ -26,13 +25,14 @@ func TestADelayHoldsBack(t *testing.T) {
 			}()
 		}
 	}()
-	d := delay{oneWay: 20 * time.Millisecond}
-	addr, err := d.before(echo.Addr().String())
+	var d proxies
+	addr, err := d.add(echo.Addr().String())
 	require.NoError(t, err)
-	defer func() { require.NoError(t, d.close()) }()
+	defer d.close()
 	c, err := net.Dial("tcp", addr)
 	require.NoError(t, err)
 	defer c.Close()
+	d.setRoundTrip(40 * time.Millisecond)
 	began := time.Now()
 	_, err = c.Write([]byte("hello"))
 	require.NoError(t, err)

@@ -5,110 +5,109 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"slices"
 )
 
-// A file of results grows with every run: the Run, and then what it measured. A run
-// that measured only some of all replaces only those; what is older counts until a
-// newer one is there.
-
-// Append opens a file for the lines of further runs. If the last line was cut off, it
-// goes.
-func Append(path string) (*os.File, error) {
-	all, err := os.ReadFile(path)
-	if err == nil {
-		err = os.Truncate(path, int64(len(whole(all))))
-	}
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, err
-	}
-	return os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+// File is one run of the headline suite. It is stored as JSON lines: the Run, then one Outcome per step.
+type File struct {
+	Run      Run
+	Outcomes []Outcome
 }
 
-// whole is all but a last line that was cut off.
-func whole(lines []byte) []byte { return lines[:bytes.LastIndexByte(lines, '\n')+1] }
-
-// Kept is a run with those of its results that no later run has replaced.
-type Kept struct {
-	Run     Run
-	Results []any // each a Compared or a Measured
+// Outcome holds the results of one step on one network, or the reason why there are none.
+type Outcome struct {
+	Network  string     `json:"network"`
+	Step     string     `json:"step"`
+	Workload string     `json:"workload"` // a description for readers
+	Seconds  float64    `json:"seconds"`
+	Error    string     `json:"error,omitempty"`
+	Rerun    bool       `json:"rerun,omitempty"` // measured after the run, to replace an earlier outcome
+	Compared []Compared `json:"compared,omitempty"`
+	Measured []Measured `json:"measured,omitempty"`
 }
 
-// Newest returns what counts in a file of results, oldest run first.
-func Newest(file []byte) ([]Kept, error) {
-	var runs []Kept
-	newest := make(map[[4]string]int) // the run of each result
-	for i, line := range bytes.Split(whole(file), []byte("\n")) {
-		if len(line) == 0 {
-			continue
+// ID identifies the step within a run.
+func (o Outcome) ID() string { return o.Network + "/" + o.Step }
+
+// Collect adds the results in the output of [Lines]. It skips descriptions of runs.
+func (o *Outcome) Collect(output []byte) error {
+	for line := range bytes.Lines(output) {
+		var kind struct{ Began, Peer, Metric string }
+		err := json.Unmarshal(line, &kind)
+		switch {
+		case err != nil, kind.Began != "":
+		case kind.Peer != "":
+			o.Compared = append(o.Compared, Compared{})
+			err = json.Unmarshal(line, &o.Compared[len(o.Compared)-1])
+		case kind.Metric != "":
+			o.Measured = append(o.Measured, Measured{})
+			err = json.Unmarshal(line, &o.Measured[len(o.Measured)-1])
+		default:
+			err = errors.New("neither a run nor a result")
 		}
-		parsed, err := parse(line)
 		if err != nil {
-			return nil, fmt.Errorf("line %d: %w", i+1, err)
+			return fmt.Errorf("line %q: %w", line, err)
 		}
-		if r, ok := parsed.(Run); ok {
-			runs = append(runs, Kept{Run: r})
-			continue
-		}
-		if len(runs) == 0 {
-			return nil, fmt.Errorf("line %d: a result before the first run", i+1)
-		}
-		last := &runs[len(runs)-1]
-		last.Results = append(last.Results, parsed)
-		newest[what(parsed)] = len(runs) - 1
 	}
-	for i := range runs {
-		runs[i].Results = slices.DeleteFunc(runs[i].Results, func(r any) bool { return newest[what(r)] != i })
-	}
-	return slices.DeleteFunc(runs, func(k Kept) bool { return len(k.Results) == 0 }), nil
+	return nil
 }
 
-// what a result is about: a later one about the same replaces it.
-func what(result any) [4]string {
-	switch r := result.(type) {
-	case Compared:
-		return [4]string{r.Network, r.Case, r.Peer}
-	case Measured:
-		return [4]string{r.Network, r.Case, "", r.Metric}
+// Find returns the outcome with the given ID, or the zero Outcome.
+func (f *File) Find(id string) Outcome {
+	if i := f.index(id); i >= 0 {
+		return f.Outcomes[i]
 	}
-	return [4]string{}
+	return Outcome{}
 }
 
-// parse reads a line, whose kind its fields tell.
-func parse(line []byte) (any, error) {
-	var kind struct{ Began, Peer, Metric string }
-	if err := json.Unmarshal(line, &kind); err != nil {
+// Put adds an outcome, or replaces the one with the same ID.
+func (f *File) Put(o Outcome) {
+	if i := f.index(o.ID()); i >= 0 {
+		f.Outcomes[i] = o
+		return
+	}
+	f.Outcomes = append(f.Outcomes, o)
+}
+
+func (f *File) index(id string) int {
+	return slices.IndexFunc(f.Outcomes, func(o Outcome) bool { return o.ID() == id })
+}
+
+// Load reads a file. It refuses one that holds anything but a single run.
+func Load(path string) (*File, error) {
+	content, err := os.ReadFile(path)
+	if err != nil {
 		return nil, err
 	}
-	switch {
-	case kind.Began != "":
-		return as[Run](line)
-	case kind.Peer != "":
-		return as[Compared](line)
-	case kind.Metric != "":
-		return as[Measured](line)
+	var f File
+	first, rest, _ := bytes.Cut(content, []byte("\n"))
+	if err := json.Unmarshal(first, &f.Run); err != nil || f.Run.Began.IsZero() {
+		return nil, fmt.Errorf("%s: line 1 does not describe a run", path)
 	}
-	return nil, fmt.Errorf("neither a run nor a result: %s", line)
-}
-
-func as[T any](line []byte) (any, error) {
-	var t T
-	err := json.Unmarshal(line, &t)
-	return t, err
-}
-
-// Encode makes a file of results of them.
-func Encode(runs []Kept) ([]byte, error) {
-	var file bytes.Buffer
-	lines := json.NewEncoder(&file)
-	for _, run := range runs {
-		for _, line := range append([]any{run.Run}, run.Results...) {
-			if err := lines.Encode(line); err != nil {
-				return nil, err
-			}
+	for line := range bytes.Lines(rest) {
+		var o Outcome
+		if err := json.Unmarshal(line, &o); err != nil || o.Step == "" || f.index(o.ID()) >= 0 {
+			return nil, fmt.Errorf("%s: line %d is not the outcome of another step", path, len(f.Outcomes)+2)
 		}
+		f.Outcomes = append(f.Outcomes, o)
 	}
-	return file.Bytes(), nil
+	return &f, nil
+}
+
+// Save replaces the file at path atomically.
+func (f *File) Save(path string) error {
+	var content bytes.Buffer
+	lines := json.NewEncoder(&content)
+	err := lines.Encode(f.Run)
+	for _, o := range f.Outcomes {
+		err = errors.Join(err, lines.Encode(o))
+	}
+	if err != nil {
+		return err
+	}
+	if err := os.WriteFile(path+".tmp", content.Bytes(), 0o644); err != nil {
+		return err
+	}
+	return os.Rename(path+".tmp", path)
 }

@@ -9,44 +9,46 @@ import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
-/** What the peers have in common: how one speaks with them, and what their clients are set to. */
+/** The command protocol and the client settings that all peers share. */
 final class Peer {
 
-    /** What somebody who knows Kafka sets for speed. */
+    /** Consumer settings for throughput, also over a slow link. */
     static final Map<String, Object> TUNED_CONSUMER = Map.of(
         "max.poll.records", 100_000,
         "fetch.max.bytes", 64 << 20,
-        "max.partition.fetch.bytes", 16 << 20);
+        "max.partition.fetch.bytes", 16 << 20,
+        "receive.buffer.bytes", -1); // sized by the operating system, as in Go; the default is 64 KiB
 
     private Peer() {}
 
-    /** The same for a producer. Each batch takes its memory at once, so those of many partitions are smaller. */
+    /** Producer settings for throughput. Each batch is allocated in full, so batches shrink with more partitions. */
     static Map<String, Object> tunedProducer(int partitions) {
         return Map.of(
             "retry.backoff.ms", 1, // it meets CONCURRENT_TRANSACTIONS, and waits 100 ms by default
             "retry.backoff.max.ms", 10,
             "batch.size", (4 << 20) / Math.max(partitions, 4),
             "linger.ms", 0,
+            "send.buffer.bytes", -1,
             "buffer.memory", 256L << 20,
             "max.request.size", 16 << 20);
     }
 
-    /** What a peer does when it is told a command. */
-    interface Obedience {
-        void obey(String[] words) throws Exception;
+    /** Handles one command. */
+    interface CommandHandler {
+        void handle(String[] words) throws Exception;
     }
 
-    /** Has the commands obeyed that the standard input brings, one a line. It ends the virtual machine after the last. */
-    static void listen(Obedience peer) {
+    /** Handles the commands on standard input, one per line, and exits at its end. */
+    static void listen(CommandHandler peer) {
         try {
             BufferedReader commands = new BufferedReader(new InputStreamReader(System.in));
             for (String line = commands.readLine(); line != null; line = commands.readLine()) {
-                peer.obey(line.split(" "));
+                peer.handle(line.split(" "));
             }
         } catch (Throwable e) {
             fail(e);
         }
-        System.exit(0); // though something may still run: whoever told it is gone
+        System.exit(0); // the parent is gone, so do not wait for other threads
     }
 
     /** Ends the virtual machine because of something that must not happen, in any thread. */

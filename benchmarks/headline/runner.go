@@ -1,0 +1,152 @@
+package headline
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
+	"github.com/kafkafence/persistence/benchmarks/internal/result"
+)
+
+// Runner measures steps and saves their outcomes in one file.
+type Runner struct {
+	Steps    []Step
+	Results  string   // the file's path
+	Rerun    []string // IDs of steps to replace in the existing file; nil: replace the file
+	Brokers  []string // nil: start a cluster for each network
+	Rounds   int
+	Scale    float64 // multiplies each step's scale
+	Java     bool
+	Warm     time.Duration // for each cluster
+	Limit    time.Duration // of the whole run; the remaining steps are skipped
+	Log      io.Writer     // for the worker's progress
+	Progress func(format string, args ...any)
+
+	cluster *kafka.Cluster
+	worker  worker
+}
+
+// Run measures the steps and saves the file after each. It continues after a failed step, and finally
+// returns an error that names all of them.
+func (r *Runner) Run(ctx context.Context) (err error) {
+	file, steps, err := r.open()
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, r.Limit, fmt.Errorf("the run reached its limit of %v", r.Limit))
+	defer cancel()
+	r.worker.log = r.Log
+	defer func() { err = errors.Join(err, r.closeCluster()) }()
+	var failed []string
+	var network string
+	var networkErr error
+	for i, s := range steps {
+		if s.Network != network && ctx.Err() == nil {
+			network, networkErr = s.Network, r.connect(ctx, s.Network)
+		}
+		began := time.Now()
+		var o result.Outcome
+		err := errors.Join(networkErr, context.Cause(ctx))
+		if err == nil {
+			r.Progress("%s (%d of %d)", s.ID(), i+1, len(steps))
+			file.Run.Kafka = r.cluster.Version
+			o, err = r.measure(ctx, s, r.Rounds)
+		}
+		o.Network, o.Step, o.Workload, o.Rerun = s.Network, s.Name, s.Workload, r.Rerun != nil
+		o.Seconds = time.Since(began).Round(time.Second).Seconds()
+		if err != nil {
+			failed = append(failed, s.ID())
+			o.Error, _, _ = strings.Cut(err.Error(), "\n") // the rest can be a broker's log
+			r.Progress("%s FAILED: %v", s.ID(), err)
+			if o.Rerun {
+				continue // keep the earlier outcome
+			}
+		} else {
+			r.Progress("%s took %.0f s, expected %v", s.ID(), o.Seconds, s.Expected)
+		}
+		file.Put(o)
+		if err := file.Save(r.Results); err != nil {
+			return err
+		}
+	}
+	if failed != nil {
+		return fmt.Errorf("%d of %d steps have no new results; repeat them with -rerun %s", len(failed), len(steps), strings.Join(failed, ","))
+	}
+	return nil
+}
+
+// open returns the file to add to, and the steps to run.
+func (r *Runner) open() (*result.File, []Step, error) {
+	if r.Rerun == nil {
+		run, err := result.Begin("", r.Rounds, r.Scale)
+		if err != nil {
+			return nil, nil, err
+		}
+		file := &result.File{Run: run}
+		return file, r.Steps, file.Save(r.Results)
+	}
+	for _, id := range r.Rerun {
+		if !slices.ContainsFunc(r.Steps, func(s Step) bool { return s.ID() == id }) {
+			return nil, nil, fmt.Errorf("-rerun %q is not a step; -headline -list prints them", id)
+		}
+	}
+	file, err := result.Load(r.Results)
+	if err != nil {
+		return nil, nil, err
+	}
+	if file.Run.Rounds != r.Rounds || file.Run.Scale != r.Scale {
+		return nil, nil, fmt.Errorf("-rerun needs the settings of the saved run: -rounds %d -scale %v", file.Run.Rounds, file.Run.Scale)
+	}
+	return file, slices.DeleteFunc(slices.Clone(r.Steps), func(s Step) bool { return !slices.Contains(r.Rerun, s.ID()) }), nil
+}
+
+// connect provides a warm cluster on the named network. It reuses the running one if only the delay differs.
+func (r *Runner) connect(ctx context.Context, name string) error {
+	n, err := kafka.ParseNetwork(name)
+	if err != nil {
+		return err
+	}
+	if r.cluster != nil && r.cluster.CanSwitchTo(n) {
+		r.cluster.SwitchTo(n)
+		return nil
+	}
+	if err := r.closeCluster(); err != nil {
+		r.Progress("stopping the previous cluster: %v", err)
+	}
+	starting, cancel := context.WithTimeout(ctx, 3*time.Minute)
+	defer cancel()
+	if r.cluster, err = kafka.Start(starting, r.Brokers, n, r.Progress); err != nil || r.Warm == 0 {
+		return err
+	}
+	r.Progress("warming up for %v", r.Warm)
+	if err := r.cluster.WarmUp(starting, r.Warm); err != nil {
+		r.Progress("the brokers' warm-up ended early: %v", err)
+	}
+	if r.Java && n.Nodes() == 1 { // no step on several nodes has a Java peer
+		if _, err := r.measure(ctx, javaWarmUp, 1); err != nil {
+			r.Progress("the peers' warm-up ended early: %v", err)
+		}
+	}
+	return nil
+}
+
+func (r *Runner) closeCluster() error {
+	r.worker.stop()
+	if r.cluster == nil {
+		return nil
+	}
+	defer func() { r.cluster = nil }()
+	return r.cluster.Close()
+}
+
+func (r *Runner) measure(ctx context.Context, s Step, rounds int) (result.Outcome, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, s.limit(), fmt.Errorf("the step reached its limit of %v", s.limit()))
+	defer cancel()
+	s.Scale *= r.Scale
+	return r.worker.do(ctx, request{Step: s, Brokers: r.cluster.Brokers, Rounds: rounds, Java: r.Java})
+}
