@@ -446,19 +446,20 @@ func (m *Module) lookUpFacts(ctx context.Context, partition int32, committed wir
 
 // lookUpSecondary fetches the commit and log bounds of each secondary input. One transaction commits
 // the offsets of all inputs, so these commits are final once the primary input's is.
-func (m *Module) lookUpSecondary(ctx context.Context, partition int32) (all []inputFacts, err error) {
-	t := m.topics
-	for _, in := range t.Inputs()[1:] {
-		f := inputFacts{input: in.Name, inputID: format.TopicID(in.ID)}
-		if f.committed, err = in.Committed.Stable(ctx, partition); err != nil {
-			return nil, err
+func (m *Module) lookUpSecondary(ctx context.Context, partition int32) ([]inputFacts, error) {
+	inputs := m.topics.Inputs()[1:]
+	all, lookups := make([]inputFacts, len(inputs)), make([]func() error, len(inputs))
+	for i, in := range inputs {
+		f := &all[i]
+		f.input, f.inputID = in.Name, format.TopicID(in.ID)
+		lookups[i] = func() (err error) {
+			if f.committed, err = in.Committed.Stable(ctx, partition); err == nil {
+				f.inputLog, err = in.SpanForCommit(ctx, partition, f.committed)
+			}
+			return err
 		}
-		if f.inputLog, err = in.SpanForCommit(ctx, partition, f.committed); err != nil {
-			return nil, err
-		}
-		all = append(all, f)
 	}
-	return all, nil
+	return all, wait.Concurrently(lookups...)
 }
 
 // onFenced ends an ownership whose generation the coordinator kept rejecting, or that another owner

@@ -43,6 +43,12 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 		cl.PauseFetchPartitions(assigned)
 	}
 	m.shared.Expect(len(added))
+	if len(added) > 0 {
+		m.topics.Connect(ids)
+		if !m.cfg.stateless {
+			m.readers.Prepare(min(len(added), m.cfg.recoveryConcurrency), m.topics.Snapshot.Name)
+		}
+	}
 	for _, p := range added {
 		m.copartitions.ApplyFetchedOffsets(p.inputs) // some of its inputs may have been assigned earlier
 		go m.runOwnerships(p)

@@ -153,7 +153,6 @@ func (m *Module) run(ctx context.Context) error {
 	defer context.AfterFunc(m.cfg.user.Context, cancelRun)()
 
 	loopCtx, stopLoops := context.WithCancel(context.Background())
-	defer stopLoops()
 	setupCtx, cancelSetup := context.WithCancel(ctx)
 	defer cancelSetup()
 	go func() {
@@ -167,7 +166,12 @@ func (m *Module) run(ctx context.Context) error {
 		m.cfg.logger.Warn("mismatch choices are set in the environment; remove the variable after this start", mismatchVariable, m.cfg.mismatchEnv)
 	}
 	closeStore := func() error { return nil }
-	err := m.topics.Preflight(setupCtx, m.producers.TransactionVersion)
+	var loops sync.WaitGroup
+	defer loops.Wait()
+	defer stopLoops()
+	m.group.Connect()
+	groupSize := wait.Start(&loops, func() (int, error) { return m.group.Size(loopCtx), nil })
+	err := m.topics.Preflight(setupCtx, m.producers.ClusterVersion)
 	if err == nil && m.cfg.store != nil {
 		closeStore, err = m.openStore(setupCtx)
 	}
@@ -179,7 +183,6 @@ func (m *Module) run(ctx context.Context) error {
 		return err
 	}
 
-	var loops sync.WaitGroup
 	loops.Go(func() { m.poller.Run(loopCtx) })
 	loops.Go(func() { m.poller.WakeFetchers(loopCtx) })
 	loops.Go(func() { m.commitLoop(loopCtx) })
@@ -190,7 +193,10 @@ func (m *Module) run(ctx context.Context) error {
 	loops.Go(func() { m.inspectionLoop(loopCtx) })
 	var preconnectCtx context.Context
 	preconnectCtx, m.stopPreconnect = context.WithCancel(loopCtx)
-	loops.Go(func() { m.preconnect(preconnectCtx) })
+	loops.Go(func() {
+		members, _ := groupSize()
+		m.preconnect(preconnectCtx, members)
+	})
 	if m.standbys != nil {
 		m.standbys.Start(m.copies.Load())
 		loops.Go(func() { m.standbys.Run(loopCtx) })
@@ -324,9 +330,9 @@ func (e *handlerRefusal) Unwrap() error { return e.cause }
 
 // preconnect connects the producer clients before the first assignment, if this member is likely to
 // need most of them. Otherwise all takeovers would start by connecting at the same time.
-func (m *Module) preconnect(ctx context.Context) {
+func (m *Module) preconnect(ctx context.Context, members int) {
 	partitions, _ := m.topics.Partitions()
-	if producer.NeedsMostClients(partitions, 0) && producer.NeedsMostClients(partitions, m.group.Size(ctx)) { // the first test saves the request for the group size
+	if ctx.Err() == nil && producer.NeedsMostClients(partitions, members) {
 		m.producers.Preconnect(ctx, partitions)
 	}
 }
@@ -554,7 +560,7 @@ func (m *Module) newPoller() *consumer.Poller {
 // newProducers returns the factory for the module's transactional producers.
 func newProducers(cfg *config, set *topics.Set) *producer.Factory {
 	u := &cfg.user
-	return &producer.Factory{Prefix: cfg.prefix, MaxVersions: u.MaxVersions, TransactionVersion: wire.NewTransactionVersion(set.Reader), Fencer: wire.NewFencer(set.Reader), Clients: &producer.Clients{Config: producer.Config{
+	return &producer.Factory{Prefix: cfg.prefix, Group: u.Group, MaxVersions: u.MaxVersions, TransactionVersion: wire.NewTransactionVersion(set.Reader), Fencer: wire.NewFencer(set.Reader), Clients: &producer.Clients{Config: producer.Config{
 		Options:               cfg.producerOptions,
 		Topics:                wire.NewLeaderCache(set.Reader, u.MetadataMaxAge, u.Rack),
 		Guard:                 hanging.NewGuard(hanging.Finder{Client: set.Reader, Prefix: cfg.prefix}, u.Group, cfg.logger),

@@ -15,11 +15,12 @@ import (
 // connections is a kgo hook that tracks the group consumer's open connections and when the group
 // coordinator last responded.
 type connections struct {
-	lastResponse  atomic.Int64 // time of the last heartbeat or SyncGroup response, in Unix nanoseconds
-	usedJoinGroup atomic.Bool  // a JoinGroup was sent, so the member uses the classic protocol
-	joining       atomic.Bool  // a JoinGroup awaits its response, so no heartbeats are sent
-	joinAnswered  atomic.Int64 // time of the last JoinGroup response, in Unix nanoseconds
-	dialFailed    atomic.Int64 // time of the last failed dial, in Unix nanoseconds
+	lastResponse  atomic.Int64    // time of the last heartbeat or SyncGroup response, in Unix nanoseconds
+	usedJoinGroup atomic.Bool     // a JoinGroup was sent, so the member uses the classic protocol
+	joining       atomic.Bool     // a JoinGroup awaits its response, so no heartbeats are sent
+	joinAnswered  atomic.Int64    // time of the last JoinGroup response, in Unix nanoseconds
+	dialFailed    atomic.Int64    // time of the last failed dial, in Unix nanoseconds
+	closed        <-chan struct{} // closed once the client is
 	mu            sync.Mutex
 	open          map[net.Conn]bool
 }
@@ -32,7 +33,10 @@ func (c *connections) OnBrokerConnect(_ kgo.BrokerMetadata, _ time.Duration, con
 	if err != nil {
 		// Under KIP-848, kgo restarts a session without backoff while its OffsetFetch cannot connect.
 		if previous := c.dialFailed.Swap(time.Now().UnixNano()); time.Since(time.Unix(0, previous)) < redialPause {
-			time.Sleep(redialPause)
+			select {
+			case <-time.After(redialPause):
+			case <-c.closed:
+			}
 		}
 		return
 	}

@@ -39,7 +39,8 @@ type Config struct {
 
 // NewMember returns a member without a client. reader is a client that is not in the group.
 func NewMember(cfg Config, reader *kgo.Client) *Member {
-	return &Member{cfg: cfg, reader: reader, closed: make(chan struct{})}
+	closed := make(chan struct{})
+	return &Member{cfg: cfg, reader: reader, closed: closed, conns: connections{closed: closed}}
 }
 
 // Open creates the member's client, which joins the group once it has topics to consume.
@@ -62,6 +63,12 @@ type Member struct {
 	givesUpInstance  atomic.Bool        // Leave removes a static member too
 	closeOnce        sync.Once
 	closed           chan struct{}
+}
+
+// Connect starts to connect the consumer to the group coordinator. It does not block, and does not join the group.
+func (m *Member) Connect() {
+	wire.DiscoverBrokers(m.Client)
+	wire.ConnectGroup(m.Client, m.cfg.User.Group)
 }
 
 // Current returns the consumer's current member ID and generation.

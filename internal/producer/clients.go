@@ -112,8 +112,9 @@ func (s *Clients) learnLimit(topic string, bytes int) {
 // client is shared by the producers of a slot.
 type client struct {
 	kafka   *kgo.Client
-	version int16 // transaction.version
-	users   int   // guarded by Clients.mu
+	version int16     // transaction.version
+	users   int       // guarded by Clients.mu
+	connect sync.Once // see Factory.connect
 	closing atomic.Bool
 	closed  chan struct{} // closed once kafka.Close has returned
 	// unanswered counts the tries of transactional requests that got no response. Below
@@ -141,37 +142,6 @@ func (s *Clients) acquire(partition int32, version int16) (*client, error) {
 	}
 	(*slot).users++
 	return *slot, nil
-}
-
-// keepAliveInterval is shorter than kgo's default idle timeout for connections.
-const keepAliveInterval = 10 * time.Second
-
-// Hold creates the clients ahead of their producers and connects each to the coordinators of its
-// partitions' transactional IDs, so that simultaneous takeovers need not wait for connections. It
-// blocks until ctx ends. Clients that have producers by then stay open.
-func (s *Clients) Hold(ctx context.Context, partitions int32, transactionVersion int16, id func(partition int32) string) {
-	var wg sync.WaitGroup
-	for slot := range min(partitions, Slots) {
-		wg.Go(func() {
-			c, err := s.acquire(slot, transactionVersion)
-			if err != nil {
-				return // New will report the error
-			}
-			defer s.release(c)
-			req := kmsg.NewPtrDescribeTransactionsRequest() // read-only; sent just to open connections
-			for p := slot; p < partitions; p += Slots {
-				req.TransactionalIDs = append(req.TransactionalIDs, id(p))
-			}
-			for ctx.Err() == nil {
-				_, _ = c.kafka.Request(ctx, req) // bypasses send, since a late write is harmless
-				select {
-				case <-time.After(keepAliveInterval):
-				case <-ctx.Done():
-				}
-			}
-		})
-	}
-	wg.Wait()
 }
 
 // release undoes acquire, and closes the client if it has no other user.

@@ -3,6 +3,8 @@ package producer
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kversion"
 
@@ -19,31 +21,28 @@ type Factory struct {
 	MaxVersions        *kversion.Versions // the user's limit, or nil
 	TransactionVersion func(context.Context) (int16, error)
 	Fencer             *wire.Fencer // fences the shared transactional IDs of other members
-}
+	Group              string       // the consumer group, to whose coordinator new clients connect
 
-// NeedsMostClients reports whether a member that joins a group of the given size can expect enough
-// partitions to use at least half of the clients. If not, Preconnect would mostly open unused
-// connections.
-func NeedsMostClients(partitions, members int) bool {
-	return partitions >= (members+1)*Slots/2
-}
-
-// Preconnect connects the clients and keeps them connected. It blocks until ctx ends, unless
-// transaction.version cannot be looked up.
-func (f *Factory) Preconnect(ctx context.Context, partitions int) {
-	version, err := f.usableVersion(ctx)
-	if err != nil {
-		return // the first takeover will report the error
-	}
-	f.Hold(ctx, int32(partitions), version, func(id int32) string {
-		return format.TransactionalID(f.Prefix, id)
-	})
+	lastVersion atomic.Pointer[versionLookup] // nil until ClusterVersion has succeeded
 }
 
 // ForPartition creates a partition's producer. It blocks until any open transaction of the
 // partition's transactional ID has ended, and does not retry on failure.
 func (f *Factory) ForPartition(ctx context.Context, partition int32) (*Producer, error) {
-	return f.initProducer(ctx, format.TransactionalID(f.Prefix, partition), partition)
+	id := format.TransactionalID(f.Prefix, partition)
+	last := f.lastVersion.Load()
+	if last == nil {
+		return f.initProducer(ctx, id, partition)
+	}
+	// The version rarely changes, so the client for the last one connects during the lookup.
+	if c, err := f.acquire(partition, last.usable); err == nil {
+		defer f.release(c)
+		f.connect(c, id)
+	}
+	if time.Since(last.at) < versionMaxAge {
+		return f.New(ctx, id, partition, last.usable)
+	}
+	return f.initProducer(ctx, id, partition)
 }
 
 func (f *Factory) initProducer(ctx context.Context, id string, partition int32) (*Producer, error) {
@@ -69,9 +68,29 @@ func (f *Factory) Reopen(ctx context.Context, id string, partition int32, owned 
 	return next, nil
 }
 
+// versionLookup is the usable transaction.version at one time.
+type versionLookup struct {
+	usable int16
+	at     time.Time
+}
+
+// versionMaxAge is how long takeovers reuse a lookup of transaction.version. A producer keeps its version for much
+// longer, and its replacement after a failure always looks the version up.
+const versionMaxAge = time.Second
+
+// ClusterVersion looks up the cluster's transaction.version.
+func (f *Factory) ClusterVersion(ctx context.Context) (int16, error) {
+	began := time.Now()
+	version, err := f.TransactionVersion(ctx)
+	if err == nil {
+		f.lastVersion.Store(&versionLookup{wire.UsableTxnVersion(f.MaxVersions, version), began})
+	}
+	return version, err
+}
+
 // usableVersion returns the cluster's transaction.version, lowered to what MaxVersions allows.
 func (f *Factory) usableVersion(ctx context.Context) (int16, error) {
-	version, err := f.TransactionVersion(ctx)
+	version, err := f.ClusterVersion(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("looking up transaction.version: %w", err)
 	}

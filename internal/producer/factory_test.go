@@ -11,7 +11,9 @@ func TestClientsAreHeldWhereMostWillBeNeeded(t *testing.T) {
 		partitions, members int
 		held                bool
 	}{
-		{partitions: 12, members: 0, held: false},
+		{partitions: 1, members: 0, held: true},
+		{partitions: 12, members: 1, held: true},
+		{partitions: 12, members: 2, held: false},
 		{partitions: 16, members: 0, held: true},
 		{partitions: 200, members: 5, held: true}, // three that are dead among them
 		{partitions: 200, members: 20, held: false},

@@ -19,6 +19,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"go.uber.org/goleak"
 
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -56,7 +57,7 @@ func newFixture(t *testing.T, version int16, more ...kgo.Opt) *fixture {
 // producer makes one for a partition number, which says whose clients it shares.
 func (b *fixture) producer(partition int32) *Producer {
 	b.Helper()
-	p, err := b.New(b.Ctx, fmt.Sprint("p-", partition), partition, b.version)
+	p, err := b.New(b.Ctx, format.TransactionalID("p", partition), partition, b.version)
 	require.NoError(b, err)
 	b.Cleanup(p.Close)
 	return p
@@ -88,16 +89,21 @@ func TestProducersOfAHeldClientBeginAtOnce(t *testing.T) {
 	b := newFixture(t, 2)
 	const many = Slots + 8
 	var lookUps atomic.Int32
-	b.ControlKey(kmsg.FindCoordinator.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
+	b.ControlKey(kmsg.FindCoordinator.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
 		b.KeepControl()
-		lookUps.Add(1)
+		if r.(*kmsg.FindCoordinatorRequest).CoordinatorType == 1 { // of a transaction
+			lookUps.Add(1)
+		}
 		return nil, nil, false
 	})
 	connected := b.connected(many)
 	ctx, release := context.WithCancel(b.Ctx)
 	held := make(chan struct{})
+	factory := &Factory{Clients: b.Clients, Prefix: "p", Group: "g", TransactionVersion: func(context.Context) (int16, error) { return b.version, nil }}
+	_, err := factory.ClusterVersion(ctx)
+	require.NoError(t, err)
 	go func() {
-		b.Hold(ctx, many, b.version, func(id int32) string { return fmt.Sprint("p-", id) })
+		factory.Preconnect(ctx, many)
 		close(held)
 	}()
 	<-connected

@@ -4,6 +4,8 @@ import (
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // Pool gives each concurrent recovery its own client. kgo uses one connection per broker for all
@@ -12,14 +14,30 @@ import (
 type Pool struct {
 	NewClient func() (*kgo.Client, error)
 
-	mu   sync.Mutex
-	all  []*kgo.Client // every client, including those in use
-	free []*kgo.Client
+	mu     sync.Mutex
+	all    []*kgo.Client // every client, including those in use
+	free   []*kgo.Client
+	closed bool
 }
 
 // NewPool returns a pool that owns the initial client, and calls newClient when it needs more.
 func NewPool(initial *kgo.Client, newClient func() (*kgo.Client, error)) *Pool {
 	return &Pool{NewClient: newClient, all: []*kgo.Client{initial}, free: []*kgo.Client{initial}}
+}
+
+// Prepare creates clients until the pool has n, and starts to load the topic's metadata into the new ones. It does not
+// block, and does nothing after Close.
+func (p *Pool) Prepare(n int, topic string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for len(p.all) < n && !p.closed {
+		cl, err := p.NewClient()
+		if err != nil {
+			return // get will report the error
+		}
+		p.all, p.free = append(p.all, cl), append(p.free, cl)
+		wire.ConnectLeaders(cl, topic, nil)
+	}
 }
 
 // get returns a client for the caller's exclusive use until put.
@@ -48,6 +66,7 @@ func (p *Pool) put(cl *kgo.Client) {
 func (p *Pool) Close() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.closed = true
 	for _, cl := range p.all {
 		cl.Close()
 	}

@@ -2,10 +2,12 @@ package topics
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"strconv"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -32,12 +34,37 @@ func (s *Set) Preflight(ctx context.Context, transactionVersion func(context.Con
 	return (&preflight{s, transactionVersion}).run(ctx)
 }
 
+// run starts the lookups together, because they only read and none needs the result of another. It evaluates them in
+// a fixed order, so that the error does not depend on timing. The snapshot topic is created only after the brokers
+// and the inputs have passed their checks.
 func (p *preflight) run(ctx context.Context) error {
-	err := wait.Concurrently(func() error { return p.checkVersions(ctx) }, func() error { return p.checkTransactionTimeout(ctx) })
-	if err != nil {
+	var lookups sync.WaitGroup
+	defer lookups.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	brokerVersions := wait.Start(&lookups, func() (kadm.BrokersApiVersions, error) { return p.adm.ApiVersions(ctx) })
+	transactionVersion := wait.Start(&lookups, func() (int16, error) { return p.transactionVersion(ctx) })
+	maxTimeout := wait.Start(&lookups, func() (time.Duration, error) { return wire.MaxTransactionTimeout(ctx, p.Reader) })
+	inputCount := wait.Start(&lookups, func() (int, error) { return p.identifyInputs(ctx) })
+	var snapshotTopic func() (kadm.TopicDetail, error)
+	var snapshotConfig func() (kadm.ResourceConfig, error)
+	if !p.cfg.Stateless {
+		patience := unknownTopicWait
+		if p.cfg.Create {
+			patience = 0 // CreateTopics reports a topic that the metadata does not show yet
+		}
+		snapshotTopic = wait.Start(&lookups, func() (kadm.TopicDetail, error) { return p.describe(ctx, p.Snapshot.Name, patience) })
+		snapshotConfig = wait.Start(&lookups, func() (kadm.ResourceConfig, error) { return p.describeSnapshotConfig(ctx) })
+	}
+
+	if err := p.checkVersions(brokerVersions, transactionVersion); err != nil {
 		return err
 	}
-	inputs, err := p.identifyInputs(ctx)
+	// If this client cannot read the maximum, the check passes, and the first takeover fails instead.
+	if limit, _ := maxTimeout(); limit > 0 && p.cfg.TxnTimeout > limit {
+		return fmt.Errorf("persistence: TransactionTimeout %v exceeds the brokers' transaction.max.timeout.ms of %v; lower the option or raise the broker setting", p.cfg.TxnTimeout, limit)
+	}
+	inputs, err := inputCount()
 	if err != nil {
 		return err
 	}
@@ -48,11 +75,12 @@ func (p *preflight) run(ctx context.Context) error {
 	if err := p.checkCompression(); err != nil {
 		return err
 	}
-	snapshot, err := p.describe(ctx, p.Snapshot.Name)
+	snapshot, err := snapshotTopic()
 	if err != nil {
 		return err
 	}
-	if errors.Is(snapshot.Err, kerr.UnknownTopicOrPartition) {
+	missing := errors.Is(snapshot.Err, kerr.UnknownTopicOrPartition)
+	if missing {
 		if !p.cfg.Create {
 			return fmt.Errorf("persistence: snapshot topic %s does not exist; create it with %d partitions and cleanup.policy=compact, or set CreateSnapshotTopic",
 				p.Snapshot.Name, inputs)
@@ -79,12 +107,16 @@ func (p *preflight) run(ctx context.Context) error {
 	if err := p.orderInputs(ctx, inputs); err != nil {
 		return err
 	}
-	return p.checkSnapshotConfig(ctx, snapshot)
+	config, err := snapshotConfig()
+	if missing || errors.Is(err, kerr.UnknownTopicOrPartition) { // the first lookup preceded the topic
+		config, err = p.describeSnapshotConfig(ctx)
+	}
+	return p.checkSnapshotConfig(ctx, snapshot, config, err)
 }
 
 // checkVersions fails if a broker is too old for the fence or for kgo.MinVersions.
-func (p *preflight) checkVersions(ctx context.Context) error {
-	brokers, err := p.adm.ApiVersions(ctx)
+func (p *preflight) checkVersions(brokerVersions func() (kadm.BrokersApiVersions, error), transactionVersion func() (int16, error)) error {
+	brokers, err := brokerVersions()
 	if err != nil {
 		return fmt.Errorf("persistence: requesting the brokers' API versions: %w", err)
 	}
@@ -101,22 +133,13 @@ func (p *preflight) checkVersions(ctx context.Context) error {
 			return fmt.Errorf("persistence: broker %d %s", b.NodeID, reason)
 		}
 	}
-	version, err := p.transactionVersion(ctx)
+	version, err := transactionVersion()
 	if err != nil {
 		return fmt.Errorf("persistence: reading the cluster's transaction.version: %w", err)
 	}
 	if version < 2 {
 		p.cfg.Logger.Info("the cluster's transaction.version is below 2: producers take a new epoch after a lost response, so that a delayed request cannot end a later transaction; "+
 			"version 2 (Apache Kafka 4.0) makes this unnecessary", "transaction_version", version)
-	}
-	return nil
-}
-
-// checkTransactionTimeout fails if TransactionTimeout exceeds the brokers' maximum. If this client
-// cannot read the maximum, the check passes, and the first takeover fails instead.
-func (p *preflight) checkTransactionTimeout(ctx context.Context) error {
-	if limit, _ := wire.MaxTransactionTimeout(ctx, p.Reader); limit > 0 && p.cfg.TxnTimeout > limit {
-		return fmt.Errorf("persistence: TransactionTimeout %v exceeds the brokers' transaction.max.timeout.ms of %v; lower the option or raise the broker setting", p.cfg.TxnTimeout, limit)
 	}
 	return nil
 }
@@ -145,10 +168,14 @@ func (p *preflight) checkCompression() error {
 // createSnapshotTopic creates the compacted topic, and waits until it appears in the metadata.
 func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (kadm.TopicDetail, error) {
 	if err := p.create(ctx, partitions); err != nil {
+		// A client that may not create topics is not told that someone else has just created this one.
+		if d, lookupErr := p.describe(ctx, p.Snapshot.Name, unknownTopicWait); lookupErr == nil && d.Err == nil {
+			return d, nil
+		}
 		return kadm.TopicDetail{}, err
 	}
 	for backoff := 5 * time.Millisecond; ; backoff = wait.Backoff(backoff, 500*time.Millisecond) {
-		d, err := p.describe(ctx, p.Snapshot.Name)
+		d, err := p.describe(ctx, p.Snapshot.Name, unknownTopicWait)
 		if err != nil || d.Err == nil && len(d.Partitions) > 0 {
 			return d, err
 		}
@@ -158,19 +185,21 @@ func (p *preflight) createSnapshotTopic(ctx context.Context, partitions int) (ka
 	}
 }
 
-// checkSnapshotConfig requires cleanup.policy=compact, stores the topic's size limit and tombstone
-// retention, and warns about weak replication. Without the DescribeConfigs ACL it only logs a
-// warning.
-func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail) error {
+// describeSnapshotConfig fetches the snapshot topic's configuration.
+func (p *preflight) describeSnapshotConfig(ctx context.Context) (kadm.ResourceConfig, error) {
+	configs, err := p.adm.DescribeTopicConfigs(ctx, p.Snapshot.Name)
+	if err != nil {
+		return kadm.ResourceConfig{}, err
+	}
+	config, err := configs.On(p.Snapshot.Name, nil)
+	return config, cmp.Or(err, config.Err)
+}
+
+// checkSnapshotConfig evaluates the result of describeSnapshotConfig. It requires cleanup.policy=compact, stores the
+// topic's size limit and tombstone retention, and warns about weak replication. Without the DescribeConfigs ACL it
+// only logs a warning.
+func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail, rc kadm.ResourceConfig, err error) error {
 	name := p.Snapshot.Name
-	rcs, err := p.adm.DescribeTopicConfigs(ctx, name)
-	var rc kadm.ResourceConfig
-	if err == nil {
-		rc, err = rcs.On(name, nil)
-	}
-	if err == nil {
-		err = rc.Err
-	}
 	if err != nil {
 		if errdefs.IsAny(err, kerr.TopicAuthorizationFailed, kerr.ClusterAuthorizationFailed) {
 			p.cfg.Logger.Warn("not authorized to read the snapshot topic's configuration, so cleanup.policy=compact is not verified; allow DescribeConfigs on the topic",
@@ -215,8 +244,14 @@ func (p *preflight) checkSnapshotConfig(ctx context.Context, d kadm.TopicDetail)
 // identifyInputs looks up the inputs' topic IDs and returns their partition count, which must be the
 // same for all.
 func (p *preflight) identifyInputs(ctx context.Context) (partitions int, err error) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	var lookups []func() (kadm.TopicDetail, error)
+	for _, in := range p.Inputs() {
+		lookups = append(lookups, wait.Start(&running, func() (kadm.TopicDetail, error) { return p.lookUpInput(ctx, in.Name) }))
+	}
 	for i, in := range p.Inputs() {
-		found, err := p.lookUpInput(ctx, in.Name)
+		found, err := lookups[i]()
 		if err != nil {
 			return 0, err
 		}

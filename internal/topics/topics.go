@@ -70,7 +70,8 @@ func NewSet(cfg *Config, consumer, reader *kgo.Client) *Set {
 	s := &Set{cfg: cfg, Limits: &Limits{cfg: cfg}, Reader: reader, adm: kadm.NewClient(reader), List: wire.NewLister(reader), Snapshot: wire.Topic{Name: cfg.SnapshotTopic}, TombstoneRetention: 24 * time.Hour}
 	var inputs []*InputTopic
 	for _, name := range cfg.User.Topics {
-		inputs = append(inputs, &InputTopic{Topic: wire.Topic{Name: name}, consumer: consumer, reader: reader, List: s.List})
+		// A lister has one request in flight, so with a shared one the topics would wait for each other.
+		inputs = append(inputs, &InputTopic{Topic: wire.Topic{Name: name}, consumer: consumer, reader: reader, List: wire.NewLister(reader)})
 	}
 	s.ordered.Store(&inputs)
 	return s
@@ -112,7 +113,7 @@ func (s *Set) IsRecreated(ctx context.Context) bool {
 // lookUpInput describes an input topic, and fails unless the topic exists and this client may read
 // it.
 func (s *Set) lookUpInput(ctx context.Context, topic string) (kadm.TopicDetail, error) {
-	found, err := s.describe(ctx, topic)
+	found, err := s.describe(ctx, topic, unknownTopicWait)
 	switch {
 	case err != nil:
 		return found, err
@@ -140,10 +141,12 @@ func checkACLs(t kadm.TopicDetail, required ...kadm.ACLOperation) error {
 	return nil
 }
 
+// unknownTopicWait is how long an unknown topic is looked up again, since brokers learn of new topics asynchronously.
+const unknownTopicWait = 500 * time.Millisecond
+
 // describe fetches a topic's metadata. It retries transient topic errors for RecoveryStallTimeout,
-// and an unknown topic for 500 ms, since brokers learn of new topics asynchronously. A topic error
-// that persists is returned in the result's Err.
-func (s *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, error) {
+// and an unknown topic for unknownWait. A topic error that persists is returned in the result's Err.
+func (s *Set) describe(ctx context.Context, topic string, unknownWait time.Duration) (kadm.TopicDetail, error) {
 	began := time.Now()
 	for backoff := 10 * time.Millisecond; ; backoff = wait.Backoff(backoff, time.Second) {
 		ts, err := s.adm.ListTopics(kadm.WithAuthorizedOps(ctx), topic) // bypasses kgo's cache
@@ -158,7 +161,7 @@ func (s *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, err
 		}
 		timeout, unknown := s.cfg.StallTimeout, errors.Is(d.Err, kerr.UnknownTopicOrPartition)
 		if unknown {
-			timeout = min(timeout, 500*time.Millisecond)
+			timeout = min(timeout, unknownWait)
 		}
 		if d.Err == nil || errdefs.IsNonRetriable(d.Err) || errdefs.IsAny(d.Err, kerr.InvalidTopicException) || time.Since(began) >= timeout || !wait.Sleep(ctx, backoff) {
 			return d, nil
@@ -166,6 +169,18 @@ func (s *Set) describe(ctx context.Context, topic string) (kadm.TopicDetail, err
 		if !unknown {
 			s.cfg.Logger.Warn("describing a topic failed; retrying", "topic", topic, "error", d.Err)
 		}
+	}
+}
+
+// Connect refreshes the reader's metadata, and connects it to the group coordinator and to the leaders of the
+// partitions in all topics. It does not block.
+func (s *Set) Connect(partitions []int32) {
+	wire.ConnectGroup(s.Reader, s.cfg.User.Group)
+	for _, in := range s.Inputs() {
+		wire.ConnectLeaders(s.Reader, in.Name, partitions)
+	}
+	if !s.cfg.Stateless {
+		wire.ConnectLeaders(s.Reader, s.Snapshot.Name, partitions)
 	}
 }
 
@@ -184,7 +199,7 @@ func (s *Set) CheckPartition(ctx context.Context, id int32) error {
 		s.setCounts(len(input.Partitions), len(input.Partitions))
 		return nil
 	}
-	snapshot, err := s.describe(ctx, s.Snapshot.Name)
+	snapshot, err := s.describe(ctx, s.Snapshot.Name, unknownTopicWait)
 	if err != nil {
 		return err
 	}

@@ -30,6 +30,21 @@ func Concurrently(fs ...func() error) error {
 	return cmp.Or(errs...)
 }
 
+// Start calls f in a goroutine of the group. The returned function blocks until f has returned, and returns its result.
+func Start[T any](group *sync.WaitGroup, f func() (T, error)) func() (T, error) {
+	var result T
+	var err error
+	done := make(chan struct{})
+	group.Go(func() {
+		defer close(done)
+		result, err = f()
+	})
+	return func() (T, error) {
+		<-done
+		return result, err
+	}
+}
+
 // ErrExited reports that user code ended its goroutine with runtime.Goexit instead of returning.
 var ErrExited = errors.New("called runtime.Goexit, for example through t.FailNow")
 

@@ -22,7 +22,7 @@ import (
 func TestIdlePartitionsCostNoConnectionsAndNoRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const partitions = 3 * producer.Slots
-		const clients = producer.Slots + 3 // the one for all partitions, the member's, and the one that reads
+		const clients = producer.Slots + 2 + 8 // the one for all partitions, the member's, and RecoveryConcurrency readers
 		var network kfake.VirtualNetwork
 		c, err := kfake.NewCluster(kfake.Ports(9092), kfake.ListenFn(network.Listen))
 		require.NoError(t, err)

@@ -1,0 +1,58 @@
+package producer
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+// NeedsMostClients reports whether a member that joins a group of the given size can expect enough
+// partitions to use at least half of the clients. If not, Preconnect would mostly open unused
+// connections.
+func NeedsMostClients(partitions, members int) bool {
+	return 2*partitions >= (members+1)*min(partitions, Slots)
+}
+
+// keepAliveInterval is shorter than kgo's default idle timeout for connections.
+const keepAliveInterval = 10 * time.Second
+
+// Preconnect creates the clients ahead of their producers and keeps them connected to their coordinators, so that
+// takeovers need not wait for connections. It blocks until ctx ends. Clients that have producers by then stay open.
+// It does nothing unless ClusterVersion has succeeded.
+func (f *Factory) Preconnect(ctx context.Context, partitions int) {
+	last := f.lastVersion.Load()
+	if last == nil {
+		return
+	}
+	var slots sync.WaitGroup
+	defer slots.Wait()
+	for slot := range int32(min(partitions, Slots)) {
+		slots.Go(func() {
+			c, err := f.acquire(slot, last.usable)
+			if err != nil {
+				return // New will report the error
+			}
+			defer f.release(c)
+			var ids []string
+			for p := slot; int(p) < partitions; p += Slots {
+				ids = append(ids, format.TransactionalID(f.Prefix, p))
+			}
+			f.connect(c, ids...)
+			wait.Every(ctx, keepAliveInterval, func() { wire.ConnectTransactions(c.kafka, ids...) })
+		})
+	}
+}
+
+// connect starts to connect a new client to the group coordinator and to the coordinators of the transactional IDs.
+// Its requests bypass client.send, since they only read.
+func (f *Factory) connect(c *client, ids ...string) {
+	c.connect.Do(func() {
+		wire.DiscoverBrokers(c.kafka)
+		wire.ConnectTransactions(c.kafka, ids...)
+		wire.ConnectGroup(c.kafka, f.Group)
+	})
+}
