@@ -540,7 +540,7 @@ func (c *config) topicsConfig() *topics.Config {
 
 // newPoller returns a poller without a client, because the client needs it as a hook.
 func (m *Module) newPoller() *consumer.Poller {
-	return &consumer.Poller{Group: m.cfg.user.Group, Log: m.cfg.logger, Fail: m.fail,
+	return &consumer.Poller{Group: m.cfg.user.Group, Log: m.cfg.logger, Fail: m.fail, FetchMaxBytes: m.cfg.user.AdaptiveFetchMaxBytes,
 		Find: func(id int32) (*consumer.Inputs, error) {
 			p, refused := m.assigned.Find(id)
 			if p == nil {

@@ -21,6 +21,7 @@ type dispatcher[S any] struct {
 	onWatermark  func(int64)      // called before any timer can fire by a watermark
 	reservesKeys bool             // the partition has collections, so keys must not start with format.KeyPrefix
 
+	load       loadShare
 	dispatched int64    // number of events dispatched so far
 	streamTime int64    // the highest event time so far, or the watermark, in Unix milliseconds
 	last       position // the last dispatched event; its offset is -1 before the first
@@ -144,19 +145,19 @@ func (d *dispatcher[S]) full() bool {
 	for _, w := range d.workers {
 		keys += w.buffer.backlog.Load()
 	}
-	return keys >= 2*maxKeysPerCommit || d.atInFlightLimit()
+	return d.atInFlightLimit() || keys >= 2*maxKeysPerCommit
 }
 
-// atInFlightLimit reports whether the unfinished events have reached Spec.MaxInFlight or
-// maxBytesInFlight. An event is finished once it is folded, even if it is not committed yet. An
-// event without a key is unfinished until its dead letter is committed.
+// atInFlightLimit reports whether the unfinished events have reached Spec.MaxInFlight,
+// maxBytesInFlight or the member's limit. An event is finished once it is folded, even if it is not
+// committed yet. An event without a key is unfinished until its dead letter is committed.
 func (d *dispatcher[S]) atInFlightLimit() bool {
 	events, bytes := d.dispatched, int64(0)
 	for _, w := range d.workers {
 		events -= w.inbox.done.Load()
 		bytes += w.inbox.bytes.Load()
 	}
-	return events >= int64(d.spec.MaxInFlight) || bytes >= maxBytesInFlight
+	return d.load.set(bytes+events*eventOverhead) || events >= int64(d.spec.MaxInFlight) || bytes >= maxBytesInFlight
 }
 
 // applyBackpressure pauses the workers while they buffer maxBufferedBytes or more, and resumes them

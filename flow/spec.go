@@ -165,7 +165,8 @@ const (
 // several modules.
 type Flow[S any] struct {
 	spec  Spec[S]
-	slots slots // semaphore that limits concurrent folds to Spec.Workers
+	slots slots        // semaphore that limits concurrent folds to Spec.Workers
+	load  atomic.Int64 // see loadShare
 	statsRegistry
 	serving   queryRegistry[S]
 	customKey bool // whether the user supplied Spec.Key

@@ -41,9 +41,10 @@ type Transform struct {
 	// GOMAXPROCS. Raise it if Each waits for I/O.
 	Workers int
 
-	// MaxInFlight limits the polled but uncommitted events per partition. The default is 100,000.
-	// Polling pauses at this limit, or when their keys and values reach 32 MiB. Calls of Each pause
-	// while the uncommitted outputs exceed about 64 MiB.
+	// MaxInFlight limits the polled but uncommitted events per partition. The default is 250,000.
+	// Polling pauses at this limit, or when their keys and values reach 64 MiB. While the events and
+	// outputs of all partitions take 512 MiB, it pauses at 1 MiB. Calls of Each pause while a
+	// partition's uncommitted outputs exceed about 64 MiB.
 	MaxInFlight int
 }
 
@@ -51,6 +52,7 @@ type Transform struct {
 type Transformer struct {
 	spec  Transform
 	slots slots
+	load  atomic.Int64 // see loadShare
 	statsRegistry
 }
 
@@ -64,7 +66,7 @@ func NewTransform(spec Transform) (*Transformer, error) {
 	if err := spec.Poison.check(); err != nil {
 		errs = append(errs, err)
 	}
-	checkBounds(invalid, &spec.Workers, &spec.MaxInFlight, 100_000)
+	checkBounds(invalid, &spec.Workers, &spec.MaxInFlight, 250_000)
 	if len(errs) > 0 {
 		return nil, fmt.Errorf("flow: invalid Transform:\n%w", errors.Join(errs...))
 	}
@@ -100,9 +102,10 @@ type transformDriver struct {
 	p        *persistence.Partition
 	inputs   int
 	lanes    []*lane
-	nextLane int           // the lane of the next event without a key
-	jobs     []*job        // dispatched and uncommitted jobs, in order
-	bytes    int           // total size of the events in jobs
+	nextLane int    // the lane of the next event without a key
+	jobs     []*job // dispatched and uncommitted jobs, in order
+	bytes    int    // total size of the events in jobs
+	load     loadShare
 	inFlight atomic.Int64  // len(jobs), for other goroutines
 	ready    int           // length of the prefix of jobs that can be committed
 	idle     atomic.Bool   // no transaction is in flight, so a finished job must wake the loop
@@ -115,8 +118,8 @@ type transformDriver struct {
 	laneWaiting     atomic.Bool         // some lane is blocked in waitForCapacity
 }
 
-// maxBytesInFlight limits the size of a partition's unfinished events. It is far more than a
-// transaction needs to amortize its round trips.
+// maxBytesInFlight limits the size of a partition's events that wait for a fold or for the next
+// transaction. It is far more than a transaction needs to amortize its round trips.
 const maxBytesInFlight = 32 << 20
 
 // lane is a queue of jobs that one goroutine processes in order. All events of a key use the same
@@ -153,6 +156,8 @@ func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) erro
 		return err
 	}
 	d := &transformDriver{t: t, p: p, inputs: len(p.Inputs()), progress: make(chan struct{}, 1), laneErr: make(chan error, t.spec.Workers)}
+	d.load.member = &t.load
+	defer d.load.set(0)
 	work, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	defer t.addPartition(d.addStats)()
@@ -526,9 +531,11 @@ func (d *transformDriver) batchSize() int {
 	return d.ready
 }
 
-// full reports whether polling must pause because too many events are uncommitted.
+// full reports whether polling must pause because too many events are uncommitted. The limit on
+// bytes leaves room for the next transaction behind the one in flight.
 func (d *transformDriver) full() bool {
-	return len(d.jobs) >= d.t.spec.MaxInFlight || d.bytes >= maxBytesInFlight
+	memberFull := d.load.set(int64(d.bytes+len(d.jobs)*eventOverhead) + d.outputBytes.Load())
+	return memberFull || len(d.jobs) >= d.t.spec.MaxInFlight || d.bytes >= 2*maxBytesInFlight
 }
 
 // drop removes the first n jobs after they are committed.

@@ -306,3 +306,27 @@ func TestAStatelessModuleHasNoSnapshots(t *testing.T) {
 		require.ErrorContains(t, err, "use Transform")
 	})
 }
+
+// While a transaction of the largest size is in flight, the events of the next one are fetched and
+// transformed.
+func TestATransformWorksBehindTheTransactionInFlight(t *testing.T) {
+	bubble(t, func(c *persistencetest.Cluster) {
+		const events = 120
+		value, held := make([]byte, 512<<10), make(heldOutputs)
+		release := sync.OnceFunc(func() { close(held) })
+		defer release()
+		for range events {
+			c.Produce(&kgo.Record{Value: value})
+		}
+		var calls atomic.Int64
+		m := c.Start(transform(flow.Transform{Each: func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
+			calls.Add(1)
+			return []*kgo.Record{{Topic: "out"}}, nil
+		}}, persistence.Kafka(kgo.WithHooks(held))))
+		time.Sleep(10 * time.Second)
+		require.EqualValues(t, events, calls.Load())
+		release()
+		c.Settle(m)
+		require.NoError(t, m.Stop())
+	})
+}

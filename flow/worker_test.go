@@ -243,14 +243,14 @@ func TestATimerOfLessThanAMillisecondGoesOn(t *testing.T) {
 func TestATransformIsFullByNumberAndByBytes(t *testing.T) {
 	f, err := NewTransform(Transform{MaxInFlight: 4, Each: func(context.Context, *kgo.Record) ([]*kgo.Record, error) { return nil, nil }})
 	require.NoError(t, err)
-	d := &transformDriver{t: f, lanes: []*lane{{wake: make(chan struct{}, 1)}}}
+	d := &transformDriver{load: loadShare{member: new(atomic.Int64)}, t: f, lanes: []*lane{{wake: make(chan struct{}, 1)}}}
 	d.dispatch(events("a", "b", "c"))
 	require.False(t, d.full())
 	d.dispatch(events("d"))
 	require.True(t, d.full())
 	d.drop(3)
 	require.False(t, d.full())
-	d.dispatch([]*kgo.Record{{Value: make([]byte, maxBytesInFlight)}})
+	d.dispatch([]*kgo.Record{{Value: make([]byte, 2*maxBytesInFlight)}})
 	require.True(t, d.full())
 	d.drop(2)
 	require.False(t, d.full())
@@ -263,7 +263,7 @@ func TestAFlowIsFullByNumberAndByBytes(t *testing.T) {
 		e.Value = nil
 		return nil
 	}})
-	d := &dispatcher[counts]{now: time.Now, spec: w.spec, sequencer: w.sequencer, workers: []*worker[counts]{w}}
+	d := &dispatcher[counts]{now: time.Now, load: loadShare{member: new(atomic.Int64)}, spec: w.spec, sequencer: w.sequencer, workers: []*worker[counts]{w}}
 	for _, more := range [][]*kgo.Record{
 		{{Key: []byte("a"), Offset: 0}, {Key: []byte("b"), Offset: 1}},
 		{{Key: []byte("a"), Offset: 2, Value: make([]byte, maxBytesInFlight)}},

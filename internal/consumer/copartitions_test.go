@@ -24,7 +24,7 @@ func TestAnInputThatStaysIsReadFromWhereTheNextOwnershipBegins(t *testing.T) {
 		for _, in := range p.All {
 			require.True(t, in.hasFetchedOffset())
 			in.Begin(offsets.Position{Offset: 100}, wire.Span{})
-			_, seek := in.activate()
+			_, seek := in.activate(new(memberBuffers))
 			moved = append(moved, seek)
 		}
 		return moved

@@ -45,19 +45,16 @@ type InputPartition struct {
 		batches       []offsets.Batch
 		records       int
 		bytes         int
-		bufferedSince time.Time // when the buffer last became non-empty
-		paused        bool
-		err           error       // the error that ended reading permanently
-		allErrors     errorStreak // all fetch and connection errors
-		fatalErrors   errorStreak // only the errors that end reading if they persist
+		bufferedSince time.Time      // when the buffer last became non-empty
+		pausedAt      int            // the limit that paused fetching, which resumes at half of it; 0 if not paused
+		member        *memberBuffers // nil until activate
+		reported      bufferUsage    // this input's contribution to member
+		err           error          // the error that ended reading permanently
+		allErrors     errorStreak    // all fetch and connection errors
+		fatalErrors   errorStreak    // only the errors that end reading if they persist
 		closed        bool
 	}
 }
-
-// maxBufferedBytes is the buffer size at which fetching a partition is paused. Fetching resumes at
-// half that size. Pausing discards what kgo has prefetched, so a handler that is only slightly
-// behind should not reach the limit: it is several times the default kgo.FetchMaxPartitionBytes.
-const maxBufferedBytes = 16 << 20
 
 // NewInputPartition returns an inactive input that signals wake whenever a fetch result is
 // delivered.
@@ -130,16 +127,33 @@ func (in *InputPartition) ResumePosition() offsets.Position {
 }
 
 // activate makes deliver accept records. It returns the resume position, and whether kgo must seek
-// to it.
-func (in *InputPartition) activate() (resume offsets.Position, seek bool) {
+// to it. From now on the buffer counts toward member.
+func (in *InputPartition) activate(member *memberBuffers) (resume offsets.Position, seek bool) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.active, in.mu.nextOffset = true, in.mu.resume.Offset
+	in.mu.member = member
+	in.reportUsageLocked()
 	return in.mu.resume, in.mu.clientOffset != in.mu.resume.Offset
 }
 
-// deliver buffers the records of a fetch and handles its error. Only the Poller calls it.
-func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
+// reportUsageLocked updates the input's contribution to the member's usage, and returns that usage. The
+// caller holds in.mu.
+func (in *InputPartition) reportUsageLocked() (member bufferUsage) {
+	if in.mu.member == nil {
+		return bufferUsage{}
+	}
+	old := in.mu.reported
+	in.mu.reported = bufferUsage{}
+	if !in.mu.closed {
+		in.mu.reported = bufferUsage{inputs: 1, empty: 1 - min(in.mu.records, 1), paused: min(in.mu.pausedAt, 1), bytes: in.mu.bytes}
+	}
+	return in.mu.member.replace(old, in.mu.reported)
+}
+
+// deliver buffers the records of a fetch, in batches of about pollBytes, and handles its error. Only the
+// Poller calls it.
+func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 	records, err := f.Records, f.Err
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -159,16 +173,19 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition) {
 		if len(gaps) > 0 {
 			in.Offsets.AddGaps(gaps)
 		}
-		in.pushLocked(batch)
+		for _, part := range split(batch, pollBytes) {
+			in.pushLocked(part)
+		}
 	}
 	// An error counts even before activation. It then concerns the committed offset, which kgo validates
 	// as soon as the partition is assigned.
 	if err != nil {
 		in.handleErrorLocked(err, time.Now())
 	}
-	if in.mu.bytes >= maxBufferedBytes && !in.mu.paused {
-		in.mu.paused = true
+	if limit := in.reportUsageLocked().limit(); in.mu.bytes >= limit && in.mu.pausedAt == 0 {
+		in.mu.pausedAt = limit
 		in.Topic.Pause(in.ID)
+		in.reportUsageLocked()
 	}
 	wait.Notify(in.wake)
 }
@@ -200,11 +217,8 @@ func (in *InputPartition) recordConnectError(err error, dialTime time.Duration) 
 	}
 }
 
-// pushLocked appends a batch to the buffer. The caller holds in.mu.
+// pushLocked appends a non-empty batch to the buffer. The caller holds in.mu.
 func (in *InputPartition) pushLocked(batch offsets.Batch) {
-	if len(batch.Records) == 0 {
-		return
-	}
 	if in.mu.records == 0 {
 		in.mu.bufferedSince = time.Now()
 	}
@@ -247,10 +261,11 @@ func (in *InputPartition) popLocked() []*kgo.Record {
 		in.mu.batches = nil
 	}
 	in.mu.records, in.mu.bytes = in.mu.records-len(next.Records), in.mu.bytes-next.Bytes
-	if in.mu.paused && in.mu.bytes <= maxBufferedBytes/2 {
-		in.mu.paused = false
+	if in.mu.pausedAt > 0 && in.mu.bytes <= in.mu.pausedAt/2 {
+		in.mu.pausedAt = 0
 		in.Topic.Resume(in.ID)
 	}
+	in.reportUsageLocked()
 	return next.Records
 }
 
@@ -274,4 +289,5 @@ func (in *InputPartition) Drop() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.closed, in.mu.batches, in.mu.records, in.mu.bytes = true, nil, 0, 0
+	in.reportUsageLocked()
 }

@@ -31,8 +31,8 @@ func TestAnErrorBeforeTheFirstFetchWakesThePoll(t *testing.T) {
 			polled <- err
 		}()
 		synctest.Wait()
-		p.Primary.deliver(fetched([]*kgo.Record{{}}, nil)) // from before: dropped
-		p.Primary.deliver(fetched(nil, kerr.OffsetOutOfRange))
+		p.Primary.deliver(fetched([]*kgo.Record{{}}, nil), maxFetchMemory) // from before: dropped
+		p.Primary.deliver(fetched(nil, kerr.OffsetOutOfRange), maxFetchMemory)
 		require.ErrorIs(t, <-polled, kerr.OffsetOutOfRange)
 	})
 }
@@ -44,19 +44,19 @@ func TestALossWhereNobodyReadsIsNone(t *testing.T) {
 	for _, told := range []string{"before", "after"} {
 		withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
 			if told == "before" {
-				p.Primary.deliver(fetched(nil, loss(7)))
+				p.Primary.deliver(fetched(nil, loss(7)), maxFetchMemory)
 			}
 			p.Primary.SetFetchedOffset(7)
 			p.Primary.Begin(offsets.Position{Offset: 6}, wire.Span{})
 			if told == "after" {
-				p.Primary.deliver(fetched(nil, loss(7)))
+				p.Primary.deliver(fetched(nil, loss(7)), maxFetchMemory)
 			}
-			p.Primary.activate()
-			p.Primary.deliver(fetched([]*kgo.Record{{Offset: 6}}, nil))
+			p.Primary.activate(new(memberBuffers))
+			p.Primary.deliver(fetched([]*kgo.Record{{Offset: 6}}, nil), maxFetchMemory)
 			records, err := p.Primary.take()
 			require.NoError(t, err)
 			require.Len(t, records, 1)
-			p.Primary.deliver(fetched(nil, loss(7))) // the new reader has come there
+			p.Primary.deliver(fetched(nil, loss(7)), maxFetchMemory) // the new reader has come there
 			_, err = p.Primary.take()
 			require.ErrorAs(t, err, new(*kgo.ErrDataLoss))
 		})
@@ -69,8 +69,8 @@ func TestWhatComesBeforeTheFirstFetchIsReadAgain(t *testing.T) {
 	withPartition(t, func(t *testing.T, _ context.Context, p *Inputs) {
 		p.Primary.SetFetchedOffset(100)
 		p.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
-		p.Primary.deliver(fetched([]*kgo.Record{{Offset: 100}}, nil))
-		at, seek := p.Primary.activate()
+		p.Primary.deliver(fetched([]*kgo.Record{{Offset: 100}}, nil), maxFetchMemory)
+		at, seek := p.Primary.activate(new(memberBuffers))
 		require.True(t, seek, "the client is behind the event")
 		require.EqualValues(t, 100, at.Offset)
 	})
@@ -83,7 +83,7 @@ func TestAnOwnershipBeginsWhereItShouldThoughTheClientWasMovedForTheLastOne(t *t
 		next.Primary.SetFetchedOffset(100)
 		next.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
 		pollerOf(t, next).startOwnerships([]*Inputs{old})
-		_, seek := next.Primary.activate()
+		_, seek := next.Primary.activate(new(memberBuffers))
 		require.True(t, seek)
 	})
 }
@@ -94,7 +94,7 @@ func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 	withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
 		p.Primary.SetFetchedOffset(1)
 		p.Primary.Begin(offsets.Position{Offset: 1}, wire.Span{})
-		p.Primary.activate()
+		p.Primary.activate(new(memberBuffers))
 		part := func(p kgo.FetchPartition) kgo.Fetch {
 			return kgo.Fetch{Topics: []kgo.FetchTopic{{Topic: "in", Partitions: []kgo.FetchPartition{p}}}}
 		}
@@ -143,11 +143,11 @@ func TestAnAnswerAfterALongTroubleEndsNothing(t *testing.T) {
 		}
 		require.ErrorIs(t, in.Interrupted(), syscall.ECONNREFUSED)
 		for began := time.Now(); time.Since(began) < inputGracePeriod; time.Sleep(5 * time.Second) {
-			in.deliver(fetched(nil, kerr.UnknownTopicID))
+			in.deliver(fetched(nil, kerr.UnknownTopicID), maxFetchMemory)
 			_, err := in.take()
 			require.NoError(t, err)
 		}
-		in.deliver(fetched(nil, kerr.UnknownTopicID))
+		in.deliver(fetched(nil, kerr.UnknownTopicID), maxFetchMemory)
 		_, err := in.take()
 		require.ErrorIs(t, err, errdefs.ErrInput)
 	})

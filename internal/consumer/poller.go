@@ -27,6 +27,12 @@ type Poller struct {
 	All    func() []*Inputs                // returns the inputs of all assigned partitions that are not refused
 	Fail   func(error)                     // ends the module's Run with an error
 
+	// FetchMaxBytes is the client's kgo.FetchMaxBytes if the Poller is to choose kgo.FetchMaxPartitionBytes,
+	// and 0 if the user has chosen it.
+	FetchMaxBytes int
+
+	buffers     memberBuffers
+	sizer       fetchSizer
 	foreignPoll atomic.Bool // set once the application has polled Client
 
 	mu                  sync.Mutex
@@ -57,12 +63,21 @@ func (p *Poller) Run(ctx context.Context) {
 		p.starting, p.interrupt = nil, cancel
 		p.mu.Unlock()
 		p.startOwnerships(starting)
+		p.buffers.awaitDemand(pollCtx)
 		fetches := p.Client.PollFetches(pollCtx)
 		cancel()
 		if p.foreignPoll.Load() {
 			return // these records may follow some that the other poll took
 		}
+		p.resizeFetches()
 		p.dispatchAll(fetches)
+	}
+}
+
+// resizeFetches adapts the fetch size to the number of inputs and to their records.
+func (p *Poller) resizeFetches() {
+	if p.FetchMaxBytes > 0 {
+		p.sizer.resize(p.Client, p.buffers.usage().inputs, p.FetchMaxBytes)
 	}
 }
 
@@ -109,13 +124,14 @@ func (p *Poller) seekAndResume(partitions []*InputPartition) {
 	for _, in := range partitions {
 		topic := in.Topic.Name
 		ids[topic] = append(ids[topic], in.ID)
-		if resume, seek := in.activate(); seek { // no poll runs between this and the seek
+		if resume, seek := in.activate(&p.buffers); seek { // no poll runs between this and the seek
 			if seeks[topic] == nil {
 				seeks[topic] = make(map[int32]kgo.EpochOffset)
 			}
 			seeks[topic][in.ID] = kgo.EpochOffset{Epoch: resume.Epoch, Offset: resume.Offset}
 		}
 	}
+	p.resizeFetches()
 	if len(seeks) > 0 {
 		p.Client.SetOffsets(seeks)
 	}
@@ -173,7 +189,7 @@ func (p *Poller) dispatch(f kgo.FetchTopicPartition) {
 		// which kgo does retry.
 		p.Fail(fmt.Errorf("persistence: fetching the committed offset of partition %d of %s: %w", ins.id, f.Topic, f.Err))
 	default:
-		in.deliver(f)
+		in.deliver(f, p.sizer.pollBytes())
 	}
 }
 
@@ -188,7 +204,7 @@ func (p *Poller) handleGeneralError(f kgo.FetchTopicPartition) bool {
 	case f.Topic == "": // a whole request or response exceeded a size limit
 		for _, ins := range p.All() {
 			for _, in := range ins.All {
-				in.deliver(f)
+				in.deliver(f, p.sizer.pollBytes())
 			}
 		}
 	case f.Partition < 0 && kerr.IsRetriable(f.Err): // if the error persists, the topic's partitions report it

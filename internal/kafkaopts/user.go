@@ -21,35 +21,36 @@ type PartitionsFunc = func(context.Context, *kgo.Client, map[string][]int32)
 
 // User is what the module needs to know of the user's kgo options.
 type User struct {
-	Topics            []string            // the input topics, sorted
-	Balancers         []string            // protocol names of the user's balancers; empty selects the library's default
-	GroupBalancers    []kgo.GroupBalancer // the balancers that Balancers names
-	BalanceRacks      bool
-	Group             string
-	InstanceID        *string
-	Start             Start
-	OnAssigned        PartitionsFunc
-	OnRevoked         PartitionsFunc
-	OnLost            PartitionsFunc
-	Partitioner       kgo.Partitioner
-	MinVersions       *kversion.Versions // nil if there is no minimum
-	MaxVersions       *kversion.Versions
-	DefaultTopic      string // the topic of outputs that name none
-	BatchMaxBytes     func(string) int32
-	Codecs            []kgo.CompressionCodec
-	Compressor        kgo.Compressor // nil: no compression
-	ProduceTimeout    time.Duration
-	UnknownRetries    int64
-	Rack              string // outputs prefer leaders in this rack; empty for no preference
-	Hooks             []kgo.Hook
-	Context           context.Context
-	SessionTimeout    time.Duration
-	RebalanceTimeout  time.Duration
-	HeartbeatInterval time.Duration
-	FetchMaxWait      time.Duration // defaults to 500 ms
-	MetadataMinAge    time.Duration
-	MetadataMaxAge    time.Duration
-	ServerSide        bool // kgo.ServerSideBalancer (KIP-848) is set
+	Topics                []string            // the input topics, sorted
+	Balancers             []string            // protocol names of the user's balancers; empty selects the library's default
+	GroupBalancers        []kgo.GroupBalancer // the balancers that Balancers names
+	BalanceRacks          bool
+	Group                 string
+	InstanceID            *string
+	Start                 Start
+	OnAssigned            PartitionsFunc
+	OnRevoked             PartitionsFunc
+	OnLost                PartitionsFunc
+	Partitioner           kgo.Partitioner
+	MinVersions           *kversion.Versions // nil if there is no minimum
+	MaxVersions           *kversion.Versions
+	DefaultTopic          string // the topic of outputs that name none
+	BatchMaxBytes         func(string) int32
+	Codecs                []kgo.CompressionCodec
+	Compressor            kgo.Compressor // nil: no compression
+	ProduceTimeout        time.Duration
+	UnknownRetries        int64
+	Rack                  string // outputs prefer leaders in this rack; empty for no preference
+	Hooks                 []kgo.Hook
+	Context               context.Context
+	SessionTimeout        time.Duration
+	RebalanceTimeout      time.Duration
+	HeartbeatInterval     time.Duration
+	FetchMaxWait          time.Duration // defaults to 500 ms
+	AdaptiveFetchMaxBytes int           // kgo.FetchMaxBytes, or 0 if kgo.FetchMaxPartitionBytes is set
+	MetadataMinAge        time.Duration
+	MetadataMaxAge        time.Duration
+	ServerSide            bool // kgo.ServerSideBalancer (KIP-848) is set
 }
 
 // Sentinel values that Read applies before the user's options. An option that still has its sentinel
@@ -57,6 +58,7 @@ type User struct {
 const (
 	unsetInterval   = 987654321 * time.Nanosecond
 	unsetTxnTimeout = 987654 * time.Millisecond
+	unsetFetchBytes = -987654321
 	unsetGroup      = "\x00"
 )
 
@@ -73,6 +75,7 @@ func Read(opts []kgo.Opt) (User, error) {
 		kgo.AutoCommitInterval(unsetInterval),
 		kgo.TransactionTimeout(unsetTxnTimeout),
 		kgo.Balancers(unsetBalancer{kgo.RangeBalancer()}),
+		kgo.FetchMaxPartitionBytes(unsetFetchBytes),
 		kgo.FetchMaxWait(500 * time.Millisecond),
 	}
 	cl, err := Inspect(slices.Concat(defaults, []kgo.Opt{kgo.ConsumerGroup(unsetGroup)}, opts))
@@ -138,6 +141,10 @@ func Read(opts []kgo.Opt) (User, error) {
 	u.RebalanceTimeout, _ = cl.OptValue(kgo.RebalanceTimeout).(time.Duration)
 	u.HeartbeatInterval, _ = cl.OptValue(kgo.HeartbeatInterval).(time.Duration)
 	u.FetchMaxWait, _ = cl.OptValue(kgo.FetchMaxWait).(time.Duration)
+	if size, _ := cl.OptValue(kgo.FetchMaxPartitionBytes).(int32); size == unsetFetchBytes {
+		limit, _ := cl.OptValue(kgo.FetchMaxBytes).(int32)
+		u.AdaptiveFetchMaxBytes = int(limit)
+	}
 	u.MetadataMinAge, _ = cl.OptValue(kgo.MetadataMinAge).(time.Duration)
 	u.MetadataMaxAge, _ = cl.OptValue(kgo.MetadataMaxAge).(time.Duration)
 	u.ServerSide, _ = cl.OptValue(kgo.ServerSideBalancer).(bool)

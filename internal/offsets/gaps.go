@@ -62,8 +62,8 @@ type Batch struct {
 	Bytes   int
 }
 
-// recordOverhead is the estimated memory of a record, excluding its key, value and headers.
-const recordOverhead = 256
+// RecordOverhead is the estimated memory of a record, excluding its key, value and headers.
+const RecordOverhead = 256
 
 // FilterControlRecords removes transaction markers from polled records, in place, and returns the
 // remaining events and the gaps around them. *next is the offset expected for the first record; it
@@ -89,5 +89,5 @@ func FilterControlRecords(records []*kgo.Record, next *int64) (events Batch, fou
 	}
 	clear(records[kept:])
 	*next = expected
-	return Batch{records[:kept], bytes + kept*recordOverhead}, found
+	return Batch{records[:kept], bytes + kept*RecordOverhead}, found
 }
