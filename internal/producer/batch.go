@@ -31,6 +31,7 @@ type batch struct {
 	sequence     int32
 	metrics      kgo.ProduceBatchMetrics
 	buffer       *[]byte // pooled buffer that holds the encoded batch
+	checked      bool    // register has checked the partition for hanging transactions
 	sent         bool
 	leader       int32         // broker that the batch was sent to
 	took         time.Duration // total time waited for responses, including resends
@@ -56,6 +57,7 @@ type batcher struct {
 	topic          *wire.Leaders             // topic of the previous record; nil after a failed lookup
 	openBatches    map[topicPartition]*batch // latest batch of each partition
 	batches        []*batch
+	severalLeaders bool            // the batches are for more than one leader
 	isolateRecords bool            // put each record in its own batch
 	refreshed      map[string]bool // topics whose metadata was refreshed in case they have gained partitions
 }
@@ -105,6 +107,7 @@ func (bt *batcher) add(ctx context.Context, r, routing *kgo.Record) (full *batch
 		}
 		bt.openBatches[tp] = b
 		bt.batches = append(bt.batches, b)
+		bt.severalLeaders = bt.severalLeaders || b.knownLeader() != bt.batches[0].knownLeader()
 	}
 	b.records = append(b.records, r)
 	b.size += size
@@ -135,6 +138,10 @@ func (bt *batcher) lookUpTopic(ctx context.Context, r *kgo.Record) (err error) {
 func (b *batch) nextSequence() int32 {
 	return int32((int64(b.sequence) + int64(len(b.records))) & math.MaxInt32)
 }
+
+// knownLeader returns the partition's leader according to the metadata, or a negative number if it has
+// none.
+func (b *batch) knownLeader() int32 { return b.topic.ByPartition[b.partition] }
 
 func (b *batch) fits(size int) bool { return b != nil && b.size+size <= b.limit }
 

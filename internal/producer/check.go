@@ -32,7 +32,7 @@ func (c *checks) missing(batches []*batch, unanswered int64) (partitions []hangi
 		c.passed, c.unanswered = make(map[hanging.Partition]bool), unanswered
 	}
 	for _, b := range batches {
-		if !c.passed[b.destination()] {
+		if !b.checked && !c.passed[b.destination()] {
 			partitions = append(partitions, b.destination())
 		}
 	}
@@ -72,24 +72,33 @@ func (p *Producer) check(ctx context.Context, leader int32, batches []*batch) er
 	return err
 }
 
-// checkAll groups the batches by leader and runs check for each leader in parallel.
+// checkAll groups the batches by leader and runs check for each leader in parallel. It fails if a
+// partition has no leader. slowLeaderTimeout applies as it does to Produce requests.
 func (p *Producer) checkAll(ctx context.Context, batches []*batch) (err error) {
+	for _, b := range batches {
+		if b.leader = b.knownLeader(); b.leader < 0 {
+			p.clients.Topics.Forget(b.topic)
+			return fmt.Errorf("partition %d of %s: %w", b.partition, b.topic.Name, kerr.LeaderNotAvailable)
+		}
+	}
 	if p.clients.Guard == nil || len(p.checks.missing(batches, p.client.unanswered.Load())) == 0 {
 		return nil
 	}
 	byLeader := make(map[int32][]*batch)
 	for _, b := range batches {
-		if b.leader = b.topic.ByPartition[b.partition]; b.leader < 0 {
-			p.clients.Topics.Forget(b.topic)
-			return fmt.Errorf("partition %d of %s: %w", b.partition, b.topic.Name, kerr.LeaderNotAvailable)
-		}
 		byLeader[b.leader] = append(byLeader[b.leader], b)
 	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
 	results := make(chan error)
 	for leader, batches := range byLeader {
 		go func() { results <- p.check(ctx, leader, batches) }()
 	}
-	for range byLeader {
+	err = <-results
+	if p.slowLeaderTimeout > 0 {
+		defer time.AfterFunc(p.slowLeaderTimeout, func() { cancel(errSlowLeader) }).Stop()
+	}
+	for range len(byLeader) - 1 {
 		err = cmp.Or(err, <-results)
 	}
 	return err

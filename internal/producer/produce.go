@@ -44,15 +44,15 @@ func (c *client) maxWrite() int {
 // written, a *TopicError for a topic that cannot be written to, and other errors, which may be
 // transient. With isolateRecords, each record is sent in its own batch; see ErrBatchRejected.
 //
-// From transaction.version 2 on, a batch is sent as soon as it is full, so brokers append the first
-// records of a large transaction while the last are being built. See leaderStreams for the order of
-// requests.
+// While it is likely that one leader gets all records, a batch is sent as soon as it is full, so that
+// the broker appends the first records of a large transaction while the last are being built.
+// Otherwise the partitions are registered first; see register.
 func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) (failed []error) {
 	now := time.Now()
 	batches := batcher{p: p, openBatches: make(map[topicPartition]*batch), isolateRecords: isolateRecords}
 	sendCtx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	out := leaderStreams{p: p, ctx: sendCtx, cancel: cancel, queues: make(map[int32]chan []*batch), joining: make(chan struct{}, 1)}
+	out := leaderStreams{p: p, ctx: sendCtx, cancel: cancel, queues: make(map[int32]chan []*batch)}
 	for r, routing := range p.route(ctx, records) {
 		if r.Timestamp.IsZero() {
 			r.Timestamp = now
@@ -68,7 +68,7 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], i
 			}
 			continue // collect the errors of the remaining records too
 		}
-		if full != nil && len(failed) == 0 && p.client.version >= 2 { // older versions need AddPartitionsToTxn first
+		if full != nil && len(failed) == 0 && !p.mustRegister(batches.severalLeaders || p.hadSeveralLeaders) {
 			out.send(full)
 		}
 	}
@@ -80,8 +80,9 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], i
 		p.sequences[tp] = b.nextSequence()
 	}
 	unsent := slices.DeleteFunc(slices.Clone(batches.batches), func(b *batch) bool { return b.sent })
-	if unsentErr == nil && p.client.version < 2 && len(unsent) > 0 {
-		if unsentErr = p.addPartitionsToTxn(ctx, unsent); unsentErr != nil {
+	p.hadSeveralLeaders = batches.severalLeaders
+	if unsentErr == nil && p.mustRegister(batches.severalLeaders) {
+		if unsentErr = p.register(ctx, batches.batches); unsentErr != nil {
 			failed = append(failed, unsentErr)
 		}
 	}
@@ -186,40 +187,4 @@ func (p *Producer) topicTimeout() time.Duration {
 	}
 	refresh, _ := p.client.kafka.OptValue(kgo.MetadataMinAge).(time.Duration)
 	return min(time.Duration(retries)*max(refresh, 250*time.Millisecond), p.clients.TransactionTimeout/2)
-}
-
-// addPartitionsToTxn adds the batches' partitions to the transaction, as required below
-// transaction.version 2. If the coordinator does not know a partition, its metadata is stale or the
-// topic was deleted. The error is then transient, and the next lookup shows which.
-func (p *Producer) addPartitionsToTxn(ctx context.Context, batches []*batch) error {
-	if err := p.checkAll(ctx, batches); err != nil {
-		return err
-	}
-	byTopic := make(map[string][]int32)
-	registered := make(map[topicPartition]bool)
-	for _, b := range batches {
-		if tp := (topicPartition{b.topic.Name, b.partition}); !registered[tp] {
-			registered[tp] = true
-			byTopic[tp.topic] = append(byTopic[tp.topic], tp.partition)
-		}
-	}
-	err := wire.AddPartitionsToTxn(ctx, p.client, p.id, byTopic)
-	if errors.Is(err, kerr.TopicAuthorizationFailed) {
-		// The error does not name the topic, so try each one separately.
-		for topic, partitions := range byTopic {
-			if err = wire.AddPartitionsToTxn(ctx, p.client, p.id, map[string][]int32{topic: partitions}); errors.Is(err, kerr.TopicAuthorizationFailed) {
-				return p.recordDenial(topic, err)
-			}
-			if err != nil {
-				break
-			}
-		}
-	}
-	if errors.Is(err, kerr.UnknownTopicOrPartition) {
-		for _, b := range batches {
-			p.clients.Topics.Forget(b.topic)
-		}
-		err = fmt.Errorf("AddPartitionsToTxn: a partition is unknown to the transaction coordinator: %w", kerr.NotLeaderForPartition)
-	}
-	return err
 }

@@ -28,6 +28,7 @@ type Producer struct {
 	seenUnanswered    int64                   // value of client.unanswered at the last HasUnansweredRequest
 	slow              map[topicPartition]bool // partitions whose leader was slow in the last Produce
 	slowLeaderTimeout time.Duration           // see Config.SlowLeaderTimeout; 0 disables it
+	hadSeveralLeaders bool                    // the last Produce had records for more than one leader, so the next probably has too
 	checks            checks
 	closeOnce         sync.Once
 }

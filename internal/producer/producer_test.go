@@ -249,45 +249,6 @@ func TestTheWaitForABusyCoordinatorEndsWithTheContext(t *testing.T) {
 	require.ErrorIs(t, errs[0], why)
 }
 
-// inFlightHook counts the produce requests that the cluster has got and the client has no answer
-// to yet.
-type inFlightHook struct {
-	sync.Mutex
-	now, most int
-}
-
-func (u *inFlightHook) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, _ kgo.BrokerE2E) {
-	if key == kmsg.Produce.Int16() {
-		u.Lock()
-		defer u.Unlock()
-		u.now--
-	}
-}
-
-// Brokers that add their partitions to a transaction at the same time get in each other's
-// way.
-func TestBrokersGetATransactionsFirstRecordsOneAfterAnother(t *testing.T) {
-	var u inFlightHook
-	b := newFixture(t, 2, kgo.WithHooks(&u))
-	b.ControlKey(kmsg.Produce.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
-		u.Lock()
-		defer u.Unlock()
-		u.now++
-		u.most = max(u.most, u.now)
-		return nil, nil, false
-	})
-	p := b.producer(0)
-	for range 200 {
-		var rs []*kgo.Record
-		for id := range int32(partitions) {
-			rs = append(rs, record(id, "v"))
-		}
-		require.Empty(t, p.Produce(b.Ctx, slices.Values(rs), false))
-		require.NoError(t, p.End(b.Ctx))
-	}
-	require.Equal(t, 1, u.most)
-}
-
 // journal is what hooks were told.
 type journal struct {
 	*fixture

@@ -56,24 +56,15 @@ func pack(batches []*batch, maxBytes int) (requests []*request) {
 }
 
 // leaderStreams sends the batches of one Produce call, in order, with one goroutine per leader.
-//
-// From transaction.version 2 on, a leader adds its partitions to the transaction when it receives
-// their first records. The coordinator serves one leader at a time, and the others retry after 20
-// ms, which is longer than most transactions take. So the leaders' first requests are sent one after
-// another (see join).
 type leaderStreams struct {
 	p              *Producer
 	ctx            context.Context
 	queues         map[int32]chan []*batch
 	leaders        sync.WaitGroup
-	joining        chan struct{} // semaphore, held during a leader's first request or a resend
-	startSlowTimer sync.Once     // run by the first leader to finish
+	startSlowTimer sync.Once // run by the first leader to finish
 	cancel         context.CancelCauseFunc
 	slowTimer      *time.Timer // calls cancel after slowLeaderTimeout
 }
-
-// joinTimeout limits how long a leader's first request waits for those of other leaders.
-const joinTimeout = 100 * time.Millisecond
 
 // busyRetryDelay is the delay before a resend after CONCURRENT_TRANSACTIONS. Brokers use the same
 // delay.
@@ -87,7 +78,7 @@ func (s *leaderStreams) send(batches ...*batch) {
 	byLeader := make(map[int32][]*batch)
 	for _, b := range batches {
 		b.sent = true
-		if leader := b.topic.ByPartition[b.partition]; leader >= 0 {
+		if leader := b.knownLeader(); leader >= 0 {
 			byLeader[leader] = append(byLeader[leader], b)
 		} else {
 			b.err = fmt.Errorf("partition %d of %s: %w", b.partition, b.topic.Name, kerr.LeaderNotAvailable)
@@ -115,19 +106,6 @@ func (s *leaderStreams) wait() {
 	}
 }
 
-// join acquires the joining semaphore and returns the function that releases it. After joinTimeout
-// it proceeds without the semaphore, so that an unresponsive leader does not block the others.
-func (s *leaderStreams) join() func() {
-	t := time.NewTimer(joinTimeout)
-	defer t.Stop()
-	select {
-	case s.joining <- struct{}{}:
-		return func() { <-s.joining }
-	case <-t.C:
-		return func() {}
-	}
-}
-
 // run pipelines the requests for one leader. Each is encoded while earlier ones are in flight, and
 // issued as soon as kgo writes its predecessor.
 func (s *leaderStreams) run(leader int32, queue <-chan []*batch) {
@@ -136,7 +114,7 @@ func (s *leaderStreams) run(leader int32, queue <-chan []*batch) {
 	var all []*batch
 	var checkErr error
 	for batches := range queue {
-		if checkErr == nil && s.p.client.version >= 2 { // otherwise addPartitionsToTxn has checked
+		if checkErr == nil {
 			checkErr = s.p.check(s.ctx, leader, batches)
 		}
 		if checkErr != nil {
@@ -148,16 +126,12 @@ func (s *leaderStreams) run(leader int32, queue <-chan []*batch) {
 		all = append(all, batches...)
 		for _, r := range pack(batches, min(maxRequest, s.p.maxRequest)) {
 			s.p.encode(r)
-			first := previous == nil
-			if !first {
+			if previous != nil {
 				<-previous.written
 			}
 			previous = r
 			inFlight.Go(func() {
 				defer r.markWritten() // in case kgo failed before writing it
-				if first && s.p.client.version >= 2 {
-					defer s.join()()
-				}
 				s.p.sendRequest(s.ctx, leader, r)
 			})
 		}
@@ -183,9 +157,7 @@ func (s *leaderStreams) resend(leader int32, batches []*batch) {
 		}
 		for _, r := range pack(pending, min(maxRequest, s.p.maxRequest)) {
 			s.p.encode(r)
-			release := s.join()
 			s.p.sendRequest(s.ctx, leader, r)
-			release()
 			if slices.ContainsFunc(r.batches, func(b *batch) bool { return b.err != nil }) {
 				break // later requests would have a sequence gap
 			}

@@ -57,8 +57,8 @@ func EndTxn(ctx context.Context, cl kmsg.Requestor, p Producer, commit bool) (ne
 	return next, err
 }
 
-// AddPartitionsToTxn registers partitions, by topic, with the transaction, which the
-// broker does by itself from transaction.version 2 on.
+// AddPartitionsToTxn registers partitions, by topic, with the transaction. That is optional from
+// transaction.version 2 on, where a leader registers the partitions that the client has not.
 func AddPartitionsToTxn(ctx context.Context, cl kmsg.Requestor, p Producer, partitions map[string][]int32) error {
 	return retryOn(ctx, kerr.ConcurrentTransactions, func() error {
 		r := kmsg.NewPtrAddPartitionsToTxnRequest()

@@ -87,5 +87,6 @@ func All() []Scenario {
 	all = append(all, inputStories...)
 	all = append(all, mismatchStories()...)
 	all = append(append(all, endingStories...), sizeStories...)
+	all = append(all, leaderStories...)
 	return all
 }
