@@ -58,6 +58,7 @@ func (s Sharing) applies(activePartitions float64, bytes int) bool {
 // sharedStats describes recent shared transactions.
 type sharedStats struct {
 	lastParticipants int           // number of partitions in the last transaction
+	leftOut          int           // number of partitions that were waiting when the last transaction committed
 	avgDuration      time.Duration // exponential moving average
 }
 
@@ -72,3 +73,14 @@ func (s *sharedStats) record(count int, took time.Duration) {
 // gatherTimeout returns how long a transaction waits for as many participants as the last one had.
 // Callers whose writes just completed usually write again within that time.
 func (s *sharedStats) gatherTimeout() time.Duration { return min(s.avgDuration/2, 10*time.Millisecond) }
+
+// mergeTimeout returns the part of gatherTimeout during which a transaction waits for the last one's
+// participants in addition to the partitions that were left out. Without that wait, the two sets would
+// take turns, and each write would take two transactions. It is short, because the participants may
+// have nothing more to write, and zero if a timer would be too coarse for it.
+func (s *sharedStats) mergeTimeout() time.Duration {
+	if s.leftOut == 0 {
+		return 0
+	}
+	return min(s.avgDuration/8, s.gatherTimeout()).Truncate(time.Millisecond)
+}

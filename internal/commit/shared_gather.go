@@ -73,6 +73,13 @@ func (s *SharedCommitter) waitAtGate(ctx context.Context) {
 	}
 }
 
+// countWaiting returns the number of partitions that are waiting for the next transaction.
+func (s *SharedCommitter) countWaiting() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.atGate + len(s.mu.waiting)
+}
+
 // wakeIfEnoughLocked wakes Run if the number of partitions that it is waiting for has arrived.
 func (s *SharedCommitter) wakeIfEnoughLocked() {
 	if s.mu.atGate+len(s.mu.waiting) >= s.mu.wakeThreshold {
@@ -94,8 +101,13 @@ func (s *SharedCommitter) gather(ctx context.Context) []*participant {
 	if s.Linger > 0 {
 		wait.Sleep(ctx, s.Linger)
 	} else {
-		s.awaitPartitions(ctx, s.stats.lastParticipants, s.stats.gatherTimeout())
+		merge := s.stats.mergeTimeout()
+		if merge > 0 {
+			s.awaitPartitions(ctx, s.stats.lastParticipants+s.stats.leftOut, merge)
+		}
+		s.awaitPartitions(ctx, s.stats.lastParticipants, s.stats.gatherTimeout()-merge)
 	}
+	s.stats.leftOut = 0
 	s.mu.Lock()
 	expected := s.openGateLocked() + len(s.mu.waiting)
 	s.mu.Unlock()

@@ -272,6 +272,7 @@ func (s *SharedCommitter) runTransaction(ctx context.Context, cancel context.Can
 	}
 	unanswered := session.producer.HasUnansweredRequest()
 	session.hasUnansweredRequest.Store(unanswered)
+	s.stats.leftOut = s.countWaiting() // before the participants can return
 	joined.reply(nil)
 	if unanswered {
 		s.replaceProducer(ctx, session, errUnansweredRequest)
