@@ -446,15 +446,22 @@ func TestALeaderThatMovedIsFoundByTheNextProducer(t *testing.T) {
 	require.Len(t, b.read(2)[0], 2)
 }
 
+// holdUntilClosed returns a channel that is closed after the clusters that the test starts later. kfake
+// can deadlock if a sleeping control function wakes up while its cluster is closing.
+func holdUntilClosed(t *testing.T) <-chan struct{} {
+	hold := make(chan struct{})
+	t.Cleanup(func() { close(hold) })
+	return hold
+}
+
 // Many partitions do not wait for the leader of one, whose records are given up.
 func TestALeaderThatDoesNotAnswerIsGivenUp(t *testing.T) {
+	hold := holdUntilClosed(t)
 	b := newFixture(t, 2)
 	b.SharedTimeout, b.SlowLeaderTimeout = time.Minute, 50*time.Millisecond
 	slow := b.LeaderFor("out", 0)
 	require.NoError(t, b.MoveTopicPartition("out", 1, (slow+1)%3))
 	p := b.producer(NoPartition)
-	hold := make(chan struct{})
-	defer close(hold)
 	b.ControlKey(kmsg.Produce.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
 		b.KeepControl()
 		if b.CurrentNode() == slow {

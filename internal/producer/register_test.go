@@ -120,6 +120,7 @@ func TestAFencedProducerSendsNoRecordsToSeveralLeaders(t *testing.T) {
 
 // Registration waits for every leader's check for hanging transactions.
 func TestALeaderThatDoesNotAnswerTheCheckIsGivenUp(t *testing.T) {
+	hold := holdUntilClosed(t)
 	for _, version := range []int16{1, 2} {
 		b := newFixture(t, version)
 		b.spread()
@@ -127,8 +128,6 @@ func TestALeaderThatDoesNotAnswerTheCheckIsGivenUp(t *testing.T) {
 		b.Guard = hanging.NewGuard(hanging.Finder{Client: b.Client()}, "group", slog.New(slog.DiscardHandler))
 		b.producer(NoPartition) // epoch 0 needs no check
 		p := b.producer(NoPartition)
-		hold := make(chan struct{})
-		defer close(hold)
 		b.ControlKey(kmsg.DescribeProducers.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
 			b.KeepControl()
 			if b.CurrentNode() == 0 {
