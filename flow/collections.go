@@ -74,21 +74,19 @@ func (m *Map[K, V]) check() error {
 }
 
 // checkCollections validates Spec.Collections.
-func (s *Spec[S]) checkCollections() error {
+func (s *Spec[S]) checkCollections(invalid func(string, ...any)) {
 	names := make(map[string]bool)
 	for i, c := range s.Collections {
 		if c == nil {
-			return fmt.Errorf("Collections: item %d is nil; use NewMap", i)
+			invalid("Collections[%d]: is nil; use NewMap", i)
+		} else if err := c.check(); err != nil {
+			invalid("Collections[%d]: %w", i, err)
+		} else if names[c.Name()] {
+			invalid("Collections[%d]: the name %q is used twice; give each its own", i, c.Name())
+		} else {
+			names[c.Name()] = true
 		}
-		if err := c.check(); err != nil {
-			return fmt.Errorf("Collections: item %d: %w", i, err)
-		}
-		if names[c.Name()] {
-			return fmt.Errorf("Collections: the name %q is used twice; give each its own", c.Name())
-		}
-		names[c.Name()] = true
 	}
-	return nil
 }
 
 // checkEntryTag fails if an entry belongs to one of the collections, and that cannot decode it. The entries

@@ -203,9 +203,7 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 		errs = append(errs, fmt.Errorf("Timer%w", err))
 	}
 	spec.Collections, spec.Rekey = slices.Clone(spec.Collections), slices.Clone(spec.Rekey)
-	if err := spec.checkCollections(); err != nil {
-		errs = append(errs, err)
-	}
+	spec.checkCollections(invalid)
 	spec.checkEventTime(invalid)
 	spec.checkRekey(invalid)
 	checkBounds(invalid, &spec.Workers, &spec.MaxInFlight, 10_000)
