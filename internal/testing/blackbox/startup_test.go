@@ -1,0 +1,101 @@
+package blackbox
+
+import (
+	"fmt"
+	"log/slog"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// The limits leave room for the connections that kgo opens to randomly chosen brokers, and for lookups that wait for
+// another partition's request.
+func TestRoundTripsOfAStartDoNotGrowWithBrokersOrPartitions(t *testing.T) {
+	const firstStartLimit, restartLimit, takeoverLimit = 36, 30, 22
+	for _, size := range []struct{ brokers, partitions int }{{1, 2}, {6, 2}, {12, 8}} {
+		t.Run(fmt.Sprintf("%d brokers/%d partitions", size.brokers, size.partitions), func(t *testing.T) {
+			t.Parallel()
+			faketest.Bubble(t, func(t *testing.T) {
+				w := newWideCluster(t, size.brokers, 2, int32(size.partitions))
+				_, err := kadm.NewClient(w.Admin).DeleteTopic(w.Ctx, w.State)
+				require.NoError(t, err)
+				check := func(what string, limit int, since time.Time) {
+					trips := int(time.Since(since) / wideRoundTrip)
+					t.Logf("%s: %d round trips", what, trips)
+					require.LessOrEqual(t, trips, limit, what)
+				}
+				assigned := make(chan time.Time, 100)
+				// start returns once every partition has delivered a record.
+				start := func(what string, limit int) *kit.Member {
+					for id := range w.Partitions {
+						w.Produce(id, what)
+					}
+					began := time.Now()
+					m := w.StartKafka(false, []kgo.Opt{w.distant(), kgo.FetchMaxWait(wideRoundTrip), kgo.WithHooks(syncHook(assigned))},
+						persistence.CreateSnapshotTopic(1, nil), persistence.Logger(slog.New(slog.DiscardHandler)))
+					owners := m.OwnAll(size.partitions)
+					for _, o := range owners {
+						o.Events(t, 1)
+					}
+					check(what, limit, began)
+					for _, o := range owners {
+						require.NoError(t, o.Write(w.Ctx, value(what)))
+					}
+					return m
+				}
+				require.NoError(t, start("first start", firstStartLimit).Stop())
+				running := start("restart", restartLimit)
+
+				other := w.Start(false, persistence.Logger(slog.New(slog.DiscardHandler)))
+				other.OwnAll(size.partitions / 2)
+				time.Sleep(2 * time.Second) // the rebalance ends, and cached lookups expire
+				for len(assigned) > 0 {
+					<-assigned
+				}
+				require.NoError(t, other.Stop())
+				running.OwnAll(size.partitions / 2)
+				check("takeover until recovered", takeoverLimit, kit.Await(t, assigned))
+			})
+		})
+	}
+}
+
+// syncHook receives the time of each SyncGroup response.
+type syncHook chan time.Time
+
+func (h syncHook) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, _ kgo.BrokerE2E) {
+	if kmsg.Key(key) == kmsg.SyncGroup {
+		h <- time.Now()
+	}
+}
+
+// Another party may have created the snapshot topic so recently that the metadata does not show it.
+func TestAMemberThatMayNotCreateTopicsWaitsForANewSnapshotTopic(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.Env, c *kfake.Cluster) {
+		adm := kadm.NewClient(w.Admin)
+		_, err := adm.DeleteTopic(w.Ctx, w.State)
+		require.NoError(t, err)
+		refused := make(chan struct{})
+		c.ControlKey(kmsg.CreateTopics.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+			defer close(refused)
+			resp := r.ResponseKind().(*kmsg.CreateTopicsResponse)
+			resp.Topics = []kmsg.CreateTopicsResponseTopic{{Topic: w.State, ErrorCode: kerr.TopicAuthorizationFailed.Code}}
+			return resp, nil, true
+		})
+		m := w.Start(false, persistence.CreateSnapshotTopic(1, nil))
+		kit.Await(t, refused)
+		time.Sleep(100 * time.Millisecond)
+		w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
+		require.NoError(t, m.Own().Write(w.Ctx, value("1")))
+	})
+}
