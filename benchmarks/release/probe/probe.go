@@ -36,6 +36,7 @@ const (
 	OutputsPerTransaction = 200
 	WarmUpTransactions    = 3
 	callers               = 8
+	readsPerYield         = 100
 	readDuration          = 1500 * time.Millisecond
 )
 
@@ -185,6 +186,7 @@ func reads(ctx context.Context, m *persistence.Module, s Spec) (r Report, err er
 		}
 		read = newer.LastCommitted
 	}
+	_, _ = read(ctx, Key(0)) // fails before Run, but makes LastCommitted track states from the start
 	keys := make([]string, s.Keys)
 	for i := range keys {
 		keys[i] = Key(i)
@@ -214,15 +216,17 @@ func reads(ctx context.Context, m *persistence.Module, s Spec) (r Report, err er
 	return r, err
 }
 
-// readUntil reads random keys, at least one, and returns the latencies. It yields between reads, as a request
-// handler would; otherwise reads that never block would keep the fold from running.
+// readUntil reads random keys, at least one, and returns the latencies. It yields now and then: readers that
+// never yield starve the fold, and readers that always yield measure only the wait for a processor.
 func readUntil(ctx context.Context, read readFunc, keys []string, done func() bool) (latencies []time.Duration, err error) {
 	for len(latencies) == 0 || !done() {
 		began := time.Now()
 		switch _, err := read(ctx, keys[rand.IntN(len(keys))]); {
 		case err == nil:
 			latencies = append(latencies, time.Since(began))
-			runtime.Gosched()
+			if len(latencies)%readsPerYield == 0 {
+				runtime.Gosched()
+			}
 		case errors.Is(err, flow.ErrElsewhere) && ctx.Err() == nil: // the partition is still being taken over
 			time.Sleep(time.Millisecond)
 		default:
