@@ -261,7 +261,7 @@ func (s *stateStore[S]) dropTombstones(before int64, done []int64, dirty, busy f
 		t := s.tombstones[n]
 		e := s.get(t.key)
 		switch {
-		case e == nil || e.exists() || dirty(e) || s.pinnedByFormerInput(e):
+		case e == nil || dirty(e) || s.pinnedByFormerInput(e) || !busy(e) && e.exists(): // a call changes the entry without the lock
 		// If the key's next snapshot is a tombstone, the key is queued again.
 		case !busy(e) && !s.mayBeReplayed(e, done):
 			s.delete(t.key)
