@@ -184,9 +184,9 @@ var protocols = []string{"eager", "cooperative", mixed, "KIP-848", "KIP-848"}
 // requests are those that a member sends, the ones that decide about ownership more often.
 func (h *History) requests() (all []kmsg.Key) {
 	all = []kmsg.Key{kmsg.OffsetFetch, kmsg.OffsetFetch, kmsg.InitProducerID, kmsg.InitProducerID, kmsg.TxnOffsetCommit, kmsg.TxnOffsetCommit,
-		kmsg.Produce, kmsg.Produce, kmsg.EndTxn, kmsg.EndTxn, kmsg.Fetch, kmsg.ListOffsets, kmsg.Metadata, kmsg.FindCoordinator}
+		kmsg.Produce, kmsg.Produce, kmsg.EndTxn, kmsg.EndTxn, kmsg.Fetch, kmsg.ListOffsets, kmsg.Metadata, kmsg.FindCoordinator, kmsg.AddPartitionsToTxn}
 	if h.Transactions < 2 {
-		all = append(all, kmsg.AddPartitionsToTxn, kmsg.AddOffsetsToTxn)
+		all = append(all, kmsg.AddOffsetsToTxn)
 	}
 	if h.Protocol == "KIP-848" {
 		return append(all, kmsg.ConsumerGroupHeartbeat, kmsg.ConsumerGroupHeartbeat, kmsg.ConsumerGroupHeartbeat)
