@@ -10,11 +10,12 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
 // Count stores its windows differently from Aggregate, which the model and Kafka Streams check.
 func TestCountEqualsTheSameAggregation(t *testing.T) {
-	for seed := range uint64(60) {
+	for seed := range faketest.Seeds(60) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		size, emit := 1+random.IntN(10), window.Emit(random.IntN(2))
 		windows := window.Hopping(time.Duration(size)*ms, time.Duration(1+random.IntN(size))*ms, time.Duration(random.IntN(15))*ms)

@@ -111,8 +111,12 @@ func (c *lateWriter) Close() error {
 }
 
 func TestRoundTripsDoNotGrowWithBrokers(t *testing.T) {
+	sizes := []int{1, 2, 6, 24}
+	if testing.Short() {
+		sizes = sizes[:2]
+	}
 	for version := range 3 {
-		for _, brokers := range []int{1, 2, 6, 24} {
+		for _, brokers := range sizes {
 			for _, sharing := range []persistence.Sharing{persistence.ShareNever, persistence.ShareAlways} {
 				t.Run(fmt.Sprintf("version %d/%d brokers/%v", version, brokers, sharing), func(t *testing.T) {
 					t.Parallel()
@@ -167,6 +171,9 @@ func countTransactionRoundTrips(t *testing.T, version, brokers int, sharing pers
 
 // Each writer waits for its write. A plain producer would complete one write per writer and round trip.
 func TestManyWritersShareTransactionsAcrossBrokers(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs a thousand writers")
+	}
 	const partitions, writersPerPartition, roundTrips = 200, 5, 40
 	for brokers, want := range map[int]float64{1: 0.29, 6: 0.2} {
 		t.Run(fmt.Sprint(brokers, " brokers"), func(t *testing.T) {
