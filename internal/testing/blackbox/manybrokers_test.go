@@ -170,12 +170,13 @@ func countTransactionRoundTrips(t *testing.T, version, brokers int, sharing pers
 }
 
 // Each writer waits for its write. A plain producer would complete one write per writer and round trip.
+// The limits lie between the usual results, about 0.31 and 0.23, and the 0.12 of partitions that take turns.
 func TestManyWritersShareTransactionsAcrossBrokers(t *testing.T) {
 	if testing.Short() {
 		t.Skip("-short: runs a thousand writers")
 	}
 	const partitions, writersPerPartition, roundTrips = 200, 5, 40
-	for brokers, want := range map[int]float64{1: 0.29, 6: 0.2} {
+	for brokers, want := range map[int]float64{1: 0.24, 6: 0.18} {
 		t.Run(fmt.Sprint(brokers, " brokers"), func(t *testing.T) {
 			t.Parallel()
 			faketest.Bubble(t, func(t *testing.T) {
