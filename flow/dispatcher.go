@@ -98,8 +98,8 @@ func (d *dispatcher[S]) dispatch(records []*kgo.Record) {
 // a watermark record, which needs no fold. Timestamps are validated against now.
 func (d *dispatcher[S]) prepare(t *task, now time.Time) (isEvent bool) {
 	input := int(t.source.input)
-	if header := watermarkHeader(t.event); header != nil {
-		t.err = d.announce(input, header, now)
+	if format.IsWatermarkRecord(t.event) {
+		t.err = d.announce(input, format.LastHeader(t.event.Headers, format.FlowWatermark), now)
 		return t.err != nil
 	}
 	rekey := d.spec.rekeyOf(t.event.Topic)

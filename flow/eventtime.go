@@ -91,7 +91,7 @@ func (s *Spec[S]) extractTime(event *kgo.Record) (at time.Time, err error) {
 // mergeTime returns the time by which the inputs are merged. A record without a valid one goes first, so that
 // it does not hold up its input.
 func (s *Spec[S]) mergeTime(record *kgo.Record) int64 {
-	if watermarkHeader(record) != nil {
+	if format.IsWatermarkRecord(record) {
 		return 0
 	}
 	times, _ := s.timesOf(record, time.Now())

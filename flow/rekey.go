@@ -105,14 +105,6 @@ func asBeforeRekeying(event *kgo.Record, eventTime int64) *kgo.Record {
 	return &restored
 }
 
-// watermarkHeader returns the content of a watermark record, or nil for an event.
-func watermarkHeader(record *kgo.Record) []byte {
-	if record.Key != nil || record.Value != nil {
-		return nil
-	}
-	return format.LastHeader(record.Headers, format.FlowWatermark)
-}
-
 // A source partition announces its time at the first interval if it has advanced. Otherwise it repeats it at the
 // second, for receivers that have restarted or are new.
 const (

@@ -51,7 +51,7 @@ type Watermark struct {
 
 // IsWatermarkRecord reports whether r carries a Watermark instead of an event.
 func IsWatermarkRecord(r *kgo.Record) bool {
-	return len(r.Key) == 0 && LastHeader(r.Headers, FlowWatermark) != nil
+	return r.Key == nil && r.Value == nil && LastHeader(r.Headers, FlowWatermark) != nil
 }
 
 // maxSourcePartitions bounds the memory that a malformed Watermark can claim.
