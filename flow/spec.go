@@ -214,12 +214,7 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 }
 
 // now returns the wall-clock time.
-func (f *Flow[S]) now() time.Time {
-	if f.simulatedTime != nil {
-		return *f.simulatedTime
-	}
-	return time.Now()
-}
+func (f *Flow[S]) now() time.Time { return wallClock(f.simulatedTime) }
 
 // foldOf returns the fold function for a topic, or nil if it has none.
 func (s *Spec[S]) foldOf(topic string) func(ctx context.Context, k *Key[S], event *kgo.Record) error {

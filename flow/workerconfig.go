@@ -32,9 +32,12 @@ type workerConfig[S any] struct {
 }
 
 // now returns the wall-clock time.
-func (cfg *workerConfig[S]) now() time.Time {
-	if cfg.simulatedTime != nil {
-		return *cfg.simulatedTime
+func (cfg *workerConfig[S]) now() time.Time { return wallClock(cfg.simulatedTime) }
+
+// wallClock returns the simulated time, or the real one if that is nil.
+func wallClock(simulated *time.Time) time.Time {
+	if simulated != nil {
+		return *simulated
 	}
 	return time.Now()
 }
