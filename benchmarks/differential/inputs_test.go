@@ -59,7 +59,7 @@ func (g *generator) events(span int64, topics ...string) []event {
 	return events
 }
 
-// skewed interleaves the two inputs anew, so that either one can be far ahead.
+// skewed interleaves the two inputs in another order, so that either one can be far ahead.
 func (g *generator) skewed(events []event) []event {
 	takeLeft, burst := g.IntN(2) == 0, pick(g, 2, 10, 1000)
 	return interleave(events, func(event, event) bool {
