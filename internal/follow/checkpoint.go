@@ -102,6 +102,8 @@ func divergence(c Checkpoint, o Observation) string {
 		return "the stored checkpoint has no topic ID"
 	case r.LogEnd < c.Next:
 		return "the log was truncated"
+	case !c.hasTopicID() && o.LogStart < c.LogStart:
+		return "the log start offset went back, and the topic has no ID"
 	case c.Last == none:
 	case r.Last != none:
 		if !c.Last.Survives(r.Last) {

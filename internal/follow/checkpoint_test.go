@@ -41,6 +41,8 @@ func TestCheck(t *testing.T) {
 	expect(Discard, "other topic", func() { o.TopicID[0]++ })
 	expect(Keep, "running without an ID", noID)
 	expect(Discard, "stored without an ID", noID, func() { r.Stored = true })
+	expect(Keep, "log start went back", func() { c.LogStart = 5 })
+	expect(Discard, "log start went back, no ID", noID, func() { c.LogStart = 5 })
 	expect(Keep, "stored during a load", loading, func() { r.Stored = true })
 	expect(Discard, "truncated", func() { r.LogEnd = 9 })
 	expect(Trim, "log start at the position", func() { o.LogStart = 10 })

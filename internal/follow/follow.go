@@ -44,7 +44,7 @@ type Progress struct {
 	Checkpoint
 	End        int64      // the last high watermark seen
 	AsOf       time.Time  // the copy has every record committed before this time; zero until first known
-	Reached    time.Time  // like AsOf, but ignores partitions that may have been added
+	Reached    time.Time  // like AsOf, but assumes that the topic was neither extended nor recreated
 	Validation Validation // the last check of the copy against the leader
 	Recounted  int64      // the position of the second pass over a load, if one is running
 	Err        error      // the error of the last attempt, or nil

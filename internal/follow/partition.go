@@ -15,9 +15,10 @@ import (
 )
 
 const (
-	ownFetchBytes = 256 << 10        // for a partition whose next batch did not fit into the leader's fetch
-	revalidateAge = 30 * time.Second // how long a copy stays trusted without a response that has the topic's ID
-	priorityTime  = time.Second      // how long a takeover may suspend the reading of other partitions' backlogs
+	ownFetchBytes          = 256 << 10        // for a partition whose next batch did not fit into the leader's fetch
+	revalidateAge          = 30 * time.Second // how long a copy stays trusted without a response that has the topic's ID
+	revalidateAgeWithoutID = 3 * time.Second  // how often an idle copy of a topic without an ID is validated
+	priorityTime           = time.Second      // how long a takeover may suspend the reading of other partitions' backlogs
 )
 
 // partition reads one partition. One goroutine uses it at a time; others read only id and published.
@@ -278,9 +279,7 @@ func (p *partition) consume(ctx context.Context, polled cursor.Polled, sent, rec
 	if polled.Err != nil {
 		return polled.Err
 	}
-	// A topic without an ID can be recreated between two fetches without any error.
-	hasNews := polled.Next > p.position() || polled.More
-	if time.Since(p.confirmed) > revalidateAge || hasNews && !p.hasTopicID() {
+	if p.needsValidation(polled) {
 		if err := p.prepare(ctx); err != nil || !p.prepared {
 			return err
 		}
@@ -306,6 +305,16 @@ func (p *partition) consume(ctx context.Context, polled cursor.Polled, sent, rec
 	}
 	p.advanceLoad()
 	return nil
+}
+
+// needsValidation reports whether the copy must be validated before a response is applied. A topic without
+// an ID can be recreated between two fetches without any error, and with the same end offset.
+func (p *partition) needsValidation(polled cursor.Polled) bool {
+	age := time.Since(p.confirmed)
+	if p.hasTopicID() {
+		return age > revalidateAge
+	}
+	return age > revalidateAgeWithoutID || polled.Next > p.position() || polled.More
 }
 
 func (p *partition) step(ctx context.Context, b cursor.Batch, sent, received time.Time) error {
@@ -438,6 +447,9 @@ func (p *partition) scheduleRetry() {
 func (p *partition) publish() {
 	p.published.Store(new(p.health))
 	asOf := p.asOf
+	if !p.hasTopicID() && p.validation.At.Before(asOf) {
+		asOf = p.validation.At // later responses may be from a recreated topic
+	}
 	if listed := *p.f.listed.Load(); listed.Before(asOf) {
 		asOf = listed // later records may be in a partition that is not known yet
 	}

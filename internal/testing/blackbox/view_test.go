@@ -324,6 +324,29 @@ func TestViewDetectsTruncation(t *testing.T) {
 	}
 }
 
+// A topic without an ID can be recreated with the same leader and end offset between two fetches.
+// No fetch response shows that.
+func TestViewDetectsRecreationWithTheSameEndOffset(t *testing.T) {
+	for _, deleted := range []int64{0, 2} {
+		withViewFixture(t, 1, func(f *viewFixture) {
+			f.write(0, "a", "1")
+			f.write(0, "b", "1")
+			require.NoError(f, f.cluster.DeleteRecords(f.State, 0, deleted))
+			v := f.start(flow.Table[int]{})
+			require.Len(f, f.synced(v), int(2-deleted))
+			f.network.All(kmsg.Fetch, kit.Hold).Await()
+			leader := f.cluster.LeaderFor(f.State, 0)
+			for f.recreate(1); f.cluster.LeaderFor(f.State, 0) != leader; { // kfake picks leaders at random
+				f.recreate(1)
+			}
+			f.write(0, "c", "2")
+			f.write(0, "d", "2")
+			f.network.Heal()
+			require.Equal(f, map[string]int{"c": 2, "d": 2}, f.synced(v))
+		}, viewBrokers()["no topic IDs"]...)
+	}
+}
+
 func TestViewFollowsAtOnceAndAcrossLeaderChanges(t *testing.T) {
 	for _, opts := range viewBrokers() {
 		withViewFixture(t, 4, func(f *viewFixture) {
