@@ -228,12 +228,14 @@ func TestAStuckHandlerEndsRun(t *testing.T) {
 // An endpoint may answer with it as it is, or with a struct that has it and more.
 func TestHealthIsReadableAsJSON(t *testing.T) {
 	inVirtualTime(t, 2, func(w *kit.Env, _ *kfake.Cluster) {
+		network := w.NewNetwork()
+		network.All(kmsg.JoinGroup, kit.Hold)
 		m := w.Handle(func(ctx context.Context, p *persistence.Partition) error {
 			if p.ID() == 1 {
 				return persistence.RefusePartition(errNewer)
 			}
 			return poll(ctx, p)
-		}, nil)
+		}, []kgo.Opt{network.Opt()})
 		var got struct {
 			Joined     bool
 			Missing    string
@@ -251,6 +253,7 @@ func TestHealthIsReadableAsJSON(t *testing.T) {
 		look()
 		require.Equal(w, "not a member of the group", got.Missing)
 		require.NotNil(w, got.Partitions)
+		network.Heal()
 		w.Eventually("one partition serves, and one is refused", func() bool {
 			look()
 			return len(got.Partitions) == 2 && got.Partitions[0].Stage == "serving" && got.Partitions[1].Stage == "refused"
