@@ -345,7 +345,7 @@ func reconcile(f takeoverFacts, choice func(Mismatch) Choice) plan {
 	}
 	r.needScan = false
 	for _, c := range r.checks {
-		if isSourceAbove(c.Source, c.InputEnd) {
+		if isSourceAbove(c.Source, c.InputEnd) && !r.rebuildsRecreated(c) {
 			r.report(SourceAboveInput, c)
 		}
 	}
@@ -389,6 +389,14 @@ func (r *reconciler) report(m Mismatch, c *inputCheck) Choice {
 
 func (r *reconciler) hasChoice(c Choice) bool {
 	return slices.ContainsFunc(r.findings, func(f finding) bool { return f.choice == c })
+}
+
+// rebuildsRecreated reports whether an input was recreated and the choice for that is Rebuild. The source
+// offsets then refer to the deleted topic, and are about to be deleted too.
+func (r *reconciler) rebuildsRecreated(c *inputCheck) bool {
+	return slices.ContainsFunc(r.findings, func(f finding) bool {
+		return f.Mismatch == InputRecreated && f.Topic == c.Topic && f.choice == Rebuild
+	})
 }
 
 // checkCommit compares an input's commit with the input topic and the snapshots.

@@ -301,6 +301,11 @@ func TestTakeoversAgree(t *testing.T) {
 			change: func(f *takeoverFacts) { f.scanned = seen(35, 60) },
 			want:   want{found: []Mismatch{SourceAboveInput}, fails: true},
 		},
+		"a source from the deleted input does not prevent the rebuild": {
+			change:  func(f *takeoverFacts) { f.inputID, f.scanned = "there", seen(35, 60) },
+			choices: map[Mismatch]Choice{InputRecreated: Rebuild},
+			want:    want{found: []Mismatch{InputRecreated}, resume: offsets.Position{Offset: 10, Epoch: -1}, from: fromStart, rebuild: true},
+		},
 		"the source is the input's last": {
 			change: func(f *takeoverFacts) { f.scanned = seen(35, 59) },
 			want:   want{resume: committed, from: fromCommit},
