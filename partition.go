@@ -9,10 +9,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
+	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/flowhooks"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
@@ -234,7 +236,23 @@ func (p *Partition) flowHooks() *flowhooks.Hooks {
 			log, err := in.Topic.Span(ctx, p.id)
 			return err == nil && in.Offsets.Committable().Offset >= log.End, err
 		},
+		FindRecord: p.findRecord,
 	}
+}
+
+// findRecord implements flowhooks.Hooks.FindRecord.
+func (p *Partition) findRecord(ctx context.Context, topic string, partition int32, match func(*kgo.Record) bool) (found bool, err error) {
+	timeout := p.m.cfg.stallTimeout
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("timed out after %v (RecoveryStallTimeout)", timeout))
+	defer cancel()
+	defer context.AfterFunc(p.takeoverCtx, cancel)() // a revocation must not wait for the read
+	err = p.retry(ctx, "reading "+topic, func() (err error) {
+		if found, err = cursor.Find(ctx, p.m.reader, topic, partition, match); errors.Is(err, kerr.UnknownTopicOrPartition) {
+			return nil
+		}
+		return err
+	})
+	return found, err
 }
 
 // checkWritable returns nil until the ownership has ended, and then the reason why it ended.

@@ -83,6 +83,9 @@ func (f *Flow[S]) restore(ctx context.Context, p partition) (*driver[S], error) 
 	if err == nil {
 		err = d.enableCollections(ctx, hasCollections)
 	}
+	if err == nil {
+		err = d.checkNotForwardedBefore(ctx)
+	}
 	if err != nil {
 		return nil, classifyRecoveryError(err)
 	}

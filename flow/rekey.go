@@ -1,12 +1,15 @@
 package flow
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
@@ -132,10 +135,12 @@ func newAnnouncers(rekeys []Rekey) (all []*announcer) {
 	return all
 }
 
+func (a *announcer) source() string { return strings.Join(a.from, "+") }
+
 // next returns a watermark record if one is due. It announces the time at the committable offsets, below which
 // all events have been forwarded by earlier transactions.
 func (a *announcer) next(p partition, placement *persistence.Placement, now time.Time) *kgo.Record {
-	w := format.Watermark{Source: strings.Join(a.from, "+"), Partition: int(p.ID()), Partitions: int(p.ID()) + 1, Time: never}
+	w := format.Watermark{Source: a.source(), Partition: int(p.ID()), Partitions: int(p.ID()) + 1, Time: never}
 	for _, topic := range a.from {
 		w.Time = min(w.Time, max(p.StreamTime(topic).UnixMilli(), 0))
 	}
@@ -149,4 +154,44 @@ func (a *announcer) next(p partition, placement *persistence.Placement, now time
 	record := &kgo.Record{Topic: a.to, Headers: []kgo.RecordHeader{{Key: format.FlowWatermark, Value: w.Bytes()}}}
 	producer.Broadcast(record)
 	return record
+}
+
+// checkNotForwardedBefore fails if the partition is about to forward its events a second time, as after a
+// rebuild or under a new group name. An announced time never exceeds the committed one, so a source without a
+// committed time must not find an announcement of its own in the rekeyed topic.
+func (d *driver[S]) checkNotForwardedBefore(ctx context.Context) error {
+	if d.hooks == nil {
+		return nil
+	}
+	for _, a := range newAnnouncers(d.f.spec.Rekey) {
+		if !slices.ContainsFunc(a.from, func(topic string) bool { return d.startsWithoutTime(ctx, topic) }) {
+			continue
+		}
+		found, err := d.hooks.FindRecord(ctx, a.to, 0, func(r *kgo.Record) bool {
+			if !format.IsWatermarkRecord(r) {
+				return false
+			}
+			w, err := format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark))
+			return err == nil && w.Source == a.source() && w.Partition == int(d.p.ID()) && w.Time > 0
+		})
+		switch {
+		case errors.Is(err, kerr.TopicAuthorizationFailed):
+			d.p.Logger().Warn("cannot check that the rekeyed topic has no earlier copies of this partition's events; grant Read on it", "rekeyed_topic", a.to)
+		case err != nil:
+			return err
+		case found:
+			return fmt.Errorf("flow: rekeying partition %d of %s from the start: %s still has events that were forwarded from it earlier, which would count twice; "+
+				"stop all members, delete the records of %[3]s, and rebuild all partitions (see docs/operations.md)", d.p.ID(), a.source(), a.to)
+		}
+	}
+	return nil
+}
+
+// startsWithoutTime reports whether an input has no committed time, and may have events to process.
+func (d *driver[S]) startsWithoutTime(ctx context.Context, topic string) bool {
+	if d.p.StreamTime(topic).UnixMilli() > 0 {
+		return false
+	}
+	processed, _ := d.hooks.IsProcessed(ctx, topic)
+	return !processed
 }

@@ -1,11 +1,13 @@
 package window_test
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
@@ -99,6 +101,40 @@ func TestAnotherServiceCanRekeyAndAnnounceIdleness(t *testing.T) {
 			persistence.TransactionalIDPrefix("sender"), persistence.SnapshotTopic("sender-state"), persistence.CreateSnapshotTopic(-1, nil)))
 		time.Sleep(15 * time.Second)
 		require.Empty(t, values(c.Read("results")))
+		requireFiveMinutes(t, c, 6)
+	})
+}
+
+// A rebuild forwards all events again. The earlier copies are still in the rekeyed topic, so open windows would
+// count each event twice.
+func TestARebuildNeedsAnEmptyRekeyedTopic(t *testing.T) {
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		run := viewsPerPage(t, c)
+		events := views("user")
+		c.Produce(events[:3]...)
+		first := c.Start(run)
+		c.Settle(first)
+		require.NoError(t, first.Stop())
+
+		c.Rewind()
+		rebuild := func(ctx context.Context, opts ...persistence.Option) error {
+			return run(ctx, append(opts, persistence.OnMismatch(persistence.OffsetBehind, persistence.Rebuild))...)
+		}
+		for _, attempt := range []persistencetest.Run{rebuild, run} {
+			require.ErrorContains(t, c.Start(attempt).Wait(), "by-page still has events that were forwarded from it earlier")
+		}
+
+		cl, err := kgo.NewClient(c.Kafka()...)
+		require.NoError(t, err)
+		defer cl.Close()
+		admin := kadm.NewClient(cl)
+		ends, err := admin.ListEndOffsets(context.Background(), "by-page")
+		require.NoError(t, err)
+		_, err = admin.DeleteRecords(context.Background(), ends.Offsets())
+		require.NoError(t, err)
+		c.Rewind()
+		c.Start(rebuild)
+		c.Produce(events[3:]...)
 		requireFiveMinutes(t, c, 6)
 	})
 }

@@ -21,4 +21,7 @@ type Hooks struct {
 	// IsProcessed asks an input's leader for the high watermark, and reports whether the committable offset has
 	// reached it.
 	IsProcessed func(ctx context.Context, topic string) (bool, error)
+	// FindRecord reports whether a partition of any topic has a committed record that matches. It retries
+	// transient errors for up to RecoveryStallTimeout. A missing topic has no records.
+	FindRecord func(ctx context.Context, topic string, partition int32, match func(*kgo.Record) bool) (bool, error)
 }

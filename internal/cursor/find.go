@@ -1,0 +1,38 @@
+package cursor
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/wire"
+)
+
+const findFetchBytes = 1 << 20
+
+// Find reports whether a partition has a committed record that matches. It reads from the log start until the
+// first match or the current last stable offset, and does not retry. The client must not consume.
+func Find(ctx context.Context, cl *kgo.Client, topic string, partition int32, match func(*kgo.Record) bool) (bool, error) {
+	log, err := wire.ReadBounds(ctx, wire.NewLister(cl), topic, partition)
+	if err != nil {
+		return false, err
+	}
+	c := New(cl, wire.Topic{Name: topic}, partition, findFetchBytes)
+	for position := log.Start; position < log.Stable; {
+		b, err := c.Fetch(ctx, position)
+		if err != nil {
+			return false, err
+		}
+		if b.Next <= position {
+			return false, fmt.Errorf("no records were returned at offset %d, below the last stable offset %d", position, log.Stable)
+		}
+		for _, r := range b.Records {
+			if match(r) {
+				return true, nil
+			}
+		}
+		position = b.Next
+	}
+	return false, nil
+}
