@@ -76,6 +76,8 @@ type GroupCommit struct {
 	// markerPending is set if the commit marker that follows the latest snapshots is not yet counted in
 	// snapshotsEnd.
 	markerPending bool
+	// markerCounted is set if snapshotsEnd includes that marker, although no snapshot has followed it yet.
+	markerCounted bool
 	// markerSize is the size of a transaction marker as observed by this ownership.
 	markerSize markerSize
 	// committedAt is the time of the last successful commit.

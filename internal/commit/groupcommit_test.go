@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -1588,6 +1589,7 @@ func TestTheOwnershipEndsBeforeTheRestOfABatchIsWritten(t *testing.T) {
 func TestMarkersThatTakeNoOffsetAreNotReportedAsLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newFixture(t)
+		r.onTxnStatus = func(context.Context, *kgo.Record) (cursor.TxnStatus, error) { return cursor.Committed, nil }
 		for i, key := range []string{"a", "b", "c"} {
 			r.fakeBroker.mu.Lock()
 			r.fakeBroker.mu.end, r.fakeBroker.mu.cut = int64(i), true
@@ -1600,4 +1602,37 @@ func TestMarkersThatTakeNoOffsetAreNotReportedAsLoss(t *testing.T) {
 			}
 		}
 	})
+}
+
+// Kafka can report a transaction as complete without writing its marker. The next marker then ends both
+// transactions, so aborting the second would hide acknowledged snapshots.
+func TestAMissingMarkerIsNotReportedAsLoss(t *testing.T) {
+	for _, outputsBetween := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			r := newFixture(t)
+			r.onTxnStatus = func(_ context.Context, last *kgo.Record) (cursor.TxnStatus, error) {
+				assert.EqualValues(t, 2, last.Offset, "the offset of b")
+				return cursor.Open, nil
+			}
+			shorten := func(offsets int64) {
+				r.fakeBroker.mu.Lock()
+				defer r.fakeBroker.mu.Unlock()
+				r.fakeBroker.mu.end, r.fakeBroker.mu.cut = r.fakeBroker.mu.end-offsets, true
+			}
+			require.NoError(t, r.write("a"))
+			require.NoError(t, r.write("b"))
+			shorten(1)
+			if outputsBetween {
+				require.NoError(t, r.Apply(context.Background(), testBatch{Outputs: []*kgo.Record{{Topic: "out", Key: []byte("o")}}}))
+			}
+			require.NoError(t, r.write("c"))
+			synctest.Wait()
+			all := r.commits()
+			last, _ := format.ParseMetadata(all[len(all)-1].pos.Metadata)
+			require.EqualValues(t, 5, last.End, "three snapshots and two markers")
+
+			shorten(2)
+			require.ErrorIs(t, r.write("d"), errTruncated, "the last snapshot is gone too")
+		})
+	}
 }

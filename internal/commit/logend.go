@@ -1,9 +1,12 @@
 package commit
 
 import (
+	"context"
 	"fmt"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/cursor"
 )
 
 // Each commit records a lower bound of the snapshot log's end in its metadata, so that a takeover can
@@ -19,25 +22,40 @@ const (
 	noOffset
 )
 
-// observeMarker learns the marker size from where a transaction's snapshots were written.
-// contiguous is where they end if they directly follow the previous transaction's.
-func (g *GroupCommit) observeMarker(a *attemptResult, contiguous int64) {
-	switch end := a.probeRecord.Offset + 1; {
-	case end == contiguous+1:
-		g.markerSize = oneOffset
-	case end == contiguous && g.markerSize == assumedOneOffset:
-		g.markerSize, a.snapshotsEnd, a.endTooHigh = noOffset, end, true
+// checkLogEnd compares the offset of a transaction's last snapshot with the known end of the log. It
+// returns an error if acknowledged snapshots are gone. This also detects a recreated topic below
+// transaction.version 2, where Produce addresses topics by name.
+//
+// If only the previous marker is missing, it corrects a and the transaction goes on. Kafka can skip a marker,
+// and this transaction's marker then ends both, so an abort would hide the acknowledged snapshots.
+func (g *GroupCommit) checkLogEnd(ctx context.Context, a *attemptResult, snapshots int) error {
+	end := a.probeRecord.Offset + 1
+	contiguous := g.snapshotsEnd.Load() + int64(snapshots) // the end if no marker precedes the snapshots
+	if g.markerCounted {
+		contiguous--
 	}
+	first := end - int64(snapshots)
+	switch {
+	case end < contiguous, end < a.snapshotsEnd && !g.hasSnapshotAt(ctx, first-1):
+		return fmt.Errorf("%w: a snapshot was appended at offset %d, expected at least %d; aborting the transaction", g.Hooks.ErrTruncated, end-1, a.snapshotsEnd-1)
+	case end < a.snapshotsEnd:
+		a.snapshotsEnd, a.endTooHigh = end, true
+		if g.markerSize == oneOffset {
+			g.Log.Warn("the snapshot log lacks the previous transaction's commit marker; this transaction's marker ends both", "offset", first)
+		} else {
+			g.markerSize = noOffset
+		}
+	case end == contiguous+1 && g.markerPending && g.markerSession == a.session:
+		g.markerSize = oneOffset
+	}
+	return nil
 }
 
-// checkTruncation returns an error if the transaction's last snapshot was appended below minOffset,
-// which means that the log has lost records. This also detects a recreated topic below
-// transaction.version 2, where Produce addresses topics by name.
-func (g *GroupCommit) checkTruncation(last *kgo.Record, minOffset int64) error {
-	if last == nil || last.Topic != g.SnapshotTopic || last.Offset >= minOffset {
-		return nil
-	}
-	return fmt.Errorf("%w: a snapshot was appended at offset %d, expected at least %d; aborting the transaction", g.Hooks.ErrTruncated, last.Offset, minOffset)
+// hasSnapshotAt reports whether the log is known to have a snapshot at an offset that is not aborted. After a
+// truncation, a marker that the coordinator sends again can take the place of the last snapshot.
+func (g *GroupCommit) hasSnapshotAt(ctx context.Context, offset int64) bool {
+	status, err := g.Broker.TxnStatus(ctx, &kgo.Record{Topic: g.SnapshotTopic, Partition: g.Partition, Offset: offset})
+	return err == nil && (status == cursor.Open || status == cursor.Committed)
 }
 
 // recordTruncation makes sure that the next takeover detects the lost snapshots. The aborted
@@ -45,6 +63,7 @@ func (g *GroupCommit) checkTruncation(last *kgo.Record, minOffset int64) error {
 // its former length. So it schedules a commit that records a log end beyond that.
 func (g *GroupCommit) recordTruncation(lastOffset int64) {
 	g.snapshotsEnd.Store(max(g.snapshotsEnd.Load(), lastOffset+3))
+	g.markerCounted = false
 	g.Offsets.markDirty()
 	g.CommitSoon()
 }

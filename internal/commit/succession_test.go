@@ -271,7 +271,8 @@ func TestNoOffsetIsCommittedBeforeTheTombstonesOfARebuild(t *testing.T) {
 	})
 }
 
-// A log that was truncated, or made anew, takes further snapshots as if nothing had happened.
+// A truncated or recreated log accepts further snapshots without an error. The fake broker has no snapshot
+// before the new ones, so a log that is one offset short has a marker in place of the last snapshot.
 func TestNothingIsCommittedBehindLostSnapshots(t *testing.T) {
 	for _, c := range []struct{ lost, written int }{{3, 1}, {2, 1}, {1, 1}, {1, 5}, {3, 4}} {
 		t.Run(fmt.Sprintf("%d offsets are lost and %d snapshots written", c.lost, c.written), func(t *testing.T) {

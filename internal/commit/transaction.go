@@ -33,7 +33,7 @@ type attemptResult struct {
 	err              error
 	rejected         map[*Write]error // writes that can never succeed; not empty if the outcome is recordsRejected
 	offsetUnreliable bool             // committedOffsetUnreliable was true when the attempt began
-	endTooHigh       bool             // the log end in the commit metadata counts markers that take no offset
+	endTooHigh       bool             // the log end in the commit metadata counts a marker that is missing or takes no offset
 	rebuilding       bool             // the transaction deletes some snapshots for a rebuild, and more must follow
 	rebuilt          bool             // the transaction completes a rebuild
 	format           int              // snapshot format in the commit metadata
@@ -114,14 +114,13 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 		return fail(stageProduce, err)
 	}
 	a.probeRecord = records.probeRecord
-	if snapshots > 0 && g.markerPending && g.markerSession == session {
-		g.observeMarker(&a, g.snapshotsEnd.Load()+int64(snapshots))
-	}
-	if err := g.checkTruncation(a.probeRecord, a.snapshotsEnd-1); err != nil {
-		fail(stageProduce, err)
-		a.outcome = nonRetriable
-		g.recordTruncation(a.probeRecord.Offset)
-		return a
+	if snapshots > 0 {
+		if err := g.checkLogEnd(bounded, &a, snapshots); err != nil {
+			fail(stageProduce, err)
+			a.outcome = nonRetriable
+			g.recordTruncation(a.probeRecord.Offset)
+			return a
+		}
 	}
 	// From here on the transaction may commit, even if End returns an error.
 	if err := txn.End(bounded); err != nil {
@@ -203,7 +202,9 @@ func (g *GroupCommit) onCommitted(a attemptResult) {
 	end := max(g.snapshotsEnd.Load(), a.snapshotsEnd)
 	if a.probeRecord != nil && a.probeRecord.Topic == g.SnapshotTopic {
 		end = max(end, a.probeRecord.Offset+1)
-		g.markerPending, g.markerSession = true, a.session
+		g.markerPending, g.markerCounted, g.markerSession = true, false, a.session
+	} else if end > g.snapshotsEnd.Load() {
+		g.markerCounted = true
 	}
 	g.snapshotsEnd.Store(end)
 	if !g.finalCommit && g.committedOffsetUnreliable() && !slices.Equal(a.positions, g.recommitted) { // commit these positions a second time, but not a third
