@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"strconv"
 	"sync"
 	"time"
@@ -42,10 +43,10 @@ func (p *preflight) run(ctx context.Context) error {
 	defer lookups.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	brokerVersions := wait.Start(&lookups, func() (kadm.BrokersApiVersions, error) { return p.adm.ApiVersions(ctx) })
-	transactionVersion := wait.Start(&lookups, func() (int16, error) { return p.transactionVersion(ctx) })
+	brokerVersions := startLookup(&lookups, func() (kadm.BrokersApiVersions, error) { return p.adm.ApiVersions(ctx) })
+	transactionVersion := startLookup(&lookups, func() (int16, error) { return p.transactionVersion(ctx) })
 	maxTimeout := wait.Start(&lookups, func() (time.Duration, error) { return wire.MaxTransactionTimeout(ctx, p.Reader) })
-	inputCount := wait.Start(&lookups, func() (int, error) { return p.identifyInputs(ctx) })
+	inputCount := startLookup(&lookups, func() (int, error) { return p.identifyInputs(ctx) })
 	var snapshotTopic func() (kadm.TopicDetail, error)
 	var snapshotConfig func() (kadm.ResourceConfig, error)
 	if !p.cfg.Stateless {
@@ -53,8 +54,8 @@ func (p *preflight) run(ctx context.Context) error {
 		if p.cfg.Create {
 			patience = 0 // CreateTopics reports a topic that the metadata does not show yet
 		}
-		snapshotTopic = wait.Start(&lookups, func() (kadm.TopicDetail, error) { return p.describe(ctx, p.Snapshot.Name, patience) })
-		snapshotConfig = wait.Start(&lookups, func() (kadm.ResourceConfig, error) { return p.describeSnapshotConfig(ctx) })
+		snapshotTopic = startLookup(&lookups, func() (kadm.TopicDetail, error) { return p.describe(ctx, p.Snapshot.Name, patience) })
+		snapshotConfig = startLookup(&lookups, func() (kadm.ResourceConfig, error) { return p.describeSnapshotConfig(ctx) })
 	}
 
 	if err := p.checkVersions(brokerVersions, transactionVersion); err != nil {
@@ -112,6 +113,21 @@ func (p *preflight) run(ctx context.Context) error {
 		config, err = p.describeSnapshotConfig(ctx)
 	}
 	return p.checkSnapshotConfig(ctx, snapshot, config, err)
+}
+
+// startLookup is like wait.Start, but repeats a lookup that failed with a network error once the others have
+// ended. After a failed dial, kgo tries the client's next broker and gives up if that is the same one. Concurrent
+// requests advance the same rotation, so one broker that is down could otherwise fail the start.
+func startLookup[T any](lookups *sync.WaitGroup, lookup func() (T, error)) func() (T, error) {
+	first := wait.Start(lookups, lookup)
+	return func() (T, error) {
+		result, err := first()
+		if _, unreachable := errors.AsType[*net.OpError](err); unreachable {
+			lookups.Wait()
+			return lookup()
+		}
+		return result, err
+	}
 }
 
 // checkVersions fails if a broker is too old for the fence or for kgo.MinVersions.
@@ -248,7 +264,7 @@ func (p *preflight) identifyInputs(ctx context.Context) (partitions int, err err
 	defer running.Wait()
 	var lookups []func() (kadm.TopicDetail, error)
 	for _, in := range p.Inputs() {
-		lookups = append(lookups, wait.Start(&running, func() (kadm.TopicDetail, error) { return p.lookUpInput(ctx, in.Name) }))
+		lookups = append(lookups, startLookup(&running, func() (kadm.TopicDetail, error) { return p.lookUpInput(ctx, in.Name) }))
 	}
 	for i, in := range p.Inputs() {
 		found, err := lookups[i]()

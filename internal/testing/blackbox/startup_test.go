@@ -1,8 +1,11 @@
 package blackbox
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
+	"net"
+	"syscall"
 	"testing"
 	"time"
 
@@ -97,5 +100,24 @@ func TestAMemberThatMayNotCreateTopicsWaitsForANewSnapshotTopic(t *testing.T) {
 		time.Sleep(100 * time.Millisecond)
 		w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
 		require.NoError(t, m.Own().Write(w.Ctx, value("1")))
+	})
+}
+
+// kgo gives up on a request whose dial has failed if it then picks the same broker again. Concurrent lookups
+// share its rotation, so that can happen although other brokers are up.
+func TestAMemberStartsWhileOneSeedBrokerIsDown(t *testing.T) {
+	inVirtualTime(t, 1, func(w *kit.Env, _ *kfake.Cluster) {
+		const down = "localhost:1"
+		dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+			if address == down {
+				return nil, &net.OpError{Op: "dial", Net: network, Err: syscall.ECONNREFUSED}
+			}
+			return w.Dial(ctx, network, address)
+		}
+		for range 20 {
+			m := w.StartKafka(false, []kgo.Opt{kgo.SeedBrokers(down, w.Brokers[0]), kgo.Dialer(dial)}, persistence.Logger(slog.New(slog.DiscardHandler)))
+			m.Own()
+			require.NoError(w, m.Stop())
+		}
 	})
 }
