@@ -3,6 +3,7 @@ package integration
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -74,6 +75,11 @@ func (u *unclean) await(what string, holds func(kadm.PartitionDetail) bool) {
 // alone stops the follower: from now on the leader acknowledges alone.
 func (u *unclean) alone() {
 	u.Helper()
+	// The follower may be a transaction coordinator, whose successor would write the markers a second time.
+	u.Eventually("the coordinators have completed their commits", func() bool {
+		listed, err := kadm.NewClient(u.Admin).ListTransactions(u.Ctx, nil, []string{"PrepareCommit"})
+		return err == nil && !slices.ContainsFunc(listed.TransactionalIDs(), func(id string) bool { return strings.HasPrefix(id, u.Prefix) })
+	})
 	require.NoError(u, u.follower.Stop(u.Ctx))
 	u.await("the leader is alone", func(p kadm.PartitionDetail) bool { return p.Leader == int32(u.leader.ID()) && len(p.ISR) == 1 })
 }
@@ -122,7 +128,9 @@ func TestATruncationIsNoticed(t *testing.T) {
 			fetches := n.All(kmsg.Fetch, kit.Hold) // until the log is as it is to be seen
 			u.elect()
 			if grows {
-				u.Put("other", "1", "other", "2", "other", "3", "other", "4", "other", "5")
+				for range target - left + 1 {
+					u.Put("other", "1")
+				}
 				u.Eventually("it has grown past the target", func() bool { return u.End(u.State, 0) > target })
 			}
 			fetches.Release()
