@@ -100,7 +100,7 @@ type progressSample struct {
 	records      int       // number of records waiting to be polled, or for Done
 	waitingSince time.Time // since when records have been waiting
 	lastProgress time.Time // when the handler last polled, advanced or finished a write
-	blocked      bool      // the handler is waiting for a write or a recovery, or in Poll for another input
+	blocked      bool      // the handler is waiting for a write, a recovery or another system, or in Poll for another input
 	queueMoved   time.Time // see consumer.LoopQueue.MovedAt
 	work         workItem  // the oldest background work in progress
 }
@@ -119,7 +119,7 @@ func (p *Partition) markProgress() { p.lastProgress.Store(time.Now()) }
 
 func (p *Partition) sampleProgress() progressSample {
 	s := progressSample{lastProgress: p.lastProgress.Load(), blocked: p.activeCalls.Load() > 0 || p.submitter.Pending() || p.inputs.Merging.Load()}
-	s.blocked = p.m.blockingRecovers.Running() || s.blocked
+	s.blocked = p.m.blockingRecovers.Running() || p.externalError() != nil || s.blocked
 	s.lastProgress = wait.Later(s.lastProgress, p.m.blockingRecovers.LastReturn())
 	s.records, s.waitingSince = p.inputs.Backlog()
 	if n, since := p.outstanding.Len(); n > 0 {

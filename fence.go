@@ -57,7 +57,8 @@ import (
 //     ID, a previous owner could still commit with that ID: fence it and fetch again.
 //  3. Capture the snapshot log's high watermark, which now covers every snapshot that
 //     the committed offset depends on.
-//  4. Reconcile the committed offsets, the snapshots and the input logs.
+//  4. Reconcile the committed offsets, the snapshots and the input logs. Under
+//     RunFrom, load the positions from the other system instead.
 //  5. Claim the partition by committing the resume offset with a new owner ID, which
 //     shows any previous owner that it is stale.
 //
@@ -79,7 +80,12 @@ func (p *Partition) takeOver() error {
 	if err != nil {
 		return err
 	}
-	plan, err := t.makePlan(facts)
+	var plan reconcile.Plan
+	if p.m.load != nil {
+		plan, err = t.loadPlan(&facts)
+	} else {
+		plan, err = t.makePlan(facts)
+	}
 	if err != nil {
 		return err
 	}
@@ -343,12 +349,8 @@ func newOwnerID() string { return strconv.FormatUint(rand.Uint64(), 36) }
 // kgo.ConsumeStartOffset.
 func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, resume offsets.Position, log wire.Span) error {
 	if resume.Offset < 0 {
-		err := t.retry(ctx, "resolving the start offset", func() error {
-			offset, err := t.startOffset(ctx, in, log)
-			resume = offsets.Position{Offset: offset, Epoch: wire.NoEpoch}
-			return err
-		})
-		if err != nil {
+		var err error
+		if resume, err = t.startPosition(ctx, in, log); err != nil {
 			return err
 		}
 	}
@@ -360,6 +362,16 @@ func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, res
 	}
 	in.Begin(resume, log)
 	return nil
+}
+
+// startPosition is like startOffset, but retries.
+func (t *takeover) startPosition(ctx context.Context, in *consumer.InputPartition, log wire.Span) (offsets.Position, error) {
+	start := offsets.Position{Epoch: wire.NoEpoch}
+	err := t.retry(ctx, "resolving the start offset", func() (err error) {
+		start.Offset, err = t.startOffset(ctx, in, log)
+		return err
+	})
+	return start, err
 }
 
 // startOffset resolves kgo.ConsumeStartOffset to an offset in the log. As in kgo, an exact offset

@@ -154,6 +154,8 @@ type PartitionHealth struct {
 
 	// EventTime is nil unless a flow with flow.WatermarkClock has recovered the partition.
 	EventTime *EventTimeHealth `json:",omitempty"`
+	// External is nil unless the handler uses Partition.ReportExternal, as package postgres does.
+	External *ExternalHealth `json:",omitempty"`
 }
 
 // EventTimeHealth describes the event time of a partition, and is refreshed twice a second. It includes events that are
@@ -252,6 +254,7 @@ const (
 	StageRefused
 	// StageInterrupted means that the handler has started polling, but an input has been unreadable for
 	// at least 30 s, a hanging transaction blocks the partition, or it is stalled (see StallInfo).
+	// It also means that another system is holding the partition up, even before the first poll (see ExternalHealth).
 	// PartitionHealth.Err gives the reason. The module keeps retrying.
 	StageInterrupted
 )
@@ -378,7 +381,11 @@ func (p *Partition) health() PartitionHealth {
 	if lease := p.lease.Load(); lease != nil {
 		blocked = cmp.Or(blocked, lease.Blocked())
 	}
-	interrupted := errors.Join(p.inputs.MergeStall(), blocked)
+	var external error
+	if report := p.external.Load(); report != nil {
+		h.External, external = new(*report), report.Err
+	}
+	interrupted := errors.Join(external, p.inputs.MergeStall(), blocked)
 	for _, in := range p.inputs.All {
 		interrupted = errors.Join(interrupted, in.Interrupted())
 	}
@@ -398,7 +405,7 @@ func (p *Partition) health() PartitionHealth {
 		h.Stage = StageLeaving
 	case p.cache.Loading():
 		h.Stage = StageRecovery
-	case p.mu.polled && interrupted != nil:
+	case p.mu.polled && interrupted != nil || external != nil:
 		h.Stage, h.Err = StageInterrupted, errors.Join(interrupted, h.Err)
 	case p.mu.polled:
 		h.Stage = StageServing

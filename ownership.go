@@ -44,9 +44,9 @@ import (
 // was lost or fenced, or the timeout has expired, and writes fail.
 //
 // While the partition is being released, the handler may return nil, [ErrRevoked], [ErrLost],
-// [ErrFenced], [ErrClosed] or ctx's error. It may return an error from [RefusePartition] at any
-// time. Any other result ends Run, including nil while the partition is still owned, and
-// runtime.Goexit (as called by a test's FailNow).
+// [ErrFenced], [ErrClosed] or ctx's error. It may return an error from [RefusePartition] or
+// [RetakePartition] at any time. Any other result ends Run, including nil while the partition is still
+// owned, and runtime.Goexit (as called by a test's FailNow).
 type Handler func(ctx context.Context, p *Partition) error
 
 // RefusePartition wraps cause in an error that a [Handler] returns to stop serving its partition
@@ -232,6 +232,10 @@ func (m *Module) runOwnerships(p *Partition) {
 			continue
 		}
 		wait.OnGoexit(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, wait.ErrExited) })
+		if errors.Is(err, errRetake) && p.releaseReason() == nil {
+			p.terminate(err)
+			wait.Sleep(m.shutdownCtx, retakePause)
+		}
 		var refusal error
 		if reason := p.releaseReason(); errors.Is(reason, ErrSnapshotFormat) {
 			refusal = reason // the recovery has ended the ownership, whatever the handler made of that
@@ -413,8 +417,8 @@ func (m *Module) reacquireAfterOutage(p *Partition) *Partition {
 	})
 }
 
-// reacquireAfterDiscard returns the next handle of a partition whose local copy was discarded, or nil if
-// the partition is no longer assigned.
+// reacquireAfterDiscard returns the next handle of a partition whose state in memory or on disk was discarded, or nil
+// if the partition is no longer assigned.
 func (m *Module) reacquireAfterDiscard(p *Partition, reason error) *Partition {
 	<-p.released
 	if !m.awaitConfirmedAssignment(p, m.group.Current().Generation, time.Now()) {
@@ -435,7 +439,7 @@ func (m *Module) reacquire(p *Partition) *Partition {
 	if errors.Is(reason, errOutage) {
 		return m.reacquireAfterOutage(p)
 	}
-	if errors.Is(reason, replica.ErrDiscarded) || errors.Is(reason, commit.ErrPurged) {
+	if errors.Is(reason, replica.ErrDiscarded) || errors.Is(reason, commit.ErrPurged) || errors.Is(reason, errRetake) {
 		return m.reacquireAfterDiscard(p, reason)
 	}
 	if !errors.Is(reason, ErrFenced) {

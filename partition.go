@@ -52,6 +52,7 @@ type Partition struct {
 	history          string                              // see format.Metadata.History; set by the claim
 	hasEarlierCommit bool                                // see ownerctx.Hooks.HasEarlierCommit; set by the claim
 	bounded          *bounded.Partition                  // nil unless the run is bounded
+	loadedHandler    Handler                             // what the PositionLoader has returned; nil without one
 	queue            *commit.Queue
 	submitter        commit.Submitter    // holds the batches of Module.Submit
 	commit           *commit.GroupCommit // nil until the takeover claims the partition
@@ -65,6 +66,7 @@ type Partition struct {
 	reportedWork workItem // the work item last reported as stuck; only the watchdog uses it
 	progress     progressState
 	eventTime    atomic.Pointer[func() *EventTimeHealth] // set by a flow, which finds it in its context
+	external     atomic.Pointer[ExternalHealth]          // see ReportExternal
 	rebuildKeys  []restore.KnownKey                      // keys that a rebuild deletes before the handler starts
 
 	expectsRecover bool // the previous owner's poll loop used Module.Recover; set by the claim

@@ -51,6 +51,7 @@ type Module struct {
 	copies         atomic.Pointer[replica.Set] // nil without a local store, and until Run has opened it
 	standbys       *standby.Manager            // nil without Standbys
 	bounded        *bounded.Run                // nil unless a flow or transform has asked Run for a bounded run
+	load           PositionLoader              // nil unless the module is driven by RunFrom
 	stopPreconnect context.CancelFunc          // drops the producer connections that preconnect holds open
 
 	polls             stall.Calls                          // the calls of Poll
@@ -176,6 +177,11 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 	if handler == nil {
 		return errors.New("persistence: Run: a handler is required")
 	}
+	return m.start(ctx, nil, handler)
+}
+
+// start implements Run and RunFrom. load is nil for Run.
+func (m *Module) start(ctx context.Context, load PositionLoader, handler Handler) error {
 	m.mu.Lock()
 	switch {
 	case m.mu.handoff != nil:
@@ -185,7 +191,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 		m.mu.Unlock()
 		return errors.New("persistence: Run can be called once, and not after Close; create a new Module")
 	}
-	m.mu.handler = handler
+	m.mu.handler, m.load = handler, load
 	m.mu.Unlock()
 	return m.run(ctx)
 }

@@ -75,7 +75,7 @@ type TakeoverInfo struct {
 	Partition     int32
 	Generation    int32
 	Resume        int64  // the input offset that processing resumes from
-	ResumeFrom    string // "committed", "snapshots", "start policy" or "input start"
+	ResumeFrom    string // "committed", "snapshots", "start policy", "input start", or "external" under Module.RunFrom
 	HighWatermark int64  // high watermark of the snapshot partition
 	Took          time.Duration
 }

@@ -40,6 +40,7 @@ const (
 	FromSnapshots = "snapshots"
 	FromPolicy    = "start policy"
 	FromStart     = "input start"
+	FromExternal  = "external"
 )
 
 // Finding is a detected mismatch and the choice that applies to it.
