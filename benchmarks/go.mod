@@ -11,9 +11,9 @@ replace (
 require (
 	github.com/Shopify/toxiproxy/v2 v2.5.0
 	github.com/gofrs/flock v0.13.2
-	github.com/kafkafence/persistence v0.0.0-20261226144857-97c79d29f0b1
-	github.com/kafkafence/persistence/integration v0.0.0-20261226144857-97c79d29f0b1
-	github.com/kafkafence/persistence/pebblestore v0.0.0-20261226144857-97c79d29f0b1
+	github.com/kafkafence/persistence v0.0.0-20261226161820-ae948d560711
+	github.com/kafkafence/persistence/integration v0.0.0-20261226161820-ae948d560711
+	github.com/kafkafence/persistence/pebblestore v0.0.0-20261226161820-ae948d560711
 	github.com/rs/zerolog v1.28.0
 	github.com/shirou/gopsutil/v4 v4.26.6
 	github.com/stretchr/testify v1.12.1

@@ -8,8 +8,8 @@ replace (
 )
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20261226144857-97c79d29f0b1
-	github.com/kafkafence/persistence/pebblestore v0.0.0-20261226144857-97c79d29f0b1
+	github.com/kafkafence/persistence v0.0.0-20261226161820-ae948d560711
+	github.com/kafkafence/persistence/pebblestore v0.0.0-20261226161820-ae948d560711
 	github.com/moby/moby/api v1.56.1
 	github.com/moby/moby/client v0.6.2
 	github.com/stretchr/testify v1.12.1

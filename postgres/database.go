@@ -1,0 +1,151 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/kafkafence/persistence"
+)
+
+const defaultTimeout = 30 * time.Second
+
+// database gives one ownership access to PostgreSQL, and reports its health. It is not safe for concurrent use.
+type database struct {
+	pool    *pgxpool.Pool
+	schema  Schema
+	timeout time.Duration
+	p       *persistence.Partition
+
+	health   persistence.ExternalHealth
+	pause    time.Duration // the last pause before a retry; 0 after a success
+	loggedAt time.Time
+}
+
+func newDatabase(pool *pgxpool.Pool, schema Schema, timeout time.Duration, p *persistence.Partition) *database {
+	db := &database{pool: pool, schema: schema, timeout: cmp.Or(timeout, defaultTimeout), p: p}
+	p.ReportExternal(db.health)
+	return db
+}
+
+// validateDatabase checks the fields that Sink and Relay share. owner is the name of their type.
+func validateDatabase(owner string, pool *pgxpool.Pool, schema Schema, timeout time.Duration) error {
+	switch {
+	case pool == nil:
+		return fmt.Errorf("postgres: %s.Pool is required; create one with pgxpool.New", owner)
+	case timeout != 0 && (timeout < 10*time.Millisecond || timeout > 24*time.Hour):
+		return fmt.Errorf("postgres: %s.Timeout is %v; use 10ms to 24h, or 0 for %v", owner, timeout, defaultTimeout)
+	}
+	return schema.validate()
+}
+
+// use calls f with a connection, and rolls back any transaction that f leaves open. The timeout applies first to the wait for
+// the connection, and then to f.
+func (db *database) use(ctx context.Context, f func(context.Context, *pgx.Conn) error) error {
+	acquireCtx, cancel := context.WithTimeout(ctx, db.timeout)
+	conn, err := db.pool.Acquire(acquireCtx)
+	cancel()
+	if err != nil {
+		return fmt.Errorf("getting a connection from the pool: %w", err)
+	}
+	defer conn.Release() // discards a connection that is closed, busy or in a transaction
+	ctx, cancel = context.WithTimeout(ctx, db.timeout)
+	defer cancel()
+	switch err = f(ctx, conn.Conn()); {
+	case err != nil && ctx.Err() != nil:
+		err = classifiedError{fmt.Errorf("not finished within the Timeout of %v: %w", db.timeout, err), outage}
+		fallthrough
+	case err != nil && classify(err) == outage:
+		_ = conn.Conn().Close(ctx) // it may lead to a former primary
+	case conn.Conn().PgConn().TxStatus() != 'I':
+		_, _ = conn.Exec(ctx, "ROLLBACK")
+	}
+	return err
+}
+
+// send runs a batch in one round trip and one transaction, so a frozen process holds no locks.
+func (db *database) send(ctx context.Context, b *pgx.Batch) error {
+	return db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error { return conn.SendBatch(ctx, b).Close() })
+}
+
+// retry calls try until it succeeds, fails permanently, or the release of the partition begins.
+func (db *database) retry(try func() error) error {
+	for {
+		err := try()
+		if err == nil {
+			return nil
+		}
+		if err = db.backOff(err); err != nil {
+			return err
+		}
+	}
+}
+
+// errHeld marks an error as a hold instead of an outage.
+var errHeld = errors.New("publishing is on hold")
+
+// backOff reports a failed attempt and pauses before the next. It returns an error if there must be none.
+func (db *database) backOff(err error) error {
+	class := classify(err)
+	switch {
+	case db.isReleased():
+		return persistence.ErrRevoked
+	case class == fatal || class == badData:
+		if state := sqlState(err); state == "42P05" || state == "26000" {
+			return fmt.Errorf("postgres: %w; behind PgBouncer, enable max_prepared_statements, or add default_query_exec_mode=exec to the connection string", err)
+		}
+		return fmt.Errorf("postgres: %w", err)
+	}
+	db.pause = min(max(2*db.pause, 5*time.Millisecond), time.Second)
+	if class == outage || db.pause == time.Second { // a few conflicts are normal
+		db.health.Err, db.health.Held = fmt.Errorf("postgres: %w", err), errors.Is(err, errHeld)
+		db.p.ReportExternal(db.health)
+		if time.Since(db.loggedAt) >= 10*time.Second {
+			db.loggedAt = time.Now()
+			db.p.Logger().Warn("waiting for the database; retrying", "error", err)
+		}
+	}
+	select {
+	case <-db.p.Revoked():
+		return persistence.ErrRevoked
+	case <-time.After(db.pause):
+		return nil
+	}
+}
+
+// succeeded ends an outage or hold.
+func (db *database) succeeded() {
+	if db.pause = 0; db.health.Err != nil {
+		db.p.Logger().Info("the database is usable again")
+		db.health.Err, db.health.Held, db.loggedAt = nil, false, time.Time{}
+		db.p.ReportExternal(db.health)
+	}
+}
+
+// setOldest reports the time of the oldest waiting record, which is zero if there is none.
+func (db *database) setOldest(t time.Time) {
+	if !t.Equal(db.health.Oldest) {
+		db.health.Oldest = t
+		db.p.ReportExternal(db.health)
+	}
+}
+
+// countRejected reports one more dead letter, or row that was set aside.
+func (db *database) countRejected() {
+	db.health.Rejected++
+	db.p.ReportExternal(db.health)
+}
+
+func (db *database) isReleased() bool {
+	select {
+	case <-db.p.Revoked():
+		return true
+	default:
+		return false
+	}
+}

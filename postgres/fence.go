@@ -1,0 +1,203 @@
+package postgres
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+)
+
+// fence holds one ownership's rows of the positions table, one for each input. A claim has three steps:
+//
+//  1. load reads each row's token.
+//  2. The takeover commits to Kafka, which fails if a later owner has taken the partition over.
+//  3. claim replaces the tokens if they are unchanged.
+//
+// A later owner's claim either precedes step 1, and step 2 fails, or follows it, and makes step 3 fail or overwrites its result.
+// So tokens follow Kafka's order of ownership. They are random, because a counter would repeat after a restore.
+//
+// Each transaction first moves the positions, on the condition that they and the tokens are as expected. The position makes
+// events count once even if a restore has revived an old token.
+type fence struct {
+	db          *database
+	sink, group string
+
+	token    string
+	replaced []string               // the tokens that load has read; nil once claim has replaced them
+	at       []persistence.Position // the stored positions, the primary input first
+	proposed []persistence.Position // the positions of the last transaction, which may have committed
+}
+
+const thisRow = ` WHERE sink = $1 AND topic = $2 AND partition = $3`
+
+// queue adds a statement whose first three parameters identify an input's row.
+func (f *fence) queue(b *pgx.Batch, topic, statement string, args ...any) *pgx.QueuedQuery {
+	return b.Queue(f.db.schema.sql(statement), append([]any{f.sink, topic, f.db.p.ID()}, args...)...)
+}
+
+func (f *fence) indexOf(event *kgo.Record) int {
+	return slices.IndexFunc(f.at, func(at persistence.Position) bool { return at.Topic == event.Topic })
+}
+
+// load reads the tokens and positions. It creates the row of an input that the group has not consumed. That happens before
+// the group's first commit, so any other missing row was lost.
+func (f *fence) load(ctx context.Context, group []persistence.Position) error {
+	f.token, f.at, f.replaced = rand.Text(), slices.Clone(group), make([]string, len(group))
+	table := f.db.schema.sql(`"persistence".positions`)
+	var b pgx.Batch
+	for i, g := range group {
+		if g.Initial || g.Offset == 0 {
+			f.queue(&b, g.Topic, `INSERT INTO "persistence".positions (sink, topic, partition, next_offset, topic_id, consumer_group)
+				SELECT $1::text, $2::text, $3::integer, $4::bigint, $5::text, $6::text WHERE NOT EXISTS (SELECT FROM "persistence".positions`+thisRow+`)
+				ON CONFLICT DO NOTHING`, g.Offset, g.TopicID, f.group)
+		}
+		f.queue(&b, g.Topic, `SELECT token, next_offset, leader_epoch, topic_id, consumer_group FROM "persistence".positions`+thisRow).QueryRow(func(r pgx.Row) error {
+			var owner string
+			switch err := r.Scan(&f.replaced[i], &f.at[i].Offset, &f.at[i].LeaderEpoch, &f.at[i].TopicID, &owner); {
+			case errors.Is(err, pgx.ErrNoRows):
+				return permanent("%w: the group is at offset %d of partition %d of %s, but sink %q has no position there. The sink was renamed, the database is another one or "+
+					"older than the sink, or another program has used the group. Insert the first offset that the tables lack, for each partition. If they have all earlier events: "+
+					"INSERT INTO %s (sink, topic, partition, consumer_group, next_offset) VALUES (%s, %s, %d, %s, %d)",
+					ErrMismatch, g.Offset, f.db.p.ID(), g.Topic, f.sink, table, literal(f.sink), literal(g.Topic), f.db.p.ID(), literal(f.group), g.Offset)
+			case err == nil && owner != f.group:
+				return permanent("%w: sink %q belongs to the consumer group %q, and this member is in %q. Give each sink its own Name. If the group was renamed, stop its old members and run: "+
+					"UPDATE %s SET consumer_group = %s WHERE sink = %s", ErrMismatch, f.sink, owner, f.group, table, literal(f.group), literal(f.sink))
+			default:
+				return err
+			}
+		})
+	}
+	return f.db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error {
+		if err := f.db.schema.check(ctx, conn); err != nil {
+			return err
+		}
+		return conn.SendBatch(ctx, &b).Close()
+	})
+}
+
+// claim sets the tokens and reads the positions. It waits for any transaction on the rows, so a repeated call also resolves an
+// unknown outcome. It asks for a new takeover if the rows have another owner, or positions that this one cannot continue from.
+func (f *fence) claim(ctx context.Context) error {
+	stored := f.db.p.Positions()
+	var b pgx.Batch
+	b.Queue(`SELECT set_config('lock_timeout', '1s', true)`)
+	for i, at := range stored {
+		f.queue(&b, at.Topic, `UPDATE "persistence".positions SET token = $4, topic_id = coalesce(nullif($6, ''), topic_id)`+thisRow+`
+			AND token IN ($4, $5) RETURNING next_offset, leader_epoch`, f.token, f.previousToken(i), at.TopicID).
+			QueryRow(func(r pgx.Row) error { return r.Scan(&stored[i].Offset, &stored[i].LeaderEpoch) })
+	}
+	err := f.db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error {
+		err := conn.SendBatch(ctx, &b).Close()
+		if sqlState(err) == lockNotAvailable {
+			err = fmt.Errorf("another transaction has locked the sink's position: %w", err)
+			if evictErr := f.evict(ctx, conn); evictErr != nil {
+				err = fmt.Errorf("%w; waiting for its timeout, because its session cannot be ended: %v", err, evictErr)
+			}
+		}
+		return err
+	})
+	if errors.Is(err, pgx.ErrNoRows) {
+		return retake("another owner has claimed the partition in the database, or the database was restored")
+	} else if err != nil {
+		return err
+	}
+	for i, s := range stored {
+		// Before the first claim, the previous owner may have gone on.
+		if s.Offset < f.at[i].Offset || f.replaced == nil && s.Offset > f.proposed[i].Offset {
+			return retake("the database's position in %s has moved from %d to %d", s.Topic, f.at[i].Offset, s.Offset)
+		}
+	}
+	if f.replaced != nil {
+		f.proposed = stored
+	}
+	f.at, f.replaced = stored, nil
+	return nil
+}
+
+// previousToken returns the token that claim may replace.
+func (f *fence) previousToken(input int) string {
+	if f.replaced == nil {
+		return f.token
+	}
+	return f.replaced[input]
+}
+
+// evict ends the session whose transaction has locked a row that claim may take. It belongs to a frozen owner, or to a connection
+// that this member has lost. A commit that is waiting for a synchronous standby is left alone.
+func (f *fence) evict(ctx context.Context, conn *pgx.Conn) error {
+	var b pgx.Batch
+	for i, at := range f.at {
+		f.queue(&b, at.Topic, `SELECT pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE wait_event IS DISTINCT FROM 'SyncRep'
+			AND backend_xid = (SELECT xmax FROM "persistence".positions`+thisRow+` AND token IN ($4, $5))`, f.token, f.previousToken(i))
+	}
+	return conn.SendBatch(ctx, &b).Close()
+}
+
+// errRejected means that a token or position is not as expected. claim finds out why.
+var errRejected = classifiedError{errors.New("the database has rejected the sink's token or position"), conflict}
+
+func expectOneRow(tag pgconn.CommandTag) error {
+	if tag.RowsAffected() != 1 {
+		return errRejected
+	}
+	return nil
+}
+
+// verify fails if the rows have changed. It writes nothing.
+func (f *fence) verify(ctx context.Context) error {
+	var b pgx.Batch
+	for _, at := range f.at {
+		f.queue(&b, at.Topic, `SELECT FROM "persistence".positions`+thisRow+` AND token = $4 AND next_offset = $5`, f.token, at.Offset).Exec(expectOneRow)
+	}
+	return f.db.send(ctx, &b)
+}
+
+// commit moves the positions and runs body in one transaction. After any error but badData, call claim before the next.
+func (f *fence) commit(ctx context.Context, to []persistence.Position, body func(context.Context, *Tx) error) error {
+	var begin pgx.Batch
+	begin.Queue(`BEGIN`)
+	begin.Queue(`SELECT set_config('idle_in_transaction_session_timeout', $1, true)`, strconv.FormatInt(f.db.timeout.Milliseconds(), 10))
+	for i, at := range f.at {
+		f.queue(&begin, at.Topic, `UPDATE "persistence".positions SET next_offset = $6, leader_epoch = $7`+thisRow+` AND token = $4 AND next_offset = $5`,
+			f.token, at.Offset, to[i].Offset, to[i].LeaderEpoch).Exec(expectOneRow)
+	}
+	f.proposed = to
+	err := f.db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error {
+		if err := conn.SendBatch(ctx, &begin).Close(); err != nil {
+			return notBadData(err)
+		}
+		tx := &Tx{conn: conn, fence: f}
+		err := body(ctx, tx)
+		tx.conn = nil
+		if err != nil {
+			return err
+		}
+		if tx.outbox.Len() > 0 {
+			if err := conn.SendBatch(ctx, &tx.outbox).Close(); err != nil {
+				return notBadData(err)
+			}
+		}
+		_, err = conn.Exec(ctx, `COMMIT`) // a deferred constraint fails here
+		return err
+	})
+	if err == nil {
+		f.at = to
+	}
+	return err
+}
+
+// notBadData keeps a failure of the library's own statements from being blamed on an event.
+func notBadData(err error) error {
+	if classify(err) == badData {
+		return classifiedError{err, fatal}
+	}
+	return err
+}

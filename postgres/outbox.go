@@ -1,0 +1,149 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// Enqueue is [Schema.Enqueue] for the default schema.
+func Enqueue(ctx context.Context, tx pgx.Tx, records ...*kgo.Record) error {
+	return Schema("").Enqueue(ctx, tx, records...)
+}
+
+// Enqueue adds records to the outbox, in one round trip. If tx commits, a [Relay] publishes each exactly once. Enqueue stores
+// a record's Topic, which is required, and its Key, Value, Headers, Timestamp and Partition. It keeps no reference to them.
+// The relay's partitioner decides whether Partition is used. The record's Context is not stored, so
+// [persistence.PlaceBy] has no effect.
+//
+// A transaction's records are published in order. Those of different transactions are in order if the first had committed when
+// the second enqueued. So to keep the order of a key, lock or update its row before calling Enqueue.
+//
+// After an error, roll tx back. In a [Sink], use [Tx.Emit] instead.
+func (s Schema) Enqueue(ctx context.Context, tx pgx.Tx, records ...*kgo.Record) error {
+	if err := s.validate(); err != nil || len(records) == 0 {
+		return err
+	}
+	var b pgx.Batch
+	insert := s.sql(`INSERT INTO "persistence".outbox (topic, partition, key, value, headers, timestamp) VALUES ($1, $2, $3, $4, $5, $6)`)
+	for i, r := range records {
+		if err := checkRecord(r); err != nil {
+			return fmt.Errorf("postgres: Enqueue: record %d: %w", i, err)
+		}
+		b.Queue(insert, columns(r)...)
+	}
+	if err := tx.SendBatch(ctx, &b).Close(); err != nil {
+		return fmt.Errorf("postgres: Enqueue: %w", err)
+	}
+	return nil
+}
+
+var topicName = regexp.MustCompile(`^[a-zA-Z0-9._-]+$`)
+
+func checkTopic(name string) error {
+	if len(name) > 249 || name == "." || name == ".." || !topicName.MatchString(name) {
+		return fmt.Errorf("invalid topic name %.64q; use 1 to 249 ASCII letters, digits, '.', '_' or '-'", name)
+	}
+	return nil
+}
+
+func checkRecord(r *kgo.Record) error {
+	if r == nil {
+		return errors.New("the record is nil")
+	}
+	return checkTopic(r.Topic)
+}
+
+// columns returns the values of topic, partition, key, value, headers and timestamp. They alias the record's bytes.
+func columns(r *kgo.Record) []any {
+	var headers [][]byte
+	for _, h := range r.Headers {
+		headers = append(headers, []byte(h.Key), h.Value)
+	}
+	return []any{r.Topic, r.Partition, r.Key, r.Value, headers, pgtype.Timestamptz{Time: r.Timestamp, Valid: !r.Timestamp.IsZero()}}
+}
+
+// idHeader holds the ID of a published record's row.
+const idHeader = "outbox.id"
+
+// row is a row of the outbox that is waiting to be published.
+type row struct {
+	id     pgtype.UUID
+	record kgo.Record
+}
+
+// waitingRows selects the first $1 rows, as far as they fit into $2 bytes, and at least one. There is no cursor, so a row that
+// commits late is found by the next query. Large values that do not fit are not read.
+const waitingRows = `SELECT id, seq, topic, partition, key, value, headers, timestamp, enqueued_at FROM (
+	SELECT *, row_number() OVER w AS n, sum(coalesce(octet_length(key), 0)::bigint + coalesce(octet_length(value), 0) +
+		CASE WHEN headers IS NULL THEN 0 ELSE (SELECT coalesce(sum(octet_length(h)), 0) FROM unnest(headers) h) END) OVER w AS bytes
+	FROM (SELECT * FROM "persistence".outbox WHERE error IS NULL ORDER BY seq LIMIT $1) oldest
+	WINDOW w AS (ORDER BY seq ROWS UNBOUNDED PRECEDING)) sized WHERE n = 1 OR bytes <= $2::bigint`
+
+// useIndexes keeps the planner from scanning the whole outbox for each batch. It would do that with statistics or a cached
+// plan from a time when the table was nearly empty, as it usually is.
+const useIndexes = `SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), set_config('jit', 'off', true)`
+
+// outboxState is what one query has seen.
+type outboxState struct {
+	publisher string
+	batch     int64 // the last batch whose rows are deleted; -1 if the relay's row is missing
+	rows      []*row
+	waited    time.Duration // how long the first row has waited
+}
+
+// readOutbox returns the database's batch number and the waiting rows, from one snapshot of the database.
+func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outboxState, error) {
+	s := outboxState{batch: -1}
+	var b pgx.Batch
+	b.Queue(useIndexes)
+	b.Queue(db.schema.sql(`SELECT r.publisher, r.batch, o.id, coalesce(o.topic, ''), coalesce(o.partition, 0), o.key, o.value, o.headers, o.timestamp,
+		coalesce(date_part('epoch', statement_timestamp() - o.enqueued_at), 0)
+		FROM "persistence".relay r LEFT JOIN (`+waitingRows+`) o ON true WHERE r.only_row ORDER BY o.seq`), maxRows, maxBytes).Query(func(rows pgx.Rows) error {
+		var next row
+		var headers [][]byte
+		var timestamp pgtype.Timestamptz
+		var seconds float64
+		r := &next.record
+		_, err := pgx.ForEachRow(rows, []any{&s.publisher, &s.batch, &next.id, &r.Topic, &r.Partition, &r.Key, &r.Value, &headers, &timestamp, &seconds}, func() error {
+			if !next.id.Valid {
+				return nil
+			}
+			r.Timestamp, r.Headers = timestamp.Time, make([]kgo.RecordHeader, 0, len(headers)/2+1)
+			for pair := range slices.Chunk(headers, 2) {
+				r.Headers = append(r.Headers, kgo.RecordHeader{Key: string(pair[0]), Value: pair[len(pair)-1]})
+			}
+			r.Headers = append(r.Headers, kgo.RecordHeader{Key: idHeader, Value: []byte(next.id.String())})
+			s.rows, s.waited = append(s.rows, new(next)), max(s.waited, time.Duration(seconds*float64(time.Second)))
+			return nil
+		})
+		return err
+	})
+	err := db.send(ctx, &b)
+	return s, err
+}
+
+// deletePublished deletes the rows of a batch and moves the database's batch number to it, if that is the preceding one. If the
+// database lacks some of the rows, it changes nothing and returns their IDs, unless an operator has accepted the loss.
+// Receipts never change, so a stale relay may call it too.
+func (db *database) deletePublished(ctx context.Context, batch int64, ids []pgtype.UUID) (missing []pgtype.UUID, err error) {
+	var b pgx.Batch
+	b.Queue(useIndexes)
+	b.Queue(db.schema.sql(`WITH
+		missing AS MATERIALIZED (SELECT array_agg(id) AS ids FROM unnest($2::uuid[]) AS published (id)
+			WHERE (SELECT true FROM "persistence".outbox o WHERE o.id = published.id) IS NULL),
+		moved AS (UPDATE "persistence".relay SET batch = $1::bigint
+			WHERE only_row AND batch = $1::bigint - 1 AND (accept_lost >= $1::bigint OR (SELECT ids FROM missing) IS NULL) RETURNING 1),
+		deleted AS (DELETE FROM "persistence".outbox WHERE id = ANY ($2::uuid[]) AND EXISTS (SELECT FROM moved))
+		SELECT (SELECT ids FROM missing, "persistence".relay WHERE only_row AND batch = $1::bigint - 1 AND accept_lost < $1::bigint)`),
+		batch, ids).QueryRow(func(r pgx.Row) error { return r.Scan(&missing) })
+	err = db.send(ctx, &b)
+	return missing, err
+}

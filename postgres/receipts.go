@@ -1,0 +1,66 @@
+package postgres
+
+import (
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgtype"
+)
+
+// receipt lists the rows of one published batch. It commits with them, as a snapshot whose key is the batch's number in
+// decimal. The value is receiptFormat, the Unix milliseconds in 8 bytes, big endian, and 16 bytes for each ID.
+type receipt struct {
+	published time.Time
+	ids       []pgtype.UUID // nil once the database is known to have deleted the rows
+}
+
+const receiptFormat = 1
+
+func receiptKey(batch int64) []byte { return strconv.AppendInt(nil, batch, 10) }
+
+func (r receipt) encode() []byte {
+	value := append(make([]byte, 0, 9+16*len(r.ids)), receiptFormat)
+	value = binary.BigEndian.AppendUint64(value, uint64(r.published.UnixMilli()))
+	for _, id := range r.ids {
+		value = append(value, id.Bytes[:]...)
+	}
+	return value
+}
+
+// receipts holds the receipts that Kafka has, by batch number.
+type receipts map[int64]receipt
+
+// add records a snapshot, and keeps its IDs only if its batch is after deleted. It does not retain key or value.
+func (all receipts) add(key, value []byte, deleted int64) error {
+	batch, err := strconv.ParseInt(string(key), 10, 64)
+	switch {
+	case err == nil && value == nil:
+		delete(all, batch)
+		return nil
+	case err != nil || batch < 1 || len(value) < 9+16 || (len(value)-9)%16 != 0 || value[0] != receiptFormat:
+		return fmt.Errorf("postgres: the snapshot with key %.64q is not a receipt that this release can read; give the relay a snapshot topic of its own, or upgrade the library", key)
+	}
+	r := receipt{published: time.UnixMilli(int64(binary.BigEndian.Uint64(value[1:])))}
+	if batch > deleted {
+		for id := range slices.Chunk(value[9:], 16) {
+			r.ids = append(r.ids, pgtype.UUID{Bytes: [16]byte(id), Valid: true})
+		}
+	}
+	all[batch] = r
+	return nil
+}
+
+// span returns the newest batch, or 0, and the oldest from which on there is no gap.
+func (all receipts) span() (first, last int64) {
+	for batch := range all {
+		last = max(last, batch)
+	}
+	for first = last + 1; ; first-- {
+		if _, found := all[first-1]; !found {
+			return first, last
+		}
+	}
+}

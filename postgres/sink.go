@@ -1,0 +1,128 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+	"unicode/utf8"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+)
+
+// Sink applies each event of a module's inputs to the database exactly once. Do not change the fields after calling Run.
+type Sink struct {
+	// Name identifies the sink's positions in the database. It is required, and must never change.
+	Name string
+	// Pool is required. Each partition uses one connection while it writes. Run does not close it.
+	Pool   *pgxpool.Pool
+	Schema Schema
+
+	// Apply writes a batch of events through tx, and is required. The events are in order and from one partition number of the
+	// inputs. Calls for different partitions are concurrent. Apply may reorder the slice, but must not modify the events.
+	//
+	// An event may be passed again, in a batch of any size, but only one transaction with it commits. So Apply must have no
+	// effect outside tx. It must return the error of any failed statement, wrapped only with %w.
+	//
+	// A lost connection, a timeout and a deadlock are retried. A missing table or permission ends Run. After a violated
+	// constraint, invalid data, an error of your own or a panic, the batch is halved until one bad event is left.
+	Apply func(ctx context.Context, tx *Tx, events []*kgo.Record) error
+
+	// DeadLetters is the topic for bad events. They get there through the outbox, so a [Relay] must run. By default, a bad event
+	// ends Run, after all events before it have been applied.
+	DeadLetters string
+	// MaxBatch limits the events of one transaction. The default is 500. The sink never waits to fill a batch.
+	MaxBatch int
+	// Timeout limits a transaction, and the wait for its connection. The default is 30 s. The server also ends a transaction
+	// that is idle for this long.
+	Timeout time.Duration
+	// AllowCompacted permits inputs with cleanup.policy=compact, from which a sink that lags or replays gets only each key's
+	// last event. Set it if Apply needs no others, and delete.retention.ms exceeds any lag and the age of any backup.
+	AllowCompacted bool
+}
+
+const defaultSinkBatch = 500
+
+// Run applies the events of m, which must be [persistence.Stateless]. It blocks and shuts down like [persistence.Module.Run],
+// and the caller must close m.
+//
+// Each partition continues from the position in the database, whatever the group's offset. A new sink starts at
+// kgo.ConsumeStartOffset. If the database goes back, after a restore or failover, the sink applies the missing events again.
+// If Kafka no longer has them, or the database has no position, Run returns an error with [ErrMismatch].
+//
+// Run waits for a database that is unavailable, and [persistence.Module.Health] reports that.
+func (s *Sink) Run(ctx context.Context, m *persistence.Module) error {
+	if err := s.validate(); err != nil {
+		return err
+	}
+	var inputsChecked atomic.Bool
+	err := m.RunFrom(ctx, func(ctx context.Context, p *persistence.Partition, group []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
+		db := newDatabase(s.Pool, s.Schema, s.Timeout, p)
+		w := &writer{Sink: s, p: p, db: db, fence: &fence{db: db, sink: s.Name, group: groupOf(m)}, size: cmp.Or(s.MaxBatch, defaultSinkBatch)}
+		err := db.retry(func() error {
+			if !s.AllowCompacted && !inputsChecked.Load() {
+				if err := checkNotCompacted(ctx, m, p, group); err != nil {
+					return err
+				}
+				inputsChecked.Store(true)
+			}
+			return w.fence.load(ctx, group)
+		})
+		return slices.Clone(w.fence.at), w.serve, err
+	})
+	if _, isOutside := errors.AsType[persistence.Mismatch](err); isOutside {
+		return fmt.Errorf("postgres: %w: %w\nUse a database that matches the input. Or continue at an offset that the log has, which skips or repeats events: "+
+			"UPDATE %s SET next_offset = OFFSET, leader_epoch = -1, topic_id = '' WHERE sink = %s AND topic = 'TOPIC' AND partition = PARTITION",
+			ErrMismatch, err, s.Schema.sql(`"persistence".positions`), literal(s.Name))
+	}
+	return err
+}
+
+func (s *Sink) validate() error {
+	errs := []error{validateDatabase("Sink", s.Pool, s.Schema, s.Timeout)}
+	if s.Name == "" || len(s.Name) > 255 || !utf8.ValidString(s.Name) || strings.ContainsRune(s.Name, 0) {
+		errs = append(errs, fmt.Errorf("postgres: Sink.Name is %.64q; use 1 to 255 bytes of UTF-8 without NUL", s.Name))
+	}
+	if s.Apply == nil {
+		errs = append(errs, errors.New("postgres: Sink.Apply is required"))
+	}
+	if s.MaxBatch < 0 {
+		errs = append(errs, fmt.Errorf("postgres: Sink.MaxBatch is %d; use a positive number, or 0 for %d", s.MaxBatch, defaultSinkBatch))
+	}
+	if err := checkTopic(s.DeadLetters); s.DeadLetters != "" && err != nil {
+		errs = append(errs, fmt.Errorf("postgres: Sink.DeadLetters: %w", err))
+	}
+	return errors.Join(errs...)
+}
+
+// checkNotCompacted refuses inputs from which compaction would remove events unnoticed.
+func checkNotCompacted(ctx context.Context, m *persistence.Module, p *persistence.Partition, inputs []persistence.Position) error {
+	var topics []string
+	for _, in := range inputs {
+		topics = append(topics, in.Topic)
+	}
+	described, err := kadm.NewClient(m.Client()).DescribeTopicConfigs(ctx, topics...)
+	for _, topic := range described {
+		err = cmp.Or(err, topic.Err)
+		for _, c := range topic.Configs {
+			if c.Key == "cleanup.policy" && strings.Contains(c.MaybeValue(), "compact") {
+				return permanent("the input %s has cleanup.policy=%s, so a sink that lags or replays would miss events; set Sink.AllowCompacted if each key's last event is enough", topic.Name, c.MaybeValue())
+			}
+		}
+	}
+	if errors.Is(err, kerr.TopicAuthorizationFailed) {
+		p.Logger().Warn("cannot check whether the sink's inputs are compacted; grant DescribeConfigs on them", "error", err)
+	} else if err != nil {
+		return fmt.Errorf("reading the cleanup.policy of %v from Kafka: %w", topics, err)
+	}
+	return nil
+}

@@ -1,0 +1,118 @@
+package postgres
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgtype"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// Tx is the transaction of one call of Sink.Apply. It has the query methods of [pgx.Tx], so it also fits code that sqlc generates.
+// The sink commits it. It is not safe for concurrent use, and its methods panic after Apply has returned.
+type Tx struct {
+	conn    *pgx.Conn // nil after Apply has returned
+	events  []*kgo.Record
+	fence   *fence
+	emitted map[*kgo.Record]int // the number of outputs of each event; nil until the first Emit
+	outbox  pgx.Batch
+	err     error // the first invalid call of Emit
+}
+
+func (t *Tx) open() *pgx.Conn {
+	if t.conn == nil {
+		panic("postgres: a Tx was used after its call of Sink.Apply had returned")
+	}
+	return t.conn
+}
+
+// Exec is like [pgx.Conn.Exec].
+func (t *Tx) Exec(ctx context.Context, sql string, args ...any) (pgconn.CommandTag, error) {
+	return t.open().Exec(ctx, sql, args...)
+}
+
+// Query is like [pgx.Conn.Query].
+func (t *Tx) Query(ctx context.Context, sql string, args ...any) (pgx.Rows, error) {
+	return t.open().Query(ctx, sql, args...)
+}
+
+// QueryRow is like [pgx.Conn.QueryRow].
+func (t *Tx) QueryRow(ctx context.Context, sql string, args ...any) pgx.Row {
+	return t.open().QueryRow(ctx, sql, args...)
+}
+
+// SendBatch is like [pgx.Conn.SendBatch].
+func (t *Tx) SendBatch(ctx context.Context, b *pgx.Batch) pgx.BatchResults {
+	return t.open().SendBatch(ctx, b)
+}
+
+// CopyFrom is like [pgx.Conn.CopyFrom].
+func (t *Tx) CopyFrom(ctx context.Context, table pgx.Identifier, columns []string, rows pgx.CopyFromSource) (int64, error) {
+	return t.open().CopyFrom(ctx, table, columns, rows)
+}
+
+// Emit is like [Enqueue] for an output of one of Apply's events. It copies the output and does not block. An invalid argument
+// ends Run.
+//
+// The row's ID depends only on the event and on how many outputs it has had. So if a restore makes the sink apply the event
+// again, the relay recognizes the outputs that it has published, provided that the event has the same ones as before.
+func (t *Tx) Emit(event, output *kgo.Record) {
+	t.open()
+	if t.emitted == nil {
+		t.emitted = make(map[*kgo.Record]int, len(t.events))
+		for _, e := range t.events {
+			t.emitted[e] = 0
+		}
+	}
+	index, isEvent := t.emitted[event]
+	err := checkRecord(output)
+	if !isEvent {
+		err = errors.New("the first argument is not one of the events that Apply has received; pass the same pointer")
+	}
+	if err == nil {
+		t.emitted[event]++
+		t.enqueue(event, index, output)
+	} else if t.err == nil {
+		t.err = permanent("Tx.Emit: %w", err)
+	}
+}
+
+// deadLetterIndex keeps the ID of an event's dead letter apart from those of its outputs.
+const deadLetterIndex = -1
+
+func (t *Tx) enqueue(event *kgo.Record, index int, output *kgo.Record) {
+	r := kgo.Record{Topic: output.Topic, Partition: output.Partition, Timestamp: output.Timestamp, Key: bytes.Clone(output.Key), Value: bytes.Clone(output.Value)}
+	for _, h := range output.Headers {
+		r.Headers = append(r.Headers, kgo.RecordHeader{Key: h.Key, Value: bytes.Clone(h.Value)})
+	}
+	f := t.fence
+	id := outputID(f.sink, f.at[f.indexOf(event)].TopicID, event, index)
+	t.outbox.Queue(f.db.schema.sql(`INSERT INTO "persistence".outbox (topic, partition, key, value, headers, timestamp, id)
+		VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING`), append(columns(&r), id)...)
+}
+
+// outputID returns the ID of an event's output. Receipts store it, so it must never change.
+func outputID(sink, topicID string, event *kgo.Record, index int) pgtype.UUID {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%s/%s/%d/%d/%d/%s", event.Topic, topicID, event.Partition, event.Offset, index, sink))
+	return pgtype.UUID{Bytes: [16]byte(sum[:16]), Valid: true}
+}
+
+// deadLetter returns a copy of event for topic, with the same headers of origin as a flow's dead letter.
+func deadLetter(topic string, event *kgo.Record, cause error) *kgo.Record {
+	message := cause.Error()
+	return &kgo.Record{Topic: topic, Key: event.Key, Value: event.Value, Headers: append(slices.Clip(event.Headers),
+		kgo.RecordHeader{Key: "kafka_dlt-original-topic", Value: []byte(event.Topic)},
+		kgo.RecordHeader{Key: "kafka_dlt-original-partition", Value: binary.BigEndian.AppendUint32(nil, uint32(event.Partition))},
+		kgo.RecordHeader{Key: "kafka_dlt-original-offset", Value: binary.BigEndian.AppendUint64(nil, uint64(event.Offset))},
+		kgo.RecordHeader{Key: "kafka_dlt-original-timestamp", Value: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli()))},
+		kgo.RecordHeader{Key: "kafka_dlt-exception-message", Value: []byte(strings.ToValidUTF8(message[:min(len(message), 4<<10)], ""))},
+	)}
+}

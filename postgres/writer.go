@@ -1,0 +1,177 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"runtime/debug"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+)
+
+// idleCheck is how often a sink without events looks for a database that has gone back.
+const idleCheck = 2 * time.Second
+
+// writer is the sink during one ownership of a partition.
+type writer struct {
+	*Sink
+	p     *persistence.Partition
+	db    *database
+	fence *fence
+
+	pending []*kgo.Record // polled, and not known to be in the database
+	size    int           // the limit for the next batch
+}
+
+// serve is the handler. It has one remedy for a rejection, an outage and an unknown outcome: claim the partition again, and
+// continue from the position that the claim has read.
+func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
+	if slices.ContainsFunc(w.fence.at, func(at persistence.Position) bool { return at.Topic == w.DeadLetters }) {
+		return fmt.Errorf("postgres: Sink.DeadLetters is %s, which is an input; use another topic", w.DeadLetters)
+	}
+	return w.db.retry(func() error {
+		err := w.fence.claim(ctx)
+		if err == nil {
+			err = w.dropApplied(min(len(w.pending), cmp.Or(w.MaxBatch, defaultSinkBatch)))
+		}
+		if err == nil && len(w.pending) == 0 {
+			w.db.succeeded()
+		}
+		for err == nil {
+			err = w.step(ctx)
+		}
+		return err
+	})
+}
+
+// step polls or writes one batch.
+func (w *writer) step(ctx context.Context) error {
+	if len(w.pending) == 0 || w.db.isReleased() {
+		return w.poll(ctx)
+	}
+	w.db.setOldest(w.pending[0].Timestamp)
+	batch := w.pending[:min(len(w.pending), w.size)]
+	err := w.write(ctx, batch)
+	switch {
+	case err == nil:
+		w.size = min(2*w.size, cmp.Or(w.MaxBatch, defaultSinkBatch))
+	case classify(err) != badData:
+		w.size = max(len(batch)/2, 1) // a smaller batch is less likely to deadlock or time out
+		return err
+	case len(batch) > 1:
+		w.size = len(batch) / 2
+		return nil
+	default:
+		if err := w.reject(ctx, batch[0], err); err != nil {
+			return err
+		}
+	}
+	w.db.succeeded()
+	return w.dropApplied(len(batch))
+}
+
+// dropApplied removes the events that the database has from the first n pending ones, and lets the group's offsets pass them.
+// They need not come first, because the previous owner may have merged the inputs in another order.
+func (w *writer) dropApplied(n int) error {
+	last, start := make([]*kgo.Record, len(w.fence.at)), n
+	for _, e := range slices.Backward(w.pending[:n]) {
+		if i := w.fence.indexOf(e); e.Offset < w.fence.at[i].Offset {
+			last[i] = cmp.Or(last[i], e)
+		} else {
+			start--
+			w.pending[start] = e
+		}
+	}
+	w.pending = w.pending[start:]
+	for _, e := range last {
+		if e == nil {
+			continue
+		}
+		if err := w.p.Advance(e); err != nil {
+			return classifiedError{err, fatal}
+		}
+	}
+	return nil
+}
+
+// poll waits for events. If none come, it stores the positions after any transaction markers, or else checks the stored ones.
+func (w *writer) poll(ctx context.Context) (err error) {
+	w.db.setOldest(time.Time{})
+	pollCtx, cancel := context.WithTimeout(ctx, idleCheck)
+	defer cancel()
+	if w.pending, err = w.p.Poll(pollCtx); err == nil {
+		return w.dropApplied(len(w.pending))
+	}
+	isIdle := errors.Is(err, context.DeadlineExceeded)
+	to, moved := slices.Clone(w.fence.at), false
+	for i, at := range w.p.Positions() {
+		if at.Offset > to[i].Offset {
+			to[i], moved = at, true
+		}
+	}
+	var dbErr error
+	if moved {
+		dbErr = notBadData(w.fence.commit(ctx, to, func(context.Context, *Tx) error { return nil }))
+	} else if isIdle {
+		dbErr = w.fence.verify(ctx)
+	}
+	if isIdle {
+		return dbErr
+	}
+	return classifiedError{err, fatal}
+}
+
+// after returns the positions after a batch.
+func (w *writer) after(batch []*kgo.Record) []persistence.Position {
+	to := slices.Clone(w.fence.at)
+	for _, e := range batch {
+		at := &to[w.fence.indexOf(e)]
+		at.Offset, at.LeaderEpoch = e.Offset+1, e.LeaderEpoch
+	}
+	return to
+}
+
+func (w *writer) write(ctx context.Context, batch []*kgo.Record) error {
+	return w.fence.commit(ctx, w.after(batch), func(ctx context.Context, tx *Tx) error {
+		tx.events = batch
+		err := w.callApply(ctx, tx, slices.Clone(batch))
+		conn := tx.conn.PgConn()
+		return cmp.Or(tx.err, judgeApply(err, connState{closed: conn.IsClosed(), busy: conn.IsBusy(), txStatus: conn.TxStatus()}))
+	})
+}
+
+// callApply turns a panic into an error.
+func (w *writer) callApply(ctx context.Context, tx *Tx, events []*kgo.Record) (err error) {
+	defer func() {
+		if v := recover(); v != nil {
+			cause, ok := v.(error)
+			if !ok {
+				cause = fmt.Errorf("%v", v)
+			}
+			err = fmt.Errorf("panic: %w\n%s", cause, debug.Stack())
+		}
+	}()
+	return w.Apply(ctx, tx, events)
+}
+
+// reject stops at a bad event, or commits its dead letter.
+func (w *writer) reject(ctx context.Context, event *kgo.Record, cause error) error {
+	if w.DeadLetters == "" {
+		return permanent("cannot apply offset %d of partition %d of %s (key %.64q); correct Sink.Apply or the tables, or set Sink.DeadLetters: %w",
+			event.Offset, event.Partition, event.Topic, event.Key, cause)
+	}
+	err := w.fence.commit(ctx, w.after([]*kgo.Record{event}), func(_ context.Context, tx *Tx) error {
+		tx.enqueue(event, deadLetterIndex, deadLetter(w.DeadLetters, event, cause))
+		return nil
+	})
+	if err == nil {
+		w.db.countRejected()
+		w.p.Logger().Warn("added a dead letter to the outbox", "input", event.Topic, "offset", event.Offset, "error", cause)
+	}
+	return err
+}
