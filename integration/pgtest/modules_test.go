@@ -1,0 +1,3 @@
+package pgtest
+
+import _ "github.com/kafkafence/persistence/postgres"
