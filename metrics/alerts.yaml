@@ -82,3 +82,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} of group {{ $labels.group }} discarded local state and restores it from Kafka"
           description: "No data is lost. The log gives the reason, such as a damaged file, a truncated topic or a disk that was away for over half of delete.retention.ms."
+
+      - alert: PersistenceDatabaseOutage
+        expr: max by (group, instance) (persistence_external_outage) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} of group {{ $labels.group }} cannot use its database"
+          description: "It keeps retrying, and a restart does not help. The instance's log and readiness endpoint give the error."
+
+      - alert: PersistenceRelayOnHold
+        expr: persistence_external_held == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.group }} publishes nothing, because its database has lost outbox rows that were published"
+          description: "Wait until the sinks have caught up. If the hold remains, the log of {{ $labels.instance }} gives the statement that accepts the loss. See docs/build/postgres.md."
+
+      - alert: PersistenceDatabaseLag
+        expr: max by (group) (persistence_external_lag_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The sink or relay of group {{ $labels.group }} is more than five minutes behind"
+          description: "This is expected during a replay. Otherwise look for slow statements and locks in the database."
+
+      - alert: PersistenceRecordsRejected
+        expr: sum by (group) (increase(persistence_external_rejected_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} is turning events into dead letters, or setting outbox rows aside"
+          description: "The log names each record and its error. Rows that were set aside stay in the outbox, with their error column set."

@@ -44,8 +44,8 @@ func TestPanelsHaveDataAndAlertsFireOnlyAfterFaults(t *testing.T) {
 					return p.between(h.began, h.to, strings.NewReplacer("$group", pattern, "$__rate_interval", "2m").Replace(q.Expr))
 				}
 				require.NotEmpty(t, forGroups("[^.]*"), "%s: %s", panel.Title, q.Expr)
-				if strings.Contains(q.Expr, "_store_") || strings.Contains(q.Expr, "_remaining_") {
-					continue // the job has no local store and no long recovery
+				if strings.Contains(q.Expr, "_store_") || strings.Contains(q.Expr, "_remaining_") || strings.Contains(q.Expr, "_external_") {
+					continue // the job has no local store, no long recovery and no database
 				}
 				ofJob := forGroups("site[.].*")
 				require.NotEmpty(t, ofJob, "for a job, %s: %s", panel.Title, q.Expr)

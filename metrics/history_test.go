@@ -67,6 +67,12 @@ func recordHistory(t *testing.T) *history {
 			require.NoError(t, other.Stop())
 		}
 		withStandbys(func() { s.runFor(12 * time.Minute) })
+		sink, p := s.startSink()
+		for _, report := range []persistence.ExternalHealth{{}, {Oldest: time.Now(), Err: errors.New("restarting")}, {}} {
+			p.ReportExternal(report)
+			s.runFor(time.Minute)
+		}
+		require.NoError(t, sink.Stop())
 		a, b := s.member("a"), s.member("b")
 		_, _, stopJob := s.startJob()
 		for range 6 {
@@ -117,6 +123,15 @@ func recordHistory(t *testing.T) *history {
 			endOther()
 			s.runFor(time.Minute)
 		})
+
+		sink, p = s.startSink()
+		for _, held := range []bool{false, true} {
+			p.ReportExternal(persistence.ExternalHealth{Oldest: h.began, Err: errors.New("failure"), Held: held})
+			s.runFor(4 * time.Minute)
+		}
+		p.ReportExternal(persistence.ExternalHealth{Rejected: 1})
+		s.runFor(time.Minute)
+		require.NoError(t, sink.Stop())
 
 		c.CreateInput("quiet")
 		a = s.member("a", persistence.Kafka(kgo.ConsumeTopics(c.Input(), "quiet")))

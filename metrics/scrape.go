@@ -58,7 +58,7 @@ func (c *Collector) Describe(ch chan<- *prometheus.Desc) {
 	if len(c.flows) > 0 {
 		scraped = append(scraped, calls, deadLetters, inFlight, keys, dirtyKeys, timersDue, lateEvents, watermark)
 	}
-	for _, m := range slices.Concat(scraped, eventTimeMetrics, storeMetrics) {
+	for _, m := range slices.Concat(scraped, eventTimeMetrics, storeMetrics, externalMetrics) {
 		ch <- c.desc(m)
 	}
 }
@@ -74,6 +74,7 @@ func (c *Collector) Collect(ch chan<- prometheus.Metric) {
 	}
 	h := c.module.Health()
 	collectHealth(sendGauge, h)
+	c.collectExternal(ch, sendGauge, h.Partitions)
 	if h.Store != nil {
 		c.collectStore(ch, sendGauge, h.Store)
 	}

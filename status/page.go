@@ -131,7 +131,7 @@ func newStepView(step stream.Step, h persistence.Health, f fetched, now time.Tim
 	}
 	total, complete := int64(0), true
 	for _, p := range h.Partitions {
-		r := row{Partition: p.Partition, Stage: p.Stage.String(), Lag: unknown, Reasons: partitionReasons(p, lags[p.Partition])}
+		r := row{Partition: p.Partition, Stage: p.Stage.String(), Lag: unknown, Reasons: partitionReasons(p, lags[p.Partition], now)}
 		if step.Kind == "source" && errors.Is(p.Err, persistence.ErrPartitionMismatch) { // the log's remedy is for steps with state
 			r.Reasons = reasons{{failing, "Partitions were added to the source. Restart the members; this step has no state to move."}}
 		}

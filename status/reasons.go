@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"strings"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
@@ -47,6 +48,8 @@ func kindOf(err error) string {
 	}
 	if e, ok := errors.AsType[*persistence.MismatchError](err); ok {
 		addf("the offset, the snapshots and the input do not agree (%s)", e.Mismatch.String())
+	} else if mismatch, ok := errors.AsType[persistence.Mismatch](err); ok {
+		addf("the stored position and the input do not agree (%s)", mismatch.String())
 	}
 	for _, sentinel := range sentinels {
 		if errors.Is(err, sentinel) {
@@ -118,12 +121,16 @@ func stepReasons(h persistence.Health) (r reasons) {
 }
 
 // partitionReasons explains what a partition is waiting for. Waits that are part of normal work have the level healthy.
-func partitionReasons(p persistence.PartitionHealth, lags []persistence.Lag) (r reasons) {
+func partitionReasons(p persistence.PartitionHealth, lags []persistence.Lag, now time.Time) (r reasons) {
 	switch recovery := p.Recovery; {
 	case p.Stage == persistence.StageRefused:
 		r.addf(failing, "Refused: %s.", kindOf(p.Err))
 	case p.Stage == persistence.StageLeaving:
 		r.addf(waiting, "Committing its work before the partition is released.")
+	case p.External != nil && p.External.Err != nil && p.External.Held:
+		r.addf(failing, "On hold because the database has lost data: see the log for the remedy.")
+	case p.External != nil && p.External.Err != nil:
+		r.addf(failing, "Waiting for the database: %s.", kindOf(p.External.Err))
 	case p.Err != nil:
 		if kind := kindOf(p.Err); p.Stall == nil || kind != kindOf(nil) { // a stall explains itself below
 			r.addf(failing, "Blocked: %s.", kind)
@@ -155,6 +162,14 @@ func partitionReasons(p persistence.PartitionHealth, lags []persistence.Lag) (r 
 	for _, l := range lags {
 		if l.Open() > 0 && l.Done >= l.Stable {
 			r.addf(healthy, "An open transaction holds back %s offsets of %s.", formatCount(l.Open()), l.Topic)
+		}
+	}
+	if h := p.External; h != nil {
+		if age := now.Sub(h.Oldest); !h.Oldest.IsZero() && age >= time.Second {
+			r.addf(healthy, "The oldest waiting record is %s old.", formatDuration(age))
+		}
+		if h.Rejected > 0 {
+			r.addf(healthy, "Dead letters, or rows set aside, since the takeover: %s.", formatCount(h.Rejected))
 		}
 	}
 	if p.EventTime != nil {

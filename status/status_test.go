@@ -269,6 +269,23 @@ func TestNamesAreEscapedAndErrorTextsLeftOut(t *testing.T) {
 	}
 }
 
+func TestThePageShowsTheStateOfADatabase(t *testing.T) {
+	s, secret := shop(t), &net.OpError{Op: "dial", Err: errors.New("SECRET")}
+	for want, h := range map[string]persistence.ExternalHealth{
+		"Waiting for the database: a network connection failed":   {Err: secret},
+		"On hold because the database has lost data":              {Err: secret, Held: true},
+		"The oldest waiting record is 3 min old.":                 {Oldest: s.at.Add(-3 * time.Minute)},
+		"Dead letters, or rows set aside, since the takeover: 2.": {Rejected: 2},
+	} {
+		p := &s.health.Steps[0].Health.Partitions[0]
+		p.External, p.Err = &h, h.Err
+		text := textOf(fixed(s))
+		require.Contains(t, text, want)
+		require.NotContains(t, text, "SECRET")
+		require.Equal(t, !h.Oldest.IsZero(), strings.Contains(text, "oldest waiting"))
+	}
+}
+
 func TestErrorsAreShownByKind(t *testing.T) {
 	secret := errors.New("SECRET")
 	for want, err := range map[string]error{
@@ -280,6 +297,7 @@ func TestErrorsAreShownByKind(t *testing.T) {
 		"record too large":                                        &persistence.RefusedError{Records: []persistence.RefusedRecord{{Key: []byte("SECRET"), Err: persistence.ErrRecordTooLarge}}},
 		"cannot be read; Kafka error TOPIC_AUTHORIZATION_FAILED;": errors.Join(persistence.ErrInputUnreadable, kerr.TopicAuthorizationFailed, secret),
 		"Kafka error SASL_AUTHENTICATION_FAILED":                  &kerr.Error{Code: kerr.SaslAuthenticationFailed.Code, Message: "SECRET", Description: "SECRET"},
+		"the stored position and the input do not agree":          persistence.OffsetBelowInput,
 		"a network connection failed":                             &net.OpError{Op: "dial", Err: secret},
 	} {
 		kind := kindOf(fmt.Errorf("SECRET: %w", err))
