@@ -1,8 +1,10 @@
 package postgres
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
+	"math"
 	"slices"
 	"strconv"
 	"time"
@@ -37,10 +39,12 @@ type receipts map[int64]receipt
 func (all receipts) add(key, value []byte, deleted int64) error {
 	batch, err := strconv.ParseInt(string(key), 10, 64)
 	switch {
-	case err == nil && value == nil:
-		delete(all, batch)
+	case value == nil: // also for a foreign key, whose deletion is harmless
+		if bytes.Equal(key, receiptKey(batch)) {
+			delete(all, batch)
+		}
 		return nil
-	case err != nil || batch < 1 || len(value) < 9+16 || (len(value)-9)%16 != 0 || value[0] != receiptFormat:
+	case err != nil || batch < 1 || batch == math.MaxInt64 || !bytes.Equal(key, receiptKey(batch)) || len(value) < 9+16 || (len(value)-9)%16 != 0 || value[0] != receiptFormat:
 		return fmt.Errorf("postgres: the snapshot with key %.64q is not a receipt that this release can read; give the relay a snapshot topic of its own, or upgrade the library", key)
 	}
 	r := receipt{published: time.UnixMilli(int64(binary.BigEndian.Uint64(value[1:])))}
@@ -63,4 +67,19 @@ func (all receipts) span() (first, last int64) {
 			return first, last
 		}
 	}
+}
+
+// maxExpired limits the receipts that one transaction deletes.
+const maxExpired = 1000
+
+// firstNeeded returns the oldest batch, from first on, whose rows the database may still have had at the given time. An outage
+// can delay their deletion for any time, but it precedes the next batch. So the newest receipt never expires.
+func (all receipts) firstNeeded(first int64, at time.Time) int64 {
+	for range maxExpired {
+		if next, found := all[first+1]; !found || !next.published.Before(at) {
+			break
+		}
+		first++
+	}
+	return first
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -168,6 +169,9 @@ func (o *publisher) serve(ctx context.Context) error {
 // check returns an error if this ownership cannot bring the database up to Kafka's last batch.
 func (o *publisher) check(ctx context.Context, state outboxState) error {
 	relay := o.Schema.sql(`"persistence".relay`)
+	setBatch := func(to int64) string { // numbers may be used again, so an earlier acceptance must not cover them
+		return fmt.Sprintf("UPDATE %s SET batch = %d, accept_lost = 0 WHERE batch = %d", relay, to, state.batch)
+	}
 	switch {
 	case state.batch < 0:
 		return fmt.Errorf("%w: the table %s is empty. To continue, and possibly publish the last batch twice: INSERT INTO %s (batch) VALUES (%d)", ErrMismatch, relay, relay, o.last)
@@ -180,17 +184,22 @@ func (o *publisher) check(ctx context.Context, state outboxState) error {
 		// A stale owner sees this too. A fenced write tells it apart, and batch 0 has no receipt to delete.
 		return cmp.Or(o.apply(ctx, persistence.Batch{Snapshots: []persistence.Snapshot{persistence.NewSnapshot(nil, receiptKey(0), nil)}}),
 			fmt.Errorf("%w: the database is at batch %d, but Kafka's receipts end at %d. They were deleted, or this is another snapshot topic or database. "+
-				"Records that Kafka has lost cannot be published again. To continue, and possibly publish the last batch twice: UPDATE %s SET batch = %d", ErrMismatch, state.batch, o.last, relay, o.last))
+				"Records that Kafka has lost cannot be published again. To continue, and possibly publish the last batch twice: %s", ErrMismatch, state.batch, o.last, setBatch(o.last)))
 	case state.batch+1 < o.first:
 		return fmt.Errorf("%w: the database is at batch %d, but Kafka's receipts start at %d. It was restored from before Relay.Retention, or is another database. "+
-			"To continue, and publish rows of the batches in between twice: UPDATE %s SET batch = %d", ErrMismatch, state.batch, o.first, relay, o.first-1)
+			"To continue, and publish rows of the batches in between twice: %s", ErrMismatch, state.batch, o.first, setBatch(o.first-1))
 	}
 	return nil
 }
 
 // catchUp deletes the rows of the batches after the given one.
 func (o *publisher) catchUp(ctx context.Context, deleted int64) error {
-	for batch := deleted + 1; batch <= o.last && !o.db.isReleased(); batch++ {
+	for batch := deleted + 1; batch <= o.last; batch++ {
+		if batch > deleted+1 { // after a restore there may be many
+			if err := idle(ctx, o.p, 0); err != nil {
+				return classifiedError{err, fatal}
+			}
+		}
 		r := o.receipts[batch]
 		if r.ids == nil { // the recovery reads them again
 			return retake("the database has gone back from batch %d to %d", o.last, deleted)
@@ -209,9 +218,6 @@ func (o *publisher) catchUp(ctx context.Context, deleted int64) error {
 	return nil
 }
 
-// maxExpired limits the receipts that one transaction deletes.
-const maxExpired = 1000
-
 // publish commits rows and their receipt in one transaction, and then tries to delete them.
 func (o *publisher) publish(ctx context.Context, rows []*row) error {
 	var b persistence.Batch
@@ -220,13 +226,13 @@ func (o *publisher) publish(ctx context.Context, rows []*row) error {
 		b.Outputs, next.ids = append(b.Outputs, &r.record), append(next.ids, r.id)
 	}
 	b.Snapshots = append(b.Snapshots, persistence.NewSnapshot(nil, receiptKey(o.last+1), next.encode()))
-	first := o.first
-	for ; first <= min(o.last, o.first+maxExpired) && time.Since(o.receipts[first].published) > cmp.Or(o.Retention, time.Hour); first++ {
-		b.Snapshots = append(b.Snapshots, persistence.NewSnapshot(nil, receiptKey(first), nil))
+	first := o.receipts.firstNeeded(o.first, next.published.Add(-cmp.Or(o.Retention, time.Hour)))
+	for expired := o.first; expired < first; expired++ {
+		b.Snapshots = append(b.Snapshots, persistence.NewSnapshot(nil, receiptKey(expired), nil))
 	}
 	err := o.apply(ctx, b)
-	if refused, ok := errors.AsType[*persistence.RefusedError](err); ok && refused.Records[0].Output >= 0 {
-		return o.handleRefused(ctx, rows, refused.Records[0])
+	if refused, ok := errors.AsType[*persistence.RefusedError](err); ok && !slices.ContainsFunc(refused.Records, func(r persistence.RefusedRecord) bool { return r.Output < 0 }) {
+		return o.handleRefused(ctx, rows, refused.Records)
 	} else if err != nil {
 		return err
 	}
@@ -248,24 +254,29 @@ func (o *publisher) apply(ctx context.Context, b persistence.Batch) error {
 	return err
 }
 
-// handleRefused publishes the rows before a refused one. Once that row is the first, it stops or sets the row aside.
-func (o *publisher) handleRefused(ctx context.Context, rows []*row, refused persistence.RefusedRecord) error {
-	if refused.Output > 0 {
-		return o.publish(ctx, rows[:refused.Output])
-	}
-	id, outbox := rows[0].id, o.Schema.sql(`"persistence".outbox`)
-	if !o.SetAside {
-		return fmt.Errorf("postgres: cannot publish row %v to topic %.64q: %w. Correct the row or the topic, or set the row aside: UPDATE %s SET error = 'refused' WHERE id = '%v'",
-			id, refused.Topic, refused.Err, outbox, id)
+// handleRefused sets the refused rows aside. Without SetAside it publishes the rows before them, and stops once one is the first.
+func (o *publisher) handleRefused(ctx context.Context, rows []*row, refused []persistence.RefusedRecord) error {
+	outbox := o.Schema.sql(`"persistence".outbox`)
+	if r := refused[0]; !o.SetAside && r.Output > 0 {
+		return o.publish(ctx, rows[:r.Output])
+	} else if !o.SetAside {
+		return fmt.Errorf("postgres: cannot publish row %v: %w. Correct the row or the topic, or set the row aside: UPDATE %s SET error = 'refused' WHERE id = '%v'",
+			rows[0].id, &persistence.RefusedError{Records: refused[:1]}, outbox, rows[0].id)
 	}
 	err := o.db.retry(func() error {
 		var b pgx.Batch
-		b.Queue(`UPDATE `+outbox+` SET error = $2 WHERE id = $1`, id, strings.ToValidUTF8(refused.Err.Error(), "?"))
+		b.Queue(useIndexes)
+		for _, r := range refused {
+			b.Queue(`UPDATE `+outbox+` SET error = $2 WHERE id = $1`, rows[r.Output].id, strings.ToValidUTF8(r.Err.Error(), "?"))
+		}
 		return o.db.send(ctx, &b)
 	})
-	if err == nil {
-		o.db.countRejected()
-		o.p.Logger().Error("set an outbox row aside because it cannot be published", "id", id.String(), "output", refused.Topic, "error", refused.Err)
+	if err != nil {
+		return err
 	}
-	return err
+	for _, r := range refused {
+		o.db.countRejected()
+		o.p.Logger().Error("set an outbox row aside because it cannot be published", "id", rows[r.Output].id.String(), "output", r.Topic, "error", r.Err)
+	}
+	return nil
 }

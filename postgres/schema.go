@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	_ "embed"
+	"errors"
 	"fmt"
 	"strings"
 	"unicode/utf8"
@@ -33,6 +34,8 @@ func (s Schema) Migrate(ctx context.Context, pool *pgxpool.Pool) error {
 	scripts, err := s.Migrations()
 	if err != nil {
 		return err
+	} else if pool == nil {
+		return errors.New("postgres: Migrate: the pool is nil; create one with pgxpool.New")
 	}
 	err = pgx.BeginTxFunc(ctx, pool, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, `SELECT pg_advisory_xact_lock(hashtext('persistence.Migrate'), hashtext($1))`, s.name()); err != nil {
@@ -60,7 +63,8 @@ func (s Schema) Migrate(ctx context.Context, pool *pgxpool.Pool) error {
 
 // Migrations returns the SQL that [Schema.Migrate] runs, for a migration tool. Element i upgrades the tables to version i+1,
 // and never changes. Run each once, in a transaction. For the default schema, the scripts are also in this module's
-// migrations directory. Migrations fails only for an invalid name.
+// migrations directory. If the schema exists and the role may not create schemas, omit the first line of the first script.
+// Migrations fails only for an invalid name.
 func (s Schema) Migrations() ([]string, error) {
 	if err := s.validate(); err != nil {
 		return nil, err
