@@ -1,0 +1,302 @@
+package postgres_test
+
+import (
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/postgres"
+	"github.com/kafkafence/persistence/store"
+)
+
+func TestRelayFrozenWhileAnotherTakesOver(t *testing.T) {
+	for name, at := range map[string]struct {
+		statement string
+		action    action
+	}{
+		"before reading":    {relayRead, freezeBefore},
+		"before its commit": {relayRead, freezeAfter},
+		"after its commit":  {relayDelete, freezeBefore},
+		"after deleting":    {relayDelete, freezeAfter},
+	} {
+		t.Run(name, func(t *testing.T) {
+			relayTest(t, func(t *testing.T, f *fixture) {
+				f.enqueueValues("a", "b")
+				zombie := f.newMember()
+				freeze := zombie.link.next(at.statement, at.action)
+				zombie.runRelay(postgres.Relay{})
+				freeze.await()
+				heartbeats := zombie.makeZombie()
+
+				f.enqueueValues("c")
+				next := f.runRelay()
+				next.awaitRelayed("a", "b", "c")
+				paused := next.link.next(relayRead, freezeBefore)
+				paused.await()
+				f.enqueueValues("d")
+				freeze.release()
+				time.Sleep(time.Second)
+				require.Equal(t, 1, f.outboxWaiting())
+				require.Equal(t, []string{"a", "b", "c"}, f.relayedValues(relayOutput))
+
+				// The zombie must not mistake the other's progress for a mismatch.
+				paused.release()
+				heartbeats.Release()
+				require.NoError(t, next.stop())
+				f.enqueueValues("e")
+				zombie.awaitRelayed("a", "b", "c", "d", "e")
+			})
+		})
+	}
+}
+
+func TestRelayKilledAfterItsCommit(t *testing.T) {
+	for name, options := range map[string]func() []persistence.Option{
+		"classic": func() []persistence.Option { return nil },
+		"KIP-848": func() []persistence.Option { return []persistence.Option{persistence.Kafka(kgo.ServerSideBalancer())} },
+		"local store": func() []persistence.Option {
+			return []persistence.Option{persistence.LocalStore(store.Memory(1 << 20))}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			relayTest(t, func(t *testing.T, f *fixture) {
+				// There are more than nine batches, because a local store sorts their numbers as text.
+				var want []string
+				for i := range 12 {
+					want = append(want, strconv.Itoa(i))
+				}
+				f.enqueueValues(want...)
+				restore := f.backUpLibraryTables()
+				m := f.newMember().runRelay(postgres.Relay{MaxBatch: 1}, options()...)
+				m.awaitRelayed(want...)
+				restore()
+				m.awaitRelayed(want...)
+
+				deletion := m.link.next(relayDelete, freezeBefore)
+				f.enqueueValues("published", "waiting")
+				deletion.await()
+				m.kill()
+				deletion.release()
+				require.Equal(t, 2, f.outboxWaiting())
+				f.runRelay(options()...).awaitRelayed(append(want, "published", "waiting")...)
+			})
+		})
+	}
+}
+
+func TestRelayResolvesLostRequestsAndAnswers(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		m := f.runRelay()
+		m.awaitReady()
+		var want []string
+		publish := func(await func()) {
+			t.Helper()
+			want = append(want, strconv.Itoa(len(want)))
+			f.enqueueValues(want[len(want)-1])
+			await()
+			m.awaitRelayed(want...)
+		}
+		for _, statement := range []string{relayRead, relayDelete} {
+			publish(m.link.next(statement, cutBefore).await)
+			publish(m.link.next(statement, loseAnswer).await)
+		}
+		for _, a := range []kit.Action{kit.LoseRequest, kit.LoseReply} {
+			publish(m.kafka.Next(kmsg.Produce, a).Await)
+			publish(m.kafka.Next(kmsg.EndTxn, a).Await)
+			publish(m.kafka.Next(kmsg.EndTxn, a).NonRetriable().Await)
+		}
+
+		// The outcome stays unknown for longer than the library tries to resolve it.
+		answers, fences := m.kafka.All(kmsg.EndTxn, kit.LoseReply), m.kafka.All(kmsg.InitProducerID, kit.LoseRequest)
+		publish(func() {
+			answers.Await()
+			time.Sleep(3 * time.Minute)
+			answers.Release()
+			fences.Release()
+		})
+	})
+}
+
+func TestRelayWaitsOutAnOutage(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		m := f.newMember()
+		m.link.disconnect()
+		m.runRelay(postgres.Relay{})
+		var want []string
+		for _, when := range []string{"at the start", "later"} {
+			m.link.disconnect()
+			f.enqueueValues(when)
+			time.Sleep(20 * time.Second)
+			h := m.module.Health()
+			require.ErrorIs(t, h.Ready(), errLinkDown, when)
+			require.NoError(t, h.Alive(), when)
+			require.False(t, m.external().Held, when)
+
+			m.link.reconnect()
+			want = append(want, when)
+			m.awaitRelayed(want...)
+			f.eventually("the health is clear", func() bool { return m.external() == persistence.ExternalHealth{} })
+		}
+
+		commit := m.kafka.Next(kmsg.EndTxn, kit.Hold)
+		f.exec(`INSERT INTO persistence.outbox (topic, enqueued_at) VALUES ('published', now() - interval '1 hour')`)
+		commit.Await()
+		require.WithinDuration(t, time.Now().Add(-time.Hour), m.external().Oldest, time.Minute)
+		commit.Release()
+		m.awaitEmptyOutbox()
+
+		m.link.disconnect()
+		f.eventually("the outage shows", func() bool { return m.external().Err != nil })
+		require.NoError(t, m.stop())
+	})
+}
+
+func TestRelayRefusesSecondGroup(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		first := f.runRelay()
+		first.awaitReady()
+		other := f.withOtherGroup(1)
+		err := other.runRelay().awaitRelayMismatch(f.Group)
+
+		// The first group goes on, even if an operator has cleared its name.
+		f.followRelayAdvice(err)
+		f.enqueueValues("a")
+		first.awaitRelayed("a")
+		err = other.runRelay().awaitRelayMismatch(f.Group)
+		require.NoError(t, first.stop())
+
+		// A renamed group keeps the receipts.
+		f.followRelayAdvice(err)
+		f.enqueueValues("b")
+		renamed := f.runRelay(persistence.Kafka(kgo.ConsumerGroup("renamed")))
+		renamed.awaitRelayed("a", "b")
+	})
+}
+
+func TestRelayHoldsUntilSinkReplays(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		sinks := f.withOtherGroup(1)
+		sink := sinks.newMember().runEmittingSink()
+		sinks.Produce(0, "a")
+		sinks.awaitSinkAtEnd()
+		restore := f.backUpLibraryTables()
+		m := f.newMember().runRelay(postgres.Relay{MaxBatch: 3})
+		sinks.Produce(0, "b", "c")
+		sinks.awaitSinkAtEnd()
+		want := []string{"a.0", "a.1", "b.0", "b.1", "c.0", "c.1"}
+		m.awaitRelayed(want...)
+
+		require.NoError(t, sink.stop())
+		restore()
+		f.enqueueValues("new")
+		require.ErrorContains(t, m.awaitRelayHold(), "accept_lost")
+		time.Sleep(10 * time.Second)
+		h := m.module.Health()
+		require.ErrorContains(t, h.Ready(), "on hold")
+		require.NoError(t, h.Alive())
+		require.NotZero(t, m.external().Oldest)
+		require.Equal(t, want, f.relayedValues(relayOutput))
+
+		sinks.Produce(0, "d")
+		sinks.newMember().runEmittingSink()
+		sinks.awaitSinkAtEnd()
+		m.awaitRelayed(append(want, "new", "d.0", "d.1")...)
+		require.False(t, m.external().Held)
+	})
+}
+
+func TestRelayHoldsUntilLossIsAccepted(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		f.enqueueValues("kept")
+		restore := f.backUpLibraryTables()
+		f.enqueueValues("lost 1", "lost 2")
+		m := f.newMember().runRelay(postgres.Relay{MaxBatch: 2})
+		m.awaitRelayed("kept", "lost 1", "lost 2")
+		restore()
+		f.enqueueValues("new")
+		f.followRelayAdvice(m.awaitRelayHold())
+		m.awaitRelayed("kept", "lost 1", "lost 2", "new")
+
+		// The acceptance does not cover the next loss.
+		restore = f.backUpLibraryTables()
+		f.enqueueValues("lost 3")
+		m.awaitEmptyOutbox()
+		restore()
+		m.awaitRelayHold()
+		require.NoError(t, m.stop())
+	})
+}
+
+func TestRelayReceiptsExpire(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		r := postgres.Relay{MaxBatch: 1, Retention: 2 * time.Second}
+		f.enqueueValues("a", "b", "c")
+		restore := f.backUpLibraryTables()
+		m := f.newMember().runRelay(r)
+		m.awaitRelayed("a", "b", "c")
+		require.Len(t, f.Values(0), 3)
+		require.NoError(t, m.stop())
+
+		time.Sleep(3 * time.Second)
+		f.enqueueValues("d")
+		m = f.newMember().runRelay(r)
+		m.awaitRelayed("a", "b", "c", "d")
+		require.Len(t, f.Values(0), 2)
+		require.Zero(t, queryOne[int](f, `SELECT count(*) FROM persistence.outbox`))
+
+		// A restore from before the receipts stops the relay. Its advice repeats only the rows without a receipt.
+		restore()
+		f.followRelayAdvice(m.awaitRelayMismatch("receipts start at 3"))
+		require.Len(t, f.Read(relayOutput, 0), 4)
+		m = f.newMember().runRelay(r)
+		f.followRelayAdvice(m.awaitRelayHold())
+		m.awaitRelayed("a", "b", "c", "d", "a", "b")
+	})
+}
+
+func TestRelayKeepsReceiptWhoseDeletionWasDelayed(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		f.enqueueValues("a", "b")
+		m := f.newMember()
+		deletion := m.link.next(relayDelete, freezeBefore)
+		m.runRelay(postgres.Relay{MaxBatch: 1, Retention: 2 * time.Second})
+		deletion.await()
+		time.Sleep(5 * time.Second)
+		restore := f.backUpLibraryTables()
+		deletion.release()
+		m.awaitRelayed("a", "b")
+		restore() // goes back less than Retention
+		m.awaitRelayed("a", "b")
+	})
+}
+
+func TestRelayStopsWithoutItsReceipts(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		f.enqueueValues("a")
+		m := f.runRelay()
+		m.awaitRelayed("a")
+		require.NoError(t, m.stop())
+		f.exec(`UPDATE persistence.relay SET accept_lost = 1`)
+		f.enqueueValues("b")
+
+		// The module notices first, as long as the group remembers the topic.
+		f.Recreate(f.State)
+		require.ErrorAs(t, f.runRelay().wait(), new(*persistence.MismatchError))
+		f.DeleteGroup()
+		f.followRelayAdvice(f.runRelay().awaitRelayMismatch("receipts end at 0"))
+		require.Zero(t, queryOne[int](f, `SELECT accept_lost FROM persistence.relay`), "batch 1 is used again")
+		m = f.runRelay()
+		m.awaitRelayed("a", "b")
+
+		f.exec(`DELETE FROM persistence.relay`)
+		f.enqueueValues("c")
+		f.followRelayAdvice(m.awaitRelayMismatch("is empty"))
+		f.runRelay().awaitRelayed("a", "b", "c")
+	})
+}
