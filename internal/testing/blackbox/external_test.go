@@ -119,7 +119,7 @@ func (s *fencedStore) await(w *kit.Env, topic string, want ...string) {
 type loadingMember struct {
 	*persistence.Module
 	cancel context.CancelFunc
-	wait   func() error // returns RunFrom's error, and closes the module
+	wait   func() error // returns the errors of RunFrom and Close
 }
 
 func runFrom(w *kit.Env, load persistence.PositionLoader, kafka []kgo.Opt, opts ...persistence.Option) *loadingMember {
@@ -127,9 +127,15 @@ func runFrom(w *kit.Env, load persistence.PositionLoader, kafka []kgo.Opt, opts 
 	module, err := persistence.New(w.Options(kafka, append(opts, persistence.SnapshotTopic(""), persistence.Stateless())...)...)
 	require.NoError(w, err)
 	ctx, cancel := context.WithCancel(w.Ctx)
-	done := make(chan error, 1)
-	go func() { done <- module.RunFrom(ctx, load) }()
-	m := &loadingMember{module, cancel, sync.OnceValue(func() error { return errors.Join(kit.Await(w, done), module.Close(context.Background())) })}
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		err = errors.Join(module.RunFrom(ctx, load), module.Close(context.Background()))
+	}()
+	m := &loadingMember{module, cancel, func() error {
+		kit.Await(w, done)
+		return err
+	}}
 	w.Cleanup(func() { _ = m.stop() })
 	return m
 }
