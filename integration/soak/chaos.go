@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kafkafence/persistence/integration/internal/soaktest"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 )
 
@@ -44,7 +45,7 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 	startInjector := func(stream uint64, inject func(rng *rand.Rand) error) {
 		rng := rand.New(rand.NewPCG(cfg.seed, stream))
 		injectors.Go(func() {
-			for wait(bound, between(rng, cfg.pace/2, cfg.pace*3/2)) {
+			for soaktest.Wait(bound, soaktest.Between(rng, cfg.pace/2, cfg.pace*3/2)) {
 				if err := inject(rng); err != nil {
 					fail(err)
 					return
@@ -73,19 +74,19 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 		logf("pausing %s", m.name)
 		count(&stats.pauses)
 		ms.pause(m)
-		wait(bound, pauseTime)
+		soaktest.Wait(bound, pauseTime)
 		ms.resume(m)
 		return nil
 	})
 	startInjector(2, func(rng *rand.Rand) error {
-		node, kill, down := cluster.Node(rng.IntN(3)), rng.IntN(2) == 0, between(rng, time.Second, 6*time.Second)
+		node, kill, down := cluster.Node(rng.IntN(3)), rng.IntN(2) == 0, soaktest.Between(rng, time.Second, 6*time.Second)
 		if kill {
 			logf("killing broker %d", node.ID())
 			count(&stats.kills)
 			if err := node.Kill(ctx); err != nil {
 				return fmt.Errorf("killing broker %d: %w", node.ID(), err)
 			}
-			wait(bound, down)
+			soaktest.Wait(bound, down)
 			if err := node.Start(ctx); err != nil {
 				return fmt.Errorf("starting broker %d again: %w", node.ID(), err)
 			}
@@ -96,7 +97,7 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 		if err := node.Pause(ctx); err != nil {
 			return fmt.Errorf("pausing broker %d: %w", node.ID(), err)
 		}
-		wait(bound, down)
+		soaktest.Wait(bound, down)
 		if err := node.Resume(ctx); err != nil {
 			return fmt.Errorf("resuming broker %d: %w", node.ID(), err)
 		}
@@ -112,7 +113,7 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 		return nil
 	})
 	injectors.Go(func() {
-		for reported := time.Now(); wait(bound, 2*time.Second); {
+		for reported := time.Now(); soaktest.Wait(bound, 2*time.Second); {
 			found := sampleOffsets(bound, w, r)
 			mu.Lock()
 			stats.suspects = append(stats.suspects, found...)
@@ -140,24 +141,8 @@ func sampleOffsets(ctx context.Context, w *env, r *reader) []suspect {
 	defer cancel()
 	committed, err := w.committed(bounded) // must be read before the effects
 	at := time.Now()
-	if err != nil || r.catchUp(bounded) != nil {
+	if err != nil || r.CatchUp(bounded) != nil {
 		return nil
 	}
 	return r.suspects(committed, at)
-}
-
-func between(rng *rand.Rand, a, b time.Duration) time.Duration {
-	return a + time.Duration(rng.Int64N(int64(b-a)))
-}
-
-// wait returns false if ctx ended first.
-func wait(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

@@ -82,7 +82,7 @@ func (w *env) moveLeaders(ctx context.Context, rng *rand.Rand) error {
 func (w *env) deleteProcessed(ctx context.Context, r *reader) error {
 	committed, err := w.committed(ctx)
 	if err == nil {
-		err = r.catchUp(ctx)
+		err = r.CatchUp(ctx)
 	}
 	if err != nil {
 		return err
@@ -99,15 +99,15 @@ func (w *env) deleteProcessed(ctx context.Context, r *reader) error {
 func (ms *members) leave(m *member) error {
 	ms.signal(m, syscall.SIGTERM, false)
 	select {
-	case <-m.ended:
+	case <-m.Ended():
 	case <-time.After(time.Minute):
 		return fmt.Errorf("%s did not exit within a minute", m.name)
 	}
 	ms.mu.Lock()
 	ms.running = slices.DeleteFunc(ms.running, func(other *member) bool { return other == m })
 	ms.mu.Unlock()
-	if m.err != nil && m.cmd.ProcessState.ExitCode() != exitUnflushed {
-		ms.logf("%s exited: %v: %s", m.name, m.err, m.stderr.last())
+	if m.Wait() != nil && !m.isUnflushed() {
+		ms.logf("%s exited: %v: %s", m.name, m.Wait(), m.LastLine())
 	}
 	_, err := ms.start(m.store)
 	return err

@@ -10,6 +10,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/integration/internal/soaktest"
 )
 
 const (
@@ -28,12 +30,6 @@ type env struct {
 	adm                        *kadm.Client
 }
 
-// clientOptions uses short timeouts, because brokers are paused during the test.
-func clientOptions(brokers []string) []kgo.Opt {
-	return []kgo.Opt{kgo.SeedBrokers(brokers...), kgo.RequestTimeoutOverhead(3 * time.Second), kgo.DialTimeout(2 * time.Second),
-		kgo.MetadataMinAge(250 * time.Millisecond), kgo.RetryTimeout(15 * time.Second)}
-}
-
 func newEnv(ctx context.Context, cfg config, brokers []string) (*env, error) {
 	name := "soak-" + strconv.FormatUint(rand.Uint64(), 36)
 	w := &env{brokers: brokers, input: name + "-in", state: name + "-state", output: name + "-out", dead: name + "-dead", group: name, keys: memoryKeys}
@@ -42,7 +38,7 @@ func newEnv(ctx context.Context, cfg config, brokers []string) (*env, error) {
 		w.keys, replicas, inSync = diskKeys, 1, "1"
 	}
 	var err error
-	if w.client, err = kgo.NewClient(append(clientOptions(brokers), kgo.RecordPartitioner(kgo.ManualPartitioner()))...); err != nil {
+	if w.client, err = kgo.NewClient(append(soaktest.ClientOptions(brokers), kgo.RecordPartitioner(kgo.ManualPartitioner()))...); err != nil {
 		return nil, err
 	}
 	w.adm = kadm.NewClient(w.client)
@@ -82,17 +78,6 @@ func (w *env) committed(ctx context.Context) (map[int32]int64, error) {
 	return all, err
 }
 
-// ends returns the last stable offset of each partition of a topic.
-func (w *env) ends(ctx context.Context, topic string) (map[int32]int64, error) {
-	found, err := w.adm.ListCommittedOffsets(ctx, topic)
-	if err == nil {
-		err = found.Error()
-	}
-	all := make(map[int32]int64, partitions)
-	found.Each(func(o kadm.ListedOffset) { all[o.Partition] = o.Offset })
-	return all, err
-}
-
 // awaitCommitted waits until the group has committed all inputs.
 func (w *env) awaitCommitted(ctx context.Context, members *members, logf func(string, ...any)) error {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Minute)
@@ -100,7 +85,7 @@ func (w *env) awaitCommitted(ctx context.Context, members *members, logf func(st
 	t := time.NewTicker(250 * time.Millisecond)
 	defer t.Stop()
 	for n := 1; ; n++ {
-		ends, err := w.ends(ctx, w.input)
+		ends, err := soaktest.StableOffsets(ctx, w.adm, w.input)
 		committed := map[int32]int64{}
 		if err == nil {
 			committed, err = w.committed(ctx)

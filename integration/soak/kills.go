@@ -6,6 +6,8 @@ import (
 	"math/rand/v2"
 	"os"
 	"time"
+
+	"github.com/kafkafence/persistence/integration/internal/soaktest"
 )
 
 // diskCounts describes the kills of members that have a store.
@@ -55,13 +57,13 @@ func killRepeatedly(ctx context.Context, cfg config, w *env, ms *members, r *rea
 // duringFlush kills a member just after its store has begun to flush, and restarts it.
 func (k *killer) duringFlush(ctx context.Context, m *member) error {
 	m.events.await(ctx, flushStarted, m.events.count(flushStarted)+1)
-	wait(ctx, between(k.rng, 0, 4*time.Millisecond))
+	soaktest.Wait(ctx, soaktest.Between(k.rng, 0, 4*time.Millisecond))
 	return k.restart(m)
 }
 
 // several kills two or all members at a random moment, and restarts them.
 func (k *killer) several(ctx context.Context, spared *member) error {
-	wait(ctx, between(k.rng, 0, 500*time.Millisecond))
+	soaktest.Wait(ctx, soaktest.Between(k.rng, 0, 500*time.Millisecond))
 	if k.rng.IntN(2) == 0 {
 		spared = nil
 	}
@@ -91,7 +93,7 @@ func (k *killer) duringRestore(ctx context.Context, m *member) error {
 			return err
 		}
 		next.events.await(ctx, restoreStarted, 1)
-		wait(ctx, between(k.rng, 0, 300*time.Millisecond))
+		soaktest.Wait(ctx, soaktest.Between(k.rng, 0, 300*time.Millisecond))
 		if err := k.kill(next); err != nil {
 			return err
 		}
@@ -148,7 +150,7 @@ func (k *killer) awaitProgress(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	var first, last map[int32]int64
-	for ok := true; ok; ok = wait(ctx, 50*time.Millisecond) {
+	for ok := true; ok; ok = soaktest.Wait(ctx, 50*time.Millisecond) {
 		for _, m := range k.ms.all() {
 			if err := m.unexpectedExit(); err != nil {
 				return err
@@ -172,15 +174,15 @@ func (k *killer) awaitProgress(ctx context.Context) error {
 		}
 	}
 	for _, m := range k.ms.all() {
-		k.logf("the last log line of %s: %s", m.name, m.stderr.last())
+		k.logf("the last log line of %s: %s", m.name, m.LastLine())
 	}
 	return fmt.Errorf("after %d kills, waiting for a commit on every partition: the offsets went from %v to %v: %w", k.stats.kills, first, last, context.Cause(ctx))
 }
 
 func (m *member) unexpectedExit() error {
 	select {
-	case <-m.ended:
-		return fmt.Errorf("%s exited unexpectedly: %v: %s", m.name, m.err, m.stderr.last())
+	case <-m.Ended():
+		return fmt.Errorf("%s exited unexpectedly: %v: %s", m.name, m.Wait(), m.LastLine())
 	default:
 		return nil
 	}
@@ -188,7 +190,7 @@ func (m *member) unexpectedExit() error {
 
 func (m *member) foundDamage() error {
 	if m.events.count(storeCleared) > 0 {
-		return fmt.Errorf("%s found its store damaged: %s", m.name, m.stderr.last())
+		return fmt.Errorf("%s found its store damaged: %s", m.name, m.LastLine())
 	}
 	return nil
 }

@@ -174,7 +174,7 @@ func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, logf func
 	if err != nil {
 		return result{}, err
 	}
-	defer reader.close()
+	defer reader.Close()
 	feed := w.feed(ctx, cfg.rate)
 	defer feed.stop()
 
@@ -202,15 +202,15 @@ func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, logf func
 // checkResults reads the final logs and checks them.
 func checkResults(ctx context.Context, w *env, reader *reader, feed *feed, injected faultStats, logf func(string, ...any)) (result, error) {
 	logf("reading everything that is committed")
-	if err := reader.catchUp(ctx); err != nil {
+	if err := reader.CatchUp(ctx); err != nil {
 		return result{}, err
 	}
 	states, err := w.read(ctx, w.state)
 	if err != nil {
 		return result{}, err
 	}
-	defer states.close()
-	if err := states.catchUp(ctx); err != nil {
+	defer states.Close()
+	if err := states.CatchUp(ctx); err != nil {
 		return result{}, err
 	}
 	logs := reader.logs()

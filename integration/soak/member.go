@@ -19,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/integration/internal/soaktest"
 )
 
 const memberEnv = "PERSISTENCE_SOAK_MEMBER"
@@ -65,7 +66,7 @@ func memberMain() {
 
 // groupOptions uses short timeouts, so that other members take over quickly.
 func groupOptions(w env) []kgo.Opt {
-	return append(clientOptions(w.brokers), kgo.ConsumerGroup(w.group), kgo.ConsumeTopics(w.input),
+	return append(soaktest.ClientOptions(w.brokers), kgo.ConsumerGroup(w.group), kgo.ConsumeTopics(w.input),
 		kgo.SessionTimeout(3*time.Second), kgo.RebalanceTimeout(3*time.Second), kgo.HeartbeatInterval(500*time.Millisecond),
 		kgo.FetchMaxWait(200*time.Millisecond), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()))
 }
@@ -133,13 +134,10 @@ type members struct {
 }
 
 type member struct {
+	*soaktest.Process
 	name   string
-	cmd    *exec.Cmd
 	store  string // its directory; empty without -store
 	events *events
-	stderr tail
-	ended  chan struct{}
-	err    error // set before ended is closed
 	paused bool
 }
 
@@ -149,23 +147,14 @@ func newMembers(cfg config, w *env, logf func(string, ...any)) *members {
 
 // start starts a member with the given store directory, which may be empty.
 func (ms *members) start(store string) (*member, error) {
-	self, err := os.Executable()
-	if err != nil {
-		return nil, err
-	}
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	ms.started++
-	m := &member{name: fmt.Sprintf("member %d", ms.started), cmd: exec.Command(self, "-test.run=^$"), store: store, events: newEvents(), ended: make(chan struct{})}
-	m.cmd.Env = append(os.Environ(), fmt.Sprint(memberEnv, "=", ms.spec, " ", ms.seed+uint64(ms.started)), storeEnv+"="+store)
-	m.cmd.Stdout, m.cmd.Stderr = m.events, &m.stderr
-	if err := m.cmd.Start(); err != nil {
-		return nil, fmt.Errorf("starting a member: %w", err)
+	m := &member{name: fmt.Sprintf("member %d", ms.started), store: store, events: newEvents()}
+	var err error
+	if m.Process, err = soaktest.StartSelf(m.events, fmt.Sprint(memberEnv, "=", ms.spec, " ", ms.seed+uint64(ms.started)), storeEnv+"="+store); err != nil {
+		return nil, err
 	}
-	go func() {
-		m.err = m.cmd.Wait()
-		close(m.ended)
-	}()
 	ms.running = append(ms.running, m)
 	return m, nil
 }
@@ -182,9 +171,9 @@ func (ms *members) replace() error {
 	var left, removed []*member
 	for _, m := range ms.running {
 		select {
-		case <-m.ended:
+		case <-m.Ended():
 			removed = append(removed, m)
-			ms.logf("%s exited: %v: %s", m.name, m.err, m.stderr.last())
+			ms.logf("%s exited: %v: %s", m.name, m.Wait(), m.LastLine())
 		default:
 			left = append(left, m)
 		}
@@ -224,8 +213,7 @@ func (ms *members) kill(m *member) error {
 
 // remove kills a member and waits for it to exit.
 func (ms *members) remove(m *member) {
-	_ = m.cmd.Process.Kill() // fails if it has already exited
-	<-m.ended
+	m.Kill()
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	ms.running = slices.DeleteFunc(ms.running, func(other *member) bool { return other == m })
@@ -239,7 +227,7 @@ func (ms *members) signal(m *member, s syscall.Signal, paused bool) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	m.paused = paused
-	_ = m.cmd.Process.Signal(s) // fails if it has already exited
+	m.Signal(s)
 }
 
 // stopAll stops all members gracefully.
@@ -247,21 +235,21 @@ func (ms *members) stopAll(ctx context.Context) error {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	for _, m := range ms.running {
-		_ = m.cmd.Process.Signal(syscall.SIGTERM)
+		m.Signal(syscall.SIGTERM)
 	}
 	for _, m := range ms.running {
 		select {
-		case <-m.ended:
+		case <-m.Ended():
 		case <-ctx.Done():
 			return fmt.Errorf("%s did not exit: %w", m.name, context.Cause(ctx))
 		}
 		switch {
 		case m.foundDamage() != nil:
 			return m.foundDamage()
-		case m.err != nil && m.cmd.ProcessState.ExitCode() == exitUnflushed:
-			ms.logf("%s: %s", m.name, m.stderr.last())
-		case m.err != nil:
-			return fmt.Errorf("%s exited: %w: %s", m.name, m.err, m.stderr.last())
+		case m.isUnflushed():
+			ms.logf("%s: %s", m.name, m.LastLine())
+		case m.Wait() != nil:
+			return fmt.Errorf("%s exited: %w: %s", m.name, m.Wait(), m.LastLine())
 		}
 	}
 	ms.running = nil
@@ -273,32 +261,13 @@ func (ms *members) killAll() {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	for _, m := range ms.running {
-		_ = m.cmd.Process.Kill()
-		<-m.ended
+		m.Kill()
 	}
 	ms.running = nil
 }
 
-// tail keeps the end of a process's output.
-type tail struct {
-	mu   sync.Mutex
-	text []byte
-}
-
-func (t *tail) Write(b []byte) (int, error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.text = append(t.text, b...)
-	if extra := len(t.text) - 4096; extra > 0 {
-		t.text = t.text[extra:]
-	}
-	return len(b), nil
-}
-
-// last returns the last line.
-func (t *tail) last() string {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	lines := strings.Split(strings.TrimSpace(string(t.text)), "\n")
-	return lines[len(lines)-1]
+// isUnflushed waits for the member to exit, and reports whether its status is exitUnflushed.
+func (m *member) isUnflushed() bool {
+	exit, ok := errors.AsType[*exec.ExitError](m.Wait())
+	return ok && exit.ExitCode() == exitUnflushed
 }

@@ -11,13 +11,15 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/integration/internal/soaktest"
 )
 
 // runNaive runs a member without fencing, which the check must catch. Like many services, it recovers its
 // state on assignment, writes outputs and states with an idempotent producer, and commits offsets once those
 // are acknowledged.
 func runNaive(ctx context.Context, w env) error {
-	producer, err := kgo.NewClient(clientOptions(w.brokers)...)
+	producer, err := kgo.NewClient(soaktest.ClientOptions(w.brokers)...)
 	if err != nil {
 		return err
 	}
@@ -74,7 +76,7 @@ func runNaive(ctx context.Context, w env) error {
 func recoverNaively(ctx context.Context, w env, id int32) (map[string]state, error) {
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
-	cl, err := kgo.NewClient(append(clientOptions(w.brokers), kgo.ConsumeTopics(w.state), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()))...)
+	cl, err := kgo.NewClient(append(soaktest.ClientOptions(w.brokers), kgo.ConsumeTopics(w.state), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()))...)
 	if err != nil {
 		return nil, err
 	}

@@ -6,120 +6,33 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
+	"github.com/kafkafence/persistence/integration/internal/soaktest"
 	"github.com/kafkafence/persistence/internal/testing/logcheck"
 )
 
-// reader reads topics from their start, read_committed, and keeps everything.
+// reader interprets the committed records.
 type reader struct {
-	w      *env
-	client *kgo.Client
-	cancel context.CancelFunc
-	done   sync.WaitGroup
-
-	mu      sync.Mutex
-	next    map[string]map[int32]int64 // next offset to read
-	records map[string][]*kgo.Record   // in order for each partition
-	moved   chan struct{}
+	*soaktest.Reader
+	w *env
 }
 
 func (w *env) read(ctx context.Context, topics ...string) (*reader, error) {
-	from := make(map[string]map[int32]kgo.Offset)
-	r := &reader{w: w, next: make(map[string]map[int32]int64), records: make(map[string][]*kgo.Record), moved: make(chan struct{}, 1)}
-	for _, topic := range topics {
-		from[topic], r.next[topic] = make(map[int32]kgo.Offset), make(map[int32]int64)
-		for id := range int32(partitions) {
-			from[topic][id] = kgo.NewOffset().AtStart()
-		}
-	}
-	var err error
-	// Markers move the position too: the last offset is nearly always one.
-	r.client, err = kgo.NewClient(append(clientOptions(w.brokers), kgo.ConsumePartitions(from), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
-		kgo.KeepControlRecords(), kgo.FetchMaxWait(200*time.Millisecond))...)
-	if err != nil {
-		return nil, err
-	}
-	ctx, r.cancel = context.WithCancel(ctx)
-	r.done.Go(func() { r.run(ctx) })
-	return r, nil
-}
-
-func (r *reader) run(ctx context.Context) {
-	for ctx.Err() == nil {
-		fetches := r.client.PollFetches(ctx)
-		r.mu.Lock()
-		fetches.EachRecord(func(rec *kgo.Record) {
-			r.next[rec.Topic][rec.Partition] = rec.Offset + 1
-			if !rec.Attrs.IsControl() {
-				r.records[rec.Topic] = append(r.records[rec.Topic], rec)
-			}
-		})
-		r.mu.Unlock()
-		select {
-		case r.moved <- struct{}{}:
-		default:
-		}
-	}
-}
-
-func (r *reader) close() {
-	r.cancel()
-	r.done.Wait()
-	r.client.Close()
-}
-
-// catchUp waits until everything that is committed by now has been read.
-func (r *reader) catchUp(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
-	defer cancel()
-	for topic := range r.next {
-		var ends map[int32]int64
-		for {
-			var err error
-			if ends, err = r.w.ends(ctx, topic); err == nil {
-				break
-			} else if ctx.Err() != nil {
-				return fmt.Errorf("listing the end offsets of %s: %w", topic, err)
-			}
-		}
-		for !r.reached(topic, ends) {
-			select {
-			case <-r.moved:
-			case <-ctx.Done():
-				return fmt.Errorf("reading %s up to %v: %w", topic, ends, context.Cause(ctx))
-			}
-		}
-	}
-	return nil
-}
-
-func (r *reader) reached(topic string, ends map[int32]int64) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for id, end := range ends {
-		if r.next[topic][id] < end {
-			return false
-		}
-	}
-	return true
+	r, err := soaktest.Read(ctx, w.brokers, partitions, topics...)
+	return &reader{r, w}, err
 }
 
 // logs returns the inputs, outputs and dead letters read so far.
 func (r *reader) logs() (l logs) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, rec := range r.records[r.w.input] {
+	for _, rec := range r.Records(r.w.input) {
 		l.inputs = append(l.inputs, input{number: numberOf(rec.Value), key: string(rec.Key)})
 	}
-	for _, rec := range r.records[r.w.output] {
+	for _, rec := range r.Records(r.w.output) {
 		number, count, _ := strings.Cut(string(rec.Value), ":")
 		l.outputs = append(l.outputs, output{number: numberOf([]byte(number)), count: numberOf([]byte(count)), key: string(rec.Key)})
 	}
-	for _, rec := range r.records[r.w.dead] {
+	for _, rec := range r.Records(r.w.dead) {
 		l.dead = append(l.dead, numberOf(rec.Value))
 	}
 	return l
@@ -135,10 +48,8 @@ func numberOf(text []byte) int {
 
 // states returns the newest state of each key.
 func (r *reader) states() map[string]state {
-	r.mu.Lock()
-	defer r.mu.Unlock()
 	all := make(map[string]state)
-	for key, value := range logcheck.Latest(r.records[r.w.state]) { // a key with only dead letters has a tombstone
+	for key, value := range logcheck.Latest(r.Records(r.w.state)) { // a key with only dead letters has a tombstone
 		var s state
 		if json.Unmarshal([]byte(value), &s) != nil {
 			s.Count = -1
@@ -160,10 +71,8 @@ type suspect struct {
 // suspects returns the inputs below the committed offsets whose effects have not been read. They are not
 // violations yet: a broker that was just resumed may report a stale end offset, so the reader may be behind.
 func (r *reader) suspects(committed map[int32]int64, at time.Time) (found []suspect) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
 	seen := r.effects()
-	for _, rec := range r.records[r.w.input] {
+	for _, rec := range r.Records(r.w.input) {
 		number := numberOf(rec.Value)
 		if _, ok := seen[number]; !ok && rec.Offset < committed[rec.Partition] {
 			found = append(found, suspect{number, rec.Partition, committed[rec.Partition], at})
@@ -172,11 +81,11 @@ func (r *reader) suspects(committed map[int32]int64, at time.Time) (found []susp
 	return found
 }
 
-// effects returns the timestamp of each input's output or dead letter. The caller holds r.mu.
+// effects returns the timestamp of each input's output or dead letter.
 func (r *reader) effects() map[int]time.Time {
 	seen := make(map[int]time.Time)
 	for _, topic := range []string{r.w.output, r.w.dead} {
-		for _, rec := range r.records[topic] {
+		for _, rec := range r.Records(topic) {
 			number, _, _ := strings.Cut(string(rec.Value), ":")
 			seen[numberOf([]byte(number))] = rec.Timestamp
 		}
@@ -186,8 +95,6 @@ func (r *reader) effects() map[int]time.Time {
 
 // ahead describes the suspects whose effect was produced after their offset was committed, or never.
 func (r *reader) ahead(suspects []suspect) (found []string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
 	return ahead(suspects, r.effects())
 }
 

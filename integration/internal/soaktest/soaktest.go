@@ -1,0 +1,33 @@
+// Package soaktest holds what the soak tests share: child processes, a read_committed reader and random pauses.
+package soaktest
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// ClientOptions uses short timeouts, because brokers may be paused during a test.
+func ClientOptions(brokers []string) []kgo.Opt {
+	return []kgo.Opt{kgo.SeedBrokers(brokers...), kgo.RequestTimeoutOverhead(3 * time.Second), kgo.DialTimeout(2 * time.Second),
+		kgo.MetadataMinAge(250 * time.Millisecond), kgo.RetryTimeout(15 * time.Second)}
+}
+
+// Between returns a random duration that is at least a and less than b.
+func Between(rng *rand.Rand, a, b time.Duration) time.Duration {
+	return a + time.Duration(rng.Int64N(int64(b-a)))
+}
+
+// Wait blocks for d. It returns false if ctx ended first.
+func Wait(ctx context.Context, d time.Duration) bool {
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-t.C:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
