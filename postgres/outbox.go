@@ -81,10 +81,10 @@ type row struct {
 
 // waitingRows selects the first $1 rows, as far as they fit into $2 bytes, and at least one. There is no cursor, so a row that
 // commits late is found by the next query. Large values that do not fit are not read.
-const waitingRows = `SELECT id, seq, topic, partition, key, value, headers, timestamp, enqueued_at FROM (
+const waitingRows = `SELECT * FROM (
 	SELECT *, row_number() OVER w AS n, sum(coalesce(octet_length(key), 0)::bigint + coalesce(octet_length(value), 0) +
 		CASE WHEN headers IS NULL THEN 0 ELSE (SELECT coalesce(sum(octet_length(h)), 0) FROM unnest(headers) h) END) OVER w AS bytes
-	FROM (SELECT * FROM "persistence".outbox WHERE error IS NULL ORDER BY seq LIMIT $1) oldest
+	FROM (SELECT id, seq, topic, partition, key, value, headers, timestamp, enqueued_at FROM "persistence".outbox WHERE error IS NULL ORDER BY seq LIMIT $1) oldest
 	WINDOW w AS (ORDER BY seq ROWS UNBOUNDED PRECEDING)) sized WHERE n = 1 OR bytes <= $2::bigint`
 
 // useIndexes keeps the planner from scanning the whole outbox for each batch. It would do that with statistics or a cached

@@ -44,7 +44,8 @@ type Relay struct {
 //
 // Run waits for a database that is unavailable. It also waits if the database has lost rows that were published, until a
 // [Sink] emits them again or an operator accepts the loss. [persistence.Module.Health] reports both. Run returns an error
-// for a refused row, for a missing topic, table or permission, and with [ErrMismatch].
+// for a refused row, for a missing topic, table or permission, for a write that fails as in [persistence.Partition.Write],
+// and with [ErrMismatch].
 func (r *Relay) Run(ctx context.Context, m *persistence.Module) error {
 	err := validateDatabase("Relay", r.Pool, r.Schema, r.Timeout)
 	if r.MaxBatch < 0 || r.MaxBatch > 50_000 {

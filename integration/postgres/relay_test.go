@@ -232,17 +232,17 @@ func (f *fixture) spoilOutboxRows(update string) []string {
 func TestRelaySetsRefusedRowsAside(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		var want []string
-		for _, update := range append(slices.Collect(maps.Values(relayRefusals)), `topic = ''`, `topic = '`+f.State+`'`, `key = repeat('x', 1100000)::bytea`) {
+		for _, update := range append(slices.Collect(maps.Values(relayRefusals)), `topic = ''`, `partition = 7`, `topic = '`+f.State+`'`, `key = repeat('x', 1100000)::bytea`) {
 			f.enqueueValues("bad", "a", "bad", "b")
 			f.spoilOutboxRows(update)
-			m := f.newMember().runRelay(postgres.Relay{SetAside: true})
+			m := f.newMember().runRelay(postgres.Relay{SetAside: true}, persistence.Kafka(kgo.RecordPartitioner(kgo.ManualPartitioner())))
 			want = append(want, "a", "b")
 			m.awaitRelayed(want...)
 			require.EqualValues(t, 2, m.external().Rejected, update)
 			require.NoError(t, m.stop())
 			require.Equal(t, 2, queryOne[int](f, `SELECT count(*) FROM persistence.outbox WHERE error <> ''`), update)
 
-			f.exec(`UPDATE persistence.outbox SET error = NULL, topic = 'published', key = NULL, value = 'corrected'`)
+			f.exec(`UPDATE persistence.outbox SET error = NULL, topic = 'published', partition = 0, key = NULL, value = 'corrected'`)
 			want = append(want, "corrected", "corrected")
 		}
 		f.runRelay().awaitRelayed(want...)
@@ -272,8 +272,7 @@ func TestRelayStopsAtMissingTopic(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		f.commitToOutbox("", relayRecords("a")[0], &kgo.Record{Topic: "absent", Value: []byte("b")})
 		err := f.newMember().runRelay(postgres.Relay{SetAside: true}).wait()
-		require.ErrorContains(t, err, "absent")
-		t.Log(err)
+		require.ErrorContains(t, err, "topic absent does not exist")
 		require.Equal(t, 2, f.outboxWaiting(), "a missing topic is not the row's fault")
 
 		f.CreateTopic("absent", 1, nil)

@@ -2,6 +2,7 @@ package postgres_test
 
 import (
 	"strconv"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -113,12 +114,14 @@ func TestRelayResolvesLostRequestsAndAnswers(t *testing.T) {
 		}
 
 		// The outcome stays unknown for longer than the library tries to resolve it.
-		answers, fences := m.kafka.All(kmsg.EndTxn, kit.LoseReply), m.kafka.All(kmsg.InitProducerID, kit.LoseRequest)
+		var ended atomic.Bool
+		answers := m.kafka.AllThat(kmsg.EndTxn, kit.LoseReply, func(kmsg.Request) bool { ended.Store(true); return true })
+		lookups := m.kafka.AllThat(kmsg.OffsetFetch, kit.LoseRequest, func(kmsg.Request) bool { return ended.Load() })
 		publish(func() {
 			answers.Await()
-			time.Sleep(3 * time.Minute)
+			time.Sleep(100 * time.Second)
 			answers.Release()
-			fences.Release()
+			lookups.Release()
 		})
 	})
 }
