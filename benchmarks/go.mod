@@ -6,14 +6,17 @@ replace (
 	github.com/kafkafence/persistence => ..
 	github.com/kafkafence/persistence/integration => ../integration
 	github.com/kafkafence/persistence/pebblestore => ../pebblestore
+	github.com/kafkafence/persistence/postgres => ../postgres
 )
 
 require (
 	github.com/Shopify/toxiproxy/v2 v2.5.0
 	github.com/gofrs/flock v0.13.2
+	github.com/jackc/pgx/v5 v5.13.0
 	github.com/kafkafence/persistence v0.0.0-20261226161820-ae948d560711
 	github.com/kafkafence/persistence/integration v0.0.0-20261226161820-ae948d560711
 	github.com/kafkafence/persistence/pebblestore v0.0.0-20261226161820-ae948d560711
+	github.com/kafkafence/persistence/postgres v0.0.0-20261226161820-ae948d560711
 	github.com/rs/zerolog v1.28.0
 	github.com/shirou/gopsutil/v4 v4.26.6
 	github.com/stretchr/testify v1.12.1
@@ -68,6 +71,9 @@ require (
 	github.com/golang/snappy v0.0.5-0.20231225225746-43d5d4cd4e0e // indirect
 	github.com/google/uuid v1.6.0 // indirect
 	github.com/gorilla/mux v1.8.0 // indirect
+	github.com/jackc/pgpassfile v1.0.0 // indirect
+	github.com/jackc/pgservicefile v0.0.0-20240606120523-5a60cdf6a761 // indirect
+	github.com/jackc/puddle/v2 v2.2.3 // indirect
 	github.com/klauspost/compress v1.20.5 // indirect
 	github.com/kr/pretty v0.3.1 // indirect
 	github.com/kr/text v0.2.0 // indirect
@@ -111,6 +117,7 @@ require (
 	go.yaml.in/yaml/v3 v3.0.5 // indirect
 	golang.org/x/crypto v0.58.0 // indirect
 	golang.org/x/exp v0.0.0-20230626212559-97b1e661b5df // indirect
+	golang.org/x/sync v0.24.0 // indirect
 	google.golang.org/protobuf v1.36.12 // indirect
 	gopkg.in/tomb.v1 v1.0.0-20141024135613-dd632973f1e7 // indirect
 )

@@ -4,7 +4,7 @@
 //	go run . [flags]
 //
 // It starts a real Kafka, warms it up, and runs the cases of the packages write, flow, keys, recovery,
-// restart, localstate, nexmark and solo, each of which describes its method. It prints one JSON object per
+// restart, localstate, nexmark, postgres and solo, each of which describes its method. It prints one JSON object per
 // line to standard output: a description of the run, then the results. Progress goes to standard error. In a
 // comparison, a ratio above 1 means that this library is better.
 //
@@ -36,6 +36,7 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/keys"
 	"github.com/kafkafence/persistence/benchmarks/localstate"
 	"github.com/kafkafence/persistence/benchmarks/nexmark"
+	"github.com/kafkafence/persistence/benchmarks/postgres"
 	"github.com/kafkafence/persistence/benchmarks/recovery"
 	"github.com/kafkafence/persistence/benchmarks/restart"
 	"github.com/kafkafence/persistence/benchmarks/solo"
@@ -43,7 +44,7 @@ import (
 )
 
 func cases() []bench.Case {
-	return slices.Concat(write.Cases(), flow.Cases(), keys.Cases(), recovery.Cases(), restart.Cases(), localstate.Cases(), nexmark.Cases(), solo.Cases())
+	return slices.Concat(write.Cases(), flow.Cases(), keys.Cases(), recovery.Cases(), restart.Cases(), localstate.Cases(), nexmark.Cases(), postgres.Cases(), solo.Cases())
 }
 
 func main() {
@@ -186,7 +187,7 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	fs.BoolVar(&cfg.headline, "headline", false, "run the suite of docs/reference/performance.md, which chooses its own cases, peers and networks")
 	fs.StringVar(&cfg.results, "results", "../docs/reference/performance/results.jsonl", "with -headline, the `file` to replace")
 	rerun := fs.String("rerun", "", "with -headline, run only these `steps`, separated by commas, and replace or add them in the file")
-	fs.DurationVar(&cfg.limit, "limit", 22*time.Minute, "with -headline, skip the steps that remain after this time")
+	fs.DurationVar(&cfg.limit, "limit", 27*time.Minute, "with -headline, skip the steps that remain after this time")
 	if err := fs.Parse(args); err != nil {
 		return cfg, err
 	}

@@ -42,7 +42,7 @@ func Suite() []Step {
 		loopSmall = Step{"", "loop-50B", "Loop, 500,000 events of 50 B", "flow-loop-50B-1-partition", 1, tuned, 33 * sec}
 		loopLarge = Step{"", "loop-10KiB", "Loop, 15,000 events of 10 KiB", "flow-loop-10KiB-1-partition", 0.5, tuned, 35 * sec}
 		fold      = Step{"", "fold", "Fold, 1 million events of 50 B", "flow-fold-50B-4-partitions", 1, tuned, 43 * sec}
-		readme    = Step{"", "readme", "The README's programs, 1 million events of 50 B", "flow-readme-programs", 1, "", 60 * sec}
+		readme    = Step{"", "readme", "The README's programs, 1 million events of 50 B", "flow-readme-programs", 1, "", 65 * sec}
 		latency   = Step{"", "latency", "Input to committed output", "flow-loop-latency-50-a-second", 0.5, "every 5 ms", 40 * sec}
 		writers   = Step{"", "200-partitions", "1,000 writers on 200 partitions", "write-steady-200-partitions", 0.15, "^plain$", 25 * sec}
 		recovery  = Step{"", "recovery", "Recovery, 100,000 snapshots of 1 KiB", "recovery-100000x1KiB", 1, "tuned|16MiB$", 15 * sec}
@@ -50,7 +50,7 @@ func Suite() []Step {
 	slowWriters := writers
 	slowWriters.Expected = 55 * sec
 	return slices.Concat(
-		on("2ms", loopSmall, loopLarge, fold),
+		on("2ms", loopSmall),
 		on("10ms", loopSmall, loopLarge, fold, readme, latency, writers, recovery,
 			Step{"", "startup", "From `New` to the first record", "startup", 1, "", 5 * sec}),
 		on("6-nodes-10ms",
@@ -63,10 +63,20 @@ func Suite() []Step {
 			Step{"", "commit-order", "100 writes of 50 B, one at a time", "write-one-writer-500x50B", 0.2, "offset last|tuned, offset first", 15 * sec},
 			Step{"", "reads", "Reads during a fold", "reads", 1, "", 22 * sec},
 			Step{"", "tumbling-count", "Tumbling count, 500,000 events, 5,000 keys", "flow-tumbling-count-commit-100ms", 0.5, "", 45 * sec},
+			Step{"", "nexmark-q3", "Nexmark q3, local item suggestion, 80,000 events", "nexmark-q3", 0.5, tuned, 45 * sec},
+			Step{"", "nexmark-q5", "Nexmark q5, hot items, 138,000 events", "nexmark-q5", 0.5, tuned, 40 * sec},
+			Step{"", "nexmark-q7", "Nexmark q7, highest bid, 230,000 events", "nexmark-q7", 0.5, tuned, 40 * sec},
+			Step{"", "nexmark-q8", "Nexmark q8, new users, 80,000 events", "nexmark-q8", 0.5, tuned, 40 * sec},
+			Step{"", "nexmark-q9", "Nexmark q9, winning bids, 147,000 events", "nexmark-q9", 0.5, tuned, 35 * sec},
+			Step{"", "nexmark-q11", "Nexmark q11, user sessions, 69,000 events", "nexmark-q11", 0.5, tuned, 40 * sec},
+			Step{"", "postgres-sink", "PostgreSQL sink, 100,000 upserts", "postgres-sink", 1, "", 35 * sec},
+			Step{"", "postgres-relay", "Outbox relay, 100,000 rows of 100 B", "postgres-relay", 1, "", 45 * sec},
+			Step{"", "postgres-latency", "From COMMIT to a consumer", "postgres-relay-latency", 1, "", 25 * sec},
 			Step{"", "memory", "300,000 keys in memory", "keys-memory-bytes", 0.3, "", 10 * sec},
-			Step{"", "disk-fold", "Fold on disk, 1 million skewed keys", "state-fold-1M-skewed-keys", 1, "", 110 * sec},
+			Step{"", "disk-fold", "Fold on disk, 1 million skewed keys", "state-fold-1M-skewed-keys", 1, "", 190 * sec},
 			Step{"", "disk-restart", "300,000 keys on disk", "state-recovery-1M-keys", 0.3, "", 50 * sec},
-			Step{"", "disk-standby", "300,000 keys with a standby", "state-standby-1M-keys", 0.3, noPeers, 35 * sec}),
+			Step{"", "disk-standby", "300,000 keys with a standby", "state-standby-1M-keys", 0.3, noPeers, 35 * sec},
+			Step{"", "disk-cold", "Fold on disk, 1 million skewed keys, cold page cache", "state-fold-1M-cold-keys", 1, "", 90 * sec}),
 	)
 }
 

@@ -98,6 +98,9 @@ func (w *worker) start() error {
 	if w.tempDir, err = os.MkdirTemp("", "headline"); err != nil {
 		return err
 	}
+	if err := os.Chmod(w.tempDir, 0o711); err != nil { // PostgreSQL runs as another user if this is root
+		return errors.Join(err, os.Remove(w.tempDir))
+	}
 	cmd.Env, cmd.Stderr = append(os.Environ(), "TMPDIR="+w.tempDir), w.log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // so that stop also ends the peers
 	if err := cmd.Start(); err != nil {

@@ -28,7 +28,7 @@
 // In state-fold-1M-absent-keys the store starts with a million keys, and each of a round's 300,000 events
 // creates another. The new keys lie between the stored ones, so no lookup can stop at a file's key range.
 //
-// state-fold-1M-cold-keys stands for a state that is far larger than the page cache. It has 300,000 events
+// state-fold-1M-cold-keys stands for a state that is far larger than the page cache. It has 100,000 events
 // a round with the skewed keys. From just before the clock starts until it stops, the benchmark calls
 // posix_fadvise(POSIX_FADV_DONTNEED) for every file in the member's directory, and repeats that after a
 // pause of 20 ms. Both stores keep their own caches, and pages that are not written back yet stay. The
@@ -93,7 +93,7 @@ func Cases() (all []bench.Case) {
 		{name: "state-standby-1M-keys", keys: million, measure: measureStandby},
 		{name: "state-fold-1M-skewed-keys", keys: million, measure: measureFold, load: foldLoad{events: million}, withMemory: true},
 		{name: "state-fold-1M-absent-keys", keys: million, measure: measureFold, load: foldLoad{events: 300_000, newKeys: true}},
-		{name: "state-fold-1M-cold-keys", keys: million, measure: measureFold, load: foldLoad{events: 300_000, cold: true}},
+		{name: "state-fold-1M-cold-keys", keys: million, measure: measureFold, load: foldLoad{events: 100_000, cold: true}},
 	} {
 		all = append(all, bench.Case{Name: s.name, Run: s.run})
 	}

@@ -37,13 +37,13 @@ func TestThePageShowsTheBestPeerAndEveryLoss(t *testing.T) {
 		result.Outcome{Network: "local", Step: "fold", Workload: "Fold", Compared: []result.Compared{compared("fold", "kafka-streams, tuned", 2)}},
 		result.Outcome{Network: "10ms", Step: "200-partitions", Workload: "Writers", Compared: []result.Compared{
 			compared("steady-p99", "plain", 0.1), compared("steady", "plain", 0.25)}},
-		result.Outcome{Network: "2ms", Step: "fold", Workload: "Fold", Error: "it hung"})
+		result.Outcome{Network: "10ms", Step: "fold", Workload: "Fold", Error: "it hung"})
 	page := string(files[pagePath])
 	for _, want := range []string{
 		"| Loop (10 ms round trip) | 320 events/s | Java client: 400 | 0.8 (0.4–1.6) |\n",
 		"|---|\n| Writers (10 ms round trip) | plain producer | 0.25 | all |\n| Loop (10 ms round trip) | Java client | 0.8 | some |\n\n",
-		"| Fold (2 ms round trip) | not measured |",
-		"have no figures: `2ms/fold`.", "have not been run, and have no figures: `2ms/loop-50B`, ", "All figures come from one run",
+		"| Fold (10 ms round trip) | not measured |",
+		"have no figures: `10ms/fold`.", "have not been run, and have no figures: `2ms/loop-50B`, ", "All figures come from one run",
 		"](performance/throughput.svg)",
 	} {
 		require.Contains(t, page, want)
@@ -80,6 +80,20 @@ func TestFiguresOfLaterRunsAreMarked(t *testing.T) {
 	require.Contains(t, page, "no outputs | 0.25 (0.125–0.5) † |")
 	require.Contains(t, page, "- 1970-01-01 01:00 UTC: `local/fold`, `local/readme`.\n- 1970-01-01 02:00 UTC, with Kafka 9.9, ")
 	require.NotContains(t, page, "All figures come from one run")
+}
+
+func TestNexmarkShowsRatesAndTheirMean(t *testing.T) {
+	var outcomes []result.Outcome
+	for i, ratio := range []float64{0.5, 2, 2, 2, 2, 8} {
+		query := strings.TrimPrefix(groups["nexmark"][i].step, "local/")
+		outcomes = append(outcomes, result.Outcome{Network: "local", Step: query, Workload: query, Compared: []result.Compared{
+			compared(query, "kafka-streams", ratio), compared(query+"-cpu", "kafka-streams", 0.1), compared("nexmark-geometric-mean", "kafka-streams", 0.2)}})
+	}
+	page := string(generated(t, 1, outcomes...)[pagePath])
+	require.Contains(t, page, "| nexmark-q11 | 3,200 events/s | Kafka Streams: 400 | 8 (4–16) |\n")
+	require.Contains(t, page, "|---|\n| nexmark-q3 | Kafka Streams | 0.5 | some |\n\n")
+	require.Contains(t, page, "mean of the six ratios is 2.\n")
+	require.Contains(t, string(generated(t, 1, outcomes[1:]...)[pagePath]), "mean of the six ratios is not measured.\n")
 }
 
 func TestAScaledRunIsMarked(t *testing.T) {

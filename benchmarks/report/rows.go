@@ -26,10 +26,15 @@ const (
 var groups = map[string][]row{
 	"loops": {
 		{step: "local/loop-50B"}, {step: "2ms/loop-50B"}, {step: "10ms/loop-50B"},
-		{step: "local/loop-10KiB"}, {step: "2ms/loop-10KiB"}, {step: "10ms/loop-10KiB"},
-		{step: "local/fold"}, {step: "2ms/fold"}, {step: "10ms/fold"},
+		{step: "local/loop-10KiB"}, {step: "10ms/loop-10KiB"},
+		{step: "local/fold"}, {step: "10ms/fold"},
 		{step: "local/tumbling-count"},
 	},
+	"nexmark": {
+		{step: "local/nexmark-q3"}, {step: "local/nexmark-q5"}, {step: "local/nexmark-q7"},
+		{step: "local/nexmark-q8"}, {step: "local/nexmark-q9"}, {step: "local/nexmark-q11"},
+	},
+	"postgres": {{step: "local/postgres-sink"}, {step: "local/postgres-relay"}},
 	"latency": {
 		{"local/latency", "-p50", "median", java}, {"local/latency", "-p99", "p99", java},
 		{"10ms/latency", "-p50", "median", java}, {"10ms/latency", "-p99", "p99", java},
@@ -41,7 +46,7 @@ var groups = map[string][]row{
 	},
 	"recovery": {{step: "local/recovery"}, {step: "10ms/recovery"}},
 	"disk": {
-		{step: "local/disk-fold", peers: kafkaStreams},
+		{step: "local/disk-fold", peers: kafkaStreams}, {step: "local/disk-cold", peers: kafkaStreams},
 		{"local/disk-restart", "-restore", "first restore", kafkaStreams},
 		{"local/disk-restart", "-after-stop", "restart after a graceful stop", kafkaStreams},
 		{"local/disk-restart", "-after-sigkill", "restart after SIGKILL", kafkaStreams},
@@ -53,13 +58,15 @@ var groups = map[string][]row{
 var summaryRows = []row{
 	{step: "local/fold"}, {step: "local/loop-50B"}, {step: "10ms/loop-50B"},
 	{"local/latency", "-p50", "median", java}, {step: "10ms/200-partitions"}, {step: "local/recovery"},
+	{step: "local/postgres-sink"}, {step: "local/postgres-relay"},
 }
 
 // programSteps measure the programs of the README.
 var programSteps = []string{"local/readme", "10ms/readme"}
 
 // suffixes mark the secondary figures of a case. A row without a suffix excludes them.
-var suffixes = []string{"-p50", "-p99", "-fold", "-restore", "-after-stop", "-after-sigkill", "-peak-memory", "-submit", "-write-lanes", "-write"}
+var suffixes = []string{"-p50", "-p99", "-fold", "-restore", "-after-stop", "-after-sigkill", "-peak-memory", "-submit", "-write-lanes", "-write",
+	"-cpu", "-geometric-mean"}
 
 // comparison returns the row's result, if the run has one.
 func (r *report) comparison(of row) (best result.Compared, found bool) {

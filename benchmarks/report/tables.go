@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -61,6 +62,19 @@ func (r *report) Table(group string) (string, error) {
 		}
 	}
 	return t.String(), nil
+}
+
+// MeanRatio returns the geometric mean of a group's ratios. It needs all of them.
+func (r *report) MeanRatio(group string) string {
+	product, mark := 1.0, ""
+	for _, row := range groups[group] {
+		c, ok := r.comparison(row)
+		if !ok {
+			return notMeasured
+		}
+		product, mark = product*c.Ratio, cmp.Or(mark, r.mark(row.step))
+	}
+	return number(math.Pow(product, 1/float64(len(groups[group])))) + mark
 }
 
 // Programs lists the rates of the README's programs, and those of the loops also as fractions of its fold's.

@@ -1,9 +1,10 @@
-// Package manual holds the programs of the README, so that the benchmarks measure the code that users copy.
+// Package manual holds the programs of the README and the manual, so that the benchmarks measure the code that users copy.
 package manual
 
 import (
 	"context"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
@@ -37,3 +38,13 @@ var (
 	Write        = Processor{countAndWait, consumeInOrder}
 	WriteInLanes = Processor{countAndWait, consume}
 )
+
+// BatchSender is the part of a postgres.Tx that [Apply] uses. A pgx.Tx has it too.
+type BatchSender interface {
+	SendBatch(context.Context, *pgx.Batch) pgx.BatchResults
+}
+
+// Apply is the function of the manual's PostgreSQL sink. It adds each order's cents to the table totals.
+func Apply(ctx context.Context, tx BatchSender, orders []*kgo.Record) error {
+	return applyOrders(ctx, tx, orders)
+}

@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"sync"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
@@ -125,4 +126,17 @@ func consume(parent context.Context, module *persistence.Module, process func(*k
 			return errors.Join(err, module.Close(context.Background()))
 		}
 	}
+}
+
+func applyOrders(ctx context.Context, tx BatchSender, orders []*kgo.Record) error {
+	var b pgx.Batch
+	for _, order := range orders {
+		cents, err := strconv.ParseInt(string(order.Value), 10, 64)
+		if err != nil {
+			return err
+		}
+		b.Queue(`INSERT INTO totals (customer, cents) VALUES ($1, $2)
+			ON CONFLICT (customer) DO UPDATE SET cents = totals.cents + EXCLUDED.cents`, string(order.Key), cents)
+	}
+	return tx.SendBatch(ctx, &b).Close()
 }
