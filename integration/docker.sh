@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Runs some scenarios in containers, or with PACKAGE=./kafkatest, the tests of those containers.
+# Runs some scenarios in containers, or with PACKAGE=./kafkatest or ./pgtest, the tests of their containers.
 # The last line says whether that happened, and if not, why; the lack of a Docker daemon is not a
 # failure.
 #
-# Where the official image cannot be pulled, one is built from this machine's Java and Kafka's jars.
+# Where the official image cannot be pulled, one is built from this machine's Java and Kafka's jars,
+# or from its PostgreSQL.
 # Where no daemon answers, root on Linux gets one for the duration: it and the tests have
 # namespaces of their own, so that the machine's network, mounts and processes are left as they
 # are, and all of it ends with the tests.
@@ -36,7 +37,7 @@ main() {
 
 	# Download everything first, because the namespace has no network.
 	go list -deps -test "$package" >/dev/null || without "the tests' dependencies are missing" 1
-	jars=$(go run ./kafkatest/jars) || without "Kafka's jars are missing" 1
+	[ "$package" = ./pgtest ] || jars=$(go run ./kafkatest/jars) || without "Kafka's jars are missing" 1
 	work=$(mktemp -d)
 	export jars work
 	trap 'rm -rf "$work"' EXIT
@@ -58,6 +59,38 @@ with_daemon() {
 }
 
 exercise() {
+	local image
+	if [ "$package" = ./pgtest ]; then use_postgres; else use_kafka; fi
+	export TESTCONTAINERS_RYUK_DISABLED=true
+	if ! go test -vet=off -count=1 -parallel "${PARALLEL:-6}" -run "$tests" "$package"; then
+		echo "Docker was exercised, and tests FAILED on $image"
+		exit 1
+	fi
+	echo "Docker was exercised: the tests of package $package passed on $image"
+}
+
+use_postgres() {
+	image=postgres:17-alpine tests=Container
+	if ! docker pull --quiet "$image" >/dev/null 2>&1; then
+		image=pgtest:local
+		make_postgres_image || without "the image can neither be pulled nor made of this machine's PostgreSQL"
+	fi
+	export POSTGRES_IMAGE=$image
+}
+
+# make_postgres_image builds an image with what pgtest needs: sh, initdb, postgres, /tmp and the user postgres.
+make_postgres_image() {
+	local bin libs # words
+	bin=$(printf '%s\n' /usr/lib/postgresql/*/bin | tail -n 1)
+	[ -x "$bin/initdb" ] || return
+	libs=$(ldd /bin/sh "$bin"/{initdb,postgres} | grep -o '/[^ ]*\.so[^ :]*' | sort -u)
+	mkdir -m 1777 "$work/tmp" && mkdir "$work/etc" && echo postgres:x:999:999::/tmp:/bin/sh >"$work/etc/passwd"
+	# shellcheck disable=SC2086
+	tar -chP --exclude=bitcode --exclude=man "${bin%/bin}" /usr/share/postgresql /bin/sh $libs -C "$work" tmp etc |
+		docker import --change "ENV PATH=$bin:/bin" - "$image" >/dev/null
+}
+
+use_kafka() {
 	local version=${jars##*/}
 	KAFKA_IMAGE=apache/kafka:$version
 	if ! docker pull --quiet "$KAFKA_IMAGE" >/dev/null 2>&1; then
@@ -65,12 +98,8 @@ exercise() {
 		docker image inspect "$KAFKA_IMAGE" >/dev/null 2>&1 || make_image ||
 			without "the image can neither be pulled nor made of this machine's Java" 1
 	fi
-	export KAFKA_IMAGE KAFKATEST_BACKEND=docker REQUIRE_KAFKA=1 TESTCONTAINERS_RYUK_DISABLED=true
-	if ! go test -vet=off -count=1 -parallel "${PARALLEL:-6}" -run "$tests" "$package"; then
-		echo "Docker was exercised, and tests FAILED on $KAFKA_IMAGE"
-		exit 1
-	fi
-	echo "Docker was exercised: the tests of package $package passed on $KAFKA_IMAGE"
+	export KAFKA_IMAGE KAFKATEST_BACKEND=docker REQUIRE_KAFKA=1
+	image=$KAFKA_IMAGE
 }
 
 # make_image builds an image with the files that kafkatest needs: sh, java and /opt/kafka/libs.

@@ -15,12 +15,9 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
 )
-
-const superuser = "postgres"
 
 // local is a server that runs as a child process.
 type local struct {
@@ -58,14 +55,6 @@ func findProgram(candidates []string, advice string) (string, error) {
 	return "", fmt.Errorf("%w: %s was not found: %s", ErrUnavailable, candidates[0], advice)
 }
 
-func startLocal(ctx context.Context, o Options) (*Server, error) {
-	bin, err := findBin()
-	if err != nil {
-		return nil, err
-	}
-	return newLocal(ctx, bin, o, "initdb", "--username", superuser, "--auth", "trust", "--encoding", "UTF8", "--locale", "C")
-}
-
 // newLocal fills a data directory with one of PostgreSQL's programs, and starts a server on it.
 func newLocal(ctx context.Context, bin string, o Options, program string, args ...string) (*Server, error) {
 	dir, err := newWorkDir()
@@ -79,7 +68,7 @@ func newLocal(ctx context.Context, bin string, o Options, program string, args .
 		return nil, errors.Join(err, s.Close())
 	}
 	err = onFreePort(func(addr string) error {
-		s.url = &url.URL{Scheme: "postgres", User: url.User(superuser), Host: addr, Path: "/postgres", RawQuery: "sslmode=disable"}
+		s.url = serverURL(url.User(superuser), addr)
 		return s.Resume(ctx)
 	})
 	if err != nil {
@@ -219,7 +208,7 @@ server_login_retry = 1
 // The port is below the range of outgoing connections, which could take it while a server is down.
 func onFreePort(listen func(addr string) error) (err error) {
 	for range 100 {
-		addr := net.JoinHostPort("127.0.0.1", strconv.Itoa(10000+rand.IntN(10000)))
+		addr := net.JoinHostPort(loopback, strconv.Itoa(10000+rand.IntN(10000)))
 		var probe net.Listener
 		if probe, err = net.Listen("tcp", addr); err != nil {
 			continue
@@ -230,24 +219,4 @@ func onFreePort(listen func(addr string) error) (err error) {
 		}
 	}
 	return err
-}
-
-// await waits until ready succeeds. If it fails, the process has been stopped.
-func (p *process) await(ctx context.Context, ready func() error) error {
-	for {
-		err := ready()
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-time.After(20 * time.Millisecond):
-			continue
-		case <-p.done:
-		case <-ctx.Done():
-			err = errors.Join(ctx.Err(), err)
-			p.guard.Close()
-		}
-		log, _ := os.ReadFile(p.log)
-		return fmt.Errorf("pgtest: %s did not start: %w\n%s", p.name, err, log)
-	}
 }

@@ -1,9 +1,11 @@
 // Package pgtest provides real PostgreSQL servers for tests and benchmarks.
 //
-// [Start] uses the server at POSTGRES_URL if that is set, and otherwise starts one with the local initdb.
-// It looks for initdb in POSTGRES_BIN if that is set, and otherwise on the PATH and where Debian installs it.
+// [Start] uses the server at POSTGRES_URL if that is set, else a container of POSTGRES_IMAGE, else the local
+// initdb. The image is postgres:17-alpine by default, and is downloaded only if there is no initdb. Start looks
+// for initdb in POSTGRES_BIN if that is set, and otherwise on the PATH and where Debian installs it.
+//
 // The servers that it starts listen on loopback only, and end with the process, even if that is killed.
-// In a process of root, they run as the user nobody.
+// In a process of root, local servers run as the user nobody.
 //
 // Tests skip when there is no server, unless REQUIRE_POSTGRES is set. Call the functions of this package
 // outside synctest bubbles.
@@ -28,6 +30,11 @@ import (
 var ErrUnavailable = errors.New("pgtest: not available")
 
 var errNotControlled = errors.New("pgtest: the server is not controlled: set Options.Controlled")
+
+const (
+	superuser = "postgres"
+	loopback  = "127.0.0.1"
+)
 
 // closeTimeout bounds each step of [Server.Close].
 const closeTimeout = time.Minute
@@ -57,7 +64,20 @@ func Start(ctx context.Context, o Options) (*Server, error) {
 	if existing := os.Getenv("POSTGRES_URL"); existing != "" && !o.Controlled {
 		return useExisting(ctx, existing)
 	}
-	return startLocal(ctx, o)
+	bin, binErr := findBin()
+	if !o.Controlled {
+		s, err := startContainer(ctx, o, binErr != nil)
+		switch {
+		case err == nil:
+			return s, nil
+		case binErr != nil:
+			return nil, fmt.Errorf("%w; %v", err, binErr) // a container that fails to start is no reason to skip
+		}
+	}
+	if binErr != nil {
+		return nil, binErr
+	}
+	return newLocal(ctx, bin, o, "initdb", "--username", superuser, "--auth", "trust", "--encoding", "UTF8", "--locale", "C")
 }
 
 func useExisting(ctx context.Context, rawURL string) (*Server, error) {
@@ -71,6 +91,10 @@ func useExisting(ctx context.Context, rawURL string) (*Server, error) {
 		return nil, fmt.Errorf("pgtest: the server at POSTGRES_URL: %w", err)
 	}
 	return s, nil
+}
+
+func serverURL(user *url.Userinfo, addr string) *url.URL {
+	return &url.URL{Scheme: "postgres", User: user, Host: addr, Path: "/postgres", RawQuery: "sslmode=disable"}
 }
 
 // Addr returns the server's host and port.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"time"
 )
 
 // These shell scripts clean up when file 3, a pipe, is closed at its other end. Only this process holds
@@ -71,8 +72,7 @@ func (d *workDir) run(ctx context.Context, program string, args ...string) error
 		err = errors.Join(ctx.Err(), p.stop(context.Background()))
 	}
 	if err != nil {
-		log, _ := os.ReadFile(p.log)
-		return fmt.Errorf("pgtest: %s: %w\n%s", p.name, err, log)
+		return fmt.Errorf("pgtest: %s: %w\n%s", p.name, err, p.output())
 	}
 	return nil
 }
@@ -103,7 +103,11 @@ func (d *workDir) startScript(name, script string, args ...string) (*process, er
 		guard.Close()
 		return nil, err
 	}
-	p := &process{name: name, log: log.Name(), guard: guard, done: make(chan struct{})}
+	p := &process{name: name, release: guard.Close, done: make(chan struct{})}
+	p.output = func() []byte {
+		output, _ := os.ReadFile(log.Name())
+		return output
+	}
 	go func() {
 		defer close(p.done)
 		p.err = cmd.Wait()
@@ -112,13 +116,13 @@ func (d *workDir) startScript(name, script string, args ...string) (*process, er
 	return p, nil
 }
 
-// process is a child that runs one of the scripts.
+// process is a child or a container that ends with this process.
 type process struct {
-	name  string
-	log   string   // the file with its output
-	guard *os.File // closing it stops the child
-	done  chan struct{}
-	err   error // set when done is closed
+	name    string
+	output  func() []byte // for error messages, after release or done
+	release func() error  // makes it stop
+	done    chan struct{}
+	err     error // set when done is closed
 }
 
 func (p *process) exited() bool {
@@ -131,11 +135,30 @@ func (p *process) exited() bool {
 }
 
 func (p *process) stop(ctx context.Context) error {
-	p.guard.Close()
+	p.release()
 	select {
 	case <-p.done:
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("pgtest: %s has not ended: %w", p.name, ctx.Err())
+	}
+}
+
+// await waits until ready succeeds. If it fails, the process has been stopped.
+func (p *process) await(ctx context.Context, ready func() error) error {
+	for {
+		err := ready()
+		if err == nil {
+			return nil
+		}
+		select {
+		case <-time.After(20 * time.Millisecond):
+			continue
+		case <-p.done:
+		case <-ctx.Done():
+			err = errors.Join(ctx.Err(), err)
+			p.release()
+		}
+		return fmt.Errorf("pgtest: %s did not start: %w\n%s", p.name, err, p.output())
 	}
 }

@@ -1,3 +1,0 @@
-package pgtest
-
-import _ "github.com/kafkafence/persistence/postgres"
