@@ -1,0 +1,28 @@
+module github.com/kafkafence/persistence/examples/postgres
+
+go 1.26.0
+
+replace (
+	github.com/kafkafence/persistence => ../..
+	github.com/kafkafence/persistence/postgres => ../../postgres
+)
+
+require (
+	github.com/jackc/pgx/v5 v5.13.0
+	github.com/kafkafence/persistence v0.0.0-20261226161820-ae948d560711
+	github.com/kafkafence/persistence/postgres v0.0.0-20261226161820-ae948d560711
+	github.com/twmb/franz-go v1.22.4
+)
+
+require (
+	github.com/jackc/pgpassfile v1.0.0 // indirect
+	github.com/jackc/pgservicefile v0.0.0-20240606120523-5a60cdf6a761 // indirect
+	github.com/jackc/puddle/v2 v2.2.3 // indirect
+	github.com/klauspost/compress v1.20.5 // indirect
+	github.com/pierrec/lz4/v4 v4.1.34 // indirect
+	github.com/twmb/franz-go/pkg/kadm v1.20.0 // indirect
+	github.com/twmb/franz-go/pkg/kfake v0.0.0-20260918054303-01f206a7e32c // indirect
+	github.com/twmb/franz-go/pkg/kmsg v1.15.3 // indirect
+	golang.org/x/sync v0.24.0 // indirect
+	golang.org/x/text v0.43.0 // indirect
+)
