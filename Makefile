@@ -12,12 +12,12 @@ export GOFLAGS := $(strip $(shell $(GO) env GOFLAGS) -trimpath)
 TEST = $(GO) test -vet=off -count=1 -parallel $(PARALLEL) -timeout 30m
 MAKEFLAGS += --no-print-directory
 
-# The tests of IN_PROCESS_MODULES need only Go. The other modules also need a real Kafka.
-IN_PROCESS_MODULES = . metrics tracing pebblestore examples/protobuf examples/schemaregistry examples/production
+# The tests of IN_PROCESS_MODULES need only Go. The other modules also need a real Kafka and PostgreSQL.
+IN_PROCESS_MODULES = . metrics tracing pebblestore postgres examples/postgres examples/protobuf examples/schemaregistry examples/production
 MODULES = $(IN_PROCESS_MODULES) integration benchmarks
 
 # Each of PUBLIC_MODULES can be installed alone.
-PUBLIC_MODULES = . metrics tracing pebblestore integration examples/protobuf
+PUBLIC_MODULES = . metrics tracing pebblestore postgres integration examples/protobuf
 
 # Programs that were written against one of RELEASES keep working.
 RELEASES = 1b02e0b eb5b0df fb028ac
@@ -38,11 +38,12 @@ named = '^($(subst $() ,|,$(strip $1)))$$'
 
 .PHONY: help
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 .PHONY: test unit
 test: ## run the in-process tests once; needs only Go
 	@tools/summarize.sh $(MAKE) test-modules
+	@echo "the sink and the relay were NOT tested on PostgreSQL so far: make postgres does that"
 unit: test
 
 .PHONY: test-modules
@@ -53,18 +54,20 @@ test-modules:
 
 # Tests with real-time deadlines run one target at a time, so that they do not starve each other.
 .PHONY: test-all
-test-all: test ## test, then integration, bench-short, lint, api, installable, explore, race and release-tests
-	@$(MAKE) -j 2 real-kafka background
+test-all: test ## test, then integration, bench-short, postgres, lint, api, installable, explore, race and release-tests
+	@$(MAKE) -j 2 real-servers background
 	@$(MAKE) -j 2 race-and-releases background-modules
 	@command -v prometheus >/dev/null || echo "the dashboard and the alerts were NOT tested: install prometheus and promtool"
 	@command -v chromium-headless-shell >/dev/null || command -v chromium >/dev/null || command -v chromium-browser >/dev/null || \
 		echo "the status page was NOT tested in a browser so far: make browser does that, with Chromium on PATH"
 	@$(MAKE) which-kafka
 
-.PHONY: real-kafka
-real-kafka:
-	@$(MAKE) suites
-	@$(MAKE) bench-short
+# .ci/run leaves postgres out here, and runs it at a time when a core is idle.
+REAL_SERVER_TARGETS = suites bench-short postgres
+
+.PHONY: real-servers
+real-servers:
+	@for target in $(REAL_SERVER_TARGETS); do $(MAKE) $$target || exit 1; done
 
 .PHONY: race-and-releases
 race-and-releases:
@@ -142,14 +145,21 @@ integration: suites ## run the tests on a real Kafka: KAFKA_BROKERS, else Docker
 .PHONY: suites
 suites:
 	cd integration && $(TEST) .
-	cd integration && $(TEST) -p 2 -skip $(call named,$(KAFKATEST_TESTS) $(SOAK_TESTS)) $$($(GO) list ./... | grep /integration/)
+	cd integration && $(TEST) -p 2 -skip $(call named,$(KAFKATEST_TESTS) $(SOAK_TESTS)) $$($(GO) list ./... | grep /integration/ | grep -Ev '/(postgres|pgtest)$$')
 	@echo "the tests of kafkatest's clusters and of the soak test's sensitivity were NOT run: make harness runs them"
 
+# Without a package argument, go test shows the line that reports skipped tests.
+.PHONY: postgres
+postgres: ## run the tests on a real PostgreSQL: POSTGRES_URL, else Docker, else initdb; RACE=-race adds the race detector
+	cd integration/postgres && ../../tools/summarize.sh $(TEST) $(RACE)
+	cd integration/pgtest && $(TEST) $(RACE)
+
 .PHONY: harness
-harness: ## test the test tools on a real Kafka: kafkatest's clusters and containers, the soak test, and the benchmarks' Java peers
+harness: ## test the test tools on a real Kafka: kafkatest's clusters, the containers, the soak test, and the benchmarks' Java peers
 	cd integration && $(TEST) -p 1 -run $(call named,$(KAFKATEST_TESTS) $(SOAK_TESTS)) ./kafkatest ./soak
 	cd benchmarks && $(TEST) -parallel 3 -run $(call named,$(PEER_TESTS)) .
 	@PARALLEL=$(PARALLEL) PACKAGE=./kafkatest integration/docker.sh
+	@PARALLEL=$(PARALLEL) PACKAGE=./pgtest integration/docker.sh
 
 .PHONY: which-kafka
 which-kafka:
@@ -168,7 +178,7 @@ bench: ## run benchmarks by name on a real Kafka and print the results: BENCH="-
 	@cd benchmarks && $(GO) run . $(BENCH)
 
 .PHONY: bench-headline
-bench-headline: ## run the suite of docs/reference/performance.md and replace its results; 20 minutes; BENCH="-rerun STEP,..." runs only those steps
+bench-headline: ## run the suite of docs/reference/performance.md and replace its results; 25 minutes; needs PostgreSQL; BENCH="-rerun STEP,..." runs only those steps
 	@cd benchmarks && $(GO) run . -headline $(BENCH)
 
 .PHONY: bench-report
@@ -185,6 +195,10 @@ bench-short: ## test the benchmarks with few records, and compare the windows' r
 .PHONY: soak
 soak: ## kill and pause processes and real brokers at random for ten minutes: SOAK="-for 1h -seed 7", or "-store /var/tmp"
 	cd integration && $(GO) run ./soak $(SOAK)
+
+.PHONY: postgres-soak
+postgres-soak: ## kill and freeze PostgreSQL sinks and relays 100 times, on a real Kafka; 6 minutes: SOAK="-faults 20 -seed 7", or "-control", which must fail
+	cd integration && $(GO) run ./pgsoak $(SOAK)
 
 .PHONY: matrix
 matrix: ## run every rebalance scenario on every cluster and protocol, and write docs/internals/protocol-matrix.md; 40 minutes, needs Java 17 and Maven
@@ -203,6 +217,10 @@ fuzz: ## run every fuzz test of every module: FUZZTIME=30s each
 .PHONY: quickstart
 quickstart: ## run the quickstart example
 	$(GO) run ./examples/quickstart
+
+.PHONY: postgres-example
+postgres-example: ## run examples/postgres on a disposable database: POSTGRES_URL, else Docker, else initdb
+	@cd integration && $(GO) run ./pgtest/withpostgres $(GO) -C ../examples/postgres run .
 
 KAFKA_PORT = 9092
 

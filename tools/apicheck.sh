@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 go=${GO:-go}
 
 # No program imports these modules.
-private='tools|benchmarks|examples/production'
+private='tools|benchmarks|examples/postgres|examples/production'
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -31,16 +31,22 @@ jobs:
           - targets: vulncheck
           - targets: integration
             kafka: java
+            postgres: true
+          - targets: postgres RACE=-race
+            postgres: true
           - targets: bench-short
             kafka: java
+            postgres: true
           - targets: harness
             kafka: java
+            postgres: true
           - targets: docker
             kafka: docker
     env:
       GOGC: "400"
-      # Fail instead of skipping tests when no real Kafka can be started.
+      # Fail instead of skipping tests when no real Kafka or PostgreSQL can be started.
       REQUIRE_KAFKA: "1"
+      REQUIRE_POSTGRES: "1"
       KAFKATEST_BACKEND: ${{ matrix.kafka }}
     steps:
       - uses: actions/checkout@v4
@@ -61,4 +67,7 @@ jobs:
       - if: matrix.prometheus
         name: Install Prometheus, which evaluates the dashboard and the alerts
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends prometheus
+      - if: matrix.postgres
+        name: Install PostgreSQL and PgBouncer
+        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends postgresql pgbouncer
       - run: make ${{ matrix.targets }}
