@@ -42,8 +42,9 @@ type PositionLoader func(ctx context.Context, p *Partition, group []Position) ([
 // the partition over when load returned. To fence the other system, read an owner token in load, replace it in the
 // handler if it is unchanged, and make every write conditional on the new token and the position.
 //
-// If the input does not have a loaded position, RunFrom returns an error that wraps [InputRecreated],
-// [OffsetBelowInput] or [OffsetAboveInput]. [OnMismatch] does not apply; correct the stored position instead.
+// If the input does not have a loaded position, RunFrom returns an error that wraps a [*MismatchError] with
+// [InputRecreated], [OffsetBelowInput] or [OffsetAboveInput], whose Committed is the loaded offset. [OnMismatch] does not
+// apply; correct the stored position instead.
 //
 // RunFrom is a hook for sinks. Package postgres calls it for its users.
 func (m *Module) RunFrom(ctx context.Context, load PositionLoader) error {
@@ -87,7 +88,9 @@ func (t *takeover) loadPlan(facts *reconcile.Facts) (plan reconcile.Plan, err er
 			return plan, err
 		}
 		if mismatch, evidence := reconcile.CheckExternal(*f, s.TopicID, s.Offset); evidence != "" {
-			return plan, &externalMismatch{Mismatch(mismatch), fmt.Sprintf("cannot resume %v from its stored position: %s", in, evidence)}
+			found := Agreement{Topic: s.Topic, Partition: t.id, Committed: s.Offset, InputStart: f.InputLog.Start, InputEnd: f.InputLog.End, InputID: f.InputID,
+				Start: -1, End: -1, VouchedEnd: -1, Committable: -1, Source: -1}
+			return plan, &externalMismatch{&MismatchError{Mismatch(mismatch), found}, fmt.Sprintf("cannot resume %v from its stored position: %s", in, evidence)}
 		}
 		if s.Offset < group[i].Offset && !group[i].Initial {
 			t.log.Warn("the stored position is behind the group's offset; replaying", "input", s.Topic, "position", s.Offset, "group_offset", group[i].Offset)
@@ -97,14 +100,14 @@ func (t *takeover) loadPlan(facts *reconcile.Facts) (plan reconcile.Plan, err er
 	return plan, nil
 }
 
-// externalMismatch wraps a Mismatch without the advice of a MismatchError, which is about the group's offsets.
+// externalMismatch wraps a MismatchError without its advice, which is about the group's offsets.
 type externalMismatch struct {
-	mismatch Mismatch
+	mismatch *MismatchError
 	text     string
 }
 
 func (e *externalMismatch) Error() string {
-	return fmt.Sprintf("persistence: %s (%s)", e.text, e.mismatch.String())
+	return fmt.Sprintf("persistence: %s (%s)", e.text, e.mismatch.Mismatch.String())
 }
 
 func (e *externalMismatch) Unwrap() error { return e.mismatch }

@@ -57,6 +57,8 @@ func classify(err error) failure {
 		return outage
 	case e.Code == "23514" && e.Routine == "ExecFindPartition": // the table that is missing is a partition
 		return fatal
+	case e.Code == "2200H": // an exhausted sequence would fail every event
+		return fatal
 	case e.Code == "08P01" && e.Routine != "": // a malformed statement; PgBouncer uses this code for outages, and names no routine
 		return fatal
 	}
@@ -71,6 +73,13 @@ func classify(err error) failure {
 		return badData
 	}
 	return fatal
+}
+
+// needsConfirmation reports whether the failure of a batch of n events would end Run or reject an event, although its cause may be a
+// statement that was prepared before ALTER TABLE changed a type.
+func needsConfirmation(err error, n int) bool {
+	_, isOwn := errors.AsType[classifiedError](err)
+	return classify(err) == badData && n == 1 || classify(err) == fatal && !isOwn
 }
 
 const lockNotAvailable = "55P03"

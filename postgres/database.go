@@ -96,10 +96,7 @@ func (db *database) backOff(err error) error {
 	case db.isReleased():
 		return persistence.ErrRevoked
 	case class == fatal || class == badData:
-		if state := sqlState(err); state == "42P05" || state == "26000" {
-			return fmt.Errorf("postgres: %w; behind PgBouncer, enable max_prepared_statements, or add default_query_exec_mode=exec to the connection string", err)
-		}
-		return fmt.Errorf("postgres: %w", err)
+		return fmt.Errorf("postgres: %w", withPoolerAdvice(err))
 	}
 	db.pause = min(max(2*db.pause, 5*time.Millisecond), time.Second)
 	if class == outage || db.pause == time.Second { // a few conflicts are normal
@@ -116,6 +113,14 @@ func (db *database) backOff(err error) error {
 	case <-time.After(db.pause):
 		return nil
 	}
+}
+
+// withPoolerAdvice adds the remedy to an error about a prepared statement.
+func withPoolerAdvice(err error) error {
+	if state := sqlState(err); state == "42P05" || state == "26000" {
+		return fmt.Errorf("%w; behind PgBouncer, enable max_prepared_statements, or add default_query_exec_mode=exec to the connection string", err)
+	}
+	return err
 }
 
 // succeeded ends an outage or hold.

@@ -164,11 +164,15 @@ func (f *fence) verify(ctx context.Context) error {
 func (f *fence) commit(ctx context.Context, to []persistence.Position, body func(context.Context, *Tx) error) error {
 	var begin pgx.Batch
 	begin.Queue(`BEGIN`)
-	begin.Queue(`SELECT set_config('idle_in_transaction_session_timeout', $1, true)`, strconv.FormatInt(f.db.timeout.Milliseconds(), 10))
+	// Under serializable isolation, a scan of the small table would make the transactions of all partitions conflict.
+	begin.Queue(`SELECT set_config('idle_in_transaction_session_timeout', $1, true), CASE WHEN
+		set_config('persistence.seqscan', current_setting('enable_seqscan'), true) = 'on' THEN set_config('enable_seqscan', 'off', true) END`,
+		strconv.FormatInt(f.db.timeout.Milliseconds(), 10))
 	for i, at := range f.at {
 		f.queue(&begin, at.Topic, `UPDATE "persistence".positions SET next_offset = $6, leader_epoch = $7`+thisRow+` AND token = $4 AND next_offset = $5`,
 			f.token, at.Offset, to[i].Offset, to[i].LeaderEpoch).Exec(expectOneRow)
 	}
+	begin.Queue(`SELECT set_config('enable_seqscan', current_setting('persistence.seqscan'), true)`)
 	f.proposed = to
 	err := f.db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error {
 		if err := conn.SendBatch(ctx, &begin).Close(); err != nil {

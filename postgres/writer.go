@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
@@ -23,6 +24,8 @@ type writer struct {
 	p     *persistence.Partition
 	db    *database
 	fence *fence
+
+	resetPool func() // discards the statements that were prepared more than a second ago
 
 	pending []*kgo.Record // polled, and not known to be in the database
 	size    int           // the limit for the next batch
@@ -57,6 +60,10 @@ func (w *writer) step(ctx context.Context) error {
 	w.db.setOldest(w.pending[0].Timestamp)
 	batch := w.pending[:min(len(w.pending), w.size)]
 	err := w.write(ctx, batch)
+	if err != nil && needsConfirmation(err, len(batch)) {
+		w.resetPool()
+		err = w.write(ctx, batch)
+	}
 	switch {
 	case err == nil:
 		w.size = min(2*w.size, cmp.Or(w.MaxBatch, defaultSinkBatch))
@@ -120,8 +127,13 @@ func (w *writer) poll(ctx context.Context) (err error) {
 	} else if isIdle {
 		dbErr = w.fence.verify(ctx)
 	}
-	if isIdle {
+	switch {
+	case isIdle:
 		return dbErr
+	case errors.Is(err, persistence.ErrInput) && errors.Is(err, kerr.UnknownTopicID): // a module never follows a new topic ID
+		return permanent("%w: %w; once the topic exists, run the sink again to see how to continue", ErrMismatch, err)
+	case errors.Is(err, persistence.ErrInput):
+		return retake("%v", err) // the takeover compares the stored position with the log
 	}
 	return classifiedError{err, fatal}
 }

@@ -2,15 +2,18 @@ package postgres_test
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"regexp"
 	"slices"
 	"strings"
 
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/postgres"
 )
 
@@ -108,4 +111,34 @@ func (f *fixture) followSinkAdvice(err error) {
 	tag, execErr := f.db.Exec(f.Ctx, sinkSuggestion.FindString(err.Error()))
 	require.NoError(f, execErr, err)
 	require.Positive(f, tag.RowsAffected(), err)
+}
+
+// addSinkInput creates a second input for later members, and returns an Env whose Input it is.
+func (f *fixture) addSinkInput() *kit.Env {
+	f.Helper()
+	second := f.Copy()
+	second.Input += "2"
+	f.CreateTopic(second.Input, f.Partitions, nil)
+	f.Secondary = []string{second.Input}
+	return second
+}
+
+const sinkPassword = "correct-horse-battery"
+
+// newSinkRole creates a role with the least rights that a sink needs, and returns its name and the option that logs in as it.
+func (f *fixture) newSinkRole() (string, func(*pgxpool.Config)) {
+	f.Helper()
+	role := "sink_" + strings.ToLower(rand.Text())
+	f.exec(createApplied + strings.ReplaceAll(`; CREATE ROLE {} LOGIN PASSWORD '`+sinkPassword+`';
+		GRANT USAGE ON SCHEMA persistence TO {}; GRANT SELECT ON persistence.schema_version TO {};
+		GRANT SELECT, INSERT, UPDATE ON persistence.positions TO {}; GRANT INSERT ON persistence.outbox TO {};
+		GRANT SELECT, INSERT, DELETE ON applied TO {}`, "{}", role))
+	f.Cleanup(func() { f.exec(`DROP OWNED BY ` + role + `; DROP ROLE ` + role) })
+	return role, func(c *pgxpool.Config) { c.ConnConfig.User, c.ConnConfig.Password = role, sinkPassword }
+}
+
+// sinkDeadLetters returns the values of the records in the outbox.
+func (f *fixture) sinkDeadLetters() []string {
+	f.Helper()
+	return queryAll[string](f, `SELECT convert_from(value, 'UTF8') FROM persistence.outbox ORDER BY seq`)
 }

@@ -1,0 +1,61 @@
+package postgres
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+func TestSinkValidatesItsFields(t *testing.T) {
+	valid := Sink{Name: "totals", Pool: new(pgxpool.Pool), Apply: func(context.Context, *Tx, []*kgo.Record) error { return nil }}
+	if err := valid.validate(); err != nil {
+		t.Fatal(err)
+	}
+	for want, change := range map[string]func(*Sink){
+		`Sink.Name is ""`:        func(s *Sink) { s.Name = "" },
+		`Sink.Name is "a\x00"`:   func(s *Sink) { s.Name = "a\x00" },
+		`Sink.Name is "\xff"`:    func(s *Sink) { s.Name = "\xff" },
+		`Sink.Name is "nnn`:      func(s *Sink) { s.Name = strings.Repeat("n", 256) },
+		"Sink.Pool is required":  func(s *Sink) { s.Pool = nil },
+		"Sink.Apply is required": func(s *Sink) { s.Apply = nil },
+		"Sink.MaxBatch is -1":    func(s *Sink) { s.MaxBatch = -1 },
+		"Sink.Timeout is 30ns":   func(s *Sink) { s.Timeout = 30 },
+		"Sink.Timeout is 25h":    func(s *Sink) { s.Timeout = 25 * time.Hour },
+		"Sink.DeadLetters":       func(s *Sink) { s.DeadLetters = "dead letters" },
+		"invalid Schema":         func(s *Sink) { s.Schema = Schema(strings.Repeat("s", 64)) },
+	} {
+		s := valid
+		change(&s)
+		if err := s.Run(t.Context(), nil); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want an error with %s", err, want)
+		}
+	}
+}
+
+// Receipts store these IDs, so another result would duplicate outputs after an upgrade.
+func TestOutputIDNeverChanges(t *testing.T) {
+	for index, want := range map[int]string{0: "d3b54e8f-7d9e-2fc6-3bed-4ec96a7e0047", deadLetterIndex: "82a8de44-65c4-0f0e-2f6f-aa13881a4eca"} {
+		if got := outputID("totals", "topic-id", &kgo.Record{Topic: "orders", Partition: 3, Offset: 42}, index).String(); got != want {
+			t.Errorf("output %d has the ID %s, want %s", index, got, want)
+		}
+	}
+}
+
+func TestAtMostEvery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		calls := 0
+		f := atMostEvery(time.Second, func() { calls++ })
+		for range 25 {
+			f()
+			time.Sleep(100 * time.Millisecond)
+		}
+		if calls != 3 {
+			t.Errorf("got %d calls in 2.5 s, want 3", calls)
+		}
+	})
+}
