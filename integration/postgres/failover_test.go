@@ -19,7 +19,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
-// failover is a pipeline in virtual time, on a server of its own.
+// failover is a pipeline in virtual time, on servers that the test controls.
 type failover struct {
 	*pipeline
 	primary, replica       *pgtest.Server
@@ -30,24 +30,52 @@ type failover struct {
 	results chan error
 }
 
-func runFailover(t *testing.T, partitions int32, test func(t *testing.T, f *failover)) {
+// The cases run one after another on one server and database, because creating those takes most of the time.
+func TestFailover(t *testing.T) {
 	t.Parallel()
-	f := &failover{primary: pgtest.Controlled(t), calls: make(chan func(context.Context) error), results: make(chan error)}
-	var err error
-	f.primaryURL, err = f.primary.NewDatabase(t.Context())
+	primary := pgtest.Controlled(t)
+	url, err := primary.NewDatabase(t.Context())
 	require.NoError(t, err)
-	defer close(f.calls)
-	go func() {
-		for call := range f.calls {
-			ctx, cancel := context.WithTimeout(t.Context(), kit.Timeout)
-			f.results <- call(ctx)
-			cancel()
-		}
-	}()
-	synctest.Test(t, func(t *testing.T) {
-		f.pipeline = newPipeline(t, f.primaryURL, partitions)
-		test(t, f)
-	})
+	for _, c := range []struct {
+		name       string
+		partitions int32
+		test       func(*testing.T, *failover)
+	}{
+		{"lagging replica", 2, testFailoverToLaggingReplica},
+		{"standby", 1, testFailoverWaitsForPromotionOfStandby},
+		{"split brain", 2, testFailoverWithSplitBrain},
+		{"crash and restart", 1, testDatabaseCrashAndRestart},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			f := &failover{primary: primary, primaryURL: url, calls: make(chan func(context.Context) error), results: make(chan error)}
+			defer f.reset(t)
+			defer close(f.calls)
+			go func() {
+				for call := range f.calls {
+					ctx, cancel := context.WithTimeout(t.Context(), kit.Timeout)
+					f.results <- call(ctx)
+					cancel()
+				}
+			}()
+			synctest.Test(t, func(t *testing.T) {
+				f.pipeline = newPipeline(t, url, c.partitions)
+				c.test(t, f)
+			})
+		})
+	}
+}
+
+// reset leaves a running primary with an empty database, and no replica.
+func (f *failover) reset(t *testing.T) {
+	if f.replica != nil {
+		require.NoError(t, f.replica.Close())
+	}
+	db := newPool(t, f.primaryURL)
+	if db.Ping(t.Context()) != nil {
+		require.NoError(t, f.primary.Resume(t.Context()))
+	}
+	_, err := db.Exec(t.Context(), `DROP SCHEMA persistence CASCADE; DROP TABLE applied`)
+	require.NoError(t, err)
 }
 
 // outside makes a call outside the bubble, where servers must be controlled. The virtual clock stands still meanwhile.
@@ -127,117 +155,111 @@ func (f *failover) awaitHold(relay *member, rows string) (text string) {
 	return text
 }
 
-func TestFailoverToLaggingReplica(t *testing.T) {
-	runFailover(t, 2, func(t *testing.T, f *failover) {
-		f.startReplica()
-		sink := f.runSink(f.withBothHosts(f.newMember(), "read-write"))
-		relay := f.runRelay(f.withBothHosts(f.relays.newMember(), "read-write"))
-		f.produce()
-		f.enqueue()
+func testFailoverToLaggingReplica(t *testing.T, f *failover) {
+	f.startReplica()
+	sink := f.runSink(f.withBothHosts(f.newMember(), "read-write"))
+	relay := f.runRelay(f.withBothHosts(f.relays.newMember(), "read-write"))
+	f.produce()
+	f.enqueue()
+	f.awaitExact(sink, relay)
+
+	// The replica lacks three batches or more. Sinks can emit their rows again, except for the enqueued one.
+	f.stopReplication()
+	for _, write := range []func(){f.produce, f.enqueue, f.produce} {
+		write()
 		f.awaitExact(sink, relay)
+	}
+	published := f.outputs()
+	f.outside(f.primary.Crash)
+	f.awaitOutage("connect", sink, relay)
+	f.promote()
+	require.Len(t, f.applied(), 4, "the replica has lagged")
 
-		// The replica lacks three batches or more. Sinks can emit their rows again, except for the enqueued one.
-		f.stopReplication()
-		for _, write := range []func(){f.produce, f.enqueue, f.produce} {
-			write()
-			f.awaitExact(sink, relay)
-		}
-		published := f.outputs()
-		f.outside(f.primary.Crash)
-		f.awaitOutage("connect", sink, relay)
-		f.promote()
-		require.Len(t, f.applied(), 4, "the replica has lagged")
+	f.awaitTable(sink) // no new event is needed
+	f.produce()
+	f.enqueue()
+	f.awaitTable(sink)
+	time.Sleep(5 * time.Second)
+	advice := f.awaitHold(relay, "1 row")
+	require.Equal(t, published, f.outputs())
 
-		f.awaitTable(sink) // no new event is needed
-		f.produce()
-		f.enqueue()
-		f.awaitTable(sink)
-		time.Sleep(5 * time.Second)
-		advice := f.awaitHold(relay, "1 row")
-		require.Equal(t, published, f.outputs())
-
-		f.exec(regexp.MustCompile(`UPDATE ".*`).FindString(advice))
-		f.awaitExact(sink, relay)
-		sink.awaitReady()
-		relay.awaitReady()
-	})
+	f.exec(regexp.MustCompile(`UPDATE ".*`).FindString(advice))
+	f.awaitExact(sink, relay)
+	sink.awaitReady()
+	relay.awaitReady()
 }
 
-func TestFailoverWaitsForPromotionOfStandby(t *testing.T) {
-	runFailover(t, 1, func(t *testing.T, f *failover) {
-		f.startReplica()
-		sink := f.runSink(f.withBothHosts(f.newMember(), "any"))
-		relay := f.runRelay(f.withBothHosts(f.relays.newMember(), "any"))
-		f.produce()
-		f.awaitExact(sink, relay)
-		f.stopReplication()
-		f.produce()
-		f.awaitExact(sink, relay)
+func testFailoverWaitsForPromotionOfStandby(t *testing.T, f *failover) {
+	f.startReplica()
+	sink := f.runSink(f.withBothHosts(f.newMember(), "any"))
+	relay := f.runRelay(f.withBothHosts(f.relays.newMember(), "any"))
+	f.produce()
+	f.awaitExact(sink, relay)
+	f.stopReplication()
+	f.produce()
+	f.awaitExact(sink, relay)
 
-		f.outside(f.primary.Crash)
-		f.produce()
-		f.awaitOutage("read-only", sink, relay)
+	f.outside(f.primary.Crash)
+	f.produce()
+	f.awaitOutage("read-only", sink, relay)
 
-		// Members that start on a standby wait too, and can be stopped.
-		require.NoError(t, sink.stop())
-		require.NoError(t, relay.stop())
-		sink = f.runSink(f.withBothHosts(f.newMember(), "any"))
-		relay = f.runRelay(f.withBothHosts(f.relays.newMember(), "any"))
-		f.awaitOutage("read-only", sink, relay)
+	// Members that start on a standby wait too, and can be stopped.
+	require.NoError(t, sink.stop())
+	require.NoError(t, relay.stop())
+	sink = f.runSink(f.withBothHosts(f.newMember(), "any"))
+	relay = f.runRelay(f.withBothHosts(f.relays.newMember(), "any"))
+	f.awaitOutage("read-only", sink, relay)
 
-		f.promote()
-		f.awaitExact(sink, relay) // the replay ends the hold without an operator
-		sink.awaitReady()
-		relay.awaitReady()
-	})
+	f.promote()
+	f.awaitExact(sink, relay) // the replay ends the hold without an operator
+	sink.awaitReady()
+	relay.awaitReady()
 }
 
-func TestFailoverWithSplitBrain(t *testing.T) {
-	runFailover(t, 2, func(t *testing.T, f *failover) {
-		f.startReplica()
-		oldSink, oldRelay := f.runSink(f.newMember()), f.runRelay(f.relays.newMember())
-		f.produce()
-		f.awaitExact(oldSink, oldRelay)
+func testFailoverWithSplitBrain(t *testing.T, f *failover) {
+	f.startReplica()
+	oldSink, oldRelay := f.runSink(f.newMember()), f.runRelay(f.relays.newMember())
+	f.produce()
+	f.awaitExact(oldSink, oldRelay)
 
-		// Both databases have this row, and the old primary goes on.
-		require.NoError(t, oldRelay.stop())
-		f.enqueue()
-		f.stopReplication()
-		f.outside(f.replica.Promote)
-		oldRelay = f.runRelay(f.relays.newMember())
-		f.produce()
-		f.awaitExact(oldSink, oldRelay)
+	// Both databases have this row, and the old primary goes on.
+	require.NoError(t, oldRelay.stop())
+	f.enqueue()
+	f.stopReplication()
+	f.outside(f.replica.Promote)
+	oldRelay = f.runRelay(f.relays.newMember())
+	f.produce()
+	f.awaitExact(oldSink, oldRelay)
 
-		// Each database gets one partition's events, and the relay moves to the one that lacks published rows.
-		old := *f.fixture
-		f.useDatabase(f.replicaURL)
-		sink := f.runSink(f.newMember())
-		f.produce()
-		f.eventually("the new primary has one partition", func() bool { return len(f.applied()) == 6+2 })
-		require.NoError(t, oldRelay.stop())
-		relay := f.runRelay(f.relays.newMember())
-		f.awaitHold(relay, "")
-		require.NoError(t, oldSink.stop())
-		f.awaitExact(sink, relay)
-		require.NoError(t, sink.stop())
-		require.NoError(t, relay.stop())
+	// Each database gets one partition's events, and the relay moves to the one that lacks published rows.
+	old := *f.fixture
+	f.useDatabase(f.replicaURL)
+	sink := f.runSink(f.newMember())
+	f.produce()
+	f.eventually("the new primary has one partition", func() bool { return len(f.applied()) == 6+2 })
+	require.NoError(t, oldRelay.stop())
+	relay := f.runRelay(f.relays.newMember())
+	f.awaitHold(relay, "")
+	require.NoError(t, oldSink.stop())
+	f.awaitExact(sink, relay)
+	require.NoError(t, sink.stop())
+	require.NoError(t, relay.stop())
 
-		// Now each connection leads to a random database, and lasts for a few statements.
-		router := newRandomRouter(t, f.replicaURL, f.primaryURL)
-		sink, relay = f.runSink(f.newMember(router.configure)), f.runRelay(f.relays.newMember(router.configure))
-		target := len(f.applied()) + 20
-		for round := 0; len(old.applied()) < target || len(f.applied()) < target || len(f.outputs()["0"]) < target/2; round++ {
-			require.Less(t, round, 300, "both databases and the outputs make progress")
-			sink.running()
-			relay.running()
-			f.produce()
-			time.Sleep(500 * time.Millisecond)
-		}
-		router.keepFirst()
-		sink.pool.Reset()
-		relay.pool.Reset()
-		f.awaitExact(sink, relay)
-	})
+	// Now each connection leads to a random database, and lasts for a few statements.
+	router := newRandomRouter(t, f.replicaURL, f.primaryURL)
+	sink, relay = f.runSink(f.newMember(router.configure)), f.runRelay(f.relays.newMember(router.configure))
+	target := len(f.applied()) + 20
+	for round := 0; len(old.applied()) < target || len(f.applied()) < target || len(f.outputs()["0"]) < target/2; round++ {
+		require.Less(t, round, 300, "both databases and the outputs make progress")
+		sink.running()
+		relay.running()
+		f.produce()
+		time.Sleep(500 * time.Millisecond)
+	}
+	router.keepFirst()
+	sink.pool.Reset()
+	relay.pool.Reset()
+	f.awaitExact(sink, relay)
 }
 
 // randomRouter sends new connections to random servers, and closes used connections at random.
@@ -278,29 +300,27 @@ func (r *randomRouter) keepFirst() {
 	r.ports = r.ports[:1]
 }
 
-func TestDatabaseCrashAndRestart(t *testing.T) {
-	runFailover(t, 1, func(t *testing.T, f *failover) {
-		sink, relay := f.runSink(f.newMember()), f.runRelay(f.relays.newMember())
-		f.produce()
-		f.awaitExact(sink, relay)
+func testDatabaseCrashAndRestart(t *testing.T, f *failover) {
+	sink, relay := f.runSink(f.newMember()), f.runRelay(f.relays.newMember())
+	f.produce()
+	f.awaitExact(sink, relay)
 
-		// The crash finds the relay between publishing and deleting, and the sink about to commit.
-		deletion := relay.link.next("DELETE FROM", freezeBefore)
-		f.enqueue()
-		deletion.await()
-		commit := sink.link.next(sinkCommit, freezeBefore)
-		f.produce()
-		commit.await()
-		f.outside(f.primary.Crash)
-		deletion.release()
-		commit.release()
-		f.produce()
-		f.awaitOutage("connect", sink, relay)
+	// The crash finds the relay between publishing and deleting, and the sink about to commit.
+	deletion := relay.link.next("DELETE FROM", freezeBefore)
+	f.enqueue()
+	deletion.await()
+	commit := sink.link.next(sinkCommit, freezeBefore)
+	f.produce()
+	commit.await()
+	f.outside(f.primary.Crash)
+	deletion.release()
+	commit.release()
+	f.produce()
+	f.awaitOutage("connect", sink, relay)
 
-		f.outside(f.primary.Resume)
-		f.useDatabase(f.primaryURL)
-		f.awaitExact(sink, relay)
-		sink.awaitReady()
-		relay.awaitReady()
-	})
+	f.outside(f.primary.Resume)
+	f.useDatabase(f.primaryURL)
+	f.awaitExact(sink, relay)
+	sink.awaitReady()
+	relay.awaitReady()
 }
