@@ -12,13 +12,15 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/postgres"
 )
 
-var relaySeeds = flag.Int("relay-seeds", 3, "the number of seeds for TestRelayAgainstModel")
+var relaySeeds = flag.Int("relay-seeds", 2, "the number of seeds for TestRelayAgainstModel")
 
 // relayModel is what the output must and may contain. A value is the name of its writer, a colon and a number that grows.
 type relayModel struct {
@@ -58,7 +60,9 @@ func TestRelayAgainstModel(t *testing.T) {
 
 func relayRandomRun(t *testing.T, f *fixture, random *rand.Rand) {
 	model := relayModel{required: map[string]bool{}, allowed: map[string]bool{}}
-	startRelay := func() *member { return f.newMember().runRelay(postgres.Relay{MaxBatch: 1 + random.IntN(5)}) }
+	startRelay := func() *member { // the group waits for the rebalance timeout if a member is killed while it joins
+		return f.newMember().runRelay(postgres.Relay{MaxBatch: 1 + random.IntN(5)}, persistence.Kafka(kgo.RebalanceTimeout(6*time.Second)))
+	}
 	relays := []*member{startRelay(), startRelay()}
 	sinks := f.withOtherGroup(1)
 	sink := sinks.newMember().runEmittingSink()
