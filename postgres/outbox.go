@@ -40,7 +40,7 @@ func (s Schema) Enqueue(ctx context.Context, tx pgx.Tx, records ...*kgo.Record) 
 		b.Queue(insert, columns(r)...)
 	}
 	if err := tx.SendBatch(ctx, &b).Close(); err != nil {
-		return fmt.Errorf("postgres: Enqueue: %w", err)
+		return fmt.Errorf("postgres: Enqueue: %w", withPoolerAdvice(err))
 	}
 	return nil
 }

@@ -56,7 +56,7 @@ func (s Schema) Migrate(ctx context.Context, pool *pgxpool.Pool) error {
 		return nil
 	})
 	if err != nil {
-		return fmt.Errorf("postgres: migrating schema %q: %w", s.name(), err)
+		return fmt.Errorf("postgres: migrating schema %q: %w", s.name(), withPoolerAdvice(err))
 	}
 	return nil
 }
