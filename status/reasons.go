@@ -48,8 +48,6 @@ func kindOf(err error) string {
 	}
 	if e, ok := errors.AsType[*persistence.MismatchError](err); ok {
 		addf("the offset, the snapshots and the input do not agree (%s)", e.Mismatch.String())
-	} else if mismatch, ok := errors.AsType[persistence.Mismatch](err); ok {
-		addf("the stored position and the input do not agree (%s)", mismatch.String())
 	}
 	for _, sentinel := range sentinels {
 		if errors.Is(err, sentinel) {

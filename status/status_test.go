@@ -297,7 +297,6 @@ func TestErrorsAreShownByKind(t *testing.T) {
 		"record too large":                                        &persistence.RefusedError{Records: []persistence.RefusedRecord{{Key: []byte("SECRET"), Err: persistence.ErrRecordTooLarge}}},
 		"cannot be read; Kafka error TOPIC_AUTHORIZATION_FAILED;": errors.Join(persistence.ErrInputUnreadable, kerr.TopicAuthorizationFailed, secret),
 		"Kafka error SASL_AUTHENTICATION_FAILED":                  &kerr.Error{Code: kerr.SaslAuthenticationFailed.Code, Message: "SECRET", Description: "SECRET"},
-		"the stored position and the input do not agree":          persistence.OffsetBelowInput,
 		"a network connection failed":                             &net.OpError{Op: "dial", Err: secret},
 	} {
 		kind := kindOf(fmt.Errorf("SECRET: %w", err))
