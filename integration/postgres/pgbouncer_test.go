@@ -130,6 +130,14 @@ func testPgBouncerPreparedStatements(t *testing.T, p *pipeline, defaultModeURL s
 		m.pool = newPool(t, defaultModeURL)
 		return m
 	}
+	pool := newPool(t, defaultModeURL)
+	var err error
+	p.eventually("Migrate fails", func() bool {
+		pool.Reset()
+		err = postgres.Migrate(p.Ctx, pool)
+		return err != nil
+	})
+	require.ErrorContains(t, err, pgBouncerAdvice)
 	requireAdvice(p.runSink(inDefaultMode(p.newMember())))
 	requireAdvice(p.runRelay(inDefaultMode(p.relays.newMember())))
 
