@@ -51,6 +51,9 @@ func (db *database) use(ctx context.Context, f func(context.Context, *pgx.Conn) 
 	conn, err := db.pool.Acquire(acquireCtx)
 	cancel()
 	if err != nil {
+		if errors.Is(err, context.DeadlineExceeded) && db.pool.Stat().IdleConns() > 0 {
+			db.pool.Reset() // an idle connection has not answered its ping, and each of the others would cost another timeout
+		}
 		return fmt.Errorf("getting a connection from the pool: %w", err)
 	}
 	defer conn.Release() // discards a connection that is closed, busy or in a transaction

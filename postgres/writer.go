@@ -115,14 +115,8 @@ func (w *writer) poll(ctx context.Context) (err error) {
 		return w.dropApplied(len(w.pending))
 	}
 	isIdle := errors.Is(err, context.DeadlineExceeded)
-	to, moved := slices.Clone(w.fence.at), false
-	for i, at := range w.p.Positions() {
-		if at.Offset > to[i].Offset {
-			to[i], moved = at, true
-		}
-	}
 	var dbErr error
-	if moved {
+	if to := w.after(nil); !slices.Equal(to, w.fence.at) {
 		dbErr = notBadData(w.fence.commit(ctx, to, func(context.Context, *Tx) error { return nil }))
 	} else if isIdle {
 		dbErr = w.fence.verify(ctx)
@@ -138,9 +132,14 @@ func (w *writer) poll(ctx context.Context) (err error) {
 	return classifiedError{err, fatal}
 }
 
-// after returns the positions after a batch.
+// after returns the positions after a batch. Those of inputs that are not in the batch pass any transaction markers.
 func (w *writer) after(batch []*kgo.Record) []persistence.Position {
 	to := slices.Clone(w.fence.at)
+	for i, at := range w.p.Positions() {
+		if at.Offset > to[i].Offset {
+			to[i] = at
+		}
+	}
 	for _, e := range batch {
 		at := &to[w.fence.indexOf(e)]
 		at.Offset, at.LeaderEpoch = e.Offset+1, e.LeaderEpoch

@@ -1,8 +1,10 @@
 package postgres_test
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -29,15 +31,15 @@ func TestSinkRejectsZombie(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
-				f.exec(createApplied)
+				_, login := f.newSinkRole() // a role may end its own sessions
 				f.Produce(0, "row")
-				zombie := f.newMember()
+				zombie := f.newMember(login)
 				frozen := zombie.link.next(at.statement, at.action)
 				zombie.startSink(postgres.Sink{Timeout: time.Hour})
 				frozen.await()
 				unaware := zombie.makeZombie()
 
-				owner := f.startSink()
+				owner := f.newMember(login).startSink(postgres.Sink{})
 				f.Produce(0, "-row", "other")
 				owner.awaitApplied("other")
 				token := f.sinkToken()
@@ -175,18 +177,29 @@ func TestSinkOutlastsFrozenLockHolderOfAnotherRole(t *testing.T) {
 func TestSinkResolvesVanishedConnection(t *testing.T) {
 	f := inRealTime(t, 1)
 	_, login := f.newSinkRole()
-	m := f.newMember(login)
+	m := f.newMember(login, func(c *pgxpool.Config) {
+		c.MaxConns, c.ShouldPing = 8, func(context.Context, pgxpool.ShouldPingParams) bool { return true }
+	})
 	vanished := m.link.next(sinkCommit, vanishBefore)
 	f.Produce(0, "a")
 	m.startSink(postgres.Sink{Timeout: 500 * time.Millisecond})
 	vanished.await()
 	m.awaitApplied("a")
 
+	var idle []*pgxpool.Conn
+	for range 4 {
+		conn, err := m.pool.Acquire(f.Ctx)
+		require.NoError(t, err)
+		idle = append(idle, conn)
+	}
+	for _, conn := range idle {
+		conn.Release()
+	}
 	m.link.blackhole()
 	f.Produce(0, "b")
-	f.eventually("the outage is reported", func() bool { return m.external().Err != nil })
+	f.eventually("the outage is reported", func() bool { return strings.Contains(fmt.Sprint(m.external().Err), "getting a connection") })
 	require.Error(t, m.module.Health().Ready())
-	m.link.close() // as TCP keepalives would
+	require.Zero(t, m.pool.Stat().IdleConns(), "each dead connection would cost another timeout")
 	m.link.reconnect()
 	m.awaitApplied("a", "b")
 	m.awaitReady()

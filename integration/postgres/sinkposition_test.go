@@ -182,6 +182,19 @@ func TestSinkPassesMarkersAndAbortedEvents(t *testing.T) {
 	})
 }
 
+func TestSinkPassesMarkersOfIdleInputWhileAnotherIsBusy(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		busy := f.addSinkInput()
+		f.Foreign("producer").Events(kgo.TryAbort, "aborted")
+		f.startSink()
+		for range 6 {
+			busy.Produce(0, "x")
+			time.Sleep(time.Second) // less than the interval of the idle check
+		}
+		require.Equal(t, f.End(f.Input, 0), queryOne[int64](f, `SELECT next_offset FROM persistence.positions WHERE topic = $1`, f.Input))
+	})
+}
+
 func TestSinkNeedsConsentForCompactedInput(t *testing.T) {
 	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
 		f.Recreate(f.Input)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
@@ -132,6 +133,19 @@ func TestSinkNeverBlamesEventsForTheSchema(t *testing.T) {
 		require.ErrorContains(t, m.wait(), "42P01")
 		require.Empty(t, f.sinkDeadLetters())
 		f.startSink().awaitApplied("b")
+	})
+}
+
+func TestSinkShrinksBatchesThatTimeOut(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		f.exec(createApplied)
+		f.Produce(0, "a", "a", "a", "a")
+		slow := func(ctx context.Context, _ *postgres.Tx) error {
+			time.Sleep(6 * time.Second)
+			return ctx.Err()
+		}
+		f.newMember().startSink(postgres.Sink{DeadLetters: "dead", Timeout: 15 * time.Second, Apply: applyWith(map[string]sinkStep{"a": slow})}).
+			awaitApplied("a", "a", "a", "a")
 	})
 }
 
