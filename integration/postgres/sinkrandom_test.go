@@ -8,10 +8,13 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/postgres"
 )
@@ -35,7 +38,9 @@ func runSinkModel(t *testing.T, f *fixture, random *rand.Rand) {
 		ALTER TABLE applied ADD parent integer GENERATED ALWAYS AS (CASE WHEN value LIKE 'orphan%' THEN 1 END) STORED REFERENCES parents INITIALLY DEFERRED`)
 	inputs := []*kit.Env{f.Env, f.addSinkInput()}
 	start := func() *member {
-		return f.newMember().startSink(postgres.Sink{DeadLetters: "dead", MaxBatch: 1 + random.IntN(8)})
+		defer synctest.Wait() // until Run has begun
+		// A member that crashes while it joins holds the group up for the rebalance timeout.
+		return f.newMember().startSink(postgres.Sink{DeadLetters: "dead", MaxBatch: 1 + random.IntN(8)}, persistence.Kafka(kgo.RebalanceTimeout(10*time.Second)))
 	}
 	members := []*member{start(), start()}
 	members[0].awaitApplied()
