@@ -38,11 +38,46 @@ func newFixture(t *testing.T, url string, partitions int32, opts ...kfake.Opt) *
 	return f
 }
 
-// inRealTime returns a fixture with a new database, and makes the test parallel.
+// unusedDatabases holds the URLs of databases that tests have finished with.
+var unusedDatabases = make(chan string, 64)
+
+// emptyDatabase is like pgtest.Database, but reuses databases, because creating one costs more than most tests. The test must
+// change nothing outside the database's schemas.
+func emptyDatabase(t *testing.T) (url string) {
+	t.Helper()
+	select {
+	case url = <-unusedDatabases:
+	default:
+		url = pgtest.Database(t)
+	}
+	t.Cleanup(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), kit.Timeout)
+		defer cancel()
+		conn, err := pgx.Connect(ctx, url)
+		require.NoError(t, err)
+		defer conn.Close(ctx)
+		_, err = conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+				WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid();
+			DO $$DECLARE s name; BEGIN
+				FOR s IN SELECT nspname FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)' LOOP
+					EXECUTE format('DROP SCHEMA %I CASCADE', s);
+				END LOOP;
+			END$$;
+			CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO PUBLIC`)
+		require.NoError(t, err)
+		select {
+		case unusedDatabases <- url:
+		default:
+		}
+	})
+	return url
+}
+
+// inRealTime returns a fixture with an empty database, and makes the test parallel.
 func inRealTime(t *testing.T, partitions int32) *fixture {
 	t.Helper()
 	t.Parallel()
-	return newFixture(t, pgtest.Database(t), partitions)
+	return newFixture(t, emptyDatabase(t), partitions)
 }
 
 // inVirtualTime is like inRealTime, but calls test in a synctest bubble. The clock stands still while a statement runs, so no
@@ -50,7 +85,7 @@ func inRealTime(t *testing.T, partitions int32) *fixture {
 func inVirtualTime(t *testing.T, partitions int32, test func(t *testing.T, f *fixture)) {
 	t.Helper()
 	t.Parallel()
-	url := pgtest.Database(t)
+	url := emptyDatabase(t)
 	synctest.Test(t, func(t *testing.T) { test(t, newFixture(t, url, partitions)) })
 }
 
