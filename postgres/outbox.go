@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -76,13 +77,14 @@ const idHeader = "outbox.id"
 // row is a row of the outbox that is waiting to be published.
 type row struct {
 	id     pgtype.UUID
+	seq    int64
 	record kgo.Record
 }
 
 // waitingRows selects the first $1 rows, as far as they fit into $2 bytes, and at least one. There is no cursor, so a row that
-// commits late is found by the next query. Large values that do not fit are not read.
+// commits late is found by the next query. Large values that do not fit are not read. A sum of float8 is faster than one of bigint.
 const waitingRows = `SELECT * FROM (
-	SELECT *, row_number() OVER w AS n, sum(coalesce(octet_length(key), 0)::bigint + coalesce(octet_length(value), 0) +
+	SELECT *, row_number() OVER w AS n, sum(coalesce(octet_length(key), 0)::float8 + coalesce(octet_length(value), 0) +
 		CASE WHEN headers IS NULL THEN 0 ELSE (SELECT coalesce(sum(octet_length(h)), 0) FROM unnest(headers) h) END) OVER w AS bytes
 	FROM (SELECT id, seq, topic, partition, key, value, headers, timestamp, enqueued_at FROM "persistence".outbox WHERE error IS NULL ORDER BY seq LIMIT $1) oldest
 	WINDOW w AS (ORDER BY seq ROWS UNBOUNDED PRECEDING)) sized WHERE n = 1 OR bytes <= $2::bigint`
@@ -104,15 +106,15 @@ func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outb
 	s := outboxState{batch: -1}
 	var b pgx.Batch
 	b.Queue(useIndexes)
-	b.Queue(db.schema.sql(`SELECT r.publisher, r.batch, o.id, coalesce(o.topic, ''), coalesce(o.partition, 0), o.key, o.value, o.headers, o.timestamp,
+	b.Queue(db.schema.sql(`SELECT r.publisher, r.batch, o.id, coalesce(o.seq, 0), coalesce(o.topic, ''), coalesce(o.partition, 0), o.key, o.value, o.headers, o.timestamp,
 		coalesce(date_part('epoch', statement_timestamp() - o.enqueued_at), 0)
-		FROM "persistence".relay r LEFT JOIN (`+waitingRows+`) o ON true WHERE r.only_row ORDER BY o.seq`), maxRows, maxBytes).Query(func(rows pgx.Rows) error {
+		FROM "persistence".relay r LEFT JOIN (`+waitingRows+`) o ON true WHERE r.only_row`), maxRows, maxBytes).Query(func(rows pgx.Rows) error {
 		var next row
 		var headers [][]byte
 		var timestamp pgtype.Timestamptz
 		var seconds float64
 		r := &next.record
-		_, err := pgx.ForEachRow(rows, []any{&s.publisher, &s.batch, &next.id, &r.Topic, &r.Partition, &r.Key, &r.Value, &headers, &timestamp, &seconds}, func() error {
+		_, err := pgx.ForEachRow(rows, []any{&s.publisher, &s.batch, &next.id, &next.seq, &r.Topic, &r.Partition, &r.Key, &r.Value, &headers, &timestamp, &seconds}, func() error {
 			if !next.id.Valid {
 				return nil
 			}
@@ -127,6 +129,7 @@ func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outb
 		return err
 	})
 	err := db.send(ctx, &b)
+	slices.SortFunc(s.rows, func(a, b *row) int { return cmp.Compare(a.seq, b.seq) }) // cheaper here than in the query
 	return s, err
 }
 
@@ -146,4 +149,18 @@ func (db *database) deletePublished(ctx context.Context, batch int64, ids []pgty
 		batch, ids).QueryRow(func(r pgx.Row) error { return r.Scan(&missing) })
 	err = db.send(ctx, &b)
 	return missing, err
+}
+
+// deleteInRange is a faster deletePublished for rows that are still waiting between two values of seq. It avoids two lookups of each
+// random ID, and IS TRUE makes the planner hash them instead. Unless it finds all rows, it sets the batch number to NULL, which fails
+// and so undoes the deletion.
+func (db *database) deleteInRange(ctx context.Context, batch int64, ids []pgtype.UUID, from, to int64) error {
+	var b pgx.Batch
+	b.Queue(useIndexes)
+	b.Queue(db.schema.sql(`WITH in_range AS (DELETE FROM "persistence".outbox WHERE error IS NULL AND seq BETWEEN $3::bigint AND $4::bigint
+			AND (id IN (SELECT unnest($2::uuid[]))) IS TRUE
+			AND EXISTS (SELECT FROM "persistence".relay WHERE only_row AND batch = $1::bigint - 1 FOR UPDATE) RETURNING 1)
+		UPDATE "persistence".relay SET batch = (SELECT $1::bigint FROM in_range HAVING count(*) = cardinality($2::uuid[]))
+		WHERE only_row AND batch = $1::bigint - 1`), batch, ids, from, to)
+	return db.send(ctx, &b)
 }

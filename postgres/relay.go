@@ -241,8 +241,10 @@ func (o *publisher) publish(ctx context.Context, rows []*row) error {
 		delete(o.receipts, o.first)
 	}
 	o.last++
+	if o.db.deleteInRange(ctx, o.last, next.ids, rows[0].seq, rows[len(rows)-1].seq) == nil { // else the next read finds the database behind
+		next.ids = nil
+	}
 	o.receipts[o.last] = next
-	_ = o.catchUp(ctx, o.last-1) // after a failure, the next read finds the database behind
 	return nil
 }
 

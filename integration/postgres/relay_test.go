@@ -40,6 +40,21 @@ func TestRelayFindsRowsThatCommitLate(t *testing.T) {
 		require.NoError(t, long.Commit(f.Ctx))
 		deletion.release()
 		m.awaitRelayed("a", "b", "after a gap", "c", "long 1", "long 2")
+
+		// Now the late row lies between published ones, of which one changes before its deletion.
+		for _, change := range []string{`value = value`, `error = 'too late'`} {
+			deletion = m.link.next(relayDelete, freezeBefore)
+			outer, inner := f.beginEnqueue("d"), f.beginEnqueue("between")
+			require.NoError(t, postgres.Enqueue(f.Ctx, outer, relayRecords("e")...))
+			require.NoError(t, outer.Commit(f.Ctx))
+			deletion.await()
+			require.NoError(t, inner.Commit(f.Ctx))
+			f.exec(`UPDATE persistence.outbox SET ` + change + ` WHERE value = 'e'`)
+			deletion.release()
+			m.awaitEmptyOutbox()
+		}
+		require.Equal(t, []string{"d", "e", "between", "d", "e", "between"}, f.relayedValues(relayOutput)[6:])
+		require.Zero(t, queryOne[int](f, `SELECT count(*) FROM persistence.outbox`))
 		require.NoError(t, m.stop())
 	})
 }
@@ -116,8 +131,11 @@ func TestRelayKeepsRecordsWholeInEachExecMode(t *testing.T) {
 				return postgres.Enqueue(f.Ctx, tx, append(want, &kgo.Record{Topic: topic, Value: make([]byte, 2000)})...)
 			}), mode)
 			ids := queryAll[string](f, `SELECT id::text FROM persistence.outbox WHERE error IS NULL ORDER BY seq`)
+			catchUp := m.link.next(relayCatchUp, cutBefore)
 			m.runRelay(postgres.Relay{SetAside: true}, persistence.Kafka(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchMaxBytes(1024)))
 			m.awaitEmptyOutbox()
+			require.False(t, isClosed(catchUp.hit), "the first deletion has failed in mode %v", mode)
+			catchUp.release()
 
 			got := f.Read(topic, 1)
 			require.Len(t, got, len(want), mode)

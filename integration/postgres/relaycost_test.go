@@ -14,7 +14,7 @@ import (
 	"github.com/kafkafence/persistence/postgres"
 )
 
-// relayTracer keeps the statements of the last batch that contained each of relayRead and relayDelete.
+// relayTracer keeps the statements of the last batch that contained each of relayRead, relayDelete and relayCatchUp.
 type relayTracer struct {
 	*link
 	batches sync.Map
@@ -25,7 +25,7 @@ func (r *relayTracer) TraceBatchStart(ctx context.Context, _ *pgx.Conn, data pgx
 	for _, q := range data.Batch.QueuedQueries {
 		statements = append(statements, q.SQL)
 	}
-	for _, text := range []string{relayRead, relayDelete} {
+	for _, text := range []string{relayRead, relayDelete, relayCatchUp} {
 		if strings.Contains(statements[len(statements)-1], text) {
 			r.batches.Store(text, statements)
 		}
@@ -41,7 +41,10 @@ func TestRelayCostDoesNotGrowWithBacklog(t *testing.T) {
 		tracer := &relayTracer{link: m.link}
 		m.pool = newPool(t, f.url, m.link.configure, func(c *pgxpool.Config) { c.ConnConfig.Tracer = tracer })
 		f.enqueueValues("a")
+		restore := f.backUpLibraryTables()
 		m.runRelay(postgres.Relay{}).awaitRelayed("a")
+		restore()
+		m.awaitRelayed("a")
 		require.NoError(t, m.stop())
 		f.exec(`ALTER TABLE persistence.outbox SET UNLOGGED, SET (autovacuum_enabled = false)`)
 		f.exec(`VACUUM ANALYZE persistence.outbox, persistence.relay`)
@@ -59,7 +62,7 @@ func TestRelayCostDoesNotGrowWithBacklog(t *testing.T) {
 		pages := func() map[string]int {
 			ids := queryOne[string](f, `SELECT quote_literal(coalesce(array_agg(id), '{}')) FROM (SELECT id FROM persistence.outbox ORDER BY seq LIMIT $1) oldest`, batch)
 			result := map[string]int{}
-			for text, args := range map[string]string{relayRead: fmt.Sprint(batch, ", 1000000"), relayDelete: "2, " + ids} {
+			for text, args := range map[string]string{relayRead: fmt.Sprint(batch, ", 1000000"), relayDelete: fmt.Sprintf("2, %s, 2, %d", ids, batch+1), relayCatchUp: "2, " + ids} {
 				for _, mode := range []string{"force_generic_plan", "force_custom_plan"} {
 					value, _ := tracer.batches.Load(text)
 					statements, name := value.([]string), pgx.Identifier{text}.Sanitize()
@@ -70,7 +73,7 @@ func TestRelayCostDoesNotGrowWithBacklog(t *testing.T) {
 					run(`BEGIN; SET LOCAL plan_cache_mode = ` + mode + `;` + strings.Join(statements[:len(statements)-1], ";"))
 					var plans []struct{ Plan map[string]any }
 					require.NoError(t, conn.QueryRow(f.Ctx, `EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) EXECUTE `+name+`(`+args+`)`, pgx.QueryExecModeExec).Scan(&plans))
-					// The deletion runs after the top node, so its pages are counted apart.
+					// A deletion may run after the top node, so its pages are added.
 					nodes := []any{plans[0].Plan}
 					for _, child := range plans[0].Plan["Plans"].([]any) {
 						if child.(map[string]any)["Operation"] == "Delete" {

@@ -20,8 +20,9 @@ import (
 
 // Texts that identify the relay's statements.
 const (
-	relayRead   = "SELECT r.publisher"
-	relayDelete = "deleted AS (DELETE"
+	relayRead    = "SELECT r.publisher"
+	relayDelete  = "in_range AS (DELETE" // directly after a batch's commit
+	relayCatchUp = "deleted AS (DELETE"  // after a failure or restore
 )
 
 // relayOutput is the topic to which the relay's tests publish. It has one partition.

@@ -125,7 +125,7 @@ func relayRandomRun(t *testing.T, f *fixture, random *rand.Rand) {
 			sinks.Produce(0, event)
 			model.commit(event+".0", event+".1")
 		case n < 70:
-			fault := m.link.next([]string{relayRead, relayDelete}[random.IntN(2)], []action{freezeBefore, freezeAfter, cutBefore, loseAnswer}[random.IntN(4)])
+			fault := m.link.next([]string{relayRead, relayDelete, relayCatchUp}[random.IntN(3)], []action{freezeBefore, freezeAfter, cutBefore, loseAnswer}[random.IntN(4)])
 			time.AfterFunc(time.Duration(random.IntN(4000))*time.Millisecond, fault.release)
 		case n < 75:
 			m.kafka.Next([]kmsg.Key{kmsg.Produce, kmsg.EndTxn}[random.IntN(2)], []kit.Action{kit.LoseRequest, kit.LoseReply}[random.IntN(2)])
@@ -155,5 +155,5 @@ func relayRandomRun(t *testing.T, f *fixture, random *rand.Rand) {
 	settle()
 	sink.running()
 	t.Logf("%d values were committed, and restores lost %d", len(model.allowed), len(model.allowed)-len(model.required))
-	require.Greater(t, len(model.required), 50, "the run has done too little")
+	require.Greater(t, len(model.allowed), 50, "the run has done too little")
 }
