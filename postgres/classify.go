@@ -79,8 +79,11 @@ func classify(err error) failure {
 // statement that was prepared before ALTER TABLE changed a type.
 func needsConfirmation(err error, n int) bool {
 	_, isOwn := errors.AsType[classifiedError](err)
-	return classify(err) == badData && n == 1 || classify(err) == fatal && !isOwn
+	return classify(err) == badData && n == 1 || classify(err) == fatal && !isOwn && !isPoolerError(err)
 }
+
+// isPoolerError reports whether a prepared statement exists already or is missing, as happens if a pooler switches sessions.
+func isPoolerError(err error) bool { return sqlState(err) == "42P05" || sqlState(err) == "26000" }
 
 const lockNotAvailable = "55P03"
 

@@ -58,6 +58,7 @@ func TestJudgeApply(t *testing.T) {
 		{"constraint", duplicate, failed, badData, true},
 		{"missing table", missing, failed, fatal, true},
 		{"missing table in a savepoint", missing, open, fatal, true},
+		{"pooler", &pgconn.PgError{Code: "42P05"}, failed, fatal, false},
 		{"deadlock", &pgconn.PgError{Code: "40P01"}, failed, conflict, false},
 		{"flattened error", own, failed, fatal, false},
 		{"swallowed error", nil, failed, fatal, false},

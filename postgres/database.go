@@ -22,6 +22,8 @@ type database struct {
 	timeout time.Duration
 	p       *persistence.Partition
 
+	prepareAgain bool // the next call of use first discards the prepared statements of its connection
+
 	health   persistence.ExternalHealth
 	pause    time.Duration // the last pause before a retry; 0 after a success
 	loggedAt time.Time
@@ -59,7 +61,13 @@ func (db *database) use(ctx context.Context, f func(context.Context, *pgx.Conn) 
 	defer conn.Release() // discards a connection that is closed, busy or in a transaction
 	ctx, cancel = context.WithTimeout(ctx, db.timeout)
 	defer cancel()
-	switch err = f(ctx, conn.Conn()); {
+	if db.prepareAgain {
+		db.prepareAgain, err = false, db.discardStatements(ctx, conn.Conn())
+	}
+	if err == nil {
+		err = f(ctx, conn.Conn())
+	}
+	switch {
 	case err != nil && ctx.Err() != nil:
 		err = classifiedError{fmt.Errorf("not finished within the Timeout of %v: %w", db.timeout, err), outage}
 		fallthrough
@@ -69,6 +77,19 @@ func (db *database) use(ctx context.Context, f func(context.Context, *pgx.Conn) 
 		_, _ = conn.Exec(ctx, "ROLLBACK")
 	}
 	return err
+}
+
+// discardStatements deallocates a connection's prepared statements, and lets the pool's AfterConnect restore the named ones.
+func (db *database) discardStatements(ctx context.Context, conn *pgx.Conn) error {
+	err := conn.DeallocateAll(ctx)
+	if afterConnect := db.pool.Config().AfterConnect; err == nil && afterConnect != nil {
+		err = afterConnect(ctx, conn)
+	}
+	if err != nil {
+		_ = conn.Close(ctx)
+		return notBadData(fmt.Errorf("preparing a connection's statements again: %w", err))
+	}
+	return nil
 }
 
 // send runs a batch in one round trip and one transaction, so a frozen process holds no locks.
@@ -120,7 +141,7 @@ func (db *database) backOff(err error) error {
 
 // withPoolerAdvice adds the remedy to an error about a prepared statement.
 func withPoolerAdvice(err error) error {
-	if state := sqlState(err); state == "42P05" || state == "26000" {
+	if isPoolerError(err) {
 		return fmt.Errorf("%w; behind PgBouncer, enable max_prepared_statements, or add default_query_exec_mode=exec to the connection string", err)
 	}
 	return err

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 	"unicode/utf8"
@@ -25,8 +24,8 @@ type Sink struct {
 	// Name identifies the sink's positions in the database. It is required, and must never change.
 	Name string
 	// Pool is required. Each partition uses one connection while it writes. Run does not close it. Before a failure
-	// ends Run or rejects an event, the sink resets the pool, at most once a second, and tries again. That discards statements
-	// that were prepared before ALTER TABLE.
+	// ends Run or rejects an event, the sink discards one connection's prepared statements, which ALTER TABLE may have outdated,
+	// calls the pool's AfterConnect on it again, and tries once more.
 	Pool   *pgxpool.Pool
 	Schema Schema
 
@@ -68,10 +67,9 @@ func (s *Sink) Run(ctx context.Context, m *persistence.Module) error {
 		return err
 	}
 	var inputsChecked atomic.Bool
-	resetPool := atMostEvery(time.Second, s.Pool.Reset)
 	err := m.RunFrom(ctx, func(ctx context.Context, p *persistence.Partition, group []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
 		db := newDatabase(s.Pool, s.Schema, s.Timeout, p)
-		w := &writer{Sink: s, p: p, db: db, resetPool: resetPool, fence: &fence{db: db, sink: s.Name, group: groupOf(m)}, size: cmp.Or(s.MaxBatch, defaultSinkBatch)}
+		w := &writer{Sink: s, p: p, db: db, fence: &fence{db: db, sink: s.Name, group: groupOf(m)}, size: cmp.Or(s.MaxBatch, defaultSinkBatch)}
 		err := db.retry(func() error {
 			if !s.AllowCompacted && !inputsChecked.Load() {
 				if err := checkNotCompacted(ctx, m, p, group); err != nil {
@@ -96,25 +94,12 @@ func (s *Sink) advice(e *persistence.MismatchError) string {
 	case persistence.OffsetAboveInput:
 		what, offset = "keep the effects of the events that Kafka has lost, and apply those that replace them", fmt.Sprint(e.InputEnd)
 	case persistence.InputRecreated:
-		what, offset = "apply all partitions of the new topic from their start", fmt.Sprintf("CASE partition WHEN %d THEN %d ELSE 0 END", e.Partition, e.InputStart)
+		what, offset = "apply all partitions of the new topic from their start (on a mirrored cluster that applies events twice, so set "+
+			"each partition's translated offset instead)", fmt.Sprintf("CASE partition WHEN %d THEN %d ELSE 0 END", e.Partition, e.InputStart)
 		rows = fmt.Sprintf("topic_id NOT IN ('', %s)", literal(e.InputID))
 	}
 	return fmt.Sprintf("%s: UPDATE %s SET next_offset = %s, leader_epoch = -1, topic_id = %s WHERE sink = %s AND topic = %s AND %s",
 		what, s.Schema.sql(`"persistence".positions`), offset, literal(e.InputID), literal(s.Name), literal(e.Topic), rows)
-}
-
-// atMostEvery returns a function that calls f, unless it has done so within the interval. It is safe for concurrent use.
-func atMostEvery(interval time.Duration, f func()) func() {
-	var mu sync.Mutex
-	var last time.Time
-	return func() {
-		mu.Lock()
-		defer mu.Unlock()
-		if time.Since(last) >= interval {
-			f()
-			last = time.Now()
-		}
-	}
 }
 
 func (s *Sink) validate() error {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -44,18 +43,4 @@ func TestOutputIDNeverChanges(t *testing.T) {
 			t.Errorf("output %d has the ID %s, want %s", index, got, want)
 		}
 	}
-}
-
-func TestAtMostEvery(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		calls := 0
-		f := atMostEvery(time.Second, func() { calls++ })
-		for range 25 {
-			f()
-			time.Sleep(100 * time.Millisecond)
-		}
-		if calls != 3 {
-			t.Errorf("got %d calls in 2.5 s, want 3", calls)
-		}
-	})
 }

@@ -25,8 +25,6 @@ type writer struct {
 	db    *database
 	fence *fence
 
-	resetPool func() // discards the statements that were prepared more than a second ago
-
 	pending []*kgo.Record // polled, and not known to be in the database
 	size    int           // the limit for the next batch
 }
@@ -61,7 +59,7 @@ func (w *writer) step(ctx context.Context) error {
 	batch := w.pending[:min(len(w.pending), w.size)]
 	err := w.write(ctx, batch)
 	if err != nil && needsConfirmation(err, len(batch)) {
-		w.resetPool()
+		w.db.prepareAgain = true
 		err = w.write(ctx, batch)
 	}
 	switch {

@@ -12,9 +12,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/postgres"
 )
@@ -39,8 +37,7 @@ func runSinkModel(t *testing.T, f *fixture, random *rand.Rand) {
 	inputs := []*kit.Env{f.Env, f.addSinkInput()}
 	start := func() *member {
 		defer synctest.Wait() // until Run has begun
-		// A member that crashes while it joins holds the group up for the rebalance timeout.
-		return f.newMember().startSink(postgres.Sink{DeadLetters: "dead", MaxBatch: 1 + random.IntN(8)}, persistence.Kafka(kgo.RebalanceTimeout(10*time.Second)))
+		return f.newMember().startSink(postgres.Sink{DeadLetters: "dead", MaxBatch: 1 + random.IntN(8)})
 	}
 	members := []*member{start(), start()}
 	members[0].awaitApplied()
@@ -85,6 +82,12 @@ func runSinkModel(t *testing.T, f *fixture, random *rand.Rand) {
 		case n == 15:
 			m.link.reconnect()
 		case n == 16:
+			// kfake never expires a member that has crashed in the middle of a join.
+			f.eventually("the group is stable", func() bool {
+				g := f.cluster.GroupInfo(f.Group)
+				return g.State == "Stable" && len(g.Members) == len(members)
+			})
+			time.Sleep(time.Millisecond)
 			m.kafka.Cut()
 			m.link.disconnect()
 			m.cancel()

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -59,6 +60,7 @@ func TestSinkStopsAtBadEventOrMakesItADeadLetter(t *testing.T) {
 		want string
 	}{
 		{"constraint", sinkExec(insert, -1), "SQLSTATE 23514"},
+		{"statement that AfterConnect has prepared", sinkExec("add", -1), "SQLSTATE 23514"},
 		{"deferred constraint", sinkBatch(insert, 1, 1), "SQLSTATE 23505"},
 		{"invalid text", sinkExec(`SELECT $1::text`, "\xff"), "SQLSTATE 22021"},
 		{"exception", sinkExec(`DO $$BEGIN RAISE 'refused'; END$$`), "refused"},
@@ -75,18 +77,24 @@ func TestSinkStopsAtBadEventOrMakesItADeadLetter(t *testing.T) {
 	}
 	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
 		f.exec(createApplied + `; CREATE TABLE numbers (n integer CHECK (n > 0) UNIQUE DEFERRABLE INITIALLY DEFERRED)`)
+		prepare := func(c *pgxpool.Config) {
+			c.AfterConnect = func(ctx context.Context, conn *pgx.Conn) error {
+				_, err := conn.Prepare(ctx, "add", insert)
+				return err
+			}
+		}
 		var applied, dead []string
 		for _, c := range cases {
 			sink := postgres.Sink{Apply: applyWith(map[string]sinkStep{c.name: c.step})}
 			bad := f.Produce(0, "a", "b", c.name, "c")[2]
-			err := f.newMember().startSink(sink).wait()
+			err := f.newMember(prepare).startSink(sink).wait()
 			require.ErrorContains(t, err, fmt.Sprintf("cannot apply offset %d ", bad.Offset), c.name)
 			require.ErrorContains(t, err, c.want, c.name)
 			applied = append(applied, "a", "b")
 			require.Equal(t, applied, f.applied(), c.name)
 
 			sink.DeadLetters = "dead"
-			m := f.newMember().startSink(sink)
+			m := f.newMember(prepare).startSink(sink)
 			applied, dead = append(applied, "c"), append(dead, c.name)
 			m.awaitApplied(applied...)
 			require.Equal(t, dead, f.sinkDeadLetters())
