@@ -69,7 +69,7 @@ func Suite() []Step {
 			Step{"", "nexmark-q8", "Nexmark q8, new users, 80,000 events", "nexmark-q8", 0.5, tuned, 40 * sec},
 			Step{"", "nexmark-q9", "Nexmark q9, winning bids, 147,000 events", "nexmark-q9", 0.5, tuned, 35 * sec},
 			Step{"", "nexmark-q11", "Nexmark q11, user sessions, 69,000 events", "nexmark-q11", 0.5, tuned, 40 * sec},
-			Step{"", "postgres-sink", "PostgreSQL sink, 100,000 upserts", "postgres-sink", 1, "", 35 * sec},
+			Step{"", "postgres-sink", "PostgreSQL sink, 250,000 upserts", "postgres-sink", 1, "", 40 * sec},
 			Step{"", "postgres-relay", "Outbox relay, 100,000 rows of 100 B", "postgres-relay", 1, "", 45 * sec},
 			Step{"", "postgres-latency", "From COMMIT to a consumer", "postgres-relay-latency", 1, "", 25 * sec},
 			Step{"", "memory", "300,000 keys in memory", "keys-memory-bytes", 0.3, "", 10 * sec},

@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	sinkEvents = 100_000
+	sinkEvents = 250_000
 	sinkBatch  = 500 // the default of Sink.MaxBatch
 )
 
@@ -134,7 +134,7 @@ func (r run) consumeUnfenced(parent context.Context, input string, apply applyFu
 	var fetched [partitions]chan []*kgo.Record
 	var writers sync.WaitGroup
 	for p := range fetched {
-		fetched[p] = make(chan []*kgo.Record, sinkEvents)
+		fetched[p] = make(chan []*kgo.Record, sinkEvents/sinkBatch)
 		writers.Go(func() {
 			for records := range fetched[p] {
 				for batch := range slices.Chunk(records, sinkBatch) {
