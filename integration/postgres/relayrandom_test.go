@@ -12,10 +12,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/postgres"
 )
@@ -60,9 +58,7 @@ func TestRelayAgainstModel(t *testing.T) {
 
 func relayRandomRun(t *testing.T, f *fixture, random *rand.Rand) {
 	model := relayModel{required: map[string]bool{}, allowed: map[string]bool{}}
-	startRelay := func() *member { // the group waits for the rebalance timeout if a member is killed while it joins
-		return f.newMember().runRelay(postgres.Relay{MaxBatch: 1 + random.IntN(5)}, persistence.Kafka(kgo.RebalanceTimeout(6*time.Second)))
-	}
+	startRelay := func() *member { return f.newMember().runRelay(postgres.Relay{MaxBatch: 1 + random.IntN(5)}) }
 	relays := []*member{startRelay(), startRelay()}
 	sinks := f.withOtherGroup(1)
 	sink := sinks.newMember().runEmittingSink()
@@ -132,9 +128,10 @@ func relayRandomRun(t *testing.T, f *fixture, random *rand.Rand) {
 		case n < 77: // the session expires unnoticed
 			time.AfterFunc(8*time.Second, m.kafka.All(kmsg.Heartbeat, kit.Hold).Release)
 		case n < 79:
-			m.running()
-			m.kill()
-			relays[i] = startRelay()
+			if m.running(); m.module.Health().Joined { // kfake never expires a member that dies during its first JoinGroup
+				m.kill()
+				relays[i] = startRelay()
+			}
 		case n < 82:
 			sink.link.next("COMMIT", []action{cutBefore, loseAnswer}[random.IntN(2)])
 		case n < 88:
