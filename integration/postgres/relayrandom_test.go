@@ -12,8 +12,10 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/postgres"
 )
@@ -58,7 +60,9 @@ func TestRelayAgainstModel(t *testing.T) {
 
 func relayRandomRun(t *testing.T, f *fixture, random *rand.Rand) {
 	model := relayModel{required: map[string]bool{}, allowed: map[string]bool{}}
-	startRelay := func() *member { return f.newMember().runRelay(postgres.Relay{MaxBatch: 1 + random.IntN(5)}) }
+	startRelay := func() *member { // after a kill during a rebalance, the group may wait for the whole rebalance timeout
+		return f.newMember().runRelay(postgres.Relay{MaxBatch: 1 + random.IntN(5)}, persistence.Kafka(kgo.RebalanceTimeout(6*time.Second)))
+	}
 	relays := []*member{startRelay(), startRelay()}
 	sinks := f.withOtherGroup(1)
 	sink := sinks.newMember().runEmittingSink()
