@@ -175,10 +175,11 @@ type ExternalHealth struct {
 // ReportExternal sets PartitionHealth.External until the next call or the end of the ownership. While h.Err is set, the
 // member is not ready, and the handler does not count as stuck. It does not block.
 func (p *Partition) ReportExternal(h ExternalHealth) {
-	h.Err = asTextError(h.Err)
-	if previous := p.external.Swap(&h); previous != nil && previous.Err != nil {
+	if p.externalError() != nil {
 		p.markProgress() // HandlerTimeout starts again
 	}
+	h.Err = asTextError(h.Err)
+	p.external.Store(&h)
 }
 
 // externalError returns the Err of the last ReportExternal, or nil.
