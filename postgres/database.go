@@ -97,6 +97,20 @@ func (db *database) send(ctx context.Context, b *pgx.Batch) error {
 	return db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error { return conn.SendBatch(ctx, b).Close() })
 }
 
+// untilReleased returns a context for work that need not be flushed. It ends half a second after the release of the partition has
+// begun, so that a database that hangs does not delay that.
+func (db *database) untilReleased(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	go func() {
+		select {
+		case <-db.p.Revoked():
+			time.AfterFunc(500*time.Millisecond, cancel)
+		case <-ctx.Done():
+		}
+	}()
+	return ctx, cancel
+}
+
 // retry calls try until it succeeds, fails permanently, or the release of the partition begins.
 func (db *database) retry(try func() error) error {
 	for {

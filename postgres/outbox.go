@@ -95,6 +95,7 @@ const useIndexes = `SELECT set_config('enable_seqscan', 'off', true), set_config
 
 // outboxState is what one query has seen.
 type outboxState struct {
+	id        pgtype.UUID // of the outbox
 	publisher string
 	batch     int64 // the last batch whose rows are deleted; -1 if the relay's row is missing
 	rows      []*row
@@ -106,7 +107,7 @@ func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outb
 	s := outboxState{batch: -1}
 	var b pgx.Batch
 	b.Queue(useIndexes)
-	b.Queue(db.schema.sql(`SELECT r.publisher, r.batch, o.id, coalesce(o.seq, 0), coalesce(o.topic, ''), coalesce(o.partition, 0), o.key, o.value, o.headers, o.timestamp,
+	b.Queue(db.schema.sql(`SELECT r.publisher, r.id, r.batch, o.id, coalesce(o.seq, 0), coalesce(o.topic, ''), coalesce(o.partition, 0), o.key, o.value, o.headers, o.timestamp,
 		coalesce(date_part('epoch', statement_timestamp() - o.enqueued_at), 0)
 		FROM "persistence".relay r LEFT JOIN (`+waitingRows+`) o ON true WHERE r.only_row`), maxRows, maxBytes).Query(func(rows pgx.Rows) error {
 		var next row
@@ -114,13 +115,15 @@ func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outb
 		var timestamp pgtype.Timestamptz
 		var seconds float64
 		r := &next.record
-		_, err := pgx.ForEachRow(rows, []any{&s.publisher, &s.batch, &next.id, &next.seq, &r.Topic, &r.Partition, &r.Key, &r.Value, &headers, &timestamp, &seconds}, func() error {
+		_, err := pgx.ForEachRow(rows, []any{&s.publisher, &s.id, &s.batch, &next.id, &next.seq, &r.Topic, &r.Partition, &r.Key, &r.Value, &headers, &timestamp, &seconds}, func() error {
 			if !next.id.Valid {
 				return nil
 			}
 			r.Timestamp, r.Headers = timestamp.Time, make([]kgo.RecordHeader, 0, len(headers)/2+1)
 			for pair := range slices.Chunk(headers, 2) {
-				r.Headers = append(r.Headers, kgo.RecordHeader{Key: string(pair[0]), Value: pair[len(pair)-1]})
+				if string(pair[0]) != idHeader { // copied from an event that came through an outbox
+					r.Headers = append(r.Headers, kgo.RecordHeader{Key: string(pair[0]), Value: pair[len(pair)-1]})
+				}
 			}
 			r.Headers = append(r.Headers, kgo.RecordHeader{Key: idHeader, Value: []byte(next.id.String())})
 			s.rows, s.waited = append(s.rows, new(next)), max(s.waited, time.Duration(seconds*float64(time.Second)))
@@ -134,21 +137,27 @@ func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outb
 }
 
 // deletePublished deletes the rows of a batch and moves the database's batch number to it, if that is the preceding one. If the
-// database lacks some of the rows, it changes nothing and returns their IDs, unless an operator has accepted the loss.
+// database lacks some of the rows, it changes nothing and returns their IDs, and the last batch whose loss an operator has accepted.
 // Receipts never change, so a stale relay may call it too.
-func (db *database) deletePublished(ctx context.Context, batch int64, ids []pgtype.UUID) (missing []pgtype.UUID, err error) {
+func (db *database) deletePublished(ctx context.Context, batch int64, ids []pgtype.UUID) (missing []pgtype.UUID, accepted int64, err error) {
 	var b pgx.Batch
 	b.Queue(useIndexes)
 	b.Queue(db.schema.sql(`WITH
 		missing AS MATERIALIZED (SELECT array_agg(id) AS ids FROM unnest($2::uuid[]) AS published (id)
 			WHERE (SELECT true FROM "persistence".outbox o WHERE o.id = published.id) IS NULL),
-		moved AS (UPDATE "persistence".relay SET batch = $1::bigint
-			WHERE only_row AND batch = $1::bigint - 1 AND (accept_lost >= $1::bigint OR (SELECT ids FROM missing) IS NULL) RETURNING 1),
-		deleted AS (DELETE FROM "persistence".outbox WHERE id = ANY ($2::uuid[]) AND EXISTS (SELECT FROM moved))
-		SELECT (SELECT ids FROM missing, "persistence".relay WHERE only_row AND batch = $1::bigint - 1 AND accept_lost < $1::bigint)`),
-		batch, ids).QueryRow(func(r pgx.Row) error { return r.Scan(&missing) })
+		moved AS (UPDATE "persistence".relay SET batch = $1::bigint WHERE only_row AND batch = $1::bigint - 1 AND (SELECT ids FROM missing) IS NULL RETURNING 1),
+		deleted AS (DELETE FROM "persistence".outbox WHERE id = ANY ($2::uuid[]) AND topic <> '' AND EXISTS (SELECT FROM moved))
+		SELECT ids, coalesce(accept_lost, 0) FROM (SELECT) one LEFT JOIN (missing JOIN "persistence".relay ON only_row AND batch = $1::bigint - 1) ON true`),
+		batch, ids).QueryRow(func(r pgx.Row) error { return r.Scan(&missing, &accepted) })
 	err = db.send(ctx, &b)
-	return missing, err
+	return missing, accepted, err
+}
+
+// markLost reserves the IDs of published rows, so that a sink that has not caught up yet cannot emit them again.
+func (db *database) markLost(ctx context.Context, ids []pgtype.UUID) error {
+	var b pgx.Batch
+	b.Queue(db.schema.sql(`INSERT INTO "persistence".outbox (id, topic, error) SELECT unnest($1::uuid[]), '', 'lost' ON CONFLICT DO NOTHING`), ids)
+	return db.send(ctx, &b)
 }
 
 // deleteInRange is a faster deletePublished for rows that are still waiting between two values of seq. It avoids two lookups of each

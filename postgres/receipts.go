@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"bytes"
+	"crypto/rand"
 	"encoding/binary"
 	"fmt"
 	"math"
@@ -32,6 +33,39 @@ func (r receipt) encode() []byte {
 	return value
 }
 
+// series ties the receipts of a snapshot topic to one outbox. The database stores its ID, because batch numbers start again in
+// a new or rebuilt topic. Its snapshot has the key seriesKey, and a value of receiptFormat and the 16 bytes of each field.
+type series struct{ outbox, id pgtype.UUID }
+
+const seriesKey = "series"
+
+func newSeries(outbox pgtype.UUID) series { return series{outbox, randomID()} }
+
+func randomID() pgtype.UUID {
+	id := pgtype.UUID{Valid: true}
+	rand.Read(id.Bytes[:])
+	return id
+}
+
+func (s series) encode() []byte {
+	return slices.Concat([]byte{receiptFormat}, s.outbox.Bytes[:], s.id.Bytes[:])
+}
+
+// parseSeries returns the zero series for a tombstone.
+func parseSeries(value []byte) (series, error) {
+	switch {
+	case value == nil:
+		return series{}, nil
+	case len(value) != 33 || value[0] != receiptFormat:
+		return series{}, unreadable([]byte(seriesKey))
+	}
+	return series{pgtype.UUID{Bytes: [16]byte(value[1:]), Valid: true}, pgtype.UUID{Bytes: [16]byte(value[17:]), Valid: true}}, nil
+}
+
+func unreadable(key []byte) error {
+	return fmt.Errorf("postgres: the snapshot with key %.64q is not a receipt that this release can read; give the relay a snapshot topic of its own, or upgrade the library", key)
+}
+
 // receipts holds the receipts that Kafka has, by batch number.
 type receipts map[int64]receipt
 
@@ -45,7 +79,7 @@ func (all receipts) add(key, value []byte, deleted int64) error {
 		}
 		return nil
 	case err != nil || batch < 1 || batch == math.MaxInt64 || !bytes.Equal(key, receiptKey(batch)) || len(value) < 9+16 || (len(value)-9)%16 != 0 || value[0] != receiptFormat:
-		return fmt.Errorf("postgres: the snapshot with key %.64q is not a receipt that this release can read; give the relay a snapshot topic of its own, or upgrade the library", key)
+		return unreadable(key)
 	}
 	r := receipt{published: time.UnixMilli(int64(binary.BigEndian.Uint64(value[1:])))}
 	if batch > deleted {

@@ -34,6 +34,14 @@ func TestReceiptFormat(t *testing.T) {
 	}
 }
 
+func TestSeriesFormat(t *testing.T) {
+	stored := append([]byte{1}, storedReceipt[9:]...)
+	s, err := parseSeries(stored)
+	if err != nil || s.outbox.String() != "00010203-0405-0607-0809-0a0b0c0d0e0f" || s.id.Bytes != [16]byte{0xff} || !bytes.Equal(s.encode(), stored) {
+		t.Errorf("decoded as %v, %v", s, err)
+	}
+}
+
 func TestReceiptsRefuseOtherSnapshots(t *testing.T) {
 	for _, key := range []string{"", "0", "-1", "+1", "01", "one", "9223372036854775807", "9223372036854775808"} {
 		if (receipts{}).add([]byte(key), storedReceipt, 0) == nil {
@@ -80,6 +88,9 @@ func FuzzReceipts(f *testing.F) {
 	f.Fuzz(func(t *testing.T, key, value []byte, tombstone bool) {
 		if tombstone {
 			value = nil
+		}
+		if s, err := parseSeries(value); err == nil && value != nil && !bytes.Equal(s.encode(), value) {
+			t.Fatalf("the series %v encodes differently", s)
 		}
 		all := receipts{7: {}}
 		err := all.add(key, value, 0)

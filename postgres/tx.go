@@ -62,8 +62,8 @@ func (t *Tx) CopyFrom(ctx context.Context, table pgx.Identifier, columns []strin
 // Emit is like [Enqueue] for an output of one of Apply's events. It copies the output and does not block. An invalid argument
 // ends Run.
 //
-// The row's ID depends only on the event and on how many outputs it has had. So if a restore makes the sink apply the event
-// again, the relay recognizes the outputs that it has published, provided that the event has the same ones as before.
+// The row's ID depends only on the event, on how many outputs it has had, and on the output's topic, key and value. So if a restore
+// makes the sink apply the event again, the relay recognizes the outputs that it has published. If they differ now, it holds.
 func (t *Tx) Emit(event, output *kgo.Record) {
 	t.open()
 	if t.emitted == nil {
@@ -94,16 +94,28 @@ func (t *Tx) enqueue(event *kgo.Record, index int, output *kgo.Record) {
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: h.Key, Value: bytes.Clone(h.Value)})
 	}
 	f := t.fence
-	id := outputID(f.sink, f.at[f.indexOf(event)].TopicID, event, index)
+	id := outputID(f.sink, f.at[f.indexOf(event)].TopicID, event, index, output)
 	t.outbox.Queue(f.db.schema.sql(`INSERT INTO "persistence".outbox (topic, partition, key, value, headers, timestamp, id)
 		VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING`), append(columns(&r), id)...)
 }
 
 // outputID returns the ID of an event's output. Receipts store it, so it must never change.
-func outputID(sink, topicID string, event *kgo.Record, index int) pgtype.UUID {
-	sum := sha256.Sum256(fmt.Appendf(nil, "%s/%s/%d/%d/%d/%s", event.Topic, topicID, event.Partition, event.Offset, index, sink))
-	return pgtype.UUID{Bytes: [16]byte(sum[:16]), Valid: true}
+func outputID(sink, topicID string, event *kgo.Record, index int, output *kgo.Record) pgtype.UUID {
+	length := func(b []byte) int {
+		if b == nil {
+			return -1
+		}
+		return len(b)
+	}
+	h := sha256.New()
+	fmt.Fprintf(h, "%s/%s/%d/%d/%d/%s/%d/%d/%s%s%s", event.Topic, topicID, event.Partition, event.Offset, index,
+		output.Topic, length(output.Key), length(output.Value), output.Key, output.Value, sink)
+	id := pgtype.UUID{Bytes: [16]byte(h.Sum(nil)), Valid: true}
+	id.Bytes[6], id.Bytes[8] = id.Bytes[6]&0x0f|0x80, id.Bytes[8]&0x3f|0x80 // version 8, where random IDs have version 4
+	return id
 }
+
+func isEmitted(id pgtype.UUID) bool { return id.Bytes[6]>>4 == 8 }
 
 // deadLetter returns a copy of event for topic, with the same headers of origin as a flow's dead letter.
 func deadLetter(topic string, event *kgo.Record, cause error) *kgo.Record {

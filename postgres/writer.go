@@ -35,8 +35,10 @@ func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
 	if slices.ContainsFunc(w.fence.at, func(at persistence.Position) bool { return at.Topic == w.DeadLetters }) {
 		return fmt.Errorf("postgres: Sink.DeadLetters is %s, which is an input; use another topic", w.DeadLetters)
 	}
+	idleCtx, cancel := w.db.untilReleased(ctx)
+	defer cancel()
 	return w.db.retry(func() error {
-		err := w.fence.claim(ctx)
+		err := w.fence.claim(idleCtx)
 		if err == nil {
 			err = w.dropApplied(min(len(w.pending), cmp.Or(w.MaxBatch, defaultSinkBatch)))
 		}
@@ -44,17 +46,18 @@ func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
 			w.db.succeeded()
 		}
 		for err == nil {
-			err = w.step(ctx)
+			if len(w.pending) == 0 || w.db.isReleased() {
+				err = w.poll(idleCtx)
+			} else {
+				err = w.writeNext(ctx)
+			}
 		}
 		return err
 	})
 }
 
-// step polls or writes one batch.
-func (w *writer) step(ctx context.Context) error {
-	if len(w.pending) == 0 || w.db.isReleased() {
-		return w.poll(ctx)
-	}
+// writeNext tries to write one batch of the pending events.
+func (w *writer) writeNext(ctx context.Context) error {
 	w.db.setOldest(w.pending[0].Timestamp)
 	batch := w.pending[:min(len(w.pending), w.size)]
 	err := w.write(ctx, batch)

@@ -149,7 +149,7 @@ func TestRelayKeepsRecordsWholeInEachExecMode(t *testing.T) {
 					require.Equal(t, w.Timestamp.UnixMilli(), got[j].Timestamp.UnixMilli(), mode)
 				}
 			}
-			require.Equal(t, i+1, queryOne[int](f, `SELECT count(error) FROM persistence.outbox`), mode)
+			require.Equal(t, i+1, queryOne[int](f, `SELECT count(*) FROM persistence.outbox WHERE error <> 'lost'`), mode)
 
 			// The relay's remaining result is the list of missing rows.
 			deletion := m.link.next(relayDelete, freezeBefore)
@@ -170,7 +170,7 @@ func TestRelayPublishesRowsOfPlainSQL(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		f.exec(`INSERT INTO persistence.outbox (topic, value) VALUES ('published', 'plain');
 			INSERT INTO persistence.outbox (topic, value, headers) VALUES ('published', 'none', '{}'),
-				('published', 'flat', ARRAY['a', '1', 'b', NULL]::bytea[]), ('published', 'pairs', ARRAY[['a', '1'], ['b', NULL]]::bytea[])`)
+				('published', 'flat', ARRAY['a', '1', 'outbox.id', 'copied', 'b', NULL]::bytea[]), ('published', 'pairs', ARRAY[['a', '1'], ['b', NULL]]::bytea[])`)
 		for column, value := range map[string]string{"headers": `ARRAY['name']::bytea[]`, "timestamp": `'infinity'`} {
 			_, err := f.db.Exec(f.Ctx, `INSERT INTO persistence.outbox (topic, `+column+`) VALUES ('published', `+value+`)`)
 			require.ErrorContains(t, err, "outbox_"+column+"_check")
@@ -188,6 +188,7 @@ func TestRelayPublishesRowsOfPlainSQL(t *testing.T) {
 func (f *fixture) relayBatchSizes() (sizes []int) {
 	f.Helper()
 	receipts := f.Values(0)
+	delete(receipts, "series")
 	for _, key := range slices.Sorted(maps.Keys(receipts)) {
 		sizes = append(sizes, len(receipts[key])/16)
 	}
@@ -291,6 +292,7 @@ func TestRelayStopsAtMissingTopic(t *testing.T) {
 		f.commitToOutbox("", relayRecords("a")[0], &kgo.Record{Topic: "absent", Value: []byte("b")})
 		err := f.newMember().runRelay(postgres.Relay{SetAside: true}).wait()
 		require.ErrorContains(t, err, "topic absent does not exist")
+		require.ErrorContains(t, err, "Create the topic")
 		require.Equal(t, 2, f.outboxWaiting(), "a missing topic is not the row's fault")
 
 		f.CreateTopic("absent", 1, nil)
@@ -322,6 +324,22 @@ func TestRelaysOfTwoSchemas(t *testing.T) {
 		}
 		require.Equal(t, []string{"b", "c"}, f.relayedValues("other"))
 		require.Equal(t, []string{"a"}, f.relayedValues(relayOutput))
+	})
+}
+
+func TestRelayRefusesReceiptsOfAnotherOutbox(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		const second = postgres.Schema("second")
+		require.NoError(t, second.Migrate(f.Ctx, f.db))
+		f.enqueueValues("a")
+		m := f.runRelay()
+		m.awaitRelayed("a")
+		require.NoError(t, m.stop())
+		f.commitToOutbox(second, relayRecords("b")...)
+		f.followRelayAdvice(f.newMember().runRelay(postgres.Relay{Schema: second}).awaitRelayMismatch("receipts of another outbox"))
+		f.newMember().runRelay(postgres.Relay{Schema: second})
+		f.eventually("the second outbox is empty", func() bool { return queryOne[int](f, `SELECT count(*) FROM second.outbox`) == 0 })
+		require.Equal(t, []string{"a", "b"}, f.relayedValues(relayOutput))
 	})
 }
 

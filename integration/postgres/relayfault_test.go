@@ -1,6 +1,7 @@
 package postgres_test
 
 import (
+	"context"
 	"strconv"
 	"sync/atomic"
 	"testing"
@@ -164,18 +165,16 @@ func TestRelayRefusesSecondGroup(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		first := f.runRelay()
 		first.awaitReady()
-		other := f.withOtherGroup(1)
-		err := other.runRelay().awaitRelayMismatch(f.Group)
+		f.withOtherGroup(1).runRelay().awaitRelayMismatch(f.Group)
 
 		// The first group goes on, even if an operator has cleared its name.
-		f.followRelayAdvice(err)
+		f.exec(`UPDATE persistence.relay SET publisher = ''`)
 		f.enqueueValues("a")
 		first.awaitRelayed("a")
-		err = other.runRelay().awaitRelayMismatch(f.Group)
 		require.NoError(t, first.stop())
 
 		// A renamed group keeps the receipts.
-		f.followRelayAdvice(err)
+		f.followRelayAdvice(f.runRelay(persistence.Kafka(kgo.ConsumerGroup("renamed"))).awaitRelayMismatch("is published by"))
 		f.enqueueValues("b")
 		renamed := f.runRelay(persistence.Kafka(kgo.ConsumerGroup("renamed")))
 		renamed.awaitRelayed("a", "b")
@@ -226,7 +225,10 @@ func TestRelayHoldsUntilLossIsAccepted(t *testing.T) {
 		f.followRelayAdvice(m.awaitRelayHold())
 		m.awaitRelayed("kept", "lost 1", "lost 2", "new")
 
-		// The acceptance does not cover the next loss.
+		require.Equal(t, []string{"lost", "lost"}, queryAll[string](f, `SELECT error FROM persistence.outbox`))
+
+		// No acceptance covers a future loss.
+		f.exec(`UPDATE persistence.relay SET accept_lost = 1000`)
 		restore = f.backUpLibraryTables()
 		f.enqueueValues("lost 3")
 		m.awaitEmptyOutbox()
@@ -236,6 +238,90 @@ func TestRelayHoldsUntilLossIsAccepted(t *testing.T) {
 	})
 }
 
+func TestRelayPublishesNothingTwiceIfLossIsAcceptedBeforeSinkReplays(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		sinks := f.withOtherGroup(1)
+		sink := sinks.newMember().runEmittingSink()
+		sink.awaitReady()
+		restore := f.backUpLibraryTables()
+		m := f.newMember().runRelay(postgres.Relay{MaxBatch: 3})
+		sinks.Produce(0, "a", "b")
+		sinks.awaitSinkAtEnd()
+		m.awaitRelayed("a.0", "a.1", "b.0", "b.1")
+		require.NoError(t, sink.stop())
+
+		restore()
+		hold := m.awaitRelayHold()
+		require.Regexp(t, `lacks (3 rows .* possibly 1 rows .* emitted 3|2 rows .* possibly 2 rows .* emitted 2) `, hold.Error())
+		f.followRelayAdvice(hold)
+		m.awaitReady()
+		sinks.Produce(0, "c")
+		sinks.newMember().runEmittingSink()
+		sinks.awaitSinkAtEnd()
+		m.awaitRelayed("a.0", "a.1", "b.0", "b.1", "c.0", "c.1")
+	})
+}
+
+func TestRelayHoldsIfReplayDecidesDifferently(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		sinks := f.withOtherGroup(1)
+		var decision atomic.Value
+		decision.Store("accepted")
+		sinks.newMember().startSink(postgres.Sink{Apply: func(_ context.Context, tx *postgres.Tx, events []*kgo.Record) error {
+			tx.Emit(events[0], relayRecords(decision.Load().(string))[0])
+			return nil
+		}}).awaitReady()
+		restore := f.backUpLibraryTables()
+		m := f.runRelay()
+		sinks.Produce(0, "order")
+		sinks.awaitSinkAtEnd()
+		m.awaitRelayed("accepted")
+
+		decision.Store("rejected")
+		restore()
+		sinks.awaitSinkAtEnd()
+		time.Sleep(5 * time.Second)
+		f.followRelayAdvice(m.awaitRelayHold())
+		m.awaitRelayed("accepted", "rejected")
+	})
+}
+
+// Batch numbers start again with new receipts, so a backup's number alone does not say what it has published.
+func TestRelayStopsAtBackupFromEarlierReceipts(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		m := f.runRelay()
+		m.awaitReady()
+		require.NoError(t, m.stop())
+		f.enqueueValues("a")
+		restore := f.backUpLibraryTables()
+		m = f.runRelay()
+		m.awaitRelayed("a")
+		require.NoError(t, m.stop())
+
+		restore()
+		f.DeleteGroup()
+		err := f.runRelay(persistence.OnMismatch(persistence.OffsetMissing, persistence.Rebuild)).awaitRelayMismatch("other receipts")
+		require.Equal(t, []string{"a"}, f.relayedValues(relayOutput))
+		f.followRelayAdvice(err)
+		m = f.runRelay()
+		m.awaitRelayed("a", "a")
+		restore()
+		m.awaitRelayMismatch("other receipts")
+	})
+}
+
+func TestIdleMembersStopWhileDatabaseHangs(t *testing.T) {
+	f := inRealTime(t, 1)
+	for _, m := range []*member{f.runRelay(), f.withOtherGroup(1).startSink()} {
+		m.awaitReady()
+		query := m.link.next("SELECT", freezeBefore)
+		query.await()
+		m.link.blackhole()
+		query.release()
+		require.NoError(t, m.stop())
+	}
+}
+
 func TestRelayReceiptsExpire(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		r := postgres.Relay{MaxBatch: 1, Retention: 2 * time.Second}
@@ -243,14 +329,14 @@ func TestRelayReceiptsExpire(t *testing.T) {
 		restore := f.backUpLibraryTables()
 		m := f.newMember().runRelay(r)
 		m.awaitRelayed("a", "b", "c")
-		require.Len(t, f.Values(0), 3)
+		require.Len(t, f.relayBatchSizes(), 3)
 		require.NoError(t, m.stop())
 
 		time.Sleep(3 * time.Second)
 		f.enqueueValues("d")
 		m = f.newMember().runRelay(r)
 		m.awaitRelayed("a", "b", "c", "d")
-		require.Len(t, f.Values(0), 2)
+		require.Len(t, f.relayBatchSizes(), 2)
 		require.Zero(t, queryOne[int](f, `SELECT count(*) FROM persistence.outbox`))
 
 		// A restore from before the receipts stops the relay. Its advice repeats only the rows without a receipt.
@@ -292,10 +378,15 @@ func TestRelayStopsWithoutItsReceipts(t *testing.T) {
 		f.Recreate(f.State)
 		require.ErrorAs(t, f.runRelay().wait(), new(*persistence.MismatchError))
 		f.DeleteGroup()
-		f.followRelayAdvice(f.runRelay().awaitRelayMismatch("receipts end at 0"))
+		f.followRelayAdvice(f.runRelay().awaitRelayMismatch("other receipts"))
 		require.Zero(t, queryOne[int](f, `SELECT accept_lost FROM persistence.relay`), "batch 1 is used again")
 		m = f.runRelay()
 		m.awaitRelayed("a", "b")
+
+		f.exec(`UPDATE persistence.relay SET batch = 7`)
+		f.followRelayAdvice(m.awaitRelayMismatch("receipts end at 1"))
+		m = f.runRelay()
+		m.awaitReady()
 
 		f.exec(`DELETE FROM persistence.relay`)
 		f.enqueueValues("c")

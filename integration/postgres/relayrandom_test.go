@@ -85,11 +85,16 @@ func relayRandomRun(t *testing.T, f *fixture, random *rand.Rand) {
 	}
 	restore, backedUp, restored := f.backUpLibraryTables(), map[string]bool{}, false
 
-	// settle ends the faults, and waits until everything is published. Like an operator, it accepts a loss only after the sink has caught up.
+	// settle ends the faults, and waits until everything is published. It may accept a loss before the sink has caught up.
 	settle := func() {
 		for _, m := range append(relays, sink) {
 			m.link.heal()
 			m.kafka.Heal()
+		}
+		for _, m := range relays {
+			if h := m.external(); h.Held && restored {
+				f.followRelayAdvice(h.Err)
+			}
 		}
 		sinks.awaitSinkAtEnd()
 		last := fmt.Sprint("settled:", len(model.allowed)+1)

@@ -22,6 +22,7 @@ CREATE TABLE "persistence".positions (
 ) WITH (fillfactor = 20);
 
 -- The records to publish. headers alternates between names and values. A row with an error is set aside.
+-- One without a topic holds the ID of a published row that the database has lost.
 CREATE TABLE "persistence".outbox (
     id          uuid        PRIMARY KEY DEFAULT gen_random_uuid(),
     seq         bigint      GENERATED ALWAYS AS IDENTITY,
@@ -39,6 +40,7 @@ CREATE INDEX outbox_waiting ON "persistence".outbox (seq) WHERE error IS NULL;
 -- One row. The rows of all batches up to batch are published and deleted.
 CREATE TABLE "persistence".relay (
     only_row    boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+    id          uuid    NOT NULL DEFAULT gen_random_uuid(),
     publisher   text    NOT NULL DEFAULT '',
     batch       bigint  NOT NULL DEFAULT 0 CHECK (batch >= 0),
     accept_lost bigint  NOT NULL DEFAULT 0
