@@ -57,6 +57,10 @@ func classify(err error) failure {
 		return outage
 	case e.Code == "23514" && e.Routine == "ExecFindPartition": // the table that is missing is a partition
 		return fatal
+	case e.Code == "57014" && e.Routine == "CopyGetData": // the client could not provide a row
+		return badData
+	case e.Routine == "exec_stmt_raise" && e.Code >= "I" && e.Code < "XX": // the application's own code
+		return badData
 	case e.Code == "2200H": // an exhausted sequence would fail every event
 		return fatal
 	case e.Code == "08P01" && e.Routine != "": // a malformed statement; PgBouncer uses this code for outages, and names no routine
@@ -75,11 +79,10 @@ func classify(err error) failure {
 	return fatal
 }
 
-// needsConfirmation reports whether the failure of a batch of n events would end Run or reject an event, although its cause may be a
-// statement that was prepared before ALTER TABLE changed a type.
-func needsConfirmation(err error, n int) bool {
+// mayDependOnEvent reports whether a batch has failed permanently in a way that one of its events may have caused.
+func mayDependOnEvent(err error) bool {
 	_, isOwn := errors.AsType[classifiedError](err)
-	return classify(err) == badData && n == 1 || classify(err) == fatal && !isOwn && !isPoolerError(err)
+	return classify(err) == badData || classify(err) == fatal && !isOwn && !isPoolerError(err)
 }
 
 // isPoolerError reports whether a prepared statement exists already or is missing, as happens if a pooler switches sessions.

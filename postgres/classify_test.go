@@ -17,8 +17,8 @@ func TestClassify(t *testing.T) {
 	for want, states := range map[failure]string{
 		outage:   "08006 08P01 25006 25P03 40003 53100 53300 55P03 57014 57P01 57P03 58030 0A000/RevalidateCachedQuery",
 		conflict: "40001 40P01",
-		badData:  "21000 22003 22021 22P02 23502 23503 23505 23514/ExecConstraints 44000 54000 P0001",
-		fatal:    "0A000 08P01/exec_bind_message 2200H 23514/ExecFindPartition 25P02 28P01 3D000 3F000 42501 42601 42703 42P01 55000 XX001 ZZ999 Z /",
+		badData:  "21000 22003 22021 22P02 23502 23503 23505 23514/ExecConstraints 44000 54000 P0001 57014/CopyGetData U0001/exec_stmt_raise",
+		fatal:    "0A000 08P01/exec_bind_message 2200H 23514/ExecFindPartition 25P02 28P01 3D000 3F000 42501 42601 42703 42P01 55000 XX001 42501/exec_stmt_raise ZZ999 Z /",
 	} {
 		for state := range strings.FieldsSeq(states) {
 			code, routine, _ := strings.Cut(state, "/")
@@ -48,11 +48,11 @@ func TestJudgeApply(t *testing.T) {
 		t.Errorf("a success is judged as %v", err)
 	}
 	for _, c := range []struct {
-		name    string
-		err     error
-		conn    connState
-		want    failure
-		confirm bool
+		name      string
+		err       error
+		conn      connState
+		want      failure
+		mayDepend bool
 	}{
 		{"own error", own, open, badData, true},
 		{"constraint", duplicate, failed, badData, true},
@@ -73,8 +73,8 @@ func TestJudgeApply(t *testing.T) {
 		if got == nil || classify(got) != c.want || c.err != nil && !errors.Is(got, c.err) {
 			t.Errorf("%s: got %v of class %d, want class %d", c.name, got, classify(got), c.want)
 		}
-		if needsConfirmation(got, 1) != c.confirm || needsConfirmation(got, 2) != (c.confirm && c.want == fatal) {
-			t.Errorf("%s: wrong need for confirmation", c.name)
+		if mayDependOnEvent(got) != c.mayDepend {
+			t.Errorf("%s: mayDependOnEvent is not %v", c.name, c.mayDepend)
 		}
 	}
 }

@@ -97,8 +97,8 @@ func (db *database) send(ctx context.Context, b *pgx.Batch) error {
 	return db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error { return conn.SendBatch(ctx, b).Close() })
 }
 
-// untilReleased returns a context for work that need not be flushed. It ends half a second after the release of the partition has
-// begun, so that a database that hangs does not delay that.
+// untilReleased returns a context that ends half a second after the release of the partition has begun, so that a lock or a database
+// that hangs does not delay a rebalance. The next owner repeats what is cut short.
 func (db *database) untilReleased(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {

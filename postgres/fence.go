@@ -47,17 +47,20 @@ func (f *fence) indexOf(event *kgo.Record) int {
 	return slices.IndexFunc(f.at, func(at persistence.Position) bool { return at.Topic == event.Topic })
 }
 
+func isUnconsumed(at persistence.Position) bool { return at.Initial || at.Offset == 0 }
+
 // load reads the tokens and positions. It creates the row of an input that the group has not consumed. That happens before
-// the group's first commit, so any other missing row was lost.
-func (f *fence) load(ctx context.Context, group []persistence.Position) error {
+// the group's first commit, so any other missing row was lost. partitions is the inputs' partition count.
+func (f *fence) load(ctx context.Context, group []persistence.Position, partitions int32) error {
 	f.token, f.at, f.replaced = rand.Text(), slices.Clone(group), make([]string, len(group))
 	table := f.db.schema.sql(`"persistence".positions`)
 	var b pgx.Batch
 	for i, g := range group {
-		if g.Initial || g.Offset == 0 {
-			f.queue(&b, g.Topic, `INSERT INTO "persistence".positions (sink, topic, partition, next_offset, topic_id, consumer_group)
-				SELECT $1::text, $2::text, $3::integer, $4::bigint, $5::text, $6::text WHERE NOT EXISTS (SELECT FROM "persistence".positions`+thisRow+`)
-				ON CONFLICT DO NOTHING`, g.Offset, g.TopicID, f.group)
+		if isUnconsumed(g) {
+			f.queue(&b, g.Topic, `INSERT INTO "persistence".positions (sink, topic, partition, topic_id, consumer_group, topic_partitions, next_offset)
+				SELECT $1::text, $2::text, $3::integer, $5::text, $6::text, $7::integer,
+					CASE WHEN EXISTS (SELECT FROM "persistence".positions WHERE sink = $1 AND topic = $2 AND topic_partitions <= $3) THEN 0 ELSE $4::bigint END
+				WHERE NOT EXISTS (SELECT FROM "persistence".positions`+thisRow+`) ON CONFLICT DO NOTHING`, g.Offset, g.TopicID, f.group, partitions)
 		}
 		f.queue(&b, g.Topic, `SELECT token, next_offset, leader_epoch, topic_id, consumer_group FROM "persistence".positions`+thisRow).QueryRow(func(r pgx.Row) error {
 			var owner string

@@ -194,18 +194,20 @@ func (o *publisher) catchUp(ctx context.Context, deleted int64) error {
 }
 
 func (o *publisher) holdError(batch int64, missing []pgtype.UUID) error {
-	emitted, later := 0, 0
+	later, origins := 0, map[byte]int{}
 	for _, id := range missing {
-		if isEmitted(id) {
-			emitted++
+		origins[id.Bytes[6]]++
+	}
+	var deadLetters string
+	for n := batch; n <= o.last; n++ {
+		later += len(o.receipts[n].ids)
+		if slices.ContainsFunc(o.receipts[n].ids, func(id pgtype.UUID) bool { return id.Bytes[6] == deadLetterMark }) {
+			deadLetters = " These batches have dead letters: if a sink can apply such an event now, and it was also redriven, it counts twice."
 		}
 	}
-	for n := batch + 1; n <= o.last; n++ {
-		later += len(o.receipts[n].ids)
-	}
 	return fmt.Errorf("%w, because the database lacks %d rows of batch %d that were published, such as %s %v, and possibly %d rows of later batches. Sinks emitted %d of the former. "+
-		"Those return when the sinks have caught up, unless the events now have other outputs. To accept the loss of all rows that have not returned: UPDATE %s SET accept_lost = %d",
-		errHeld, len(missing), batch, idHeader, missing[0], later, emitted, o.Schema.sql(`"persistence".relay`), o.last)
+		"Those return when the sinks have caught up, unless the events now have other outputs.%s To accept the loss of all rows that have not returned: UPDATE %s SET accept_lost = %d",
+		errHeld, len(missing), batch, idHeader, missing[0], later-len(o.receipts[batch].ids), origins[outputMark]+origins[deadLetterMark], deadLetters, o.Schema.sql(`"persistence".relay`), o.last)
 }
 
 // publish commits rows and their receipt in one transaction, and then tries to delete them.

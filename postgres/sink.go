@@ -30,7 +30,8 @@ type Sink struct {
 	Schema Schema
 
 	// Apply writes a batch of events through tx, and is required. The events are in order and from one partition number of the
-	// inputs. Calls for different partitions are concurrent. Apply may reorder the slice, but must not modify the events.
+	// inputs, without the watermark records of links. Calls for different partitions are concurrent. Apply may reorder the slice,
+	// but must not modify the events. ctx ends after Timeout, or half a second after the release of the partition has begun.
 	//
 	// An event may be passed again, in a batch of any size, but only one transaction with it commits. So Apply must have no
 	// effect outside tx. It must return the error of any failed statement, wrapped only with %w.
@@ -57,8 +58,9 @@ const defaultSinkBatch = 500
 // Run applies the events of m, which must be [persistence.Stateless]. It blocks and shuts down like [persistence.Module.Run],
 // and the caller must close m.
 //
-// Each partition continues from the position in the database, whatever the group's offset. A new sink starts at
-// kgo.ConsumeStartOffset. If the database goes back, after a restore or failover, the sink applies the missing events again.
+// Each partition continues from the position in the database, whatever the group's offset. A new sink or input starts at
+// kgo.ConsumeStartOffset, and a partition that is added later at offset 0. If the database goes back, after a restore or failover,
+// the sink applies the missing events again.
 // If Kafka no longer has them, or the database has no position, Run returns an error with [ErrMismatch].
 //
 // Run waits for a database that is unavailable, and [persistence.Module.Health] reports that.
@@ -77,7 +79,15 @@ func (s *Sink) Run(ctx context.Context, m *persistence.Module) error {
 				}
 				inputsChecked.Store(true)
 			}
-			return w.fence.load(ctx, group)
+			partitions := p.ID() + 1
+			if slices.ContainsFunc(group, isUnconsumed) { // all inputs have the same number
+				topics, err := kadm.NewClient(m.Client()).ListTopics(ctx, p.Topic())
+				if err = cmp.Or(err, topics.Error()); err != nil {
+					return fmt.Errorf("reading the partition count of %s from Kafka: %w", p.Topic(), err)
+				}
+				partitions = max(partitions, int32(len(topics[p.Topic()].Partitions)))
+			}
+			return w.fence.load(ctx, group, partitions)
 		})
 		return slices.Clone(w.fence.at), w.serve, err
 	})

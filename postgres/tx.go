@@ -111,11 +111,18 @@ func outputID(sink, topicID string, event *kgo.Record, index int, output *kgo.Re
 	fmt.Fprintf(h, "%s/%s/%d/%d/%d/%s/%d/%d/%s%s%s", event.Topic, topicID, event.Partition, event.Offset, index,
 		output.Topic, length(output.Key), length(output.Value), output.Key, output.Value, sink)
 	id := pgtype.UUID{Bytes: [16]byte(h.Sum(nil)), Valid: true}
-	id.Bytes[6], id.Bytes[8] = id.Bytes[6]&0x0f|0x80, id.Bytes[8]&0x3f|0x80 // version 8, where random IDs have version 4
+	id.Bytes[6], id.Bytes[8] = outputMark, id.Bytes[8]&0x3f|0x80
+	if index == deadLetterIndex {
+		id.Bytes[6] = deadLetterMark
+	}
 	return id
 }
 
-func isEmitted(id pgtype.UUID) bool { return id.Bytes[6]>>4 == 8 }
+// Byte 6 of a row's ID shows its origin. These values mean UUID version 8, and random IDs have version 4.
+const (
+	outputMark     = 0x80
+	deadLetterMark = 0x81
+)
 
 // deadLetter returns a copy of event for topic, with the same headers of origin as a flow's dead letter.
 func deadLetter(topic string, event *kgo.Record, cause error) *kgo.Record {

@@ -35,10 +35,10 @@ func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
 	if slices.ContainsFunc(w.fence.at, func(at persistence.Position) bool { return at.Topic == w.DeadLetters }) {
 		return fmt.Errorf("postgres: Sink.DeadLetters is %s, which is an input; use another topic", w.DeadLetters)
 	}
-	idleCtx, cancel := w.db.untilReleased(ctx)
+	ctx, cancel := w.db.untilReleased(ctx)
 	defer cancel()
 	return w.db.retry(func() error {
-		err := w.fence.claim(idleCtx)
+		err := w.fence.claim(ctx)
 		if err == nil {
 			err = w.dropApplied(min(len(w.pending), cmp.Or(w.MaxBatch, defaultSinkBatch)))
 		}
@@ -47,7 +47,7 @@ func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
 		}
 		for err == nil {
 			if len(w.pending) == 0 || w.db.isReleased() {
-				err = w.poll(idleCtx)
+				err = w.poll(ctx)
 			} else {
 				err = w.writeNext(ctx)
 			}
@@ -61,23 +61,23 @@ func (w *writer) writeNext(ctx context.Context) error {
 	w.db.setOldest(w.pending[0].Timestamp)
 	batch := w.pending[:min(len(w.pending), w.size)]
 	err := w.write(ctx, batch)
-	if err != nil && needsConfirmation(err, len(batch)) {
+	if len(batch) == 1 && mayDependOnEvent(err) { // or on a statement that was prepared before ALTER TABLE changed a type
 		w.db.prepareAgain = true
 		err = w.write(ctx, batch)
 	}
-	switch {
+	switch first := batch[0]; {
 	case err == nil:
 		w.size = min(2*w.size, cmp.Or(w.MaxBatch, defaultSinkBatch))
-	case classify(err) != badData:
-		w.size = max(len(batch)/2, 1) // a smaller batch is less likely to deadlock or time out
-		return err
-	case len(batch) > 1:
+	case len(batch) > 1 && mayDependOnEvent(err):
 		w.size = len(batch) / 2
 		return nil
-	default:
-		if err := w.reject(ctx, batch[0], err); err != nil {
+	case classify(err) == badData:
+		if err := w.reject(ctx, first, err); err != nil {
 			return err
 		}
+	default:
+		w.size = max(len(batch)/2, 1) // a smaller batch is less likely to deadlock or time out
+		return fmt.Errorf("applying offset %d of partition %d of %s, in a batch of %d: %w", first.Offset, first.Partition, first.Topic, len(batch), err)
 	}
 	w.db.succeeded()
 	return w.dropApplied(len(batch))
@@ -150,11 +150,19 @@ func (w *writer) after(batch []*kgo.Record) []persistence.Position {
 
 func (w *writer) write(ctx context.Context, batch []*kgo.Record) error {
 	return w.fence.commit(ctx, w.after(batch), func(ctx context.Context, tx *Tx) error {
-		tx.events = batch
-		err := w.callApply(ctx, tx, slices.Clone(batch))
+		events := slices.DeleteFunc(slices.Clone(batch), isWatermark)
+		if tx.events = batch; len(events) == 0 {
+			return nil
+		}
+		err := w.callApply(ctx, tx, events)
 		conn := tx.conn.PgConn()
 		return cmp.Or(tx.err, judgeApply(err, connState{closed: conn.IsClosed(), busy: conn.IsBusy(), txStatus: conn.TxStatus()}))
 	})
+}
+
+// isWatermark reports whether a record of a flow's link or rekeyed topic only announces a time.
+func isWatermark(r *kgo.Record) bool {
+	return r.Key == nil && r.Value == nil && slices.ContainsFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == "flow.watermark" })
 }
 
 // callApply turns a panic into an error.

@@ -125,7 +125,7 @@ func (p *pipeline) awaitExact(sink, relay *member) {
 	p.awaitTable(sink)
 	p.eventually("the outbox is empty", func() bool {
 		relay.running()
-		return queryOne[int](p.fixture, `SELECT count(*) FROM persistence.outbox`) == 0
+		return queryOne[int](p.fixture, `SELECT count(*) FROM persistence.outbox WHERE error IS DISTINCT FROM 'lost'`) == 0
 	})
 	want := maps.Clone(p.events)
 	if len(p.enqueued) > 0 {

@@ -26,7 +26,7 @@ func (f *fixture) describeSchema(name string) string {
 		UNION ALL SELECT conname || pg_get_constraintdef(oid) FROM pg_constraint WHERE connamespace = $1::text::regnamespace
 		UNION ALL SELECT indexdef FROM pg_indexes WHERE schemaname::text = $1
 		UNION ALL SELECT relname || reloptions::text FROM pg_class WHERE relnamespace = $1::text::regnamespace AND reloptions IS NOT NULL
-		UNION ALL SELECT v::text FROM `+name+`.schema_version v UNION ALL SELECT r::text FROM `+name+`.relay r`, name)
+		UNION ALL SELECT v::text FROM `+name+`.schema_version v UNION ALL SELECT (to_jsonb(r) - 'id')::text FROM `+name+`.relay r`, name)
 	slices.Sort(parts)
 	return strings.ReplaceAll(strings.Join(parts, "\n"), name+".", "")
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/integration/pgtest"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/persistencetest"
 	"github.com/kafkafence/persistence/postgres"
 )
@@ -98,6 +99,49 @@ func TestSinkPassesCheck(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestSinkThatStartedAtTheEndAppliesAllOfAnAddedPartition(t *testing.T) {
+	inVirtualTime(t, 2, func(t *testing.T, f *fixture) {
+		atEnd := persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd()))
+		f.Produce(0, "old")
+		f.Produce(1, "old")
+		m := f.startSink(atEnd)
+		m.awaitApplied()
+		require.NoError(t, m.stop())
+		f.Grow(f.Input, 1)
+		f.Admin.PurgeTopicsFromProducing(f.Input)
+		f.Produce(2, "new")
+		f.startSink(atEnd).awaitApplied("new")
+	})
+}
+
+func TestSinkSkipsWatermarkRecords(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		m := f.startSink()
+		for _, want := range [][]string{{}, {"a"}} {
+			f.Produce(0, want...)
+			require.NoError(t, f.Admin.ProduceSync(f.Ctx, format.EndRecord(f.Input, "source", 1)).FirstErr())
+			m.awaitApplied(want...)
+		}
+	})
+}
+
+func TestSinkStopsWhileWaitingForALock(t *testing.T) {
+	f := inRealTime(t, 1)
+	m := f.startSink()
+	tx, err := f.db.Begin(f.Ctx)
+	require.NoError(t, err)
+	defer tx.Rollback(f.Ctx)
+	_, err = tx.Exec(f.Ctx, `LOCK applied`)
+	require.NoError(t, err)
+	f.Produce(0, "a")
+	f.eventually("the sink waits", func() bool {
+		return queryOne[bool](f, `SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock')`)
+	})
+	require.NoError(t, m.stop())
+	require.NoError(t, tx.Rollback(f.Ctx))
+	f.startSink().awaitApplied("a")
 }
 
 func TestSinkFollowsAddedInputsAndPartitions(t *testing.T) {

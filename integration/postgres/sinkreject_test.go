@@ -67,6 +67,11 @@ func TestSinkStopsAtBadEventOrMakesItADeadLetter(t *testing.T) {
 		{"unencodable argument", sinkExec(insert, 1<<40), "encode"},
 		{"unencodable first argument of a batch", sinkBatch(insert, 1<<40, 2), "encode"},
 		{"unencodable later argument of a batch", sinkBatch(insert, 2, 1<<40), "encode"},
+		{"exception with its own code", sinkExec(`DO $$BEGIN RAISE USING errcode = 'U0001'; END$$`), "U0001"},
+		{"row that cannot be copied", func(ctx context.Context, tx *postgres.Tx) error {
+			_, err := tx.CopyFrom(ctx, pgx.Identifier{"numbers"}, []string{"n"}, pgx.CopyFromRows([][]any{{1 << 40}}))
+			return err
+		}, "COPY from stdin failed"},
 		{"own error", func(context.Context, *postgres.Tx) error { return errors.New("not JSON") }, "not JSON"},
 		{"panic", func(context.Context, *postgres.Tx) error { panic("surprise") }, "panic: surprise"},
 		{"panic while reading rows", func(ctx context.Context, tx *postgres.Tx) error {
@@ -102,6 +107,34 @@ func TestSinkStopsAtBadEventOrMakesItADeadLetter(t *testing.T) {
 			require.Contains(t, queryOne[string](f, `SELECT convert_from(headers[10], 'UTF8') FROM persistence.outbox ORDER BY seq DESC LIMIT 1`), c.want)
 			require.NoError(t, m.stop())
 		}
+	})
+}
+
+func TestSinkNamesTheEventOfAnErrorThatEndsRun(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		f.exec(createApplied)
+		f.Produce(0, "a", "b", "query", "c")
+		sink := postgres.Sink{DeadLetters: "dead", Apply: applyWith(map[string]sinkStep{"query": sinkExec(`SELECT to_tsquery($1)`, "a & &")})}
+		require.ErrorContains(t, f.newMember().startSink(sink).wait(), "applying offset 2 ")
+		require.Equal(t, []string{"a", "b"}, f.applied())
+	})
+}
+
+func TestRelayReportsDeadLetterThatAReplayHasApplied(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		sinks := f.withOtherGroup(1)
+		f.exec(createApplied + `; ALTER TABLE applied ADD CONSTRAINT mistaken CHECK (value <> 'a')`)
+		sinks.newMember().startSink(postgres.Sink{DeadLetters: relayOutput}).awaitReady()
+		restore := f.backUpLibraryTables()
+		m := f.runRelay()
+		sinks.Produce(0, "a")
+		sinks.awaitSinkAtEnd()
+		m.awaitRelayed("a")
+		f.exec(`ALTER TABLE applied DROP CONSTRAINT mistaken`)
+		restore()
+		sinks.awaitSinkAtEnd()
+		require.Equal(t, []string{"a"}, f.applied())
+		require.ErrorContains(t, m.awaitRelayHold(), "redriven, it counts twice")
 	})
 }
 

@@ -9,15 +9,17 @@ CREATE TABLE "persistence".schema_version (
 INSERT INTO "persistence".schema_version (version, compatible) VALUES (1, 1);
 
 -- How far each sink has applied each input partition. Only the member that knows token can move the position.
+-- topic_partitions is the partition count when the row was created, so higher partitions were added later.
 CREATE TABLE "persistence".positions (
-    sink           text    NOT NULL,
-    topic          text    NOT NULL,
-    partition      integer NOT NULL,
-    next_offset    bigint  NOT NULL CHECK (next_offset >= 0),
-    leader_epoch   integer NOT NULL DEFAULT -1,
-    topic_id       text    NOT NULL DEFAULT '',
-    consumer_group text    NOT NULL,
-    token          text    NOT NULL DEFAULT '',
+    sink             text    NOT NULL,
+    topic            text    NOT NULL,
+    partition        integer NOT NULL,
+    next_offset      bigint  NOT NULL CHECK (next_offset >= 0),
+    leader_epoch     integer NOT NULL DEFAULT -1,
+    topic_id         text    NOT NULL DEFAULT '',
+    topic_partitions integer,
+    consumer_group   text    NOT NULL,
+    token            text    NOT NULL DEFAULT '',
     PRIMARY KEY (sink, topic, partition)
 ) WITH (fillfactor = 20);
 
