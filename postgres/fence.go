@@ -47,8 +47,6 @@ func (f *fence) indexOf(event *kgo.Record) int {
 	return slices.IndexFunc(f.at, func(at persistence.Position) bool { return at.Topic == event.Topic })
 }
 
-func isUnconsumed(at persistence.Position) bool { return at.Initial || at.Offset == 0 }
-
 // load reads the tokens and positions. It creates the row of an input that the group has not consumed. That happens before
 // the group's first commit, so any other missing row was lost. partitions is the inputs' partition count.
 func (f *fence) load(ctx context.Context, group []persistence.Position, partitions int32) error {
@@ -56,7 +54,7 @@ func (f *fence) load(ctx context.Context, group []persistence.Position, partitio
 	table := f.db.schema.sql(`"persistence".positions`)
 	var b pgx.Batch
 	for i, g := range group {
-		if isUnconsumed(g) {
+		if g.Initial || g.Offset == 0 {
 			f.queue(&b, g.Topic, `INSERT INTO "persistence".positions (sink, topic, partition, topic_id, consumer_group, topic_partitions, next_offset)
 				SELECT $1::text, $2::text, $3::integer, $5::text, $6::text, $7::integer,
 					CASE WHEN EXISTS (SELECT FROM "persistence".positions WHERE sink = $1 AND topic = $2 AND topic_partitions <= $3) THEN 0 ELSE $4::bigint END
@@ -67,9 +65,9 @@ func (f *fence) load(ctx context.Context, group []persistence.Position, partitio
 			switch err := r.Scan(&f.replaced[i], &f.at[i].Offset, &f.at[i].LeaderEpoch, &f.at[i].TopicID, &owner); {
 			case errors.Is(err, pgx.ErrNoRows):
 				return permanent("%w: the group is at offset %d of partition %d of %s, but sink %q has no position there. The sink was renamed, the database is another one or "+
-					"older than the sink, or another program has used the group. Insert the first offset that the tables lack, for each partition. If they have all earlier events: "+
-					"INSERT INTO %s (sink, topic, partition, consumer_group, next_offset) VALUES (%s, %s, %d, %s, %d)",
-					ErrMismatch, g.Offset, f.db.p.ID(), g.Topic, f.sink, table, literal(f.sink), literal(g.Topic), f.db.p.ID(), literal(f.group), g.Offset)
+					"older than the sink or this partition, or another program has used the group. Insert the first offset that the tables lack, for each partition. If they have all earlier events: "+
+					"INSERT INTO %s (sink, topic, partition, consumer_group, topic_partitions, next_offset) VALUES (%s, %s, %d, %s, %d, %d)",
+					ErrMismatch, g.Offset, f.db.p.ID(), g.Topic, f.sink, table, literal(f.sink), literal(g.Topic), f.db.p.ID(), literal(f.group), partitions, g.Offset)
 			case err == nil && owner != f.group:
 				return permanent("%w: sink %q belongs to the consumer group %q, and this member is in %q. Give each sink its own Name. If the group was renamed, stop its old members and run: "+
 					"UPDATE %s SET consumer_group = %s WHERE sink = %s", ErrMismatch, f.sink, owner, f.group, table, literal(f.group), literal(f.sink))
@@ -163,7 +161,7 @@ func (f *fence) verify(ctx context.Context) error {
 	return f.db.send(ctx, &b)
 }
 
-// commit moves the positions and runs body in one transaction. After any error but badData, call claim before the next.
+// commit moves the positions and runs body in one transaction. After an error that may hide a commit, call claim before the next.
 func (f *fence) commit(ctx context.Context, to []persistence.Position, body func(context.Context, *Tx) error) error {
 	var begin pgx.Batch
 	begin.Queue(`BEGIN`)

@@ -138,7 +138,7 @@ func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outb
 
 // deletePublished deletes the rows of a batch and moves the database's batch number to it, if that is the preceding one. If the
 // database lacks some of the rows, it changes nothing and returns their IDs, and the last batch whose loss an operator has accepted.
-// Receipts never change, so a stale relay may call it too.
+// It keeps the rows of markLost. The receipts of a series never change, so a stale relay may call it too.
 func (db *database) deletePublished(ctx context.Context, batch int64, ids []pgtype.UUID) (missing []pgtype.UUID, accepted int64, err error) {
 	var b pgx.Batch
 	b.Queue(useIndexes)

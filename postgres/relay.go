@@ -65,6 +65,9 @@ func (r *Relay) Run(ctx context.Context, m *persistence.Module) error {
 			if err = o.recover(ctx); err == nil {
 				err = o.serve(ctx)
 			}
+			if errors.Is(err, context.Canceled) && o.db.isReleased() { // the module recognizes only its own cancellation
+				return persistence.ErrRevoked
+			}
 		}
 		for err == nil {
 			err = idle(ctx, p, time.Hour)

@@ -79,15 +79,11 @@ func (s *Sink) Run(ctx context.Context, m *persistence.Module) error {
 				}
 				inputsChecked.Store(true)
 			}
-			partitions := p.ID() + 1
-			if slices.ContainsFunc(group, isUnconsumed) { // all inputs have the same number
-				topics, err := kadm.NewClient(m.Client()).ListTopics(ctx, p.Topic())
-				if err = cmp.Or(err, topics.Error()); err != nil {
-					return fmt.Errorf("reading the partition count of %s from Kafka: %w", p.Topic(), err)
-				}
-				partitions = max(partitions, int32(len(topics[p.Topic()].Partitions)))
+			topics, err := kadm.NewClient(m.Client()).ListTopics(ctx, p.Topic()) // all inputs have the same count
+			if err = cmp.Or(err, topics.Error()); err != nil {
+				return fmt.Errorf("reading the partition count of %s from Kafka: %w", p.Topic(), err)
 			}
-			return w.fence.load(ctx, group, partitions)
+			return w.fence.load(ctx, group, max(p.ID()+1, int32(len(topics[p.Topic()].Partitions))))
 		})
 		return slices.Clone(w.fence.at), w.serve, err
 	})

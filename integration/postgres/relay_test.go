@@ -175,6 +175,9 @@ func TestRelayPublishesRowsOfPlainSQL(t *testing.T) {
 			_, err := f.db.Exec(f.Ctx, `INSERT INTO persistence.outbox (topic, `+column+`) VALUES ('published', `+value+`)`)
 			require.ErrorContains(t, err, "outbox_"+column+"_check")
 		}
+		// An empty topic marks a reserved ID. With kgo.DefaultProduceTopic, such a row would be published, and not deleted.
+		_, err := f.db.Exec(f.Ctx, `INSERT INTO persistence.outbox (topic) VALUES ('')`)
+		require.ErrorContains(t, err, "outbox_topic_check")
 		f.runRelay().awaitRelayed("plain", "none", "flat", "pairs")
 		pairs := []kgo.RecordHeader{{Key: "a", Value: []byte("1")}, {Key: "b"}}
 		for i, r := range f.Read(relayOutput, 0) {
@@ -251,7 +254,7 @@ func (f *fixture) spoilOutboxRows(update string) []string {
 func TestRelaySetsRefusedRowsAside(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		var want []string
-		for _, update := range append(slices.Collect(maps.Values(relayRefusals)), `topic = ''`, `partition = 7`, `topic = '`+f.State+`'`, `key = repeat('x', 1100000)::bytea`) {
+		for _, update := range append(slices.Collect(maps.Values(relayRefusals)), `partition = 7`, `topic = '`+f.State+`'`, `key = repeat('x', 1100000)::bytea`) {
 			f.enqueueValues("bad", "a", "bad", "b")
 			f.spoilOutboxRows(update)
 			m := f.newMember().runRelay(postgres.Relay{SetAside: true}, persistence.Kafka(kgo.RecordPartitioner(kgo.ManualPartitioner())))

@@ -226,6 +226,8 @@ func TestRelayHoldsUntilLossIsAccepted(t *testing.T) {
 		m.awaitRelayed("kept", "lost 1", "lost 2", "new")
 
 		require.Equal(t, []string{"lost", "lost"}, queryAll[string](f, `SELECT error FROM persistence.outbox`))
+		_, err := f.db.Exec(f.Ctx, `UPDATE persistence.outbox SET error = NULL`)
+		require.ErrorContains(t, err, "outbox_topic_check", "a reserved ID is not a row to retry")
 
 		// No acceptance covers a future loss.
 		f.exec(`UPDATE persistence.relay SET accept_lost = 1000`)
@@ -320,6 +322,24 @@ func TestIdleMembersStopWhileDatabaseHangs(t *testing.T) {
 		query.release()
 		require.NoError(t, m.stop())
 	}
+}
+
+// The relay cancels its work half a second into a release, which must not end Run.
+func TestRelaySurvivesRebalanceWhileItsBatchIsQueued(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		eager := persistence.Kafka(kgo.Balancers(kgo.RangeBalancer()), kgo.HeartbeatInterval(100*time.Millisecond))
+		m := f.runRelay(eager)
+		m.awaitReady()
+		offsetCommit := m.kafka.Next(kmsg.EndTxn, kit.Hold)
+		f.Produce(0, "ignored")
+		offsetCommit.Await()
+		f.enqueueValues("a")
+		f.eventually("the relay has read the row", func() bool { return !m.external().Oldest.IsZero() })
+		f.runRelay(eager)
+		time.Sleep(2 * time.Second)
+		offsetCommit.Release()
+		m.awaitRelayed("a")
+	})
 }
 
 func TestRelayReceiptsExpire(t *testing.T) {

@@ -152,9 +152,16 @@ func TestSchemaGrants(t *testing.T) {
 			return runUntil(m.start(s.Run, persistence.SnapshotTopic(""), persistence.Stateless()), func() bool { return f.outboxWaiting() > 0 })
 		}},
 		"relay": {[]string{"SELECT ON persistence.schema_version", "SELECT ON persistence.relay", "UPDATE ON persistence.relay",
-			"SELECT ON persistence.outbox", "DELETE ON persistence.outbox", "UPDATE (error) ON persistence.outbox"}, func(f *fixture, m *member) error {
+			"SELECT ON persistence.outbox", "INSERT ON persistence.outbox", "DELETE ON persistence.outbox", "UPDATE (error) ON persistence.outbox"}, func(f *fixture, m *member) error {
 			f.exec(`UPDATE persistence.relay SET publisher = '', batch = 0; INSERT INTO persistence.outbox (topic) VALUES ('published'), ('not a name')`)
-			return runUntil(m.runRelay(postgres.Relay{SetAside: true}), func() bool { return f.outboxWaiting() == 0 })
+			// Once its batch is published, the database forgets it, and the loss is accepted.
+			loseBatch := sync.OnceFunc(func() { f.exec(`UPDATE persistence.relay SET batch = 0, accept_lost = 1`) })
+			return runUntil(m.runRelay(postgres.Relay{SetAside: true}), func() bool {
+				if f.outboxWaiting() == 0 {
+					loseBatch()
+				}
+				return queryOne[bool](f, `SELECT batch = 1 AND EXISTS (SELECT FROM persistence.outbox WHERE error = 'lost') FROM persistence.relay`)
+			})
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -116,6 +116,21 @@ func TestSinkThatStartedAtTheEndAppliesAllOfAnAddedPartition(t *testing.T) {
 	})
 }
 
+func TestSinkWithInsertedPositionAppliesAllOfAnAddedPartition(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		atEnd := persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtEnd()))
+		f.Produce(0, "old")
+		m := f.startSink(atEnd)
+		m.awaitApplied()
+		f.exec(`DELETE FROM persistence.positions`)
+		f.followSinkAdvice(m.wait())
+		f.Grow(f.Input, 1)
+		f.Admin.PurgeTopicsFromProducing(f.Input)
+		f.Produce(1, "new")
+		f.startSink(atEnd).awaitApplied("new")
+	})
+}
+
 func TestSinkSkipsWatermarkRecords(t *testing.T) {
 	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
 		m := f.startSink()

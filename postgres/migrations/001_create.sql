@@ -35,7 +35,8 @@ CREATE TABLE "persistence".outbox (
     headers     bytea[]     CHECK (cardinality(headers) % 2 = 0),
     timestamp   timestamptz CHECK (isfinite(timestamp)),
     enqueued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    error       text
+    error       text,
+    CONSTRAINT outbox_topic_check CHECK (topic <> '' OR error IS NOT DISTINCT FROM 'lost')
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000);
 CREATE INDEX outbox_waiting ON "persistence".outbox (seq) WHERE error IS NULL;
 
