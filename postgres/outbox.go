@@ -139,16 +139,17 @@ func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outb
 // deletePublished deletes the rows of a batch and moves the database's batch number to it, if that is the preceding one. If the
 // database lacks some of the rows, it changes nothing and returns their IDs, and the last batch whose loss an operator has accepted.
 // It keeps the rows of markLost. The receipts of a series never change, so a stale relay may call it too.
-func (db *database) deletePublished(ctx context.Context, batch int64, ids []pgtype.UUID) (missing []pgtype.UUID, accepted int64, err error) {
+func (db *database) deletePublished(ctx context.Context, publisher string, batch int64, ids []pgtype.UUID) (missing []pgtype.UUID, accepted int64, err error) {
 	var b pgx.Batch
 	b.Queue(useIndexes)
 	b.Queue(db.schema.sql(`WITH
 		missing AS MATERIALIZED (SELECT array_agg(id) AS ids FROM unnest($2::uuid[]) AS published (id)
 			WHERE (SELECT true FROM "persistence".outbox o WHERE o.id = published.id) IS NULL),
-		moved AS (UPDATE "persistence".relay SET batch = $1::bigint WHERE only_row AND batch = $1::bigint - 1 AND (SELECT ids FROM missing) IS NULL RETURNING 1),
+		moved AS (UPDATE "persistence".relay SET batch = $1::bigint
+			WHERE only_row AND publisher = $3 AND batch = $1::bigint - 1 AND (SELECT ids FROM missing) IS NULL RETURNING 1),
 		deleted AS (DELETE FROM "persistence".outbox WHERE id = ANY ($2::uuid[]) AND topic <> '' AND EXISTS (SELECT FROM moved))
-		SELECT ids, coalesce(accept_lost, 0) FROM (SELECT) one LEFT JOIN (missing JOIN "persistence".relay ON only_row AND batch = $1::bigint - 1) ON true`),
-		batch, ids).QueryRow(func(r pgx.Row) error { return r.Scan(&missing, &accepted) })
+		SELECT ids, coalesce(accept_lost, 0) FROM (SELECT) one LEFT JOIN (missing JOIN "persistence".relay ON only_row AND publisher = $3 AND batch = $1::bigint - 1) ON true`),
+		batch, ids, publisher).QueryRow(func(r pgx.Row) error { return r.Scan(&missing, &accepted) })
 	err = db.send(ctx, &b)
 	return missing, accepted, err
 }
@@ -163,13 +164,13 @@ func (db *database) markLost(ctx context.Context, ids []pgtype.UUID) error {
 // deleteInRange is a faster deletePublished for rows that are still waiting between two values of seq. It avoids two lookups of each
 // random ID, and IS TRUE makes the planner hash them instead. Unless it finds all rows, it sets the batch number to NULL, which fails
 // and so undoes the deletion.
-func (db *database) deleteInRange(ctx context.Context, batch int64, ids []pgtype.UUID, from, to int64) error {
+func (db *database) deleteInRange(ctx context.Context, publisher string, batch int64, ids []pgtype.UUID, from, to int64) error {
 	var b pgx.Batch
 	b.Queue(useIndexes)
-	b.Queue(db.schema.sql(`WITH in_range AS (DELETE FROM "persistence".outbox WHERE error IS NULL AND seq BETWEEN $3::bigint AND $4::bigint
+	b.Queue(db.schema.sql(`WITH in_range AS (DELETE FROM "persistence".outbox WHERE error IS NULL AND seq BETWEEN $4::bigint AND $5::bigint
 			AND (id IN (SELECT unnest($2::uuid[]))) IS TRUE
-			AND EXISTS (SELECT FROM "persistence".relay WHERE only_row AND batch = $1::bigint - 1 FOR UPDATE) RETURNING 1)
+			AND EXISTS (SELECT FROM "persistence".relay WHERE only_row AND publisher = $3 AND batch = $1::bigint - 1 FOR UPDATE) RETURNING 1)
 		UPDATE "persistence".relay SET batch = (SELECT $1::bigint FROM in_range HAVING count(*) = cardinality($2::uuid[]))
-		WHERE only_row AND batch = $1::bigint - 1`), batch, ids, from, to)
+		WHERE only_row AND publisher = $3 AND batch = $1::bigint - 1`), batch, ids, publisher, from, to)
 	return db.send(ctx, &b)
 }

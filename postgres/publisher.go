@@ -101,14 +101,13 @@ func (o *publisher) read(ctx context.Context) (outboxState, error) {
 	for {
 		state, err := o.db.readOutbox(ctx, cmp.Or(o.MaxBatch, 1000), cmp.Or(o.MaxBytes, 4<<20))
 		switch {
-		case err != nil || state.batch < 0:
-			return state, err
+		case err != nil:
 		case o.series == series{}:
-			o.series = newSeries(state.id)
+			o.series = series{outbox: cmp.Or(state.id, randomID()), id: randomID(), isFirst: state.id.Valid && state.publisher == ""}
 			if err = o.writeSeries(ctx); err != nil {
 				err = classifiedError{err, fatal}
 			}
-		case state.publisher == "" && state.id == o.series.outbox:
+		case state.publisher == "" && state.id == o.series.outbox && o.series.isFirst:
 			var b pgx.Batch
 			b.Queue(o.Schema.sql(`UPDATE "persistence".relay SET publisher = $1 WHERE publisher = '' AND id = $2`), o.name(), state.id)
 			err = o.db.send(ctx, &b)
@@ -139,7 +138,8 @@ func (o *publisher) check(ctx context.Context, state outboxState) error {
 	var problem string
 	switch {
 	case state.batch < 0:
-		return fmt.Errorf("%w: the table %s is empty. %s: INSERT INTO %s (id, batch) VALUES ('%v', %d)", ErrMismatch, relay, risk, relay, cmp.Or(o.series.outbox, randomID()), o.last)
+		return fmt.Errorf("%w: the table %s is empty. %s: INSERT INTO %s (id, publisher, batch) VALUES ('%v', %s, %d)",
+			ErrMismatch, relay, risk, relay, o.series.outbox, literal(o.name()), o.last)
 	case state.id != o.series.outbox:
 		problem = fmt.Sprintf("the snapshot topic has the receipts of another outbox, %v, and this one is %v. Give each schema and database its own group and topics. %s: %s",
 			o.series.outbox, state.id, risk, adopt(o.last))
@@ -150,6 +150,7 @@ func (o *publisher) check(ctx context.Context, state outboxState) error {
 		problem = fmt.Sprintf("the outbox is published by %q, and this relay is %q (group/input/topic ID/receipts). All relays of an outbox must be in one group. If the other is gone for good: %s",
 			state.publisher, o.name(), adopt(state.batch))
 	case state.batch > o.last:
+		o.series = series{outbox: state.id, id: randomID()} // batch numbers will be used again
 		problem = fmt.Sprintf("the database is at batch %d, but Kafka's receipts end at %d. Kafka has lost records, or this is a mirror that lacks them. They cannot be published again. %s: %s",
 			state.batch, o.last, risk, adopt(o.last))
 	case state.batch+1 < o.first:
@@ -174,12 +175,12 @@ func (o *publisher) catchUp(ctx context.Context, deleted int64) error {
 		if r.ids == nil { // the recovery reads them again
 			return retake("the database has gone back from batch %d to %d", o.last, deleted)
 		}
-		missing, accepted, err := o.db.deletePublished(ctx, batch, r.ids)
+		missing, accepted, err := o.db.deletePublished(ctx, o.name(), batch, r.ids)
 		// The last batch cannot change during a hold, so an acceptance covers exactly one.
 		if err == nil && len(missing) > 0 && accepted == o.last {
 			o.p.Logger().Warn("accepting the loss of published outbox rows", "batch", batch, "rows", len(missing))
 			if err = o.db.markLost(ctx, missing); err == nil {
-				missing, _, err = o.db.deletePublished(ctx, batch, r.ids)
+				missing, _, err = o.db.deletePublished(ctx, o.name(), batch, r.ids)
 			}
 		}
 		if err != nil {
@@ -234,7 +235,7 @@ func (o *publisher) publish(ctx context.Context, rows []*row) error {
 		delete(o.receipts, o.first)
 	}
 	o.last++
-	if o.db.deleteInRange(ctx, o.last, next.ids, rows[0].seq, rows[len(rows)-1].seq) == nil { // else the next read finds the database behind
+	if o.db.deleteInRange(ctx, o.name(), o.last, next.ids, rows[0].seq, rows[len(rows)-1].seq) == nil { // else the next read finds the database behind
 		next.ids = nil
 	}
 	o.receipts[o.last] = next

@@ -34,12 +34,14 @@ func (r receipt) encode() []byte {
 }
 
 // series ties the receipts of a snapshot topic to one outbox. The database stores its ID, because batch numbers start again in
-// a new or rebuilt topic. Its snapshot has the key seriesKey, and a value of receiptFormat and the 16 bytes of each field.
-type series struct{ outbox, id pgtype.UUID }
+// a new or rebuilt topic. Its snapshot has the key seriesKey, and a value of receiptFormat, the 16 bytes of each ID,
+// and isFirst as 0 or 1.
+type series struct {
+	outbox, id pgtype.UUID
+	isFirst    bool // no other series has published the outbox, so this one also fits a backup that names no publisher
+}
 
 const seriesKey = "series"
-
-func newSeries(outbox pgtype.UUID) series { return series{outbox, randomID()} }
 
 func randomID() pgtype.UUID {
 	id := pgtype.UUID{Valid: true}
@@ -48,7 +50,11 @@ func randomID() pgtype.UUID {
 }
 
 func (s series) encode() []byte {
-	return slices.Concat([]byte{receiptFormat}, s.outbox.Bytes[:], s.id.Bytes[:])
+	value := slices.Concat([]byte{receiptFormat}, s.outbox.Bytes[:], s.id.Bytes[:])
+	if s.isFirst {
+		return append(value, 1)
+	}
+	return append(value, 0)
 }
 
 // parseSeries returns the zero series for a tombstone.
@@ -56,10 +62,10 @@ func parseSeries(value []byte) (series, error) {
 	switch {
 	case value == nil:
 		return series{}, nil
-	case len(value) != 33 || value[0] != receiptFormat:
+	case len(value) != 34 || value[0] != receiptFormat || value[33] > 1:
 		return series{}, unreadable([]byte(seriesKey))
 	}
-	return series{pgtype.UUID{Bytes: [16]byte(value[1:]), Valid: true}, pgtype.UUID{Bytes: [16]byte(value[17:]), Valid: true}}, nil
+	return series{pgtype.UUID{Bytes: [16]byte(value[1:]), Valid: true}, pgtype.UUID{Bytes: [16]byte(value[17:]), Valid: true}, value[33] == 1}, nil
 }
 
 func unreadable(key []byte) error {

@@ -35,9 +35,9 @@ func TestReceiptFormat(t *testing.T) {
 }
 
 func TestSeriesFormat(t *testing.T) {
-	stored := append([]byte{1}, storedReceipt[9:]...)
+	stored := slices.Concat([]byte{1}, storedReceipt[9:], []byte{1})
 	s, err := parseSeries(stored)
-	if err != nil || s.outbox.String() != "00010203-0405-0607-0809-0a0b0c0d0e0f" || s.id.Bytes != [16]byte{0xff} || !bytes.Equal(s.encode(), stored) {
+	if err != nil || s.outbox.String() != "00010203-0405-0607-0809-0a0b0c0d0e0f" || s.id.Bytes != [16]byte{0xff} || !s.isFirst || !bytes.Equal(s.encode(), stored) {
 		t.Errorf("decoded as %v, %v", s, err)
 	}
 }

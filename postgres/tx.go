@@ -99,7 +99,8 @@ func (t *Tx) enqueue(event *kgo.Record, index int, output *kgo.Record) {
 		VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING`), append(columns(&r), id)...)
 }
 
-// outputID returns the ID of an event's output. Receipts store it, so it must never change.
+// outputID returns the ID of an event's output. Receipts store it, so it must never change. The leader epoch tells events apart
+// that have had one offset before and after a truncation.
 func outputID(sink, topicID string, event *kgo.Record, index int, output *kgo.Record) pgtype.UUID {
 	length := func(b []byte) int {
 		if b == nil {
@@ -108,7 +109,7 @@ func outputID(sink, topicID string, event *kgo.Record, index int, output *kgo.Re
 		return len(b)
 	}
 	h := sha256.New()
-	fmt.Fprintf(h, "%s/%s/%d/%d/%d/%s/%d/%d/%s%s%s", event.Topic, topicID, event.Partition, event.Offset, index,
+	fmt.Fprintf(h, "%s/%s/%d/%d/%d/%d/%s/%d/%d/%s%s%s", event.Topic, topicID, event.Partition, event.LeaderEpoch, event.Offset, index,
 		output.Topic, length(output.Key), length(output.Value), output.Key, output.Value, sink)
 	id := pgtype.UUID{Bytes: [16]byte(h.Sum(nil)), Valid: true}
 	id.Bytes[6], id.Bytes[8] = outputMark, id.Bytes[8]&0x3f|0x80

@@ -312,6 +312,41 @@ func TestRelayStopsAtBackupFromEarlierReceipts(t *testing.T) {
 	})
 }
 
+func TestRelayStopsAtBackupWhoseBatchNumbersWereUsedAgain(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		beforeFirstRelay := f.backUpLibraryTables()
+		m := f.runRelay()
+		m.awaitReady()
+		f.exec(`UPDATE persistence.relay SET batch = 1`) // as if Kafka had lost that batch
+		err := m.awaitRelayMismatch("receipts end at 0")
+		beforeAdoption := f.backUpLibraryTables()
+		f.followRelayAdvice(err)
+		f.enqueueValues("a")
+		m = f.runRelay()
+		m.awaitRelayed("a")
+		beforeAdoption()
+		m.awaitRelayMismatch("other receipts")
+		beforeFirstRelay()
+		f.runRelay().awaitRelayMismatch("other receipts")
+	})
+}
+
+func TestFrozenRelayDeletesNothingOnceOtherReceiptsAreAdopted(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		f.enqueueValues("a")
+		old := f.newMember()
+		deletion := old.link.next(relayDelete, freezeBefore)
+		old.runRelay(postgres.Relay{})
+		deletion.await()
+		other := f.withOtherGroup(1)
+		f.followRelayAdvice(other.runRelay().awaitRelayMismatch("other receipts"))
+		deletion.release()
+		old.awaitRelayMismatch("other receipts")
+		require.Zero(t, queryOne[int](f, `SELECT batch FROM persistence.relay`))
+		other.runRelay().awaitRelayed("a", "a")
+	})
+}
+
 func TestIdleMembersStopWhileDatabaseHangs(t *testing.T) {
 	f := inRealTime(t, 1)
 	for _, m := range []*member{f.runRelay(), f.withOtherGroup(1).startSink()} {
