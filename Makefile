@@ -201,7 +201,7 @@ postgres-soak: ## kill and freeze PostgreSQL sinks and relays 100 times, on a re
 	cd integration && $(GO) run ./pgsoak $(SOAK)
 
 .PHONY: matrix
-matrix: ## run every rebalance scenario on every cluster and protocol, and write docs/internals/protocol-matrix.md; 40 minutes, needs Java 17 and Maven
+matrix: ## run every rebalance scenario on every cluster and protocol, and write docs/internals/protocol-matrix.md; 55 minutes, needs Java 17 and Maven
 	@cd integration/matrix && $(GO) test -c -o matrix.test . && trap 'rm -f matrix.test' EXIT && \
 		REQUIRE_KAFKA=1 KAFKATEST_BACKEND=java ./matrix.test -test.timeout 2h -test.parallel 12 -page ../../docs/internals/protocol-matrix.md
 

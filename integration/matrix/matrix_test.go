@@ -22,6 +22,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -80,10 +81,10 @@ func failures(selected []cellResult) (n int) {
 // runCells runs the cells, at most limit at a time, and returns when all have finished.
 func runCells(t *testing.T, limit int, cells []cell, run func(t *testing.T, c cell)) {
 	slots := make(chan struct{}, limit)
-	began, before := time.Now(), len(results.All())
+	began := time.Now()
+	var finished, failed atomic.Int32
 	progress := func() {
-		finished := results.All()[before:]
-		fmt.Printf("%5.0fs  %s: %d of %d cells finished, %d failed\n", time.Since(began).Seconds(), t.Name(), len(finished), len(cells), failures(finished))
+		fmt.Printf("%5.0fs  %s: %d of %d cells finished, %d failed\n", time.Since(began).Seconds(), t.Name(), finished.Load(), len(cells), failed.Load())
 	}
 	if *page != "" {
 		done := make(chan struct{})
@@ -107,7 +108,8 @@ func runCells(t *testing.T, limit int, cells []cell, run func(t *testing.T, c ce
 				slots <- struct{}{}
 				t.Cleanup(func() {
 					<-slots
-					if t.Failed() {
+					if finished.Add(1); t.Failed() {
+						failed.Add(1)
 						fmt.Println("failed:", t.Name())
 					}
 				})
