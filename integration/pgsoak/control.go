@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/integration/internal/soaktest"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // runUnfencedSink is the usual careful consumer. It applies each batch in a transaction, commits its offsets right after
@@ -59,7 +59,7 @@ func runUnfencedRelay(ctx context.Context, s spec, pool *pgxpool.Pool, o outbox)
 		return err
 	}
 	defer client.Close()
-	for soaktest.Wait(ctx, 20*time.Millisecond) {
+	for wait.Sleep(ctx, 20*time.Millisecond) {
 		retry(ctx, func() error {
 			if !isOwner.Load() {
 				return nil
@@ -86,7 +86,7 @@ func runUnfencedRelay(ctx context.Context, s spec, pool *pgxpool.Pool, o outbox)
 
 // retry calls try until it succeeds or ctx ends.
 func retry(ctx context.Context, try func() error) {
-	for err := try(); err != nil && soaktest.Wait(ctx, 200*time.Millisecond); err = try() {
+	for err := try(); err != nil && wait.Sleep(ctx, 200*time.Millisecond); err = try() {
 		fmt.Fprintln(os.Stderr, "retrying:", err)
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/integration/internal/soaktest"
 	"github.com/kafkafence/persistence/integration/pgtest"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // faultCounts counts the injected faults.
@@ -73,7 +74,7 @@ func (in *injector) round(ctx context.Context, size int, crash bool) error {
 	var frozen sync.WaitGroup
 	defer frozen.Wait()
 	for _, i := range in.rng.Perm(memberCount)[:size] {
-		soaktest.Wait(ctx, soaktest.Between(in.rng, 0, 1500*time.Millisecond))
+		wait.Sleep(ctx, soaktest.Between(in.rng, 0, 1500*time.Millisecond))
 		if err := in.checkRunning(); err != nil {
 			return err
 		}
@@ -98,7 +99,7 @@ func (in *injector) round(ctx context.Context, size int, crash bool) error {
 		in.logf("freezing member %d for %v", i, freeze.Round(100*time.Millisecond))
 		m.Signal(syscall.SIGSTOP)
 		frozen.Go(func() {
-			soaktest.Wait(ctx, freeze)
+			wait.Sleep(ctx, freeze)
 			m.Signal(syscall.SIGCONT)
 		})
 	}
@@ -110,7 +111,7 @@ func (in *injector) round(ctx context.Context, size int, crash bool) error {
 	if err := in.server.Crash(ctx); err != nil {
 		return err
 	}
-	soaktest.Wait(ctx, soaktest.Between(in.rng, 0, 2*sessionTimeout))
+	wait.Sleep(ctx, soaktest.Between(in.rng, 0, 2*sessionTimeout))
 	return in.server.Resume(ctx)
 }
 
@@ -146,7 +147,7 @@ func (in *injector) await(ctx context.Context, condition func(context.Context) e
 		switch {
 		case err == nil:
 			return nil
-		case soaktest.Wait(bounded, 100*time.Millisecond):
+		case wait.Sleep(bounded, 100*time.Millisecond):
 		case ctx.Err() != nil:
 			return context.Cause(ctx)
 		default:

@@ -13,7 +13,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/integration/internal/soaktest"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // createTables creates the writers' table and the sink's two. Deleting a balance hides earlier errors in it, but not in applied.
@@ -54,14 +54,14 @@ func write(ctx context.Context, s spec, pool *pgxpool.Pool) error {
 		})
 		if err != nil && !errors.Is(err, context.Canceled) {
 			fmt.Fprintln(os.Stderr, "writing:", err)
-			soaktest.Wait(ctx, 200*time.Millisecond)
+			wait.Sleep(ctx, 200*time.Millisecond)
 		}
 	}
 	return nil
 }
 
 // linger keeps a transaction open, so that faults often hit one, and outbox rows commit out of their sequence.
-func linger(ctx context.Context) { soaktest.Wait(ctx, rand.N(40*time.Millisecond)) }
+func linger(ctx context.Context) { wait.Sleep(ctx, rand.N(40*time.Millisecond)) }
 
 // batchSender is a transaction of the sink or of the control.
 type batchSender interface {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/integration/internal/soaktest"
 	"github.com/kafkafence/persistence/integration/kafkatest"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // faultStats counts the injected faults.
@@ -45,7 +46,7 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 	startInjector := func(stream uint64, inject func(rng *rand.Rand) error) {
 		rng := rand.New(rand.NewPCG(cfg.seed, stream))
 		injectors.Go(func() {
-			for soaktest.Wait(bound, soaktest.Between(rng, cfg.pace/2, cfg.pace*3/2)) {
+			for wait.Sleep(bound, soaktest.Between(rng, cfg.pace/2, cfg.pace*3/2)) {
 				if err := inject(rng); err != nil {
 					fail(err)
 					return
@@ -74,7 +75,7 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 		logf("pausing %s", m.name)
 		count(&stats.pauses)
 		ms.pause(m)
-		soaktest.Wait(bound, pauseTime)
+		wait.Sleep(bound, pauseTime)
 		ms.resume(m)
 		return nil
 	})
@@ -86,7 +87,7 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 			if err := node.Kill(ctx); err != nil {
 				return fmt.Errorf("killing broker %d: %w", node.ID(), err)
 			}
-			soaktest.Wait(bound, down)
+			wait.Sleep(bound, down)
 			if err := node.Start(ctx); err != nil {
 				return fmt.Errorf("starting broker %d again: %w", node.ID(), err)
 			}
@@ -97,7 +98,7 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 		if err := node.Pause(ctx); err != nil {
 			return fmt.Errorf("pausing broker %d: %w", node.ID(), err)
 		}
-		soaktest.Wait(bound, down)
+		wait.Sleep(bound, down)
 		if err := node.Resume(ctx); err != nil {
 			return fmt.Errorf("resuming broker %d: %w", node.ID(), err)
 		}
@@ -113,7 +114,7 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 		return nil
 	})
 	injectors.Go(func() {
-		for reported := time.Now(); soaktest.Wait(bound, 2*time.Second); {
+		for reported := time.Now(); wait.Sleep(bound, 2*time.Second); {
 			found := sampleOffsets(bound, w, r)
 			mu.Lock()
 			stats.suspects = append(stats.suspects, found...)

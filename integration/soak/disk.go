@@ -12,7 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/integration/internal/soaktest"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/pebblestore"
 	"github.com/kafkafence/persistence/store"
 )
@@ -84,7 +84,7 @@ func (db observedDB) Clear() error {
 // printRestores prints the events of a module's copies until ctx ends.
 func printRestores(ctx context.Context, module *persistence.Module) {
 	wasRestoring, printed := false, 0
-	for soaktest.Wait(ctx, 10*time.Millisecond) {
+	for wait.Sleep(ctx, 10*time.Millisecond) {
 		restoring, discards := false, 0
 		if health := module.Health().Store; health != nil {
 			for _, c := range health.Copies {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/integration/internal/soaktest"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // diskCounts describes the kills of members that have a store.
@@ -57,13 +58,13 @@ func killRepeatedly(ctx context.Context, cfg config, w *env, ms *members, r *rea
 // duringFlush kills a member just after its store has begun to flush, and restarts it.
 func (k *killer) duringFlush(ctx context.Context, m *member) error {
 	m.events.await(ctx, flushStarted, m.events.count(flushStarted)+1)
-	soaktest.Wait(ctx, soaktest.Between(k.rng, 0, 4*time.Millisecond))
+	wait.Sleep(ctx, soaktest.Between(k.rng, 0, 4*time.Millisecond))
 	return k.restart(m)
 }
 
 // several kills two or all members at a random moment, and restarts them.
 func (k *killer) several(ctx context.Context, spared *member) error {
-	soaktest.Wait(ctx, soaktest.Between(k.rng, 0, 500*time.Millisecond))
+	wait.Sleep(ctx, soaktest.Between(k.rng, 0, 500*time.Millisecond))
 	if k.rng.IntN(2) == 0 {
 		spared = nil
 	}
@@ -93,7 +94,7 @@ func (k *killer) duringRestore(ctx context.Context, m *member) error {
 			return err
 		}
 		next.events.await(ctx, restoreStarted, 1)
-		soaktest.Wait(ctx, soaktest.Between(k.rng, 0, 300*time.Millisecond))
+		wait.Sleep(ctx, soaktest.Between(k.rng, 0, 300*time.Millisecond))
 		if err := k.kill(next); err != nil {
 			return err
 		}
@@ -150,7 +151,7 @@ func (k *killer) awaitProgress(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	var first, last map[int32]int64
-	for ok := true; ok; ok = soaktest.Wait(ctx, 50*time.Millisecond) {
+	for ok := true; ok; ok = wait.Sleep(ctx, 50*time.Millisecond) {
 		for _, m := range k.ms.all() {
 			if err := m.unexpectedExit(); err != nil {
 				return err

@@ -2,7 +2,6 @@
 package soaktest
 
 import (
-	"context"
 	"math/rand/v2"
 	"time"
 
@@ -18,16 +17,4 @@ func ClientOptions(brokers []string) []kgo.Opt {
 // Between returns a random duration that is at least a and less than b.
 func Between(rng *rand.Rand, a, b time.Duration) time.Duration {
 	return a + time.Duration(rng.Int64N(int64(b-a)))
-}
-
-// Wait blocks for d. It returns false if ctx ended first.
-func Wait(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }
