@@ -20,7 +20,7 @@ MODULES = $(IN_PROCESS_MODULES) integration benchmarks
 PUBLIC_MODULES = . metrics tracing pebblestore postgres integration examples/protobuf
 
 # Programs that were written against one of RELEASES keep working.
-RELEASES = 1b02e0b eb5b0df fb028ac
+RELEASES = 1b02e0b eb5b0df fb028ac 8b36b3f
 
 # These tests start JVMs or containers to check the test tools instead of the library. Only the harness target runs them.
 KAFKATEST_TESTS = TestAClusterSurvivesAKilledNodeThatRejoins TestAClusterWhosePortIsTakenStartsOnOthers \

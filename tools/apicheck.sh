@@ -24,8 +24,8 @@ for release; do
 		continue
 	fi
 	git archive --prefix="$release/" "$release" | tar -x -C "$work"
-	# apidiff takes a generic type that became an alias for a change, so the release gets the same alias.
-	if grep -qs '^type Table\[' "$work/$release"/flow/*.go; then
+	# apidiff takes a generic type that became an alias for a change, so a release from before that gets the same alias.
+	if grep -qs '^type Table\[S any\] struct' "$work/$release"/flow/*.go; then
 		perl -pi -e 's/(?<![\w.])Table\[/ViewConfig[/g' "$work/$release"/flow/*.go
 		printf 'package flow\n\ntype Table[S any] = ViewConfig[S]\n' >"$work/$release/flow/alias.go"
 	fi

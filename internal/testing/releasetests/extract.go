@@ -21,16 +21,19 @@ const (
 	module = "github.com/kafkafence/persistence"
 	// extractedModule has a directory for each release, with its tests and the internal packages that they use.
 	extractedModule = module + "/released"
-	blackboxDir     = "internal/testing/blackbox"
 )
 
 var (
-	// testDirs are the directories whose tests use only the public API, unless they are inside the package under test.
-	testDirs = regexp.MustCompile(`^(\.|flow|flow/answers|flow/window|metrics|pebblestore|persistencetest|store|tracing|` + blackboxDir + `)$`)
-	// repositoryTests are the files that test the manual and the source layout instead of the API.
-	repositoryTests = []string{"docs_test.go", "layout_test.go", "readme_test.go"}
+	// publicDirs are the packages whose external tests use only the public API and need no server.
+	publicDirs = []string{".", "examples/protobuf", "examples/schemaregistry", "flow", "flow/answers", "flow/window", "metrics",
+		"pebblestore", "persistencetest", "postgres", "status", "store", "stream", "tracing"}
+	// testOnlyDirs have only tests, so even those that are inside the package cannot use the library's unexported names.
+	testOnlyDirs = []string{"flow/internal/chaintest", "internal/testing/blackbox"}
+	// repositoryTests are the files and functions that test the manual and the source layout instead of the API.
+	repositoryTests = []string{"docs_test.go", "flow/layout_test.go", "layout_test.go", "readme_test.go",
+		"TestFlowsMatchTheManual", "TestStreamImportsOnlyThePublicAPI"}
 	// privateNames give access to the inside of the library. A test that uses one is not a public-API test.
-	privateNames = []string{"InMemory", "Overridden", "flowhooks", "ownerctx", "replica"}
+	privateNames = []string{"InMemory", "Overridden", "SteppableClock", "flowhooks", "ownerctx", "replica"}
 
 	testName = regexp.MustCompile(`^(Test|Example)`)
 )
@@ -59,14 +62,15 @@ func extract(release, work string, keep func(id testID, fingerprint string) bool
 		switch {
 		case header.Typeflag != tar.TypeReg || path.Base(name) == "go.mod":
 		case strings.HasSuffix(name, "_test.go"):
-			if !testDirs.MatchString(dir) {
+			testOnly := slices.Contains(testOnlyDirs, dir)
+			if !testOnly && !slices.Contains(publicDirs, dir) {
 				continue
 			}
 			f, err := parseTestFile(name, content)
 			if err != nil {
 				return err
 			}
-			if dir == blackboxDir || strings.HasSuffix(f.syntax.Name.Name, "_test") {
+			if testOnly || strings.HasSuffix(f.syntax.Name.Name, "_test") {
 				tests[dir] = append(tests[dir], f)
 			}
 		case path.Ext(name) != ".go" || strings.HasPrefix(name, "internal/"):
@@ -77,8 +81,9 @@ func extract(release, work string, keep func(id testID, fingerprint string) bool
 		private := privateFunctions(group)
 		for _, f := range group {
 			files[f.name] = f.without(func(fn *ast.FuncDecl) bool {
-				return private[fn.Name.Name] || isTest(fn) &&
-					(slices.Contains(repositoryTests, f.name) || !keep(testID{path.Join(release, dir), fn.Name.Name}, f.fingerprint(fn)))
+				name := fn.Name.Name
+				ofRepository := slices.Contains(repositoryTests, f.name) || slices.Contains(repositoryTests, name)
+				return private[name] || isTest(fn) && (ofRepository || !keep(testID{path.Join(release, dir), name}, f.fingerprint(fn)))
 			})
 		}
 	}
