@@ -90,6 +90,7 @@ func extract(release, work string, keep func(id testID, fingerprint string) bool
 	for name, content := range files {
 		if path.Ext(name) == ".go" {
 			content = bytes.ReplaceAll(content, []byte(`"`+module+`/internal/`), []byte(`"`+extractedModule+"/"+release+`/internal/`))
+			content = markLogs(content)
 			if slices.Contains(rewordedReleases, release) {
 				content = acceptAnyWording(content)
 			}

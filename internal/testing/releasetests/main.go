@@ -4,8 +4,8 @@
 //
 //	go run ./internal/testing/releasetests [-all] [-list] [-run REGEXP] RELEASE...
 //
-// It takes the tests from the git history. Every test must pass, except those in differences.txt, which must exist
-// and fail. List the releases oldest first.
+// It takes the tests from the git history. Only the assertions in differences.txt may fail, and they must.
+// List the releases oldest first.
 package main
 
 import (
@@ -65,7 +65,9 @@ func run(releases []string) error {
 	wanted := func(id testID) bool {
 		return filter.MatchString(id.String()) && (*all || !unreliable.MatchString(id.String()))
 	}
-	differences = slices.DeleteFunc(differences, func(d testID) bool { return !slices.Contains(releases, d.release()) || !wanted(d.topLevel()) })
+	differences = slices.DeleteFunc(differences, func(d difference) bool {
+		return !slices.Contains(releases, d.test.release()) || !wanted(d.test.topLevel())
+	})
 
 	work, err := os.MkdirTemp("", "releasetests")
 	if err != nil {
@@ -81,7 +83,7 @@ func run(releases []string) error {
 		// Tests that differ only in the helpers they call share a fingerprint, so a newer test replaces only one of them.
 		seen := map[string]int{}
 		err := extract(release, work, func(id testID, fingerprint string) bool {
-			listed := slices.ContainsFunc(differences, func(d testID) bool { return d.topLevel() == id })
+			listed := slices.ContainsFunc(differences, func(d difference) bool { return d.test.topLevel() == id })
 			if !wanted(id) {
 				return false
 			}

@@ -31,27 +31,9 @@ func (id testID) contains(other testID) bool {
 	return id.dir == other.dir && (id.name == "" || strings.HasPrefix(other.name+"/", id.name+"/"))
 }
 
-// parseDifferences reads paragraphs that each have a reason, as comment lines, and then one test per line.
-func parseDifferences(text string) (ids []testID, _ error) {
-	hasReason := false
-	for line := range strings.Lines(text) {
-		switch fields := strings.Fields(line); {
-		case len(fields) == 0:
-			hasReason = false
-		case strings.HasPrefix(line, "#"):
-			hasReason = true
-		case len(fields) != 2 || !hasReason:
-			return nil, fmt.Errorf("differences.txt: %q: want RELEASE/DIRECTORY TestName, below a comment that gives the reason", line)
-		default:
-			ids = append(ids, testID{fields[0], fields[1]})
-		}
-	}
-	return ids, nil
-}
-
 type result struct {
 	action string // pass, fail or skip; empty if the test started but did not end
-	output []string
+	output strings.Builder
 }
 
 func (r *result) failed() bool { return r.action != "pass" && r.action != "skip" }
@@ -79,7 +61,7 @@ func readResults(r io.Reader) (results, error) {
 		}
 		switch e.Action {
 		case "output":
-			all[id].output = append(all[id].output, e.Output)
+			all[id].output.WriteString(e.Output)
 		case "pass", "fail", "skip":
 			all[id].action = e.Action
 			if *verbose {
@@ -91,12 +73,10 @@ func readResults(r io.Reader) (results, error) {
 }
 
 // problems describes each result that contradicts the intended differences.
-func (all results) problems(selected, differences []testID) (problems []string) {
-	for _, id := range differences {
-		if all[id] == nil {
-			problems = append(problems, fmt.Sprintf("%v is an intended difference, but no such test ran", id))
-		} else if all[id].action == "pass" {
-			problems = append(problems, fmt.Sprintf("%v is an intended difference, but passes", id))
+func (all results) problems(selected []testID, differences []difference) (problems []string) {
+	for _, d := range differences {
+		if problem := all.checkStillFails(d); problem != "" {
+			problems = append(problems, problem)
 		}
 	}
 	for _, id := range selected {
@@ -105,14 +85,64 @@ func (all results) problems(selected, differences []testID) (problems []string) 
 			problems = append(problems, fmt.Sprintf("%v did not run", id))
 		}
 	}
-	for id, r := range all {
-		intended := slices.ContainsFunc(differences, func(d testID) bool { return d.contains(id) && r.action == "fail" })
-		if r.failed() && !intended && !all.hasFailureWithin(id) {
-			problems = append(problems, fmt.Sprintf("%v failed:\n%s", id, r.excerpt()))
-		}
+	for id := range all {
+		problems = append(problems, all.unintendedFailures(id, differences)...)
 	}
 	slices.Sort(problems)
+	return slices.Compact(problems)
+}
+
+// checkStillFails describes a difference whose assertions do not fail. It returns "" if one fails, or if the
+// difference's tests were all skipped.
+func (all results) checkStillFails(d difference) string {
+	found, skipped := false, true
+	for id, r := range all {
+		if !d.appliesTo(id) {
+			continue
+		}
+		if slices.ContainsFunc(all.assertions(id), func(a assertion) bool { return slices.Contains(d.assertions, a.name) }) {
+			return ""
+		}
+		found = true
+		skipped = skipped && r.action == "skip"
+	}
+	switch {
+	case !found:
+		return fmt.Sprintf("%v is an intended difference, but no such test ran", d)
+	case !skipped:
+		return fmt.Sprintf("%v is an intended difference, but does not fail", d)
+	}
+	return ""
+}
+
+// unintendedFailures describes the failures of id itself, without its subtests, that are not among the differences.
+func (all results) unintendedFailures(id testID, differences []difference) (problems []string) {
+	r := all[id]
+	if !r.failed() {
+		return nil
+	}
+	assertions := all.assertions(id)
+	for _, a := range assertions {
+		if !slices.ContainsFunc(differences, func(d difference) bool { return d.appliesTo(id) && slices.Contains(d.assertions, a.name) }) {
+			problems = append(problems, fmt.Sprintf("%v failed:\n%s\nIf that is intended, add this line to differences.txt:\n%v %s\n", id, head(a.text), id, a.name))
+		}
+	}
+	output := r.output.String()
+	if at := crash.FindStringIndex(output); at != nil {
+		return append(problems, fmt.Sprintf("%v failed:\n%s", id, head(output[at[0]:])))
+	}
+	if r.action != "fail" || len(assertions) == 0 && !all.hasFailureWithin(id) {
+		return append(problems, fmt.Sprintf("%v failed:\n%s", id, tail(output)))
+	}
 	return problems
+}
+
+// assertions returns the failed assertions of id itself, without its subtests.
+func (all results) assertions(id testID) []assertion {
+	if !all[id].failed() {
+		return nil
+	}
+	return failedAssertions(id.release(), all[id].output.String())
 }
 
 // hasFailureWithin reports whether a failed test or subtest of id accounts for id's own failure.
@@ -125,14 +155,15 @@ func (all results) hasFailureWithin(id testID) bool {
 	return false
 }
 
-// excerpt returns the output from the first failed assertion or panic on, or else its end.
-func (r *result) excerpt() string {
-	const lines = 20
-	first := slices.IndexFunc(r.output, func(line string) bool {
-		return strings.Contains(line, "Error Trace:") || strings.HasPrefix(line, "panic:")
-	})
-	if first < 0 {
-		first = max(0, len(r.output)-lines)
-	}
-	return strings.Join(r.output[first:min(first+lines, len(r.output))], "")
+// excerptLines limits the output that a problem quotes.
+const excerptLines = 20
+
+func head(text string) string {
+	lines := strings.Split(text, "\n")
+	return strings.Join(lines[:min(len(lines), excerptLines)], "\n")
+}
+
+func tail(text string) string {
+	lines := strings.Split(text, "\n")
+	return strings.Join(lines[max(0, len(lines)-excerptLines):], "\n")
 }
