@@ -1,12 +1,12 @@
-// Package releases tests that earlier releases share groups, topics and disks with the current code, or refuse what
-// they cannot read. It builds them from the git history, and runs them against an in-process cluster.
+// Package releases tests that earlier releases share groups, topics, disks and databases with the current code, or
+// refuse what they cannot read. It builds them from the git history, and runs them against an in-process cluster and a
+// real PostgreSQL.
 package releases
 
 import (
 	"bytes"
 	"context"
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -22,37 +22,6 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/internal/wire"
 )
-
-func run(t *testing.T, dir string, args ...string) {
-	t.Helper()
-	cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
-	cmd.Dir = dir
-	out, err := cmd.CombinedOutput()
-	require.NoError(t, err, "%q: %s", args, out)
-}
-
-// checkOut returns a directory with the source of a release. It gives the root module today's dependencies, which are
-// already downloaded and compiled.
-func checkOut(t *testing.T, commit string) string {
-	if err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {
-		t.Skipf("release %s was NOT tested: it needs git and the full history; run git fetch --unshallow (%v)", commit, err)
-	}
-	dir := t.TempDir()
-	run(t, "../..", "git", "archive", "--output", filepath.Join(dir, "release.tar"), commit)
-	run(t, dir, "tar", "-xf", "release.tar")
-	run(t, "../..", "cp", "go.mod", "go.sum", dir)
-	return dir
-}
-
-// buildRelease builds the given files of testdata, and the release's other commands, and returns the directory of
-// the binaries.
-func buildRelease(t *testing.T, commit string, files []string, commands ...string) string {
-	dir := checkOut(t, commit)
-	require.NoError(t, os.Mkdir(filepath.Join(dir, "service"), 0o700))
-	run(t, "testdata", append(append([]string{"cp"}, files...), filepath.Join(dir, "service"))...)
-	run(t, dir, append([]string{"go", "build", "-trimpath", "-buildvcs=false", "-o", "bin/", "./service"}, commands...)...)
-	return filepath.Join(dir, "bin")
-}
 
 // service is a one-partition flow that keeps each event of the key "k" in a collection.
 type service struct {

@@ -1,5 +1,6 @@
-// Command member is a program written against release fb028ac. The tests build it with that release and with the
-// current code. It prints its Health as lines of JSON, and stops gracefully when its standard input is closed.
+// Command member has programs that the tests build with a release and with the current code. This file is written
+// against release fb028ac, and the others against 8b36b3f. A member prints its Health as lines of JSON, and stops
+// gracefully when its standard input is closed.
 package main
 
 import (
@@ -27,7 +28,7 @@ var (
 	brokers  = flag.String("brokers", "", "comma-separated seed brokers")
 	group    = flag.String("group", "", "consumer group and transactional ID prefix")
 	input    = flag.String("input", "", "input topic; each event's value is the key that it counts for")
-	state    = flag.String("state", "", "snapshot topic")
+	state    = flag.String("state", "", "snapshot topic, if any")
 	disk     = flag.String("disk", "", "directory of the local store, if any")
 	standbys = flag.Int("standbys", 0, "standbys per partition")
 
@@ -59,12 +60,27 @@ func output(values ...any) *kgo.Record {
 	return &kgo.Record{Topic: outputTopic, Value: []byte(strings.TrimSpace(fmt.Sprintln(values...)))}
 }
 
+// commonOptions returns the brokers, and short intervals.
+func commonOptions() []persistence.Option {
+	return []persistence.Option{
+		persistence.Kafka(seeds(), kgo.SessionTimeout(6*time.Second), kgo.HeartbeatInterval(200*time.Millisecond), kgo.FetchMaxWait(100*time.Millisecond)),
+		persistence.CommitInterval(50 * time.Millisecond),
+	}
+}
+
+func printHealth(health func() any) {
+	for range time.Tick(50 * time.Millisecond) {
+		_ = json.NewEncoder(os.Stdout).Encode(health())
+	}
+}
+
 // serve runs a member of the group.
 func serve(ctx context.Context, run func(context.Context, *persistence.Module) error, inputs ...string) error {
-	opts := []persistence.Option{
-		persistence.Kafka(seeds(), kgo.ConsumerGroup(*group), kgo.ConsumeTopics(inputs...),
-			kgo.SessionTimeout(6*time.Second), kgo.HeartbeatInterval(200*time.Millisecond), kgo.FetchMaxWait(100*time.Millisecond)),
-		persistence.SnapshotTopic(*state), persistence.TransactionalIDPrefix(*group), persistence.CommitInterval(50 * time.Millisecond),
+	opts := append(commonOptions(), persistence.Kafka(kgo.ConsumerGroup(*group), kgo.ConsumeTopics(inputs...)), persistence.TransactionalIDPrefix(*group))
+	if *state == "" {
+		opts = append(opts, persistence.Stateless())
+	} else {
+		opts = append(opts, persistence.SnapshotTopic(*state))
 	}
 	if *disk != "" {
 		opts = append(opts, persistence.LocalStore(pebblestore.New(*disk, diskBudget)))
@@ -76,11 +92,7 @@ func serve(ctx context.Context, run func(context.Context, *persistence.Module) e
 	if err != nil {
 		return err
 	}
-	go func() {
-		for range time.Tick(50 * time.Millisecond) {
-			_ = json.NewEncoder(os.Stdout).Encode(module.Health())
-		}
-	}()
+	go printHealth(func() any { return module.Health() })
 	return errors.Join(run(ctx, module), module.Close(context.Background()))
 }
 
@@ -123,7 +135,10 @@ func runWindows(ctx context.Context) error {
 }
 
 // runPollLoop counts a key's events with Module.Poll.
-func runPollLoop(ctx context.Context) error {
+func runPollLoop(ctx context.Context) error { return poll(ctx, count) }
+
+// poll runs a member that passes each event to process.
+func poll(ctx context.Context, process func(*persistence.Module, *kgo.Record) error) error {
 	return serve(ctx, func(ctx context.Context, module *persistence.Module) error {
 		for {
 			events, err := module.Poll(ctx)
@@ -133,7 +148,7 @@ func runPollLoop(ctx context.Context) error {
 				return err
 			}
 			for _, e := range events {
-				if err := count(module, e); err != nil && !errors.Is(err, persistence.ErrNotOwned) {
+				if err := process(module, e); err != nil && !errors.Is(err, persistence.ErrNotOwned) {
 					return err
 				}
 			}

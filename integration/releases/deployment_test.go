@@ -1,0 +1,145 @@
+package releases
+
+import (
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/testing/kit"
+)
+
+// This file feeds a program of testdata/member, and compares its outputs with its model.
+
+// deployment is one program on its own cluster.
+type deployment struct {
+	*kit.Env
+	cluster  *kfake.Cluster
+	program  string
+	flags    []string // for every process
+	members  []*member
+	rounds   int
+	outputs  []string     // expected so far
+	restores atomic.Int64 // fetches from the start of a snapshot partition
+}
+
+// deploy runs a parallel subtest with a new deployment.
+func deploy(t *testing.T, program, name string, test func(*deployment)) {
+	t.Run(program+"/"+name, func(t *testing.T) {
+		t.Parallel()
+		test(newDeployment(t, program))
+	})
+}
+
+func newDeployment(t *testing.T, program string) *deployment {
+	cluster, err := kfake.NewCluster(kfake.NumBrokers(1))
+	require.NoError(t, err)
+	t.Cleanup(cluster.Close)
+	d := &deployment{Env: kit.NewEnv(t, kit.Backend{Brokers: cluster.ListenAddrs(), TransactionVersion: 2}, partitions), cluster: cluster, program: program}
+	d.CreateTopic("out", 1, nil)
+	d.CreateTopic("rekeyed", partitions, nil)
+	d.countRestores(d.State)
+	if program == "job" { // a job names its groups itself
+		d.Group = d.jobSource().group()
+	}
+	return d
+}
+
+// countRestores includes a snapshot topic in restoresDuring.
+func (d *deployment) countRestores(name string) {
+	state := d.Topic(name)
+	d.cluster.ControlKey(int16(kmsg.Fetch), func(r kmsg.Request) (kmsg.Response, error, bool) {
+		for _, topic := range r.(*kmsg.FetchRequest).Topics {
+			if (topic.Topic == state.Name || topic.TopicID == state.ID) &&
+				slices.ContainsFunc(topic.Partitions, func(p kmsg.FetchRequestTopicPartition) bool { return p.FetchOffset == 0 }) {
+				d.restores.Add(1)
+			}
+		}
+		return nil, nil, false
+	})
+}
+
+// restoresDuring reports whether a snapshot partition was read from its start while do ran.
+func (d *deployment) restoresDuring(do func()) bool {
+	before := d.restores.Load()
+	do()
+	return d.restores.Load() > before
+}
+
+// produce writes the next round of events.
+func (d *deployment) produce() {
+	d.Helper()
+	d.rounds++
+	var events []*kgo.Record
+	for _, key := range keys {
+		events = append(events, models[d.program].events(key, d.rounds)...)
+		d.outputs = append(d.outputs, models[d.program].outputs(key, d.rounds)...)
+	}
+	for _, e := range events {
+		e.Topic = d.Input
+	}
+	require.NoError(d, d.Admin.ProduceSync(d.Ctx, events...).FirstErr())
+}
+
+// await is like Eventually, but fails as soon as a member exits on its own. It polls less often, which leaves the CPU to
+// the members.
+func (d *deployment) await(what string, condition func() bool) {
+	d.Helper()
+	d.Eventually(what, func() bool {
+		for _, m := range d.members {
+			select {
+			case <-m.exited:
+				d.Fatalf("%s: a member has exited: %v", what, m.err)
+			default:
+			}
+		}
+		if condition() {
+			return true
+		}
+		time.Sleep(20 * time.Millisecond)
+		return false
+	})
+}
+
+// awaitInput waits until the group has committed the end of the input.
+func (d *deployment) awaitInput() {
+	d.Helper()
+	for id := range d.Partitions {
+		d.await(fmt.Sprint("round ", d.rounds, " is consumed"), func() bool { return d.Committed(id).Offset == d.End(d.Input, id) })
+	}
+}
+
+// written returns the committed outputs.
+func (d *deployment) written() (outputs []string) {
+	d.Helper()
+	for _, r := range d.Read("out", 0) {
+		outputs = append(outputs, string(r.Value))
+	}
+	return outputs
+}
+
+// check waits until the input is processed, and compares all outputs with the model.
+func (d *deployment) check() {
+	d.Helper()
+	d.awaitInput()
+	var outputs []string
+	d.await(fmt.Sprint("round ", d.rounds, " has its outputs"), func() bool {
+		outputs = d.written()
+		return len(outputs) >= len(d.outputs) || slices.ContainsFunc(outputs, func(o string) bool { return !slices.Contains(d.outputs, o) })
+	})
+	require.ElementsMatch(d, d.outputs, outputs)
+}
+
+func (d *deployment) process(rounds int) {
+	d.Helper()
+	for range rounds {
+		d.produce()
+		d.check()
+	}
+}

@@ -1,0 +1,166 @@
+package releases
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/wire"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// This file hands a job over between a release and the current code. It spells out the names and headers of
+// docs/reference/format.md, so that they do not change together with the library.
+
+func testJob(t *testing.T, old, current string) {
+	deploy(t, "job", "upgrade and rollback in mid-run", func(d *deployment) {
+		d.interruptJob(d.start(old))
+		d.interruptJob(d.start(current))
+		d.finishJob(d.start(old))
+	})
+	deploy(t, "job", "upgrade in mid-run on one disk", func(d *deployment) {
+		disk := d.TempDir()
+		d.interruptJob(d.start(old, "-disk", disk))
+		for step := range jobState {
+			d.countRestores(step.stateTopic())
+		}
+		require.False(d, d.restoresDuring(func() { d.finishJob(d.start(current, "-disk", disk)) }), "the copies are kept")
+	})
+	deploy(t, "job", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
+}
+
+// jobStep is the name of a step of the program "job".
+type jobStep string
+
+func (s jobStep) group() string      { return "job." + string(s) }
+func (s jobStep) stateTopic() string { return s.group() + ".state" }
+
+func (d *deployment) jobSource() jobStep { return jobStep("source-" + d.Input) }
+
+type jobLink struct {
+	receiver jobStep
+	side     string
+	sender   jobStep
+}
+
+func (l jobLink) topic() string { return fmt.Sprint(l.receiver.group(), ".", l.side, ".", l.sender) }
+
+// jobState lists what each step holds in mid-run, as a header of its snapshot records and a part of the header's value.
+var jobState = map[jobStep][]struct{ what, header, part string }{
+	"ranks":  {{"waiting events", "flow.codec", "entry flow:waiting "}, {"timers", "flow.timers", "-new-timer="}},
+	"counts": {{"open windows", "flow.timers", "close="}},
+	"lists":  {{"open windows", "flow.codec", "entry windows "}},
+	"pairs":  {{"events without a partner", "flow.codec", "entry left "}},
+}
+
+// interruptJob lets the only member catch up, and then stops it in mid-run. It checks that every partition of every
+// step has state, and has events to read in each of its links.
+func (d *deployment) interruptJob(m *member) {
+	d.Helper()
+	d.process(3)
+
+	first := jobLink{"ranks", "in", d.jobSource()}
+	later := []jobLink{{"counts", "in", "ranks"}, {"lists", "in", "ranks"}, {"pairs", "left", d.jobSource()}, {"pairs", "right", "ranks"}}
+	releaseLater := d.holdLinks(later...)
+	d.produce()
+	d.await("the first step has written to the held links", func() bool {
+		written := d.written()
+		return !slices.ContainsFunc(d.outputs, func(o string) bool { return strings.HasPrefix(o, "rank ") && !slices.Contains(written, o) })
+	})
+	releaseFirst := d.holdLinks(first)
+	d.produce()
+	d.awaitInput()
+	m.awaitJobCopies()
+	m.stop()
+	releaseFirst()
+	releaseLater()
+
+	d.requireJobDefinition()
+	for id := range d.Partitions {
+		for _, link := range append(later, first) {
+			d.requireUnreadEvents(link, id)
+		}
+		for step := range jobState {
+			d.requireJobState(step, id)
+		}
+	}
+}
+
+// finishJob runs the only member until all events, timers and windows that it has inherited have had their results.
+func (d *deployment) finishJob(m *member) {
+	d.Helper()
+	d.check()
+	d.process(3)
+	m.stop()
+	d.check()
+}
+
+// holdLinks hides the links' further records from their receivers, behind a transaction that release aborts.
+func (d *deployment) holdLinks(links ...jobLink) (release func()) {
+	d.Helper()
+	holder := d.Foreign(links[0].topic())
+	require.NoError(d, holder.BeginTransaction())
+	for _, link := range links {
+		for id := range d.Partitions {
+			require.NoError(d, holder.ProduceSync(d.Ctx, &kgo.Record{Topic: link.topic(), Partition: id}).FirstErr())
+		}
+	}
+	return func() { holder.End(kgo.TryAbort) }
+}
+
+// awaitJobCopies is like awaitCopies, for each step that has a local store.
+func (m *member) awaitJobCopies() {
+	m.d.Helper()
+	for id := range m.d.Partitions {
+		m.await(fmt.Sprint("the copies of partition ", id, " are complete"), func(h *health) bool {
+			return !slices.ContainsFunc(h.Steps, func(s stepHealth) bool {
+				return s.Health.Store.Copies != nil && !s.Health.hasCopy(id, m.d.End(s.Step.stateTopic(), id))
+			})
+		})
+	}
+}
+
+func (d *deployment) requireJobDefinition() {
+	d.Helper()
+	require.NotEmpty(d, d.Read("job.definition", 0))
+	description, err := stream.ReadDescription(d.Ctx, d.Admin, "job")
+	require.NoError(d, err)
+	groups := []string{d.jobSource().group()}
+	for step := range jobState {
+		groups = append(groups, step.group())
+	}
+	require.ElementsMatch(d, groups, description.Groups())
+}
+
+func (d *deployment) requireUnreadEvents(link jobLink, partition int32) {
+	d.Helper()
+	commit, err := wire.StableOffset(d.Ctx, d.Admin, link.receiver.group(), d.Topic(link.topic()), partition)
+	require.NoError(d, err)
+	require.Positive(d, commit.Offset, "partition %d of %s was read in part", partition, link.topic())
+	isUnreadEvent := func(r *kgo.Record) bool { return r.Offset >= commit.Offset && r.Key != nil } // a watermark has no key
+	require.True(d, slices.ContainsFunc(d.Read(link.topic(), partition), isUnreadEvent), "partition %d of %s has unread events", partition, link.topic())
+}
+
+func (d *deployment) requireJobState(step jobStep, partition int32) {
+	d.Helper()
+	headers := map[string][]kgo.RecordHeader{} // of the keys that are not deleted
+	for _, r := range d.Read(step.stateTopic(), partition) {
+		if r.Value == nil {
+			delete(headers, string(r.Key))
+		} else {
+			headers[string(r.Key)] = r.Headers
+		}
+	}
+	all := slices.Concat(slices.Collect(maps.Values(headers))...)
+	for _, want := range jobState[step] {
+		matches := func(h kgo.RecordHeader) bool {
+			return h.Key == want.header && strings.Contains(string(h.Value), want.part)
+		}
+		require.True(d, slices.ContainsFunc(all, matches), "partition %d of step %s has %s", partition, step, want.what)
+	}
+}

@@ -1,0 +1,133 @@
+package releases
+
+import (
+	"bufio"
+	"encoding/json"
+	"fmt"
+	"io"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	"github.com/stretchr/testify/require"
+)
+
+// This file starts, observes and stops the processes of a deployment.
+
+func (d *deployment) command(binary, program string, flags ...string) *exec.Cmd {
+	cmd := exec.CommandContext(d.Ctx, binary, slices.Concat([]string{"-brokers", strings.Join(d.Brokers, ","), "-group", d.Group,
+		"-input", d.Input, "-state", d.State}, d.flags, flags, []string{program})...)
+	cmd.Stderr = d.Output()
+	return cmd
+}
+
+// health is the part of persistence.Health that the tests read. A job's health has only Steps.
+type health struct {
+	Missing    string
+	Partitions []struct{}
+	Store      struct{ Copies []copyHealth }
+	Steps      []stepHealth
+}
+
+type stepHealth struct {
+	Step   jobStep
+	Health health
+}
+
+// inAllModules reports whether a condition holds for the member's module, or for each step of its job.
+func (h *health) inAllModules(condition func(*health) bool) bool {
+	if h.Steps == nil {
+		return condition(h)
+	}
+	return !slices.ContainsFunc(h.Steps, func(s stepHealth) bool { return !condition(&s.Health) })
+}
+
+// hasCopy reports whether a local copy has a partition up to the offset end.
+func (h *health) hasCopy(partition int32, end int64) bool {
+	return slices.ContainsFunc(h.Store.Copies, func(c copyHealth) bool { return c.Partition == partition && c.Position >= end })
+}
+
+type copyHealth struct {
+	Partition     int32
+	Standby, Warm bool
+	Position      int64
+}
+
+type member struct {
+	d      *deployment
+	cmd    *exec.Cmd
+	stdin  io.Closer
+	health atomic.Pointer[health]
+	exited chan struct{}
+	err    error // valid after exited is closed
+}
+
+func (d *deployment) start(binary string, flags ...string) *member {
+	d.Helper()
+	return d.startProgram(binary, d.program, flags...)
+}
+
+func (d *deployment) startProgram(binary, program string, flags ...string) *member {
+	d.Helper()
+	m := &member{d: d, cmd: d.command(binary, program, flags...), exited: make(chan struct{})}
+	stdout, err := m.cmd.StdoutPipe()
+	require.NoError(d, err)
+	m.stdin, err = m.cmd.StdinPipe()
+	require.NoError(d, err)
+	require.NoError(d, m.cmd.Start())
+	go func() {
+		defer close(m.exited)
+		for lines := bufio.NewScanner(stdout); lines.Scan(); {
+			if h := new(health); json.Unmarshal(lines.Bytes(), h) == nil {
+				m.health.Store(h)
+			}
+		}
+		m.err = m.cmd.Wait()
+	}()
+	d.members = append(d.members, m)
+	d.Cleanup(m.kill)
+	return m
+}
+
+func (m *member) await(what string, condition func(*health) bool) {
+	m.d.Helper()
+	m.d.await(what, func() bool {
+		h := m.health.Load()
+		return h != nil && condition(h)
+	})
+}
+
+func (m *member) awaitServing(n int) {
+	m.d.Helper()
+	m.await(fmt.Sprint("the member serves ", n, " partitions"), func(h *health) bool {
+		return h.inAllModules(func(h *health) bool { return h.Missing == "" && len(h.Partitions) == n })
+	})
+}
+
+// awaitCopies waits until the member's copies have everything that is in the snapshot topic now.
+func (m *member) awaitCopies() {
+	m.d.Helper()
+	for id := range m.d.Partitions {
+		end := m.d.End(m.d.State, id)
+		m.await(fmt.Sprint("the copy of partition ", id, " is complete"), func(h *health) bool { return h.hasCopy(id, end) })
+	}
+}
+
+func (m *member) stop() {
+	m.d.Helper()
+	require.NoError(m.d, m.stdin.Close())
+	m.wait()
+	require.NoError(m.d, m.err)
+}
+
+func (m *member) kill() {
+	_ = m.cmd.Process.Kill() // fails if the process has exited
+	m.wait()
+}
+
+// wait waits for an exit that the test has caused.
+func (m *member) wait() {
+	<-m.exited
+	m.d.members = slices.DeleteFunc(m.d.members, func(other *member) bool { return other == m })
+}

@@ -1,0 +1,137 @@
+package releases
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+)
+
+// This file has the inputs of the programs in testdata/member, and computes their outputs without the library.
+
+const partitions = 2
+
+// keys has some keys of each partition.
+var keys = []string{"a", "b", "c", "d", "e", "f"}
+
+// model describes a program, whose input comes in rounds. They are counted from 1, and round n is in minute n.
+type model struct {
+	collections bool
+	// events returns a key's records of round n, without a topic.
+	events func(key string, n int) []*kgo.Record
+	// outputs returns what round n adds to the outputs of a key.
+	outputs func(key string, n int) []string
+}
+
+var models = map[string]model{
+	"collections": {true, keyedEvent, func(key string, n int) []string {
+		if n == 1 || n%5 == 0 {
+			return []string{fmt.Sprint(key, " ", n, " ", []int{n})}
+		}
+		return []string{fmt.Sprint(key, " ", n, " ", []int{n - 1, n})}
+	}},
+	"windows": {true, eventToRekey, func(key string, n int) []string {
+		if n == 1 {
+			return nil
+		}
+		return []string{fmt.Sprint(key, " ", roundTime(n-2).Unix(), " ", min(n-1, 2))}
+	}},
+	"poll": {false, keyedEvent, countOutput},
+	"submit": {false, keyedEvent, func(key string, n int) []string {
+		limit := 2 + slices.Index(keys, key)
+		return countOutput(key, (n-1)%limit+1)
+	}},
+	"job":  {true, jobRecords, jobOutputs},
+	"sink": {false, keyedEvent, countOutput},
+}
+
+func roundTime(n int) time.Time { return time.Date(2020, 1, 1, 0, n, 0, 0, time.UTC) }
+
+func keyedEvent(key string, n int) []*kgo.Record {
+	return []*kgo.Record{{Partition: int32(persistence.Murmur2([]byte(key), partitions)), Key: []byte(key), Value: []byte(key),
+		Timestamp: roundTime(n).Add(time.Second)}}
+}
+
+// eventToRekey returns an event that has its key only in the value, and is in another partition in each round.
+func eventToRekey(key string, n int) []*kgo.Record {
+	i, e := slices.Index(keys, key), keyedEvent(key, n)[0]
+	e.Key, e.Partition = fmt.Append(nil, "source-", i, "-", n), int32((i+n)%partitions)
+	for int32(persistence.Murmur2(e.Key, partitions)) != e.Partition {
+		e.Key = append(e.Key, byte('a'+len(e.Key)))
+	}
+	return []*kgo.Record{e}
+}
+
+func countOutput(key string, n int) []string { return []string{fmt.Sprint(key, " ", n)} }
+
+// The durations of the program "job".
+const (
+	jobGrace      = 90 * time.Second
+	jobTimerDelay = 45 * time.Second
+)
+
+type jobEvent struct {
+	value string
+	at    time.Time
+	timer bool
+}
+
+// jobEvents returns a key's events of round n, in the order of their offsets. The first is the newest. The others belong
+// before and after the newest event of the previous round, which is still waiting when they arrive.
+func jobEvents(key string, n int) []jobEvent {
+	return []jobEvent{
+		{value: fmt.Sprint(key, n, "-new"), at: roundTime(n).Add(10 * time.Second)},
+		{value: fmt.Sprint(key, n, "-older"), at: roundTime(n - 1).Add(5 * time.Second)},
+		{value: fmt.Sprint(key, n, "-tied"), at: roundTime(n - 1).Add(10 * time.Second)},
+	}
+}
+
+func jobRecords(key string, n int) (records []*kgo.Record) {
+	for _, e := range jobEvents(key, n) {
+		records = append(records, &kgo.Record{Partition: int32(slices.Index(keys, key) % partitions), Value: fmt.Appendf(nil, "%q", e.value), Timestamp: e.at})
+	}
+	return records
+}
+
+// jobOutputs returns the results whose time the watermark passes in round n.
+func jobOutputs(key string, n int) (outputs []string) {
+	watermark := func(n int) time.Time { return jobEvents(key, n)[0].at.Add(-jobGrace) }
+	due := func(at time.Time) bool { return !at.Before(watermark(n-1)) && at.Before(watermark(n)) }
+
+	var calls []jobEvent
+	for round := 1; round <= n; round++ {
+		for _, e := range jobEvents(key, round) {
+			calls = append(calls, e)
+			if strings.HasSuffix(e.value, "-new") {
+				calls = append(calls, jobEvent{e.value + "-timer", e.at.Add(jobTimerDelay), true})
+			}
+		}
+	}
+	slices.SortStableFunc(calls, func(a, b jobEvent) int { return a.at.Compare(b.at) })
+
+	windows := map[time.Time][]string{}
+	for i, call := range calls {
+		ranked, start := fmt.Sprint(call.value, "#", i+1), call.at.Truncate(time.Minute)
+		windows[start] = append(windows[start], ranked)
+		if !due(call.at) {
+			continue
+		}
+		outputs = append(outputs, "rank "+ranked)
+		for _, partner := range calls {
+			if !partner.timer && partner.at.Equal(call.at) {
+				outputs = append(outputs, "pair "+partner.value+" "+ranked)
+			}
+		}
+	}
+	for start, ranked := range windows {
+		if due(start.Add(time.Minute)) {
+			outputs = append(outputs, fmt.Sprint("count ", key, " ", start.Unix(), " ", len(ranked)),
+				fmt.Sprint("list ", key, " ", start.Unix(), " ", strings.Join(ranked, " ")))
+		}
+	}
+	return outputs
+}
