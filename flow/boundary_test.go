@@ -69,8 +69,8 @@ func TestEveryStatsFieldReachesTheUser(t *testing.T) {
 }
 
 func TestEveryAnswerFieldReachesTheUser(t *testing.T) {
-	require.Equal(t, reflect.TypeFor[engine.Answer[int]]().NumField(), reflect.TypeFor[Answer[int]]().NumField())
-	require.Equal(t, Answer[int]{"a", 1, true, 2, 3}, publicAnswer(engine.Answer[int]{Key: "a", State: 1, Exists: true, Partition: 2, Offset: 3}))
+	require.Equal(t, reflect.TypeFor[engine.Answer]().NumField(), reflect.TypeFor[Answer[int]]().NumField())
+	require.Equal(t, Answer[int]{"a", 1, true, 2, 3}, publicAnswer[int](engine.Answer{Key: "a", State: new(1), Exists: true, Partition: 2, Offset: 3}))
 }
 
 func TestTheEngineNumbersTheClocksAlike(t *testing.T) {
@@ -95,7 +95,7 @@ func TestKeysComeInSlabsUnlessAStateCouldKeepOneAlive(t *testing.T) {
 
 func allocationsOf80Keys[S any]() float64 {
 	spec := Spec[S]{Fold: func(context.Context, *Key[S], *kgo.Record) error { return nil }}.internal()
-	attempt := new(engine.Attempt[S])
+	attempt := new(engine.Attempt)
 	return testing.AllocsPerRun(20, func() {
 		for range 80 {
 			k := spec.NewKey(attempt)

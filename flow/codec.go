@@ -80,7 +80,7 @@ func WriteOlder[S any](c Codec[S], older func(S) ([]byte, error)) Codec[S] {
 
 // NewestVersion returns the highest schema version that c can decode. That is c.Version, except for a result of
 // [WriteOlder].
-func NewestVersion[S any](c Codec[S]) int { return codecs.MaxReadableVersion[S](c) }
+func NewestVersion[S any](c Codec[S]) int { return codecs.MaxReadableVersion(c) }
 
 // ErrNewerSnapshot means that a snapshot has a schema version above the codec's, so a newer release
 // wrote it. The partition is refused, as with [persistence.RefusePartition], and left unchanged. Run

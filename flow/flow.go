@@ -10,7 +10,8 @@ import (
 // Flow is a validated [Spec] that is ready to run. It is safe for concurrent use and may run on
 // several modules.
 type Flow[S any] struct {
-	engine *engine.Flow[S]
+	_      [0]*S // prevents conversions to a Flow of another type
+	engine *engine.Flow
 }
 
 // New validates spec, applies its defaults and returns a Flow. The error lists all invalid fields.
@@ -19,7 +20,7 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Flow[S]{f}, nil
+	return &Flow[S]{engine: f}, nil
 }
 
 // Run verifies that the Spec's dead-letter, late-event and rekeyed topics exist, then

@@ -19,7 +19,7 @@ type Key[S any] struct {
 	// new state, including changes made in place.
 	State S
 
-	call engine.Key[S]
+	call engine.Key
 }
 
 // keySlab is one allocation for the Keys of consecutive calls. Each is used once.
@@ -33,11 +33,11 @@ const maxSlabStateBytes = 256
 
 // keyAllocator returns the engine's Spec.NewKey. A state that can point to one of its own fields would keep the whole
 // slab alive, so its Keys are allocated one by one. So is the first Key of a call's memory, which may be the only one.
-func keyAllocator[S any]() func(*engine.Attempt[S]) *engine.Key[S] {
+func keyAllocator[S any]() func(*engine.Attempt) *engine.Key {
 	t := reflect.TypeFor[S]()
 	hasFields := t.Kind() == reflect.Struct || t.Kind() == reflect.Array
 	useSlabs := t.Size() <= maxSlabStateBytes && (!hasFields || codecs.IsShallowCopySafe(t))
-	return func(a *engine.Attempt[S]) *engine.Key[S] {
+	return func(a *engine.Attempt) *engine.Key {
 		var k *Key[S]
 		if useSlabs && a.Public != nil {
 			slab, _ := a.Slab.(*keySlab[S])
@@ -56,11 +56,11 @@ func keyAllocator[S any]() func(*engine.Attempt[S]) *engine.Key[S] {
 }
 
 // withPublicKey adapts a fold or a timer function to the engine. It returns nil for nil.
-func withPublicKey[S, T any](call func(context.Context, *Key[S], T) error) func(context.Context, *engine.Key[S], T) error {
+func withPublicKey[S, T any](call func(context.Context, *Key[S], T) error) func(context.Context, *engine.Key, T) error {
 	if call == nil {
 		return nil
 	}
-	return func(ctx context.Context, k *engine.Key[S], arg T) error { return call(ctx, k.Public.(*Key[S]), arg) }
+	return func(ctx context.Context, k *engine.Key, arg T) error { return call(ctx, k.Public.(*Key[S]), arg) }
 }
 
 func (k *Key[S]) callScope() *engine.CallScope { return k.call.Scope() }
@@ -159,7 +159,8 @@ func (k *Key[S]) Try(part func() error, event func() *kgo.Record) error {
 // Tick gives access to a partition's keys during one call of Spec.Tick. It must not be used after
 // that call returns, or by other goroutines.
 type Tick[S any] struct {
-	tick engine.Tick[S]
+	_    [0]*S // prevents conversions to a Tick of another type
+	tick engine.Tick
 }
 
 // Partition returns the partition number.
@@ -175,7 +176,7 @@ func (t *Tick[S]) Partition() int32 { return t.tick.Partition() }
 // about 90,000 states of 100 bytes, Each returns [ErrTickTooLarge]. If Spec.Tick then returns nil, the
 // changes so far are committed. An error of the store ends the ownership, whatever Spec.Tick returns.
 func (t *Tick[S]) Each(visit func(k *Key[S]) error) error {
-	return t.tick.Each(func(k *engine.Key[S]) error { return visit(k.Public.(*Key[S])) })
+	return t.tick.Each(func(k *engine.Key) error { return visit(k.Public.(*Key[S])) })
 }
 
 // Emit produces records to any topics, in the transaction that commits the tick's changes. The flow

@@ -28,6 +28,7 @@ var packageLayers = [][]string{
 	{"align", "codecs", "entries", "lateness", "link", "rows", "timeorder", "timer", "usercode", "watermark"},
 	{"waiting"},
 	{"engine", "memlog", "views"},
+	{"collection", "testdriver"},
 	{"chaintest"},
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"iter"
 
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/engine"
 )
 
@@ -28,13 +29,13 @@ type Answer[S any] struct {
 // Exists reports whether the key has a state. If it has none, State is the zero value.
 func (a Answer[S]) Exists() bool { return a.There }
 
-func publicAnswer[S any](a engine.Answer[S]) Answer[S] {
-	return Answer[S]{Key: a.Key, State: a.State, There: a.Exists, Partition: a.Partition, Offset: a.Offset}
+func publicAnswer[S any](a engine.Answer) Answer[S] {
+	return Answer[S]{Key: a.Key, State: codecs.Value[S](a.State), There: a.Exists, Partition: a.Partition, Offset: a.Offset}
 }
 
-func publicAnswers[S any](answers iter.Seq2[engine.Answer[S], error]) iter.Seq2[Answer[S], error] {
+func publicAnswers[S any](answers iter.Seq2[engine.Answer, error]) iter.Seq2[Answer[S], error] {
 	return func(yield func(Answer[S], error) bool) {
-		answers(func(a engine.Answer[S], err error) bool { return yield(publicAnswer(a), err) })
+		answers(func(a engine.Answer, err error) bool { return yield(publicAnswer[S](a), err) })
 	}
 }
 
@@ -62,7 +63,7 @@ func publicAnswers[S any](answers iter.Seq2[engine.Answer[S], error]) iter.Seq2[
 // instead.
 func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 	a, err := f.engine.Get(ctx, key)
-	return publicAnswer(a), err
+	return publicAnswer[S](a), err
 }
 
 // LastCommitted is like [Flow.Get], but does not wait for a key's uncommitted changes or a running fold, and
@@ -76,7 +77,7 @@ func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 // the first call of LastCommitted, so a key that was already changed then is read as by Get until it commits.
 func (f *Flow[S]) LastCommitted(ctx context.Context, key string) (Answer[S], error) {
 	a, err := f.engine.LastCommitted(ctx, key)
-	return publicAnswer(a), err
+	return publicAnswer[S](a), err
 }
 
 // Find looks for a key in all partitions that this member serves, whatever the partitioner. It blocks as Get does.
@@ -84,7 +85,7 @@ func (f *Flow[S]) LastCommitted(ctx context.Context, key string) (Answer[S], err
 // results cover all partitions. It never returns ErrElsewhere.
 func (f *Flow[S]) Find(ctx context.Context, key string) (answer Answer[S], searched []int32, err error) {
 	a, searched, err := f.engine.Find(ctx, key)
-	return publicAnswer(a), searched, err
+	return publicAnswer[S](a), searched, err
 }
 
 // All iterates, partition by partition, over the states in the partitions that this member serves
@@ -95,7 +96,7 @@ func (f *Flow[S]) Find(ctx context.Context, key string) (answer Answer[S], searc
 // The iteration ends after an error, which is [ErrElsewhere] if a partition was released in the
 // meantime.
 func (f *Flow[S]) All(ctx context.Context) iter.Seq2[Answer[S], error] {
-	return publicAnswers(f.engine.All(ctx))
+	return publicAnswers[S](f.engine.All(ctx))
 }
 
 // Page returns the first n states whose keys sort bytewise after the given key, and the partitions
@@ -122,5 +123,5 @@ func (f *Flow[S]) Page(ctx context.Context, after string, n int) (states []Answe
 // it if states are large or the loop may stop early. The iteration ends after an error.
 func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq2[Answer[S], error], partitions []int32) {
 	page, partitions := f.engine.After(ctx, key, n)
-	return publicAnswers(page), partitions
+	return publicAnswers[S](page), partitions
 }

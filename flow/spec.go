@@ -7,6 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/engine"
 )
 
@@ -194,11 +195,11 @@ type Spec[S any] struct {
 }
 
 // internal returns the engine's copy of the spec.
-func (s Spec[S]) internal() engine.Spec[S] {
-	spec := engine.Spec[S]{
-		Codec:          s.Codec,
+func (s Spec[S]) internal() engine.Spec {
+	spec := engine.Spec{
+		Codec:          codecs.Erase[S](s.Codec),
 		Fold:           withPublicKey(s.Fold),
-		Folds:          make(map[string]func(context.Context, *engine.Key[S], *kgo.Record) error, len(s.Folds)),
+		Folds:          make(map[string]func(context.Context, *engine.Key, *kgo.Record) error, len(s.Folds)),
 		Timer:          withPublicKey(s.Timer),
 		Links:          slices.Clone(s.Links),
 		LinkDelay:      s.LinkDelay,
@@ -234,7 +235,7 @@ func (s Spec[S]) internal() engine.Spec[S] {
 		spec.Collections = append(spec.Collections, internalCollection(c))
 	}
 	if s.Tick != nil {
-		spec.Tick = func(ctx context.Context, t engine.Tick[S]) error { return s.Tick(ctx, &Tick[S]{t}) }
+		spec.Tick = func(ctx context.Context, t engine.Tick) error { return s.Tick(ctx, &Tick[S]{tick: t}) }
 	}
 	return spec
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/flow/internal/views"
@@ -45,9 +46,13 @@ type ViewConfig[S any] struct {
 	StallTimeout time.Duration
 }
 
-func (t ViewConfig[S]) internal() views.Config[S] {
-	return views.Config[S]{Topic: t.Topic, Codec: t.Codec, Changed: t.Changed, Logger: t.Logger, Undecodable: t.Undecodable,
+func internalViewConfig[S any](t ViewConfig[S]) views.Config {
+	config := views.Config{Topic: t.Topic, Codec: codecs.Erase[S](t.Codec), Logger: t.Logger, Undecodable: t.Undecodable,
 		MaxStaleness: t.MaxStaleness, StallTimeout: t.StallTimeout}
+	if changed := t.Changed; changed != nil {
+		config.Changed = func(key string, state codecs.Pointer, ok bool) { changed(key, codecs.Value[S](state), ok) }
+	}
+	return config
 }
 
 // ViewStatus describes how up to date a [View] or a [StoredView] is.
@@ -79,16 +84,17 @@ type ViewStatus struct {
 // Its methods are safe for concurrent use and may be called from a fold. Lookups are not repeatable:
 // an event that is folded again after a crash may see newer rows than the first time.
 type View[S any] struct {
-	view *views.Memory[S]
+	_    [0]*S // prevents conversions to a view of another type
+	view *views.Memory
 }
 
 // NewView validates t and returns an empty view. Call [View.Run] to load it.
 func NewView[S any](t ViewConfig[S]) (*View[S], error) {
-	v, err := views.NewMemory(t.internal())
+	v, err := views.NewMemory(internalViewConfig(t))
 	if err != nil {
 		return nil, err
 	}
-	return &View[S]{v}, nil
+	return &View[S]{view: v}, nil
 }
 
 // Run loads the view and keeps it up to date. It blocks until ctx is canceled and then returns nil.
@@ -121,7 +127,10 @@ func (v *View[S]) Sync(ctx context.Context) error { return v.view.Sync(ctx) }
 
 // Get returns a key's state and whether the key exists. It reads memory only and does not wait for
 // the view to be ready. The state is shared and must not be modified.
-func (v *View[S]) Get(key string) (state S, ok bool) { return v.view.Get(key) }
+func (v *View[S]) Get(key string) (state S, ok bool) {
+	p, ok := v.view.Get(key)
+	return codecs.Value[S](p), ok
+}
 
 // Len returns the number of keys in the view.
 func (v *View[S]) Len() int { return v.view.Len() }
@@ -129,7 +138,13 @@ func (v *View[S]) Len() int { return v.view.Len() }
 // All iterates, in no particular order, over the keys that exist when the iteration starts. It
 // yields each key's current state and skips keys that were deleted in the meantime. It copies the
 // key list and holds no lock while yielding, so the loop body may be slow.
-func (v *View[S]) All() iter.Seq2[string, S] { return v.view.All() }
+func (v *View[S]) All() iter.Seq2[string, S] {
+	return func(yield func(string, S) bool) { v.view.Range(withTypedState(yield)) }
+}
+
+func withTypedState[S any](each func(string, S) bool) func(string, codecs.Pointer) bool {
+	return func(key string, state codecs.Pointer) bool { return each(key, codecs.Value[S](state)) }
+}
 
 func (v *View[S]) readEntries(_ context.Context, key string, q entries.Query) ([]entries.Row, error) {
 	return v.view.Entries(key, q)
@@ -144,7 +159,8 @@ func (v *View[S]) readEntries(_ context.Context, key string, q entries.Query) ([
 //
 // Its methods are safe for concurrent use and may be called from a fold, but not from the ViewConfig's functions.
 type StoredView[S any] struct {
-	view *views.Stored[S]
+	_    [0]*S // prevents conversions to a view of another type
+	view *views.Stored
 }
 
 // NewStoredView validates t and returns a view that keeps its rows in s, such as the result of
@@ -152,11 +168,11 @@ type StoredView[S any] struct {
 //
 // t.Changed must be nil, because a restart does not deliver the stored rows again.
 func NewStoredView[S any](t ViewConfig[S], s store.Store) (*StoredView[S], error) {
-	v, err := views.NewStored(t.internal(), s)
+	v, err := views.NewStored(internalViewConfig(t), s)
 	if err != nil {
 		return nil, err
 	}
-	return &StoredView[S]{v}, nil
+	return &StoredView[S]{view: v}, nil
 }
 
 // Run opens the store and keeps the view up to date. It blocks until ctx is canceled, closes the store and
@@ -183,7 +199,8 @@ func (v *StoredView[S]) Sync(ctx context.Context) error { return v.view.Sync(ctx
 // Get waits while the copy is incomplete, and while the key's row is undecodable and a correction may still
 // follow in the log. It fails if ctx ends during such a wait, if the store fails, or if Run has returned.
 func (v *StoredView[S]) Get(ctx context.Context, key string) (state S, ok bool, err error) {
-	return v.view.Get(ctx, key)
+	p, ok, err := v.view.Get(ctx, key)
+	return codecs.Value[S](p), ok, err
 }
 
 // Range calls each for the keys in bytewise order, until it returns false. It waits and fails like
@@ -193,7 +210,7 @@ func (v *StoredView[S]) Get(ctx context.Context, key string) (state S, ok bool, 
 // Range is not a snapshot: it reads about a thousand rows at a time. It holds no lock during the calls, so
 // each may be slow and may read the view.
 func (v *StoredView[S]) Range(ctx context.Context, each func(key string, state S) bool) error {
-	return v.view.Range(ctx, each)
+	return v.view.Range(ctx, withTypedState(each))
 }
 
 func (v *StoredView[S]) readEntries(ctx context.Context, key string, q entries.Query) ([]entries.Row, error) {

@@ -12,7 +12,7 @@ import (
 func TestEveryViewConfigFieldReachesTheView(t *testing.T) {
 	public := ViewConfig[int]{Topic: "t", Codec: JSON[int](1), Changed: func(string, int, bool) {}, Logger: slog.Default(),
 		Undecodable: func(string, error) error { return nil }, MaxStaleness: time.Minute, StallTimeout: time.Hour}
-	internal := public.internal()
+	internal := internalViewConfig(public)
 	for field := range reflect.TypeOf(public).Fields() {
 		require.False(t, reflect.ValueOf(internal).FieldByName(field.Name).IsZero(), field.Name)
 	}

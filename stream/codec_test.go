@@ -2,6 +2,8 @@ package stream
 
 import (
 	"encoding/json"
+	"reflect"
+	"slices"
 	"testing"
 	"time"
 
@@ -13,21 +15,21 @@ import (
 
 // These bytes are stored in Kafka; see docs/reference/format.md.
 func TestLinkValuesKeepTheirEncoding(t *testing.T) {
-	for want, values := range map[string]linkValues[[]int]{
-		"\x01[7]": newLinkValues(defaultCodec[[]int]()), "\xac\x02[7]": newLinkValues(flow.JSON[[]int](300)), "": {},
+	for want, values := range map[string]linkValues{
+		"\x01[7]": newLinkValues(defaultValueCodec(reflect.TypeFor[[]int]())), "\xac\x02[7]": newLinkValues(eraseCodec(flow.JSON[[]int](300))), "": {},
 	} {
 		data, err := values.encode([]int{7})
 		require.NoError(t, err)
 		require.Equal(t, []byte(want), data)
 		e, _, err := values.read(&kgo.Record{Value: data}, time.Time{})
 		require.NoError(t, err)
-		require.Equal(t, want != "", len(e.Value) == 1 && e.Value[0] == 7)
+		require.Equal(t, want != "", slices.Equal(as[[]int](e.Value), []int{7}))
 	}
 }
 
 func TestALinkReadsTheVersionsThatItsCodecKnows(t *testing.T) {
 	addZero := func(data []byte) ([]byte, error) { return append(data[:len(data):len(data)], '0'), nil }
-	values := newLinkValues(flow.WriteOlder(flow.JSON[int](2, addZero), func(n int) ([]byte, error) { return json.Marshal(n / 10) }))
+	values := newLinkValues(eraseCodec(flow.WriteOlder(flow.JSON[int](2, addZero), func(n int) ([]byte, error) { return json.Marshal(n / 10) })))
 	data, err := values.encode(70)
 	require.NoError(t, err)
 	require.Equal(t, "\x017", string(data))
@@ -43,7 +45,7 @@ func TestJSONRefusesOnlyInvalidUTF8(t *testing.T) {
 		Text string
 		Raw  json.RawMessage
 	}
-	for _, values := range []linkValues[value]{newLinkValues(defaultCodec[value]()), newLinkValues(flow.JSON[value](2))} {
+	for _, values := range []linkValues{newLinkValues(defaultValueCodec(reflect.TypeFor[value]())), newLinkValues(eraseCodec(flow.JSON[value](2)))} {
 		for text, want := range map[string]error{"\ufffd": nil, `\ufffd`: nil, "a\xffb": errInvalidUTF8} {
 			_, err := values.encode(value{text, json.RawMessage(`"\ufffd"`)})
 			require.ErrorIs(t, err, want, "%q", text)

@@ -1,14 +1,9 @@
 package stream
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
-	"reflect"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/stream/internal/shape"
 )
 
@@ -85,29 +80,26 @@ func (s Step) inputTopics() (topics []string) {
 }
 
 // encodingOf describes a codec, and records a mistake if it would lose data.
-func encodingOf[T any](s *step, codec flow.Codec[T], remedy string) *Encoding {
-	e := &Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: flow.NewestVersion(codec)}
-	if e.Codec == flow.JSON[T](1).ID() {
+func encodingOf(s *step, codec *valueCodec, remedy string) *Encoding {
+	e := &Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.newest}
+	if e.Codec == plainJSON.ID() {
 		e.Upgrades = e.Reads > 1 && hasUpgrades(codec)
 		var err error
-		if e.Fields, err = shape.Of(reflect.TypeFor[T]()); err != nil {
-			s.job.failf("step %q cannot store a %v: %v (%s)", s.Name, reflect.TypeFor[T](), err, remedy)
+		if e.Fields, err = shape.Of(codec.valueType); err != nil {
+			s.job.failf("step %q cannot store a %v: %v (%s)", s.Name, codec.valueType, err, remedy)
 		}
 	}
 	return e
 }
 
 // hasUpgrades reports whether a JSON codec above version 1 converts earlier versions.
-func hasUpgrades[T any](codec flow.Codec[T]) (found bool) {
-	newest := flow.NewestVersion(codec)
-	// WriteOlder needs a function if it is given a result of flow.JSON with upgrades.
-	fold := func(context.Context, *flow.Key[T], *kgo.Record) error { return nil }
-	if _, err := flow.New(flow.Spec[T]{Codec: flow.WriteOlder(codec, nil), Fold: fold}); err != nil && codec.Version() == newest {
+func hasUpgrades(codec *valueCodec) (found bool) {
+	if builtin, ok := codec.codecInfo.(interface{ HasUpgrades() bool }); ok && builtin.HasUpgrades() {
 		return true
 	}
 	// In any other codec, an upgrade shows only by rejecting or changing its input, here an empty one.
 	defer func() { found = recover() != nil || found }()
-	_, upgraded := codec.Decode(nil, newest-1)
-	_, direct := codec.Decode(nil, newest)
+	_, upgraded := codec.decode(nil, codec.newest-1)
+	_, direct := codec.decode(nil, codec.newest)
 	return fmt.Sprint(upgraded) != fmt.Sprint(direct)
 }

@@ -3,6 +3,7 @@ package stream
 import (
 	"context"
 	"fmt"
+	"reflect"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -20,14 +21,14 @@ type Key[K comparable, S, U any] struct {
 
 	anyKey // lets flow.Map.Of accept a Key
 	key    *flow.Key[S]
-	step   *foldStep[U]
+	step   *foldStep
 	call   call
 	err    error // the first failure of Emit or SetTimer
 }
 
 // foldStep is what the calls of a fold share.
-type foldStep[U any] struct {
-	results  *branch[U]
+type foldStep struct {
+	results  *branch
 	hasTimer bool
 	// timerDelay is added to the stored timers. It makes them wait for the grace period if neither a link nor the time
 	// order does.
@@ -40,7 +41,7 @@ type anyKey = flow.AnyKey
 // be changed afterwards. If one of them fails, so does the call.
 func (k *Key[K, S, U]) Emit(value U, headers ...kgo.RecordHeader) {
 	if k.err == nil {
-		k.err = k.step.results.push(&k.call, Event[U]{value, k.key.Key(), k.Time(), headers})
+		k.err = k.step.results.push(&k.call, event{value, k.key.Key(), k.Time(), headers})
 	}
 }
 
@@ -87,13 +88,13 @@ func (k *Key[K, S, U]) ExpireAt(at time.Time) {
 // job's, and must not start with "source-".
 func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *Key[K, S, U], e Event[T]) error,
 	timer func(k *Key[K, S, U], name string) error, options ...StepOption) Stream[U] {
-	j := in.usage.consume("Fold")
+	j := in.keyed.usage.consume("Fold")
 	j.require(fold != nil, "Fold "+name, "the function")
-	s := newKeyedStep[K](j, name, kindFold)
+	s := newKeyedStep(j, name, kindFold, keys.Describe[K])
 	codec, collections := applyOptions[S](s, options)
-	readers := in.connect(s, true)
-	stream, out := results[U](s, j.newUsage("Fold"))
-	shared := &foldStep[U]{results: out, hasTimer: timer != nil}
+	readers := in.keyed.connect(s, true)
+	stream, out := results(s, j.newUsage("Fold"), reflect.TypeFor[U]())
+	shared := &foldStep{results: out, hasTimer: timer != nil}
 	if !s.InOrder && s.grace() > 0 {
 		shared.timerDelay, s.Windows = s.grace(), fmt.Sprintf("grace(%v)", s.grace()) // stored timers depend on it
 	}
@@ -113,8 +114,8 @@ func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *K
 	}
 	s.build = func() (program, error) {
 		spec := flow.Spec[S]{Codec: codec, Collections: collections, LinkDelay: shared.timerDelay}
-		foldEvents(s, &spec, readers, func(_ context.Context, inner *flow.Key[S], _ *kgo.Record, e Event[T]) error {
-			return run(inner, e.Time, func(k *Key[K, S, U]) error { return fold(k, e) })
+		foldEvents(s, &spec, readers, func(_ context.Context, inner *flow.Key[S], _ *kgo.Record, e event) error {
+			return run(inner, e.Time, func(k *Key[K, S, U]) error { return fold(k, typedEvent[T](e)) })
 		})
 		if timer != nil {
 			spec.Timer = func(_ context.Context, inner *flow.Key[S], name string) error {
@@ -123,5 +124,5 @@ func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *K
 		}
 		return newProgram(s, spec)
 	}
-	return stream
+	return Stream[U]{untyped: stream}
 }

@@ -3,9 +3,11 @@ package stream
 import (
 	"errors"
 	"fmt"
+	"reflect"
 	"regexp"
 	"runtime"
 	"slices"
+	"strings"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
@@ -18,7 +20,7 @@ type Job struct {
 	config   Config
 	steps    []*step // senders come before their receivers
 	streams  []*usage
-	codecs   map[string][]any // for each output topic, the flow.Codec of each call of To
+	codecs   map[string][]*valueCodec // for each output topic, the codec of each call of To
 	mistakes []error
 }
 
@@ -60,7 +62,7 @@ type Config struct {
 // NewJob returns an empty job. Its name is the prefix of its consumer groups, transactional IDs and internal topics, and
 // must be unique in the cluster. It may have up to 60 ASCII letters, digits, '-' and '_'.
 func NewJob(name string, config Config) *Job {
-	j := &Job{name: name, config: config, codecs: make(map[string][]any)}
+	j := &Job{name: name, config: config, codecs: make(map[string][]*valueCodec)}
 	j.checkName("job", name)
 	if config.Partitions < 0 || config.Replication < 0 {
 		j.failf("Config: Partitions %d and Replication %d: must not be negative; use 0 for the default", config.Partitions, config.Replication)
@@ -113,10 +115,15 @@ type usage struct {
 	consumed bool
 }
 
-// newUsage registers the result of an operation. It must be called by a function that the user calls directly.
+// newUsage registers the result of an operation, and the place where the user has called it.
 func (j *Job) newUsage(operation string) *usage {
-	_, file, line, _ := runtime.Caller(2)
-	u := &usage{job: j, origin: fmt.Sprintf("%s at %s:%d", operation, file, line)}
+	var callers [8]uintptr
+	frames := runtime.CallersFrames(callers[:runtime.Callers(2, callers[:])])
+	caller, more := frames.Next()
+	for more && strings.HasPrefix(caller.Function, reflect.TypeFor[Job]().PkgPath()+".") {
+		caller, more = frames.Next()
+	}
+	u := &usage{job: j, origin: fmt.Sprintf("%s at %s:%d", operation, caller.File, caller.Line)}
 	j.streams = append(j.streams, u)
 	return u
 }

@@ -15,20 +15,31 @@ import (
 
 // Keyed is a stream whose events are grouped by a key, for a step with state. It may be the input of several steps.
 type Keyed[K comparable, T any] struct {
+	_     [0]*K // these prevent conversions to a Keyed of other types
+	_     [0]*T
+	keyed keyed
+}
+
+// keyed is a Keyed without its types.
+type keyed struct {
 	usage  *usage
-	direct *direct[T] // not nil if the source's partitions group the events already
+	direct *direct // not nil if the source's partitions group the events already
 	// link makes the senders write the events to one side of a step, and returns a reader for each topic. Without
 	// withValues, the events arrive with zero values.
-	link func(to *step, side string, withValues bool) map[string]reader[T]
+	link func(to *step, side string, withValues bool) map[string]reader
 }
 
 // By groups a stream by a key, which must be a string, integer, bool or time.Time, or a struct or array of these.
 // The events reach the next step through an internal topic. Changing what key returns for an event splits its state,
 // which the job cannot detect: give the step a new name then.
 func By[K comparable, T any](s Stream[T], key func(T) K) Keyed[K, T] {
+	return Keyed[K, T]{keyed: s.untyped.by(key != nil, func(e event) ([]byte, error) { return keys.Encode(key(as[T](e.Value))) })}
+}
+
+func (s untyped) by(hasFunction bool, keyOf func(event) ([]byte, error)) keyed {
 	j := s.usage.consume("By")
-	j.require(key != nil, "By", "the function")
-	return Keyed[K, T]{usage: j.newUsage("By"), link: linker(s, func(e Event[T]) ([]byte, error) { return keys.Encode(key(e.Value)) })}
+	j.require(hasFunction, "By", "the function")
+	return keyed{usage: j.newUsage("By"), link: linker(s, keyOf)}
 }
 
 // ByRecordKey groups a stream by [Event.Key], which must not be empty.
@@ -37,8 +48,12 @@ func By[K comparable, T any](s Stream[T], key func(T) K) Keyed[K, T] {
 // and TryMap lie in between. All records of a key must then be in one partition, with whichever partitioner, and even
 // those that a filter drops must have a key.
 func ByRecordKey[T any](s Stream[T]) Keyed[string, T] {
+	return Keyed[string, T]{keyed: s.untyped.byRecordKey()}
+}
+
+func (s untyped) byRecordKey() keyed {
 	j := s.usage.consume("ByRecordKey")
-	return Keyed[string, T]{usage: j.newUsage("ByRecordKey"), direct: s.direct, link: linker(s, func(e Event[T]) ([]byte, error) {
+	return keyed{usage: j.newUsage("ByRecordKey"), direct: s.direct, link: linker(s, func(e event) ([]byte, error) {
 		if len(e.Key) == 0 {
 			return nil, flow.ErrNoKey
 		}
@@ -55,30 +70,54 @@ type Pair[L, R any] struct {
 // Both combines two streams with the same key type, for one step. Each pair has one side. At the same time, left events
 // come first.
 func Both[K comparable, L, R any](left Keyed[K, L], right Keyed[K, R]) Keyed[K, Pair[L, R]] {
+	return Keyed[K, Pair[L, R]]{keyed: both(left.keyed, right.keyed, newPair[L, R])}
+}
+
+// pairFunc returns a Pair with the sides that are present.
+type pairFunc func(left, right pairSide) any
+
+// pairSide is the left or right value of a Pair. The zero value is an absent side.
+type pairSide struct {
+	value   any
+	present bool
+}
+
+func newPair[L, R any](left, right pairSide) any {
+	var pair Pair[L, R]
+	if left.present {
+		pair.Left = new(as[L](left.value))
+	}
+	if right.present {
+		pair.Right = new(as[R](right.value))
+	}
+	return pair
+}
+
+func both(left, right keyed, pair pairFunc) keyed {
 	j := left.usage.consume("Both")
 	j.consumeAlso(right.usage, "Both")
-	return Keyed[K, Pair[L, R]]{usage: j.newUsage("Both"), link: func(to *step, side string, withValues bool) map[string]reader[Pair[L, R]] {
-		readers := mapReaders(left.link(to, side+"-left", withValues), func(v L) Pair[L, R] { return Pair[L, R]{Left: &v} })
-		maps.Copy(readers, mapReaders(right.link(to, side+"-right", withValues), func(v R) Pair[L, R] { return Pair[L, R]{Right: &v} }))
+	return keyed{usage: j.newUsage("Both"), link: func(to *step, side string, withValues bool) map[string]reader {
+		readers := mapReaders(left.link(to, side+"-left", withValues), func(e event) any { return pair(pairSide{e.Value, true}, pairSide{}) })
+		maps.Copy(readers, mapReaders(right.link(to, side+"-right", withValues), func(e event) any { return pair(pairSide{}, pairSide{e.Value, true}) }))
 		return readers
 	}}
 }
 
-func mapReaders[T, U any](readers map[string]reader[T], f func(T) U) map[string]reader[U] {
-	mapped := make(map[string]reader[U])
+func mapReaders(readers map[string]reader, f func(event) any) map[string]reader {
+	mapped := make(map[string]reader)
 	for topic, read := range readers {
-		mapped[topic] = func(record *kgo.Record, at time.Time) (Event[U], bool, error) {
+		mapped[topic] = func(record *kgo.Record, at time.Time) (event, bool, error) {
 			e, keep, err := read(record, at)
-			return withValue(e, f(e.Value)), keep, err
+			return withValue(e, f(e)), keep, err
 		}
 	}
 	return mapped
 }
 
-// linker returns the function Keyed.link.
-func linker[T any](s Stream[T], keyOf func(Event[T]) ([]byte, error)) func(*step, string, bool) map[string]reader[T] {
-	return func(to *step, side string, withValues bool) map[string]reader[T] {
-		var values linkValues[T]
+// linker returns the function keyed.link.
+func linker(s untyped, keyOf func(event) ([]byte, error)) func(*step, string, bool) map[string]reader {
+	return func(to *step, side string, withValues bool) map[string]reader {
+		var values linkValues
 		var encoding *Encoding
 		if withValues {
 			values, encoding = newLinkValues(s.codec), encodingOf(to, s.codec, "see Stream.WithCodec")
@@ -86,11 +125,11 @@ func linker[T any](s Stream[T], keyOf func(Event[T]) ([]byte, error)) func(*step
 				to.job.failf("step %q: codec %s has version %d; versions start at 1", to.Name, encoding.Codec, encoding.Version)
 			}
 		}
-		readers := make(map[string]reader[T])
+		readers := make(map[string]reader)
 		for _, b := range s.branches {
 			topic := to.addLink(b.step, side, encoding)
 			readers[topic] = values.read
-			b.subscribe(func(c *call, e Event[T]) (err error) {
+			b.subscribe(func(c *call, e event) (err error) {
 				if c.late {
 					return nil
 				}
@@ -99,7 +138,7 @@ func linker[T any](s Stream[T], keyOf func(Event[T]) ([]byte, error)) func(*step
 					record.Value, err = values.encode(e.Value)
 				}
 				if err != nil {
-					return fmt.Errorf("stream: encoding a %T for step %q: %w", e.Value, to.Name, err)
+					return fmt.Errorf("stream: encoding a %v for step %q: %w", s.codec.valueType, to.Name, err)
 				}
 				c.records = append(c.records, record)
 				return nil
@@ -110,33 +149,33 @@ func linker[T any](s Stream[T], keyOf func(Event[T]) ([]byte, error)) func(*step
 }
 
 // newKeyedStep adds a step with state.
-func newKeyedStep[K comparable](j *Job, name, kind string) *step {
+func newKeyedStep(j *Job, name, kind string, describeKey func() (string, error)) *step {
 	if j.checkName("step", name); strings.HasPrefix(name, sourcePrefix) {
 		j.failf("step name %q: names that start with %q are reserved for sources; choose another", name, sourcePrefix)
 	}
 	s := j.newStep(name, kind)
 	var err error
-	if s.Key, err = keys.Describe[K](); err != nil {
+	if s.Key, err = describeKey(); err != nil {
 		j.failf("step %q: %v", name, err)
 	}
 	return s
 }
 
 // connect makes in the only input of a step.
-func (in Keyed[K, T]) connect(to *step, withValues bool) map[string]reader[T] {
+func (in keyed) connect(to *step, withValues bool) map[string]reader {
 	if in.direct == nil {
 		return in.link(to, "in", withValues)
 	}
 	to.source = in.direct.source
 	to.Inputs = []Input{{Topic: to.source.topic}}
-	return map[string]reader[T]{to.source.topic: in.direct.read}
+	return map[string]reader{to.source.topic: in.direct.read}
 }
 
 // foldFunc is the type of flow.Spec.Fold.
 type foldFunc[S any] = func(context.Context, *flow.Key[S], *kgo.Record) error
 
 // foldEvents makes spec pass the events of a step to fold, apart from those that are filtered or late.
-func foldEvents[S, T any](s *step, spec *flow.Spec[S], readers map[string]reader[T], fold func(context.Context, *flow.Key[S], *kgo.Record, Event[T]) error) {
+func foldEvents[S any](s *step, spec *flow.Spec[S], readers map[string]reader, fold func(context.Context, *flow.Key[S], *kgo.Record, event) error) {
 	spec.Fold, spec.Folds = nil, make(map[string]foldFunc[S])
 	if s.source != nil { // all readers of a source must agree on its time, so a record without a key must move it too
 		spec.Key = func(record *kgo.Record) []byte {

@@ -1,8 +1,6 @@
 package stream
 
 import (
-	"reflect"
-
 	"github.com/kafkafence/persistence/flow"
 )
 
@@ -31,20 +29,31 @@ func Collections(maps ...flow.Collection) StepOption {
 }
 
 // applyOptions configures a step whose state has the type S.
-func applyOptions[S any](s *step, options []StepOption) (codec flow.Codec[S], collections []flow.Collection) {
-	var o stepOptions
-	for _, apply := range options {
-		if s.job.require(apply != nil, "step "+s.Name, "an option"); apply != nil {
-			apply(&o)
-		}
-	}
+func applyOptions[S any](s *step, options []StepOption) (flow.Codec[S], []flow.Collection) {
+	o := s.readOptions(options)
 	codec, ok := o.codec.(flow.Codec[S])
 	if !ok {
 		codec = defaultCodec[S]()
 	}
-	if !ok && o.codec != nil {
-		s.job.failf("step %q: StateCodec: got a %T, but the state is a %v", s.Name, o.codec, reflect.TypeFor[S]())
-	}
-	s.InOrder, s.State = !o.anyOrder, encodingOf(s, codec, "see StateCodec")
+	s.setState(o, eraseCodec(codec), ok)
 	return codec, o.collections
+}
+
+func (s *step) readOptions(options []StepOption) (o stepOptions) {
+	for _, apply := range options {
+		s.job.require(apply != nil, "step "+s.Name, "an option")
+		if apply != nil {
+			apply(&o)
+		}
+	}
+	return o
+}
+
+// setState describes the step's state. isOption tells whether codec is that of the options.
+func (s *step) setState(o stepOptions, codec *valueCodec, isOption bool) {
+	if !isOption && o.codec != nil {
+		s.job.failf("step %q: StateCodec: got a %T, but the state is a %v", s.Name, o.codec, codec.valueType)
+	}
+	s.InOrder = !o.anyOrder
+	s.State = encodingOf(s, codec, "see StateCodec")
 }

@@ -3,6 +3,7 @@ package stream
 import (
 	"context"
 	"fmt"
+	"reflect"
 	"strings"
 	"time"
 
@@ -41,8 +42,9 @@ type Source[T any] struct {
 // source is a Source without its value type.
 type source struct {
 	topic                            string
-	config                           any // the *Source, for the TestDriver
-	timestamp                        func(*kgo.Record) (time.Time, error)
+	codec                            *valueCodec
+	tombstone                        func(key []byte) (any, error)
+	time                             func(event) (time.Time, error)
 	grace, maxClockSkew, idleTimeout time.Duration
 }
 
@@ -51,25 +53,35 @@ var placeholderKey = []byte("(none)")
 
 // From returns the events of a topic. It may have any partition count and partitioner.
 func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
+	s := &source{topic: topic, codec: eraseCodec(config.Codec), grace: config.Grace, maxClockSkew: config.MaxClockSkew, idleTimeout: config.IdleTimeout}
+	if tombstone := config.Tombstone; tombstone != nil {
+		s.tombstone = func(key []byte) (any, error) { return tombstone(key) }
+	}
+	if timeOf := config.Time; timeOf != nil {
+		s.time = func(e event) (time.Time, error) { return timeOf(typedEvent[T](e)) }
+	}
+	return Stream[T]{untyped: j.from(s, reflect.TypeFor[T]())}
+}
+
+func (j *Job) from(source *source, t reflect.Type) untyped {
+	topic := source.topic
 	j.checkTopic("From", topic)
-	if config.Grace < 0 || config.Grace%time.Millisecond != 0 {
-		j.failf("From %s: Grace %v: must be whole milliseconds, and not negative", topic, config.Grace)
+	if source.grace < 0 || source.grace%time.Millisecond != 0 {
+		j.failf("From %s: Grace %v: must be whole milliseconds, and not negative", topic, source.grace)
 	}
-	if config.Codec == nil {
-		config.Codec = defaultCodec[T]()
+	if source.codec == nil {
+		source.codec = defaultValueCodec(t)
 	}
-	reader := &config
 	s := j.newStep(sourcePrefix+strings.ReplaceAll(topic, ".", "_"), kindSource)
-	s.Inputs = []Input{{Topic: topic}}
-	s.source = &source{topic, reader, reader.timestamp, config.Grace, config.MaxClockSkew, config.IdleTimeout}
-	events := &branch[T]{step: s}
+	s.Inputs, s.source = []Input{{Topic: topic}}, source
+	events := &branch{step: s}
 
 	// One key for all records keeps a partition's outputs in the order of its records.
 	s.build = func() (program, error) {
 		return newProgram(s, flow.Spec[[]byte]{
 			Codec:     flow.Bytes(),
 			Key:       func(*kgo.Record) []byte { return placeholderKey },
-			LinkDelay: config.Grace,
+			LinkDelay: source.grace,
 			Fold: func(_ context.Context, k *flow.Key[[]byte], record *kgo.Record) error {
 				k.Unchanged()
 				c := call{timestamp: k.EventTime(), late: isLate(s, k)}
@@ -78,7 +90,7 @@ func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
 						return nil
 					}
 				}
-				e, _, err := reader.read(record, c.timestamp)
+				e, _, err := source.read(record, c.timestamp)
 				if err == nil {
 					err = events.push(&c, e)
 				}
@@ -87,17 +99,18 @@ func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
 			},
 		})
 	}
-	return Stream[T]{usage: j.newUsage("From"), branches: []*branch[T]{events}, codec: config.Codec, direct: &direct[T]{s.source, reader.read}}
+	return untyped{usage: j.newUsage("From"), branches: []*branch{events}, codec: source.codec, direct: &direct{source, source.read}}
 }
 
 // decodedContext passes a value that was decoded for its time on to the fold, as the Context of its record.
-type decodedContext[T any] struct {
+type decodedContext struct {
 	context.Context
-	value T
+	valueType reflect.Type
+	value     any
 }
 
-func (s *Source[T]) timestamp(record *kgo.Record) (time.Time, error) {
-	if s.Time == nil {
+func (s *source) timestamp(record *kgo.Record) (time.Time, error) {
+	if s.time == nil {
 		return record.Timestamp, nil
 	}
 	e, _, err := s.read(record, record.Timestamp)
@@ -108,8 +121,8 @@ func (s *Source[T]) timestamp(record *kgo.Record) (time.Time, error) {
 	if parent == nil {
 		parent = context.Background()
 	}
-	record.Context = &decodedContext[T]{parent, e.Value}
-	at, err := s.Time(e)
+	record.Context = &decodedContext{parent, s.codec.valueType, e.Value}
+	at, err := s.time(e)
 	if err == nil && at.Unix() < 0 {
 		err = fmt.Errorf("stream: Source.Time returned %s; it must be in 1970 or later", at.UTC().Format(time.RFC3339))
 	}
@@ -117,17 +130,17 @@ func (s *Source[T]) timestamp(record *kgo.Record) (time.Time, error) {
 }
 
 // read is a reader that keeps every record.
-func (s *Source[T]) read(record *kgo.Record, at time.Time) (e Event[T], keep bool, err error) {
-	e = Event[T]{Key: record.Key, Time: at.UTC(), Headers: record.Headers}
-	if decoded, ok := record.Context.(*decodedContext[T]); ok {
+func (s *source) read(record *kgo.Record, at time.Time) (e event, keep bool, err error) {
+	e = event{Key: record.Key, Time: at.UTC(), Headers: record.Headers}
+	if decoded, ok := record.Context.(*decodedContext); ok && decoded.valueType == s.codec.valueType {
 		e.Value = decoded.value
-	} else if record.Value == nil && s.Tombstone != nil {
-		e.Value, err = s.Tombstone(record.Key)
-	} else if e.Value, err = s.Codec.Decode(record.Value, flow.NewestVersion(s.Codec)); err != nil && record.Value == nil {
+	} else if record.Value == nil && s.tombstone != nil {
+		e.Value, err = s.tombstone(record.Key)
+	} else if e.Value, err = s.codec.decode(record.Value, s.codec.newest); err != nil && record.Value == nil {
 		err = fmt.Errorf("the record has no value; to accept it, set Source.Tombstone: %w", err)
 	}
 	if err != nil {
-		return e, false, fmt.Errorf("stream: decoding a %T: %w", e.Value, err)
+		return e, false, fmt.Errorf("stream: decoding a %v: %w", s.codec.valueType, err)
 	}
 	return e, true, nil
 }

@@ -35,17 +35,16 @@ type step struct {
 }
 
 // program is a step's flow, without its state type.
-type program interface {
+type program struct {
+	runner
+	newDriver func(deadLettered func(*flow.FoldError)) (stepDriver, error)
+}
+
+// runner is a *flow.Flow.
+type runner interface {
 	Run(context.Context, *persistence.Module) error
 	Handle(context.Context, *persistence.Partition) error
 	Stats() flow.Stats
-	newDriver(s *step, deadLettered func(*flow.FoldError)) (stepDriver, error)
-}
-
-// flowProgram implements program.
-type flowProgram[S any] struct {
-	*flow.Flow[S]
-	spec flow.Spec[S]
 }
 
 // sourcePrefix starts the name of a source's step.
@@ -141,7 +140,7 @@ func newProgram[S any](s *step, spec flow.Spec[S]) (program, error) {
 		spec.LinkDelay = 0
 	}
 	f, err := flow.New(spec)
-	return flowProgram[S]{f, spec}, err
+	return program{f, func(deadLettered func(*flow.FoldError)) (stepDriver, error) { return newDriver(s, spec, deadLettered) }}, err
 }
 
 // call collects what one call of a step produces.

@@ -1,8 +1,7 @@
 package stream
 
 import (
-	"fmt"
-	"slices"
+	"reflect"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -22,179 +21,66 @@ type Event[T any] struct {
 	Headers []kgo.RecordHeader
 }
 
-func withValue[T, U any](e Event[T], value U) Event[U] {
-	return Event[U]{value, e.Key, e.Time, e.Headers}
-}
-
 // Stream is a sequence of events in a job. Each stream must have a consumer, and may have several.
 type Stream[T any] struct {
-	usage    *usage
-	branches []*branch[T]
-	codec    flow.Codec[T]
-	direct   *direct[T] // not nil if each event is one record of a source
-}
-
-// direct lets a step compute a stream from the source's topic, without a link.
-type direct[T any] struct {
-	source *source
-	read   reader[T]
-}
-
-// reader turns a record with the given event time into an event, unless a filter drops it.
-type reader[T any] func(record *kgo.Record, at time.Time) (e Event[T], keep bool, err error)
-
-// consumer receives a stream's events during a call of their step.
-type consumer[T any] func(*call, Event[T]) error
-
-// branch is the part of a stream that one step computes. A merged stream has several.
-type branch[T any] struct {
-	step      *step
-	consumers []consumer[T]
-	connect   func() // subscribes to the preceding operation; nil for the results of the step itself
-}
-
-// subscribe connects a branch on first use, so that a step does not compute what only direct readers need.
-func (b *branch[T]) subscribe(c consumer[T]) {
-	if b.consumers = append(b.consumers, c); len(b.consumers) == 1 && b.connect != nil {
-		b.connect()
-	}
-}
-
-func (b *branch[T]) push(c *call, e Event[T]) error {
-	for _, consume := range b.consumers {
-		if err := consume(c, e); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// results returns the stream of a step's results, and its only branch.
-func results[T any](s *step, u *usage) (Stream[T], *branch[T]) {
-	b := &branch[T]{step: s}
-	return Stream[T]{usage: u, branches: []*branch[T]{b}, codec: defaultCodec[T]()}, b
-}
-
-// derive returns the stream of the events that apply pushes to next.
-func derive[T, U any](s Stream[T], u *usage, apply func(c *call, e Event[T], next *branch[U]) error) Stream[U] {
-	derived := Stream[U]{usage: u, codec: defaultCodec[U]()}
-	if same, ok := s.codec.(flow.Codec[U]); ok {
-		derived.codec = same
-	}
-	for _, b := range s.branches {
-		next := &branch[U]{step: b.step}
-		next.connect = func() { b.subscribe(func(c *call, e Event[T]) error { return apply(c, e, next) }) }
-		derived.branches = append(derived.branches, next)
-	}
-	return derived
-}
-
-// deriveOne is like derive, for an operation with at most one result per event.
-func deriveOne[T, U any](s Stream[T], u *usage, f func(Event[T]) (value U, keep bool, err error)) Stream[U] {
-	derived := derive(s, u, func(c *call, e Event[T], next *branch[U]) error {
-		value, keep, err := f(e)
-		if err != nil || !keep {
-			return err
-		}
-		return next.push(c, withValue(e, value))
-	})
-	if s.direct != nil {
-		derived.direct = &direct[U]{s.direct.source, func(record *kgo.Record, at time.Time) (Event[U], bool, error) {
-			e, keep, err := s.direct.read(record, at)
-			if err != nil || !keep {
-				return Event[U]{}, false, err
-			}
-			value, keep, err := f(e)
-			return withValue(e, value), keep, err
-		}}
-	}
-	return derived
+	_       [0]*T // prevents conversions to a Stream of another type
+	untyped untyped
 }
 
 // Filter returns the events whose value keep accepts. To read keys or headers, or to fail, use [FlatMap].
 func (s Stream[T]) Filter(keep func(T) bool) Stream[T] {
-	j := s.usage.consume("Filter")
-	j.require(keep != nil, "Filter", "the function")
-	return deriveOne(s, j.newUsage("Filter"), func(e Event[T]) (T, bool, error) { return e.Value, keep(e.Value), nil })
+	return Stream[T]{untyped: s.untyped.deriveOne("Filter", keep != nil, reflect.TypeFor[T](), func(e event) (any, bool, error) {
+		return e.Value, keep(as[T](e.Value)), nil
+	})}
 }
 
 // Map replaces each event's value.
 func Map[T, U any](s Stream[T], f func(T) U) Stream[U] {
-	j := s.usage.consume("Map")
-	j.require(f != nil, "Map", "the function")
-	return deriveOne(s, j.newUsage("Map"), func(e Event[T]) (U, bool, error) { return f(e.Value), true, nil })
+	return Stream[U]{untyped: s.untyped.deriveOne("Map", f != nil, reflect.TypeFor[U](), func(e event) (any, bool, error) {
+		return f(as[T](e.Value)), true, nil
+	})}
 }
 
 // TryMap is like [Map], but f can read the event's key, time and headers, and can fail.
 func TryMap[T, U any](s Stream[T], f func(Event[T]) (U, error)) Stream[U] {
-	j := s.usage.consume("TryMap")
-	j.require(f != nil, "TryMap", "the function")
-	return deriveOne(s, j.newUsage("TryMap"), func(e Event[T]) (U, bool, error) {
-		value, err := f(e)
+	return Stream[U]{untyped: s.untyped.deriveOne("TryMap", f != nil, reflect.TypeFor[U](), func(e event) (any, bool, error) {
+		value, err := f(typedEvent[T](e))
 		return value, true, err
-	})
+	})}
 }
 
 // FlatMap replaces each event with any number of events, in order.
 func FlatMap[T, U any](s Stream[T], f func(Event[T]) ([]U, error)) Stream[U] {
-	j := s.usage.consume("FlatMap")
-	j.require(f != nil, "FlatMap", "the function")
-	return derive(s, j.newUsage("FlatMap"), func(c *call, e Event[T], next *branch[U]) error {
-		values, err := f(e)
+	return Stream[U]{untyped: s.untyped.derive("FlatMap", f != nil, reflect.TypeFor[U](), func(c *call, e event, next *branch) error {
+		values, err := f(typedEvent[T](e))
 		for i := 0; i < len(values) && err == nil; i++ {
 			err = next.push(c, withValue(e, values[i]))
 		}
 		return err
-	})
+	})}
 }
 
 // Merge returns the events of all given streams; one that is given twice counts twice. It has the codec of the first.
 func Merge[T any](first Stream[T], others ...Stream[T]) Stream[T] {
-	j := first.usage.consume("Merge")
-	merged := Stream[T]{usage: j.newUsage("Merge"), branches: first.branches, codec: first.codec}
+	var rest []untyped
 	for _, s := range others {
-		j.consumeAlso(s.usage, "Merge")
-		merged.branches = slices.Concat(merged.branches, s.branches)
+		rest = append(rest, s.untyped)
 	}
-	return merged
+	return Stream[T]{untyped: first.untyped.merge(rest)}
 }
 
 // WithCodec returns the same events with another codec for their way to the next step. A stream has the codec of its
 // source until an operation changes the type, and JSON from then on.
 func (s Stream[T]) WithCodec(codec flow.Codec[T]) Stream[T] {
-	j := s.usage.consume("WithCodec")
-	if j.require(codec != nil, "WithCodec", "the codec"); codec != nil {
-		s.codec = codec
-	}
-	s.usage = j.newUsage("WithCodec")
-	return s
+	return Stream[T]{untyped: s.untyped.withCodec(eraseCodec(codec))}
 }
 
 // To writes the events to a topic, which must exist, with their time and headers. A nil codec means that of the stream;
 // see [Stream.WithCodec]. If key or its result is nil, the record's key is [Event.Key].
 func (s Stream[T]) To(topic string, codec flow.Codec[T], key func(T) []byte) {
-	j := s.usage.consume("To")
-	j.checkTopic("To", topic)
-	if codec == nil {
-		codec = s.codec
+	var keyOf func(any) []byte
+	if key != nil {
+		keyOf = func(value any) []byte { return key(as[T](value)) }
 	}
-	j.codecs[topic] = append(j.codecs[topic], codec)
-	for _, b := range s.branches {
-		if !slices.Contains(b.step.Outputs, topic) {
-			b.step.Outputs = append(b.step.Outputs, topic)
-		}
-		b.subscribe(func(c *call, e Event[T]) error {
-			value, err := codec.Encode(e.Value)
-			if err != nil {
-				return fmt.Errorf("stream: encoding a %T for topic %s: %w", e.Value, topic, err)
-			}
-			if key != nil {
-				if own := key(e.Value); own != nil {
-					e.Key = slices.Clone(own)
-				}
-			}
-			c.records = append(c.records, &kgo.Record{Topic: topic, Key: e.Key, Value: value, Timestamp: c.timestamp, Headers: slices.Clone(e.Headers)})
-			return nil
-		})
-	}
+	s.untyped.to(topic, eraseCodec(codec), keyOf)
 }

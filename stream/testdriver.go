@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"reflect"
 	"slices"
 	"time"
 
@@ -44,7 +45,7 @@ func NewTestDriver(j *Job) (*TestDriver, error) {
 	}
 	d := &TestDriver{job: j, steps: steps, now: time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC), unread: make(map[string][]*kgo.Record)}
 	for i, s := range steps {
-		driver, err := programs[i].newDriver(s, func(cause *flow.FoldError) { d.deadLetters = append(d.deadLetters, cause) })
+		driver, err := programs[i].newDriver(func(cause *flow.FoldError) { d.deadLetters = append(d.deadLetters, cause) })
 		if err != nil {
 			return nil, fmt.Errorf("stream: job %q: step %q: %w", j.name, s.Name, err)
 		}
@@ -58,8 +59,7 @@ const advanceKey = "\x00advance\x00"
 
 func isAdvance(record *kgo.Record) bool { return string(record.Key) == advanceKey }
 
-func (p flowProgram[S]) newDriver(s *step, deadLettered func(*flow.FoldError)) (stepDriver, error) {
-	spec := p.spec
+func newDriver[S any](s *step, spec flow.Spec[S], deadLettered func(*flow.FoldError)) (stepDriver, error) {
 	spec.DeadLettered, spec.IdleTimeout, spec.Bounded = deadLettered, 0, false
 	if s.source != nil {
 		fold := spec.Folds[s.source.topic]
@@ -100,20 +100,19 @@ func SendEvents[T any](d *TestDriver, topic string, events ...Event[T]) error {
 	if err != nil {
 		return err
 	}
-	config, ok := s.config.(*Source[T])
-	if !ok {
-		return fmt.Errorf("stream: sending a %T to topic %s, which is read with a %T", *new(T), topic, s.config)
+	if s.codec.valueType != reflect.TypeFor[T]() {
+		return fmt.Errorf("stream: sending a %T to topic %s, which is read with a *stream.Source[%v]", *new(T), topic, s.codec.valueType)
 	}
 	records := make([]*kgo.Record, len(events))
 	for i, e := range events {
-		value, err := config.Codec.Encode(e.Value)
+		value, err := s.codec.encode(e.Value)
 		if err != nil {
 			return fmt.Errorf("stream: encoding event %d for topic %s: %w", i, topic, err)
 		}
 		records[i] = &kgo.Record{Topic: topic, Key: e.Key, Value: value, Timestamp: e.Time, Headers: e.Headers}
-		if e.Time.IsZero() && config.Time != nil {
+		if e.Time.IsZero() && s.time != nil {
 			e.Time = d.now
-			records[i].Timestamp, _ = config.Time(e) // the step gets the same error
+			records[i].Timestamp, _ = s.time(event{e.Value, e.Key, e.Time, e.Headers}) // the step gets the same error
 		}
 	}
 	return d.SendRecords(records...)
@@ -166,17 +165,17 @@ func (d *TestDriver) EndInput() error {
 // Results returns the events that the job has written to a topic since the last call, oldest first. It decodes them with
 // the codec of the first [Stream.To] for that topic and type, and fails if there is none.
 func Results[T any](d *TestDriver, topic string) (events []Event[T], err error) {
-	i := slices.IndexFunc(d.job.codecs[topic], func(c any) bool { _, ok := c.(flow.Codec[T]); return ok })
+	i := slices.IndexFunc(d.job.codecs[topic], func(c *valueCodec) bool { return c.valueType == reflect.TypeFor[T]() })
 	if i < 0 {
 		return nil, fmt.Errorf("stream: the job writes no %T to topic %s; its outputs are %q", *new(T), topic, slices.Sorted(maps.Keys(d.job.codecs)))
 	}
-	codec := d.job.codecs[topic][i].(flow.Codec[T])
+	codec := d.job.codecs[topic][i]
 	for _, r := range d.take(topic) {
-		value, err := codec.Decode(r.Value, codec.Version())
+		value, err := codec.decode(r.Value, codec.Version())
 		if err != nil {
-			return nil, fmt.Errorf("stream: decoding a %T from topic %s: %w", value, topic, err)
+			return nil, fmt.Errorf("stream: decoding a %v from topic %s: %w", codec.valueType, topic, err)
 		}
-		events = append(events, Event[T]{value, r.Key, r.Timestamp.UTC(), r.Headers})
+		events = append(events, Event[T]{as[T](value), r.Key, r.Timestamp.UTC(), r.Headers})
 	}
 	return events, nil
 }

@@ -3,6 +3,7 @@ package stream
 import (
 	"context"
 	"fmt"
+	"reflect"
 	"strings"
 	"time"
 
@@ -24,11 +25,13 @@ type Windowed[K comparable, A any] struct {
 // Count adds a step that counts the events of each key and window, and emits each count when its window closes. The
 // windows' grace period must be 0, because [Source.Grace] applies. For name, see [Fold].
 func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Windows) Stream[Windowed[K, int64]] {
-	j := in.usage.consume("Count")
-	s := newKeyedStep[K](j, name, kindCount)
-	return aggregate[K](s, j.newUsage("Count"), in.connect(s, false), windows, func(a window.Aggregation[int64]) (flow.Spec[window.State], error) {
-		return window.CountOutputs(a.Windows, window.Final, a.Outputs)
-	})
+	j := in.keyed.usage.consume("Count")
+	s := newKeyedStep(j, name, kindCount, keys.Describe[K])
+	return aggregate[K](s, j.newUsage("Count"), in.keyed.connect(s, false), windows, countSpec)
+}
+
+func countSpec(a window.Aggregation[int64]) (flow.Spec[window.State], error) {
+	return window.CountOutputs(a.Windows, window.Final, a.Outputs)
 }
 
 // Aggregate is like [Count], but computes any value. add returns the aggregate with the event added, and may modify it in
@@ -36,9 +39,9 @@ func Count[K comparable, T any](name string, in Keyed[K, T], windows window.Wind
 // for sessions.
 func Aggregate[K comparable, T, A any](name string, in Keyed[K, T], windows window.Windows, add func(A, Event[T]) (A, error),
 	options ...StepOption) Stream[Windowed[K, A]] {
-	j := in.usage.consume("Aggregate")
+	j := in.keyed.usage.consume("Aggregate")
 	j.require(add != nil, "Aggregate "+name, "the function")
-	s := newKeyedStep[K](j, name, kindAggregate)
+	s := newKeyedStep(j, name, kindAggregate, keys.Describe[K])
 	codec, collections := applyOptions[A](s, options)
 	if len(collections) > 0 {
 		j.failf("step %q: Collections: only a Fold has collections", name)
@@ -46,9 +49,11 @@ func Aggregate[K comparable, T, A any](name string, in Keyed[K, T], windows wind
 	if isSessions(windows) && !s.InOrder {
 		j.failf("step %q: AnyOrder: an event could connect two sessions, whose aggregates cannot be merged; remove the option", name)
 	}
-	return aggregate[K](s, j.newUsage("Aggregate"), in.connect(s, true), windows, func(a window.Aggregation[A]) (flow.Spec[window.State], error) {
+	return aggregate[K](s, j.newUsage("Aggregate"), in.keyed.connect(s, true), windows, func(a window.Aggregation[A]) (flow.Spec[window.State], error) {
 		a.Codec = codec
-		a.Add = func(value A, r *kgo.Record) (A, error) { return add(value, r.Context.(*eventRecord[T]).event) }
+		a.Add = func(value A, r *kgo.Record) (A, error) {
+			return add(value, typedEvent[T](r.Context.(*eventRecord).event))
+		}
 		a.Merge = func(A, A) A { panic("stream: an event in time order has connected two sessions") }
 		return window.Aggregate(a)
 	})
@@ -58,46 +63,60 @@ func isSessions(w window.Windows) bool { return strings.HasPrefix(w.String(), "s
 
 // eventRecord is a copy of a record, and its own Context. It carries the event to all of its windows, which saves
 // decoding it for each.
-type eventRecord[T any] struct {
+type eventRecord struct {
 	context.Context
 	record kgo.Record
-	event  Event[T]
+	event  event
 }
 
 // aggregate completes a step. newSpec gets an aggregation with Windows and Outputs.
-func aggregate[K comparable, T, A any](s *step, u *usage, readers map[string]reader[T], windows window.Windows,
+func aggregate[K comparable, A any](s *step, u *usage, readers map[string]reader, windows window.Windows,
 	newSpec func(window.Aggregation[A]) (flow.Spec[window.State], error)) Stream[Windowed[K, A]] {
-	var a window.Aggregation[A]
-	stream, out := results[Windowed[K, A]](s, u)
+	return Stream[Windowed[K, A]]{untyped: s.aggregate(u, readers, windows, reflect.TypeFor[Windowed[K, A]](),
+		func(windows window.Windows, emit emitWindow) (flow.Spec[window.State], error) {
+			return newSpec(window.Aggregation[A]{Windows: windows, Outputs: func(r window.Result[A]) ([]*kgo.Record, error) {
+				key, err := keys.Decode[K](r.Key)
+				if err != nil {
+					return nil, err
+				}
+				return emit(Windowed[K, A]{key, r.Start, r.End, r.Value}, r.Key, r.End)
+			}})
+		})}
+}
+
+// emitWindow returns the records for a window's result.
+type emitWindow func(result any, key []byte, end time.Time) ([]*kgo.Record, error)
+
+// aggregate is the part of the function of that name that needs no types. t is the type of the results.
+func (s *step) aggregate(u *usage, readers map[string]reader, windows window.Windows, t reflect.Type,
+	newSpec func(window.Windows, emitWindow) (flow.Spec[window.State], error)) untyped {
+	stream, out := results(s, u, t)
 	toLastMillisecond := -time.Millisecond
 	if isSessions(windows) {
 		toLastMillisecond = 0
 	}
-	a.Outputs = func(r window.Result[A]) ([]*kgo.Record, error) {
-		key, err := keys.Decode[K](r.Key)
-		if err != nil {
-			return nil, err
-		}
+	emit := func(result any, key []byte, end time.Time) ([]*kgo.Record, error) {
 		var c call
-		err = out.push(&c, Event[Windowed[K, A]]{Value: Windowed[K, A]{key, r.Start, r.End, r.Value}, Key: r.Key, Time: r.End.Add(toLastMillisecond).UTC()})
+		err := out.push(&c, event{Value: result, Key: key, Time: end.Add(toLastMillisecond).UTC()})
 		return c.records, err
 	}
-	if a.Windows = windows; !s.InOrder { // otherwise the events wait for the grace period
-		a.Windows = windows.WithGrace(s.grace())
+	withGrace := windows
+	if !s.InOrder { // otherwise the events wait for the grace period
+		withGrace = windows.WithGrace(s.grace())
 	}
-	s.Windows = a.Windows.String()
+	s.Windows = withGrace.String()
 	s.build = func() (program, error) {
-		spec, err := newSpec(a)
+		spec, err := newSpec(withGrace, emit)
 		if err != nil {
-			return nil, err
+			return program{}, err
 		}
 		if windows != windows.WithGrace(0) {
-			return nil, fmt.Errorf("windows %v: the grace period must be 0, because the source decides which events are late; set Source.Grace", windows)
+			return program{}, fmt.Errorf("windows %v: the grace period must be 0, because the source decides which events are late; set Source.Grace", windows)
 		}
 		fold := spec.Fold
-		foldEvents(s, &spec, readers, func(ctx context.Context, k *flow.Key[window.State], record *kgo.Record, e Event[T]) error {
+		foldEvents(s, &spec, readers, func(ctx context.Context, k *flow.Key[window.State], record *kgo.Record, e event) error {
 			if s.Kind == kindAggregate {
-				r := &eventRecord[T]{ctx, *record, e}
+				r := &eventRecord{ctx, *record, e}
 				r.record.Context, record = r, &r.record
 			}
 			return fold(ctx, k, record)

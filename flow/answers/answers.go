@@ -15,7 +15,6 @@ package answers
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
@@ -59,13 +58,34 @@ type Handler[S any] struct {
 
 // ServeHTTP implements http.Handler.
 func (h *Handler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	h.untyped().serveState(w, r)
+}
+
+// handler is a Handler without its state type.
+type handler struct {
+	flow           flowQueries
+	source         flow.Source
+	module         *persistence.Module
+	forwardHeaders []string
+	client         *http.Client
+	timeout        time.Duration
+}
+
+// untyped returns the current settings of h.
+func (h *Handler[S]) untyped() *handler {
+	return &handler{flow: typedQueries[S]{h}, source: h.Flow, module: h.Module, forwardHeaders: h.Forward, client: h.Client,
+		timeout: cmp.Or(h.Patience, 5*time.Second)}
+}
+
+func (h *handler) serveState(w http.ResponseWriter, r *http.Request) {
 	if key, ok := requestedKey(w, r); ok {
-		keyQuery[S]{Handler: h, body: h.stateBody}.serve(w, r, key)
+		keyQuery{handler: h, body: h.stateBody}.serve(w, r, key)
 	}
 }
 
-func (h *Handler[S]) stateBody(_ context.Context, a flow.Answer[S]) (body []byte, contentType string, err error) {
-	if body, contentType, err = h.encode(a.State); err != nil {
+func (h *handler) stateBody(_ context.Context, a answer) (body []byte, contentType string, err error) {
+	body, contentType, err = h.flow.encode(a.State)
+	if err != nil {
 		err = &statusError{status: http.StatusInternalServerError, error: fmt.Errorf("the state of key %q cannot be encoded: %w", a.Key, err)}
 	}
 	return body, contentType, err
@@ -93,22 +113,18 @@ func allowMethod(w http.ResponseWriter, r *http.Request) bool {
 }
 
 // keyQuery routes a request about one key to the member that has the key.
-type keyQuery[S any] struct {
-	*Handler[S]
+type keyQuery struct {
+	*handler
 	// body returns the response on that member, if the key has a state. Its error goes to writeError.
-	body    func(context.Context, flow.Answer[S]) (body []byte, contentType string, err error)
+	body    func(context.Context, answer) (body []byte, contentType string, err error)
 	entries bool // the request is for Entries
 }
 
-func (h keyQuery[S]) serve(w http.ResponseWriter, r *http.Request, key string) {
-	ctx, cancel := context.WithTimeout(r.Context(), h.timeout())
+func (h keyQuery) serve(w http.ResponseWriter, r *http.Request, key string) {
+	ctx, cancel := context.WithTimeout(r.Context(), h.timeout)
 	defer cancel()
 	w.Header().Set(groupHeader, h.group())
-	get := h.Flow.Get
-	if h.LastCommitted {
-		get = h.Flow.LastCommitted
-	}
-	switch a, err := get(ctx, key); {
+	switch a, err := h.flow.get(ctx, key); {
 	case r.Header.Get(forwardedHeader) != "" && errors.Is(err, flow.ErrElsewhere),
 		r.Header.Get(searchHeader) != "" && err == nil && !a.Exists():
 		h.searchForPeer(ctx, w, r, key, errors.Is(err, persistence.ErrPartitioner))
@@ -123,7 +139,7 @@ func (h keyQuery[S]) serve(w http.ResponseWriter, r *http.Request, key string) {
 	}
 }
 
-func (h keyQuery[S]) writeAnswer(ctx context.Context, w http.ResponseWriter, a flow.Answer[S]) {
+func (h keyQuery) writeAnswer(ctx context.Context, w http.ResponseWriter, a answer) {
 	w.Header().Set(partitionHeader, strconv.Itoa(int(a.Partition)))
 	w.Header().Set(offsetHeader, strconv.FormatInt(a.Offset, 10))
 	if !a.Exists() {
@@ -142,14 +158,14 @@ func (h keyQuery[S]) writeAnswer(ctx context.Context, w http.ResponseWriter, a f
 
 // forward handles a key that Flow.Get did not find on this member, by querying the owner of the
 // partition that the partitioner chooses for it.
-func (h keyQuery[S]) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
-	switch loc, err := h.Module.Locate(ctx, []byte(key)); {
+func (h keyQuery) forward(ctx context.Context, w http.ResponseWriter, r *http.Request, key string) {
+	switch loc, err := h.module.Locate(ctx, []byte(key)); {
 	case errors.Is(err, persistence.ErrPartitioner):
 		h.search(ctx, w, r, key, misplacedKeys)
 	case err != nil:
 		writeError(w, err)
 	case loc.Here:
-		if _, served := h.Flow.After(ctx, "", 0); slices.Contains(served, loc.Partition) {
+		if _, served := h.flow.after(ctx, "", 0); slices.Contains(served, loc.Partition) {
 			h.search(ctx, w, r, key, customKeys)
 		} else {
 			writeError(w, fmt.Errorf("partition %d is recovering or being reassigned", loc.Partition))
@@ -163,14 +179,14 @@ func (h keyQuery[S]) forward(ctx context.Context, w http.ResponseWriter, r *http
 
 // queryOwner forwards the request to a partition's owner and relays the response. If the response
 // shows that the key may be in another partition, it searches all members instead.
-func (h keyQuery[S]) queryOwner(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, loc persistence.Location) {
+func (h keyQuery) queryOwner(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, loc persistence.Location) {
 	switch resp, err := h.queryPeer(ctx, r, loc.Address, peerRequest{method: r.Method, uri: requestURI(r), requiredHeader: partitionHeader, entries: h.entries}); {
 	case err != nil:
 		writeError(w, err)
 	case slices.Contains(resp.partitions(partitionsHeader), loc.Partition):
 		h.search(ctx, w, r, key, customKeys)
 	case slices.Contains(resp.partitions(searchedHeader), loc.Partition),
-		resp.status == http.StatusNotFound && resp.isLegacy() && h.Module.Placement().Verify(ctx) != nil:
+		resp.status == http.StatusNotFound && resp.isLegacy() && h.module.Placement().Verify(ctx) != nil:
 		h.search(ctx, w, r, key, misplacedKeys)
 	default:
 		resp.relay(w)
@@ -186,8 +202,8 @@ const (
 )
 
 // searchForPeer answers another member's request for a key that Get did not find.
-func (h keyQuery[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, misplaced bool) {
-	switch a, searched, err := h.Flow.Find(ctx, key); {
+func (h keyQuery) searchForPeer(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, misplaced bool) {
+	switch a, searched, err := h.flow.find(ctx, key); {
 	case err != nil:
 		writeError(w, classifyLocalError(ctx, err))
 	case a.Exists() && r.Header.Get(searchHeader) != "":
@@ -202,8 +218,8 @@ func (h keyQuery[S]) searchForPeer(ctx context.Context, w http.ResponseWriter, r
 }
 
 // search queries all members for a key. It responds with 404 only if every partition was searched.
-func (h keyQuery[S]) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, reason searchReason) {
-	local, searched, err := h.Flow.Find(ctx, key)
+func (h keyQuery) search(ctx context.Context, w http.ResponseWriter, r *http.Request, key string, reason searchReason) {
+	local, searched, err := h.flow.find(ctx, key)
 	if err != nil {
 		writeError(w, classifyLocalError(ctx, err))
 		return
@@ -212,7 +228,7 @@ func (h keyQuery[S]) search(ctx context.Context, w http.ResponseWriter, r *http.
 		h.writeAnswer(ctx, w, local)
 		return
 	}
-	locations, err := h.Module.Locations(ctx)
+	locations, err := h.module.Locations(ctx)
 	if err != nil {
 		writeError(w, err)
 		return
@@ -238,14 +254,4 @@ func (h keyQuery[S]) search(ctx context.Context, w http.ResponseWriter, r *http.
 	default:
 		http.Error(w, fmt.Sprintf("key %q has no state", key), http.StatusNotFound)
 	}
-}
-
-func (h *Handler[S]) timeout() time.Duration { return cmp.Or(h.Patience, 5*time.Second) }
-
-func (h *Handler[S]) encode(state S) (body []byte, contentType string, err error) {
-	if h.Encode != nil {
-		return h.Encode(state)
-	}
-	body, err = json.Marshal(state)
-	return body, "application/json", err
 }

@@ -28,12 +28,14 @@ import (
 // Forwarding, response headers and status codes are as for [Handler]. The status is also 404 for an absent
 // entry, and 400 for an invalid subkey or query.
 func Entries[S any, K flow.MapKey, V any](h *Handler[S], m *flow.Map[K, V]) http.Handler {
-	return entriesHandler[S, K, V]{h, m}
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		entriesHandler{h.untyped(), typedCollection[K, V]{m}}.serve(w, r)
+	})
 }
 
-type entriesHandler[S any, K flow.MapKey, V any] struct {
-	*Handler[S]
-	collection *flow.Map[K, V]
+type entriesHandler struct {
+	*handler
+	collection collectionQueries
 }
 
 // entryPage is the response body for a page of entries. Next is empty on the last page.
@@ -51,7 +53,7 @@ type pageEntry struct {
 // entriesPerRead bounds the memory for a page of large entries. A page of the default size takes one read.
 const entriesPerRead = 128
 
-func (h entriesHandler[S, K, V]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (h entriesHandler) serve(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set(entriesHeader, "1")
 	key, ok := requestedKey(w, r)
 	if !ok {
@@ -62,29 +64,28 @@ func (h entriesHandler[S, K, V]) ServeHTTP(w http.ResponseWriter, r *http.Reques
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
-	keyQuery[S]{Handler: h.Handler, entries: true, body: func(ctx context.Context, a flow.Answer[S]) ([]byte, string, error) {
+	keyQuery{handler: h.handler, entries: true, body: func(ctx context.Context, a answer) ([]byte, string, error) {
 		body, err := read(entries.InPartition(ctx, a.Partition))
 		return body, "application/json", err
 	}}.serve(w, r, key)
 }
 
 // parse returns the function that reads the response body on the key's owner.
-func (h entriesHandler[S, K, V]) parse(r *http.Request, key string) (read func(context.Context) ([]byte, error), _ error) {
+func (h entriesHandler) parse(r *http.Request, key string) (read func(context.Context) ([]byte, error), _ error) {
 	if text := r.PathValue("subkey"); text != "" {
-		subkey, err := parseSubkey[K](text)
+		subkey, err := parseSubkey(text, h.collection.keyType())
 		return func(ctx context.Context) ([]byte, error) { return h.readEntry(ctx, key, subkey) }, err
 	}
 	query, limit, err := parsePageQuery(r)
-	var after *K
+	var after any
 	if cursor := query.Get("after"); err == nil && cursor != "" {
-		after = new(K)
-		*after, err = parseSubkey[K](decodeCursor(cursor))
+		after, err = parseSubkey(decodeCursor(cursor), h.collection.keyType())
 	}
 	return func(ctx context.Context) ([]byte, error) { return h.readPage(ctx, key, after, limit) }, err
 }
 
-func (h entriesHandler[S, K, V]) readEntry(ctx context.Context, key string, subkey K) ([]byte, error) {
-	value, ok, err := h.collection.Lookup(ctx, h.Flow, key, subkey)
+func (h entriesHandler) readEntry(ctx context.Context, key string, subkey any) ([]byte, error) {
+	value, ok, err := h.collection.lookup(ctx, h.source, key, subkey)
 	switch {
 	case err != nil:
 		return nil, classifyLocalError(ctx, err)
@@ -94,27 +95,29 @@ func (h entriesHandler[S, K, V]) readEntry(ctx context.Context, key string, subk
 	return encodeEntry(key, subkey, value)
 }
 
-func (h entriesHandler[S, K, V]) readPage(ctx context.Context, key string, after *K, limit int) ([]byte, error) {
+func (h entriesHandler) readPage(ctx context.Context, key string, after any, limit int) ([]byte, error) {
 	p := entryPage{Entries: []pageEntry{}}
 	for size := 0; ; {
 		n := min(limit+1-len(p.Entries), entriesPerRead)
-		found, err := h.collection.Page(ctx, h.Flow, key, after, n)
+		found, err := h.collection.page(ctx, h.source, key, after, n)
 		if err != nil {
 			return nil, classifyLocalError(ctx, err)
 		}
 		for _, e := range found {
 			if len(p.Entries) == limit || size > maxPageBytes {
-				p.Next = subkeyCursor(formatSubkey(*after))
+				p.Next = subkeyCursor(formatSubkey(after))
 				return json.Marshal(p)
 			}
-			entry := pageEntry{Subkey: formatSubkey(e.Key)}
+			entry := pageEntry{Subkey: formatSubkey(e.subkey)}
 			if !utf8.ValidString(entry.Subkey) {
 				entry.Subkey, entry.BinarySubkey = encodeCursor(entry.Subkey), []byte(entry.Subkey)
 			}
-			if entry.Value, err = encodeEntry(key, e.Key, e.Value); err != nil {
+			if entry.Value, err = encodeEntry(key, e.subkey, e.value); err != nil {
 				return nil, err
 			}
-			p.Entries, size, after = append(p.Entries, entry), size+len(entry.Value), &e.Key
+			p.Entries = append(p.Entries, entry)
+			size += len(entry.Value)
+			after = e.subkey
 		}
 		if len(found) < n {
 			return json.Marshal(p)
@@ -122,7 +125,7 @@ func (h entriesHandler[S, K, V]) readPage(ctx context.Context, key string, after
 	}
 }
 
-func encodeEntry[K flow.MapKey](key string, subkey K, value any) ([]byte, error) {
+func encodeEntry(key string, subkey, value any) ([]byte, error) {
 	body, err := json.Marshal(value)
 	if err != nil {
 		return nil, &statusError{status: http.StatusInternalServerError, error: fmt.Errorf("entry %q of key %q cannot be encoded: %w", formatSubkey(subkey), key, err)}
@@ -138,8 +141,8 @@ func subkeyCursor(subkey string) string {
 	return encodeCursor(subkey)
 }
 
-// formatSubkey returns a string unchanged, and an integer in decimal. It ignores a String method of K.
-func formatSubkey[K flow.MapKey](subkey K) string {
+// formatSubkey returns a string unchanged, and an integer in decimal. It ignores a String method.
+func formatSubkey(subkey any) string {
 	switch v := reflect.ValueOf(subkey); {
 	case v.CanInt():
 		return strconv.FormatInt(v.Int(), 10)
@@ -150,9 +153,9 @@ func formatSubkey[K flow.MapKey](subkey K) string {
 	}
 }
 
-// parseSubkey reverses formatSubkey.
-func parseSubkey[K flow.MapKey](text string) (subkey K, err error) {
-	v := reflect.ValueOf(&subkey).Elem()
+// parseSubkey reverses formatSubkey, for a subkey of the type t.
+func parseSubkey(text string, t reflect.Type) (subkey any, err error) {
+	v := reflect.New(t).Elem()
 	switch {
 	case v.CanInt():
 		var n int64
@@ -166,7 +169,7 @@ func parseSubkey[K flow.MapKey](text string) (subkey K, err error) {
 		v.SetString(text)
 	}
 	if err != nil {
-		return subkey, fmt.Errorf("subkey %.64q: must be a decimal %s", text, v.Kind())
+		return nil, fmt.Errorf("subkey %.64q: must be a decimal %s", text, v.Kind())
 	}
-	return subkey, nil
+	return v.Interface(), nil
 }

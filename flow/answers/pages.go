@@ -29,9 +29,9 @@ import (
 //
 // Status codes are as for [Handler], plus 400 for an invalid query and 500 for a state that cannot
 // be decoded or is not JSON.
-func (h *Handler[S]) Pages() http.Handler { return pagesHandler[S]{h} }
-
-type pagesHandler[S any] struct{ *Handler[S] }
+func (h *Handler[S]) Pages() http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { h.untyped().servePage(w, r) })
+}
 
 // Page is the JSON response body of [Handler.Pages]. Next is empty on the last page.
 type Page struct {
@@ -55,7 +55,7 @@ const (
 	maxPageBytes  = 8 << 20 // a member ends its page once the encoded states exceed this size
 )
 
-func (h pagesHandler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (h *handler) servePage(w http.ResponseWriter, r *http.Request) {
 	if !allowMethod(w, r) {
 		return
 	}
@@ -64,7 +64,7 @@ func (h pagesHandler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), h.timeout())
+	ctx, cancel := context.WithTimeout(r.Context(), h.timeout)
 	defer cancel()
 	w.Header().Set(groupHeader, h.group())
 	after, forwarded := query.Get("after"), r.Header.Get(forwardedHeader) != ""
@@ -110,9 +110,9 @@ func withAfter(uri string, query url.Values, after string) string {
 }
 
 // localPage returns a page of the states in this member's partitions.
-func (h pagesHandler[S]) localPage(ctx context.Context, after string, limit int) (p Page, err error) {
+func (h *handler) localPage(ctx context.Context, after string, limit int) (p Page, err error) {
 	p.States = []State{}
-	states, partitions := h.Flow.After(ctx, after, limit+1)
+	states, partitions := h.flow.after(ctx, after, limit+1)
 	p.partitions = partitions
 	size := 0
 	for a, err := range states {
@@ -123,7 +123,7 @@ func (h pagesHandler[S]) localPage(ctx context.Context, after string, limit int)
 			p.Next = p.States[len(p.States)-1].Key
 			break
 		}
-		body, _, err := h.encode(a.State)
+		body, _, err := h.flow.encode(a.State)
 		if err == nil && body != nil && !json.Valid(body) { // nil is null
 			err = errors.New("Handler.Encode returned invalid JSON")
 		}
@@ -137,8 +137,8 @@ func (h pagesHandler[S]) localPage(ctx context.Context, after string, limit int)
 }
 
 // addPeerPages fetches the pages of all other members and merges them with the local page.
-func (h pagesHandler[S]) addPeerPages(ctx context.Context, r *http.Request, uri string, local Page, limit int) (Page, error) {
-	locations, err := h.Module.Locations(ctx)
+func (h *handler) addPeerPages(ctx context.Context, r *http.Request, uri string, local Page, limit int) (Page, error) {
+	locations, err := h.module.Locations(ctx)
 	if err == nil && len(locations) == 0 {
 		err = errors.New("the module is not running yet")
 	}
@@ -153,7 +153,7 @@ func (h pagesHandler[S]) addPeerPages(ctx context.Context, r *http.Request, uri 
 }
 
 // fetchPage fetches another member's local page.
-func (h pagesHandler[S]) fetchPage(ctx context.Context, r *http.Request, address, uri string) (p Page, err error) {
+func (h *handler) fetchPage(ctx context.Context, r *http.Request, address, uri string) (p Page, err error) {
 	resp, err := h.queryPeer(ctx, r, address, peerRequest{method: http.MethodGet, uri: uri, requiredHeader: partitionsHeader})
 	if err != nil {
 		return p, err

@@ -52,11 +52,11 @@ type response struct {
 }
 
 // group returns the consumer group's name, escaped for use in groupHeader.
-func (h *Handler[S]) group() string {
-	if h.Module == nil {
+func (h *handler) group() string {
+	if h.module == nil {
 		return ""
 	}
-	group, _ := h.Module.Client().OptValue(kgo.ConsumerGroup).(string)
+	group, _ := h.module.Client().OptValue(kgo.ConsumerGroup).(string)
 	return url.QueryEscape(group)
 }
 
@@ -70,7 +70,7 @@ func requestURI(r *http.Request) string {
 
 // queryPeer sends a request to another member on behalf of r and validates the response. If the
 // error is nil, the status is 200, 404 or 503.
-func (h *Handler[S]) queryPeer(ctx context.Context, r *http.Request, member string, q peerRequest) (response, error) {
+func (h *handler) queryPeer(ctx context.Context, r *http.Request, member string, q peerRequest) (response, error) {
 	resp, err := h.roundTrip(ctx, r, member, q)
 	if err == nil {
 		err = resp.validate(q, h.group())
@@ -84,7 +84,7 @@ func (h *Handler[S]) queryPeer(ctx context.Context, r *http.Request, member stri
 	return response{}, fmt.Errorf("the member at %s: %w", member, err)
 }
 
-func (h *Handler[S]) roundTrip(ctx context.Context, r *http.Request, member string, q peerRequest) (response, error) {
+func (h *handler) roundTrip(ctx context.Context, r *http.Request, member string, q peerRequest) (response, error) {
 	base, err := placement.AddressURL(member)
 	if err != nil {
 		return response{}, err
@@ -93,7 +93,7 @@ func (h *Handler[S]) roundTrip(ctx context.Context, r *http.Request, member stri
 	if err != nil {
 		return response{}, err
 	}
-	for _, name := range append([]string{"Accept"}, h.Forward...) {
+	for _, name := range append([]string{"Accept"}, h.forwardHeaders...) {
 		if values := r.Header.Values(name); len(values) > 0 {
 			request.Header[http.CanonicalHeaderKey(name)] = values
 		}
@@ -104,7 +104,7 @@ func (h *Handler[S]) roundTrip(ctx context.Context, r *http.Request, member stri
 	if q.search {
 		request.Header.Set(searchHeader, "1")
 	}
-	client := *cmp.Or(h.Client, http.DefaultClient)
+	client := *cmp.Or(h.client, http.DefaultClient)
 	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	resp, err := client.Do(request)
 	if err != nil {

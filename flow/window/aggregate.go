@@ -3,12 +3,14 @@ package window
 import (
 	"context"
 	"fmt"
+	"reflect"
 	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 )
 
 // Emit selects when an aggregation produces results.
@@ -64,14 +66,14 @@ type Aggregation[A any] struct {
 func Count(windows Windows, emit Emit, output func(Result[int64]) (*kgo.Record, error)) (flow.Spec[State], error) {
 	a := counting(windows, emit)
 	a.Output = output
-	return aggregate(counts, a)
+	return aggregate(counts, a, countType)
 }
 
 // CountOutputs is like [Count], but outputs returns any number of records for a result.
 func CountOutputs(windows Windows, emit Emit, outputs func(Result[int64]) ([]*kgo.Record, error)) (flow.Spec[State], error) {
 	a := counting(windows, emit)
 	a.Outputs = outputs
-	return aggregate(counts, a)
+	return aggregate(counts, a, countType)
 }
 
 // counting returns the definition of a count, without an output function.
@@ -87,9 +89,51 @@ func counting(windows Windows, emit Emit) Aggregation[int64] {
 
 // Aggregate returns a spec that aggregates the events of each key and window. The error lists all
 // invalid fields.
-func Aggregate[A any](a Aggregation[A]) (flow.Spec[State], error) { return aggregate(inMap[A], a) }
+func Aggregate[A any](a Aggregation[A]) (flow.Spec[State], error) {
+	erased := Aggregation[codecs.Pointer]{Windows: a.Windows, Emit: a.Emit, Codec: codecs.Erase[A](a.Codec)}
+	if add := a.Add; add != nil {
+		erased.Add = func(p codecs.Pointer, event *kgo.Record) (_ codecs.Pointer, err error) {
+			value, ok := p.(*A)
+			if !ok {
+				value = new(A)
+			}
+			*value, err = add(*value, event)
+			return value, err
+		}
+	}
+	if merge := a.Merge; merge != nil {
+		erased.Merge = func(earlier, later codecs.Pointer) codecs.Pointer { return new(merge(*earlier.(*A), *later.(*A))) }
+	}
+	if output := a.Output; output != nil {
+		erased.Output = func(r Result[codecs.Pointer]) (*kgo.Record, error) { return output(typedResult[A](r)) }
+	}
+	if outputs := a.Outputs; outputs != nil {
+		erased.Outputs = func(r Result[codecs.Pointer]) ([]*kgo.Record, error) { return outputs(typedResult[A](r)) }
+	}
+	return aggregatePointers(erased, reflect.TypeFor[A]())
+}
 
-func aggregate[A any](storage func(*queue[int64, A]) timeWindows[A], a Aggregation[A]) (flow.Spec[State], error) {
+func typedResult[A any](r Result[codecs.Pointer]) Result[A] {
+	return Result[A]{r.Key, r.Start, r.End, codecs.Value[A](r.Value), r.Retracted}
+}
+
+// aggregatePointers runs aggregates of any type t through one instantiation of the aggregator. If it were inlined,
+// the caller's package would compile that instantiation again.
+//
+//go:noinline
+func aggregatePointers(a Aggregation[codecs.Pointer], t reflect.Type) (flow.Spec[State], error) {
+	return aggregate(inMap[codecs.Pointer], a, aggregateType[codecs.Pointer]{t, func(p codecs.Pointer) codecs.Pointer { return p }})
+}
+
+// aggregateType tells Open how to read the aggregates that an aggregator holds as an A.
+type aggregateType[A any] struct {
+	public  reflect.Type           // the type that the user sees
+	pointer func(A) codecs.Pointer // returns a pointer to a value of that type
+}
+
+var countType = aggregateType[int64]{reflect.TypeFor[int64](), func(n int64) codecs.Pointer { return &n }}
+
+func aggregate[A any](storage func(*queue[int64, A]) timeWindows[A], a Aggregation[A], t aggregateType[A]) (flow.Spec[State], error) {
 	if err := a.check(); err != nil {
 		return flow.Spec[State]{}, err
 	}
@@ -97,7 +141,7 @@ func aggregate[A any](storage func(*queue[int64, A]) timeWindows[A], a Aggregati
 	if a.Outputs != nil {
 		ag.build = func(_ *stateKey, _ span, r Result[A]) ([]*kgo.Record, error) { return a.Outputs(r) }
 	}
-	return ag.openWindows().spec(a.Windows, a.Emit, a.Codec.ID()), nil
+	return ag.openWindows().spec(a.Windows, a.Emit, a.Codec.ID(), t), nil
 }
 
 func (a *Aggregation[A]) check() error {
@@ -155,7 +199,7 @@ func (a *aggregator[A]) openWindows() openWindows[A] {
 }
 
 // spec returns the complete spec. content names what the windows hold, for the stored definition.
-func (o openWindows[A]) spec(windows Windows, emit Emit, content string) flow.Spec[State] {
+func (o openWindows[A]) spec(windows Windows, emit Emit, content string, t aggregateType[A]) flow.Spec[State] {
 	mode := "final"
 	if emit == Updates {
 		mode = "updates"
@@ -167,9 +211,16 @@ func (o openWindows[A]) spec(windows Windows, emit Emit, content string) flow.Sp
 		k.State.definition = definition
 		return o.fold(k, event, at, now)
 	}
+	read := func(ctx context.Context, source flow.Source, key string, s State) (results []Result[codecs.Pointer], _ error) {
+		stored, err := o.read(ctx, source, key, s)
+		for _, r := range stored {
+			results = append(results, Result[codecs.Pointer]{r.Key, r.Start, r.End, t.pointer(r.Value), r.Retracted})
+		}
+		return results, err
+	}
 	return flow.Spec[State]{
 		Clock:       flow.WatermarkClock,
-		Codec:       queryableCodec[A]{codec, o.read},
+		Codec:       queryableCodec{codec, t.public, read},
 		Fold:        timedFold(fold),
 		Timer:       closeEntries(o.queues...),
 		Collections: o.collections,

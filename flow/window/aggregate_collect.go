@@ -45,7 +45,7 @@ func Collect(windows Windows, output func(Result[iter.Seq[*kgo.Record]]) ([]*kgo
 	open := a.openWindows()
 	events.firstNeeded = open.firstPosition
 	open.queues, open.collections = append(open.queues, events), append(open.collections, events.Map)
-	return open.spec(windows, Final, collectedCodec.ID()), nil
+	return open.spec(windows, Final, collectedCodec.ID(), countType), nil
 }
 
 // collector stores a key's events by position, time and tie order. As a queue, it deletes the events that precede

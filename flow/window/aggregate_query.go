@@ -6,6 +6,7 @@ import (
 	"reflect"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 )
 
 // Open returns the committed aggregates of a key's open windows, earliest first. spec comes from [Count],
@@ -15,16 +16,24 @@ import (
 //
 // The caller owns the results. Open blocks and fails as [flow.Map.Page] does, and is safe for concurrent use if
 // source is. If commits happen during the call, its windows can come from different ones.
-func Open[A any](ctx context.Context, source flow.Source, spec flow.Spec[State], key string) ([]Result[A], error) {
-	codec, ok := spec.Codec.(queryableCodec[A])
+func Open[A any](ctx context.Context, source flow.Source, spec flow.Spec[State], key string) (results []Result[A], _ error) {
+	open, err := readOpen(ctx, source, spec, key, reflect.TypeFor[A]())
+	for _, r := range open {
+		results = append(results, typedResult[A](r))
+	}
+	return results, err
+}
+
+func readOpen(ctx context.Context, source flow.Source, spec flow.Spec[State], key string, t reflect.Type) ([]Result[codecs.Pointer], error) {
+	codec, ok := spec.Codec.(queryableCodec)
 	if !ok {
-		if other, ok := spec.Codec.(interface{ aggregateType() reflect.Type }); ok {
-			return nil, fmt.Errorf("window: Open[%v]: the spec's aggregates have the type %v", reflect.TypeFor[A](), other.aggregateType())
-		}
-		return nil, fmt.Errorf("window: Open[%v]: the spec must come from Count, Aggregate or Collect, and keep its Codec", reflect.TypeFor[A]())
+		return nil, fmt.Errorf("window: Open[%v]: the spec must come from Count, Aggregate or Collect, and keep its Codec", t)
+	}
+	if codec.aggregateType != t {
+		return nil, fmt.Errorf("window: Open[%v]: the spec's aggregates have the type %v", t, codec.aggregateType)
 	}
 	if source == nil {
-		return nil, fmt.Errorf("window: Open[%v]: the source is nil; pass a flow, a view or a TestDriver", reflect.TypeFor[A]())
+		return nil, fmt.Errorf("window: Open[%v]: the source is nil; pass a flow, a view or a TestDriver", t)
 	}
 	state, exists, err := readState(ctx, source, key)
 	if err != nil || !exists {
@@ -32,18 +41,17 @@ func Open[A any](ctx context.Context, source flow.Source, spec flow.Spec[State],
 	}
 	if state.definition != definitionHash(codec.ID()) {
 		return nil, fmt.Errorf("window: Open[%v]: key %q: %w: the source has another definition than %q; pass the spec that it runs",
-			reflect.TypeFor[A](), key, flow.ErrOtherCodec, codec.ID())
+			t, key, flow.ErrOtherCodec, codec.ID())
 	}
 	return codec.read(ctx, source, key, state)
 }
 
 // queryableCodec is the Spec.Codec of an aggregation. It lets Open find the definition in a spec.
-type queryableCodec[A any] struct {
+type queryableCodec struct {
 	flow.Codec[State]
-	read func(ctx context.Context, source flow.Source, key string, s State) ([]Result[A], error)
+	aggregateType reflect.Type
+	read          func(ctx context.Context, source flow.Source, key string, s State) ([]Result[codecs.Pointer], error)
 }
-
-func (queryableCodec[A]) aggregateType() reflect.Type { return reflect.TypeFor[A]() }
 
 const queryPageSize = 1024
 

@@ -471,11 +471,12 @@ func TestInvalidArgumentsAreRejected(t *testing.T) {
 
 func errorOf(_ spec, err error) error { return err }
 
-func TestOnlyThePublicAPIOfFlowIsImported(t *testing.T) {
+// Package codecs only erases the type of an aggregate.
+func TestOnlyThePublicAPIOfFlowAndItsCodecsAreImported(t *testing.T) {
 	pkg, err := build.ImportDir(".", 0)
 	require.NoError(t, err)
 	outsideStandardLibrary := slices.DeleteFunc(pkg.Imports, func(path string) bool { return !strings.Contains(path, ".") })
-	require.Equal(t, []string{"github.com/kafkafence/persistence/flow", "github.com/twmb/franz-go/pkg/kgo"}, outsideStandardLibrary)
+	require.Equal(t, []string{"github.com/kafkafence/persistence/flow", "github.com/kafkafence/persistence/flow/internal/codecs", "github.com/twmb/franz-go/pkg/kgo"}, outsideStandardLibrary)
 }
 
 func TestAFirstEventAtTheEpochIsNotLate(t *testing.T) {

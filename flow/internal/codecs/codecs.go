@@ -5,6 +5,7 @@ package codecs
 import (
 	"encoding/json"
 	"fmt"
+	"reflect"
 )
 
 // Codec has the methods of flow.Codec.
@@ -18,95 +19,157 @@ type Codec[S any] interface {
 // Upgrade migrates an encoded state from one schema version to the next.
 type Upgrade func(data []byte) ([]byte, error)
 
+// Info is the part of a Codec that does not depend on its state type.
+type Info interface {
+	ID() string
+	Version() int
+}
+
 // JSON implements flow.JSON.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
-	return codec[S]{id: "json", version: version, upgrades: upgrades, reflective: true,
-		encode: func(s S) ([]byte, error) { return json.Marshal(s) },
+	return &codec[S]{
+		builtin: builtin{id: "json", version: version, upgrades: upgrades, jsonType: reflect.TypeFor[S]()},
+		encode:  func(s S) ([]byte, error) { return json.Marshal(s) },
 		decode: func(data []byte) (s S, err error) {
 			err = json.Unmarshal(data, &s)
 			return s, err
-		}}
+		},
+	}
 }
 
 // New implements flow.NewCodec.
 func New[S any](id string, version int, encode func(S) ([]byte, error), decode func([]byte) (S, error), upgrades ...Upgrade) Codec[S] {
-	return codec[S]{id: id, version: version, encode: encode, decode: decode, upgrades: upgrades}
+	return &codec[S]{
+		builtin: builtin{id: id, version: version, upgrades: upgrades, lacksFunction: encode == nil || decode == nil},
+		encode:  encode,
+		decode:  decode,
+	}
 }
 
 // codec is the Codec returned by JSON and New.
 type codec[S any] struct {
-	id       string
-	version  int
-	encode   func(S) ([]byte, error)
-	decode   func([]byte) (S, error)
-	upgrades []Upgrade
-
-	reflective bool // encoding/json decides which fields are stored
+	builtin
+	encode func(S) ([]byte, error)
+	decode func([]byte) (S, error)
 }
 
-func (c codec[S]) ID() string                 { return c.id }
-func (c codec[S]) Version() int               { return c.version }
-func (c codec[S]) Encode(s S) ([]byte, error) { return c.encode(s) }
+func (c *codec[S]) Encode(s S) ([]byte, error) { return c.encode(s) }
 
-func (c codec[S]) Decode(data []byte, version int) (S, error) {
-	if len(c.upgrades) > 0 {
-		for v := version; v < c.version; v++ {
-			var err error
-			if data, err = c.upgrades[v-1](data); err != nil {
-				var zero S
-				return zero, fmt.Errorf("upgrading from version %d to %d: %w", v, v+1, err)
-			}
-		}
+func (c *codec[S]) Decode(data []byte, version int) (s S, err error) {
+	data, err = upgrade(&c.builtin, data, version)
+	if err != nil {
+		return s, err
 	}
 	return c.decode(data)
 }
 
+// builtin is the part of a codec that does not depend on the state type.
+type builtin struct {
+	id            string
+	version       int
+	upgrades      []Upgrade
+	lacksFunction bool         // encode or decode is nil
+	jsonType      reflect.Type // the state type if encoding/json decides which fields are stored, or else nil
+}
+
+func (b *builtin) ID() string          { return b.id }
+func (b *builtin) Version() int        { return b.version }
+func (b *builtin) asBuiltin() *builtin { return b }
+
+// HasUpgrades reports whether the codec converts earlier versions. Package stream, which cannot import this package,
+// finds the method with a type assertion.
+func (b *builtin) HasUpgrades() bool { return len(b.upgrades) > 0 }
+
+// builtinOf returns nil unless c is a result of JSON or New.
+func builtinOf(c Info) *builtin {
+	if b, ok := unwrap(c).(interface{ asBuiltin() *builtin }); ok {
+		return b.asBuiltin()
+	}
+	return nil
+}
+
+// upgrade converts data from the given version to that of b.
+func upgrade(b *builtin, data []byte, version int) (_ []byte, err error) {
+	if !b.HasUpgrades() {
+		return data, nil
+	}
+	for v := version; v < b.version; v++ {
+		data, err = b.upgrades[v-1](data)
+		if err != nil {
+			return nil, fmt.Errorf("upgrading from version %d to %d: %w", v, v+1, err)
+		}
+	}
+	return data, nil
+}
+
 // WriteOlder implements flow.WriteOlder.
 func WriteOlder[S any](c Codec[S], older func(S) ([]byte, error)) Codec[S] {
-	return writeOlderCodec[S]{c, older}
+	return &writeOlderCodec[S]{c, older}
+}
+
+// olderWriter is a result of WriteOlder, without its state type.
+type olderWriter interface {
+	Info
+	// newer returns the codec that was passed to WriteOlder.
+	newer() Info
+	// hasOlderEncoder reports whether a function was passed to WriteOlder.
+	hasOlderEncoder() bool
 }
 
 // WritesOlder reports whether c is a result of WriteOlder.
-func WritesOlder[S any](c Codec[S]) bool {
-	_, ok := c.(writeOlderCodec[S])
+func WritesOlder(c Info) bool {
+	_, ok := unwrap(c).(olderWriter)
 	return ok
 }
 
-// writeOlderCodec is the Codec returned by WriteOlder. It decodes like the embedded Codec, but
-// encodes the previous version.
+// writeOlderCodec is the Codec returned by WriteOlder. Its Version is the one that it writes; the
+// embedded codec has the newest one that it reads.
 type writeOlderCodec[S any] struct {
 	Codec[S]
 	older func(S) ([]byte, error)
 }
 
-func (b writeOlderCodec[S]) Version() int { return b.Codec.Version() - 1 }
+func (b *writeOlderCodec[S]) Version() int          { return b.Codec.Version() - 1 }
+func (b *writeOlderCodec[S]) newer() Info           { return b.Codec }
+func (b *writeOlderCodec[S]) hasOlderEncoder() bool { return b.older != nil }
 
-func (b writeOlderCodec[S]) Encode(s S) ([]byte, error) {
+func (b *writeOlderCodec[S]) Encode(s S) ([]byte, error) {
 	if b.older == nil {
 		return b.Codec.Encode(s)
 	}
 	return b.older(s)
 }
 
+func (b *writeOlderCodec[S]) encodeVersioned(state S, storedVersion int) ([]byte, int, error) {
+	if storedVersion <= b.Version() {
+		data, err := b.Encode(state)
+		if err == nil {
+			return data, b.Version(), nil
+		}
+	}
+	return Encode(b.Codec, state, storedVersion)
+}
+
 // MaxReadableVersion returns the highest schema version that c can decode.
-func MaxReadableVersion[S any](c Codec[S]) int {
-	if b, ok := c.(writeOlderCodec[S]); ok {
-		return MaxReadableVersion(b.Codec)
+func MaxReadableVersion(c Info) int {
+	if b, ok := unwrap(c).(olderWriter); ok {
+		return MaxReadableVersion(b.newer())
 	}
 	return c.Version()
 }
 
-// Encode serializes a state and returns the schema version that it used. storedVersion is the
+// versionedEncoder is a Codec that chooses the version to write for each state; see Encode.
+type versionedEncoder[S any] interface {
+	encodeVersioned(state S, storedVersion int) (data []byte, version int, err error)
+}
+
+// Encode serializes a state and returns the schema version that was used. storedVersion is the
 // version of the key's existing snapshot, or 0. The result is never older than that, because an
 // older version might not be able to represent the state.
 func Encode[S any](c Codec[S], state S, storedVersion int) (data []byte, version int, err error) {
-	b, ok := c.(writeOlderCodec[S])
-	if ok && storedVersion > b.Version() {
-		return Encode(b.Codec, state, storedVersion)
+	if v, ok := c.(versionedEncoder[S]); ok {
+		return v.encodeVersioned(state, storedVersion)
 	}
 	data, err = c.Encode(state)
-	if ok && err != nil {
-		return Encode(b.Codec, state, storedVersion)
-	}
 	return data, c.Version(), err
 }

@@ -20,12 +20,12 @@ var (
 
 // Tag returns c's codec tag for the given schema version: "ID/version". It is the value of the
 // header format.FlowCodec.
-func Tag[S any](c Codec[S], version int) []byte { return fmt.Appendf(nil, "%s/%d", c.ID(), version) }
+func Tag(c Info, version int) []byte { return fmt.Appendf(nil, "%s/%d", c.ID(), version) }
 
 // VersionOf returns the schema version in a codec tag. It fails with ErrOtherCodec or
 // ErrNewerSnapshot if c cannot decode that tag. A snapshot without a tag was written by another
 // program and counts as version 1.
-func VersionOf[S any](c Codec[S], tag string) (int, error) {
+func VersionOf(c Info, tag string) (int, error) {
 	if tag == "" {
 		return 1, nil
 	}

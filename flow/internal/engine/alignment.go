@@ -29,7 +29,7 @@ type alignmentSpec struct {
 	persist     Persist
 }
 
-func (s *Spec[S]) alignment() alignmentSpec {
+func (s *Spec) alignment() alignmentSpec {
 	return alignmentSpec{rekeys: s.Rekey, hasLinks: len(s.Links) > 0, inOrder: s.InOrder, maxInFlight: s.MaxInFlight, persist: s.Persist}
 }
 

@@ -42,17 +42,17 @@ func leastAllocation(poll func(events []*kgo.Record)) (objects, bytes float64) {
 // Package flow tests the allocation of Keys.
 func TestAFoldAllocatesNothingButItsKey(t *testing.T) {
 	folded := 0
-	w := workerOf(Spec[counts]{Fold: func(context.Context, *Key[counts], *kgo.Record) error { folded++; return nil }})
+	w := workerOf(Spec{Fold: func(context.Context, *Key, *kgo.Record) error { folded++; return nil }})
 	keys := make([]struct {
 		state counts
-		key   Key[counts]
+		key   Key
 	}, 30*eventsPerPoll)
-	w.spec.NewKey = func(a *Attempt[counts]) *Key[counts] {
+	w.spec.NewKey = func(a *Attempt) *Key {
 		a.State = &keys[folded].state
 		return &keys[folded].key
 	}
 	w.inbox.events.pool = &taskBatches
-	d := &dispatcher[counts]{spec: w.spec, sequencer: w.sequencer, machine: w.clock, workers: workerSet[counts]{w}}
+	d := &dispatcher{spec: w.spec, sequencer: w.sequencer, machine: w.clock, workers: workerSet{w}}
 	objects, bytes := leastAllocation(func(events []*kgo.Record) {
 		for d.dispatch(events); w.idleTime() == 0; {
 			if _, err := w.burst(context.Background(), time.Hour); err != nil {
@@ -81,7 +81,7 @@ func TestATransformQueuesAnEventInAFewBytes(t *testing.T) {
 func TestTheTaskOfAStuckCallIsNotReused(t *testing.T) {
 	stuck, proceed := make(chan struct{}), make(chan struct{})
 	var first atomic.Bool
-	w := newWorker(func(*Key[counts], *kgo.Record) error {
+	w := newWorker(func(*Key, *kgo.Record) error {
 		if !first.Swap(true) {
 			close(stuck)
 			<-proceed

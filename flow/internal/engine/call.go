@@ -14,29 +14,29 @@ import (
 )
 
 // call is one invocation of user code for a key, including its retries.
-type call[S any] struct {
+type call struct {
 	key       string
-	entry     *entry[S]
-	change    *change[S]       // the key's pending change, or nil
+	entry     *entry
+	change    *change          // the key's pending change, or nil
 	task      *task            // the event; nil for a timer or tick
 	timer     string           // stored name of the timer
 	clock     int64            // the result of Key.Now for event time, in Unix milliseconds
 	sourceSum int64            // for a timer, stateStore.sourceSum before the call
 	secondary sourceOffsets    // the key's secondary source offsets before the call
 	startedAt wait.AtomicTime  // start of the running attempt; zero between attempts
-	rejected  *change[S]       // an earlier change that was rejected during the call; rolled back afterwards
+	rejected  *change          // an earlier change that was rejected during the call; rolled back afterwards
 	cause     *deadLetterCause // why the step is dead-lettered; set in advance when a rejected step is replayed
 
-	partPolicy partPolicy[S]
+	partPolicy partPolicy
 	parts      []partResult // of the last attempt, if it has not failed
 
 	scope          CallScope
-	k              *Key[S]       // passed to the last attempt
-	attempt        *Attempt[S]   // that of k, or of an earlier call in this memory; nil if there was none
-	before         checkpoint[S] // the key before the call, if it may have to be rolled back
-	version        int           // codec version of the state before the call; 0 if it need not be preserved
-	encoded        []byte        // the resulting state, if it was encoded during the call
-	encodedVersion int           // codec version of encoded
+	k              *Key       // passed to the last attempt
+	attempt        *Attempt   // that of k, or of an earlier call in this memory; nil if there was none
+	before         checkpoint // the key before the call, if it may have to be rolled back
+	version        int        // codec version of the state before the call; 0 if it need not be preserved
+	encoded        []byte     // the resulting state, if it was encoded during the call
+	encodedVersion int        // codec version of encoded
 	attempts       int
 	err            error       // error of the last attempt
 	fatalErr       error       // codec failure on the existing state; ends the flow
@@ -47,21 +47,21 @@ type call[S any] struct {
 }
 
 // expireKey separates the last attempt's Key from the call, whose memory may then serve another attempt or key.
-func (c *call[S]) expireKey() {
+func (c *call) expireKey() {
 	if c.k != nil {
 		c.k.Attempt, c.k = nil, nil
 	}
 }
 
 // release drops the references of a finished call to events and states.
-func (c *call[S]) release() {
+func (c *call) release() {
 	c.expireKey()
-	*c = call[S]{}
+	*c = call{}
 }
 
 // first returns the first event that the committed offset must not pass during the call: its own, or
 // an earlier one that will be replayed after it.
-func (c *call[S]) first() position {
+func (c *call) first() position {
 	first := noPosition
 	if c.task != nil {
 		first = c.task.position
@@ -73,10 +73,10 @@ func (c *call[S]) first() position {
 }
 
 // size estimates the size of the key's snapshot after the call.
-func (c *call[S]) size() int { return len(c.key) + len(c.encoded) + c.entry.scheduled.Size() }
+func (c *call) size() int { return len(c.key) + len(c.encoded) + c.entry.scheduled.Size() }
 
 // entryChanges returns the editor of a successful call that has changed a collection, and otherwise nil.
-func (c *call[S]) entryChanges() *entries.Editor {
+func (c *call) entryChanges() *entries.Editor {
 	if c.err != nil || !c.scope.changedEntries() {
 		return nil
 	}
@@ -85,12 +85,12 @@ func (c *call[S]) entryChanges() *entries.Editor {
 
 // readOnly reports whether the call succeeded and Key.Unchanged applies to it. The fold of a waiting event always
 // changes the snapshot, which lists that event.
-func (c *call[S]) readOnly() bool {
+func (c *call) readOnly() bool {
 	return c.err == nil && c.k != nil && c.k.readOnly() && c.timer != timer.Waiting
 }
 
 // stateUnchanged reports whether the call was read-only, dead-lettered or skipped.
-func (c *call[S]) stateUnchanged() bool {
+func (c *call) stateUnchanged() bool {
 	return c.readOnly() || c.cause != nil || c.k != nil && !c.k.hasEffect()
 }
 
@@ -105,7 +105,7 @@ func cloneRecord(event *kgo.Record) *kgo.Record {
 	return &clone
 }
 
-func (c *call[S]) describe() string {
+func (c *call) describe() string {
 	if c.task == nil {
 		return fmt.Sprintf("timer %q of key %q", timer.UserName(c.timer), c.key)
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/link"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 )
@@ -18,8 +19,8 @@ import (
 //
 // A program may wrongly keep a Key, so a Key is never reused. It holds only facts about its own call, and loses its
 // Attempt before that is reused. Changes made through it afterwards are ignored.
-type Key[S any] struct {
-	*Attempt[S] // nil once the Key has expired
+type Key struct {
+	*Attempt // nil once the Key has expired
 
 	key          string
 	input        *persistence.Input // the event's input; nil for a timer or tick
@@ -34,17 +35,17 @@ type Key[S any] struct {
 }
 
 // Attempt records what one attempt of a call does to its key. It is reused together with its call.
-type Attempt[S any] struct {
+type Attempt struct {
 	// Spec.NewKey sets these fields, and finds the previous attempt's values in them.
-	State  *S  // points to the State field of Public
-	Public any // the *flow.Key[S] that contains the Key
-	Slab   any // memory for the next Keys
+	State  codecs.Pointer // points to the State field of Public
+	Public any            // the *flow.Key that contains the Key
+	Slab   any            // memory for the next Keys
 
-	call         *call[S]
+	call         *call
 	scope        *CallScope
 	outputs      []*kgo.Record    // the next attempt reuses the array
 	timers       map[string]int64 // due times set by this attempt, by stored name; 0 cancels
-	stateIsBytes bool             // S is a byte slice
+	stateIsBytes bool             // the state is a byte slice
 	deleted      bool
 	skipped      bool
 	unchanged    bool
@@ -54,7 +55,7 @@ type Attempt[S any] struct {
 const maxReusedItems = 8
 
 // reset discards the effects of the previous attempt.
-func (a *Attempt[S]) reset() {
+func (a *Attempt) reset() {
 	a.deleted, a.skipped, a.unchanged = false, false, false
 	if cap(a.outputs) > maxReusedItems {
 		a.outputs = nil
@@ -69,39 +70,39 @@ func (a *Attempt[S]) reset() {
 	}
 }
 
-func (k *Key[S]) expired() bool { return k.Attempt == nil }
+func (k *Key) expired() bool { return k.Attempt == nil }
 
-func (k *Key[S]) Key() []byte { return []byte(k.key) }
+func (k *Key) Key() []byte { return []byte(k.key) }
 
 // Scope returns the part of the call that collections use. It panics if the Key has expired.
-func (k *Key[S]) Scope() *CallScope {
+func (k *Key) Scope() *CallScope {
 	if k.expired() {
 		panic(fmt.Sprintf("flow: the Key of %.64q was passed to Map.Of after its call had returned; use the Key of the current call", k.key))
 	}
 	return k.scope
 }
 
-func (k *Key[S]) Exists() bool { return k.exists }
+func (k *Key) Exists() bool { return k.exists }
 
-func (k *Key[S]) Delete() {
+func (k *Key) Delete() {
 	if !k.expired() {
 		k.deleted = true
 	}
 }
 
-func (k *Key[S]) Skip() {
+func (k *Key) Skip() {
 	if !k.expired() {
 		k.skipped = true
 	}
 }
 
-func (k *Key[S]) Unchanged() {
+func (k *Key) Unchanged() {
 	if !k.expired() {
 		k.unchanged = true
 	}
 }
 
-func (k *Key[S]) Emit(records ...*kgo.Record) {
+func (k *Key) Emit(records ...*kgo.Record) {
 	if k.expired() {
 		return
 	}
@@ -120,7 +121,7 @@ func (k *Key[S]) Emit(records ...*kgo.Record) {
 	}
 }
 
-func (k *Key[S]) EventID() string {
+func (k *Key) EventID() string {
 	if k.input == nil {
 		return ""
 	}
@@ -128,7 +129,7 @@ func (k *Key[S]) EventID() string {
 	return eventID(k.input.Topic, k.partition, k.offset, int(k.eventIDs)-1)
 }
 
-func (k *Key[S]) Now() time.Time {
+func (k *Key) Now() time.Time {
 	if k.now > 0 || k.Clock() == WatermarkClock {
 		return time.UnixMilli(k.now)
 	}
@@ -144,15 +145,15 @@ func eventID(topic string, partition int32, offset int64, index int) string {
 	return fmt.Sprintf("%s/%d/%d/%d", topic, partition, offset, index)
 }
 
-func (k *Key[S]) SetTimer(name string, at time.Time) {
+func (k *Key) SetTimer(name string, at time.Time) {
 	if !k.expired() {
 		k.setTimer(timer.StoredName(name), k.timerDue(at))
 	}
 }
 
-func (k *Key[S]) CancelTimer(name string) { k.setTimer(timer.StoredName(name), 0) }
+func (k *Key) CancelTimer(name string) { k.setTimer(timer.StoredName(name), 0) }
 
-func (k *Key[S]) ExpireAt(at time.Time) {
+func (k *Key) ExpireAt(at time.Time) {
 	if at.IsZero() {
 		k.setTimer(timer.Expiry, 0)
 		return
@@ -169,7 +170,7 @@ func dueMillis(at time.Time) int64 {
 	return max(at.Add(time.Millisecond-1).UnixMilli(), 1)
 }
 
-func (k *Key[S]) setTimer(name string, at int64) {
+func (k *Key) setTimer(name string, at int64) {
 	if k.expired() {
 		return
 	}
@@ -180,11 +181,11 @@ func (k *Key[S]) setTimer(name string, at int64) {
 }
 
 // hasEffect reports whether the call produced anything to commit.
-func (k *Key[S]) hasEffect() bool {
+func (k *Key) hasEffect() bool {
 	return !k.skipped && !k.readOnly() || k.deleted || len(k.outputs) > 0 || len(k.timers) > 0 || k.scope.changedEntries()
 }
 
 // readOnly reports whether Unchanged was called and applies.
-func (k *Key[S]) readOnly() bool {
+func (k *Key) readOnly() bool {
 	return k.unchanged && k.input != nil && !k.deleted && len(k.timers) == 0 && !k.scope.changedEntries()
 }

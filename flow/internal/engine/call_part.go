@@ -16,8 +16,8 @@ import (
 // order in which they run.
 
 // partPolicy is what the parts of a call need to apply its policy. It is zero unless that has a dead-letter topic.
-type partPolicy[S any] struct {
-	retrier  retrier[S]
+type partPolicy struct {
+	retrier  retrier
 	waits    *waitSet
 	policy   *ErrorPolicy
 	ctx      context.Context
@@ -26,8 +26,8 @@ type partPolicy[S any] struct {
 }
 
 // retrier is the worker, as the parts of its calls see it.
-type retrier[S any] interface {
-	pauseCall(ctx context.Context, c *call[S], d time.Duration) (proceed bool)
+type retrier interface {
+	pauseCall(ctx context.Context, c *call, d time.Duration) (proceed bool)
 }
 
 // partResult is the outcome of a part.
@@ -37,7 +37,7 @@ type partResult struct {
 	rejected bool             // the cause is a rejection by the brokers, which running the part again would not reveal
 }
 
-func (k *Key[S]) Try(part func() error, event func() *kgo.Record) error {
+func (k *Key) Try(part func() error, event func() *kgo.Record) error {
 	if k.expired() || k.call.partPolicy.policy == nil {
 		return part()
 	}
@@ -62,7 +62,7 @@ func (k *Key[S]) Try(part func() error, event func() *kgo.Record) error {
 
 // attemptPart runs a part with the policy's retries. It returns a cause if the part becomes a dead letter, and an
 // error if the whole call must fail.
-func (k *Key[S]) attemptPart(part func() error) (cause *deadLetterCause, callErr error) {
+func (k *Key) attemptPart(part func() error) (cause *deadLetterCause, callErr error) {
 	c, first := k.call, len(k.outputs)
 	p := &c.partPolicy
 	if k.scope.err != nil {

@@ -8,7 +8,7 @@ import (
 
 // change accumulates the uncommitted effects of one or more steps (events, timers or ticks) on a
 // key. It is committed as at most one snapshot, together with its outputs.
-type change[S any] struct {
+type change struct {
 	// The fields that every event touches come first, to share a cache line.
 	key              string
 	encoded          []byte // the key's current state, if it is already encoded
@@ -19,7 +19,7 @@ type change[S any] struct {
 	readOnly         bool // every step used Key.Unchanged, so the previous snapshot is still valid
 	basePersisted    bool // the undo log covers the whole change, so a rollback leaves nothing to write
 
-	entry         *entry[S]
+	entry         *entry
 	first         position // first event, or noPosition
 	createdAt     int64    // position of the last dispatched event when the change was created
 	firedAt       int64    // the earliest due time of the timers that have fired; 0 if there is none, and without Spec.Links
@@ -28,16 +28,16 @@ type change[S any] struct {
 	emissions     []emission        // the steps of the outputs; nil under WallClock
 	traceContexts []context.Context // contexts of events without outputs, for tracing the commit
 
-	undoLog[S]
+	undoLog
 	bufferedBytes int // memory held by the outputs and the undo log
 
-	list       *changeList[S] // the list that holds the change; nil unless it is pending
-	next, prev *change[S]
+	list       *changeList // the list that holds the change; nil unless it is pending
+	next, prev *change
 }
 
 // firstReplayed returns the earliest event of the change or its undo log, or noPosition. The offset
 // must not pass it if the change is rolled back.
-func (ch *change[S]) firstReplayed() position {
+func (ch *change) firstReplayed() position {
 	first := ch.first
 	for i := range ch.steps {
 		if t := ch.steps[i].task; t != nil {
@@ -48,10 +48,10 @@ func (ch *change[S]) firstReplayed() position {
 }
 
 // changeList is an intrusive doubly linked list, sorted by each change's first event.
-type changeList[S any] struct{ head, tail *change[S] }
+type changeList struct{ head, tail *change }
 
 // insert searches from the tail, so it takes constant time for changes that arrive in order.
-func (l *changeList[S]) insert(c *change[S]) {
+func (l *changeList) insert(c *change) {
 	after := l.tail
 	for after != nil && after.first.offset > c.first.offset {
 		after = after.prev
@@ -69,7 +69,7 @@ func (l *changeList[S]) insert(c *change[S]) {
 	}
 }
 
-func (c *change[S]) unlink() {
+func (c *change) unlink() {
 	if c.prev == nil {
 		c.list.head = c.next
 	} else {

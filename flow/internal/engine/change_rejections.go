@@ -12,13 +12,13 @@ import (
 // rejections remembers which steps produced records that the brokers rejected, so that those steps fail
 // when the key is replayed after the rollback. If the step cannot be identified, the key is isolated:
 // each of its steps is committed separately. It is guarded by worker.mu.
-type rejections[S any] struct {
+type rejections struct {
 	steps    map[stepID]rejectedStep // steps that fail when they are replayed
 	isolated map[string]int          // per isolated key, the number of steps still to commit separately
 }
 
-func newRejections[S any]() rejections[S] {
-	return rejections[S]{steps: make(map[stepID]rejectedStep), isolated: make(map[string]int)}
+func newRejections() rejections {
+	return rejections{steps: make(map[stepID]rejectedStep), isolated: make(map[string]int)}
 }
 
 // stepID identifies an event by its position, or a timer by its key and stored name. See also waitingStepID.
@@ -37,15 +37,15 @@ type rejectedStep struct {
 	due, sourceSum int64
 }
 
-func (r *rejections[S]) hasIsolatedKeys() bool { return len(r.isolated) > 0 }
+func (r *rejections) hasIsolatedKeys() bool { return len(r.isolated) > 0 }
 
 // isIsolated reports whether each step of a key must be committed separately.
-func (r *rejections[S]) isIsolated(key string) bool {
+func (r *rejections) isIsolated(key string) bool {
 	return r.hasIsolatedKeys() && r.isolated[key] > 0
 }
 
 // concerns reports whether a key is isolated, or has a timer that must fail when it fires again.
-func (r *rejections[S]) concerns(key string) bool {
+func (r *rejections) concerns(key string) bool {
 	for id := range r.steps {
 		if id.key == key {
 			return true
@@ -56,7 +56,7 @@ func (r *rejections[S]) concerns(key string) bool {
 
 // countStep counts a step of an isolated key, and ends the isolation after the last one.
 // Dead-lettered steps do not count, nor do steps with rejected parts.
-func (r *rejections[S]) countStep(c *call[S]) {
+func (r *rejections) countStep(c *call) {
 	if c.partPolicy.rejected != nil {
 		return
 	}
@@ -68,12 +68,12 @@ func (r *rejections[S]) countStep(c *call[S]) {
 }
 
 // setCause makes a step fail with the given cause when it is replayed.
-func (r *rejections[S]) setCause(key string, s *step, cause *deadLetterCause) {
+func (r *rejections) setCause(key string, s *step, cause *deadLetterCause) {
 	r.steps[s.id(key)] = rejectedStep{cause, s.due, s.sourceSum}
 }
 
 // takeCause returns and forgets the cause recorded for a step, or returns nil.
-func (r *rejections[S]) takeCause(id stepID, due, sourceSum int64) *deadLetterCause {
+func (r *rejections) takeCause(id stepID, due, sourceSum int64) *deadLetterCause {
 	if len(r.steps) == 0 {
 		return nil
 	}
@@ -88,7 +88,7 @@ func (r *rejections[S]) takeCause(id stepID, due, sourceSum int64) *deadLetterCa
 // markFailedStep finds the first step of a change that caused a rejection, and marks it to fail on
 // replay. It returns an error if the change has no undo log, or if even the smallest dead letter was
 // rejected.
-func (r *rejections[S]) markFailedStep(ch *change[S], rejected []rejectedRecord) error {
+func (r *rejections) markFailedStep(ch *change, rejected []rejectedRecord) error {
 	first, rejection := len(ch.steps), rejectedRecord{}
 	for _, record := range rejected {
 		if ch.base == nil {
@@ -139,7 +139,7 @@ func (r *rejections[S]) markFailedStep(ch *change[S], rejected []rejectedRecord)
 }
 
 // pruneTimers forgets the rejections of timers that are no longer set.
-func (r *rejections[S]) pruneTimers(store *stateStore[S]) {
+func (r *rejections) pruneTimers(store *stateStore) {
 	for id := range r.steps {
 		if e := store.get(id.key); id.key != "" && (e == nil || !slices.ContainsFunc(e.timers(), func(t timer.Timer) bool { return t.Name == id.timer })) {
 			delete(r.steps, id)

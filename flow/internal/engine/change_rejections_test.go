@@ -18,8 +18,8 @@ import (
 // Backpressure depends on the number of finished events.
 func TestReplayedEventIsCountedOnce(t *testing.T) {
 	half, proceed := make(chan struct{}), make(chan struct{})
-	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"),
-		Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+	w := workerOf(Spec{Poison: DeadLetters("dead"),
+		Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 			if e.Offset == 1 && half != nil {
 				half <- struct{}{}
 				<-proceed
@@ -51,25 +51,25 @@ func TestOffsetDoesNotPassEventsAfterARejectedTimer(t *testing.T) {
 	for name, skipped := range map[string]bool{"an effect": false, "none": true} {
 		t.Run(name, func(t *testing.T) {
 			busy, proceed := make(chan struct{}), make(chan struct{})
-			w := workerOf(Spec[counts]{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
-				Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+			w := workerOf(Spec{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
+				Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 					switch {
 					case e.Offset == 0:
-						*k.State = make(counts)
+						*k.State.(*counts) = make(counts)
 						k.SetTimer("t", time.UnixMilli(5))
 					case e.Offset == 2 && busy != nil:
 						busy <- struct{}{}
 						<-proceed
 						busy = nil
 					}
-					if (*k.State)["closed"] > 0 && skipped {
+					if (*k.State.(*counts))["closed"] > 0 && skipped {
 						k.Skip()
 					}
-					(*k.State)["folded"]++
+					(*k.State.(*counts))["folded"]++
 					return nil
 				},
-				Timer: func(_ context.Context, k *Key[counts], _ string) error {
-					(*k.State)["closed"]++
+				Timer: func(_ context.Context, k *Key, _ string) error {
+					(*k.State.(*counts))["closed"]++
 					k.Emit(&kgo.Record{Topic: "out"})
 					return nil
 				}})
@@ -113,13 +113,13 @@ func TestRejectedTimerFiresAgainAfterAnEventMovedIt(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				size := 5000
-				w := workerOf(Spec[counts]{TimerPoison: DeadLetters("dead"),
-					Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+				w := workerOf(Spec{TimerPoison: DeadLetters("dead"),
+					Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 						k.SetTimer("t", time.Now().Add(time.Duration(e.Offset)*time.Hour))
 						return nil
 					},
-					Timer: func(_ context.Context, k *Key[counts], _ string) error {
-						*k.State = counts{strings.Repeat("x", size): 1}
+					Timer: func(_ context.Context, k *Key, _ string) error {
+						*k.State.(*counts) = counts{strings.Repeat("x", size): 1}
 						k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, size)})
 						return nil
 					}})
@@ -147,11 +147,11 @@ func TestRejectedTimerFiresAgainAfterAnEventMovedIt(t *testing.T) {
 // The event may have been skipped because of the timer's effect. If that is rejected, the event is folded again.
 func TestASkippedEventWaitsForTheTimerBeforeIt(t *testing.T) {
 	busy, proceed := make(chan struct{}), make(chan struct{})
-	w := workerOf(Spec[counts]{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
-		Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+	w := workerOf(Spec{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
+		Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 			switch e.Offset {
 			case 0:
-				*k.State = make(counts)
+				*k.State.(*counts) = make(counts)
 				k.SetTimer("t", time.UnixMilli(5))
 			case 1:
 				k.Skip()
@@ -161,8 +161,8 @@ func TestASkippedEventWaitsForTheTimerBeforeIt(t *testing.T) {
 			}
 			return nil
 		},
-		Timer: func(_ context.Context, k *Key[counts], _ string) error {
-			(*k.State)["closed"]++
+		Timer: func(_ context.Context, k *Key, _ string) error {
+			(*k.State.(*counts))["closed"]++
 			k.Emit(&kgo.Record{Topic: "out"})
 			return nil
 		}})
@@ -186,17 +186,17 @@ func TestASkippedEventWaitsForTheTimerBeforeIt(t *testing.T) {
 // The key is isolated because the rejection does not tell which step made its state too large.
 func TestTimersOfAnIsolatedKeyAreCommittedSeparately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := workerOf(Spec[counts]{Poison: DeadLetters("dead"), TimerPoison: DeadLetters("dead"),
-			Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+		w := workerOf(Spec{Poison: DeadLetters("dead"), TimerPoison: DeadLetters("dead"),
+			Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 				if e.Offset == 0 {
-					*k.State = make(counts)
+					*k.State.(*counts) = make(counts)
 					k.SetTimer("t", time.Now().Add(time.Second))
 				} else {
-					(*k.State)[strings.Repeat("x", 5000)] = 1
+					(*k.State.(*counts))[strings.Repeat("x", 5000)] = 1
 				}
 				return nil
 			},
-			Timer: func(_ context.Context, k *Key[counts], _ string) error { (*k.State)["timer"]++; return nil }})
+			Timer: func(_ context.Context, k *Key, _ string) error { (*k.State.(*counts))["timer"]++; return nil }})
 		all := tasks("a", "a")
 		w.enqueue(all[:1], 0, 0)
 		work(t, w)
@@ -228,19 +228,19 @@ func TestTimersOfAnIsolatedKeyAreCommittedSeparately(t *testing.T) {
 // This applies to event time.
 func TestLaterEventsDoNotOvertakeTheTimerOfAnIsolatedKey(t *testing.T) {
 	var order []string
-	w := workerOf(Spec[counts]{Clock: StreamClock, Poison: DeadLetters("dead"), TimerPoison: DeadLetters("dead"),
-		Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+	w := workerOf(Spec{Clock: StreamClock, Poison: DeadLetters("dead"), TimerPoison: DeadLetters("dead"),
+		Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 			order = append(order, strconv.FormatInt(e.Offset, 10))
 			switch e.Offset {
 			case 0:
-				*k.State = make(counts)
+				*k.State.(*counts) = make(counts)
 				k.SetTimer("t", time.UnixMilli(5))
 			case 1:
-				(*k.State)[strings.Repeat("x", 5000)] = 1
+				(*k.State.(*counts))[strings.Repeat("x", 5000)] = 1
 			}
 			return nil
 		},
-		Timer: func(context.Context, *Key[counts], string) error { order = append(order, "t"); return nil }})
+		Timer: func(context.Context, *Key, string) error { order = append(order, "t"); return nil }})
 	all := tasks("a", "a", "b")
 	all[1].streamTime, all[2].streamTime = 1, 10
 	w.enqueue(all[:1], 0, 0)
@@ -260,14 +260,14 @@ func TestLaterEventsDoNotOvertakeTheTimerOfAnIsolatedKey(t *testing.T) {
 
 func TestKeyThatIsBusyAtEveryRejectionIsIsolated(t *testing.T) {
 	at, proceed := make(chan struct{}), make(chan struct{})
-	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+	w := workerOf(Spec{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 		at <- struct{}{}
 		<-proceed
-		if *k.State == nil {
-			*k.State = make(counts)
+		if *k.State.(*counts) == nil {
+			*k.State.(*counts) = make(counts)
 		}
-		if (*k.State)["n"]++; e.Offset == 0 {
-			(*k.State)[strings.Repeat("x", 5000)] = 1
+		if (*k.State.(*counts))["n"]++; e.Offset == 0 {
+			(*k.State.(*counts))[strings.Repeat("x", 5000)] = 1
 		}
 		return nil
 	}})
@@ -304,14 +304,14 @@ func TestKeyThatIsBusyAtEveryRejectionIsIsolated(t *testing.T) {
 
 func TestRejectedTimerIsNotCalledAgainAfterOtherEvents(t *testing.T) {
 	calls := 0
-	w := workerOf(Spec[counts]{TimerPoison: DeadLetters("dead"),
-		Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
-			if *k.State = (counts{"n": int(e.Offset)}); e.Offset == 0 {
+	w := workerOf(Spec{TimerPoison: DeadLetters("dead"),
+		Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
+			if *k.State.(*counts) = (counts{"n": int(e.Offset)}); e.Offset == 0 {
 				k.SetTimer("t", time.UnixMilli(1))
 			}
 			return nil
 		},
-		Timer: func(_ context.Context, k *Key[counts], _ string) error {
+		Timer: func(_ context.Context, k *Key, _ string) error {
 			calls++
 			k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, 5000)})
 			return nil
@@ -336,14 +336,14 @@ func TestRejectedTimerIsNotCalledAgainAfterOtherEvents(t *testing.T) {
 func TestRejectedTimerIsRecognizedWhenAReplayedEventSetsItAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		calls := 0
-		w := workerOf(Spec[counts]{TimerPoison: DeadLetters("dead"),
-			Fold: func(_ context.Context, k *Key[counts], _ *kgo.Record) error {
-				*k.State = make(counts)
+		w := workerOf(Spec{TimerPoison: DeadLetters("dead"),
+			Fold: func(_ context.Context, k *Key, _ *kgo.Record) error {
+				*k.State.(*counts) = make(counts)
 				k.Emit(&kgo.Record{Topic: "out"})
 				k.SetTimer("t", time.Now())
 				return nil
 			},
-			Timer: func(_ context.Context, k *Key[counts], _ string) error {
+			Timer: func(_ context.Context, k *Key, _ string) error {
 				calls++
 				k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, 5000)})
 				return nil
@@ -364,7 +364,7 @@ func TestRejectedTimerIsRecognizedWhenAReplayedEventSetsItAgain(t *testing.T) {
 }
 
 // commitAll commits as the driver does, but rejects outputs of 5,000 bytes. It returns the topics of the other outputs.
-func commitAll(t *testing.T, w *worker[counts]) (topics []string) {
+func commitAll(t *testing.T, w *worker) (topics []string) {
 	for range 30 {
 		work(t, w)
 		s := w.collect(selectAll)
@@ -394,13 +394,13 @@ func commitAll(t *testing.T, w *worker[counts]) (topics []string) {
 }
 
 func TestTwoCallsOfATimerCanBeRejected(t *testing.T) {
-	w := workerOf(Spec[counts]{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
-		Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
-			*k.State = make(counts)
+	w := workerOf(Spec{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
+		Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
+			*k.State.(*counts) = make(counts)
 			k.SetTimer("t", time.UnixMilli(10*e.Offset+5))
 			return nil
 		},
-		Timer: func(_ context.Context, k *Key[counts], _ string) error {
+		Timer: func(_ context.Context, k *Key, _ string) error {
 			k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, 5000)})
 			return nil
 		}})
@@ -412,18 +412,18 @@ func TestTwoCallsOfATimerCanBeRejected(t *testing.T) {
 }
 
 func TestOnlyTheRejectedCallOfARepeatingTimerFails(t *testing.T) {
-	w := workerOf(Spec[counts]{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
-		Fold: func(_ context.Context, k *Key[counts], _ *kgo.Record) error {
-			*k.State = make(counts)
+	w := workerOf(Spec{Clock: StreamClock, TimerPoison: DeadLetters("dead"),
+		Fold: func(_ context.Context, k *Key, _ *kgo.Record) error {
+			*k.State.(*counts) = make(counts)
 			k.SetTimer("t", time.UnixMilli(5))
 			return nil
 		},
-		Timer: func(_ context.Context, k *Key[counts], _ string) error {
+		Timer: func(_ context.Context, k *Key, _ string) error {
 			size := 10
-			if (*k.State)["n"]++; (*k.State)["n"] == 3 {
+			if (*k.State.(*counts))["n"]++; (*k.State.(*counts))["n"] == 3 {
 				size = 5000
 			}
-			if (*k.State)["n"] < 5 {
+			if (*k.State.(*counts))["n"] < 5 {
 				k.SetTimer("t", k.Now().Add(10*time.Millisecond))
 			}
 			k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, size)})
@@ -435,7 +435,7 @@ func TestOnlyTheRejectedCallOfARepeatingTimerFails(t *testing.T) {
 
 func TestStuckFoldOfAnIsolatedKeyDoesNotBlockOtherKeys(t *testing.T) {
 	again, at, proceed, done := false, make(chan struct{}), make(chan struct{}), make(chan struct{})
-	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+	w := workerOf(Spec{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 		if again && e.Offset == 2 {
 			at <- struct{}{}
 			<-proceed
@@ -471,12 +471,12 @@ func TestStuckFoldOfAnIsolatedKeyDoesNotBlockOtherKeys(t *testing.T) {
 // No snapshot can be written for the key, so nothing of it may stay in memory.
 func TestUnwritableKeyIsDroppedAfterAStuckFold(t *testing.T) {
 	stuck, at, proceed := false, make(chan struct{}), make(chan struct{})
-	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], _ *kgo.Record) error {
+	w := workerOf(Spec{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key, _ *kgo.Record) error {
 		if stuck {
 			at <- struct{}{}
 			<-proceed
 		}
-		*k.State = counts{"n": 1}
+		*k.State.(*counts) = counts{"n": 1}
 		return nil
 	}})
 	key := strings.Repeat("k", 5000)
@@ -500,7 +500,7 @@ func TestUnwritableKeyIsDroppedAfterAStuckFold(t *testing.T) {
 // A tick's transaction fails as a whole, so changes that could be rejected must be committed before it.
 func TestCollectReportsUndoableChangesThatRemainBeforeATick(t *testing.T) {
 	busy, proceed := make(chan struct{}), make(chan struct{})
-	w := workerOf(Spec[counts]{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+	w := workerOf(Spec{Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 		switch e.Offset {
 		case 1:
 			busy <- struct{}{}
@@ -529,25 +529,25 @@ func TestCollectReportsUndoableChangesThatRemainBeforeATick(t *testing.T) {
 
 // A timer succeeds, sets itself again and then fails. A later event of the key is rejected, so both calls are replayed.
 func TestReplayDoesNotGiveATimersFailureToItsEarlierCall(t *testing.T) {
-	w := workerOf(Spec[counts]{Clock: StreamClock, Poison: DeadLetters("dead"), TimerPoison: DeadLetters("dead"),
-		Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+	w := workerOf(Spec{Clock: StreamClock, Poison: DeadLetters("dead"), TimerPoison: DeadLetters("dead"),
+		Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 			if e.Offset == 0 {
-				*k.State = make(counts)
+				*k.State.(*counts) = make(counts)
 				k.SetTimer("t", time.UnixMilli(5))
 			} else {
 				k.Emit(&kgo.Record{Topic: "rejected"})
 			}
 			return nil
 		},
-		Timer: func(_ context.Context, k *Key[counts], _ string) error {
-			if (*k.State)["calls"]++; (*k.State)["calls"] > 1 {
+		Timer: func(_ context.Context, k *Key, _ string) error {
+			if (*k.State.(*counts))["calls"]++; (*k.State.(*counts))["calls"] > 1 {
 				return strconv.ErrRange
 			}
 			k.Emit(&kgo.Record{Topic: "out"})
 			k.SetTimer("t", time.UnixMilli(6))
 			return nil
 		}})
-	collect := func() (ch *change[counts], topics []string) {
+	collect := func() (ch *change, topics []string) {
 		work(t, w)
 		ch = w.collect(selectAll).writes[0].change
 		for _, r := range ch.outputs {

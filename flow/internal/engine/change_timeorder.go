@@ -13,17 +13,17 @@ type emission struct {
 }
 
 // lastEmission returns the stamp of the last output. The change must have emissions.
-func (ch *change[S]) lastEmission() timeorder.Stamp { return ch.emissions[len(ch.emissions)-1].at }
+func (ch *change) lastEmission() timeorder.Stamp { return ch.emissions[len(ch.emissions)-1].at }
 
 // emitters lists a worker's pending changes that have emissions, except those that wait for a stuck call.
-type emitters[S any] struct {
-	changes  []*change[S]
+type emitters struct {
+	changes  []*change
 	from, to timeorder.Stamp // their first and last emission
 	stale    bool            // some of the changes no longer belong in the list
 }
 
 // add records that the step with the given stamp has added outputs to a pending change.
-func (e *emitters[S]) add(ch *change[S], at timeorder.Stamp) {
+func (e *emitters) add(ch *change, at timeorder.Stamp) {
 	if e.count() == 0 {
 		e.from, e.to = timeorder.Last, timeorder.First
 	}
@@ -38,9 +38,9 @@ func (e *emitters[S]) add(ch *change[S], at timeorder.Stamp) {
 }
 
 // count brings the list up to date, and returns its length.
-func (e *emitters[S]) count() int {
+func (e *emitters) count() int {
 	if e.stale {
-		e.changes = slices.DeleteFunc(e.changes, func(ch *change[S]) bool { return ch.list == nil || len(ch.emissions) == 0 || ch.collectAfterCall })
+		e.changes = slices.DeleteFunc(e.changes, func(ch *change) bool { return ch.list == nil || len(ch.emissions) == 0 || ch.collectAfterCall })
 		e.from, e.to, e.stale = timeorder.Last, timeorder.First, false
 		for _, ch := range e.changes {
 			e.from, e.to = timeorder.Min(e.from, ch.emissions[0].at), timeorder.Max(e.to, ch.lastEmission())
@@ -51,7 +51,7 @@ func (e *emitters[S]) count() int {
 
 // keepCauses makes the dead-lettered steps of an undo log fail in the same way when they are replayed. A timer that has
 // fired earlier in the log is called again instead, because that call would be mistaken for the failed one.
-func (r *rejections[S]) keepCauses(key string, steps []step) {
+func (r *rejections) keepCauses(key string, steps []step) {
 	var fired []stepID
 	for i := range steps {
 		s := &steps[i]

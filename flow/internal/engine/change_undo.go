@@ -5,19 +5,20 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 )
 
 // undoLog allows a change to be rolled back if the brokers reject it. It is kept only if a Poison policy
 // continues after failures, and starts at the first step that could be rejected.
-type undoLog[S any] struct {
-	base  *checkpoint[S] // the key before the first logged step; nil if nothing is logged
-	steps []step         // the steps applied since base, in order
+type undoLog struct {
+	base  *checkpoint // the key before the first logged step; nil if nothing is logged
+	steps []step      // the steps applied since base, in order
 }
 
 // tasks returns the events of the logged steps, except those that the key's collections held.
-func (u *undoLog[S]) tasks() (tasks []task) {
+func (u *undoLog) tasks() (tasks []task) {
 	for _, s := range u.steps {
 		if s.task != nil && s.timer != timer.Waiting {
 			tasks = append(tasks, *s.task)
@@ -28,7 +29,7 @@ func (u *undoLog[S]) tasks() (tasks []task) {
 
 // findFailedStep returns the index of the step that emitted a rejected output or made the snapshot
 // too large, or -1 if that cannot be determined.
-func (u *undoLog[S]) findFailedStep(record rejectedRecord) int {
+func (u *undoLog) findFailedStep(record rejectedRecord) int {
 	n := len(u.steps)
 	if n == 1 {
 		return 0
@@ -50,17 +51,17 @@ func (u *undoLog[S]) findFailedStep(record rejectedRecord) int {
 const safeSnapshotSize = 4 << 10
 
 // checkpoint is a key's state, source offsets, timers and collections before a step.
-type checkpoint[S any] struct {
+type checkpoint struct {
 	source       int64
 	secondary    sourceOffsets
-	newerVersion int           // see stateStore.newerVersion
-	state        *S            // a copy of the state, if it was decoded and a shallow copy is safe
-	encoded      *encodedState // the encoded state, if it was not copied
+	newerVersion int            // see stateStore.newerVersion
+	state        codecs.Pointer // a copy of the state, if it was decoded and a shallow copy is safe
+	encoded      *encodedState  // the encoded state, if it was not copied
 	timers       []timer.Timer
 	collections  *entries.Set
 }
 
-func (s *checkpoint[S]) exists() bool { return s.state != nil || s.encoded != nil }
+func (s *checkpoint) exists() bool { return s.state != nil || s.encoded != nil }
 
 // step is an item of an undo log: one event, timer or tick applied to a key.
 type step struct {
@@ -76,7 +77,7 @@ type step struct {
 }
 
 // step returns the undo log item for a call, with its own copy of the task.
-func (c *call[S]) step() step {
+func (c *call) step() step {
 	s := step{timer: c.timer, due: c.clock, sourceSum: c.sourceSum, cause: c.cause, parts: c.parts}
 	if c.parts != nil {
 		s.emitted = slices.Clone(c.k.outputs)

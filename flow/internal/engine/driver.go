@@ -27,16 +27,16 @@ import (
 // discards all state in memory, so no later ownership builds on an uncommitted effect. The exception
 // is a record that the brokers will never accept: its key is rolled back and the rest is committed
 // (see transaction.commit).
-type driver[S any] struct {
-	f          *Flow[S]
+type driver struct {
+	f          *Flow
 	p          partition
 	placement  *persistence.Placement // set when the partition starts to serve queries
 	lease      *replica.Lease         // the partition's local copy; nil without a local store
 	hooks      *ownerctx.Hooks        // nil in a TestDriver
 	sequencer  *sequencer
-	workers    workerSet[S]
-	dispatcher dispatcher[S]
-	supervisor supervisor[S]
+	workers    workerSet
+	dispatcher dispatcher
+	supervisor supervisor
 	cleaner    entries.Cleaner
 	watermarks watermarkState
 	end        endState
@@ -55,27 +55,27 @@ type driver[S any] struct {
 	postponed   []deadLetter // standalone dead letters whose events the offset cannot pass yet
 }
 
-func (f *Flow[S]) newDriver(p partition) *driver[S] {
-	d := &driver[S]{f: f, p: p, sequencer: newSequencer(p.Inputs()), progress: make(chan struct{}, 1), polled: make(chan pollResult), advanced: -1, flushUntil: -1}
+func (f *Flow) newDriver(p partition) *driver {
+	d := &driver{f: f, p: p, sequencer: newSequencer(p.Inputs()), progress: make(chan struct{}, 1), polled: make(chan pollResult), advanced: -1, flushUntil: -1}
 	for i := range f.spec.Workers {
 		w := f.newWorker(d.sequencer, p.ID(), p.Revoked(), &d.draining, d.progress, d.supervisor.fail)
 		w.index, w.queries.committedOffset, w.onLate, w.waits = i, p.Resume(), d.reportLate, &d.waits
 		w.end, w.onOvertakenTimer, w.inbox.events.pool = &d.end.time, d.reportOvertakenTimer, &taskBatches
 		d.workers = append(d.workers, w)
 	}
-	d.dispatcher = dispatcher[S]{spec: &f.spec, machine: &f.clock, sequencer: d.sequencer, workers: d.workers, load: loadShare{member: &f.load}, last: position{offset: -1}}
+	d.dispatcher = dispatcher{spec: &f.spec, machine: &f.clock, sequencer: d.sequencer, workers: d.workers, load: loadShare{member: &f.load}, last: position{offset: -1}}
 	d.dispatcher.onUnorderedLink = d.reportUnorderedLink
 	if f.spec.Clock.followsEvents() {
 		d.order = newDriverOrder(d.workers)
 	}
-	d.supervisor = supervisor[S]{workers: d.workers, failed: make(chan error, 1)}
+	d.supervisor = supervisor{workers: d.workers, failed: make(chan error, 1)}
 	return d
 }
 
-func (f *Flow[S]) newWorker(sequencer *sequencer, partition int32, revoked <-chan struct{}, draining *atomic.Bool, progress chan<- struct{}, fail func(error)) *worker[S] {
-	stateType := reflect.TypeFor[S]()
-	return &worker[S]{
-		workerConfig: workerConfig[S]{
+func (f *Flow) newWorker(sequencer *sequencer, partition int32, revoked <-chan struct{}, draining *atomic.Bool, progress chan<- struct{}, fail func(error)) *worker {
+	stateType := f.spec.Codec.Type()
+	return &worker{
+		workerConfig: workerConfig{
 			spec: &f.spec, codec: newStateCodec(f.spec.Codec), clock: &f.clock, keepCommitted: &f.keepCommitted,
 			scope: scopeConfig{clock: f.spec.Clock, lateTopic: f.spec.LateTopic, links: f.spec.linkOutputs(), multiInput: sequencer.multiInput(), declared: f.spec.Collections},
 			topic: sequencer.inputs[0].Topic, partition: partition, sequencer: sequencer,
@@ -85,26 +85,26 @@ func (f *Flow[S]) newWorker(sequencer *sequencer, partition int32, revoked <-cha
 		},
 		wake:       make(chan struct{}, 1),
 		inbox:      inbox{firstAbandoned: noPosition},
-		exec:       newExecutor[S](f.slots),
-		store:      newStateStore[S](sequencer),
-		buffer:     newWriteBuffer[S](f.spec.Workers),
-		rejections: newRejections[S](),
+		exec:       newExecutor(f.slots),
+		store:      newStateStore(sequencer),
+		buffer:     newWriteBuffer(f.spec.Workers),
+		rejections: newRejections(),
 	}
 }
 
 // loopState tracks the asynchronous operations of the driver's loop.
-type loopState[S any] struct {
-	commit     chan *transaction[S] // delivers the finished transaction; nil if none is in flight
-	pause      chan bool            // delivers true once the workers are paused; nil if no tick is due
-	paused     bool                 // the workers are paused for a tick
-	tickWaits  bool                 // a tick is due, but the workers must catch up with each other first
-	tick       chan error           // delivers the tick's result; nil if none is running
-	releaseErr error                // why the partition is being released; nil until then
-	drained    bool                 // the last changes before the release have been collected
+type loopState struct {
+	commit     chan *transaction // delivers the finished transaction; nil if none is in flight
+	pause      chan bool         // delivers true once the workers are paused; nil if no tick is due
+	paused     bool              // the workers are paused for a tick
+	tickWaits  bool              // a tick is due, but the workers must catch up with each other first
+	tick       chan error        // delivers the tick's result; nil if none is running
+	releaseErr error             // why the partition is being released; nil until then
+	drained    bool              // the last changes before the release have been collected
 }
 
 // run is the driver's loop. It returns the error that ends the ownership.
-func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
+func (d *driver) run(ctx context.Context, p *persistence.Partition) error {
 	persistDue, stop := newTicker(d.f.spec.Persist.interval)
 	defer stop()
 	d.persistWait = persistWait(d.f.spec.Persist.interval)
@@ -127,7 +127,7 @@ func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
 	}
 	idle := make(chan idleInputs, 1)
 	defer d.dispatcher.load.set(0)
-	var state loopState[S]
+	var state loopState
 	revoked := d.p.Revoked()
 	for {
 		d.alignment.report()
@@ -203,8 +203,8 @@ func (d *driver[S]) run(ctx context.Context, p *persistence.Partition) error {
 
 // startNext starts a tick or a transaction, unless one is running. Once a released partition is
 // fully committed, it returns the reason for the release.
-func (d *driver[S]) startNext(ctx context.Context, state *loopState[S]) error {
-	var t *transaction[S]
+func (d *driver) startNext(ctx context.Context, state *loopState) error {
+	var t *transaction
 	switch {
 	case state.commit != nil || state.tick != nil:
 		return nil
@@ -249,14 +249,14 @@ func (d *driver[S]) startNext(ctx context.Context, state *loopState[S]) error {
 		}
 		return state.releaseErr
 	}
-	committed := make(chan *transaction[S], 1)
+	committed := make(chan *transaction, 1)
 	state.commit = committed
 	d.spawn("DeadLettered", func() { t.commit(ctx); committed <- t })
 	return nil
 }
 
 // pauseForTick begins to pause the workers.
-func (d *driver[S]) pauseForTick(ctx context.Context, state *loopState[S]) {
+func (d *driver) pauseForTick(ctx context.Context, state *loopState) {
 	paused := make(chan bool, 1)
 	state.pause, state.tickWaits = paused, false
 	d.supervisor.running.Go(func() { paused <- d.workers.pause(ctx) })
@@ -264,7 +264,7 @@ func (d *driver[S]) pauseForTick(ctx context.Context, state *loopState[S]) {
 
 // startDraining stops the workers for a release, and returns reason. Under an event-time clock, catchesUpForRelease
 // decides when they abandon their events.
-func (d *driver[S]) startDraining(reason error) error {
+func (d *driver) startDraining(reason error) error {
 	if d.order.gate != nil {
 		d.order.openGate = d.order.gate.Close()
 	} else {
@@ -274,7 +274,7 @@ func (d *driver[S]) startDraining(reason error) error {
 }
 
 // drain makes the workers abandon their queued events.
-func (d *driver[S]) drain() {
+func (d *driver) drain() {
 	d.draining.Store(true)
 	for _, w := range d.workers {
 		wait.Notify(w.wake)
@@ -283,7 +283,7 @@ func (d *driver[S]) drain() {
 
 // spawn runs do on a new goroutine. If user code calls runtime.Goexit there, the ownership fails
 // with an error that names the callback.
-func (d *driver[S]) spawn(callback string, do func()) {
+func (d *driver) spawn(callback string, do func()) {
 	d.supervisor.running.Go(func() {
 		wait.OnGoexit(do, func() {
 			d.supervisor.fail(fmt.Errorf("flow: partition %d of %s: %s: %w", d.p.ID(), d.p.Topic(), callback, wait.ErrExited))
@@ -301,7 +301,7 @@ func newTicker(d time.Duration) (ticks <-chan time.Time, stop func()) {
 }
 
 // addStats adds the partition's metrics to s.
-func (d *driver[S]) addStats(s *Stats) {
+func (d *driver) addStats(s *Stats) {
 	d.workers.addStats(s)
 	if d.f.spec.Clock == WatermarkClock {
 		s.Watermark = LowerWatermark(s.Watermark, time.UnixMilli(d.f.spec.watermarkAt(d.workers[0].streamTime())))
@@ -313,7 +313,7 @@ func (d *driver[S]) addStats(s *Stats) {
 }
 
 // reportWaits lets the module's stall detection read the partition's waits.
-func (d *driver[S]) reportWaits() {
+func (d *driver) reportWaits() {
 	finishedBefore := int64(0)
 	d.hooks.ReportWaits(func() []stall.Wait {
 		finished, workers := int64(0), make([]*stall.Wait, len(d.workers))

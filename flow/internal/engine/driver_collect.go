@@ -14,9 +14,9 @@ import (
 )
 
 // transaction is the snapshots, outputs, dead letters and input offsets that are committed together.
-type transaction[S any] struct {
-	d                *driver[S]
-	writes           []pendingWrite[S]
+type transaction struct {
+	d                *driver
+	writes           []pendingWrite
 	snapshotWrites   []int // for each snapshot in the batch except cleanup, its index in writes
 	unsortedOutputs  []int // for each output of the writes in the batch, its index before sortOutputs; nil if that is the same
 	deadLetters      []deadLetter
@@ -36,12 +36,12 @@ type transaction[S any] struct {
 	err              error
 }
 
-func (t *transaction[S]) empty() bool {
+func (t *transaction) empty() bool {
 	return len(t.writes)+len(t.deadLetters)+len(t.outputs)+len(t.cleanup) == 0
 }
 
 // nextTransaction returns the changes that are due, together with the driver's own records.
-func (d *driver[S]) nextTransaction() *transaction[S] {
+func (d *driver) nextTransaction() *transaction {
 	t := d.collectDue()
 	var cleanup, persist *stall.Wait
 	if d.cleaner.Len() >= maxCleanupBacklog {
@@ -58,7 +58,7 @@ func (d *driver[S]) nextTransaction() *transaction[S] {
 
 // collectDue collects the changes that are due. If there are none, or the workers must catch up first, the
 // transaction only moves the offset.
-func (d *driver[S]) collectDue() *transaction[S] {
+func (d *driver) collectDue() *transaction {
 	if d.cleaner.Len() >= maxCleanupBacklog {
 		return d.offsetOnlyTransaction()
 	}
@@ -70,7 +70,7 @@ func (d *driver[S]) collectDue() *transaction[S] {
 	if d.offsetLimit() != nil {
 		d.flushAllChanges()
 	}
-	ready := slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return w.buffer.flushRequested.Load() })
+	ready := slices.ContainsFunc(d.workers, func(w *worker) bool { return w.buffer.flushRequested.Load() })
 	if !ready && (d.flushUntil < 0 || !d.workers.hasChanges()) {
 		return d.offsetOnlyTransaction()
 	}
@@ -85,11 +85,11 @@ func (d *driver[S]) collectDue() *transaction[S] {
 }
 
 // flushAllChanges marks all changes made so far as due.
-func (d *driver[S]) flushAllChanges() { d.flushUntil = max(d.dispatcher.last.offset, 0) }
+func (d *driver) flushAllChanges() { d.flushUntil = max(d.dispatcher.last.offset, 0) }
 
 // collect builds a transaction from the changes of all workers, which are encoded in parallel.
-func (d *driver[S]) collect(want selection, last position) *transaction[S] {
-	batches := make([]workerBatch[S], len(d.workers))
+func (d *driver) collect(want selection, last position) *transaction {
+	batches := make([]workerBatch, len(d.workers))
 	var collecting sync.WaitGroup
 	for i, w := range d.workers {
 		collecting.Go(func() {
@@ -97,13 +97,13 @@ func (d *driver[S]) collect(want selection, last position) *transaction[S] {
 		})
 	}
 	collecting.Wait()
-	t := &transaction[S]{d: d, last: last, firstUncollected: noPosition, firstDelayed: noPosition, deadLetters: d.postponed, collected: true}
+	t := &transaction{d: d, last: last, firstUncollected: noPosition, firstDelayed: noPosition, deadLetters: d.postponed, collected: true}
 	d.postponed = nil
 	writes := 0
 	for _, batch := range batches {
 		writes += len(batch.writes)
 	}
-	t.writes = make([]pendingWrite[S], 0, writes)
+	t.writes = make([]pendingWrite, 0, writes)
 	for _, batch := range batches {
 		t.err = errors.Join(t.err, batch.err)
 		t.writes = append(t.writes, batch.writes...)
@@ -118,8 +118,8 @@ func (d *driver[S]) collect(want selection, last position) *transaction[S] {
 
 // offsetOnlyTransaction builds a transaction without snapshots. It moves the offset past events that
 // left nothing to write, and includes the dead letters that waited for that offset.
-func (d *driver[S]) offsetOnlyTransaction() *transaction[S] {
-	t := &transaction[S]{d: d, last: d.dispatcher.last, firstUncollected: noPosition, firstDelayed: noPosition, deadLetters: d.postponed}
+func (d *driver) offsetOnlyTransaction() *transaction {
+	t := &transaction{d: d, last: d.dispatcher.last, firstUncollected: noPosition, firstDelayed: noPosition, deadLetters: d.postponed}
 	d.postponed = nil
 	for _, w := range d.workers {
 		first, delayed := w.firstUncollected()
@@ -132,7 +132,7 @@ func (d *driver[S]) offsetOnlyTransaction() *transaction[S] {
 
 // computeThrough sets through to the event before firstUncollected, and postpones the dead letters
 // of later events.
-func (t *transaction[S]) computeThrough() {
+func (t *transaction) computeThrough() {
 	t.done = nil
 	t.through = t.last
 	if t.firstUncollected.offset <= t.last.offset {
@@ -162,7 +162,7 @@ const (
 
 // addCleanup adds tombstones for dropped collections to a transaction whose failure ends the ownership. It
 // deletes at least as many entries as the transaction writes, so that cleanup keeps up.
-func (d *driver[S]) addCleanup(t *transaction[S]) {
+func (d *driver) addCleanup(t *transaction) {
 	if d.cleaner.Len() == 0 || t.err != nil {
 		return
 	}

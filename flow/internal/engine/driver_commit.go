@@ -13,7 +13,7 @@ import (
 
 // commit applies the transaction and stores any error in t.err. Unless the transaction is atomic, it
 // rolls back the keys whose records are rejected and retries with the rest.
-func (t *transaction[S]) commit(ctx context.Context) {
+func (t *transaction) commit(ctx context.Context) {
 	for {
 		b := t.batch()
 		t.d.announceInEvents(t, b.Outputs)
@@ -43,7 +43,7 @@ func (t *transaction[S]) commit(ctx context.Context) {
 
 // batch builds the Batch to apply. removeRejected relies on the order of its outputs: those of the
 // writes, then the tick's or the watermark records, then the standalone dead letters.
-func (t *transaction[S]) batch() persistence.Batch {
+func (t *transaction) batch() persistence.Batch {
 	n := len(t.outputs) + len(t.deadLetters)
 	for _, write := range t.writes {
 		n += len(write.change.outputs)
@@ -86,7 +86,7 @@ func (t *transaction[S]) batch() persistence.Batch {
 
 // inputOffsets returns sequencer.upTo for the transaction. It also declares the stream times of
 // those offsets, which are valid whether or not the transaction commits.
-func (t *transaction[S]) inputOffsets() (events []*kgo.Record, done []int64) {
+func (t *transaction) inputOffsets() (events []*kgo.Record, done []int64) {
 	if t.done == nil {
 		t.events, t.done = t.d.sequencer.upTo(t.d.p.ID(), t.through)
 		if t.d.f.spec.Clock.followsEvents() {
@@ -100,7 +100,7 @@ func (t *transaction[S]) inputOffsets() (events []*kgo.Record, done []int64) {
 
 // removeRejected rolls back and removes the writes with rejected records, and shrinks rejected dead
 // letters. It lowers through so that the offset does not pass the events to be replayed.
-func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
+func (t *transaction) removeRejected(e *persistence.RefusedError) error {
 	first := make([]int, len(t.writes)+1) // index of each write's first output in the batch
 	for i, write := range t.writes {
 		first[i+1] = first[i] + len(write.change.outputs)
@@ -148,7 +148,7 @@ func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
 	for i := range rejected {
 		t.writes[i].worker = nil
 	}
-	t.writes = slices.DeleteFunc(t.writes, func(write pendingWrite[S]) bool { return write.worker == nil })
+	t.writes = slices.DeleteFunc(t.writes, func(write pendingWrite) bool { return write.worker == nil })
 	if keepsOrder {
 		t.rollBackOutputs()
 	}
@@ -157,8 +157,8 @@ func (t *transaction[S]) removeRejected(e *persistence.RefusedError) error {
 }
 
 // notifyCommitted lets the workers free the committed changes and dead letters.
-func (t *transaction[S]) notifyCommitted() {
-	byWorker := make(map[*worker[S]][]pendingWrite[S])
+func (t *transaction) notifyCommitted() {
+	byWorker := make(map[*worker][]pendingWrite)
 	for _, write := range t.writes {
 		if write.change.base != nil || t.d.lease != nil {
 			byWorker[write.worker] = append(byWorker[write.worker], write)
@@ -179,7 +179,7 @@ func (t *transaction[S]) notifyCommitted() {
 
 // reportDeadLetters counts and logs the committed dead letters, and passes them to
 // Spec.DeadLettered.
-func (t *transaction[S]) reportDeadLetters() {
+func (t *transaction) reportDeadLetters() {
 	report := func(e *Failure) {
 		defer t.d.waits.begin(waitDeadLettered)()
 		t.d.f.reportDeadLetter(t.d.p.Logger(), t.d.f.spec.DeadLettered, e)
@@ -214,7 +214,7 @@ func (t *transaction[S]) reportDeadLetters() {
 
 // finishTransaction records the progress of a transaction if it succeeded, and keeps its postponed
 // dead letters.
-func (d *driver[S]) finishTransaction(t *transaction[S]) {
+func (d *driver) finishTransaction(t *transaction) {
 	if t.err == nil {
 		d.advanced = max(d.advanced, t.through.offset)
 		t.resolveQueries()
@@ -229,7 +229,7 @@ func (d *driver[S]) finishTransaction(t *transaction[S]) {
 }
 
 // resolveQueries lets the workers answer the queries that waited for this transaction.
-func (t *transaction[S]) resolveQueries() {
+func (t *transaction) resolveQueries() {
 	if !t.collected {
 		return
 	}
@@ -240,7 +240,7 @@ func (t *transaction[S]) resolveQueries() {
 }
 
 // advance completes an empty transaction by moving the input offsets only.
-func (d *driver[S]) advance(t *transaction[S]) error {
+func (d *driver) advance(t *transaction) error {
 	t.resolveQueries()
 	d.postponed = append(d.postponed, t.postponed...)
 	if t.through.offset <= d.advanced {
@@ -254,7 +254,7 @@ func (d *driver[S]) advance(t *transaction[S]) error {
 }
 
 // commitNow commits a transaction synchronously. No other transaction may be in flight.
-func (d *driver[S]) commitNow(ctx context.Context, t *transaction[S]) error {
+func (d *driver) commitNow(ctx context.Context, t *transaction) error {
 	if t.err == nil && t.empty() {
 		return d.advance(t)
 	}

@@ -16,10 +16,10 @@ import (
 
 // dispatcher routes a partition's events to the workers of their keys, and limits the memory used by
 // events that are not folded yet and by uncommitted results. Only the driver's loop uses it.
-type dispatcher[S any] struct {
-	spec         *Spec[S]
+type dispatcher struct {
+	spec         *Spec
 	sequencer    *sequencer
-	workers      workerSet[S]
+	workers      workerSet
 	machine      *machineClock
 	clock        *watermark.Clock // nil without WatermarkClock
 	monitor      *timeMonitor     // nil unless timestamps are checked
@@ -42,7 +42,7 @@ var taskBatches slicePool[task]
 
 // dispatch assigns positions and times to records, and enqueues each event at the worker of its key. It
 // also passes the clock to all workers. If it sets d.err, it enqueues nothing, and nothing more may be committed.
-func (d *dispatcher[S]) dispatch(records []*kgo.Record) {
+func (d *dispatcher) dispatch(records []*kgo.Record) {
 	batches := make([][]task, len(d.workers))
 	for i := range batches {
 		batches[i] = taskBatches.get(len(records) / len(batches) * 9 / 8)
@@ -92,7 +92,7 @@ func (d *dispatcher[S]) dispatch(records []*kgo.Record) {
 
 // prepare determines the key and the times of a record, and moves the watermark clock. It returns false for
 // a watermark record, which needs no fold. Timestamps are validated against now.
-func (d *dispatcher[S]) prepare(t *task, now time.Time) (isEvent bool) {
+func (d *dispatcher) prepare(t *task, now time.Time) (isEvent bool) {
 	input := int(t.source.input)
 	if format.IsWatermarkRecord(t.event) {
 		t.err = d.announce(input, t.event, now)
@@ -128,7 +128,7 @@ func (d *dispatcher[S]) prepare(t *task, now time.Time) (isEvent bool) {
 }
 
 // keyOf calls Spec.Key. A panic is returned as an error, which fails only this event.
-func (d *dispatcher[S]) keyOf(event *kgo.Record) (key []byte, err error) {
+func (d *dispatcher) keyOf(event *kgo.Record) (key []byte, err error) {
 	err = usercode.Guard(func() error {
 		key = d.spec.Key(event)
 		return nil
@@ -142,7 +142,7 @@ func (d *dispatcher[S]) keyOf(event *kgo.Record) (key []byte, err error) {
 var errReservedKey = fmt.Errorf("the key starts with %q, which is reserved in a service with collections", format.KeyPrefix)
 
 // announce applies a watermark record. A time in the future counts only up to Spec.MaxClockSkew.
-func (d *dispatcher[S]) announce(input int, record *kgo.Record, now time.Time) error {
+func (d *dispatcher) announce(input int, record *kgo.Record, now time.Time) error {
 	if d.clock == nil {
 		w, err := link.WatermarkOf(record)
 		if err == nil && w.Partitions > 1 && d.spec.Clock == StreamClock {
@@ -154,7 +154,7 @@ func (d *dispatcher[S]) announce(input int, record *kgo.Record, now time.Time) e
 }
 
 // setStreamTime sets the initial stream time. The workers must not run yet.
-func (d *dispatcher[S]) setStreamTime(streamTime int64) {
+func (d *dispatcher) setStreamTime(streamTime int64) {
 	d.streamTime = streamTime
 	for _, w := range d.workers {
 		w.inbox.streamTime = streamTime
@@ -163,7 +163,7 @@ func (d *dispatcher[S]) setStreamTime(streamTime int64) {
 
 // pauseReason returns why polling must pause, or nil: too many events are unfinished, or too many keys wait for
 // a commit.
-func (d *dispatcher[S]) pauseReason() *stall.Wait {
+func (d *dispatcher) pauseReason() *stall.Wait {
 	keys := int64(0)
 	for _, w := range d.workers {
 		keys += w.buffer.backlog.Load()
@@ -177,7 +177,7 @@ func (d *dispatcher[S]) pauseReason() *stall.Wait {
 // inFlightLimit returns the limit that the unfinished events have reached, or nil. An event is finished once it
 // is folded, even if it is not committed yet. An event without a key is unfinished until its dead letter is
 // committed.
-func (d *dispatcher[S]) inFlightLimit() *stall.Wait {
+func (d *dispatcher) inFlightLimit() *stall.Wait {
 	events, bytes := d.dispatched, int64(0)
 	for _, w := range d.workers {
 		events -= w.inbox.done.Load()
@@ -196,7 +196,7 @@ func (d *dispatcher[S]) inFlightLimit() *stall.Wait {
 
 // applyBackpressure pauses the workers while they buffer maxBufferedBytes or more, and resumes them
 // afterwards.
-func (d *dispatcher[S]) applyBackpressure() {
+func (d *dispatcher) applyBackpressure() {
 	buffered := int64(0)
 	for _, w := range d.workers {
 		buffered += w.buffer.bufferedBytes.Load()

@@ -26,7 +26,7 @@ type endState struct {
 }
 
 // startEnd prepares for the end, after startClock. The workers must not run yet.
-func (d *driver[S]) startEnd() {
+func (d *driver) startEnd() {
 	e := &d.end
 	e.inputs = make([]bool, len(d.sequencer.inputs))
 	if e.run != nil {
@@ -44,7 +44,7 @@ func (d *driver[S]) startEnd() {
 }
 
 // observeInputTimes notes which inputs have ended under WatermarkClock, before any timer fires by their times.
-func (d *driver[S]) observeInputTimes() {
+func (d *driver) observeInputTimes() {
 	e, clock := &d.end, d.dispatcher.clock
 	d.raiseNewest(clock.Highest())
 	for i, in := range d.sequencer.inputs {
@@ -62,7 +62,7 @@ func (d *driver[S]) observeInputTimes() {
 	}
 }
 
-func (d *driver[S]) raiseNewest(eventTime int64) {
+func (d *driver) raiseNewest(eventTime int64) {
 	if e := &d.end; eventTime > e.time.newest.Load() && eventTime < format.EndOfTime {
 		if e.time.newest.Store(eventTime); e.run != nil {
 			e.run.RaiseNewest(eventTime)
@@ -71,7 +71,7 @@ func (d *driver[S]) raiseNewest(eventTime int64) {
 }
 
 // advanceBounded takes the next steps of a bounded run, and reports whether the partition has finished.
-func (d *driver[S]) advanceBounded(state *loopState[S]) (finished bool) {
+func (d *driver) advanceBounded(state *loopState) (finished bool) {
 	run := d.end.run
 	if run.Finished() || state.releaseErr != nil {
 		return run.Finished()
@@ -105,7 +105,7 @@ func (d *driver[S]) advanceBounded(state *loopState[S]) (finished bool) {
 
 // endInputs ends the time of the inputs that are processed. ends has the end offset of each such input, and
 // format.Unknown for the others. The time is declared before any timer can fire, as in advanceIdle.
-func (d *driver[S]) endInputs(ends []int64) {
+func (d *driver) endInputs(ends []int64) {
 	e, all := &d.end, !slices.Contains(ends, format.Unknown)
 	switch d.f.spec.Clock {
 	case WallClock:
@@ -133,9 +133,9 @@ func (d *driver[S]) endInputs(ends []int64) {
 
 // isSettled reports whether nothing is left to fire or to commit, given that all inputs have ended and no transaction
 // is in flight. The timers are read first, because firing the last one leaves a change.
-func (d *driver[S]) isSettled() bool {
+func (d *driver) isSettled() bool {
 	if d.f.spec.Clock.followsEvents() && d.workers.earliestUncollectedTimer() <= format.EndOfTime {
 		return false
 	}
-	return d.workers.idle() && !slices.ContainsFunc(d.workers, (*worker[S]).hasDetachedCalls) && !d.workers.hasChanges() && d.cleaner.Len() == 0
+	return d.workers.idle() && !slices.ContainsFunc(d.workers, (*worker).hasDetachedCalls) && !d.workers.hasChanges() && d.cleaner.Len() == 0
 }

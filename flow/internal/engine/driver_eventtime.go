@@ -28,7 +28,7 @@ type idleInputs struct {
 }
 
 // startClock sets the clock to the committed times. The workers must not run yet.
-func (d *driver[S]) startClock() {
+func (d *driver) startClock() {
 	spec := &d.f.spec
 	if d.hooks != nil && (spec.checksTimestamps() || spec.Clock == StreamClock) {
 		d.hooks.MergeBy(spec.mergeTime)
@@ -64,7 +64,7 @@ func (d *driver[S]) startClock() {
 const watermarkInterval = 500 * time.Millisecond
 
 // maintainWatermark does the periodic work. The result of an idle check arrives at idle.
-func (d *driver[S]) maintainWatermark(ctx context.Context, idle chan<- idleInputs) {
+func (d *driver) maintainWatermark(ctx context.Context, idle chan<- idleInputs) {
 	s, now := &d.watermarks, d.f.clock.now()
 	if timeout := d.f.spec.IdleTimeout; timeout > 0 && !s.checkingIdle && now.Sub(s.idleChecked) >= min(timeout/4, 10*time.Second) {
 		if quiet := d.quietInputs(now); len(quiet.inputs) > 0 {
@@ -76,7 +76,7 @@ func (d *driver[S]) maintainWatermark(ctx context.Context, idle chan<- idleInput
 }
 
 // quietInputs returns the inputs that have delivered nothing for Spec.IdleTimeout.
-func (d *driver[S]) quietInputs(now time.Time) idleInputs {
+func (d *driver) quietInputs(now time.Time) idleInputs {
 	wall, _ := d.f.clock.bounds(now)
 	quiet := idleInputs{since: now.Add(-d.f.spec.IdleTimeout), time: wall.Add(-d.f.spec.IdleTimeout).UnixMilli()}
 	for i := range d.sequencer.inputs {
@@ -89,7 +89,7 @@ func (d *driver[S]) quietInputs(now time.Time) idleInputs {
 
 // keepProcessed removes the inputs that have unprocessed records or whose leader does not answer. Silence alone
 // proves nothing: a slow network or an outage looks the same. It also removes links, whose senders decide on idleness.
-func (d *driver[S]) keepProcessed(ctx context.Context, quiet idleInputs) idleInputs {
+func (d *driver) keepProcessed(ctx context.Context, quiet idleInputs) idleInputs {
 	quiet.inputs = slices.DeleteFunc(quiet.inputs, func(i int) bool {
 		processed, _ := d.hooks.IsProcessed(ctx, d.sequencer.inputs[i].Topic)
 		return !processed || d.dispatcher.receiver.mayBeLink(ctx, i)
@@ -99,7 +99,7 @@ func (d *driver[S]) keepProcessed(ctx context.Context, quiet idleInputs) idleInp
 
 // advanceIdle raises the inputs that are still idle. Their new time is declared before any timer can fire, so
 // every transaction with an effect of it also commits it.
-func (d *driver[S]) advanceIdle(idle idleInputs) {
+func (d *driver) advanceIdle(idle idleInputs) {
 	d.watermarks.checkingIdle = false
 	for _, i := range idle.inputs {
 		if d.dispatcher.clock.IsIdle(i, idle.since, idle.time) {

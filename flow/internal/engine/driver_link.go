@@ -9,7 +9,7 @@ import (
 )
 
 // startLinks checks the flow's links and rekeyed topics, and prepares the announcements to them.
-func (d *driver[S]) startLinks(ctx context.Context) error {
+func (d *driver) startLinks(ctx context.Context) error {
 	targets := d.f.spec.linkTargets(d.sequencer.inputs)
 	if err := checkTargets(ctx, d.p, d.hooks, targets); err != nil {
 		return err
@@ -20,7 +20,7 @@ func (d *driver[S]) startLinks(ctx context.Context) error {
 
 // addAnnouncements adds the watermark records that are due to a transaction that is otherwise complete, and is not a
 // tick's. The timers are read after the offsets were chosen, so they include all that the events up to there have set.
-func (d *driver[S]) addAnnouncements(t *transaction[S]) {
+func (d *driver) addAnnouncements(t *transaction) {
 	if d.links == nil || t.err != nil {
 		return
 	}
@@ -34,7 +34,7 @@ func (d *driver[S]) addAnnouncements(t *transaction[S]) {
 
 // announceInEvents lets the events for links announce their time, if the flow has one partition. outputs are those of
 // the transaction's batch.
-func (d *driver[S]) announceInEvents(t *transaction[S], outputs []*kgo.Record) {
+func (d *driver) announceInEvents(t *transaction, outputs []*kgo.Record) {
 	if d.links != nil && !t.atomic && partitionCount(d.placement) == 1 {
 		through, _ := t.inputOffsets()
 		d.links.announcer.AnnounceInEvents(&senderProgress{d.p, through, d.workers.earliestUncollectedTimer}, outputs)
@@ -42,13 +42,13 @@ func (d *driver[S]) announceInEvents(t *transaction[S], outputs []*kgo.Record) {
 }
 
 // addLastAnnouncements is addAnnouncements for the last transaction before a release, which may have no successor soon.
-func (d *driver[S]) addLastAnnouncements(t *transaction[S]) {
+func (d *driver) addLastAnnouncements(t *transaction) {
 	d.links.stopPacing()
 	d.addAnnouncements(t)
 }
 
 // reviseAnnouncements replaces the watermark records of a transaction from which rejected writes were removed.
-func (d *driver[S]) reviseAnnouncements(t *transaction[S]) {
+func (d *driver) reviseAnnouncements(t *transaction) {
 	if len(t.outputs) > 0 {
 		d.links.announcer.Withdraw()
 		d.addAnnouncements(t)
@@ -56,7 +56,7 @@ func (d *driver[S]) reviseAnnouncements(t *transaction[S]) {
 }
 
 // stampTickOutputs applies stampOutputs to the records that a tick has emitted itself. watermark is that at its start.
-func (d *driver[S]) stampTickOutputs(outputs []*kgo.Record, watermark int64) error {
+func (d *driver) stampTickOutputs(outputs []*kgo.Record, watermark int64) error {
 	links := d.workers[0].scope.links
 	if links == nil {
 		return nil

@@ -25,7 +25,7 @@ const (
 
 // openCopy replaces the recovery into memory. It checks the local copy as restorer.run checks the snapshots,
 // and gives each worker an empty cache.
-func (d *driver[S]) openCopy(ctx context.Context, p *persistence.Partition, opener *replica.Opener) (err error) {
+func (d *driver) openCopy(ctx context.Context, p *persistence.Partition, opener *replica.Opener) (err error) {
 	if d.lease, err = opener.Open(ctx); err != nil {
 		return err
 	}
@@ -44,7 +44,7 @@ func (d *driver[S]) openCopy(ctx context.Context, p *persistence.Partition, open
 	d.cleaner.Store = d.lease
 	for _, w := range d.workers {
 		w.scope.store = d.lease
-		w.store.cache = newStateCache[S](d.lease, len(d.workers), d.sequencer.done)
+		w.store.cache = newStateCache(d.lease, len(d.workers), int(d.f.spec.Codec.Type().Size()), d.sequencer.done)
 		w.timers.Window = timer.NewWindow(1) // worker.reportCache sets the size
 	}
 	return nil
@@ -52,7 +52,7 @@ func (d *driver[S]) openCopy(ctx context.Context, p *persistence.Partition, open
 
 // checkStoredCodecs fails if the codec cannot read a stored state. The summary also lists the tags of replaced
 // snapshots, so the rows decide if one of them is unreadable.
-func (d *driver[S]) checkStoredCodecs(ctx context.Context, p *persistence.Partition, summary *replica.Summary) error {
+func (d *driver) checkStoredCodecs(ctx context.Context, p *persistence.Partition, summary *replica.Summary) error {
 	codec := d.f.spec.Codec
 	if err := d.checkStoredEntries(ctx, summary); err != nil {
 		return err
@@ -82,7 +82,7 @@ func (d *driver[S]) checkStoredCodecs(ctx context.Context, p *persistence.Partit
 }
 
 // checkStoredEntries is checkStoredCodecs for the entries of collections.
-func (d *driver[S]) checkStoredEntries(ctx context.Context, summary *replica.Summary) error {
+func (d *driver) checkStoredEntries(ctx context.Context, summary *replica.Summary) error {
 	spec := &d.f.spec
 	if !summary.ManyCodecs && !slices.ContainsFunc(summary.Codecs, func(tag string) bool { return spec.checkEntryTag(tag) != nil }) {
 		return nil
@@ -103,7 +103,7 @@ func (d *driver[S]) checkStoredEntries(ctx context.Context, summary *replica.Sum
 }
 
 // observeStoredKeys passes the first stored keys to Placement.Observe.
-func (d *driver[S]) observeStoredKeys() {
+func (d *driver) observeStoredKeys() {
 	rows, _ := d.lease.Rows(nil, placementSample) // an error of the store also ends the ownership
 	d.placement.Observe(d.p.ID(), func(yield func(string) bool) {
 		for _, row := range rows {
@@ -115,7 +115,7 @@ func (d *driver[S]) observeStoredKeys() {
 }
 
 // shareCaches makes the workers' caches, if they have any, share the member's budget until leave is called.
-func (d *driver[S]) shareCaches() (leave func()) {
+func (d *driver) shareCaches() (leave func()) {
 	if d.lease == nil {
 		return func() {}
 	}
@@ -130,7 +130,7 @@ func (d *driver[S]) shareCaches() (leave func()) {
 }
 
 // shrinkCaches calls worker.shrinkCache for all workers, if they have caches.
-func (d *driver[S]) shrinkCaches() {
+func (d *driver) shrinkCaches() {
 	if d.lease != nil {
 		for _, w := range d.workers {
 			w.shrinkCache()
@@ -140,8 +140,8 @@ func (d *driver[S]) shrinkCaches() {
 
 // offsetLimit returns a reason to pause polling if a cache is full of source offsets that only a higher committed
 // offset releases, and otherwise nil.
-func (d *driver[S]) offsetLimit() *stall.Wait {
-	if d.lease != nil && slices.ContainsFunc(d.workers, func(w *worker[S]) bool { return w.store.cache.skipped.full.Load() }) {
+func (d *driver) offsetLimit() *stall.Wait {
+	if d.lease != nil && slices.ContainsFunc(d.workers, func(w *worker) bool { return w.store.cache.skipped.full.Load() }) {
 		return waitSourceOffsets
 	}
 	return nil

@@ -17,7 +17,7 @@ import (
 // watermark make the decisions.
 
 // startMonitor follows startClock. The workers must not run yet.
-func (d *driver[S]) startMonitor(ctx context.Context) {
+func (d *driver) startMonitor(ctx context.Context) {
 	spec, clock, now := &d.f.spec, d.dispatcher.clock, d.f.clock.now()
 	if !spec.checksTimestamps() {
 		return
@@ -53,13 +53,13 @@ func (d *driver[S]) startMonitor(ctx context.Context) {
 	}
 }
 
-func (s *Spec[S]) latenessSettings() lateness.Settings {
+func (s *Spec) latenessSettings() lateness.Settings {
 	return lateness.Settings{Grace: s.Grace, MaxClockSkew: s.MaxClockSkew, IdleTimeout: s.IdleTimeout,
 		InOrder: s.InOrder, LateTopic: s.LateTopic != "", SkewFromClock: s.Timestamp != nil && !s.SkewFromRecord}
 }
 
 // checkEventTime updates the status for Health, and logs problems. It requires WatermarkClock.
-func (d *driver[S]) checkEventTime(now time.Time) {
+func (d *driver) checkEventTime(now time.Time) {
 	m, clock := d.dispatcher.monitor, d.dispatcher.clock
 	folded, nextTimer := make([]int64, len(m.inputs)), int64(timer.Never)
 	for _, w := range d.workers {
@@ -103,7 +103,7 @@ func (d *driver[S]) checkEventTime(now time.Time) {
 const lateLogInterval = time.Minute
 
 // reportLate counts a late event, and logs it unless another one was logged recently. It is safe for concurrent use.
-func (d *driver[S]) reportLate(t *task) {
+func (d *driver) reportLate(t *task) {
 	if t.reportedLate {
 		return
 	}
@@ -123,7 +123,7 @@ func (d *driver[S]) reportLate(t *task) {
 
 // reportOvertakenTimer logs, once per flow, that an event from a link has removed a timer that was due before it. It is
 // safe for concurrent use.
-func (d *driver[S]) reportOvertakenTimer(t *task, overtaken timer.Timer) {
+func (d *driver) reportOvertakenTimer(t *task, overtaken timer.Timer) {
 	d.f.timeNotices.overtakenTimer.Do(func() {
 		name := "expiry"
 		if overtaken.Name != timer.Expiry {
@@ -135,7 +135,7 @@ func (d *driver[S]) reportOvertakenTimer(t *task, overtaken timer.Timer) {
 }
 
 // reportUnorderedLink logs, once per flow, that StreamClock reads a link with several source partitions.
-func (d *driver[S]) reportUnorderedLink(topic string) {
+func (d *driver) reportUnorderedLink(topic string) {
 	d.f.timeNotices.unorderedLink.Do(func() {
 		d.p.Logger().Warn("StreamClock cannot follow a link with several source partitions, so timers can fire early or not at all, and a backlog gives other results than live traffic; "+
 			"use WatermarkClock with Spec.InOrder", "input", topic)

@@ -10,28 +10,28 @@ import (
 )
 
 // get queries one key of the partition and waits for the answer.
-func (d *driver[S]) get(ctx context.Context, key string) (Answer[S], error) {
+func (d *driver) get(ctx context.Context, key string) (Answer, error) {
 	a, _, err := d.submitQuery(key).answer(ctx)
 	return a, err
 }
 
 // pendingQuery is the caller's handle for a submitted query.
-type pendingQuery[S any] struct {
-	driver *driver[S]
-	worker *worker[S]
+type pendingQuery struct {
+	driver *driver
+	worker *worker
 	key    string
-	result chan queryResult[S]
+	result chan queryResult
 }
 
-func (d *driver[S]) submitQuery(key string) pendingQuery[S] {
-	q := pendingQuery[S]{d, d.workers.forKey([]byte(key)), key, make(chan queryResult[S], 1)}
-	q.worker.submitQuery(query[S]{key, q.result})
+func (d *driver) submitQuery(key string) pendingQuery {
+	q := pendingQuery{d, d.workers.forKey([]byte(key)), key, make(chan queryResult, 1)}
+	q.worker.submitQuery(query{key, q.result})
 	return q
 }
 
 // size returns the encoded size of the result if it has arrived, and otherwise 0. It does not
 // consume the result.
-func (q pendingQuery[S]) size() (bytes int) {
+func (q pendingQuery) size() (bytes int) {
 	select {
 	case result, open := <-q.result:
 		if open {
@@ -44,7 +44,7 @@ func (q pendingQuery[S]) size() (bytes int) {
 }
 
 // answer waits for the result and decodes it. size is the length of the state if it was encoded.
-func (q pendingQuery[S]) answer(ctx context.Context) (a Answer[S], size int, err error) {
+func (q pendingQuery) answer(ctx context.Context) (a Answer, size int, err error) {
 	result, err := q.await(ctx)
 	result.err = err
 	a, err = q.driver.answerOf(q.key, result)
@@ -52,8 +52,8 @@ func (q pendingQuery[S]) answer(ctx context.Context) (a Answer[S], size int, err
 }
 
 // answerOf decodes the result of a query.
-func (d *driver[S]) answerOf(key string, result queryResult[S]) (a Answer[S], err error) {
-	a = Answer[S]{Key: key, Partition: d.p.ID(), Offset: result.offset, Exists: result.exists}
+func (d *driver) answerOf(key string, result queryResult) (a Answer, err error) {
+	a = Answer{Key: key, Partition: d.p.ID(), Offset: result.offset, Exists: result.exists}
 	if err = result.err; err == nil && result.exists {
 		a.State, err = result.state(d.f.spec.Codec)
 	}
@@ -61,7 +61,7 @@ func (d *driver[S]) answerOf(key string, result queryResult[S]) (a Answer[S], er
 }
 
 // await waits for the result, and reads it from the local store if the key is not cached.
-func (q pendingQuery[S]) await(ctx context.Context) (queryResult[S], error) {
+func (q pendingQuery) await(ctx context.Context) (queryResult, error) {
 	select {
 	case result, open := <-q.result:
 		if !open {
@@ -73,27 +73,27 @@ func (q pendingQuery[S]) await(ctx context.Context) (queryResult[S], error) {
 		return result, result.err
 	case <-ctx.Done():
 		q.worker.cancelQuery(q.result)
-		return queryResult[S]{}, fmt.Errorf("flow: key %q: state is not committed yet: %w", q.key, context.Cause(ctx))
+		return queryResult{}, fmt.Errorf("flow: key %q: state is not committed yet: %w", q.key, context.Cause(ctx))
 	}
 }
 
 // readStored returns the committed state of a key that was not cached when all events below offset were
 // committed.
-func (d *driver[S]) readStored(key string, offset int64) queryResult[S] {
+func (d *driver) readStored(key string, offset int64) queryResult {
 	row, found, err := d.lease.Get([]byte(key))
 	if err != nil || !found {
-		return queryResult[S]{offset: offset, err: queryErrorOf(err)}
+		return queryResult{offset: offset, err: queryErrorOf(err)}
 	}
 	e, _, err := entryFromRow(d.f.spec.Codec, row)
 	if err != nil {
-		return queryResult[S]{offset: offset, err: err}
+		return queryResult{offset: offset, err: err}
 	}
-	return queryResult[S]{exists: e.exists(), encoded: e.encoded, offset: max(offset, e.source+1)}
+	return queryResult{exists: e.exists(), encoded: e.encoded, offset: max(offset, e.source+1)}
 }
 
 // readStoredEntries reads entries from the local store. It starts again if the collection is dropped meanwhile,
 // because its entries then disappear one by one.
-func (d *driver[S]) readStoredEntries(ctx context.Context, key string, q entries.Query) (rows []entries.Row, err error) {
+func (d *driver) readStoredEntries(ctx context.Context, key string, q entries.Query) (rows []entries.Row, err error) {
 	for read := uint64(0); ctx.Err() == nil; {
 		head, _, err := d.lease.Get([]byte(key))
 		if err != nil {
@@ -113,7 +113,7 @@ func (d *driver[S]) readStoredEntries(ctx context.Context, key string, q entries
 
 // keyBatches iterates over the keys of a partition, which may include deleted ones. Without a local store, they
 // come in one batch. The iteration ends after an error.
-func (d *driver[S]) keyBatches(ctx context.Context) iter.Seq2[[]string, error] {
+func (d *driver) keyBatches(ctx context.Context) iter.Seq2[[]string, error] {
 	return func(yield func([]string, error) bool) {
 		var keys []string
 		if d.lease == nil {
@@ -137,7 +137,7 @@ func (d *driver[S]) keyBatches(ctx context.Context) iter.Seq2[[]string, error] {
 }
 
 // newKeyCursor returns a cursor at the first key above after.
-func (d *driver[S]) newKeyCursor(ctx context.Context, after string, firstChunk int) (*keyCursor, error) {
+func (d *driver) newKeyCursor(ctx context.Context, after string, firstChunk int) (*keyCursor, error) {
 	// A write moves from a worker to the lease's overlay, and then to the store. Looking in this order misses none.
 	c := &keyCursor{rows: newRowCursor(d.lease, append([]byte{}, after...), firstChunk)}
 	for _, w := range d.workers {

@@ -15,7 +15,7 @@ import (
 
 // restore checks the flow against a partition's inputs, and returns a driver that holds the
 // partition's recovered state. Its workers do not run yet.
-func (f *Flow[S]) restore(ctx context.Context, p partition) (*driver[S], error) {
+func (f *Flow) restore(ctx context.Context, p partition) (*driver, error) {
 	spec := &f.spec
 	if err := checkDeadLettersNotConsumed(p, spec.Poison, spec.TimerPoison); err != nil {
 		return nil, err
@@ -56,7 +56,7 @@ func (f *Flow[S]) restore(ctx context.Context, p partition) (*driver[S], error) 
 }
 
 // enableInOrder gives the workers what Spec.InOrder needs, if it is set.
-func (d *driver[S]) enableInOrder() error {
+func (d *driver) enableInOrder() error {
 	spec := &d.f.spec
 	if !spec.InOrder {
 		return nil
@@ -73,7 +73,7 @@ func (d *driver[S]) enableInOrder() error {
 }
 
 // recoverState opens the partition's local copy, or else reads its snapshots into memory.
-func (d *driver[S]) recoverState(ctx context.Context) (hasCollections bool, err error) {
+func (d *driver) recoverState(ctx context.Context) (hasCollections bool, err error) {
 	if opener := ownerctx.Handle[replica.Opener](ctx); opener != nil {
 		err = d.openCopy(ctx, ownerctx.Handle[persistence.Partition](ctx), opener)
 		return err == nil && d.lease.Summary().HasCollections, err
@@ -86,10 +86,10 @@ func (d *driver[S]) recoverState(ctx context.Context) (hasCollections bool, err 
 
 // restorer loads a partition's snapshots into the workers' state stores and timer indexes. It runs before
 // the workers start, so it takes no locks.
-type restorer[S any] struct {
-	spec      *Spec[S]
+type restorer struct {
+	spec      *Spec
 	sequencer *sequencer
-	workers   workerSet[S]
+	workers   workerSet
 	entries   entries.Loader
 
 	committed       sourceOffsets // last committed offsets of the secondary inputs
@@ -97,12 +97,12 @@ type restorer[S any] struct {
 	previousOffsets sourceOffsets // secondary source offsets of the previous snapshot
 }
 
-func (d *driver[S]) newRestorer() *restorer[S] {
-	return &restorer[S]{spec: &d.f.spec, sequencer: d.sequencer, workers: d.workers}
+func (d *driver) newRestorer() *restorer {
+	return &restorer{spec: &d.f.spec, sequencer: d.sequencer, workers: d.workers}
 }
 
 // run recovers the partition. It fails if the codec cannot read the version of a key's latest snapshot.
-func (r *restorer[S]) run(ctx context.Context, p partition) error {
+func (r *restorer) run(ctx context.Context, p partition) error {
 	r.committed = sourceOffsets(nil).raisedTo(r.sequencer, r.sequencer.done)
 	read, err := p.Recover(ctx, r.apply, r.reset)
 	if err != nil {
@@ -122,7 +122,7 @@ func (r *restorer[S]) run(ctx context.Context, p partition) error {
 }
 
 // apply replaces a key's state and timers with those of a snapshot, or loads a record of a collection.
-func (r *restorer[S]) apply(s persistence.Snapshot) error {
+func (r *restorer) apply(s persistence.Snapshot) error {
 	if kind := format.KindOf(s.Headers); kind != format.KindSnapshot {
 		return r.entries.Add(kind, s)
 	}
@@ -146,7 +146,7 @@ func (r *restorer[S]) apply(s persistence.Snapshot) error {
 	if s.Value == nil {
 		// A deleted key needs an entry only to skip events that may be replayed.
 		w.store.delete(string(s.Key))
-		e := &entry[S]{source: s.SourceOffset}
+		e := &entry{source: s.SourceOffset}
 		if w.store.setSecondary(e, secondary); w.store.mayBeReplayed(e, r.sequencer.done) {
 			w.store.put(string(s.Key), e)
 		} else {
@@ -180,7 +180,7 @@ func (r *restorer[S]) apply(s persistence.Snapshot) error {
 }
 
 // reset drops the keys loaded so far, when recovery restarts.
-func (r *restorer[S]) reset() {
+func (r *restorer) reset() {
 	r.entries = entries.Loader{}
 	for _, w := range r.workers {
 		w.store.reset()
@@ -190,7 +190,7 @@ func (r *restorer[S]) reset() {
 
 // finish gives the keys their entries, checks that everything is readable, and schedules the deleted keys to
 // be dropped.
-func (r *restorer[S]) finish(store *stateStore[S]) error {
+func (r *restorer) finish(store *stateStore) error {
 	for key, e := range store.all() {
 		if err := e.checkReadable(r.spec.Codec, key); err != nil {
 			return err
@@ -214,7 +214,7 @@ func (r *restorer[S]) finish(store *stateStore[S]) error {
 
 // enableCollections switches the recovered partition to snapshot format 2, if the flow has collections or
 // Spec.InOrder, or used is set because the partition has some.
-func (d *driver[S]) enableCollections(ctx context.Context, used bool) error {
+func (d *driver) enableCollections(ctx context.Context, used bool) error {
 	if !used && len(d.f.spec.Collections) == 0 && !d.f.spec.InOrder {
 		return nil
 	}
@@ -236,7 +236,7 @@ func (d *driver[S]) enableCollections(ctx context.Context, used bool) error {
 }
 
 // findReservedKey returns a key that has a state and starts with format.KeyPrefix, or "".
-func (d *driver[S]) findReservedKey(ctx context.Context) (string, error) {
+func (d *driver) findReservedKey(ctx context.Context) (string, error) {
 	if d.lease != nil {
 		row, err := newRowCursor(d.lease, []byte(format.KeyPrefix[:len(format.KeyPrefix)-1]), 1).next(ctx)
 		if row == nil || !format.HasKeyPrefix(row.Key) {
@@ -255,7 +255,7 @@ func (d *driver[S]) findReservedKey(ctx context.Context) (string, error) {
 }
 
 // checkPlacement reports the recovered keys as evidence about the partitioner. The workers must not run yet.
-func (d *driver[S]) checkPlacement() {
+func (d *driver) checkPlacement() {
 	if d.f.customKey {
 		d.placement.IgnoreRecordKeys()
 		return

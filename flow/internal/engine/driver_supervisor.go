@@ -11,8 +11,8 @@ import (
 // supervisor tracks the goroutines of one ownership and receives their first error. It reports running
 // user code to the partition's watchdog (persistence.Partition.Watch), and replaces the goroutine of a
 // worker whose call is stuck.
-type supervisor[S any] struct {
-	workers   workerSet[S]
+type supervisor struct {
+	workers   workerSet
 	running   sync.WaitGroup  // all goroutines except those in detached calls
 	failed    chan error      // holds the first fatal error
 	tickStart wait.AtomicTime // when the running Spec.Tick began; zero if none is running
@@ -24,7 +24,7 @@ type supervisor[S any] struct {
 
 // startWorker starts a goroutine for a worker. It counts in running until it ends or its call is
 // detached.
-func (s *supervisor[S]) startWorker(ctx context.Context, w *worker[S]) {
+func (s *supervisor) startWorker(ctx context.Context, w *worker) {
 	s.running.Add(1)
 	stopWaiting := sync.OnceFunc(s.running.Done)
 	w.exec.stopWaiting = stopWaiting
@@ -35,7 +35,7 @@ func (s *supervisor[S]) startWorker(ctx context.Context, w *worker[S]) {
 }
 
 // fail reports a fatal error without blocking. Only the first error is kept.
-func (s *supervisor[S]) fail(err error) {
+func (s *supervisor) fail(err error) {
 	select {
 	case s.failed <- err:
 	default:
@@ -45,7 +45,7 @@ func (s *supervisor[S]) fail(err error) {
 // oldestCall returns the start and description of the longest-running call or tick, or the zero
 // time. A detached call is reported until it returns, unless another call has become stuck and needs
 // to be detached too.
-func (s *supervisor[S]) oldestCall() (time.Time, string) {
+func (s *supervisor) oldestCall() (time.Time, string) {
 	var running, stuck activity
 	if since := s.tickStart.Load(); !since.IsZero() {
 		running = activity{since, "a tick"}
@@ -62,7 +62,7 @@ func (s *supervisor[S]) oldestCall() (time.Time, string) {
 
 // detachStuckCall detaches the call that started at since, and continues its worker on a new
 // goroutine.
-func (s *supervisor[S]) detachStuckCall(ctx context.Context, since time.Time) {
+func (s *supervisor) detachStuckCall(ctx context.Context, since time.Time) {
 	s.stallTimeout = time.Since(since)
 	for _, w := range s.workers {
 		if stopWaiting := w.exec.stopWaiting; w.detachStuckCall(since, func() { s.startWorker(ctx, w) }) {

@@ -27,7 +27,7 @@ func TestOnlyCodecMismatchesRefuseThePartition(t *testing.T) {
 }
 
 func TestAFailedLookupDoesNotShowThatEventsWouldBeRekeyedTwice(t *testing.T) {
-	spec := Spec[int]{Clock: WatermarkClock, Fold: func(context.Context, *Key[int], *kgo.Record) error { return nil },
+	spec := Spec{Clock: WatermarkClock, Fold: func(context.Context, *Key, *kgo.Record) error { return nil },
 		Rekey: []Rekey{{From: "in", To: "rekeyed", Key: func(e *kgo.Record) ([]byte, error) { return e.Value, nil }}}}
 	log, err := memlog.New([]string{"in", "rekeyed"}, "", 0)
 	require.NoError(t, err)

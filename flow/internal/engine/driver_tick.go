@@ -17,7 +17,7 @@ import (
 // tick runs Spec.Tick with the workers paused, so that it sees no partly folded key, commits its
 // changes atomically, and resumes the workers. Earlier changes that the brokers might reject are
 // committed first, so that a later rejection can be attributed to the tick.
-func (d *driver[S]) tick(ctx context.Context, last position) error {
+func (d *driver) tick(ctx context.Context, last position) error {
 	defer d.waits.begin(waitTick)()
 	defer d.workers.resume()
 	for _, w := range d.workers {
@@ -61,18 +61,18 @@ func (d *driver[S]) tick(ctx context.Context, last position) error {
 	return d.commitNow(ctx, t)
 }
 
-func (d *driver[S]) tickFailure(cause *deadLetterCause) *Failure {
+func (d *driver) tickFailure(cause *deadLetterCause) *Failure {
 	return &Failure{Topic: d.p.Topic(), Partition: d.p.ID(), Offset: -1, Attempts: cause.attempts, Err: cause.err}
 }
 
 // tickOnce makes one attempt to run and commit Spec.Tick. If the tick fails and TimerPoison
 // continues after failures, its changes are rolled back.
-func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatalErr error) {
+func (d *driver) tickOnce(ctx context.Context, last position) (tickErr, fatalErr error) {
 	undoable := d.f.spec.TimerPoison.needsRollback()
 	for _, w := range d.workers {
 		w.buffer.undoableTick = undoable
 	}
-	tick := &tickCall[S]{d: d, ctx: ctx, now: d.beginTick()}
+	tick := &tickCall{d: d, ctx: ctx, now: d.beginTick()}
 	d.supervisor.tickStart.Store(time.Now())
 	tickErr = usercode.Guard(func() error {
 		defer d.supervisor.tickStart.Store(time.Time{})
@@ -84,7 +84,7 @@ func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatal
 	if tickErr == nil {
 		tickErr = d.stampTickOutputs(tick.outputs, tick.now)
 	}
-	var t *transaction[S]
+	var t *transaction
 	if tickErr == nil && tick.changed {
 		t = d.collect(selectAll, last)
 		t.outputs, t.atomic = tick.outputs, true
@@ -115,8 +115,8 @@ func (d *driver[S]) tickOnce(ctx context.Context, last position) (tickErr, fatal
 }
 
 // tickCall is one call of Spec.Tick. It implements Tick.
-type tickCall[S any] struct {
-	d        *driver[S]
+type tickCall struct {
+	d        *driver
 	now      int64 // see driver.beginTick
 	outputs  []*kgo.Record
 	changed  bool
@@ -128,9 +128,9 @@ type tickCall[S any] struct {
 	changedBytes int64
 }
 
-func (t *tickCall[S]) Partition() int32 { return t.d.p.ID() }
+func (t *tickCall) Partition() int32 { return t.d.p.ID() }
 
-func (t *tickCall[S]) Each(visit func(k *Key[S]) error) error {
+func (t *tickCall) Each(visit func(k *Key) error) error {
 	each := t.eachInMemory
 	if t.d.lease != nil {
 		each = t.eachStored
@@ -142,7 +142,7 @@ func (t *tickCall[S]) Each(visit func(k *Key[S]) error) error {
 	return err
 }
 
-func (t *tickCall[S]) eachInMemory(visit func(k *Key[S]) error) error {
+func (t *tickCall) eachInMemory(visit func(k *Key) error) error {
 	for _, w := range t.d.workers {
 		for key, e := range w.store.all() {
 			if !e.exists() {
@@ -158,7 +158,7 @@ func (t *tickCall[S]) eachInMemory(visit func(k *Key[S]) error) error {
 	return nil
 }
 
-func (t *tickCall[S]) Emit(records ...*kgo.Record) {
+func (t *tickCall) Emit(records ...*kgo.Record) {
 	t.outputs = append(t.outputs, records...)
 	t.changed = t.changed || len(records) > 0
 }
@@ -173,7 +173,7 @@ const (
 
 // eachStored implements Each with a local store. Nothing commits during a tick, so once the store has caught
 // up, it has the current state of every key without a pending change.
-func (t *tickCall[S]) eachStored(visit func(k *Key[S]) error) error {
+func (t *tickCall) eachStored(visit func(k *Key) error) error {
 	if err := t.d.lease.CatchUp(t.ctx); err != nil {
 		return t.fail(err)
 	}
@@ -202,7 +202,7 @@ func (t *tickCall[S]) eachStored(visit func(k *Key[S]) error) error {
 }
 
 // fail ends the ownership after the tick, whatever Spec.Tick does with the result. It returns nil for nil.
-func (t *tickCall[S]) fail(err error) error {
+func (t *tickCall) fail(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -211,9 +211,9 @@ func (t *tickCall[S]) fail(err error) error {
 }
 
 // visitStored visits a key in the cache, or else in its row. A row stays in memory only if it is changed.
-func (t *tickCall[S]) visitStored(row replica.Row, visit func(k *Key[S]) error) (err error) {
+func (t *tickCall) visitStored(row replica.Row, visit func(k *Key) error) (err error) {
 	w := t.d.workers.forKey(row.Key)
-	var it *cacheItem[S]
+	var it *cacheItem
 	w.mu.Lock()
 	e := w.store.getBytes(row.Key)
 	cached := e != nil

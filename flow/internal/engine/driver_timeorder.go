@@ -44,7 +44,7 @@ type driverOrder struct {
 	recheck   *time.Timer
 }
 
-func newDriverOrder[S any](workers workerSet[S]) driverOrder {
+func newDriverOrder(workers workerSet) driverOrder {
 	n := len(workers)
 	return driverOrder{
 		gate: workers.keepOrder(), workers: make([]timeorder.Worker, n), status: make([]orderStatus, n), patience: make([]timeorder.Patience, n),
@@ -53,7 +53,7 @@ func newDriverOrder[S any](workers workerSet[S]) driverOrder {
 }
 
 // planCut reads the workers, exempts those that are too slow, and returns the next cut.
-func (d *driver[S]) planCut() timeorder.Cut {
+func (d *driver) planCut() timeorder.Cut {
 	o, keys := &d.order, 0
 	for i, w := range d.workers {
 		o.workers[i], o.status[i] = w.readOrder()
@@ -87,7 +87,7 @@ func (o *driverOrder) leavesKeysBehind() bool {
 }
 
 // recheckOrder wakes the driver's loop after orderCheckInterval.
-func (d *driver[S]) recheckOrder() {
+func (d *driver) recheckOrder() {
 	switch o := &d.order; {
 	case d.f.clock.simulated != nil:
 	case o.recheck == nil:
@@ -97,7 +97,7 @@ func (d *driver[S]) recheckOrder() {
 	}
 }
 
-func (d *driver[S]) logLostOrder(cause string) {
+func (d *driver) logLostOrder(cause string) {
 	if o, now := &d.order, d.f.clock.now(); o.logged.IsZero() || now.Sub(o.logged) >= orderLogInterval {
 		o.logged = now
 		var oldest activity
@@ -111,7 +111,7 @@ func (d *driver[S]) logLostOrder(cause string) {
 
 // collectInOrder is collect for the changes that want selects, and for the outputs up to the next cut. It returns nil if
 // the workers must catch up first.
-func (d *driver[S]) collectInOrder(want selection) *transaction[S] {
+func (d *driver) collectInOrder(want selection) *transaction {
 	o := &d.order
 	if o.gate == nil {
 		return d.collect(want, d.dispatcher.last)
@@ -184,7 +184,7 @@ func (o *driverOrder) obstacle(cut timeorder.Cut) string {
 
 // awaitCut stops the workers where the cut will be. Those that arrive first are idle until the last one does. So if that
 // took long the last time, they all run for twice as long first, unless one of them needs a commit.
-func (d *driver[S]) awaitCut(cut timeorder.Cut) {
+func (d *driver) awaitCut(cut timeorder.Cut) {
 	o, now := &d.order, d.f.clock.now()
 	d.waits.order.Store(waitSlowerWorkers)
 	if o.cutBegan.IsZero() {
@@ -198,7 +198,7 @@ func (d *driver[S]) awaitCut(cut timeorder.Cut) {
 
 // levelWorkers stops the workers at their last output, and reports whether all have arrived there, so that everything
 // can be collected. They stay stopped until resumeWorkers.
-func (d *driver[S]) levelWorkers() bool {
+func (d *driver) levelWorkers() bool {
 	o := &d.order
 	defer o.gate.Close()()
 	cut := d.planCut()
@@ -212,7 +212,7 @@ func (d *driver[S]) levelWorkers() bool {
 }
 
 // resumeWorkers ends the effect of levelWorkers, unless the partition is being released.
-func (d *driver[S]) resumeWorkers() {
+func (d *driver) resumeWorkers() {
 	if o := &d.order; o.gate != nil && o.releaseBy.IsZero() {
 		o.ceiling = timeorder.Last
 		o.setStop(o.ceiling, false)
@@ -222,7 +222,7 @@ func (d *driver[S]) resumeWorkers() {
 
 // readyForTick reports whether a tick may commit all changes. While keys are left behind, it need not wait for that, and
 // must not stop the others.
-func (d *driver[S]) readyForTick() bool {
+func (d *driver) readyForTick() bool {
 	if d.order.gate == nil {
 		return true
 	}
@@ -236,7 +236,7 @@ func (d *driver[S]) readyForTick() bool {
 
 // beginTick returns the time of a tick under an event-time clock: that of the next step, which is behind the clock in a
 // backlog. The workers must be paused.
-func (d *driver[S]) beginTick() (now int64) {
+func (d *driver) beginTick() (now int64) {
 	now = d.workers[0].streamTime()
 	if d.order.gate == nil {
 		return now
@@ -253,7 +253,7 @@ func (d *driver[S]) beginTick() (now int64) {
 
 // catchesUpForRelease reports whether the workers must take more steps, so that all their outputs can commit before the
 // partition is released. Otherwise it drains them.
-func (d *driver[S]) catchesUpForRelease() bool {
+func (d *driver) catchesUpForRelease() bool {
 	o := &d.order
 	if d.draining.Load() {
 		return false
@@ -272,8 +272,8 @@ func (d *driver[S]) catchesUpForRelease() bool {
 
 // rollBackOutputs removes all writes with outputs from a transaction in which a key was rolled back, and rolls back those
 // and all later outputs. The gate must be closed.
-func (t *transaction[S]) rollBackOutputs() {
-	var kept, undone []pendingWrite[S]
+func (t *transaction) rollBackOutputs() {
+	var kept, undone []pendingWrite
 	for _, write := range t.writes {
 		if len(write.change.emissions) > 0 {
 			undone = append(undone, write)
@@ -289,7 +289,7 @@ func (t *transaction[S]) rollBackOutputs() {
 
 // sortOutputs puts the outputs of writes, which are listed write by write, in the order of their steps. It returns the
 // previous index of each, or nil if none has moved.
-func sortOutputs[S any](outputs []*kgo.Record, writes []pendingWrite[S]) (previous []int) {
+func sortOutputs(outputs []*kgo.Record, writes []pendingWrite) (previous []int) {
 	type run struct {
 		at       timeorder.Stamp
 		from, to int

@@ -22,7 +22,7 @@ var ErrTimestamp = errors.New("the event has no usable timestamp")
 const defaultMaxClockSkew = time.Minute
 
 // checkEventTime validates the fields about event time, and applies their defaults.
-func (s *Spec[S]) checkEventTime(invalid func(string, ...any)) {
+func (s *Spec) checkEventTime(invalid func(string, ...any)) {
 	switch {
 	case s.Clock != WallClock && s.Clock != StreamClock && s.Clock != WatermarkClock:
 		invalid("Clock %d: must be WallClock, StreamClock or WatermarkClock", s.Clock)
@@ -47,7 +47,7 @@ func (s *Spec[S]) checkEventTime(invalid func(string, ...any)) {
 
 // reportSkewAboveGrace logs that an accepted event can make punctual ones late. That holds for most windows with the
 // default settings, so it is a warning only if the user has chosen the limit. A Grace of 0 may just be unset.
-func (s *Spec[S]) reportSkewAboveGrace(log *slog.Logger) {
+func (s *Spec) reportSkewAboveGrace(log *slog.Logger) {
 	if s.MaxClockSkew <= s.Grace || s.Grace == 0 && !s.InOrder {
 		return
 	}
@@ -60,7 +60,7 @@ func (s *Spec[S]) reportSkewAboveGrace(log *slog.Logger) {
 }
 
 // checksTimestamps reports whether event times are extracted and validated.
-func (s *Spec[S]) checksTimestamps() bool { return s.Timestamp != nil || s.Clock == WatermarkClock }
+func (s *Spec) checksTimestamps() bool { return s.Timestamp != nil || s.Clock == WatermarkClock }
 
 // eventTimes is what a record says about time, in Unix milliseconds.
 type eventTimes struct {
@@ -69,7 +69,7 @@ type eventTimes struct {
 }
 
 // timesOf extracts and validates an event's time. now is the member's clock. The error matches ErrTimestamp.
-func (s *Spec[S]) timesOf(event *kgo.Record, now time.Time) (times eventTimes, err error) {
+func (s *Spec) timesOf(event *kgo.Record, now time.Time) (times eventTimes, err error) {
 	if header := format.RekeyedHeader(event); header != nil { // the sender has validated the time
 		if times.Rekeyed, err = format.ParseRekeyed(header); err != nil {
 			return eventTimes{}, fmt.Errorf("%w: %w", ErrTimestamp, err)
@@ -105,7 +105,7 @@ func (s *Spec[S]) timesOf(event *kgo.Record, now time.Time) (times eventTimes, e
 	return times, nil
 }
 
-func (s *Spec[S]) extractTime(event *kgo.Record) (at time.Time, err error) {
+func (s *Spec) extractTime(event *kgo.Record) (at time.Time, err error) {
 	err = usercode.Guard(func() (err error) {
 		at, err = s.Timestamp(event)
 		return err
@@ -115,7 +115,7 @@ func (s *Spec[S]) extractTime(event *kgo.Record) (at time.Time, err error) {
 
 // mergeTime returns the time by which the inputs are merged. A record without a valid one goes first, so that
 // it does not hold up its input.
-func (s *Spec[S]) mergeTime(record *kgo.Record) int64 {
+func (s *Spec) mergeTime(record *kgo.Record) int64 {
 	if format.IsWatermarkRecord(record) {
 		return 0
 	}
@@ -126,21 +126,21 @@ func (s *Spec[S]) mergeTime(record *kgo.Record) int64 {
 	return times.EventTime
 }
 
-func (k *Key[S]) EventTime() time.Time {
+func (k *Key) EventTime() time.Time {
 	if k.input == nil {
 		return k.Now()
 	}
 	return time.UnixMilli(k.eventTime)
 }
 
-func (k *Key[S]) Clock() Clock { return Clock(k.clock) }
+func (k *Key) Clock() Clock { return Clock(k.clock) }
 
-func (k *Key[S]) SingleSource() bool { return k.singleSource }
+func (k *Key) SingleSource() bool { return k.singleSource }
 
 // eventTimeHeader holds a late event's time in Unix milliseconds.
 const eventTimeHeader = "flow.event-time"
 
-func (k *Key[S]) ReportLate(event *kgo.Record) {
+func (k *Key) ReportLate(event *kgo.Record) {
 	if k.expired() || k.scope.task == nil || k.scope.late {
 		return
 	}

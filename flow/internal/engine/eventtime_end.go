@@ -27,7 +27,7 @@ func warnOfEndedInput(log *slog.Logger, topic string) {
 }
 
 // linkInputs returns the topics that are links if the flow consumes them.
-func (s *Spec[S]) linkInputs() []string {
+func (s *Spec) linkInputs() []string {
 	topics := slices.Clone(s.LinkInputs)
 	for _, r := range s.Rekey {
 		topics = append(topics, r.To)
@@ -50,7 +50,7 @@ type endOfTime struct {
 
 // checkTimerChain fails a successful timer call that continues an endless chain of timers. A call that removes an entry
 // from a collection, as closing a window does, cannot be repeated for ever and does not count.
-func (k *Key[S]) checkTimerChain(end *endOfTime) error {
+func (k *Key) checkTimerChain(end *endOfTime) error {
 	if !end.reached.Load() || k.now <= end.newest.Load() || k.deleted || !k.setsReachableTimer() || k.scope.removedEntries() {
 		return nil
 	}
@@ -69,7 +69,7 @@ func (k *Key[S]) checkTimerChain(end *endOfTime) error {
 // capTimestamps applies to a timer that the end of time has fired before its due time has come. Outputs with a timestamp
 // between the present and that time get the present, because brokers reject timestamps in the future
 // (message.timestamp.after.max.ms, one hour by default since Kafka 4.0). Records for links have their time in a header.
-func (k *Key[S]) capTimestamps(end *endOfTime, clock *machineClock) {
+func (k *Key) capTimestamps(end *endOfTime, clock *machineClock) {
 	if !end.reached.Load() {
 		return
 	}
@@ -83,7 +83,7 @@ func (k *Key[S]) capTimestamps(end *endOfTime, clock *machineClock) {
 }
 
 // setsReachableTimer reports whether the call sets a timer that is due at the end of time.
-func (k *Key[S]) setsReachableTimer() bool {
+func (k *Key) setsReachableTimer() bool {
 	for _, at := range k.timers {
 		if at != 0 && at <= format.EndOfTime {
 			return true

@@ -15,7 +15,7 @@ import (
 // This file validates links, and gives the records that are emitted to them their time.
 
 // checkLinks validates Spec.Links and Spec.LinkDelay.
-func (s *Spec[S]) checkLinks(invalid func(string, ...any)) {
+func (s *Spec) checkLinks(invalid func(string, ...any)) {
 	if len(s.Links) > 0 && s.Clock != WatermarkClock {
 		invalid("Links: requires WatermarkClock")
 	}
@@ -66,7 +66,7 @@ func ceilMillis(d time.Duration) int64 {
 }
 
 // linkOutputs returns nil if Spec.Links is empty.
-func (s *Spec[S]) linkOutputs() *link.Outputs {
+func (s *Spec) linkOutputs() *link.Outputs {
 	if len(s.Links) == 0 {
 		return nil
 	}
@@ -82,7 +82,7 @@ func (s *Spec[S]) linkOutputs() *link.Outputs {
 }
 
 // linkTargets returns all topics to which a partition with the given inputs announces its time.
-func (s *Spec[S]) linkTargets(inputs []persistence.Input) (all []link.Target) {
+func (s *Spec) linkTargets(inputs []persistence.Input) (all []link.Target) {
 	for _, r := range s.Rekey {
 		i := slices.IndexFunc(all, func(t link.Target) bool { return t.Topic == r.To })
 		if i < 0 {
@@ -139,13 +139,13 @@ func stampOutputs(links *link.Outputs, outputs []*kgo.Record, from int, describe
 }
 
 // stampFrom applies stampOutputs to the call's outputs. An error fails the attempt when user code returns.
-func (k *Key[S]) stampFrom(first int) {
+func (k *Key) stampFrom(first int) {
 	if k.scope.err == nil {
 		k.scope.err = stampOutputs(k.scope.config.links, k.outputs, first, k.linkCall)
 	}
 }
 
-func (k *Key[S]) linkCall() link.Call {
+func (k *Key) linkCall() link.Call {
 	c := link.Call{Time: k.EventTime().UnixMilli(), Now: k.now}
 	switch t := k.scope.task; {
 	case t != nil && t.rekeyed:
@@ -162,7 +162,7 @@ func (k *Key[S]) linkCall() link.Call {
 
 // timerDue returns when a timer that is set to the given time is due. With links that is never before the call's
 // clock, because an earlier time may have been announced.
-func (k *Key[S]) timerDue(at time.Time) int64 {
+func (k *Key) timerDue(at time.Time) int64 {
 	if links := k.scope.config.links; links != nil && len(links.Links) > 0 {
 		return max(dueMillis(at), k.now)
 	}

@@ -20,7 +20,7 @@ type Rekey struct {
 }
 
 // checkRekey validates Spec.Rekey.
-func (s *Spec[S]) checkRekey(invalid func(string, ...any)) {
+func (s *Spec) checkRekey(invalid func(string, ...any)) {
 	if len(s.Rekey) > 0 && s.Clock != WatermarkClock {
 		invalid("Rekey: requires WatermarkClock")
 	}
@@ -43,7 +43,7 @@ func (s *Spec[S]) checkRekey(invalid func(string, ...any)) {
 }
 
 // rekeyOf returns the Rekey of an input, or nil.
-func (s *Spec[S]) rekeyOf(topic string) *Rekey {
+func (s *Spec) rekeyOf(topic string) *Rekey {
 	if i := slices.IndexFunc(s.Rekey, func(r Rekey) bool { return r.From == topic }); i >= 0 {
 		return &s.Rekey[i]
 	}
@@ -60,12 +60,12 @@ var rekeyLanes = func() (lanes [16][]byte) {
 }()
 
 // rekeysTo reports whether a topic is the To of a Rekey.
-func (s *Spec[S]) rekeysTo(topic string) bool {
+func (s *Spec) rekeysTo(topic string) bool {
 	return slices.ContainsFunc(s.Rekey, func(r Rekey) bool { return r.To == topic })
 }
 
 // warnOfUnusedFold reports a Fold that gets no events because the topic with its rekeyed events is not consumed.
-func (s *Spec[S]) warnOfUnusedFold(p partition) {
+func (s *Spec) warnOfUnusedFold(p partition) {
 	usesFold := func(in persistence.Input) bool { return s.rekeyOf(in.Topic) == nil && s.Folds[in.Topic] == nil }
 	if s.Fold == nil || slices.ContainsFunc(p.Inputs(), usesFold) {
 		return
@@ -88,7 +88,7 @@ func (e emptyKeyError) Error() string {
 func (emptyKeyError) Is(target error) bool { return target == ErrNoKey }
 
 // forward returns the record that forwards a task's event, and the state key under which it is emitted.
-func (s *Spec[S]) forward(r *Rekey, t *task) (forwarded *kgo.Record, stateKey []byte, err error) {
+func (s *Spec) forward(r *Rekey, t *task) (forwarded *kgo.Record, stateKey []byte, err error) {
 	var key []byte
 	event := t.event
 	err = usercode.Guard(func() (err error) {

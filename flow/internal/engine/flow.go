@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"reflect"
 	"sync/atomic"
 	"time"
 
@@ -16,12 +15,12 @@ import (
 )
 
 // Flow implements flow.Flow. It holds what the partitions of one member share.
-type Flow[S any] struct {
-	spec  Spec[S]
+type Flow struct {
+	spec  Spec
 	slots *slots       // semaphore that limits concurrent folds to Spec.Workers
 	load  atomic.Int64 // see loadShare
 	statsRegistry
-	serving   queryRegistry[S]
+	serving   queryRegistry
 	aligned   alignedMembers
 	customKey bool  // whether the user supplied Spec.Key
 	codecLoss error // names the part of the state that the codec drops; nil if there is none
@@ -32,14 +31,14 @@ type Flow[S any] struct {
 }
 
 // New validates spec and applies its defaults. It takes ownership of the spec's maps and slices.
-func New[S any](spec Spec[S]) (*Flow[S], error) {
+func New(spec Spec) (*Flow, error) {
 	var errs []error
 	invalid := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	if err := codecs.Check(spec.Codec); err != nil {
 		errs = append(errs, err)
 	}
 	codecLoss := codecs.CheckLossless(spec.Codec)
-	if codecLoss != nil && codecs.JSONStoresNothing(reflect.TypeFor[S]()) {
+	if codecLoss != nil && codecs.JSONStoresNothing(spec.Codec.Type()) {
 		errs = append(errs, codecLoss)
 	}
 	if spec.Fold == nil && len(spec.Folds)+len(spec.Rekey) == 0 {
@@ -73,14 +72,14 @@ func New[S any](spec Spec[S]) (*Flow[S], error) {
 	if len(errs) > 0 {
 		return nil, fmt.Errorf("flow: invalid Spec: %w", errors.Join(errs...))
 	}
-	f := &Flow[S]{spec: spec, slots: newSlots(spec.Workers), customKey: ownKey, codecLoss: codecLoss}
+	f := &Flow{spec: spec, slots: newSlots(spec.Workers), customKey: ownKey, codecLoss: codecLoss}
 	f.logger.asError = spec.AsError
 	f.clock.bounds(time.Now()) // a first reading, so that a step before the first takeover is noticed
 	return f, nil
 }
 
 // Run verifies that the output topics exist, and runs the module with Handle.
-func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
+func (f *Flow) Run(ctx context.Context, module *persistence.Module) error {
 	group, _ := module.Client().OptValue(kgo.ConsumerGroup).(string)
 	defer f.serving.addGroup(group)()
 	if err := checkOutputTopics(ctx, module.Client(), f.spec.outputTopics()...); err != nil {
@@ -90,7 +89,7 @@ func (f *Flow[S]) Run(ctx context.Context, module *persistence.Module) error {
 }
 
 // Handle recovers and processes one partition, and blocks until its ownership ends.
-func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
+func (f *Flow) Handle(ctx context.Context, p *persistence.Partition) error {
 	ctx = ownerctx.Managed(ctx)
 	d, err := f.restore(ctx, p)
 	if err != nil {
@@ -139,4 +138,4 @@ func (f *Flow[S]) Handle(ctx context.Context, p *persistence.Partition) error {
 }
 
 // Stats implements flow.Flow.Stats.
-func (f *Flow[S]) Stats() Stats { return f.statsRegistry.stats() }
+func (f *Flow) Stats() Stats { return f.statsRegistry.stats() }

@@ -15,7 +15,7 @@ import (
 // This file has the rules of Spec.InOrder. The steps that apply them are in worker_inorder.go.
 
 // checkInOrder validates InOrder, Grace and TieOrder.
-func (s *Spec[S]) checkInOrder(invalid func(string, ...any)) {
+func (s *Spec) checkInOrder(invalid func(string, ...any)) {
 	if s.Grace < 0 {
 		invalid("Grace %v: must not be negative", s.Grace)
 	}
@@ -33,7 +33,7 @@ func (s *Spec[S]) checkInOrder(invalid func(string, ...any)) {
 }
 
 // timerDelay returns the milliseconds by which the watermark must pass a timer or a waiting event.
-func (s *Spec[S]) timerDelay() int64 {
+func (s *Spec) timerDelay() int64 {
 	if !s.InOrder {
 		return 0
 	}
@@ -42,7 +42,7 @@ func (s *Spec[S]) timerDelay() int64 {
 
 // timerClock returns the time up to which timers and waiting events are due at a stream time or watermark. With
 // InOrder, every event that is yet to come and is not late has a higher time.
-func (s *Spec[S]) timerClock(watermark int64) int64 {
+func (s *Spec) timerClock(watermark int64) int64 {
 	if !s.InOrder || watermark >= format.EndOfTime {
 		return watermark
 	}
@@ -50,7 +50,7 @@ func (s *Spec[S]) timerClock(watermark int64) int64 {
 }
 
 // watermarkAt is the inverse of timerClock. It returns 0 until the watermark has exceeded the delay.
-func (s *Spec[S]) watermarkAt(clock int64) int64 {
+func (s *Spec) watermarkAt(clock int64) int64 {
 	if clock == 0 || clock >= format.EndOfTime {
 		return clock
 	}
@@ -58,18 +58,18 @@ func (s *Spec[S]) watermarkAt(clock int64) int64 {
 }
 
 // isOrdered reports whether a task's event is to be folded in time order.
-func (s *Spec[S]) isOrdered(t *task) bool {
+func (s *Spec) isOrdered(t *task) bool {
 	return s.InOrder && t.forwarded == nil && t.err == nil && len(t.key) > 0 && !s.tooLateToWait(t)
 }
 
 // mustWait reports whether an event that has just arrived is to be stored with its key, which has the given timers.
-func (s *Spec[S]) mustWait(t *task, timers []timer.Timer) bool {
+func (s *Spec) mustWait(t *task, timers []timer.Timer) bool {
 	return s.isOrdered(t) && (!t.inTurn || len(timers) > 0 && timers[0].At <= t.eventTime)
 }
 
 // lookAhead sets the clocks of a worker's share of one poll, and marks the events that are in turn. clock is the
 // timerClock after the poll, so all events up to it have been dispatched. A sorted backlog is then hardly stored.
-func (s *Spec[S]) lookAhead(tasks []task, clock int64) {
+func (s *Spec) lookAhead(tasks []task, clock int64) {
 	// A follower sums up the later tasks of the keys that share its slot.
 	type follower struct {
 		time  int64 // the lowest time; 0 if there is no task
@@ -97,13 +97,13 @@ func (s *Spec[S]) lookAhead(tasks []task, clock int64) {
 }
 
 // tooLateToWait reports whether later events of the key may have been folded before this one has arrived.
-func (s *Spec[S]) tooLateToWait(t *task) bool {
+func (s *Spec) tooLateToWait(t *task) bool {
 	return s.InOrder && t.inputTime-t.eventTime > s.Grace.Milliseconds()
 }
 
 // tieRanks returns each input's place among events of the same time: first those in Spec.TieOrder, then those in
 // mergeOrder, and then the others.
-func (s *Spec[S]) tieRanks(inputs []persistence.Input, mergeOrder []string) ([]int, error) {
+func (s *Spec) tieRanks(inputs []persistence.Input, mergeOrder []string) ([]int, error) {
 	var topics []string
 	for _, in := range inputs {
 		topics = append(topics, in.Topic)
@@ -125,7 +125,7 @@ var errWaitingEvents = errors.New("flow: the partition has events that wait to b
 	"set it again until they are folded (see docs/operate/upgrades.md)")
 
 // checkWaitingTag is checkEntryTag for a waiting event.
-func (s *Spec[S]) checkWaitingTag(tag string) error {
+func (s *Spec) checkWaitingTag(tag string) error {
 	switch {
 	case tag != format.WaitingTag:
 		return fmt.Errorf("flow: waiting events: %w: found %.100q; upgrade the library", codecs.ErrNewerSnapshot, tag)

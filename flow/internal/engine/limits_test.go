@@ -40,8 +40,8 @@ func TestTheEventsOfAMemberAreBounded(t *testing.T) {
 	t.Run("flow", func(t *testing.T) {
 		var load atomic.Int64
 		check(t, &load, func() (func() *stall.Wait, func([]*kgo.Record)) {
-			w := &worker[int]{}
-			d := &dispatcher[int]{spec: &Spec[int]{MaxInFlight: 1000}, load: loadShare{member: &load}, workers: workerSet[int]{w}}
+			w := &worker{}
+			d := &dispatcher{spec: &Spec{MaxInFlight: 1000}, load: loadShare{member: &load}, workers: workerSet{w}}
 			return d.pauseReason, func(events []*kgo.Record) {
 				d.dispatched++
 				w.inbox.bytes.Add(int64(sizeOf(events[0])))
@@ -69,11 +69,11 @@ func TestTransformPausesPollingByCountAndBySize(t *testing.T) {
 
 // The size of an event is released when it is folded, even if the fold modifies the event.
 func TestFlowPausesPollingByCountAndBySize(t *testing.T) {
-	w := workerOf(Spec[counts]{MaxInFlight: 2, Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error {
+	w := workerOf(Spec{MaxInFlight: 2, Fold: func(_ context.Context, k *Key, e *kgo.Record) error {
 		e.Value = nil
 		return nil
 	}})
-	d := &dispatcher[counts]{machine: w.clock, load: loadShare{member: new(atomic.Int64)}, spec: w.spec, sequencer: w.sequencer, workers: []*worker[counts]{w}}
+	d := &dispatcher{machine: w.clock, load: loadShare{member: new(atomic.Int64)}, spec: w.spec, sequencer: w.sequencer, workers: []*worker{w}}
 	for _, more := range [][]*kgo.Record{
 		{{Key: []byte("a"), Offset: 0}, {Key: []byte("b"), Offset: 1}},
 		{{Key: []byte("a"), Offset: 2, Value: make([]byte, maxBytesInFlight)}},
@@ -88,9 +88,9 @@ func TestFlowPausesPollingByCountAndBySize(t *testing.T) {
 }
 
 // newRollbackWorker returns a worker with a long Persist interval, which retains each event for a replay.
-func newRollbackWorker() *worker[counts] {
-	return workerOf(Spec[counts]{Persist: Every(time.Hour), Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key[counts], _ *kgo.Record) error {
-		*k.State = counts{strings.Repeat("x", 5000): 1}
+func newRollbackWorker() *worker {
+	return workerOf(Spec{Persist: Every(time.Hour), Poison: DeadLetters("dead"), Fold: func(_ context.Context, k *Key, _ *kgo.Record) error {
+		*k.State.(*counts) = counts{strings.Repeat("x", 5000): 1}
 		return nil
 	}})
 }
@@ -137,14 +137,14 @@ func TestEventsRetainedForReplayAreBounded(t *testing.T) {
 
 // Without a flush, the workers would be throttled until the Persist interval ends.
 func TestBufferedBytesAreFlushedAgainAfterABusyKeyWasPassedOver(t *testing.T) {
-	b := newWriteBuffer[counts](1)
-	fill := func() *change[counts] {
-		ch := &change[counts]{entry: new(entry[counts]), first: noPosition}
+	b := newWriteBuffer(1)
+	fill := func() *change {
+		ch := &change{entry: new(entry), first: noPosition}
 		b.add(ch)
 		b.addBytes(ch, int(b.flushThreshold))
 		return ch
 	}
 	require.True(t, fill().ready)
-	require.Empty(t, b.collect(selection{-1, 10}, func(*entry[counts]) bool { return true }, nil).writes)
+	require.Empty(t, b.collect(selection{-1, 10}, func(*entry) bool { return true }, nil).writes)
 	require.True(t, fill().ready)
 }

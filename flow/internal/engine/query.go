@@ -7,29 +7,30 @@ import (
 	"slices"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
 )
 
 // Answer is the engine's copy of flow.Answer, which has the documentation.
-type Answer[S any] struct {
+type Answer struct {
 	Key       string
-	State     S
+	State     codecs.Pointer // nil if there is none; must not be modified
 	Exists    bool
 	Partition int32
 	Offset    int64
 }
 
 // Get implements flow.Flow.Get.
-func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
-	return f.get(ctx, key, func(d *driver[S]) (Answer[S], error) { return d.get(ctx, key) })
+func (f *Flow) Get(ctx context.Context, key string) (Answer, error) {
+	return f.get(ctx, key, func(d *driver) (Answer, error) { return d.get(ctx, key) })
 }
 
 // LastCommitted implements flow.Flow.LastCommitted.
-func (f *Flow[S]) LastCommitted(ctx context.Context, key string) (Answer[S], error) {
+func (f *Flow) LastCommitted(ctx context.Context, key string) (Answer, error) {
 	if !f.keepCommitted.Load() {
 		f.keepCommitted.Store(true)
 	}
-	return f.get(ctx, key, func(d *driver[S]) (Answer[S], error) {
+	return f.get(ctx, key, func(d *driver) (Answer, error) {
 		result, known := d.workers.forKey([]byte(key)).lastCommitted(key)
 		if !known {
 			return d.get(ctx, key)
@@ -42,15 +43,15 @@ func (f *Flow[S]) LastCommitted(ctx context.Context, key string) (Answer[S], err
 }
 
 // ReadEntries returns the committed entries of a key that q selects. It blocks and fails as Get does.
-func (f *Flow[S]) ReadEntries(ctx context.Context, key string, q entries.Query) (rows []entries.Row, err error) {
-	read := func(d *driver[S]) (Answer[S], error) {
+func (f *Flow) ReadEntries(ctx context.Context, key string, q entries.Query) (rows []entries.Row, err error) {
+	read := func(d *driver) (Answer, error) {
 		result, err := d.submitQuery(key).await(ctx)
 		if err == nil && d.lease == nil {
 			rows, err = result.collections.Read(key, nil, q)
 		} else if err == nil {
 			rows, err = d.readStoredEntries(ctx, key, q)
 		}
-		return Answer[S]{Key: key, Exists: result.exists, Partition: d.p.ID()}, err
+		return Answer{Key: key, Exists: result.exists, Partition: d.p.ID()}, err
 	}
 	partition, known := entries.PartitionOf(ctx)
 	if !known {
@@ -67,11 +68,11 @@ func (f *Flow[S]) ReadEntries(ctx context.Context, key string, q entries.Query) 
 }
 
 // partitionReader reads one key from a partition.
-type partitionReader[S any] func(*driver[S]) (Answer[S], error)
+type partitionReader func(*driver) (Answer, error)
 
 // get calls read for the partitions that may have a key, until one has it. Errors are as for Get.
-func (f *Flow[S]) get(ctx context.Context, key string, read partitionReader[S]) (Answer[S], error) {
-	none, missing, cause := Answer[S]{Key: key}, 0, ErrElsewhere
+func (f *Flow) get(ctx context.Context, key string, read partitionReader) (Answer, error) {
+	none, missing, cause := Answer{Key: key}, 0, ErrElsewhere
 	groups := f.serving.peakGroups()
 	for placement, drivers := range f.serving.byModule() {
 		switch got, err := f.getInModule(ctx, key, placement, drivers, read); {
@@ -85,15 +86,15 @@ func (f *Flow[S]) get(ctx context.Context, key string, read partitionReader[S]) 
 		}
 	}
 	if missing == 0 || missing < groups {
-		return Answer[S]{Key: key}, fmt.Errorf("flow: key %q: %w", key, cause)
+		return Answer{Key: key}, fmt.Errorf("flow: key %q: %w", key, cause)
 	}
 	return none, nil
 }
 
 // getInModule is Get for one module's partitions. The assumed partition goes first: after partitions were added,
 // another one may have an older state of the key.
-func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persistence.Placement, drivers []*driver[S], read partitionReader[S]) (Answer[S], error) {
-	none := Answer[S]{Key: key, Partition: -1, Offset: -1}
+func (f *Flow) getInModule(ctx context.Context, key string, placement *persistence.Placement, drivers []*driver, read partitionReader) (Answer, error) {
+	none := Answer{Key: key, Partition: -1, Offset: -1}
 	if !f.customKey {
 		none.Partition = placement.PartitionOf([]byte(key))
 	}
@@ -128,11 +129,11 @@ func (f *Flow[S]) getInModule(ctx context.Context, key string, placement *persis
 }
 
 // Find implements flow.Flow.Find.
-func (f *Flow[S]) Find(ctx context.Context, key string) (answer Answer[S], searched []int32, err error) {
-	return find(key, f.serving.all(), func(d *driver[S]) (Answer[S], error) { return d.get(ctx, key) })
+func (f *Flow) Find(ctx context.Context, key string) (answer Answer, searched []int32, err error) {
+	return find(key, f.serving.all(), func(d *driver) (Answer, error) { return d.get(ctx, key) })
 }
 
-func find[S any](key string, drivers []*driver[S], read partitionReader[S]) (_ Answer[S], searched []int32, _ error) {
+func find(key string, drivers []*driver, read partitionReader) (_ Answer, searched []int32, _ error) {
 	for _, d := range drivers {
 		if !d.workers.forKey([]byte(key)).lacks(key) {
 			got, err := read(d)
@@ -146,5 +147,5 @@ func find[S any](key string, drivers []*driver[S], read partitionReader[S]) (_ A
 		searched = append(searched, d.p.ID())
 	}
 	slices.Sort(searched)
-	return Answer[S]{Key: key}, slices.Compact(searched), nil
+	return Answer{Key: key}, slices.Compact(searched), nil
 }

@@ -8,15 +8,15 @@ import (
 )
 
 // All implements flow.Flow.All.
-func (f *Flow[S]) All(ctx context.Context) iter.Seq2[Answer[S], error] {
-	return func(yield func(Answer[S], error) bool) {
+func (f *Flow) All(ctx context.Context) iter.Seq2[Answer, error] {
+	return func(yield func(Answer, error) bool) {
 		for _, d := range f.serving.all() {
 			for keys, err := range d.keyBatches(ctx) {
 				if err != nil {
-					yield(Answer[S]{Partition: d.p.ID()}, err)
+					yield(Answer{Partition: d.p.ID()}, err)
 					return
 				}
-				for a, err := range getAll(ctx, len(keys), func(i int) pendingQuery[S] { return d.submitQuery(keys[i]) }) {
+				for a, err := range getAll(ctx, len(keys), func(i int) pendingQuery { return d.submitQuery(keys[i]) }) {
 					if !yield(a, err) || err != nil {
 						return
 					}
@@ -27,13 +27,13 @@ func (f *Flow[S]) All(ctx context.Context) iter.Seq2[Answer[S], error] {
 }
 
 // After implements flow.Flow.After.
-func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq2[Answer[S], error], partitions []int32) {
+func (f *Flow) After(ctx context.Context, key string, n int) (states iter.Seq2[Answer, error], partitions []int32) {
 	serving := f.serving.all()
 	for _, d := range serving {
 		partitions = append(partitions, d.p.ID())
 	}
 	slices.Sort(partitions)
-	return func(yield func(Answer[S], error) bool) {
+	return func(yield func(Answer, error) bool) {
 		last := ""
 		for after, remaining, scanSize := key, n, n; remaining > 0; scanSize = min(2*scanSize, max(n, 1<<16)) { // grows because many keys may be deleted
 			next := pageBuilder{after: after, size: scanSize}
@@ -45,14 +45,14 @@ func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq
 				}
 			}
 			if err := collectStoredKeys(ctx, &next, serving); err != nil {
-				yield(Answer[S]{}, err)
+				yield(Answer{}, err)
 				return
 			}
 			found := next.first()
 			if len(found) == 0 {
 				return
 			}
-			for a, err := range getAll(ctx, len(found), func(i int) pendingQuery[S] { return serving[found[i].partition].submitQuery(found[i].key) }) {
+			for a, err := range getAll(ctx, len(found), func(i int) pendingQuery { return serving[found[i].partition].submitQuery(found[i].key) }) {
 				if remaining <= 0 && a.Key != last || !yield(a, err) || err != nil {
 					return
 				}
@@ -65,7 +65,7 @@ func (f *Flow[S]) After(ctx context.Context, key string, n int) (states iter.Seq
 
 // collectStoredKeys adds the first keys of the partitions that have a local store to a page, by merging their
 // cursors.
-func collectStoredKeys[S any](ctx context.Context, page *pageBuilder, drivers []*driver[S]) error {
+func collectStoredKeys(ctx context.Context, page *pageBuilder, drivers []*driver) error {
 	var cursors []*keyCursor
 	for i, d := range drivers {
 		if d.lease == nil {
@@ -110,10 +110,10 @@ const (
 
 // getAll submits queries 0 to keys-1 in batches, and yields the existing states in that order. It
 // stops after an error.
-func getAll[S any](ctx context.Context, keys int, submit func(i int) pendingQuery[S]) iter.Seq2[Answer[S], error] {
-	return func(yield func(Answer[S], error) bool) {
+func getAll(ctx context.Context, keys int, submit func(i int) pendingQuery) iter.Seq2[Answer, error] {
+	return func(yield func(Answer, error) bool) {
 		for next, n := 0, initialQueryBatch; next < keys; {
-			var group []pendingQuery[S]
+			var group []pendingQuery
 			for bytes := 0; next < keys && len(group) < n && bytes < maxQueryBatchBytes; next++ {
 				q := submit(next)
 				group, bytes = append(group, q), bytes+q.size()

@@ -7,16 +7,16 @@ import (
 )
 
 // queryRegistry is the registry of the partitions for which a flow answers queries in this process.
-type queryRegistry[S any] struct {
+type queryRegistry struct {
 	mu      sync.Mutex
-	live    map[*driver[S]]bool
-	modules map[*persistence.Placement][]*driver[S] // the result of byModule; nil after live has changed
-	running map[string]int                          // number of modules in Flow.Run, by consumer group
-	peak    int                                     // highest len(running) since it was last 0; a stopped group's keys are served elsewhere
+	live    map[*driver]bool
+	modules map[*persistence.Placement][]*driver // the result of byModule; nil after live has changed
+	running map[string]int                       // number of modules in Flow.Run, by consumer group
+	peak    int                                  // highest len(running) since it was last 0; a stopped group's keys are served elsewhere
 }
 
 // addGroup registers a running module of a consumer group until remove is called.
-func (s *queryRegistry[S]) addGroup(name string) (remove func()) {
+func (s *queryRegistry) addGroup(name string) (remove func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.running == nil {
@@ -37,13 +37,13 @@ func (s *queryRegistry[S]) addGroup(name string) (remove func()) {
 }
 
 // peakGroups returns the number of consumer groups that may each have a state for a key.
-func (s *queryRegistry[S]) peakGroups() int {
+func (s *queryRegistry) peakGroups() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.peak
 }
 
-func (s *queryRegistry[S]) all() (all []*driver[S]) {
+func (s *queryRegistry) all() (all []*driver) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for d := range s.live {
@@ -53,11 +53,11 @@ func (s *queryRegistry[S]) all() (all []*driver[S]) {
 }
 
 // byModule groups the partitions by their module's Placement. The caller must not modify the result.
-func (s *queryRegistry[S]) byModule() map[*persistence.Placement][]*driver[S] {
+func (s *queryRegistry) byModule() map[*persistence.Placement][]*driver {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.modules == nil {
-		s.modules = make(map[*persistence.Placement][]*driver[S])
+		s.modules = make(map[*persistence.Placement][]*driver)
 		for d := range s.live {
 			s.modules[d.placement] = append(s.modules[d.placement], d)
 		}
@@ -67,12 +67,12 @@ func (s *queryRegistry[S]) byModule() map[*persistence.Placement][]*driver[S] {
 
 // serve makes a recovered partition available to queries until remove is called. Call it before the
 // workers start.
-func (s *queryRegistry[S]) serve(d *driver[S]) (remove func()) {
+func (s *queryRegistry) serve(d *driver) (remove func()) {
 	d.checkPlacement()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.live == nil {
-		s.live = make(map[*driver[S]]bool)
+		s.live = make(map[*driver]bool)
 	}
 	s.live[d], s.modules = true, nil
 	return func() {

@@ -14,16 +14,16 @@ import (
 )
 
 // Spec is the engine's copy of flow.Spec, which documents the fields that both have.
-type Spec[S any] struct {
-	Codec          codecs.Codec[S]
-	Fold           func(ctx context.Context, k *Key[S], event *kgo.Record) error
-	Folds          map[string]func(ctx context.Context, k *Key[S], event *kgo.Record) error
+type Spec struct {
+	Codec          codecs.Untyped
+	Fold           func(ctx context.Context, k *Key, event *kgo.Record) error
+	Folds          map[string]func(ctx context.Context, k *Key, event *kgo.Record) error
 	Rekey          []Rekey
 	Links          []string
 	LinkDelay      time.Duration
 	Collections    []Collection
-	Timer          func(ctx context.Context, k *Key[S], name string) error
-	Tick           func(ctx context.Context, t Tick[S]) error
+	Timer          func(ctx context.Context, k *Key, name string) error
+	Tick           func(ctx context.Context, t Tick) error
 	TickEvery      time.Duration
 	Key            func(event *kgo.Record) []byte
 	Persist        Persist
@@ -44,14 +44,14 @@ type Spec[S any] struct {
 	Workers        int
 	MaxInFlight    int
 
-	NewKey  func(*Attempt[S]) *Key[S] // allocates a flow.Key for an attempt, and returns the engine's part of it
-	AsError func(*Failure) error      // converts a Failure to a *flow.FoldError
+	NewKey  func(*Attempt) *Key  // allocates a flow.Key for an attempt, and returns the engine's part of it
+	AsError func(*Failure) error // converts a Failure to a *flow.FoldError
 }
 
 // Tick gives Spec.Tick access to a partition's keys. flow.Tick documents the methods.
-type Tick[S any] interface {
+type Tick interface {
 	Partition() int32
-	Each(visit func(k *Key[S]) error) error
+	Each(visit func(k *Key) error) error
 	Emit(records ...*kgo.Record)
 }
 
@@ -66,7 +66,7 @@ type Collection struct {
 }
 
 // foldOf returns the fold function for a topic, or nil if it has none.
-func (s *Spec[S]) foldOf(topic string) func(ctx context.Context, k *Key[S], event *kgo.Record) error {
+func (s *Spec) foldOf(topic string) func(ctx context.Context, k *Key, event *kgo.Record) error {
 	if fold := s.Folds[topic]; fold != nil {
 		return fold
 	}
@@ -74,7 +74,7 @@ func (s *Spec[S]) foldOf(topic string) func(ctx context.Context, k *Key[S], even
 }
 
 // checkTick validates Tick and TickEvery.
-func (s *Spec[S]) checkTick() error {
+func (s *Spec) checkTick() error {
 	switch {
 	case s.Tick == nil && s.TickEvery != 0:
 		return errors.New("TickEvery: requires Tick")
@@ -101,7 +101,7 @@ func checkBounds(invalid func(string, ...any), workers, inFlight *int, defaultIn
 }
 
 // checkCollections validates Spec.Collections.
-func (s *Spec[S]) checkCollections(invalid func(string, ...any)) {
+func (s *Spec) checkCollections(invalid func(string, ...any)) {
 	names := make(map[string]bool)
 	for i, c := range s.Collections {
 		if c.Map == nil {
@@ -118,7 +118,7 @@ func (s *Spec[S]) checkCollections(invalid func(string, ...any)) {
 
 // checkEntryTag fails if an entry belongs to one of the collections, and that cannot decode it. The entries
 // of other collections are kept until their key is deleted.
-func (s *Spec[S]) checkEntryTag(tag string) error {
+func (s *Spec) checkEntryTag(tag string) error {
 	parsed, _ := format.ParseEntryTag(tag)
 	if parsed.Collection == format.WaitingCollection {
 		return s.checkWaitingTag(tag)

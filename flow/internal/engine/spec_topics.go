@@ -20,7 +20,7 @@ type outputTopic struct{ role, name string }
 func (p ErrorPolicy) outputTopic() outputTopic { return outputTopic{"dead-letter topic", p.topic} }
 
 // outputTopics returns the topics that the Spec names as outputs. Unset ones have an empty name.
-func (s *Spec[S]) outputTopics() []outputTopic {
+func (s *Spec) outputTopics() []outputTopic {
 	all := []outputTopic{s.Poison.outputTopic(), s.TimerPoison.outputTopic(), {"late-event topic", s.LateTopic}}
 	for _, r := range s.Rekey {
 		all = append(all, outputTopic{"rekeyed topic", r.To})
@@ -62,7 +62,7 @@ func checkOutputTopics(ctx context.Context, client *kgo.Client, outputs ...outpu
 }
 
 // checkSnapshotTopic fails if the snapshot topic is also one of the outputTopics.
-func (s *Spec[S]) checkSnapshotTopic(topic string) error {
+func (s *Spec) checkSnapshotTopic(topic string) error {
 	for _, output := range s.outputTopics() {
 		if output.name == topic {
 			return fmt.Errorf("flow: %s %q is the service's snapshot topic; use another topic", output.role, topic)
@@ -73,7 +73,7 @@ func (s *Spec[S]) checkSnapshotTopic(topic string) error {
 
 // checkFolds verifies that every input topic has a fold and that every entry of Folds and Rekey names
 // an input topic.
-func (s *Spec[S]) checkFolds(p partition) error {
+func (s *Spec) checkFolds(p partition) error {
 	var inputs []string
 	for _, in := range p.Inputs() {
 		inputs = append(inputs, in.Topic)

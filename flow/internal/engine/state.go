@@ -15,11 +15,11 @@ import (
 
 // entry is the in-memory record of one key. There may be millions, so data that only a modified key
 // needs is in its change.
-type entry[S any] struct {
-	source    int64         // offset of the last primary input event in the state, or -1; see stateStore
-	state     *S            // the decoded state; nil if there is none or it is still encoded
-	encoded   *encodedState // a recovered or rolled-back state, until it is first used
-	scheduled timer.Set     // the key's timers
+type entry struct {
+	source    int64          // offset of the last primary input event in the state, or -1; see stateStore
+	state     codecs.Pointer // the decoded state; nil if there is none or it is still encoded
+	encoded   *encodedState  // a recovered or rolled-back state, until it is first used
+	scheduled timer.Set      // the key's timers
 }
 
 // encodedState is a state's bytes and the codec version that wrote them.
@@ -33,7 +33,7 @@ type encodedState struct {
 const unreadableVersion = 0
 
 // checkReadable returns an error if the entry is marked with unreadableVersion.
-func (e *entry[S]) checkReadable(c codecs.Codec[S], key string) error {
+func (e *entry) checkReadable(c codecs.Untyped, key string) error {
 	if e.encoded == nil || e.encoded.version != unreadableVersion {
 		return nil
 	}
@@ -41,15 +41,15 @@ func (e *entry[S]) checkReadable(c codecs.Codec[S], key string) error {
 	return fmt.Errorf("flow: key %q: %w", key, err)
 }
 
-func (e *entry[S]) exists() bool { return e.state != nil || e.encoded != nil }
+func (e *entry) exists() bool { return e.state != nil || e.encoded != nil }
 
 // onlyWaits reports whether a key has no state, but events that wait for the watermark. No other timer outlives a state.
-func (e *entry[S]) onlyWaits() bool { return !e.exists() && len(e.timers()) > 0 }
+func (e *entry) onlyWaits() bool { return !e.exists() && len(e.timers()) > 0 }
 
 // live reports whether the key's snapshot is not a tombstone.
-func (e *entry[S]) live() bool { return e.exists() || e.onlyWaits() }
+func (e *entry) live() bool { return e.exists() || e.onlyWaits() }
 
-func (e *entry[S]) timers() []timer.Timer { return e.scheduled.All() }
+func (e *entry) timers() []timer.Timer { return e.scheduled.All() }
 
 // clone returns a deep copy, which is safe to decode with a codec whose states alias their input.
 func (s *encodedState) clone() *encodedState { return &encodedState{bytes.Clone(s.data), s.version} }
@@ -74,17 +74,17 @@ func (s *encodedState) clone() *encodedState { return &encodedState{bytes.Clone(
 //   - A state has one source offset per input (see sourceOffsets). A key that was dropped from the
 //     store may have had events in any input, so each snapshot covers all committed input offsets.
 //   - A snapshot written by a timer or a tick covers the committed offset.
-type stateStore[S any] struct {
+type stateStore struct {
 	sequencer *sequencer // describes the partition's inputs
-	entries   map[string]*entry[S]
-	cache     *stateCache[S] // nil without a local store
-	index     *keyIndex      // nil until a page is requested
+	entries   map[string]*entry
+	cache     *stateCache // nil without a local store
+	index     *keyIndex   // nil until a page is requested
 
 	// Attributes that few keys have are kept in separate maps, to keep entry small.
-	newerVersions map[*entry[S]]int           // codec versions above the one that this release writes
-	secondary     map[*entry[S]]sourceOffsets // source offsets in the secondary inputs
-	collections   map[*entry[S]]*entries.Set
-	onlyWaiting   map[*entry[S]]struct{} // the keys for which entry.onlyWaits holds; not used with a cache
+	newerVersions map[*entry]int           // codec versions above the one that this release writes
+	secondary     map[*entry]sourceOffsets // source offsets in the secondary inputs
+	collections   map[*entry]*entries.Set
+	onlyWaiting   map[*entry]struct{} // the keys for which entry.onlyWaits holds; not used with a cache
 
 	sizeAfterPrune int         // len(secondary) after the last pruneSecondary
 	tombstones     []tombstone // deleted keys that wait to be dropped, in order of tombstone.until
@@ -96,24 +96,24 @@ type tombstone struct {
 	until int64
 }
 
-func newStateStore[S any](sequencer *sequencer) stateStore[S] {
-	return stateStore[S]{
+func newStateStore(sequencer *sequencer) stateStore {
+	return stateStore{
 		sequencer:     sequencer,
-		entries:       make(map[string]*entry[S]),
-		newerVersions: make(map[*entry[S]]int),
-		secondary:     make(map[*entry[S]]sourceOffsets),
-		collections:   make(map[*entry[S]]*entries.Set),
-		onlyWaiting:   make(map[*entry[S]]struct{}),
+		entries:       make(map[string]*entry),
+		newerVersions: make(map[*entry]int),
+		secondary:     make(map[*entry]sourceOffsets),
+		collections:   make(map[*entry]*entries.Set),
+		onlyWaiting:   make(map[*entry]struct{}),
 	}
 }
 
 // get returns a key's entry, or nil. A deleted key may still have an entry.
-func (s *stateStore[S]) get(key string) *entry[S] { return s.entries[key] }
+func (s *stateStore) get(key string) *entry { return s.entries[key] }
 
 // getBytes is like get, and does not allocate a string for the key.
-func (s *stateStore[S]) getBytes(key []byte) *entry[S] { return s.entries[string(key)] }
+func (s *stateStore) getBytes(key []byte) *entry { return s.entries[string(key)] }
 
-func (s *stateStore[S]) put(key string, e *entry[S]) {
+func (s *stateStore) put(key string, e *entry) {
 	if s.entries[key] = e; s.index != nil {
 		s.index.added = s.index.added.With(s.index.batch, key, struct{}{})
 		s.countChange()
@@ -121,7 +121,7 @@ func (s *stateStore[S]) put(key string, e *entry[S]) {
 }
 
 // delete drops the entry and source offsets of a key without state. A cache keeps them until they are evicted.
-func (s *stateStore[S]) delete(key string) {
+func (s *stateStore) delete(key string) {
 	if s.cache != nil {
 		return
 	}
@@ -134,7 +134,7 @@ func (s *stateStore[S]) delete(key string) {
 }
 
 // evict drops a key that the local store has.
-func (s *stateStore[S]) evict(key string, e *entry[S]) {
+func (s *stateStore) evict(key string, e *entry) {
 	s.setSecondary(e, nil)
 	s.setNewerVersion(e, 0)
 	s.setCollections(e, nil)
@@ -142,18 +142,18 @@ func (s *stateStore[S]) evict(key string, e *entry[S]) {
 }
 
 // all iterates over the entries in no particular order, including those of deleted keys.
-func (s *stateStore[S]) all() iter.Seq2[string, *entry[S]] { return maps.All(s.entries) }
+func (s *stateStore) all() iter.Seq2[string, *entry] { return maps.All(s.entries) }
 
 // appendKeys appends the keys in no particular order, including deleted ones.
-func (s *stateStore[S]) appendKeys(keys []string) []string {
+func (s *stateStore) appendKeys(keys []string) []string {
 	return slices.AppendSeq(slices.Grow(keys, len(s.entries)), maps.Keys(s.entries))
 }
 
 // len returns the number of keys, including deleted ones, but not those that have only waiting events.
-func (s *stateStore[S]) len() int { return len(s.entries) - len(s.onlyWaiting) }
+func (s *stateStore) len() int { return len(s.entries) - len(s.onlyWaiting) }
 
 // recount keeps len correct after a key's state or timers have changed.
-func (s *stateStore[S]) recount(e *entry[S]) {
+func (s *stateStore) recount(e *entry) {
 	if e.onlyWaits() && s.cache == nil {
 		s.onlyWaiting[e] = struct{}{}
 	} else if len(s.onlyWaiting) > 0 {
@@ -162,14 +162,14 @@ func (s *stateStore[S]) recount(e *entry[S]) {
 }
 
 // reset drops the keys recovered so far, when recovery restarts.
-func (s *stateStore[S]) reset() {
+func (s *stateStore) reset() {
 	clear(s.entries)
 	clear(s.secondary)
 	clear(s.collections)
 }
 
 // compact frees unused memory after a recovery that deleted about the given number of keys.
-func (s *stateStore[S]) compact(deleted int64) {
+func (s *stateStore) compact(deleted int64) {
 	s.entries, s.secondary, s.collections = shrink(s.entries, deleted), shrink(s.secondary, deleted), shrink(s.collections, deleted)
 }
 
@@ -185,10 +185,10 @@ func shrink[K comparable, V any](m map[K]V, deleted int64) map[K]V {
 
 // newerVersion returns the codec version of a key's state if it is above the version that this
 // release writes, and 0 otherwise. Such a state is written back in its own version; see flow.WriteOlder.
-func (s *stateStore[S]) newerVersion(e *entry[S]) int { return s.newerVersions[e] }
+func (s *stateStore) newerVersion(e *entry) int { return s.newerVersions[e] }
 
 // setNewerVersion sets the result of newerVersion for a key.
-func (s *stateStore[S]) setNewerVersion(e *entry[S], version int) {
+func (s *stateStore) setNewerVersion(e *entry, version int) {
 	if version > 0 {
 		s.newerVersions[e] = version
 	} else if len(s.newerVersions) > 0 {
@@ -197,10 +197,10 @@ func (s *stateStore[S]) setNewerVersion(e *entry[S], version int) {
 }
 
 // collectionsOf returns a key's collections, including their uncommitted changes.
-func (s *stateStore[S]) collectionsOf(e *entry[S]) *entries.Set { return s.collections[e] }
+func (s *stateStore) collectionsOf(e *entry) *entries.Set { return s.collections[e] }
 
 // setCollections replaces a key's collections.
-func (s *stateStore[S]) setCollections(e *entry[S], set *entries.Set) {
+func (s *stateStore) setCollections(e *entry, set *entries.Set) {
 	if set != nil {
 		s.collections[e] = set
 	} else if len(s.collections) > 0 {
@@ -209,7 +209,7 @@ func (s *stateStore[S]) setCollections(e *entry[S], set *entries.Set) {
 }
 
 // restore resets a key's state, collections and source offsets, but not its timers, to a checkpoint.
-func (s *stateStore[S]) restore(e *entry[S], to *checkpoint[S]) {
+func (s *stateStore) restore(e *entry, to *checkpoint) {
 	e.source, e.state, e.encoded = to.source, to.state, to.encoded
 	s.setNewerVersion(e, to.newerVersion)
 	s.setSecondary(e, to.secondary)
@@ -217,10 +217,10 @@ func (s *stateStore[S]) restore(e *entry[S], to *checkpoint[S]) {
 }
 
 // secondaryOffsets returns a key's source offsets in the secondary inputs.
-func (s *stateStore[S]) secondaryOffsets(e *entry[S]) sourceOffsets { return s.secondary[e] }
+func (s *stateStore) secondaryOffsets(e *entry) sourceOffsets { return s.secondary[e] }
 
 // setSecondary replaces a key's source offsets in the secondary inputs.
-func (s *stateStore[S]) setSecondary(e *entry[S], m sourceOffsets) {
+func (s *stateStore) setSecondary(e *entry, m sourceOffsets) {
 	if len(m) > 0 {
 		s.secondary[e] = m
 	} else if len(s.secondary) > 0 {
@@ -229,7 +229,7 @@ func (s *stateStore[S]) setSecondary(e *entry[S], m sourceOffsets) {
 }
 
 // contains reports whether an event is already folded into a key's state.
-func (s *stateStore[S]) contains(e *entry[S], event inputOffset) bool {
+func (s *stateStore) contains(e *entry, event inputOffset) bool {
 	if event.input == 0 {
 		return event.offset <= e.source
 	}
@@ -238,7 +238,7 @@ func (s *stateStore[S]) contains(e *entry[S], event inputOffset) bool {
 }
 
 // advanceSource records an event as the last one of its input that a key's state contains.
-func (s *stateStore[S]) advanceSource(e *entry[S], event inputOffset) {
+func (s *stateStore) advanceSource(e *entry, event inputOffset) {
 	if s.cache != nil {
 		s.cache.item(e).advanced = true
 	}
@@ -251,7 +251,7 @@ func (s *stateStore[S]) advanceSource(e *entry[S], event inputOffset) {
 
 // sourceSum returns the sum of a key's source offsets, which changes as events are folded. It helps
 // to recognize a timer call after a rollback; see rejectedStep.
-func (s *stateStore[S]) sourceSum(e *entry[S]) int64 {
+func (s *stateStore) sourceSum(e *entry) int64 {
 	n := e.source
 	for _, m := range s.secondaryOffsets(e) {
 		n += m.offset
@@ -261,23 +261,23 @@ func (s *stateStore[S]) sourceSum(e *entry[S]) int64 {
 
 // pruneSecondary drops the secondary source offsets that the committed offsets in done cover. To
 // amortize the scan, it waits until their number has doubled.
-func (s *stateStore[S]) pruneSecondary(done []int64) {
+func (s *stateStore) pruneSecondary(done []int64) {
 	if len(s.secondary) < 2*s.sizeAfterPrune+1000 {
 		return
 	}
 	committed := sourceOffsets(nil).raisedTo(s.sequencer, done)
-	maps.DeleteFunc(s.secondary, func(_ *entry[S], m sourceOffsets) bool { return m.coveredBy(committed) })
+	maps.DeleteFunc(s.secondary, func(_ *entry, m sourceOffsets) bool { return m.coveredBy(committed) })
 	s.sizeAfterPrune = len(s.secondary)
 }
 
 // isBlank reports whether an entry has no state, no waiting events and no source offsets.
-func (s *stateStore[S]) isBlank(e *entry[S]) bool {
+func (s *stateStore) isBlank(e *entry) bool {
 	return e.source < 0 && !e.live() && len(s.secondaryOffsets(e)) == 0
 }
 
 // pinnedByFormerInput reports whether a key must be kept even if it is deleted, because it contains
 // events of a former input that could be replayed if that topic is consumed again.
-func (s *stateStore[S]) pinnedByFormerInput(e *entry[S]) bool {
+func (s *stateStore) pinnedByFormerInput(e *entry) bool {
 	return slices.ContainsFunc(s.secondaryOffsets(e), func(at topicOffset) bool {
 		return s.sequencer.index(at.topic) < 0 && !sourceOffsets{at}.coveredBy(s.sequencer.formerInputs)
 	})
@@ -285,19 +285,19 @@ func (s *stateStore[S]) pinnedByFormerInput(e *entry[S]) bool {
 
 // mayBeReplayed reports whether a key contains events beyond done, the last committed offset of each
 // input, or is pinned by a former input.
-func (s *stateStore[S]) mayBeReplayed(e *entry[S], done []int64) bool {
+func (s *stateStore) mayBeReplayed(e *entry, done []int64) bool {
 	return keyOffsets{e.source, s.secondaryOffsets(e)}.beyond(s.sequencer, done) || s.pinnedByFormerInput(e)
 }
 
 // addTombstone schedules a key without state to be dropped once position until is committed.
-func (s *stateStore[S]) addTombstone(key string, until int64) {
+func (s *stateStore) addTombstone(key string, until int64) {
 	if s.cache == nil {
 		s.tombstones = append(s.tombstones, tombstone{key, until})
 	}
 }
 
 // addTombstoneInOrder is like addTombstone, and raises until if needed to keep the queue sorted.
-func (s *stateStore[S]) addTombstoneInOrder(key string, until int64) {
+func (s *stateStore) addTombstoneInOrder(key string, until int64) {
 	if n := len(s.tombstones); n > 0 {
 		until = max(until, s.tombstones[n-1].until)
 	}
@@ -305,14 +305,14 @@ func (s *stateStore[S]) addTombstoneInOrder(key string, until int64) {
 }
 
 // sortTombstones sorts the queue after recovery, which adds tombstones in no particular order.
-func (s *stateStore[S]) sortTombstones() {
+func (s *stateStore) sortTombstones() {
 	slices.SortFunc(s.tombstones, func(a, b tombstone) int { return cmp.Compare(a.until, b.until) })
 }
 
 // dropTombstones drops the deleted keys whose events cannot be replayed any more. All positions below
 // before are committed, and done has the last committed offset of each input. Keys that are dirty (have
 // uncommitted changes) or busy (are in a call) are kept.
-func (s *stateStore[S]) dropTombstones(before int64, done []int64, dirty, busy func(*entry[S]) bool) {
+func (s *stateStore) dropTombstones(before int64, done []int64, dirty, busy func(*entry) bool) {
 	n := 0
 	for ; n < len(s.tombstones) && s.tombstones[n].until < before; n++ {
 		t := s.tombstones[n]

@@ -1,7 +1,6 @@
 package engine
 
 import (
-	"reflect"
 	"sync/atomic"
 
 	"github.com/kafkafence/persistence/internal/cachepool"
@@ -23,18 +22,19 @@ import (
 // instead, and its change is flushed. Its worker waits for a commit while that list is over its limit.
 //
 // An entry that was read ahead of its event is like any other, except that it is not evicted before its first use.
-type stateCache[S any] struct {
-	lease   *replica.Lease
-	workers int // the number of the partition's workers
-	share   *cachepool.Share
-	limits  cachepool.Limits
-	stamp   int64 // the pool's clock at the last report
+type stateCache struct {
+	lease     *replica.Lease
+	workers   int // the number of the partition's workers
+	stateSize int // of the state's type
+	share     *cachepool.Share
+	limits    cachepool.Limits
+	stamp     int64 // the pool's clock at the last report
 
-	items   map[*entry[S]]*cacheItem[S]
-	recent  cacheList[S]
-	pinned  cacheList[S]
-	ahead   cacheList[S]            // items that were read for queued events, and are not used yet
-	writing map[*change[S]]struct{} // collected changes that are neither committed nor rejected
+	items   map[*entry]*cacheItem
+	recent  cacheList
+	pinned  cacheList
+	ahead   cacheList            // items that were read for queued events, and are not used yet
+	writing map[*change]struct{} // collected changes that are neither committed nor rejected
 
 	flushingBytes int64 // size of the pinned items that the next commits release
 	skipped       skippedOffsets
@@ -43,8 +43,8 @@ type stateCache[S any] struct {
 }
 
 // cacheItem is an entry with its bookkeeping.
-type cacheItem[S any] struct {
-	entry      entry[S]
+type cacheItem struct {
+	entry      entry
 	key        string
 	size       int64 // estimated memory
 	usedAt     int64 // stateCache.stamp when it was last used
@@ -54,8 +54,8 @@ type cacheItem[S any] struct {
 	unused     bool  // no step has used the entry since it was loaded
 	advanced   bool  // the source offsets may be ahead of the key's newest snapshot
 
-	list         *cacheList[S]
-	newer, older *cacheItem[S]
+	list         *cacheList
+	newer, older *cacheItem
 }
 
 // Estimated memory of a cached key and of its optional parts.
@@ -65,15 +65,15 @@ const (
 	secondaryBytes = 64
 )
 
-func newStateCache[S any](lease *replica.Lease, workers int, done []int64) *stateCache[S] {
-	c := &stateCache[S]{lease: lease, workers: workers, items: make(map[*entry[S]]*cacheItem[S]), writing: make(map[*change[S]]struct{})}
+func newStateCache(lease *replica.Lease, workers, stateSize int, done []int64) *stateCache {
+	c := &stateCache{lease: lease, workers: workers, stateSize: stateSize, items: make(map[*entry]*cacheItem), writing: make(map[*change]struct{})}
 	c.readAhead = readAhead{maxKeys: initialAheadKeys}
 	c.skipped.done = append(c.skipped.done, done...)
 	return c
 }
 
 // report publishes the lookups and the memory in use, and adopts the current limits.
-func (c *stateCache[S]) report() {
+func (c *stateCache) report() {
 	if c.hits+c.misses > 0 {
 		c.lease.CountLookups(c.hits, c.misses)
 		c.hits, c.misses = 0, 0
@@ -86,44 +86,44 @@ func (c *stateCache[S]) report() {
 }
 
 // item returns the item of a cached entry.
-func (c *stateCache[S]) item(e *entry[S]) *cacheItem[S] {
+func (c *stateCache) item(e *entry) *cacheItem {
 	if it := c.recent.newest; it != nil && &it.entry == e {
 		return it
 	}
 	return c.items[e]
 }
 
-func (c *stateCache[S]) add(it *cacheItem[S]) {
+func (c *stateCache) add(it *cacheItem) {
 	c.items[&it.entry], it.usedAt = it, c.stamp
 	c.recent.push(it)
 }
 
-func (c *stateCache[S]) remove(it *cacheItem[S]) {
+func (c *stateCache) remove(it *cacheItem) {
 	delete(c.items, &it.entry)
 	it.unlink()
 }
 
 // keepUntilUsed protects an item from eviction until release or use is called.
-func (c *stateCache[S]) keepUntilUsed(it *cacheItem[S]) {
+func (c *stateCache) keepUntilUsed(it *cacheItem) {
 	it.unlink()
 	c.ahead.push(it)
 }
 
 // release makes an item that was read ahead equal to one that has just been loaded.
-func (c *stateCache[S]) release(it *cacheItem[S]) {
+func (c *stateCache) release(it *cacheItem) {
 	it.unlink()
 	it.usedAt = c.stamp
 	c.recent.push(it)
 }
 
 // meanSize returns the mean estimated memory of the items, or the least possible if there are none.
-func (c *stateCache[S]) meanSize() int64 {
+func (c *stateCache) meanSize() int64 {
 	return max((c.recent.bytes+c.pinned.bytes+c.ahead.bytes)/int64(max(len(c.items), 1)), cacheItemBytes)
 }
 
 // use makes an item the most recently used one, and counts a hit unless it was loaded for this step.
 // event is the position of the step's event, or -1.
-func (c *stateCache[S]) use(it *cacheItem[S], event int64) {
+func (c *stateCache) use(it *cacheItem, event int64) {
 	it.lastEvent = max(it.lastEvent, event)
 	if !it.unused {
 		c.hits++
@@ -134,14 +134,14 @@ func (c *stateCache[S]) use(it *cacheItem[S], event int64) {
 }
 
 // resize estimates an item's memory. A decoded state is assumed to take twice the bytes of its encoding.
-func (c *stateCache[S]) resize(it *cacheItem[S], stateBytes, otherBytes int) {
-	size := int64(cacheItemBytes + int(reflect.TypeFor[S]().Size()) + len(it.key) + 2*stateBytes + timerBytes*len(it.entry.timers()) + otherBytes)
+func (c *stateCache) resize(it *cacheItem, stateBytes, otherBytes int) {
+	size := int64(cacheItemBytes + c.stateSize + len(it.key) + 2*stateBytes + timerBytes*len(it.entry.timers()) + otherBytes)
 	it.list.bytes += size - it.size
 	it.size, it.stateBytes = size, int32(stateBytes)
 }
 
 // beginWrite pins the key of a collected change until endWrite.
-func (c *stateCache[S]) beginWrite(ch *change[S]) {
+func (c *stateCache) beginWrite(ch *change) {
 	it := c.item(ch.entry)
 	c.writing[ch] = struct{}{}
 	it.writes++
@@ -149,7 +149,7 @@ func (c *stateCache[S]) beginWrite(ch *change[S]) {
 }
 
 // endWrite records that a collected change was committed or rejected.
-func (c *stateCache[S]) endWrite(ch *change[S], committed bool) {
+func (c *stateCache) endWrite(ch *change, committed bool) {
 	it := c.item(ch.entry)
 	delete(c.writing, ch)
 	it.writes--
@@ -157,15 +157,15 @@ func (c *stateCache[S]) endWrite(ch *change[S], committed bool) {
 }
 
 // full reports whether the worker must wait for a commit before it changes more keys.
-func (c *stateCache[S]) full() bool { return c.flushingBytes >= c.limits.Pinned }
+func (c *stateCache) full() bool { return c.flushingBytes >= c.limits.Pinned }
 
 // cacheList is an intrusive doubly linked list of items, with their total size.
-type cacheList[S any] struct {
-	newest, oldest *cacheItem[S]
+type cacheList struct {
+	newest, oldest *cacheItem
 	bytes          int64
 }
 
-func (l *cacheList[S]) push(it *cacheItem[S]) {
+func (l *cacheList) push(it *cacheItem) {
 	if it.list, it.older = l, l.newest; l.newest == nil {
 		l.oldest = it
 	} else {
@@ -174,7 +174,7 @@ func (l *cacheList[S]) push(it *cacheItem[S]) {
 	l.newest, l.bytes = it, l.bytes+it.size
 }
 
-func (it *cacheItem[S]) unlink() {
+func (it *cacheItem) unlink() {
 	l := it.list
 	if it.newer == nil {
 		l.newest = it.older

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"reflect"
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -20,24 +19,24 @@ import (
 
 // stateCodec converts a key's state to and from snapshots and checkpoints with the user's Codec, whose
 // panics it returns as errors. It is immutable. Callers need exclusive access to the key.
-type stateCodec[S any] struct {
-	codec           codecs.Codec[S]
-	shallowCopySafe bool               // assigning an S makes an independent copy
+type stateCodec struct {
+	codec           codecs.Untyped
+	shallowCopySafe bool               // assigning a state makes an independent copy
 	headers         []kgo.RecordHeader // shared by snapshots of the current version
 	timerDelay      []byte             // the value of format.FlowTimerDelay, or nil
 }
 
-func newStateCodec[S any](c codecs.Codec[S]) stateCodec[S] {
-	return stateCodec[S]{
+func newStateCodec(c codecs.Untyped) stateCodec {
+	return stateCodec{
 		codec:           c,
-		shallowCopySafe: codecs.IsShallowCopySafe(reflect.TypeFor[S]()),
+		shallowCopySafe: codecs.IsShallowCopySafe(c.Type()),
 		headers:         []kgo.RecordHeader{{Key: format.FlowCodec, Value: codecs.Tag(c, c.Version())}},
 	}
 }
 
 // snapshot encodes the state and timers of a changed key, or a tombstone if it has neither state nor waiting
 // events. newerVersion comes from stateStore.newerVersion.
-func (sc *stateCodec[S]) snapshot(ch *change[S], newerVersion int) (persistence.Snapshot, error) {
+func (sc *stateCodec) snapshot(ch *change, newerVersion int) (persistence.Snapshot, error) {
 	e := ch.entry
 	s := persistence.Snapshot{Key: []byte(ch.key), SourceOffset: e.source}
 	if e.onlyWaits() {
@@ -69,7 +68,7 @@ func (sc *stateCodec[S]) snapshot(ch *change[S], newerVersion int) (persistence.
 }
 
 // withTimers returns a copy of a snapshot's codec header, followed by the headers for the key's timers.
-func (sc *stateCodec[S]) withTimers(codec []kgo.RecordHeader, timers []timer.Timer) []kgo.RecordHeader {
+func (sc *stateCodec) withTimers(codec []kgo.RecordHeader, timers []timer.Timer) []kgo.RecordHeader {
 	headers := append(slices.Clip(codec), kgo.RecordHeader{Key: format.FlowTimers, Value: timer.Format(timers)})
 	if sc.timerDelay == nil {
 		return headers
@@ -82,7 +81,7 @@ func (sc *stateCodec[S]) withTimers(codec []kgo.RecordHeader, timers []timer.Tim
 
 // keepEncoding is encodeResult for a step that leaves the state as it is, but must write the snapshot. It calls the
 // codec only if needSize is set, which requires the call's checkpoint.
-func (sc *stateCodec[S]) keepEncoding(c *call[S], needSize bool) {
+func (sc *stateCodec) keepEncoding(c *call, needSize bool) {
 	switch ch := c.change; {
 	case ch != nil && ch.encoded != nil:
 		c.encoded, c.encodedVersion = ch.encoded, ch.version
@@ -90,16 +89,16 @@ func (sc *stateCodec[S]) keepEncoding(c *call[S], needSize bool) {
 	case c.before.encoded != nil:
 		c.encoded, c.encodedVersion = c.before.encoded.data, c.before.encoded.version
 	case c.entry.state != nil:
-		same := change[S]{entry: c.entry}
+		same := change{entry: c.entry}
 		_ = sc.encodeChange(&same, c.version) // an error counts only when the state is written
 		c.encoded, c.encodedVersion = same.encoded, same.version
 	}
 }
 
 // encodeChange stores the encoding of a key's decoded state in its change, unless that fails.
-func (sc *stateCodec[S]) encodeChange(ch *change[S], newerVersion int) error {
+func (sc *stateCodec) encodeChange(ch *change, newerVersion int) error {
 	return usercode.Guard(func() error {
-		data, version, err := codecs.Encode(sc.codec, *ch.entry.state, newerVersion)
+		data, version, err := codecs.Encode(sc.codec, ch.entry.state, newerVersion)
 		if err == nil {
 			ch.encoded, ch.version = data, version
 		}
@@ -109,18 +108,18 @@ func (sc *stateCodec[S]) encodeChange(ch *change[S], newerVersion int) error {
 
 // encodeResult encodes the state that a call produced, so that an encoding error counts as a failure
 // of that call.
-func (sc *stateCodec[S]) encodeResult(c *call[S]) error {
+func (sc *stateCodec) encodeResult(c *call) error {
 	if c.k.deleted || !c.k.hasEffect() || c.k.readOnly() {
 		return nil
 	}
 	return usercode.Guard(func() (err error) {
-		c.encoded, c.encodedVersion, err = codecs.Encode(sc.codec, *c.k.State, c.version)
+		c.encoded, c.encodedVersion, err = codecs.Encode(sc.codec, c.k.State, c.version)
 		return err
 	})
 }
 
 // checkpoint captures the key of a call in a form that in-place changes to the state cannot affect.
-func (sc *stateCodec[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
+func (sc *stateCodec) checkpoint(c *call) (s checkpoint, err error) {
 	e := c.entry
 	s.source, s.secondary, s.newerVersion, s.timers, s.collections = e.source, c.secondary, c.version, e.timers(), c.scope.collections
 	switch ch := c.change; {
@@ -128,15 +127,14 @@ func (sc *stateCodec[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
 		s.encoded = e.encoded
 	case e.state == nil:
 	case sc.shallowCopySafe:
-		state := *e.state
-		s.state = &state
+		s.state = sc.codec.Clone(e.state)
 	case ch != nil && ch.encoded != nil:
 		s.encoded = &encodedState{ch.encoded, ch.version}
 	default:
 		var data []byte
 		var version int
 		err := usercode.Guard(func() (err error) {
-			data, version, err = codecs.Encode(sc.codec, *e.state, c.version)
+			data, version, err = codecs.Encode(sc.codec, e.state, c.version)
 			return err
 		})
 		if err != nil {
@@ -149,7 +147,7 @@ func (sc *stateCodec[S]) checkpoint(c *call[S]) (s checkpoint[S], err error) {
 
 // decode decodes the state of a call's key, if it is still encoded. Set preserveBytes if a
 // checkpoint shares the encoded bytes.
-func (sc *stateCodec[S]) decode(c *call[S], preserveBytes bool) error {
+func (sc *stateCodec) decode(c *call, preserveBytes bool) error {
 	e := c.entry
 	if e.encoded == nil {
 		return nil
@@ -158,7 +156,7 @@ func (sc *stateCodec[S]) decode(c *call[S], preserveBytes bool) error {
 	if preserveBytes && !sc.shallowCopySafe {
 		data = bytes.Clone(data) // the decoded state may alias its input
 	}
-	var state S
+	var state codecs.Pointer
 	err := usercode.Guard(func() (err error) {
 		state, err = sc.codec.Decode(data, e.encoded.version)
 		return err
@@ -167,13 +165,13 @@ func (sc *stateCodec[S]) decode(c *call[S], preserveBytes bool) error {
 		return fmt.Errorf("flow: key %q: snapshot of version %d cannot be decoded: %w", c.key, e.encoded.version, err)
 	}
 	c.version = e.encoded.version
-	e.state, e.encoded = &state, nil
+	e.state, e.encoded = state, nil
 	return nil
 }
 
 // entryFromSnapshot converts a recovered snapshot, which must not be a tombstone, without decoding
 // the state.
-func entryFromSnapshot[S any](c codecs.Codec[S], s persistence.Snapshot) (e *entry[S], timers []timer.Timer, err error) {
+func entryFromSnapshot(c codecs.Untyped, s persistence.Snapshot) (e *entry, timers []timer.Timer, err error) {
 	tag := ""
 	for _, h := range s.Headers {
 		switch h.Key {
@@ -186,13 +184,13 @@ func entryFromSnapshot[S any](c codecs.Codec[S], s persistence.Snapshot) (e *ent
 		}
 	}
 	if tag == format.WaitingSuffix {
-		return &entry[S]{source: s.SourceOffset}, timers, nil
+		return &entry{source: s.SourceOffset}, timers, nil
 	}
 	version, err := codecs.VersionOf(c, tag)
 	if err != nil { // not an error yet, because a later snapshot may replace this one
-		return &entry[S]{source: s.SourceOffset, encoded: &encodedState{[]byte(tag), unreadableVersion}}, timers, nil
+		return &entry{source: s.SourceOffset, encoded: &encodedState{[]byte(tag), unreadableVersion}}, timers, nil
 	}
-	return &entry[S]{source: s.SourceOffset, encoded: &encodedState{s.Value, version}}, timers, nil
+	return &entry{source: s.SourceOffset, encoded: &encodedState{s.Value, version}}, timers, nil
 }
 
 func snapshotOfRow(row replica.Row) persistence.Snapshot {
@@ -201,9 +199,9 @@ func snapshotOfRow(row replica.Row) persistence.Snapshot {
 
 // entryFromRow is entryFromSnapshot for a key's newest row, which may be a tombstone. It fails if the codec
 // cannot read the row.
-func entryFromRow[S any](c codecs.Codec[S], row replica.Row) (*entry[S], []timer.Timer, error) {
+func entryFromRow(c codecs.Untyped, row replica.Row) (*entry, []timer.Timer, error) {
 	if row.Value == nil {
-		return &entry[S]{source: row.Source}, nil, nil
+		return &entry{source: row.Source}, nil, nil
 	}
 	e, timers, err := entryFromSnapshot(c, snapshotOfRow(row))
 	if err == nil {

@@ -82,7 +82,7 @@ func (x *keyIndex) after(after string) iter.Seq[string] {
 }
 
 // countChange records that a key was added or deleted.
-func (s *stateStore[S]) countChange() {
+func (s *stateStore) countChange() {
 	if s.index.changes--; s.index.changes < 0 {
 		s.index = nil
 	}

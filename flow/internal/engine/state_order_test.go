@@ -7,10 +7,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func workerWithKeys(n int) *worker[counts] {
+func workerWithKeys(n int) *worker {
 	w := newWorker(nil)
 	for i := range n {
-		w.store.put(fmt.Sprintf("%08d", i), new(entry[counts]))
+		w.store.put(fmt.Sprintf("%08d", i), new(entry))
 	}
 	return w
 }
@@ -24,7 +24,7 @@ func TestTheKeyIndexIsReusedUntilHalfOfTheKeysHaveChanged(t *testing.T) {
 	}
 	require.Len(t, page(""), 3, "only the page's keys are visited")
 	index := w.store.index
-	w.store.put("00005000a", new(entry[counts]))
+	w.store.put("00005000a", new(entry))
 	w.store.delete("00005001")
 	require.Equal(t, []pageKey{{"00005000", 0}, {"00005000a", 0}, {"00005002", 0}}, page("00004999"))
 	require.Same(t, index, w.store.index)

@@ -28,8 +28,8 @@ func queryErrorOf(err error) error {
 // A query is answered at once if no transaction is in flight and its key has neither a running call nor
 // an uncommitted change. Otherwise it is answered from the key's snapshot in the next transaction that
 // commits. If that has none, the key is checked again before the following transaction begins.
-type queryQueue[S any] struct {
-	waiting         []query[S]
+type queryQueue struct {
+	waiting         []query
 	commitInFlight  bool  // changes were collected and may not be committed yet
 	tickRunning     bool  // a tick is accessing the keys without the lock
 	closed          bool  // the ownership has ended or failed
@@ -38,10 +38,10 @@ type queryQueue[S any] struct {
 
 // blocked reports whether the states in memory may differ from the committed ones even for keys without
 // a pending change.
-func (qq *queryQueue[S]) blocked() bool { return qq.commitInFlight || qq.tickRunning }
+func (qq *queryQueue) blocked() bool { return qq.commitInFlight || qq.tickRunning }
 
 // submit queues a query unless answer can answer it now. A closed queue closes the result channel.
-func (qq *queryQueue[S]) submit(q query[S], answer func(query[S]) bool) {
+func (qq *queryQueue) submit(q query, answer func(query) bool) {
 	if qq.closed {
 		close(q.result)
 	} else if !answer(q) {
@@ -50,12 +50,12 @@ func (qq *queryQueue[S]) submit(q query[S], answer func(query[S]) bool) {
 }
 
 // cancel removes the query with the given result channel.
-func (qq *queryQueue[S]) cancel(result chan<- queryResult[S]) {
-	qq.waiting = slices.DeleteFunc(qq.waiting, func(q query[S]) bool { return q.result == result })
+func (qq *queryQueue) cancel(result chan<- queryResult) {
+	qq.waiting = slices.DeleteFunc(qq.waiting, func(q query) bool { return q.result == result })
 }
 
 // endCommit records that no transaction is in flight and that all events below offset are committed.
-func (qq *queryQueue[S]) endCommit(offset int64) {
+func (qq *queryQueue) endCommit(offset int64) {
 	qq.commitInFlight = false
 	qq.committedOffset = max(qq.committedOffset, offset)
 }
@@ -63,7 +63,7 @@ func (qq *queryQueue[S]) endCommit(offset int64) {
 // retry calls answer for each waiting query, and keeps those for which it returns false. It runs
 // after every step, so it skips the scan while a transaction is in flight and no query can be
 // answered.
-func (qq *queryQueue[S]) retry(answer func(query[S]) bool) {
+func (qq *queryQueue) retry(answer func(query) bool) {
 	if qq.commitInFlight && !qq.closed {
 		return
 	}
@@ -78,24 +78,24 @@ func (qq *queryQueue[S]) retry(answer func(query[S]) bool) {
 }
 
 // close ends all waiting and future queries without a result.
-func (qq *queryQueue[S]) close() {
+func (qq *queryQueue) close() {
 	qq.closed = true
-	qq.retry(func(q query[S]) bool { close(q.result); return true })
+	qq.retry(func(q query) bool { close(q.result); return true })
 }
 
 // query is a request for a key's committed state. Its channel has capacity one, and is closed if the
 // ownership ends first.
-type query[S any] struct {
+type query struct {
 	key    string
-	result chan<- queryResult[S]
+	result chan<- queryResult
 }
 
 // queryResult is a private copy of a committed state, either decoded (copied) or encoded. It
 // contains all of the key's events below offset.
-type queryResult[S any] struct {
+type queryResult struct {
 	stored      bool // the key is not cached, so the receiver must read it from the local store
 	exists      bool
-	copied      *S
+	copied      codecs.Pointer
 	encoded     *encodedState
 	collections *entries.Set // valid only without a local store
 	offset      int64
@@ -103,7 +103,7 @@ type queryResult[S any] struct {
 }
 
 // size returns the length of the encoded state, or 0 if it is not encoded.
-func (r queryResult[S]) size() int {
+func (r queryResult) size() int {
 	if r.encoded == nil {
 		return 0
 	}
@@ -111,9 +111,9 @@ func (r queryResult[S]) size() int {
 }
 
 // state returns the state, which must exist, decoding it if necessary.
-func (r queryResult[S]) state(codec codecs.Codec[S]) (state S, err error) {
+func (r queryResult) state(codec codecs.Untyped) (state codecs.Pointer, err error) {
 	if r.copied != nil {
-		return *r.copied, nil
+		return r.copied, nil
 	}
 	err = usercode.Guard(func() (err error) {
 		state, err = codec.Decode(r.encoded.data, r.encoded.version)
@@ -126,14 +126,14 @@ func (r queryResult[S]) state(codec codecs.Codec[S]) (state S, err error) {
 // worker.mu, and is used only without a local store.
 //
 // Invariant: once keys is not nil, it has every key that is in a call, or has a change that is not committed.
-type committedStates[S any] struct {
-	keys map[string]committedState[S]
+type committedStates struct {
+	keys map[string]committedState
 }
 
-type committedState[S any] struct {
+type committedState struct {
 	known   bool // false if the key was changed before tracking began, or its state could not be encoded
 	changed bool // a change of the key is not committed yet
 	source  int64
-	state   *S            // see checkpoint
-	encoded *encodedState // never modified
+	state   codecs.Pointer // see checkpoint
+	encoded *encodedState  // never modified
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 )
 
@@ -15,14 +16,14 @@ import (
 // replaces only the scheduling, that is, driver.run and worker.run: it takes one step at a time and
 // commits after each. It is the TestDriver's only contact with the engine, and must not be used after
 // an error.
-type Stepper[S any] struct {
-	d        *driver[S]
-	w        *worker[S] // the only worker, so that the order of steps is deterministic
-	restorer *restorer[S]
+type Stepper struct {
+	d        *driver
+	w        *worker // the only worker, so that the order of steps is deterministic
+	restorer *restorer
 }
 
 // NewStepper validates spec and recovers p. The caller may change *now between calls of the stepper.
-func NewStepper[S any](spec Spec[S], p partition, now *time.Time) (*Stepper[S], error) {
+func NewStepper(spec Spec, p partition, now *time.Time) (*Stepper, error) {
 	f, err := New(spec)
 	if err != nil {
 		return nil, err
@@ -36,19 +37,19 @@ func NewStepper[S any](spec Spec[S], p partition, now *time.Time) (*Stepper[S], 
 	if d.links != nil {
 		d.links.unpaced = true
 	}
-	return &Stepper[S]{d: d, w: d.workers[0], restorer: d.newRestorer()}, nil
+	return &Stepper{d: d, w: d.workers[0], restorer: d.newRestorer()}, nil
 }
 
 // Dispatch queues an event for a later step, and takes ownership of it.
-func (s *Stepper[S]) Dispatch(event *kgo.Record) { s.d.dispatcher.dispatch([]*kgo.Record{event}) }
+func (s *Stepper) Dispatch(event *kgo.Record) { s.d.dispatcher.dispatch([]*kgo.Record{event}) }
 
 // IdleTime returns 0 if an event is queued or a timer is due, and otherwise a time during which no
 // timer becomes due.
-func (s *Stepper[S]) IdleTime() time.Duration { return s.w.idleTime() }
+func (s *Stepper) IdleTime() time.Duration { return s.w.idleTime() }
 
 // Step folds one event or fires one timer, and commits the result. If a record is rejected, the
 // engine rolls the key back and the following steps repeat its work.
-func (s *Stepper[S]) Step() error {
+func (s *Stepper) Step() error {
 	defer s.d.f.logger.flush() // stops the logger's timer
 	if err := s.d.dispatcher.err; err != nil {
 		return err
@@ -62,7 +63,7 @@ func (s *Stepper[S]) Step() error {
 
 // CatchUp does the work that the driver's loop does in the background: it deletes dropped collections, advances idle
 // inputs and announces the time to links. All events must be folded.
-func (s *Stepper[S]) CatchUp() error {
+func (s *Stepper) CatchUp() error {
 	d := s.d
 	if d.dispatcher.err != nil {
 		return d.dispatcher.err
@@ -79,7 +80,7 @@ func (s *Stepper[S]) CatchUp() error {
 }
 
 // Tick runs Spec.Tick and commits the result.
-func (s *Stepper[S]) Tick() error {
+func (s *Stepper) Tick() error {
 	defer s.d.f.logger.flush()
 	ctx := context.Background()
 	s.d.workers.pause(ctx)
@@ -88,7 +89,7 @@ func (s *Stepper[S]) Tick() error {
 
 // Reload replaces a key in memory with its latest snapshot, as a recovery would, so that the key's
 // next call decodes the state. The snapshot must not be a tombstone.
-func (s *Stepper[S]) Reload(snapshot persistence.Snapshot) error {
+func (s *Stepper) Reload(snapshot persistence.Snapshot) error {
 	snapshot.Value = bytes.Clone(snapshot.Value) // the decoded state may alias its input
 	e := s.w.store.getBytes(snapshot.Key)
 	defer s.w.store.setCollections(e, s.w.store.collectionsOf(e)) // entries are always encoded
@@ -96,22 +97,22 @@ func (s *Stepper[S]) Reload(snapshot persistence.Snapshot) error {
 }
 
 // DecodedSnapshot is the content of a snapshot.
-type DecodedSnapshot[S any] struct {
-	State  S
+type DecodedSnapshot struct {
+	State  codecs.Pointer
 	Timers map[string]time.Time // by the user's name; nil if there are none
 	Expiry time.Time            // zero if there is none
 }
 
 // Decode returns the content of a snapshot, which must not be a tombstone.
-func (s *Stepper[S]) Decode(snapshot persistence.Snapshot) (decoded DecodedSnapshot[S], err error) {
+func (s *Stepper) Decode(snapshot persistence.Snapshot) (decoded DecodedSnapshot, err error) {
 	e, timers, err := entryFromSnapshot(s.w.spec.Codec, snapshot)
 	if err != nil {
 		return decoded, err
 	}
-	if err := s.w.codec.decode(&call[S]{key: string(snapshot.Key), entry: e}, true); err != nil {
+	if err := s.w.codec.decode(&call{key: string(snapshot.Key), entry: e}, true); err != nil {
 		return decoded, err
 	}
-	decoded.State = *e.state
+	decoded.State = e.state
 	for _, t := range timers {
 		if t.Name == timer.Waiting {
 			continue

@@ -10,7 +10,7 @@ import (
 
 // EndInputs ends the time of all inputs, except those that the flow's own announcements end. All events must be
 // committed.
-func (s *Stepper[S]) EndInputs() error {
+func (s *Stepper) EndInputs() error {
 	d := s.d
 	ends := make([]int64, len(d.sequencer.inputs)) // 0 stands for any offset
 	for i, in := range d.sequencer.inputs {
@@ -28,4 +28,4 @@ func (s *Stepper[S]) EndInputs() error {
 }
 
 // TicksHaveStopped reports whether the end of time has stopped Spec.Tick.
-func (s *Stepper[S]) TicksHaveStopped() bool { return s.d.end.stopsTicks }
+func (s *Stepper) TicksHaveStopped() bool { return s.d.end.stopsTicks }

@@ -8,7 +8,7 @@ import (
 // This file has what the tests of package flow need from inside a Flow. Nothing else calls it.
 
 // SteppableClock returns a function that sets the error of the flow's wall clock. Call it before Run.
-func (f *Flow[S]) SteppableClock() (setError func(time.Duration)) {
+func (f *Flow) SteppableClock() (setError func(time.Duration)) {
 	var wallError atomic.Int64
 	f.clock.wallError = func() time.Duration { return time.Duration(wallError.Load()) }
 	return func(d time.Duration) { wallError.Store(int64(d)) }
@@ -16,7 +16,7 @@ func (f *Flow[S]) SteppableClock() (setError func(time.Duration)) {
 
 // InMemory returns how many keys and timers of uncached keys a flow with a local store holds, and the
 // estimated bytes of the keys.
-func (f *Flow[S]) InMemory() (keys, timers int, bytes int64) {
+func (f *Flow) InMemory() (keys, timers int, bytes int64) {
 	for _, d := range f.serving.all() {
 		for _, w := range d.workers {
 			w.mu.Lock()

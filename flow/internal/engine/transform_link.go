@@ -17,7 +17,7 @@ import (
 // and it has no timers, so it announces the time of its inputs at the committed offsets.
 
 // transformTimes extracts and validates a transform's event times like a flow with the default settings.
-var transformTimes = Spec[struct{}]{Clock: WatermarkClock, MaxClockSkew: defaultMaxClockSkew}
+var transformTimes = Spec{Clock: WatermarkClock, MaxClockSkew: defaultMaxClockSkew}
 
 // jobTimes is the event time of a job, in Unix milliseconds.
 type jobTimes struct {

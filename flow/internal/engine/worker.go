@@ -18,22 +18,22 @@ import (
 // The worker coordinates its components under one lock. The lock is released while user code runs,
 // so that a slow fold does not block commits or queries of other keys. The key of a running call is
 // busy: it is not collected, because the call may be modifying its state.
-type worker[S any] struct {
-	workerConfig[S]
+type worker struct {
+	workerConfig
 	wake     chan struct{} // signals that there may be work
 	waiting  currentWait   // why the worker does not fold its next event
 	indexing sync.Mutex    // held while the key index is built or read; acquired before mu
 
 	mu         sync.Mutex // guards the fields below, with the exceptions that their types document
 	inbox      inbox
-	exec       executor[S]
-	store      stateStore[S]
+	exec       executor
+	store      stateStore
 	timers     timer.Index
-	buffer     writeBuffer[S]
-	order      workerOrder[S]
-	rejections rejections[S]
-	queries    queryQueue[S]
-	committed  committedStates[S]
+	buffer     writeBuffer
+	order      workerOrder
+	rejections rejections
+	queries    queryQueue
+	committed  committedStates
 	contexts   waitingContexts
 	fatalErr   error // the error that ends the flow; once it is set, nothing more is collected
 
@@ -41,9 +41,9 @@ type worker[S any] struct {
 }
 
 // workerConfig is the part of a worker that is fixed at construction, and can be read without the lock.
-type workerConfig[S any] struct {
-	spec      *Spec[S]
-	codec     stateCodec[S]
+type workerConfig struct {
+	spec      *Spec
+	codec     stateCodec
 	scope     scopeConfig
 	topic     string // the primary input
 	partition int32
@@ -64,14 +64,14 @@ type workerConfig[S any] struct {
 
 	onOvertakenTimer func(*task, timer.Timer) // see driver.reportOvertakenTimer
 
-	stateIsBytes    bool // S is a byte slice
+	stateIsBytes    bool // the state is a byte slice
 	rollbackEnabled bool // a Poison policy continues after failures, so steps must be undoable
 }
 
 // enqueue takes ownership of tasks. streamTime and last are the partition's stream time and the
 // position of its last dispatched event, which may have gone to another worker. The worker's own
 // stream time is the result of Spec.timerClock.
-func (w *worker[S]) enqueue(tasks []task, streamTime, last int64) {
+func (w *worker) enqueue(tasks []task, streamTime, last int64) {
 	if w.spec.InOrder {
 		streamTime = w.spec.timerClock(streamTime)
 		w.spec.lookAhead(tasks, streamTime)
@@ -89,7 +89,7 @@ func (w *worker[S]) enqueue(tasks []task, streamTime, last int64) {
 
 // run executes steps until ctx ends, a step fails, or a detached call returns. In the last case
 // another goroutine is already running the worker.
-func (w *worker[S]) run(ctx context.Context) {
+func (w *worker) run(ctx context.Context) {
 	wakeup := time.NewTimer(time.Hour)
 	defer wakeup.Stop()
 	for {
@@ -123,7 +123,7 @@ func (w *worker[S]) run(ctx context.Context) {
 
 // burst acquires a slot and runs steps until the time limit, but at least one. It reports whether
 // the last call was detached.
-func (w *worker[S]) burst(ctx context.Context, limit time.Duration) (detached bool, err error) {
+func (w *worker) burst(ctx context.Context, limit time.Duration) (detached bool, err error) {
 	if err := w.exec.acquire(ctx, w.waits); err != nil {
 		return false, err
 	}
@@ -147,7 +147,7 @@ func (w *worker[S]) burst(ctx context.Context, limit time.Duration) (detached bo
 
 // step processes one event or timer. It returns the call of user code, if there was one, and whether
 // there may be more work.
-func (w *worker[S]) step(ctx context.Context, clock time.Time) (c *call[S], more bool, err error) {
+func (w *worker) step(ctx context.Context, clock time.Time) (c *call, more bool, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	stepCall := w.exec.reusable // read now, because detaching the call replaces it
@@ -160,7 +160,7 @@ func (w *worker[S]) step(ctx context.Context, clock time.Time) (c *call[S], more
 
 // stepLocked folds the next event or fires a due timer. If both are ready they alternate, except
 // that with event time a timer always fires before later events.
-func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S], more bool, err error) {
+func (w *worker) stepLocked(ctx context.Context, clock time.Time) (c *call, more bool, err error) {
 	if w.stopping() {
 		w.inbox.abandonAll()
 		return nil, false, nil
@@ -219,7 +219,7 @@ func (w *worker[S]) stepLocked(ctx context.Context, clock time.Time) (c *call[S]
 
 // nextTask returns the next event without removing it, unless there is none or it must wait for a
 // commit.
-func (w *worker[S]) nextTask() (t *task, ok bool) {
+func (w *worker) nextTask() (t *task, ok bool) {
 	t = w.inbox.peek()
 	if w.inbox.replaying() {
 		// An event whose key has a detached call need not wait here, because fold parks it.
@@ -232,7 +232,7 @@ func (w *worker[S]) nextTask() (t *task, ok bool) {
 
 // idleTime returns how long the worker may sleep unless it is woken, or 0 if it has work. It also
 // publishes why the next event must wait.
-func (w *worker[S]) idleTime() time.Duration {
+func (w *worker) idleTime() time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	t, hasTask := w.nextTask()
@@ -274,7 +274,7 @@ const wallClockInterval = 2 * time.Second
 
 // blockedOnCommit returns why the whole worker must wait for a commit, or nil: it is throttled, its cache
 // is full of changes, or blockedByIsolation applies.
-func (w *worker[S]) blockedOnCommit(throttled bool) *stall.Wait {
+func (w *worker) blockedOnCommit(throttled bool) *stall.Wait {
 	switch {
 	case throttled:
 		return waitOutputs
@@ -285,7 +285,7 @@ func (w *worker[S]) blockedOnCommit(throttled bool) *stall.Wait {
 }
 
 // blockedByIsolation returns a reason if an isolated key waits for a commit, and event time forbids other keys to overtake it.
-func (w *worker[S]) blockedByIsolation() *stall.Wait {
+func (w *worker) blockedByIsolation() *stall.Wait {
 	if !w.spec.Clock.followsEvents() || !w.rejections.hasIsolatedKeys() {
 		return nil
 	}
@@ -298,28 +298,28 @@ func (w *worker[S]) blockedByIsolation() *stall.Wait {
 }
 
 // stopping reports whether the worker has stopped folding because the partition is being released.
-func (w *worker[S]) stopping() bool { return w.inbox.stopped || w.draining.Load() }
+func (w *worker) stopping() bool { return w.inbox.stopped || w.draining.Load() }
 
 // awaitsCommit reports whether a key is isolated and its previous step is not committed yet.
-func (w *worker[S]) awaitsCommit(key string, e *entry[S]) bool {
+func (w *worker) awaitsCommit(key string, e *entry) bool {
 	return w.rejections.isIsolated(key) && w.buffer.dirty(e)
 }
 
 // nextTimerAwaitsCommit is awaitsCommit for the key with the earliest timer, which must exist.
-func (w *worker[S]) nextTimerAwaitsCommit() bool {
+func (w *worker) nextTimerAwaitsCommit() bool {
 	key, _ := w.timers.Peek()
 	return w.awaitsCommit(key, w.store.get(key))
 }
 
 // markFailed stops all further snapshots, offset commits and queries. The failed event must be
 // replayed, and its key may be partly modified.
-func (w *worker[S]) markFailed(err error) {
+func (w *worker) markFailed(err error) {
 	w.fatalErr, w.inbox.firstAbandoned = err, position{}
 	w.queries.close()
 }
 
 // idle reports whether no event is queued or being folded. Detached calls are not counted.
-func (w *worker[S]) idle() bool {
+func (w *worker) idle() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.stopping() {
@@ -329,7 +329,7 @@ func (w *worker[S]) idle() bool {
 }
 
 // clockNow returns the time of Spec.Clock in Unix milliseconds. The caller holds w.mu.
-func (w *worker[S]) clockNow() int64 {
+func (w *worker) clockNow() int64 {
 	if w.spec.Clock.followsEvents() {
 		return w.inbox.streamTime
 	}
@@ -337,14 +337,14 @@ func (w *worker[S]) clockNow() int64 {
 }
 
 // streamTime returns the partition's stream time or watermark.
-func (w *worker[S]) streamTime() int64 {
+func (w *worker) streamTime() int64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.inbox.streamTime
 }
 
 // addStats adds the worker's counters to s.
-func (w *worker[S]) addStats(s *Stats) {
+func (w *worker) addStats(s *Stats) {
 	w.exec.durations.addTo(&s.Calls)
 	w.mu.Lock()
 	defer w.mu.Unlock()

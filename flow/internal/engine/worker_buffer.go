@@ -11,22 +11,22 @@ import (
 )
 
 // pendingWrite is a collected change with its encoded snapshot.
-type pendingWrite[S any] struct {
-	worker    *worker[S]
-	change    *change[S]
+type pendingWrite struct {
+	worker    *worker
+	change    *change
 	snapshot  persistence.Snapshot
 	secondary sourceOffsets
 	entries   *entries.Write // nil if the key has no collections
 }
 
 // containsEntry reports whether one of the writes is for the given key.
-func containsEntry[S any](writes []pendingWrite[S], e *entry[S]) bool {
-	return slices.ContainsFunc(writes, func(p pendingWrite[S]) bool { return p.change.entry == e })
+func containsEntry(writes []pendingWrite, e *entry) bool {
+	return slices.ContainsFunc(writes, func(p pendingWrite) bool { return p.change.entry == e })
 }
 
 // workerBatch is one worker's contribution to a transaction.
-type workerBatch[S any] struct {
-	writes           []pendingWrite[S]
+type workerBatch struct {
+	writes           []pendingWrite
 	deadLetters      []deadLetter
 	firstUncollected position // first event that the transaction's offset must not pass
 	firstDelayed     position // see writeBuffer.firstDelayed
@@ -48,15 +48,15 @@ var selectAll = selection{math.MaxInt64, math.MaxInt}
 // user code. A change has an undo log if its base is not nil.
 //
 // The buffer is guarded by worker.mu, except for the atomic fields, which the driver uses.
-type writeBuffer[S any] struct {
-	pending       map[*entry[S]]*change[S] // changes not collected yet, at most one per key
-	inFlight      map[*entry[S]]*change[S] // collected changes that have an undo log
-	withEvents    changeList[S]            // pending changes that contain an event
-	withoutEvents changeList[S]            // pending changes made only by timers or ticks
-	ready         []*change[S]             // queue for the next transaction; items without change.ready are stale
-	deferred      []pendingWrite[S]        // writes of keys that were in a call during the last collection
+type writeBuffer struct {
+	pending       map[*entry]*change // changes not collected yet, at most one per key
+	inFlight      map[*entry]*change // collected changes that have an undo log
+	withEvents    changeList         // pending changes that contain an event
+	withoutEvents changeList         // pending changes made only by timers or ticks
+	ready         []*change          // queue for the next transaction; items without change.ready are stale
+	deferred      []pendingWrite     // writes of keys that were in a call during the last collection
 
-	emitters   emitters[S]
+	emitters   emitters
 	cut        *timeorder.Stamp // if set, the next collection takes all outputs up to here, and no later ones
 	addedBytes int64            // what addBytes has counted since the worker's lead last observed it
 
@@ -73,25 +73,25 @@ type writeBuffer[S any] struct {
 }
 
 // newWriteBuffer returns the buffer for one of the given number of workers.
-func newWriteBuffer[S any](workers int) writeBuffer[S] {
-	return writeBuffer[S]{
-		pending:        make(map[*entry[S]]*change[S]),
-		inFlight:       make(map[*entry[S]]*change[S]),
+func newWriteBuffer(workers int) writeBuffer {
+	return writeBuffer{
+		pending:        make(map[*entry]*change),
+		inFlight:       make(map[*entry]*change),
 		flushThreshold: maxBufferedBytes / 2 / int64(workers),
 	}
 }
 
 // get returns a key's pending change, or nil.
-func (b *writeBuffer[S]) get(e *entry[S]) *change[S] { return b.pending[e] }
+func (b *writeBuffer) get(e *entry) *change { return b.pending[e] }
 
 // dirty reports whether a key has a pending change, or one in flight that can be rolled back.
-func (b *writeBuffer[S]) dirty(e *entry[S]) bool { return b.pending[e] != nil || b.inFlight[e] != nil }
+func (b *writeBuffer) dirty(e *entry) bool { return b.pending[e] != nil || b.inFlight[e] != nil }
 
 // hasChanges reports whether any change waits to be collected.
-func (b *writeBuffer[S]) hasChanges() bool { return len(b.pending)+len(b.deferred) > 0 }
+func (b *writeBuffer) hasChanges() bool { return len(b.pending)+len(b.deferred) > 0 }
 
 // add makes a change pending.
-func (b *writeBuffer[S]) add(c *change[S]) {
+func (b *writeBuffer) add(c *change) {
 	b.pending[c.entry] = c
 	if c.first == noPosition {
 		b.withoutEvents.insert(c)
@@ -100,7 +100,7 @@ func (b *writeBuffer[S]) add(c *change[S]) {
 	}
 }
 
-func (b *writeBuffer[S]) remove(c *change[S]) {
+func (b *writeBuffer) remove(c *change) {
 	c.unlink()
 	c.ready = false
 	b.emitters.stale = b.emitters.stale || len(c.emissions) > 0
@@ -109,7 +109,7 @@ func (b *writeBuffer[S]) remove(c *change[S]) {
 
 // setFirstEvent records the first event of a change that had none, so that the offset does not pass
 // the event before the change is committed.
-func (b *writeBuffer[S]) setFirstEvent(ch *change[S], at position) {
+func (b *writeBuffer) setFirstEvent(ch *change, at position) {
 	if ch.first == noPosition {
 		ch.unlink()
 		ch.first, ch.latest = at, at.offset
@@ -119,7 +119,7 @@ func (b *writeBuffer[S]) setFirstEvent(ch *change[S], at position) {
 
 // logUnbufferedStep logs a call whose result is not buffered, if the key has an undo log. If earlier steps
 // are rolled back, the event must be replayed too, and may then have an effect.
-func (b *writeBuffer[S]) logUnbufferedStep(c *call[S]) {
+func (b *writeBuffer) logUnbufferedStep(c *call) {
 	ch := c.change
 	if ch == nil || ch.base == nil {
 		ch = b.inFlight[c.entry]
@@ -139,7 +139,7 @@ func (b *writeBuffer[S]) logUnbufferedStep(c *call[S]) {
 }
 
 // logStep appends a step to a change's undo log and accounts for the event that it retains.
-func (b *writeBuffer[S]) logStep(ch *change[S], s step) {
+func (b *writeBuffer) logStep(ch *change, s step) {
 	ch.steps = append(ch.steps, s)
 	bytes := recordOverhead
 	if s.task != nil {
@@ -149,7 +149,7 @@ func (b *writeBuffer[S]) logStep(ch *change[S], s step) {
 }
 
 // addBytes accounts for memory that a change holds until it is committed.
-func (b *writeBuffer[S]) addBytes(ch *change[S], bytes int) {
+func (b *writeBuffer) addBytes(ch *change, bytes int) {
 	ch.bufferedBytes += bytes
 	b.addedBytes += int64(bytes)
 	b.bufferedBytes.Add(int64(bytes))
@@ -160,14 +160,14 @@ func (b *writeBuffer[S]) addBytes(ch *change[S], bytes int) {
 
 // releaseBytes stops accounting for a change's memory. It needs no lock for a collected change
 // without an undo log.
-func (b *writeBuffer[S]) releaseBytes(ch *change[S]) {
+func (b *writeBuffer) releaseBytes(ch *change) {
 	b.bufferedBytes.Add(-int64(ch.bufferedBytes))
 	ch.bufferedBytes = 0
 }
 
 // checkFlushThreshold flushes all changes that hold memory once flushThreshold is reached,
 // regardless of Spec.Persist, so that the worker need not be throttled.
-func (b *writeBuffer[S]) checkFlushThreshold() {
+func (b *writeBuffer) checkFlushThreshold() {
 	if b.overFlushThreshold = b.bufferedBytes.Load() >= b.flushThreshold; b.overFlushThreshold {
 		for _, ch := range b.pending {
 			if ch.bufferedBytes > 0 {
@@ -178,7 +178,7 @@ func (b *writeBuffer[S]) checkFlushThreshold() {
 }
 
 // requestFlush queues a change for the next transaction.
-func (b *writeBuffer[S]) requestFlush(ch *change[S]) {
+func (b *writeBuffer) requestFlush(ch *change) {
 	if !ch.ready {
 		ch.ready = true
 		b.ready = append(b.ready, ch)
@@ -188,7 +188,7 @@ func (b *writeBuffer[S]) requestFlush(ch *change[S]) {
 }
 
 // flushUndoable queues all pending changes that have an undo log.
-func (b *writeBuffer[S]) flushUndoable() {
+func (b *writeBuffer) flushUndoable() {
 	for _, ch := range b.pending {
 		if ch.base != nil {
 			b.requestFlush(ch)
@@ -197,13 +197,13 @@ func (b *writeBuffer[S]) flushUndoable() {
 }
 
 // addDeadLetter queues a standalone dead letter for the next transaction.
-func (b *writeBuffer[S]) addDeadLetter(l deadLetter) {
+func (b *writeBuffer) addDeadLetter(l deadLetter) {
 	b.standaloneDeadLetters = append(b.standaloneDeadLetters, l)
 	b.flushRequested.Store(true)
 }
 
 // addDeferred queues an encoded write for the next transaction.
-func (b *writeBuffer[S]) addDeferred(write pendingWrite[S]) {
+func (b *writeBuffer) addDeferred(write pendingWrite) {
 	b.deferred = append(b.deferred, write)
 	b.flushRequested.Store(true)
 }
@@ -213,13 +213,13 @@ func (b *writeBuffer[S]) addDeferred(write pendingWrite[S]) {
 // and then sets the batch's more field. takeWrite must encode a change and call markInFlight. A
 // change whose key is busy stays pending, and is marked to be collected when the call returns. The
 // changes before b.cut do not count for the limit.
-func (b *writeBuffer[S]) collect(want selection, busy func(*entry[S]) bool, takeWrite func(*change[S]) (pendingWrite[S], error)) (batch workerBatch[S]) {
+func (b *writeBuffer) collect(want selection, busy func(*entry) bool, takeWrite func(*change) (pendingWrite, error)) (batch workerBatch) {
 	batch.deadLetters, b.standaloneDeadLetters = b.standaloneDeadLetters, nil
 	deferred, cut, changedAgain := b.deferred, b.cut, false
 	b.deferred, b.cut = nil, nil
-	batch.writes = append(make([]pendingWrite[S], 0, len(deferred)+min(len(b.pending), want.limit)), deferred...)
+	batch.writes = append(make([]pendingWrite, 0, len(deferred)+min(len(b.pending), want.limit)), deferred...)
 	b.flushRequested.Store(false)
-	take := func(ch *change[S]) (stillPending bool) {
+	take := func(ch *change) (stillPending bool) {
 		switch {
 		case containsEntry(deferred, ch.entry): // a transaction has at most one write per key
 			changedAgain = changedAgain || ch.ready || want.until == math.MaxInt64
@@ -249,7 +249,7 @@ func (b *writeBuffer[S]) collect(want selection, busy func(*entry[S]) bool, take
 			}
 		}
 	}
-	var skipped []*change[S]
+	var skipped []*change
 	n := 0
 	for ; n < len(b.ready) && !full(); n++ {
 		if ch := b.ready[n]; ch.ready && take(ch) {
@@ -258,7 +258,7 @@ func (b *writeBuffer[S]) collect(want selection, busy func(*entry[S]) bool, take
 	}
 	clear(b.ready[:n])
 	b.ready = append(b.ready[n:], skipped...)
-	for _, l := range []*changeList[S]{&b.withEvents, &b.withoutEvents} {
+	for _, l := range []*changeList{&b.withEvents, &b.withoutEvents} {
 		for ch := l.head; ch != nil && ch.createdAt <= want.until && !full(); {
 			next := ch.next
 			take(ch)
@@ -276,7 +276,7 @@ func (b *writeBuffer[S]) collect(want selection, busy func(*entry[S]) bool, take
 }
 
 // markInFlight records that a change was collected. The key's next step starts a new change.
-func (b *writeBuffer[S]) markInFlight(ch *change[S]) {
+func (b *writeBuffer) markInFlight(ch *change) {
 	b.remove(ch)
 	if ch.base != nil {
 		b.inFlight[ch.entry] = ch
@@ -284,7 +284,7 @@ func (b *writeBuffer[S]) markInFlight(ch *change[S]) {
 }
 
 // onCommitted drops committed changes.
-func (b *writeBuffer[S]) onCommitted(writes []pendingWrite[S]) {
+func (b *writeBuffer) onCommitted(writes []pendingWrite) {
 	for _, write := range writes {
 		ch := write.change
 		if b.inFlight[ch.entry] == ch {
@@ -296,7 +296,7 @@ func (b *writeBuffer[S]) onCommitted(writes []pendingWrite[S]) {
 }
 
 // onRejected makes a rejected change pending again, and merges the key's later steps into its undo log.
-func (b *writeBuffer[S]) onRejected(ch *change[S]) {
+func (b *writeBuffer) onRejected(ch *change) {
 	delete(b.inFlight, ch.entry)
 	if later := b.get(ch.entry); later != nil {
 		ch.steps, ch.bufferedBytes = append(ch.steps, later.steps...), ch.bufferedBytes+later.bufferedBytes
@@ -307,7 +307,7 @@ func (b *writeBuffer[S]) onRejected(ch *change[S]) {
 }
 
 // first returns the position of the first event whose effect waits to be collected, or noPosition.
-func (b *writeBuffer[S]) first() position {
+func (b *writeBuffer) first() position {
 	first := noPosition
 	if ch := b.withEvents.head; ch != nil {
 		first.lower(ch.first)
@@ -323,7 +323,7 @@ func (b *writeBuffer[S]) first() position {
 
 // firstDelayed returns the first event of the oldest pending change if Spec.Persist alone keeps that change from being
 // collected, and otherwise noPosition.
-func (b *writeBuffer[S]) firstDelayed() position {
+func (b *writeBuffer) firstDelayed() position {
 	if ch := b.withEvents.head; ch != nil && !ch.ready && !ch.collectAfterCall {
 		return ch.first
 	}

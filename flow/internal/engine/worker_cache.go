@@ -24,7 +24,7 @@ const (
 
 // prepareStep makes sure that the next step's key is cached. t is the next event or nil, and timerTurn
 // says whether a due timer would go before it. The caller holds w.mu and the turn.
-func (w *worker[S]) prepareStep(t *task, now int64, timerTurn bool) (readiness, error) {
+func (w *worker) prepareStep(t *task, now int64, timerTurn bool) (readiness, error) {
 	if timerTurn && w.timers.StoredGoesFirst(now) {
 		w.loadingTimer = max(w.timers.Earliest(), 1)
 		defer func() { w.loadingTimer = 0 }()
@@ -58,7 +58,7 @@ func (w *worker[S]) prepareStep(t *task, now int64, timerTurn bool) (readiness, 
 }
 
 // load adds a key to the cache. The caller holds the turn and w.mu, which is released during the read.
-func (w *worker[S]) load(key string) error {
+func (w *worker) load(key string) error {
 	w.trim()
 	cache := w.store.cache
 	cache.misses++
@@ -81,7 +81,7 @@ func (w *worker[S]) load(key string) error {
 }
 
 // install adds the current row of a key that is not cached. The caller holds w.mu and the turn.
-func (w *worker[S]) install(key string, row replica.Row) (*cacheItem[S], error) {
+func (w *worker) install(key string, row replica.Row) (*cacheItem, error) {
 	if err := w.store.cache.lease.Recount(&row); err != nil {
 		return nil, err
 	}
@@ -89,7 +89,7 @@ func (w *worker[S]) install(key string, row replica.Row) (*cacheItem[S], error) 
 }
 
 // installCounted is install for a row that Lease.Recount has corrected.
-func (w *worker[S]) installCounted(key string, row replica.Row) (*cacheItem[S], error) {
+func (w *worker) installCounted(key string, row replica.Row) (*cacheItem, error) {
 	loaded, timers, err := entryFromRow(w.spec.Codec, row)
 	if err != nil {
 		return nil, err
@@ -102,7 +102,7 @@ func (w *worker[S]) installCounted(key string, row replica.Row) (*cacheItem[S], 
 	if err != nil {
 		return nil, err
 	}
-	cache, it := w.store.cache, &cacheItem[S]{entry: *loaded, key: key, lastEvent: -1, unused: true}
+	cache, it := w.store.cache, &cacheItem{entry: *loaded, key: key, lastEvent: -1, unused: true}
 	e := &it.entry
 	if skipped, ok := cache.skipped.take(key); ok {
 		e.source, secondary, it.lastEvent, it.advanced = skipped.source, skipped.secondary, skipped.lastEvent, true
@@ -121,7 +121,7 @@ func (w *worker[S]) installCounted(key string, row replica.Row) (*cacheItem[S], 
 // measure updates the size of a key after a step. The length of a state is known only when it is encoded,
 // so a new state, and one that has had many steps without a write, is encoded now. The snapshot reuses the
 // result unless the key changes again. The caller holds w.mu.
-func (w *worker[S]) measure(ch *change[S]) {
+func (w *worker) measure(ch *change) {
 	e, it := ch.entry, w.store.cache.item(ch.entry)
 	stateBytes := int(it.stateBytes)
 	if n := ch.stepCount; ch.encoded == nil && e.state != nil && (n == 1 && stateBytes == 0 || !ch.ready && n&(n-1) == 0) {
@@ -134,13 +134,13 @@ func (w *worker[S]) measure(ch *change[S]) {
 }
 
 // resize updates the estimated memory of a cached key. The caller holds w.mu.
-func (w *worker[S]) resize(it *cacheItem[S], stateBytes int) {
+func (w *worker) resize(it *cacheItem, stateBytes int) {
 	w.store.cache.resize(it, stateBytes, secondaryBytes*len(w.store.secondaryOffsets(&it.entry))+w.store.collectionsOf(&it.entry).Bytes())
 }
 
 // pinned reports whether an item must stay cached. If the reason is a change that waits for a commit, it
 // also flushes that change, and counts the item in flushingBytes. The caller holds w.mu.
-func (w *worker[S]) pinned(it *cacheItem[S]) bool {
+func (w *worker) pinned(it *cacheItem) bool {
 	ch := w.buffer.get(&it.entry)
 	switch {
 	case w.exec.busy(&it.entry): // not counted, because a stuck call must not block other keys
@@ -155,7 +155,7 @@ func (w *worker[S]) pinned(it *cacheItem[S]) bool {
 }
 
 // evict removes an item that is not pinned. The caller holds w.mu.
-func (w *worker[S]) evict(it *cacheItem[S]) {
+func (w *worker) evict(it *cacheItem) {
 	if timers := it.entry.timers(); len(timers) > 0 {
 		w.timers.Window.Add(timer.Stored{At: timers[0].At, Key: it.key})
 	}
@@ -163,7 +163,7 @@ func (w *worker[S]) evict(it *cacheItem[S]) {
 }
 
 // uninstall reverses install. The caller holds w.mu.
-func (w *worker[S]) uninstall(it *cacheItem[S]) {
+func (w *worker) uninstall(it *cacheItem) {
 	e, cache := &it.entry, w.store.cache
 	// With one input, the next snapshot of a key without state comes from a later event, which covers the others.
 	if it.advanced && (e.live() || w.sequencer.multiInput()) {
@@ -175,21 +175,21 @@ func (w *worker[S]) uninstall(it *cacheItem[S]) {
 }
 
 // pooledCache is a worker as a member of a cachepool.Pool.
-type pooledCache[S any] struct {
+type pooledCache struct {
 	*sync.Mutex
-	w *worker[S]
+	w *worker
 }
 
 // joinPool gives the cache its share of the budget. It must precede every step.
-func (w *worker[S]) joinPool() {
+func (w *worker) joinPool() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.store.cache.share = w.store.cache.lease.CachePool().Join(pooledCache[S]{&w.mu, w})
+	w.store.cache.share = w.store.cache.lease.CachePool().Join(pooledCache{&w.mu, w})
 	w.reportCache()
 }
 
 // leavePool returns the cache's share when the ownership ends.
-func (w *worker[S]) leavePool() {
+func (w *worker) leavePool() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.store.cache.share.Leave()
@@ -197,7 +197,7 @@ func (w *worker[S]) leavePool() {
 
 // Evict implements cachepool.Cache. It does nothing during a tick, which uses entries without the lock, and stops
 // when no more changes may wait for a commit.
-func (c pooledCache[S]) Evict(until, bytes int64) {
+func (c pooledCache) Evict(until, bytes int64) {
 	w, cache := c.w, c.w.store.cache
 	if w.queries.tickRunning {
 		return
@@ -221,7 +221,7 @@ func (c pooledCache[S]) Evict(until, bytes int64) {
 
 // reportCache exchanges the cache's usage for its current limits, and wakes the goroutines that a change affects. The
 // caller holds w.mu.
-func (w *worker[S]) reportCache() {
+func (w *worker) reportCache() {
 	cache := w.store.cache
 	wasFull := cache.full()
 	if cache.report(); wasFull && !cache.full() {
@@ -236,7 +236,7 @@ func (w *worker[S]) reportCache() {
 
 // trim evicts the member's least recently used items if the budget is exceeded. A tick's keys count only once it
 // has ended. The caller holds w.mu.
-func (w *worker[S]) trim() {
+func (w *worker) trim() {
 	if !w.queries.tickRunning {
 		w.reportCache()
 		w.store.cache.share.MakeRoom()
@@ -245,7 +245,7 @@ func (w *worker[S]) trim() {
 
 // evictUnpinned evicts the items that Evict had to keep, if they are no longer pinned. The caller holds
 // w.mu, and no tick may be visiting keys.
-func (w *worker[S]) evictUnpinned() {
+func (w *worker) evictUnpinned() {
 	cache := w.store.cache
 	wasFull := cache.full()
 	cache.flushingBytes = 0
@@ -265,7 +265,7 @@ func (w *worker[S]) evictUnpinned() {
 }
 
 // releaseCommitted frees the memory that a commit made unnecessary. The caller holds w.mu.
-func (w *worker[S]) releaseCommitted(writes []pendingWrite[S], before int64, done []int64) {
+func (w *worker) releaseCommitted(writes []pendingWrite, before int64, done []int64) {
 	for _, write := range writes {
 		w.store.cache.endWrite(write.change, true)
 		if e := write.change.entry; write.entries != nil {
@@ -279,7 +279,7 @@ func (w *worker[S]) releaseCommitted(writes []pendingWrite[S], before int64, don
 }
 
 // shrinkCache frees what a tick or a slow call has left in the cache, also for a worker that is idle.
-func (w *worker[S]) shrinkCache() {
+func (w *worker) shrinkCache() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if !w.queries.tickRunning {
@@ -290,7 +290,7 @@ func (w *worker[S]) shrinkCache() {
 
 // maintainCache runs between bursts. It trims the cache, and reads more stored timers if they may be due.
 // It needs neither a slot nor the turn, because it may wait for the log reader.
-func (w *worker[S]) maintainCache(ctx context.Context) error {
+func (w *worker) maintainCache(ctx context.Context) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.trim()
@@ -305,7 +305,7 @@ func (w *worker[S]) maintainCache(ctx context.Context) error {
 }
 
 // refillTimers moves the timer window forward. The caller holds w.mu, which is released during the reads.
-func (w *worker[S]) refillTimers(ctx context.Context, now int64) (err error) {
+func (w *worker) refillTimers(ctx context.Context, now int64) (err error) {
 	cache, window := w.store.cache, w.timers.Window
 	after, catchUp := window.BeginRefill(now)
 	w.waiting.Store(waitStoredTimer) // until idleTime
@@ -326,7 +326,7 @@ func (w *worker[S]) refillTimers(ctx context.Context, now int64) (err error) {
 }
 
 // appendUncommittedKeys appends the keys above after that have a change which is not committed yet.
-func (w *worker[S]) appendUncommittedKeys(keys []string, after string) []string {
+func (w *worker) appendUncommittedKeys(keys []string, after string) []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, ch := range w.buffer.pending {

@@ -12,12 +12,12 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-func (w *worker[S]) newCall(key string, e *entry[S]) *call[S] {
-	return w.initCall(new(call[S]), key, e, w.buffer.get(e))
+func (w *worker) newCall(key string, e *entry) *call {
+	return w.initCall(new(call), key, e, w.buffer.get(e))
 }
 
 // initCall resets c for a call on the given key.
-func (w *worker[S]) initCall(c *call[S], key string, e *entry[S], ch *change[S]) *call[S] {
+func (w *worker) initCall(c *call, key string, e *entry, ch *change) *call {
 	attempt := c.attempt
 	c.release()
 	c.attempt, c.key, c.entry, c.change, c.clock = attempt, key, e, ch, w.inbox.streamTime
@@ -28,7 +28,7 @@ func (w *worker[S]) initCall(c *call[S], key string, e *entry[S], ch *change[S])
 
 // runUnlocked marks the key as busy and runs code without w.mu. It reacquires the lock even after
 // runtime.Goexit.
-func (w *worker[S]) runUnlocked(c *call[S], code func()) {
+func (w *worker) runUnlocked(c *call, code func()) {
 	w.exec.begin(c)
 	w.mu.Unlock()
 	defer func() {
@@ -47,7 +47,7 @@ func (w *worker[S]) runUnlocked(c *call[S], code func()) {
 // callWithRetries runs user code, retries it as the policy allows, and stores the outcome in c. If
 // rollback is enabled, a failed attempt's in-place changes to the state are undone. The entry's
 // timers and source offsets are not touched. It runs without w.mu.
-func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy *ErrorPolicy, code func(k *Key[S]) error) {
+func (w *worker) callWithRetries(ctx context.Context, c *call, policy *ErrorPolicy, code func(k *Key) error) {
 	if w.rollbackEnabled {
 		if c.before, c.fatalErr = w.codec.checkpoint(c); c.fatalErr != nil {
 			return
@@ -60,7 +60,7 @@ func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy *Err
 	provisional := c.cause
 	c.cause = nil
 	if policy.topic != "" {
-		c.partPolicy = partPolicy[S]{retrier: w, waits: w.waits, policy: policy, ctx: ctx}
+		c.partPolicy = partPolicy{retrier: w, waits: w.waits, policy: policy, ctx: ctx}
 		if provisional != nil {
 			c.partPolicy.rejected = provisional.parts
 		}
@@ -104,7 +104,7 @@ func (w *worker[S]) callWithRetries(ctx context.Context, c *call[S], policy *Err
 }
 
 // pauseCall waits before a retry, without the call's slot. It returns false if the ownership is ending.
-func (w *worker[S]) pauseCall(ctx context.Context, c *call[S], d time.Duration) (proceed bool) {
+func (w *worker) pauseCall(ctx context.Context, c *call, d time.Duration) (proceed bool) {
 	w.mu.Lock()
 	slotReleased := c.detached || c.slotReleased
 	w.mu.Unlock()
@@ -117,16 +117,16 @@ func (w *worker[S]) pauseCall(ctx context.Context, c *call[S], d time.Duration) 
 }
 
 // keyFor builds the Key that one attempt of a call passes to user code.
-func (cfg *workerConfig[S]) keyFor(c *call[S]) *Key[S] {
+func (cfg *workerConfig) keyFor(c *call) *Key {
 	c.scope.task, c.scope.editor, c.scope.late, c.scope.err = c.task, nil, false, nil
 	if c.expireKey(); c.attempt == nil {
-		c.attempt = &Attempt[S]{call: c, scope: &c.scope, stateIsBytes: cfg.stateIsBytes}
+		c.attempt = &Attempt{call: c, scope: &c.scope, stateIsBytes: cfg.stateIsBytes}
 	}
 	c.attempt.reset()
 	k := cfg.spec.NewKey(c.attempt)
 	k.Attempt, k.key, k.exists, k.partition, k.clock = c.attempt, c.key, c.entry.exists(), cfg.partition, uint8(cfg.spec.Clock)
 	if c.entry.state != nil {
-		*k.State = *c.entry.state
+		cfg.spec.Codec.Copy(k.State, c.entry.state)
 	}
 	if c.task != nil {
 		k.input, k.offset = cfg.sequencer.inputOf(c.task), c.task.source.offset
@@ -146,7 +146,7 @@ func (cfg *workerConfig[S]) keyFor(c *call[S]) *Key[S] {
 }
 
 // undoAttempt discards a failed attempt's in-place changes to the state.
-func (w *worker[S]) undoAttempt(c *call[S]) {
+func (w *worker) undoAttempt(c *call) {
 	c.encoded, c.parts = nil, nil
 	if w.rollbackEnabled && !w.codec.shallowCopySafe {
 		c.entry.state, c.entry.encoded = nil, c.before.encoded
@@ -155,7 +155,7 @@ func (w *worker[S]) undoAttempt(c *call[S]) {
 
 // onGoexit ends the flow after user code called runtime.Goexit during a step, either in call c or in
 // the codec afterwards.
-func (w *worker[S]) onGoexit(c *call[S]) {
+func (w *worker) onGoexit(c *call) {
 	err := fmt.Errorf("flow: encoding state: %w", wait.ErrExited)
 	if c.err == wait.ErrExited {
 		err = w.callError(c)
@@ -169,7 +169,7 @@ func (w *worker[S]) onGoexit(c *call[S]) {
 }
 
 // callError returns the flow.FoldError for a failed call.
-func (cfg *workerConfig[S]) callError(c *call[S]) error {
+func (cfg *workerConfig) callError(c *call) error {
 	e := &Failure{Topic: cfg.topic, Partition: cfg.partition, Offset: -1, Key: []byte(c.key), Timer: timer.UserName(c.timer), Attempts: c.attempts, Err: c.err}
 	if c.task != nil {
 		e.Topic, e.Offset, e.Timer = cfg.sequencer.inputOf(c.task).Topic, c.task.source.offset, ""
@@ -178,14 +178,14 @@ func (cfg *workerConfig[S]) callError(c *call[S]) error {
 }
 
 // placeholderEvent returns the record that replaces the event in the dead letter of a timer or tick.
-func (cfg *workerConfig[S]) placeholderEvent() *kgo.Record {
+func (cfg *workerConfig) placeholderEvent() *kgo.Record {
 	return &kgo.Record{Topic: cfg.topic, Partition: cfg.partition, Offset: -1}
 }
 
 // detachStuckCall detaches the current call if it started at since, and reports whether it did.
 // start must start a new goroutine for the worker. It runs under the lock, so that the old goroutine
 // cannot finish first.
-func (w *worker[S]) detachStuckCall(since time.Time, start func()) bool {
+func (w *worker) detachStuckCall(since time.Time, start func()) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	c := w.exec.detach(since)
@@ -203,14 +203,14 @@ func (w *worker[S]) detachStuckCall(since time.Time, start func()) bool {
 
 // returnSlot frees the slot of a call that is still running when the ownership ends, because the
 // call may never return.
-func (w *worker[S]) returnSlot() {
+func (w *worker) returnSlot() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.exec.releaseRunningSlot()
 }
 
 // reattach resumes the timers and parked events of a key whose detached call has returned.
-func (w *worker[S]) reattach(c *call[S]) {
+func (w *worker) reattach(c *call) {
 	w.timers.Add(&c.entry.scheduled)
 	w.inbox.requeue(c.parked)
 	wait.Notify(w.wake)
@@ -218,7 +218,7 @@ func (w *worker[S]) reattach(c *call[S]) {
 }
 
 // hasDetachedCalls reports whether any key is blocked by a stuck call.
-func (w *worker[S]) hasDetachedCalls() bool {
+func (w *worker) hasDetachedCalls() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return len(w.exec.detachedCalls) > 0
@@ -226,7 +226,7 @@ func (w *worker[S]) hasDetachedCalls() bool {
 
 // activities describes the current call and the oldest detached call. It does not wait for the lock, which a codec
 // that never returns would hold. A call that runs for long has released the lock, so a later sample finds it.
-func (w *worker[S]) activities() (running, stuck activity) {
+func (w *worker) activities() (running, stuck activity) {
 	if w.mu.TryLock() {
 		if c := w.exec.current; c != nil {
 			running = activity{c.startedAt.Load(), c.describe()}

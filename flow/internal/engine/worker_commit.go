@@ -13,11 +13,11 @@ import (
 
 // collect encodes and returns the worker's changes for the next transaction. A key that is in a call
 // is encoded when the call returns, and goes into the following transaction.
-func (w *worker[S]) collect(want selection) (batch workerBatch[S]) {
+func (w *worker) collect(want selection) (batch workerBatch) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.fatalErr != nil {
-		return workerBatch[S]{err: w.fatalErr}
+		return workerBatch{err: w.fatalErr}
 	}
 	w.queries.commitInFlight = true
 	batch = w.buffer.collect(want, w.exec.busy, w.takeWrite)
@@ -35,7 +35,7 @@ func (w *worker[S]) collect(want selection) (batch workerBatch[S]) {
 }
 
 // takeWrite encodes a pending change and marks it as in flight. The caller holds w.mu.
-func (w *worker[S]) takeWrite(ch *change[S]) (write pendingWrite[S], err error) {
+func (w *worker) takeWrite(ch *change) (write pendingWrite, err error) {
 	snapshot, err := w.codec.snapshot(ch, w.store.newerVersion(ch.entry))
 	if err != nil {
 		return write, w.changeError(ch, err)
@@ -51,12 +51,12 @@ func (w *worker[S]) takeWrite(ch *change[S]) (write pendingWrite[S], err error) 
 		cache.beginWrite(ch)
 		w.resize(cache.item(ch.entry), len(snapshot.Value))
 	}
-	return pendingWrite[S]{w, ch, snapshot, w.store.secondaryOffsets(ch.entry), changes}, nil
+	return pendingWrite{w, ch, snapshot, w.store.secondaryOffsets(ch.entry), changes}, nil
 }
 
 // takeDeferredWrite encodes a change that collect skipped during the call that just returned.
 // Without this, a hot key could be busy at every collection. The caller holds w.mu.
-func (w *worker[S]) takeDeferredWrite(ch *change[S]) error {
+func (w *worker) takeDeferredWrite(ch *change) error {
 	if ch == nil || !ch.collectAfterCall || ch.list == nil {
 		return nil
 	}
@@ -68,7 +68,7 @@ func (w *worker[S]) takeDeferredWrite(ch *change[S]) error {
 }
 
 // hasChanges reports whether any change waits to be collected.
-func (w *worker[S]) hasChanges() bool {
+func (w *worker) hasChanges() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.buffer.hasChanges()
@@ -76,13 +76,13 @@ func (w *worker[S]) hasChanges() bool {
 
 // firstUncollected returns the first event whose effect has not been collected, or noPosition. The
 // committed offset must not pass it. delayed is writeBuffer.firstDelayed.
-func (w *worker[S]) firstUncollected() (first, delayed position) {
+func (w *worker) firstUncollected() (first, delayed position) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.firstUncollectedLocked(), w.buffer.firstDelayed()
 }
 
-func (w *worker[S]) firstUncollectedLocked() position {
+func (w *worker) firstUncollectedLocked() position {
 	first := w.inbox.first()
 	first.lower(w.exec.first())
 	first.lower(w.buffer.first())
@@ -91,7 +91,7 @@ func (w *worker[S]) firstUncollectedLocked() position {
 
 // onCommitted frees the memory that a commit made unnecessary. All positions below before are
 // committed, and done has the last committed offset of each input.
-func (w *worker[S]) onCommitted(writes []pendingWrite[S], before int64, done []int64) {
+func (w *worker) onCommitted(writes []pendingWrite, before int64, done []int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.buffer.onCommitted(writes)
@@ -109,7 +109,7 @@ func (w *worker[S]) onCommitted(writes []pendingWrite[S], before int64, done []i
 }
 
 // flushUndoable is writeBuffer.flushUndoable with the lock held.
-func (w *worker[S]) flushUndoable() {
+func (w *worker) flushUndoable() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.buffer.flushUndoable()
@@ -118,7 +118,7 @@ func (w *worker[S]) flushUndoable() {
 // onRejected rolls back a change whose records the brokers will never accept. The key's steps are
 // replayed, and the first one that caused a rejection fails; later steps may succeed without it. It
 // returns the first replayed event, which the committed offset must not pass.
-func (w *worker[S]) onRejected(ch *change[S], rejected []rejectedRecord) (firstReplayed position, err error) {
+func (w *worker) onRejected(ch *change, rejected []rejectedRecord) (firstReplayed position, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if err := w.rejections.markFailedStep(ch, rejected); err != nil {
@@ -128,7 +128,7 @@ func (w *worker[S]) onRejected(ch *change[S], rejected []rejectedRecord) (firstR
 }
 
 // rollBack undoes a collected change and the key's later steps, and returns the first replayed event. The caller holds w.mu.
-func (w *worker[S]) rollBack(ch *change[S]) (firstReplayed position) {
+func (w *worker) rollBack(ch *change) (firstReplayed position) {
 	w.buffer.onRejected(ch)
 	if w.store.cache != nil {
 		w.store.cache.endWrite(ch, false)
@@ -144,7 +144,7 @@ func (w *worker[S]) rollBack(ch *change[S]) (firstReplayed position) {
 
 // revert restores a key to the base of a change's undo log, and queues the logged events for replay.
 // The caller holds w.mu.
-func (w *worker[S]) revert(ch *change[S]) {
+func (w *worker) revert(ch *change) {
 	e, base, events := ch.entry, ch.base, ch.tasks()
 	w.store.restore(e, base)
 	w.timers.Update(ch.key, &e.scheduled, base.timers)
@@ -165,7 +165,7 @@ func (w *worker[S]) revert(ch *change[S]) {
 }
 
 // revertAll rolls back all pending changes, which must all come from the failed tick.
-func (w *worker[S]) revertAll() {
+func (w *worker) revertAll() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, ch := range w.buffer.pending {
@@ -175,7 +175,7 @@ func (w *worker[S]) revertAll() {
 
 // changeError returns the flow.FoldError for a change that cannot be written, attributed to its last
 // event.
-func (cfg *workerConfig[S]) changeError(ch *change[S], cause error) error {
+func (cfg *workerConfig) changeError(ch *change, cause error) error {
 	e := &Failure{Topic: cfg.topic, Partition: cfg.partition, Offset: -1, Key: []byte(ch.key), Attempts: 1, Err: cause}
 	if ch.first != noPosition {
 		source := cfg.sequencer.at(ch.latest)

@@ -13,7 +13,7 @@ import (
 // fold runs the user's fold for one event and buffers the result, or applies Spec.Poison if it
 // fails. The caller holds w.mu, which is released during user code. The returned call is nil if the
 // event needed none. An error ends the flow.
-func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
+func (w *worker) fold(ctx context.Context, t *task) (*call, error) {
 	if len(t.key) == 0 { // the event counts as unfinished until its dead letter is committed
 		keyErr := cmp.Or(t.err, ErrNoKey)
 		if w.spec.Poison.topic == "" {
@@ -26,7 +26,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 	known := e != nil
 	switch {
 	case !known:
-		e = &entry[S]{source: -1}
+		e = &entry{source: -1}
 	case w.exec.isDetached(e):
 		w.exec.park(e, t)
 		return nil, nil
@@ -54,7 +54,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 		c.cause.provisional = false // storing the event would be rejected again
 	}
 	w.runUnlocked(c, func() {
-		w.callWithRetries(ctx, c, &w.spec.Poison, func(k *Key[S]) error { return w.callFold(ctx, k, t) })
+		w.callWithRetries(ctx, c, &w.spec.Poison, func(k *Key) error { return w.callFold(ctx, k, t) })
 	})
 	w.inbox.finish(t.bytes)
 	if c.rejected != nil {
@@ -123,7 +123,7 @@ func (w *worker[S]) fold(ctx context.Context, t *task) (*call[S], error) {
 }
 
 // callFold makes one attempt to fold an event. It runs without w.mu.
-func (w *worker[S]) callFold(ctx context.Context, k *Key[S], t *task) error {
+func (w *worker) callFold(ctx context.Context, k *Key, t *task) error {
 	if t.forwarded != nil {
 		k.deleted = !k.exists
 		k.outputs = append(k.outputs, t.forwarded)
@@ -145,7 +145,7 @@ func (w *worker[S]) callFold(ctx context.Context, k *Key[S], t *task) error {
 }
 
 // apply stores the state, timers and collections that a successful call left in its Key.
-func (w *worker[S]) apply(c *call[S]) {
+func (w *worker) apply(c *call) {
 	e, k := c.entry, c.k
 	if changes := c.entryChanges(); changes != nil {
 		w.store.setCollections(e, changes.Result())
@@ -158,9 +158,10 @@ func (w *worker[S]) apply(c *call[S]) {
 		return
 	}
 	if e.state == nil {
-		e.state = new(S)
+		e.state = w.spec.Codec.Clone(k.State)
+	} else {
+		w.spec.Codec.Copy(e.state, k.State)
 	}
-	*e.state = *k.State
 	if len(k.timers) > 0 {
 		timers := e.timers()
 		for name, at := range k.timers {
@@ -171,7 +172,7 @@ func (w *worker[S]) apply(c *call[S]) {
 }
 
 // removeState deletes a key's state, timers and collections. Its entry, source offsets and waiting events remain.
-func (w *worker[S]) removeState(c *call[S]) {
+func (w *worker) removeState(c *call) {
 	c.entry.state, c.entry.encoded, c.encoded, c.version = nil, nil, nil, 0
 	var timers []timer.Timer
 	if due := timer.DueAt(c.entry.timers(), timer.Waiting); due != 0 {
@@ -183,11 +184,11 @@ func (w *worker[S]) removeState(c *call[S]) {
 
 // bufferResult adds a finished call to its key's pending change, and requests a flush if
 // Spec.Persist requires one. at is the position of the event, or noPosition for a timer or tick.
-func (w *worker[S]) bufferResult(c *call[S], at position, outputs []*kgo.Record) {
+func (w *worker) bufferResult(c *call, at position, outputs []*kgo.Record) {
 	e, ch := c.entry, c.change
 	clean := ch == nil
 	if clean {
-		ch = &change[S]{key: c.key, entry: e, latest: -1, first: at, createdAt: w.inbox.lastDispatched}
+		ch = &change{key: c.key, entry: e, latest: -1, first: at, createdAt: w.inbox.lastDispatched}
 		w.buffer.add(ch)
 	} else if at != noPosition {
 		w.buffer.setFirstEvent(ch, at)
@@ -254,7 +255,7 @@ func (w *worker[S]) bufferResult(c *call[S], at position, outputs []*kgo.Record)
 
 // fireTimer fires the earliest timer, which must be due. Timers are taken one at a time, because
 // each may move or cancel the next one, or delete the key. Locking and results are as for fold.
-func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
+func (w *worker) fireTimer(ctx context.Context) (*call, error) {
 	key, t := w.timers.Peek()
 	e := w.store.get(key)
 	c := w.initCall(w.exec.reusable, key, e, w.buffer.get(e))
@@ -277,7 +278,7 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 		return nil, nil
 	}
 	w.runUnlocked(c, func() {
-		w.callWithRetries(ctx, c, &w.spec.TimerPoison, func(k *Key[S]) error {
+		w.callWithRetries(ctx, c, &w.spec.TimerPoison, func(k *Key) error {
 			if w.spec.Timer == nil {
 				return fmt.Errorf("timer %q is due, but Spec.Timer is nil; set it", timer.UserName(t.Name))
 			}
@@ -320,7 +321,7 @@ func (w *worker[S]) fireTimer(ctx context.Context) (*call[S], error) {
 
 // visit runs a tick's visitor on one key and buffers the result. now is the tick's event time. The worker must be
 // paused.
-func (w *worker[S]) visit(key string, e *entry[S], now int64, visit func(k *Key[S]) error) (changed bool, err error) {
+func (w *worker) visit(key string, e *entry, now int64, visit func(k *Key) error) (changed bool, err error) {
 	w.mu.Lock()
 	c := w.newCall(key, e)
 	c.clock = now

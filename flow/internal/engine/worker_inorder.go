@@ -19,7 +19,7 @@ import (
 // An event skips both steps if it is already due on arrival; see Spec.lookAhead.
 
 // hold stores the event of a call with its key, and runs no user code. Locking and errors are as for fold.
-func (w *worker[S]) hold(c *call[S]) error {
+func (w *worker) hold(c *call) error {
 	e, t := c.entry, c.task
 	editor := entries.Edit(c.key, c.scope.collections, w.scope.store)
 	add := func() {
@@ -60,7 +60,7 @@ func (w *worker[S]) hold(c *call[S]) error {
 }
 
 // scheduleWaiting records the time of a key's first waiting event, which is -1 if there is none.
-func (w *worker[S]) scheduleWaiting(c *call[S], at int64) {
+func (w *worker) scheduleWaiting(c *call, at int64) {
 	switch {
 	case at < 0:
 		at = 0
@@ -72,7 +72,7 @@ func (w *worker[S]) scheduleWaiting(c *call[S], at int64) {
 
 // foldWaiting folds the first waiting event of a key whose timer.Waiting is due, or applies Spec.Poison if that fails.
 // Locking and errors are as for fold.
-func (w *worker[S]) foldWaiting(ctx context.Context, c *call[S]) error {
+func (w *worker) foldWaiting(ctx context.Context, c *call) error {
 	before := c.scope.collections
 	editor := entries.Edit(c.key, before, w.scope.store)
 	var next int64
@@ -89,7 +89,7 @@ func (w *worker[S]) foldWaiting(ctx context.Context, c *call[S]) error {
 			return
 		}
 		t := w.beginWaitingEvent(c, event)
-		w.callWithRetries(ctx, c, &w.spec.Poison, func(k *Key[S]) error {
+		w.callWithRetries(ctx, c, &w.spec.Poison, func(k *Key) error {
 			if w.spec.foldOf(t.event.Topic) == nil {
 				return fmt.Errorf("the event was waiting when %s was removed from the inputs; consume that topic again, or set Spec.Fold", t.event.Topic)
 			}
@@ -136,7 +136,7 @@ func (w *worker[S]) foldWaiting(ctx context.Context, c *call[S]) error {
 }
 
 // beginWaitingEvent makes a stored event that of a running call, and returns its task. It acquires w.mu.
-func (w *worker[S]) beginWaitingEvent(c *call[S], event waiting.Event) *task {
+func (w *worker) beginWaitingEvent(c *call, event waiting.Event) *task {
 	r := event.Record
 	t := &task{
 		event: r, key: []byte(c.key), position: noPosition, source: inputOffset{offset: r.Offset, input: int32(w.sequencer.index(r.Topic))},

@@ -11,7 +11,7 @@ import (
 
 // checkOvertakenTimers reports a timer that would have fired before the event if its link were a plain input, and that
 // the successful fold postpones or cancels. The caller holds w.mu, and has not applied the call yet.
-func (w *worker[S]) checkOvertakenTimers(c *call[S]) {
+func (w *worker) checkOvertakenTimers(c *call) {
 	if w.spec.Clock != WatermarkClock || w.spec.InOrder {
 		return
 	}
@@ -27,13 +27,13 @@ func (w *worker[S]) checkOvertakenTimers(c *call[S]) {
 
 // noteFiredTimer records that a change has the effect of a timer. The change is flushed whatever Spec.Persist says,
 // because announcements wait for it. The caller holds w.mu.
-func (w *worker[S]) noteFiredTimer(ch *change[S], due int64) {
+func (w *worker) noteFiredTimer(ch *change, due int64) {
 	ch.firedAt = min(ch.earliestFired(), max(due, 1))
 	w.buffer.requestFlush(ch)
 }
 
 // earliestFired returns the earliest due time of the timers that have fired in the change, or timer.Never.
-func (ch *change[S]) earliestFired() int64 { return cmp.Or(ch.firedAt, timer.Never) }
+func (ch *change) earliestFired() int64 { return cmp.Or(ch.firedAt, timer.Never) }
 
 func firstDue(timers []timer.Timer) int64 {
 	if len(timers) == 0 {
@@ -43,7 +43,7 @@ func firstDue(timers []timer.Timer) int64 {
 }
 
 // earliestUncollectedTimer returns a time before which every timer has fired, and its effect has been collected.
-func (w *worker[S]) earliestUncollectedTimer() int64 {
+func (w *worker) earliestUncollectedTimer() int64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.fatalErr != nil {
@@ -67,7 +67,7 @@ func (w *worker[S]) earliestUncollectedTimer() int64 {
 	return at
 }
 
-func (ws workerSet[S]) earliestUncollectedTimer() int64 {
+func (ws workerSet) earliestUncollectedTimer() int64 {
 	at := int64(timer.Never)
 	for _, w := range ws {
 		at = min(at, w.earliestUncollectedTimer())

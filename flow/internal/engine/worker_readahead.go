@@ -10,7 +10,7 @@ import (
 
 // loadForEvent is load for the key of the next event, and usually for the missing keys of the events behind it too.
 // In that case it may leave the event's own key out, and the next call reads that key alone.
-func (w *worker[S]) loadForEvent(t *task) error {
+func (w *worker) loadForEvent(t *task) error {
 	cache := w.store.cache
 	if w.inbox.replaying() || t.position.offset < cache.readAhead.unseen {
 		return w.load(string(t.key))
@@ -26,7 +26,7 @@ func (w *worker[S]) loadForEvent(t *task) error {
 
 // loadAhead adds keys to the cache until they take room bytes. The caller holds the turn and w.mu, which is released
 // during the read. The rows stay current for the same reason as in load: see the invariants of stateCache.
-func (w *worker[S]) loadAhead(keys [][]byte, room int64) error {
+func (w *worker) loadAhead(keys [][]byte, room int64) error {
 	cache, first := w.store.cache, keys[0]
 	w.mu.Unlock()
 	before := w.waiting.Swap(waitStoredKey)

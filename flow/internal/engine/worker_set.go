@@ -9,31 +9,31 @@ import (
 )
 
 // workerSet is the workers of one partition. Each key belongs to one of them, by its hash.
-type workerSet[S any] []*worker[S]
+type workerSet []*worker
 
 // forKey returns the worker that owns a key.
-func (ws workerSet[S]) forKey(key []byte) *worker[S] { return ws[shard(key, len(ws))] }
+func (ws workerSet) forKey(key []byte) *worker { return ws[shard(key, len(ws))] }
 
-func (ws workerSet[S]) addStats(s *Stats) {
+func (ws workerSet) addStats(s *Stats) {
 	for _, w := range ws {
 		w.addStats(s)
 	}
 }
 
 // keysPerWorker returns each worker's share of maxKeysPerCommit.
-func (ws workerSet[S]) keysPerWorker() int { return maxKeysPerCommit/len(ws) + 1 }
+func (ws workerSet) keysPerWorker() int { return maxKeysPerCommit/len(ws) + 1 }
 
 // idle reports whether no worker has an event queued or being folded, apart from detached calls.
-func (ws workerSet[S]) idle() bool {
-	return !slices.ContainsFunc(ws, func(w *worker[S]) bool { return !w.idle() })
+func (ws workerSet) idle() bool {
+	return !slices.ContainsFunc(ws, func(w *worker) bool { return !w.idle() })
 }
 
 // hasChanges reports whether any worker has a change that waits to be collected.
-func (ws workerSet[S]) hasChanges() bool { return slices.ContainsFunc(ws, (*worker[S]).hasChanges) }
+func (ws workerSet) hasChanges() bool { return slices.ContainsFunc(ws, (*worker).hasChanges) }
 
 // pause stops all workers between steps. It returns false if ctx ends first. While it waits for a
 // slow worker, the others keep running.
-func (ws workerSet[S]) pause(ctx context.Context) bool {
+func (ws workerSet) pause(ctx context.Context) bool {
 	for timeout := 10 * time.Millisecond; ; timeout *= 2 {
 		slow := ws.tryPause(ctx, timeout)
 		switch {
@@ -60,7 +60,7 @@ func (ws workerSet[S]) pause(ctx context.Context) bool {
 
 // tryPause takes the turns of all workers and returns nil. If a worker has a detached call or does
 // not yield in time, it releases all turns and returns that worker.
-func (ws workerSet[S]) tryPause(ctx context.Context, timeout time.Duration) (slow *worker[S]) {
+func (ws workerSet) tryPause(ctx context.Context, timeout time.Duration) (slow *worker) {
 	limit := time.NewTimer(timeout)
 	defer limit.Stop()
 	for i, w := range ws {
@@ -82,7 +82,7 @@ func (ws workerSet[S]) tryPause(ctx context.Context, timeout time.Duration) (slo
 }
 
 // resume lets the workers continue after pause.
-func (ws workerSet[S]) resume() {
+func (ws workerSet) resume() {
 	for _, w := range ws {
 		<-w.exec.turn
 		wait.Notify(w.wake) // the tick may have set timers

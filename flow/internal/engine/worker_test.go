@@ -19,22 +19,22 @@ import (
 type counts = map[string]int
 
 // completeSpec adds a codec, and the functions that package flow supplies.
-func completeSpec[S any](spec Spec[S]) Spec[S] {
-	spec.Codec, spec.AsError = codecs.JSON[S](1), failureCause
-	spec.NewKey = func(a *Attempt[S]) *Key[S] {
-		a.State = new(S)
-		return new(Key[S])
+func completeSpec(spec Spec) Spec {
+	spec.Codec, spec.AsError = codecs.Erase(codecs.JSON[counts](1)), failureCause
+	spec.NewKey = func(a *Attempt) *Key {
+		a.State = new(counts)
+		return new(Key)
 	}
 	return spec
 }
 
 func failureCause(f *Failure) error { return f.Err }
 
-func newWorker(fold func(*Key[counts], *kgo.Record) error) *worker[counts] {
-	return workerOf(Spec[counts]{Fold: func(_ context.Context, k *Key[counts], e *kgo.Record) error { return fold(k, e) }})
+func newWorker(fold func(*Key, *kgo.Record) error) *worker {
+	return workerOf(Spec{Fold: func(_ context.Context, k *Key, e *kgo.Record) error { return fold(k, e) }})
 }
 
-func workerOf(spec Spec[counts]) *worker[counts] {
+func workerOf(spec Spec) *worker {
 	spec.Workers = 1
 	f, err := New(completeSpec(spec))
 	if err != nil {
@@ -59,7 +59,7 @@ func events(keys ...string) (all []*kgo.Record) {
 }
 
 // work runs steps until the worker is idle.
-func work(t *testing.T, w *worker[counts]) {
+func work(t *testing.T, w *worker) {
 	for w.idleTime() == 0 {
 		_, err := w.burst(context.Background(), 0) // one step, because the time limit is 0
 		require.NoError(t, err)
@@ -67,7 +67,7 @@ func work(t *testing.T, w *worker[counts]) {
 }
 
 // workInBackground calls work on another goroutine, and closes done when it returns.
-func workInBackground(t *testing.T, w *worker[counts]) (done chan struct{}) {
+func workInBackground(t *testing.T, w *worker) (done chan struct{}) {
 	done = make(chan struct{})
 	go func() {
 		defer close(done)
@@ -78,8 +78,8 @@ func workInBackground(t *testing.T, w *worker[counts]) (done chan struct{}) {
 
 // A draining worker abandons its queued events.
 func TestOffsetDoesNotPassAbandonedEvents(t *testing.T) {
-	w := newWorker(func(k *Key[counts], _ *kgo.Record) error {
-		*k.State = counts{"n": 1}
+	w := newWorker(func(k *Key, _ *kgo.Record) error {
+		*k.State.(*counts) = counts{"n": 1}
 		return nil
 	})
 	all := tasks("a", "b", "c", "d")
@@ -99,16 +99,16 @@ func TestOffsetDoesNotPassAbandonedEvents(t *testing.T) {
 // During a fold the state may be partly modified, so the key and its earlier events wait for the next transaction.
 func TestBusyKeyIsCollectedLater(t *testing.T) {
 	half, proceed := make(chan struct{}), make(chan struct{})
-	w := newWorker(func(k *Key[counts], e *kgo.Record) error {
-		if *k.State == nil {
-			*k.State = make(counts)
+	w := newWorker(func(k *Key, e *kgo.Record) error {
+		if *k.State.(*counts) == nil {
+			*k.State.(*counts) = make(counts)
 		}
-		(*k.State)["half"]++
+		(*k.State.(*counts))["half"]++
 		if e.Offset == 2 {
 			half <- struct{}{}
 			<-proceed
 		}
-		(*k.State)["whole"]++
+		(*k.State.(*counts))["whole"]++
 		return nil
 	})
 	w.enqueue(tasks("a", "b", "a", "c"), 0, 3)
@@ -132,7 +132,7 @@ func TestBusyKeyIsCollectedLater(t *testing.T) {
 // The fold of a busy key may never return, so its buffered outputs must not throttle the other keys.
 func TestOutputsOfABusyKeyDoNotCountForBackpressure(t *testing.T) {
 	begun, proceed := make(chan struct{}), make(chan struct{})
-	w := newWorker(func(k *Key[counts], e *kgo.Record) error {
+	w := newWorker(func(k *Key, e *kgo.Record) error {
 		if e.Offset == 0 {
 			k.Emit(&kgo.Record{Topic: "out", Value: make([]byte, 1000)})
 			return nil
@@ -156,10 +156,10 @@ func TestOutputsOfABusyKeyDoNotCountForBackpressure(t *testing.T) {
 func TestCommittedSecondaryOffsetsArePruned(t *testing.T) {
 	w := newWorker(nil)
 	w.sequencer = newSequencer([]persistence.Input{{Topic: "in"}, {Topic: "another"}})
-	w.store = newStateStore[counts](w.sequencer)
+	w.store = newStateStore(w.sequencer)
 	const keys = 100_000
 	for i := range int64(keys) {
-		e := &entry[counts]{source: -1}
+		e := &entry{source: -1}
 		w.store.put(strconv.FormatInt(i, 10), e)
 		w.store.advanceSource(e, inputOffset{input: 1, offset: i})
 		require.True(t, w.store.contains(e, inputOffset{input: 1, offset: i}))
@@ -173,15 +173,15 @@ func TestCommittedSecondaryOffsetsArePruned(t *testing.T) {
 	w.store.setSecondary(w.store.get("1"), unknown)
 	w.store.sizeAfterPrune = -1000
 	w.onCommitted(nil, keys, []int64{-1, keys})
-	require.Equal(t, map[*entry[counts]]sourceOffsets{w.store.get("1"): unknown}, w.store.secondary)
+	require.Equal(t, map[*entry]sourceOffsets{w.store.get("1"): unknown}, w.store.secondary)
 }
 
 // This also holds if a skipped event follows the deletion.
 func TestDeletedKeyIsDroppedOnceItsEventsAreCommitted(t *testing.T) {
-	w := newWorker(func(k *Key[counts], e *kgo.Record) error {
+	w := newWorker(func(k *Key, e *kgo.Record) error {
 		switch e.Offset {
 		case 0:
-			*k.State = make(counts)
+			*k.State.(*counts) = make(counts)
 		case 1:
 			k.Delete()
 		default:
@@ -204,7 +204,7 @@ func TestDeletedKeyIsDroppedOnceItsEventsAreCommitted(t *testing.T) {
 
 func TestKeyIsInTheTimerIndexOnce(t *testing.T) {
 	at := time.Now().Add(time.Hour).Truncate(time.Millisecond)
-	w := newWorker(func(k *Key[counts], e *kgo.Record) error {
+	w := newWorker(func(k *Key, e *kgo.Record) error {
 		k.ExpireAt(at.Add(-time.Duration(e.Offset) * time.Second))
 		k.SetTimer("later", at.Add(time.Duration(e.Offset)*time.Second))
 		return nil
@@ -224,12 +224,12 @@ func TestKeyIsInTheTimerIndexOnce(t *testing.T) {
 
 func TestRepeatingTimerFiresAtMostOncePerMillisecond(t *testing.T) {
 	calls := 0
-	w := workerOf(Spec[counts]{Clock: StreamClock,
-		Fold: func(_ context.Context, k *Key[counts], _ *kgo.Record) error {
+	w := workerOf(Spec{Clock: StreamClock,
+		Fold: func(_ context.Context, k *Key, _ *kgo.Record) error {
 			k.SetTimer("t", k.Now())
 			return nil
 		},
-		Timer: func(_ context.Context, k *Key[counts], _ string) error {
+		Timer: func(_ context.Context, k *Key, _ string) error {
 			if calls++; calls > 100 {
 				return errors.New("no progress")
 			}
@@ -244,12 +244,12 @@ func TestRepeatingTimerFiresAtMostOncePerMillisecond(t *testing.T) {
 // The fold modifies the state in place before it fails.
 func TestQueryDoesNotSeeTheChangesOfAFailedFold(t *testing.T) {
 	half, proceed := make(chan struct{}), make(chan struct{})
-	w := newWorker(func(k *Key[counts], e *kgo.Record) error {
+	w := newWorker(func(k *Key, e *kgo.Record) error {
 		if e.Offset == 0 {
-			*k.State = counts{"n": 1}
+			*k.State.(*counts) = counts{"n": 1}
 			return nil
 		}
-		(*k.State)["n"]++
+		(*k.State.(*counts))["n"]++
 		half <- struct{}{}
 		<-proceed
 		return errors.New("fold failed")
@@ -267,8 +267,8 @@ func TestQueryDoesNotSeeTheChangesOfAFailedFold(t *testing.T) {
 		failed <- err
 	}()
 	<-half
-	answer := make(chan queryResult[counts], 1)
-	w.submitQuery(query[counts]{"a", answer})
+	answer := make(chan queryResult, 1)
+	w.submitQuery(query{"a", answer})
 	close(proceed)
 	require.ErrorContains(t, <-failed, "fold failed")
 	a, open := <-answer
@@ -279,13 +279,13 @@ func TestQueryDoesNotSeeTheChangesOfAFailedFold(t *testing.T) {
 }
 
 func TestCanceledQueryIsRemoved(t *testing.T) {
-	w := newWorker(func(k *Key[counts], _ *kgo.Record) error { *k.State = make(counts); return nil })
+	w := newWorker(func(k *Key, _ *kgo.Record) error { *k.State.(*counts) = make(counts); return nil })
 	w.enqueue(tasks("a"), 0, 0)
 	work(t, w)
 	w.collect(selectAll) // a transaction is in flight
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	d := &driver[counts]{p: new(persistence.Partition), workers: []*worker[counts]{w}}
+	d := &driver{p: new(persistence.Partition), workers: []*worker{w}}
 	_, err := d.get(ctx, "a")
 	require.ErrorIs(t, err, context.Canceled)
 	require.Empty(t, w.queries.waiting)
@@ -295,7 +295,7 @@ func TestCanceledQueryIsRemoved(t *testing.T) {
 func TestTheWatchdogDoesNotWaitForAWorker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		proceed := make(chan struct{})
-		w := newWorker(func(*Key[counts], *kgo.Record) error { <-proceed; return nil })
+		w := newWorker(func(*Key, *kgo.Record) error { <-proceed; return nil })
 		w.enqueue(tasks("a"), 0, 0)
 		done := workInBackground(t, w)
 		synctest.Wait()

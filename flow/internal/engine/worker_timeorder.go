@@ -19,7 +19,7 @@ import (
 const maxCatchUpBytes = 2 * maxBufferedBytes
 
 // workerOrder is a worker's place among the steps of its partition. It is guarded by worker.mu.
-type workerOrder[S any] struct {
+type workerOrder struct {
 	gate    *timeorder.Gate // nil under WallClock, where outputs have no order; fixed at construction
 	alone   bool            // the partition has no other worker
 	maxKeys int             // number of keys with outputs at which the worker waits for a commit
@@ -29,7 +29,7 @@ type workerOrder[S any] struct {
 	notBefore timeorder.Stamp // the stamp of a timer that was set in the past
 	steps     int64
 	exempt    bool
-	undoCall  *call[S] // a running call whose outputs are rolled back when it returns
+	undoCall  *call // a running call whose outputs are rolled back when it returns
 
 	blockedAt time.Time     // zero unless the worker waits
 	waited    time.Duration // see timeorder.Worker
@@ -39,14 +39,14 @@ type workerOrder[S any] struct {
 }
 
 // keepOrder connects the workers of a partition. They must not run yet.
-func (ws workerSet[S]) keepOrder() *timeorder.Gate {
+func (ws workerSet) keepOrder() *timeorder.Gate {
 	var wake []chan struct{}
 	for _, w := range ws {
 		wake = append(wake, w.wake)
 	}
 	gate := timeorder.NewGate(wake)
 	for _, w := range ws {
-		w.order = workerOrder[S]{gate: gate, alone: len(ws) == 1, maxKeys: ws.keysPerWorker(), next: timeorder.First, notBefore: timeorder.First}
+		w.order = workerOrder{gate: gate, alone: len(ws) == 1, maxKeys: ws.keysPerWorker(), next: timeorder.First, notBefore: timeorder.First}
 	}
 	return gate
 }
@@ -72,12 +72,12 @@ func (in *inbox) eventAfter(n int) timeorder.Stamp {
 }
 
 // earliestTimer returns a time before which no timer fires.
-func (w *worker[S]) earliestTimer() int64 {
+func (w *worker) earliestTimer() int64 {
 	return min(w.timers.Earliest(), cmp.Or(w.loadingTimer, timer.Never))
 }
 
 // updateNext updates order.next, and reports whether the worker has a step to take.
-func (w *worker[S]) updateNext() (hasStep bool) {
+func (w *worker) updateNext() (hasStep bool) {
 	o := &w.order
 	if w.stopping() {
 		return false
@@ -95,7 +95,7 @@ func (w *worker[S]) updateNext() (hasStep bool) {
 }
 
 // blocked returns why the worker must not take its next step, or nil.
-func (w *worker[S]) blocked() *stall.Wait {
+func (w *worker) blocked() *stall.Wait {
 	o := &w.order
 	if o.gate == nil || !w.updateNext() || o.exempt {
 		return w.blockedOnCommit(w.buffer.throttled.Load())
@@ -114,7 +114,7 @@ func (w *worker[S]) blocked() *stall.Wait {
 
 // needsCommit is blockedOnCommit for a worker that keeps order. It is not throttled below its share of the memory, because
 // the outputs that fill the buffers may be waiting for its steps.
-func (w *worker[S]) needsCommit() *stall.Wait {
+func (w *worker) needsCommit() *stall.Wait {
 	if w.buffer.emitters.count() >= w.order.maxKeys {
 		return waitOutputKeys
 	}
@@ -122,7 +122,7 @@ func (w *worker[S]) needsCommit() *stall.Wait {
 }
 
 // beginStep records that the step which blocked has allowed begins.
-func (w *worker[S]) beginStep(now time.Time) {
+func (w *worker) beginStep(now time.Time) {
 	o := &w.order
 	if o.gate == nil {
 		return
@@ -135,7 +135,7 @@ func (w *worker[S]) beginStep(now time.Time) {
 
 // blockedAfterBurst is blocked for a worker that is about to sleep or to begin a burst. It tells the others how far they
 // may run ahead now.
-func (w *worker[S]) blockedAfterBurst() *stall.Wait {
+func (w *worker) blockedAfterBurst() *stall.Wait {
 	o := &w.order
 	if o.gate == nil {
 		return w.blocked()
@@ -161,14 +161,14 @@ func (w *worker[S]) blockedAfterBurst() *stall.Wait {
 }
 
 // countWait brings waited up to date.
-func (o *workerOrder[S]) countWait(now time.Time) {
+func (o *workerOrder) countWait(now time.Time) {
 	if !o.blockedAt.IsZero() {
 		o.waited, o.blockedAt = o.waited+now.Sub(o.blockedAt), now
 	}
 }
 
 // publishLimit updates order.next, and tells the other workers how far they may run ahead.
-func (w *worker[S]) publishLimit() {
+func (w *worker) publishLimit() {
 	o := &w.order
 	if o.gate == nil {
 		return
@@ -195,7 +195,7 @@ func (w *worker[S]) publishLimit() {
 
 // nextIsolatedStep returns a stamp that is not after the next step of an isolated key. A cut must follow that step at
 // once, so the other workers must not pass it.
-func (w *worker[S]) nextIsolatedStep() timeorder.Stamp {
+func (w *worker) nextIsolatedStep() timeorder.Stamp {
 	if w.blockedByIsolation() != nil {
 		return timeorder.First
 	}
@@ -228,11 +228,11 @@ type orderStatus struct {
 }
 
 // readOrder describes the worker. It acquires w.mu.
-func (w *worker[S]) readOrder() (timeorder.Worker, orderStatus) {
+func (w *worker) readOrder() (timeorder.Worker, orderStatus) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	o, e := &w.order, &w.buffer.emitters
-	hasOutputs := func(key *entry[S]) bool { ch := w.buffer.get(key); return ch != nil && len(ch.emissions) > 0 }
+	hasOutputs := func(key *entry) bool { ch := w.buffer.get(key); return ch != nil && len(ch.emissions) > 0 }
 	w.updateNext()
 	o.countWait(w.clock.now())
 	keys, c, waited := e.count(), w.exec.current, o.waited
@@ -243,12 +243,12 @@ func (w *worker[S]) readOrder() (timeorder.Worker, orderStatus) {
 		}, orderStatus{
 			needsCommit: w.needsCommit() != nil, cannotRun: w.stopping() || w.blockedByIsolation() != nil,
 			stuck: len(w.exec.detachedCalls) > 0, bytes: w.buffer.bufferedBytes.Load(),
-			writesTwice: slices.ContainsFunc(w.buffer.deferred, func(write pendingWrite[S]) bool { return hasOutputs(write.change.entry) }),
+			writesTwice: slices.ContainsFunc(w.buffer.deferred, func(write pendingWrite) bool { return hasOutputs(write.change.entry) }),
 		}
 }
 
 // oldestCall describes the longest-running call, if there is one. It acquires w.mu.
-func (w *worker[S]) oldestCall() (oldest activity) {
+func (w *worker) oldestCall() (oldest activity) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, c := range w.exec.calls() {
@@ -258,7 +258,7 @@ func (w *worker[S]) oldestCall() (oldest activity) {
 }
 
 // setExempt sets timeorder.Worker.Exempt. It acquires w.mu.
-func (w *worker[S]) setExempt(exempt bool) {
+func (w *worker) setExempt(exempt bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.order.exempt = exempt
@@ -267,14 +267,14 @@ func (w *worker[S]) setExempt(exempt bool) {
 }
 
 // setCut makes the next collection take the outputs up to a stamp, and no others. It acquires w.mu.
-func (w *worker[S]) setCut(until timeorder.Stamp) {
+func (w *worker) setCut(until timeorder.Stamp) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.buffer.cut = &until
 }
 
 // beginTick gives the calls of a tick their stamp. It acquires w.mu.
-func (w *worker[S]) beginTick(at timeorder.Stamp) {
+func (w *worker) beginTick(at timeorder.Stamp) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.order.step, w.order.notBefore = at, at
@@ -283,7 +283,7 @@ func (w *worker[S]) beginTick(at timeorder.Stamp) {
 // rollBackOutputs rolls back the worker's writes among the given ones, and its pending changes that have outputs,
 // because the replay of a rejected key must come before them. The gate must be closed. It returns the first event of those
 // writes, and acquires w.mu.
-func (w *worker[S]) rollBackOutputs(writes []pendingWrite[S]) (firstReplayed position) {
+func (w *worker) rollBackOutputs(writes []pendingWrite) (firstReplayed position) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	firstReplayed = noPosition
@@ -309,7 +309,7 @@ func (w *worker[S]) rollBackOutputs(writes []pendingWrite[S]) (firstReplayed pos
 }
 
 // undoIfOvertaken completes rollBackOutputs for the call that was running then, and has now returned.
-func (w *worker[S]) undoIfOvertaken(c *call[S]) {
+func (w *worker) undoIfOvertaken(c *call) {
 	if c != w.order.undoCall {
 		return
 	}
@@ -319,7 +319,7 @@ func (w *worker[S]) undoIfOvertaken(c *call[S]) {
 }
 
 // revertOutputs reverts a pending change, which may be nil, if it has outputs.
-func (w *worker[S]) revertOutputs(ch *change[S]) {
+func (w *worker) revertOutputs(ch *change) {
 	if ch != nil && len(ch.emissions) > 0 {
 		w.rejections.keepCauses(ch.key, ch.steps)
 		w.revert(ch)

@@ -13,7 +13,7 @@ import (
 // This file calls the user's codec and Config.Undecodable, and fails the view if a callback fails.
 
 // decodeRow decodes a record's value with the version in its headers.
-func decodeRow[S any](v *core, codec codecs.Codec[S], key string, value []byte, headers []kgo.RecordHeader) (state S, err error) {
+func decodeRow(v *core, codec codecs.Untyped, key string, value []byte, headers []kgo.RecordHeader) (state codecs.Pointer, err error) {
 	err = v.guard("Decode", key, func() error {
 		version, err := codecs.VersionOf(codec, codecs.TagIn(headers))
 		if err == nil {

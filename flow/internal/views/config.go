@@ -12,10 +12,10 @@ import (
 )
 
 // Config has the fields of flow.ViewConfig.
-type Config[S any] struct {
+type Config struct {
 	Topic        string
-	Codec        codecs.Codec[S]
-	Changed      func(key string, state S, ok bool)
+	Codec        codecs.Untyped
+	Changed      func(key string, state codecs.Pointer, ok bool)
 	Logger       *slog.Logger
 	Undecodable  func(key string, err error) error
 	MaxStaleness time.Duration
@@ -29,7 +29,7 @@ const defaultStallTimeout = 3 * time.Minute
 const minMaxStaleness = 10 * time.Second
 
 // check reports all invalid fields.
-func (cfg Config[S]) check() error {
+func (cfg Config) check() error {
 	var errs []error
 	if cfg.Topic == "" {
 		errs = append(errs, errors.New("a Topic is required"))

@@ -36,7 +36,7 @@ type core struct {
 }
 
 // newCore validates cfg. It reports the problems in cfg together with errs.
-func newCore[S any](cfg Config[S], errs ...error) (*core, error) {
+func newCore(cfg Config, errs ...error) (*core, error) {
 	if err := errors.Join(append(errs, cfg.check())...); err != nil {
 		return nil, fmt.Errorf("flow: invalid ViewConfig: %w", err)
 	}

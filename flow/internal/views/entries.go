@@ -32,7 +32,7 @@ func collectionNamed(headers []kgo.RecordHeader, key, name string) (id format.Co
 }
 
 // Entries returns the visible entries of a key that q selects.
-func (v *Memory[S]) Entries(key string, q entries.Query) (found []entries.Row, _ error) {
+func (v *Memory) Entries(key string, q entries.Query) (found []entries.Row, _ error) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	partition, ok := v.rows.PartitionOf(key)
@@ -52,7 +52,7 @@ func (v *Memory[S]) Entries(key string, q entries.Query) (found []entries.Row, _
 }
 
 // Entries returns the visible entries of a key that q selects.
-func (v *Stored[S]) Entries(ctx context.Context, key string, q entries.Query) (found []entries.Row, err error) {
+func (v *Stored) Entries(ctx context.Context, key string, q entries.Query) (found []entries.Row, err error) {
 	err = v.read(ctx, func(r *replica.Reader) error {
 		// The snapshot is read again after the scan, because the collection may have been dropped and partly deleted.
 		for scanned := (format.CollectionID{}); ; {

@@ -4,51 +4,51 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"iter"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/rows"
 	"github.com/kafkafence/persistence/internal/follow"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // Memory implements flow.View.
-type Memory[S any] struct {
+type Memory struct {
 	*core
-	cfg        Config[S]
+	cfg        Config
 	policyLock chan struct{} // held while Config.Undecodable is applied
 
 	// These fields are guarded by mu.
-	rows           *rows.Table[S]
+	rows           *rows.Table[codecs.Pointer]
 	collections    rows.Collections
-	notifying      map[string][]rowChange[S] // keys with a call of Changed in progress, and their later changes
-	pendingChanges []rowChange[S]            // changes that the current update must pass to Changed
-	lastExpiry     time.Time                 // when tombstones were last expired
+	notifying      map[string][]rowChange // keys with a call of Changed in progress, and their later changes
+	pendingChanges []rowChange            // changes that the current update must pass to Changed
+	lastExpiry     time.Time              // when tombstones were last expired
 }
 
 // NewMemory validates cfg and returns an empty view.
-func NewMemory[S any](cfg Config[S]) (*Memory[S], error) {
+func NewMemory(cfg Config) (*Memory, error) {
 	c, err := newCore(cfg)
 	if err != nil {
 		return nil, err
 	}
-	v := &Memory[S]{core: c, cfg: cfg, policyLock: make(chan struct{}, 1), notifying: make(map[string][]rowChange[S])}
+	v := &Memory{core: c, cfg: cfg, policyLock: make(chan struct{}, 1), notifying: make(map[string][]rowChange)}
 	v.rows = rows.New(v.queueChange)
 	v.countUndecodable = v.rows.Undecodable
 	return v, nil
 }
 
 // Run follows the topic until ctx is canceled or the view fails.
-func (v *Memory[S]) Run(ctx context.Context, kafka []kgo.Opt) error {
+func (v *Memory) Run(ctx context.Context, kafka []kgo.Opt) error {
 	return v.run(func() error { return v.follow(ctx, kafka) })
 }
 
-func (v *Memory[S]) follow(ctx context.Context, kafka []kgo.Opt) error {
+func (v *Memory) follow(ctx context.Context, kafka []kgo.Opt) error {
 	read := func(ctx context.Context, cl *kgo.Client) error {
-		err := follow.Run(ctx, follow.Config{Client: cl, Topic: v.topic, Sink: memorySink[S]{v, ctx}, Logger: v.log(), StallTimeout: cmp.Or(v.cfg.StallTimeout, defaultStallTimeout)})
+		err := follow.Run(ctx, follow.Config{Client: cl, Topic: v.topic, Sink: memorySink{v, ctx}, Logger: v.log(), StallTimeout: cmp.Or(v.cfg.StallTimeout, defaultStallTimeout)})
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -65,35 +65,33 @@ func (v *Memory[S]) follow(ctx context.Context, kafka []kgo.Opt) error {
 }
 
 // Get returns a key's state, which is shared, and whether the key exists.
-func (v *Memory[S]) Get(key string) (state S, ok bool) {
+func (v *Memory) Get(key string) (state codecs.Pointer, ok bool) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	return v.rows.Get(key)
 }
 
 // Len returns the number of keys in the view.
-func (v *Memory[S]) Len() int {
+func (v *Memory) Len() int {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	return v.rows.Len()
 }
 
-// All iterates over the keys that exist when the iteration starts. It holds no lock while yielding.
-func (v *Memory[S]) All() iter.Seq2[string, S] {
-	return func(yield func(string, S) bool) {
-		v.mu.RLock()
-		keys := v.rows.Keys()
-		v.mu.RUnlock()
-		for _, key := range keys {
-			if state, ok := v.Get(key); ok && !yield(key, state) {
-				return
-			}
+// Range calls each for the keys that exist when it starts, until each returns false. It holds no lock during the calls.
+func (v *Memory) Range(each func(key string, state codecs.Pointer) bool) {
+	v.mu.RLock()
+	keys := v.rows.Keys()
+	v.mu.RUnlock()
+	for _, key := range keys {
+		if state, ok := v.Get(key); ok && !each(key, state) {
+			return
 		}
 	}
 }
 
 // update changes the rows under the lock, and then calls Changed. A view that has failed is not changed.
-func (v *Memory[S]) update(change func()) {
+func (v *Memory) update(change func()) {
 	v.mu.Lock()
 	if v.failureCtx.Err() == nil {
 		change()
@@ -108,10 +106,10 @@ func (v *Memory[S]) update(change func()) {
 
 // applyUndecodablePolicy passes the undecodable rows that no later record corrects to
 // Config.Undecodable. It returns false if the view has failed.
-func (v *Memory[S]) applyUndecodablePolicy() bool {
+func (v *Memory) applyUndecodablePolicy() bool {
 	v.policyLock <- struct{}{}
 	defer func() { <-v.policyLock }()
-	var final map[string]rows.Record[S]
+	var final map[string]rows.Record[codecs.Pointer]
 	v.mu.RLock()
 	if _, loading := v.oldestAsOf(); !loading && v.failureCtx.Err() == nil { // a loading partition may have the correction
 		final = v.rows.FinalErrors()
@@ -133,7 +131,7 @@ const tombstoneGrace = time.Minute
 // recordProgress stores a partition's read position. It first applies Config.Undecodable to rows that
 // are now known to have no correction, so that Status and Sync never report progress past an
 // unhandled row. It also expires old tombstones.
-func (v *Memory[S]) recordProgress(partition int32, p persistence.TableProgress) {
+func (v *Memory) recordProgress(partition int32, p persistence.TableProgress) {
 	v.mu.Lock()
 	v.announceProgress(partition, &p)
 	if !p.Loading {

@@ -1,22 +1,24 @@
 package views
 
+import "github.com/kafkafence/persistence/flow/internal/codecs"
+
 // This file calls Config.Changed, in order per key and without holding the lock.
 
 // rowChange holds the arguments for one call of Config.Changed.
-type rowChange[S any] struct {
+type rowChange struct {
 	key    string
-	state  S
+	state  codecs.Pointer
 	exists bool
 }
 
 // queueChange queues a change for Config.Changed; the caller holds mu. If another partition's
 // goroutine is already reporting the key, that goroutine reports this change too, which keeps the
 // key's changes in order.
-func (v *Memory[S]) queueChange(key string, state S, exists bool) {
+func (v *Memory) queueChange(key string, state codecs.Pointer, exists bool) {
 	if v.cfg.Changed == nil {
 		return
 	}
-	c := rowChange[S]{key, state, exists}
+	c := rowChange{key, state, exists}
 	if waiting, busy := v.notifying[key]; busy {
 		v.notifying[key] = append(waiting, c)
 	} else {
@@ -27,7 +29,7 @@ func (v *Memory[S]) queueChange(key string, state S, exists bool) {
 // notify calls Config.Changed for a change and for any further changes of that key that are queued
 // meanwhile. The caller must not hold mu, because Changed may call Get. Calls stop once the view has
 // failed, because a panic may have left one of the user's mutexes locked.
-func (v *Memory[S]) notify(c rowChange[S]) {
+func (v *Memory) notify(c rowChange) {
 	for more := true; more && v.failureCtx.Err() == nil; c, more = v.nextChange(c.key) {
 		if err := v.guard("Changed", c.key, func() error { v.cfg.Changed(c.key, c.state, c.exists); return nil }); err != nil {
 			v.fail("Changed", c.key, err)
@@ -37,7 +39,7 @@ func (v *Memory[S]) notify(c rowChange[S]) {
 
 // nextChange dequeues a change of key that arrived while Config.Changed was running for it. If there
 // is none, it marks the key as idle.
-func (v *Memory[S]) nextChange(key string) (c rowChange[S], more bool) {
+func (v *Memory) nextChange(key string) (c rowChange, more bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	waiting := v.notifying[key]

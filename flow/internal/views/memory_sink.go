@@ -16,12 +16,12 @@ import (
 )
 
 // memorySink implements follow.Sink for Memory.
-type memorySink[S any] struct {
-	*Memory[S]
+type memorySink struct {
+	*Memory
 	ctx context.Context
 }
 
-func (v memorySink[S]) Apply(partition int32, records []*kgo.Record) error {
+func (v memorySink) Apply(partition int32, records []*kgo.Record) error {
 	if err := replica.CheckKinds(partition, records); err != nil {
 		return err
 	}
@@ -42,12 +42,12 @@ func (v memorySink[S]) Apply(partition int32, records []*kgo.Record) error {
 	return nil
 }
 
-func (v memorySink[S]) applySnapshot(partition int32, r *kgo.Record) {
+func (v memorySink) applySnapshot(partition int32, r *kgo.Record) {
 	if v.failureCtx.Err() != nil {
 		return
 	}
 	key := string(r.Key)
-	row := rows.Record[S]{Partition: partition, Offset: r.Offset, Timestamp: r.Timestamp.UnixMilli(), Tombstone: !format.HasState(r.Value, r.Headers)}
+	row := rows.Record[codecs.Pointer]{Partition: partition, Offset: r.Offset, Timestamp: r.Timestamp.UnixMilli(), Tombstone: !format.HasState(r.Value, r.Headers)}
 	var collections []byte
 	if !row.Tombstone {
 		row.State, row.Err = decodeRow(v.core, v.cfg.Codec, key, bytes.Clone(r.Value), r.Headers) // the state may alias its input
@@ -63,28 +63,28 @@ func (v memorySink[S]) applySnapshot(partition int32, r *kgo.Record) {
 	})
 }
 
-func (v memorySink[S]) applyEntry(partition int32, r *kgo.Record) {
+func (v memorySink) applyEntry(partition int32, r *kgo.Record) {
 	if id, subkey, err := format.ParseKey(format.KindEntry, r.Key); err == nil && id.Name != format.WaitingCollection { // CheckKinds has reported any error that matters
 		e := rows.Entry{Subkey: subkey, Value: r.Value, Tag: codecs.TagIn(r.Headers), Offset: r.Offset, Timestamp: r.Timestamp.UnixMilli()}
 		v.update(func() { v.collections.Put(id, partition, e) })
 	}
 }
 
-func (v memorySink[S]) Trim(partition int32, logStart int64) bool {
+func (v memorySink) Trim(partition int32, logStart int64) bool {
 	v.update(func() { v.rows.Trim(partition, logStart); v.collections.Trim(partition, logStart) })
 	return true
 }
 
-func (v memorySink[S]) Discard(partition int32) {
+func (v memorySink) Discard(partition int32) {
 	v.update(func() { v.rows.BeginReload(partition); v.collections.BeginReload(partition) })
 }
 
-func (v memorySink[S]) Loaded(partition int32) {
+func (v memorySink) Loaded(partition int32) {
 	v.update(func() { v.rows.EndReload(partition); v.collections.EndReload(partition) })
 }
 
-func (v memorySink[S]) Progress(partition int32, p follow.Progress) {
+func (v memorySink) Progress(partition int32, p follow.Progress) {
 	v.recordProgress(partition, persistence.TableProgress{Position: p.Next, End: p.End, AsOf: p.AsOf, Loading: p.Loading, Removed: p.Removed, Err: p.Err})
 }
 
-func (v memorySink[S]) Ready() { v.markReady() }
+func (v memorySink) Ready() { v.markReady() }

@@ -14,10 +14,10 @@ var text = codecs.New("text", 1, func(s string) ([]byte, error) { return []byte(
 
 // A key that has moved has rows in two partitions, which are read concurrently.
 func TestNewestRowOfTwoPartitionsWins(t *testing.T) {
-	v, err := NewMemory(Config[string]{Topic: "t", Codec: text})
+	v, err := NewMemory(Config{Topic: "t", Codec: codecs.Erase(text)})
 	require.NoError(t, err)
 	now := time.Now()
-	sink := memorySink[string]{v, t.Context()}
+	sink := memorySink{v, t.Context()}
 	put := func(partition int32, value []byte, at time.Time) {
 		require.NoError(t, sink.Apply(partition, []*kgo.Record{{Key: []byte("a"), Value: value, Timestamp: at}}))
 	}
@@ -26,21 +26,21 @@ func TestNewestRowOfTwoPartitionsWins(t *testing.T) {
 	put(0, nil, now.Add(-time.Millisecond))
 	state, exists := v.Get("a")
 	require.True(t, exists)
-	require.Equal(t, "new", state)
+	require.Equal(t, "new", codecs.Value[string](state))
 }
 
 // A partition whose log was truncated or replaced is reloaded. The view keeps the old rows until the reload ends.
 func TestOldRowsStayVisibleDuringAReload(t *testing.T) {
 	now := time.Now()
-	v, err := NewMemory(Config[string]{Topic: "t", Codec: text})
+	v, err := NewMemory(Config{Topic: "t", Codec: codecs.Erase(text)})
 	require.NoError(t, err)
-	sink := memorySink[string]{v, t.Context()}
+	sink := memorySink{v, t.Context()}
 	put := func(partition int32, value string, at time.Time) {
 		require.NoError(t, sink.Apply(partition, []*kgo.Record{{Key: []byte("a"), Value: []byte(value), Timestamp: at}}))
 	}
 	requireState := func(want string) {
 		state, _ := v.Get("a")
-		require.Equal(t, want, state)
+		require.Equal(t, want, codecs.Value[string](state))
 	}
 	put(0, "1", now)
 	put(0, "2", now)

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/rows"
 	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/internal/follow"
@@ -21,9 +22,9 @@ import (
 )
 
 // Stored implements flow.StoredView.
-type Stored[S any] struct {
+type Stored struct {
 	*core
-	cfg             Config[S]
+	cfg             Config
 	store           store.Store
 	copies          atomic.Pointer[replica.Set] // nil until the store is open
 	undecodableRows *undecodableRows
@@ -33,7 +34,7 @@ type Stored[S any] struct {
 }
 
 // NewStored validates cfg and returns a view that keeps its rows in s.
-func NewStored[S any](cfg Config[S], s store.Store) (*Stored[S], error) {
+func NewStored(cfg Config, s store.Store) (*Stored, error) {
 	var errs []error
 	if s == nil {
 		errs = append(errs, errors.New("the store is nil; pass one, or use NewView for a view in memory"))
@@ -45,18 +46,18 @@ func NewStored[S any](cfg Config[S], s store.Store) (*Stored[S], error) {
 	if err != nil {
 		return nil, err
 	}
-	v := &Stored[S]{core: c, cfg: cfg, store: s}
+	v := &Stored{core: c, cfg: cfg, store: s}
 	v.undecodableRows = newUndecodableRows(c, func(row *replica.Row) error { _, err := v.decode(row); return err })
 	v.advanced.Store(new(make(chan struct{})))
 	return v, nil
 }
 
 // Run opens the store and follows the topic until ctx is canceled or the view fails. It then closes the store.
-func (v *Stored[S]) Run(ctx context.Context, kafka []kgo.Opt) error {
+func (v *Stored) Run(ctx context.Context, kafka []kgo.Opt) error {
 	return v.run(func() error { return v.withClient(ctx, kafka, v.follow) })
 }
 
-func (v *Stored[S]) follow(ctx context.Context, cl *kgo.Client) error {
+func (v *Stored) follow(ctx context.Context, cl *kgo.Client) error {
 	copies, err := replica.Open(ctx, replica.Config{Store: v.store, Client: cl, Topic: v.topic, Logger: v.log(), StallTimeout: cmp.Or(v.cfg.StallTimeout, defaultStallTimeout),
 		All: true, Inspect: v.undecodableRows.inspect, OnProgress: v.recordProgress, OnReady: v.endLoad})
 	if err != nil {
@@ -71,7 +72,7 @@ func (v *Stored[S]) follow(ctx context.Context, cl *kgo.Client) error {
 
 // recordProgress applies Config.Undecodable before it publishes a position, so that Status and Sync never
 // report progress past an unhandled row.
-func (v *Stored[S]) recordProgress(partition int32, p follow.Progress) {
+func (v *Stored) recordProgress(partition int32, p follow.Progress) {
 	progress := persistence.TableProgress{Position: p.Next, End: p.End, AsOf: p.AsOf, Loading: p.Loading || p.Resuming, Removed: p.Removed, Err: p.Err}
 	v.mu.Lock()
 	v.announceProgress(partition, &progress)
@@ -85,7 +86,7 @@ func (v *Stored[S]) recordProgress(partition int32, p follow.Progress) {
 }
 
 // endLoad runs after the first load, and after the one that follows damage to the store.
-func (v *Stored[S]) endLoad() {
+func (v *Stored) endLoad() {
 	if r := v.copies.Load().Reader(); r != nil {
 		current := r.Partitions()
 		v.mu.Lock()
@@ -97,10 +98,10 @@ func (v *Stored[S]) endLoad() {
 	v.wakeReads()
 }
 
-func (v *Stored[S]) wakeReads() { close(*v.advanced.Swap(new(make(chan struct{})))) }
+func (v *Stored) wakeReads() { close(*v.advanced.Swap(new(make(chan struct{})))) }
 
 // Ready blocks until the view can be read, and fails if it is stale.
-func (v *Stored[S]) Ready(ctx context.Context) error {
+func (v *Stored) Ready(ctx context.Context) error {
 	if err := v.read(ctx, func(*replica.Reader) error { return nil }); err != nil {
 		return err
 	}
@@ -108,7 +109,7 @@ func (v *Stored[S]) Ready(ctx context.Context) error {
 }
 
 // Get returns a key's state, which the caller owns, and whether the key exists.
-func (v *Stored[S]) Get(ctx context.Context, key string) (state S, ok bool, err error) {
+func (v *Stored) Get(ctx context.Context, key string) (state codecs.Pointer, ok bool, err error) {
 	var row *replica.Located
 	err = v.read(ctx, func(r *replica.Reader) (err error) {
 		state, row, err = v.visibleRow(ctx, r, key)
@@ -118,21 +119,21 @@ func (v *Stored[S]) Get(ctx context.Context, key string) (state S, ok bool, err 
 }
 
 // visibleRow returns a key's state and the row that it is from. The row is nil if the key is absent, and on an error.
-func (v *Stored[S]) visibleRow(ctx context.Context, r *replica.Reader, key string) (none S, _ *replica.Located, _ error) {
+func (v *Stored) visibleRow(ctx context.Context, r *replica.Reader, key string) (codecs.Pointer, *replica.Located, error) {
 	candidates, err := r.Get([]byte(key))
 	latest, exists := latestRow(candidates)
 	if err != nil || !exists {
-		return none, nil, err
+		return nil, nil, err
 	}
 	state, err := v.decode(&latest.Row)
 	if err != nil {
-		return none, nil, v.undecodableRows.confirmSkipped(ctx, r, key)
+		return nil, nil, v.undecodableRows.confirmSkipped(ctx, r, key)
 	}
 	return state, latest, nil
 }
 
 // Range calls each for the keys in bytewise order, until it returns false. It holds no lock during the calls.
-func (v *Stored[S]) Range(ctx context.Context, each func(key string, state S) bool) error {
+func (v *Stored) Range(ctx context.Context, each func(key string, state codecs.Pointer) bool) error {
 	for after := []byte(nil); ctx.Err() == nil; {
 		var page [][]replica.Located
 		err := v.read(ctx, func(r *replica.Reader) (err error) {
@@ -169,7 +170,7 @@ func (e unavailableError) Unwrap() []error { return []error{e.error, usercode.Er
 
 // read calls attempt once the copy is complete, and again if the copy was discarded meanwhile or attempt
 // returns errUndecided.
-func (v *Stored[S]) read(ctx context.Context, attempt func(*replica.Reader) error) (err error) {
+func (v *Stored) read(ctx context.Context, attempt func(*replica.Reader) error) (err error) {
 	defer func() {
 		if err != nil {
 			err = unavailableError{err}
@@ -206,7 +207,7 @@ func (v *Stored[S]) read(ctx context.Context, attempt func(*replica.Reader) erro
 	}
 }
 
-func (v *Stored[S]) decode(row *replica.Row) (S, error) {
+func (v *Stored) decode(row *replica.Row) (codecs.Pointer, error) {
 	return decodeRow(v.core, v.cfg.Codec, string(row.Key), row.Value, row.Headers)
 }
 

@@ -1,0 +1,90 @@
+package answers
+
+import (
+	"context"
+	"encoding/json"
+	"iter"
+	"reflect"
+
+	"github.com/kafkafence/persistence/flow"
+)
+
+// This file erases the types of states and entries, so that the rest of the package is compiled once.
+
+// answer is a flow.Answer whose State has the Handler's state type.
+type answer = flow.Answer[any]
+
+// flowQueries has the methods of a Handler's flow, and its Encode function.
+type flowQueries interface {
+	// get calls Get or LastCommitted.
+	get(ctx context.Context, key string) (answer, error)
+	find(ctx context.Context, key string) (a answer, searched []int32, err error)
+	after(ctx context.Context, key string, n int) (states iter.Seq2[answer, error], partitions []int32)
+	encode(state any) (body []byte, contentType string, err error)
+}
+
+type typedQueries[S any] struct{ h *Handler[S] }
+
+func eraseAnswer[S any](a flow.Answer[S]) answer {
+	return answer{Key: a.Key, State: a.State, There: a.Exists(), Partition: a.Partition, Offset: a.Offset}
+}
+
+func (q typedQueries[S]) get(ctx context.Context, key string) (answer, error) {
+	get := q.h.Flow.Get
+	if q.h.LastCommitted {
+		get = q.h.Flow.LastCommitted
+	}
+	a, err := get(ctx, key)
+	return eraseAnswer(a), err
+}
+
+func (q typedQueries[S]) find(ctx context.Context, key string) (answer, []int32, error) {
+	a, searched, err := q.h.Flow.Find(ctx, key)
+	return eraseAnswer(a), searched, err
+}
+
+func (q typedQueries[S]) after(ctx context.Context, key string, n int) (iter.Seq2[answer, error], []int32) {
+	states, partitions := q.h.Flow.After(ctx, key, n)
+	return func(yield func(answer, error) bool) {
+		states(func(a flow.Answer[S], err error) bool { return yield(eraseAnswer(a), err) })
+	}, partitions
+}
+
+func (q typedQueries[S]) encode(state any) (body []byte, contentType string, err error) {
+	if q.h.Encode != nil {
+		typed, _ := state.(S) // the assertion fails for the nil value of an interface type
+		return q.h.Encode(typed)
+	}
+	body, err = json.Marshal(state)
+	return body, "application/json", err
+}
+
+// collectionQueries has the methods of a flow.Map. A subkey has the Map's key type.
+type collectionQueries interface {
+	keyType() reflect.Type
+	lookup(ctx context.Context, source flow.Source, key string, subkey any) (value any, ok bool, err error)
+	// page starts at the first entry if after is nil.
+	page(ctx context.Context, source flow.Source, key string, after any, n int) ([]entry, error)
+}
+
+type entry struct{ subkey, value any }
+
+type typedCollection[K flow.MapKey, V any] struct{ m *flow.Map[K, V] }
+
+func (typedCollection[K, V]) keyType() reflect.Type { return reflect.TypeFor[K]() }
+
+func (c typedCollection[K, V]) lookup(ctx context.Context, source flow.Source, key string, subkey any) (any, bool, error) {
+	return c.m.Lookup(ctx, source, key, subkey.(K))
+}
+
+func (c typedCollection[K, V]) page(ctx context.Context, source flow.Source, key string, after any, n int) (page []entry, _ error) {
+	var typedAfter *K
+	if after != nil {
+		typedAfter = new(after.(K))
+	}
+	found, err := c.m.Page(ctx, source, key, typedAfter, n)
+	for _, e := range found {
+		page = append(page, entry{e.Key, e.Value})
+	}
+	return page, err
+}

@@ -1,0 +1,103 @@
+package collection
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/engine"
+	"github.com/kafkafence/persistence/flow/internal/entries"
+)
+
+// ErrTooManyChanges is flow.ErrTooManyChanges.
+var ErrTooManyChanges = errors.New("the call has changed too many entries")
+
+const (
+	maxSubkeyBytes = 1 << 10
+	maxCallBytes   = 16 << 20
+)
+
+// Access is one key's map during a call of user code. Its methods abort that call if they fail; see
+// engine.CallScope.Abort.
+type Access struct {
+	definition *Definition
+	scope      *engine.CallScope
+	editor     *entries.Editor
+}
+
+// Open returns the map of the call's key.
+func (d *Definition) Open(scope *engine.CallScope) Access { return Access{d, scope, scope.Edit(d)} }
+
+// Len returns the number of entries.
+func (a Access) Len() int { return a.editor.Len(a.definition.name) }
+
+// Get passes an entry to decode, and reports whether there is one.
+func (a Access) Get(subkey string, decode func(entries.Row) error) bool {
+	row, ok, err := a.editor.Get(a.definition.name, subkey)
+	if ok {
+		err = decode(row)
+	}
+	a.scope.CheckStored(a.definition, err)
+	return ok
+}
+
+// Range passes the entries in [from, to) to decode, and calls yield after each, until that returns false. An empty to is
+// no bound.
+func (a Access) Range(from, to string, decode func(entries.Row) error, yield func() bool) {
+	cursor := a.editor.Range(a.definition.name, from, to)
+	for {
+		row, ok, err := cursor.Next()
+		if ok {
+			err = decode(row)
+		}
+		a.scope.CheckStored(a.definition, err)
+		if !ok || !yield() {
+			return
+		}
+	}
+}
+
+// Put sets an entry to the result of encode, which works like codecs.Encode.
+func (a Access) Put(subkey string, encode func(storedVersion int) (data []byte, version int, err error)) {
+	d := a.definition
+	if len(subkey) > maxSubkeyBytes {
+		a.scope.Abort(fmt.Errorf("collection %q: the key %.32q has %d bytes, but at most %d are allowed; use a hash of it", d.name, subkey, len(subkey), maxSubkeyBytes))
+	}
+	data, version, err := encode(a.storedVersion(subkey))
+	if err != nil {
+		a.scope.Abort(fmt.Errorf("collection %q: entry %.64q cannot be encoded: %w", d.name, subkey, err))
+	}
+	row := entries.Row{Subkey: subkey, Value: data, Tag: d.tag}
+	if data == nil {
+		row.Value = []byte{} // nil would delete the entry
+	}
+	if version != d.codec.Version() {
+		row.Tag = d.tagOf(version)
+	}
+	a.put(row)
+}
+
+// storedVersion returns the codec version that an entry must keep, or 0; see flow.WriteOlder.
+func (a Access) storedVersion(subkey string) (version int) {
+	if codecs.WritesOlder(a.definition.codec) {
+		a.Get(subkey, func(row entries.Row) (err error) {
+			version, err = a.definition.VersionOf(row.Tag)
+			return err
+		})
+	}
+	return version
+}
+
+// Delete removes an entry, if there is one.
+func (a Access) Delete(subkey string) { a.put(entries.Row{Subkey: subkey}) }
+
+func (a Access) put(row entries.Row) {
+	name := a.definition.name
+	a.scope.CheckStored(a.definition, a.editor.Put(name, row))
+	if a.editor.Bytes > maxCallBytes {
+		a.scope.Abort(fmt.Errorf("collection %q: %w: %d changes take more than %d MiB; continue in a timer, or use Clear", name, ErrTooManyChanges, a.editor.Changes, maxCallBytes>>20))
+	}
+}
+
+// Clear removes all entries.
+func (a Access) Clear() { a.editor.Clear(a.definition.name) }
