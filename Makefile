@@ -5,8 +5,10 @@ GO ?= go
 PARALLEL ?= 6
 PACKAGES ?= 4
 
-# With -trimpath, clones in different directories share the build cache.
-export GOFLAGS := $(strip $(shell $(GO) env GOFLAGS) -trimpath)
+# With -trimpath, clones in different directories share the build cache. No target needs debug information, which
+# costs compile time.
+BUILD_FLAGS = -trimpath -gcflags=all=-dwarf=false
+export GOFLAGS := $(strip $(filter-out $(BUILD_FLAGS),$(shell $(GO) env GOFLAGS)) $(BUILD_FLAGS))
 
 # lint runs vet. Results are not cached, because some tests build programs whose sources the cache does not track.
 TEST = $(GO) test -vet=off -count=1 -parallel $(PARALLEL) -timeout 30m
@@ -40,58 +42,69 @@ named = '^($(subst $() ,|,$(strip $1)))$$'
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
+# The checks are limited by CPU, and much of that is garbage collection in the compiler and in the tests.
+build check test ci nightly lint api race: export GOGC = 400
+
+# Go's cache skips the packages that a change does not affect.
+.PHONY: check
+check: TEST = $(GO) test -vet=off -short -parallel $(PARALLEL)
+check: gofmt ## run gofmt, go vet and the short tests, for the packages that a change affects; needs only Go
+	@tools/summarize.sh $(MAKE) -k -j 2 vet test-root test-nested TEST="$(TEST)"
+
 .PHONY: test unit
 test: ## run the in-process tests once; needs only Go
-	@tools/summarize.sh $(MAKE) test-modules
+	@tools/summarize.sh $(MAKE) -k -j 2 test-root test-nested
 	@echo "the sink and the relay were NOT tested on PostgreSQL so far: make postgres does that"
 unit: test
 
-.PHONY: test-modules
-test-modules:
-	@status=0; for module in $(IN_PROCESS_MODULES); do \
-		(cd $$module && $(TEST) -p $(PACKAGES) ./...) || status=1; \
+# Fills the build cache for test.
+.PHONY: build
+build:
+	@$(GO) list -test -export ./... >/dev/null
+
+.PHONY: test-root test-nested
+test-root:
+	@$(TEST) -p $(PACKAGES) ./...
+test-nested:
+	@status=0; for module in $(filter-out .,$(IN_PROCESS_MODULES)); do \
+		(cd $$module && $(TEST) ./...) || status=1; \
 	done; exit $$status
 
-# Tests with real-time deadlines run one target at a time, so that they do not starve each other.
-.PHONY: test-all
-test-all: test ## test, then integration, bench-short, postgres, lint, api, installable, explore, race and release-tests
-	@$(MAKE) -j 2 real-servers background
-	@$(MAKE) -j 2 race-and-releases background-modules
+# Tests with real-time deadlines run one target at a time, so that they do not starve each other. CPU-bound work runs
+# beside them at low priority, in the time that they leave unused.
+.PHONY: ci ci-servers ci-background
+ci: test ## the required checks: test, then integration, postgres, lint, api and race
+	@$(MAKE) -j 2 ci-servers ci-background
 	@command -v prometheus >/dev/null || echo "the dashboard and the alerts were NOT tested: install prometheus and promtool"
-	@command -v chromium-headless-shell >/dev/null || command -v chromium >/dev/null || command -v chromium-browser >/dev/null || \
-		echo "the status page was NOT tested in a browser so far: make browser does that, with Chromium on PATH"
 	@$(MAKE) which-kafka
+ci-servers:
+	@MAKE=$(MAKE) tools/targets.sh suites postgres
+ci-background:
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api race
 
-# .ci/run leaves postgres out here, and runs it at a time when a core is idle.
-REAL_SERVER_TARGETS = suites bench-short postgres
+NIGHTLY = integration-slow bench-short postgres-race harness docker browser release-tests explore installable
 
-.PHONY: real-servers
-real-servers:
-	@for target in $(REAL_SERVER_TARGETS); do $(MAKE) $$target || exit 1; done
+.PHONY: nightly
+nightly: ## the checks that ci leaves out, which a release requires; runs all of them even if one fails
+	@MAKE=$(MAKE) tools/targets.sh $(NIGHTLY)
 
-.PHONY: race-and-releases
-race-and-releases:
-	@$(MAKE) race
-	@$(MAKE) release-tests
+.PHONY: test-all
+test-all: ci ## ci, then nightly
+	@$(MAKE) nightly
 
-# CPU-bound work runs at low priority, in the time that the tests beside it leave unused.
-.PHONY: background background-modules
-background: TARGETS = lint race-build explore
-background-modules: TARGETS = api installable
-background background-modules:
-	@for target in $(TARGETS); do GOGC=400 nice -n 19 $(MAKE) $$target || exit 1; done
-
-# GOGC=400 trades memory for about a quarter of staticcheck's CPU time.
-STATICCHECK = GOGC=400 $(GO) tool -modfile=$(CURDIR)/tools/go.mod staticcheck
+.PHONY: gofmt vet
+gofmt:
+	@test -z "$$(gofmt -l .)" || { echo "run gofmt -w on these files:"; gofmt -l .; exit 1; }
+vet:
+	@for module in $(MODULES); do (cd $$module && $(GO) vet ./...) || exit 1; done
 
 .PHONY: lint
-lint: ## run gofmt, go vet and staticcheck in all modules
-	@test -z "$$(gofmt -l .)" || { echo "run gofmt -w on these files:"; gofmt -l .; exit 1; }
+lint: gofmt vet ## run gofmt, go vet and staticcheck in all modules
 	@for module in $(MODULES); do \
-		echo "lint $$module"; (cd $$module && $(GO) vet ./... && $(STATICCHECK) ./...) || exit 1; \
+		echo "lint $$module"; (cd $$module && $(GO) tool -modfile=$(CURDIR)/tools/go.mod staticcheck ./...) || exit 1; \
 	done
 
-# Needs access to vuln.go.dev, so test-all leaves it out.
+# Needs access to vuln.go.dev, so only the hosted workflow runs it.
 .PHONY: vulncheck
 vulncheck: ## check the public modules for known vulnerabilities
 	@for module in $(PUBLIC_MODULES); do \
@@ -124,11 +137,6 @@ RACE_PACKAGES = ./internal/testing/blackbox ./flow/... . ./internal/... ./stream
 race: ## run the library's in-process tests with the race detector and fewer seeds
 	GORACE=atexit_sleep_ms=0 tools/summarize.sh tools/race.sh "$(TEST) -race -short -p 3" $(RACE_PACKAGES)
 
-# Fills the build cache for race.
-.PHONY: race-build
-race-build:
-	@$(GO) list -race -test -export $(RACE_PACKAGES) >/dev/null
-
 # test runs the first 20 random programs.
 .PHONY: explore
 explore: ## run randomized fault histories in virtual time: EXPLORE="-seed 1 -seeds 10000", or -help
@@ -145,14 +153,24 @@ integration: suites ## run the tests on a real Kafka: KAFKA_BROKERS, else Docker
 .PHONY: suites
 suites:
 	cd integration && $(TEST) .
-	cd integration && $(TEST) -p 2 -skip $(call named,$(KAFKATEST_TESTS) $(SOAK_TESTS)) $$($(GO) list ./... | grep /integration/ | grep -Ev '/(postgres|pgtest)$$')
-	@echo "the tests of kafkatest's clusters and of the soak test's sensitivity were NOT run: make harness runs them"
+	cd integration && $(TEST) -p 2 ./production ./releases
+	@echo "the soak tests, the rebalance scenarios and the test tools were NOT run: make nightly runs them"
+
+# This takes every package of the module that no other target names, so that none is forgotten.
+.PHONY: integration-slow
+integration-slow: ## run brief soak tests, the rebalance scenarios and the quick tests of the test tools, on a real Kafka
+	cd integration && $(TEST) -p 2 -skip $(call named,$(KAFKATEST_TESTS) $(SOAK_TESTS)) \
+		$$($(GO) list ./... | grep /integration/ | grep -Ev '/(postgres|pgtest|production|releases)$$')
 
 # Without a package argument, go test shows the line that reports skipped tests.
 .PHONY: postgres
 postgres: ## run the tests on a real PostgreSQL: POSTGRES_URL, else Docker, else initdb; RACE=-race adds the race detector
 	cd integration/postgres && ../../tools/summarize.sh $(TEST) $(RACE)
 	cd integration/pgtest && $(TEST) $(RACE)
+
+.PHONY: postgres-race
+postgres-race:
+	@$(MAKE) postgres RACE=-race
 
 .PHONY: harness
 harness: ## test the test tools on a real Kafka: kafkatest's clusters, the containers, the soak test, and the benchmarks' Java peers

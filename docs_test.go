@@ -198,7 +198,7 @@ func TestIndexListsEveryPage(t *testing.T) {
 func TestPagePathsInSourcesExist(t *testing.T) {
 	pagePath := regexp.MustCompile(`\bdocs/[\w/-]+\.md\b`)
 	files := repositoryFiles(t, ".go", ".md", ".tmpl", ".sh", ".yaml", ".yml", ".json", ".txt", ".java")
-	for _, file := range append(files, "Makefile", ".ci/run") {
+	for _, file := range append(files, "Makefile", ".ci/run", ".ci/nightly") {
 		for _, path := range pagePath.FindAllString(readText(t, file), -1) {
 			if _, err := os.Stat(path); err != nil {
 				t.Errorf("%s: %v", file, err)

@@ -22,13 +22,16 @@ import (
 // fifth of room. If a change exceeds one, move the work out of the generic function, into one that takes erased values.
 const (
 	maxFunctionsPerType = 850
-	maxFixedFunctions   = 1500
+	maxFixedFunctions   = 1350
 )
 
 // typedEdge lists the library's packages that may have code for each type.
 var typedEdge = []string{"flow", "flow/answers", "flow/internal/codecs", "flow/window", "stream", "stream/internal/keys"}
 
 func TestOnlyATypedEdgeIsCompiledForEachType(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs the compiler")
+	}
 	const few, many = 1, 3
 	small, large := compiledFunctions(t, few), compiledFunctions(t, many)
 	perType := (total(large) - total(small)) / (many - few)
