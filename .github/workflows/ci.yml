@@ -5,17 +5,25 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 4 * * 1" # new vulnerability reports need no new commit
+    - cron: "17 4 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
+env:
+  GOGC: "400"
+  # Fail instead of skipping tests when no real Kafka or PostgreSQL can be started.
+  REQUIRE_KAFKA: "1"
+  REQUIRE_POSTGRES: "1"
+  KAFKATEST_BACKEND: java
+
 jobs:
-  make:
+  required:
     name: make ${{ matrix.targets }}
     runs-on: ubuntu-24.04
     timeout-minutes: 40
@@ -25,29 +33,11 @@ jobs:
         include:
           - targets: test
             prometheus: true
-          - targets: lint api installable
+          - targets: lint api
           - targets: race
-          - targets: explore release-tests
           - targets: vulncheck
-          - targets: integration
-            kafka: java
-            postgres: true
-          - targets: postgres RACE=-race
-            postgres: true
-          - targets: bench-short
-            kafka: java
-            postgres: true
-          - targets: harness
-            kafka: java
-            postgres: true
-          - targets: docker
-            kafka: docker
-    env:
-      GOGC: "400"
-      # Fail instead of skipping tests when no real Kafka or PostgreSQL can be started.
-      REQUIRE_KAFKA: "1"
-      REQUIRE_POSTGRES: "1"
-      KAFKATEST_BACKEND: ${{ matrix.kafka }}
+          - targets: integration postgres
+            servers: true
     steps:
       - uses: actions/checkout@v4
         with:
@@ -58,7 +48,7 @@ jobs:
           go-version: 1.26.x
           check-latest: true
           cache-dependency-path: "**/go.sum"
-      - if: matrix.kafka
+      - if: matrix.servers
         uses: actions/setup-java@v4
         with:
           distribution: temurin
@@ -67,7 +57,31 @@ jobs:
       - if: matrix.prometheus
         name: Install Prometheus, which evaluates the dashboard and the alerts
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends prometheus
-      - if: matrix.postgres
+      - if: matrix.servers
         name: Install PostgreSQL and PgBouncer
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends postgresql pgbouncer
       - run: make ${{ matrix.targets }}
+
+  nightly:
+    name: make nightly
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-go@v5
+        with:
+          go-version: 1.26.x
+          check-latest: true
+          cache-dependency-path: "**/go.sum"
+      - uses: actions/setup-java@v4
+        with:
+          distribution: temurin
+          java-version: "17"
+          cache: maven
+      - name: Install PostgreSQL and PgBouncer
+        run: sudo apt-get update && sudo apt-get install -y --no-install-recommends postgresql pgbouncer
+      - run: make nightly
