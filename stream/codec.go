@@ -24,7 +24,8 @@ type codecInfo interface {
 type valueCodec struct {
 	codecInfo // the flow.Codec, so that its optional methods can be found
 	valueType reflect.Type
-	newest    int // the highest version that the codec reads
+	isStrict  bool // encode fails instead of replacing invalid UTF-8
+	newest    int  // the highest version that the codec reads
 	encode    func(value any) ([]byte, error)
 	decode    func(data []byte, version int) (any, error)
 }
@@ -62,6 +63,7 @@ func defaultValueCodec(t reflect.Type) *valueCodec {
 // strict returns a copy of a JSON codec that fails instead of replacing invalid UTF-8.
 func (c *valueCodec) strict() *valueCodec {
 	strict := *c
+	strict.isStrict = true
 	strict.encode = func(value any) ([]byte, error) { return c.checkUTF8(c.encode(value)) }
 	return &strict
 }
@@ -102,7 +104,7 @@ func (c *strictJSON[S]) Encode(state S) ([]byte, error) {
 type linkValues struct{ codec *valueCodec }
 
 func newLinkValues(codec *valueCodec) linkValues {
-	if codec.codecInfo != plainJSON && codec.ID() == plainJSON.ID() {
+	if !codec.isStrict && codec.ID() == plainJSON.ID() {
 		codec = codec.strict()
 	}
 	return linkValues{codec}

@@ -19,7 +19,8 @@ type Key[K comparable, S, U any] struct {
 	// State is the zero value if the key has none. Its value when the call returns is the new state.
 	State S
 
-	anyKey // lets flow.Map.Of accept a Key
+	_      [0]*U // prevents conversions to a Key with other results
+	anyKey       // lets flow.Map.Of accept a Key
 	key    *flow.Key[S]
 	step   *foldStep
 	call   call

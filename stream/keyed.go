@@ -15,8 +15,7 @@ import (
 
 // Keyed is a stream whose events are grouped by a key, for a step with state. It may be the input of several steps.
 type Keyed[K comparable, T any] struct {
-	_     [0]*K // these prevent conversions to a Keyed of other types
-	_     [0]*T
+	_     [0]*T // prevents conversions to a Keyed of other values
 	keyed keyed
 }
 
@@ -138,7 +137,7 @@ func linker(s untyped, keyOf func(event) ([]byte, error)) func(*step, string, bo
 					record.Value, err = values.encode(e.Value)
 				}
 				if err != nil {
-					return fmt.Errorf("stream: encoding a %v for step %q: %w", s.codec.valueType, to.Name, err)
+					return fmt.Errorf("stream: encoding a %T for step %q: %w", e.Value, to.Name, err)
 				}
 				c.records = append(c.records, record)
 				return nil

@@ -44,7 +44,7 @@ type source struct {
 	topic                            string
 	codec                            *valueCodec
 	tombstone                        func(key []byte) (any, error)
-	time                             func(event) (time.Time, error)
+	timeOf                           func(event) (time.Time, error)
 	grace, maxClockSkew, idleTimeout time.Duration
 }
 
@@ -58,7 +58,7 @@ func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
 		s.tombstone = func(key []byte) (any, error) { return tombstone(key) }
 	}
 	if timeOf := config.Time; timeOf != nil {
-		s.time = func(e event) (time.Time, error) { return timeOf(typedEvent[T](e)) }
+		s.timeOf = func(e event) (time.Time, error) { return timeOf(typedEvent[T](e)) }
 	}
 	return Stream[T]{untyped: j.from(s, reflect.TypeFor[T]())}
 }
@@ -110,7 +110,7 @@ type decodedContext struct {
 }
 
 func (s *source) timestamp(record *kgo.Record) (time.Time, error) {
-	if s.time == nil {
+	if s.timeOf == nil {
 		return record.Timestamp, nil
 	}
 	e, _, err := s.read(record, record.Timestamp)
@@ -122,7 +122,7 @@ func (s *source) timestamp(record *kgo.Record) (time.Time, error) {
 		parent = context.Background()
 	}
 	record.Context = &decodedContext{parent, s.codec.valueType, e.Value}
-	at, err := s.time(e)
+	at, err := s.timeOf(e)
 	if err == nil && at.Unix() < 0 {
 		err = fmt.Errorf("stream: Source.Time returned %s; it must be in 1970 or later", at.UTC().Format(time.RFC3339))
 	}

@@ -110,9 +110,9 @@ func SendEvents[T any](d *TestDriver, topic string, events ...Event[T]) error {
 			return fmt.Errorf("stream: encoding event %d for topic %s: %w", i, topic, err)
 		}
 		records[i] = &kgo.Record{Topic: topic, Key: e.Key, Value: value, Timestamp: e.Time, Headers: e.Headers}
-		if e.Time.IsZero() && s.time != nil {
+		if e.Time.IsZero() && s.timeOf != nil {
 			e.Time = d.now
-			records[i].Timestamp, _ = s.time(event{e.Value, e.Key, e.Time, e.Headers}) // the step gets the same error
+			records[i].Timestamp, _ = s.timeOf(event{e.Value, e.Key, e.Time, e.Headers}) // the step gets the same error
 		}
 	}
 	return d.SendRecords(records...)

@@ -20,8 +20,10 @@ func withValue(e event, value any) event { return event{value, e.Key, e.Time, e.
 func typedEvent[T any](e event) Event[T] { return Event[T]{as[T](e.Value), e.Key, e.Time, e.Headers} }
 
 // as returns a value that was stored as a T, or the zero value for nil.
-func as[T any](value any) T {
-	t, _ := value.(T)
+func as[T any](value any) (t T) {
+	if value != nil {
+		t = value.(T)
+	}
 	return t
 }
 
@@ -148,7 +150,7 @@ func (s untyped) to(topic string, codec *valueCodec, key func(any) []byte) {
 		b.subscribe(func(c *call, e event) error {
 			value, err := codec.encode(e.Value)
 			if err != nil {
-				return fmt.Errorf("stream: encoding a %v for topic %s: %w", codec.valueType, topic, err)
+				return fmt.Errorf("stream: encoding a %T for topic %s: %w", e.Value, topic, err)
 			}
 			if key != nil {
 				if own := key(e.Value); own != nil {

@@ -72,7 +72,7 @@ type eventRecord struct {
 // aggregate completes a step. newSpec gets an aggregation with Windows and Outputs.
 func aggregate[K comparable, A any](s *step, u *usage, readers map[string]reader, windows window.Windows,
 	newSpec func(window.Aggregation[A]) (flow.Spec[window.State], error)) Stream[Windowed[K, A]] {
-	return Stream[Windowed[K, A]]{untyped: s.aggregate(u, readers, windows, reflect.TypeFor[Windowed[K, A]](),
+	return Stream[Windowed[K, A]]{untyped: s.aggregateWindows(u, readers, windows, reflect.TypeFor[Windowed[K, A]](),
 		func(windows window.Windows, emit emitWindow) (flow.Spec[window.State], error) {
 			return newSpec(window.Aggregation[A]{Windows: windows, Outputs: func(r window.Result[A]) ([]*kgo.Record, error) {
 				key, err := keys.Decode[K](r.Key)
@@ -87,8 +87,8 @@ func aggregate[K comparable, A any](s *step, u *usage, readers map[string]reader
 // emitWindow returns the records for a window's result.
 type emitWindow func(result any, key []byte, end time.Time) ([]*kgo.Record, error)
 
-// aggregate is the part of the function of that name that needs no types. t is the type of the results.
-func (s *step) aggregate(u *usage, readers map[string]reader, windows window.Windows, t reflect.Type,
+// aggregateWindows is the part of aggregate that needs no type parameters. t is the type of the results.
+func (s *step) aggregateWindows(u *usage, readers map[string]reader, windows window.Windows, t reflect.Type,
 	newSpec func(window.Windows, emitWindow) (flow.Spec[window.State], error)) untyped {
 	stream, out := results(s, u, t)
 	toLastMillisecond := -time.Millisecond

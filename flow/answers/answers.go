@@ -64,16 +64,23 @@ func (h *Handler[S]) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // handler is a Handler without its state type.
 type handler struct {
 	flow           flowQueries
-	source         flow.Source
 	module         *persistence.Module
 	forwardHeaders []string
 	client         *http.Client
 	timeout        time.Duration
 }
 
+// typedHandler is a *Handler of any state type.
+type typedHandler interface {
+	untyped() *handler
+	source() flow.Source
+}
+
+func (h *Handler[S]) source() flow.Source { return h.Flow }
+
 // untyped returns the current settings of h.
 func (h *Handler[S]) untyped() *handler {
-	return &handler{flow: typedQueries[S]{h}, source: h.Flow, module: h.Module, forwardHeaders: h.Forward, client: h.Client,
+	return &handler{flow: typedQueries[S]{h}, module: h.Module, forwardHeaders: h.Forward, client: h.Client,
 		timeout: cmp.Or(h.Patience, 5*time.Second)}
 }
 
@@ -126,7 +133,7 @@ func (h keyQuery) serve(w http.ResponseWriter, r *http.Request, key string) {
 	w.Header().Set(groupHeader, h.group())
 	switch a, err := h.flow.get(ctx, key); {
 	case r.Header.Get(forwardedHeader) != "" && errors.Is(err, flow.ErrElsewhere),
-		r.Header.Get(searchHeader) != "" && err == nil && !a.Exists():
+		r.Header.Get(searchHeader) != "" && err == nil && !a.Exists:
 		h.searchForPeer(ctx, w, r, key, errors.Is(err, persistence.ErrPartitioner))
 	case errors.Is(err, persistence.ErrPartitioner):
 		h.search(ctx, w, r, key, misplacedKeys)
@@ -142,7 +149,7 @@ func (h keyQuery) serve(w http.ResponseWriter, r *http.Request, key string) {
 func (h keyQuery) writeAnswer(ctx context.Context, w http.ResponseWriter, a answer) {
 	w.Header().Set(partitionHeader, strconv.Itoa(int(a.Partition)))
 	w.Header().Set(offsetHeader, strconv.FormatInt(a.Offset, 10))
-	if !a.Exists() {
+	if !a.Exists {
 		http.Error(w, fmt.Sprintf("key %q has no state", a.Key), http.StatusNotFound)
 		return
 	}
@@ -206,7 +213,7 @@ func (h keyQuery) searchForPeer(ctx context.Context, w http.ResponseWriter, r *h
 	switch a, searched, err := h.flow.find(ctx, key); {
 	case err != nil:
 		writeError(w, classifyLocalError(ctx, err))
-	case a.Exists() && r.Header.Get(searchHeader) != "":
+	case a.Exists && r.Header.Get(searchHeader) != "":
 		h.writeAnswer(ctx, w, a)
 	default:
 		setPartitions(w.Header(), searchedHeader, searched)
@@ -224,7 +231,7 @@ func (h keyQuery) search(ctx context.Context, w http.ResponseWriter, r *http.Req
 		writeError(w, classifyLocalError(ctx, err))
 		return
 	}
-	if local.Exists() {
+	if local.Exists {
 		h.writeAnswer(ctx, w, local)
 		return
 	}

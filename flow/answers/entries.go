@@ -28,13 +28,11 @@ import (
 // Forwarding, response headers and status codes are as for [Handler]. The status is also 404 for an absent
 // entry, and 400 for an invalid subkey or query.
 func Entries[S any, K flow.MapKey, V any](h *Handler[S], m *flow.Map[K, V]) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		entriesHandler{h.untyped(), typedCollection[K, V]{m}}.serve(w, r)
-	})
+	return entriesHandler{h, typedCollection[K, V]{m}}
 }
 
 type entriesHandler struct {
-	*handler
+	typed      typedHandler
 	collection collectionQueries
 }
 
@@ -53,7 +51,7 @@ type pageEntry struct {
 // entriesPerRead bounds the memory for a page of large entries. A page of the default size takes one read.
 const entriesPerRead = 128
 
-func (h entriesHandler) serve(w http.ResponseWriter, r *http.Request) {
+func (h entriesHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set(entriesHeader, "1")
 	key, ok := requestedKey(w, r)
 	if !ok {
@@ -64,7 +62,7 @@ func (h entriesHandler) serve(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
-	keyQuery{handler: h.handler, entries: true, body: func(ctx context.Context, a answer) ([]byte, string, error) {
+	keyQuery{handler: h.typed.untyped(), entries: true, body: func(ctx context.Context, a answer) ([]byte, string, error) {
 		body, err := read(entries.InPartition(ctx, a.Partition))
 		return body, "application/json", err
 	}}.serve(w, r, key)
@@ -85,7 +83,7 @@ func (h entriesHandler) parse(r *http.Request, key string) (read func(context.Co
 }
 
 func (h entriesHandler) readEntry(ctx context.Context, key string, subkey any) ([]byte, error) {
-	value, ok, err := h.collection.lookup(ctx, h.source, key, subkey)
+	value, ok, err := h.collection.lookup(ctx, h.typed.source(), key, subkey)
 	switch {
 	case err != nil:
 		return nil, classifyLocalError(ctx, err)
@@ -99,7 +97,7 @@ func (h entriesHandler) readPage(ctx context.Context, key string, after any, lim
 	p := entryPage{Entries: []pageEntry{}}
 	for size := 0; ; {
 		n := min(limit+1-len(p.Entries), entriesPerRead)
-		found, err := h.collection.page(ctx, h.source, key, after, n)
+		found, err := h.collection.page(ctx, h.typed.source(), key, after, n)
 		if err != nil {
 			return nil, classifyLocalError(ctx, err)
 		}

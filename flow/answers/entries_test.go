@@ -16,6 +16,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/answers"
 	"github.com/kafkafence/persistence/persistencetest"
 )
 
@@ -168,4 +169,11 @@ func TestAMemberWithoutTheEntriesRouteDoesNotMakeAnEntryAbsent(t *testing.T) {
 			require.Positive(t, forwarded)
 		}
 	})
+}
+
+func TestHandlersCanBeMapKeys(t *testing.T) {
+	h := new(answers.Handler[int])
+	names := map[http.Handler]string{h.Pages(): "pages", answers.Entries(h, words): "entries"}
+	require.Equal(t, "pages", names[h.Pages()])
+	require.Equal(t, "entries", names[answers.Entries(h, words)])
 }

@@ -29,8 +29,12 @@ import (
 //
 // Status codes are as for [Handler], plus 400 for an invalid query and 500 for a state that cannot
 // be decoded or is not JSON.
-func (h *Handler[S]) Pages() http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { h.untyped().servePage(w, r) })
+func (h *Handler[S]) Pages() http.Handler { return pagesHandler{h} }
+
+type pagesHandler struct{ typed typedHandler }
+
+func (h pagesHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	h.typed.untyped().servePage(w, r)
 }
 
 // Page is the JSON response body of [Handler.Pages]. Next is empty on the last page.

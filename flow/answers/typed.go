@@ -12,7 +12,13 @@ import (
 // This file erases the types of states and entries, so that the rest of the package is compiled once.
 
 // answer is a flow.Answer whose State has the Handler's state type.
-type answer = flow.Answer[any]
+type answer struct {
+	Key       string
+	State     any
+	Exists    bool
+	Partition int32
+	Offset    int64
+}
 
 // flowQueries has the methods of a Handler's flow, and its Encode function.
 type flowQueries interface {
@@ -26,7 +32,7 @@ type flowQueries interface {
 type typedQueries[S any] struct{ h *Handler[S] }
 
 func eraseAnswer[S any](a flow.Answer[S]) answer {
-	return answer{Key: a.Key, State: a.State, There: a.Exists(), Partition: a.Partition, Offset: a.Offset}
+	return answer{Key: a.Key, State: a.State, Exists: a.Exists(), Partition: a.Partition, Offset: a.Offset}
 }
 
 func (q typedQueries[S]) get(ctx context.Context, key string) (answer, error) {

@@ -29,8 +29,8 @@ func readOpen(ctx context.Context, source flow.Source, spec flow.Spec[State], ke
 	if !ok {
 		return nil, fmt.Errorf("window: Open[%v]: the spec must come from Count, Aggregate or Collect, and keep its Codec", t)
 	}
-	if codec.aggregateType != t {
-		return nil, fmt.Errorf("window: Open[%v]: the spec's aggregates have the type %v", t, codec.aggregateType)
+	if codec.valueType != t {
+		return nil, fmt.Errorf("window: Open[%v]: the spec's aggregates have the type %v", t, codec.valueType)
 	}
 	if source == nil {
 		return nil, fmt.Errorf("window: Open[%v]: the source is nil; pass a flow, a view or a TestDriver", t)
@@ -49,8 +49,8 @@ func readOpen(ctx context.Context, source flow.Source, spec flow.Spec[State], ke
 // queryableCodec is the Spec.Codec of an aggregation. It lets Open find the definition in a spec.
 type queryableCodec struct {
 	flow.Codec[State]
-	aggregateType reflect.Type
-	read          func(ctx context.Context, source flow.Source, key string, s State) ([]Result[codecs.Pointer], error)
+	valueType reflect.Type
+	read      func(ctx context.Context, source flow.Source, key string, s State) ([]Result[codecs.Pointer], error)
 }
 
 const queryPageSize = 1024

@@ -60,7 +60,7 @@ type cacheItem struct {
 
 // Estimated memory of a cached key and of its optional parts.
 const (
-	cacheItemBytes = 256
+	cacheItemBytes = 272
 	timerBytes     = 96
 	secondaryBytes = 64
 )

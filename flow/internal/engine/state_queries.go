@@ -90,8 +90,8 @@ type query struct {
 	result chan<- queryResult
 }
 
-// queryResult is a private copy of a committed state, either decoded (copied) or encoded. It
-// contains all of the key's events below offset.
+// queryResult is a committed state, either decoded (copied) or encoded. Several results may share it, so it is never
+// modified. It contains all of the key's events below offset.
 type queryResult struct {
 	stored      bool // the key is not cached, so the receiver must read it from the local store
 	exists      bool
