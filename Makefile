@@ -24,6 +24,17 @@ PUBLIC_MODULES = . metrics tracing pebblestore postgres integration examples/pro
 # Programs that were written against one of RELEASES keep working.
 RELEASES = 1b02e0b eb5b0df fb028ac 8b36b3f
 
+# These tests of the integration module start clusters of their own, run long, or build releases before the newest.
+# The integration target leaves them to integration-slow.
+SLOW_TESTS = TestARecoverySurvivesClusterDisruptions TestAServiceContinuesAfterARepartition \
+	TestATransactionHiddenByACLsIsNotReportedAsHanging TestAnUncleanLeaderElectionIsDetected TestAWriteWaitsForTheTopicsACL \
+	TestCompactedLogsOnARealBroker TestCountsAreExactAfterBrokerRestarts TestDiagnoseReportsThatTheOnlyReplicaIsDown \
+	TestMarkersSkippedForLeaderlessPartitionsAreRestored TestMovingFromAStreamsGroupAsDocumented \
+	TestNexmarkGivesTheSameResultsLiveFromABacklogAndWithTwoMembers TestRecoveryNamesATransactionThatHangs \
+	TestRegisteringPartitionsKeepsTransactionVersion2AfterACoordinatorRestart \
+	TestRelease1b02e0b TestReleaseEb5b0df TestReleaseFb028ac
+SLOW_PATTERN = $(call named,$(SLOW_TESTS))'|^TestScenarios$$/^TransactionVersion0$$'
+
 # These tests start JVMs or containers to check the test tools instead of the library. Only the harness target runs them.
 KAFKATEST_TESTS = TestAClusterSurvivesAKilledNodeThatRejoins TestAClusterWhosePortIsTakenStartsOnOthers \
 	TestAFailedStartIncludesTheBrokersLog TestAKilledTestBinaryLeavesNoJVM TestAKilledTestBinarysContainerIsRemovedByTheNext \
@@ -75,14 +86,15 @@ test-nested:
 .PHONY: ci ci-servers ci-background
 ci: test ## the required checks: test, then integration, postgres, lint, api and race
 	@$(MAKE) -j 2 ci-servers ci-background
+	@MAKE=$(MAKE) tools/targets.sh race
 	@command -v prometheus >/dev/null || echo "the dashboard and the alerts were NOT tested: install prometheus and promtool"
 	@$(MAKE) which-kafka
 ci-servers:
 	@MAKE=$(MAKE) tools/targets.sh suites postgres
 ci-background:
-	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api race
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest race-build
 
-NIGHTLY = integration-slow bench-short postgres-race harness docker browser release-tests explore installable
+NIGHTLY = integration-slow bench-short postgres-race harness docker browser release-tests explore api installable
 
 .PHONY: nightly
 nightly: ## the checks that ci leaves out, which a release requires; runs all of them even if one fails
@@ -115,6 +127,11 @@ vulncheck: ## check the public modules for known vulnerabilities
 api: ## check that the exported API is compatible with every release
 	@GO=$(GO) tools/apicheck.sh $(RELEASES)
 
+# The newest release has the API of all earlier ones.
+.PHONY: api-newest
+api-newest:
+	@$(MAKE) api RELEASES=$(lastword $(RELEASES))
+
 .PHONY: release-tests
 release-tests: ## run the releases' public-API tests against the current code: RELEASE_TESTS=-all for every test, or -help
 	@$(GO) run ./internal/testing/releasetests -parallel $(PARALLEL) -p $(PACKAGES) $(RELEASE_TESTS) $(RELEASES)
@@ -137,6 +154,11 @@ RACE_PACKAGES = ./internal/testing/blackbox ./flow/... . ./internal/... ./stream
 race: ## run the library's in-process tests with the race detector and fewer seeds
 	GORACE=atexit_sleep_ms=0 tools/summarize.sh tools/race.sh "$(TEST) -race -short -p 3" $(RACE_PACKAGES)
 
+# Fills the build cache for race.
+.PHONY: race-build
+race-build:
+	@$(GO) list -race -test -export $(RACE_PACKAGES) >/dev/null
+
 # test runs the first 20 random programs.
 .PHONY: explore
 explore: ## run randomized fault histories in virtual time: EXPLORE="-seed 1 -seeds 10000", or -help
@@ -145,22 +167,22 @@ explore: ## run randomized fault histories in virtual time: EXPLORE="-seed 1 -se
 	@$(TEST) -timeout 24h -run TestRandomPrograms ./flow -model.seed=21 -model.programs=80
 
 .PHONY: integration
-integration: suites ## run the tests on a real Kafka: KAFKA_BROKERS, else Docker, else Java 17 and Maven
+integration: suites ## run the tests that share one real broker: KAFKA_BROKERS, else Docker, else Java 17 and Maven
 	@$(MAKE) which-kafka
 
 # The scenarios in the module's root package saturate a small machine, so they run before the other packages,
 # whose services must keep up with a steady load. The race detector covers the same scenarios in process.
 .PHONY: suites
 suites:
-	cd integration && $(TEST) .
-	cd integration && $(TEST) -p 2 ./production ./releases
-	@echo "the soak tests, the rebalance scenarios and the test tools were NOT run: make nightly runs them"
+	cd integration && $(TEST) -p 1 -skip $(SLOW_PATTERN) . ./releases
+	@echo "broker failures, ACLs, transaction.version 0 and older releases were NOT tested: make integration-slow does that"
 
-# This takes every package of the module that no other target names, so that none is forgotten.
+# The second command takes every package that no other target names, so that none is forgotten.
 .PHONY: integration-slow
-integration-slow: ## run brief soak tests, the rebalance scenarios and the quick tests of the test tools, on a real Kafka
+integration-slow: ## run the other tests on a real Kafka: broker failures, ACLs, older releases, rebalances and brief soak tests
+	cd integration && $(TEST) -p 1 -run $(SLOW_PATTERN) . ./releases
 	cd integration && $(TEST) -p 2 -skip $(call named,$(KAFKATEST_TESTS) $(SOAK_TESTS)) \
-		$$($(GO) list ./... | grep /integration/ | grep -Ev '/(postgres|pgtest|production|releases)$$')
+		$$($(GO) list ./... | grep /integration/ | grep -Ev '/(postgres|pgtest|releases)$$')
 
 # Without a package argument, go test shows the line that reports skipped tests.
 .PHONY: postgres
