@@ -84,9 +84,9 @@ test-nested:
 # Tests with real-time deadlines run one target at a time, so that they do not starve each other. CPU-bound work runs
 # beside them at low priority, in the time that they leave unused.
 .PHONY: ci ci-servers ci-background
-ci: test ## the required checks: test, then integration, postgres, lint, api and race
+ci: test ## the required checks: test, then integration, postgres, lint, api for the newest release, and race-quick
 	@$(MAKE) -j 2 ci-servers ci-background
-	@MAKE=$(MAKE) tools/targets.sh race
+	@MAKE=$(MAKE) tools/targets.sh race-quick
 	@command -v prometheus >/dev/null || echo "the dashboard and the alerts were NOT tested: install prometheus and promtool"
 	@$(MAKE) which-kafka
 ci-servers:
@@ -94,11 +94,15 @@ ci-servers:
 ci-background:
 	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest race-build
 
-NIGHTLY = integration-slow bench-short postgres-race harness docker browser release-tests explore api installable
+NIGHTLY_TARGETS = integration-slow bench-short postgres-race harness docker browser release-tests race
 
-.PHONY: nightly
+.PHONY: nightly nightly-servers nightly-background
 nightly: ## the checks that ci leaves out, which a release requires; runs all of them even if one fails
-	@MAKE=$(MAKE) tools/targets.sh $(NIGHTLY)
+	@$(MAKE) -k -j 2 nightly-servers nightly-background
+nightly-servers:
+	@MAKE=$(MAKE) tools/targets.sh $(NIGHTLY_TARGETS)
+nightly-background:
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh explore api installable
 
 .PHONY: test-all
 test-all: ci ## ci, then nightly
@@ -147,12 +151,18 @@ COMMIT = main
 pin: ## make the nested modules require the root module at a commit that is on main: COMMIT=main
 	@GO=$(GO) tools/pin.sh $(COMMIT) $(MODULES)
 
-# The slowest package comes first, so that the others run beside it.
-RACE_PACKAGES = ./internal/testing/blackbox ./flow/... . ./internal/... ./stream/... ./status/...
+RACE_TEST = GORACE=atexit_sleep_ms=0 tools/summarize.sh tools/race.sh "$(TEST) -race -short -p 3 $1"
+# The slowest packages come first, so that the others run beside them.
+SLOW_RACE_PACKAGES = ./internal/testing/blackbox ./flow ./flow/internal/chaintest
+RACE_PACKAGES = $(SLOW_RACE_PACKAGES) ./flow/... . ./internal/... ./stream/... ./status/...
 
-.PHONY: race
+.PHONY: race race-quick
 race: ## run the library's in-process tests with the race detector and fewer seeds
-	GORACE=atexit_sleep_ms=0 tools/summarize.sh tools/race.sh "$(TEST) -race -short -p 3" $(RACE_PACKAGES)
+	$(call RACE_TEST) $(RACE_PACKAGES)
+
+race-quick: ## like race, but from the slowest packages only the scenarios and the randomized tests
+	$(call RACE_TEST,-run Scenarios|Random) $(SLOW_RACE_PACKAGES)
+	$(call RACE_TEST) $(filter-out $(shell $(GO) list $(SLOW_RACE_PACKAGES)),$(shell $(GO) list $(RACE_PACKAGES)))
 
 # Fills the build cache for race.
 .PHONY: race-build

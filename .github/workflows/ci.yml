@@ -33,8 +33,8 @@ jobs:
         include:
           - targets: test
             prometheus: true
-          - targets: lint api
-          - targets: race
+          - targets: lint api-newest
+          - targets: race-quick
           - targets: vulncheck
           - targets: integration postgres
             servers: true
@@ -66,7 +66,7 @@ jobs:
     name: make nightly
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
         with:
