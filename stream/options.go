@@ -1,6 +1,8 @@
 package stream
 
 import (
+	"reflect"
+
 	"github.com/kafkafence/persistence/flow"
 )
 
@@ -10,6 +12,7 @@ type StepOption func(*stepOptions)
 type stepOptions struct {
 	anyOrder    bool
 	codec       interface{ ID() string } // a flow.Codec of the step's state type
+	codecType   reflect.Type             // the type that codec encodes
 	collections []flow.Collection
 }
 
@@ -20,7 +23,10 @@ func AnyOrder() StepOption { return func(o *stepOptions) { o.anyOrder = true } }
 
 // StateCodec sets the codec of a fold's state or of an aggregate. The default is JSON, version 1.
 func StateCodec[S any](codec flow.Codec[S]) StepOption {
-	return func(o *stepOptions) { o.codec = codec }
+	return func(o *stepOptions) {
+		o.codec = codec
+		o.codecType = reflect.TypeFor[S]()
+	}
 }
 
 // Collections gives each key of a fold these maps beside its state. Pass the [Key] to [flow.Map.Of].
@@ -52,7 +58,7 @@ func (s *step) readOptions(options []StepOption) (o stepOptions) {
 // setState describes the step's state. isOption tells whether codec is that of the options.
 func (s *step) setState(o stepOptions, codec *valueCodec, isOption bool) {
 	if !isOption && o.codec != nil {
-		s.job.failf("step %q: StateCodec: got a %T, but the state is a %v", s.Name, o.codec, codec.valueType)
+		s.job.failf("step %q: StateCodec: got a codec for %v, but the state is a %v", s.Name, o.codecType, codec.valueType)
 	}
 	s.InOrder = !o.anyOrder
 	s.State = encodingOf(s, codec, "see StateCodec")

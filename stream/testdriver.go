@@ -101,7 +101,7 @@ func SendEvents[T any](d *TestDriver, topic string, events ...Event[T]) error {
 		return err
 	}
 	if s.codec.valueType != reflect.TypeFor[T]() {
-		return fmt.Errorf("stream: sending a %T to topic %s, which is read with a *stream.Source[%v]", *new(T), topic, s.codec.valueType)
+		return fmt.Errorf("stream: sending a %v to topic %s, which is read with a *stream.Source[%v]", reflect.TypeFor[T](), topic, s.codec.valueType)
 	}
 	records := make([]*kgo.Record, len(events))
 	for i, e := range events {
@@ -167,7 +167,7 @@ func (d *TestDriver) EndInput() error {
 func Results[T any](d *TestDriver, topic string) (events []Event[T], err error) {
 	i := slices.IndexFunc(d.job.codecs[topic], func(c *valueCodec) bool { return c.valueType == reflect.TypeFor[T]() })
 	if i < 0 {
-		return nil, fmt.Errorf("stream: the job writes no %T to topic %s; its outputs are %q", *new(T), topic, slices.Sorted(maps.Keys(d.job.codecs)))
+		return nil, fmt.Errorf("stream: the job writes no %v to topic %s; its outputs are %q", reflect.TypeFor[T](), topic, slices.Sorted(maps.Keys(d.job.codecs)))
 	}
 	codec := d.job.codecs[topic][i]
 	for _, r := range d.take(topic) {

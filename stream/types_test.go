@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -37,4 +38,13 @@ func TestAStreamOfAnInterfaceTypeCarriesNilAndNamesTheTypeThatFails(t *testing.T
 	require.Len(t, results, 2)
 	require.Equal(t, values[:2], []any{results[0].Value, results[1].Value})
 	require.ErrorContains(t, stream.Send(d, "in", 2), "encoding a float64 for topic out")
+}
+
+func TestAStateCodecOfAnotherTypeIsNamedByThatType(t *testing.T) {
+	j := stream.NewJob("j", stream.Config{})
+	fold := func(*stream.Key[string, *int, int], stream.Event[int]) error { return nil }
+	keyed := stream.ByRecordKey(stream.From(j, "in", stream.Source[int]{}))
+	stream.Fold("sum", keyed, fold, nil, stream.StateCodec(flow.JSON[int](1))).To("out", nil, nil)
+	_, err := j.Describe()
+	require.ErrorContains(t, err, "StateCodec: got a codec for int, but the state is a *int")
 }
