@@ -27,6 +27,9 @@ import (
 // counts through a restart, an offset reset and a rebuild. An order without a
 // value deletes its customer.
 func TestDocumentedProgramsRun(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs the compiler")
+	}
 	exampleToMain := strings.NewReplacer("package persistence_test", "package main", "func ExampleModule_Run(", "func main(")
 	for name, c := range map[string]struct {
 		source    string

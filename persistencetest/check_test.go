@@ -216,6 +216,9 @@ func TestACorrectFlowPassesWithProductionOptions(t *testing.T) {
 
 // Outcomes are compared after the timers have fired, and are read from the service's own snapshot topic.
 func TestACorrectFlowWithTimersAndItsOwnSnapshotTopicPasses(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs all scenarios")
+	}
 	var calls atomic.Int64
 	run := counting(func(s *flow.Spec[int]) {
 		fold := s.Fold
@@ -262,6 +265,9 @@ func TestACorrectTransformPasses(t *testing.T) {
 }
 
 func TestACorrectFlowThatPersistsLatePasses(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs all scenarios")
+	}
 	Check(t, delayedPersist(2*time.Minute))
 }
 

@@ -44,6 +44,9 @@ func storedCounter(own persistence.Option, last ...persistence.Option) Run {
 }
 
 func TestAFlowWithALocalStorePassesAllScenarios(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs all scenarios")
+	}
 	t.Parallel()
 	var events []*kgo.Record
 	for i := range 12 {

@@ -71,6 +71,9 @@ func pageViews() (all []*kgo.Record) {
 }
 
 func TestCheckPassesARekeyedWindow(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs all scenarios")
+	}
 	t.Parallel()
 	var events []*kgo.Record
 	for i, e := range pageViews() {

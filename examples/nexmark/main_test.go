@@ -16,6 +16,9 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestAllQueriesAreExactThroughACrash(t *testing.T) {
+	if testing.Short() {
+		t.Skip("-short: runs all queries on a cluster")
+	}
 	var out bytes.Buffer
 	status := example.Run(t.Context(), nil, &out, io.Discard)
 	require.Zero(t, status, out.String())
