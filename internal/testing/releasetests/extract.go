@@ -31,7 +31,7 @@ var (
 	testOnlyDirs = []string{"flow/internal/chaintest", "internal/testing/blackbox"}
 	// repositoryTests are the files and functions that test the manual and the source layout instead of the API.
 	repositoryTests = []string{"docs_test.go", "flow/layout_test.go", "layout_test.go", "readme_test.go",
-		"TestFlowsMatchTheManual", "TestStreamImportsOnlyThePublicAPI"}
+		"TestFlowsMatchTheManual", "TestOnlyThePublicAPIOfFlowIsImported", "TestStreamImportsOnlyThePublicAPI"}
 	// privateNames give access to the inside of the library. A test that uses one is not a public-API test.
 	privateNames = []string{"InMemory", "Overridden", "SteppableClock", "flowhooks", "ownerctx", "replica"}
 
