@@ -59,8 +59,13 @@ build check test ci nightly lint api race: export GOGC = 400
 # Go's cache skips the packages that a change does not affect.
 .PHONY: check
 check: TEST = $(GO) test -vet=off -short -parallel $(PARALLEL)
-check: gofmt ## run gofmt, go vet and the short tests, for the packages that a change affects; needs only Go
+check: gofmt ## run gofmt, go vet and the short tests, for the packages that a change affects; ONLY="./flow/..." narrows that
+ifdef ONLY
+	@$(GO) vet $(ONLY)
+	@tools/summarize.sh $(TEST) -p $(PACKAGES) $(ONLY)
+else
 	@tools/summarize.sh $(MAKE) -k -j 2 vet test-root test-nested TEST="$(TEST)"
+endif
 
 .PHONY: test unit
 test: ## run the in-process tests once; needs only Go
