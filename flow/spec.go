@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/engine"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // Spec defines a stateful processor with one state of type S per key. Codec and one of Fold, Folds
@@ -192,6 +193,14 @@ type Spec[S any] struct {
 	// is 10,000. At that count, or at 32 MiB, backpressure stops polling of the partition. Dead-lettered
 	// events without a key count until they are committed.
 	MaxInFlight int
+
+	step *jobstep.Rules // nil unless the flow is a step of a job
+}
+
+func (s *Spec[S]) setStep(rules *jobstep.Rules) { s.step = rules }
+
+func init() {
+	jobstep.Attach = func(spec any, rules *jobstep.Rules) { spec.(interface{ setStep(*jobstep.Rules) }).setStep(rules) }
 }
 
 // internal returns the engine's copy of the spec.
@@ -222,6 +231,7 @@ func (s Spec[S]) internal() engine.Spec {
 		LateTopic:      s.LateTopic,
 		Workers:        s.Workers,
 		MaxInFlight:    s.MaxInFlight,
+		Step:           s.step,
 		NewKey:         keyAllocator[S](),
 		AsError:        asFoldError,
 	}

@@ -104,7 +104,7 @@ func TestAStepReadsItsSourceWithoutALinkIfItCan(t *testing.T) {
 	require.Equal(t, []stream.Input{{Topic: "words"}}, d.Steps[0].Inputs)
 }
 
-func TestStreamImportsOnlyThePublicAPI(t *testing.T) {
+func TestStreamImportsOnlyThePublicAPIAndTheHooksForJobs(t *testing.T) {
 	const module = "github.com/kafkafence/persistence"
 	dirs, err := filepath.Glob("internal/*")
 	require.NoError(t, err)
@@ -113,7 +113,7 @@ func TestStreamImportsOnlyThePublicAPI(t *testing.T) {
 		require.NoError(t, err)
 		for _, path := range pkg.Imports {
 			if strings.HasPrefix(path, module) && !strings.HasPrefix(path, module+"/stream/internal/") {
-				require.Contains(t, []string{module, module + "/flow", module + "/flow/window"}, path, "imported by %s", dir)
+				require.Contains(t, []string{module, module + "/flow", module + "/flow/window", module + "/internal/format", module + "/internal/jobstep"}, path, "imported by %s", dir)
 			}
 		}
 	}

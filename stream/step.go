@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // This file connects the typed operations to flows, and derives the names that a job uses in Kafka.
@@ -139,6 +140,12 @@ func newProgram[S any](s *step, spec flow.Spec[S]) (program, error) {
 	if len(s.Links) == 0 {
 		spec.LinkDelay = 0
 	}
+	rules := &jobstep.Rules{Job: s.job.name, Step: s.Name}
+	if s.source != nil {
+		rules.Source = s.source.topic
+		rules.HasSourceTime = s.source.timeOf != nil
+	}
+	jobstep.Attach(&spec, rules)
 	f, err := flow.New(spec)
 	return program{f, func(deadLettered func(*flow.FoldError)) (stepDriver, error) { return newDriver(s, spec, deadLettered) }}, err
 }

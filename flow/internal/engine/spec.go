@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // Spec is the engine's copy of flow.Spec, which documents the fields that both have.
@@ -44,6 +45,7 @@ type Spec struct {
 	Workers        int
 	MaxInFlight    int
 
+	Step    *jobstep.Rules       // nil unless the flow is a step of a job
 	NewKey  func(*Attempt) *Key  // allocates a flow.Key for an attempt, and returns the engine's part of it
 	AsError func(*Failure) error // converts a Failure to a *flow.FoldError
 }

@@ -1,0 +1,21 @@
+package format
+
+// Headers of a job's dead letters and late records; see docs/reference/format.md.
+const (
+	// StreamStep is the consumer group of the step that wrote the record, which is JOB.STEP.
+	StreamStep = "stream.step"
+	// StreamConsumers lists the outputs and links that have missed the event or result, separated by commas.
+	StreamConsumers = "stream.consumers"
+	// StreamReaders lists the consumer groups of the steps that read the original topic and have missed the event,
+	// separated by commas.
+	StreamReaders = "stream.readers"
+	// StreamResult marks a record that holds a step's result instead of its input, and has what the step needs to
+	// decode it. It is empty if the result could not be encoded, so that it cannot be replayed.
+	StreamResult = "stream.result"
+	// StreamRedrive marks a record that was written to a source or link again, and has the value of its StreamReaders.
+	// The steps of all jobs skip it, unless it lists them.
+	StreamRedrive = "stream.redrive"
+)
+
+// RedriveTopic returns the topic from which a job passes records with the header StreamConsumers to those consumers.
+func RedriveTopic(job string) string { return job + ".redrive" }
