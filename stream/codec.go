@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/stream/internal/shape"
 )
 
 // codecInfo is the part of a flow.Codec that does not depend on its type.
@@ -44,6 +45,15 @@ func eraseCodec[T any](c flow.Codec[T]) *valueCodec {
 		encode:    func(value any) ([]byte, error) { return c.Encode(as[T](value)) },
 		decode:    func(data []byte, version int) (any, error) { return c.Decode(data, version) },
 	}
+}
+
+// decodesLike reports whether c decodes a source's records as other does, which may be nil.
+func (c *valueCodec) decodesLike(other *valueCodec) bool { return c == other }
+
+// restores reports whether the type can survive the codec. Encoding a value for a link can still fail.
+func (c *valueCodec) restores() bool {
+	_, err := shape.Of(c.valueType)
+	return err == nil || c.ID() != plainJSON.ID()
 }
 
 // plainJSON is the codecInfo of the default codecs.
@@ -110,7 +120,7 @@ func newLinkValues(codec *valueCodec) linkValues {
 	return linkValues{codec}
 }
 
-func (l linkValues) encode(value any) ([]byte, error) {
+func (l linkValues) encode(value any, original []byte) ([]byte, error) {
 	if l.codec == nil {
 		return []byte{}, nil
 	}

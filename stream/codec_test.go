@@ -18,7 +18,7 @@ func TestLinkValuesKeepTheirEncoding(t *testing.T) {
 	for want, values := range map[string]linkValues{
 		"\x01[7]": newLinkValues(defaultValueCodec(reflect.TypeFor[[]int]())), "\xac\x02[7]": newLinkValues(eraseCodec(flow.JSON[[]int](300))), "": {},
 	} {
-		data, err := values.encode([]int{7})
+		data, err := values.encode([]int{7}, nil)
 		require.NoError(t, err)
 		require.Equal(t, []byte(want), data)
 		e, _, err := values.read(&kgo.Record{Value: data}, time.Time{})
@@ -30,7 +30,7 @@ func TestLinkValuesKeepTheirEncoding(t *testing.T) {
 func TestALinkReadsTheVersionsThatItsCodecKnows(t *testing.T) {
 	addZero := func(data []byte) ([]byte, error) { return append(data[:len(data):len(data)], '0'), nil }
 	values := newLinkValues(eraseCodec(flow.WriteOlder(flow.JSON[int](2, addZero), func(n int) ([]byte, error) { return json.Marshal(n / 10) })))
-	data, err := values.encode(70)
+	data, err := values.encode(70, nil)
 	require.NoError(t, err)
 	require.Equal(t, "\x017", string(data))
 	for value, valid := range map[string]bool{"\x017": true, "\x0270": true, "\x0370": false, "\x0070": false, "\x80": false, "": false, "\x02x": false} {
@@ -47,7 +47,7 @@ func TestJSONRefusesOnlyInvalidUTF8(t *testing.T) {
 	}
 	for _, values := range []linkValues{newLinkValues(defaultValueCodec(reflect.TypeFor[value]())), newLinkValues(eraseCodec(flow.JSON[value](2)))} {
 		for text, want := range map[string]error{"\ufffd": nil, `\ufffd`: nil, "a\xffb": errInvalidUTF8} {
-			_, err := values.encode(value{text, json.RawMessage(`"\ufffd"`)})
+			_, err := values.encode(value{text, json.RawMessage(`"\ufffd"`)}, nil)
 			require.ErrorIs(t, err, want, "%q", text)
 		}
 	}

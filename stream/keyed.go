@@ -132,9 +132,13 @@ func linker(s untyped, keyOf func(event) ([]byte, error)) func(*step, string, bo
 				if c.late {
 					return nil
 				}
+				var original []byte
+				if s.codec.decodesLike(b.sourceCodec) {
+					original = c.original
+				}
 				record := &kgo.Record{Topic: topic, Timestamp: c.timestamp, Headers: e.Headers}
 				if record.Key, err = keyOf(e); err == nil {
-					record.Value, err = values.encode(e.Value)
+					record.Value, err = values.encode(e.Value, original)
 				}
 				if err != nil {
 					return fmt.Errorf("stream: encoding a %T for step %q: %w", e.Value, to.Name, err)

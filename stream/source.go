@@ -74,7 +74,7 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 	}
 	s := j.newStep(sourcePrefix+strings.ReplaceAll(topic, ".", "_"), kindSource)
 	s.Inputs, s.source = []Input{{Topic: topic}}, source
-	events := &branch{step: s}
+	events := &branch{step: s, sourceCodec: source.codec}
 
 	// One key for all records keeps a partition's outputs in the order of its records.
 	s.build = func() (program, error) {
@@ -84,7 +84,7 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 			LinkDelay: source.grace,
 			Fold: func(_ context.Context, k *flow.Key[[]byte], record *kgo.Record) error {
 				k.Unchanged()
-				c := call{timestamp: k.EventTime(), late: isLate(s, k)}
+				c := call{timestamp: k.EventTime(), late: isLate(s, k), original: record.Value}
 				if c.late && len(s.Links) > 0 {
 					if k.ReportLate(record); len(s.Outputs) == 0 {
 						return nil

@@ -152,6 +152,7 @@ func newProgram[S any](s *step, spec flow.Spec[S]) (program, error) {
 
 // call collects what one call of a step produces.
 type call struct {
+	original  []byte // the value of the source's record, in the step of a source
 	records   []*kgo.Record
 	timestamp time.Time // of the records; zero leaves it to package window
 	late      bool      // the event is beyond the grace period, and must not enter a link

@@ -52,6 +52,8 @@ type branch struct {
 	step      *step
 	consumers []consumer
 	connect   func() // subscribes to the preceding operation; nil for the results of the step itself
+
+	sourceCodec *valueCodec // has decoded the values from call.original; nil if an operation has replaced them
 }
 
 // subscribe connects a branch on first use, so that a step does not compute what only direct readers need.
@@ -87,6 +89,9 @@ func (s untyped) derive(operation string, hasFunction bool, t reflect.Type, appl
 	}
 	for _, b := range s.branches {
 		next := &branch{step: b.step}
+		if operation == "Filter" {
+			next.sourceCodec = b.sourceCodec
+		}
 		next.connect = func() { b.subscribe(func(c *call, e event) error { return apply(c, e, next) }) }
 		derived.branches = append(derived.branches, next)
 	}

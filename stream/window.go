@@ -16,7 +16,8 @@ import (
 
 // Windowed is the final result of one key in one window. Its event has the time of the window's last millisecond.
 type Windowed[K comparable, A any] struct {
-	Key K
+	// Key is the step's key. A job's JSON has {"base64":"..."} for a string in it that is not valid UTF-8.
+	Key K `stream:"key"`
 	// End is exclusive, except for a session, which ends at its last event.
 	Start, End time.Time
 	Value      A
