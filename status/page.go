@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/kafkafence/persistence"
@@ -134,11 +133,6 @@ func newStepView(step stream.Step, h persistence.Health, f fetched, now time.Tim
 		r := row{Partition: p.Partition, Stage: p.Stage.String(), Lag: unknown, Reasons: partitionReasons(p, lags[p.Partition], now)}
 		if step.Kind == "source" && errors.Is(p.Err, persistence.ErrPartitionMismatch) { // the log's remedy is for steps with state
 			r.Reasons = reasons{{failing, "Partitions were added to the source. Restart the members; this step has no state to move."}}
-		}
-		if step.Kind != kindModule { // remedies name the setting of a flow
-			for i := range r.Reasons {
-				r.Reasons[i].Text = strings.ReplaceAll(r.Reasons[i].Text, "Spec.IdleTimeout", "Source.IdleTimeout")
-			}
 		}
 		if inputs := lags[p.Partition]; len(inputs) > 0 && len(inputs) >= len(step.Inputs) { // a partial sum would understate it
 			behind := int64(0)

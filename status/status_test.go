@@ -394,7 +394,7 @@ func large(t *testing.T) snapshot {
 	stalled.Stage, stalled.Err = persistence.StageInterrupted, errors.New("stalled")
 	stalled.Stall = &persistence.StallInfo{Stalled: 7 * time.Minute, Reasons: []string{"backpressure", "commit"}}
 	*s.health.Steps[10].Health.Partitions[1].EventTime = persistence.EventTimeHealth{Watermark: s.at.Add(-7 * time.Minute), Unchanged: 7 * time.Minute, HeldBack: true,
-		Remedy: "partition 0 of bids does not advance; check its owner, and if it is idle, set Spec.IdleTimeout in the service that reads it first"}
+		Remedy: "partition 0 of bids does not advance; check its producers and its lag, and if it is idle, set Source.IdleTimeout"}
 	return s
 }
 

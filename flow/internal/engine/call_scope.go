@@ -7,6 +7,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/link"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // CallScope is the part of a call that a Key needs for event time and collections. It does not depend on the
@@ -29,6 +30,7 @@ type scopeConfig struct {
 	clock      Clock
 	lateTopic  string
 	links      *link.Outputs // nil without Spec.Links
+	step       *jobstep.Rules
 	multiInput bool
 	declared   []Collection
 	store      entries.Store // nil without a local store
@@ -47,7 +49,8 @@ func endsTheFlow(err error) bool {
 // Edit returns the attempt's editor. It aborts the call if m is not declared.
 func (s *CallScope) Edit(m Map) *entries.Editor {
 	if !slices.ContainsFunc(s.config.declared, func(c Collection) bool { return c.Map == m }) {
-		s.Abort(errNotTheEventsFault{fmt.Errorf("flow: collection %q is used but not declared; add that Map to Spec.Collections", m.Name())})
+		s.Abort(errNotTheEventsFault{fmt.Errorf("flow: collection %q is used but not declared; add that Map to %s", m.Name(),
+			s.config.step.Say("Spec.Collections", "the option stream.Collections"))})
 	}
 	if s.editor == nil {
 		s.editor = entries.Edit(s.key, s.collections, s.config.store)

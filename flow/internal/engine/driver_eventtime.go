@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/watermark"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // This file has the driver's part of event time: starting the clock, and the periodic work for WatermarkClock.
@@ -44,7 +45,8 @@ func (d *driver) startClock() {
 		highest = max(highest, committed)
 	}
 	if at := time.UnixMilli(highest); time.Until(at) > time.Hour && highest != format.EndOfTime {
-		d.p.Logger().Warn("the committed stream time is in the future, so current events look late; check the producers' clocks, and see docs/operate/operations.md for how to reset it", "stream_time", at)
+		d.p.Logger().Warn("the committed stream time is in the future, so current events look late; check the producers' clocks, and "+
+			spec.Step.Say("see docs/operate/operations.md for how to reset it", jobstep.ResetAdvice), "stream_time", at)
 	}
 	if spec.Clock == StreamClock {
 		d.dispatcher.setStreamTime(highest)

@@ -55,8 +55,12 @@ func (d *driver) startMonitor(ctx context.Context) {
 
 func (s *Spec) latenessSettings() lateness.Settings {
 	return lateness.Settings{Grace: s.Grace, MaxClockSkew: s.MaxClockSkew, IdleTimeout: s.IdleTimeout,
-		InOrder: s.InOrder, LateTopic: s.LateTopic != "", SkewFromClock: s.Timestamp != nil && !s.SkewFromRecord}
+		InOrder: s.InOrder, LateTopic: s.LateTopic != "", SkewFromClock: s.Timestamp != nil && !s.SkewFromRecord, Step: s.Step}
 }
+
+// timestampField and skewField return the names under which the user knows Timestamp and MaxClockSkew.
+func (s *Spec) timestampField() string { return s.Step.Say("Spec.Timestamp", "Source.Time") }
+func (s *Spec) skewField() string      { return s.Step.Say("Spec.MaxClockSkew", "Source.MaxClockSkew") }
 
 // checkEventTime updates the status for Health, and logs problems. It requires WatermarkClock.
 func (d *driver) checkEventTime(now time.Time) {
@@ -80,6 +84,7 @@ func (d *driver) checkEventTime(now time.Time) {
 		Wall:        d.f.clock.wall(now).UnixMilli(),
 		HasLinks:    len(d.f.spec.Links) > 0,
 		IdleTimeout: d.f.spec.IdleTimeout,
+		Step:        d.f.spec.Step,
 	}}
 	if nextTimer > 0 && nextTimer != timer.Never { // negative until the timers of a local store have been read
 		if s.NextTimer = min(nextTimer, format.EndOfTime); d.f.spec.InOrder {
@@ -129,7 +134,8 @@ func (d *driver) reportOvertakenTimer(t *task, overtaken timer.Timer) {
 		if overtaken.Name != timer.Expiry {
 			name = timer.UserName(overtaken.Name)
 		}
-		d.p.Logger().Warn("an event from a link has replaced or canceled a timer that was due before it, because the watermark had not arrived yet; to fire such timers, set Spec.InOrder",
+		d.p.Logger().Warn("an event from a link has replaced or canceled a timer that was due before it, because the watermark had not arrived yet; to fire such timers, "+
+			d.f.spec.Step.Say("set Spec.InOrder", "remove the option AnyOrder"),
 			"input", d.sequencer.inputOf(t).Topic, "offset", t.source.offset, "event_time", loggedTime(t.eventTime), "timer", name, "due", loggedTime(overtaken.At))
 	})
 }

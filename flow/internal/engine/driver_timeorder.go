@@ -104,7 +104,8 @@ func (d *driver) logLostOrder(cause string) {
 		for _, w := range d.workers {
 			oldest = older(oldest, w.oldestCall())
 		}
-		d.p.Logger().Warn("outputs are written out of time order, so a following step may find some of them late; list their topic in Spec.Links, or raise that step's grace period",
+		d.p.Logger().Warn(d.f.spec.Step.Say("outputs are written out of time order, so a following step may find some of them late; list their topic in Spec.Links, or raise that step's grace period",
+			"outputs are written out of time order, which affects only the readers of the topics of To"),
 			"cause", cause, "oldest_call", oldest.description)
 	}
 }

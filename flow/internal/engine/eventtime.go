@@ -55,8 +55,10 @@ func (s *Spec) reportSkewAboveGrace(log *slog.Logger) {
 	if s.MaxClockSkew != defaultMaxClockSkew {
 		level = slog.LevelWarn
 	}
-	log.Log(context.Background(), level, "Spec.MaxClockSkew is above the grace period, so one producer with a fast clock can make the events of others late; "+
-		"to reject its events instead, lower MaxClockSkew to the grace period and set Spec.Poison", "max_clock_skew", s.MaxClockSkew, "grace", s.Grace)
+	log.Log(context.Background(), level, s.Step.Say("Spec.MaxClockSkew is above the grace period, so one producer with a fast clock can make the events of others late; "+
+		"to reject its events instead, lower MaxClockSkew to the grace period and set Spec.Poison",
+		"Source.MaxClockSkew is above the grace period, so one producer with a fast clock can make the events of others late; "+s.latenessSettings().SkewAdvice()),
+		"max_clock_skew", s.MaxClockSkew, "grace", s.Grace)
 }
 
 // checksTimestamps reports whether event times are extracted and validated.
@@ -84,20 +86,20 @@ func (s *Spec) timesOf(event *kgo.Record, now time.Time) (times eventTimes, err 
 	}
 	if s.Timestamp != nil {
 		if at, err = s.extractTime(event); err != nil {
-			return times, fmt.Errorf("%w: Spec.Timestamp failed: %w", ErrTimestamp, err)
+			return times, fmt.Errorf("%w: %s failed: %w", ErrTimestamp, s.timestampField(), err)
 		}
 	}
 	switch {
 	case at.Unix() < 0:
-		return times, fmt.Errorf("%w: it is missing or before 1970; set it in the producer, or set Spec.Timestamp", ErrTimestamp)
+		return times, fmt.Errorf("%w: it is missing or before 1970; set it in the producer, or set %s", ErrTimestamp, s.timestampField())
 	case fromRecord && now.Unix() < 0:
 		return times, fmt.Errorf("%w: Spec.SkewFromRecord needs the record's timestamp, which is missing; set it in the producer", ErrTimestamp)
 	case fromRecord && at.After(now.Add(s.MaxClockSkew)):
-		return times, fmt.Errorf("%w: %s is more than %v in the future, measured from the record's timestamp %s; check the producer's clock and the unit, or raise Spec.MaxClockSkew",
-			ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, now.UTC().Format(time.RFC3339))
+		return times, fmt.Errorf("%w: %s is more than %v in the future, measured from the record's timestamp %s; check the producer's clock and the unit, or raise %s",
+			ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, now.UTC().Format(time.RFC3339), s.skewField())
 	case at.After(now.Add(s.MaxClockSkew)):
-		return times, fmt.Errorf("%w: %s is more than %v in the future; check the producer's clock and the unit, or raise Spec.MaxClockSkew; "+
-			"a later run can accept this event, which makes others late (see docs/build/windows.md)", ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew)
+		return times, fmt.Errorf("%w: %s is more than %v in the future; check the producer's clock and the unit, or raise %s; "+
+			"a later run can accept this event, which makes others late (see docs/build/windows.md)", ErrTimestamp, at.UTC().Format(time.RFC3339), s.MaxClockSkew, s.skewField())
 	case at.Unix() >= format.EndOfTime/1000:
 		return times, fmt.Errorf("%w: it is after the year 9999; check the unit", ErrTimestamp)
 	}

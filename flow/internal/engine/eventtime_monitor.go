@@ -8,6 +8,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/lateness"
 	"github.com/kafkafence/persistence/flow/internal/watermark"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // timeMonitor collects the evidence about one partition's event time. Only the driver's loop uses it, except for
@@ -105,7 +106,8 @@ func (m *timeMonitor) rememberOrigin(t *task) {
 func (m *timeMonitor) warnOfTimeAhead(t *task, wall time.Time) {
 	log := m.log.With("input", t.event.Topic, "offset", t.source.offset, "event_time", loggedTime(t.eventTime), "record_timestamp", loggedTime(t.event.Timestamp.UnixMilli()))
 	if t.eventTime-wall.UnixMilli() > m.maxSkew {
-		log.Warn("accepted an event from the future, because its record's timestamp is in the future too; it can make other events late, so check the clock that sets that timestamp")
+		log.Warn("accepted an event from the future, because its record's timestamp is in the future too; it can make other events late, so check the clock that sets that timestamp" +
+			m.settings.Step.Say("", "; to recover, "+jobstep.ResetAdvice+"; "+m.settings.SkewAdvice()))
 	} else {
 		log.Warn("accepted an event only because time has passed: it is more than Spec.MaxClockSkew ahead of its record's timestamp, and can make other events late; set Spec.SkewFromRecord to reject such events in every run")
 	}
@@ -176,7 +178,8 @@ func (m *timeMonitor) logWatermark(s *timeStatus, now time.Time) {
 	case end:
 		m.log.Info("the watermark is no longer held back")
 	case verdict == watermark.Idle && m.notices.idle.due(now):
-		detailed().Info("timers and windows wait for a later event; to finish them without one, set Spec.IdleTimeout or Spec.Bounded where the events are read first")
+		detailed().Info("timers and windows wait for a later event; to finish them without one, set " +
+			s.Step.Say("Spec.IdleTimeout or Spec.Bounded where the events are read first", "Source.IdleTimeout or Config.Bounded"))
 	}
 }
 

@@ -43,10 +43,18 @@ var (
 // Reasons for which the driver commits no events.
 var (
 	waitDispatch     = &stall.Wait{Reason: stall.Handler, For: "polled events to be dispatched, which calls Spec.Key and Spec.Timestamp"}
+	waitStepDispatch = &stall.Wait{Reason: stall.Handler, For: "polled events to be dispatched, which calls Source.Codec and Source.Time"}
 	waitCollect      = &stall.Wait{Reason: stall.Handler, For: "the next transaction to be built, which calls the codec"}
 	waitDeadLettered = &stall.Wait{Reason: stall.Handler, For: "DeadLettered to return"}
 	waitCleanup      = backpressure("dropped collections to be deleted, because other writes are paused at the limit on their number")
 )
+
+func (s *Spec) dispatchWait() *stall.Wait {
+	if s.Step != nil {
+		return waitStepDispatch
+	}
+	return waitDispatch
+}
 
 // currentWait holds what one goroutine is waiting for, or nil.
 type currentWait = atomic.Pointer[stall.Wait]

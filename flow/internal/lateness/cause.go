@@ -5,6 +5,8 @@ package lateness
 import (
 	"math"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // Settings are those of the flow that causes and remedies depend on.
@@ -12,6 +14,8 @@ type Settings struct {
 	Grace, MaxClockSkew, IdleTimeout time.Duration
 	InOrder, LateTopic               bool
 	SkewFromClock                    bool // event times come from Spec.Timestamp, and Spec.SkewFromRecord is not set
+
+	Step *jobstep.Rules // nil unless the flow is a job's step
 }
 
 // Input describes an input partition when its ownership begins.

@@ -1,0 +1,39 @@
+package lateness
+
+import (
+	"fmt"
+
+	"github.com/kafkafence/persistence/internal/jobstep"
+)
+
+// jobRemedy is Remedy for a job's step, as a text for jobstep.Rules.Say. Only the settings of a source decide what is late.
+func (s Settings) jobRemedy(c Cause, e Event) string {
+	grace := fmt.Sprintf("raise Source.Grace of {source} to %v", e.Behind())
+	switch ahead := duration(e.InputTime - e.Wall); {
+	case c == ClockAhead && ahead > s.Grace:
+		return fmt.Sprintf("event time is %v in the future, so current events stay late until the clock catches up; to recover sooner, %s; %s",
+			ahead, jobstep.ResetAdvice, s.SkewAdvice())
+	case s.Step.Source == "":
+		return "an earlier step has passed the event on behind its time, or it was replayed after its window had closed; " +
+			fmt.Sprintf("to wait for such events, raise Source.Grace of their source by %v", e.Behind())
+	case c == ClockAhead:
+		return "a record of {source} was ahead of its time; " + s.SkewAdvice()
+	case c == IdleTimeout:
+		return "the time of {source} follows the wall clock while it is quiet; raise Source.IdleTimeout above the producers' longest delay"
+	case c == DisorderOrClockAhead, e.MovedBy != nil && e.explainedBy(e.MovedBy.Step):
+		return "if the record that moved the time of {source} was ahead, correct its producer's clock; otherwise " + grace
+	}
+	return "the events are out of order; " + grace
+}
+
+// SkewAdvice says how a job can reject the events of a producer with a fast clock, as a text for jobstep.Rules.Say.
+func (s Settings) SkewAdvice() string {
+	const reject = "to reject events from a fast clock, set Config.DeadLetters, and Source.MaxClockSkew of {source} to at most a positive Source.Grace"
+	switch {
+	case s.Step == nil || s.Step.Source == "":
+		return "correct the producers' clocks"
+	case s.Step.HasSourceTime:
+		return reject + "; Source.Time is compared with the record's timestamp, so if that clock sets it too, the topic needs message.timestamp.type=LogAppendTime"
+	}
+	return reject
+}
