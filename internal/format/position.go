@@ -1,0 +1,33 @@
+package format
+
+import "github.com/twmb/franz-go/pkg/kgo"
+
+// A position record ends each transaction of a job's step, so that the snapshot log can replace an offset commit that has
+// expired. It is the cleanup record of a collection that no key has. Every flow deletes such a record in its first
+// transaction, so a release that does not write positions cannot leave a stale one behind.
+
+// PositionKey is the key of a position record: the empty key's collection "flow:position", in generation 0.
+const PositionKey = CleanupPrefix + "\x00\x0dflow:position\x00\x00\x00\x00\x00\x00\x00\x00"
+
+// positionCommit is the header with the metadata of the primary input's commit.
+const positionCommit = "persistence.commit"
+
+// IsPosition reports whether a key is that of a position record, or of its tombstone.
+func IsPosition(key []byte) bool { return string(key) == PositionKey }
+
+// PositionHeaders returns the headers of a position record, apart from the checkpoint. They leave out the fields of the
+// commit that only identify its owner and its topics.
+func PositionHeaders(commit Metadata) []kgo.RecordHeader {
+	commit.Owner, commit.Transaction, commit.Address, commit.Shared = "", "", "", ""
+	commit.Generation, commit.Since = 0, 0
+	commit.Input, commit.Snapshots = "", ""
+	return []kgo.RecordHeader{KindCleanup.Header(), {Key: FlowCodec, Value: []byte(CleanupTag)}, {Key: positionCommit, Value: []byte(commit.String())}}
+}
+
+// PositionOf returns the commit metadata in a position record, and "" for any other record.
+func PositionOf(r *kgo.Record) string {
+	if r.Value == nil || !IsPosition(r.Key) {
+		return ""
+	}
+	return string(LastHeader(r.Headers, positionCommit))
+}
