@@ -16,6 +16,8 @@ const (
 	FlowWatermark = "flow.watermark"
 	// FlowOrder orders events of the same time. Its values compare as bytes.
 	FlowOrder = "flow.order"
+	// FlowSequence is a header of snapshots. It says which FlowOrder the key's next outputs of the same time must reach.
+	FlowSequence = "flow.sequence"
 	// FlowAnnounced is on the events of a source with one partition. It moves the time like a FlowWatermark record
 	// with the same value just before the event.
 	FlowAnnounced = "flow.announced"

@@ -34,6 +34,8 @@ type scopeConfig struct {
 	multiInput bool
 	declared   []Collection
 	store      entries.Store // nil without a local store
+
+	foldsAtOnce bool // see Spec.foldsAtOnce
 }
 
 // errNotTheEventsFault marks a failure of a call that must end the flow instead of becoming a dead letter.

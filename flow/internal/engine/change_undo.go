@@ -7,6 +7,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/flow/internal/link"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 )
 
@@ -59,6 +60,7 @@ type checkpoint struct {
 	encoded      *encodedState  // the encoded state, if it was not copied
 	timers       []timer.Timer
 	collections  *entries.Set
+	sequence     *link.Sequence
 }
 
 func (s *checkpoint) exists() bool { return s.state != nil || s.encoded != nil }

@@ -77,7 +77,7 @@ func (f *Flow) newWorker(sequencer *sequencer, partition int32, revoked <-chan s
 	return &worker{
 		workerConfig: workerConfig{
 			spec: &f.spec, codec: newStateCodec(f.spec.Codec), clock: &f.clock, keepCommitted: &f.keepCommitted,
-			scope: scopeConfig{clock: f.spec.Clock, lateTopic: f.spec.LateTopic, links: f.spec.linkOutputs(), multiInput: sequencer.multiInput(), declared: f.spec.Collections, step: f.spec.Step},
+			scope: scopeConfig{clock: f.spec.Clock, lateTopic: f.spec.LateTopic, links: f.spec.linkOutputs(), multiInput: sequencer.multiInput(), declared: f.spec.Collections, foldsAtOnce: f.spec.foldsAtOnce(), step: f.spec.Step},
 			topic: sequencer.inputs[0].Topic, partition: partition, sequencer: sequencer,
 			revoked: revoked, draining: draining, progress: progress, fail: fail, waits: new(waitSet), end: new(endOfTime),
 			stateIsBytes:    stateType.Kind() == reflect.Slice && stateType.Elem().Kind() == reflect.Uint8,

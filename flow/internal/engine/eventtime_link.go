@@ -152,6 +152,8 @@ func (k *Key) linkCall() link.Call {
 		c.Order = link.OrderOf(t.event).FromInput(int(t.source.input))
 	case t != nil:
 		c.Order, c.Inherited = link.EventOrder(t.event.Topic, k.partition, t.event.Offset), t.event.Timestamp
+	case k.scope.timer != "" && k.scope.config.foldsAtOnce:
+		c.Order = link.LeadingTimerOrder(k.now, k.key, k.scope.timer)
 	case k.scope.timer != "":
 		c.Order = link.TimerOrder(k.now, k.key, k.scope.timer)
 	default:

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/flow/internal/link"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 )
 
@@ -20,6 +21,7 @@ type entry struct {
 	state     codecs.Pointer // the decoded state; nil if there is none or it is still encoded
 	encoded   *encodedState  // a recovered or rolled-back state, until it is first used
 	scheduled timer.Set      // the key's timers
+	sequence  *link.Sequence // nil unless another call is due at the time of the last outputs
 }
 
 // encodedState is a state's bytes and the codec version that wrote them.
@@ -211,6 +213,7 @@ func (s *stateStore) setCollections(e *entry, set *entries.Set) {
 // restore resets a key's state, collections and source offsets, but not its timers, to a checkpoint.
 func (s *stateStore) restore(e *entry, to *checkpoint) {
 	e.source, e.state, e.encoded = to.source, to.state, to.encoded
+	e.sequence = to.sequence
 	s.setNewerVersion(e, to.newerVersion)
 	s.setSecondary(e, to.secondary)
 	s.setCollections(e, to.collections)

@@ -11,6 +11,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/flow/internal/link"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/internal/format"
@@ -122,6 +123,7 @@ func (sc *stateCodec) encodeResult(c *call) error {
 func (sc *stateCodec) checkpoint(c *call) (s checkpoint, err error) {
 	e := c.entry
 	s.source, s.secondary, s.newerVersion, s.timers, s.collections = e.source, c.secondary, c.version, e.timers(), c.scope.collections
+	s.sequence = e.sequence
 	switch ch := c.change; {
 	case e.encoded != nil:
 		s.encoded = e.encoded
@@ -173,10 +175,15 @@ func (sc *stateCodec) decode(c *call, preserveBytes bool) error {
 // the state.
 func entryFromSnapshot(c codecs.Untyped, s persistence.Snapshot) (e *entry, timers []timer.Timer, err error) {
 	tag := ""
+	var sequence *link.Sequence
 	for _, h := range s.Headers {
 		switch h.Key {
 		case format.FlowCodec:
 			tag = string(h.Value)
+		case format.FlowSequence:
+			if sequence, err = link.ParseSequence(h.Value); err != nil {
+				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: %w", s.LogOffset, s.Key, err)
+			}
 		case format.FlowTimers:
 			if timers, err = timer.Parse(string(h.Value)); err != nil {
 				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: header %s %q: %w", s.LogOffset, s.Key, format.FlowTimers, h.Value, err)
@@ -184,13 +191,13 @@ func entryFromSnapshot(c codecs.Untyped, s persistence.Snapshot) (e *entry, time
 		}
 	}
 	if tag == format.WaitingSuffix {
-		return &entry{source: s.SourceOffset}, timers, nil
+		return &entry{source: s.SourceOffset, sequence: sequence}, timers, nil
 	}
 	version, err := codecs.VersionOf(c, tag)
 	if err != nil { // not an error yet, because a later snapshot may replace this one
 		return &entry{source: s.SourceOffset, encoded: &encodedState{[]byte(tag), unreadableVersion}}, timers, nil
 	}
-	return &entry{source: s.SourceOffset, encoded: &encodedState{s.Value, version}}, timers, nil
+	return &entry{source: s.SourceOffset, encoded: &encodedState{s.Value, version}, sequence: sequence}, timers, nil
 }
 
 func snapshotOfRow(row replica.Row) persistence.Snapshot {

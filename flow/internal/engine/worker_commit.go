@@ -41,6 +41,9 @@ func (w *worker) takeWrite(ch *change) (write pendingWrite, err error) {
 		return write, w.changeError(ch, err)
 	}
 	w.buffer.markInFlight(ch)
+	if sequence := ch.entry.sequence; sequence != nil && w.scope.links != nil {
+		snapshot.Headers = append(slices.Clip(snapshot.Headers), kgo.RecordHeader{Key: format.FlowSequence, Value: sequence.Bytes()})
+	}
 	changes := w.store.collectionsOf(ch.entry).Take(ch.key, w.store.cache != nil)
 	if changes != nil {
 		if w.store.setCollections(ch.entry, changes.Next); changes.Header != nil {

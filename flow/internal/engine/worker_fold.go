@@ -185,6 +185,9 @@ func (w *worker) removeState(c *call) {
 // bufferResult adds a finished call to its key's pending change, and requests a flush if
 // Spec.Persist requires one. at is the position of the event, or noPosition for a timer or tick.
 func (w *worker) bufferResult(c *call, at position, outputs []*kgo.Record) {
+	if w.scope.links != nil {
+		w.continueSequence(c, outputs)
+	}
 	e, ch := c.entry, c.change
 	clean := ch == nil
 	if clean {

@@ -18,7 +18,8 @@ type Order []byte
 
 // The first byte of an Order says where the first step got the event from.
 const (
-	fromEvent byte = iota + 1
+	fromLeadingTimer byte = iota
+	fromEvent
 	fromContent
 	fromTimer
 	fromTick
@@ -57,20 +58,28 @@ func TimerOrder(due int64, key, name string) Order {
 	return appendNumber(append(append(append(o, key...), 0), name...), uint64(len(key)))
 }
 
+// LeadingTimerOrder is like TimerOrder, but sorts before the orders of events.
+func LeadingTimerOrder(due int64, key, name string) Order {
+	o := TimerOrder(due, key, name)
+	o[0] = fromLeadingTimer
+	return o
+}
+
 // TickOrder returns the order of a tick's visit to a key, or of the tick itself if key is empty.
 func TickOrder(partition int32, key string) Order {
 	return append(append(appendNumber(Order{fromTick}, uint64(partition)), key...), 0)
 }
 
 // Output returns, in new memory, the order of the output with the given index of a call that has the order o.
-func (o Order) Output(index int) Order {
+func (o Order) Output(index int) Order { return appendNumber(o.bounded(), uint64(index)) }
+
+// bounded returns a copy of at most maxCauseBytes, with room for an index.
+func (o Order) bounded() Order {
 	out := make(Order, 0, min(len(o), maxCauseBytes)+3)
 	if len(o) > maxCauseBytes {
-		out = appendHash(append(out, o[:maxCauseBytes-8]...), o)
-	} else {
-		out = append(out, o...)
+		return appendHash(append(out, o[:maxCauseBytes-8]...), o)
 	}
-	return appendNumber(out, uint64(index))
+	return append(out, o...)
 }
 
 // appendNumber appends the length of n and its significant bytes, which compare like the numbers.
