@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/engine"
+	"github.com/kafkafence/persistence/flow/internal/entries"
 )
 
 // Key gives access to one key during a fold, a timer or a tick's visit. It must not be used after
@@ -65,6 +66,10 @@ func withPublicKey[S, T any](call func(context.Context, *Key[S], T) error) func(
 
 func (k *Key[S]) callScope() *engine.CallScope { return k.call.Scope() }
 
+func init() {
+	entries.EditorOf = func(k, c any) *entries.Editor { return k.(AnyKey).callScope().Edit(c.(Collection).untyped()) }
+}
+
 // Key returns the key's bytes.
 func (k *Key[S]) Key() []byte { return k.call.Key() }
 
@@ -109,6 +114,14 @@ func EventID(event *kgo.Record, index int) string { return engine.EventID(event,
 // order, keep the latest time in the state and set the timer from that. Timers are stored in the
 // snapshot, survive recovery, and are removed when their call is committed.
 func (k *Key[S]) SetTimer(name string, at time.Time) { k.call.SetTimer(name, at) }
+
+// TimerRecords returns a collection that lets a key have any number of timers. By default they are all part of its
+// snapshot, which each commit writes and which must fit into one record. With this in Spec.Collections, a key with
+// more than 128 timers stores them in records of their own. Release 0.4 refuses a partition while it has such records.
+func TimerRecords() Collection { return timerRecords }
+
+// timerRecords only marks a spec, and never has entries.
+var timerRecords = NewMap[string]("flow.TimerRecords", Bytes())
 
 // CancelTimer removes a timer, if there is one.
 func (k *Key[S]) CancelTimer(name string) { k.call.CancelTimer(name) }

@@ -78,7 +78,9 @@ func (c *Cluster) readStateOf(s step, state map[string]string, entries map[strin
 		}
 		for key, value := range values {
 			// The subkeys of waiting events have the offsets of links, which differ between runs.
-			state[prefix+key], entries[prefix+key] = value, slices.DeleteFunc(contents.Visible(key), func(e format.Entry) bool { return e.Collection == format.WaitingCollection })
+			state[prefix+key], entries[prefix+key] = value, slices.DeleteFunc(contents.Visible(key), func(e format.Entry) bool {
+				return e.Collection == format.WaitingCollection || e.Collection == format.TimerCollection
+			})
 		}
 	}
 }

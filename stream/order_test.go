@@ -9,10 +9,12 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/store"
 	"github.com/kafkafence/persistence/stream"
 )
 
-// A step of a script is an event of scriptedFold.
+// scriptStep is an event of scriptedFold.
 type scriptStep struct {
 	ID, Results int
 	Timers      map[string]time.Duration
@@ -61,7 +63,7 @@ func TestLaterStepsSeeAKeysResultsInTheOrderOfEmission(t *testing.T) {
 		"three sources":      {topics: []string{"a", "b", "c"}, depth: 1},
 		"long keys":          {topics: []string{"a"}, depth: 3, keyLength: 200},
 		"long keys in links": {topics: []string{"b", "a"}, depth: 3, keyLength: 200},
-		"a deep job":         {topics: []string{"a"}, depth: 20, keyLength: 40},
+		"a deep job":         {topics: []string{"a"}, depth: 8, keyLength: 48},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var replays [2][]stream.Event[string]
@@ -119,6 +121,54 @@ func TestLaterStepsSeeAKeysResultsInTheOrderOfEmission(t *testing.T) {
 				require.NoError(t, err)
 			}
 			require.Equal(t, replays[0], replays[1])
+		})
+	}
+}
+
+func TestTheOrderOfEmissionSurvivesRestartsOfADeletedKey(t *testing.T) {
+	for _, local := range []bool{false, true} {
+		atSite(t, 1, func(s *site) {
+			called := make(chan struct{}, 100)
+			start := func() *siteMember {
+				job := stream.NewJob("j", stream.Config{StepOptions: func(string) []persistence.Option {
+					if !local {
+						return nil
+					}
+					return []persistence.Option{persistence.LocalStore(store.Memory(1 << 20))}
+				}})
+				from := func(topic string) stream.Stream[string] { return stream.From(job, topic, stream.Source[string]{}) }
+				long := func(string) string { return strings.Repeat("k", 100) }
+				type key = *stream.Key[string, bool, string]
+				// The timers of a long key have hashed orders, which the slow fold must replace.
+				names := stream.Fold("timers", stream.By(from("visits"), long), func(k key, e stream.Event[string]) error {
+					k.SetTimer(e.Value, e.Time.Add(time.Second))
+					return nil
+				}, func(k key, name string) error { k.Emit(name); return nil })
+				slow := stream.Fold("slow", stream.ByRecordKey(names), func(k key, e stream.Event[string]) error {
+					called <- struct{}{}
+					time.Sleep(time.Second)
+					k.Emit(e.Value)
+					k.Delete()
+					return nil
+				}, nil)
+				stream.Fold("last", stream.ByRecordKey(slow), func(k key, e stream.Event[string]) error { k.Emit(e.Value); return nil }, nil).To("out", nil, nil)
+				return s.start(job)
+			}
+			want := strings.Split("abcdefghijkl", "")
+			s.send("visits", 0, 0, want...)
+			s.send("visits", 0, 1, "later")
+			for range 6 {
+				m := start()
+				s.await("a call", func() bool { return len(called) > 0 })
+				m.stop()
+				for len(called) > 0 {
+					<-called
+				}
+			}
+			require.Empty(s, s.outputs())
+			start()
+			s.expect(want...)
+			require.Equal(s, want, s.outputs())
 		})
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/internal/entries"
 )
 
 // JoinSpec defines a windowed join of two co-partitioned streams. A left event at time t pairs with
@@ -236,9 +237,12 @@ func (j *joiner) isOneEvent(left, right joinEvent) bool {
 	return j.Left == j.Right && left.key == right.key
 }
 
+// markMatched is not subject to flow.ErrTooManyChanges: an event's pairs must commit together anyway, and each adds
+// at most one deletion.
 func (s *joinSide) markMatched(k *stateKey, key string) {
 	if s.unmatched != nil {
 		s.unmatched.Of(k).Delete(key)
+		entries.EditorOf(k, s.unmatched).Exempt()
 	}
 }
 

@@ -15,6 +15,14 @@ const (
 	FlowTimers = "flow.timers"
 )
 
+const (
+	// TimerCollection holds the timers of a key that has many, with flow.TimerRecords. No flow.Map can have this name.
+	TimerCollection = "flow:timers"
+	// TimerTag is the FlowCodec header of its entries. It names WaitingCollection, because release 0.4 refuses an
+	// unknown codec there, and would ignore an unknown collection.
+	TimerTag = "entry " + WaitingCollection + " string timer/1"
+)
+
 // LastHeader returns the value of the last header with the given key, or nil.
 func LastHeader(hs []kgo.RecordHeader, key string) (value []byte) {
 	for i := range hs {

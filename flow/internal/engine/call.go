@@ -27,6 +27,8 @@ type call struct {
 	rejected  *change          // an earlier change that was rejected during the call; rolled back afterwards
 	cause     *deadLetterCause // why the step is dead-lettered; set in advance when a rejected step is replayed
 
+	timerEditor *entries.Editor // not nil if the call has changed a timer.Overflow
+
 	partPolicy partPolicy
 	parts      []partResult // of the last attempt, if it has not failed
 
@@ -73,7 +75,13 @@ func (c *call) first() position {
 }
 
 // size estimates the size of the key's snapshot after the call.
-func (c *call) size() int { return len(c.key) + len(c.encoded) + c.entry.scheduled.Size() }
+func (c *call) size(store *stateStore) int {
+	size := len(c.key) + len(c.encoded)
+	if len(c.entry.timers()) > 0 {
+		size += c.entry.scheduled.HeaderSize(store.collectionsOf(c.entry))
+	}
+	return size
+}
 
 // entryChanges returns the editor of a successful call that has changed a collection, and otherwise nil.
 func (c *call) entryChanges() *entries.Editor {

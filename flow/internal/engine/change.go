@@ -18,6 +18,7 @@ type change struct {
 	collectAfterCall bool // a collection skipped the change because its key was in a call
 	readOnly         bool // every step used Key.Unchanged, so the previous snapshot is still valid
 	basePersisted    bool // the undo log covers the whole change, so a rollback leaves nothing to write
+	manyTimers       bool // the header of the snapshot has a timer.Overflow
 
 	entry         *entry
 	first         position // first event, or noPosition

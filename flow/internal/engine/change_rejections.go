@@ -91,6 +91,9 @@ func (r *rejections) takeCause(id stepID, due, sourceSum int64) *deadLetterCause
 func (r *rejections) markFailedStep(ch *change, rejected []rejectedRecord) error {
 	first, rejection := len(ch.steps), rejectedRecord{}
 	for _, record := range rejected {
+		if record.output == rejectedSnapshot && ch.manyTimers {
+			record.Err = fmt.Errorf("%w; the key has many timers, which count as part of its state unless you add flow.TimerRecords() to the Collections", record.Err)
+		}
 		if ch.base == nil {
 			return record.reason()
 		}
@@ -141,7 +144,7 @@ func (r *rejections) markFailedStep(ch *change, rejected []rejectedRecord) error
 // pruneTimers forgets the rejections of timers that are no longer set.
 func (r *rejections) pruneTimers(store *stateStore) {
 	for id := range r.steps {
-		if e := store.get(id.key); id.key != "" && (e == nil || !slices.ContainsFunc(e.timers(), func(t timer.Timer) bool { return t.Name == id.timer })) {
+		if e := store.get(id.key); id.key != "" && (e == nil || timer.DueAt(e.timers(), id.timer) == 0 && !timer.Overflows(store.collectionsOf(e))) {
 			delete(r.steps, id)
 		}
 	}

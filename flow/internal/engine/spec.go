@@ -23,6 +23,7 @@ type Spec struct {
 	Links          []string
 	LinkDelay      time.Duration
 	Collections    []Collection
+	TimerRecords   bool // Collections has flow.TimerRecords
 	Timer          func(ctx context.Context, k *Key, name string) error
 	Tick           func(ctx context.Context, t Tick) error
 	TickEvery      time.Duration
@@ -122,7 +123,7 @@ func (s *Spec) checkCollections(invalid func(string, ...any)) {
 // of other collections are kept until their key is deleted.
 func (s *Spec) checkEntryTag(tag string) error {
 	parsed, _ := format.ParseEntryTag(tag)
-	if parsed.Collection == format.WaitingCollection {
+	if parsed.Collection == format.WaitingCollection && tag != format.TimerTag {
 		return s.checkWaitingTag(tag)
 	}
 	for _, c := range s.Collections {

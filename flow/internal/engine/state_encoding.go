@@ -37,7 +37,7 @@ func newStateCodec(c codecs.Untyped) stateCodec {
 
 // snapshot encodes the state and timers of a changed key, or a tombstone if it has neither state nor waiting
 // events. newerVersion comes from stateStore.newerVersion.
-func (sc *stateCodec) snapshot(ch *change, newerVersion int) (persistence.Snapshot, error) {
+func (sc *stateCodec) snapshot(ch *change, newerVersion int, collections *entries.Set) (persistence.Snapshot, error) {
 	e := ch.entry
 	s := persistence.Snapshot{Key: []byte(ch.key), SourceOffset: e.source}
 	if e.onlyWaits() {
@@ -63,7 +63,8 @@ func (sc *stateCodec) snapshot(ch *change, newerVersion int) (persistence.Snapsh
 		s.Headers = []kgo.RecordHeader{{Key: format.FlowCodec, Value: codecs.Tag(sc.codec, ch.version)}}
 	}
 	if timers := e.timers(); len(timers) > 0 {
-		s.Headers = sc.withTimers(s.Headers, timers)
+		s.Headers = sc.withTimers(s.Headers, timer.InHeader(timers, collections))
+		ch.manyTimers = collections.Len(entries.Unwritten) > 0
 	}
 	return s, nil
 }

@@ -9,7 +9,9 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/timer"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // Stepper runs one ownership of a partition on the caller's goroutine and on a simulated clock. It
@@ -113,6 +115,11 @@ func (s *Stepper) Decode(snapshot persistence.Snapshot) (decoded DecodedSnapshot
 		return decoded, err
 	}
 	decoded.State = e.state
+	if set := s.w.store.collectionsOf(s.w.store.getBytes(snapshot.Key)); set.Len(format.TimerCollection) > 0 {
+		if timers, err = timer.OverflowOf(entries.Edit("", set, nil), true).All(timers); err != nil {
+			return decoded, err
+		}
+	}
 	for _, t := range timers {
 		if t.Name == timer.Waiting {
 			continue

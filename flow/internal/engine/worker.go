@@ -38,6 +38,8 @@ type worker struct {
 	fatalErr   error // the error that ends the flow; once it is set, nothing more is collected
 
 	loadingTimer int64 // the due time of a stored timer whose key is being read, or 0
+
+	followUps map[string]int // by key; see worker.checkTimerChain
 }
 
 // workerConfig is the part of a worker that is fixed at construction, and can be read without the lock.

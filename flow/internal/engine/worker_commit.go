@@ -36,7 +36,7 @@ func (w *worker) collect(want selection) (batch workerBatch) {
 
 // takeWrite encodes a pending change and marks it as in flight. The caller holds w.mu.
 func (w *worker) takeWrite(ch *change) (write pendingWrite, err error) {
-	snapshot, err := w.codec.snapshot(ch, w.store.newerVersion(ch.entry))
+	snapshot, err := w.codec.snapshot(ch, w.store.newerVersion(ch.entry), w.store.collectionsOf(ch.entry))
 	if err != nil {
 		return write, w.changeError(ch, err)
 	}

@@ -92,7 +92,9 @@ func (w *worker) fold(ctx context.Context, t *task) (*call, error) {
 		if t.rekeyed {
 			w.checkOvertakenTimers(c)
 		}
-		w.apply(c)
+		if err := w.apply(c); err != nil {
+			return c, err
+		}
 		outputs = c.k.outputs
 	case c.cause == nil && ctx.Err() != nil:
 		return c, context.Cause(ctx)
@@ -144,31 +146,28 @@ func (w *worker) callFold(ctx context.Context, k *Key, t *task) error {
 	return err
 }
 
-// apply stores the state, timers and collections that a successful call left in its Key.
-func (w *worker) apply(c *call) {
+// apply stores the state, timers and collections that a successful call left in its Key. An error ends the flow.
+func (w *worker) apply(c *call) error {
 	e, k := c.entry, c.k
 	if changes := c.entryChanges(); changes != nil {
 		w.store.setCollections(e, changes.Result())
 	}
 	switch {
 	case !k.hasEffect(), k.readOnly():
-		return
+		return w.updateTimers(c, nil)
 	case k.deleted:
 		w.removeState(c)
-		return
+		return nil
 	}
 	if e.state == nil {
 		e.state = w.spec.Codec.Clone(k.State)
 	} else {
 		w.spec.Codec.Copy(e.state, k.State)
 	}
-	if len(k.timers) > 0 {
-		timers := e.timers()
-		for name, at := range k.timers {
-			timers = timer.With(timers, name, at)
-		}
-		w.timers.Update(c.key, &e.scheduled, timers)
+	if len(k.timers) == 0 && len(e.timers()) == 0 {
+		return nil
 	}
+	return w.updateTimers(c, k.timers)
 }
 
 // removeState deletes a key's state, timers and collections. Its entry, source offsets and waiting events remain.
@@ -224,17 +223,21 @@ func (w *worker) bufferResult(c *call, at position, outputs []*kgo.Record) {
 	largestEntry := 0
 	if changes := c.entryChanges(); changes != nil {
 		largestEntry = changes.Largest
+		w.buffer.addBytes(ch, max(changes.Bytes+changes.ExemptBytes, 0))
+	}
+	if changes := c.timerEditor; changes != nil {
+		largestEntry = max(largestEntry, changes.Largest)
 		w.buffer.addBytes(ch, max(changes.Bytes, 0))
 	}
 	_, isolated := w.rejections.isolated[c.key]
 	// Log the step if the brokers could reject it or an earlier uncommitted step, or if a tick may be
 	// undone.
-	if w.rollbackEnabled && (ch.base != nil || len(outputs) > 0 || w.buffer.inFlight[e] != nil || isolated || w.buffer.undoableTick || max(c.size(), largestEntry) > safeSnapshotSize) {
+	if w.rollbackEnabled && (ch.base != nil || len(outputs) > 0 || w.buffer.inFlight[e] != nil || isolated || w.buffer.undoableTick || max(c.size(&w.store), largestEntry) > safeSnapshotSize) {
 		if ch.base == nil {
 			before := c.before
 			ch.base, ch.basePersisted = &before, clean
 		}
-		size := c.size()
+		size := c.size(&w.store)
 		if n := len(ch.steps); c.stateUnchanged() && n > 0 {
 			size = ch.steps[n-1].size
 		}
@@ -289,7 +292,7 @@ func (w *worker) fireTimer(ctx context.Context) (*call, error) {
 				return err
 			}
 			k.capTimestamps(w.end, w.clock)
-			return k.checkTimerChain(w.end)
+			return w.checkTimerChain(k)
 		})
 	})
 	if c.rejected != nil {
@@ -301,8 +304,9 @@ func (w *worker) fireTimer(ctx context.Context) (*call, error) {
 	case c.fatalErr != nil:
 		return c, c.fatalErr
 	case c.err == nil:
-		w.timers.Update(key, &e.scheduled, timer.With(e.timers(), t.Name, 0))
-		w.apply(c)
+		if err := w.apply(c); err != nil {
+			return c, err
+		}
 		outputs = c.k.outputs
 	case c.cause == nil && ctx.Err() != nil:
 		return c, context.Cause(ctx)
@@ -312,7 +316,9 @@ func (w *worker) fireTimer(ctx context.Context) (*call, error) {
 	case !poison.deadLetters(c.err):
 		return c, w.callError(c)
 	default:
-		w.timers.Update(key, &e.scheduled, timer.With(e.timers(), t.Name, 0))
+		if err := w.updateTimers(c, nil); err != nil {
+			return c, err
+		}
 		cause := cmp.Or(c.cause, &deadLetterCause{err: c.err, attempts: c.attempts})
 		cause.timer = timer.UserName(t.Name)
 		outputs = []*kgo.Record{poison.deadLetterRecord(w.placeholderEvent(), []byte(c.key), cause)}
@@ -364,7 +370,10 @@ func (w *worker) visit(key string, e *entry, now int64, visit func(k *Key) error
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	c.change = w.buffer.get(e) // a nested Each may have changed this key
-	w.apply(c)
+	if err := w.apply(c); err != nil {
+		w.markFailed(err) // the tick may ignore the error
+		return false, err
+	}
 	w.bufferResult(c, noPosition, c.k.outputs)
 	return true, nil
 }

@@ -49,6 +49,9 @@ func (w *worker) hold(c *call) error {
 	}
 	c.scope.editor = editor
 	w.store.setCollections(e, editor.Result())
+	if err := w.updateTimers(c, nil); err != nil {
+		return err
+	}
 	if due := timer.DueAt(e.timers(), timer.Waiting); due == 0 || t.eventTime < due {
 		w.scheduleWaiting(c, t.eventTime)
 	}
@@ -124,7 +127,9 @@ func (w *worker) foldWaiting(ctx context.Context, c *call) error {
 		if c.scope.late {
 			w.onLate(c.task)
 		}
-		w.apply(c)
+		if err := w.apply(c); err != nil {
+			return err
+		}
 		outputs = c.k.outputs
 	}
 	if c.err != nil || c.task == nil || !c.k.hasEffect() || c.k.readOnly() {

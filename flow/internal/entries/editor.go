@@ -22,6 +22,8 @@ type Editor struct {
 	Bytes   int // estimated memory of the entries that were not changed before
 	Largest int // size of the largest changed entry, with its key
 
+	ExemptBytes int // see Exempt
+
 	// The last result of the Store, because a Put usually follows a Get of the same entry.
 	storedKey   string
 	storedValue value
@@ -29,6 +31,12 @@ type Editor struct {
 
 // Edit returns an editor that starts from s.
 func Edit(key string, s *Set, store Store) *Editor { return &Editor{key: key, store: store, set: s} }
+
+// EditorOf returns the editor of a *flow.Key's call, given one of its flow.Collections. Package flow sets it.
+var EditorOf func(key, collection any) *Editor
+
+// Exempt moves Bytes to ExemptBytes, so that the changes so far do not count towards the limit of a call.
+func (e *Editor) Exempt() { e.Bytes, e.ExemptBytes = 0, e.ExemptBytes+e.Bytes }
 
 // Result returns the collections with the editor's changes. The editor must not be used afterwards.
 func (e *Editor) Result() *Set { return e.set }
@@ -45,12 +53,7 @@ func (e *Editor) writable(name string) *collection {
 }
 
 // Len returns the number of entries in a collection.
-func (e *Editor) Len(name string) int {
-	if c := e.set.find(name); c != nil {
-		return c.Len
-	}
-	return 0
-}
+func (e *Editor) Len(name string) int { return e.set.Len(name) }
 
 // Get returns an entry.
 func (e *Editor) Get(name, subkey string) (Row, bool, error) {
@@ -120,6 +123,7 @@ func (e *Editor) Put(name string, r Row) error {
 	c.changedBytes, e.Bytes, e.Largest = c.changedBytes+added, e.Bytes+added, max(e.Largest, size)
 	if v.data == nil && v.new {
 		c.changed = c.changed.Without(e.batch, r.Subkey)
+		c.changedBytes -= size + entryBytes
 	} else {
 		c.changed = c.changed.With(e.batch, r.Subkey, v)
 	}

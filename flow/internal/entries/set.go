@@ -65,6 +65,9 @@ type Set struct {
 	dropped     []Garbage    // their cleanup records are not written yet
 }
 
+// Unwritten names a collection that stays in memory: Take returns no records for it. No flow.Map can have this name.
+const Unwritten = "flow:unwritten"
+
 // Parse returns the Set that a snapshot's headers describe, without any entries in memory.
 func Parse(headers []kgo.RecordHeader) (*Set, error) {
 	all, err := format.CollectionsOf(headers)
@@ -91,6 +94,14 @@ func (s *Set) find(name string) *collection {
 
 func (c *collection) id(key string) format.CollectionID {
 	return format.CollectionID{Key: key, Name: c.Name, Generation: c.Generation}
+}
+
+// Len returns the number of entries in a collection.
+func (s *Set) Len(name string) int {
+	if c := s.find(name); c != nil {
+		return c.Len
+	}
+	return 0
 }
 
 // Generation returns the generation of a collection, or 0 if the set does not have it.
@@ -167,6 +178,10 @@ func (s *Set) Take(key string, stored bool) *Write {
 	w := &Write{Garbage: s.dropped}
 	next := make([]collection, 0, len(s.collections))
 	for _, c := range s.collections {
+		if c.Name == Unwritten && c.Len > 0 {
+			next = append(next, c)
+			continue
+		}
 		if c.changed.Len() > 0 {
 			w.addChanges(key, &c, stored)
 		}

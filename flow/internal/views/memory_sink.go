@@ -64,7 +64,7 @@ func (v memorySink) applySnapshot(partition int32, r *kgo.Record) {
 }
 
 func (v memorySink) applyEntry(partition int32, r *kgo.Record) {
-	if id, subkey, err := format.ParseKey(format.KindEntry, r.Key); err == nil && id.Name != format.WaitingCollection { // CheckKinds has reported any error that matters
+	if id, subkey, err := format.ParseKey(format.KindEntry, r.Key); err == nil && id.Name != format.WaitingCollection && id.Name != format.TimerCollection { // CheckKinds has reported any error that matters
 		e := rows.Entry{Subkey: subkey, Value: r.Value, Tag: codecs.TagIn(r.Headers), Offset: r.Offset, Timestamp: r.Timestamp.UnixMilli()}
 		v.update(func() { v.collections.Put(id, partition, e) })
 	}

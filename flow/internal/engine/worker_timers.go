@@ -1,0 +1,65 @@
+package engine
+
+import (
+	"fmt"
+
+	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/flow/internal/timer"
+)
+
+// updateTimers removes the timer that has fired in a call, if any, and applies the due times in set. The key's
+// collections must have the call's changes already. The caller holds w.mu. An error ends the flow.
+func (w *worker) updateTimers(c *call, set map[string]int64) (err error) {
+	e, fired := c.entry, c.timer != "" && c.timer != timer.Waiting
+	list := e.timers()
+	if !fired && len(set) == 0 && len(list) <= timer.MaxListed { // a recovered list can be longer
+		return nil
+	}
+	changes := make([]timer.Timer, 0, maxReusedItems)
+	if fired {
+		changes = append(changes, timer.Timer{Name: c.timer})
+	}
+	for name, at := range set {
+		changes = append(changes, timer.Timer{Name: name, At: at})
+	}
+	if len(list)+len(set) <= timer.MaxListed && !timer.Overflows(c.scope.collections) {
+		for _, t := range changes {
+			list = timer.With(list, t.Name, t.At)
+		}
+	} else {
+		editor := entries.Edit(c.key, w.store.collectionsOf(e), w.scope.store)
+		if list, err = timer.OverflowOf(editor, w.spec.TimerRecords).Update(list, changes); err != nil {
+			return fmt.Errorf("flow: key %q: updating its timers: %w", c.key, err)
+		}
+		c.timerEditor = editor
+		w.store.setCollections(e, editor.Result())
+	}
+	w.timers.Update(c.key, &e.scheduled, list)
+	return nil
+}
+
+// maxFollowUps is how many further timers each of a key's many timers may set after the newest event, on average,
+// before maxTimerChain applies.
+const maxFollowUps = 100
+
+// checkTimerChain is Key.checkTimerChain with an allowance for a key whose timers overflow. That is fixed at the key's
+// first such call, so timers that multiply still fail. It acquires w.mu.
+func (w *worker) checkTimerChain(k *Key) error {
+	if !w.end.reached.Load() || k.now <= w.end.newest.Load() || !timer.Overflows(k.scope.collections) {
+		return k.checkTimerChain(w.end)
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	left, known := w.followUps[k.key]
+	if !known {
+		left = maxFollowUps * timer.OverflowOf(entries.Edit(k.key, k.scope.collections, nil), false).Len()
+	}
+	if left == 0 {
+		return k.checkTimerChain(w.end)
+	}
+	if w.followUps == nil {
+		w.followUps = make(map[string]int)
+	}
+	w.followUps[k.key] = left - 1
+	return nil
+}
