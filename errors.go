@@ -297,3 +297,10 @@ func (e *RefusedError) Unwrap() []error {
 	}
 	return reasons
 }
+
+// ErrTransient marks a failure that is not the event's fault and will pass, such as an outage of a schema registry. Wrap it
+// in the error of a codec or function: fmt.Errorf("%w: %w", persistence.ErrTransient, err).
+//
+// Flows, transforms, jobs and the PostgreSQL sink then log the error, and retry with backoff until the call succeeds or the
+// partition is released. They write no dead letter, and do not stop. A test driver returns the error instead.
+var ErrTransient = errors.New("transient failure")

@@ -294,6 +294,9 @@ func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
 	t.commit = commit.NewGroupCommit(cfg)
 	if !plan.Rebuild {
 		t.commit.RaiseWatermark(previous.Watermark)
+		if previous.Grace != nil {
+			t.commit.SetGrace(*previous.Grace)
+		}
 	}
 	if cfg.Rebuild {
 		t.rebuilding.Store(true)

@@ -270,6 +270,8 @@ func (p *Partition) flowHooks() *ownerctx.Hooks {
 			p.collections.Store(true)
 		},
 		RaiseWatermark:   func(millis int64) { p.commit.RaiseWatermark(millis) },
+		Grace:            func() (*format.Grace, int64) { return p.commit.Grace() },
+		SetGrace:         func(grace format.Grace) { p.commit.SetGrace(grace) },
 		MergeBy:          func(timeOf func(*kgo.Record) int64) { p.inputs.MergeBy(timeOf) },
 		ReportWaits:      func(waits func() []stall.Wait) { p.progress.flowWaits.Store(&waits) },
 		HandlerAllowance: p.m.cfg.handlerAllowance(),

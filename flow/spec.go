@@ -201,6 +201,7 @@ func (s *Spec[S]) setStep(rules *jobstep.Rules) { s.step = rules }
 
 func init() {
 	jobstep.Attach = func(spec any, rules *jobstep.Rules) { spec.(interface{ setStep(*jobstep.Rules) }).setStep(rules) }
+	jobstep.TimesOf = func(key any) jobstep.Times { return key.(AnyKey).callScope().Times() }
 }
 
 // internal returns the engine's copy of the spec.

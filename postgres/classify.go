@@ -108,6 +108,8 @@ type connState struct {
 // otherwise an error for classify.
 func judgeApply(err error, conn connState) error {
 	switch {
+	case errors.Is(err, persistence.ErrTransient) && conn.txStatus != 'I' && !conn.busy:
+		return classifiedError{err, outage}
 	case sqlState(err) != "" && (conn.closed || conn.txStatus != 'I' || conn.busy):
 		return err
 	case conn.closed && err != nil && strings.Contains(err.Error(), "error preprocessing batch (build)"):

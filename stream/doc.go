@@ -14,8 +14,9 @@
 // # Bad records
 //
 // A record that cannot be decoded, has an invalid time or makes a function fail stops the job, unless
-// [Config.DeadLetters] is set. A record that is more than [Source.Grace] behind its partition is late. It reaches no step
-// with state, and is written to the topic JOB.late instead, whatever filters lie in between.
+// [Config.DeadLetters] is set, or the error matches [persistence.ErrTransient]. An event that comes too late for a step is
+// written to the topic JOB.late; see [Source.Grace]. Both kinds of record say which steps and outputs have missed them, and
+// "fencectl redrive" passes them only to those.
 //
 // # Testing
 //

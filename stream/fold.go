@@ -19,18 +19,17 @@ type Key[K comparable, S, U any] struct {
 	// State is the zero value if the key has none. Its value when the call returns is the new state.
 	State S
 
-	_      [0]*U // prevents conversions to a Key with other results
-	anyKey       // lets flow.Map.Of accept a Key
-	key    *flow.Key[S]
-	step   *foldStep
-	call   call
-	err    error // the first failure of Emit or SetTimer
+	_       [0]*U // prevents conversions to a Key with other results
+	anyKey        // lets flow.Map.Of accept a Key
+	key     *flow.Key[S]
+	step    *foldStep
+	arrival arrival // of the event; for a timer, both times are its due time
+	err     error   // the first failure of Emit or SetTimer
 }
 
 // foldStep is what the calls of a fold share.
 type foldStep struct {
-	results  *branch
-	hasTimer bool
+	*step
 	// timerDelay is added to the stored timers. It makes them wait for the grace period if neither a link nor the time
 	// order does.
 	timerDelay time.Duration
@@ -38,16 +37,25 @@ type foldStep struct {
 
 type anyKey = flow.AnyKey
 
-// Emit adds a result with the time of the call. The following stateless operations run before it returns, so value may
-// be changed afterwards. If one of them fails, so does the call.
+// Emit adds a result with the time of the event or timer. The following stateless operations run before it returns, so value
+// may be changed afterwards. If one of them fails, so does the call, unless [Config.DeadLetters] is set: then only the
+// consumers behind that operation miss the result.
 func (k *Key[K, S, U]) Emit(value U, headers ...kgo.RecordHeader) {
 	if k.err == nil {
-		k.err = k.step.results.push(&k.call, event{value, k.key.Key(), k.Time(), headers})
+		k.err = k.step.emit(k.key, event{Value: value, Key: k.key.Key(), Headers: headers}, k.arrival)
 	}
 }
 
-// Time returns the time of the current event, or the due time of the current timer.
-func (k *Key[K, S, U]) Time() time.Time { return k.call.timestamp }
+func (s *foldStep) emit(k stepKey, result event, cause arrival) error {
+	result.Time = utc(cause.own)
+	records, err := s.publish(result, cause, result.Time)
+	k.Emit(records...)
+	return err
+}
+
+// Time returns the time of the current event, or the due time of the current timer. For an event that came after
+// the step had passed its time, it returns the time that its input had reached.
+func (k *Key[K, S, U]) Time() time.Time { return utc(k.arrival.place) }
 
 // Exists reports whether the key had a state when the call began.
 func (k *Key[K, S, U]) Exists() bool { return k.key.Exists() }
@@ -94,36 +102,38 @@ func Fold[K comparable, T, S, U any](name string, in Keyed[K, T], fold func(k *K
 	s := newKeyedStep(j, name, kindFold, keys.Describe[K])
 	codec, collections := applyOptions[S](s, options)
 	readers := in.keyed.connect(s, true)
-	stream, out := results(s, j.newUsage("Fold"), reflect.TypeFor[U]())
-	shared := &foldStep{results: out, hasTimer: timer != nil}
+	s.hasTimer = timer != nil
 	if !s.InOrder && s.grace() > 0 {
-		shared.timerDelay, s.Windows = s.grace(), fmt.Sprintf("grace(%v)", s.grace()) // stored timers depend on it
+		s.Windows = fmt.Sprintf("grace(%v)", s.grace()) // see Step.timerOffset
 	}
-
-	run := func(inner *flow.Key[S], at time.Time, f func(*Key[K, S, U]) error) error {
-		key, err := keys.Decode[K](inner.Key())
-		if err != nil {
-			return err
+	s.build = func(layout Step) (program, error) {
+		shared := &foldStep{step: s}
+		if !layout.InOrder {
+			shared.timerDelay = layout.timerOffset()
 		}
-		k := &Key[K, S, U]{Key: key, State: inner.State, anyKey: inner, key: inner, step: shared, call: call{timestamp: at}}
-		if err := f(k); err != nil {
-			return err
+		run := func(inner *flow.Key[S], a arrival, f func(*Key[K, S, U]) error) error {
+			key, err := keys.Decode[K](inner.Key())
+			if err != nil {
+				return err
+			}
+			k := &Key[K, S, U]{Key: key, State: inner.State, anyKey: inner, key: inner, step: shared, arrival: a}
+			if err := f(k); err != nil {
+				return err
+			}
+			inner.State = k.State
+			return k.err
 		}
-		inner.State = k.State
-		inner.Emit(k.call.records...)
-		return k.err
-	}
-	s.build = func() (program, error) {
 		spec := flow.Spec[S]{Codec: codec, Collections: collections, LinkDelay: shared.timerDelay}
-		foldEvents(s, &spec, readers, func(_ context.Context, inner *flow.Key[S], _ *kgo.Record, e event) error {
-			return run(inner, e.Time, func(k *Key[K, S, U]) error { return fold(k, typedEvent[T](e)) })
-		})
+		foldRecords(s, &spec, s.readEvents(readers, func(_ context.Context, inner stepKey, _ *kgo.Record, e event, a arrival) error {
+			return run(inner.(*flow.Key[S]), a, func(k *Key[K, S, U]) error { return fold(k, typedEvent[T](e)) })
+		}))
 		if timer != nil {
 			spec.Timer = func(_ context.Context, inner *flow.Key[S], name string) error {
-				return run(inner, inner.EventTime().Add(-shared.timerDelay).UTC(), func(k *Key[K, S, U]) error { return timer(k, name) })
+				due := inner.EventTime().Add(-shared.timerDelay).UnixMilli()
+				return run(inner, arrival{own: due, place: due}, func(k *Key[K, S, U]) error { return timer(k, name) })
 			}
 		}
-		return newProgram(s, spec)
+		return newProgram(s, layout, spec)
 	}
-	return Stream[U]{untyped: stream}
+	return Stream[U]{untyped: results(s, j.newUsage("Fold"), reflect.TypeFor[U]())}
 }

@@ -22,6 +22,8 @@ type Job struct {
 	streams  []*usage
 	codecs   map[string][]*valueCodec // for each output topic, the codec of each call of To
 	mistakes []error
+
+	knownCodecs []*valueCodec // of sources, states, links and outputs; see codecFor
 }
 
 // Config holds the settings of a whole job. All are optional.
@@ -155,7 +157,7 @@ func (j *Job) build() (steps []*step, programs []program, err error) {
 	steps = j.activeSteps()
 	if len(mistakes) == 0 {
 		for _, s := range steps {
-			p, err := s.build()
+			p, err := s.build(s.Step)
 			if err != nil {
 				mistakes = append(mistakes, fmt.Errorf("step %q: %w", s.Name, err))
 			}

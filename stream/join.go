@@ -4,13 +4,13 @@ import (
 	"context"
 	"fmt"
 	"reflect"
-	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/stream/internal/keys"
 )
 
@@ -56,22 +56,21 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 	u.job.consumeAlso(right.usage, "Join")
 	s := newKeyedStep(u.job, name, kindJoin, types.describeKey)
 	s.Windows = fmt.Sprintf("%s(%v,%v)", kind, within.Before, within.After)
-	stream, out := results(s, u, types.result)
-	sides := joinSides{left.link(s, leftSide, true), right.link(s, rightSide, true), out, types.pair}
-	s.build = func() (program, error) {
+	stream := results(s, u, types.result)
+	sides := joinSides{left.link(s, leftSide, true), right.link(s, rightSide, true), s, types.pair}
+	s.build = func(layout Step) (program, error) {
 		spec, err := newSpec(window.JoinSpec{Left: leftSide, Right: rightSide, Before: within.Before, After: within.After, Outputs: sides.outputs})
 		if err != nil {
 			return program{}, err
 		}
 		leftFold, rightFold := spec.Folds[leftSide], spec.Folds[rightSide]
-		clear(spec.Folds)
-		for topic := range sides.left {
-			spec.Folds[topic] = leftFold
-		}
-		for topic := range sides.right {
-			spec.Folds[topic] = rightFold
-		}
-		return newProgram(s, spec)
+		foldRecords(s, &spec, func(ctx context.Context, k stepKey, record *kgo.Record, _ arrival, _ jobstep.Times) error {
+			if sides.left[record.Topic] != nil {
+				return leftFold(ctx, k.(*flow.Key[window.State]), record)
+			}
+			return rightFold(ctx, k.(*flow.Key[window.State]), record)
+		})
+		return newProgram(s, layout, spec)
 	}
 	return stream
 }
@@ -79,24 +78,31 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 // joinSides turns the stored records of a join into its results.
 type joinSides struct {
 	left, right map[string]reader
-	results     *branch
+	step        *step
 	pair        pairFunc
 }
 
 // outputs returns the records for a pair, of which one side may be nil.
-func (j joinSides) outputs(left, right *kgo.Record) (_ []*kgo.Record, err error) {
-	var pair event
+func (j joinSides) outputs(left, right *kgo.Record) ([]*kgo.Record, error) {
+	pair, err := j.pairOf(left, right)
+	if err != nil {
+		return nil, err
+	}
+	return j.step.publish(pair, arrival{}, time.Time{})
+}
+
+func (j joinSides) pairOf(left, right *kgo.Record) (pair event, err error) {
 	var l, r pairSide
 	if right != nil {
 		if pair, err = readStored(j.right, right); err != nil {
-			return nil, err
+			return pair, err
 		}
 		r = pairSide{pair.Value, true}
 	}
 	if left != nil {
 		e, err := readStored(j.left, left)
 		if err != nil {
-			return nil, err
+			return pair, err
 		}
 		if pair.Time.After(e.Time) {
 			e.Time = pair.Time
@@ -104,9 +110,7 @@ func (j joinSides) outputs(left, right *kgo.Record) (_ []*kgo.Record, err error)
 		pair = e
 		l = pairSide{e.Value, true}
 	}
-	var c call
-	err = j.results.push(&c, withValue(pair, j.pair(l, r)))
-	return c.records, err
+	return withValue(pair, j.pair(l, r)), nil
 }
 
 func readStored(readers map[string]reader, record *kgo.Record) (e event, err error) {
@@ -116,56 +120,4 @@ func readStored(readers map[string]reader, record *kgo.Record) (e event, err err
 	}
 	e, _, err = read(record, record.Timestamp)
 	return e, err
-}
-
-// AsOf adds a step that pairs each event with the row that its key had in table at the event's time: the last with a time
-// of at most the event's. Right is nil if there was none. deleted reports whether a row removes its key, and may be nil.
-// Results have the event's time and headers. For name, see [Fold].
-//
-// An event waits until the table's time has passed it, so a table that rarely changes needs [Source.IdleTimeout].
-func AsOf[K comparable, L, R any](name string, events Keyed[K, L], table Keyed[K, R], deleted func(R) bool) Stream[Pair[L, R]] {
-	var isDeleted func(any) bool
-	if deleted != nil {
-		isDeleted = func(row any) bool { return deleted(as[R](row)) }
-	}
-	return Stream[Pair[L, R]]{untyped: asOf(name, events.keyed, table.keyed, joinTypesOf[K, L, R](), isDeleted)}
-}
-
-func asOf(name string, events, table keyed, types joinTypes, deleted func(any) bool) untyped {
-	j := events.usage.consume("AsOf")
-	j.consumeAlso(table.usage, "AsOf")
-	s := newKeyedStep(j, name, kindAsOf, types.describeKey)
-	s.InOrder = true
-	stream, out := results(s, j.newUsage("AsOf"), types.result)
-	sides := joinSides{events.link(s, leftSide, true), table.link(s, rightSide, true), out, types.pair}
-	s.build = func() (program, error) {
-		spec, err := window.AsOfJoin(window.AsOfSpec{Stream: leftSide, Table: rightSide, Outputs: sides.outputs})
-		if err != nil {
-			return program{}, err
-		}
-		foldEvent, foldRow := spec.Folds[leftSide], spec.Folds[rightSide]
-		clear(spec.Folds)
-		for topic := range sides.left {
-			spec.Folds[topic] = foldEvent
-		}
-		for topic, read := range sides.right {
-			spec.Folds[topic] = func(ctx context.Context, k *flow.Key[window.State], record *kgo.Record) error {
-				if deleted == nil {
-					return foldRow(ctx, k, record)
-				}
-				row, _, err := read(record, k.EventTime())
-				if err != nil {
-					return err
-				}
-				if deleted(row.Value) {
-					return foldRow(ctx, k, &kgo.Record{})
-				}
-				return foldRow(ctx, k, record)
-			}
-		}
-		inputs := s.inputTopics()
-		spec.TieOrder = slices.Concat(inputs[len(sides.left):], inputs[:len(sides.left)]) // rows come before events
-		return newProgram(s, spec)
-	}
-	return stream
 }

@@ -1,15 +1,16 @@
 package stream
 
 import (
-	"context"
 	"fmt"
 	"maps"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/stream/internal/keys"
 )
 
@@ -128,20 +129,23 @@ func linker(s untyped, keyOf func(event) ([]byte, error)) func(*step, string, bo
 		for _, b := range s.branches {
 			topic := to.addLink(b.step, side, encoding)
 			readers[topic] = values.read
-			b.subscribe(func(c *call, e event) (err error) {
-				if c.late {
-					return nil
-				}
+			b.subscribe(topic, func(c *call, e event, _ *branch) (err error) {
 				var original []byte
 				if s.codec.decodesLike(b.sourceCodec) {
 					original = c.original
 				}
-				record := &kgo.Record{Topic: topic, Timestamp: c.timestamp, Headers: e.Headers}
+				record := &kgo.Record{Topic: topic, Timestamp: c.linkTime, Headers: e.Headers}
 				if record.Key, err = keyOf(e); err == nil {
 					record.Value, err = values.encode(e.Value, original)
 				}
 				if err != nil {
 					return fmt.Errorf("stream: encoding a %T for step %q: %w", e.Value, to.Name, err)
+				}
+				if c.redriven {
+					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamRedrive, Value: []byte(to.Group)})
+					if !withValues { // only a late record would show the value
+						record.Value, _ = newLinkValues(s.codec).encode(e.Value, original)
+					}
 				}
 				c.records = append(c.records, record)
 				return nil
@@ -169,41 +173,6 @@ func (in keyed) connect(to *step, withValues bool) map[string]reader {
 	if in.direct == nil {
 		return in.link(to, "in", withValues)
 	}
-	to.source = in.direct.source
-	to.Inputs = []Input{{Topic: to.source.topic}}
+	to.readSource(in.direct.source)
 	return map[string]reader{to.source.topic: in.direct.read}
-}
-
-// foldFunc is the type of flow.Spec.Fold.
-type foldFunc[S any] = func(context.Context, *flow.Key[S], *kgo.Record) error
-
-// foldEvents makes spec pass the events of a step to fold, apart from those that are filtered or late.
-func foldEvents[S any](s *step, spec *flow.Spec[S], readers map[string]reader, fold func(context.Context, *flow.Key[S], *kgo.Record, event) error) {
-	spec.Fold, spec.Folds = nil, make(map[string]foldFunc[S])
-	if s.source != nil { // all readers of a source must agree on its time, so a record without a key must move it too
-		spec.Key = func(record *kgo.Record) []byte {
-			if len(record.Key) == 0 {
-				return placeholderKey
-			}
-			return record.Key
-		}
-	}
-	for topic, read := range readers {
-		spec.Folds[topic] = func(ctx context.Context, k *flow.Key[S], record *kgo.Record) error {
-			if isLate(s, k) {
-				k.ReportLate(record)
-				k.Unchanged()
-				return nil
-			}
-			e, keep, err := read(record, k.EventTime())
-			if err != nil || !keep {
-				k.Skip()
-				return err
-			}
-			if len(record.Key) == 0 {
-				return flow.ErrNoKey
-			}
-			return fold(ctx, k, record, e)
-		}
-	}
 }

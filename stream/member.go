@@ -32,7 +32,9 @@ func (j *Job) Run(ctx context.Context, opts ...persistence.Option) error {
 // methods are safe for concurrent use.
 type Member struct {
 	job         *Job
-	description Description
+	declared    Description // the result of Job.Describe
+	description Description // declared, with the stored layout; changes only before the steps run
+	options     []persistence.Option
 	steps       []MemberStep
 	log         *slog.Logger
 	client      *kgo.Client // manages the topics, and joins no group
@@ -55,11 +57,11 @@ type Member struct {
 type MemberStep struct {
 	Step
 	Module  *persistence.Module
-	program program
+	program *atomic.Pointer[program] // replaced before it runs; see Member.useLayout
 }
 
 // Stats returns the metrics of the step's flow.
-func (s MemberStep) Stats() flow.Stats { return s.program.Stats() }
+func (s MemberStep) Stats() flow.Stats { return s.program.Load().Stats() }
 
 // NewMember validates the job and creates a module for each step, without connecting. opts apply to all of them, and must
 // name the brokers. The job sets the consumer groups, topics and transactional IDs itself, and adds the attributes "job"
@@ -76,14 +78,15 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 		return nil, j.wrap(errors.New("LocalStore: steps cannot share a store; return one for each step from Config.StepOptions"))
 	}
 	steps, programs, _ := j.build()
-	m := &Member{job: j, description: description, log: cmp.Or(common.Logger, slog.Default()).With("job", j.name),
+	m := &Member{job: j, declared: description, description: description, options: slices.Clone(opts), log: cmp.Or(common.Logger, slog.Default()).With("job", j.name),
 		done: make(chan struct{}), checking: make(chan struct{}, 1), health: Health{Starting: "Run has not been called"}}
 	m.closing, m.beginClose = context.WithCancel(context.Background())
 	for i, s := range steps {
 		all := j.optionsOf(s.Step, opts)
 		module, err := persistence.New(all...)
 		if err == nil {
-			m.steps = append(m.steps, MemberStep{s.Step, module, programs[i]})
+			m.steps = append(m.steps, MemberStep{s.Step, module, new(atomic.Pointer[program])})
+			m.steps[i].program.Store(&programs[i])
 			err = s.checkNoRebuild(all)
 		}
 		if err == nil && m.client == nil { // a definition that is written twice counts once, so it needs no idempotence
@@ -123,7 +126,7 @@ func (j *Job) optionsOf(s Step, common []persistence.Option) []persistence.Optio
 }
 
 // Description returns the result of [Job.Describe].
-func (m *Member) Description() Description { return m.description.clone() }
+func (m *Member) Description() Description { return m.declared.clone() }
 
 // Steps returns the steps, senders before their receivers.
 func (m *Member) Steps() []MemberStep {
@@ -166,6 +169,9 @@ func (m *Member) Run(ctx context.Context) error {
 	if err == nil {
 		var maintaining sync.WaitGroup
 		maintaining.Go(func() { report(m.maintain(running)) })
+		if !m.job.config.Bounded {
+			maintaining.Go(func() { report(m.runRedrives(running)) })
+		}
 		m.each(func(s MemberStep) {
 			if report(m.runStep(running, s)); !m.job.config.Bounded {
 				stop()
@@ -190,6 +196,7 @@ func (m *Member) start(ctx context.Context) error {
 	if _, err := kadm.NewClient(m.client).BrokerMetadata(ctx); err != nil {
 		return cmp.Or(ctx.Err(), fmt.Errorf("connecting to the brokers: %w", err))
 	}
+	m.job.warnOfUnsortedSources(m.log)
 	var last string
 	return admin.Retry(ctx, func() error { return m.prepare(ctx) }, func(reason string, err error) {
 		if reason == "" {
@@ -204,7 +211,7 @@ func (m *Member) start(ctx context.Context) error {
 
 func (m *Member) runStep(ctx context.Context, s MemberStep) (err error) {
 	if m.job.config.Bounded { // only the flow's own Run can bound it, so maintain alone notices another version
-		if err = s.program.Run(ctx, s.Module); err == nil {
+		if err = s.program.Load().Run(ctx, s.Module); err == nil {
 			m.finished.Store(s.Name, nil)
 		}
 	} else {
@@ -214,7 +221,7 @@ func (m *Member) runStep(ctx context.Context, s MemberStep) (err error) {
 			}); err != nil {
 				return err
 			}
-			return s.program.Handle(ctx, p)
+			return s.program.Load().Handle(ctx, p)
 		})
 	}
 	if _, mismatch := errors.AsType[*persistence.MismatchError](err); mismatch && s.hasLinks() {

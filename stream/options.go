@@ -60,6 +60,7 @@ func (s *step) setState(o stepOptions, codec *valueCodec, isOption bool) {
 	if !isOption && o.codec != nil {
 		s.job.failf("step %q: StateCodec: got a codec for %v, but the state is a %v", s.Name, o.codecType, codec.valueType)
 	}
+	s.job.knownCodecs = append(s.job.knownCodecs, codec)
 	s.InOrder = !o.anyOrder
 	s.State = encodingOf(s, codec, "see StateCodec")
 }

@@ -100,7 +100,7 @@ func describeItem(key string, at int64, v item) string {
 // addSource generates events with ties, disorder and gaps. A last record, which the job drops, moves each partition's time
 // past all results.
 func (j *randomJob) addSource(topic string, partitions int32, partitionOf func(key int32) int32) {
-	grace := 5 * j.random.Int64N(3)
+	grace := max(5*j.random.Int64N(3), 1)
 	config := stream.Source[item]{Grace: millis(grace)}
 	if topic == "a" {
 		config.Time = func(e stream.Event[item]) (time.Time, error) { return time.UnixMilli(e.Value.At), nil }

@@ -1,8 +1,10 @@
 package stream
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"log/slog"
 	"reflect"
 	"strings"
 	"time"
@@ -10,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // Source says how to read a topic. All fields are optional.
@@ -19,7 +22,8 @@ type Source[T any] struct {
 	Codec flow.Codec[T]
 
 	// Tombstone returns the value for a record that has none. By default such a record is passed to Codec, and JSON
-	// fails to decode it.
+	// fails to decode it. If the value is nil, [Stream.To] writes a tombstone again. Behind a step, it does so for every nil
+	// T or pointer.
 	Tombstone func(key []byte) (T, error)
 
 	// Time returns an event's time, which must be in 1970 or later. The default is the record's timestamp, which is the
@@ -27,11 +31,18 @@ type Source[T any] struct {
 	Time func(Event[T]) (time.Time, error)
 
 	// Grace is how far an event may be behind the newest one of its partition. An older event is late. Results wait
-	// for this long in event time.
+	// for this long in event time. It can be changed in a rolling deploy.
+	//
+	// Without Grace and Time, steps take the records in the order of the log, and one that is up to a minute behind gets
+	// the time of its partition. Beyond that, and with Time alone, an event is late only for a step that could get it
+	// wrong, such as one whose window has closed; see docs/build/jobs.md.
 	Grace time.Duration
 
-	// MaxClockSkew is how far Time may be ahead of the record's timestamp. The default is one minute. The check does
-	// not use this member's clock, so every run accepts the same events.
+	// MaxClockSkew is how far an event's time may be in the future. A later event is a bad record, and moves no clock.
+	//
+	// With Time, it is measured from the record's timestamp, so that every run accepts the same events, and the default is
+	// one minute. For a record without a timestamp, and without Time, it is measured from this member's clock. Without
+	// Time, the default is no limit.
 	MaxClockSkew time.Duration
 
 	// IdleTimeout lets the time of a quiet partition follow the wall clock; see [flow.Spec.IdleTimeout]. Results then
@@ -48,8 +59,11 @@ type source struct {
 	grace, maxClockSkew, idleTimeout time.Duration
 }
 
-// placeholderKey is the key of records that get no state. Errors and dead letters show it.
-var placeholderKey = []byte("(none)")
+// checksWallClock reports whether MaxClockSkew is measured from the member's clock.
+func (s *source) checksWallClock() bool { return s.timeOf == nil && s.maxClockSkew != 0 }
+
+// usesWallClock reports whether two readers of the source can disagree on a partition's time.
+func (s *source) usesWallClock() bool { return s.idleTimeout > 0 || s.checksWallClock() }
 
 // From returns the events of a topic. It may have any partition count and partitioner.
 func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
@@ -73,33 +87,53 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 		source.codec = defaultValueCodec(t)
 	}
 	s := j.newStep(sourcePrefix+strings.ReplaceAll(topic, ".", "_"), kindSource)
-	s.Inputs, s.source = []Input{{Topic: topic}}, source
-	events := &branch{step: s, sourceCodec: source.codec}
-
-	// One key for all records keeps a partition's outputs in the order of its records.
-	s.build = func() (program, error) {
-		return newProgram(s, flow.Spec[[]byte]{
-			Codec:     flow.Bytes(),
-			Key:       func(*kgo.Record) []byte { return placeholderKey },
-			LinkDelay: source.grace,
-			Fold: func(_ context.Context, k *flow.Key[[]byte], record *kgo.Record) error {
-				k.Unchanged()
-				c := call{timestamp: k.EventTime(), late: isLate(s, k), original: record.Value}
-				if c.late && len(s.Links) > 0 {
-					if k.ReportLate(record); len(s.Outputs) == 0 {
-						return nil
-					}
-				}
-				e, _, err := source.read(record, c.timestamp)
-				if err == nil {
-					err = events.push(&c, e)
-				}
-				k.Emit(c.records...)
-				return err
-			},
-		})
+	s.readSource(source)
+	s.results.sourceCodec = source.codec
+	j.knownCodecs = append(j.knownCodecs, source.codec)
+	s.build = func(layout Step) (program, error) {
+		spec := flow.Spec[[]byte]{Codec: flow.Bytes(), LinkDelay: source.grace}
+		foldRecords(s, &spec, s.forward)
+		return newProgram(s, layout, spec)
 	}
-	return untyped{usage: j.newUsage("From"), branches: []*branch{events}, codec: source.codec, direct: &direct{source, source.read}}
+	return untyped{usage: j.newUsage("From"), branches: []*branch{s.results}, codec: source.codec, direct: &direct{source, source.read}}
+}
+
+// forward is the fold of a source's step. It passes a record to the outputs, and to the links whose steps take it.
+func (s *step) forward(_ context.Context, k stepKey, record *kgo.Record, a arrival, times jobstep.Times) error {
+	k.Unchanged()
+	c := call{step: s, original: record.Value, timestamp: utc(times.Own), linkTime: utc(a.own), redriven: a.leniency == redriven, excluded: s.refusingLinks(a)}
+	if c.excluded != nil {
+		k.Emit(jobstep.Bundle(s.lateEvent(a, times, c.excluded)))
+		if len(c.excluded) == len(s.results.consumers) {
+			return nil
+		}
+	}
+	e, _, err := s.source.read(record, c.timestamp)
+	if err == nil {
+		err = s.results.push(&c, e)
+	}
+	if !s.job.config.DeadLetters {
+		k.Emit(c.records...)
+		return err
+	}
+	if err != nil {
+		c.failures = []failure{{err, without(s.results.consumers, c.excluded)}}
+	}
+	k.Emit(bundle(c.deliveries(func(consumers []string) (*kgo.Record, []kgo.RecordHeader) { return nil, s.address(consumers, nil) }))...)
+	return nil
+}
+
+// warnOfUnsortedSources logs the sources of which a step would lose each event that is slightly out of order.
+func (j *Job) warnOfUnsortedSources(log *slog.Logger) {
+	for _, s := range j.steps {
+		if s.Kind != kindSource || s.source.leniency() != unsorted {
+			continue
+		}
+		if first, _, _ := j.readersOf(s.source); first != nil {
+			log.Warn("a source has Source.Time but no Source.Grace, so an event that is behind another of its partition can be late; "+
+				"unless the topic is sorted by that time, set Source.Grace to the longest delay of its producers", "source", s.source.topic)
+		}
+	}
 }
 
 // decodedContext passes a value that was decoded for its time on to the fold, as the Context of its record.
@@ -127,6 +161,23 @@ func (s *source) timestamp(record *kgo.Record) (time.Time, error) {
 		err = fmt.Errorf("stream: Source.Time returned %s; it must be in 1970 or later", at.UTC().Format(time.RFC3339))
 	}
 	return at, err
+}
+
+// readChecked returns the event in a record that no step has read, and checks its time as a step would.
+func (s *source) readChecked(record *kgo.Record) (event, error) {
+	at, err := s.timestamp(record)
+	if err != nil {
+		return event{}, err
+	}
+	reference := record.Timestamp
+	if s.checksWallClock() || reference.Unix() < 0 {
+		reference = time.Now()
+	}
+	if at.Unix() < 0 || at.Sub(reference) > cmp.Or(s.maxClockSkew, time.Minute) {
+		return event{}, fmt.Errorf("%w: %s is before 1970, or further in the future than Source.MaxClockSkew", flow.ErrTimestamp, at.UTC().Format(time.RFC3339))
+	}
+	e, _, err := s.read(record, utc(at.UnixMilli()))
+	return e, err
 }
 
 // read is a reader that keeps every record.

@@ -1,19 +1,16 @@
 package stream
 
 import (
-	"context"
+	"maps"
+	"reflect"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/flow/window"
 )
 
-// This file connects the typed operations to flows, and derives the names that a job uses in Kafka.
+// This file connects the steps of a job, and derives the names that it uses in Kafka.
 
 // The values of Step.Kind.
 const (
@@ -28,24 +25,22 @@ const (
 // step is one flow of a job, with the stateless operations that follow it.
 type step struct {
 	Step
-	job       *Job
-	source    *source // not nil if the step reads one of the user's topics
-	senders   []*step
-	tiesFixed bool // see fixTieOrder
-	build     func() (program, error)
-}
+	job        *Job
+	source     *source            // not nil if the step reads one of the user's topics
+	senders    []*step            // of the links in Inputs
+	intakes    map[string]*intake // by input
+	receivers  map[string]*intake // by link in Links
+	results    *branch            // before any stateless operation
+	resultType reflect.Type
+	windows    *window.Windows // of a count or aggregate
+	hasTimer   bool            // it is a fold with a timer function
+	tiesFixed  bool            // see fixTieOrder
 
-// program is a step's flow, without its state type.
-type program struct {
-	runner
-	newDriver func(deadLettered func(*flow.FoldError)) (stepDriver, error)
-}
+	hasUnsortedInput bool                  // see leniency
+	tombstoneTypes   map[reflect.Type]bool // of the sources with a Source.Tombstone that lead to the step
 
-// runner is a *flow.Flow.
-type runner interface {
-	Run(context.Context, *persistence.Module) error
-	Handle(context.Context, *persistence.Partition) error
-	Stats() flow.Stats
+	// build returns a new flow. layout is Step, apart from the changes of Job.withStoredLayout.
+	build func(layout Step) (program, error)
 }
 
 // sourcePrefix starts the name of a source's step.
@@ -59,8 +54,22 @@ func (j *Job) deadLetterTopic() string        { return j.qualify("dead-letters")
 
 func (j *Job) newStep(name, kind string) *step {
 	s := &step{job: j, Step: Step{Name: name, Kind: kind, Group: j.qualify(name), StateTopic: j.qualify(name, "state")}}
+	s.intakes = make(map[string]*intake)
+	s.receivers = make(map[string]*intake)
+	s.tombstoneTypes = make(map[reflect.Type]bool)
+	s.results = &branch{step: s}
 	j.steps = append(j.steps, s)
 	return s
+}
+
+// readSource makes a source's topic the only input of s.
+func (s *step) readSource(source *source) {
+	s.source = source
+	s.Inputs = []Input{{Topic: source.topic}}
+	s.addIntake(source.topic, source.leniency(), false)
+	if source.tombstone != nil {
+		s.tombstoneTypes[source.codec.valueType] = true
+	}
 }
 
 // addLink returns the topic that carries a sender's events to one side of s.
@@ -69,7 +78,10 @@ func (s *step) addLink(sender *step, side string, values *Encoding) (topic strin
 	if !slices.Contains(sender.Links, topic) {
 		sender.Links = append(sender.Links, topic)
 		s.Inputs = append(s.Inputs, Input{Topic: topic, From: sender.Name, Values: values})
-		if s.senders = append(s.senders, sender); s.InOrder {
+		sender.receivers[topic] = s.addIntake(topic, sender.leniencyOfResults(), s.Kind == kindAsOf && strings.HasPrefix(side, rightSide))
+		maps.Copy(s.tombstoneTypes, sender.tombstoneTypes)
+		s.senders = append(s.senders, sender)
+		if s.InOrder {
 			sender.fixTieOrder()
 		}
 	}
@@ -95,65 +107,4 @@ func (s *step) grace() time.Duration {
 		return 0
 	}
 	return s.source.grace
-}
-
-// isLate reports whether the current event of a step that reads a source is beyond the grace period.
-func isLate[S any](s *step, k *flow.Key[S]) bool {
-	return s.source != nil && k.Now().Sub(k.EventTime()) > s.source.grace
-}
-
-// writesLateTopic reports whether the step writes its late events to the job's topic. The readers of a source agree on
-// which are late, so one of them is enough, unless the wall clock has a say. A link has late events only after its
-// source's grace period was raised.
-func (s *step) writesLateTopic() bool {
-	if s.source == nil || s.source.idleTimeout > 0 {
-		return true
-	}
-	first := slices.IndexFunc(s.job.steps, func(reader *step) bool {
-		return reader.source == s.source && (reader.Kind != kindSource || len(reader.Links) > 0)
-	})
-	return first >= 0 && s.job.steps[first] == s
-}
-
-// newProgram completes a step's spec with the settings of the job and the step's place in it.
-func newProgram[S any](s *step, spec flow.Spec[S]) (program, error) {
-	config := s.job.config
-	spec.Clock, spec.Links = flow.WatermarkClock, s.Links
-	if s.writesLateTopic() {
-		spec.LateTopic = s.job.lateTopic()
-	}
-	if spec.InOrder = s.InOrder; s.InOrder && spec.TieOrder == nil {
-		spec.TieOrder = s.inputTopics()
-	}
-	spec.Bounded, spec.Persist, spec.Grace = config.Bounded, config.Persist, s.grace()
-	if config.DeadLetters {
-		spec.Poison = flow.DeadLetters(s.job.deadLetterTopic())
-		spec.TimerPoison = spec.Poison
-	}
-	if s.source != nil {
-		spec.Timestamp, spec.SkewFromRecord = s.source.timestamp, true
-		spec.MaxClockSkew, spec.IdleTimeout = s.source.maxClockSkew, s.source.idleTimeout
-	} else {
-		spec.LinkInputs = s.inputTopics()
-		spec.MaxClockSkew = 250 * 365 * 24 * time.Hour // the source has checked the times, so this member's clock must not hold them back
-	}
-	if len(s.Links) == 0 {
-		spec.LinkDelay = 0
-	}
-	rules := &jobstep.Rules{Job: s.job.name, Step: s.Name}
-	if s.source != nil {
-		rules.Source = s.source.topic
-		rules.HasSourceTime = s.source.timeOf != nil
-	}
-	jobstep.Attach(&spec, rules)
-	f, err := flow.New(spec)
-	return program{f, func(deadLettered func(*flow.FoldError)) (stepDriver, error) { return newDriver(s, spec, deadLettered) }}, err
-}
-
-// call collects what one call of a step produces.
-type call struct {
-	original  []byte // the value of the source's record, in the step of a source
-	records   []*kgo.Record
-	timestamp time.Time // of the records; zero leaves it to package window
-	late      bool      // the event is beyond the grace period, and must not enter a link
 }

@@ -15,7 +15,8 @@ type Event[T any] struct {
 	// Key is the source record's key. From the first step with state on, it is that step's key: the bytes of a
 	// string, or an integer in decimal. docs/reference/format.md has the other types.
 	Key []byte
-	// Time is the event time, in whole milliseconds and in UTC.
+	// Time is the event time, in whole milliseconds and in UTC. A step can see an event that was out of order with a later
+	// time; see [Source.Grace].
 	Time time.Time
 	// Headers are those of the source record. The results of a step have none, except where its function says so.
 	Headers []kgo.RecordHeader
@@ -73,14 +74,4 @@ func Merge[T any](first Stream[T], others ...Stream[T]) Stream[T] {
 // source until an operation changes the type, and JSON from then on.
 func (s Stream[T]) WithCodec(codec flow.Codec[T]) Stream[T] {
 	return Stream[T]{untyped: s.untyped.withCodec(eraseCodec(codec))}
-}
-
-// To writes the events to a topic, which must exist, with their time and headers. A nil codec means that of the stream;
-// see [Stream.WithCodec]. If key or its result is nil, the record's key is [Event.Key].
-func (s Stream[T]) To(topic string, codec flow.Codec[T], key func(T) []byte) {
-	var keyOf func(any) []byte
-	if key != nil {
-		keyOf = func(value any) []byte { return key(as[T](value)) }
-	}
-	s.untyped.to(topic, eraseCodec(codec), keyOf)
 }

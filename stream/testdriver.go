@@ -62,22 +62,19 @@ func isAdvance(record *kgo.Record) bool { return string(record.Key) == advanceKe
 func newDriver[S any](s *step, spec flow.Spec[S], deadLettered func(*flow.FoldError)) (stepDriver, error) {
 	spec.DeadLettered, spec.IdleTimeout, spec.Bounded = deadLettered, 0, false
 	if s.source != nil {
-		fold := spec.Folds[s.source.topic]
-		if fold == nil {
-			fold = spec.Fold
-		}
-		spec.Folds = map[string]foldFunc[S]{s.source.topic: func(ctx context.Context, k *flow.Key[S], record *kgo.Record) error {
+		fold := spec.Fold
+		spec.Fold = func(ctx context.Context, k *flow.Key[S], record *kgo.Record) error {
 			if isAdvance(record) {
 				k.Skip()
 				return nil
 			}
 			return fold(ctx, k, record)
-		}}
+		}
 		spec.Timestamp = func(record *kgo.Record) (time.Time, error) {
 			if isAdvance(record) {
 				return record.Timestamp, nil
 			}
-			return s.source.timestamp(record)
+			return s.timeOf(record)
 		}
 	}
 	// At the end of the input, outputs get no timestamp after the wall clock, so that must be later than any event.
@@ -163,7 +160,7 @@ func (d *TestDriver) EndInput() error {
 }
 
 // Results returns the events that the job has written to a topic since the last call, oldest first. It decodes them with
-// the codec of the first [Stream.To] for that topic and type, and fails if there is none.
+// the codec of the first [Stream.To] for that topic and type, and fails if there is none. A tombstone has the zero value.
 func Results[T any](d *TestDriver, topic string) (events []Event[T], err error) {
 	i := slices.IndexFunc(d.job.codecs[topic], func(c *valueCodec) bool { return c.valueType == reflect.TypeFor[T]() })
 	if i < 0 {
@@ -172,7 +169,9 @@ func Results[T any](d *TestDriver, topic string) (events []Event[T], err error) 
 	codec := d.job.codecs[topic][i]
 	for _, r := range d.take(topic) {
 		value, err := codec.decode(r.Value, codec.Version())
-		if err != nil {
+		if err != nil && r.Value == nil {
+			value = nil
+		} else if err != nil {
 			return nil, fmt.Errorf("stream: decoding a %v from topic %s: %w", codec.valueType, topic, err)
 		}
 		events = append(events, Event[T]{as[T](value), r.Key, r.Timestamp.UTC(), r.Headers})

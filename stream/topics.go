@@ -57,6 +57,9 @@ func (m *Member) prepare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if err := m.useLayout(stored.Description); err != nil {
+		return admin.Refusef("%w", err)
+	}
 	next, err := stored.evolve(m.description, m.job.config.Removed)
 	if err != nil {
 		return admin.Refusef("%w", err)

@@ -1,7 +1,6 @@
 package stream
 
 import (
-	"fmt"
 	"reflect"
 	"slices"
 	"time"
@@ -44,43 +43,40 @@ type direct struct {
 // reader turns a record with the given event time into an event, unless a filter drops it.
 type reader func(record *kgo.Record, at time.Time) (e event, keep bool, err error)
 
-// consumer receives a stream's events during a call of their step.
-type consumer func(*call, event) error
+// applyFunc passes what it makes of an event to next.push, or to the call's records.
+type applyFunc func(c *call, e event, next *branch) error
 
 // branch is the part of a stream that one step computes. A merged stream has several.
 type branch struct {
 	step      *step
-	consumers []consumer
-	connect   func() // subscribes to the preceding operation; nil for the results of the step itself
+	previous  *branch   // nil for the results of the step itself
+	apply     applyFunc // gets the events of previous
+	next      []*branch // only those with consumers, so that a step does not compute what only direct readers need
+	consumers []string  // the outputs and links that its events can reach
 
 	sourceCodec *valueCodec // has decoded the values from call.original; nil if an operation has replaced them
 }
 
-// subscribe connects a branch on first use, so that a step does not compute what only direct readers need.
-func (b *branch) subscribe(c consumer) {
-	b.consumers = append(b.consumers, c)
-	if len(b.consumers) == 1 && b.connect != nil {
-		b.connect()
-	}
-}
-
-func (b *branch) push(c *call, e event) error {
-	for _, consume := range b.consumers {
-		if err := consume(c, e); err != nil {
-			return err
+// subscribe passes the events of b to an operation that writes them to a topic.
+func (b *branch) subscribe(topic string, write applyFunc) {
+	for b := (&branch{previous: b, apply: write}); b != nil; b = b.previous {
+		if b.consumers == nil && b.previous != nil {
+			b.previous.next = append(b.previous.next, b)
+		}
+		if !slices.Contains(b.consumers, topic) {
+			b.consumers = append(b.consumers, topic)
 		}
 	}
-	return nil
 }
 
-// results returns the stream of a step's results, which have the type t, and its only branch.
-func results(s *step, u *usage, t reflect.Type) (untyped, *branch) {
-	b := &branch{step: s}
-	return untyped{usage: u, branches: []*branch{b}, codec: defaultValueCodec(t)}, b
+// results returns the stream of a step's results, which have the type t.
+func results(s *step, u *usage, t reflect.Type) untyped {
+	s.resultType = t
+	return untyped{usage: u, branches: []*branch{s.results}, codec: defaultValueCodec(t)}
 }
 
 // derive returns the stream of the events that apply pushes to next. Their values have the type t.
-func (s untyped) derive(operation string, hasFunction bool, t reflect.Type, apply func(c *call, e event, next *branch) error) untyped {
+func (s untyped) derive(operation string, hasFunction bool, t reflect.Type, apply applyFunc) untyped {
 	j := s.usage.consume(operation)
 	j.require(hasFunction, operation, "the function")
 	derived := untyped{usage: j.newUsage(operation), codec: s.codec}
@@ -88,11 +84,10 @@ func (s untyped) derive(operation string, hasFunction bool, t reflect.Type, appl
 		derived.codec = defaultValueCodec(t)
 	}
 	for _, b := range s.branches {
-		next := &branch{step: b.step}
+		next := &branch{step: b.step, previous: b, apply: apply}
 		if operation == "Filter" {
 			next.sourceCodec = b.sourceCodec
 		}
-		next.connect = func() { b.subscribe(func(c *call, e event) error { return apply(c, e, next) }) }
 		derived.branches = append(derived.branches, next)
 	}
 	return derived
@@ -135,35 +130,8 @@ func (s untyped) withCodec(codec *valueCodec) untyped {
 	j.require(codec != nil, "WithCodec", "the codec")
 	if codec != nil {
 		s.codec = codec
+		j.knownCodecs = append(j.knownCodecs, codec)
 	}
 	s.usage = j.newUsage("WithCodec")
 	return s
-}
-
-// to implements Stream.To.
-func (s untyped) to(topic string, codec *valueCodec, key func(any) []byte) {
-	j := s.usage.consume("To")
-	j.checkTopic("To", topic)
-	if codec == nil {
-		codec = s.codec
-	}
-	j.codecs[topic] = append(j.codecs[topic], codec)
-	for _, b := range s.branches {
-		if !slices.Contains(b.step.Outputs, topic) {
-			b.step.Outputs = append(b.step.Outputs, topic)
-		}
-		b.subscribe(func(c *call, e event) error {
-			value, err := codec.encode(e.Value)
-			if err != nil {
-				return fmt.Errorf("stream: encoding a %T for topic %s: %w", e.Value, topic, err)
-			}
-			if key != nil {
-				if own := key(e.Value); own != nil {
-					e.Key = slices.Clone(own)
-				}
-			}
-			c.records = append(c.records, &kgo.Record{Topic: topic, Key: e.Key, Value: value, Timestamp: c.timestamp, Headers: slices.Clone(e.Headers)})
-			return nil
-		})
-	}
 }

@@ -91,23 +91,21 @@ type emitWindow func(result any, key []byte, end time.Time) ([]*kgo.Record, erro
 // aggregateWindows is the part of aggregate that needs no type parameters. t is the type of the results.
 func (s *step) aggregateWindows(u *usage, readers map[string]reader, windows window.Windows, t reflect.Type,
 	newSpec func(window.Windows, emitWindow) (flow.Spec[window.State], error)) untyped {
-	stream, out := results(s, u, t)
 	toLastMillisecond := -time.Millisecond
 	if isSessions(windows) {
 		toLastMillisecond = 0
 	}
 	emit := func(result any, key []byte, end time.Time) ([]*kgo.Record, error) {
-		var c call
-		err := out.push(&c, event{Value: result, Key: key, Time: end.Add(toLastMillisecond).UTC()})
-		return c.records, err
+		return s.publish(event{Value: result, Key: key, Time: end.Add(toLastMillisecond).UTC()}, arrival{}, time.Time{})
 	}
 	withGrace := windows
 	if !s.InOrder { // otherwise the events wait for the grace period
 		withGrace = windows.WithGrace(s.grace())
 	}
+	s.windows = &windows
 	s.Windows = withGrace.String()
-	s.build = func() (program, error) {
-		spec, err := newSpec(withGrace, emit)
+	s.build = func(layout Step) (program, error) {
+		spec, err := newSpec(windows.WithGrace(layout.timerOffset()), emit)
 		if err != nil {
 			return program{}, err
 		}
@@ -115,14 +113,14 @@ func (s *step) aggregateWindows(u *usage, readers map[string]reader, windows win
 			return program{}, fmt.Errorf("windows %v: the grace period must be 0, because the source decides which events are late; set Source.Grace", windows)
 		}
 		fold := spec.Fold
-		foldEvents(s, &spec, readers, func(ctx context.Context, k *flow.Key[window.State], record *kgo.Record, e event) error {
+		foldRecords(s, &spec, s.readEvents(readers, func(ctx context.Context, k stepKey, record *kgo.Record, e event, _ arrival) error {
 			if s.Kind == kindAggregate {
 				r := &eventRecord{ctx, *record, e}
 				r.record.Context, record = r, &r.record
 			}
-			return fold(ctx, k, record)
-		})
-		return newProgram(s, spec)
+			return fold(ctx, k.(*flow.Key[window.State]), record)
+		}))
+		return newProgram(s, layout, spec)
 	}
-	return stream
+	return results(s, u, t)
 }

@@ -16,6 +16,8 @@ import (
 
 	"github.com/twmb/avro"
 	"github.com/twmb/franz-go/pkg/sr"
+
+	"github.com/kafkafence/persistence"
 )
 
 var header sr.ConfluentHeader
@@ -88,7 +90,7 @@ func (d *Decoder[T]) resolve(ctx context.Context, id int) (*avro.Schema, error) 
 }
 
 // retry repeats a request with exponential backoff until it succeeds, isFinal accepts the registry's
-// error, or ctx is canceled.
+// error, or ctx is canceled. In the last case the error is transient, so that no event becomes a dead letter.
 func retry[T any](ctx context.Context, isFinal func(*sr.ResponseError) bool, request func() (T, error)) (T, error) {
 	for backoff := 100 * time.Millisecond; ; backoff = min(2*backoff, 10*time.Second) {
 		result, err := request()
@@ -99,7 +101,7 @@ func retry[T any](ctx context.Context, isFinal func(*sr.ResponseError) bool, req
 		select {
 		case <-time.After(backoff):
 		case <-ctx.Done():
-			return result, fmt.Errorf("%w (last error of the registry: %w)", ctx.Err(), err)
+			return result, fmt.Errorf("%w: %w (last error of the registry: %w)", persistence.ErrTransient, ctx.Err(), err)
 		}
 	}
 }

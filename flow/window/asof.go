@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // AsOfSpec defines a join of a stream with a table, also known as a temporal join. An event at time t meets
@@ -50,9 +51,25 @@ func AsOfJoin(j AsOfSpec) (flow.Spec[State], error) {
 	// The row is in a collection, so that it is not written again for each event of the stream.
 	rows := flow.NewMap[string]("row", eventCodec)
 	foldTable := func(k *stateKey, row *kgo.Record, at, _ int64) error {
-		if row.Value == nil {
+		var job jobstep.Row
+		if given, ok := row.Context.(*jobstep.Row); ok {
+			job, at = *given, given.Time
+		}
+		if job.Check != nil {
+			if err := job.Check(newestRow(rows.Of(k))); err != nil {
+				return err
+			}
+		}
+		switch {
+		case row.Value == nil && job.KeepsDeletion:
+			rows.Of(k).Delete("")
+			rows.Of(k).Put(deletionSubkey, binary.AppendVarint(nil, at))
+		case row.Value == nil:
 			k.Delete()
-		} else {
+		default:
+			if job.KeepsDeletion {
+				rows.Of(k).Delete(deletionSubkey)
+			}
 			rows.Of(k).Put("", append(binary.AppendVarint(nil, at), encodeEvent(row)...))
 		}
 		return nil
@@ -93,4 +110,17 @@ func AsOfJoin(j AsOfSpec) (flow.Spec[State], error) {
 		Folds:       map[string]foldFunc{j.Stream: timedFold(foldStream), j.Table: timedFold(foldTable)},
 		Collections: []flow.Collection{rows},
 	}, nil
+}
+
+// deletionSubkey is where a job keeps the time at which a key's row was deleted.
+const deletionSubkey = "deleted"
+
+// newestRow returns the time of a key's row or of its deletion, or -1.
+func newestRow(rows flow.Entries[string, []byte]) int64 {
+	newest := int64(-1)
+	for _, data := range rows.All() {
+		at, _ := binary.Varint(data)
+		newest = max(newest, at)
+	}
+	return newest
 }

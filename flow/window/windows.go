@@ -3,6 +3,8 @@ package window
 import (
 	"fmt"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // Windows defines how the events of a key are grouped in time. Use [Tumbling], [Hopping], [Sessions],
@@ -157,6 +159,20 @@ func (w Windows) grid() grid {
 			return first, max(first, startAfter(now-size-grace)), at
 		},
 	}
+}
+
+func init() {
+	jobstep.SameWindows = func(windows any, a, b int64) bool { return windows.(*Windows).sameWindows(a, b) }
+}
+
+func (w Windows) sameWindows(a, b int64) bool {
+	if w.kind == sessions {
+		return false
+	}
+	g := w.grid()
+	firstOfA, _, positionOfA := g.assign(a, a)
+	firstOfB, _, positionOfB := g.assign(b, b)
+	return firstOfA == firstOfB && (positionOfA-firstOfA)/g.step == (positionOfB-firstOfB)/g.step
 }
 
 func divideUp(a, b int64) int64 { return (a + b - 1) / b }

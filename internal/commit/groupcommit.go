@@ -31,6 +31,17 @@ func (g *GroupCommit) RaiseWatermark(millis int64) {
 	g.watermark.Store(max(g.watermark.Load(), millis))
 }
 
+// Grace returns the fields Grace and Watermark of the next transaction's metadata. It is safe for concurrent use.
+func (g *GroupCommit) Grace() (*format.Grace, int64) { return g.grace.Load(), g.watermark.Load() }
+
+// SetGrace sets format.Metadata.Grace in all later transactions. A change is committed like an offset that has advanced.
+// SetGrace does not block. Calls must not overlap.
+func (g *GroupCommit) SetGrace(grace format.Grace) {
+	if old := g.grace.Load(); old == nil || *old != grace {
+		g.grace.Store(&grace)
+	}
+}
+
 // SetFormat sets the snapshot format in the metadata of all later transactions, and requests one if that is
 // a change. Only the last transaction of a rebuild resets it. SetFormat does not block and is safe for
 // concurrent use.
@@ -40,10 +51,11 @@ func (g *GroupCommit) SetFormat(snapshotFormat int) {
 	}
 }
 
-// hasUncommittedChange reports whether a transaction without writes would commit new offsets, a new format or a
-// new stage of a bounded run.
+// hasUncommittedChange reports whether a transaction without writes would commit new offsets, a new format, a new
+// grace period or a new stage of a bounded run.
 func (g *GroupCommit) hasUncommittedChange() bool {
-	return g.Offsets.dirty() || int(g.snapshotFormat.Load()) != g.committedFormat || g.Bounded != nil && g.Bounded().Stage != g.committedStage
+	return g.Offsets.dirty() || int(g.snapshotFormat.Load()) != g.committedFormat || g.grace.Load() != g.committedGrace ||
+		g.Bounded != nil && g.Bounded().Stage != g.committedStage
 }
 
 // LastCommit returns when a transaction last committed. It is safe for concurrent use.
@@ -65,6 +77,7 @@ type GroupCommit struct {
 	snapshotsEnd   atomic.Int64 // lower bound of the snapshot log's end offset
 	snapshotFormat atomic.Int64 // see SetFormat
 	watermark      atomic.Int64 // see RaiseWatermark
+	grace          atomic.Pointer[format.Grace]
 
 	// The remaining fields are used only by Claim and then by Run's goroutine.
 
@@ -75,6 +88,8 @@ type GroupCommit struct {
 	rebuilding bool
 	// committedFormat is the snapshot format in the last commit.
 	committedFormat int
+	// committedGrace is the value of grace in the last commit.
+	committedGrace *format.Grace
 	// committedStage is the stage of a bounded run in the last commit.
 	committedStage format.BoundedStage
 	// finalCommit is set once the queue is closed and empty: the next commit is the ownership's last.

@@ -38,6 +38,7 @@ type attemptResult struct {
 	rebuilding       bool               // the transaction deletes some snapshots for a rebuild, and more must follow
 	rebuilt          bool               // the transaction completes a rebuild
 	format           int                // snapshot format in the commit metadata
+	grace            *format.Grace      // in the commit metadata
 	bounded          *format.BoundedRun // state of a bounded run in the commit metadata
 }
 
@@ -88,6 +89,8 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 	send := func(m wire.Member) error {
 		metadata := format.Metadata{End: recordedEnd, Owner: g.Owner, Transaction: a.name, Input: g.InputID, Snapshots: g.SnapshotID, Generation: m.Generation, Since: g.Since, Address: g.Address, Shared: a.sharedID, Former: g.FormerInputs}
 		metadata.Rebuilding, metadata.History, metadata.Format, metadata.Watermark = a.rebuilding, g.History, a.format, g.watermark.Load()
+		a.grace = g.grace.Load() // after the watermark, which a shorter period may have raised
+		metadata.Grace = a.grace
 		metadata.RecoversKeys, metadata.Bounded = g.RecoversKeys != nil && g.RecoversKeys(), a.bounded
 		if g.finalCommit {
 			metadata.Address = "" // another process may get this address, and must not be sent queries
@@ -198,6 +201,7 @@ func (g *GroupCommit) nextSharedID() (sharedID string, session *producerSession)
 // transaction has committed.
 func (g *GroupCommit) onCommitted(a attemptResult) {
 	g.rebuilding, g.committedFormat = a.rebuilding, a.format
+	g.committedGrace = a.grace
 	if a.bounded != nil {
 		g.committedStage = a.bounded.Stage
 	}

@@ -48,6 +48,8 @@ type Metadata struct {
 	// Watermark is the highest watermark by which a flow may have fired timers, in milliseconds since 1970; 0 if
 	// there is none. It can be ahead of the committed offsets. An input that is added later starts at this time.
 	Watermark int64
+	// Grace is how the owner decides which events are late, or nil if it leaves that to the application.
+	Grace *Grace
 	// Rebuilding is set while a rebuild has deleted only some of the snapshots. End is then written as
 	// the largest offset, so that releases which do not know this field refuse the partition.
 	Rebuilding bool
@@ -240,6 +242,10 @@ func (m Metadata) String() string {
 		b = append(b, ";watermark="...)
 		b = strconv.AppendInt(b, m.Watermark, 10)
 	}
+	if m.Grace != nil {
+		b = append(b, ";grace="...)
+		b = append(b, m.Grace.String()...)
+	}
 	if m.History != "" {
 		b = append(b, ";history="...)
 		b = append(b, m.History...)
@@ -301,6 +307,8 @@ func ParseMetadata(s string) (m Metadata, ok bool) {
 			m.StreamTime = max(parseOffset([]byte(value)), 0)
 		case "watermark":
 			m.Watermark = max(parseOffset([]byte(value)), 0)
+		case "grace":
+			m.Grace = parseGrace(value)
 		case "rebuilding":
 			m.Rebuilding = true
 		case "recover":

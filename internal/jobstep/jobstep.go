@@ -2,6 +2,8 @@
 // with [Rules]. Times are Unix milliseconds.
 package jobstep
 
+import "github.com/twmb/franz-go/pkg/kgo"
+
 // Rules says how a job's step differs from other flows.
 type Rules struct {
 	Job, Step string
@@ -9,6 +11,15 @@ type Rules struct {
 	Source string
 	// HasSourceTime reports whether that source has a Source.Time.
 	HasSourceTime bool
+
+	// TimerOffset is the grace period that is built into the windows and timers of a step without InOrder. Its clock is
+	// behind its input by the rest of Spec.Grace, which can therefore change.
+	TimerOffset int64
+	// Admits reports whether the step takes an event that is behind the grace period, at the given later time. Otherwise
+	// the fold is called at once, with Times.Late.
+	Admits func(event *kgo.Record, own, place int64) bool
+	// Address returns the headers that say who has missed an event whose whole call has failed.
+	Address func(event *kgo.Record) []kgo.RecordHeader
 }
 
 // Attach makes a *flow.Spec the spec of a step. Package flow sets it.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/stall"
 )
 
@@ -27,6 +28,10 @@ type Hooks struct {
 	EnableCollections func()
 	// RaiseWatermark stores a watermark in all later commits; see format.Metadata.Watermark. Calls must not overlap.
 	RaiseWatermark func(millis int64)
+	// Grace returns the fields Grace and Watermark of format.Metadata, which a takeover inherits.
+	Grace func() (grace *format.Grace, watermark int64)
+	// SetGrace stores a grace period in all later commits. Calls must not overlap.
+	SetGrace func(format.Grace)
 	// MergeBy makes Poll merge the inputs by the given time, in Unix milliseconds, instead of by the record
 	// timestamp. Call it before the first Poll.
 	MergeBy func(timeOf func(*kgo.Record) int64)

@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/link"
 	"github.com/kafkafence/persistence/flow/internal/timer"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // Key is the engine's part of the flow.Key that one attempt of a call passes to user code. flow.Key documents the
@@ -104,6 +105,10 @@ func (k *Key) Unchanged() {
 
 func (k *Key) Emit(records ...*kgo.Record) {
 	if k.expired() {
+		return
+	}
+	if len(records) == 1 && jobstep.Deliveries(records[0]) != nil {
+		k.deliver(records[0])
 		return
 	}
 	if k.stateIsBytes { // a value may alias the state, which a later event may overwrite

@@ -23,6 +23,8 @@ type partPolicy struct {
 	ctx      context.Context
 	rejected map[int]*deadLetterCause // the parts that fail without running, because the brokers rejected their outputs
 	revoked  bool                     // a revocation has interrupted the retries of a part
+	inPart   bool                     // Key.Try is running
+	bundle   *kgo.Record              // see Key.deliver; it is delivered after the part that has emitted it
 }
 
 // retrier is the worker, as the parts of its calls see it.
@@ -41,7 +43,25 @@ func (k *Key) Try(part func() error, event func() *kgo.Record) error {
 	if k.expired() || k.call.partPolicy.policy == nil {
 		return part()
 	}
+	p := &k.call.partPolicy
+	p.inPart, p.bundle = true, nil
+	err := k.try(part, func(policy ErrorPolicy, cause *deadLetterCause) *kgo.Record {
+		return policy.partDeadLetter(event(), k.partition, k.key, cause)
+	})
+	p.inPart = false
+	if err != nil || p.bundle == nil {
+		return err
+	}
+	k.deliver(p.bundle)
+	return k.scope.err
+}
+
+// try runs a part, and emits the result of deadLetter if it fails.
+func (k *Key) try(part func() error, deadLetter func(ErrorPolicy, *deadLetterCause) *kgo.Record) error {
 	c := k.call
+	if c.partPolicy.policy == nil {
+		return part()
+	}
 	first, cause := len(k.outputs), c.partPolicy.rejected[len(c.parts)]
 	rejected := cause != nil
 	if !rejected {
@@ -54,7 +74,7 @@ func (k *Key) Try(part func() error, event func() *kgo.Record) error {
 		if c.task == nil {
 			cause.timer = timer.UserName(c.timer)
 		}
-		k.outputs = append(k.outputs, c.partPolicy.policy.partDeadLetter(event(), k.partition, k.key, cause))
+		k.outputs = append(k.outputs, deadLetter(*c.partPolicy.policy, cause))
 	}
 	c.parts = append(c.parts, partResult{first, len(k.outputs), cause, rejected})
 	return nil
@@ -73,7 +93,7 @@ func (k *Key) attemptPart(part func() error) (cause *deadLetterCause, callErr er
 		p.revoked = !p.retrier.pauseCall(p.ctx, c, d)
 		c.startedAt.Store(time.Now())
 		return !p.revoked
-	}, func() error {
+	}, nil, func() error {
 		err := usercode.Guard(part)
 		if k.scope.err != nil {
 			err = k.scope.err
@@ -103,11 +123,16 @@ func (k *Key) attemptPart(part func() error) (cause *deadLetterCause, callErr er
 func (p ErrorPolicy) partDeadLetter(event *kgo.Record, partition int32, key string, cause *deadLetterCause) *kgo.Record {
 	headers := slices.DeleteFunc(slices.Clone(event.Headers), func(h kgo.RecordHeader) bool { return h.Key == eventTimeHeader })
 	r := p.deadLetterRecord(&kgo.Record{Topic: event.Topic, Partition: partition, Offset: -1, Key: event.Key, Value: event.Value, Headers: headers}, []byte(key), cause)
-	if cause.timer == "" {
-		r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == flowTimer })
-	}
 	if !event.Timestamp.IsZero() {
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: eventTimeHeader, Value: strconv.AppendInt(nil, event.Timestamp.UnixMilli(), 10)})
+	}
+	return withoutEmptyTimer(r, cause)
+}
+
+// withoutEmptyTimer removes the timer's name from the dead letter of a part, unless a timer has run that part.
+func withoutEmptyTimer(r *kgo.Record, cause *deadLetterCause) *kgo.Record {
+	if cause.timer == "" {
+		r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == flowTimer })
 	}
 	return r
 }

@@ -7,7 +7,6 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/link"
-	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // CallScope is the part of a call that a Key needs for event time and collections. It does not depend on the
@@ -27,10 +26,10 @@ type CallScope struct {
 
 // scopeConfig is the same for all calls of an ownership.
 type scopeConfig struct {
+	spec       *Spec
 	clock      Clock
 	lateTopic  string
 	links      *link.Outputs // nil without Spec.Links
-	step       *jobstep.Rules
 	multiInput bool
 	declared   []Collection
 	store      entries.Store // nil without a local store
@@ -52,7 +51,7 @@ func endsTheFlow(err error) bool {
 func (s *CallScope) Edit(m Map) *entries.Editor {
 	if !slices.ContainsFunc(s.config.declared, func(c Collection) bool { return c.Map == m }) {
 		s.Abort(errNotTheEventsFault{fmt.Errorf("flow: collection %q is used but not declared; add that Map to %s", m.Name(),
-			s.config.step.Say("Spec.Collections", "the option stream.Collections"))})
+			s.config.spec.Step.Say("Spec.Collections", "the option stream.Collections"))})
 	}
 	if s.editor == nil {
 		s.editor = entries.Edit(s.key, s.collections, s.config.store)

@@ -125,7 +125,7 @@ func (p ErrorPolicy) deadLetterRecord(event *kgo.Record, key []byte, cause *dead
 		persistence.PlaceBy(r, key)
 	}
 	for _, h := range event.Headers {
-		if !slices.Contains(deadLetterHeaders, h.Key) {
+		if !slices.Contains(deadLetterHeaders, h.Key) && (p.step == nil || !format.IsJobHeader(h.Key)) {
 			r.Headers = append(r.Headers, h)
 		}
 	}
@@ -139,6 +139,9 @@ func (p ErrorPolicy) deadLetterRecord(event *kgo.Record, key []byte, cause *dead
 		r.Headers = append(r.Headers, kgo.RecordHeader{Key: name, Value: value})
 	}
 	r.Headers = appendOrigin(r.Headers, event)
+	if p.step != nil {
+		r.Headers = append(r.Headers, p.step.address(event)...)
+	}
 	add(exceptionMessage, []byte(cause.text()))
 	add(flowKey, key)
 	add(flowAttempts, strconv.AppendInt(nil, int64(cause.attempts), 10))

@@ -53,6 +53,9 @@ type driver struct {
 	flushUntil  int64        // changes created up to this position are due by the Persist interval; -1 if none
 	persistWait *stall.Wait  // the current Persist interval; nil in a TestDriver
 	postponed   []deadLetter // standalone dead letters whose events the offset cannot pass yet
+
+	storedGrace     storedGrace
+	onTransientTick func(error) // see ErrorPolicy.attempt
 }
 
 func (f *Flow) newDriver(p partition) *driver {
@@ -77,11 +80,11 @@ func (f *Flow) newWorker(sequencer *sequencer, partition int32, revoked <-chan s
 	return &worker{
 		workerConfig: workerConfig{
 			spec: &f.spec, codec: newStateCodec(f.spec.Codec), clock: &f.clock, keepCommitted: &f.keepCommitted,
-			scope: scopeConfig{clock: f.spec.Clock, lateTopic: f.spec.LateTopic, links: f.spec.linkOutputs(), multiInput: sequencer.multiInput(), declared: f.spec.Collections, foldsAtOnce: f.spec.foldsAtOnce(), step: f.spec.Step},
+			scope: scopeConfig{spec: &f.spec, clock: f.spec.Clock, lateTopic: f.spec.LateTopic, links: f.spec.linkOutputs(), multiInput: sequencer.multiInput(), declared: f.spec.Collections, foldsAtOnce: f.spec.foldsAtOnce()},
 			topic: sequencer.inputs[0].Topic, partition: partition, sequencer: sequencer,
 			revoked: revoked, draining: draining, progress: progress, fail: fail, waits: new(waitSet), end: new(endOfTime),
 			stateIsBytes:    stateType.Kind() == reflect.Slice && stateType.Elem().Kind() == reflect.Uint8,
-			rollbackEnabled: f.spec.Poison.needsRollback() || f.spec.TimerPoison.needsRollback(),
+			rollbackEnabled: f.spec.Poison.needsRollback() || f.spec.TimerPoison.needsRollback() || f.transient.seen.Load(),
 		},
 		wake:       make(chan struct{}, 1),
 		inbox:      inbox{firstAbandoned: noPosition},

@@ -27,7 +27,9 @@ type dispatcher struct {
 	onWatermark  func(int64)      // called before any timer can fire by a watermark
 	reservesKeys bool             // the partition has collections, so keys must not start with format.KeyPrefix
 
-	onUnorderedLink func(topic string) // see driver.reportUnorderedLink
+	onUnorderedLink func(topic string)      // see driver.reportUnorderedLink
+	retry           func(call func() error) // repeats a call while its error is transient; nil in a TestDriver
+	grace           format.Grace
 
 	load       loadShare
 	dispatched int64    // number of events dispatched so far
@@ -56,6 +58,13 @@ func (d *dispatcher) dispatch(records []*kgo.Record) {
 		t := task{event: record, source: d.sequencer.sourceOf(record), bytes: sizeOf(record)}
 		input, before := int(t.source.input), d.streamTime
 		isEvent := d.prepare(&t, latest)
+		if t.err != nil && isTransient(t.err) && d.retry != nil {
+			t = d.prepareAgain(t, latest)
+		}
+		if t.err != nil && isTransient(t.err) {
+			d.err = d.spec.AsError(eventFailure(record, t.key, 1, t.err))
+			return
+		}
 		if t.err != nil && endsTheFlow(t.err) {
 			d.err = t.err
 			return
@@ -71,12 +80,13 @@ func (d *dispatcher) dispatch(records []*kgo.Record) {
 		// The event's position holds the stream time before the event; its task and d.last hold the time
 		// after it.
 		t.position = d.sequencer.add(t.source, timestamp)
-		t.position.streamTime, t.streamTime = before, d.streamTime
+		t.position.streamTime, t.streamTime = before, d.spec.timerClock(d.streamTime)
 		d.last = position{t.position.offset, t.position.epoch, d.streamTime}
 		if isEvent {
 			if d.monitor != nil {
 				d.monitor.observe(&t, now, latest)
 			}
+			d.judgeLateness(&t)
 			i := shard(t.key, len(d.workers))
 			batches[i], d.dispatched = append(batches[i], t), d.dispatched+1
 		}
@@ -125,6 +135,31 @@ func (d *dispatcher) prepare(t *task, now time.Time) (isEvent bool) {
 		t.forwarded, t.key, t.err = d.spec.forward(rekey, t)
 	}
 	return true
+}
+
+// prepareAgain repeats prepare while user code fails with a transient error.
+func (d *dispatcher) prepareAgain(t task, now time.Time) task {
+	d.retry(func() error {
+		d.prepare(&t, now)
+		return t.err
+	})
+	return t
+}
+
+// judgeLateness marks an event that is behind the grace period as late, unless a step of a job takes it at the
+// earliest time that is not.
+func (d *dispatcher) judgeLateness(t *task) {
+	if !d.spec.judgesLateness() || t.err != nil {
+		return
+	}
+	switch cutoff := d.grace.Cutoff(t.inputTime); {
+	case t.eventTime >= cutoff:
+	case d.spec.Step != nil && d.spec.Step.Admits(t.event, t.eventTime, cutoff):
+		t.behind = cutoff - t.eventTime
+		t.eventTime = cutoff
+	default:
+		t.late = true
+	}
 }
 
 // keyOf calls Spec.Key. A panic is returned as an error, which fails only this event.

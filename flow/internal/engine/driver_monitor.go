@@ -87,9 +87,7 @@ func (d *driver) checkEventTime(now time.Time) {
 		Step:        d.f.spec.Step,
 	}}
 	if nextTimer > 0 && nextTimer != timer.Never { // negative until the timers of a local store have been read
-		if s.NextTimer = min(nextTimer, format.EndOfTime); d.f.spec.InOrder {
-			s.NextTimer += m.grace + 1
-		}
+		s.NextTimer = min(nextTimer, format.EndOfTime) + d.f.spec.timerDelay()
 	}
 	for i := range m.inputs {
 		s.Inputs[i].Link = s.Inputs[i].Link || m.inputs[i].linked
@@ -114,7 +112,7 @@ func (d *driver) reportLate(t *task) {
 	}
 	t.reportedLate = true
 	total, now, last := d.f.lateEvents.Add(1), d.f.clock.now(), d.f.lateLogged.Load()
-	e := lateness.Event{Time: t.eventTime, InputTime: t.inputTime, Wall: d.f.clock.wall(now).UnixMilli(), Linked: t.rekeyed, MovedBy: t.movedBy}
+	e := lateness.Event{Time: t.ownTime(), InputTime: t.inputTime, Wall: d.f.clock.wall(now).UnixMilli(), Linked: t.rekeyed, MovedBy: t.movedBy}
 	cause := lateness.Disorder
 	if m := d.dispatcher.monitor; m != nil && t.source.input >= 0 { // a waiting event can be from an input that was removed
 		cause = m.explain(t.source.input, d.sequencer.inputOf(t).Topic, &e)

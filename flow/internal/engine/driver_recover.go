@@ -50,6 +50,9 @@ func (f *Flow) restore(ctx context.Context, p partition) (*driver, error) {
 		return nil, classifyRecoveryError(err)
 	}
 	d.startClock()
+	if err := d.startGrace(); err != nil {
+		return nil, err
+	}
 	d.startEnd()
 	d.startMonitor(ctx)
 	return d, nil
@@ -91,6 +94,7 @@ type restorer struct {
 	sequencer *sequencer
 	workers   workerSet
 	entries   entries.Loader
+	grace     *storedGrace
 
 	committed       sourceOffsets // last committed offsets of the secondary inputs
 	previousKey     []byte        // key of the previous snapshot
@@ -98,7 +102,7 @@ type restorer struct {
 }
 
 func (d *driver) newRestorer() *restorer {
-	return &restorer{spec: &d.f.spec, sequencer: d.sequencer, workers: d.workers}
+	return &restorer{spec: &d.f.spec, sequencer: d.sequencer, workers: d.workers, grace: &d.storedGrace}
 }
 
 // run recovers the partition. It fails if the codec cannot read the version of a key's latest snapshot.
@@ -126,6 +130,7 @@ func (r *restorer) apply(s persistence.Snapshot) error {
 	if kind := format.KindOf(s.Headers); kind != format.KindSnapshot {
 		return r.entries.Add(kind, s)
 	}
+	r.grace.observe(s.LogOffset, s.Headers)
 	w := r.workers.forKey(s.Key)
 	old := w.store.getBytes(s.Key)
 	if old != nil {

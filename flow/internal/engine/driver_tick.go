@@ -41,7 +41,7 @@ func (d *driver) tick(ctx context.Context, last position) error {
 	}
 	var fatalErr error // a commit failure, to which TimerPoison does not apply
 	pause := func(backoff time.Duration) bool { return sleepUnlessRevoked(ctx, d.p.Revoked(), backoff) }
-	attempts, err := poison.attempt(&d.waits, pause, func() (err error) {
+	attempts, err := poison.attempt(&d.waits, pause, d.onTransientTick, func() (err error) {
 		err, fatalErr = d.tickOnce(ctx, last)
 		return err
 	})

@@ -15,6 +15,13 @@ type ErrorPolicy struct {
 	retries int
 	backoff time.Duration
 	topic   string // dead-letter topic; empty to stop the flow
+
+	step *addresser // nil unless the flow is a step of a job
+}
+
+// addresser holds jobstep.Rules.Address. The pointer keeps an ErrorPolicy comparable.
+type addresser struct {
+	address func(event *kgo.Record) []kgo.RecordHeader
 }
 
 // Retry implements flow.Retry.
@@ -41,27 +48,38 @@ func (p ErrorPolicy) needsRollback() bool { return p.topic != "" || p.retries > 
 // deadLetters reports whether a call that has finally failed with err becomes a dead letter. A view that
 // cannot be read is not the fault of an event or timer, so that error stops the flow.
 func (p ErrorPolicy) deadLetters(err error) bool {
-	return p.topic != "" && !errors.Is(err, usercode.ErrViewUnavailable)
+	return p.topic != "" && !errors.Is(err, usercode.ErrViewUnavailable) && !isTransient(err)
 }
 
 // attempt runs call until it succeeds or the retries are exhausted. pause waits before each retry,
 // and returns false to stop early; attempts is then at most p.retries. Each pause is reported to waits.
-func (p ErrorPolicy) attempt(waits *waitSet, pause func(time.Duration) bool, call func() error) (attempts int, err error) {
-	backoff := p.backoff
+//
+// If onTransient is not nil, transient errors are passed to it and retried without a limit, and do not count as attempts.
+func (p ErrorPolicy) attempt(waits *waitSet, pause func(time.Duration) bool, onTransient func(error), call func() error) (attempts int, err error) {
+	backoff, transientBackoff := p.backoff, minTransientBackoff
 	var firstFailure time.Time
-	for attempts = 1; ; attempts++ {
-		if err = call(); err == nil || attempts > p.retries {
-			return attempts, err
+	for {
+		delay := backoff
+		switch err = call(); {
+		case err != nil && onTransient != nil && isTransient(err):
+			onTransient(err)
+			delay = transientBackoff
+			transientBackoff = min(2*delay, maxTransientBackoff)
+		case err == nil || attempts >= p.retries:
+			return attempts + 1, err
+		default:
+			attempts++
+			backoff *= 2
 		}
-		if attempts == 1 {
+		if firstFailure.IsZero() {
 			firstFailure = time.Now()
 		}
 		end := waits.beginRetry(err, firstFailure, p.backoff)
-		proceed := pause(backoff)
-		if end(); !proceed {
+		proceed := pause(delay)
+		end()
+		if !proceed {
 			return attempts, err
 		}
-		backoff *= 2
 	}
 }
 

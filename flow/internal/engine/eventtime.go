@@ -81,7 +81,10 @@ func (s *Spec) timesOf(event *kgo.Record, now time.Time) (times eventTimes, err 
 	}
 	at := event.Timestamp
 	fromRecord := s.SkewFromRecord || event.Attrs.TimestampType() == 1 // 1 is LogAppendTime
-	if fromRecord {                                                    // the same in every replay
+	if s.Step != nil && at.Unix() < 0 {
+		fromRecord = false // a job has no option that would accept such a record
+	}
+	if fromRecord { // the same in every replay
 		now = at
 	}
 	if s.Timestamp != nil {
@@ -139,8 +142,7 @@ func (k *Key) Clock() Clock { return Clock(k.clock) }
 
 func (k *Key) SingleSource() bool { return k.singleSource }
 
-// eventTimeHeader holds a late event's time in Unix milliseconds.
-const eventTimeHeader = "flow.event-time"
+const eventTimeHeader = format.FlowEventTime
 
 func (k *Key) ReportLate(event *kgo.Record) {
 	if k.expired() || k.scope.task == nil || k.scope.late {

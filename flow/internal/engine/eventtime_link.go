@@ -92,8 +92,8 @@ func (s *Spec) linkTargets(inputs []persistence.Input) (all []link.Target) {
 		slices.Sort(all[i].Inputs)
 		all[i].Source = strings.Join(all[i].Inputs, "+")
 	}
-	lag := int64(0)
-	if s.InOrder {
+	lag := s.timerDelay()
+	if s.InOrder && s.Step == nil {
 		lag = ceilMillis(s.Grace) + 1
 	}
 	return append(all, targetsOf(s.linkOutputs(), inputs, lag)...)
@@ -147,6 +147,10 @@ func (k *Key) stampFrom(first int) {
 
 func (k *Key) linkCall() link.Call {
 	c := link.Call{Time: k.EventTime().UnixMilli(), Now: k.now}
+	if t := k.scope.task; t != nil && t.behind > 0 { // outputs may keep the event's own time, and get its place as their source time
+		c.Time = t.ownTime()
+		c.Now = max(k.now, t.eventTime+k.scope.config.links.Delay)
+	}
 	switch t := k.scope.task; {
 	case t != nil && t.rekeyed:
 		c.Order = link.OrderOf(t.event).FromInput(int(t.source.input))

@@ -27,7 +27,8 @@ type Flow struct {
 
 	keepCommitted atomic.Bool // LastCommitted has been called
 
-	clock machineClock
+	clock     machineClock
+	transient transientFailures
 }
 
 // New validates spec and applies its defaults. It takes ownership of the spec's maps and slices.
@@ -72,6 +73,10 @@ func New(spec Spec) (*Flow, error) {
 	if len(errs) > 0 {
 		return nil, fmt.Errorf("flow: invalid Spec: %w", errors.Join(errs...))
 	}
+	if spec.Step != nil {
+		spec.Poison.step = &addresser{spec.Step.Address}
+		spec.TimerPoison.step = spec.Poison.step
+	}
 	f := &Flow{spec: spec, slots: newSlots(spec.Workers), customKey: ownKey, codecLoss: codecLoss}
 	f.logger.asError = spec.AsError
 	f.clock.bounds(time.Now()) // a first reading, so that a step before the first takeover is noticed
@@ -90,6 +95,10 @@ func (f *Flow) Run(ctx context.Context, module *persistence.Module) error {
 
 // Handle recovers and processes one partition, and blocks until its ownership ends.
 func (f *Flow) Handle(ctx context.Context, p *persistence.Partition) error {
+	return f.transient.retake(ctx, p, f.handle(ctx, p))
+}
+
+func (f *Flow) handle(ctx context.Context, p *persistence.Partition) error {
 	ctx = ownerctx.Managed(ctx)
 	d, err := f.restore(ctx, p)
 	if err != nil {
@@ -100,6 +109,7 @@ func (f *Flow) Handle(ctx context.Context, p *persistence.Partition) error {
 		d.alignment = f.aligned.join(p, d.hooks, f.spec.alignment(), clock.Time)
 	}
 	work, cancel := context.WithCancel(ctx)
+	d.retryTransientErrors(work)
 	defer f.statsRegistry.addPartition(d.addStats)()
 	defer d.supervisor.running.Wait()
 	defer d.alignment.leave()

@@ -19,6 +19,7 @@ type task struct {
 	streamTime   int64 // the partition's stream time or watermark, including this event
 	inputTime    int64 // the result of Key.Now for event time
 	eventTime    int64
+	behind       int64            // by how much a step of a job has moved eventTime forward
 	movedBy      *lateness.Record // the event that has moved its input to inputTime, if this one may be late
 	bytes        int              // size of the event when it was polled
 	err          error            // why the event cannot be folded: its key or its time is invalid
@@ -26,7 +27,11 @@ type task struct {
 	rekeyed      bool             // the event was forwarded by a Rekey
 	reportedLate bool             // it was counted as late, which a replay after a rollback must not repeat
 	inTurn       bool             // with Spec.InOrder: no event that arrives later is to be folded before this one
+	late         bool             // see dispatcher.judgeLateness
 }
+
+// ownTime returns the time that the event came with.
+func (t *task) ownTime() int64 { return t.eventTime - t.behind }
 
 // inbox holds the events that were dispatched to a worker and are not folded yet. It is guarded by
 // worker.mu, except for the atomic counters, which the dispatcher reads for backpressure.

@@ -34,16 +34,21 @@ func (s *Spec) checkInOrder(invalid func(string, ...any)) {
 
 // timerDelay returns the milliseconds by which the watermark must pass a timer or a waiting event.
 func (s *Spec) timerDelay() int64 {
-	if !s.InOrder {
+	switch {
+	case !s.InOrder && s.Step == nil:
 		return 0
+	case !s.InOrder:
+		return s.Grace.Milliseconds() - s.Step.TimerOffset
+	case s.foldsAtOnce():
+		return 0 // the only input is one log, whose later events of the same time also come later
 	}
 	return s.Grace.Milliseconds() + 1
 }
 
 // timerClock returns the time up to which timers and waiting events are due at a stream time or watermark. With
-// InOrder, every event that is yet to come and is not late has a higher time.
+// InOrder, every event that is yet to come and is not late is to be folded after those.
 func (s *Spec) timerClock(watermark int64) int64 {
-	if !s.InOrder || watermark >= format.EndOfTime {
+	if watermark <= 0 || watermark >= format.EndOfTime {
 		return watermark
 	}
 	return max(watermark-s.timerDelay(), 0)
@@ -59,7 +64,7 @@ func (s *Spec) watermarkAt(clock int64) int64 {
 
 // isOrdered reports whether a task's event is to be folded in time order.
 func (s *Spec) isOrdered(t *task) bool {
-	return s.InOrder && t.forwarded == nil && t.err == nil && len(t.key) > 0 && !s.tooLateToWait(t)
+	return s.InOrder && t.forwarded == nil && t.err == nil && len(t.key) > 0 && !t.late
 }
 
 // mustWait reports whether an event that has just arrived is to be stored with its key, which has the given timers.
@@ -96,10 +101,11 @@ func (s *Spec) lookAhead(tasks []task, clock int64) {
 	}
 }
 
-// tooLateToWait reports whether later events of the key may have been folded before this one has arrived.
-func (s *Spec) tooLateToWait(t *task) bool {
-	return s.InOrder && t.inputTime-t.eventTime > s.Grace.Milliseconds()
-}
+// judgesLateness reports whether the engine applies Spec.Grace. Otherwise the fold decides which events are late.
+func (s *Spec) judgesLateness() bool { return s.InOrder || s.Step != nil && s.Clock == WatermarkClock }
+
+// tooLateToWait reports whether the engine reports an event as late instead of calling the fold.
+func (s *Spec) tooLateToWait(t *task) bool { return t.late && s.Step == nil }
 
 // tieRanks returns each input's place among events of the same time: first those in Spec.TieOrder, then those in
 // mergeOrder, and then the others.

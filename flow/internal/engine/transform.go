@@ -37,9 +37,10 @@ type Transformer struct {
 	load  atomic.Int64 // see loadShare
 	statsRegistry
 
-	links   *link.Outputs // nil without Transform.Links
-	machine machineClock
-	aligned alignedMembers
+	links     *link.Outputs // nil without Transform.Links
+	machine   machineClock
+	aligned   alignedMembers
+	transient transientFailures
 }
 
 // NewTransform validates spec and applies its defaults.
@@ -75,11 +76,16 @@ func (t *Transformer) Run(ctx context.Context, module *persistence.Module) error
 
 // Handle processes one partition, and blocks until its ownership ends.
 func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) error {
+	return t.transient.retake(ctx, p, t.handle(ctx, p))
+}
+
+func (t *Transformer) handle(ctx context.Context, p *persistence.Partition) error {
 	ctx = ownerctx.Managed(ctx)
 	if err := checkDeadLettersNotConsumed(p, t.spec.Poison); err != nil {
 		return err
 	}
 	d := &transformDriver{t: t, p: p, sequencer: newSequencer(p.Inputs()), progress: make(chan struct{}, 1), laneErr: make(chan error, t.spec.Workers+1)}
+	d.onTransient = t.transient.reporter(p.Logger(), t.spec.Poison.needsRollback() || t.transient.seen.Load())
 	hooks := ownerctx.Handle[ownerctx.Hooks](ctx)
 	if err := d.startLinks(ctx, hooks); err != nil {
 		return err

@@ -27,6 +27,8 @@ import (
 // When the partition is released, the finished prefix is committed and the rest is left to the next
 // owner.
 type transformDriver struct {
+	onTransient func(error) // see ErrorPolicy.attempt
+
 	t         *Transformer
 	p         *persistence.Partition
 	sequencer *sequencer // only describes the inputs

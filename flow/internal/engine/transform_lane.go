@@ -190,13 +190,13 @@ func (d *transformDriver) transform(ctx context.Context, l *lane, j *job, now ti
 		l.hasSlot.Store(held)
 		return proceed
 	}
-	attempts, err := poison.attempt(&d.waits, pause, func() error {
+	attempts, err := poison.attempt(&d.waits, pause, d.onTransient, func() error {
 		if l.startedAt.Load().IsZero() { // this is a retry
 			l.startedAt.Store(time.Now())
 		}
 		defer l.startedAt.Store(time.Time{})
 		event := j.userEvent()
-		if poison.needsRollback() {
+		if d.onTransient != nil { // the call may be repeated
 			event = cloneRecord(event)
 		}
 		eventCtx, timestamp := event.Context, event.Timestamp

@@ -65,6 +65,7 @@ type workerConfig struct {
 	onLate   func(*task)     // counts and logs a late event
 
 	onOvertakenTimer func(*task, timer.Timer) // see driver.reportOvertakenTimer
+	onTransient      func(error)              // see ErrorPolicy.attempt
 
 	stateIsBytes    bool // the state is a byte slice
 	rollbackEnabled bool // a Poison policy continues after failures, so steps must be undoable
@@ -74,8 +75,8 @@ type workerConfig struct {
 // position of its last dispatched event, which may have gone to another worker. The worker's own
 // stream time is the result of Spec.timerClock.
 func (w *worker) enqueue(tasks []task, streamTime, last int64) {
+	streamTime = w.spec.timerClock(streamTime)
 	if w.spec.InOrder {
-		streamTime = w.spec.timerClock(streamTime)
 		w.spec.lookAhead(tasks, streamTime)
 	}
 	w.inbox.addBytes(tasks)

@@ -66,7 +66,7 @@ func (w *worker) callWithRetries(ctx context.Context, c *call, policy *ErrorPoli
 		}
 	}
 	pause := func(d time.Duration) bool { return !c.partPolicy.revoked && w.pauseCall(ctx, c, d) }
-	c.attempts, c.err = policy.attempt(w.waits, pause, func() error {
+	c.attempts, c.err = policy.attempt(w.waits, pause, w.onTransient, func() error {
 		if c.startedAt.Load().IsZero() { // this is a retry
 			c.startedAt.Store(time.Now())
 		}
@@ -137,6 +137,9 @@ func (cfg *workerConfig) keyFor(c *call) *Key {
 	}
 	if cfg.spec.Clock == WatermarkClock {
 		k.now = c.clock
+		if c.task != nil && !cfg.spec.InOrder {
+			k.now = cfg.spec.timerClock(c.clock)
+		}
 	} else if cfg.spec.Clock == StreamClock {
 		k.now = max(c.clock, 1) // the clock is 0 before any event, but 0 would select the wall clock
 	} else if cfg.clock.simulated != nil {

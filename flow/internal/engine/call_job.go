@@ -1,0 +1,102 @@
+package engine
+
+import (
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/jobstep"
+)
+
+// This file has the parts of a call that only the steps of a job use.
+
+// Times implements jobstep.TimesOf.
+func (s *CallScope) Times() jobstep.Times {
+	t, spec := s.task, s.config.spec
+	if t.position == noPosition { // the event has waited, and only its place was stored
+		t.behind = max(t.eventTime-s.storedOwnTime(), 0)
+	}
+	own := t.ownTime()
+	return jobstep.Times{Own: own, Place: t.eventTime, Late: t.late, BeyondGrace: t.inputTime-own > spec.Grace.Milliseconds()}
+}
+
+func (s *CallScope) storedOwnTime() int64 {
+	t, spec := s.task, s.config.spec
+	if t.rekeyed {
+		times, _ := format.ParseRekeyed(format.RekeyedHeader(t.event)) // it was valid on arrival
+		return times.EventTime
+	}
+	if spec.Timestamp == nil {
+		return t.event.Timestamp.UnixMilli()
+	}
+	if spec.Step.HasSourceTime && format.LastHeader(t.event.Headers, format.StreamRedrive) == nil {
+		return t.eventTime // no other event of such a source waits at a later place
+	}
+	at, err := spec.extractTime(t.event)
+	if err != nil {
+		s.Abort(err)
+	}
+	return at.UnixMilli()
+}
+
+// deliver emits a result of jobstep.Bundle. An error fails the attempt when user code returns.
+func (k *Key) deliver(bundle *kgo.Record) {
+	if p := &k.call.partPolicy; p.inPart { // parts cannot be nested
+		p.bundle = bundle
+		return
+	}
+	for _, d := range jobstep.Deliveries(bundle) {
+		if d.Late {
+			k.deliverLate(d)
+			continue
+		}
+		err := k.try(func() error {
+			first := len(k.outputs)
+			for _, r := range d.Records {
+				if r.Timestamp.IsZero() {
+					r.Timestamp = bundle.Timestamp
+				}
+			}
+			k.outputs = append(k.outputs, d.Records...)
+			if k.scope.config.links != nil {
+				k.stampFrom(first)
+			}
+			return d.Err
+		}, func(p ErrorPolicy, cause *deadLetterCause) *kgo.Record {
+			event, address := k.missed(d)
+			p.step = &addresser{func(*kgo.Record) []kgo.RecordHeader { return address }}
+			return withoutEmptyTimer(p.deadLetterRecord(event, []byte(k.key), cause), cause)
+		})
+		if err != nil {
+			k.scope.err = err
+			return
+		}
+	}
+}
+
+func (k *Key) deliverLate(d jobstep.Delivery) {
+	k.scope.late = k.scope.task != nil
+	if d.Missed != nil {
+		event, address := k.missed(d)
+		headers := append(appendOrigin(jobEventHeaders(event), event), address...)
+		k.outputs = append(k.outputs, &kgo.Record{Topic: k.scope.config.lateTopic, Key: event.Key, Value: event.Value, Headers: headers})
+	}
+}
+
+// missed returns the event or result that a delivery was about, with its origin.
+func (k *Key) missed(d jobstep.Delivery) (*kgo.Record, []kgo.RecordHeader) {
+	result, address := d.Missed()
+	if result == nil {
+		return k.scope.task.event, address
+	}
+	result.Partition, result.Offset = k.partition, -1
+	return result, address
+}
+
+// jobEventHeaders returns a copy of an event's headers, without those of an earlier dead letter or late record.
+func jobEventHeaders(event *kgo.Record) []kgo.RecordHeader {
+	return slices.DeleteFunc(slices.Clone(event.Headers), func(h kgo.RecordHeader) bool {
+		return format.IsJobHeader(h.Key) || slices.Contains(deadLetterHeaders, h.Key)
+	})
+}

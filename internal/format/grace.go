@@ -1,0 +1,57 @@
+package format
+
+import (
+	"fmt"
+	"strings"
+)
+
+// Grace decides which events of a partition are late, also after its grace period was raised. All fields are milliseconds.
+type Grace struct {
+	Period int64
+	// Closed is the time up to which windows may have closed under the shorter period Earlier. It is 0 if there was none.
+	Closed, Earlier int64
+}
+
+// Cutoff returns the lowest time that is not late when its input has the given time. Events that an earlier owner may have
+// read are judged by its period, so that a replay agrees with it.
+func (g Grace) Cutoff(inputTime int64) int64 {
+	return max(inputTime-g.Period, min(inputTime-g.Earlier, g.Closed))
+}
+
+// WithPeriod returns the Grace of the next owner. committed is the lowest committed time of the inputs, and watermark the
+// highest one by which timers may have fired.
+func (g Grace) WithPeriod(period, committed, watermark int64) Grace {
+	next := Grace{Period: period}
+	if g.Closed > max(committed-g.Period, 0) {
+		next.Closed, next.Earlier = g.Closed, g.Earlier
+	}
+	if closed := watermark - g.Period; period > g.Period && closed > 0 {
+		if next.Closed == 0 || g.Period < next.Earlier {
+			next.Earlier = g.Period
+		}
+		next.Closed = max(next.Closed, closed)
+	}
+	return next
+}
+
+// String returns PERIOD, or PERIOD,CLOSED,EARLIER.
+func (g Grace) String() string {
+	if g.Closed == 0 {
+		return fmt.Sprint(g.Period)
+	}
+	return fmt.Sprintf("%d,%d,%d", g.Period, g.Closed, g.Earlier)
+}
+
+// parseGrace returns nil for a malformed value.
+func parseGrace(value string) *Grace {
+	period, rest, raised := strings.Cut(value, ",")
+	g := Grace{Period: parseOffset([]byte(period))}
+	if raised {
+		closed, earlier, _ := strings.Cut(rest, ",")
+		g.Closed, g.Earlier = parseOffset([]byte(closed)), parseOffset([]byte(earlier))
+	}
+	if g.Period < 0 || g.Earlier < 0 || raised && g.Closed <= 0 {
+		return nil
+	}
+	return &g
+}

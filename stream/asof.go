@@ -1,0 +1,117 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/jobstep"
+)
+
+// AsOf adds a step that pairs each event with the row that its key had in table at the event's time: the last with a time
+// of at most the event's. Right is nil if there was none. deleted reports whether a row removes its key, and may be nil.
+// Results have the event's time and headers. For name, see [Fold].
+//
+// A row that comes too late for some events still applies to the later ones, unless its source has [Source.Time] or
+// [Source.Grace] and its key has had a newer row. For that comparison, the time of a deletion stays stored.
+//
+// An event waits until the table's time has passed it, so a table that rarely changes needs [Source.IdleTimeout].
+func AsOf[K comparable, L, R any](name string, events Keyed[K, L], table Keyed[K, R], deleted func(R) bool) Stream[Pair[L, R]] {
+	var isDeleted func(any) bool
+	if deleted != nil {
+		isDeleted = func(row any) bool { return deleted(as[R](row)) }
+	}
+	return Stream[Pair[L, R]]{untyped: asOf(name, events.keyed, table.keyed, joinTypesOf[K, L, R](), isDeleted)}
+}
+
+// asOfStep is the logic that a job adds to window.AsOfJoin.
+type asOfStep struct {
+	joinSides
+	deleted func(any) bool
+	// sortedByTime has the table's links whose rows replace each other by their own times, and not in the order of arrival.
+	sortedByTime []string
+}
+
+func asOf(name string, events, table keyed, types joinTypes, deleted func(any) bool) untyped {
+	j := events.usage.consume("AsOf")
+	j.consumeAlso(table.usage, "AsOf")
+	s := newKeyedStep(j, name, kindAsOf, types.describeKey)
+	s.InOrder = true
+	stream := results(s, j.newUsage("AsOf"), types.result)
+	a := &asOfStep{joinSides: joinSides{events.link(s, leftSide, true), table.link(s, rightSide, true), s, types.pair}, deleted: deleted}
+	for i, in := range s.Inputs {
+		if sender := s.senders[i]; s.intakes[in.Topic].isTable && sender.Kind == kindSource && sender.source.leniency() != inLogOrder {
+			a.sortedByTime = append(a.sortedByTime, in.Topic)
+		}
+	}
+	s.build = a.build
+	return stream
+}
+
+func (a *asOfStep) build(layout Step) (program, error) {
+	spec, err := window.AsOfJoin(window.AsOfSpec{Stream: leftSide, Table: rightSide, Outputs: a.outputs})
+	if err != nil {
+		return program{}, err
+	}
+	foldEvent, foldRow := spec.Folds[leftSide], spec.Folds[rightSide]
+	foldRecords(a.step, &spec, func(ctx context.Context, k stepKey, record *kgo.Record, arrived arrival, _ jobstep.Times) error {
+		if a.left[record.Topic] != nil {
+			record.Context = &arrivalContext{ctx, arrived}
+			return foldEvent(ctx, k.(*flow.Key[window.State]), record)
+		}
+		row, err := a.rowOf(ctx, record, arrived)
+		if err != nil {
+			return err
+		}
+		return foldRow(ctx, k.(*flow.Key[window.State]), row)
+	})
+	inputs := a.step.inputTopics()
+	spec.TieOrder = slices.Concat(inputs[len(a.left):], inputs[:len(a.left)]) // rows come before events
+	return newProgram(a.step, layout, spec)
+}
+
+// arrivalContext passes an event's arrival through package window, as the Context of its record.
+type arrivalContext struct {
+	context.Context
+	arrival arrival
+}
+
+// errLate makes a fold report its event as late. The fold must have changed nothing.
+var errLate = errors.New("the event is late")
+
+func (a *asOfStep) outputs(left, right *kgo.Record) ([]*kgo.Record, error) {
+	arrived := left.Context.(*arrivalContext).arrival
+	left.Timestamp = utc(arrived.own)
+	if right != nil && right.Timestamp.After(left.Timestamp) {
+		return nil, errLate // the row of its time was replaced
+	}
+	pair, err := a.pairOf(left, right)
+	if err != nil {
+		return nil, err
+	}
+	return a.step.publish(pair, arrived, pair.Time)
+}
+
+// rowOf returns the record to store for a row of the table.
+func (a *asOfStep) rowOf(ctx context.Context, record *kgo.Record, arrived arrival) (*kgo.Record, error) {
+	row := &jobstep.Row{Context: ctx, Time: arrived.place, KeepsDeletion: a.deleted != nil && len(a.sortedByTime) > 0}
+	if arrived.isBehind() && (arrived.leniency == redriven || slices.Contains(a.sortedByTime, record.Topic)) {
+		row.Time = arrived.own
+		row.Check = func(stored int64) error {
+			if mayBeDeleted := stored < 0 && a.deleted != nil && !row.KeepsDeletion; stored > row.Time || mayBeDeleted {
+				return errLate
+			}
+			return nil
+		}
+	}
+	record.Context = row
+	e, _, err := a.right[record.Topic](record, utc(row.Time)) // a row that cannot be decoded must not fail the events
+	if err == nil && a.deleted != nil && a.deleted(e.Value) {
+		return &kgo.Record{Context: row}, nil
+	}
+	return record, err
+}

@@ -1,0 +1,148 @@
+package stream
+
+import (
+	"fmt"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/jobstep"
+)
+
+// This file passes an event or result through the stateless operations to its consumers, which are the step's outputs and
+// links. A consumer gets all of its records or none, so that a replay for it repeats nothing.
+
+// call collects what the stateless operations make of one event or result.
+type call struct {
+	step      *step
+	original  []byte    // the value of the source's record, in the step of a source
+	timestamp time.Time // of the outputs; zero leaves it to package window
+	linkTime  time.Time // the same for the links
+	redriven  bool
+
+	excluded []string // the consumers that get nothing
+	failures []failure
+	records  []*kgo.Record
+}
+
+// failure is an error of an operation, with the consumers behind it.
+type failure struct {
+	err       error
+	consumers []string
+}
+
+// push passes an event to the operations that follow b. With dead letters, it records their errors instead of returning them.
+func (b *branch) push(c *call, e event) error {
+	for _, next := range b.next {
+		if len(c.excluded) > 0 && len(without(next.consumers, c.excluded)) == 0 {
+			continue
+		}
+		if !c.step.job.config.DeadLetters {
+			if err := next.apply(c, e, next); err != nil {
+				return err
+			}
+		} else if err := next.applyGuarded(c, e); err != nil {
+			consumers := without(next.consumers, c.excluded)
+			c.failures = append(c.failures, failure{err, consumers})
+			c.excluded = slices.Concat(c.excluded, consumers)
+		}
+	}
+	return nil
+}
+
+func (b *branch) applyGuarded(c *call, e event) (err error) {
+	defer recoverInto(&err)
+	return b.apply(c, e, b)
+}
+
+// recoverInto turns a panic into an error. Defer it.
+func recoverInto(err *error) {
+	if r := recover(); r != nil {
+		*err = fmt.Errorf("panic: %v\n%s", r, debug.Stack())
+	}
+}
+
+// without returns those names that others lacks.
+func without(names, others []string) []string {
+	return slices.DeleteFunc(slices.Clone(names), func(name string) bool { return slices.Contains(others, name) })
+}
+
+// missedFunc is jobstep.Delivery.Missed for the given consumers.
+type missedFunc func(consumers []string) (*kgo.Record, []kgo.RecordHeader)
+
+// deliveries returns the failures, and the records of each consumer that has not failed.
+func (c *call) deliveries(missed missedFunc) (all []jobstep.Delivery) {
+	missedBy := func(consumers []string) func() (*kgo.Record, []kgo.RecordHeader) {
+		return func() (*kgo.Record, []kgo.RecordHeader) { return missed(consumers) }
+	}
+	for _, f := range c.failures {
+		all = append(all, jobstep.Delivery{Err: f.err, Missed: missedBy(f.consumers)})
+	}
+	consumers := c.step.results.consumers
+	for i, topic := range consumers {
+		records := c.records
+		if len(consumers) > 1 {
+			records = slices.DeleteFunc(slices.Clone(records), func(r *kgo.Record) bool { return r.Topic != topic })
+		}
+		if len(records) > 0 && !slices.Contains(c.excluded, topic) {
+			all = append(all, jobstep.Delivery{Records: records, Missed: missedBy(consumers[i : i+1])})
+		}
+	}
+	return all
+}
+
+// bundle returns the arguments of Key.Emit for some deliveries.
+func bundle(deliveries []jobstep.Delivery) []*kgo.Record {
+	if len(deliveries) == 0 {
+		return nil
+	}
+	return []*kgo.Record{jobstep.Bundle(deliveries...)}
+}
+
+// publish returns the records to emit for a result, which must not change before they are emitted. cause is the arrival of
+// the event that has led to it. A zero timestamp leaves the records' time to package window.
+func (s *step) publish(result event, cause arrival, timestamp time.Time) ([]*kgo.Record, error) {
+	cause.leniency = s.leniencyOfResults()
+	late := s.refusingLinks(cause)
+	c := call{step: s, timestamp: timestamp, linkTime: timestamp, excluded: late}
+	if err := s.results.push(&c, result); err != nil || late == nil && !s.job.config.DeadLetters {
+		return c.records, err
+	}
+	missed := func(consumers []string) (*kgo.Record, []kgo.RecordHeader) { return s.missedResult(result, consumers) }
+	deliveries := c.deliveries(missed)
+	if late != nil {
+		deliveries = append(deliveries, jobstep.Delivery{Late: true, Missed: func() (*kgo.Record, []kgo.RecordHeader) { return missed(late) }})
+	}
+	return bundle(deliveries), nil
+}
+
+// missedResult returns the content of a result's dead letter or late record. A result that cannot be encoded is kept as text.
+func (s *step) missedResult(result event, consumers []string) (*kgo.Record, []kgo.RecordHeader) {
+	value, codec, err := s.job.encodeResult(s.resultType, result.Value)
+	if err != nil {
+		value, codec = describeResult(result.Value), ""
+	}
+	address := append(s.address(consumers, nil), kgo.RecordHeader{Key: format.StreamResult, Value: []byte(codec)}, eventTimeHeader(result.Time.UnixMilli()))
+	return &kgo.Record{Topic: s.Inputs[0].Topic, Key: result.Key, Value: value, Headers: result.Headers}, address
+}
+
+// address returns the headers that say which outputs and links, and which groups, have missed something.
+func (s *step) address(consumers, readers []string) []kgo.RecordHeader {
+	headers := []kgo.RecordHeader{{Key: format.StreamStep, Value: []byte(s.Group)}}
+	if len(consumers) > 0 {
+		headers = append(headers, kgo.RecordHeader{Key: format.StreamConsumers, Value: []byte(strings.Join(consumers, ","))})
+	}
+	if len(readers) > 0 {
+		headers = append(headers, kgo.RecordHeader{Key: format.StreamReaders, Value: []byte(strings.Join(readers, ","))})
+	}
+	return headers
+}
+
+func eventTimeHeader(millis int64) kgo.RecordHeader {
+	return kgo.RecordHeader{Key: format.FlowEventTime, Value: strconv.AppendInt(nil, millis, 10)}
+}

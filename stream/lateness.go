@@ -1,0 +1,166 @@
+package stream
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/jobstep"
+)
+
+// This file decides which steps take an event that is behind its partition by more than the grace period. Such an event has
+// its own time and a place, which is the earliest time that the steps have not passed. Both come from the log, so the sender
+// and the receiver of a link agree, and so does every replay. Times are Unix milliseconds.
+
+// leniency says how freely an event may be taken at its place.
+type leniency int
+
+const (
+	strict     leniency = iota // Source.Grace says how late is too late
+	unsorted                   // Source.Time defines an order, so only steps that need none take the event
+	inLogOrder                 // the log, or a step's order of emission, is as good as the time order
+	redriven                   // an operator has replayed the event
+)
+
+// maxProducerDelay is how far a record's timestamp may be behind its partition, and still stand for the time of ingestion.
+const maxProducerDelay = time.Minute
+
+func (s *source) leniency() leniency {
+	switch {
+	case s.grace > 0:
+		return strict
+	case s.timeOf != nil:
+		return unsorted
+	}
+	return inLogOrder
+}
+
+// leniencyOfResults applies to what the step writes to its links.
+func (s *step) leniencyOfResults() leniency {
+	switch {
+	case s.Kind == kindSource:
+		return s.source.leniency()
+	case s.hasUnsortedInput:
+		return unsorted
+	}
+	return inLogOrder
+}
+
+// intake is one input of a step.
+type intake struct {
+	step     *step
+	leniency leniency
+	isTable  bool // it has the rows of an AsOf
+}
+
+// addIntake registers an input of a step.
+func (s *step) addIntake(topic string, l leniency, isTable bool) *intake {
+	s.intakes[topic] = &intake{s, l, isTable}
+	s.hasUnsortedInput = s.hasUnsortedInput || l == unsorted && !isTable
+	return s.intakes[topic]
+}
+
+// arrival describes an event as it reaches a step. The zero value is punctual.
+type arrival struct {
+	own, place int64
+	leniency   leniency
+}
+
+func (a arrival) isBehind() bool { return a.own < a.place }
+
+// arrivalOf completes the times of a record.
+func (in *intake) arrivalOf(record *kgo.Record, own, place int64) arrival {
+	switch {
+	case redriveHeader(record) != nil:
+		return arrival{own, place, redriven}
+	case in.step.source != nil && in.leniency == inLogOrder && place-own <= maxProducerDelay.Milliseconds():
+		own = place
+	}
+	return arrival{own, place, in.leniency}
+}
+
+// admits reports whether the step takes an event. Otherwise it is late.
+func (in *intake) admits(a arrival) bool {
+	switch s := in.step; {
+	case !a.isBehind(), s.Kind == kindSource, in.isTable:
+		return true
+	case a.leniency == strict:
+		return false
+	case s.Kind == kindAsOf:
+		return true // it checks the time of the row
+	case a.leniency == unsorted && s.InOrder:
+		return false
+	case s.Kind == kindFold:
+		return !s.hasTimer || a.leniency == redriven // timers may stand for windows
+	default:
+		return s.windows != nil && jobstep.SameWindows(s.windows, a.own, a.place)
+	}
+}
+
+// refusingLinks returns the links of s whose steps do not take an event or result.
+func (s *step) refusingLinks(a arrival) (links []string) {
+	if !a.isBehind() {
+		return nil
+	}
+	for _, link := range s.Links {
+		if !s.receivers[link].admits(a) {
+			links = append(links, link)
+		}
+	}
+	return links
+}
+
+func redriveHeader(record *kgo.Record) []byte {
+	return format.LastHeader(record.Headers, format.StreamRedrive)
+}
+
+// isForOthers reports whether a record was replayed only for other steps.
+func (s *step) isForOthers(record *kgo.Record) bool {
+	readers := redriveHeader(record)
+	return readers != nil && !slices.Contains(strings.Split(string(readers), ","), s.Group)
+}
+
+// userHeaders returns a record's headers without the mark of a replay.
+func userHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
+	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool { return h.Key == format.StreamRedrive })
+}
+
+// lateEvent reports that the step, or else the given links, have missed the event of a call.
+func (s *step) lateEvent(a arrival, times jobstep.Times, links []string) jobstep.Delivery {
+	var readers []string
+	if s.source != nil && a.leniency == strict && times.BeyondGrace && !s.source.usesWallClock() {
+		// All readers of the source find the event late, so the first writes one record for them.
+		var first *step
+		first, links, readers = s.job.readersOf(s.source)
+		if first != s {
+			return jobstep.Delivery{Late: true}
+		}
+	} else if s.Kind != kindSource {
+		readers = []string{s.Group}
+	}
+	return jobstep.Delivery{Late: true, Missed: func() (*kgo.Record, []kgo.RecordHeader) {
+		return nil, append(s.address(links, readers), eventTimeHeader(times.Own))
+	}}
+}
+
+// readersOf returns the links and the groups through which a source feeds steps other than as a table, and the first step
+// that reads it for them.
+func (j *Job) readersOf(source *source) (first *step, links, groups []string) {
+	for _, s := range j.steps {
+		if s.source != source {
+			continue
+		}
+		if s.Kind == kindSource {
+			links = slices.DeleteFunc(slices.Clone(s.Links), func(link string) bool { return s.receivers[link].isTable })
+		} else {
+			groups = append(groups, s.Group)
+		}
+		if first == nil && len(links)+len(groups) > 0 {
+			first = s
+		}
+	}
+	return first, links, groups
+}

@@ -1,0 +1,122 @@
+package stream
+
+import (
+	"cmp"
+	"fmt"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow"
+)
+
+// Output says how to write a topic. All fields are optional. The job copies what the functions return.
+type Output[T any] struct {
+	// Codec encodes the values. The default is that of the stream; see [Stream.WithCodec].
+	Codec flow.Codec[T]
+
+	// Key returns a record's key. If it or its result is nil, the key is [Event.Key].
+	Key func(T) []byte
+
+	// Time returns a record's timestamp, or the zero time for the time of writing. The default is the event's time. Kafka's
+	// retention counts from the timestamp, so set Time if results can be older than that.
+	Time func(Event[T]) time.Time
+
+	// Headers returns all headers of a record. The default is the event's.
+	Headers func(Event[T]) []kgo.RecordHeader
+}
+
+// output is an Output without its value type.
+type output struct {
+	topic   string
+	codec   *valueCodec
+	key     func(any) []byte
+	time    func(event) time.Time
+	headers func(event) []kgo.RecordHeader
+}
+
+// To is short for [Stream.ToWith] with a codec and a key function, which may both be nil.
+func (s Stream[T]) To(topic string, codec flow.Codec[T], key func(T) []byte) {
+	s.ToWith(topic, Output[T]{Codec: codec, Key: key})
+}
+
+// ToWith writes the events to a topic, which must exist. A nil value that stands for a tombstone is written as one; see
+// [Source.Tombstone].
+func (s Stream[T]) ToWith(topic string, config Output[T]) {
+	o := &output{topic: topic, codec: eraseCodec(config.Codec)}
+	if config.Key != nil {
+		o.key = func(value any) []byte { return config.Key(as[T](value)) }
+	}
+	if config.Time != nil {
+		o.time = func(e event) time.Time { return config.Time(typedEvent[T](e)) }
+	}
+	if config.Headers != nil {
+		o.headers = func(e event) []kgo.RecordHeader { return config.Headers(typedEvent[T](e)) }
+	}
+	s.untyped.to(o)
+}
+
+func (s untyped) to(o *output) {
+	j := s.usage.consume("To")
+	j.checkTopic("To", o.topic)
+	o.codec = cmp.Or(o.codec, s.codec)
+	j.codecs[o.topic] = append(j.codecs[o.topic], o.codec)
+	j.knownCodecs = append(j.knownCodecs, o.codec)
+	for _, b := range s.branches {
+		if !slices.Contains(b.step.Outputs, o.topic) {
+			b.step.Outputs = append(b.step.Outputs, o.topic)
+		}
+		b.subscribe(o.topic, o.write)
+	}
+}
+
+func (o *output) write(c *call, e event, _ *branch) error {
+	value, err := o.codec.encode(e.Value)
+	if err != nil {
+		return fmt.Errorf("stream: encoding a %T for topic %s: %w", e.Value, o.topic, err)
+	}
+	if (len(value) == 0 || string(value) == "null") && c.isTombstone(e.Value, o.codec.valueType) {
+		value = nil
+	}
+	r := &kgo.Record{Topic: o.topic, Key: e.Key, Value: value, Timestamp: c.timestamp, Headers: slices.Clone(e.Headers)}
+	if o.key != nil {
+		if own := o.key(e.Value); own != nil {
+			r.Key = slices.Clone(own)
+		}
+	}
+	if o.time != nil {
+		r.Timestamp = o.time(e)
+		if r.Timestamp.IsZero() {
+			r.Timestamp = time.Now()
+		}
+	}
+	if o.headers != nil {
+		r.Headers = nil
+		for _, h := range o.headers(e) {
+			r.Headers = append(r.Headers, kgo.RecordHeader{Key: h.Key, Value: slices.Clone(h.Value)})
+		}
+	}
+	c.records = append(c.records, r)
+	return nil
+}
+
+// isTombstone reports whether a value of the type t is nil, and stands for a tombstone. Behind a step, the record that it stems
+// from is unknown, so that holds for pointers and for the type of a source, if one with Source.Tombstone leads there.
+func (c *call) isTombstone(value any, t reflect.Type) bool {
+	switch v := reflect.ValueOf(value); v.Kind() {
+	case reflect.Invalid:
+	case reflect.Pointer, reflect.Map, reflect.Slice:
+		if !v.IsNil() {
+			return false
+		}
+	default:
+		return false
+	}
+	if c.step.Kind == kindSource {
+		return c.original == nil
+	}
+	types := c.step.tombstoneTypes
+	return types[t] || len(types) > 0 && t.Kind() == reflect.Pointer
+}

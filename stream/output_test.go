@@ -1,0 +1,53 @@
+package stream_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/stream"
+)
+
+func TestAnOutputSetsItsTimestampAndHeaders(t *testing.T) {
+	j := stream.NewJob("j", stream.Config{})
+	words := wordsOf(j, "words", 0)
+	words.ToWith("copy", stream.Output[string]{
+		Time:    func(stream.Event[string]) time.Time { return time.Time{} },
+		Headers: func(stream.Event[string]) []kgo.RecordHeader { return nil },
+	})
+	label := []kgo.RecordHeader{{Key: "type", Value: []byte("count")}}
+	stream.Count("count", stream.ByRecordKey(words), window.Tumbling(time.Minute, 0)).ToWith("counts", stream.Output[wordCount]{
+		Time:    func(e stream.Event[wordCount]) time.Time { return e.Value.Start },
+		Headers: func(stream.Event[wordCount]) []kgo.RecordHeader { return label },
+	})
+	d, e := driverOf(t, j), word("k", "a", 5)
+	e.Headers = []kgo.RecordHeader{{Key: "type", Value: []byte("word")}}
+	require.NoError(t, stream.SendEvents(d, "words", e))
+	require.NoError(t, d.EndInput())
+
+	copied, count := resultsOf[string](t, d, "copy")[0], resultsOf[wordCount](t, d, "counts")[0]
+	require.Empty(t, copied.Headers)
+	require.WithinDuration(t, time.Now(), copied.Time, time.Hour)
+	require.Equal(t, label, count.Headers)
+	require.Equal(t, second(0), count.Time)
+}
+
+func TestATombstoneStaysATombstone(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{Bounded: true})
+		rows := stream.From(j, "visits", stream.Source[*string]{Tombstone: func([]byte) (*string, error) { return nil, nil }})
+		rows.To("clicks", nil, nil)
+		stream.Fold("fold", stream.ByRecordKey(stream.Merge(rows)), func(k *stream.Key[string, bool, *string], e stream.Event[*string]) error {
+			k.Emit(e.Value)
+			return nil
+		}, nil).To("out", nil, nil)
+		require.NoError(s, s.Client().ProduceSync(s.Ctx, &kgo.Record{Topic: "visits", Key: []byte("k")}, &kgo.Record{Topic: "visits", Key: []byte("k"), Value: []byte("null")}).FirstErr())
+		require.NoError(s, s.start(j).wait())
+		copied := s.Read("clicks", 0)
+		require.Equal(s, [][]byte{nil, []byte("null")}, [][]byte{copied[0].Value, copied[1].Value})
+		require.Nil(s, s.Read("out", 0)[0].Value)
+	})
+}

@@ -1,0 +1,156 @@
+package stream
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/stream/internal/admin"
+)
+
+// This file replays the events and results that outputs or links have missed. Stateless operations can run anywhere, so a
+// flow of its own does that, and nothing has to be written to the user's sources.
+
+// redriveCheckInterval is how often a member looks for the topic that fencectl redrive creates.
+const redriveCheckInterval = 10 * time.Second
+
+// redriveStep describes that flow. No step of the user can have these names.
+func (j *Job) redriveStep() Step {
+	const name = "redrive.reader"
+	return Step{Name: name, Group: j.qualify(name), StateTopic: j.qualify("redrive-state"), Inputs: []Input{{Topic: format.RedriveTopic(j.name), From: "fencectl"}}}
+}
+
+// runRedrives waits until the topic JOB.redrive exists, and then processes it until ctx ends.
+func (m *Member) runRedrives(ctx context.Context) error {
+	s := m.job.redriveStep()
+	for !m.prepareRedrives(ctx, s) {
+		if !admin.Sleep(ctx, redriveCheckInterval) {
+			return nil
+		}
+	}
+	f, err := flow.New(m.job.redriveSpec(m.log))
+	if err != nil {
+		return err
+	}
+	job := Job{name: m.job.name} // without Config.StepOptions, which does not know the name
+	module, err := persistence.New(job.optionsOf(s, m.options)...)
+	if err == nil {
+		err = errors.Join(module.Run(ctx, f.Handle), module.Close(context.Background()))
+	}
+	if err != nil {
+		return fmt.Errorf("replaying topic %s: %w", s.Inputs[0].Topic, err)
+	}
+	return nil
+}
+
+// prepareRedrives creates the state topic if there is something to replay, and reports whether both topics exist.
+func (m *Member) prepareRedrives(ctx context.Context, s Step) bool {
+	partitions, _, err := admin.Topics(ctx, m.client, s.Inputs[0].Topic, s.StateTopic)
+	count := partitions[s.Inputs[0].Topic]
+	if err != nil || count == 0 { // the steps report an outage
+		return false
+	}
+	if partitions[s.StateTopic] > 0 {
+		return true
+	}
+	if err := m.create(ctx, s.StateTopic, count, compactedConfigs); err != nil && ctx.Err() == nil {
+		m.log.Warn("preparing to replay dead letters failed; retrying", "error", err)
+	}
+	return false
+}
+
+// redriveSpec returns the flow's spec. Its only snapshot keeps its position if the group's offset expires.
+func (j *Job) redriveSpec(log *slog.Logger) flow.Spec[[]byte] {
+	spec := flow.Spec[[]byte]{
+		Codec: flow.Bytes(),
+		Key:   func(*kgo.Record) []byte { return placeholderKey },
+		Fold: func(_ context.Context, k *flow.Key[[]byte], record *kgo.Record) error {
+			deliveries, err := j.redrive(record, log)
+			k.Emit(bundle(deliveries)...)
+			return err
+		},
+	}
+	if j.config.DeadLetters {
+		spec.Poison = flow.DeadLetters(j.deadLetterTopic())
+	}
+	jobstep.Attach(&spec, &jobstep.Rules{Job: j.name, Step: j.redriveStep().Name, Address: func(record *kgo.Record) []kgo.RecordHeader {
+		return slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool { return !format.IsJobHeader(h.Key) })
+	}})
+	return spec
+}
+
+// redrive passes a record of the topic JOB.redrive to the consumers that it names.
+func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]jobstep.Delivery, error) {
+	group := string(format.LastHeader(record.Headers, format.StreamStep))
+	named := strings.Split(string(format.LastHeader(record.Headers, format.StreamConsumers)), ",")
+	i := slices.IndexFunc(j.steps, func(s *step) bool { return s.Group == group })
+	if i < 0 || len(without(named, j.steps[i].results.consumers)) > 0 {
+		log.Warn("a replayed record names outputs or links that the job no longer has, and reaches only the others", "offset", record.Offset, "sender", group, "consumers", named)
+	}
+	if i < 0 {
+		return nil, nil
+	}
+	s := j.steps[i]
+	e, err := s.readRedriven(record)
+	if err != nil {
+		return nil, err
+	}
+	c := call{step: s, original: record.Value, timestamp: e.Time, linkTime: e.Time, redriven: true, excluded: without(s.results.consumers, named)}
+	if err := s.results.push(&c, e); err != nil {
+		return nil, err
+	}
+	for n, r := range c.records {
+		if j.isInternal(r.Topic) {
+			stampRedriven(r, record.Offset, n)
+		}
+	}
+	return c.deliveries(func(consumers []string) (*kgo.Record, []kgo.RecordHeader) {
+		kept := slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool {
+			return h.Key != format.StreamResult && h.Key != format.FlowEventTime && h.Key != "stream.timestamp"
+		})
+		return nil, append(s.address(consumers, nil), kept...)
+	}), nil
+}
+
+// readRedriven returns the source's event or the step's result in a replayed record.
+func (s *step) readRedriven(record *kgo.Record) (e event, err error) {
+	timeHeader := format.FlowEventTime
+	if s.Kind == kindSource {
+		timeHeader = "stream.timestamp"
+	}
+	millis, err := strconv.ParseInt(string(format.LastHeader(record.Headers, timeHeader)), 10, 64)
+	if err != nil {
+		return e, fmt.Errorf("stream: header %s: %w; only fencectl redrive may write topic %s", timeHeader, err, record.Topic)
+	}
+	headers := slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool { return format.IsJobHeader(h.Key) })
+	if s.Kind == kindSource {
+		return s.source.readChecked(&kgo.Record{Key: record.Key, Value: record.Value, Timestamp: time.UnixMilli(millis), Headers: headers})
+	}
+	if was, now := string(format.LastHeader(record.Headers, format.StreamResult)), s.job.resultCodecID(s.resultType); was != now {
+		return e, fmt.Errorf("stream: the result was written with codec %q, but step %q now uses %q; run the version of the job that wrote it", was, s.Name, now)
+	}
+	value, err := s.job.decodeResult(s.resultType, record.Value)
+	return event{value, record.Key, utc(millis), headers}, err
+}
+
+// stampRedriven gives a record the headers of a link. Its receiver finds its place, and sorts it after the other events there.
+func stampRedriven(r *kgo.Record, offset int64, index int) {
+	at := r.Timestamp.UnixMilli()
+	order := binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64([]byte{0xfe}, uint64(offset)), uint32(index))
+	r.Timestamp = time.Time{}
+	r.Headers = append(slices.Clip(r.Headers),
+		kgo.RecordHeader{Key: format.FlowRekeyed, Value: format.Rekeyed{EventTime: at, SourceTime: at}.Bytes()},
+		kgo.RecordHeader{Key: format.FlowOrder, Value: order})
+}

@@ -1,0 +1,107 @@
+package stream
+
+import (
+	"encoding/json"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// This file stores a step's result in a dead letter or late record, and reads it back. The user has given no codec for that.
+
+// fieldsCodec is the ID of the encoding of a Pair or Windowed whose parts need codecs of their own.
+const fieldsCodec = "fields"
+
+// codecFor returns JSON if that restores the type, or else a codec that the job has for it, or nil.
+func (j *Job) codecFor(t reflect.Type) *valueCodec {
+	if codec := defaultValueCodec(t); codec.restores() {
+		return codec
+	}
+	if i := slices.IndexFunc(j.knownCodecs, func(c *valueCodec) bool { return c.valueType == t && c.restores() }); i >= 0 {
+		return j.knownCodecs[i]
+	}
+	return nil
+}
+
+// isComposite reports whether t is a Pair or a Windowed.
+func isComposite(t reflect.Type) bool {
+	return t.PkgPath() == reflect.TypeFor[Job]().PkgPath() && (isPair(t) || strings.HasPrefix(t.Name(), "Windowed["))
+}
+
+func isPair(t reflect.Type) bool { return strings.HasPrefix(t.Name(), "Pair[") }
+
+// encodeResult returns a value of the type t in the encoding of a link, and the ID of its codec.
+func (j *Job) encodeResult(t reflect.Type, value any) (data []byte, id string, err error) {
+	defer recoverInto(&err)
+	if codec := j.codecFor(t); codec != nil {
+		data, err = newLinkValues(codec).encode(value, nil)
+		return data, codec.ID(), err
+	}
+	if !isComposite(t) {
+		return nil, "", fmt.Errorf("stream: the job has no codec for a %v", t)
+	}
+	fields := make(map[string][]byte)
+	for field, part := range reflect.ValueOf(value).Fields() {
+		if isPair(t) {
+			part = part.Elem()
+		}
+		if !part.IsValid() {
+			continue
+		}
+		if fields[field.Name], _, err = j.encodeResult(part.Type(), part.Interface()); err != nil {
+			return nil, "", err
+		}
+	}
+	data, err = json.Marshal(fields)
+	return data, fieldsCodec, err
+}
+
+// resultCodecID returns the ID that encodeResult returns for a type.
+func (j *Job) resultCodecID(t reflect.Type) string {
+	if codec := j.codecFor(t); codec != nil {
+		return codec.ID()
+	}
+	return fieldsCodec
+}
+
+// decodeResult reverses encodeResult.
+func (j *Job) decodeResult(t reflect.Type, data []byte) (any, error) {
+	if codec := j.codecFor(t); codec != nil {
+		e, _, err := newLinkValues(codec).read(&kgo.Record{Topic: j.redriveStep().Inputs[0].Topic, Value: data}, time.Time{})
+		return e.Value, err
+	}
+	var fields map[string][]byte
+	if err := json.Unmarshal(data, &fields); err != nil || !isComposite(t) {
+		return nil, fmt.Errorf("stream: the record does not hold a %v", t)
+	}
+	value := reflect.New(t).Elem()
+	for field, part := range value.Fields() {
+		if fields[field.Name] == nil {
+			continue
+		}
+		if isPair(t) {
+			part.Set(reflect.New(field.Type.Elem()))
+			part = part.Elem()
+		}
+		decoded, err := j.decodeResult(part.Type(), fields[field.Name])
+		if err != nil {
+			return nil, err
+		}
+		if decoded != nil {
+			part.Set(reflect.ValueOf(decoded))
+		}
+	}
+	return value.Interface(), nil
+}
+
+// describeResult returns a result as text for an operator.
+func describeResult(value any) []byte {
+	if v := reflect.ValueOf(value); v.IsValid() && isComposite(v.Type()) && isPair(v.Type()) {
+		return fmt.Appendf(nil, "{Left:%+v Right:%+v}", v.Field(0).Elem(), v.Field(1).Elem())
+	}
+	return fmt.Appendf(nil, "%+v", value)
+}
