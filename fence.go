@@ -142,9 +142,26 @@ func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 	}
 	err = t.retry(ctx, "listing log offsets", func() (err error) {
 		facts, err = m.lookUpFacts(ctx, t.id, t.lastCommit)
-		return err
+		if err != nil {
+			return err
+		}
+		return t.checkLastMarker(ctx, facts.Snapshots.End)
 	})
 	return facts, err
+}
+
+// checkLastMarker fails while the snapshot log lacks only the marker that the last commit has counted. Kafka can lose a
+// marker, and Module.inspectionLoop then writes it. No snapshot is lost, so this must not count as a truncation.
+func (t *takeover) checkLastMarker(ctx context.Context, logEnd int64) error {
+	meta, hasState := format.ParseMetadata(t.lastCommit.Metadata)
+	if !hasState || t.m.cfg.stateless || meta.End != logEnd+1 {
+		return nil
+	}
+	stable, err := wire.ListOffset(ctx, t.m.reader, t.m.topics.Snapshot.Name, t.id, wire.LogEnd, true)
+	if err != nil || stable == logEnd {
+		return err
+	}
+	return errors.Join(errors.New("the snapshot topic lacks the marker of the last transaction"), t.m.producers.Guard.Err(t.id))
 }
 
 // finalCommitWait is how long a takeover waits for a pending offset commit before it looks for a

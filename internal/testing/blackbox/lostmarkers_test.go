@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -65,6 +66,18 @@ func TestLostMarkersAreWrittenOnlyWithKnownOutcome(t *testing.T) {
 			require.Len(t, w.Read("out", 0), visible)
 		})
 	}
+}
+
+// A broker that is killed can lose the snapshots' marker after it has written the offset's.
+func TestALostMarkerIsNotTakenForLostSnapshots(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, cluster := virtualEnv(t)
+		loseMarkers(w, cluster)(kmsg.TransactionStatePrepareCommit)
+		var offsets kadm.Offsets
+		offsets.Add(kadm.Offset{Topic: w.Input, At: w.End(w.Input, 0), LeaderEpoch: -1, Metadata: format.Metadata{End: w.End(w.State, 0) + 1, Owner: "gone"}.String()})
+		require.NoError(t, kadm.NewClient(w.Admin).CommitAllOffsets(w.Ctx, w.Group, offsets))
+		require.Len(t, w.StartKafka(false, quietOptions(false)).Own().State, 2)
+	})
 }
 
 func TestFirstWriteWaitsForTheCheckOfItsPartition(t *testing.T) {
