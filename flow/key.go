@@ -121,7 +121,7 @@ func (k *Key[S]) SetTimer(name string, at time.Time) { k.call.SetTimer(name, at)
 func TimerRecords() Collection { return timerRecords }
 
 // timerRecords only marks a spec, and never has entries.
-var timerRecords = NewMap[string]("flow.TimerRecords", Bytes())
+var timerRecords = NewMap[string](engine.TimerRecords, Bytes())
 
 // CancelTimer removes a timer, if there is one.
 func (k *Key[S]) CancelTimer(name string) { k.call.CancelTimer(name) }

@@ -25,8 +25,8 @@ func TestPackageFlowHoldsOnlyThePublicAPI(t *testing.T) {
 // packageLayers lists flow's internal packages from the bottom up. Of the packages in and below flow, each may import
 // only those of lower layers.
 var packageLayers = [][]string{
-	{"align", "codecs", "entries", "lateness", "link", "rows", "timeorder", "timer", "usercode", "watermark"},
-	{"waiting"},
+	{"align", "codecs", "entries", "lateness", "link", "rows", "timeorder", "usercode", "watermark"},
+	{"timer", "waiting"},
 	{"engine", "memlog", "views"},
 	{"collection", "testdriver"},
 	{"chaintest"},

@@ -244,7 +244,6 @@ func (s Spec[S]) internal() engine.Spec {
 	}
 	for _, c := range s.Collections {
 		spec.Collections = append(spec.Collections, internalCollection(c))
-		spec.TimerRecords = spec.TimerRecords || c == TimerRecords()
 	}
 	if s.Tick != nil {
 		spec.Tick = func(ctx context.Context, t engine.Tick) error { return s.Tick(ctx, &Tick[S]{tick: t}) }

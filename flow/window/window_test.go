@@ -471,12 +471,13 @@ func TestInvalidArgumentsAreRejected(t *testing.T) {
 
 func errorOf(_ spec, err error) error { return err }
 
-// Package codecs only erases the type of an aggregate.
+// Package codecs only erases the type of an aggregate, and package entries only lifts a limit for joins.
 func TestOnlyThePublicAPIOfFlowAndItsCodecsAreImported(t *testing.T) {
 	pkg, err := build.ImportDir(".", 0)
 	require.NoError(t, err)
 	outsideStandardLibrary := slices.DeleteFunc(pkg.Imports, func(path string) bool { return !strings.Contains(path, ".") })
 	require.Equal(t, []string{"github.com/kafkafence/persistence/flow", "github.com/kafkafence/persistence/flow/internal/codecs",
+		"github.com/kafkafence/persistence/flow/internal/entries",
 		"github.com/kafkafence/persistence/internal/jobstep", "github.com/twmb/franz-go/pkg/kgo"}, outsideStandardLibrary)
 }
 

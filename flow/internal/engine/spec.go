@@ -23,7 +23,6 @@ type Spec struct {
 	Links          []string
 	LinkDelay      time.Duration
 	Collections    []Collection
-	TimerRecords   bool // Collections has flow.TimerRecords
 	Timer          func(ctx context.Context, k *Key, name string) error
 	Tick           func(ctx context.Context, t Tick) error
 	TickEvery      time.Duration

@@ -2,10 +2,18 @@ package engine
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 )
+
+// TimerRecords is the name of the collection that flow.TimerRecords returns.
+const TimerRecords = "flow.TimerRecords"
+
+func (s *Spec) hasTimerRecords() bool {
+	return slices.ContainsFunc(s.Collections, func(c Collection) bool { return c.Map.Name() == TimerRecords })
+}
 
 // updateTimers removes the timer that has fired in a call, if any, and applies the due times in set. The key's
 // collections must have the call's changes already. The caller holds w.mu. An error ends the flow.
@@ -28,7 +36,7 @@ func (w *worker) updateTimers(c *call, set map[string]int64) (err error) {
 		}
 	} else {
 		editor := entries.Edit(c.key, w.store.collectionsOf(e), w.scope.store)
-		if list, err = timer.OverflowOf(editor, w.spec.TimerRecords).Update(list, changes); err != nil {
+		if list, err = timer.OverflowOf(editor, w.spec.hasTimerRecords()).Update(list, changes); err != nil {
 			return fmt.Errorf("flow: key %q: updating its timers: %w", c.key, err)
 		}
 		c.timerEditor = editor
