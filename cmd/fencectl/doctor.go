@@ -29,7 +29,8 @@ fail later. warn means that it would run, but risks data loss or delays, or that
 check could not be made. Use the service's credentials, so that its ACLs are checked.
 
 For a job, it checks all steps, the retention of the links, and the ACLs to create and
-purge topics. Topics that the job will create need not exist.
+purge topics. Topics that the job will create need not exist. It prints only the
+problems, and equal warnings once; -o json has every check.
 
 The exit status is 1 if any check fails, and 3 if the checks did not finish in time.`,
 	required:   []string{"group", "input", "snapshots", "prefix"},
@@ -65,10 +66,11 @@ type checker struct {
 	*session
 	canceled func() error // returns non-nil once the command has timed out or was interrupted
 	failed   bool
-	step     string // the step of a job that the session describes, or empty
+	step     string    // the step of a job that the session describes, or empty
+	findings []finding // those of a job, which are printed at the end
 }
 
-// report prints a finding, formatted from format and args. The remedy is omitted if the status is
+// report prints or collects a finding, formatted from format and args. The remedy is omitted if the status is
 // ok.
 func (e *checker) report(check string, status checkStatus, remedy, format string, args ...any) {
 	if e.canceled() != nil {
@@ -79,14 +81,26 @@ func (e *checker) report(check string, status checkStatus, remedy, format string
 	if status != statusOK {
 		f.Remedy = remedy
 	}
-	if e.step != "" {
-		check = "step " + e.step + ", " + check
+	if e.selectsJob() {
+		e.findings = append(e.findings, f)
+	} else {
+		e.out.line(f, "%s", f)
 	}
-	text := fmt.Sprintf("%-4s  %s: %s", f.Status, check, f.Found)
+}
+
+func (f finding) subject() string {
+	if f.Step == "" {
+		return f.Check
+	}
+	return "step " + f.Step + ", " + f.Check
+}
+
+func (f finding) String() string {
+	text := fmt.Sprintf("%-4s  %s: %s", f.Status, f.subject(), f.Found)
 	if f.Remedy != "" {
 		text += ". " + f.Remedy
 	}
-	e.out.line(f, "%s", text)
+	return text
 }
 
 // expect reports a finding with status ok if passed is true, and with the given severity otherwise.

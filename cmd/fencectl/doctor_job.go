@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -56,6 +55,7 @@ func (e *checker) checkJob(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	defer e.printJobFindings()
 	if err := e.checkBrokers(ctx); err != nil {
 		return err
 	}
@@ -137,28 +137,52 @@ func (e *checker) listTopics(ctx context.Context, names []string) (jobTopics, er
 	return topics, nil
 }
 
-// checkEach checks several items at a time, so that a large job finishes within the timeout. It prints the findings in
+// checkEach checks several items at a time, so that a large job finishes within the timeout. It keeps the findings in
 // the order of the items.
 func checkEach[T any](e *checker, items []T, check func(*checker, T)) {
-	checkers, printed := make([]checker, len(items)), make([]bytes.Buffer, len(items))
+	checkers := make([]checker, len(items))
 	slots := make(chan struct{}, 8)
 	var running sync.WaitGroup
 	for i, item := range items {
-		session := *e.session
-		session.out = newOutput(&printed[i], e.json)
-		checkers[i] = checker{session: &session, canceled: e.canceled}
+		checkers[i] = checker{session: e.session, canceled: e.canceled}
 		slots <- struct{}{}
 		running.Go(func() {
 			defer func() { <-slots }()
 			check(&checkers[i], item)
-			_ = session.out.flush() // writes to a buffer do not fail
 		})
 	}
 	running.Wait()
-	for i := range items {
-		e.failed = e.failed || checkers[i].failed
-		_ = e.out.raw(printed[i].Bytes()) // flush reports write errors
+	for _, c := range checkers {
+		e.failed = e.failed || c.failed
+		e.findings = append(e.findings, c.findings...)
 	}
+}
+
+func (e *checker) printJobFindings() {
+	findings := e.findings
+	if !e.json {
+		findings = condense(findings)
+	}
+	for _, f := range findings {
+		e.out.line(f, "%s", f)
+	}
+}
+
+// condense merges the warnings that differ only in their subject, and replaces the passed checks by their number.
+func condense(all []finding) (short []finding) {
+	passed := 0
+	for _, f := range all {
+		same := slices.IndexFunc(short, func(g finding) bool { return g.Status == f.Status && g.Found == f.Found && g.Remedy == f.Remedy })
+		switch {
+		case f.Status == statusOK:
+			passed++
+		case f.Status == statusWarn && same >= 0:
+			short[same].Check += "; " + f.subject()
+		default:
+			short = append(short, f)
+		}
+	}
+	return append(short, finding{Status: statusOK, Check: "checks passed", Found: fmt.Sprintf("%d of %d; -o json lists all", passed, len(all))})
 }
 
 // checkJobTopic checks that a topic exists or will be created, and has the settings for its role. checkStepTopics checks

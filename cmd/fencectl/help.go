@@ -45,8 +45,8 @@ func help(args []string, stdout, stderr io.Writer) int {
 
 func writeHelp(w io.Writer) {
 	fmt.Fprint(w, `fencectl inspects and repairs the data that the persistence library stores in Kafka.
-Only redrive, repartition and resolve write to the cluster. The other subcommands are
-read-only and join no consumer group.
+Only redrive, repartition, reset-time and resolve write to the cluster. The other
+subcommands are read-only and join no consumer group.
 
 Usage: fencectl SUBCOMMAND [ARGUMENT] [OPTIONS]
 
@@ -73,6 +73,9 @@ func (c command) writeHelp(w io.Writer) {
 		fmt.Fprintf(w, " --%s %s", name, optionByName(name).placeholder)
 	}
 	for _, name := range c.jobOptions {
+		if slices.Contains(c.required, name) {
+			continue
+		}
 		fmt.Fprintf(w, " [OPTIONS]\n       fencectl %s --%s %s", c.name, name, optionByName(name).placeholder)
 	}
 	fmt.Fprintf(w, " [OPTIONS]\n\n%s\n\nOptions:\n", c.description)

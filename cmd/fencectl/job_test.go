@@ -57,9 +57,9 @@ func TestDoctorAndLagAcceptAJob(t *testing.T) {
 	require.Equal(t, 1, strings.Count(text, "FAIL"), text)
 	require.Contains(t, text, "FAIL  topic results: cannot describe this output topic")
 	require.NoError(t, b.cluster.CreateTopic("results", 1, nil))
-	text, _ = b.call(exitOK, "doctor", "--job-file", file)
-	require.Contains(t, text, "ok    topic "+link+": the job will create it")
-	require.Contains(t, text, "ok    creating topics")
+	text, _ = b.call(exitOK, "doctor", "--job-file", file, "-o", "json")
+	require.Contains(t, text, `"topic `+link+`","status":"ok","found":"the job will create it"`)
+	require.Contains(t, text, `"creating topics","status":"ok"`)
 	require.NotContains(t, text, "cannot check")
 	topics, err := admin.ListTopics(b.ctx)
 	require.NoError(t, err)
@@ -71,10 +71,11 @@ func TestDoctorAndLagAcceptAJob(t *testing.T) {
 	order()
 	require.NoError(t, shopJob().Run(b.ctx, persistence.Kafka(kgo.SeedBrokers(b.cluster.ListenAddrs()...), kgo.FetchMaxWait(50*time.Millisecond)), persistence.Logger(slog.New(slog.DiscardHandler))))
 	text, _ = b.call(exitOK, "doctor", "--job", "shop")
-	require.NotContains(t, text, "will create")
 	require.NotContains(t, text, "cannot check")
-	require.Contains(t, text, "ok    step count, prefix")
+	require.Regexp(t, `^(warn .*\n){0,6}ok    checks passed: \d+ of \d+.*\n$`, text)
 	text, _ = b.call(exitOK, "doctor", "--job", "shop", "-o", "json")
+	require.NotContains(t, text, "will create")
+	require.Contains(t, text, `"step":"count","check":"prefix","status":"ok"`)
 	checks := make(map[[2]any]int)
 	for _, f := range b.objects(text) {
 		checks[[2]any{f["step"], f["check"]}]++
@@ -140,16 +141,16 @@ func TestDoctorChecksTheACLsOfAJob(t *testing.T) {
 		kfake.User("PLAIN", "limited", "secret", without("Create", "Delete", "group")...), kfake.User("PLAIN", "blind", "secret", without("topic")...))
 	require.NoError(t, b.cluster.CreateTopic(link, 1, map[string]string{"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}))
 	t.Setenv(connection.PasswordEnv, "secret")
-	doctor := func(status int, user string) string {
-		text, _ := b.call(status, "doctor", "--job-file", file, "--sasl", "plain", "--sasl-user", user)
+	doctor := func(status int, user string, more ...string) string {
+		text, _ := b.call(status, append([]string{"doctor", "--job-file", file, "--sasl", "plain", "--sasl-user", user}, more...)...)
 		return text
 	}
-	require.Contains(t, doctor(exitOK, "listed"), "ok    creating topics")
+	require.Contains(t, doctor(exitOK, "listed", "-o", "json"), `"creating topics","status":"ok"`)
 	text := doctor(exitProblem, "limited")
 	require.Regexp(t, `FAIL  creating topics: not allowed for .*shop.count.state`, text)
 	require.Regexp(t, `FAIL  ACLs of topic `+link+`: .*missing: DELETE\.`, text)
 	require.Contains(t, text, "FAIL  step count, ACLs of group shop.count")
-	require.NotContains(t, doctor(exitProblem, "blind"), "will create", "a denied lookup does not show that a topic is missing")
+	require.NotContains(t, doctor(exitProblem, "blind", "-o", "json"), "will create", "a denied lookup does not show that a topic is missing")
 }
 
 func TestJobOptionsAreCheckedBeforeConnecting(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -26,7 +27,8 @@ report that much less lag while a transaction is open. On the snapshot topic, OP
 the range that a recovery would have to wait for.
 
 For a job, it shows each input of each step. The lag of a link includes the records that
-carry event time.
+carry event time. Warnings name the source partitions that keep results from coming: one
+whose time is in the future, and one without lag that is over a minute behind the others.
 
 In JSON, -1 means absent or unknown.`,
 	required:   []string{"group", "input", "snapshots"},
@@ -45,6 +47,7 @@ type lagRow struct {
 	InputOpen     int64  `json:"input_open"`
 	Snapshots     bounds `json:"snapshots"`
 	SnapshotsOpen int64  `json:"snapshots_open"`
+	Warning       string `json:"warning,omitempty"` // why this partition of a job's source keeps results from coming
 }
 
 // lagTotal is the last row of the output: the sums of the known values.
@@ -116,7 +119,12 @@ func (s *session) measureJobLag(ctx context.Context) (rows []lagRow, err error) 
 			}
 		}
 	}
-	return rows, err
+	now := time.Now()
+	times, timesErr := s.readJobTimes(ctx, job, now)
+	for i, row := range rows {
+		rows[i].Warning = times.obstacle(job.Job, inputPartition{row.Step, row.Partition}, row.Lag, now)
+	}
+	return rows, cmp.Or(err, timesErr)
 }
 
 // printLag prints the rows and their total, in which a partition of a step with several inputs counts once.
@@ -146,6 +154,11 @@ func (s *session) printLag(rows []lagRow) {
 			formatNumber(row.Snapshots.Start), formatNumber(row.Snapshots.LastStableOffset), formatNumber(row.Snapshots.HighWatermark), formatNumber(row.SnapshotsOpen))...)
 	}
 	s.out.row(total, cells("all", "", "all", "", total.Lag, "", "", "", total.InputOpen, "", "", "", total.SnapshotsOpen)...)
+	for _, row := range rows {
+		if row.Warning != "" {
+			s.out.text("warning: %s", row.Warning)
+		}
+	}
 }
 
 // measureLag returns a row for each selected partition of the input. If only some lookups fail, it returns the rows and

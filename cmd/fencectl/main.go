@@ -2,9 +2,9 @@
 // checks a cluster's configuration, shows consumer lag, partition owners and open transactions, and
 // reads snapshots. Run "fencectl help" for usage.
 //
-// Only three subcommands write to the cluster: redrive replays dead letters, repartition moves state
-// after partitions were added, and resolve completes hanging transactions. The others are read-only
-// and join no consumer group.
+// Only four subcommands write to the cluster: redrive replays dead letters, repartition moves state
+// after partitions were added, reset-time resets a job's event time, and resolve completes hanging
+// transactions. The others are read-only and join no consumer group.
 //
 // Results go to standard output, as text or JSON, and diagnostics to standard error.
 package main
@@ -58,7 +58,7 @@ type command struct {
 }
 
 func commands() []command {
-	return []command{doctorCommand, lagCommand, ownersCommand, watermarksCommand, transactionsCommand, keysCommand, getCommand, entriesCommand, historyCommand, verifyCommand, redriveCommand, repartitionCommand, resolveCommand}
+	return []command{doctorCommand, lagCommand, ownersCommand, watermarksCommand, transactionsCommand, keysCommand, getCommand, entriesCommand, historyCommand, verifyCommand, redriveCommand, repartitionCommand, resetTimeCommand, resolveCommand}
 }
 
 func findCommand(name string) (command, bool) {

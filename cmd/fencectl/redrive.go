@@ -50,13 +50,21 @@ of its key. It keeps its timestamp, which retention is based on, unless --now is
 An event from a topic of flow.Rekey returns to that topic and keeps its event time, even
 with --now. Like any replayed event, it is late if its window has closed meanwhile.
 
+The records of JOB.dead-letters and JOB.late reach only the steps and outputs of the job
+that have missed them: through the topic JOB.redrive, which is created if needed, or
+through their original topic, with a header that makes all other steps skip them. One
+that takes both ways counts as two records. One without an event or result is reported.
+A bounded job and --to are refused.
+
 ACLs:
   dead-letter topic                     Read, Describe
   group                                 Read
   transactional IDs PREFIX-snapshot-*   Write, Describe
   target topics                         Write, Describe; DescribeConfigs to check
                                         retention and size; Read to check partitioning
-  topics of referenced records          Read`,
+  topics of referenced records          Read
+  for a job                             Read on JOB.definition, Describe on its
+                                        groups, Create on JOB.redrive`,
 	required: []string{"topic"},
 	optional: []string{"original-topic", "to", "partitioner", "now", "match", "max", "skip-malformed", "dry-run", "key-format", "group", "prefix"},
 	usages: map[string]string{
@@ -162,6 +170,10 @@ func (s *session) printTally(t redrive.Tally, verb string) error {
 	for _, failure := range t.Failures {
 		f := failedRow{Failed: true, Partition: failure.Partition, Offset: failure.Offset, OriginalTopic: failure.Origin.Topic,
 			OriginalPartition: failure.Origin.Partition, OriginalOffset: failure.OriginalOffset, Why: failure.Err.Error()}
+		if f.OriginalOffset < 0 {
+			s.out.line(f, "dead letter %d of partition %d: %s", f.Offset, f.Partition, f.Why)
+			continue
+		}
 		s.out.line(f, "record %d of partition %d of %s, dead letter %d of partition %d: %s", f.OriginalOffset, f.OriginalPartition, f.OriginalTopic, f.Offset, f.Partition, f.Why)
 	}
 	row := redriveTotal{Total: true, DryRun: s.dryRun, Group: s.group, Replayed: t.TotalReplayed(), Skipped: t.Skipped, Malformed: t.Malformed, Failed: len(t.Failures)}

@@ -11,11 +11,11 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/timereset"
 	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/format"
 )
@@ -32,13 +32,18 @@ If the slowest input is a link or a rekeyed topic, SOURCE is the partition of th
 step that holds it back. It is found by reading that input's latest watermark records,
 which needs the Read permission. Run this command for the earlier step to follow it.
 
+For a job, it shows each partition of each step. SOURCE is the partition of the job's
+sources that its time follows, through any number of steps.
+
 The members' health and metrics are more recent, and say whether timers are waiting.`,
-	required: []string{"group", "input"},
-	run:      runWatermarks,
+	required:   []string{"group", "input"},
+	jobOptions: []string{"job"},
+	run:        runWatermarks,
 }
 
 // watermarkRow is the output of watermarks for one partition.
 type watermarkRow struct {
+	Step      string           `json:"step,omitempty"` // set for a job
 	Partition int32            `json:"partition"`
 	Watermark time.Time        `json:"watermark,omitzero"`
 	Ended     bool             `json:"ended,omitempty"`
@@ -70,16 +75,16 @@ func (in inputTime) text() string {
 }
 
 func runWatermarks(ctx context.Context, s *session) error {
+	if s.selectsJob() {
+		return runJobWatermarks(ctx, s)
+	}
 	_, partitions, err := s.selectPartitions(ctx, s.input)
 	if err != nil {
 		return err
 	}
-	committed, err := s.client.Admin.FetchOffsets(ctx, s.group)
-	if err == nil {
-		err = committed.Error()
-	}
-	if err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
-		return fmt.Errorf("fetching offsets of group %s: %w", s.group, err)
+	committed, err := s.client.Offsets(ctx, s.group)
+	if err != nil {
+		return err
 	}
 	if len(committed[s.input]) == 0 {
 		s.note("group %s does not exist or has no committed offsets for topic %s", s.group, s.input)
@@ -122,17 +127,23 @@ func runWatermarks(ctx context.Context, s *session) error {
 
 func inputTimes(committed kadm.OffsetResponses, topics []string, partition int32) (all []inputTime) {
 	for _, topic := range topics {
-		in := inputTime{Topic: topic, committed: -1}
-		if offset, ok := committed.Lookup(topic, partition); ok {
-			m, _ := format.ParseMetadata(offset.Metadata)
-			in.committed, in.millis, in.Ended = offset.At, m.StreamTime, m.StreamTime >= format.EndOfTime
-		}
-		if in.millis > 0 && !in.Ended {
-			in.Time = time.UnixMilli(in.millis).UTC()
+		offset, found := committed.Lookup(topic, partition)
+		m, _ := format.ParseMetadata(offset.Metadata)
+		in := newInputTime(topic, m.StreamTime)
+		if found {
+			in.committed = offset.At
 		}
 		all = append(all, in)
 	}
 	return all
+}
+
+func newInputTime(topic string, millis int64) inputTime {
+	in := inputTime{Topic: topic, Ended: millis >= format.EndOfTime, millis: millis, committed: -1}
+	if millis > timereset.NoTime && !in.Ended {
+		in.Time = time.UnixMilli(millis).UTC()
+	}
+	return in
 }
 
 // The search for a source partition reads at most maxSourceSearch offsets. It ends after plainInputRecords records if

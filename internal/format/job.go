@@ -15,6 +15,8 @@ const (
 	// StreamRedrive marks a record that was written to a source or link again, and has the value of its StreamReaders.
 	// The steps of all jobs skip it, unless it lists them.
 	StreamRedrive = "stream.redrive"
+	// StreamTimestamp is the original timestamp of a source's record in the RedriveTopic, in decimal Unix milliseconds.
+	StreamTimestamp = "stream.timestamp"
 )
 
 // RedriveTopic returns the topic from which a job passes records with the header StreamConsumers to those consumers.

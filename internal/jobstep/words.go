@@ -1,6 +1,9 @@
 package jobstep
 
-import "strings"
+import (
+	"strings"
+	"time"
+)
 
 // This file words the engine's messages for the author of a job, who has written no flow.Spec. Nil Rules stand for a flow.
 
@@ -15,3 +18,6 @@ func (r *Rules) Say(inFlow, inJob string) string {
 
 // ResetAdvice is the text for Say that tells how to recover from a time in the future.
 const ResetAdvice = "stop the job and run fencectl reset-time --job {job}"
+
+// ResetTolerance is how far a time may be ahead of the clock before that command resets it.
+const ResetTolerance = time.Minute

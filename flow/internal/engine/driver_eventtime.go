@@ -46,7 +46,7 @@ func (d *driver) startClock() {
 	}
 	if at := time.UnixMilli(highest); time.Until(at) > time.Hour && highest != format.EndOfTime {
 		d.p.Logger().Warn("the committed stream time is in the future, so current events look late; check the producers' clocks, and "+
-			spec.Step.Say("see docs/operate/operations.md for how to reset it", jobstep.ResetAdvice), "stream_time", at)
+			spec.Step.Say("see docs/operate/operations.md for how to reset it", "then "+jobstep.ResetAdvice), "stream_time", at)
 	}
 	if spec.Clock == StreamClock {
 		d.dispatcher.setStreamTime(highest)

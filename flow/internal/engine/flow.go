@@ -71,7 +71,7 @@ func New(spec Spec) (*Flow, error) {
 		spec.IdleTimeout = 0 // an input that is fully processed ends instead
 	}
 	if len(errs) > 0 {
-		return nil, fmt.Errorf("flow: invalid Spec: %w", errors.Join(errs...))
+		return nil, fmt.Errorf("%s: %w", spec.Step.Say("flow: invalid Spec", "invalid settings"), errors.Join(errs...))
 	}
 	if spec.Step != nil {
 		spec.Poison.step = &addresser{spec.Step.Address}

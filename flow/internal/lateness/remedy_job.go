@@ -10,7 +10,7 @@ import (
 func (s Settings) jobRemedy(c Cause, e Event) string {
 	grace := fmt.Sprintf("raise Source.Grace of {source} to %v", e.Behind())
 	switch ahead := duration(e.InputTime - e.Wall); {
-	case c == ClockAhead && ahead > s.Grace:
+	case ahead > max(s.Grace, jobstep.ResetTolerance):
 		return fmt.Sprintf("event time is %v in the future, so current events stay late until the clock catches up; to recover sooner, %s; %s",
 			ahead, jobstep.ResetAdvice, s.SkewAdvice())
 	case s.Step.Source == "":

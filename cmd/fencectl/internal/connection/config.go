@@ -17,6 +17,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/sasl"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/connection/properties"
@@ -32,6 +33,7 @@ const (
 // Config holds the connection settings. Start with FromEnv, apply the flags, and call Resolve before connecting.
 type Config struct {
 	Brokers []string
+	Extra   []kgo.Opt // lets tests dial a virtual network
 
 	TLS        bool
 	CAFile     string // PEM; empty means the system's CA certificates

@@ -24,7 +24,7 @@ func (c *Config) ClientOptions(timeout time.Duration) []kgo.Opt {
 	if c.Mechanism != "" {
 		opts = append(opts, kgo.SASL(c.mechanism))
 	}
-	return opts
+	return append(opts, c.Extra...)
 }
 
 // Connect creates a client and blocks until a broker responds to it. The caller must close the

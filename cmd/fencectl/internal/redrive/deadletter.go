@@ -45,6 +45,7 @@ type DeadLetter struct {
 	ExceptionMessage string
 	Attempts         int      // number of processing attempts, or 0 if unknown
 	omitted          []string // parts of the original record that the dead letter leaves out
+	address
 }
 
 func (l DeadLetter) omits(part string) bool { return slices.Contains(l.omitted, part) }
@@ -59,7 +60,7 @@ type TopicPartition struct {
 // that locate the original record are required; the exception message and attempt count are
 // optional.
 func parseDeadLetter(r *kgo.Record) (DeadLetter, error) {
-	l := DeadLetter{Record: r}
+	l := DeadLetter{Record: r, address: parseAddress(r)}
 	var errs []error
 	addError := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	intHeader := func(name string, size int, minimum int64) (n int64) {
@@ -91,7 +92,7 @@ func parseDeadLetter(r *kgo.Record) (DeadLetter, error) {
 		addError("header %s names the dead-letter topic itself", headerTopic)
 	}
 	l.Origin.Partition = int32(intHeader(headerPartition, 4, 0))
-	if isTimerFailure(r) {
+	if l.hasNoOffset() {
 		l.OriginalOffset = -1
 		if v, found := lastHeader(r, headerEventTime); found { // the record has an event that the flow had stored
 			millis, err := strconv.ParseInt(string(v), 10, 64)
@@ -123,12 +124,13 @@ func parseDeadLetter(r *kgo.Record) (DeadLetter, error) {
 	return l, errors.Join(errs...)
 }
 
-// isTimerFailure reports whether flow wrote r for a failed timer or tick.
-func isTimerFailure(r *kgo.Record) bool {
+// hasNoOffset reports whether flow wrote l for a failed timer or tick, a stored event or a job's result.
+func (l DeadLetter) hasNoOffset() bool {
+	r := l.Record
 	_, hasAttempts := lastHeader(r, headerAttempts)
 	_, hasOffset := lastHeader(r, headerOffset)
 	_, hasTimestamp := lastHeader(r, headerTimestamp)
-	return hasAttempts && !hasOffset && !hasTimestamp
+	return (hasAttempts || l.job != "") && !hasOffset && !hasTimestamp
 }
 
 // lastHeader returns the last header with the given name. A record that was dead-lettered more than
@@ -148,6 +150,20 @@ func (l DeadLetter) replayRecord(to TopicPartition) *kgo.Record {
 	return &kgo.Record{Topic: to.Topic, Partition: to.Partition, Key: l.Key, Value: l.Value, Timestamp: l.OriginalTime,
 		Headers: slices.DeleteFunc(slices.Clone(l.Headers), func(h kgo.RecordHeader) bool {
 			return strings.HasPrefix(h.Key, deadLetterPrefix) || h.Key == headerKey || h.Key == headerAttempts || h.Key == headerOmitted ||
-				l.OriginalOffset < 0 && (h.Key == headerTimer || h.Key == headerEventTime)
+				l.OriginalOffset < 0 && (h.Key == headerTimer || h.Key == headerEventTime && l.job == "")
 		})}
+}
+
+// recordFor returns the record to write for a result of split.
+func (c *Config) recordFor(l DeadLetter, to TopicPartition) *kgo.Record {
+	r := l.replayRecord(to)
+	var now time.Time
+	if c.UseCurrentTime {
+		now = time.Now()
+		r.Timestamp = now
+	}
+	if l.job != "" {
+		l.addressRecord(r, now)
+	}
+	return r
 }

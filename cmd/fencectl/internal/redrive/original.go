@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -48,6 +49,14 @@ func (o *originalReader) restoreOmitted(ctx context.Context, l DeadLetter) (Dead
 	}
 	restored := *l.Record
 	restored.Key, restored.Value, restored.Headers = original.Key, original.Value, original.Headers
+	if l.job != "" {
+		restored.Headers = slices.DeleteFunc(slices.Clone(original.Headers), isJobHeader)
+		for _, h := range l.Headers {
+			if isJobHeader(h) {
+				restored.Headers = append(restored.Headers, h)
+			}
+		}
+	}
 	l.Record = &restored
 	return l, nil
 }

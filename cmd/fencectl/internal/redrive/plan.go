@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cli"
@@ -26,12 +25,16 @@ type Plan struct {
 	client      *cluster.Client
 	lastOffsets map[int32]int64    // last offset to process, for each partition with pending dead letters
 	targets     map[string]*target // by topic name
+	topic       kadm.TopicDetail   // the dead-letter topic
+	first       firstListings      // nil without a job's late events
+	checked     map[[2]string]bool // see checkJob
 }
 
 // NewPlan reads and validates the pending dead letters in the given partitions of t, the dead-letter
 // topic. It writes nothing. Failed validations are returned in Plan.Problems, not as an error.
 func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.TopicDetail, partitions []int32) (*Plan, error) {
-	p := &Plan{cfg: cfg, client: client, lastOffsets: make(map[int32]int64), targets: make(map[string]*target), Tally: newTally()}
+	p := &Plan{cfg: cfg, client: client, topic: t, checked: make(map[[2]string]bool),
+		lastOffsets: make(map[int32]int64), targets: make(map[string]*target), Tally: newTally()}
 	committed, err := p.committedOffsets(ctx)
 	if err != nil {
 		return nil, err
@@ -42,7 +45,7 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 	}
 	originals := newOriginalReader(client)
 	for _, id := range partitions {
-		if p.cfg.MaxRecords > 0 && p.Tally.TotalReplayed() == p.cfg.MaxRecords {
+		if p.cfg.MaxRecords > 0 && p.Tally.TotalReplayed() >= p.cfg.MaxRecords {
 			break
 		}
 		from := int64(0)
@@ -62,27 +65,8 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 			case !p.cfg.selects(l):
 				p.Tally.Skipped++
 			default:
-				if l, err = originals.restoreOmitted(ctx, l); errors.Is(err, errOriginalGone) {
-					p.Tally.addFailure(l, err)
-					break
-				} else if err != nil {
-					lookupErr = err
+				if lookupErr = p.add(ctx, l, originals); lookupErr != nil {
 					return false
-				}
-				target, err := p.targetFor(ctx, l)
-				if err != nil {
-					lookupErr = err
-					return false
-				}
-				if err := target.checkSize(l); err != nil {
-					p.Tally.addFailure(l, err)
-					break
-				}
-				destination := p.cfg.destination(l, target)
-				target.add(l, destination)
-				p.Tally.Replayed[destination]++
-				if cfg.OnPlanned != nil {
-					cfg.OnPlanned(l, destination)
 				}
 			}
 			return p.cfg.MaxRecords == 0 || p.Tally.TotalReplayed() < p.cfg.MaxRecords
@@ -95,14 +79,58 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 	return p, nil
 }
 
+// add plans a selected dead letter.
+func (p *Plan) add(ctx context.Context, l DeadLetter, originals *originalReader) error {
+	if err := p.noteListings(ctx, l); err != nil {
+		return err
+	}
+	parts, err := p.partsOf(ctx, l, originals, &p.Tally)
+	if err != nil {
+		return err
+	}
+	for _, l := range parts {
+		if err := p.checkJob(ctx, l); err != nil {
+			return err
+		}
+		target, err := p.targetFor(ctx, l)
+		if err != nil {
+			return err
+		}
+		destination := p.cfg.destination(l, target)
+		if err := target.checkSize(p.cfg.recordFor(l, destination)); err != nil {
+			p.Tally.addFailure(l, err)
+			continue
+		}
+		target.add(l, destination)
+		p.Tally.Replayed[destination]++
+		if p.cfg.OnPlanned != nil {
+			p.cfg.OnPlanned(l, destination)
+		}
+	}
+	return nil
+}
+
+// partsOf restores and splits a selected dead letter. If that leaves nothing to write, it counts the letter in tally.
+func (p *Plan) partsOf(ctx context.Context, l DeadLetter, originals *originalReader, tally *Tally) (parts []DeadLetter, err error) {
+	if l, err = originals.restoreOmitted(ctx, l); err == nil {
+		parts, err = l.split(p.first)
+	} else if !errors.Is(err, errOriginalGone) {
+		return nil, err
+	}
+	if err != nil {
+		tally.addFailure(l, err)
+	} else if len(parts) == 0 {
+		tally.Skipped++
+	}
+	return parts, nil
+}
+
 // committedOffsets returns the redrive group's offsets. It returns a *cli.UsageError if the group
 // has offsets for another topic, since it then probably belongs to a service.
 func (p *Plan) committedOffsets(ctx context.Context) (kadm.OffsetResponses, error) {
-	committed, err := p.client.Admin.FetchOffsets(ctx, p.cfg.Group)
-	if err = cmp.Or(err, committed.Error()); errors.Is(err, kerr.GroupIDNotFound) {
-		return nil, nil
-	} else if err != nil {
-		return nil, fmt.Errorf("fetching offsets of group %s: %w", p.cfg.Group, err)
+	committed, err := p.client.Offsets(ctx, p.cfg.Group)
+	if err != nil {
+		return nil, err
 	}
 	for topic := range committed {
 		if topic != p.cfg.Topic {

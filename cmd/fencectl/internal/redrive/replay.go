@@ -1,7 +1,6 @@
 package redrive
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -45,6 +44,13 @@ type replayer struct {
 // done. opts are the connection options, and warnings are logged to logOutput. The Tally counts what
 // was committed, even if there is an error.
 func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) (Tally, error) {
+	for name, t := range p.targets {
+		if t.create {
+			if err := p.createRedriveTopic(ctx, name); err != nil {
+				return newTally(), err
+			}
+		}
+	}
 	m, err := persistence.New(
 		persistence.Kafka(opts...),
 		persistence.Kafka(kgo.ConsumerGroup(p.cfg.Group), kgo.ConsumeTopics(p.cfg.Topic), kgo.RecordPartitioner(kgo.ManualPartitioner()),
@@ -117,16 +123,12 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 			tally.Skipped++
 			continue
 		}
-		switch l, err = originals.restoreOmitted(ctx, l); {
-		case errors.Is(err, errOriginalGone):
-			tally.addFailure(l, err)
-		case err != nil:
+		parts, err := r.plan.partsOf(ctx, l, originals, &tally)
+		if err != nil {
 			return 0, err
-		default:
-			record := l.replayRecord(r.destination(l))
-			if r.plan.cfg.UseCurrentTime {
-				record.Timestamp = time.Time{}
-			}
+		}
+		for _, l := range parts {
+			record := r.plan.cfg.recordFor(l, r.destination(l))
 			sent = append(sent, l)
 			batch.Outputs = append(batch.Outputs, record)
 			bytes += len(l.Key) + len(l.Value)
@@ -154,7 +156,7 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 
 // destination returns the partition for l, using the partition counts seen by the plan.
 func (r *replayer) destination(l DeadLetter) TopicPartition {
-	return r.plan.cfg.destination(l, r.plan.targets[cmp.Or(r.plan.cfg.TargetTopic, l.Origin.Topic)])
+	return r.plan.cfg.destination(l, r.plan.targets[r.plan.cfg.topicFor(l)])
 }
 
 // finish marks a partition as done, and stops the run after the last one.

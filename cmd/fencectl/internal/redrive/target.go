@@ -17,12 +17,14 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/partitioner"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // target holds the limits of a topic that records are replayed to, and statistics about those
 // records.
 type target struct {
 	partitions       int                  // 0 if the topic does not exist
+	create           bool                 // it is a job's redrive topic, and Replay must create it
 	retention        time.Duration        // 0 if unlimited, unknown or irrelevant because of Config.UseCurrentTime
 	maxMessageBytes  int                  // max.message.bytes, or 0 if unknown
 	firstByPartition map[int32]DeadLetter // first dead letter for each partition, for error messages
@@ -33,16 +35,25 @@ type target struct {
 // destination returns the partition that l is replayed to: the one that the configured partitioner
 // chooses, or else the original partition number.
 func (c *Config) destination(l DeadLetter, to *target) TopicPartition {
-	destination := TopicPartition{cmp.Or(c.TargetTopic, l.Origin.Topic), l.Origin.Partition}
-	if partitioner.ByName[c.Partitioner] != nil && len(l.Key) > 0 && to.partitions > 0 {
+	destination := TopicPartition{c.topicFor(l), l.Origin.Partition}
+	if len(l.consumers) > 0 {
+		destination.Partition = 0
+	} else if partitioner.ByName[c.Partitioner] != nil && !l.isFromLink() && len(l.Key) > 0 && to.partitions > 0 {
 		destination.Partition = partitioner.ByName[c.Partitioner](l.Key, to.partitions)
 	}
 	return destination
 }
 
+func (c *Config) topicFor(l DeadLetter) string {
+	if len(l.consumers) > 0 {
+		return format.RedriveTopic(l.job)
+	}
+	return cmp.Or(c.TargetTopic, l.Origin.Topic)
+}
+
 // targetFor returns the target topic of l, and describes the topic on first use.
 func (p *Plan) targetFor(ctx context.Context, l DeadLetter) (*target, error) {
-	name := cmp.Or(p.cfg.TargetTopic, l.Origin.Topic)
+	name := p.cfg.topicFor(l)
 	if known := p.targets[name]; known != nil {
 		return known, nil
 	}
@@ -57,9 +68,13 @@ func (p *Plan) targetFor(ctx context.Context, l DeadLetter) (*target, error) {
 			return nil, err
 		}
 		to.maxMessageBytes, _ = strconv.Atoi(settings["max.message.bytes"])
-		if !p.cfg.UseCurrentTime {
+		if !p.cfg.UseCurrentTime && len(l.consumers) == 0 {
 			to.retention = retention(settings)
 		}
+	}
+	if len(l.consumers) > 0 {
+		to.create = to.partitions == 0
+		to.partitions = 1
 	}
 	p.targets[name] = to
 	return to, nil
@@ -78,9 +93,9 @@ func retention(config map[string]string) time.Duration {
 
 // checkSize returns an error if the record exceeds the topic's max.message.bytes even after
 // compression.
-func (t *target) checkSize(l DeadLetter) error {
-	raw := slices.Concat(l.Key, l.Value)
-	for _, h := range l.replayRecord(l.Origin).Headers {
+func (t *target) checkSize(r *kgo.Record) error {
+	raw := slices.Concat(r.Key, r.Value)
+	for _, h := range r.Headers {
 		raw = append(append(raw, h.Key...), h.Value...)
 	}
 	if t.maxMessageBytes == 0 || cluster.BatchOverhead+len(raw) <= t.maxMessageBytes {

@@ -57,7 +57,7 @@ func (p *Plan) scanSnapshots(ctx context.Context, partition int32) error {
 			p.format = max(p.format, format.CollectionsFormat)
 		}
 		target := p.newPartition(id.Key)
-		if target == partition || r.Value == nil {
+		if target == partition || r.Value == nil || format.IsPosition(r.Key) { // a position belongs to its partition
 			delete(leaving, string(r.Key))
 			return nil
 		}

@@ -116,26 +116,10 @@ func NewMover(ctx context.Context, client *cluster.Client, opts []kgo.Opt, cfg C
 		return nil, err
 	}
 	m := &Mover{cfg: cfg, client: client, plan: &Plan{input: input}, owner: strconv.FormatUint(rand.Uint64(), 36)}
-	if m.txnVersion, err = wire.TransactionVersion(ctx, m.client.Kafka); err != nil {
-		return nil, fmt.Errorf("reading transaction.version: %w", err)
-	}
-	snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression())
-	if err != nil {
+	snapshots := func() wire.Topic { return wire.Topic{Name: m.cfg.Snapshots, ID: m.plan.snapshots.ID} }
+	if m.clients, m.txnVersion, err = client.Producers(ctx, opts, cfg.TransactionTimeout, snapshots); err != nil {
 		return nil, err
 	}
-	m.clients = &producer.Clients{Config: producer.Config{
-		Options: func(version int16) []kgo.Opt {
-			return append(slices.Clone(opts), kgo.MaxVersions(wire.PinVersions(nil, version)))
-		},
-		Topics:                wire.NewLeaderCache(m.client.Kafka, time.Second, ""),
-		Snapshots:             func() wire.Topic { return wire.Topic{Name: m.cfg.Snapshots, ID: m.plan.snapshots.ID} },
-		TransactionTimeout:    m.cfg.TransactionTimeout,
-		RecordPartitioner:     kgo.ManualPartitioner(),
-		Compressor:            snappy,
-		ProducerBatchMaxBytes: func(string) int32 { return 1000012 },
-		ProduceRequestTimeout: 10 * time.Second,
-		UnknownTopicRetries:   4,
-	}}
 	for id := range input.Partitions {
 		m.claims = append(m.claims, &claim{partition: id})
 	}
@@ -333,7 +317,7 @@ func (m *Mover) verifyMove(ctx context.Context) error {
 		live := make(map[string]string) // record key to the state's key
 		err := m.client.ReadStableSnapshots(ctx, m.plan.snapshots, id, func(record format.Identity, r *kgo.Record) error {
 			switch _, moved := m.plan.moves[string(r.Key)]; {
-			case r.Value == nil:
+			case r.Value == nil, format.IsPosition(r.Key):
 				delete(live, string(r.Key))
 			case moved || m.plan.newPartition(record.Key) != id:
 				live[string(r.Key)] = record.Key

@@ -1,0 +1,140 @@
+package redrive
+
+import (
+	"errors"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// This file decides where the dead letters and late records of a job go. It does no I/O.
+
+// address says who has missed the event or result in a job's record. It is zero for other records.
+type address struct {
+	job       string
+	consumers []string // outputs and links, which get it through the job's redrive topic
+	readers   []string // groups of steps, which get it through the original topic
+}
+
+func parseAddress(r *kgo.Record) address {
+	list := func(header string) []string {
+		return strings.FieldsFunc(string(format.LastHeader(r.Headers, header)), func(c rune) bool { return c == ',' })
+	}
+	job, _, _ := strings.Cut(string(format.LastHeader(r.Headers, format.StreamStep)), ".")
+	// A flow that reads a job's records copies their headers to its own dead letters.
+	if origin := string(format.LastHeader(r.Headers, headerTopic)); job == "" || origin == job+".late" || origin == job+".dead-letters" {
+		return address{}
+	}
+	return address{job, list(format.StreamConsumers), list(format.StreamReaders)}
+}
+
+func isJobHeader(h kgo.RecordHeader) bool { return format.IsJobHeader(h.Key) }
+
+// isFromLink reports whether the original topic is one of the job's own.
+func (l DeadLetter) isFromLink() bool {
+	return l.job != "" && strings.HasPrefix(l.Origin.Topic, l.job+".")
+}
+
+var (
+	errNoEvent  = errors.New("it has no event or result to replay, as after a failed timer")
+	errNoResult = errors.New("the result could not be encoded, so it cannot be replayed")
+)
+
+// split returns a copy of l for each record to write. For a job, each has either consumers or readers.
+func (l DeadLetter) split(first firstListings) (parts []DeadLetter, _ error) {
+	switch codec, isResult := lastHeader(l.Record, format.StreamResult); {
+	case l.job == "":
+		return []DeadLetter{l}, nil
+	case isResult && len(codec) == 0:
+		return nil, errNoResult
+	case l.OriginalTime.IsZero() || len(l.consumers)+len(l.readers) == 0:
+		return nil, errNoEvent
+	}
+	for _, a := range []address{{l.job, first.keep(l, l.consumers), nil}, {l.job, nil, first.keep(l, l.readers)}} {
+		if l.address = a; len(a.consumers)+len(a.readers) > 0 {
+			parts = append(parts, l)
+		}
+	}
+	return parts, nil
+}
+
+// addressRecord completes the record for a result of split. now is zero unless it replaces the original timestamp.
+func (l DeadLetter) addressRecord(r *kgo.Record, now time.Time) {
+	set := func(name, value string) {
+		r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == name })
+		r.Headers = append(r.Headers, kgo.RecordHeader{Key: name, Value: []byte(value)})
+	}
+	if len(l.readers) > 0 {
+		// An old announcement would undo a reset of the time.
+		r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return isJobHeader(h) || h.Key == format.FlowAnnounced })
+		set(format.StreamRedrive, strings.Join(l.readers, ","))
+		return
+	}
+	r.Timestamp = time.Time{}
+	// If the record fails again, its dead letter copies these headers, and must name nobody who has had it.
+	r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == format.StreamReaders })
+	set(format.StreamConsumers, strings.Join(l.consumers, ","))
+	_, isResult := lastHeader(r, format.StreamResult)
+	_, failedAgain := lastHeader(r, format.StreamTimestamp)
+	switch {
+	case isResult:
+	case !now.IsZero():
+		set(format.StreamTimestamp, strconv.FormatInt(now.UnixMilli(), 10))
+	case !failedAgain:
+		set(format.StreamTimestamp, strconv.FormatInt(l.OriginalTime.UnixMilli(), 10))
+	}
+}
+
+// firstListings has the first late record that lists an event for a consumer or reader. Two steps can both list it while
+// their settings differ in a deploy. The choice ignores the redrive's progress, so that all runs agree on it.
+type firstListings map[listing]lateRecord
+
+type listing struct {
+	origin            TopicPartition
+	offset, timestamp int64
+	name              string
+}
+
+type lateRecord struct {
+	partition         int32
+	offset, timestamp int64
+}
+
+// isLateEvent reports whether l is a job's late record of an input record.
+func (l DeadLetter) isLateEvent() bool {
+	return l.job != "" && l.Attempts == 0 && l.OriginalOffset >= 0
+}
+
+func (l DeadLetter) listing(name string) listing {
+	return listing{l.Origin, l.OriginalOffset, l.OriginalTime.UnixMilli(), name}
+}
+
+func (l DeadLetter) lateRecord() lateRecord {
+	return lateRecord{l.Partition, l.Offset, l.Timestamp.UnixMilli()}
+}
+
+// add takes the records in the order of their partitions and offsets.
+func (f firstListings) add(l DeadLetter) {
+	if !l.isLateEvent() {
+		return
+	}
+	next := l.lateRecord()
+	for _, name := range slices.Concat(l.consumers, l.readers) {
+		if first, found := f[l.listing(name)]; !found || first.partition != next.partition && next.timestamp < first.timestamp {
+			f[l.listing(name)] = next
+		}
+	}
+}
+
+// keep returns those of the names for which no other record comes before l.
+func (f firstListings) keep(l DeadLetter, names []string) []string {
+	return slices.DeleteFunc(slices.Clone(names), func(name string) bool {
+		first, found := f[l.listing(name)]
+		return found && l.isLateEvent() && first != l.lateRecord()
+	})
+}

@@ -1,0 +1,114 @@
+package redrive
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// This file checks that a job can take replayed records, and creates its redrive topic.
+
+// noteListings adds a late event to p.first. For the first one, it reads the whole topic, including what was replayed.
+func (p *Plan) noteListings(ctx context.Context, l DeadLetter) error {
+	if l.isLateEvent() && p.first == nil {
+		p.first = make(firstListings)
+		for id := range int32(len(p.topic.Partitions)) {
+			err := p.client.ReadCommittedFrom(ctx, p.topic, id, 0, func(r *kgo.Record) bool {
+				if other, err := parseDeadLetter(r); err == nil {
+					p.first.add(other)
+				}
+				return true
+			})
+			if err != nil {
+				return err
+			}
+		}
+	}
+	p.first.add(l)
+	return nil
+}
+
+// checkJob adds a problem if l's job cannot take it. It checks each job and target once.
+func (p *Plan) checkJob(ctx context.Context, l DeadLetter) error {
+	route := [2]string{l.job, p.cfg.topicFor(l)}
+	if l.job == "" || p.checked[route] {
+		return nil
+	}
+	p.checked[route] = true
+	job, err := stream.ReadDescription(ctx, p.client.Kafka, l.job)
+	switch {
+	case err != nil:
+		return err
+	case p.cfg.TargetTopic != "":
+		p.Problems = append(p.Problems, fmt.Errorf("the records of job %s go only to the steps and outputs that have missed them: omit --to", l.job))
+	case job.Bounded:
+		p.Problems = append(p.Problems, fmt.Errorf("job %s has run with Config.Bounded, and takes no records after its end: fix the cause, and run it under a new name", l.job))
+	case len(l.readers) > 0 && !l.isFromLink():
+		return p.checkReaders(ctx, job, l.Origin.Topic)
+	}
+	return nil
+}
+
+// checkReaders adds a problem for each step that may not skip the records of a source that are replayed for others.
+func (p *Plan) checkReaders(ctx context.Context, job stream.Description, source string) error {
+	for _, step := range job.Steps {
+		if !slices.ContainsFunc(step.Inputs, func(in stream.Input) bool { return in.Topic == source }) {
+			continue
+		}
+		committed, err := p.client.Offsets(ctx, step.Group)
+		if err != nil {
+			return err
+		}
+		commits := slices.Collect(maps.Values(committed[source]))
+		if len(commits) == 0 || slices.ContainsFunc(commits, mayBeOlderRelease) {
+			p.Problems = append(p.Problems, fmt.Errorf("step %s of job %s may run release 0.4, which would count the records replayed to topic %s twice: "+
+				"run all members with a later release, and wait until they are ready", step.Name, job.Job, source))
+		}
+	}
+	return nil
+}
+
+func mayBeOlderRelease(commit kadm.OffsetResponse) bool {
+	m, _ := format.ParseMetadata(commit.Metadata)
+	return m.Grace == nil
+}
+
+// createRedriveTopic creates a topic with the limits of the dead-letter topic, and waits until it has a leader. Its records
+// do not expire, because the job may be stopped.
+func (p *Plan) createRedriveTopic(ctx context.Context, name string) error {
+	inherited, err := p.client.OptionalTopicConfig(ctx, p.cfg.Topic)
+	if err != nil {
+		return err
+	}
+	configs := map[string]*string{"cleanup.policy": new("delete"), "retention.ms": new("-1"), "retention.bytes": new("-1")}
+	for _, setting := range []string{"max.message.bytes", "min.insync.replicas"} {
+		if value, found := inherited[setting]; found {
+			configs[setting] = &value
+		}
+	}
+	_, err = p.client.Admin.CreateTopic(ctx, 1, int16(p.topic.Partitions.NumReplicas()), configs, name)
+	if err != nil && !errors.Is(err, kerr.TopicAlreadyExists) {
+		return fmt.Errorf("creating topic %s with one partition: %w", name, err)
+	}
+	for {
+		t, err := p.client.Topic(kadm.WithAuthorizedOps(ctx), name) // bypasses the cache
+		if err == nil && len(t.Partitions) > 0 && t.Partitions[0].Leader >= 0 {
+			return nil
+		}
+		select {
+		case <-time.After(50 * time.Millisecond):
+		case <-ctx.Done():
+			return fmt.Errorf("waiting for topic %s: %w", name, errors.Join(context.Cause(ctx), err))
+		}
+	}
+}

@@ -1,0 +1,141 @@
+package timereset
+
+import (
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// This file decides what a reset writes. It does no I/O. Times are Unix milliseconds, and those above limit are in the future.
+
+// NoTime is the time of an input after a reset, until its next event. With 0, its step would seem to have been rebuilt.
+const NoTime = 1
+
+// resetMetadata returns a commit's metadata without times in the future. watermark is that of the partition's primary
+// input. If it is valid, no input goes back behind it, so that its closed windows stay closed.
+func resetMetadata(metadata string, watermark, limit int64) string {
+	m, _ := format.ParseMetadata(metadata)
+	if watermark > limit {
+		watermark = 0
+	}
+	if m.Watermark > limit {
+		metadata = withoutFields(metadata, "watermark", "grace")
+	}
+	if m.StreamTime > limit {
+		metadata = withoutFields(metadata, "time") + ";time=" + strconv.FormatInt(max(watermark, NoTime), 10)
+	}
+	return metadata
+}
+
+// withoutFields edits metadata as text, which keeps the fields of later releases.
+func withoutFields(metadata string, names ...string) string {
+	return strings.Join(slices.DeleteFunc(strings.Split(metadata, ";"), func(field string) bool {
+		name, _, _ := strings.Cut(field, "=")
+		return slices.Contains(names, name)
+	}), ";")
+}
+
+// linkTail collects the end of a link's partition: the records that its receiver has yet to process, and those that it
+// searches for earlier announcements.
+type linkTail struct {
+	committed, limit int64
+
+	newest    map[int]*kgo.Record // the last announcement of each sending partition
+	recalled  map[int]int64       // the last time that each has announced before the committed offset
+	pending   []*kgo.Record       // corrected copies of the records from that offset on, with their offsets
+	corrected bool                // pending differs from the log
+}
+
+func newLinkTail(committed, limit int64) *linkTail {
+	return &linkTail{committed: committed, limit: limit, newest: make(map[int]*kgo.Record), recalled: make(map[int]int64)}
+}
+
+// add takes the next record.
+func (t *linkTail) add(r *kgo.Record) {
+	w, err := format.ParseWatermark(format.LastHeader(r.Headers, format.FlowWatermark))
+	announces := err == nil && format.IsWatermarkRecord(r)
+	if announces {
+		t.newest[w.Partition] = r
+	}
+	switch {
+	case r.Offset >= t.committed:
+		copied, changed := withoutTimesAbove(r, t.limit)
+		t.pending = append(t.pending, copied)
+		t.corrected = t.corrected || changed
+	case announces:
+		t.recalled[w.Partition] = w.Time
+	}
+}
+
+// isAhead reports whether the receiver would learn a time in the future from the link.
+func (t *linkTail) isAhead() bool {
+	return t.corrected || anyAbove(t.recalled, t.limit)
+}
+
+// barrier returns an announcement of no time for each sending partition. A receiver that resumes after them recalls no
+// earlier one.
+func (t *linkTail) barrier() (records []*kgo.Record) {
+	for _, partition := range slices.Sorted(maps.Keys(t.newest)) {
+		r, _ := withoutTimesAbove(t.newest[partition], 0)
+		r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == format.FlowStart })
+		records = append(records, r)
+	}
+	return records
+}
+
+// withoutTimesAbove copies a link's record, and removes what it says about a sender's time above limit. An event keeps its
+// own time, which moves no clock.
+func withoutTimesAbove(r *kgo.Record, limit int64) (copied *kgo.Record, changed bool) {
+	copied = &kgo.Record{Topic: r.Topic, Partition: r.Partition, Offset: r.Offset, Key: r.Key, Value: r.Value, Headers: slices.Clone(r.Headers)}
+	for i, h := range r.Headers {
+		switch h.Key {
+		case format.FlowWatermark, format.FlowAnnounced:
+			if w, err := format.ParseWatermark(h.Value); err == nil && w.Time > limit {
+				w.Time = 0
+				copied.Headers[i].Value = w.Bytes()
+				changed = true
+			}
+		case format.FlowRekeyed:
+			if times, err := format.ParseRekeyed(h.Value); err == nil && times.SourceTime > max(limit, times.EventTime) {
+				times.SourceTime = times.EventTime
+				copied.Headers[i].Value = times.Bytes()
+				changed = true
+			}
+		}
+	}
+	return copied, changed
+}
+
+// withoutCheckpoint copies a record of a state topic.
+func withoutCheckpoint(r *kgo.Record) *kgo.Record {
+	headers := slices.DeleteFunc(slices.Clone(r.Headers), func(h kgo.RecordHeader) bool {
+		return h.Key == format.CommittableOffset || h.Key == format.InputID || h.Key == format.StreamTime
+	})
+	return &kgo.Record{Topic: r.Topic, Partition: r.Partition, Key: r.Key, Value: r.Value, Headers: headers}
+}
+
+// checkpoint returns a copy of a state topic's last record that has the positions and times of the inputs, of which the
+// primary one is first. The step resumes from there if its offsets expire.
+func checkpoint(last *kgo.Record, inputs []*input) *kgo.Record {
+	headers := withoutCheckpoint(last).Headers
+	for i, in := range inputs {
+		m, _ := format.ParseMetadata(in.commit.Metadata)
+		if i == 0 {
+			if format.PositionOf(last) != "" {
+				headers = format.PositionHeaders(m)
+			}
+			headers = format.AppendCommittable(headers, in.commit.Offset, m.Input)
+			headers = format.AppendStreamTime(headers, format.Primary, m.StreamTime)
+			continue
+		}
+		headers = format.AppendInput(headers, in.topic.Topic, in.commit.Offset)
+		headers = format.AppendInputID(headers, in.topic.Topic, m.Input)
+		headers = format.AppendStreamTime(headers, in.topic.Topic, m.StreamTime)
+	}
+	return &kgo.Record{Topic: last.Topic, Partition: last.Partition, Key: last.Key, Value: last.Value, Headers: headers}
+}

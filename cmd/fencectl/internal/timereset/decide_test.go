@@ -1,0 +1,14 @@
+package timereset
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestResetMetadataChangesOnlyTimesInTheFuture(t *testing.T) {
+	const start, limit = "persistence:1;end=3;unknown=9;", 100
+	require.Equal(t, start+"time=1", resetMetadata(start+"time=900;watermark=900;grace=5,895,0", 900, limit))
+	require.Equal(t, start+"watermark=50;grace=5;time=50", resetMetadata(start+"time=900;watermark=50;grace=5", 50, limit))
+	require.Equal(t, start+"time=100", resetMetadata(start+"time=100", 50, limit))
+}

@@ -1,0 +1,230 @@
+// Package timereset takes back the event times of a stopped job that are in the future.
+//
+// A step's partition has such a time in its commits, in its state topic, and in the announcements of its links. One
+// transaction replaces all three, so a reset can be interrupted and repeated. Records cannot be changed, so the state is
+// copied, a link gets corrected copies of its unprocessed records, and the committed offset moves to those.
+package timereset
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/wire"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// recallOffsets is how far a receiver searches a link for earlier announcements.
+const recallOffsets = 1 << 14
+
+// Resetter resets the steps of a job that has no members.
+type Resetter struct {
+	Client             *cluster.Client
+	Options            []kgo.Opt // the connection options for its producers
+	TransactionTimeout time.Duration
+	Limit              time.Time // later times are reset
+	DryRun             bool      // fence and write nothing
+	OnReset            func(step, topic string, partition int32, was int64)
+}
+
+// input is one partition of a step's input.
+type input struct {
+	topic  kadm.TopicDetail
+	commit wire.Commit     // the one to write
+	was    format.Metadata // of the commit that was found
+	ahead  bool            // it needs a reset
+	tail   *linkTail       // nil unless its records must be replaced
+	end    int64           // the log's end, with tail
+}
+
+// Step resets all partitions of a step. Call it for senders first, because it also ends their open transactions.
+func (r *Resetter) Step(ctx context.Context, step stream.Step) error {
+	state, err := r.Client.Topic(ctx, step.StateTopic)
+	if err != nil {
+		return err
+	}
+	for id := range int32(len(state.Partitions)) {
+		p := &partition{Resetter: r, step: step, state: state, id: id}
+		if err := p.reset(ctx); err != nil {
+			return fmt.Errorf("partition %d of step %s: %w", id, step.Name, err)
+		}
+	}
+	return nil
+}
+
+type partition struct {
+	*Resetter
+	step     stream.Step
+	state    kadm.TopicDetail
+	id       int32
+	producer *producer.Producer
+	inputs   []*input // the primary one first
+}
+
+func wireTopic(t kadm.TopicDetail) wire.Topic { return wire.Topic{Name: t.Topic, ID: t.ID} }
+
+func (p *partition) reset(ctx context.Context) error {
+	if !p.DryRun {
+		clients, version, err := p.Client.Producers(ctx, p.Options, p.TransactionTimeout, func() wire.Topic { return wireTopic(p.state) })
+		if err != nil {
+			return err
+		}
+		if p.producer, err = clients.New(ctx, format.TransactionalID(p.step.Group, p.id), p.id, version); err != nil {
+			return err
+		}
+		defer p.producer.Close()
+		if err := p.fenceShared(ctx); err != nil {
+			return err
+		}
+	}
+	if err := p.readInputs(ctx); err != nil {
+		return err
+	}
+	ahead := slices.DeleteFunc(slices.Clone(p.inputs), func(in *input) bool { return !in.ahead })
+	if len(ahead) > 0 && !p.DryRun {
+		if err := p.write(ctx); err != nil {
+			return err
+		}
+	}
+	for _, in := range ahead {
+		p.OnReset(p.step.Name, in.topic.Topic, p.id, in.was.StreamTime)
+	}
+	return nil
+}
+
+// fenceShared ends a transaction that the last owner has shared with its other partitions.
+func (p *partition) fenceShared(ctx context.Context) error {
+	commits, err := p.Client.Offsets(ctx, p.step.Group)
+	for _, byPartition := range commits {
+		if m, _ := format.ParseMetadata(byPartition[p.id].Metadata); m.Shared != "" {
+			return wire.NewFencer(p.Client.Kafka).Fence(ctx, format.SharedTransactionalID(p.step.Group, m.Shared))
+		}
+	}
+	return err
+}
+
+func (p *partition) readInputs(ctx context.Context) error {
+	for _, described := range p.step.Inputs {
+		in, err := p.readInput(ctx, described)
+		switch {
+		case err != nil:
+			return err
+		case in.was.Primary == "":
+			p.inputs = slices.Insert(p.inputs, 0, in)
+		default:
+			p.inputs = append(p.inputs, in)
+		}
+	}
+	for _, in := range p.inputs {
+		metadata := resetMetadata(in.commit.Metadata, p.inputs[0].was.Watermark, p.Limit.UnixMilli())
+		in.ahead = in.tail != nil || metadata != in.commit.Metadata
+		in.commit.Metadata = metadata
+	}
+	return nil
+}
+
+func (p *partition) readInput(ctx context.Context, described stream.Input) (in *input, err error) {
+	in = new(input)
+	if in.topic, err = p.Client.Topic(ctx, described.Topic); err != nil {
+		return nil, err
+	}
+	if in.commit, err = wire.StableOffset(ctx, p.Client.Kafka, p.step.Group, wireTopic(in.topic), p.id); err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
+		return nil, err
+	}
+	var byLibrary bool
+	if in.was, byLibrary = format.ParseMetadata(in.commit.Metadata); !byLibrary || format.TopicIDsDiffer(in.was.Input, format.TopicID(in.topic.ID)) {
+		return nil, fmt.Errorf("the job has not committed an offset for topic %s; start it, and stop it once it is ready", described.Topic)
+	}
+	if described.From == "" {
+		return in, nil
+	}
+	if _, in.end, err = p.Client.OffsetRange(ctx, described.Topic, p.id); err != nil {
+		return nil, err
+	}
+	tail := newLinkTail(in.commit.Offset, p.Limit.UnixMilli())
+	err = p.Client.ReadStable(ctx, in.topic, p.id, in.commit.Offset-recallOffsets, func(r *kgo.Record) bool {
+		tail.add(r)
+		return true
+	})
+	if tail.isAhead() {
+		in.tail = tail
+	}
+	return in, err
+}
+
+// write commits the reset. After an error, the next reset or owner aborts the transaction.
+func (p *partition) write(ctx context.Context) error {
+	state := newStateIndex()
+	err := p.Client.ReadStableSnapshots(ctx, p.state, p.id, func(_ format.Identity, r *kgo.Record) error {
+		state.add(r, p.inputs)
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if anyAbove(state.inputs.StreamTimes, p.Limit.UnixMilli()) {
+		if err := p.copyState(ctx, &state); err != nil {
+			return err
+		}
+		primary := &p.inputs[0].commit
+		primary.Metadata = withoutFields(primary.Metadata, "history") // a local copy that misses the marker is restored
+	}
+	var offsets []wire.Offsets
+	for _, in := range p.inputs {
+		if in.tail != nil {
+			in.tail.pending = slices.DeleteFunc(in.tail.pending, state.hasFolded)
+			if err := p.replaceTail(ctx, in); err != nil {
+				return err
+			}
+		}
+		offsets = append(offsets, wire.Offsets{Topic: wireTopic(in.topic), Partitions: map[int32]wire.Commit{p.id: in.commit}})
+	}
+	if state.last != nil {
+		if err := p.produce(ctx, checkpoint(state.last, p.inputs)); err != nil {
+			return err
+		}
+	}
+	if err := p.producer.CommitOffsets(ctx, wire.Member{Group: p.step.Group, Generation: -1}, offsets); err != nil {
+		return err
+	}
+	return p.producer.End(ctx)
+}
+
+func (p *partition) replaceTail(ctx context.Context, in *input) error {
+	barrier := in.tail.barrier()
+	records := slices.Concat(barrier, in.tail.pending)
+	if err := p.produce(ctx, records...); err != nil {
+		return err
+	}
+	for i, r := range records {
+		if r.Offset != in.end+int64(i) {
+			return errChanged(r.Topic)
+		}
+	}
+	in.commit.Offset = in.end + int64(len(barrier))
+	in.commit.Epoch = wire.NoEpoch
+	return nil
+}
+
+func errChanged(topic string) error {
+	return fmt.Errorf("topic %s has changed during the reset; keep the job stopped", topic)
+}
+
+func (p *partition) produce(ctx context.Context, records ...*kgo.Record) error {
+	if len(records) == 0 {
+		return nil
+	}
+	if failed := p.producer.Produce(ctx, slices.Values(records), false); len(failed) > 0 {
+		return failed[0]
+	}
+	return nil
+}

@@ -1,0 +1,85 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kafkafence/persistence/cmd/fencectl/internal/timereset"
+	"github.com/kafkafence/persistence/internal/jobstep"
+)
+
+var resetTimeCommand = command{
+	name:    "reset-time",
+	summary: "reset the event time of a stopped job after a timestamp in the future",
+	description: `Resets each event time of a job that is more than a minute ahead of this machine's
+clock. The next event of that source partition then sets the time. All members must be
+stopped. The state and the sources' offsets are kept, and each event still counts once.
+If the command is interrupted, run it again.
+
+A window that the wrong time has closed can emit a second result, with the events that
+arrive after the reset. The event from the future stays in the state until its time.
+
+Each affected partition's state, and the unprocessed records of its links, are written
+again in one transaction. Choose --timeout and --transaction-timeout to suit their size.
+The command needs the job's own ACLs.`,
+	required:   []string{"job"},
+	jobOptions: []string{"job"},
+	optional:   []string{"dry-run", "transaction-timeout"},
+	usages: map[string]string{
+		"transaction-timeout": "time limit for one partition (default 1m)",
+		"dry-run":             "show what would be reset, and change nothing; the job may be running",
+	},
+	run: runResetTime,
+}
+
+// resetRow is an input partition that was reset, with its committed time before that.
+type resetRow struct {
+	Step      string `json:"step"`
+	Partition int32  `json:"partition"`
+	inputTime
+}
+
+func runResetTime(ctx context.Context, s *session) error {
+	job, err := s.describeJob(ctx)
+	if err != nil {
+		return err
+	}
+	if job.Bounded {
+		s.note("job %s has run with Config.Bounded, so its time cannot be reset; run it under a new name", job.Job)
+		return errProblemFound
+	}
+	for _, step := range job.Steps {
+		members, _, err := s.forStep(step).members(ctx)
+		if err != nil {
+			return err
+		}
+		if len(members) > 0 && !s.dryRun {
+			s.note("group %s has %d members, so nothing was changed; stop the job, and wait until their sessions have timed out", step.Group, len(members))
+			return errProblemFound
+		}
+	}
+	found := false
+	r := timereset.Resetter{Client: s.client, Options: s.conn.ClientOptions(s.timeout), TransactionTimeout: s.transactionTimeout,
+		Limit: time.Now().Add(jobstep.ResetTolerance), DryRun: s.dryRun,
+		OnReset: func(step, topic string, partition int32, was int64) {
+			found = true
+			row := resetRow{step, partition, newInputTime(topic, was)}
+			s.out.row(row, step, topic, partition, row.text())
+		}}
+	s.out.header("STEP", "INPUT", "PARTITION", "TIME BEFORE")
+	for _, step := range job.Steps {
+		if err := r.Step(ctx, step); err != nil {
+			return fmt.Errorf("reset incomplete: %w; run the command again to resume", err)
+		}
+	}
+	switch {
+	case !found:
+		s.note("no time is in the future; there is nothing to do")
+	case s.dryRun:
+		s.note("nothing was changed; stop the job, and run this without --dry-run")
+	default:
+		s.note("the time is reset; start the job")
+	}
+	return nil
+}

@@ -1,0 +1,168 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/store"
+	"github.com/kafkafence/persistence/stream"
+)
+
+const (
+	nextYear  = 365 * 24 * 60 // in minutes
+	resetTime = "reset-time --job j"
+)
+
+// interruptAtCommit rejects the nth transactional offset commit from now on.
+func (f *jobFixture) interruptAtCommit(n int) {
+	f.cluster.ControlKey(kmsg.TxnOffsetCommit.Int16(), func(r kmsg.Request) (kmsg.Response, error, bool) {
+		if n--; n != 0 {
+			return nil, nil, false
+		}
+		response := r.ResponseKind().(*kmsg.TxnOffsetCommitResponse)
+		for _, t := range r.(*kmsg.TxnOffsetCommitRequest).Topics {
+			response.Topics = append(response.Topics, kmsg.TxnOffsetCommitResponseTopic{Topic: t.Topic, TopicID: t.TopicID,
+				Partitions: []kmsg.TxnOffsetCommitResponseTopicPartition{{ErrorCode: kerr.GroupAuthorizationFailed.Code}}})
+		}
+		return response, nil, true
+	})
+}
+
+// resetJob has a step that reads the source itself, and one with two links, from that step and from the source.
+func (f *jobFixture) resetJob() *stream.Job {
+	job := stream.NewJob("j", f.config)
+	visits := stream.From(job, "visits", stream.Source[string]{Grace: time.Second})
+	perMinute("count", byValue(stream.Merge(visits, runningTotal("sum", stream.ByRecordKey(visits))))).To("out", nil, nil)
+	return job
+}
+
+// stopInTheFuture runs resetJob until the time of all steps is a year ahead.
+func (f *jobFixture) stopInTheFuture() {
+	stop := f.start(f.resetJob())
+	f.visit(0, 0, "a")
+	f.visit(0, nextYear, "fast")
+	f.visit(0, 1, "late")
+	f.expect("out", "count a 1", "count sum a 1 1")
+	f.expect("j.late", "late")
+	require.Contains(f, f.call(exitOK, "lag --job j"), "fencectl "+resetTime)
+	require.Contains(f, f.call(exitProblem, resetTime), "stop the job")
+	stop()
+}
+
+func (f *jobFixture) expectRevival() {
+	f.Helper()
+	f.visit(0, 2, "a")
+	f.start(f.resetJob())
+	f.visit(0, 2, "a")
+	f.visit(0, 4, "b")
+	f.expect("out", "count a 1", "count sum a 1 1", "count a 2", "count sum a 2 1", "count sum a 3 1")
+	f.expect("j.late", "late")
+}
+
+func TestResetTimeRevivesAJobAfterAnyInterruption(t *testing.T) {
+	for interrupted := range 4 {
+		t.Run(fmt.Sprint(interrupted), func(t *testing.T) {
+			withJobFixture(t, 1, func(f *jobFixture) {
+				f.stopInTheFuture()
+				f.start(f.resetJob())()
+				for _, message := range []string{"accepted an event from the future", "came too late", "the committed stream time is in the future"} {
+					require.Contains(f, strings.Join(f.log.Lines(message), ""), "fencectl "+resetTime, message)
+				}
+				require.Equal(f, 4, strings.Count(f.call(exitOK, resetTime+" --dry-run -o json"), `"step"`))
+				if interrupted > 0 {
+					f.interruptAtCommit(interrupted)
+					require.Contains(f, f.call(exitIncomplete, resetTime), "run the command again")
+				}
+				require.Contains(f, f.call(exitOK, resetTime), "start the job")
+				require.Contains(f, f.call(exitOK, resetTime), "nothing to do")
+				f.expectRevival()
+			})
+		})
+	}
+}
+
+// The receiver's own time is right, but it would recall the announcement, and follow the other partition alone.
+func TestResetTimeOfOneSourcePartitionKeepsClosedWindowsClosed(t *testing.T) {
+	withJobFixture(t, 2, func(f *jobFixture) {
+		job := chainJob(stream.Source[string]{Grace: time.Second})
+		stop := f.start(job)
+		f.visit(0, 0, "a")
+		f.visit(0, nextYear, "fast")
+		f.visit(1, 2, "b")
+		f.expect("out", "second first a 1 1")
+		stop()
+		f.call(exitOK, resetTime)
+		f.start(job)
+		f.visit(1, 9, "c")
+		f.awaitOutput("watermarks --job j", f.minute(9).UTC().Format(time.RFC3339))
+		f.visit(0, 0, "a")
+		f.visit(0, 2, "b")
+		f.visit(0, 9, "c")
+		f.expect("out", "second first a 1 1", "second first b 2 1")
+	})
+}
+
+func TestResetTimeCountsTheUnprocessedEventsOfALinkOnce(t *testing.T) {
+	const link = "j.count.in.source-visits"
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.stopInTheFuture()
+		// As after a crash, the offset is before events that are in the state, and one event has not been read.
+		committed, err := f.admin.FetchOffsets(f.Ctx, "j.count")
+		require.NoError(f, err)
+		offsets := committed.Offsets()
+		for _, partitions := range offsets {
+			o := partitions[0]
+			o.At = 0
+			partitions[0] = o
+		}
+		require.NoError(f, f.admin.CommitAllOffsets(f.Ctx, "j.count", offsets))
+		records := f.Read(link, 0)
+		event := records[slices.IndexFunc(records, func(r *kgo.Record) bool { return r.Key != nil })]
+		times := format.Rekeyed{EventTime: f.minute(2).UnixMilli(), SourceTime: f.minute(nextYear).UnixMilli()}
+		f.produce(&kgo.Record{Topic: link, Key: []byte("unread"), Value: event.Value, Headers: []kgo.RecordHeader{{Key: format.FlowRekeyed, Value: times.Bytes()}}})
+
+		f.call(exitOK, resetTime)
+		require.Contains(f, f.call(exitOK, resetTime), "nothing to do")
+		f.start(f.resetJob())
+		f.visit(0, 2, "unread")
+		f.visit(0, 4, "b")
+		f.expect("out", "count a 1", "count sum a 1 1", "count unread 2", "count sum unread 1 1")
+	})
+}
+
+func TestResetTimeReachesLocalStores(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		stores := map[string]store.Store{"source-visits": store.Memory(1 << 20), "sum": store.Memory(1 << 20), "count": store.Memory(1 << 20)}
+		f.config.StepOptions = func(step string) []persistence.Option {
+			return []persistence.Option{persistence.LocalStore(stores[step])}
+		}
+		f.stopInTheFuture()
+		f.call(exitOK, resetTime)
+		f.expectRevival()
+	})
+}
+
+func TestResetTimeOutlastsCompactionAndTheOffsets(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.stopInTheFuture()
+		f.call(exitOK, resetTime)
+		f.cluster.Compact()
+		deleted, err := f.admin.DeleteGroups(f.Ctx, "j.sum", "j.count")
+		require.NoError(f, err)
+		require.NoError(f, deleted.Error())
+		require.Contains(f, f.call(exitIncomplete, resetTime), "start it, and stop it once it is ready")
+		f.start(f.resetJob())()
+		require.Contains(f, f.call(exitOK, resetTime), "nothing to do")
+		f.expectRevival()
+	})
+}

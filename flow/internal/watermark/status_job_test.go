@@ -1,0 +1,20 @@
+package watermark
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/internal/jobstep"
+)
+
+func TestRemediesInAJobNameStepsAndSources(t *testing.T) {
+	for want, in := range map[string]InputStatus{
+		"^step first sends no event time":                  {Topic: "j.second.in.first", Link: true},
+		"^step first .* fencectl watermarks --job j names": {Topic: "j.second.in.first", Link: true, Source: "j.first.in.source-visits"},
+		"^visits has no new .* Source.IdleTimeout$":        {Topic: "visits", Time: 1, Quiet: time.Hour},
+	} {
+		require.Regexp(t, want, Status{Inputs: []InputStatus{in}, Step: &jobstep.Rules{Job: "j"}}.Remedy())
+	}
+}

@@ -1,0 +1,168 @@
+package stream_test
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// These tests provoke a message, check that it names what the user wrote, and follow its remedy.
+
+// twoCounts counts visits by minute, and passes "KEY COUNT" through a second window.
+func twoCounts(config stream.Config, source stream.Source[string]) *stream.Job {
+	j, minutes := stream.NewJob("j", config), window.Tumbling(time.Minute, 0)
+	first := stream.Count("first", stream.By(stream.From(j, "visits", source), strings.ToLower), minutes)
+	second := stream.Count("second", stream.By(first, func(w stream.Windowed[string, int64]) string { return fmt.Sprint(w.Key, " ", w.Value) }), minutes)
+	stream.Map(second, func(w stream.Windowed[string, int64]) string { return w.Key }).To("out", nil, nil)
+	return j
+}
+
+func (s *site) awaitAdvice(texts ...string) {
+	s.Helper()
+	for _, text := range texts {
+		s.await(text, func() bool { return strings.Contains(s.logged(), text) })
+	}
+	require.NotRegexp(s, `Spec\b|Transform|service`, s.logged())
+}
+
+func TestAdviceForDisorder(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		m := s.start(twoCounts(stream.Config{}, stream.Source[string]{Grace: time.Second})).ready()
+		s.send("visits", 0, 2, "a")
+		s.send("visits", 0, 0, "late")
+		s.awaitAdvice("raise Source.Grace of visits to 2m0s", "to finish them without one, set Source.IdleTimeout or Config.Bounded")
+		m.stop()
+		s.send("visits", 0, 12, "b")
+		s.send("visits", 0, 10, "c")
+		require.NoError(s, s.start(twoCounts(stream.Config{Bounded: true}, stream.Source[string]{Grace: 2 * time.Minute})).wait())
+		s.expect("a 1", "b 1", "c 1")
+	})
+}
+
+func TestAdviceForAQuietPartition(t *testing.T) {
+	atSite(t, 2, func(s *site) {
+		start := func(idle time.Duration) *siteMember {
+			return s.start(twoCounts(stream.Config{Partitions: 1}, stream.Source[string]{Grace: time.Second, IdleTimeout: idle})).ready()
+		}
+		m := start(0)
+		s.send("visits", 0, 0, "a")
+		s.send("visits", 0, 2, "b")
+		const remedy = "partition 1 of visits does not advance; check its producers and its lag, and if it is idle, set Source.IdleTimeout"
+		s.awaitAdvice(remedy)
+		require.Equal(s, remedy, m.Health().Steps[1].Health.Partitions[0].EventTime.Remedy)
+		m.stop()
+
+		m = start(time.Minute)
+		s.expect("a 1", "b 1")
+		s.epoch = time.Now()
+		s.send("visits", 1, -2, "delayed")
+		s.awaitAdvice("raise Source.IdleTimeout above the producers' longest delay")
+		m.stop()
+
+		time.Sleep(10 * time.Minute)
+		start(150 * time.Second)
+		time.Sleep(3 * time.Minute)
+		s.epoch = time.Now()
+		s.send("visits", 1, -2, "delayed")
+		s.expect("a 1", "b 1", "delayed 1")
+	})
+}
+
+func TestAdviceForAFastClock(t *testing.T) {
+	for advice, hasTime := range map[string]bool{
+		"set Config.DeadLetters, and Source.MaxClockSkew of visits to at most a positive Source.Grace": false,
+		"message.timestamp.type=LogAppendTime":                                                         true,
+	} {
+		atSite(t, 1, func(s *site) {
+			source := stream.Source[string]{Grace: time.Second}
+			minutes := map[string]int{"fast": 90, "a": 0, "b": 2}
+			if hasTime {
+				source.Time = func(e stream.Event[string]) (time.Time, error) {
+					return s.epoch.Add(time.Duration(minutes[e.Value]) * time.Minute), nil
+				}
+			}
+			m := s.start(twoCounts(stream.Config{}, source)).ready()
+			s.awaitAdvice(advice)
+			m.stop()
+			source.MaxClockSkew = source.Grace
+			s.start(twoCounts(stream.Config{DeadLetters: true}, source)).ready()
+			for _, key := range []string{"fast", "a", "b"} {
+				stamp := minutes[key]
+				if hasTime {
+					stamp = 60 // the present, as with LogAppendTime, which the fake brokers do not apply
+				}
+				s.send("visits", 0, stamp, key)
+			}
+			s.expect("a 1")
+			s.awaitAdvice("or raise Source.MaxClockSkew")
+		})
+	}
+}
+
+func TestAdviceForAnOvertakenTimer(t *testing.T) {
+	job := func(options ...stream.StepOption) *stream.Job {
+		j := stream.NewJob("j", stream.Config{})
+		visits := stream.By(stream.From(j, "visits", stream.Source[string]{Grace: 5 * time.Minute}), strings.ToLower)
+		stream.Fold("silence", visits, func(k *stream.Key[string, int, string], e stream.Event[string]) error {
+			k.SetTimer("silent", e.Time.Add(time.Minute))
+			return nil
+		}, func(k *stream.Key[string, int, string], _ string) error {
+			k.Emit(k.Key)
+			return nil
+		}, options...).To("out", nil, nil)
+		return j
+	}
+	atSite(t, 1, func(s *site) {
+		m := s.start(job(stream.AnyOrder())).ready()
+		s.send("visits", 0, 0, "a")
+		s.send("visits", 0, 2, "a")
+		s.awaitAdvice("remove the option AnyOrder")
+		m.stop()
+		s.start(job()).ready()
+		s.send("visits", 0, 10, "b")
+		s.send("visits", 0, 12, "b")
+		s.send("visits", 0, 30, "c")
+		s.expect("a", "b", "b")
+	})
+}
+
+func TestErrorsNameTheSettingsOfAJob(t *testing.T) {
+	type source = stream.Source[string]
+	seen := flow.NewMap[string, int]("seen", flow.JSON[int](1))
+	now := time.Now()
+	run := func(config source, timestamp time.Time, options ...stream.StepOption) error {
+		j := stream.NewJob("j", stream.Config{})
+		stream.Fold("f", stream.ByRecordKey(stream.From(j, "visits", config)), func(k *stream.Key[string, int, string], _ stream.Event[string]) error {
+			seen.Of(k).Put("a", 1)
+			return nil
+		}, nil, append(options, stream.AnyOrder())...).To("out", nil, nil)
+		d, err := stream.NewTestDriver(j)
+		if err != nil {
+			return err
+		}
+		return d.SendRecords(&kgo.Record{Topic: "visits", Key: []byte("a"), Value: []byte(`"a"`), Timestamp: timestamp})
+	}
+	present := func(stream.Event[string]) (time.Time, error) { return now, nil }
+	failing := func(stream.Event[string]) (time.Time, error) { return now, errors.New("no") }
+	for want, err := range map[string]error{
+		"IdleTimeout 1ms":               run(source{IdleTimeout: time.Millisecond}, now),
+		"Source.Time failed":            run(source{Time: failing}, now),
+		"or set Source.Time":            run(source{}, time.UnixMilli(-1)),
+		"or raise Source.MaxClockSkew":  run(source{Time: present}, now.Add(-time.Hour)),
+		"the option stream.Collections": run(source{}, now),
+	} {
+		require.ErrorContains(t, err, want)
+		require.NotContains(t, err.Error(), "Spec")
+	}
+	require.NoError(t, run(source{Time: present}, time.UnixMilli(-1), stream.Collections(seen)))
+	require.NoError(t, run(source{Time: present, MaxClockSkew: 2 * time.Hour}, now.Add(-time.Hour), stream.Collections(seen)))
+}
