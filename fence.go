@@ -69,7 +69,8 @@ type takeover struct {
 	member     wire.Member // member ID and generation, read before lastCommit was fetched
 	lastCommit wire.Commit // the primary input's last commit before this takeover
 
-	hasCollections bool // makePlan has read the snapshots, and found records of collections that stay
+	position       string // the commit metadata in the position record, if makePlan has read one
+	hasCollections bool   // makePlan has read the snapshots, and found records of collections that stay
 }
 
 // takeOver runs a takeover. It retries transient errors for up to RecoveryStallTimeout in each
@@ -112,6 +113,11 @@ func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 	m := t.m
 	ctx, cancel := t.phaseContext()
 	defer cancel()
+	if _, known := m.topics.Partitions(); int(t.id) >= known {
+		if err = m.followSource(ctx); err != nil {
+			return facts, err
+		}
+	}
 	if err = m.topics.CheckPartition(ctx, t.id); err != nil {
 		return facts, err
 	}
@@ -147,7 +153,10 @@ func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 		}
 		return t.checkLastMarker(ctx, facts.Snapshots.End)
 	})
-	return facts, err
+	if err != nil {
+		return facts, err
+	}
+	return facts, m.followSource(ctx) // the previous owner may have reached its time with a higher count
 }
 
 // checkLastMarker fails while the snapshot log lacks only the marker that the last commit has counted. Kafka can lose a
@@ -237,10 +246,17 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 		}
 	}
 	err := planError(facts, result)
+	if err == nil && facts.Step != nil {
+		if err := reconcile.CheckStep(facts, result); err != nil {
+			return reconcile.Plan{}, fmt.Errorf("persistence: taking over %v: %w", t, err)
+		}
+		t.position = facts.Position()
+	}
 	for _, f := range result.Findings {
-		if e, c := newMismatchError(f), Choice(f.Choice); err == nil {
+		harmless := t.position != "" && f.Mismatch == reconcile.OffsetMissing && f.Choice == reconcile.Resume
+		if e, c := newMismatchError(f), Choice(f.Choice); err == nil && !harmless {
 			t.reportMismatch(e, c)
-		} else { // no choice takes effect, so none is logged
+		} else { // no choice changes the outcome, so none is logged
 			t.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: e, Choice: c})
 		}
 	}
@@ -291,9 +307,12 @@ func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
 		Linger: m.cfg.linger, Broker: t.broker(), Shared: m.shared, Queue: t.queue, Offsets: inputOffsets, Hooks: t.commitHooks(), Log: t.log,
 		Owner: newOwnerID(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.InputID, Secondary: m.topics.All()[1:],
 		Inherited: t.lastCommit, Member: t.member, LogEnd: end, Rebuild: len(t.rebuildKeys) > 0, EndOwnership: t.onFenced,
-		CurrentLogStart: t.snapshotLogStart,
+		CurrentLogStart: t.snapshotLogStart, StoresPosition: m.cfg.step != nil,
 	}
 	previous, hasState := format.ParseMetadata(t.lastCommit.Metadata)
+	if !hasState && t.position != "" {
+		previous, hasState = format.ParseMetadata(t.position)
+	}
 	if t.hasEarlierCommit = hasState; hasState && !plan.Rebuild {
 		cfg.FormerInputs = previous.RemovedInputs(m.cfg.user.Topics)
 	}
@@ -399,6 +418,8 @@ func (t *takeover) startPosition(ctx context.Context, in *consumer.InputPartitio
 func (t *takeover) startOffset(ctx context.Context, in *consumer.InputPartition, log wire.Span) (int64, error) {
 	policy := t.m.cfg.user.Start
 	switch {
+	case t.m.cfg.step != nil && t.id >= t.m.cfg.step.InitialPartitions():
+		return log.Start, nil
 	case policy.Exact >= 0:
 		return min(max(policy.Exact, log.Start), log.End), nil
 	case policy.Timestamp == wire.LogStart:
@@ -490,7 +511,7 @@ func (p *Partition) retry(ctx context.Context, operation string, try func() erro
 // the primary input's commit. It reads no snapshots.
 func (m *Module) lookUpFacts(ctx context.Context, partition int32, committed wire.Commit) (reconcile.Facts, error) {
 	t := m.topics
-	f := reconcile.Facts{Stateless: m.cfg.stateless, SnapshotTopic: t.Snapshot.Name, Partition: partition,
+	f := reconcile.Facts{Stateless: m.cfg.stateless, Step: m.cfg.step, SnapshotTopic: t.Snapshot.Name, Partition: partition,
 		InputFacts: reconcile.InputFacts{Input: t.Primary().Name, InputID: format.TopicID(t.Primary().ID), Committed: committed}, SnapshotID: format.TopicID(t.Snapshot.ID)}
 	err := wait.Concurrently(func() (err error) {
 		if !m.cfg.stateless {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/topics"
@@ -25,6 +26,10 @@ import (
 // Option configures [New]. Options are applied in order, and a later one overrides an earlier one of
 // the same kind, except that [Kafka] and [OnMismatch] accumulate.
 type Option interface{ apply(*config) }
+
+func init() {
+	jobstep.Option = func(step *jobstep.Module) any { return option(func(c *config) { c.step = step }) }
+}
 
 // Kafka sets the franz-go options, such as brokers, TLS, SASL, hooks, balancers and fetch sizes. It
 // is required, and must include kgo.SeedBrokers, kgo.ConsumerGroup and kgo.ConsumeTopics. There may
@@ -391,6 +396,7 @@ type config struct {
 
 	snapshotTopic       string
 	substitute          replica.Substitute // set only by persistencetest
+	step                *jobstep.Module    // set only by package stream
 	stateless           bool
 	prefix              string
 	commitInterval      time.Duration

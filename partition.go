@@ -284,6 +284,9 @@ func (p *Partition) flowHooks() *ownerctx.Hooks {
 				return false, err
 			}
 			log, err := in.Topic.Span(ctx, p.id)
+			if err == nil {
+				err = p.m.followSource(ctx) // the caller may advance the time without a fetch
+			}
 			return err == nil && in.Offsets.Committable().Offset >= log.End, err
 		},
 		HasEarlierCommit: func() bool { return p.hasEarlierCommit },

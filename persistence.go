@@ -627,12 +627,27 @@ func (c *config) producerOptions(transactionVersion int16) []kgo.Opt {
 
 func (c *config) topicsConfig() *topics.Config {
 	return &topics.Config{User: c.user, SnapshotTopic: c.snapshotTopic, Stateless: c.stateless, Create: c.createTopic, Replication: c.replication,
-		TopicConfigs: c.topicConfigs, StallTimeout: c.stallTimeout, TxnTimeout: c.txnTimeout, Logger: c.logger, NewReader: newStandaloneReader}
+		TopicConfigs: c.topicConfigs, StallTimeout: c.stallTimeout, TxnTimeout: c.txnTimeout, Logger: c.logger, NewReader: newStandaloneReader, Step: c.step}
+}
+
+// followSource brings the input's partition count up to date, if the module runs a step that reads a job's source. It
+// blocks until then, and fails the module if the step cannot have that count.
+func (m *Module) followSource(ctx context.Context) error {
+	if m.cfg.step == nil || m.cfg.step.CountPartitions == nil {
+		return nil
+	}
+	count, err := m.cfg.step.CountPartitions(ctx)
+	if err == nil {
+		m.topics.RaiseInputs(count)
+	} else if ctx.Err() == nil {
+		m.fail(err)
+	}
+	return err
 }
 
 // newPoller returns a poller without a client, because the client needs it as a hook.
 func (m *Module) newPoller() *consumer.Poller {
-	return &consumer.Poller{Group: m.cfg.user.Group, Log: m.cfg.logger, Fail: m.fail, FetchMaxBytes: m.cfg.user.AdaptiveFetchMaxBytes,
+	return &consumer.Poller{Group: m.cfg.user.Group, Log: m.cfg.logger, Fail: m.fail, AfterFetch: m.followSource, FetchMaxBytes: m.cfg.user.AdaptiveFetchMaxBytes,
 		Find: func(id int32) (*consumer.Inputs, error) {
 			p, refused := m.assigned.Find(id)
 			if p == nil {

@@ -19,6 +19,8 @@ type definition struct {
 
 	// TopicIDs has the links and state topics, which existed before their steps first ran. An ID is empty if the brokers have none.
 	TopicIDs map[string]string `json:",omitempty"`
+	// Readers has the steps that read a source, by name. Release 0.4 drops it when it changes the definition.
+	Readers map[string]readerOrigin `json:",omitempty"`
 }
 
 func (d Description) step(name string) (Step, bool) {
@@ -43,7 +45,7 @@ func (stored definition) evolve(now Description, removed []string) (definition, 
 	var errs []error
 	for _, s := range now.Steps {
 		if slices.Contains(stored.Removed, s.Name) {
-			errs = append(errs, fmt.Errorf("step %q was removed earlier, and has missed events since; run the newer version of the job, or give the step a new name", s.Name))
+			errs = append(errs, fmt.Errorf("step %q was removed earlier, and has missed events since; run the newer version of the job, or %s", s.Name, now.renameRemedy(s.Name)))
 		} else if old, ok := stored.Description.step(s.Name); ok {
 			for _, topic := range slices.Concat(s.Links, s.Outputs) {
 				if now.Bounded && stored.Description.Bounded && !slices.Contains(slices.Concat(old.Links, old.Outputs), topic) {
@@ -52,8 +54,7 @@ func (stored definition) evolve(now Description, removed []string) (definition, 
 			}
 			var problems []string
 			if s, problems = evolveStep(old, s); len(problems) > 0 {
-				errs = append(errs, fmt.Errorf("step %q cannot continue from what it has stored: %s; undo the change, or give this step and all later ones new names "+
-					"and list the old names in Config.Removed", s.Name, strings.Join(problems, "; ")))
+				errs = append(errs, fmt.Errorf("step %q cannot continue from what it has stored: %s; undo the change, or %s", s.Name, strings.Join(problems, "; "), now.renameRemedy(s.Name)))
 			}
 		}
 		next.Description.Steps = append(next.Description.Steps, s)

@@ -2,21 +2,23 @@ package stream
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 )
 
-// This file keeps a job from continuing as if nothing had happened after a topic or a source's offsets were lost.
+// This file keeps a job from continuing as if nothing had happened after a topic was lost.
 
 const (
 	seeRecovery = `see "Recovering a job" in docs/build/jobs.md`
 	noRebuild   = "Rebuild is not available for a step with links, which keep only recent events; " + seeRecovery
 )
 
-// statefulTopics returns the topics that cannot be created again without a loss. A source's state topic stays empty.
+// statefulTopics returns the topics that cannot be created again without a loss. A source's state topic only repeats its offsets.
 func (d Description) statefulTopics() (topics []string) {
 	for _, s := range d.Steps {
 		if s.Kind != kindSource {
@@ -40,29 +42,19 @@ func (m *Member) checkLosses(ctx context.Context, stored definition, ids map[str
 			"start the unchanged job once with Config.RestoreDefinition; otherwise use new names, or delete those topics and groups to start over",
 			written, groups, definitionTopic(m.job.name))
 	}
-	for _, topic := range m.description.statefulTopics() {
-		const remedy = "give its step and all later ones new names and list the old names in Config.Removed, or " + seeRecovery
-		was, recorded := stored.TopicIDs[topic]
-		if id, exists := ids[topic]; !exists && (recorded || hasRun) {
-			return admin.Waitf(propagation, "topic %s was deleted, so state or events are lost; %s", topic, remedy)
-		} else if id != was && id != "" && was != "" && !restoring {
-			return admin.Waitf(propagation, "topic %s was replaced (its ID was %s and is %s); if it is a complete copy, start once with Config.RestoreDefinition; otherwise %s", topic, was, id, remedy)
-		}
-	}
 	for _, s := range m.description.Steps {
-		if s.Kind != kindSource {
-			continue // its snapshots record its offsets
-		}
-		// A takeover commits an offset before it writes to a link, so the links must be looked at first.
-		if sent, err := admin.Written(ctx, m.client, existing(ids, s.Links)...); err != nil {
-			return err
-		} else if len(sent) == 0 {
+		if s.Kind == kindSource {
 			continue
 		}
-		if committed, err := admin.HasOffsets(ctx, m.client, s.Group); err != nil {
-			return err
-		} else if !committed {
-			return admin.Waitf(propagation, "group %s has lost its offsets, so events of topic %s could be skipped or count twice; %s", s.Group, s.Inputs[0].Topic, seeRecovery)
+		remedy := m.description.renameRemedy(s.Name)
+		for _, topic := range s.ownTopics() {
+			was, recorded := stored.TopicIDs[topic]
+			if id, exists := ids[topic]; !exists && (recorded || hasRun) {
+				return admin.Waitf(propagation, "step %q: topic %s was deleted, so state or events are lost; %s, or %s", s.Name, topic, remedy, seeRecovery)
+			} else if id != was && id != "" && was != "" && !restoring {
+				return admin.Waitf(propagation, "step %q: topic %s was replaced (its ID was %s and is %s); if it is a complete copy, start once with Config.RestoreDefinition; otherwise %s",
+					s.Name, topic, was, id, remedy)
+			}
 		}
 	}
 	return nil
@@ -75,9 +67,9 @@ func (m *Member) undescribed(ctx context.Context, stored definition, ids map[str
 			continue
 		}
 		topics = append(topics, existing(ids, s.ownTopics())...)
-		if committed, err := admin.HasOffsets(ctx, m.client, s.Group); err != nil {
+		if committed, err := admin.Committed(ctx, m.client, s.Group); err != nil {
 			return nil, nil, err
-		} else if committed {
+		} else if len(committed) > 0 {
 			groups = append(groups, s.Group)
 		}
 	}
@@ -90,6 +82,31 @@ func existing(ids map[string]string, topics []string) []string {
 }
 
 func (s Step) hasLinks() bool { return len(s.Links)+len(s.inputLinks()) > 0 }
+
+// explainMismatch fits a module's advice to a step with links. It returns other errors unchanged.
+func (s Step) explainMismatch(err error) error {
+	mismatch, ok := errors.AsType[*persistence.MismatchError](err)
+	if !ok || !s.hasLinks() {
+		return err
+	}
+	lines := slices.DeleteFunc(strings.Split(err.Error(), "\n"), func(line string) bool { return strings.Contains(line, ", Rebuild) ") })
+	switch {
+	case mismatch.Mismatch == persistence.OffsetBelowInput && s.sourceTopic() == "":
+		lines = append(lines, "The job purges only processed records from a link, so Accept loses nothing unless the state topic is an old copy or someone else has deleted records")
+	case mismatch.Mismatch == persistence.InputRecreated && s.Kind == kindSource:
+		lines = append(lines, fmt.Sprintf("This step has no snapshots to copy: stop all members, delete topic %s, and set the offsets of group %s", s.StateTopic, s.Group))
+	}
+	return rewordedError{err, strings.Join(append(lines, noRebuild), "\n")}
+}
+
+// rewordedError is an error with another message.
+type rewordedError struct {
+	cause   error
+	message string
+}
+
+func (e rewordedError) Error() string { return e.message }
+func (e rewordedError) Unwrap() error { return e.cause }
 
 // checkNoRebuild fails if the options would rebuild a step with links.
 func (s Step) checkNoRebuild(opts []persistence.Option) error {

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -85,7 +84,7 @@ func TestAStateTopicCanBeRestoredFromABackup(t *testing.T) {
 	atSite(t, 1, func(s *site) {
 		s.runOnce(stream.Config{})
 		backup := s.Read("j.sum.state", 0)
-		s.deleteTopics("j.sum.state", "j.source-visits.state") // a source's is empty, and is created again
+		s.deleteTopics("j.sum.state", "j.source-visits.state") // a source's is created again
 		s.CreateTopic("j.sum.state", 1, map[string]string{"cleanup.policy": "compact"})
 		require.NoError(s, s.Client().ProduceSync(s.Ctx, backup...).FirstErr())
 		s.expireOffsets("j.sum")
@@ -175,35 +174,23 @@ func TestAStepWithALinkIsNotRebuilt(t *testing.T) {
 	}
 }
 
-// The test follows the procedure in docs/build/jobs.md.
 func TestRecoveryFromExpiredOffsets(t *testing.T) {
 	for _, retained := range []bool{false, true} {
 		atSite(t, 1, func(s *site) {
 			s.runOnce(stream.Config{})
 			j := siteJob(stream.Config{}, "sum")
-			m := s.start(j).ready()
-			time.Sleep(time.Minute) // the link gets watermarks, which change no state
-			m.stop()
-			processed, err := s.admin.FetchOffsets(s.Ctx, "j.sum")
-			require.NoError(s, err)
-			s.deleteRecords(processed.Offsets())
 			s.send("visits", 0, 1, "a")
+			s.expireOffsets("j.source-visits", "j.sum")
 			if !retained {
 				s.deleteRecords(s.ends("visits"))
+				err := s.start(j).wait()
+				require.ErrorIs(s, err, persistence.OffsetBelowInput)
+				require.NotContains(s, err.Error(), "OnMismatch(OffsetBelowInput, Rebuild)")
+				s.send("visits", 0, 1, "a")
+				s.start(j, persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept)).ready().stop()
 			}
-			s.expireOffsets("j.source-visits", "j.sum")
-			s.refuses(j, "group j.source-visits has lost its offsets")
-
-			require.NoError(s, s.admin.CommitAllOffsets(s.Ctx, "j.source-visits", s.ends("visits")))
-			accept := persistence.OnMismatch(persistence.SnapshotsEmptied, persistence.Accept)
-			require.ErrorIs(s, s.start(j, accept).wait(), persistence.OffsetBelowInput)
-			m = s.start(j, accept, persistence.OnMismatch(persistence.OffsetBelowInput, persistence.Accept)).ready()
-			s.send("visits", 0, 1, "a")
-			s.expect("sum a 1", "sum a 2")
-			m.stop()
-			s.send("visits", 0, 2, "a")
 			s.start(j)
-			s.expect("sum a 1", "sum a 2", "sum a 3")
+			s.expect("sum a 1", "sum a 2")
 		})
 	}
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 )
 
@@ -38,6 +39,9 @@ type Member struct {
 	steps       []MemberStep
 	log         *slog.Logger
 	client      *kgo.Client // manages the topics, and joins no group
+	followers   []*sourceFollower
+	neededSizes map[string]int32 // used only by prepare
+	prepared    atomic.Pointer[preparation]
 
 	closing     context.Context // canceled by Close
 	beginClose  context.CancelFunc
@@ -81,8 +85,9 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	m := &Member{job: j, declared: description, description: description, options: slices.Clone(opts), log: cmp.Or(common.Logger, slog.Default()).With("job", j.name),
 		done: make(chan struct{}), checking: make(chan struct{}, 1), health: Health{Starting: "Run has not been called"}}
 	m.closing, m.beginClose = context.WithCancel(context.Background())
+	m.prepared.Store(new(preparation))
 	for i, s := range steps {
-		all := j.optionsOf(s.Step, opts)
+		all := append(j.optionsOf(s.Step, opts), m.connectStep(i, s.Step))
 		module, err := persistence.New(all...)
 		if err == nil {
 			m.steps = append(m.steps, MemberStep{s.Step, module, new(atomic.Pointer[program])})
@@ -98,6 +103,20 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 		}
 	}
 	return m, nil
+}
+
+// connectStep returns the option that ties a module to the member, as the step with the given index.
+func (m *Member) connectStep(index int, s Step) persistence.Option {
+	step := &jobstep.Module{IsSource: s.Kind == kindSource, ReadsLinks: s.sourceTopic() == "", WritesLinks: len(s.Links) > 0,
+		InitialPartitions: func() int32 { return m.prepared.Load().readers[s.Name].Initial },
+		MaxRecordBytes:    func(topic string) int32 { return m.prepared.Load().sizes[topic] },
+	}
+	if !step.ReadsLinks && !m.job.config.Bounded {
+		follower := &sourceFollower{m: m, step: s, refresh: func() { m.steps[index].Module.Client().ForceMetadataRefresh() }}
+		m.followers = append(m.followers, follower)
+		step.CountPartitions = follower.count
+	}
+	return jobstep.Option(step).(persistence.Option)
 }
 
 func (j *Job) wrap(err error) error { return fmt.Errorf("stream: job %q: %w", j.name, err) }
@@ -172,6 +191,9 @@ func (m *Member) Run(ctx context.Context) error {
 		if !m.job.config.Bounded {
 			maintaining.Go(func() { report(m.runRedrives(running)) })
 		}
+		for _, follower := range m.followers {
+			maintaining.Go(func() { report(follower.run(running)) })
+		}
 		m.each(func(s MemberStep) {
 			if report(m.runStep(running, s)); !m.job.config.Bounded {
 				stop()
@@ -224,11 +246,8 @@ func (m *Member) runStep(ctx context.Context, s MemberStep) (err error) {
 			return s.program.Load().Handle(ctx, p)
 		})
 	}
-	if _, mismatch := errors.AsType[*persistence.MismatchError](err); mismatch && s.hasLinks() {
-		err = fmt.Errorf("%w\n%s", err, noRebuild)
-	}
 	if err != nil {
-		return fmt.Errorf("step %q: %w", s.Name, err)
+		return fmt.Errorf("step %q: %w", s.Name, s.explainMismatch(err))
 	}
 	return nil
 }

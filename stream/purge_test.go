@@ -119,8 +119,9 @@ func TestPurgingKeepsWhatFlowsReadBack(t *testing.T) {
 		deleted, err := s.admin.DeleteOffsets(s.Ctx, "j.source-visits", kadm.TopicsSet{"visits": {1: {}}})
 		require.NoError(s, err)
 		require.NoError(s, deleted["visits"][1])
-		require.ErrorContains(s, s.start(j, user).wait(), "still has events that were forwarded from it earlier")
-		s.expect("sum a 1")
+		s.send("visits", 1, 0, "b")
+		s.start(j, user)
+		s.expect("sum a 1", "sum b 1")
 	})
 }
 

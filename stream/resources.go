@@ -55,6 +55,7 @@ type ACL struct {
 }
 
 // ACLs returns the permissions that the job needs. docs/operate/checklist.md recommends some more, for outages.
+// With DescribeConfigs on the sources and AlterConfigs on its own topics, the job also follows the sources' max.message.bytes.
 func (d Description) ACLs() []ACL {
 	internal := []string{"Read", "Write", "Create", "DescribeConfigs"}
 	if slices.ContainsFunc(d.Steps, func(s Step) bool { return len(s.Links) > 0 }) {

@@ -28,6 +28,12 @@ const propagation = 2 * time.Second
 
 func (j *Job) replication() int16 { return cmp.Or(j.config.Replication, -1) }
 
+// preparation is what the steps need to know of the result of prepare.
+type preparation struct {
+	partitions, sizes map[string]int32 // by topic
+	readers           map[string]readerOrigin
+}
+
 // prepare makes one attempt to bring the cluster into the state that the steps need. It continues where an interrupted or
 // concurrent attempt stands. It creates nothing before all checks have passed, and stores the definition last, so a
 // version that fails here does not block the one before it.
@@ -71,13 +77,29 @@ func (m *Member) prepare(ctx context.Context) error {
 	if err := m.checkLosses(ctx, stored, ids); err != nil {
 		return err
 	}
+	if next.Readers, err = m.checkReaders(ctx, stored, partitions, ids); err != nil {
+		return err
+	}
+	if err := m.checkTables(ctx, stored, next, ids); err != nil {
+		return err
+	}
 	changed := !bytes.Equal(stored.encode(), next.encode())
 	if changed {
 		if err := m.checkChange(ctx, stored.Description); err != nil {
 			return err
 		}
 	}
-	if err := m.prepareTopics(ctx, partitions, count); err != nil || !changed {
+	largest, err := m.largestEvent(ctx)
+	if err != nil {
+		return err
+	}
+	m.neededSizes = m.description.neededSizes(largest)
+	if err := m.prepareTopics(ctx, partitions, count); err != nil {
+		return err
+	}
+	if !changed {
+		sizes, err := m.raiseSizes(ctx, m.neededSizes)
+		m.prepared.Store(&preparation{partitions, sizes, next.Readers})
 		return err
 	}
 	if err := m.storeDefinition(ctx, stored, next); err != nil {
@@ -119,12 +141,8 @@ var errCreating = admin.Waitf(admin.Patience, "creating the internal topics")
 
 // prepareStep creates and checks a step's state topic and the links that it reads.
 func (m *Member) prepareStep(ctx context.Context, s Step, partitions map[string]int32, defaultCount int32) error {
-	if source := s.Inputs[0].Topic; s.Kind == kindSource && partitions[s.StateTopic] > 0 && partitions[s.StateTopic] < partitions[source] {
-		if m.job.config.Bounded {
-			return admin.Refusef("partitions were added to topic %s after the bounded run began; run the job under a new name", source)
-		}
-		// The step stores nothing, so no key has to move.
-		return cmp.Or(admin.Grow(ctx, m.client, s.StateTopic, partitions[source]), errCreating)
+	if count := partitions[s.sourceTopic()]; partitions[s.StateTopic] > 0 && partitions[s.StateTopic] < count {
+		return m.growStep(ctx, s, count)
 	}
 	links := sorted(s.inputLinks())
 	if len(links) == 0 {
@@ -145,7 +163,7 @@ func (m *Member) prepareStep(ctx context.Context, s Step, partitions map[string]
 			pending = errCreating
 		} else if partitions[link] != count {
 			return admin.Refusef("its topics %s and %s have %d and %d partitions, but need the same count; recreate one if the step has not run yet, "+
-				"and otherwise give the step a new name", own[existing], link, count, partitions[link])
+				"and otherwise %s", own[existing], link, count, partitions[link], m.description.renameRemedy(s.Name))
 		}
 	}
 	if pending != nil {
@@ -165,7 +183,7 @@ func (m *Member) prepareState(ctx context.Context, s Step, partitions map[string
 }
 
 func (m *Member) create(ctx context.Context, topic string, partitions int32, configs map[string]string) error {
-	return admin.Create(ctx, m.client, m.log, topic, partitions, m.job.replication(), configs)
+	return admin.Create(ctx, m.client, m.log, topic, partitions, m.job.replication(), m.neededSizes[topic], configs)
 }
 
 // purge deletes processed records from the partitions of the links that this member reads.

@@ -97,6 +97,9 @@ type Config struct {
 	Hooks        Hooks
 	Log          *slog.Logger
 
+	// StoresPosition ends each transaction with a position record; see format.PositionKey.
+	StoresPosition bool
+
 	// CurrentLogStart returns the snapshot log's start offset as of the last Produce response or later. It may be nil.
 	CurrentLogStart func(context.Context) (int64, error)
 

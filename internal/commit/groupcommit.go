@@ -103,6 +103,8 @@ type GroupCommit struct {
 	// unconfirmed, if not nil, is the offset that must hold a snapshot for the log to be intact. Its lookup
 	// failed, and must succeed before the next transaction.
 	unconfirmed *int64
+	// truncated is set once the snapshot log is known to have lost records.
+	truncated bool
 	// markerSize is the size of a transaction marker as observed by this ownership.
 	markerSize markerSize
 	// markerSession is the shared session that writes the pending marker, or nil for the partition's own

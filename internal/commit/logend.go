@@ -151,6 +151,7 @@ func (g *GroupCommit) confirmSnapshot(ctx context.Context) (outcome, error) {
 // records, which end at lastOffset, and their marker extend the log to lastOffset+2 and may restore
 // its former length. So it schedules a commit that records a log end beyond that.
 func (g *GroupCommit) recordTruncation(lastOffset int64) {
+	g.truncated = true
 	g.snapshotsEnd.Store(max(g.snapshotsEnd.Load(), lastOffset+3))
 	if g.marker == markerCounted {
 		g.marker = noMarker

@@ -46,6 +46,7 @@ type attemptResult struct {
 // EndTxn. It does not retry a failed transaction or complete the writes.
 func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time.Time) (a attemptResult) {
 	txn, session := g.chooseTxn(batch)
+	batch, position := g.appendPosition(batch)
 	defer txn.Leave()
 	a.offsetUnreliable = g.committedOffsetUnreliable()
 	fail := func(s stage, err error) attemptResult {
@@ -96,6 +97,9 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 			metadata.Address = "" // another process may get this address, and must not be sent queries
 		}
 		metadata.Secondary, metadata.SecondaryIDs = g.secondaryInputs()
+		if position != nil {
+			position.commit = metadata
+		}
 		return records.commitOffsets(bounded, m, g.offsetCommits(a.positions, metadata))
 	}
 
@@ -114,6 +118,10 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 		// Permanent rejections take precedence over transient errors.
 		if a.rejected = records.rejectedWrites(errs); len(a.rejected) > 0 {
 			a.outcome, g.isolateRecords = recordsRejected, false
+		}
+		if position != nil && a.rejected[&position.Write] != nil { // no write can commit without it
+			a.outcome = nonRetriable
+			a.rejected = nil
 		}
 		return a
 	}

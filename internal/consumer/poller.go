@@ -27,6 +27,9 @@ type Poller struct {
 	All    func() []*Inputs                // returns the inputs of all assigned partitions that are not refused
 	Fail   func(error)                     // ends the module's Run with an error
 
+	// AfterFetch runs before fetched records are delivered, and may block. An error ends Run. It may be nil.
+	AfterFetch func(context.Context) error
+
 	// FetchMaxBytes is the client's kgo.FetchMaxBytes if the Poller is to choose kgo.FetchMaxPartitionBytes,
 	// and 0 if the user has chosen it.
 	FetchMaxBytes int
@@ -68,6 +71,9 @@ func (p *Poller) Run(ctx context.Context) {
 		cancel()
 		if p.foreignPoll.Load() {
 			return // these records may follow some that the other poll took
+		}
+		if p.AfterFetch != nil && !fetches.Empty() && p.AfterFetch(ctx) != nil {
+			return
 		}
 		p.sizer.unpolled.Store(0)
 		p.resizeFetches()

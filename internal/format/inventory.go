@@ -82,6 +82,7 @@ func (p *Inventory) Add(id Identity, r *kgo.Record, keepValue bool) error {
 		if delete(p.heads, id.Key); r.Value != nil && len(collections) > 0 {
 			p.heads[id.Key] = collections
 		}
+	case IsPosition(r.Key):
 	case id.Kind == KindCleanup && r.Value == nil:
 		delete(p.cleanups, id.CollectionID)
 	case id.Kind == KindCleanup:

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/wire"
@@ -12,7 +13,8 @@ import (
 
 // Facts holds the results of a takeover's lookups.
 type Facts struct {
-	Stateless     bool // there is no snapshot topic
+	Stateless     bool            // there is no snapshot topic
+	Step          *jobstep.Module // nil unless the module runs a step of a job
 	SnapshotTopic string
 	SnapshotID    string // topic ID, encoded as in commit metadata
 	Partition     int32

@@ -25,7 +25,8 @@ type Summary struct {
 	Foreign         int64            // number of snapshots by another program after this library's last, excluding tombstones
 	LastForeign     int64            // the log offset of the newest foreign snapshot
 	Inputs          format.InputSummary
-	Kinds           Kinds `json:"-"` // set by Scan, not by Add
+	Kinds           Kinds  `json:"-"` // set by Scan, not by Add
+	Position        string `json:"-"` // format.PositionOf the last record; set by Scan
 }
 
 // StoredInput holds the header values of one input. Unknown offsets are offsets.NoPosition.
@@ -98,6 +99,7 @@ func (r *Reader) Scan(ctx context.Context, target int64) (Summary, error) {
 	err := r.run(ctx, target, func(rec *kgo.Record) error {
 		summary.Add(rec)
 		summary.Kinds.Add(rec)
+		summary.Position = format.PositionOf(rec)
 		return nil
 	}, func() { summary = Unscanned })
 	return summary, err

@@ -22,12 +22,16 @@ func (l *Limits) Batch(topic string) int32 {
 	return limit
 }
 
-// batchMaxBytes returns the user's kgo.ProducerBatchMaxBytes for a topic, or kgo's default.
+// batchMaxBytes returns the user's kgo.ProducerBatchMaxBytes for a topic, or kgo's default. A job raises it for its own topics.
 func (c *Config) batchMaxBytes(topic string) int32 {
+	limit := int32(DefaultBatchMaxBytes)
 	if c.User.BatchMaxBytes != nil {
-		return c.User.BatchMaxBytes(topic)
+		limit = c.User.BatchMaxBytes(topic)
 	}
-	return DefaultBatchMaxBytes
+	if c.Step != nil {
+		limit = max(limit, c.Step.MaxRecordBytes(topic))
+	}
+	return limit
 }
 
 // DefaultBatchMaxBytes is the default of kgo.ProducerBatchMaxBytes.

@@ -21,6 +21,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/errdefs"
+	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -38,6 +39,7 @@ type Config struct {
 	StallTimeout  time.Duration
 	TxnTimeout    time.Duration
 	Logger        *slog.Logger
+	Step          *jobstep.Module // nil unless the module runs a step of a job
 	// NewReader returns a reader of a snapshot partition that reports no progress.
 	NewReader func(cl *kgo.Client, topic wire.Topic, partition int32, stallTimeout time.Duration, log *slog.Logger) *restore.Reader
 }
@@ -61,6 +63,7 @@ type Set struct {
 	counts          struct {
 		sync.Mutex
 		inputs, snapshots int // partition counts; 0 if not known yet
+		atLeast           int // see RaiseInputs
 	}
 }
 
@@ -89,14 +92,21 @@ func (s *Set) Primary() *InputTopic { return s.Inputs()[0] }
 func (s *Set) Partitions() (inputs, snapshots int) {
 	s.counts.Lock()
 	defer s.counts.Unlock()
-	return s.counts.inputs, s.counts.snapshots
+	return max(s.counts.inputs, s.counts.atLeast), s.counts.snapshots
+}
+
+// RaiseInputs records that the inputs have at least the given partition count, and that the caller has dealt with it.
+func (s *Set) RaiseInputs(count int) {
+	s.counts.Lock()
+	defer s.counts.Unlock()
+	s.counts.atLeast = max(s.counts.atLeast, count)
 }
 
 // setCounts stores the partition counts, and reports whether that of the inputs changed.
 func (s *Set) setCounts(inputs, snapshots int) (changed bool) {
 	s.counts.Lock()
 	defer s.counts.Unlock()
-	changed = s.counts.inputs != inputs
+	changed = s.counts.inputs != inputs && inputs > s.counts.atLeast
 	s.counts.inputs, s.counts.snapshots = inputs, snapshots
 	return changed
 }

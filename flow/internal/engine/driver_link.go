@@ -2,6 +2,7 @@ package engine
 
 import (
 	"context"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -11,10 +12,37 @@ import (
 // startLinks checks the flow's links and rekeyed topics, and prepares the announcements to them.
 func (d *driver) startLinks(ctx context.Context) error {
 	targets := d.f.spec.linkTargets(d.sequencer.inputs)
-	if err := checkTargets(ctx, d.p, d.hooks, targets); err != nil {
+	var err error
+	if d.f.spec.Step != nil { // a job gives each link one sender, and its takeovers refuse to start over
+		err = d.inheritLinkTime(ctx)
+	} else {
+		err = checkTargets(ctx, d.p, d.hooks, targets)
+	}
+	if err != nil {
 		return err
 	}
 	d.links = newLinkSender(targets, d.p.ID())
+	return nil
+}
+
+// inheritLinkTime starts a partition that was added to a job's source at the time that its links had reached without it.
+// Its first events are then treated like any others that are behind their partition. With a grace period, the links are
+// behind by as much as the events may be.
+func (d *driver) inheritLinkTime(ctx context.Context) error {
+	spec := &d.f.spec
+	if d.hooks == nil || spec.Step.Source == "" || spec.Grace > 0 || hasTime(d.p, spec.Step.Source) {
+		return nil
+	}
+	for _, topic := range spec.Links {
+		growth := link.Growth{Partition: int(d.p.ID())}
+		if _, err := d.hooks.FindRecord(ctx, topic, 0, growth.Add); err != nil {
+			return err
+		}
+		if at := time.UnixMilli(growth.Time()); time.Until(at) <= defaultMaxClockSkew { // a wrong clock must not spread
+			atAnyOffset := &kgo.Record{Topic: spec.Step.Source, Partition: d.p.ID(), Offset: -1}
+			_ = d.p.SetStreamTime(atAnyOffset, at) // fails only for a record of another partition
+		}
+	}
 	return nil
 }
 

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,6 +20,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 func describe(ctx context.Context, cl *kgo.Client, topics ...string) (map[string]kmsg.MetadataResponseTopic, error) {
@@ -55,8 +59,8 @@ func Topics(ctx context.Context, cl *kgo.Client, topics ...string) (partitions m
 }
 
 // Create creates a topic unless it exists. Besides configs, it gets the settings that a module gives its snapshot topic,
-// as far as they apply. Those that the brokers reject are left out and logged.
-func Create(ctx context.Context, cl *kgo.Client, log *slog.Logger, topic string, partitions int32, replication int16, configs map[string]string) error {
+// as far as they apply, and a max.message.bytes of at least size. Those that the brokers reject are left out and logged.
+func Create(ctx context.Context, cl *kgo.Client, log *slog.Logger, topic string, partitions int32, replication int16, size int32, configs map[string]string) error {
 	all := make(map[string]*string)
 	for name, value := range configs {
 		all[name] = &value
@@ -65,7 +69,7 @@ func Create(ctx context.Context, cl *kgo.Client, log *slog.Logger, topic string,
 	preview, err := adm.ValidateCreateTopics(ctx, partitions, replication, all, topic)
 	var created kadm.CreateTopicResponse
 	if err == nil {
-		optional := recommended(preview[topic], configs["cleanup.policy"] == "compact")
+		optional := recommended(preview[topic], configs["cleanup.policy"] == "compact", size)
 		// The bits of omitted select the settings to leave out, so the least important go first.
 		for omitted := range 1 << len(optional) {
 			attempt, rejected := maps.Clone(all), []string(nil)
@@ -92,7 +96,7 @@ func Create(ctx context.Context, cl *kgo.Client, log *slog.Logger, topic string,
 }
 
 // recommended returns the names and values of the settings that a previewed topic should get, the least important first.
-func recommended(preview kadm.CreateTopicResponse, compacted bool) (settings [][2]string) {
+func recommended(preview kadm.CreateTopicResponse, compacted bool, size int32) (settings [][2]string) {
 	inherited := func(name string) string { c := preview.Configs[name]; return c.MaybeValue() }
 	add := func(needed bool, name, value string) {
 		if needed {
@@ -100,6 +104,8 @@ func recommended(preview kadm.CreateTopicResponse, compacted bool) (settings [][
 		}
 	}
 	tombstones, _ := strconv.ParseInt(inherited("delete.retention.ms"), 10, 64)
+	limit, _ := strconv.Atoi(inherited(maxMessageBytes))
+	add(limit < int(size), maxMessageBytes, strconv.Itoa(int(size)))
 	add(compacted, "segment.ms", "14400000")
 	add(true, "segment.bytes", "67108864") // Kafka frees space only in whole segments, which have 1 GiB by default
 	add(compacted && tombstones < 604800000, "delete.retention.ms", "604800000")
@@ -149,14 +155,31 @@ func Written(ctx context.Context, cl *kgo.Client, topics ...string) ([]string, e
 	return slices.Sorted(maps.Keys(written)), nil
 }
 
-// HasOffsets reports whether a group has committed an offset.
-func HasOffsets(ctx context.Context, cl *kgo.Client, group string) (bool, error) {
+// Committed returns the partition of each offset that a group has committed.
+func Committed(ctx context.Context, cl *kgo.Client, group string) (partitions []int32, _ error) {
 	committed, err := kadm.NewClient(cl).FetchOffsets(ctx, group)
 	if err = cmp.Or(err, committed.Error()); err != nil && !errors.Is(err, kerr.GroupIDNotFound) {
-		return false, fmt.Errorf("fetching the offsets of group %s: %w", group, err)
+		return nil, fmt.Errorf("fetching the offsets of group %s: %w", group, err)
 	}
-	committed.KeepFunc(func(o kadm.OffsetResponse) bool { return o.At >= 0 })
-	return len(committed) > 0, nil
+	committed.Each(func(o kadm.OffsetResponse) {
+		if o.At >= 0 {
+			partitions = append(partitions, o.Partition)
+		}
+	})
+	return partitions, nil
+}
+
+// EndsWithPosition reports whether a partition of a state topic has a committed record, and whether the last is a position.
+func EndsWithPosition(ctx context.Context, cl *kgo.Client, topic string, partition int32) (written, positioned bool, _ error) {
+	err := cursor.ReadBack(ctx, cl, topic, partition, 0, math.MaxInt64, func(r *kgo.Record) bool {
+		written = true
+		positioned = format.PositionOf(r) != ""
+		return false
+	})
+	if err != nil {
+		return false, false, fmt.Errorf("reading partition %d of topic %s: %w", partition, topic, err)
+	}
+	return written, positioned, nil
 }
 
 // HasMembers reports whether a group has members, under either protocol.

@@ -48,8 +48,8 @@ func Purge(ctx context.Context, cl *kgo.Client, group, link string, partitions [
 }
 
 // awaitWatermarks returns true once partition 0 of a link has a watermark from each source partition at or after an
-// offset, and false if the link ends first. A source partition that starts without a committed time looks for its own
-// watermark there, so that it does not send its events twice.
+// offset, and false if the link ends first. In release 0.4, a source partition that starts without a committed time looks
+// for its own watermark there, so that it does not send its events twice.
 func awaitWatermarks(ctx context.Context, cl *kgo.Client, link string, offset int64) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, watermarkTimeout)
 	defer cancel()

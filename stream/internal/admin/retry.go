@@ -29,6 +29,15 @@ func Waitf(patience time.Duration, format string, args ...any) error {
 // Refusef returns an error that ends [Retry] at once.
 func Refusef(format string, args ...any) error { return Waitf(0, format, args...) }
 
+// IsFinal reports whether another attempt cannot help.
+func IsFinal(err error) bool {
+	if o, ok := errors.AsType[obstacle](err); ok {
+		return o.patience == 0
+	}
+	code, ok := errors.AsType[*kerr.Error](err)
+	return ok && !code.Retriable || errors.Is(err, kgo.ErrClientClosed)
+}
+
 // Retry calls try until it succeeds, fails permanently, or has failed for too long. Before each pause it calls report,
 // with the text of an error from [Waitf] as the reason, or with "" after a failed request. If ctx ends, it returns its error.
 func Retry(ctx context.Context, try func() error, report func(reason string, err error)) error {
@@ -41,7 +50,7 @@ func Retry(ctx context.Context, try func() error, report func(reason string, err
 		reason, patience := "", Patience
 		if o, ok := errors.AsType[obstacle](err); ok {
 			reason, patience = o.Error(), o.patience
-		} else if code, ok := errors.AsType[*kerr.Error](err); ok && !code.Retriable || errors.Is(err, kgo.ErrClientClosed) {
+		} else if IsFinal(err) {
 			patience = 0
 		}
 		if since[reason].IsZero() {

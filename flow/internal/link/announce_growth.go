@@ -1,0 +1,40 @@
+package link
+
+import (
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// Growth finds the time that a link had reached before its receivers learned of an added source partition.
+type Growth struct {
+	Partition int     // the added partition
+	times     []int64 // each older partition's last time that was announced without it
+	informed  map[int]bool
+}
+
+// Add takes the next record of one of the link's partitions, and reports whether no later one can matter.
+func (g *Growth) Add(r *kgo.Record) (done bool) {
+	w, err := WatermarkOf(r)
+	switch {
+	case err != nil:
+		return false
+	case w.Partitions <= g.Partition:
+		g.times = append(g.times, make([]int64, max(w.Partitions-len(g.times), 0))...)
+		g.times[w.Partition] = w.Time
+	case w.Partition < len(g.times):
+		if g.informed == nil {
+			g.informed = make(map[int]bool)
+		}
+		g.informed[w.Partition] = true
+	}
+	return len(g.informed) == len(g.times)
+}
+
+// Time returns that time, or 0 if the records do not show one.
+func (g *Growth) Time() int64 {
+	if len(g.times) == 0 {
+		return 0
+	}
+	return slices.Min(g.times)
+}

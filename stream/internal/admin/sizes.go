@@ -1,0 +1,42 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+const maxMessageBytes = "max.message.bytes"
+
+// MaxMessageBytes returns that setting of the topics. It is missing where the ACLs or the brokers do not show it.
+func MaxMessageBytes(ctx context.Context, cl *kgo.Client, topics ...string) (map[string]int32, error) {
+	sizes := make(map[string]int32)
+	all, err := kadm.NewClient(cl).DescribeTopicConfigs(ctx, topics...)
+	for _, t := range all {
+		err = cmp.Or(err, t.Err)
+		for _, c := range t.Configs {
+			if n, invalid := strconv.ParseInt(c.MaybeValue(), 10, 32); c.Key == maxMessageBytes && invalid == nil {
+				sizes[t.Name] = int32(n)
+			}
+		}
+	}
+	if err != nil && !errors.Is(err, kerr.TopicAuthorizationFailed) {
+		return nil, fmt.Errorf("reading the configuration of the topics %q: %w", topics, err)
+	}
+	return sizes, nil
+}
+
+// SetMaxMessageBytes changes that setting of a topic.
+func SetMaxMessageBytes(ctx context.Context, cl *kgo.Client, topic string, size int32) error {
+	altered, err := kadm.NewClient(cl).AlterTopicConfigs(ctx, []kadm.AlterConfig{{Name: maxMessageBytes, Value: new(strconv.Itoa(int(size)))}}, topic)
+	for _, t := range altered {
+		err = cmp.Or(err, t.Err)
+	}
+	return err
+}

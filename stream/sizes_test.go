@@ -1,0 +1,84 @@
+package stream_test
+
+import (
+	"errors"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/stream"
+)
+
+const largeRecord = 1_200_000
+
+var uncompressed = kgo.ProducerBatchCompression(kgo.NoCompression())
+
+func (s *site) setMaxMessageBytes(size string, topics ...string) {
+	_, err := s.admin.AlterTopicConfigs(s.Ctx, []kadm.AlterConfig{{Name: "max.message.bytes", Value: &size}}, topics...)
+	require.NoError(s, err)
+}
+
+// passesLargeRecords sends one record through a link and a join's state, one to the late topic and one to the dead letters.
+func (s *site) passesLargeRecords(opts ...persistence.Option) {
+	producer := s.Client(kgo.ProducerBatchMaxBytes(2*largeRecord), uncompressed)
+	for i, key := range []string{"good", "bad", "late"} {
+		record := &kgo.Record{Topic: "visits", Key: []byte(key), Value: []byte(`"` + strings.Repeat("x", largeRecord) + `"`), Timestamp: s.epoch.Add(-time.Duration(i/2) * time.Hour)}
+		require.NoError(s, producer.ProduceSync(s.Ctx, record).FirstErr())
+	}
+	s.send("clicks", 0, 0, "good")
+	s.start(largeRecordJob(), append(opts, persistence.Kafka(uncompressed))...).ready()
+	s.expect("1200000")
+	for _, topic := range []string{"j.late", "j.dead-letters"} {
+		s.await(topic, func() bool { return len(s.Read(topic, 0)) > 0 })
+		require.Equal(s, largeRecord+2, len(s.Read(topic, 0)[0].Value), topic)
+	}
+}
+
+func largeRecordJob() *stream.Job {
+	j := stream.NewJob("j", stream.Config{DeadLetters: true})
+	visits := stream.TryMap(stream.From(j, "visits", stream.Source[string]{Grace: time.Second}), func(e stream.Event[string]) (string, error) {
+		if string(e.Key) == "bad" {
+			return "", errors.New("a bad key")
+		}
+		return e.Value, nil
+	})
+	pairs := stream.Join("pairs", stream.ByRecordKey(visits), stream.ByRecordKey(stream.From(j, "clicks", stream.Source[string]{})), stream.Within{After: time.Second})
+	stream.Map(pairs, func(p stream.Pair[string, string]) int { return len(*p.Left) }).To("out", nil, nil)
+	return j
+}
+
+func TestInternalTopicsTakeWhatTheSourcesTake(t *testing.T) {
+	d, err := largeRecordJob().Describe()
+	require.NoError(t, err)
+	acls := append(d.ACLs(), stream.ACL{Resource: "topic", Name: "visits", Operations: []string{"DescribeConfigs"}})
+	t.Run("new topics", func(t *testing.T) {
+		atSiteWithACLs(t, 1, acls, func(s *site, user persistence.Option) {
+			s.setMaxMessageBytes("1200100", "visits")
+			s.passesLargeRecords(user)
+		})
+	})
+	t.Run("existing topics", func(t *testing.T) {
+		atSiteWithACLs(t, 1, append(acls, stream.ACL{Resource: "topic", Name: "j.", Prefixed: true, Operations: []string{"AlterConfigs"}}), func(s *site, user persistence.Option) {
+			s.start(largeRecordJob(), user).ready().stop()
+			s.setMaxMessageBytes("1200100", "visits")
+			s.passesLargeRecords(user)
+		})
+	})
+	t.Run("existing topics that the operator must alter", func(t *testing.T) {
+		atSiteWithACLs(t, 1, acls, func(s *site, user persistence.Option) {
+			s.start(largeRecordJob(), user).ready().stop()
+			s.setMaxMessageBytes("1200100", "visits")
+			s.start(largeRecordJob(), user).ready().stop()
+			for _, warning := range regexp.MustCompile(`topic=(\S+) max_message_bytes=\d+ needed=(\d+)`).FindAllStringSubmatch(s.logged(), -1) {
+				s.setMaxMessageBytes(warning[2], warning[1])
+			}
+			s.passesLargeRecords(user)
+		})
+	})
+}
