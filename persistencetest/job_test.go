@@ -175,7 +175,7 @@ func TestAJobSettlesAndKeepsItsStoresThroughACrash(t *testing.T) {
 		c.CreateTopic("totals")
 		var restored atomic.Int64
 		run := withOptions(visitsJob(withStepStores(stream.Config{Partitions: 3}), addToTotal).Run,
-			persistence.WithTrace(persistence.Trace{RecoveryDone: func(i persistence.RecoveryInfo) { restored.Add(i.Records) }}))
+			persistence.WithTrace(persistence.Trace{RecoveryDone: func(i persistence.RecoveryInfo) { restored.Add(max(i.Records-1, 0)) }})) // a takeover writes its position
 		m := c.Start(run)
 		for minute := range 4 {
 			if minute == 3 {

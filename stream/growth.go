@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -25,9 +26,8 @@ const (
 
 // sourceFollower keeps one step of a running member up with its source's partition count.
 type sourceFollower struct {
-	m       *Member
-	step    Step
-	refresh func() // makes the step's consumer look for partitions
+	m    *Member
+	step Step
 
 	mu    sync.Mutex
 	known int32 // the highest count for which the step was prepared since the start
@@ -67,7 +67,8 @@ func (f *sourceFollower) tryCount(ctx context.Context) (int32, error) {
 		return 0, f.m.growStep(ctx, f.step, count)
 	}
 	f.m.log.Info("partitions were added to a source; reading them from their start", "topic", source, "partitions", count)
-	f.refresh()
+	own := slices.IndexFunc(f.m.steps, func(s MemberStep) bool { return s.Name == f.step.Name })
+	f.m.steps[own].Module.Client().ForceMetadataRefresh()
 	return f.raise(count), nil
 }
 

@@ -124,3 +124,21 @@ func TestANewNameFollowsASourceThatAStepOrABoundedRunCannot(t *testing.T) {
 		})
 	}
 }
+
+func TestTheFirstEventOfAnAddedPartitionMayComeFromASlowClock(t *testing.T) {
+	atSite(t, 2, func(s *site) {
+		s.start(siteJob(stream.Config{}, "minutes"))
+		for p := range int32(2) {
+			s.send("visits", p, 0, "a")
+			s.send("visits", p, 1, "a")
+		}
+		s.expect("minutes a 2")
+		s.grow("visits", 3)
+		s.epoch = s.epoch.Add(-time.Second)
+		s.send("visits", 2, 1, "a")
+		for p := range int32(3) {
+			s.send("visits", p, 9, "a")
+		}
+		s.expect("minutes a 2", "minutes a 3")
+	})
+}

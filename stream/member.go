@@ -87,7 +87,7 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	m.closing, m.beginClose = context.WithCancel(context.Background())
 	m.prepared.Store(new(preparation))
 	for i, s := range steps {
-		all := append(j.optionsOf(s.Step, opts), m.connectStep(i, s.Step))
+		all := append(j.optionsOf(s.Step, opts), m.connectStep(s.Step))
 		module, err := persistence.New(all...)
 		if err == nil {
 			m.steps = append(m.steps, MemberStep{s.Step, module, new(atomic.Pointer[program])})
@@ -105,14 +105,14 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	return m, nil
 }
 
-// connectStep returns the option that ties a module to the member, as the step with the given index.
-func (m *Member) connectStep(index int, s Step) persistence.Option {
+// connectStep returns the option that ties a step's module to the member.
+func (m *Member) connectStep(s Step) persistence.Option {
 	step := &jobstep.Module{IsSource: s.Kind == kindSource, ReadsLinks: s.sourceTopic() == "", WritesLinks: len(s.Links) > 0,
 		InitialPartitions: func() int32 { return m.prepared.Load().readers[s.Name].Initial },
 		MaxRecordBytes:    func(topic string) int32 { return m.prepared.Load().sizes[topic] },
 	}
 	if !step.ReadsLinks && !m.job.config.Bounded {
-		follower := &sourceFollower{m: m, step: s, refresh: func() { m.steps[index].Module.Client().ForceMetadataRefresh() }}
+		follower := &sourceFollower{m: m, step: s}
 		m.followers = append(m.followers, follower)
 		step.CountPartitions = follower.count
 	}

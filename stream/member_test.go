@@ -207,7 +207,7 @@ func TestASourceCanGrowUnlessAStepKeepsItsKeys(t *testing.T) {
 		m.stop()
 		s.grow("visits", 2)
 		s.send("visits", 0, 5, "a")
-		s.send("visits", 1, 0, "closed")
+		s.send("visits", 1, -1, "closed")
 		s.send("visits", 1, 1, "a")
 		s.send("visits", 1, 5, "a")
 		m = s.start(j)

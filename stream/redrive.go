@@ -45,7 +45,7 @@ func (m *Member) runRedrives(ctx context.Context) error {
 		return err
 	}
 	job := Job{name: m.job.name} // without Config.StepOptions, which does not know the name
-	module, err := persistence.New(job.optionsOf(s, m.options)...)
+	module, err := persistence.New(append(job.optionsOf(s, m.options), m.connectStep(s))...)
 	if err == nil {
 		err = errors.Join(module.Run(ctx, f.Handle), module.Close(context.Background()))
 	}

@@ -1,6 +1,7 @@
 package releases
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -8,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/wire"
@@ -31,7 +33,32 @@ func testJob(t *testing.T, old, current string) {
 		}
 		require.False(d, d.restoresDuring(func() { d.finishJob(d.start(current, "-disk", disk)) }), "the copies are kept")
 	})
+	deploy(t, "job", "expired offsets after a rollback", func(d *deployment) { testExpiredJobOffsets(d, old, current) })
 	deploy(t, "job", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
+}
+
+// The current code resumes from its own positions, but not once the release has run after it.
+func testExpiredJobOffsets(d *deployment, old, current string) {
+	admin := kadm.NewClient(d.Admin)
+	expire := func() {
+		description, err := stream.ReadDescription(d.Ctx, d.Admin, "job")
+		require.NoError(d, err)
+		deleted, err := admin.DeleteGroups(d.Ctx, description.Groups()...)
+		require.NoError(d, errors.Join(err, deleted.Error()))
+	}
+	d.interruptJob(d.start(current))
+	expire()
+	d.finishJob(d.start(current))
+	d.finishJob(d.start(old, "-disk", d.TempDir()))
+	expire()
+	refused := d.start(current)
+	<-refused.exited
+	require.Error(d, refused.err)
+	d.members = nil
+	ends, err := admin.ListEndOffsets(d.Ctx, d.Input)
+	require.NoError(d, err)
+	require.NoError(d, admin.CommitAllOffsets(d.Ctx, d.Group, ends.Offsets()))
+	d.finishJob(d.start(current))
 }
 
 // jobStep is the name of a step of the program "job".

@@ -22,13 +22,14 @@ func (l *Limits) Batch(topic string) int32 {
 	return limit
 }
 
-// batchMaxBytes returns the user's kgo.ProducerBatchMaxBytes for a topic, or kgo's default. A job raises it for its own topics.
+// batchMaxBytes returns the user's kgo.ProducerBatchMaxBytes for a topic, or kgo's default. A job raises it for its own
+// topics, unless the user has lowered it.
 func (c *Config) batchMaxBytes(topic string) int32 {
 	limit := int32(DefaultBatchMaxBytes)
 	if c.User.BatchMaxBytes != nil {
 		limit = c.User.BatchMaxBytes(topic)
 	}
-	if c.Step != nil {
+	if c.Step != nil && limit >= DefaultBatchMaxBytes {
 		limit = max(limit, c.Step.MaxRecordBytes(topic))
 	}
 	return limit
