@@ -10,6 +10,7 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/collection"
 	"github.com/kafkafence/persistence/flow/internal/engine"
 	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // MapKey lists the key types of a [Map]. Strings are ordered bytewise, and integers by value.
@@ -42,7 +43,19 @@ func internalCollection(c Collection) engine.Collection {
 		return engine.Collection{}
 	}
 	d := c.untyped()
-	return engine.Collection{Map: d, Check: d.Check, VersionOf: d.VersionOf}
+	inStep, _ := c.(stepCollection)
+	return engine.Collection{Map: d, Check: d.Check, VersionOf: d.VersionOf, Codec: inStep.codec}
+}
+
+// stepCollection is a Map with the codec that a step of a job uses for it.
+type stepCollection struct {
+	Collection
+	codec any
+}
+
+func init() {
+	jobstep.DescribeCollection = func(c any) *jobstep.Collection { return c.(Collection).untyped().Describe() }
+	jobstep.WithCodec = func(c, codec any) any { return stepCollection{c.(Collection), codec} }
 }
 
 // NewMap declares a map whose values are serialized by codec. The name is stored with each entry, and must
@@ -63,16 +76,16 @@ func (m *Map[K, V]) untyped() *collection.Definition {
 
 func (m *Map[K, V]) subkey(key K) string { return m.definition.Subkey(reflect.ValueOf(key)) }
 
-func (m *Map[K, V]) decodeValue(row entries.Row) (value V, err error) {
+func (m *Map[K, V]) decodeValue(codec codecs.Codec[V], row entries.Row) (value V, err error) {
 	err = m.definition.Decode(row, func(data []byte, version int) (err error) {
-		value, err = m.codec.Decode(data, version)
+		value, err = codec.Decode(data, version)
 		return err
 	})
 	return value, err
 }
 
-func (m *Map[K, V]) decode(row entries.Row) (e Entry[K, V], err error) {
-	e.Value, err = m.decodeValue(row)
+func (m *Map[K, V]) decode(codec codecs.Codec[V], row entries.Row) (e Entry[K, V], err error) {
+	e.Value, err = m.decodeValue(codec, row)
 	if err != nil {
 		return e, err
 	}
@@ -109,13 +122,20 @@ type Entries[K MapKey, V any] struct {
 // transaction.
 var ErrTooManyChanges = collection.ErrTooManyChanges
 
+func (e Entries[K, V]) codec() codecs.Codec[V] {
+	if inStep := e.access.Codec(); inStep != nil {
+		return inStep.(codecs.Codec[V])
+	}
+	return e.m.codec
+}
+
 // Len returns the number of entries, in constant time.
 func (e Entries[K, V]) Len() int { return e.access.Len() }
 
 // Get returns a copy of an entry's value. Changes to the copy take effect only through Put.
 func (e Entries[K, V]) Get(key K) (value V, ok bool) {
 	ok = e.access.Get(e.m.subkey(key), func(row entries.Row) (err error) {
-		value, err = e.m.decodeValue(row)
+		value, err = e.m.decodeValue(e.codec(), row)
 		return err
 	})
 	return value, ok
@@ -124,7 +144,7 @@ func (e Entries[K, V]) Get(key K) (value V, ok bool) {
 // Put sets an entry. It encodes the value at once.
 func (e Entries[K, V]) Put(key K, value V) {
 	e.access.Put(e.m.subkey(key), func(storedVersion int) ([]byte, int, error) {
-		return codecs.Encode(e.m.codec, value, storedVersion)
+		return codecs.Encode(e.codec(), value, storedVersion)
 	})
 }
 
@@ -153,7 +173,7 @@ func (e Entries[K, V]) between(from, to string) iter.Seq2[K, V] {
 	return func(yield func(K, V) bool) {
 		var entry Entry[K, V]
 		decode := func(row entries.Row) (err error) {
-			entry, err = e.m.decode(row)
+			entry, err = e.m.decode(e.codec(), row)
 			return err
 		}
 		e.access.Range(from, to, decode, func() bool { return yield(entry.Key, entry.Value) })
@@ -199,7 +219,7 @@ func (m *Map[K, V]) Page(ctx context.Context, source Source, key string, after *
 
 func (m *Map[K, V]) read(ctx context.Context, source Source, key string, q entries.Query) (found []Entry[K, V], err error) {
 	err = readCollection(ctx, m.untyped(), source, key, q, func(row entries.Row) error {
-		entry, err := m.decode(row)
+		entry, err := m.decode(m.codec, row)
 		found = append(found, entry)
 		return err
 	})

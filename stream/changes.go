@@ -100,6 +100,7 @@ func evolveStep(old, now Step) (_ Step, problems []string) {
 			problems = append(problems, fmt.Sprintf("in its state, field %s would be erased (if that is intended, raise the codec's version)", erased[0]))
 		}
 	}
+	now.Collections, problems = evolveCollections(old.Collections, now.Collections, problems)
 	now.State, now.Inputs = encoding("its state", old.State, now.State), slices.Clone(now.Inputs)
 	for i, in := range now.Inputs {
 		now.Inputs[i].Values = encoding("the events from step "+in.From, old.input(in.Topic).Values, in.Values)
@@ -180,7 +181,7 @@ func (d Description) outdatedBy(other Description) (outdated []Step) {
 			known := s.State.fieldsOf(o.State.Reads)
 			ok = ok && s.State.Reads >= o.State.Version && (len(known) == 0 || len(missing(o.State.Fields, known)) == 0)
 		}
-		if !ok {
+		if !ok || !s.keepsCollectionsOf(o) {
 			outdated = append(outdated, s)
 		}
 	}

@@ -2,8 +2,8 @@ package stream
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
@@ -12,6 +12,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/stream/internal/exactjson"
 	"github.com/kafkafence/persistence/stream/internal/shape"
 )
 
@@ -21,23 +23,37 @@ type codecInfo interface {
 	Version() int
 }
 
-// valueCodec is a flow.Codec without its type.
+// valueCodec is a flow.Codec without its type. Its JSON is that of sources and outputs; see exactjson.External.
 type valueCodec struct {
 	codecInfo // the flow.Codec, so that its optional methods can be found
 	valueType reflect.Type
-	isStrict  bool // encode fails instead of replacing invalid UTF-8
-	newest    int  // the highest version that the codec reads
+	newest    int // the highest version that the codec reads
 	encode    func(value any) ([]byte, error)
 	decode    func(data []byte, version int) (any, error)
+	stored    *valueCodec // the same codec with exactjson.Stored; nil unless it is the default or comes from flow.JSON
 }
 
-// eraseCodec returns nil for nil. Inlining it would compile its closures again for each caller.
+// eraseCodec returns nil for nil.
 //
 //go:noinline
 func eraseCodec[T any](c flow.Codec[T]) *valueCodec {
 	if c == nil {
 		return nil
 	}
+	external, stored := exactjson.For(reflect.TypeFor[T]())
+	c, isJSON := jobstep.WithJSON(c, external)
+	erased := eraseUnchanged(c)
+	if isJSON {
+		c, _ = jobstep.WithJSON(c, stored)
+		erased.stored = eraseUnchanged(c)
+	}
+	return erased
+}
+
+// Inlining eraseUnchanged would compile its closures again for each caller.
+//
+//go:noinline
+func eraseUnchanged[T any](c flow.Codec[T]) *valueCodec {
 	return &valueCodec{
 		codecInfo: c,
 		valueType: reflect.TypeFor[T](),
@@ -48,7 +64,9 @@ func eraseCodec[T any](c flow.Codec[T]) *valueCodec {
 }
 
 // decodesLike reports whether c decodes a source's records as other does, which may be nil.
-func (c *valueCodec) decodesLike(other *valueCodec) bool { return c == other }
+func (c *valueCodec) decodesLike(other *valueCodec) bool {
+	return c == other || other != nil && c.stored != nil && other.stored != nil && c.valueType == other.valueType
+}
 
 // restores reports whether the type can survive the codec. Encoding a value for a link can still fail.
 func (c *valueCodec) restores() bool {
@@ -59,72 +77,82 @@ func (c *valueCodec) restores() bool {
 // plainJSON is the codecInfo of the default codecs.
 var plainJSON codecInfo = flow.JSON[any](1)
 
-// defaultValueCodec is defaultCodec for values of the type t.
+// defaultValueCodec is eraseCodec(flow.JSON[T](1)) for the type t.
 func defaultValueCodec(t reflect.Type) *valueCodec {
-	decode := func(data []byte, _ int) (any, error) {
-		value := reflect.New(t)
-		err := json.Unmarshal(data, value.Interface())
-		return value.Elem().Interface(), err
-	}
-	codec := &valueCodec{codecInfo: plainJSON, valueType: t, newest: 1, encode: json.Marshal, decode: decode}
-	return codec.strict()
-}
-
-// strict returns a copy of a JSON codec that fails instead of replacing invalid UTF-8.
-func (c *valueCodec) strict() *valueCodec {
-	strict := *c
-	strict.isStrict = true
-	strict.encode = func(value any) ([]byte, error) { return c.checkUTF8(c.encode(value)) }
-	return &strict
-}
-
-var errInvalidUTF8 = errors.New("a string is not valid UTF-8, and JSON would change it; use a []byte, strings.ToValidUTF8 or another codec")
-
-// checkUTF8 passes on a result of c.encode, unless that has replaced invalid UTF-8.
-func (c *valueCodec) checkUTF8(data []byte, err error) ([]byte, error) {
-	if err != nil || !bytes.Contains(data, []byte(`\ufffd`)) {
-		return data, err
-	}
-	// encoding/json writes that escape for an invalid byte, but not for the character that it decodes to.
-	if decoded, err := c.decode(data, c.Version()); err == nil {
-		if again, err := c.encode(decoded); err == nil && bytes.Count(again, []byte(`\ufffd`)) < bytes.Count(data, []byte(`\ufffd`)) {
-			return nil, errInvalidUTF8
+	with := func(j jobstep.JSON) *valueCodec {
+		decode := func(data []byte, _ int) (any, error) {
+			value := reflect.New(t)
+			err := j.Unmarshal(data, value.Interface())
+			return value.Elem().Interface(), err
 		}
+		return &valueCodec{codecInfo: plainJSON, valueType: t, newest: 1, encode: j.Marshal, decode: decode}
 	}
-	return data, nil
+	external, stored := exactjson.For(t)
+	codec := with(external)
+	codec.stored = with(stored)
+	return codec
 }
 
-// defaultCodec returns the default codec of a state: JSON that fails instead of replacing invalid UTF-8.
-func defaultCodec[S any]() flow.Codec[S] {
-	codec := flow.JSON[S](1)
-	return &strictJSON[S]{codec, eraseCodec(codec)}
-}
-
-type strictJSON[S any] struct {
-	flow.Codec[S]
-	erased *valueCodec
-}
-
-func (c *strictJSON[S]) Encode(state S) ([]byte, error) {
-	return c.erased.checkUTF8(c.Codec.Encode(state))
+// checkingUTF8 returns a copy of a JSON codec that fails if a function of the user's has replaced invalid UTF-8.
+func (c *valueCodec) checkingUTF8() *valueCodec {
+	checking := *c
+	checking.encode = func(value any) ([]byte, error) {
+		data, err := c.encode(value)
+		if err != nil {
+			return nil, err
+		}
+		return data, exactjson.CheckUTF8(data, func() ([]byte, error) {
+			decoded, err := c.decode(data, c.Version())
+			if err != nil {
+				return nil, err
+			}
+			return c.encode(decoded)
+		})
+	}
+	return &checking
 }
 
 // linkValues is the encoding of the values in a link: the codec's version as a varint, and then its bytes. A zero
 // byte comes first if those are nil. Without a codec, values are empty.
-type linkValues struct{ codec *valueCodec }
-
-func newLinkValues(codec *valueCodec) linkValues {
-	if !codec.isStrict && codec.ID() == plainJSON.ID() {
-		codec = codec.strict()
-	}
-	return linkValues{codec}
+type linkValues struct {
+	codec *valueCodec
+	// encodeDecoded encodes a value whose source bytes are known. It is nil if the link cannot use them.
+	encodeDecoded func(value any, original []byte) ([]byte, error)
 }
 
-func (l linkValues) encode(value any, original []byte) ([]byte, error) {
-	if l.codec == nil {
-		return []byte{}, nil
+func newLinkValues(codec *valueCodec) linkValues {
+	l := linkValues{codec: cmp.Or(codec.stored, codec)}
+	_, stored := exactjson.For(codec.valueType)
+	switch {
+	case codec.stored != nil && codec.Version() == codec.newest:
+		l.encodeDecoded = stored.MarshalDecoded
+	case codec.ID() == plainJSON.ID():
+		l.codec = l.codec.checkingUTF8()
 	}
-	data, err := l.codec.encode(value)
+	if codec.stored != nil && codec.Version() < codec.newest && !hasUpgrades(codec) { // both versions are read alike
+		older := l.codec.encode
+		l.encodeDecoded = func(value any, original []byte) ([]byte, error) {
+			data, err := older(value)
+			if errors.Is(err, exactjson.ErrChanged) {
+				return stored.MarshalDecoded(value, original)
+			}
+			return data, err
+		}
+	}
+	return l
+}
+
+// encode returns the value of a link's record. original is nil, or the source's bytes from which the link's codec, or
+// one that decodesLike it, has decoded the value.
+func (l linkValues) encode(value any, original []byte) (data []byte, err error) {
+	switch {
+	case l.codec == nil:
+		return []byte{}, nil
+	case original != nil && l.encodeDecoded != nil:
+		data, err = l.encodeDecoded(value, original)
+	default:
+		data, err = l.codec.encode(value)
+	}
 	encoded := make([]byte, 0, 2+len(data))
 	if data == nil {
 		encoded = append(encoded, 0)

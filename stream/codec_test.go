@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/stream/internal/exactjson"
 )
 
 // These bytes are stored in Kafka; see docs/reference/format.md.
@@ -46,7 +47,7 @@ func TestJSONRefusesOnlyInvalidUTF8(t *testing.T) {
 		Raw  json.RawMessage
 	}
 	for _, values := range []linkValues{newLinkValues(defaultValueCodec(reflect.TypeFor[value]())), newLinkValues(eraseCodec(flow.JSON[value](2)))} {
-		for text, want := range map[string]error{"\ufffd": nil, `\ufffd`: nil, "a\xffb": errInvalidUTF8} {
+		for text, want := range map[string]error{"\ufffd": nil, `\ufffd`: nil, "a\xffb": exactjson.ErrInvalidUTF8} {
 			_, err := values.encode(value{text, json.RawMessage(`"\ufffd"`)}, nil)
 			require.ErrorIs(t, err, want, "%q", text)
 		}

@@ -29,6 +29,9 @@ type Step struct {
 	State      *Encoding `json:",omitempty"` // of a fold's state or an aggregate
 	Windows    string    `json:",omitempty"` // the windows, or a join's kind and bounds
 	InOrder    bool      `json:",omitempty"` // events wait until their time has come
+
+	// Collections has a fold's maps by name. A stored description also has removed ones, because their entries remain.
+	Collections map[string]*Encoding `json:",omitempty"`
 }
 
 // Input is a topic that a step consumes.
@@ -47,6 +50,7 @@ type Encoding struct {
 
 	Upgrades bool                      `json:",omitempty"` // for JSON, whether earlier versions pass through a [flow.Upgrade]
 	Earlier  map[int]map[string]string `json:",omitempty"` // in a stored description, the Fields of earlier versions
+	Key      string                    `json:",omitempty"` // for a collection, the kind of its keys: "string", "int" or "uint"
 }
 
 // Describe validates the job and describes it, without connecting. The error lists all mistakes in the definition.

@@ -4,6 +4,8 @@ import (
 	"reflect"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/stream/internal/exactjson"
 )
 
 // StepOption configures a [Fold] or an [Aggregate].
@@ -39,10 +41,12 @@ func applyOptions[S any](s *step, options []StepOption) (flow.Codec[S], []flow.C
 	o := s.readOptions(options)
 	codec, ok := o.codec.(flow.Codec[S])
 	if !ok {
-		codec = defaultCodec[S]()
+		codec = flow.JSON[S](1)
 	}
-	s.setState(o, eraseCodec(codec), ok)
-	return codec, o.collections
+	_, stored := exactjson.For(reflect.TypeFor[S]())
+	codec, _ = jobstep.WithJSON(codec, stored)
+	s.setState(o, eraseUnchanged(codec), ok)
+	return codec, s.addCollections(o.collections)
 }
 
 func (s *step) readOptions(options []StepOption) (o stepOptions) {

@@ -6,6 +6,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"reflect"
+
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // Codec has the methods of flow.Codec.
@@ -63,6 +65,21 @@ func (c *codec[S]) Decode(data []byte, version int) (s S, err error) {
 	return c.decode(data)
 }
 
+// WithJSON implements jobstep.Codec.
+func (c *codec[S]) WithJSON(j jobstep.JSON) any {
+	if c.jsonType == nil {
+		return nil
+	}
+	return &codec[S]{
+		builtin: c.builtin,
+		encode:  func(s S) ([]byte, error) { return j.Marshal(s) },
+		decode: func(data []byte) (s S, err error) {
+			err = j.Unmarshal(data, &s)
+			return s, err
+		},
+	}
+}
+
 // builtin is the part of a codec that does not depend on the state type.
 type builtin struct {
 	id            string
@@ -76,8 +93,7 @@ func (b *builtin) ID() string          { return b.id }
 func (b *builtin) Version() int        { return b.version }
 func (b *builtin) asBuiltin() *builtin { return b }
 
-// HasUpgrades reports whether the codec converts earlier versions. Package stream, which cannot import this package,
-// finds the method with a type assertion.
+// HasUpgrades implements jobstep.Codec.
 func (b *builtin) HasUpgrades() bool { return len(b.upgrades) > 0 }
 
 // builtinOf returns nil unless c is a result of JSON or New.
@@ -132,6 +148,20 @@ type writeOlderCodec[S any] struct {
 func (b *writeOlderCodec[S]) Version() int          { return b.Codec.Version() - 1 }
 func (b *writeOlderCodec[S]) newer() Info           { return b.Codec }
 func (b *writeOlderCodec[S]) hasOlderEncoder() bool { return b.older != nil }
+
+// WithJSON implements jobstep.Codec.
+func (b *writeOlderCodec[S]) WithJSON(j jobstep.JSON) any {
+	if newer, ok := jobstep.WithJSON(b.Codec, j); ok {
+		return &writeOlderCodec[S]{newer, b.older}
+	}
+	return nil
+}
+
+// HasUpgrades implements jobstep.Codec.
+func (b *writeOlderCodec[S]) HasUpgrades() bool {
+	newer, ok := b.Codec.(jobstep.Codec)
+	return ok && newer.HasUpgrades()
+}
 
 func (b *writeOlderCodec[S]) Encode(s S) ([]byte, error) {
 	if b.older == nil {

@@ -28,6 +28,9 @@ type Access struct {
 // Open returns the map of the call's key.
 func (d *Definition) Open(scope *engine.CallScope) Access { return Access{d, scope, scope.Edit(d)} }
 
+// Codec returns the codec that replaces the map's in this flow, or nil.
+func (a Access) Codec() any { return a.scope.CodecOf(a.definition) }
+
 // Len returns the number of entries.
 func (a Access) Len() int { return a.editor.Len(a.definition.name) }
 

@@ -14,12 +14,14 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // Definition is a flow.Map without its types. Its address identifies the map. It is safe for concurrent use.
 type Definition struct {
 	name         string
 	codec        codecs.Info
+	valueType    reflect.Type
 	keyType      string // see format.EntryTag
 	tag          string // of entries in the codec's version
 	valueIsPlain bool   // a decoded value cannot be used to modify the bytes that it was decoded from
@@ -27,7 +29,7 @@ type Definition struct {
 
 // Define describes a map with the given key and value types. Check reports an invalid name or codec.
 func Define(name string, codec codecs.Info, key, value reflect.Type) Definition {
-	d := Definition{name: name, codec: codec, keyType: "uint", valueIsPlain: codecs.IsShallowCopySafe(codecs.StateType(codec, value))}
+	d := Definition{name: name, codec: codec, valueType: value, keyType: "uint", valueIsPlain: codecs.IsShallowCopySafe(codecs.StateType(codec, value))}
 	if key.Kind() == reflect.String {
 		d.keyType = "string"
 	} else if reflect.Zero(key).CanInt() {
@@ -56,6 +58,14 @@ func (d *Definition) Check() error {
 		return fmt.Errorf("%s: %w", d.name, err)
 	}
 	return nil
+}
+
+// Describe implements jobstep.DescribeCollection. d may be nil.
+func (d *Definition) Describe() *jobstep.Collection {
+	if d.Check() != nil {
+		return nil
+	}
+	return &jobstep.Collection{KeyType: d.keyType, ValueType: d.valueType, Codec: d.codec, Newest: codecs.MaxReadableVersion(d.codec)}
 }
 
 func (d *Definition) tagOf(version int) string {

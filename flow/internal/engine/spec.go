@@ -65,6 +65,7 @@ type Collection struct {
 	Map       Map                           // nil if the element is nil
 	Check     func() error                  // validates the Map
 	VersionOf func(tag string) (int, error) // codecs.VersionOf for the tag of an entry
+	Codec     any                           // replaces the Map's codec in a step of a job; otherwise nil
 }
 
 // foldOf returns the fold function for a topic, or nil if it has none.

@@ -14,7 +14,7 @@ import (
 
 // Of maps each path in the JSON form of t to its kind: "string", "integer", "float", "bool", "bytes", "array",
 // "map", "object", or "custom" for a type that marshals itself. The root is "$", and paths look like "$.Bids[].Price".
-// It fails if a value of type t would not survive encoding and decoding.
+// It fails if a value of type t would not survive encoding and decoding, but still returns the other paths.
 func Of(t reflect.Type) (map[string]string, error) {
 	kinds := make(map[string]string)
 	return kinds, add(kinds, "$", t, nil)
@@ -28,12 +28,14 @@ func add(kinds map[string]string, path string, t reflect.Type, parents []reflect
 	switch v := reflect.Zero(t); {
 	case t.Kind() == reflect.Pointer:
 		if kind := t.Elem().Kind(); kind == reflect.Pointer || (kind == reflect.Slice || kind == reflect.Map) && !unmarshalsItself(t.Elem()) {
+			_ = add(kinds, path, t.Elem(), parents)
 			return fmt.Errorf("%s: JSON restores a pointer to a nil %v as a nil pointer; put that value in a struct, or use another codec", path, t.Elem())
 		}
 		return add(kinds, path, t.Elem(), parents)
 	case unmarshalsItself(t):
 		kinds[path] = "custom"
 	case implements[json.Marshaler](t), implements[encoding.TextMarshaler](t):
+		kinds[path] = "custom"
 		return fmt.Errorf("%s: type %v marshals itself, but does not unmarshal itself; add that method, or use another codec", path, t)
 	case t.Kind() == reflect.String, t.Kind() == reflect.Bool:
 		kinds[path] = t.Kind().String()
@@ -56,12 +58,13 @@ func add(kinds map[string]string, path string, t reflect.Type, parents []reflect
 		kinds[path] = "object"
 		return addFields(kinds, path, t, parents)
 	default:
+		kinds[path] = t.Kind().String()
 		return fmt.Errorf("%s: JSON does not restore a value of type %v; use a concrete type, or another codec", path, t)
 	}
 	return nil
 }
 
-func addFields(kinds map[string]string, path string, t reflect.Type, parents []reflect.Type) error {
+func addFields(kinds map[string]string, path string, t reflect.Type, parents []reflect.Type) (first error) {
 	for f := range t.Fields() {
 		tag := f.Tag.Get("json")
 		name, _, _ := strings.Cut(tag, ",")
@@ -72,15 +75,15 @@ func addFields(kinds map[string]string, path string, t reflect.Type, parents []r
 		case f.Anonymous && name == "" && embedded:
 			fieldPath = path
 		case !f.IsExported():
-			return fmt.Errorf("%s: JSON drops the unexported field; export it, tag it `json:\"-\"`, or use another codec", fieldPath)
+			first = cmp.Or(first, fmt.Errorf("%s: JSON drops the unexported field; export it, tag it `json:\"-\"`, or use another codec", fieldPath))
+			continue
 		case kinds[fieldPath] != "":
-			return fmt.Errorf("%s: two fields have this name, and JSON drops one; rename it with a tag", fieldPath)
+			first = cmp.Or(first, fmt.Errorf("%s: two fields have this name, and JSON drops one; rename it with a tag", fieldPath))
+			continue
 		}
-		if err := add(kinds, fieldPath, f.Type, parents); err != nil {
-			return err
-		}
+		first = cmp.Or(first, add(kinds, fieldPath, f.Type, parents))
 	}
-	return nil
+	return first
 }
 
 func unmarshalsItself(t reflect.Type) bool {

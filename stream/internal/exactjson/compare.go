@@ -1,0 +1,244 @@
+package exactjson
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"reflect"
+	"slices"
+	"time"
+)
+
+// This file decides whether a decoded value is the one that was encoded.
+
+const matchMethods = "give the type a MarshalJSON with a value receiver and an UnmarshalJSON that undoes it, or use another codec"
+
+// change is a part of a value that JSON does not keep.
+type change struct{ path, what, remedy string }
+
+func (c *change) in(t reflect.Type) error {
+	return fmt.Errorf("%w this %v: $%s %s; %s", ErrChanged, t, c.path, c.what, c.remedy)
+}
+
+func (c *change) below(path string) *change {
+	c.path = path + c.path
+	return c
+}
+
+// comparison ignores the differences that carry no data: nil and empty, time zones, caches and omitted fields.
+type comparison struct {
+	seen visited
+	// onlyNumbers reports only numbers that turn into other numbers, and not into zero.
+	onlyNumbers bool
+}
+
+// compare returns the first change. before must be addressable exactly if it was for json.Marshal.
+func (c comparison) compare(before, after reflect.Value) *change {
+	n := nodeOf(before.Type())
+	if c.onlyNumbers && (before.IsZero() || after.IsZero() || n.marshalsItself(before)) || n.Type == rawType || c.seen.again(before) {
+		return nil
+	}
+	if before.CanInterface() && n.marshalsItself(before) {
+		if reflect.DeepEqual(before.Interface(), after.Interface()) {
+			return nil
+		}
+		if same, known := callEqual(before, after); known {
+			return c.require(same, before, after)
+		}
+		// The method decides what its unexported fields mean. It may write a set in any order.
+		a, b := encode(before), encode(after)
+		slices.Sort(a)
+		slices.Sort(b)
+		if !bytes.Equal(a, b) {
+			return c.require(false, before, after)
+		}
+	}
+	switch n.Kind() {
+	case reflect.Pointer:
+		if before.IsNil() || after.IsNil() {
+			return c.require(before.IsNil() == after.IsNil(), before, after)
+		}
+		return c.compare(before.Elem(), after.Elem())
+	case reflect.Interface:
+		return c.compareInterfaces(before, after)
+	case reflect.Struct:
+		return c.compareFields(before, after, n)
+	case reflect.Slice, reflect.Array, reflect.Map:
+		return c.compareElements(before, after)
+	case reflect.Func, reflect.Chan:
+		return nil
+	}
+	bothNaN := !before.Equal(before) && !after.Equal(after)
+	isEmptyNumber := n.Type == reflect.TypeFor[json.Number]() && before.IsZero() // written as 0
+	return c.require(before.Equal(after) || bothNaN || isEmptyNumber, before, after)
+}
+
+func (c comparison) require(same bool, before, after reflect.Value) *change {
+	if same || c.onlyNumbers && !isNumber(before) {
+		return nil
+	}
+	return &change{what: fmt.Sprintf("(%v) would change from %.60s to %.60s", before.Type(), fmt.Sprint(before), fmt.Sprint(after)), remedy: matchMethods}
+}
+
+func isNumber(v reflect.Value) bool { return v.CanInt() || v.CanUint() || v.CanFloat() }
+
+// compareInterfaces accepts other dynamic types with the same JSON, such as a float64 for a small int.
+func (c comparison) compareInterfaces(before, after reflect.Value) *change {
+	if !before.IsNil() && !after.IsNil() && before.Elem().Type() == after.Elem().Type() {
+		return c.compare(before.Elem(), after.Elem())
+	}
+	if lost := checkWritten(before, nodeOf(before.Type())); lost != nil {
+		return lost
+	}
+	document := func(v reflect.Value) (decoded any) {
+		external, _ := For(reflect.TypeFor[any]())
+		_ = external.Unmarshal(encode(v), &decoded)
+		return decoded
+	}
+	changed := c.require(reflect.DeepEqual(document(before), document(after)), before, after)
+	if changed != nil {
+		changed.remedy = "use a concrete type, or another codec"
+	}
+	return changed
+}
+
+func (c comparison) compareElements(before, after reflect.Value) *change {
+	if before.Len() != after.Len() {
+		return c.require(false, before, after)
+	}
+	var byEncoding map[string]reflect.Value // for keys that == does not recognize, such as times
+	for key, elem := range before.Seq2() {
+		var other reflect.Value
+		if before.Kind() != reflect.Map {
+			other = after.Index(int(key.Int()))
+		} else if other = after.MapIndex(key); !other.IsValid() {
+			if byEncoding == nil {
+				byEncoding = make(map[string]reflect.Value)
+				for otherKey := range after.Seq() {
+					byEncoding[string(encode(otherKey))] = otherKey
+				}
+			}
+			otherKey, ok := byEncoding[string(encode(key))]
+			if !ok || c.compare(key, otherKey) != nil {
+				return c.require(false, before, after)
+			}
+			other = after.MapIndex(otherKey)
+		}
+		if changed := c.compare(elem, other); changed != nil {
+			return changed.below("[]")
+		}
+	}
+	return nil
+}
+
+func (c comparison) compareFields(before, after reflect.Value, n *node) *change {
+	// Unexported fields are caches, or up to the marshal method, unless the type seems to lack one of its own.
+	countsUnexported := (n.unmarshals || n.isOpaque) && !n.marshalsItself(before) || n.embedsMarshaler
+	for f, a := range before.Fields() {
+		var changed *change
+		switch b := after.Field(f.Index[0]); {
+		case isOmitted(f):
+		case f.IsExported() || isEmbeddedStruct(f):
+			changed = c.compare(a, b)
+		case countsUnexported && !c.onlyNumbers && !isEmpty(a):
+			isScalar := isNumber(a) || a.Kind() == reflect.String
+			changed = c.require(!isEmpty(b) && (!isScalar || a.Equal(b)), a, b)
+		}
+		if changed != nil {
+			if cause := checkFields(before, n); cause != nil {
+				return cause
+			}
+			if changed.path == "" && after.Field(f.Index[0]).IsZero() {
+				changed.remedy = "tag it `json:\"-\"` if it need not be kept, or " + changed.remedy
+			}
+			return changed.below("." + f.Name)
+		}
+	}
+	return nil
+}
+
+func isEmpty(v reflect.Value) bool {
+	return v.IsZero() || (v.Kind() == reflect.Map || v.Kind() == reflect.Slice) && v.Len() == 0
+}
+
+// callEqual compares with the type's own Equal method, if it has one.
+func callEqual(a, b reflect.Value) (same, known bool) {
+	if a.CanConvert(timeType) {
+		return a.Convert(timeType).Interface().(time.Time).Equal(b.Convert(timeType).Interface().(time.Time)), true
+	}
+	if method := addressOf(a).MethodByName("Equal"); method.IsValid() {
+		for _, argument := range []reflect.Value{b, addressOf(b)} {
+			if t := method.Type(); t.NumIn() == 1 && t.In(0) == argument.Type() && t.NumOut() == 1 && t.Out(0).Kind() == reflect.Bool {
+				return method.Call([]reflect.Value{argument})[0].Bool(), true
+			}
+		}
+	}
+	return false, false
+}
+
+// addressOf returns a pointer to v, or to a copy.
+func addressOf(v reflect.Value) reflect.Value {
+	if v.CanAddr() {
+		return v.Addr()
+	}
+	copied := reflect.New(v.Type())
+	copied.Elem().Set(v)
+	return copied
+}
+
+// encode returns the JSON of a part of a value, or nil if it has none.
+func encode(v reflect.Value) []byte {
+	if !v.CanInterface() {
+		return nil
+	}
+	if v.CanAddr() {
+		v = v.Addr()
+	}
+	data, _ := json.Marshal(v.Interface())
+	return data
+}
+
+// visited ends the cycles that a type with its own methods, or an unexported field, can have.
+type visited map[reference]bool
+
+type reference struct {
+	reflect.Type
+	address uintptr
+}
+
+// again reports whether v is a pointer or map that it has seen before.
+func (seen visited) again(v reflect.Value) bool {
+	if v.Kind() != reflect.Pointer && v.Kind() != reflect.Map || v.IsNil() {
+		return false
+	}
+	r := reference{v.Type(), v.Pointer()}
+	found := seen[r]
+	seen[r] = true
+	return found
+}
+
+// hasString reports whether any string in v matches.
+func (seen visited) hasString(v reflect.Value, matches func(string) bool) bool {
+	if seen.again(v) {
+		return false
+	}
+	switch v.Kind() {
+	case reflect.String:
+		return matches(v.String())
+	case reflect.Pointer, reflect.Interface:
+		return seen.hasString(v.Elem(), matches)
+	case reflect.Slice, reflect.Array, reflect.Map:
+		for key, elem := range v.Seq2() {
+			if seen.hasString(key, matches) || seen.hasString(elem, matches) {
+				return true
+			}
+		}
+	case reflect.Struct:
+		for _, part := range v.Fields() {
+			if seen.hasString(part, matches) {
+				return true
+			}
+		}
+	}
+	return false
+}

@@ -1,0 +1,193 @@
+// Package exactjson is encoding/json without its silent changes: a value is kept, or the error says what would change and
+// what to do. Each verdict depends on that value alone. Values that encoding/json keeps have the same bytes here.
+package exactjson
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"reflect"
+	"unicode/utf8"
+)
+
+// ErrInvalidUTF8 means that a value has a string that JSON cannot hold.
+var ErrInvalidUTF8 = errors.New("a string is not valid UTF-8, and JSON would change it; use a []byte, strings.ToValidUTF8 or another codec")
+
+// ErrChanged means that a value would not survive for another reason.
+var ErrChanged = errors.New("JSON cannot carry")
+
+// External encodes and decodes the values of one type that a job exchanges with other programs. They need not
+// survive a round trip. It is safe for concurrent use.
+type External struct{ root *node }
+
+// Stored is like External, for the values that a job reads back.
+type Stored struct{ root *node }
+
+// For returns the encodings of a type.
+func For(t reflect.Type) (External, Stored) {
+	root := nodeOf(t)
+	return External{root}, Stored{root}
+}
+
+// Marshal fails if the JSON would lack or misstate a part of the value that its type does not omit on purpose.
+func (e External) Marshal(value any) ([]byte, error) {
+	data, err := marshal(e.root, value)
+	if err != nil || e.root.isPlain || value == nil {
+		return data, err
+	}
+	if c := checkWritten(reflect.ValueOf(value), nodeOf(reflect.TypeOf(value))); c != nil {
+		return nil, c.in(e.root.Type)
+	}
+	return data, nil
+}
+
+// Unmarshal decodes into a pointer to a zero value. It differs from json.Unmarshal in these ways:
+//   - It skips a byte order mark.
+//   - A field's exact name wins over one in another letter case.
+//   - In an interface, an integer that a float64 would change becomes a json.Number.
+//   - It fails instead of replacing invalid text, or of turning the document null into a zero value.
+func (e External) Unmarshal(data []byte, target any) error {
+	data = bytes.TrimPrefix(data, byteOrderMark)
+	err := json.Unmarshal(data, target)
+	if err != nil && !json.Valid(data) {
+		return err
+	}
+	if !e.root.holdsNull() && string(bytes.TrimSpace(data)) == "null" {
+		return fmt.Errorf("the value is null, which a %[1]v cannot hold; read a *%[1]v instead", e.root.Type)
+	}
+	found := scan(data, e.root)
+	if len(found.edits) == 0 && !found.hasLargeInteger {
+		return err
+	}
+	data, err = found.apply()
+	if err != nil {
+		return err
+	}
+	v := reflect.ValueOf(target).Elem()
+	v.SetZero()
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.UseNumber()
+	if err := decoder.Decode(target); err != nil {
+		return err
+	}
+	v.Set(afterUnmarshal.copyOf(v, e.root))
+	return nil
+}
+
+// normalize returns a document that Stored.Unmarshal reads as External.Unmarshal reads data, or nil if there is none.
+func normalize(data []byte, root *node) []byte {
+	data = bytes.TrimPrefix(data, byteOrderMark)
+	if !json.Valid(data) {
+		return nil
+	}
+	found := scan(data, root)
+	data, err := found.apply()
+	if err != nil || found.hasLargeInteger {
+		return nil
+	}
+	return expandBinaryKeys(data)
+}
+
+// Marshal fails if Unmarshal would not restore the value.
+func (s Stored) Marshal(value any) ([]byte, error) {
+	data, err := marshal(s.root, value)
+	if err != nil || s.root.isPlain || value == nil {
+		return data, err
+	}
+	before := reflect.ValueOf(value).Convert(s.root.Type)
+	after := reflect.New(s.root.Type)
+	if err := s.readBack(data, after.Interface()); err != nil {
+		if cause := checkWritten(before, s.root); cause != nil {
+			return nil, cause.in(s.root.Type)
+		}
+		return nil, fmt.Errorf("%w this %v: it is written as %.100s, which cannot be read back: %w; %s", ErrChanged, s.root.Type, data, err, matchMethods)
+	}
+	if reflect.DeepEqual(value, after.Elem().Interface()) {
+		return data, nil
+	}
+	if c := (comparison{seen: visited{}}).compare(before, after.Elem()); c != nil {
+		return nil, c.in(s.root.Type)
+	}
+	return data, nil
+}
+
+// Unmarshal decodes a result of Marshal into a pointer to a zero value.
+func (s Stored) Unmarshal(data []byte, target any) error {
+	err := json.Unmarshal(data, target)
+	if err != nil && bytes.Contains(data, []byte(binaryKeyStart)) {
+		return External(s).Unmarshal(data, target)
+	}
+	return err
+}
+
+// readBack is Unmarshal for a format that the type's methods may not expect, so a panic becomes an error.
+func (s Stored) readBack(data []byte, target any) (err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			err = fmt.Errorf("panic: %v", p)
+		}
+	}()
+	return s.Unmarshal(data, target)
+}
+
+// MarshalDecoded is like Marshal, for a value that External.Unmarshal has decoded from original. It returns that document
+// unless the value's own encoding restores all of it, even what its methods have put into omitted fields.
+func (s Stored) MarshalDecoded(value any, original []byte) ([]byte, error) {
+	data, err := marshal(s.root, value)
+	if err == nil && s.root.isPlain {
+		return data, nil
+	}
+	after := reflect.New(s.root.Type)
+	if err == nil && s.readBack(data, after.Interface()) == nil && reflect.DeepEqual(value, after.Elem().Interface()) {
+		return data, nil
+	}
+	if forwarded := normalize(original, s.root); forwarded != nil {
+		return forwarded, nil
+	}
+	return s.Marshal(value)
+}
+
+var (
+	byteOrderMark = []byte("\xef\xbb\xbf")
+	// encoding/json writes this escape for an invalid byte, but not for the character that it decodes to.
+	replacement = []byte(`\ufffd`)
+)
+
+// marshal is json.Marshal, except for strings that are not valid UTF-8.
+func marshal(root *node, value any) ([]byte, error) {
+	data, err := json.Marshal(value)
+	if err != nil || !bytes.Contains(data, replacement) {
+		return data, err
+	}
+	marked := beforeMarshal.copyOf(reflect.ValueOf(value), nodeOf(reflect.TypeOf(value)))
+	data, err = json.Marshal(marked.Interface())
+	if err != nil {
+		return nil, err
+	}
+	isInvalid := func(s string) bool { return !utf8.ValidString(s) }
+	if bytes.Contains(data, replacement) && (visited{}).hasString(marked, isInvalid) {
+		return nil, ErrInvalidUTF8
+	}
+	err = CheckUTF8(data, func() ([]byte, error) { // a method can make a string from bytes
+		decoded := reflect.New(root.Type)
+		if err := json.Unmarshal(data, decoded.Interface()); err != nil {
+			return nil, err
+		}
+		return json.Marshal(decoded.Elem().Interface())
+	})
+	if err != nil {
+		return nil, err
+	}
+	return expandBinaryKeys(data), nil
+}
+
+// CheckUTF8 returns ErrInvalidUTF8 if encoding/json has replaced invalid UTF-8 in data. reencode decodes data and encodes the result.
+func CheckUTF8(data []byte, reencode func() ([]byte, error)) error {
+	if n := bytes.Count(data, replacement); n > 0 {
+		if again, err := reencode(); err == nil && bytes.Count(again, replacement) < n {
+			return ErrInvalidUTF8
+		}
+	}
+	return nil
+}

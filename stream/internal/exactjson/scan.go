@@ -1,0 +1,236 @@
+package exactjson
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf16"
+	"unicode/utf8"
+)
+
+// This file finds the parts of a document that json.Unmarshal would misread.
+
+// scanner reads a valid document along with its Go type.
+type scanner struct {
+	data []byte
+	at   int
+
+	edits           []edit
+	hasLargeInteger bool // in an interface
+}
+
+// edit replaces a part of the document, or says why it cannot be read.
+type edit struct {
+	start, end int
+	text       string
+	err        error
+}
+
+// scan requires valid JSON.
+func scan(data []byte, root *node) scanner {
+	s := scanner{data: data}
+	s.value(root, false)
+	return s
+}
+
+// apply returns the edited document. An edit inside another has no effect.
+func (s *scanner) apply() (edited []byte, _ error) {
+	slices.SortFunc(s.edits, func(a, b edit) int { return cmp.Compare(a.start, b.start) })
+	done := 0
+	for _, e := range s.edits {
+		if e.start < done {
+			continue
+		}
+		if e.err != nil {
+			return nil, e.err
+		}
+		edited = append(append(edited, s.data[done:e.start]...), e.text...)
+		done = e.end
+	}
+	return append(edited, s.data[done:]...), nil
+}
+
+// next moves to the next token, past separators, and returns its first byte.
+func (s *scanner) next() byte {
+	for ; ; s.at++ {
+		if c := s.data[s.at]; c > ' ' && c != ',' && c != ':' {
+			return c
+		}
+	}
+}
+
+// value reads a value that is decoded into n, or that is ignored if n is nil.
+func (s *scanner) value(n *node, inKey bool) {
+	for n != nil && n.Kind() == reflect.Pointer {
+		n = n.elem
+	}
+	first := s.next()
+	start := s.at
+	switch {
+	case n != nil && n.unmarshals:
+		s.value(nil, false)
+		if part := s.data[start:s.at]; !isValidText(part) && replacesText(n, part) {
+			s.refuseText(start)
+		}
+	case first == '"':
+		if _, isSimple := s.text(); n != nil && !isSimple && !isValidText(s.data[start:s.at]) {
+			s.refuseText(start)
+		}
+	case first == '{' && n != nil && n.Kind() == reflect.Struct:
+		s.object(n, inKey)
+	case first == '{' && n != nil && n.Kind() == reflect.String && inKey:
+		s.value(nil, false)
+		if marked, ok := parseBinaryKey(s.data[start:s.at]); ok {
+			s.edits = append(s.edits, edit{start: start, end: s.at, text: marked})
+		}
+	case first == '{' || first == '[':
+		key, elem := n, n
+		if n != nil && n.Kind() != reflect.Interface {
+			key, elem = n.key, n.elem
+		}
+		for s.at++; s.next() != '}' && s.next() != ']'; {
+			if first == '{' {
+				s.value(key, false)
+			}
+			s.value(elem, inKey)
+		}
+		s.at++
+	default:
+		for s.at < len(s.data) && !endsLiteral(s.data[s.at]) {
+			s.at++
+		}
+		if n != nil && n.Kind() == reflect.Interface && isLargeInteger(s.data[start:s.at]) {
+			s.hasLargeInteger = true
+		}
+	}
+}
+
+func endsLiteral(c byte) bool { return c <= ' ' || c == ',' || c == '}' || c == ']' }
+
+// text reads a string, and returns it with its quotes. A simple one is ASCII without escapes.
+func (s *scanner) text() (quoted []byte, isSimple bool) {
+	rest := s.data[s.at:]
+	var bits byte
+	i := 1
+	for ; rest[i] != '"'; i++ {
+		bits |= rest[i]
+		if rest[i] == '\\' {
+			bits |= utf8.RuneSelf
+			i++
+		}
+	}
+	s.at += i + 1
+	return rest[:i+1], bits < utf8.RuneSelf
+}
+
+// object reads a struct, and blanks the members that match a field in another letter case beside its exact name.
+func (s *scanner) object(n *node, inKey bool) {
+	type member struct{ field, start, end int }
+	inexact := make([]member, 0, 16)
+	hasExact := make([]bool, len(n.fields))
+	previous := -1
+	for s.at++; s.next() != '}'; {
+		start := s.at
+		i, isExact := n.match(s.name(), previous+1)
+		if i < 0 {
+			s.value(nil, false)
+			continue
+		}
+		previous = i
+		s.value(n.fields[i].node, inKey || n.fields[i].isKey)
+		if isExact {
+			hasExact[i] = true
+		} else {
+			inexact = append(inexact, member{i, start, s.at})
+		}
+	}
+	s.at++
+	for _, m := range inexact {
+		if hasExact[m.field] {
+			s.edits = append(s.edits, edit{start: m.start, end: m.end, text: `"":0`}) // no field has that name
+		}
+	}
+}
+
+func (s *scanner) name() []byte {
+	quoted, isSimple := s.text()
+	if isSimple {
+		return quoted[1 : len(quoted)-1]
+	}
+	var name string
+	_ = json.Unmarshal(quoted, &name) // the document is valid
+	return []byte(name)
+}
+
+// match returns the field into which json.Unmarshal decodes a member, or -1. It tries the likely one first.
+func (n *node) match(name []byte, likely int) (i int, isExact bool) {
+	if likely < len(n.fields) && n.fields[likely].name == string(name) {
+		return likely, true
+	}
+	if i, ok := n.byName[string(name)]; ok {
+		return i, true
+	}
+	text := string(name)
+	for i := range n.fields {
+		if strings.EqualFold(n.fields[i].name, text) {
+			return i, false
+		}
+	}
+	return -1, false
+}
+
+func (s *scanner) refuseText(start int) {
+	err := fmt.Errorf("the text %.60q at byte %d is not valid UTF-8 or has half a surrogate pair, and JSON would change it; "+
+		"read it as a json.RawMessage, or convert it in a Source.Codec from flow.NewCodec", bytes.Trim(s.data[start:s.at], `"`), start)
+	s.edits = append(s.edits, edit{start: start, end: s.at, err: err})
+}
+
+// isValidText reports whether a valid JSON value is UTF-8, and escapes surrogates only in pairs.
+func isValidText(data []byte) bool {
+	for rest := data; ; {
+		i := bytes.IndexByte(rest, '\\')
+		if i < 0 {
+			return utf8.Valid(data)
+		}
+		rest = rest[i:]
+		if r := escapedRune(rest); utf16.IsSurrogate(r) {
+			rest = rest[len(`\u0000`):]
+			if utf16.DecodeRune(r, escapedRune(rest)) == utf8.RuneError {
+				return false
+			}
+		}
+		rest = rest[2:]
+	}
+}
+
+// escapedRune returns the value of a leading \uXXXX, or 0.
+func escapedRune(data []byte) rune {
+	if !bytes.HasPrefix(data, []byte(`\u`)) {
+		return 0
+	}
+	r, _ := strconv.ParseUint(string(data[2:6]), 16, 16)
+	return rune(r)
+}
+
+// replacesText reports whether a type that unmarshals itself replaces the invalid text in data. It may also keep,
+// convert or ignore it.
+func replacesText(n *node, data []byte) bool {
+	decoded := reflect.New(n.Type)
+	isReplaced := func(s string) bool { return strings.Contains(s, "\ufffd") }
+	return json.Unmarshal(data, decoded.Interface()) == nil && visited{}.hasString(decoded, isReplaced)
+}
+
+// isLargeInteger reports whether a literal is an integer that a float64 would change, in value or when it is written.
+func isLargeInteger(literal []byte) bool {
+	const exactDigits = 15
+	if len(literal) <= exactDigits || bytes.ContainsAny(literal, ".eE") {
+		return false
+	}
+	f, _ := strconv.ParseFloat(string(literal), 64)
+	return strconv.FormatFloat(f, 'f', 0, 64) != string(literal) || strconv.FormatFloat(f, 'f', -1, 64) != string(literal)
+}

@@ -1,0 +1,107 @@
+package exactjson
+
+import (
+	"bytes"
+	"fmt"
+	"reflect"
+)
+
+// This file decides whether JSON states a value correctly, for a reader whose type is unknown.
+
+// checkWritten returns the first part of v that json.Marshal has lost or misstated. A type's own marshal method is trusted.
+func checkWritten(v reflect.Value, n *node) *change {
+	if n.isPlain || v.IsZero() {
+		return nil
+	}
+	if lost := checkFields(v, n); lost != nil || n.marshalsItself(v) {
+		return lost
+	}
+	if n.unmarshals { // it may read another format than it writes, but not the same format in other units
+		after := reflect.New(n.Type)
+		if (Stored{n}).readBack(encode(v), after.Interface()) == nil {
+			if changed := (comparison{seen: visited{}, onlyNumbers: true}).compare(v, after.Elem()); changed != nil {
+				return changed
+			}
+		}
+	}
+	switch n.Kind() {
+	case reflect.Interface:
+		return checkWritten(v.Elem(), nodeOf(v.Elem().Type()))
+	case reflect.Pointer:
+		return checkWritten(v.Elem(), n.elem)
+	case reflect.Slice, reflect.Array, reflect.Map:
+		for _, elem := range v.Seq2() {
+			if changed := checkWritten(elem, n.elem); changed != nil {
+				return changed.below("[]")
+			}
+		}
+	case reflect.Struct:
+		for _, f := range n.fields {
+			if part, err := v.FieldByIndexErr(f.index); err == nil {
+				if changed := checkWritten(part, f.node); changed != nil {
+					return changed.below("." + f.name)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// checkFields returns the data of a struct that json.Marshal drops by accident.
+func checkFields(v reflect.Value, n *node) *change {
+	switch {
+	case n.marshalsItself(v):
+		return checkPromoted(v, n)
+	case n.isOpaque && !v.IsZero() && n.pointerMarshals:
+		return &change{what: "would be written as {}, because its marshal method has a pointer receiver", remedy: fmt.Sprintf("use a *%v", n.Type)}
+	case n.isOpaque && !v.IsZero():
+		return &change{what: fmt.Sprintf("would be written as {}, because %v has no exported fields", n.Type), remedy: "use another type, or tag the field `json:\"-\"`"}
+	}
+	for _, f := range n.ambiguous {
+		if part, err := v.FieldByIndexErr(f.index); err == nil && !isEmpty(part) {
+			return &change{"." + f.name, "would be lost, because two fields have this name", "give the embedded field a name"}
+		}
+	}
+	return nil
+}
+
+// checkPromoted returns a field that is lost because a struct is written by the marshal method of a field that it embeds.
+// Reflection does not tell a promoted method from a declared one, so it looks at what they write.
+func checkPromoted(v reflect.Value, n *node) *change {
+	if !n.embedsMarshaler {
+		return nil
+	}
+	for embedded, inner := range v.Fields() {
+		inner = reflect.Indirect(inner)
+		if !isEmbeddedMarshaler(embedded) || !inner.IsValid() || !v.CanInterface() {
+			continue
+		}
+		if !inner.CanInterface() { // its type is unexported
+			inner = reflect.NewAt(inner.Type(), reflect.Indirect(addressOf(v).Elem().Field(embedded.Index[0])).Addr().UnsafePointer()).Elem()
+		}
+		lost := checkPromoted(inner, nodeOf(inner.Type()))
+		for f, part := range v.Fields() {
+			if lost == nil && f.Name != embedded.Name && !isOmitted(f) && (f.IsExported() || isEmbeddedStruct(f)) && !isEmpty(part) {
+				lost = &change{"." + f.Name, fmt.Sprintf("would be lost, because the marshal method of the embedded %v writes all of %v", inner.Type(), n.Type), "give the embedded field a name"}
+			}
+		}
+		if lost != nil && bytes.Equal(encode(v), encode(inner)) && !usesOtherFields(v) {
+			return lost
+		}
+	}
+	return nil
+}
+
+// usesOtherFields reports whether a struct's JSON depends on more than its embedded marshaler, as that of a nullable time
+// does on its flag.
+func usesOtherFields(v reflect.Value) (uses bool) {
+	defer func() { uses = recover() != nil || uses }() // the method has followed a pointer that is nil now
+	alone := reflect.New(v.Type()).Elem()
+	alone.Set(v)
+	for f, part := range alone.Fields() {
+		if part.CanSet() && !isEmbeddedMarshaler(f) {
+			part.SetZero()
+		}
+	}
+	return !bytes.Equal(encode(v), encode(alone))
+}

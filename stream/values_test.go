@@ -1,0 +1,157 @@
+package stream_test
+
+import (
+	"encoding/json"
+	"fmt"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// readCents reads 12.5 as 1250, and is written as 1250.
+type readCents int
+
+func (c *readCents) UnmarshalJSON(data []byte) error {
+	amount, err := strconv.ParseFloat(string(data), 64)
+	*c = readCents(amount * 100)
+	return err
+}
+
+// keptCents follows the advice for readCents.
+type keptCents int
+
+func (c *keptCents) UnmarshalJSON(data []byte) error { return (*readCents)(c).UnmarshalJSON(data) }
+func (c keptCents) MarshalJSON() ([]byte, error)     { return json.Marshal(float64(c) / 100) }
+
+func eachJSONCodec[T any](t *testing.T, test func(*testing.T, flow.Codec[T])) {
+	for name, codec := range map[string]flow.Codec[T]{"default": nil, "explicit": flow.JSON[T](2), "older": flow.WriteOlder(flow.JSON[T](2), nil)} {
+		t.Run(name, func(t *testing.T) { test(t, codec) })
+	}
+}
+
+// runOnRecord sends one record to the topic "in", and ends the input.
+func runOnRecord(d *stream.TestDriver, key, value string) error {
+	if err := d.SendRecords(&kgo.Record{Topic: "in", Key: []byte(key), Value: []byte(value)}); err != nil {
+		return err
+	}
+	return d.EndInput()
+}
+
+func printBehindLink[T any](s stream.Stream[T]) {
+	stream.Fold("print", stream.By(s, func(T) string { return "all" }), func(k *wordKey, e stream.Event[T]) error {
+		k.Emit(fmt.Sprint(e.Value))
+		return nil
+	}, nil).To("out", nil, nil)
+}
+
+func TestALinkForwardsWhatItCannotEncodeAgain(t *testing.T) {
+	type sale struct{ Price readCents }
+	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[sale]) {
+		j := stream.NewJob("j", stream.Config{})
+		source := stream.Source[sale]{Codec: codec}
+		printBehindLink(stream.Merge(stream.From(j, "other", source), stream.From(j, "in", source)).Filter(func(sale) bool { return true }))
+		d := driverOf(t, j)
+		require.NoError(t, runOnRecord(d, "a", "\ufeff"+`{"Price":12.5,"price":1}`))
+		require.Equal(t, []string{"{1250}"}, valuesOf[string](t, d, "out"))
+	})
+}
+
+func TestAValueThatWouldChangeIsRefusedEverywhere(t *testing.T) {
+	carryEverywhere[readCents](t, func(t *testing.T, err error) {
+		require.ErrorContains(t, err, "(stream_test.readCents) would change from 1250 to 125000")
+	})
+	carryEverywhere[keptCents](t, func(t *testing.T, err error) { require.NoError(t, err) })
+}
+
+func carryEverywhere[T ~int](t *testing.T, check func(*testing.T, error)) {
+	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[T]) {
+		items := flow.NewMap[int]("items", flow.JSON[T](1))
+		var options []stream.StepOption
+		if codec != nil {
+			items = flow.NewMap[int]("items", codec)
+			options = append(options, stream.StateCodec(codec))
+		}
+		fold := func(s stream.Stream[T], f func(*stream.Key[string, T, int], T)) {
+			stream.Fold("f", stream.ByRecordKey(s), func(k *stream.Key[string, T, int], e stream.Event[T]) error {
+				f(k, e.Value)
+				return nil
+			}, nil, append(options, stream.Collections(items))...).To("out", nil, nil)
+		}
+		for place, define := range map[string]func(stream.Stream[T]){
+			"output":     func(s stream.Stream[T]) { s.To("out", codec, nil) },
+			"link":       func(s stream.Stream[T]) { printBehindLink(stream.Map(s, func(v T) T { return v })) },
+			"state":      func(s stream.Stream[T]) { fold(s, func(k *stream.Key[string, T, int], v T) { k.State = v }) },
+			"collection": func(s stream.Stream[T]) { fold(s, func(k *stream.Key[string, T, int], v T) { items.Of(k).Put(1, v) }) },
+			"aggregate": func(s stream.Stream[T]) {
+				last := stream.Aggregate("a", stream.ByRecordKey(s), window.Tumbling(time.Hour, 0), func(_ T, e stream.Event[T]) (T, error) { return e.Value, nil }, options...)
+				stream.Map(last, func(w stream.Windowed[string, T]) int { return int(w.Value) }).To("out", nil, nil)
+			},
+		} {
+			t.Run(place, func(t *testing.T) {
+				j := stream.NewJob("j", stream.Config{})
+				define(stream.From(j, "in", stream.Source[T]{Codec: codec}))
+				check(t, runOnRecord(driverOf(t, j), "a", "12.5"))
+			})
+		}
+	})
+}
+
+func copyRecord[T any](t *testing.T, codec flow.Codec[T], value string) ([]T, error) {
+	j := stream.NewJob("j", stream.Config{})
+	stream.From(j, "in", stream.Source[T]{Codec: codec}).To("out", flow.JSON[T](1), nil)
+	d := driverOf(t, j)
+	err := runOnRecord(d, "a", value)
+	return valuesOf[T](t, d, "out"), err
+}
+
+func TestASourceKeepsLargeIntegers(t *testing.T) {
+	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[map[string]any]) {
+		got, err := copyRecord(t, codec, `{"id":1413617112501850121,"n":2}`)
+		require.NoError(t, err)
+		require.Equal(t, []map[string]any{{"id": json.Number("1413617112501850121"), "n": 2.0}}, got)
+	})
+}
+
+func TestASourceRefusesWhatItsTypeCannotHold(t *testing.T) {
+	const latin1 = "\"M\xfcller\""
+	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[string]) {
+		for value, advice := range map[string]string{latin1: "convert it in a Source.Codec", "null": "read a *string"} {
+			_, err := copyRecord(t, codec, value)
+			require.ErrorContains(t, err, advice)
+		}
+	})
+	converted, err := copyRecord(t, flow.NewCodec("latin1", 1, flow.JSON[string](1).Encode, func(data []byte) (string, error) {
+		var text []rune
+		for _, b := range data {
+			text = append(text, rune(b))
+		}
+		return flow.JSON[string](1).Decode([]byte(string(text)), 1)
+	}), latin1)
+	require.NoError(t, err)
+	require.Equal(t, []string{"Müller"}, converted)
+	pointers, err := copyRecord[*string](t, nil, "null")
+	require.NoError(t, err)
+	require.Equal(t, []*string{nil}, pointers)
+}
+
+func TestAWindowKeepsABinaryKey(t *testing.T) {
+	const key = "\x00\x80"
+	type lastCount = stream.Windowed[string, wordCount]
+	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[lastCount]) {
+		j := stream.NewJob("j", stream.Config{})
+		hours := window.Tumbling(time.Hour, 0)
+		counts := stream.Count("n", stream.ByRecordKey(wordsOf(j, "in", 0)), hours)
+		stream.Aggregate("last", stream.ByRecordKey(counts), hours, func(_ wordCount, e stream.Event[wordCount]) (wordCount, error) { return e.Value, nil }).To("out", codec, nil)
+		d := driverOf(t, j)
+		require.NoError(t, runOnRecord(d, key, `"x"`))
+		got := resultsOf[lastCount](t, d, "out")[0]
+		require.Equal(t, []string{key, key, key}, []string{string(got.Key), got.Value.Key, got.Value.Value.Key})
+	})
+}
