@@ -198,6 +198,16 @@ func TestDocumentsOfOtherProducers(t *testing.T) {
 	}
 }
 
+func TestTwoFieldsMayDifferOnlyInLetterCase(t *testing.T) {
+	var got struct {
+		Trade int `json:"t"`
+		Time  int `json:"T"`
+	}
+	external, _ := For(reflect.TypeOf(got))
+	require.NoError(t, external.Unmarshal([]byte(`{"T":2,"t":1}`), &got))
+	require.Equal(t, []int{1, 2}, []int{got.Trade, got.Time})
+}
+
 func FuzzUnmarshal(f *testing.F) {
 	for data := range documents {
 		f.Add([]byte(data))

@@ -21,6 +21,7 @@ var (
 // node describes a type. It is immutable once nodeOf has returned it.
 type node struct {
 	reflect.Type
+	kind                                  reflect.Kind
 	marshals, pointerMarshals, unmarshals bool
 	embedsMarshaler                       bool // so its marshal method may be a promoted one
 
@@ -28,9 +29,13 @@ type node struct {
 	fields    []field        // those that JSON has, including promoted ones
 	byName    map[string]int // indexes of fields
 	ambiguous []field        // dropped, because they have the same name at the same depth
+	hasTwins  bool           // two names differ only in letter case
 	isOpaque  bool           // a struct with only unexported fields
 	isPlain   bool           // every value survives, apart from invalid UTF-8 and omitted fields
 }
+
+// Kind saves the scanner a dynamic call.
+func (n *node) Kind() reflect.Kind { return n.kind }
 
 type field struct {
 	*node
@@ -61,7 +66,7 @@ func (g graph) add(t reflect.Type) *node {
 	if n := g[t]; n != nil {
 		return n
 	}
-	n := &node{Type: t}
+	n := &node{Type: t, kind: t.Kind()}
 	g[t] = n
 	if t.Kind() != reflect.Pointer && t.Kind() != reflect.Interface {
 		pointer := reflect.PointerTo(t)
@@ -128,6 +133,7 @@ func (n *node) setFields(candidates []field) {
 	for i, f := range candidates {
 		var loses, ties bool
 		for j, other := range candidates {
+			n.hasTwins = n.hasTwins || other.name != f.name && strings.EqualFold(other.name, f.name)
 			if i != j && other.name == f.name {
 				sameDepth := len(other.index) == len(f.index)
 				loses = loses || len(other.index) < len(f.index) || sameDepth && other.isTagged && !f.isTagged

@@ -172,10 +172,13 @@ func (n *node) match(name []byte, likely int) (i int, isExact bool) {
 	if likely < len(n.fields) && n.fields[likely].name == string(name) {
 		return likely, true
 	}
-	if i, ok := n.byName[string(name)]; ok {
+	text := string(name)
+	if likely < len(n.fields) && !n.hasTwins && strings.EqualFold(n.fields[likely].name, text) {
+		return likely, false
+	}
+	if i, ok := n.byName[text]; ok {
 		return i, true
 	}
-	text := string(name)
 	for i := range n.fields {
 		if strings.EqualFold(n.fields[i].name, text) {
 			return i, false
