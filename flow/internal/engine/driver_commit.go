@@ -22,6 +22,7 @@ func (t *transaction) commit(ctx context.Context) {
 			events, _ := t.inputOffsets()
 			err = advanceInputs(t.d.p, events)
 		} else {
+			t.d.warnOfRetention(ctx, b.Outputs)
 			err = t.d.p.Apply(ctx, b)
 		}
 		if err == nil {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/retention"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 )
 
@@ -22,6 +23,7 @@ type Flow struct {
 	statsRegistry
 	serving   queryRegistry
 	aligned   alignedMembers
+	retention *retention.Monitor
 	customKey bool  // whether the user supplied Spec.Key
 	codecLoss error // names the part of the state that the codec drops; nil if there is none
 
@@ -29,6 +31,7 @@ type Flow struct {
 
 	clock     machineClock
 	transient transientFailures
+	client    atomic.Pointer[kgo.Client] // set by Run
 }
 
 // New validates spec and applies its defaults. It takes ownership of the spec's maps and slices.
@@ -78,6 +81,7 @@ func New(spec Spec) (*Flow, error) {
 		spec.TimerPoison.step = spec.Poison.step
 	}
 	f := &Flow{spec: spec, slots: newSlots(spec.Workers), customKey: ownKey, codecLoss: codecLoss}
+	f.retention = newRetentionMonitor(&spec)
 	f.logger.asError = spec.AsError
 	f.clock.bounds(time.Now()) // a first reading, so that a step before the first takeover is noticed
 	return f, nil
@@ -90,6 +94,7 @@ func (f *Flow) Run(ctx context.Context, module *persistence.Module) error {
 	if err := checkOutputTopics(ctx, module.Client(), f.spec.outputTopics()...); err != nil {
 		return err
 	}
+	f.client.Store(module.Client())
 	return runModule(ctx, module, f.Handle, f.spec.Bounded, f.spec.linkInputs())
 }
 

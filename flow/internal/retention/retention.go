@@ -1,0 +1,117 @@
+// Package retention finds the outputs whose timestamps are so old that Kafka would soon delete them.
+package retention
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+const (
+	defaultMillis  = 7 * 24 * 60 * 60 * 1000 // Kafka's
+	minAge         = time.Minute             // younger records cause no request
+	interval       = 10 * time.Minute        // a topic has at most one request and one finding in it
+	requestTimeout = 2 * time.Second         // a commit waits for the request
+)
+
+// Finding is the oldest record for a topic, which has used nine tenths of the topic's retention or more.
+type Finding struct {
+	Topic           string
+	Timestamp       time.Time
+	RetentionMillis int64
+	Unknown         error // why the retention is Kafka's default instead of the topic's; otherwise nil
+}
+
+// Monitor is shared by the partitions of a flow. It is safe for concurrent use.
+type Monitor struct {
+	ignored []string
+	lock    chan struct{} // held during a request, so that no partition writes before the report
+	topics  map[string]*topic
+}
+
+type topic struct {
+	millis   int64 // negative if timestamps do not matter
+	err      error
+	readAt   time.Time
+	reported bool // since readAt
+}
+
+// NewMonitor returns a monitor for all topics but the given ones.
+func NewMonitor(ignored []string) *Monitor {
+	return &Monitor{ignored: ignored, lock: make(chan struct{}, 1), topics: make(map[string]*topic)}
+}
+
+// Check reports the findings for records that are about to be written. client may be nil.
+func (m *Monitor) Check(ctx context.Context, client *kgo.Client, records []*kgo.Record, report func(Finding)) {
+	now := time.Now()
+	oldest := m.oldestBefore(now.Add(-minAge), records)
+	if len(oldest) == 0 {
+		return
+	}
+	m.lock <- struct{}{}
+	defer func() { <-m.lock }()
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	for name, at := range oldest {
+		t := m.topics[name]
+		if t == nil || now.Sub(t.readAt) >= interval {
+			configs, err := describe(ctx, client, name)
+			t = &topic{millis: retentionOf(configs), err: err, readAt: now}
+			m.topics[name] = t
+		}
+		if !t.reported && t.millis >= 0 && now.Sub(at).Milliseconds() >= t.millis/10*9 {
+			t.reported = true
+			report(Finding{name, at, t.millis, t.err})
+		}
+	}
+}
+
+// oldestBefore returns the oldest timestamp of each topic, if it is before limit.
+func (m *Monitor) oldestBefore(limit time.Time, records []*kgo.Record) (oldest map[string]time.Time) {
+	for _, r := range records {
+		if r == nil || !r.Timestamp.Before(limit) || r.Timestamp.IsZero() || slices.Contains(m.ignored, r.Topic) {
+			continue
+		}
+		if oldest == nil {
+			oldest = make(map[string]time.Time)
+		}
+		if at, ok := oldest[r.Topic]; !ok || r.Timestamp.Before(at) {
+			oldest[r.Topic] = r.Timestamp
+		}
+	}
+	return oldest
+}
+
+func describe(ctx context.Context, client *kgo.Client, name string) ([]kadm.Config, error) {
+	if client == nil {
+		return nil, errors.New("the handler has no client to ask")
+	}
+	all, err := kadm.NewClient(client).DescribeTopicConfigs(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	described, err := all.On(name, func(c *kadm.ResourceConfig) error { return c.Err })
+	return described.Configs, err
+}
+
+// retentionOf returns how long a topic keeps a record after the producer's timestamp, or a negative number.
+func retentionOf(configs []kadm.Config) (millis int64) {
+	millis = defaultMillis
+	for _, c := range configs {
+		switch value := c.MaybeValue(); {
+		case c.Key == "cleanup.policy" && !strings.Contains(value, "delete"), c.Key == "message.timestamp.type" && value == "LogAppendTime":
+			return -1
+		case c.Key == "retention.ms":
+			if n, err := strconv.ParseInt(value, 10, 64); err == nil {
+				millis = n
+			}
+		}
+	}
+	return millis
+}
