@@ -166,3 +166,34 @@ func TestResetTimeOutlastsCompactionAndTheOffsets(t *testing.T) {
 		f.expectRevival()
 	})
 }
+
+// Without a grace period, a fold takes the events behind the wrong time at that time.
+func TestResetTimeReleasesTheEventsThatWaitBehindTheWrongTime(t *testing.T) {
+	for partitions := int32(1); partitions <= 2; partitions++ {
+		withJobFixture(t, partitions, func(f *jobFixture) {
+			job := stream.NewJob("j", stream.Config{Partitions: 1})
+			visits := stream.By(stream.From(job, "visits", stream.Source[string]{}), func(string) int { return 0 })
+			stream.Fold("initials", visits, func(k *stream.Key[int, string, string], e stream.Event[string]) error {
+				k.State += e.Value[:1]
+				k.Emit(k.State)
+				return nil
+			}, nil).To("out", nil, nil)
+			stop := f.start(job)
+			f.visit(0, 0, "a")
+			f.visit(0, nextYear, "fast")
+			f.visit(0, 1, strings.Repeat("b", 20_000))
+			f.visit(partitions-1, 2, "c")
+			f.expect("out", "a")
+			stop()
+			f.call(exitOK, resetTime)
+			f.cluster.Compact()
+			f.start(job)
+			f.visit(0, 3, "d")
+			for p := range partitions {
+				f.visit(p, 5, "z")
+			}
+			f.await("the waiting events", func() bool { return len(f.Read("out", 0)) == 4 })
+			require.Contains(f, []string{`"abcd"`, `"acbd"`}[:partitions], string(f.Read("out", 0)[3].Value), "b cannot go back behind the step's valid time")
+		})
+	}
+}

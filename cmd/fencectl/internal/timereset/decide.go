@@ -16,18 +16,23 @@ import (
 // NoTime is the time of an input after a reset, until its next event. With 0, its step would seem to have been rebuilt.
 const NoTime = 1
 
+// floorOf returns how far a partition goes back: not behind a valid watermark, so that its closed windows stay closed.
+func floorOf(watermark, limit int64) int64 {
+	if watermark > limit {
+		return NoTime
+	}
+	return max(watermark, NoTime)
+}
+
 // resetMetadata returns a commit's metadata without times in the future. watermark is that of the partition's primary
-// input. If it is valid, no input goes back behind it, so that its closed windows stay closed.
+// input.
 func resetMetadata(metadata string, watermark, limit int64) string {
 	m, _ := format.ParseMetadata(metadata)
-	if watermark > limit {
-		watermark = 0
-	}
 	if m.Watermark > limit {
 		metadata = withoutFields(metadata, "watermark", "grace")
 	}
 	if m.StreamTime > limit {
-		metadata = withoutFields(metadata, "time") + ";time=" + strconv.FormatInt(max(watermark, NoTime), 10)
+		metadata = withoutFields(metadata, "time") + ";time=" + strconv.FormatInt(floorOf(watermark, limit), 10)
 	}
 	return metadata
 }

@@ -12,3 +12,11 @@ func TestResetMetadataChangesOnlyTimesInTheFuture(t *testing.T) {
 	require.Equal(t, start+"watermark=50;grace=5;time=50", resetMetadata(start+"time=900;watermark=50;grace=5", 50, limit))
 	require.Equal(t, start+"time=100", resetMetadata(start+"time=100", 50, limit))
 }
+
+func FuzzOwnTime(f *testing.F) {
+	f.Add([]byte("flow.rekeyed\x065,9"))
+	f.Fuzz(func(t *testing.T, event []byte) {
+		at, _ := ownTime(event)
+		require.GreaterOrEqual(t, at, int64(0))
+	})
+}

@@ -19,22 +19,24 @@ type stateIndex struct {
 	newest map[string]int64   // the offset of each key's newest record
 	folded map[inputKey]int64 // the source offsets that the committed offset has not passed, because it waits for the slowest key
 	inputs format.InputSummary
+	future futureEntries
 }
 
 type inputKey struct{ topic, key string }
 
 func newStateIndex() stateIndex {
-	return stateIndex{newest: make(map[string]int64), folded: make(map[inputKey]int64)}
+	return stateIndex{newest: make(map[string]int64), folded: make(map[inputKey]int64), future: make(futureEntries)}
 }
 
 // add takes the next record. inputs has the primary one first.
-func (s *stateIndex) add(r *kgo.Record, inputs []*input) {
+func (s *stateIndex) add(r *kgo.Record, inputs []*input, limit int64) {
 	if format.IsRebuild(r.Headers) {
 		*s = newStateIndex()
 	} else {
 		s.newest[string(r.Key)] = r.Offset
 	}
 	s.last = r
+	s.future.add(r, limit)
 	s.inputs.Add(r.Headers)
 	_, source, _ := format.SplitHeaders(r.Headers)
 	for i, in := range inputs {
@@ -62,7 +64,7 @@ const copyBytes = 4 << 20
 
 // copyState writes the marker, and then each key's newest record before the last one, which must follow as the checkpoint.
 // The marker has that one's key, so that compaction removes it only together with all old records.
-func (p *partition) copyState(ctx context.Context, s *stateIndex) error {
+func (p *partition) copyState(ctx context.Context, s *stateIndex, waiting moves) error {
 	marker := &kgo.Record{Topic: s.last.Topic, Partition: p.id, Key: s.last.Key, Headers: format.AppendRebuild(nil)}
 	if kind := format.KindOf(s.last.Headers); kind != format.KindSnapshot {
 		marker.Headers = append(marker.Headers, kind.Header())
@@ -73,7 +75,9 @@ func (p *partition) copyState(ctx context.Context, s *stateIndex) error {
 			return errChanged(r.Topic)
 		}
 		if newest, found := s.newest[string(r.Key)]; found && newest == r.Offset && r.Offset < s.last.Offset {
-			batch = append(batch, withoutCheckpoint(r))
+			copied := withoutCheckpoint(r)
+			batch = append(batch, waiting.apply(copied)...)
+			batch = append(batch, copied)
 		}
 		if read += len(r.Key) + len(r.Value); read < copyBytes {
 			return nil
@@ -85,5 +89,7 @@ func (p *partition) copyState(ctx context.Context, s *stateIndex) error {
 	if err != nil {
 		return err
 	}
+	s.last = withoutCheckpoint(s.last)
+	batch = append(batch, waiting.apply(s.last)...)
 	return p.produce(ctx, batch...)
 }

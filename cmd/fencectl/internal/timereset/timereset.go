@@ -163,16 +163,18 @@ func (p *partition) readInput(ctx context.Context, described stream.Input) (in *
 
 // write commits the reset. After an error, the next reset or owner aborts the transaction.
 func (p *partition) write(ctx context.Context) error {
+	limit := p.Limit.UnixMilli()
 	state := newStateIndex()
 	err := p.Client.ReadStableSnapshots(ctx, p.state, p.id, func(_ format.Identity, r *kgo.Record) error {
-		state.add(r, p.inputs)
+		state.add(r, p.inputs, limit)
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	if anyAbove(state.inputs.StreamTimes, p.Limit.UnixMilli()) {
-		if err := p.copyState(ctx, &state); err != nil {
+	waiting := state.future.plan(floorOf(p.inputs[0].was.Watermark, limit), limit)
+	if anyAbove(state.inputs.StreamTimes, limit) || len(waiting.keys) > 0 {
+		if err := p.copyState(ctx, &state, waiting); err != nil {
 			return err
 		}
 		primary := &p.inputs[0].commit
