@@ -132,7 +132,7 @@ func newStepView(step stream.Step, h persistence.Health, f fetched, now time.Tim
 	for _, p := range h.Partitions {
 		r := row{Partition: p.Partition, Stage: p.Stage.String(), Lag: unknown, Reasons: partitionReasons(p, lags[p.Partition], now)}
 		if step.Kind == "source" && errors.Is(p.Err, persistence.ErrPartitionMismatch) { // the log's remedy is for steps with state
-			r.Reasons = reasons{{failing, "Partitions were added to the source. Restart the members; this step has no state to move."}}
+			r.Reasons = reasons{{failing, "Partitions were added to the source. The job takes them on by itself; if this lasts, see the log."}}
 		}
 		if inputs := lags[p.Partition]; len(inputs) > 0 && len(inputs) >= len(step.Inputs) { // a partial sum would understate it
 			behind := int64(0)

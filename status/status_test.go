@@ -421,10 +421,10 @@ func TestPageOfAMemberThatHasEnded(t *testing.T) {
 	}
 }
 
-func TestASourceStepWithNewPartitionsNeedsOnlyARestart(t *testing.T) {
+func TestASourceStepWithNewPartitionsNeedsNoOperator(t *testing.T) {
 	s := shop(t)
 	for i, step := range s.job.Steps {
 		s.health.Steps[i].Health.Partitions[0] = persistence.PartitionHealth{Stage: persistence.StageRefused, Err: persistence.ErrPartitionMismatch}
-		require.Equal(t, step.Kind == "source", strings.Contains(newPage(s).Steps[i].Headline, "Restart the members"), step.Name)
+		require.Equal(t, step.Kind == "source", strings.Contains(newPage(s).Steps[i].Headline, "takes them on by itself"), step.Name)
 	}
 }

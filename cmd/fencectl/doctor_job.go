@@ -306,7 +306,7 @@ func (e *checker) checkStepTopics(ctx context.Context, step stream.Step, topics 
 	switch {
 	case len(counts) < 2:
 	case step.Kind == kindSource && len(topics[e.input].Partitions) > len(topics[e.snapshots].Partitions):
-		e.report("partitions", statusWarn, "The job extends the state topic at its next start", "%s", strings.Join(counts, ", "))
+		e.report("partitions", statusWarn, "The job extends the state topic by itself when it runs", "%s", strings.Join(counts, ", "))
 	default:
 		e.expect("partitions", len(distinct) == 1, statusFail, "A step's inputs and its state topic must have the same number of partitions. "+
 			"Give the step a new name, to start it again with new topics", "%s", strings.Join(counts, ", "))

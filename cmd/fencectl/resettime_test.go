@@ -157,7 +157,7 @@ func TestResetTimeOutlastsCompactionAndTheOffsets(t *testing.T) {
 		f.stopInTheFuture()
 		f.call(exitOK, resetTime)
 		f.cluster.Compact()
-		deleted, err := f.admin.DeleteGroups(f.Ctx, "j.sum", "j.count")
+		deleted, err := f.admin.DeleteGroups(f.Ctx, "j.source-visits", "j.sum", "j.count")
 		require.NoError(f, err)
 		require.NoError(f, deleted.Error())
 		require.Contains(f, f.call(exitIncomplete, resetTime), "start it, and stop it once it is ready")
