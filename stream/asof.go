@@ -60,7 +60,11 @@ func (a *asOfStep) build(layout Step) (program, error) {
 	foldEvent, foldRow := spec.Folds[leftSide], spec.Folds[rightSide]
 	foldRecords(a.step, &spec, func(ctx context.Context, k stepKey, record *kgo.Record, arrived arrival, _ jobstep.Times) error {
 		if a.left[record.Topic] != nil {
-			record.Context = &arrivalContext{ctx, arrived}
+			event := &jobstep.Row{Context: &arrivalContext{ctx, arrived}}
+			if arrived.isBehind() {
+				event.Check = a.unchangedSince(arrived.own)
+			}
+			record.Context = event
 			return foldEvent(ctx, k.(*flow.Key[window.State]), record)
 		}
 		row, err := a.rowOf(ctx, record, arrived)
@@ -74,7 +78,7 @@ func (a *asOfStep) build(layout Step) (program, error) {
 	return newProgram(a.step, layout, spec)
 }
 
-// arrivalContext passes an event's arrival through package window, as the Context of its record.
+// arrivalContext passes an event's arrival through package window, in the Context of its record.
 type arrivalContext struct {
 	context.Context
 	arrival arrival
@@ -84,11 +88,8 @@ type arrivalContext struct {
 var errLate = errors.New("the event is late")
 
 func (a *asOfStep) outputs(left, right *kgo.Record) ([]*kgo.Record, error) {
-	arrived := left.Context.(*arrivalContext).arrival
+	arrived := left.Context.(*jobstep.Row).Context.(*arrivalContext).arrival
 	left.Timestamp = utc(arrived.own)
-	if right != nil && right.Timestamp.After(left.Timestamp) {
-		return nil, errLate // the row of its time was replaced
-	}
 	pair, err := a.pairOf(left, right)
 	if err != nil {
 		return nil, err
@@ -96,17 +97,24 @@ func (a *asOfStep) outputs(left, right *kgo.Record) ([]*kgo.Record, error) {
 	return a.step.publish(pair, arrived, pair.Time)
 }
 
+func (a *asOfStep) keepsDeletions() bool { return a.deleted != nil && len(a.sortedByTime) > 0 }
+
+// unchangedSince returns a jobstep.Row.Check that fails if the key's row may have been replaced or deleted after a time.
+func (a *asOfStep) unchangedSince(at int64) func(stored int64) error {
+	return func(stored int64) error {
+		if mayBeDeleted := stored < 0 && a.deleted != nil && !a.keepsDeletions(); stored > at || mayBeDeleted {
+			return errLate
+		}
+		return nil
+	}
+}
+
 // rowOf returns the record to store for a row of the table.
 func (a *asOfStep) rowOf(ctx context.Context, record *kgo.Record, arrived arrival) (*kgo.Record, error) {
-	row := &jobstep.Row{Context: ctx, Time: arrived.place, KeepsDeletion: a.deleted != nil && len(a.sortedByTime) > 0}
+	row := &jobstep.Row{Context: ctx, Time: arrived.place, KeepsDeletion: a.keepsDeletions()}
 	if arrived.isBehind() && (arrived.leniency == redriven || slices.Contains(a.sortedByTime, record.Topic)) {
 		row.Time = arrived.own
-		row.Check = func(stored int64) error {
-			if mayBeDeleted := stored < 0 && a.deleted != nil && !row.KeepsDeletion; stored > row.Time || mayBeDeleted {
-				return errLate
-			}
-			return nil
-		}
+		row.Check = a.unchangedSince(arrived.own)
 	}
 	record.Context = row
 	e, _, err := a.right[record.Topic](record, utc(row.Time)) // a row that cannot be decoded must not fail the events

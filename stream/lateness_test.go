@@ -135,6 +135,21 @@ func TestLaterEventsMeetTheNewestRowOfATable(t *testing.T) {
 	}
 }
 
+func TestAnEventIsLateIfItsRowWasDeletedMeanwhile(t *testing.T) {
+	for _, grace := range []time.Duration{0, time.Second} {
+		j := stream.NewJob("j", stream.Config{})
+		rows := stream.ByRecordKey(stream.From(j, "rows", stream.Source[string]{Grace: grace}))
+		pairs := stream.AsOf("lookup", stream.ByRecordKey(wordsOf(j, "events", 0)), rows, func(row string) bool { return row == "" })
+		stream.Map(pairs, pairText).To("out", nil, nil)
+		d := driverOf(t, j)
+		require.NoError(t, stream.SendEvents(d, "rows", word("a", "a1", 100), word("a", "", 300)))
+		require.NoError(t, stream.SendEvents(d, "events", word("a", "new", 400), word("a", "old", 200)))
+		require.NoError(t, d.EndInput())
+		require.Equal(t, []string{`["new",null]`}, valuesOf[string](t, d, "out"))
+		require.Equal(t, []string{"lookup old"}, missedBy(d.Late()))
+	}
+}
+
 func TestARecordWithoutATimestampHasTheTimeOfItsValue(t *testing.T) {
 	j := stream.NewJob("j", stream.Config{})
 	stream.From(j, "numbers", stream.Source[int]{Time: func(e stream.Event[int]) (time.Time, error) { return second(e.Value), nil }}).To("out", nil, nil)

@@ -76,6 +76,11 @@ func AsOfJoin(j AsOfSpec) (flow.Spec[State], error) {
 	}
 	foldStream := func(k *stateKey, event *kgo.Record, at, _ int64) (err error) {
 		k.Unchanged()
+		if job, ok := event.Context.(*jobstep.Row); ok && job.Check != nil {
+			if err := job.Check(newestRow(rows.Of(k))); err != nil {
+				return err
+			}
+		}
 		var row *kgo.Record
 		if data, ok := rows.Of(k).Get(""); ok {
 			rowAt, n := binary.Varint(data)

@@ -54,7 +54,7 @@ func Deliveries(r *kgo.Record) []Delivery {
 	return nil
 }
 
-// Row is the Context of a table's record in a job's as-of join.
+// Row is the Context of a table's record in a job's as-of join. An event's record may have one for its Check.
 type Row struct {
 	context.Context
 	Time int64 // is stored instead of the time of the call
