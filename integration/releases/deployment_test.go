@@ -1,6 +1,7 @@
 package releases
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -45,7 +46,10 @@ func newDeployment(t *testing.T, program string) *deployment {
 	d.CreateTopic("out", 1, nil)
 	d.CreateTopic("rekeyed", partitions, nil)
 	d.countRestores(d.State)
-	if program == "job" { // a job names its groups itself
+	if program == "disorder" {
+		d.CreateTopic(pricesTopic, partitions, nil)
+	}
+	if program == "job" || program == "disorder" { // a job names its groups itself
 		d.Group = d.jobSource().group()
 	}
 	return d
@@ -82,7 +86,7 @@ func (d *deployment) produce() {
 		d.outputs = append(d.outputs, models[d.program].outputs(key, d.rounds)...)
 	}
 	for _, e := range events {
-		e.Topic = d.Input
+		e.Topic = cmp.Or(e.Topic, d.Input)
 	}
 	require.NoError(d, d.Admin.ProduceSync(d.Ctx, events...).FirstErr())
 }
@@ -128,6 +132,10 @@ func (d *deployment) written() (outputs []string) {
 func (d *deployment) check() {
 	d.Helper()
 	d.awaitInput()
+	if d.program == "disorder" {
+		checkDisorder(d)
+		return
+	}
 	var outputs []string
 	d.await(fmt.Sprint("round ", d.rounds, " has its outputs"), func() bool {
 		outputs = d.written()

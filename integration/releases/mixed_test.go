@@ -25,11 +25,12 @@ func TestReleaseFb028ac(t *testing.T) {
 
 func TestRelease8b36b3f(t *testing.T) {
 	t.Parallel()
-	old, current := buildMember(t, "8b36b3f", "integration", "main.go", "submit.go", "job.go", "postgres.go"), currentMember(t)
+	old, current := buildMember(t, "8b36b3f", "integration", "main.go", "submit.go", "job.go", "disorder.go", "postgres.go"), currentMember(t)
 	testModules(t, old, current, "collections", "windows", "poll", "submit")
 	deploy(t, "submit", "a store without tombstones", func(d *deployment) { testStoreWithoutTombstones(d, old, current) })
 	deploy(t, "submit", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 	testJob(t, old, current)
+	testDisorder(t, old, current)
 	testPostgres(t, old, current)
 }
 

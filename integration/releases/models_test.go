@@ -21,7 +21,7 @@ var keys = []string{"a", "b", "c", "d", "e", "f"}
 // model describes a program, whose input comes in rounds. They are counted from 1, and round n is in minute n.
 type model struct {
 	collections bool
-	// events returns a key's records of round n, without a topic.
+	// events returns a key's records of round n. Their default topic is the input.
 	events func(key string, n int) []*kgo.Record
 	// outputs returns what round n adds to the outputs of a key.
 	outputs func(key string, n int) []string
@@ -45,8 +45,9 @@ var models = map[string]model{
 		limit := 2 + slices.Index(keys, key)
 		return countOutput(key, (n-1)%limit+1)
 	}},
-	"job":  {true, jobRecords, jobOutputs},
-	"sink": {false, keyedEvent, countOutput},
+	"job":      {true, jobRecords, jobOutputs},
+	"disorder": {true, disorderRecords, func(string, int) []string { return nil }}, // see checkDisorder
+	"sink":     {false, keyedEvent, countOutput},
 }
 
 func roundTime(n int) time.Time { return time.Date(2020, 1, 1, 0, n, 0, 0, time.UTC) }

@@ -28,17 +28,15 @@ func runJob(ctx context.Context) error {
 		}
 	}
 	job := stream.NewJob("job", config)
-	key := func(value string) string { return value[:1] }
 	minutes := window.Tumbling(time.Minute, 0)
 
-	events := stream.By(stream.From(job, *input, stream.Source[string]{Grace: 90 * time.Second}), key)
+	events := stream.By(stream.From(job, *input, stream.Source[string]{Grace: 90 * time.Second}), firstLetter)
 	ranks := stream.Fold("ranks", events, rankEvent, rank)
-	ranked := stream.By(ranks, key)
+	ranked := stream.By(ranks, firstLetter)
 	counts := stream.Count("counts", ranked, minutes)
 	lists := stream.Aggregate("lists", ranked, minutes, func(list string, e stream.Event[string]) (string, error) { return list + " " + e.Value, nil })
 	pairs := stream.Join("pairs", events, ranked, stream.Within{})
 
-	text := flow.NewCodec("text", 1, func(s string) ([]byte, error) { return []byte(s), nil }, func(data []byte) (string, error) { return string(data), nil })
 	stream.Merge(
 		stream.Map(ranks, func(ranked string) string { return "rank " + ranked }),
 		stream.Map(counts, func(w stream.Windowed[string, int64]) string {
@@ -48,8 +46,15 @@ func runJob(ctx context.Context) error {
 			return fmt.Sprint("list ", w.Key, " ", w.Start.Unix(), w.Value)
 		}),
 		stream.Map(pairs, func(p stream.Pair[string, string]) string { return "pair " + *p.Left + " " + *p.Right }),
-	).To(outputTopic, text, nil)
+	).To(outputTopic, textCodec, nil)
+	return serveJob(ctx, job)
+}
 
+var textCodec = flow.NewCodec("text", 1, func(s string) ([]byte, error) { return []byte(s), nil }, func(data []byte) (string, error) { return string(data), nil })
+
+func firstLetter(value string) string { return value[:1] }
+
+func serveJob(ctx context.Context, job *stream.Job) error {
 	member, err := job.NewMember(commonOptions()...)
 	if err != nil {
 		return err
