@@ -243,7 +243,7 @@ bench-report: ## generate docs/reference/performance.md, its charts and the READ
 # Many tests start child processes, so fewer run at once.
 .PHONY: bench-short
 bench-short: PARALLEL = 3
-bench-short: ## test the benchmarks with few records, and compare the windows' results with Kafka Streams
+bench-short: ## test the benchmarks with few records, and compare the results of windows and of a job with Kafka Streams
 	cd benchmarks && $(TEST) -p 2 -skip $(call named,$(PEER_TESTS)) ./...
 	@echo "the benchmarks were NOT run with their Java peers: make harness runs them"
 

@@ -2,7 +2,9 @@
 // in flow.TestDriver and the other in its TopologyTestDriver, and must produce the same results. Each
 // intended difference has a test of its own, and is listed in docs/migrate/from-kafka-streams.md.
 //
-// The tests need Java 17 and Maven, but no broker. For a longer search, run
+// One test instead runs a job and Kafka Streams on a real Kafka, with three producers and default options.
+//
+// The tests need Java 17 and Maven. For a longer search, run
 //
 //	go test ./differential -seeds 2000
 package differential

@@ -106,11 +106,16 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// runStreams sends the events to Kafka Streams. It skips the test if Java or Maven is missing.
-func runStreams(t *testing.T, op operator, events []event) (o outcome) {
+// requireJava skips the test if Java or Maven is missing.
+func requireJava(t *testing.T) {
 	if err := peer.Missing(); err != nil && os.Getenv("REQUIRE_KAFKA") != "1" {
-		t.Skipf("flow/window was NOT compared with Kafka Streams: %v (set REQUIRE_KAFKA=1 to fail instead)", err)
+		t.Skipf("the results were NOT compared with Kafka Streams: %v (set REQUIRE_KAFKA=1 to fail instead)", err)
 	}
+}
+
+// runStreams sends the events to Kafka Streams.
+func runStreams(t *testing.T, op operator, events []event) (o outcome) {
+	requireJava(t)
 	oracle, err := java.Get(t.Context(), "peers.WindowOracle", "")
 	require.NoError(t, err)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
