@@ -164,7 +164,7 @@ func (w *worker) apply(c *call) error {
 	} else {
 		w.spec.Codec.Copy(e.state, k.State)
 	}
-	if len(k.timers) == 0 && len(e.timers()) == 0 {
+	if len(k.timers) == 0 && c.timer == "" { // the common event
 		return nil
 	}
 	return w.updateTimers(c, k.timers)
