@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/postgres"
 )
 
@@ -107,6 +109,36 @@ func TestSinkStopsAtBadEventOrMakesItADeadLetter(t *testing.T) {
 			require.Contains(t, queryOne[string](f, `SELECT convert_from(headers[10], 'UTF8') FROM persistence.outbox ORDER BY seq DESC LIMIT 1`), c.want)
 			require.NoError(t, m.stop())
 		}
+	})
+}
+
+func TestSinkRetriesATransientError(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		f.exec(createApplied)
+		var attempts atomic.Int64
+		var recovered atomic.Bool
+		apply := func(ctx context.Context, tx *postgres.Tx, events []*kgo.Record) error {
+			if recovered.Load() {
+				return applyEvents(ctx, tx, events)
+			}
+			err := fmt.Errorf("the registry is down: %w", persistence.ErrTransient)
+			if attempts.Add(1)%2 == 0 { // the others fail before their first statement
+				return errors.Join(applyEvents(ctx, tx, events), err)
+			}
+			return err
+		}
+		f.Produce(0, "a", "b")
+		m := f.newMember().startSink(postgres.Sink{DeadLetters: "dead", Apply: apply})
+		f.eventually("the error is retried and reported", func() bool {
+			m.running()
+			return attempts.Load() > 5 && errors.Is(m.external().Err, persistence.ErrTransient)
+		})
+		require.Empty(t, f.applied())
+
+		recovered.Store(true)
+		m.awaitApplied("a", "b")
+		require.Empty(t, f.sinkDeadLetters())
+		require.Zero(t, m.external().Rejected)
 	})
 }
 
