@@ -1,16 +1,20 @@
 package integration
 
 import (
+	"bytes"
 	"context"
+	"crypto/rand"
 	"log/slog"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 	"github.com/kafkafence/persistence/stream"
@@ -70,4 +74,41 @@ func TestAJobConfiguresAndPurgesItsLinks(t *testing.T) {
 	stored, err := stream.ReadDescription(w.Ctx, w.Admin, w.Group)
 	require.NoError(t, err)
 	require.Equal(t, second.Description(), stored)
+}
+
+func TestALargeEventPassesALinkAndWaitsInAStateTopic(t *testing.T) {
+	c := kafkatest.Shared(t, kafkatest.TransactionVersion(2))
+	w := kit.NewEnv(t, kit.Backend{Brokers: c.Brokers(), TransactionVersion: 2}, 1)
+	in, out, large := w.Input+"-large", w.Input+"-out", kgo.ProducerBatchMaxBytes(4_000_000)
+	w.CreateTopic(in, 1, map[string]string{"max.message.bytes": "5000000"})
+	w.CreateTopic(out, 1, nil)
+	document := make([]byte, 2_000_000)
+	rand.Read(document) // so that it cannot be compressed
+	require.NoError(t, w.Client(large).ProduceSync(w.Ctx, &kgo.Record{Topic: in, Value: document}).FirstErr())
+
+	j := stream.NewJob(w.Group, stream.Config{})
+	documents := stream.By(stream.From(j, in, stream.Source[[]byte]{Codec: flow.Bytes(), Grace: time.Millisecond}), func([]byte) int { return 0 })
+	stream.Fold("compare", documents, func(k *stream.Key[int, int, int], e stream.Event[[]byte]) error {
+		k.Emit(bytes.Compare(document, e.Value))
+		return nil
+	}, nil).To(out, nil, nil)
+	runUntil := func(what string, condition func() bool) {
+		m, err := j.NewMember(persistence.Kafka(kgo.SeedBrokers(w.Brokers...), large), persistence.Logger(slog.New(slog.DiscardHandler)))
+		require.NoError(t, err)
+		ended := make(chan error, 1)
+		go func() { ended <- m.Run(w.Ctx) }()
+		w.Eventually(what, func() bool { return len(ended) > 0 || m.Health().Ready() == nil && condition() })
+		require.NoError(t, m.Close())
+		require.NoError(t, <-ended)
+	}
+	runUntil("the event is stored", func() bool {
+		stored := 0
+		for _, r := range w.Read(w.Group+".compare.state", 0) {
+			stored += len(r.Value)
+		}
+		return stored >= len(document)
+	})
+	require.NoError(t, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: in, Value: []byte("later")}).FirstErr())
+	runUntil("the event is folded", func() bool { return len(w.Read(out, 0)) > 0 })
+	require.Equal(t, "0", string(w.Read(out, 0)[0].Value))
 }
