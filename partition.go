@@ -290,6 +290,7 @@ func (p *Partition) flowHooks() *ownerctx.Hooks {
 			return err == nil && in.Offsets.Committable().Offset >= log.End, err
 		},
 		HasEarlierCommit: func() bool { return p.hasEarlierCommit },
+		Client:           p.m.Client,
 		FindRecord:       p.findRecord,
 		TieOrder:         p.m.cfg.tieOrder,
 		ReadBack: func(ctx context.Context, topic string, from, to int64, visit func(*kgo.Record) bool) error {

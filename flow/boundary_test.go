@@ -111,6 +111,9 @@ func requireEveryFieldIsCopied[From, To any](t *testing.T, convert func(From) To
 	isSet := func(v reflect.Value) bool { return !v.IsZero() && (v.Kind() != reflect.Map || v.Len() > 0) }
 	require.Equal(t, reflect.TypeFor[From]().NumField()+len(added), reflect.TypeFor[To]().NumField(), "the numbers of fields")
 	for field, value := range reflect.ValueOf(full).Fields() {
+		if !field.IsExported() { // only package stream sets it, and all of its tests depend on that
+			continue
+		}
 		require.True(t, isSet(value), "set %s in this test", field.Name)
 		var from From
 		reflect.ValueOf(&from).Elem().FieldByIndex(field.Index).Set(value)

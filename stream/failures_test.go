@@ -32,7 +32,7 @@ func replaysOf(job string, letters []*kgo.Record) (replays []*kgo.Record) {
 		}
 		if headerOf(l, format.StreamConsumers) != "" {
 			replays = append(replays, &kgo.Record{Topic: format.RedriveTopic(job), Key: l.Key, Value: l.Value,
-				Headers: append([]kgo.RecordHeader{{Key: "stream.timestamp", Value: fmt.Append(nil, timestamp)}}, headers...)})
+				Headers: append([]kgo.RecordHeader{{Key: format.StreamTimestamp, Value: fmt.Append(nil, timestamp)}}, headers...)})
 		}
 		if readers := format.LastHeader(l.Headers, format.StreamReaders); readers != nil {
 			headers = slices.DeleteFunc(headers, func(h kgo.RecordHeader) bool { return format.IsJobHeader(h.Key) })

@@ -320,3 +320,22 @@ func TestAJoinKeepsItsWaitingEventsWhenTheStepBehindItIsRemoved(t *testing.T) {
 		s.expect("a")
 	})
 }
+
+func TestARunningTotalInAnyOrderIsReportedAsATable(t *testing.T) {
+	for _, options := range [][]stream.StepOption{{stream.AnyOrder()}, nil} {
+		atSite(t, 1, func(s *site) {
+			j := stream.NewJob("j", stream.Config{Bounded: true})
+			totals := stream.Fold("totals", stream.By(wordsOf(j, "visits", time.Hour), firstLetter), concatenate, nil, options...)
+			pairs := stream.AsOf("lookup", stream.ByRecordKey(wordsOf(j, "clicks", 0)), stream.ByRecordKey(totals), nil)
+			stream.Map(pairs, func(p stream.Pair[string, string]) string { return *p.Right }).To("out", nil, nil)
+			s.send("visits", 0, 2, "a2")
+			s.send("visits", 0, 1, "a1")
+			s.send("clicks", 0, 3, "a")
+			require.NoError(s, s.start(j).wait())
+			require.Equal(s, options != nil, strings.Contains(s.logged(), "remove AnyOrder"))
+			if options == nil {
+				s.expect("a1a2")
+			}
+		})
+	}
+}

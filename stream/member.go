@@ -218,7 +218,7 @@ func (m *Member) start(ctx context.Context) error {
 	if _, err := kadm.NewClient(m.client).BrokerMetadata(ctx); err != nil {
 		return cmp.Or(ctx.Err(), fmt.Errorf("connecting to the brokers: %w", err))
 	}
-	m.job.warnOfUnsortedSources(m.log)
+	m.job.logWarnings(m.log)
 	var last string
 	return admin.Retry(ctx, func() error { return m.prepare(ctx) }, func(reason string, err error) {
 		if reason == "" {

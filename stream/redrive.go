@@ -118,7 +118,7 @@ func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]jobstep.Delivery,
 	}
 	return c.deliveries(func(consumers []string) (*kgo.Record, []kgo.RecordHeader) {
 		kept := slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool {
-			return h.Key != format.StreamResult && h.Key != format.FlowEventTime && h.Key != "stream.timestamp"
+			return h.Key != format.StreamResult && h.Key != format.FlowEventTime && h.Key != format.StreamTimestamp
 		})
 		return nil, append(s.address(consumers, nil), kept...)
 	}), nil
@@ -128,7 +128,7 @@ func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]jobstep.Delivery,
 func (s *step) readRedriven(record *kgo.Record) (e event, err error) {
 	timeHeader := format.FlowEventTime
 	if s.Kind == kindSource {
-		timeHeader = "stream.timestamp"
+		timeHeader = format.StreamTimestamp
 	}
 	millis, err := strconv.ParseInt(string(format.LastHeader(record.Headers, timeHeader)), 10, 64)
 	if err != nil {

@@ -27,7 +27,7 @@ func TestAnOutputPastItsRetentionIsReportedOnce(t *testing.T) {
 			"compacted": {"cleanup.policy", "compact", 0},
 			"stamped":   {"message.timestamp.type", "LogAppendTime", 0},
 		}
-		j := stream.NewJob("j", stream.Config{Bounded: true})
+		j := stream.NewJob("j", stream.Config{})
 		visits := stream.From(j, "visits", stream.Source[string]{Time: func(e stream.Event[string]) (time.Time, error) { return e.Time.AddDate(0, 0, -10), nil }})
 		for topic, o := range outputs {
 			s.CreateTopic(topic, 1, map[string]string{o.config: o.value})

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"log/slog"
 	"reflect"
 	"strings"
 	"time"
@@ -121,19 +120,6 @@ func (s *step) forward(_ context.Context, k stepKey, record *kgo.Record, a arriv
 	}
 	k.Emit(bundle(c.deliveries(func(consumers []string) (*kgo.Record, []kgo.RecordHeader) { return nil, s.address(consumers, nil) }))...)
 	return nil
-}
-
-// warnOfUnsortedSources logs the sources of which a step would lose each event that is slightly out of order.
-func (j *Job) warnOfUnsortedSources(log *slog.Logger) {
-	for _, s := range j.steps {
-		if s.Kind != kindSource || s.source.leniency() != unsorted {
-			continue
-		}
-		if first, _, _ := j.readersOf(s.source); first != nil {
-			log.Warn("a source has Source.Time but no Source.Grace, so an event that is behind another of its partition can be late; "+
-				"unless the topic is sorted by that time, set Source.Grace to the longest delay of its producers", "source", s.source.topic)
-		}
-	}
 }
 
 // decodedContext passes a value that was decoded for its time on to the fold, as the Context of its record.

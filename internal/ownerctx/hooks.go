@@ -43,6 +43,8 @@ type Hooks struct {
 	WakePoll func()
 	// Assigned returns the number of partitions that the member owns or is taking over.
 	Assigned func() int
+	// Client returns the module's client.
+	Client func() *kgo.Client
 	// TieOrder is the argument of persistence.MergeTieOrder. It must not be modified.
 	TieOrder []string
 	// ReportWaits registers a function that returns what the flow is waiting for, apart from the call that it

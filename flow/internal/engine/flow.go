@@ -31,7 +31,6 @@ type Flow struct {
 
 	clock     machineClock
 	transient transientFailures
-	client    atomic.Pointer[kgo.Client] // set by Run
 }
 
 // New validates spec and applies its defaults. It takes ownership of the spec's maps and slices.
@@ -94,7 +93,6 @@ func (f *Flow) Run(ctx context.Context, module *persistence.Module) error {
 	if err := checkOutputTopics(ctx, module.Client(), f.spec.outputTopics()...); err != nil {
 		return err
 	}
-	f.client.Store(module.Client())
 	return runModule(ctx, module, f.Handle, f.spec.Bounded, f.spec.linkInputs())
 }
 

@@ -1,0 +1,24 @@
+package stream
+
+import "log/slog"
+
+// logWarnings reports the parts of a job that are right only for some inputs or functions.
+func (j *Job) logWarnings(log *slog.Logger) {
+	for _, s := range j.steps {
+		if s.Kind == kindSource && s.source.leniency() == unsorted {
+			if first, _, _ := j.readersOf(s.source); first != nil {
+				log.Warn("a source has Source.Time but no Source.Grace, so an event that is behind another of its partition can be late; "+
+					"unless the topic is sorted by that time, set Source.Grace to the longest delay of its producers", "source", s.source.topic)
+			}
+		}
+		if s.Kind != kindFold || s.InOrder || s.source != nil && s.grace() == 0 {
+			continue
+		}
+		for _, link := range s.Links {
+			if in := s.receivers[link]; in.isTable {
+				log.Warn("a fold with AnyOrder is the table of an AsOf, which keeps the result with the newest time and not the last one; "+
+					"if a result depends on earlier events, as a running total does, remove AnyOrder", "step", s.Name, "as_of", in.step.Name)
+			}
+		}
+	}
+}
