@@ -121,3 +121,35 @@ func TestManyTimersThatRepeatForEverStillFailAtTheEnd(t *testing.T) {
 		require.ErrorContains(s, s.start(job).wait(), "keep setting new ones")
 	})
 }
+
+func TestAnEventThatChangesNothingLosesNoRecoveredTimers(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		start := func(collections ...flow.Collection) *siteMember {
+			job := stream.NewJob("j", stream.Config{})
+			timeouts(stream.ByRecordKey(stream.From(job, "visits", stream.Source[int]{Grace: time.Second})), stream.AnyOrder(), stream.Collections(collections...))
+			return s.start(job).ready()
+		}
+		send := func(at time.Duration) {
+			r := &kgo.Record{Topic: "visits", Key: []byte("hot"), Value: []byte("0"), Timestamp: s.epoch.Add(at)}
+			require.NoError(s, s.Client().ProduceSync(s.Ctx, r).FirstErr())
+		}
+		sendLate := func(count int) {
+			send(-time.Minute)
+			s.awaitRecords("j.late", count)
+		}
+		m := start()
+		s.sendSeries(200)
+		sendLate(1)
+		m.stop()
+
+		m = start(flow.TimerRecords())
+		sendLate(2)
+		send(3 * time.Second)
+		sendLate(3)
+		m.stop()
+
+		start(flow.TimerRecords())
+		send(20 * time.Minute)
+		s.awaitRecords("out", 200)
+	})
+}

@@ -154,6 +154,9 @@ func (w *worker) apply(c *call) error {
 	}
 	switch {
 	case !k.hasEffect(), k.readOnly():
+		if c.timer == "" { // its change may not be written, so a long list of timers must not move to records
+			return nil
+		}
 		return w.updateTimers(c, nil)
 	case k.deleted:
 		w.removeState(c)
