@@ -73,12 +73,12 @@ func without(names, others []string) []string {
 }
 
 // missedFunc is jobstep.Delivery.Missed for the given consumers.
-type missedFunc func(consumers []string) (*kgo.Record, []kgo.RecordHeader)
+type missedFunc func(consumers []string) jobstep.Missed
 
 // deliveries returns the failures, and the records of each consumer that has not failed.
 func (c *call) deliveries(missed missedFunc) (all []jobstep.Delivery) {
-	missedBy := func(consumers []string) func() (*kgo.Record, []kgo.RecordHeader) {
-		return func() (*kgo.Record, []kgo.RecordHeader) { return missed(consumers) }
+	missedBy := func(consumers []string) func() jobstep.Missed {
+		return func() jobstep.Missed { return missed(consumers) }
 	}
 	for _, f := range c.failures {
 		all = append(all, jobstep.Delivery{Err: f.err, Missed: missedBy(f.consumers)})
@@ -113,22 +113,23 @@ func (s *step) publish(result event, cause arrival, timestamp time.Time) ([]*kgo
 	if err := s.results.push(&c, result); err != nil || late == nil && !s.job.config.DeadLetters {
 		return c.records, err
 	}
-	missed := func(consumers []string) (*kgo.Record, []kgo.RecordHeader) { return s.missedResult(result, consumers) }
+	missed := func(consumers []string) jobstep.Missed { return s.missedResult(result, consumers) }
 	deliveries := c.deliveries(missed)
 	if late != nil {
-		deliveries = append(deliveries, jobstep.Delivery{Late: true, Missed: func() (*kgo.Record, []kgo.RecordHeader) { return missed(late) }})
+		deliveries = append(deliveries, jobstep.Delivery{Late: true, Missed: func() jobstep.Missed { return missed(late) }})
 	}
 	return bundle(deliveries), nil
 }
 
 // missedResult returns the content of a result's dead letter or late record. A result that cannot be encoded is kept as text.
-func (s *step) missedResult(result event, consumers []string) (*kgo.Record, []kgo.RecordHeader) {
+func (s *step) missedResult(result event, consumers []string) jobstep.Missed {
 	value, codec, err := s.job.encodeResult(s.resultType, result.Value)
 	if err != nil {
 		value, codec = describeResult(result.Value), ""
 	}
 	address := append(s.address(consumers, nil), kgo.RecordHeader{Key: format.StreamResult, Value: []byte(codec)}, eventTimeHeader(result.Time.UnixMilli()))
-	return &kgo.Record{Topic: s.Inputs[0].Topic, Key: result.Key, Value: value, Headers: result.Headers}, address
+	record := &kgo.Record{Topic: s.Inputs[0].Topic, Key: result.Key, Value: value, Headers: result.Headers}
+	return jobstep.Missed{Address: address, Result: record, EncodeErr: err}
 }
 
 // address returns the headers that say which outputs and links, and which groups, have missed something.

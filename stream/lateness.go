@@ -141,8 +141,8 @@ func (s *step) lateEvent(a arrival, times jobstep.Times, links []string) jobstep
 	} else if s.Kind != kindSource {
 		readers = []string{s.Group}
 	}
-	return jobstep.Delivery{Late: true, Missed: func() (*kgo.Record, []kgo.RecordHeader) {
-		return nil, append(s.address(links, readers), eventTimeHeader(times.Own))
+	return jobstep.Delivery{Late: true, Missed: func() jobstep.Missed {
+		return jobstep.Missed{Address: append(s.address(links, readers), eventTimeHeader(times.Own))}
 	}}
 }
 

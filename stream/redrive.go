@@ -49,6 +49,9 @@ func (m *Member) runRedrives(ctx context.Context) error {
 	if err == nil {
 		err = errors.Join(module.Run(ctx, f.Handle), module.Close(context.Background()))
 	}
+	if _, isRecord := errors.AsType[*flow.FoldError](err); isRecord && !m.job.config.DeadLetters {
+		err = fmt.Errorf("%w; to set the record aside and continue, set Config.DeadLetters", err)
+	}
 	if err != nil {
 		return fmt.Errorf("replaying topic %s: %w", s.Inputs[0].Topic, err)
 	}
@@ -116,11 +119,11 @@ func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]jobstep.Delivery,
 			stampRedriven(r, record.Offset, n)
 		}
 	}
-	return c.deliveries(func(consumers []string) (*kgo.Record, []kgo.RecordHeader) {
+	return c.deliveries(func(consumers []string) jobstep.Missed {
 		kept := slices.DeleteFunc(slices.Clone(record.Headers), func(h kgo.RecordHeader) bool {
 			return h.Key != format.StreamResult && h.Key != format.FlowEventTime && h.Key != format.StreamTimestamp
 		})
-		return nil, append(s.address(consumers, nil), kept...)
+		return jobstep.Missed{Address: append(s.address(consumers, nil), kept...)}
 	}), nil
 }
 

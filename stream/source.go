@@ -118,7 +118,7 @@ func (s *step) forward(_ context.Context, k stepKey, record *kgo.Record, a arriv
 	if err != nil {
 		c.failures = []failure{{err, without(s.results.consumers, c.excluded)}}
 	}
-	k.Emit(bundle(c.deliveries(func(consumers []string) (*kgo.Record, []kgo.RecordHeader) { return nil, s.address(consumers, nil) }))...)
+	k.Emit(bundle(c.deliveries(func(consumers []string) jobstep.Missed { return jobstep.Missed{Address: s.address(consumers, nil)} }))...)
 	return nil
 }
 

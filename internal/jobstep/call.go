@@ -28,9 +28,14 @@ type Delivery struct {
 	Records []*kgo.Record // become a dead letter if the brokers reject one
 	Err     error         // if not nil, the cause of a dead letter
 	Late    bool
-	// Missed returns the content of the dead letter or late record, and the headers that say who has missed it. A nil
-	// result stands for the call's event. If Missed is nil, a late event is only counted.
-	Missed func() (result *kgo.Record, address []kgo.RecordHeader)
+	Missed  func() Missed // if nil, a late event is only counted
+}
+
+// Missed is the content of a dead letter or late record.
+type Missed struct {
+	Address   []kgo.RecordHeader // says who has missed it
+	Result    *kgo.Record        // nil stands for the call's event
+	EncodeErr error              // why Result is only text
 }
 
 type bundle struct {

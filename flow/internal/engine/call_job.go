@@ -52,16 +52,12 @@ func (k *Key) deliver(bundle *kgo.Record) {
 			continue
 		}
 		err := k.try(func() error {
-			first := len(k.outputs)
 			for _, r := range d.Records {
 				if r.Timestamp.IsZero() {
 					r.Timestamp = bundle.Timestamp
 				}
 			}
-			k.outputs = append(k.outputs, d.Records...)
-			if k.scope.config.links != nil {
-				k.stampFrom(first)
-			}
+			k.addOutputs(d.Records)
 			return d.Err
 		}, func(p ErrorPolicy, cause *deadLetterCause) *kgo.Record {
 			event, address := k.missed(d)
@@ -86,12 +82,15 @@ func (k *Key) deliverLate(d jobstep.Delivery) {
 
 // missed returns the event or result that a delivery was about, with its origin.
 func (k *Key) missed(d jobstep.Delivery) (*kgo.Record, []kgo.RecordHeader) {
-	result, address := d.Missed()
-	if result == nil {
-		return k.scope.task.event, address
+	m := d.Missed()
+	if isTransient(m.EncodeErr) { // a retry can keep the result
+		k.scope.err = m.EncodeErr
 	}
-	result.Partition, result.Offset = k.partition, -1
-	return result, address
+	if m.Result == nil {
+		return k.scope.task.event, m.Address
+	}
+	m.Result.Partition, m.Result.Offset = k.partition, -1
+	return m.Result, m.Address
 }
 
 // jobEventHeaders returns a copy of an event's headers, without those of an earlier dead letter or late record.

@@ -111,19 +111,27 @@ func (k *Key) Emit(records ...*kgo.Record) {
 		k.deliver(records[0])
 		return
 	}
+	first := k.addOutputs(records)
+	if t := k.scope.task; k.scope.config.links == nil && t != nil && !t.rekeyed { // the event may still have the header of a Rekey
+		for i, r := range records {
+			k.outputs[first+i] = link.Plain(r, t.eventTime)
+		}
+	}
+}
+
+// addOutputs appends records to the outputs, stamps those for links, and returns the index of the first.
+func (k *Key) addOutputs(records []*kgo.Record) (first int) {
 	if k.stateIsBytes { // a value may alias the state, which a later event may overwrite
 		for _, r := range records {
 			r.Value = bytes.Clone(r.Value)
 		}
 	}
-	first := len(k.outputs)
-	if k.outputs = append(k.outputs, records...); k.scope.config.links != nil {
+	first = len(k.outputs)
+	k.outputs = append(k.outputs, records...)
+	if k.scope.config.links != nil {
 		k.stampFrom(first)
-	} else if t := k.scope.task; t != nil && !t.rekeyed { // the event may still have the header of a Rekey
-		for i, r := range records {
-			k.outputs[first+i] = link.Plain(r, t.eventTime)
-		}
 	}
+	return first
 }
 
 func (k *Key) EventID() string {

@@ -1,0 +1,79 @@
+package stream_test
+
+import (
+	"errors"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/stream"
+)
+
+func TestAResultMayBeAStateThatChangesInPlace(t *testing.T) {
+	same := func(data []byte) ([]byte, error) { return data, nil }
+	for _, codec := range []flow.Codec[[]byte]{flow.Bytes(), flow.NewCodec("raw", 1, same, same)} {
+		for _, deadLetters := range []bool{false, true} {
+			atSite(t, 1, func(s *site) {
+				j := stream.NewJob("j", stream.Config{DeadLetters: deadLetters})
+				stream.Fold("count", stream.ByRecordKey(wordsOf(j, "visits", 0)), func(k *stream.Key[string, []byte, []byte], _ stream.Event[string]) error {
+					if !k.Exists() {
+						k.State = []byte("0")
+					}
+					k.State[0]++
+					k.Emit(k.State)
+					return nil
+				}, nil, stream.StateCodec(flow.Bytes())).To("out", codec, nil)
+				s.send("visits", 0, 0, "a", "a", "a")
+				s.start(j)
+				s.expect("1", "2", "3")
+			})
+		}
+	}
+}
+
+func TestATransientErrorLeavesAMissedResultReplayable(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		var calls atomic.Int64
+		codec := flow.NewCodec("opaque", 1, func(o opaque) ([]byte, error) {
+			if o.text == "a" && calls.Add(1) <= 2 {
+				return nil, persistence.ErrTransient
+			}
+			return []byte(o.text), nil
+		}, func(data []byte) (opaque, error) { return opaque{string(data)}, nil })
+		j := stream.NewJob("j", stream.Config{DeadLetters: true})
+		results := stream.Fold("step", stream.ByRecordKey(wordsOf(j, "visits", 0)), func(k *stream.Key[string, int, opaque], e stream.Event[string]) error {
+			k.Emit(opaque{e.Value})
+			return nil
+		}, nil).WithCodec(codec)
+		stream.TryMap(results, func(stream.Event[opaque]) (string, error) { return "", errors.New("a bug") }).To("out", nil, nil)
+		s.start(j).ready()
+		s.send("visits", 0, 0, "a")
+		require.Equal(s, "opaque", headerOf(s.awaitRecords("j.dead-letters", 1)[0], format.StreamResult))
+	})
+}
+
+func TestAReplayThatStopsAJobNamesTheWayOut(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		start := func(config stream.Config) *siteMember {
+			j := stream.NewJob("j", config)
+			stream.Fold("all", stream.By(wordsOf(j, "visits", time.Second), firstLetter), concatenate, nil, stream.AnyOrder()).To("out", nil, nil)
+			return s.start(j)
+		}
+		s.send("visits", 0, 5, "a")
+		require.NoError(s, s.Client().ProduceSync(s.Ctx, &kgo.Record{Topic: "visits", Value: []byte("no JSON"), Timestamp: s.epoch}).FirstErr())
+		s.send("visits", 0, 0, "b")
+		m := start(stream.Config{}).ready()
+		s.redrive(s.awaitRecords("j.late", 2))
+		require.ErrorContains(s, m.wait(), "Config.DeadLetters")
+
+		start(stream.Config{DeadLetters: true})
+		s.expect("a", "b")
+		s.awaitRecords("j.dead-letters", 1)
+	})
+}
