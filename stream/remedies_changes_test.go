@@ -1,0 +1,89 @@
+package stream_test
+
+import (
+	"bytes"
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// storingJob counts each key's visits in a field of its state, or of a collection's entry.
+func storingJob[S any](inCollection bool, codec flow.Codec[S], field func(*S) *int) *stream.Job {
+	j := stream.NewJob("j", stream.Config{})
+	visits := stream.ByRecordKey(stream.From(j, "visits", stream.Source[string]{}))
+	count := func(state *S) string {
+		*field(state)++
+		return fmt.Sprint(*field(state))
+	}
+	if !inCollection {
+		stream.Fold("f", visits, func(k *stream.Key[string, S, string], _ stream.Event[string]) error {
+			k.Emit(count(&k.State))
+			return nil
+		}, nil, stream.AnyOrder(), stream.StateCodec(codec)).To("out", nil, nil)
+		return j
+	}
+	entries := flow.NewMap[int]("entries", codec)
+	stream.Fold("f", visits, func(k *stream.Key[string, int, string], _ stream.Event[string]) error {
+		entry, _ := entries.Of(k).Get(0)
+		k.Emit(count(&entry))
+		entries.Of(k).Put(0, entry)
+		return nil
+	}, nil, stream.AnyOrder(), stream.Collections(entries)).To("out", nil, nil)
+	return j
+}
+
+func TestTheAdvisedCodecVersionsKeepTheState(t *testing.T) {
+	type first struct{ N, Unused int }
+	type smaller struct{ N int }
+	type renamed struct{ Count int }
+	keep := func(data []byte) ([]byte, error) { return data, nil }
+	rename := func(data []byte) ([]byte, error) {
+		return bytes.Replace(data, []byte(`"N"`), []byte(`"Count"`), 1), nil
+	}
+	for _, inCollection := range []bool{false, true} {
+		atSite(t, 1, func(s *site) {
+			var want []string
+			continues := func(j *stream.Job) {
+				m := s.start(j).ready()
+				s.send("visits", 0, 0, "a")
+				want = append(want, fmt.Sprint(len(want)+1))
+				s.expect(want...)
+				m.stop()
+			}
+			continues(storingJob(inCollection, flow.JSON[first](1), func(f *first) *int { return &f.N }))
+
+			n := func(s *smaller) *int { return &s.N }
+			s.refuses(storingJob(inCollection, flow.JSON[smaller](1), n), "raise the codec's version")
+			continues(storingJob(inCollection, flow.JSON[smaller](2), n))
+
+			count := func(r *renamed) *int { return &r.Count }
+			s.refuses(storingJob(inCollection, flow.JSON[renamed](2), count), "pass a higher version and an upgrade")
+			newest := storingJob(inCollection, flow.JSON[renamed](3, keep, rename), count)
+			continues(newest)
+
+			s.refuses(storingJob(inCollection, flow.JSON[smaller](2), n), "version fell from 3 to 2; undo the change")
+			continues(newest)
+		})
+	}
+}
+
+func TestRecreatingEitherTopicOfANewStepAlignsTheCounts(t *testing.T) {
+	configs := map[string]map[string]string{
+		"j.sum.state": {"cleanup.policy": "compact"},
+		siteLink:      {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"},
+	}
+	for wrong, right := range map[string]string{siteLink: "j.sum.state", "j.sum.state": siteLink} {
+		atSite(t, 1, func(s *site) {
+			s.CreateTopic(right, 1, configs[right])
+			s.CreateTopic(wrong, 2, configs[wrong])
+			require.ErrorContains(s, s.start(siteJob(stream.Config{}, "sum")).wait(), "recreate one if the step has not run yet")
+			s.deleteTopics(wrong)
+			s.CreateTopic(wrong, 1, configs[wrong])
+			s.runOnce(stream.Config{})
+		})
+	}
+}
