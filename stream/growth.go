@@ -3,9 +3,11 @@ package stream
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kafkafence/persistence"
@@ -24,10 +26,14 @@ const (
 	firstCountTimeout = time.Second
 )
 
+// errLookup marks a failure that is always retried, as a consumer does with its own metadata requests.
+var errLookup = errors.New("counting partitions")
+
 // sourceFollower keeps one step of a running member up with its source's partition count.
 type sourceFollower struct {
-	m    *Member
-	step Step
+	m       *Member
+	step    Step
+	latency atomic.Int64 // of the last count, in nanoseconds
 
 	mu    sync.Mutex
 	known int32 // the highest count for which the step was prepared since the start
@@ -35,12 +41,14 @@ type sourceFollower struct {
 
 // count implements jobstep.Module.CountPartitions.
 func (f *sourceFollower) count(ctx context.Context) (int, error) {
-	timeout := firstCountTimeout
+	timeout := max(firstCountTimeout, 3*time.Duration(f.latency.Load()))
 	for pause := 5 * time.Millisecond; ; pause = min(2*pause, time.Second) {
+		began := time.Now()
 		attempt, cancel := context.WithTimeout(ctx, timeout)
 		count, err := f.tryCount(attempt)
 		cancel()
-		if err == nil || admin.IsFinal(err) {
+		if err == nil || admin.IsFinal(err) && !errors.Is(err, errLookup) {
+			f.latency.Store(int64(time.Since(began)))
 			return int(count), err
 		}
 		if !admin.Sleep(ctx, pause) {
@@ -56,12 +64,15 @@ func (f *sourceFollower) count(ctx context.Context) (int, error) {
 func (f *sourceFollower) tryCount(ctx context.Context) (int32, error) {
 	source := f.step.sourceTopic()
 	partitions, _, err := admin.Topics(ctx, f.m.client, source)
-	if known := f.raise(f.m.prepared.Load().partitions[source]); err != nil || partitions[source] <= known {
-		return known, err
+	if err != nil {
+		return 0, fmt.Errorf("%w: %w", errLookup, err)
+	}
+	if known := f.raise(f.m.prepared.Load().partitions[source]); partitions[source] <= known {
+		return known, nil
 	}
 	count := partitions[source]
 	if partitions, _, err = admin.Topics(ctx, f.m.client, f.step.StateTopic); err != nil {
-		return 0, err
+		return 0, fmt.Errorf("%w: %w", errLookup, err)
 	}
 	if partitions[f.step.StateTopic] < count || f.step.Kind != kindSource {
 		return 0, f.m.growStep(ctx, f.step, count)

@@ -24,7 +24,7 @@ import (
 // flow of its own does that, and nothing has to be written to the user's sources.
 
 // redriveCheckInterval is how often a member looks for the topic that fencectl redrive creates.
-const redriveCheckInterval = 10 * time.Second
+const redriveCheckInterval = 5 * time.Second
 
 // redriveStep describes that flow. No step of the user can have these names.
 func (j *Job) redriveStep() Step {
@@ -68,10 +68,13 @@ func (m *Member) prepareRedrives(ctx context.Context, s Step) bool {
 	if partitions[s.StateTopic] > 0 {
 		return true
 	}
-	if err := m.create(ctx, s.StateTopic, count, compactedConfigs); err != nil && ctx.Err() == nil {
+	if err = m.create(ctx, s.StateTopic, count, compactedConfigs); err == nil && admin.Sleep(ctx, propagation) {
+		partitions, _, err = admin.Topics(ctx, m.client, s.StateTopic)
+	}
+	if err != nil && ctx.Err() == nil {
 		m.log.Warn("preparing to replay dead letters failed; retrying", "error", err)
 	}
-	return false
+	return partitions[s.StateTopic] > 0
 }
 
 // redriveSpec returns the flow's spec. Its only snapshot keeps its position if the group's offset expires.

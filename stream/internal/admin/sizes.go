@@ -3,12 +3,10 @@ package admin
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"strconv"
 
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
@@ -26,7 +24,7 @@ func MaxMessageBytes(ctx context.Context, cl *kgo.Client, topics ...string) (map
 			}
 		}
 	}
-	if err != nil && !errors.Is(err, kerr.TopicAuthorizationFailed) {
+	if err != nil && !IsFinal(err) {
 		return nil, fmt.Errorf("reading the configuration of the topics %q: %w", topics, err)
 	}
 	return sizes, nil
