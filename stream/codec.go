@@ -133,7 +133,7 @@ func newLinkValues(codec *valueCodec) linkValues {
 		older := l.codec.encode
 		l.encodeDecoded = func(value any, original []byte) ([]byte, error) {
 			data, err := older(value)
-			if errors.Is(err, exactjson.ErrChanged) {
+			if errors.Is(err, exactjson.ErrChanged) || errors.Is(err, exactjson.ErrInvalidUTF8) {
 				return stored.MarshalDecoded(value, original)
 			}
 			return data, err
@@ -158,6 +158,16 @@ func (l linkValues) encode(value any, original []byte) (data []byte, err error) 
 		encoded = append(encoded, 0)
 	}
 	return append(binary.AppendUvarint(encoded, uint64(l.codec.Version())), data...), err
+}
+
+// encodeVerbatim retries an encode that has failed with cause. It keeps invalid UTF-8, which release 0.4 replaces when it reads it.
+func (l linkValues) encodeVerbatim(value any, cause error) ([]byte, error) {
+	if l.encodeDecoded == nil || !errors.Is(cause, exactjson.ErrInvalidUTF8) {
+		return nil, cause
+	}
+	_, stored := exactjson.For(l.codec.valueType)
+	data, err := stored.MarshalVerbatim(value)
+	return append(binary.AppendUvarint(nil, uint64(l.codec.Version())), data...), err
 }
 
 // read is a reader that keeps every record. Package flow has removed its own headers.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/stream/internal/exactjson"
 	"github.com/kafkafence/persistence/stream/internal/keys"
 )
 
@@ -137,6 +138,9 @@ func linker(s untyped, keyOf func(event) ([]byte, error)) func(*step, string, bo
 				record := &kgo.Record{Topic: topic, Timestamp: c.linkTime, Headers: e.Headers}
 				if record.Key, err = keyOf(e); err == nil {
 					record.Value, err = values.encode(e.Value, original)
+					if err != nil && exactjson.HasInvalidText(c.original) { // the next step may not use that text
+						record.Value, err = values.encodeVerbatim(e.Value, err)
+					}
 				}
 				if err != nil {
 					return fmt.Errorf("stream: encoding a %T for step %q: %w", e.Value, to.Name, err)

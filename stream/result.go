@@ -38,7 +38,10 @@ func isPair(t reflect.Type) bool { return strings.HasPrefix(t.Name(), "Pair[") }
 func (j *Job) encodeResult(t reflect.Type, value any) (data []byte, id string, err error) {
 	defer recoverInto(&err)
 	if codec := j.codecFor(t); codec != nil {
-		data, err = newLinkValues(codec).encode(value, nil)
+		values := newLinkValues(codec)
+		if data, err = values.encode(value, nil); err != nil {
+			data, err = values.encodeVerbatim(value, err)
+		}
 		return data, codec.ID(), err
 	}
 	if !isComposite(t) {

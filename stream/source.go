@@ -3,6 +3,7 @@ package stream
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"reflect"
 	"strings"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/stream/internal/exactjson"
 )
 
 // Source says how to read a topic. All fields are optional.
@@ -22,7 +24,7 @@ type Source[T any] struct {
 
 	// Tombstone returns the value for a record that has none. By default such a record is passed to Codec, and JSON
 	// fails to decode it. If the value is nil, [Stream.To] writes a tombstone again. Behind a step, it does so for every nil
-	// T or pointer.
+	// T or pointer. A record of JSON null also counts as having no value, unless T can hold null.
 	Tombstone func(key []byte) (T, error)
 
 	// Time returns an event's time, which must be in 1970 or later. The default is the record's timestamp, which is the
@@ -175,6 +177,8 @@ func (s *source) read(record *kgo.Record, at time.Time) (e event, keep bool, err
 		e.Value, err = s.tombstone(record.Key)
 	} else if e.Value, err = s.codec.decode(record.Value, s.codec.newest); err != nil && record.Value == nil {
 		err = fmt.Errorf("the record has no value; to accept it, set Source.Tombstone: %w", err)
+	} else if s.tombstone != nil && errors.Is(err, exactjson.ErrNull) { // release 0.4 wrote null for a tombstone
+		e.Value, err = s.tombstone(record.Key)
 	}
 	if err != nil {
 		return e, false, fmt.Errorf("stream: decoding a %v: %w", s.codec.valueType, err)

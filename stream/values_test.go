@@ -122,7 +122,7 @@ func TestASourceKeepsLargeIntegers(t *testing.T) {
 func TestASourceRefusesWhatItsTypeCannotHold(t *testing.T) {
 	const latin1 = "\"M\xfcller\""
 	eachJSONCodec(t, func(t *testing.T, codec flow.Codec[string]) {
-		for value, advice := range map[string]string{latin1: "convert it in a Source.Codec", "null": "read a *string"} {
+		for value, advice := range map[string]string{latin1: "not valid UTF-8", "null": "read a *string"} {
 			_, err := copyRecord(t, codec, value)
 			require.ErrorContains(t, err, advice)
 		}

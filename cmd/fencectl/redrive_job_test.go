@@ -147,3 +147,24 @@ func TestRedriveAndResetTimeRefuseABoundedJob(t *testing.T) {
 		require.Contains(f, f.call(exitProblem, resetTime), "Config.Bounded")
 	})
 }
+
+func TestTheFirstRedriveIsPromptAndKeepsInvalidText(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		var fixed atomic.Bool
+		job := stream.NewJob("j", stream.Config{DeadLetters: true})
+		stream.Map(runningTotal("total", byValue(stream.From(job, "visits", stream.Source[string]{}))), func(result string) string {
+			if fixed.Load() {
+				return strings.ReplaceAll(result, "\xfc", "ü")
+			}
+			return result
+		}).To("out", nil, nil)
+		f.start(job)
+		f.produce(&kgo.Record{Topic: "visits", Value: []byte("\"M\xfcller\"")})
+		f.awaitRecords("j.dead-letters", 1)
+		fixed.Store(true)
+		f.call(exitOK, redriveLetters)
+		began := time.Now()
+		f.expect("out", "total Müller 1")
+		require.Less(f, time.Since(began), 10*time.Second)
+	})
+}

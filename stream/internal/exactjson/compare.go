@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"math"
 	"reflect"
 	"slices"
 	"time"
@@ -70,7 +71,12 @@ func (c comparison) compare(before, after reflect.Value) *change {
 	}
 	bothNaN := !before.Equal(before) && !after.Equal(after)
 	isEmptyNumber := n.Type == reflect.TypeFor[json.Number]() && before.IsZero() // written as 0
-	return c.require(before.Equal(after) || bothNaN || isEmptyNumber, before, after)
+	return c.require(before.Equal(after) || bothNaN || isEmptyNumber || isFloatError(before, after), before, after)
+}
+
+// isFloatError reports whether two floats differ only as 0.1+0.2 and 0.3 do. A type with fixed decimals removes that error.
+func isFloatError(a, b reflect.Value) bool {
+	return a.CanFloat() && math.Abs(a.Float()-b.Float()) < max(1e-9, 1e-12*math.Abs(a.Float()))
 }
 
 func (c comparison) require(same bool, before, after reflect.Value) *change {

@@ -8,6 +8,8 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
+	"strings"
 	"unicode/utf8"
 )
 
@@ -16,6 +18,9 @@ var ErrInvalidUTF8 = errors.New("a string is not valid UTF-8, and JSON would cha
 
 // ErrChanged means that a value would not survive for another reason.
 var ErrChanged = errors.New("JSON cannot carry")
+
+// ErrNull means that the document is null, and that the type has no such value.
+var ErrNull = errors.New("the value is null")
 
 // External encodes and decodes the values of one type that a job exchanges with other programs. They need not
 // survive a round trip. It is safe for concurrent use.
@@ -46,15 +51,16 @@ func (e External) Marshal(value any) ([]byte, error) {
 //   - It skips a byte order mark.
 //   - A field's exact name wins over one in another letter case.
 //   - In an interface, an integer that a float64 would change becomes a json.Number.
-//   - It fails instead of replacing invalid text, or of turning the document null into a zero value.
+//   - A string keeps the bytes of invalid text. If a method of the type would replace them, it fails.
+//   - It fails instead of turning the document null into a zero value.
 func (e External) Unmarshal(data []byte, target any) error {
 	data = bytes.TrimPrefix(data, byteOrderMark)
 	err := json.Unmarshal(data, target)
 	if err != nil && !json.Valid(data) {
 		return err
 	}
-	if !e.root.holdsNull() && string(bytes.TrimSpace(data)) == "null" {
-		return fmt.Errorf("the value is null, which a %[1]v cannot hold; read a *%[1]v instead", e.root.Type)
+	if e.root.refusesNull(data) {
+		return fmt.Errorf("%w, which a %[2]v cannot hold; read a *%[2]v instead, or set Source.Tombstone", ErrNull, e.root.Type)
 	}
 	found := scan(data, e.root)
 	if len(found.edits) == 0 && !found.hasLargeInteger {
@@ -72,16 +78,20 @@ func (e External) Unmarshal(data []byte, target any) error {
 		return err
 	}
 	v.Set(afterUnmarshal.copyOf(v, e.root))
+	if (visited{}).hasString(v, func(s string) bool { return strings.HasPrefix(s, keyMarker) }) { // in an embedded type whose method is not promoted
+		return ErrInvalidUTF8
+	}
 	return nil
 }
 
 // normalize returns a document that Stored.Unmarshal reads as External.Unmarshal reads data, or nil if there is none.
 func normalize(data []byte, root *node) []byte {
 	data = bytes.TrimPrefix(data, byteOrderMark)
-	if !json.Valid(data) {
+	if !json.Valid(data) || root.refusesNull(data) {
 		return nil
 	}
 	found := scan(data, root)
+	found.edits = slices.DeleteFunc(found.edits, func(e edit) bool { return e.isText })
 	data, err := found.apply()
 	if err != nil || found.hasLargeInteger {
 		return nil
@@ -117,6 +127,11 @@ func (s Stored) Unmarshal(data []byte, target any) error {
 	err := json.Unmarshal(data, target)
 	if err != nil && bytes.Contains(data, []byte(binaryKeyStart)) {
 		return External(s).Unmarshal(data, target)
+	}
+	if err == nil && !isValidText(data) {
+		if exact := reflect.New(s.root.Type); External(s).Unmarshal(data, exact.Interface()) == nil { // or else a method has written it
+			reflect.ValueOf(target).Elem().Set(exact.Elem())
+		}
 	}
 	return err
 }
@@ -161,6 +176,7 @@ func marshal(root *node, value any) ([]byte, error) {
 		return data, err
 	}
 	marked := beforeMarshal.copyOf(reflect.ValueOf(value), nodeOf(reflect.TypeOf(value)))
+	hasMarks := bytes.Contains(data, []byte(keyMarker)) // MarshalVerbatim expands its own
 	data, err = json.Marshal(marked.Interface())
 	if err != nil {
 		return nil, err
@@ -178,6 +194,9 @@ func marshal(root *node, value any) ([]byte, error) {
 	})
 	if err != nil {
 		return nil, err
+	}
+	if hasMarks {
+		return data, nil
 	}
 	return expandBinaryKeys(data), nil
 }

@@ -175,11 +175,11 @@ var documents = map[string]any{ // a document, or a part of the error
 	`{"any":[1,1e30,9007199254740992,{"id":-9007199254740993}]}`: document{Any: []any{1.0, 1e30, float64(1 << 53), map[string]any{"id": json.Number("-9007199254740993")}}},
 	`{"Window":{"Key":{"base64":"/w=="}}}`:                       document{Window: keyed[string]{Key: "\xff"}},
 	`{"Name":{"base64":"/w=="}}`:                                 "cannot unmarshal",
-	"{\"name\":\"M\xfcller\"}":                                   `"M\xfcller" at byte 8`,
+	"{\"name\":\"M\xfcller\"}":                                   document{Name: "M\xfcller"},
 	"{\"own\":\"\xfc\"}":                                         "UTF-8",
-	"{\"parts\":{\"\xfc\":[]}}":                                  "UTF-8",
-	`{"any":["\ud83d"]}`:                                         "surrogate",
-	`{"name":"\ude00\ud83d"}`:                                    "surrogate",
+	"{\"parts\":{\"\xfc\":[]}}":                                  document{Parts: map[string][]*document{"\xfc": {}}},
+	`{"any":["\ud83d"]}`:                                         document{Any: []any{"\xed\xa0\xbd"}},
+	`{"name":"\ude00\ud83d"}`:                                    document{Name: "\xed\xb8\x80\xed\xa0\xbd"},
 	"null\n":                                                     "read a *exactjson.document",
 	`{"t":1,"T":}`:                                               "invalid character",
 	"":                                                           "unexpected end",
@@ -223,7 +223,31 @@ func FuzzUnmarshal(f *testing.F) {
 			require.Equal(t, first, second)
 		}
 		_, err := external.Marshal(first)
+		if !errors.Is(err, ErrInvalidUTF8) || !HasInvalidText(data) {
+			require.NoError(t, err)
+		}
+	})
+}
+
+func FuzzText(f *testing.F) {
+	f.Add("\xfc\"\\\n\x00\\")
+	f.Add(`"\ud83d\ude00\u00e4\u0000\"\\\/\b\f\n\r\t"`)
+	type texts struct {
+		Map map[string][]string
+		Raw json.RawMessage
+	}
+	_, stored := For(reflect.TypeFor[texts]())
+	f.Fuzz(func(t *testing.T, text string) {
+		var standard string
+		if data := []byte(text); !HasInvalidText(data) && json.Unmarshal(data, &standard) == nil && standard != "" {
+			require.Equal(t, standard, string(unquote([]byte(strings.TrimSpace(text)))))
+		}
+		value := texts{map[string][]string{text: {text}}, json.RawMessage(`"\ufffd"`)}
+		data, err := stored.MarshalVerbatim(value)
 		require.NoError(t, err)
+		var got texts
+		require.NoError(t, stored.Unmarshal(data, &got))
+		require.Equal(t, value, got)
 	})
 }
 

@@ -95,7 +95,7 @@ func (r replacer) replace(v reflect.Value, n *node, inKey bool) {
 	case reflect.Map:
 		copied := reflect.MakeMap(n.Type)
 		for key, elem := range v.Seq2() {
-			copied.SetMapIndex(key, r.copyOf(elem, n.elem))
+			copied.SetMapIndex(r.copyOf(key, n.key), r.copyOf(elem, n.elem))
 		}
 		v.Set(copied)
 	case reflect.Slice, reflect.Array:

@@ -1,6 +1,7 @@
 package exactjson
 
 import (
+	"bytes"
 	"cmp"
 	"encoding"
 	"encoding/json"
@@ -175,10 +176,11 @@ func (n *node) marshalsItself(v reflect.Value) bool {
 	return n.marshals || n.pointerMarshals && v.CanAddr()
 }
 
-func (n *node) holdsNull() bool {
+// refusesNull reports whether a document is null, and the type has no such value.
+func (n *node) refusesNull(data []byte) bool {
 	switch n.Kind() {
 	case reflect.Pointer, reflect.Interface, reflect.Map, reflect.Slice:
-		return true
+		return false
 	}
-	return n.unmarshals || n.Size() == 0
+	return !n.unmarshals && n.Size() > 0 && string(bytes.TrimSpace(data)) == "null"
 }

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"unicode/utf16"
 	"unicode/utf8"
 )
 
@@ -29,6 +28,7 @@ type edit struct {
 	start, end int
 	text       string
 	err        error
+	isText     bool // it only carries invalid text past encoding/json
 }
 
 // scan requires valid JSON.
@@ -78,8 +78,9 @@ func (s *scanner) value(n *node, inKey bool) {
 			s.refuseText(start)
 		}
 	case first == '"':
-		if _, isSimple := s.text(); n != nil && !isSimple && !isValidText(s.data[start:s.at]) {
-			s.refuseText(start)
+		isString := n != nil && (n.Kind() == reflect.String || n.Kind() == reflect.Interface)
+		if quoted, isSimple := s.text(); isString && !isSimple && !isValidText(quoted) {
+			s.edits = append(s.edits, edit{start: start, end: s.at, text: `"` + mark(unquote(quoted)) + `"`, isText: true})
 		}
 	case first == '{' && n != nil && n.Kind() == reflect.Struct:
 		s.object(n, inKey)
@@ -191,33 +192,6 @@ func (s *scanner) refuseText(start int) {
 	err := fmt.Errorf("the text %.60q at byte %d is not valid UTF-8 or has half a surrogate pair, and JSON would change it; "+
 		"read it as a json.RawMessage, or convert it in a Source.Codec from flow.NewCodec", bytes.Trim(s.data[start:s.at], `"`), start)
 	s.edits = append(s.edits, edit{start: start, end: s.at, err: err})
-}
-
-// isValidText reports whether a valid JSON value is UTF-8, and escapes surrogates only in pairs.
-func isValidText(data []byte) bool {
-	for rest := data; ; {
-		i := bytes.IndexByte(rest, '\\')
-		if i < 0 {
-			return utf8.Valid(data)
-		}
-		rest = rest[i:]
-		if r := escapedRune(rest); utf16.IsSurrogate(r) {
-			rest = rest[len(`\u0000`):]
-			if utf16.DecodeRune(r, escapedRune(rest)) == utf8.RuneError {
-				return false
-			}
-		}
-		rest = rest[2:]
-	}
-}
-
-// escapedRune returns the value of a leading \uXXXX, or 0.
-func escapedRune(data []byte) rune {
-	if !bytes.HasPrefix(data, []byte(`\u`)) {
-		return 0
-	}
-	r, _ := strconv.ParseUint(string(data[2:6]), 16, 16)
-	return rune(r)
 }
 
 // replacesText reports whether a type that unmarshals itself replaces the invalid text in data. It may also keep,
