@@ -3,13 +3,18 @@ package stream
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"slices"
+	"sync/atomic"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/internal/ownerctx"
 )
 
 // AsOf adds a step that pairs each event with the row that its key had in table at the event's time: the last with a time
@@ -34,6 +39,7 @@ type asOfStep struct {
 	deleted func(any) bool
 	// sortedByTime has the table's links whose rows replace each other by their own times, and not in the order of arrival.
 	sortedByTime []string
+	lastWarning  atomic.Int64 // in Unix seconds
 }
 
 func asOf(name string, events, table keyed, types joinTypes, deleted func(any) bool) untyped {
@@ -116,10 +122,25 @@ func (a *asOfStep) rowOf(ctx context.Context, record *kgo.Record, arrived arriva
 		row.Time = arrived.own
 		row.Check = a.unchangedSince(arrived.own)
 	}
+	if arrived.leniency == redriven { // a stored row of the same time may be the newer one
+		row.Check = a.unchangedSince(arrived.own - 1)
+	}
+	if p := ownerctx.Handle[persistence.Partition](ctx); p != nil && arrived.isBehind() {
+		a.warnOfDelay(p.Logger(), arrived)
+	}
 	record.Context = row
 	e, _, err := a.right[record.Topic](record, utc(row.Time)) // a row that cannot be decoded must not fail the events
 	if err == nil && a.deleted != nil && a.deleted(e.Value) {
 		return &kgo.Record{Context: row}, nil
 	}
 	return record, err
+}
+
+// warnOfDelay logs, at most every ten minutes, that some events have not met a row.
+func (a *asOfStep) warnOfDelay(log *slog.Logger, row arrival) {
+	now, last := time.Now().Unix(), a.lastWarning.Load()
+	if now-last >= 600 && a.lastWarning.CompareAndSwap(last, now) {
+		log.Warn("a table's row is behind others of its partition, so the events between these two times do not meet it; if there are any, raise the table's Source.Grace by the difference",
+			"row_time", utc(row.own), "applies_from", utc(row.place))
+	}
 }

@@ -23,6 +23,7 @@ type call struct {
 	original  []byte    // the value of the source's record, in the step of a source
 	timestamp time.Time // of the outputs; zero leaves it to package window
 	linkTime  time.Time // the same for the links
+	shift     int64     // see arrival
 	redriven  bool
 
 	excluded []string // the consumers that get nothing
@@ -109,7 +110,7 @@ func bundle(deliveries []jobstep.Delivery) []*kgo.Record {
 func (s *step) publish(result event, cause arrival, timestamp time.Time) ([]*kgo.Record, error) {
 	cause.leniency = s.leniencyOfResults()
 	late := s.refusingLinks(cause)
-	c := call{step: s, timestamp: timestamp, linkTime: timestamp, excluded: late}
+	c := call{step: s, timestamp: timestamp, linkTime: timestamp, shift: cause.shift, excluded: late}
 	if err := s.results.push(&c, result); err != nil || late == nil && !s.job.config.DeadLetters {
 		return c.records, err
 	}

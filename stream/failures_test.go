@@ -208,3 +208,28 @@ func TestATransientErrorIsRetriedAndReported(t *testing.T) {
 		}
 	}
 }
+
+func TestAReplayedRowDoesNotReplaceOneOfTheSameTime(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		var fixed atomic.Bool
+		j := stream.NewJob("j", stream.Config{DeadLetters: true})
+		rows := stream.TryMap(wordsOf(j, "visits", 0), func(e stream.Event[string]) (string, error) {
+			if e.Value == "a1" && !fixed.Load() {
+				return "", errors.New("a bad row")
+			}
+			return e.Value, nil
+		})
+		stream.AsOf("lookup", stream.By(wordsOf(j, "clicks", 0), firstLetter), stream.By(rows, firstLetter), nil).To("out", nil, nil)
+		s.start(j).ready()
+		s.send("visits", 0, 0, "a1", "a2")
+		letters := s.awaitRecords("j.dead-letters", 1)
+		fixed.Store(true)
+		s.redrive(letters)
+		s.await("the replay", func() bool {
+			return slices.Contains(recordValues(s.Read("j.lookup.right.source-visits", 0)), "\x01\"a1\"")
+		})
+		s.send("visits", 0, 5, "b")
+		s.send("clicks", 0, 5, "b")
+		require.Equal(s, []string{"lookup a1"}, missedBy(s.awaitRecords("j.late", 1)))
+	})
+}

@@ -21,6 +21,9 @@ type Within struct{ Before, After time.Duration }
 // Join adds a step that emits each pair of events within the bounds, with the later of their times and the left one's
 // headers. Each event is stored until no partner can arrive. For name, see [Fold].
 //
+// Without [Source.Grace], an event that is behind its partition pairs with the partners whose windows are still open, as
+// described at [window.JoinSpec]. It is late if it is behind by more than Before plus After.
+//
 // A join whose results reach a step that runs in time order does so too, which is slower but fixes the order of its pairs.
 func Join[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
 	return Stream[Pair[L, R]]{untyped: join(name, "Join", left.keyed, right.keyed, joinTypesOf[K, L, R](), within, "inner", window.Join)}
@@ -58,13 +61,21 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 	s.Windows = fmt.Sprintf("%s(%v,%v)", kind, within.Before, within.After)
 	stream := results(s, u, types.result)
 	sides := joinSides{left.link(s, leftSide, true), right.link(s, rightSide, true), s, types.pair}
+	s.markPathToJoin()
 	s.build = func(layout Step) (program, error) {
 		spec, err := newSpec(window.JoinSpec{Left: leftSide, Right: rightSide, Before: within.Before, After: within.After, Outputs: sides.outputs})
 		if err != nil {
 			return program{}, err
 		}
 		leftFold, rightFold := spec.Folds[leftSide], spec.Folds[rightSide]
-		foldRecords(s, &spec, func(ctx context.Context, k stepKey, record *kgo.Record, _ arrival, _ jobstep.Times) error {
+		foldRecords(s, &spec, func(ctx context.Context, k stepKey, record *kgo.Record, a arrival, _ jobstep.Times) error {
+			at := a.own - a.shift
+			if a.place-at > within.Before.Milliseconds()+within.After.Milliseconds() {
+				return errLate
+			}
+			if at < a.place {
+				record.Context = &jobstep.Row{Context: ctx, Time: at}
+			}
 			if sides.left[record.Topic] != nil {
 				return leftFold(ctx, k.(*flow.Key[window.State]), record)
 			}

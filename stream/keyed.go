@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -144,6 +145,9 @@ func linker(s untyped, keyOf func(event) ([]byte, error)) func(*step, string, bo
 				}
 				if err != nil {
 					return fmt.Errorf("stream: encoding a %T for step %q: %w", e.Value, to.Name, err)
+				}
+				if c.shift != 0 && to.leadsToJoin {
+					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamShift, Value: strconv.AppendInt(nil, c.shift, 10)})
 				}
 				if c.redriven {
 					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamRedrive, Value: []byte(to.Group)})

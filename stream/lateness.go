@@ -2,6 +2,7 @@ package stream
 
 import (
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -67,19 +68,27 @@ func (s *step) addIntake(topic string, l leniency, isTable bool) *intake {
 type arrival struct {
 	own, place int64
 	leniency   leniency
+	// shift is how far own is after the record's timestamp, because of maxProducerDelay. A join takes it back, or an
+	// order could move behind its payment.
+	shift int64
 }
 
 func (a arrival) isBehind() bool { return a.own < a.place }
 
 // arrivalOf completes the times of a record.
 func (in *intake) arrivalOf(record *kgo.Record, own, place int64) arrival {
+	a := arrival{own: own, place: place, leniency: in.leniency}
+	if shift := format.LastHeader(record.Headers, format.StreamShift); shift != nil && in.step.source == nil {
+		a.shift, _ = strconv.ParseInt(string(shift), 10, 64)
+	}
 	switch {
 	case redriveHeader(record) != nil:
-		return arrival{own, place, redriven}
+		a.leniency = redriven
 	case in.step.source != nil && in.leniency == inLogOrder && place-own <= maxProducerDelay.Milliseconds():
-		own = place
+		a.shift = place - own
+		a.own = place
 	}
-	return arrival{own, place, in.leniency}
+	return a
 }
 
 // admits reports whether the step takes an event. Otherwise it is late.
@@ -89,8 +98,8 @@ func (in *intake) admits(a arrival) bool {
 		return true
 	case a.leniency == strict:
 		return false
-	case s.Kind == kindAsOf:
-		return true // it checks the time of the row
+	case s.Kind == kindAsOf, s.Kind == kindJoin:
+		return true // its fold decides
 	case a.leniency == unsorted && s.InOrder:
 		return false
 	case s.Kind == kindFold:
@@ -123,9 +132,9 @@ func (s *step) isForOthers(record *kgo.Record) bool {
 	return readers != nil && !slices.Contains(strings.Split(string(readers), ","), s.Group)
 }
 
-// userHeaders returns a record's headers without the mark of a replay.
+// userHeaders returns a record's headers without those that an arrival holds.
 func userHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
-	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool { return h.Key == format.StreamRedrive })
+	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool { return h.Key == format.StreamRedrive || h.Key == format.StreamShift })
 }
 
 // lateEvent reports that the step, or else the given links, have missed the event of a call.

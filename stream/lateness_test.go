@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -311,7 +312,7 @@ func TestAJoinKeepsItsWaitingEventsWhenTheStepBehindItIsRemoved(t *testing.T) {
 	atSite(t, 1, func(s *site) {
 		s.send("visits", 0, 0, "a")
 		m := s.start(version()).ready()
-		s.await("a waiting event", func() bool { return len(s.Read("j.pairs.state", 0)) > 0 })
+		s.await("a waiting event", func() bool { return s.hasWaitingEvent("j.pairs.state") })
 		m.stop()
 		s.send("clicks", 0, 1, "a")
 		s.send("clicks", 0, 9, "x")
@@ -338,4 +339,77 @@ func TestARunningTotalInAnyOrderIsReportedAsATable(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestAJoinPairsEventsByTheirOwnTimes(t *testing.T) {
+	for _, throughFold := range []bool{false, true} {
+		j := stream.NewJob("j", stream.Config{})
+		orders := wordsOf(j, "orders", 0)
+		if throughFold {
+			orders = stream.Fold("copy", stream.ByRecordKey(stream.Merge(orders)), concatenate, nil)
+		}
+		stream.Map(stream.LeftJoin("paid", stream.ByRecordKey(orders), stream.ByRecordKey(wordsOf(j, "payments", 0)), stream.Within{After: time.Hour}), pairText).To("out", nil, nil)
+		d := driverOf(t, j)
+		require.NoError(t, stream.SendEvents(d, "orders", word("a", "fast", 5), word("b", "punctual", 0)))
+		require.NoError(t, stream.SendEvents(d, "payments", word("b", "prompt", 1), word("x", "other", 200), word("a", "retried", 10), word("y", "old", -4000)))
+		require.NoError(t, d.EndInput())
+		require.ElementsMatch(t, []stream.Event[string]{word("b", `["punctual","prompt"]`, 1), word("a", `["fast","retried"]`, 10)}, resultsOf[string](t, d, "out"))
+		require.Equal(t, []string{"paid old"}, missedBy(d.Late()))
+	}
+}
+
+func TestAnyOrderCanBeAddedWhileEventsWait(t *testing.T) {
+	version := func(options ...stream.StepOption) *stream.Job {
+		j := stream.NewJob("j", stream.Config{})
+		stream.Fold("total", stream.By(wordsOf(j, "visits", 0), firstLetter), concatenate, nil, options...).To("out", nil, nil)
+		return j
+	}
+	atSite(t, 1, func(s *site) {
+		s.send("visits", 0, 0, "a")
+		m := s.start(version()).ready()
+		s.await("a waiting event", func() bool { return s.hasWaitingEvent("j.total.state") })
+		m.stop()
+		s.send("visits", 0, 1, "a")
+		s.start(version(stream.AnyOrder()))
+		s.expect("a", "aa")
+	})
+}
+
+// hasWaitingEvent reports whether a state topic with one partition has had an event that waits for its time.
+func (s *site) hasWaitingEvent(topic string) bool {
+	return slices.ContainsFunc(s.Read(topic, 0), func(r *kgo.Record) bool {
+		return strings.HasSuffix(headerOf(r, format.FlowCodec), format.WaitingSuffix)
+	})
+}
+
+func TestARowThatMissesEarlierEventsIsReported(t *testing.T) {
+	for _, grace := range []time.Duration{0, 10 * time.Minute} {
+		atSite(t, 1, func(s *site) {
+			j := stream.NewJob("j", stream.Config{Bounded: true})
+			pairs := stream.AsOf("lookup", stream.ByRecordKey(wordsOf(j, "clicks", 0)), stream.ByRecordKey(wordsOf(j, "visits", grace)), nil)
+			stream.Map(pairs, func(p stream.Pair[string, string]) bool { return p.Right != nil }).To("out", nil, nil)
+			s.send("visits", 0, 10, "b")
+			s.send("visits", 0, 0, "a")
+			s.send("clicks", 0, 5, "a")
+			require.NoError(s, s.start(j).wait())
+			s.expect(fmt.Sprint(grace > 0))
+			require.Equal(s, grace == 0, strings.Contains(s.logged(), "raise the table's Source.Grace"))
+		})
+	}
+}
+
+func TestEachReaderOfASourceLogsWhereItsGracePeriodChanges(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		for run, grace := range []time.Duration{time.Second, time.Minute} {
+			j := stream.NewJob("j", stream.Config{})
+			visits := wordsOf(j, "visits", grace)
+			stream.Fold("direct", stream.ByRecordKey(visits), concatenate, nil, stream.AnyOrder()).To("out", nil, nil)
+			stream.Fold("linked", stream.By(visits, firstLetter), concatenate, nil, stream.AnyOrder()).To("out", nil, nil)
+			s.send("visits", 0, run, "a")
+			m := s.start(j)
+			s.awaitRecords("out", 2*run+2)
+			m.stop()
+			require.Len(s, regexp.MustCompile("Source.Grace changes at this offset.* offset=1").FindAllString(s.logged(), -1), 2*run)
+		}
+	})
 }

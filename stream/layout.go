@@ -40,14 +40,13 @@ func (j *Job) withStoredLayout(d, stored Description) (Description, error) {
 			continue
 		}
 		switch offset := old.timerOffset(); {
-		case now.Kind == kindJoin:
-			now.InOrder = now.InOrder || old.InOrder
 		case now.Kind == kindFold && now.InOrder && !old.InOrder && s.hasTimer && offset > 0:
 			return d, fmt.Errorf("step %q has stored its timers for AnyOrder and a Source.Grace of %v, and they would fire at wrong times in time order; "+
 				"keep AnyOrder, or %s", now.Name, offset, d.renameRemedy(now.Name))
 		case now.Kind == kindFold, s.windows != nil && s.windows.WithGrace(offset).String() == old.Windows:
 			now.Windows = old.Windows
 		}
+		now.InOrder = now.InOrder || old.InOrder // events may be waiting
 	}
 	return d, nil
 }

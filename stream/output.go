@@ -72,12 +72,12 @@ func (s untyped) to(o *output) {
 	}
 }
 
-func (o *output) write(c *call, e event, _ *branch) error {
+func (o *output) write(c *call, e event, b *branch) error {
 	value, err := o.codec.encode(e.Value)
 	if err != nil {
 		return fmt.Errorf("stream: encoding a %T for topic %s: %w", e.Value, o.topic, err)
 	}
-	if (len(value) == 0 || string(value) == "null") && c.isTombstone(e.Value, o.codec.valueType) {
+	if o.isTombstone(c, b.previous, e.Value, value) {
 		value = nil
 	}
 	r := &kgo.Record{Topic: o.topic, Key: e.Key, Value: value, Timestamp: c.timestamp, Headers: slices.Clone(e.Headers)}
@@ -102,21 +102,17 @@ func (o *output) write(c *call, e event, _ *branch) error {
 	return nil
 }
 
-// isTombstone reports whether a value of the type t is nil, and stands for a tombstone. Behind a step, the record that it stems
-// from is unknown, so that holds for pointers and for the type of a source, if one with Source.Tombstone leads there.
-func (c *call) isTombstone(value any, t reflect.Type) bool {
-	switch v := reflect.ValueOf(value); v.Kind() {
-	case reflect.Invalid:
-	case reflect.Pointer, reflect.Map, reflect.Slice:
-		if !v.IsNil() {
-			return false
-		}
-	default:
+// isTombstone reports whether a value of the branch b, with the given encoding, stands for a tombstone.
+func (o *output) isTombstone(c *call, b *branch, value any, encoded []byte) bool {
+	types := c.step.tombstoneTypes
+	v := reflect.ValueOf(value)
+	if len(types) == 0 || v.IsValid() && !v.IsZero() {
 		return false
 	}
-	if c.step.Kind == kindSource {
-		return c.original == nil
+	isFromTombstone := c.step.Kind == kindSource && c.original == nil
+	if b.sourceCodec != nil { // the record is only forwarded
+		return isFromTombstone || string(c.original) == "null" && string(encoded) != "null"
 	}
-	types := c.step.tombstoneTypes
-	return types[t] || len(types) > 0 && t.Kind() == reflect.Pointer
+	isNil := string(encoded) == "null" || len(encoded) == 0 && v.Kind() == reflect.Pointer
+	return isNil && (isFromTombstone || v.Kind() == reflect.Pointer || c.step.Kind != kindSource && types[o.codec.valueType])
 }

@@ -51,3 +51,16 @@ func TestATombstoneStaysATombstone(t *testing.T) {
 		require.Nil(s, s.Read("out", 0)[0].Value)
 	})
 }
+
+func TestAFilteredTableDeletesItsRows(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{Bounded: true})
+		rows := stream.From(j, "visits", stream.Source[string]{Tombstone: func([]byte) (string, error) { return "", nil }})
+		rows.To("clicks", nil, nil)
+		stream.Map(rows, func(string) *string { return nil }).To("out", nil, nil)
+		require.NoError(s, s.Client().ProduceSync(s.Ctx, &kgo.Record{Topic: "visits", Key: []byte("k")}, &kgo.Record{Topic: "visits", Key: []byte("k"), Value: []byte(`""`)}).FirstErr())
+		require.NoError(s, s.start(j).wait())
+		copied, mapped := s.Read("clicks", 0), s.Read("out", 0)
+		require.Equal(s, [][]byte{nil, []byte(`""`), nil, nil}, [][]byte{copied[0].Value, copied[1].Value, mapped[0].Value, mapped[1].Value})
+	})
+}

@@ -67,7 +67,11 @@ func (s *step) rules(layout Step) *jobstep.Rules {
 	if s.source != nil {
 		rules.Source = s.source.topic
 		rules.HasSourceTime = s.source.timeOf != nil
+		_, links, groups := s.job.readersOf(s.source)
+		rules.SharesSource = min(len(links), 1)+len(groups) > 1 && !s.source.usesWallClock()
 	}
+	rules.IsJoin = s.Kind == kindJoin
+	rules.AnyOrder = !s.InOrder && !rules.IsJoin
 	address := s.address(nil, []string{s.Group})
 	if s.Kind == kindSource {
 		address = s.address(s.results.consumers, nil)
@@ -127,7 +131,7 @@ func (s *step) foldRecord(ctx context.Context, k stepKey, record *kgo.Record, fo
 	times := jobstep.TimesOf(k)
 	a := s.intakes[record.Topic].arrivalOf(record, times.Own, times.Place)
 	if !times.Late {
-		if a.leniency == redriven {
+		if a.leniency == redriven || a.shift != 0 && s.source == nil {
 			record = new(*record)
 			record.Headers = userHeaders(record.Headers)
 		}

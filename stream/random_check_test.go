@@ -213,7 +213,8 @@ func (o randomOutcome) checkAccount(name string, got map[string][]modelEvent, mi
 		n, letters := used[e.ID], open[e.ID]
 		tookEffect := c.counted || c.least <= n && n <= c.most
 		require.True(o.t, letters == 0 && tookEffect || letters == 1 && n == 0, "%s has an event in %d results and %d letters: %v", name, n, letters, e)
-		require.False(o.t, e.mustCount && late[e.ID] && !failed[e.ID], "an ordinary event is late for %s: %v", name, e)
+		mustCount := e.mustCount && !(c.step != nil && c.step.narrow)
+		require.False(o.t, mustCount && late[e.ID] && !failed[e.ID], "an ordinary event is late for %s: %v", name, e)
 		taken += 1 - letters
 		delete(used, e.ID)
 		delete(open, e.ID)

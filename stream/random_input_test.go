@@ -142,6 +142,7 @@ func (j *randomJob) drawEvents(s *modelSource) {
 			if s.inLogOrder(run) {
 				tolerance = modelMinute
 				if e.place-e.time <= modelMinute {
+					e.shift = e.place - e.time
 					e.time = e.place
 				}
 			}

@@ -57,6 +57,7 @@ type modelEvent struct {
 	item
 	key         string
 	time, place int64  // place is later if the event is behind its partition
+	shift       int64  // by which the source has moved time; a join takes it back
 	lane        string // the events of one lane have a guaranteed order
 	mustCount   bool   // it is late for no step, whatever an operator does
 	from        *sender
@@ -72,6 +73,7 @@ type sender struct {
 	events []modelEvent // in the order of emission
 	decode func(key string, data []byte) (item, error)
 
+	narrow   bool // it is a join whose range is shorter than an ordinary delay, so that only Source.Grace can save an event
 	unsorted bool // events of a source with Time and without Grace lead here
 	ordered  bool // it is a fold in time order
 	eager    bool // it is a fold that emits only for events
@@ -379,10 +381,10 @@ func (s *sender) emitFor(e modelEvent, events []modelEvent, v item) {
 	if e.hasOpenTie(events) {
 		lane = fmt.Sprint(e.key, "/", e.rank, "/", e.lane)
 	}
-	s.events = append(s.events, modelEvent{item: v, key: e.key, time: e.time, place: e.place, lane: lane})
+	s.events = append(s.events, modelEvent{item: v, key: e.key, time: e.time, place: e.place, shift: e.shift, lane: lane})
 }
 
 // emitUnordered adds a result with the key and times of e, and without a guaranteed order.
 func (s *sender) emitUnordered(e modelEvent, v item) {
-	s.events = append(s.events, modelEvent{item: v, key: e.key, time: e.time, place: e.place, lane: fmt.Sprint(v.ID)})
+	s.events = append(s.events, modelEvent{item: v, key: e.key, time: e.time, place: e.place, shift: e.shift, lane: fmt.Sprint(v.ID)})
 }

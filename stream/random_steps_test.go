@@ -269,9 +269,20 @@ func pairItem(_ string, p stream.Pair[item, item]) item { return pairResult(p.Le
 func (j *randomJob) join() *modelStream {
 	left, right, s := j.keyed(), j.keyed(), &sender{name: j.name("join")}
 	outerSides, before, after := j.random.IntN(3), j.unit*5*j.random.Int64N(2), j.unit*j.random.Int64N(6)
-	lefts := j.feed(s, "left", left, uses{least: min(outerSides, 1), most: math.MaxInt}, takesNone)
-	rights := j.feed(s, "right", right, uses{least: outerSides / 2, most: math.MaxInt, side: 1}, takesNone)
-	match := func(l, r modelEvent) bool { return l.key == r.key && l.time-before <= r.time && r.time <= l.time+after }
+	open := func(events []modelEvent) []modelEvent {
+		for i, e := range events {
+			events[i].time -= e.shift
+		}
+		return slices.DeleteFunc(events, func(e modelEvent) bool { return e.place-e.time > before+after })
+	}
+	lefts := open(j.feed(s, "left", left, uses{least: min(outerSides, 1), most: math.MaxInt}, takesAll))
+	rights := open(j.feed(s, "right", right, uses{least: outerSides / 2, most: math.MaxInt, side: 1}, takesAll))
+	s.narrow = before+after < modelMinute
+	match := func(l, r modelEvent) bool {
+		leftEnd, rightEnd := l.time+after, r.time+before
+		closed := outerSides > 0 && r.place > leftEnd || outerSides == 2 && l.place > rightEnd || max(l.place, r.place) > max(leftEnd, rightEnd)
+		return l.key == r.key && l.time <= rightEnd && r.time <= leftEnd && !closed
+	}
 	for _, l := range lefts {
 		n := len(s.events)
 		for _, r := range rights {
@@ -280,12 +291,12 @@ func (j *randomJob) join() *modelStream {
 			}
 		}
 		if outerSides > 0 && len(s.events) == n {
-			s.emitUnordered(l, pairResult(&l.item, nil))
+			s.emitUnordered(modelEvent{key: l.key, time: l.time, place: l.time}, pairResult(&l.item, nil))
 		}
 	}
 	for _, r := range rights {
 		if outerSides == 2 && !slices.ContainsFunc(lefts, func(l modelEvent) bool { return match(l, r) }) {
-			s.emitUnordered(r, pairResult(nil, &r.item))
+			s.emitUnordered(modelEvent{key: r.key, time: r.time, place: r.time}, pairResult(nil, &r.item))
 		}
 	}
 	join := []func(string, stream.Keyed[string, item], stream.Keyed[string, item], stream.Within) stream.Stream[stream.Pair[item, item]]{

@@ -23,8 +23,8 @@ type Source[T any] struct {
 	Codec flow.Codec[T]
 
 	// Tombstone returns the value for a record that has none. By default such a record is passed to Codec, and JSON
-	// fails to decode it. If the value is nil, [Stream.To] writes a tombstone again. Behind a step, it does so for every nil
-	// T or pointer. A record of JSON null also counts as having no value, unless T can hold null.
+	// fails to decode it. If the value is the zero value, [Stream.To] writes a tombstone again. It then also does so for each
+	// nil pointer that a later operation returns. A record of JSON null also counts as having no value, unless T can hold null.
 	Tombstone func(key []byte) (T, error)
 
 	// Time returns an event's time, which must be in 1970 or later. The default is the record's timestamp, which is the
@@ -35,7 +35,7 @@ type Source[T any] struct {
 	// for this long in event time. It can be changed in a rolling deploy.
 	//
 	// Without Grace and Time, steps take the records in the order of the log, and one that is up to a minute behind gets
-	// the time of its partition. Beyond that, and with Time alone, an event is late only for a step that could get it
+	// the time of its partition, except in a join. Beyond that, and with Time alone, an event is late only for a step that could get it
 	// wrong, such as one whose window has closed; see docs/build/jobs.md.
 	Grace time.Duration
 
@@ -102,7 +102,7 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 // forward is the fold of a source's step. It passes a record to the outputs, and to the links whose steps take it.
 func (s *step) forward(_ context.Context, k stepKey, record *kgo.Record, a arrival, times jobstep.Times) error {
 	k.Unchanged()
-	c := call{step: s, original: record.Value, timestamp: utc(times.Own), linkTime: utc(a.own), redriven: a.leniency == redriven, excluded: s.refusingLinks(a)}
+	c := call{step: s, original: record.Value, timestamp: utc(times.Own), linkTime: utc(a.own), shift: a.shift, redriven: a.leniency == redriven, excluded: s.refusingLinks(a)}
 	if c.excluded != nil {
 		k.Emit(jobstep.Bundle(s.lateEvent(a, times, c.excluded)))
 		if len(c.excluded) == len(s.results.consumers) {

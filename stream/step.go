@@ -36,6 +36,7 @@ type step struct {
 	hasTimer   bool            // it is a fold with a timer function
 	tiesFixed  bool            // see fixTieOrder
 
+	leadsToJoin      bool                  // see arrival.shift
 	hasUnsortedInput bool                  // see leniency
 	tombstoneTypes   map[reflect.Type]bool // of the sources with a Source.Tombstone that lead to the step
 
@@ -97,6 +98,16 @@ func (s *step) fixTieOrder() {
 	s.tiesFixed, s.InOrder = true, s.InOrder || s.Kind == kindJoin
 	for _, sender := range s.senders {
 		sender.fixTieOrder()
+	}
+}
+
+// markPathToJoin sets leadsToJoin in s, and in the earlier steps whose results have the times of their events.
+func (s *step) markPathToJoin() {
+	s.leadsToJoin = true
+	for _, sender := range s.senders {
+		if !sender.leadsToJoin && (sender.Kind == kindFold || sender.Kind == kindAsOf) {
+			sender.markPathToJoin()
+		}
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // JoinSpec defines a windowed join of two co-partitioned streams. A left event at time t pairs with
@@ -161,6 +162,9 @@ func joinLinkDelay(kind string, before, after, grace int64) time.Duration {
 // fold returns the fold for the events of a side.
 func (j *joiner) fold(side *joinSide) foldFunc {
 	return timedFold(func(k *stateKey, event *kgo.Record, at, now int64) error {
+		if job, ok := event.Context.(*jobstep.Row); ok {
+			at = job.Time
+		}
 		if now > at+j.left.reach+j.right.reach+j.grace {
 			dropLate(k, event)
 			return nil

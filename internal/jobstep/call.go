@@ -59,7 +59,8 @@ func Deliveries(r *kgo.Record) []Delivery {
 	return nil
 }
 
-// Row is the Context of a table's record in a job's as-of join. An event's record may have one for its Check.
+// Row is the Context of a table's record in a job's as-of join. An event's record may have one for its Check, or
+// in a windowed join for its Time.
 type Row struct {
 	context.Context
 	Time int64 // is stored instead of the time of the call

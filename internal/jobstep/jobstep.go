@@ -11,10 +11,16 @@ type Rules struct {
 	Source string
 	// HasSourceTime reports whether that source has a Source.Time.
 	HasSourceTime bool
+	// SharesSource reports whether the step is one of several that read the source for steps with state.
+	SharesSource bool
 
 	// TimerOffset is the grace period that is built into the windows and timers of a step without InOrder. Its clock is
 	// behind its input by the rest of Spec.Grace, which can therefore change.
 	TimerOffset int64
+	// AnyOrder makes a step with InOrder fold new events at once. It only finishes those that an earlier version has stored.
+	AnyOrder bool
+	// IsJoin means that Spec.LinkDelay covers the results of an event that Admits has accepted, so they are not behind.
+	IsJoin bool
 	// Admits reports whether the step takes an event that is behind the grace period, at the given later time. Otherwise
 	// the fold is called at once, with Times.Late.
 	Admits func(event *kgo.Record, own, place int64) bool

@@ -147,7 +147,7 @@ func (k *Key) stampFrom(first int) {
 
 func (k *Key) linkCall() link.Call {
 	c := link.Call{Time: k.EventTime().UnixMilli(), Now: k.now}
-	if t := k.scope.task; t != nil && t.behind > 0 { // outputs may keep the event's own time, and get its place as their source time
+	if t := k.scope.task; t != nil && t.behind > 0 && !k.scope.config.spec.Step.IsJoin { // outputs may keep the event's own time, and get its place as their source time
 		c.Time = t.ownTime()
 		c.Now = max(k.now, t.eventTime+k.scope.config.links.Delay)
 	}

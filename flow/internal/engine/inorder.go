@@ -69,6 +69,9 @@ func (s *Spec) isOrdered(t *task) bool {
 
 // mustWait reports whether an event that has just arrived is to be stored with its key, which has the given timers.
 func (s *Spec) mustWait(t *task, timers []timer.Timer) bool {
+	if s.Step != nil && s.Step.AnyOrder {
+		return false
+	}
 	return s.isOrdered(t) && (!t.inTurn || len(timers) > 0 && timers[0].At <= t.eventTime)
 }
 
