@@ -55,6 +55,8 @@ func classify(err error) failure {
 		return outage
 	case e.Code == "0A000" && e.Routine == "RevalidateCachedQuery": // ALTER TABLE has outdated a prepared statement
 		return outage
+	case e.Code == "0A000" && e.Routine == "GetSerializableTransactionSnapshot": // a standby with a serializable default
+		return outage
 	case e.Code == "23514" && e.Routine == "ExecFindPartition": // the table that is missing is a partition
 		return fatal
 	case e.Code == "57014" && e.Routine == "CopyGetData": // the client could not provide a row

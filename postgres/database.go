@@ -94,7 +94,16 @@ func (db *database) discardStatements(ctx context.Context, conn *pgx.Conn) error
 
 // send runs a batch in one round trip and one transaction, so a frozen process holds no locks.
 func (db *database) send(ctx context.Context, b *pgx.Batch) error {
-	return db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error { return conn.SendBatch(ctx, b).Close() })
+	return db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error { return sendOn(ctx, conn, b) })
+}
+
+// readCommitted keeps the library's own transactions from failing, or aborting others, under a stricter default. It applies
+// only to the current transaction. Unlike SET TRANSACTION, it causes no warning without BEGIN.
+const readCommitted = `SET transaction_isolation = 'read committed'`
+
+// sendOn is like send, on a connection that is outside a transaction.
+func sendOn(ctx context.Context, conn *pgx.Conn, b *pgx.Batch) error {
+	return conn.SendBatch(ctx, &pgx.Batch{QueuedQueries: append([]*pgx.QueuedQuery{{SQL: readCommitted}}, b.QueuedQueries...)}).Close()
 }
 
 // untilReleased returns a context that ends half a second after the release of the partition has begun, so that a lock or a database

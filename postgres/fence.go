@@ -80,7 +80,7 @@ func (f *fence) load(ctx context.Context, group []persistence.Position, partitio
 		if err := f.db.schema.check(ctx, conn); err != nil {
 			return err
 		}
-		return conn.SendBatch(ctx, &b).Close()
+		return sendOn(ctx, conn, &b)
 	})
 }
 
@@ -96,7 +96,7 @@ func (f *fence) claim(ctx context.Context) error {
 			QueryRow(func(r pgx.Row) error { return r.Scan(&stored[i].Offset, &stored[i].LeaderEpoch) })
 	}
 	err := f.db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error {
-		err := conn.SendBatch(ctx, &b).Close()
+		err := sendOn(ctx, conn, &b)
 		if sqlState(err) == lockNotAvailable {
 			err = fmt.Errorf("another transaction has locked the sink's position: %w", err)
 			if evictErr := f.evict(ctx, conn); evictErr != nil {
@@ -139,7 +139,7 @@ func (f *fence) evict(ctx context.Context, conn *pgx.Conn) error {
 		f.queue(&b, at.Topic, `SELECT pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE wait_event IS DISTINCT FROM 'SyncRep'
 			AND backend_xid = (SELECT xmax FROM "persistence".positions`+thisRow+` AND token IN ($4, $5))`, f.token, f.previousToken(i))
 	}
-	return conn.SendBatch(ctx, &b).Close()
+	return sendOn(ctx, conn, &b)
 }
 
 // errRejected means that a token or position is not as expected. claim finds out why.
@@ -162,9 +162,13 @@ func (f *fence) verify(ctx context.Context) error {
 }
 
 // commit moves the positions and runs body in one transaction. After an error that may hide a commit, call claim before the next.
-func (f *fence) commit(ctx context.Context, to []persistence.Position, body func(context.Context, *Tx) error) error {
+// Only a transaction for Apply has the connection's default isolation level.
+func (f *fence) commit(ctx context.Context, to []persistence.Position, forApply bool, body func(context.Context, *Tx) error) error {
 	var begin pgx.Batch
 	begin.Queue(`BEGIN`)
+	if !forApply {
+		begin.Queue(readCommitted)
+	}
 	// Under serializable isolation, a scan of the small table would make the transactions of all partitions conflict.
 	begin.Queue(`SELECT set_config('idle_in_transaction_session_timeout', $1, true), CASE WHEN
 		set_config('persistence.seqscan', current_setting('enable_seqscan'), true) = 'on' THEN set_config('enable_seqscan', 'off', true) END`,

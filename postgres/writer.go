@@ -118,7 +118,7 @@ func (w *writer) poll(ctx context.Context) (err error) {
 	isIdle := errors.Is(err, context.DeadlineExceeded)
 	var dbErr error
 	if to := w.after(nil); !slices.Equal(to, w.fence.at) {
-		dbErr = notBadData(w.fence.commit(ctx, to, func(context.Context, *Tx) error { return nil }))
+		dbErr = notBadData(w.fence.commit(ctx, to, false, func(context.Context, *Tx) error { return nil }))
 	} else if isIdle {
 		dbErr = w.fence.verify(ctx)
 	}
@@ -149,7 +149,7 @@ func (w *writer) after(batch []*kgo.Record) []persistence.Position {
 }
 
 func (w *writer) write(ctx context.Context, batch []*kgo.Record) error {
-	return w.fence.commit(ctx, w.after(batch), func(ctx context.Context, tx *Tx) error {
+	return w.fence.commit(ctx, w.after(batch), true, func(ctx context.Context, tx *Tx) error {
 		events := slices.DeleteFunc(slices.Clone(batch), isWatermark)
 		if tx.events = batch; len(events) == 0 {
 			return nil
@@ -185,7 +185,7 @@ func (w *writer) reject(ctx context.Context, event *kgo.Record, cause error) err
 		return permanent("cannot apply offset %d of partition %d of %s (key %.64q); correct Sink.Apply or the tables, or set Sink.DeadLetters: %w",
 			event.Offset, event.Partition, event.Topic, event.Key, cause)
 	}
-	err := w.fence.commit(ctx, w.after([]*kgo.Record{event}), func(_ context.Context, tx *Tx) error {
+	err := w.fence.commit(ctx, w.after([]*kgo.Record{event}), false, func(_ context.Context, tx *Tx) error {
 		tx.enqueue(event, deadLetterIndex, deadLetter(w.DeadLetters, event, cause))
 		return nil
 	})
