@@ -99,7 +99,7 @@ ci-servers:
 ci-background:
 	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest race-build
 
-NIGHTLY_TARGETS = integration-slow bench-short postgres-race harness docker browser release-tests race
+NIGHTLY_TARGETS = integration-slow bench-short postgres-race postgres-versions harness docker browser release-tests race
 
 .PHONY: nightly nightly-servers nightly-background
 nightly: ## the checks that ci leaves out, which a release requires; runs all of them even if one fails
@@ -208,6 +208,13 @@ postgres: ## run the tests on a real PostgreSQL: POSTGRES_URL, else Docker, else
 .PHONY: postgres-race
 postgres-race:
 	@$(MAKE) postgres RACE=-race
+
+# The oldest and the newest version that docs/build/postgres.md claims.
+POSTGRES_VERSIONS = 13 18
+
+.PHONY: postgres-versions
+postgres-versions: ## run the PostgreSQL tests on the oldest and the newest supported version, installed or from micromamba: RUN=REGEXP
+	cd integration/postgres && ../../tools/postgresversions.sh "$(POSTGRES_VERSIONS)" ../../tools/summarize.sh $(TEST) -run '$(value RUN)'
 
 .PHONY: harness
 harness: ## test the test tools on a real Kafka: kafkatest's clusters, the containers, the soak test, and the benchmarks' Java peers

@@ -84,4 +84,8 @@ jobs:
           cache: maven
       - name: Install PostgreSQL and PgBouncer
         run: sudo apt-get update && sudo apt-get install -y --no-install-recommends postgresql pgbouncer
+      - name: Install micromamba, which fetches the oldest and the newest PostgreSQL
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: make nightly

@@ -2,7 +2,8 @@
 //
 // [Start] uses the server at POSTGRES_URL if that is set, else a container of POSTGRES_IMAGE, else the local
 // initdb. The image is postgres:17-alpine by default, and is downloaded only if there is no initdb. Start looks
-// for initdb in POSTGRES_BIN if that is set, and otherwise on the PATH and where Debian installs it.
+// for initdb in POSTGRES_BIN if that is set, and then prefers it to a container. Otherwise it looks
+// on the PATH and where Debian installs it.
 //
 // The servers that it starts listen on loopback only, and end with the process, even if that is killed.
 // In a process of root, local servers run as the user nobody.
@@ -65,7 +66,7 @@ func Start(ctx context.Context, o Options) (*Server, error) {
 		return useExisting(ctx, existing)
 	}
 	bin, binErr := findBin()
-	if !o.Controlled {
+	if !o.Controlled && (binErr != nil || os.Getenv("POSTGRES_BIN") == "") {
 		s, err := startContainer(ctx, o, binErr != nil)
 		switch {
 		case err == nil:
