@@ -29,15 +29,12 @@ func Enqueue(ctx context.Context, tx pgx.Tx, records ...*kgo.Record) error {
 //
 // After an error, roll tx back. In a [Sink], use [Tx.Emit] instead.
 func (s Schema) Enqueue(ctx context.Context, tx pgx.Tx, records ...*kgo.Record) error {
-	if err := s.validate(); err != nil || len(records) == 0 {
+	if err := errors.Join(s.validate(), checkRecords("Enqueue", records)); err != nil || len(records) == 0 {
 		return err
 	}
 	var b pgx.Batch
-	insert := s.sql(`INSERT INTO "persistence".outbox (topic, partition, key, value, headers, timestamp) VALUES ($1, $2, $3, $4, $5, $6)`)
-	for i, r := range records {
-		if err := checkRecord(r); err != nil {
-			return fmt.Errorf("postgres: Enqueue: record %d: %w", i, err)
-		}
+	insert := s.sql(insertRow)
+	for _, r := range records {
 		b.Queue(insert, columns(r)...)
 	}
 	if err := tx.SendBatch(ctx, &b).Close(); err != nil {
@@ -62,6 +59,17 @@ func checkRecord(r *kgo.Record) error {
 	return checkTopic(r.Topic)
 }
 
+func checkRecords(caller string, records []*kgo.Record) error {
+	for i, r := range records {
+		if err := checkRecord(r); err != nil {
+			return fmt.Errorf("postgres: %s: record %d: %w", caller, i, err)
+		}
+	}
+	return nil
+}
+
+const insertRow = `INSERT INTO "persistence".outbox (topic, partition, key, value, headers, timestamp) VALUES ($1, $2, $3, $4, $5, $6)`
+
 // columns returns the values of topic, partition, key, value, headers and timestamp. They alias the record's bytes.
 func columns(r *kgo.Record) []any {
 	var headers [][]byte
@@ -76,22 +84,36 @@ const idHeader = "outbox.id"
 
 // row is a row of the outbox that is waiting to be published.
 type row struct {
-	id     pgtype.UUID
-	seq    int64
-	record kgo.Record
+	id      pgtype.UUID
+	seq     int64
+	record  kgo.Record
+	hasNext bool // the query has seen a later row
 }
 
-// waitingRows selects the first $1 rows, as far as they fit into $2 bytes, and at least one. There is no cursor, so a row that
-// commits late is found by the next query. Large values that do not fit are not read. A sum of float8 is faster than one of bigint.
+// waitingRows selects the first $1 rows, as far as they fit into $2 bytes, and at least one. It starts at $3, or at the lowest
+// floor in ended. Large values that do not fit are not read. A sum of float8 is faster than one of bigint.
 const waitingRows = `SELECT * FROM (
-	SELECT *, row_number() OVER w AS n, sum(coalesce(octet_length(key), 0)::float8 + coalesce(octet_length(value), 0) +
+	SELECT *, row_number() OVER w AS n, lead(true, 1, false) OVER w AS has_next, sum(coalesce(octet_length(key), 0)::float8 + coalesce(octet_length(value), 0) +
 		CASE WHEN headers IS NULL THEN 0 ELSE (SELECT coalesce(sum(octet_length(h)), 0) FROM unnest(headers) h) END) OVER w AS bytes
-	FROM (SELECT id, seq, topic, partition, key, value, headers, timestamp, enqueued_at FROM "persistence".outbox WHERE error IS NULL ORDER BY seq LIMIT $1) oldest
+	FROM (SELECT id, seq, topic, partition, key, value, headers, timestamp, enqueued_at FROM "persistence".outbox
+		WHERE error IS NULL AND seq >= (SELECT least($3::bigint, min(floor)) FROM ended) ORDER BY seq LIMIT $1) oldest
 	WINDOW w AS (ORDER BY seq ROWS UNBOUNDED PRECEDING)) sized WHERE n = 1 OR bytes <= $2::bigint`
 
 // useIndexes keeps the planner from scanning the whole outbox for each batch. It would do that with statistics or a cached
 // plan from a time when the table was nearly empty, as it usually is.
 const useIndexes = `SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), set_config('jit', 'off', true)`
+
+// requirePrimary makes a batch fail on a read-only server, whose outbox may look empty while rows are waiting on the primary.
+// That counts as an outage, so the next attempt gets another connection.
+func requirePrimary(b *pgx.Batch) {
+	b.Queue(`SELECT current_setting('transaction_read_only')::boolean`).QueryRow(func(r pgx.Row) error {
+		var isReadOnly bool
+		if err := r.Scan(&isReadOnly); err != nil || !isReadOnly {
+			return err
+		}
+		return errors.New("the database is read-only, as on a standby; connect the relay to the primary, or promote this server")
+	})
+}
 
 // outboxState is what one query has seen.
 type outboxState struct {
@@ -100,22 +122,28 @@ type outboxState struct {
 	batch     int64 // the last batch whose rows are deleted; -1 if the relay's row is missing
 	rows      []*row
 	waited    time.Duration // how long the first row has waited
+	isFull    bool          // a limit of the batch was reached
+	ended     []int64       // the transactions of the scan that had ended
+	relayRow  pgtype.Text   // the ctid of the relay's row
 }
 
-// readOutbox returns the database's batch number and the waiting rows, from one snapshot of the database.
-func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outboxState, error) {
+// readOutbox returns the database's batch number and the waiting rows, from one snapshot of the database. relayRow is a hint.
+func (db *database) readOutbox(ctx context.Context, start scan, relayRow pgtype.Text, maxRows, maxBytes int) (outboxState, error) {
 	s := outboxState{batch: -1}
 	var b pgx.Batch
 	b.Queue(useIndexes)
-	b.Queue(db.schema.sql(`SELECT r.publisher, r.id, r.batch, o.id, coalesce(o.seq, 0), coalesce(o.topic, ''), coalesce(o.partition, 0), o.key, o.value, o.headers, o.timestamp,
-		coalesce(date_part('epoch', statement_timestamp() - o.enqueued_at), 0)
-		FROM "persistence".relay r LEFT JOIN (`+waitingRows+`) o ON true WHERE r.only_row`), maxRows, maxBytes).Query(func(rows pgx.Rows) error {
+	requirePrimary(&b)
+	b.Queue(db.schema.sql(`WITH ended AS (SELECT * FROM unnest($4::bigint[], $5::bigint[]) AS inserters (xid, floor) WHERE txid_visible_in_snapshot(xid, txid_current_snapshot())),
+		r AS (SELECT ctid::text AS place, * FROM "persistence".relay WHERE ctid = $6::text::tid UNION ALL SELECT ctid::text, * FROM "persistence".relay WHERE only_row LIMIT 1)
+		SELECT r.publisher, r.id, r.batch, o.id, coalesce(o.seq, 0), coalesce(o.topic, ''), coalesce(o.partition, 0), o.key, o.value, o.headers, o.timestamp,
+		coalesce(date_part('epoch', statement_timestamp() - o.enqueued_at), 0), coalesce(o.has_next, false), (SELECT array_agg(xid) FROM ended), r.place
+		FROM r LEFT JOIN (`+waitingRows+`) o ON true`), maxRows, maxBytes, start.from, start.xids, start.floors, relayRow).Query(func(rows pgx.Rows) error {
 		var next row
 		var headers [][]byte
 		var timestamp pgtype.Timestamptz
 		var seconds float64
 		r := &next.record
-		_, err := pgx.ForEachRow(rows, []any{&s.publisher, &s.id, &s.batch, &next.id, &next.seq, &r.Topic, &r.Partition, &r.Key, &r.Value, &headers, &timestamp, &seconds}, func() error {
+		_, err := pgx.ForEachRow(rows, []any{&s.publisher, &s.id, &s.batch, &next.id, &next.seq, &r.Topic, &r.Partition, &r.Key, &r.Value, &headers, &timestamp, &seconds, &next.hasNext, &s.ended, &s.relayRow}, func() error {
 			if !next.id.Valid {
 				return nil
 			}
@@ -133,6 +161,7 @@ func (db *database) readOutbox(ctx context.Context, maxRows, maxBytes int) (outb
 	})
 	err := db.send(ctx, &b)
 	slices.SortFunc(s.rows, func(a, b *row) int { return cmp.Compare(a.seq, b.seq) }) // cheaper here than in the query
+	s.isFull = len(s.rows) == maxRows || len(s.rows) > 0 && s.rows[len(s.rows)-1].hasNext
 	return s, err
 }
 
@@ -163,14 +192,16 @@ func (db *database) markLost(ctx context.Context, ids []pgtype.UUID) error {
 
 // deleteInRange is a faster deletePublished for rows that are still waiting between two values of seq. It avoids two lookups of each
 // random ID, and IS TRUE makes the planner hash them instead. Unless it finds all rows, it sets the batch number to NULL, which fails
-// and so undoes the deletion.
-func (db *database) deleteInRange(ctx context.Context, publisher string, batch int64, ids []pgtype.UUID, from, to int64) error {
+// and so undoes the deletion. It takes the ctid of the relay's row, and returns the new one.
+func (db *database) deleteInRange(ctx context.Context, publisher string, batch int64, ids []pgtype.UUID, from, to int64, relayRow pgtype.Text) (moved pgtype.Text, err error) {
 	var b pgx.Batch
 	b.Queue(useIndexes)
 	b.Queue(db.schema.sql(`WITH in_range AS (DELETE FROM "persistence".outbox WHERE error IS NULL AND seq BETWEEN $4::bigint AND $5::bigint
 			AND (id IN (SELECT unnest($2::uuid[]))) IS TRUE
-			AND EXISTS (SELECT FROM "persistence".relay WHERE only_row AND publisher = $3 AND batch = $1::bigint - 1 FOR UPDATE) RETURNING 1)
+			AND EXISTS (SELECT FROM "persistence".relay WHERE ctid = $6::text::tid AND publisher = $3 AND batch = $1::bigint - 1 FOR UPDATE) RETURNING 1)
 		UPDATE "persistence".relay SET batch = (SELECT $1::bigint FROM in_range HAVING count(*) = cardinality($2::uuid[]))
-		WHERE only_row AND publisher = $3 AND batch = $1::bigint - 1`), batch, ids, publisher, from, to)
-	return db.send(ctx, &b)
+		WHERE ctid = $6::text::tid AND publisher = $3 AND batch = $1::bigint - 1 RETURNING ctid::text`),
+		batch, ids, publisher, from, to, relayRow).QueryRow(func(r pgx.Row) error { return r.Scan(&moved) })
+	err = db.send(ctx, &b)
+	return moved, err
 }

@@ -29,6 +29,7 @@ type publisher struct {
 	series      series // the zero value until the snapshot topic has one
 	receipts    receipts
 	first, last int64 // see receipts.span
+	cursor      cursor
 }
 
 // recover reads the series and its receipts.
@@ -92,6 +93,9 @@ func (o *publisher) serve(ctx context.Context) error {
 			if err := o.publish(ctx, state.rows); err != nil {
 				return err
 			}
+			if !state.isFull {
+				pause = o.receipts.pauseAfter(o.last, o.retention())
+			}
 		}
 	}
 }
@@ -99,7 +103,10 @@ func (o *publisher) serve(ctx context.Context) error {
 // read reads the outbox. If the snapshot topic has no series, or the database no publisher, it first introduces them to each other.
 func (o *publisher) read(ctx context.Context) (outboxState, error) {
 	for {
-		state, err := o.db.readOutbox(ctx, cmp.Or(o.MaxBatch, 1000), cmp.Or(o.MaxBytes, 4<<20))
+		state, err := o.cursor.read(ctx, o.db, cmp.Or(o.MaxBatch, 1000), cmp.Or(o.MaxBytes, 4<<20))
+		if err != nil || state.batch != o.last { // the sequence may have gone back
+			o.cursor = newCursor()
+		}
 		switch {
 		case err != nil:
 		case o.series == series{}:
@@ -119,6 +126,8 @@ func (o *publisher) read(ctx context.Context) (outboxState, error) {
 		}
 	}
 }
+
+func (o *publisher) retention() time.Duration { return cmp.Or(o.Retention, time.Hour) }
 
 // name is what the database calls this publisher.
 func (o *publisher) name() string { return o.group + "/" + o.series.id.String() }
@@ -143,16 +152,18 @@ func (o *publisher) check(ctx context.Context, state outboxState) error {
 	case state.id != o.series.outbox:
 		problem = fmt.Sprintf("the snapshot topic has the receipts of another outbox, %v, and this one is %v. Give each schema and database its own group and topics. %s: %s",
 			o.series.outbox, state.id, risk, adopt(o.last))
+	case state.batch > o.last && state.publisher == o.name():
+		o.series = series{outbox: state.id, id: idAfterLoss(randomID(), state.publisher, o.last)} // batch numbers will be used again
+		fallthrough
+	case state.batch > o.last && o.series.id == idAfterLoss(o.series.id, state.publisher, o.last):
+		problem = fmt.Sprintf("the database is at batch %d, but Kafka's receipts end at %d. Kafka has lost records, or this is a mirror that lacks them. They cannot be published again. %s: %s",
+			state.batch, o.last, risk, adopt(o.last))
 	case !strings.HasSuffix(state.publisher, o.series.id.String()):
 		problem = fmt.Sprintf("the outbox was published with other receipts, by %q, and this relay is %q (group/input/topic ID/receipts). They were deleted, or are in another topic. "+
 			"If another relay is running, use its group and topics. %s: %s", state.publisher, o.name(), risk, adopt(o.first-1))
 	case state.publisher != o.name():
 		problem = fmt.Sprintf("the outbox is published by %q, and this relay is %q (group/input/topic ID/receipts). All relays of an outbox must be in one group. If the other is gone for good: %s",
 			state.publisher, o.name(), adopt(state.batch))
-	case state.batch > o.last:
-		o.series = series{outbox: state.id, id: randomID()} // batch numbers will be used again
-		problem = fmt.Sprintf("the database is at batch %d, but Kafka's receipts end at %d. Kafka has lost records, or this is a mirror that lacks them. They cannot be published again. %s: %s",
-			state.batch, o.last, risk, adopt(o.last))
 	case state.batch+1 < o.first:
 		problem = fmt.Sprintf("the database is at batch %d, but Kafka's receipts start at %d. It was restored from before Relay.Retention. To continue, and publish rows of the batches in between twice: %s",
 			state.batch, o.first, adopt(o.first-1))
@@ -219,7 +230,7 @@ func (o *publisher) publish(ctx context.Context, rows []*row) error {
 		b.Outputs, next.ids = append(b.Outputs, &r.record), append(next.ids, r.id)
 	}
 	b.Snapshots = append(b.Snapshots, persistence.NewSnapshot(nil, receiptKey(o.last+1), next.encode()))
-	first := o.receipts.firstNeeded(o.first, next.published.Add(-cmp.Or(o.Retention, time.Hour)))
+	first := o.receipts.firstNeeded(o.first, next.published.Add(-o.retention()))
 	for expired := o.first; expired < first; expired++ {
 		b.Snapshots = append(b.Snapshots, persistence.NewSnapshot(nil, receiptKey(expired), nil))
 	}
@@ -235,7 +246,8 @@ func (o *publisher) publish(ctx context.Context, rows []*row) error {
 		delete(o.receipts, o.first)
 	}
 	o.last++
-	if o.db.deleteInRange(ctx, o.name(), o.last, next.ids, rows[0].seq, rows[len(rows)-1].seq) == nil { // else the next read finds the database behind
+	o.cursor.relayRow, err = o.db.deleteInRange(ctx, o.name(), o.last, next.ids, rows[0].seq, rows[len(rows)-1].seq, o.cursor.relayRow)
+	if err == nil { // else the next read finds the database behind
 		next.ids = nil
 	}
 	o.receipts[o.last] = next

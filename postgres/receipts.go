@@ -3,6 +3,7 @@ package postgres
 import (
 	"bytes"
 	"crypto/rand"
+	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
 	"math"
@@ -47,6 +48,14 @@ func randomID() pgtype.UUID {
 	id := pgtype.UUID{Valid: true}
 	rand.Read(id.Bytes[:])
 	return id
+}
+
+// idAfterLoss returns the ID of the series that replaces publisher's, whose receipts after last are lost. It keeps the first
+// half of random. The second half lets later owners recognize the same loss.
+func idAfterLoss(random pgtype.UUID, publisher string, last int64) pgtype.UUID {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%s/%d", publisher, last))
+	copy(random.Bytes[8:], sum[:])
+	return random
 }
 
 func (s series) encode() []byte {
@@ -107,6 +116,22 @@ func (all receipts) span() (first, last int64) {
 			return first, last
 		}
 	}
+}
+
+// A receipt and its transaction take about 250 bytes of the log, and each takeover reads them all. So the relay aims at
+// receiptBudget receipts per retention, averaged over the last receiptBurst.
+const (
+	receiptBudget = 1_000_000
+	receiptBurst  = 100_000
+)
+
+// pauseAfter returns how long to let rows gather after the given batch, if that was not full.
+func (all receipts) pauseAfter(last int64, retention time.Duration) time.Duration {
+	interval := min(retention/receiptBudget, time.Second)
+	if earlier, found := all[last-receiptBurst]; found && all[last].published.Sub(earlier.published) < receiptBurst*interval {
+		return interval
+	}
+	return 0
 }
 
 // maxExpired limits the receipts that one transaction deletes.

@@ -112,3 +112,21 @@ func FuzzReceipts(f *testing.F) {
 		}
 	})
 }
+
+func TestAWeekOfSmallBatchesStaysWithinTheBudget(t *testing.T) {
+	const week = 7 * 24 * time.Hour
+	all, last, start := receipts{}, int64(0), time.Unix(0, 0)
+	for now := start; now.Sub(start) < week; now = now.Add(5*time.Millisecond + all.pauseAfter(last, week)) {
+		if last++; last > receiptBudget+2*receiptBurst {
+			t.Fatalf("%d receipts after %v", last, now.Sub(start))
+		}
+		all[last] = receipt{published: now}
+		delete(all, last-receiptBurst-1)
+	}
+	if pause := all.pauseAfter(last, time.Hour); pause != 0 {
+		t.Errorf("a relay within its budget pauses for %v", pause)
+	}
+	if pause := all.pauseAfter(last, 100*week); pause != time.Second {
+		t.Errorf("the longest pause is %v", pause)
+	}
+}

@@ -25,7 +25,9 @@ type Relay struct {
 	// PollInterval is the pause after finding the outbox empty. The default is 20 ms.
 	PollInterval time.Duration
 	// Retention is how long Kafka keeps the receipt of a batch, and so how far a restore may take the database back. The default
-	// is one hour. Receipts take 16 bytes per row, and each takeover reads them.
+	// is one hour. Receipts take about 240 bytes per batch and 16 per row, and each takeover reads them. If the last 100,000
+	// batches came faster than a million per Retention, the relay pauses after each batch that is not full, for a millionth of
+	// Retention and at most 1 s.
 	Retention time.Duration
 	// Timeout limits each statement, and the wait for its connection. The default is 30 s.
 	Timeout time.Duration
@@ -39,7 +41,7 @@ type Relay struct {
 // m needs a snapshot topic for the receipts, and an input topic with one partition. That topic stays empty: whichever member
 // of the group owns its partition 0 publishes. So run any number of members. Each schema needs a group and topics of its own.
 //
-// Run waits for a database that is unavailable. It also waits if the database has lost rows that were published, until a
+// Run waits for a database that is unavailable or read-only. It also waits if the database has lost rows that were published, until a
 // [Sink] emits the same ones again or an operator accepts the loss. [persistence.Module.Health] reports both. Run returns an error
 // for a refused row, for a missing topic, table or permission, for a write that fails as in [persistence.Partition.Write],
 // and with [ErrMismatch].
@@ -58,7 +60,7 @@ func (r *Relay) Run(ctx context.Context, m *persistence.Module) error {
 	return m.Run(ctx, func(ctx context.Context, p *persistence.Partition) error {
 		var err error
 		if p.ID() == 0 {
-			o := &publisher{Relay: r, p: p, db: newDatabase(r.Pool, r.Schema, r.Timeout, p), receipts: receipts{}}
+			o := &publisher{Relay: r, p: p, db: newDatabase(r.Pool, r.Schema, r.Timeout, p), receipts: receipts{}, cursor: newCursor()}
 			o.group = groupOf(m) + "/" + p.Topic() + "/" + p.Positions()[0].TopicID
 			ctx, cancel := o.db.untilReleased(ctx)
 			defer cancel()

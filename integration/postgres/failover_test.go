@@ -43,6 +43,7 @@ func TestFailover(t *testing.T) {
 	}{
 		{"lagging replica", 2, testFailoverToLaggingReplica},
 		{"standby", 1, testFailoverWaitsForPromotionOfStandby},
+		{"standby with an empty outbox", 1, testRelayOnStandbyThatDoesNotReplay},
 		{"split brain", 2, testFailoverWithSplitBrain},
 		{"crash and restart", 1, testDatabaseCrashAndRestart},
 	} {
@@ -187,6 +188,21 @@ func testFailoverToLaggingReplica(t *testing.T, f *failover) {
 	f.awaitExact(sink, relay)
 	sink.awaitReady()
 	relay.awaitReady()
+}
+
+func testRelayOnStandbyThatDoesNotReplay(t *testing.T, f *failover) {
+	f.startReplica()
+	relay := f.runRelay(f.withBothHosts(f.relays.newMember(), "primary"))
+	f.enqueue()
+	relay.awaitEmptyOutbox()
+	require.NoError(t, relay.stop())
+	f.stopReplication()
+	f.enqueue()
+
+	relay = f.runRelay(f.withBothHosts(f.relays.newMember(), "standby"))
+	f.awaitOutage("connect the relay to the primary", relay)
+	require.NoError(t, relay.stop())
+	f.runRelay(f.withBothHosts(f.relays.newMember(), "primary")).awaitEmptyOutbox()
 }
 
 func testFailoverWaitsForPromotionOfStandby(t *testing.T, f *failover) {

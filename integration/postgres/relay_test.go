@@ -166,6 +166,18 @@ func TestRelayKeepsRecordsWholeInEachExecMode(t *testing.T) {
 	})
 }
 
+func TestRelayMovesItsCursorInEachExecMode(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		f.beginEnqueue("open")
+		for _, mode := range relayExecModes {
+			f.fillOutbox(1001)
+			m := f.newMember(func(c *pgxpool.Config) { c.ConnConfig.DefaultQueryExecMode = mode }).runRelay(postgres.Relay{})
+			m.awaitEmptyOutbox()
+			require.NoError(t, m.stop(), mode)
+		}
+	})
+}
+
 func TestRelayPublishesRowsOfPlainSQL(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		f.exec(`INSERT INTO persistence.outbox (topic, value) VALUES ('published', 'plain');

@@ -62,8 +62,9 @@ func TestRelayCostDoesNotGrowWithBacklog(t *testing.T) {
 		pages := func() map[string]int {
 			ids := queryOne[string](f, `SELECT quote_literal(coalesce(array_agg(id), '{}')) FROM (SELECT id FROM persistence.outbox ORDER BY seq LIMIT $1) oldest`, batch)
 			deletion := "2, " + ids + ", " + queryOne[string](f, `SELECT quote_literal(publisher) FROM persistence.relay`)
+			place := queryOne[string](f, `SELECT quote_literal(ctid) FROM persistence.relay`)
 			result := map[string]int{}
-			for text, args := range map[string]string{relayRead: fmt.Sprint(batch, ", 1000000"), relayDelete: fmt.Sprintf("%s, 2, %d", deletion, batch+1), relayCatchUp: deletion} {
+			for text, args := range map[string]string{relayRead: fmt.Sprint(batch, ", 1000000, 0, NULL, NULL, ", place), relayDelete: fmt.Sprintf("%s, 2, %d, %s", deletion, batch+1, place), relayCatchUp: deletion} {
 				for _, mode := range []string{"force_generic_plan", "force_custom_plan"} {
 					value, _ := tracer.batches.Load(text)
 					statements, name := value.([]string), pgx.Identifier{text}.Sanitize()

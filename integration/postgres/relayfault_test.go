@@ -449,3 +449,28 @@ func TestRelayStopsWithoutItsReceipts(t *testing.T) {
 		f.runRelay().awaitRelayed("a", "b", "c")
 	})
 }
+
+func TestRelayRepeatsItsDiagnosisUntilTheOperatorActs(t *testing.T) {
+	for text, change := range map[string]string{
+		"Kafka has lost records": `UPDATE persistence.relay SET batch = batch + 1`,
+		"another outbox":         `UPDATE persistence.relay SET id = gen_random_uuid()`,
+		"is published by":        `UPDATE persistence.relay SET publisher = 'other' || publisher`,
+		"is empty":               `DELETE FROM persistence.relay`,
+	} {
+		t.Run(text, func(t *testing.T) {
+			relayTest(t, func(t *testing.T, f *fixture) {
+				f.enqueueValues("a")
+				m := f.runRelay()
+				m.awaitRelayed("a")
+				f.exec(change)
+				first := m.awaitRelayMismatch(text)
+				for range 2 {
+					require.EqualError(t, f.runRelay().wait(), first.Error())
+				}
+				f.followRelayAdvice(first)
+				f.enqueueValues("b")
+				f.runRelay().awaitRelayed("a", "b")
+			})
+		})
+	}
+}
