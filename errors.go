@@ -62,6 +62,9 @@ var (
 	// the key since. A write, Done, Advance or Batch.Through fails with it for a record if a later record of
 	// the key was written before this one was looked at. The state then lacks this record, and the error is
 	// also fatal for the module.
+	//
+	// A sequential loop may fold while its last write is in flight, if it remembers that write's values. It
+	// declares its order with Batch.Through.
 	ErrKeyOrder = keyorder.ErrRule
 
 	// ErrRecordTooLarge means that a record exceeds the size limit of the topic or the client. Only the

@@ -55,7 +55,7 @@ type Snapshot struct {
 	sources     *[]byte    // the FlowSources header that Update has set, in case Headers is replaced; may be nil
 
 	read   *keyorder.Read   // the call of Module.Recover that this snapshot derives from; may be nil
-	event  *keyorder.Record // the polled event behind this snapshot; nil unless Module.Recover is used
+	event  *consumer.Polled // the polled event behind this snapshot; nil unless Module.Recover is used
 	ownKey bool             // Key is the key of event
 }
 
@@ -70,7 +70,7 @@ func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 		s.SourceOffset, s.sourceTopic, s.polledBy = event.Offset, event.Topic, partitionOf(event.Context)
 	}
 	if p := s.polledBy; p != nil && p.cache.Used() {
-		s.event, s.ownKey = p.outstanding.From(event.Context).Order(), bytes.Equal(key, event.Key)
+		s.event, s.ownKey = p.outstanding.From(event.Context), bytes.Equal(key, event.Key)
 	}
 	return s
 }
@@ -337,7 +337,7 @@ func (p *Partition) Apply(ctx context.Context, b Batch) error {
 		p.markProgress()
 		p.activeCalls.Add(-1)
 	}()
-	admitted, err := p.admit(ctx, &b)
+	admitted, err := p.admit(ctx, &b, false)
 	if err != nil {
 		return p.writeError(err)
 	}
@@ -348,14 +348,14 @@ func (p *Partition) Apply(ctx context.Context, b Batch) error {
 
 // admit checks a batch against the reads of Module.Recover, and keeps its source offsets from going back. It
 // replaces b.Snapshots if one has to change. The caller must call End on the result when the write has ended.
-func (p *Partition) admit(ctx context.Context, b *Batch) (admitted *keyorder.Write, err error) {
+func (p *Partition) admit(ctx context.Context, b *Batch, submitted bool) (admitted *keyorder.Write, err error) {
 	var changes []keyorder.Change
 	if p.cache.Used() {
 		var one [1]keyorder.Change // saves an allocation
 		if changes = one[:]; len(b.Snapshots) != 1 {
 			changes = make([]keyorder.Change, len(b.Snapshots))
 		}
-		if admitted, err = p.checkOrder(ctx, b, changes); err != nil {
+		if admitted, err = p.checkOrder(ctx, b, submitted, changes); err != nil {
 			return nil, p.failIfOvertaken(err)
 		}
 	}
@@ -397,26 +397,32 @@ func (p *Partition) admit(ctx context.Context, b *Batch) (admitted *keyorder.Wri
 }
 
 // checkOrder passes a batch to package keyorder, and sets one change for each snapshot.
-func (p *Partition) checkOrder(ctx context.Context, b *Batch, changes []keyorder.Change) (*keyorder.Write, error) {
+func (p *Partition) checkOrder(ctx context.Context, b *Batch, submitted bool, changes []keyorder.Change) (*keyorder.Write, error) {
+	through := false
 	for i := range len(b.FurtherThrough) + 1 {
 		r := b.through(i)
 		if r == nil {
 			continue
 		}
+		through = true
 		if err := p.checkThrough(r); err != nil {
 			return nil, err
 		}
 	}
-	caller := p.outstanding.From(ctx).Order()
+	polled := p.outstanding.From(ctx)
+	caller := polled.Order()
 	for i := range b.Snapshots {
 		s := &b.Snapshots[i]
-		changes[i] = keyorder.Change{Key: s.Key, Read: s.read, Caller: caller}
+		changes[i] = keyorder.Change{Key: s.Key, Read: s.read, Caller: caller, Through: through, Submitted: submitted}
+		cause := polled
 		switch {
 		case s.event != nil && s.polledBy == p:
-			changes[i].Event, changes[i].OwnKey = s.event, s.ownKey
+			changes[i].Event, changes[i].OwnKey = s.event.Order(), s.ownKey
+			cause = s.event
 		case caller != nil && caller.Input == 0 && caller.Offset == s.SourceOffset: // a struct literal
 			changes[i].Event, changes[i].Presumed = caller, true
 		}
+		changes[i].Finished = s.read == nil && cause != nil && cause.IsDone()
 	}
 	return p.order.BeginWrite(changes)
 }

@@ -61,6 +61,7 @@ type Module struct {
 
 	usesRecordContexts atomic.Bool // the program has made a call that identifies an ownership by a context
 	loopRecovers       atomic.Bool // the module is driven by Poll, and the program has called Module.Recover
+	loop               loopState
 	loopStopped        atomic.Bool // the last Poll has ended because its context was canceled
 
 	ownerships    atomic.Int32                // the number of ownerships that have not ended

@@ -6,15 +6,19 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
+	"github.com/kafkafence/persistence/internal/keyorder"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/ownerctx"
+	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/topics"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // This file supports programs with their own poll loop: Module.Poll, Submit, Flush, Done, and the lookup of an
@@ -42,6 +46,9 @@ import (
 //   - The fatal error that [Module.Run] would return, such as a [*SubmitError]. The caller may flush, and
 //     must call Close.
 func (m *Module) Poll(ctx context.Context) ([]*kgo.Record, error) {
+	m.loop.ctx.Store(&ctx)
+	m.loop.calls.Step()
+	defer m.loop.calls.Step()
 	m.loopStopped.Store(false)
 	defer func() { m.loopStopped.Store(errors.Is(ctx.Err(), context.Canceled)) }()
 	if err := ctx.Err(); err != nil {
@@ -51,6 +58,9 @@ func (m *Module) Poll(ctx context.Context) ([]*kgo.Record, error) {
 	defer m.polls.End()
 	handoff, err := m.startPolling()
 	if err != nil {
+		return nil, err
+	}
+	if err := m.awaitRoom(ctx); err != nil {
 		return nil, err
 	}
 	if m.shutdownCtx.Err() == nil {
@@ -67,6 +77,35 @@ func (m *Module) Poll(ctx context.Context) ([]*kgo.Record, error) {
 		return nil, m.mu.recordFailure
 	}
 	return nil, errPollClosed
+}
+
+// loopState is what the calls of Module.Poll reveal about the program's loop.
+type loopState struct {
+	calls    keyorder.Polls
+	ctx      atomic.Pointer[context.Context] // of the newest call
+	overfull atomic.Bool                     // Submit has stopped waiting for room, so Poll must wait instead
+}
+
+// mayBeStopping reports whether the context of the newest Poll has ended. That is also the case in a running loop
+// that has a context for each call.
+func (l *loopState) mayBeStopping() bool {
+	ctx := l.ctx.Load()
+	return ctx != nil && (*ctx).Err() != nil
+}
+
+// awaitRoom makes up for the waits that Submit has skipped, which bounds the memory of a loop that did not stop.
+func (m *Module) awaitRoom(ctx context.Context) error {
+	if !m.loop.overfull.Load() {
+		return nil
+	}
+	for _, p := range m.assigned.Handles() {
+		owned, cancel := p.untilReleased(ctx)
+		_ = p.awaitRoom(owned, p.lease.Load()) // the next Submit reports a failure of the store
+		cancel()
+	}
+	err := context.Cause(ctx)
+	m.loop.overfull.Store(err != nil)
+	return err
 }
 
 var errPollClosed = fmt.Errorf("persistence: Poll: %w", ErrClosed)
@@ -104,6 +143,7 @@ var errRunAndPoll = errors.New("persistence: a Module is driven either by Run or
 // waits for the outstanding records, and has each advance committed in case RevokeTimeout expires.
 func (p *Partition) offerRecords(ctx context.Context, handoff *consumer.Handoff) error {
 	p.inLoop.Store(true)
+	p.order.Follow(&p.m.loop.calls)
 	err := handoff.Offer(p.outstanding, func(max int) ([]*kgo.Record, error) { return p.poll(ctx, max) })
 	if p.releaseReason() == nil {
 		return err
@@ -178,7 +218,9 @@ func (p *Partition) poll(ctx context.Context, max int) (records []*kgo.Record, e
 	if ownerctx.IsManaged(ctx) { // a flow tracks its records itself
 		records, err = p.inputs.Poll(ctx)
 	} else {
+		p.order.Polls.Step()
 		records, err = p.outstanding.Poll(ctx, max)
+		p.order.Polls.Step()
 		consumer.NoteKeys(records)
 	}
 	p.m.placement.monitor.ObserveRecords(records)
@@ -248,7 +290,8 @@ func (p *Partition) finish(c *consumer.Polled) {
 
 // Submit hands over all effects of a polled record, and returns without waiting for their commit. The record is
 // done when they have committed, so do not call [Module.Done]. An empty batch is allowed, and is like Done.
-// Submit works with [Module.Poll] and in a [Handler]. It copies the batch, so the caller may reuse its bytes.
+// Submit works with [Module.Poll] and in a [Handler]. It copies the batch, including the keys of [PlaceBy], so the
+// caller may reuse its bytes.
 //
 // [Module.Recover] returns the snapshots at once, so its results may be uncommitted. Call [Module.Flush] before
 // acting on them outside Kafka. A partition's batches commit atomically, and in one order with its writes and
@@ -256,7 +299,9 @@ func (p *Partition) finish(c *consumer.Polled) {
 // submitted in order, their offsets commit together with their batches, so outputs are produced exactly once even
 // without snapshots. A revocation and [Module.Close] commit what was submitted.
 //
-// Submit blocks only while the partition has 64 MiB of uncommitted batches, or a [LocalStore] is behind.
+// Submit blocks only while the partition has 64 MiB of uncommitted batches, or a [LocalStore] is behind. If the
+// context of the last [Module.Poll] has ended, it waits for at most a tenth of [RevokeTimeout]. It then accepts batches
+// beyond those limits, so that the loop can stop, and the next Poll waits instead.
 //
 // If Submit returns an error, nothing was submitted and the record is not done. The error is a [*SubmitError] with
 // a cause as for [Module.Apply], unless the record has no ownership of this module. After [ErrNotOwned], carry on.
@@ -307,7 +352,7 @@ func (p *Partition) submit(record *kgo.Record, b *Batch) error {
 	if err != nil {
 		return err
 	}
-	admitted, err := p.admit(c, b)
+	admitted, err := p.admit(c, b, true)
 	if err != nil {
 		return err
 	}
@@ -335,12 +380,8 @@ func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch,
 	if _, submission.OutputBytes, err = p.checkRecords(b); err != nil {
 		return err
 	}
-	if lease := p.lease.Load(); lease != nil && len(b.Snapshots) > 0 {
-		p.activeCalls.Add(1)
-		err = lease.AwaitRoom(p.handlerCtx)
-		if p.activeCalls.Add(-1); err != nil {
-			return err
-		}
+	if err = p.awaitRoomOrStop(b); err != nil {
+		return err
 	}
 	snapshots := make([]commit.Sized, 0, 2) // on the stack
 	for i := range b.Snapshots {
@@ -356,6 +397,42 @@ func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch,
 		events = append(events, b.Through.Context)
 	}
 	return p.submitter.Submit(submission, snapshots, b.Outputs, events)
+}
+
+// awaitRoomOrStop blocks until there is room for a batch, or the poll loop seems to be stopping.
+func (p *Partition) awaitRoomOrStop(b *Batch) error {
+	loop, lease := &p.m.loop, p.lease.Load()
+	if len(b.Snapshots) == 0 {
+		lease = nil
+	}
+	if p.submitter.HasRoom() && (lease == nil || lease.HasRoom()) || loop.overfull.Load() && loop.mayBeStopping() {
+		return nil
+	}
+	ctx, cancel := context.WithCancel(p.handlerCtx)
+	defer cancel()
+	go wait.Every(ctx, max(p.m.cfg.revokeTimeout/10, time.Millisecond), func() {
+		if loop.mayBeStopping() {
+			loop.overfull.Store(true)
+			cancel()
+		}
+	})
+	if err := p.awaitRoom(ctx, lease); ctx.Err() == nil {
+		return err
+	}
+	return p.checkWritable()
+}
+
+// awaitRoom blocks until the submitter and lease, which may be nil, have room, or ctx ends.
+func (p *Partition) awaitRoom(ctx context.Context, lease *replica.Lease) (err error) {
+	if lease != nil {
+		p.activeCalls.Add(1)
+		err = lease.AwaitRoom(ctx)
+		p.activeCalls.Add(-1)
+	}
+	if err == nil {
+		p.submitter.AwaitRoom(ctx)
+	}
+	return err
 }
 
 // Flush blocks until the batches that were submitted so far to ctx's ownership have committed. ctx must be or derive

@@ -121,7 +121,12 @@ func (g *GroupCommit) verifyLastCommitter(ctx context.Context, generation int32)
 	if g.IsLastCommitter(last) {
 		return committed, nil
 	}
-	return generationRejected, g.reportFenced(FenceInfo{Topic: g.Topic, Partition: g.Partition, Refused: generation, Current: generation,
+	return generationRejected, g.reportNewOwner(generation, last)
+}
+
+// reportNewOwner calls reportFenced for the commit of another owner.
+func (g *GroupCommit) reportNewOwner(generation int32, last wire.Commit) error {
+	return g.reportFenced(FenceInfo{Topic: g.Topic, Partition: g.Partition, Refused: generation, Current: generation,
 		Err: fmt.Errorf("%w: another owner has committed offset %d", errdefs.ErrFenced, last.Offset)})
 }
 

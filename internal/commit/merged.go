@@ -7,6 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/producer"
 )
 
 // Origin identifies the input record of a submitted batch.
@@ -141,6 +142,7 @@ func (m *merged) setEntry(i int, s *Sized, from source) {
 func (m *merged) addOutput(r *kgo.Record, from source) {
 	output := *r
 	output.Key, output.Value, output.Headers = m.copyBytes(nil, r.Key), m.copyBytes(nil, r.Value), m.copyHeaders(nil, r.Headers)
+	producer.CopyPlacement(&output, func(key []byte) []byte { return m.copyBytes(nil, key) })
 	m.Outputs, m.outputs = append(m.Outputs, &output), append(m.outputs, from)
 	m.memory += recordMemory
 }

@@ -23,10 +23,15 @@ import (
 // The transaction's offset commit was accepted, so it is pending until the transaction ends, which
 // replacing the producer forces. Once nothing is pending, the commit metadata names the last
 // transaction that committed. If a later commit has overwritten the metadata, the log shows whether
-// the attempt's probeRecord was committed.
+// the attempt's probeRecord was committed. If it does not, and that commit is another owner's, the
+// ownership ends: the write has failed because the partition has moved.
 func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadline time.Time) attemptResult {
 	endErr := a.err
+	last := g.Inherited // the newest commit that a lookup has returned
 	unknown := func(err error) attemptResult {
+		if g.running && !g.IsLastCommitter(last) && g.Broker.CheckOwned() == nil {
+			g.EndOwnership(g.reportNewOwner(a.generation, last))
+		}
 		a.outcome, a.err = outcomeUnknown, fmt.Errorf("%w: %w", errdefs.ErrUnknownOutcome, errdefs.WithCause(err, endErr))
 		return a
 	}
@@ -39,7 +44,7 @@ func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadl
 		if err := cmp.Or(g.Broker.CheckOwned(), context.Cause(ctx)); err != nil {
 			return unknown(err)
 		}
-		last, err := g.Broker.StableCommit(ctx)
+		stable, err := g.Broker.StableCommit(ctx)
 		if errors.Is(err, kerr.UnstableOffsetCommit) && g.replaceReason != nil && !errdefs.IsProducerFenced(endErr) {
 			// End the open transaction. This is skipped if the producer was already replaced or was fenced: the
 			// pending commit is then another producer's and will end soon.
@@ -52,6 +57,7 @@ func (g *GroupCommit) resolveOutcome(ctx context.Context, a attemptResult, deadl
 			wait.Sleep(ctx, pause)
 			continue
 		}
+		last = stable
 		m, _ := format.ParseMetadata(last.Metadata)
 		ownCommit := m.Owner == g.Owner
 		switch {

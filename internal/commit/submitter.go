@@ -12,7 +12,7 @@ import (
 	"github.com/kafkafence/persistence/internal/offsets"
 )
 
-// maxSubmittedMemory is the memory of one ownership's uncommitted batches at which Submit blocks.
+// maxSubmittedMemory is the memory of one ownership's uncommitted batches at which AwaitRoom blocks.
 const maxSubmittedMemory = 64 << 20
 
 // Submitter queues batches whose callers do not wait for the commit, and answers lookups from them until then.
@@ -37,14 +37,15 @@ type Submitter struct {
 
 	// pending is the number of uncommitted merged writes. A failed one counts forever.
 	pending atomic.Int64
+	// memory is their total memory. It changes only under Queue.mu.
+	memory atomic.Int64
 
 	// Queue.mu guards the remaining fields.
 	writes  []*merged           // the pending ones, oldest first
 	newest  map[string]location // of each key in writes
 	number  int64               // of the newest merged write
-	batches int                 // these three are sums over writes
+	batches int                 // these two are sums over writes
 	records int
-	memory  int
 	keys    int // the number of entries in the last merged write that has committed
 	failed  bool
 }
@@ -63,8 +64,27 @@ type Submission struct {
 	OutputBytes int
 }
 
-// Submit copies a batch into the queue. It blocks while the uncommitted batches use too much memory, which
-// depends only on the group commit. It fails if the queue is closed.
+// HasRoom reports whether the uncommitted batches are below their memory limit.
+func (s *Submitter) HasRoom() bool { return s.memory.Load() < maxSubmittedMemory }
+
+// AwaitRoom blocks until HasRoom is true, the queue is closed or ctx ends.
+func (s *Submitter) AwaitRoom(ctx context.Context) {
+	q := s.Queue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for !s.HasRoom() && q.mu.closedErr == nil && ctx.Err() == nil { // a failure closes the queue
+		oldest := s.writes[0]
+		s.hurryLocked()
+		q.mu.Unlock()
+		select {
+		case <-oldest.ended:
+		case <-ctx.Done():
+		}
+		q.mu.Lock()
+	}
+}
+
+// Submit copies a batch into the queue, even if there is no room. It does not block, and fails if the queue is closed.
 func (s *Submitter) Submit(b Submission, snapshots []Sized, outputs []*kgo.Record, events []context.Context) error {
 	size := b.OutputBytes
 	for i := range snapshots {
@@ -73,13 +93,6 @@ func (s *Submitter) Submit(b Submission, snapshots []Sized, outputs []*kgo.Recor
 	q := s.Queue
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for s.memory >= maxSubmittedMemory && q.mu.closedErr == nil { // a failure closes the queue
-		oldest := s.writes[0]
-		s.hurryLocked()
-		q.mu.Unlock()
-		<-oldest.ended
-		q.mu.Lock()
-	}
 	if q.mu.closedErr != nil {
 		return q.mu.closedErr
 	}
@@ -113,7 +126,7 @@ func (s *Submitter) Submit(b Submission, snapshots []Sized, outputs []*kgo.Recor
 	m.records++
 	s.batches++
 	s.records++
-	s.memory += m.memory - before
+	s.memory.Add(int64(m.memory - before))
 	return nil
 }
 
@@ -287,6 +300,7 @@ func (s *Submitter) complete(m *merged, err error) {
 			delete(s.newest, string(e.Key))
 		}
 	}
-	s.batches, s.records, s.memory, s.keys = s.batches-m.batches, s.records-m.records, s.memory-m.memory, len(m.entries)
+	s.batches, s.records, s.keys = s.batches-m.batches, s.records-m.records, len(m.entries)
+	s.memory.Add(-int64(m.memory))
 	s.pending.Add(-1)
 }

@@ -103,10 +103,25 @@ func (l *submitLoop) process(t *testing.T, c *chaos, model map[string]int) error
 			return err
 		}
 	default:
+		defer overwrite(sized, b.Outputs)
 		return l.submitter.Submit(Submission{Record: record}, sized, b.Outputs, nil)
 	}
 	l.submitter.Finish(0, record)
 	return nil
+}
+
+// overwrite reuses all memory of a submitted batch.
+func overwrite(snapshots []Sized, outputs []*kgo.Record) {
+	for _, s := range snapshots {
+		clear(s.Key)
+		clear(s.Value)
+	}
+	for _, r := range outputs {
+		clear(r.Value)
+		*r = kgo.Record{}
+	}
+	clear(snapshots)
+	clear(outputs)
 }
 
 const snapshotBytes = 100
@@ -213,5 +228,26 @@ func TestASubmittedBatchWaitsUntilTheMemberHasRejoined(t *testing.T) {
 		l.setMember("member", 2)
 		require.NoError(t, l.submitter.Flush(context.Background(), context.Background()))
 		require.Equal(t, []string{"k"}, l.fixture.committed())
+	})
+}
+
+func TestAnOutcomeThatANewOwnerHidesEndsTheOwnershipBeforeTheBatchFails(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newFixture(t)
+		r.onEnd = func(context.Context, int) (bool, error) { return false, context.DeadlineExceeded }
+		r.onLast = func(context.Context, int) error {
+			r.abort()
+			r.foreignCommit()
+			return nil
+		}
+		var reason error
+		s := Submitter{Queue: r.queue, Offsets: r.commit.Offsets, Backlogged: func() bool { return false }, Failed: func(_ Origin, err error) error {
+			reason = r.commit.Broker.CheckOwned()
+			return err
+		}}
+		require.NoError(t, s.Submit(Submission{}, nil, []*kgo.Record{{Topic: "out"}}, nil))
+		require.ErrorIs(t, s.Flush(context.Background(), context.Background()), errdefs.ErrUnknownOutcome)
+		require.ErrorIs(t, reason, errdefs.ErrFenced)
+		require.NotErrorIs(t, reason, errdefs.ErrUnknownOutcome, "later calls have a known outcome")
 	})
 }

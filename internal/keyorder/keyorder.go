@@ -5,14 +5,18 @@
 //   - An overtaken record, which first meets its key's state after a later record has been written to it.
 //     The state then seems to contain the record, although the record was never processed.
 //
-// It reports only what a correct program cannot do. A program may write several times from one read, fold
+// A correct program may write several times from one read, fold
 // several records into one write, and finish records long after their writes. So a write that passes an
 // unfinished record is accepted, and the error arises when that record turns up. Blind writes, which have
 // no read, are always accepted. A write that belongs to no record makes no other write stale, because it may
 // be a step in the processing of any record.
+//
+// A sequential loop may remember its write in flight, and so know more than its next read. In a pool, the same
+// calls lose an event. They are accepted only with evidence of such a loop; see Checker.isPipelined.
 package keyorder
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"hash/maphash"
@@ -39,6 +43,8 @@ const (
 type Checker struct {
 	// Horizon returns a function that reports whether all records polled until now are finished. Required.
 	Horizon func() (passed func() bool)
+	// Polls counts the polls of the ownership's handler. It is ignored after Follow.
+	Polls Polls
 
 	clock atomic.Uint64 // orders the starts of reads and the ends of writes
 
@@ -47,6 +53,21 @@ type Checker struct {
 	peak              int               // the most keys that either map has held
 	passed            func() bool       // the horizon of the last rotation; nil before the first
 	losses            map[int]loss      // for each input, the oldest record that was overtaken and is lost
+	loop              *Polls            // see Follow
+	hasWorkers        bool              // a record has met a state during a poll, and so on another goroutine
+}
+
+// Polls counts the starts and ends of a program's polls, which must not overlap.
+type Polls struct{ steps atomic.Uint32 }
+
+// Step must be called before and after each poll.
+func (p *Polls) Step() { p.steps.Add(1) }
+
+// Follow notes that the program receives its records from a loop for all ownerships.
+func (c *Checker) Follow(loop *Polls) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.loop = loop
 }
 
 // loss is an overtaken record that must never be finished.
@@ -101,7 +122,9 @@ type Read struct {
 	checker *Checker
 	key     string
 	began   uint64
-	reader  *Record // the first record that has met it; guarded by Checker.mu, like used
+	reader  *Record // the first record that has met it; guarded by Checker.mu, like the fields below
+	lastMet uint64  // the clock when a record last met it
+	poll    uint32  // the steps of Polls at that time
 	used    bool    // a write was based on it
 }
 
@@ -132,15 +155,19 @@ type Change struct {
 	Event  *Record // the record that caused the change; may be nil
 	OwnKey bool    // Key is the key of Event
 	// Presumed means that the snapshot does not name Event, so that OwnKey is unknown.
-	Presumed bool
-	Caller   *Record // the record whose context the write has; may be nil
+	Presumed  bool
+	Caller    *Record // the record whose context the write has; may be nil
+	Finished  bool    // Event is done, or Caller if there is no Event; needed only without Read
+	Through   bool    // the batch completes all earlier records, which declares that they are processed in order
+	Submitted bool    // reads return the batch at once, so the program has no reason to remember it
 
 	// BeginWrite sets Basis to the read behind the change, or to nil if it is blind. Unchanged means that
 	// the key has not been written since.
 	Basis     *Read
 	Unchanged bool
 
-	last *claim // the key's newest claim before the batch, if Basis is set
+	last     *claim // the key's newest claim before the batch, if Basis is set
+	detached bool   // the change belongs to no record, and Basis only provides its source offsets
 }
 
 // BeginRead must be called before the state of key is looked up.
@@ -160,6 +187,8 @@ func (c *Checker) Meet(r *Read, record *Record, contained, tested bool) {
 	if r.reader == nil {
 		r.reader = record
 	}
+	r.lastMet, r.poll = c.clock.Load(), cmp.Or(c.loop, &c.Polls).steps.Load()
+	c.hasWorkers = c.hasWorkers || r.poll%2 == 1
 	m := record.markOf(r.key)
 	if m == nil {
 		return
@@ -283,10 +312,29 @@ func (c *Checker) check(change *Change) error {
 	}
 	last := c.lastClaim(r.key)
 	change.Basis, change.Unchanged, change.last = r, !last.follows(r) && !r.used, last
-	if last = last.lastOfRecord(); last.follows(r) && last.conflicts(r, change.Event, derived) {
+	// A record's context also serves as a handle of the ownership, long after its read was put to use.
+	if !derived && (change.Finished || r.used && (own == nil || own.read != r)) {
+		change.detached = change.Finished || change.Event == nil
+		return nil
+	}
+	if last = last.lastOfRecord(); last.follows(r) && last.conflicts(r, change.Event, derived) && !c.isPipelined(last, change) {
 		return fmt.Errorf("the snapshot of key %.64q for %v is based on a state that a write for %v has changed since; %w", r.key, change.Event, last.event, ErrRule)
 	}
 	return nil
+}
+
+// isPipelined reports whether a change, whose read may have missed a claim, comes from a sequential loop that writes
+// in the background. Such a loop overlaps neither the folds nor the writes of a key. It also declares its order with
+// Through, or it folds only between polls and has polled since the claim's fold.
+func (c *Checker) isPipelined(missed *claim, change *Change) bool {
+	earlier, r := missed.basis, change.Basis
+	if change.Submitted || missed.write.ended == 0 || earlier != nil && earlier.lastMet >= r.began {
+		return false
+	}
+	if a, b := missed.event, change.Event; a != nil && b != nil && a.Input == b.Input && a.Offset > b.Offset {
+		return false
+	}
+	return change.Through || !c.hasWorkers && earlier != nil && earlier.reader != nil && r.reader != nil && earlier.poll != r.poll
 }
 
 // follows reports whether r may have missed the claim's write. cl may be nil.
@@ -321,7 +369,10 @@ func (cl *claim) conflicts(r *Read, event *Record, derived bool) bool {
 
 // add makes cl, whose write and before are set, the newest claim of a change's key.
 func (c *Checker) add(cl *claim, change *Change) {
-	if cl.basis, cl.event = change.Basis, change.Event; cl.basis != nil {
+	if !change.detached {
+		cl.basis, cl.event = change.Basis, change.Event
+	}
+	if cl.basis != nil {
 		cl.key, cl.basis.used = cl.basis.key, true
 	} else {
 		cl.key = string(change.Key)

@@ -34,6 +34,20 @@ func PlaceBy(r *kgo.Record, key []byte) {
 	r.Context = &routeContext{Context: parent, key: key}
 }
 
+// CopyPlacement replaces the key that PlaceBy has given r, if any, with the result of clone. Other records that share
+// r's context keep theirs.
+func CopyPlacement(r *kgo.Record, clone func([]byte) []byte) {
+	if r.Context == nil {
+		return
+	}
+	if route, ok := r.Context.Value(routeLookup{}).(*routeContext); ok && !route.broadcast {
+		if r.Context == route {
+			r.Context = route.Context
+		}
+		PlaceBy(r, clone(route.key))
+	}
+}
+
 // Broadcast makes Produce write r to every partition of its topic. It replaces r.Context.
 func Broadcast(r *kgo.Record) {
 	r.Context = &routeContext{Context: context.Background(), broadcast: true}

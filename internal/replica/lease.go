@@ -258,13 +258,32 @@ func (l *Lease) CountLookups(hits, misses int64) {
 // AwaitRoom blocks while the rows that have not been read back exceed their part of the memory budget. Half of
 // that part is reserved for the leases in equal shares, and any of them can use the rest.
 func (l *Lease) AwaitRoom(ctx context.Context) error {
-	if size, _ := l.overlay.extent(); size < max(l.set.overlayReserve(), minOverlayBytes) {
+	if l.isWithinReserve() {
 		return nil
 	}
 	return l.await(ctx, nil, func() (int64, bool) {
-		size, end := l.overlay.extent()
-		return end, size < max(l.set.overlayReserve(), minOverlayBytes) || l.set.overlayClaimsLocked() < l.set.budget/4
+		_, end := l.overlay.extent()
+		return end, l.hasRoomLocked()
 	})
+}
+
+// HasRoom reports whether AwaitRoom would return at once.
+func (l *Lease) HasRoom() bool {
+	if l.isWithinReserve() {
+		return true
+	}
+	l.set.mu.Lock()
+	defer l.set.mu.Unlock()
+	return l.hasRoomLocked()
+}
+
+func (l *Lease) hasRoomLocked() bool {
+	return l.isWithinReserve() || l.set.overlayClaimsLocked() < l.set.budget/4
+}
+
+func (l *Lease) isWithinReserve() bool {
+	size, _ := l.overlay.extent()
+	return size < max(l.set.overlayReserve(), minOverlayBytes)
 }
 
 // minOverlayBytes is the size up to which an overlay may grow with any budget.

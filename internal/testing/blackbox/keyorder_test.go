@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/testing/kit"
@@ -134,6 +135,16 @@ func TestProgramsThatKeepTheKeyOrderWork(t *testing.T) {
 			}
 			return errs
 		},
+		"deletes with the context of a finished record": func(p poller, r []*kgo.Record) []error {
+			p.state(r[0])
+			errs := []error{p.Done(r[0]), p.count(r[1], "k")}
+			s := p.state(r[2])
+			return append(errs, p.Write(r[0].Context, persistence.Snapshot{Key: s.Key, SourceOffset: 1}), p.Write(r[0].Context, persistence.Snapshot{Key: s.Key}),
+				p.Write(r[0].Context, persistence.NewSnapshot(r[0], s.Key, nil)), p.Write(r[2].Context, s.Update(r[2], value)))
+		},
+		"a delete with the context of a written record": func(p poller, r []*kgo.Record) []error {
+			return []error{p.Apply(r[0].Context, p.next(r[0])), p.count(r[1], "k"), p.Write(r[0].Context, persistence.NewSnapshot(nil, r[0].Key, nil))}
+		},
 		"an import that contains the records": func(p poller, r []*kgo.Record) []error {
 			p.state(r[0])
 			return []error{p.Write(r[0].Context, persistence.Snapshot{Key: r[0].Key, Value: value, SourceOffset: 2}), p.count(r[1], "k"), p.count(r[2], "k")}
@@ -144,6 +155,57 @@ func TestProgramsThatKeepTheKeyOrderWork(t *testing.T) {
 				require.NoError(t, err, "call %d", i)
 			}
 			require.EqualValues(t, 3, p.w.Committed(0).Offset)
+		})
+	}
+}
+
+// The second record is folded before the write of the first has ended. Only a sequential loop can know that write.
+func TestFoldingWhileAWriteIsInFlight(t *testing.T) {
+	for name, c := range map[string]struct{ onePoll, polling, through, overlap, reversed, submit, accepted bool }{
+		"a loop that writes once per poll":    {accepted: true},
+		"a loop that writes within a poll":    {onePoll: true, through: true, accepted: true},
+		"a worker for the partition":          {polling: true, through: true, accepted: true},
+		"a pool beside the loop":              {polling: true},
+		"a pool for each poll":                {onePoll: true},
+		"writes that overlap":                 {through: true, overlap: true},
+		"records out of order":                {onePoll: true, through: true, reversed: true},
+		"Submit, which needs no state itself": {through: true, submit: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			pollTest(t, func(t *testing.T, w *kit.Env) {
+				w.Produce(0, "k", "k")
+				s := newSubmitter(w)
+				r := s.take(2)
+				if c.reversed {
+					r[0], r[1] = r[1], r[0]
+				}
+				first, end := s.next(r[0]), s.network.Next(kmsg.EndTxn, kit.Hold)
+				defer end.Release()
+				written := inBackground(func() error { return s.Apply(r[0].Context, first) })
+				if !c.onePoll {
+					w.Produce(0, "k")
+					r[1] = s.take(1)[0]
+				}
+				if c.polling {
+					inBackground(func() error { _, err := s.Poll(w.Ctx); return err })
+				}
+				second := s.next(r[1])
+				if c.through {
+					second.Through = r[1]
+				}
+				if !c.overlap {
+					end.Release()
+					require.NoError(t, <-written)
+				}
+				switch {
+				case c.submit:
+					requireKeyOrderError(t, s.Submit(r[1], second))
+				case c.accepted:
+					require.NoError(t, s.Apply(r[1].Context, second))
+				default:
+					requireKeyOrderError(t, s.Apply(r[1].Context, second))
+				}
+			})
 		})
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -580,4 +581,105 @@ func TestOneLoopMixesSubmitAndWrite(t *testing.T) {
 		require.Equal(t, map[string]string{"a": "++++++++++", "b": "++++++++++"}, w.Values(0))
 		require.EqualValues(t, 20, w.Committed(0).Offset)
 	})
+}
+
+func TestSubmitCopiesThePlacementKey(t *testing.T) {
+	type span struct{}
+	pollTest(t, func(t *testing.T, w *kit.Env) {
+		const partitions = 4
+		w.CreateTopic("placed", partitions, nil)
+		w.Produce(0, strings.Fields("first a b c d e f g h i j k l")...)
+		s := newSubmitter(w)
+		records := s.take(13)
+		end, buffer := s.hold(records[0]), make([]byte, 1)
+		for i, r := range records[1:] {
+			output := &kgo.Record{Topic: "placed", Value: r.Key}
+			copy(buffer, r.Key)
+			if persistence.PlaceBy(output, buffer); i%2 == 0 {
+				output.Context = context.WithValue(output.Context, span{}, i)
+			}
+			require.NoError(t, s.Submit(r, s.next(r, output, &kgo.Record{Topic: "placed", Key: r.Key, Value: r.Key})))
+		}
+		end.Release()
+		require.NoError(t, s.Close(w.Ctx))
+		for id := range int32(partitions) {
+			values := logcheck.Values(w.Read("placed", id))
+			require.Len(t, values, 2*len(slices.Compact(slices.Clone(values))), "both outputs of a record are in one partition")
+		}
+	})
+}
+
+// heldWritesStore is a store whose writes wait while it is held.
+type heldWritesStore struct {
+	store.Store
+	held    atomic.Bool
+	release chan struct{}
+}
+
+func (s *heldWritesStore) Open(ctx context.Context) (store.DB, error) {
+	db, err := s.Store.Open(ctx)
+	return heldWritesDB{db, s}, err
+}
+
+type heldWritesDB struct {
+	store.DB
+	s *heldWritesStore
+}
+
+func (db heldWritesDB) Write(ops []store.Op) error {
+	if db.s.held.Load() {
+		<-db.s.release
+	}
+	return db.DB.Write(ops)
+}
+
+func TestALoopThatIsBlockedInSubmitCanBeStopped(t *testing.T) {
+	for _, cause := range []string{"brokers", "store"} {
+		t.Run(cause, func(t *testing.T) {
+			pollTest(t, func(t *testing.T, w *kit.Env) {
+				records, disk := 80, &heldWritesStore{Store: store.Memory(1 << 20), release: make(chan struct{})}
+				opts := []persistence.Option{persistence.RevokeTimeout(time.Second), persistence.TransactionTimeout(time.Minute)}
+				if cause == "store" {
+					records, opts = 5, withStore(disk, opts...)
+				}
+				w.Produce(0, slices.Repeat([]string{"k"}, records)...)
+				s := newSubmitter(w, opts...)
+				r := s.take(records)
+				ctx, stop := context.WithCancel(w.Ctx)
+				defer stop()
+				w.Produce(0, "last")
+				_, err := s.Poll(ctx)
+				require.NoError(t, err)
+				release := s.hold(r[0]).Release
+				if cause == "store" {
+					disk.held.Store(true)
+					release()
+					release = sync.OnceFunc(func() { close(disk.release) })
+					defer release()
+				}
+				value := make([]byte, 900<<10)
+				submitted := inBackground(func() (err error) {
+					for i := 1; i < records && err == nil; i++ {
+						time.Sleep(time.Millisecond)
+						err = s.Submit(r[i], persistence.Batch{Snapshots: []persistence.Snapshot{persistence.NewSnapshot(r[i], r[i].Key, value[:len(value)-records+i])}})
+					}
+					return err
+				})
+				time.Sleep(2 * time.Second)
+				require.Empty(t, submitted)
+				stop()
+				time.Sleep(200 * time.Millisecond)
+				require.Len(t, submitted, 1, "the loop has finished its poll")
+				require.NoError(t, <-submitted)
+
+				w.Produce(0, "more")
+				_, err = s.pollFor(time.Second)
+				require.ErrorIs(t, err, context.DeadlineExceeded, "a loop that carries on waits in Poll instead")
+				release()
+				s.take(1)
+				require.NoError(t, s.Close(w.Ctx))
+				require.EqualValues(t, records, w.Committed(0).Offset)
+			})
+		})
+	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 // counting is the service of combined histories. It counts each key's events by input or by window, so that
@@ -203,7 +204,7 @@ func (s *counting) handle(ctx context.Context, m *persistence.Module, p *persist
 				}
 			}
 			if s.Counting.Submits > 0 {
-				if err := m.Submit(e, b); err != nil {
+				if err := kit.SubmitAndOverwrite(m, e, b); err != nil {
 					return err
 				}
 				b = persistence.Batch{}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/ownerctx"
+	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
 // countingLoop is a member of the combined service that uses Module.Poll as the manual describes: it drops a
@@ -107,7 +108,7 @@ func (loop *countingLoop) process(ctx context.Context, r *kgo.Record) error {
 
 // submit submits a record's batch, and sometimes waits for its commit.
 func (loop *countingLoop) submit(r *kgo.Record, b persistence.Batch) error {
-	err := loop.call("Submit", r, func() error { return loop.module.Submit(r, b) })
+	err := loop.call("Submit", r, func() error { return kit.SubmitAndOverwrite(loop.module, r, b) })
 	if err == nil && r.Offset%10 == 0 {
 		err = loop.module.Flush(r.Context)
 	}
