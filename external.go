@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/reconcile"
@@ -170,6 +171,8 @@ type ExternalHealth struct {
 	Held bool `json:",omitempty"`
 	// Rejected counts the records that became dead letters or were set aside during this ownership.
 	Rejected int64 `json:",omitempty"`
+	// Conflicts counts the transactions that a deadlock or serialization failure has undone during this ownership.
+	Conflicts int64 `json:",omitempty"`
 }
 
 // ReportExternal sets PartitionHealth.External until the next call or the end of the ownership. While h.Err is set, the
@@ -180,6 +183,13 @@ func (p *Partition) ReportExternal(h ExternalHealth) {
 	}
 	h.Err = asTextError(h.Err)
 	p.external.Store(&h)
+}
+
+// ReportOutcome counts an event of an input for PartitionHealth.Failing and [DeadLetterLimit]. Call it in the order of the
+// events: with nil after a success, and with the cause before writing a dead letter. If that would exceed the limit, it
+// returns an error that wraps cause, which the handler should return instead. Flows and package postgres count by themselves.
+func (p *Partition) ReportOutcome(topic string, cause error) error {
+	return p.failing.Count(failing.Events(topic), failing.Origin{}, cause)
 }
 
 // externalError returns the Err of the last ReportExternal, or nil.

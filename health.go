@@ -151,6 +151,7 @@ type PartitionHealth struct {
 	Why       string        // the text of Err
 	Merge     *MergeHealth  `json:",omitempty"` // the merge of several inputs; nil with one input
 	Stall     *StallInfo    `json:",omitempty"` // nil unless the partition is stalled
+	Failing   *FailingInfo  `json:",omitempty"` // nil unless nearly all events become dead letters
 
 	// EventTime is nil unless a flow with flow.WatermarkClock has recovered the partition.
 	EventTime *EventTimeHealth `json:",omitempty"`
@@ -233,6 +234,15 @@ type StallInfo struct {
 	// "store" or "unknown". It is sorted and not empty.
 	Reasons    []string
 	WaitingFor string // the same in words, with offsets and limits
+}
+
+// FailingInfo describes a run of at least 20 dead letters, in which more than 9 in 10 attempts have failed. At most 12
+// successes in a row end it. It affects neither readiness nor liveness; see [DeadLetterLimit].
+type FailingInfo struct {
+	What     string // such as "events of orders" or "timers"; the wording may change
+	Since    time.Time
+	Failures int64
+	Err      error // that of the last failure
 }
 
 // Stage is the lifecycle stage of an assigned partition.
@@ -370,6 +380,9 @@ func (p *Partition) health() PartitionHealth {
 	h := PartitionHealth{Topic: p.Topic(), Partition: p.id, Waiting: p.pendingWrites(), Recovery: p.recovery.Load(), Merge: p.mergeHealth()}
 	if h.Recovery != nil {
 		h.Err = h.Recovery.Err
+	}
+	if h.Failing = (*FailingInfo)(p.failing.Report()); h.Failing != nil {
+		h.Failing.Err = asTextError(h.Failing.Err)
 	}
 	if eventTime := p.eventTime.Load(); eventTime != nil {
 		h.EventTime = (*eventTime)()

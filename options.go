@@ -221,6 +221,15 @@ func ProgressTimeout(d time.Duration) Option {
 	return option(func(c *config) { c.progressTimeout = d })
 }
 
+// DeadLetterLimit ends Run when nearly all events of a partition fail, and more than n have done so. Such a run of failures
+// usually has a cause outside the events, and would move the whole input to the dead-letter topic. It applies to flows,
+// transforms, jobs and the PostgreSQL sink. Each ownership counts from zero, so each restart can divert about n more events.
+//
+// The default is 0, for no limit. [PartitionHealth].Failing reports such a run in either case.
+func DeadLetterLimit(n int) Option {
+	return option(func(c *config) { c.deadLetterLimit = n })
+}
+
 // RepairMarkers sets whether the module writes a transaction marker that Kafka has lost. It does so only if the
 // transaction coordinator's log proves the outcome, and only with the ACLs that docs/operate/checklist.md lists. With
 // false, the module still detects and reports the hanging transaction, and waits for an operator. The default is true.
@@ -406,6 +415,7 @@ type config struct {
 	maxExempt           int // submitted records that do not count toward maxOutstanding, for all partitions
 	stallTimeout        time.Duration
 	progressTimeout     time.Duration
+	deadLetterLimit     int
 	noRepair            bool
 	recoverAtTakeover   bool
 	recoveryConcurrency int
@@ -531,6 +541,9 @@ func newConfig(opts []Option) (config, error) {
 	}
 	if c.progressTimeout < time.Second {
 		invalid("ProgressTimeout %v: must be at least 1s", c.progressTimeout)
+	}
+	if c.deadLetterLimit < 0 {
+		invalid("DeadLetterLimit %d: must be positive, or 0 for no limit", c.deadLetterLimit)
 	}
 	if c.recoveryConcurrency < 1 {
 		invalid("RecoveryConcurrency %d: must be at least 1", c.recoveryConcurrency)

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/keyorder"
 	"github.com/kafkafence/persistence/internal/offsets"
@@ -67,7 +68,8 @@ type Partition struct {
 	progress     progressState
 	eventTime    atomic.Pointer[func() *EventTimeHealth] // set by a flow, which finds it in its context
 	external     atomic.Pointer[ExternalHealth]          // see ReportExternal
-	rebuildKeys  []restore.KnownKey                      // keys that a rebuild deletes before the handler starts
+	failing      failing.Tracker
+	rebuildKeys  []restore.KnownKey // keys that a rebuild deletes before the handler starts
 
 	expectsRecover bool // the previous owner's poll loop used Module.Recover; set by the claim
 
@@ -244,6 +246,8 @@ func (m *Module) newPartition(id int32) *Partition {
 	p.ctx, p.cancel = context.WithCancelCause(context.Background())
 	p.takeoverCtx, p.cancelTakeover = context.WithCancelCause(p.ctx)
 	p.handlerCtx = ownerctx.With(ownerctx.With(ownerctx.With(p.ctx, p), p.flowHooks()), &p.eventTime)
+	p.failing.Limit, p.failing.Log = m.cfg.deadLetterLimit, p.log
+	p.handlerCtx = ownerctx.With(p.handlerCtx, &p.failing)
 	if m.cfg.store != nil {
 		p.handlerCtx = ownerctx.With(p.handlerCtx, &replica.Opener{Open: p.openCopy})
 	}

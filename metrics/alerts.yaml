@@ -107,6 +107,13 @@ groups:
           summary: "The sink or relay of group {{ $labels.group }} is more than five minutes behind"
           description: "This is expected during a replay. Otherwise look for slow statements and locks in the database."
 
+      - alert: PersistenceNearlyAllEventsFail
+        expr: max by (group) (persistence_partition_failing) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.group }} is turning nearly all events of a partition into dead letters"
+          description: "The cause is probably a deploy, a changed table or an outage. The log has the error."
+
       - alert: PersistenceRecordsRejected
         expr: sum by (group) (increase(persistence_external_rejected_total[10m])) > 0
         labels: {severity: warning}

@@ -80,6 +80,8 @@ func TestExternalHealthIsExportedOnlyWhereItIsReported(t *testing.T) {
 			p.ReportExternal(c.report)
 			require.Equal(t, map[string]float64{"lag_seconds": c.lag, "outage": c.outage, "held": c.held, "rejected_total": c.rejected}, shown())
 		}
+		p.ReportExternal(persistence.ExternalHealth{Conflicts: 4})
+		require.EqualValues(t, 4, shown()["conflicts_total"])
 		require.NoError(t, member.Stop())
 	})
 }

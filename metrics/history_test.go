@@ -129,7 +129,10 @@ func recordHistory(t *testing.T) *history {
 			p.ReportExternal(persistence.ExternalHealth{Oldest: h.began, Err: errors.New("failure"), Held: held})
 			s.runFor(4 * time.Minute)
 		}
-		p.ReportExternal(persistence.ExternalHealth{Rejected: 1})
+		p.ReportExternal(persistence.ExternalHealth{Rejected: 1, Conflicts: 1})
+		for range 20 {
+			require.NoError(t, p.ReportOutcome(p.Topic(), errors.New("failure")))
+		}
 		s.runFor(time.Minute)
 		require.NoError(t, sink.Stop())
 

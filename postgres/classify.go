@@ -49,7 +49,7 @@ func classify(err error) failure {
 		return outage
 	}
 	switch {
-	case e.Code == "40001", e.Code == "40P01": // serialization failure, deadlock
+	case e.Code == "40001", e.Code == deadlockDetected: // the first is a serialization failure
 		return conflict
 	case e.Code == "25006", e.Code == "25P03", e.Code == "25P04": // a standby, and two timeouts of transactions
 		return outage
@@ -90,7 +90,11 @@ func mayDependOnEvent(err error) bool {
 // isPoolerError reports whether a prepared statement exists already or is missing, as happens if a pooler switches sessions.
 func isPoolerError(err error) bool { return sqlState(err) == "42P05" || sqlState(err) == "26000" }
 
-const lockNotAvailable = "55P03"
+const (
+	lockNotAvailable = "55P03"
+	deadlockDetected = "40P01"
+	divisionByZero   = "22012"
+)
 
 // sqlState returns the SQLSTATE in err, or "".
 func sqlState(err error) string {
@@ -121,7 +125,7 @@ func judgeApply(err error, conn connState) error {
 	case conn.busy:
 		return misuse("has left a query open; close all Rows and BatchResults", err)
 	case conn.txStatus == 'I':
-		return misuse("has ended the transaction, so its events may be partly applied; never run COMMIT or ROLLBACK", err)
+		return misuse(endedTransaction, err)
 	case conn.txStatus == 'E':
 		return misuse("has not returned the error of a failed statement; return it, and wrap it only with %w", err)
 	case err != nil:
@@ -129,6 +133,8 @@ func judgeApply(err error, conn connState) error {
 	}
 	return nil
 }
+
+const endedTransaction = "has ended the transaction, so its events may be partly applied; never run COMMIT or ROLLBACK"
 
 func misuse(problem string, err error) error {
 	return classifiedError{errors.Join(errors.New("Sink.Apply "+problem), err), fatal}

@@ -27,6 +27,8 @@ type database struct {
 	health   persistence.ExternalHealth
 	pause    time.Duration // the last pause before a retry; 0 after a success
 	loggedAt time.Time
+
+	conflictLoggedAt time.Time
 }
 
 func newDatabase(pool *pgxpool.Pool, schema Schema, timeout time.Duration, p *persistence.Partition) *database {
@@ -49,14 +51,32 @@ func validateDatabase(owner string, pool *pgxpool.Pool, schema Schema, timeout t
 // use calls f with a connection, and rolls back any transaction that f leaves open. The timeout applies first to the wait for
 // the connection, and then to f.
 func (db *database) use(ctx context.Context, f func(context.Context, *pgx.Conn) error) error {
+	err := db.usePool(ctx, db.pool, f)
+	if !errors.Is(err, errNotPrepared) {
+		return err
+	}
+	// AfterConnect may work only once for each connection. A pool of its own is the only way to be sure of a new one.
+	config := db.pool.Config()
+	config.MinConns, config.MinIdleConns = 0, 0
+	pool, err := pgxpool.NewWithConfig(ctx, config)
+	if err != nil {
+		return err
+	}
+	defer func() { go pool.Close() }() // it can wait for a server that does not answer
+	return db.usePool(ctx, pool, f)
+}
+
+var errNotPrepared = errors.New("cannot prepare a connection's statements again")
+
+func (db *database) usePool(ctx context.Context, pool *pgxpool.Pool, f func(context.Context, *pgx.Conn) error) error {
 	acquireCtx, cancel := context.WithTimeout(ctx, db.timeout)
-	conn, err := db.pool.Acquire(acquireCtx)
+	conn, err := pool.Acquire(acquireCtx)
 	cancel()
 	if err != nil {
-		if errors.Is(err, context.DeadlineExceeded) && db.pool.Stat().IdleConns() > 0 {
-			db.pool.Reset() // an idle connection has not answered its ping, and each of the others would cost another timeout
+		if errors.Is(err, context.DeadlineExceeded) && pool.Stat().IdleConns() > 0 {
+			pool.Reset() // an idle connection has not answered its ping, and each of the others would cost another timeout
 		}
-		return fmt.Errorf("getting a connection from the pool: %w", err)
+		return notBadData(fmt.Errorf("getting a connection from the pool: %w", err))
 	}
 	defer conn.Release() // discards a connection that is closed, busy or in a transaction
 	ctx, cancel = context.WithTimeout(ctx, db.timeout)
@@ -87,7 +107,7 @@ func (db *database) discardStatements(ctx context.Context, conn *pgx.Conn) error
 	}
 	if err != nil {
 		_ = conn.Close(ctx)
-		return notBadData(fmt.Errorf("preparing a connection's statements again: %w", err))
+		return errNotPrepared
 	}
 	return nil
 }
@@ -145,6 +165,9 @@ func (db *database) backOff(err error) error {
 	case class == fatal || class == badData:
 		return fmt.Errorf("postgres: %w", withPoolerAdvice(err))
 	}
+	if class == conflict && sqlState(err) != "" {
+		db.countConflict(err)
+	}
 	db.pause = min(max(2*db.pause, 5*time.Millisecond), time.Second)
 	if class == outage || db.pause == time.Second { // a few conflicts are normal
 		db.health.Err, db.health.Held = fmt.Errorf("postgres: %w", err), errors.Is(err, errHeld)
@@ -191,6 +214,17 @@ func (db *database) setOldest(t time.Time) {
 func (db *database) countRejected() {
 	db.health.Rejected++
 	db.p.ReportExternal(db.health)
+}
+
+// countConflict reports a deadlock or serialization failure.
+func (db *database) countConflict(err error) {
+	db.health.Conflicts++
+	db.p.ReportExternal(db.health)
+	if time.Since(db.conflictLoggedAt) >= 10*time.Second {
+		db.conflictLoggedAt = time.Now()
+		db.p.Logger().Warn("retrying after a conflict with another transaction; to avoid deadlocks, write shared rows in the order of their keys",
+			"conflicts", db.health.Conflicts, "error", err)
+	}
 }
 
 func (db *database) isReleased() bool {

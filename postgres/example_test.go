@@ -1,11 +1,13 @@
 package postgres_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"log"
 	"os"
 	"os/signal"
+	"slices"
 	"strconv"
 	"syscall"
 
@@ -50,6 +52,8 @@ func runSink(ctx context.Context, pool *pgxpool.Pool) error {
 }
 
 func applyOrders(ctx context.Context, tx *postgres.Tx, orders []*kgo.Record) error {
+	// Partitions that lock shared rows in the same order cannot deadlock.
+	slices.SortStableFunc(orders, func(a, b *kgo.Record) int { return bytes.Compare(a.Key, b.Key) })
 	var b pgx.Batch
 	for _, order := range orders {
 		cents, err := strconv.ParseInt(string(order.Value), 10, 64)

@@ -177,7 +177,9 @@ func (f *fence) commit(ctx context.Context, to []persistence.Position, forApply 
 		f.queue(&begin, at.Topic, `UPDATE "persistence".positions SET next_offset = $6, leader_epoch = $7`+thisRow+` AND token = $4 AND next_offset = $5`,
 			f.token, at.Offset, to[i].Offset, to[i].LeaderEpoch).Exec(expectOneRow)
 	}
-	begin.Queue(`SELECT set_config('enable_seqscan', current_setting('persistence.seqscan'), true)`)
+	var id string
+	begin.Queue(`SELECT set_config('enable_seqscan', current_setting('persistence.seqscan'), true), pg_current_xact_id()::text`).
+		QueryRow(func(r pgx.Row) error { return r.Scan(nil, &id) })
 	f.proposed = to
 	err := f.db.use(ctx, func(ctx context.Context, conn *pgx.Conn) error {
 		if err := conn.SendBatch(ctx, &begin).Close(); err != nil {
@@ -185,20 +187,30 @@ func (f *fence) commit(ctx context.Context, to []persistence.Position, forApply 
 		}
 		tx := &Tx{conn: conn, fence: f}
 		err := body(ctx, tx)
+		if err == nil {
+			err = tx.flush(ctx)
+		}
 		tx.conn = nil
 		if err != nil {
 			return err
 		}
-		if tx.outbox.Len() > 0 {
-			if err := conn.SendBatch(ctx, &tx.outbox).Close(); err != nil {
-				return notBadData(err)
-			}
-		}
-		_, err = conn.Exec(ctx, `COMMIT`) // a deferred constraint fails here
-		return err
+		return commitOnly(ctx, conn, id)
 	})
 	if err == nil {
 		f.at = to
+	}
+	return err
+}
+
+// commitOnly commits the connection's transaction if it has the given ID. One that Apply has begun lacks the positions.
+func commitOnly(ctx context.Context, conn *pgx.Conn, id string) error {
+	var b pgx.Batch
+	isSame := false
+	b.Queue(`SELECT 1 / (pg_current_xact_id()::text = $1)::integer = 1`, id).QueryRow(func(r pgx.Row) error { return r.Scan(&isSame) })
+	b.Queue(`COMMIT`) // a deferred constraint fails here
+	err := conn.SendBatch(ctx, &b).Close()
+	if !isSame && sqlState(err) == divisionByZero {
+		return misuse(endedTransaction, nil)
 	}
 	return err
 }

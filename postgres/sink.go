@@ -25,7 +25,7 @@ type Sink struct {
 	Name string
 	// Pool is required. Each partition uses one connection while it writes. Run does not close it. Before a failure
 	// ends Run or rejects an event, the sink discards one connection's prepared statements, which ALTER TABLE may have outdated,
-	// calls the pool's AfterConnect on it again, and tries once more.
+	// calls the pool's AfterConnect on it again, and tries once more. If AfterConnect fails then, it uses a new connection.
 	Pool   *pgxpool.Pool
 	Schema Schema
 
@@ -41,7 +41,7 @@ type Sink struct {
 	Apply func(ctx context.Context, tx *Tx, events []*kgo.Record) error
 
 	// DeadLetters is the topic for bad events. They get there through the outbox, so a [Relay] must run. By default, a bad event
-	// ends Run, after all events before it have been applied.
+	// ends Run, after all events before it have been applied. Set [persistence.DeadLetterLimit] too.
 	DeadLetters string
 	// MaxBatch limits the events of one transaction. The default is 500. The sink never waits to fill a batch.
 	MaxBatch int
@@ -68,10 +68,14 @@ func (s *Sink) Run(ctx context.Context, m *persistence.Module) error {
 	if err := s.validate(); err != nil {
 		return err
 	}
-	var inputsChecked atomic.Bool
+	var inputsChecked, deadLettersChecked atomic.Bool
+	size := cmp.Or(s.MaxBatch, defaultSinkBatch)
 	err := m.RunFrom(ctx, func(ctx context.Context, p *persistence.Partition, group []persistence.Position) ([]persistence.Position, persistence.Handler, error) {
 		db := newDatabase(s.Pool, s.Schema, s.Timeout, p)
-		w := &writer{Sink: s, p: p, db: db, fence: &fence{db: db, sink: s.Name, group: groupOf(m)}, size: cmp.Or(s.MaxBatch, defaultSinkBatch)}
+		w := &writer{Sink: s, p: p, db: db, fence: &fence{db: db, sink: s.Name, group: groupOf(m)}, batch: batchSize{size: size, most: size}}
+		if s.DeadLetters != "" && !deadLettersChecked.Load() {
+			deadLettersChecked.Store(s.checkDeadLetters(ctx, m, p))
+		}
 		err := db.retry(func() error {
 			if !s.AllowCompacted && !inputsChecked.Load() {
 				if err := checkNotCompacted(ctx, m, p, group); err != nil {
@@ -123,6 +127,16 @@ func (s *Sink) validate() error {
 		errs = append(errs, fmt.Errorf("postgres: Sink.DeadLetters: %w", err))
 	}
 	return errors.Join(errs...)
+}
+
+// checkDeadLetters warns of a missing dead-letter topic, and reports whether the brokers have answered. That is no error,
+// because the relay may publish to another cluster, or create topics.
+func (s *Sink) checkDeadLetters(ctx context.Context, m *persistence.Module, p *persistence.Partition) bool {
+	topics, err := kadm.NewClient(m.Client()).ListTopics(ctx, s.DeadLetters)
+	if errors.Is(topics[s.DeadLetters].Err, kerr.UnknownTopicOrPartition) {
+		p.Logger().Warn("the topic in Sink.DeadLetters does not exist, so the first bad event would stop the relay; create it, or correct the name", "dead_letters", s.DeadLetters)
+	}
+	return err == nil
 }
 
 // checkNotCompacted refuses inputs from which compaction would remove events unnoticed.

@@ -23,34 +23,48 @@ type Tx struct {
 	events  []*kgo.Record
 	fence   *fence
 	emitted map[*kgo.Record]int // the number of outputs of each event; nil until the first Emit
-	outbox  pgx.Batch
-	err     error // the first invalid call of Emit
+	err     error               // the first misuse, or failure to write outputs
+
+	outbox       pgx.Batch  // the outputs that are not written yet
+	afterFailure pgx.Batch  // those emitted between a failed statement and its rollback, which they outlast
+	batch        *pgx.Batch // the last argument of SendBatch, until Emit has examined it
+	unplaced     bool       // the order of outbox and the savepoints is unknown
 }
 
 func (t *Tx) open() *pgx.Conn {
 	if t.conn == nil {
 		panic("postgres: a Tx was used after its call of Sink.Apply had returned")
 	}
+	if t.afterFailure.Len() > 0 && t.conn.PgConn().TxStatus() == 'T' {
+		t.outbox.QueuedQueries = append(t.outbox.QueuedQueries, t.afterFailure.QueuedQueries...)
+		t.afterFailure = pgx.Batch{}
+	}
 	return t.conn
 }
 
 // Exec is like [pgx.Conn.Exec].
 func (t *Tx) Exec(ctx context.Context, sql string, args ...any) (pgconn.CommandTag, error) {
-	return t.open().Exec(ctx, sql, args...)
+	tag, err := t.before(ctx, sql).Exec(ctx, sql, args...)
+	t.checkTag(tag)
+	return tag, err
 }
 
 // Query is like [pgx.Conn.Query].
 func (t *Tx) Query(ctx context.Context, sql string, args ...any) (pgx.Rows, error) {
-	return t.open().Query(ctx, sql, args...)
+	return t.before(ctx, sql).Query(ctx, sql, args...)
 }
 
 // QueryRow is like [pgx.Conn.QueryRow].
 func (t *Tx) QueryRow(ctx context.Context, sql string, args ...any) pgx.Row {
-	return t.open().QueryRow(ctx, sql, args...)
+	return t.before(ctx, sql).QueryRow(ctx, sql, args...)
 }
 
 // SendBatch is like [pgx.Conn.SendBatch].
 func (t *Tx) SendBatch(ctx context.Context, b *pgx.Batch) pgx.BatchResults {
+	for _, q := range b.QueuedQueries {
+		t.before(ctx, q.SQL)
+	}
+	t.batch = b
 	return t.open().SendBatch(ctx, b)
 }
 
@@ -60,7 +74,7 @@ func (t *Tx) CopyFrom(ctx context.Context, table pgx.Identifier, columns []strin
 }
 
 // Emit is like [Enqueue] for an output of one of Apply's events. It copies the output and does not block. An invalid argument
-// ends Run.
+// ends Run. A rollback to an earlier savepoint undoes the output, unless a statement had already failed when it was emitted.
 //
 // The row's ID depends only on the event, on how many outputs it has had, and on the output's topic, key and value. So if a restore
 // makes the sink apply the event again, the relay recognizes the outputs that it has published. If they differ now, it holds.
@@ -95,7 +109,7 @@ func (t *Tx) enqueue(event *kgo.Record, index int, output *kgo.Record) {
 	}
 	f := t.fence
 	id := outputID(f.sink, f.at[f.indexOf(event)].TopicID, event, index, output)
-	t.outbox.Queue(f.db.schema.sql(`INSERT INTO "persistence".outbox (topic, partition, key, value, headers, timestamp, id)
+	t.buffer().Queue(f.db.schema.sql(`INSERT INTO "persistence".outbox (topic, partition, key, value, headers, timestamp, id)
 		VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT DO NOTHING`), append(columns(&r), id)...)
 }
 

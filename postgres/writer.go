@@ -25,8 +25,9 @@ type writer struct {
 	db    *database
 	fence *fence
 
-	pending []*kgo.Record // polled, and not known to be in the database
-	size    int           // the limit for the next batch
+	pending      []*kgo.Record // polled, and not known to be in the database
+	batch        batchSize
+	lastRejected *kgo.Record // counts once, even if its dead letter needs several attempts
 }
 
 // serve is the handler. It has one remedy for a rejection, an outage and an unknown outcome: claim the partition again, and
@@ -40,7 +41,7 @@ func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
 	return w.db.retry(func() error {
 		err := w.fence.claim(ctx)
 		if err == nil {
-			err = w.dropApplied(min(len(w.pending), cmp.Or(w.MaxBatch, defaultSinkBatch)))
+			err = w.dropApplied(min(len(w.pending), w.batch.most))
 		}
 		if err == nil && len(w.pending) == 0 {
 			w.db.succeeded()
@@ -59,7 +60,7 @@ func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
 // writeNext tries to write one batch of the pending events.
 func (w *writer) writeNext(ctx context.Context) error {
 	w.db.setOldest(w.pending[0].Timestamp)
-	batch := w.pending[:min(len(w.pending), w.size)]
+	batch := w.pending[:min(len(w.pending), w.batch.size)]
 	err := w.write(ctx, batch)
 	if len(batch) == 1 && mayDependOnEvent(err) { // or on a statement that was prepared before ALTER TABLE changed a type
 		w.db.prepareAgain = true
@@ -67,16 +68,21 @@ func (w *writer) writeNext(ctx context.Context) error {
 	}
 	switch first := batch[0]; {
 	case err == nil:
-		w.size = min(2*w.size, cmp.Or(w.MaxBatch, defaultSinkBatch))
+		w.batch.succeeded(time.Now())
+		for _, e := range batch {
+			if !isWatermark(e) {
+				_ = w.p.ReportOutcome(e.Topic, nil)
+			}
+		}
 	case len(batch) > 1 && mayDependOnEvent(err):
-		w.size = len(batch) / 2
+		w.batch.failed(time.Now(), len(batch), err)
 		return nil
 	case classify(err) == badData:
 		if err := w.reject(ctx, first, err); err != nil {
 			return err
 		}
 	default:
-		w.size = max(len(batch)/2, 1) // a smaller batch is less likely to deadlock or time out
+		w.batch.failed(time.Now(), len(batch), err) // a smaller batch is less likely to deadlock or time out
 		return fmt.Errorf("applying offset %d of partition %d of %s, in a batch of %d: %w", first.Offset, first.Partition, first.Topic, len(batch), err)
 	}
 	w.db.succeeded()
@@ -184,6 +190,12 @@ func (w *writer) reject(ctx context.Context, event *kgo.Record, cause error) err
 	if w.DeadLetters == "" {
 		return permanent("cannot apply offset %d of partition %d of %s (key %.64q); correct Sink.Apply or the tables, or set Sink.DeadLetters: %w",
 			event.Offset, event.Partition, event.Topic, event.Key, cause)
+	}
+	if event != w.lastRejected {
+		w.lastRejected = event
+		if err := w.p.ReportOutcome(event.Topic, cause); err != nil {
+			return permanent("cannot apply offset %d of partition %d of %s: %w", event.Offset, event.Partition, event.Topic, err)
+		}
 	}
 	err := w.fence.commit(ctx, w.after([]*kgo.Record{event}), false, func(_ context.Context, tx *Tx) error {
 		tx.enqueue(event, deadLetterIndex, deadLetter(w.DeadLetters, event, cause))

@@ -162,7 +162,13 @@ func partitionReasons(p persistence.PartitionHealth, lags []persistence.Lag, now
 			r.addf(healthy, "An open transaction holds back %s offsets of %s.", formatCount(l.Open()), l.Topic)
 		}
 	}
+	if f := p.Failing; f != nil {
+		r.addf(failing, "Nearly all %s become dead letters: %s so far.", f.What, formatCount(f.Failures))
+	}
 	if h := p.External; h != nil {
+		if h.Conflicts > 0 {
+			r.addf(healthy, "Conflicts in the database since the takeover: %s.", formatCount(h.Conflicts))
+		}
 		if age := now.Sub(h.Oldest); !h.Oldest.IsZero() && age >= time.Second {
 			r.addf(healthy, "The oldest waiting record is %s old.", formatDuration(age))
 		}

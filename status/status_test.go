@@ -276,6 +276,7 @@ func TestThePageShowsTheStateOfADatabase(t *testing.T) {
 		"On hold because the database has lost data":              {Err: secret, Held: true},
 		"The oldest waiting record is 3 min old.":                 {Oldest: s.at.Add(-3 * time.Minute)},
 		"Dead letters, or rows set aside, since the takeover: 2.": {Rejected: 2},
+		"Conflicts in the database since the takeover: 3.":        {Conflicts: 3},
 	} {
 		p := &s.health.Steps[0].Health.Partitions[0]
 		p.External, p.Err = &h, h.Err
@@ -284,6 +285,12 @@ func TestThePageShowsTheStateOfADatabase(t *testing.T) {
 		require.NotContains(t, text, "SECRET")
 		require.Equal(t, !h.Oldest.IsZero(), strings.Contains(text, "oldest waiting"))
 	}
+}
+
+func TestThePageShowsARunOfDeadLetters(t *testing.T) {
+	s := shop(t)
+	s.health.Steps[0].Health.Partitions[0].Failing = &persistence.FailingInfo{What: "timers", Failures: 20}
+	require.Contains(t, textOf(fixed(s)), "Nearly all timers become dead letters: 20 so far.")
 }
 
 func TestErrorsAreShownByKind(t *testing.T) {

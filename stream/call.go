@@ -27,12 +27,13 @@ type call struct {
 	redriven  bool
 
 	excluded []string // the consumers that get nothing
-	failures []failure
+	outcomes []outcome
 	records  []*kgo.Record
 }
 
-// failure is an error of an operation, with the consumers behind it.
-type failure struct {
+// outcome is the result of an operation. An error comes with the consumers that miss the event.
+type outcome struct {
+	operation *string // nil if it is not counted
 	err       error
 	consumers []string
 }
@@ -47,13 +48,27 @@ func (b *branch) push(c *call, e event) error {
 			if err := next.apply(c, e, next); err != nil {
 				return err
 			}
-		} else if err := next.applyGuarded(c, e); err != nil {
-			consumers := without(next.consumers, c.excluded)
-			c.failures = append(c.failures, failure{err, consumers})
-			c.excluded = slices.Concat(c.excluded, consumers)
+		} else {
+			c.record(next, next.applyGuarded(c, e))
 		}
 	}
 	return nil
+}
+
+// record notes the outcome of b's operation. Replays are not counted, because they consist of events that have failed.
+func (c *call) record(b *branch, err error) {
+	o := outcome{err: err}
+	if err != nil {
+		b.operation.CompareAndSwap(nil, new(strings.Join(b.consumers, ", ")))
+		o.consumers = without(b.consumers, c.excluded)
+		c.excluded = slices.Concat(c.excluded, o.consumers)
+	}
+	if !c.redriven {
+		o.operation = b.operation.Load()
+	}
+	if err != nil || o.operation != nil {
+		c.outcomes = append(c.outcomes, o)
+	}
 }
 
 func (b *branch) applyGuarded(c *call, e event) (err error) {
@@ -76,13 +91,13 @@ func without(names, others []string) []string {
 // missedFunc is jobstep.Delivery.Missed for the given consumers.
 type missedFunc func(consumers []string) jobstep.Missed
 
-// deliveries returns the failures, and the records of each consumer that has not failed.
+// deliveries returns the outcomes, and the records of each consumer that has not failed.
 func (c *call) deliveries(missed missedFunc) (all []jobstep.Delivery) {
 	missedBy := func(consumers []string) func() jobstep.Missed {
 		return func() jobstep.Missed { return missed(consumers) }
 	}
-	for _, f := range c.failures {
-		all = append(all, jobstep.Delivery{Err: f.err, Missed: missedBy(f.consumers)})
+	for _, o := range c.outcomes {
+		all = append(all, jobstep.Delivery{Operation: o.operation, Err: o.err, Missed: missedBy(o.consumers)})
 	}
 	consumers := c.step.results.consumers
 	for i, topic := range consumers {

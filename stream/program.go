@@ -57,7 +57,9 @@ func newProgram[S any](s *step, layout Step, spec flow.Spec[S]) (program, error)
 	if len(s.Links) == 0 {
 		spec.LinkDelay = 0
 	}
-	jobstep.Attach(&spec, s.rules(layout))
+	rules := s.rules(layout)
+	rules.HasOneKey = s.Kind == kindSource // see keyOf
+	jobstep.Attach(&spec, rules)
 	f, err := flow.New(spec)
 	return program{f, func(deadLettered func(*flow.FoldError)) (stepDriver, error) { return newDriver(s, spec, deadLettered) }}, err
 }

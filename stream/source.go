@@ -117,9 +117,7 @@ func (s *step) forward(_ context.Context, k stepKey, record *kgo.Record, a arriv
 		k.Emit(c.records...)
 		return err
 	}
-	if err != nil {
-		c.failures = []failure{{err, without(s.results.consumers, c.excluded)}}
-	}
+	c.record(s.results, err)
 	k.Emit(bundle(c.deliveries(func(consumers []string) jobstep.Missed { return jobstep.Missed{Address: s.address(consumers, nil)} }))...)
 	return nil
 }

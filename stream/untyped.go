@@ -3,6 +3,7 @@ package stream
 import (
 	"reflect"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -53,6 +54,8 @@ type branch struct {
 	apply     applyFunc // gets the events of previous
 	next      []*branch // only those with consumers, so that a step does not compute what only direct readers need
 	consumers []string  // the outputs and links that its events can reach
+
+	operation atomic.Pointer[string] // see jobstep.Delivery; nil until apply has failed, because successes only matter then
 
 	sourceCodec *valueCodec // has decoded the values from call.original; nil if an operation has replaced them
 }

@@ -79,7 +79,7 @@ func (l ledger) run(ctx context.Context, opts ...persistence.Option) error {
 	if err != nil {
 		return err
 	}
-	module, err := persistence.New(append(opts, persistence.SnapshotTopic(l.snapshots), persistence.CreateSnapshotTopic(-1, nil))...)
+	module, err := persistence.New(append(opts, persistence.SnapshotTopic(l.snapshots), persistence.CreateSnapshotTopic(-1, nil), persistence.DeadLetterLimit(100))...)
 	if err != nil {
 		return err
 	}

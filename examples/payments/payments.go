@@ -62,6 +62,7 @@ func (t topics) newFlow(rates *flow.View[int], statementDelay time.Duration) (*f
 func (t topics) run(ctx context.Context, rates *flow.View[int], statementDelay time.Duration, mux *http.ServeMux, address string, opts ...persistence.Option) error {
 	f, err := t.newFlow(rates, statementDelay)
 	module, moduleErr := persistence.New(append(opts, persistence.Kafka(kgo.ConsumeTopics(t.orders, t.profiles)), persistence.Address(address),
+		persistence.DeadLetterLimit(100),
 		persistence.MergeTieOrder(t.profiles), // on equal timestamps, fold the profile first
 		persistence.SnapshotTopic(t.customers), persistence.CreateSnapshotTopic(-1, nil))...)
 	if err := errors.Join(err, moduleErr); err != nil {

@@ -99,6 +99,7 @@ func run(ctx context.Context) (err error) {
 		persistence.SnapshotTopic(serviceName()+"-count"),
 		persistence.TransactionalIDPrefix(serviceName()),
 		persistence.HandlerTimeout(5*time.Minute, persistence.EndRun),
+		persistence.DeadLetterLimit(100),
 		persistence.Address(advertisedAddress()),
 	)
 	if err != nil {

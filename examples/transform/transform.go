@@ -57,7 +57,7 @@ func (s splitter) run(ctx context.Context, opts ...persistence.Option) error {
 	if err != nil {
 		return err
 	}
-	module, err := persistence.New(append(opts, persistence.Stateless())...)
+	module, err := persistence.New(append(opts, persistence.Stateless(), persistence.DeadLetterLimit(100))...)
 	if err != nil {
 		return err
 	}

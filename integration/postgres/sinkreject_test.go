@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -251,4 +252,60 @@ func TestSinkSurvivesAlterTable(t *testing.T) {
 func sinkCopy(ctx context.Context, tx *postgres.Tx) error {
 	_, err := tx.CopyFrom(ctx, pgx.Identifier{"numbers"}, []string{"n"}, pgx.CopyFromRows([][]any{{1}}))
 	return err
+}
+
+func TestSinkLimitsAndReportsARunOfDeadLetters(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		f.exec(createApplied + `; ALTER TABLE applied ADD region text NOT NULL`)
+		f.Produce(0, slices.Repeat([]string{"a"}, 25)...)
+		sink := postgres.Sink{DeadLetters: "dead"}
+		require.ErrorContains(t, f.newMember().startSink(sink, persistence.DeadLetterLimit(5)).wait(), "DeadLetterLimit of 5")
+		require.Len(t, f.sinkDeadLetters(), 5)
+
+		m := f.newMember().startSink(sink, persistence.DeadLetterLimit(20))
+		m.awaitApplied()
+		require.ErrorContains(t, m.module.Health().Partitions[0].Failing.Err, "region")
+		require.Contains(t, m.log.String(), "nearly everything becomes a dead letter")
+
+		f.exec(`ALTER TABLE applied DROP region`)
+		f.Produce(0, "b", "c", "d")
+		m.awaitApplied("b", "c", "d")
+		require.Nil(t, m.module.Health().Partitions[0].Failing)
+	})
+}
+
+func TestSinkWarnsOfAMissingDeadLetterTopic(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		logOfStart := func() string {
+			m := f.newMember().startSink(postgres.Sink{DeadLetters: "dead"})
+			m.awaitReady()
+			require.NoError(t, m.stop())
+			return m.log.String()
+		}
+		require.Contains(t, logOfStart(), "Sink.DeadLetters does not exist")
+		f.CreateTopic("dead", 1, nil)
+		require.NotContains(t, logOfStart(), "Sink.DeadLetters")
+	})
+}
+
+func TestSinkReportsADeadlockAndKeepsItsBatchesSmallForAWhile(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		f.exec(createApplied)
+		events := slices.Repeat([]string{"a"}, 64)
+		f.Produce(0, events...)
+		m := f.newMember().startSink(postgres.Sink{Apply: func(ctx context.Context, tx *postgres.Tx, events []*kgo.Record) error {
+			if len(events) > 4 {
+				return sinkExec(`DO $$BEGIN RAISE deadlock_detected; END$$`)(ctx, tx)
+			}
+			return nil
+		}})
+		m.awaitApplied()
+		require.EqualValues(t, 1, m.external().Conflicts)
+		require.Contains(t, m.log.String(), "40P01")
+
+		time.Sleep(10 * time.Second)
+		f.Produce(0, events...)
+		m.awaitApplied()
+		require.EqualValues(t, 2, m.external().Conflicts, "the batches have grown again")
+	})
 }

@@ -29,6 +29,10 @@ type Delivery struct {
 	Err     error         // if not nil, the cause of a dead letter
 	Late    bool
 	Missed  func() Missed // if nil, a late event is only counted
+
+	// Operation, if set, identifies the operation that Err is from, and names its consumers. Without Err, the delivery
+	// only says that the operation has succeeded.
+	Operation *string
 }
 
 // Missed is the content of a dead letter or late record.

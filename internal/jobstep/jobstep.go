@@ -6,6 +6,9 @@ import "github.com/twmb/franz-go/pkg/kgo"
 
 // Rules says how a job's step differs from other flows.
 type Rules struct {
+	// HasOneKey means that all events have the same key, and so are folded in the order of the input.
+	HasOneKey bool
+
 	Job, Step string
 	// Source is the user's topic that the step reads. It is empty if the step reads links.
 	Source string

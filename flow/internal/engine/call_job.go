@@ -5,6 +5,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/jobstep"
 )
@@ -47,6 +48,12 @@ func (k *Key) deliver(bundle *kgo.Record) {
 		return
 	}
 	for _, d := range jobstep.Deliveries(bundle) {
+		if p := &k.call.partPolicy; d.Operation != nil {
+			p.outcomes = append(p.outcomes, outcome{failing.Subject{Kind: "events for", Name: *d.Operation, ID: d.Operation}, d.Err})
+			if d.Err == nil {
+				continue
+			}
+		}
 		if d.Late {
 			k.deliverLate(d)
 			continue

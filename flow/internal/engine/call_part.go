@@ -10,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/timer"
 	"github.com/kafkafence/persistence/flow/internal/usercode"
+	"github.com/kafkafence/persistence/internal/failing"
 )
 
 // A part is a piece of a call that runs in Key.Try, and becomes a dead letter by itself. Parts are numbered in the
@@ -25,6 +26,13 @@ type partPolicy struct {
 	revoked  bool                     // a revocation has interrupted the retries of a part
 	inPart   bool                     // Key.Try is running
 	bundle   *kgo.Record              // see Key.deliver; it is delivered after the part that has emitted it
+	outcomes []outcome                // of this attempt, for worker.countOutcome
+}
+
+// outcome says whether a part, or an operation of a job, has failed.
+type outcome struct {
+	subject failing.Subject
+	err     error
 }
 
 // retrier is the worker, as the parts of its calls see it.
@@ -49,6 +57,13 @@ func (k *Key) Try(part func() error, event func() *kgo.Record) error {
 		return policy.partDeadLetter(event(), k.partition, k.key, cause)
 	})
 	p.inPart = false
+	if parts := k.call.parts; err == nil && !parts[len(parts)-1].rejected {
+		o := outcome{subject: failing.Subject{Kind: "results"}}
+		if cause := parts[len(parts)-1].cause; cause != nil {
+			o.err = cause.err
+		}
+		p.outcomes = append(p.outcomes, o)
+	}
 	if err != nil || p.bundle == nil {
 		return err
 	}

@@ -168,15 +168,18 @@ func (r rejectedRecord) reason() error {
 	}
 	if r.output == rejectedEntry {
 		id, subkey, _ := format.ParseKey(format.KindEntry, r.Key)
-		return unwritableError{fmt.Errorf("collection %q: entry %.64q%s cannot be written: %w", id.Name, subkey, size, r.Err)}
+		return unwritableError{fmt.Errorf("collection %q: entry %.64q%s cannot be written: %w", id.Name, subkey, size, r.Err), ""}
 	}
 	if r.output < 0 {
-		return unwritableError{fmt.Errorf("state%s cannot be written: %w", size, r.Err)}
+		return unwritableError{fmt.Errorf("state%s cannot be written: %w", size, r.Err), ""}
 	}
-	return unwritableError{fmt.Errorf("output%s for topic %q cannot be written: %w", size, r.Topic, r.Err)}
+	return unwritableError{fmt.Errorf("output%s for topic %q cannot be written: %w", size, r.Topic, r.Err), r.Topic}
 }
 
 // unwritableError marks the error of a rejected record, so that Stats can count it by cause.
-type unwritableError struct{ error }
+type unwritableError struct {
+	error
+	topic string // empty for a state
+}
 
 func (e unwritableError) Unwrap() error { return e.error }

@@ -26,6 +26,7 @@ func (t *transaction) commit(ctx context.Context) {
 			err = t.d.p.Apply(ctx, b)
 		}
 		if err == nil {
+			t.err = t.countWrites()
 			t.notifyCommitted()
 			t.reportDeadLetters()
 			return

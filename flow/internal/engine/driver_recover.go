@@ -8,6 +8,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/replica"
@@ -32,6 +33,9 @@ func (f *Flow) restore(ctx context.Context, p partition) (*driver, error) {
 	}
 	d := f.newDriver(p)
 	d.hooks = ownerctx.Handle[ownerctx.Hooks](ctx)
+	for _, w := range d.workers {
+		w.failing = ownerctx.Handle[failing.Tracker](ctx)
+	}
 	if err := d.enableInOrder(); err != nil {
 		return nil, err
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/link"
+	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/stall"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -86,6 +87,9 @@ func (t *Transformer) handle(ctx context.Context, p *persistence.Partition) erro
 	}
 	d := &transformDriver{t: t, p: p, sequencer: newSequencer(p.Inputs()), progress: make(chan struct{}, 1), laneErr: make(chan error, t.spec.Workers+1)}
 	d.onTransient = t.transient.reporter(p.Logger(), t.spec.Poison.needsRollback() || t.transient.seen.Load())
+	if t.spec.Poison.topic != "" {
+		d.failing = ownerctx.Handle[failing.Tracker](ctx)
+	}
 	hooks := ownerctx.Handle[ownerctx.Hooks](ctx)
 	if err := d.startLinks(ctx, hooks); err != nil {
 		return err

@@ -13,6 +13,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/watermark"
 	"github.com/kafkafence/persistence/internal/bounded"
+	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/stall"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -27,7 +28,8 @@ import (
 // When the partition is released, the finished prefix is committed and the rest is left to the next
 // owner.
 type transformDriver struct {
-	onTransient func(error) // see ErrorPolicy.attempt
+	onTransient func(error)      // see ErrorPolicy.attempt
+	failing     *failing.Tracker // nil without dead letters
 
 	t         *Transformer
 	p         *persistence.Partition
@@ -200,7 +202,24 @@ func (d *transformDriver) countReady() error {
 		case err != nil:
 			return err
 		}
+		if err := d.countOutcome(d.jobs[d.ready]); err != nil {
+			return err
+		}
 		d.ready++
+	}
+	return nil
+}
+
+// countOutcome returns an error if a job's dead letter would exceed persistence.DeadLetterLimit.
+func (d *transformDriver) countOutcome(j *job) error {
+	switch {
+	case d.failing == nil:
+	case j.cause != nil:
+		if err := d.failing.Count(failing.Events(j.topic), failing.Origin{}, j.cause.err); err != nil {
+			return d.t.spec.AsError(d.jobFailure(j, &deadLetterCause{err: err, attempts: j.cause.attempts}))
+		}
+	case !format.IsWatermarkRecord(j.event):
+		return d.failing.Count(failing.Events(j.topic), failing.Origin{}, nil)
 	}
 	return nil
 }
@@ -235,14 +254,17 @@ func (d *transformDriver) commit(ctx context.Context, jobs []*job, watermarks []
 		var refused *persistence.RefusedError
 		switch {
 		case err == nil:
+			writes := writeCounter{tracker: d.failing}
 			for _, j := range jobs {
+				writes.accepted(j.outputs)
+				writes.rejected(failing.Origin{}, j.cause)
 				if j.cause != nil {
 					end := d.waits.begin(waitDeadLettered)
 					d.t.reportDeadLetter(d.p.Logger(), d.t.spec.DeadLettered, d.jobFailure(j, j.cause))
 					end()
 				}
 			}
-			return nil
+			return writes.err
 		case !errors.As(err, &refused):
 			return err
 		}

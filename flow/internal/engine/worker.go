@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/flow/internal/timer"
+	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/stall"
 	"github.com/kafkafence/persistence/internal/wait"
 )
@@ -65,6 +66,7 @@ type workerConfig struct {
 	onLate   func(*task)     // counts and logs a late event
 
 	onOvertakenTimer func(*task, timer.Timer) // see driver.reportOvertakenTimer
+	failing          *failing.Tracker         // nil in a TestDriver
 	onTransient      func(error)              // see ErrorPolicy.attempt
 
 	stateIsBytes    bool // the state is a byte slice

@@ -48,6 +48,11 @@ func (w *worker) runUnlocked(c *call, code func()) {
 // rollback is enabled, a failed attempt's in-place changes to the state are undone. The entry's
 // timers and source offsets are not touched. It runs without w.mu.
 func (w *worker) callWithRetries(ctx context.Context, c *call, policy *ErrorPolicy, code func(k *Key) error) {
+	w.runAttempts(ctx, c, policy, code)
+	w.countOutcome(ctx, c, policy)
+}
+
+func (w *worker) runAttempts(ctx context.Context, c *call, policy *ErrorPolicy, code func(k *Key) error) {
 	if w.rollbackEnabled {
 		if c.before, c.fatalErr = w.codec.checkpoint(c); c.fatalErr != nil {
 			return
@@ -150,7 +155,7 @@ func (cfg *workerConfig) keyFor(c *call) *Key {
 
 // undoAttempt discards a failed attempt's in-place changes to the state.
 func (w *worker) undoAttempt(c *call) {
-	c.encoded, c.parts = nil, nil
+	c.encoded, c.parts, c.partPolicy.outcomes = nil, nil, nil
 	if w.rollbackEnabled && !w.codec.shallowCopySafe {
 		c.entry.state, c.entry.encoded = nil, c.before.encoded
 	}

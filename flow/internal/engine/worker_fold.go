@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow/internal/timer"
+	"github.com/kafkafence/persistence/internal/failing"
 )
 
 // fold runs the user's fold for one event and buffers the result, or applies Spec.Poison if it
@@ -18,6 +19,9 @@ func (w *worker) fold(ctx context.Context, t *task) (*call, error) {
 		keyErr := cmp.Or(t.err, ErrNoKey)
 		if w.spec.Poison.topic == "" {
 			return nil, w.spec.AsError(eventFailure(t.event, nil, 1, keyErr))
+		}
+		if err := w.failing.Count(failing.Events(t.event.Topic), w.originOf("", t), keyErr); err != nil {
+			return nil, w.spec.AsError(eventFailure(t.event, nil, 1, err))
 		}
 		w.buffer.addDeadLetter(deadLetter{event: t.event, position: t.position, cause: &deadLetterCause{err: keyErr, attempts: 1}})
 		return nil, nil

@@ -1,0 +1,59 @@
+// Package failing notices when nearly every event of a partition becomes a dead letter.
+package failing
+
+import (
+	"slices"
+	"time"
+)
+
+const (
+	reportAt      = 20              // the failures from which a run is reported
+	successWeight = 9               // a run lasts while more than 9 in 10 fail
+	maxScore      = 100             // so that 12 successes end a run of any length
+	manyKeys      = 10              // see isGeneral
+	longRun       = 5 * time.Second // see isGeneral
+)
+
+// Origin is the event or timer of an outcome. The zero value is for callers that count in the order of the input.
+type Origin struct {
+	Unordered bool
+	Key       string
+	Offset    int64 // -1 for a timer
+}
+
+// run is a series of failures with few successes in between.
+type run struct {
+	score     int
+	failures  int64
+	since     time.Time
+	last      error
+	keys      []string // up to manyKeys
+	low, high int64    // the range of the offsets
+	general   bool     // isGeneral has been true
+}
+
+func (r *run) fail(now time.Time, at Origin, err error) {
+	if r.failures == 0 {
+		r.since, r.low = now, at.Offset
+	}
+	r.score, r.failures, r.last = min(r.score+1, maxScore), r.failures+1, err
+	r.low, r.high = min(r.low, at.Offset), max(r.high, at.Offset)
+	if len(r.keys) < manyKeys && !slices.Contains(r.keys, at.Key) {
+		r.keys = append(r.keys, at.Key)
+	}
+	r.general = r.isReported() && r.failures > reportAt || !at.Unordered || r.isGeneral(now)
+}
+
+func (r *run) succeed() (ended bool) {
+	r.score -= successWeight
+	return r.score <= 0
+}
+
+// isGeneral rules out that one worker has only run ahead of the others with a few bad keys: the run has many keys,
+// has lasted, or leaves no room for other events between its offsets.
+func (r *run) isGeneral(now time.Time) bool {
+	return len(r.keys) == manyKeys || now.Sub(r.since) >= longRun ||
+		r.low >= 0 && r.failures*(successWeight+1) >= (r.high-r.low+1)*successWeight
+}
+
+func (r *run) isReported() bool { return r.general && r.failures >= reportAt }

@@ -1,0 +1,98 @@
+package failing
+
+import (
+	"fmt"
+	"log/slog"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const logInterval = 10 * time.Second
+
+// Subject is something whose outcomes are counted separately, so that the successes of others do not hide its failures.
+type Subject struct {
+	Kind, Name string
+	ID         any // tells subjects with one name apart; comparable
+}
+
+// Events returns the subject for the events of an input.
+func Events(topic string) Subject { return Subject{Kind: "events of", Name: topic} }
+
+func (s Subject) String() string { return strings.TrimSpace(s.Kind + " " + s.Name) }
+
+// Report has the fields of persistence.FailingInfo.
+type Report struct {
+	What     string
+	Since    time.Time
+	Failures int64
+	Err      error
+}
+
+// Tracker follows the runs of one ownership. It is safe for concurrent use, and a nil Tracker counts nothing.
+type Tracker struct {
+	Limit int // see persistence.DeadLetterLimit
+	Log   *slog.Logger
+
+	hasRuns atomic.Bool // spares successes the lock
+	mu      sync.Mutex
+	runs    map[Subject]*run
+	nextLog time.Time
+}
+
+// Count records a success if cause is nil, and otherwise a dead letter. It returns an error if that exceeds the limit.
+func (t *Tracker) Count(s Subject, at Origin, cause error) error {
+	if t == nil || cause == nil && !t.hasRuns.Load() {
+		return nil
+	}
+	r, mustLog := t.update(s, at, cause)
+	if mustLog {
+		t.Log.Warn("nearly everything becomes a dead letter; look for a cause outside the events", "what", s.String(), "failures", r.failures, "error", cause)
+	}
+	if t.Limit > 0 && r.general && r.failures > int64(t.Limit) {
+		return fmt.Errorf("nearly all %v fail, and %d failures exceed the DeadLetterLimit of %d; correct the cause, or raise the limit if the events are at fault: %w",
+			s, r.failures, t.Limit, cause)
+	}
+	return nil
+}
+
+// update returns a copy of the run that a failure belongs to.
+func (t *Tracker) update(s Subject, at Origin, cause error) (_ run, mustLog bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r := t.runs[s]
+	if cause == nil {
+		if r != nil && r.succeed() {
+			delete(t.runs, s)
+			t.hasRuns.Store(len(t.runs) > 0)
+		}
+		return run{}, false
+	}
+	if t.runs == nil {
+		t.runs = make(map[Subject]*run)
+	}
+	if r == nil {
+		r = new(run)
+		t.runs[s] = r
+		t.hasRuns.Store(true)
+	}
+	now := time.Now()
+	r.fail(now, at, cause)
+	if mustLog = r.isReported() && !now.Before(t.nextLog); mustLog {
+		t.nextLog = now.Add(logInterval)
+	}
+	return *r, mustLog
+}
+
+// Report describes the longest run that is worth reporting, or returns nil.
+func (t *Tracker) Report() (longest *Report) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for s, r := range t.runs {
+		if r.isReported() && (longest == nil || r.failures > longest.Failures) {
+			longest = &Report{s.String(), r.since, r.failures, r.last}
+		}
+	}
+	return longest
+}

@@ -1,0 +1,48 @@
+package failing
+
+import (
+	"io"
+	"log/slog"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestOnlyAGeneralFailureIsReportedAndLimited(t *testing.T) {
+	for name, c := range map[string]struct {
+		goodEvery, keys, stride int
+		pause                   time.Duration
+		want                    bool
+	}{
+		"one key without gaps":       {1000, 1, 1, 0, true},
+		"95% of many keys":           {20, 50, 3, 0, true},
+		"80% of many keys":           {5, 50, 1, 0, false},
+		"one key that has run ahead": {1000, 1, 2, 0, false},
+		"one key for a long time":    {1000, 1, 2, 40 * time.Millisecond, true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var log strings.Builder
+			tracker, limited := Tracker{Limit: 50, Log: slog.New(slog.NewTextHandler(&log, nil))}, false
+			for i := 1; i < 200; i++ {
+				cause := io.EOF
+				if i%c.goodEvery == 0 {
+					cause = nil
+				}
+				time.Sleep(c.pause)
+				limited = tracker.Count(Events("a"), Origin{true, strconv.Itoa(i % c.keys), int64(i * c.stride)}, cause) != nil || limited
+				require.NoError(t, tracker.Count(Events("b"), Origin{}, nil))
+			}
+			require.Equal(t, c.want, limited, name)
+			require.Equal(t, c.want, tracker.Report() != nil, name)
+			require.Equal(t, c.want, strings.Count(log.String(), "events of a") == 1, name)
+			for range 12 {
+				require.NoError(t, tracker.Count(Events("a"), Origin{}, nil))
+			}
+			require.Nil(t, tracker.Report(), name)
+		})
+	}
+}

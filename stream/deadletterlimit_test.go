@@ -1,0 +1,41 @@
+package stream_test
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/stream"
+)
+
+func TestOneConsumerThatAlwaysFailsReachesTheDeadLetterLimit(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		s.CreateTopic("checked", 1, nil)
+		j := stream.NewJob("j", stream.Config{DeadLetters: true})
+		words := wordsOf(j, "visits", 0)
+		words.To("out", nil, nil)
+		stream.TryMap(words.Filter(func(w string) bool { return w != "other" }), func(e stream.Event[string]) (string, error) {
+			if e.Value != "good" {
+				return "", errors.New("a bug")
+			}
+			return "", nil
+		}).Filter(func(string) bool { return false }).To("checked", nil, nil)
+		m := s.start(j, persistence.DeadLetterLimit(25)).ready()
+
+		for i := range 30 { // successes count even if they leave no record
+			s.send("visits", 0, 0, string(rune('A'+i)), "good")
+			s.awaitRecords("out", 2*(i+1))
+		}
+		require.NotContains(s, s.logged(), "nearly everything")
+
+		var events []string
+		for i := range 30 { // events that do not reach the operation hide nothing
+			events = append(events, string(rune('A' + i)), "other")
+		}
+		s.send("visits", 0, 0, events...)
+		require.ErrorContains(s, m.wait(), "nearly all events for checked fail")
+		require.Contains(s, s.logged(), "nearly everything")
+	})
+}
