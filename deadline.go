@@ -141,6 +141,7 @@ func (m *Module) watchdogLoop(ctx context.Context) {
 	}
 	var queue consumer.LoopQueue
 	wait.Every(ctx, interval, func() {
+		defer m.watching.Enter()()
 		handles := m.assigned.Handles()
 		outstanding := make([]*consumer.Outstanding, len(handles))
 		for i, p := range handles {
@@ -149,6 +150,7 @@ func (m *Module) watchdogLoop(ctx context.Context) {
 		queue.Sample(outstanding, time.Now())
 		for _, p := range handles {
 			if p.releaseReason() != nil {
+				p.checkStall(progressSample{}, time.Now())
 				continue
 			}
 			s, now := p.sampleProgress(), time.Now()
@@ -191,9 +193,10 @@ func (m *Module) checkHandler(p *Partition, s progressSample, now time.Time) {
 
 // progressState is the state of a partition's stall detection.
 type progressState struct {
-	stall.Monitor
-	polls     stall.Calls                         // the calls of Partition.Poll
-	flowWaits atomic.Pointer[func() []stall.Wait] // nil unless the handler is a flow or a transform
+	history   *stall.History // shared with the partition's other ownerships
+	ownership stall.Ownership
+	polls     stall.Calls                       // the calls of Partition.Poll
+	flowWaits atomic.Pointer[func() stall.Flow] // nil unless the handler is a flow or a transform
 
 	// Only the watchdog uses these fields.
 	inputs       consumer.Sampler
@@ -204,13 +207,31 @@ type progressState struct {
 // Without HandlerTimeout, it is the default of Kafka's max.poll.interval.ms.
 func (c *config) handlerAllowance() time.Duration { return cmp.Or(c.handlerTimeout, 5*time.Minute) }
 
+// recordAllowance is how long a handler without HandlerTimeout may take for each record of a large poll. Nothing shows its
+// progress if it finishes them all together.
+const recordAllowance = 100 * time.Millisecond
+
+// blockedCallback returns an error if the application's code is holding up the whole member, which may have no partition
+// that could report it.
+func (m *Module) blockedCallback() error {
+	const format = "persistence: the member is stalled: %s has not returned for %v; take a goroutine dump (SIGQUIT or net/http/pprof) to see where it is blocked"
+	cfg := &m.cfg
+	if d := m.rebalancing.Elapsed(); d-cfg.handlerAllowance() > cfg.progressTimeout && d-cfg.revokeTimeout > cfg.progressTimeout {
+		return fmt.Errorf(format, "a rebalance callback or Trace.GivenUp", d.Round(time.Second))
+	}
+	if d := m.watching.Elapsed(); d-cfg.handlerAllowance() > cfg.progressTimeout {
+		return fmt.Errorf(format, "Trace.HandlerStuck, a function of Partition.Watch or the logger", d.Round(time.Second))
+	}
+	return nil
+}
+
 // checkStall updates the partition's stall status, and logs changes.
 func (p *Partition) checkStall(handler progressSample, now time.Time) {
-	var s stall.Sample
+	var s *stall.Sample
 	if p.isServed() {
-		s = p.stallFacts(handler, now).Sample(now)
+		s = new(p.stallFacts(handler, now).Sample(now))
 	}
-	switch r, notify := p.progress.Observe(s, now, p.m.cfg.progressTimeout); {
+	switch r, notify := p.progress.history.Observe(&p.progress.ownership, s, now, p.m.cfg.progressTimeout); {
 	case !notify:
 	case r == nil:
 		p.log.Info("the partition is no longer stalled")
@@ -222,10 +243,10 @@ func (p *Partition) checkStall(handler progressSample, now time.Time) {
 	}
 }
 
-// currentStall returns the watchdog's last report, unless the ownership or the merge wait that it names has ended.
+// currentStall returns the watchdog's last report, unless it no longer applies.
 func (p *Partition) currentStall() *stall.Report {
-	r := p.progress.Current()
-	if r == nil || p.releaseReason() != nil || slices.Contains(r.Reasons, string(stall.Merge)) && !p.inputs.Merging.Load() {
+	r := p.progress.history.ReportFor(&p.progress.ownership, p.releaseReason() != nil)
+	if r == nil || slices.Contains(r.Reasons, string(stall.Merge)) && !p.inputs.Merging.Load() {
 		return nil
 	}
 	return r
@@ -258,9 +279,12 @@ func (p *Partition) stallFacts(handler progressSample, now time.Time) stall.Fact
 		Writes: writes, WritingSince: p.progress.writingSince, LastCommit: p.commit.LastCommit(), UncommittedSince: inputs.UncommittedSince,
 	}
 	if flowWaits := p.progress.flowWaits.Load(); flowWaits != nil {
-		f.FlowWaits = (*flowWaits)()
+		f.Flow = (*flowWaits)()
 	} else if in := inputs.Unfinished; in != nil {
 		f.UnfinishedTopic, f.UnfinishedOffset = in.Topic.Name, in.Offsets.Committable().Offset
+		if cfg.handlerTimeout == 0 && !p.progress.polls.Running() {
+			f.HandlerAllowance = max(f.HandlerAllowance, time.Duration(p.outstanding.UnfinishedPoll())*recordAllowance)
+		}
 	}
 	if lease := p.lease.Load(); lease != nil {
 		f.CopyBlocked = lease.Blocked() != nil
@@ -269,10 +293,15 @@ func (p *Partition) stallFacts(handler progressSample, now time.Time) stall.Fact
 }
 
 // leaderCheckLoop looks for readable input that is not being fetched, twice per ProgressTimeout, until ctx is
-// canceled. That takes one request for each leader of an idle input.
+// canceled. That takes one request for each leader of an idle input. It also logs blocked callbacks, which can block the watchdog.
 func (m *Module) leaderCheckLoop(ctx context.Context) {
 	interval := m.cfg.progressTimeout / 2
+	var blocked error
 	wait.Every(ctx, interval, func() {
+		before := blocked
+		if blocked = m.blockedCallback(); blocked != nil && before == nil {
+			m.cfg.logger.Error("a callback is blocking the member", "error", blocked)
+		}
 		ctx, cancel := context.WithTimeout(ctx, interval)
 		defer cancel()
 		var checks sync.WaitGroup

@@ -37,6 +37,9 @@ func (m *Module) Health() Health {
 			Err: fmt.Errorf("persistence: partition %d is not served because it does not exist in all inputs: %w", id, ErrPartitionMismatch)})
 	}
 	h.Joined = commit.Joined(member) && !ended && m.group.RespondedSince(time.Now().Add(-m.cfg.user.SessionTimeout))
+	if h.blocked = m.blockedCallback(); h.blocked != nil {
+		h.Joined = false
+	}
 	m.mu.Lock()
 	h.Err = m.mu.recordFailure
 	m.mu.Unlock()
@@ -67,7 +70,7 @@ func (m *Module) Health() Health {
 // Health is the status of a member at one moment, for readiness and liveness probes. It can be
 // encoded as JSON, in which errors appear as strings.
 type Health struct {
-	Joined     bool              // the member is in the group, has heard from the coordinator within the session timeout, and is not shutting down
+	Joined     bool              // the member is in the group, has heard from the coordinator within the session timeout, and is neither blocked in a callback nor shutting down
 	Partitions []PartitionHealth // the assigned partitions, in ascending order
 	Err        error             // the fatal error that ended or is ending Run; nil otherwise
 	Missing    string            // text of the error from Ready; empty if the member is ready
@@ -85,6 +88,8 @@ type Health struct {
 	WarmingUp []int32 `json:",omitempty"`
 	// HandingOver is true while a stopping member waits for other members to take its partitions over.
 	HandingOver bool `json:",omitempty"`
+
+	blocked error // see Module.blockedCallback
 }
 
 // Ready is the readiness check. It returns nil if the member has joined the group and is serving all
@@ -96,6 +101,8 @@ func (h Health) Ready() error {
 	switch {
 	case h.Err != nil:
 		return h.Err
+	case h.blocked != nil:
+		return h.blocked
 	case h.HandingOver:
 		return errors.New("handing partitions over before stopping")
 	case !h.Joined && len(h.WarmingUp) > 0:

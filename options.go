@@ -216,7 +216,8 @@ func HandlerTimeout(d time.Duration, onStuck StuckChoice) Option {
 // running, and [Health.Alive] is not affected. The default is 1 min and the minimum 1 s.
 //
 // Intended waits do not count: the [CommitInterval], a flow's persist interval, and time in the application's code
-// up to [HandlerTimeout], or up to 5 min if that is not set.
+// up to [HandlerTimeout], or else up to 5 min or 100 ms for each record of a poll, whichever is longer. Further calls
+// and ownerships without progress can only double that time.
 func ProgressTimeout(d time.Duration) Option {
 	return option(func(c *config) { c.progressTimeout = d })
 }

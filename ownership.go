@@ -85,6 +85,7 @@ const pendingOffsetWait = time.Second
 // onAssigned pauses the new partitions and starts a takeover for each one that is now assigned in
 // all inputs.
 func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[string][]int32) {
+	defer m.rebalancing.Enter()()
 	ids := m.copartitions.Add(m.topics.Inputs(), assigned)
 	// kgo calls this once for each generation, even if nothing is new.
 	added := m.assigned.Assign(m.group.Current().Generation, ids, func(id int32) *Partition {
@@ -174,6 +175,7 @@ func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int3
 
 // onRevoked releases the revoked partitions gracefully, within RevokeTimeout.
 func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[string][]int32) {
+	defer m.rebalancing.Enter()()
 	flushCtx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
 	defer cancel()
 	m.release(flushCtx, m.unassign(cl, revoked), ErrRevoked)
@@ -182,6 +184,7 @@ func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[stri
 
 // onLost ends the ownerships of the lost partitions without flushing.
 func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]int32) {
+	defer m.rebalancing.Enter()()
 	handles := m.unassign(cl, lost)
 	for _, p := range handles {
 		p.terminate(ErrLost)
@@ -234,6 +237,7 @@ func (m *Module) runOwnerships(p *Partition) {
 		wait.OnGoexit(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, wait.ErrExited) })
 		if errors.Is(err, errRetake) && p.releaseReason() == nil {
 			p.terminate(err)
+			p.progress.history.Retake(err, p.inputs.CommittedSum(), m.cfg.handlerAllowance())
 			wait.Sleep(m.shutdownCtx, retakePause)
 		}
 		var refusal error

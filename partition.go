@@ -262,6 +262,7 @@ func (m *Module) newPartition(id int32) *Partition {
 	p.outstanding = consumer.NewOutstanding(p.recordsContext(), p.inputs, m.cfg.maxOutstanding)
 	p.cache.Source, p.order.Horizon = p.cacheSource(), p.outstanding.Horizon
 	p.outstanding.Handle = p
+	p.progress.history = m.histories.Of(id)
 	p.initSubmitter()
 	m.ownerships.Add(1)
 	return p
@@ -277,7 +278,7 @@ func (p *Partition) flowHooks() *ownerctx.Hooks {
 		Grace:            func() (*format.Grace, int64) { return p.commit.Grace() },
 		SetGrace:         func(grace format.Grace) { p.commit.SetGrace(grace) },
 		MergeBy:          func(timeOf func(*kgo.Record) int64) { p.inputs.MergeBy(timeOf) },
-		ReportWaits:      func(waits func() []stall.Wait) { p.progress.flowWaits.Store(&waits) },
+		ReportWaits:      func(waits func() stall.Flow) { p.progress.flowWaits.Store(&waits) },
 		HandlerAllowance: p.m.cfg.handlerAllowance(),
 		Pace:             func(maxRecords int, hold func(string, time.Time) ownerctx.Hold) { p.inputs.Pace(maxRecords, hold) },
 		WakePoll:         func() { p.inputs.WakePoll() },

@@ -54,6 +54,10 @@ type Module struct {
 	load           PositionLoader              // nil unless the module is driven by RunFrom
 	stopPreconnect context.CancelFunc          // drops the producer connections that preconnect holds open
 
+	histories   stall.Histories
+	rebalancing stall.Section // kgo's rebalance callbacks
+	watching    stall.Section // a round of the watchdog
+
 	polls             stall.Calls                          // the calls of Poll
 	blockingRecovers  stall.Calls                          // the calls of Recover that block a poll loop, and so possibly all partitions
 	blockingPartition atomic.Int32                         // the partition of the newest of blockingRecovers

@@ -260,3 +260,23 @@ func TestRetriesThatKeepFailingAreAStall(t *testing.T) {
 		})
 	}
 }
+
+func TestALongRunOfDueTimersIsNoStall(t *testing.T) {
+	storeTest(t, 1, func(c *persistencetest.Cluster) {
+		spec := counter(func(k *flow.Key[int], e *kgo.Record) error {
+			k.SetTimer("t", e.Timestamp.Add(time.Second))
+			return nil
+		})
+		spec.Clock, spec.Workers = flow.StreamClock, 1
+		spec.Timer = func(context.Context, *flow.Key[int], string) error { time.Sleep(3 * time.Second); return nil }
+		m := startWatched(c, must(flow.New(spec)))
+		produceKeys(t, c, 15)
+		time.Sleep(5 * time.Second)
+		produceKeys(t, c, 1)
+		for range 50 {
+			time.Sleep(time.Second)
+			require.Nil(t, m.stall())
+		}
+		c.Settle(m.Member)
+	})
+}

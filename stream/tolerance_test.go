@@ -143,3 +143,22 @@ func TestAJobStartsWithoutTheConfigurationOfItsSource(t *testing.T) {
 		s.start(copyJob()).ready()
 	})
 }
+
+func TestALookupOfASourceThatHangsIsAStall(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		m := s.start(copyJob()).ready()
+		s.send("visits", 0, 0, "a") // the producer needs the lookup too
+		s.expect("a")
+		repaired := time.Now().Add(3 * time.Minute)
+		s.onSourceLookup(func(*kmsg.MetadataRequest) kmsg.Response {
+			s.brokers.SleepControl(func() { time.Sleep(time.Until(repaired)) })
+			return nil
+		})
+		s.send("visits", 0, 0, "b")
+		time.Sleep(time.Until(repaired) - time.Second)
+		ready := m.Health().Ready()
+		s.expect("a", "b")
+		require.ErrorContains(s, ready, "is stalled")
+		m.ready()
+	})
+}

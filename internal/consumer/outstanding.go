@@ -46,7 +46,24 @@ type Outstanding struct {
 		since    time.Time     // when window last became non-empty
 		finished int64         // number of records that have left window
 		turns    []turn        // the offers in window that the poll loop has taken, oldest first
+		lastPoll pollStart
 	}
+}
+
+// pollStart is the size of a poll, and the position of its first record.
+type pollStart struct {
+	records, input int
+	offset         int64
+}
+
+// UnfinishedPoll returns the number of records of the last poll, or 0 once the first of them is finished.
+func (o *Outstanding) UnfinishedPoll() int {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if last := o.mu.lastPoll; o.inputs.All[last.input].Offsets.Committable().Offset <= last.offset {
+		return last.records
+	}
+	return 0
 }
 
 // NewOutstanding returns an Outstanding that allows limit records. owner is the parent of their contexts.
@@ -179,6 +196,9 @@ func (o *Outstanding) release(taken []*kgo.Record, max int) []*kgo.Record {
 		}
 	}
 	records := o.mu.held[:n:n]
+	if n > 0 {
+		o.mu.lastPoll = pollStart{n, o.inputs.indexOf(records[0]), records[0].Offset}
+	}
 	if o.mu.held = o.mu.held[n:]; len(o.mu.held) == 0 {
 		o.mu.held = nil
 	}

@@ -37,19 +37,21 @@ type oldestRecord struct {
 // after its oldest one have been finished.
 func (s *Sampler) Sample(o *Outstanding, fetchMaxWait time.Duration, now time.Time) (p Progress) {
 	ins := o.inputs
-	committed, uncommitted, leftBehind := int64(0), false, false
+	committed, uncommitted, leftBehind := ins.CommittedSum(), false, false
+	if s.oldest == nil { // the first sample
+		s.last.Committed = committed
+	}
 	committable := make([]int64, len(ins.All))
 	for i, in := range ins.All {
-		position, unfetched := in.fetchProgress()
+		position, unfetched := in.fetchProgress(now.Add(-fetchMaxWait))
 		if unfetched != "" {
 			leftBehind = true
-			p.Waits = append(p.Waits, stall.Wait{Reason: stall.Fetch, For: unfetched, Allowed: fetchMaxWait, Overdue: true})
+			p.Waits = append(p.Waits, stall.Wait{Reason: stall.Fetch, For: unfetched, Overdue: true})
 		}
 		if committable[i] = in.Offsets.Committable().Offset; p.Unfinished == nil && committable[i] < position {
 			p.Unfinished = in
 		}
 		uncommitted = uncommitted || in.Offsets.Dirty()
-		committed += in.Offsets.Committed().Offset
 	}
 	if i := s.passedInput(o.polledOffsets(), committable); i >= 0 {
 		leftBehind, p.Unfinished = true, ins.All[i]
@@ -80,6 +82,14 @@ func (s *Sampler) Sample(o *Outstanding, fetchMaxWait time.Duration, now time.Ti
 	return p
 }
 
+// CommittedSum returns the sum of the inputs' committed offsets.
+func (ins *Inputs) CommittedSum() (sum int64) {
+	for _, in := range ins.All {
+		sum += in.Offsets.Committed().Offset
+	}
+	return sum
+}
+
 // passedInput returns an input whose oldest unfinished record was polled before finished records of another, or -1.
 // polled is nil if the handler tracks its records itself.
 func (s *Sampler) passedInput(polled, committable []int64) (passed int) {
@@ -106,22 +116,28 @@ func (s *Sampler) passedInput(polled, committable []int64) (passed int) {
 
 // leaderCheck is what an input's leader has said about the records that kgo has not fetched.
 type leaderCheck struct {
-	position int64 // the input's next offset at the last check
-	empty    int64 // the log has no committed record from position up to this offset
-	readable int64 // the last stable offset, if there may be a record between empty and it; otherwise 0
+	position int64     // the input's next offset at the last check
+	empty    int64     // the log has no committed record from position up to this offset
+	readable int64     // the last stable offset, if there may be a record between empty and it; otherwise 0
+	found    time.Time // when readable became positive
+	err      error     // why the last lookup failed, or nil
 }
 
 // fetchProgress returns the offset after the last fetched record. unfetched describes the readable records at
-// that offset that are known not to have arrived, or is empty.
-func (in *InputPartition) fetchProgress() (position int64, unfetched string) {
+// that offset that were found before due and have not arrived, or the failure to look for them. Otherwise it is empty.
+func (in *InputPartition) fetchProgress(due time.Time) (position int64, unfetched string) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	position, check := in.mu.nextOffset, in.mu.leaderCheck
-	if check.position == position && check.readable > 0 && in.mu.records == 0 {
+	switch {
+	case check.position != position || in.mu.records > 0:
+	case check.readable > 0 && !check.found.After(due):
 		unfetched = fmt.Sprintf("offset %d of %s to be fetched (its leader has records up to offset %d)", position, in.Topic.Name, check.readable)
 		if err := in.mu.allErrors.err; err != nil {
 			unfetched += fmt.Sprintf(", last error: %v", err)
 		}
+	case check.err != nil:
+		unfetched = fmt.Sprintf("the leader of %s to say whether it has records from offset %d on (%v)", in.Topic.Name, position, check.err)
 	}
 	return position, unfetched
 }
@@ -144,14 +160,17 @@ func (in *InputPartition) CheckLeader(ctx context.Context) {
 	in.mu.leaderCheck = check
 }
 
-// askLeader returns the updated check. A failed lookup changes nothing.
+// askLeader returns the updated check.
 func (in *InputPartition) askLeader(ctx context.Context, check leaderCheck) leaderCheck {
 	if in.leaderLog == nil {
 		in.leaderLog = in.Topic.MergeLog(in.ID)
 	}
 	stable, err := in.leaderLog.StableOffset(ctx)
-	if err != nil {
+	if check.err = err; err != nil {
 		return check
+	}
+	if check.readable == 0 {
+		check.found = time.Now()
 	}
 	// kgo skips aborted and compacted records silently, so offsets alone do not show that a record is readable.
 	check.empty = in.leaderLog.Run(ctx, interleave.Query{Kind: interleave.QueryScan, From: max(check.position, check.empty), To: stable}).Next

@@ -50,7 +50,7 @@ type Hooks struct {
 	// ReportWaits registers a function that returns what the flow is waiting for, apart from the call that it
 	// reports through Partition.Watch. Another goroutine calls it every few seconds, and it must not block.
 	// Call ReportWaits once, before the first Poll.
-	ReportWaits func(waits func() []stall.Wait)
+	ReportWaits func(waits func() stall.Flow)
 	// HandlerAllowance is how long the application's code may take before the time counts toward a stall.
 	HandlerAllowance time.Duration
 	// HasEarlierCommit reports whether the takeover found a commit of this library. It does not for a new group, or if

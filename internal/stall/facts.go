@@ -9,6 +9,13 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
+// Flow is what a flow or a transform reports about a partition.
+type Flow struct {
+	Waits           []Wait
+	Draining        bool // see Sample.Draining
+	PersistInterval time.Duration
+}
+
 // Facts is what the watchdog has observed about a served partition at one moment.
 type Facts struct {
 	Inputs Sample // the progress of the inputs, with the waits for fetches and for the merge
@@ -19,7 +26,7 @@ type Facts struct {
 
 	Work      string    // describes the handler's oldest background work
 	WorkSince time.Time // when Work began; zero if there is none
-	FlowWaits []Wait    // the waits that a flow or a transform reports
+	Flow      Flow
 
 	// UnfinishedTopic is an input with a fetched record that the handler has not finished. It is empty if there is
 	// none, and for a flow or a transform.
@@ -55,7 +62,8 @@ func (f Facts) Sample(now time.Time) Sample {
 	if !f.WorkSince.IsZero() {
 		add(Wait{Reason: Handler, Allowed: f.HandlerAllowance, Since: f.WorkSince}, "%s, which began %v ago", f.Work, now.Sub(f.WorkSince).Round(time.Second))
 	}
-	s.Waits = append(s.Waits, f.FlowWaits...)
+	s.Waits = append(s.Waits, f.Flow.Waits...)
+	s.Working, s.Draining = !f.WorkSince.IsZero(), f.Flow.Draining
 	if f.UnfinishedTopic != "" {
 		allowed := f.HandlerAllowance
 		if f.HandlerBlocked && now.Sub(f.HandlerProgress) > f.Timeout/12 {
@@ -64,6 +72,8 @@ func (f Facts) Sample(now time.Time) Sample {
 		add(Wait{Reason: Handler, Allowed: allowed}, "the handler to finish offset %d of %s", f.UnfinishedOffset, f.UnfinishedTopic)
 		if now.Sub(f.QueueMoved) < allowed {
 			add(Wait{Reason: Handler, Allowed: allowed, Since: f.QueueMoved}, "the poll loop to finish earlier records")
+		} else if !f.LoopRecovering {
+			s.Working = true
 		}
 		if f.PollingPaused {
 			add(Wait{Reason: Backpressure}, "Done, because polling is paused at MaxOutstandingRecords")
@@ -82,5 +92,20 @@ func (f Facts) Sample(now time.Time) Sample {
 	if f.CopyBlocked {
 		add(Wait{Reason: Store}, "the local copy to read the committed snapshots back")
 	}
+	s.Budget = f.budget()
 	return s
+}
+
+// budget covers the longest way to a commit: a tick or a backoff, the event's own call, and both intervals.
+func (f Facts) budget() (total time.Duration) {
+	before := f.HandlerAllowance
+	for _, w := range f.Flow.Waits {
+		if w.Reason == Handler {
+			before = max(before, w.Allowed)
+		}
+	}
+	for _, d := range []time.Duration{before, f.HandlerAllowance, f.Flow.PersistInterval, f.CommitInterval} {
+		total += min(d, math.MaxInt64-total)
+	}
+	return total
 }

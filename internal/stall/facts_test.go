@@ -16,7 +16,7 @@ func TestSampleDescribesEachWait(t *testing.T) {
 		consuming bool
 	}{
 		"no pending input": {change: func(f *Facts) { f.Inputs.Pending, f.Writes = false, 1 }},
-		"background work of a flow": {change: func(f *Facts) { f.Work, f.WorkSince, f.FlowWaits = "a fold", at(90), []Wait{{Reason: Backpressure}} },
+		"background work of a flow": {change: func(f *Facts) { f.Work, f.WorkSince, f.Flow.Waits = "a fold", at(90), []Wait{{Reason: Backpressure}} },
 			waits: []Wait{{Reason: Handler, For: "a fold, which began 10s ago", Allowed: allowance, Since: at(90)}, {Reason: Backpressure}}},
 		"a handler that keeps polling": {change: func(f *Facts) { f.UnfinishedTopic, f.Polling = "in", true },
 			waits: []Wait{{Reason: Handler, For: unfinished, Allowed: allowance}}, consuming: true},

@@ -15,15 +15,16 @@ type Report struct {
 	Reasons    []string      // the distinct Reasons of the waits, sorted
 	WaitingFor string        // the descriptions of the waits
 	Consuming  bool          // see Sample.Consuming
+	overBudget bool          // the report outlasts its ownership
+	owner      *Ownership
 }
 
 // reminderInterval is the time between two notifications about the same stall.
 const reminderInterval = 5 * time.Minute
 
-// Monitor publishes the result of a Detector. One goroutine calls Observe, and any may call Current. The zero
+// Monitor publishes the reports of a partition. One goroutine publishes, and any may call Current. The zero
 // value is ready for use.
 type Monitor struct {
-	detector Detector
 	notified time.Time
 	current  atomic.Pointer[Report]
 }
@@ -31,18 +32,15 @@ type Monitor struct {
 // Current returns the report of the last sample, or nil if the partition is not stalled.
 func (m *Monitor) Current() *Report { return m.current.Load() }
 
-// Observe takes the next sample and returns the new result of Current. notify is true when a stall begins or
-// ends, and every few minutes while it lasts.
-func (m *Monitor) Observe(s Sample, now time.Time, timeout time.Duration) (r *Report, notify bool) {
-	idle, stalled := m.detector.Observe(s, now, timeout)
-	if !stalled {
-		return nil, m.current.Swap(nil) != nil
+// publish sets the result of Current. notify is true when a stall begins or ends, and every few minutes while it lasts.
+func (m *Monitor) publish(r *Report, now time.Time) (notify bool) {
+	if r == nil {
+		return m.current.Swap(nil) != nil
 	}
-	r = newReport(s, idle)
 	if notify = m.current.Swap(r) == nil || now.Sub(m.notified) >= reminderInterval; notify {
 		m.notified = now
 	}
-	return r, notify
+	return notify
 }
 
 func newReport(s Sample, idle time.Duration) *Report {
@@ -82,4 +80,22 @@ func (c *Calls) LastReturn() time.Time { return c.returned.Load() }
 // Within reports whether a call is running, or has returned less than d ago.
 func (c *Calls) Within(d time.Duration) bool {
 	return c.Running() || time.Since(c.LastReturn()) < d
+}
+
+// Section times code that one goroutine runs at a time. The zero value is ready, and any goroutine may call Elapsed.
+type Section struct{ entered atomic.Pointer[time.Time] }
+
+// Enter starts the clock, until leave is called.
+func (s *Section) Enter() (leave func()) {
+	now := new(time.Now())
+	s.entered.Store(now)
+	return func() { s.entered.CompareAndSwap(now, nil) }
+}
+
+// Elapsed returns how long the code has been running, or 0 if it is not.
+func (s *Section) Elapsed() time.Duration {
+	if entered := s.entered.Load(); entered != nil {
+		return time.Since(*entered)
+	}
+	return 0
 }

@@ -1,6 +1,7 @@
 // Package stall decides whether a served partition is stalled, whatever the cause: it has input to process,
 // and no committed offset has moved for a timeout. The code that pauses polling or blocks a worker only
-// describes its wait. A wait that nobody describes is detected all the same.
+// describes its wait. A wait that nobody describes is detected all the same. A Detector judges one ownership, and a
+// History limits the total of all calls and ownerships.
 package stall
 
 import (
@@ -41,6 +42,11 @@ type Sample struct {
 	Pending   bool  // an input has readable records above its committed offset
 	Waits     []Wait
 	Consuming bool // the application keeps taking input, and only its unfinished records hold the offset back
+
+	// These fields limit how often the waits can begin anew; see History.
+	Working  bool          // the application's code is running for this partition
+	Draining bool          // a finite amount of work that precedes the input has shrunk since the last sample
+	Budget   time.Duration // how long the partition may work without progress
 }
 
 // Detector follows the samples of one ownership. The zero value is ready for use by one goroutine.

@@ -67,11 +67,12 @@ func TestTheDetectorAgreesWithAModel(t *testing.T) {
 }
 
 func TestAnUnexplainedStallIsReportedRepeatedly(t *testing.T) {
-	var m Monitor
+	var m History
+	owner := new(Ownership)
 	var notified []int
 	for second := 0; second <= 500; second += 10 {
 		s := Sample{Pending: second < 450}
-		r, notify := m.Observe(s, at(second), time.Minute)
+		r, notify := m.Observe(owner, &s, at(second), time.Minute)
 		require.Equal(t, r, m.Current())
 		if require.Equal(t, second >= 60 && s.Pending, r != nil, second); r != nil {
 			require.Equal(t, []string{"unknown"}, r.Reasons)

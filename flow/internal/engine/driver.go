@@ -318,10 +318,12 @@ func (d *driver) addStats(s *Stats) {
 // reportWaits lets the module's stall detection read the partition's waits.
 func (d *driver) reportWaits() {
 	finishedBefore := int64(0)
-	d.hooks.ReportWaits(func() []stall.Wait {
+	d.hooks.ReportWaits(func() stall.Flow {
+		draining := false
 		finished, workers := int64(0), make([]*stall.Wait, len(d.workers))
 		for i, w := range d.workers {
 			finished, workers[i] = finished+w.inbox.done.Load(), w.waiting.Load()
+			draining = w.isDrainingTimers() || draining
 		}
 		waits := d.waits.list(d.hooks.HandlerAllowance, d.f.slots, workers...)
 		// A long Persist interval must not hide that folding has stopped for another reason.
@@ -330,6 +332,6 @@ func (d *driver) reportWaits() {
 			waits = append(waits, *persist)
 		}
 		finishedBefore = finished
-		return waits
+		return stall.Flow{Waits: waits, Draining: draining, PersistInterval: d.f.spec.Persist.interval}
 	})
 }

@@ -122,7 +122,7 @@ func (t *Transformer) handle(ctx context.Context, p *persistence.Partition) erro
 	polls := make(chan pollResult)
 	p.Watch(d.oldestCall, nil)
 	if hooks != nil {
-		hooks.ReportWaits(func() []stall.Wait { return d.waits.list(hooks.HandlerAllowance, t.slots) })
+		hooks.ReportWaits(func() stall.Flow { return stall.Flow{Waits: d.waits.list(hooks.HandlerAllowance, t.slots)} })
 	}
 	running.Go(func() { poll(work, p, polls) })
 	if d.bounded != nil {

@@ -40,6 +40,8 @@ type worker struct {
 
 	loadingTimer int64 // the due time of a stored timer whose key is being read, or 0
 
+	dueTimers dueTimers
+
 	followUps map[string]int // by key; see worker.checkTimerChain
 }
 
@@ -194,10 +196,12 @@ func (w *worker) stepLocked(ctx context.Context, clock time.Time) (c *call, more
 	switch {
 	case timerTurn && w.timers.HasDue(now) && !w.nextTimerAwaitsCommit():
 		w.exec.lastWasTimer = true
+		w.dueTimers.now = now
 		w.beginStep(clock)
 		c, err = w.fireTimer(ctx)
 	case hasTask:
 		w.exec.lastWasTimer = false
+		w.dueTimers.added = 0
 		w.beginStep(clock)
 		c, err = w.fold(ctx, w.inbox.take())
 		if *t = (task{}); !w.exec.hasCalls() { // a running call points to its task

@@ -3,6 +3,7 @@ package engine
 import (
 	"fmt"
 	"slices"
+	"sync/atomic"
 
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/timer"
@@ -19,6 +20,9 @@ func (s *Spec) hasTimerRecords() bool {
 // collections must have the call's changes already. The caller holds w.mu. An error ends the flow.
 func (w *worker) updateTimers(c *call, set map[string]int64) (err error) {
 	e, fired := c.entry, c.timer != "" && c.timer != timer.Waiting
+	if c.timer != "" && w.spec.Clock.followsEvents() {
+		w.dueTimers.fired(set, c.timer == timer.Waiting)
+	}
 	list := e.timers()
 	if !fired && len(set) == 0 && len(list) <= timer.MaxListed { // a recovered list can be longer
 		return nil
@@ -44,6 +48,37 @@ func (w *worker) updateTimers(c *call, set map[string]int64) (err error) {
 	}
 	w.timers.Update(c.key, &e.scheduled, list)
 	return nil
+}
+
+// dueTimers tells a long run of timers in event time, which ends, from timers that keep setting due timers.
+type dueTimers struct {
+	now    int64       // the time up to which timers are firing
+	added  int         // how far the number of due timers is above its lowest since the last event
+	shrank atomic.Bool // that number has reached a new low since the last sample
+
+	sampledEvents int64 // inbox.done at the last sample; only the watchdog uses it
+}
+
+// fired records the call of a timer or of a stored event, which has set the given due times.
+func (d *dueTimers) fired(set map[string]int64, isEvent bool) {
+	for _, at := range set {
+		if at != 0 && at <= d.now {
+			d.added++
+		}
+	}
+	if d.added--; d.added < 0 || isEvent {
+		d.added = 0
+		d.shrank.Store(true)
+	}
+}
+
+// isDrainingTimers reports whether the worker has only fired timers since the last call, and is nearer to their end.
+func (w *worker) isDrainingTimers() bool {
+	d := &w.dueTimers
+	before := d.sampledEvents
+	d.sampledEvents = w.inbox.done.Load()
+	running, _ := w.activities()
+	return d.shrank.Swap(false) && d.sampledEvents == before && !running.since.IsZero()
 }
 
 // maxFollowUps is how many further timers each of a key's many timers may set after the newest event, on average,

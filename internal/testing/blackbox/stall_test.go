@@ -327,3 +327,68 @@ func TestWaitingForTheLoopIsNotAStallUnlessTheLoopPassesARecord(t *testing.T) {
 		require.ErrorContains(t, p.Health().Alive(), "partition 1")
 	})
 }
+
+func TestALargePollHasALongerAllowance(t *testing.T) {
+	stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
+		w.Produce(0, slices.Repeat([]string{"k"}, 4000)...)
+		m := w.Handle(advanceAll(func(_ context.Context, p *persistence.Partition, _ *kgo.Record) error {
+			<-p.Revoked()
+			return nil
+		}), nil, opts...).Module
+		awaitReady(w, m)
+		requireNoStall(t, m, 400*time.Second)
+		awaitStall(w, m)
+	})
+}
+
+func TestLongFetchesDuringALongCommitIntervalAreNotAStall(t *testing.T) {
+	stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
+		m := w.Handle(advanceAll(ignoreRecord), nil, append(opts, persistence.CommitInterval(140*time.Second),
+			persistence.Kafka(kgo.FetchMinBytes(1<<20), kgo.FetchMaxWait(time.Minute)))...).Module
+		awaitReady(w, m)
+		for range 3 {
+			w.Produce(0, "a")
+			requireNoStall(t, m, 80*time.Second)
+		}
+	})
+}
+
+func TestAHandlerThatKeepsRetakingItsPartitionIsAStall(t *testing.T) {
+	stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
+		var repaired atomic.Bool
+		m := w.Handle(advanceAll(func(context.Context, *persistence.Partition, *kgo.Record) error {
+			if repaired.Load() {
+				return nil
+			}
+			return persistence.RetakePartition(persistence.ErrTransient)
+		}), nil, append(opts, persistence.HandlerTimeout(5*time.Second, persistence.Report))...).Module
+		awaitReady(w, m)
+		w.Produce(0, "a")
+		requireNoStall(t, m, 15*time.Second)
+		require.Equal(t, []string{"handler"}, awaitStall(w, m).Reasons)
+		for range 100 {
+			time.Sleep(100 * time.Millisecond)
+			require.Error(t, m.Health().Ready())
+		}
+		repaired.Store(true)
+		awaitProgress(w, m)
+	})
+}
+
+func TestAHookThatBlocksTheWatchdogIsReported(t *testing.T) {
+	stallTest(t, func(t *testing.T, w *kit.Env, log *kit.LogRecorder, opts []persistence.Option) {
+		blocked, unblock := context.WithCancel(t.Context())
+		defer unblock()
+		p := newPoller(w, nil, append(opts, persistence.HandlerTimeout(time.Second, persistence.Report))...)
+		require.NoError(t, p.AddTrace(persistence.Trace{HandlerStuck: func(persistence.HandlerStuckError) { <-blocked.Done() }}))
+		w.Produce(0, "a")
+		go p.loop(func(r *kgo.Record) {
+			<-blocked.Done()
+			_ = p.Done(r)
+		})
+		w.Eventually("the hook is reported", func() bool { return log.Has("a callback is blocking the member") })
+		require.ErrorContains(t, p.Health().Ready(), "Trace.HandlerStuck")
+		unblock()
+		awaitProgress(w, p.Module)
+	})
+}

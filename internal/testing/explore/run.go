@@ -27,6 +27,7 @@
 //	views.go         checks views against their topics
 //	lookup.go        a table that a plain producer writes
 //	stalls.go        checks that Health reports no stall after the faults
+//	hangs_test.go    hangs each blocking point in turn, and expects a report that clears
 //	check.go         checks the logs
 //	disturb.go       the same network faults, for a real cluster
 //	shrink.go        finds the shortest history that fails

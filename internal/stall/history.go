@@ -1,0 +1,113 @@
+package stall
+
+import (
+	"fmt"
+	"sync"
+	"time"
+)
+
+// Ownership is the part of a History that starts anew with each takeover. The zero value is ready for use.
+type Ownership struct {
+	detector Detector
+	served   time.Time // its first sample
+}
+
+// History follows a partition across this member's ownerships. Each call and each ownership has its own allowance, so
+// it also adds up the time that they spend without progress. The zero value is ready for concurrent use.
+type History struct {
+	Monitor
+
+	mu        sync.Mutex
+	sampled   time.Time
+	committed int64
+	effort    effort
+}
+
+// effort is what a partition has done since its last progress.
+type effort struct {
+	spent, budget time.Duration
+	retakes       int
+	retakeErr     error
+}
+
+// Retake records that the handler has given its ownership up, which may have been too short to be sampled.
+func (h *History) Retake(cause error, committed int64, allowance time.Duration) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.moveTo(committed)
+	h.effort.retakes++
+	h.effort.retakeErr = cause
+	h.effort.budget = max(h.effort.budget, allowance)
+}
+
+func (h *History) moveTo(committed int64) {
+	if committed != h.committed {
+		h.committed, h.effort = committed, effort{}
+	}
+}
+
+// Observe takes the next sample, which is nil while o is not serving. It returns the new result of Current, and whether
+// to log it. One goroutine calls it, several times per timeout while the partition is assigned.
+func (h *History) Observe(o *Ownership, s *Sample, now time.Time, timeout time.Duration) (r *Report, notify bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	elapsed := now.Sub(h.sampled)
+	if h.sampled = now; elapsed > timeout { // the partition was elsewhere
+		elapsed, h.effort.retakes = 0, 0
+	}
+	if s == nil {
+		s = new(Sample)
+	} else {
+		h.noteProgress(o, s, now, timeout)
+	}
+	counted := o.detector.counted
+	idle, stalled := o.detector.Observe(*s, now, timeout)
+
+	e := &h.effort
+	retaking := e.retakes > 1 && !s.Pending // one retake may need a long recovery
+	if s.Working || retaking || o.detector.counted > counted {
+		e.spent += elapsed
+	}
+	e.budget = max(e.budget, s.Budget)
+	overBudget := e.spent-timeout >= e.budget
+	switch last := h.Current(); {
+	case s.Pending && (stalled || overBudget):
+		r = newReport(*s, max(idle, e.spent))
+	case overBudget && retaking:
+		r = newReport(Sample{Waits: []Wait{{Reason: Handler, For: fmt.Sprintf("the handler, which has asked for %d takeovers (%.200v)", e.retakes, e.retakeErr)}}}, e.spent)
+	case overBudget && last != nil && elapsed > 0:
+		r = new(*last)
+	}
+	if r != nil {
+		r.owner, r.overBudget = o, overBudget
+	}
+	return r, h.publish(r, now)
+}
+
+// noteProgress forgets the effort if a sample shows progress, or that there is no input.
+func (h *History) noteProgress(o *Ownership, s *Sample, now time.Time, timeout time.Duration) {
+	if o.served.IsZero() {
+		o.served = now
+	}
+	h.moveTo(s.Committed)
+	if s.Draining || !s.Pending && now.Sub(o.served) >= timeout { // a new ownership has yet to fetch
+		h.effort = effort{}
+	}
+}
+
+// ReportFor returns the result of Current if it applies to an ownership, and otherwise nil.
+func (h *History) ReportFor(o *Ownership, ended bool) *Report {
+	if r := h.Current(); r != nil && (r.overBudget || r.owner == o && !ended) {
+		return r
+	}
+	return nil
+}
+
+// Histories holds the History of each partition. The zero value is ready for concurrent use.
+type Histories struct{ byID sync.Map }
+
+// Of returns the History of a partition.
+func (s *Histories) Of(partition int32) *History {
+	h, _ := s.byID.LoadOrStore(partition, new(History))
+	return h.(*History)
+}
