@@ -40,7 +40,9 @@ func (o *publisher) recover(ctx context.Context) error {
 			if err := o.Schema.check(ctx, conn); err != nil {
 				return err
 			}
-			return conn.QueryRow(ctx, o.Schema.sql(`SELECT coalesce(max(batch), 0) FROM "persistence".relay`)).Scan(&deleted)
+			var b pgx.Batch
+			b.Queue(o.Schema.sql(`SELECT coalesce(max(batch), 0) FROM "persistence".relay`)).QueryRow(func(r pgx.Row) error { return r.Scan(&deleted) })
+			return sendOn(ctx, conn, &b)
 		})
 	})
 	if err != nil {

@@ -108,7 +108,8 @@ func testPgBouncerFaults(t *testing.T, p *pipeline, _ string) {
 		require.NoError(t, err)
 		defer tx.Rollback(p.Ctx)
 		var changed []string
-		require.NoError(t, tx.QueryRow(p.Ctx, `SELECT array_agg(name) FROM pg_settings WHERE source = 'session'`).Scan(&changed))
+		// Each transaction resets the value of transaction_isolation, but not its source.
+		require.NoError(t, tx.QueryRow(p.Ctx, `SELECT array_agg(name) FROM pg_settings WHERE source = 'session' AND name <> 'transaction_isolation'`).Scan(&changed))
 		require.Subset(t, []string{"application_name", "client_encoding", "DateStyle", "TimeZone", "standard_conforming_strings"}, changed,
 			"only those that PgBouncer sets")
 	}
