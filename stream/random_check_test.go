@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/stream"
 )
 
 // This file checks what a random job has written. Only checkModel uses the model's results, so the rest holds whatever an
@@ -109,6 +110,23 @@ func (o randomOutcome) checkResultsAtOnce() {
 	for _, s := range description.Steps {
 		if from := o.senders["random.source-"+s.Inputs[0].Topic]; from != nil && from.source.grace[0] == 0 && o.senders[s.Group].eager {
 			require.Equal(o.t, len(o.want[s.Name]), len(o.read(s.Name)), "the results that %s shows at once", s.Name)
+		}
+	}
+}
+
+// checkReplays checks that a fold takes every replayed event, and that no dead letter remains after a repair.
+func (o randomOutcome) checkReplays(repaired bool) {
+	description, err := o.Describe()
+	require.NoError(o.t, err)
+	for name, misses := range o.misses() {
+		isFold := slices.ContainsFunc(description.Steps, func(s stream.Step) bool { return s.Kind == "fold" && strings.HasPrefix(name, s.Group+".") })
+		for _, m := range misses {
+			if m.replayed {
+				continue
+			}
+			require.False(o.t, repaired && !m.late, "%s has a dead letter after the repair: #%d", name, m.id)
+			wasReplayed := slices.ContainsFunc(misses, func(other miss) bool { return other.id == m.id && other.replayed })
+			require.False(o.t, isFold && m.late && wasReplayed, "a replay is late for the fold %s: #%d", name, m.id)
 		}
 	}
 }

@@ -129,6 +129,10 @@ func (j *randomJob) drawEvents(s *modelSource) {
 		for p := range closed {
 			closed[p] = max(closed[p], newest[p]-grace)
 		}
+		readBy := run
+		if j.hurried {
+			readBy = randomRuns - 1
+		}
 		for range eventsPerRun {
 			now += j.unit * faketest.Pick[int64](j.random, 0, 0, 0, 1, 4, 5, 5, 15)
 			key, producer := j.random.IntN(len(j.keys)), faketest.Pick(j.random, 0, 0, 1, 2)
@@ -138,8 +142,8 @@ func (j *randomJob) drawEvents(s *modelSource) {
 			newest[p] = max(newest[p], v.At)
 			closed[p] = max(closed[p], newest[p]-grace)
 			e := modelEvent{item: v, key: j.keys[key], time: v.At, place: max(v.At, closed[p]), lane: fmt.Sprint(s.topic, p)}
-			tolerance := slices.Min(s.grace[:run+1])
-			if s.inLogOrder(run) {
+			tolerance := slices.Min(s.grace[:readBy+1])
+			if s.inLogOrder(readBy) {
 				tolerance = modelMinute
 				if e.place-e.time <= modelMinute {
 					e.shift = e.place - e.time

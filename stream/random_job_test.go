@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -24,6 +25,7 @@ type randomPlan struct {
 	partitions [2]int32 // of the sources "a" and "b", at first
 
 	changesGrace, addsPartitions bool // between the runs
+	hurried                      bool // some functions are slow, and a run ends before all steps have processed its input
 
 	// These select a version of the same job.
 	run      int
@@ -114,7 +116,7 @@ func newRandomJob(seed uint64, config stream.Config, operations int, partitionsO
 }
 
 func (p randomPlan) draw() *randomJob {
-	j := &randomJob{Job: stream.NewJob("random", p.config), randomPlan: p, random: rand.New(rand.NewPCG(p.seed, 0)), predictable: true,
+	j := &randomJob{Job: stream.NewJob("random", p.config), randomPlan: p, random: rand.New(rand.NewPCG(p.seed, 0)), predictable: !p.hurried || !p.changesGrace,
 		senders: map[string]*sender{}, consumers: map[string]*consumer{}, want: map[string][]modelEvent{}}
 	j.unit = faketest.Pick[int64](j.random, 1, 10_000)
 	for _, i := range j.random.Perm(len(randomKeys))[:4] {
@@ -244,6 +246,9 @@ func (j *randomJob) failure() (bad func(item) bool, check func(item) error) {
 	remainder, panics := j.random.Int64N(8), j.oneIn(4)
 	bad = func(v item) bool { return j.config.DeadLetters && v.N%5 == remainder }
 	return bad, func(v item) error {
+		if j.hurried && remainder%2 == 0 && j.run < randomRuns-1 {
+			time.Sleep(300 * time.Millisecond)
+		}
 		if j.repaired || !bad(v) {
 			return nil
 		}

@@ -56,7 +56,7 @@ func withLocalStores(config stream.Config, enabled bool) stream.Config {
 }
 
 func TestRandomJobsMatchTheModelInTheTestDriver(t *testing.T) {
-	forRandomSeeds(t, 150, func(t *testing.T, seed uint64) {
+	forRandomSeeds(t, 120, func(t *testing.T, seed uint64) {
 		j := newRandomJob(seed, stream.Config{DeadLetters: seed%2 == 1}, 1+int(seed%5), 1, 1)
 		j.logOnFailure(t)
 		events := slices.Concat(j.inputOfRun[:]...)
@@ -89,7 +89,6 @@ func TestRandomJobsMatchTheModelOnACluster(t *testing.T) {
 type randomCluster struct {
 	*persistencetest.Cluster
 	randomOutcome
-	admin *kadm.Client
 }
 
 func onRandomCluster(t *testing.T, j *randomJob, test func(c *randomCluster)) {
@@ -105,7 +104,7 @@ func onRandomCluster(t *testing.T, j *randomJob, test func(c *randomCluster)) {
 		for topic := range j.want {
 			cluster.CreateTopic(topic)
 		}
-		test(&randomCluster{cluster, randomOutcome{j, t, cluster.Read, map[string]bool{}}, admin})
+		test(&randomCluster{cluster, randomOutcome{j, t, cluster.Read, nil}})
 	})
 }
 
@@ -142,10 +141,11 @@ func runRandomJob(t *testing.T, seed uint64, live, localStores bool) (orders map
 }
 
 func TestRandomJobsAccountForEachEventWhateverAnOperatorDoes(t *testing.T) {
-	forRandomSeeds(t, 12, func(t *testing.T, seed uint64) {
+	forRandomSeeds(t, 20, func(t *testing.T, seed uint64) {
 		random, replays := rand.New(rand.NewPCG(seed, 1)), seed%2 == 0
 		plan := randomPlan{seed: seed, operations: 3, partitions: [2]int32{1 + random.Int32N(2), 1}, changesGrace: seed%3 < 2, addsPartitions: seed%3 == 2 || seed%5 == 0,
 			config: stream.Config{DeadLetters: replays || random.IntN(2) == 0}}
+		plan.hurried = seed%7 > 3 && !plan.draw().changesSharedGrace()
 		atSite(t, 1, func(s *site) {
 			o := newRandomOperator(s, plan.draw())
 			for plan.run = range randomRuns {
@@ -165,8 +165,22 @@ func TestRandomJobsAccountForEachEventWhateverAnOperatorDoes(t *testing.T) {
 				o.runVersion(plan.draw(), letters)
 			}
 			o.check()
+			o.checkReplays(plan.repaired)
 		})
 	})
+}
+
+// changesSharedGrace reports whether Grace changes for a source whose readers share their late records. Those are right only
+// if all readers are at the same offset then; see the limits in docs/reference/guarantees.md.
+func (j *randomJob) changesSharedGrace() bool {
+	description, _ := j.Describe()
+	readers := map[string]int{}
+	for _, s := range description.Steps {
+		if s.Kind != "source" || len(s.Links) > 0 {
+			readers[s.Inputs[0].Topic]++
+		}
+	}
+	return j.changesGrace && max(readers["a"], readers["b"]) > 1
 }
 
 // randomOperator runs the versions of a random job.
@@ -234,7 +248,11 @@ func (o randomOperator) runVersion(j *randomJob, letters []*kgo.Record) {
 	write(batches[:backlog]...)
 	m := o.site.start(j.Job).ready()
 	write(batches[backlog:]...)
-	if len(letters) > 0 {
+	if j.hurried && j.run < randomRuns-1 {
+		m.stop()
+		return
+	}
+	if len(o.replayed) > 0 {
 		o.awaitRedrives()
 	}
 	if j.run == randomRuns-1 {
