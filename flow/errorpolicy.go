@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/flow/internal/engine"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // ErrorPolicy says what happens to an event whose fold fails (a poison pill). Under every
@@ -67,6 +68,9 @@ func (e *FoldError) Error() string {
 	}
 	if e.Offset < 0 {
 		return fmt.Sprintf("flow: the timer %q of key %q in partition %d of %s failed: %v", e.Timer, e.Key, e.Partition, e.Topic, e.Err)
+	}
+	if string(e.Key) == jobstep.PlaceholderKey {
+		return fmt.Sprintf("flow: event %d of partition %d of %s failed after %d attempts: %v", e.Offset, e.Partition, e.Topic, e.Attempts, e.Err)
 	}
 	return fmt.Sprintf("flow: event %d of partition %d of %s, key %q, failed after %d attempts: %v", e.Offset, e.Partition, e.Topic, e.Key, e.Attempts, e.Err)
 }

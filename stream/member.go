@@ -190,6 +190,7 @@ func (m *Member) Run(ctx context.Context) error {
 		maintaining.Go(func() { report(m.maintain(running)) })
 		if !m.job.config.Bounded {
 			maintaining.Go(func() { report(m.runRedrives(running)) })
+			m.awaitRedrives(running)
 		}
 		for _, follower := range m.followers {
 			maintaining.Go(func() { report(follower.run(running)) })

@@ -65,7 +65,7 @@ func TestAdviceForAQuietPartition(t *testing.T) {
 		s.expect("a 1", "b 1")
 		s.epoch = time.Now()
 		s.send("visits", 1, -2, "delayed")
-		s.awaitAdvice("raise Source.IdleTimeout above the producers' longest delay")
+		s.awaitAdvice("no setting takes it back", "raise Source.IdleTimeout above the producers' longest delay")
 		m.stop()
 
 		time.Sleep(10 * time.Minute)

@@ -87,8 +87,8 @@ func (s *step) rules(layout Step) *jobstep.Rules {
 	return rules
 }
 
-// placeholderKey is the key of records that get no state. Errors and dead letters show it.
-var placeholderKey = []byte("(none)")
+// placeholderKey is the key of records that get no state. Dead letters show it.
+var placeholderKey = []byte(jobstep.PlaceholderKey)
 
 // keyOf returns the key of a source's record. One key for all records keeps the outputs of a source's step in their order.
 // All readers of a source must agree on its time, so a record without a key must move it too.

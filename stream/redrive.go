@@ -58,6 +58,35 @@ func (m *Member) runRedrives(ctx context.Context) error {
 	return nil
 }
 
+// redrivePatience is how long a starting member waits for replayed records. It outlasts the session of a crashed member.
+const redrivePatience = time.Minute
+
+// awaitRedrives waits until the replayed records are passed on, so that a backlog does not close their windows first.
+func (m *Member) awaitRedrives(ctx context.Context) {
+	s := m.job.redriveStep()
+	limited, cancel := context.WithTimeout(ctx, redrivePatience)
+	defer cancel()
+	defer m.updateHealth(func(h *Health) { h.Starting = "" })
+	for {
+		pending, err := admin.HasPending(limited, m.client, s.Group, s.Inputs[0].Topic, hasConsumers)
+		if err == nil && !pending || err != nil && admin.IsFinal(err) {
+			return
+		}
+		m.updateHealth(func(h *Health) { h.Starting = "passing on the records of fencectl redrive" })
+		if !admin.Sleep(limited, 200*time.Millisecond) {
+			break
+		}
+	}
+	if ctx.Err() == nil {
+		m.log.Warn("starting the steps before all replayed records are passed on, so some may be late again", "topic", s.Inputs[0].Topic, "waited", redrivePatience)
+	}
+}
+
+// hasConsumers is false for a receipt; see format.StreamLetter.
+func hasConsumers(record *kgo.Record) bool {
+	return format.LastHeader(record.Headers, format.StreamConsumers) != nil
+}
+
 // prepareRedrives creates the state topic if there is something to replay, and reports whether both topics exist.
 func (m *Member) prepareRedrives(ctx context.Context, s Step) bool {
 	partitions, _, err := admin.Topics(ctx, m.client, s.Inputs[0].Topic, s.StateTopic)
@@ -99,6 +128,9 @@ func (j *Job) redriveSpec(log *slog.Logger) flow.Spec[[]byte] {
 
 // redrive passes a record of the topic JOB.redrive to the consumers that it names.
 func (j *Job) redrive(record *kgo.Record, log *slog.Logger) ([]jobstep.Delivery, error) {
+	if !hasConsumers(record) {
+		return nil, nil
+	}
 	group := string(format.LastHeader(record.Headers, format.StreamStep))
 	named := strings.Split(string(format.LastHeader(record.Headers, format.StreamConsumers)), ",")
 	i := slices.IndexFunc(j.steps, func(s *step) bool { return s.Group == group })

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -99,6 +100,7 @@ func (e *checker) checkJob(ctx context.Context) error {
 			e.checkGroupACLs(ctx)
 			e.checkTransactionalIDACLs(ctx)
 		}
+		e.checkEventTime(ctx, job.Job, step, partitions)
 		e.checkPrefix(ctx, partitions, job.Groups()...)
 		e.checkSnapshotsReadable(ctx, partitions)
 		if e.checkOwnTransactions(ctx, slices.Concat(step.Links, step.Outputs, []string{step.StateTopic, job.LateTopic, job.DeadLetterTopic, diagnose.OffsetsTopic})...) {
@@ -111,6 +113,23 @@ func (e *checker) checkJob(ctx context.Context) error {
 		e.checkOutputsReadable(ctx)
 	}
 	return nil
+}
+
+// checkEventTime reports the first input of a step whose committed time is in the future.
+func (e *checker) checkEventTime(ctx context.Context, job string, step stream.Step, partitions int) {
+	if step.Kind == kindSource && len(step.Links) == 0 { // it does not use the time
+		return
+	}
+	committed, _ := e.client.Offsets(ctx, step.Group) // checkOffsetsStable reports a failure
+	for id := range int32(partitions) {
+		for _, in := range inputTimes(committed, e.inputs(), id) {
+			if in.isFuture(time.Now()) {
+				e.report("event time", statusFail, "Stop the job and run fencectl reset-time --job "+job,
+					"partition %d of %s is at %s, so current events are late or wait", id, in.Topic, in.text())
+				return
+			}
+		}
+	}
 }
 
 // listTopics describes topics in one request. Each has its own error, also if access to it is denied.

@@ -54,7 +54,11 @@ The records of JOB.dead-letters and JOB.late reach only the steps and outputs of
 that have missed them: through the topic JOB.redrive, which is created if needed, or
 through their original topic, with a header that makes all other steps skip them. One
 that takes both ways counts as two records. One without an event or result is reported.
-A bounded job and --to are refused.
+A bounded job and --to are refused. JOB.redrive also shows what was replayed, so a
+later run repeats nothing, even in another group or after the offsets have expired.
+Without --overwrite, a record is reported instead of replayed if it goes to a compacted
+output, or to a compacted source in which its key has changed. A source with
+LogAppendTime needs --now.
 
 ACLs:
   dead-letter topic                     Read, Describe
@@ -64,9 +68,11 @@ ACLs:
                                         retention and size; Read to check partitioning
   topics of referenced records          Read
   for a job                             Read on JOB.definition, Describe on its
-                                        groups, Create on JOB.redrive`,
+                                        groups; Create, Read, Write on JOB.redrive;
+                                        DescribeConfigs on its topics; Read on
+                                        compacted sources`,
 	required: []string{"topic"},
-	optional: []string{"original-topic", "to", "partitioner", "now", "match", "max", "skip-malformed", "dry-run", "key-format", "group", "prefix"},
+	optional: []string{"original-topic", "to", "partitioner", "now", "overwrite", "match", "max", "skip-malformed", "dry-run", "key-format", "group", "prefix"},
 	usages: map[string]string{
 		"group":       "the redrive's own consumer group, not the service's (default TOPIC-redrive)",
 		"prefix":      "the redrive's own TransactionalIDPrefix, not the service's (default GROUP)",

@@ -18,7 +18,9 @@ stopped. The state and the sources' offsets are kept, and each event still count
 If the command is interrupted, run it again.
 
 A window that the wrong time has closed can emit a second result, with the events that
-arrive after the reset. The event from the future stays in the state until its time.
+arrive after the reset. Events that wait in a Fold or AsOf keep their order, and one
+from the future gets the last valid time of its input. In a window or join, it stays
+in the state until its own time.
 
 Each affected partition's state, and the unprocessed records of its links, are written
 again in one transaction. Choose --timeout and --transaction-timeout to suit their size.
@@ -59,11 +61,11 @@ func runResetTime(ctx context.Context, s *session) error {
 			return errProblemFound
 		}
 	}
-	found := false
+	reset := make(map[string]bool) // by step
 	r := timereset.Resetter{Client: s.client, Options: s.conn.ClientOptions(s.timeout), TransactionTimeout: s.transactionTimeout,
 		Limit: time.Now().Add(jobstep.ResetTolerance), DryRun: s.dryRun,
 		OnReset: func(step, topic string, partition int32, was int64) {
-			found = true
+			reset[step] = true
 			row := resetRow{step, partition, newInputTime(topic, was)}
 			s.out.row(row, step, topic, partition, row.text())
 		}}
@@ -72,9 +74,12 @@ func runResetTime(ctx context.Context, s *session) error {
 		if err := r.Step(ctx, step); err != nil {
 			return fmt.Errorf("reset incomplete: %w; run the command again to resume", err)
 		}
+		if reset[step.Name] && timereset.KeepsFutureEvents(step) {
+			s.note("in step %s, an event from the future keeps its time, so its result comes only then", step.Name)
+		}
 	}
 	switch {
-	case !found:
+	case len(reset) == 0:
 		s.note("no time is in the future; there is nothing to do")
 	case s.dryRun:
 		s.note("nothing was changed; stop the job, and run this without --dry-run")

@@ -192,8 +192,8 @@ func TestResetTimeReleasesTheEventsThatWaitBehindTheWrongTime(t *testing.T) {
 			for p := range partitions {
 				f.visit(p, 5, "z")
 			}
-			f.await("the waiting events", func() bool { return len(f.Read("out", 0)) == 4 })
-			require.Contains(f, []string{`"abcd"`, `"acbd"`}[:partitions], string(f.Read("out", 0)[3].Value), "b cannot go back behind the step's valid time")
+			f.await("the waiting events", func() bool { return len(f.Read("out", 0)) == 5 })
+			require.Contains(f, []string{`"afbcd"`, `"acfbd"`}[:partitions], string(f.Read("out", 0)[4].Value), "b cannot go back behind the step's valid time")
 		})
 	}
 }

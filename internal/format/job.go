@@ -17,6 +17,9 @@ const (
 	StreamRedrive = "stream.redrive"
 	// StreamTimestamp is the original timestamp of a source's record in the RedriveTopic, in decimal Unix milliseconds.
 	StreamTimestamp = "stream.timestamp"
+	// StreamLetter identifies the dead letter or late record that a record of the RedriveTopic stems from. With StreamReaders
+	// instead of StreamConsumers, that record is only the receipt for a replay to another topic.
+	StreamLetter = "stream.letter"
 )
 
 // RedriveTopic returns the topic from which a job passes records with the header StreamConsumers to those consumers.
@@ -32,7 +35,7 @@ const FlowEventTime = "flow.event-time"
 // IsJobHeader reports whether a job adds a header of this name to dead letters, late records or their replays.
 func IsJobHeader(name string) bool {
 	switch name {
-	case StreamStep, StreamConsumers, StreamReaders, StreamResult, StreamRedrive, StreamTimestamp, FlowEventTime:
+	case StreamStep, StreamConsumers, StreamReaders, StreamResult, StreamRedrive, StreamTimestamp, StreamLetter, FlowEventTime:
 		return true
 	}
 	return false

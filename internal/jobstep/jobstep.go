@@ -33,3 +33,6 @@ type Rules struct {
 
 // Attach makes a *flow.Spec the spec of a step. Package flow sets it.
 var Attach func(spec any, rules *Rules)
+
+// PlaceholderKey is the key under which a step folds the records that get no state. Error messages omit it.
+const PlaceholderKey = "(none)"

@@ -106,3 +106,11 @@ func jobEventHeaders(event *kgo.Record) []kgo.RecordHeader {
 		return format.IsJobHeader(h.Key) || slices.Contains(deadLetterHeaders, h.Key)
 	})
 }
+
+// reportedKey returns the key for an event's Failure. A step without state folds all records under one placeholder.
+func (s *Spec) reportedKey(key []byte, event *kgo.Record) []byte {
+	if s.Step != nil && event != nil && len(event.Key) > 0 {
+		return slices.Clone(event.Key)
+	}
+	return key
+}

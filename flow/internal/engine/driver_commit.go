@@ -198,6 +198,7 @@ func (t *transaction) reportDeadLetters() {
 				e := &Failure{Topic: t.d.p.Topic(), Partition: t.d.p.ID(), Offset: -1, Key: []byte(write.change.key), Attempts: cause.attempts, Err: cause.err}
 				if s.task != nil {
 					e.Topic, e.Offset = s.task.event.Topic, s.task.source.offset
+					e.Key = t.d.f.spec.reportedKey(e.Key, s.task.event)
 				} else {
 					e.Timer = cause.timer
 				}

@@ -179,7 +179,8 @@ func (m *timeMonitor) logWatermark(s *timeStatus, now time.Time) {
 		m.log.Info("the watermark is no longer held back")
 	case verdict == watermark.Idle && m.notices.idle.due(now):
 		detailed().Info("timers and windows wait for a later event; to finish them without one, set " +
-			s.Step.Say("Spec.IdleTimeout or Spec.Bounded where the events are read first", "Source.IdleTimeout or Config.Bounded"))
+			s.Step.Say("Spec.IdleTimeout or Spec.Bounded where the events are read first", "Source.IdleTimeout or Config.Bounded; "+
+				"the newest events of a Fold wait too, and with AnyOrder, which can be added in a rolling deploy, further ones do not"))
 	}
 }
 

@@ -181,6 +181,7 @@ func (cfg *workerConfig) callError(c *call) error {
 	e := &Failure{Topic: cfg.topic, Partition: cfg.partition, Offset: -1, Key: []byte(c.key), Timer: timer.UserName(c.timer), Attempts: c.attempts, Err: c.err}
 	if c.task != nil {
 		e.Topic, e.Offset, e.Timer = cfg.sequencer.inputOf(c.task).Topic, c.task.source.offset, ""
+		e.Key = cfg.spec.reportedKey(e.Key, c.task.event)
 	}
 	return cfg.spec.AsError(e)
 }

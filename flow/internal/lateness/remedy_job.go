@@ -8,7 +8,7 @@ import (
 
 // jobRemedy is Remedy for a job's step, as a text for jobstep.Rules.Say. Only the settings of a source decide what is late.
 func (s Settings) jobRemedy(c Cause, e Event) string {
-	grace := fmt.Sprintf("raise Source.Grace of {source} to %v", e.Behind())
+	grace := fmt.Sprintf("raise Source.Grace of {source} to %v, which reopens no closed window", e.Behind())
 	switch ahead := duration(e.InputTime - e.Wall); {
 	case ahead > max(s.Grace, jobstep.ResetTolerance):
 		return fmt.Sprintf("event time is %v in the future, so current events stay late until the clock catches up; to recover sooner, %s; %s",
@@ -16,10 +16,13 @@ func (s Settings) jobRemedy(c Cause, e Event) string {
 	case s.Step.Source == "":
 		return "an earlier step has passed the event on behind its time, or it was replayed after its window had closed; " +
 			fmt.Sprintf("to wait for such events, raise Source.Grace of their source by %v", e.Behind())
+	case s.Grace > 0 && e.Behind() <= s.Grace:
+		return fmt.Sprintf("the event is within Source.Grace of {source}, but its time had closed before that was raised to %v; this ends by itself as event time advances", s.Grace)
 	case c == ClockAhead:
 		return "a record of {source} was ahead of its time; " + s.SkewAdvice()
 	case c == IdleTimeout:
-		return "the time of {source} follows the wall clock while it is quiet; raise Source.IdleTimeout above the producers' longest delay"
+		return "the time of {source} follows the wall clock while it is quiet, and no setting takes it back, so events before it stay late; " +
+			"to count them in their windows, run the job under a new name; for later events, raise Source.IdleTimeout above the producers' longest delay"
 	case c == DisorderOrClockAhead, e.MovedBy != nil && e.explainedBy(e.MovedBy.Step):
 		return "if the record that moved the time of {source} was ahead, correct its producer's clock; otherwise " + grace
 	}

@@ -1,5 +1,6 @@
 // Package exactjson is encoding/json without its silent changes: a value is kept, or the error says what would change and
-// what to do. Each verdict depends on that value alone. Values that encoding/json keeps have the same bytes here.
+// what to do. Each verdict depends on that value alone. Values that encoding/json keeps have the same bytes here,
+// except that large Stored values have no HTML escapes.
 package exactjson
 
 import (
@@ -37,7 +38,7 @@ func For(t reflect.Type) (External, Stored) {
 
 // Marshal fails if the JSON would lack or misstate a part of the value that its type does not omit on purpose.
 func (e External) Marshal(value any) ([]byte, error) {
-	data, err := marshal(e.root, value)
+	data, err := marshal(e.root, value, json.Marshal)
 	if err != nil || e.root.isPlain || value == nil {
 		return data, err
 	}
@@ -101,7 +102,7 @@ func normalize(data []byte, root *node) []byte {
 
 // Marshal fails if Unmarshal would not restore the value.
 func (s Stored) Marshal(value any) ([]byte, error) {
-	data, err := marshal(s.root, value)
+	data, err := marshal(s.root, value, marshalShort)
 	if err != nil || s.root.isPlain || value == nil {
 		return data, err
 	}
@@ -149,7 +150,12 @@ func (s Stored) readBack(data []byte, target any) (err error) {
 // MarshalDecoded is like Marshal, for a value that External.Unmarshal has decoded from original. It returns that document
 // unless the value's own encoding restores all of it, even what its methods have put into omitted fields.
 func (s Stored) MarshalDecoded(value any, original []byte) ([]byte, error) {
-	data, err := marshal(s.root, value)
+	data, err := marshal(s.root, value, marshalShort)
+	if len(data) > len(original)+maxGrowth { // as with many fields that the document omits
+		if forwarded := normalize(original, s.root); forwarded != nil {
+			return forwarded, nil
+		}
+	}
 	if err == nil && s.root.isPlain {
 		return data, nil
 	}
@@ -169,15 +175,31 @@ var (
 	replacement = []byte(`\ufffd`)
 )
 
-// marshal is json.Marshal, except for strings that are not valid UTF-8.
-func marshal(root *node, value any) ([]byte, error) {
+// maxGrowth is by how many bytes a value may exceed its source's record, and still fit the topics of a job.
+const maxGrowth = 16 << 10
+
+// marshalShort is json.Marshal, but does not spend six bytes on each <, > and & of a large value.
+func marshalShort(value any) ([]byte, error) {
 	data, err := json.Marshal(value)
+	if len(data) <= maxGrowth || !bytes.Contains(data, []byte(`\u00`)) {
+		return data, err
+	}
+	var short bytes.Buffer
+	encoder := json.NewEncoder(&short)
+	encoder.SetEscapeHTML(false)
+	err = encoder.Encode(value)
+	return bytes.TrimSuffix(short.Bytes(), []byte("\n")), err
+}
+
+// marshal is encode, except for strings that are not valid UTF-8.
+func marshal(root *node, value any, encode func(any) ([]byte, error)) ([]byte, error) {
+	data, err := encode(value)
 	if err != nil || !bytes.Contains(data, replacement) {
 		return data, err
 	}
 	marked := beforeMarshal.copyOf(reflect.ValueOf(value), nodeOf(reflect.TypeOf(value)))
 	hasMarks := bytes.Contains(data, []byte(keyMarker)) // MarshalVerbatim expands its own
-	data, err = json.Marshal(marked.Interface())
+	data, err = encode(marked.Interface())
 	if err != nil {
 		return nil, err
 	}

@@ -2,6 +2,7 @@ package redrive
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"strconv"
 	"strings"
@@ -76,6 +77,7 @@ func (l DeadLetter) addressRecord(r *kgo.Record, now time.Time) {
 		return
 	}
 	r.Timestamp = time.Time{}
+	set(format.StreamLetter, l.id())
 	// If the record fails again, its dead letter copies these headers, and must name nobody who has had it.
 	r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == format.StreamReaders })
 	set(format.StreamConsumers, strings.Join(l.consumers, ","))
@@ -88,6 +90,26 @@ func (l DeadLetter) addressRecord(r *kgo.Record, now time.Time) {
 	case !failedAgain:
 		set(format.StreamTimestamp, strconv.FormatInt(l.OriginalTime.UnixMilli(), 10))
 	}
+}
+
+// id is the value of format.StreamLetter. The timestamp tells the letters of a recreated topic apart.
+func (l DeadLetter) id() string {
+	return fmt.Sprintf("%s,%d,%d,%d", l.Topic, l.Partition, l.Offset, l.Timestamp.UnixMilli())
+}
+
+// withReceipts appends a receipt for each of the letters that goes to a source or link, since those are not kept for ever.
+func withReceipts(records []*kgo.Record, letters []DeadLetter) []*kgo.Record {
+	records = slices.Clone(records)
+	for _, l := range letters {
+		if len(l.readers) > 0 {
+			records = append(records, &kgo.Record{Topic: format.RedriveTopic(l.job), Headers: []kgo.RecordHeader{
+				{Key: format.StreamStep, Value: format.LastHeader(l.Headers, format.StreamStep)},
+				{Key: format.StreamReaders, Value: []byte(strings.Join(l.readers, ","))},
+				{Key: format.StreamLetter, Value: []byte(l.id())},
+			}})
+		}
+	}
+	return records
 }
 
 // firstListings has the first late record that lists an event for a consumer or reader. Two steps can both list it while

@@ -54,6 +54,14 @@ func (p *Plan) checkJob(ctx context.Context, l DeadLetter) error {
 	case job.Bounded:
 		p.Problems = append(p.Problems, fmt.Errorf("job %s has run with Config.Bounded, and takes no records after its end: fix the cause, and run it under a new name", l.job))
 	case len(l.readers) > 0 && !l.isFromLink():
+		settings, err := p.settingsOf(ctx, l.Origin.Topic)
+		if err != nil {
+			return err
+		}
+		if settings["message.timestamp.type"] == "LogAppendTime" && !p.cfg.UseCurrentTime {
+			p.Problems = append(p.Problems, fmt.Errorf("source %s has message.timestamp.type=LogAppendTime, so replayed events get the current time, "+
+				"and without Source.Time count in the current windows: pass --now to accept that", l.Origin.Topic))
+		}
 		return p.checkReaders(ctx, job, l.Origin.Topic)
 	}
 	return nil

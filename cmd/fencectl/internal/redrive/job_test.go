@@ -36,6 +36,10 @@ func replayed(t *testing.T, r *kgo.Record, first firstListings) string {
 		r := c.recordFor(part, c.destination(part, new(target)))
 		text := fmt.Sprintf("%s/%d@%d", r.Topic, r.Partition, max(r.Timestamp.UnixMilli(), 0))
 		for _, h := range r.Headers {
+			if h.Key == "stream.letter" {
+				require.Equal(t, l.id(), string(h.Value))
+				continue
+			}
 			text += fmt.Sprintf(" %s=%s", h.Key, h.Value)
 		}
 		all = append(all, text)

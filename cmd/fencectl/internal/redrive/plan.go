@@ -28,21 +28,25 @@ type Plan struct {
 	topic       kadm.TopicDetail   // the dead-letter topic
 	first       firstListings      // nil without a job's late events
 	checked     map[[2]string]bool // see checkJob
+
+	withheld      withheld
+	redriveTopics map[string]bool                      // whether that of each job exists
+	settings      map[string]map[string]string         // see settingsOf
+	newest        map[TopicPartition]map[string]digest // see isCurrent
 }
 
 // NewPlan reads and validates the pending dead letters in the given partitions of t, the dead-letter
 // topic. It writes nothing. Failed validations are returned in Plan.Problems, not as an error.
 func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.TopicDetail, partitions []int32) (*Plan, error) {
 	p := &Plan{cfg: cfg, client: client, topic: t, checked: make(map[[2]string]bool),
+		withheld: make(withheld), redriveTopics: make(map[string]bool),
+		settings: make(map[string]map[string]string), newest: make(map[TopicPartition]map[string]digest),
 		lastOffsets: make(map[int32]int64), targets: make(map[string]*target), Tally: newTally()}
 	committed, err := p.committedOffsets(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if len(committed[p.cfg.Topic]) == 0 {
-		p.client.Note("group %s has no offsets for topic %s, so it starts at the earliest dead letter; if it has run before, its offsets have expired (offsets.retention.minutes) and dead letters would be replayed again",
-			p.cfg.Group, p.cfg.Topic)
-	}
+	mayRepeat := len(committed[p.cfg.Topic]) == 0
 	originals := newOriginalReader(client)
 	for _, id := range partitions {
 		if p.cfg.MaxRecords > 0 && p.Tally.TotalReplayed() >= p.cfg.MaxRecords {
@@ -65,6 +69,11 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 			case !p.cfg.selects(l):
 				p.Tally.Skipped++
 			default:
+				if mayRepeat && l.job == "" { // a job has receipts
+					mayRepeat = false
+					p.client.Note("group %s has no offsets for topic %s, so it starts at the earliest dead letter; if it has run before, its offsets have expired (offsets.retention.minutes) and dead letters would be replayed again",
+						p.cfg.Group, p.cfg.Topic)
+				}
 				if lookupErr = p.add(ctx, l, originals); lookupErr != nil {
 					return false
 				}
@@ -82,6 +91,9 @@ func NewPlan(ctx context.Context, client *cluster.Client, cfg Config, t kadm.Top
 // add plans a selected dead letter.
 func (p *Plan) add(ctx context.Context, l DeadLetter, originals *originalReader) error {
 	if err := p.noteListings(ctx, l); err != nil {
+		return err
+	}
+	if err := p.withhold(ctx, l, originals); err != nil {
 		return err
 	}
 	parts, err := p.partsOf(ctx, l, originals, &p.Tally)
@@ -117,9 +129,14 @@ func (p *Plan) partsOf(ctx context.Context, l DeadLetter, originals *originalRea
 	} else if !errors.Is(err, errOriginalGone) {
 		return nil, err
 	}
+	parts, reasons := p.withheld.filter(parts)
 	if err != nil {
-		tally.addFailure(l, err)
-	} else if len(parts) == 0 {
+		reasons = append(reasons, err)
+	}
+	for _, reason := range reasons {
+		tally.addFailure(l, reason)
+	}
+	if len(parts)+len(reasons) == 0 {
 		tally.Skipped++
 	}
 	return parts, nil

@@ -44,8 +44,8 @@ type replayer struct {
 // done. opts are the connection options, and warnings are logged to logOutput. The Tally counts what
 // was committed, even if there is an error.
 func (p *Plan) Replay(ctx context.Context, opts []kgo.Opt, logOutput io.Writer) (Tally, error) {
-	for name, t := range p.targets {
-		if t.create {
+	for name, exists := range p.redriveTopics {
+		if !exists {
 			if err := p.createRedriveTopic(ctx, name); err != nil {
 				return newTally(), err
 			}
@@ -134,13 +134,19 @@ func (r *replayer) replayBatch(ctx context.Context, p *persistence.Partition, re
 			bytes += len(l.Key) + len(l.Value)
 		}
 	}
-	for err = p.Apply(ctx, batch); err != nil; err = p.Apply(ctx, batch) {
+	apply := func() error {
+		return p.Apply(ctx, persistence.Batch{Through: batch.Through, Outputs: withReceipts(batch.Outputs, sent)})
+	}
+	for err = apply(); err != nil; err = apply() {
 		refused, ok := errors.AsType[*persistence.RefusedError](err)
 		if !ok {
 			return 0, err
 		}
 		for _, record := range slices.Backward(refused.Records) { // retry without the rejected records
 			i := record.Output
+			if i >= len(sent) { // a receipt
+				return 0, err
+			}
 			tally.addFailure(sent[i], record.Err)
 			sent, batch.Outputs = slices.Delete(sent, i, i+1), slices.Delete(batch.Outputs, i, i+1)
 		}

@@ -24,7 +24,6 @@ import (
 // records.
 type target struct {
 	partitions       int                  // 0 if the topic does not exist
-	create           bool                 // it is a job's redrive topic, and Replay must create it
 	retention        time.Duration        // 0 if unlimited, unknown or irrelevant because of Config.UseCurrentTime
 	maxMessageBytes  int                  // max.message.bytes, or 0 if unknown
 	firstByPartition map[int32]DeadLetter // first dead letter for each partition, for error messages
@@ -63,7 +62,7 @@ func (p *Plan) targetFor(ctx context.Context, l DeadLetter) (*target, error) {
 	}
 	to := &target{partitions: len(t.Partitions), firstByPartition: make(map[int32]DeadLetter), misplaced: make(map[string]int)}
 	if to.partitions > 0 {
-		settings, err := p.client.OptionalTopicConfig(ctx, name)
+		settings, err := p.settingsOf(ctx, name)
 		if err != nil {
 			return nil, err
 		}
@@ -73,7 +72,6 @@ func (p *Plan) targetFor(ctx context.Context, l DeadLetter) (*target, error) {
 		}
 	}
 	if len(l.consumers) > 0 {
-		to.create = to.partitions == 0
 		to.partitions = 1
 	}
 	p.targets[name] = to

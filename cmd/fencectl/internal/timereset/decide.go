@@ -30,6 +30,9 @@ func resetMetadata(metadata string, watermark, limit int64) string {
 	m, _ := format.ParseMetadata(metadata)
 	if m.Watermark > limit {
 		metadata = withoutFields(metadata, "watermark", "grace")
+		if m.Grace != nil { // without the time up to which windows have closed
+			metadata += ";grace=" + format.Grace{Period: m.Grace.Period}.String()
+		}
 	}
 	if m.StreamTime > limit {
 		metadata = withoutFields(metadata, "time") + ";time=" + strconv.FormatInt(floorOf(watermark, limit), 10)
@@ -50,14 +53,17 @@ func withoutFields(metadata string, names ...string) string {
 type linkTail struct {
 	committed, limit int64
 
-	newest    map[int]*kgo.Record // the last announcement of each sending partition
-	recalled  map[int]int64       // the last time that each has announced before the committed offset
-	pending   []*kgo.Record       // corrected copies of the records from that offset on, with their offsets
-	corrected bool                // pending differs from the log
+	newest    map[int]*kgo.Record            // the last announcement of each sending partition
+	recalled  map[int]int64                  // the last time that each has announced before the committed offset
+	pending   []*kgo.Record                  // corrected copies of the records from that offset on, with their offsets
+	corrected bool                           // pending differs from the log
+	times     map[*kgo.Record]format.Rekeyed // of the events in pending, before the correction
+	valid     validTime
 }
 
 func newLinkTail(committed, limit int64) *linkTail {
-	return &linkTail{committed: committed, limit: limit, newest: make(map[int]*kgo.Record), recalled: make(map[int]int64)}
+	return &linkTail{committed: committed, limit: limit, newest: make(map[int]*kgo.Record), recalled: make(map[int]int64),
+		times: make(map[*kgo.Record]format.Rekeyed)}
 }
 
 // add takes the next record.
@@ -66,12 +72,23 @@ func (t *linkTail) add(r *kgo.Record) {
 	announces := err == nil && format.IsWatermarkRecord(r)
 	if announces {
 		t.newest[w.Partition] = r
+		if w.Time == 0 { // as after an earlier reset
+			t.valid.jumped = false
+		}
+	}
+	times, err := format.ParseRekeyed(format.RekeyedHeader(r))
+	isEvent := err == nil && !announces
+	if isEvent {
+		t.valid.add(times.EventTime, t.limit)
 	}
 	switch {
 	case r.Offset >= t.committed:
 		copied, changed := withoutTimesAbove(r, t.limit)
 		t.pending = append(t.pending, copied)
 		t.corrected = t.corrected || changed
+		if isEvent {
+			t.times[copied] = times
+		}
 	case announces:
 		t.recalled[w.Partition] = w.Time
 	}

@@ -8,7 +8,7 @@ import (
 
 func TestResetMetadataChangesOnlyTimesInTheFuture(t *testing.T) {
 	const start, limit = "persistence:1;end=3;unknown=9;", 100
-	require.Equal(t, start+"time=1", resetMetadata(start+"time=900;watermark=900;grace=5,895,0", 900, limit))
+	require.Equal(t, start+"grace=5;time=1", resetMetadata(start+"time=900;watermark=900;grace=5,895,0", 900, limit))
 	require.Equal(t, start+"watermark=50;grace=5;time=50", resetMetadata(start+"time=900;watermark=50;grace=5", 50, limit))
 	require.Equal(t, start+"time=100", resetMetadata(start+"time=100", 50, limit))
 }
@@ -16,6 +16,7 @@ func TestResetMetadataChangesOnlyTimesInTheFuture(t *testing.T) {
 func FuzzOwnTime(f *testing.F) {
 	f.Add([]byte("flow.rekeyed\x065,9"))
 	f.Fuzz(func(t *testing.T, event []byte) {
+		require.LessOrEqual(t, len(topicOf(event)), len(event))
 		at, _ := ownTime(event)
 		require.GreaterOrEqual(t, at, int64(0))
 	})

@@ -15,17 +15,18 @@ import (
 
 // stateIndex describes a partition of a state topic, from its last rebuild on.
 type stateIndex struct {
-	last   *kgo.Record        // nil if it is empty
-	newest map[string]int64   // the offset of each key's newest record
-	folded map[inputKey]int64 // the source offsets that the committed offset has not passed, because it waits for the slowest key
-	inputs format.InputSummary
-	future futureEntries
+	last    *kgo.Record        // nil if it is empty
+	newest  map[string]int64   // the offset of each key's newest record
+	folded  map[inputKey]int64 // the source offsets that the committed offset has not passed, because it waits for the slowest key
+	inputs  format.InputSummary
+	waiting waitingEntries
+	valid   validTime // of the primary input
 }
 
 type inputKey struct{ topic, key string }
 
 func newStateIndex() stateIndex {
-	return stateIndex{newest: make(map[string]int64), folded: make(map[inputKey]int64), future: make(futureEntries)}
+	return stateIndex{newest: make(map[string]int64), folded: make(map[inputKey]int64), waiting: make(waitingEntries)}
 }
 
 // add takes the next record. inputs has the primary one first.
@@ -36,8 +37,9 @@ func (s *stateIndex) add(r *kgo.Record, inputs []*input, limit int64) {
 		s.newest[string(r.Key)] = r.Offset
 	}
 	s.last = r
-	s.future.add(r, limit)
+	s.waiting.add(r, limit)
 	s.inputs.Add(r.Headers)
+	s.valid.add(s.inputs.StreamTimes[format.Primary], limit)
 	_, source, _ := format.SplitHeaders(r.Headers)
 	for i, in := range inputs {
 		if i > 0 {

@@ -6,6 +6,7 @@
 package timereset
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,6 +19,7 @@ import (
 
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/wire"
 	"github.com/kafkafence/persistence/stream"
@@ -172,7 +174,7 @@ func (p *partition) write(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	waiting := state.future.plan(floorOf(p.inputs[0].was.Watermark, limit), limit)
+	waiting := p.planMoves(&state)
 	if anyAbove(state.inputs.StreamTimes, limit) || len(waiting.keys) > 0 {
 		if err := p.copyState(ctx, &state, waiting); err != nil {
 			return err
@@ -183,7 +185,6 @@ func (p *partition) write(ctx context.Context) error {
 	var offsets []wire.Offsets
 	for _, in := range p.inputs {
 		if in.tail != nil {
-			in.tail.pending = slices.DeleteFunc(in.tail.pending, state.hasFolded)
 			if err := p.replaceTail(ctx, in); err != nil {
 				return err
 			}
@@ -199,6 +200,39 @@ func (p *partition) write(ctx context.Context) error {
 		return err
 	}
 	return p.producer.End(ctx)
+}
+
+// KeepsFutureEvents reports whether an event from the future keeps its time in a step, because that selects its window or partners.
+func KeepsFutureEvents(step stream.Step) bool {
+	return step.Kind == "count" || step.Kind == "aggregate" || step.Kind == "join"
+}
+
+// planMoves completes the unprocessed records of the links, and returns the new places of the stored events.
+func (p *partition) planMoves(state *stateIndex) moves {
+	limit := p.Limit.UnixMilli()
+	m := moves{make(map[string][]byte), make(map[format.CollectionID]int64)}
+	queued := state.waiting.queues(m)
+	lastValid := make(map[string]int64)
+	for _, in := range p.inputs {
+		if in.tail == nil {
+			continue
+		}
+		lastValid[in.topic.Topic] = in.tail.valid.at
+		in.tail.pending = slices.DeleteFunc(in.tail.pending, state.hasFolded)
+		for _, r := range in.tail.pending {
+			if times, isEvent := in.tail.times[r]; isEvent && !KeepsFutureEvents(p.step) {
+				queued.addPending(r, times)
+			}
+		}
+	}
+	now := limit - jobstep.ResetTolerance.Milliseconds()
+	for id, events := range queued {
+		if KeepsFutureEvents(p.step) {
+			events = slices.DeleteFunc(events, func(e queuedEvent) bool { return e.own > limit })
+		}
+		moveBack(events, floorOf(p.inputs[0].was.Watermark, limit), cmp.Or(lastValid[id.topic], state.valid.at, now), limit)
+	}
+	return m
 }
 
 func (p *partition) replaceTail(ctx context.Context, in *input) error {

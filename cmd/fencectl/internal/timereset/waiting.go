@@ -14,16 +14,16 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 )
 
-// An ordinary event that follows one from the future can get its place there, and would wait for it after the reset. This
-// file moves such events back to their own time. It does no I/O. See "Waiting events" in docs/reference/format.md.
+// This file reads and moves the events that wait in a state topic. It does no I/O. See "Waiting events" in docs/reference/format.md.
 
 const (
-	timeBytes    = 8 // at the start of a waiting event's subkey
+	timeBytes    = 8   // at the start of a waiting event's subkey
+	headBytes    = 300 // of a stored event, which include its topic
 	waitingTimer = "\x00waiting"
 )
 
-// futureEntries holds the entries of the events that wait for a time in the future, by record key.
-type futureEntries map[string]waitingEntry
+// waitingEntries holds the entries of waiting events, by record key.
+type waitingEntries map[string]waitingEntry
 
 type waitingEntry struct {
 	id     format.CollectionID
@@ -32,16 +32,23 @@ type waitingEntry struct {
 }
 
 // add takes the next record of a state topic.
-func (f futureEntries) add(r *kgo.Record, limit int64) {
+func (f waitingEntries) add(r *kgo.Record, limit int64) {
 	delete(f, string(r.Key))
 	if r.Value == nil || string(format.LastHeader(r.Headers, format.FlowCodec)) != format.WaitingTag {
 		return
 	}
 	id, subkey, err := format.ParseKey(format.KindEntry, r.Key)
-	if err == nil && len(subkey) >= timeBytes && binary.BigEndian.Uint64([]byte(subkey)) > uint64(limit) {
-		f[string(r.Key)] = waitingEntry{id, subkey, bytes.Clone(r.Value)}
+	if err != nil || len(subkey) < timeBytes {
+		return
 	}
+	value := r.Value
+	if placeOf(subkey) <= limit {
+		value = value[:min(len(value), headBytes)]
+	}
+	f[string(r.Key)] = waitingEntry{id, subkey, bytes.Clone(value)}
 }
+
+func placeOf(subkey string) int64 { return int64(binary.BigEndian.Uint64([]byte(subkey))) }
 
 // moves says where waiting events go.
 type moves struct {
@@ -49,22 +56,39 @@ type moves struct {
 	earliest map[format.CollectionID]int64 // the lowest new time
 }
 
-// plan moves each event whose own time is at most limit to that time, but not before floor.
-func (f futureEntries) plan(floor, limit int64) moves {
-	m := moves{make(map[string][]byte), make(map[format.CollectionID]int64)}
+// queues returns the events. Moving one adds it to m.
+func (f waitingEntries) queues(m moves) queues {
+	q := make(queues)
 	for keys := slices.Sorted(maps.Keys(f)); len(keys) > 0; {
 		n, event := 1, f[keys[0]].value
 		for ; n < len(keys) && strings.HasPrefix(keys[n], keys[0]+"\x00"); n++ { // the parts of a large event
 			event = append(event, f[keys[n]].value...)
 		}
-		if own, found := ownTime(event); found && own <= limit {
-			for _, key := range keys[:n] {
-				m.add(key, f[key], max(own, floor))
-			}
+		first, parts := f[keys[0]], keys[:n]
+		own, found := ownTime(event)
+		if !found {
+			own = placeOf(first.subkey)
 		}
+		id := inputKey{topicOf(event), first.id.Key}
+		q[id] = append(q[id], queuedEvent{own, placeOf(first.subkey), func(to int64) {
+			for _, key := range parts {
+				m.add(key, f[key], to)
+			}
+		}})
 		keys = keys[n:]
 	}
-	return m
+	return q
+}
+
+// topicOf returns the topic of a stored event, whose length is the fifth number.
+func topicOf(event []byte) string {
+	var length int64
+	for range 5 {
+		var n int
+		length, n = binary.Varint(event)
+		event = event[max(n, 0):]
+	}
+	return string(event[:min(max(length, 0), int64(len(event)))])
 }
 
 func (m moves) add(key string, e waitingEntry, to int64) {
