@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/kit"
 )
 
@@ -208,7 +209,7 @@ func (r *scenarioRun) failedWrites() {
 func (r *scenarioRun) settleWithSnapshots(m *Member) {
 	r.Helper()
 	r.Settle(m)
-	for r.isJob && r.size(r.aimed().env.State) == 0 && r.nextEvent < len(r.service.Events) {
+	for r.isJob && r.stateRecords(r.aimed()) == 0 && r.nextEvent < len(r.service.Events) {
 		r.produceThird()
 		r.Settle(m)
 	}
@@ -252,12 +253,22 @@ func (r *scenarioRun) hangingTransaction() {
 	b := r.start()
 	r.produceThird()
 	time.Sleep(30 * time.Second) // long enough to finish a recovery that wrongly ignores the open transaction
+	reached := make(map[int32]int64)
 	for _, id := range partitions {
-		if env.End(env.State, id) > ends[id] {
+		reached[id] = env.End(env.State, id)
+	}
+	foreign.End(kgo.TryAbort)
+	for _, id := range partitions {
+		written := reached[id] > ends[id]
+		if written && r.isJob { // a takeover stores the step's position before it recovers
+			written = slices.ContainsFunc(env.Read(env.State, id), func(s *kgo.Record) bool {
+				return ends[id] <= s.Offset && s.Offset < reached[id] && !format.IsPosition(s.Key)
+			})
+		}
+		if written {
 			r.Errorf("partition %d was processed although an open transaction hides committed snapshots; recover the partition before writing to it", id)
 		}
 	}
-	foreign.End(kgo.TryAbort)
 	r.Settle(b)
 	r.stop(b)
 }

@@ -50,10 +50,16 @@ func (r *scenarioRun) workDone() (all []int64) {
 		if s.isSource {
 			all = append(all, r.size(s.env.Input))
 		} else {
-			all = append(all, r.size(s.env.State))
+			all = append(all, r.stateRecords(s))
 		}
 	}
 	return all
+}
+
+// stateRecords counts the records in the state topic of a job's step, apart from its positions.
+func (r *scenarioRun) stateRecords(s step) int64 {
+	r.Helper()
+	return int64(len(slices.DeleteFunc(r.Read(s.env.State), func(record *kgo.Record) bool { return format.IsPosition(record.Key) })))
 }
 
 // findTargets lets a member of a job process all events, a third at a time.

@@ -63,8 +63,7 @@ func (c *Codec[T]) Encode(value T) ([]byte, error) {
 const decodeTimeout = 10 * time.Second
 
 // Decode decodes a state. It contacts the registry only for a snapshot with an older schema, and
-// retries for ten seconds. After that the flow retries as Spec.Poison allows, and then stops without
-// writing a dead letter.
+// retries for ten seconds. It then returns a transient error, which the flow or job retries.
 func (c *Codec[T]) Decode(data []byte, _ int) (T, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), decodeTimeout)
 	defer cancel()

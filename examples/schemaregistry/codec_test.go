@@ -230,10 +230,8 @@ func TestAnOlderStateWaitsForTheRegistry(t *testing.T) {
 		}
 		r.failure.Store(503)
 		c.Produce(event)
-		require.ErrorContains(t, c.Start(upgraded).Wait(), "Service Unavailable")
-
 		member := c.Start(upgraded)
-		time.Sleep(5 * time.Second)
+		time.Sleep(2 * time.Minute) // the outage outlasts several attempts
 		r.failure.Store(0)
 		c.Settle(member)
 		require.Empty(t, c.Read("payments-dead"))
