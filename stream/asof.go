@@ -36,10 +36,8 @@ func AsOf[K comparable, L, R any](name string, events Keyed[K, L], table Keyed[K
 // asOfStep is the logic that a job adds to window.AsOfJoin.
 type asOfStep struct {
 	joinSides
-	deleted func(any) bool
-	// sortedByTime has the table's links whose rows replace each other by their own times, and not in the order of arrival.
-	sortedByTime []string
-	lastWarning  atomic.Int64 // in Unix seconds
+	deleted     func(any) bool
+	lastWarning atomic.Int64 // in Unix seconds
 }
 
 func asOf(name string, events, table keyed, types joinTypes, deleted func(any) bool) untyped {
@@ -51,7 +49,7 @@ func asOf(name string, events, table keyed, types joinTypes, deleted func(any) b
 	a := &asOfStep{joinSides: joinSides{events.link(s, leftSide, true), table.link(s, rightSide, true), s, types.pair}, deleted: deleted}
 	for i, in := range s.Inputs {
 		if sender := s.senders[i]; s.intakes[in.Topic].isTable && sender.Kind == kindSource && sender.source.leniency() != inLogOrder {
-			a.sortedByTime = append(a.sortedByTime, in.Topic)
+			a.step.sortedTables = append(a.step.sortedTables, in.Topic)
 		}
 	}
 	s.build = a.build
@@ -103,7 +101,7 @@ func (a *asOfStep) outputs(left, right *kgo.Record) ([]*kgo.Record, error) {
 	return a.step.publish(pair, arrived, pair.Time)
 }
 
-func (a *asOfStep) keepsDeletions() bool { return a.deleted != nil && len(a.sortedByTime) > 0 }
+func (a *asOfStep) keepsDeletions() bool { return a.deleted != nil && len(a.step.sortedTables) > 0 }
 
 // unchangedSince returns a jobstep.Row.Check that fails if the key's row may have been replaced or deleted after a time.
 func (a *asOfStep) unchangedSince(at int64) func(stored int64) error {
@@ -118,7 +116,7 @@ func (a *asOfStep) unchangedSince(at int64) func(stored int64) error {
 // rowOf returns the record to store for a row of the table.
 func (a *asOfStep) rowOf(ctx context.Context, record *kgo.Record, arrived arrival) (*kgo.Record, error) {
 	row := &jobstep.Row{Context: ctx, Time: arrived.place, KeepsDeletion: a.keepsDeletions()}
-	if arrived.isBehind() && (arrived.leniency == redriven || slices.Contains(a.sortedByTime, record.Topic)) {
+	if arrived.isBehind() && (arrived.leniency == redriven || slices.Contains(a.step.sortedTables, record.Topic)) {
 		row.Time = arrived.own
 		row.Check = a.unchangedSince(arrived.own)
 	}

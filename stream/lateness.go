@@ -137,39 +137,14 @@ func userHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
 	return slices.DeleteFunc(slices.Clone(headers), func(h kgo.RecordHeader) bool { return h.Key == format.StreamRedrive || h.Key == format.StreamShift })
 }
 
-// lateEvent reports that the step, or else the given links, have missed the event of a call.
-func (s *step) lateEvent(a arrival, times jobstep.Times, links []string) jobstep.Delivery {
+// lateEvent reports that the step, or else the given links, have missed the event of a call. Each reader of a source writes its
+// own record, because they are at different offsets when the grace period changes.
+func (s *step) lateEvent(times jobstep.Times, links []string) jobstep.Delivery {
 	var readers []string
-	if s.source != nil && a.leniency == strict && times.BeyondGrace && !s.source.usesWallClock() {
-		// All readers of the source find the event late, so the first writes one record for them.
-		var first *step
-		first, links, readers = s.job.readersOf(s.source)
-		if first != s {
-			return jobstep.Delivery{Late: true}
-		}
-	} else if s.Kind != kindSource {
+	if s.Kind != kindSource {
 		readers = []string{s.Group}
 	}
 	return jobstep.Delivery{Late: true, Missed: func() jobstep.Missed {
 		return jobstep.Missed{Address: append(s.address(links, readers), eventTimeHeader(times.Own))}
 	}}
-}
-
-// readersOf returns the links and the groups through which a source feeds steps other than as a table, and the first step
-// that reads it for them.
-func (j *Job) readersOf(source *source) (first *step, links, groups []string) {
-	for _, s := range j.steps {
-		if s.source != source {
-			continue
-		}
-		if s.Kind == kindSource {
-			links = slices.DeleteFunc(slices.Clone(s.Links), func(link string) bool { return s.receivers[link].isTable })
-		} else {
-			groups = append(groups, s.Group)
-		}
-		if first == nil && len(links)+len(groups) > 0 {
-			first = s
-		}
-	}
-	return first, links, groups
 }

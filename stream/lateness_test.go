@@ -397,19 +397,3 @@ func TestARowThatMissesEarlierEventsIsReported(t *testing.T) {
 		})
 	}
 }
-
-func TestEachReaderOfASourceLogsWhereItsGracePeriodChanges(t *testing.T) {
-	atSite(t, 1, func(s *site) {
-		for run, grace := range []time.Duration{time.Second, time.Minute} {
-			j := stream.NewJob("j", stream.Config{})
-			visits := wordsOf(j, "visits", grace)
-			stream.Fold("direct", stream.ByRecordKey(visits), concatenate, nil, stream.AnyOrder()).To("out", nil, nil)
-			stream.Fold("linked", stream.By(visits, firstLetter), concatenate, nil, stream.AnyOrder()).To("out", nil, nil)
-			s.send("visits", 0, run, "a")
-			m := s.start(j)
-			s.awaitRecords("out", 2*run+2)
-			m.stop()
-			require.Len(s, regexp.MustCompile("Source.Grace changes at this offset.* offset=1").FindAllString(s.logged(), -1), 2*run)
-		}
-	})
-}

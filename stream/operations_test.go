@@ -295,7 +295,7 @@ func TestAsOfSeesRowsOfTheSameTimeInTheOrderOfMerge(t *testing.T) {
 	require.Equal(t, []string{`["1",null]`, `["2","new"]`, `["3","corrected"]`, `["4",null]`, `["5","back"]`}, valuesOf[string](t, d, "out"))
 }
 
-func TestALateRecordIsWrittenOnceAndStillReachesStatelessOutputs(t *testing.T) {
+func TestALateRecordNamesEachStepOnceAndStillReachesStatelessOutputs(t *testing.T) {
 	for _, linked := range []bool{false, true} {
 		j := stream.NewJob("j", stream.Config{})
 		words := wordsOf(j, "words", time.Second)
@@ -309,7 +309,11 @@ func TestALateRecordIsWrittenOnceAndStillReachesStatelessOutputs(t *testing.T) {
 		d := driverOf(t, j)
 		require.NoError(t, errors.Join(stream.SendEvents(d, "words", word("k", "a", 5), word("k", "b", 4), word("k", "late", 3), word("k", "filtered", 3)),
 			d.AdvanceTo(second(0)), d.EndInput()))
-		require.Equal(t, []string{`"late"`, `"filtered"`}, recordValues(d.Late()))
+		want := []string{"count late", "count filtered", "fold late", "fold filtered"}
+		if linked {
+			want = append(want, "linked late", "linked filtered")
+		}
+		require.ElementsMatch(t, want, missedBy(d.Late()))
 		require.Equal(t, []string{"a", "b", "late", "filtered"}, valuesOf[string](t, d, "copy"))
 		require.Equal(t, []string{"b", "ba"}, valuesOf[string](t, d, "out"))
 		require.EqualValues(t, 2, valuesOf[wordCount](t, d, "counts")[0].Value)

@@ -69,9 +69,8 @@ func (s *step) rules(layout Step) *jobstep.Rules {
 	if s.source != nil {
 		rules.Source = s.source.topic
 		rules.HasSourceTime = s.source.timeOf != nil
-		_, links, groups := s.job.readersOf(s.source)
-		rules.SharesSource = min(len(links), 1)+len(groups) > 1 && !s.source.usesWallClock()
 	}
+	rules.SortedTables = s.sortedTables
 	rules.IsJoin = s.Kind == kindJoin
 	rules.AnyOrder = !s.InOrder && !rules.IsJoin
 	address := s.address(nil, []string{s.Group})
@@ -142,7 +141,7 @@ func (s *step) foldRecord(ctx context.Context, k stepKey, record *kgo.Record, fo
 		}
 	}
 	k.Unchanged()
-	k.Emit(jobstep.Bundle(s.lateEvent(a, times, nil)))
+	k.Emit(jobstep.Bundle(s.lateEvent(times, nil)))
 	return nil
 }
 

@@ -145,7 +145,7 @@ func TestRandomJobsAccountForEachEventWhateverAnOperatorDoes(t *testing.T) {
 		random, replays := rand.New(rand.NewPCG(seed, 1)), seed%2 == 0
 		plan := randomPlan{seed: seed, operations: 3, partitions: [2]int32{1 + random.Int32N(2), 1}, changesGrace: seed%3 < 2, addsPartitions: seed%3 == 2 || seed%5 == 0,
 			config: stream.Config{DeadLetters: replays || random.IntN(2) == 0}}
-		plan.hurried = seed%7 > 3 && !plan.draw().changesSharedGrace()
+		plan.hurried = seed%7 > 3
 		atSite(t, 1, func(s *site) {
 			o := newRandomOperator(s, plan.draw())
 			for plan.run = range randomRuns {
@@ -168,19 +168,6 @@ func TestRandomJobsAccountForEachEventWhateverAnOperatorDoes(t *testing.T) {
 			o.checkReplays(plan.repaired)
 		})
 	})
-}
-
-// changesSharedGrace reports whether Grace changes for a source whose readers share their late records. Those are right only
-// if all readers are at the same offset then; see the limits in docs/reference/guarantees.md.
-func (j *randomJob) changesSharedGrace() bool {
-	description, _ := j.Describe()
-	readers := map[string]int{}
-	for _, s := range description.Steps {
-		if s.Kind != "source" || len(s.Links) > 0 {
-			readers[s.Inputs[0].Topic]++
-		}
-	}
-	return j.changesGrace && max(readers["a"], readers["b"]) > 1
 }
 
 // randomOperator runs the versions of a random job.

@@ -63,9 +63,6 @@ type source struct {
 // checksWallClock reports whether MaxClockSkew is measured from the member's clock.
 func (s *source) checksWallClock() bool { return s.timeOf == nil && s.maxClockSkew != 0 }
 
-// usesWallClock reports whether two readers of the source can disagree on a partition's time.
-func (s *source) usesWallClock() bool { return s.idleTimeout > 0 || s.checksWallClock() }
-
 // From returns the events of a topic. It may have any partition count and partitioner.
 func From[T any](j *Job, topic string, config Source[T]) Stream[T] {
 	s := &source{topic: topic, codec: eraseCodec(config.Codec), grace: config.Grace, maxClockSkew: config.MaxClockSkew, idleTimeout: config.IdleTimeout}
@@ -104,7 +101,7 @@ func (s *step) forward(_ context.Context, k stepKey, record *kgo.Record, a arriv
 	k.Unchanged()
 	c := call{step: s, original: record.Value, timestamp: utc(times.Own), linkTime: utc(a.own), shift: a.shift, redriven: a.leniency == redriven, excluded: s.refusingLinks(a)}
 	if c.excluded != nil {
-		k.Emit(jobstep.Bundle(s.lateEvent(a, times, c.excluded)))
+		k.Emit(jobstep.Bundle(s.lateEvent(times, c.excluded)))
 		if len(c.excluded) == len(s.results.consumers) {
 			return nil
 		}

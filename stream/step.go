@@ -36,6 +36,7 @@ type step struct {
 	hasTimer   bool            // it is a fold with a timer function
 	tiesFixed  bool            // see fixTieOrder
 
+	sortedTables     []string              // see jobstep.Rules
 	leadsToJoin      bool                  // see arrival.shift
 	hasUnsortedInput bool                  // see leniency
 	tombstoneTypes   map[reflect.Type]bool // of the sources with a Source.Tombstone that lead to the step

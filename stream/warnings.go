@@ -1,15 +1,16 @@
 package stream
 
-import "log/slog"
+import (
+	"log/slog"
+	"slices"
+)
 
 // logWarnings reports the parts of a job that are right only for some inputs or functions.
 func (j *Job) logWarnings(log *slog.Logger) {
 	for _, s := range j.steps {
-		if s.Kind == kindSource && s.source.leniency() == unsorted {
-			if first, _, _ := j.readersOf(s.source); first != nil {
-				log.Warn("a source has Source.Time but no Source.Grace, so an event that is behind another of its partition can be late; "+
-					"unless the topic is sorted by that time, set Source.Grace to the longest delay of its producers", "source", s.source.topic)
-			}
+		if s.Kind == kindSource && s.source.leniency() == unsorted && s.feedsEvents() {
+			log.Warn("a source has Source.Time but no Source.Grace, so an event that is behind another of its partition can be late; "+
+				"unless the topic is sorted by that time, set Source.Grace to the longest delay of its producers", "source", s.source.topic)
 		}
 		if s.Kind != kindFold || s.InOrder || s.source != nil && s.grace() == 0 {
 			continue
@@ -21,4 +22,10 @@ func (j *Job) logWarnings(log *slog.Logger) {
 			}
 		}
 	}
+}
+
+// feedsEvents reports whether the source of s feeds a step other than as a table.
+func (s *step) feedsEvents() bool {
+	return slices.ContainsFunc(s.Links, func(link string) bool { return !s.receivers[link].isTable }) ||
+		slices.ContainsFunc(s.job.steps, func(reader *step) bool { return reader != s && reader.source == s.source })
 }

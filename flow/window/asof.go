@@ -49,7 +49,7 @@ func AsOfJoin(j AsOfSpec) (flow.Spec[State], error) {
 	}
 
 	// The row is in a collection, so that it is not written again for each event of the stream.
-	rows := flow.NewMap[string]("row", eventCodec)
+	rows := flow.NewMap[string](jobstep.RowCollection, eventCodec)
 	foldTable := func(k *stateKey, row *kgo.Record, at, _ int64) error {
 		var job jobstep.Row
 		if given, ok := row.Context.(*jobstep.Row); ok {

@@ -15,8 +15,8 @@ import (
 // This file is the model of the program "disorder". Which events are late depends on the release that reads them, so it
 // checks that each step has either a correct result or a late record for each event.
 //
-// It tolerates one known fault, which requireCurrentRules does not. If release 8b36b3f inherits a waiting row or event of
-// an AsOf that was behind its partition, it takes it as punctual: a superseded row applies, and an event meets a later row.
+// If release 8b36b3f inherits a waiting event of an AsOf that was behind its partition, that event meets the row of its
+// partition's time. The model allows this, and requireCurrentRules does not.
 
 const (
 	pricesTopic    = "prices"
@@ -105,12 +105,12 @@ func (d *deployment) outcomes() outcomes {
 	return o
 }
 
-// priceAt returns the last row up to a time that was not reported as late.
+// priceAt returns the newest row up to a time that was not reported as late.
 func (o outcomes) priceAt(key string, at time.Time) string {
 	var last jobEvent
 	for n := 1; disorderTime(n, 0).Before(at); n++ {
 		for _, row := range slices.Concat(priceRows(key, n)) {
-			if !row.at.After(at) && !o.isLate("priced", row.value) {
+			if !row.at.After(at) && !o.isLate("priced", row.value) && row.at.After(last.at) {
 				last = row
 			}
 		}

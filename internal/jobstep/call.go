@@ -12,8 +12,6 @@ type Times struct {
 	Own, Place int64
 	// Late means that Rules.Admits has refused the event, which must not change the state.
 	Late bool
-	// BeyondGrace means that the event is behind by more than the present grace period, and not only by an earlier one.
-	BeyondGrace bool
 }
 
 // TimesOf takes the *flow.Key of a fold's call. Package flow sets it.
@@ -62,6 +60,9 @@ func Deliveries(r *kgo.Record) []Delivery {
 	}
 	return nil
 }
+
+// RowCollection holds the row of a key in an as-of join. Each entry starts with its time, as a varint.
+const RowCollection = "row"
 
 // Row is the Context of a table's record in a job's as-of join. An event's record may have one for its Check, or
 // in a windowed join for its Time.

@@ -14,8 +14,6 @@ type Rules struct {
 	Source string
 	// HasSourceTime reports whether that source has a Source.Time.
 	HasSourceTime bool
-	// SharesSource reports whether the step is one of several that read the source for steps with state.
-	SharesSource bool
 
 	// TimerOffset is the grace period that is built into the windows and timers of a step without InOrder. Its clock is
 	// behind its input by the rest of Spec.Grace, which can therefore change.
@@ -24,6 +22,8 @@ type Rules struct {
 	AnyOrder bool
 	// IsJoin means that Spec.LinkDelay covers the results of an event that Admits has accepted, so they are not behind.
 	IsJoin bool
+	// SortedTables lists the inputs of an as-of join whose rows replace each other by their own times.
+	SortedTables []string
 	// Admits reports whether the step takes an event that is behind the grace period, at the given later time. Otherwise
 	// the fold is called at once, with Times.Late.
 	Admits func(event *kgo.Record, own, place int64) bool

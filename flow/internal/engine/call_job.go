@@ -14,12 +14,11 @@ import (
 
 // Times implements jobstep.TimesOf.
 func (s *CallScope) Times() jobstep.Times {
-	t, spec := s.task, s.config.spec
+	t := s.task
 	if t.position == noPosition { // the event has waited, and only its place was stored
 		t.behind = max(t.eventTime-s.storedOwnTime(), 0)
 	}
-	own := t.ownTime()
-	return jobstep.Times{Own: own, Place: t.eventTime, Late: t.late, BeyondGrace: t.inputTime-own > spec.Grace.Milliseconds()}
+	return jobstep.Times{Own: t.ownTime(), Place: t.eventTime, Late: t.late}
 }
 
 func (s *CallScope) storedOwnTime() int64 {

@@ -26,10 +26,6 @@ func (d *driver) startGrace() error {
 		}
 		earlier = &format.Grace{Period: inferred}
 	}
-	if earlier.Period != period && spec.Step != nil && spec.Step.SharesSource {
-		d.p.Logger().Warn("Source.Grace changes at this offset, and the steps that read the source share their late records; if another step logs a different offset, "+
-			"a late event in between may have no record, or one that names a step which has taken it", "offset", d.p.Resume())
-	}
 	d.dispatcher.grace = earlier.WithPeriod(period, d.dispatcher.clock.Watermark(), watermark)
 	d.hooks.SetGrace(d.dispatcher.grace)
 	return nil

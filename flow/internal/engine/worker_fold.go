@@ -50,6 +50,12 @@ func (w *worker) fold(ctx context.Context, t *task) (*call, error) {
 	if t.err != nil && c.cause == nil {
 		c.cause = &deadLetterCause{err: t.err, attempts: 1}
 	}
+	if t.behind > 0 {
+		var err error
+		if t.late, err = w.isSupersededRow(c); err != nil {
+			return c, fmt.Errorf("flow: key %q: reading its rows: %w", key, err)
+		}
+	}
 	if w.spec.InOrder && w.spec.mustWait(t, e.timers()) {
 		if c.cause == nil || c.cause.parts != nil {
 			c.cause = nil

@@ -4,8 +4,10 @@
 package waiting
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -74,6 +76,25 @@ func Take(editor *entries.Editor, key string) (event Event, next int64, err erro
 		next = timeOf(row.Subkey)
 	}
 	return event, next, nil
+}
+
+// Before returns the stored events of the given rank that are later than the time after, and would be taken before event. It
+// reads at most limit entries, and leaves out events that are split.
+func Before(editor *entries.Editor, key string, event Event, rank int, after int64, limit int) (found []*kgo.Record, _ error) {
+	to := string(appendSubkey(nil, event, rank))
+	cursor := editor.Range(format.WaitingCollection, string(binary.BigEndian.AppendUint64(nil, uint64(after+1))), to)
+	for range limit {
+		row, ok, err := cursor.Next()
+		if !ok {
+			return found, err
+		}
+		if len(row.Subkey) > timeBytes && strings.HasPrefix(row.Subkey[timeBytes:], to[timeBytes:timeBytes+2]) {
+			if r := decodeRecord(bytes.Clone(row.Value), key); r != nil {
+				found = append(found, r)
+			}
+		}
+	}
+	return found, nil
 }
 
 const timeBytes = 8
