@@ -109,6 +109,26 @@ func TestResetTimeReleasesTheEventFromTheFuture(t *testing.T) {
 	}
 }
 
+func TestAReplayAfterResetTimeFindsItsPartner(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.CreateTopic("payments", 1, nil)
+		job := stream.NewJob("j", stream.Config{})
+		from := func(topic string) stream.Keyed[string, string] {
+			return stream.ByRecordKey(stream.From(job, topic, stream.Source[string]{}))
+		}
+		pairs := stream.Join("p", from("visits"), from("payments"), stream.Within{After: time.Hour})
+		stream.Map(pairs, func(p stream.Pair[string, string]) *string { return p.Right }).To("out", nil, nil)
+		f.visit(0, 0, "x")
+		f.put("payments", nextYear, "fast", "")
+		f.put("payments", 1, "x", "paid")
+		f.runBriefly(job)
+		require.Contains(f, f.call(exitOK, resetTime), "in step p, an event from the future keeps its time")
+		f.call(exitOK, redriveLate)
+		f.start(job)
+		f.expect("out", "paid")
+	})
+}
+
 func TestReplayedRecordsComeBeforeTheBacklog(t *testing.T) {
 	withJobFixture(t, 1, func(f *jobFixture) {
 		count := func(s stream.Stream[string]) stream.Stream[string] { return perMinute("count", byValue(s)) }

@@ -73,6 +73,11 @@ func (l DeadLetter) addressRecord(r *kgo.Record, now time.Time) {
 	if len(l.readers) > 0 {
 		// An old announcement would undo a reset of the time.
 		r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return isJobHeader(h) || h.Key == format.FlowAnnounced })
+		times, err := format.ParseRekeyed(format.RekeyedHeader(r))
+		if err == nil && times.SourceTime > time.Now().UnixMilli() { // it would be late again at that place
+			times.SourceTime = times.EventTime
+			set(format.FlowRekeyed, string(times.Bytes()))
+		}
 		set(format.StreamRedrive, strings.Join(l.readers, ","))
 		return
 	}
