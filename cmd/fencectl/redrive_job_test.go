@@ -86,7 +86,7 @@ func TestRedriveCountsALateEventOnceInEachStep(t *testing.T) {
 		stop := f.start(totalsJob(stream.Config{}))
 		f.visit(0, 5, "a")
 		f.visit(0, 0, "a")
-		f.awaitRecords("j.late", 1)
+		f.awaitRecords("j.late", 2)
 		stop()
 		listAgain := func() {
 			r := f.Read("j.late", 0)[0]

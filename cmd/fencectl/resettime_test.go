@@ -53,7 +53,7 @@ func (f *jobFixture) stopInTheFuture() {
 	f.visit(0, nextYear, "fast")
 	f.visit(0, 1, "late")
 	f.expect("out", "count a 1", "count sum a 1 1")
-	f.expect("j.late", "late")
+	f.expect("j.late", "late", "late")
 	require.Contains(f, f.call(exitOK, "lag --job j"), "fencectl "+resetTime)
 	require.Contains(f, f.call(exitProblem, resetTime), "stop the job")
 	stop()
@@ -66,7 +66,7 @@ func (f *jobFixture) expectRevival() {
 	f.visit(0, 2, "a")
 	f.visit(0, 4, "b")
 	f.expect("out", "count a 1", "count sum a 1 1", "count a 2", "count sum a 2 1", "count sum a 3 1")
-	f.expect("j.late", "late")
+	f.expect("j.late", "late", "late")
 }
 
 func TestResetTimeRevivesAJobAfterAnyInterruption(t *testing.T) {
