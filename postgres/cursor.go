@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"math"
 	"slices"
@@ -21,7 +22,7 @@ type cursor struct {
 	drawn     int64               // the seq of the last row that was read; the sequence has handed out all lower ones
 	inserters map[string]inserter // by virtual transaction ID
 	nextSweep time.Time
-	isBlind   bool // the role may not read pg_locks, so the floor cannot rise
+	isBlind   bool // the role may not read pg_locks, or the sequence is cached, so the floor cannot rise
 
 	relayRow pgtype.Text // the last known ctid of the relay's row, whose old versions pile up in the same way
 }
@@ -54,6 +55,17 @@ func (c *cursor) scan() scan {
 		}
 	}
 	return s
+}
+
+// isContradicted reports whether a read has found a row at or below its start. Each floor is the seq of a row that was read
+// before, so the sequence may have gone back, and there may be lower rows.
+func (s scan) isContradicted(rows []*row, ended []int64) bool {
+	for i, xid := range s.xids {
+		if slices.Contains(ended, xid) {
+			s.from = min(s.from, s.floors[i])
+		}
+	}
+	return s.from > math.MinInt64 && len(rows) > 0 && rows[0].seq <= s.from
 }
 
 // advance raises the floor, given the current inserters. The returned scan must be the next one.
@@ -95,13 +107,16 @@ func (c *cursor) read(ctx context.Context, db *database, maxRows, maxBytes int) 
 		case sqlState(err) == "42501": // insufficient privilege
 			c.isBlind = true
 			db.p.Logger().Warn("the relay will slow down while any transaction stays open; let its role read pg_locks, and restart it", "error", err)
+		case errors.Is(err, errCachedSequence):
+			c.isBlind = true
+			db.p.Logger().Warn("the relay will slow down while any transaction stays open; set the sequence back to CACHE 1, and restart the relay", "error", err)
 		case err != nil:
 			return outboxState{}, err
 		default:
 			s = c.advance(current)
 		}
 	}
-	start := time.Now()
+	start, planned := time.Now(), s
 	isSweep := !start.Before(c.nextSweep)
 	if isSweep {
 		s.from = math.MinInt64
@@ -110,10 +125,16 @@ func (c *cursor) read(ctx context.Context, db *database, maxRows, maxBytes int) 
 	if isSweep { // sweeps get 1% of the time
 		c.nextSweep = time.Now().Add(min(max(100*time.Since(start), time.Second), time.Minute))
 	}
+	if err == nil && planned.isContradicted(state.rows, state.ended) {
+		*c = newCursor()
+		return c.read(ctx, db, maxRows, maxBytes)
+	}
 	c.observe(state.rows, state.ended)
 	c.relayRow = state.relayRow
 	return state, err
 }
+
+var errCachedSequence = errors.New("the outbox's column seq has a cached sequence, so the rows of different sessions are not numbered in order")
 
 // readInserters returns the current inserters, without floors. pg_locks has only the low 32 bits of transaction IDs, and also
 // those of subtransactions, which are higher than their parent's.
@@ -121,12 +142,15 @@ func (db *database) readInserters(ctx context.Context) (map[string]inserter, err
 	current := map[string]inserter{}
 	var b pgx.Batch
 	requirePrimary(&b)
+	outbox, isCached := db.schema.sql(`"persistence".outbox`), false
+	b.Queue(`SELECT EXISTS (SELECT FROM pg_catalog.pg_sequence WHERE seqrelid = (SELECT pg_get_serial_sequence($1, 'seq')::regclass) AND seqcache > 1)`, outbox).
+		QueryRow(func(r pgx.Row) error { return r.Scan(&isCached) })
 	b.Queue(`SELECT virtualtransaction, bool_or(pid IS NULL),
 			coalesce(min(recent + (transactionid::text::bigint - recent)::bit(32)::integer) FILTER (WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock'), 0)
 		FROM pg_catalog.pg_locks, txid_snapshot_xmax(txid_current_snapshot()) recent WHERE granted GROUP BY virtualtransaction
 		HAVING bool_or(mode = 'RowExclusiveLock' AND relation = (SELECT $1::text::regclass)
 			AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()))`,
-		db.schema.sql(`"persistence".outbox`)).Query(func(rows pgx.Rows) error {
+		outbox).Query(func(rows pgx.Rows) error {
 		var id string
 		var in inserter
 		_, err := pgx.ForEachRow(rows, []any{&id, &in.isPrepared, &in.xid}, func() error {
@@ -135,5 +159,8 @@ func (db *database) readInserters(ctx context.Context) (map[string]inserter, err
 		})
 		return err
 	})
-	return current, db.send(ctx, &b)
+	if err := db.send(ctx, &b); err != nil || !isCached {
+		return current, err
+	}
+	return nil, errCachedSequence
 }

@@ -118,18 +118,14 @@ func (all receipts) span() (first, last int64) {
 	}
 }
 
-// A receipt and its transaction take about 250 bytes of the log, and each takeover reads them all. So the relay aims at
-// receiptBudget receipts per retention, averaged over the last receiptBurst.
-const (
-	receiptBudget = 1_000_000
-	receiptBurst  = 100_000
-)
+// A receipt and its transaction take about 250 bytes of the log, and each takeover reads them all. So a relay that has
+// more than receiptBudget slows down to that many per retention, and has at most twice as many.
+const receiptBudget = 1_000_000
 
 // pauseAfter returns how long to let rows gather after the given batch, if that was not full.
 func (all receipts) pauseAfter(last int64, retention time.Duration) time.Duration {
-	interval := min(retention/receiptBudget, time.Second)
-	if earlier, found := all[last-receiptBurst]; found && all[last].published.Sub(earlier.published) < receiptBurst*interval {
-		return interval
+	if earlier, found := all[last-receiptBudget]; found && all[last].published.Sub(earlier.published) < retention {
+		return min(retention/receiptBudget, time.Second)
 	}
 	return 0
 }

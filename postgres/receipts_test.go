@@ -117,11 +117,14 @@ func TestAWeekOfSmallBatchesStaysWithinTheBudget(t *testing.T) {
 	const week = 7 * 24 * time.Hour
 	all, last, start := receipts{}, int64(0), time.Unix(0, 0)
 	for now := start; now.Sub(start) < week; now = now.Add(5*time.Millisecond + all.pauseAfter(last, week)) {
-		if last++; last > receiptBudget+2*receiptBurst {
+		if last++; last > 2*receiptBudget {
 			t.Fatalf("%d receipts after %v", last, now.Sub(start))
 		}
 		all[last] = receipt{published: now}
-		delete(all, last-receiptBurst-1)
+		delete(all, last-receiptBudget-1)
+		if last == receiptBudget && now.Sub(start) > receiptBudget*5*time.Millisecond {
+			t.Fatal("the relay has paused before it had used its budget")
+		}
 	}
 	if pause := all.pauseAfter(last, time.Hour); pause != 0 {
 		t.Errorf("a relay within its budget pauses for %v", pause)

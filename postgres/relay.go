@@ -25,9 +25,8 @@ type Relay struct {
 	// PollInterval is the pause after finding the outbox empty. The default is 20 ms.
 	PollInterval time.Duration
 	// Retention is how long Kafka keeps the receipt of a batch, and so how far a restore may take the database back. The default
-	// is one hour. Receipts take about 240 bytes per batch and 16 per row, and each takeover reads them. If the last 100,000
-	// batches came faster than a million per Retention, the relay pauses after each batch that is not full, for a millionth of
-	// Retention and at most 1 s.
+	// is one hour. Receipts take about 240 bytes per batch and 16 per row, and each takeover reads them. While there are more than
+	// a million, the relay pauses after each batch that is not full, for a millionth of Retention and at most 1 s.
 	Retention time.Duration
 	// Timeout limits each statement, and the wait for its connection. The default is 30 s.
 	Timeout time.Duration

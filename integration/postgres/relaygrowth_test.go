@@ -71,6 +71,40 @@ func TestRelayKeepsOrderOfRowsFarBehindItsCursor(t *testing.T) {
 	}
 }
 
+func TestRelayKeepsOrderWithAChangedSequence(t *testing.T) {
+	for name, statements := range map[string][2]string{
+		"restarted": {`SELECT`, `ALTER TABLE persistence.outbox ALTER seq RESTART`},
+		"set back":  {`SELECT`, `SELECT setval('persistence.outbox_seq_seq', 1)`},
+		"cached":    {`ALTER TABLE persistence.outbox ALTER seq SET CACHE 100; SELECT nextval('persistence.outbox_seq_seq')`, `SELECT`},
+	} {
+		t.Run(name, func(t *testing.T) {
+			relayTest(t, func(t *testing.T, f *fixture) {
+				const rows = 600
+				session, err := f.db.Acquire(f.Ctx)
+				require.NoError(t, err)
+				defer session.Release()
+				defer f.exec(`ALTER TABLE persistence.outbox ALTER seq SET CACHE 1`)
+				f.exec(`ALTER TABLE persistence.outbox ALTER seq RESTART`)
+				_, err = session.Exec(f.Ctx, statements[0])
+				require.NoError(t, err)
+				f.fillOutbox(rows)
+				m := f.newMember().runRelay(postgres.Relay{PollInterval: 20 * time.Millisecond})
+				m.awaitEmptyOutbox()
+				time.Sleep(50 * time.Millisecond) // virtual time, in which the cursor moves
+				f.exec(statements[1])
+				_, err = session.Exec(f.Ctx, `INSERT INTO persistence.outbox (topic, value) SELECT $1, n::text::bytea FROM generate_series(0, $2) n`, relayOutput, rows)
+				require.NoError(t, err)
+				m.awaitEmptyOutbox()
+				values := f.relayedValues(relayOutput)[rows:]
+				require.Len(t, values, rows+1)
+				for i, value := range values {
+					require.Equal(t, fmt.Sprint(i), value)
+				}
+			})
+		})
+	}
+}
+
 func TestRelayWorksWithoutAccessToLocks(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		role, asRole := f.newSchemaRole()
@@ -89,7 +123,7 @@ func TestRelayWorksWithoutAccessToLocks(t *testing.T) {
 
 func TestRelayGathersRowsOnceItHasManyReceipts(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
-		const receipts = 100_000
+		const receipts = 1_000_000
 		value := append(binary.BigEndian.AppendUint64([]byte{1}, uint64(time.Now().UnixMilli())), make([]byte, 16)...)
 		var b persistence.Batch
 		for batch := 1; batch <= receipts; batch++ {
