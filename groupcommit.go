@@ -398,13 +398,11 @@ func (p *Partition) admit(ctx context.Context, b *Batch, submitted bool) (admitt
 
 // checkOrder passes a batch to package keyorder, and sets one change for each snapshot.
 func (p *Partition) checkOrder(ctx context.Context, b *Batch, submitted bool, changes []keyorder.Change) (*keyorder.Write, error) {
-	through := false
 	for i := range len(b.FurtherThrough) + 1 {
 		r := b.through(i)
 		if r == nil {
 			continue
 		}
-		through = true
 		if err := p.checkThrough(r); err != nil {
 			return nil, err
 		}
@@ -413,7 +411,7 @@ func (p *Partition) checkOrder(ctx context.Context, b *Batch, submitted bool, ch
 	caller := polled.Order()
 	for i := range b.Snapshots {
 		s := &b.Snapshots[i]
-		changes[i] = keyorder.Change{Key: s.Key, Read: s.read, Caller: caller, Through: through, Submitted: submitted}
+		changes[i] = keyorder.Change{Key: s.Key, Read: s.read, Caller: caller, Delete: s.Value == nil, Submitted: submitted}
 		cause := polled
 		switch {
 		case s.event != nil && s.polledBy == p:
@@ -423,8 +421,19 @@ func (p *Partition) checkOrder(ctx context.Context, b *Batch, submitted bool, ch
 			changes[i].Event, changes[i].Presumed = caller, true
 		}
 		changes[i].Finished = s.read == nil && cause != nil && cause.IsDone()
+		changes[i].Through = b.completes(changes[i].Event)
 	}
 	return p.order.BeginWrite(changes)
+}
+
+// completes reports whether Through or FurtherThrough covers an event, or is set at all if event is nil.
+func (b *Batch) completes(event *keyorder.Record) bool {
+	for i := range len(b.FurtherThrough) + 1 {
+		if r := b.through(i); r != nil && (event == nil || r.Topic == event.Topic && r.Offset >= event.Offset) {
+			return true
+		}
+	}
+	return false
 }
 
 // checkThrough returns an error if finishing r and all earlier records of its input would lose an overtaken

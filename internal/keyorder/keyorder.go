@@ -55,6 +55,7 @@ type Checker struct {
 	losses            map[int]loss      // for each input, the oldest record that was overtaken and is lost
 	loop              *Polls            // see Follow
 	hasWorkers        bool              // a record has met a state during a poll, and so on another goroutine
+	hadStaleWrite     bool              // the program is therefore no sequential loop
 }
 
 // Polls counts the starts and ends of a program's polls, which must not overlap.
@@ -158,7 +159,8 @@ type Change struct {
 	Presumed  bool
 	Caller    *Record // the record whose context the write has; may be nil
 	Finished  bool    // Event is done, or Caller if there is no Event; needed only without Read
-	Through   bool    // the batch completes all earlier records, which declares that they are processed in order
+	Through   bool    // the batch completes Event and all earlier records, which declares that they are processed in order
+	Delete    bool    // the snapshot is a tombstone
 	Submitted bool    // reads return the batch at once, so the program has no reason to remember it
 
 	// BeginWrite sets Basis to the read behind the change, or to nil if it is blind. Unchanged means that
@@ -312,12 +314,15 @@ func (c *Checker) check(change *Change) error {
 	}
 	last := c.lastClaim(r.key)
 	change.Basis, change.Unchanged, change.last = r, !last.follows(r) && !r.used, last
-	// A record's context also serves as a handle of the ownership, long after its read was put to use.
-	if !derived && (change.Finished || r.used && (own == nil || own.read != r)) {
-		change.detached = change.Finished || change.Event == nil
+	// A record's context also serves as a handle of the ownership, long after its read was put to use. But an event's
+	// first value comes from its read, even if the event was completed too early.
+	finished := change.Finished && (r.used || change.Event == nil || change.Delete)
+	if !derived && (finished || r.used && (own == nil || own.read != r)) {
+		change.detached = finished || change.Event == nil
 		return nil
 	}
 	if last = last.lastOfRecord(); last.follows(r) && last.conflicts(r, change.Event, derived) && !c.isPipelined(last, change) {
+		c.hadStaleWrite = true
 		return fmt.Errorf("the snapshot of key %.64q for %v is based on a state that a write for %v has changed since; %w", r.key, change.Event, last.event, ErrRule)
 	}
 	return nil
@@ -328,7 +333,7 @@ func (c *Checker) check(change *Change) error {
 // Through, or it folds only between polls and has polled since the claim's fold.
 func (c *Checker) isPipelined(missed *claim, change *Change) bool {
 	earlier, r := missed.basis, change.Basis
-	if change.Submitted || missed.write.ended == 0 || earlier != nil && earlier.lastMet >= r.began {
+	if c.hadStaleWrite || change.Submitted || missed.write.ended == 0 || earlier != nil && earlier.lastMet >= r.began {
 		return false
 	}
 	if a, b := missed.event, change.Event; a != nil && b != nil && a.Input == b.Input && a.Offset > b.Offset {

@@ -69,6 +69,39 @@ func TestAWriteOfAStateThatHasChangedFails(t *testing.T) {
 	}
 }
 
+func TestAPoolCannotPassForASequentialLoop(t *testing.T) {
+	write := func(p poller, r, through *kgo.Record) error {
+		return p.Apply(r.Context, persistence.Batch{Snapshots: []persistence.Snapshot{persistence.NewSnapshot(r, r.Key, []byte("+"))}, Through: through})
+	}
+	// Records 1 and 2 have recovered the same state. Only the last call of each pool must fail.
+	for name, pool := range map[string]func(p poller, r []*kgo.Record) []error{
+		"Done before the write": func(p poller, r []*kgo.Record) []error {
+			return []error{p.Done(r[1]), p.Done(r[2]), write(p, r[1], nil), write(p, r[2], nil)}
+		},
+		"completed by a faster worker": func(p poller, r []*kgo.Record) []error {
+			return []error{write(p, r[2], r[2]), write(p, r[1], r[1])}
+		},
+		"Through for earlier records": func(p poller, r []*kgo.Record) []error {
+			return []error{write(p, r[1], r[0]), write(p, r[2], r[1])}
+		},
+		"a retry after the error": func(p poller, r []*kgo.Record) []error {
+			first := write(p, r[1], nil)
+			_ = write(p, r[2], nil)
+			return []error{first, write(p, r[2], r[2])}
+		},
+	} {
+		orderTest(t, name, []string{"other", "k", "k"}, func(t *testing.T, p poller, r []*kgo.Record) {
+			p.state(r[1])
+			p.state(r[2])
+			errs := pool(p, r)
+			for _, err := range errs[:len(errs)-1] {
+				require.NoError(t, err)
+			}
+			requireKeyOrderError(t, errs[len(errs)-1])
+		})
+	}
+}
+
 func TestAnOvertakenRecordFails(t *testing.T) {
 	for name, c := range map[string]struct {
 		keys    []string
@@ -141,6 +174,9 @@ func TestProgramsThatKeepTheKeyOrderWork(t *testing.T) {
 			s := p.state(r[2])
 			return append(errs, p.Write(r[0].Context, persistence.Snapshot{Key: s.Key, SourceOffset: 1}), p.Write(r[0].Context, persistence.Snapshot{Key: s.Key}),
 				p.Write(r[0].Context, persistence.NewSnapshot(r[0], s.Key, nil)), p.Write(r[2].Context, s.Update(r[2], value)))
+		},
+		"a value for a finished record that has written": func(p poller, r []*kgo.Record) []error {
+			return []error{p.count(r[0], "k"), p.count(r[1], "k"), p.Write(r[0].Context, persistence.NewSnapshot(r[0], r[0].Key, value))}
 		},
 		"a delete with the context of a written record": func(p poller, r []*kgo.Record) []error {
 			return []error{p.Apply(r[0].Context, p.next(r[0])), p.count(r[1], "k"), p.Write(r[0].Context, persistence.NewSnapshot(nil, r[0].Key, nil))}
