@@ -32,7 +32,7 @@ func TestOneConsumerThatAlwaysFailsReachesTheDeadLetterLimit(t *testing.T) {
 
 		var events []string
 		for i := range 30 { // events that do not reach the operation hide nothing
-			events = append(events, string(rune('A' + i)), "other")
+			events = append(events, string(rune('A'+i)), "other")
 		}
 		s.send("visits", 0, 0, events...)
 		require.ErrorContains(s, m.wait(), "nearly all events for checked fail")
