@@ -51,7 +51,7 @@ func (m *Module) Recover(ctx context.Context, key []byte) (Snapshot, bool, error
 	s := Snapshot{Key: key, SourceOffset: offsets.NoPosition}
 	p, err := m.ownershipOf(ctx)
 	if err == nil && len(key) == 0 {
-		err = errNoKey
+		err = fmt.Errorf("%v: %w that is not empty; skip such a record with Done, or choose a key for it", p, errNoKey)
 	}
 	if err != nil {
 		return s, false, fmt.Errorf("persistence: Recover: %w", err)

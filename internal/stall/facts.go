@@ -78,7 +78,7 @@ func (f Facts) Sample(now time.Time) Sample {
 		if f.PollingPaused {
 			add(Wait{Reason: Backpressure}, "Done, because polling is paused at MaxOutstandingRecords")
 		} else {
-			s.Consuming = allowed > 0 && (f.Polling || now.Sub(f.LastCommit) < f.Timeout)
+			s.Consuming = allowed > 0 && (f.Polling || now.Sub(f.HandlerProgress) < f.Timeout)
 		}
 	}
 	if f.LoopRecovering {

@@ -392,3 +392,21 @@ func TestAHookThatBlocksTheWatchdogIsReported(t *testing.T) {
 		awaitProgress(w, p.Module)
 	})
 }
+
+// The module commits an idle offset again every ten minutes, so that it does not expire.
+func TestRefreshingTheOffsetDoesNotMakeAHungHandlerReady(t *testing.T) {
+	stallTest(t, func(t *testing.T, w *kit.Env, _ *kit.LogRecorder, opts []persistence.Option) {
+		resume := make(chan struct{})
+		defer close(resume)
+		m := w.Handle(advanceAll(func(context.Context, *persistence.Partition, *kgo.Record) error {
+			<-resume
+			return nil
+		}), nil, append(opts, persistence.HandlerTimeout(time.Second, persistence.Report))...).Module
+		awaitReady(w, m)
+		w.Produce(0, "a")
+		awaitStall(w, m)
+		for end := time.Now().Add(11 * time.Minute); time.Now().Before(end); time.Sleep(time.Second) {
+			require.Error(t, m.Health().Ready())
+		}
+	})
+}
