@@ -174,7 +174,11 @@ func (db *database) backOff(err error) error {
 		db.p.ReportExternal(db.health)
 		if time.Since(db.loggedAt) >= 10*time.Second {
 			db.loggedAt = time.Now()
-			db.p.Logger().Warn("waiting for the database; retrying", "error", err)
+			if errors.Is(err, persistence.ErrTransient) {
+				db.p.Logger().Warn("Sink.Apply has returned a transient error; retrying", "error", err)
+			} else {
+				db.p.Logger().Warn("waiting for the database; retrying", "error", err)
+			}
 		}
 	}
 	select {
@@ -196,7 +200,11 @@ func withPoolerAdvice(err error) error {
 // succeeded ends an outage or hold.
 func (db *database) succeeded() {
 	if db.pause = 0; db.health.Err != nil {
-		db.p.Logger().Info("the database is usable again")
+		if errors.Is(db.health.Err, persistence.ErrTransient) {
+			db.p.Logger().Info("the transient error of Sink.Apply has ended")
+		} else {
+			db.p.Logger().Info("the database is usable again")
+		}
 		db.health.Err, db.health.Held, db.loggedAt = nil, false, time.Time{}
 		db.p.ReportExternal(db.health)
 	}

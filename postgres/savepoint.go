@@ -49,7 +49,7 @@ func (t *Tx) checkTag(tag pgconn.CommandTag) {
 // buffer returns the batch that takes the next output.
 func (t *Tx) buffer() *pgx.Batch {
 	conn := t.conn.PgConn()
-	if conn.TxStatus() == 'E' {
+	if conn.TxStatus() == 'E' || t.seen.hasFailed() {
 		return &t.afterFailure
 	}
 	if t.batch != nil && conn.IsBusy() {

@@ -29,12 +29,17 @@ type Tx struct {
 	afterFailure pgx.Batch  // those emitted between a failed statement and its rollback, which they outlast
 	batch        *pgx.Batch // the last argument of SendBatch, until Emit has examined it
 	unplaced     bool       // the order of outbox and the savepoints is unknown
+	seen         batchErrors
 }
 
 func (t *Tx) open() *pgx.Conn {
 	if t.conn == nil {
 		panic("postgres: a Tx was used after its call of Sink.Apply had returned")
 	}
+	if t.conn.PgConn().IsBusy() {
+		return t.conn
+	}
+	t.seen = batchErrors{}
 	if t.afterFailure.Len() > 0 && t.conn.PgConn().TxStatus() == 'T' {
 		t.outbox.QueuedQueries = append(t.outbox.QueuedQueries, t.afterFailure.QueuedQueries...)
 		t.afterFailure = pgx.Batch{}
@@ -65,7 +70,7 @@ func (t *Tx) SendBatch(ctx context.Context, b *pgx.Batch) pgx.BatchResults {
 		t.before(ctx, q.SQL)
 	}
 	t.batch = b
-	return t.open().SendBatch(ctx, b)
+	return watchedResults{t.open().SendBatch(ctx, t.seen.watch(b)), &t.seen}
 }
 
 // CopyFrom is like [pgx.Conn.CopyFrom].

@@ -138,6 +138,8 @@ func TestSinkRetriesATransientError(t *testing.T) {
 
 		recovered.Store(true)
 		m.awaitApplied("a", "b")
+		require.Contains(t, m.log.String(), "Sink.Apply has returned a transient error")
+		require.NotContains(t, m.log.String(), "the database")
 		require.Empty(t, f.sinkDeadLetters())
 		require.Zero(t, m.external().Rejected)
 	})

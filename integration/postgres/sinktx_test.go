@@ -47,6 +47,51 @@ func TestSinkUndoesOutputsWithTheirSavepoint(t *testing.T) {
 	})
 }
 
+func TestSinkKeepsAnOutputAboutAFailureInAnOpenBatch(t *testing.T) {
+	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
+		f.exec(createApplied)
+		reads := map[string]func(pgx.BatchResults) error{
+			"Exec":     func(r pgx.BatchResults) error { _, err := r.Exec(); return err },
+			"QueryRow": func(r pgx.BatchResults) error { return r.QueryRow().Scan(nil) },
+			"Query":    func(r pgx.BatchResults) error { rows, _ := r.Query(); rows.Close(); return rows.Err() },
+		}
+		m := f.newMember().startSink(postgres.Sink{Apply: func(ctx context.Context, tx *postgres.Tx, events []*kgo.Record) error {
+			emit := func(value string) { tx.Emit(events[0], &kgo.Record{Topic: "out", Value: []byte(value)}) }
+			read := func(r pgx.BatchResults) error {
+				err := reads[string(events[0].Value)](r)
+				if err == nil {
+					emit("undone")
+				} else {
+					emit("failed")
+					emit("twice")
+				}
+				return err
+			}
+			for _, inCallbacks := range []bool{false, true} {
+				_, _ = tx.Exec(ctx, "SAVEPOINT s")
+				var b pgx.Batch
+				good, bad := b.Queue("SELECT 1"), b.Queue("SELECT 1/n FROM generate_series(0, 1) n")
+				if inCallbacks {
+					good.Fn, bad.Fn = read, read
+				}
+				results := tx.SendBatch(ctx, &b)
+				if !inCallbacks {
+					_, _ = read(results), read(results)
+				}
+				_ = results.Close()
+				_, _ = tx.Exec(ctx, "ROLLBACK TO s")
+			}
+			return nil
+		}})
+		for method := range reads {
+			f.exec(`DELETE FROM persistence.outbox`)
+			f.Produce(0, method)
+			m.awaitApplied()
+			require.Equal(t, []string{"failed", "twice", "failed", "twice"}, f.sinkDeadLetters(), method)
+		}
+	})
+}
+
 func TestSinkRefusesMisuseOfItsTransaction(t *testing.T) {
 	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
 		f.exec(createApplied)

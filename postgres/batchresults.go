@@ -1,0 +1,61 @@
+package postgres
+
+import (
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+)
+
+// watchedResults tells Emit of a failed statement in a batch, which the connection shows only once the batch is closed.
+type watchedResults struct {
+	pgx.BatchResults
+	seen *batchErrors
+}
+
+// batchErrors is what Apply has seen of a running batch.
+type batchErrors struct {
+	rows   pgx.Rows // the last ones
+	failed bool
+}
+
+func (e *batchErrors) note(err error) error {
+	e.failed = e.failed || err != nil && sqlState(err) != ""
+	return err
+}
+
+func (e *batchErrors) hasFailed() bool {
+	return e.failed || e.rows != nil && sqlState(e.rows.Err()) != ""
+}
+
+// watch returns a copy of b whose callbacks get watchedResults.
+func (e *batchErrors) watch(b *pgx.Batch) *pgx.Batch {
+	queries := slices.Clone(b.QueuedQueries)
+	for i, q := range queries {
+		if q.Fn != nil {
+			queries[i] = new(*q)
+			queries[i].Fn = func(r pgx.BatchResults) error { return q.Fn(watchedResults{r, e}) }
+		}
+	}
+	return &pgx.Batch{QueuedQueries: queries}
+}
+
+func (r watchedResults) Exec() (pgconn.CommandTag, error) {
+	tag, err := r.BatchResults.Exec()
+	return tag, r.seen.note(err)
+}
+
+func (r watchedResults) Query() (pgx.Rows, error) {
+	rows, err := r.BatchResults.Query()
+	r.seen.rows = rows
+	return rows, r.seen.note(err)
+}
+
+func (r watchedResults) QueryRow() pgx.Row { return watchedRow{r.BatchResults.QueryRow(), r.seen} }
+
+type watchedRow struct {
+	pgx.Row
+	seen *batchErrors
+}
+
+func (r watchedRow) Scan(dest ...any) error { return r.seen.note(r.Row.Scan(dest...)) }
