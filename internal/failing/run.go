@@ -12,6 +12,7 @@ const (
 	maxScore      = 100             // so that 12 successes end a run of any length
 	manyKeys      = 10              // see isGeneral
 	longRun       = 5 * time.Second // see isGeneral
+	maxPause      = time.Second     // so that an idle input does not make a run long
 )
 
 // Origin is the event or timer of an outcome. The zero value is for callers that count in the order of the input.
@@ -26,6 +27,8 @@ type run struct {
 	score     int
 	failures  int64
 	since     time.Time
+	newest    time.Time
+	lasted    time.Duration // counts at most maxPause between two failures
 	last      error
 	keys      []string // up to manyKeys
 	low, high int64    // the range of the offsets
@@ -34,14 +37,15 @@ type run struct {
 
 func (r *run) fail(now time.Time, at Origin, err error) {
 	if r.failures == 0 {
-		r.since, r.low = now, at.Offset
+		r.since, r.newest, r.low = now, now, at.Offset
 	}
+	r.lasted, r.newest = r.lasted+min(now.Sub(r.newest), maxPause), now
 	r.score, r.failures, r.last = min(r.score+1, maxScore), r.failures+1, err
 	r.low, r.high = min(r.low, at.Offset), max(r.high, at.Offset)
 	if len(r.keys) < manyKeys && !slices.Contains(r.keys, at.Key) {
 		r.keys = append(r.keys, at.Key)
 	}
-	r.general = r.isReported() && r.failures > reportAt || !at.Unordered || r.isGeneral(now)
+	r.general = r.isReported() && r.failures > reportAt || !at.Unordered || r.isGeneral()
 }
 
 func (r *run) succeed() (ended bool) {
@@ -51,8 +55,8 @@ func (r *run) succeed() (ended bool) {
 
 // isGeneral rules out that one worker has only run ahead of the others with a few bad keys: the run has many keys,
 // has lasted, or leaves no room for other events between its offsets.
-func (r *run) isGeneral(now time.Time) bool {
-	return len(r.keys) == manyKeys || now.Sub(r.since) >= longRun ||
+func (r *run) isGeneral() bool {
+	return len(r.keys) == manyKeys || r.lasted >= longRun ||
 		r.low >= 0 && r.failures*(successWeight+1) >= (r.high-r.low+1)*successWeight
 }
 

@@ -26,6 +26,7 @@ type History struct {
 // effort is what a partition has done since its last progress.
 type effort struct {
 	spent, budget time.Duration
+	preparing     time.Duration // the time without input since the last retake; it is spent only if another one follows
 	retakes       int
 	retakeErr     error
 }
@@ -35,6 +36,7 @@ func (h *History) Retake(cause error, committed int64, allowance time.Duration) 
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.moveTo(committed)
+	h.effort.spent, h.effort.preparing = h.effort.spent+h.effort.preparing, 0
 	h.effort.retakes++
 	h.effort.retakeErr = cause
 	h.effort.budget = max(h.effort.budget, allowance)
@@ -65,7 +67,9 @@ func (h *History) Observe(o *Ownership, s *Sample, now time.Time, timeout time.D
 
 	e := &h.effort
 	retaking := e.retakes > 1 && !s.Pending // one retake may need a long recovery
-	if s.Working || retaking || o.detector.counted > counted {
+	if retaking {
+		e.preparing += elapsed
+	} else if s.Working || o.detector.counted > counted {
 		e.spent += elapsed
 	}
 	e.budget = max(e.budget, s.Budget)
@@ -79,7 +83,9 @@ func (h *History) Observe(o *Ownership, s *Sample, now time.Time, timeout time.D
 		r = new(*last)
 	}
 	if r != nil {
-		r.owner, r.overBudget = o, overBudget
+		if r.owner = o; overBudget {
+			r.sharedUntil = now.Add(timeout)
+		}
 	}
 	return r, h.publish(r, now)
 }
@@ -97,7 +103,7 @@ func (h *History) noteProgress(o *Ownership, s *Sample, now time.Time, timeout t
 
 // ReportFor returns the result of Current if it applies to an ownership, and otherwise nil.
 func (h *History) ReportFor(o *Ownership, ended bool) *Report {
-	if r := h.Current(); r != nil && (r.overBudget || r.owner == o && !ended) {
+	if r := h.Current(); r != nil && (r.owner == o && !ended || time.Now().Before(r.sharedUntil)) {
 		return r
 	}
 	return nil

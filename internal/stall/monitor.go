@@ -11,12 +11,12 @@ import (
 
 // Report describes a stalled partition.
 type Report struct {
-	Stalled    time.Duration // how long input has been pending without progress
-	Reasons    []string      // the distinct Reasons of the waits, sorted
-	WaitingFor string        // the descriptions of the waits
-	Consuming  bool          // see Sample.Consuming
-	overBudget bool          // the report outlasts its ownership
-	owner      *Ownership
+	Stalled     time.Duration // how long input has been pending without progress
+	Reasons     []string      // the distinct Reasons of the waits, sorted
+	WaitingFor  string        // the descriptions of the waits
+	Consuming   bool          // see Sample.Consuming
+	sharedUntil time.Time     // how long the report outlasts its ownership
+	owner       *Ownership
 }
 
 // reminderInterval is the time between two notifications about the same stall.
