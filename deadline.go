@@ -118,7 +118,7 @@ func (s progressSample) stalledFor(now time.Time) time.Duration {
 func (p *Partition) markProgress() { p.lastProgress.Store(time.Now()) }
 
 func (p *Partition) sampleProgress() progressSample {
-	isInterrupted := p.externalError() != nil // read before lastProgress, which the end of an outage sets first
+	isInterrupted := p.isWaitingForExternal() // read before lastProgress, which the end of an outage sets first
 	s := progressSample{lastProgress: p.lastProgress.Load(), blocked: p.activeCalls.Load() > 0 || p.submitter.Pending() || p.inputs.Merging.Load()}
 	s.blocked = p.m.blockingRecovers.Running() || isInterrupted || s.blocked
 	s.lastProgress = wait.Later(s.lastProgress, p.m.blockingRecovers.LastReturn())

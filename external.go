@@ -176,9 +176,9 @@ type ExternalHealth struct {
 }
 
 // ReportExternal sets PartitionHealth.External until the next call or the end of the ownership. While h.Err is set, the
-// member is not ready, and the handler does not count as stuck. It does not block.
+// member is not ready, and the handler does not count as stuck, unless the error has a method HandlerBlocked(). It does not block.
 func (p *Partition) ReportExternal(h ExternalHealth) {
-	if p.externalError() != nil {
+	if p.isWaitingForExternal() {
 		p.markProgress() // HandlerTimeout starts again
 	}
 	h.Err = asTextError(h.Err)
@@ -192,10 +192,8 @@ func (p *Partition) ReportOutcome(topic string, cause error) error {
 	return p.failing.Count(failing.Events(topic), failing.Origin{}, cause)
 }
 
-// externalError returns the Err of the last ReportExternal, or nil.
-func (p *Partition) externalError() error {
-	if h := p.external.Load(); h != nil {
-		return h.Err
-	}
-	return nil
+// isWaitingForExternal reports whether the last ReportExternal had an error that is not the handler's own fault.
+func (p *Partition) isWaitingForExternal() bool {
+	h := p.external.Load()
+	return h != nil && h.Err != nil && !errors.As(h.Err, new(interface{ HandlerBlocked() }))
 }

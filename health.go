@@ -243,7 +243,7 @@ type StallInfo struct {
 	WaitingFor string // the same in words, with offsets and limits
 }
 
-// FailingInfo describes a run of at least 20 dead letters, in which more than 9 in 10 attempts have failed. At most 12
+// FailingInfo describes a run of at least 20 dead letters, in which more than 2 in 3 attempts have failed. At most 12
 // successes in a row end it. It affects neither readiness nor liveness; see [DeadLetterLimit].
 type FailingInfo struct {
 	What     string // such as "events of orders" or "timers"; the wording may change

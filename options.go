@@ -224,7 +224,8 @@ func ProgressTimeout(d time.Duration) Option {
 
 // DeadLetterLimit ends Run when nearly all events of a partition fail, and more than n have done so. Such a run of failures
 // usually has a cause outside the events, and would move the whole input to the dead-letter topic. It applies to flows,
-// transforms, jobs and the PostgreSQL sink. Each ownership counts from zero, so each restart can divert about n more events.
+// transforms and jobs. The PostgreSQL sink keeps running instead: it retries the event, and the member is not ready.
+// Each ownership counts from zero, so each restart can divert about n more events.
 //
 // The default is 0, for no limit. [PartitionHealth].Failing reports such a run in either case.
 func DeadLetterLimit(n int) Option {

@@ -5,24 +5,38 @@ import "time"
 // deadlockMemory is how long it takes the ceiling of a batchSize to double.
 const deadlockMemory = 3 * time.Second
 
+// timeoutMemory is how long a timeout limits growth, as a multiple of the time that it has wasted.
+const timeoutMemory = 100
+
 // batchSize adapts the size of a sink's batches. Most failures are cheap, so the size halves and doubles with each batch.
 // A deadlock costs the server's deadlock_timeout, so it also sets a low ceiling that only time raises.
+// After a timeout, the size grows only as far as the speed of the last batch allows.
 type batchSize struct {
 	size, most int
 	ceiling    int // 0 if there has been no deadlock
 	deadlockAt time.Time
+	timeout    time.Duration // how long the last batch that timed out has taken
+	timeoutAt  time.Time
 }
 
-func (b *batchSize) succeeded(now time.Time) {
-	b.size = min(2*b.size, b.most)
+func (b *batchSize) succeeded(now time.Time, events int, took time.Duration) {
+	next := min(2*b.size, b.most)
+	if took > 0 && now.Sub(b.timeoutAt) < timeoutMemory*b.timeout {
+		fitting := 0.75 * float64(events) * float64(b.timeout) / float64(took)
+		next = max(b.size, int(min(float64(next), fitting)))
+	}
+	b.size = next
 	if doublings := now.Sub(b.deadlockAt) / deadlockMemory; b.ceiling > 0 && doublings < 16 {
 		b.size = min(b.size, b.ceiling<<doublings)
 	}
 }
 
 // failed takes the number of events in the batch.
-func (b *batchSize) failed(now time.Time, events int, err error) {
+func (b *batchSize) failed(now time.Time, events int, took time.Duration, err error) {
 	b.size = max(events/2, 1)
+	if isTimeout(err) {
+		b.timeout, b.timeoutAt = took, now
+	}
 	if sqlState(err) == deadlockDetected {
 		b.size = max(events/16, 1)
 		b.ceiling, b.deadlockAt = b.size, now

@@ -87,6 +87,13 @@ func mayDependOnEvent(err error) bool {
 	return classify(err) == badData || classify(err) == fatal && !isOwn && !isPoolerError(err)
 }
 
+var errTimeout = errors.New("not finished within the Timeout")
+
+// isTimeout reports whether Timeout, statement_timeout or transaction_timeout has ended a transaction.
+func isTimeout(err error) bool {
+	return errors.Is(err, errTimeout) || classify(err) == outage && (sqlState(err) == "57014" || sqlState(err) == "25P04")
+}
+
 // isPoolerError reports whether a prepared statement exists already or is missing, as happens if a pooler switches sessions.
 func isPoolerError(err error) bool { return sqlState(err) == "42P05" || sqlState(err) == "26000" }
 

@@ -89,7 +89,7 @@ func (db *database) usePool(ctx context.Context, pool *pgxpool.Pool, f func(cont
 	}
 	switch {
 	case err != nil && ctx.Err() != nil:
-		err = classifiedError{fmt.Errorf("not finished within the Timeout of %v: %w", db.timeout, err), outage}
+		err = classifiedError{fmt.Errorf("%w of %v: %w", errTimeout, db.timeout, err), outage}
 		fallthrough
 	case err != nil && classify(err) == outage:
 		_ = conn.Conn().Close(ctx) // it may lead to a former primary

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -192,7 +193,7 @@ func (f *fence) commit(ctx context.Context, to []persistence.Position, forApply 
 		}
 		tx.conn = nil
 		if err != nil {
-			return err
+			return rollBack(ctx, conn, id, err)
 		}
 		return commitOnly(ctx, conn, id)
 	})
@@ -200,6 +201,15 @@ func (f *fence) commit(ctx context.Context, to []persistence.Position, forApply 
 		f.at = to
 	}
 	return err
+}
+
+// rollBack ends the connection's transaction. It returns cause, unless Apply has committed the one with the given ID.
+func rollBack(ctx context.Context, conn *pgx.Conn, id string, cause error) error {
+	tag, err := conn.Exec(ctx, `ROLLBACK; SELECT WHERE pg_xact_status(`+literal(id)+`) = 'committed'`)
+	if err == nil && tag.RowsAffected() == 1 && !strings.Contains(cause.Error(), endedTransaction) {
+		return misuse(endedTransaction, cause)
+	}
+	return cause
 }
 
 // commitOnly commits the connection's transaction if it has the given ID. One that Apply has begun lacks the positions.

@@ -265,8 +265,18 @@ func (o *publisher) apply(ctx context.Context, b persistence.Batch) error {
 	return err
 }
 
+func isTooLarge(err error) bool {
+	return errors.Is(err, persistence.ErrRecordTooLarge) || errors.Is(err, kerr.MessageTooLarge) || errors.Is(err, kerr.RecordListTooLarge)
+}
+
 // handleRefused sets the refused rows aside. Without SetAside it publishes the rows before them, and stops once one is the first.
+// A dead letter that is too large is shortened instead of causing that stop.
 func (o *publisher) handleRefused(ctx context.Context, rows []*row, refused []persistence.RefusedRecord) error {
+	if r := refused[0]; !o.SetAside && rows[r.Output].id.Bytes[6] == deadLetterMark &&
+		isTooLarge(r.Err) && shortenDeadLetter(&rows[r.Output].record) {
+		o.p.Logger().Warn("a dead letter is too large, so it only refers to its event", "id", rows[r.Output].id.String(), "output", r.Topic)
+		return o.publish(ctx, rows[:r.Output+1])
+	}
 	outbox := o.Schema.sql(`"persistence".outbox`)
 	if r := refused[0]; !o.SetAside && r.Output > 0 {
 		return o.publish(ctx, rows[:r.Output])

@@ -155,3 +155,21 @@ func deadLetter(topic string, event *kgo.Record, cause error) *kgo.Record {
 		kgo.RecordHeader{Key: "kafka_dlt-exception-message", Value: []byte(strings.ToValidUTF8(message[:min(len(message), 4<<10)], ""))},
 	)}
 }
+
+// shortenDeadLetter omits the event's headers and value, or if it has done so before, the key. It returns false if nothing is left to omit.
+func shortenDeadLetter(r *kgo.Record) bool {
+	const omitted = "flow.omitted"
+	for i, h := range slices.Backward(r.Headers) {
+		switch {
+		case h.Key == omitted && r.Key == nil:
+			return false
+		case h.Key == omitted:
+			r.Key, r.Headers[i].Value = nil, []byte("headers,value,key")
+			return true
+		case h.Key == "kafka_dlt-original-topic": // the first that is not the event's
+			r.Value, r.Headers = nil, append(slices.Clone(r.Headers[i:]), kgo.RecordHeader{Key: omitted, Value: []byte("headers,value")})
+			return true
+		}
+	}
+	return false
+}

@@ -28,6 +28,9 @@ type writer struct {
 	pending      []*kgo.Record // polled, and not known to be in the database
 	batch        batchSize
 	lastRejected *kgo.Record // counts once, even if its dead letter needs several attempts
+	overLimit    error       // why lastRejected must not become a dead letter, or nil
+	hasFailed    bool        // an attempt has failed since the last progress
+	onlyTooLarge bool        // the only such failure is the timeout of a batch that can shrink
 }
 
 // serve is the handler. It has one remedy for a rejection, an outage and an unknown outcome: claim the partition again, and
@@ -43,7 +46,7 @@ func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
 		if err == nil {
 			err = w.dropApplied(min(len(w.pending), w.batch.most))
 		}
-		if err == nil && len(w.pending) == 0 {
+		if err == nil && (len(w.pending) == 0 || w.onlyTooLarge) {
 			w.db.succeeded()
 		}
 		for err == nil {
@@ -61,32 +64,49 @@ func (w *writer) serve(ctx context.Context, _ *persistence.Partition) error {
 func (w *writer) writeNext(ctx context.Context) error {
 	w.db.setOldest(w.pending[0].Timestamp)
 	batch := w.pending[:min(len(w.pending), w.batch.size)]
+	start := time.Now()
 	err := w.write(ctx, batch)
 	if len(batch) == 1 && mayDependOnEvent(err) { // or on a statement that was prepared before ALTER TABLE changed a type
 		w.db.prepareAgain = true
 		err = w.write(ctx, batch)
 	}
+	took := time.Since(start)
+	w.onlyTooLarge = !w.hasFailed && len(batch) > 1 && isTimeout(err)
 	switch first := batch[0]; {
+	case err == nil && w.overLimit != nil:
+		return retake("the event at the DeadLetterLimit has succeeded, so the count starts again")
 	case err == nil:
-		w.batch.succeeded(time.Now())
+		w.batch.succeeded(time.Now(), len(batch), took)
 		for _, e := range batch {
-			if !isWatermark(e) {
+			if countsAsSuccess(e, w.lastRejected) {
 				_ = w.p.ReportOutcome(e.Topic, nil)
 			}
 		}
 	case len(batch) > 1 && mayDependOnEvent(err):
-		w.batch.failed(time.Now(), len(batch), err)
+		w.batch.failed(time.Now(), len(batch), took, err)
 		return nil
 	case classify(err) == badData:
 		if err := w.reject(ctx, first, err); err != nil {
 			return err
 		}
 	default:
-		w.batch.failed(time.Now(), len(batch), err) // a smaller batch is less likely to deadlock or time out
+		w.batch.failed(time.Now(), len(batch), took, err) // a smaller batch is less likely to deadlock or time out
+		w.hasFailed = true
+		if len(batch) > 1 && isTimeout(err) {
+			err = fmt.Errorf("%w; if the batch is too large for that time, lower Sink.MaxBatch", err)
+		}
 		return fmt.Errorf("applying offset %d of partition %d of %s, in a batch of %d: %w", first.Offset, first.Partition, first.Topic, len(batch), err)
 	}
+	w.hasFailed = false
 	w.db.succeeded()
 	return w.dropApplied(len(batch))
+}
+
+// countsAsSuccess reports whether an applied record is evidence against a general failure. A tombstone says nothing about
+// events with values, because a table that refuses every row still allows deletes.
+func countsAsSuccess(r, lastRejected *kgo.Record) bool {
+	valuesFail := lastRejected != nil && lastRejected.Topic == r.Topic && lastRejected.Value != nil
+	return r.Value != nil || !valuesFail && !isWatermark(r)
 }
 
 // dropApplied removes the events that the database has from the first n pending ones, and lets the group's offsets pass them.
@@ -182,7 +202,31 @@ func (w *writer) callApply(ctx context.Context, tx *Tx, events []*kgo.Record) (e
 			err = fmt.Errorf("panic: %w\n%s", cause, debug.Stack())
 		}
 	}()
+	defer w.watchApply(ctx)()
 	return w.Apply(ctx, tx, events)
+}
+
+// overdueError is the report of a call of Apply that ignores its context.
+type overdueError struct{ error }
+
+// HandlerBlocked keeps HandlerTimeout running; see [persistence.Partition.ReportExternal].
+func (overdueError) HandlerBlocked() {}
+
+// watchApply reports a call that outlasts the deadline of ctx by a second. The caller must not use w.db until stop returns.
+func (w *writer) watchApply(ctx context.Context) (stop func()) {
+	deadline, _ := ctx.Deadline()
+	reported := make(chan struct{})
+	timer := time.AfterFunc(time.Until(deadline)+time.Second, func() {
+		defer close(reported)
+		w.db.health.Err = overdueError{fmt.Errorf("postgres: Sink.Apply has not returned within the Timeout of %v; pass its context to every call that can block", w.db.timeout)}
+		w.p.ReportExternal(w.db.health)
+		w.p.Logger().Warn("waiting for Sink.Apply", "error", w.db.health.Err)
+	})
+	return func() {
+		if !timer.Stop() {
+			<-reported
+		}
+	}
 }
 
 // reject stops at a bad event, or commits its dead letter.
@@ -192,10 +236,10 @@ func (w *writer) reject(ctx context.Context, event *kgo.Record, cause error) err
 			event.Offset, event.Partition, event.Topic, event.Key, cause)
 	}
 	if event != w.lastRejected {
-		w.lastRejected = event
-		if err := w.p.ReportOutcome(event.Topic, cause); err != nil {
-			return permanent("cannot apply offset %d of partition %d of %s: %w", event.Offset, event.Partition, event.Topic, err)
-		}
+		w.lastRejected, w.overLimit = event, w.p.ReportOutcome(event.Topic, cause)
+	}
+	if w.overLimit != nil { // if Run ended, each restart would divert more events
+		return classifiedError{fmt.Errorf("cannot apply offset %d of partition %d of %s: %w", event.Offset, event.Partition, event.Topic, w.overLimit), outage}
 	}
 	err := w.fence.commit(ctx, w.after([]*kgo.Record{event}), false, func(_ context.Context, tx *Tx) error {
 		tx.enqueue(event, deadLetterIndex, deadLetter(w.DeadLetters, event, cause))

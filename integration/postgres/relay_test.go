@@ -283,7 +283,7 @@ func TestRelaySetsRefusedRowsAside(t *testing.T) {
 	})
 }
 
-func TestRelayRefusesOversizedDeadLetter(t *testing.T) {
+func TestRelaySetsAsideOversizedDeadLetter(t *testing.T) {
 	relayTest(t, func(t *testing.T, f *fixture) {
 		f.CreateTopic("dead", 1, nil)
 		sinks := f.withOtherGroup(1)
@@ -294,8 +294,6 @@ func TestRelayRefusesOversizedDeadLetter(t *testing.T) {
 		sinks.awaitSinkAtEnd()
 
 		limit := persistence.Kafka(kgo.ProducerBatchMaxBytes(1024))
-		require.ErrorIs(t, f.runRelay(limit).wait(), persistence.ErrRecordTooLarge)
-		require.Equal(t, []string{"a"}, f.relayedValues("dead"))
 		f.newMember().runRelay(postgres.Relay{SetAside: true}, limit).awaitEmptyOutbox()
 		require.Equal(t, []string{"a", "b"}, f.relayedValues("dead"))
 		require.Equal(t, 400, queryOne[int](f, `SELECT length(value) FROM persistence.outbox`))

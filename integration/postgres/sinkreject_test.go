@@ -261,7 +261,9 @@ func TestSinkLimitsAndReportsARunOfDeadLetters(t *testing.T) {
 		f.exec(createApplied + `; ALTER TABLE applied ADD region text NOT NULL`)
 		f.Produce(0, slices.Repeat([]string{"a"}, 25)...)
 		sink := postgres.Sink{DeadLetters: "dead"}
-		require.ErrorContains(t, f.newMember().startSink(sink, persistence.DeadLetterLimit(5)).wait(), "DeadLetterLimit of 5")
+		limited := f.newMember().startSink(sink, persistence.DeadLetterLimit(5))
+		limited.awaitSinkError("DeadLetterLimit of 5")
+		require.NoError(t, limited.stop())
 		require.Len(t, f.sinkDeadLetters(), 5)
 
 		m := f.newMember().startSink(sink, persistence.DeadLetterLimit(20))
@@ -270,8 +272,8 @@ func TestSinkLimitsAndReportsARunOfDeadLetters(t *testing.T) {
 		require.Contains(t, m.log.String(), "nearly everything becomes a dead letter")
 
 		f.exec(`ALTER TABLE applied DROP region`)
-		f.Produce(0, "b", "c", "d")
-		m.awaitApplied("b", "c", "d")
+		f.Produce(0, slices.Repeat([]string{"b"}, 12)...)
+		m.awaitApplied(slices.Repeat([]string{"b"}, 12)...)
 		require.Nil(t, m.module.Health().Partitions[0].Failing)
 	})
 }

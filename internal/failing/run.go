@@ -8,8 +8,8 @@ import (
 
 const (
 	reportAt      = 20              // the failures from which a run is reported
-	successWeight = 9               // a run lasts while more than 9 in 10 fail
-	maxScore      = 100             // so that 12 successes end a run of any length
+	successWeight = 2               // a run lasts while more than 2 in 3 fail
+	maxScore      = 24              // so that 12 successes end a run of any length
 	manyKeys      = 10              // see isGeneral
 	longRun       = 5 * time.Second // see isGeneral
 	maxPause      = time.Second     // so that an idle input does not make a run long
@@ -57,7 +57,7 @@ func (r *run) succeed() (ended bool) {
 // has lasted, or leaves no room for other events between its offsets.
 func (r *run) isGeneral() bool {
 	return len(r.keys) == manyKeys || r.lasted >= longRun ||
-		r.low >= 0 && r.failures*(successWeight+1) >= (r.high-r.low+1)*successWeight
+		r.low >= 0 && r.failures*10 >= (r.high-r.low+1)*9
 }
 
 func (r *run) isReported() bool { return r.general && r.failures >= reportAt }

@@ -3,6 +3,7 @@ package failing
 import (
 	"io"
 	"log/slog"
+	"math/rand/v2"
 	"strconv"
 	"strings"
 	"testing"
@@ -12,6 +13,17 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+func TestASteadyShareOfBadEventsStaysBelowTheLimit(t *testing.T) {
+	tracker, random := Tracker{Limit: 10}, rand.New(rand.NewPCG(1, 2))
+	for range 200_000 {
+		var cause error
+		if random.IntN(10) == 0 {
+			cause = io.EOF
+		}
+		require.NoError(t, tracker.Count(Events("a"), Origin{}, cause))
+	}
+}
+
 func TestOnlyAGeneralFailureIsReportedAndLimited(t *testing.T) {
 	for name, c := range map[string]struct {
 		goodEvery, keys, stride int
@@ -20,7 +32,8 @@ func TestOnlyAGeneralFailureIsReportedAndLimited(t *testing.T) {
 	}{
 		"one key without gaps":       {1000, 1, 1, 0, true},
 		"95% of many keys":           {20, 50, 3, 0, true},
-		"80% of many keys":           {5, 50, 1, 0, false},
+		"80% of many keys":           {5, 50, 1, 0, true},
+		"50% of many keys":           {2, 50, 1, 0, false},
 		"one key that has run ahead": {1000, 1, 2, 0, false},
 		"one key for a long time":    {1000, 1, 2, 40 * time.Millisecond, true},
 	} {
