@@ -6,7 +6,7 @@ replace github.com/kafkafence/persistence => ..
 
 require (
 	github.com/jackc/pgx/v5 v5.13.0
-	github.com/kafkafence/persistence v0.0.0-20261226172419-c4e068c4879e
+	github.com/kafkafence/persistence v0.0.0-20261227054341-9720e03ebfbd
 	github.com/twmb/franz-go v1.22.4
 	github.com/twmb/franz-go/pkg/kadm v1.20.0
 )

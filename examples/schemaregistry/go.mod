@@ -5,7 +5,7 @@ go 1.26.0
 replace github.com/kafkafence/persistence => ../..
 
 require (
-	github.com/kafkafence/persistence v0.0.0-20261226172419-c4e068c4879e
+	github.com/kafkafence/persistence v0.0.0-20261227054341-9720e03ebfbd
 	github.com/stretchr/testify v1.12.1
 	github.com/twmb/avro v1.9.1
 	github.com/twmb/franz-go v1.22.4
