@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// Ownership is the part of a History that starts anew with each takeover. The zero value is ready for use.
+// Ownership is the part of a History that starts again with each takeover. The zero value is ready for use.
 type Ownership struct {
 	detector Detector
 	served   time.Time // its first sample

@@ -43,7 +43,7 @@ type Sample struct {
 	Waits     []Wait
 	Consuming bool // the application keeps taking input, and only its unfinished records hold the offset back
 
-	// These fields limit how often the waits can begin anew; see History.
+	// These fields limit how often the waits can begin again; see History.
 	Working  bool          // the application's code is running for this partition
 	Draining bool          // a finite amount of work that precedes the input has shrunk since the last sample
 	Budget   time.Duration // how long the partition may work without progress
