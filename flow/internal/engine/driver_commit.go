@@ -26,8 +26,8 @@ func (t *transaction) commit(ctx context.Context) {
 			err = t.d.p.Apply(ctx, b)
 		}
 		if err == nil {
+			t.notifyCommitted() // until then, workers can add steps to the changes
 			t.err = t.countWrites()
-			t.notifyCommitted()
 			t.reportDeadLetters()
 			return
 		}
