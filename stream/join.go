@@ -21,8 +21,9 @@ type Within struct{ Before, After time.Duration }
 // Join adds a step that emits each pair of events within the bounds, with the later of their times and the left one's
 // headers. Each event is stored until no partner can arrive. For name, see [Fold].
 //
-// Without [Source.Grace], an event that is behind its partition pairs with the partners whose windows are still open, as
-// described at [window.JoinSpec]. It is late if it is behind by more than Before plus After.
+// On a source without Grace and Time, an event that is up to a minute behind its partition pairs with the partners whose
+// windows are still open, as described at [window.JoinSpec]. It is late if it is behind by more than Before plus After. Any
+// other event that is behind is late if it could have missed a partner.
 //
 // A join whose results reach a step that runs in time order does so too, which is slower but fixes the order of its pairs.
 func Join[K comparable, L, R any](name string, left Keyed[K, L], right Keyed[K, R], within Within) Stream[Pair[L, R]] {
@@ -70,7 +71,7 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 		leftFold, rightFold := spec.Folds[leftSide], spec.Folds[rightSide]
 		foldRecords(s, &spec, func(ctx context.Context, k stepKey, record *kgo.Record, a arrival, _ jobstep.Times) error {
 			at := a.own - a.shift
-			if a.place-at > within.Before.Milliseconds()+within.After.Milliseconds() {
+			if a.place-at > within.maxDelay(kind, sides.left[record.Topic] != nil, a).Milliseconds() {
 				return errLate
 			}
 			if at < a.place {
@@ -84,6 +85,20 @@ func join(name, operation string, left, right keyed, types joinTypes, within Wit
 		return newProgram(s, layout, spec)
 	}
 	return stream
+}
+
+// maxDelay returns how far behind a join takes an event. After an ordinary delay it does while any partner can be stored, and
+// otherwise only while all of them are, so that no pair is missing without a late record.
+func (w Within) maxDelay(kind string, isLeft bool, a arrival) time.Duration {
+	switch {
+	case !a.isBehind():
+		return w.Before + w.After
+	case isLeft && kind != "outer":
+		return w.After
+	case kind == "inner":
+		return w.Before
+	}
+	return 0 // a partner may have been emitted as unmatched
 }
 
 // joinSides turns the stored records of a join into its results.

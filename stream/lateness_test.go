@@ -350,10 +350,10 @@ func TestAJoinPairsEventsByTheirOwnTimes(t *testing.T) {
 		}
 		stream.Map(stream.LeftJoin("paid", stream.ByRecordKey(orders), stream.ByRecordKey(wordsOf(j, "payments", 0)), stream.Within{After: time.Hour}), pairText).To("out", nil, nil)
 		d := driverOf(t, j)
-		require.NoError(t, stream.SendEvents(d, "orders", word("a", "fast", 5), word("b", "punctual", 0)))
-		require.NoError(t, stream.SendEvents(d, "payments", word("b", "prompt", 1), word("x", "other", 200), word("a", "retried", 10), word("y", "old", -4000)))
+		require.NoError(t, stream.SendEvents(d, "orders", word("a", "fast", 5), word("b", "punctual", 0), word("x", "retried", -100)))
+		require.NoError(t, stream.SendEvents(d, "payments", word("b", "prompt", 1), word("x", "other", 50), word("a", "slow", 10), word("y", "old", -100)))
 		require.NoError(t, d.EndInput())
-		require.ElementsMatch(t, []stream.Event[string]{word("b", `["punctual","prompt"]`, 1), word("a", `["fast","retried"]`, 10)}, resultsOf[string](t, d, "out"))
+		require.ElementsMatch(t, []stream.Event[string]{word("b", `["punctual","prompt"]`, 1), word("a", `["fast","slow"]`, 10), word("x", `["retried","other"]`, 50)}, resultsOf[string](t, d, "out"))
 		require.Equal(t, []string{"paid old"}, missedBy(d.Late()))
 	}
 }

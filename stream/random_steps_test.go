@@ -269,14 +269,19 @@ func pairItem(_ string, p stream.Pair[item, item]) item { return pairResult(p.Le
 func (j *randomJob) join() *modelStream {
 	left, right, s := j.keyed(), j.keyed(), &sender{name: j.name("join")}
 	outerSides, before, after := j.random.IntN(3), j.unit*5*j.random.Int64N(2), j.unit*j.random.Int64N(6)
-	open := func(events []modelEvent) []modelEvent {
-		for i, e := range events {
-			events[i].time -= e.shift
+	// reach is the end of an event's own range, and final says whether its partners are emitted when theirs ends.
+	open := func(events []modelEvent, reach int64, final bool) (taken []modelEvent) {
+		for _, e := range events {
+			isOld := e.isBehind()
+			e.time -= e.shift
+			if delay := e.place - e.time; isOld && !final && delay <= reach || !isOld && delay <= before+after {
+				taken = append(taken, e)
+			}
 		}
-		return slices.DeleteFunc(events, func(e modelEvent) bool { return e.place-e.time > before+after })
+		return taken
 	}
-	lefts := open(j.feed(s, "left", left, uses{least: min(outerSides, 1), most: math.MaxInt}, takesAll))
-	rights := open(j.feed(s, "right", right, uses{least: outerSides / 2, most: math.MaxInt, side: 1}, takesAll))
+	lefts := open(j.feed(s, "left", left, uses{least: min(outerSides, 1), most: math.MaxInt}, takesAll), after, outerSides == 2)
+	rights := open(j.feed(s, "right", right, uses{least: outerSides / 2, most: math.MaxInt, side: 1}, takesAll), before, outerSides > 0)
 	s.narrow = before+after < modelMinute
 	match := func(l, r modelEvent) bool {
 		leftEnd, rightEnd := l.time+after, r.time+before
