@@ -79,7 +79,8 @@ func (l ledger) run(ctx context.Context, opts ...persistence.Option) error {
 	if err != nil {
 		return err
 	}
-	module, err := persistence.New(append(opts, persistence.SnapshotTopic(l.snapshots), persistence.CreateSnapshotTopic(-1, nil), persistence.DeadLetterLimit(100))...)
+	// There is no DeadLetterLimit, because most transfers of a backlog can be overdrafts until their credits arrive.
+	module, err := persistence.New(append(opts, persistence.SnapshotTopic(l.snapshots), persistence.CreateSnapshotTopic(-1, nil))...)
 	if err != nil {
 		return err
 	}
