@@ -10,8 +10,8 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
-	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/flow/internal/views"
+	"github.com/kafkafence/persistence/internal/usercode"
 	"github.com/kafkafence/persistence/store"
 )
 

@@ -9,8 +9,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow/internal/timer"
-	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/internal/failing"
+	"github.com/kafkafence/persistence/internal/usercode"
 )
 
 // A part is a piece of a call that runs in Key.Try, and becomes a dead letter by itself. Parts are numbered in the

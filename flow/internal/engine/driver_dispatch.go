@@ -7,10 +7,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow/internal/link"
-	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/flow/internal/watermark"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/stall"
+	"github.com/kafkafence/persistence/internal/usercode"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 

@@ -10,8 +10,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/internal/replica"
+	"github.com/kafkafence/persistence/internal/usercode"
 )
 
 // tick runs Spec.Tick with the workers paused, so that it sees no partly folded key, commits its

@@ -7,7 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/flow/internal/usercode"
+	"github.com/kafkafence/persistence/internal/usercode"
 )
 
 // ErrorPolicy implements flow.ErrorPolicy. The zero value stops the flow at the first failure.

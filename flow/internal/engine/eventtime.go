@@ -12,8 +12,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow/internal/link"
-	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/usercode"
 )
 
 // ErrTimestamp is flow.ErrTimestamp.

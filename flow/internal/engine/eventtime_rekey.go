@@ -9,8 +9,8 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/link"
-	"github.com/kafkafence/persistence/flow/internal/usercode"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/usercode"
 )
 
 // Rekey is the engine's copy of flow.Rekey, which has the documentation.

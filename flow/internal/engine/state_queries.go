@@ -7,7 +7,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
-	"github.com/kafkafence/persistence/flow/internal/usercode"
+	"github.com/kafkafence/persistence/internal/usercode"
 )
 
 // ErrElsewhere is flow.ErrElsewhere.

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/flow/internal/lateness"
-	"github.com/kafkafence/persistence/flow/internal/usercode"
+	"github.com/kafkafence/persistence/internal/usercode"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 

@@ -10,7 +10,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/kafkafence/persistence/flow/internal/usercode"
+	"github.com/kafkafence/persistence/internal/usercode"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 

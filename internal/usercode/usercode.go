@@ -1,4 +1,4 @@
-// Package usercode holds what flows and views share about calls of user code: the conversion of panics, and the
+// Package usercode holds what flows, views and jobs share about calls of user code: the conversion of panics, and the
 // error that must not turn an event into a dead letter.
 package usercode
 
