@@ -51,7 +51,7 @@ type Partition struct {
 	order            keyorder.Checker                    // checks the program that uses the cache
 	lease            atomic.Pointer[replica.Lease]       // the local copy; nil without a store, and until the handler starts
 	history          string                              // see format.Metadata.History; set by the claim
-	hasEarlierCommit bool                                // see ownerctx.Hooks.HasEarlierCommit; set by the claim
+	hasEarlierCommit bool                                // see owned.Partition.HasEarlierCommit; set by the claim
 	bounded          *bounded.Partition                  // nil unless the run is bounded
 	loadedHandler    Handler                             // what the PositionLoader has returned; nil without one
 	queue            *commit.Queue
@@ -66,7 +66,7 @@ type Partition struct {
 	workMonitor  atomic.Pointer[workMonitor]
 	reportedWork workItem // the work item last reported as stuck; only the watchdog uses it
 	progress     progressState
-	eventTime    atomic.Pointer[func() *EventTimeHealth] // set by a flow, which finds it in its context
+	eventTime    atomic.Pointer[func() *EventTimeHealth] // set by a flow
 	external     atomic.Pointer[ExternalHealth]          // see ReportExternal
 	failing      failing.Tracker
 	rebuildKeys  []restore.KnownKey // keys that a rebuild deletes before the handler starts
@@ -245,19 +245,15 @@ func (m *Module) newPartition(id int32) *Partition {
 	}
 	p.ctx, p.cancel = context.WithCancelCause(context.Background())
 	p.takeoverCtx, p.cancelTakeover = context.WithCancelCause(p.ctx)
-	p.handlerCtx = ownerctx.With(ownerctx.With(ownerctx.With(p.ctx, p), p.flowHooks()), &p.eventTime)
-	p.failing.Limit, p.failing.Log = m.cfg.deadLetterLimit, p.log
-	p.handlerCtx = ownerctx.With(p.handlerCtx, &p.failing)
-	if m.cfg.store != nil {
-		p.handlerCtx = ownerctx.With(p.handlerCtx, &replica.Opener{Open: p.openCopy})
-	}
+	p.handlerCtx = ownerctx.With(p.ctx, p)
+	p.failing.Limit = m.cfg.deadLetterLimit
+	p.failing.Log = p.log
 	p.inputs = consumer.NewInputs(p.takeoverCtx, m.topics.Inputs(), id, consumer.Config{
 		Logger: m.cfg.logger, MergeWait: m.cfg.mergeWait, TieOrder: m.cfg.tieOrder, ReleaseReason: p.releaseReason, OnProgress: p.markProgress,
 		OnMergeExpiry: func(w consumer.MergeWaitInfo) { m.cfg.trace.MergeWaitExpired(MergeWaitInfo(w)) },
 	})
 	if m.bounded != nil {
 		p.bounded = m.bounded.NewPartition(p.inputs, p.log, func() { p.commit.CommitSoon() })
-		p.handlerCtx = ownerctx.With(p.handlerCtx, p.bounded)
 	}
 	p.outstanding = consumer.NewOutstanding(p.recordsContext(), p.inputs, m.cfg.maxOutstanding)
 	p.cache.Source, p.order.Horizon = p.cacheSource(), p.outstanding.Horizon
@@ -266,61 +262,6 @@ func (m *Module) newPartition(id int32) *Partition {
 	p.initSubmitter()
 	m.ownerships.Add(1)
 	return p
-}
-
-func (p *Partition) flowHooks() *ownerctx.Hooks {
-	return &ownerctx.Hooks{
-		EnableCollections: func() {
-			p.commit.SetFormat(format.CollectionsFormat) // first, so that no such record commits without it
-			p.collections.Store(true)
-		},
-		RaiseWatermark:   func(millis int64) { p.commit.RaiseWatermark(millis) },
-		Grace:            func() (*format.Grace, int64) { return p.commit.Grace() },
-		SetGrace:         func(grace format.Grace) { p.commit.SetGrace(grace) },
-		MergeBy:          func(timeOf func(*kgo.Record) int64) { p.inputs.MergeBy(timeOf) },
-		ReportWaits:      func(waits func() stall.Flow) { p.progress.flowWaits.Store(&waits) },
-		HandlerAllowance: p.m.cfg.handlerAllowance(),
-		Pace:             func(maxRecords int, hold func(string, time.Time) ownerctx.Hold) { p.inputs.Pace(maxRecords, hold) },
-		WakePoll:         func() { p.inputs.WakePoll() },
-		Assigned:         func() int { return len(p.m.assigned.Handles()) },
-		IsProcessed: func(ctx context.Context, topic string) (bool, error) {
-			in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id})
-			if err != nil {
-				return false, err
-			}
-			log, err := in.Topic.Span(ctx, p.id)
-			if err == nil {
-				err = p.m.followSource(ctx) // the caller may advance the time without a fetch
-			}
-			return err == nil && in.Offsets.Committable().Offset >= log.End, err
-		},
-		HasEarlierCommit: func() bool { return p.hasEarlierCommit },
-		Client:           p.m.Client,
-		FindRecord:       p.findRecord,
-		TieOrder:         p.m.cfg.tieOrder,
-		ReadBack: func(ctx context.Context, topic string, from, to int64, visit func(*kgo.Record) bool) error {
-			ctx, cancel := context.WithCancel(ctx)
-			defer cancel()
-			defer context.AfterFunc(p.takeoverCtx, cancel)()
-			return cursor.ReadBack(ctx, p.m.reader, topic, p.id, from, to, visit)
-		},
-	}
-}
-
-// findRecord implements ownerctx.Hooks.FindRecord.
-func (p *Partition) findRecord(ctx context.Context, topic string, partition int32, match func(*kgo.Record) bool) (found bool, err error) {
-	timeout := p.m.cfg.stallTimeout
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("timed out after %v (RecoveryStallTimeout)", timeout))
-	defer cancel()
-	defer context.AfterFunc(p.takeoverCtx, cancel)() // a revocation must not wait for the read
-	err = p.retry(ctx, "reading "+topic, func() (err error) {
-		found, err = cursor.Find(ctx, p.m.reader, topic, partition, match)
-		if errors.Is(err, kerr.UnknownTopicOrPartition) && wire.IsAbsent(ctx, p.m.reader, topic, partition) {
-			return nil
-		}
-		return err
-	})
-	return found, err
 }
 
 // checkWritable returns nil until the ownership has ended, and then the reason why it ended.
@@ -474,3 +415,71 @@ func (p *Partition) isOwned() bool {
 }
 
 func (p *Partition) markNothingPending() { p.nothingPendingOnce.Do(func() { close(p.nothingPending) }) }
+
+// flowPartition is an ownership as flows and transforms use it. It implements Partition of package flow/internal/owned,
+// which documents the methods.
+type flowPartition struct{ *Partition }
+
+func init() { ownerctx.ForFlow = func(p any) any { return flowPartition{p.(*Partition)} } }
+
+func (p flowPartition) MergeBy(timeOf func(*kgo.Record) int64) { p.inputs.MergeBy(timeOf) }
+func (p flowPartition) TieOrder() []string                     { return p.m.cfg.tieOrder }
+func (p flowPartition) WakePoll()                              { p.inputs.WakePoll() }
+func (p flowPartition) Bounded() (*bounded.Partition, bool)    { return p.bounded, p.bounded == nil }
+func (p flowPartition) HasStore() bool                         { return p.m.cfg.store != nil }
+func (p flowPartition) HasEarlierCommit() bool                 { return p.hasEarlierCommit }
+func (p flowPartition) RaiseWatermark(millis int64)            { p.commit.RaiseWatermark(millis) }
+func (p flowPartition) Grace() (*format.Grace, int64)          { return p.commit.Grace() }
+func (p flowPartition) SetGrace(grace format.Grace)            { p.commit.SetGrace(grace) }
+func (p flowPartition) Client() *kgo.Client                    { return p.m.Client() }
+func (p flowPartition) Assigned() int                          { return len(p.m.assigned.Handles()) }
+func (p flowPartition) ReportWaits(waits func() stall.Flow)    { p.progress.flowWaits.Store(&waits) }
+func (p flowPartition) HandlerAllowance() time.Duration        { return p.m.cfg.handlerAllowance() }
+func (p flowPartition) Failing() *failing.Tracker              { return &p.failing }
+
+func (p flowPartition) ReportEventTime(health func() *EventTimeHealth) { p.eventTime.Store(&health) }
+
+func (p flowPartition) OpenCopy(ctx context.Context) (*replica.Lease, error) { return p.openCopy(ctx) }
+
+func (p flowPartition) Pace(maxRecords int, hold func(string, time.Time) ownerctx.Hold) {
+	p.inputs.Pace(maxRecords, hold)
+}
+
+func (p flowPartition) EnableCollections() {
+	p.commit.SetFormat(format.CollectionsFormat) // first, so that no such record commits without it
+	p.collections.Store(true)
+}
+
+func (p flowPartition) IsProcessed(ctx context.Context, topic string) (bool, error) {
+	in, err := p.inputs.InputOf(&kgo.Record{Topic: topic, Partition: p.id})
+	if err != nil {
+		return false, err
+	}
+	log, err := in.Topic.Span(ctx, p.id)
+	if err == nil {
+		err = p.m.followSource(ctx) // the caller may advance the time without a fetch
+	}
+	return err == nil && in.Offsets.Committable().Offset >= log.End, err
+}
+
+func (p flowPartition) ReadBack(ctx context.Context, topic string, from, to int64, visit func(*kgo.Record) bool) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(p.takeoverCtx, cancel)()
+	return cursor.ReadBack(ctx, p.m.reader, topic, p.id, from, to, visit)
+}
+
+func (p flowPartition) FindRecord(ctx context.Context, topic string, partition int32, match func(*kgo.Record) bool) (found bool, err error) {
+	timeout := p.m.cfg.stallTimeout
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("timed out after %v (RecoveryStallTimeout)", timeout))
+	defer cancel()
+	defer context.AfterFunc(p.takeoverCtx, cancel)() // a revocation must not wait for the read
+	err = p.retry(ctx, "reading "+topic, func() (err error) {
+		found, err = cursor.Find(ctx, p.m.reader, topic, partition, match)
+		if errors.Is(err, kerr.UnknownTopicOrPartition) && wire.IsAbsent(ctx, p.m.reader, topic, partition) {
+			return nil
+		}
+		return err
+	})
+	return found, err
+}

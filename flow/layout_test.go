@@ -25,7 +25,7 @@ func TestPackageFlowHoldsOnlyThePublicAPI(t *testing.T) {
 // packageLayers lists flow's internal packages from the bottom up. Of the packages in and below flow, each may import
 // only those of lower layers.
 var packageLayers = [][]string{
-	{"align", "codecs", "entries", "lateness", "link", "retention", "rows", "timeorder", "watermark"},
+	{"align", "codecs", "entries", "lateness", "link", "owned", "retention", "rows", "timeorder", "watermark"},
 	{"timer", "waiting"},
 	{"engine", "memlog", "views"},
 	{"collection", "testdriver"},

@@ -18,12 +18,12 @@ type pacer struct {
 	hold       func(topic string, now time.Time) ownerctx.Hold
 }
 
-// Pace implements ownerctx.Hooks.Pace.
+// Pace implements owned.Partition.Pace.
 func (ins *Inputs) Pace(maxRecords int, hold func(topic string, now time.Time) ownerctx.Hold) {
 	ins.pacer.Store(&pacer{maxRecords, hold})
 }
 
-// WakePoll implements ownerctx.Hooks.WakePoll.
+// WakePoll implements owned.Partition.WakePoll.
 func (ins *Inputs) WakePoll() { wait.Notify(ins.wake) }
 
 // apply passes the current holds to the merger. It returns the wait of a held input that has records, or nil.

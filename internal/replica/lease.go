@@ -20,14 +20,6 @@ import (
 // ErrDiscarded means that the copy behind a Lease is no longer valid. It matches errdefs.ErrLost.
 var ErrDiscarded = fmt.Errorf("%w: its local copy was discarded", errdefs.ErrLost)
 
-// Opener gives a flow the local copy of its ownership. The root package puts one into the handler's
-// context if the module has a local store; see ownerctx.Handle.
-type Opener struct {
-	// Open does everything that Partition.Recover does, with the same errors, except for delivering the
-	// rows. The ownership releases the Lease.
-	Open func(ctx context.Context) (*Lease, error)
-}
-
 // LeaseConfig configures a Lease. All fields are optional.
 type LeaseConfig struct {
 	History string // the owner's value of Config.History

@@ -88,13 +88,13 @@ type alignment struct {
 
 // join aligns a partition until leave is called. It returns nil if there is nothing to align.
 // timeOf returns the time of one of p.Inputs after the dispatched events.
-func (a *alignedMembers) join(p *persistence.Partition, hooks *ownerctx.Hooks, spec alignmentSpec, timeOf func(input int) int64) *alignment {
+func (a *alignedMembers) join(p partition, spec alignmentSpec, timeOf func(input int) int64) *alignment {
 	var inputs []string
 	for _, in := range p.Inputs() {
 		inputs = append(inputs, in.Topic)
 	}
 	rules, limit := spec.rules(inputs), leadLimit(spec.maxInFlight)
-	if hooks == nil || len(rules) == 0 {
+	if len(rules) == 0 {
 		return nil
 	}
 	a.mu.Lock()
@@ -104,13 +104,13 @@ func (a *alignedMembers) join(p *persistence.Partition, hooks *ownerctx.Hooks, s
 		a.byModule = make(map[*persistence.Placement]*align.Member)
 	}
 	if a.byModule[module] == nil {
-		a.byModule[module] = align.NewMember(len(inputs), rules, limit, hooks.Assigned)
+		a.byModule[module] = align.NewMember(len(inputs), rules, limit, p.Assigned)
 	}
 	partition := a.byModule[module].Join(align.Source{
 		Committed: func(input int) int64 { return max(p.StreamTime(inputs[input]).UnixMilli(), 0) },
-		Wake:      hooks.WakePoll,
+		Wake:      p.WakePoll,
 	})
-	hooks.Pace(align.Step(limit).Records, func(topic string, now time.Time) ownerctx.Hold {
+	p.Pace(align.Step(limit).Records, func(topic string, now time.Time) ownerctx.Hold {
 		if !partition.Holds(slices.Index(inputs, topic), now) {
 			return ownerctx.Hold{}
 		}

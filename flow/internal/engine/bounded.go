@@ -38,14 +38,14 @@ func runModule(ctx context.Context, module *persistence.Module, handler persiste
 
 // boundedPartition returns an ownership's part of the bounded run, or nil if the run is not bounded. It also checks
 // LinkInputs against the partition's inputs.
-func boundedPartition(ctx context.Context, p partition, isBounded bool, linkInputs []string) (*bounded.Partition, error) {
+func boundedPartition(p partition, isBounded bool, linkInputs []string) (*bounded.Partition, error) {
 	for _, topic := range linkInputs {
 		if !slices.ContainsFunc(p.Inputs(), func(in persistence.Input) bool { return in.Topic == topic }) {
 			return nil, fmt.Errorf("flow: LinkInputs has %q, which is not an input; remove it, or add the topic to kgo.ConsumeTopics", topic)
 		}
 	}
-	b := ownerctx.Handle[bounded.Partition](ctx)
-	if _, inModule := p.(*persistence.Partition); isBounded && inModule && b == nil {
+	b, endless := p.Bounded()
+	if isBounded && endless {
 		return nil, errors.New("flow: Bounded is set, but Module.Run was called with Handle; call the Run method of the flow or transform instead")
 	}
 	return b, nil
@@ -54,7 +54,7 @@ func boundedPartition(ctx context.Context, p partition, isBounded bool, linkInpu
 // serveBounded runs bounded.Partition.Serve. When all partitions have finished, partition 0 writes one record to each
 // link that ends all of them. Nobody repeats the announcements after that, and a receiver that restarts forgets those
 // that it has read.
-func serveBounded(ctx context.Context, b *bounded.Partition, p *persistence.Partition, targets []link.Target) error {
+func serveBounded(ctx context.Context, b *bounded.Partition, p partition, targets []link.Target) error {
 	return b.Serve(ctx, func(partitions int) error {
 		var batch persistence.Batch
 		for _, t := range targets {

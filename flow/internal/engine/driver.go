@@ -11,7 +11,6 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/entries"
-	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/stall"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -32,7 +31,6 @@ type driver struct {
 	p          partition
 	placement  *persistence.Placement // set when the partition starts to serve queries
 	lease      *replica.Lease         // the partition's local copy; nil without a local store
-	hooks      *ownerctx.Hooks        // nil in a TestDriver
 	sequencer  *sequencer
 	workers    workerSet
 	dispatcher dispatcher
@@ -107,7 +105,7 @@ type loopState struct {
 }
 
 // run is the driver's loop. It returns the error that ends the ownership.
-func (d *driver) run(ctx context.Context, p *persistence.Partition) error {
+func (d *driver) run(ctx context.Context, p partition) error {
 	persistDue, stop := newTicker(d.f.spec.Persist.interval)
 	defer stop()
 	d.persistWait = persistWait(d.f.spec.Persist.interval)
@@ -318,14 +316,14 @@ func (d *driver) addStats(s *Stats) {
 // reportWaits lets the module's stall detection read the partition's waits.
 func (d *driver) reportWaits() {
 	finishedBefore := int64(0)
-	d.hooks.ReportWaits(func() stall.Flow {
+	d.p.ReportWaits(func() stall.Flow {
 		draining := false
 		finished, workers := int64(0), make([]*stall.Wait, len(d.workers))
 		for i, w := range d.workers {
 			finished, workers[i] = finished+w.inbox.done.Load(), w.waiting.Load()
 			draining = w.isDrainingTimers() || draining
 		}
-		waits := d.waits.list(d.hooks.HandlerAllowance, d.f.slots, workers...)
+		waits := d.waits.list(d.p.HandlerAllowance(), d.f.slots, workers...)
 		// A long Persist interval must not hide that folding has stopped for another reason.
 		calling, _ := d.supervisor.oldestCall()
 		if persist := d.waits.persist.Load(); persist != nil && (finished != finishedBefore || len(waits) == 0 && calling.IsZero()) {

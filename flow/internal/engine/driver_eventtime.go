@@ -31,8 +31,8 @@ type idleInputs struct {
 // startClock sets the clock to the committed times. The workers must not run yet.
 func (d *driver) startClock() {
 	spec := &d.f.spec
-	if d.hooks != nil && (spec.checksTimestamps() || spec.Clock == StreamClock) {
-		d.hooks.MergeBy(spec.mergeTime)
+	if spec.checksTimestamps() || spec.Clock == StreamClock {
+		d.p.MergeBy(spec.mergeTime)
 	}
 	if !spec.Clock.followsEvents() {
 		return
@@ -54,10 +54,8 @@ func (d *driver) startClock() {
 	}
 	now := d.f.clock.now()
 	d.dispatcher.clock = watermark.New(inputs, now)
-	d.dispatcher.receiver = newLinkReceiver(d.dispatcher.clock, d.hooks, d.sequencer.inputs)
-	if d.dispatcher.onWatermark = func(int64) {}; d.hooks != nil {
-		d.dispatcher.onWatermark = d.hooks.RaiseWatermark
-	}
+	d.dispatcher.receiver = newLinkReceiver(d.dispatcher.clock, d.p, d.sequencer.inputs)
+	d.dispatcher.onWatermark = d.p.RaiseWatermark
 	d.dispatcher.dispatch(nil)
 	d.watermarks = watermarkState{idleChecked: now}
 }
@@ -93,7 +91,7 @@ func (d *driver) quietInputs(now time.Time) idleInputs {
 // proves nothing: a slow network or an outage looks the same. It also removes links, whose senders decide on idleness.
 func (d *driver) keepProcessed(ctx context.Context, quiet idleInputs) idleInputs {
 	quiet.inputs = slices.DeleteFunc(quiet.inputs, func(i int) bool {
-		processed, _ := d.hooks.IsProcessed(ctx, d.sequencer.inputs[i].Topic)
+		processed, _ := d.p.IsProcessed(ctx, d.sequencer.inputs[i].Topic)
 		return !processed || d.dispatcher.receiver.mayBeLink(ctx, i)
 	})
 	return quiet

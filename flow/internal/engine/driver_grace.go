@@ -15,10 +15,7 @@ func (d *driver) startGrace() error {
 	}
 	period := spec.Grace.Milliseconds()
 	d.dispatcher.grace = format.Grace{Period: period}
-	if d.hooks == nil {
-		return nil
-	}
-	earlier, watermark := d.hooks.Grace()
+	earlier, watermark := d.p.Grace()
 	if earlier == nil {
 		inferred, err := d.inferGrace()
 		if err != nil {
@@ -27,7 +24,7 @@ func (d *driver) startGrace() error {
 		earlier = &format.Grace{Period: inferred}
 	}
 	d.dispatcher.grace = earlier.WithPeriod(period, d.dispatcher.clock.Watermark(), watermark)
-	d.hooks.SetGrace(d.dispatcher.grace)
+	d.p.SetGrace(d.dispatcher.grace)
 	return nil
 }
 
@@ -38,7 +35,7 @@ const graceSample = 64
 // offsets have expired. Without evidence, it returns the present one.
 func (d *driver) inferGrace() (int64, error) {
 	spec := &d.f.spec
-	if !spec.InOrder && d.hooks.HasEarlierCommit() {
+	if !spec.InOrder && d.p.HasEarlierCommit() {
 		return spec.Step.TimerOffset, nil // older releases refuse any other grace period
 	}
 	if d.lease != nil {

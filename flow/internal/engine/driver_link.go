@@ -16,7 +16,7 @@ func (d *driver) startLinks(ctx context.Context) error {
 	if d.f.spec.Step != nil { // a job gives each link one sender, and its takeovers refuse to start over
 		err = d.inheritLinkTime(ctx)
 	} else {
-		err = checkTargets(ctx, d.p, d.hooks, targets)
+		err = checkTargets(ctx, d.p, targets)
 	}
 	if err != nil {
 		return err
@@ -30,12 +30,12 @@ func (d *driver) startLinks(ctx context.Context) error {
 // behind by as much as the events may be.
 func (d *driver) inheritLinkTime(ctx context.Context) error {
 	spec := &d.f.spec
-	if d.hooks == nil || spec.Step.Source == "" || spec.Grace > 0 || hasTime(d.p, spec.Step.Source) {
+	if spec.Step.Source == "" || spec.Grace > 0 || hasTime(d.p, spec.Step.Source) {
 		return nil
 	}
 	for _, topic := range spec.Links {
 		growth := link.Growth{Partition: int(d.p.ID())}
-		if _, err := d.hooks.FindRecord(ctx, topic, 0, growth.Add); err != nil {
+		if _, err := d.p.FindRecord(ctx, topic, 0, growth.Add); err != nil {
 			return err
 		}
 		if at := time.UnixMilli(growth.Time()); time.Until(at) <= defaultMaxClockSkew { // a wrong clock must not spread

@@ -6,7 +6,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 	"github.com/kafkafence/persistence/internal/format"
@@ -25,15 +24,15 @@ const (
 
 // openCopy replaces the recovery into memory. It checks the local copy as restorer.run checks the snapshots,
 // and gives each worker an empty cache.
-func (d *driver) openCopy(ctx context.Context, p *persistence.Partition, opener *replica.Opener) (err error) {
-	if d.lease, err = opener.Open(ctx); err != nil {
+func (d *driver) openCopy(ctx context.Context) (err error) {
+	if d.lease, err = d.p.OpenCopy(ctx); err != nil {
 		return err
 	}
 	if err := d.f.spec.checkSnapshotTopic(d.lease.Topic()); err != nil {
 		return err
 	}
 	summary := d.lease.Summary()
-	if err := d.checkStoredCodecs(ctx, p, &summary); err != nil {
+	if err := d.checkStoredCodecs(ctx, &summary); err != nil {
 		return err
 	}
 	for topic, offset := range summary.CommittedSources {
@@ -52,7 +51,7 @@ func (d *driver) openCopy(ctx context.Context, p *persistence.Partition, opener 
 
 // checkStoredCodecs fails if the codec cannot read a stored state. The summary also lists the tags of replaced
 // snapshots, so the rows decide if one of them is unreadable.
-func (d *driver) checkStoredCodecs(ctx context.Context, p *persistence.Partition, summary *replica.Summary) error {
+func (d *driver) checkStoredCodecs(ctx context.Context, summary *replica.Summary) error {
 	codec := d.f.spec.Codec
 	if err := d.checkStoredEntries(ctx, summary); err != nil {
 		return err
@@ -73,8 +72,8 @@ func (d *driver) checkStoredCodecs(ctx context.Context, p *persistence.Partition
 			return err
 		}
 		select {
-		case <-p.Revoked():
-			_, err := p.Poll(ctx) // returns the reason without blocking
+		case <-d.p.Revoked():
+			_, err := d.p.Poll(ctx) // returns the reason without blocking
 			return err
 		default:
 		}

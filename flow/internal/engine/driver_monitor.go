@@ -1,8 +1,6 @@
 package engine
 
 import (
-	"context"
-	"sync/atomic"
 	"time"
 
 	"github.com/kafkafence/persistence"
@@ -10,14 +8,13 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/timer"
 	"github.com/kafkafence/persistence/flow/internal/watermark"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/ownerctx"
 )
 
 // This file reports late events and a watermark that is held back, in the log and in Health. Packages lateness and
 // watermark make the decisions.
 
 // startMonitor follows startClock. The workers must not run yet.
-func (d *driver) startMonitor(ctx context.Context) {
+func (d *driver) startMonitor() {
 	spec, clock, now := &d.f.spec, d.dispatcher.clock, d.f.clock.now()
 	if !spec.checksTimestamps() {
 		return
@@ -48,9 +45,7 @@ func (d *driver) startMonitor(ctx context.Context) {
 	}
 	m.watermark = lastChange[int64]{clock.Watermark(), now}
 	d.checkEventTime(now)
-	if health := ownerctx.Handle[atomic.Pointer[func() *persistence.EventTimeHealth]](ctx); health != nil {
-		health.Store(new(func() *persistence.EventTimeHealth { return m.status.Load().health() }))
-	}
+	d.p.ReportEventTime(func() *persistence.EventTimeHealth { return m.status.Load().health() })
 }
 
 func (s *Spec) latenessSettings() lateness.Settings {

@@ -8,10 +8,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/entries"
-	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/ownerctx"
-	"github.com/kafkafence/persistence/internal/replica"
 )
 
 // restore checks the flow against a partition's inputs, and returns a driver that holds the
@@ -32,15 +29,14 @@ func (f *Flow) restore(ctx context.Context, p partition) (*driver, error) {
 		p.Logger().Warn("a part of the state is not stored, and is empty after a recovery", "error", f.codecLoss)
 	}
 	d := f.newDriver(p)
-	d.hooks = ownerctx.Handle[ownerctx.Hooks](ctx)
 	for _, w := range d.workers {
-		w.failing = ownerctx.Handle[failing.Tracker](ctx)
+		w.failing = p.Failing()
 	}
 	if err := d.enableInOrder(); err != nil {
 		return nil, err
 	}
 	var err error
-	if d.end.run, err = boundedPartition(ctx, p, spec.Bounded, spec.LinkInputs); err != nil {
+	if d.end.run, err = boundedPartition(p, spec.Bounded, spec.LinkInputs); err != nil {
 		return nil, err
 	}
 	hasCollections, err := d.recoverState(ctx)
@@ -58,7 +54,7 @@ func (f *Flow) restore(ctx context.Context, p partition) (*driver, error) {
 		return nil, err
 	}
 	d.startEnd()
-	d.startMonitor(ctx)
+	d.startMonitor()
 	return d, nil
 }
 
@@ -68,11 +64,7 @@ func (d *driver) enableInOrder() error {
 	if !spec.InOrder {
 		return nil
 	}
-	var mergeOrder []string
-	if d.hooks != nil {
-		mergeOrder = d.hooks.TieOrder
-	}
-	ranks, err := spec.tieRanks(d.sequencer.inputs, mergeOrder)
+	ranks, err := spec.tieRanks(d.sequencer.inputs, d.p.TieOrder())
 	for _, w := range d.workers {
 		w.tieRanks, w.codec.timerDelay = ranks, strconv.AppendInt(nil, spec.timerDelay(), 10)
 	}
@@ -81,8 +73,8 @@ func (d *driver) enableInOrder() error {
 
 // recoverState opens the partition's local copy, or else reads its snapshots into memory.
 func (d *driver) recoverState(ctx context.Context) (hasCollections bool, err error) {
-	if opener := ownerctx.Handle[replica.Opener](ctx); opener != nil {
-		err = d.openCopy(ctx, ownerctx.Handle[persistence.Partition](ctx), opener)
+	if d.p.HasStore() {
+		err = d.openCopy(ctx)
 		return err == nil && d.lease.Summary().HasCollections, err
 	}
 	restorer := d.newRestorer()
@@ -235,9 +227,7 @@ func (d *driver) enableCollections(ctx context.Context, used bool) error {
 		return persistence.RefusePartition(fmt.Errorf("flow: enabling collections: key %.80q has a state, but %w; delete that key first", key, errReservedKey))
 	}
 	d.dispatcher.reservesKeys = true
-	if d.hooks != nil {
-		d.hooks.EnableCollections()
-	}
+	d.p.EnableCollections()
 	if d.lease != nil {
 		return d.cleaner.Resume()
 	}

@@ -17,10 +17,10 @@ func newRetentionMonitor(spec *Spec) *retention.Monitor {
 
 // warnOfRetention logs the outputs that Kafka would soon delete because of their event time.
 func (d *driver) warnOfRetention(ctx context.Context, outputs []*kgo.Record) {
-	if d.hooks == nil || !d.f.spec.Clock.followsEvents() {
+	if !d.f.spec.Clock.followsEvents() {
 		return
 	}
-	d.f.retention.Check(ctx, d.hooks.Client(), outputs, func(f retention.Finding) {
+	d.f.retention.Check(ctx, d.p.Client(), outputs, func(f retention.Finding) {
 		log := d.p.Logger().With("output", f.Topic, "timestamp", f.Timestamp.UTC(), "retention.ms", f.RetentionMillis)
 		if f.Unknown != nil {
 			log = log.With("assumed", "Kafka's default retention; the topic's own needs DescribeConfigs on it", "error", f.Unknown)

@@ -13,7 +13,6 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/memlog"
-	"github.com/kafkafence/persistence/internal/ownerctx"
 )
 
 func TestOnlyCodecMismatchesRefuseThePartition(t *testing.T) {
@@ -35,9 +34,17 @@ func TestAFailedLookupDoesNotShowThatEventsWouldBeRekeyedTwice(t *testing.T) {
 	stepper, err := NewStepper(completeSpec(spec), log.Open(&now), &now)
 	require.NoError(t, err)
 	d := stepper.d
-	d.hooks = &ownerctx.Hooks{
-		IsProcessed: func(context.Context, string) (bool, error) { return false, kerr.NotLeaderForPartition },
-		FindRecord:  func(context.Context, string, int32, func(*kgo.Record) bool) (bool, error) { return true, nil },
-	}
+	d.p = leaderless{d.p}
 	require.ErrorIs(t, d.startLinks(context.Background()), kerr.NotLeaderForPartition)
+}
+
+// leaderless is a partition whose inputs have no leader, and whose searches find a record.
+type leaderless struct{ partition }
+
+func (leaderless) IsProcessed(context.Context, string) (bool, error) {
+	return false, kerr.NotLeaderForPartition
+}
+
+func (leaderless) FindRecord(context.Context, string, int32, func(*kgo.Record) bool) (bool, error) {
+	return true, nil
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/link"
 	"github.com/kafkafence/persistence/flow/internal/watermark"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/ownerctx"
 )
 
 // Limits of a search for the announcements that an earlier owner has read. If it finds too few, the input's time
@@ -26,7 +25,7 @@ const (
 // time of a link's sources, so after a takeover it reads the others from the records before the resume offset.
 type linkReceiver struct {
 	clock     *watermark.Clock
-	hooks     *ownerctx.Hooks // nil in a TestDriver
+	p         partition
 	inputs    []persistence.Input
 	committed []int64 // each input's time at the takeover
 	recalled  []bool  // by input; used only by announce
@@ -34,13 +33,13 @@ type linkReceiver struct {
 	isLink    []bool
 }
 
-func newLinkReceiver(clock *watermark.Clock, hooks *ownerctx.Hooks, inputs []persistence.Input) *linkReceiver {
+func newLinkReceiver(clock *watermark.Clock, p partition, inputs []persistence.Input) *linkReceiver {
 	n := len(inputs)
 	committed := make([]int64, n)
 	for i := range committed {
 		committed[i] = clock.Time(i)
 	}
-	return &linkReceiver{clock: clock, hooks: hooks, inputs: inputs, committed: committed, recalled: make([]bool, n), searched: make([]bool, n), isLink: make([]bool, n)}
+	return &linkReceiver{clock: clock, p: p, inputs: inputs, committed: committed, recalled: make([]bool, n), searched: make([]bool, n), isLink: make([]bool, n)}
 }
 
 // announce applies a watermark record. A time after latest counts only up to it, unless it is the end of time. The
@@ -118,7 +117,7 @@ func (r *linkReceiver) recall(input int, first format.Watermark, fromLinks bool)
 // followsDeletedRecords reports whether an earlier owner has committed a time for an input, and all records before the
 // given one are known to be gone.
 func (r *linkReceiver) followsDeletedRecords(input int, record *kgo.Record) bool {
-	if r.hooks == nil || !r.hooks.HasEarlierCommit() || r.committed[input] == 0 || r.inputs[input].Resume <= 0 {
+	if !r.p.HasEarlierCommit() || r.committed[input] == 0 || r.inputs[input].Resume <= 0 {
 		return false
 	}
 	gone := true
@@ -143,10 +142,10 @@ func (r *linkReceiver) mayBeLink(ctx context.Context, input int) bool {
 
 // readBack visits the records of an input before an offset, the newest first, while visit returns true.
 func (r *linkReceiver) readBack(ctx context.Context, input int, before int64, visit func(*kgo.Record) bool) error {
-	if r.hooks == nil || before <= 0 {
+	if before <= 0 {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, recallTimeout)
 	defer cancel()
-	return r.hooks.ReadBack(ctx, r.inputs[input].Topic, before-maxRecallOffsets, before, visit)
+	return r.p.ReadBack(ctx, r.inputs[input].Topic, before-maxRecallOffsets, before, visit)
 }

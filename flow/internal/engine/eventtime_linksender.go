@@ -13,7 +13,6 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/link"
 	"github.com/kafkafence/persistence/flow/internal/timer"
-	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/producer"
 )
 
@@ -102,17 +101,14 @@ func (s *senderProgress) EarliestTimer() int64 {
 }
 
 // checkTargets applies checkTarget to all targets, and sets their field Starts.
-func checkTargets(ctx context.Context, p partition, hooks *ownerctx.Hooks, targets []link.Target) error {
-	if hooks == nil {
-		return nil
-	}
+func checkTargets(ctx context.Context, p partition, targets []link.Target) error {
 	for i := range targets {
 		t := &targets[i]
-		if err := checkTarget(ctx, p, hooks, *t); err != nil {
+		if err := checkTarget(ctx, p, *t); err != nil {
 			return err
 		}
 		if !t.Rekeyed && !hasTime(p, t.Source) {
-			t.Starts, _ = startsWithoutTime(ctx, p, hooks, t.Inputs) // a failed lookup must not stop the receivers
+			t.Starts, _ = startsWithoutTime(ctx, p, t.Inputs) // a failed lookup must not stop the receivers
 		}
 	}
 	return nil
@@ -121,18 +117,18 @@ func checkTargets(ctx context.Context, p partition, hooks *ownerctx.Hooks, targe
 // checkTarget fails if a source without a committed time finds a sign of another sender in a link, or is about to send
 // its events a second time, as after a rebuild or under a new group name. An announced time never exceeds the committed
 // one, so such a source must not find an announcement of its own.
-func checkTarget(ctx context.Context, p partition, hooks *ownerctx.Hooks, t link.Target) error {
+func checkTarget(ctx context.Context, p partition, t link.Target) error {
 	role, action, inputs := "link", "processing", []string{t.Source}
 	if t.Rekeyed {
 		role, action, inputs = "rekeyed topic", "rekeying", t.Inputs
 	}
-	starts, lookupErr := startsWithoutTime(ctx, p, hooks, inputs)
+	starts, lookupErr := startsWithoutTime(ctx, p, inputs)
 	mayRepeat := starts || lookupErr != nil
 	if !mayRepeat && (t.Rekeyed || hasTime(p, t.Source)) {
 		return nil
 	}
 	var other string
-	found, err := hooks.FindRecord(ctx, t.Topic, 0, func(r *kgo.Record) bool {
+	found, err := p.FindRecord(ctx, t.Topic, 0, func(r *kgo.Record) bool {
 		w, err := link.WatermarkOf(r)
 		switch {
 		case err != nil:
@@ -166,13 +162,13 @@ func hasTime(p partition, topic string) bool { return p.StreamTime(topic).UnixMi
 
 // startsWithoutTime reports whether one of the inputs has events to process but no committed time. It returns an
 // error if a failed lookup leaves that unknown.
-func startsWithoutTime(ctx context.Context, p partition, hooks *ownerctx.Hooks, topics []string) (bool, error) {
+func startsWithoutTime(ctx context.Context, p partition, topics []string) (bool, error) {
 	var lookupErr error
 	for _, topic := range topics {
 		if hasTime(p, topic) {
 			continue
 		}
-		if processed, err := hooks.IsProcessed(ctx, topic); err != nil {
+		if processed, err := p.IsProcessed(ctx, topic); err != nil {
 			lookupErr = err
 		} else if !processed {
 			return true, nil

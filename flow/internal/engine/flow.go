@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/owned"
 	"github.com/kafkafence/persistence/flow/internal/retention"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 )
@@ -97,11 +98,12 @@ func (f *Flow) Run(ctx context.Context, module *persistence.Module) error {
 }
 
 // Handle recovers and processes one partition, and blocks until its ownership ends.
-func (f *Flow) Handle(ctx context.Context, p *persistence.Partition) error {
+func (f *Flow) Handle(ctx context.Context, handle *persistence.Partition) error {
+	p := owned.Of(handle)
 	return f.transient.retake(ctx, p, f.handle(ctx, p))
 }
 
-func (f *Flow) handle(ctx context.Context, p *persistence.Partition) error {
+func (f *Flow) handle(ctx context.Context, p partition) error {
 	ctx = ownerctx.Managed(ctx)
 	d, err := f.restore(ctx, p)
 	if err != nil {
@@ -109,7 +111,7 @@ func (f *Flow) handle(ctx context.Context, p *persistence.Partition) error {
 	}
 	d.placement = p.Placement()
 	if clock := d.dispatcher.clock; clock != nil {
-		d.alignment = f.aligned.join(p, d.hooks, f.spec.alignment(), clock.Time)
+		d.alignment = f.aligned.join(p, f.spec.alignment(), clock.Time)
 	}
 	work, cancel := context.WithCancel(ctx)
 	d.retryTransientErrors(work)
@@ -127,9 +129,7 @@ func (f *Flow) handle(ctx context.Context, p *persistence.Partition) error {
 	for _, w := range d.workers {
 		d.supervisor.startWorker(work, w)
 	}
-	if d.hooks != nil {
-		d.reportWaits()
-	}
+	d.reportWaits()
 	p.Watch(d.supervisor.oldestCall, func(since time.Time) { d.supervisor.detachStuckCall(work, since) })
 	d.spawn("Timestamp", func() { poll(work, p, d.polled) })
 	if d.end.run != nil {

@@ -3,30 +3,15 @@ package engine
 import (
 	"context"
 	"errors"
-	"log/slog"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/owned"
 )
 
-// partition is the part of [persistence.Partition] that a flow needs to recover and to commit. A
-// TestDriver supplies an in-memory implementation.
-type partition interface {
-	ID() int32
-	Topic() string
-	Inputs() []persistence.Input
-	Resume() int64
-	Revoked() <-chan struct{}
-	Logger() *slog.Logger
-
-	Recover(ctx context.Context, each func(persistence.Snapshot) error, forget func()) (persistence.RecoveryInfo, error)
-	Apply(ctx context.Context, b persistence.Batch) error
-	Advance(r *kgo.Record) error
-	SetStreamTime(r *kgo.Record, t time.Time) error
-	StreamTime(topic string) time.Time
-}
+// partition is the engine's only access to an ownership.
+type partition = owned.Partition
 
 type pollResult struct {
 	events []*kgo.Record
@@ -34,7 +19,7 @@ type pollResult struct {
 }
 
 // poll sends polled batches to the driver, staying one batch ahead, until Poll fails or ctx ends.
-func poll(ctx context.Context, p *persistence.Partition, to chan<- pollResult) {
+func poll(ctx context.Context, p partition, to chan<- pollResult) {
 	for {
 		events, err := p.Poll(ctx)
 		select {

@@ -11,7 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/link"
-	"github.com/kafkafence/persistence/internal/failing"
+	"github.com/kafkafence/persistence/flow/internal/owned"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/stall"
 	"github.com/kafkafence/persistence/internal/wait"
@@ -76,11 +76,12 @@ func (t *Transformer) Run(ctx context.Context, module *persistence.Module) error
 }
 
 // Handle processes one partition, and blocks until its ownership ends.
-func (t *Transformer) Handle(ctx context.Context, p *persistence.Partition) error {
+func (t *Transformer) Handle(ctx context.Context, handle *persistence.Partition) error {
+	p := owned.Of(handle)
 	return t.transient.retake(ctx, p, t.handle(ctx, p))
 }
 
-func (t *Transformer) handle(ctx context.Context, p *persistence.Partition) error {
+func (t *Transformer) handle(ctx context.Context, p partition) error {
 	ctx = ownerctx.Managed(ctx)
 	if err := checkDeadLettersNotConsumed(p, t.spec.Poison); err != nil {
 		return err
@@ -88,17 +89,16 @@ func (t *Transformer) handle(ctx context.Context, p *persistence.Partition) erro
 	d := &transformDriver{t: t, p: p, sequencer: newSequencer(p.Inputs()), progress: make(chan struct{}, 1), laneErr: make(chan error, t.spec.Workers+1)}
 	d.onTransient = t.transient.reporter(p.Logger(), t.spec.Poison.needsRollback() || t.transient.seen.Load())
 	if t.spec.Poison.topic != "" {
-		d.failing = ownerctx.Handle[failing.Tracker](ctx)
+		d.failing = p.Failing()
 	}
-	hooks := ownerctx.Handle[ownerctx.Hooks](ctx)
-	if err := d.startLinks(ctx, hooks); err != nil {
+	if err := d.startLinks(ctx); err != nil {
 		return err
 	}
 	if d.clock != nil {
-		d.alignment = t.aligned.join(p, hooks, alignmentSpec{hasLinks: true, maxInFlight: t.spec.MaxInFlight}, d.clock.Time)
+		d.alignment = t.aligned.join(p, alignmentSpec{hasLinks: true, maxInFlight: t.spec.MaxInFlight}, d.clock.Time)
 	}
 	var err error
-	if d.bounded, err = boundedPartition(ctx, p, t.spec.Bounded, t.spec.LinkInputs); err != nil {
+	if d.bounded, err = boundedPartition(p, t.spec.Bounded, t.spec.LinkInputs); err != nil {
 		return err
 	}
 	d.load.member = &t.load
@@ -121,9 +121,7 @@ func (t *Transformer) handle(ctx context.Context, p *persistence.Partition) erro
 	}
 	polls := make(chan pollResult)
 	p.Watch(d.oldestCall, nil)
-	if hooks != nil {
-		hooks.ReportWaits(func() stall.Flow { return stall.Flow{Waits: d.waits.list(hooks.HandlerAllowance, t.slots)} })
-	}
+	p.ReportWaits(func() stall.Flow { return stall.Flow{Waits: d.waits.list(p.HandlerAllowance(), t.slots)} })
 	running.Go(func() { poll(work, p, polls) })
 	if d.bounded != nil {
 		running.Go(func() {

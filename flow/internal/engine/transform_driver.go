@@ -32,7 +32,7 @@ type transformDriver struct {
 	failing     *failing.Tracker // nil without dead letters
 
 	t         *Transformer
-	p         *persistence.Partition
+	p         partition
 	sequencer *sequencer // only describes the inputs
 	lanes     []*lane
 	nextLane  int     // the lane of the next event without a key

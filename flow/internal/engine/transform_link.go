@@ -10,7 +10,6 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/link"
 	"github.com/kafkafence/persistence/flow/internal/watermark"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/ownerctx"
 )
 
 // This file has the event time of a transform. Only a transform with links keeps a clock. Its events commit in order,
@@ -27,7 +26,7 @@ type jobTimes struct {
 }
 
 // startLinks checks the transform's links against the partition, and starts its clock.
-func (d *transformDriver) startLinks(ctx context.Context, hooks *ownerctx.Hooks) error {
+func (d *transformDriver) startLinks(ctx context.Context) error {
 	targets := targetsOf(d.t.links, d.sequencer.inputs, 0)
 	if len(targets) == 0 {
 		return nil
@@ -35,7 +34,7 @@ func (d *transformDriver) startLinks(ctx context.Context, hooks *ownerctx.Hooks)
 	if err := checkLinksNotConsumed(targets); err != nil {
 		return err
 	}
-	if err := checkTargets(ctx, d.p, hooks, targets); err != nil {
+	if err := checkTargets(ctx, d.p, targets); err != nil {
 		return err
 	}
 	var inputs []watermark.Input
@@ -43,10 +42,8 @@ func (d *transformDriver) startLinks(ctx context.Context, hooks *ownerctx.Hooks)
 		inputs = append(inputs, watermark.Input{Topic: in.Topic, Time: max(d.p.StreamTime(in.Topic).UnixMilli(), 0), Rekeyed: slices.Contains(d.t.spec.LinkInputs, in.Topic)})
 	}
 	d.clock, d.links = watermark.New(inputs, time.Now()), newLinkSender(targets, d.p.ID())
-	d.receiver = newLinkReceiver(d.clock, hooks, d.sequencer.inputs)
-	if hooks != nil {
-		hooks.MergeBy(transformTimes.mergeTime)
-	}
+	d.receiver = newLinkReceiver(d.clock, d.p, d.sequencer.inputs)
+	d.p.MergeBy(transformTimes.mergeTime)
 	return nil
 }
 

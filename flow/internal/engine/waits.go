@@ -103,7 +103,7 @@ func alignmentWait(input string, now time.Time) *stall.Wait {
 }
 
 // list returns the current waits except persist, together with those of the workers. allowance is
-// ownerctx.Hooks.HandlerAllowance.
+// owned.Partition.HandlerAllowance.
 func (s *waitSet) list(allowance time.Duration, slots *slots, workers ...*stall.Wait) (waits []stall.Wait) {
 	all := append(workers, s.polling.Load(), s.loop.Load(), s.order.Load(), s.cleanup.Load())
 	if s.forSlot.Load() > 0 { // intended as long as the calls that hold the slots keep returning

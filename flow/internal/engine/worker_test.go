@@ -14,6 +14,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/owned"
 )
 
 type counts = map[string]int
@@ -285,7 +286,7 @@ func TestCanceledQueryIsRemoved(t *testing.T) {
 	w.collect(selectAll) // a transaction is in flight
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	d := &driver{p: new(persistence.Partition), workers: []*worker{w}}
+	d := &driver{p: owned.Of(new(persistence.Partition)), workers: []*worker{w}}
 	_, err := d.get(ctx, "a")
 	require.ErrorIs(t, err, context.Canceled)
 	require.Empty(t, w.queries.waiting)

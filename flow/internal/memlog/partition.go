@@ -14,6 +14,7 @@ import (
 // documentation, except that offsets commit at once and the ownership is never revoked. The records
 // that they take must belong to an input.
 type Partition struct {
+	noModule
 	log      *Log
 	now      *time.Time
 	inputs   []persistence.Input
