@@ -263,7 +263,7 @@ func (p *Partition) isServed() bool {
 // stallFacts collects the progress of a served partition, and everything that it could be waiting for.
 func (p *Partition) stallFacts(handler progressSample, now time.Time) stall.Facts {
 	m, cfg := p.m, &p.m.cfg
-	inputs, writes := p.progress.inputs.Sample(p.outstanding, cfg.fetchMaxWait(), now), p.pendingWrites()
+	inputs, writes := p.progress.inputs.Sample(p.outstanding, cfg.user.InputFetchWait(cfg.mergeWait), now), p.pendingWrites()
 	if writes == 0 || p.progress.writingSince.IsZero() {
 		p.progress.writingSince = now
 	}

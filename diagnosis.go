@@ -5,11 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -18,14 +17,11 @@ import (
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/offsets"
-	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// This file explains why a partition is blocked. internal/diagnose collects facts from the brokers,
-// and newDiagnosis turns them into a cause and a remedy. inspectionLoop watches for transactions that
-// block a running member's partitions.
+// This file reports why a partition is blocked: on request, and through transactionWatch for the partitions of a
+// running member. internal/diagnose collects the facts and explains them.
 
 // Diagnose asks the brokers what prevents the partitions of a snapshot topic from being read up to
 // their high watermarks. It returns one Diagnosis for each given partition, in order, or for all
@@ -43,31 +39,13 @@ import (
 // Diagnose returns an error only if the topic cannot be looked up, the topic or a given partition
 // does not exist, or ctx is canceled.
 func Diagnose(ctx context.Context, cl *kgo.Client, topic string, partitions ...int32) ([]Diagnosis, error) {
-	metadata, err := diagnose.DescribeTopic(ctx, cl, topic)
+	facts, err := diagnose.CollectTopic(ctx, cl, topic, partitions)
 	if err != nil {
 		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, err)
 	}
-	if len(partitions) == 0 {
-		partitions = slices.Sorted(maps.Keys(metadata.Partitions))
-	}
-	for _, id := range partitions {
-		if _, ok := metadata.Partitions[id]; !ok {
-			return nil, fmt.Errorf("persistence: diagnosing topic %s: it has no partition %d, only 0 to %d", topic, id, len(metadata.Partitions)-1)
-		}
-	}
-	diagnoses := make([]Diagnosis, len(partitions))
-	var wg sync.WaitGroup
-	slots := make(chan struct{}, maxConcurrentDiagnoses)
-	for i, id := range partitions {
-		slots <- struct{}{}
-		wg.Go(func() {
-			diagnoses[i] = newDiagnosis(diagnose.Collect(ctx, cl, topic, id, offsets.NoPosition, wire.NoEpoch))
-			<-slots
-		})
-	}
-	wg.Wait()
-	if ctx.Err() != nil {
-		return nil, fmt.Errorf("persistence: diagnosing topic %s: %w", topic, context.Cause(ctx))
+	diagnoses := make([]Diagnosis, len(facts))
+	for i, f := range facts {
+		diagnoses[i] = newDiagnosis(f)
 	}
 	return diagnoses, nil
 }
@@ -187,185 +165,46 @@ type OpenTransaction struct {
 // Expires returns when the coordinator will abort the transaction for exceeding its timeout. It
 // returns the zero time if that is unknown, or if the transaction has ended and only its markers are
 // missing.
-func (t OpenTransaction) Expires() time.Time {
-	if t.Started.IsZero() || t.Timeout <= 0 || t.awaitsMarkers() {
-		return time.Time{}
-	}
-	return t.Started.Add(t.Timeout)
-}
+func (t OpenTransaction) Expires() time.Time { return diagnose.OpenTransaction(t).Expires() }
 
-// awaitsMarkers reports whether the transaction is committed or aborted, but its markers are not all
-// written yet.
-func (t OpenTransaction) awaitsMarkers() bool {
-	return t.State == "PrepareCommit" || t.State == "PrepareAbort"
-}
-
-func (t OpenTransaction) describe(now time.Time) string {
-	var b strings.Builder
-	if t.TransactionalID != "" {
-		fmt.Fprintf(&b, "transactional ID %q, ", t.TransactionalID)
-	}
-	fmt.Fprintf(&b, "producer ID %d, epoch %d, open since offset %d, last written at %s",
-		t.ProducerID, t.ProducerEpoch, t.StartOffset, t.LastWritten.UTC().Format(time.RFC3339))
-	if t.Coordinator >= 0 {
-		fmt.Fprintf(&b, ", coordinator broker %d, state %s", t.Coordinator, t.State)
-	}
-	if expires := t.Expires(); !expires.IsZero() {
-		fmt.Fprintf(&b, ", started at %s, timeout %v", t.Started.UTC().Format(time.RFC3339), t.Timeout)
-		if left := expires.Sub(now).Round(time.Second); left > 0 {
-			fmt.Fprintf(&b, ", expires in %v", left)
-		} else {
-			fmt.Fprintf(&b, ", overdue by %v", -left)
-		}
-	}
-	return b.String()
-}
-
-// newDiagnosis derives a Diagnosis from the results of broker lookups. It does no I/O. If several
-// conditions apply, the first case of the switch wins.
+// newDiagnosis combines the results of broker lookups with their explanation.
 func newDiagnosis(f diagnose.Facts) Diagnosis {
-	d := Diagnosis{Topic: f.Topic, Partition: f.Partition, Target: f.Target, TargetEpoch: f.TargetEpoch,
+	e := diagnose.Explain(f)
+	d := Diagnosis{Condition: Condition(e.Condition), Topic: f.Topic, Partition: f.Partition, Target: e.Target, TargetEpoch: f.TargetEpoch,
 		LogStart: f.Bounds.Start, LastStableOffset: f.Bounds.Stable, HighWatermark: f.Bounds.End,
-		Leader: f.Leader, LeaderEpoch: f.LeaderEpoch, LostFrom: -1, Notes: f.Notes}
-	for _, t := range f.Transactions {
+		Leader: f.Leader, LeaderEpoch: f.LeaderEpoch, LostFrom: e.LostFrom,
+		Finding: e.Finding, Advice: e.Advice, Commands: e.Commands, Notes: f.Notes}
+	for _, t := range e.Transactions {
 		d.Transactions = append(d.Transactions, OpenTransaction(t))
-	}
-	slices.SortFunc(d.Transactions, func(a, b OpenTransaction) int { return int(a.StartOffset - b.StartOffset) })
-	if d.Target < 0 {
-		d.Target = f.Bounds.End
-	}
-	switch {
-	case f.Bounds.End >= 0 && f.Bounds.End < d.Target, f.EpochEnd >= 0 && f.EpochEnd < d.Target:
-		d.explainTruncation(f)
-	case f.Leaderless:
-		d.Condition = LeaderUnreachable
-		d.Finding = fmt.Sprintf("the partition has no leader; its replicas are on brokers %v", f.Replicas)
-		d.Advice = "Restart one of those brokers, then check the partition"
-		d.Commands = []string{f.Cluster.Command("topics", "--describe", "--topic", f.Topic)}
-	case f.Unreachable != nil && f.Leader < 0:
-		d.Condition = LeaderUnreachable
-		d.Finding = fmt.Sprintf("cannot look up the partition's leader: %v", f.Unreachable)
-		d.Advice = "Check that the brokers are running and reachable from this host"
-	case f.Unreachable != nil:
-		d.Condition = LeaderUnreachable
-		d.Finding = fmt.Sprintf("the partition's leader, broker %d, is not responding: %v", f.Leader, f.Unreachable)
-		d.Advice = "Check that the broker is running and that its advertised address is reachable from this host"
-	case f.Bounds.End < 0:
-		d.Condition = ConditionUnknown
-		d.Finding = "cannot read the log's start and end offsets"
-	case f.Bounds.Stable >= d.Target:
-		d.Condition = Readable
-		d.Finding = fmt.Sprintf("the log can be read up to %d", d.Target)
-	default:
-		d.explainOpenTransaction(f)
-	}
-	if len(d.Commands) > 0 && strings.HasPrefix(d.Commands[0], "kafka-") {
-		d.Advice += f.Cluster.Settings()
 	}
 	return d
 }
 
-// explainTruncation fills in the diagnosis of a log that has lost records below the target.
-func (d *Diagnosis) explainTruncation(f diagnose.Facts) {
-	d.Condition = LogTruncated
-	d.LostFrom = f.Bounds.End
-	if f.EpochEnd >= 0 && (d.LostFrom < 0 || f.EpochEnd < d.LostFrom) {
-		d.LostFrom = f.EpochEnd
-	}
-	d.Finding = fmt.Sprintf("acknowledged records at offsets %d to %d are gone from the log", d.LostFrom, d.Target-1)
-	if f.TargetEpoch >= 0 && f.LeaderEpoch > f.TargetEpoch {
-		d.Finding += fmt.Sprintf("\nThey were written in leader epoch %d or earlier; broker %d is the leader in epoch %d and does not have them", f.TargetEpoch, f.Leader, f.LeaderEpoch)
-	}
-	d.Finding += "\nLikely causes: an unclean leader election, a lost disk or a recreated topic"
-	if f.Bounds.End >= 0 && f.Bounds.End < d.Target {
-		d.Advice = "Restart the service. If it fails with SnapshotsTruncated, this group's snapshots were lost; start once with OnMismatch(SnapshotsTruncated, Resume), " +
-			"which replays the affected events and produces their outputs again"
-		return
-	}
-	d.Finding += ". The log has grown since, so a restart may not detect the loss"
-	d.Advice = "Stop all members, delete the group's offset for this input partition, and start once with OnMismatch(OffsetMissing, Rebuild). " +
-		"This deletes the partition's snapshots, reprocesses the input from its log start and produces all outputs again. If the input no longer has all events, restore the snapshots from a backup instead"
-}
-
-// explainOpenTransaction fills in the diagnosis of a log whose last stable offset is below the
-// target.
-func (d *Diagnosis) explainOpenTransaction(f diagnose.Facts) {
-	d.Condition = TransactionOpen
-	d.Finding = fmt.Sprintf("an open transaction holds the last stable offset at %d", f.Bounds.Stable)
-	partitionArgs := []string{"--topic", f.Topic, "--partition", strconv.Itoa(int(f.Partition))}
-	addCommand := func(name string, args ...string) {
-		d.Commands = append(d.Commands, f.Cluster.Command("transactions", slices.Concat([]string{name}, args)...))
-	}
-	if len(d.Transactions) == 0 {
-		d.Advice = "If a coordinator knows the transaction, it is aborted at its timeout. To identify it, run"
-		addCommand("describe-producers", partitionArgs...)
-		return
-	}
-	first := d.Transactions[0]
-	d.Finding += "\nTransaction: " + first.describe(f.Now)
-	if n := len(d.Transactions) - 1; n > 0 {
-		d.Finding += fmt.Sprintf(" (and %d more after it)", n)
-	}
-	prefix, isLibraryID := diagnose.PrefixOf(first.TransactionalID)
-	switch {
-	case first.Hanging && isLibraryID:
-		d.Condition = TransactionHanging
-		d.Finding += "\nIt is hanging: its coordinator ended it without writing a marker to this partition"
-		d.Advice = "Do not abort it: it may be committed in other partitions. Complete it in all of them, with administrator credentials"
-		d.Commands = []string{diagnose.ResolveCommand(prefix)}
-	case first.Hanging:
-		d.Condition = TransactionHanging
-		d.Finding += "\nIt is hanging: no coordinator is tracking it, so it will never time out"
-		d.Advice = "Its outcome is unknown. If it may belong to a service that uses this library, run fencectl resolve for that service first. " +
-			"Otherwise abort the transaction, which discards its records in this partition"
-		if first.TransactionalID != "" {
-			d.Advice = "Stop the service that uses this transactional ID, or its new writes to this partition will be lost too. Then abort the transaction, which discards its records in this partition"
-		}
-		if first.State == "CompleteCommit" {
-			d.Advice = "Its producer's last transaction was committed, so these records may be acknowledged; save them first. " + d.Advice
-		} else if first.TransactionalID != "" {
-			d.Advice = "Its outcome is unknown, so these records may be acknowledged; save them first. " + d.Advice
-		}
-		addCommand("abort", append(partitionArgs, "--start-offset", strconv.FormatInt(first.StartOffset, 10))...)
-	case first.awaitsMarkers():
-		d.Advice = "The transaction has ended, but its marker is not written yet. Wait, or check the coordinator"
-	case first.TransactionalID != "":
-		d.Advice = "Wait, or check the service that uses this transactional ID. As a last resort, abort the transaction (Kafka 4.1+ tools). " +
-			"This discards its records in all partitions and fences the service's producer, which may stop the service"
-		addCommand("forceTerminateTransaction", "--transactionalId", first.TransactionalID)
-	default:
-		d.Finding += "\nIts transactional ID could not be determined"
-		d.Advice = "Do not abort it: if a coordinator knows it, it ends at its timeout. Without the Describe ACL on all transactional IDs, an active transaction looks like a hanging one. " +
-			"With that ACL, run these read-only commands. The first maps producer IDs to transactional IDs; the second reports a hanging transaction once it is 15 minutes old"
-		addCommand("list")
-		addCommand("find-hanging", partitionArgs...)
-	}
-}
-
-// maxConcurrentDiagnoses limits how many partitions Diagnose examines at a time. Concurrency lets
-// the timeouts of an unresponsive broker overlap.
-const maxConcurrentDiagnoses = 32
-
 // inspectionInterval is how often a member looks for transactions that stay open.
 const inspectionInterval = 2 * time.Second
 
-// inspectionLoop completes or reports the transactions that block this member's partitions. It
-// returns when ctx ends.
-func (m *Module) inspectionLoop(ctx context.Context) {
-	var pending []*Partition
-	wait.Every(ctx, inspectionInterval, func() {
-		starting := slices.DeleteFunc(m.assigned.Handles(), func(p *Partition) bool { return !p.isStarting() })
-		m.producers.Guard.Watch(m.snapshotPartitions(starting)...)
-		previouslyPending := pending
-		if pending = withPendingOffset(ctx, starting); len(pending) > 0 {
-			m.producers.Guard.WatchOffsets(ctx)
-		}
-		m.producers.Guard.Inspect(ctx)
-		for _, id := range m.producers.Guard.ProducersToReplace() {
-			m.replaceProducerSoon(id)
-		}
-		m.reportPendingOffsets(ctx, withPendingOffset(ctx, previouslyPending))
-	})
+// transactionWatch completes or reports the transactions that block a member's partitions.
+type transactionWatch struct {
+	m       *Module
+	pending []*Partition                         // the takeovers that waited for a stable offset in the last round
+	reasons atomic.Pointer[map[*Partition]error] // why they wait, for those that have done so for two rounds
+}
+
+// inspect runs one round. Calls must not overlap.
+func (w *transactionWatch) inspect(ctx context.Context) {
+	m := w.m
+	starting := slices.DeleteFunc(m.assigned.Handles(), func(p *Partition) bool { return !p.isStarting() })
+	m.producers.Guard.Watch(m.snapshotPartitions(starting)...)
+	previouslyPending := w.pending
+	w.pending = withPendingOffset(ctx, starting)
+	if len(w.pending) > 0 {
+		m.producers.Guard.WatchOffsets(ctx)
+	}
+	m.producers.Guard.Inspect(ctx)
+	for _, id := range m.producers.Guard.ProducersToReplace() {
+		w.replaceProducerSoon(id)
+	}
+	w.reportPendingOffsets(ctx, withPendingOffset(ctx, previouslyPending))
 }
 
 // newGuard returns the guard against the module's hanging transactions.
@@ -376,10 +215,14 @@ func newGuard(cfg *config, cl *kgo.Client) *diagnose.Guard {
 }
 
 // replaceProducerSoon asks the user of one of this member's transactional IDs to take a new epoch.
-func (m *Module) replaceProducerSoon(id string) {
-	if partition, _ := format.ParseTransactionalID(m.cfg.prefix, id); partition < 0 {
-		m.shared.ReplaceProducerSoon()
-	} else if p, _ := m.assigned.Find(partition); p != nil && p.wasTakenOver() {
+func (w *transactionWatch) replaceProducerSoon(id string) {
+	partition, _ := format.ParseTransactionalID(w.m.cfg.prefix, id)
+	if partition < 0 {
+		w.m.shared.ReplaceProducerSoon()
+		return
+	}
+	p, _ := w.m.assigned.Find(partition)
+	if p != nil && p.wasTakenOver() {
 		p.commit.ReplaceProducerSoon()
 	}
 }
@@ -412,25 +255,27 @@ func withPendingOffset(ctx context.Context, partitions []*Partition) []*Partitio
 }
 
 // reportPendingOffsets publishes why takeovers wait, and logs each new reason.
-func (m *Module) reportPendingOffsets(ctx context.Context, waiting []*Partition) {
+func (w *transactionWatch) reportPendingOffsets(ctx context.Context, waiting []*Partition) {
 	if len(waiting) == 0 {
-		m.pendingOffsets.Store(nil)
+		w.reasons.Store(nil)
 		return
 	}
-	err := diagnose.Finder{Client: m.reader, Prefix: m.cfg.prefix}.ExplainPending(ctx, m.cfg.user.Group)
+	err := diagnose.Finder{Client: w.m.reader, Prefix: w.m.cfg.prefix}.ExplainPending(ctx, w.m.cfg.user.Group)
 	reasons := make(map[*Partition]error)
 	for _, p := range waiting {
-		if logged := p.pendingOffset(); logged == nil || logged.Error() != err.Error() {
+		logged := w.pendingOffset(p)
+		if logged == nil || logged.Error() != err.Error() {
 			p.log.Warn("the takeover is waiting for a stable offset", "error", err)
 		}
 		reasons[p] = err
 	}
-	m.pendingOffsets.Store(&reasons)
+	w.reasons.Store(&reasons)
 }
 
 // pendingOffset returns why the takeover is waiting for a stable offset, or nil if it is not.
-func (p *Partition) pendingOffset() error {
-	if reasons := p.m.pendingOffsets.Load(); reasons != nil && !p.wasTakenOver() {
+func (w *transactionWatch) pendingOffset(p *Partition) error {
+	reasons := w.reasons.Load()
+	if reasons != nil && !p.wasTakenOver() {
 		return (*reasons)[p]
 	}
 	return nil
@@ -439,5 +284,5 @@ func (p *Partition) pendingOffset() error {
 // blockingTransaction returns an error that describes the transaction blocking the partition, or
 // nil. It sends no request. The caller must not hold p.mu.
 func (p *Partition) blockingTransaction() error {
-	return cmp.Or(p.m.producers.Guard.Err(p.id), p.pendingOffset())
+	return cmp.Or(p.m.producers.Guard.Err(p.id), p.m.transactions.pendingOffset(p))
 }

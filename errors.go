@@ -88,7 +88,7 @@ var (
 	// wrote it, or it has the collections of a flow and the handler is not a flow. The partition is refused,
 	// as with RefusePartition, and keeps its state and offset. Table.Follow and Inspector.Inspect return it
 	// only for the state of a newer release.
-	ErrSnapshotFormat = errors.New("unsupported snapshot format")
+	ErrSnapshotFormat = errdefs.ErrSnapshotFormat
 
 	// ErrInput means that the offset to read is not in the input log, because retention deleted it or
 	// the topic was truncated or recreated. The library never resets an offset automatically; see

@@ -276,7 +276,7 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 // reportMismatch logs and traces a mismatch and the choice applied to it.
 func (p *Partition) reportMismatch(e *MismatchError, c Choice) {
 	if c != Fail && c != Refuse { // these two are logged as the error of Run or of the partition
-		p.log.Warn("mismatch between committed offset, snapshots and input", "mismatch", e.Mismatch.String(), "choice", c, "error", e.summary(), "effect", e.effect(c))
+		p.log.Warn("mismatch between committed offset, snapshots and input", "mismatch", e.Mismatch.String(), "choice", c, "error", e.finding().Summary(), "effect", e.finding().Effect(reconcile.Choice(c)))
 	}
 	p.m.cfg.trace.Mismatch(MismatchInfo{MismatchError: e, Choice: c})
 }

@@ -74,7 +74,7 @@ func (m *Module) storeHealth() *StoreHealth {
 
 // openStore opens the local store and starts to maintain its copies. closeStore stops that.
 func (m *Module) openStore(ctx context.Context) (closeStore func() error, err error) {
-	cl, err := kgo.NewClient(m.cfg.readerOptions()...) // its fetches wait for records, so it serves nothing else
+	cl, err := kgo.NewClient(m.cfg.user.ReaderOptions()...) // its fetches wait for records, so it serves nothing else
 	if err != nil {
 		return nil, err
 	}

@@ -1,16 +1,22 @@
 package persistence
 
 import (
+	"context"
 	"errors"
 	"fmt"
-	"strings"
+	"log/slog"
+	"time"
 
-	"github.com/kafkafence/persistence/internal/format"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/inspect"
 	"github.com/kafkafence/persistence/internal/reconcile"
+	"github.com/kafkafence/persistence/internal/restore"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // This file defines the inconsistencies that a takeover can find, the choices for handling them, and
-// their error texts. internal/reconcile detects them.
+// Inspector, which finds them from outside the group. internal/reconcile detects and explains them.
 
 // Mismatch is a kind of inconsistency between the group's committed offset, the snapshots and the
 // input log. A takeover detects mismatches and applies the [Choice] set with [OnMismatch]. The
@@ -65,20 +71,10 @@ const (
 )
 
 // String returns the name of the constant.
-func (m Mismatch) String() string {
-	if !m.known() {
-		return fmt.Sprintf("Mismatch(%d)", int(m))
-	}
-	return mismatches[m].name
-}
+func (m Mismatch) String() string { return reconcile.Mismatch(m).String() }
 
 // Error describes the cause in one line.
-func (m Mismatch) Error() string {
-	if !m.known() {
-		return m.String()
-	}
-	return mismatches[m].cause
-}
+func (m Mismatch) Error() string { return reconcile.Mismatch(m).Cause() }
 
 // Choice selects what a takeover does about a [Mismatch]. Not every choice is valid for every
 // mismatch; the text of a [MismatchError] lists the alternatives to Fail and their effects.
@@ -109,14 +105,7 @@ const (
 	Refuse
 )
 
-func (c Choice) String() string {
-	if c < 0 || int(c) >= len(choiceNames) {
-		return fmt.Sprintf("Choice(%d)", int(c))
-	}
-	return choiceNames[c]
-}
-
-var choiceNames = [...]string{"Fail", "Accept", "Resume", "Rebuild", "Refuse"}
+func (c Choice) String() string { return reconcile.Choice(c).String() }
 
 // Agreement holds the offsets and topic IDs that a takeover compares for one input partition. An
 // offset that is unknown or was not looked up is -1.
@@ -151,27 +140,7 @@ type MismatchError struct {
 
 // Error gives the cause in the first line. The following lines give the offsets, the risk, the
 // manual repair and the available choices.
-func (e *MismatchError) Error() string {
-	meta, _ := format.ParseMetadata(e.Metadata)
-	_, repartitioning := format.HeldFrom(e.Metadata)
-	switch {
-	case !e.Mismatch.known():
-		return e.summary()
-	case repartitioning && e.Mismatch == SnapshotsTruncated:
-		return e.subject() + ": SnapshotsTruncated: fencectl repartition is running or was interrupted\nStop all members and run it again to finish moving the state. Until then, Refuse is the only safe choice"
-	case format.TopicIDsDiffer(meta.Input, e.InputID) && format.TopicIDsDiffer(meta.Snapshots, e.SnapshotsID):
-		return fmt.Sprintf("%s: %s: the group's offset was committed for topics with other topic IDs\nFound: %s.\nBoth the input and the snapshot topic differ, as on a mirror of another cluster. To fail over, %s",
-			e.subject(), e.Mismatch.String(), e.evidence(), failoverAdvice)
-	}
-	var choices []string
-	for _, c := range mismatches[e.Mismatch].choices {
-		if effect := e.effect(c); effect != "" {
-			choices = append(choices, fmt.Sprintf("OnMismatch(%s, %v) %s", e.Mismatch.String(), c, effect))
-		}
-	}
-	return fmt.Sprintf("%s\nFound: %s.\n%s.\nTo repair it, %s.\nOr start once with one of these choices, set in code or with %s=%s=CHOICE:\n  %s",
-		e.headline(), e.evidence(), mismatches[e.Mismatch].risk, e.repair(), mismatchVariable, e.Mismatch.String(), strings.Join(choices, "\n  "))
-}
+func (e *MismatchError) Error() string { return e.finding().Explain() }
 
 // Unwrap returns the Mismatch, and also [ErrInput] for [OffsetBelowInput] and [OffsetAboveInput].
 func (e *MismatchError) Unwrap() []error {
@@ -181,178 +150,71 @@ func (e *MismatchError) Unwrap() []error {
 	return []error{e.Mismatch}
 }
 
-// mismatchSpec holds the texts and the valid choices of a Mismatch.
-type mismatchSpec struct {
-	name, cause, risk string
-	choices           []Choice
-	accept            string // describes the effect of Accept; empty if Accept is not valid
+// Inspector runs the consistency checks of a takeover without joining the group. Client, Group,
+// Input and Snapshots are required.
+type Inspector struct {
+	Client    *kgo.Client // any client of the cluster that is not consuming; the caller closes it
+	Group     string
+	Input     string // primary input topic (Partition.Topic); secondary inputs are found in the stored data
+	Snapshots string // snapshot topic
+	// Partitions selects the partitions to inspect. The default is all partitions of Input.
+	Partitions []int32
+	// StallTimeout is how long the scan of a partition may make no progress. The default is 3 min.
+	StallTimeout time.Duration
 }
 
-// mismatches is indexed by Mismatch. The first choice of each entry is the default.
-var mismatches = [...]mismatchSpec{
-	OffsetMissing: {"OffsetMissing", "snapshots exist, but the group has no committed offset",
-		"The offset expired or was deleted, or the group is new. Only the snapshot headers can show which events were processed",
-		[]Choice{Resume, Fail, Accept, Rebuild, Refuse}, "starts at kgo.ConsumeStartOffset; any skipped events will be missing from the state"},
-	OffsetAhead: {"OffsetAhead", "a tool or another program moved the group's offset past the snapshots",
-		"The events in between may be missing from the state",
-		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "continues at the group's offset; the skipped events will be missing from the state"},
-	OffsetBehind: {"OffsetBehind", "a tool or another program set the group's offset",
-		"No snapshot shows that events are skipped, but snapshots without source offsets are correct only if this offset is exact",
-		[]Choice{Accept, Fail, Resume, Rebuild, Refuse}, "replays from the group's offset; outputs of events that are in no snapshot are produced again"},
-	OffsetBelowInput: {"OffsetBelowInput", "events were deleted from the input log before they were processed",
-		"Retention or DeleteRecords removed those events, and they are missing from the state",
-		[]Choice{Fail, Accept, Rebuild, Refuse}, "continues with the first remaining event"},
-	OffsetAboveInput: {"OffsetAboveInput", "the input log ends below the resume offset",
-		"The log was truncated or the topic was recreated. New events below that offset would be skipped",
-		[]Choice{Fail, Rebuild, Refuse}, ""},
-	InputRecreated: {"InputRecreated", "the group's offset or the snapshots belong to a different input topic",
-		"That topic was deleted or is on another cluster. The stored offsets may refer to different events in this topic",
-		[]Choice{Fail, Accept, Rebuild, Refuse}, "uses the stored offsets, which is correct only for a copy with identical offsets; otherwise events are skipped or processed twice"},
-	SourceAboveInput: {"SourceAboveInput", "a snapshot's source offset is beyond the end of the input log",
-		"The input was truncated, or the snapshots come from another input. New events of that key up to that offset would be skipped as replays",
-		[]Choice{Fail, Accept, Rebuild, Refuse}, "keeps the snapshots and skips those events"},
-	SnapshotsTruncated: {"SnapshotsTruncated", "acknowledged snapshots are gone",
-		"State may be missing. Likely causes: an unclean leader election, a lost disk, or a recreated or different snapshot topic",
-		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "continues at the group's offset without the lost state"},
-	SnapshotsEmptied: {"SnapshotsEmptied", "events were processed, but their snapshots are gone",
-		"State is missing, unless there never was any",
-		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "continues at the group's offset with any remaining snapshots, which is correct for a service that has had no state"},
-	ForeignSnapshots: {"ForeignSnapshots", "another program has written snapshots since this service last committed",
-		"They may already contain events that are about to be processed",
-		[]Choice{Fail, Accept, Rebuild, Refuse}, "processes those events, which is correct only if the other program did not"},
-	RebuildInterrupted: {"RebuildInterrupted", "a rebuild stopped after deleting only some of the snapshots",
-		"The remaining snapshots are incomplete",
-		[]Choice{Rebuild, Fail, Refuse}, ""},
-}
-
-func (m Mismatch) known() bool { return m >= 0 && int(m) < len(mismatches) }
-
-// headline is the first line of the error: the partition, the mismatch and its cause.
-func (e *MismatchError) headline() string {
-	return fmt.Sprintf("%s: %s: %s", e.subject(), e.Mismatch.String(), e.Mismatch.Error())
-}
-
-// summary describes the mismatch in one line without advice, for logs.
-func (e *MismatchError) summary() string {
-	text := e.headline()
-	if !e.Mismatch.known() {
-		return text
+// Inspect checks the partitions one at a time, and blocks until it has read all their snapshots. It
+// is read-only. A running service can change the data during the check, so trust a mismatch only if
+// a second call reports it too. It needs the Read ACL on the snapshot topic, and Describe on the
+// inputs and the group.
+//
+// Mismatches are results, not errors. If a lookup fails, a scan stalls ([*RecoveryStalledError]) or a newer
+// release wrote the state ([ErrSnapshotFormat]), Inspect returns the error together with the results so far.
+func (i Inspector) Inspect(ctx context.Context) ([]Inspection, error) {
+	if i.Client == nil || i.Group == "" || i.Input == "" || i.Snapshots == "" || i.StallTimeout < 0 {
+		return nil, fmt.Errorf("persistence: Inspector: Client, Group, Input and Snapshots are required, and StallTimeout must not be negative; got Client set: %t, Group %q, Input %q, Snapshots %q, StallTimeout %v",
+			i.Client != nil, i.Group, i.Input, i.Snapshots, i.StallTimeout)
 	}
-	return fmt.Sprintf("%s (%s). %s", text, e.evidence(), mismatches[e.Mismatch].risk)
-}
-
-func (e *MismatchError) subject() string {
-	text := fmt.Sprintf("persistence: partition %d of %s", e.Partition, e.Topic)
-	if e.SnapshotTopic != "" {
-		text += ", snapshots in " + e.SnapshotTopic
+	service := inspect.Service{Client: i.Client, Group: i.Group, Input: i.Input, Snapshots: i.Snapshots}
+	service.NewReader = func(topic wire.Topic, partition int32) *restore.Reader {
+		return newStandaloneReader(i.Client, topic, partition, i.StallTimeout, slog.New(slog.DiscardHandler))
 	}
-	return text
-}
-
-// failoverAdvice is the only advice for a mirrored cluster.
-const failoverAdvice = "follow docs/operate/failover.md, because offsets that a mirror has translated are not exact"
-
-// effect describes what a choice does about this mismatch. It is empty for Fail.
-func (e *MismatchError) effect(c Choice) string {
-	deletion, stateLoss := "deletes the partition's snapshots and ", "state from older events is lost, and "
-	if e.SnapshotTopic == "" {
-		deletion, stateLoss = "", ""
-	}
-	switch c {
-	case Accept:
-		if e.Mismatch == OffsetAhead && e.Foreign > 0 {
-			return "continues at the group's offset, which is correct if the other program stopped there"
+	results, err := service.Inspect(ctx, i.Partitions)
+	var all []Inspection
+	for _, r := range results {
+		found := Inspection{Agreement: Agreement(r.Agreement), Snapshots: RecoveryInfo(r.Scan)}
+		for _, f := range r.Findings {
+			found.Mismatches = append(found.Mismatches, Mismatch(f.Mismatch))
+			found.Errors = append(found.Errors, newMismatchError(f))
 		}
-		return mismatches[e.Mismatch].accept
-	case Resume:
-		if e.Foreign > 0 || e.Committable < 0 && e.Mismatch == OffsetMissing {
-			return "cannot tell which events were processed, and may process some twice"
-		}
-		return "replays from the offset that the snapshots cover; no event is skipped, and outputs of events that are in no snapshot are produced again"
-	case Rebuild:
-		return deletion + "reprocesses the input from its log start; " + stateLoss + "all outputs are produced again"
-	case Refuse:
-		return "leaves this partition unserved until the mismatch is resolved; the other partitions keep running"
-	default:
-		return ""
+		all = append(all, found)
 	}
+	return all, err
 }
 
-// repair describes how an operator can fix the mismatch. The tests in internal/testing/scenario
-// follow these instructions, so change them together.
-func (e *MismatchError) repair() string {
-	cause := e.Mismatch
-	if format.TopicIDsDiffer(e.SourceID, e.InputID) && cause != RebuildInterrupted {
-		cause = InputRecreated // the offsets in the snapshots belong to another topic and must not be recommended
-	}
-	switch cause {
-	case RebuildInterrupted:
-		return "start the service with the default choice, which completes the rebuild"
-	case SnapshotsTruncated, SnapshotsEmptied:
-		return "stop all members, recreate the snapshot topic from a backup of its committed records, headers included, and delete the group's offsets; " +
-			"the service then resumes from the offset that the backup covers"
-	case OffsetBelowInput:
-		return "write the lost events to the input again, if there is a copy, and start once with OnMismatch(OffsetBelowInput, Accept)"
-	case OffsetAboveInput, InputRecreated, SourceAboveInput:
-		if e.SnapshotTopic == "" {
-			return "stop all members and set the group's offset to the next event to process"
-		}
-		return "on a mirrored cluster " + failoverAdvice + "; on the original cluster, stop all members, copy the snapshots to a new snapshot topic without the headers flow.sources and persistence.*, and set the group's offsets to the first events that are not in the snapshots; " +
-			"this keeps the state and continues with this input's events"
-	}
-	if e.Foreign > 0 {
-		return "stop the other program and all members, make sure that the group has the offsets at which that program stopped, and start once with OnMismatch(OffsetAhead, Accept)"
-	}
-	if e.Committable < 0 {
-		return "stop all members and set the group's offset to the first event that is not in the snapshots"
-	}
-	advice := fmt.Sprintf("stop all members and set the group's offset to %d", e.Committable)
-	if e.Mismatch == OffsetBehind {
-		advice += ", and leave the choice at Accept"
-	}
-	return advice
+// Inspect calls [Inspector.Inspect] with the default timeout, for the given partitions or, if none
+// is given, for all.
+//
+// Deprecated: Use [Inspector.Inspect].
+func Inspect(ctx context.Context, cl *kgo.Client, group, input, snapshots string, partitions ...int32) ([]Inspection, error) {
+	return Inspector{Client: cl, Group: group, Input: input, Snapshots: snapshots, Partitions: partitions}.Inspect(ctx)
 }
 
-// evidence describes the offsets and topic IDs that show the mismatch.
-func (e *MismatchError) evidence() string {
-	commit := "no offset is committed"
-	if e.Committed >= 0 {
-		commit = fmt.Sprintf("offset %d is committed", e.Committed)
-	}
-	input := fmt.Sprintf("the input log holds offsets %d to %d", e.InputStart, e.InputEnd)
-	snapshots := fmt.Sprintf("the snapshot log holds offsets %d to %d", e.Start, e.End)
-	switch e.Mismatch {
-	case RebuildInterrupted:
-		return snapshots
-	case OffsetMissing, OffsetAhead, OffsetBehind, ForeignSnapshots:
-		if e.Foreign > 0 {
-			return fmt.Sprintf("%s, and another program wrote the newest %d snapshots", commit, e.Foreign)
-		}
-		if e.Committable < 0 {
-			return commit + ", and no snapshot records which offsets it covers"
-		}
-		return fmt.Sprintf("%s, and the snapshots cover everything below %d", commit, e.Committable)
-	case OffsetBelowInput, OffsetAboveInput:
-		return fmt.Sprintf("the offset to resume from is %d, and %s", e.Committed, input)
-	case InputRecreated:
-		text := fmt.Sprintf("%s, and the input's topic ID is %s", commit, e.InputID)
-		if e.SourceID != "" {
-			text += ", but the snapshots record " + e.SourceID
-		} else if meta, _ := format.ParseMetadata(e.Metadata); format.TopicIDsDiffer(meta.Input, e.InputID) {
-			text += ", but the commit records " + meta.Input
-		}
-		return text
-	case SourceAboveInput:
-		return fmt.Sprintf("the highest source offset is %d, and %s", e.Source, input)
-	}
-	if e.VouchedEnd < 0 {
-		return commit + ", and " + snapshots
-	}
-	text := fmt.Sprintf("%s, and the last commit requires everything below %d", snapshots, e.VouchedEnd)
-	if meta, _ := format.ParseMetadata(e.Metadata); format.TopicIDsDiffer(meta.Snapshots, e.SnapshotsID) {
-		text += fmt.Sprintf(" in topic ID %s, but this topic's ID is %s", meta.Snapshots, e.SnapshotsID)
-	}
-	return text
+// Inspection is the result of [Inspector.Inspect] for one partition.
+type Inspection struct {
+	// Agreement describes the primary input.
+	Agreement
+	// Mismatches lists what a takeover would find now, in any input. It is empty if the partition is
+	// consistent.
+	Mismatches []Mismatch
+	// Errors has the details of each element of Mismatches, including its input.
+	Errors []*MismatchError
+	// Snapshots holds the statistics of the snapshot scan, which count the records of collections too.
+	Snapshots RecoveryInfo
+}
+
+func (e *MismatchError) finding() reconcile.Finding {
+	return reconcile.Finding{Mismatch: reconcile.Mismatch(e.Mismatch), Agreement: reconcile.Agreement(e.Agreement)}
 }
 
 // decide calls reconcile.Decide with the public types of choice.

@@ -30,13 +30,13 @@ func TestMismatchesAndChoicesMatchPackageReconcile(t *testing.T) {
 		ForeignSnapshots:   {reconcile.ForeignSnapshots, Fail},
 		RebuildInterrupted: {reconcile.RebuildInterrupted, Rebuild},
 	}
-	require.Len(t, all, len(mismatches))
+	require.Contains(t, Mismatch(len(all)).String(), "Mismatch(", "a mismatch is missing above")
 	for m, want := range all {
 		require.Equal(t, m, Mismatch(want.internal))
 		require.Equal(t, want.byDefault, new(config).choice(m), m.String())
 	}
 	choices := map[Choice]reconcile.Choice{Fail: reconcile.Fail, Accept: reconcile.Accept, Resume: reconcile.Resume, Rebuild: reconcile.Rebuild, Refuse: reconcile.Refuse}
-	require.Len(t, choices, len(choiceNames))
+	require.Contains(t, Choice(len(choices)).String(), "Choice(", "a choice is missing above")
 	for c, internal := range choices {
 		require.Equal(t, c, Choice(internal))
 	}
@@ -59,11 +59,11 @@ func TestAllMismatchesAreReportedTogether(t *testing.T) {
 }
 
 func TestEachMismatchErrorListsItsValidChoices(t *testing.T) {
-	for m := range mismatches {
-		e := &MismatchError{Mismatch(m), Agreement{Topic: "orders", SnapshotTopic: "state", Partition: 4}}
+	for m := range RebuildInterrupted + 1 {
+		e := &MismatchError{m, Agreement{Topic: "orders", SnapshotTopic: "state", Partition: 4}}
 		for _, c := range []Choice{Accept, Resume, Rebuild, Refuse} {
-			_, err := configOf(t, validOptions(t, OnMismatch(Mismatch(m), c))...)
-			call := "OnMismatch(" + mismatches[m].name + ", " + c.String() + ")"
+			_, err := configOf(t, validOptions(t, OnMismatch(m, c))...)
+			call := "OnMismatch(" + m.String() + ", " + c.String() + ")"
 			if err == nil {
 				require.ErrorContains(t, e, call)
 			} else {

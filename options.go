@@ -1,7 +1,6 @@
 package persistence
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -15,13 +14,15 @@ import (
 
 	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
+	"github.com/kafkafence/persistence/internal/placement"
+	"github.com/kafkafence/persistence/internal/reconcile"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/store"
 )
 
-// This file defines the options of New, with their defaults and validation. Address and
-// InputPartitioner are in locate.go, and internal/kafkaopts validates the kgo options.
+// This file defines the options of New, with their defaults and validation. internal/kafkaopts
+// validates the kgo options.
 
 // Option configures [New]. Options are applied in order, and a later one overrides an earlier one of
 // the same kind, except that [Kafka] and [OnMismatch] accumulate.
@@ -367,6 +368,25 @@ func MergeTieOrder(topics ...string) Option {
 	return option(func(c *config) { c.tieOrder = topics })
 }
 
+// Address sets the HOST:PORT or URL at which other members can reach this one for interactive
+// queries, like application.server in Kafka Streams. It is stored in the offset commits of the
+// member's partitions from takeover to release, so that [Module.Locate] returns it on all members.
+// By default there is none.
+//
+// It may be up to 255 bytes long, without ';' or control characters. New logs a warning for an
+// address that other hosts could not reach, such as ":8080".
+func Address(address string) Option {
+	return option(func(c *config) { c.address = address })
+}
+
+// InputPartitioner sets how the inputs' producers choose a key's partition: Murmur2, CRC32, FNV1a, AnyPartition, or a
+// pure function that does not retain the key. Locate and queries rely on it; it does not affect outputs. The default,
+// also for nil, is kgo.RecordPartitioner if that decides by the key, and otherwise Murmur2. Incoming keys are sampled
+// against it: see Health.Partitioner.
+func InputPartitioner(partitioner kgo.PartitionerHasher) Option {
+	return option(func(c *config) { c.inputPartitioner = partitioner })
+}
+
 // OnMismatch sets what a takeover does when it finds mismatch m. The default is [Resume] for
 // [OffsetMissing], [Accept] for [OffsetBehind], [Rebuild] for [RebuildInterrupted], and [Fail] for
 // all others. New rejects a choice that is not valid for m. Whatever the choice, the mismatch is
@@ -379,7 +399,8 @@ func MergeTieOrder(topics ...string) Option {
 //
 //	PERSISTENCE_ON_MISMATCH=OffsetAhead=Resume,SnapshotsEmptied=Accept
 func OnMismatch(m Mismatch, c Choice) Option {
-	return option(func(cfg *config) { cfg.onMismatch = append(cfg.onMismatch, mismatchChoice{m, c}) })
+	override := reconcile.Override{Mismatch: reconcile.Mismatch(m), Choice: reconcile.Choice(c)}
+	return option(func(cfg *config) { cfg.onMismatch = append(cfg.onMismatch, override) })
 }
 
 // Logger sets the module's logger. Ownership changes are logged at Info, problems that the module
@@ -395,15 +416,42 @@ func WithTrace(t Trace) Option {
 	return option(func(c *config) { c.trace = t })
 }
 
+// Settings holds the effect of some options; see [Resolve].
+type Settings struct {
+	Logger *slog.Logger
+	Store  store.Store // that of [LocalStore], or nil
+
+	// Choices has the last choice that [OnMismatch] has made for each mismatch.
+	Choices map[Mismatch]Choice
+
+	// The other fields are nil if New would reject the options.
+	Partitioner kgo.Partitioner // that of the outputs
+	Kafka       []kgo.Opt       // for a further client, which never joins the group
+}
+
+// Resolve returns the settings that a module with these options would have. It does not connect.
+//
+// Resolve is a hook for frameworks that run several modules. Package stream calls it for its users.
+func Resolve(opts ...Option) Settings {
+	c := applyOptions(opts)
+	s := Settings{Logger: c.logger, Store: c.store, Choices: make(map[Mismatch]Choice)}
+	for _, m := range c.onMismatch {
+		s.Choices[Mismatch(m.Mismatch)] = Choice(m.Choice)
+	}
+	if valid, err := newConfig(opts); err == nil {
+		s.Partitioner, s.Kafka = valid.user.Partitioner, valid.user.ReaderOptions()
+	}
+	return s
+}
+
 type option func(*config)
 
 func (o option) apply(c *config) { o(c) }
 
 // config holds the values of all options. newConfig validates and completes it.
 type config struct {
-	kafka            []kgo.Opt
-	nonConsumerKafka []kgo.Opt      // the kgo options for all clients except the consumer
-	user             kafkaopts.User // settings extracted from the kgo options
+	kafka []kgo.Opt
+	user  kafkaopts.User // settings extracted from the kgo options
 
 	snapshotTopic       string
 	substitute          replica.Substitute // set only by persistencetest
@@ -430,7 +478,7 @@ type config struct {
 	createTopic         bool
 	replication         int16
 	topicConfigs        map[string]string
-	onMismatch          []mismatchChoice
+	onMismatch          []reconcile.Override
 	mismatchEnv         string // value of PERSISTENCE_ON_MISMATCH
 	recoveryMaxBytes    int
 	uncopied            bool
@@ -468,6 +516,17 @@ func defaults() config {
 	}
 }
 
+// applyOptions applies the options to the defaults, and validates nothing.
+func applyOptions(opts []Option) config {
+	c := defaults()
+	for _, o := range opts {
+		if o != nil {
+			o.apply(&c)
+		}
+	}
+	return c
+}
+
 const maxLinger = 100 * time.Millisecond
 
 const maxMergeWait = time.Minute
@@ -476,7 +535,8 @@ const maxMergeWait = time.Minute
 const minRecoveryBytes = 256 << 10
 
 const (
-	maxPrefix = 249
+	maxPrefix  = 249
+	maxAddress = 255
 	// maxTransactionTimeout is the largest timeout that fits the protocol's int32 of milliseconds.
 	maxTransactionTimeout = math.MaxInt32 * time.Millisecond
 )
@@ -484,12 +544,7 @@ const (
 // newConfig applies the options and the environment to the defaults, and reports all validation
 // errors together.
 func newConfig(opts []Option) (config, error) {
-	c := defaults()
-	for _, o := range opts {
-		if o != nil {
-			o.apply(&c)
-		}
-	}
+	c := applyOptions(opts)
 	c.trace = c.trace.merge(Trace{})
 	if c.stateless && c.snapshotTopic == c.substitute.SnapshotTopic {
 		c.snapshotTopic = ""
@@ -553,18 +608,17 @@ func newConfig(opts []Option) (config, error) {
 	if c.recoveryMaxBytes < minRecoveryBytes*c.recoveryConcurrency {
 		invalid("RecoveryMaxBytes %d: must be at least %d (%d times RecoveryConcurrency %d)", c.recoveryMaxBytes, minRecoveryBytes*c.recoveryConcurrency, minRecoveryBytes, c.recoveryConcurrency)
 	}
-	if c.mismatchEnv = os.Getenv(mismatchVariable); c.mismatchEnv != "" {
-		choices, err := parseChoices(c.mismatchEnv)
+	c.mismatchEnv = os.Getenv(reconcile.Variable)
+	if c.mismatchEnv != "" {
+		choices, err := reconcile.ParseOverrides(c.mismatchEnv)
 		if err != nil {
 			errs = append(errs, err)
 		}
 		c.onMismatch = append(c.onMismatch, choices...)
 	}
 	for _, o := range c.onMismatch {
-		if !o.mismatch.known() {
-			invalid("OnMismatch(%s, %v): unknown mismatch", o.mismatch.String(), o.choice)
-		} else if allowed := mismatches[o.mismatch].choices; !slices.Contains(allowed, o.choice) {
-			invalid("OnMismatch(%s, %v): only %v are allowed", o.mismatch.String(), o.choice, allowed)
+		if err := o.Check(); err != nil {
+			errs = append(errs, err)
 		}
 	}
 	if c.txnTimeout < time.Second || c.txnTimeout > maxTransactionTimeout {
@@ -579,8 +633,8 @@ func newConfig(opts []Option) (config, error) {
 	if c.mergeWait < 0 || c.mergeWait > maxMergeWait {
 		invalid("MergeWait %v: must be at least 0s and at most %v", c.mergeWait, maxMergeWait)
 	}
-	if err := checkAddress(c.address); err != nil {
-		errs = append(errs, err)
+	if len(c.address) > maxAddress || strings.ContainsFunc(c.address, func(r rune) bool { return r == ';' || r < ' ' }) {
+		invalid("Address %q: at most %d characters are allowed, without ';' and control characters", c.address, maxAddress)
 	}
 	if c.createTopic && c.replication != -1 && c.replication < 1 {
 		invalid("CreateSnapshotTopic replication %d: must be at least 1, or -1 for the cluster's default", c.replication)
@@ -602,9 +656,6 @@ func newConfig(opts []Option) (config, error) {
 		errs = append(errs, err)
 	} else {
 		c.user = user
-		// The clients must outlive the user's context to flush, commit and leave the group.
-		c.kafka = append(c.kafka, kgo.WithContext(context.WithoutCancel(user.Context)))
-		c.nonConsumerKafka = kafkaopts.TrafficOnly(c.kafka, user.Hooks)
 		limit := min(user.RebalanceTimeout, user.SessionTimeout)
 		switch {
 		case c.revokeTimeout == 0:
@@ -684,35 +735,17 @@ func (c *config) fetchBytes(running int) int32 {
 	return int32(min(c.recoveryMaxBytes/max(running, 1)/3, 16<<20))
 }
 
-type mismatchChoice struct {
-	mismatch Mismatch
-	choice   Choice
-}
-
-// mismatchVariable is the environment variable that overrides OnMismatch.
-const mismatchVariable = "PERSISTENCE_ON_MISMATCH"
-
-// parseChoices parses the value of mismatchVariable, such as
-// "OffsetAhead=Resume,SnapshotsEmptied=Accept".
-func parseChoices(text string) (all []mismatchChoice, err error) {
-	for part := range strings.SplitSeq(text, ",") {
-		name, choice, _ := strings.Cut(strings.TrimSpace(part), "=")
-		m := slices.IndexFunc(mismatches[:], func(m mismatchSpec) bool { return m.name == name })
-		c := slices.Index(choiceNames[:], choice)
-		if m < 0 || c < 0 {
-			return nil, fmt.Errorf("%s=%s: invalid entry %q; use comma-separated MISMATCH=CHOICE pairs, such as OffsetAhead=Resume", mismatchVariable, text, part)
-		}
-		all = append(all, mismatchChoice{Mismatch(m), Choice(c)})
-	}
-	return all, nil
-}
-
 // choice returns the last choice configured for m, or its default.
 func (c *config) choice(m Mismatch) Choice {
-	for _, o := range slices.Backward(c.onMismatch) {
-		if o.mismatch == m {
-			return o.choice
-		}
+	return Choice(reconcile.Choose(reconcile.Mismatch(m), c.onMismatch))
+}
+
+// warnIfUnreachable logs a warning if other hosts could not reach the Address. This is not an error,
+// because a single member works with any address.
+func (c *config) warnIfUnreachable(cl *kgo.Client) {
+	seeds, _ := cl.OptValue(kgo.SeedBrokers).([]string)
+	if err := placement.CheckAddress(c.address, seeds); err != nil {
+		c.logger.Warn("other members cannot reach this member's Address, so forwarded queries will fail; set it to a routable HOST:PORT",
+			"address", c.address, "error", err)
 	}
-	return mismatches[m].choices[0]
 }

@@ -65,9 +65,7 @@ func TestDefaultsMatchTheDocumentation(t *testing.T) {
 	require.EqualValues(t, 32<<20/3, c.fetchBytes(1), "alone")
 	require.EqualValues(t, 32<<20/24, c.fetchBytes(8))
 	require.False(t, c.uncopied)
-	for m := range mismatches {
-		require.Equal(t, mismatches[m].choices[0], c.choice(Mismatch(m)))
-	}
+	require.Empty(t, c.onMismatch)
 	require.Equal(t, []string{"in"}, c.user.Topics)
 	require.Equal(t, "orders", c.user.Group)
 	require.Nil(t, c.user.InstanceID)
@@ -405,9 +403,9 @@ func TestOnlyTheConsumerClientJoinsTheGroup(t *testing.T) {
 				m.topics.Limits.Snapshot.Store(100_000)
 
 				for _, version := range []int16{0, 1, 2} {
-					require.NoError(t, kgo.ValidateOpts(m.cfg.producerOptions(version)...))
+					require.NoError(t, kgo.ValidateOpts(m.cfg.user.ProducerOptions(version)...))
 				}
-				producer, err := kgo.NewClient(m.cfg.producerOptions(2)...)
+				producer, err := kgo.NewClient(m.cfg.user.ProducerOptions(2)...)
 				require.NoError(t, err)
 				defer producer.Close()
 
@@ -552,7 +550,7 @@ func TestConcurrentlyCreatedClientsShareNoCodecSlice(t *testing.T) {
 			var made sync.WaitGroup
 			for range 4 {
 				made.Go(func() {
-					cl, err := kgo.NewClient(m.cfg.producerOptions(2)...)
+					cl, err := kgo.NewClient(m.cfg.user.ProducerOptions(2)...)
 					if err != nil {
 						t.Error(err)
 						return

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -19,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/internal/memwatch"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/reconcile"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/stall"
@@ -26,11 +26,9 @@ import (
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
-	"github.com/kafkafence/persistence/store"
 )
 
-// This file defines Module: its construction, its run and shutdown sequence, and the options of its
-// Kafka clients.
+// This file defines Module: its construction, and the sequence of its run and shutdown.
 
 // Module is one member of a consumer group that keeps its state in a compacted topic. Create it with
 // [New], drive it with either [Module.Run] or [Module.Poll], and free it with [Module.Close]. Its
@@ -45,6 +43,7 @@ type Module struct {
 	poller         *consumer.Poller
 	producers      *producer.Factory
 	shared         *commit.SharedCommitter
+	transactions   transactionWatch
 	reader         *kgo.Client // client for lookups and recovery; it never joins the group or produces
 	readers        *restore.Pool
 	recoverySlots  *restore.Slots
@@ -58,10 +57,9 @@ type Module struct {
 	rebalancing stall.Section // kgo's rebalance callbacks
 	watching    stall.Section // a round of the watchdog
 
-	polls             stall.Calls                          // the calls of Poll
-	blockingRecovers  stall.Calls                          // the calls of Recover that block a poll loop, and so possibly all partitions
-	blockingPartition atomic.Int32                         // the partition of the newest of blockingRecovers
-	pendingOffsets    atomic.Pointer[map[*Partition]error] // why each blocked takeover is waiting for a stable offset
+	polls             stall.Calls  // the calls of Poll
+	blockingRecovers  stall.Calls  // the calls of Recover that block a poll loop, and so possibly all partitions
+	blockingPartition atomic.Int32 // the partition of the newest of blockingRecovers
 
 	usesRecordContexts atomic.Bool // the program has made a call that identifies an ownership by a context
 	loopRecovers       atomic.Bool // the module is driven by Poll, and the program has called Module.Recover
@@ -107,10 +105,10 @@ func New(opts ...Option) (*Module, error) {
 		closing:       make(chan struct{}),
 		runDone:       make(chan struct{}),
 	}
-	if err = kgo.ValidateOpts(m.cfg.producerOptions(2)...); err != nil {
+	if err = kgo.ValidateOpts(m.cfg.user.ProducerOptions(2)...); err != nil {
 		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka, for the producers: %w", err)
 	}
-	newReader := func() (*kgo.Client, error) { return kgo.NewClient(m.cfg.readerOptions()...) }
+	newReader := func() (*kgo.Client, error) { return kgo.NewClient(m.cfg.user.ReaderOptions()...) }
 	if m.reader, err = newReader(); err != nil {
 		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka: %w", err)
 	}
@@ -126,44 +124,12 @@ func New(opts ...Option) (*Module, error) {
 	m.readers = restore.NewPool(m.reader, newReader)
 	m.topics = topics.NewSet(m.cfg.topicsConfig(), m.group.Client, m.reader)
 	m.placement = newPlacement(&m.cfg, m.topics)
-	m.warnIfUnreachable()
+	cfg.warnIfUnreachable(m.reader)
 	m.poller.Client = m.group.Client
 	m.producers = newProducers(&m.cfg, m.topics)
+	m.transactions.m = m
 	m.shared = m.newSharedCommitter()
 	return m, nil
-}
-
-// Settings holds the effect of some options; see [Resolve].
-type Settings struct {
-	Logger *slog.Logger
-	Store  store.Store // that of [LocalStore], or nil
-
-	// Choices has the last choice that [OnMismatch] has made for each mismatch.
-	Choices map[Mismatch]Choice
-
-	// The other fields are nil if New would reject the options.
-	Partitioner kgo.Partitioner // that of the outputs
-	Kafka       []kgo.Opt       // for a further client, which never joins the group
-}
-
-// Resolve returns the settings that a module with these options would have. It does not connect.
-//
-// Resolve is a hook for frameworks that run several modules. Package stream calls it for its users.
-func Resolve(opts ...Option) Settings {
-	c := defaults()
-	for _, o := range opts {
-		if o != nil {
-			o.apply(&c)
-		}
-	}
-	s := Settings{Logger: c.logger, Store: c.store, Choices: make(map[Mismatch]Choice)}
-	for _, m := range c.onMismatch {
-		s.Choices[m.mismatch] = m.choice
-	}
-	if valid, err := newConfig(opts); err == nil {
-		s.Partitioner, s.Kafka = valid.user.Partitioner, valid.readerOptions()
-	}
-	return s
 }
 
 // Run checks the cluster, joins the group, and calls handler for each partition assigned to this
@@ -221,7 +187,7 @@ func (m *Module) run(ctx context.Context) error {
 		}
 	}()
 	if m.cfg.mismatchEnv != "" {
-		m.cfg.logger.Warn("mismatch choices are set in the environment; remove the variable after this start", mismatchVariable, m.cfg.mismatchEnv)
+		m.cfg.logger.Warn("mismatch choices are set in the environment; remove the variable after this start", reconcile.Variable, m.cfg.mismatchEnv)
 	}
 	closeStore := func() error { return nil }
 	var loops sync.WaitGroup
@@ -249,7 +215,7 @@ func (m *Module) run(ctx context.Context) error {
 	loops.Go(func() { memwatch.Run(loopCtx, m.cfg.logger) })
 	loops.Go(func() { m.shared.Run(loopCtx) })
 	loops.Go(func() { m.outageLoop(loopCtx) })
-	loops.Go(func() { m.inspectionLoop(loopCtx) })
+	loops.Go(func() { wait.Every(loopCtx, inspectionInterval, func() { m.transactions.inspect(loopCtx) }) })
 	var preconnectCtx context.Context
 	preconnectCtx, m.stopPreconnect = context.WithCancel(loopCtx)
 	loops.Go(func() {
@@ -534,100 +500,25 @@ func (m *Module) recordFailure(err error) {
 	m.mu.recordFailure = err
 }
 
-// consumerOptions returns the options of the consumer group client. The client starts without
-// topics, so it joins the group only when Run adds the inputs.
+// consumerOptions connects the consumer group client to the module.
 func (m *Module) consumerOptions() []kgo.Opt {
-	return slices.Concat(m.cfg.kafka, []kgo.Opt{
-		kgo.FetchMaxWait(m.cfg.fetchMaxWait()),
-		kgo.ConsumeTopics(),
-		kgo.DisableAutoCommit(),
-		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
-		// Transaction markers show how far the input has been read. Handlers never see them.
-		kgo.KeepControlRecords(),
-		// An error that kgo retries can persist, so the poller must see it to report it.
-		kgo.KeepRetryableFetchErrors(),
-		// Missing offsets are resolved at takeover; AtStart only marks them.
-		kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()),
-		kgo.ConsumeResetOffset(kgo.NoResetOffset()),
+	opts := append(m.cfg.user.ConsumerOptions(m.cfg.mergeWait),
 		kgo.OnPartitionsAssigned(m.onAssigned),
 		kgo.OnPartitionsRevoked(m.onRevoked),
 		kgo.OnPartitionsLost(m.onLost),
 		kgo.AdjustFetchOffsetsFn(m.onOffsetsFetched),
 		kgo.WithHooks(m.poller),
 		kgo.WithDecompressor(m.poller.LimitDecoding(m.cfg.user.Decompressor)),
-	}, m.cfg.balancers(m.standbys, func() { go m.group.Rebalance() }))
-}
-
-// fetchMaxWait returns the user's kgo.FetchMaxWait, capped if there are several inputs. A partition
-// that starts or resumes is missing from the fetches in flight, and the events of the other inputs
-// wait until those fetches return.
-func (c *config) fetchMaxWait() time.Duration {
-	if len(c.user.Topics) < 2 || c.mergeWait == 0 {
-		return c.user.FetchMaxWait
+	)
+	balancers := m.group.Balancers()
+	if m.standbys != nil && !m.cfg.user.ServerSide {
+		balancers = m.standbys.Balancers(m.group.WarnUnassigned, balancers...)
+		opts = append(opts, kgo.WithHooks(m.standbys))
 	}
-	return min(c.user.FetchMaxWait, max(20*time.Millisecond, c.mergeWait/2))
-}
-
-// balancers returns the option that sets the group balancers, or nil to keep the user's or kgo's.
-// The copartition balancer assigns the same partition of all inputs to one member. It is offered
-// with a single input too, so that an input can be added in an ordinary rolling deploy.
-func (c *config) balancers(standbys *standby.Manager, rebalance func()) []kgo.Opt {
-	u := &c.user
-	multiInput := len(u.Topics) > 1
-	switch {
-	case len(u.Balancers) > 0 && !u.BalanceRacks && !u.ServerSide:
-		return []kgo.Opt{kgo.Balancers(group.AlignRange(u.GroupBalancers)...)}
-	case len(u.Balancers) > 0 || u.BalanceRacks:
-		return nil
-	case u.ServerSide && multiInput:
-		return []kgo.Opt{kgo.Balancers(kgo.RangeBalancer())} // the broker's range assignor keeps the inputs co-partitioned
-	case u.ServerSide:
-		return nil
+	if balancers != nil {
+		opts = append(opts, kgo.Balancers(balancers...))
 	}
-	balancer := group.NewBalancer(rebalance)
-	balancer.Unassigned = func(topic string, partitions []int32) {
-		c.logger.Warn("partitions of an input are not consumed, because members of the group have different, overlapping inputs; finish the deploy, or give each service its own group",
-			"group", u.Group, "topic", topic, "partitions", partitions)
-	}
-	all := []kgo.GroupBalancer{balancer, kgo.CooperativeStickyBalancer()}
-	if standbys != nil {
-		return []kgo.Opt{kgo.Balancers(standbys.Balancers(balancer.Unassigned, all...)...), kgo.WithHooks(standbys)}
-	}
-	return []kgo.Opt{kgo.Balancers(all...)}
-}
-
-// nonConsumerOptions returns the options common to all clients except the consumer. They still name
-// the group, but a client without topics never joins it.
-func (c *config) nonConsumerOptions() []kgo.Opt {
-	return slices.Concat(c.nonConsumerKafka, []kgo.Opt{
-		kgo.ConsumeTopics(),
-		kgo.OnPartitionsAssigned(nil),
-		kgo.OnPartitionsRevoked(nil),
-		kgo.OnPartitionsLost(nil),
-		kgo.DisableAutoCommit(),
-		kgo.DisableClientMetrics(),
-		// Run checks the brokers' versions itself. Transaction requests, and fetches that the leader must
-		// not redirect to a follower, use older versions on purpose.
-		kgo.MinVersions(nil),
-		// All partitions share one compressor. kgo reorders the codec slice in place, so each client needs a
-		// copy.
-		kgo.WithCompressor(c.user.Compressor),
-		kgo.ProducerBatchCompression(slices.Clone(c.user.Codecs)...),
-	})
-}
-
-// readerOptions returns the options of the clients used for lookups and recovery.
-func (c *config) readerOptions() []kgo.Opt {
-	return append(c.nonConsumerOptions(),
-		// kgo caches a topic's leaders for this long, unless a leader rejects a request. Taking over many
-		// partitions looks them up thousands of times, and each metadata response lists all partitions.
-		kgo.MetadataMinAge(min(time.Second, c.user.MetadataMinAge)))
-}
-
-// producerOptions returns the options of the clients that the partitions' producers share. The
-// cluster's transaction.version determines their request versions.
-func (c *config) producerOptions(transactionVersion int16) []kgo.Opt {
-	return append(c.nonConsumerOptions(), kgo.MaxVersions(wire.PinVersions(c.user.MaxVersions, transactionVersion)))
+	return opts
 }
 
 func (c *config) topicsConfig() *topics.Config {
@@ -673,7 +564,7 @@ func (m *Module) newPoller() *consumer.Poller {
 func newProducers(cfg *config, set *topics.Set) *producer.Factory {
 	u := &cfg.user
 	return &producer.Factory{Prefix: cfg.prefix, Group: u.Group, MaxVersions: u.MaxVersions, TransactionVersion: wire.NewTransactionVersion(set.Reader), Fencer: wire.NewFencer(set.Reader), Clients: &producer.Clients{Config: producer.Config{
-		Options:               cfg.producerOptions,
+		Options:               cfg.user.ProducerOptions,
 		Topics:                wire.NewLeaderCache(set.Reader, u.MetadataMaxAge, u.Rack),
 		Guard:                 newGuard(cfg, set.Reader),
 		Snapshots:             func() wire.Topic { return set.Snapshot },

@@ -1,7 +1,7 @@
 // Package diagnose finds out why a partition cannot be read to its end, and completes the transactions
 // that hang there.
 //
-// Collect only gathers Facts; the root package turns them into advice. Each lookup has its own timeout,
+// Collect only gathers Facts, and Explain turns them into advice. Each lookup has its own timeout,
 // and a failure is recorded in the Facts instead of being returned, so diagnosing never hides the
 // original stall. A transaction is reported as hanging only if that is certain, because aborting a live
 // one loses records.

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -37,6 +39,38 @@ func Collect(ctx context.Context, cl *kgo.Client, topic string, partition int32,
 		}
 	}
 	return c.Facts
+}
+
+// maxConcurrentDiagnoses limits how many partitions CollectTopic examines at a time. Concurrency lets
+// the timeouts of an unresponsive broker overlap.
+const maxConcurrentDiagnoses = 32
+
+// CollectTopic calls Collect, without a target, for the given partitions or else for all.
+func CollectTopic(ctx context.Context, cl *kgo.Client, topic string, partitions []int32) ([]Facts, error) {
+	metadata, err := DescribeTopic(ctx, cl, topic)
+	if err != nil {
+		return nil, err
+	}
+	if len(partitions) == 0 {
+		partitions = slices.Sorted(maps.Keys(metadata.Partitions))
+	}
+	for _, id := range partitions {
+		if _, ok := metadata.Partitions[id]; !ok {
+			return nil, fmt.Errorf("it has no partition %d, only 0 to %d", id, len(metadata.Partitions)-1)
+		}
+	}
+	all := make([]Facts, len(partitions))
+	var wg sync.WaitGroup
+	slots := make(chan struct{}, maxConcurrentDiagnoses)
+	for i, id := range partitions {
+		slots <- struct{}{}
+		wg.Go(func() {
+			all[i] = Collect(ctx, cl, topic, id, -1, wire.NoEpoch)
+			<-slots
+		})
+	}
+	wg.Wait()
+	return all, context.Cause(ctx)
 }
 
 // factCollector runs the lookups that fill in Facts.

@@ -16,6 +16,7 @@ var (
 	ErrRecordTooLarge    = errors.New("record too large")
 	ErrProducerConflict  = errors.New("producer fenced repeatedly without a rebalance; check that no other service uses the same TransactionalIDPrefix")
 	ErrPartitionMismatch = errors.New("input and snapshot topics have different partition counts")
+	ErrSnapshotFormat    = errors.New("unsupported snapshot format")
 	ErrInput             = errors.New("input offset is not in the partition's log")
 	ErrInputUnreadable   = errors.New("the input partition cannot be read")
 )

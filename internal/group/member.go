@@ -70,6 +70,32 @@ type Member struct {
 	closed           chan struct{}
 }
 
+// Balancers returns the balancers for the member's client, or nil to keep the user's or kgo's.
+// The copartition balancer assigns the same partition of all inputs to one member. It is offered
+// with a single input too, so that an input can be added in an ordinary rolling deploy.
+func (m *Member) Balancers() []kgo.GroupBalancer {
+	u := &m.cfg.User
+	switch {
+	case len(u.Balancers) > 0 && !u.BalanceRacks && !u.ServerSide:
+		return AlignRange(u.GroupBalancers)
+	case len(u.Balancers) > 0 || u.BalanceRacks:
+		return nil
+	case u.ServerSide && len(u.Topics) > 1:
+		return []kgo.GroupBalancer{kgo.RangeBalancer()} // the broker's range assignor keeps the inputs co-partitioned
+	case u.ServerSide:
+		return nil
+	}
+	balancer := NewBalancer(func() { go m.Rebalance() })
+	balancer.Unassigned = m.WarnUnassigned
+	return []kgo.GroupBalancer{balancer, kgo.CooperativeStickyBalancer()}
+}
+
+// WarnUnassigned logs the partitions that Balancer.Unassigned reports.
+func (m *Member) WarnUnassigned(topic string, partitions []int32) {
+	m.cfg.Logger.Warn("partitions of an input are not consumed, because members of the group have different, overlapping inputs; finish the deploy, or give each service its own group",
+		"group", m.cfg.User.Group, "topic", topic, "partitions", partitions)
+}
+
 // Connect starts to connect the consumer to the group coordinator. It does not block, and does not join the group.
 func (m *Member) Connect() {
 	wire.DiscoverBrokers(m.Client)

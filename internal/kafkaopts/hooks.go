@@ -52,8 +52,8 @@ func (t trafficHooks) OnFetchBatchRead(b kgo.BrokerMetadata, topic string, parti
 	callHooks(t, func(h kgo.HookFetchBatchRead) { h.OnFetchBatchRead(b, topic, partition, m) })
 }
 
-// TrafficOnly returns opts with the user's hooks wrapped in trafficHooks. It does not modify opts.
-func TrafficOnly(opts []kgo.Opt, hooks []kgo.Hook) []kgo.Opt {
+// trafficOnly returns opts with the user's hooks wrapped in trafficHooks. It does not modify opts.
+func trafficOnly(opts []kgo.Opt, hooks []kgo.Hook) []kgo.Opt {
 	if len(hooks) == 0 {
 		return opts
 	}

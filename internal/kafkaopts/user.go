@@ -53,6 +53,9 @@ type User struct {
 	MetadataMinAge        time.Duration
 	MetadataMaxAge        time.Duration
 	ServerSide            bool // kgo.ServerSideBalancer (KIP-848) is set
+
+	consumerOpts []kgo.Opt // the user's options, for the consumer
+	otherOpts    []kgo.Opt // the same for all other clients
 }
 
 // Sentinel values that Read applies before the user's options. An option that still has its sentinel
@@ -168,6 +171,7 @@ func Read(opts []kgo.Opt) (User, error) {
 	if u.BalanceRacks && len(topics) > 1 {
 		reject("BalanceRacks", "rack-aware assignment can give the same partition number of two inputs to different members; with several inputs, remove the option")
 	}
+	u.keepOptions(opts)
 	return u, errors.Join(errs...)
 }
 

@@ -1,6 +1,6 @@
 // Package reconcile decides where a takeover resumes, and whether it may. It compares the committed offsets, the
-// snapshots and the input logs of one partition, and does no I/O. The root package looks up the facts, and turns the
-// findings into errors.
+// snapshots and the input logs of one partition, and does no I/O. The caller looks up the facts. Each finding can
+// explain itself to an operator.
 package reconcile
 
 import (

@@ -1,43 +1,30 @@
 package persistence
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"iter"
-	"strings"
+	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/diagnose"
+	"github.com/kafkafence/persistence/internal/follow"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/placement"
+	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// This file supports interactive queries: it maps a key to its partition, and a partition to the
-// member that owns it.
-
-// Address sets the HOST:PORT or URL at which other members can reach this one for interactive
-// queries, like application.server in Kafka Streams. It is stored in the offset commits of the
-// member's partitions from takeover to release, so that [Module.Locate] returns it on all members.
-// By default there is none.
-//
-// It may be up to 255 bytes long, without ';' or control characters. New logs a warning for an
-// address that other hosts could not reach, such as ":8080".
-func Address(address string) Option {
-	return option(func(c *config) { c.address = address })
-}
-
-// InputPartitioner sets how the inputs' producers choose a key's partition: Murmur2, CRC32, FNV1a, AnyPartition, or a
-// pure function that does not retain the key. Locate and queries rely on it; it does not affect outputs. The default,
-// also for nil, is kgo.RecordPartitioner if that decides by the key, and otherwise Murmur2. Incoming keys are sampled
-// against it: see Health.Partitioner.
-func InputPartitioner(partitioner kgo.PartitionerHasher) Option {
-	return option(func(c *config) { c.inputPartitioner = partitioner })
-}
+// This file has the two ways to read state that another process owns. For an interactive query, Placement maps a
+// key to its partition, and Locate finds that partition's owner. A Table follows the snapshot topic instead.
 
 // Murmur2 is the default partitioner of the Java client and franz-go.
 func Murmur2(key []byte, partitions int) int { return placement.Murmur2(key, partitions) }
@@ -150,25 +137,6 @@ func (p *Placement) IgnoreRecordKeys() { p.monitor.IgnoreRecords() }
 // enough keys (17 at most) have confirmed the partitioner, and then once a minute.
 func (p *Placement) Verify(ctx context.Context) error { return p.verifier.Verify(ctx) }
 
-const maxAddress = 255
-
-func checkAddress(address string) error {
-	if len(address) > maxAddress || strings.ContainsFunc(address, func(r rune) bool { return r == ';' || r < ' ' }) {
-		return fmt.Errorf("Address %q: at most %d characters are allowed, without ';' and control characters", address, maxAddress)
-	}
-	return nil
-}
-
-// warnIfUnreachable logs a warning if other hosts could not reach the Address. This is not an error,
-// because a single member works with any address.
-func (m *Module) warnIfUnreachable() {
-	seeds, _ := m.reader.OptValue(kgo.SeedBrokers).([]string)
-	if err := placement.CheckAddress(m.cfg.address, seeds); err != nil {
-		m.cfg.logger.Warn("other members cannot reach this member's Address, so forwarded queries will fail; set it to a routable HOST:PORT",
-			"address", m.cfg.address, "error", err)
-	}
-}
-
 // locate returns the owner of a partition, from the local assignment or else from the last commit's
 // metadata.
 func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
@@ -208,4 +176,146 @@ func newPlacement(cfg *config, t *topics.Set) *Placement {
 		p.IgnoreRecordKeys() // no state, join or query depends on the partitioning
 	}
 	return p
+}
+
+// Table follows a compacted topic that another application writes, such as a service's snapshot
+// topic. The caller maintains its own copy of the data through the callbacks; flow.View is a
+// ready-made in-memory copy. A Table omits the entries of a flow's collections.
+//
+// Callbacks run sequentially for one partition and concurrently for different partitions. A slow
+// callback delays other partitions.
+type Table struct {
+	Topic string // required
+	// Each receives the committed records of a partition, oldest first. A later record of a key replaces
+	// an earlier one, and a nil Value deletes the key. Each may retain the bytes. Returning an error
+	// ends Follow. Required.
+	Each func(partition int32, s Snapshot) error
+	// Forget must discard the copy of a partition. It is called if the log was truncated or recreated,
+	// or tombstones may have expired unread. The whole partition is then delivered again. Required.
+	Forget func(partition int32)
+	// CaughtUp is called when a partition has been loaded, initially and after each Forget. May be nil.
+	CaughtUp func(partition int32)
+	// Ready is called once, when all partitions have caught up. May be nil.
+	Ready func()
+	// StallTimeout is how long Follow retries without progress during the initial load. The default is 3
+	// min.
+	StallTimeout time.Duration
+	// Logger is slog.Default() by default.
+	Logger *slog.Logger
+	// Trim is called when retention or DeleteRecords has raised the log start. It must drop the partition's rows whose
+	// LogOffset is lower. If it is nil, Forget is called instead.
+	Trim func(partition int32, logStart int64)
+	// Remove, if set, is called instead of Each for tombstones that carry this library's headers. They apply to their
+	// partition only: after a repartition, the key may be live in another one.
+	Remove func(partition int32, key []byte)
+	// Progress is called for each new partition and after each fetch, including empty and failed ones.
+	// May be nil.
+	Progress func(partition int32, p TableProgress)
+}
+
+// TableProgress reports how up to date the copy of a partition is.
+type TableProgress struct {
+	Position int64 // the next offset to read
+	End      int64 // the last high watermark seen
+	// AsOf is a time before which all committed records were delivered and all added partitions reported. It is zero
+	// until the partition is first loaded.
+	AsOf    time.Time
+	Loading bool  // the partition is being loaded; CaughtUp will follow
+	Removed bool  // the topic was recreated without this partition
+	Err     error // error of the last attempt, which will be retried
+}
+
+// Follow loads the table and then delivers its changes. It blocks until ctx or the context of
+// kgo.WithContext is canceled, and then returns nil.
+//
+// Follow creates its own client from the options, ignoring group and topic options. Hooks that
+// register with a client, such as kprom, need a separate instance. It needs the Read and
+// DescribeConfigs ACLs on the topic.
+//
+// Before Ready, Follow fails if the topic is missing, not compacted or not authorized, or after
+// StallTimeout without progress (with a [*RecoveryStalledError] once the partitions are known).
+// After Ready, it retries all broker errors and reports them to Progress and the log. An error from
+// Each, [ErrSnapshotFormat] or kgo.ErrMaxDecompress ends it at any time.
+func (t Table) Follow(ctx context.Context, kafka ...kgo.Opt) error {
+	if t.Topic == "" || t.Each == nil || t.Forget == nil || t.StallTimeout < 0 {
+		return fmt.Errorf("persistence: Table: Topic, Each and Forget are required, and StallTimeout must not be negative; got Topic %q, Each set: %t, Forget set: %t, StallTimeout %v", t.Topic, t.Each != nil, t.Forget != nil, t.StallTimeout)
+	}
+	cl, err := kafkaopts.NewTableClient(kafka)
+	if err != nil {
+		return fmt.Errorf("persistence: table %s: %w", t.Topic, err)
+	}
+	defer cl.Close()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(cl.Context(), cancel)() // honors kgo.WithContext
+	log, timeout := cmp.Or(t.Logger, slog.Default()).With("topic", t.Topic), cmp.Or(t.StallTimeout, defaults().stallTimeout)
+	err = follow.Run(ctx, follow.Config{Client: cl, Topic: t.Topic, Sink: tableSink{ctx, t}, Logger: log, StallTimeout: timeout})
+	if ctx.Err() != nil {
+		return nil
+	}
+	if s, ok := errors.AsType[*follow.StalledError](err); ok {
+		err = newStalledError(diagnose.Collect(ctx, cl, t.Topic, s.Partition, s.Target, s.LeaderEpoch), s.Position, time.Since(s.Since), s.Cause)
+	}
+	return fmt.Errorf("persistence: table %s: %w", t.Topic, err)
+}
+
+// tableSink adapts a Table's functions to follow.Sink.
+type tableSink struct {
+	ctx   context.Context
+	table Table
+}
+
+func (s tableSink) Apply(partition int32, records []*kgo.Record) error {
+	restore.CopyBytes(records)
+	reserved := func(h kgo.RecordHeader) bool { return format.Reserved(h.Key) }
+	for _, r := range records {
+		if !format.HasState(r.Value, r.Headers) {
+			r.Value = nil // the key of a flow may have only waiting events
+		}
+		var kinds restore.Kinds
+		switch kind, _ := kinds.Add(r); {
+		case s.ctx.Err() != nil:
+			return s.ctx.Err()
+		case r.Key == nil:
+		case kinds.Unknown != nil:
+			return fmt.Errorf("offset %d of partition %d: %w: %w", r.Offset, partition, ErrSnapshotFormat, kinds.Unknown)
+		case kind != format.KindSnapshot:
+		case r.Value == nil && s.table.Remove != nil && slices.ContainsFunc(r.Headers, reserved):
+			s.table.Remove(partition, r.Key)
+		default:
+			headers, source, _ := format.SplitHeaders(r.Headers)
+			if err := s.table.Each(partition, Snapshot{Key: r.Key, Value: r.Value, SourceOffset: source, Headers: headers, LogOffset: r.Offset, Timestamp: r.Timestamp}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (s tableSink) Trim(partition int32, logStart int64) bool {
+	if s.table.Trim == nil {
+		return false
+	}
+	s.table.Trim(partition, logStart)
+	return true
+}
+
+func (s tableSink) Discard(partition int32) { s.table.Forget(partition) }
+
+func (s tableSink) Loaded(partition int32) {
+	if s.table.CaughtUp != nil {
+		s.table.CaughtUp(partition)
+	}
+}
+
+func (s tableSink) Progress(partition int32, p follow.Progress) {
+	if s.table.Progress != nil {
+		s.table.Progress(partition, TableProgress{Position: p.Next, End: p.End, AsOf: p.AsOf, Loading: p.Loading, Removed: p.Removed, Err: p.Err})
+	}
+}
+
+func (s tableSink) Ready() {
+	if s.table.Ready != nil {
+		s.table.Ready()
+	}
 }

@@ -1,0 +1,126 @@
+package reconcile
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// This file lists the mismatches with their valid choices, and applies the choices that a user has made.
+
+// mismatchSpec holds the texts and the valid choices of a Mismatch.
+type mismatchSpec struct {
+	name, cause, risk string
+	choices           []Choice
+	accept            string // describes the effect of Accept; empty if Accept is not valid
+}
+
+// mismatches is indexed by Mismatch. The first choice of each entry is the default.
+var mismatches = [...]mismatchSpec{
+	OffsetMissing: {"OffsetMissing", "snapshots exist, but the group has no committed offset",
+		"The offset expired or was deleted, or the group is new. Only the snapshot headers can show which events were processed",
+		[]Choice{Resume, Fail, Accept, Rebuild, Refuse}, "starts at kgo.ConsumeStartOffset; any skipped events will be missing from the state"},
+	OffsetAhead: {"OffsetAhead", "a tool or another program moved the group's offset past the snapshots",
+		"The events in between may be missing from the state",
+		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "continues at the group's offset; the skipped events will be missing from the state"},
+	OffsetBehind: {"OffsetBehind", "a tool or another program set the group's offset",
+		"No snapshot shows that events are skipped, but snapshots without source offsets are correct only if this offset is exact",
+		[]Choice{Accept, Fail, Resume, Rebuild, Refuse}, "replays from the group's offset; outputs of events that are in no snapshot are produced again"},
+	OffsetBelowInput: {"OffsetBelowInput", "events were deleted from the input log before they were processed",
+		"Retention or DeleteRecords removed those events, and they are missing from the state",
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "continues with the first remaining event"},
+	OffsetAboveInput: {"OffsetAboveInput", "the input log ends below the resume offset",
+		"The log was truncated or the topic was recreated. New events below that offset would be skipped",
+		[]Choice{Fail, Rebuild, Refuse}, ""},
+	InputRecreated: {"InputRecreated", "the group's offset or the snapshots belong to a different input topic",
+		"That topic was deleted or is on another cluster. The stored offsets may refer to different events in this topic",
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "uses the stored offsets, which is correct only for a copy with identical offsets; otherwise events are skipped or processed twice"},
+	SourceAboveInput: {"SourceAboveInput", "a snapshot's source offset is beyond the end of the input log",
+		"The input was truncated, or the snapshots come from another input. New events of that key up to that offset would be skipped as replays",
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "keeps the snapshots and skips those events"},
+	SnapshotsTruncated: {"SnapshotsTruncated", "acknowledged snapshots are gone",
+		"State may be missing. Likely causes: an unclean leader election, a lost disk, or a recreated or different snapshot topic",
+		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "continues at the group's offset without the lost state"},
+	SnapshotsEmptied: {"SnapshotsEmptied", "events were processed, but their snapshots are gone",
+		"State is missing, unless there never was any",
+		[]Choice{Fail, Accept, Resume, Rebuild, Refuse}, "continues at the group's offset with any remaining snapshots, which is correct for a service that has had no state"},
+	ForeignSnapshots: {"ForeignSnapshots", "another program has written snapshots since this service last committed",
+		"They may already contain events that are about to be processed",
+		[]Choice{Fail, Accept, Rebuild, Refuse}, "processes those events, which is correct only if the other program did not"},
+	RebuildInterrupted: {"RebuildInterrupted", "a rebuild stopped after deleting only some of the snapshots",
+		"The remaining snapshots are incomplete",
+		[]Choice{Rebuild, Fail, Refuse}, ""},
+}
+
+func (m Mismatch) known() bool { return m >= 0 && int(m) < len(mismatches) }
+
+// String returns the name of the constant.
+func (m Mismatch) String() string {
+	if !m.known() {
+		return fmt.Sprintf("Mismatch(%d)", int(m))
+	}
+	return mismatches[m].name
+}
+
+// Cause describes the cause in one line.
+func (m Mismatch) Cause() string {
+	if !m.known() {
+		return m.String()
+	}
+	return mismatches[m].cause
+}
+
+func (c Choice) String() string {
+	if c < 0 || int(c) >= len(choiceNames) {
+		return fmt.Sprintf("Choice(%d)", int(c))
+	}
+	return choiceNames[c]
+}
+
+var choiceNames = [...]string{"Fail", "Accept", "Resume", "Rebuild", "Refuse"}
+
+// Override replaces the default choice for a mismatch.
+type Override struct {
+	Mismatch Mismatch
+	Choice   Choice
+}
+
+// Check returns an error if the choice is not valid for the mismatch.
+func (o Override) Check() error {
+	if !o.Mismatch.known() {
+		return fmt.Errorf("OnMismatch(%v, %v): unknown mismatch", o.Mismatch, o.Choice)
+	}
+	allowed := mismatches[o.Mismatch].choices
+	if !slices.Contains(allowed, o.Choice) {
+		return fmt.Errorf("OnMismatch(%v, %v): only %v are allowed", o.Mismatch, o.Choice, allowed)
+	}
+	return nil
+}
+
+// Choose returns the choice of the last override for m, or else the default.
+func Choose(m Mismatch, overrides []Override) Choice {
+	for _, o := range slices.Backward(overrides) {
+		if o.Mismatch == m {
+			return o.Choice
+		}
+	}
+	return mismatches[m].choices[0]
+}
+
+// Variable is the environment variable that overrides OnMismatch.
+const Variable = "PERSISTENCE_ON_MISMATCH"
+
+// ParseOverrides parses the value of Variable, such as
+// "OffsetAhead=Resume,SnapshotsEmptied=Accept".
+func ParseOverrides(text string) (all []Override, err error) {
+	for part := range strings.SplitSeq(text, ",") {
+		name, choice, _ := strings.Cut(strings.TrimSpace(part), "=")
+		m := slices.IndexFunc(mismatches[:], func(m mismatchSpec) bool { return m.name == name })
+		c := slices.Index(choiceNames[:], choice)
+		if m < 0 || c < 0 {
+			return nil, fmt.Errorf("%s=%s: invalid entry %q; use comma-separated MISMATCH=CHOICE pairs, such as OffsetAhead=Resume", Variable, text, part)
+		}
+		all = append(all, Override{Mismatch(m), Choice(c)})
+	}
+	return all, nil
+}

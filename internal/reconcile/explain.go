@@ -1,0 +1,162 @@
+package reconcile
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// This file has the texts that explain a finding to an operator.
+
+// Explain gives the cause in the first line. The following lines give the offsets, the risk, the
+// manual repair and the available choices.
+func (f Finding) Explain() string {
+	meta, _ := format.ParseMetadata(f.Metadata)
+	_, repartitioning := format.HeldFrom(f.Metadata)
+	switch {
+	case !f.Mismatch.known():
+		return f.Summary()
+	case repartitioning && f.Mismatch == SnapshotsTruncated:
+		return f.subject() + ": SnapshotsTruncated: fencectl repartition is running or was interrupted\nStop all members and run it again to finish moving the state. Until then, Refuse is the only safe choice"
+	case format.TopicIDsDiffer(meta.Input, f.InputID) && format.TopicIDsDiffer(meta.Snapshots, f.SnapshotsID):
+		return fmt.Sprintf("%s: %s: the group's offset was committed for topics with other topic IDs\nFound: %s.\nBoth the input and the snapshot topic differ, as on a mirror of another cluster. To fail over, %s",
+			f.subject(), f.Mismatch, f.evidence(), failoverAdvice)
+	}
+	var choices []string
+	for _, c := range mismatches[f.Mismatch].choices {
+		if c != Fail {
+			choices = append(choices, fmt.Sprintf("OnMismatch(%s, %v) %s", f.Mismatch, c, f.Effect(c)))
+		}
+	}
+	return fmt.Sprintf("%s\nFound: %s.\n%s.\nTo repair it, %s.\nOr start once with one of these choices, set in code or with %s=%s=CHOICE:\n  %s",
+		f.headline(), f.evidence(), mismatches[f.Mismatch].risk, f.repair(), Variable, f.Mismatch, strings.Join(choices, "\n  "))
+}
+
+// headline is the first line of the error: the partition, the mismatch and its cause.
+func (f Finding) headline() string {
+	return fmt.Sprintf("%s: %s: %s", f.subject(), f.Mismatch, f.Mismatch.Cause())
+}
+
+// Summary describes the mismatch in one line without advice, for logs.
+func (f Finding) Summary() string {
+	text := f.headline()
+	if !f.Mismatch.known() {
+		return text
+	}
+	return fmt.Sprintf("%s (%s). %s", text, f.evidence(), mismatches[f.Mismatch].risk)
+}
+
+func (f Finding) subject() string {
+	text := fmt.Sprintf("persistence: partition %d of %s", f.Partition, f.Topic)
+	if f.SnapshotTopic != "" {
+		text += ", snapshots in " + f.SnapshotTopic
+	}
+	return text
+}
+
+// failoverAdvice is the only advice for a mirrored cluster.
+const failoverAdvice = "follow docs/operate/failover.md, because offsets that a mirror has translated are not exact"
+
+// Effect describes what a choice does about this mismatch. It is empty for Fail.
+func (f Finding) Effect(c Choice) string {
+	deletion, stateLoss := "deletes the partition's snapshots and ", "state from older events is lost, and "
+	if f.SnapshotTopic == "" {
+		deletion, stateLoss = "", ""
+	}
+	switch c {
+	case Accept:
+		if f.Mismatch == OffsetAhead && f.Foreign > 0 {
+			return "continues at the group's offset, which is correct if the other program stopped there"
+		}
+		return mismatches[f.Mismatch].accept
+	case Resume:
+		if f.Foreign > 0 || f.Committable < 0 && f.Mismatch == OffsetMissing {
+			return "cannot tell which events were processed, and may process some twice"
+		}
+		return "replays from the offset that the snapshots cover; no event is skipped, and outputs of events that are in no snapshot are produced again"
+	case Rebuild:
+		return deletion + "reprocesses the input from its log start; " + stateLoss + "all outputs are produced again"
+	case Refuse:
+		return "leaves this partition unserved until the mismatch is resolved; the other partitions keep running"
+	default:
+		return ""
+	}
+}
+
+// repair describes how an operator can fix the mismatch. The tests in internal/testing/scenario
+// follow these instructions, so change them together.
+func (f Finding) repair() string {
+	cause := f.Mismatch
+	if format.TopicIDsDiffer(f.SourceID, f.InputID) && cause != RebuildInterrupted {
+		cause = InputRecreated // the offsets in the snapshots belong to another topic and must not be recommended
+	}
+	switch cause {
+	case RebuildInterrupted:
+		return "start the service with the default choice, which completes the rebuild"
+	case SnapshotsTruncated, SnapshotsEmptied:
+		return "stop all members, recreate the snapshot topic from a backup of its committed records, headers included, and delete the group's offsets; " +
+			"the service then resumes from the offset that the backup covers"
+	case OffsetBelowInput:
+		return "write the lost events to the input again, if there is a copy, and start once with OnMismatch(OffsetBelowInput, Accept)"
+	case OffsetAboveInput, InputRecreated, SourceAboveInput:
+		if f.SnapshotTopic == "" {
+			return "stop all members and set the group's offset to the next event to process"
+		}
+		return "on a mirrored cluster " + failoverAdvice + "; on the original cluster, stop all members, copy the snapshots to a new snapshot topic without the headers flow.sources and persistence.*, and set the group's offsets to the first events that are not in the snapshots; " +
+			"this keeps the state and continues with this input's events"
+	}
+	if f.Foreign > 0 {
+		return "stop the other program and all members, make sure that the group has the offsets at which that program stopped, and start once with OnMismatch(OffsetAhead, Accept)"
+	}
+	if f.Committable < 0 {
+		return "stop all members and set the group's offset to the first event that is not in the snapshots"
+	}
+	advice := fmt.Sprintf("stop all members and set the group's offset to %d", f.Committable)
+	if f.Mismatch == OffsetBehind {
+		advice += ", and leave the choice at Accept"
+	}
+	return advice
+}
+
+// evidence describes the offsets and topic IDs that show the mismatch.
+func (f Finding) evidence() string {
+	commit := "no offset is committed"
+	if f.Committed >= 0 {
+		commit = fmt.Sprintf("offset %d is committed", f.Committed)
+	}
+	input := fmt.Sprintf("the input log holds offsets %d to %d", f.InputStart, f.InputEnd)
+	snapshots := fmt.Sprintf("the snapshot log holds offsets %d to %d", f.Start, f.End)
+	switch f.Mismatch {
+	case RebuildInterrupted:
+		return snapshots
+	case OffsetMissing, OffsetAhead, OffsetBehind, ForeignSnapshots:
+		if f.Foreign > 0 {
+			return fmt.Sprintf("%s, and another program wrote the newest %d snapshots", commit, f.Foreign)
+		}
+		if f.Committable < 0 {
+			return commit + ", and no snapshot records which offsets it covers"
+		}
+		return fmt.Sprintf("%s, and the snapshots cover everything below %d", commit, f.Committable)
+	case OffsetBelowInput, OffsetAboveInput:
+		return fmt.Sprintf("the offset to resume from is %d, and %s", f.Committed, input)
+	case InputRecreated:
+		text := fmt.Sprintf("%s, and the input's topic ID is %s", commit, f.InputID)
+		if f.SourceID != "" {
+			text += ", but the snapshots record " + f.SourceID
+		} else if meta, _ := format.ParseMetadata(f.Metadata); format.TopicIDsDiffer(meta.Input, f.InputID) {
+			text += ", but the commit records " + meta.Input
+		}
+		return text
+	case SourceAboveInput:
+		return fmt.Sprintf("the highest source offset is %d, and %s", f.Source, input)
+	}
+	if f.VouchedEnd < 0 {
+		return commit + ", and " + snapshots
+	}
+	text := fmt.Sprintf("%s, and the last commit requires everything below %d", snapshots, f.VouchedEnd)
+	if meta, _ := format.ParseMetadata(f.Metadata); format.TopicIDsDiffer(meta.Snapshots, f.SnapshotsID) {
+		text += fmt.Sprintf(" in topic ID %s, but this topic's ID is %s", meta.Snapshots, f.SnapshotsID)
+	}
+	return text
+}
