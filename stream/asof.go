@@ -3,7 +3,6 @@ package stream
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -64,11 +63,10 @@ func (a *asOfStep) build(layout Step) (program, error) {
 	foldEvent, foldRow := spec.Folds[leftSide], spec.Folds[rightSide]
 	foldRecords(a.step, &spec, func(ctx context.Context, k stepKey, record *kgo.Record, arrived arrival, _ jobstep.Times) error {
 		if a.left[record.Topic] != nil {
-			event := &jobstep.Row{Context: &arrivalContext{ctx, arrived}}
+			record.Context = &arrivalContext{ctx, arrived}
 			if arrived.isBehind() {
-				event.Check = a.unchangedSince(arrived.own)
+				record.Context = &jobstep.Row{Context: record.Context, Check: a.unchangedSince(arrived.own)}
 			}
-			record.Context = event
 			return foldEvent(ctx, k.(*flow.Key[window.State]), record)
 		}
 		row, err := a.rowOf(ctx, record, arrived)
@@ -88,11 +86,19 @@ type arrivalContext struct {
 	arrival arrival
 }
 
+// arrivalIn returns the arrival in the Context of an event's record.
+func arrivalIn(ctx context.Context) arrival {
+	if row, ok := ctx.(*jobstep.Row); ok {
+		ctx = row.Context
+	}
+	return ctx.(*arrivalContext).arrival
+}
+
 // errLate makes a fold report its event as late. The fold must have changed nothing.
 var errLate = errors.New("the event is late")
 
 func (a *asOfStep) outputs(left, right *kgo.Record) ([]*kgo.Record, error) {
-	arrived := left.Context.(*jobstep.Row).Context.(*arrivalContext).arrival
+	arrived := arrivalIn(left.Context)
 	left.Timestamp = utc(arrived.own)
 	pair, err := a.pairOf(left, right)
 	if err != nil {
@@ -123,8 +129,8 @@ func (a *asOfStep) rowOf(ctx context.Context, record *kgo.Record, arrived arriva
 	if arrived.leniency == redriven { // a stored row of the same time may be the newer one
 		row.Check = a.unchangedSince(arrived.own - 1)
 	}
-	if p := ownerctx.Handle[persistence.Partition](ctx); p != nil && arrived.isBehind() {
-		a.warnOfDelay(p.Logger(), arrived)
+	if arrived.isBehind() {
+		a.warnOfDelay(ctx, arrived)
 	}
 	record.Context = row
 	e, _, err := a.right[record.Topic](record, utc(row.Time)) // a row that cannot be decoded must not fail the events
@@ -135,10 +141,11 @@ func (a *asOfStep) rowOf(ctx context.Context, record *kgo.Record, arrived arriva
 }
 
 // warnOfDelay logs, at most every ten minutes, that some events have not met a row.
-func (a *asOfStep) warnOfDelay(log *slog.Logger, row arrival) {
+func (a *asOfStep) warnOfDelay(ctx context.Context, row arrival) {
+	p := ownerctx.Handle[persistence.Partition](ctx) // nil in a test driver
 	now, last := time.Now().Unix(), a.lastWarning.Load()
-	if now-last >= 600 && a.lastWarning.CompareAndSwap(last, now) {
-		log.Warn("a table's row is behind others of its partition, so the events between these two times do not meet it; if there are any, raise the table's Source.Grace by the difference",
+	if p != nil && now-last >= 600 && a.lastWarning.CompareAndSwap(last, now) {
+		p.Logger().Warn("a table's row is behind others of its partition, so the events between these two times do not meet it; if there are any, raise the table's Source.Grace by the difference",
 			"row_time", utc(row.own), "applies_from", utc(row.place))
 	}
 }

@@ -57,9 +57,7 @@ func newProgram[S any](s *step, layout Step, spec flow.Spec[S]) (program, error)
 	if len(s.Links) == 0 {
 		spec.LinkDelay = 0
 	}
-	rules := s.rules(layout)
-	rules.HasOneKey = s.Kind == kindSource // see keyOf
-	jobstep.Attach(&spec, rules)
+	jobstep.Attach(&spec, s.rules(layout))
 	f, err := flow.New(spec)
 	return program{f, func(deadLettered func(*flow.FoldError)) (stepDriver, error) { return newDriver(s, spec, deadLettered) }}, err
 }
@@ -75,6 +73,7 @@ func (s *step) rules(layout Step) *jobstep.Rules {
 	rules.AnyOrder = !s.InOrder && !rules.IsJoin
 	address := s.address(nil, []string{s.Group})
 	if s.Kind == kindSource {
+		rules.HasOneKey = true // see keyOf
 		address = s.address(s.results.consumers, nil)
 		rules.TimerOffset = s.grace().Milliseconds()
 	}

@@ -26,7 +26,7 @@ type Delivery struct {
 	Records []*kgo.Record // become a dead letter if the brokers reject one
 	Err     error         // if not nil, the cause of a dead letter
 	Late    bool
-	Missed  func() Missed // if nil, a late event is only counted
+	Missed  func() Missed
 
 	// Operation, if set, identifies the operation that Err is from, and names its consumers. Without Err, the delivery
 	// only says that the operation has succeeded.

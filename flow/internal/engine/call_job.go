@@ -27,7 +27,7 @@ func (s *CallScope) storedOwnTime() int64 {
 		times, _ := format.ParseRekeyed(format.RekeyedHeader(t.event)) // it was valid on arrival
 		return times.EventTime
 	}
-	if spec.Timestamp == nil {
+	if spec.Timestamp == nil { // another producer has written to a link
 		return t.event.Timestamp.UnixMilli()
 	}
 	if spec.Step.HasSourceTime && format.LastHeader(t.event.Headers, format.StreamRedrive) == nil {
@@ -79,11 +79,9 @@ func (k *Key) deliver(bundle *kgo.Record) {
 
 func (k *Key) deliverLate(d jobstep.Delivery) {
 	k.scope.late = k.scope.task != nil
-	if d.Missed != nil {
-		event, address := k.missed(d)
-		headers := append(appendOrigin(jobEventHeaders(event), event), address...)
-		k.outputs = append(k.outputs, &kgo.Record{Topic: k.scope.config.lateTopic, Key: event.Key, Value: event.Value, Headers: headers})
-	}
+	event, address := k.missed(d)
+	headers := append(appendOrigin(jobEventHeaders(event), event), address...)
+	k.outputs = append(k.outputs, &kgo.Record{Topic: k.scope.config.lateTopic, Key: event.Key, Value: event.Value, Headers: headers})
 }
 
 // missed returns the event or result that a delivery was about, with its origin.
