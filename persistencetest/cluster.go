@@ -24,6 +24,7 @@ import (
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/testing/kit"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/store"
 )
 
@@ -277,9 +278,7 @@ func (c *Cluster) settledCondition(members []*Member) func() bool {
 
 func countRunning(members []*Member) (running int) {
 	for _, m := range members {
-		select {
-		case <-m.done:
-		default:
+		if !wait.IsClosed(m.done) {
 			running++
 		}
 	}

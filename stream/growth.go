@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 )
 
@@ -51,7 +52,7 @@ func (f *sourceFollower) count(ctx context.Context) (int, error) {
 			f.latency.Store(int64(time.Since(began)))
 			return int(count), err
 		}
-		if !admin.Sleep(ctx, pause) {
+		if !wait.Sleep(ctx, pause) {
 			return 0, ctx.Err()
 		}
 		if pause == time.Second {
@@ -93,7 +94,7 @@ func (f *sourceFollower) raise(count int32) int32 {
 
 // run counts the partitions periodically, until ctx ends or the step cannot follow.
 func (f *sourceFollower) run(ctx context.Context) error {
-	for admin.Sleep(ctx, countInterval) {
+	for wait.Sleep(ctx, countInterval) {
 		if _, err := f.count(ctx); err != nil && ctx.Err() == nil {
 			return fmt.Errorf("step %q: %w", f.step.Name, err)
 		}

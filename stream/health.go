@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // Health is the status of a member of a job at one moment. It can be encoded as JSON, in which errors appear as strings.
@@ -35,11 +36,7 @@ func (m *Member) Health() Health {
 	m.mu.Lock()
 	h := m.health
 	m.mu.Unlock()
-	select {
-	case <-m.done:
-		h.Stopped = true
-	default:
-	}
+	h.Stopped = wait.IsClosed(m.done)
 	for _, s := range m.steps {
 		_, finished := m.finished.Load(s.Name)
 		h.Steps = append(h.Steps, StepHealth{s.Name, s.Module.Health(), finished})

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 )
 
@@ -255,7 +256,7 @@ func (m *Member) runStep(ctx context.Context, s MemberStep) (err error) {
 
 // maintain purges the links soon after the start and then every minute, until ctx ends or the member is outdated.
 func (m *Member) maintain(ctx context.Context) error {
-	for pause := 2 * time.Second; admin.Sleep(ctx, pause); pause = min(2*pause, time.Minute) {
+	for pause := 2 * time.Second; wait.Sleep(ctx, pause); pause = min(2*pause, time.Minute) {
 		if err := m.checkCurrent(ctx); errors.Is(err, errOutdated) { // another failure matters only to a takeover
 			return err
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 )
 
@@ -36,7 +37,7 @@ func (j *Job) redriveStep() Step {
 func (m *Member) runRedrives(ctx context.Context) error {
 	s := m.job.redriveStep()
 	for !m.prepareRedrives(ctx, s) {
-		if !admin.Sleep(ctx, redriveCheckInterval) {
+		if !wait.Sleep(ctx, redriveCheckInterval) {
 			return nil
 		}
 	}
@@ -73,7 +74,7 @@ func (m *Member) awaitRedrives(ctx context.Context) {
 			return
 		}
 		m.updateHealth(func(h *Health) { h.Starting = "passing on the records of fencectl redrive" })
-		if !admin.Sleep(limited, 200*time.Millisecond) {
+		if !wait.Sleep(limited, 200*time.Millisecond) {
 			break
 		}
 	}
@@ -97,7 +98,7 @@ func (m *Member) prepareRedrives(ctx context.Context, s Step) bool {
 	if partitions[s.StateTopic] > 0 {
 		return true
 	}
-	if err = m.create(ctx, s.StateTopic, count, compactedConfigs); err == nil && admin.Sleep(ctx, propagation) {
+	if err = m.create(ctx, s.StateTopic, count, compactedConfigs); err == nil && wait.Sleep(ctx, propagation) {
 		partitions, _, err = admin.Topics(ctx, m.client, s.StateTopic)
 	}
 	if err != nil && ctx.Err() == nil {

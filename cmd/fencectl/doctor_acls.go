@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/kafkafence/persistence/internal/diagnose"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // operations is a list of required ACL operations.
@@ -106,10 +107,7 @@ func deniesRead(authorized int32, err error) bool {
 
 // authorizedOperations returns the bit set of the operations that are allowed on a topic.
 func (e *checker) authorizedOperations(ctx context.Context, topic string) (int32, error) {
-	r := kmsg.NewPtrMetadataRequest()
-	t := kmsg.NewMetadataRequestTopic()
-	t.Topic = kmsg.StringPtr(topic)
-	r.Topics = append(r.Topics, t)
+	r := wire.MetadataRequest(topic)
 	r.IncludeTopicAuthorizedOperations = true
 	resp, err := r.RequestWith(ctx, e.client.Kafka)
 	authorized := int32(math.MinInt32)

@@ -134,11 +134,7 @@ func (e *checker) checkEventTime(ctx context.Context, job string, step stream.St
 
 // listTopics describes topics in one request. Each has its own error, also if access to it is denied.
 func (e *checker) listTopics(ctx context.Context, names []string) (jobTopics, error) {
-	r := kmsg.NewPtrMetadataRequest()
-	for _, name := range names {
-		r.Topics = append(r.Topics, kmsg.MetadataRequestTopic{Topic: &name})
-	}
-	resp, err := r.RequestWith(ctx, e.client.Kafka)
+	resp, err := wire.MetadataRequest(names...).RequestWith(ctx, e.client.Kafka)
 	if err != nil {
 		return nil, fmt.Errorf("describing the job's topics: %w", err)
 	}

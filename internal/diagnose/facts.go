@@ -115,10 +115,7 @@ type TopicMetadata struct {
 // DescribeTopic fetches a topic's metadata. It tries each broker in turn with a short timeout,
 // because a diagnosis is often needed while a broker is unresponsive.
 func DescribeTopic(ctx context.Context, cl *kgo.Client, topic string) (TopicMetadata, error) {
-	r := kmsg.NewPtrMetadataRequest()
-	t := kmsg.NewMetadataRequestTopic()
-	t.Topic = kmsg.StringPtr(topic)
-	r.Topics = append(r.Topics, t)
+	r := wire.MetadataRequest(topic)
 	err := errors.New("the client has no brokers")
 	for _, b := range slices.Concat(cl.DiscoveredBrokers(), cl.SeedBrokers()) {
 		reqCtx, cancel := context.WithTimeout(ctx, wire.LookupTimeout/3)

@@ -266,7 +266,7 @@ func (f *follower) awaitChange(ctx context.Context) layout {
 func (f *follower) awaitLayout(ctx context.Context) layout {
 	var pause time.Duration
 	var warned time.Time
-	for interval := metadataInterval - time.Since(f.described); sleep(ctx, pause); interval = metadataInterval {
+	for interval := metadataInterval - time.Since(f.described); wait.Sleep(ctx, pause); interval = metadataInterval {
 		select {
 		case <-f.refresh:
 			pause = backoff(pause, metadataInterval)
@@ -309,7 +309,7 @@ func (f *follower) logStaleness(ctx context.Context) {
 		staleMessage, recoveredMessage = "local copies are stale; check brokers, open transactions and the disk", "local copies are being updated again"
 	}
 	var warned time.Time
-	for sleep(ctx, 2*time.Second) {
+	for wait.Sleep(ctx, 2*time.Second) {
 		var stale []int32
 		var cause error
 		for _, p := range f.sorted() {
@@ -330,19 +330,7 @@ func (f *follower) logStaleness(ctx context.Context) {
 
 // spawn starts a goroutine that may call the sink.
 func (f *follower) spawn(wg *sync.WaitGroup, run func()) {
-	wg.Go(func() {
-		returned := false
-		defer func() {
-			if v := recover(); v != nil {
-				panic(v) // not to be reported as ErrGoexit
-			}
-			if !returned {
-				f.fail(ErrGoexit)
-			}
-		}()
-		run()
-		returned = true
-	})
+	wg.Go(func() { wait.OnGoexit(run, func() { f.fail(ErrGoexit) }) })
 }
 
 // due limits a warning to one per warnInterval.
@@ -356,12 +344,4 @@ func due(last *time.Time) bool {
 
 func backoff(last, limit time.Duration) time.Duration {
 	return min(max(2*last, 20*time.Millisecond), limit)
-}
-
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
 }

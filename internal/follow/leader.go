@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -174,17 +175,18 @@ func hasBacklog(d demand) bool { return d.backlog }
 
 // fetch sends the next request. If there is nothing to ask for, it waits a little and returns nil.
 func (l *fetchLoop) fetch(ctx context.Context) *poll {
-	demands, wait := l.demands()
-	if l.requestLoan(demands); l.requested != nil && !l.requested.takeover {
+	demands, maxWait := l.demands()
+	l.requestLoan(demands)
+	if l.requested != nil && !l.requested.takeover {
 		select {
 		case <-l.requested.granted:
 		case <-time.After(loanWait):
 		case <-ctx.Done():
 		}
 	}
-	p := l.send(ctx, demands, wait)
+	p := l.send(ctx, demands, maxWait)
 	if p == nil {
-		sleep(ctx, wait)
+		wait.Sleep(ctx, maxWait)
 	}
 	return p
 }

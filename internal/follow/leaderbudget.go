@@ -3,6 +3,8 @@ package follow
 import (
 	"slices"
 	"sync"
+
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // budget lends bytes to the fetches for backlogs, across all leaders. It is safe for concurrent use.
@@ -74,10 +76,5 @@ func (b *budget) grantLocked() {
 }
 
 func (l *loan) isGranted() bool {
-	select {
-	case <-l.granted:
-		return true
-	default:
-		return false
-	}
+	return wait.IsClosed(l.granted)
 }

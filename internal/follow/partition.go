@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -489,10 +490,7 @@ func (p *partition) scheduleRetry() {
 		return // the leader has answered, and validation would add to its load
 	}
 	p.prepared = false
-	select {
-	case p.f.refresh <- struct{}{}:
-	default:
-	}
+	wait.Notify(p.f.refresh)
 }
 
 func (p *partition) publish() {

@@ -13,6 +13,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // creationGrace is how long a topic may be unknown at the start: brokers learn of a new one asynchronously.
@@ -50,7 +53,7 @@ func (l layout) merge(next layout, stuck func(partition int) bool) layout {
 func (f *follower) connect(ctx context.Context) (layout, error) {
 	var pause time.Duration
 	var warned time.Time
-	for began := time.Now(); sleep(ctx, pause); pause = backoff(pause, time.Second) {
+	for began := time.Now(); wait.Sleep(ctx, pause); pause = backoff(pause, time.Second) {
 		l, err := f.describe(ctx)
 		if err == nil {
 			var s *settings
@@ -85,8 +88,7 @@ func (f *follower) describe(ctx context.Context) (layout, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	l := layout{Identity: Identity{Cluster: f.layout.Cluster}, requested: time.Now()}
-	r := kmsg.NewPtrMetadataRequest()
-	r.Topics = []kmsg.MetadataRequestTopic{{Topic: &f.Topic}}
+	r := wire.MetadataRequest(f.Topic)
 	resp, err := f.Client.RequestCachedMetadata(ctx, r, 1) // also refreshes the cache that routes ListOffsets
 	if err != nil {
 		return l, err

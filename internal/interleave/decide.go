@@ -1,6 +1,10 @@
 package interleave
 
-import "time"
+import (
+	"time"
+
+	"github.com/kafkafence/persistence/internal/wait"
+)
 
 // Reason is why an input without buffered records holds up the others.
 type Reason int
@@ -77,7 +81,7 @@ func decide(c progress, newest int, now time.Time) decision {
 		return decision{reason: Transaction}
 	case c.position < t.stable:
 		if !c.scanning {
-			d.scan = latest(c.progressed, c.scanned).Add(c.scanDelay)
+			d.scan = wait.Later(c.progressed, c.scanned).Add(c.scanDelay)
 		}
 	default:
 		d.lookup = earliest(d.lookup, t.deadline)
@@ -85,7 +89,7 @@ func decide(c progress, newest int, now time.Time) decision {
 			d.reason = Transaction
 		}
 	}
-	d.lookup = latest(d.lookup, c.lookedUp.Add(c.backoff))
+	d.lookup = wait.Later(d.lookup, c.lookedUp.Add(c.backoff))
 	if c.lookingUp {
 		d.lookup = time.Time{}
 	}
@@ -134,11 +138,4 @@ func earliest(a, b time.Time) time.Time {
 		return b
 	}
 	return a
-}
-
-func latest(a, b time.Time) time.Time {
-	if a.After(b) {
-		return a
-	}
-	return b
 }

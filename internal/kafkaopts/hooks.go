@@ -14,8 +14,8 @@ import (
 // consumer.
 type trafficHooks []kgo.Hook
 
-// callHooks invokes call for each hook that implements H.
-func callHooks[H any](hooks []kgo.Hook, call func(H)) {
+// CallHooks invokes call for each hook that implements H.
+func CallHooks[H any](hooks []kgo.Hook, call func(H)) {
 	for _, hook := range hooks {
 		if h, ok := hook.(H); ok {
 			call(h)
@@ -24,32 +24,32 @@ func callHooks[H any](hooks []kgo.Hook, call func(H)) {
 }
 
 func (t trafficHooks) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, conn net.Conn, err error) {
-	callHooks(t, func(h kgo.HookBrokerConnect) { h.OnBrokerConnect(b, took, conn, err) })
+	CallHooks(t, func(h kgo.HookBrokerConnect) { h.OnBrokerConnect(b, took, conn, err) })
 }
 
 func (t trafficHooks) OnBrokerDisconnect(b kgo.BrokerMetadata, conn net.Conn) {
-	callHooks(t, func(h kgo.HookBrokerDisconnect) { h.OnBrokerDisconnect(b, conn) })
+	CallHooks(t, func(h kgo.HookBrokerDisconnect) { h.OnBrokerDisconnect(b, conn) })
 }
 
 func (t trafficHooks) OnBrokerWrite(b kgo.BrokerMetadata, key int16, bytes int, waited, took time.Duration, err error) {
-	callHooks(t, func(h kgo.HookBrokerWrite) { h.OnBrokerWrite(b, key, bytes, waited, took, err) })
+	CallHooks(t, func(h kgo.HookBrokerWrite) { h.OnBrokerWrite(b, key, bytes, waited, took, err) })
 }
 
 func (t trafficHooks) OnBrokerRead(b kgo.BrokerMetadata, key int16, bytes int, waited, took time.Duration, err error) {
-	callHooks(t, func(h kgo.HookBrokerRead) { h.OnBrokerRead(b, key, bytes, waited, took, err) })
+	CallHooks(t, func(h kgo.HookBrokerRead) { h.OnBrokerRead(b, key, bytes, waited, took, err) })
 }
 
 func (t trafficHooks) OnBrokerE2E(b kgo.BrokerMetadata, key int16, e2e kgo.BrokerE2E) {
-	callHooks(t, func(h kgo.HookBrokerE2E) { h.OnBrokerE2E(b, key, e2e) })
+	CallHooks(t, func(h kgo.HookBrokerE2E) { h.OnBrokerE2E(b, key, e2e) })
 }
 
 func (t trafficHooks) OnBrokerThrottle(b kgo.BrokerMetadata, interval time.Duration, afterResponse bool) {
-	callHooks(t, func(h kgo.HookBrokerThrottle) { h.OnBrokerThrottle(b, interval, afterResponse) })
+	CallHooks(t, func(h kgo.HookBrokerThrottle) { h.OnBrokerThrottle(b, interval, afterResponse) })
 }
 
 // OnFetchBatchRead is called by package cursor, which decodes fetches outside of kgo's consumer.
 func (t trafficHooks) OnFetchBatchRead(b kgo.BrokerMetadata, topic string, partition int32, m kgo.FetchBatchMetrics) {
-	callHooks(t, func(h kgo.HookFetchBatchRead) { h.OnFetchBatchRead(b, topic, partition, m) })
+	CallHooks(t, func(h kgo.HookFetchBatchRead) { h.OnFetchBatchRead(b, topic, partition, m) })
 }
 
 // trafficOnly returns opts with the user's hooks wrapped in trafficHooks. It does not modify opts.

@@ -17,6 +17,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -111,7 +112,7 @@ func (bt *batcher) add(ctx context.Context, r, routing *kgo.Record) (full *batch
 	}
 	b.records = append(b.records, r)
 	b.size += size
-	callHooks(bt.p, func(h kgo.HookProduceRecordPartitioned) {
+	kafkaopts.CallHooks(bt.p.clients.Hooks, func(h kgo.HookProduceRecordPartitioned) {
 		h.OnProduceRecordPartitioned(r, bt.topic.ByPartition[r.Partition])
 	})
 	return full, nil
@@ -237,7 +238,7 @@ func (b *batch) handleResponse(p *Producer, leader int32, resp *kmsg.ProduceResp
 		for i, r := range b.records {
 			r.Offset, r.ProducerID, r.ProducerEpoch = result.BaseOffset+int64(i), p.id.ID, p.id.Epoch
 		}
-		callHooks(p, func(h kgo.HookProduceBatchWritten) {
+		kafkaopts.CallHooks(p.clients.Hooks, func(h kgo.HookProduceBatchWritten) {
 			h.OnProduceBatchWritten(b.topic.Brokers[leader], b.topic.Name, b.partition, b.metrics)
 		})
 	case err == kerr.UnknownTopicOrPartition || err == kerr.UnknownTopicID:

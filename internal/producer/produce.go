@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -58,10 +59,10 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], i
 			r.Timestamp = now
 		}
 		r.Timestamp = r.Timestamp.Truncate(time.Millisecond)
-		callHooks(p, func(h kgo.HookProduceRecordBuffered) { h.OnProduceRecordBuffered(r) })
+		kafkaopts.CallHooks(p.clients.Hooks, func(h kgo.HookProduceRecordBuffered) { h.OnProduceRecordBuffered(r) })
 		full, err := batches.add(ctx, r, routing)
 		if err != nil {
-			callHooks(p, func(h kgo.HookProduceRecordUnbuffered) { h.OnProduceRecordUnbuffered(r, err) })
+			kafkaopts.CallHooks(p.clients.Hooks, func(h kgo.HookProduceRecordUnbuffered) { h.OnProduceRecordUnbuffered(r, err) })
 			failed = append(failed, err)
 			if batches.topic == nil {
 				break // the topic lookup failed, and repeating it per record would be slow
@@ -108,7 +109,7 @@ func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], i
 			p.clients.Topics.Forget(b.topic)
 		}
 		for _, r := range b.records {
-			callHooks(p, func(h kgo.HookProduceRecordUnbuffered) { h.OnProduceRecordUnbuffered(r, b.err) })
+			kafkaopts.CallHooks(p.clients.Hooks, func(h kgo.HookProduceRecordUnbuffered) { h.OnProduceRecordUnbuffered(r, b.err) })
 		}
 	}
 	if len(failed) == 0 {
@@ -139,15 +140,6 @@ func slowPartitions(batches []*batch) map[topicPartition]bool {
 	return slow
 }
 
-// callHooks invokes call for each of the user's hooks that implements H.
-func callHooks[H any](p *Producer, call func(H)) {
-	for _, hook := range p.clients.Hooks {
-		if h, ok := hook.(H); ok {
-			call(h)
-		}
-	}
-}
-
 // leaders returns a topic's partition leaders. New topics, leader changes and ACLs take time to
 // reach all brokers, so an unknown or unauthorized topic is retried for topicTimeout. After that it
 // returns a *TopicError, and later calls do so after a single lookup.
@@ -167,9 +159,7 @@ func (p *Producer) leaders(ctx context.Context, topic string) (*wire.Leaders, er
 		default:
 			return l, err
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, pause) {
 			// Do not wrap the broker's error: callers would treat it as permanent.
 			return nil, fmt.Errorf("%w: %v", context.Cause(ctx), err)
 		}

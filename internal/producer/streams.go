@@ -10,6 +10,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // request is one produce request, with at most one batch for a partition.
@@ -147,9 +149,7 @@ func (s *leaderStreams) run(leader int32, queue <-chan []*batch) {
 // another error occurs or the context ends.
 func (s *leaderStreams) resend(leader int32, batches []*batch) {
 	for pending := batchesToResend(batches); len(pending) > 0; pending = batchesToResend(pending) {
-		select {
-		case <-time.After(busyRetryDelay):
-		case <-s.ctx.Done():
+		if !wait.Sleep(s.ctx, busyRetryDelay) {
 			for _, b := range pending {
 				b.err = fmt.Errorf("%w: %v", context.Cause(s.ctx), b.err)
 			}

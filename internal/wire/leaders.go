@@ -13,13 +13,19 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
+// MetadataRequest returns a request for the given topics, or for all if none is given.
+func MetadataRequest(topics ...string) *kmsg.MetadataRequest {
+	r := kmsg.NewPtrMetadataRequest()
+	for _, topic := range topics {
+		r.Topics = append(r.Topics, kmsg.MetadataRequestTopic{Topic: &topic})
+	}
+	return r
+}
+
 // Describe returns a topic's metadata and the cluster's brokers. It uses kgo's cache if that is no
 // older than maxAge; 0 selects the client's own limit.
 func Describe(ctx context.Context, cl *kgo.Client, topic string, maxAge time.Duration) (kmsg.MetadataResponseTopic, []kmsg.MetadataResponseBroker, error) {
-	r := kmsg.NewPtrMetadataRequest()
-	t := kmsg.NewMetadataRequestTopic()
-	t.Topic = kmsg.StringPtr(topic)
-	r.Topics = append(r.Topics, t)
+	r := MetadataRequest(topic)
 	resp, err := cl.RequestCachedMetadata(ctx, r, maxAge)
 	if err != nil {
 		return kmsg.MetadataResponseTopic{}, nil, err

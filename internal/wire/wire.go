@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // Topic is a topic's name and ID. Newer request versions use the ID and older ones the name, so both
@@ -43,11 +45,7 @@ func retryOn(ctx context.Context, retriable *kerr.Error, send func() error) erro
 		if attempt < immediateAttempts && ctx.Err() == nil {
 			continue
 		}
-		t := time.NewTimer(backoff)
-		select {
-		case <-t.C:
-		case <-ctx.Done():
-			t.Stop()
+		if !wait.Sleep(ctx, backoff) {
 			return fmt.Errorf("%w: %w", ctx.Err(), err)
 		}
 		backoff = min(backoff*3/2, maxBackoff)

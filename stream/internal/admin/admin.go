@@ -23,6 +23,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 func describe(ctx context.Context, cl *kgo.Client, topics ...string) (map[string]kmsg.MetadataResponseTopic, error) {
@@ -247,7 +248,7 @@ func scan(ctx context.Context, cl *kgo.Client, topic string, offset int64, follo
 		if slices.ContainsFunc(fetched.Records, func(r *kgo.Record) bool { return !visit(r) }) || !follow && next >= fetched.HighWatermark {
 			return nil
 		}
-		if next == offset && !Sleep(ctx, time.Second) {
+		if next == offset && !wait.Sleep(ctx, time.Second) {
 			return ctx.Err()
 		}
 		offset = next

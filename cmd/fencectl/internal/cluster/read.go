@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/cursor"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -80,9 +81,7 @@ func (c *Client) readRange(ctx context.Context, cur *cursor.Cursor, topic string
 		case !IsTransient(err):
 			return ReadError(topic, partition, err)
 		default: // the leader is changing or has not caught up
-			select {
-			case <-time.After(20 * time.Millisecond):
-			case <-ctx.Done():
+			if !wait.Sleep(ctx, 20*time.Millisecond) {
 				return ReadError(topic, partition, errors.Join(context.Cause(ctx), err))
 			}
 		}
@@ -122,9 +121,7 @@ func (c *Client) ReadStable(ctx context.Context, t kadm.TopicDetail, partition i
 		if stable >= end {
 			break
 		}
-		select {
-		case <-time.After(5 * time.Millisecond):
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 5*time.Millisecond) {
 			return ReadError(t.Topic, partition, fmt.Errorf("waiting for the open transaction at offset %d (see `fencectl transactions --snapshots %s`): %w", stable, t.Topic, context.Cause(ctx)))
 		}
 	}

@@ -117,8 +117,8 @@ func withReceipts(records []*kgo.Record, letters []DeadLetter) []*kgo.Record {
 	return records
 }
 
-// firstListings has the first late record that lists an event for a consumer or reader. Two steps can both list it while
-// their settings differ in a deploy. The choice ignores the redrive's progress, so that all runs agree on it.
+// firstListings has the first late record that lists an event for a consumer or reader. If several do, only that one is
+// replayed. The choice ignores the redrive's progress, so that all runs agree on it.
 type firstListings map[listing]lateRecord
 
 type listing struct {

@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -113,9 +114,7 @@ func (p *Plan) createRedriveTopic(ctx context.Context, name string) error {
 		if err == nil && len(t.Partitions) > 0 && t.Partitions[0].Leader >= 0 {
 			return nil
 		}
-		select {
-		case <-time.After(50 * time.Millisecond):
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 50*time.Millisecond) {
 			return fmt.Errorf("waiting for topic %s: %w", name, errors.Join(context.Cause(ctx), err))
 		}
 	}

@@ -74,12 +74,10 @@ func (m *Mover) retry(ctx context.Context, c *claim, attempt func() error) error
 		if n == maxAttempts || errors.Is(err, errTakenOver) || !cluster.IsTransient(err) {
 			return fmt.Errorf("partition %d of %s: %w", c.partition, m.cfg.Input, err)
 		}
-		select {
-		case <-time.After(backoff):
-			backoff = wait.Backoff(backoff, time.Second)
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, backoff) {
 			return fmt.Errorf("partition %d of %s: %w", c.partition, m.cfg.Input, errors.Join(context.Cause(ctx), err))
 		}
+		backoff = wait.Backoff(backoff, time.Second)
 	}
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/cmd/fencectl/internal/cluster"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -165,9 +166,7 @@ func (m *Mover) expandSnapshotTopic(ctx context.Context) error {
 			_, _, err = wire.Describe(ctx, m.client.Kafka, m.cfg.Snapshots, 1) // refresh the client's metadata
 			return err
 		}
-		select {
-		case <-time.After(20 * time.Millisecond):
-		case <-ctx.Done():
+		if !wait.Sleep(ctx, 20*time.Millisecond) {
 			return fmt.Errorf("waiting for the new partitions of %s: %w", m.cfg.Snapshots, errors.Join(context.Cause(ctx), err))
 		}
 	}
