@@ -1,8 +1,6 @@
 package stream
 
 import (
-	"fmt"
-	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
@@ -12,6 +10,7 @@ import (
 
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/internal/usercode"
 )
 
 // This file passes an event or result through the stateless operations to its consumers, which are the step's outputs and
@@ -49,7 +48,8 @@ func (b *branch) push(c *call, e event) error {
 				return err
 			}
 		} else {
-			c.record(next, next.applyGuarded(c, e))
+			err := usercode.Guard(func() error { return next.apply(c, e, next) })
+			c.record(next, err)
 		}
 	}
 	return nil
@@ -68,18 +68,6 @@ func (c *call) record(b *branch, err error) {
 	}
 	if err != nil || o.operation != nil {
 		c.outcomes = append(c.outcomes, o)
-	}
-}
-
-func (b *branch) applyGuarded(c *call, e event) (err error) {
-	defer recoverInto(&err)
-	return b.apply(c, e, b)
-}
-
-// recoverInto turns a panic into an error. Defer it.
-func recoverInto(err *error) {
-	if r := recover(); r != nil {
-		*err = fmt.Errorf("panic: %v\n%s", r, debug.Stack())
 	}
 }
 
@@ -139,7 +127,12 @@ func (s *step) publish(result event, cause arrival, timestamp time.Time) ([]*kgo
 
 // missedResult returns the content of a result's dead letter or late record. A result that cannot be encoded is kept as text.
 func (s *step) missedResult(result event, consumers []string) jobstep.Missed {
-	value, codec, err := s.job.encodeResult(s.resultType, result.Value)
+	var value []byte
+	var codec string
+	err := usercode.Guard(func() (err error) {
+		value, codec, err = s.job.encodeResult(s.resultType, result.Value)
+		return err
+	})
 	if err != nil {
 		value, codec = describeResult(result.Value), ""
 	}

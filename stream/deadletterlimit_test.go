@@ -3,6 +3,7 @@ package stream_test
 import (
 	"errors"
 	"testing"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 
@@ -37,5 +38,17 @@ func TestOneConsumerThatAlwaysFailsReachesTheDeadLetterLimit(t *testing.T) {
 		s.send("visits", 0, 0, events...)
 		require.ErrorContains(s, m.wait(), "nearly all events for checked fail")
 		require.Contains(s, s.logged(), "nearly everything")
+	})
+}
+
+func TestAPanicInAnOperationIsCountedAsAPanic(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{DeadLetters: true})
+		stream.Map(wordsOf(j, "visits", 0), func(string) string { panic("a bug") }).To("out", nil, nil)
+		step := s.start(j).ready().Steps()[0]
+		s.send("visits", 0, 0, "a")
+		s.awaitRecords("j.dead-letters", 1)
+		synctest.Wait()
+		require.Equal(s, map[string]uint64{"error": 0, "panic": 1, "no key": 0, "timer": 0, "refused": 0}, step.Stats().DeadLetters)
 	})
 }

@@ -36,7 +36,6 @@ func isPair(t reflect.Type) bool { return strings.HasPrefix(t.Name(), "Pair[") }
 
 // encodeResult returns a value of the type t in the encoding of a link, and the ID of its codec.
 func (j *Job) encodeResult(t reflect.Type, value any) (data []byte, id string, err error) {
-	defer recoverInto(&err)
 	if codec := j.codecFor(t); codec != nil {
 		values := newLinkValues(codec)
 		if data, err = values.encode(value, nil); err != nil {
