@@ -10,7 +10,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/engine"
+	"github.com/kafkafence/persistence/flow/internal/stats"
 )
 
 // The engine has its own copies of some public structs. These tests fail if a field is added to only one side, or if
@@ -64,7 +66,7 @@ func TestEveryTransformFieldReachesTheEngine(t *testing.T) {
 }
 
 func TestEveryStatsFieldReachesTheUser(t *testing.T) {
-	requireEveryFieldIsCopied(t, publicStats, nil, engine.Stats{Calls: engine.Durations{Total: time.Second}, DeadLetters: map[string]uint64{"error": 1},
+	requireEveryFieldIsCopied(t, publicStats, nil, stats.Stats{Calls: stats.Durations{Total: time.Second}, DeadLetters: map[string]uint64{"error": 1},
 		InFlight: 2, Keys: 3, Unsaved: 4, TimersDue: 5, LateEvents: 6, Watermark: time.UnixMilli(7)})
 }
 
@@ -74,7 +76,7 @@ func TestEveryAnswerFieldReachesTheUser(t *testing.T) {
 }
 
 func TestTheEngineNumbersTheClocksAlike(t *testing.T) {
-	require.Equal(t, []Clock{WallClock, StreamClock, WatermarkClock}, []Clock{Clock(engine.WallClock), Clock(engine.StreamClock), Clock(engine.WatermarkClock)})
+	require.Equal(t, []Clock{WallClock, StreamClock, WatermarkClock}, []Clock{Clock(call.WallClock), Clock(call.StreamClock), Clock(call.WatermarkClock)})
 }
 
 func TestKeysComeInSlabsUnlessAStateCouldKeepOneAlive(t *testing.T) {
@@ -95,7 +97,7 @@ func TestKeysComeInSlabsUnlessAStateCouldKeepOneAlive(t *testing.T) {
 
 func allocationsOf80Keys[S any]() float64 {
 	spec := Spec[S]{Fold: func(context.Context, *Key[S], *kgo.Record) error { return nil }}.internal()
-	attempt := new(engine.Attempt)
+	attempt := new(call.Attempt)
 	return testing.AllocsPerRun(20, func() {
 		for range 80 {
 			k := spec.NewKey(attempt)

@@ -6,9 +6,9 @@ import (
 	"iter"
 	"reflect"
 
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/collection"
-	"github.com/kafkafence/persistence/flow/internal/engine"
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/internal/jobstep"
 )
@@ -38,13 +38,13 @@ type Collection interface {
 }
 
 // internalCollection describes c to the engine, which reports a nil c.
-func internalCollection(c Collection) engine.Collection {
+func internalCollection(c Collection) call.Collection {
 	if c == nil {
-		return engine.Collection{}
+		return call.Collection{}
 	}
 	d := c.untyped()
 	inStep, _ := c.(stepCollection)
-	return engine.Collection{Map: d, Check: d.Check, VersionOf: d.VersionOf, Codec: inStep.codec}
+	return call.Collection{Map: d, Check: d.Check, VersionOf: d.VersionOf, Codec: inStep.codec}
 }
 
 // stepCollection is a Map with the codec that a step of a job uses for it.
@@ -96,7 +96,7 @@ func (m *Map[K, V]) decode(codec codecs.Codec[V], row entries.Row) (e Entry[K, V
 }
 
 // AnyKey is a *[Key] of any state type.
-type AnyKey interface{ callScope() *engine.CallScope }
+type AnyKey interface{ callScope() *call.Scope }
 
 // Of returns the map of one key, during a fold, a timer or a tick's visit.
 func (m *Map[K, V]) Of(k AnyKey) Entries[K, V] {

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/kafkafence/persistence/flow/internal/engine"
+	"github.com/kafkafence/persistence/flow/internal/failure"
 	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
@@ -12,7 +12,7 @@ import (
 // policy, neither the state changes nor the outputs of the failed fold are committed. The zero value
 // is [Stop].
 type ErrorPolicy struct {
-	policy engine.ErrorPolicy
+	policy failure.Policy
 }
 
 // Stop ends Run with the fold's error. The event is folded again when the service restarts.
@@ -26,7 +26,7 @@ func Stop() ErrorPolicy { return ErrorPolicy{} }
 // A failure to decode the key's state is retried in the same way. If it persists, Run ends even with
 // [DeadLetters], because the event is not at fault.
 func Retry(retries int, backoff time.Duration, then ErrorPolicy) ErrorPolicy {
-	return ErrorPolicy{engine.Retry(retries, backoff, then.policy)}
+	return ErrorPolicy{failure.Retry(retries, backoff, then.policy)}
 }
 
 // DeadLetters writes the failed event to a dead-letter topic, in the transaction that marks it as
@@ -45,11 +45,11 @@ func Retry(retries int, backoff time.Duration, then ErrorPolicy) ErrorPolicy {
 //	flow.attempts                 decimal text
 //	flow.timer                    the timer's name, for a timer
 //	flow.omitted                  the parts omitted because the record was too large
-func DeadLetters(topic string) ErrorPolicy { return ErrorPolicy{engine.DeadLetters(topic)} }
+func DeadLetters(topic string) ErrorPolicy { return ErrorPolicy{failure.DeadLetters(topic)} }
 
 // ErrNoKey is the error for an event without a key, which has no state to be folded into.
 // Spec.Poison handles it like a failed fold, without retries.
-var ErrNoKey = engine.ErrNoKey
+var ErrNoKey = failure.ErrNoKey
 
 // FoldError reports an error or panic in a fold, transform, timer or tick.
 type FoldError struct {
@@ -77,12 +77,12 @@ func (e *FoldError) Error() string {
 
 func (e *FoldError) Unwrap() error { return e.Err }
 
-func asFoldError(f *engine.Failure) error { return (*FoldError)(f) }
+func asFoldError(f *failure.Failure) error { return (*FoldError)(f) }
 
 // withFoldError adapts a DeadLettered function to the engine. It returns nil for nil.
-func withFoldError(report func(*FoldError)) func(*engine.Failure) {
+func withFoldError(report func(*FoldError)) func(*failure.Failure) {
 	if report == nil {
 		return nil
 	}
-	return func(f *engine.Failure) { report((*FoldError)(f)) }
+	return func(f *failure.Failure) { report((*FoldError)(f)) }
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/engine"
 	"github.com/kafkafence/persistence/flow/internal/entries"
@@ -20,7 +21,7 @@ type Key[S any] struct {
 	// new state, including changes made in place.
 	State S
 
-	call engine.Key
+	call call.Key
 }
 
 // keySlab is one allocation for the Keys of consecutive calls. Each is used once.
@@ -34,11 +35,11 @@ const maxSlabStateBytes = 256
 
 // keyAllocator returns the engine's Spec.NewKey. A state that can point to one of its own fields would keep the whole
 // slab alive, so its Keys are allocated one by one. So is the first Key of a call's memory, which may be the only one.
-func keyAllocator[S any]() func(*engine.Attempt) *engine.Key {
+func keyAllocator[S any]() func(*call.Attempt) *call.Key {
 	t := reflect.TypeFor[S]()
 	hasFields := t.Kind() == reflect.Struct || t.Kind() == reflect.Array
 	useSlabs := t.Size() <= maxSlabStateBytes && (!hasFields || codecs.IsShallowCopySafe(t))
-	return func(a *engine.Attempt) *engine.Key {
+	return func(a *call.Attempt) *call.Key {
 		var k *Key[S]
 		if useSlabs && a.Public != nil {
 			slab, _ := a.Slab.(*keySlab[S])
@@ -57,14 +58,14 @@ func keyAllocator[S any]() func(*engine.Attempt) *engine.Key {
 }
 
 // withPublicKey adapts a fold or a timer function to the engine. It returns nil for nil.
-func withPublicKey[S, T any](call func(context.Context, *Key[S], T) error) func(context.Context, *engine.Key, T) error {
-	if call == nil {
+func withPublicKey[S, T any](callback func(context.Context, *Key[S], T) error) func(context.Context, *call.Key, T) error {
+	if callback == nil {
 		return nil
 	}
-	return func(ctx context.Context, k *engine.Key, arg T) error { return call(ctx, k.Public.(*Key[S]), arg) }
+	return func(ctx context.Context, k *call.Key, arg T) error { return callback(ctx, k.Public.(*Key[S]), arg) }
 }
 
-func (k *Key[S]) callScope() *engine.CallScope { return k.call.Scope() }
+func (k *Key[S]) callScope() *call.Scope { return k.call.Scope() }
 
 func init() {
 	entries.EditorOf = func(k, c any) *entries.Editor { return k.(AnyKey).callScope().Edit(c.(Collection).untyped()) }
@@ -105,7 +106,7 @@ func (k *Key[S]) EventID() string { return k.call.EventID() }
 // EventID returns an idempotency key for an event, made of its topic, partition and offset and an
 // index that distinguishes several side effects of one event. It is the same on every replay, so an
 // external system that deduplicates by it applies each side effect once.
-func EventID(event *kgo.Record, index int) string { return engine.EventID(event, index) }
+func EventID(event *kgo.Record, index int) string { return call.EventID(event, index) }
 
 // SetTimer schedules a call of Spec.Timer at or soon after the given time. Timers fire only once the
 // partition is recovered, and never concurrently with the key's events.
@@ -121,7 +122,7 @@ func (k *Key[S]) SetTimer(name string, at time.Time) { k.call.SetTimer(name, at)
 func TimerRecords() Collection { return timerRecords }
 
 // timerRecords only marks a spec, and never has entries.
-var timerRecords = NewMap[string](engine.TimerRecords, Bytes())
+var timerRecords = NewMap[string](call.TimerRecords, Bytes())
 
 // CancelTimer removes a timer, if there is one.
 func (k *Key[S]) CancelTimer(name string) { k.call.CancelTimer(name) }
@@ -173,7 +174,7 @@ func (k *Key[S]) Try(part func() error, event func() *kgo.Record) error {
 // that call returns, or by other goroutines.
 type Tick[S any] struct {
 	_    [0]*S // prevents conversions to a Tick of another type
-	tick engine.Tick
+	tick call.Tick
 }
 
 // Partition returns the partition number.
@@ -189,7 +190,7 @@ func (t *Tick[S]) Partition() int32 { return t.tick.Partition() }
 // about 90,000 states of 100 bytes, Each returns [ErrTickTooLarge]. If Spec.Tick then returns nil, the
 // changes so far are committed. An error of the store ends the ownership, whatever Spec.Tick returns.
 func (t *Tick[S]) Each(visit func(k *Key[S]) error) error {
-	return t.tick.Each(func(k *engine.Key) error { return visit(k.Public.(*Key[S])) })
+	return t.tick.Each(func(k *call.Key) error { return visit(k.Public.(*Key[S])) })
 }
 
 // Emit produces records to any topics, in the transaction that commits the tick's changes. The flow

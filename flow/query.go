@@ -5,12 +5,13 @@ import (
 	"iter"
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/core"
 	"github.com/kafkafence/persistence/flow/internal/engine"
 )
 
 // ErrElsewhere means that this member does not currently serve the key's partition. Use
 // [persistence.Module.Locate] to find the owner.
-var ErrElsewhere = engine.ErrElsewhere
+var ErrElsewhere = core.ErrElsewhere
 
 // Answer is the committed state of a key.
 type Answer[S any] struct {

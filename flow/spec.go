@@ -7,8 +7,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
-	"github.com/kafkafence/persistence/flow/internal/engine"
 	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
@@ -205,11 +205,11 @@ func init() {
 }
 
 // internal returns the engine's copy of the spec.
-func (s Spec[S]) internal() engine.Spec {
-	spec := engine.Spec{
+func (s Spec[S]) internal() call.Spec {
+	spec := call.Spec{
 		Codec:          codecs.Erase[S](s.Codec),
 		Fold:           withPublicKey(s.Fold),
-		Folds:          make(map[string]func(context.Context, *engine.Key, *kgo.Record) error, len(s.Folds)),
+		Folds:          make(map[string]func(context.Context, *call.Key, *kgo.Record) error, len(s.Folds)),
 		Timer:          withPublicKey(s.Timer),
 		Links:          slices.Clone(s.Links),
 		LinkDelay:      s.LinkDelay,
@@ -219,7 +219,7 @@ func (s Spec[S]) internal() engine.Spec {
 		Poison:         s.Poison.policy,
 		TimerPoison:    s.TimerPoison.policy,
 		DeadLettered:   withFoldError(s.DeadLettered),
-		Clock:          engine.Clock(s.Clock),
+		Clock:          call.Clock(s.Clock),
 		Timestamp:      s.Timestamp,
 		MaxClockSkew:   s.MaxClockSkew,
 		SkewFromRecord: s.SkewFromRecord,
@@ -240,13 +240,13 @@ func (s Spec[S]) internal() engine.Spec {
 		spec.Folds[topic] = withPublicKey(fold)
 	}
 	for _, r := range s.Rekey {
-		spec.Rekey = append(spec.Rekey, engine.Rekey(r))
+		spec.Rekey = append(spec.Rekey, call.Rekey(r))
 	}
 	for _, c := range s.Collections {
 		spec.Collections = append(spec.Collections, internalCollection(c))
 	}
 	if s.Tick != nil {
-		spec.Tick = func(ctx context.Context, t engine.Tick) error { return s.Tick(ctx, &Tick[S]{tick: t}) }
+		spec.Tick = func(ctx context.Context, t call.Tick) error { return s.Tick(ctx, &Tick[S]{tick: t}) }
 	}
 	return spec
 }
@@ -285,7 +285,7 @@ const (
 // ErrTimestamp is the error for an event whose time is missing, cannot be extracted, or is further in the
 // future than Spec.MaxClockSkew. Spec.Poison handles it like a failed fold, without retries. The event moves no
 // clock.
-var ErrTimestamp = engine.ErrTimestamp
+var ErrTimestamp = call.ErrTimestamp
 
 // Rekey forwards the events of an input to another topic under a new key, exactly once, like selectKey followed
 // by repartition in Kafka Streams. It requires [WatermarkClock].
@@ -310,17 +310,17 @@ type Rekey struct {
 // buffered, when a timer fires in a flow with Spec.Links, when a tick commits, when it is evicted from
 // the cache of a local store, and when the partition is released.
 type Persist struct {
-	policy engine.Persist
+	policy call.Persist
 }
 
 // EveryEvent writes a key's state after each of its events. Events folded while a transaction is in
 // flight go into the next one, as one snapshot per key.
-func EveryEvent() Persist { return Persist{engine.EveryEvent()} }
+func EveryEvent() Persist { return Persist{call.EveryEvent()} }
 
 // EveryN writes a key's state after n of its events. All changed keys are also written every 5 s,
 // because an unwritten key holds back the committed offset. EveryN(0) writes only at that interval.
-func EveryN(n int) Persist { return Persist{engine.EveryN(n)} }
+func EveryN(n int) Persist { return Persist{call.EveryN(n)} }
 
 // Every writes the state of all changed keys at an interval of at least 1 ms. Every(0) is
 // [EveryEvent].
-func Every(interval time.Duration) Persist { return Persist{engine.Every(interval)} }
+func Every(interval time.Duration) Persist { return Persist{call.Every(interval)} }

@@ -3,7 +3,7 @@ package flow
 import (
 	"time"
 
-	"github.com/kafkafence/persistence/flow/internal/engine"
+	"github.com/kafkafence/persistence/flow/internal/stats"
 )
 
 // Stats returns the flow's current metrics. It is safe for concurrent use and does not wait for
@@ -41,14 +41,14 @@ type Stats struct {
 	Watermark time.Time
 }
 
-func publicStats(s engine.Stats) Stats {
+func publicStats(s stats.Stats) Stats {
 	return Stats{Calls: Durations(s.Calls), DeadLetters: s.DeadLetters, InFlight: s.InFlight, Keys: s.Keys, Unsaved: s.Unsaved,
-		TimersDue: s.TimersDue, LateEvents: s.LateEvents, Watermark: engine.EncodableWatermark(s.Watermark)}
+		TimersDue: s.TimersDue, LateEvents: s.LateEvents, Watermark: stats.EncodableWatermark(s.Watermark)}
 }
 
 // Add adds the metrics of another flow or transform to s.
 func (s *Stats) Add(more Stats) {
-	(*engine.Durations)(&s.Calls).Add(engine.Durations(more.Calls))
+	(*stats.Durations)(&s.Calls).Add(stats.Durations(more.Calls))
 	for cause, n := range more.DeadLetters {
 		if s.DeadLetters == nil {
 			s.DeadLetters = make(map[string]uint64)
@@ -60,7 +60,7 @@ func (s *Stats) Add(more Stats) {
 	s.Unsaved += more.Unsaved
 	s.TimersDue += more.TimersDue
 	s.LateEvents += more.LateEvents
-	s.Watermark = engine.LowerWatermark(s.Watermark, more.Watermark)
+	s.Watermark = stats.LowerWatermark(s.Watermark, more.Watermark)
 }
 
 // Durations is a histogram of call durations.

@@ -7,8 +7,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
-	"github.com/kafkafence/persistence/flow/internal/engine"
+	"github.com/kafkafence/persistence/flow/internal/failure"
 	"github.com/kafkafence/persistence/flow/internal/testdriver"
 )
 
@@ -72,11 +73,11 @@ func UpgradeTestDriver[Old, S any](old *TestDriver[Old], spec Spec[S]) (*TestDri
 type deadLetterLog struct{ causes []*FoldError }
 
 // observe returns a function like newSpec, whose specs also report their dead letters to l.
-func (l *deadLetterLog) observe(newSpec func() engine.Spec) func() engine.Spec {
-	return func() engine.Spec {
+func (l *deadLetterLog) observe(newSpec func() call.Spec) func() call.Spec {
+	return func() call.Spec {
 		spec := newSpec()
 		report := spec.DeadLettered
-		spec.DeadLettered = func(cause *engine.Failure) {
+		spec.DeadLettered = func(cause *failure.Failure) {
 			l.causes = append(l.causes, (*FoldError)(cause))
 			if report != nil {
 				report(cause)

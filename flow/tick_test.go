@@ -152,7 +152,7 @@ func TestAStuckTickIsReported(t *testing.T) {
 	})
 }
 
-// The report must name the fold that blocks the shutdown.
+// No fold begins after the tick, which may have left a key half changed, so nothing blocks the shutdown.
 func TestATickThatCalledGoexitIsNotReportedAsStuck(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		stuck, ticking, unblock := make(chan persistence.HandlerStuckError, 10), make(chan struct{}), make(chan struct{})
@@ -170,7 +170,8 @@ func TestATickThatCalledGoexitIsNotReportedAsStuck(t *testing.T) {
 		<-ticking
 		c.Produce(keyed("a", ""))
 		require.ErrorContains(t, m.Wait(), ": Tick: called runtime.Goexit")
-		require.Equal(t, `folding event 0, key "a"`, (<-stuck).Doing)
+		time.Sleep(time.Minute)
+		require.Empty(t, stuck)
 	})
 }
 

@@ -7,7 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow/internal/engine"
+	"github.com/kafkafence/persistence/flow/internal/transform"
 )
 
 // Transform specifies a stateless processor that maps each event to any number of records, exactly
@@ -58,19 +58,19 @@ type Transform struct {
 }
 
 // internal returns the engine's copy of the transform.
-func (t Transform) internal() engine.Transform {
-	return engine.Transform{Each: t.Each, Poison: t.Poison.policy, DeadLettered: withFoldError(t.DeadLettered),
+func (t Transform) internal() transform.Spec {
+	return transform.Spec{Each: t.Each, Poison: t.Poison.policy, DeadLettered: withFoldError(t.DeadLettered),
 		Links: slices.Clone(t.Links), Bounded: t.Bounded, LinkInputs: slices.Clone(t.LinkInputs), Workers: t.Workers, MaxInFlight: t.MaxInFlight, AsError: asFoldError}
 }
 
 // Transformer is a validated [Transform]. It may run on several modules.
 type Transformer struct {
-	engine *engine.Transformer
+	engine *transform.Transformer
 }
 
 // NewTransform validates a Transform and applies its defaults. The error lists all invalid fields.
 func NewTransform(spec Transform) (*Transformer, error) {
-	t, err := engine.NewTransform(spec.internal())
+	t, err := transform.New(spec.internal())
 	if err != nil {
 		return nil, err
 	}

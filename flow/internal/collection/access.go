@@ -4,8 +4,8 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
-	"github.com/kafkafence/persistence/flow/internal/engine"
 	"github.com/kafkafence/persistence/flow/internal/entries"
 )
 
@@ -18,15 +18,15 @@ const (
 )
 
 // Access is one key's map during a call of user code. Its methods abort that call if they fail; see
-// engine.CallScope.Abort.
+// call.Scope.Abort.
 type Access struct {
 	definition *Definition
-	scope      *engine.CallScope
+	scope      *call.Scope
 	editor     *entries.Editor
 }
 
 // Open returns the map of the call's key.
-func (d *Definition) Open(scope *engine.CallScope) Access { return Access{d, scope, scope.Edit(d)} }
+func (d *Definition) Open(scope *call.Scope) Access { return Access{d, scope, scope.Edit(d)} }
 
 // Codec returns the codec that replaces the map's in this flow, or nil.
 func (a Access) Codec() any { return a.scope.CodecOf(a.definition) }

@@ -1,76 +1,110 @@
 package engine
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"slices"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
-	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow/internal/link"
+	"github.com/kafkafence/persistence/flow/internal/call"
+	"github.com/kafkafence/persistence/flow/internal/chain"
+	"github.com/kafkafence/persistence/flow/internal/timer"
 	"github.com/kafkafence/persistence/internal/bounded"
 	"github.com/kafkafence/persistence/internal/format"
-	"github.com/kafkafence/persistence/internal/ownerctx"
-	"github.com/kafkafence/persistence/internal/producer"
 )
 
-// This file has what the bounded runs of flows and transforms share. Package bounded stops the inputs and coordinates
-// the members.
+// This file is where a flow meets a bounded run. Such a run takes these steps:
+//
+//  1. When the committed offset of an input reaches its end, the input's time becomes format.EndOfTime.
+//  2. When that has happened to all inputs, ticks stop and all event-time timers are due.
+//  3. When their effects have committed, the partition has finished.
+//
+// The driver then keeps serving queries and repeating its announcements until the whole group has finished.
 
-// endInterval is how often a driver checks how far its bounded run has come.
-const endInterval = 100 * time.Millisecond
-
-// runModule calls module.Run, for a bounded run if isBounded is set. linkInputs are the inputs that are links.
-func runModule(ctx context.Context, module *persistence.Module, handler persistence.Handler, isBounded bool, linkInputs []string) error {
-	if !isBounded {
-		return module.Run(ctx, handler)
-	}
-	run := bounded.NewRun(linkInputs)
-	if err := module.Run(ownerctx.With(ctx, run), handler); err != nil || run.IsComplete() {
-		return err
-	}
-	return fmt.Errorf("flow: the bounded run was stopped before it was complete, and continues at the next start: %w", cmp.Or(ctx.Err(), persistence.ErrClosed))
+// boundedState belongs to the driver's loop.
+type boundedState struct {
+	run          *bounded.Partition // nil without Spec.Bounded, and in a TestDriver
+	allProcessed bool
 }
 
-// boundedPartition returns an ownership's part of the bounded run, or nil if the run is not bounded. It also checks
-// LinkInputs against the partition's inputs.
-func boundedPartition(p partition, isBounded bool, linkInputs []string) (*bounded.Partition, error) {
-	for _, topic := range linkInputs {
-		if !slices.ContainsFunc(p.Inputs(), func(in persistence.Input) bool { return in.Topic == topic }) {
-			return nil, fmt.Errorf("flow: LinkInputs has %q, which is not an input; remove it, or add the topic to kgo.ConsumeTopics", topic)
-		}
+// interval returns how often to call advanceBounded, or 0.
+func (b *boundedState) interval() time.Duration {
+	if b.run == nil {
+		return 0
 	}
-	b, endless := p.Bounded()
-	if isBounded && endless {
-		return nil, errors.New("flow: Bounded is set, but Module.Run was called with Handle; call the Run method of the flow or transform instead")
-	}
-	return b, nil
+	return chain.EndInterval
 }
 
-// serveBounded runs bounded.Partition.Serve. When all partitions have finished, partition 0 writes one record to each
-// link that ends all of them. Nobody repeats the announcements after that, and a receiver that restarts forgets those
-// that it has read.
-func serveBounded(ctx context.Context, b *bounded.Partition, p partition, targets []link.Target) error {
-	return b.Serve(ctx, func(partitions int) error {
-		var batch persistence.Batch
-		for _, t := range targets {
-			record := format.EndRecord(t.Topic, t.Source, partitions)
-			producer.Broadcast(record)
-			batch.Outputs = append(batch.Outputs, record)
+// resumeBounded keeps a partition finished that an earlier owner has finished.
+func (d *driver) resumeBounded() {
+	if d.bounded.run == nil || !d.bounded.run.Finished() {
+		return
+	}
+	d.bounded.allProcessed = true
+	if d.f.spec.Clock == call.WallClock {
+		d.core.Stop()
+	}
+}
+
+func (d *driver) serveBounded(ctx context.Context) {
+	if d.bounded.run == nil {
+		return
+	}
+	d.running.Go(func() {
+		if err := chain.ServeBounded(ctx, d.bounded.run, d.p, d.f.spec.LinkTargets(d.p.Inputs())); err != nil {
+			d.fail(err)
 		}
-		if err := p.Apply(ctx, batch); err != nil {
-			return fmt.Errorf("flow: ending the links: %w", err)
-		}
-		return nil
 	})
 }
 
-// declareEnd makes format.EndOfTime the time of an input in all commits from the given offset on.
-func declareEnd(p partition, topic string, offset int64) {
-	last := &kgo.Record{Topic: topic, Partition: p.ID(), Offset: offset - 1}
-	_ = p.SetStreamTime(last, time.UnixMilli(format.EndOfTime)) // fails only for a record of another partition
+func (d *driver) ticksHaveStopped() bool {
+	return d.bounded.allProcessed || d.dispatcher.WatermarkHasEnded()
+}
+
+// advanceBounded takes the next steps of a bounded run, and reports whether the partition has finished.
+func (d *driver) advanceBounded(state *loopState) (finished bool) {
+	run := d.bounded.run
+	if run.Finished() || state.releaseErr != nil {
+		return run.Finished()
+	}
+	ends := make([]int64, len(d.store.Inputs.All))
+	for i := range ends {
+		end, fetched, processed := run.Progress(i)
+		ends[i] = format.Unknown
+		if processed {
+			ends[i] = end
+		} else if fetched {
+			d.locked(d.core.Flush) // Spec.Persist may be waiting for more events
+		}
+	}
+	if slices.Contains(ends, format.Unknown) {
+		d.endInputs(ends)
+		return false
+	}
+	d.bounded.allProcessed = true
+	if state.tickDue {
+		return false // a tick that has begun must not see the end of time
+	}
+	d.endInputs(ends)
+	settled := false
+	d.locked(func() {
+		d.core.Flush()
+		settled = d.core.Status().IsSettled()
+	})
+	if state.busy != nil || !settled || d.cleaner.Len() > 0 {
+		return false
+	}
+	if at := d.earliestUncollectedTimer(); at != timer.Never && d.f.spec.Clock == call.WallClock {
+		d.p.Logger().Info("timers of the wall clock stay stored, and fire in a later run that is not Bounded", "not_before", time.UnixMilli(max(at, 0)))
+	}
+	run.Finish()
+	return true
+}
+
+// endInputs is dispatch.Dispatcher.EndInputs for any clock.
+func (d *driver) endInputs(ends []int64) {
+	if d.f.spec.Clock.FollowsEvents() {
+		d.dispatcher.EndInputs(ends)
+	} else if !slices.Contains(ends, format.Unknown) {
+		d.locked(d.core.Stop) // timers of the wall clock never run out
+	}
 }

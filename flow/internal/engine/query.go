@@ -8,6 +8,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/core"
 	"github.com/kafkafence/persistence/flow/internal/entries"
 )
 
@@ -30,37 +31,26 @@ func (f *Flow) LastCommitted(ctx context.Context, key string) (Answer, error) {
 	if !f.keepCommitted.Load() {
 		f.keepCommitted.Store(true)
 	}
-	return f.get(ctx, key, func(d *driver) (Answer, error) {
-		result, known := d.workers.forKey([]byte(key)).lastCommitted(key)
-		if !known {
-			return d.get(ctx, key)
-		}
-		if result.stored {
-			result = d.readStored(key, result.offset)
-		}
-		return d.answerOf(key, result)
-	})
+	return f.get(ctx, key, func(d *driver) (Answer, error) { return d.lastCommitted(ctx, key) })
 }
 
 // ReadEntries returns the committed entries of a key that q selects. It blocks and fails as Get does.
 func (f *Flow) ReadEntries(ctx context.Context, key string, q entries.Query) (rows []entries.Row, err error) {
 	read := func(d *driver) (Answer, error) {
 		result, err := d.submitQuery(key).await(ctx)
-		if err == nil && d.lease == nil {
-			rows, err = result.collections.Read(key, nil, q)
-		} else if err == nil {
-			rows, err = d.readStoredEntries(ctx, key, q)
+		if err == nil {
+			rows, err = d.storage.readEntries(ctx, key, result, q)
 		}
-		return Answer{Key: key, Exists: result.exists, Partition: d.p.ID()}, err
+		return Answer{Key: key, Exists: result.Exists, Partition: d.p.ID()}, err
 	}
 	partition, known := entries.PartitionOf(ctx)
 	if !known {
 		_, err = f.get(ctx, key, read)
 		return rows, err
 	}
-	err = fmt.Errorf("flow: key %q: %w", key, ErrElsewhere)
+	err = fmt.Errorf("flow: key %q: %w", key, core.ErrElsewhere)
 	for _, d := range f.serving.all() { // an ownership that is ending may be listed beside its successor
-		if d.p.ID() == partition && errors.Is(err, ErrElsewhere) {
+		if d.p.ID() == partition && errors.Is(err, core.ErrElsewhere) {
 			_, err = read(d)
 		}
 	}
@@ -72,13 +62,13 @@ type partitionReader func(*driver) (Answer, error)
 
 // get calls read for the partitions that may have a key, until one has it. Errors are as for Get.
 func (f *Flow) get(ctx context.Context, key string, read partitionReader) (Answer, error) {
-	none, missing, cause := Answer{Key: key}, 0, ErrElsewhere
+	none, missing, cause := Answer{Key: key}, 0, core.ErrElsewhere
 	groups := f.serving.peakGroups()
 	for placement, drivers := range f.serving.byModule() {
 		switch got, err := f.getInModule(ctx, key, placement, drivers, read); {
 		case errors.Is(err, persistence.ErrPartitioner):
 			cause = err
-		case errors.Is(err, ErrElsewhere):
+		case errors.Is(err, core.ErrElsewhere):
 		case got.Exists || err != nil:
 			return got, err
 		default: // absent here, but another module may have the key
@@ -99,9 +89,9 @@ func (f *Flow) getInModule(ctx context.Context, key string, placement *persisten
 		none.Partition = placement.PartitionOf([]byte(key))
 	}
 	if assumed := none.Partition; assumed >= 0 {
-		err := ErrElsewhere
+		err := core.ErrElsewhere
 		for _, d := range drivers { // an ownership that is ending may be listed beside its successor
-			if d.p.ID() == assumed && errors.Is(err, ErrElsewhere) {
+			if d.p.ID() == assumed && errors.Is(err, core.ErrElsewhere) {
 				none, err = read(d)
 			}
 		}
@@ -114,7 +104,7 @@ func (f *Flow) getInModule(ctx context.Context, key string, placement *persisten
 	case got.Exists || err != nil:
 		return got, err
 	case f.customKey:
-		return none, ErrElsewhere
+		return none, core.ErrElsewhere
 	case len(searched) == placement.Partitions():
 		return none, nil
 	case none.Partition < 0:
@@ -123,7 +113,7 @@ func (f *Flow) getInModule(ctx context.Context, key string, placement *persisten
 		err = placement.Verify(ctx)
 	}
 	if err != nil {
-		return none, fmt.Errorf("%w, or cannot be determined: %w", ErrElsewhere, err)
+		return none, fmt.Errorf("%w, or cannot be determined: %w", core.ErrElsewhere, err)
 	}
 	return none, nil
 }
@@ -135,9 +125,9 @@ func (f *Flow) Find(ctx context.Context, key string) (answer Answer, searched []
 
 func find(key string, drivers []*driver, read partitionReader) (_ Answer, searched []int32, _ error) {
 	for _, d := range drivers {
-		if !d.workers.forKey([]byte(key)).lacks(key) {
+		if !d.lacks(key) {
 			got, err := read(d)
-			if errors.Is(err, ErrElsewhere) {
+			if errors.Is(err, core.ErrElsewhere) {
 				continue
 			}
 			if got.Exists || err != nil {

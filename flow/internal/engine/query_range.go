@@ -1,17 +1,19 @@
 package engine
 
 import (
-	"cmp"
 	"context"
 	"iter"
 	"slices"
+
+	"github.com/kafkafence/persistence/flow/internal/keycache"
+	"github.com/kafkafence/persistence/flow/internal/keystate"
 )
 
 // All implements flow.Flow.All.
 func (f *Flow) All(ctx context.Context) iter.Seq2[Answer, error] {
 	return func(yield func(Answer, error) bool) {
 		for _, d := range f.serving.all() {
-			for keys, err := range d.keyBatches(ctx) {
+			for keys, err := range d.storage.keyBatches(ctx) {
 				if err != nil {
 					yield(Answer{Partition: d.p.ID()}, err)
 					return
@@ -36,71 +38,28 @@ func (f *Flow) After(ctx context.Context, key string, n int) (states iter.Seq2[A
 	return func(yield func(Answer, error) bool) {
 		last := ""
 		for after, remaining, scanSize := key, n, n; remaining > 0; scanSize = min(2*scanSize, max(n, 1<<16)) { // grows because many keys may be deleted
-			next := pageBuilder{after: after, size: scanSize}
-			for i, d := range serving {
-				if d.lease == nil {
-					for _, w := range d.workers {
-						w.collectKeys(&next, i)
-					}
-				}
-			}
-			if err := collectStoredKeys(ctx, &next, serving); err != nil {
+			next := keystate.PageBuilder{After: after, Size: scanSize}
+			if err := fillPage(ctx, &next, serving); err != nil {
 				yield(Answer{}, err)
 				return
 			}
-			found := next.first()
+			found := next.First()
 			if len(found) == 0 {
 				return
 			}
-			for a, err := range getAll(ctx, len(found), func(i int) pendingQuery { return serving[found[i].partition].submitQuery(found[i].key) }) {
+			for a, err := range getAll(ctx, len(found), func(i int) pendingQuery { return serving[found[i].Partition].submitQuery(found[i].Key) }) {
 				if remaining <= 0 && a.Key != last || !yield(a, err) || err != nil {
 					return
 				}
 				remaining, last = remaining-1, a.Key
 			}
-			after = found[len(found)-1].key
+			after = found[len(found)-1].Key
 		}
 	}, partitions
 }
 
-// collectStoredKeys adds the first keys of the partitions that have a local store to a page, by merging their
-// cursors.
-func collectStoredKeys(ctx context.Context, page *pageBuilder, drivers []*driver) error {
-	var cursors []*keyCursor
-	for i, d := range drivers {
-		if d.lease == nil {
-			continue
-		}
-		c, err := d.newKeyCursor(ctx, page.after, min(page.size/len(drivers), maxRowChunk)+2)
-		if err != nil {
-			return err
-		}
-		if c.partition = i; c.key != "" {
-			cursors = append(cursors, c)
-		}
-	}
-	byKey := func(a, b *keyCursor) int { return cmp.Compare(a.key, b.key) }
-	slices.SortFunc(cursors, byKey)
-	for added, last := 0, ""; len(cursors) > 0 && (added < page.size || cursors[0].key == last); added++ {
-		c := cursors[0]
-		page.add(c.key, c.partition)
-		last = c.key
-		if err := c.advance(ctx); err != nil {
-			return err
-		}
-		if c.key == "" {
-			cursors = cursors[1:]
-			continue
-		}
-		i, _ := slices.BinarySearchFunc(cursors[1:], c, byKey)
-		copy(cursors, cursors[1:i+1])
-		cursors[i] = c
-	}
-	return nil
-}
-
 // Queries are submitted in batches, so that they can wait for the same transaction. To bound memory
-// and worker time, a batch is limited by the size of the results that are available at once, and by
+// and the time under the lock, a batch is limited by the size of the results that are available at once, and by
 // the average size in the previous batch.
 const (
 	initialQueryBatch  = 16
@@ -123,7 +82,7 @@ func getAll(ctx context.Context, keys int, submit func(i int) pendingQuery) iter
 				a, size, err := q.answer(ctx)
 				if (a.Exists || err != nil) && !yield(a, err) || err != nil {
 					for _, q := range group[i+1:] {
-						q.worker.cancelQuery(q.result)
+						q.cancel()
 					}
 					return
 				}
@@ -132,4 +91,19 @@ func getAll(ctx context.Context, keys int, submit func(i int) pendingQuery) iter
 			n = min(max(maxQueryBatchBytes/(bytes/len(group)+1), 1), 2*n, maxQueryBatch)
 		}
 	}
+}
+
+// fillPage adds the first keys of the partitions to a page.
+func fillPage(ctx context.Context, page *keystate.PageBuilder, drivers []*driver) error {
+	var cursors []*keycache.KeyCursor
+	for i, d := range drivers {
+		c, err := d.storage.addToPage(ctx, page, i, len(drivers))
+		if err != nil {
+			return err
+		}
+		if c != nil {
+			cursors = append(cursors, c)
+		}
+	}
+	return keycache.MergeCursors(ctx, page, cursors)
 }

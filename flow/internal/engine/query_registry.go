@@ -27,7 +27,8 @@ func (s *queryRegistry) addGroup(name string) (remove func()) {
 	return func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if s.running[name]--; s.running[name] == 0 {
+		s.running[name]--
+		if s.running[name] == 0 {
 			delete(s.running, name)
 		}
 		if len(s.running) == 0 {
@@ -65,10 +66,8 @@ func (s *queryRegistry) byModule() map[*persistence.Placement][]*driver {
 	return s.modules
 }
 
-// serve makes a recovered partition available to queries until remove is called. Call it before the
-// workers start.
+// serve makes a recovered partition available to queries until remove is called.
 func (s *queryRegistry) serve(d *driver) (remove func()) {
-	d.checkPlacement()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.live == nil {
@@ -80,8 +79,6 @@ func (s *queryRegistry) serve(d *driver) (remove func()) {
 		delete(s.live, d)
 		s.modules = nil
 		s.mu.Unlock()
-		for _, w := range d.workers {
-			w.closeQueries()
-		}
+		d.runner.Do(d.core.Queries.Close)
 	}
 }

@@ -10,7 +10,7 @@ import (
 // SteppableClock returns a function that sets the error of the flow's wall clock. Call it before Run.
 func (f *Flow) SteppableClock() (setError func(time.Duration)) {
 	var wallError atomic.Int64
-	f.clock.wallError = func() time.Duration { return time.Duration(wallError.Load()) }
+	f.clock.WallError = func() time.Duration { return time.Duration(wallError.Load()) }
 	return func(d time.Duration) { wallError.Store(int64(d)) }
 }
 
@@ -18,14 +18,12 @@ func (f *Flow) SteppableClock() (setError func(time.Duration)) {
 // estimated bytes of the keys.
 func (f *Flow) InMemory() (keys, timers int, bytes int64) {
 	for _, d := range f.serving.all() {
-		for _, w := range d.workers {
-			w.mu.Lock()
-			cache := w.store.cache
-			keys += w.store.len() + len(cache.skipped.keys) + len(w.store.tombstones)
-			timers += w.timers.Window.Len()
-			bytes += cache.recent.bytes + cache.pinned.bytes + cache.ahead.bytes
-			w.mu.Unlock()
-		}
+		d.runner.Do(func() {
+			n, size := d.storage.(*localStorage).keys.Usage()
+			keys += n
+			bytes += size
+			timers += d.store.Timers.Window.Len()
+		})
 	}
 	return keys, timers, bytes
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/engine"
 	"github.com/kafkafence/persistence/flow/internal/memlog"
 	"github.com/kafkafence/persistence/internal/format"
@@ -35,8 +36,8 @@ type Driver struct {
 	// MaxSteps is maxFollowUpSteps, except in tests of that limit.
 	MaxSteps int
 
-	newSpec  func() engine.Spec // returns a copy for each engine, which takes ownership of it
-	spec     engine.Spec        // of the current engine
+	newSpec  func() call.Spec // returns a copy for each engine, which takes ownership of it
+	spec     call.Spec        // of the current engine
 	now      time.Time
 	nextTick time.Time
 
@@ -48,7 +49,7 @@ type Driver struct {
 }
 
 // New returns a driver with no state. It calls newSpec for each ownership.
-func New(newSpec func() engine.Spec, config Config) (*Driver, error) {
+func New(newSpec func() call.Spec, config Config) (*Driver, error) {
 	spec := newSpec()
 	inputs := config.Inputs
 	if len(inputs) == 0 {
@@ -78,11 +79,11 @@ func New(newSpec func() engine.Spec, config Config) (*Driver, error) {
 }
 
 // Upgrade returns a driver that runs another spec on a copy of d's topics, offsets and clock.
-func (d *Driver) Upgrade(newSpec func() engine.Spec) (*Driver, error) {
+func (d *Driver) Upgrade(newSpec func() call.Spec) (*Driver, error) {
 	return startOn(d.Log.Clone(), newSpec, d.now)
 }
 
-func startOn(log *memlog.Log, newSpec func() engine.Spec, now time.Time) (*Driver, error) {
+func startOn(log *memlog.Log, newSpec func() call.Spec, now time.Time) (*Driver, error) {
 	d := &Driver{Log: log, MaxSteps: maxFollowUpSteps, newSpec: newSpec, now: now}
 	if err := d.Restart(); err != nil {
 		return nil, err
@@ -206,7 +207,9 @@ func (d *Driver) settle() error {
 			if sent--; sent >= 0 {
 				budget = stepBudget{remaining: d.MaxSteps + len(d.stored)}
 			}
-			d.engine.Dispatch(event)
+			if err := d.engine.Dispatch(event); err != nil {
+				return err
+			}
 		}
 		before := len(d.stored)
 		if err := cmp.Or(d.engine.Step(), d.load(d.partition.TakeWritten())); err != nil {

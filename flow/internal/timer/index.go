@@ -2,8 +2,8 @@ package timer
 
 import "container/heap"
 
-// Index orders a worker's keys by their earliest timer. With a local store, the heap has only the cached keys, and
-// so do all methods but Earliest and StoredGoesFirst. The zero value is an empty index.
+// Index orders a partition's keys by their earliest timer. With a local store, the heap has only the cached keys, and
+// so do all methods but Earliest. The zero value is an empty index.
 type Index struct {
 	heap   timerHeap
 	Window *Window // the timers of the other keys; nil without a local store
@@ -19,13 +19,6 @@ func (x *Index) Earliest() int64 {
 		at = min(at, x.Window.nextDue())
 	}
 	return at
-}
-
-// StoredGoesFirst reports whether a key that is not cached may have a timer that is due at now, and earlier
-// than all others.
-func (x *Index) StoredGoesFirst(now int64) bool {
-	at := x.Window.nextDue()
-	return at <= now && at != Never && !x.HasDue(at)
 }
 
 // Len returns the number of indexed keys.
@@ -101,7 +94,7 @@ func (s Set) Size() int { return s.scheduled.size() }
 type keyTimers struct {
 	key        string
 	timers     []Timer // earliest first; never empty
-	index      int32   // index in the heap; -1 while it is out of the heap because the key's user code is stuck
+	index      int32   // index in the heap; -1 while it is out of the heap; see Index.Remove
 	cachedSize int32   // result of size; 0 until it is computed
 }
 

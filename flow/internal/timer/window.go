@@ -9,7 +9,7 @@ import (
 	"github.com/kafkafence/persistence/internal/replica"
 )
 
-// Window lists the earliest timers of a worker's keys that are not cached. The others are only in the
+// Window lists the earliest timers of a partition's keys that are not cached. The others are only in the
 // local store's timer index.
 //
 // If the earliest timer of such a key is at or before cursor, the window has it. The window may also have
@@ -18,7 +18,8 @@ import (
 // The index lags behind the commits. The cursor therefore does not pass a timer that was dropped from memory
 // until the index has caught up, which is needed only when that timer is due.
 type Window struct {
-	Size      int // timers that a refill adds; the window holds up to twice as many
+	Size      int   // timers that a refill adds; the window holds up to twice as many
+	Loading   int64 // the earliest timer that was popped for a key which is still being read, or Never
 	timers    storedTimerHeap
 	cursor    Stored
 	unindexed int64 // the earliest due time that was dropped since the index last caught up
@@ -50,7 +51,7 @@ func earlierTimer(a, b Stored) Stored {
 
 // NewWindow returns a window that has not read the index yet.
 func NewWindow(size int) *Window {
-	return &Window{Size: size, cursor: Stored{At: math.MinInt64}, unindexed: Never}
+	return &Window{Size: size, Loading: Never, cursor: Stored{At: math.MinInt64}, unindexed: Never}
 }
 
 // Len returns the number of timers in the window.
@@ -62,18 +63,21 @@ func (x *Window) hasNext() bool { return len(x.timers) > 0 && x.timers[0].At <= 
 // nextDue returns a time before which no timer of an uncached key is due.
 func (x *Window) nextDue() int64 {
 	if x.hasNext() {
-		return x.timers[0].At
+		return min(x.timers[0].At, x.Loading)
 	}
-	return x.cursor.At
+	return min(x.cursor.At, x.Loading)
 }
 
-// Pop removes the earliest timer and returns its key. It returns false if a refill must find that timer.
-func (x *Window) Pop() (key string, ok bool) {
+// Peek returns the earliest timer. It returns false if a refill must find that timer.
+func (x *Window) Peek() (_ Stored, ok bool) {
 	if !x.hasNext() {
-		return "", false
+		return Stored{}, false
 	}
-	return heap.Pop(&x.timers).(Stored).Key, true
+	return x.timers[0], true
 }
+
+// Pop removes the timer that Peek has returned.
+func (x *Window) Pop() { heap.Pop(&x.timers) }
 
 // Add records the earliest timer of an evicted key, whose snapshot is committed.
 func (x *Window) Add(t Stored) {
@@ -98,11 +102,6 @@ func (x *Window) truncate() {
 	}
 }
 
-// NeedsRefill reports whether the earliest timer is not in the window, and may be due at now.
-func (x *Window) NeedsRefill(now int64) bool {
-	return !x.hasNext() && x.cursor.At <= now && x.cursor.At != Never
-}
-
 // BeginRefill returns the position after which to read the index, and whether the index must catch up first.
 func (x *Window) BeginRefill(now int64) (after Stored, catchUp bool) {
 	if catchUp = x.unindexed <= now; catchUp {
@@ -112,16 +111,12 @@ func (x *Window) BeginRefill(now int64) (after Stored, catchUp bool) {
 	return x.cursor, catchUp
 }
 
-// EndRefill adds the timers that were read, if their keys belong to the worker. atEnd says that the index
-// has no later ones.
-func (x *Window) EndRefill(read []replica.Timer, atEnd bool, owns func(key []byte) bool) {
+// EndRefill adds the timers that were read. atEnd says that the index has no later ones.
+func (x *Window) EndRefill(read []replica.Timer, atEnd bool) {
 	x.refilling = false
 	n := 0
-	for added := 0; n < len(read) && added < x.Size && read[n].At < x.unindexed; n++ {
-		if owns(read[n].Key) {
-			heap.Push(&x.timers, Stored{read[n].At, string(read[n].Key)})
-			added++
-		}
+	for ; n < len(read) && n < x.Size && read[n].At < x.unindexed; n++ {
+		heap.Push(&x.timers, Stored{read[n].At, string(read[n].Key)})
 	}
 	if n == len(read) && atEnd || n < len(read) && read[n].At >= x.unindexed {
 		x.cursor = Stored{At: x.unindexed}

@@ -31,7 +31,9 @@ func TestATimerWindowMissesNoTimer(t *testing.T) {
 						t.Fatalf("seed %d: the timer of %s at %d is before the next one, at %d", seed, key, at, window.nextDue())
 					}
 				}
-				if key, ok := window.Pop(); ok {
+				if first, ok := window.Peek(); ok {
+					window.Pop()
+					key := first.Key
 					if at, set := current[key]; set && at > now {
 						window.Add(Stored{at, key})
 					} else {
@@ -39,7 +41,6 @@ func TestATimerWindowMissesNoTimer(t *testing.T) {
 					}
 					continue
 				}
-				require.True(t, window.NeedsRefill(now))
 				after, catchUp := window.BeginRefill(now)
 				if catchUp {
 					index = maps.Clone(current)
@@ -58,7 +59,7 @@ func TestATimerWindowMissesNoTimer(t *testing.T) {
 				if r.IntN(3) == 0 {
 					evict(fmt.Sprint("k", r.IntN(30)))
 				}
-				window.EndRefill(read, len(read) < 3, func([]byte) bool { return true })
+				window.EndRefill(read, len(read) < 3)
 			}
 			for key, at := range current {
 				if at <= now {
@@ -74,7 +75,7 @@ func TestATimerWindowMissesNoTimer(t *testing.T) {
 func TestARefillStartsAfterTheFiredTimers(t *testing.T) {
 	window := NewWindow(2)
 	window.BeginRefill(10)
-	window.EndRefill([]replica.Timer{{At: 1, Key: []byte("a")}, {At: 1, Key: []byte("b")}}, false, func([]byte) bool { return true })
+	window.EndRefill([]replica.Timer{{At: 1, Key: []byte("a")}, {At: 1, Key: []byte("b")}}, false)
 	window.Pop()
 	window.Pop()
 	after, catchUp := window.BeginRefill(10)

@@ -1,0 +1,55 @@
+package call
+
+import (
+	"time"
+
+	"github.com/kafkafence/persistence/flow/internal/watermark"
+)
+
+// Clock is the engine's copy of flow.Clock, which has the documentation.
+type Clock int
+
+const (
+	WallClock Clock = iota
+	StreamClock
+	WatermarkClock
+)
+
+// FollowsEvents reports whether the events' timestamps drive the clock.
+func (c Clock) FollowsEvents() bool { return c != WallClock }
+
+// MachineClock is a flow's source of time. Durations are differences of now. Timers and timestamps use wall,
+// which can step.
+type MachineClock struct {
+	Simulated *time.Time           // replaces both clocks; nil except in a TestDriver
+	WallError func() time.Duration // is added to the wall clock; nil except in tests
+	steady    watermark.SteadyClock
+}
+
+func (c *MachineClock) Now() time.Time {
+	if c.Simulated != nil {
+		return *c.Simulated
+	}
+	return time.Now()
+}
+
+// After is like now, given a recent result of now. It reads only the monotonic clock, which takes half the time.
+func (c *MachineClock) After(recent time.Time) time.Time {
+	if c.Simulated != nil {
+		return *c.Simulated
+	}
+	return recent.Add(time.Since(recent))
+}
+
+// Wall returns the wall-clock time of a recent result of now.
+func (c *MachineClock) Wall(now time.Time) time.Time {
+	if c.WallError != nil {
+		return now.Add(c.WallError())
+	}
+	return now
+}
+
+// Bounds is like wall, but allows for a recent step being an error; see watermark.SteadyClock.
+func (c *MachineClock) Bounds(now time.Time) (earliest, latest time.Time) {
+	return c.steady.Bounds(now, c.Wall(now))
+}

@@ -1,0 +1,40 @@
+package call
+
+import (
+	"fmt"
+	"time"
+)
+
+// Persist implements flow.Persist.
+type Persist struct {
+	every    int
+	Interval time.Duration
+}
+
+// EveryEvent implements flow.EveryEvent.
+func EveryEvent() Persist { return EveryN(1) }
+
+// EveryN implements flow.EveryN.
+func EveryN(n int) Persist { return Persist{every: n, Interval: 5 * time.Second} }
+
+// Every implements flow.Every.
+func Every(interval time.Duration) Persist { return Persist{Interval: interval} }
+
+// check validates the policy and replaces the zero value with the default.
+func (p *Persist) check() error {
+	switch {
+	case *p == Persist{}:
+		*p = EveryEvent()
+	case p.Interval != 0 && p.Interval < time.Millisecond:
+		return fmt.Errorf("Persist: Every(%v): must be at least 1ms", p.Interval)
+	case p.every < 0 || p.every == 0 && p.Interval == 0:
+		return fmt.Errorf("Persist: EveryN(%d): must not be negative", p.every)
+	}
+	return nil
+}
+
+// ShouldFlush reports whether a change with the given numbers of steps and new outputs belongs in
+// the next transaction. Outputs are never delayed.
+func (p Persist) ShouldFlush(steps, outputs int) bool {
+	return outputs > 0 || p.every > 0 && steps >= p.every
+}

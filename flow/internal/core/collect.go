@@ -1,0 +1,249 @@
+package core
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/flow/internal/keystate"
+	"github.com/kafkafence/persistence/flow/internal/limits"
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// maxReleaseDelay is how long earlier steps may catch up after a revocation. The outputs that are still ahead of them are then
+// left to the next owner.
+const maxReleaseDelay = 2 * time.Second
+
+// Release lets only those steps begin that uncommitted outputs wait for, and makes all changes due. Core.Collect then returns
+// transactions up to one that is final.
+func (c *Core) Release(now time.Time) {
+	c.releaseBy = now.Add(maxReleaseDelay)
+}
+
+// Flush makes all changes so far due, whatever Spec.Persist says.
+func (c *Core) Flush() { c.flushUntil = c.inbox.lastPosition() }
+
+// Collect returns the next transaction, for Core.Committed. It has the changes that are due and may commit. If there are none,
+// it only moves the offset. No other transaction may be in flight. An error ends the flow.
+func (c *Core) Collect(now time.Time) (*Transaction, error) {
+	releasing := !c.releaseBy.IsZero()
+	if releasing {
+		c.Flush()
+		c.stopped = c.stopped || !now.Before(c.releaseBy) || c.running.active() == 0 && !c.order.awaits(c.floor())
+	} else if !c.buffer.hasDue() && (c.flushUntil < 0 || !c.buffer.hasChanges()) {
+		return c.CollectOffset()
+	}
+	outputs, ok := c.order.cut(cutInput{now: now, floor: c.floor(), urgent: c.limit() != nil, stopped: c.stopped, bytes: c.buffer.bufferedBytes})
+	if !ok {
+		return c.CollectOffset()
+	}
+	t, err := c.collectChanges(outputs, c.flushUntil, limits.MaxKeysPerCommit)
+	if err == nil && !t.More {
+		c.flushUntil = -1
+		t.Final = releasing && c.stopped && c.running.active() == 0
+	}
+	return t, err
+}
+
+// CollectAll is Core.Collect for all changes, or for those that are due, without a limit. No step may be running.
+func (c *Core) CollectAll(onlyDue bool) (*Transaction, error) {
+	until := int64(math.MaxInt64)
+	if onlyDue {
+		until = -1
+	}
+	return c.collectChanges(c.order.cutAll(), until, math.MaxInt)
+}
+
+// CollectOffset is Core.Collect without changes. It moves the offset past events that have left nothing to write, and includes
+// the dead letters that waited for that offset.
+func (c *Core) CollectOffset() (*Transaction, error) {
+	if c.err != nil {
+		return nil, c.err
+	}
+	t := &Transaction{env: c.Env}
+	c.addOffset(t)
+	return t, nil
+}
+
+// collectChanges encodes the given changes, which outputOrder has released. Up to limit writes, it adds the other changes that
+// are due or were created up to the position until.
+func (c *Core) collectChanges(outputs []*change, until int64, limit int) (*Transaction, error) {
+	if c.err != nil {
+		return nil, c.err
+	}
+	b := &c.buffer
+	t := &Transaction{env: c.Env, collected: true, deadLetters: b.standaloneDeadLetters}
+	t.writes = append(make([]pendingWrite, 0, len(b.deferred)+min(len(b.pending), limit)), b.deferred...)
+	written := make(map[*keystate.Entry]bool, len(b.deferred)) // a transaction has at most one write per key
+	for _, write := range b.deferred {
+		written[write.change.entry] = true
+	}
+	b.deferred = nil
+	b.standaloneDeadLetters = nil
+	c.committing = true
+	if slices.ContainsFunc(outputs, func(ch *change) bool { return written[ch.entry] }) {
+		t.More = true // the outputs cannot be split, so all of them follow
+		c.addOffset(t)
+		return t, nil
+	}
+
+	take := func(ch *change) {
+		switch {
+		case ch.ordered || c.err != nil:
+		case written[ch.entry]:
+			t.More = true
+		case c.running.busy(ch.entry):
+			ch.collectAfterCall = true
+			b.releaseBytes(ch)           // so that a stuck call does not throttle other keys
+			b.overFlushThreshold = false // no commit may follow that would check it again
+		default:
+			write, err := c.takeWrite(ch)
+			if err != nil {
+				c.Fail(err)
+			}
+			t.writes = append(t.writes, write)
+		}
+	}
+	hasRoom := func() bool {
+		full := len(t.writes)-len(outputs) >= limit
+		t.More = t.More || full
+		return !full
+	}
+	for _, ch := range outputs {
+		c.order.unlist(ch)
+		take(ch)
+	}
+	for _, ch := range b.ready {
+		if ch.ready && hasRoom() {
+			take(ch)
+		}
+	}
+	for _, ch := range []*change{b.withEvents.head, b.withoutEvents.head} {
+		for ch != nil && ch.createdAt <= until && hasRoom() {
+			next := ch.next
+			take(ch)
+			ch = next
+		}
+	}
+	b.ready = slices.DeleteFunc(b.ready, func(ch *change) bool { return !ch.ready })
+	if len(b.ready) == 0 {
+		b.ready = nil
+	}
+	if c.err != nil {
+		return nil, c.err
+	}
+	c.addOffset(t)
+	return t, nil
+}
+
+// takeWrite encodes a pending change, and marks it as in flight.
+func (c *Core) takeWrite(ch *change) (pendingWrite, error) {
+	e := ch.entry
+	snapshot, err := c.Store.Snapshot(ch.key, e, &ch.encoded)
+	if err != nil {
+		return pendingWrite{}, c.changeError(ch, err)
+	}
+	c.buffer.markInFlight(ch)
+	if e.Sequence != nil && len(c.spec.Links) > 0 {
+		snapshot.Headers = append(slices.Clip(snapshot.Headers), kgo.RecordHeader{Key: format.FlowSequence, Value: e.Sequence.Bytes()})
+	}
+	collections := c.Store.CollectionsOf(e)
+	ch.manyTimers = collections.Len(entries.Unwritten) > 0
+	changes := collections.Take(ch.key, c.Store.Partial)
+	if changes != nil {
+		c.Store.SetCollections(e, changes.Next)
+		if changes.Header != nil {
+			snapshot.Headers = append(slices.Clip(snapshot.Headers), kgo.RecordHeader{Key: format.FlowCollections, Value: changes.Header})
+		}
+	}
+	c.Cache.BeginWrite(e, len(snapshot.Value), ch.readOnly)
+	return pendingWrite{ch, snapshot, c.Store.SecondaryOffsets(e), changes}, nil
+}
+
+// takeDeferredWrite encodes a change, which may be nil, if a collection has passed it over during the step that has just ended.
+// Otherwise a hot key could be busy at every collection.
+func (c *Core) takeDeferredWrite(ch *change) error {
+	if ch == nil || !ch.collectAfterCall {
+		return nil
+	}
+	write, err := c.takeWrite(ch)
+	if err == nil {
+		c.buffer.deferred = append(c.buffer.deferred, write)
+	}
+	return err
+}
+
+// addOffset completes a transaction that has its writes.
+func (c *Core) addOffset(t *Transaction) {
+	t.last = c.inbox.last
+	t.firstUncollected = c.inbox.first()
+	t.firstUncollected.Lower(c.running.first())
+	t.firstUncollected.Lower(c.buffer.first())
+	t.AwaitsPersist = t.firstUncollected != keystate.NoPosition && t.firstUncollected == c.buffer.firstDelayed()
+	t.deadLetters = append(c.postponed, t.deadLetters...)
+	c.postponed = nil
+	c.setThrough(t)
+}
+
+// setThrough lets a transaction's offset pass the events before its first uncollected one, and postpones the dead letters of
+// later events.
+func (c *Core) setThrough(t *Transaction) {
+	t.Through = t.last
+	if t.firstUncollected.Offset <= t.last.Offset {
+		t.Through = t.firstUncollected
+		t.Through.Offset--
+	}
+	if t.Through.Offset < c.Store.Inputs.FirstPosition() {
+		t.Through = keystate.Position{Offset: -1}
+	}
+	t.Advances = t.Through.Offset > c.advanced
+	included := t.deadLetters[:0]
+	for _, l := range t.deadLetters {
+		if l.position.Offset <= t.Through.Offset {
+			included = append(included, l)
+		} else {
+			c.postponed = append(c.postponed, l)
+		}
+	}
+	slices.SortFunc(included, func(a, b deadLetter) int { return cmp.Compare(a.position.Offset, b.position.Offset) })
+	t.deadLetters = included
+}
+
+// Committed ends a transaction that has committed or is empty. It frees memory and answers queries. done has the last offset of
+// each input at Transaction.Through.
+func (c *Core) Committed(t *Transaction, done []int64) {
+	c.committing = false
+	for _, write := range t.writes {
+		c.Cache.EndWrite(write.change.entry, true, write.entries)
+		c.inbox.unpark(write.change.key) // it may be isolated
+		if write.snapshot.Value == nil {
+			until := write.snapshot.SourceOffset
+			if c.Store.Inputs.MultiInput() {
+				until = t.last.Offset
+			}
+			c.Store.AddTombstoneInOrder(write.change.key, until)
+		}
+	}
+	for _, l := range t.deadLetters {
+		if l.key == nil {
+			c.inbox.finish(limits.SizeOf(l.event))
+		}
+	}
+	if t.Advances || !t.Empty() {
+		c.advanced = max(c.advanced, t.Through.Offset)
+		c.buffer.onCommitted(t.writes)
+		c.Store.DropTombstones(t.Through.Offset+1, done, c.buffer.dirty, c.running.busy)
+		c.Store.PruneSecondary(done)
+		if len(c.running.all)+len(c.inbox.byKey) == 0 { // otherwise a replayed event may set a timer again
+			c.rejections.pruneTimers(c.Store)
+		}
+		c.Cache.Committed(t.Through.Offset+1, done)
+	}
+	if t.collected {
+		c.Queries.resolve(t.writes, done[0]+1)
+	}
+}

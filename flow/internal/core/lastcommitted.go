@@ -1,0 +1,131 @@
+package core
+
+import (
+	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/keystate"
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// committedState is a key's state in the last transaction that has written it.
+type committedState struct {
+	known   bool // false if the key was changed before tracking began, or its state could not be encoded
+	changed bool // a change of the key is not committed yet
+	source  int64
+	state   codecs.Pointer    // see checkpoint
+	encoded *keystate.Encoded // never modified
+}
+
+func writtenState(write *pendingWrite) committedState {
+	s := committedState{known: true, source: write.snapshot.SourceOffset}
+	if format.HasState(write.snapshot.Value, write.snapshot.Headers) {
+		s.encoded = &keystate.Encoded{Data: write.snapshot.Value, Version: write.change.encoded.Version}
+	}
+	return s
+}
+
+// result returns the answer to a query, given that all events below offset are committed.
+func (s committedState) result(offset int64) QueryResult {
+	result := QueryResult{Exists: s.state != nil || s.encoded != nil, copied: s.state, Offset: max(offset, s.source+1)}
+	if s.encoded != nil {
+		result.Encoded = s.encoded.Clone()
+	}
+	return result
+}
+
+// LastCommitted returns a key's committed state, unless only a waiting query can tell it.
+func (qs *Queries) LastCommitted(key string) (result QueryResult, known bool) {
+	switch {
+	case qs.closed:
+		return elsewhere(key), true
+	case qs.core.Store.Partial:
+		return QueryResult{Stored: true, Offset: qs.committedOffset}, true
+	case !qs.tracksCommitted():
+		return result, false
+	}
+	s, ok := qs.committed[key]
+	if !ok {
+		s, _ = qs.currentState(key, qs.core.Store.Get(key)) // after an error, it is not known
+	}
+	return s.result(qs.committedOffset), s.known
+}
+
+// tracksCommitted reports whether Queries.committed is in use, and starts it if that is wanted and possible.
+func (qs *Queries) tracksCommitted() bool {
+	c := qs.core
+	if qs.committed != nil {
+		return true
+	}
+	if !c.KeepsCommitted() || c.Store.Partial || qs.blocked() {
+		return false
+	}
+	qs.committed = make(map[string]committedState)
+	for _, s := range c.running.all {
+		qs.committed[s.Key] = committedState{}
+	}
+	for key := range c.ChangedKeys {
+		qs.committed[key] = committedState{changed: true}
+	}
+	for _, write := range c.buffer.deferred {
+		qs.committed[write.change.key] = committedState{changed: true}
+	}
+	return true
+}
+
+// currentState copies the state of a free key. e may be nil.
+func (qs *Queries) currentState(key string, e *keystate.Entry) (committedState, error) {
+	if e == nil {
+		return committedState{known: true, source: -1}, nil
+	}
+	var s keystate.Checkpoint
+	qs.core.Store.Describe(e, &s)
+	err := qs.core.Store.Codec.CopyState(key, e, keystate.Encoded{}, &s)
+	return committedState{known: err == nil, source: s.Source, state: s.State, encoded: s.Encoded}, err
+}
+
+// beforeStep keeps the committed state of a key that a step may change.
+func (qs *Queries) beforeStep(key string, e *keystate.Entry) {
+	if !qs.tracksCommitted() {
+		return
+	}
+	if _, ok := qs.committed[key]; ok {
+		return
+	}
+	s, _ := qs.currentState(key, e) // after an error, it is not known
+	if e.Encoded != nil && !qs.core.Store.Codec.ShallowCopySafe {
+		s.encoded = s.encoded.Clone() // a decoded state may alias these bytes, and be modified in place
+	}
+	qs.committed[key] = s
+}
+
+// afterStep drops the committed state of a key unless it has an uncommitted change.
+func (qs *Queries) afterStep(key string, e *keystate.Entry) {
+	switch s, ok := qs.committed[key]; {
+	case !ok || s.changed:
+	case qs.core.buffer.get(e) != nil:
+		s.changed = true
+		qs.committed[key] = s
+	default:
+		delete(qs.committed, key)
+	}
+}
+
+// updateCommitted applies the writes of a committed transaction.
+func (qs *Queries) updateCommitted(writes []pendingWrite) {
+	if !qs.tracksCommitted() {
+		return
+	}
+	c := qs.core
+	for i := range writes {
+		key := writes[i].change.key
+		e := c.Store.Get(key) // not that of the change, because a deleted key may have been dropped and created again
+		changed := c.buffer.get(e) != nil || containsEntry(c.buffer.deferred, e)
+		busy := c.running.busy(e) || c.running.latest != nil && c.running.latest.Key == key
+		if !changed && !busy {
+			delete(qs.committed, key)
+			continue
+		}
+		s := writtenState(&writes[i])
+		s.changed = changed
+		qs.committed[key] = s
+	}
+}

@@ -1,0 +1,42 @@
+package engine
+
+import (
+	"github.com/kafkafence/persistence/flow/internal/limits"
+	"github.com/kafkafence/persistence/internal/stall"
+)
+
+// This file decides when polling pauses. Its callers hold the lock.
+
+// pollLimit returns why polling must pause, or nil.
+func (d *driver) pollLimit() *stall.Wait {
+	if limit := d.inFlightLimit(); limit != nil {
+		return limit
+	}
+	if d.core.Status().DueKeys() >= 2*limits.MaxKeysPerCommit {
+		return limits.WaitChangedKeys
+	}
+	return d.storage.pollLimit()
+}
+
+// inFlightLimit returns the limit that the unfinished events have reached, or nil.
+func (d *driver) inFlightLimit() *stall.Wait {
+	events, bytes := d.core.Status().Unfinished()
+	memberFull := d.load.Set(int64(bytes + events*limits.EventOverhead))
+	switch {
+	case events >= d.f.spec.MaxInFlight:
+		return limits.WaitMaxInFlight
+	case bytes >= limits.MaxBytesInFlight:
+		return limits.WaitEventBytes
+	case memberFull:
+		return limits.WaitMemberLoad
+	}
+	return nil
+}
+
+// flushIfPollWaits overrides Spec.Persist if polling waits for the offset, which unwritten changes hold back. That is the case if
+// dead letters fill the in-flight limit, or source offsets the cache.
+func (d *driver) flushIfPollWaits() {
+	if d.core.Status().IsIdle() && d.inFlightLimit() != nil || d.storage.pollLimit() != nil {
+		d.core.Flush()
+	}
+}

@@ -1,0 +1,121 @@
+package failure
+
+import (
+	"encoding/binary"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/format"
+)
+
+// Headers of a dead letter. The kafka_dlt names are those of Spring for Apache Kafka.
+const (
+	originalTopic     = format.OriginalTopic
+	originalPartition = "kafka_dlt-original-partition"
+	originalOffset    = "kafka_dlt-original-offset"
+	originalTimestamp = "kafka_dlt-original-timestamp"
+	exceptionMessage  = "kafka_dlt-exception-message"
+	flowKey           = "flow.key"
+	flowAttempts      = "flow.attempts"
+	flowTimer         = "flow.timer"
+	flowOmitted       = "flow.omitted"
+)
+
+var deadLetterHeaders = []string{originalTopic, originalPartition, originalOffset, originalTimestamp, exceptionMessage, flowKey, flowAttempts, flowTimer, flowOmitted}
+
+const eventTimeHeader = format.FlowEventTime
+
+// DeadLetterRecord builds the record for the dead-letter topic. An event with a negative offset
+// represents a timer or tick. The record is partitioned by the state's key rather than the event's,
+// so each state's dead letters stay in order.
+func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *kgo.Record {
+	r := &kgo.Record{Topic: p.Topic, Key: event.Key, Value: event.Value, Context: event.Context}
+	if key != nil {
+		persistence.PlaceBy(r, key)
+	}
+	for _, h := range event.Headers {
+		if !slices.Contains(deadLetterHeaders, h.Key) && (p.step == nil || !format.IsJobHeader(h.Key)) {
+			r.Headers = append(r.Headers, h)
+		}
+	}
+	if cause.omitted > 0 {
+		r.Headers, r.Value = nil, nil
+	}
+	if cause.omitted == len(omittableParts) {
+		r.Key, key = nil, nil
+	}
+	add := func(name string, value []byte) {
+		r.Headers = append(r.Headers, kgo.RecordHeader{Key: name, Value: value})
+	}
+	r.Headers = appendOrigin(r.Headers, event)
+	if p.step != nil {
+		r.Headers = append(r.Headers, p.step.address(event)...)
+	}
+	add(exceptionMessage, []byte(cause.text()))
+	add(flowKey, key)
+	add(flowAttempts, strconv.AppendInt(nil, int64(cause.Attempts), 10))
+	if event.Offset < 0 && key != nil {
+		add(flowTimer, []byte(cause.Timer))
+	}
+	if cause.omitted > 0 {
+		add(flowOmitted, []byte(strings.Join(omittableParts[:cause.omitted], ",")))
+	}
+	return r
+}
+
+// appendOrigin appends the headers that say where an event came from.
+func appendOrigin(headers []kgo.RecordHeader, event *kgo.Record) []kgo.RecordHeader {
+	headers = append(headers,
+		kgo.RecordHeader{Key: originalTopic, Value: []byte(event.Topic)},
+		kgo.RecordHeader{Key: originalPartition, Value: binary.BigEndian.AppendUint32(nil, uint32(event.Partition))})
+	if event.Offset < 0 {
+		return headers
+	}
+	return append(headers,
+		kgo.RecordHeader{Key: originalOffset, Value: binary.BigEndian.AppendUint64(nil, uint64(event.Offset))},
+		kgo.RecordHeader{Key: originalTimestamp, Value: binary.BigEndian.AppendUint64(nil, uint64(event.Timestamp.UnixMilli()))})
+}
+
+// PartDeadLetter builds the dead letter of a part. Its event has no offset, and its timestamp is an event time.
+func (p Policy) PartDeadLetter(event *kgo.Record, partition int32, key string, cause *Cause) *kgo.Record {
+	headers := slices.DeleteFunc(slices.Clone(event.Headers), func(h kgo.RecordHeader) bool { return h.Key == eventTimeHeader })
+	r := p.DeadLetterRecord(&kgo.Record{Topic: event.Topic, Partition: partition, Offset: -1, Key: event.Key, Value: event.Value, Headers: headers}, []byte(key), cause)
+	if !event.Timestamp.IsZero() {
+		r.Headers = append(r.Headers, kgo.RecordHeader{Key: eventTimeHeader, Value: strconv.AppendInt(nil, event.Timestamp.UnixMilli(), 10)})
+	}
+	return WithoutEmptyTimer(r, cause)
+}
+
+// WithoutEmptyTimer removes the timer's name from the dead letter of a part, unless a timer has run that part.
+func WithoutEmptyTimer(r *kgo.Record, cause *Cause) *kgo.Record {
+	if cause.Timer == "" {
+		r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return h.Key == flowTimer })
+	}
+	return r
+}
+
+// jobEventHeaders returns a copy of an event's headers, without those of an earlier dead letter or late record.
+func jobEventHeaders(event *kgo.Record) []kgo.RecordHeader {
+	return slices.DeleteFunc(slices.Clone(event.Headers), func(h kgo.RecordHeader) bool {
+		return format.IsJobHeader(h.Key) || slices.Contains(deadLetterHeaders, h.Key)
+	})
+}
+
+// LateRecord returns the record for a late event, whose memory it takes over.
+func LateRecord(topic string, event *kgo.Record, eventTime int64) *kgo.Record {
+	headers := slices.DeleteFunc(event.Headers, func(h kgo.RecordHeader) bool {
+		return h.Key == eventTimeHeader || slices.Contains(deadLetterHeaders, h.Key)
+	})
+	headers = append(appendOrigin(headers, event), kgo.RecordHeader{Key: eventTimeHeader, Value: strconv.AppendInt(nil, eventTime, 10)})
+	return &kgo.Record{Topic: topic, Key: event.Key, Value: event.Value, Headers: headers}
+}
+
+// MissedRecord returns the late record of a job. address says who has missed the event.
+func MissedRecord(topic string, event *kgo.Record, address []kgo.RecordHeader) *kgo.Record {
+	headers := append(appendOrigin(jobEventHeaders(event), event), address...)
+	return &kgo.Record{Topic: topic, Key: event.Key, Value: event.Value, Headers: headers}
+}

@@ -1,0 +1,185 @@
+package keycache
+
+import (
+	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/flow/internal/keystate"
+	"github.com/kafkafence/persistence/flow/internal/limits"
+	"github.com/kafkafence/persistence/flow/internal/timer"
+	"github.com/kafkafence/persistence/internal/cachepool"
+	"github.com/kafkafence/persistence/internal/replica"
+)
+
+// Cache bounds a keystate.Store whose keys are also in a local store. It is a write-back cache, and implements core.Cache. The
+// caller of its methods holds the partition's lock.
+//
+// # Invariants
+//
+//   - A key without an entry has no uncommitted effect, so the lease has its current snapshot.
+//   - Every step loads its key first. A key without a snapshot gets a blank entry.
+//   - Only one load or tick at a time adds entries. A row that was read without the lock is therefore still current when it is added.
+//
+// All partitions of a member share one budget, and the least recently used entry of them all is evicted, by whichever
+// needs the room (see package cachepool). If it is pinned, it moves to a second list instead, and its change is flushed. Its
+// partition waits for a commit while that list is over its limit.
+//
+// An entry that was read for a step is like any other, except that it is not evicted before its first use.
+type Cache struct {
+	Config
+	stateSize int // of the state's type
+	share     *cachepool.Share
+	limits    cachepool.Limits
+	stamp     int64 // the pool's clock at the last report
+
+	items   map[*keystate.Entry]*cacheItem
+	recent  cacheList
+	pinned  cacheList
+	ahead   cacheList               // items that were read for a step, and are not used yet
+	writing map[*cacheItem]struct{} // items with collected changes that are neither committed nor rejected
+
+	flushingBytes    int64 // size of the pinned items that the next commits release
+	skipped          skippedOffsets
+	wasFullOfOffsets bool // Cache.HoldsTooManyOffsets at the last report
+	readAhead        readAhead
+	hits, misses     int64 // not yet passed to the lease
+}
+
+// Config connects a Cache to its partition.
+type Config struct {
+	Lease *replica.Lease
+	Store *keystate.Store // must be empty
+	Slots *limits.Slots   // limits the concurrent reads
+	Owner Owner
+}
+
+// Owner is the partition of a Cache.
+type Owner interface {
+	// TryLock and Unlock are those of the partition's lock.
+	TryLock() bool
+	Unlock()
+	// Pins is core.Core.Pins.
+	Pins(key string, e *keystate.Entry) (pinned, flushing bool)
+	// IsTicking reports whether a tick is using entries without the lock.
+	IsTicking() bool
+	// Wake says that a change has become due, or that Cache.HoldsTooManyOffsets has changed.
+	Wake()
+}
+
+// New returns an empty cache. Cache.Join must precede every step.
+func New(config Config) *Cache {
+	config.Store.Partial = true
+	config.Store.Timers.Window = timer.NewWindow(1) // report sets the size
+	return &Cache{
+		Config:    config,
+		stateSize: int(config.Store.Codec.Untyped.Type().Size()),
+		items:     make(map[*keystate.Entry]*cacheItem),
+		writing:   make(map[*cacheItem]struct{}),
+		readAhead: readAhead{maxKeys: initialAheadKeys},
+		skipped:   skippedOffsets{done: config.Store.Inputs.ResumedAfter()},
+	}
+}
+
+// item returns the item of a cached entry.
+func (c *Cache) item(e *keystate.Entry) *cacheItem {
+	if it := c.recent.newest; it != nil && &it.entry == e {
+		return it
+	}
+	return c.items[e]
+}
+
+// touch makes an item the most recently used one.
+func (c *Cache) touch(it *cacheItem) {
+	it.usedAt = c.stamp
+	it.moveTo(&c.recent)
+}
+
+// Use counts a hit, unless the key was loaded for this step.
+func (c *Cache) Use(e *keystate.Entry, event int64) {
+	it := c.item(e)
+	if it.list == &c.ahead {
+		c.Trim() // the steps since the read may have made their states larger
+	}
+	it.lastEvent = max(it.lastEvent, event)
+	if !it.unused {
+		c.hits++
+	}
+	it.unused = false
+	c.touch(it)
+}
+
+func (c *Cache) Advanced(e *keystate.Entry) { c.item(e).advanced = true }
+
+// Changed updates the size of a key. The length of a state is known only when it is encoded, so a new state, and one that has had
+// many steps without a write, is encoded now. The snapshot reuses the result unless the key changes again.
+func (c *Cache) Changed(e *keystate.Entry, encoded *keystate.Encoded, steps int, due bool) {
+	it := c.item(e)
+	if it.list == &c.ahead { // a tick may have canceled the timer that it was read for
+		c.touch(it)
+	}
+	stateBytes := int(it.stateBytes)
+	if encoded.Data == nil && e.State != nil && (steps == 1 && stateBytes == 0 || !due && steps&(steps-1) == 0) {
+		*encoded, _ = c.Store.Codec.Encode(e.State, c.Store.NewerVersion(e)) // an error counts only when the state is written
+	}
+	if encoded.Data != nil || !e.Exists() {
+		stateBytes = len(encoded.Data)
+	}
+	c.resize(it, stateBytes)
+}
+
+// resize estimates an item's memory. A decoded state is assumed to take twice the bytes of its encoding.
+func (c *Cache) resize(it *cacheItem, stateBytes int) {
+	e := &it.entry
+	optional := timerBytes*len(e.Timers()) + secondaryBytes*len(c.Store.SecondaryOffsets(e)) + c.Store.CollectionsOf(e).Bytes()
+	size := int64(cacheItemBytes + c.stateSize + len(it.key) + 2*stateBytes + optional)
+	it.list.bytes += size - it.size
+	it.size = size
+	it.stateBytes = int32(stateBytes)
+}
+
+// BeginWrite pins a key until Cache.EndWrite.
+func (c *Cache) BeginWrite(e *keystate.Entry, stateBytes int, optional bool) {
+	it := c.item(e)
+	c.writing[it] = struct{}{}
+	it.writes++
+	it.advanced = it.advanced && optional
+	c.resize(it, stateBytes)
+}
+
+func (c *Cache) EndWrite(e *keystate.Entry, committed bool, written *entries.Write) {
+	it := c.item(e)
+	it.writes--
+	if it.writes == 0 {
+		delete(c.writing, it)
+	}
+	it.advanced = it.advanced || !committed
+	if written != nil {
+		c.Store.SetCollections(e, written.Committed(c.Store.CollectionsOf(e)))
+		c.resize(it, int(it.stateBytes))
+	}
+}
+
+func (c *Cache) Committed(before int64, done []int64) {
+	c.skipped.advance(before, done)
+	c.evictUnpinned()
+}
+
+func (c *Cache) Full() bool { return c.flushingBytes >= c.limits.Pinned }
+
+// HoldsTooManyOffsets reports whether polling must pause until the committed offset has passed the events of evicted keys.
+func (c *Cache) HoldsTooManyOffsets() bool { return c.skipped.bytes > c.limits.Offsets }
+
+// WrittenKeys iterates over the keys whose collected changes are not committed yet.
+func (c *Cache) WrittenKeys(yield func(string) bool) {
+	for it := range c.writing {
+		if !yield(it.key) {
+			return
+		}
+	}
+}
+
+// SizeOfKey returns the estimated memory of a cached key.
+func (c *Cache) SizeOfKey(e *keystate.Entry) int64 { return c.item(e).size }
+
+// Usage returns how many keys the cache remembers, and the estimated bytes of those with entries.
+func (c *Cache) Usage() (keys int, bytes int64) {
+	return len(c.items) + len(c.skipped.keys), c.recent.bytes + c.pinned.bytes + c.ahead.bytes
+}

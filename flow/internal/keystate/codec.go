@@ -1,0 +1,172 @@
+package keystate
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/flow/internal/link"
+	"github.com/kafkafence/persistence/flow/internal/timer"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/usercode"
+)
+
+// Codec converts a key's state to and from snapshots and checkpoints with the user's Codec, whose
+// panics it returns as errors. It is immutable. Callers need exclusive access to the key.
+type Codec struct {
+	Untyped         codecs.Untyped
+	ShallowCopySafe bool               // assigning a state makes an independent copy
+	headers         []kgo.RecordHeader // shared by snapshots of the current version
+	timerDelay      []byte             // the value of format.FlowTimerDelay, or nil
+}
+
+func NewCodec(c codecs.Untyped, timerDelay []byte) Codec {
+	return Codec{
+		Untyped:         c,
+		timerDelay:      timerDelay,
+		ShallowCopySafe: codecs.IsShallowCopySafe(c.Type()),
+		headers:         []kgo.RecordHeader{{Key: format.FlowCodec, Value: codecs.Tag(c, c.Version())}},
+	}
+}
+
+// Snapshot encodes the state and timers of a key, or a tombstone if it has neither state nor waiting events. If known has
+// data, that is the state's encoding, and otherwise it receives it.
+func (s *Store) Snapshot(key string, e *Entry, known *Encoded) (snapshot persistence.Snapshot, err error) {
+	sc := &s.Codec
+	snapshot = persistence.Snapshot{Key: []byte(key), SourceOffset: e.Source}
+	if e.onlyWaits() {
+		snapshot.Value = []byte{}
+		snapshot.Headers = sc.withTimers([]kgo.RecordHeader{{Key: format.FlowCodec}}, e.Timers())
+	}
+	if !e.Exists() {
+		return snapshot, nil
+	}
+	switch {
+	case known.Data != nil:
+	case e.Encoded != nil: // only timers or source offsets changed, so the codec is not needed
+		*known = *e.Encoded.Clone()
+	default:
+		if *known, err = sc.Encode(e.State, s.NewerVersion(e)); err != nil {
+			return snapshot, fmt.Errorf("state cannot be encoded: %w", err)
+		}
+	}
+	snapshot.Value = known.Data
+	if snapshot.Value == nil {
+		snapshot.Value = []byte{} // nil would delete the key
+	}
+	snapshot.Headers = sc.headers
+	if known.Version != sc.Untyped.Version() {
+		snapshot.Headers = []kgo.RecordHeader{{Key: format.FlowCodec, Value: codecs.Tag(sc.Untyped, known.Version)}}
+	}
+	if timers := e.Timers(); len(timers) > 0 {
+		snapshot.Headers = sc.withTimers(snapshot.Headers, timer.InHeader(timers, s.CollectionsOf(e)))
+	}
+	return snapshot, nil
+}
+
+// withTimers returns a copy of a snapshot's codec header, followed by the headers for the key's timers.
+func (sc *Codec) withTimers(codec []kgo.RecordHeader, timers []timer.Timer) []kgo.RecordHeader {
+	headers := append(slices.Clip(codec), kgo.RecordHeader{Key: format.FlowTimers, Value: timer.Format(timers)})
+	if sc.timerDelay == nil {
+		return headers
+	}
+	if timer.DueAt(timers, timer.Waiting) != 0 {
+		headers[0].Value = append(slices.Clip(headers[0].Value), format.WaitingSuffix...)
+	}
+	return append(headers, kgo.RecordHeader{Key: format.FlowTimerDelay, Value: sc.timerDelay})
+}
+
+// Encode encodes a state. NewerVersion comes from Store.NewerVersion. After an error, the result is zero.
+func (sc *Codec) Encode(state codecs.Pointer, newerVersion int) (encoded Encoded, _ error) {
+	err := usercode.Guard(func() (err error) {
+		encoded.Data, encoded.Version, err = codecs.Encode(sc.Untyped, state, newerVersion)
+		return err
+	})
+	if err != nil {
+		return Encoded{}, err
+	}
+	return encoded, nil
+}
+
+// CopyState completes a result of Store.Describe with a copy of the state that in-place changes cannot affect. If known
+// has data, that is the state's encoding.
+func (sc *Codec) CopyState(key string, e *Entry, known Encoded, to *Checkpoint) error {
+	switch {
+	case e.Encoded != nil:
+		to.Encoded = e.Encoded
+	case e.State == nil:
+	case sc.ShallowCopySafe:
+		to.State = sc.Untyped.Clone(e.State)
+	case known.Data != nil:
+		to.Encoded = new(known)
+	default:
+		encoded, err := sc.Encode(e.State, to.NewerVersion)
+		if err != nil {
+			return fmt.Errorf("flow: key %q: state cannot be encoded: %w", key, err)
+		}
+		to.Encoded = &encoded
+	}
+	return nil
+}
+
+// Decode decodes the state of a key that is still encoded. Set preserveBytes if a
+// checkpoint shares the encoded bytes.
+func (sc *Codec) Decode(key string, e *Entry, preserveBytes bool) error {
+	data := e.Encoded.Data
+	if preserveBytes && !sc.ShallowCopySafe {
+		data = bytes.Clone(data) // the decoded state may alias its input
+	}
+	var state codecs.Pointer
+	err := usercode.Guard(func() (err error) {
+		state, err = sc.Untyped.Decode(data, e.Encoded.Version)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("flow: key %q: snapshot of version %d cannot be decoded: %w", key, e.Encoded.Version, err)
+	}
+	e.State, e.Encoded = state, nil
+	return nil
+}
+
+// EntryFromSnapshot converts a recovered snapshot, which must not be a tombstone, without decoding
+// the state.
+func EntryFromSnapshot(c codecs.Untyped, s persistence.Snapshot) (e *Entry, timers []timer.Timer, err error) {
+	tag := ""
+	var sequence *link.Sequence
+	for _, h := range s.Headers {
+		switch h.Key {
+		case format.FlowCodec:
+			tag = string(h.Value)
+		case format.FlowSequence:
+			if sequence, err = link.ParseSequence(h.Value); err != nil {
+				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: %w", s.LogOffset, s.Key, err)
+			}
+		case format.FlowTimers:
+			if timers, err = timer.Parse(string(h.Value)); err != nil {
+				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: header %s %q: %w", s.LogOffset, s.Key, format.FlowTimers, h.Value, err)
+			}
+		}
+	}
+	if tag == format.WaitingSuffix {
+		return &Entry{Source: s.SourceOffset, Sequence: sequence}, timers, nil
+	}
+	version, err := codecs.VersionOf(c, tag)
+	if err != nil { // not an error yet, because a later snapshot may replace this one
+		return &Entry{Source: s.SourceOffset, Encoded: &Encoded{[]byte(tag), unreadableVersion}}, timers, nil
+	}
+	return &Entry{Source: s.SourceOffset, Encoded: &Encoded{s.Value, version}, Sequence: sequence}, timers, nil
+}
+
+// ParseCollections returns the collections that a snapshot lists, without their entries.
+func ParseCollections(s persistence.Snapshot) (*entries.Set, error) {
+	set, err := entries.Parse(s.Headers)
+	if err != nil {
+		return nil, fmt.Errorf("flow: snapshot %d, key %q: %w", s.LogOffset, s.Key, err)
+	}
+	return set, nil
+}

@@ -1,0 +1,3 @@
+// Package keystate holds the keys of one partition in memory: their states, timers, collections and source offsets. It converts
+// them to and from snapshots. It does no I/O, and has no lock.
+package keystate

@@ -1,0 +1,150 @@
+package stats
+
+import (
+	"errors"
+	"log/slog"
+	"math/bits"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kafkafence/persistence/flow/internal/failure"
+	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/usercode"
+)
+
+// Stats is the engine's copy of flow.Stats, which has the documentation.
+type Stats struct {
+	Calls         Durations
+	DeadLetters   map[string]uint64
+	InFlight      int
+	Keys, Unsaved int
+	TimersDue     int
+	LateEvents    uint64
+	Watermark     time.Time
+}
+
+// Durations is the engine's copy of flow.Durations, which has the documentation.
+type Durations struct {
+	Total   time.Duration
+	Buckets [13]uint64
+}
+
+// Add adds the calls of another histogram.
+func (d *Durations) Add(more Durations) {
+	d.Total += more.Total
+	for i, n := range more.Buckets {
+		d.Buckets[i] += n
+	}
+}
+
+// LowerWatermark returns the earlier of two watermarks. The zero time stands for none.
+func LowerWatermark(a, b time.Time) time.Time {
+	if a.IsZero() || !b.IsZero() && b.Before(a) {
+		return b
+	}
+	return a
+}
+
+// Histogram is a Durations that can be read while it is updated.
+type Histogram struct {
+	total   atomic.Int64
+	buckets [len(Durations{}.Buckets)]atomic.Uint64
+}
+
+func (h *Histogram) Observe(d time.Duration) {
+	h.total.Add(int64(d))
+	h.buckets[min(max(bits.Len64(uint64(max(d-1, 0)/time.Microsecond))-1, 0)/2, len(h.buckets)-1)].Add(1)
+}
+
+func (h *Histogram) AddTo(to *Durations) {
+	to.Total += time.Duration(h.total.Load())
+	for i := range h.buckets {
+		to.Buckets[i] += h.buckets[i].Load()
+	}
+}
+
+// Registry aggregates Stats over the current and past partitions of a flow or transform. It is safe
+// for concurrent use.
+type Registry struct {
+	mu          sync.Mutex
+	released    Durations            // call durations of partitions that are no longer owned
+	live        map[int]func(*Stats) // per owned partition, a function that adds its metrics
+	nextID      int
+	deadLetters map[string]uint64
+	Logger      DeadLetterLogger
+}
+
+// AddPartition includes a partition's metrics until remove is called. Its call durations are kept
+// afterwards.
+func (f *Registry) AddPartition(add func(*Stats)) (remove func()) {
+	removeFromLogger := f.Logger.addPartition()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.live == nil {
+		f.live = make(map[int]func(*Stats))
+	}
+	id := f.nextID
+	f.nextID++
+	f.live[id] = add
+	return func() {
+		defer removeFromLogger()
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		delete(f.live, id)
+		var last Stats
+		add(&last)
+		f.released.Add(last.Calls)
+	}
+}
+
+var deadLetterCauses = [...]string{"error", "panic", "timer", "no key", "refused"}
+
+// ReportDeadLetter counts and logs a committed dead letter, and passes it to the user's callback.
+func (f *Registry) ReportDeadLetter(log *slog.Logger, callback func(*failure.Failure), e *failure.Failure) {
+	f.count(e)
+	f.Logger.report(log, callback, e)
+}
+
+func (f *Registry) count(e *failure.Failure) {
+	cause := "error"
+	_, panics := errors.AsType[*usercode.PanicError](e.Err)
+	_, refused := errors.AsType[failure.UnwritableError](e.Err)
+	switch {
+	case errors.Is(e.Err, failure.ErrNoKey):
+		cause = "no key"
+	case refused:
+		cause = "refused"
+	case e.Timer != "":
+		cause = "timer"
+	case panics:
+		cause = "panic"
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.deadLetters == nil {
+		f.deadLetters = make(map[string]uint64)
+	}
+	f.deadLetters[cause]++
+}
+
+func (f *Registry) Stats() Stats {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	s := Stats{Calls: f.released, DeadLetters: make(map[string]uint64)}
+	for _, cause := range deadLetterCauses {
+		s.DeadLetters[cause] = f.deadLetters[cause]
+	}
+	for _, add := range f.live {
+		add(&s)
+	}
+	return s
+}
+
+// EncodableWatermark replaces the end of time by the last time that JSON can encode.
+func EncodableWatermark(t time.Time) time.Time {
+	if t.UnixMilli() >= format.EndOfTime {
+		return time.UnixMilli(format.EndOfTime - 1).UTC()
+	}
+	return t
+}
