@@ -17,6 +17,7 @@ import (
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/format"
+	"github.com/kafkafence/persistence/internal/ownership"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -194,7 +195,7 @@ type transactionWatch struct {
 func (w *transactionWatch) inspect(ctx context.Context) {
 	m := w.m
 	starting := slices.DeleteFunc(m.assigned.Handles(), func(p *Partition) bool { return !p.isStarting() })
-	m.producers.Guard.Watch(m.snapshotPartitions(starting)...)
+	m.producers.Guard.Watch(snapshotPartitions(starting)...)
 	previouslyPending := w.pending
 	w.pending = withPendingOffset(ctx, starting)
 	if len(w.pending) > 0 {
@@ -222,16 +223,15 @@ func (w *transactionWatch) replaceProducerSoon(id string) {
 		return
 	}
 	p, _ := w.m.assigned.Find(partition)
-	if p != nil && p.wasTakenOver() {
-		p.commit.ReplaceProducerSoon()
+	if p != nil && p.own.WasTakenOver() {
+		p.own.Commit.ReplaceProducerSoon()
 	}
 }
 
 // isStarting reports whether the partition is in its takeover or recovery.
 func (p *Partition) isStarting() bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.mu.reason == nil && !p.mu.polled
+	state, polled := p.own.Status()
+	return state < ownership.Releasing && !polled
 }
 
 // withPendingOffset selects the partitions whose takeover waits for a stable offset.
@@ -242,7 +242,7 @@ func withPendingOffset(ctx context.Context, partitions []*Partition) []*Partitio
 	var lookups sync.WaitGroup
 	for i, p := range partitions {
 		lookups.Go(func() {
-			if !p.wasTakenOver() && slices.ContainsFunc(p.inputs.All, func(in *consumer.InputPartition) bool {
+			if !p.own.WasTakenOver() && slices.ContainsFunc(p.inputs.All, func(in *consumer.InputPartition) bool {
 				_, err := in.Topic.Committed.Get(ctx, p.id)
 				return errors.Is(err, kerr.UnstableOffsetCommit)
 			}) {
@@ -275,14 +275,14 @@ func (w *transactionWatch) reportPendingOffsets(ctx context.Context, waiting []*
 // pendingOffset returns why the takeover is waiting for a stable offset, or nil if it is not.
 func (w *transactionWatch) pendingOffset(p *Partition) error {
 	reasons := w.reasons.Load()
-	if reasons != nil && !p.wasTakenOver() {
+	if reasons != nil && !p.own.WasTakenOver() {
 		return (*reasons)[p]
 	}
 	return nil
 }
 
 // blockingTransaction returns an error that describes the transaction blocking the partition, or
-// nil. It sends no request. The caller must not hold p.mu.
+// nil. It sends no request.
 func (p *Partition) blockingTransaction() error {
 	return cmp.Or(p.m.producers.Guard.Err(p.id), p.m.transactions.pendingOffset(p))
 }

@@ -64,7 +64,7 @@ func (t *takeover) loadPlan(facts *reconcile.Facts) (plan reconcile.Plan, err er
 	if err != nil {
 		return plan, err
 	}
-	stored, handler, err := t.m.load(t.takeoverCtx, t.Partition, slices.Clone(group))
+	stored, handler, err := t.m.load(t.own.TakeoverCtx, t.Partition, slices.Clone(group))
 	if err == nil && (handler == nil || !slices.EqualFunc(group, stored, func(g, s Position) bool { return g.Topic == s.Topic })) {
 		err = fmt.Errorf("the loader must return a handler and one position for each input, in the order %v, but it returned %v", group, stored)
 	}
@@ -81,7 +81,7 @@ func (t *takeover) loadPlan(facts *reconcile.Facts) (plan reconcile.Plan, err er
 		if i > 0 {
 			f = &facts.Secondary[i-1]
 		}
-		err := t.retry(ctx, "listing log offsets", func() (err error) {
+		err := t.own.Retry(ctx, "listing log offsets", func() (err error) {
 			f.InputLog, err = in.Topic.SpanForCommit(ctx, t.id, wire.Commit{Offset: s.Offset, Epoch: s.LeaderEpoch})
 			return err
 		})
@@ -179,7 +179,7 @@ type ExternalHealth struct {
 // member is not ready, and the handler does not count as stuck, unless the error has a method HandlerBlocked(). It does not block.
 func (p *Partition) ReportExternal(h ExternalHealth) {
 	if p.isWaitingForExternal() {
-		p.markProgress() // HandlerTimeout starts again
+		p.own.MarkProgress() // HandlerTimeout starts again
 	}
 	h.Err = asTextError(h.Err)
 	p.external.Store(&h)

@@ -9,19 +9,14 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kerr"
-	"github.com/twmb/franz-go/pkg/kgo"
-
 	"github.com/kafkafence/persistence/internal/bounded"
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
-	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/reconcile"
 	"github.com/kafkafence/persistence/internal/restore"
 	"github.com/kafkafence/persistence/internal/topics"
-	"github.com/kafkafence/persistence/internal/wait"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -105,7 +100,7 @@ func (p *Partition) takeOver() error {
 // RecoveryStallTimeout, or when the release of the partition begins.
 func (t *takeover) phaseContext() (context.Context, context.CancelFunc) {
 	timeout := t.m.cfg.stallTimeout
-	return context.WithTimeoutCause(t.takeoverCtx, timeout, fmt.Errorf("the takeover did not finish within %v (RecoveryStallTimeout)", timeout))
+	return context.WithTimeoutCause(t.own.TakeoverCtx, timeout, fmt.Errorf("the takeover did not finish within %v (RecoveryStallTimeout)", timeout))
 }
 
 // prepare fences previous owners and looks up the facts to reconcile (steps 1 to 3).
@@ -121,10 +116,10 @@ func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 	if err = m.topics.CheckPartition(ctx, t.id); err != nil {
 		return facts, err
 	}
-	err = t.retry(ctx, "initializing the producer", func() error {
+	err = t.own.Retry(ctx, "initializing the producer", func() error {
 		next, err := m.producers.ForPartition(ctx, t.id)
-		if err == nil && !t.setProducer(next) {
-			err = t.checkWritable()
+		if err == nil && !t.own.SetProducer(next) {
+			err = t.own.CheckWritable()
 		}
 		return err
 	})
@@ -132,7 +127,7 @@ func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 		return facts, err
 	}
 	t.member = m.group.Current()
-	err = t.retry(ctx, "fetching the committed offset", func() (err error) {
+	err = t.own.Retry(ctx, "fetching the committed offset", func() (err error) {
 		t.lastCommit, err = t.fetchFinalCommit(ctx)
 		return err
 	})
@@ -141,13 +136,13 @@ func (t *takeover) prepare() (facts reconcile.Facts, err error) {
 	}
 	t.markNothingPending()
 	if meta, _ := format.ParseMetadata(t.lastCommit.Metadata); meta.CheckFormat() != nil {
-		return facts, t.formatError(meta.CheckFormat())
+		return facts, t.own.FormatError(meta.CheckFormat())
 	}
 	if err = topics.CheckCommitIsPrimary(t.Topic(), t.lastCommit); err != nil {
 		return facts, err
 	}
-	err = t.retry(ctx, "listing log offsets", func() (err error) {
-		facts, err = m.lookUpFacts(ctx, t.id, t.lastCommit)
+	err = t.own.Retry(ctx, "listing log offsets", func() (err error) {
+		facts, err = t.own.LookUpFacts(ctx, t.lastCommit)
 		if err != nil {
 			return err
 		}
@@ -221,11 +216,11 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 	}
 	for result.NeedScan || result.NeedTail {
 		// The scan has its own stall timeout, so it does not use phaseContext.
-		reader := t.newSnapshotReader()
+		reader := t.recovery.NewReader()
 		if result.NeedTail {
 			reader.TailOffsets = facts.Snapshots.End - result.TailFrom
 		}
-		summary, err := reader.Scan(t.takeoverCtx, facts.Snapshots.End)
+		summary, err := reader.Scan(t.own.TakeoverCtx, facts.Snapshots.End)
 		if err != nil {
 			return reconcile.Plan{}, err
 		}
@@ -238,7 +233,7 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 	}
 	if facts.Scanned != nil && !result.Rebuild {
 		if err := facts.Scanned.Kinds.Unknown; err != nil {
-			return reconcile.Plan{}, t.formatError(err)
+			return reconcile.Plan{}, t.own.FormatError(err)
 		}
 		t.hasCollections = facts.Scanned.Kinds.HasCollections
 		if err := topics.CheckPrimary(t.m.topics.All(), *facts.Scanned, t.m.topics.PrimaryUnproven); err != nil {
@@ -264,13 +259,31 @@ func (t *takeover) makePlan(facts reconcile.Facts) (reconcile.Plan, error) {
 		return reconcile.Plan{}, err
 	}
 	if result.Rebuild && !t.m.cfg.stateless {
-		keys, err := t.newSnapshotReader().KnownKeys(t.takeoverCtx, facts.Snapshots.End)
+		keys, err := t.recovery.NewReader().KnownKeys(t.own.TakeoverCtx, facts.Snapshots.End)
 		if err != nil {
 			return reconcile.Plan{}, err
 		}
 		t.rebuildKeys = keys
 	}
 	return result, nil
+}
+
+// copyHasValidSources reports whether the takeover would scan the snapshots only for SourceAboveInput, and
+// the local copy shows that no source offset is above its input.
+func (t *takeover) copyHasValidSources(facts reconcile.Facts) bool {
+	copies := t.m.copies.Load()
+	if copies == nil || decide(facts, t.m.cfg.choiceWithoutSourceScan).NeedScan {
+		return false
+	}
+	return t.recovery.CopyHasValidSources(copies, facts)
+}
+
+// choiceWithoutSourceScan is like choice, but leaves SourceAboveInput to the recovery.
+func (c *config) choiceWithoutSourceScan(m Mismatch) Choice {
+	if m == SourceAboveInput {
+		return Fail
+	}
+	return c.choice(m)
 }
 
 // reportMismatch logs and traces a mismatch and the choice applied to it.
@@ -304,16 +317,17 @@ func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
 		Topic: t.Topic(), Partition: t.id, SnapshotTopic: m.topics.Snapshot.Name, SnapshotID: facts.SnapshotID, LogStart: facts.Snapshots.Start,
 		MaxRecords: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes, ReuseRecords: !m.cfg.user.SeesProducedRecords(),
 		Timeout: m.cfg.txnTimeout, FenceWait: commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()),
-		Linger: m.cfg.linger, Broker: t.broker(), Shared: m.shared, Queue: t.queue, Offsets: inputOffsets, Hooks: t.commitHooks(), Log: t.log,
+		Linger: m.cfg.linger, Broker: t.own.Broker(m.assigned.HasEnded, t.traceRenewal), Shared: m.shared, Queue: t.own.Queue, Offsets: inputOffsets, Hooks: t.commitHooks(), Log: t.log,
 		Owner: newOwnerID(), Since: t.began.Unix(), Address: m.cfg.address, InputID: facts.InputID, Secondary: m.topics.All()[1:],
-		Inherited: t.lastCommit, Member: t.member, LogEnd: end, Rebuild: len(t.rebuildKeys) > 0, EndOwnership: t.onFenced,
-		CurrentLogStart: t.snapshotLogStart, StoresPosition: m.cfg.step != nil,
+		Inherited: t.lastCommit, Member: t.member, LogEnd: end, Rebuild: len(t.rebuildKeys) > 0, EndOwnership: t.own.OnFenced,
+		CurrentLogStart: t.own.SnapshotLogStart, StoresPosition: m.cfg.step != nil,
 	}
 	previous, hasState := format.ParseMetadata(t.lastCommit.Metadata)
 	if !hasState && t.position != "" {
 		previous, hasState = format.ParseMetadata(t.position)
 	}
-	if t.hasEarlierCommit = hasState; hasState && !plan.Rebuild {
+	t.hasEarlierCommit = hasState
+	if hasState && !plan.Rebuild {
 		cfg.FormerInputs = previous.RemovedInputs(m.cfg.user.Topics)
 	}
 	cfg.Format = t.snapshotFormat(previous, plan)
@@ -323,22 +337,22 @@ func (t *takeover) claim(facts reconcile.Facts, plan reconcile.Plan) error {
 	if t.history == "" && m.cfg.store != nil {
 		t.history = newOwnerID()
 	}
-	cfg.History, cfg.RecoversKeys = t.history, t.recoveryHint(previous.RecoversKeys)
+	cfg.History, cfg.RecoversKeys = t.history, t.tracker.RecoveryHint(previous.RecoversKeys)
 	if err := t.beginBounded(&cfg, previous, plan); err != nil {
 		return fmt.Errorf("persistence: taking over %v: %w", t, err)
 	}
-	t.commit = commit.NewGroupCommit(cfg)
+	t.own.Commit = commit.NewGroupCommit(cfg)
 	if !plan.Rebuild {
-		t.commit.RaiseWatermark(previous.Watermark)
+		t.own.Commit.RaiseWatermark(previous.Watermark)
 		if previous.Grace != nil {
-			t.commit.SetGrace(*previous.Grace)
+			t.own.Commit.SetGrace(*previous.Grace)
 		}
 	}
 	if cfg.Rebuild {
 		t.rebuilding.Store(true)
 		return nil
 	}
-	return t.retry(ctx, "committing the resume offset", func() error { return t.commit.Claim(ctx) })
+	return t.own.Retry(ctx, "committing the resume offset", func() error { return t.own.Commit.Claim(ctx) })
 }
 
 // beginBounded sets the ends of a bounded run, which the claim commits. A run that is not bounded drops those of an
@@ -356,17 +370,6 @@ func (t *takeover) beginBounded(cfg *commit.Config, previous format.Metadata, pl
 	}
 	cfg.Bounded = t.bounded.State
 	return t.bounded.Begin(previous, inputs)
-}
-
-// snapshotLogStart returns the snapshot log's start offset after a write. It asks the leader only if the Produce
-// response omitted the offset.
-func (p *Partition) snapshotLogStart(ctx context.Context) (int64, error) {
-	topic := p.m.topics.Snapshot.Name
-	if start := p.m.producers.LogStart(topic, p.id); start >= 0 {
-		return start, nil
-	}
-	start, _, err := p.m.topics.List(ctx, topic, p.id, wire.LogStart, false)
-	return start, err
 }
 
 // snapshotFormat returns the format for the ownership's first commit. The records decide if the previous commit
@@ -406,7 +409,7 @@ func (t *takeover) beginAt(ctx context.Context, in *consumer.InputPartition, res
 // startPosition is like startOffset, but retries.
 func (t *takeover) startPosition(ctx context.Context, in *consumer.InputPartition, log wire.Span) (offsets.Position, error) {
 	start := offsets.Position{Epoch: wire.NoEpoch}
-	err := t.retry(ctx, "resolving the start offset", func() (err error) {
+	err := t.own.Retry(ctx, "resolving the start offset", func() (err error) {
 		start.Offset, err = t.startOffset(ctx, in, log)
 		return err
 	})
@@ -426,122 +429,4 @@ func (t *takeover) startOffset(ctx context.Context, in *consumer.InputPartition,
 		return log.Start, nil
 	}
 	return in.Topic.OffsetAt(ctx, in.ID, policy.Timestamp)
-}
-
-// deleteSnapshots writes a tombstone for each of rebuildKeys, in transactions that are small enough
-// to finish under a quota. All but the last mark the rebuild as incomplete, in the commit and in the
-// tombstones, so that the next owner continues it after a crash; see RebuildInterrupted.
-func (p *Partition) deleteSnapshots() error {
-	keys, total := p.rebuildKeys, len(p.rebuildKeys)
-	if total == 0 {
-		return nil
-	}
-	p.rebuildKeys = nil
-	for budget := minDeleteBytes; len(keys) > 0; {
-		if err := p.releaseReason(); err != nil {
-			return err
-		}
-		n := 0
-		budget = min(budget, p.m.cfg.maxBytes)
-		for bytes := 0; n < min(len(keys), p.m.cfg.maxWrites) && bytes < budget; n++ {
-			bytes += len(keys[n].Key) + maxHeaderOverhead
-		}
-		tombstones := make([]Snapshot, n)
-		for i := range tombstones {
-			tombstones[i] = Snapshot{Key: keys[i].Key, SourceOffset: offsets.NoPosition, rebuild: true, partial: n < len(keys)}
-			if kind := keys[i].Kind; kind != format.KindSnapshot {
-				tombstones[i].Headers = []kgo.RecordHeader{kind.Header()}
-			}
-		}
-		began := time.Now()
-		if err := p.Apply(p.handlerCtx, Batch{Snapshots: tombstones}); err != nil {
-			return fmt.Errorf("deleting snapshots for a rebuild: %w", err)
-		}
-		keys, budget = keys[n:], nextDeleteBytes(budget, time.Since(began), p.m.cfg.txnTimeout)
-	}
-	p.rebuilding.Store(false)
-	p.log.Warn("deleted all snapshots for a rebuild", "keys", total, "resume", p.Resume())
-	return nil
-}
-
-// minDeleteBytes is the initial and minimum size of the transactions of deleteSnapshots.
-const minDeleteBytes = 64 << 10
-
-// nextDeleteBytes sizes the next transaction of deleteSnapshots, aiming for 1/16 to 1/4 of the
-// transaction timeout.
-func nextDeleteBytes(bytes int, took, timeout time.Duration) int {
-	switch {
-	case took < timeout/16:
-		return bytes * 2
-	case took > timeout/4:
-		return max(bytes/2, minDeleteBytes)
-	}
-	return bytes
-}
-
-// retry calls try with backoff until it succeeds, the error is not retriable, or ctx is canceled.
-// operation names the step in logs and errors.
-func (p *Partition) retry(ctx context.Context, operation string, try func() error) error {
-	var lastBrokerErr errdefs.LastBrokerError
-	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, time.Second) {
-		err := lastBrokerErr.Explain(try())
-		switch {
-		case err == nil:
-			return nil
-		case ctx.Err() != nil:
-			err = errdefs.WithCause(context.Cause(ctx), err)
-		case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
-			return err
-		case errors.Is(err, kerr.UnknownTopicID) && p.m.topics.IsRecreated(ctx):
-			// UnknownTopicID alone could also come from a broker with stale metadata, and is retried.
-			err = fmt.Errorf("an input topic was deleted and created again while this member was running: %w", err)
-		case !errdefs.IsNonRetriable(err):
-			p.log.Warn("takeover: "+operation+" failed; retrying", "error", err)
-			wait.Sleep(ctx, pause)
-			continue
-		}
-		if err := p.releaseReason(); err != nil {
-			return err
-		}
-		return fmt.Errorf("persistence: taking over %v: %s: %w", p, operation, err)
-	}
-}
-
-// lookUpFacts fetches the log bounds and the secondary inputs' commits for decide. committed is
-// the primary input's commit. It reads no snapshots.
-func (m *Module) lookUpFacts(ctx context.Context, partition int32, committed wire.Commit) (reconcile.Facts, error) {
-	t := m.topics
-	f := reconcile.Facts{Stateless: m.cfg.stateless, Step: m.cfg.step, SnapshotTopic: t.Snapshot.Name, Partition: partition,
-		InputFacts: reconcile.InputFacts{Input: t.Primary().Name, InputID: format.TopicID(t.Primary().ID), Committed: committed}, SnapshotID: format.TopicID(t.Snapshot.ID)}
-	err := wait.Concurrently(func() (err error) {
-		if !m.cfg.stateless {
-			f.Snapshots, err = wire.ReadSpan(ctx, t.List, t.Snapshot.Name, partition)
-		}
-		return err
-	}, func() (err error) {
-		f.InputLog, err = t.Primary().SpanForCommit(ctx, partition, committed)
-		return err
-	}, func() (err error) {
-		f.Secondary, err = m.lookUpSecondary(ctx, partition)
-		return err
-	})
-	return f, err
-}
-
-// lookUpSecondary fetches the commit and log bounds of each secondary input. One transaction commits
-// the offsets of all inputs, so these commits are final once the primary input's is.
-func (m *Module) lookUpSecondary(ctx context.Context, partition int32) ([]reconcile.InputFacts, error) {
-	inputs := m.topics.Inputs()[1:]
-	all, lookups := make([]reconcile.InputFacts, len(inputs)), make([]func() error, len(inputs))
-	for i, in := range inputs {
-		f := &all[i]
-		f.Input, f.InputID = in.Name, format.TopicID(in.ID)
-		lookups[i] = func() (err error) {
-			if f.Committed, err = in.Committed.Stable(ctx, partition); err == nil {
-				f.InputLog, err = in.SpanForCommit(ctx, partition, f.Committed)
-			}
-			return err
-		}
-	}
-	return all, wait.Concurrently(lookups...)
 }

@@ -1,12 +1,10 @@
 package persistence
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"slices"
 	"time"
 
@@ -14,20 +12,17 @@ import (
 
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
-	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/diagnose"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/keyorder"
-	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/pollloop"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/topics"
-	"github.com/kafkafence/persistence/internal/wait"
-	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // This file holds the write API. It validates batches and submits them to internal/commit, where one
 // goroutine per partition combines all queued writes into a fenced transaction. The adapters at the
-// end connect that package to Kafka and to the public types.
+// end connect that package to the public types.
 
 // Snapshot is the complete state of one key, stored as one record in the snapshot topic. Prefer
 // [NewSnapshot] to a struct literal.
@@ -48,15 +43,17 @@ type Snapshot struct {
 	LogOffset int64
 	Timestamp time.Time
 
-	rebuild     bool       // this is a tombstone written by a rebuild
-	partial     bool       // the rebuild needs more transactions after this one
-	sourceTopic string     // topic of the event passed to NewSnapshot; empty if unknown
-	polledBy    *Partition // the ownership that polled the event behind this snapshot; nil if none did
-	sources     *[]byte    // the FlowSources header that Update has set, in case Headers is replaced; may be nil
+	rebuild bool // this is a tombstone written by a rebuild
+	partial bool // the rebuild needs more transactions after this one
+	origin  pollloop.Origin
+}
 
-	read   *keyorder.Read   // the call of Module.Recover that this snapshot derives from; may be nil
-	event  *consumer.Polled // the polled event behind this snapshot; nil unless Module.Recover is used
-	ownKey bool             // Key is the key of event
+func (s *Snapshot) internal() pollloop.Snapshot {
+	return pollloop.Snapshot{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset, Headers: s.Headers, Origin: s.origin}
+}
+
+func publicSnapshot(s *pollloop.Snapshot) Snapshot {
+	return Snapshot{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset, Headers: s.Headers, origin: s.Origin}
 }
 
 // NewSnapshot returns the snapshot of a key after an event of the primary input. event may be nil if
@@ -65,13 +62,8 @@ type Snapshot struct {
 // It is safer than a struct literal, in which an omitted SourceOffset claims that the event at
 // offset 0 has been folded in.
 func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
-	s := Snapshot{Key: key, Value: value, SourceOffset: offsets.NoPosition}
-	if event != nil {
-		s.SourceOffset, s.sourceTopic, s.polledBy = event.Offset, event.Topic, partitionOf(event.Context)
-	}
-	if p := s.polledBy; p != nil && p.cache.Used() {
-		s.event, s.ownKey = p.outstanding.From(event.Context), bytes.Equal(key, event.Key)
-	}
+	s := Snapshot{Key: key, Value: value}
+	s.SourceOffset = s.origin.SetEvent(event, key)
 	return s
 }
 
@@ -84,27 +76,9 @@ func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 // not the event's. If a later event was written there first, finishing this one fails with [ErrKeyOrder].
 // So do not call it on a key that the event only reads.
 func (s Snapshot) Contains(event *kgo.Record) bool {
-	p := partitionOf(event.Context)
-	if p != nil && s.read != nil {
-		p.meet(event.Context, &s, true)
-	}
-	return event.Offset <= s.sourceOf(event.Topic, p == nil || event.Topic == p.Topic())
+	state := s.internal()
+	return state.Contains(event)
 }
-
-// sourceOf returns the source offset of an input, or a negative number if there is none.
-func (s Snapshot) sourceOf(topic string, isPrimary bool) int64 {
-	switch {
-	case !isPrimary:
-		s.restoreSources()
-		return format.SourceOf(s.Headers, topic)
-	case s.isZero():
-		return offsets.NoPosition
-	}
-	return s.SourceOffset
-}
-
-// isZero reports whether s describes no key, like the result of a failed map lookup.
-func (s *Snapshot) isZero() bool { return s.Key == nil && s.Value == nil && s.SourceOffset == 0 }
 
 // Update returns the key's next snapshot, after a polled event of any input. event may be nil if no event
 // caused the change. A nil value deletes the key. value is not copied. The zero Snapshot stands for the
@@ -114,56 +88,9 @@ func (s *Snapshot) isZero() bool { return s.Key == nil && s.Value == nil && s.So
 // consume. The offsets of secondary inputs are in a header, which a write restores if it is removed,
 // replaced or repeated.
 func (s Snapshot) Update(event *kgo.Record, value []byte) Snapshot {
-	if s.isZero() {
-		if s.SourceOffset = offsets.NoPosition; event != nil {
-			s.Key = event.Key
-		}
-	}
-	next := NewSnapshot(event, s.Key, value)
-	if next.read = s.read; s.read != nil && next.polledBy != nil {
-		next.polledBy.meet(event.Context, &s, false)
-	}
-	var sources []byte
-	if p := next.polledBy; p != nil && len(p.inputs.All) > 1 {
-		// Every key contains the events below the committable offsets, even if its tombstone was forgotten.
-		for _, in := range p.inputs.All {
-			offset := in.Offsets.Committable().Offset - 1
-			if in.Topic.Name == event.Topic {
-				offset = max(offset, event.Offset)
-			}
-			if in == p.inputs.Primary {
-				next.SourceOffset, next.sourceTopic = offset, in.Topic.Name
-			} else {
-				sources = format.AppendSource(sources, in.Topic.Name, offset)
-			}
-		}
-	}
-	next.SourceOffset = max(next.SourceOffset, s.SourceOffset)
-	s.restoreSources()
-	if sources = format.MergeSources(sources, s.Headers); sources != nil {
-		next.Headers, next.sources = []kgo.RecordHeader{{Key: format.FlowSources, Value: sources}}, new(sources)
-	}
-	return next
-}
-
-// restoreSources gives s a single header with the source offsets of secondary inputs, which includes those
-// that Update has set. It does not modify the elements of s.Headers, and reports whether s has changed.
-func (s *Snapshot) restoreSources() (changed bool) {
-	var atLeast []byte
-	if s.sources != nil {
-		atLeast = *s.sources
-	}
-	s.Headers, changed = format.RaiseSources(s.Headers, atLeast)
-	return changed
-}
-
-// raiseSources raises the source offsets of s to at least those of floor, and reports whether s has changed.
-func (s *Snapshot) raiseSources(floor *Snapshot) (changed bool) {
-	s.Headers, changed = format.RaiseSources(s.Headers, format.MergeSources(nil, floor.Headers))
-	if floor.SourceOffset > max(s.SourceOffset, offsets.NoPosition) {
-		s.SourceOffset, changed = floor.SourceOffset, true
-	}
-	return changed
+	state := s.internal()
+	next := state.Update(event, value)
+	return publicSnapshot(&next)
 }
 
 // Batch holds the snapshots, output records and input offsets that [Partition.Apply] commits
@@ -186,12 +113,8 @@ type Batch struct {
 	Events []context.Context
 }
 
-// through returns Through for 0, and the elements of FurtherThrough from 1 on.
-func (b *Batch) through(i int) *kgo.Record {
-	if i == 0 {
-		return b.Through
-	}
-	return b.FurtherThrough[i-1]
+func (b *Batch) through() pollloop.Through {
+	return pollloop.Through{Last: b.Through, Further: b.FurtherThrough}
 }
 
 // Write commits snapshots to the partition that ctx belongs to, like [Partition.Write]. ctx must be or
@@ -222,7 +145,7 @@ func (m *Module) Apply(ctx context.Context, b Batch) error {
 	}
 	var overtaken *kgo.Record
 	if err == nil {
-		overtaken, err = p.checkPolled(&b)
+		overtaken, err = b.checkPolled(p.tracker)
 	}
 	if err != nil {
 		return p.writeError(err)
@@ -230,66 +153,24 @@ func (m *Module) Apply(ctx context.Context, b Batch) error {
 	if c := consumer.PolledFrom(ctx); c != nil && c.Hooked() {
 		b.Events = append(slices.Clip(b.Events), ctx)
 	}
-	err = p.onceJoined(ctx, func() error { return p.Apply(ctx, b) })
-	if overtaken != nil { // only now, so that the event's effects are not lost
-		m.fail(overtakenError(overtaken))
-	}
+	err = p.own.OnceJoined(ctx, func() error { return p.Apply(ctx, b) })
+	p.tracker.FailIfPassed(overtaken)
 	return p.markIfReleased(err)
 }
 
-func overtakenError(r *kgo.Record) error {
-	return fmt.Errorf("persistence: the offset of partition %d of %s passed record %d before that was processed, so a crash could have lost it; "+
-		"Batch.Through completes all earlier records, so use Done for records that finish out of order", r.Partition, r.Topic, r.Offset)
-}
-
-// onceJoined calls write, and repeats it after ErrNotJoined until the member has rejoined, the ownership
-// has ended or TransactionTimeout has passed.
-func (p *Partition) onceJoined(ctx context.Context, write func() error) error {
-	err := write()
-	for pause, waited := time.Duration(0), time.Duration(0); err != nil && errors.Is(err, ErrNotJoined) && waited < p.m.cfg.txnTimeout; waited += pause {
-		pause = wait.Backoff(pause, 250*time.Millisecond)
-		wait.Sleep(ctx, pause)
-		err = write()
-	}
-	return err
-}
-
-// checkPolled verifies that this ownership polled all events that a batch refers to. overtaken is a
-// Through record that the committable offset has passed too early, or nil.
-func (p *Partition) checkPolled(b *Batch) (overtaken *kgo.Record, err error) {
+// checkPolled verifies that t has polled all events that the batch refers to. overtaken is as for t.MarkThrough.
+func (b *Batch) checkPolled(t *pollloop.Tracker) (overtaken *kgo.Record, err error) {
 	for i := range b.Snapshots {
-		if s := &b.Snapshots[i]; s.sourceTopic != "" && s.polledBy != p {
-			return nil, foreignEventError(s)
+		if b.Snapshots[i].origin.IsForeign(t) {
+			return nil, foreignEventError(&b.Snapshots[i])
 		}
 	}
-	for i := range len(b.FurtherThrough) + 1 {
-		r := b.through(i)
-		if r == nil {
-			continue
-		}
-		c, err := p.outstanding.Find(r)
-		if err != nil {
-			return nil, fmt.Errorf("invalid Batch.Through: %w", err)
-		}
-		if c.MarkThrough() {
-			overtaken = r
-		}
-	}
-	return overtaken, nil
+	return t.MarkThrough(b.through())
 }
 
 func foreignEventError(s *Snapshot) error {
 	return fmt.Errorf("the snapshot of key %.64q was created from offset %d of %s, but %w, so the write would not be fenced; "+
-		"consume with Module.Poll or Partition.Poll, and pass the same record's Context", s.Key, s.SourceOffset, s.sourceTopic, consumer.ErrNotPolled)
-}
-
-// warnOfUnpolledEvent logs, once per ownership, that a handler writes the snapshot of an event that it has
-// not polled. That is right for an import, but not for an event that another consumer is processing.
-func (p *Partition) warnOfUnpolledEvent(s *Snapshot) {
-	if !p.warnedUnpolled.Swap(true) {
-		p.log.Warn("a snapshot names an event that this ownership has not polled; that is expected for an import, but the events of another consumer are not fenced, so consume with Module.Poll or Partition.Poll",
-			"source_offset", s.SourceOffset)
-	}
+		"consume with Module.Poll or Partition.Poll, and pass the same record's Context", s.Key, s.SourceOffset, s.origin.Topic, consumer.ErrNotPolled)
 }
 
 // Write commits snapshots in one transaction, together with the offsets passed to
@@ -332,12 +213,12 @@ func (p *Partition) Delete(ctx context.Context, key []byte, sourceOffset int64) 
 // A batch is never split across transactions, whatever its size. A batch with only Through commits
 // that offset. An empty batch sends nothing, but fails if the ownership has ended.
 func (p *Partition) Apply(ctx context.Context, b Batch) error {
-	p.activeCalls.Add(1)
+	p.own.ActiveCalls.Add(1)
 	defer func() {
-		p.markProgress()
-		p.activeCalls.Add(-1)
+		p.own.MarkProgress()
+		p.own.ActiveCalls.Add(-1)
 	}()
-	admitted, err := p.admit(ctx, &b, false)
+	admitted, err := b.admit(ctx, p.tracker, false)
 	if err != nil {
 		return p.writeError(err)
 	}
@@ -346,168 +227,40 @@ func (p *Partition) Apply(ctx context.Context, b Batch) error {
 	return err
 }
 
-// admit checks a batch against the reads of Module.Recover, and keeps its source offsets from going back. It
-// replaces b.Snapshots if one has to change. The caller must call End on the result when the write has ended.
-func (p *Partition) admit(ctx context.Context, b *Batch, submitted bool) (admitted *keyorder.Write, err error) {
-	var changes []keyorder.Change
-	if p.cache.Used() {
-		var one [1]keyorder.Change // saves an allocation
-		if changes = one[:]; len(b.Snapshots) != 1 {
-			changes = make([]keyorder.Change, len(b.Snapshots))
-		}
-		if admitted, err = p.checkOrder(ctx, b, submitted, changes); err != nil {
-			return nil, p.failIfOvertaken(err)
-		}
-	}
-	var earlier map[string]int // the index of the batch's last snapshot of each key so far
-	if len(changes) > 1 {
-		earlier = make(map[string]int, len(changes))
+// admit passes the batch to t.Admit. It replaces b.Snapshots if one has to change.
+func (b *Batch) admit(ctx context.Context, t *pollloop.Tracker, submitted bool) (*keyorder.Write, error) {
+	if len(b.Snapshots) == 1 && !t.NeedsAdmit(&b.Snapshots[0].origin, len(b.Snapshots[0].Headers)) {
+		return nil, nil
 	}
 	copied := false
-	for i := range b.Snapshots {
-		if s := &b.Snapshots[i]; s.sources == nil && len(s.Headers) < 2 && (changes == nil || len(changes) == 1 && s.followsRead(&changes[0])) {
-			continue
+	get := func(i int) pollloop.Snapshot { return b.Snapshots[i].internal() }
+	return t.Admit(ctx, b.through(), submitted, len(b.Snapshots), get, func(i int, source int64, headers []kgo.RecordHeader) {
+		if !copied {
+			b.Snapshots = append([]Snapshot(nil), b.Snapshots...) // slices.Clone would move the caller's slice to the heap
+			copied = true
 		}
-		s := b.Snapshots[i]
-		changed := s.restoreSources()
-		if changes != nil {
-			var floor Snapshot
-			if j, found := earlier[string(s.Key)]; found {
-				floor = b.Snapshots[j]
-			} else if floor, err = p.sourceFloor(&changes[i]); err != nil {
-				admitted.End(true)
-				return nil, err
-			}
-			// A blind write of a replayed event resets the key, so the events after it must be replayed too.
-			if changes[i].Basis != nil || !floor.containsEventOf(&s, changes[i].Event) {
-				changed = s.raiseSources(&floor) || changed
-			}
-		}
-		if changed {
-			if !copied {
-				b.Snapshots, copied = append([]Snapshot(nil), b.Snapshots...), true // slices.Clone would move the caller's slice to the heap
-			}
-			b.Snapshots[i] = s
-		}
-		if earlier != nil {
-			earlier[string(s.Key)] = i
-		}
-	}
-	return admitted, nil
-}
-
-// checkOrder passes a batch to package keyorder, and sets one change for each snapshot.
-func (p *Partition) checkOrder(ctx context.Context, b *Batch, submitted bool, changes []keyorder.Change) (*keyorder.Write, error) {
-	for i := range len(b.FurtherThrough) + 1 {
-		r := b.through(i)
-		if r == nil {
-			continue
-		}
-		if err := p.checkThrough(r); err != nil {
-			return nil, err
-		}
-	}
-	polled := p.outstanding.From(ctx)
-	caller := polled.Order()
-	for i := range b.Snapshots {
-		s := &b.Snapshots[i]
-		changes[i] = keyorder.Change{Key: s.Key, Read: s.read, Caller: caller, Delete: s.Value == nil, Submitted: submitted}
-		cause := polled
-		switch {
-		case s.event != nil && s.polledBy == p:
-			changes[i].Event, changes[i].OwnKey = s.event.Order(), s.ownKey
-			cause = s.event
-		case caller != nil && caller.Input == 0 && caller.Offset == s.SourceOffset: // a struct literal
-			changes[i].Event, changes[i].Presumed = caller, true
-		}
-		changes[i].Finished = s.read == nil && cause != nil && cause.IsDone()
-		changes[i].Through = b.completes(changes[i].Event)
-	}
-	return p.order.BeginWrite(changes)
-}
-
-// completes reports whether Through or FurtherThrough covers an event, or is set at all if event is nil.
-func (b *Batch) completes(event *keyorder.Record) bool {
-	for i := range len(b.FurtherThrough) + 1 {
-		if r := b.through(i); r != nil && (event == nil || r.Topic == event.Topic && r.Offset >= event.Offset) {
-			return true
-		}
-	}
-	return false
-}
-
-// checkThrough returns an error if finishing r and all earlier records of its input would lose an overtaken
-// record. It accepts a record of another partition, which the callers reject themselves.
-func (p *Partition) checkThrough(r *kgo.Record) error {
-	in, err := p.inputs.InputOf(r)
-	if err != nil {
-		return nil
-	}
-	if c := p.outstanding.From(r.Context); c != nil {
-		if err := p.order.CheckFinish(c.Order(), r.Key); err != nil {
-			return err
-		}
-	}
-	return p.order.CheckThrough(slices.Index(p.inputs.All, in), r.Offset)
-}
-
-// followsRead reports whether a change is known to keep its key's source offsets from going back.
-func (s *Snapshot) followsRead(change *keyorder.Change) bool {
-	return change.Unchanged && change.Basis.Sources == nil && change.Basis.Source <= s.SourceOffset
-}
-
-// sourceFloor returns a snapshot with the source offsets that a key is known to have before a change.
-func (p *Partition) sourceFloor(change *keyorder.Change) (floor Snapshot, err error) {
-	floor.Key, floor.SourceOffset = change.Key, offsets.NoPosition
-	if !change.Unchanged {
-		var submitted bool
-		if submitted, err = p.fillSubmitted(&floor); err == nil && !submitted {
-			if cached, found, loaded := p.cache.Peek(change.Key); loaded {
-				err = p.fill(&floor, cached, found)
-			}
-		}
-	}
-	if r := change.Basis; r != nil {
-		floor.SourceOffset = max(floor.SourceOffset, r.Source)
-		floor.Headers, _ = format.RaiseSources(floor.Headers, r.Sources)
-	}
-	return floor, err
-}
-
-// containsEventOf reports whether s already contains the event behind next. event is nil if it was not polled.
-func (s *Snapshot) containsEventOf(next *Snapshot, event *keyorder.Record) bool {
-	if event != nil {
-		return event.Offset <= s.sourceOf(event.Topic, event.Input == 0)
-	}
-	return next.SourceOffset >= 0 && next.SourceOffset <= s.SourceOffset
-}
-
-// failIfOvertaken returns err, and fails the module if err reports an overtaken record. No retry can finish
-// that record, so the partition would otherwise stop.
-func (p *Partition) failIfOvertaken(err error) error {
-	if err != nil && errors.Is(err, keyorder.ErrOvertaken) {
-		p.failOrderOnce.Do(func() { p.m.fail(fmt.Errorf("persistence: %v: %w", p, err)) })
-	}
-	return err
+		b.Snapshots[i].SourceOffset = source
+		b.Snapshots[i].Headers = headers
+	})
 }
 
 // write validates a batch, queues it and waits for the result.
 func (p *Partition) write(ctx context.Context, b Batch) error {
 	w, err := p.newWrite(b)
 	if err == nil {
-		err = cmp.Or(ctx.Err(), p.checkCallable())
+		err = cmp.Or(ctx.Err(), p.own.CheckCallable())
 	}
 	if err == nil && w.Records() == 0 && w.Through == nil {
 		return nil
 	}
-	if lease := p.lease.Load(); err == nil && lease != nil && len(b.Snapshots) > 0 {
+	if lease := p.own.Lease.Load(); err == nil && lease != nil && len(b.Snapshots) > 0 {
 		err = lease.AwaitRoom(ctx)
 	}
 	if err != nil {
 		return p.writeError(err)
 	}
-	if err = p.queue.Submit(ctx, p.handlerCtx, w, p.writeError); err != nil && errors.Is(err, ErrUnknownOutcome) {
-		p.cache.Doubt()
+	if err = p.own.Queue.Submit(ctx, p.own.HandlerCtx, w, p.writeError); err != nil && errors.Is(err, ErrUnknownOutcome) {
+		p.tracker.Doubt()
 	}
 	return err
 }
@@ -519,9 +272,6 @@ func (p *Partition) write(ctx context.Context, b Batch) error {
 // Context derives from that one is placed by the same key.
 func PlaceBy(output *kgo.Record, key []byte) { producer.PlaceBy(output, key) }
 
-// maxHeaderOverhead is an upper bound on the bytes that the library's headers add to a snapshot.
-const maxHeaderOverhead = 200
-
 // newWrite validates a batch and converts it to a commit.Write.
 //
 // Callers often start one goroutine per write, and growing its stack is a measurable cost. Error
@@ -532,7 +282,7 @@ func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
 	if err != nil {
 		return nil, err
 	}
-	through, err := p.throughPositions(b)
+	through, err := b.through().Positions(p.inputs)
 	if err != nil {
 		return nil, err
 	}
@@ -574,44 +324,17 @@ func (p *Partition) checkRecords(b *Batch) (snapshotBytes, outputBytes int, err 
 	return snapshotBytes, outputBytes, nil
 }
 
-// throughPositions returns, for each input, the position after the last record that the batch
-// completes, or NoPosition. It returns nil if the batch completes no record.
-func (p *Partition) throughPositions(b Batch) ([]offsets.Position, error) {
-	if b.Through == nil && len(b.FurtherThrough) == 0 {
-		return nil, nil
-	}
-	positions := make([]offsets.Position, len(p.inputs.All))
-	for i := range positions {
-		positions[i].Offset = offsets.NoPosition
-	}
-	for i := range len(b.FurtherThrough) + 1 {
-		r := b.through(i)
-		if r == nil {
-			continue
-		}
-		in, err := p.inputs.InputOf(r)
-		if err != nil {
-			return nil, fmt.Errorf("invalid Batch.Through: %w", err)
-		}
-		index := slices.Index(p.inputs.All, in)
-		if next := offsets.After(r); next.Offset > positions[index].Offset {
-			positions[index] = next
-		}
-	}
-	return positions, nil
-}
-
 // checkSnapshot validates a snapshot and returns its approximate size in bytes. limit applies to the
 // size without the library's headers.
 func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 	if len(s.Key) == 0 {
 		return 0, errNoKey
 	}
-	if s.sourceTopic != "" && s.sourceTopic != p.Topic() {
-		return 0, fmt.Errorf("snapshot was created from a record of topic %s, but SourceOffset must refer to the primary input %s; pass NewSnapshot a record of that topic, or nil", s.sourceTopic, p.Topic())
+	if s.origin.Topic != "" && s.origin.Topic != p.Topic() {
+		return 0, fmt.Errorf("snapshot was created from a record of topic %s, but SourceOffset must refer to the primary input %s; pass NewSnapshot a record of that topic, or nil", s.origin.Topic, p.Topic())
 	}
-	if s.sourceTopic != "" && s.polledBy != p && !p.outstanding.HasPolled(s.SourceOffset) {
-		p.warnOfUnpolledEvent(s)
+	if s.origin.IsForeign(p.tracker) {
+		p.tracker.WarnIfUnpolled(s.SourceOffset)
 	}
 	for _, h := range s.Headers {
 		if format.Reserved(h.Key) && (h.Key != format.KindHeader || !s.rebuild && !p.collections.Load()) {
@@ -622,7 +345,7 @@ func (p *Partition) checkSnapshot(s *Snapshot, limit int) (int, error) {
 	if n > limit {
 		return 0, p.m.topics.Limits.TooLarge(p.m.cfg.snapshotTopic, n, limit)
 	}
-	return n + maxHeaderOverhead, nil
+	return n + commit.MaxHeaderOverhead, nil
 }
 
 // checkOutput validates an output and returns its size in bytes. It sets an empty topic to
@@ -697,8 +420,11 @@ func (p *Partition) commitHooks() commit.Hooks {
 		OffsetsCommitted: func(i commit.OffsetsInfo) { trace.OffsetsCommitted(OffsetsInfo(i)) },
 		FenceSurvived:    func(i commit.FenceInfo) { trace.FenceSurvived(FenceInfo(i)) },
 		Fenced:           func(i commit.FenceInfo) { trace.Fenced(FenceInfo(i)) },
-		Committed:        p.cacheCommitted,
-		OutcomeUnknown:   p.cache.Invalidate,
+		Committed: func(batch []*commit.Write) {
+			p.recovery.Committed(batch)
+			p.tracker.Committed(batch)
+		},
+		OutcomeUnknown: p.tracker.Invalidate,
 		WriteError: func(generation int32, err error) error {
 			return &WriteError{Topic: p.Topic(), Partition: p.id, Generation: generation, Err: err}
 		},
@@ -725,12 +451,9 @@ func (p *Partition) writeError(err error) error {
 
 // snapshotPartitions returns the snapshot partitions of the given handles, to be checked for hanging
 // transactions.
-func (m *Module) snapshotPartitions(owned []*Partition) (all []diagnose.Partition) {
-	if m.cfg.stateless {
-		return nil
-	}
-	for _, o := range owned {
-		all = append(all, diagnose.Partition{Topic: m.cfg.snapshotTopic, ID: o.id})
+func snapshotPartitions(owned []*Partition) (all []diagnose.Partition) {
+	for _, p := range owned {
+		all = append(all, p.own.SnapshotPartitions()...)
 	}
 	return all
 }
@@ -741,78 +464,13 @@ func (m *Module) newSharedCommitter() *commit.SharedCommitter {
 	s := commit.NewSharedCommitter(commit.Sharing(m.cfg.sharing), m.cfg.logger)
 	s.Name, s.Linger, s.Member, s.KnowsAssignment, s.Inputs = newOwnerID(), m.cfg.linger, m.group.Current, m.group.KnowsAssignment, m.topics.All
 	s.Init = func(ctx context.Context) (commit.SharedProducer, error) {
-		return m.producers.Reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.Name), producer.NoPartition, m.snapshotPartitions(m.assigned.Handles()))
+		return m.producers.Reopen(ctx, format.SharedTransactionalID(m.cfg.prefix, s.Name), producer.NoPartition, snapshotPartitions(m.assigned.Handles()))
 	}
 	return s
 }
 
-// broker connects the partition's group commit to Kafka.
-func (p *Partition) broker() commit.Broker {
-	m := p.m
-	byTopic := func(commits []wire.Commit) []wire.Offsets {
-		all := make([]wire.Offsets, len(commits))
-		for i, c := range commits {
-			all[i] = wire.Offsets{Topic: p.inputs.All[i].Topic.Topic, Partitions: map[int32]wire.Commit{p.id: c}}
-		}
-		return all
-	}
-	return commit.Broker{
-		Member:     m.group.Current,
-		CheckOwned: p.checkWritable,
-		Txn: commit.Txn{
-			CommitOffsets: func(ctx context.Context, member wire.Member, commits []wire.Commit) error {
-				return p.producer().CommitOffsets(ctx, member, byTopic(commits))
-			},
-			CommitOffsetsWhile: func(ctx context.Context, member wire.Member, commits []wire.Commit, produce func()) error {
-				return p.producer().CommitOffsetsWhile(ctx, member, byTopic(commits), produce)
-			},
-			Abort: func(ctx context.Context) error { return p.producer().Abort(ctx) },
-			Produce: func(ctx context.Context, records iter.Seq[*kgo.Record], singly bool) []error {
-				return p.producer().Produce(ctx, records, singly)
-			},
-			End:   func(ctx context.Context) error { return p.producer().End(ctx) },
-			Leave: func() {}, // the next producer's InitProducerID aborts the transaction
-		},
-		ReplaceProducer: func(ctx context.Context, reason error) error {
-			began := time.Now()
-			old := p.producer()
-			next, err := m.producers.Reopen(ctx, old.ID().TransactionalID, p.id, m.snapshotPartitions([]*Partition{p}))
-			if err != nil {
-				return err
-			}
-			if !p.setProducer(next) {
-				return p.checkWritable()
-			}
-			old.Close()
-			id := next.ID()
-			m.cfg.trace.ProducerRenewed(RenewInfo{Topic: p.Topic(), Partition: p.id, ProducerID: id.ID, ProducerEpoch: id.Epoch, Reason: reason, Took: time.Since(began)})
-			p.log.Info("producer replaced", "reason", reason, "took", time.Since(began))
-			return nil
-		},
-		StableCommit: func(ctx context.Context) (wire.Commit, error) { return p.inputs.Primary.Topic.Committed.Get(ctx, p.id) },
-		LatestCommit: func(ctx context.Context) (wire.Commit, error) {
-			return p.inputs.Primary.Topic.Committed.Latest(ctx, p.id)
-		},
-		TxnStatus:            m.recordStatus,
-		LoseIfOutage:         p.loseIfOutage,
-		RefreshAtEnd:         func() bool { return m.group.ServerSide() && m.assigned.HasEnded() },
-		KnowsAssignment:      func() bool { return m.group.KnowsAssignment(m.group.Current()) },
-		HasUnansweredRequest: func() bool { return p.producer().HasUnansweredRequest() },
-	}
-}
-
-// recordStatus looks up whether a produced record was committed.
-func (m *Module) recordStatus(ctx context.Context, r *kgo.Record) (cursor.TxnStatus, error) {
-	status, err := cursor.New(m.reader, wire.Topic{Name: r.Topic}, r.Partition, 1<<20).TxnStatus(ctx, r.Offset)
-	if err != nil || status != cursor.Open {
-		return status, err
-	}
-	// Another producer's transaction may be holding the last stable offset.
-	switch found, committed, err := cursor.FindMarker(ctx, m.reader, r); {
-	case !found:
-		return cursor.Open, err
-	case committed:
-		return cursor.Committed, nil
-	}
-	return cursor.Aborted, nil
+// traceRenewal reports that the partition's producer was replaced.
+func (p *Partition) traceRenewal(next *producer.Producer, reason error, took time.Duration) {
+	id := next.ID()
+	p.m.cfg.trace.ProducerRenewed(RenewInfo{Topic: p.Topic(), Partition: p.id, ProducerID: id.ID, ProducerEpoch: id.Epoch, Reason: reason, Took: took})
 }

@@ -46,7 +46,7 @@ func TestAllInvalidRecordsAreListedBeforeSending(t *testing.T) {
 	m := offlineModule(defaults(), "in")
 	m.cfg.snapshotTopic = "state"
 	p := m.newPartition(0)
-	defer p.terminate(ErrClosed)
+	defer p.own.Terminate(ErrClosed)
 	limit := 1000012 - topics.BatchOverhead
 	err := p.Apply(t.Context(), Batch{
 		Snapshots: []Snapshot{{Key: []byte("good")}, {Value: []byte("v")}, {Key: []byte("big"), Value: make([]byte, limit)}},
@@ -66,7 +66,7 @@ func TestAllInvalidRecordsAreListedBeforeSending(t *testing.T) {
 	require.ErrorContains(t, err, `snapshot 1, for topic state: no key`)
 	require.ErrorContains(t, err, fmt.Sprintf(`snapshot 2, key "big": record too large: %d bytes for topic state, but the limit is %d`, limit+3, limit))
 	require.ErrorContains(t, err, "; and 4 more")
-	require.Zero(t, p.queue.Len())
+	require.Zero(t, p.own.Queue.Len())
 }
 
 func TestARefusedTimestampNamesTheTopicSetting(t *testing.T) {
@@ -80,8 +80,8 @@ func TestAWriteWithACanceledContextIsNotQueued(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	p := offlineModule(defaults(), "in").newPartition(0)
-	defer p.terminate(ErrClosed)
-	p.queue.Drain(ErrRevoked) // the error that a write would get from the queue
+	defer p.own.Terminate(ErrClosed)
+	p.own.Queue.Drain(ErrRevoked) // the error that a write would get from the queue
 	err := p.Write(ctx, Snapshot{Key: []byte("a")})
 	requireNotWritten(t, err)
 	require.ErrorIs(t, err, context.Canceled)

@@ -12,7 +12,9 @@ import (
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/group"
+	"github.com/kafkafence/persistence/internal/ownership"
 	"github.com/kafkafence/persistence/internal/placement"
+	"github.com/kafkafence/persistence/internal/standby"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -37,7 +39,7 @@ func (m *Module) Health() Health {
 			Err: fmt.Errorf("persistence: partition %d is not served because it does not exist in all inputs: %w", id, ErrPartitionMismatch)})
 	}
 	h.Joined = commit.Joined(member) && !ended && m.group.RespondedSince(time.Now().Add(-m.cfg.user.SessionTimeout))
-	if h.blocked = m.blockedCallback(); h.blocked != nil {
+	if h.blocked = m.watchdog.BlockedCallback(); h.blocked != nil {
 		h.Joined = false
 	}
 	m.mu.Lock()
@@ -350,7 +352,7 @@ func (m *Module) Lag(ctx context.Context) ([]Lag, error) {
 	m.assigned.Each(func(a *group.Assignment[*Partition]) {
 		hasHandle[a.Handle.id] = true
 		for _, in := range a.Handle.inputs.All {
-			lookUp(in, a.Handle.isOwned())
+			lookUp(in, a.Handle.own.IsOwned())
 		}
 	})
 	inputs := m.topics.Inputs()
@@ -384,7 +386,8 @@ func (e textError) Unwrap() error { return e.error }
 func (e textError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
 
 func (p *Partition) health() PartitionHealth {
-	h := PartitionHealth{Topic: p.Topic(), Partition: p.id, Waiting: p.pendingWrites(), Recovery: p.recovery.Load(), Merge: p.mergeHealth()}
+	progress, loadErr := p.recovery.Progress()
+	h := PartitionHealth{Topic: p.Topic(), Partition: p.id, Waiting: p.tracker.PendingWrites(), Recovery: (*RecoveryInfo)(progress), Merge: p.mergeHealth()}
 	if h.Recovery != nil {
 		h.Err = h.Recovery.Err
 	}
@@ -394,11 +397,11 @@ func (p *Partition) health() PartitionHealth {
 	if eventTime := p.eventTime.Load(); eventTime != nil {
 		h.EventTime = (*eventTime)()
 	}
-	if e := p.stuck.Load(); e != nil {
-		h.Err = e
+	if e := p.watched.Stuck(); e != nil {
+		h.Err = (*HandlerStuckError)(e)
 	}
 	blocked := p.blockingTransaction()
-	if lease := p.lease.Load(); lease != nil {
+	if lease := p.own.Lease.Load(); lease != nil {
 		blocked = cmp.Or(blocked, lease.Blocked())
 	}
 	var external error
@@ -409,27 +412,24 @@ func (p *Partition) health() PartitionHealth {
 	for _, in := range p.inputs.All {
 		interrupted = errors.Join(interrupted, in.Interrupted())
 	}
-	if r := p.currentStall(); r != nil {
+	if r := p.watched.Stall(); r != nil {
 		h.Stall = &StallInfo{Stalled: r.Stalled, Reasons: slices.Clone(r.Reasons), WaitingFor: r.WaitingFor}
 		if !r.Consuming {
 			interrupted = errors.Join(interrupted, fmt.Errorf("persistence: %v is stalled: it has made no progress for %v, and is waiting for %s", p, r.Stalled.Round(time.Second), r.WaitingFor))
 		}
 	}
-	if failed := p.failedLoad.Load(); failed != nil && h.Recovery != nil && h.Recovery.Position <= failed.Position {
-		h.Err = cmp.Or(h.Err, failed.Err) // until a retry gets further
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
+	h.Err = cmp.Or(h.Err, loadErr)
+	state, polled := p.own.Status()
 	switch {
-	case p.mu.state == stateReleasing || p.mu.state == stateEnded:
+	case state == ownership.Releasing || state == ownership.Ended:
 		h.Stage = StageLeaving
-	case p.cache.Loading():
+	case p.tracker.Loading():
 		h.Stage = StageRecovery
-	case p.mu.polled && interrupted != nil || external != nil:
+	case polled && interrupted != nil || external != nil:
 		h.Stage, h.Err = StageInterrupted, errors.Join(interrupted, h.Err)
-	case p.mu.polled:
+	case polled:
 		h.Stage = StageServing
-	case p.mu.state == stateOwned:
+	case state == ownership.Owned:
 		h.Stage = StageRecovery
 	}
 	h.Err = cmp.Or(h.Err, blocked)
@@ -469,4 +469,52 @@ func lagOf(ctx context.Context, in *consumer.InputPartition, owned bool) (Lag, e
 	}
 	end := max(b.End, b.Stable) // the two are fetched concurrently, so Stable can be newer than End
 	return Lag{Topic: in.Topic.Name, Partition: in.ID, Start: b.Start, Done: done, Stable: b.Stable, End: end}, nil
+}
+
+// StoreHealth is the status of a member's local store.
+type StoreHealth struct {
+	DiskBytes int64
+	// CacheHits and CacheMisses count a flow's lookups in its cache of decoded states. BlockHits and
+	// BlockMisses count the lookups in the store's own cache.
+	CacheHits, CacheMisses int64
+	BlockHits, BlockMisses int64
+	Copies                 []CopyHealth // in ascending order
+}
+
+// CopyHealth is the status of the local copy of one snapshot partition. A copy that is neither owned nor a
+// standby is not updated, and is removed after [KeepUnusedCopies].
+type CopyHealth struct {
+	Partition int32
+	Owned     bool
+	Standby   bool          // the member follows the partition without owning it
+	Warm      bool          // the copy is followed, and a takeover would not wait for it
+	Restoring bool          // the first read of the partition is not complete
+	Start     int64         // the log's start offset
+	Position  int64         // the next offset to read
+	End       int64         // the last high watermark seen
+	Behind    time.Duration // how long ago the copy last had every committed snapshot; -1 if it has not caught up yet
+	Keys      int64         // keys with a state; an estimate above 20,000
+	Discards  int           // times that this process has discarded the copy
+	Err       error         // the error of the last request, which is retried
+}
+
+// Lag returns the number of offsets that the copy is known to lack.
+func (c CopyHealth) Lag() int64 { return c.End - c.Position }
+
+func (m *Module) storeHealth() *StoreHealth {
+	copies := m.copies.Load()
+	if copies == nil {
+		return nil
+	}
+	stats, hits, misses := copies.Stats()
+	h := &StoreHealth{DiskBytes: stats.DiskBytes, CacheHits: hits, CacheMisses: misses, BlockHits: stats.BlockHits, BlockMisses: stats.BlockMisses}
+	for _, s := range copies.Status() {
+		c := CopyHealth{Partition: s.Partition, Owned: s.Leased, Standby: s.Standby && !s.Leased, Warm: standby.IsWarm(s, time.Now()), Restoring: s.Loading,
+			Start: s.Start, Position: s.Position, End: s.End, Behind: -1, Keys: s.Keys, Discards: s.Discards, Err: asTextError(s.Err)}
+		if !s.Reached.IsZero() {
+			c.Behind = time.Since(s.Reached)
+		}
+		h.Copies = append(h.Copies, c)
+	}
+	return h
 }

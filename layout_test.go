@@ -14,7 +14,7 @@ func TestRootHoldsOnlyThePublicAPI(t *testing.T) {
 	root, err := gobuild.ImportDir(".", 0)
 	require.NoError(t, err)
 	require.ElementsMatch(t, strings.Fields(`doc.go persistence.go groupcommit.go recovery.go fence.go deadline.go options.go
-		partition.go poll.go localstore.go ownership.go query.go mismatch.go diagnosis.go health.go errors.go trace.go external.go`),
+		partition.go poll.go ownership.go query.go mismatch.go diagnosis.go health.go errors.go trace.go external.go`),
 		root.GoFiles, "new machinery belongs in an internal package")
 }
 
@@ -27,7 +27,9 @@ var layers = [][]string{
 	{"producer", "restore"},
 	{"commit", "reconcile", "replica", "topics"},
 	{"consumer", "group", "inspect"},
-	{"bounded", "standby"},
+	{"bounded", "ownership", "standby"},
+	{"pollloop", "recovery"},
+	{"watchdog"},
 }
 
 func TestInternalPackagesImportOnlyLowerLayers(t *testing.T) {

@@ -1,7 +1,6 @@
 package persistence
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,14 +9,12 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
-	"github.com/kafkafence/persistence/internal/errdefs"
-	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/offsets"
+	"github.com/kafkafence/persistence/internal/ownership"
 	"github.com/kafkafence/persistence/internal/reconcile"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/wait"
-	"github.com/kafkafence/persistence/internal/wire"
 )
 
 // This file starts and ends ownerships, and runs their handlers. A partition that stays assigned after
@@ -85,7 +82,7 @@ const pendingOffsetWait = time.Second
 // onAssigned pauses the new partitions and starts a takeover for each one that is now assigned in
 // all inputs.
 func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[string][]int32) {
-	defer m.rebalancing.Enter()()
+	defer m.watchdog.Rebalancing.Enter()()
 	ids := m.copartitions.Add(m.topics.Inputs(), assigned)
 	// kgo calls this once for each generation, even if nothing is new.
 	added := m.assigned.Assign(m.group.Current().Generation, ids, func(id int32) *Partition {
@@ -104,7 +101,7 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	}
 	for _, p := range added {
 		m.copartitions.ApplyFetchedOffsets(p.inputs) // some of its inputs may have been assigned earlier
-		go m.runOwnerships(p)
+		go (&succession{m, p}).run()
 	}
 	waiting, lacking := m.incompletePartitions()
 	if len(waiting) > 0 {
@@ -175,7 +172,7 @@ func (m *Module) onOffsetsFetched(_ context.Context, fetched map[string]map[int3
 
 // onRevoked releases the revoked partitions gracefully, within RevokeTimeout.
 func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[string][]int32) {
-	defer m.rebalancing.Enter()()
+	defer m.watchdog.Rebalancing.Enter()()
 	flushCtx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
 	defer cancel()
 	m.release(flushCtx, m.unassign(cl, revoked), ErrRevoked)
@@ -184,13 +181,13 @@ func (m *Module) onRevoked(ctx context.Context, cl *kgo.Client, revoked map[stri
 
 // onLost ends the ownerships of the lost partitions without flushing.
 func (m *Module) onLost(ctx context.Context, cl *kgo.Client, lost map[string][]int32) {
-	defer m.rebalancing.Enter()()
+	defer m.watchdog.Rebalancing.Enter()()
 	handles := m.unassign(cl, lost)
 	for _, p := range handles {
-		p.terminate(ErrLost)
+		p.own.Terminate(ErrLost)
 	}
 	for _, p := range handles {
-		<-p.released
+		<-p.own.Released
 		m.removeHandle(p, ErrLost, 0)
 	}
 	m.group.RunCallback(ctx, m.cfg.user.OnLost, cl, lost)
@@ -220,72 +217,6 @@ func (m *Module) removeHandle(p *Partition, reason error, took time.Duration) {
 	m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: reason, Took: took})
 }
 
-// runOwnerships takes a partition over and runs its handler. It repeats this with a new handle if
-// the partition stays assigned after fencing, an outage or a refused takeover. Each assigned
-// partition has one goroutine that runs it.
-func (m *Module) runOwnerships(p *Partition) {
-	defer m.handlers.Done()
-	for p != nil {
-		err := p.takeOver()
-		p.markNothingPending()
-		if err != nil || !p.startGroupCommit() {
-			p.closeProducer()
-			close(p.handlerDone)
-			p = m.takeoverFailed(p, err)
-			continue
-		}
-		wait.OnGoexit(func() { err = m.runHandler(p) }, func() { m.handlerReturned(p, wait.ErrExited) })
-		if errors.Is(err, errRetake) && p.releaseReason() == nil {
-			p.terminate(err)
-			p.progress.history.Retake(err, p.inputs.CommittedSum(), m.cfg.handlerAllowance())
-			wait.Sleep(m.shutdownCtx, retakePause)
-		}
-		var refusal error
-		if reason := p.releaseReason(); errors.Is(reason, ErrSnapshotFormat) {
-			refusal = reason // the recovery has ended the ownership, whatever the handler made of that
-		} else if _, refused := errors.AsType[*handlerRefusal](err); !refused {
-			m.handlerReturned(p, err)
-		} else if reason == nil {
-			refusal = err
-		}
-		if refusal != nil && m.refuse(p, refusal) {
-			m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: refusal})
-			return
-		}
-		p = m.reacquire(p)
-	}
-}
-
-// runHandler deletes the snapshots if a rebuild was chosen, and then calls the handler.
-func (m *Module) runHandler(p *Partition) error {
-	m.mu.Lock()
-	handler := m.mu.handler
-	m.mu.Unlock()
-	m.runningHandlers.Store(p, nil)
-	defer close(p.handlerDone)
-	defer m.runningHandlers.Delete(p)
-	if err := p.deleteSnapshots(); err != nil {
-		return err
-	}
-	if copies := m.copies.Load(); copies != nil {
-		p.acquireCopy(copies)
-	}
-	return handler(p.handlerCtx, p)
-}
-
-// handlerReturned ends Run unless the handler returned because its partition is being released.
-func (m *Module) handlerReturned(p *Partition, err error) {
-	reason := p.releaseReason()
-	isReleaseErr := errors.Is(err, ErrRevoked) || errors.Is(err, ErrLost) || errors.Is(err, ErrFenced) || errors.Is(err, ErrClosed) ||
-		p.handlerCtx.Err() != nil && errors.Is(err, p.handlerCtx.Err())
-	switch {
-	case reason == nil && err == nil:
-		m.fail(fmt.Errorf("persistence: the handler of %v returned nil although the partition is still owned; a handler must run until Poll returns an error", p))
-	case reason == nil || err != nil && !isReleaseErr:
-		m.fail(fmt.Errorf("persistence: the handler of %v failed: %w", p, err))
-	}
-}
-
 // release ends ownerships gracefully. It signals the handlers, waits for them to return, drains the
 // write queues, waits for the final commits, and closes the handles. ctx limits the flush of all
 // partitions together. It returns the work that was not flushed in time.
@@ -295,20 +226,20 @@ func (m *Module) release(ctx context.Context, handles []*Partition, reason error
 	}
 	began := time.Now()
 	for _, p := range handles {
-		p.beginRelease(reason)
+		p.own.BeginRelease(reason)
 	}
 	for _, p := range handles {
 		select {
-		case <-p.handlerDone:
+		case <-p.own.HandlerDone:
 		case <-ctx.Done():
 		}
 	}
 	for _, p := range handles {
-		p.endCalls()
-		p.queue.Drain(reason)
+		p.own.EndCalls()
+		p.own.Queue.Drain(reason)
 	}
 	for _, p := range handles {
-		p.awaitGroupCommit(ctx)
+		p.own.AwaitGroupCommit(ctx)
 	}
 	for _, p := range handles {
 		if u, ok := p.unflushed(); ok && ctx.Err() != nil {
@@ -316,32 +247,20 @@ func (m *Module) release(ctx context.Context, handles []*Partition, reason error
 				"writes", u.Writes, "handler_running", u.HandlerRunning, "offset_not_committed", u.Committable)
 			unflushed = append(unflushed, u)
 		}
-		p.terminate(reason)
+		p.own.Terminate(reason)
 	}
 	for _, p := range handles {
-		<-p.released
+		<-p.own.Released
 		m.removeHandle(p, reason, time.Since(began))
 	}
 	return unflushed
 }
 
-// awaitGroupCommit waits until the queue is drained and the final offset is committed, or until ctx
-// is canceled.
-func (p *Partition) awaitGroupCommit(ctx context.Context) {
-	if !p.wasTakenOver() {
-		return
-	}
-	select {
-	case <-p.commitDone:
-	case <-ctx.Done():
-	}
-}
-
 // unflushed returns the partition's uncommitted work, and whether there is any.
 func (p *Partition) unflushed() (u Unflushed, ok bool) {
-	u = Unflushed{Topic: p.Topic(), Partition: p.id, Writes: p.pendingWrites(), Committable: offsets.NoPosition}
+	u = Unflushed{Topic: p.Topic(), Partition: p.id, Writes: p.tracker.PendingWrites(), Committable: offsets.NoPosition}
 	select {
-	case <-p.handlerDone:
+	case <-p.own.HandlerDone:
 	default:
 		u.HandlerRunning = true
 	}
@@ -353,24 +272,6 @@ func (p *Partition) unflushed() (u Unflushed, ok bool) {
 	return u, u.HandlerRunning || u.Writes > 0 || u.Committable != offsets.NoPosition
 }
 
-// onFenced ends an ownership whose generation the coordinator kept rejecting, or that another owner
-// has superseded, or whose snapshots were purged. A producer conflict also ends Run.
-func (p *Partition) onFenced(err error) {
-	if errors.Is(err, commit.ErrPurged) {
-		p.log.Error("the snapshot log was purged; releasing the partition", "error", err)
-	} else {
-		p.log.Error("fenced; releasing the partition", "error", err)
-	}
-	p.terminate(err)
-	if errors.Is(err, ErrProducerConflict) {
-		p.m.fail(fmt.Errorf("persistence: %v: %w", p, err))
-	}
-}
-
-// errOutage ends ownerships during a broker outage. kgo reports lost partitions only under the
-// classic protocol, and possibly after a write has timed out and ended Run.
-var errOutage = fmt.Errorf("%w: the group coordinator was unreachable; the partition is taken over again if it is still assigned after the outage", ErrLost)
-
 // outageLoop releases all partitions during a long coordinator outage. It returns when ctx is
 // canceled.
 func (m *Module) outageLoop(ctx context.Context) {
@@ -378,104 +279,163 @@ func (m *Module) outageLoop(ctx context.Context) {
 		m.group.OutageSince(time.Now()) // records an outage for writes that time out after it
 		if m.group.PresumedLost() {
 			for _, p := range m.assigned.Handles() {
-				p.lose()
+				p.own.Lose()
 			}
 		}
 	})
 }
 
-// loseIfOutage ends the ownership if the group coordinator is unreachable, or was after the given time.
-func (p *Partition) loseIfOutage(since time.Time) {
-	if p.m.group.OutageSince(since) || p.m.group.Unreachable(p.ctx) {
-		p.lose()
-	}
+// succession is the series of ownerships of a partition while it stays assigned to this member.
+type succession struct {
+	m *Module
+	p *Partition // the current handle; only run replaces it
 }
 
-// lose ends the ownership with errOutage, unless its release has already begun.
-func (p *Partition) lose() {
-	if p.releaseReason() == nil {
-		p.log.Warn("releasing the partition until the group coordinator is reachable again")
-		p.terminate(errOutage)
-	}
-}
+func (s *succession) isAssigned() bool { return s.m.assigned.IsCurrent(s.p) }
 
-// reacquireAfterOutage waits for the group coordinator and returns the partition's next handle, or
-// nil if the partition is no longer assigned.
-func (m *Module) reacquireAfterOutage(p *Partition) *Partition {
-	<-p.released
-	generation, began := m.group.Current().Generation, time.Now()
-	// The first response may say that the member was removed. kgo has acted on that by the second.
-	for range 2 {
-		for since := time.Now(); !m.group.RespondedSince(since); {
-			if !m.assigned.IsCurrent(p) || !wait.Sleep(m.shutdownCtx, 100*time.Millisecond) {
-				return nil
-			}
+// run takes a partition over and runs its handler. It repeats this with a new handle if
+// the partition stays assigned after fencing, an outage or a refused takeover. Each assigned
+// partition has one goroutine that runs it.
+func (s *succession) run() {
+	defer s.m.handlers.Done()
+	for s.p != nil {
+		err := s.p.takeOver()
+		s.p.markNothingPending()
+		if err != nil || !s.p.own.StartGroupCommit() {
+			s.p.own.CloseProducer()
+			close(s.p.own.HandlerDone)
+			s.p = s.takeoverFailed(err)
+			continue
 		}
+		wait.OnGoexit(func() { err = s.runHandler() }, func() { s.handlerReturned(wait.ErrExited) })
+		if errors.Is(err, errRetake) && s.p.own.ReleaseReason() == nil {
+			s.p.own.Terminate(err)
+			s.p.watched.Retake(err)
+			wait.Sleep(s.m.shutdownCtx, retakePause)
+		}
+		var refusal error
+		if reason := s.p.own.ReleaseReason(); errors.Is(reason, ErrSnapshotFormat) {
+			refusal = reason // the recovery has ended the ownership, whatever the handler made of that
+		} else if _, refused := errors.AsType[*handlerRefusal](err); !refused {
+			s.handlerReturned(err)
+		} else if reason == nil {
+			refusal = err
+		}
+		if refusal != nil && s.refuse(refusal) {
+			s.m.cfg.trace.GivenUp(GiveUpInfo{Topic: s.p.Topic(), Partition: s.p.id, Reason: refusal})
+			return
+		}
+		s.p = s.reacquire()
 	}
-	if p.commit != nil && !m.awaitConfirmedAssignment(p, generation, began) {
-		return nil
-	}
-	return m.replaceHandle(p, func() {
-		p.log.Info("the group coordinator is reachable again; taking the partition over")
-		m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: errOutage})
-	})
 }
 
-// reacquireAfterDiscard returns the next handle of a partition whose state in memory or on disk was discarded, or nil
-// if the partition is no longer assigned.
-func (m *Module) reacquireAfterDiscard(p *Partition, reason error) *Partition {
-	<-p.released
-	if !m.awaitConfirmedAssignment(p, m.group.Current().Generation, time.Now()) {
-		return nil
+// runHandler deletes the snapshots if a rebuild was chosen, and then calls the handler.
+func (s *succession) runHandler() error {
+	s.m.mu.Lock()
+	handler := s.m.mu.handler
+	s.m.mu.Unlock()
+	s.m.runningHandlers.Store(s.p, nil)
+	defer close(s.p.own.HandlerDone)
+	defer s.m.runningHandlers.Delete(s.p)
+	if err := s.p.deleteSnapshots(); err != nil {
+		return err
 	}
-	return m.replaceHandle(p, func() {
-		p.log.Info("partition released; taking it over again", "reason", reason)
-		m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: reason})
-	})
+	if copies := s.m.copies.Load(); copies != nil {
+		s.p.recovery.AcquireCopy(copies, s.p.history)
+	}
+	return handler(s.p.own.HandlerCtx, s.p)
+}
+
+// handlerReturned ends Run unless the handler returned because its partition is being released.
+func (s *succession) handlerReturned(err error) {
+	reason := s.p.own.ReleaseReason()
+	isReleaseErr := errors.Is(err, ErrRevoked) || errors.Is(err, ErrLost) || errors.Is(err, ErrFenced) || errors.Is(err, ErrClosed) ||
+		s.p.own.HandlerCtx.Err() != nil && errors.Is(err, s.p.own.HandlerCtx.Err())
+	switch {
+	case reason == nil && err == nil:
+		s.m.fail(fmt.Errorf("persistence: the handler of %v returned nil although the partition is still owned; a handler must run until Poll returns an error", s.p))
+	case reason == nil || err != nil && !isReleaseErr:
+		s.m.fail(fmt.Errorf("persistence: the handler of %v failed: %w", s.p, err))
+	}
 }
 
 // reacquire returns a new handle for a partition that is still assigned after its ownership was
 // fenced or lost in an outage. The new ownership starts from the committed state and offset.
 // reacquire returns nil if the partition must not be taken over again, and ends Run if the fencing
 // persists within one generation.
-func (m *Module) reacquire(p *Partition) *Partition {
-	reason := p.releaseReason()
-	if errors.Is(reason, errOutage) {
-		return m.reacquireAfterOutage(p)
+func (s *succession) reacquire() *Partition {
+	reason := s.p.own.ReleaseReason()
+	if errors.Is(reason, ownership.ErrOutage) {
+		return s.reacquireAfterOutage()
 	}
 	if errors.Is(reason, replica.ErrDiscarded) || errors.Is(reason, commit.ErrPurged) || errors.Is(reason, errRetake) {
-		return m.reacquireAfterDiscard(p, reason)
+		return s.reacquireAfterDiscard(reason)
 	}
 	if !errors.Is(reason, ErrFenced) {
 		return nil
 	}
-	<-p.released
-	count := m.assigned.CountFence(p, m.group.Current().Generation, p.wasTakenOver(), time.Now(), m.cfg.user.SessionTimeout)
+	<-s.p.own.Released
+	count := s.m.assigned.CountFence(s.p, s.m.group.Current().Generation, s.p.own.WasTakenOver(), time.Now(), s.m.cfg.user.SessionTimeout)
 	// The coordinator may keep rejecting commits until an unresponsive member's session has expired.
-	timeout := commit.OwnershipWait(m.cfg.user.HeartbeatInterval, m.group.ServerSide()) + m.cfg.user.SessionTimeout
+	timeout := commit.OwnershipWait(s.m.cfg.user.HeartbeatInterval, s.m.group.ServerSide()) + s.m.cfg.user.SessionTimeout
 	if count.Times >= group.MaxFences || time.Since(count.Last) > timeout {
-		if m.assigned.IsCurrent(p) {
-			m.fail(fmt.Errorf("persistence: %v was fenced %d times in generation %d although it is still assigned to this member: %w",
-				p, count.Times, count.Generation, reason))
+		if s.isAssigned() {
+			s.m.fail(fmt.Errorf("persistence: %v was fenced %d times in generation %d although it is still assigned to this member: %w",
+				s.p, count.Times, count.Generation, reason))
 		}
 		return nil
 	}
-	if !m.awaitConfirmedAssignment(p, count.Generation, time.Now()) {
+	if !s.p.own.AwaitConfirmedAssignment(s.m.shutdownCtx, s.isAssigned, count.Generation, time.Now()) {
 		return nil
 	}
-	return m.replaceHandle(p, func() {
-		p.log.Warn("the fenced partition is still assigned to this member; taking it over again", "generation", count.Generation)
-		m.cfg.trace.GivenUp(GiveUpInfo{Topic: p.Topic(), Partition: p.id, Reason: reason})
+	return s.replaceHandle(func() {
+		s.p.log.Warn("the fenced partition is still assigned to this member; taking it over again", "generation", count.Generation)
+		s.m.cfg.trace.GivenUp(GiveUpInfo{Topic: s.p.Topic(), Partition: s.p.id, Reason: reason})
 	})
 }
 
-// replaceHandle creates the handle that succeeds p. It returns nil if the partition has been revoked
+// reacquireAfterOutage waits for the group coordinator and returns the partition's next handle, or
+// nil if the partition is no longer assigned.
+func (s *succession) reacquireAfterOutage() *Partition {
+	<-s.p.own.Released
+	generation, began := s.m.group.Current().Generation, time.Now()
+	// The first response may say that the member was removed. kgo has acted on that by the second.
+	for range 2 {
+		for since := time.Now(); !s.m.group.RespondedSince(since); {
+			if !s.isAssigned() || !wait.Sleep(s.m.shutdownCtx, 100*time.Millisecond) {
+				return nil
+			}
+		}
+	}
+	if s.p.own.Commit != nil && !s.p.own.AwaitConfirmedAssignment(s.m.shutdownCtx, s.isAssigned, generation, began) {
+		return nil
+	}
+	return s.replaceHandle(func() {
+		s.p.log.Info("the group coordinator is reachable again; taking the partition over")
+		s.m.cfg.trace.GivenUp(GiveUpInfo{Topic: s.p.Topic(), Partition: s.p.id, Reason: ownership.ErrOutage})
+	})
+}
+
+// reacquireAfterDiscard returns the next handle of a partition whose state in memory or on disk was discarded, or nil
+// if the partition is no longer assigned.
+func (s *succession) reacquireAfterDiscard(reason error) *Partition {
+	<-s.p.own.Released
+	if !s.p.own.AwaitConfirmedAssignment(s.m.shutdownCtx, s.isAssigned, s.m.group.Current().Generation, time.Now()) {
+		return nil
+	}
+	return s.replaceHandle(func() {
+		s.p.log.Info("partition released; taking it over again", "reason", reason)
+		s.m.cfg.trace.GivenUp(GiveUpInfo{Topic: s.p.Topic(), Partition: s.p.id, Reason: reason})
+	})
+}
+
+// replaceHandle creates the handle that succeeds s.p. It returns nil if the partition has been revoked
 // or lost, or the module is shutting down. beforeReplace runs before other goroutines can see the
 // new handle.
-func (m *Module) replaceHandle(p *Partition, beforeReplace func()) *Partition {
-	return m.assigned.Replace(p, func(id int32) *Partition {
+func (s *succession) replaceHandle(beforeReplace func()) *Partition {
+	return s.m.assigned.Replace(s.p, func(id int32) *Partition {
 		beforeReplace()
-		next := m.newPartition(id)
+		next := s.m.newPartition(id)
 		for _, in := range next.inputs.All {
 			in.SetFetchedOffset(offsets.NoPosition) // force a seek: kgo will not fetch the offset again, and has consumed past it
 		}
@@ -483,91 +443,45 @@ func (m *Module) replaceHandle(p *Partition, beforeReplace func()) *Partition {
 	})
 }
 
-// awaitConfirmedAssignment blocks until it is safe to take a fenced partition over again. It returns
-// false if the partition is no longer assigned.
-//
-// A takeover fences the current owner. So if another owner has committed, this member must first
-// know that the partition is assigned to it in a generation at least as new as that owner's. The
-// wait can last as long as a group request: a member that is blocked in one learns only afterwards
-// that it was removed, and then rejoins. Nothing is written in the meantime.
-func (m *Module) awaitConfirmedAssignment(p *Partition, fencedGeneration int32, fencedAt time.Time) bool {
-	for pause := 5 * time.Millisecond; ; pause = wait.Backoff(pause, 500*time.Millisecond) {
-		if !m.assigned.IsCurrent(p) {
-			return false
-		}
-		member := m.group.Current()
-		confirmed := commit.Joined(member) && m.group.KnowsAssignment(member)
-		// In an unchanged generation, two kinds of membership need a new response from the coordinator as
-		// confirmation: one that was rejected, and a static one, which the group can pass to another process
-		// with the same instance ID without starting a new generation.
-		if member.Generation == fencedGeneration && (member.InstanceID != nil || errdefs.IsMembershipError(p.releaseReason())) {
-			confirmed = confirmed && m.group.RespondedSince(fencedAt)
-		}
-		if confirmed && m.mayReacquire(p, member.Generation, fencedGeneration) {
-			return true
-		}
-		time.Sleep(pause)
-	}
-}
-
-// mayReacquire reports whether the partition's last commit allows this member to take it over again.
-// It returns false if the commit cannot be fetched.
-func (m *Module) mayReacquire(p *Partition, generation, fencedGeneration int32) bool {
-	ctx, cancel := context.WithTimeout(m.shutdownCtx, wire.LookupTimeout)
-	defer cancel()
-	last, err := p.inputs.Primary.Topic.Committed.Latest(ctx, p.id)
-	if err != nil {
-		return false
-	}
-	if p.commit.IsLastCommitter(last) {
-		return true
-	}
-	other, _ := format.ParseMetadata(last.Metadata)
-	otherGeneration := cmp.Or(other.Generation, fencedGeneration)
-	// Within one generation, a partition is assigned to only one member. If the generations are equal,
-	// the other owner was therefore the stale one, unless the coordinator rejected this member.
-	return generation > otherGeneration || generation == otherGeneration && !errdefs.IsMembershipError(p.releaseReason())
-}
-
 // takeoverFailed handles a takeover that failed or was interrupted. It blocks until the takeover can
 // be retried and returns the handle for that, or returns nil if there is to be no retry.
-func (m *Module) takeoverFailed(p *Partition, err error) *Partition {
+func (s *succession) takeoverFailed(err error) *Partition {
 	var mismatch *mismatchRefusal
-	p.loseIfOutage(time.Now())
+	s.p.own.LoseIfOutage(time.Now())
 	switch {
-	case errors.Is(p.releaseReason(), errOutage):
-		return m.reacquireAfterOutage(p)
-	case p.releaseReason() != nil || err == nil:
+	case errors.Is(s.p.own.ReleaseReason(), ownership.ErrOutage):
+		return s.reacquireAfterOutage()
+	case s.p.own.ReleaseReason() != nil || err == nil:
 		return nil // the goroutine that began the release completes it
 	case errors.Is(err, ErrFenced) || errors.Is(err, ErrProducerConflict):
-		p.onFenced(err)
-		return m.reacquire(p)
+		s.p.own.OnFenced(err)
+		return s.reacquire()
 	case errors.Is(err, ErrSnapshotFormat): // only another release can serve the partition
-		m.refuse(p, err)
+		s.refuse(err)
 		return nil
 	case !errors.Is(err, ErrPartitionMismatch) && !errors.As(err, &mismatch):
-		m.fail(errors.Join(err, p.blockingTransaction()))
+		s.m.fail(errors.Join(err, s.p.blockingTransaction()))
 		return nil
 	}
 	// The problem affects only this partition, so keep serving the others.
-	if !m.refuse(p, err) {
+	if !s.refuse(err) {
 		return nil
 	}
-	return m.awaitRefusalResolved(p, func(ctx context.Context) error {
+	return s.awaitRefusalResolved(func(ctx context.Context) error {
 		if mismatch != nil {
-			return m.recheckMismatch(ctx, mismatch.facts)
+			return s.recheckMismatch(ctx, mismatch.facts)
 		}
-		return m.topics.CheckPartition(ctx, p.id)
+		return s.m.topics.CheckPartition(ctx, s.p.id)
 	})
 }
 
 // refuse ends the ownership and marks the partition as refused. It reports whether the partition is
 // still assigned to this member.
-func (m *Module) refuse(p *Partition, reason error) (stillAssigned bool) {
-	p.log.Error("partition refused", "error", reason)
-	p.terminate(reason)
-	<-p.released
-	return m.assigned.Refuse(p, reason)
+func (s *succession) refuse(reason error) (stillAssigned bool) {
+	s.p.log.Error("partition refused", "error", reason)
+	s.p.own.Terminate(reason)
+	<-s.p.own.Released
+	return s.m.assigned.Refuse(s.p, reason)
 }
 
 // refusedInterval is how often a refused takeover is checked again.
@@ -576,20 +490,20 @@ const refusedInterval = 5 * time.Second
 // awaitRefusalResolved calls check every refusedInterval until it returns nil, and then returns the
 // partition's next handle. It returns nil if the partition is unassigned or the module shuts down
 // first.
-func (m *Module) awaitRefusalResolved(p *Partition, check func(context.Context) error) *Partition {
+func (s *succession) awaitRefusalResolved(check func(context.Context) error) *Partition {
 	t := time.NewTicker(refusedInterval)
 	defer t.Stop()
-	for m.assigned.IsCurrent(p) {
+	for s.isAssigned() {
 		select {
 		case <-t.C:
-		case <-m.shutdownCtx.Done():
+		case <-s.m.shutdownCtx.Done():
 			return nil
 		}
-		ctx, cancel := context.WithTimeout(m.shutdownCtx, refusedInterval)
+		ctx, cancel := context.WithTimeout(s.m.shutdownCtx, refusedInterval)
 		err := check(ctx)
 		cancel()
 		if err == nil {
-			return m.replaceHandle(p, func() {})
+			return s.replaceHandle(func() {})
 		}
 	}
 	return nil
@@ -598,17 +512,17 @@ func (m *Module) awaitRefusalResolved(p *Partition, check func(context.Context) 
 // recheckMismatch returns nil if a refused takeover is worth retrying. It changes nothing and reads
 // no snapshots: it reuses the earlier scan if the snapshot log is unchanged, and otherwise leaves
 // the scan to the takeover.
-func (m *Module) recheckMismatch(ctx context.Context, previous reconcile.Facts) error {
-	committed, err := m.topics.Primary().Committed.Stable(ctx, previous.Partition)
+func (s *succession) recheckMismatch(ctx context.Context, previous reconcile.Facts) error {
+	committed, err := s.m.topics.Primary().Committed.Stable(ctx, previous.Partition)
 	if err != nil {
 		return err
 	}
-	current, err := m.lookUpFacts(ctx, previous.Partition, committed)
+	current, err := s.p.own.LookUpFacts(ctx, committed)
 	if err != nil {
 		return err
 	}
 	if current.Snapshots == previous.Snapshots {
 		current.Scanned, current.Tail = previous.Scanned, previous.Tail
 	}
-	return planError(current, decide(current, m.cfg.choice))
+	return planError(current, decide(current, s.m.cfg.choice))
 }

@@ -17,14 +17,15 @@ import (
 	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/memwatch"
 	"github.com/kafkafence/persistence/internal/ownerctx"
+	"github.com/kafkafence/persistence/internal/pollloop"
 	"github.com/kafkafence/persistence/internal/producer"
 	"github.com/kafkafence/persistence/internal/reconcile"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/restore"
-	"github.com/kafkafence/persistence/internal/stall"
 	"github.com/kafkafence/persistence/internal/standby"
 	"github.com/kafkafence/persistence/internal/topics"
 	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/watchdog"
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
@@ -53,29 +54,16 @@ type Module struct {
 	load           PositionLoader              // nil unless the module is driven by RunFrom
 	stopPreconnect context.CancelFunc          // drops the producer connections that preconnect holds open
 
-	histories   stall.Histories
-	rebalancing stall.Section // kgo's rebalance callbacks
-	watching    stall.Section // a round of the watchdog
-
-	polls             stall.Calls  // the calls of Poll
-	blockingRecovers  stall.Calls  // the calls of Recover that block a poll loop, and so possibly all partitions
-	blockingPartition atomic.Int32 // the partition of the newest of blockingRecovers
-
-	usesRecordContexts atomic.Bool // the program has made a call that identifies an ownership by a context
-	loopRecovers       atomic.Bool // the module is driven by Poll, and the program has called Module.Recover
-	loop               loopState
-	loopStopped        atomic.Bool // the last Poll has ended because its context was canceled
-
-	ownerships    atomic.Int32                // the number of ownerships that have not ended
+	watchdog      watchdog.Watchdog
+	loop          pollloop.Loop
 	submitFailure atomic.Pointer[SubmitError] // the first submitted batch that has failed in a partition that was still owned
 
 	mu struct {
 		sync.Mutex
-		handler       Handler           // nil until Run or Poll is called
-		handoff       *consumer.Handoff // nil unless the module is driven by Poll
-		recordFailure error             // the fatal error that ends Run, for Health
+		handler       Handler // nil until Run or Poll is called
+		recordFailure error   // the fatal error that ends Run, for Health
 	}
-	handlers        sync.WaitGroup // one runOwnerships goroutine per assigned partition
+	handlers        sync.WaitGroup // one succession goroutine per assigned partition
 	runningHandlers sync.Map       // set of the *Partition whose handlers have not returned
 	failure         chan error     // delivers the first fatal error to Run
 	closing         chan struct{}  // closed by Close
@@ -129,6 +117,7 @@ func New(opts ...Option) (*Module, error) {
 	m.producers = newProducers(&m.cfg, m.topics)
 	m.transactions.m = m
 	m.shared = m.newSharedCommitter()
+	m.initWatchdog()
 	return m, nil
 }
 
@@ -155,7 +144,7 @@ func (m *Module) Run(ctx context.Context, handler Handler) error {
 func (m *Module) start(ctx context.Context, load PositionLoader, handler Handler) error {
 	m.mu.Lock()
 	switch {
-	case m.mu.handoff != nil:
+	case m.loop.IsStarted():
 		m.mu.Unlock()
 		return errRunAndPoll
 	case m.mu.handler != nil || m.assigned.HasEnded():
@@ -210,8 +199,8 @@ func (m *Module) run(ctx context.Context) error {
 	loops.Go(func() { m.poller.Run(loopCtx) })
 	loops.Go(func() { m.poller.WakeFetchers(loopCtx) })
 	loops.Go(func() { m.commitLoop(loopCtx) })
-	loops.Go(func() { m.watchdogLoop(loopCtx) })
-	loops.Go(func() { m.leaderCheckLoop(loopCtx) })
+	loops.Go(func() { m.watchdog.Run(loopCtx) })
+	loops.Go(func() { m.watchdog.CheckLeaders(loopCtx) })
 	loops.Go(func() { memwatch.Run(loopCtx, m.cfg.logger) })
 	loops.Go(func() { m.shared.Run(loopCtx) })
 	loops.Go(func() { m.outageLoop(loopCtx) })
@@ -271,7 +260,7 @@ func (m *Module) startBounded(ctx context.Context, loops *sync.WaitGroup) <-chan
 		member := m.group.Current()
 		known = commit.Joined(member) && m.group.KnowsAssignment(member)
 		m.assigned.Each(func(a *group.Assignment[*Partition]) {
-			owned, known = append(owned, a.Handle.bounded), known && a.Refused == nil && a.Handle.isOwned()
+			owned, known = append(owned, a.Handle.bounded), known && a.Refused == nil && a.Handle.own.IsOwned()
 		})
 		return owned, known
 	}})
@@ -331,7 +320,7 @@ func (m *Module) Partition(id int32) (*Partition, error) {
 	if refused != nil {
 		return nil, refused
 	}
-	if p == nil || !p.isOwned() || p.rebuilding.Load() {
+	if p == nil || !p.own.IsOwned() || p.rebuilding.Load() {
 		return nil, fmt.Errorf("persistence: %s: %w", m.topics.Primary().PartitionName(id), ErrNotOwned)
 	}
 	return p, nil
@@ -357,8 +346,8 @@ func (m *Module) preconnect(ctx context.Context, members int) {
 func (m *Module) commitLoop(ctx context.Context) {
 	wait.Every(ctx, m.cfg.commitInterval, func() {
 		for _, p := range m.assigned.Handles() {
-			if p.isOwned() {
-				p.commit.CommitSoon()
+			if p.own.IsOwned() {
+				p.own.Commit.CommitSoon()
 			}
 		}
 	})

@@ -4,24 +4,20 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
-	"sync/atomic"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
-	"github.com/kafkafence/persistence/internal/keyorder"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/ownerctx"
+	"github.com/kafkafence/persistence/internal/pollloop"
 	"github.com/kafkafence/persistence/internal/replica"
 	"github.com/kafkafence/persistence/internal/topics"
-	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// This file supports programs with their own poll loop: Module.Poll, Submit, Flush, Done, and the lookup of an
+// This file holds the API of internal/pollloop: Module.Poll, Submit, Flush, Done, and the lookup of an
 // ownership from a context. Module.Write and Module.Apply are in groupcommit.go, and Module.Recover is
 // in recovery.go.
 
@@ -46,30 +42,9 @@ import (
 //   - The fatal error that [Module.Run] would return, such as a [*SubmitError]. The caller may flush, and
 //     must call Close.
 func (m *Module) Poll(ctx context.Context) ([]*kgo.Record, error) {
-	m.loop.ctx.Store(&ctx)
-	m.loop.calls.Step()
-	defer m.loop.calls.Step()
-	m.loopStopped.Store(false)
-	defer func() { m.loopStopped.Store(errors.Is(ctx.Err(), context.Canceled)) }()
-	if err := ctx.Err(); err != nil {
-		return nil, context.Cause(ctx)
-	}
-	m.polls.Begin()
-	defer m.polls.End()
-	handoff, err := m.startPolling()
-	if err != nil {
-		return nil, err
-	}
-	if err := m.awaitRoom(ctx); err != nil {
-		return nil, err
-	}
-	if m.shutdownCtx.Err() == nil {
-		if records := handoff.Take(ctx, m.shutdownCtx.Done()); len(records) > 0 || m.shutdownCtx.Err() == nil {
-			if len(records) == 0 {
-				err = context.Cause(ctx)
-			}
-			return records, err
-		}
+	records, err := m.loop.Poll(ctx, m.shutdownCtx, m.startPolling)
+	if !errors.Is(err, pollloop.ErrShutdown) {
+		return records, err
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -79,156 +54,50 @@ func (m *Module) Poll(ctx context.Context) ([]*kgo.Record, error) {
 	return nil, errPollClosed
 }
 
-// loopState is what the calls of Module.Poll reveal about the program's loop.
-type loopState struct {
-	calls    keyorder.Polls
-	ctx      atomic.Pointer[context.Context] // of the newest call
-	overfull atomic.Bool                     // Submit has stopped waiting for room, so Poll must wait instead
-}
-
-// mayBeStopping reports whether the context of the newest Poll has ended. That is also the case in a running loop
-// that has a context for each call.
-func (l *loopState) mayBeStopping() bool {
-	ctx := l.ctx.Load()
-	return ctx != nil && (*ctx).Err() != nil
-}
-
-// awaitRoom makes up for the waits that Submit has skipped, which bounds the memory of a loop that did not stop.
-func (m *Module) awaitRoom(ctx context.Context) error {
-	if !m.loop.overfull.Load() {
-		return nil
-	}
-	for _, p := range m.assigned.Handles() {
-		owned, cancel := p.untilReleased(ctx)
-		_ = p.awaitRoom(owned, p.lease.Load()) // the next Submit reports a failure of the store
-		cancel()
-	}
-	err := context.Cause(ctx)
-	m.loop.overfull.Store(err != nil)
-	return err
-}
-
 var errPollClosed = fmt.Errorf("persistence: Poll: %w", ErrClosed)
 
-// startPolling starts the module on the first call, and returns the source of Poll's records.
-func (m *Module) startPolling() (*consumer.Handoff, error) {
+// startPolling starts the module on the first call.
+func (m *Module) startPolling() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
-	case m.mu.handoff != nil:
-		return m.mu.handoff, nil
+	case m.loop.IsStarted():
+		return nil
 	case m.mu.handler != nil:
-		return nil, errRunAndPoll
+		return errRunAndPoll
 	case m.assigned.HasEnded():
-		return nil, errPollClosed
+		return errPollClosed
 	}
-	handoff := consumer.NewHandoff()
-	m.mu.handoff = handoff
-	m.usesRecordContexts.Store(true)
-	m.mu.handler = func(ctx context.Context, p *Partition) error { return p.offerRecords(ctx, handoff) }
+	m.loop.Start()
+	m.mu.handler = func(ctx context.Context, p *Partition) error {
+		return m.loop.Serve(ctx, p.tracker, m.closing, m.shutdownCtx.Done())
+	}
 	go m.run(context.Background()) // Poll and Close return its errors
-	return handoff, nil
+	return nil
 }
 
-// isPolled reports whether the module is driven by Poll.
-func (m *Module) isPolled() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.mu.handoff != nil
+// trackerConfig connects the partition's tracker to the module.
+func (p *Partition) trackerConfig() pollloop.Config {
+	m := p.m
+	return pollloop.Config{
+		Handle: p, MaxOutstanding: m.cfg.maxOutstanding, MaxExempt: m.cfg.maxExempt, MaxRecords: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
+		RevokeTimeout: m.cfg.revokeTimeout, RecoverAtTakeover: m.cfg.recoverAtTakeover,
+		StartFetching: p.startFetching, Go: m.handlers.Go, SubmitFailed: p.submitFailed,
+		Observe: func(records []*kgo.Record) { m.placement.monitor.ObserveRecords(records) },
+		HandlerRunning: func() bool {
+			_, running := m.runningHandlers.Load(p)
+			return running
+		},
+		Load: func(each func(replica.Row) error, forget func()) error {
+			if m.cfg.stateless {
+				return errNoState
+			}
+			return p.recovery.Load(each, forget)
+		},
+	}
 }
 
 var errRunAndPoll = errors.New("persistence: a Module is driven either by Run or by Poll, not by both; inside a handler, use Partition.Poll")
-
-// offerRecords is the handler of a module that is driven by Poll. When the partition is released, it
-// waits for the outstanding records, and has each advance committed in case RevokeTimeout expires.
-func (p *Partition) offerRecords(ctx context.Context, handoff *consumer.Handoff) error {
-	p.inLoop.Store(true)
-	p.order.Follow(&p.m.loop.calls)
-	err := handoff.Offer(p.outstanding, func(max int) ([]*kgo.Record, error) { return p.poll(ctx, max) })
-	if p.releaseReason() == nil {
-		return err
-	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	go func() {
-		defer cancel()
-		select {
-		case <-p.m.closing:
-		case <-ctx.Done():
-		}
-		if !p.m.loopStopped.Load() { // a handover keeps serving until the shutdown begins
-			select {
-			case <-p.m.shutdownCtx.Done():
-			case <-ctx.Done():
-			}
-		}
-	}()
-	p.outstanding.Drain(ctx, p.callsEnded, p.commit.CommitSoon)
-	return err
-}
-
-// recordsContext returns the parent of the polled records' contexts, and sets cancelRecords.
-//
-// kgo drops a produced record whose Context is canceled. A handler that does not know about record
-// contexts may hand its records to a producer that outlives the ownership, so whether they are canceled
-// is left to endRecordsContext.
-func (p *Partition) recordsContext() (ctx context.Context) {
-	if p.m.usesRecordContexts.Load() {
-		p.cancelRecords = p.cancel
-		return p.handlerCtx
-	}
-	ctx, p.cancelRecords = context.WithCancelCause(context.WithoutCancel(p.handlerCtx))
-	return ctx
-}
-
-// endRecordsContext cancels the contexts of an ended ownership's records if the program uses them, or if
-// the handler does not return and so may be waiting for one. It does not block.
-func (p *Partition) endRecordsContext(reason error) {
-	if p.m.usesRecordContexts.Load() {
-		p.cancelRecords(reason)
-	} else if _, running := p.m.runningHandlers.Load(p); running {
-		go func() {
-			select {
-			case <-p.handlerDone:
-			case <-time.After(p.m.cfg.revokeTimeout / 2):
-				p.cancelRecords(reason)
-			}
-		}()
-	}
-}
-
-// noteRecordContextUse sets usesRecordContexts. It writes only once, because it runs for every record.
-func (m *Module) noteRecordContextUse() {
-	if !m.usesRecordContexts.Load() {
-		m.usesRecordContexts.Store(true)
-	}
-}
-
-// poll implements Partition.Poll, with a limit on the number of records.
-func (p *Partition) poll(ctx context.Context, max int) (records []*kgo.Record, err error) {
-	p.startFetching.Do(func() {
-		p.mu.Lock()
-		p.mu.polled = true
-		if !ownerctx.IsManaged(ctx) && (p.m.cfg.recoverAtTakeover || p.expectsRecover || p.m.loopRecovers.Load()) {
-			p.startRecoveryLocked()
-		}
-		p.mu.Unlock()
-		p.m.poller.Start(p.inputs)
-	})
-	if ownerctx.IsManaged(ctx) { // a flow tracks its records itself
-		records, err = p.inputs.Poll(ctx)
-	} else {
-		p.order.Polls.Step()
-		records, err = p.outstanding.Poll(ctx, max)
-		p.order.Polls.Step()
-		consumer.NoteKeys(records)
-	}
-	p.m.placement.monitor.ObserveRecords(records)
-	return records, err
-}
-
-// noRecordLimit makes poll return everything that is buffered.
-const noRecordLimit = math.MaxInt
 
 // Done marks one polled record as processed, like [Partition.Done]. The record's Context selects the
 // partition. If its ownership has ended, the error matches [ErrNotOwned].
@@ -260,32 +129,7 @@ func (p *Partition) Done(record *kgo.Record) error {
 	if record == nil {
 		return errNilRecord
 	}
-	p.m.noteRecordContextUse()
-	if err := p.checkCallable(); err != nil {
-		return err
-	}
-	c, err := p.checkFinish(record)
-	if err != nil {
-		return fmt.Errorf("persistence: Done: %w", err)
-	}
-	p.finish(c)
-	return nil
-}
-
-// checkFinish returns the context of a polled record, unless finishing the record would lose it.
-func (p *Partition) checkFinish(record *kgo.Record) (*consumer.Polled, error) {
-	c, err := p.outstanding.Find(record)
-	if err == nil && p.cache.Used() {
-		err = p.failIfOvertaken(p.order.CheckFinish(c.Order(), record.Key))
-	}
-	return c, err
-}
-
-func (p *Partition) finish(c *consumer.Polled) {
-	if p.outstanding.MarkDone(c) {
-		p.submitter.Finish(c.Range())
-	}
-	p.markProgress()
+	return p.tracker.Done(record)
 }
 
 // Submit hands over all effects of a polled record, and returns without waiting for their commit. The record is
@@ -331,62 +175,45 @@ func (m *Module) Submit(record *kgo.Record, b Batch) error {
 	return nil
 }
 
-var errAlreadyDone = errors.New("the record is already done, so its offset could commit without this batch; " +
-	"pass all effects of a record to one call of Submit, and do not complete it with Done, Advance or Batch.Through before")
-
 // submit implements Module.Submit.
 func (p *Partition) submit(record *kgo.Record, b *Batch) error {
-	c, err := p.checkFinish(record)
-	if err != nil {
-		return err
-	}
 	isEmpty := len(b.Snapshots)+len(b.Outputs) == 0
-	if !isEmpty && c.IsDone() {
-		return errAlreadyDone
-	}
-	overtaken, err := p.checkPolled(b)
+	c, err := p.tracker.CheckSubmit(record, isEmpty)
 	if err != nil {
 		return err
 	}
-	through, err := p.throughPositions(*b)
+	overtaken, err := b.checkPolled(p.tracker)
 	if err != nil {
 		return err
 	}
-	admitted, err := p.admit(c, b, true)
+	through, err := b.through().Positions(p.inputs)
+	if err != nil {
+		return err
+	}
+	admitted, err := b.admit(c, p.tracker, true)
 	if err != nil {
 		return err
 	}
 	if isEmpty {
-		p.finish(c)
-		for input, to := range through {
-			if to.Offset != offsets.NoPosition {
-				p.submitter.Finish(input, offsets.Through(to))
-			}
-		}
-	} else if err = p.enqueue(c, record.Context, b, through); err == nil {
-		p.outstanding.MarkDone(c)
+		p.tracker.SubmitEmpty(c, through)
+	} else {
+		err = p.enqueue(c, record.Context, b, through)
 	}
 	admitted.End(err != nil)
-	if overtaken != nil {
-		p.m.fail(overtakenError(overtaken))
-	}
+	p.tracker.FailIfPassed(overtaken)
 	return err
 }
 
-// enqueue validates the batch of a polled record, and passes it to the submitter. event is the record's Context.
+// enqueue validates the batch of a polled record, and passes it to the tracker. event is the record's Context.
 func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch, through []offsets.Position) (err error) {
 	submission := commit.Submission{Through: through}
-	submission.Input, submission.Record = c.Range()
 	if _, submission.OutputBytes, err = p.checkRecords(b); err != nil {
-		return err
-	}
-	if err = p.awaitRoomOrStop(b); err != nil {
 		return err
 	}
 	snapshots := make([]commit.Sized, 0, 2) // on the stack
 	for i := range b.Snapshots {
 		s := &b.Snapshots[i]
-		snapshots = append(snapshots, commit.Sized{Bytes: topics.RecordSize(s.Key, s.Value, s.Headers) + maxHeaderOverhead,
+		snapshots = append(snapshots, commit.Sized{Bytes: topics.RecordSize(s.Key, s.Value, s.Headers) + commit.MaxHeaderOverhead,
 			Snapshot: commit.Snapshot{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset, Headers: s.Headers}})
 	}
 	events := slices.Clip(b.Events)
@@ -396,43 +223,7 @@ func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch,
 	if b.Through != nil {
 		events = append(events, b.Through.Context)
 	}
-	return p.submitter.Submit(submission, snapshots, b.Outputs, events)
-}
-
-// awaitRoomOrStop blocks until there is room for a batch, or the poll loop seems to be stopping.
-func (p *Partition) awaitRoomOrStop(b *Batch) error {
-	loop, lease := &p.m.loop, p.lease.Load()
-	if len(b.Snapshots) == 0 {
-		lease = nil
-	}
-	if p.submitter.HasRoom() && (lease == nil || lease.HasRoom()) || loop.overfull.Load() && loop.mayBeStopping() {
-		return nil
-	}
-	ctx, cancel := context.WithCancel(p.handlerCtx)
-	defer cancel()
-	go wait.Every(ctx, max(p.m.cfg.revokeTimeout/10, time.Millisecond), func() {
-		if loop.mayBeStopping() {
-			loop.overfull.Store(true)
-			cancel()
-		}
-	})
-	if err := p.awaitRoom(ctx, lease); ctx.Err() == nil {
-		return err
-	}
-	return p.checkWritable()
-}
-
-// awaitRoom blocks until the submitter and lease, which may be nil, have room, or ctx ends.
-func (p *Partition) awaitRoom(ctx context.Context, lease *replica.Lease) (err error) {
-	if lease != nil {
-		p.activeCalls.Add(1)
-		err = lease.AwaitRoom(ctx)
-		p.activeCalls.Add(-1)
-	}
-	if err == nil {
-		p.submitter.AwaitRoom(ctx)
-	}
-	return err
+	return p.tracker.Submit(c, submission, snapshots, b.Outputs, events)
 }
 
 // Flush blocks until the batches that were submitted so far to ctx's ownership have committed. ctx must be or derive
@@ -448,45 +239,20 @@ func (m *Module) Flush(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("persistence: Flush: %w", err)
 	}
-	if err = p.submitter.Flush(ctx, p.handlerCtx); err == nil && p.turnedAway.Load() {
-		err = fmt.Errorf("persistence: Flush: the ownership ended before all its records were processed: %w", notOwnedError{p.releaseReason()})
-	}
-	if failure := p.submitFailure.Load(); failure != nil && err != nil {
-		return failure // the other batches have failed because of this one
-	}
-	return err
-}
-
-// minBacklog is the number of fetched records from which a partition puts throughput before latency.
-const minBacklog = 1000
-
-// initSubmitter connects the partition's submitter.
-func (p *Partition) initSubmitter() {
-	s, cfg := &p.submitter, &p.m.cfg
-	s.Queue, s.MaxRecords, s.MaxBytes, s.Failed, s.Progress = p.queue, cfg.maxWrites, cfg.maxBytes, p.submitFailed, p.markProgress
-	for _, in := range p.inputs.All {
-		s.Offsets = append(s.Offsets, &in.Offsets)
-	}
-	s.Backlogged = func() bool {
-		return p.outstanding.Unpolled() >= minBacklog && !p.outstanding.Full() && p.releaseReason() == nil
-	}
-	p.outstanding.Exempt = func() int { return min(s.Records(), cfg.maxExempt/max(int(p.m.ownerships.Load()), 1)) }
+	return p.tracker.Flush(ctx, func(reason error) error { return notOwnedError{reason} })
 }
 
 // submitFailed implements commit.Submitter.Failed.
 func (p *Partition) submitFailed(origin commit.Origin, err error) error {
 	failure := &SubmitError{Topic: p.inputs.All[origin.Input].Topic.Name, Partition: p.id, Offset: origin.Offset, Err: err}
-	if reason := p.checkWritable(); reason != nil {
-		p.queue.Drain(reason) // terminate may not have closed it yet
+	if reason := p.own.CheckWritable(); reason != nil {
+		p.own.Queue.Drain(reason) // terminate may not have closed it yet
 		failure.Err = p.markIfReleased(err)
 		return failure
 	}
 	failure.Err = withRestartAdvice(err)
-	p.submitFailure.Store(failure)
 	p.m.submitFailure.CompareAndSwap(nil, failure)
-	// The reason does not wrap the failure, or later calls would take its refused records or unknown outcome for their own.
-	p.terminate(fmt.Errorf("%w after a failure of %v", ErrClosed, failure.Error()))
-	p.m.fail(failure)
+	p.tracker.FailSubmitted(failure)
 	return failure
 }
 
@@ -495,7 +261,7 @@ func (p *Partition) submitFailed(origin commit.Origin, err error) error {
 // ownership, the channel is already closed.
 func Revoked(ctx context.Context) <-chan struct{} {
 	if p := partitionOf(ctx); p != nil {
-		p.m.noteRecordContextUse()
+		p.m.loop.NoteContextUse()
 		return p.Revoked()
 	}
 	closed := make(chan struct{})
@@ -510,12 +276,13 @@ var (
 	errManaged     = errors.New("called from inside a flow, which manages the state and the offsets itself; use Key.State and Key.Emit, or return the outputs")
 )
 
-// partitionOf returns the handle that ctx carries, or nil. It is fastest for the Context of a polled record.
+// partitionOf returns the handle that ctx carries, or nil.
 func partitionOf(ctx context.Context) *Partition {
-	if c, ok := ctx.(*consumer.Polled); ok {
-		return c.Handle().(*Partition)
+	t := pollloop.TrackerOf(ctx)
+	if t == nil {
+		return nil
 	}
-	return ownerctx.Handle[Partition](ctx)
+	return t.Handle().(*Partition)
 }
 
 // ownershipOf returns the ownership that ctx belongs to. It fails if that has ended.
@@ -524,7 +291,7 @@ func (m *Module) ownershipOf(ctx context.Context) (*Partition, error) {
 	if err != nil {
 		return nil, err
 	}
-	return p, p.markIfReleased(p.checkCallable())
+	return p, p.markIfReleased(p.own.CheckCallable())
 }
 
 // findOwnership returns the ownership that ctx belongs to, even if that has ended.
@@ -539,25 +306,20 @@ func (m *Module) findOwnership(ctx context.Context) (*Partition, error) {
 	case !isPolled && ownerctx.IsManaged(ctx):
 		return nil, errManaged
 	}
-	m.noteRecordContextUse()
+	m.loop.NoteContextUse()
 	return p, nil
 }
 
 // markIfReleased makes err match ErrNotOwned if the release has caused it, or the ownership accepts no
-// more calls. It is the first source of that error for an ownership, and it ends the calls first. So a
-// caller that carries on cannot complete a later event after skipping an earlier one, or see Flush succeed.
+// more calls. It is the first source of that error for an ownership; see pollloop.Tracker.TurnAway.
 func (p *Partition) markIfReleased(err error) error {
 	if err == nil {
 		return nil
 	}
-	reason := p.checkCallable()
+	reason := p.tracker.TurnAway(err)
 	if reason == nil {
-		if reason = p.releaseReason(); reason == nil || !errors.Is(err, reason) {
-			return err
-		}
-		p.endCalls()
+		return err
 	}
-	p.turnedAway.Store(true)
 	if write, ok := err.(*WriteError); ok {
 		marked := *write
 		marked.Err = p.markIfReleased(write.Err)

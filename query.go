@@ -142,7 +142,7 @@ func (p *Placement) Verify(ctx context.Context) error { return p.verifier.Verify
 func (m *Module) locate(ctx context.Context, id int32) (Location, error) {
 	location := Location{Topic: m.topics.Primary().Name, Partition: id}
 	switch p, refused := m.assigned.Find(id); {
-	case p != nil && p.wasTakenOver():
+	case p != nil && p.own.WasTakenOver():
 		location.Here, location.Address = true, m.cfg.address
 		return location, nil
 	case p != nil || refused != nil: // the last commit names a former owner

@@ -18,6 +18,9 @@ type Snapshot struct {
 	Partial      bool // the rebuild needs more transactions after this one
 }
 
+// MaxHeaderOverhead is an upper bound on the bytes that the library's headers add to a snapshot.
+const MaxHeaderOverhead = 200
+
 // SnapshotList gives access to the caller's snapshots without copying their slice.
 type SnapshotList interface {
 	Len() int
@@ -36,6 +39,9 @@ type Write struct {
 	queued    bool       // still waiting for a transaction; guarded by Queue.mu
 	merged    *merged    // set instead of done if the write consists of submitted batches
 }
+
+// EmptyWrite returns a write without records, which completes after all earlier ones.
+func EmptyWrite() *Write { return &Write{Snapshots: new(merged)} }
 
 // deliver reports the write's result. It must be called once.
 func (w *Write) deliver(err error) {

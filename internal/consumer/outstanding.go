@@ -28,7 +28,7 @@ const maxOutstandingBytes = 64 << 20
 type Outstanding struct {
 	// Exempt returns how many outstanding records do not count toward the limit. It may be nil. Set it before use.
 	Exempt func() int
-	// Handle is the ownership's handle, for Polled.Handle. Set it before use.
+	// Handle is the ownership's tracker, for Polled.Handle. Set it before use.
 	Handle any
 
 	inputs  *Inputs

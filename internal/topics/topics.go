@@ -250,3 +250,8 @@ func (s *Set) All() (all []wire.Topic) {
 	}
 	return all
 }
+
+// Consumes reports whether a topic is one of the module's inputs.
+func (s *Set) Consumes(topic string) bool {
+	return slices.ContainsFunc(s.Inputs(), func(in *InputTopic) bool { return in.Name == topic })
+}

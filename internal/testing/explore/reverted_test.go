@@ -17,7 +17,7 @@ type revertedFix struct {
 
 var revertedFixes = []revertedFix{
 	{"reverted: calls succeed after ErrNotOwned", []edit{
-		{"poll.go", "\t\tp.endCalls()\n", ""},
+		{"internal/pollloop/tracker.go", "\t\tt.own.EndCalls()\n", ""},
 	}, "NOT FINAL", []uint64{17, 73}},
 	{"reverted: a join with a store waits for events that it does not poll", []edit{
 		{"flow/internal/engine/state_cache.go", "type skippedOffsets struct {\n", "type skippedOffsets struct {\n\tseq *sequencer\n"},
