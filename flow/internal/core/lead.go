@@ -10,7 +10,7 @@ const (
 	maxLead    = 4096
 )
 
-// lead limits how many steps with outputs may end before an earlier one, and so the time that catching up for a cut takes. The
+// lead limits how far a step may be ahead of the floor, in steps with outputs, and so the time that catching up for a cut takes. The
 // limit is the number that the floor has passed recently, plus the number of calls that have overlapped.
 type lead struct {
 	ahead             []stamp // the steps that the floor is not known to have passed
@@ -30,8 +30,19 @@ func (l *lead) add(at stamp, detached bool, others int) {
 	l.current.overlap = max(l.current.overlap, others)
 }
 
-func (l *lead) isFull() bool {
-	return len(l.ahead) > max(l.current.overlap, l.previous.overlap)+min(l.current.passed+l.previous.passed, maxLead)
+func (l *lead) limit() int {
+	return max(l.current.overlap, l.previous.overlap) + min(l.current.passed+l.previous.passed, maxLead)
+}
+
+// isTooFar reports whether more steps than the limit have ended between the floor and a stamp.
+func (l *lead) isTooFar(at stamp) bool {
+	between := 0
+	for _, ended := range l.ahead {
+		if !at.before(ended) {
+			between++
+		}
+	}
+	return between > l.limit()
 }
 
 // advance drops the steps up to the floor.

@@ -113,12 +113,12 @@ func (o *outputOrder) holdsBack(at stamp) bool {
 	if o.isCutting() {
 		return !at.before(o.stop)
 	}
-	if !o.lead.isFull() {
+	if len(o.lead.ahead) <= o.lead.limit() {
 		return false
 	}
 	floor := o.running.floor()
 	o.lead.advance(earlier(floor, at))
-	return floor.before(at) && o.lead.isFull()
+	return o.lead.isTooFar(at)
 }
 
 // cutInput is what a cut depends on, apart from the outputs.
