@@ -28,12 +28,13 @@
 // # Concurrency and ordering
 //
 // Keys are processed concurrently, up to Spec.Workers at a time; order is preserved
-// per key. A slow fold delays its key, the other keys on its worker, and the
-// committed offset.
-//
-// With [persistence.HandlerTimeout], a stuck fold is reported and detached from its
-// worker. It then blocks only its key, ticks and the committed offset, until
+// per key. A slow fold delays only its key, ticks and the committed offset, until
 // Spec.MaxInFlight events or 32 MiB are queued behind it and the partition pauses.
+// Under an event-time clock, the later outputs of other keys wait for it too, for
+// about five seconds at most.
+//
+// With [persistence.HandlerTimeout], a stuck fold is reported, and no longer counts
+// against Spec.Workers.
 //
 // # Error handling
 //

@@ -19,8 +19,9 @@ type ErrorPolicy struct {
 func Stop() ErrorPolicy { return ErrorPolicy{} }
 
 // Retry folds the event again up to retries times, and applies the policy then if it still fails.
-// The delay starts at backoff and doubles each time. Retries block the key's worker, but not other
-// partitions. Records that the brokers rejected are not retried. If then is itself a Retry, the
+// The delay starts at backoff and doubles each time. Retries block the key, and its partition once
+// Spec.Workers keys are retrying, but not other partitions.
+// Records that the brokers rejected are not retried. If then is itself a Retry, the
 // counts are added.
 //
 // A failure to decode the key's state is retried in the same way. If it persists, Run ends even with

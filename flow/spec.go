@@ -186,7 +186,8 @@ type Spec[S any] struct {
 	LinkInputs []string
 
 	// Workers limits how many folds run in parallel across all of the member's partitions. The default
-	// is GOMAXPROCS. Raise it if folds block on I/O.
+	// is GOMAXPROCS. Raise it if folds block on I/O. Folds that take only microseconds run in parallel
+	// only if they belong to different partitions.
 	Workers int
 
 	// MaxInFlight limits the events per partition that have been polled but not yet folded. The default

@@ -38,6 +38,10 @@ var (
 // versions of them.
 var unreliable = regexp.MustCompile(`^(1b02e0b|eb5b0df) Test(Scenarios|AnInputWhoseLeaderIsGone|AFailingLookUpDoesNotHideAStall)|^1b02e0b\S* Test(RunEndsWhenAPartitionIsFenced|Versions)|^fb028ac/flow/window TestRandomPrograms`)
 
+// endless matches the tests that never run, because they would wait for ever instead of failing: no fold begins after a tick
+// has called runtime.Goexit. The working tree has newer versions of them.
+var endless = regexp.MustCompile(`/flow TestATickThatCalledGoexitIsNotReportedAsStuck$`)
+
 func main() {
 	flag.Parse()
 	if err := run(flag.Args()); err != nil {
@@ -63,7 +67,7 @@ func run(releases []string) error {
 		return true
 	})
 	wanted := func(id testID) bool {
-		return filter.MatchString(id.String()) && (*all || !unreliable.MatchString(id.String()))
+		return filter.MatchString(id.String()) && !endless.MatchString(id.String()) && (*all || !unreliable.MatchString(id.String()))
 	}
 	differences = slices.DeleteFunc(differences, func(d difference) bool {
 		return !slices.Contains(releases, d.test.release()) || !wanted(d.test.topLevel())
