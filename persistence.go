@@ -63,16 +63,14 @@ type Module struct {
 		handler       Handler // nil until Run or Poll is called
 		recordFailure error   // the fatal error that ends Run, for Health
 	}
-	handlers        sync.WaitGroup // one succession goroutine per assigned partition
-	runningHandlers sync.Map       // set of the *Partition whose handlers have not returned
-	failure         chan error     // delivers the first fatal error to Run
-	closing         chan struct{}  // closed by Close
-	closeOnce       sync.Once
-	closeCtx        atomic.Pointer[context.Context] // the context of the first Close call, which limits the final flush
-	shutdownCtx     context.Context                 // canceled when shutdown begins
-	beginShutdown   context.CancelFunc              // cancels shutdownCtx
-	runDone         chan struct{}                   // closed when Run returns
-	flushErr        error                           // an *UnflushedError or nil; read only after runDone is closed
+	handlers        sync.WaitGroup     // one succession goroutine per assigned partition
+	runningHandlers sync.Map           // set of the *Partition whose handlers have not returned
+	failure         chan error         // delivers the first fatal error to Run
+	closing         *wait.StopRequest  // made by Close, whose context limits the handover and the final flush
+	shutdownCtx     context.Context    // canceled when shutdown begins
+	beginShutdown   context.CancelFunc // cancels shutdownCtx
+	runDone         chan struct{}      // closed when Run returns
+	flushErr        error              // an *UnflushedError or nil; read only after runDone is closed
 }
 
 // New validates the options and creates a Module. It does not connect to Kafka. [Kafka],
@@ -90,7 +88,7 @@ func New(opts ...Option) (*Module, error) {
 		assigned:      group.NewAssignments[*Partition](),
 		recoverySlots: restore.NewSlots(cfg.recoveryConcurrency),
 		failure:       make(chan error, 1),
-		closing:       make(chan struct{}),
+		closing:       wait.NewStopRequest(),
 		runDone:       make(chan struct{}),
 	}
 	if err = kgo.ValidateOpts(m.cfg.user.ProducerOptions(2)...); err != nil {
@@ -161,116 +159,25 @@ func (m *Module) run(ctx context.Context) error {
 	defer close(m.runDone)
 	defer m.beginShutdown() // wakes Poll if the checks fail
 
-	ctx, cancelRun := context.WithCancel(ctx)
-	defer cancelRun()
-	defer context.AfterFunc(m.cfg.user.Context, cancelRun)()
+	ctx, cancel := m.closing.Interrupt(ctx)
+	defer cancel()
+	defer context.AfterFunc(m.cfg.user.Context, cancel)()
 
-	loopCtx, stopLoops := context.WithCancel(context.Background())
-	setupCtx, cancelSetup := context.WithCancel(ctx)
-	defer cancelSetup()
-	go func() {
-		select {
-		case <-m.closing:
-			cancelSetup()
-		case <-setupCtx.Done():
-		}
-	}()
-	if m.cfg.mismatchEnv != "" {
-		m.cfg.logger.Warn("mismatch choices are set in the environment; remove the variable after this start", reconcile.Variable, m.cfg.mismatchEnv)
-	}
-	closeStore := func() error { return nil }
-	var loops sync.WaitGroup
-	defer loops.Wait()
-	defer stopLoops()
-	m.group.Connect()
-	groupSize := wait.Start(&loops, func() (int, error) { return m.group.Size(loopCtx), nil })
-	err := m.topics.Preflight(setupCtx, m.producers.ClusterVersion)
-	if err == nil && m.cfg.store != nil {
-		closeStore, err = m.openStore(setupCtx)
-	}
-	if err != nil {
-		if setupCtx.Err() != nil {
+	r := newModuleRun(m)
+	defer r.stopLoops()
+	if err := r.prepare(ctx); err != nil {
+		if ctx.Err() != nil {
 			return nil
 		}
-		m.recordFailure(err)
+		r.recordFailure(err)
 		return err
 	}
-
-	loops.Go(func() { m.poller.Run(loopCtx) })
-	loops.Go(func() { m.poller.WakeFetchers(loopCtx) })
-	loops.Go(func() { m.commitLoop(loopCtx) })
-	loops.Go(func() { m.watchdog.Run(loopCtx) })
-	loops.Go(func() { m.watchdog.CheckLeaders(loopCtx) })
-	loops.Go(func() { memwatch.Run(loopCtx, m.cfg.logger) })
-	loops.Go(func() { m.shared.Run(loopCtx) })
-	loops.Go(func() { m.outageLoop(loopCtx) })
-	loops.Go(func() { wait.Every(loopCtx, inspectionInterval, func() { m.transactions.inspect(loopCtx) }) })
-	var preconnectCtx context.Context
-	preconnectCtx, m.stopPreconnect = context.WithCancel(loopCtx)
-	loops.Go(func() {
-		members, _ := groupSize()
-		m.preconnect(preconnectCtx, members)
-	})
-	if m.standbys != nil {
-		m.standbys.Start(m.copies.Load())
-		loops.Go(func() { m.standbys.Run(loopCtx) })
+	r.startLoops()
+	failure := r.serve(ctx)
+	if failure == nil {
+		failure = r.handOver()
 	}
-	complete := m.startBounded(setupCtx, &loops)
-	var joining sync.WaitGroup
-	joining.Go(func() { m.join(setupCtx) })
-
-	var failure error
-	select {
-	case <-ctx.Done():
-	case <-m.closing:
-	case <-complete:
-	case failure = <-m.failure:
-	}
-	cancelSetup()
-	joining.Wait()
-	if failure == nil && (m.bounded == nil || !m.bounded.IsComplete()) {
-		failure = m.handOver()
-	}
-	if failure != nil {
-		m.recordFailure(failure)
-		m.cfg.logger.Error("fatal error; shutting down", "topic", m.topics.Primary().Name, "error", failure)
-	}
-	err = m.shutDown()
-	stopLoops()
-	loops.Wait()
-	err = errors.Join(err, closeStore())
-	select {
-	case lateErr := <-m.failure:
-		m.cfg.logger.Error("error during shutdown", "topic", m.topics.Primary().Name, "error", lateErr)
-	default:
-	}
-	if submitErr := m.submitFailure.Load(); submitErr != nil && !errors.Is(failure, submitErr) {
-		err = errors.Join(err, submitErr)
-	}
-	return errors.Join(failure, err)
-}
-
-// startBounded begins the bounded run that ctx carries, if any, before the member joins. The channel is closed when the
-// whole group has completed that run.
-func (m *Module) startBounded(ctx context.Context, loops *sync.WaitGroup) <-chan struct{} {
-	if m.bounded = ownerctx.Handle[bounded.Run](ctx); m.bounded == nil {
-		return nil
-	}
-	m.bounded.Attach(bounded.Member{Topics: m.topics, Reader: m.reader, Log: m.cfg.logger.With("group", m.cfg.user.Group), Partitions: func() (owned []*bounded.Partition, known bool) {
-		member := m.group.Current()
-		known = commit.Joined(member) && m.group.KnowsAssignment(member)
-		m.assigned.Each(func(a *group.Assignment[*Partition]) {
-			owned, known = append(owned, a.Handle.bounded), known && a.Refused == nil && a.Handle.own.IsOwned()
-		})
-		return owned, known
-	}})
-	complete := make(chan struct{})
-	loops.Go(func() {
-		if m.bounded.Await(ctx) {
-			close(complete)
-		}
-	})
-	return complete
+	return r.shutDown(failure)
 }
 
 // Close shuts Run down gracefully, waits for it to return, and closes all clients. If ctx is
@@ -291,8 +198,7 @@ func (m *Module) startBounded(ctx context.Context, loops *sync.WaitGroup) <-chan
 // Close may be called more than once. A handler must not call it, because Close waits for the
 // handlers.
 func (m *Module) Close(ctx context.Context) error {
-	m.closeCtx.CompareAndSwap(nil, &ctx)
-	m.closeOnce.Do(func() { close(m.closing) })
+	m.closing.Make(ctx)
 	m.mu.Lock()
 	running := m.mu.handler != nil
 	if !running || m.standbys == nil { // a member that hands its partitions over keeps serving
@@ -332,20 +238,77 @@ func (m *Module) Partition(id int32) (*Partition, error) {
 // [Module.Poll].
 func (m *Module) Client() *kgo.Client { return m.group.Client }
 
+// moduleRun holds the phases of Module.run, and the background loops that last through them.
+type moduleRun struct {
+	m           *Module
+	loops       sync.WaitGroup
+	loopCtx     context.Context // outlives the final flush
+	cancelLoops context.CancelFunc
+	groupSize   func() (int, error) // blocks until the members have been counted
+	closeStore  func() error        // nil without a local store
+}
+
+func newModuleRun(m *Module) *moduleRun {
+	ctx, cancel := context.WithCancel(context.Background())
+	return &moduleRun{m: m, loopCtx: ctx, cancelLoops: cancel}
+}
+
+// prepare checks the cluster and opens the local store.
+func (r *moduleRun) prepare(ctx context.Context) error {
+	m := r.m
+	if m.cfg.mismatchEnv != "" {
+		m.cfg.logger.Warn("mismatch choices are set in the environment; remove the variable after this start", reconcile.Variable, m.cfg.mismatchEnv)
+	}
+	m.group.Connect()
+	r.groupSize = wait.Start(&r.loops, func() (int, error) { return m.group.Size(r.loopCtx), nil })
+	err := m.topics.Preflight(ctx, m.producers.ClusterVersion)
+	if err == nil && m.cfg.store != nil {
+		r.closeStore, err = m.openStore(ctx)
+	}
+	return err
+}
+
+func (r *moduleRun) startLoops() {
+	m := r.m
+	ctx := r.loopCtx
+	r.loops.Go(func() { m.poller.Run(ctx) })
+	r.loops.Go(func() { m.poller.WakeFetchers(ctx) })
+	r.loops.Go(func() { r.commitLoop(ctx) })
+	r.loops.Go(func() { m.watchdog.Run(ctx) })
+	r.loops.Go(func() { m.watchdog.CheckLeaders(ctx) })
+	r.loops.Go(func() { memwatch.Run(ctx, m.cfg.logger) })
+	r.loops.Go(func() { m.shared.Run(ctx) })
+	r.loops.Go(func() { m.outageLoop(ctx) })
+	r.loops.Go(func() { wait.Every(ctx, inspectionInterval, func() { m.transactions.inspect(ctx) }) })
+	var preconnectCtx context.Context
+	preconnectCtx, m.stopPreconnect = context.WithCancel(ctx)
+	r.loops.Go(func() { r.preconnect(preconnectCtx) })
+	if m.standbys != nil {
+		m.standbys.Start(m.copies.Load())
+		r.loops.Go(func() { m.standbys.Run(ctx) })
+	}
+}
+
+func (r *moduleRun) stopLoops() {
+	r.cancelLoops()
+	r.loops.Wait()
+}
+
 // preconnect connects the producer clients before the first assignment, if this member is likely to
 // need most of them. Otherwise all takeovers would start by connecting at the same time.
-func (m *Module) preconnect(ctx context.Context, members int) {
-	partitions, _ := m.topics.Partitions()
+func (r *moduleRun) preconnect(ctx context.Context) {
+	members, _ := r.groupSize()
+	partitions, _ := r.m.topics.Partitions()
 	if ctx.Err() == nil && producer.NeedsMostClients(partitions, members) {
-		m.producers.Preconnect(ctx, partitions)
+		r.m.producers.Preconnect(ctx, partitions)
 	}
 }
 
 // commitLoop requests a commit every CommitInterval, for advanced offsets that no write has
 // committed. It returns when ctx is canceled.
-func (m *Module) commitLoop(ctx context.Context) {
-	wait.Every(ctx, m.cfg.commitInterval, func() {
-		for _, p := range m.assigned.Handles() {
+func (r *moduleRun) commitLoop(ctx context.Context) {
+	wait.Every(ctx, r.m.cfg.commitInterval, func() {
+		for _, p := range r.m.assigned.Handles() {
 			if p.own.IsOwned() {
 				p.own.Commit.CommitSoon()
 			}
@@ -353,24 +316,69 @@ func (m *Module) commitLoop(ctx context.Context) {
 	})
 }
 
+// serve joins the group. It blocks until ctx ends, a bounded run is complete, or there is a fatal error, which it returns.
+func (r *moduleRun) serve(ctx context.Context) (failure error) {
+	ctx, cancel := context.WithCancel(ctx)
+	complete := r.startBounded(ctx)
+	var joining sync.WaitGroup
+	joining.Go(func() { r.join(ctx) })
+	select {
+	case <-ctx.Done():
+	case <-complete:
+	case failure = <-r.m.failure:
+	}
+	cancel()
+	joining.Wait()
+	return failure
+}
+
+// startBounded begins the bounded run that ctx carries, if any, before the member joins. The channel is closed when the
+// whole group has completed that run.
+func (r *moduleRun) startBounded(ctx context.Context) <-chan struct{} {
+	m := r.m
+	m.bounded = ownerctx.Handle[bounded.Run](ctx)
+	if m.bounded == nil {
+		return nil
+	}
+	m.bounded.Attach(bounded.Member{Topics: m.topics, Reader: m.reader, Log: m.cfg.logger.With("group", m.cfg.user.Group), Partitions: func() (owned []*bounded.Partition, known bool) {
+		member := m.group.Current()
+		known = commit.Joined(member) && m.group.KnowsAssignment(member)
+		m.assigned.Each(func(a *group.Assignment[*Partition]) {
+			owned = append(owned, a.Handle.bounded)
+			known = known && a.Refused == nil && a.Handle.own.IsOwned()
+		})
+		return owned, known
+	}})
+	complete := make(chan struct{})
+	r.loops.Go(func() {
+		if m.bounded.Await(ctx) {
+			close(complete)
+		}
+	})
+	return complete
+}
+
 // join makes the consumer join the group, after any warm-up. It does nothing if ctx ends during the warm-up.
-func (m *Module) join(ctx context.Context) {
-	if m.standbys != nil {
-		if m.standbys.AwaitWarmUp(ctx); ctx.Err() != nil {
+func (r *moduleRun) join(ctx context.Context) {
+	if r.m.standbys != nil {
+		r.m.standbys.AwaitWarmUp(ctx)
+		if ctx.Err() != nil {
 			return
 		}
 	}
-	m.group.Client.AddConsumeTopics(m.cfg.user.Topics...)
+	r.m.group.Client.AddConsumeTopics(r.m.cfg.user.Topics...)
 }
 
 // handOver keeps serving until the group has moved this member's partitions to warm members. It returns early
 // with a fatal error that occurs in the meantime.
-func (m *Module) handOver() (failure error) {
-	if m.standbys == nil || *m.cfg.handoverTimeout == 0 {
+func (r *moduleRun) handOver() (failure error) {
+	m := r.m
+	if m.standbys == nil || *m.cfg.handoverTimeout == 0 || m.bounded != nil && m.bounded.IsComplete() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), *m.cfg.handoverTimeout)
-	defer cancel()
+	ctx, cancelTimeout := context.WithTimeout(context.Background(), *m.cfg.handoverTimeout)
+	defer cancelTimeout()
+	ctx, cancel := m.closing.LimitToHalf(ctx) // the rest is for the flush
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -378,38 +386,53 @@ func (m *Module) handOver() (failure error) {
 			m.group.GiveUpInstance()
 		}
 	}()
-	var closeDone <-chan struct{}
-	var halfway <-chan time.Time
-	for closing := m.closing; ; closing = nil {
-		select {
-		case <-closing:
-			closeCtx := *m.closeCtx.Load()
-			if deadline, ok := closeCtx.Deadline(); ok {
-				halfway = time.After(time.Until(deadline) / 2) // the rest is for the flush
-			}
-			closeDone = closeCtx.Done()
-			continue
-		case <-closeDone:
-		case <-halfway:
-		case failure = <-m.failure:
-		case <-done:
-		}
-		cancel()
-		<-done
-		return failure
+	select {
+	case failure = <-m.failure:
+	case <-done:
 	}
+	cancel()
+	<-done
+	return failure
 }
 
-// shutDown releases all partitions and then leaves the group. In this order, heartbeats continue
+// shutDown stops everything, and returns the result of Run. failure is the fatal error, if there was one.
+func (r *moduleRun) shutDown(failure error) error {
+	m := r.m
+	if failure != nil {
+		r.recordFailure(failure)
+		m.cfg.logger.Error("fatal error; shutting down", "topic", m.topics.Primary().Name, "error", failure)
+	}
+	err := r.leave()
+	r.stopLoops()
+	if r.closeStore != nil {
+		err = errors.Join(err, r.closeStore())
+	}
+	select {
+	case lateErr := <-m.failure:
+		m.cfg.logger.Error("error during shutdown", "topic", m.topics.Primary().Name, "error", lateErr)
+	default:
+	}
+	submitErr := m.submitFailure.Load()
+	if submitErr != nil && !errors.Is(failure, submitErr) {
+		err = errors.Join(err, submitErr)
+	}
+	return errors.Join(failure, err)
+}
+
+// leave releases all partitions and then leaves the group. In this order, heartbeats continue
 // while the handlers flush.
-func (m *Module) shutDown() error {
+func (r *moduleRun) leave() error {
+	m := r.m
 	handles := m.assigned.End()
 	m.beginShutdown()
 
-	flushCtx, cancel := m.flushContext()
+	flushCtx, cancelTimeout := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
+	defer cancelTimeout()
+	flushCtx, cancel := m.closing.Limit(flushCtx)
 	defer cancel()
 	var flushErr error
-	if unflushed := m.release(flushCtx, handles, ErrClosed); len(unflushed) > 0 {
+	unflushed := m.release(flushCtx, handles, ErrClosed)
+	if len(unflushed) > 0 {
 		slices.SortFunc(unflushed, func(a, b Unflushed) int { return int(a.Partition - b.Partition) })
 		flushErr = &UnflushedError{Partitions: unflushed, Err: context.Cause(flushCtx)}
 	}
@@ -419,42 +442,18 @@ func (m *Module) shutDown() error {
 			"group", m.cfg.user.Group, "error", err)
 	}
 	m.flushErr = flushErr
-	return errors.Join(flushErr, m.awaitHandlers())
-}
-
-// flushContext returns the context for the final flush. It is canceled after RevokeTimeout or
-// together with the context passed to Close, even if Close is called during the flush.
-func (m *Module) flushContext() (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithTimeoutCause(context.Background(), m.cfg.revokeTimeout, fmt.Errorf("RevokeTimeout of %v expired", m.cfg.revokeTimeout))
-	ctx, cancelWithCause := context.WithCancelCause(ctx)
-	go func() {
-		select {
-		case <-m.closing:
-		case <-ctx.Done():
-			return
-		}
-		closeCtx := *m.closeCtx.Load()
-		select {
-		case <-closeCtx.Done():
-			cancelWithCause(context.Cause(closeCtx))
-		case <-ctx.Done():
-		}
-	}()
-	return ctx, func() {
-		cancelWithCause(nil)
-		cancel()
-	}
+	return errors.Join(flushErr, r.awaitHandlers())
 }
 
 // awaitHandlers waits up to RevokeTimeout for the canceled handlers to return. The error names those
 // that did not.
-func (m *Module) awaitHandlers() error {
+func (r *moduleRun) awaitHandlers() error {
 	done := make(chan struct{})
 	go func() {
-		m.handlers.Wait()
+		r.m.handlers.Wait()
 		close(done)
 	}()
-	t := time.NewTimer(m.cfg.revokeTimeout)
+	t := time.NewTimer(r.m.cfg.revokeTimeout)
 	defer t.Stop()
 	select {
 	case <-done:
@@ -462,7 +461,7 @@ func (m *Module) awaitHandlers() error {
 	case <-t.C:
 	}
 	var stuck []int32
-	m.runningHandlers.Range(func(p, _ any) bool {
+	r.m.runningHandlers.Range(func(p, _ any) bool {
 		stuck = append(stuck, p.(*Partition).id)
 		return true
 	})
@@ -470,7 +469,14 @@ func (m *Module) awaitHandlers() error {
 		return nil
 	}
 	slices.Sort(stuck)
-	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return during shutdown; their context is canceled and their writes will fail", stuck, m.topics.Primary().Name)
+	return fmt.Errorf("persistence: the handlers of partitions %v of %s did not return during shutdown; their context is canceled and their writes will fail", stuck, r.m.topics.Primary().Name)
+}
+
+// recordFailure stores Run's fatal error for Health.
+func (r *moduleRun) recordFailure(err error) {
+	r.m.mu.Lock()
+	defer r.m.mu.Unlock()
+	r.m.mu.recordFailure = err
 }
 
 // fail makes Run shut down with err. Run returns the first such error; later ones are only logged.
@@ -480,13 +486,6 @@ func (m *Module) fail(err error) {
 	default:
 		m.cfg.logger.Error("additional error during shutdown", "topic", m.topics.Primary().Name, "error", err)
 	}
-}
-
-// recordFailure stores Run's fatal error for Health.
-func (m *Module) recordFailure(err error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.mu.recordFailure = err
 }
 
 // consumerOptions connects the consumer group client to the module.

@@ -70,7 +70,7 @@ func (m *Module) startPolling() error {
 	}
 	m.loop.Start()
 	m.mu.handler = func(ctx context.Context, p *Partition) error {
-		return m.loop.Serve(ctx, p.tracker, m.closing, m.shutdownCtx.Done())
+		return m.loop.Serve(ctx, p.tracker, m.closing.Made(), m.shutdownCtx.Done())
 	}
 	go m.run(context.Background()) // Poll and Close return its errors
 	return nil
