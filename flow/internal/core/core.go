@@ -149,7 +149,7 @@ func (c *Core) choose(wall int64, next *choice) {
 	*next = choice{at: stamp{c.inbox.clock, math.MaxInt64}, now: wall}
 	for t := c.inbox.peek(); t != nil; t = c.inbox.peek() {
 		e := c.Store.GetBytes(t.Key)
-		if !c.running.busy(e) && (c.eventTime || !c.awaitsCommit(e)) {
+		if !c.running.busy(e) && (c.eventTime || !c.awaitsCommit(e)) && !c.inbox.isParked(t.Key) {
 			next.kind = eventStep
 			next.at = stampOf(t)
 			next.event, next.entry = t, e

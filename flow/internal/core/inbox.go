@@ -116,6 +116,15 @@ func (in *inbox) park() {
 	in.popNew()
 }
 
+// isParked reports whether a key has parked events. Its later ones must not pass them, even if the reason for parking is gone.
+func (in *inbox) isParked(key []byte) bool {
+	if len(in.byKey) == len(in.free) {
+		return false
+	}
+	q := in.byKey[string(key)]
+	return q != nil && q.index < 0
+}
+
 func (in *inbox) addQueue(key string) *keyQueue {
 	q := &keyQueue{key: key, index: -1}
 	in.byKey[key] = q
