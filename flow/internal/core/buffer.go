@@ -63,7 +63,7 @@ func (b *writeBuffer) addStep(s *Step, last int64) *change {
 
 // addEvent records an event of a pending change, so that the offset does not pass it before the change is committed.
 func (b *writeBuffer) addEvent(ch *change, t *call.Task) {
-	if ch.first == keystate.NoPosition {
+	if t.Position.Offset < ch.first.Offset { // its first event, or a replayed one
 		ch.unlink()
 		ch.first = t.Position
 		b.add(ch)

@@ -178,7 +178,7 @@ func (b *writeBuffer) logUnbufferedStep(s *Step) {
 		size = ch.steps[n-1].size
 	}
 	b.logStep(ch, s, size)
-	if ch.list != nil && ch.first == keystate.NoPosition {
+	if ch.list != nil && s.event.Position.Offset < ch.first.Offset {
 		b.addEvent(ch, &s.event)
 	}
 }
