@@ -187,7 +187,7 @@ func (c *Core) obstacleTo(next *choice) *stall.Wait {
 		return c.loading
 	case c.order.holdsBack(next.at), !awaited && !c.releaseBy.IsZero():
 		return limits.WaitEarlierSteps
-	case !awaited && c.tick.holdsSteps():
+	case !awaited && c.tick.holdsSteps(c.running.stuck):
 		return limits.WaitTick
 	case c.eventTime && c.isolationBlocks(next.entry, awaited):
 		return limits.WaitIsolatedKey

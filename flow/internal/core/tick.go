@@ -22,7 +22,8 @@ type tickState struct {
 	at       stamp // of the running or latest tick
 }
 
-func (t *tickState) holdsSteps() bool { return t.wanted && t.slowSteps == 0 }
+// holdsSteps reports whether new steps wait for the tick. They do not while it waits for a slow or stuck one.
+func (t *tickState) holdsSteps(stuck int) bool { return t.wanted && t.slowSteps+stuck == 0 }
 
 func (t *tickState) stepEnded(s *Step) {
 	if s.delaysTick {
@@ -47,7 +48,8 @@ func (p Pause) Request(now time.Time) bool {
 	case len(c.running.all) == 0:
 		t.deadline = time.Time{}
 		return c.loading == nil && !c.order.awaits(c.floor())
-	case t.slowSteps > 0:
+	case !t.holdsSteps(c.running.stuck):
+		t.deadline = time.Time{}
 	case t.deadline.IsZero():
 		t.deadline = now.Add(t.patience)
 	case !now.Before(t.deadline):
