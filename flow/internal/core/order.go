@@ -58,6 +58,9 @@ func (o *outputOrder) emitted(s *Step) {
 	}
 	ch.emissions = append(ch.emissions, emission{at, len(ch.outputs)})
 	if s.behind {
+		if len(o.behind) > 1 || at.before(o.latest) {
+			o.lost = slowKeyCause
+		}
 		return
 	}
 	o.list(ch)
