@@ -40,7 +40,7 @@ var unreliable = regexp.MustCompile(`^(1b02e0b|eb5b0df) Test(Scenarios|AnInputWh
 
 // endless matches the tests that never run, because they would wait for ever instead of failing: no fold begins after a tick
 // has called runtime.Goexit. The working tree has newer versions of them.
-var endless = regexp.MustCompile(`/flow TestATickThatCalledGoexitIsNotReportedAsStuck$`)
+var endless = regexp.MustCompile(`/flow TestATickThat(CalledGoexitIsNotReportedAsStuck|EndedItsGoroutineDoesNotStandStill)$`)
 
 func main() {
 	flag.Parse()
