@@ -192,7 +192,8 @@ func (b *writeBuffer) onCommitted(writes []pendingWrite) {
 func (b *writeBuffer) onRejected(ch *change) {
 	delete(b.inFlight, ch.entry)
 	if later := b.get(ch.entry); later != nil {
-		ch.steps, ch.bufferedBytes = append(ch.steps, later.steps...), ch.bufferedBytes+later.bufferedBytes
+		ch.steps = append(ch.steps, later.steps...)
+		ch.bufferedBytes += later.bufferedBytes
 		b.remove(later)
 	}
 	ch.ready = false

@@ -2,9 +2,11 @@ package core
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/failure"
 	"github.com/kafkafence/persistence/flow/internal/keystate"
 )
@@ -26,7 +28,7 @@ type change struct {
 
 	entry         *keystate.Entry
 	first         keystate.Position    // first event, or keystate.NoPosition
-	createdAt     int64                // position of the last dispatched event when the change was created
+	createdAt     int64                // position of the last offered record when the change was created
 	firedAt       int64                // the earliest due time of the timers that have fired; 0 if there is none, and without Spec.Links
 	latestSource  keystate.InputOffset // of the last event
 	outputs       []*kgo.Record
@@ -50,6 +52,23 @@ func (ch *change) firstReplayed() keystate.Position {
 		}
 	}
 	return first
+}
+
+// asError returns the flow.FoldError for a change that cannot be written, attributed to its last event.
+func (ch *change) asError(env *call.Env, cause error) error {
+	f := failure.OfEvent(env.PlaceholderEvent(), []byte(ch.key), 1, cause)
+	first := ""
+	if ch.first != keystate.NoPosition {
+		f.Topic = env.Inputs.All[ch.latestSource.Input].Topic
+		f.Offset = ch.latestSource.Offset
+		if !env.Inputs.MultiInput() {
+			first = fmt.Sprintf(", starting at offset %d", ch.first.Offset)
+		}
+	}
+	if ch.stepCount > 1 {
+		f.Err = fmt.Errorf("caused by one of the %d changes since the last snapshot%s: %w", ch.stepCount, first, cause)
+	}
+	return env.Spec.AsError(f)
 }
 
 // changeList is an intrusive doubly linked list, sorted by each change's first event.

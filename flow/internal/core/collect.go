@@ -18,7 +18,7 @@ import (
 // left to the next owner.
 const maxReleaseDelay = 2 * time.Second
 
-// Release lets only those steps begin that uncommitted outputs wait for, and makes all changes due. Core.Collect then returns
+// Release lets only those steps begin that uncommitted outputs wait for, and makes all changes due. Collect then returns
 // transactions up to one that is final.
 func (c *Core) Release(now time.Time) {
 	c.releaseBy = now.Add(maxReleaseDelay)
@@ -27,7 +27,7 @@ func (c *Core) Release(now time.Time) {
 // Flush makes all changes so far due, whatever Spec.Persist says.
 func (c *Core) Flush() { c.flushUntil = c.inbox.lastPosition() }
 
-// Collect returns the next transaction, for Core.Committed. It has the changes that are due and may commit. If there are none,
+// Collect returns the next transaction, for Committed. It has the changes that are due and may commit. If there are none,
 // it only moves the offset. No other transaction may be in flight. An error ends the flow.
 func (c *Core) Collect(now time.Time) (*Transaction, error) {
 	releasing := !c.releaseBy.IsZero()
@@ -49,7 +49,7 @@ func (c *Core) Collect(now time.Time) (*Transaction, error) {
 	return t, err
 }
 
-// CollectAll is Core.Collect for all changes, or for those that are due, without a limit. No step may be running.
+// CollectAll is like Collect for all changes, or for those that are due, without a limit. No step may be running.
 func (c *Core) CollectAll(onlyDue bool) (*Transaction, error) {
 	until := int64(math.MaxInt64)
 	if onlyDue {
@@ -58,7 +58,7 @@ func (c *Core) CollectAll(onlyDue bool) (*Transaction, error) {
 	return c.collectChanges(c.order.cutAll(), until, math.MaxInt)
 }
 
-// CollectOffset is Core.Collect without changes. It moves the offset past events that have left nothing to write, and includes
+// CollectOffset is like Collect without changes. It moves the offset past events that have left nothing to write, and includes
 // the dead letters that waited for that offset.
 func (c *Core) CollectOffset() (*Transaction, error) {
 	if c.err != nil {
@@ -145,7 +145,7 @@ func (c *Core) takeWrite(ch *change) (pendingWrite, error) {
 	e := ch.entry
 	snapshot, err := c.Store.Snapshot(ch.key, e, &ch.encoded)
 	if err != nil {
-		return pendingWrite{}, c.changeError(ch, err)
+		return pendingWrite{}, ch.asError(c.Env, err)
 	}
 	c.buffer.markInFlight(ch)
 	if e.Sequence != nil && len(c.spec.Links) > 0 {
@@ -184,29 +184,38 @@ func (c *Core) addOffset(t *Transaction) {
 	t.firstUncollected.Lower(c.running.first())
 	t.firstUncollected.Lower(c.buffer.first())
 	t.AwaitsPersist = t.firstUncollected != keystate.NoPosition && t.firstUncollected == c.buffer.firstDelayed()
-	t.deadLetters = append(c.postponed, t.deadLetters...)
-	c.postponed = nil
-	c.setThrough(t)
+	c.offset.setThrough(t)
 }
 
-// setThrough lets a transaction's offset pass the events before its first uncollected one, and postpones the dead letters of
-// later events.
-func (c *Core) setThrough(t *Transaction) {
+// inputOffset tracks the committed offset, and the standalone dead letters that must commit together with it.
+type inputOffset struct {
+	first     int64        // the position of the ownership's first event
+	committed int64        // the last position that was committed, or -1
+	postponed []deadLetter // the offset cannot pass their events yet
+}
+
+func (o *inputOffset) postpone(letters ...deadLetter) { o.postponed = append(o.postponed, letters...) }
+
+// setThrough lets a transaction's offset pass the events before its first uncollected one. It includes the dead letters of
+// those events, and postpones the others.
+func (o *inputOffset) setThrough(t *Transaction) {
 	t.Through = t.last
 	if t.firstUncollected.Offset <= t.last.Offset {
 		t.Through = t.firstUncollected
 		t.Through.Offset--
 	}
-	if t.Through.Offset < c.Store.Inputs.FirstPosition() {
+	if t.Through.Offset < o.first {
 		t.Through = keystate.Position{Offset: -1}
 	}
-	t.Advances = t.Through.Offset > c.advanced
-	included := t.deadLetters[:0]
-	for _, l := range t.deadLetters {
+	t.Advances = t.Through.Offset > o.committed
+	letters := append(o.postponed, t.deadLetters...)
+	o.postponed = nil
+	included := letters[:0]
+	for _, l := range letters {
 		if l.position.Offset <= t.Through.Offset {
 			included = append(included, l)
 		} else {
-			c.postponed = append(c.postponed, l)
+			o.postpone(l)
 		}
 	}
 	slices.SortFunc(included, func(a, b deadLetter) int { return cmp.Compare(a.position.Offset, b.position.Offset) })
@@ -214,7 +223,7 @@ func (c *Core) setThrough(t *Transaction) {
 }
 
 // Committed ends a transaction that has committed or is empty. It frees memory and answers queries. done has the last offset of
-// each input at Transaction.Through.
+// each input at t.Through.
 func (c *Core) Committed(t *Transaction, done []int64) {
 	c.committing = false
 	for _, write := range t.writes {
@@ -234,7 +243,7 @@ func (c *Core) Committed(t *Transaction, done []int64) {
 		}
 	}
 	if t.Advances || !t.Empty() {
-		c.advanced = max(c.advanced, t.Through.Offset)
+		c.offset.committed = max(c.offset.committed, t.Through.Offset)
 		c.buffer.onCommitted(t.writes)
 		c.Store.DropTombstones(t.Through.Offset+1, done, c.buffer.dirty, c.running.busy)
 		c.Store.PruneSecondary(done)

@@ -3,11 +3,11 @@
 //
 // A step is one event or timer applied to a key. The steps of a partition form one sequence:
 //
-// 	Offer      queues the events of a poll
-// 	Next       begins the earliest step whose key is free; the caller runs it
-// 	Finish     adds its result to the key's pending change
-// 	Collect    encodes the changes that are due, as a transaction
-// 	Committed  frees them, or Rejected rolls some back
+//	Offer      queues the events of a poll
+//	Next       begins the earliest step whose key is free; the caller runs it
+//	Finish     adds its result to the key's pending change
+//	Collect    encodes the changes that are due, as a transaction
+//	Committed  frees them, or Rejected rolls some back
 //
 // Steps overlap if the caller calls Next again before Finish. The later steps of a busy key then wait, and others pass them.
 //

@@ -11,7 +11,7 @@ type committedState struct {
 	known   bool // false if the key was changed before tracking began, or its state could not be encoded
 	changed bool // a change of the key is not committed yet
 	source  int64
-	state   codecs.Pointer    // see checkpoint
+	state   codecs.Pointer    // see keystate.Checkpoint
 	encoded *keystate.Encoded // never modified
 }
 

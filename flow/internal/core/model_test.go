@@ -7,6 +7,7 @@ package core_test
 //   - model_ledger_test.go checks what is committed against a sequential model of each key.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -26,10 +27,11 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/failure"
 	"github.com/kafkafence/persistence/flow/internal/limits"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
 var (
-	modelSeeds = flag.Uint64("model.seeds", 1500, "the number of seeds that the model test runs")
+	modelSeeds = flag.Uint64("model.seeds", 0, "the number of seeds that the model test runs; 0 for the default")
 	modelSeed  = flag.Uint64("model.seed", 0, "the only seed that the model test runs, with a trace")
 )
 
@@ -44,7 +46,7 @@ func TestRandomSchedulesMatchTheModel(t *testing.T) {
 		return
 	}
 	failures := 0
-	for seed := uint64(1); seed <= *modelSeeds && failures < 40; seed++ {
+	for seed := uint64(1); seed <= cmp.Or(*modelSeeds, faketest.Seeds(1500)) && failures < 5; seed++ {
 		w := newWorld(seed, nil)
 		if err := w.run(); err != nil {
 			t.Errorf("-model.seed=%d (%d events): %v", seed, len(w.input), err)
@@ -54,7 +56,7 @@ func TestRandomSchedulesMatchTheModel(t *testing.T) {
 }
 
 func TestASeedReproducesItsSchedule(t *testing.T) {
-	for seed := uint64(1); seed <= 100; seed++ {
+	for seed := uint64(1); seed <= faketest.Seeds(100); seed++ {
 		var first, second strings.Builder
 		_ = newWorld(seed, &first).run()
 		_ = newWorld(seed, &second).run()
@@ -139,7 +141,7 @@ type world struct {
 	ledger  *ledger
 }
 
-func oneOf[T any](w *world, items ...T) T { return items[w.rand.IntN(len(items))] }
+func oneOf[T any](w *world, items ...T) T { return faketest.Pick(w.rand, items...) }
 
 func (w *world) oneIn(n int) bool { return w.rand.IntN(n) == 0 }
 

@@ -46,7 +46,7 @@ type Query struct {
 }
 
 // QueryResult is a committed state, either decoded (copied) or encoded. Several results may share it, so it is never
-// modified. It contains all of the key's events below offset.
+// modified. It contains all of the key's events below Offset.
 type QueryResult struct {
 	Stored      bool // the key is not cached, so the receiver must read it from the local store
 	Exists      bool

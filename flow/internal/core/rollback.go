@@ -2,12 +2,10 @@ package core
 
 import (
 	"cmp"
-	"fmt"
 	"maps"
 	"slices"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/flow/internal/failure"
 	"github.com/kafkafence/persistence/flow/internal/keystate"
 )
 
@@ -24,7 +22,7 @@ func (c *Core) Rejected(t *Transaction, refused *persistence.RefusedError) error
 	for _, i := range slices.Sorted(maps.Keys(byWrite)) {
 		ch := t.writes[i].change
 		if err := c.rejections.markFailedStep(ch, byWrite[i]); err != nil {
-			return c.changeError(ch, err)
+			return ch.asError(c.Env, err)
 		}
 	}
 	var kept []pendingWrite
@@ -48,7 +46,7 @@ func (c *Core) Rejected(t *Transaction, refused *persistence.RefusedError) error
 	if c.eventTime {
 		c.rollBackOutputs()
 	}
-	c.setThrough(t)
+	c.offset.setThrough(t)
 	return nil
 }
 
@@ -116,21 +114,4 @@ func (c *Core) isolationBlocks(e *keystate.Entry, awaited bool) bool {
 		}
 	}
 	return false
-}
-
-// changeError returns the flow.FoldError for a change that cannot be written, attributed to its last event.
-func (c *Core) changeError(ch *change, cause error) error {
-	f := failure.OfEvent(c.Env.PlaceholderEvent(), []byte(ch.key), 1, cause)
-	first := ""
-	if ch.first != keystate.NoPosition {
-		f.Topic = c.Store.Inputs.All[ch.latestSource.Input].Topic
-		f.Offset = ch.latestSource.Offset
-		if !c.Store.Inputs.MultiInput() {
-			first = fmt.Sprintf(", starting at offset %d", ch.first.Offset)
-		}
-	}
-	if ch.stepCount > 1 {
-		f.Err = fmt.Errorf("caused by one of the %d changes since the last snapshot%s: %w", ch.stepCount, first, cause)
-	}
-	return c.spec.AsError(f)
 }

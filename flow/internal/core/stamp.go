@@ -74,7 +74,8 @@ func sortOutputs(outputs []*kgo.Record, writes []pendingWrite) (previous []int) 
 	for _, write := range writes {
 		from := first
 		for _, e := range write.change.emissions {
-			runs, from = append(runs, run{e.at, from, first + e.end}), first+e.end
+			runs = append(runs, run{e.at, from, first + e.end})
+			from = first + e.end
 		}
 		first += len(write.change.outputs)
 	}

@@ -13,7 +13,7 @@ type Step struct {
 
 // schedule is the part of a step that its call does not use.
 type schedule struct {
-	event     call.Task // the memory of call.Call.Task; zero for a timer or tick
+	event     call.Task // what Step.Task points to; zero for a timer or tick
 	at        stamp
 	change    *change // the key's pending change, or nil
 	rejected  *change // an earlier change that was rejected during the step; it is rolled back afterwards

@@ -31,7 +31,7 @@ func (t *tickState) stepEnded(s *Step) {
 	}
 }
 
-// Pause is the core's interface for a tick: call Pause.Request until it returns true, then Pause.Begin, and finally Pause.End.
+// Pause is the core's interface for a tick: call Request until it returns true, then Begin, and finally End.
 type Pause struct{ c *Core }
 
 // PauseForTick returns the interface for a tick.
@@ -86,7 +86,7 @@ func (p Pause) BeginAttempt(undoable bool) (now int64) {
 	return c.tick.at.time
 }
 
-// BeginVisit returns the step for call.Call.Visit, which Pause.EndVisit must follow.
+// BeginVisit returns the step for call.Call.Visit, which EndVisit must follow.
 func (p Pause) BeginVisit(key string, e *keystate.Entry, now int64) *Step {
 	c, s := p.c, new(Step)
 	c.Queries.beforeStep(key, e)
@@ -120,7 +120,7 @@ func (p Pause) IsChanged(e *keystate.Entry) bool { return p.c.buffer.get(e) != n
 func (p Pause) Undo(t *Transaction) {
 	c := p.c
 	if t != nil {
-		c.postponed = append(c.postponed, t.deadLetters...)
+		c.offset.postpone(t.deadLetters...)
 		for _, write := range t.writes {
 			c.rollBack(write.change)
 		}

@@ -76,7 +76,7 @@ func (t *Transaction) Garbage() (all []entries.Garbage) {
 	return all
 }
 
-// Batch returns the records to commit. done has the last offset of each input at Transaction.Through. The outputs are those of
+// Batch returns the records to commit. done has the last offset of each input at t.Through. The outputs are those of
 // the keys, then the driver's, then the standalone dead letters.
 func (t *Transaction) Batch(done []int64) persistence.Batch {
 	n, _ := t.Size()
@@ -93,7 +93,8 @@ func (t *Transaction) Batch(done []int64) persistence.Batch {
 		}
 		if write.entries != nil { // before the key's snapshot, so that a reader finds the entries that it lists
 			for _, record := range write.entries.Records {
-				b.Snapshots, t.snapshotWrites = append(b.Snapshots, record), append(t.snapshotWrites, i)
+				b.Snapshots = append(b.Snapshots, record)
+				t.snapshotWrites = append(t.snapshotWrites, i)
 			}
 		}
 		s := write.snapshot
@@ -106,10 +107,12 @@ func (t *Transaction) Batch(done []int64) persistence.Batch {
 		case len(committed) > 0:
 			s.Headers = append(slices.Clip(s.Headers), header)
 		}
-		b.Snapshots, t.snapshotWrites = append(b.Snapshots, s), append(t.snapshotWrites, i)
+		b.Snapshots = append(b.Snapshots, s)
+		t.snapshotWrites = append(t.snapshotWrites, i)
 	}
 	t.unsortedOutputs = sortOutputs(b.Outputs, t.writes)
-	b.Snapshots, b.Outputs = append(b.Snapshots, t.Cleanup...), append(b.Outputs, t.Outputs...)
+	b.Snapshots = append(b.Snapshots, t.Cleanup...)
+	b.Outputs = append(b.Outputs, t.Outputs...)
 	for i := range t.deadLetters {
 		b.Outputs = append(b.Outputs, t.deadLetters[i].record(t.env.Spec.Poison))
 	}

@@ -39,7 +39,7 @@ func (u *undoLog) findFailedStep(record failure.RejectedRecord) int {
 	if record.Output == failure.RejectedEntry {
 		return -1
 	}
-	overhead := record.Size - u.steps[n-1].size // record bytes that step.size does not count
+	overhead := record.Size - u.steps[n-1].size // record bytes that loggedStep.size does not count
 	for i, s := range u.steps {
 		if record.Output >= 0 && s.outputs > record.Output || record.Output < 0 && record.Limit > 0 && s.size+overhead > record.Limit {
 			return i
