@@ -209,6 +209,8 @@ func (d *simDriver) plan() {
 	if again > 0 {
 		d.cancel(d.review)
 		d.review = d.after(again, d.wake)
+	} else if d.core.Status().HoldsOutputs() {
+		violated("outputs wait, and no review will end that")
 	}
 	if lost != "" {
 		d.ledger.reportLostOrder(lost)

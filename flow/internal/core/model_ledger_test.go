@@ -94,7 +94,7 @@ func (l *ledger) refusal(b persistence.Batch) *persistence.RefusedError {
 	}
 	records = records[l.rand.IntN(len(records)):] // the brokers need not report all
 	for _, r := range records {
-		l.log("reject %q: %v", r.Key, r.Err)
+		l.log("reject snapshot %d, output %d", r.Snapshot, r.Output) // the key of an entry has a random part
 	}
 	return &persistence.RefusedError{Records: records}
 }

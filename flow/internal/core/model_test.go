@@ -56,7 +56,7 @@ func TestRandomSchedulesMatchTheModel(t *testing.T) {
 }
 
 func TestASeedReproducesItsSchedule(t *testing.T) {
-	for seed := uint64(1); seed <= faketest.Seeds(100); seed++ {
+	for seed := uint64(1); seed <= cmp.Or(*modelSeeds, faketest.Seeds(100)); seed++ {
 		var first, second strings.Builder
 		_ = newWorld(seed, &first).run()
 		_ = newWorld(seed, &second).run()
