@@ -13,7 +13,7 @@ import (
 )
 
 // runWithPolicy runs user code with the retries of a policy. An error ends the flow. Otherwise the call has been interrupted,
-// or has succeeded if c.err is nil, or else is to be dead-lettered for c.cause.
+// or has succeeded if c.err is nil, or else is to be dead-lettered for c.Cause.
 func (c *Call) runWithPolicy(ctx context.Context, policy *failure.Policy, code func(k *Key) error) error {
 	if err := c.saveState(); err != nil {
 		return err
@@ -41,7 +41,7 @@ func (c *Call) runWithPolicy(ctx context.Context, policy *failure.Policy, code f
 	return c.countOutcome()
 }
 
-// runAttempts sets c.attempts and c.err. It returns a failure for which the event or timer is not at fault.
+// runAttempts sets c.Attempts and c.err. It returns a failure for which the event or timer is not at fault.
 func (c *Call) runAttempts(ctx context.Context, policy *failure.Policy, code func(k *Key) error) (fatalErr error) {
 	provisional := c.Cause
 	c.Cause = nil
@@ -88,7 +88,7 @@ func (c *Call) runAttempts(ctx context.Context, policy *failure.Policy, code fun
 	return fatalErr
 }
 
-// saveState adds the state to c.before, if the call may have to be undone.
+// saveState adds the state to c.Before, if the call may have to be undone.
 func (c *Call) saveState() error {
 	if !c.env.RollbackEnabled {
 		return nil
@@ -96,7 +96,7 @@ func (c *Call) saveState() error {
 	return c.env.Codec.CopyState(c.Key, c.Entry, c.Known, &c.Before)
 }
 
-// decode decodes the state if it is still encoded. Set preserveBytes if c.before shares the bytes.
+// decode decodes the state if it is still encoded. Set preserveBytes if c.Before shares the bytes.
 func (c *Call) decode(preserveBytes bool) error {
 	if c.Entry.Encoded == nil {
 		return nil
@@ -176,7 +176,8 @@ func (c *Call) now() int64 {
 // expireKey separates the last attempt's Key from the call, whose memory may then serve another attempt or key.
 func (c *Call) expireKey() {
 	if c.k != nil {
-		c.k.Attempt, c.k = nil, nil
+		c.k.Attempt = nil
+		c.k = nil
 	}
 }
 

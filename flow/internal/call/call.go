@@ -16,7 +16,7 @@ import (
 )
 
 // Call applies one event, timer or visit of a tick to a key. It runs without the partition's lock, and meanwhile has the only
-// access to the entry's state. It changes nothing else: the core stores the result.
+// access to the entry's state and sequence. It changes nothing else: the core stores the result.
 type Call struct {
 	// The core sets these fields.
 	Key    string
@@ -136,10 +136,11 @@ func (c *Call) takeEvent(ctx context.Context) error {
 	if t.Err != nil && c.Cause == nil {
 		c.Cause = &failure.Cause{Err: t.Err, Attempts: 1}
 	}
-	if held, err := c.holdIfEarly(); held || err != nil {
+	held, err := c.holdIfEarly()
+	if held || err != nil {
 		return err
 	}
-	err := c.fold(ctx)
+	err = c.fold(ctx)
 	switch {
 	case err != nil || c.Outcome == Interrupted:
 	case c.err == nil && !c.k.hasEffect():
@@ -184,7 +185,8 @@ func (c *Call) foldOnce(ctx context.Context, k *Key) error {
 	}
 	if c.env.Spec.tooLateToWait(t) {
 		k.ReportLate(event)
-		k.skipped, k.deleted = true, !k.exists && len(k.outputs) > 0 // an output must not create a state
+		k.skipped = true
+		k.deleted = !k.exists && len(k.outputs) > 0 // an output must not create a state
 		return nil
 	}
 	fold := c.env.Spec.foldOf(k.input.Topic)

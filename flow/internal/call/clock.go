@@ -18,7 +18,7 @@ const (
 // FollowsEvents reports whether the events' timestamps drive the clock.
 func (c Clock) FollowsEvents() bool { return c != WallClock }
 
-// MachineClock is a flow's source of time. Durations are differences of now. Timers and timestamps use wall,
+// MachineClock is a flow's source of time. Durations are differences of Now. Timers and timestamps use Wall,
 // which can step.
 type MachineClock struct {
 	Simulated *time.Time           // replaces both clocks; nil except in a TestDriver
@@ -26,6 +26,7 @@ type MachineClock struct {
 	steady    watermark.SteadyClock
 }
 
+// Now returns the current time, for measuring durations.
 func (c *MachineClock) Now() time.Time {
 	if c.Simulated != nil {
 		return *c.Simulated
@@ -33,7 +34,7 @@ func (c *MachineClock) Now() time.Time {
 	return time.Now()
 }
 
-// After is like now, given a recent result of now. It reads only the monotonic clock, which takes half the time.
+// After is like Now, given a recent result of Now. It reads only the monotonic clock, which takes half the time.
 func (c *MachineClock) After(recent time.Time) time.Time {
 	if c.Simulated != nil {
 		return *c.Simulated
@@ -41,7 +42,7 @@ func (c *MachineClock) After(recent time.Time) time.Time {
 	return recent.Add(time.Since(recent))
 }
 
-// Wall returns the wall-clock time of a recent result of now.
+// Wall returns the wall-clock time of a recent result of Now.
 func (c *MachineClock) Wall(now time.Time) time.Time {
 	if c.WallError != nil {
 		return now.Add(c.WallError())
@@ -49,7 +50,7 @@ func (c *MachineClock) Wall(now time.Time) time.Time {
 	return now
 }
 
-// Bounds is like wall, but allows for a recent step being an error; see watermark.SteadyClock.
+// Bounds is like Wall, but allows for a recent step being an error; see watermark.SteadyClock.
 func (c *MachineClock) Bounds(now time.Time) (earliest, latest time.Time) {
 	return c.steady.Bounds(now, c.Wall(now))
 }

@@ -36,7 +36,11 @@ type EndOfTime struct {
 // checkTimerChain fails a successful timer call that continues an endless chain of timers. A call that removes an entry
 // from a collection, as closing a window does, cannot be repeated for ever and does not count.
 func (k *Key) checkTimerChain(end *EndOfTime) error {
-	if !end.Reached.Load() || k.now <= end.Newest.Load() || end.allowsFollowUp(k) || k.deleted || !k.setsReachableTimer() || k.scope.removedEntries() {
+	if !end.Reached.Load() || k.now <= end.Newest.Load() {
+		return nil
+	}
+	allowed := end.takeFollowUp(k)
+	if allowed || k.deleted || !k.setsReachableTimer() || k.scope.removedEntries() {
 		return nil
 	}
 	end.mu.Lock()
@@ -83,7 +87,8 @@ func (s *Scope) removedEntries() bool {
 	if s.editor == nil {
 		return false
 	}
-	before, added := entries.Edit(s.key, s.collections, nil), 0
+	before := entries.Edit(s.key, s.collections, nil)
+	added := 0
 	for _, c := range s.env.Spec.Collections {
 		added += s.editor.Len(c.Map.Name()) - before.Len(c.Map.Name())
 	}
@@ -94,9 +99,9 @@ func (s *Scope) removedEntries() bool {
 // before maxTimerChain applies.
 const maxFollowUps = 100
 
-// allowsFollowUp counts a timer call against the allowance of a key whose timers overflow. That is fixed at the key's first
-// such call, so timers that multiply still fail.
-func (end *EndOfTime) allowsFollowUp(k *Key) bool {
+// takeFollowUp counts a timer call against the allowance of a key whose timers overflow, and reports whether any was left.
+// The allowance is fixed at the key's first such call, so timers that multiply still fail.
+func (end *EndOfTime) takeFollowUp(k *Key) bool {
 	if !timer.Overflows(k.scope.collections) {
 		return false
 	}

@@ -51,7 +51,8 @@ func (k *Key) linkCall() link.Call {
 	case t != nil && t.Rekeyed:
 		c.Order = link.OrderOf(t.Event).FromInput(int(t.Source.Input))
 	case t != nil:
-		c.Order, c.Inherited = link.EventOrder(t.Event.Topic, k.partition, t.Event.Offset), t.Event.Timestamp
+		c.Order = link.EventOrder(t.Event.Topic, k.partition, t.Event.Offset)
+		c.Inherited = t.Event.Timestamp
 	case k.scope.timer != "" && k.scope.env.foldsAtOnce:
 		c.Order = link.LeadingTimerOrder(k.now, k.key, k.scope.timer)
 	case k.scope.timer != "":

@@ -44,7 +44,8 @@ func (k *Key) Try(part func() error, event func() *kgo.Record) error {
 		return part()
 	}
 	p := &k.call.partPolicy
-	p.inPart, p.bundle = true, nil
+	p.inPart = true
+	p.bundle = nil
 	err := k.try(part, func(policy failure.Policy, cause *failure.Cause) *kgo.Record {
 		return policy.PartDeadLetter(event(), k.partition, k.key, cause)
 	})
@@ -63,13 +64,14 @@ func (k *Key) Try(part func() error, event func() *kgo.Record) error {
 	return k.scope.err
 }
 
-// try runs a part, and emits the result of core.deadLetter if it fails.
+// try runs a part, and emits the result of deadLetter if it fails.
 func (k *Key) try(part func() error, deadLetter func(failure.Policy, *failure.Cause) *kgo.Record) error {
 	c := k.call
 	if c.partPolicy.policy == nil {
 		return part()
 	}
-	first, cause := len(k.outputs), c.partPolicy.rejected[len(c.Parts)]
+	first := len(k.outputs)
+	cause := c.partPolicy.rejected[len(c.Parts)]
 	rejected := cause != nil
 	if !rejected {
 		var err error

@@ -8,8 +8,7 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/failure"
 )
 
-// Scope is the part of a call that a Key needs for event time and collections. It does not depend on the
-// state's type.
+// Scope is the part of a call that a Key needs for event time and collections.
 type Scope struct {
 	env         *Env
 	key         string

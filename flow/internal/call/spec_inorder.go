@@ -102,7 +102,8 @@ func (s *Spec) LookAhead(tasks []Task, clock int64) {
 				next.input = -1
 			}
 			// Earlier events of other keys count too, so that the partition's outputs are in time order.
-			t.inTurn, t.InputTime = first && t.EventTime > 0 && t.EventTime <= min(clock, earliest), t.EventTime
+			t.inTurn = first && t.EventTime > 0 && t.EventTime <= min(clock, earliest)
+			t.InputTime = t.EventTime
 			earliest = min(earliest, own.time)
 		}
 		tasks[i].StreamTime = min(clock, earliest-1)

@@ -46,9 +46,10 @@ func CheckLinksNotConsumed(targets []link.Target) error {
 	return nil
 }
 
-func LinkTopics(links []string) (all []outputTopic) {
+// LinkTopics returns links as arguments for CheckOutputTopics.
+func LinkTopics(links []string) (all []OutputTopic) {
 	for _, topic := range links {
-		all = append(all, outputTopic{"link", topic})
+		all = append(all, OutputTopic{"link", topic})
 	}
 	return all
 }
@@ -82,7 +83,8 @@ func (s *Spec) LinkTargets(inputs []persistence.Input) (all []link.Target) {
 	for _, r := range s.Rekey {
 		i := slices.IndexFunc(all, func(t link.Target) bool { return t.Topic == r.To })
 		if i < 0 {
-			i, all = len(all), append(all, link.Target{Topic: r.To, Rekeyed: true})
+			i = len(all)
+			all = append(all, link.Target{Topic: r.To, Rekeyed: true})
 		}
 		all[i].Inputs = append(all[i].Inputs, r.From)
 		slices.Sort(all[i].Inputs)

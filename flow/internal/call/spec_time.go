@@ -65,7 +65,7 @@ func (s *Spec) ChecksTimestamps() bool { return s.Timestamp != nil || s.Clock ==
 
 // EventTimes is what a record says about time, in Unix milliseconds.
 type EventTimes struct {
-	format.Rekeyed // SourceTime is set only if rekeyed is
+	format.Rekeyed // SourceTime is set only with IsRekeyed
 	IsRekeyed      bool
 }
 
@@ -130,6 +130,7 @@ func (s *Spec) MergeTime(record *kgo.Record) int64 {
 	return times.EventTime
 }
 
+// LatenessSettings returns the settings by which a late event is explained.
 func (s *Spec) LatenessSettings() lateness.Settings {
 	return lateness.Settings{Grace: s.Grace, MaxClockSkew: s.MaxClockSkew, IdleTimeout: s.IdleTimeout,
 		InOrder: s.InOrder, LateTopic: s.LateTopic != "", SkewFromClock: s.Timestamp != nil && !s.SkewFromRecord, Step: s.Step}

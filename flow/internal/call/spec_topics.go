@@ -16,14 +16,14 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/owned"
 )
 
-// outputTopic is a topic that the flow itself writes to.
-type outputTopic struct{ role, name string }
+// OutputTopic is a topic that the flow itself writes to.
+type OutputTopic struct{ role, name string }
 
 // OutputTopics returns the topics that the Spec names as outputs. Unset ones have an empty name.
-func (s *Spec) OutputTopics() []outputTopic {
-	all := []outputTopic{DeadLetterTopic(s.Poison), DeadLetterTopic(s.TimerPoison), {"late-event topic", s.LateTopic}}
+func (s *Spec) OutputTopics() []OutputTopic {
+	all := []OutputTopic{DeadLetterTopic(s.Poison), DeadLetterTopic(s.TimerPoison), {"late-event topic", s.LateTopic}}
 	for _, r := range s.Rekey {
-		all = append(all, outputTopic{"rekeyed topic", r.To})
+		all = append(all, OutputTopic{"rekeyed topic", r.To})
 	}
 	return append(all, LinkTopics(s.Links)...)
 }
@@ -34,7 +34,7 @@ const topicPropagationTimeout = 10 * time.Second
 // CheckOutputTopics fails if one of the topics is missing, invalid or not authorized.
 // Without this check at startup, the mistake would only show at the first failed or late event, possibly
 // months later.
-func CheckOutputTopics(ctx context.Context, client *kgo.Client, outputs ...outputTopic) error {
+func CheckOutputTopics(ctx context.Context, client *kgo.Client, outputs ...OutputTopic) error {
 	for _, output := range outputs {
 		if output.name == "" {
 			continue
@@ -98,7 +98,7 @@ func (s *Spec) checkFolds(p owned.Partition) error {
 }
 
 // DeadLetterTopic returns the topic of a policy.
-func DeadLetterTopic(p failure.Policy) outputTopic { return outputTopic{"dead-letter topic", p.Topic} }
+func DeadLetterTopic(p failure.Policy) OutputTopic { return OutputTopic{"dead-letter topic", p.Topic} }
 
 // CheckInputs checks the spec against the inputs of a partition.
 func (s *Spec) CheckInputs(p owned.Partition) error {

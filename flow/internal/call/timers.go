@@ -16,7 +16,7 @@ func (s *Spec) hasTimerRecords() bool {
 }
 
 // updateTimers removes the timer that has fired in a call, if any, and applies the due times in set.
-// c.collections must have the call's other changes already. An error ends the flow.
+// c.Collections must have the call's other changes already. An error ends the flow.
 func (c *Call) updateTimers(set map[string]int64) (err error) {
 	fired := c.Timer != "" && c.Timer != timer.Waiting
 	list := c.Timers

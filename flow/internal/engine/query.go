@@ -72,7 +72,8 @@ func (f *Flow) get(ctx context.Context, key string, read partitionReader) (Answe
 		case got.Exists || err != nil:
 			return got, err
 		default: // absent here, but another module may have the key
-			none, missing = got, missing+1
+			none = got
+			missing++
 		}
 	}
 	if missing == 0 || missing < groups {

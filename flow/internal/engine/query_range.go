@@ -51,7 +51,8 @@ func (f *Flow) After(ctx context.Context, key string, n int) (states iter.Seq2[A
 				if remaining <= 0 && a.Key != last || !yield(a, err) || err != nil {
 					return
 				}
-				remaining, last = remaining-1, a.Key
+				remaining--
+				last = a.Key
 			}
 			after = found[len(found)-1].Key
 		}
@@ -75,7 +76,8 @@ func getAll(ctx context.Context, keys int, submit func(i int) pendingQuery) iter
 			var group []pendingQuery
 			for bytes := 0; next < keys && len(group) < n && bytes < maxQueryBatchBytes; next++ {
 				q := submit(next)
-				group, bytes = append(group, q), bytes+q.size()
+				group = append(group, q)
+				bytes += q.size()
 			}
 			bytes := 0
 			for i, q := range group {

@@ -143,7 +143,8 @@ func (l *localStorage) keyBatches(ctx context.Context) iter.Seq2[[]string, error
 				if !yield(keys, nil) {
 					return
 				}
-				keys, size = nil, min(2*size, keycache.MaxRowChunk)
+				keys = nil
+				size = min(2*size, keycache.MaxRowChunk)
 			}
 		}
 		yield(keys, err)

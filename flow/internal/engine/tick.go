@@ -26,10 +26,13 @@ func (d *driver) planTick(state *loopState, now time.Time) bool {
 	case state.releaseErr != nil || d.ticksHaveStopped():
 		state.tickDue = false
 		pause.End()
-	case !d.runner.IsBurstPromised() && pause.Request(now) && state.busy == nil:
-		state.ticking = true
-		pause.Begin()
-		return true
+	case !d.runner.IsBurstPromised():
+		paused := pause.Request(now)
+		if paused && state.busy == nil {
+			state.ticking = true
+			pause.Begin()
+			return true
+		}
 	}
 	return false
 }
@@ -148,7 +151,7 @@ func (d *driver) tickOnce(ctx context.Context) (tickErr, fatalErr error) {
 	return tickErr, nil
 }
 
-// tickCall is one call of Spec.Tick. It implements Tick.
+// tickCall is one call of Spec.Tick. It implements call.Tick.
 type tickCall struct {
 	d        *driver
 	ctx      context.Context

@@ -106,6 +106,7 @@ func (c *Cache) Use(e *keystate.Entry, event int64) {
 	c.touch(it)
 }
 
+// Advanced records that a key's source offsets are ahead of its snapshot.
 func (c *Cache) Advanced(e *keystate.Entry) { c.item(e).advanced = true }
 
 // Changed updates the size of a key. The length of a state is known only when it is encoded, so a new state, and one that has had
@@ -144,6 +145,7 @@ func (c *Cache) BeginWrite(e *keystate.Entry, stateBytes int, optional bool) {
 	c.resize(it, stateBytes)
 }
 
+// EndWrite reverses Cache.BeginWrite, and frees the written entries of collections, which may be nil.
 func (c *Cache) EndWrite(e *keystate.Entry, committed bool, written *entries.Write) {
 	it := c.item(e)
 	it.writes--
@@ -157,11 +159,13 @@ func (c *Cache) EndWrite(e *keystate.Entry, committed bool, written *entries.Wri
 	}
 }
 
+// Committed frees the source offsets and the pinned keys that have waited for a commit.
 func (c *Cache) Committed(before int64, done []int64) {
 	c.skipped.advance(before, done)
 	c.evictUnpinned()
 }
 
+// Full reports whether steps must wait until pinned keys have committed.
 func (c *Cache) Full() bool { return c.flushingBytes >= c.limits.Pinned }
 
 // HoldsTooManyOffsets reports whether polling must pause until the committed offset has passed the events of evicted keys.

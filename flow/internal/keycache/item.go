@@ -32,13 +32,15 @@ type cacheList struct {
 }
 
 func (l *cacheList) push(it *cacheItem) {
-	it.list, it.older = l, l.newest
+	it.list = l
+	it.older = l.newest
 	if l.newest == nil {
 		l.oldest = it
 	} else {
 		l.newest.newer = it
 	}
-	l.newest, l.bytes = it, l.bytes+it.size
+	l.newest = it
+	l.bytes += it.size
 }
 
 func (it *cacheItem) unlink() {

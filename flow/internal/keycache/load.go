@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/internal/stall"
 )
 
+// LoadKey plans to read the key of an event, and the missing keys of the upcoming ones unless they were examined before.
 func (c *Cache) LoadKey(t *call.Task, upcoming iter.Seq[*call.Task]) core.Load {
 	l := c.newLoad(t.Key)
 	if t.Position.Offset >= c.readAhead.unseen {
@@ -27,6 +28,8 @@ func (c *Cache) LoadKey(t *call.Task, upcoming iter.Seq[*call.Task]) core.Load {
 	return l
 }
 
+// LoadTimers plans to read the keys of the due timers in the window, or to refill the window. It returns nil if the first of
+// those keys is cached.
 func (c *Cache) LoadTimers(now int64) core.Load {
 	window := c.Store.Timers.Window
 	first, ok := window.Peek()
@@ -77,7 +80,7 @@ type keyLoad struct {
 	first      []byte
 	keys       [][]byte // may include first
 	room       int64
-	timePerKey time.Duration // of one reader; read updates it
+	timePerKey time.Duration // of one reader; readMany updates it
 
 	timers   []timer.Stored // taken from the window; nil if the keys are those of events
 	dueUntil int64
@@ -147,11 +150,13 @@ func (l *keyLoad) readMany() error {
 	return cmp.Or(errs...)
 }
 
+// Install adds the first row, and the others while there is room. The timers of the keys that it leaves out return to the window.
 func (l *keyLoad) Install() error {
 	if l.err != nil {
 		return l.err
 	}
-	c, added := l.c, 0
+	c := l.c
+	added := 0
 	for ; added < len(l.rows) && (added == 0 || l.room > 0); added++ {
 		it, err := c.install(l.rows[added])
 		if err != nil && added == 0 {
@@ -245,7 +250,10 @@ func (c *Cache) install(row replica.Row) (*cacheItem, error) {
 	it := &cacheItem{entry: *loaded, key: key, lastEvent: -1, unused: true}
 	e := &it.entry
 	if skipped, ok := c.skipped.take(key); ok {
-		e.Source, secondary, it.lastEvent, it.advanced = skipped.Source, skipped.Secondary, skipped.lastEvent, true
+		e.Source = skipped.Source
+		secondary = skipped.Secondary
+		it.lastEvent = skipped.lastEvent
+		it.advanced = true
 	}
 	c.Store.Put(key, e)
 	c.Store.SetSecondary(e, secondary)

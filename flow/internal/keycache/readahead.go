@@ -39,7 +39,8 @@ func (r *readAhead) missingKeys(events iter.Seq[*call.Task], limit int, cached f
 		examined++
 		hits++
 		if len(t.Key) > 0 && !cached(t.Key) {
-			keys, hits = append(keys, t.Key), 0
+			keys = append(keys, t.Key)
+			hits = 0
 		}
 		if len(keys) == limit || examined == maxAheadEvents || hits == maxAheadHits {
 			break

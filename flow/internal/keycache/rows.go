@@ -42,6 +42,7 @@ type RowCursor struct {
 	ended bool
 }
 
+// MaxRowChunk is the most rows to read at once.
 const MaxRowChunk = 1024
 
 // NewRowCursor starts after the given key, or at the first row if it is nil.
@@ -66,7 +67,9 @@ func (c *RowCursor) Next(ctx context.Context) (row *replica.Row, err error) {
 		if c.ended {
 			return nil, err
 		}
-		c.rows, c.after, c.chunk = rows, append([]byte{}, rows[len(rows)-1].Key...), min(2*c.chunk, MaxRowChunk)
+		c.rows = rows
+		c.after = append([]byte{}, rows[len(rows)-1].Key...)
+		c.chunk = min(2*c.chunk, MaxRowChunk)
 	}
 }
 
@@ -91,7 +94,8 @@ func (c *KeyCursor) Advance(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("flow: listing keys: %w", err)
 		}
-		if c.stored = ""; row != nil {
+		c.stored = ""
+		if row != nil {
 			c.stored = string(row.Key)
 		}
 	}

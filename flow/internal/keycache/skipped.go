@@ -40,7 +40,8 @@ func (s *skippedOffsets) put(key string, o skippedKey) {
 
 // take removes and returns a key's offsets.
 func (s *skippedOffsets) take(key string) (o skippedKey, ok bool) {
-	if o, ok = s.keys[key]; ok {
+	o, ok = s.keys[key]
+	if ok {
 		delete(s.keys, key)
 		s.bytes -= o.size(key)
 	}
