@@ -23,7 +23,7 @@ func (s Status) WaitReason() *stall.Wait {
 		return c.loading
 	case c.obstacle != nil || c.inbox.queued == 0 || c.stopped:
 		return c.obstacle
-	case c.eventTime && c.lastWasTimer:
+	case c.eventTime && c.lastWasTimer && c.inbox.peek() != nil:
 		return limits.WaitDueTimers
 	case len(c.running.all) == 0 && c.inbox.peek() == nil:
 		return limits.WaitIsolatedKey
