@@ -117,7 +117,9 @@ func (d *driver) serve(ctx context.Context) error {
 	defer cancel()
 
 	d.reportWaits()
-	p.Watch(d.oldestCall, d.runner.GiveUpOn)
+	p.Watch(d.oldestCall, func(since time.Time) {
+		go d.runner.GiveUpOn(since) // the watchdog must not wait for the lock, which a hung codec would hold
+	})
 	polled := make(chan owned.PollResult)
 	d.spawn(func() { owned.Poll(ctx, p, polled) }, blame("Timestamp"))
 	d.serveBounded(ctx)

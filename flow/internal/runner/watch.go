@@ -21,7 +21,7 @@ type watch struct {
 
 // watched is the part of a worker that can be read without the runner's lock.
 type watched struct {
-	startedAt   wait.AtomicTime        // of the latest attempt; zero between two attempts
+	startedAt   wait.AtomicTime        // of the running attempt; otherwise zero
 	description atomic.Pointer[string] // nil unless a slow call is running
 	givenUp     atomic.Bool
 }

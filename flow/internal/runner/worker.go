@@ -135,6 +135,7 @@ func (w *worker) call(s *core.Step, began time.Time) (end time.Duration) {
 		w.startedAt.Store(began.Add(start))
 		s.Run(r.ctx, w)
 		end = time.Since(began)
+		w.startedAt.Store(time.Time{})
 	})
 	w.step = nil
 	if w.overran {
