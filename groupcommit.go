@@ -165,6 +165,9 @@ func (b *Batch) checkPolled(t *pollloop.Tracker) (overtaken *kgo.Record, err err
 			return nil, foreignEventError(&b.Snapshots[i])
 		}
 	}
+	if b.Through == nil && len(b.FurtherThrough) == 0 {
+		return nil, nil
+	}
 	return t.MarkThrough(b.through())
 }
 

@@ -210,11 +210,18 @@ func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch,
 	if _, submission.OutputBytes, err = p.checkRecords(b); err != nil {
 		return err
 	}
-	snapshots := make([]commit.Sized, 0, 2) // on the stack
-	for i := range b.Snapshots {
-		s := &b.Snapshots[i]
-		snapshots = append(snapshots, commit.Sized{Bytes: topics.RecordSize(s.Key, s.Value, s.Headers) + commit.MaxHeaderOverhead,
-			Snapshot: commit.Snapshot{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset, Headers: s.Headers}})
+	var few [2]commit.Sized // saves an allocation
+	snapshots := few[:min(len(b.Snapshots), len(few))]
+	if len(b.Snapshots) > len(few) {
+		snapshots = make([]commit.Sized, len(b.Snapshots))
+	}
+	for i := range snapshots {
+		s, to := &b.Snapshots[i], &snapshots[i]
+		to.Key = s.Key
+		to.Value = s.Value
+		to.SourceOffset = s.SourceOffset
+		to.Headers = s.Headers
+		to.Bytes = topics.RecordSize(s.Key, s.Value, s.Headers) + commit.MaxHeaderOverhead
 	}
 	events := slices.Clip(b.Events)
 	if c.Hooked() || event != context.Context(c) {
