@@ -37,34 +37,30 @@ type driver struct {
 	onTransient func(error)      // see failure.Policy.Attempt
 	failing     *failing.Tracker // nil without dead letters
 
-	t        *Transformer
-	p        owned.Partition
-	inputs   *keystate.Inputs
-	lanes    []*lane
-	nextLane int     // the lane of the next event without a key
-	jobs     []*job  // dispatched and uncommitted jobs, in order
-	slabs    [][]job // the memory of jobs, one slab per poll
-	dropped  int     // number of committed jobs in the first slab
-	bytes    int     // total size of the events in jobs
-	load     limits.LoadShare
-	inFlight atomic.Int64  // len(jobs), for other goroutines
-	ready    int           // length of the prefix of jobs that can be committed
-	idle     atomic.Bool   // no transaction is in flight, so a finished job must wake the loop
-	progress chan struct{} // signals that a job finished while idle was set
-	waits    limits.Waits
-	laneErr  chan error         // receives an error when Each calls runtime.Goexit, or the links cannot be ended
-	bounded  *bounded.Partition // nil without Transform.Bounded
+	t         *Transformer
+	p         owned.Partition
+	inputs    *keystate.Inputs
+	lanes     []*lane
+	scheduler scheduler
+	nextLane  int     // the lane of the next event without a key
+	jobs      []*job  // dispatched and uncommitted jobs, in order
+	slabs     [][]job // the memory of jobs, one slab per poll
+	dropped   int     // number of committed jobs in the first slab
+	bytes     int     // total size of the events in jobs
+	load      limits.LoadShare
+	inFlight  atomic.Int64  // len(jobs), for other goroutines
+	ready     int           // length of the prefix of jobs that can be committed
+	idle      atomic.Bool   // no transaction is in flight, so a finished job must wake the loop
+	progress  chan struct{} // signals that a job finished while idle was set
+	waits     limits.Waits
+	failed    chan error         // receives an error when Each calls runtime.Goexit, or the links cannot be ended
+	bounded   *bounded.Partition // nil without Transform.Bounded
 
 	// These fields are nil without Transform.Links.
 	clock     *watermark.Clock
 	receiver  *chain.Receiver
 	links     *chain.Sender
 	alignment *chain.Alignment
-
-	// Backpressure on outputs; see waitForCapacity.
-	outputBytes     atomic.Int64        // size of the uncommitted outputs
-	firstUnfinished atomic.Pointer[job] // the first job after the ready prefix
-	laneWaiting     atomic.Bool         // some lane is blocked in waitForCapacity
 }
 
 // run dispatches events and commits their outputs. It returns the error that ends the ownership.
@@ -87,21 +83,24 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 		if err := d.countReady(); err != nil {
 			return err
 		}
-		d.wakeLanes()
+		d.scheduler.resume(d.firstUnfinished())
 		if applied == nil {
 			if releaseErr != nil {
 				d.links.StopPacing()
 			}
 			jobs := d.jobs[:d.batchSize()]
-			if watermarks := d.announcements(jobs); len(jobs)+len(watermarks) > 0 {
-				applied, applying = make(chan error, 1), len(jobs)
+			watermarks := d.announcements(jobs)
+			if len(jobs)+len(watermarks) > 0 {
+				applied = make(chan error, 1)
+				applying = len(jobs)
 				go wait.OnGoexit(func() { applied <- d.commit(ctx, jobs, watermarks) }, func() { applied <- fmt.Errorf("DeadLettered: %w", wait.ErrExited) })
 			}
 		}
 		if releaseErr != nil && applied == nil && d.allFinished() {
 			return releaseErr
 		}
-		in, paused := polls, d.pauseReason()
+		in := polls
+		paused := d.pauseReason()
 		d.waits.Polling.Store(paused)
 		if paused != nil || releaseErr != nil {
 			in = nil
@@ -130,7 +129,7 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 			if d.advanceBounded() {
 				endDue = nil
 			}
-		case err := <-d.laneErr:
+		case err := <-d.failed:
 			return err
 		case err := <-applied:
 			if err != nil {
@@ -154,14 +153,19 @@ func (d *driver) dispatch(events []*kgo.Record) error {
 	if err := d.assignTimes(jobs, events); err != nil {
 		return err
 	}
-	d.slabs, d.jobs = append(d.slabs, jobs), slices.Grow(d.jobs, len(jobs))
+	d.slabs = append(d.slabs, jobs)
+	d.jobs = slices.Grow(d.jobs, len(jobs))
 	batches := make([][]*job, len(d.lanes))
 	for i := range batches {
 		batches[i] = make([]*job, 0, len(events)/len(batches)*5/4) // capacity 0, and so no allocation, for small polls
 	}
 	for i, e := range events {
 		j := &jobs[i]
-		j.event, j.topic, j.position, j.key, j.bytes = e, e.Topic, keystate.Position{Offset: e.Offset, Epoch: e.LeaderEpoch}, e.Key, len(e.Key)+len(e.Value)
+		j.event = e
+		j.topic = e.Topic
+		j.position = keystate.Position{Offset: e.Offset, Epoch: e.LeaderEpoch}
+		j.key = e.Key
+		j.bytes = len(e.Key) + len(e.Value)
 		d.bytes += j.bytes
 		d.jobs = append(d.jobs, j)
 		if format.IsWatermarkRecord(e) && (j.times == nil || j.times.err == nil) {
@@ -179,7 +183,7 @@ func (d *driver) dispatch(events []*kgo.Record) error {
 	d.inFlight.Store(int64(len(d.jobs)))
 	for i, l := range d.lanes {
 		if len(batches[i]) > 0 {
-			l.put(batches[i])
+			d.scheduler.put(l, batches[i])
 		}
 	}
 	return nil
@@ -188,7 +192,8 @@ func (d *driver) dispatch(events []*kgo.Record) error {
 // pauseReason returns why polling must pause, or nil: too many events are uncommitted. The limit on
 // bytes leaves room for the next transaction behind the one in flight.
 func (d *driver) pauseReason() *stall.Wait {
-	switch memberFull := d.load.Set(int64(d.bytes+len(d.jobs)*limits.EventOverhead) + d.outputBytes.Load()); {
+	memberFull := d.load.Set(int64(d.bytes+len(d.jobs)*limits.EventOverhead) + d.scheduler.outputBytes.Load())
+	switch {
 	case len(d.jobs) >= d.t.spec.MaxInFlight:
 		return limits.WaitMaxInFlight
 	case d.bytes >= 2*limits.MaxBytesInFlight:
@@ -215,6 +220,14 @@ func (d *driver) countReady() error {
 		d.ready++
 	}
 	return nil
+}
+
+// firstUnfinished returns the first job after the ready prefix, or nil.
+func (d *driver) firstUnfinished() *job {
+	if d.ready == len(d.jobs) {
+		return nil
+	}
+	return d.jobs[d.ready]
 }
 
 // countOutcome returns an error if a job's dead letter would exceed persistence.DeadLetterLimit.
@@ -337,15 +350,19 @@ func (d *driver) drop(n int) {
 	for i, j := range d.jobs[:n] {
 		d.bytes -= j.bytes
 		outputBytes += j.outputBytes
-		d.jobs[i], *j = nil, job{}
+		d.jobs[i] = nil
+		*j = job{}
 	}
-	for d.dropped += n; len(d.slabs) > 0 && d.dropped >= len(d.slabs[0]); {
+	d.dropped += n
+	for len(d.slabs) > 0 && d.dropped >= len(d.slabs[0]) {
 		jobSlabs.Put(d.slabs[0])
 		d.dropped -= len(d.slabs[0])
-		d.slabs[0], d.slabs = nil, d.slabs[1:]
+		d.slabs[0] = nil
+		d.slabs = d.slabs[1:]
 	}
-	d.outputBytes.Add(-int64(outputBytes))
-	d.jobs, d.ready = d.jobs[n:], d.ready-n
+	d.scheduler.outputBytes.Add(-int64(outputBytes))
+	d.jobs = d.jobs[n:]
+	d.ready -= n
 	d.inFlight.Store(int64(len(d.jobs)))
 }
 

@@ -44,7 +44,8 @@ func (d *driver) startLinks(ctx context.Context) error {
 	for _, in := range d.inputs.All {
 		inputs = append(inputs, watermark.Input{Topic: in.Topic, Time: max(d.p.StreamTime(in.Topic).UnixMilli(), 0), Rekeyed: slices.Contains(d.t.spec.LinkInputs, in.Topic)})
 	}
-	d.clock, d.links = watermark.New(inputs, time.Now()), chain.NewSender(targets, d.p.ID())
+	d.clock = watermark.New(inputs, time.Now())
+	d.links = chain.NewSender(targets, d.p.ID())
 	d.receiver = chain.NewReceiver(d.clock, d.p, d.inputs.All)
 	d.p.MergeBy(transformTimes.MergeTime)
 	return nil
@@ -55,10 +56,12 @@ func (d *driver) assignTimes(jobs []job, records []*kgo.Record) error {
 	if d.clock == nil {
 		return nil
 	}
-	now, all := d.t.machine.Now(), make([]jobTimes, len(jobs))
+	all := make([]jobTimes, len(jobs))
+	now := d.t.machine.Now()
 	_, latest := d.t.machine.Bounds(now)
 	for i, r := range records {
-		t, input := &all[i], int(d.inputs.SourceOf(r).Input)
+		t := &all[i]
+		input := int(d.inputs.SourceOf(r).Input)
 		if format.IsWatermarkRecord(r) {
 			before := d.clock.Time(input)
 			t.err = d.receiver.Announce(input, r, latest.Add(transformTimes.MaxClockSkew))
@@ -72,7 +75,8 @@ func (d *driver) assignTimes(jobs []job, records []*kgo.Record) error {
 			t.call, t.err = d.callFor(input, r, latest)
 		}
 		d.clock.Touch(input, now)
-		t.inputTime, jobs[i].times = d.clock.Time(input), t
+		t.inputTime = d.clock.Time(input)
+		jobs[i].times = t
 	}
 	return nil
 }
@@ -98,10 +102,11 @@ func (d *driver) announcements(jobs []*job) []*kgo.Record {
 	if d.links == nil {
 		return nil
 	}
-	through, outputs := d.lastEvents(jobs), 0
+	through := d.lastEvents(jobs)
 	for _, r := range through {
 		_ = d.p.SetStreamTime(r, r.Timestamp) // fails only for a record of another partition
 	}
+	outputs := 0
 	for _, j := range jobs {
 		outputs += len(j.outputs)
 	}

@@ -20,10 +20,9 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/stats"
 	"github.com/kafkafence/persistence/internal/ownerctx"
 	"github.com/kafkafence/persistence/internal/stall"
-	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// Spec is the engine's copy of flow.Transform, which documents the fields that both have.
+// Spec is the internal copy of flow.Transform, which documents the fields that both have.
 type Spec struct {
 	Each         func(ctx context.Context, event *kgo.Record) (outputs []*kgo.Record, err error)
 	Poison       failure.Policy
@@ -34,13 +33,14 @@ type Spec struct {
 	Workers      int
 	MaxInFlight  int
 
-	AsError func(*failure.Failure) error // see Spec.AsError
+	AsError func(*failure.Failure) error // see call.Spec.AsError
 }
 
 // Transformer implements flow.Transformer. It holds what the partitions of one member share.
 type Transformer struct {
 	spec      Spec
 	slots     *limits.Slots
+	pool      pool
 	load      atomic.Int64 // see limits.LoadShare
 	stats     stats.Registry
 	links     *link.Outputs // nil without Transform.Links
@@ -64,7 +64,7 @@ func New(spec Spec) (*Transformer, error) {
 	if len(errs) > 0 {
 		return nil, fmt.Errorf("flow: invalid Transform:\n%w", errors.Join(errs...))
 	}
-	t := &Transformer{spec: spec, slots: limits.NewSlots(spec.Workers)}
+	t := &Transformer{spec: spec, slots: limits.NewSlots(spec.Workers), pool: pool{maxIdle: spec.Workers}}
 	t.stats.Logger.AsError = spec.AsError
 	if len(spec.Links) > 0 {
 		t.links = &link.Outputs{Links: spec.Links}
@@ -91,7 +91,7 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	if err := failure.CheckDeadLettersNotConsumed(p, t.spec.Poison); err != nil {
 		return err
 	}
-	d := &driver{t: t, p: p, inputs: &keystate.Inputs{All: p.Inputs()}, progress: make(chan struct{}, 1), laneErr: make(chan error, t.spec.Workers+1)}
+	d := &driver{t: t, p: p, inputs: &keystate.Inputs{All: p.Inputs()}, progress: make(chan struct{}, 1), failed: make(chan error, t.spec.Workers+1)}
 	d.onTransient = t.transient.Reporter(p.Logger(), t.spec.Poison.NeedsRollback() || t.transient.Seen.Load())
 	if t.spec.Poison.Topic != "" {
 		d.failing = p.Failing()
@@ -103,8 +103,12 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 		d.alignment = t.aligned.Join(p, chain.TransformAlignment(t.spec.MaxInFlight), d.clock.Time)
 	}
 	var err error
-	if d.bounded, err = chain.BoundedPartition(p, t.spec.Bounded, t.spec.LinkInputs); err != nil {
+	d.bounded, err = chain.BoundedPartition(p, t.spec.Bounded, t.spec.LinkInputs)
+	if err != nil {
 		return err
+	}
+	for range t.spec.Workers {
+		d.lanes = append(d.lanes, new(lane))
 	}
 	d.load.Member = &t.load
 	defer d.load.Set(0)
@@ -119,11 +123,14 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 			d.returnSlot(l)
 		}
 	}()
-	for range t.spec.Workers {
-		l := &lane{wake: make(chan struct{}, 1)}
-		d.lanes = append(d.lanes, l)
-		running.Go(func() { wait.OnGoexit(func() { d.work(work, l) }, func() { d.onGoexit(l) }) })
-	}
+	worker := task{done: work.Done(), run: func() {
+		defer running.Done()
+		d.work(work)
+	}}
+	d.scheduler = scheduler{revoked: p.Revoked(), waits: &d.waits, startWorker: func() {
+		running.Add(1)
+		t.pool.start(worker)
+	}}
 	polls := make(chan owned.PollResult)
 	p.Watch(d.oldestCall, nil)
 	p.ReportWaits(func() stall.Flow { return stall.Flow{Waits: d.waits.List(p.HandlerAllowance(), t.slots)} })
@@ -131,7 +138,7 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	if d.bounded != nil {
 		running.Go(func() {
 			if err := chain.ServeBounded(work, d.bounded, p, call.TargetsOf(t.links, p.Inputs(), 0)); err != nil {
-				d.laneErr <- err
+				d.failed <- err
 			}
 		})
 	}
