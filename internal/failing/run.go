@@ -37,10 +37,14 @@ type run struct {
 
 func (r *run) fail(now time.Time, at Origin, err error) {
 	if r.failures == 0 {
-		r.since, r.newest, r.low = now, now, at.Offset
+		r.since, r.newest = now, now
+		r.low = at.Offset
 	}
-	r.lasted, r.newest = r.lasted+min(now.Sub(r.newest), maxPause), now
-	r.score, r.failures, r.last = min(r.score+1, maxScore), r.failures+1, err
+	r.lasted += min(now.Sub(r.newest), maxPause)
+	r.newest = now
+	r.score = min(r.score+1, maxScore)
+	r.failures++
+	r.last = err
 	r.low, r.high = min(r.low, at.Offset), max(r.high, at.Offset)
 	if len(r.keys) < manyKeys && !slices.Contains(r.keys, at.Key) {
 		r.keys = append(r.keys, at.Key)
@@ -53,7 +57,7 @@ func (r *run) succeed() (ended bool) {
 	return r.score <= 0
 }
 
-// isGeneral rules out that one worker has only run ahead of the others with a few bad keys: the run has many keys,
+// isGeneral rules out that a few bad keys have only run ahead of the others: the run has many keys,
 // has lasted, or leaves no room for other events between its offsets.
 func (r *run) isGeneral() bool {
 	return len(r.keys) == manyKeys || r.lasted >= longRun ||

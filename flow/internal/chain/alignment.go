@@ -17,7 +17,7 @@ import (
 
 // This file connects flows and transforms to package align, which keeps backlogs small.
 
-// leadLimit returns how far an input may lead. It is enough to keep the workers busy while the laggard's progress
+// leadLimit returns how far an input may lead. It is enough to keep the partition busy while the laggard's progress
 // commits.
 func leadLimit(maxInFlight int) align.Size {
 	return align.Size{Records: 2 * min(max(maxInFlight, 500), 25_000), Bytes: limits.MaxBytesInFlight}
@@ -35,6 +35,11 @@ type AlignmentSpec struct {
 // AlignmentOf describes a flow.
 func AlignmentOf(s *call.Spec) AlignmentSpec {
 	return AlignmentSpec{rekeys: s.Rekey, hasLinks: len(s.Links) > 0, inOrder: s.InOrder, maxInFlight: s.MaxInFlight, persist: s.Persist}
+}
+
+// TransformAlignment describes a transform with links.
+func TransformAlignment(maxInFlight int) AlignmentSpec {
+	return AlignmentSpec{hasLinks: true, maxInFlight: maxInFlight}
 }
 
 // rules returns what each of the inputs is aligned with. An input without a rule is never held.
@@ -78,8 +83,8 @@ type AlignedMembers struct {
 	byModule map[*persistence.Placement]*align.Member
 }
 
-// Alignment reports one ownership's progress to its member. Only the driver's loop calls count and report.
-// A nil alignment does nothing.
+// Alignment reports one ownership's progress to its member. Only the driver's loop calls Count and Report.
+// A nil Alignment does nothing.
 type Alignment struct {
 	partition *align.Partition
 	inputs    []string
@@ -90,14 +95,15 @@ type Alignment struct {
 	module    *persistence.Placement
 }
 
-// Join aligns a partition until leave is called. It returns nil if there is nothing to align.
+// Join aligns a partition until Alignment.Leave is called. It returns nil if there is nothing to align.
 // timeOf returns the time of one of p.Inputs after the dispatched events.
 func (a *AlignedMembers) Join(p owned.Partition, spec AlignmentSpec, timeOf func(input int) int64) *Alignment {
 	var inputs []string
 	for _, in := range p.Inputs() {
 		inputs = append(inputs, in.Topic)
 	}
-	rules, limit := spec.rules(inputs), leadLimit(spec.maxInFlight)
+	rules := spec.rules(inputs)
+	limit := leadLimit(spec.maxInFlight)
 	if len(rules) == 0 {
 		return nil
 	}
@@ -144,7 +150,8 @@ func (a *Alignment) Count(records []*kgo.Record) {
 	}
 	for _, r := range records {
 		size := &a.delivered[slices.Index(a.inputs, r.Topic)]
-		size.Records, size.Bytes = size.Records+1, size.Bytes+limits.SizeOf(r)
+		size.Records++
+		size.Bytes += limits.SizeOf(r)
 	}
 }
 
@@ -162,9 +169,4 @@ func (a *Alignment) Report() {
 		a.partition.Report(a.delivered, a.times)
 		clear(a.delivered)
 	}
-}
-
-// TransformAlignment describes a transform with links.
-func TransformAlignment(maxInFlight int) AlignmentSpec {
-	return AlignmentSpec{hasLinks: true, maxInFlight: maxInFlight}
 }

@@ -77,7 +77,7 @@ func DeclareEnd(p owned.Partition, topic string, offset int64) {
 	_ = p.SetStreamTime(last, time.UnixMilli(format.EndOfTime)) // fails only for a record of another partition
 }
 
-// WarnOfEndedInput is called by a step that is not bounded.
+// WarnOfEndedInput logs that an input has ended, for a step that is not bounded.
 func WarnOfEndedInput(log *slog.Logger, topic string) {
 	log.Warn("an input has ended with a bounded run, and no longer holds event time back; this step keeps running because it is not Bounded, "+
 		"but fails any further event of that input", "input", topic)

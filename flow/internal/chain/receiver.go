@@ -30,11 +30,12 @@ type Receiver struct {
 	p         owned.Partition
 	inputs    []persistence.Input
 	committed []int64 // each input's time at the takeover
-	recalled  []bool  // by input; used only by announce
+	recalled  []bool  // by input; used only by Announce
 	searched  []bool  // by input; used only by MayBeLink, like isLink
 	isLink    []bool
 }
 
+// NewReceiver returns the receiver of one ownership. clock must still be at the committed times.
 func NewReceiver(clock *watermark.Clock, p owned.Partition, inputs []persistence.Input) *Receiver {
 	n := len(inputs)
 	committed := make([]int64, n)
@@ -52,7 +53,8 @@ func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) err
 	if err != nil {
 		return err
 	}
-	topic, first := r.inputs[input].Topic, !r.recalled[input]
+	topic := r.inputs[input].Topic
+	first := !r.recalled[input]
 	if first && len(format.Announcements(w, record)) == 1 {
 		r.recalled[input] = true
 		for _, earlier := range r.recall(input, w, link.IsFromLinks(record)) {
@@ -61,7 +63,8 @@ func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) err
 			}
 		}
 	}
-	if other := r.clock.Admit(input, w.Source, link.IsFromLinks(record)); other != "" {
+	other := r.clock.Admit(input, w.Source, link.IsFromLinks(record))
+	if other != "" {
 		return failure.Fatal(fmt.Errorf("flow: %s has watermarks from two services, which read %s and %s; %s", topic, other, w.Source, oneSenderAdvice))
 	}
 	if link.IsStart(record) && (r.clock.Announced(input, w) > 0 || first && r.followsDeletedRecords(input, record)) {
@@ -109,7 +112,8 @@ func (r *Receiver) recall(input int, first format.Watermark, fromLinks bool) (fo
 			}
 			return false
 		case w.Source == first.Source && !known[w.Partition]:
-			known[w.Partition], found = true, append(found, record)
+			known[w.Partition] = true
+			found = append(found, record)
 		}
 		return len(known) < first.Partitions
 	})
@@ -132,13 +136,14 @@ func (r *Receiver) followsDeletedRecords(input int, record *kgo.Record) bool {
 }
 
 // MayBeLink reports whether an input that has had no watermark record in this ownership had one before, or a failed
-// read leaves that unknown. It blocks, and may run concurrently with announce, but not with itself.
+// read leaves that unknown. It blocks, and may run concurrently with Announce, but not with itself.
 func (r *Receiver) MayBeLink(ctx context.Context, input int) bool {
 	if !r.searched[input] {
-		r.searched[input] = nil == r.readBack(ctx, input, r.inputs[input].Resume, func(record *kgo.Record) bool {
+		err := r.readBack(ctx, input, r.inputs[input].Resume, func(record *kgo.Record) bool {
 			r.isLink[input] = format.IsWatermarkRecord(record)
 			return link.IsEvent(record)
 		})
+		r.searched[input] = err == nil
 	}
 	return r.isLink[input] || !r.searched[input]
 }

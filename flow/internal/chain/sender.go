@@ -13,7 +13,7 @@ import (
 )
 
 // Sender announces the time of one partition of a flow or transform to its links. It is nil without links. Only
-// the goroutine that builds or commits the current transaction may use it, except for due.
+// the goroutine that builds or commits the current transaction may use it, except for Due.
 type Sender struct {
 	Announcer *link.Announcer
 	wakeup    *time.Timer
@@ -25,6 +25,7 @@ type Sender struct {
 // before its interval has passed. In a backlog, it bounds the events that a receiver gets ahead of their time.
 const outputsPerAnnouncement = 250
 
+// NewSender returns the sender of a partition, or nil if there are no targets.
 func NewSender(targets []link.Target, partition int32) *Sender {
 	if len(targets) == 0 {
 		return nil
@@ -32,7 +33,7 @@ func NewSender(targets []link.Target, partition int32) *Sender {
 	return &Sender{Announcer: link.NewAnnouncer(targets, partition), wakeup: time.NewTimer(link.RepeatInterval)}
 }
 
-// Due signals that next may have a record although nothing else has happened.
+// Due signals that Next may have a record although nothing else has happened.
 func (s *Sender) Due() <-chan time.Time {
 	if s == nil {
 		return nil
@@ -40,7 +41,7 @@ func (s *Sender) Due() <-chan time.Time {
 	return s.wakeup.C
 }
 
-// StopPacing makes next announce each advance at once.
+// StopPacing makes Next announce each advance at once.
 func (s *Sender) StopPacing() {
 	if s != nil {
 		s.unpaced = true
@@ -80,6 +81,7 @@ type Progress struct {
 	Timers    func() int64  // nil for a transform
 }
 
+// InputTime returns the time that an input has once the transaction commits.
 func (s *Progress) InputTime(topic string) int64 {
 	at := max(s.Partition.StreamTime(topic).UnixMilli(), 0)
 	for _, r := range s.Through {
@@ -90,6 +92,7 @@ func (s *Progress) InputTime(topic string) int64 {
 	return at
 }
 
+// EarliestTimer returns the result of Timers, or timer.Never for a transform.
 func (s *Progress) EarliestTimer() int64 {
 	if s.Timers == nil {
 		return timer.Never

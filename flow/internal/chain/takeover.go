@@ -71,9 +71,11 @@ func CheckTargets(ctx context.Context, p owned.Partition, targets []link.Target)
 // its events a second time, as after a rebuild or under a new group name. An announced time never exceeds the committed
 // one, so such a source must not find an announcement of its own.
 func checkTarget(ctx context.Context, p owned.Partition, t link.Target) error {
-	role, action, inputs := "link", "processing", []string{t.Source}
+	role, action := "link", "processing"
+	inputs := []string{t.Source}
 	if t.Rekeyed {
-		role, action, inputs = "rekeyed topic", "rekeying", t.Inputs
+		role, action = "rekeyed topic", "rekeying"
+		inputs = t.Inputs
 	}
 	starts, lookupErr := startsWithoutTime(ctx, p, inputs)
 	mayRepeat := starts || lookupErr != nil
@@ -121,7 +123,8 @@ func startsWithoutTime(ctx context.Context, p owned.Partition, topics []string) 
 		if hasTime(p, topic) {
 			continue
 		}
-		if processed, err := p.IsProcessed(ctx, topic); err != nil {
+		processed, err := p.IsProcessed(ctx, topic)
+		if err != nil {
 			lookupErr = err
 		} else if !processed {
 			return true, nil

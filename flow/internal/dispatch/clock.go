@@ -16,6 +16,7 @@ import (
 
 // This file starts the clock, and advances idle inputs.
 
+// idleState spaces the checks for idle inputs, and keeps them from overlapping.
 type idleState struct {
 	checked  time.Time
 	checking bool

@@ -110,7 +110,8 @@ func (d *Dispatcher) Dispatch(records []*kgo.Record) error {
 func (d *Dispatcher) place(t *call.Task, now time.Time) {
 	before := d.streamTime
 	timestamp := t.EventTime
-	if input := int(t.Source.Input); d.clock != nil {
+	if d.clock != nil {
+		input := int(t.Source.Input)
 		d.clock.Touch(input, now)
 		d.streamTime = d.clock.Watermark()
 		timestamp = d.clock.Time(input)
@@ -214,6 +215,7 @@ func (d *Dispatcher) keyOf(event *kgo.Record) (key []byte, err error) {
 	return key, err
 }
 
+// ErrReservedKey fails an event whose key could collide with the records of collections.
 var ErrReservedKey = fmt.Errorf("the key starts with %q, which is reserved in a service with collections", format.KeyPrefix)
 
 // announce applies a watermark record. A time in the future counts only up to Spec.MaxClockSkew.

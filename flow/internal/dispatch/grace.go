@@ -34,7 +34,8 @@ func (d *Dispatcher) inferGrace() (int64, error) {
 	if !spec.InOrder && d.Partition.HasEarlierCommit() {
 		return spec.Step.TimerOffset, nil // older releases refuse any other grace period
 	}
-	if stored, err := d.StoredGrace(); stored.known || err != nil {
+	stored, err := d.StoredGrace()
+	if stored.known || err != nil {
 		return stored.period, err
 	}
 	return spec.Grace.Milliseconds(), nil
@@ -49,6 +50,6 @@ type StoredGrace struct {
 // Observe examines the snapshot at an offset of its topic.
 func (g *StoredGrace) Observe(offset int64, headers []kgo.RecordHeader) {
 	if offset >= g.offset && format.LastHeader(headers, format.FlowTimerDelay) != nil {
-		*g = StoredGrace{true, offset, max(format.TimerDelay(headers)-1, 0)}
+		*g = StoredGrace{known: true, offset: offset, period: max(format.TimerDelay(headers)-1, 0)}
 	}
 }

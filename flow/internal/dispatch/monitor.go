@@ -55,7 +55,8 @@ type lastChange[T comparable] struct {
 // age records the current value, and returns for how long it has been the same.
 func (c *lastChange[T]) age(value T, now time.Time) time.Duration {
 	if value != c.value {
-		c.value, c.at = value, now
+		c.value = value
+		c.at = now
 	}
 	return now.Sub(c.at)
 }
@@ -67,7 +68,8 @@ func (m *timeMonitor) observe(t *call.Task, now, wall time.Time) {
 		return
 	}
 	in := &m.inputs[t.Source.Input]
-	age, afterStamp := wall.UnixMilli()-t.EventTime, int64(0)
+	age := wall.UnixMilli() - t.EventTime
+	afterStamp := int64(0)
 	if stamped := t.Event.Timestamp.UnixMilli(); stamped > 0 {
 		afterStamp = t.EventTime - stamped
 	}
@@ -77,8 +79,9 @@ func (m *timeMonitor) observe(t *call.Task, now, wall time.Time) {
 		m.warnOfTimeAhead(t, wall)
 	}
 	if previous := in.newest.Time; t.EventTime > previous {
-		in.newest, in.shared = lateness.Record{Offset: t.Source.Offset, Time: t.EventTime, Age: age, AfterStamp: afterStamp,
-			BrokerStamped: t.Event.Attrs.TimestampType() == 1 && !t.Rekeyed, Transactional: t.Event.Attrs.IsTransactional()}, nil
+		in.newest = lateness.Record{Offset: t.Source.Offset, Time: t.EventTime, Age: age, AfterStamp: afterStamp,
+			BrokerStamped: t.Event.Attrs.TimestampType() == 1 && !t.Rekeyed, Transactional: t.Event.Attrs.IsTransactional()}
+		in.shared = nil
 		if previous > 0 {
 			in.newest.Step = t.EventTime - previous
 		}
@@ -124,7 +127,8 @@ func (m *timeMonitor) explain(input int32, topic string, e *lateness.Event) late
 		return in.CauseOf(*e)
 	}
 	if origin, known := m.origins.Find(topic, e.InputTime); known {
-		e.Linked, e.MovedBy = false, origin.MovedBy
+		e.Linked = false
+		e.MovedBy = origin.MovedBy
 		return origin.CauseOf(*e)
 	}
 	e.Source = in.RekeyedFrom
@@ -161,7 +165,8 @@ func (m *timeMonitor) checkLateness(input int, folded int64, now time.Time) *lat
 
 func (m *timeMonitor) logLateness(s *timeStatus, now time.Time) {
 	for i, r := range s.late {
-		switch problem, end := m.inputs[i].manyLate.update(r != nil, now); {
+		problem, end := m.inputs[i].manyLate.update(r != nil, now)
+		switch {
 		case problem:
 			m.log.With("input", s.Inputs[i].Topic, "late", r.Late, "events", r.Events).Warn("many recent events are late", lateAttrs(m.settings, r.Cause, r.Worst)...)
 		case end:
@@ -176,7 +181,8 @@ func (m *timeMonitor) logWatermark(s *timeStatus, now time.Time) {
 		return m.log.With("held_back_by", s.Slowest().String(), "watermark", loggedTime(s.Slowest().Time), "newest_event", loggedTime(s.NewestEvent),
 			"next_timer", loggedTime(s.NextTimer), "unchanged_for", s.Unchanged.Round(time.Second))
 	}
-	switch problem, end := m.heldBack.update(verdict == watermark.HeldBack, now); {
+	problem, end := m.heldBack.update(verdict == watermark.HeldBack, now)
+	switch {
 	case problem:
 		detailed().Warn("the watermark is not advancing, so windows stay open", "remedy", s.Remedy())
 	case end:
@@ -213,7 +219,8 @@ func (a *alarm) update(present bool, now time.Time) (logProblem, logEnd bool) {
 		logProblem = a.Due(now)
 		a.logged = a.logged || logProblem
 	} else if a.logged {
-		logEnd, a.logged = true, false
+		logEnd = true
+		a.logged = false
 	}
 	return logProblem, logEnd
 }

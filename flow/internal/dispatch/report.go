@@ -14,9 +14,10 @@ import (
 // This file reports late events and a watermark that is held back, in the log and in Health. Packages lateness and
 // watermark make the decisions.
 
-// startMonitor follows startClock.
+// startMonitor creates the monitor if timestamps are checked. The clock must have started.
 func (d *Dispatcher) startMonitor() {
-	spec, clock, now := d.Spec, d.clock, d.Machine.Now()
+	spec, clock := d.Spec, d.clock
+	now := d.Machine.Now()
 	if !spec.ChecksTimestamps() {
 		return
 	}
@@ -32,10 +33,12 @@ func (d *Dispatcher) startMonitor() {
 		return
 	}
 	for i, input := range inputs {
-		start, idle := clock.Time(i), spec.IdleTimeout > 0
+		start := clock.Time(i)
+		idle := spec.IdleTimeout > 0
 		// No commit says that an input was added. It then has the watermark as its time, as does one that was idle.
 		maybeAdded := i > 0 && start > 0 && start == clock.Watermark() && (!idle || input.Resume <= 0)
-		m.inputs[i].Input, m.inputs[i].newest.Time = lateness.Input{Settings: m.settings, Start: start, MaybeAdded: maybeAdded}, start
+		m.inputs[i].Input = lateness.Input{Settings: m.settings, Start: start, MaybeAdded: maybeAdded}
+		m.inputs[i].newest.Time = start
 		for _, target := range spec.LinkTargets(inputs) {
 			if target.Rekeyed && target.Topic == input.Topic {
 				m.inputs[i].RekeyedFrom = target.Source
@@ -71,7 +74,8 @@ func (d *Dispatcher) checkEventTime(now time.Time) {
 		s.late = append(s.late, m.checkLateness(i, folded[i], now))
 	}
 	blocked := s.Blocked()
-	if age := m.blocked.age(blocked, now); blocked {
+	age := m.blocked.age(blocked, now)
+	if blocked {
 		s.BlockedFor = age
 	}
 	m.status.Store(s)
@@ -88,7 +92,9 @@ func (d *Dispatcher) ReportLate(t *call.Task) {
 		return
 	}
 	t.ReportedLate = true
-	total, now, last := d.Notices.LateEvents.Add(1), d.Machine.Now(), d.Notices.lateLogged.Load()
+	total := d.Notices.LateEvents.Add(1)
+	now := d.Machine.Now()
+	last := d.Notices.lateLogged.Load()
 	e := lateness.Event{Time: t.OwnTime(), InputTime: t.InputTime, Wall: d.Machine.Wall(now).UnixMilli(), Linked: t.Rekeyed, MovedBy: t.MovedBy}
 	cause := lateness.Disorder
 	if m := d.monitor; m != nil && t.Source.Input >= 0 { // a waiting event can be from an input that was removed

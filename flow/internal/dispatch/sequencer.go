@@ -28,6 +28,10 @@ type sequencer struct {
 	done    []int64        // per input, the offset of the last committed event; initially Resume-1
 }
 
+func newSequencer(inputs *keystate.Inputs) *sequencer {
+	return &sequencer{Inputs: inputs, next: inputs.FirstPosition(), done: inputs.ResumedAfter()}
+}
+
 // add assigns a position to the next record. Once the record is committed, its input's time is at least timestamp.
 func (s *sequencer) add(source keystate.InputOffset, timestamp int64) keystate.Position {
 	if !s.MultiInput() {
@@ -56,7 +60,8 @@ func (s *sequencer) upTo(partition int32, through keystate.Position) (events []*
 	last := make(map[int32]pendingEvent)
 	for _, event := range s.pending[:s.count(through)] {
 		event.timestamp = max(event.timestamp, last[event.Input].timestamp)
-		last[event.Input], done[event.Input] = event, event.Offset
+		last[event.Input] = event
+		done[event.Input] = event.Offset
 	}
 	for _, i := range slices.Sorted(maps.Keys(last)) {
 		events = append(events, &kgo.Record{Topic: s.All[i].Topic, Partition: partition, Offset: last[i].Offset, LeaderEpoch: last[i].Epoch, Timestamp: time.UnixMilli(last[i].timestamp)})
@@ -85,8 +90,4 @@ func (s *sequencer) markCommitted(through keystate.Position) {
 	if len(s.pending) == 0 {
 		s.pending = nil
 	}
-}
-
-func newSequencer(inputs *keystate.Inputs) *sequencer {
-	return &sequencer{Inputs: inputs, next: inputs.FirstPosition(), done: inputs.ResumedAfter()}
 }

@@ -20,8 +20,8 @@ type Cause struct {
 	omitted     int  // number of leading omittableParts to omit
 	Standalone  bool // no snapshot can be written for the key, so the dead letter commits with the offset
 	Timer       string
-	Provisional bool        // the step is run again, and fails only if recurs reports true
-	Output      *kgo.Record // the rejected output, for recurs
+	Provisional bool        // the step is run again, and fails only if Recurs reports true
+	Output      *kgo.Record // the rejected output, for Recurs
 
 	// Parts, if not nil, are the parts of a provisional step that fail instead of the step, by their numbers.
 	Parts map[int]*Cause

@@ -23,14 +23,15 @@ type Policy struct {
 	step *addresser // nil unless the flow is a step of a job
 }
 
-// addresser holds jobstep.Rules.Address. The pointer keeps an Policy comparable.
+// addresser holds jobstep.Rules.Address. The pointer keeps a Policy comparable.
 type addresser struct {
 	address func(event *kgo.Record) []kgo.RecordHeader
 }
 
 // Retry implements flow.Retry.
 func Retry(retries int, backoff time.Duration, then Policy) Policy {
-	then.Retries, then.backoff = then.Retries+retries, backoff
+	then.Retries += retries
+	then.backoff = backoff
 	return then
 }
 
@@ -55,8 +56,8 @@ func (p Policy) DeadLetters(err error) bool {
 	return p.Topic != "" && !errors.Is(err, usercode.ErrViewUnavailable) && !IsTransient(err)
 }
 
-// Attempt runs call until it succeeds or the retries are exhausted. pause waits before each retry,
-// and returns false to stop early; attempts is then at most p.retries. Each pause is reported to waits.
+// Attempt calls try until it succeeds or the retries are exhausted. pause waits before each retry,
+// and returns false to stop early; attempts is then at most p.Retries. Each pause is reported to waits.
 //
 // If onTransient is not nil, transient errors are passed to it and retried without a limit, and do not count as attempts.
 func (p Policy) Attempt(waits *limits.Waits, pause func(time.Duration) bool, onTransient func(error), try func() error) (attempts int, err error) {
@@ -92,7 +93,7 @@ func (p Policy) Attempt(waits *limits.Waits, pause func(time.Duration) bool, onT
 var ErrNoKey = errors.New("the event has no key")
 
 // Failure has the fields of flow.FoldError. It is not an error itself, so that it cannot reach the user without
-// Spec.AsError.
+// call.Spec.AsError.
 type Failure struct {
 	Topic     string
 	Partition int32
@@ -103,6 +104,7 @@ type Failure struct {
 	Err       error
 }
 
+// OfEvent returns the failure of an event. key is that of its state.
 func OfEvent(event *kgo.Record, key []byte, attempts int, err error) *Failure {
 	return &Failure{Topic: event.Topic, Partition: event.Partition, Offset: event.Offset, Key: key, Attempts: attempts, Err: err}
 }
@@ -118,6 +120,7 @@ type fatalError struct{ error }
 
 func (e fatalError) Unwrap() error { return e.error }
 
+// IsFatal reports whether err must end the flow, whatever the policy.
 func IsFatal(err error) bool {
 	_, ok := errors.AsType[fatalError](err)
 	return ok

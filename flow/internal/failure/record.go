@@ -37,10 +37,9 @@ func (p Policy) DeadLetterRecord(event *kgo.Record, key []byte, cause *Cause) *k
 	if key != nil {
 		persistence.PlaceBy(r, key)
 	}
-	for _, h := range event.Headers {
-		if !slices.Contains(deadLetterHeaders, h.Key) && (p.step == nil || !format.IsJobHeader(h.Key)) {
-			r.Headers = append(r.Headers, h)
-		}
+	r.Headers = ownHeaders(event)
+	if p.step != nil {
+		r.Headers = withoutJobHeaders(r.Headers)
 	}
 	if cause.omitted > 0 {
 		r.Headers, r.Value = nil, nil
@@ -98,11 +97,14 @@ func WithoutEmptyTimer(r *kgo.Record, cause *Cause) *kgo.Record {
 	return r
 }
 
-// jobEventHeaders returns a copy of an event's headers, without those of an earlier dead letter or late record.
-func jobEventHeaders(event *kgo.Record) []kgo.RecordHeader {
-	return slices.DeleteFunc(slices.Clone(event.Headers), func(h kgo.RecordHeader) bool {
-		return format.IsJobHeader(h.Key) || slices.Contains(deadLetterHeaders, h.Key)
-	})
+// ownHeaders returns a copy of an event's headers, without those of an earlier dead letter.
+func ownHeaders(event *kgo.Record) []kgo.RecordHeader {
+	return slices.DeleteFunc(slices.Clone(event.Headers), func(h kgo.RecordHeader) bool { return slices.Contains(deadLetterHeaders, h.Key) })
+}
+
+// withoutJobHeaders removes, in place, the headers that a job has added.
+func withoutJobHeaders(headers []kgo.RecordHeader) []kgo.RecordHeader {
+	return slices.DeleteFunc(headers, func(h kgo.RecordHeader) bool { return format.IsJobHeader(h.Key) })
 }
 
 // LateRecord returns the record for a late event, whose memory it takes over.
@@ -116,6 +118,6 @@ func LateRecord(topic string, event *kgo.Record, eventTime int64) *kgo.Record {
 
 // MissedRecord returns the late record of a job. address says who has missed the event.
 func MissedRecord(topic string, event *kgo.Record, address []kgo.RecordHeader) *kgo.Record {
-	headers := append(appendOrigin(jobEventHeaders(event), event), address...)
+	headers := append(appendOrigin(withoutJobHeaders(ownHeaders(event)), event), address...)
 	return &kgo.Record{Topic: topic, Key: event.Key, Value: event.Value, Headers: headers}
 }

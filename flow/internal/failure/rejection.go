@@ -17,11 +17,13 @@ type RejectedRecord struct {
 	Output int // index in the change's outputs, or RejectedSnapshot or RejectedEntry
 }
 
+// Values of RejectedRecord.Output for records that are not outputs.
 const (
 	RejectedSnapshot = -1
 	RejectedEntry    = -2 // a record of one of the key's collections
 )
 
+// Reason returns the UnwritableError that describes the rejection.
 func (r RejectedRecord) Reason() error {
 	size := ""
 	if r.Size > 0 && r.Limit == 0 { // if the limit is known, Err already includes the size
@@ -59,6 +61,7 @@ func WritesTo(topic string) failing.Subject {
 	return failing.Subject{Kind: "writes to", Name: topic}
 }
 
+// Accepted counts committed outputs.
 func (c *WriteCounter) Accepted(outputs []*kgo.Record) {
 	for _, r := range outputs {
 		_ = c.Tracker.Count(WritesTo(r.Topic), failing.Origin{}, nil)

@@ -17,6 +17,7 @@ const (
 	maxTransientBackoff = 5 * time.Second
 )
 
+// IsTransient reports whether err wraps persistence.ErrTransient.
 func IsTransient(err error) bool { return errors.Is(err, persistence.ErrTransient) }
 
 // Transient is shared by the partitions of a flow or transform. It is safe for concurrent use.
@@ -24,7 +25,7 @@ func IsTransient(err error) bool { return errors.Is(err, persistence.ErrTransien
 // A call can be retried only if it can be undone, which costs a copy of each state and event. Unless a policy needs those
 // anyway, the first transient failure therefore ends its ownership, and the later ownerships make the copies.
 type Transient struct {
-	Seen     atomic.Bool
+	Seen     atomic.Bool // a transient error has ended an ownership
 	reminder limits.Reminder
 }
 

@@ -25,6 +25,7 @@ type Codec struct {
 	timerDelay      []byte             // the value of format.FlowTimerDelay, or nil
 }
 
+// NewCodec wraps the user's codec. timerDelay is the value of format.FlowTimerDelay in snapshots with timers, or nil.
 func NewCodec(c codecs.Untyped, timerDelay []byte) Codec {
 	return Codec{
 		Untyped:         c,
@@ -51,7 +52,8 @@ func (s *Store) Snapshot(key string, e *Entry, known *Encoded) (snapshot persist
 	case e.Encoded != nil: // only timers or source offsets changed, so the codec is not needed
 		*known = *e.Encoded.Clone()
 	default:
-		if *known, err = sc.Encode(e.State, s.NewerVersion(e)); err != nil {
+		*known, err = sc.Encode(e.State, s.NewerVersion(e))
+		if err != nil {
 			return snapshot, fmt.Errorf("state cannot be encoded: %w", err)
 		}
 	}
@@ -81,7 +83,7 @@ func (sc *Codec) withTimers(codec []kgo.RecordHeader, timers []timer.Timer) []kg
 	return append(headers, kgo.RecordHeader{Key: format.FlowTimerDelay, Value: sc.timerDelay})
 }
 
-// Encode encodes a state. NewerVersion comes from Store.NewerVersion. After an error, the result is zero.
+// Encode encodes a state. newerVersion comes from Store.NewerVersion. After an error, the result is zero.
 func (sc *Codec) Encode(state codecs.Pointer, newerVersion int) (encoded Encoded, _ error) {
 	err := usercode.Guard(func() (err error) {
 		encoded.Data, encoded.Version, err = codecs.Encode(sc.Untyped, state, newerVersion)
@@ -143,11 +145,13 @@ func EntryFromSnapshot(c codecs.Untyped, s persistence.Snapshot) (e *Entry, time
 		case format.FlowCodec:
 			tag = string(h.Value)
 		case format.FlowSequence:
-			if sequence, err = link.ParseSequence(h.Value); err != nil {
+			sequence, err = link.ParseSequence(h.Value)
+			if err != nil {
 				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: %w", s.LogOffset, s.Key, err)
 			}
 		case format.FlowTimers:
-			if timers, err = timer.Parse(string(h.Value)); err != nil {
+			timers, err = timer.Parse(string(h.Value))
+			if err != nil {
 				return nil, nil, fmt.Errorf("flow: snapshot %d, key %q: header %s %q: %w", s.LogOffset, s.Key, format.FlowTimers, h.Value, err)
 			}
 		}

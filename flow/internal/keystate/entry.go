@@ -39,6 +39,7 @@ func (e *Entry) CheckReadable(c codecs.Untyped, key string) error {
 	return fmt.Errorf("flow: key %q: %w", key, err)
 }
 
+// Exists reports whether the key has a state.
 func (e *Entry) Exists() bool { return e.State != nil || e.Encoded != nil }
 
 // onlyWaits reports whether a key has no state, but events that wait for the watermark. No other timer outlives a state.
@@ -47,6 +48,7 @@ func (e *Entry) onlyWaits() bool { return !e.Exists() && len(e.Timers()) > 0 }
 // Live reports whether the key's snapshot is not a tombstone.
 func (e *Entry) Live() bool { return e.Exists() || e.onlyWaits() }
 
+// Timers returns the key's timers, the earliest first.
 func (e *Entry) Timers() []timer.Timer { return e.Scheduled.All() }
 
 // Clone returns a deep copy, which is safe to decode with a codec whose states alias their input.
@@ -64,8 +66,10 @@ type Checkpoint struct {
 	sequence     *link.Sequence
 }
 
+// Exists reports whether the key had a state.
 func (s *Checkpoint) Exists() bool { return s.State != nil || s.Encoded != nil }
 
+// FirstDue returns when the first of the sorted timers is due, or timer.Never.
 func FirstDue(timers []timer.Timer) int64 {
 	if len(timers) == 0 {
 		return timer.Never

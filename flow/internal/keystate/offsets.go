@@ -20,6 +20,7 @@ import (
 // new snapshot includes the committed offsets.
 type SourceOffsets []TopicOffset
 
+// TopicOffset is a key's source offset in one topic.
 type TopicOffset struct {
 	topic  string
 	offset int64
@@ -72,6 +73,7 @@ func (m SourceOffsets) CoveredBy(others SourceOffsets) bool {
 	return true
 }
 
+// Header returns the snapshot header that ParseSourceOffsets reads.
 func (m SourceOffsets) Header() kgo.RecordHeader {
 	v := make(url.Values, len(m))
 	for _, at := range m {

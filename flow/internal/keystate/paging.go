@@ -8,7 +8,7 @@ import (
 	"github.com/kafkafence/persistence/internal/ordered"
 )
 
-// PageBuilder selects the size smallest keys greater than after, in memory proportional to size.
+// PageBuilder selects the Size smallest keys greater than After, in memory proportional to Size.
 type PageBuilder struct {
 	After string
 	Size  int
@@ -25,6 +25,7 @@ type PageKey struct {
 // isPast reports whether a key is known to sort after the page.
 func (p *PageBuilder) isPast(key string) bool { return p.bound != "" && key > p.bound }
 
+// Add offers a key for the page. Keys may come in any order.
 func (p *PageBuilder) Add(key string, partition int) {
 	if key <= p.After || p.isPast(key) {
 		return

@@ -9,7 +9,7 @@ import (
 	"github.com/kafkafence/persistence"
 )
 
-// Position orders the events of a partition. With one input, offset is the Kafka offset. With
+// Position orders the events of a partition. With one input, Offset is the Kafka offset. With
 // several, it is a sequence number in dispatch order, valid for one ownership. For most folded
 // events, only the position is retained.
 type Position struct {
@@ -60,6 +60,7 @@ func (s *Inputs) ResumedAfter() (done []int64) {
 	return done
 }
 
+// MultiInput reports whether there are secondary inputs.
 func (s *Inputs) MultiInput() bool { return len(s.All) > 1 }
 
 // Index returns the index of a topic among the inputs, or -1.

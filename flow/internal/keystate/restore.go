@@ -19,7 +19,7 @@ type Restorer struct {
 	previousOffsets SourceOffsets // secondary source offsets of the previous snapshot
 }
 
-// NewRestorer returns a restorer for the takeover that store.inputs describes.
+// NewRestorer returns a restorer for the takeover that store.Inputs describes.
 func NewRestorer(store *Store) *Restorer {
 	done := store.Inputs.ResumedAfter()
 	return &Restorer{store: store, done: done, committed: SourceOffsets(nil).RaisedTo(store.Inputs, done)}
@@ -42,7 +42,8 @@ func (r *Restorer) Apply(s persistence.Snapshot) error {
 	if !bytes.Equal(s.Key, r.previousKey) {
 		r.store.Inputs.inferFormerInputs(secondary, r.previousOffsets)
 	}
-	r.previousKey, r.previousOffsets = s.Key, secondary
+	r.previousKey = s.Key
+	r.previousOffsets = secondary
 	if secondary.CoveredBy(r.committed) {
 		secondary = nil
 	}

@@ -38,11 +38,11 @@ type Store struct {
 	Partial bool      // the other keys are in a local store
 	index   *keyIndex // nil until a page is requested
 
-	// Attributes that few keys have are kept in separate maps, to keep entry small.
+	// Attributes that few keys have are kept in separate maps, to keep Entry small.
 	newerVersions map[*Entry]int           // codec versions above the one that this release writes
 	secondary     map[*Entry]SourceOffsets // source offsets in the secondary inputs
 	collections   map[*Entry]*entries.Set
-	onlyWaiting   map[*Entry]struct{} // the keys for which Entry.onlyWaits holds; not used with a cache
+	onlyWaiting   map[*Entry]struct{} // the keys for which Entry.onlyWaits holds; not used if Partial is set
 
 	sizeAfterPrune int         // len(secondary) after the last PruneSecondary
 	tombstones     []tombstone // deleted keys that wait to be dropped, in order of tombstone.until
@@ -54,6 +54,7 @@ type tombstone struct {
 	until int64
 }
 
+// NewStore returns an empty store.
 func NewStore(inputs *Inputs, codec Codec) *Store {
 	return &Store{
 		Inputs:        inputs,
@@ -69,9 +70,10 @@ func NewStore(inputs *Inputs, codec Codec) *Store {
 // Get returns a key's entry, or nil. A deleted key may still have an entry.
 func (s *Store) Get(key string) *Entry { return s.entries[key] }
 
-// GetBytes is like get, and does not allocate a string for the key.
+// GetBytes is like Get, and does not allocate a string for the key.
 func (s *Store) GetBytes(key []byte) *Entry { return s.entries[string(key)] }
 
+// Put adds a key's entry.
 func (s *Store) Put(key string, e *Entry) {
 	s.entries[key] = e
 	if s.index != nil {
@@ -80,7 +82,7 @@ func (s *Store) Put(key string, e *Entry) {
 	}
 }
 
-// Delete drops the entry and source offsets of a key without state. A cache keeps them until they are evicted.
+// Delete drops the entry and source offsets of a key without state. A partial store keeps them until they are evicted.
 func (s *Store) Delete(key string) {
 	if s.Partial {
 		return
@@ -114,7 +116,7 @@ func (s *Store) AppendKeys(keys []string) []string {
 // Len returns the number of keys, including deleted ones, but not those that have only waiting events.
 func (s *Store) Len() int { return len(s.entries) - len(s.onlyWaiting) }
 
-// Recount keeps len correct after a key's state or timers have changed.
+// Recount keeps Len correct after a key's state or timers have changed.
 func (s *Store) Recount(e *Entry) {
 	if e.onlyWaits() && !s.Partial {
 		s.onlyWaiting[e] = struct{}{}

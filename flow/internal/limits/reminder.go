@@ -27,6 +27,7 @@ func (r *Reminder) Due(now time.Time) bool {
 	if now.Sub(r.last) >= 2*longestPause {
 		r.pause = 0
 	}
-	r.last, r.pause = now, min(max(2*r.pause, watermark.Patience), longestPause)
+	r.last = now
+	r.pause = min(max(2*r.pause, watermark.Patience), longestPause)
 	return true
 }

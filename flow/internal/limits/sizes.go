@@ -42,7 +42,7 @@ const (
 // partition's loop uses it. A partition that is over its limit has work of its own, whose progress wakes
 // that loop, so partitions need not wake each other.
 type LoadShare struct {
-	Member *atomic.Int64
+	Member *atomic.Int64 // the total of the member's partitions
 	bytes  int64
 }
 

@@ -13,8 +13,10 @@ type Slots struct {
 	takenAt wait.AtomicTime // when a slot was last taken
 }
 
+// NewSlots returns n free slots.
 func NewSlots(n int) *Slots { return &Slots{held: make(chan struct{}, n)} }
 
+// TryTake takes a slot if one is free.
 func (s *Slots) TryTake() bool {
 	select {
 	case s.held <- struct{}{}:
@@ -45,6 +47,7 @@ func (s *Slots) Take(ctx context.Context, revoked <-chan struct{}, waits *Waits)
 	return false
 }
 
+// Release frees a slot that was taken.
 func (s *Slots) Release() { <-s.held }
 
 // Sleep is SleepUnlessRevoked for a caller that holds a slot, which is released during the sleep.
@@ -61,14 +64,7 @@ func (s *Slots) Sleep(ctx context.Context, revoked <-chan struct{}, d time.Durat
 // SleepUnlessRevoked waits for the backoff d. It returns false if ctx ends or the partition is revoked first.
 func SleepUnlessRevoked(ctx context.Context, revoked <-chan struct{}, d time.Duration) bool {
 	if d == 0 {
-		select {
-		case <-ctx.Done():
-			return false
-		case <-revoked:
-			return false
-		default:
-			return true
-		}
+		return ctx.Err() == nil && !wait.IsClosed(revoked)
 	}
 	t := time.NewTimer(d)
 	defer t.Stop()

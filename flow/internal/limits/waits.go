@@ -63,7 +63,7 @@ type Waits struct {
 	forSlot atomic.Int32 // number of goroutines that wait for a slot
 
 	mu   sync.Mutex
-	rare []*stall.Wait // see begin
+	rare []*stall.Wait // see Begin
 }
 
 // Begin adds a wait until end is called. It takes a lock, so it is not for waits that are common.
@@ -79,7 +79,7 @@ func (s *Waits) Begin(w *stall.Wait) (end func()) {
 	}
 }
 
-// BeginRetry is begin for the pause before a retry. All retries of a call count as one call of user code, but
+// BeginRetry is Begin for the pause before a retry. All retries of a call count as one call of user code, but
 // the first backoff is always intended.
 func (s *Waits) BeginRetry(err error, firstFailure time.Time, firstBackoff time.Duration) (end func()) {
 	return s.Begin(&stall.Wait{Reason: stall.Handler, For: fmt.Sprintf("the retry of a failed call (%.200v)", err), Allowed: firstBackoff, Since: firstFailure})
@@ -96,8 +96,7 @@ func AlignmentWait(input string, now time.Time) *stall.Wait {
 	return &stall.Wait{Reason: stall.Backpressure, For: "other inputs or partitions to catch up with the event time of " + input, Allowed: align.Patience, Since: now}
 }
 
-// List returns the current waits except persist. allowance is
-// owned.Partition.HandlerAllowance.
+// List returns the current waits except Persist. allowance is owned.Partition.HandlerAllowance.
 func (s *Waits) List(allowance time.Duration, slots *Slots) (waits []stall.Wait) {
 	all := []*stall.Wait{s.Step.Load(), s.Polling.Load(), s.Loop.Load(), s.Order.Load(), s.Cleanup.Load()}
 	if s.forSlot.Load() > 0 { // intended as long as the calls that hold the slots keep returning

@@ -12,13 +12,13 @@ import (
 // DeadLetterLogger logs dead letters, with one summary line per deadLetterLogInterval. It is safe
 // for concurrent use.
 type DeadLetterLogger struct {
-	AsError func(*failure.Failure) error // see Spec.AsError
+	AsError func(*failure.Failure) error // see call.Spec.AsError
 
 	mu         sync.Mutex
 	nextLog    time.Time
 	unlogged   int
 	logLatest  func()      // logs the latest dead letter and the unlogged count
-	flushTimer *time.Timer // calls flush at the end of the interval
+	flushTimer *time.Timer // calls Flush at the end of the interval
 	partitions int         // number of partitions being processed
 }
 
@@ -37,7 +37,8 @@ func (l *DeadLetterLogger) report(log *slog.Logger, callback func(*failure.Failu
 	l.unlogged++
 	l.logLatest = func() {
 		log.Warn("dead letter", "error", l.AsError(e), "letters", l.unlogged)
-		l.nextLog, l.unlogged = time.Now().Add(deadLetterLogInterval), 0
+		l.nextLog = time.Now().Add(deadLetterLogInterval)
+		l.unlogged = 0
 	}
 	if wait := time.Until(l.nextLog); wait <= 0 {
 		l.logLatest()

@@ -52,11 +52,13 @@ type Histogram struct {
 	buckets [len(Durations{}.Buckets)]atomic.Uint64
 }
 
+// Observe counts a call that took d.
 func (h *Histogram) Observe(d time.Duration) {
 	h.total.Add(int64(d))
 	h.buckets[min(max(bits.Len64(uint64(max(d-1, 0)/time.Microsecond))-1, 0)/2, len(h.buckets)-1)].Add(1)
 }
 
+// AddTo adds the calls counted so far to a total.
 func (h *Histogram) AddTo(to *Durations) {
 	to.Total += time.Duration(h.total.Load())
 	for i := range h.buckets {
@@ -77,36 +79,36 @@ type Registry struct {
 
 // AddPartition includes a partition's metrics until remove is called. Its call durations are kept
 // afterwards.
-func (f *Registry) AddPartition(add func(*Stats)) (remove func()) {
-	removeFromLogger := f.Logger.addPartition()
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.live == nil {
-		f.live = make(map[int]func(*Stats))
+func (r *Registry) AddPartition(add func(*Stats)) (remove func()) {
+	removeFromLogger := r.Logger.addPartition()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.live == nil {
+		r.live = make(map[int]func(*Stats))
 	}
-	id := f.nextID
-	f.nextID++
-	f.live[id] = add
+	id := r.nextID
+	r.nextID++
+	r.live[id] = add
 	return func() {
 		defer removeFromLogger()
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		delete(f.live, id)
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		delete(r.live, id)
 		var last Stats
 		add(&last)
-		f.released.Add(last.Calls)
+		r.released.Add(last.Calls)
 	}
 }
 
 var deadLetterCauses = [...]string{"error", "panic", "timer", "no key", "refused"}
 
 // ReportDeadLetter counts and logs a committed dead letter, and passes it to the user's callback.
-func (f *Registry) ReportDeadLetter(log *slog.Logger, callback func(*failure.Failure), e *failure.Failure) {
-	f.count(e)
-	f.Logger.report(log, callback, e)
+func (r *Registry) ReportDeadLetter(log *slog.Logger, callback func(*failure.Failure), e *failure.Failure) {
+	r.count(e)
+	r.Logger.report(log, callback, e)
 }
 
-func (f *Registry) count(e *failure.Failure) {
+func (r *Registry) count(e *failure.Failure) {
 	cause := "error"
 	_, panics := errors.AsType[*usercode.PanicError](e.Err)
 	_, refused := errors.AsType[failure.UnwritableError](e.Err)
@@ -120,22 +122,23 @@ func (f *Registry) count(e *failure.Failure) {
 	case panics:
 		cause = "panic"
 	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.deadLetters == nil {
-		f.deadLetters = make(map[string]uint64)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.deadLetters == nil {
+		r.deadLetters = make(map[string]uint64)
 	}
-	f.deadLetters[cause]++
+	r.deadLetters[cause]++
 }
 
-func (f *Registry) Stats() Stats {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	s := Stats{Calls: f.released, DeadLetters: make(map[string]uint64)}
+// Stats returns the current totals.
+func (r *Registry) Stats() Stats {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	s := Stats{Calls: r.released, DeadLetters: make(map[string]uint64)}
 	for _, cause := range deadLetterCauses {
-		s.DeadLetters[cause] = f.deadLetters[cause]
+		s.DeadLetters[cause] = r.deadLetters[cause]
 	}
-	for _, add := range f.live {
+	for _, add := range r.live {
 		add(&s)
 	}
 	return s
