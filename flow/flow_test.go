@@ -178,7 +178,7 @@ func TestOnlyTheCommittedOffsetWaitsForTheSlowestKey(t *testing.T) {
 			quick = append(quick, fmt.Sprintf("q%d=1", i))
 		}
 		c.Produce(events(quick...)...)
-		c.Eventually("the keys of other workers are persisted", func() bool { return len(c.State()) > 20 })
+		c.Eventually("other keys are persisted", func() bool { return len(c.State()) > 20 })
 		require.EqualValues(t, 2, c.Committed(0))
 		require.Equal(t, "1", c.State()["slow"])
 		release()

@@ -315,7 +315,7 @@ func TestSourceOffsetsSurviveTheRemovalOfAnInput(t *testing.T) {
 		spec.Workers = 4
 		both := serviceWithInputs(spec, []string{c.Input(), "visits"})
 		m := c.Start(both)
-		c.Produce(to("visits", keyed("c", "slow"))) // in another worker
+		c.Produce(to("visits", keyed("c", "slow"))) // other keys pass it
 		c.Eventually("the fold is blocked", blocked.Load)
 		c.Produce(to("visits", keyed("a", "visit")))
 		c.Eventually("the visit is folded", func() bool { return len(c.Read("out")) == 1 })
@@ -402,7 +402,7 @@ func TestASkippedEventStaysSkippedAfterAnotherInputCreatesItsKey(t *testing.T) {
 			return nil
 		}})
 		m := c.Start(run)
-		c.Produce(keyed("c", "slow")) // in another worker
+		c.Produce(keyed("c", "slow")) // other keys pass it
 		c.Eventually("the fold is blocked", blocked.Load)
 		c.Produce(keyed("a", "order"), to("visits", keyed("a", "visit")))
 		c.Eventually("the visit is folded", func() bool { return len(c.Read("out")) == 1 })
@@ -571,7 +571,7 @@ func TestAReadOnlyFoldWritesNoSnapshot(t *testing.T) {
 		require.Equal(t, before, written())
 		require.Equal(t, map[string]string{"a": `"1"`}, c.State())
 
-		c.Produce(keyed("c", "slow")) // in another worker
+		c.Produce(keyed("c", "slow")) // other keys pass it
 		c.Eventually("the fold is blocked", blocked.Load)
 		c.Produce(keyed("a", "?"))
 		c.Eventually("the output", func() bool { return len(c.Read("out")) == 9 })

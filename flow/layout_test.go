@@ -5,8 +5,11 @@ import (
 	"go/build"
 	"go/parser"
 	"go/token"
+	"go/types"
+	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -25,9 +28,13 @@ func TestPackageFlowHoldsOnlyThePublicAPI(t *testing.T) {
 // packageLayers lists flow's internal packages from the bottom up. Of the packages in and below flow, each may import
 // only those of lower layers.
 var packageLayers = [][]string{
-	{"align", "codecs", "entries", "lateness", "link", "owned", "retention", "rows", "timeorder", "watermark"},
-	{"timer", "waiting"},
-	{"engine", "memlog", "views"},
+	{"align", "codecs", "entries", "lateness", "link", "owned", "retention", "rows", "watermark"},
+	{"limits", "timer", "waiting"},
+	{"failure", "keystate"},
+	{"call", "stats"},
+	{"chain", "core"},
+	{"dispatch", "keycache", "runner"},
+	{"engine", "memlog", "transform", "views"},
 	{"collection", "testdriver"},
 	{"chaintest"},
 }
@@ -51,98 +58,58 @@ func TestInternalPackagesImportOnlyLowerLayers(t *testing.T) {
 	}
 }
 
-// engineLayer returns the layer of one of the engine's files, from 0 at the bottom. The engine's package comment
-// describes the layers.
-func engineLayer(file string) int {
-	switch filePrefix(file) {
-	case "driver", "flow", "query", "stepper", "testhooks", "transform":
-		return 2
-	case "worker":
-		return 1
-	}
-	return 0
-}
-
-// filePrefix returns "driver" for driver.go and for driver_commit.go.
-func filePrefix(file string) string { return file[:strings.IndexAny(file, "_.")] }
-
-func TestEngineFilesUseNoNamesOfHigherLayers(t *testing.T) {
-	files := parseEngine(t)
-	declaredIn := make(map[string]string)
-	for file, syntax := range files {
-		for _, name := range packageLevelNames(syntax) {
-			declaredIn[name] = file
+func TestNoPackageHasOverThirtySourceFiles(t *testing.T) {
+	files := make(map[string]int)
+	require.NoError(t, filepath.WalkDir(".", func(path string, _ fs.DirEntry, err error) error {
+		if strings.HasSuffix(path, ".go") && !strings.HasSuffix(path, "_test.go") {
+			files[filepath.Dir(path)]++
 		}
-	}
-	require.Equal(t, []string{"worker.go", "driver.go"}, []string{declaredIn["worker"], declaredIn["driver"]})
-	for file, syntax := range files {
-		selected := make(map[*ast.Ident]bool) // fields, methods and names of other packages
-		for node := range ast.Preorder(syntax) {
-			switch node := node.(type) {
-			case *ast.SelectorExpr:
-				selected[node.Sel] = true
-			case *ast.FuncDecl:
-				selected[node.Name] = true
-			case *ast.Ident:
-				if other, ok := declaredIn[node.Name]; ok && !selected[node] && engineLayer(other) > engineLayer(file) {
-					t.Errorf("%s uses %s, which %s declares in a higher layer", file, node.Name, other)
-				}
-			}
-		}
+		return err
+	}))
+	for dir, n := range files {
+		assert.LessOrEqual(t, n, 30, "split %s", dir)
 	}
 }
 
-func TestDriverAndWorkerMethodsAreInFilesOfThatName(t *testing.T) {
-	methods := 0
-	for file, syntax := range parseEngine(t) {
-		for _, decl := range syntax.Decls {
-			method, ok := decl.(*ast.FuncDecl)
-			if !ok || method.Recv == nil {
-				continue
-			}
-			for node := range ast.Preorder(method.Recv.List[0].Type) {
-				if receiver, ok := node.(*ast.Ident); ok && (receiver.Name == "driver" || receiver.Name == "worker") {
-					assert.Equal(t, receiver.Name, filePrefix(file), "%s has the method %s.%s", file, receiver, method.Name)
-					methods++
-				}
-			}
-		}
-	}
-	require.NotZero(t, methods)
-}
-
-// parseEngine returns the engine's source files, without tests, by name.
-func parseEngine(t *testing.T) map[string]*ast.File {
-	pkg, err := build.ImportDir("internal/engine", 0)
-	require.NoError(t, err)
-	files := make(map[string]*ast.File)
-	for _, name := range pkg.GoFiles {
-		files[name], err = parser.ParseFile(token.NewFileSet(), filepath.Join(pkg.Dir, name), nil, parser.SkipObjectResolution)
+// The same calls must always give the same results, so that a seed reproduces a schedule.
+func TestTheCoreHasNoConcurrencyAndNoClock(t *testing.T) {
+	for _, dir := range []string{"internal/core", "internal/keystate"} {
+		pkg, err := build.ImportDir(dir, 0)
 		require.NoError(t, err)
-	}
-	return files
-}
-
-// packageLevelNames returns the types, functions, variables and constants that a file declares.
-func packageLevelNames(file *ast.File) (names []string) {
-	for _, decl := range file.Decls {
-		switch decl := decl.(type) {
-		case *ast.FuncDecl:
-			if decl.Recv == nil {
-				names = append(names, decl.Name.Name)
-			}
-		case *ast.GenDecl:
-			for _, spec := range decl.Specs {
-				switch spec := spec.(type) {
-				case *ast.TypeSpec:
-					names = append(names, spec.Name.Name)
-				case *ast.ValueSpec:
-					for _, name := range spec.Names {
-						names = append(names, name.Name)
-					}
+		for _, path := range []string{"sync", "sync/atomic", "github.com/kafkafence/persistence/internal/wait"} {
+			assert.NotContains(t, pkg.Imports, path, "imported by %s", dir)
+		}
+		positions := token.NewFileSet()
+		for _, name := range pkg.GoFiles {
+			file, err := parser.ParseFile(positions, filepath.Join(dir, name), nil, parser.SkipObjectResolution)
+			require.NoError(t, err)
+			for node := range ast.Preorder(file) {
+				if what := nondeterminism(node); what != "" {
+					t.Errorf("%s: uses %s; leave that to the caller", positions.Position(node.Pos()), what)
 				}
 			}
 		}
 	}
-	return names
+}
+
+// clockUse matches what reads a clock or waits for one, including the call.MachineClock of a call.Env.
+var clockUse = regexp.MustCompile(`\.Now$|[eE]nv\.Clock$|^time\.(Since|Until|Sleep|After|Tick|New)|^context\.With(Timeout|Deadline)`)
+
+// nondeterminism returns what makes a node depend on the scheduler or the time, or "".
+func nondeterminism(node ast.Node) string {
+	switch node := node.(type) {
+	case *ast.GoStmt:
+		return "a goroutine"
+	case *ast.ChanType, *ast.SendStmt, *ast.SelectStmt:
+		return "a channel"
+	case *ast.UnaryExpr:
+		if node.Op == token.ARROW {
+			return "a channel"
+		}
+	case *ast.SelectorExpr:
+		if clockUse.MatchString(types.ExprString(node)) {
+			return "a clock"
+		}
+	}
+	return ""
 }

@@ -357,7 +357,7 @@ func TestStoredTimersFireInStreamOrder(t *testing.T) {
 					time.Sleep(3 * time.Second)
 					require.NoError(t, m.Stop())
 				}
-				if c.workers > 1 { // the order across workers is not defined
+				if c.workers > 1 { // the order of overlapping calls is not defined
 					slices.Sort(want)
 					slices.Sort(got)
 				}

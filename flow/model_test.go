@@ -411,13 +411,13 @@ func TestSmallPrograms(t *testing.T) {
 
 func TestRandomPrograms(t *testing.T) { runRandomPrograms(t, model.Random) }
 
-// The cache holds at most a few keys and one timer per worker, so nearly every step loads or evicts.
+// The cache holds at most a few keys and one timer per partition, so nearly every step loads or evicts.
 func TestRandomProgramsOverAStore(t *testing.T) {
 	runRandomPrograms(t, func(seed uint64) model.Program {
 		p := model.Random(seed)
 		p.Store, p.CacheBytes = true, []int{0, 0, 1200, 4000}[seed%4]
 		if seed%2 == 1 {
-			p.Workers = []int{1, 2} // so that keys compete for a cache
+			p.Workers = []int{1, 2} // so that running calls pin few keys
 		}
 		return p
 	})

@@ -296,8 +296,7 @@ func TestAnAbandonedCallReleasesItsSlot(t *testing.T) {
 	}
 }
 
-// A fold that never returns is reported. Other keys continue, even those of its worker, and the partition can be
-// revoked.
+// A fold that never returns is reported. Other keys continue, and the partition can be revoked.
 func TestAStuckFoldBlocksNoOtherKey(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
 		stuck := make(chan persistence.HandlerStuckError, 10)

@@ -121,7 +121,7 @@ func (b orderBacklog) want() (outputs []string, deadLetters int) {
 
 func (b orderBacklog) spec(r *rand.Rand) flow.Spec[orderState] {
 	type key = *flow.Key[orderState]
-	delay := func(k key) { // in virtual time, so that some workers fall behind
+	delay := func(k key) { // in virtual time, so that some keys fall behind
 		if h := fnv.New32(); b.slows {
 			h.Write(k.Key())
 			time.Sleep(time.Duration(h.Sum32()%4*h.Sum32()%5) * time.Millisecond)
@@ -391,7 +391,6 @@ func TestASlowKeyHoldsOtherOutputsOnlyBriefly(t *testing.T) {
 				m := c.Start(run)
 				c.Produce(orderEvent("first", "", 1))
 				c.Settle(m)
-				// Of the other keys, only those of the second worker can overtake the slow one.
 				send := func(from int, delays []string) (events []*kgo.Record) {
 					for i, d := range delays {
 						events = append(events, orderEvent("slow", d, from+i))
@@ -454,7 +453,7 @@ func TestAQueryWaitsIdlyForOutputsThatAreHeldBack(t *testing.T) {
 	})
 }
 
-// The slow worker cannot catch up in time, so the outputs that are ahead of it are left to the next owner.
+// The slow key cannot catch up in time, so the outputs that are ahead of it are left to the next owner.
 func TestAReleaseKeepsTheOrderOfOutputs(t *testing.T) {
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		c.CreateTopic("out")
@@ -528,7 +527,7 @@ func TestADetachedCallHoldsNoOtherOutput(t *testing.T) {
 	})
 }
 
-// One worker's recent steps were small, so the other may run far ahead, and its outputs surround the burst.
+// One key's recent steps were small, so the others may run far ahead, and their outputs surround the burst.
 func TestOrderIsGivenUpWithAWarningBeforeMemoryRunsOut(t *testing.T) {
 	const small, large = 1500, 300
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {

@@ -58,22 +58,22 @@ var deliberate = []fault{
 		"\ta.positions = g.Offsets.committableAfter(batch)\n", "\ta.positions = g.Offsets.committableAfter(batch)\n\tg.Offsets[0].Advance(a.positions[0])\n", 1000},
 	{"a shared transaction commits although a participant aborted", "internal/commit/participant.go",
 		"func(p *participant) bool { return p.next.abort })", "func(p *participant) bool { return false })", 1000},
-	{"an interrupted retry does not stop later events", "flow/internal/engine/worker_fold.go",
-		"\t\tw.inbox.stopAt(t.position)\n", "\t\tw.inbox.firstAbandoned.lower(t.position)\n", 1000},
-	{"the offset passes the event that ended the flow", "flow/internal/engine/worker.go",
-		"\tw.fatalErr, w.inbox.firstAbandoned = err, position{}\n", "", 1000},
-	{"a deleted key is forgotten at once", "flow/internal/engine/state.go",
+	{"an interrupted retry does not stop later events", "flow/internal/core/core.go",
+		"\t\tc.stopped = true\n\t\tif s.isEvent() {\n\t\t\tc.inbox.replay(s.Key, []call.Task{s.event})\n", "\t\tif s.isEvent() {\n\t\t\tc.inbox.addQueue(\"never unparked \" + string(rune(s.event.Position.Offset))).events = []call.Task{s.event}\n", 1000},
+	{"the offset passes the event that ended the flow", "flow/internal/core/core.go",
+		"\tc.err = cmp.Or(c.err, err)\n", "\t_ = cmp.Or(c.err, err)\n", 1000},
+	{"a deleted key is forgotten at once", "flow/internal/keystate/store.go",
 		"\tfor ; n < len(s.tombstones) && s.tombstones[n].until < before; n++ {\n", "\tfor done = []int64{1<<63 - 1}; n < len(s.tombstones); n++ {\n", 1000},
-	{"an expired key's events are folded again", "flow/internal/engine/worker_fold.go",
-		"\t\tw.bufferResult(c, noPosition, nil)\n", "\t\te.source = -1\n\t\tw.bufferResult(c, noPosition, nil)\n", 1000},
-	{"a canceled timer fires", "flow/internal/engine/worker_timers.go",
+	{"an expired key's events are folded again", "flow/internal/core/core.go",
+		"\t\tc.storeResult(s)\n", "\t\tif s.Timer == timer.Expiry {\n\t\t\te.Source = -1\n\t\t}\n\t\tc.storeResult(s)\n", 1000},
+	{"a canceled timer fires", "flow/internal/call/timers.go",
 		"timer.Timer{Name: name, At: at}", "timer.Timer{Name: name, At: max(at, 1)}", 1000},
-	{"a timer fires twice", "flow/internal/engine/worker_timers.go",
-		"\tif fired {\n", "\tif fired && w.buffer.backlog.Add(1)%2 == 0 {\n", 1000},
-	{"a query returns uncommitted state", "flow/internal/engine/worker_query.go",
-		"if ch := w.buffer.get(e); ch != nil {", "if ch := w.buffer.get(e); ch != nil && false {", 1000},
-	{"a query returns state that can be rolled back", "flow/internal/engine/state_queries.go",
-		"qq.commitInFlight || qq.tickRunning", "qq.tickRunning", 1000},
+	{"a timer fires twice", "flow/internal/call/timers.go",
+		"\tif fired {\n", "\tif fired && rand.IntN(2) == 0 {\n", 1000},
+	{"a query returns uncommitted state", "flow/internal/core/queries.go",
+		"\tcase ch != nil:\n", "\tcase ch != nil && false:\n", 1000},
+	{"a query returns state that can be rolled back", "flow/internal/core/queries.go",
+		"qs.core.committing || qs.core.tick.running", "qs.core.tick.running", 1000},
 	{"a view reads uncommitted records", "internal/cursor/poll.go",
 		"	r := first.fetchRequest(0)\n", "	r := first.fetchRequest(0)\n	r.IsolationLevel = 0\n", 1000},
 	{"a view ignores expired tombstones", "internal/follow/checkpoint.go",
@@ -104,8 +104,8 @@ var deliberate = []fault{
 		"		_ = w.db.Write([]store.Op{{Key: checkpointKey(w.id), Value: encoded}})\n		err = w.db.Write(w.ops)\n", 1000},
 	{"a local copy misses a tombstone", "internal/follow/checkpoint.go",
 		"	case gap && !tombstonesRetained(c, o.Time):\n", "	case gap && !tombstonesRetained(c, o.Time) && c.History == \"\":\n", 1000},
-	{"a tick's output commits before its states", "flow/internal/engine/driver_tick.go",
-		"t = d.collect(selectAll, last)", "t = d.collect(selection{-1, 0}, last)", 1000},
+	{"a tick's output commits before its states", "flow/internal/engine/tick.go",
+		"\t\tc, err := d.collectAll(false)\n", "\t\tvar t *core.Transaction\n\t\tvar err error\n\t\td.runner.Do(func() { t, err = d.core.CollectOffset() })\n\t\tc := d.newCommit(t)\n", 1000},
 }
 
 // edit replaces the only occurrence of some code in a file.
@@ -126,8 +126,10 @@ func edited(t *testing.T, name string, edits []edit) map[string]string {
 		}
 		assert.Equal(t, 1, strings.Count(files[path], e.correct), "%s: %s has changed; update the injected bug", name, e.file)
 		code := strings.Replace(files[path], e.correct, e.faulty, 1)
-		if strings.Contains(e.faulty, "strings.") && !strings.Contains(code, "\"strings\"") {
-			code = strings.Replace(code, "import (\n", "import (\n	\"strings\"\n", 1)
+		for use, imported := range map[string]string{"strings.": `"strings"`, "rand.": `"math/rand/v2"`} {
+			if strings.Contains(e.faulty, use) && !strings.Contains(code, imported) {
+				code = strings.Replace(code, "import (\n", "import (\n\t"+imported+"\n", 1)
+			}
 		}
 		files[path] = code
 	}

@@ -20,10 +20,12 @@ var revertedFixes = []revertedFix{
 		{"internal/pollloop/tracker.go", "\t\tt.own.EndCalls()\n", ""},
 	}, "NOT FINAL", []uint64{17, 73}},
 	{"reverted: a join with a store waits for events that it does not poll", []edit{
-		{"flow/internal/engine/state_cache.go", "type skippedOffsets struct {\n", "type skippedOffsets struct {\n\tseq *sequencer\n"},
-		{"flow/internal/engine/worker_cache.go", "\t\tcache.skipped.put(", "\t\tcache.skipped.seq = w.sequencer\n\t\tcache.skipped.put("},
-		{"flow/internal/engine/state_cache.go", "\tif o.lastEvent < s.before {\n", "\tif !o.beyond(s.seq, s.done) {\n"},
-		{"flow/internal/engine/state_cache.go", "\t\tif o.lastEvent < before {\n", "\t\tif !o.beyond(s.seq, s.done) {\n"},
+		{"flow/internal/keycache/skipped.go", "type skippedOffsets struct {\n", "type skippedOffsets struct {\n\tinputs *keystate.Inputs\n"},
+		{"flow/internal/keycache/evict.go", "\t\tc.skipped.put(", "\t\tc.skipped.inputs = c.Store.Inputs\n\t\tc.skipped.put("},
+		{"flow/internal/keycache/skipped.go", "\tif o.lastEvent < s.before {\n", "\tif !o.Beyond(s.inputs, s.done) {\n"},
+		{"flow/internal/keycache/skipped.go", "\t\tif o.lastEvent < before {\n", "\t\tif !o.Beyond(s.inputs, s.done) {\n"},
+		{"flow/internal/keystate/offsets.go", ") beyond(", ") Beyond("},
+		{"flow/internal/keystate/store.go", ".beyond(", ".Beyond("},
 	}, "HANG", []uint64{79, 94}},
 	{"reverted: an owner continues on purged state", []edit{
 		{"internal/replica/logstart.go", "\t\tif l.open && l.ended.Load() == nil {\n", "\t\tif l.open && false {\n"},
