@@ -73,7 +73,7 @@ func New(config Config) *Cache {
 		stateSize: int(config.Store.Codec.Untyped.Type().Size()),
 		items:     make(map[*keystate.Entry]*cacheItem),
 		writing:   make(map[*cacheItem]struct{}),
-		readAhead: readAhead{maxKeys: initialAheadKeys},
+		readAhead: readAhead{maxKeys: max(initialAheadKeys, config.Slots.Size()), timePerKey: minReaderTime},
 		skipped:   skippedOffsets{done: config.Store.Inputs.ResumedAfter()},
 	}
 }

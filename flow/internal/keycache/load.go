@@ -2,12 +2,10 @@ package keycache
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"iter"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/kafkafence/persistence/flow/internal/call"
@@ -91,11 +89,11 @@ type keyLoad struct {
 
 func (l *keyLoad) Wait() *stall.Wait { return limits.WaitStoredKey }
 
-func (l *keyLoad) Read(context.Context) {
+func (l *keyLoad) Read(ctx context.Context) {
 	slices.SortFunc(l.keys, bytes.Compare)
 	l.keys = slices.CompactFunc(l.keys, bytes.Equal)
 	if len(l.keys) > 1 {
-		if err := l.readMany(); err != nil {
+		if err := l.readMany(ctx); err != nil {
 			l.err = fmt.Errorf("flow: reading key %q and those of later events: %w", l.first, err)
 			return
 		}
@@ -117,37 +115,6 @@ func (l *keyLoad) Read(context.Context) {
 		l.rows = append(l.rows, row)
 	}
 	l.rows[0], l.rows[i] = l.rows[i], l.rows[0]
-}
-
-// readMany reads the keys. If the store is slow, it divides them among the free slots.
-func (l *keyLoad) readMany() error {
-	wanted := min(len(l.keys), int(l.timePerKey*time.Duration(len(l.keys))/minReaderTime))
-	readers := 1
-	for readers < wanted && l.c.Slots.TryTake() {
-		readers++
-	}
-	rows := make([][]replica.Row, readers)
-	errs := make([]error, readers)
-	readPart := func(i int) {
-		keys := l.keys[i*len(l.keys)/readers : (i+1)*len(l.keys)/readers]
-		rows[i], errs[i] = l.c.Lease.GetMany(keys, replica.ReadLimit{Bytes: l.room / int64(readers), Time: maxAheadTime})
-	}
-	var others sync.WaitGroup
-	for i := 1; i < readers; i++ {
-		others.Go(func() {
-			defer l.c.Slots.Release()
-			readPart(i)
-		})
-	}
-	began := time.Now()
-	readPart(0)
-	l.timePerKey = time.Since(began) / time.Duration(max(len(rows[0]), 1))
-	others.Wait()
-	l.rows = rows[0]
-	for _, more := range rows[1:] {
-		l.rows = append(l.rows, more...)
-	}
-	return cmp.Or(errs...)
 }
 
 // Install adds the first row, and the others while there is room. The timers of the keys that it leaves out return to the window.
@@ -181,6 +148,9 @@ func (l *keyLoad) Install() error {
 	}
 	if len(l.keys) > 1 {
 		c.readAhead.adapt(len(l.keys), added)
+		if added < len(l.keys) && l.room > 0 {
+			c.readAhead.ranOutOfTime(c.Slots.Size())
+		}
 		c.readAhead.timePerKey = l.timePerKey
 	}
 	c.Trim()

@@ -9,12 +9,12 @@ import (
 
 // readAhead decides which keys are read together with the one that the next event lacks.
 //
-// Each queued event is examined at most once. If its key is missing all the same when its turn comes, because a read
-// ended early or the key was evicted, that key is read alone.
+// Each queued event is examined once, unless a read runs out of time. If its key is missing when its turn comes, because
+// memory was short or the key was evicted, that key is read alone.
 type readAhead struct {
 	unseen     int64         // the position of the first event that has not been examined
 	maxKeys    int           // adapts to how many keys a read gets within its limits
-	timePerKey time.Duration // in the last read
+	timePerKey time.Duration // in the last read; the first one assumes a slow store
 }
 
 const (
@@ -56,4 +56,10 @@ func (r *readAhead) adapt(wanted, cached int) {
 	} else {
 		r.maxKeys = min(r.maxKeys+wanted/4+1, maxAheadKeys)
 	}
+}
+
+// ranOutOfTime follows adapt. It lets the next read find the keys that are left, and have one for each reader.
+func (r *readAhead) ranOutOfTime(readers int) {
+	r.unseen = 0
+	r.maxKeys = max(r.maxKeys, readers)
 }

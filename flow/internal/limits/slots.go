@@ -16,6 +16,9 @@ type Slots struct {
 // NewSlots returns n free slots.
 func NewSlots(n int) *Slots { return &Slots{held: make(chan struct{}, n)} }
 
+// Size returns the number of slots, free or not.
+func (s *Slots) Size() int { return cap(s.held) }
+
 // TryTake takes a slot if one is free.
 func (s *Slots) TryTake() bool {
 	select {
