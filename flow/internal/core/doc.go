@@ -15,7 +15,8 @@
 //
 // Each feature meets the core in one place:
 //
-//   - Outputs in time order: eventtime.go, which uses order.go and lead.go.
+//   - Outputs in time order: outputOrder (order.go), which is told of each output, and is asked before each step and each
+//     collection. eventtime.go connects it.
 //   - Folds in time order: [Core.Adopt]. Otherwise a waiting event is a timer; see package call.
 //   - Links: [Core.EarliestUncollectedTimer].
 //   - Bounded runs: [Status.IsSettled].

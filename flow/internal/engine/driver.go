@@ -85,6 +85,7 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 	idle := make(chan dispatch.IdleInputs, 1)
 	revoked := d.p.Revoked()
 	defer d.load.Set(0)
+	defer d.waits.Loop.Store(nil)
 
 	var state loopState
 	for {

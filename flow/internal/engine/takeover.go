@@ -93,7 +93,7 @@ func (d *driver) recoverState(ctx context.Context) (hasCollections bool, err err
 }
 
 // serve runs a recovered partition, and returns the error that ends the ownership.
-func (d *driver) serve(ctx context.Context) error {
+func (d *driver) serve(ctx context.Context) (err error) {
 	f, p := d.f, d.p
 	d.placement = p.Placement()
 	if f.customKey {
@@ -108,7 +108,7 @@ func (d *driver) serve(ctx context.Context) error {
 	d.retryTransientErrors(ctx)
 	defer f.stats.AddPartition(d.addStats)()
 	defer d.running.Wait()
-	defer d.runner.Wait() // a fold may never return, so what the partition shares is given back first
+	defer func() { d.awaitCalls(err) }() // a fold may never return, so what the partition shares is given back first
 	defer d.alignment.Leave()
 	defer d.storage.share()()
 	defer f.serving.serve(d)()
@@ -125,6 +125,21 @@ func (d *driver) serve(ctx context.Context) error {
 	d.serveBounded(ctx)
 	d.spawn(func() { d.fail(d.run(ctx, polled)) }, blame("Key"))
 	return <-d.failed
+}
+
+// callGrace is how long calls may take to return after their context was canceled, before the log says so.
+const callGrace = 5 * time.Second
+
+// awaitCalls blocks until the running calls have returned. They delay the report of cause, which has ended the ownership.
+func (d *driver) awaitCalls(cause error) {
+	warning := time.AfterFunc(callGrace, func() {
+		if _, oldest := d.runner.OldestCall(); oldest != "" {
+			d.p.Logger().Warn("the partition has stopped, and waits for a call that ignores its context; pass the context on, or set HandlerTimeout",
+				"error", cause, "oldest_call", oldest)
+		}
+	})
+	defer warning.Stop()
+	d.runner.Wait()
 }
 
 // blame is the name of the user's callback that a goroutine runs.

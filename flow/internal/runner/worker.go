@@ -173,7 +173,8 @@ func (w *worker) overrun() {
 	r.reportProgress()
 }
 
-// Pause implements call.Host. The worker has no slot meanwhile.
+// Pause implements call.Host. Other partitions can use the slot meanwhile, but the step still counts against
+// Spec.Workers in its own, so that an outage does not use up the retries of all keys at once.
 func (w *worker) Pause(d time.Duration) (proceed bool) {
 	r := w.r
 	w.startedAt.Store(time.Time{})
