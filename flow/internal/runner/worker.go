@@ -78,8 +78,22 @@ func (w *worker) resign() {
 // unlocked runs f without the lock, which it takes again even after runtime.Goexit.
 func (w *worker) unlocked(f func()) {
 	w.r.Unlock()
-	defer w.r.Lock()
+	defer w.relock()
 	f()
+}
+
+// lockAttempts is how often a worker tries the lock before it blocks, which takes a few microseconds.
+const lockAttempts = 4000
+
+// relock spins for about as long as another worker needs between two calls. A sync.Mutex does not spin while other goroutines
+// are runnable, and a worker that blocks on it loses its processor.
+func (w *worker) relock() {
+	for range lockAttempts {
+		if w.r.TryLock() {
+			return
+		}
+	}
+	w.r.Lock()
 }
 
 // burst runs steps up to the limits of a burst, or until another worker has become the leader.
