@@ -57,8 +57,8 @@ type Result struct {
 
 	Outputs      []*kgo.Record
 	Parts        []PartResult
-	Timers       []timer.Timer // all of the key's
-	SetsTimers   bool          // they differ from those before the call
+	Timers       []timer.Timer // all of the key's, if SetsTimers is true
+	SetsTimers   bool
 	Collections  *entries.Set
 	EntryBytes   int              // the memory that the changes to the collections hold until they commit
 	LargestEntry int              // the size of the largest of them
@@ -79,7 +79,6 @@ func (c *Call) Begin(env *Env, store *keystate.Store, key string, e *keystate.En
 	c.env = env
 	c.Key, c.Entry = key, e
 	store.Describe(e, &c.Before)
-	c.Timers = c.Before.Timers
 	c.Collections = c.Before.Collections
 	c.Version = c.Before.NewerVersion
 	c.scope = Scope{env: env, key: key, collections: c.Collections}
@@ -264,7 +263,7 @@ func (c *Call) removeState() {
 	c.Encoded = keystate.Encoded{}
 	c.Version = 0
 	var timers []timer.Timer
-	if due := timer.DueAt(c.Timers, timer.Waiting); due != 0 {
+	if due := timer.DueAt(c.currentTimers(), timer.Waiting); due != 0 {
 		timers = timer.With(nil, timer.Waiting, due)
 	}
 	c.setTimers(timers)

@@ -26,7 +26,7 @@ func (c *Call) holdIfEarly() (held bool, err error) {
 			return false, fmt.Errorf("flow: key %q: reading its rows: %w", c.Key, err)
 		}
 	}
-	if !c.env.Spec.mustWait(t, c.Timers) {
+	if !c.env.Spec.mustWait(t, c.Entry) {
 		return false, nil
 	}
 	if c.Cause != nil && c.Cause.Parts == nil {
@@ -51,7 +51,7 @@ func (c *Call) hold() error {
 	if err := c.updateTimers(nil); err != nil {
 		return err
 	}
-	if due := timer.DueAt(c.Timers, timer.Waiting); due == 0 || t.EventTime < due {
+	if due := timer.DueAt(c.currentTimers(), timer.Waiting); due == 0 || t.EventTime < due {
 		c.scheduleWaiting(t.EventTime)
 	}
 	c.env.contexts.put(t)
@@ -67,7 +67,7 @@ func (c *Call) scheduleWaiting(at int64) {
 	case at == 0: // would cancel the timer
 		at = 1
 	}
-	c.setTimers(timer.With(c.Timers, timer.Waiting, at))
+	c.setTimers(timer.With(c.currentTimers(), timer.Waiting, at))
 }
 
 // foldWaiting folds the first waiting event of a key whose timer.Waiting is due.

@@ -87,7 +87,7 @@ func (s *Spec) foldsAtOnce() bool {
 // wait in their key before the first is folded, unless their offsets order them. The exception is Spec.foldsAtOnce.
 func (c *Call) continueSequence() {
 	e, clock := c.Entry, max(c.Clock, 1) // events of time 0 are due at 1
-	due := keystate.FirstDue(c.Timers)
+	due := keystate.FirstDue(c.currentTimers())
 	if e.Sequence == nil && due > clock {
 		return
 	}

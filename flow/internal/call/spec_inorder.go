@@ -8,6 +8,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/keystate"
 	"github.com/kafkafence/persistence/flow/internal/limits"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 	"github.com/kafkafence/persistence/internal/format"
@@ -68,12 +69,12 @@ func (s *Spec) isOrdered(t *Task) bool {
 	return s.InOrder && t.Forwarded == nil && t.Err == nil && len(t.Key) > 0 && !t.Late
 }
 
-// mustWait reports whether an event that has just arrived is to be stored with its key, which has the given timers.
-func (s *Spec) mustWait(t *Task, timers []timer.Timer) bool {
+// mustWait reports whether an event that has just arrived is to be stored with its key.
+func (s *Spec) mustWait(t *Task, e *keystate.Entry) bool {
 	if s.Step != nil && s.Step.AnyOrder {
 		return false
 	}
-	return s.isOrdered(t) && (!t.inTurn || len(timers) > 0 && timers[0].At <= t.EventTime)
+	return s.isOrdered(t) && (!t.inTurn || keystate.FirstDue(e.Timers()) <= t.EventTime)
 }
 
 // LookAhead sets the clocks of the events of one poll, and marks the events that are in turn. clock is the

@@ -19,7 +19,7 @@ func (s *Spec) hasTimerRecords() bool {
 // c.Collections must have the call's other changes already. An error ends the flow.
 func (c *Call) updateTimers(set map[string]int64) (err error) {
 	fired := c.Timer != "" && c.Timer != timer.Waiting
-	list := c.Timers
+	list := c.currentTimers()
 	if !fired && len(set) == 0 && len(list) <= timer.MaxListed { // a recovered list can be longer
 		return nil
 	}
@@ -43,6 +43,14 @@ func (c *Call) updateTimers(set map[string]int64) (err error) {
 	}
 	c.setTimers(list)
 	return nil
+}
+
+// currentTimers returns the key's timers, with the call's changes. Most events need not read them, which saves cache misses.
+func (c *Call) currentTimers() []timer.Timer {
+	if c.SetsTimers {
+		return c.Timers
+	}
+	return c.Entry.Timers()
 }
 
 func (c *Call) setTimers(list []timer.Timer) {

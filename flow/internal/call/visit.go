@@ -39,7 +39,6 @@ func (c *Call) Visit(visitor func(k *Key) error, undoable bool) (changed bool, e
 // ApplyVisit computes the result of a visit. It takes the key's current collections, which a nested visit may have changed.
 func (c *Call) ApplyVisit(collections *entries.Set) {
 	c.Collections = collections
-	c.Timers = c.Entry.Timers()
 	c.FatalErr = c.apply()
 	if c.env.links != nil {
 		c.continueSequence()

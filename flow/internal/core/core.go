@@ -115,7 +115,9 @@ func (c *Core) Finish(s *Step) error {
 		return err
 	}
 	c.lastWasTimer = !s.isEvent()
-	c.Store.Timers.Add(&s.Entry.Scheduled)
+	if s.detached || s.wasOverdue {
+		c.Store.Timers.Add(&s.Entry.Scheduled)
+	}
 	c.inbox.unpark(s.Key)
 	if c.eventTime {
 		c.keepOrder(s)

@@ -26,7 +26,10 @@ func (c *Core) floor() stamp {
 
 // keepOrder follows each step under event time.
 func (c *Core) keepOrder(s *Step) {
-	next := timerStamp(keystate.FirstDue(s.Entry.Timers()))
+	next := lastStamp
+	if s.SetsTimers || s.wasOverdue || s.behind { // otherwise no timer is before the step
+		next = timerStamp(keystate.FirstDue(s.Entry.Timers()))
+	}
 	if s.overtaken {
 		c.revertOutputs(s.change)
 	} else if next.before(s.at) {
@@ -120,10 +123,10 @@ func (o *overdueKeys) has(e *keystate.Entry) bool {
 }
 
 // forget drops a key if it is overdue. The caller puts it back in the timer index.
-func (o *overdueKeys) forget(e *keystate.Entry) {
-	if len(o.keys) > 0 {
-		o.keys = slices.DeleteFunc(o.keys, func(k overdueKey) bool { return k.entry == e })
-	}
+func (o *overdueKeys) forget(e *keystate.Entry) (wasOverdue bool) {
+	before := len(o.keys)
+	o.keys = slices.DeleteFunc(o.keys, func(k overdueKey) bool { return k.entry == e })
+	return len(o.keys) < before
 }
 
 // reindex puts all keys back in the timer index.

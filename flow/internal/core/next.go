@@ -191,9 +191,9 @@ func (c *Core) beginTimer(next *choice) *Step {
 
 func (c *Core) begin(key string, e *keystate.Entry, ch *change, at stamp) *Step {
 	c.Queries.beforeStep(key, e)
-	c.overdue.forget(e)
 	s := c.running.add()
 	s.init(c, key, e, ch, at)
+	s.wasOverdue = c.overdue.forget(e)
 	s.behind = c.order.isBehind(key)
 	return s
 }

@@ -21,6 +21,7 @@ type schedule struct {
 	index     int     // in runningSteps.all
 
 	isNew      bool // the key had no entry
+	wasOverdue bool // its key was in overdueKeys
 	detached   bool // see Core.detach
 	stuck      bool // see Core.GiveUpOn
 	behind     bool // see outputOrder.behind

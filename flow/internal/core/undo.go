@@ -147,7 +147,7 @@ func (s *Step) logged() loggedStep {
 func (b *writeBuffer) logIfUndoable(s *Step, isFirst, always bool) {
 	ch := s.change
 	size := len(s.Key) + len(s.Encoded.Data)
-	if len(s.Timers) > 0 {
+	if len(s.Entry.Timers()) > 0 {
 		size += s.Entry.Scheduled.HeaderSize(s.Collections)
 	}
 	if ch.base == nil {

@@ -176,12 +176,11 @@ func (s *Store) SetCollections(e *Entry, set *entries.Set) {
 	}
 }
 
-// Describe fills in all of a checkpoint but the state, which only the key's call may read; see Codec.CopyState.
+// Describe fills in all of a checkpoint but the state and the timers; see Codec.CopyState.
 func (s *Store) Describe(e *Entry, to *Checkpoint) {
 	to.Source = e.Source
 	to.secondary = s.secondary[e]
 	to.NewerVersion = s.newerVersions[e]
-	to.Timers = e.Timers()
 	to.Collections = s.collections[e]
 	to.sequence = e.Sequence
 }
