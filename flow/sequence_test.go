@@ -33,7 +33,7 @@ func TestAStallBehindAStuckKeyIsNotBlamedOnTimers(t *testing.T) {
 		spec.Timer = func(context.Context, *flow.Key[int], string) error { return nil }
 		m := startWatched(c, must(flow.New(spec)))
 		c.Produce(keyed("stuck", ""), keyed("stuck", ""), keyed("other", ""))
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // virtual time, beyond the progress timeout
 		require.NotNil(t, m.stall())
 		require.NotContains(t, fmt.Sprintf("%+v", *m.stall()), "due timers")
 	})
@@ -53,7 +53,7 @@ func TestAFailureBesideAHungCallIsLogged(t *testing.T) {
 		logs := new(faketest.Log)
 		m := c.Start(service(spec, persistence.Logger(slog.New(slog.NewTextHandler(logs, nil)))))
 		c.Produce(keyed("hung", ""), keyed("other", ""))
-		time.Sleep(10 * time.Second)
+		time.Sleep(10 * time.Second) // virtual time; the call hangs for longer than the warning takes
 		close(unblock)
 		require.ErrorContains(t, m.Wait(), "no account other")
 		require.True(t, logs.Has("ignores its context", "no account other", `key \"hung\"`))

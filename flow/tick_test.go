@@ -170,7 +170,7 @@ func TestATickThatCalledGoexitIsNotReportedAsStuck(t *testing.T) {
 		<-ticking
 		c.Produce(keyed("a", ""))
 		require.ErrorContains(t, m.Wait(), ": Tick: called runtime.Goexit")
-		time.Sleep(time.Minute)
+		time.Sleep(time.Minute) // virtual time, beyond HandlerTimeout
 		require.Empty(t, stuck)
 	})
 }

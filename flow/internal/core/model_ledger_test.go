@@ -121,7 +121,7 @@ func (l *ledger) commit(b persistence.Batch, offset int) {
 		violated("the offset goes back from %d to %d", l.offset, offset)
 	}
 	l.offset = offset
-	if l.clock != call.WatermarkClock { // the offset may pass an event that waits with its key
+	if l.clock != call.WatermarkClock { // with InOrder, an event's offset can commit before its fold
 		l.checkOffset()
 	}
 }

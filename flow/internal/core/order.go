@@ -212,7 +212,7 @@ func (o *outputOrder) resume(now time.Time) {
 	}
 }
 
-// review returns the running steps that have held others back for maxHold. blocksAll reports whether no step may pass one.
+// review returns the running steps that have held others back for maxHold. blocksAll reports whether a step blocks all later ones.
 func (o *outputOrder) review(now time.Time, floor stamp, blocksAll func(*Step) bool) (slow []*Step) {
 	o.lead.age(now, floor)
 	if len(o.running.all) == 0 && !floor.before(o.latest) {

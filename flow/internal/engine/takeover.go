@@ -158,9 +158,8 @@ func (d *driver) spawn(do func(), callback blame) {
 // encoding runs a collection, and blames the codec for a call of runtime.Goexit. The caller holds the lock.
 func (d *driver) encoding(collect func()) {
 	wait.OnGoexit(collect, func() {
-		err := fmt.Errorf("flow: encoding state: %w", wait.ErrExited)
-		d.core.Fail(err)
-		d.fail(err)
+		d.core.Fail(runner.ErrCodecExited)
+		d.fail(runner.ErrCodecExited)
 	})
 }
 

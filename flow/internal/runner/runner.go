@@ -81,7 +81,7 @@ func (r *Runner) Start(ctx context.Context) {
 	defer r.Unlock()
 	r.ctx = ctx
 	r.active = true
-	r.wakeup = time.AfterFunc(time.Hour, func() { r.Do(func() {}) })
+	r.wakeup = time.AfterFunc(time.Hour, func() { r.Do(func() {}) }) // Unlock starts a worker if a timer is due
 }
 
 // Stop begins no more steps. It frees the slots of the running calls, which may never return.

@@ -23,7 +23,7 @@ type watch struct {
 type watched struct {
 	startedAt   wait.AtomicTime        // of the running attempt; otherwise zero
 	description atomic.Pointer[string] // nil unless a slow call is running
-	givenUp     atomic.Bool
+	stuck       atomic.Bool            // see Runner.GiveUpOn
 }
 
 func (x *watch) add(w *worker) {
@@ -79,7 +79,7 @@ func (r *Runner) OldestCall() (time.Time, string) {
 	for _, w := range x.workers {
 		switch description := w.description.Load(); {
 		case description == nil:
-		case w.givenUp.Load():
+		case w.stuck.Load():
 			stuck = older(stuck, activity{w.startedAt.Load(), *description})
 		default:
 			running = older(running, activity{w.startedAt.Load(), *description})
@@ -100,9 +100,8 @@ func (r *Runner) GiveUpOn(since time.Time) {
 	defer x.mu.Unlock()
 	x.timeout = time.Since(since)
 	for _, w := range x.workers {
-		if w.description.Load() != nil && !w.stuck && w.startedAt.Load().Equal(since) {
-			w.stuck = true
-			w.givenUp.Store(true)
+		if w.description.Load() != nil && !w.stuck.Load() && w.startedAt.Load().Equal(since) {
+			w.stuck.Store(true)
 			w.releaseSlot()
 			r.Core.GiveUpOn(w.step)
 			r.running.Done()

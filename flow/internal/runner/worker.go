@@ -16,8 +16,7 @@ type worker struct {
 	r       *Runner
 	step    *core.Step // the running step, or nil
 	hasSlot bool
-	overran bool // the burst has exceeded maxBurstTime
-	stuck   bool
+	overran bool        // the burst has exceeded maxBurstTime
 	timer   *time.Timer // calls overrun
 	watched
 }
@@ -33,7 +32,7 @@ func (w *worker) run() {
 		for w.hasSlot {
 			w.burst()
 			w.releaseSlot() // a waiting partition gets it
-			if w.stuck || !r.needsLeader() {
+			if w.stuck.Load() || !r.needsLeader() {
 				return
 			}
 			w.hasSlot = r.Slots.TryTake()
@@ -201,7 +200,7 @@ func (w *worker) Pause(d time.Duration) (proceed bool) {
 	w.releaseSlot()
 	w.resign()
 	w.unlocked(func() { proceed = limits.SleepUnlessRevoked(r.ctx, r.Revoked, d) })
-	if !proceed || w.stuck {
+	if !proceed || w.stuck.Load() {
 		return proceed
 	}
 	w.takeSlot(r.Revoked)
@@ -218,9 +217,12 @@ func (w *worker) Adopt(t *call.Task) {
 	}
 }
 
+// ErrCodecExited ends a flow whose codec has called runtime.Goexit outside a call.
+var ErrCodecExited = fmt.Errorf("flow: encoding state: %w", wait.ErrExited)
+
 // onGoexit ends the flow after user code has called runtime.Goexit, in a call or else in the codec.
 func (w *worker) onGoexit() {
-	err := fmt.Errorf("flow: encoding state: %w", wait.ErrExited)
+	err := ErrCodecExited
 	if w.step != nil {
 		err = w.step.AsError(1, wait.ErrExited)
 	}
@@ -232,7 +234,7 @@ func (w *worker) exit() {
 	w.releaseSlot()
 	w.resign()
 	w.r.watch.remove(w)
-	if !w.stuck {
+	if !w.stuck.Load() {
 		w.r.running.Done()
 	}
 }
