@@ -177,7 +177,7 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	brokers := fs.String("brokers", "", "use these brokers, `host:port,...`; the default is KAFKA_BROKERS, or else a new cluster")
 	networks := fs.String("network", kafka.Local, "the clusters to start, one after another: `"+strings.Join(kafka.Networks(), ",")+"`")
 	fs.IntVar(&cfg.rounds, "rounds", 3, "the number of measured rounds, after one that warms up")
-	fs.Float64Var(&cfg.scale, "scale", 1, "the fraction of each case's full size; smaller is quicker and less accurate")
+	fs.Float64Var(&cfg.scale, "scale", 1, "multiplies each case's size; smaller is quicker and less accurate")
 	pattern := fs.String("case", "", "run only the cases whose name matches this `regexp`")
 	peers := fs.String("peers", "", "in the write, flow, recovery, state, reads and nexmark cases, run only the peers whose name matches this `regexp`")
 	list := fs.Bool("list", false, "list the cases, or the steps of -headline, and exit")
@@ -229,8 +229,8 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	if cfg.rounds < 1 {
 		invalid("-rounds %d: at least 1 is needed", cfg.rounds)
 	}
-	if cfg.scale <= 0 || cfg.scale > 1 {
-		invalid("-scale %v: more than 0 and at most 1 is allowed", cfg.scale)
+	if cfg.scale <= 0 {
+		invalid("-scale %v: more than 0 is allowed", cfg.scale)
 	}
 	if cfg.warm < 0 {
 		invalid("-warm %v: 0 or more is allowed", cfg.warm)

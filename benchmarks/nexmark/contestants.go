@@ -24,6 +24,7 @@ type contestant func(context.Context, runConfig) (instance, error)
 type runConfig struct {
 	brokers   []string
 	query     queries.Query
+	job       *manualJob
 	name      string // of the job or application
 	topics    queries.Topics
 	output    string
@@ -41,7 +42,12 @@ type instance struct {
 // startJob is the contestant of this library.
 func startJob(ctx context.Context, cfg runConfig) (instance, error) {
 	job := stream.NewJob(cfg.name, stream.Config{Bounded: true, Persist: flow.Every(commitInterval)})
-	cfg.query.Add(queries.NewSources(job, cfg.topics), cfg.output)
+	if cfg.job != nil {
+		job = stream.NewJob(cfg.name, stream.Config{Bounded: true})
+		cfg.job.define(job, cfg.topics, cfg.output)
+	} else {
+		cfg.query.Add(queries.NewSources(job, cfg.topics), cfg.output)
+	}
 	member, err := job.NewMember(persistence.Kafka(kgo.SeedBrokers(cfg.brokers...)), persistence.Logger(slog.New(slog.DiscardHandler)))
 	if err != nil {
 		return instance{}, err

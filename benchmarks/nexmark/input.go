@@ -19,6 +19,7 @@ var sources = [...]string{"-persons", "-auctions", "-bids"}
 // collector does not scan them while a job runs in this process.
 type input struct {
 	query   queries.Query
+	job     *manualJob
 	data    []byte // the key and the value of each record in turn
 	records []record
 	counts  [len(sources)][partitions]int64
@@ -36,7 +37,11 @@ func (w workload) generate(n int) *input {
 	rate := min(10_000, n/30) // a small input still spans several windows
 	start := time.Now().Add(-time.Duration(n/rate)*time.Second - time.Minute).Truncate(time.Minute)
 	events := queries.Generate(queries.Config{Seed: 1, Events: n, Start: start, Rate: rate})
-	in := &input{query: queries.All[w.query]}
+	in := &input{query: queries.All[w.query], job: w.job}
+	if w.job != nil {
+		w.job.fill(in, events)
+		return in
+	}
 	in.want = in.query.Expected(events)
 	var topics queries.Topics
 	if w.persons {
@@ -49,12 +54,16 @@ func (w workload) generate(n int) *input {
 		topics.Bids = sources[2]
 	}
 	for r := range events.Records(topics) {
-		source, partition := slices.Index(sources[:], r.Topic), persistence.Murmur2(r.Key, partitions)
-		in.data = append(append(in.data, r.Key...), r.Value...)
-		in.records = append(in.records, record{int32(source), int32(partition), int32(len(r.Key)), int32(len(r.Value)), r.Timestamp.UnixMilli()})
-		in.counts[source][partition]++
+		in.add(r)
 	}
 	return in
+}
+
+func (in *input) add(r *kgo.Record) {
+	source, partition := slices.Index(sources[:], r.Topic), persistence.Murmur2(r.Key, partitions)
+	in.data = append(append(in.data, r.Key...), r.Value...)
+	in.records = append(in.records, record{int32(source), int32(partition), int32(len(r.Key)), int32(len(r.Value)), r.Timestamp.UnixMilli()})
+	in.counts[source][partition]++
 }
 
 // write writes the records to the topics with the given prefix, and leaves the transaction open.

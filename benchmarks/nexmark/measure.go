@@ -35,7 +35,7 @@ func (in *input) measure(ctx context.Context, brokers []string, start contestant
 		return m, err
 	}
 	defer func() { err = errors.Join(err, deleteAll(t), t.Close()) }()
-	cfg := runConfig{brokers: brokers, query: in.query, name: t.Name + "-job", output: t.Name + "-out", onFailure: fail,
+	cfg := runConfig{brokers: brokers, query: in.query, job: in.job, name: t.Name + "-job", output: t.Name + "-out", onFailure: fail,
 		topics: queries.Topics{Persons: t.Name + sources[0], Auctions: t.Name + sources[1], Bids: t.Name + sources[2]}}
 	for _, topic := range []string{cfg.topics.Persons, cfg.topics.Auctions, cfg.topics.Bids, cfg.output} {
 		if err := t.Create(ctx, topic, partitions, nil); err != nil {

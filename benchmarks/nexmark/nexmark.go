@@ -41,8 +41,9 @@ const (
 // workload is the definition of a case.
 type workload struct {
 	query                   int
-	events                  int  // of all kinds: 2% are persons, 6% auctions and 92% bids
-	persons, auctions, bids bool // the topics that the query reads
+	job                     *manualJob // replaces the query
+	events                  int        // of all kinds: 2% are persons, 6% auctions and 92% bids
+	persons, auctions, bids bool       // the topics that the query reads
 }
 
 var workloads = []workload{
@@ -54,7 +55,12 @@ var workloads = []workload{
 	{query: 11, events: 150_000, bids: true},
 }
 
-func (w workload) name() string { return "nexmark-" + queries.All[w.query].Name }
+func (w workload) name() string {
+	if w.job != nil {
+		return w.job.name
+	}
+	return "nexmark-" + queries.All[w.query].Name
+}
 
 // Cases returns a case for each query. They must not run concurrently.
 func Cases() (all []bench.Case) {
@@ -74,6 +80,13 @@ func Cases() (all []bench.Case) {
 			mean := geometricMean(finished)
 			finished = nil
 			return env.Out.Write(mean)
+		}})
+	}
+	for _, job := range manualJobs {
+		all = append(all, bench.Case{Name: job.name, Run: func(ctx context.Context, env bench.Env) error {
+			env.Java = nil
+			_, err := workload{job: &job, events: 200_000}.run(ctx, env)
+			return err
 		}})
 	}
 	return all

@@ -17,7 +17,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestEveryCaseWritesItsResults(t *testing.T) {
 	t.Parallel()
-	want := map[string][]string{"nexmark-geometric-mean": {ours}}
+	want := map[string][]string{"nexmark-geometric-mean": {ours}, "job-defaults": {ours}, "job-defaults-cpu": {ours}, "job-running-total": {ours}, "job-running-total-cpu": {ours}}
 	for _, query := range []string{"q3", "q5", "q7", "q8", "q9", "q11"} {
 		want["nexmark-"+query], want["nexmark-"+query+"-cpu"] = []string{ours}, []string{ours}
 	}
