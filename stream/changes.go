@@ -1,6 +1,7 @@
 package stream
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -91,7 +92,12 @@ func evolveStep(old, now Step) (_ Step, problems []string) {
 	}
 	same("key type", old.Key, now.Key)
 	same("windows", old.Windows, now.Windows)
-	same("inputs", sorted(old.inputTopics()), sorted(now.inputTopics()))
+	same("CoPartitioned", cmp.Or(old.Partitioner, "none"), cmp.Or(now.Partitioner, "none"))
+	if now.Partitioner != "" { // unlike the names of links, only the order tells the sides apart
+		same("inputs", old.inputTopics(), now.inputTopics())
+	} else {
+		same("inputs", sorted(old.inputTopics()), sorted(now.inputTopics()))
+	}
 	if old.InOrder && !now.InOrder {
 		problems = append(problems, "it no longer takes events in time order, but stored ones may be waiting for their time")
 	}

@@ -30,6 +30,9 @@ type Step struct {
 	Windows    string    `json:",omitempty"` // the windows, or a join's kind and bounds
 	InOrder    bool      `json:",omitempty"` // events wait until their time has come
 
+	// Partitioner is empty without [CoPartitioned]. It is "Murmur2", "CRC32", "FNV1a", or "custom-" and a hash of some results.
+	Partitioner string `json:",omitempty"`
+
 	// Collections has a fold's maps by name. A stored description also has removed ones, because their entries remain.
 	Collections map[string]*Encoding `json:",omitempty"`
 }

@@ -64,11 +64,17 @@ func (f *sourceFollower) count(ctx context.Context) (int, error) {
 
 func (f *sourceFollower) tryCount(ctx context.Context) (int32, error) {
 	source := f.step.sourceTopic()
-	partitions, _, err := admin.Topics(ctx, f.m.client, source)
+	partitions, _, err := admin.Topics(ctx, f.m.client, f.step.inputTopics()...)
 	if err != nil {
 		return 0, fmt.Errorf("%w: %w", errLookup, err)
 	}
-	if known := f.raise(f.m.prepared.Load().partitions[source]); partitions[source] <= known {
+	known := f.raise(f.m.prepared.Load().partitions[source])
+	for _, in := range f.step.Inputs {
+		if f.step.Partitioner != "" && partitions[in.Topic] > known {
+			return 0, errResized(in.Topic, partitions[in.Topic], known)
+		}
+	}
+	if partitions[source] <= known {
 		return known, nil
 	}
 	count := partitions[source]

@@ -24,16 +24,18 @@ type Keyed[K comparable, T any] struct {
 
 // keyed is a Keyed without its types.
 type keyed struct {
-	usage  *usage
-	direct *direct // not nil if the source's partitions group the events already
+	usage       *usage
+	direct      []direct              // see untyped
+	skipsLink   bool                  // the partitions of those sources group the events already
+	partitioner kgo.PartitionerHasher // not nil after CoPartitioned
 	// link makes the senders write the events to one side of a step, and returns a reader for each topic. Without
 	// withValues, the events arrive with zero values.
 	link func(to *step, side string, withValues bool) map[string]reader
 }
 
 // By groups a stream by a key, which must be a string, integer, bool or time.Time, or a struct or array of these.
-// The events reach the next step through an internal topic. Changing what key returns for an event splits its state,
-// which the job cannot detect: give the step a new name then.
+// The events reach the next step through an internal topic; see [CoPartitioned]. Changing what key returns for an event splits
+// its state, which the job cannot detect: give the step a new name then.
 func By[K comparable, T any](s Stream[T], key func(T) K) Keyed[K, T] {
 	return Keyed[K, T]{keyed: s.untyped.by(key != nil, func(e event) ([]byte, error) { return keys.Encode(key(as[T](e.Value))) })}
 }
@@ -41,7 +43,14 @@ func By[K comparable, T any](s Stream[T], key func(T) K) Keyed[K, T] {
 func (s untyped) by(hasFunction bool, keyOf func(event) ([]byte, error)) keyed {
 	j := s.usage.consume("By")
 	j.require(hasFunction, "By", "the function")
-	return keyed{usage: j.newUsage("By"), link: linker(s, keyOf)}
+	inputs := thenAll(s.direct, func(e event) (_ event, keep bool, err error) {
+		e.Key, err = keyOf(e)
+		return e, true, err
+	})
+	for i := range inputs {
+		inputs[i].computesKey = true
+	}
+	return keyed{usage: j.newUsage("By"), direct: inputs, link: linker(s, keyOf)}
 }
 
 // ByRecordKey groups a stream by [Event.Key], which must not be empty.
@@ -55,7 +64,7 @@ func ByRecordKey[T any](s Stream[T]) Keyed[string, T] {
 
 func (s untyped) byRecordKey() keyed {
 	j := s.usage.consume("ByRecordKey")
-	return keyed{usage: j.newUsage("ByRecordKey"), direct: s.direct, link: linker(s, func(e event) ([]byte, error) {
+	return keyed{usage: j.newUsage("ByRecordKey"), direct: s.direct, skipsLink: s.direct != nil && !s.isMerged, link: linker(s, func(e event) ([]byte, error) {
 		if len(e.Key) == 0 {
 			return nil, flow.ErrNoKey
 		}
@@ -98,9 +107,14 @@ func newPair[L, R any](left, right pairSide) any {
 func both(left, right keyed, pair pairFunc) keyed {
 	j := left.usage.consume("Both")
 	j.consumeAlso(right.usage, "Both")
-	return keyed{usage: j.newUsage("Both"), link: func(to *step, side string, withValues bool) map[string]reader {
-		readers := mapReaders(left.link(to, side+"-left", withValues), func(e event) any { return pair(pairSide{e.Value, true}, pairSide{}) })
-		maps.Copy(readers, mapReaders(right.link(to, side+"-right", withValues), func(e event) any { return pair(pairSide{}, pairSide{e.Value, true}) }))
+	asLeft := func(e event) any { return pair(pairSide{e.Value, true}, pairSide{}) }
+	asRight := func(e event) any { return pair(pairSide{}, pairSide{e.Value, true}) }
+	inputs := concatDirect(
+		thenAll(left.direct, func(e event) (event, bool, error) { return withValue(e, asLeft(e)), true, nil }),
+		thenAll(right.direct, func(e event) (event, bool, error) { return withValue(e, asRight(e)), true, nil }))
+	return keyed{usage: j.newUsage("Both"), direct: inputs, link: func(to *step, side string, withValues bool) map[string]reader {
+		readers := mapReaders(left.link(to, side+"-left", withValues), asLeft)
+		maps.Copy(readers, mapReaders(right.link(to, side+"-right", withValues), asRight))
 		return readers
 	}}
 }
@@ -178,9 +192,17 @@ func newKeyedStep(j *Job, name, kind string, describeKey func() (string, error))
 
 // connect makes in the only input of a step.
 func (in keyed) connect(to *step, withValues bool) map[string]reader {
-	if in.direct == nil {
+	if !in.skipsLink {
 		return in.link(to, "in", withValues)
 	}
-	to.readSource(in.direct.source)
-	return map[string]reader{to.source.topic: in.direct.read}
+	if in.partitioner != nil {
+		to.partitioner = in.partitioner
+		to.Partitioner = partitionerName(in.partitioner)
+	}
+	readers := make(map[string]reader)
+	for _, input := range in.direct {
+		to.readSource(input)
+		readers[input.source.topic] = input.read
+	}
+	return readers
 }

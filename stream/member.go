@@ -42,6 +42,7 @@ type Member struct {
 	client      *kgo.Client // manages the topics, and joins no group
 	followers   []*sourceFollower
 	neededSizes map[string]int32 // used only by prepare
+	hasSampled  bool             // likewise; see checkCoPartitioned
 	prepared    atomic.Pointer[preparation]
 
 	closing     context.Context // canceled by Close
@@ -132,6 +133,9 @@ func (j *Job) optionsOf(s Step, common []persistence.Option) []persistence.Optio
 		persistence.TransactionalIDPrefix(s.Group), persistence.SnapshotTopic(s.StateTopic))
 	if len(s.inputLinks()) > 0 {
 		opts = append(opts, persistence.InputPartitioner(persistence.Murmur2), persistence.Kafka(kgo.ConsumeStartOffset(kgo.NewOffset().AtStart())))
+	}
+	if s.Partitioner != "" {
+		opts = append(opts, persistence.InputPartitioner(j.partitionerOf(s.Name)))
 	}
 	// kgo's default partitioner is right for links, and a module is faster with it than with one that it does not know.
 	unset := partitioner{}

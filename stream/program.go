@@ -3,6 +3,7 @@ package stream
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -66,7 +67,11 @@ func (s *step) rules(layout Step) *jobstep.Rules {
 	rules := &jobstep.Rules{Job: s.job.name, Step: s.Name, TimerOffset: layout.timerOffset().Milliseconds()}
 	if s.source != nil {
 		rules.Source = s.source.topic
-		rules.HasSourceTime = s.source.timeOf != nil
+		rules.HasSourceTime = !slices.ContainsFunc(s.direct, func(in direct) bool { return in.source.timeOf == nil })
+	}
+	if s.partitioner != nil {
+		rules.CoPartitioned = s.inputTopics()
+		rules.CheckPlacement = s.checkPlacement
 	}
 	rules.SortedTables = s.sortedTables
 	rules.IsJoin = s.Kind == kindJoin
@@ -102,7 +107,7 @@ func (s *step) timeOf(record *kgo.Record) (time.Time, error) {
 	if s.isForOthers(record) {
 		return time.UnixMilli(0), nil
 	}
-	return s.source.timestamp(record)
+	return s.directOf(record.Topic).source.timestamp(record)
 }
 
 // stepKey is a *flow.Key.

@@ -108,7 +108,7 @@ func (o randomOutcome) checkResultsAtOnce() {
 	description, err := o.Describe()
 	require.NoError(o.t, err)
 	for _, s := range description.Steps {
-		if from := o.senders["random.source-"+s.Inputs[0].Topic]; from != nil && from.source.grace[0] == 0 && o.senders[s.Group].eager {
+		if from := o.senders["random.source-"+s.Inputs[0].Topic]; from != nil && s.Partitioner == "" && from.source.grace[0] == 0 && o.senders[s.Group].eager {
 			require.Equal(o.t, len(o.want[s.Name]), len(o.read(s.Name)), "the results that %s shows at once", s.Name)
 		}
 	}
@@ -160,13 +160,23 @@ func (o randomOutcome) misses() map[string][]miss {
 		for _, group := range names(format.StreamReaders) {
 			topic := headerOf(r, format.OriginalTopic)
 			if source := o.senders["random.source-"+topic]; source != nil {
-				add(group+".in", source)
+				add(o.sideOf(group, source), source)
 			} else {
 				add(topic, nil)
 			}
 		}
 	}
 	return all
+}
+
+// sideOf returns the name of the consumer through which a step reads a source itself.
+func (o randomOutcome) sideOf(group string, source *sender) string {
+	for _, name := range []string{group + ".in-left", group + ".in-right"} {
+		if c := o.consumers[name]; c != nil && c.routes[0].from == source {
+			return name
+		}
+	}
+	return group + ".in"
 }
 
 // itemsIn returns the events that a consumer would have got for a letter. from is nil if that holds a record of its link.

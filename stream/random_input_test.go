@@ -73,6 +73,7 @@ type modelSource struct {
 	*sender
 	topic      string
 	priced     stream.Stream[pricedItem]
+	items      *modelStream
 	hasTime    bool
 	grace      [randomRuns]int64
 	partitions [randomRuns]int32
@@ -100,6 +101,10 @@ func (j *randomJob) addSource(topic string, partitions int32, zeroValued bool) {
 		}
 		s.grace[run], s.partitions[run] = grace, partitions
 	}
+	if j.coPartitioned && len(j.sources) > 0 {
+		s.grace, s.partitions = j.sources[0].grace, j.sources[0].partitions
+		j.predictable = j.predictable && !j.changesGrace // a raised grace period applies from the time of the slower source
+	}
 	s.unsorted = s.hasTime && s.grace[0] == 0
 	if s.grows() || slices.Min(s.grace[:]) == 0 && slices.Max(s.grace[:]) > 0 {
 		j.predictable = false
@@ -111,9 +116,9 @@ func (j *randomJob) addSource(topic string, partitions int32, zeroValued bool) {
 		config.Time = func(e stream.Event[pricedItem]) (time.Time, error) { return time.UnixMilli(e.Value.Item.At), nil }
 	}
 	s.priced = stream.From(j.Job, topic, config).Filter(func(v pricedItem) bool { return v.Item.N >= 0 })
-	items := j.addSender(s.sender, stream.Map(s.priced, func(v pricedItem) item { return v.Item }))
+	s.items = j.addSender(s.sender, stream.Map(s.priced, func(v pricedItem) item { return v.Item }))
 	j.sources = append(j.sources, s)
-	j.streams = append(j.streams, items)
+	j.streams = append(j.streams, s.items)
 }
 
 // drawEvents lets three producers with skewed clocks write events with ties and gaps.
@@ -123,6 +128,9 @@ func (j *randomJob) drawEvents(s *modelSource) {
 		skews[2] = 25 * j.unit // a raised grace period matters to this producer
 	}
 	now, shift := modelStart, j.random.IntN(2)
+	if j.coPartitioned {
+		shift = 0
+	}
 	newest := make([]int64, s.partitions[randomRuns-1])
 	closed := slices.Clone(newest) // the highest value that newest minus the grace period has had
 	for run, grace := range s.grace {

@@ -27,9 +27,12 @@ type randomPlan struct {
 	changesGrace, addsPartitions bool // between the runs
 	hurried                      bool // some functions are slow, and a run ends before all steps have processed its input
 
+	coPartitioned bool // the sources have the same partitions and grace periods
+
 	// These select a version of the same job.
-	run      int
-	repaired bool // no function fails
+	run        int
+	repaired   bool // no function fails
+	keepsLinks bool // it does not call CoPartitioned
 }
 
 // randomJob is a job, its input, and what a sequential computation expects of it.
@@ -309,8 +312,9 @@ func (j *randomJob) merge() *modelStream {
 // modelKeyed is a keyed stream together with its model.
 type modelKeyed struct {
 	stream.Keyed[string, item]
-	routes []route
-	events []modelEvent
+	routes     []route
+	events     []modelEvent
+	areSources bool // see ofSources
 }
 
 func (j *randomJob) keyed() modelKeyed {
@@ -318,6 +322,41 @@ func (j *randomJob) keyed() modelKeyed {
 		return j.byRecordKey(j.pick())
 	}
 	return j.by(j.pick(), j.keyOf)
+}
+
+// soleInput returns the input of a step that is not a join.
+func (j *randomJob) soleInput() modelKeyed {
+	if !j.coPartitioned || j.oneIn(3) {
+		return j.keyed()
+	}
+	in := j.ofSources(faketest.Pick(j.random, j.sources, j.sources, j.sources[1:])...)
+	in.Keyed = withoutLinks(j, in.Keyed)
+	return in
+}
+
+// ofSources returns an input that CoPartitioned accepts, and that otherwise has links.
+func (j *randomJob) ofSources(sources ...*modelSource) modelKeyed {
+	var merged modelStream
+	var all []stream.Stream[item]
+	for _, source := range sources {
+		s := source.items
+		if j.oneIn(2) {
+			s = j.tryMap(s.filter(func(v item) bool { return v.N%7 > 0 }))
+		}
+		all = append(all, s.Stream)
+		merged.routes = append(merged.routes, s.routes...)
+	}
+	merged.Stream = stream.Merge(all[0], all[1:]...)
+	in := j.byRecordKey(&merged)
+	in.areSources = true
+	return in
+}
+
+func withoutLinks[T any](j *randomJob, in stream.Keyed[string, T]) stream.Keyed[string, T] {
+	if j.keepsLinks {
+		return in
+	}
+	return stream.CoPartitioned(in, func(key []byte, n int) int { return slices.Index(j.keys, string(key)) % n })
 }
 
 func (j *randomJob) keyOf(v item) string { return j.keys[v.N%3] }

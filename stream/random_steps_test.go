@@ -58,7 +58,7 @@ func windowStarts(at, size, advance int64) (starts []int64) {
 }
 
 func (j *randomJob) windows() *modelStream {
-	in, s, counts, sessions := j.keyed(), &sender{name: j.name("windows")}, j.oneIn(2), j.oneIn(4)
+	in, s, counts, sessions := j.soleInput(), &sender{name: j.name("windows")}, j.oneIn(2), j.oneIn(4)
 	anyOrder := counts || !sessions && j.oneIn(2)
 	size := j.unit * faketest.Pick[int64](j.random, 10, 15)
 	windows, advance := window.Tumbling(millis(size), 0), size
@@ -141,10 +141,13 @@ func (s *earlierSum) timeout(key string, at int64) item {
 }
 
 func (j *randomJob) totals() *modelStream {
+	if j.coPartitioned && j.oneIn(2) {
+		return j.totalsOf(j.oneIn(2), j.ofSources(j.sources[1]), j.ofSources(j.sources[0]))
+	}
 	if j.oneIn(3) {
 		return j.totalsOf(j.oneIn(2), j.keyed(), j.keyed())
 	}
-	return j.totalsOf(j.oneIn(2), j.keyed())
+	return j.totalsOf(j.oneIn(2), j.soleInput())
 }
 
 // totalsOf folds one or two streams into an earlierSum. With a timer, it also reports and deletes a key that is quiet.
@@ -186,7 +189,11 @@ func (j *randomJob) totalsOf(hasTimer bool, in ...modelKeyed) *modelStream {
 	if len(in) == 1 {
 		return addStep(j, s, stream.Fold(s.name, in[0].Keyed, func(k *key, e stream.Event[item]) error { return fold(k, e.Value, 0) }, timer), sameItem)
 	}
-	return addStep(j, s, stream.Fold(s.name, stream.Both(in[0].Keyed, in[1].Keyed), func(k *key, e stream.Event[stream.Pair[item, item]]) error {
+	both := stream.Both(in[0].Keyed, in[1].Keyed)
+	if in[0].areSources {
+		both = withoutLinks(j, both)
+	}
+	return addStep(j, s, stream.Fold(s.name, both, func(k *key, e stream.Event[stream.Pair[item, item]]) error {
 		if e.Value.Left != nil {
 			return fold(k, *e.Value.Left, 0)
 		}
@@ -195,7 +202,7 @@ func (j *randomJob) totalsOf(hasTimer bool, in ...modelKeyed) *modelStream {
 }
 
 func (j *randomJob) copies() *modelStream {
-	in := j.keyed()
+	in := j.soleInput()
 	return copiesOf(j, in, in.Keyed, func(v item) item { return v })
 }
 
@@ -221,7 +228,7 @@ func copiesOf[T any](j *randomJob, in modelKeyed, keyed stream.Keyed[string, T],
 	}, nil, stream.AnyOrder()), sameItem)
 }
 
-func (j *randomJob) timerSums() *modelStream { return j.sumsOf(j.keyed()) }
+func (j *randomJob) timerSums() *modelStream { return j.sumsOf(j.soleInput()) }
 
 // sumsOf builds tumbling windows from timers. No two results have the same key and time.
 func (j *randomJob) sumsOf(in modelKeyed) *modelStream {

@@ -58,27 +58,42 @@ func withLocalStores(config stream.Config, enabled bool) stream.Config {
 func TestRandomJobsMatchTheModelInTheTestDriver(t *testing.T) {
 	forRandomSeeds(t, 120, func(t *testing.T, seed uint64) {
 		j := newRandomJob(seed, stream.Config{DeadLetters: seed%2 == 1}, 1+int(seed%5), 1, 1)
-		j.logOnFailure(t)
-		events := slices.Concat(j.inputOfRun[:]...)
-		outcomeOf := func(d *stream.TestDriver) randomOutcome {
-			return randomOutcome{randomJob: j, t: t, read: func(topic string) []*kgo.Record { return stream.UnreadRecords(d, topic) }}
-		}
-		backlog, live := driverOf(t, j.Job), driverOf(t, j.Job)
-		require.NoError(t, backlog.SendRecords(events...))
-		require.NoError(t, backlog.EndInput())
-		orders := outcomeOf(backlog).check()
-
-		for _, batch := range j.batches(events) {
-			require.NoError(t, live.SendRecords(batch...))
-		}
-		outcomeOf(live).checkResultsAtOnce()
-		require.NoError(t, live.SendRecords(j.lastRecords()...))
-		require.Equal(t, orders, outcomeOf(live).check(), "the order of ties")
+		driveRandomJob(t, j)
 	})
 }
 
+func TestRandomJobsGiveTheSameResultsWithoutLinks(t *testing.T) {
+	forRandomSeeds(t, 40, func(t *testing.T, seed uint64) {
+		plan := randomPlan{seed: seed, config: stream.Config{DeadLetters: seed%2 == 1}, operations: 1 + int(seed%3), partitions: [2]int32{1, 1}, coPartitioned: true}
+		orders := driveRandomJob(t, plan.draw())
+		plan.keepsLinks = true
+		require.Equal(t, driveRandomJob(t, plan.draw()), orders, "the order of ties")
+	})
+}
+
+// driveRandomJob checks a job in the test driver, on a backlog and on live traffic, and returns the order of its ties.
+func driveRandomJob(t *testing.T, j *randomJob) map[string][]string {
+	j.logOnFailure(t)
+	events := slices.Concat(j.inputOfRun[:]...)
+	outcomeOf := func(d *stream.TestDriver) randomOutcome {
+		return randomOutcome{randomJob: j, t: t, read: func(topic string) []*kgo.Record { return stream.UnreadRecords(d, topic) }}
+	}
+	backlog, live := driverOf(t, j.Job), driverOf(t, j.Job)
+	require.NoError(t, backlog.SendRecords(events...))
+	require.NoError(t, backlog.EndInput())
+	orders := outcomeOf(backlog).check()
+
+	for _, batch := range j.batches(events) {
+		require.NoError(t, live.SendRecords(batch...))
+	}
+	outcomeOf(live).checkResultsAtOnce()
+	require.NoError(t, live.SendRecords(j.lastRecords()...))
+	require.Equal(t, orders, outcomeOf(live).check(), "the order of ties")
+	return orders
+}
+
 func TestRandomJobsMatchTheModelOnACluster(t *testing.T) {
-	forRandomSeeds(t, 2, func(t *testing.T, seed uint64) {
+	forRandomSeeds(t, 3, func(t *testing.T, seed uint64) {
 		backlog := runRandomJob(t, seed, false, seed%2 == 1)
 		live := runRandomJob(t, seed, true, seed%2 == 0)
 		require.Equal(t, backlog, live, "the order of ties")
@@ -121,7 +136,8 @@ func (c *randomCluster) write(batches ...[]*kgo.Record) {
 
 // runRandomJob runs one bounded member on a backlog, or else two members on live traffic, of which one crashes.
 func runRandomJob(t *testing.T, seed uint64, live, localStores bool) (orders map[string][]string) {
-	j := newRandomJob(seed, withLocalStores(stream.Config{Bounded: !live, DeadLetters: seed%3 == 1}, localStores), 3, 3, 2)
+	config := withLocalStores(stream.Config{Bounded: !live, DeadLetters: seed%3 == 1}, localStores)
+	j := randomPlan{seed: seed, config: config, operations: 3, partitions: [2]int32{3, 2}, coPartitioned: seed%4 >= 2}.draw()
 	onRandomCluster(t, j, func(c *randomCluster) {
 		if live {
 			first, second, batches := c.Start(j.Run), c.Start(j.Run), j.batches(j.input)
@@ -146,6 +162,7 @@ func TestRandomJobsAccountForEachEventWhateverAnOperatorDoes(t *testing.T) {
 		plan := randomPlan{seed: seed, operations: 3, partitions: [2]int32{1 + random.Int32N(2), 1}, changesGrace: seed%3 < 2, addsPartitions: seed%3 == 2 || seed%5 == 0,
 			config: stream.Config{DeadLetters: replays || random.IntN(2) == 0}}
 		plan.hurried = seed%7 > 3
+		plan.coPartitioned = !plan.addsPartitions && seed%4 < 2
 		atSite(t, 1, func(s *site) {
 			o := newRandomOperator(s, plan.draw())
 			for plan.run = range randomRuns {

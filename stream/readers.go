@@ -21,7 +21,7 @@ type readerOrigin struct {
 	Inherited    int32  `json:",omitempty"` // the partitions that the step had read without storing positions in that topic
 }
 
-// sourceTopic returns the user's topic that a step reads, or "" if it reads links.
+// sourceTopic returns the first of the user's topics that a step reads, or "" if it reads links.
 func (s Step) sourceTopic() string {
 	if s.Inputs[0].From != "" {
 		return ""

@@ -57,7 +57,7 @@ func (m *Member) checkTables(ctx context.Context, stored, next definition, ids m
 			if sender.sourceTopic() == "" || !known && !returning && next.Readers[sender.Name].Inherited == 0 {
 				continue
 			}
-			if rows, err := admin.Written(ctx, m.client, sender.sourceTopic()); err != nil {
+			if rows, err := admin.Written(ctx, m.client, sender.inputTopics()...); err != nil {
 				return err
 			} else if len(rows) > 0 {
 				return admin.Waitf(propagation, "AsOf %q is new, so its table would lack the rows that step %q has already read from topic %s; keep the step's name if it had one, "+

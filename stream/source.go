@@ -85,7 +85,7 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 		source.codec = defaultValueCodec(t)
 	}
 	s := j.newStep(sourcePrefix+strings.ReplaceAll(topic, ".", "_"), kindSource)
-	s.readSource(source)
+	s.readSource(direct{source: source, read: source.read})
 	s.results.sourceCodec = source.codec
 	j.knownCodecs = append(j.knownCodecs, source.codec)
 	s.build = func(layout Step) (program, error) {
@@ -93,7 +93,7 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 		foldRecords(s, &spec, s.forward)
 		return newProgram(s, layout, spec)
 	}
-	return untyped{usage: j.newUsage("From"), branches: []*branch{s.results}, codec: source.codec, direct: &direct{source, source.read}}
+	return untyped{usage: j.newUsage("From"), branches: []*branch{s.results}, codec: source.codec, direct: s.direct}
 }
 
 // forward is the fold of a source's step. It passes a record to the outputs, and to the links whose steps take it.
@@ -119,26 +119,35 @@ func (s *step) forward(_ context.Context, k stepKey, record *kgo.Record, a arriv
 	return nil
 }
 
-// decodedContext passes a value that was decoded for its time on to the fold, as the Context of its record.
+// decodedContext passes a value that was decoded for its time or key on to the fold, as the Context of its record.
 type decodedContext struct {
 	context.Context
 	valueType reflect.Type
 	value     any
 }
 
-func (s *source) timestamp(record *kgo.Record) (time.Time, error) {
-	if s.timeOf == nil {
-		return record.Timestamp, nil
-	}
+// readOnce returns the event of a record, with its timestamp, and keeps the value for later calls of read.
+func (s *source) readOnce(record *kgo.Record) (event, error) {
 	e, _, err := s.read(record, record.Timestamp)
-	if err != nil {
-		return time.Time{}, err
+	if kept, ok := record.Context.(*decodedContext); err != nil || ok && kept.valueType == s.codec.valueType {
+		return e, err
 	}
 	parent := record.Context
 	if parent == nil {
 		parent = context.Background()
 	}
 	record.Context = &decodedContext{parent, s.codec.valueType, e.Value}
+	return e, nil
+}
+
+func (s *source) timestamp(record *kgo.Record) (time.Time, error) {
+	if s.timeOf == nil {
+		return record.Timestamp, nil
+	}
+	e, err := s.readOnce(record)
+	if err != nil {
+		return time.Time{}, err
+	}
 	at, err := s.timeOf(e)
 	if err == nil && at.Unix() < 0 {
 		err = fmt.Errorf("stream: Source.Time returned %s; it must be in 1970 or later", at.UTC().Format(time.RFC3339))

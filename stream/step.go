@@ -7,6 +7,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence/flow/window"
 )
 
@@ -25,16 +27,18 @@ const (
 // step is one flow of a job, with the stateless operations that follow it.
 type step struct {
 	Step
-	job        *Job
-	source     *source            // not nil if the step reads one of the user's topics
-	senders    []*step            // of the links in Inputs
-	intakes    map[string]*intake // by input
-	receivers  map[string]*intake // by link in Links
-	results    *branch            // before any stateless operation
-	resultType reflect.Type
-	windows    *window.Windows // of a count or aggregate
-	hasTimer   bool            // it is a fold with a timer function
-	tiesFixed  bool            // see fixTieOrder
+	job         *Job
+	direct      []direct              // the user's topics that the step reads; it then reads no link
+	source      *source               // the first of those, or nil; see checkReadableTogether for what they share
+	partitioner kgo.PartitionerHasher // not nil after CoPartitioned
+	senders     []*step               // of the links in Inputs
+	intakes     map[string]*intake    // by input
+	receivers   map[string]*intake    // by link in Links
+	results     *branch               // before any stateless operation
+	resultType  reflect.Type
+	windows     *window.Windows // of a count or aggregate
+	hasTimer    bool            // it is a fold with a timer function
+	tiesFixed   bool            // see fixTieOrder
 
 	sortedTables     []string              // see jobstep.Rules
 	leadsToJoin      bool                  // see arrival.shift
@@ -64,10 +68,17 @@ func (j *Job) newStep(name, kind string) *step {
 	return s
 }
 
-// readSource makes a source's topic the only input of s.
-func (s *step) readSource(source *source) {
-	s.source = source
-	s.Inputs = []Input{{Topic: source.topic}}
+// directOf returns the input for one of the user's topics that s reads.
+func (s *step) directOf(topic string) direct {
+	return s.direct[slices.IndexFunc(s.direct, func(in direct) bool { return in.source.topic == topic })]
+}
+
+// readSource adds a source's topic to the inputs of s.
+func (s *step) readSource(in direct) {
+	source := in.source
+	s.direct = append(s.direct, in)
+	s.source = s.direct[0].source
+	s.Inputs = append(s.Inputs, Input{Topic: source.topic})
 	s.addIntake(source.topic, source.leniency(), false)
 	if source.tombstone != nil {
 		s.tombstoneTypes[source.codec.valueType] = true

@@ -198,8 +198,8 @@ func (d *TestDriver) take(topic string) []*kgo.Record {
 func (d *TestDriver) sources() map[string]*source {
 	sources := make(map[string]*source)
 	for _, s := range d.steps {
-		if s.source != nil {
-			sources[s.source.topic] = s.source
+		for _, in := range s.direct {
+			sources[in.source.topic] = in.source
 		}
 	}
 	return sources

@@ -77,6 +77,9 @@ func (m *Member) prepare(ctx context.Context) error {
 	if err := m.checkLosses(ctx, stored, ids); err != nil {
 		return err
 	}
+	if err := m.checkCoPartitioned(ctx, stored.Description, partitions); err != nil {
+		return err
+	}
 	if next.Readers, err = m.checkReaders(ctx, stored, partitions, ids); err != nil {
 		return err
 	}

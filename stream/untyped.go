@@ -32,13 +32,38 @@ type untyped struct {
 	usage    *usage
 	branches []*branch
 	codec    *valueCodec
-	direct   *direct // not nil if each event is one record of a source
+	direct   []direct // one for each branch if each event is one record of a source, and otherwise nil
+	isMerged bool
 }
 
 // direct lets a step compute a stream from the source's topic, without a link.
 type direct struct {
-	source *source
-	read   reader
+	source      *source
+	read        reader
+	computesKey bool // the Key of its events comes from the function of By
+}
+
+// thenAll returns inputs that also apply f to the events that they keep.
+func thenAll(inputs []direct, f func(event) (_ event, keep bool, _ error)) []direct {
+	derived := slices.Clone(inputs)
+	for i, in := range inputs {
+		derived[i].read = func(record *kgo.Record, at time.Time) (event, bool, error) {
+			e, keep, err := in.read(record, at)
+			if err != nil || !keep {
+				return event{}, false, err
+			}
+			return f(e)
+		}
+	}
+	return derived
+}
+
+// concatDirect returns the inputs of two streams, or nil if either needs a link.
+func concatDirect(a, b []direct) []direct {
+	if a == nil || b == nil {
+		return nil
+	}
+	return slices.Concat(a, b)
 }
 
 // reader turns a record with the given event time into an event, unless a filter drops it.
@@ -82,7 +107,7 @@ func results(s *step, u *usage, t reflect.Type) untyped {
 func (s untyped) derive(operation string, hasFunction bool, t reflect.Type, apply applyFunc) untyped {
 	j := s.usage.consume(operation)
 	j.require(hasFunction, operation, "the function")
-	derived := untyped{usage: j.newUsage(operation), codec: s.codec}
+	derived := untyped{usage: j.newUsage(operation), codec: s.codec, isMerged: s.isMerged}
 	if s.codec.valueType != t {
 		derived.codec = defaultValueCodec(t)
 	}
@@ -105,25 +130,20 @@ func (s untyped) deriveOne(operation string, hasFunction bool, t reflect.Type, f
 		}
 		return next.push(c, withValue(e, value))
 	})
-	if s.direct != nil {
-		derived.direct = &direct{s.direct.source, func(record *kgo.Record, at time.Time) (event, bool, error) {
-			e, keep, err := s.direct.read(record, at)
-			if err != nil || !keep {
-				return event{}, false, err
-			}
-			value, keep, err := f(e)
-			return withValue(e, value), keep, err
-		}}
-	}
+	derived.direct = thenAll(s.direct, func(e event) (event, bool, error) {
+		value, keep, err := f(e)
+		return withValue(e, value), keep, err
+	})
 	return derived
 }
 
 func (s untyped) merge(others []untyped) untyped {
 	j := s.usage.consume("Merge")
-	merged := untyped{usage: j.newUsage("Merge"), branches: s.branches, codec: s.codec}
+	merged := untyped{usage: j.newUsage("Merge"), branches: s.branches, codec: s.codec, direct: s.direct, isMerged: true}
 	for _, other := range others {
 		j.consumeAlso(other.usage, "Merge")
 		merged.branches = slices.Concat(merged.branches, other.branches)
+		merged.direct = concatDirect(merged.direct, other.direct)
 	}
 	return merged
 }

@@ -27,5 +27,5 @@ func (j *Job) logWarnings(log *slog.Logger) {
 // feedsEvents reports whether the source of s feeds a step other than as a table.
 func (s *step) feedsEvents() bool {
 	return slices.ContainsFunc(s.Links, func(link string) bool { return !s.receivers[link].isTable }) ||
-		slices.ContainsFunc(s.job.steps, func(reader *step) bool { return reader != s && reader.source == s.source })
+		slices.ContainsFunc(s.job.steps, func(reader *step) bool { return reader != s && reader.intakes[s.source.topic] != nil })
 }

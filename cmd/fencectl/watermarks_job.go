@@ -104,9 +104,11 @@ func (j jobTimes) obstacle(job string, p inputPartition, lag int64, now time.Tim
 				source = t.slowest
 			}
 		} else if usesTime := t.Kind != kindSource || len(t.Links) > 0; usesTime && t.Name == p.step && int(p.partition) < len(t.rows) {
-			if in := t.rows[p.partition].Inputs[0]; in.isFuture(now) {
-				return fmt.Sprintf("the time of partition %d of %s is %s, so current events are late in step %s; stop the job and run fencectl reset-time --job %s",
-					p.partition, in.Topic, in.text(), p.step, job)
+			for _, in := range t.rows[p.partition].Inputs {
+				if in.isFuture(now) {
+					return fmt.Sprintf("the time of partition %d of %s is %s, so current events are late in step %s; stop the job and run fencectl reset-time --job %s",
+						p.partition, in.Topic, in.text(), p.step, job)
+				}
 			}
 		}
 	}

@@ -10,10 +10,15 @@ type Rules struct {
 	HasOneKey bool
 
 	Job, Step string
-	// Source is the user's topic that the step reads. It is empty if the step reads links.
+	// Source is the first of the user's topics that the step reads. It is empty if the step reads links.
 	Source string
-	// HasSourceTime reports whether that source has a Source.Time.
+	// HasSourceTime reports whether all of those have a Source.Time.
 	HasSourceTime bool
+	// CoPartitioned lists them, if the step reads them through stream.CoPartitioned.
+	CoPartitioned []string
+	// CheckPlacement, if not nil, gets each arriving event with its time, and the partition count of the inputs. An error
+	// that is not transient ends the flow, whatever its policy.
+	CheckPlacement func(event *kgo.Record, at int64, partitions int) error
 
 	// TimerOffset is the grace period that is built into the windows and timers of a step without InOrder. Its clock is
 	// behind its input by the rest of Spec.Grace, which can therefore change.

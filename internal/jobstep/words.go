@@ -1,6 +1,7 @@
 package jobstep
 
 import (
+	"cmp"
 	"strings"
 	"time"
 )
@@ -13,7 +14,7 @@ func (r *Rules) Say(inFlow, inJob string) string {
 	if r == nil {
 		return inFlow
 	}
-	return strings.NewReplacer("{job}", r.Job, "{source}", r.Source).Replace(inJob)
+	return strings.NewReplacer("{job}", r.Job, "{source}", cmp.Or(strings.Join(r.CoPartitioned, " and "), r.Source)).Replace(inJob)
 }
 
 // ResetAdvice is the text for Say that tells how to recover from a time in the future.

@@ -71,7 +71,8 @@ type Sources struct {
 	sales    func() stream.Stream[sale]
 }
 
-// NewSources returns the sources of a job. The topics must hold what [Events.Records] returns, partitioned by key.
+// NewSources returns the sources of a job. The topics must hold what [Events.Records] returns, in the same number of partitions,
+// and placed by the default partitioner of franz-go.
 func NewSources(job *stream.Job, topics Topics) *Sources {
 	in := &Sources{persons: source[Person](job, topics.Persons), auctions: source[Auction](job, topics.Auctions), bids: source[Bid](job, topics.Bids)}
 	in.sales = sync.OnceValue(func() stream.Stream[sale] { return sales(in) })

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -26,8 +27,8 @@ func sales(in *Sources) stream.Stream[sale] {
 		Auction *Auction
 		Bids    []shortBid // once the auction is known, only the best
 	}
-	events := stream.Both(stream.ByRecordKey(in.auctions()), stream.ByRecordKey(narrow(in.bids(), shorten)))
-	return stream.Fold("sales", events, func(k *stream.Key[string, state, sale], e stream.Event[stream.Pair[Auction, shortBid]]) error {
+	events := stream.Both(stream.ByRecordKey(in.auctions()), stream.ByRecordKey(stream.Map(in.bids(), shorten)))
+	return stream.Fold("sales", stream.CoPartitioned(events, persistence.Murmur2), func(k *stream.Key[string, state, sale], e stream.Event[stream.Pair[Auction, shortBid]]) error {
 		s := &k.State
 		if e.Value.Left != nil {
 			s.Auction = e.Value.Left

@@ -76,7 +76,7 @@ func (k *Key) timerDue(at time.Time) int64 {
 // time's timers. Its events have rising orders, and its timers get orders below them, so that no sequence has to be
 // kept for an event that may come. A timer that an event makes due at once continues that event's sequence.
 func (s *Spec) foldsAtOnce() bool {
-	return s.Step != nil && s.Step.Source != "" && s.Grace == 0 && s.LinkDelay == 0
+	return s.Step != nil && s.Step.Source != "" && s.Step.CoPartitioned == nil && s.Grace == 0 && s.LinkDelay == 0
 }
 
 // continueSequence corrects the orders of an applied call's outputs, and updates the key's sequence. It leaves out the

@@ -32,6 +32,7 @@ type Dispatcher struct {
 	monitor    *timeMonitor     // nil unless timestamps are checked
 	grace      format.Grace
 	idle       idleState
+	partitions int               // of the inputs at the takeover; 0 without a module
 	ended      []bool            // whether each input's time is known to have ended
 	streamTime int64             // the highest event time so far, or the watermark, in Unix milliseconds
 	last       keystate.Position // the last dispatched record; its offset is -1 before the first
@@ -56,6 +57,9 @@ type Config struct {
 // New starts the clock at the committed times, and offers it.
 func New(config Config) (*Dispatcher, error) {
 	d := &Dispatcher{Config: config, sequencer: newSequencer(config.Inputs), last: keystate.Position{Offset: -1}}
+	if placement := d.Partition.Placement(); placement != nil {
+		d.partitions = placement.Partitions()
+	}
 	d.startEnd()
 	d.startClock()
 	d.publish(nil)
@@ -174,8 +178,22 @@ func (d *Dispatcher) prepare(t *call.Task, now time.Time) (isEvent bool) {
 		t.Err = call.ErrAfterEnd
 	} else if rekey != nil {
 		t.Forwarded, t.Key, t.Err = d.Spec.Forward(rekey, t)
+	} else {
+		t.Err = d.checkPlacement(t)
 	}
 	return true
+}
+
+// checkPlacement applies jobstep.Rules.CheckPlacement.
+func (d *Dispatcher) checkPlacement(t *call.Task) error {
+	step := d.Spec.Step
+	if step == nil || step.CheckPlacement == nil {
+		return nil
+	}
+	if err := step.CheckPlacement(t.Event, t.EventTime, d.partitions); err != nil {
+		return failure.Fatal(err) // Dispatch looks for a transient cause first
+	}
+	return nil
 }
 
 // prepareAgain repeats prepare while user code fails with a transient error.

@@ -183,6 +183,18 @@ func EndsWithPosition(ctx context.Context, cl *kgo.Client, topic string, partiti
 	return written, positioned, nil
 }
 
+// Newest returns up to n of the last committed records of a partition, the newest first.
+func Newest(ctx context.Context, cl *kgo.Client, topic string, partition int32, n int) (records []*kgo.Record, _ error) {
+	err := cursor.ReadBack(ctx, cl, topic, partition, 0, math.MaxInt64, func(r *kgo.Record) bool {
+		records = append(records, r)
+		return len(records) < n
+	})
+	if err != nil {
+		return nil, fmt.Errorf("reading partition %d of topic %s: %w", partition, topic, err)
+	}
+	return records, nil
+}
+
 // HasMembers reports whether a group has members, under either protocol.
 func HasMembers(ctx context.Context, cl *kgo.Client, group string) (bool, error) {
 	adm := kadm.NewClient(cl)

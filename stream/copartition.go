@@ -1,0 +1,213 @@
+package stream
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"hash/fnv"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/placement"
+	"github.com/kafkafence/persistence/internal/usercode"
+	"github.com/kafkafence/persistence/stream/internal/admin"
+)
+
+// This file lets a step read co-partitioned sources without links, and checks that they are.
+
+// CoPartitioned declares that the partitions of the sources group the events already, so that a [Fold], [Count] or [Aggregate]
+// reads those topics itself. That saves writing each event to an internal topic, and gives the same results.
+//
+// The topics must have the same partition count, and keep it. Each event's key must be its record's key (see [Event.Key]), and
+// partitioner must return the record's partition. It is [persistence.Murmur2], also for nil, [persistence.CRC32],
+// [persistence.FNV1a], or another pure function. Only Filter, Map, TryMap, Merge and Both may lie between the sources
+// and the step, and the sources need the same Grace, MaxClockSkew and IdleTimeout.
+//
+// A new step starts only if the newest records of each partition comply. From then on, an event that does not comply stops the
+// job before it takes effect, even with [Config.DeadLetters]. Other partitions may have emitted results without it by then.
+// Adding or removing CoPartitioned, or changing partitioner, needs a new name for the step.
+func CoPartitioned[K comparable, T any](in Keyed[K, T], partitioner kgo.PartitionerHasher) Keyed[K, T] {
+	return Keyed[K, T]{keyed: in.keyed.coPartitioned(partitioner)}
+}
+
+func (in keyed) coPartitioned(partitioner kgo.PartitionerHasher) keyed {
+	j := in.usage.consume("CoPartitioned")
+	u := j.newUsage("CoPartitioned")
+	if err := checkReadableTogether(in.direct); err != nil {
+		j.failf("%s: %v, or remove CoPartitioned", u.origin, err)
+		return keyed{usage: u, link: in.link}
+	}
+	if partitioner == nil {
+		partitioner = placement.Murmur2
+	}
+	return keyed{usage: u, direct: in.direct, skipsLink: true, partitioner: placement.Checked(partitioner),
+		link: func(to *step, side string, withValues bool) map[string]reader {
+			j.failf("%s: step %q reads links; CoPartitioned must be the whole input of a Fold, Count or Aggregate, so put it around Both, or remove it", u.origin, to.Name)
+			return in.link(to, side, withValues)
+		}}
+}
+
+// checkReadableTogether fails unless one flow can read the sources as their own steps would.
+func checkReadableTogether(inputs []direct) error {
+	if inputs == nil {
+		return errors.New("some events come from a step or from FlatMap; use only Filter, Map, TryMap, Merge and Both after From")
+	}
+	for i, in := range inputs {
+		switch a, b := inputs[0].source, in.source; {
+		case slices.ContainsFunc(inputs[:i], func(earlier direct) bool { return earlier.source == b }):
+			return fmt.Errorf("the events of topic %s arrive twice; pass each source once", b.topic)
+		case a.grace != b.grace || a.maxClockSkew != b.maxClockSkew || a.idleTimeout != b.idleTimeout:
+			return fmt.Errorf("the sources %s and %s have Grace %v and %v, MaxClockSkew %v and %v, and IdleTimeout %v and %v; make them equal",
+				a.topic, b.topic, a.grace, b.grace, a.maxClockSkew, b.maxClockSkew, a.idleTimeout, b.idleTimeout)
+		case a.checksWallClock() != b.checksWallClock():
+			return fmt.Errorf("the sources %s and %s measure MaxClockSkew from different clocks; set Source.Time in both or in neither", a.topic, b.topic)
+		}
+	}
+	return nil
+}
+
+// partitionerName returns Step.Partitioner, which depends only on where the function places some keys. It is stored, so
+// those keys must not change.
+func partitionerName(partitioner placement.Func) string {
+	fingerprint := func(place placement.Func) uint32 {
+		hash := fnv.New32a()
+		for i := range 64 {
+			hash.Write([]byte{byte(place(strconv.AppendInt(nil, 1e15+int64(i)*7919, 10), 2+i))})
+		}
+		return hash.Sum32()
+	}
+	own := fingerprint(partitioner)
+	for _, known := range placement.Known {
+		if fingerprint(known.Place) == own {
+			return known.Symbol
+		}
+	}
+	return fmt.Sprintf("custom-%08x", own)
+}
+
+// partitionerOf returns the argument of CoPartitioned for a step that has one.
+func (j *Job) partitionerOf(name string) placement.Func {
+	return j.steps[slices.IndexFunc(j.steps, func(s *step) bool { return s.Name == name })].partitioner
+}
+
+// startOverWithLinks is the remedy for a step that has run. A new step behind a link would lack the earlier events.
+const startOverWithLinks = "remove CoPartitioned and run the job under a new name, which repeats its outputs"
+
+// checkPlacement implements jobstep.Rules.CheckPlacement.
+func (s *step) checkPlacement(record *kgo.Record, at int64, partitions int) error {
+	problem, err := s.misplacement(record, utc(at), partitions)
+	if problem != "" {
+		return fmt.Errorf("%w: %s; %s", placement.ErrNotCopartitioned, problem, startOverWithLinks)
+	}
+	if errors.Is(err, persistence.ErrTransient) {
+		return err
+	}
+	return nil // the fold gets any other error too
+}
+
+// misplacement says how a record contradicts CoPartitioned, or returns "". One that yields no event contradicts nothing. The
+// error is from the user's functions.
+func (s *step) misplacement(record *kgo.Record, at time.Time, partitions int) (problem string, err error) {
+	in := s.directOf(record.Topic)
+	expected := int(record.Partition)
+	if partitions > 1 && len(record.Key) > 0 {
+		expected = s.partitioner(record.Key, partitions)
+	}
+	if expected == int(record.Partition) && !in.computesKey || s.isForOthers(record) || isAdvance(record) {
+		return "", nil
+	}
+	key, keep := record.Key, false
+	err = usercode.Guard(func() error {
+		if _, err := in.source.readOnce(record); err != nil {
+			return err
+		}
+		e, kept, err := in.read(record, at)
+		key, keep = e.Key, kept
+		return err
+	})
+	switch {
+	case err != nil || !keep:
+		return "", err
+	case !bytes.Equal(key, record.Key):
+		problem = fmt.Sprintf("but By returns %.100q for its event", key)
+	case expected != int(record.Partition):
+		problem = fmt.Sprintf("which partitioner %s puts in partition %d of %d (%s)", s.Partitioner, expected, partitions, guessCause(record, partitions))
+	default:
+		return "", nil
+	}
+	return fmt.Sprintf("offset %d in partition %d of topic %s has the key %.100q, %s", record.Offset, record.Partition, record.Topic, record.Key, problem), nil
+}
+
+// guessCause lists what could have put a record in its partition.
+func guessCause(record *kgo.Record, partitions int) string {
+	cause := "partitions were added, or its producer has another partitioner"
+	for _, known := range placement.Known {
+		if known.Place(record.Key, partitions) == int(record.Partition) {
+			cause += fmt.Sprintf("; it fits persistence.%s of %s", known.Symbol, known.Clients)
+		}
+	}
+	return cause
+}
+
+// checkCoPartitioned fails if the sources of a step have different partition counts, or if a new step would soon stop.
+func (m *Member) checkCoPartitioned(ctx context.Context, stored Description, partitions map[string]int32) error {
+	for _, s := range m.job.steps {
+		if s.partitioner == nil {
+			continue
+		}
+		_, hasRun := stored.step(s.Name)
+		first := s.sourceTopic()
+		for _, topic := range s.inputTopics() {
+			var err error
+			switch count, own := partitions[topic], partitions[s.StateTopic]; {
+			case hasRun && own > 0 && count != own:
+				err = errResized(topic, count, own)
+			case count != partitions[first]:
+				err = admin.Refusef("%w: the topics %s and %s have %d and %d partitions; use topics with the same count, or remove CoPartitioned",
+					placement.ErrNotCopartitioned, first, topic, partitions[first], count)
+			case !hasRun && !m.hasSampled:
+				err = m.sampleSource(ctx, s, topic, count)
+			}
+			if err != nil {
+				return fmt.Errorf("step %q: %w", s.Name, err)
+			}
+		}
+	}
+	m.hasSampled = true
+	return nil
+}
+
+func errResized(topic string, now, before int32) error {
+	return admin.Refusef("%w: topic %s now has %d partitions instead of %d, so its keys have moved; %s", persistence.ErrPartitionMismatch, topic, now, before, startOverWithLinks)
+}
+
+// sampledRecords is how many records of each partition are checked before a step first runs.
+const sampledRecords = 64
+
+func (m *Member) sampleSource(ctx context.Context, s *step, topic string, partitions int32) error {
+	for p := range partitions {
+		records, err := admin.Newest(ctx, m.client, topic, p, sampledRecords)
+		if err != nil {
+			return err
+		}
+		for _, record := range records {
+			var problem string
+			_ = usercode.Guard(func() error { // the step reports bad records
+				at, err := s.timeOf(record)
+				if err == nil {
+					problem, err = s.misplacement(record, utc(at.UnixMilli()), int(partitions))
+				}
+				return err
+			})
+			if problem != "" {
+				return admin.Refusef("%w: %s; remove CoPartitioned, or give it the key and the partitioner that all producers use", placement.ErrNotCopartitioned, problem)
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,164 @@
+package stream_test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// pairedJob counts visits and clicks by their values and by minute, and writes "JOB.STEP KEY COUNT". It drops the value "tick".
+type pairedJob struct {
+	name, step  string
+	partitioner kgo.PartitionerHasher // nil keeps the links
+	source      stream.Source[string]
+	removed     []string
+}
+
+func (p pairedJob) job() *stream.Job {
+	j := stream.NewJob(p.name, stream.Config{DeadLetters: true, Removed: p.removed})
+	side := func(topic string) stream.Keyed[string, string] {
+		return stream.By(stream.From(j, topic, p.source).Filter(func(v string) bool { return v != "tick" }), func(v string) string { return v })
+	}
+	in := stream.Both(side("visits"), side("clicks"))
+	if p.partitioner != nil {
+		in = stream.CoPartitioned(in, p.partitioner)
+	}
+	stream.Map(stream.Count(p.step, in, window.Tumbling(time.Minute, 0)), func(w stream.Windowed[string, int64]) string {
+		return fmt.Sprint(p.name, ".", p.step, " ", w.Key, " ", w.Value)
+	}).To("out", nil, nil)
+	return j
+}
+
+// sendPair writes a visit and a click of the key "a", and closes their window.
+func (s *site) sendPair(partitioner kgo.PartitionerHasher, minute int) {
+	for _, topic := range []string{"visits", "clicks"} {
+		s.send(topic, int32(partitioner([]byte("a"), int(s.Partitions))), minute, "a")
+		for p := range int32(len(s.ends(topic)[topic])) {
+			s.send(topic, p, minute+1, "tick")
+		}
+	}
+}
+
+func TestSourcesThatAreNotCoPartitionedStopTheJob(t *testing.T) {
+	const partitions = 2
+	keyOnlyFor := func(other kgo.PartitionerHasher) (string, int32) {
+		for i := 0; ; i++ {
+			if key := fmt.Append(nil, i); other(key, partitions) != persistence.Murmur2(key, partitions) {
+				return string(key), int32(other(key, partitions))
+			}
+		}
+	}
+	placedBy := func(other kgo.PartitionerHasher) func(*site) []string {
+		return func(s *site) []string {
+			key, p := keyOnlyFor(other)
+			s.send("clicks", p, 0, key)
+			return []string{key + " 1"}
+		}
+	}
+	withKey := func(key []byte) func(*site) []string {
+		return func(s *site) []string {
+			require.NoError(s, s.Client().ProduceSync(s.Ctx, &kgo.Record{Topic: "clicks", Key: key, Value: []byte(`"b"`), Timestamp: s.epoch}).FirstErr())
+			return []string{"b 1"}
+		}
+	}
+	for name, c := range map[string]struct {
+		spoil   func(*site) (results []string)
+		message string
+	}{
+		"librdkafka":  {placedBy(persistence.CRC32), "fits persistence.CRC32 of librdkafka"},
+		"sarama":      {placedBy(persistence.FNV1a), "fits persistence.FNV1a of Sarama"},
+		"another key": {withKey([]byte("c")), `of topic clicks has the key "c", but By returns "b"`},
+		"no key":      {withKey(nil), `of topic clicks has the key "", but By returns "b"`},
+		"more partitions": {func(s *site) []string {
+			s.grow("clicks", 3)
+			return nil
+		}, " 3 partitions"},
+	} {
+		for _, running := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", running ", running), func(t *testing.T) {
+				atSite(t, partitions, func(s *site) {
+					claimed, linked := pairedJob{name: "j", step: "n", partitioner: persistence.Murmur2}, pairedJob{name: "j", step: "n"}
+					var m *siteMember
+					if running {
+						m = s.start(claimed.job()).ready()
+					}
+					results := append(c.spoil(s), "a 2")
+					if running {
+						require.ErrorContains(s, m.wait(), c.message)
+						require.ErrorContains(s, m.wait(), "remove CoPartitioned and run the job under a new name")
+						linked.name = "k"
+					}
+					s.refuses(claimed.job(), c.message)
+
+					s.sendPair(persistence.Murmur2, 0)
+					s.start(linked.job())
+					for i := range results {
+						results[i] = linked.name + ".n " + results[i]
+					}
+					s.expect(results...)
+				})
+			})
+		}
+	}
+}
+
+func TestChangingCoPartitionedNeedsANewStep(t *testing.T) {
+	atSite(t, 2, func(s *site) {
+		s.sendPair(persistence.CRC32, 0)
+		m := s.start(pairedJob{name: "j", step: "first"}.job())
+		s.expect("j.first a 2")
+		m.stop()
+
+		s.refuses(pairedJob{name: "j", step: "first", partitioner: persistence.CRC32}.job(), "its CoPartitioned changed from none to CRC32")
+		m = s.start(pairedJob{name: "j", step: "second", partitioner: persistence.CRC32, removed: []string{"first", "source-visits", "source-clicks"}}.job())
+		s.expect("j.first a 2", "j.second a 2")
+		require.Len(s, m.Steps(), 1)
+		for _, key := range []string{"a", "b", "c", "d", "e"} {
+			location, err := m.Steps()[0].Module.Locate(s.Ctx, []byte(key))
+			require.NoError(s, err)
+			require.EqualValues(s, persistence.CRC32([]byte(key), 2), location.Partition)
+		}
+		m.stop()
+
+		s.refuses(pairedJob{name: "j", step: "second", partitioner: func([]byte, int) int { return 0 }}.job(), "changed from CRC32 to custom-dfde6ac5")
+		s.refuses(pairedJob{name: "j", step: "second"}.job(), "changed from CRC32 to none")
+		s.sendPair(persistence.CRC32, 1)
+		s.start(pairedJob{name: "j", step: "third", removed: []string{"second"}}.job())
+		s.expect("j.first a 2", "j.second a 2", "j.third a 2")
+	})
+}
+
+func TestAnIdleCoPartitionedSourceHoldsNoWindowOpen(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		s.send("clicks", 0, 0, "a")
+		s.start(pairedJob{name: "j", step: "n", partitioner: persistence.Murmur2, source: stream.Source[string]{IdleTimeout: time.Second}}.job())
+		s.expect("j.n a 1")
+	})
+}
+
+func TestCoPartitionedIsRefusedWhereAStepNeedsLinks(t *testing.T) {
+	j := stream.NewJob("j", stream.Config{})
+	from := func(topic string, source stream.Source[string]) stream.Keyed[string, string] {
+		return stream.ByRecordKey(stream.From(j, topic, source))
+	}
+	a := from("a", stream.Source[string]{MaxClockSkew: time.Hour})
+	ownTime := func(e stream.Event[string]) (time.Time, error) { return e.Time, nil }
+	stream.CoPartitioned(stream.Both(a, a), nil)
+	stream.CoPartitioned(stream.Both(a, from("b", stream.Source[string]{Grace: time.Second})), nil)
+	stream.CoPartitioned(stream.Both(a, from("c", stream.Source[string]{MaxClockSkew: time.Hour, Time: ownTime})), nil)
+	stream.Count("half", stream.Both(stream.CoPartitioned(a, nil), a), window.Tumbling(time.Minute, 0))
+	pairs := stream.Join("join", stream.CoPartitioned(a, nil), a, stream.Within{})
+	stream.CoPartitioned(stream.Both(a, stream.ByRecordKey(pairs)), nil)
+	_, err := j.Describe()
+	for _, message := range []string{"topic a arrive twice", "a and b have Grace 0s and 1s", "a and c measure MaxClockSkew from different clocks",
+		`step "half" reads links`, `step "join" reads links`, "some events come from a step"} {
+		require.ErrorContains(t, err, message)
+	}
+}
