@@ -56,6 +56,9 @@ func (e External) Marshal(value any) ([]byte, error) {
 //   - It fails instead of turning the document null into a zero value.
 func (e External) Unmarshal(data []byte, target any) error {
 	data = bytes.TrimPrefix(data, byteOrderMark)
+	if e.root.quick.Decode(data, target) {
+		return nil
+	}
 	err := json.Unmarshal(data, target)
 	if err != nil && !json.Valid(data) {
 		return err
@@ -125,6 +128,9 @@ func (s Stored) Marshal(value any) ([]byte, error) {
 
 // Unmarshal decodes a result of Marshal into a pointer to a zero value.
 func (s Stored) Unmarshal(data []byte, target any) error {
+	if s.root.quick.Decode(data, target) {
+		return nil
+	}
 	err := json.Unmarshal(data, target)
 	if err != nil && bytes.Contains(data, []byte(binaryKeyStart)) {
 		return External(s).Unmarshal(data, target)

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/kafkafence/persistence/stream/internal/quickjson"
 )
 
 // This file finds out, once for each type, how encoding/json treats it.
@@ -33,6 +35,8 @@ type node struct {
 	hasTwins  bool           // two names differ only in letter case
 	isOpaque  bool           // a struct with only unexported fields
 	isPlain   bool           // every value survives, apart from invalid UTF-8 and omitted fields
+
+	quick *quickjson.Decoder // may be nil
 }
 
 // Kind saves the scanner a dynamic call.
@@ -57,6 +61,7 @@ func nodeOf(t reflect.Type) *node {
 	for _, n := range all {
 		n.isPlain = !n.needsChecks(map[*node]bool{})
 	}
+	root.quick = quickjson.For(t)
 	nodes.Store(t, root)
 	return root
 }

@@ -1,0 +1,184 @@
+package quickjson
+
+import (
+	"bytes"
+	"strconv"
+	"strings"
+	"unicode/utf16"
+	"unicode/utf8"
+)
+
+// parser reads and validates the tokens of a document. Its position is undefined once a method has given up.
+type parser struct {
+	data      []byte
+	at, depth int
+}
+
+const maxDepth = 100
+
+// peek skips white space, and returns the next byte, or 0 at the end.
+func (p *parser) peek() byte {
+	for ; p.at < len(p.data); p.at++ {
+		if c := p.data[p.at]; c > ' ' || c != ' ' && c != '\n' && c != '\r' && c != '\t' {
+			return c
+		}
+	}
+	return 0
+}
+
+// take reads c if it is the next byte.
+func (p *parser) take(c byte) bool {
+	if p.at < len(p.data) && p.data[p.at] == c {
+		p.at++
+		return true
+	}
+	return false
+}
+
+// token is like take, but skips white space.
+func (p *parser) token(c byte) bool {
+	if p.peek() != c {
+		return false
+	}
+	p.at++
+	return true
+}
+
+// word is like take for several bytes.
+func (p *parser) word(word string) bool {
+	if !bytes.HasPrefix(p.data[p.at:], []byte(word)) {
+		return false
+	}
+	p.at += len(word)
+	return true
+}
+
+// list reads an array or object, and calls item to read each of its elements or members.
+func (p *parser) list(opening, closing byte, item func() bool) bool {
+	if p.depth == maxDepth || !p.token(opening) {
+		return false
+	}
+	p.depth++
+	for more := p.peek() != closing; more; more = p.token(',') {
+		if !item() {
+			return false
+		}
+	}
+	p.depth--
+	return p.token(closing)
+}
+
+// name reads a member up to its value.
+func (p *parser) name() ([]byte, bool) {
+	name, ok := p.text()
+	return name, ok && p.token(':')
+}
+
+// skip reads any value.
+func (p *parser) skip() bool {
+	switch p.peek() {
+	case '"':
+		_, ok := p.text()
+		return ok
+	case '[':
+		return p.list('[', ']', p.skip)
+	case '{':
+		return p.list('{', '}', func() bool {
+			_, ok := p.name()
+			return ok && p.skip()
+		})
+	}
+	return p.word("null") || p.word("true") || p.word("false") || p.number() != nil
+}
+
+// number returns nil unless a valid number follows.
+func (p *parser) number() []byte {
+	start := p.at
+	p.take('-')
+	if !p.take('0') && !p.digits() || p.take('.') && !p.digits() {
+		return nil
+	}
+	if p.take('e') || p.take('E') {
+		if !p.take('+') {
+			p.take('-')
+		}
+		if !p.digits() {
+			return nil
+		}
+	}
+	return p.data[start:p.at]
+}
+
+func (p *parser) digits() bool {
+	rest, n := p.data[p.at:], 0
+	for n < len(rest) && rest[n]-'0' <= 9 {
+		n++
+	}
+	p.at += n
+	return n > 0
+}
+
+// text returns the content of a string, which may share memory with the document. It gives up on invalid UTF-8, and on
+// escaped surrogates.
+func (p *parser) text() ([]byte, bool) {
+	if !p.token('"') {
+		return nil, false
+	}
+	rest := p.data[p.at:]
+	var bits byte
+	hasEscapes := false
+	for i := 0; i < len(rest); i++ {
+		c := rest[i]
+		bits |= c
+		switch {
+		case !isSpecial[c]:
+		case c == '\\':
+			hasEscapes = true
+			i++
+		case c != '"', bits >= utf8.RuneSelf && !utf8.Valid(rest[:i]):
+			return nil, false
+		default:
+			p.at += i + 1
+			if hasEscapes {
+				return unescape(rest[:i])
+			}
+			return rest[:i], true
+		}
+	}
+	return nil, false
+}
+
+// isSpecial has the bytes that do not stand for themselves in a string.
+var isSpecial = func() (table [256]bool) {
+	for c := range table {
+		table[c] = c < ' ' || c == '"' || c == '\\'
+	}
+	return table
+}()
+
+// unescape requires that a byte follows each backslash that starts an escape.
+func unescape(escaped []byte) ([]byte, bool) {
+	text := make([]byte, 0, len(escaped))
+	for {
+		plain, rest, found := bytes.Cut(escaped, []byte{'\\'})
+		text = append(text, plain...)
+		if !found {
+			return text, true
+		}
+		if i := strings.IndexByte(`"\/bfnrt`, rest[0]); i >= 0 {
+			text = append(text, "\"\\/\b\f\n\r\t"[i])
+			escaped = rest[1:]
+			continue
+		}
+		const size = len("u0000")
+		if rest[0] != 'u' || len(rest) < size {
+			return nil, false
+		}
+		r, err := strconv.ParseUint(string(rest[1:size]), 16, 16)
+		if err != nil || utf16.IsSurrogate(rune(r)) {
+			return nil, false
+		}
+		text = utf8.AppendRune(text, rune(r))
+		escaped = rest[size:]
+	}
+}
