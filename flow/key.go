@@ -9,8 +9,8 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/collection"
 	"github.com/kafkafence/persistence/flow/internal/engine"
-	"github.com/kafkafence/persistence/flow/internal/entries"
 )
 
 // Key gives access to one key during a fold, a timer or a tick's visit. It must not be used after
@@ -68,7 +68,7 @@ func withPublicKey[S, T any](callback func(context.Context, *Key[S], T) error) f
 func (k *Key[S]) callScope() *call.Scope { return k.call.Scope() }
 
 func init() {
-	entries.EditorOf = func(k, c any) *entries.Editor { return k.(AnyKey).callScope().Edit(c.(Collection).untyped()) }
+	collection.Of = func(k, c any) collection.Access { return c.(Collection).untyped().Open(k.(AnyKey).callScope()) }
 }
 
 // Key returns the key's bytes.

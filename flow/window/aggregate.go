@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
+	"github.com/kafkafence/persistence/flow/internal/collection"
 )
 
 // Emit selects when an aggregation produces results.
@@ -47,7 +48,8 @@ type Aggregation[A any] struct {
 	Codec flow.Codec[A]
 	// Add returns the aggregate with the event added. A new window starts with the zero value. Add may
 	// modify the aggregate in place, but not the event, which can belong to several windows. Errors are
-	// handled by Spec.Poison.
+	// handled by Spec.Poison. Like a key's state, the result can stay in memory until it is written, so
+	// nothing else may modify what it refers to.
 	//
 	// Events are added in the order of arrival, not of time. With several inputs or a rekeyed one, that
 	// order varies, so the result must not depend on it: Add must be commutative, like a sum or a maximum.
@@ -92,12 +94,15 @@ func counting(windows Windows, emit Emit) Aggregation[int64] {
 func Aggregate[A any](a Aggregation[A]) (flow.Spec[State], error) {
 	erased := Aggregation[codecs.Pointer]{Windows: a.Windows, Emit: a.Emit, Codec: codecs.Erase[A](a.Codec)}
 	if add := a.Add; add != nil {
-		erased.Add = func(p codecs.Pointer, event *kgo.Record) (_ codecs.Pointer, err error) {
+		erased.Add = func(p codecs.Pointer, event *kgo.Record) (codecs.Pointer, error) {
 			value, ok := p.(*A)
 			if !ok {
 				value = new(A)
 			}
-			*value, err = add(*value, event)
+			sum, err := add(*value, event)
+			if err == nil {
+				*value = sum
+			}
 			return value, err
 		}
 	}
@@ -133,7 +138,7 @@ type aggregateType[A any] struct {
 
 var countType = aggregateType[int64]{reflect.TypeFor[int64](), func(n int64) codecs.Pointer { return &n }}
 
-func aggregate[A any](storage func(*queue[int64, A]) timeWindows[A], a Aggregation[A], t aggregateType[A]) (flow.Spec[State], error) {
+func aggregate[A any](storage windowStorage[A], a Aggregation[A], t aggregateType[A]) (flow.Spec[State], error) {
 	if err := a.check(); err != nil {
 		return flow.Spec[State]{}, err
 	}
@@ -166,7 +171,7 @@ func (a *Aggregation[A]) check() error {
 // aggregator runs a valid Aggregation.
 type aggregator[A any] struct {
 	Aggregation[A]
-	storage func(*queue[int64, A]) timeWindows[A] // does not apply to sessions
+	storage windowStorage[A] // does not apply to sessions
 	// build, if not nil, replaces Output.
 	build func(k *stateKey, w span, r Result[A]) ([]*kgo.Record, error)
 	// added, if not nil, is called once for each event that is used, with the lowest position of its windows (0
@@ -258,17 +263,30 @@ func (a *aggregator[A]) output(k *stateKey, w span, at int64, r Result[A]) (err 
 
 // timeWindows stores the open windows of a grid by their IDs.
 type timeWindows[A any] struct {
-	get    func(k *stateKey, id int64) A
-	put    func(k *stateKey, id int64, value A)
+	add    func(k *stateKey, id int64, event *kgo.Record) (A, error)
 	read   func(ctx context.Context, source flow.Source, key string, s State) ([]flow.Entry[int64, A], error)
 	queues []anyQueue
 }
 
+// windowStorage returns the timeWindows of an aggregation, given the queue that it may use.
+type windowStorage[A any] func(a *Aggregation[A], open *queue[int64, A]) timeWindows[A]
+
 // inMap stores all windows in the given queue.
-func inMap[A any](open *queue[int64, A]) timeWindows[A] {
+func inMap[A any](a *Aggregation[A], open *queue[int64, A]) timeWindows[A] {
+	// Overlapping windows can each keep a part of the same event, and an output function owns its argument.
+	g := a.Windows.grid()
+	shared := g.step < g.width || a.Emit == Updates
 	return timeWindows[A]{
-		get: func(k *stateKey, id int64) A { value, _ := open.Of(k).Get(id); return value },
-		put: func(k *stateKey, id int64, value A) { open.Of(k).Put(id, value) },
+		add: func(k *stateKey, id int64, event *kgo.Record) (_ A, err error) {
+			windows := collection.Of(k, open.Map)
+			subkey := windows.Subkey(reflect.ValueOf(id))
+			update := collection.BeginUpdate[A](windows, a.Codec, subkey)
+			update.Value, err = a.Add(update.Value, event)
+			if err == nil {
+				update.Store(subkey, shared)
+			}
+			return update.Value, err
+		},
 		read: func(ctx context.Context, source flow.Source, key string, _ State) ([]flow.Entry[int64, A], error) {
 			return readAll(ctx, open.Map, source, key)
 		},
@@ -292,7 +310,7 @@ func (a *aggregator[A]) openTimeWindows() openWindows[A] {
 			return a.output(k, w, max(w.end, k.State.due-grace)-1, Result[A]{Value: value})
 		}
 	}
-	windows := a.storage(open)
+	windows := a.storage(&a.Aggregation, open)
 	fold := func(k *stateKey, event *kgo.Record, at, now int64) (err error) {
 		first, firstOpen, position := g.assign(at, now)
 		if firstOpen > position {
@@ -301,10 +319,9 @@ func (a *aggregator[A]) openTimeWindows() openWindows[A] {
 		}
 		var value A
 		for id := firstOpen; id <= position; id += g.step {
-			if value, err = a.Add(windows.get(k, id), event); err != nil {
+			if value, err = windows.add(k, id, event); err != nil {
 				return err
 			}
-			windows.put(k, id, value)
 			if a.Emit == Updates {
 				if err := a.output(k, spanOf(id), at, Result[A]{Value: value}); err != nil {
 					return err
@@ -322,7 +339,7 @@ func (a *aggregator[A]) openTimeWindows() openWindows[A] {
 	}
 	return openWindows[A]{
 		fold: fold, queues: windows.queues, collections: []flow.Collection{open.Map},
-		firstPosition: func(k *stateKey) int64 { id, _, _ := open.first(k); return id },
+		firstPosition: func(k *stateKey) int64 { id, _ := open.firstKey(k); return id },
 		read: func(ctx context.Context, source flow.Source, key string, s State) ([]Result[A], error) {
 			entries, err := windows.read(ctx, source, key, s)
 			return openResults(a, key, entries, spanOf), err
@@ -336,88 +353,4 @@ func openResults[K flow.MapKey, A any](a *aggregator[A], key string, entries []f
 		results = append(results, a.result([]byte(key), spanOf(e.Key), Result[A]{Value: e.Value}))
 	}
 	return results
-}
-
-// openSessions stores sessions by end and start. Open sessions do not overlap, so that is their order
-// both in time and of closing.
-func (a *aggregator[A]) openSessions() openWindows[A] {
-	gap, grace := a.Windows.gap.Milliseconds(), a.Windows.grace.Milliseconds()
-	bounds := func(key string) (start, end int64) { return leadingNumber(key[8:]), leadingNumber(key) }
-	spanOf := func(key string) span {
-		start, end := bounds(key)
-		return span{start, end, start, end + 1}
-	}
-	open := &queue[string, A]{Map: flow.NewMap[string]("sessions", a.Codec), due: func(key string) int64 { return leadingNumber(key) + gap + grace + 1 }}
-	if a.Emit == Final {
-		open.output = func(k *stateKey, key string, value A) error {
-			w := spanOf(key)
-			return a.output(k, w, w.end, Result[A]{Value: value})
-		}
-	}
-	fold := func(k *stateKey, event *kgo.Record, at, now int64) error {
-		if !k.SingleSource() && at+grace < now {
-			dropLate(k, event)
-			return nil
-		}
-		var value A
-		start, end := at, at
-		merged := make([]string, 0, 2)
-		for key, neighbor := range open.Of(k).From(sortable(at - gap)) {
-			from, to := bounds(key)
-			if from > at+gap {
-				break
-			}
-			if len(merged) > 0 {
-				neighbor = a.Merge(value, neighbor)
-			}
-			value, start, end, merged = neighbor, min(start, from), max(end, to), append(merged, key)
-		}
-		key := sortable(end) + sortable(start)
-		if open.due(key) <= now {
-			dropLate(k, event)
-			return nil
-		}
-		value, err := a.Add(value, event)
-		if err != nil {
-			return err
-		}
-		wasFirst := false
-		for _, old := range merged {
-			if old == key {
-				continue
-			}
-			open.Of(k).Delete(old)
-			wasFirst = wasFirst || open.due(old) == k.State.due
-			if a.Emit == Updates {
-				if err := a.output(k, spanOf(old), at, Result[A]{Retracted: true}); err != nil {
-					return err
-				}
-			}
-		}
-		open.add(k, key, value)
-		if a.added != nil {
-			a.added(k, event, at, 0, value)
-		}
-		if wasFirst {
-			k.State.due = 0
-			open.scheduleFirst(k)
-		}
-		if a.Emit == Updates {
-			return a.output(k, spanOf(key), at, Result[A]{Value: value})
-		}
-		return nil
-	}
-	return openWindows[A]{
-		fold: fold, queues: []anyQueue{open}, collections: []flow.Collection{open.Map},
-		firstPosition: func(k *stateKey) (start int64) {
-			if key, _, ok := open.first(k); ok {
-				start, _ = bounds(key)
-			}
-			return start
-		},
-		read: func(ctx context.Context, source flow.Source, key string, _ State) ([]Result[A], error) {
-			entries, err := readAll(ctx, open.Map, source, key)
-			return openResults(a, key, entries, spanOf), err
-		},
-	}
 }

@@ -3,6 +3,8 @@ package window
 import (
 	"context"
 
+	"github.com/twmb/franz-go/pkg/kgo"
+
 	"github.com/kafkafence/persistence/flow"
 )
 
@@ -13,26 +15,22 @@ import (
 type newestCount struct{ older *queue[int64, int64] }
 
 // counts returns the storage for a count whose older windows are in the given queue.
-func counts(older *queue[int64, int64]) timeWindows[int64] {
+func counts(a *Aggregation[int64], older *queue[int64, int64]) timeWindows[int64] {
+	addToOlder := inMap(a, older).add
 	return timeWindows[int64]{
-		get: func(k *stateKey, start int64) (n int64) {
-			if s := &k.State; start == s.newestStart {
-				n = s.newestCount
-			} else if start < s.newestStart {
-				n, _ = older.Of(k).Get(start)
-			}
-			return n
-		},
-		put: func(k *stateKey, start, n int64) {
+		add: func(k *stateKey, start int64, event *kgo.Record) (int64, error) {
 			s := &k.State
 			if start < s.newestStart {
-				older.Of(k).Put(start, n)
-				return
+				return addToOlder(k, start, event)
 			}
-			if start > s.newestStart && s.newestCount > 0 {
-				older.Of(k).Put(s.newestStart, s.newestCount)
+			if start > s.newestStart {
+				if s.newestCount > 0 {
+					older.Of(k).Put(s.newestStart, s.newestCount)
+				}
+				s.newestStart, s.newestCount = start, 0
 			}
-			s.newestStart, s.newestCount = start, n
+			s.newestCount++
+			return s.newestCount, nil
 		},
 		read: func(ctx context.Context, source flow.Source, key string, s State) ([]flow.Entry[int64, int64], error) {
 			// The State was read first. If its window has moved to the queue since, it is found there.

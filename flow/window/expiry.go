@@ -3,9 +3,11 @@ package window
 import (
 	"context"
 	"math"
+	"reflect"
 	"time"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/internal/collection"
 )
 
 // A key has one close timer, however many entries it has. Each call closes at most one entry and sets
@@ -68,6 +70,16 @@ func (q *queue[K, V]) first(k *stateKey) (key K, value V, ok bool) {
 	return key, value, false
 }
 
+// firstKey is like first, but need not decode the value.
+func (q *queue[K, V]) firstKey(k *stateKey) (key K, ok bool) {
+	if q.head != nil {
+		key, _, ok = q.first(k)
+		return key, ok
+	}
+	ok = collection.Of(k, q.Map).FirstKey(reflect.ValueOf(&key).Elem())
+	return key, ok
+}
+
 // closeFirst removes the first entry if it is due, and reports whether it was.
 func (q *queue[K, V]) closeFirst(k *stateKey, timer string) (bool, error) {
 	key, value, ok := q.first(k)
@@ -87,7 +99,7 @@ func (q *queue[K, V]) closeFirst(k *stateKey, timer string) (bool, error) {
 }
 
 func (q *queue[K, V]) scheduleFirst(k *stateKey) {
-	if key, _, ok := q.first(k); ok {
+	if key, ok := q.firstKey(k); ok {
 		schedule(k, q.due(key))
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
-	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/flow/internal/collection"
 	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
@@ -246,7 +246,7 @@ func (j *joiner) isOneEvent(left, right joinEvent) bool {
 func (s *joinSide) markMatched(k *stateKey, key string) {
 	if s.unmatched != nil {
 		s.unmatched.Of(k).Delete(key)
-		entries.EditorOf(k, s.unmatched).Exempt()
+		collection.Of(k, s.unmatched).Exempt()
 	}
 }
 

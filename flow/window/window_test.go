@@ -477,7 +477,7 @@ func TestOnlyThePublicAPIOfFlowAndItsCodecsAreImported(t *testing.T) {
 	require.NoError(t, err)
 	outsideStandardLibrary := slices.DeleteFunc(pkg.Imports, func(path string) bool { return !strings.Contains(path, ".") })
 	require.Equal(t, []string{"github.com/kafkafence/persistence/flow", "github.com/kafkafence/persistence/flow/internal/codecs",
-		"github.com/kafkafence/persistence/flow/internal/entries",
+		"github.com/kafkafence/persistence/flow/internal/collection",
 		"github.com/kafkafence/persistence/internal/jobstep", "github.com/twmb/franz-go/pkg/kgo"}, outsideStandardLibrary)
 }
 

@@ -6,6 +6,7 @@ package ordered
 import (
 	"iter"
 	"math/rand/v2"
+	"strings"
 	"sync/atomic"
 )
 
@@ -39,23 +40,42 @@ func (m Map[V]) Len() int { return m.len }
 
 // Get returns a key's value.
 func (m Map[V]) Get(key string) (value V, ok bool) {
-	if found, value, ok := m.Seek(key); ok && found == key {
-		return value, true
+	for n := m.root; n != nil; {
+		switch strings.Compare(key, n.key) {
+		case 0:
+			return n.value, true
+		case -1:
+			n = n.left
+		default:
+			n = n.right
+		}
 	}
 	return value, false
 }
 
+// Bound is a lower bound of keys.
+type Bound struct {
+	Key       string
+	Exclusive bool
+}
+
+// Admits reports whether a key is within the bound.
+func (b Bound) Admits(key string) bool {
+	order := strings.Compare(key, b.Key)
+	return order > 0 || order == 0 && !b.Exclusive
+}
+
 // Seek returns the first key that is at least from, and its value.
-func (m Map[V]) Seek(from string) (key string, value V, ok bool) {
+func (m Map[V]) Seek(from string) (key string, value V, ok bool) { return m.First(Bound{Key: from}) }
+
+// First returns the first key within a bound, and its value.
+func (m Map[V]) First(from Bound) (key string, value V, ok bool) {
 	var first *node[V]
 	for n := m.root; n != nil; {
-		switch {
-		case n.key == from:
-			return n.key, n.value, true
-		case n.key < from:
-			n = n.right
-		default:
+		if from.Admits(n.key) {
 			first, n = n, n.left
+		} else {
+			n = n.right
 		}
 	}
 	if first == nil {
@@ -108,10 +128,11 @@ func (n *node[V]) insert(b Batch, key string, value V, count *int) *node[V] {
 		*count++
 		return &node[V]{key: key, value: value, priority: rand.Uint32(), batch: b}
 	}
-	switch n = n.writable(b); {
-	case key == n.key:
+	n = n.writable(b)
+	switch strings.Compare(key, n.key) {
+	case 0:
 		n.value = value
-	case key < n.key:
+	case -1:
 		if n.left = n.left.insert(b, key, value, count); n.left.priority > n.priority {
 			top := n.left
 			n.left, top.right = top.right, n

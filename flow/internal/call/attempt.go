@@ -113,10 +113,13 @@ func (c *Call) encodeResult() (err error) {
 	return err
 }
 
-// undoAttempt discards a failed attempt's results, and its in-place changes to the state.
+// undoAttempt discards a failed attempt's results, and its in-place changes to the state and the collections.
 func (c *Call) undoAttempt() {
 	c.Encoded = keystate.Encoded{}
 	c.Parts = nil
+	if c.scope.editor != nil {
+		c.journal.Undo(c.scope.journalLen)
+	}
 	c.partPolicy.outcomes = nil
 	if c.env.RollbackEnabled && !c.env.Codec.ShallowCopySafe {
 		c.Entry.State, c.Entry.Encoded = nil, c.Before.Encoded
@@ -127,10 +130,11 @@ func (c *Call) undoAttempt() {
 func (c *Call) newKey() {
 	env := c.env
 	c.scope.task = c.Task
+	c.expireKey()
 	c.scope.editor = nil
+	c.scope.journalLen = c.journal.Len()
 	c.scope.late = false
 	c.scope.err = nil
-	c.expireKey()
 	if c.attempt == nil {
 		c.attempt = &Attempt{call: c, scope: &c.scope, stateIsBytes: env.stateIsBytes}
 	}
@@ -178,6 +182,9 @@ func (c *Call) expireKey() {
 	if c.k != nil {
 		c.k.Attempt = nil
 		c.k = nil
+	}
+	if c.scope.editor != nil {
+		c.scope.editor.Close()
 	}
 }
 

@@ -16,7 +16,7 @@ import (
 )
 
 // Call applies one event, timer or visit of a tick to a key. It runs without the partition's lock, and meanwhile has the only
-// access to the entry's state and sequence. It changes nothing else: the core stores the result.
+// access to the entry's state, sequence and collections. It changes nothing else: the core stores the result.
 type Call struct {
 	// The core sets these fields.
 	Key    string
@@ -24,7 +24,7 @@ type Call struct {
 	Task   *Task               // the event; nil for a timer or tick
 	Timer  string              // stored name of the timer
 	Clock  int64               // the result of Key.Now for event time, in Unix milliseconds
-	Before keystate.Checkpoint // the key before the call; it has the state only if the call may have to be undone
+	Before keystate.Checkpoint // see Call.Checkpoint; it has the state only if the call may have to be undone
 	Known  keystate.Encoded    // the state's encoding before the call, if that is known
 	Cause  *failure.Cause      // why the call is dead-lettered; set in advance when a rejected one is repeated
 
@@ -34,6 +34,7 @@ type Call struct {
 	host       Host
 	partPolicy partPolicy
 	scope      Scope
+	journal    entries.Journal
 	k          *Key     // passed to the last attempt
 	attempt    *Attempt // that of k, or of an earlier call in this memory; nil if there was none
 	err        error    // error of the last attempt
@@ -87,15 +88,24 @@ func (c *Call) Begin(env *Env, store *keystate.Store, key string, e *keystate.En
 // Reset drops the references to the event and the key, so that the call's memory can serve another.
 func (c *Call) Reset() {
 	c.expireKey()
-	attempt := c.attempt
+	c.journal.Reset()
+	attempt, journal := c.attempt, c.journal
 	*c = Call{}
-	c.attempt = attempt
+	c.attempt, c.journal = attempt, journal
+}
+
+// Checkpoint returns the key as it was before the call, for a later rollback.
+func (c *Call) Checkpoint() *keystate.Checkpoint {
+	before := c.Before
+	before.Collections = c.journal.Original(before.Collections)
+	return &before
 }
 
 // Run runs the call, including its retries.
 func (c *Call) Run(ctx context.Context, host Host) {
 	c.host = host
 	c.scope.timer = c.Timer
+	c.scope.journal = &c.journal
 	switch {
 	case c.Key == "":
 		c.FatalErr = c.rejectKeyless()
@@ -109,7 +119,9 @@ func (c *Call) Run(ctx context.Context, host Host) {
 	default:
 		c.FatalErr = c.fireTimer(ctx)
 	}
-	if c.env.links != nil && c.FatalErr == nil && c.Outcome == Changed {
+	if c.FatalErr != nil || c.Outcome != Changed {
+		c.journal.Undo(0)
+	} else if c.env.links != nil {
 		c.continueSequence()
 	}
 }

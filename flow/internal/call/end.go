@@ -83,17 +83,7 @@ func (k *Key) setsReachableTimer() bool {
 }
 
 // removedEntries reports whether the attempt has lowered the number of entries in the key's collections.
-func (s *Scope) removedEntries() bool {
-	if s.editor == nil {
-		return false
-	}
-	before := entries.Edit(s.key, s.collections, nil)
-	added := 0
-	for _, c := range s.env.Spec.Collections {
-		added += s.editor.Len(c.Map.Name()) - before.Len(c.Map.Name())
-	}
-	return added < 0
-}
+func (s *Scope) removedEntries() bool { return s.editor != nil && s.editor.Added < 0 }
 
 // maxFollowUps is how many further timers each of a key's many timers may set after the newest event, on average,
 // before maxTimerChain applies.

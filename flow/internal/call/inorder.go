@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"sync"
 
-	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/keystate"
 	"github.com/kafkafence/persistence/flow/internal/limits"
 	"github.com/kafkafence/persistence/flow/internal/timer"
@@ -40,7 +39,7 @@ func (c *Call) holdIfEarly() (held bool, err error) {
 // hold stores the event with its key, and runs no user code.
 func (c *Call) hold() error {
 	t := c.Task
-	editor := entries.Edit(c.Key, c.Collections, c.env.Stored)
+	editor := c.journal.Edit(c.Key, c.Collections, c.env.Stored)
 	if err := waiting.Add(editor, c.Key, waiting.Event{Record: t.Event, Time: t.EventTime}, c.env.tieRanks[t.Source.Input]); err != nil {
 		return fmt.Errorf("flow: key %q: storing an event until its time: %w", c.Key, err)
 	}
@@ -72,7 +71,7 @@ func (c *Call) scheduleWaiting(at int64) {
 
 // foldWaiting folds the first waiting event of a key whose timer.Waiting is due.
 func (c *Call) foldWaiting(ctx context.Context) error {
-	editor := entries.Edit(c.Key, c.Collections, c.env.Stored)
+	editor := c.journal.Edit(c.Key, c.Collections, c.env.Stored)
 	event, next, err := waiting.Take(editor, c.Key)
 	if err != nil {
 		return fmt.Errorf("flow: key %q: reading a waiting event: %w", c.Key, err)

@@ -12,14 +12,16 @@ import (
 type Scope struct {
 	env         *Env
 	key         string
-	task        *Task        // the event; nil for a timer or tick
-	timer       string       // the stored name of the timer that has fired
-	collections *entries.Set // before the call
+	task        *Task            // the event; nil for a timer or tick
+	timer       string           // the stored name of the timer that has fired
+	collections *entries.Set     // at the start of an attempt, which may modify them
+	journal     *entries.Journal // nil in a tick, whose visits can be nested
 
 	// These fields belong to the current attempt.
-	editor *entries.Editor // nil until a collection is used
-	late   bool            // Key.ReportLate was called
-	err    error           // the failure that aborted the attempt
+	editor     *entries.Editor // nil until a collection is used
+	journalLen int             // when the attempt began
+	late       bool            // Key.ReportLate was called
+	err        error           // the failure that aborted the attempt
 }
 
 // Edit returns the attempt's editor. It aborts the call if m is not declared.
@@ -29,9 +31,16 @@ func (s *Scope) Edit(m Map) *entries.Editor {
 			s.env.Spec.Step.Say("Spec.Collections", "the option stream.Collections"))))
 	}
 	if s.editor == nil {
-		s.editor = entries.Edit(s.key, s.collections, s.env.Stored)
+		s.editor = s.journal.Edit(s.key, s.collections, s.env.Stored)
 	}
 	return s.editor
+}
+
+// MayDeferEncoding reports whether an entry may be left without a valid encoding. With rollback it may not, because the call
+// that makes a value invalid or too large must be the one that fails. A value that is modified in place also needs its bytes
+// outside a job, where a program can wrap the fold and ignore its error.
+func (s *Scope) MayDeferEncoding(valueIsPlain bool) bool {
+	return !s.env.RollbackEnabled && s.journal != nil && (valueIsPlain || s.env.Spec.Step != nil)
 }
 
 // CodecOf returns the Collection.Codec of a map.

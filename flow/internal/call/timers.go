@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/timer"
 )
 
@@ -35,7 +34,7 @@ func (c *Call) updateTimers(set map[string]int64) (err error) {
 			list = timer.With(list, t.Name, t.At)
 		}
 	} else {
-		editor := entries.Edit(c.Key, c.Collections, c.env.Stored)
+		editor := c.scope.journal.Edit(c.Key, c.Collections, c.env.Stored)
 		if list, err = timer.OverflowOf(editor, c.env.Spec.hasTimerRecords()).Update(list, changes); err != nil {
 			return fmt.Errorf("flow: key %q: updating its timers: %w", c.Key, err)
 		}

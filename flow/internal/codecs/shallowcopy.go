@@ -27,3 +27,25 @@ func IsShallowCopySafe(t reflect.Type) bool {
 		return t.Kind() <= reflect.Complex128 && t.Kind() != reflect.Invalid
 	}
 }
+
+// MayChangeInEncoding reports whether type t has parts that common codecs drop or convert: an interface, or a field that is
+// unexported or that JSON omits. A program can then tell a value from its decoded copy.
+func MayChangeInEncoding(t reflect.Type) bool { return mayChange(t, make(map[reflect.Type]bool)) }
+
+func mayChange(t reflect.Type, seen map[reflect.Type]bool) bool {
+	if seen[t] || t == reflect.TypeFor[time.Time]() {
+		return false
+	}
+	seen[t] = true
+	switch t.Kind() {
+	case reflect.Array, reflect.Slice, reflect.Map, reflect.Pointer:
+		return mayChange(t.Elem(), seen)
+	case reflect.Struct:
+		for f := range t.Fields() {
+			if !f.IsExported() && !f.Anonymous || f.Tag.Get("json") == "-" || mayChange(f.Type, seen) {
+				return true
+			}
+		}
+	}
+	return t.Kind() == reflect.Interface
+}

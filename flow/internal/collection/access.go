@@ -3,6 +3,8 @@ package collection
 import (
 	"errors"
 	"fmt"
+	"iter"
+	"reflect"
 
 	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
@@ -27,6 +29,12 @@ type Access struct {
 
 // Open returns the map of the call's key.
 func (d *Definition) Open(scope *call.Scope) Access { return Access{d, scope, scope.Edit(d)} }
+
+// Of is Open for a *flow.Key and one of its flow.Collections. Package flow sets it.
+var Of func(key, collection any) Access
+
+// Exempt keeps the call's changes so far from counting towards ErrTooManyChanges.
+func (a Access) Exempt() { a.editor.Exempt() }
 
 // Codec returns the codec that replaces the map's in this flow, or nil.
 func (a Access) Codec() any { return a.scope.CodecOf(a.definition) }
@@ -60,22 +68,41 @@ func (a Access) Range(from, to string, decode func(entries.Row) error, yield fun
 	}
 }
 
+// Subkeys iterates over the subkeys from the given one on, without decoding the values.
+func (a Access) Subkeys(from string) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		cursor := a.editor.Range(a.definition.name, from, "")
+		for {
+			subkey, ok, err := cursor.NextSubkey()
+			a.scope.CheckStored(a.definition, err)
+			if !ok || !yield(subkey) {
+				return
+			}
+		}
+	}
+}
+
+// Subkey is Definition.Subkey.
+func (a Access) Subkey(key reflect.Value) string { return a.definition.Subkey(key) }
+
+// FirstKey stores the map's lowest key in key, and reports whether there is one.
+func (a Access) FirstKey(key reflect.Value) bool {
+	for subkey := range a.Subkeys("") {
+		a.scope.CheckStored(a.definition, a.definition.ParseSubkey(subkey, key))
+		return true
+	}
+	return false
+}
+
 // Put sets an entry to the result of encode, which works like codecs.Encode.
 func (a Access) Put(subkey string, encode func(storedVersion int) (data []byte, version int, err error)) {
 	d := a.definition
 	if len(subkey) > maxSubkeyBytes {
 		a.scope.Abort(fmt.Errorf("collection %q: the key %.32q has %d bytes, but at most %d are allowed; use a hash of it", d.name, subkey, len(subkey), maxSubkeyBytes))
 	}
-	data, version, err := encode(a.storedVersion(subkey))
+	row, err := d.encode(subkey, func() ([]byte, int, error) { return encode(a.storedVersion(subkey)) })
 	if err != nil {
-		a.scope.Abort(fmt.Errorf("collection %q: entry %.64q cannot be encoded: %w", d.name, subkey, err))
-	}
-	row := entries.Row{Subkey: subkey, Value: data, Tag: d.tag}
-	if data == nil {
-		row.Value = []byte{} // nil would delete the entry
-	}
-	if version != d.codec.Version() {
-		row.Tag = d.tagOf(version)
+		a.scope.Abort(err)
 	}
 	a.put(row)
 }
@@ -94,9 +121,12 @@ func (a Access) storedVersion(subkey string) (version int) {
 // Delete removes an entry, if there is one.
 func (a Access) Delete(subkey string) { a.put(entries.Row{Subkey: subkey}) }
 
-func (a Access) put(row entries.Row) {
+func (a Access) put(row entries.Row) { a.checkChange(a.editor.Put(a.definition.name, row)) }
+
+// checkChange aborts the call if a change has failed or exceeded the limit.
+func (a Access) checkChange(err error) {
 	name := a.definition.name
-	a.scope.CheckStored(a.definition, a.editor.Put(name, row))
+	a.scope.CheckStored(a.definition, err)
 	if a.editor.Bytes > maxCallBytes {
 		a.scope.Abort(fmt.Errorf("collection %q: %w: %d changes take more than %d MiB; continue in a timer, or use Clear", name, ErrTooManyChanges, a.editor.Changes, maxCallBytes>>20))
 	}

@@ -25,11 +25,13 @@ type Definition struct {
 	keyType      string // see format.EntryTag
 	tag          string // of entries in the codec's version
 	valueIsPlain bool   // a decoded value cannot be used to modify the bytes that it was decoded from
+	staysDecoded bool   // Update may keep a value
 }
 
 // Define describes a map with the given key and value types. Check reports an invalid name or codec.
 func Define(name string, codec codecs.Info, key, value reflect.Type) Definition {
 	d := Definition{name: name, codec: codec, valueType: value, keyType: "uint", valueIsPlain: codecs.IsShallowCopySafe(codecs.StateType(codec, value))}
+	d.staysDecoded = !codecs.MayChangeInEncoding(codecs.StateType(codec, value))
 	if key.Kind() == reflect.String {
 		d.keyType = "string"
 	} else if reflect.Zero(key).CanInt() {
@@ -129,4 +131,20 @@ func (d *Definition) Decode(row entries.Row, decode func(data []byte, version in
 		return fmt.Errorf("entry %.64q cannot be decoded: %w", row.Subkey, err)
 	}
 	return nil
+}
+
+// encode returns the row for a result of codecs.Encode.
+func (d *Definition) encode(subkey string, encode func() (data []byte, version int, err error)) (entries.Row, error) {
+	data, version, err := encode()
+	if err != nil {
+		return entries.Row{}, fmt.Errorf("collection %q: entry %.64q cannot be encoded: %w", d.name, subkey, err)
+	}
+	row := entries.Row{Subkey: subkey, Value: data, Tag: d.tag}
+	if data == nil {
+		row.Value = []byte{} // nil would delete the entry
+	}
+	if version != d.codec.Version() {
+		row.Tag = d.tagOf(version)
+	}
+	return row, nil
 }

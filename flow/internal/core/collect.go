@@ -153,7 +153,10 @@ func (c *Core) takeWrite(ch *change) (pendingWrite, error) {
 	}
 	collections := c.Store.CollectionsOf(e)
 	ch.manyTimers = collections.Len(entries.Unwritten) > 0
-	changes := collections.Take(ch.key, c.Store.Partial)
+	changes, err := collections.Take(ch.key, c.Store.Partial)
+	if err != nil {
+		return pendingWrite{}, ch.asError(c.Env, err)
+	}
 	if changes != nil {
 		c.Store.SetCollections(e, changes.Next)
 		if changes.Header != nil {
@@ -227,7 +230,12 @@ func (o *inputOffset) setThrough(t *Transaction) {
 func (c *Core) Committed(t *Transaction, done []int64) {
 	c.committing = false
 	for _, write := range t.writes {
-		c.Cache.EndWrite(write.change.entry, true, write.entries)
+		written := write.entries
+		if written != nil && c.running.busy(write.change.entry) {
+			written.Committed(nil) // the call may be modifying the collections, so the key's next write frees these entries
+			written = nil
+		}
+		c.Cache.EndWrite(write.change.entry, true, written)
 		c.inbox.unpark(write.change.key) // it may be isolated
 		if write.snapshot.Value == nil {
 			until := write.snapshot.SourceOffset

@@ -154,7 +154,7 @@ func (b *writeBuffer) logIfUndoable(s *Step, isFirst, always bool) {
 		if !always && len(s.Outputs) == 0 && b.inFlight[s.Entry] == nil && max(size, s.LargestEntry) <= safeSnapshotSize {
 			return
 		}
-		ch.base = new(s.Before)
+		ch.base = s.Checkpoint()
 		ch.basePersisted = isFirst
 	}
 	if n := len(ch.steps); n > 0 && s.StateUnchanged() {

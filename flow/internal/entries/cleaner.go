@@ -69,7 +69,9 @@ func (c *Cleaner) Next(limit int) (tombstones []persistence.Snapshot, err error)
 				break
 			}
 			key := g.id.EntryKey(row.Subkey)
-			tombstones, bytes, g.from = append(tombstones, record(key, nil, entryTombstone)), bytes+len(key), cursor.from
+			tombstones = append(tombstones, record(key, nil, entryTombstone))
+			bytes += len(key)
+			g.from = row.Subkey + "\x00"
 		}
 	}
 	return tombstones, nil

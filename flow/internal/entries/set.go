@@ -1,9 +1,8 @@
 // Package entries holds the collections of a flow's keys: their entries, their uncommitted changes, and the
 // deletion of dropped collections. docs/reference/format.md specifies the records.
 //
-// A key's collections are an immutable Set, so a rollback restores a pointer. A call of user code changes
-// them through an Editor, and Set.Take turns the changes into records. In memory, a Set holds all entries.
-// With a Store it holds only the uncommitted ones.
+// A key's collections are a Set. A call of user code changes them through an Editor, a Journal undoes that, and Set.Take
+// turns the changes into records. In memory, a Set holds all entries. With a Store it holds only the uncommitted ones.
 package entries
 
 import (
@@ -35,7 +34,14 @@ type Row struct {
 type value struct {
 	data []byte // nil if the entry is deleted
 	tag  string
-	new  bool // only this uncommitted change has the entry, so deleting it needs no tombstone
+}
+
+// change is the value of an entry that has changed since the last Take.
+type change struct {
+	value
+	decoded  *Decoded // may be nil
+	revision uint32   // of decoded, when the change was made
+	new      bool     // only this change has the entry, so deleting it needs no tombstone
 }
 
 // entryBytes estimates the memory of a changed entry beyond its key and value.
@@ -46,7 +52,7 @@ const entryBytes = 160
 type collection struct {
 	format.Collection
 	written      bool // Take has returned a record of this generation, or it was recovered
-	changed      ordered.Map[value]
+	changed      ordered.Map[change]
 	changedBytes int
 	inFlight     []*layer           // with a Store: the results of Take, until they are pruned
 	base         ordered.Map[value] // without a Store: the live entries as of the last Take
@@ -59,11 +65,15 @@ type layer struct {
 	committed bool
 }
 
-// Set is the collections of one key. It is immutable, and nil is the empty set.
+// Set is the collections of one key. nil is the empty set. Only the result of an Editor can be modified, and only
+// by Journal.Edit. Other sets are immutable.
 type Set struct {
-	collections []collection // may include empty ones whose tombstones are not written yet
-	dropped     []Garbage    // their cleanup records are not written yet
+	collections []collection  // may include empty ones whose tombstones are not written yet
+	dropped     []Garbage     // their cleanup records are not written yet
+	batch       ordered.Batch // of the changed entries; zero if the set is immutable
 }
+
+func (s *Set) isMutable() bool { return s != nil && s.batch != 0 }
 
 // Unwritten names a collection that stays in memory: Take returns no records for it. No flow.Map can have this name.
 const Unwritten = "flow:unwritten"
@@ -112,11 +122,12 @@ func (s *Set) Generation(name string) uint64 {
 	return 0
 }
 
+// clone returns an immutable copy, which is valid until s is modified.
 func (s *Set) clone() *Set {
 	if s == nil {
 		return new(Set)
 	}
-	return &Set{slices.Clone(s.collections), slices.Clip(s.dropped)}
+	return &Set{collections: slices.Clone(s.collections), dropped: slices.Clip(s.dropped)}
 }
 
 // drop removes the non-empty collections that match, without visiting their entries. It modifies s.
@@ -170,10 +181,10 @@ type Write struct {
 const maxStoredLow = 48
 
 // Take returns the records for the changes since the last Take. It returns nil for a nil set. stored says
-// whether the flow has a Store.
-func (s *Set) Take(key string, stored bool) *Write {
+// whether the flow has a Store. Errors come from encoding a Decoded value.
+func (s *Set) Take(key string, stored bool) (*Write, error) {
 	if s == nil {
-		return nil
+		return nil, nil
 	}
 	w := &Write{Garbage: s.dropped}
 	next := make([]collection, 0, len(s.collections))
@@ -183,7 +194,9 @@ func (s *Set) Take(key string, stored bool) *Write {
 			continue
 		}
 		if c.changed.Len() > 0 {
-			w.addChanges(key, &c, stored)
+			if err := w.addChanges(key, &c, stored); err != nil {
+				return nil, err
+			}
 		}
 		if c.Len > 0 {
 			head := c.Collection
@@ -197,7 +210,7 @@ func (s *Set) Take(key string, stored bool) *Write {
 	if len(next) > 0 {
 		w.Next = &Set{collections: next}
 	}
-	return w
+	return w, nil
 }
 
 var (
@@ -210,13 +223,22 @@ func record(key, value []byte, headers []kgo.RecordHeader) persistence.Snapshot 
 }
 
 // addChanges adds a record for each changed entry, and moves the changes down in c.
-func (w *Write) addChanges(key string, c *collection, stored bool) {
-	id, batch := c.id(key), ordered.Batch(0)
-	if c.changed.Len() > 1 {
-		batch = ordered.NewBatch()
+func (w *Write) addChanges(key string, c *collection, stored bool) error {
+	id, batch := c.id(key), ordered.NewBatch()
+	below := &c.base
+	if stored {
+		l := &layer{bytes: c.changedBytes}
+		below = &l.entries
+		c.inFlight = append(uncommitted(c.inFlight), l)
+		w.layers = append(w.layers, l)
 	}
+	w.Records = slices.Grow(w.Records, c.changed.Len())
 	var tagged []kgo.RecordHeader
-	for subkey, v := range c.changed.From("") {
+	for subkey, change := range c.changed.From("") {
+		v, err := change.encoded()
+		if err != nil {
+			return err
+		}
 		headers := entryTombstone
 		if v.data != nil {
 			if tagged == nil || string(tagged[1].Value) != v.tag {
@@ -225,19 +247,15 @@ func (w *Write) addChanges(key string, c *collection, stored bool) {
 			headers = tagged
 		}
 		w.Records = append(w.Records, record(id.EntryKey(subkey), v.data, headers))
-		switch {
-		case stored:
-		case v.data == nil:
-			c.base = c.base.Without(batch, subkey)
-		default:
-			c.base = c.base.With(batch, subkey, v)
+		if v.data == nil && !stored {
+			*below = below.Without(batch, subkey)
+		} else {
+			*below = below.With(batch, subkey, v)
 		}
 	}
-	if stored {
-		l := &layer{entries: c.changed, bytes: c.changedBytes}
-		c.inFlight, w.layers = append(uncommitted(c.inFlight), l), append(w.layers, l)
-	}
-	c.written, c.changed, c.changedBytes = true, ordered.Map[value]{}, 0
+	c.written = true
+	c.changed, c.changedBytes = ordered.Map[change]{}, 0
+	return nil
 }
 
 // uncommitted returns the layers that are not committed, without spare capacity. Layers commit in order, so

@@ -29,16 +29,16 @@ const maxPartBytes = 8 << 10
 // Add stores an event of the given key. Among events of the same time, those with a lower rank come first. Add retains
 // no memory of the record. Errors come from the editor's store.
 func Add(editor *entries.Editor, key string, event Event, rank int) error {
-	subkey := appendSubkey(make([]byte, 0, 64), event, rank)
+	first := string(appendSubkey(make([]byte, 0, 128), event, rank))
 	for { // the subkey is taken only if ranks or partitions have changed
-		if _, taken, err := editor.Get(format.WaitingCollection, string(subkey)); err != nil {
+		if _, taken, err := editor.Get(format.WaitingCollection, first); err != nil {
 			return err
 		} else if !taken {
 			break
 		}
-		subkey = append(subkey, 1)
+		first += "\x01"
 	}
-	data, first := encodeRecord(event.Record, key), string(subkey)
+	data := encodeRecord(event.Record, key)
 	for part := 0; len(data) > 0; part++ {
 		n := min(len(data), maxPartBytes)
 		if err := editor.Put(format.WaitingCollection, entries.Row{Subkey: partSubkey(first, part), Value: data[:n:n], Tag: format.WaitingTag}); err != nil {
@@ -59,7 +59,7 @@ func Take(editor *entries.Editor, key string) (event Event, next int64, err erro
 	}
 	var data []byte
 	first := row.Subkey
-	for part := 0; ok && row.Subkey == partSubkey(first, part); part++ {
+	for part := 0; ok && strings.HasPrefix(row.Subkey, first) && row.Subkey == partSubkey(first, part); part++ {
 		data = append(data, row.Value...)
 		if err = editor.Put(format.WaitingCollection, entries.Row{Subkey: row.Subkey}); err == nil {
 			row, ok, err = cursor.Next()
