@@ -149,7 +149,7 @@ func (c *Core) takeWrite(ch *change) (pendingWrite, error) {
 	}
 	c.buffer.markInFlight(ch)
 	if e.Sequence != nil && len(c.spec.Links) > 0 {
-		snapshot.Headers = append(slices.Clip(snapshot.Headers), kgo.RecordHeader{Key: format.FlowSequence, Value: e.Sequence.Bytes()})
+		snapshot.Headers = append(snapshot.Headers, kgo.RecordHeader{Key: format.FlowSequence, Value: e.Sequence.Bytes()})
 	}
 	collections := c.Store.CollectionsOf(e)
 	ch.manyTimers = collections.Len(entries.Unwritten) > 0
@@ -160,7 +160,7 @@ func (c *Core) takeWrite(ch *change) (pendingWrite, error) {
 	if changes != nil {
 		c.Store.SetCollections(e, changes.Next)
 		if changes.Header != nil {
-			snapshot.Headers = append(slices.Clip(snapshot.Headers), kgo.RecordHeader{Key: format.FlowCollections, Value: changes.Header})
+			snapshot.Headers = append(snapshot.Headers, kgo.RecordHeader{Key: format.FlowCollections, Value: changes.Header})
 		}
 	}
 	c.Cache.BeginWrite(e, len(snapshot.Value), ch.readOnly)

@@ -79,12 +79,13 @@ func (t *Transaction) Garbage() (all []entries.Garbage) {
 // Batch returns the records to commit. done has the last offset of each input at t.Through. The outputs are those of
 // the keys, then the driver's, then the standalone dead letters.
 func (t *Transaction) Batch(done []int64) persistence.Batch {
-	n, _ := t.Size()
+	n, records := t.Size()
+	records += len(t.writes) + len(t.Cleanup)
 	n += len(t.Outputs) + len(t.deadLetters)
-	b := persistence.Batch{Snapshots: make([]persistence.Snapshot, 0, len(t.writes)), Outputs: make([]*kgo.Record, 0, n)}
+	b := persistence.Batch{Snapshots: make([]persistence.Snapshot, 0, records), Outputs: make([]*kgo.Record, 0, n)}
 	committed := keystate.SourceOffsets(nil).RaisedTo(t.env.Inputs, done)
 	header := committed.Header() // shared by most snapshots
-	t.snapshotWrites = t.snapshotWrites[:0]
+	t.snapshotWrites = make([]int, 0, records)
 	for i, write := range t.writes {
 		b.Outputs = append(b.Outputs, write.change.outputs...)
 		b.Events = append(b.Events, write.change.traceContexts...)

@@ -201,7 +201,8 @@ func (s *Set) Take(key string, stored bool) (*Write, error) {
 		if c.Len > 0 {
 			head := c.Collection
 			head.Low = head.Low[:min(len(head.Low), maxStoredLow)]
-			w.Header, next = format.AppendCollection(w.Header, head), append(next, c)
+			w.Header = format.AppendCollection(slices.Grow(w.Header, 32+len(head.Name)+2*len(head.Low)), head)
+			next = append(next, c)
 		}
 	}
 	for _, g := range s.dropped {

@@ -61,7 +61,7 @@ func (s *Store) Snapshot(key string, e *Entry, known *Encoded) (snapshot persist
 	if snapshot.Value == nil {
 		snapshot.Value = []byte{} // nil would delete the key
 	}
-	snapshot.Headers = sc.headers
+	snapshot.Headers = slices.Clip(sc.headers) // the caller may append
 	if known.Version != sc.Untyped.Version() {
 		snapshot.Headers = []kgo.RecordHeader{{Key: format.FlowCodec, Value: codecs.Tag(sc.Untyped, known.Version)}}
 	}
@@ -73,7 +73,7 @@ func (s *Store) Snapshot(key string, e *Entry, known *Encoded) (snapshot persist
 
 // withTimers returns a copy of a snapshot's codec header, followed by the headers for the key's timers.
 func (sc *Codec) withTimers(codec []kgo.RecordHeader, timers []timer.Timer) []kgo.RecordHeader {
-	headers := append(slices.Clip(codec), kgo.RecordHeader{Key: format.FlowTimers, Value: timer.Format(timers)})
+	headers := append(make([]kgo.RecordHeader, 0, 4), codec[0], kgo.RecordHeader{Key: format.FlowTimers, Value: timer.Format(timers)})
 	if sc.timerDelay == nil {
 		return headers
 	}

@@ -49,10 +49,18 @@ func UserName(stored string) string {
 	return stored
 }
 
-// With returns a sorted copy of timers in which the named timer is set, or removed if at is 0.
+// With returns the sorted timers in which the named timer is set, or removed if at is 0.
 // The original is not modified, because a checkpoint may share it.
 func With(timers []Timer, name string, at int64) []Timer {
-	all := make([]Timer, 0, len(timers)+1)
+	old := DueAt(timers, name)
+	if old == at && at != 0 {
+		return timers
+	}
+	size := len(timers)
+	if old == 0 {
+		size++
+	}
+	all := make([]Timer, 0, size)
 	for _, t := range timers {
 		if t.Name != name {
 			all = append(all, t)

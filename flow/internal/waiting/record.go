@@ -2,9 +2,12 @@ package waiting
 
 import (
 	"encoding/binary"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 // Lengths that stand for a field instead of preceding it.
@@ -70,11 +73,23 @@ func decodeRecord(data []byte, key string) *kgo.Record {
 	r := &kgo.Record{Partition: int32(number()), Offset: number(), Timestamp: time.UnixMilli(number())}
 	headers := number()
 	r.Topic, r.Key, r.Value = string(field()), field(), field()
+	r.Headers = slices.Grow(r.Headers, int(min(max(headers, 0), int64(len(data)))))
 	for ; headers > 0 && !malformed; headers-- {
-		r.Headers = append(r.Headers, kgo.RecordHeader{Key: string(field()), Value: field()})
+		r.Headers = append(r.Headers, kgo.RecordHeader{Key: headerKey(field()), Value: field()})
 	}
 	if malformed || len(data) > 0 {
 		return nil
 	}
 	return r
+}
+
+// headerKey converts a key to a string, without an allocation for those that every event from a link has.
+func headerKey(key []byte) string {
+	switch string(key) {
+	case format.FlowRekeyed:
+		return format.FlowRekeyed
+	case format.FlowOrder:
+		return format.FlowOrder
+	}
+	return string(key)
 }
