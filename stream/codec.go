@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -79,17 +80,13 @@ var plainJSON codecInfo = flow.JSON[any](1)
 
 // defaultValueCodec is eraseCodec(flow.JSON[T](1)) for the type t.
 func defaultValueCodec(t reflect.Type) *valueCodec {
-	with := func(j jobstep.JSON) *valueCodec {
-		decode := func(data []byte, _ int) (any, error) {
-			value := reflect.New(t)
-			err := j.Unmarshal(data, value.Interface())
-			return value.Elem().Interface(), err
-		}
+	with := func(j jobstep.JSON, newValue func([]byte) (any, error)) *valueCodec {
+		decode := func(data []byte, _ int) (any, error) { return newValue(data) }
 		return &valueCodec{codecInfo: plainJSON, valueType: t, newest: 1, encode: j.Marshal, decode: decode}
 	}
 	external, stored := exactjson.For(t)
-	codec := with(external)
-	codec.stored = with(stored)
+	codec := with(external, external.Decode)
+	codec.stored = with(stored, stored.Decode)
 	return codec
 }
 
@@ -118,6 +115,7 @@ type linkValues struct {
 	codec *valueCodec
 	// encodeDecoded encodes a value whose source bytes are known. It is nil if the link cannot use them.
 	encodeDecoded func(value any, original []byte) ([]byte, error)
+	ownsEncoded   bool // no function of the user's returns the encoded bytes, so they may be changed
 }
 
 func newLinkValues(codec *valueCodec) linkValues {
@@ -126,6 +124,7 @@ func newLinkValues(codec *valueCodec) linkValues {
 	switch {
 	case codec.stored != nil && codec.Version() == codec.newest:
 		l.encodeDecoded = stored.MarshalDecoded
+		l.ownsEncoded = true
 	case codec.ID() == plainJSON.ID():
 		l.codec = l.codec.checkingUTF8()
 	}
@@ -153,11 +152,15 @@ func (l linkValues) encode(value any, original []byte) (data []byte, err error) 
 	default:
 		data, err = l.codec.encode(value)
 	}
-	encoded := make([]byte, 0, 2+len(data))
+	prefix := make([]byte, 0, 1+binary.MaxVarintLen64)
 	if data == nil {
-		encoded = append(encoded, 0)
+		prefix = append(prefix, 0)
 	}
-	return append(binary.AppendUvarint(encoded, uint64(l.codec.Version())), data...), err
+	prefix = binary.AppendUvarint(prefix, uint64(l.codec.Version()))
+	if l.ownsEncoded && len(prefix) <= cap(data)-len(data) {
+		return slices.Insert(data, 0, prefix...), err
+	}
+	return slices.Concat(prefix, data), err
 }
 
 // encodeVerbatim retries an encode that has failed with cause. It keeps invalid UTF-8, which release 0.4 replaces when it reads it.

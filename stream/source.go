@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"reflect"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -89,17 +90,32 @@ func (j *Job) from(source *source, t reflect.Type) untyped {
 	s.results.sourceCodec = source.codec
 	j.knownCodecs = append(j.knownCodecs, source.codec)
 	s.build = func(layout Step) (program, error) {
-		spec := flow.Spec[[]byte]{Codec: flow.Bytes(), LinkDelay: source.grace}
+		spec := flow.Spec[struct{}]{Codec: noState, LinkDelay: source.grace}
 		foldRecords(s, &spec, s.forward)
 		return newProgram(s, layout, spec)
 	}
 	return untyped{usage: j.newUsage("From"), branches: []*branch{s.results}, codec: source.codec, direct: s.direct}
 }
 
+// noState stores what flow.Bytes stores for an empty state. With a state of that type, Emit would copy each value.
+var noState = flow.NewCodec(flow.Bytes().ID(), 1, func(struct{}) ([]byte, error) { return nil, nil }, func([]byte) (struct{}, error) { return struct{}{}, nil })
+
+// forwardCalls has calls that are zero, apart from the capacity of their records.
+var forwardCalls = sync.Pool{New: func() any { return new(call) }}
+
+func recycleCall(c *call) {
+	clear(c.records)
+	*c = call{records: c.records[:0]}
+	forwardCalls.Put(c)
+}
+
 // forward is the fold of a source's step. It passes a record to the outputs, and to the links whose steps take it.
 func (s *step) forward(_ context.Context, k stepKey, record *kgo.Record, a arrival, times jobstep.Times) error {
 	k.Unchanged()
-	c := call{step: s, original: record.Value, timestamp: utc(times.Own), linkTime: utc(a.own), shift: a.shift, redriven: a.leniency == redriven, excluded: s.refusingLinks(a)}
+	c := forwardCalls.Get().(*call)
+	defer recycleCall(c)
+	*c = call{step: s, records: c.records, original: record.Value, timestamp: utc(times.Own), linkTime: utc(a.own),
+		shift: a.shift, redriven: a.leniency == redriven, excluded: s.refusingLinks(a)}
 	if c.excluded != nil {
 		k.Emit(jobstep.Bundle(s.lateEvent(times, c.excluded)))
 		if len(c.excluded) == len(s.results.consumers) {
@@ -107,8 +123,11 @@ func (s *step) forward(_ context.Context, k stepKey, record *kgo.Record, a arriv
 		}
 	}
 	e, _, err := s.source.read(record, c.timestamp)
+	if decoded, ok := record.Context.(*decodedContext); ok { // the outputs inherit it, and would keep the value until they commit
+		decoded.valueType, decoded.value = nil, nil
+	}
 	if err == nil {
-		err = s.results.push(&c, e)
+		err = s.results.push(c, e)
 	}
 	if !s.job.config.DeadLetters {
 		k.Emit(c.records...)

@@ -60,8 +60,11 @@ type Rekeyed struct {
 }
 
 // Bytes returns EVENT_TIME,SOURCE_TIME.
-func (r Rekeyed) Bytes() []byte {
-	return strconv.AppendInt(append(strconv.AppendInt(make([]byte, 0, 27), r.EventTime, 10), ','), r.SourceTime, 10)
+func (r Rekeyed) Bytes() []byte { return r.Append(make([]byte, 0, 27)) }
+
+// Append appends the result of Bytes.
+func (r Rekeyed) Append(to []byte) []byte {
+	return strconv.AppendInt(append(strconv.AppendInt(to, r.EventTime, 10), ','), r.SourceTime, 10)
 }
 
 // ParseRekeyed parses the result of Rekeyed.Bytes.

@@ -190,7 +190,8 @@ func (c *Call) foldOnce(ctx context.Context, k *Key) error {
 		k.outputs = append(k.outputs, t.Forwarded)
 		return nil
 	}
-	event := t.userEvent(c.env.links != nil)
+	isSource := c.env.Spec.Step != nil && c.env.Spec.Step.HasOneKey // its fold assigns to no field of the event
+	event := t.userEvent(c.env.links != nil && !isSource)
 	if c.env.RollbackEnabled {
 		event = CloneRecord(event)
 	}

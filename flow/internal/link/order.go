@@ -75,7 +75,10 @@ func (o Order) Output(index int) Order { return appendNumber(o.bounded(), uint64
 
 // bounded returns a copy of at most maxCauseBytes, with room for an index.
 func (o Order) bounded() Order {
-	out := make(Order, 0, min(len(o), maxCauseBytes)+3)
+	return o.appendBounded(make(Order, 0, min(len(o), maxCauseBytes)+3))
+}
+
+func (o Order) appendBounded(out Order) Order {
 	if len(o) > maxCauseBytes {
 		return appendHash(append(out, o[:maxCauseBytes-8]...), o)
 	}

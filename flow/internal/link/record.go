@@ -29,6 +29,7 @@ type Outputs struct {
 	Links    []string
 	Reserved []string // links that receive only rekeyed events
 	Delay    int64    // how far an output's time may be before that of its call
+	InPlace  bool     // each output is a new record that its emitter does not use again, so Stamp changes it instead of a copy
 }
 
 // IsLink reports whether r is for a link. It fails if r may not be emitted.
@@ -58,19 +59,42 @@ func (o *Outputs) Stamp(r *kgo.Record, c Call, index int) (*kgo.Record, error) {
 			"at most %v is allowed, so use a later timestamp or none, or raise a flow's Spec.LinkDelay",
 			r.Topic, r.Timestamp.UTC().Format(time.RFC3339Nano), time.UnixMilli(c.Time).Sub(time.UnixMilli(at)), time.Duration(o.Delay)*time.Millisecond)
 	}
-	return Record(r, format.Rekeyed{EventTime: at, SourceTime: c.Now - o.Delay}, c.Order.Output(index)), nil
+	if !o.InPlace {
+		r = copyOutput(r)
+	}
+	h := new(headerMemory)
+	h.stamp(r, format.Rekeyed{EventTime: at, SourceTime: c.Now - o.Delay}, appendNumber(c.Order.appendBounded(h.order[:0]), uint64(index)))
+	return r, nil
 }
 
 // Record returns a copy of r with the headers of a link. order may be nil. The copy has no timestamp, so that it gets
 // the time of producing, and retention does not delete a backlog at once.
 func Record(r *kgo.Record, times format.Rekeyed, order Order) *kgo.Record {
+	r = copyOutput(r)
+	new(headerMemory).stamp(r, times, order)
+	return r
+}
+
+func copyOutput(r *kgo.Record) *kgo.Record {
+	return &kgo.Record{Topic: r.Topic, Partition: r.Partition, Key: r.Key, Value: r.Value, Headers: r.Headers, Context: r.Context}
+}
+
+// headerMemory holds the headers of a typical event in one allocation.
+type headerMemory struct {
+	headers [2]kgo.RecordHeader
+	times   [27]byte
+	order   [21]byte
+}
+
+// stamp replaces the headers of r, and removes its timestamp.
+func (h *headerMemory) stamp(r *kgo.Record, times format.Rekeyed, order Order) {
 	times.SourceTime = max(times.SourceTime, times.EventTime)
-	headers := appendUserHeaders(make([]kgo.RecordHeader, 0, len(r.Headers)+2), r.Headers)
-	headers = append(headers, kgo.RecordHeader{Key: format.FlowRekeyed, Value: times.Bytes()})
+	headers := appendUserHeaders(slices.Grow(h.headers[:0], len(r.Headers)+2), r.Headers)
+	headers = append(headers, kgo.RecordHeader{Key: format.FlowRekeyed, Value: times.Append(h.times[:0])})
 	if order != nil {
 		headers = append(headers, kgo.RecordHeader{Key: format.FlowOrder, Value: order})
 	}
-	return &kgo.Record{Topic: r.Topic, Partition: r.Partition, Key: r.Key, Value: r.Value, Headers: headers, Context: r.Context}
+	r.Headers, r.Timestamp = headers, time.Time{}
 }
 
 // IsEvent reports whether r is an event from a link.

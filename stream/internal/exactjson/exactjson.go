@@ -88,6 +88,24 @@ func (e External) Unmarshal(data []byte, target any) error {
 	return nil
 }
 
+// Decode is like Unmarshal, but returns the value.
+func (e External) Decode(data []byte) (any, error) { return decode(e.root, data, e.Unmarshal) }
+
+// Decode is like Unmarshal, but returns the value.
+func (s Stored) Decode(data []byte) (any, error) { return decode(s.root, data, s.Unmarshal) }
+
+func decode(root *node, data []byte, unmarshal func([]byte, any) error) (any, error) {
+	target := root.targets.Get()
+	err := unmarshal(data, target)
+	v := reflect.ValueOf(target).Elem()
+	value := v.Interface() // a copy
+	if root.isPlain {      // so no method of the user's has kept the pointer
+		v.SetZero()
+		root.targets.Put(target)
+	}
+	return value, err
+}
+
 // normalize returns a document that Stored.Unmarshal reads as External.Unmarshal reads data, or nil if there is none.
 func normalize(data []byte, root *node) []byte {
 	data = bytes.TrimPrefix(data, byteOrderMark)

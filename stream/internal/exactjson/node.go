@@ -36,7 +36,9 @@ type node struct {
 	isOpaque  bool           // a struct with only unexported fields
 	isPlain   bool           // every value survives, apart from invalid UTF-8 and omitted fields
 
-	quick *quickjson.Decoder // may be nil
+	// Only the results of nodeOf have these.
+	quick   *quickjson.Decoder // may be nil
+	targets *sync.Pool         // of pointers to zero values
 }
 
 // Kind saves the scanner a dynamic call.
@@ -62,6 +64,7 @@ func nodeOf(t reflect.Type) *node {
 		n.isPlain = !n.needsChecks(map[*node]bool{})
 	}
 	root.quick = quickjson.For(t)
+	root.targets = &sync.Pool{New: func() any { return reflect.New(t).Interface() }}
 	nodes.Store(t, root)
 	return root
 }
