@@ -100,7 +100,7 @@ func (c *cursor) observe(rows []*row, ended []int64) {
 }
 
 // read reads the outbox and moves the cursor. After an error, the cursor must be replaced.
-func (c *cursor) read(ctx context.Context, db *database, maxRows, maxBytes int) (outboxState, error) {
+func (c *cursor) read(ctx context.Context, db *database, want selection) (outboxState, error) {
 	s := c.scan()
 	if !c.isBlind && c.drawn > max(c.floor, 0)+cursorStep {
 		switch current, err := db.readInserters(ctx); {
@@ -121,13 +121,13 @@ func (c *cursor) read(ctx context.Context, db *database, maxRows, maxBytes int) 
 	if isSweep {
 		s.from = math.MinInt64
 	}
-	state, err := db.readOutbox(ctx, s, c.relayRow, maxRows, maxBytes)
+	state, err := db.readOutbox(ctx, s, c.relayRow, want)
 	if isSweep { // sweeps get 1% of the time
 		c.nextSweep = time.Now().Add(min(max(100*time.Since(start), time.Second), time.Minute))
 	}
 	if err == nil && planned.isContradicted(state.rows, state.ended) {
 		*c = newCursor()
-		return c.read(ctx, db, maxRows, maxBytes)
+		return c.read(ctx, db, want)
 	}
 	c.observe(state.rows, state.ended)
 	c.relayRow = state.relayRow

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -88,6 +89,20 @@ type row struct {
 	seq     int64
 	record  kgo.Record
 	hasNext bool // the query has seen a later row
+
+	idText [36]byte // these two save allocations for record.Headers
+	header [1]kgo.RecordHeader
+}
+
+// setHeaders sets the record's headers from the column of that name, and adds idHeader.
+func (r *row) setHeaders(column [][]byte) {
+	headers := slices.Grow(r.header[:0], len(column)/2+1)
+	for pair := range slices.Chunk(column, 2) {
+		if string(pair[0]) != idHeader { // copied from an event that came through an outbox
+			headers = append(headers, kgo.RecordHeader{Key: string(pair[0]), Value: pair[len(pair)-1]})
+		}
+	}
+	r.record.Headers = append(headers, kgo.RecordHeader{Key: idHeader, Value: append(r.idText[:0], r.id.String()...)})
 }
 
 // waitingRows selects the first $1 rows, as far as they fit into $2 bytes, and at least one. It starts at $3, or at the lowest
@@ -127,42 +142,66 @@ type outboxState struct {
 	relayRow  pgtype.Text   // the ctid of the relay's row
 }
 
+// selection says which of the waiting rows to read.
+type selection struct {
+	maxRows, maxBytes int
+	except            []pgtype.UUID
+}
+
+// selectOutbox returns the relay's row in the first five columns, and each waiting row in the others. $6 is a hint at the former's ctid.
+const selectOutbox = `WITH ended AS (SELECT * FROM unnest($4::bigint[], $5::bigint[]) AS inserters (xid, floor) WHERE txid_visible_in_snapshot(xid, txid_current_snapshot())),
+	r AS (SELECT ctid::text AS place, * FROM "persistence".relay WHERE ctid = $6::text::tid UNION ALL SELECT ctid::text, * FROM "persistence".relay WHERE only_row LIMIT 1)
+	SELECT r.publisher, r.id, r.batch, (SELECT array_agg(xid) FROM ended), r.place, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM r
+	UNION ALL SELECT NULL, NULL, NULL, NULL, NULL, id, seq, topic, partition, key, value, headers, timestamp,
+		date_part('epoch', statement_timestamp() - enqueued_at), has_next FROM (` + waitingRows + `) o`
+
+// selectOutboxExcept is selectOutbox without the rows whose IDs are in $7. A lower limit of seq would also skip rows that have
+// committed late, and their successors would overtake them.
+var selectOutboxExcept = strings.Replace(selectOutbox, "error IS NULL", "error IS NULL AND id NOT IN (SELECT unnest($7::uuid[]))", 1)
+
 // readOutbox returns the database's batch number and the waiting rows, from one snapshot of the database. relayRow is a hint.
-func (db *database) readOutbox(ctx context.Context, start scan, relayRow pgtype.Text, maxRows, maxBytes int) (outboxState, error) {
+func (db *database) readOutbox(ctx context.Context, start scan, relayRow pgtype.Text, want selection) (outboxState, error) {
 	s := outboxState{batch: -1}
+	query, args := selectOutbox, []any{want.maxRows, want.maxBytes, start.from, start.xids, start.floors, relayRow}
+	if len(want.except) > 0 {
+		query, args = selectOutboxExcept, append(args, want.except)
+	}
 	var b pgx.Batch
 	b.Queue(useIndexes)
 	requirePrimary(&b)
-	b.Queue(db.schema.sql(`WITH ended AS (SELECT * FROM unnest($4::bigint[], $5::bigint[]) AS inserters (xid, floor) WHERE txid_visible_in_snapshot(xid, txid_current_snapshot())),
-		r AS (SELECT ctid::text AS place, * FROM "persistence".relay WHERE ctid = $6::text::tid UNION ALL SELECT ctid::text, * FROM "persistence".relay WHERE only_row LIMIT 1)
-		SELECT r.publisher, r.id, r.batch, o.id, coalesce(o.seq, 0), coalesce(o.topic, ''), coalesce(o.partition, 0), o.key, o.value, o.headers, o.timestamp,
-		coalesce(date_part('epoch', statement_timestamp() - o.enqueued_at), 0), coalesce(o.has_next, false), (SELECT array_agg(xid) FROM ended), r.place
-		FROM r LEFT JOIN (`+waitingRows+`) o ON true`), maxRows, maxBytes, start.from, start.xids, start.floors, relayRow).Query(func(rows pgx.Rows) error {
-		var next row
-		var headers [][]byte
-		var timestamp pgtype.Timestamptz
-		var seconds float64
-		r := &next.record
-		_, err := pgx.ForEachRow(rows, []any{&s.publisher, &s.id, &s.batch, &next.id, &next.seq, &r.Topic, &r.Partition, &r.Key, &r.Value, &headers, &timestamp, &seconds, &next.hasNext, &s.ended, &s.relayRow}, func() error {
-			if !next.id.Valid {
-				return nil
-			}
-			r.Timestamp, r.Headers = timestamp.Time, make([]kgo.RecordHeader, 0, len(headers)/2+1)
-			for pair := range slices.Chunk(headers, 2) {
-				if string(pair[0]) != idHeader { // copied from an event that came through an outbox
-					r.Headers = append(r.Headers, kgo.RecordHeader{Key: string(pair[0]), Value: pair[len(pair)-1]})
-				}
-			}
-			r.Headers = append(r.Headers, kgo.RecordHeader{Key: idHeader, Value: []byte(next.id.String())})
-			s.rows, s.waited = append(s.rows, new(next)), max(s.waited, time.Duration(seconds*float64(time.Second)))
-			return nil
-		})
-		return err
-	})
+	b.Queue(db.schema.sql(query), args...).Query(s.scan)
 	err := db.send(ctx, &b)
 	slices.SortFunc(s.rows, func(a, b *row) int { return cmp.Compare(a.seq, b.seq) }) // cheaper here than in the query
-	s.isFull = len(s.rows) == maxRows || len(s.rows) > 0 && s.rows[len(s.rows)-1].hasNext
+	s.isFull = len(s.rows) == want.maxRows || len(s.rows) > 0 && s.rows[len(s.rows)-1].hasNext
 	return s, err
+}
+
+// scan reads the result of selectOutbox.
+func (s *outboxState) scan(rows pgx.Rows) error {
+	var next row
+	var headers [][]byte
+	var timestamp pgtype.Timestamptz
+	var seconds float64
+	r := &next.record
+	waiting := []any{5: &next.id, &next.seq, &r.Topic, &r.Partition, &r.Key, &r.Value, &headers, &timestamp, &seconds, &next.hasNext}
+	relay := make([]any, len(waiting)) // Scan skips the columns without a destination
+	copy(relay, []any{&s.publisher, &s.id, &s.batch, &s.ended, &s.relayRow})
+	for rows.Next() {
+		if hasBatch := rows.RawValues()[2] != nil; hasBatch {
+			if err := rows.Scan(relay...); err != nil {
+				return err
+			}
+			continue
+		}
+		if err := rows.Scan(waiting...); err != nil {
+			return err
+		}
+		r.Timestamp = timestamp.Time
+		added := new(next)
+		added.setHeaders(headers)
+		s.rows, s.waited = append(s.rows, added), max(s.waited, time.Duration(seconds*float64(time.Second)))
+	}
+	return rows.Err()
 }
 
 // deletePublished deletes the rows of a batch and moves the database's batch number to it, if that is the preceding one. If the

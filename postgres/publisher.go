@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgtype"
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
 )
@@ -19,7 +20,7 @@ import (
 // publisher is the relay during one ownership.
 //
 // Kafka numbers the batches, and the database follows. Rows are published only if they were read together with the number of
-// Kafka's last batch, which proves that all published rows had been deleted. Kafka's fence excludes other publishers.
+// Kafka's last batch, which proves that all published rows had been deleted, or by a readAhead. Kafka's fence excludes other publishers.
 type publisher struct {
 	*Relay
 	p     *persistence.Partition
@@ -30,6 +31,8 @@ type publisher struct {
 	receipts    receipts
 	first, last int64 // see receipts.span
 	cursor      cursor
+	ahead       *readAhead // the result of the next read; may be nil
+	fitting     int        // the rows of the last batch if it was full, or else 0
 }
 
 // recover reads the series and its receipts.
@@ -92,7 +95,10 @@ func (o *publisher) serve(ctx context.Context) error {
 		case len(state.rows) == 0:
 			pause = cmp.Or(o.PollInterval, 20*time.Millisecond)
 		default:
-			if err := o.publish(ctx, state.rows); err != nil {
+			if o.fitting = 0; state.isFull {
+				o.fitting = len(state.rows)
+			}
+			if err := o.publish(ctx, state.rows, state.isFull); err != nil {
 				return err
 			}
 			if !state.isFull {
@@ -104,8 +110,13 @@ func (o *publisher) serve(ctx context.Context) error {
 
 // read reads the outbox. If the snapshot topic has no series, or the database no publisher, it first introduces them to each other.
 func (o *publisher) read(ctx context.Context) (outboxState, error) {
+	ahead := o.ahead
+	if o.ahead = nil; ahead.isFresh() {
+		o.cursor = ahead.cursor
+		return ahead.state, nil
+	}
 	for {
-		state, err := o.cursor.read(ctx, o.db, cmp.Or(o.MaxBatch, 1000), cmp.Or(o.MaxBytes, 4<<20))
+		state, err := o.cursor.read(ctx, o.db, o.selection(nil))
 		if err != nil || state.batch != o.last { // the sequence may have gone back
 			o.cursor = newCursor()
 		}
@@ -127,6 +138,16 @@ func (o *publisher) read(ctx context.Context) (outboxState, error) {
 			return state, err
 		}
 	}
+}
+
+// selection returns the limits of the next batch. The database measures as many rows as it may return, so a backlog of large
+// rows gets a lower limit.
+func (o *publisher) selection(except []pgtype.UUID) selection {
+	s := selection{maxRows: cmp.Or(o.MaxBatch, defaultRelayBatch), maxBytes: cmp.Or(o.MaxBytes, 4<<20), except: except}
+	if o.fitting > 0 {
+		s.maxRows = min(s.maxRows, max(2*o.fitting, 1000))
+	}
+	return s
 }
 
 func (o *publisher) retention() time.Duration { return cmp.Or(o.Retention, time.Hour) }
@@ -224,10 +245,10 @@ func (o *publisher) holdError(batch int64, missing []pgtype.UUID) error {
 		errHeld, len(missing), batch, idHeader, missing[0], later-len(o.receipts[batch].ids), origins[outputMark]+origins[deadLetterMark], deadLetters, o.Schema.sql(`"persistence".relay`), o.last)
 }
 
-// publish commits rows and their receipt in one transaction, and then tries to delete them.
-func (o *publisher) publish(ctx context.Context, rows []*row) error {
-	var b persistence.Batch
-	next := receipt{published: time.Now()}
+// publish commits rows and their receipt in one transaction, and then tries to delete them. During a backlog it also reads ahead.
+func (o *publisher) publish(ctx context.Context, rows []*row, hasBacklog bool) (err error) {
+	b := persistence.Batch{Outputs: make([]*kgo.Record, 0, len(rows))}
+	next := receipt{published: time.Now(), ids: make([]pgtype.UUID, 0, len(rows))}
 	for _, r := range rows {
 		b.Outputs, next.ids = append(b.Outputs, &r.record), append(next.ids, r.id)
 	}
@@ -236,7 +257,12 @@ func (o *publisher) publish(ctx context.Context, rows []*row) error {
 	for expired := o.first; expired < first; expired++ {
 		b.Snapshots = append(b.Snapshots, persistence.NewSnapshot(nil, receiptKey(expired), nil))
 	}
-	err := o.apply(ctx, b)
+	var ahead *readAhead
+	if hasBacklog {
+		ahead = o.readDuring(ctx, next.ids, func() { err = o.apply(ctx, b) })
+	} else {
+		err = o.apply(ctx, b)
+	}
 	if refused, ok := errors.AsType[*persistence.RefusedError](err); ok && !slices.ContainsFunc(refused.Records, func(r persistence.RefusedRecord) bool { return r.Output < 0 }) {
 		return o.handleRefused(ctx, rows, refused.Records)
 	} else if errors.Is(err, kerr.UnknownTopicOrPartition) {
@@ -250,7 +276,9 @@ func (o *publisher) publish(ctx context.Context, rows []*row) error {
 	o.last++
 	o.cursor.relayRow, err = o.db.deleteInRange(ctx, o.name(), o.last, next.ids, rows[0].seq, rows[len(rows)-1].seq, o.cursor.relayRow)
 	if err == nil { // else the next read finds the database behind
-		next.ids = nil
+		if next.ids, o.ahead = nil, ahead; ahead != nil {
+			ahead.state.batch, ahead.cursor.relayRow = o.last, o.cursor.relayRow
+		}
 	}
 	o.receipts[o.last] = next
 	return nil
@@ -275,11 +303,11 @@ func (o *publisher) handleRefused(ctx context.Context, rows []*row, refused []pe
 	if r := refused[0]; !o.SetAside && rows[r.Output].id.Bytes[6] == deadLetterMark &&
 		isTooLarge(r.Err) && shortenDeadLetter(&rows[r.Output].record) {
 		o.p.Logger().Warn("a dead letter is too large, so it only refers to its event", "id", rows[r.Output].id.String(), "output", r.Topic)
-		return o.publish(ctx, rows[:r.Output+1])
+		return o.publish(ctx, rows[:r.Output+1], false)
 	}
 	outbox := o.Schema.sql(`"persistence".outbox`)
 	if r := refused[0]; !o.SetAside && r.Output > 0 {
-		return o.publish(ctx, rows[:r.Output])
+		return o.publish(ctx, rows[:r.Output], false)
 	} else if !o.SetAside {
 		return fmt.Errorf("postgres: cannot publish row %v: %w. Correct the row or the topic, or set the row aside: UPDATE %s SET error = 'refused' WHERE id = '%v'",
 			rows[0].id, &persistence.RefusedError{Records: refused[:1]}, outbox, rows[0].id)

@@ -20,7 +20,8 @@ type Relay struct {
 	Schema Schema
 
 	// MaxBatch and MaxBytes limit the rows of one Kafka transaction, and the size of their keys, values and headers. The defaults
-	// are 1,000 and 4 MiB, and MaxBatch is at most 50,000. A row that exceeds MaxBytes is published alone.
+	// are 5,000 and 4 MiB, and MaxBatch is at most 50,000. A row that exceeds MaxBytes is published alone. During a backlog, the relay
+	// has two batches in memory.
 	MaxBatch, MaxBytes int
 	// PollInterval is the pause after finding the outbox empty. The default is 20 ms.
 	PollInterval time.Duration
@@ -35,6 +36,8 @@ type Relay struct {
 	SetAside bool
 }
 
+const defaultRelayBatch = 5000
+
 // Run publishes the outbox. It blocks and shuts down like [persistence.Module.Run], and the caller must close m.
 //
 // m needs a snapshot topic for the receipts, and an input topic with one partition. That topic stays empty: whichever member
@@ -47,7 +50,7 @@ type Relay struct {
 func (r *Relay) Run(ctx context.Context, m *persistence.Module) error {
 	err := validateDatabase("Relay", r.Pool, r.Schema, r.Timeout)
 	if r.MaxBatch < 0 || r.MaxBatch > 50_000 {
-		err = errors.Join(err, fmt.Errorf("postgres: Relay.MaxBatch is %d; use 1 to 50000, or 0 for 1000", r.MaxBatch))
+		err = errors.Join(err, fmt.Errorf("postgres: Relay.MaxBatch is %d; use 1 to 50000, or 0 for %d", r.MaxBatch, defaultRelayBatch))
 	}
 	if r.MaxBytes < 0 || r.PollInterval < 0 || r.Retention < 0 {
 		err = errors.Join(err, fmt.Errorf("postgres: Relay.MaxBytes, PollInterval and Retention are %d, %v and %v; use positive values, or 0 for the defaults",

@@ -171,7 +171,7 @@ func TestRelayMovesItsCursorInEachExecMode(t *testing.T) {
 		f.beginEnqueue("open")
 		for _, mode := range relayExecModes {
 			f.fillOutbox(1001)
-			m := f.newMember(func(c *pgxpool.Config) { c.ConnConfig.DefaultQueryExecMode = mode }).runRelay(postgres.Relay{})
+			m := f.newMember(func(c *pgxpool.Config) { c.ConnConfig.DefaultQueryExecMode = mode }).runRelay(postgres.Relay{MaxBatch: 500})
 			m.awaitEmptyOutbox()
 			require.NoError(t, m.stop(), mode)
 		}
