@@ -20,30 +20,35 @@ type recordBuilder struct {
 	pooled      []*recordBlock // the first blocks, which came from recordBlocks
 }
 
-// blockRecords is the number of records allocated at a time. Most transactions need one block. A
-// large one sends its first records while later ones are being built.
-const blockRecords = 1024
+// blockRecords is the number of records allocated at a time. A large transaction sends its first records while later ones
+// are being built. Only full blocks are reused, so they are small.
+const blockRecords = 128
 
-type recordBlock [blockRecords]kgo.Record
+// recordBlock holds records, and the headers of those that are snapshots.
+type recordBlock struct {
+	records [blockRecords]kgo.Record
+	headers format.Headers
+}
 
 // recordBlocks holds blocks whose records are zero.
 var recordBlocks = sync.Pool{New: func() any { return new(recordBlock) }}
 
-// newBlock returns n zero records.
-func (b *recordBuilder) newBlock(n int) []kgo.Record {
+// newBlock returns n zero records, and the buffers for their headers if the block has any.
+func (b *recordBuilder) newBlock(n int) ([]kgo.Record, *format.Headers) {
 	if n < blockRecords || !b.g.ReuseRecords {
-		return make([]kgo.Record, n)
+		return make([]kgo.Record, n), nil
 	}
 	block := recordBlocks.Get().(*recordBlock)
 	b.pooled = append(b.pooled, block)
-	return block[:]
+	return block.records[:], &block.headers
 }
 
 // recycle frees the records, except probeRecord. Call it only after the commit, because errors refer to records.
 func (b *recordBuilder) recycle() {
 	for i, block := range b.pooled {
 		if i != int(b.probeIndex/blockRecords) {
-			clear(block[:])
+			clear(block.records[:])
+			block.headers.Reset()
 			recordBlocks.Put(block)
 		}
 	}
@@ -63,7 +68,7 @@ func (b *recordBuilder) all(yield func(*kgo.Record) bool) {
 	next := func() *kgo.Record {
 		if len(block) == 0 {
 			n := min(unallocated, blockRecords)
-			block, headers = b.newBlock(n), nil
+			block, headers = b.newBlock(n)
 			unallocated -= n
 		}
 		r := &block[0]

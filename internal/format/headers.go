@@ -42,6 +42,12 @@ func NewHeaders(snapshots int) *Headers {
 	return &Headers{all: make([]kgo.RecordHeader, 0, snapshots), text: make([]byte, 0, 8*snapshots)}
 }
 
+// Reset invalidates all results, and keeps the buffers.
+func (h *Headers) Reset() {
+	clear(h.all)
+	h.all, h.text = h.all[:0], h.text[:0]
+}
+
 // WithSource returns the user's headers followed by a SourceOffset header, which is omitted if source is
 // negative. It does not modify user.
 func (h *Headers) WithSource(user []kgo.RecordHeader, source int64) []kgo.RecordHeader {
