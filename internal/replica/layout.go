@@ -107,6 +107,15 @@ func (r *Row) size() int {
 	return n
 }
 
+// encodeRow is appendRow with a buffer that is usually large enough.
+func encodeRow(r *Row) []byte {
+	size := 24 + len(r.Value)
+	for _, h := range r.Headers {
+		size += 3 + len(h.Key) + len(h.Value)
+	}
+	return appendRow(make([]byte, 0, size), r)
+}
+
 // appendRow encodes all fields but the key.
 func appendRow(b []byte, r *Row) []byte {
 	flags := byte(0)

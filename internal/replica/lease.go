@@ -318,9 +318,21 @@ func (l *Lease) Get(key []byte) (Row, bool, error) {
 
 // Clone returns a copy that shares no bytes with r.
 func (r Row) Clone() Row {
-	r.Key, r.Value, r.Headers = bytes.Clone(r.Key), bytes.Clone(r.Value), slices.Clone(r.Headers)
+	size := len(r.Key) + len(r.Value)
+	for _, h := range r.Headers {
+		size += len(h.Value)
+	}
+	all := make([]byte, 0, size)
+	clone := func(b []byte) []byte {
+		if b == nil {
+			return nil
+		}
+		all = append(all, b...)
+		return slices.Clip(all[len(all)-len(b):])
+	}
+	r.Key, r.Value, r.Headers = clone(r.Key), clone(r.Value), slices.Clone(r.Headers)
 	for i := range r.Headers {
-		r.Headers[i].Value = bytes.Clone(r.Headers[i].Value)
+		r.Headers[i].Value = clone(r.Headers[i].Value)
 	}
 	return r
 }

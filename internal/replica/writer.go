@@ -61,6 +61,7 @@ func (w *writer) apply(records []*kgo.Record, d demand) (rebuilt bool, err error
 			newest[string(r.Key)], rows = len(rows), append(rows, row)
 		}
 	}
+	w.ops = slices.Grow(w.ops, len(rows)+1)
 	for i := range rows {
 		if row := &rows[i]; row.Value == nil && !row.inCollection() && w.summary.fateOf(row, d) == drop {
 			err = w.remove(row)
@@ -84,7 +85,7 @@ func (w *writer) put(row *Row) error {
 	if _, err := w.unindexKey(key); err != nil {
 		return err
 	}
-	w.ops = append(w.ops, store.Op{Key: key, Value: appendRow(make([]byte, 0, row.size()-128), row)})
+	w.ops = append(w.ops, store.Op{Key: key, Value: encodeRow(row)})
 	if row.Value == nil {
 		w.ops = append(w.ops, store.Op{Key: deletedKey(w.id, row.Offset), Value: key[dataKeyLen:]})
 		w.unswept++
@@ -138,7 +139,7 @@ func (w *writer) putEntry(row *Row) {
 		w.ops = append(w.ops, store.Op{Kind: store.Delete, Key: entryKey(w.id, row.Key)})
 		return
 	}
-	w.ops = append(w.ops, store.Op{Key: entryKey(w.id, row.Key), Value: appendRow(make([]byte, 0, row.size()-128), row)})
+	w.ops = append(w.ops, store.Op{Key: entryKey(w.id, row.Key), Value: encodeRow(row)})
 	w.summary.addCodec(row.Headers)
 }
 
