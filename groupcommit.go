@@ -48,12 +48,15 @@ type Snapshot struct {
 	origin  pollloop.Origin
 }
 
-func (s *Snapshot) internal() pollloop.Snapshot {
-	return pollloop.Snapshot{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset, Headers: s.Headers, Origin: s.origin}
+// copyTo and copyFrom convert a snapshot. They set single fields, because a composite literal would be copied again.
+func (s *Snapshot) copyTo(to *pollloop.Snapshot) {
+	to.Key, to.Value, to.SourceOffset, to.Headers = s.Key, s.Value, s.SourceOffset, s.Headers
+	to.Origin = s.origin
 }
 
-func publicSnapshot(s *pollloop.Snapshot) Snapshot {
-	return Snapshot{Key: s.Key, Value: s.Value, SourceOffset: s.SourceOffset, Headers: s.Headers, origin: s.Origin}
+func (s *Snapshot) copyFrom(from *pollloop.Snapshot) {
+	s.Key, s.Value, s.SourceOffset, s.Headers = from.Key, from.Value, from.SourceOffset, from.Headers
+	s.origin = from.Origin
 }
 
 // NewSnapshot returns the snapshot of a key after an event of the primary input. event may be nil if
@@ -76,7 +79,8 @@ func NewSnapshot(event *kgo.Record, key, value []byte) Snapshot {
 // not the event's. If a later event was written there first, finishing this one fails with [ErrKeyOrder].
 // So do not call it on a key that the event only reads.
 func (s Snapshot) Contains(event *kgo.Record) bool {
-	state := s.internal()
+	var state pollloop.Snapshot
+	s.copyTo(&state)
 	return state.Contains(event)
 }
 
@@ -87,10 +91,12 @@ func (s Snapshot) Contains(event *kgo.Record) bool {
 // Only the key and the source offsets are carried over, including those of inputs that this member does not
 // consume. The offsets of secondary inputs are in a header, which a write restores if it is removed,
 // replaced or repeated.
-func (s Snapshot) Update(event *kgo.Record, value []byte) Snapshot {
-	state := s.internal()
-	next := state.Update(event, value)
-	return publicSnapshot(&next)
+func (s Snapshot) Update(event *kgo.Record, value []byte) (next Snapshot) {
+	var state pollloop.Snapshot
+	s.copyTo(&state)
+	state.Update(event, value)
+	next.copyFrom(&state)
+	return next
 }
 
 // Batch holds the snapshots, output records and input offsets that [Partition.Apply] commits
@@ -232,11 +238,18 @@ func (p *Partition) Apply(ctx context.Context, b Batch) error {
 
 // admit passes the batch to t.Admit. It replaces b.Snapshots if one has to change.
 func (b *Batch) admit(ctx context.Context, t *pollloop.Tracker, submitted bool) (*keyorder.Write, error) {
-	if len(b.Snapshots) == 1 && !t.NeedsAdmit(&b.Snapshots[0].origin, len(b.Snapshots[0].Headers)) {
+	needed := len(b.Snapshots) == 0 // Admit also checks Through
+	for i := 0; i < len(b.Snapshots) && !needed; i++ {
+		needed = t.NeedsAdmit(&b.Snapshots[i].origin, len(b.Snapshots[i].Headers))
+	}
+	if !needed {
 		return nil, nil
 	}
 	copied := false
-	get := func(i int) pollloop.Snapshot { return b.Snapshots[i].internal() }
+	get := func(i int) (s pollloop.Snapshot) {
+		b.Snapshots[i].copyTo(&s)
+		return s
+	}
 	return t.Admit(ctx, b.through(), submitted, len(b.Snapshots), get, func(i int, source int64, headers []kgo.RecordHeader) {
 		if !copied {
 			b.Snapshots = append([]Snapshot(nil), b.Snapshots...) // slices.Clone would move the caller's slice to the heap

@@ -44,17 +44,18 @@ import (
 // If the ownership has ended, the error matches [ErrNotOwned]. Other errors are those of
 // Partition.Recover. A failed recovery is repeated, in the background and by the next call, and the member
 // is not ready until it succeeds. Recover also fails inside a flow.
-func (m *Module) Recover(ctx context.Context, key []byte) (Snapshot, bool, error) {
+func (m *Module) Recover(ctx context.Context, key []byte) (state Snapshot, found bool, err error) {
 	s := pollloop.Snapshot{Key: key, SourceOffset: offsets.NoPosition}
 	p, err := m.ownershipOf(ctx)
 	if err == nil && len(key) == 0 {
 		err = fmt.Errorf("%v: %w that is not empty; skip such a record with Done, or choose a key for it", p, errNoKey)
 	}
 	if err != nil {
-		return publicSnapshot(&s), false, fmt.Errorf("persistence: Recover: %w", err)
+		return Snapshot{Key: key, SourceOffset: offsets.NoPosition}, false, fmt.Errorf("persistence: Recover: %w", err)
 	}
 	err = p.tracker.Recover(ctx, &s)
-	return publicSnapshot(&s), s.Value != nil, p.markIfReleased(err)
+	state.copyFrom(&s)
+	return state, s.Value != nil, p.markIfReleased(err)
 }
 
 // Recover reads all committed snapshots of the partition, including those written through this

@@ -10,7 +10,7 @@ import (
 	"github.com/kafkafence/persistence/internal/offsets"
 )
 
-// NeedsAdmit reports whether Admit has anything to do for a batch with one snapshot, which has that many headers.
+// NeedsAdmit reports whether Admit has anything to do for a snapshot that has that many headers.
 func (t *Tracker) NeedsAdmit(o *Origin, headers int) bool {
 	return t.cache.Used() || o.mayNeedRestore(headers)
 }
@@ -26,8 +26,12 @@ func (t *Tracker) Admit(ctx context.Context, through Through, submitted bool, n 
 		if n != 1 {
 			changes = make([]keyorder.Change, n)
 		}
-		if admitted, err = t.checkOrder(ctx, through, submitted, get, changes); err != nil {
+		var last Snapshot
+		if admitted, err = t.checkOrder(ctx, through, submitted, get, changes, &last); err != nil {
 			return nil, t.failIfOvertaken(err)
+		}
+		if n == 1 && !last.mayNeedRestore(len(last.Headers)) && last.followsRead(&changes[0]) {
+			return admitted, nil
 		}
 	}
 	var earlier map[string]int // the index of the batch's last snapshot of each key so far
@@ -36,7 +40,7 @@ func (t *Tracker) Admit(ctx context.Context, through Through, submitted bool, n 
 	}
 	for i := range n {
 		s := get(i)
-		if !s.mayNeedRestore(len(s.Headers)) && (changes == nil || len(changes) == 1 && s.followsRead(&changes[0])) {
+		if !s.mayNeedRestore(len(s.Headers)) && changes == nil {
 			continue
 		}
 		changed := s.restoreSources()
@@ -63,8 +67,8 @@ func (t *Tracker) Admit(ctx context.Context, through Through, submitted bool, n 
 	return admitted, nil
 }
 
-// checkOrder passes a batch to package keyorder, and sets one change for each snapshot.
-func (t *Tracker) checkOrder(ctx context.Context, through Through, submitted bool, get func(i int) Snapshot, changes []keyorder.Change) (*keyorder.Write, error) {
+// checkOrder passes a batch to package keyorder, and sets one change for each snapshot. It leaves the last snapshot in s.
+func (t *Tracker) checkOrder(ctx context.Context, through Through, submitted bool, get func(i int) Snapshot, changes []keyorder.Change, s *Snapshot) (*keyorder.Write, error) {
 	for i := range len(through.Further) + 1 {
 		r := through.at(i)
 		if r == nil {
@@ -77,7 +81,7 @@ func (t *Tracker) checkOrder(ctx context.Context, through Through, submitted boo
 	polled := t.Outstanding.From(ctx)
 	caller := polled.Order()
 	for i := range changes {
-		s := get(i)
+		*s = get(i)
 		changes[i] = keyorder.Change{Key: s.Key, Read: s.read, Caller: caller, Delete: s.Value == nil, Submitted: submitted}
 		cause := polled
 		switch {

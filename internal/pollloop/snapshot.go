@@ -55,17 +55,16 @@ func (s *Snapshot) Contains(event *kgo.Record) bool {
 	return event.Offset <= s.sourceOf(event.Topic, t == nil || event.Topic == t.own.Inputs.Primary.Topic.Name)
 }
 
-// Update implements persistence.Snapshot.Update. It may modify s.
-func (s *Snapshot) Update(event *kgo.Record, value []byte) Snapshot {
+// Update implements persistence.Snapshot.Update, in place.
+func (s *Snapshot) Update(event *kgo.Record, value []byte) {
 	if s.isZero() {
 		s.SourceOffset = offsets.NoPosition
 		if event != nil {
 			s.Key = event.Key
 		}
 	}
-	next := Snapshot{Key: s.Key, Value: value}
-	next.SourceOffset = next.SetEvent(event, s.Key)
-	next.read = s.read
+	next := Origin{read: s.read}
+	source := next.SetEvent(event, s.Key)
 	if s.read != nil && next.polledBy != nil {
 		next.polledBy.meet(event.Context, s, false)
 	}
@@ -78,19 +77,20 @@ func (s *Snapshot) Update(event *kgo.Record, value []byte) Snapshot {
 				offset = max(offset, event.Offset)
 			}
 			if in == t.own.Inputs.Primary {
-				next.SourceOffset, next.Topic = offset, in.Topic.Name
+				source, next.Topic = offset, in.Topic.Name
 			} else {
 				sources = format.AppendSource(sources, in.Topic.Name, offset)
 			}
 		}
 	}
-	next.SourceOffset = max(next.SourceOffset, s.SourceOffset)
-	s.restoreSources()
-	sources = format.MergeSources(sources, s.Headers)
-	if sources != nil {
-		next.Headers, next.sources = []kgo.RecordHeader{{Key: format.FlowSources, Value: sources}}, new(sources)
+	if s.sources != nil || len(s.Headers) > 0 || sources != nil {
+		s.restoreSources()
+		sources = format.MergeSources(sources, s.Headers)
 	}
-	return next
+	s.Value, s.SourceOffset, s.Headers, s.Origin = value, max(source, s.SourceOffset), nil, next
+	if sources != nil {
+		s.Headers, s.sources = []kgo.RecordHeader{{Key: format.FlowSources, Value: sources}}, new(sources)
+	}
 }
 
 // sourceOf returns the source offset of an input, or a negative number if there is none.

@@ -110,7 +110,7 @@ func TestTheOffsetStopsAtTheOldestRecordThatIsNotDone(t *testing.T) {
 func TestASubmittedSnapshotIsReadableButHoldsTheOffset(t *testing.T) {
 	withTracker(t, func(f *fixture) {
 		first, second := f.next(), f.next()
-		require.NoError(f, f.submit(first, f.state(first).Update(first, []byte("new"))))
+		require.NoError(f, f.submit(first, updated(f.state(first), first, "new")))
 		require.Equal(f, "new", string(f.state(second).Value))
 		require.ErrorIs(f, f.submit(first, Snapshot{Key: key}), errAlreadyDone)
 		require.NoError(f, f.Done(second))
@@ -122,8 +122,8 @@ func TestAWriteFromAStaleReadIsRefused(t *testing.T) {
 	withTracker(t, func(f *fixture) {
 		first, second := f.next(), f.next()
 		stale := f.state(second)
-		require.NoError(f, f.submit(first, f.state(first).Update(first, []byte("a"))))
-		require.ErrorIs(f, f.submit(second, stale.Update(second, []byte("b"))), keyorder.ErrRule)
+		require.NoError(f, f.submit(first, updated(f.state(first), first, "a")))
+		require.ErrorIs(f, f.submit(second, updated(stale, second, "b")), keyorder.ErrRule)
 	})
 }
 
@@ -171,4 +171,10 @@ func TestRecordContextsEndOnlyIfTheProgramUsesThem(t *testing.T) {
 			require.Equal(f, uses, r.Context.Err() != nil)
 		})
 	}
+}
+
+func updated(s *Snapshot, event *kgo.Record, value string) Snapshot {
+	next := *s
+	next.Update(event, []byte(value))
+	return next
 }
