@@ -14,6 +14,7 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/link"
 	"github.com/kafkafence/persistence/flow/internal/owned"
+	"github.com/kafkafence/persistence/internal/jobstep"
 )
 
 // This file checks and prepares the links of a sender that takes a partition over.
@@ -29,6 +30,11 @@ func PrepareLinks(ctx context.Context, p owned.Partition, spec *call.Spec) (*Sen
 	}
 	if err != nil {
 		return nil, err
+	}
+	if links := jobstep.LinksOf(ctx); links != nil {
+		for i := range targets {
+			targets[i].ReadableSince = links.ReadableSince
+		}
 	}
 	return NewSender(targets, p.ID()), nil
 }

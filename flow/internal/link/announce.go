@@ -21,6 +21,8 @@ type Target struct {
 	Lag     int64 // how far the clock of the calls is behind the inputs
 	Delay   int64 // see Outputs
 	Starts  bool  // the first announcement gets the header format.FlowStart
+	// ReadableSince is jobstep.Links.ReadableSince. If it is nil, an unchanged time is repeated every RepeatInterval.
+	ReadableSince func(topic string) time.Time
 }
 
 // Progress is the state of a sender once the transaction that carries the announcements has committed.
@@ -30,9 +32,6 @@ type Progress interface {
 	// EarliestTimer returns the earliest due time of a timer whose effect has not committed, or math.MaxInt64.
 	EarliestTimer() int64
 }
-
-// RepeatInterval is how often a time that has not advanced is announced again, for new receivers.
-const RepeatInterval = 30 * time.Second
 
 // MinInterval returns the least time between two announcements of one source partition. Each goes to all partitions of
 // the link, so the interval grows with the square of the partition count. A link of as many partitions as its source
@@ -49,8 +48,9 @@ type Announcer struct {
 }
 
 type announcement struct {
-	time int64
-	at   time.Time // zero before the first
+	time       int64
+	at         time.Time // zero before the first
+	partitions int
 }
 
 // NewAnnouncer returns an Announcer whose first announcements are due at once.
@@ -79,11 +79,15 @@ func (a *Announcer) Next(p Progress, partitions int, now time.Time, interval tim
 			wait = min(wait, RepeatInterval-age)
 			continue
 		}
+		if at == sent.time && !a.mustRepeat(target, *sent, partitions, now) {
+			wait = min(wait, recheckInterval)
+			continue
+		}
 		r := target.record(format.Watermark{Source: target.Source, Partition: a.partition, Partitions: max(partitions, a.partition+1), Time: at})
 		if target.Starts && sent.at.IsZero() {
 			r.Headers = append(r.Headers, kgo.RecordHeader{Key: format.FlowStart, Value: []byte("1")})
 		}
-		*sent, records = announcement{at, now}, append(records, r)
+		*sent, records = announcement{at, now, partitions}, append(records, r)
 	}
 	return records, wait
 }

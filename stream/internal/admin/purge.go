@@ -16,7 +16,7 @@ import (
 const (
 	// keptOffsets is how far a flow reads back from its committed offset after a takeover, for the times of the senders.
 	keptOffsets = 1 << 14
-	// watermarkTimeout is twice the interval at which a sender repeats its time.
+	// watermarkTimeout is twice the interval at which a sender repeats its time while the link grows.
 	watermarkTimeout = time.Minute
 )
 

@@ -1,0 +1,34 @@
+package link
+
+import (
+	"time"
+
+	"github.com/kafkafence/persistence/internal/jobstep"
+)
+
+// This file decides when a time that has not advanced is announced again.
+//
+// A receiver that takes a partition over reads the senders' times back from the link. So while an announcement is near
+// the link's end, repeating it only shows that the sender runs, and helps a receiver whose reads fail. A few source
+// partitions at a time are enough for that.
+
+const (
+	// RepeatInterval is the least time before an unchanged time is announced again, and the longest silence of a link.
+	RepeatInterval = 30 * time.Second
+	// recheckInterval is how often a repetition that was left out is considered again.
+	recheckInterval = 5 * time.Second
+)
+
+// mustRepeat reports whether to repeat an announcement that is at least RepeatInterval old.
+func (a *Announcer) mustRepeat(t *Target, sent announcement, partitions int, now time.Time) bool {
+	turns := int64((partitions + jobstep.TurnSize - 1) / jobstep.TurnSize)
+	switch {
+	case t.ReadableSince == nil, a.partition == 0, sent.partitions != partitions:
+		return true
+	case sent.time > sent.at.UnixMilli(): // a receiver may have applied it only up to its own clock
+		return true
+	case now.UnixMilli()/RepeatInterval.Milliseconds()%turns == int64(a.partition)%turns:
+		return true
+	}
+	return sent.at.Before(t.ReadableSince(t.Topic))
+}
