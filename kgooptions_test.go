@@ -132,7 +132,7 @@ func TestEveryKgoOptionFollowsItsPolicy(t *testing.T) {
 				require.NoError(t, err)
 				want := valueOf(asked, o.Name)
 				require.NotEqual(t, valueOf(plain, o.Name), want, "the example is kgo's default")
-				reader, err := m.readers.NewClient()
+				reader, err := m.clients.Recovery.NewClient()
 				require.NoError(t, err)
 				defer reader.Close()
 				producer, err := kgo.NewClient(m.producers.Options(2)...)

@@ -25,7 +25,7 @@ var layers = [][]string{
 	{"cursor", "kafkaopts", "offsets", "ownerctx"},
 	{"diagnose", "follow", "interleave", "placement"},
 	{"producer", "restore"},
-	{"commit", "reconcile", "replica", "topics"},
+	{"clientset", "commit", "reconcile", "replica", "topics"},
 	{"consumer", "group", "inspect"},
 	{"bounded", "ownership", "standby"},
 	{"pollloop", "recovery"},

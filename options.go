@@ -30,6 +30,7 @@ type Option interface{ apply(*config) }
 
 func init() {
 	jobstep.Option = func(step *jobstep.Module) any { return option(func(c *config) { c.step = step }) }
+	jobstep.HasKafkaOptions = func(opts any) bool { return len(applyOptions(opts.([]Option)).kafka) > 0 }
 }
 
 // Kafka sets the franz-go options, such as brokers, TLS, SASL, hooks, balancers and fetch sizes. It

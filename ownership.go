@@ -96,7 +96,7 @@ func (m *Module) onAssigned(ctx context.Context, cl *kgo.Client, assigned map[st
 	if len(added) > 0 {
 		m.topics.Connect(ids)
 		if !m.cfg.stateless {
-			m.readers.Prepare(min(len(added), m.cfg.recoveryConcurrency), m.topics.Snapshot.Name)
+			m.clients.Recovery.Prepare(min(len(added), m.cfg.recoveryConcurrency), m.topics.Snapshot.Name)
 		}
 	}
 	for _, p := range added {

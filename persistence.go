@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/bounded"
+	"github.com/kafkafence/persistence/internal/clientset"
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/group"
@@ -45,8 +46,8 @@ type Module struct {
 	producers      *producer.Factory
 	shared         *commit.SharedCommitter
 	transactions   transactionWatch
-	reader         *kgo.Client // client for lookups and recovery; it never joins the group or produces
-	readers        *restore.Pool
+	clients        *clientset.Set
+	reader         *kgo.Client // clients.Reader
 	recoverySlots  *restore.Slots
 	copies         atomic.Pointer[replica.Set] // nil without a local store, and until Run has opened it
 	standbys       *standby.Manager            // nil without Standbys
@@ -94,25 +95,25 @@ func New(opts ...Option) (*Module, error) {
 	if err = kgo.ValidateOpts(m.cfg.user.ProducerOptions(2)...); err != nil {
 		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka, for the producers: %w", err)
 	}
-	newReader := func() (*kgo.Client, error) { return kgo.NewClient(m.cfg.user.ReaderOptions()...) }
-	if m.reader, err = newReader(); err != nil {
+	if m.clients, err = clientset.Open(&m.cfg.user, cfg.step); err != nil {
 		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka: %w", err)
 	}
+	m.reader = m.clients.Reader
 	m.shutdownCtx, m.beginShutdown = context.WithCancel(m.reader.Context())
 	m.poller = m.newPoller()
 	m.group = group.NewMember(group.Config{User: cfg.user, TxnTimeout: cfg.txnTimeout, StallTimeout: cfg.stallTimeout, RevokeTimeout: cfg.revokeTimeout,
 		Logger: cfg.logger, KnowsAssignment: m.assigned.Knows}, m.reader)
 	m.standbys = m.newStandbys()
 	if err = m.group.Open(m.consumerOptions()); err != nil {
-		m.reader.Close()
+		m.clients.Release()
 		return nil, fmt.Errorf("persistence: invalid configuration:\nKafka: %w", err)
 	}
-	m.readers = restore.NewPool(m.reader, newReader)
 	m.topics = topics.NewSet(m.cfg.topicsConfig(), m.group.Client, m.reader)
 	m.placement = newPlacement(&m.cfg, m.topics)
 	cfg.warnIfUnreachable(m.reader)
 	m.poller.Client = m.group.Client
 	m.producers = newProducers(&m.cfg, m.topics)
+	m.producers.Common = m.clients.Producers
 	m.transactions.m = m
 	m.shared = m.newSharedCommitter()
 	m.initWatchdog()
@@ -208,7 +209,8 @@ func (m *Module) Close(ctx context.Context) error {
 	if running {
 		<-m.runDone
 	}
-	m.group.Close(ctx, m.readers.Close)
+	m.group.Close(ctx, m.clients.Release)
+	m.beginShutdown() // in case the module has not run
 	if submitErr := m.submitFailure.Load(); submitErr != nil {
 		return errors.Join(submitErr, m.flushErr)
 	}

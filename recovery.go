@@ -138,7 +138,7 @@ func (p *Partition) recoveryConfig() recovery.Config {
 	return recovery.Config{
 		Reader: restore.Config{
 			Client: m.reader, List: m.topics.List, Topic: m.topics.Snapshot, Partition: p.id, Log: p.log,
-			StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes, Slots: m.recoverySlots, Pool: m.readers,
+			StallTimeout: m.cfg.stallTimeout, FetchBytes: m.cfg.fetchBytes, Slots: m.recoverySlots, Pool: m.clients.Recovery,
 			Hooks: restore.Hooks{Blocked: warnIfBlocked, Stalled: newStalledError,
 				Started:  func(i restore.Progress) { m.cfg.trace.RecoveryStarted(RecoveryInfo(i)) },
 				Progress: func(i restore.Progress) { m.cfg.trace.RecoveryProgress(RecoveryInfo(i)) },

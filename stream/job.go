@@ -57,7 +57,7 @@ type Config struct {
 	RestoreDefinition bool
 
 	// StepOptions returns further options for the module of one step. Use it for what modules cannot share, such as
-	// [persistence.LocalStore].
+	// [persistence.LocalStore]. A step that gets [persistence.Kafka] options here shares no connections with the others.
 	StepOptions func(step string) []persistence.Option
 }
 

@@ -40,6 +40,8 @@ type Member struct {
 	steps       []MemberStep
 	log         *slog.Logger
 	client      *kgo.Client // manages the topics, and joins no group
+	shared      jobstep.Shared
+	tails       admin.Tails
 	followers   []*sourceFollower
 	neededSizes map[string]int32 // used only by prepare
 	hasSampled  bool             // likewise; see checkCoPartitioned
@@ -89,7 +91,15 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	m.closing, m.beginClose = context.WithCancel(context.Background())
 	m.prepared.Store(new(preparation))
 	for i, s := range steps {
-		all := append(j.optionsOf(s.Step, opts), m.connectStep(s.Step))
+		var own []persistence.Option
+		if j.config.StepOptions != nil {
+			own = j.config.StepOptions(s.Name)
+		}
+		shared := &m.shared
+		if len(steps) == 1 || jobstep.HasKafkaOptions(own) {
+			shared = nil
+		}
+		all := append(j.optionsOf(s.Step, slices.Concat(opts, own)), m.connectStep(s.Step, shared))
 		module, err := persistence.New(all...)
 		if err == nil {
 			m.steps = append(m.steps, MemberStep{s.Step, module, new(atomic.Pointer[program])})
@@ -107,9 +117,9 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	return m, nil
 }
 
-// connectStep returns the option that ties a step's module to the member.
-func (m *Member) connectStep(s Step) persistence.Option {
-	step := &jobstep.Module{IsSource: s.Kind == kindSource, ReadsLinks: s.sourceTopic() == "", WritesLinks: len(s.Links) > 0,
+// connectStep returns the option that ties a step's module to the member. shared may be nil.
+func (m *Member) connectStep(s Step, shared *jobstep.Shared) persistence.Option {
+	step := &jobstep.Module{IsSource: s.Kind == kindSource, ReadsLinks: s.sourceTopic() == "", WritesLinks: len(s.Links) > 0, Shared: shared,
 		InitialPartitions: func() int32 { return m.prepared.Load().readers[s.Name].Initial },
 		MaxRecordBytes:    func(topic string) int32 { return m.prepared.Load().sizes[topic] },
 	}
@@ -123,12 +133,9 @@ func (m *Member) connectStep(s Step) persistence.Option {
 
 func (j *Job) wrap(err error) error { return fmt.Errorf("stream: job %q: %w", j.name, err) }
 
-func (j *Job) optionsOf(s Step, common []persistence.Option) []persistence.Option {
+func (j *Job) optionsOf(s Step, given []persistence.Option) []persistence.Option {
 	// No result depends on the order in which a step's inputs are merged, so it need not wait for any.
-	opts := slices.Concat([]persistence.Option{persistence.MergeWait(0)}, common)
-	if j.config.StepOptions != nil {
-		opts = append(opts, j.config.StepOptions(s.Name)...)
-	}
+	opts := slices.Concat([]persistence.Option{persistence.MergeWait(0)}, given)
 	opts = append(opts, persistence.Kafka(kgo.ConsumerGroup(s.Group), kgo.ConsumeTopics(s.inputTopics()...)),
 		persistence.TransactionalIDPrefix(s.Group), persistence.SnapshotTopic(s.StateTopic))
 	if len(s.inputLinks()) > 0 {
@@ -195,6 +202,7 @@ func (m *Member) Run(ctx context.Context) error {
 		maintaining.Go(func() { report(m.maintain(running)) })
 		if !m.job.config.Bounded {
 			maintaining.Go(func() { report(m.runRedrives(running)) })
+			maintaining.Go(func() { m.watchLinks(running) })
 			m.awaitRedrives(running)
 		}
 		for _, follower := range m.followers {
@@ -249,7 +257,7 @@ func (m *Member) runStep(ctx context.Context, s MemberStep) (err error) {
 			}); err != nil {
 				return err
 			}
-			return s.program.Load().Handle(ctx, p)
+			return s.program.Load().Handle(jobstep.WithLinks(ctx, &m.tails), p)
 		})
 	}
 	if err != nil {
@@ -277,6 +285,24 @@ func (m *Member) maintain(ctx context.Context) error {
 	return nil
 }
 
+// watchLinks checks the tails of the links until ctx ends, so that their senders know when to repeat their times.
+func (m *Member) watchLinks(ctx context.Context) {
+	check := func() {
+		senders := make(map[string]int)
+		for _, s := range m.steps {
+			partitions := max(int(m.prepared.Load().partitions[s.StateTopic]), s.Module.Placement().Partitions())
+			if partitions > jobstep.TurnSize {
+				for _, link := range s.Links {
+					senders[link] = partitions
+				}
+			}
+		}
+		m.tails.Check(ctx, m.client, senders)
+	}
+	check()
+	wait.Every(ctx, admin.TailInterval, check)
+}
+
 // Close stops the member gracefully, and blocks until it has. It returns the errors of [persistence.Module.Close]. Call it
 // for a member that never runs. It may be called more than once, but not by the job's functions.
 func (m *Member) Close() error {
@@ -296,6 +322,9 @@ func (m *Member) free() {
 			m.closeErr = errors.Join(m.closeErr, m.job.wrap(fmt.Errorf("step %q: %w", s.Name, err)))
 		}
 	})
+	if m.shared.Close != nil {
+		m.shared.Close()
+	}
 	if m.client != nil {
 		m.client.Close()
 	}

@@ -45,8 +45,7 @@ func (m *Member) runRedrives(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	job := Job{name: m.job.name} // without Config.StepOptions, which does not know the name
-	module, err := persistence.New(append(job.optionsOf(s, m.options), m.connectStep(s))...)
+	module, err := persistence.New(append(m.job.optionsOf(s, m.options), m.connectStep(s, nil))...)
 	if err == nil {
 		err = errors.Join(module.Run(ctx, f.Handle), module.Close(context.Background()))
 	}

@@ -17,7 +17,18 @@ type Module struct {
 	CountPartitions func(ctx context.Context) (int, error)
 	// MaxRecordBytes returns the size that an internal topic is known to take, or 0. It raises kgo.ProducerBatchMaxBytes.
 	MaxRecordBytes func(topic string) int32
+	// Shared is the same for the modules of a member that have the same Kafka options. If it is nil, no client is shared.
+	Shared *Shared
 }
+
+// Shared holds the clients that several modules use. The first module sets both fields, so create the modules one at a time.
+type Shared struct {
+	Clients any
+	Close   func() // call it once all modules are closed
+}
+
+// HasKafkaOptions reports whether a []persistence.Option has any kgo option. The root package sets it.
+var HasKafkaOptions func(opts any) bool
 
 // Option returns the persistence.Option that makes a module that of a step. The root package sets it.
 var Option func(*Module) any

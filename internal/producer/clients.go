@@ -14,6 +14,7 @@
 package producer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -33,7 +34,9 @@ import (
 type Config struct {
 	// Options returns the client options for the given transaction.version.
 	Options func(transactionVersion int16) []kgo.Opt
-	Topics  *wire.LeaderCache
+	// Common has the clients that quiet producers share with other modules, which must have the same Options. It may be nil.
+	Common *Pool
+	Topics *wire.LeaderCache
 	// Guard checks partitions for hanging transactions; nil disables the checks.
 	Guard *diagnose.Guard
 	// Snapshots returns the snapshot topic's name and ID as found at startup. A different ID later means
@@ -70,11 +73,19 @@ const NoPartition = -1
 // use and closed with its last producer. Clients is safe for concurrent use.
 type Clients struct {
 	Config
+	Pool
 	mu            sync.Mutex
-	slots         [Slots + 1]*client
 	learnedLimits map[string]learnedLimit // by topic
 	denials       map[string]denial
 	logStarts     map[topicPartition]int64 // see LogStart
+}
+
+// Pool holds a client for each slot. The zero value is ready for concurrent use.
+type Pool struct {
+	slotsMu sync.Mutex
+	slots   [Slots + 1]*client
+	// unanswered is used only in a common pool. All clients between which a slot's producers move share one count.
+	unanswered [Slots + 1]atomic.Int64
 }
 
 // learnedLimit is a topic's batch size limit, estimated from a batch that was rejected as too large.
@@ -114,15 +125,16 @@ func (s *Clients) learnLimit(topic string, bytes int) {
 // client is shared by the producers of a slot.
 type client struct {
 	kafka   *kgo.Client
+	pool    *Pool
 	version int16     // transaction.version
-	users   int       // guarded by Clients.mu
+	users   int       // guarded by Pool.slotsMu
 	connect sync.Once // see Factory.connect
 	closing atomic.Bool
 	closed  chan struct{} // closed once kafka.Close has returned
 	// unanswered counts the tries of transactional requests that got no response. Below
 	// transaction.version 2 such a request may still be in flight and take effect in a later transaction
 	// of the same producer epoch, even if its retry succeeded.
-	unanswered atomic.Int64
+	unanswered *atomic.Int64
 	// roundTrip is the shortest time that any request has taken, or math.MaxInt64. It estimates the network's share.
 	roundTrip atomic.Int64
 }
@@ -130,14 +142,22 @@ type client struct {
 // acquire returns the client of a partition's slot. It creates one if the slot is empty or its
 // client is closed or has another transaction.version. The caller must release it.
 func (s *Clients) acquire(partition int32, version int16) (*client, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	slot := &s.slots[Slots]
-	if partition != NoPartition {
-		slot = &s.slots[partition%Slots]
+	return s.acquireFrom(cmp.Or(s.Common, &s.Pool), partition, version)
+}
+
+func (s *Clients) acquireFrom(pool *Pool, partition int32, version int16) (*client, error) {
+	pool.slotsMu.Lock()
+	defer pool.slotsMu.Unlock()
+	index := partition % Slots
+	if partition == NoPartition {
+		index = Slots
 	}
+	slot := &pool.slots[index]
 	if c := *slot; c == nil || c.version != version || c.closing.Load() {
-		c = &client{version: version, closed: make(chan struct{})}
+		c = &client{pool: pool, version: version, closed: make(chan struct{}), unanswered: new(atomic.Int64)}
+		if s.Common != nil {
+			c.unanswered = &s.Common.unanswered[index]
+		}
 		c.roundTrip.Store(math.MaxInt64)
 		var err error
 		if c.kafka, err = kgo.NewClient(append(s.Options(version), kgo.WithHooks(c))...); err != nil {
@@ -149,9 +169,21 @@ func (s *Clients) acquire(partition int32, version int16) (*client, error) {
 	return *slot, nil
 }
 
-// release undoes acquire, and closes the client if it has no other user.
-func (s *Clients) release(c *client) {
-	s.mu.Lock()
+// retain adds a user to a client that the caller has acquired, and returns it.
+func (c *client) retain() *client {
+	c.pool.slotsMu.Lock()
+	defer c.pool.slotsMu.Unlock()
+	c.users++
+	return c
+}
+
+// release undoes acquire or retain, and closes the client if it has no other user. c may be nil.
+func (c *client) release() {
+	if c == nil {
+		return
+	}
+	s := c.pool
+	s.slotsMu.Lock()
 	c.users--
 	last := c.users == 0
 	for i := range s.slots {
@@ -159,7 +191,7 @@ func (s *Clients) release(c *client) {
 			s.slots[i] = nil
 		}
 	}
-	s.mu.Unlock()
+	s.slotsMu.Unlock()
 	if last {
 		c.close()
 	}

@@ -36,23 +36,28 @@ func (f *Factory) Preconnect(ctx context.Context, partitions int) {
 			if err != nil {
 				return // New will report the error
 			}
-			defer f.release(c)
+			defer c.release()
 			var ids []string
 			for p := slot; int(p) < partitions; p += Slots {
 				ids = append(ids, format.TransactionalID(f.Prefix, p))
 			}
-			f.connect(c, ids...)
+			if !f.connect(c, ids...) && f.Common != nil { // another module has other coordinators
+				wire.ConnectTransactions(c.kafka, ids...)
+				wire.ConnectGroup(c.kafka, f.Group)
+			}
 			wait.Every(ctx, keepAliveInterval, func() { wire.ConnectTransactions(c.kafka, ids...) })
 		})
 	}
 }
 
 // connect starts to connect a new client to the group coordinator and to the coordinators of the transactional IDs.
-// Its requests bypass client.send, since they only read.
-func (f *Factory) connect(c *client, ids ...string) {
+// Its requests bypass client.send, since they only read. It reports whether the client was new.
+func (f *Factory) connect(c *client, ids ...string) (isNew bool) {
 	c.connect.Do(func() {
+		isNew = true
 		wire.DiscoverBrokers(c.kafka)
 		wire.ConnectTransactions(c.kafka, ids...)
 		wire.ConnectGroup(c.kafka, f.Group)
 	})
+	return isNew
 }

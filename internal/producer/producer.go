@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -32,7 +31,7 @@ type Producer struct {
 	checks            checks
 	offsetHistory     offsetHistory
 	offsetInFlight    *offsetCommit // set while CommitOffsetsWhile calls produce
-	closeOnce         sync.Once
+	lease             lease
 }
 
 // topicPartition identifies a partition that records are produced to.
@@ -49,6 +48,7 @@ func (s *Clients) New(ctx context.Context, transactionalID string, partition int
 		return nil, err
 	}
 	p := &Producer{client: c, clients: s, partition: partition, maxRequest: c.maxWrite() - len(transactionalID), sequences: make(map[topicPartition]int32), partitioners: make(map[string]kgo.TopicPartitioner)}
+	p.lease.usual = c
 	timeout := s.TransactionTimeout
 	if partition == NoPartition {
 		timeout, p.slowLeaderTimeout = min(timeout, s.SharedTimeout), s.SlowLeaderTimeout
@@ -84,7 +84,7 @@ func (p *Producer) ID() wire.Producer { return p.id }
 
 // Close releases the producer's client. It does not abort an open transaction or wait for calls in
 // progress, and may be called more than once.
-func (p *Producer) Close() { p.closeOnce.Do(func() { p.clients.release(p.client) }) }
+func (p *Producer) Close() { p.lease.release(&p.lease.usual, &p.lease.own, &p.lease.current) }
 
 // abortTimeout is how long AbortLast waits for a response.
 const abortTimeout = time.Second
@@ -96,11 +96,11 @@ func (p *Producer) AbortLast() {
 	if !p.txnMayBeOpen {
 		return
 	}
-	c, err := p.clients.acquire(p.partition, p.client.version) // a canceled request may have closed p.client
+	c, err := p.clients.acquireFrom(p.client.pool, p.partition, p.client.version) // a canceled request may have closed p.client
 	if err != nil {
 		return
 	}
-	defer p.clients.release(c)
+	defer c.release()
 	ctx, cancel := context.WithTimeout(context.Background(), abortTimeout)
 	defer cancel()
 	_, _ = wire.EndTxn(ctx, c, p.id, false)
@@ -110,7 +110,7 @@ func (p *Producer) AbortLast() {
 // CommitOffsets adds consumer group offsets to the transaction, opening it if necessary. The group
 // coordinator validates m's member ID and generation.
 func (p *Producer) CommitOffsets(ctx context.Context, m wire.Member, offsets []wire.Offsets) error {
-	p.txnMayBeOpen = true
+	p.begin()
 	if p.client.version < 2 {
 		if err := wire.AddOffsetsToTxn(ctx, p.client, p.id, m.Group); err != nil {
 			return err
@@ -131,7 +131,7 @@ func (p *Producer) Abort(ctx context.Context) error { return p.end(ctx, false) }
 func (p *Producer) end(ctx context.Context, commit bool) error {
 	id, err := wire.EndTxn(ctx, p.client, p.id, commit)
 	if err == nil {
-		p.txnMayBeOpen = false
+		p.finish()
 		p.setID(id)
 	}
 	return err

@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"slices"
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -18,11 +19,20 @@ type Pool struct {
 	all    []*kgo.Client // every client, including those in use
 	free   []*kgo.Client
 	closed bool
+	shared bool
 }
 
 // NewPool returns a pool that owns the initial client, and calls newClient when it needs more.
 func NewPool(initial *kgo.Client, newClient func() (*kgo.Client, error)) *Pool {
 	return &Pool{NewClient: newClient, all: []*kgo.Client{initial}, free: []*kgo.Client{initial}}
+}
+
+// sharedSpares is the number of unused clients above which a shared pool closes those that are returned.
+const sharedSpares = 4
+
+// NewSharedPool returns an empty pool for several modules. Their recoveries have no common limit, so it keeps few clients.
+func NewSharedPool(newClient func() (*kgo.Client, error)) *Pool {
+	return &Pool{NewClient: newClient, shared: true}
 }
 
 // Prepare creates clients until the pool has n, and starts to load the topic's metadata into the new ones. It does not
@@ -58,8 +68,16 @@ func (p *Pool) get() (*kgo.Client, error) {
 
 func (p *Pool) put(cl *kgo.Client) {
 	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.free = append(p.free, cl)
+	surplus := p.shared && len(p.free) >= sharedSpares
+	if surplus {
+		p.all = slices.DeleteFunc(p.all, func(other *kgo.Client) bool { return other == cl })
+	} else {
+		p.free = append(p.free, cl)
+	}
+	p.mu.Unlock()
+	if surplus {
+		cl.Close()
+	}
 }
 
 // Close closes all clients. No recovery may be running.
