@@ -1,0 +1,114 @@
+package stream_test
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// aggregateSeries runs a bounded job that aggregates what convert makes of the numbers below n, and writes the aggregates.
+func aggregateSeries[T, A any](s *site, config stream.Config, n int, convert func(int) T, windows window.Windows,
+	add func(A, stream.Event[T]) (A, error), options ...stream.StepOption) error {
+	config.Bounded = true
+	config.Persist = flow.Every(time.Second)
+	job := stream.NewJob("j", config)
+	in := stream.ByRecordKey(stream.Map(stream.From(job, "visits", stream.Source[int]{}), convert))
+	stream.Map(stream.Aggregate("all", in, windows, add, options...), func(w stream.Windowed[string, A]) A { return w.Value }).To("out", nil, nil)
+	s.sendSeries(n)
+	return s.start(job).wait()
+}
+
+func TestAnAggregateStaysDecodedBetweenCommits(t *testing.T) {
+	const events = 1000
+	for _, windows := range []window.Windows{window.Tumbling(time.Hour, 0), window.Sessions(time.Minute, 0)} {
+		for variant := range 4 {
+			deadLetters, local := variant&1 > 0, variant&2 > 0
+			t.Run(fmt.Sprintf("%v, dead letters %v, local store %v", windows, deadLetters, local), func(t *testing.T) {
+				atSite(t, 1, func(s *site) {
+					var encoded, decoded atomic.Int32
+					codec := flow.NewCodec("counted", 1, func(m map[string]float64) ([]byte, error) {
+						encoded.Add(1)
+						return json.Marshal(m)
+					}, func(data []byte) (m map[string]float64, err error) {
+						decoded.Add(1)
+						return m, json.Unmarshal(data, &m)
+					})
+					add := func(m map[string]float64, e stream.Event[int]) (map[string]float64, error) {
+						if m == nil {
+							m = make(map[string]float64)
+						}
+						m["n"]++
+						if deadLetters && e.Value == 300 {
+							return nil, errors.New("fails after a change in place")
+						}
+						if deadLetters && e.Value == 600 {
+							m["invalid"] = math.NaN()
+						}
+						return m, nil
+					}
+					config := withLocalStores(stream.Config{DeadLetters: deadLetters}, local)
+					require.NoError(s, aggregateSeries(s, config, events, func(n int) int { return n }, windows, add, stream.StateCodec(codec)))
+					require.Less(s, int(decoded.Load()), events/10)
+					if deadLetters {
+						require.Equal(s, []string{`{"n":998}`}, s.outputs())
+					} else {
+						require.Equal(s, []string{`{"n":1000}`}, s.outputs())
+						require.Less(s, int(encoded.Load()), events/10)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestOverlappingWindowsDoNotShareThePartsOfAnEvent(t *testing.T) {
+	type item struct{ ID, Count int }
+	atSite(t, 1, func(s *site) {
+		toItem := func(n int) *item { return &item{n % 2, 1} }
+		add := func(items [2]*item, e stream.Event[*item]) ([2]*item, error) {
+			if known := items[e.Value.ID]; known != nil {
+				known.Count++
+			} else {
+				items[e.Value.ID] = e.Value
+			}
+			return items, nil
+		}
+		require.NoError(s, aggregateSeries(s, stream.Config{}, 20, toItem, window.Hopping(2*time.Hour, time.Hour, 0), add))
+		want := `[{"ID":0,"Count":10},{"ID":1,"Count":10}]`
+		require.Equal(s, []string{want, want}, s.outputs())
+	})
+}
+
+func TestAFieldThatIsNotStoredNeverReachesTheNextEvent(t *testing.T) {
+	type sum struct {
+		Total   int
+		Scratch int `json:"-"`
+	}
+	atSite(t, 1, func(s *site) {
+		add := func(a sum, _ stream.Event[int]) (sum, error) { return sum{a.Total + 1 + a.Scratch, 100}, nil }
+		require.NoError(s, aggregateSeries(s, stream.Config{}, 20, func(n int) int { return n }, window.Tumbling(time.Hour, 0), add))
+		require.Equal(s, []string{`{"Total":20}`}, s.outputs())
+	})
+}
+
+func TestAnAggregateThatCannotBeEncodedStopsTheJobAndNamesItsKey(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		add := func(sum float64, e stream.Event[float64]) (float64, error) { return sum + 1/e.Value, nil }
+		err := aggregateSeries(s, stream.Config{}, 20, func(n int) float64 { return float64(n - 10) }, window.Tumbling(time.Hour, 0), add)
+		require.ErrorContains(s, err, "cannot be encoded")
+		failure, ok := errors.AsType[*flow.FoldError](err)
+		require.True(s, ok, "%v", err)
+		require.Equal(s, "hot", string(failure.Key))
+		require.Empty(s, s.outputs())
+	})
+}
