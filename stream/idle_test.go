@@ -63,10 +63,11 @@ func TestAReceiverThatRestartsLearnsTheTimesOfIdlePartitions(t *testing.T) {
 			require.NoError(s, err)
 			receiver.Client().ForceRebalance()
 			<-old.Revoked()
-			began := time.Now()
+			began, before := time.Now(), s.offsetsIn(minutesLink)
 			s.send("visits", 0, 5, "a")
 			s.expect("minutes a 1")
-			require.Less(s, time.Since(began), 45*time.Second)
+			s.await("a repetition by each partition, in case reading back fails", func() bool { return s.offsetsIn(minutesLink)-before >= 24*24 })
+			require.Less(s, time.Since(began), 30*time.Second)
 		})
 	}
 }

@@ -287,20 +287,20 @@ func (m *Member) maintain(ctx context.Context) error {
 
 // watchLinks checks the tails of the links until ctx ends, so that their senders know when to repeat their times.
 func (m *Member) watchLinks(ctx context.Context) {
-	check := func() {
-		senders := make(map[string]int)
+	for pause := time.Duration(0); wait.Sleep(ctx, pause); pause = min(pause+time.Second, admin.TailInterval) { // owners change most at the start
+		senders, links := make(map[string]int), make(map[string]admin.Link)
 		for _, s := range m.steps {
-			partitions := max(int(m.prepared.Load().partitions[s.StateTopic]), s.Module.Placement().Partitions())
-			if partitions > jobstep.TurnSize {
-				for _, link := range s.Links {
-					senders[link] = partitions
+			for _, link := range s.Links {
+				senders[link] = max(int(m.prepared.Load().partitions[s.StateTopic]), s.Module.Placement().Partitions())
+			}
+			for _, link := range s.inputLinks() {
+				if senders[link] > jobstep.TurnSize {
+					links[link] = admin.Link{Senders: senders[link], Group: s.Group}
 				}
 			}
 		}
-		m.tails.Check(ctx, m.client, senders)
+		m.tails.Check(ctx, m.client, links)
 	}
-	check()
-	wait.Every(ctx, admin.TailInterval, check)
 }
 
 // Close stops the member gracefully, and blocks until it has. It returns the errors of [persistence.Module.Close]. Call it

@@ -11,8 +11,8 @@ const TurnSize = 4
 
 // Links is what a job's member knows about its links.
 type Links interface {
-	// ReadableSince returns the time from which on a link's records are still stored, and so near its end that a receiver
-	// reads them back after a takeover. It does not block, and is safe for concurrent use.
+	// ReadableSince returns the time from which on a link's records reach its current receivers, and are so near its end
+	// that the next ones can read them back. It does not block, and is safe for concurrent use.
 	ReadableSince(link string) time.Time
 }
 

@@ -21,8 +21,6 @@ import (
 const (
 	maxRecallOffsets = 1 << 14
 	recallTimeout    = 2 * time.Second
-	recallRetries    = 3
-	recallBackoff    = 10 * time.Second
 )
 
 // Receiver applies the watermark records of a partition's inputs to its clock. A commit stores only the lowest
@@ -31,17 +29,10 @@ type Receiver struct {
 	clock     *watermark.Clock
 	p         owned.Partition
 	inputs    []persistence.Input
-	committed []int64       // each input's time at the takeover
-	recalled  []bool        // by input; used only by Announce
-	retries   []recallRetry // like recalled
-	searched  []bool        // by input; used only by MayBeLink, like isLink
+	committed []int64 // each input's time at the takeover
+	recalled  []bool  // by input; used only by Announce
+	searched  []bool  // by input; used only by MayBeLink, like isLink
 	isLink    []bool
-}
-
-// recallRetry schedules the repetitions of a search that has failed.
-type recallRetry struct {
-	left int
-	due  time.Time
 }
 
 // NewReceiver returns the receiver of one ownership. clock must still be at the committed times.
@@ -51,13 +42,12 @@ func NewReceiver(clock *watermark.Clock, p owned.Partition, inputs []persistence
 	for i := range committed {
 		committed[i] = clock.Time(i)
 	}
-	return &Receiver{clock: clock, p: p, inputs: inputs, committed: committed, recalled: make([]bool, n), retries: make([]recallRetry, n),
-		searched: make([]bool, n), isLink: make([]bool, n)}
+	return &Receiver{clock: clock, p: p, inputs: inputs, committed: committed, recalled: make([]bool, n), searched: make([]bool, n), isLink: make([]bool, n)}
 }
 
 // Announce applies a watermark record. A time after latest counts only up to it, unless it is the end of time. The
-// first call for an input may block for twice recallTimeout, and a few later ones for recallTimeout.
-// If failure.IsFatal holds for the error, neither this record nor a later one may be processed.
+// first call for an input may block for twice recallTimeout. If failure.IsFatal holds for the error, neither this record nor
+// a later one may be processed.
 func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) error {
 	w, err := link.WatermarkOf(record)
 	if err != nil {
@@ -67,11 +57,7 @@ func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) err
 	first := !r.recalled[input]
 	if first && len(format.Announcements(w, record)) == 1 {
 		r.recalled[input] = true
-		found, err := r.recall(input, w, link.IsFromLinks(record))
-		if err != nil {
-			r.retries[input] = recallRetry{recallRetries, time.Now().Add(recallBackoff)}
-		}
-		for _, earlier := range found {
+		for _, earlier := range r.recall(input, w, link.IsFromLinks(record)) {
 			if err := r.Announce(input, earlier, latest); err != nil {
 				return err
 			}
@@ -85,7 +71,7 @@ func (r *Receiver) Announce(input int, record *kgo.Record, latest time.Time) err
 		return failure.Fatal(fmt.Errorf("flow: the time of link %s has gone back: the sender of partition %d of %s has started over, as in a rebuild, "+
 			"so its events would count twice or be late; rebuild this step and the later ones too (see docs/operate/operations.md)", topic, w.Partition, w.Source))
 	}
-	for _, w := range append(format.Announcements(w, record), r.recallAgain(input, w)...) {
+	for _, w := range format.Announcements(w, record) {
 		if w.Time != format.EndOfTime {
 			w.Time = min(w.Time, latest.UnixMilli())
 		}
@@ -109,15 +95,15 @@ const oneSenderAdvice = "a link can have only one sender, so give each service i
 
 // recall returns the last watermark record before the resume offset of each partition of first's source. For a link,
 // whose sender is checked, it stops at a record of another source, and returns only that.
-func (r *Receiver) recall(input int, first format.Watermark, fromLinks bool) (found []*kgo.Record, err error) {
+func (r *Receiver) recall(input int, first format.Watermark, fromLinks bool) (found []*kgo.Record) {
 	known := map[int]bool{}
 	if !fromLinks {
 		known[first.Partition] = true
 		if first.Partitions == 1 {
-			return nil, nil
+			return nil
 		}
 	}
-	err = r.readBack(context.Background(), input, r.inputs[input].Resume, func(record *kgo.Record) bool {
+	_ = r.readBack(context.Background(), input, r.inputs[input].Resume, func(record *kgo.Record) bool { // after a failure, the input's time only waits
 		switch w, err := link.WatermarkOf(record); {
 		case err != nil:
 		case w.Source != first.Source && fromLinks:
@@ -132,24 +118,7 @@ func (r *Receiver) recall(input int, first format.Watermark, fromLinks bool) (fo
 		return len(known) < first.Partitions
 	})
 	slices.Reverse(found)
-	return found, err
-}
-
-// recallAgain repeats a failed recall if that is due, and returns the announcements of the other partitions of w's source.
-func (r *Receiver) recallAgain(input int, w format.Watermark) (earlier []format.Watermark) {
-	retry := &r.retries[input]
-	if retry.left == 0 || time.Now().Before(retry.due) {
-		return nil
-	}
-	found, err := r.recall(input, w, false)
-	if *retry = (recallRetry{retry.left - 1, time.Now().Add(recallBackoff)}); err == nil {
-		retry.left = 0
-	}
-	for _, record := range found {
-		w, _ := link.WatermarkOf(record) // recall has parsed it
-		earlier = append(earlier, w)
-	}
-	return earlier
+	return found
 }
 
 // followsDeletedRecords reports whether an earlier owner has committed a time for an input, and all records before the

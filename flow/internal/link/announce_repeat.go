@@ -8,9 +8,8 @@ import (
 
 // This file decides when a time that has not advanced is announced again.
 //
-// A receiver that takes a partition over reads the senders' times back from the link. So while an announcement is near
-// the link's end, repeating it only shows that the sender runs, and helps a receiver whose reads fail. A few source
-// partitions at a time are enough for that.
+// While the receivers have an announcement and their successors can read it back, repeating it only shows that the sender
+// runs, and helps a receiver that the job has not noticed. A few source partitions at a time are enough for that.
 
 const (
 	// RepeatInterval is the least time before an unchanged time is announced again, and the longest silence of a link.

@@ -1,12 +1,18 @@
 package admin
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/format"
 )
 
 const (
@@ -24,10 +30,17 @@ type Tails struct {
 	byTopic map[string]tail
 }
 
+// Link describes the two ends of a link.
+type Link struct {
+	Senders int    // the sender's partition count
+	Group   string // the receiver's group
+}
+
 // tail holds all records that were written to a link from a time on.
 type tail struct {
 	since  time.Time
 	starts map[int32]kadm.ListedOffset
+	owners map[int32]string // the receiver's ownerships at the last check
 }
 
 // ReadableSince returns the time from which on all records of a link were in its tail at the last check. If that is not known, it
@@ -41,34 +54,60 @@ func (t *Tails) ReadableSince(link string) time.Time {
 	return time.Now()
 }
 
-// Check begins a new tail for each link that has outgrown its own or lost a part of it, and forgets the links whose lookup
-// fails. senders has the partition count of each link's sender.
-func (t *Tails) Check(ctx context.Context, cl *kgo.Client, senders map[string]int) {
-	var links []string
-	for link := range senders {
-		links = append(links, link)
+// Check begins a new tail for each link that has outgrown its own or lost a part of it, or of which a receiver has taken
+// a partition over, because reading back can time out. It forgets the links whose lookup fails.
+func (t *Tails) Check(ctx context.Context, cl *kgo.Client, byTopic map[string]Link) {
+	var links, groups []string
+	for topic, link := range byTopic {
+		links = append(links, topic)
+		if !slices.Contains(groups, link.Group) {
+			groups = append(groups, link.Group)
+		}
 	}
 	if len(links) == 0 { // kadm would list all topics
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, tailTimeout)
 	defer cancel()
+	commits := kadm.NewClient(cl).FetchManyOffsets(ctx, groups...)
 	ends, endsErr := kadm.NewClient(cl).ListEndOffsets(ctx, links...)
 	now := time.Now()
 	starts, startsErr := kadm.NewClient(cl).ListStartOffsets(ctx, links...)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	next := make(map[string]tail)
-	for link, partitions := range senders {
-		length := min(int64(partitions)*tailOffsets, keptOffsets/2)
-		for _, candidate := range []tail{t.byTopic[link], {now, ends[link]}} {
-			if endsErr == nil && startsErr == nil && candidate.fits(starts[link], ends[link], length) {
-				next[link] = candidate
+	for topic, link := range byTopic {
+		group, found := commits[link.Group]
+		if errors.Is(group.Err, kerr.GroupIDNotFound) {
+			group.Err = nil
+		}
+		if !found || cmp.Or(group.Err, group.Fetched.Error(), endsErr, startsErr) != nil {
+			continue
+		}
+		owners := make(map[int32]string)
+		for p, commit := range group.Fetched[topic] {
+			metadata, _ := format.ParseMetadata(commit.Metadata)
+			owners[p] = metadata.Owner
+		}
+		length := min(int64(link.Senders)*tailOffsets, keptOffsets/2)
+		for _, candidate := range []tail{t.byTopic[topic], {since: now, starts: ends[topic]}} {
+			if candidate.fits(starts[topic], ends[topic], length) && candidate.keepsOwners(owners) {
+				next[topic] = tail{candidate.since, candidate.starts, owners}
 				break
 			}
 		}
 	}
 	t.byTopic = next
+}
+
+// keepsOwners reports whether no ownership was replaced. A partition's first owner reads it from the start.
+func (t tail) keepsOwners(owners map[int32]string) bool {
+	for p, before := range t.owners {
+		if owners[p] != before {
+			return false
+		}
+	}
+	return true
 }
 
 // fits reports whether the tail is known to be complete, and at most length offsets long, in each partition of a link.
