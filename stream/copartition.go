@@ -21,7 +21,8 @@ import (
 // This file lets a step read co-partitioned sources without links, and checks that they are.
 
 // CoPartitioned declares that the partitions of the sources group the events already, so that a [Fold], [Count] or [Aggregate]
-// reads those topics itself. That saves writing each event to an internal topic, and gives the same results.
+// reads those topics itself. That saves writing each event to an internal topic, and gives each key the same results. A later
+// step may see those of different keys and the same time in another order, on which all replays still agree.
 //
 // The topics must have the same partition count, and keep it. Each event's key must be its record's key (see [Event.Key]), and
 // partitioner must return the record's partition. It is [persistence.Murmur2], also for nil, [persistence.CRC32],

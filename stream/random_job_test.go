@@ -125,6 +125,10 @@ func (p randomPlan) draw() *randomJob {
 	for _, i := range j.random.Perm(len(randomKeys))[:4] {
 		j.keys = append(j.keys, randomKeys[i])
 	}
+	if last := slices.Index(j.keys, randomKeys[len(randomKeys)-1]); last >= 0 && p.coPartitioned {
+		// Ties between timers of keys with a long common prefix follow a hash of the stored due time, which a link changes.
+		j.keys[last] = "other" + j.keys[last]
+	}
 	zeroValued := j.oneIn(3)
 	j.addSource("a", p.partitions[0], zeroValued)
 	j.addSource("b", p.partitions[1], zeroValued)
