@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -110,5 +111,47 @@ func TestAnAggregateThatCannotBeEncodedStopsTheJobAndNamesItsKey(t *testing.T) {
 		require.True(s, ok, "%v", err)
 		require.Equal(s, "hot", string(failure.Key))
 		require.Empty(s, s.outputs())
+	})
+}
+
+func TestThePartsOfAnAggregateShareNoMemoryAtTheNextEvent(t *testing.T) {
+	type runs struct{ Current, Longest []int }
+	atSite(t, 1, func(s *site) {
+		add := func(a runs, e stream.Event[int]) (runs, error) {
+			if e.Value == 5 {
+				a.Current = a.Current[:0]
+			}
+			a.Current = append(a.Current, e.Value)
+			if len(a.Current) > len(a.Longest) {
+				a.Longest = a.Current
+			}
+			return a, nil
+		}
+		require.NoError(s, aggregateSeries(s, stream.Config{}, 8, func(n int) int { return n }, window.Tumbling(time.Hour, 0), add))
+		require.Equal(s, []string{`{"Current":[5,6,7],"Longest":[0,1,2,3,4]}`}, s.outputs())
+	})
+}
+
+// sortedWhenRead is sorted by its decoder.
+type sortedWhenRead []int
+
+func (s *sortedWhenRead) UnmarshalJSON(data []byte) error {
+	err := json.Unmarshal(data, (*[]int)(s))
+	slices.Sort(*s)
+	return err
+}
+
+func TestTheMethodsOfAnAggregateApplyBetweenAllEvents(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		codec := flow.NewCodec("sorted", 1, func(a sortedWhenRead) ([]byte, error) { return json.Marshal(a) },
+			func(data []byte) (a sortedWhenRead, err error) {
+				err = json.Unmarshal(data, &a)
+				return a, err
+			})
+		keepLowest := func(a sortedWhenRead, e stream.Event[int]) (sortedWhenRead, error) {
+			return append(a[:min(len(a), 2)], e.Value), nil
+		}
+		require.NoError(s, aggregateSeries(s, stream.Config{}, 8, func(n int) int { return 8 - n }, window.Tumbling(time.Hour, 0), keepLowest, stream.StateCodec(codec)))
+		require.Equal(s, []string{`[1,2,3]`}, s.outputs())
 	})
 }

@@ -37,7 +37,8 @@ func countSpec(a window.Aggregation[int64]) (flow.Spec[window.State], error) {
 
 // Aggregate is like [Count], but computes any value. add returns the aggregate with the event added, and may modify it in
 // place. A window starts with the zero value, and gets its events in the order of their times. [AnyOrder] is not allowed
-// for sessions.
+// for sessions. The aggregate can stay in memory between events, so add must copy shared data, such as a map of defaults,
+// that it or anything else modifies later.
 func Aggregate[K comparable, T, A any](name string, in Keyed[K, T], windows window.Windows, add func(A, Event[T]) (A, error),
 	options ...StepOption) Stream[Windowed[K, A]] {
 	j := in.keyed.usage.consume("Aggregate")

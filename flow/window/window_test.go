@@ -471,7 +471,7 @@ func TestInvalidArgumentsAreRejected(t *testing.T) {
 
 func errorOf(_ spec, err error) error { return err }
 
-// Package codecs only erases the type of an aggregate, and package entries only lifts a limit for joins.
+// Package codecs only erases the type of an aggregate, and package collection only keeps aggregates decoded and lifts a limit for joins.
 func TestOnlyThePublicAPIOfFlowAndItsCodecsAreImported(t *testing.T) {
 	pkg, err := build.ImportDir(".", 0)
 	require.NoError(t, err)

@@ -28,8 +28,8 @@ func IsShallowCopySafe(t reflect.Type) bool {
 	}
 }
 
-// MayChangeInEncoding reports whether type t has parts that common codecs drop or convert: an interface, or a field that is
-// unexported or that JSON omits. A program can then tell a value from its decoded copy.
+// MayChangeInEncoding reports whether type t has parts that common codecs drop or convert: an interface, a type with its own
+// JSON or text format, or a field that is unexported or that JSON omits. A program can then tell a value from its decoded copy.
 func MayChangeInEncoding(t reflect.Type) bool { return mayChange(t, make(map[reflect.Type]bool)) }
 
 func mayChange(t reflect.Type, seen map[reflect.Type]bool) bool {
@@ -37,8 +37,13 @@ func mayChange(t reflect.Type, seen map[reflect.Type]bool) bool {
 		return false
 	}
 	seen[t] = true
+	if pointer := reflect.PointerTo(t); isMarshaler(pointer) || isUnmarshaler(pointer) {
+		return true
+	}
 	switch t.Kind() {
-	case reflect.Array, reflect.Slice, reflect.Map, reflect.Pointer:
+	case reflect.Map:
+		return mayChange(t.Key(), seen) || mayChange(t.Elem(), seen)
+	case reflect.Array, reflect.Slice, reflect.Pointer:
 		return mayChange(t.Elem(), seen)
 	case reflect.Struct:
 		for f := range t.Fields() {

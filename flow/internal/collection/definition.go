@@ -26,12 +26,17 @@ type Definition struct {
 	tag          string // of entries in the codec's version
 	valueIsPlain bool   // a decoded value cannot be used to modify the bytes that it was decoded from
 	staysDecoded bool   // Update may keep a value
+	references   *codecs.References
 }
 
 // Define describes a map with the given key and value types. Check reports an invalid name or codec.
 func Define(name string, codec codecs.Info, key, value reflect.Type) Definition {
 	d := Definition{name: name, codec: codec, valueType: value, keyType: "uint", valueIsPlain: codecs.IsShallowCopySafe(codecs.StateType(codec, value))}
 	d.staysDecoded = !codecs.MayChangeInEncoding(codecs.StateType(codec, value))
+	if stateType := codecs.StateType(codec, value); stateType != value { // the values are pointers to that type
+		value = reflect.PointerTo(stateType)
+	}
+	d.references = codecs.ReferencesOf(value)
 	if key.Kind() == reflect.String {
 		d.keyType = "string"
 	} else if reflect.Zero(key).CanInt() {

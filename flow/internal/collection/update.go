@@ -1,6 +1,8 @@
 package collection
 
 import (
+	"reflect"
+
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/internal/usercode"
@@ -70,7 +72,7 @@ func (u *Update[V]) Store(subkey string, shared bool) {
 	k.subkey = subkey
 	isNew := u.row.Value == nil // its value may be a template that all new entries start from
 	decoded := &k.decoded
-	if !d.staysDecoded || !d.valueIsPlain && (shared || isNew) {
+	if !d.staysDecoded || !d.valueIsPlain && (shared || isNew || d.references.Overlap(reflect.ValueOf(u.Value))) {
 		decoded = nil
 	}
 	n := k.decoded.Updates()

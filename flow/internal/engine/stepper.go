@@ -119,7 +119,7 @@ func (s *Stepper) Tick() error {
 func (s *Stepper) Reload(snapshot persistence.Snapshot) error {
 	snapshot.Value = bytes.Clone(snapshot.Value) // the decoded state may alias its input
 	e := s.d.store.GetBytes(snapshot.Key)
-	defer s.d.store.SetCollections(e, s.d.store.CollectionsOf(e)) // entries are always encoded
+	defer s.d.store.SetCollections(e, s.d.store.CollectionsOf(e)) // written entries are always encoded
 	return s.restorer.Apply(snapshot)
 }
 
