@@ -240,11 +240,11 @@ bench: ## run benchmarks by name on a real Kafka and print the results: BENCH="-
 	@cd benchmarks && $(GO) run . $(BENCH)
 
 .PHONY: bench-headline
-bench-headline: ## run the suite of docs/reference/performance.md and replace its results; 25 minutes; needs PostgreSQL; BENCH="-rerun STEP,..." runs only those steps
+bench-headline: ## run the suite of docs/reference/performance.md and replace its results; 30 minutes; needs PostgreSQL; BENCH="-rerun STEP,..." runs only those steps
 	@cd benchmarks && $(GO) run . -headline $(BENCH)
 
 .PHONY: bench-report
-bench-report: ## generate docs/reference/performance.md, its charts and the README's figures from the results of bench-headline
+bench-report: ## generate docs/reference/performance.md and the README's figures from the results of bench-headline
 	@cd benchmarks && $(GO) run ./report
 
 # Many tests start child processes, so fewer run at once.

@@ -1,10 +1,9 @@
-// Benchmarks compares this library with a plain producer, franz-go's own loops, Apache's Java client
-// and Kafka Streams, on the same brokers in one run.
+// Benchmarks compares this library with Kafka Streams and with plain loops, on the same brokers in one run.
 //
 //	go run . [flags]
 //
-// It starts a real Kafka, warms it up, and runs the cases of the packages write, flow, keys, recovery,
-// restart, localstate, nexmark, postgres and solo, each of which describes its method. It prints one JSON object per
+// It starts a real Kafka, warms it up, and runs the cases of the packages backlog, localstate, postgres,
+// latency, write, keys, recovery and restart, each of which describes its method. It prints one JSON object per
 // line to standard output: a description of the run, then the results. Progress goes to standard error. In a
 // comparison, a ratio above 1 means that this library is better.
 //
@@ -26,29 +25,30 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/kafkafence/persistence/benchmarks/flow"
+	"github.com/kafkafence/persistence/benchmarks/backlog"
+	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
 	"github.com/kafkafence/persistence/benchmarks/headline"
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
+	"github.com/kafkafence/persistence/benchmarks/internal/revision"
 	"github.com/kafkafence/persistence/benchmarks/keys"
+	"github.com/kafkafence/persistence/benchmarks/latency"
 	"github.com/kafkafence/persistence/benchmarks/localstate"
-	"github.com/kafkafence/persistence/benchmarks/nexmark"
 	"github.com/kafkafence/persistence/benchmarks/postgres"
 	"github.com/kafkafence/persistence/benchmarks/recovery"
 	"github.com/kafkafence/persistence/benchmarks/restart"
-	"github.com/kafkafence/persistence/benchmarks/solo"
 	"github.com/kafkafence/persistence/benchmarks/write"
 )
 
 func cases() []bench.Case {
-	return slices.Concat(write.Cases(), flow.Cases(), keys.Cases(), recovery.Cases(), restart.Cases(), localstate.Cases(), nexmark.Cases(), postgres.Cases(), solo.Cases())
+	return slices.Concat(backlog.Cases(), localstate.Cases(), postgres.Cases(), latency.Cases(), write.Cases(), keys.Cases(), recovery.Cases(), restart.Cases())
 }
 
 func main() {
-	child.Main(keys.Child, localstate.Member, recovery.Child, restart.Child, solo.Child)
+	child.Main(keys.Child, localstate.Member, recovery.Child, restart.Child, programs.Child, postgres.Child)
 	headline.WorkerMain(cases())
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // the second Ctrl-C ends the program at once
@@ -66,6 +66,9 @@ type config struct {
 	warm     time.Duration
 	profile  string
 	peers    *regexp.Regexp
+	events   int
+	against  string
+	baseline *bench.Baseline // built from against
 
 	headline bool
 	results  string
@@ -87,16 +90,32 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	progress := func(format string, args ...any) {
 		fmt.Fprintf(stderr, "%6s  %s\n", time.Since(began).Round(time.Second), fmt.Sprintf(format, args...))
 	}
-	if cfg.headline {
-		err = cfg.runHeadline(ctx, stderr, progress)
-	} else {
-		err = cfg.measureAll(ctx, stdout, progress)
-	}
-	if err != nil {
+	if err := cfg.execute(ctx, stdout, stderr, progress); err != nil {
 		fmt.Fprintln(stderr, "failed:", err)
 		return 1
 	}
 	return 0
+}
+
+// execute builds the baseline, if there is one, and runs the suite or the chosen cases.
+func (cfg config) execute(ctx context.Context, stdout, stderr io.Writer, progress func(string, ...any)) error {
+	if cfg.against != "" {
+		dir, err := os.MkdirTemp("", "bench-baseline-")
+		if err != nil {
+			return err
+		}
+		defer os.RemoveAll(dir)
+		progress("building with the library of %s", cfg.against)
+		executable, err := revision.Build(ctx, cfg.against, backlog.MemberPackage, dir)
+		if err != nil {
+			return err
+		}
+		cfg.baseline = &bench.Baseline{Revision: cfg.against, Executable: executable}
+	}
+	if cfg.headline {
+		return cfg.runHeadline(ctx, stderr, progress)
+	}
+	return cfg.measureAll(ctx, stdout, progress)
 }
 
 // runHeadline builds the peers, so that no step's time limit includes that, and runs the headline suite.
@@ -113,7 +132,7 @@ func (cfg config) runHeadline(ctx context.Context, log io.Writer, progress func(
 		}
 	}
 	runner := headline.Runner{Steps: headline.Suite(), Results: cfg.results, Rerun: cfg.rerun, Rounds: cfg.rounds, Scale: cfg.scale,
-		Java: cfg.java, Warm: cfg.warm, Limit: cfg.limit, Log: log, Progress: progress}
+		Java: cfg.java, Baseline: cfg.baseline, Warm: cfg.warm, Limit: cfg.limit, Log: log, Progress: progress}
 	return runner.Run(ctx)
 }
 
@@ -140,7 +159,8 @@ func (cfg config) measure(ctx context.Context, n kafka.Network, out *result.Line
 			return err
 		}
 	}
-	env := bench.Env{Brokers: cluster.Brokers, Rounds: cfg.rounds, Scale: cfg.scale, Peers: cfg.peers, Out: out.On(n.String()), Progress: progress}
+	env := bench.Env{Brokers: cluster.Brokers, Rounds: cfg.rounds, Scale: cfg.scale, Peers: cfg.peers, Out: out.On(n.String()), Progress: progress,
+		Events: cfg.events, Profile: cfg.profile, Baseline: cfg.baseline}
 	run, err := result.Begin(cluster.Version, cfg.rounds, cfg.scale)
 	if err == nil {
 		err = env.Out.Write(run)
@@ -176,18 +196,20 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	fs.SetOutput(stderr)
 	brokers := fs.String("brokers", "", "use these brokers, `host:port,...`; the default is KAFKA_BROKERS, or else a new cluster")
 	networks := fs.String("network", kafka.Local, "the clusters to start, one after another: `"+strings.Join(kafka.Networks(), ",")+"`")
-	fs.IntVar(&cfg.rounds, "rounds", 3, "the number of measured rounds, after one that warms up")
-	fs.Float64Var(&cfg.scale, "scale", 1, "multiplies each case's size; smaller is quicker and less accurate")
+	fs.IntVar(&cfg.rounds, "rounds", 3, "the number of measured rounds, after the warm-up")
+	fs.Float64Var(&cfg.scale, "scale", 1, "multiplies each case's size, and the 10 s of a throughput case's round; smaller is quicker and less accurate")
+	fs.IntVar(&cfg.events, "events", 0, "the events in a round of a throughput case; by default, each contestant's rate decides")
+	fs.StringVar(&cfg.against, "against", "", "add the library of this Git `revision` as a peer to the jobs, Submit and the fold in memory; with -headline, only to job-defaults")
 	pattern := fs.String("case", "", "run only the cases whose name matches this `regexp`")
-	peers := fs.String("peers", "", "in the write, flow, recovery, state, reads and nexmark cases, run only the peers whose name matches this `regexp`")
+	peers := fs.String("peers", "", "run only the peers whose name matches this `regexp`")
 	list := fs.Bool("list", false, "list the cases, or the steps of -headline, and exit")
 	fs.BoolVar(&cfg.java, "java", true, "include the Java peers, which need Java 17 and Maven")
 	fs.DurationVar(&cfg.warm, "warm", 20*time.Second, "how long to warm up the brokers; a new broker is several times slower")
-	fs.StringVar(&cfg.profile, "cpuprofile", "", "write a CPU profile of the Go side to this `file`")
+	fs.StringVar(&cfg.profile, "cpuprofile", "", "write a CPU profile to this `file`; in a throughput case, that of this library's last process")
 	fs.BoolVar(&cfg.headline, "headline", false, "run the suite of docs/reference/performance.md, which chooses its own cases, peers and networks")
 	fs.StringVar(&cfg.results, "results", "../docs/reference/performance/results.jsonl", "with -headline, the `file` to replace")
 	rerun := fs.String("rerun", "", "with -headline, run only these `steps`, separated by commas, and replace or add them in the file")
-	fs.DurationVar(&cfg.limit, "limit", 27*time.Minute, "with -headline, skip the steps that remain after this time")
+	fs.DurationVar(&cfg.limit, "limit", 29*time.Minute, "with -headline, leave out rounds to end within this time, and skip the steps that remain after it")
 	if err := fs.Parse(args); err != nil {
 		return cfg, err
 	}
@@ -195,7 +217,7 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	invalid := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	fs.Visit(func(f *flag.Flag) {
 		switch {
-		case cfg.headline && slices.Contains([]string{"network", "case", "peers", "cpuprofile"}, f.Name):
+		case cfg.headline && slices.Contains([]string{"network", "case", "peers", "events", "cpuprofile"}, f.Name):
 			invalid("-%s cannot be combined with -headline", f.Name)
 		case !cfg.headline && slices.Contains([]string{"results", "rerun", "limit"}, f.Name):
 			invalid("-%s needs -headline", f.Name)
@@ -231,6 +253,9 @@ func parse(args []string, stderr io.Writer) (cfg config, err error) {
 	}
 	if cfg.scale <= 0 {
 		invalid("-scale %v: more than 0 is allowed", cfg.scale)
+	}
+	if cfg.events < 0 {
+		invalid("-events %d: 0 or more is allowed", cfg.events)
 	}
 	if cfg.warm < 0 {
 		invalid("-warm %v: 0 or more is allowed", cfg.warm)

@@ -12,27 +12,26 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
 	"github.com/kafkafence/persistence/benchmarks/headline"
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
-	"github.com/kafkafence/persistence/benchmarks/keys"
 	"github.com/kafkafence/persistence/benchmarks/localstate"
-	"github.com/kafkafence/persistence/benchmarks/recovery"
 	"github.com/kafkafence/persistence/integration/kafkatest"
 )
 
 func TestMain(m *testing.M) {
-	child.Main(keys.Child, localstate.Member, recovery.Child)
+	child.Main(localstate.Member, programs.Child)
 	goleak.VerifyTestMain(m)
 }
 
 func TestInvalidFlagsAreReportedTogether(t *testing.T) {
 	var stdout, stderr bytes.Buffer
-	require.Equal(t, 2, run(t.Context(), []string{"-rounds", "0", "-scale", "2", "-case", "(", "-network", "local,moon", "-warm", "-1s", "-peers", "[", "-rerun", "local/fold", "more"}, &stdout, &stderr))
-	for _, want := range []string{"-rounds 0", "-scale 2", `-case "("`, `-network "moon"`, "-warm -1s", `-peers "["`, "-rerun needs -headline", `unexpected argument "more"`} {
+	require.Equal(t, 2, run(t.Context(), []string{"-rounds", "0", "-scale", "0", "-events", "-1", "-case", "(", "-network", "local,moon", "-warm", "-1s", "-peers", "[", "-rerun", "local/fold", "more"}, &stdout, &stderr))
+	for _, want := range []string{"-rounds 0", "-scale 0", "-events -1", `-case "("`, `-network "moon"`, "-warm -1s", `-peers "["`, "-rerun needs -headline", `unexpected argument "more"`} {
 		require.Contains(t, stderr.String(), want)
 	}
 	require.Empty(t, stdout.String())
@@ -75,10 +74,8 @@ func TestResultsNameTheirNetwork(t *testing.T) {
 	require.EqualError(t, cfg.measureAll(t.Context(), &out, t.Logf), "it: injected failure")
 }
 
-// Runs one case of each package that has Java peers, and one without, on a real Kafka. The cases check their own outputs.
-//
-// Starting JVMs and groups takes most of the time, so this test leaves out cases that differ only in size,
-// and peers that differ only in their settings. Each package's own test runs all cases in process, without Java.
+// Runs every Java topology on a real Kafka. The cases check their own outputs. Each package's own test runs its cases
+// without Java.
 func TestCasesRunWithTheirJavaPeers(t *testing.T) {
 	if err := peer.Missing(); err != nil && os.Getenv("REQUIRE_KAFKA") != "1" {
 		t.Skipf("%v (set REQUIRE_KAFKA=1 to fail instead)", err)
@@ -86,30 +83,20 @@ func TestCasesRunWithTheirJavaPeers(t *testing.T) {
 	k := kafkatest.Start(t)
 	t.Setenv("GORACE", "atexit_sleep_ms=0") // otherwise each child sleeps a second at exit under -race
 	t.Setenv("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC")
-	const streams, clients = "kafka-streams exactly_once_v2", "kafka-clients"
+	const streams = "kafka-streams exactly_once_v2"
 	rocksDB := []string{streams + ", RocksDB"}
-	nexmark := map[string][]string{"nexmark-geometric-mean": {streams + ", tuned"}}
-	for _, query := range []string{"q3", "q5", "q7", "q8", "q9", "q11"} {
-		nexmark["nexmark-"+query], nexmark["nexmark-"+query+"-cpu"] = []string{streams + ", tuned"}, []string{streams + ", tuned"}
+	throughput := func(cases ...string) map[string][]string {
+		want, tuned := make(map[string][]string), []string{streams + ", tuned"}
+		for _, name := range cases {
+			want[name], want[name+"-cpu"], want[name+"-memory"] = tuned, tuned, tuned
+		}
+		return want
 	}
+	everyFiveMillis := []string{streams + ", tuned, commits every 5 ms"}
 	for cases, want := range map[string]map[string][]string{
-		"write-one-writer-500x50B": {
-			"write-one-writer-500x50B": {"offset last", "plain", "session", clients + " tuned, records first", clients + " tuned, offset first"},
-		},
-		"flow-(loop|join)-50B-4-partitions": {
-			"flow-join-50B-4-partitions": {streams + ", tuned"},
-			"flow-loop-50B-4-partitions": {"session", streams + ", tuned", clients + " tuned"},
-		},
-		"flow-tumbling-count-commit-100ms": {
-			"flow-tumbling-count-commit-100ms": {streams + ", tuned, suppress", streams + ", tuned, on window close"},
-		},
-		"nexmark":           nexmark,
-		"keys-memory-bytes": {"keys-memory-bytes": nil},
-		"recovery-(100000x1KiB-16-partitions|memory)$": {
-			"recovery-100000x1KiB-16-partitions":          {"kgo-loop-16MiB", "kgo-loop", clients + " tuned", streams + ", tuned"},
-			"recovery-100000x1KiB-16-partitions-uncopied": {"kgo-loop-16MiB-uncopied"},
-			"recovery-memory":                             nil,
-		},
+		"^(flow-fold|job)-": throughput("flow-fold-50B-4-partitions", "job-defaults", "job-running-total"),
+		"nexmark":           throughput("nexmark-q3", "nexmark-q5", "nexmark-q7", "nexmark-q8", "nexmark-q9", "nexmark-q11"),
+		"latency":           {"flow-loop-latency-50-a-second-p50": everyFiveMillis, "flow-loop-latency-50-a-second-p99": everyFiveMillis},
 		"state-recovery-1M-keys": {
 			"state-recovery-1M-keys":         nil,
 			"state-recovery-1M-keys-restore": rocksDB, "state-recovery-1M-keys-peak-memory": rocksDB, "state-recovery-1M-keys-memory": rocksDB,
@@ -118,8 +105,7 @@ func TestCasesRunWithTheirJavaPeers(t *testing.T) {
 	} {
 		t.Run(cases, func(t *testing.T) {
 			t.Parallel()
-			args := []string{"-brokers", strings.Join(k.Brokers(), ","), "-case", cases, "-rounds", "1", "-scale", "0.0005", "-warm", "0",
-				"-peers", "tuned|RocksDB|^(plain|session|offset last|kgo-loop)"}
+			args := []string{"-brokers", strings.Join(k.Brokers(), ","), "-case", cases, "-rounds", "1", "-scale", "0.0005", "-warm", "0", "-events", "2000"}
 			var stdout, stderr bytes.Buffer
 			require.Zero(t, run(t.Context(), args, &stdout, &stderr), &stderr)
 			t.Log(&stderr)

@@ -1,6 +1,7 @@
 package headline
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
@@ -22,9 +24,10 @@ type Runner struct {
 	Rounds   int
 	Scale    float64 // multiplies each step's scale
 	Java     bool
-	Warm     time.Duration // for each cluster
-	Limit    time.Duration // of the whole run; the remaining steps are skipped
-	Log      io.Writer     // for the worker's progress
+	Baseline *bench.Baseline // optional
+	Warm     time.Duration   // for each cluster
+	Limit    time.Duration   // of the whole run; steps leave out rounds to keep it, and those that remain are skipped
+	Log      io.Writer       // for the worker's progress
 	Progress func(format string, args ...any)
 
 	cluster *kafka.Cluster
@@ -44,6 +47,7 @@ func (r *Runner) Run(ctx context.Context) (err error) {
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, r.Limit, fmt.Errorf("the run reached its limit of %v", r.Limit))
 	defer cancel()
+	end := time.Now().Add(r.Limit - r.Limit/30) // the last step may overrun its share
 	r.worker.log = r.Log
 	defer func() { err = errors.Join(err, r.closeCluster()) }()
 	var failed []string
@@ -59,7 +63,7 @@ func (r *Runner) Run(ctx context.Context) (err error) {
 		if err == nil {
 			r.Progress("%s (%d of %d)", s.ID(), i+1, len(steps))
 			run.Kafka = r.cluster.Version
-			o, err = r.measure(ctx, s, r.Rounds)
+			o, err = r.measure(ctx, s, began.Add(share(end.Sub(began), steps[i:])))
 		}
 		o.Network, o.Step, o.Workload = s.Network, s.Name, s.Workload
 		if r.Rerun == nil {
@@ -110,15 +114,11 @@ func (r *Runner) open(run result.Run) (*result.File, []Step, error) {
 	return file, slices.DeleteFunc(slices.Clone(r.Steps), func(s Step) bool { return !slices.Contains(r.Rerun, s.ID()) }), nil
 }
 
-// connect provides a warm cluster on the named network. It reuses the running one if only the delay differs.
+// connect provides a warm cluster on the named network.
 func (r *Runner) connect(ctx context.Context, name string) error {
 	n, err := kafka.ParseNetwork(name)
 	if err != nil {
 		return err
-	}
-	if r.cluster != nil && r.cluster.CanSwitchTo(n) {
-		r.cluster.SwitchTo(n)
-		return nil
 	}
 	if err := r.closeCluster(); err != nil {
 		r.Progress("stopping the previous cluster: %v", err)
@@ -132,11 +132,6 @@ func (r *Runner) connect(ctx context.Context, name string) error {
 	if err := r.cluster.WarmUp(starting, r.Warm); err != nil {
 		r.Progress("the brokers' warm-up ended early: %v", err)
 	}
-	if r.Java && n.Nodes() == 1 { // no step on several nodes has a Java peer
-		if _, err := r.measure(ctx, javaWarmUp, 1); err != nil {
-			r.Progress("the peers' warm-up ended early: %v", err)
-		}
-	}
 	return nil
 }
 
@@ -149,9 +144,14 @@ func (r *Runner) closeCluster() error {
 	return r.cluster.Close()
 }
 
-func (r *Runner) measure(ctx context.Context, s Step, rounds int) (result.Outcome, error) {
+func (r *Runner) measure(ctx context.Context, s Step, deadline time.Time) (result.Outcome, error) {
+	s.Expected = time.Duration(float64(s.Expected) * max(r.Scale, 1) * max(float64(r.Rounds)/3, 1))
 	ctx, cancel := context.WithTimeoutCause(ctx, s.limit(), fmt.Errorf("the step reached its limit of %v", s.limit()))
 	defer cancel()
 	s.Scale *= r.Scale
-	return r.worker.do(ctx, request{Step: s, Brokers: r.cluster.Brokers, Rounds: rounds, Java: r.Java})
+	req := request{Step: s, Brokers: r.cluster.Brokers, Rounds: min(r.Rounds, cmp.Or(s.MaxRounds, r.Rounds)), Java: r.Java, Deadline: deadline}
+	if s.Baseline {
+		req.Baseline = r.Baseline
+	}
+	return r.worker.do(ctx, req)
 }

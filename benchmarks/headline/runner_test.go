@@ -99,3 +99,9 @@ func TestStepsAfterTheRunsLimitAreSkipped(t *testing.T) {
 	require.ErrorContains(t, r.Run(t.Context()), "2 of 2 steps")
 	require.Equal(t, "the run reached its limit of 50ms", saved(t, r).Find("local/works").Error)
 }
+
+func TestStepsShareTheRemainingTimeByTheirExpectedDurations(t *testing.T) {
+	steps := []Step{{Expected: time.Minute}, {Expected: 3 * time.Minute}}
+	require.Equal(t, 30*time.Second, share(2*time.Minute, steps))
+	require.Equal(t, 2*time.Minute, share(2*time.Minute, steps[1:]))
+}

@@ -11,72 +11,63 @@ import (
 
 // Step is a benchmark case with a size and a choice of peers.
 type Step struct {
-	Network  string
-	Name     string
-	Workload string // describes the case at this scale, for the page
-	Case     string
-	Scale    float64
-	Peers    string        // a regular expression
-	Expected time.Duration // with three rounds on two idle cores
+	Network   string
+	Name      string
+	Workload  string // describes the case at this scale, for the page
+	Case      string
+	Scale     float64
+	Peers     string        // a regular expression
+	Expected  time.Duration // with three rounds on two idle cores
+	MaxRounds int           // 0: as many as the run has
+	Baseline  bool          // the run's baseline takes part, if it has one
 }
 
 // ID identifies the step in the results.
 func (s Step) ID() string { return s.Network + "/" + s.Name }
 
 // limit is the time after which a step counts as hung.
-func (s Step) limit() time.Duration { return 2*s.Expected + 30*time.Second }
+func (s Step) limit() time.Duration { return 2*s.Expected + time.Minute }
 
-const (
-	tuned   = "tuned"
-	noPeers = "^$"
-	sec     = time.Second
-)
+// share returns the part of the remaining time that the first of the steps may use.
+func share(remaining time.Duration, steps []Step) time.Duration {
+	var all time.Duration
+	for _, s := range steps {
+		all += s.Expected
+	}
+	return time.Duration(float64(remaining) * float64(steps[0].Expected) / float64(max(all, 1)))
+}
 
-// javaWarmUp lets the JIT compilers of the Java peers work before anything is measured.
-var javaWarmUp = Step{Name: "warm-up", Case: "flow-loop-50B-1-partition", Scale: 0.6, Peers: tuned, Expected: 15 * sec}
-
-// Suite returns the steps in the order in which they run. The least important ones come last, because
-// they are skipped if the run reaches its time limit.
+// Suite returns the steps in the order in which they run. The least important one comes last, because
+// it is skipped if the run reaches its time limit. The short steps follow some that warm the JVMs up.
 func Suite() []Step {
-	var (
-		loopSmall = Step{"", "loop-50B", "Loop, 500,000 events of 50 B", "flow-loop-50B-1-partition", 1, tuned, 33 * sec}
-		loopLarge = Step{"", "loop-10KiB", "Loop, 15,000 events of 10 KiB", "flow-loop-10KiB-1-partition", 0.5, tuned, 35 * sec}
-		fold      = Step{"", "fold", "Fold, 1 million events of 50 B", "flow-fold-50B-4-partitions", 1, tuned, 43 * sec}
-		readme    = Step{"", "readme", "The README's programs, 1 million events of 50 B", "flow-readme-programs", 1, "", 65 * sec}
-		latency   = Step{"", "latency", "Input to committed output", "flow-loop-latency-50-a-second", 0.5, "every 5 ms", 40 * sec}
-		writers   = Step{"", "200-partitions", "1,000 writers on 200 partitions", "write-steady-200-partitions", 0.15, "^plain$", 25 * sec}
-		recovery  = Step{"", "recovery", "Recovery, 100,000 snapshots of 1 KiB", "recovery-100000x1KiB", 1, "tuned|16MiB$", 15 * sec}
-	)
-	slowWriters := writers
-	slowWriters.Expected = 55 * sec
+	const sec = time.Second
+	throughput := func(name, workload, of string, expected time.Duration) Step {
+		return Step{Name: name, Workload: workload, Case: of, Scale: 1, Expected: expected}
+	}
+	nexmark := func(query, title string) Step {
+		return throughput("nexmark-"+query, "Nexmark "+query+", "+title, "nexmark-"+query, 105*sec)
+	}
+	fold := throughput("fold", "Fold in memory", "flow-fold-50B-4-partitions", 120*sec)
+	defaults := throughput("job-defaults", "Job: windowed sum", "job-defaults", 150*sec)
+	defaults.Baseline = true
 	return slices.Concat(
-		on("2ms", loopSmall),
-		on("10ms", loopSmall, loopLarge, fold, readme, latency, writers, recovery,
-			Step{"", "startup", "From `New` to the first record", "startup", 1, "", 5 * sec}),
-		on("6-nodes-10ms",
-			Step{"", "keyed-outputs", "A snapshot and 200 keyed outputs per transaction", "keyed-outputs", 1, "", 20 * sec},
-			slowWriters),
-		on("local", loopSmall, loopLarge, fold, readme, latency, recovery,
-			Step{"", "sequential", "500 writes of 50 B, one at a time", "write-one-writer-500x50B", 1, "^plain$", 14 * sec},
-			Step{"", "concurrent", "500 writes of 50 B, all at once", "write-burst-500x50B", 1, "^plain$", 2 * sec},
-			Step{"", "burst", "2,000 writes of 10 KiB, all at once", "write-burst-2000x10KiB", 1, "^plain$|Transaction (1|16|256)$", 25 * sec},
-			Step{"", "commit-order", "100 writes of 50 B, one at a time", "write-one-writer-500x50B", 0.2, "offset last|tuned, offset first", 15 * sec},
-			Step{"", "reads", "Reads during a fold", "reads", 1, "", 22 * sec},
-			Step{"", "tumbling-count", "Tumbling count, 500,000 events, 5,000 keys", "flow-tumbling-count-commit-100ms", 0.5, "", 45 * sec},
-			Step{"", "nexmark-q3", "Nexmark q3, local item suggestion, 80,000 events", "nexmark-q3", 0.5, tuned, 45 * sec},
-			Step{"", "nexmark-q5", "Nexmark q5, hot items, 138,000 events", "nexmark-q5", 0.5, tuned, 40 * sec},
-			Step{"", "nexmark-q7", "Nexmark q7, highest bid, 230,000 events", "nexmark-q7", 0.5, tuned, 40 * sec},
-			Step{"", "nexmark-q8", "Nexmark q8, new users, 80,000 events", "nexmark-q8", 0.5, tuned, 40 * sec},
-			Step{"", "nexmark-q9", "Nexmark q9, winning bids, 147,000 events", "nexmark-q9", 0.5, tuned, 35 * sec},
-			Step{"", "nexmark-q11", "Nexmark q11, user sessions, 69,000 events", "nexmark-q11", 0.5, tuned, 40 * sec},
-			Step{"", "postgres-sink", "PostgreSQL sink, 250,000 upserts", "postgres-sink", 1, "", 40 * sec},
-			Step{"", "postgres-relay", "Outbox relay, 100,000 rows of 100 B", "postgres-relay", 1, "", 45 * sec},
-			Step{"", "postgres-latency", "From COMMIT to a consumer", "postgres-relay-latency", 1, "", 25 * sec},
-			Step{"", "memory", "300,000 keys in memory", "keys-memory-bytes", 0.3, "", 10 * sec},
-			Step{"", "disk-fold", "Fold on disk, 1 million skewed keys", "state-fold-1M-skewed-keys", 1, "", 190 * sec},
-			Step{"", "disk-restart", "300,000 keys on disk", "state-recovery-1M-keys", 0.3, "", 50 * sec},
-			Step{"", "disk-standby", "300,000 keys with a standby", "state-standby-1M-keys", 0.3, noPeers, 35 * sec},
-			Step{"", "disk-cold", "Fold on disk, 1 million skewed keys, cold page cache", "state-fold-1M-cold-keys", 1, "", 90 * sec}),
+		on("10ms", fold),
+		on("local", fold,
+			throughput("submit", "`Submit` in one goroutine", "flow-readme-programs", 95*sec),
+			throughput("job-running-total", "Job: running total", "job-running-total", 105*sec), defaults,
+			Step{Name: "latency", Workload: "Input to committed output", Case: "flow-loop-latency-50-a-second", Scale: 0.25, Expected: 22 * sec},
+			Step{Name: "sequential", Workload: "500 writes of 50 B, one at a time", Case: "write-one-writer-500x50B", Scale: 1, Peers: "^plain$", Expected: 6 * sec},
+			Step{Name: "concurrent", Workload: "500 writes of 50 B, all at once", Case: "write-burst-500x50B", Scale: 1, Expected: sec},
+			Step{Name: "burst", Workload: "2,000 writes of 10 KiB, all at once", Case: "write-burst-2000x10KiB", Scale: 1, Expected: 20 * sec},
+			Step{Name: "commit-order", Workload: "50 writes of 50 B, one at a time", Case: "write-one-writer-500x50B", Scale: 0.1, Peers: "offset last", Expected: 5 * sec},
+			Step{Name: "recovery", Workload: "100,000 snapshots of 1 KiB", Case: "recovery-100000x1KiB", Scale: 1, Peers: "16MiB$", Expected: 5 * sec},
+			Step{Name: "memory", Workload: "300,000 keys in memory", Case: "keys-memory-bytes", Scale: 0.3, MaxRounds: 1, Expected: 11 * sec},
+			Step{Name: "disk-restart", Workload: "300,000 keys on disk", Case: "state-recovery-1M-keys", Scale: 0.3, MaxRounds: 2, Expected: 35 * sec},
+			nexmark("q3", "local items"), nexmark("q5", "hot items"), nexmark("q7", "highest bid"),
+			nexmark("q8", "new users"), nexmark("q9", "winning bids"), nexmark("q11", "user sessions"),
+			throughput("disk-fold", "Fold on disk", "state-fold-1M-skewed-keys", 140*sec),
+			throughput("postgres-relay", "Outbox relay", "postgres-relay", 130*sec),
+			throughput("postgres-sink", "PostgreSQL sink", "postgres-sink", 85*sec)),
 	)
 }
 

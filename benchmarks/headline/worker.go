@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"slices"
 	"syscall"
+	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
@@ -22,10 +23,12 @@ const workerFlag = "-headline-worker"
 
 // request asks a worker to run a step. All requests to one worker have the same brokers.
 type request struct {
-	Step    Step
-	Brokers []string
-	Rounds  int
-	Java    bool
+	Step     Step
+	Brokers  []string
+	Rounds   int
+	Java     bool
+	Deadline time.Time
+	Baseline *bench.Baseline
 }
 
 // WorkerMain serves the runner's requests and exits, if this process was started as a worker. Otherwise it
@@ -64,6 +67,7 @@ func (r request) run(cases []bench.Case, env bench.Env, o *result.Outcome) (err 
 	}
 	var output bytes.Buffer
 	env.Brokers, env.Rounds, env.Scale = r.Brokers, r.Rounds, r.Step.Scale
+	env.Deadline, env.Baseline = r.Deadline, r.Baseline
 	env.Out = result.NewLines(&output).On(r.Step.Network)
 	if err := cases[i].Run(context.Background(), env); err != nil {
 		return err

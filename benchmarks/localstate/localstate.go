@@ -4,7 +4,7 @@
 // Both sides count the events of each key in a state of 100 random bytes, on four partitions, and persist
 // it every 100 ms. Each gets its own state topic, filled with the same uncompressed records, and restores
 // it once. Every member is a process. Its store is in the temporary directory, so TMPDIR must be on a
-// real disk; the page cache stays warm, except in the cold case. In every case, each output must arrive once
+// real disk; the page cache stays warm. In every case, each output must arrive once
 // and carry its key's exact count, and at the end the state topic must have each key's count and last event.
 //
 // # Cases
@@ -20,27 +20,16 @@
 // is stopped gracefully (handover) or killed (failover). The figure is the longest time in which a
 // read_committed reader got no output from some partition.
 //
-// In state-fold-1M-skewed-keys one member folds a million events a round, without outputs. The keys have a
-// Zipf distribution with exponent 1.1. The events are written in one transaction, and the clock runs from
-// its commit until the group has committed their offsets. The flow with its state in memory is a third
-// contestant.
-//
-// In state-fold-1M-absent-keys the store starts with a million keys, and each of a round's 300,000 events
-// creates another. The new keys lie between the stored ones, so no lookup can stop at a file's key range.
-//
-// state-fold-1M-cold-keys stands for a state that is far larger than the page cache. It has 100,000 events
-// a round with the skewed keys. From just before the clock starts until it stops, the benchmark calls
-// posix_fadvise(POSIX_FADV_DONTNEED) for every file in the member's directory, and repeats that after a
-// pause of 20 ms. Both stores keep their own caches, and pages that are not written back yet stay. The
-// broker's files, and any cache in the device or a hypervisor, are not affected. A round fails if the state
-// exceeds the memory budget and the kernel counts no read from the device.
+// In state-fold-1M-skewed-keys one member folds events without outputs, in the rounds of package contest.
+// The keys have a Zipf distribution with exponent 1.1. The events are written in one transaction,
+// and the clock runs from its commit until the group has committed their offsets.
 //
 // The cases with one member configure a standby but start no member for it. It would take over the
 // partitions whose recovery is measured, and compete with the fold for the same processors.
 //
 // # Kafka Streams
 //
-// Kafka Streams gets the tuned client settings of package flow, and these:
+// Kafka Streams gets the tuned client settings of package backlog, and these:
 //
 //   - Transactional state stores (KIP-892), without which every crash costs a full restore.
 //   - One RocksDB cache of 64 MiB for blocks, memtables, and partitioned indexes and filters. That is
@@ -79,9 +68,8 @@ const (
 type contestant = string
 
 const (
-	onDisk   contestant = "ours"
-	inMemory contestant = "ours in memory"
-	streams  contestant = "kafka-streams exactly_once_v2, RocksDB"
+	onDisk  contestant = "ours"
+	streams contestant = "kafka-streams exactly_once_v2, RocksDB"
 )
 
 // Cases returns the cases of this package.
@@ -91,9 +79,7 @@ func Cases() (all []bench.Case) {
 		{name: "state-recovery-1M-keys", keys: million, measure: measureRecovery},
 		{name: "state-recovery-10M-keys", keys: 10 * million, measure: measureRecovery},
 		{name: "state-standby-1M-keys", keys: million, measure: measureStandby},
-		{name: "state-fold-1M-skewed-keys", keys: million, measure: measureFold, load: foldLoad{events: million}, withMemory: true},
-		{name: "state-fold-1M-absent-keys", keys: million, measure: measureFold, load: foldLoad{events: 300_000, newKeys: true}},
-		{name: "state-fold-1M-cold-keys", keys: million, measure: measureFold, load: foldLoad{events: 100_000, cold: true}},
+		{name: "state-fold-1M-skewed-keys", keys: million, measure: measureFold},
 	} {
 		all = append(all, bench.Case{Name: s.name, Run: s.run})
 	}
@@ -102,18 +88,15 @@ func Cases() (all []bench.Case) {
 
 // scenario is the definition of a case.
 type scenario struct {
-	name       string
-	keys       int
-	load       foldLoad // only for measureFold
-	withMemory bool     // inMemory is a contestant
-	measure    func(context.Context, *contest) error
+	name    string
+	keys    int
+	measure func(context.Context, *session) error
 }
 
-// contest is one run of a scenario.
-type contest struct {
+// session is one run of a scenario.
+type session struct {
 	bench.Env
 	name        string
-	load        foldLoad
 	contestants []contestant // the first is onDisk
 	services    map[contestant]*service
 }
@@ -126,10 +109,7 @@ func (s scenario) run(ctx context.Context, env bench.Env) (err error) {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 
-	c := &contest{Env: env, name: s.name, load: s.load, contestants: []contestant{onDisk}, services: make(map[contestant]*service)}
-	if s.withMemory && env.Includes(inMemory) {
-		c.contestants = append(c.contestants, inMemory)
-	}
+	c := &session{Env: env, name: s.name, contestants: []contestant{onDisk}, services: make(map[contestant]*service)}
 	if env.Java != nil && env.Includes(streams) {
 		c.contestants = append(c.contestants, streams)
 	}
@@ -141,7 +121,7 @@ func (s scenario) run(ctx context.Context, env bench.Env) (err error) {
 	keys := env.Scaled(s.keys, 100)
 	for _, name := range c.contestants {
 		env.Progress("%s: filling the state topic of %s with %d keys", s.name, name, keys)
-		svc, err := newService(ctx, env, name, keys, s.load.absentKeys(env), fail)
+		svc, err := newService(ctx, env, name, keys, fail)
 		if err != nil {
 			return err
 		}
@@ -154,7 +134,7 @@ func (s scenario) run(ctx context.Context, env bench.Env) (err error) {
 }
 
 // each calls do for one contestant after another, until the first error.
-func (c *contest) each(do func(*service) error) error {
+func (c *session) each(do func(*service) error) error {
 	for _, name := range c.contestants {
 		if err := do(c.services[name]); err != nil {
 			return fmt.Errorf("%s: %w", name, err)
@@ -164,7 +144,7 @@ func (c *contest) each(do func(*service) error) error {
 }
 
 // rounds adapts once to the functions of package result that run rounds, and reports the progress.
-func rounds[T fmt.Stringer](c *contest, once func(*service) (T, error)) func(contestant, int) (T, error) {
+func rounds[T fmt.Stringer](c *session, once func(*service) (T, error)) func(contestant, int) (T, error) {
 	return func(name contestant, round int) (T, error) {
 		figures, err := once(c.services[name])
 		if err != nil {
@@ -175,20 +155,19 @@ func rounds[T fmt.Stringer](c *contest, once func(*service) (T, error)) func(con
 	}
 }
 
-// metric is one figure of a case.
+// metric is one figure of a case. Lower is better.
 type metric struct {
-	name    string // of our own result
-	suffix  string // appended to the case's name in comparisons
-	unit    string
-	compare func(name, unit string, ours []float64, peer string, peers []float64) result.Compared
+	name   string // of our own result
+	suffix string // appended to the case's name in comparisons
+	unit   string
 }
 
 // report writes our figure with its spread, and its ratio to each other contestant's.
-func report[T any](c *contest, m metric, all map[contestant][]T, figure func(T) float64) error {
+func report[T any](c *session, m metric, all map[contestant][]T, figure func(T) float64) error {
 	ours := result.Each(all[onDisk], figure)
 	err := c.Out.Write(result.Measure(c.name, m.name, m.unit, ours))
 	for _, peer := range c.contestants[1:] {
-		err = errors.Join(err, c.Out.Write(m.compare(c.name+m.suffix, m.unit, ours, peer, result.Each(all[peer], figure))))
+		err = errors.Join(err, c.Out.Write(result.CompareTimes(c.name+m.suffix, m.unit, ours, peer, result.Each(all[peer], figure))))
 	}
 	return err
 }

@@ -2,7 +2,6 @@ package localstate
 
 import (
 	"context"
-	"slices"
 	"testing"
 	"time"
 
@@ -28,15 +27,13 @@ func TestEveryCaseWritesItsResults(t *testing.T) {
 		"state-recovery-1M-keys":    recovery,
 		"state-recovery-10M-keys":   recovery,
 		"state-standby-1M-keys":     {"planned handover", "failover", "failover, beyond the session timeout"},
-		"state-fold-1M-skewed-keys": {"folds on disk", inMemory},
-		"state-fold-1M-absent-keys": {"folds on disk"},
-		"state-fold-1M-cold-keys":   {"folds on disk"},
+		"state-fold-1M-skewed-keys": {onDisk},
 	}
 	require.Len(t, Cases(), len(want))
 	for _, c := range Cases() {
 		t.Run(c.Name, func(t *testing.T) {
 			t.Parallel()
-			require.Equal(t, map[string][]string{c.Name: want[c.Name]}, benchtest.Run(t, []bench.Case{c}, 1, 0.0005))
+			require.Equal(t, want[c.Name], benchtest.Run(t, []bench.Case{c}, 1, 0.0005)[c.Name])
 		})
 	}
 }
@@ -78,7 +75,7 @@ func TestAGapIsMeasuredPerPartition(t *testing.T) {
 }
 
 func TestAWrongStateFails(t *testing.T) {
-	s, err := newService(t.Context(), bench.Env{Brokers: benchtest.Fake(t), Scale: 1}, onDisk, 100, 0, func(err error) { t.Error(err) })
+	s, err := newService(t.Context(), bench.Env{Brokers: benchtest.Fake(t), Scale: 1}, onDisk, 100, func(err error) { t.Error(err) })
 	require.NoError(t, err)
 	defer func() { require.NoError(t, s.close()) }()
 	require.NoError(t, s.checkState(t.Context()))
@@ -97,21 +94,4 @@ func TestAWrongStateFails(t *testing.T) {
 	require.NoError(t, s.checkOutputCount(t.Context()))
 	require.NoError(t, s.Client.ProduceSync(t.Context(), s.generator.record(s.output, 41, 43, 1)).FirstErr())
 	require.EqualError(t, s.checkOutputCount(t.Context()), "the output topic has 1 records instead of 0")
-}
-
-func TestNewKeysAreAbsentAndLieBetweenStoredOnes(t *testing.T) {
-	const stored, absent, parts = 1_000_000, 1_200_000, 1000
-	s := &service{stored: stored, counts: make([]uint32, stored+absent)}
-	var storedIn, newIn [parts]int
-	for i := range stored {
-		s.counts[s.key(i)] = 1
-		storedIn[s.key(i)*parts/len(s.counts)]++
-	}
-	for range absent {
-		key := s.newKey()
-		s.counts[key]++
-		newIn[key*parts/len(s.counts)]++
-	}
-	require.EqualValues(t, 1, slices.Max(s.counts))
-	require.Greater(t, min(slices.Min(storedIn[:]), slices.Min(newIn[:])), stored/parts/2)
 }

@@ -6,8 +6,6 @@ import (
 	"sync"
 	"time"
 
-	system "github.com/shirou/gopsutil/v4/process"
-
 	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 )
@@ -21,13 +19,7 @@ type member interface {
 	kill()
 	status(context.Context) (status, error)
 	memory() (resident, peak int64, err error)
-	usage() (usage, error)
-}
-
-// usage is what a process has consumed.
-type usage struct {
-	cpu       time.Duration // user and system time
-	diskBytes int64         // read from devices, not from the page cache
+	pid() int
 }
 
 // memberOptions are the settings that differ between the cases.
@@ -47,6 +39,7 @@ type memberConfig struct {
 	Brokers                     []string
 	Group, Input, Output, State string
 	Dir                         string // empty for state in memory
+	Profile                     string // the file for a CPU profile, if any
 }
 
 // status counts a member's partitions.
@@ -91,15 +84,4 @@ func (p *process) kill() {
 
 func (p *process) memory() (resident, peak int64, err error) { return child.MemoryOf(p.running.Pid()) }
 
-func (p *process) usage() (usage, error) {
-	running := system.Process{Pid: int32(p.running.Pid())}
-	times, err := running.Times()
-	if err != nil {
-		return usage{}, fmt.Errorf("reading the member's CPU time: %w", err)
-	}
-	counters, err := running.IOCounters()
-	if err != nil {
-		return usage{}, fmt.Errorf("reading the member's I/O counters: %w", err)
-	}
-	return usage{time.Duration((times.User + times.System) * float64(time.Second)), int64(counters.DiskReadBytes)}, nil
-}
+func (p *process) pid() int { return p.running.Pid() }

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"os/signal"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -59,9 +58,7 @@ func (m *flowMember) status(context.Context) (status, error) { return *m.latest.
 
 // Member is the child process that runs the flow until SIGTERM. It prints its status every 100 ms.
 var Member = child.New("local-state-member", func(ctx context.Context, cfg memberConfig) (struct{}, error) {
-	ctx, stop := signal.NotifyContext(ctx, syscall.SIGTERM)
-	defer stop()
-	return struct{}{}, runFlow(ctx, cfg)
+	return struct{}{}, child.UntilStopped(ctx, cfg.Profile, func(ctx context.Context) error { return runFlow(ctx, cfg) })
 })
 
 func runFlow(ctx context.Context, cfg memberConfig) error {

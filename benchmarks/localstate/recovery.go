@@ -30,7 +30,7 @@ func (r restarts) String() string {
 	return fmt.Sprintf("after a graceful stop %.0f ms, after SIGKILL %.0f ms, memory %.0f MiB", millis(r.afterStop), millis(r.afterKill), child.MiB(r.memory))
 }
 
-func measureRecovery(ctx context.Context, c *contest) error {
+func measureRecovery(ctx context.Context, c *session) error {
 	restores, err := result.WarmRounds(c.contestants, 1, rounds(c, func(s *service) (restore, error) { return startEmpty(ctx, s) }))
 	if err != nil {
 		return err
@@ -39,13 +39,12 @@ func measureRecovery(ctx context.Context, c *contest) error {
 	if err != nil {
 		return err
 	}
-	less := result.CompareTimes
 	return errors.Join(
-		report(c, metric{"restore on an empty disk", "-restore", "ms", less}, restores, func(r restore) float64 { return millis(r.took) }),
-		report(c, metric{"peak resident memory, with the restore", "-peak-memory", "MiB", less}, restores, func(r restore) float64 { return child.MiB(r.peakMemory) }),
-		report(c, metric{"resident memory under load", "-memory", "MiB", less}, all, func(r restarts) float64 { return child.MiB(r.memory) }),
-		report(c, metric{"recovery after a graceful stop", "-after-stop", "ms", less}, all, func(r restarts) float64 { return millis(r.afterStop) }),
-		report(c, metric{"recovery after SIGKILL", "-after-sigkill", "ms", less}, all, func(r restarts) float64 { return millis(r.afterKill) }),
+		report(c, metric{"restore on an empty disk", "-restore", "ms"}, restores, func(r restore) float64 { return millis(r.took) }),
+		report(c, metric{"peak resident memory, with the restore", "-peak-memory", "MiB"}, restores, func(r restore) float64 { return child.MiB(r.peakMemory) }),
+		report(c, metric{"resident memory under load", "-memory", "MiB"}, all, func(r restarts) float64 { return child.MiB(r.memory) }),
+		report(c, metric{"recovery after a graceful stop", "-after-stop", "ms"}, all, func(r restarts) float64 { return millis(r.afterStop) }),
+		report(c, metric{"recovery after SIGKILL", "-after-sigkill", "ms"}, all, func(r restarts) float64 { return millis(r.afterKill) }),
 	)
 }
 

@@ -28,8 +28,6 @@ type service struct {
 	members              []member
 
 	generator    *generator
-	stored       int      // the number of keys that have a state at the start
-	created      int      // the number of keys that newKey has returned
 	counts       []uint32 // by key
 	lastEvents   []uint32 // the number of each key's last event, or 0
 	events       uint64   // sent so far
@@ -43,9 +41,9 @@ func producerOptions() []kgo.Opt {
 	return []kgo.Opt{kgo.ProducerBatchMaxBytes(1<<20 - 512), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(2 * time.Millisecond), kgo.MaxBufferedRecords(100_000)}
 }
 
-// newService creates the topics and fills the state topic with stored keys, between which it leaves room for
-// absent ones. fail is called if a member ends by itself, an event cannot be sent or an output is wrong.
-func newService(ctx context.Context, env bench.Env, name contestant, stored, absent int, fail func(error)) (*service, error) {
+// newService creates the topics and fills the state topic.
+// fail is called if a member ends by itself, an event cannot be sent or an output is wrong.
+func newService(ctx context.Context, env bench.Env, name contestant, keys int, fail func(error)) (*service, error) {
 	t, err := kafka.NewTopics(env.Brokers, "state", producerOptions()...)
 	if err != nil {
 		return nil, err
@@ -53,7 +51,7 @@ func newService(ctx context.Context, env bench.Env, name contestant, stored, abs
 	s := &service{Topics: t, env: env, contestant: name, input: t.Name + "-in", output: t.Name + "-out",
 		state:     t.Name + "-store-changelog", // the name that Kafka Streams derives
 		fail:      func(err error) { fail(fmt.Errorf("%s: %w", name, err)) },
-		generator: newGenerator(), stored: stored, counts: make([]uint32, stored+absent), lastEvents: make([]uint32, stored+absent),
+		generator: newGenerator(), counts: make([]uint32, keys), lastEvents: make([]uint32, keys),
 		outputs: newOutputs(), stopWatching: func() {}}
 	if err := s.prepare(ctx); err != nil {
 		return nil, errors.Join(err, s.close())
@@ -68,7 +66,7 @@ func (s *service) prepare(ctx context.Context) (err error) {
 	if err := errors.Join(s.Create(ctx, s.input, partitions, nil), s.Create(ctx, s.output, partitions, nil), s.Create(ctx, s.state, partitions, kafka.Compacted())); err != nil {
 		return err
 	}
-	for i := 0; i < s.stored && ctx.Err() == nil; i++ {
+	for i := 0; i < len(s.counts) && ctx.Err() == nil; i++ {
 		key := s.key(i) // sorted keys would spare the stores their compactions
 		s.counts[key] = initialCount(key)
 		s.Client.Produce(ctx, s.generator.record(s.state, key, uint64(s.counts[key]), 0), s.sent)
@@ -119,9 +117,7 @@ func (s *service) memberConfig(o memberOptions) memberConfig {
 // addMember returns a new member with an empty directory. It is not started.
 func (s *service) addMember(o memberOptions) member {
 	cfg := s.memberConfig(o)
-	if s.contestant != inMemory {
-		cfg.Dir = filepath.Join(s.dir, fmt.Sprint("member-", len(s.members)))
-	}
+	cfg.Dir, cfg.Profile = filepath.Join(s.dir, fmt.Sprint("member-", len(s.members))), s.env.Profile
 	var m member = &flowMember{process: process{fail: s.fail}, cfg: cfg}
 	if s.contestant == streams {
 		m = &streamsMember{process: process{fail: s.fail}, cfg: cfg, java: s.env.Java}
@@ -130,14 +126,8 @@ func (s *service) addMember(o memberOptions) member {
 	return m
 }
 
-// key returns the key with the given index. The stored keys have the lowest indexes.
+// key returns the key with the given index.
 func (s *service) key(index int) int { return scatter(index, len(s.counts)) }
-
-// newKey returns a key that has had neither a state nor an event.
-func (s *service) newKey() int {
-	s.created++
-	return s.key(s.stored + s.created - 1)
-}
 
 // event returns the next event of a key, and counts it.
 func (s *service) event(key int) *kgo.Record {
@@ -147,9 +137,9 @@ func (s *service) event(key int) *kgo.Record {
 	return s.generator.record(s.input, key, 0, s.events)
 }
 
-// send sends an event that has an output, for a random stored key, and returns its partition.
+// send sends an event that has an output, for a random key, and returns its partition.
 func (s *service) send(ctx context.Context) int32 {
-	key := s.key(s.generator.keys.IntN(s.stored))
+	key := s.key(s.generator.keys.IntN(len(s.counts)))
 	r := s.event(key)
 	r.Value[outputFlagAt] = 1
 	partition := r.Partition

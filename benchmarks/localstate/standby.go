@@ -27,7 +27,7 @@ type pair struct {
 	running, stopped member
 }
 
-func measureStandby(ctx context.Context, c *contest) error {
+func measureStandby(ctx context.Context, c *session) error {
 	pairs := make(map[*service]*pair)
 	if err := c.each(func(s *service) error {
 		o := memberOptions{SessionTimeout: shortSessionTimeout, streamThreads: 1}
@@ -51,8 +51,8 @@ func measureStandby(ctx context.Context, c *contest) error {
 	}
 	beyond := result.Each(all[onDisk], func(g gaps) float64 { return millis(g.failover - shortSessionTimeout) })
 	return errors.Join(
-		report(c, metric{"planned handover", "-handover", "ms", result.CompareTimes}, all, func(g gaps) float64 { return millis(g.handover) }),
-		report(c, metric{"failover", "-failover", "ms", result.CompareTimes}, all, func(g gaps) float64 { return millis(g.failover) }),
+		report(c, metric{"planned handover", "-handover", "ms"}, all, func(g gaps) float64 { return millis(g.handover) }),
+		report(c, metric{"failover", "-failover", "ms"}, all, func(g gaps) float64 { return millis(g.failover) }),
 		c.Out.Write(result.Measure(c.name, "failover, beyond the session timeout", "ms", beyond)),
 	)
 }

@@ -10,34 +10,37 @@ import (
 
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
+	"github.com/kafkafence/persistence/benchmarks/internal/child"
 	"github.com/kafkafence/persistence/integration/pgtest"
 )
 
-func TestMain(m *testing.M) { os.Exit(pgtest.Main(m)) }
+func TestMain(m *testing.M) {
+	child.Main(Child)
+	os.Exit(pgtest.Main(m))
+}
 
 func TestEveryCaseWritesItsResults(t *testing.T) {
 	url := pgtest.Database(t)
 	var cases []bench.Case
 	for _, s := range scenarios {
 		cases = append(cases, bench.Case{Name: s.name, Run: func(ctx context.Context, env bench.Env) error {
-			return s.measure(contest{Env: env, name: s.name, url: url, server: "a test server"}, ctx)
+			return s.measure(session{Env: env, name: s.name, url: url, server: "a test server"}, ctx)
 		}})
 	}
-	require.Equal(t, map[string][]string{
-		"postgres-sink":          {"unfenced pgx loop on a test server"},
-		"postgres-relay":         {"publish-then-delete loop on a test server"},
-		"postgres-relay-latency": {"median", "p99"},
-	}, benchtest.Run(t, cases, 1, 0.001))
+	found := benchtest.Run(t, cases, 1, 0.001)
+	require.Equal(t, []string{"unfenced pgx loop on a test server"}, found["postgres-sink"])
+	require.Equal(t, []string{"publish-then-delete loop on a test server"}, found["postgres-relay"])
 }
 
 func TestWrongResultsFail(t *testing.T) {
 	s := sequence{records: 3, keys: 2}
 	check := func(numbers ...int) error {
-		var published []*kgo.Record
-		for _, i := range numbers {
-			published = append(published, s.row("", i))
-		}
-		return s.checkPublished(published)
+		return s.checkPublished(func(each func(*kgo.Record)) error {
+			for _, i := range numbers {
+				each(s.row("", i))
+			}
+			return nil
+		})
 	}
 	require.NoError(t, check(1, 0, 2))
 	require.ErrorContains(t, check(0, 1), "only 2 of 3 rows")

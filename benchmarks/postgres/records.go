@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"strconv"
@@ -14,9 +15,9 @@ const valueBytes = 100
 // sequence defines numbered records whose keys take turns.
 type sequence struct{ records, keys int }
 
-// sequence returns one with the given number of records at full scale.
-func (c contest) sequence(records int) sequence {
-	return sequence{c.Scaled(records, 10*partitions), c.Scaled(keys, partitions)}
+// newSequence returns one whose keys repeat even if there are few records.
+func newSequence(records int) sequence {
+	return sequence{records, min(keys, max(records/10, partitions))}
 }
 
 func (s sequence) key(i int) string { return fmt.Sprintf("customer-%07d", i%s.keys) }
@@ -52,21 +53,24 @@ func (s sequence) row(topic string, i int) *kgo.Record {
 	return &kgo.Record{Topic: topic, Key: []byte(s.key(i)), Value: value}
 }
 
-// checkPublished fails unless published has each row once, in the order of its key.
-func (s sequence) checkPublished(published []*kgo.Record) error {
+// checkPublished fails unless read passes each row once, in the order of its key.
+func (s sequence) checkPublished(read func(each func(*kgo.Record)) error) error {
 	next := make(map[string]int) // the number of each key's next row
 	for k := range s.keys {
 		next[s.key(k)] = k
 	}
-	for _, r := range published {
+	published := 0
+	var mismatch error
+	err := read(func(r *kgo.Record) {
 		i, known := next[string(r.Key)]
-		if !known || i >= s.records || !bytes.Equal(r.Value, s.row("", i).Value) {
-			return fmt.Errorf("offset %d of partition %d is not the next row of %q", r.Offset, r.Partition, r.Key)
+		if mismatch == nil && (!known || i >= s.records || !bytes.Equal(r.Value, s.row("", i).Value)) {
+			mismatch = fmt.Errorf("offset %d of partition %d is not the next row of %q", r.Offset, r.Partition, r.Key)
 		}
 		next[string(r.Key)] += s.keys
+		published++
+	})
+	if err = errors.Join(err, mismatch); err == nil && published != s.records {
+		return fmt.Errorf("only %d of %d rows were published", published, s.records)
 	}
-	if len(published) != s.records {
-		return fmt.Errorf("only %d of %d rows were published", len(published), s.records)
-	}
-	return nil
+	return err
 }

@@ -7,75 +7,63 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
+	"github.com/kafkafence/persistence/benchmarks/internal/contest"
 	"github.com/kafkafence/persistence/benchmarks/internal/manual"
+	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/postgres"
 )
 
-const (
-	sinkEvents = 250_000
-	sinkBatch  = 500 // the default of Sink.MaxBatch
-)
+const sinkBatch = 500 // the default of Sink.MaxBatch
 
-func (c contest) compareSinks(ctx context.Context) (err error) {
-	events := c.sequence(sinkEvents)
-	input, err := kafka.NewTopics(c.Brokers, "postgres-input")
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, input.Close()) }()
-	if err := input.Create(ctx, input.Name, partitions, nil); err != nil {
-		return err
-	}
-	produced := kgo.AbortingFirstErrPromise(input.Client)
-	for i := range events.records {
-		input.Client.Produce(ctx, events.order(input.Name, i), produced.Promise())
-	}
-	if err := errors.Join(input.Client.Flush(ctx), produced.Err()); err != nil {
-		return fmt.Errorf("writing the input: %w", err)
-	}
-	return c.compare("unfenced pgx loop", "events/s", func(isOurs bool) (rate float64, err error) {
-		consume := run.consumeUnfenced
-		if isOurs {
-			consume = run.consumeWithSink
-		}
-		err = c.withRun(ctx, func(ctx context.Context, r run) error {
-			clock := &sinkClock{events: int64(events.records), started: make(chan struct{}), allApplied: make(chan struct{})}
-			err := r.while(ctx, func(ctx context.Context) error { return consume(r, ctx, input.Name, clock.apply) }, func() error {
-				took, err := clock.wait(ctx, r)
-				rate = float64(events.records) / took.Seconds()
-				return err
-			})
-			if err != nil {
-				return err
-			}
-			c.Progress("%s: %d transactions", c.name, clock.batches.Load())
-			return r.checkTable(ctx, events)
-		})
-		return rate, err
-	})
+func (c session) compareSinks(ctx context.Context) error {
+	return c.compare(ctx, contest.Contest{Unit: "events/s", TrialEvents: 150_000}, ourSink, plainSink, run.measureSink)
 }
 
-// applyFunc writes a batch of events in a transaction.
-type applyFunc func(context.Context, manual.BatchSender, []*kgo.Record) error
+// measureSink lets the contestant apply a backlog, and checks the table.
+func (r run) measureSink(ctx context.Context, events int) (sample contest.Sample, err error) {
+	orders := newSequence(max(events, partitions))
+	r.spec.Input, r.spec.Events = r.Name, orders.records
+	if err := r.Create(ctx, r.spec.Input, partitions, nil); err != nil {
+		return sample, err
+	}
+	produced := kgo.AbortingFirstErrPromise(r.Client)
+	for i := range orders.records {
+		r.Client.Produce(ctx, orders.order(r.spec.Input, i), produced.Promise())
+	}
+	if err := errors.Join(r.Client.Flush(ctx), produced.Err()); err != nil {
+		return sample, fmt.Errorf("writing the input: %w", err)
+	}
+	if err := r.while(ctx, func(ctx context.Context, p *peer.Process) (err error) {
+		if _, err = p.ReadLine(ctx); err == nil {
+			sample, err = contest.Measure(p.Pid(), orders.records, func() error { return r.awaitTotals(ctx, p) })
+		}
+		return err
+	}); err != nil {
+		return sample, err
+	}
+	return sample, r.checkTable(ctx, orders)
+}
 
-// sinkClock times the calls of the manual's Apply. It holds each partition's first batch until all partitions have one.
+// sinkClock wraps the manual's Apply. It holds each partition's first batch until all partitions have one. It prints a line
+// then, and another when all events are applied.
 type sinkClock struct {
-	events              int64
-	began               time.Time // set before started is closed
-	started, allApplied chan struct{}
-	batches, applied    atomic.Int64
+	events           int64
+	started          chan struct{}
+	batches, applied atomic.Int64
+}
+
+func (m member) newSinkClock() *sinkClock {
+	return &sinkClock{events: int64(m.Events), started: make(chan struct{})}
 }
 
 func (s *sinkClock) apply(ctx context.Context, tx manual.BatchSender, events []*kgo.Record) error {
 	if s.batches.Add(1) == partitions {
-		s.began = time.Now()
+		fmt.Println("started")
 		close(s.started)
 	}
 	select {
@@ -88,20 +76,18 @@ func (s *sinkClock) apply(ctx context.Context, tx manual.BatchSender, events []*
 	}
 	n := int64(len(events))
 	if sum := s.applied.Add(n); sum >= s.events && sum-n < s.events {
-		close(s.allApplied)
+		fmt.Println("applied")
 	}
 	return nil
 }
 
-// wait returns the time until the last transaction has committed.
-func (s *sinkClock) wait(ctx context.Context, r run) (time.Duration, error) {
-	select {
-	case <-s.allApplied:
-	case <-ctx.Done():
-		return 0, fmt.Errorf("%d of %d events were applied: %w", s.applied.Load(), s.events, context.Cause(ctx))
+// awaitTotals waits until the last transaction has committed. Its query is expensive, so it first waits for the last batch.
+func (r run) awaitTotals(ctx context.Context, p *peer.Process) error {
+	if _, err := p.ReadLine(ctx); err != nil {
+		return err
 	}
-	err := r.await(ctx, "the last commit", `SELECT coalesce(sum(cents), 0) >= $1::bigint FROM totals`, s.events*(s.events+1)/2)
-	return time.Since(s.began), err
+	n := int64(r.spec.Events)
+	return r.await(ctx, "the last commit", `SELECT coalesce(sum(cents), 0) >= $1::bigint FROM totals`, n*(n+1)/2)
 }
 
 func (r run) checkTable(ctx context.Context, events sequence) error {
@@ -115,15 +101,17 @@ func (r run) checkTable(ctx context.Context, events sequence) error {
 	return events.checkTotals(totals)
 }
 
-func (r run) consumeWithSink(ctx context.Context, input string, apply applyFunc) error {
-	sink := postgres.Sink{Name: "totals", Pool: r.pool, MaxBatch: sinkBatch,
+func (m member) consumeWithSink(ctx context.Context) error {
+	apply := m.newSinkClock().apply
+	sink := postgres.Sink{Name: "totals", Pool: m.pool, MaxBatch: sinkBatch,
 		Apply: func(ctx context.Context, tx *postgres.Tx, events []*kgo.Record) error { return apply(ctx, tx, events) }}
-	return r.serve(ctx, input, sink.Run, persistence.Stateless())
+	return m.serve(ctx, sink.Run, persistence.Stateless())
 }
 
 // consumeUnfenced applies each event at least once. It fetches while its goroutines write, so that they never wait for Kafka.
-func (r run) consumeUnfenced(parent context.Context, input string, apply applyFunc) error {
-	cl, err := kgo.NewClient(kgo.SeedBrokers(r.brokers...), kgo.ConsumerGroup(r.Name), kgo.ConsumeTopics(input),
+func (m member) consumeUnfenced(parent context.Context) error {
+	apply := m.newSinkClock().apply
+	cl, err := kgo.NewClient(kgo.SeedBrokers(m.Brokers...), kgo.ConsumerGroup(m.Group), kgo.ConsumeTopics(m.Input),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.AutoCommitMarks())
 	if err != nil {
 		return err
@@ -134,15 +122,16 @@ func (r run) consumeUnfenced(parent context.Context, input string, apply applyFu
 	var fetched [partitions]chan []*kgo.Record
 	var writers sync.WaitGroup
 	for p := range fetched {
-		fetched[p] = make(chan []*kgo.Record, sinkEvents/sinkBatch)
+		fetched[p] = make(chan []*kgo.Record, 2)
 		writers.Go(func() {
 			for records := range fetched[p] {
 				for batch := range slices.Chunk(records, sinkBatch) {
-					if err := pgx.BeginFunc(ctx, r.pool, func(tx pgx.Tx) error { return apply(ctx, tx, batch) }); err != nil {
+					last := batch[len(batch)-1] // apply sorts the batch
+					if err := pgx.BeginFunc(ctx, m.pool, func(tx pgx.Tx) error { return apply(ctx, tx, batch) }); err != nil {
 						stop(err)
 						return
 					}
-					cl.MarkCommitRecords(batch[len(batch)-1])
+					cl.MarkCommitRecords(last)
 				}
 			}
 		})
@@ -153,7 +142,12 @@ func (r run) consumeUnfenced(parent context.Context, input string, apply applyFu
 			stop(err)
 			break
 		}
-		fetches.EachPartition(func(f kgo.FetchTopicPartition) { fetched[f.Partition] <- f.Records })
+		fetches.EachPartition(func(f kgo.FetchTopicPartition) {
+			select {
+			case fetched[f.Partition] <- f.Records:
+			case <-ctx.Done():
+			}
+		})
 	}
 	for _, queue := range fetched {
 		close(queue)

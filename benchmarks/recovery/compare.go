@@ -20,15 +20,13 @@ import (
 //	kgo-loop                  a kgo consumer with its defaults, and a copy of each value that it stores
 //	kgo-loop-16MiB            the same, and fetches 16 MiB per partition instead of 1 MiB
 //	kgo-loop-16MiB-uncopied   the same, and stores slices of the fetched batches
-//	kafka-clients             Apache's Java consumer in such a loop; tuned, it fetches 16 MiB too
-//	kafka-streams             Kafka Streams, which restores an in-memory store; tuned in the same way
 //
 // Readers that store copies are compared with each other, and so are readers that store slices, which retain
 // the whole fetched batch.
 //
 // In a round each reader runs once, and the order is reversed from round to round. Garbage is collected before
-// each clock starts, in Java too, but the memory is not returned to the operating system. The clocks exclude
-// connecting, the takeover, and Kafka Streams' task assignment and lookup of the log's end.
+// each clock starts, but the memory is not returned to the operating system. The clocks exclude
+// connecting and the takeover.
 
 // A reader reads the log once.
 type reader func(context.Context) (summary, time.Duration, error)
@@ -73,14 +71,6 @@ func contestants(env bench.Env, t *topics, copied, uncopied []*persistence.Parti
 		{"kgo-loop-16MiB", loop{env.Brokers, t, 16 << 20, true}.read, ours},
 		{ours, recoverAll(copied), ""},
 		{"kgo-loop", loop{env.Brokers, t, kgoDefaultBytes, true}.read, ours},
-	}
-	if env.Java != nil {
-		p := peers{env.Java, t}
-		all = append(all,
-			contestant{"kafka-clients", p.clients("stock"), ours},
-			contestant{"kafka-clients tuned", p.clients("tuned"), ours},
-			contestant{"kafka-streams exactly_once_v2", p.streams("stock"), ours},
-			contestant{"kafka-streams exactly_once_v2, tuned", p.streams("tuned"), ours})
 	}
 	return slices.DeleteFunc(all, func(c contestant) bool { return c.comparedWith != "" && !env.Includes(c.name) })
 }

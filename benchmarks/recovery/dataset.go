@@ -55,8 +55,7 @@ func (d dataset) withTopics(ctx context.Context, brokers []string, use func(*top
 		return err
 	}
 	defer func() { err = errors.Join(err, base.Close()) }()
-	// The snapshot topic is named like the changelog of a Kafka Streams application with the ID base.Name.
-	t := &topics{Topics: base, input: base.Name + "-in", snapshots: base.Name + "-state-changelog", dataset: d}
+	t := &topics{Topics: base, input: base.Name + "-in", snapshots: base.Name + "-state", dataset: d}
 	if err := t.Create(ctx, t.input, d.partitions, nil); err != nil {
 		return err
 	}

@@ -20,7 +20,7 @@ type summary struct {
 	records   int64  // snapshots read
 	keys      int64  // keys that are not deleted
 	liveBytes int64  // total size of the keys and their newest values
-	checksum  uint64 // sum of the CRC-32 of each key and its newest value, as in Summary.java
+	checksum  uint64 // sum of the CRC-32 of each key and its newest value
 }
 
 func summarize(records int64, states ...map[string][]byte) summary {

@@ -1,5 +1,5 @@
 // Package recovery measures the speed and memory of snapshot recovery. It compares the speed with a plain franz-go
-// consumer loop, Apache's Java consumer and Kafka Streams.
+// consumer loop.
 //
 // compare.go describes the comparisons, and memory.go the memory measurement.
 package recovery

@@ -1,4 +1,4 @@
-// Report generates docs/reference/performance.md, its charts and the README's table of figures from
+// Report generates docs/reference/performance.md and the README's table of figures from
 // docs/reference/performance/results.jsonl, which holds a run of the headline suite and the steps that were run later.
 //
 //	go run ./report [-root DIR]
@@ -20,8 +20,7 @@ import (
 const (
 	readmePath  = "README.md"
 	pagePath    = "docs/reference/performance.md"
-	chartsPath  = "docs/reference/performance"
-	resultsPath = chartsPath + "/results.jsonl"
+	resultsPath = "docs/reference/performance/results.jsonl"
 )
 
 func main() {
@@ -33,15 +32,11 @@ func main() {
 	}
 }
 
-// write replaces the generated files, and removes charts that the page no longer has.
+// write replaces the generated files.
 func write(root string) error {
 	files, err := generateFrom(root)
 	if err != nil {
 		return err
-	}
-	old, err := filepath.Glob(filepath.Join(root, chartsPath, "*.svg"))
-	for _, chart := range old {
-		err = errors.Join(err, os.Remove(chart))
 	}
 	for name, content := range files {
 		err = errors.Join(err, os.WriteFile(filepath.Join(root, name), content, 0o644))

@@ -22,14 +22,11 @@ const (
 )
 
 // report is the template's data. Its exported methods return Markdown.
-type report struct {
-	*result.File
-	files map[string][]byte // the generated files, by path
-}
+type report struct{ *result.File }
 
-// generate returns the page, its charts and the updated README, by path.
+// generate returns the page and the updated README, by path.
 func generate(results *result.File, readme []byte) (map[string][]byte, error) {
-	r := &report{File: results, files: make(map[string][]byte)}
+	r, files := &report{results}, make(map[string][]byte)
 	t, err := template.New(pagePath).Funcs(template.FuncMap{"setup": setup}).Parse(pageTemplate)
 	if err != nil {
 		return nil, err
@@ -38,37 +35,35 @@ func generate(results *result.File, readme []byte) (map[string][]byte, error) {
 	if err := t.Execute(&page, r); err != nil {
 		return nil, err
 	}
-	r.files[pagePath] = regexp.MustCompile(`\n{3,}`).ReplaceAll(page.Bytes(), []byte("\n\n"))
+	files[pagePath] = regexp.MustCompile(`\n{3,}`).ReplaceAll(page.Bytes(), []byte("\n\n"))
 
 	before, rest, _ := bytes.Cut(readme, []byte(readmeBegin))
 	_, after, found := bytes.Cut(rest, []byte(readmeEnd))
 	if !found {
 		return nil, fmt.Errorf("%s needs the lines %q and %q", readmePath, readmeBegin, readmeEnd)
 	}
-	r.files[readmePath] = slices.Concat(before, []byte(readmeBegin+"\n"+r.readmeFigures()+"\n"+readmeEnd), after)
-	return r.files, nil
+	files[readmePath] = slices.Concat(before, []byte(readmeBegin+"\n"+r.readmeFigures()+"\n"+readmeEnd), after)
+	return files, nil
 }
 
-// Summary is the table that the README and the page share, with a warning if the run was scaled down.
-func (r *report) Summary() string {
-	t := table{{"Workload", "Result", "Compared with", "Ratio"}}
-	for _, row := range summaryRows {
-		if c, ok := r.comparison(row); ok {
-			t = append(t, []string{r.title(row), number(c.Ours) + " " + c.Unit, peerName(c.Peer), number(c.Ratio)})
-		}
+// Trial returns a warning if the run was scaled down.
+func (r *report) Trial() string {
+	if r.Run.Scale >= 1 {
+		return ""
 	}
-	if r.Run.Scale < 1 {
-		return fmt.Sprintf("**These figures are from a trial run at %s of the stated sizes. Do not rely on them.**\n\n%v", number(r.Run.Scale), t)
-	}
-	return t.String()
+	return fmt.Sprintf("**These figures are from a trial run at %v of the stated sizes. Do not rely on them.**\n\n", r.Run.Scale)
 }
 
 // readmeFigures is the generated part of the README.
 func (r *report) readmeFigures() string {
-	text := r.Summary()
-	if slices.ContainsFunc(programSteps, func(step string) bool { return r.Find(step).Compared != nil }) {
-		text += "\n" + r.Programs()
+	t := table{{"Workload", "Events/s", "Compared with", "Ratio"}}
+	for _, row := range summaryRows {
+		if c, ok := r.comparison(row); ok {
+			t = append(t, []string{r.title(row), result.Number(c.Ours), peerName(c.Peer), c.Verdict()})
+		}
 	}
+	t = append(t, []string{"Six Nexmark queries, geometric mean", "", "Kafka Streams", r.NexmarkMean()})
+	text := r.Trial() + t.String()
 	if strings.Contains(text, laterMark) {
 		text += "\n" + laterMark + " From a later run than the figures without this mark.\n"
 	}

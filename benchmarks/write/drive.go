@@ -10,8 +10,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kgo"
-
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
 )
 
@@ -55,14 +53,6 @@ func values(bytes int) [64][]byte {
 	return all
 }
 
-// outputRecords returns the outputs of one write.
-func (w workload) outputRecords(state string, value []byte) (outputs []*kgo.Record) {
-	for id := range w.outputs {
-		outputs = append(outputs, &kgo.Record{Topic: outputTopic(state), Partition: int32(id), Value: value})
-	}
-	return outputs
-}
-
 const keyPrefix = "key-"
 
 func keyOf(i int) []byte { return strconv.AppendInt([]byte(keyPrefix), int64(i), 10) }
@@ -102,16 +92,12 @@ func driveSteadily(w workload, writeNth func(i int) error) (measurement, error) 
 	for g := range min(steadyWriters, w.writes) {
 		writers.Go(func() {
 			for i := g; i < w.writes; i += steadyWriters {
-				due := time.Now()
-				if w.kind == paced {
-					due = began.Add(time.Duration(i) * time.Second / pacedRate)
-					time.Sleep(time.Until(due))
-				}
+				sent := time.Now()
 				if err := writeNth(i); err != nil {
 					failed.set(err)
 					return
 				}
-				took[i] = time.Since(due).Seconds() * 1000
+				took[i] = time.Since(sent).Seconds() * 1000
 			}
 		})
 	}

@@ -28,8 +28,8 @@ func newTopics(brokers []string) (topics, error) {
 func (t topics) input(i int) string { return fmt.Sprintf("%s-%d-in", t.Name, i) }
 func (t topics) state(i int) string { return fmt.Sprintf("%s-%d-state", t.Name, i) }
 
-// create creates the topics of contestant i, and writes the given number of events to its input.
-func (t topics) create(ctx context.Context, i, partitions, events int) (input, state string, err error) {
+// create creates the topics of contestant i, and writes one event to its input.
+func (t topics) create(ctx context.Context, i, partitions int) (input, state string, err error) {
 	err = t.Create(ctx, t.input(i), partitions, nil)
 	if err == nil {
 		err = t.Create(ctx, t.state(i), partitions, kafka.Compacted())
@@ -37,44 +37,24 @@ func (t topics) create(ctx context.Context, i, partitions, events int) (input, s
 	if err != nil {
 		return "", "", err
 	}
-	var produceErr error
-	for range events {
-		t.Client.Produce(ctx, &kgo.Record{Topic: t.input(i), Value: []byte("event")}, func(_ *kgo.Record, err error) { produceErr = errors.Join(produceErr, err) })
-	}
-	return t.input(i), t.state(i), errors.Join(t.Client.Flush(ctx), produceErr)
+	return t.input(i), t.state(i), t.Client.ProduceSync(ctx, &kgo.Record{Topic: t.input(i), Value: []byte("event")}).FirstErr()
 }
 
-// outputTopic returns the name of the output topic that belongs to a state topic.
-func outputTopic(state string) string { return state + "-outputs" }
-
 // checkState requires that each key of the workload was committed once per round, in its partition and with its
-// value. The Java client has its own random values, so with sizeOnly only their size is checked.
-func (t topics) checkState(ctx context.Context, topic string, w workload, rounds int, sizeOnly bool) error {
+// value.
+func (t topics) checkState(ctx context.Context, topic string, w workload, rounds int) error {
 	all, seen := values(w.bytes), make([]int, w.writes)
 	return t.check(ctx, topic, rounds*w.writes, func(r *kgo.Record) error {
 		i, err := strconv.Atoi(strings.TrimPrefix(string(r.Key), keyPrefix))
 		switch {
 		case err != nil || i < 0 || i >= w.writes || int(r.Partition) != i%w.partitions:
 			return fmt.Errorf("the key %q does not belong in partition %d", r.Key, r.Partition)
-		case len(r.Value) != w.bytes || !sizeOnly && !bytes.Equal(r.Value, all[i%len(all)]):
+		case !bytes.Equal(r.Value, all[i%len(all)]):
 			return fmt.Errorf("%s has a wrong value", r.Key)
 		case seen[i] == rounds:
 			return fmt.Errorf("%s was written more than %d times", r.Key, rounds)
 		}
 		seen[i]++
-		return nil
-	})
-}
-
-// checkOutputs requires that each partition has the value of each write, in order.
-func (t topics) checkOutputs(ctx context.Context, topic string, w workload, rounds int) error {
-	all, seen := values(w.bytes), make(map[int32]int)
-	return t.check(ctx, topic, rounds*w.writes*w.outputs, func(r *kgo.Record) error {
-		n := seen[r.Partition]
-		if n == rounds*w.writes || !bytes.Equal(r.Value, all[n%w.writes%len(all)]) {
-			return fmt.Errorf("output %d of partition %d is wrong", n, r.Partition)
-		}
-		seen[r.Partition]++
 		return nil
 	})
 }

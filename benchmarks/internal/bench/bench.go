@@ -5,6 +5,7 @@ import (
 	"context"
 	"regexp"
 	"slices"
+	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/peer"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
@@ -19,14 +20,23 @@ type Case struct {
 // Env is the environment of a case.
 type Env struct {
 	Brokers []string
-	Rounds  int            // measured rounds, after one that warms up
+	Rounds  int            // measured rounds, after the warm-up
 	Scale   float64        // multiplies the amount of work
 	Java    *peer.Pool     // nil: skip the Java peers
 	Peers   *regexp.Regexp // selects peers by name; nil: all
 	Out     *result.Lines
 	// Progress logs a line for the user.
 	Progress func(format string, args ...any)
+
+	// These apply to the throughput cases, and are optional.
+	Events   int       // in a round, instead of a number that follows from the contestant's rate
+	Deadline time.Time // rounds after the second are left out to end near it
+	Profile  string    // the file for a CPU profile of this library's process
+	Baseline *Baseline
 }
+
+// Baseline is a further contestant: this library at another revision.
+type Baseline struct{ Revision, Executable string }
 
 // Scaled returns n times the scale, but no less than atLeast.
 func (e Env) Scaled(n, atLeast int) int { return max(int(float64(n)*e.Scale), atLeast) }

@@ -14,7 +14,6 @@ import (
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
 	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
-	"github.com/kafkafence/persistence/flow"
 )
 
 // Fake starts an in-process cluster.
@@ -40,12 +39,6 @@ func TopicWith(t *testing.T, records ...*kgo.Record) (brokers []string, topic st
 	}
 	require.NoError(t, topics.Client.ProduceSync(t.Context(), records...).FirstErr())
 	return brokers, topics.Name
-}
-
-// Answer returns the answer of a query from partition 0. A nil state means that the key is absent.
-func Answer(key string, state []byte, offset int64) flow.Answer[[]byte] {
-	//lint:ignore SA1019 Only the field can make Exists true.
-	return flow.Answer[[]byte]{Key: key, State: state, There: state != nil, Offset: offset}
 }
 
 // Run runs the cases on an in-process cluster, without Java, and returns the peers and metrics in the results of

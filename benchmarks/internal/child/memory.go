@@ -1,6 +1,7 @@
 package child
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -16,6 +17,22 @@ func MemoryOf(pid int) (resident, peak int64, err error) {
 	}
 	peak, err = status(pid, "VmHWM")
 	return resident, peak, err
+}
+
+// PeakMemoryWithoutFiles returns the peak resident set size of a process, less the mapped files that are resident now. Those
+// are mostly its executable, which in a child includes the whole harness.
+func PeakMemoryWithoutFiles(pid int) (int64, error) {
+	files, filesErr := status(pid, "RssFile")
+	peak, err := status(pid, "VmHWM")
+	return peak - files, errors.Join(filesErr, err)
+}
+
+// ResetPeakMemory lowers the peak resident set size of a process to the current one.
+func ResetPeakMemory(pid int) error {
+	if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", pid), []byte("5"), 0); err != nil {
+		return fmt.Errorf("the memory of a process is measured on Linux only: %w", err)
+	}
+	return nil
 }
 
 func status(pid int, field string) (int64, error) {

@@ -49,9 +49,6 @@ func ParseNetwork(name string) (Network, error) {
 
 func (n Network) String() string { return n.name }
 
-// Nodes returns the number of brokers.
-func (n Network) Nodes() int { return n.nodes }
-
 // Cluster is the Kafka cluster of a benchmark.
 type Cluster struct {
 	Brokers []string
@@ -78,7 +75,11 @@ func Start(ctx context.Context, existing []string, n Network, progress func(stri
 	if len(existing) > 0 {
 		return &Cluster{Brokers: existing}, nil
 	}
-	opts := []kafkatest.Option{kafkatest.BrokerConfig("log.cleaner.backoff.ms", "15000"), kafkatest.Logf(progress), kafkatest.Nodes(n.nodes)}
+	opts := []kafkatest.Option{kafkatest.BrokerConfig("log.cleaner.backoff.ms", "15000"), kafkatest.Logf(progress), kafkatest.Nodes(n.nodes),
+		kafkatest.BrokerConfig("log.segment.delete.delay.ms", "1000"), kafkatest.BrokerConfig("log.initial.task.delay.ms", "1000")} // deleted topics free their space
+	if n.nodes == 1 {
+		defer logsInMemory(progress)()
+	}
 	if n.nodes <= 3 {
 		// The settings of a long-running broker, instead of those for a quick start.
 		opts = append(opts, kafkatest.JVMArgs("-Xms1g", "-Xmx2g", "-XX:TieredStopAtLevel=4", "-XX:-UseSerialGC", "-XX:+UseG1GC"))
@@ -93,7 +94,7 @@ func Start(ctx context.Context, existing []string, n Network, progress func(stri
 			opts = append(opts, kafkatest.BrokerConfig(name, value))
 		}
 	}
-	c = &Cluster{}
+	c = &Cluster{network: n}
 	if n.roundTrip > 0 {
 		opts = append(opts, kafkatest.Advertise(c.proxies.add))
 	}
@@ -101,26 +102,15 @@ func Start(ctx context.Context, existing []string, n Network, progress func(stri
 		c.proxies.close()
 		return nil, err
 	}
-	c.SwitchTo(n)
+	c.proxies.setRoundTrip(n.roundTrip)
 	c.Brokers, c.Version = c.started.Brokers(), c.started.Version()
 	progress("Kafka %s from %s, network %s", c.Version, c.started.Backend(), n)
 	return c, nil
 }
 
-// CanSwitchTo reports whether n differs from the cluster's network only in the length of the delay.
-func (c *Cluster) CanSwitchTo(n Network) bool {
-	return n.nodes == c.network.nodes && n.roundTrip > 0 && c.network.roundTrip > 0
-}
-
-// SwitchTo applies the delay of n, also to open connections.
-func (c *Cluster) SwitchTo(n Network) {
-	c.network = n
-	c.proxies.setRoundTrip(n.roundTrip)
-}
-
 // WarmUp keeps the brokers busy for a time. It suspends the delay, which would leave them mostly idle.
 func (c *Cluster) WarmUp(ctx context.Context, d time.Duration) error {
 	c.proxies.setRoundTrip(0)
-	defer c.SwitchTo(c.network)
+	defer c.proxies.setRoundTrip(c.network.roundTrip)
 	return warmUp(ctx, c.Brokers, d)
 }

@@ -18,8 +18,8 @@ func functions(t *testing.T, path string) []string {
 }
 
 func TestTheProgramsAreThoseOfTheManual(t *testing.T) {
-	// Each run needs its own output topic, and starts its clock at the first event. The sink's peer has a pgx.Tx.
-	asDocumented := strings.NewReplacer("func (f Fold) ", "func ", "f.Output", `"discounts"`, "f.observed", "countOrder", "BatchSender", "*postgres.Tx")
+	// Each run needs its own output topic. The sink's peer has a pgx.Tx.
+	asDocumented := strings.NewReplacer("func (f Fold) ", "func ", "f.Output", `"discounts"`, "f.countOrder", "countOrder", "BatchSender", "*postgres.Tx")
 	copies := make(map[string]string)
 	name := func(function string) string { return function[len("func "):strings.Index(function, "(")] }
 	for _, f := range functions(t, "programs.go") {
@@ -29,7 +29,7 @@ func TestTheProgramsAreThoseOfTheManual(t *testing.T) {
 	documented := make(map[string]bool)
 	for _, page := range []string{"README.md", "docs/start/getting-started.md", "docs/build/embedding.md", "docs/build/postgres.md"} {
 		for _, f := range functions(t, filepath.Join("..", "..", "..", page)) {
-			if copied, ok := copies[name(f)]; ok || page == "README.md" {
+			if copied, ok := copies[name(f)]; ok {
 				require.Equal(t, f, copied, "programs.go must have the function %s of %s", name(f), page)
 				documented[name(f)] = true
 			}

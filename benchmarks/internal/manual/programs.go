@@ -1,11 +1,12 @@
 package manual
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
-	"sync"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -32,7 +33,7 @@ func (f Fold) countOrder(_ context.Context, k *flow.Key[int], order *kgo.Record)
 func (f Fold) run(ctx context.Context, opts ...persistence.Option) error {
 	customers, err := flow.New(flow.Spec[int]{
 		Codec: flow.JSON[int](1), // 1 is the version of the state's schema
-		Fold:  f.observed,
+		Fold:  f.countOrder,
 	})
 	if err != nil {
 		return err
@@ -60,21 +61,6 @@ func count(module *persistence.Module, order *kgo.Record) error {
 	return err
 }
 
-func countAndWait(module *persistence.Module, order *kgo.Record) error {
-	state, _, err := module.Recover(order.Context, order.Key)
-	if err == nil && !state.Contains(order) {
-		n, _ := strconv.Atoi(string(state.Value))
-		err = module.Write(order.Context, state.Update(order, []byte(strconv.Itoa(n+1))))
-	}
-	if err == nil { // the count is committed
-		err = module.Done(order)
-	}
-	if errors.Is(err, persistence.ErrNotOwned) {
-		return nil
-	}
-	return err
-}
-
 func consumeInOrder(ctx context.Context, module *persistence.Module, process func(*kgo.Record) error) error {
 	var err error
 	for err == nil {
@@ -92,43 +78,9 @@ func consumeInOrder(ctx context.Context, module *persistence.Module, process fun
 	return errors.Join(err, module.Close(context.Background()))
 }
 
-func consume(parent context.Context, module *persistence.Module, process func(*kgo.Record) error) error {
-	ctx, stop := context.WithCancelCause(parent)
-	defer stop(nil)
-	var lanes [61]chan *kgo.Record
-	var workers sync.WaitGroup
-	for i := range lanes {
-		lanes[i] = make(chan *kgo.Record, 100)
-		workers.Go(func() {
-			for record := range lanes[i] {
-				if ctx.Err() != nil {
-					continue // the next owner receives the record
-				}
-				if err := process(record); err != nil && record.Context.Err() == nil && !errors.Is(err, persistence.ErrNotOwned) {
-					stop(err)
-				}
-			}
-		})
-	}
-	for {
-		records, err := module.Poll(ctx)
-		for _, record := range records {
-			lanes[persistence.FNV1a(record.Key, len(lanes))] <- record
-		}
-		if err != nil {
-			for _, lane := range lanes {
-				close(lane)
-			}
-			workers.Wait()
-			if parent.Err() != nil && errors.Is(err, context.Cause(parent)) {
-				err = nil // a clean stop
-			}
-			return errors.Join(err, module.Close(context.Background()))
-		}
-	}
-}
-
 func applyOrders(ctx context.Context, tx BatchSender, orders []*kgo.Record) error {
+	// Partitions that lock shared rows in the same order cannot deadlock.
+	slices.SortStableFunc(orders, func(a, b *kgo.Record) int { return bytes.Compare(a.Key, b.Key) })
 	var b pgx.Batch
 	for _, order := range orders {
 		cents, err := strconv.ParseInt(string(order.Value), 10, 64)

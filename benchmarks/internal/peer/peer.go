@@ -69,9 +69,6 @@ type Process struct {
 	ended  chan struct{} // closed when the process exits
 	wait   func() error
 	stderr bytes.Buffer // safe to read only after wait has returned
-
-	mu     sync.Mutex
-	onLine func(line string) bool // if nil, ReadLine gets all lines
 }
 
 // dir returns the directory of the Java project, within the Go module of the working directory.
@@ -139,10 +136,11 @@ func (p *Pool) Start(ctx context.Context, class string, o Options) (*Process, er
 	return StartCommand(cmd, nil)
 }
 
-// StartCommand starts any program that writes lines like a peer. onLine is as for [Process.OnLine], and may
-// be nil. The caller must close or kill the process.
+// StartCommand starts any program that writes lines like a peer. onLine, unless it is nil, is called with each line as
+// soon as it arrives, and ReadLine returns only those for which it returns false.
+// The caller must close or kill the process.
 func StartCommand(cmd *exec.Cmd, onLine func(line string) bool) (*Process, error) {
-	p := &Process{cmd: cmd, onLine: onLine, output: make(chan string, 100), ended: make(chan struct{})}
+	p := &Process{cmd: cmd, output: make(chan string, 100), ended: make(chan struct{})}
 	p.cmd.Stderr = &p.stderr
 	p.wait = sync.OnceValue(p.cmd.Wait)
 	var err error
@@ -160,26 +158,12 @@ func StartCommand(cmd *exec.Cmd, onLine func(line string) bool) (*Process, error
 		defer close(p.ended)
 		defer close(p.output)
 		for lines := bufio.NewScanner(out); lines.Scan(); {
-			if !p.consume(lines.Text()) {
+			if onLine == nil || !onLine(lines.Text()) {
 				p.output <- lines.Text()
 			}
 		}
 	}()
 	return p, nil
-}
-
-// OnLine sets a function that is called with each output line as soon as it arrives. If f returns true, the line is
-// consumed; otherwise ReadLine returns it.
-func (p *Process) OnLine(f func(line string) bool) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.onLine = f
-}
-
-func (p *Process) consume(line string) bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.onLine != nil && p.onLine(line)
 }
 
 func (p *Process) hasEnded() bool {

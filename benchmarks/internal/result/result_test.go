@@ -42,3 +42,9 @@ func TestRoundsAlternateAndTheFirstIsNotCounted(t *testing.T) {
 	_, err = Rounds([]string{"a"}, 1, func(string, int) (float64, error) { return 0, errors.New("injected failure") })
 	require.EqualError(t, err, "injected failure")
 }
+
+func TestNumbersAreShownWithTwoDigits(t *testing.T) {
+	for x, want := range map[float64]string{0.9999: "1.0", 0: "0", 0.03517: "0.035", 0.9: "0.90", 9.96: "10", 12.345: "12", 1234567: "1,200,000"} {
+		require.Equal(t, want, Number(x))
+	}
+}

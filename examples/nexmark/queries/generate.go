@@ -14,6 +14,9 @@ type Config struct {
 	Events int       // of all three kinds together
 	Start  time.Time // of the first event
 	Rate   int       // events per second of event time; the default is 10,000
+
+	// OmitBids leaves gaps in place of the bids, which saves time and memory if no query reads them.
+	OmitBids bool
 }
 
 const (
@@ -56,7 +59,7 @@ func Generate(config Config) Events {
 			e.Persons = append(e.Persons, g.person(i, persons))
 		case position <= auctionsPerRound:
 			e.Auctions = append(e.Auctions, g.auction(i, persons, auctions))
-		default:
+		case !config.OmitBids:
 			e.Bids = append(e.Bids, g.bid(i, persons, auctions))
 		}
 	}

@@ -47,11 +47,11 @@ import peers.NexmarkTypes.Top;
  */
 record NexmarkQueries(StreamsBuilder builder, String personsTopic, String auctionsTopic, String bidsTopic) {
 
-    private static final Duration WINDOW = Duration.ofSeconds(10);
+    static final Duration WINDOW = Duration.ofSeconds(10);
     /** Covers the disorder within an input partition. */
     private static final Duration GRACE = Duration.ofSeconds(4);
     /** Covers the whole input, because a repartition topic mixes partitions that can be any distance apart. */
-    private static final Duration BACKLOG = Duration.ofHours(1);
+    static final Duration BACKLOG = Duration.ofDays(1);
     private static final Serde<String> STRING = Serdes.String();
 
     private static final Set<String> STATES = Set.of("OR", "ID", "CA");
@@ -159,7 +159,7 @@ record NexmarkQueries(StreamsBuilder builder, String personsTopic, String auctio
         return Materialized.<String, V>as(Stores.inMemoryKeyValueStore(name)).withKeySerde(STRING).withValueSerde(values);
     }
 
-    private static <V> Materialized<String, V, WindowStore<Bytes, byte[]>> windowed(String name, TimeWindows windows, Serde<V> values) {
+    static <V> Materialized<String, V, WindowStore<Bytes, byte[]>> windowed(String name, TimeWindows windows, Serde<V> values) {
         var store = Stores.inMemoryWindowStore(name, WINDOW.plusMillis(windows.gracePeriodMs()), WINDOW, false);
         return Materialized.<String, V>as(store).withKeySerde(STRING).withValueSerde(values);
     }

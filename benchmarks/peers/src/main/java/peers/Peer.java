@@ -2,12 +2,7 @@ package peers;
 
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
-import java.util.HashMap;
 import java.util.Map;
-import org.apache.kafka.clients.consumer.KafkaConsumer;
-import org.apache.kafka.clients.producer.KafkaProducer;
-import org.apache.kafka.common.serialization.ByteArrayDeserializer;
-import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 /** The command protocol and the client settings that all peers share. */
 final class Peer {
@@ -64,23 +59,5 @@ final class Peer {
     static synchronized void respond(String line) {
         System.out.println(line);
         System.out.flush();
-    }
-
-    static KafkaConsumer<byte[], byte[]> consumer(String brokers, boolean tuned, Map<String, Object> more) {
-        Map<String, Object> p = new HashMap<>(tuned ? TUNED_CONSUMER : Map.of());
-        p.put("bootstrap.servers", brokers);
-        p.put("enable.auto.commit", false);
-        p.put("max.poll.interval.ms", Integer.MAX_VALUE); // a writer's consumer only holds the membership
-        p.put("auto.offset.reset", "earliest");
-        p.put("isolation.level", "read_committed");
-        p.putAll(more);
-        return new KafkaConsumer<>(p, new ByteArrayDeserializer(), new ByteArrayDeserializer());
-    }
-
-    static KafkaProducer<byte[], byte[]> producer(String brokers, boolean tuned, int partitions, String transactionalId) {
-        Map<String, Object> p = new HashMap<>(tuned ? tunedProducer(partitions) : Map.of());
-        p.put("bootstrap.servers", brokers);
-        p.put("transactional.id", transactionalId);
-        return new KafkaProducer<>(p, new ByteArraySerializer(), new ByteArraySerializer());
     }
 }

@@ -96,7 +96,7 @@ public final class StatePeer {
     }
 
     private Properties properties(Settings s) {
-        Properties p = StreamsApplication.properties(brokers, s.application, s.directory, s.partitions, s.commitMs, true);
+        Properties p = StreamsApplication.properties(brokers, s.application, s.directory, s.partitions, s.commitMs);
         p.put(StreamsConfig.NUM_STREAM_THREADS_CONFIG, s.threads);
         p.put(StreamsConfig.NUM_STANDBY_REPLICAS_CONFIG, 1);
         p.put(StreamsConfig.TRANSACTIONAL_STATE_STORES_CONFIG, true); // otherwise a crash wipes the store

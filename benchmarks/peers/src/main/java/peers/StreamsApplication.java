@@ -16,15 +16,16 @@ import org.apache.kafka.streams.errors.StreamsUncaughtExceptionHandler.StreamThr
 /** A Kafka Streams instance with exactly_once_v2 and a temporary state directory, which close deletes. */
 final class StreamsApplication implements AutoCloseable {
 
+    final InputGate input = new InputGate();
     final KafkaStreams streams;
     private final Path dir = Files.createTempDirectory("streams-peer-");
 
-    StreamsApplication(String brokers, String id, Topology topology, int partitions, int commitMs, boolean tuned) throws IOException {
-        streams = create(topology, properties(brokers, id, dir, partitions, commitMs, tuned));
+    StreamsApplication(String brokers, String id, Topology topology, int partitions, int commitMs) throws IOException {
+        streams = failFast(new KafkaStreams(topology, properties(brokers, id, dir, partitions, commitMs), input));
     }
 
     /** Returns the configuration that all peers start from. */
-    static Properties properties(String brokers, String id, Path dir, int partitions, int commitMs, boolean tuned) {
+    static Properties properties(String brokers, String id, Path dir, int partitions, int commitMs) {
         Properties p = new Properties();
         p.put(StreamsConfig.BOOTSTRAP_SERVERS_CONFIG, brokers);
         p.put(StreamsConfig.APPLICATION_ID_CONFIG, id);
@@ -34,23 +35,22 @@ final class StreamsApplication implements AutoCloseable {
         p.put(StreamsConfig.NUM_STREAM_THREADS_CONFIG, Math.min(partitions, 2));
         p.put(StreamsConfig.REPLICATION_FACTOR_CONFIG, -1);
         p.put("enable.metrics.push", "false");
-        if (tuned) {
-            Peer.TUNED_CONSUMER.forEach((name, value) -> p.put(StreamsConfig.consumerPrefix(name), value));
-            Peer.tunedProducer(partitions).forEach((name, value) -> p.put(StreamsConfig.producerPrefix(name), value));
-            p.put(StreamsConfig.producerPrefix("linger.ms"), 5); // fuller batches, and a commit does not wait for it
-            // A fetch that waits at the end of a restored partition delays the requests for the other partitions.
-            p.put(StreamsConfig.restoreConsumerPrefix("fetch.max.wait.ms"), 10);
-            p.put(StreamsConfig.BUFFERED_RECORDS_PER_PARTITION_CONFIG, 80_000 / Math.max(partitions, 4));
-            p.put(StreamsConfig.STATESTORE_CACHE_MAX_BYTES_CONFIG, 256L << 20);
-            // By default, windows that close within a second of the last check wait for one more event.
-            p.put(StreamsConfig.InternalConfig.EMIT_INTERVAL_MS_KSTREAMS_WINDOWED_AGGREGATION, 0L);
-        }
+        Peer.TUNED_CONSUMER.forEach((name, value) -> p.put(StreamsConfig.consumerPrefix(name), value));
+        Peer.tunedProducer(partitions).forEach((name, value) -> p.put(StreamsConfig.producerPrefix(name), value));
+        p.put(StreamsConfig.producerPrefix("linger.ms"), 5); // fuller batches, and a commit does not wait for it
+        // A fetch that waits at the end of a restored partition delays the requests for the other partitions.
+        p.put(StreamsConfig.restoreConsumerPrefix("fetch.max.wait.ms"), 10);
+        p.put(StreamsConfig.BUFFERED_RECORDS_PER_PARTITION_CONFIG, 80_000 / Math.max(partitions, 4));
+        p.put(StreamsConfig.STATESTORE_CACHE_MAX_BYTES_CONFIG, 256L << 20);
         return p;
     }
 
     /** Returns an instance that ends the virtual machine if one of its threads fails. */
     static KafkaStreams create(Topology topology, Properties p) {
-        KafkaStreams streams = new KafkaStreams(topology, p);
+        return failFast(new KafkaStreams(topology, p));
+    }
+
+    private static KafkaStreams failFast(KafkaStreams streams) {
         streams.setUncaughtExceptionHandler(e -> {
             Peer.fail(e);
             return StreamThreadExceptionResponse.SHUTDOWN_CLIENT;

@@ -1,0 +1,96 @@
+// Package backlog measures how fast folds and jobs process a backlog, beside tuned Kafka Streams under exactly_once_v2.
+// Package contest describes the rounds.
+//
+// An input is written once, uncompressed, to topics of four partitions, where a default producer would put its keys. Each run
+// reads it with new groups and new state. This library runs in a new process, and its clock starts at its first fetched
+// input. Kafka Streams keeps one JVM for all cases, and its input is held back until all its tasks run. The clock stops when
+// the offsets of the whole input are committed and, for a job, a read_committed reader has exactly the expected rows. Outputs
+// and a fold's state are checked after the contestant has stopped.
+//
+// With windows and joins, this library runs a bounded job and writes each row once, when it is final. Kafka Streams has the easier
+// task. From a backlog it would drop records as late after a repartition, and would never close the last windows. So its
+// grace period covers the whole input there, it writes updates, and only the last update of each key is checked. In the
+// Nexmark queries it aggregates before it repartitions where it can, and uses the faster kind of store.
+package backlog
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
+	"github.com/kafkafence/persistence/benchmarks/internal/contest"
+)
+
+const partitions = 4
+
+// MemberPackage is the main package that [bench.Baseline] is built from.
+const MemberPackage = "./backlog/member"
+
+// workload is the definition of a case.
+type workload struct {
+	name, program string
+	trialEvents   int
+	generate      generator
+}
+
+var workloads = []workload{
+	{"flow-fold-50B-4-partitions", programs.Fold, 1_500_000, countedOrders},
+	{"flow-readme-programs", programs.Submit, 1_500_000, discountedOrders},
+	{"job-defaults", programs.SumByBidder, 250_000, jsonBids},
+	{"job-running-total", programs.RunningTotal, 400_000, payments},
+	nexmark(3, 600_000, shares{persons: 1, auctions: 3}),
+	nexmark(5, 300_000, shares{bids: 46}),
+	nexmark(7, 700_000, shares{bids: 46}),
+	nexmark(8, 300_000, shares{persons: 1, auctions: 3}),
+	nexmark(9, 600_000, shares{auctions: 3, bids: 46}),
+	nexmark(11, 250_000, shares{bids: 46}),
+}
+
+// Cases returns the cases of this package.
+func Cases() (all []bench.Case) {
+	for _, w := range workloads {
+		all = append(all, bench.Case{Name: w.name, Run: w.run})
+	}
+	return all
+}
+
+func (w workload) contestants(env bench.Env) []contestant {
+	all := []contestant{{name: "ours", program: w.program, serve: inChild("", env.Profile)}}
+	if w.program == programs.Submit {
+		all = append(all, contestant{name: "README's fold", program: programs.ReadmeFold, serve: inChild("", "")})
+	} else if env.Java != nil {
+		all = append(all, contestant{name: "kafka-streams exactly_once_v2, tuned", program: w.program, streams: true, serve: inStreams(env.Java)})
+	}
+	if b := env.Baseline; b != nil {
+		all = append(all, contestant{name: "ours at " + b.Revision, program: w.program, serve: inChild(b.Executable, "")})
+	}
+	return all
+}
+
+func (w workload) run(ctx context.Context, env bench.Env) (err error) {
+	inputs := make(map[int]*input) // by size
+	defer func() {
+		for _, in := range inputs {
+			err = errors.Join(err, in.Close())
+		}
+	}()
+	c := contest.Contest{Name: w.name, Unit: "events/s", TrialEvents: w.trialEvents, Prepare: func(ctx context.Context, events int) error {
+		if inputs[events] != nil {
+			return nil
+		}
+		began := time.Now()
+		in, err := writeInput(ctx, env.Brokers, w.generate, events)
+		if err == nil {
+			inputs[events] = in
+			env.Progress("%s: wrote %d events in %.1f s", w.name, in.events, time.Since(began).Seconds())
+		}
+		return err
+	}}
+	for _, one := range w.contestants(env) {
+		c.Contestants = append(c.Contestants, contest.Contestant{Name: one.name, WarmsUp: one.streams,
+			Run: func(ctx context.Context, events int) (contest.Sample, error) { return inputs[events].measure(ctx, one) }})
+	}
+	return c.Run(ctx, env)
+}

@@ -1,0 +1,73 @@
+package backlog
+
+import (
+	"context"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"go.uber.org/goleak"
+
+	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
+	"github.com/kafkafence/persistence/benchmarks/internal/benchtest"
+	"github.com/kafkafence/persistence/benchmarks/internal/child"
+	"github.com/kafkafence/persistence/benchmarks/internal/peer"
+)
+
+func TestMain(m *testing.M) {
+	child.Main(programs.Child)
+	goleak.VerifyTestMain(m)
+}
+
+func TestEveryCaseWritesItsResults(t *testing.T) {
+	t.Parallel()
+	for _, c := range Cases() {
+		t.Run(c.Name, func(t *testing.T) {
+			t.Parallel()
+			peers := []string{"ours"}
+			if c.Name == "flow-readme-programs" {
+				peers = []string{"README's fold"}
+			}
+			require.Equal(t, map[string][]string{c.Name: peers, c.Name + "-cpu": peers, c.Name + "-memory": peers}, benchtest.Run(t, []bench.Case{c}, 1, 0.0005))
+		})
+	}
+}
+
+func TestAWrongRunFails(t *testing.T) {
+	t.Parallel()
+	in, err := writeInput(t.Context(), benchtest.Fake(t), discountedOrders, 100)
+	require.NoError(t, err)
+	defer in.Close()
+	run := func(program string, serve server) error {
+		_, err := in.measure(t.Context(), contestant{program: program, serve: serve})
+		return err
+	}
+	require.ErrorContains(t, run(programs.Fold, inChild("", "")), "store-changelog: some of the 11 rows are wrong")
+	require.ErrorContains(t, run("typo", inChild("", "")), `there is no program "typo"`)
+	require.ErrorContains(t, run(programs.ReadmeFold, func(ctx context.Context, s programs.Spec, measure func(context.Context, *peer.Process) error) error {
+		require.NoError(t, inChild("", "")(ctx, s, measure))
+		return in.Client.ProduceSync(ctx, &kgo.Record{Topic: s.Output(), Value: []byte("after the clock has stopped")}).FirstErr()
+	}), "34 rows instead of 33")
+}
+
+func TestRowsAreComparedAsAMultiset(t *testing.T) {
+	var want digest
+	for _, row := range []string{"a", "b", "b"} {
+		want.add([]byte(row))
+	}
+	check := func(apply format, keysAndValues ...string) error {
+		var got rows
+		for i := 0; i < len(keysAndValues); i += 2 {
+			apply(&got, kgo.KeyStringRecord(keysAndValues[i], keysAndValues[i+1]))
+		}
+		return got.check(want)
+	}
+	require.NoError(t, check(appended, "1", "b", "1", "a", "1", "b"))
+	require.ErrorContains(t, check(appended, "1", "a", "1", "b"), "2 rows instead of 3")
+	require.ErrorContains(t, check(appended, "1", "a", "1", "a", "1", "a"), "rows are wrong")
+
+	require.NoError(t, check(updated, "1", "old", "2", "b", "3", "deleted", "1", "a\nb", "3", ""))
+	require.ErrorContains(t, check(updated, "1", "a\nb", "2", "b", "1", "a"), "2 rows instead of 3")
+	require.ErrorContains(t, check(updated, "1", "a\nb", "2", "b", "2", "c"), "rows are wrong")
+}

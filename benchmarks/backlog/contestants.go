@@ -1,0 +1,44 @@
+package backlog
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
+	"github.com/kafkafence/persistence/benchmarks/internal/peer"
+)
+
+// contestant is one implementation of a workload.
+type contestant struct {
+	name, program string
+	streams       bool // it is Kafka Streams
+	serve         server
+}
+
+// server starts a program, calls measure when it begins to process its input, and then stops it.
+type server func(ctx context.Context, s programs.Spec, measure func(context.Context, *peer.Process) error) error
+
+// inChild runs this library in a new process of the executable. If that is empty, it is this one.
+func inChild(executable, profile string) server {
+	return func(ctx context.Context, s programs.Spec, measure func(context.Context, *peer.Process) error) error {
+		s.Profile = profile
+		cmd, err := programs.Child.Command(ctx, s)
+		if err != nil {
+			return err
+		}
+		cmd.Path = cmp.Or(executable, cmd.Path)
+		return peer.RunCommand(ctx, cmd, func(ctx context.Context, p *peer.Process) error {
+			if _, err := p.ReadLine(ctx); err != nil {
+				return err
+			}
+			return measure(ctx, p)
+		})
+	}
+}
+
+func inStreams(pool *peer.Pool) server {
+	return func(ctx context.Context, s programs.Spec, measure func(context.Context, *peer.Process) error) error {
+		return pool.RunStreams(ctx, peer.Streams{Application: s.Name, Topology: s.Program, Input: s.Input, Output: s.Output(),
+			Partitions: partitions, Commit: programs.CommitInterval}, measure)
+	}
+}

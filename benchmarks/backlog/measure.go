@@ -1,0 +1,127 @@
+package backlog
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/benchmarks/backlog/programs"
+	"github.com/kafkafence/persistence/benchmarks/internal/contest"
+	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
+	"github.com/kafkafence/persistence/benchmarks/internal/peer"
+)
+
+// measure runs a contestant once with new state, and checks its results.
+func (in *input) measure(ctx context.Context, c contestant) (sample contest.Sample, err error) {
+	limit := 2*time.Minute + time.Duration(in.events/10_000)*time.Second // ends a run whose results never become exact
+	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("timed out after %v", limit))
+	defer cancel()
+	t, err := kafka.NewTopics(in.brokers, "run", kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.FetchMaxPartitionBytes(16<<20))
+	if err != nil {
+		return sample, err
+	}
+	defer func() { err = errors.Join(err, deleteAll(t), t.Close()) }()
+	spec := programs.Spec{Program: c.program, Brokers: in.brokers, Name: t.Name, Input: in.Name}
+	if err := t.Create(ctx, spec.Output(), partitions, nil); err != nil {
+		return sample, err
+	}
+	isJob := in.want.states == digest{}
+	outputs, want := c.outputs(in.want)
+	err = c.serve(ctx, spec, func(ctx context.Context, p *peer.Process) (err error) {
+		sample, err = contest.Measure(p.Pid(), in.events, func() error {
+			if isJob { // its input's offsets say nothing about its later steps
+				if err := awaitRows(ctx, t.Client, spec.Output(), outputs, want); err != nil {
+					return err
+				}
+			}
+			return in.awaitOffsets(ctx, spec.Name)
+		})
+		return err
+	})
+	if err == nil && !isJob {
+		err = in.check(ctx, spec.State(), snapshots, in.want.states)
+	}
+	if err != nil {
+		return sample, err
+	}
+	return sample, in.check(ctx, spec.Output(), outputs, want)
+}
+
+// outputs returns the format and the rows of a contestant's output topic.
+func (c contestant) outputs(want expected) (format, digest) {
+	switch {
+	case c.program == programs.Submit: // it only counts
+		return appended, digest{}
+	case c.streams && c.program != programs.RunningTotal:
+		return updated, want.outputs
+	}
+	return appended, want.outputs
+}
+
+func awaitRows(ctx context.Context, cl *kgo.Client, topic string, apply format, want digest) error {
+	cl.AddConsumeTopics(topic)
+	for got := new(rows); got.digest != want; {
+		fetches := cl.PollFetches(ctx)
+		if ctx.Err() != nil {
+			return fmt.Errorf("waiting for the results: %w: %w", got.check(want), context.Cause(ctx))
+		}
+		fetches.EachRecord(func(r *kgo.Record) { apply(got, r) })
+	}
+	return nil
+}
+
+// awaitOffsets waits until the groups of a run have committed the whole input.
+func (in *input) awaitOffsets(ctx context.Context, run string) error {
+	var missing []kadm.ListedOffset
+	in.ends.Each(func(end kadm.ListedOffset) { missing = append(missing, end) })
+	for {
+		groups, _ := in.Admin.ListGroups(ctx) // a failed request is repeated
+		for _, group := range withPrefix(groups.Groups(), run) {
+			committed, _ := in.Admin.FetchOffsets(ctx, group)
+			missing = slices.DeleteFunc(missing, func(end kadm.ListedOffset) bool {
+				o, _ := committed.Lookup(end.Topic, end.Partition)
+				return o.Err == nil && max(o.At, 0) >= end.Offset
+			})
+		}
+		if len(missing) == 0 {
+			return nil
+		}
+		select {
+		case <-time.After(50 * time.Millisecond):
+		case <-ctx.Done():
+			return fmt.Errorf("waiting for the committed offsets of %d partitions: %w", len(missing), context.Cause(ctx))
+		}
+	}
+}
+
+func (in *input) check(ctx context.Context, topic string, apply format, want digest) error {
+	var got rows
+	if err := kafka.Committed(ctx, in.brokers, topic, func(r *kgo.Record) { apply(&got, r) }); err != nil {
+		return err
+	}
+	if err := got.check(want); err != nil {
+		return fmt.Errorf("topic %s: %w", topic, err)
+	}
+	return nil
+}
+
+// deleteAll deletes the topics of a run, including those that the contestant has created.
+func deleteAll(t *kafka.Topics) error {
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	topics, err := t.Admin.ListTopics(ctx)
+	if err != nil {
+		return fmt.Errorf("listing the topics to delete: %w", err)
+	}
+	return t.Delete(withPrefix(topics.Names(), t.Name)...)
+}
+
+func withPrefix(names []string, prefix string) []string {
+	return slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(name, prefix) })
+}

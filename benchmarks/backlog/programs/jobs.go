@@ -1,0 +1,61 @@
+package programs
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kafkafence/persistence/examples/nexmark/queries"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/stream"
+)
+
+// SumWindow is the size of the windows of [SumByBidder].
+const SumWindow = 10 * time.Second
+
+// sumByBidder sums the bids of each bidder in tumbling windows, in time order. Bounded closes the last windows.
+func (s Spec) sumByBidder(ctx context.Context) error {
+	job := stream.NewJob(s.Name, stream.Config{Bounded: true})
+	bids := stream.From(job, s.Input, stream.Source[queries.Bid]{
+		Time:  func(e stream.Event[queries.Bid]) (time.Time, error) { return time.UnixMilli(e.Value.DateTime), nil },
+		Grace: queries.Grace,
+	})
+	stream.Aggregate("sum", stream.By(bids, func(b queries.Bid) int64 { return b.Bidder }), window.Tumbling(SumWindow, 0),
+		func(sum int64, e stream.Event[queries.Bid]) (int64, error) { return sum + e.Value.Price, nil }).To(s.Output(), nil, nil)
+	return s.runToEnd(ctx, job)
+}
+
+type payment struct {
+	Account string
+	Cents   int64
+}
+
+// runningTotal is the first job of docs/build/jobs.md.
+func (s Spec) runningTotal(ctx context.Context) error {
+	job := stream.NewJob(s.Name, stream.Config{})
+	payments := stream.From(job, s.Input, stream.Source[payment]{})
+	byAccount := stream.By(payments, func(p payment) string { return p.Account })
+	stream.Fold("balance", byAccount, func(k *stream.Key[string, int64, int64], e stream.Event[payment]) error {
+		k.State += e.Value.Cents
+		k.Emit(k.State)
+		return nil
+	}, nil, stream.AnyOrder()).To(s.Output(), nil, nil)
+	return job.Run(ctx, s.options()...)
+}
+
+func (s Spec) query(ctx context.Context) error {
+	for _, q := range queries.All {
+		if q.Name == s.Program {
+			job := stream.NewJob(s.Name, stream.Config{Bounded: true, Persist: flow.Every(CommitInterval)})
+			q.Add(queries.NewSources(job, NexmarkTopics(s.Input)), s.Output())
+			return s.runToEnd(ctx, job)
+		}
+	}
+	return fmt.Errorf("there is no program %q", s.Program)
+}
+
+// runToEnd lets a bounded job finish, although it is asked to stop as soon as its results are complete.
+func (s Spec) runToEnd(ctx context.Context, job *stream.Job) error {
+	return job.Run(context.WithoutCancel(ctx), s.options()...)
+}

@@ -1,0 +1,90 @@
+// Package programs has this library's side of the cases of package backlog. It must also compile with the last release.
+package programs
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/benchmarks/internal/child"
+	"github.com/kafkafence/persistence/examples/nexmark/queries"
+)
+
+// CommitInterval is how often [Fold] and the Nexmark queries write their state.
+const CommitInterval = 100 * time.Millisecond
+
+// The names of the programs, apart from the Nexmark queries.
+const (
+	Fold         = "fold"
+	ReadmeFold   = "readme-fold"
+	Submit       = "submit"
+	SumByBidder  = "sum-by-bidder"
+	RunningTotal = "running-total"
+)
+
+// Spec describes one run of a program.
+type Spec struct {
+	Program string
+	Brokers []string
+	Name    string // starts the names of the run's groups and topics
+	Input   string // the input topic, or the argument of [NexmarkTopics]
+	Profile string // the file for a CPU profile, if any
+}
+
+// Output returns the output topic, which must exist.
+func (s Spec) Output() string { return s.Name + "-out" }
+
+// State returns the state topic of a fold. It has the name that Kafka Streams derives.
+func (s Spec) State() string { return s.Name + "-store-changelog" }
+
+// NexmarkTopics returns the topics of a Nexmark input.
+func NexmarkTopics(input string) queries.Topics {
+	return queries.Topics{Persons: input + "-persons", Auctions: input + "-auctions", Bids: input + "-bids"}
+}
+
+// Child runs a program until SIGTERM. It prints a line when it has fetched its first input.
+var Child = child.New("backlog", func(ctx context.Context, s Spec) (struct{}, error) {
+	return struct{}{}, child.UntilStopped(ctx, s.Profile, s.run)
+})
+
+func (s Spec) run(ctx context.Context) error {
+	switch s.Program {
+	case Fold:
+		return s.fold(ctx)
+	case ReadmeFold:
+		return s.readmeFold(ctx)
+	case Submit:
+		return s.submit(ctx)
+	case SumByBidder:
+		return s.sumByBidder(ctx)
+	case RunningTotal:
+		return s.runningTotal(ctx)
+	}
+	return s.query(ctx)
+}
+
+func (s Spec) options() []persistence.Option {
+	return []persistence.Option{
+		persistence.Kafka(kgo.SeedBrokers(s.Brokers...), kgo.WithHooks(&firstFetch{input: s.Input})),
+		persistence.Logger(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))),
+	}
+}
+
+// firstFetch prints the line that starts the clock.
+type firstFetch struct {
+	input string
+	once  sync.Once
+}
+
+func (f *firstFetch) OnFetchBatchRead(_ kgo.BrokerMetadata, topic string, _ int32, _ kgo.FetchBatchMetrics) {
+	if strings.HasPrefix(topic, f.input) {
+		f.once.Do(func() { fmt.Println("started") })
+	}
+}

@@ -1,0 +1,186 @@
+// Package contest runs the rounds of every throughput case.
+//
+// Each contestant first processes a trial input, repeatedly if it has to warm up. Its rate there decides how many events
+// it gets in a round, so that a round takes each contestant about ten seconds. The contestants then take turns, and their
+// order is reversed from round to round. A ratio compares runs that followed each other, so that drift in the machine's
+// speed affects both alike.
+package contest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
+	"github.com/kafkafence/persistence/benchmarks/internal/result"
+)
+
+const (
+	roundTime   = 10 * time.Second // at scale 1, like warmUpLimit
+	warmUpLimit = time.Minute
+	minEvents   = 1000
+)
+
+// Contestant is one implementation of a workload.
+type Contestant struct {
+	Name    string
+	WarmsUp bool // its process outlives a run, and may get faster
+	// Run processes about the given number of events, and fails if the results are wrong.
+	Run func(ctx context.Context, events int) (Sample, error)
+}
+
+// Contest is a throughput case.
+type Contest struct {
+	Name, Unit  string
+	TrialEvents int          // at scale 1; enough for two or three seconds
+	Contestants []Contestant // the first is this library
+	// Prepare, if set, is called before the first run of each size, and perhaps again.
+	Prepare func(ctx context.Context, events int) error
+}
+
+// entrant is a contestant with its measurements.
+type entrant struct {
+	Contestant
+	events   int // in a round
+	enlarged bool
+	warmUp   *result.WarmUp
+	rounds   []Sample
+}
+
+// session is one run of a contest.
+type session struct {
+	Contest
+	env       bench.Env
+	roundTime time.Duration
+	entrants  []*entrant
+}
+
+// Run measures the contestants that env selects. For each peer it writes three comparisons: NAME, NAME-cpu and NAME-memory.
+// Without a peer, it compares this library with itself.
+func (c Contest) Run(ctx context.Context, env bench.Env) error {
+	s := session{Contest: c, env: env, roundTime: time.Duration(float64(roundTime) * env.Scale)}
+	for _, selected := range bench.Select(env, c.Contestants, func(c Contestant) string { return c.Name }) {
+		s.entrants = append(s.entrants, &entrant{Contestant: selected})
+	}
+	if err := s.chooseSizes(ctx); err != nil {
+		return err
+	}
+	order := slices.Clone(s.entrants)
+	if len(order) > 2 {
+		order[0], order[1] = order[1], order[0] // puts this library between two peers
+	}
+	var last time.Duration
+	for round := 0; round < env.Rounds && anotherRound(round, last, time.Now(), env.Deadline); round++ {
+		began := time.Now()
+		for _, e := range order {
+			if err := s.takeTurn(ctx, e); err != nil {
+				return err
+			}
+		}
+		slices.Reverse(order)
+		last = time.Since(began)
+	}
+	return s.report()
+}
+
+// chooseSizes warms the contestants up and prepares their inputs, so that nothing comes between the turns of a round.
+func (s *session) chooseSizes(ctx context.Context) error {
+	sizes := slices.Repeat([]int{s.env.Events}, len(s.entrants))
+	for i, e := range slices.Backward(s.entrants) { // a peer's warm-up also warms the brokers up for this library's trial
+		if s.env.Events > 0 && !e.WarmsUp {
+			continue
+		}
+		best, err := s.try(ctx, e)
+		if err != nil {
+			return err
+		}
+		if s.env.Events == 0 {
+			sizes[i] = eventsFor(best, s.roundTime)
+		}
+	}
+	for i, events := range shareSizes(sizes) {
+		s.entrants[i].events = events
+		if err := s.prepare(ctx, events); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// try returns a contestant's best run on the trial input.
+func (s *session) try(ctx context.Context, e *entrant) (best Sample, err error) {
+	events := s.env.Scaled(s.TrialEvents, minEvents)
+	if err := s.prepare(ctx, events); err != nil {
+		return best, err
+	}
+	var rates []float64
+	for began := time.Now(); ; {
+		sample, err := s.run(ctx, e, "trial", events)
+		if err != nil || !e.WarmsUp {
+			return sample, err
+		}
+		if rates = append(rates, sample.rate()); sample.rate() == slices.Max(rates) {
+			best = sample
+		}
+		if took := time.Since(began); settled(rates) || took.Seconds() >= warmUpLimit.Seconds()*s.env.Scale {
+			e.warmUp = &result.WarmUp{Seconds: took.Round(time.Second).Seconds(), Runs: len(rates), Settled: settled(rates)}
+			return best, nil
+		}
+	}
+}
+
+// takeTurn adds a round to a contestant's measurements. The first that is too short is repeated with more events.
+func (s *session) takeTurn(ctx context.Context, e *entrant) error {
+	sample, err := s.run(ctx, e, fmt.Sprint("round ", len(e.rounds)+1), e.events)
+	if err != nil {
+		return err
+	}
+	if s.env.Events > 0 || e.enlarged || !tooShort(sample.Took, s.roundTime) {
+		e.rounds = append(e.rounds, sample)
+		return nil
+	}
+	e.events, e.enlarged = eventsFor(sample, s.roundTime), true
+	if err := s.prepare(ctx, e.events); err != nil {
+		return err
+	}
+	return s.takeTurn(ctx, e)
+}
+
+func (s *session) prepare(ctx context.Context, events int) error {
+	if s.Prepare == nil {
+		return nil
+	}
+	return s.Prepare(ctx, events)
+}
+
+func (s *session) run(ctx context.Context, e *entrant, stage string, events int) (Sample, error) {
+	began := time.Now()
+	sample, err := e.Run(ctx, events)
+	if err != nil {
+		return sample, fmt.Errorf("%s, %s: %w", e.Name, stage, err)
+	}
+	s.env.Progress("%s: %-7s %-16.16s %v; %.1f s to set up and check", s.Name, stage, e.Name, sample, (time.Since(began) - sample.Took).Seconds())
+	return sample, nil
+}
+
+func (s *session) report() (err error) {
+	ours, each, mean := s.entrants[0], result.Each[Sample], result.Average(result.GeometricMean)
+	for _, peer := range s.entrants[min(1, len(s.entrants)-1):] {
+		rate := mean.Compare(s.Name, s.Unit, each(ours.rounds, Sample.rate), peer.Name, each(peer.rounds, Sample.rate))
+		rate.OurRuns, rate.PeerRuns = ours.runs(), peer.runs()
+		err = errors.Join(err, s.env.Out.Write(rate),
+			s.env.Out.Write(mean.CompareTimes(s.Name+"-cpu", "µs/event", each(ours.rounds, Sample.cpu), peer.Name, each(peer.rounds, Sample.cpu))),
+			s.env.Out.Write(mean.CompareTimes(s.Name+"-memory", "MiB", each(ours.rounds, Sample.memory), peer.Name, each(peer.rounds, Sample.memory))))
+	}
+	return err
+}
+
+func (e *entrant) runs() *result.Runs {
+	runs := &result.Runs{WarmUp: e.warmUp}
+	for _, s := range e.rounds {
+		runs.Events, runs.Seconds = append(runs.Events, s.Events), append(runs.Seconds, s.seconds())
+	}
+	return runs
+}

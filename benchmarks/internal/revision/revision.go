@@ -1,0 +1,33 @@
+// Package revision builds a program of the benchmarks with the library of another commit.
+package revision
+
+import (
+	"context"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+)
+
+// Build builds a main package of the working directory's module, with the root module as it is in a Git revision. It
+// writes only to dir, and returns the executable's path.
+func Build(ctx context.Context, revision, pkg, dir string) (string, error) {
+	gomod, err := exec.CommandContext(ctx, "go", "env", "GOMOD").Output()
+	if err != nil {
+		return "", fmt.Errorf("finding the benchmarks' module: %w", err)
+	}
+	in := func(name string) string { return filepath.Join(dir, name) }
+	for _, args := range [][]string{
+		{"git", "-C", "..", "archive", "--prefix=library/", "-o", in("library.tar"), "--end-of-options", revision},
+		{"tar", "-xf", in("library.tar"), "-C", dir},
+		{"cp", "go.mod", "go.sum", dir},
+		{"go", "mod", "edit", "-replace", "github.com/kafkafence/persistence=" + in("library"), in("go.mod")},
+		{"go", "build", "-mod=mod", "-modfile", in("go.mod"), "-o", in("program"), pkg},
+	} {
+		cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+		cmd.Dir = filepath.Dir(string(gomod))
+		if out, err := cmd.CombinedOutput(); err != nil {
+			return "", fmt.Errorf("building with revision %q: %s: %w\n%s", revision, args[0], err, out)
+		}
+	}
+	return in("program"), nil
+}

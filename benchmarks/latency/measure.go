@@ -1,0 +1,102 @@
+package latency
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/benchmarks/internal/bench"
+	"github.com/kafkafence/persistence/benchmarks/internal/kafka"
+)
+
+const (
+	fullEvents   = 400
+	sendInterval = 20 * time.Millisecond
+)
+
+// run is one run of a contestant, on new topics.
+type run struct {
+	*kafka.Topics
+	env           bench.Env
+	input, output string
+}
+
+func value(i int) string { return fmt.Sprintf("%050d", i) }
+
+// measure runs a contestant once, and returns the sorted latencies in milliseconds.
+func measure(ctx context.Context, env bench.Env, serve contestant) (millis []float64, err error) {
+	events := env.Scaled(fullEvents, 5)
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute+time.Duration(events)*sendInterval)
+	defer cancel()
+	t, err := kafka.NewTopics(env.Brokers, "latency", kgo.ProducerLinger(0), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, t.Close()) }()
+	r := run{t, env, t.Name + "-in", t.Name + "-out"}
+	if err := errors.Join(t.Create(ctx, r.input, 1, nil), t.Create(ctx, r.output, 1, nil)); err != nil {
+		return nil, err
+	}
+	t.Client.AddConsumeTopics(r.output)
+	if err := serve(r, ctx, func(ctx context.Context) (err error) {
+		if _, err = r.timeEach(ctx, 0, 1); err == nil { // the first event waits for the contestant's start
+			millis, err = r.timeEach(ctx, 1, events)
+		}
+		return err
+	}); err != nil {
+		return nil, err
+	}
+	slices.Sort(millis)
+	return millis, checkOutputs(ctx, env.Brokers, r.output, 1+events)
+}
+
+// timeEach sends events at a steady pace, whether or not the earlier outputs have arrived, and returns their latencies.
+func (r run) timeEach(ctx context.Context, first, events int) (millis []float64, err error) {
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	var arrived []time.Time
+	var reading sync.WaitGroup
+	reading.Go(func() {
+		for len(arrived) < events && ctx.Err() == nil {
+			r.Client.PollFetches(ctx).EachRecord(func(*kgo.Record) { arrived = append(arrived, time.Now()) })
+		}
+	})
+	var sent []time.Time
+	for i, tick := 0, time.Tick(sendInterval); i < events && ctx.Err() == nil; i++ {
+		<-tick
+		sent = append(sent, time.Now())
+		r.Client.Produce(ctx, &kgo.Record{Topic: r.input, Key: []byte("key"), Value: []byte(value(first + i))}, func(_ *kgo.Record, err error) {
+			if err != nil {
+				fail(err)
+			}
+		})
+	}
+	if reading.Wait(); ctx.Err() != nil {
+		return nil, fmt.Errorf("%d of %d outputs arrived: %w", len(arrived), events, context.Cause(ctx))
+	}
+	for i, at := range sent {
+		millis = append(millis, arrived[i].Sub(at).Seconds()*1000)
+	}
+	return millis, nil
+}
+
+func checkOutputs(ctx context.Context, brokers []string, topic string, events int) error {
+	var outputs []string
+	if err := kafka.Committed(ctx, brokers, topic, func(r *kgo.Record) { outputs = append(outputs, string(r.Value)) }); err != nil {
+		return err
+	}
+	for i, output := range outputs {
+		if output != value(i) {
+			return fmt.Errorf("output %d is that of event %s", i, output)
+		}
+	}
+	if len(outputs) != events {
+		return fmt.Errorf("there are %d outputs instead of %d", len(outputs), events)
+	}
+	return nil
+}

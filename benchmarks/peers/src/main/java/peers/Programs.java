@@ -1,0 +1,125 @@
+package peers;
+
+import com.fasterxml.jackson.databind.ObjectMapper;
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.nio.ByteBuffer;
+import java.util.function.BiFunction;
+import org.apache.kafka.common.serialization.Serde;
+import org.apache.kafka.common.serialization.Serdes;
+import org.apache.kafka.streams.KeyValue;
+import org.apache.kafka.streams.StreamsBuilder;
+import org.apache.kafka.streams.kstream.Consumed;
+import org.apache.kafka.streams.kstream.Grouped;
+import org.apache.kafka.streams.kstream.KStream;
+import org.apache.kafka.streams.kstream.Produced;
+import org.apache.kafka.streams.kstream.Repartitioned;
+import org.apache.kafka.streams.kstream.TimeWindows;
+import org.apache.kafka.streams.processor.api.Processor;
+import org.apache.kafka.streams.processor.api.ProcessorContext;
+import org.apache.kafka.streams.processor.api.Record;
+import org.apache.kafka.streams.state.KeyValueStore;
+import org.apache.kafka.streams.state.Stores;
+
+/** The counterparts of the Go packages programs and latency, apart from the Nexmark queries. */
+record Programs(StreamsBuilder builder, String input, String output) {
+
+    private static final String STORE = "store";
+    private static final Serde<byte[]> BYTES = Serdes.ByteArray();
+    private static final Serde<Bid> BID = json(Bid.class);
+    private static final Serde<Payment> PAYMENT = json(Payment.class);
+
+    // The components are named like the JSON fields.
+    record Bid(long Auction, long Bidder, long Price, String Channel, String URL, long DateTime, String Extra) {}
+
+    record Payment(String Account, long Cents) {}
+
+    record Sum(long Key, String Start, String End, long Value) {}
+
+    void copy() {
+        source(BYTES).to(output, Produced.with(BYTES, BYTES));
+    }
+
+    /** Keeps each key's last event, with the count of its events in the first eight bytes. */
+    void fold() {
+        addStore(BYTES, BYTES);
+        source(BYTES).process(() -> new Fold<byte[], byte[], byte[]>(false, (before, event) -> {
+            byte[] after = event.clone();
+            ByteBuffer.wrap(after).putLong(before == null ? 1 : ByteBuffer.wrap(before).getLong() + 1);
+            return after;
+        }), STORE);
+    }
+
+    /** Uses a processor, because an aggregation emits every balance only without the cache. */
+    void runningTotal() {
+        addStore(Serdes.String(), Serdes.Long());
+        source(PAYMENT).selectKey((id, p) -> p.Account()).repartition(Repartitioned.with(Serdes.String(), PAYMENT))
+            .process(() -> new Fold<String, Payment, Long>(true, (before, p) -> (before == null ? 0 : before) + p.Cents()), STORE)
+            .mapValues(balance -> balance.toString()).to(output, NexmarkTypes.RESULTS);
+    }
+
+    /** Writes updates, like {@link NexmarkQueries}. */
+    void sumByBidder() {
+        var windows = TimeWindows.ofSizeAndGrace(NexmarkQueries.WINDOW, NexmarkQueries.BACKLOG);
+        source(BID).groupBy((auction, b) -> Long.toString(b.Bidder()), Grouped.with(Serdes.String(), BID)).windowedBy(windows)
+            .aggregate(() -> 0L, (bidder, b, sum) -> sum + b.Price(), NexmarkQueries.windowed(STORE, windows, Serdes.Long()))
+            .toStream().map((w, sum) -> KeyValue.pair(w.key() + "|" + w.window().start(),
+                new Sum(Long.parseLong(w.key()), w.window().startTime().toString(), w.window().endTime().toString(), sum)))
+            .to(output, Produced.with(Serdes.String(), json(Sum.class)));
+    }
+
+    private <V> KStream<byte[], V> source(Serde<V> values) {
+        return builder.stream(input, Consumed.with(BYTES, values));
+    }
+
+    /** The cache combines a key's changes between two commits. */
+    private <K, S> void addStore(Serde<K> keys, Serde<S> states) {
+        builder.addStateStore(Stores.keyValueStoreBuilder(Stores.inMemoryKeyValueStore(STORE), keys, states).withCachingEnabled());
+    }
+
+    private static <T> Serde<T> json(Class<T> type) {
+        var mapper = new ObjectMapper();
+        var writer = mapper.writerFor(type);
+        var reader = mapper.readerFor(type);
+        return Serdes.serdeFrom((topic, value) -> {
+            try {
+                return writer.writeValueAsBytes(value);
+            } catch (IOException e) {
+                throw new UncheckedIOException(e);
+            }
+        }, (topic, data) -> {
+            try {
+                return reader.readValue(data);
+            } catch (IOException e) {
+                throw new UncheckedIOException(e);
+            }
+        });
+    }
+
+    private static final class Fold<K, V, S> implements Processor<K, V, K, S> {
+        private final boolean emits;
+        private final BiFunction<S, V, S> next;
+        private ProcessorContext<K, S> context;
+        private KeyValueStore<K, S> store;
+
+        Fold(boolean emits, BiFunction<S, V, S> next) {
+            this.emits = emits;
+            this.next = next;
+        }
+
+        @Override
+        public void init(ProcessorContext<K, S> context) {
+            this.context = context;
+            store = context.getStateStore(STORE);
+        }
+
+        @Override
+        public void process(Record<K, V> event) {
+            S state = next.apply(store.get(event.key()), event.value());
+            store.put(event.key(), state);
+            if (emits) {
+                context.forward(event.withValue(state));
+            }
+        }
+    }
+}

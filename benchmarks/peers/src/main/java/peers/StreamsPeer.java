@@ -1,0 +1,101 @@
+package peers;
+
+import java.io.IOException;
+import org.apache.kafka.streams.KafkaStreams;
+import org.apache.kafka.streams.StreamsBuilder;
+import org.apache.kafka.streams.Topology;
+
+/**
+ * Runs one of {@link Programs} or {@link NexmarkQueries} in tuned Kafka Streams. It reads one command per line from the standard input:
+ *
+ * <pre>
+ *   start APPLICATION TOPOLOGY INPUT OUTPUT PARTITIONS COMMIT_MS  answered by "started" once all tasks run and may read
+ *   stop                                                          answered by "stopped"
+ * </pre>
+ */
+public final class StreamsPeer {
+
+    private static final int MAX_STARTS = 10;
+
+    private StreamsPeer() {}
+
+    public static void main(String[] args) {
+        StreamsApplication[] running = new StreamsApplication[1];
+        Peer.listen(words -> {
+            switch (words[0]) {
+                case "start" -> {
+                    running[0] = start(args[0], words);
+                    running[0].input.open();
+                    Peer.respond("started");
+                }
+                case "stop" -> {
+                    running[0].close();
+                    running[0] = null;
+                    System.gc(); // so that the next run inherits neither garbage nor a grown heap
+                    Peer.respond("stopped");
+                }
+                default -> throw Peer.unknown(words);
+            }
+        });
+    }
+
+    private static Topology topology(String[] words) {
+        StreamsBuilder builder = new StreamsBuilder();
+        String input = words[3];
+        String output = words[4];
+        var programs = new Programs(builder, input, output);
+        var queries = new NexmarkQueries(builder, input + "-persons", input + "-auctions", input + "-bids");
+        switch (words[2]) {
+            case "copy" -> programs.copy();
+            case "fold" -> programs.fold();
+            case "running-total" -> programs.runningTotal();
+            case "sum-by-bidder" -> programs.sumByBidder();
+            case "q3" -> queries.q3().to(output, NexmarkTypes.RESULTS);
+            case "q5" -> queries.q5().to(output, NexmarkTypes.RESULTS);
+            case "q7" -> queries.q7().to(output, NexmarkTypes.RESULTS);
+            case "q8" -> queries.q8().to(output, NexmarkTypes.RESULTS);
+            case "q9" -> queries.q9().to(output, NexmarkTypes.RESULTS);
+            case "q11" -> queries.q11().to(output, NexmarkTypes.RESULTS);
+            default -> throw Peer.unknown(words);
+        }
+        return builder.build();
+    }
+
+    /** Starts again if the threads joined one after the other, which can leave all tasks of the busiest step with one. */
+    private static StreamsApplication start(String brokers, String[] words) throws IOException, InterruptedException {
+        int partitions = Integer.parseInt(words[5]);
+        for (int i = 0; i < MAX_STARTS; i++) {
+            Topology topology = topology(words);
+            int steps = topology.describe().subtopologies().size();
+            var application = new StreamsApplication(brokers, words[1], topology, partitions, Integer.parseInt(words[6]));
+            application.streams.start();
+            while (!runsAll(application.streams, steps * partitions)) {
+                Thread.sleep(10);
+            }
+            if (isBalanced(application.streams, steps, partitions)) {
+                return application;
+            }
+            application.close();
+        }
+        throw new IllegalStateException("the threads had unequal shares of a step in " + MAX_STARTS + " starts");
+    }
+
+    private static boolean runsAll(KafkaStreams streams, int tasks) {
+        var threads = streams.metadataForLocalThreads();
+        return streams.state() == KafkaStreams.State.RUNNING && threads.stream().allMatch(t -> t.activeTasks().size() == tasks / threads.size());
+    }
+
+    private static boolean isBalanced(KafkaStreams streams, int steps, int partitions) {
+        var threads = streams.metadataForLocalThreads();
+        for (var thread : threads) {
+            int[] tasks = new int[steps];
+            thread.activeTasks().forEach(task -> tasks[task.taskId().subtopology()]++);
+            for (int n : tasks) {
+                if (n != partitions / threads.size()) {
+                    return false;
+                }
+            }
+        }
+        return true;
+    }
+}
