@@ -33,6 +33,7 @@ type publisher struct {
 	cursor      cursor
 	ahead       *readAhead // the result of the next read; may be nil
 	fitting     int        // the rows of the last batch if it was full, or else 0
+	lowered     int        // replaces defaultRelayBatch unless it is 0
 }
 
 // recover reads the series and its receipts.
@@ -143,7 +144,7 @@ func (o *publisher) read(ctx context.Context) (outboxState, error) {
 // selection returns the limits of the next batch. The database measures as many rows as it may return, so a backlog of large
 // rows gets a lower limit.
 func (o *publisher) selection(except []pgtype.UUID) selection {
-	s := selection{maxRows: cmp.Or(o.MaxBatch, defaultRelayBatch), maxBytes: cmp.Or(o.MaxBytes, 4<<20), except: except}
+	s := selection{maxRows: cmp.Or(o.MaxBatch, o.lowered, defaultRelayBatch), maxBytes: cmp.Or(o.MaxBytes, 4<<20), except: except}
 	if o.fitting > 0 {
 		s.maxRows = min(s.maxRows, max(2*o.fitting, 1000))
 	}
@@ -265,6 +266,9 @@ func (o *publisher) publish(ctx context.Context, rows []*row, hasBacklog bool) (
 	}
 	if refused, ok := errors.AsType[*persistence.RefusedError](err); ok && !slices.ContainsFunc(refused.Records, func(r persistence.RefusedRecord) bool { return r.Output < 0 }) {
 		return o.handleRefused(ctx, rows, refused.Records)
+	} else if ok && o.MaxBatch == 0 && len(rows) > smallRelayBatch { // the receipt may exceed a size limit
+		o.lowered = smallRelayBatch
+		return o.publish(ctx, rows[:smallRelayBatch], false)
 	} else if errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return fmt.Errorf("postgres: %w. Create the topic, or set the error column of its rows in %s", err, o.Schema.sql(`"persistence".outbox`))
 	} else if err != nil {

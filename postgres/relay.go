@@ -36,7 +36,10 @@ type Relay struct {
 	SetAside bool
 }
 
-const defaultRelayBatch = 5000
+const (
+	defaultRelayBatch = 5000
+	smallRelayBatch   = 1000 // replaces the default once a receipt was too large
+)
 
 // Run publishes the outbox. It blocks and shuts down like [persistence.Module.Run], and the caller must close m.
 //

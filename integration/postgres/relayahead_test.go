@@ -6,7 +6,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/postgres"
 )
 
@@ -83,5 +85,13 @@ func TestRelayReturnsToFullBatchesAfterALargeRow(t *testing.T) {
 		f.fillOutbox(12_001)
 		f.newMember().runRelay(postgres.Relay{MaxBytes: 1}).awaitEmptyOutbox()
 		require.Equal(t, []int{1, 1000, 2000, 4000, 5000, 1}, f.relayBatchSizes())
+	})
+}
+
+func TestRelayLowersItsDefaultBatchIfTheReceiptIsTooLarge(t *testing.T) {
+	relayTest(t, func(t *testing.T, f *fixture) {
+		f.fillOutbox(4500)
+		f.newMember().runRelay(postgres.Relay{}, persistence.Kafka(kgo.ProducerBatchMaxBytes(64<<10))).awaitEmptyOutbox()
+		require.Equal(t, []int{1000, 1000, 1000, 1000, 500}, f.relayBatchSizes())
 	})
 }
