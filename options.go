@@ -1,6 +1,7 @@
 package persistence
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -12,8 +13,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
+	"github.com/kafkafence/persistence/internal/memwatch"
 	"github.com/kafkafence/persistence/internal/placement"
 	"github.com/kafkafence/persistence/internal/reconcile"
 	"github.com/kafkafence/persistence/internal/replica"
@@ -29,6 +32,7 @@ import (
 type Option interface{ apply(*config) }
 
 func init() {
+	budget.Option = func(b *budget.Budget) any { return option(func(c *config) { c.budget = b }) }
 	jobstep.Option = func(step *jobstep.Module) any { return option(func(c *config) { c.step = step }) }
 	jobstep.HasKafkaOptions = func(opts any) bool { return len(applyOptions(opts.([]Option)).kafka) > 0 }
 }
@@ -138,6 +142,21 @@ func MaxWritesPerTransaction(n int) Option {
 // minimum 1.
 func MaxBytesPerTransaction(n int) Option {
 	return option(func(c *config) { c.maxBytes = n })
+}
+
+// MemoryBudget limits the bytes in a member's buffers: fetched records, the events that flows and transforms have not
+// finished, their uncommitted outputs, and the batches of [Module.Submit]. Partitions share it by demand. All modules that are
+// given the same Option value share one budget, as the steps of a job do.
+//
+// The default, which 0 selects, is 256 MiB, or a quarter of GOMEMLIMIT or of the container's memory limit if that is less. The
+// minimum is 1 MiB. A smaller budget means smaller fetches and transactions, and never stops a partition.
+//
+// The limit is soft: each input partition can always hold about two record batches, or two fetches if
+// kgo.FetchMaxPartitionBytes is set. It does not cover the state, garbage, or the records that the program has polled; see
+// [MaxOutstandingRecords].
+func MemoryBudget(bytes int) Option {
+	shared := budget.New(cmp.Or(bytes, budget.Default(memwatch.Limit())))
+	return option(func(c *config) { c.budget, c.budgetBytes = shared, bytes })
 }
 
 // MaxOutstandingRecords limits how far a partition is polled past its oldest record that is not done;
@@ -257,8 +276,8 @@ func RecoveryConcurrency(n int) Option {
 }
 
 // RecoveryMaxBytes limits the bytes that all recoveries together have requested from the brokers but
-// not yet delivered. Running recoveries get equal shares. The default is 32 MiB, and the minimum is
-// 256 KiB times [RecoveryConcurrency].
+// not yet delivered. Running recoveries get equal shares. The default is an eighth of the [MemoryBudget], for all
+// modules that share it, and so usually 32 MiB. The minimum is 256 KiB times [RecoveryConcurrency].
 //
 // The limit is soft. Just after more recoveries start, fetches made with the earlier, larger shares
 // can exceed it by half. A broker always returns at least one record batch, even if it is larger
@@ -267,7 +286,7 @@ func RecoveryConcurrency(n int) Option {
 // With [LocalStore] or [Standbys], it limits the fetches for all local copies, from all brokers. The copies that
 // have a backlog take turns in it, a takeover first.
 func RecoveryMaxBytes(n int) Option {
-	return option(func(c *config) { c.recoveryMaxBytes = n })
+	return option(func(c *config) { c.recoveryMaxBytes, c.recoveryBytesSet = n, true })
 }
 
 // LocalStore keeps the state in s instead of in memory, so that it can be larger than memory and survives
@@ -482,6 +501,9 @@ type config struct {
 	onMismatch          []reconcile.Override
 	mismatchEnv         string // value of PERSISTENCE_ON_MISMATCH
 	recoveryMaxBytes    int
+	recoveryBytesSet    bool           // otherwise recoveryMaxBytes is a part of budget
+	budget              *budget.Budget // may be shared with other modules
+	budgetBytes         int            // the argument of MemoryBudget
 	uncopied            bool
 	store               store.Store // nil keeps the state in memory, without local copies
 	storeSet            bool        // distinguishes an invalid LocalStore of nil from the default
@@ -507,6 +529,7 @@ func defaults() config {
 		maxExempt:           100_000,
 		stallTimeout:        3 * time.Minute,
 		progressTimeout:     time.Minute,
+		budget:              budget.New(budget.Default(memwatch.Limit())),
 		recoveryConcurrency: 8,
 		recoveryMaxBytes:    32 << 20,
 		txnTimeout:          time.Minute,
@@ -605,6 +628,12 @@ func newConfig(opts []Option) (config, error) {
 	}
 	if c.recoveryConcurrency < 1 {
 		invalid("RecoveryConcurrency %d: must be at least 1", c.recoveryConcurrency)
+	}
+	if c.budgetBytes != 0 && c.budgetBytes < budget.MinBytes {
+		invalid("MemoryBudget %d: must be at least 1 MiB, or 0 for the default; pass 64 << 20 for 64 MiB", c.budgetBytes)
+	}
+	if !c.recoveryBytesSet {
+		c.recoveryMaxBytes = max(c.budget.FetchBytes, minRecoveryBytes*c.recoveryConcurrency)
 	}
 	if c.recoveryMaxBytes < minRecoveryBytes*c.recoveryConcurrency {
 		invalid("RecoveryMaxBytes %d: must be at least %d (%d times RecoveryConcurrency %d)", c.recoveryMaxBytes, minRecoveryBytes*c.recoveryConcurrency, minRecoveryBytes, c.recoveryConcurrency)
@@ -733,6 +762,9 @@ func (c *config) completeStandbys(invalid func(format string, args ...any)) {
 // third of a recovery's share, which must hold one fetch in flight, one being decoded, and about as
 // much decoded data.
 func (c *config) fetchBytes(running int) int32 {
+	if !c.recoveryBytesSet {
+		running = max(running, int(c.budget.Recoveries.Load()))
+	}
 	return int32(min(c.recoveryMaxBytes/max(running, 1)/3, 16<<20))
 }
 

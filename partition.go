@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/internal/bounded"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/cursor"
 	"github.com/kafkafence/persistence/internal/failing"
@@ -192,6 +193,13 @@ func (p *Partition) startFetching() {
 	})
 }
 
+// openAccount returns a part of the memory budget, which lasts until the ownership ends.
+func (p *Partition) openAccount() *budget.Account {
+	account := p.m.cfg.budget.Work.Open()
+	context.AfterFunc(p.own.Ctx, account.Close)
+	return account
+}
+
 func (p *Partition) markNothingPending() { p.nothingPendingOnce.Do(func() { close(p.nothingPending) }) }
 
 // flowPartition is an ownership as flows and transforms use it. It implements Partition of package flow/internal/owned,
@@ -204,6 +212,7 @@ func (p flowPartition) MergeBy(timeOf func(*kgo.Record) int64) { p.inputs.MergeB
 func (p flowPartition) TieOrder() []string                     { return p.m.cfg.tieOrder }
 func (p flowPartition) WakePoll()                              { p.inputs.WakePoll() }
 func (p flowPartition) Bounded() (*bounded.Partition, bool)    { return p.bounded, p.bounded == nil }
+func (p flowPartition) OpenAccount() *budget.Account           { return p.openAccount() }
 func (p flowPartition) HasStore() bool                         { return p.m.cfg.store != nil }
 func (p flowPartition) HasEarlierCommit() bool                 { return p.hasEarlierCommit }
 func (p flowPartition) RaiseWatermark(millis int64)            { p.own.Commit.RaiseWatermark(millis) }

@@ -100,6 +100,7 @@ func New(opts ...Option) (*Module, error) {
 	}
 	m.reader = m.clients.Reader
 	m.shutdownCtx, m.beginShutdown = context.WithCancel(m.reader.Context())
+	m.recoverySlots.Shared = &cfg.budget.Recoveries
 	m.poller = m.newPoller()
 	m.group = group.NewMember(group.Config{User: cfg.user, TxnTimeout: cfg.txnTimeout, StallTimeout: cfg.stallTimeout, RevokeTimeout: cfg.revokeTimeout,
 		Logger: cfg.logger, KnowsAssignment: m.assigned.Knows}, m.reader)
@@ -533,7 +534,7 @@ func (m *Module) followSource(ctx context.Context) error {
 
 // newPoller returns a poller without a client, because the client needs it as a hook.
 func (m *Module) newPoller() *consumer.Poller {
-	return &consumer.Poller{Group: m.cfg.user.Group, Log: m.cfg.logger, Fail: m.fail, AfterFetch: m.followSource, FetchMaxBytes: m.cfg.user.AdaptiveFetchMaxBytes,
+	return &consumer.Poller{Budget: m.cfg.budget, Group: m.cfg.user.Group, Log: m.cfg.logger, Fail: m.fail, AfterFetch: m.followSource, FetchMaxBytes: m.cfg.user.AdaptiveFetchMaxBytes,
 		Find: func(id int32) (*consumer.Inputs, error) {
 			p, refused := m.assigned.Find(id)
 			if p == nil {

@@ -80,7 +80,7 @@ func (m *Module) startPolling() error {
 func (p *Partition) trackerConfig() pollloop.Config {
 	m := p.m
 	return pollloop.Config{
-		Handle: p, MaxOutstanding: m.cfg.maxOutstanding, MaxExempt: m.cfg.maxExempt, MaxRecords: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
+		Handle: p, Account: p.openAccount(), MaxOutstanding: m.cfg.maxOutstanding, MaxExempt: m.cfg.maxExempt, MaxRecords: m.cfg.maxWrites, MaxBytes: m.cfg.maxBytes,
 		RevokeTimeout: m.cfg.revokeTimeout, RecoverAtTakeover: m.cfg.recoverAtTakeover,
 		StartFetching: p.startFetching, Go: m.handlers.Go, SubmitFailed: p.submitFailed,
 		Observe: func(records []*kgo.Record) { m.placement.monitor.ObserveRecords(records) },
@@ -143,7 +143,8 @@ func (p *Partition) Done(record *kgo.Record) error {
 // submitted in order, their offsets commit together with their batches, so outputs are produced exactly once even
 // without snapshots. A revocation and [Module.Close] commit what was submitted.
 //
-// Submit blocks only while the partition has 64 MiB of uncommitted batches, or a [LocalStore] is behind. If the
+// Submit blocks only while the partition has 64 MiB of uncommitted batches or its share of the [MemoryBudget],
+// or a [LocalStore] is behind. If the
 // context of the last [Module.Poll] has ended, it waits for at most a tenth of [RevokeTimeout]. It then accepts batches
 // beyond those limits, so that the loop can stop, and the next Poll waits instead.
 //

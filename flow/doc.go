@@ -89,7 +89,8 @@
 //
 // Spec.MaxInFlight limits the events that are polled but not yet folded. Folds also
 // wait for a commit when a partition's uncommitted outputs, together with the events
-// retained for rollback, reach about 64 MiB.
+// retained for rollback, reach about 64 MiB. Both limits fall when the member runs short
+// of its [persistence.MemoryBudget].
 //
 // # Joins
 //

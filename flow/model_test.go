@@ -21,6 +21,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/internal/testing/model"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -77,11 +78,15 @@ func (r *modelRun) start() {
 	}
 	m.store = local
 	r.started++
+	tinyBudget := (len(r.Steps)+r.started)%3 == 0
 	r.members = append(r.members, m)
 	m.Member = r.c.Start(func(ctx context.Context, opts ...persistence.Option) error {
 		opts = append(opts, model.Program(r.program).Options()...)
 		if local != nil {
 			opts = append(opts, persistence.LocalStore(local))
+		}
+		if tinyBudget {
+			opts = append(opts, budget.Option(budget.New(1000)).(persistence.Option))
 		}
 		if !r.verbose {
 			opts = append(opts, persistence.Logger(slog.New(slog.DiscardHandler)))

@@ -192,7 +192,7 @@ type Spec[S any] struct {
 
 	// MaxInFlight limits the events per partition that have been polled but not yet folded. The default
 	// is 10,000. At that count, or at 32 MiB, backpressure stops polling of the partition. Dead-lettered
-	// events without a key count until they are committed.
+	// events without a key count until they are committed. [persistence.MemoryBudget] may lower the size.
 	MaxInFlight int
 
 	step *jobstep.Rules // nil unless the flow is a step of a job

@@ -51,9 +51,8 @@ type Transform struct {
 	Workers int
 
 	// MaxInFlight limits the polled but uncommitted events per partition. The default is 250,000.
-	// Polling pauses at this limit, or when their keys and values reach 64 MiB. While the events and
-	// outputs of all partitions take 512 MiB, it pauses at 1 MiB. Calls of Each pause while a
-	// partition's uncommitted outputs exceed about 64 MiB.
+	// Polling pauses at this limit, or when their keys and values reach 64 MiB. Calls of Each pause while a
+	// partition's uncommitted outputs exceed about 64 MiB. [persistence.MemoryBudget] may lower both sizes.
 	MaxInFlight int
 }
 

@@ -81,12 +81,13 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	if err != nil {
 		return nil, err
 	}
+	opts = slices.Concat([]persistence.Option{persistence.MemoryBudget(0)}, opts) // one for all steps
 	common := persistence.Resolve(opts...)
 	if common.Store != nil {
 		return nil, j.wrap(errors.New("LocalStore: steps cannot share a store; return one for each step from Config.StepOptions"))
 	}
 	steps, programs, _ := j.build()
-	m := &Member{job: j, declared: description, description: description, options: slices.Clone(opts), log: cmp.Or(common.Logger, slog.Default()).With("job", j.name),
+	m := &Member{job: j, declared: description, description: description, options: opts, log: cmp.Or(common.Logger, slog.Default()).With("job", j.name),
 		done: make(chan struct{}), checking: make(chan struct{}, 1), health: Health{Starting: "Run has not been called"}}
 	m.closing, m.beginClose = context.WithCancel(context.Background())
 	m.prepared.Store(new(preparation))

@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 	"github.com/kafkafence/persistence/persistencetest"
@@ -138,9 +139,15 @@ func (c *randomCluster) write(batches ...[]*kgo.Record) {
 func runRandomJob(t *testing.T, seed uint64, live, localStores bool) (orders map[string][]string) {
 	config := withLocalStores(stream.Config{Bounded: !live, DeadLetters: seed%3 == 1}, localStores)
 	j := randomPlan{seed: seed, config: config, operations: 3, partitions: [2]int32{3, 2}, coPartitioned: seed%4 >= 2}.draw()
+	run := func(ctx context.Context, opts ...persistence.Option) error {
+		if live == (seed%4 == 0 || seed%4 == 3) { // every buffer is full with one record
+			opts = append(opts, budget.Option(budget.New(1000)).(persistence.Option))
+		}
+		return j.Run(ctx, opts...)
+	}
 	onRandomCluster(t, j, func(c *randomCluster) {
 		if live {
-			first, second, batches := c.Start(j.Run), c.Start(j.Run), j.batches(j.input)
+			first, second, batches := c.Start(run), c.Start(run), j.batches(j.input)
 			time.Sleep(2 * time.Second)
 			c.write(batches[:len(batches)/2]...)
 			first.Crash()
@@ -149,7 +156,7 @@ func runRandomJob(t *testing.T, seed uint64, live, localStores bool) (orders map
 			require.NoError(t, second.Stop())
 		} else {
 			c.write(j.input)
-			require.NoError(t, c.Start(j.Run).Wait())
+			require.NoError(t, c.Start(run).Wait())
 		}
 		orders = c.check()
 	})

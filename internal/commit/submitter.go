@@ -9,10 +9,11 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/offsets"
 )
 
-// maxSubmittedMemory is the memory of one ownership's uncommitted batches at which AwaitRoom blocks.
+// maxSubmittedMemory is the most that one ownership's uncommitted batches take from the budget.
 const maxSubmittedMemory = 64 << 20
 
 // Submitter queues batches whose callers do not wait for the commit, and answers lookups from them until then.
@@ -25,7 +26,8 @@ const maxSubmittedMemory = 64 << 20
 type Submitter struct {
 	Queue                *Queue
 	Offsets              Trackers
-	MaxRecords, MaxBytes int // as in Config
+	MaxRecords, MaxBytes int             // as in Config
+	Account              *budget.Account // limits the memory of the uncommitted batches
 
 	// Failed is called if a batch has not committed, or may not have. When it returns, the ownership must
 	// have ended and the queue must be closed. It returns the error for the callers.
@@ -39,6 +41,8 @@ type Submitter struct {
 	pending atomic.Int64
 	// memory is their total memory. It changes only under Queue.mu.
 	memory atomic.Int64
+	// full is set while memory is at its limit.
+	full atomic.Bool
 
 	// Queue.mu guards the remaining fields.
 	writes  []*merged           // the pending ones, oldest first
@@ -47,6 +51,8 @@ type Submitter struct {
 	batches int                 // these two are sums over writes
 	records int
 	keys    int // the number of entries in the last merged write that has committed
+	charged int // memory, as Account knows it
+	limit   int // what Account allowed then
 	failed  bool
 }
 
@@ -65,7 +71,16 @@ type Submission struct {
 }
 
 // HasRoom reports whether the uncommitted batches are below their memory limit.
-func (s *Submitter) HasRoom() bool { return s.memory.Load() < maxSubmittedMemory }
+func (s *Submitter) HasRoom() bool { return !s.full.Load() }
+
+// addMemoryLocked changes the memory of the uncommitted batches. Growth is charged in steps, because all partitions share the budget.
+func (s *Submitter) addMemoryLocked(bytes int) {
+	memory := int(s.memory.Add(int64(bytes)))
+	if bytes < 0 || memory-s.charged >= s.limit/64 || memory >= s.limit {
+		s.charged, s.limit = memory, min(s.Account.Set(memory), maxSubmittedMemory)
+		s.full.Store(memory >= s.limit)
+	}
+}
 
 // AwaitRoom blocks until HasRoom is true, the queue is closed or ctx ends.
 func (s *Submitter) AwaitRoom(ctx context.Context) {
@@ -126,7 +141,7 @@ func (s *Submitter) Submit(b Submission, snapshots []Sized, outputs []*kgo.Recor
 	m.records++
 	s.batches++
 	s.records++
-	s.memory.Add(int64(m.memory - before))
+	s.addMemoryLocked(m.memory - before)
 	return nil
 }
 
@@ -301,6 +316,6 @@ func (s *Submitter) complete(m *merged, err error) {
 		}
 	}
 	s.batches, s.records, s.keys = s.batches-m.batches, s.records-m.records, len(m.entries)
-	s.memory.Add(-int64(m.memory))
+	s.addMemoryLocked(-m.memory)
 	s.pending.Add(-1)
 }

@@ -5,58 +5,68 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
 const (
-	// maxBufferedBytes is the buffer size at which fetching a partition is paused. It is twice
-	// maxFetchMemory, so that a handler that keeps up does not reach it.
+	// maxBufferedBytes is the most that an input takes from the budget. It is twice maxFetchMemory, so that a handler
+	// that keeps up does not reach it.
 	maxBufferedBytes = 2 * maxFetchMemory
-	// maxMemberBytes is the total size of a member's buffers from which each input is limited to an equal
-	// share of it. The buffers therefore hold at most twice as much, plus one fetch for each input.
-	maxMemberBytes = 256 << 20
 	// maxPollDelay limits awaitDemand, which also delays the errors that a poll reports.
 	maxPollDelay = 250 * time.Millisecond
+	// drainTime is how long inputs without records may have to wait for a poll while another one is draining.
+	drainTime = 100 * time.Millisecond
+	// longPause is the length of a pause from which a buffer outlasts a fetch with the default kgo.FetchMaxWait.
+	longPause = 500 * time.Millisecond
 )
 
-// bufferUsage describes the buffers of any number of inputs.
+// bufferUsage counts inputs by the state of their buffers.
 type bufferUsage struct {
 	inputs, empty, paused int
-	bytes                 int
+	backlogs              int // the brokers have more records
+	draining              int // at their share of the budget, but not paused yet
 }
 
-// limit returns the buffer size at which an input is paused, given the usage of the whole member.
-func (u bufferUsage) limit() int {
-	if u.bytes < maxMemberBytes {
-		return maxBufferedBytes
+// pollDelay returns how long to put off a poll, in the hope that the full buffers drain. That is cheaper than a pause: a poll
+// discards what kgo has prefetched for paused inputs. The next fetch also lacks them, and takes kgo.FetchMaxWait if the other
+// inputs are idle, which a small buffer cannot bridge.
+func (u bufferUsage) pollDelay() time.Duration {
+	switch {
+	case u.paused+u.draining > 0 && u.empty == 0:
+		return maxPollDelay
+	case u.draining > 0:
+		return drainTime
 	}
-	return min(maxBufferedBytes, maxMemberBytes/u.inputs)
+	return 0
 }
 
-// saturated reports whether a poll can only do harm: no handler waits for records, and kgo would discard
-// those that it has prefetched for a paused partition.
-func (u bufferUsage) saturated() bool { return u.paused > 0 && u.empty == 0 }
-
-// memberBuffers sums the usage of a member's active inputs. The zero value is ready for concurrent use.
+// memberBuffers sums the usage of a module's active inputs. It is safe for concurrent use once budget is set.
 type memberBuffers struct {
-	mu     sync.Mutex
-	total  bufferUsage
-	demand chan struct{} // signaled when the buffers are not saturated; may be nil
+	budget *budget.Budget
+
+	mu      sync.Mutex
+	total   bufferUsage
+	changed chan struct{} // signaled when total changes; may be nil
 }
 
-// replace changes one input's contribution, and returns the new total.
-func (b *memberBuffers) replace(old, current bufferUsage) bufferUsage {
+// replace changes one input's contribution.
+func (b *memberBuffers) replace(old, current bufferUsage) {
+	if old == current {
+		return
+	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.total.inputs += current.inputs - old.inputs
 	b.total.empty += current.empty - old.empty
 	b.total.paused += current.paused - old.paused
-	b.total.bytes += current.bytes - old.bytes
-	if b.demand != nil && !b.total.saturated() {
-		wait.Notify(b.demand)
-		b.demand = nil
+	b.total.backlogs += current.backlogs - old.backlogs
+	b.total.draining += current.draining - old.draining
+	b.budget.Backlogs.Add(int64(current.backlogs - old.backlogs))
+	if b.changed != nil {
+		wait.Notify(b.changed)
+		b.changed = nil
 	}
-	return b.total
 }
 
 func (b *memberBuffers) usage() bufferUsage {
@@ -65,19 +75,22 @@ func (b *memberBuffers) usage() bufferUsage {
 	return b.total
 }
 
-// awaitDemand blocks while the buffers are saturated, until ctx ends or maxPollDelay has passed.
+// awaitDemand blocks until the pollDelay has passed or ctx ends.
 func (b *memberBuffers) awaitDemand(ctx context.Context) {
-	b.mu.Lock()
-	if !b.total.saturated() {
+	for began := time.Now(); ctx.Err() == nil; {
+		b.mu.Lock()
+		delay := b.total.pollDelay() - time.Since(began)
+		if delay <= 0 {
+			b.mu.Unlock()
+			return
+		}
+		changed := make(chan struct{}, 1)
+		b.changed = changed
 		b.mu.Unlock()
-		return
-	}
-	demand := make(chan struct{}, 1)
-	b.demand = demand
-	b.mu.Unlock()
-	select {
-	case <-demand:
-	case <-ctx.Done():
-	case <-time.After(maxPollDelay):
+		select {
+		case <-changed:
+		case <-ctx.Done():
+		case <-time.After(delay):
+		}
 	}
 }

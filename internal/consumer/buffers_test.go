@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/offsets"
 )
 
@@ -27,7 +28,7 @@ func activeInputs(t *testing.T, member *memberBuffers, n int) (all []*InputParti
 
 // fetchMebibytes delivers n records of 1 MiB each, unless the input is paused.
 func fetchMebibytes(in *InputPartition, n int) {
-	if in.mu.pausedAt > 0 {
+	if in.pauseIfDraining(); in.mu.pausedAt > 0 {
 		return
 	}
 	var records []*kgo.Record
@@ -40,7 +41,7 @@ func fetchMebibytes(in *InputPartition, n int) {
 func TestTheBuffersOfAMemberAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const partitions = 200
-		var member memberBuffers
+		member := memberBuffers{budget: budget.New(256 << 20)}
 		inputs := activeInputs(t, &member, partitions)
 		rng := rand.New(rand.NewPCG(1, 2))
 		for step := range 20_000 {
@@ -51,24 +52,25 @@ func TestTheBuffersOfAMemberAreBounded(t *testing.T) {
 				fetchMebibytes(in, 1)
 			}
 			require.False(t, in.mu.pausedAt > 0 && in.mu.records == 0, "an empty buffer is never paused")
-			require.LessOrEqual(t, member.usage().bytes, 2*maxMemberBytes+partitions<<20)
+			require.LessOrEqual(t, member.budget.Fetched.Used(), 80<<20+2*partitions<<20)
 		}
 		sum := 0
 		for _, in := range inputs {
-			sum += in.mu.bytes
+			sum += in.mu.bytes + in.mu.takenBytes
 		}
-		require.Equal(t, sum, member.usage().bytes)
-		require.Greater(t, sum, maxMemberBytes/2)
+		require.Equal(t, sum, member.budget.Fetched.Used())
+		require.Greater(t, sum, 64<<20)
 		for _, in := range inputs {
 			in.Drop()
 		}
 		require.Zero(t, member.usage())
+		require.Zero(t, member.budget.Fetched.Used())
 	})
 }
 
 func TestThePollerWaitsOnlyWhileNoHandlerNeedsRecords(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var member memberBuffers
+		member := memberBuffers{budget: budget.New(256 << 20)}
 		inputs := activeInputs(t, &member, 2)
 		waited := func() time.Duration {
 			began := time.Now()
@@ -86,13 +88,43 @@ func TestThePollerWaitsOnlyWhileNoHandlerNeedsRecords(t *testing.T) {
 	})
 }
 
+func TestASlowInputDelaysThePollerOnlyOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		member := memberBuffers{budget: budget.New(1 << 20)}
+		in := activeInputs(t, &member, 2)[0]
+		fetchMebibytes(in, 1)
+		require.Equal(t, drainTime, member.usage().pollDelay())
+		in.pauseIfDraining()
+		require.Zero(t, member.usage().pollDelay())
+		time.Sleep(longPause)
+		_, _ = in.take()
+		fetchMebibytes(in, 1)
+		require.Equal(t, bufferUsage{inputs: 2, empty: 1, paused: 1}, member.usage())
+	})
+}
+
 func TestFetchSize(t *testing.T) {
-	const response = 50 << 20
-	require.Equal(t, 1<<20, fetchSize(1, 0, response), "nothing was fetched yet")
-	require.Equal(t, 8<<20, fetchSize(1, 1, response))
-	require.Equal(t, 4<<20, fetchSize(1, 4, response), "small records")
-	require.Equal(t, 1<<20, fetchSize(1, 100, response), "highly compressed records")
-	require.Equal(t, 1<<20, fetchSize(200, 1, response))
-	require.Equal(t, 2<<20, fetchSize(1, 1, 4<<20))
-	require.Equal(t, 1000, fetchSize(1, 1, 1000))
+	const memory, response = 32 << 20, 50 << 20
+	sizes := func(inputs int, expansion float64, batchBytes, responseBytes int) [2]int {
+		partition, all := fetchLimits{inputs, memory / inputs, memory, responseBytes}.sizes(expansion, batchBytes)
+		return [2]int{partition, all}
+	}
+	require.Equal(t, [2]int{1 << 20, 6 << 20}, sizes(1, 0, 0, response), "nothing was fetched yet")
+	require.Equal(t, [2]int{8 << 20, response / 4 * 3}, sizes(1, 1, 0, response))
+	require.Equal(t, [2]int{4 << 20, 12 << 20}, sizes(1, 4, 0, response), "small records")
+	require.Equal(t, [2]int{128 << 10, 384 << 10}, sizes(1, 128, 0, response), "highly compressed records")
+	require.Equal(t, [2]int{128 << 10, 48 << 20}, sizes(256, 1, 0, response))
+	require.Equal(t, [2]int{1 << 20, 8 << 20}, sizes(256, 4, 1_000_000, response), "large batches take turns")
+	require.Equal(t, [2]int{2 << 20, 3 << 20}, sizes(1, 1, 0, 4<<20))
+	require.Equal(t, [2]int{1000, 1000}, sizes(1, 1, 0, 1000))
+}
+
+func TestAFewRecordsDoNotPinALargeResponse(t *testing.T) {
+	response := make([]byte, 1<<20)
+	quiet, busy := &kgo.Record{Key: response[:0], Value: response[:10]}, &kgo.Record{Value: response[10:]}
+	partitions := []kgo.FetchPartition{{Records: []*kgo.Record{quiet}}, {Records: []*kgo.Record{busy}}}
+	unpin(kgo.Fetches{{Topics: []kgo.FetchTopic{{Partitions: partitions}}}}, len(response))
+	require.Equal(t, &kgo.Record{Key: []byte{}, Value: response[:10]}, quiet)
+	require.NotSame(t, &response[0], &quiet.Value[0])
+	require.Same(t, &response[10], &busy.Value[0])
 }

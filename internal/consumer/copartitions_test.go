@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/wire"
 )
@@ -25,7 +26,7 @@ func TestRetainedInputSeeksToTheNextOwnershipsStart(t *testing.T) {
 		for _, in := range p.All {
 			require.True(t, in.hasFetchedOffset())
 			in.Begin(offsets.Position{Offset: 100}, wire.Span{})
-			_, seek := in.activate(new(memberBuffers))
+			_, seek := in.activate(&memberBuffers{budget: budget.New(256 << 20)})
 			moved = append(moved, seek)
 		}
 		return moved

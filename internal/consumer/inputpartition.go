@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/interleave"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/topics"
@@ -47,13 +48,19 @@ type InputPartition struct {
 		batches       []offsets.Batch
 		records       int
 		bytes         int
-		bufferedSince time.Time      // when the buffer last became non-empty
-		pausedAt      int            // the limit that paused fetching, which resumes at half of it; 0 if not paused
-		member        *memberBuffers // nil until activate
-		reported      bufferUsage    // this input's contribution to member
-		err           error          // the error that ended reading permanently
-		allErrors     errorStreak    // all fetch and connection errors
-		fatalErrors   errorStreak    // only the errors that end reading if they persist
+		takenBytes    int             // the size of the last take, which counts until the next one
+		hasBacklog    bool            // the leader is known to have more records
+		account       *budget.Account // nil until activate
+		bufferedSince time.Time       // when the buffer last became non-empty
+		pausedAt      int             // the limit that paused fetching; 0 if not paused
+		pausedSince   time.Time       // the start of the last pause
+		slow          bool            // the last pause took longPause or more
+		draining      bool            // see bufferUsage
+		member        *memberBuffers  // nil until activate
+		reported      bufferUsage     // this input's contribution to member
+		err           error           // the error that ended reading permanently
+		allErrors     errorStreak     // all fetch and connection errors
+		fatalErrors   errorStreak     // only the errors that end reading if they persist
 		leaderCheck   leaderCheck
 		end           inputEnd
 		closed        bool
@@ -136,23 +143,53 @@ func (in *InputPartition) activate(member *memberBuffers) (resume offsets.Positi
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.active, in.mu.nextOffset = true, in.mu.resume.Offset
-	in.mu.member = member
+	in.mu.member, in.mu.hasBacklog = member, in.mu.nextOffset < in.End
+	if !in.mu.closed {
+		in.mu.account = member.budget.Fetched.Open()
+	}
 	in.reportUsageLocked()
 	return in.mu.resume, in.mu.clientOffset != in.mu.resume.Offset
 }
 
-// reportUsageLocked updates the input's contribution to the member's usage, and returns that usage. The
-// caller holds in.mu.
-func (in *InputPartition) reportUsageLocked() (member bufferUsage) {
+// reportUsageLocked updates the input's contribution to the member's usage. The caller holds in.mu.
+func (in *InputPartition) reportUsageLocked() {
 	if in.mu.member == nil {
-		return bufferUsage{}
+		return
 	}
-	old := in.mu.reported
-	in.mu.reported = bufferUsage{}
-	if !in.mu.closed {
-		in.mu.reported = bufferUsage{inputs: 1, empty: 1 - min(in.mu.records, 1), paused: min(in.mu.pausedAt, 1), bytes: in.mu.bytes}
+	var usage bufferUsage
+	if !in.mu.closed && !in.mu.end.reached {
+		usage = bufferUsage{inputs: 1, empty: 1 - min(in.mu.records, 1), paused: min(in.mu.pausedAt, 1)}
+		if in.mu.hasBacklog {
+			usage.backlogs = 1
+		}
+		if in.mu.draining {
+			usage.draining = 1
+		}
 	}
-	return in.mu.member.replace(old, in.mu.reported)
+	in.mu.member.replace(in.mu.reported, usage)
+	in.mu.reported = usage
+}
+
+// chargeLocked reports the input's memory to the budget, and returns the size that its buffer may have. The caller holds in.mu.
+func (in *InputPartition) chargeLocked() int {
+	limit := in.mu.account.Set(in.mu.bytes + in.mu.takenBytes)
+	return min(max(limit-in.mu.takenBytes, 1), maxBufferedBytes)
+}
+
+// pauseIfDraining stops waiting for a full buffer to drain.
+func (in *InputPartition) pauseIfDraining() {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if in.mu.draining && !in.mu.closed {
+		in.pauseLocked(in.chargeLocked())
+		in.reportUsageLocked()
+	}
+}
+
+// pauseLocked pauses fetching for a non-empty buffer. The caller holds in.mu.
+func (in *InputPartition) pauseLocked(limit int) {
+	in.mu.pausedAt, in.mu.pausedSince, in.mu.draining = limit, time.Now(), false
+	in.Topic.Pause(in.ID)
 }
 
 // deliver buffers the records of a fetch, in batches of about pollBytes, and handles its error. Only the
@@ -179,6 +216,7 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 		in.mu.abandonedOffset, in.mu.allErrors, in.mu.fatalErrors = offsets.NoPosition, errorStreak{}, errorStreak{}
 		records, last := in.cutLocked(records)
 		batch, gaps := offsets.FilterControlRecords(records, &in.mu.nextOffset)
+		in.mu.hasBacklog = in.mu.nextOffset < f.LastStableOffset
 		if len(gaps) > 0 {
 			in.Offsets.AddGaps(gaps)
 		}
@@ -194,11 +232,14 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 	if err != nil && in.mu.err == nil && !in.mu.end.reached {
 		in.handleErrorLocked(err, time.Now())
 	}
-	if limit := in.reportUsageLocked().limit(); in.mu.bytes >= limit && in.mu.pausedAt == 0 {
-		in.mu.pausedAt = limit
-		in.Topic.Pause(in.ID)
-		in.reportUsageLocked()
+	if limit := in.chargeLocked(); in.mu.bytes >= limit && in.mu.pausedAt == 0 {
+		if limit == maxBufferedBytes || in.mu.slow || in.mu.draining {
+			in.pauseLocked(limit)
+		} else {
+			in.mu.draining = true
+		}
 	}
+	in.reportUsageLocked()
 	wait.Notify(in.wake)
 }
 
@@ -243,6 +284,7 @@ func (in *InputPartition) pushLocked(batch offsets.Batch) {
 func (in *InputPartition) take() ([]*kgo.Record, error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+	defer in.afterTakeLocked(in.mu.bytes)
 	if len(in.mu.batches) == 0 {
 		return nil, in.mu.err
 	}
@@ -254,6 +296,7 @@ func (in *InputPartition) take() ([]*kgo.Record, error) {
 func (in *InputPartition) takeAll() (all []*kgo.Record, position int64, err error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+	defer in.afterTakeLocked(in.mu.bytes)
 	if len(in.mu.batches) == 0 {
 		return nil, in.mergePositionLocked(), in.mu.err
 	}
@@ -264,8 +307,7 @@ func (in *InputPartition) takeAll() (all []*kgo.Record, position int64, err erro
 	return all, in.mergePositionLocked(), nil
 }
 
-// popLocked removes the oldest batch from a non-empty buffer, and resumes fetching once there is
-// room. The caller holds in.mu.
+// popLocked removes the oldest batch from a non-empty buffer. The caller holds in.mu.
 func (in *InputPartition) popLocked() []*kgo.Record {
 	next := in.mu.batches[0]
 	in.mu.batches[0] = offsets.Batch{}
@@ -273,12 +315,19 @@ func (in *InputPartition) popLocked() []*kgo.Record {
 		in.mu.batches = nil
 	}
 	in.mu.records, in.mu.bytes = in.mu.records-len(next.Records), in.mu.bytes-next.Bytes
-	if in.mu.pausedAt > 0 && in.mu.bytes <= in.mu.pausedAt/2 {
-		in.mu.pausedAt = 0
+	return next.Records
+}
+
+// afterTakeLocked resumes fetching once the buffer is half empty. before is its size before the take. The caller holds in.mu.
+func (in *InputPartition) afterTakeLocked(before int) {
+	in.mu.takenBytes = before - in.mu.bytes
+	limit := in.chargeLocked()
+	in.mu.draining = in.mu.draining && in.mu.bytes >= limit
+	if in.mu.pausedAt > 0 && in.mu.takenBytes > 0 && in.mu.bytes <= max(limit, in.mu.pausedAt)/2 {
+		in.mu.pausedAt, in.mu.slow = 0, time.Since(in.mu.pausedSince) >= longPause
 		in.Topic.Resume(in.ID)
 	}
 	in.reportUsageLocked()
-	return next.Records
 }
 
 // backlog returns the number of buffered records, and when the buffer last became non-empty.
@@ -301,5 +350,6 @@ func (in *InputPartition) Drop() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.mu.closed, in.mu.batches, in.mu.records, in.mu.bytes = true, nil, 0, 0
+	in.mu.account.Close()
 	in.reportUsageLocked()
 }

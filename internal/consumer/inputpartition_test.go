@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/kafkaopts"
 	"github.com/kafkafence/persistence/internal/offsets"
@@ -50,7 +51,7 @@ func TestDataLossAtAnUnusedOffsetIsIgnored(t *testing.T) {
 			if reported == "after" {
 				p.Primary.deliver(fetched(nil, loss(7)), maxFetchMemory)
 			}
-			p.Primary.activate(new(memberBuffers))
+			p.Primary.activate(&memberBuffers{budget: budget.New(256 << 20)})
 			p.Primary.deliver(fetched([]*kgo.Record{{Offset: 6}}, nil), maxFetchMemory)
 			records, err := p.Primary.take()
 			require.NoError(t, err)
@@ -68,7 +69,7 @@ func TestRecordsFetchedBeforeActivationAreFetchedAgain(t *testing.T) {
 		p.Primary.SetFetchedOffset(100)
 		p.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
 		p.Primary.deliver(fetched([]*kgo.Record{{Offset: 100}}, nil), maxFetchMemory)
-		at, seek := p.Primary.activate(new(memberBuffers))
+		at, seek := p.Primary.activate(&memberBuffers{budget: budget.New(256 << 20)})
 		require.True(t, seek, "the client's position is past the dropped record")
 		require.EqualValues(t, 100, at.Offset)
 	})
@@ -81,7 +82,7 @@ func TestOwnershipSeeksAfterASeekForItsPredecessor(t *testing.T) {
 		next.Primary.SetFetchedOffset(100)
 		next.Primary.Begin(offsets.Position{Offset: 100}, wire.Span{})
 		pollerOf(t, next).startOwnerships([]*Inputs{old})
-		_, seek := next.Primary.activate(new(memberBuffers))
+		_, seek := next.Primary.activate(&memberBuffers{budget: budget.New(256 << 20)})
 		require.True(t, seek)
 	})
 }
@@ -92,7 +93,7 @@ func TestRecordsAfterALossAreNotDelivered(t *testing.T) {
 	withPartition(t, func(t *testing.T, ctx context.Context, p *Inputs) {
 		p.Primary.SetFetchedOffset(1)
 		p.Primary.Begin(offsets.Position{Offset: 1}, wire.Span{})
-		p.Primary.activate(new(memberBuffers))
+		p.Primary.activate(&memberBuffers{budget: budget.New(256 << 20)})
 		part := func(p kgo.FetchPartition) kgo.Fetch {
 			return kgo.Fetch{Topics: []kgo.FetchTopic{{Topic: "in", Partitions: []kgo.FetchPartition{p}}}}
 		}
@@ -199,6 +200,6 @@ func newTestInputs(t *testing.T, log *slog.Logger, names ...string) *Inputs {
 
 // pollerOf returns a poller to which only p is assigned.
 func pollerOf(t *testing.T, p *Inputs) *Poller {
-	return &Poller{Client: offlineClient(t), Log: p.cfg.Logger, Fail: func(err error) { t.Log("Run would end with:", err) },
+	return &Poller{buffers: memberBuffers{budget: budget.New(256 << 20)}, Client: offlineClient(t), Log: p.cfg.Logger, Fail: func(err error) { t.Log("Run would end with:", err) },
 		Find: func(id int32) (*Inputs, error) { return map[int32]*Inputs{p.id: p}[id], nil }}
 }

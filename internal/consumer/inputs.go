@@ -69,6 +69,13 @@ func (ins *Inputs) indexOf(r *kgo.Record) int {
 	return slices.IndexFunc(ins.All, func(in *InputPartition) bool { return in.Topic.Name == r.Topic && in.ID == r.Partition })
 }
 
+// pauseDraining pauses the inputs whose buffers are full.
+func (ins *Inputs) pauseDraining() {
+	for _, in := range ins.All {
+		in.pauseIfDraining()
+	}
+}
+
 // Poll blocks until there are records, reading has failed, the partition is being released, or ctx ends.
 func (ins *Inputs) Poll(ctx context.Context) ([]*kgo.Record, error) {
 	for {

@@ -119,6 +119,9 @@ func (ins *Inputs) mergeStep() (interleave.Step, error) {
 	if m.waits = step.Waits; len(step.Records) > 0 {
 		ins.held.Store(nil)
 	}
+	if ins.held.Load() != nil || slices.ContainsFunc(step.Waits, func(w interleave.Wait) bool { return w.Reason != interleave.LogEnd }) {
+		ins.pauseDraining() // they wait for other records, so the Poller must not wait for them
+	}
 	return step, nil
 }
 

@@ -16,7 +16,8 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// maxOutstandingBytes limits the keys, values and headers of one ownership's outstanding records.
+// maxOutstandingBytes limits the keys, values and headers of one ownership's outstanding records. It does not follow
+// the budget: a program may hold records until it has polled a certain amount, and would hang if the limit fell below that.
 const maxOutstandingBytes = 64 << 20
 
 // Outstanding hands an ownership's records to code that may finish them in any order. A record is

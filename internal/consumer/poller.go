@@ -1,6 +1,7 @@
 package consumer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/wait"
 )
@@ -21,6 +23,7 @@ import (
 // Set all exported fields before calling Run.
 type Poller struct {
 	Client *kgo.Client
+	Budget *budget.Budget
 	Group  string
 	Log    *slog.Logger
 	Find   func(id int32) (*Inputs, error) // returns a partition's inputs or its refusal; neither if it is not assigned
@@ -58,6 +61,7 @@ func (p *Poller) Start(ins *Inputs) {
 
 // Run polls until ctx ends or the client is closed.
 func (p *Poller) Run(ctx context.Context) {
+	p.buffers.budget = p.Budget
 	ctx = context.WithValue(ctx, pollerKey{}, p)
 	for ctx.Err() == nil && p.Client.Context().Err() == nil { // polling a closed client would spin
 		pollCtx, cancel := context.WithCancel(ctx)
@@ -67,6 +71,11 @@ func (p *Poller) Run(ctx context.Context) {
 		p.mu.Unlock()
 		p.startOwnerships(starting)
 		p.buffers.awaitDemand(pollCtx)
+		if p.buffers.usage().draining > 0 {
+			for _, ins := range p.All() {
+				ins.pauseDraining()
+			}
+		}
 		fetches := p.Client.PollFetches(pollCtx)
 		cancel()
 		if p.foreignPoll.Load() {
@@ -77,14 +86,19 @@ func (p *Poller) Run(ctx context.Context) {
 		}
 		p.sizer.unpolled.Store(0)
 		p.resizeFetches()
+		unpin(fetches, int(p.sizer.unpolledWire.Swap(0)))
 		p.dispatchAll(fetches)
+		p.resizeFetches() // the backlogs have changed
 	}
 }
 
-// resizeFetches adapts the fetch size to the number of inputs and to their records.
+// resizeFetches adapts the fetch size to the budget, the inputs and their records.
 func (p *Poller) resizeFetches() {
 	if p.FetchMaxBytes > 0 {
-		p.sizer.resize(p.Client, p.buffers.usage().inputs, p.FetchMaxBytes)
+		usage := p.buffers.usage()
+		limits := fetchLimits{inputs: cmp.Or(usage.backlogs, usage.inputs, 1), responseBytes: p.FetchMaxBytes}
+		limits.inputMemory, limits.moduleMemory = p.Budget.FetchShare(usage.inputs, usage.backlogs)
+		p.sizer.resize(p.Client, limits)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"math"
 	"os"
+	"runtime/debug"
 	"runtime/metrics"
 	"strconv"
 	"strings"
@@ -42,9 +43,14 @@ const (
 	warnInterval  = 10 * time.Minute
 )
 
+var cgroupFiles = []string{"/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"}
+
+// Limit returns the lower of GOMEMLIMIT and the container's memory limit, or math.MaxInt64 if there is neither.
+func Limit() uint64 { return min(uint64(debug.SetMemoryLimit(-1)), containerMemory(cgroupFiles...)) }
+
 // Run checks memory use until ctx ends, and logs at most one warning per warnInterval.
 func Run(ctx context.Context, log *slog.Logger) {
-	container := containerMemory("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+	container := containerMemory(cgroupFiles...)
 	samples := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/heap/goal:bytes"}, {Name: "/gc/gomemlimit:bytes"}}
 	var warnedAt time.Time
 	wait.Every(ctx, checkInterval, func() {

@@ -20,7 +20,7 @@ import (
 const minBacklog = 1000
 
 func (t *Tracker) initSubmitter() {
-	t.submitter = commit.Submitter{Queue: t.own.Queue, MaxRecords: t.cfg.MaxRecords, MaxBytes: t.cfg.MaxBytes, Failed: t.cfg.SubmitFailed, Progress: t.own.MarkProgress}
+	t.submitter = commit.Submitter{Queue: t.own.Queue, Account: t.cfg.Account, MaxRecords: t.cfg.MaxRecords, MaxBytes: t.cfg.MaxBytes, Failed: t.cfg.SubmitFailed, Progress: t.own.MarkProgress}
 	for _, in := range t.own.Inputs.All {
 		t.submitter.Offsets = append(t.submitter.Offsets, &in.Offsets)
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/keyorder"
@@ -25,8 +26,9 @@ import (
 type Config struct {
 	Handle               any // the ownership's public handle
 	MaxOutstanding       int
-	MaxExempt            int // limits the member's submitted records that do not count toward MaxOutstanding
-	MaxRecords, MaxBytes int // as in commit.Config
+	MaxExempt            int             // limits the member's submitted records that do not count toward MaxOutstanding
+	MaxRecords, MaxBytes int             // as in commit.Config
+	Account              *budget.Account // see commit.Submitter.Account
 	RevokeTimeout        time.Duration
 	RecoverAtTakeover    bool
 

@@ -131,6 +131,10 @@ func (r *Reader) run(ctx context.Context, target int64, receive func(*kgo.Record
 			return context.Cause(ctx)
 		}
 		defer r.Slots.release()
+		if all := r.Slots.Shared; all != nil {
+			all.Add(1)
+			defer all.Add(-1)
+		}
 		if r.Client, err = r.Pool.get(); err != nil {
 			return err
 		}

@@ -4,11 +4,15 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 )
 
 // Slots is a semaphore that limits concurrent recoveries. It admits the smallest waiting recovery
 // first, which makes most partitions available sooner and hardly changes the total time.
 type Slots struct {
+	// Shared, if set, counts the running recoveries together with those of other modules.
+	Shared *atomic.Int64
+
 	mu       sync.Mutex
 	capacity int
 	free     int

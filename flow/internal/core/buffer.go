@@ -20,14 +20,26 @@ type writeBuffer struct {
 	standaloneDeadLetters []deadLetter
 
 	bufferedBytes      int  // size of the outputs and undo logs that wait for a commit, except those of keys that a collection found busy
-	overFlushThreshold bool // flushThreshold has triggered a flush; checked again after each commit
+	overFlushThreshold bool // checkFlushThreshold has triggered a flush; checked again after each commit
+
+	charge  func(bytes int) (limit int) // see Config.Charge
+	charged int                         // the last argument of charge
+	limit   int                         // the value of bufferedBytes at which steps wait
 }
 
-// flushThreshold is the number of buffered bytes from which Spec.Persist is overridden.
-const flushThreshold = limits.MaxBufferedBytes / 2
+func newWriteBuffer(charge func(int) int) writeBuffer {
+	b := writeBuffer{pending: make(map[*keystate.Entry]*change), inFlight: make(map[*keystate.Entry]*change), charge: charge}
+	b.updateLimit()
+	return b
+}
 
-func newWriteBuffer() writeBuffer {
-	return writeBuffer{pending: make(map[*keystate.Entry]*change), inFlight: make(map[*keystate.Entry]*change)}
+// updateLimit asks the memory budget for the limit. Unless a flush is in flight, checkFlushThreshold must follow, so that no
+// step waits for changes that are not due.
+func (b *writeBuffer) updateLimit() {
+	b.charged, b.limit = b.bufferedBytes, limits.MaxBufferedBytes
+	if b.charge != nil {
+		b.limit = min(b.limit, b.charge(b.bufferedBytes))
+	}
 }
 
 // addStep adds the result of a step to its key's pending change, and returns that. last is the position of the partition's
@@ -122,6 +134,9 @@ func (b *writeBuffer) remove(c *change) {
 func (b *writeBuffer) addBytes(ch *change, bytes int) {
 	ch.bufferedBytes += bytes
 	b.bufferedBytes += bytes
+	if b.bufferedBytes-b.charged >= b.limit/256 { // not for each step, because all partitions share the budget
+		b.updateLimit()
+	}
 	if !b.overFlushThreshold {
 		b.checkFlushThreshold()
 	}
@@ -133,10 +148,10 @@ func (b *writeBuffer) releaseBytes(ch *change) {
 	ch.bufferedBytes = 0
 }
 
-// checkFlushThreshold flushes all changes that hold memory once flushThreshold is reached,
+// checkFlushThreshold flushes all changes that hold memory once half of the limit is reached,
 // regardless of Spec.Persist, so that no step has to wait.
 func (b *writeBuffer) checkFlushThreshold() {
-	b.overFlushThreshold = b.bufferedBytes >= flushThreshold
+	b.overFlushThreshold = b.bufferedBytes >= (b.limit+1)/2
 	if b.overFlushThreshold {
 		for ch := range b.all {
 			if ch.bufferedBytes > 0 {
@@ -185,6 +200,7 @@ func (b *writeBuffer) onCommitted(writes []pendingWrite) {
 		}
 		b.releaseBytes(ch) // logUnbufferedStep can no longer add to it
 	}
+	b.updateLimit()
 	b.checkFlushThreshold()
 }
 

@@ -89,7 +89,7 @@ func TestEventsRetainedForReplayAreBounded(t *testing.T) {
 func TestBufferedBytesAreFlushedAgainAfterABusyKeyWasPassedOver(t *testing.T) {
 	c := newRollbackFixture(t)
 	all := tasks("a", "a", "b")
-	all[0].Bytes, all[2].Bytes = flushThreshold, flushThreshold
+	all[0].Bytes, all[2].Bytes = c.buffer.limit/2, c.buffer.limit/2
 	c.offer(all, 0, 2)
 	c.finish(c.begin())
 	require.True(t, c.buffer.hasDue())

@@ -43,6 +43,9 @@ type Config struct {
 	Store *keystate.Store
 	Cache Cache // nil without a local store
 
+	// Charge reports the memory of the uncommitted results, and returns its limit, which must be positive. It may be nil.
+	Charge func(bytes int) (limit int)
+
 	Recycle        func([]call.Task) // takes back a slice that Core.Offer was given, once it is cleared
 	OnFlush        func()            // a change has become due, although no step has ended
 	KeepsCommitted func() bool       // reports whether Queries.LastCommitted is in use
@@ -61,7 +64,7 @@ func New(config Config) *Core {
 		inbox:      newInbox(len(inputs), config.Recycle),
 		running:    runningSteps{detached: make(map[*keystate.Entry]*Step)},
 		overdue:    overdueKeys{timers: &config.Store.Timers},
-		buffer:     newWriteBuffer(),
+		buffer:     newWriteBuffer(config.Charge),
 		rejections: newRejections(),
 		flushUntil: -1,
 		offset:     inputOffset{first: config.Store.Inputs.FirstPosition(), committed: -1},

@@ -49,6 +49,9 @@ func newSimDriver(w *world) *simDriver {
 	}
 	mustSucceed(env.Complete(nil))
 	config := core.Config{Env: env, Store: d.store, Recycle: func([]call.Task) {}, OnFlush: d.wake, KeepsCommitted: func() bool { return d.keepsCommitted }}
+	if w.oneIn(3) { // other partitions change the share of the memory budget at any time
+		config.Charge = func(int) int { return oneOf(w, 1, 600, 2000, 10_000) }
+	}
 	if w.cache {
 		d.store.Partial = true
 		config.Cache = &simCache{store: d.store}

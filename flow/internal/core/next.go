@@ -134,7 +134,7 @@ func (c *Core) obstacleTo(next *choice) *stall.Wait {
 // limit returns the limit that the uncommitted results have reached, or nil.
 func (c *Core) limit() *stall.Wait {
 	switch {
-	case c.buffer.bufferedBytes >= limits.MaxBufferedBytes:
+	case c.buffer.bufferedBytes >= c.buffer.limit:
 		return limits.WaitOutputs
 	case len(c.order.listed()) >= limits.MaxKeysPerCommit:
 		return limits.WaitOutputKeys

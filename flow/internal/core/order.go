@@ -12,7 +12,8 @@ const (
 	maxHold = 5 * time.Second
 	// fastSteps is the number of steps in maxHold from which a key is not slow, but has much to do.
 	fastSteps = 250
-	// maxCatchUpBytes replaces limits.MaxBufferedBytes for the steps that outputs wait for. Beyond it, the order is given up.
+	// maxCatchUpBytes replaces writeBuffer.limit for the steps that outputs wait for. Beyond it, the order is given up, so it
+	// does not depend on the memory budget.
 	maxCatchUpBytes = 2 * limits.MaxBufferedBytes
 	// maxCutPause is the longest time for which a cut that would stop steps is put off.
 	maxCutPause = time.Second

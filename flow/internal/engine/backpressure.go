@@ -1,11 +1,17 @@
 package engine
 
 import (
+	"time"
+
 	"github.com/kafkafence/persistence/flow/internal/limits"
 	"github.com/kafkafence/persistence/internal/stall"
 )
 
 // This file decides when polling pauses. Its callers hold the lock.
+
+// budgetInterval is how often a partition at its share of the memory budget checks whether the share has grown. Nothing else
+// wakes it if its events wait behind a stuck key.
+const budgetInterval = 250 * time.Millisecond
 
 // pollLimit returns why polling must pause, or nil.
 func (d *driver) pollLimit() *stall.Wait {
@@ -21,7 +27,7 @@ func (d *driver) pollLimit() *stall.Wait {
 // inFlightLimit returns the limit that the unfinished events have reached, or nil.
 func (d *driver) inFlightLimit() *stall.Wait {
 	events, bytes := d.core.Status().Unfinished()
-	memberFull := d.load.Set(int64(bytes + events*limits.EventOverhead))
+	memberFull := d.load.Full(bytes + events*limits.EventOverhead)
 	switch {
 	case events >= d.f.spec.MaxInFlight:
 		return limits.WaitMaxInFlight

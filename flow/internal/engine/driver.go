@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/limits"
 	"github.com/kafkafence/persistence/flow/internal/owned"
 	"github.com/kafkafence/persistence/flow/internal/runner"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/stall"
 	"github.com/kafkafence/persistence/internal/wait"
 )
@@ -41,7 +42,7 @@ type driver struct {
 	alignment  *chain.Alignment
 	bounded    boundedState
 	cleaner    entries.Cleaner // used by the loop, or by the commit or tick that is running
-	load       limits.LoadShare
+	load       *budget.Account // the memory of the unfinished events
 
 	running  sync.WaitGroup // the driver's goroutines
 	failed   chan error     // holds the error that ends the ownership
@@ -84,7 +85,6 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 	defer reviewDue.Stop()
 	idle := make(chan dispatch.IdleInputs, 1)
 	revoked := d.p.Revoked()
-	defer d.load.Set(0)
 	defer d.waits.Loop.Store(nil)
 
 	var state loopState
@@ -213,6 +213,9 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 		d.encoding(func() { next.commit, err = d.core.Collect(now) })
 	}
 	next.pollLimit = d.pollLimit()
+	if next.pollLimit == limits.WaitMemberLoad && (next.reviewAfter <= 0 || next.reviewAfter > budgetInterval) {
+		next.reviewAfter = budgetInterval
+	}
 	d.publishWaits(next)
 	return next, err
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/limits"
 	"github.com/kafkafence/persistence/flow/internal/memlog"
 	"github.com/kafkafence/persistence/flow/internal/owned"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/testing/allocations"
 )
 
@@ -100,19 +101,21 @@ func TestAFailedLookupDoesNotShowThatEventsWouldBeRekeyedTwice(t *testing.T) {
 // Every partition polls until it is full, and nothing is ever finished.
 func TestTheEventsOfAMemberAreBounded(t *testing.T) {
 	const partitions, pollBytes = 200, 1 << 20
-	const memberBytes, partitionBytes = 512 << 20, 1 << 20 // see limits.LoadShare
+	const memberBytes = 256 << 20
+	pool := &budget.New(memberBytes).Work
 	poll := []*kgo.Record{{Value: make([]byte, pollBytes-limits.EventOverhead)}}
 	f := newFlow(t, call.Spec{MaxInFlight: 1000})
 	polls := 0
 	for range partitions {
 		d := newStoppedDriver(t, f)
+		d.load = pool.Open()
 		require.Nil(t, d.pollLimit(), "the other partitions do not starve this one")
 		for ; d.pollLimit() == nil; polls++ {
 			require.NoError(t, d.dispatcher.Dispatch(poll))
 		}
 	}
-	require.EqualValues(t, polls*pollBytes, f.load.Load())
-	require.LessOrEqual(t, polls*pollBytes, memberBytes+partitions*(partitionBytes+pollBytes))
+	require.EqualValues(t, polls*pollBytes, pool.Used())
+	require.LessOrEqual(t, polls*pollBytes, memberBytes+partitions*pollBytes)
 }
 
 // The size of an event is released when it is folded, even if the fold modifies the event.

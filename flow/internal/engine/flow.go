@@ -24,7 +24,6 @@ import (
 type Flow struct {
 	spec      call.Spec
 	slots     *limits.Slots // semaphore that limits concurrent folds to Spec.Workers
-	load      atomic.Int64  // see limits.LoadShare
 	stats     stats.Registry
 	notices   dispatch.Notices
 	serving   queryRegistry

@@ -27,7 +27,7 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 	if f.codecLoss != nil {
 		p.Logger().Warn("a part of the state is not stored, and is empty after a recovery", "error", f.codecLoss)
 	}
-	d := &driver{f: f, p: p, load: limits.LoadShare{Member: &f.load}, progress: make(chan struct{}, 1), failed: make(chan error, 1)}
+	d := &driver{f: f, p: p, load: p.OpenAccount(), progress: make(chan struct{}, 1), failed: make(chan error, 1)}
 	d.store = keystate.NewStore(&keystate.Inputs{All: p.Inputs()}, keystate.NewCodec(spec.Codec, spec.StoredDelay()))
 	d.env = &call.Env{
 		Spec: spec, Partition: p.ID(), Inputs: d.store.Inputs, Codec: &d.store.Codec, Clock: &f.clock,
@@ -49,7 +49,7 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 	}
 
 	d.core = core.New(core.Config{
-		Env: d.env, Store: d.store, Cache: d.storage.cache(),
+		Env: d.env, Store: d.store, Cache: d.storage.cache(), Charge: p.OpenAccount().Set,
 		Recycle: dispatch.RecycleTasks, OnFlush: d.wake, KeepsCommitted: f.keepCommitted.Load,
 	})
 	d.runner = runner.New(runner.Config{

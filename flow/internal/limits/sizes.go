@@ -1,18 +1,17 @@
 package limits
 
 import (
-	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
 // MaxBytesInFlight limits the size of a partition's events that wait for a fold or for the next
-// transaction. It is far more than a transaction needs to amortize its round trips.
+// transaction. It is far more than a transaction needs to amortize its round trips. The memory budget may allow less.
 const MaxBytesInFlight = 32 << 20
 
 // MaxBufferedBytes is the approximate limit on a partition's uncommitted outputs and events retained
-// for replay. It allows one transaction to be in flight while the next is built.
+// for replay. It allows one transaction to be in flight while the next is built. The memory budget may allow less.
 const MaxBufferedBytes = 2 * MaxBytesInFlight
 
 // MaxKeysPerCommit is the approximate limit on keys per transaction. Larger transactions would delay
@@ -26,32 +25,8 @@ const (
 	BurstOutputBytes = 1 << 20 // applies only to transforms
 )
 
-const (
-	// maxMemberBytes is the total load of a member's partitions from which each is limited to
-	// minPartitionBytes. The total is therefore at most this, plus minPartitionBytes and one poll for each
-	// partition.
-	maxMemberBytes = 512 << 20
-	// minPartitionBytes is the load that a partition may always have, so that slow partitions cannot stop
-	// the others.
-	minPartitionBytes = 1 << 20
-	// EventOverhead is the estimated memory of a polled event, excluding its key and value.
-	EventOverhead = 384
-)
-
-// LoadShare is one partition's part of the memory that a member's unfinished events take. Only the
-// partition's loop uses it. A partition that is over its limit has work of its own, whose progress wakes
-// that loop, so partitions need not wake each other.
-type LoadShare struct {
-	Member *atomic.Int64 // the total of the member's partitions
-	bytes  int64
-}
-
-// Set records the partition's load, and reports whether it must stop polling.
-func (s *LoadShare) Set(bytes int64) (full bool) {
-	total := s.Member.Add(bytes - s.bytes)
-	s.bytes = bytes
-	return total >= maxMemberBytes && bytes >= minPartitionBytes
-}
+// EventOverhead is the estimated memory of a polled event, excluding its key and value.
+const EventOverhead = 384
 
 // SizeOf returns the total length of a record's key, value and headers.
 func SizeOf(r *kgo.Record) int {

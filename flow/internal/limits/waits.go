@@ -22,7 +22,7 @@ func backpressure(what string) *stall.Wait { return &stall.Wait{Reason: stall.Ba
 var (
 	WaitMaxInFlight   = backpressure("events to finish, because polling is paused at MaxInFlight")
 	WaitEventBytes    = backpressure("events to finish, because polling is paused at the partition's limit on their size")
-	WaitMemberLoad    = backpressure("events to finish, because polling is paused at the member's limit on their size")
+	WaitMemberLoad    = backpressure("events to finish, because polling is paused at the member's limit on their size; see MemoryBudget")
 	WaitChangedKeys   = backpressure("changed keys to commit, because polling is paused at the limit on their number")
 	WaitSourceOffsets = backpressure("the offset to pass the events of evicted keys, because polling is paused while their source offsets fill the cache")
 )

@@ -10,6 +10,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/owned"
 	"github.com/kafkafence/persistence/internal/bounded"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/ownerctx"
@@ -55,6 +56,7 @@ func (noModule) HasStore() bool                                      { return fa
 func (noModule) OpenCopy(context.Context) (*replica.Lease, error)    { return nil, errors.ErrUnsupported }
 func (noModule) Placement() *persistence.Placement                   { return nil }
 func (noModule) Client() *kgo.Client                                 { return nil }
+func (noModule) OpenAccount() *budget.Account                        { return nil }
 func (noModule) Assigned() int                                       { return 1 }
 func (noModule) Watch(func() (time.Time, string), func(time.Time))   {}
 func (noModule) ReportWaits(func() stall.Flow)                       {}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/bounded"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/ownerctx"
@@ -94,6 +95,8 @@ type member interface {
 	Placement() *persistence.Placement
 	// Client returns the module's client, or nil without a module.
 	Client() *kgo.Client
+	// OpenAccount returns a part of the member's memory budget, which lasts until the ownership ends, or nil without a module.
+	OpenAccount() *budget.Account
 	// Assigned returns the number of partitions that the member owns or is taking over.
 	Assigned() int
 	// FindRecord reports whether a partition of any topic has a committed record that matches. It retries

@@ -19,6 +19,7 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/stats"
 	"github.com/kafkafence/persistence/flow/internal/watermark"
 	"github.com/kafkafence/persistence/internal/bounded"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/failing"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/stall"
@@ -42,16 +43,16 @@ type driver struct {
 	inputs    *keystate.Inputs
 	lanes     []*lane
 	scheduler scheduler
-	nextLane  int     // the lane of the next event without a key
-	jobs      []*job  // dispatched and uncommitted jobs, in order
-	slabs     [][]job // the memory of jobs, one slab per poll
-	dropped   int     // number of committed jobs in the first slab
-	bytes     int     // total size of the events in jobs
-	load      limits.LoadShare
-	inFlight  atomic.Int64  // len(jobs), for other goroutines
-	ready     int           // length of the prefix of jobs that can be committed
-	idle      atomic.Bool   // no transaction is in flight, so a finished job must wake the loop
-	progress  chan struct{} // signals that a job finished while idle was set
+	nextLane  int             // the lane of the next event without a key
+	jobs      []*job          // dispatched and uncommitted jobs, in order
+	slabs     [][]job         // the memory of jobs, one slab per poll
+	dropped   int             // number of committed jobs in the first slab
+	bytes     int             // total size of the events in jobs
+	load      *budget.Account // the memory of the events in jobs
+	inFlight  atomic.Int64    // len(jobs), for other goroutines
+	ready     int             // length of the prefix of jobs that can be committed
+	idle      atomic.Bool     // no transaction is in flight, so a finished job must wake the loop
+	progress  chan struct{}   // signals that a job finished while idle was set
 	waits     limits.Waits
 	failed    chan error         // receives an error when Each calls runtime.Goexit, or the links cannot be ended
 	bounded   *bounded.Partition // nil without Transform.Bounded
@@ -83,6 +84,7 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 		if err := d.countReady(); err != nil {
 			return err
 		}
+		d.scheduler.reserved.Store(int64(d.eventMemory()))
 		d.scheduler.resume(d.firstUnfinished())
 		if applied == nil {
 			if releaseErr != nil {
@@ -192,7 +194,7 @@ func (d *driver) dispatch(events []*kgo.Record) error {
 // pauseReason returns why polling must pause, or nil: too many events are uncommitted. The limit on
 // bytes leaves room for the next transaction behind the one in flight.
 func (d *driver) pauseReason() *stall.Wait {
-	memberFull := d.load.Set(int64(d.bytes+len(d.jobs)*limits.EventOverhead) + d.scheduler.outputBytes.Load())
+	memberFull := d.load.Full(d.eventMemory())
 	switch {
 	case len(d.jobs) >= d.t.spec.MaxInFlight:
 		return limits.WaitMaxInFlight
@@ -203,6 +205,9 @@ func (d *driver) pauseReason() *stall.Wait {
 	}
 	return nil
 }
+
+// eventMemory estimates the memory of the events in jobs.
+func (d *driver) eventMemory() int { return d.bytes + len(d.jobs)*limits.EventOverhead }
 
 // countReady extends the ready prefix over finished jobs, and returns the error of a failed one. The
 // prefix never passes an abandoned job.

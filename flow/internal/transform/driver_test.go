@@ -7,12 +7,13 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow/internal/limits"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/testing/allocations"
 )
 
 // newIdleDriver returns a driver with one lane, for which no worker starts.
 func newIdleDriver(tr *Transformer) *driver {
-	d := &driver{t: tr, load: limits.LoadShare{Member: &tr.load}, lanes: []*lane{{}}}
+	d := &driver{t: tr, lanes: []*lane{{}}}
 	d.scheduler.waits = &d.waits
 	return d
 }
@@ -36,19 +37,21 @@ func TestATransformQueuesAnEventInAFewBytes(t *testing.T) {
 // Every partition polls until it is full, and nothing is ever finished.
 func TestTheEventsOfAMemberAreBounded(t *testing.T) {
 	const partitions, pollBytes = 200, 1 << 20
-	const memberBytes, partitionBytes = 512 << 20, 1 << 20 // see limits.LoadShare
+	const memberBytes = 256 << 20
+	pool := &budget.New(memberBytes).Work
 	poll := []*kgo.Record{{Value: make([]byte, pollBytes-limits.EventOverhead)}}
 	tr := &Transformer{spec: Spec{MaxInFlight: 1000}}
 	polls := 0
 	for range partitions {
 		d := newIdleDriver(tr)
+		d.load = pool.Open()
 		require.Nil(t, d.pauseReason(), "the other partitions do not starve this one")
 		for ; d.pauseReason() == nil; polls++ {
 			require.NoError(t, d.dispatch(poll))
 		}
 	}
-	require.EqualValues(t, polls*pollBytes, tr.load.Load())
-	require.LessOrEqual(t, polls*pollBytes, memberBytes+partitions*(partitionBytes+pollBytes))
+	require.EqualValues(t, polls*pollBytes, pool.Used())
+	require.LessOrEqual(t, polls*pollBytes, memberBytes+partitions*pollBytes)
 }
 
 func TestTransformPausesPollingByCountAndBySize(t *testing.T) {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/limits"
 	"github.com/kafkafence/persistence/flow/internal/stats"
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -29,7 +30,11 @@ type scheduler struct {
 	startWorker func() // runs driver.work in another goroutine
 	revoked     <-chan struct{}
 	waits       *limits.Waits
-	outputBytes atomic.Int64 // size of the uncommitted outputs
+	outputBytes atomic.Int64    // size of the uncommitted outputs
+	outputs     *budget.Account // limits outputBytes
+	// reserved is the part of outputs that is charged in advance: as much as the events take. So the budget stops polling before
+	// it stops lanes, which would leave gaps in the finished prefix and make transactions small.
+	reserved atomic.Int64
 
 	mu              sync.Mutex
 	waiting         []*lane // the lanes that have jobs and no worker, in the order of their turns
@@ -106,14 +111,16 @@ func (s *scheduler) reserveStart() bool {
 // nextTurn returns the index of the first waiting lane that can run, or -1, and publishes why lanes are held back. The
 // caller holds mu.
 //
-// No lane runs while the uncommitted outputs are at limits.MaxBufferedBytes. The first unfinished job is exempt, because later
+// No lane runs while the uncommitted outputs are at their limit. The first unfinished job is exempt, because later
 // outputs cannot be committed without it. After a revocation, jobs are only abandoned.
 func (s *scheduler) nextTurn() int {
+	bytes, reserved := int(s.outputBytes.Load()), int(s.reserved.Load())
+	full := s.outputs.Full(max(bytes, reserved)) && bytes > reserved || bytes >= limits.MaxBufferedBytes
 	switch {
 	case len(s.waiting) == 0:
 		s.waits.Step.Store(nil)
 		return -1
-	case s.outputBytes.Load() < limits.MaxBufferedBytes || wait.IsClosed(s.revoked):
+	case !full || wait.IsClosed(s.revoked):
 		s.waits.Step.Store(nil)
 		return 0
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"sync/atomic"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
@@ -41,7 +40,6 @@ type Transformer struct {
 	spec      Spec
 	slots     *limits.Slots
 	pool      pool
-	load      atomic.Int64 // see limits.LoadShare
 	stats     stats.Registry
 	links     *link.Outputs // nil without Transform.Links
 	machine   call.MachineClock
@@ -110,8 +108,7 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	for range t.spec.Workers {
 		d.lanes = append(d.lanes, new(lane))
 	}
-	d.load.Member = &t.load
-	defer d.load.Set(0)
+	d.load = p.OpenAccount()
 	work, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	defer t.stats.AddPartition(d.addStats)()
@@ -127,7 +124,7 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 		defer running.Done()
 		d.work(work)
 	}}
-	d.scheduler = scheduler{revoked: p.Revoked(), waits: &d.waits, startWorker: func() {
+	d.scheduler = scheduler{revoked: p.Revoked(), waits: &d.waits, outputs: p.OpenAccount(), startWorker: func() {
 		running.Add(1)
 		t.pool.start(worker)
 	}}

@@ -1,0 +1,146 @@
+package blackbox
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/budget"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+)
+
+// startBudgetStep runs a transform or a flow, which passes each event to each and emits its results.
+func startBudgetStep(w wideCluster, name, input string, isFlow bool, each func(context.Context, *kgo.Record) ([]*kgo.Record, error), opts ...persistence.Option) (stop func()) {
+	transform, err := flow.NewTransform(flow.Transform{Each: each, Workers: 4})
+	require.NoError(w, err)
+	run, state := transform.Run, []persistence.Option{persistence.Stateless()}
+	if isFlow {
+		f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Workers: 4, Fold: func(ctx context.Context, k *flow.Key[int], e *kgo.Record) error {
+			outputs, err := each(ctx, e)
+			k.Emit(outputs...)
+			return err
+		}})
+		require.NoError(w, err)
+		run, state = f.Run, []persistence.Option{persistence.SnapshotTopic(name + "-state"), persistence.CreateSnapshotTopic(1, nil)}
+	}
+	m, err := persistence.New(append(append(state, opts...), persistence.TransactionalIDPrefix(name), persistence.Logger(slog.New(slog.DiscardHandler)),
+		persistence.Kafka(kgo.SeedBrokers(w.Brokers...), kgo.ConsumerGroup(name), kgo.ConsumeTopics(input), w.distant(), kgo.RecordPartitioner(kgo.ManualPartitioner())))...)
+	require.NoError(w, err)
+	ended := make(chan error, 1)
+	go func() { ended <- run(w.Ctx, m) }()
+	return sync.OnceFunc(func() {
+		require.NoError(w, m.Close(w.Ctx))
+		require.NoError(w, <-ended)
+	})
+}
+
+// heldBytes sums the values that kgo has fetched, each record once.
+type heldBytes struct {
+	atomic.Int64
+	seen sync.Map
+}
+
+func (h *heldBytes) OnFetchRecordBuffered(r *kgo.Record) {
+	if _, again := h.seen.LoadOrStore([2]int64{int64(r.Partition), r.Offset}, nil); !again {
+		h.Add(int64(len(r.Value)))
+	}
+}
+
+// No event finishes, so every record that was fetched is still in memory, or was discarded.
+func TestBuffersDoNotGrowWithTheBacklogThePartitionsOrTheSteps(t *testing.T) {
+	const limit, recordBytes = 4 << 20, 4 << 10
+	for _, c := range []struct{ mebibytes, partitions, steps int }{{3, 2, 2}, {30, 2, 2}, {8, 20, 2}, {4, 2, 20}} {
+		faketest.Bubble(t, func(t *testing.T) {
+			w := newWideCluster(t, 1, 2, int32(c.partitions))
+			producer := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchMaxBytes(16<<10), kgo.ProducerBatchCompression(kgo.NoCompression()))
+			value := make([]byte, recordBytes)
+			for i := range c.mebibytes << 20 / recordBytes {
+				producer.Produce(w.Ctx, &kgo.Record{Topic: w.Input, Partition: int32(i % c.partitions), Key: []byte("k"), Value: value}, nil)
+			}
+			require.NoError(t, producer.Flush(w.Ctx))
+			shared, held, release := persistence.MemoryBudget(limit), make([]heldBytes, c.steps), make(chan struct{})
+			for i := range held {
+				defer startBudgetStep(w, fmt.Sprint("step-", i), w.Input, i%2 == 0, func(context.Context, *kgo.Record) ([]*kgo.Record, error) {
+					<-release
+					return nil, nil
+				}, shared, persistence.Kafka(kgo.WithHooks(&held[i])))()
+			}
+			defer close(release)
+			time.Sleep(5 * time.Second)
+			var total int64
+			for i := range held {
+				require.Positive(t, held[i].Load())
+				total += held[i].Load()
+			}
+			t.Logf("%+v: %d KiB", c, total>>10)
+			require.Less(t, total, int64(limit*5/4), "%+v", c)
+		})
+	}
+}
+
+// A chain of steps shares a budget that is smaller than some records. One partition of one step is stuck until all others
+// have finished.
+func TestRandomChainsProgressWithAnyBudget(t *testing.T) {
+	for seed := range faketest.Seeds(12) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			faketest.Bubble(t, func(t *testing.T) { runBudgetChain(t, rand.New(rand.NewPCG(seed, 0))) })
+		})
+	}
+}
+
+func runBudgetChain(t *testing.T, random *rand.Rand) {
+	const events = 30
+	partitions, steps := 2+random.Int32N(3), 1+random.IntN(3)
+	w := newWideCluster(t, 1+random.IntN(2), 2, partitions)
+	producer := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(faketest.Pick(random, kgo.NoCompression(), kgo.SnappyCompression())), kgo.ProducerLinger(0))
+	for i := range events * partitions {
+		value := make([]byte, faketest.Pick(random, 1, 1, 1000, 10_000, 100_000))
+		value[0] = byte(i / partitions)
+		require.NoError(t, producer.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Partition: i % partitions, Key: []byte("k"), Value: value}).FirstErr())
+	}
+	shared := budget.New(faketest.Pick(random, 1, 50_000, 1<<20))
+	stuckStep, topic := random.IntN(steps), w.Input
+	stuck, release := context.WithCancel(w.Ctx)
+	var stops []func()
+	for i := range steps {
+		output := fmt.Sprint("step-", i)
+		w.CreateTopic(output, partitions, nil)
+		stops = append(stops, startBudgetStep(w, output, topic, random.IntN(2) == 0, func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
+			if i == stuckStep && e.Partition == 0 {
+				<-stuck.Done()
+			}
+			return []*kgo.Record{{Topic: output, Partition: e.Partition, Key: e.Key, Value: e.Value}}, nil
+		}, budget.Option(shared).(persistence.Option)))
+		defer stops[i]()
+		topic = output
+	}
+	defer release()
+	for p := partitions - 1; p >= 0; p-- {
+		if p == 0 {
+			release()
+		}
+		w.Eventually("the partition has all outputs", func() bool {
+			time.Sleep(time.Second)
+			return len(w.Read(topic, p)) >= events
+		})
+		for i, r := range w.Read(topic, p) {
+			require.EqualValues(t, i, r.Value[0])
+		}
+	}
+	for _, stop := range stops {
+		stop()
+	}
+	w.Eventually("the budget is free", func() bool {
+		return shared.Fetched.Used() == 0 && shared.Work.Used() == 0 && shared.Backlogs.Load() == 0 && shared.Recoveries.Load() == 0
+	})
+}
