@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/clientset"
 	"github.com/kafkafence/persistence/internal/group"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/topics"
@@ -16,7 +17,7 @@ import (
 // offlineModule returns a module that has no connection to Kafka.
 func offlineModule(cfg config, inputs ...string) *Module {
 	cfg.user.Topics = inputs
-	m := &Module{cfg: cfg, assigned: group.NewAssignments[*Partition]()}
+	m := &Module{cfg: cfg, clients: new(clientset.Set), assigned: group.NewAssignments[*Partition]()}
 	m.group = &group.Member{Client: new(kgo.Client)}
 	m.topics = topics.NewSet(m.cfg.topicsConfig(), m.group.Client, nil)
 	return m
