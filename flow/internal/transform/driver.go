@@ -84,7 +84,7 @@ func (d *driver) run(ctx context.Context, polls <-chan owned.PollResult) error {
 		if err := d.countReady(); err != nil {
 			return err
 		}
-		d.scheduler.reserved.Store(int64(d.eventMemory()))
+		d.scheduler.reserved.Store(int64(min(d.eventMemory(), maxReservedBytes)))
 		d.scheduler.resume(d.firstUnfinished())
 		if applied == nil {
 			if releaseErr != nil {

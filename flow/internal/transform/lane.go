@@ -24,6 +24,9 @@ type lane struct {
 	hasSlot   atomic.Bool // the lane's worker holds one of Transformer.slots
 }
 
+// maxReservedBytes limits scheduler.reserved, so that a single busy partition has room for the events of two full transactions.
+const maxReservedBytes = limits.MaxBufferedBytes / 3
+
 // scheduler gives a partition's lanes their turns. It starts workers on demand: while a lane can run, one worker waits
 // for a slot, and starts the next one when it claims a lane. It is safe for concurrent use.
 type scheduler struct {
