@@ -116,7 +116,7 @@ func Build(ctx context.Context, progress func(string, ...any)) error {
 
 // Options change how a JVM is started.
 type Options struct {
-	JVMArgs []string // override the defaults, such as -Xmx2g
+	JVMArgs []string // override the defaults, such as -Xmx4g
 	Env     []string // in addition to this process's environment
 }
 
@@ -130,7 +130,7 @@ func (p *Pool) Start(ctx context.Context, class string, o Options) (*Process, er
 		return nil, err
 	}
 	target := filepath.Join(dir(), "target")
-	cmd := exec.Command("java", slices.Concat([]string{"-Xms512m", "-Xmx2g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"}, o.JVMArgs,
+	cmd := exec.Command("java", slices.Concat([]string{"-Xms512m", "-Xmx4g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"}, o.JVMArgs,
 		[]string{"-cp", filepath.Join(target, "classes") + string(os.PathListSeparator) + filepath.Join(target, "lib", "*"), class, strings.Join(p.brokers, ",")})...)
 	cmd.Env = append(os.Environ(), o.Env...)
 	return StartCommand(cmd, nil)

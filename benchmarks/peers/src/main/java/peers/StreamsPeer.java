@@ -17,6 +17,8 @@ public final class StreamsPeer {
 
     private static final int MAX_STARTS = 10;
 
+    private static String lastTopology = "";
+
     private StreamsPeer() {}
 
     public static void main(String[] args) {
@@ -24,6 +26,10 @@ public final class StreamsPeer {
         Peer.listen(words -> {
             switch (words[0]) {
                 case "start" -> {
+                    if (!words[2].equals(lastTopology)) {
+                        System.gc(); // a case must not inherit a grown heap, but growing its own is part of the warm-up
+                        lastTopology = words[2];
+                    }
                     running[0] = start(args[0], words);
                     running[0].input.open();
                     Peer.respond("started");
@@ -31,7 +37,6 @@ public final class StreamsPeer {
                 case "stop" -> {
                     running[0].close();
                     running[0] = null;
-                    System.gc(); // so that the next run inherits neither garbage nor a grown heap
                     Peer.respond("stopped");
                 }
                 default -> throw Peer.unknown(words);
