@@ -19,21 +19,24 @@ const (
 	drainTime = 100 * time.Millisecond
 	// longPause is the length of a pause from which a buffer outlasts a fetch with the default kgo.FetchMaxWait.
 	longPause = 500 * time.Millisecond
+	// idleTime is how long after their last records the inputs without a backlog count as idle.
+	idleTime = 5 * time.Second
 )
 
 // bufferUsage counts inputs by the state of their buffers.
 type bufferUsage struct {
 	inputs, empty, paused int
 	backlogs              int // the brokers have more records
+	starved               int // empty despite a backlog
 	draining              int // at their share of the budget, but not paused yet
 }
 
 // pollDelay returns how long to put off a poll, in the hope that the full buffers drain. That is cheaper than a pause: a poll
 // discards what kgo has prefetched for paused inputs. The next fetch also lacks them, and takes kgo.FetchMaxWait if the other
-// inputs are idle, which a small buffer cannot bridge.
-func (u bufferUsage) pollDelay() time.Duration {
+// inputs are idle, which a small buffer cannot bridge. idle tells whether those without a backlog are.
+func (u bufferUsage) pollDelay(idle bool) time.Duration {
 	switch {
-	case u.paused+u.draining > 0 && u.empty == 0:
+	case u.paused+u.draining > 0 && u.empty == 0, u.draining > 0 && u.starved == 0 && idle:
 		return maxPollDelay
 	case u.draining > 0:
 		return drainTime
@@ -45,9 +48,17 @@ func (u bufferUsage) pollDelay() time.Duration {
 type memberBuffers struct {
 	budget *budget.Budget
 
-	mu      sync.Mutex
-	total   bufferUsage
-	changed chan struct{} // signaled when total changes; may be nil
+	mu       sync.Mutex
+	total    bufferUsage
+	changed  chan struct{} // signaled when total changes; may be nil
+	caughtUp time.Time     // when an input last received records that left it without a backlog
+}
+
+// markCaughtUp notes that an input has received its newest records.
+func (b *memberBuffers) markCaughtUp() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.caughtUp = time.Now()
 }
 
 // replace changes one input's contribution.
@@ -61,6 +72,7 @@ func (b *memberBuffers) replace(old, current bufferUsage) {
 	b.total.empty += current.empty - old.empty
 	b.total.paused += current.paused - old.paused
 	b.total.backlogs += current.backlogs - old.backlogs
+	b.total.starved += current.starved - old.starved
 	b.total.draining += current.draining - old.draining
 	b.budget.Backlogs.Add(int64(current.backlogs - old.backlogs))
 	if b.changed != nil {
@@ -79,7 +91,7 @@ func (b *memberBuffers) usage() bufferUsage {
 func (b *memberBuffers) awaitDemand(ctx context.Context) {
 	for began := time.Now(); ctx.Err() == nil; {
 		b.mu.Lock()
-		delay := b.total.pollDelay() - time.Since(began)
+		delay := b.total.pollDelay(began.Sub(b.caughtUp) >= idleTime) - time.Since(began)
 		if delay <= 0 {
 			b.mu.Unlock()
 			return

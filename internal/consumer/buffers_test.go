@@ -93,9 +93,9 @@ func TestASlowInputDelaysThePollerOnlyOnce(t *testing.T) {
 		member := memberBuffers{budget: budget.New(1 << 20)}
 		in := activeInputs(t, &member, 2)[0]
 		fetchMebibytes(in, 1)
-		require.Equal(t, drainTime, member.usage().pollDelay())
+		require.Equal(t, drainTime, member.usage().pollDelay(false))
 		in.pauseIfDraining()
-		require.Zero(t, member.usage().pollDelay())
+		require.Zero(t, member.usage().pollDelay(false))
 		time.Sleep(longPause)
 		_, _ = in.take()
 		fetchMebibytes(in, 1)
@@ -106,7 +106,7 @@ func TestASlowInputDelaysThePollerOnlyOnce(t *testing.T) {
 func TestFetchSize(t *testing.T) {
 	const memory, response = 32 << 20, 50 << 20
 	sizes := func(inputs int, expansion float64, batchBytes, responseBytes int) [2]int {
-		partition, all := fetchLimits{inputs, memory / inputs, memory, responseBytes}.sizes(expansion, batchBytes)
+		partition, all := fetchLimits{inputs, memory / inputs, memory, responseBytes, 1}.sizes(expansion, batchBytes)
 		return [2]int{partition, all}
 	}
 	require.Equal(t, [2]int{1 << 20, 6 << 20}, sizes(1, 0, 0, response), "nothing was fetched yet")
@@ -117,6 +117,9 @@ func TestFetchSize(t *testing.T) {
 	require.Equal(t, [2]int{1 << 20, 8 << 20}, sizes(256, 4, 1_000_000, response), "large batches take turns")
 	require.Equal(t, [2]int{2 << 20, 3 << 20}, sizes(1, 1, 0, 4<<20))
 	require.Equal(t, [2]int{1000, 1000}, sizes(1, 1, 0, 1000))
+
+	partition, _ := fetchLimits{1, memory, memory, response, 1 << 20}.sizes(128, 0)
+	require.Equal(t, 1<<20, partition, "one partition's backlog must satisfy kgo.FetchMinBytes")
 }
 
 func TestAFewRecordsDoNotPinALargeResponse(t *testing.T) {

@@ -31,6 +31,7 @@ type fetchLimits struct {
 	inputs                    int // how many are expected to return records; positive
 	inputMemory, moduleMemory int // see budget.Budget.FetchShare
 	responseBytes             int // kgo.FetchMaxBytes
+	minBytes                  int // kgo.FetchMinBytes; a smaller fetch would take kgo.FetchMaxWait despite a backlog
 }
 
 // sizes returns the bytes to request for each partition and from each broker. expansion is the memory that a fetched byte
@@ -45,7 +46,7 @@ func (l fetchLimits) sizes(expansion float64, batchBytes int) (partition, respon
 	if expansion > 0 {
 		most = max(most, min(maxFetchBytes, l.responseBytes/2/l.inputs))
 	}
-	least := min(max(batchBytes+batchBytes/8, minFetchBytes), defaultFetchBytes)
+	least := max(min(batchBytes+batchBytes/8, defaultFetchBytes), minFetchBytes, l.minBytes)
 	partition = min(max(onWire(min(l.inputMemory, maxFetchMemory)), least), most, l.responseBytes)
 	response = max(onWire(l.moduleMemory), partition)
 	if partition > least { // the partitions' sizes keep the budget, so leave room for those without a backlog

@@ -160,7 +160,7 @@ func (in *InputPartition) reportUsageLocked() {
 	if !in.mu.closed && !in.mu.end.reached {
 		usage = bufferUsage{inputs: 1, empty: 1 - min(in.mu.records, 1), paused: min(in.mu.pausedAt, 1)}
 		if in.mu.hasBacklog {
-			usage.backlogs = 1
+			usage.backlogs, usage.starved = 1, usage.empty
 		}
 		if in.mu.draining {
 			usage.draining = 1
@@ -217,6 +217,9 @@ func (in *InputPartition) deliver(f kgo.FetchTopicPartition, pollBytes int) {
 		records, last := in.cutLocked(records)
 		batch, gaps := offsets.FilterControlRecords(records, &in.mu.nextOffset)
 		in.mu.hasBacklog = in.mu.nextOffset < f.LastStableOffset
+		if !in.mu.hasBacklog && in.mu.member != nil {
+			in.mu.member.markCaughtUp()
+		}
 		if len(gaps) > 0 {
 			in.Offsets.AddGaps(gaps)
 		}

@@ -39,6 +39,7 @@ type Poller struct {
 
 	buffers     memberBuffers
 	sizer       fetchSizer
+	minBytes    int32       // the client's kgo.FetchMinBytes
 	foreignPoll atomic.Bool // set once the application has polled Client
 
 	mu                  sync.Mutex
@@ -62,6 +63,7 @@ func (p *Poller) Start(ins *Inputs) {
 // Run polls until ctx ends or the client is closed.
 func (p *Poller) Run(ctx context.Context) {
 	p.buffers.budget = p.Budget
+	p.minBytes, _ = p.Client.OptValue(kgo.FetchMinBytes).(int32)
 	ctx = context.WithValue(ctx, pollerKey{}, p)
 	for ctx.Err() == nil && p.Client.Context().Err() == nil { // polling a closed client would spin
 		pollCtx, cancel := context.WithCancel(ctx)
@@ -96,7 +98,7 @@ func (p *Poller) Run(ctx context.Context) {
 func (p *Poller) resizeFetches() {
 	if p.FetchMaxBytes > 0 {
 		usage := p.buffers.usage()
-		limits := fetchLimits{inputs: cmp.Or(usage.backlogs, usage.inputs, 1), responseBytes: p.FetchMaxBytes}
+		limits := fetchLimits{inputs: cmp.Or(usage.backlogs, usage.inputs, 1), responseBytes: p.FetchMaxBytes, minBytes: int(p.minBytes)}
 		limits.inputMemory, limits.moduleMemory = p.Budget.FetchShare(usage.inputs, usage.backlogs)
 		p.sizer.resize(p.Client, limits)
 	}

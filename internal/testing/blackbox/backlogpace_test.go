@@ -1,0 +1,87 @@
+package blackbox
+
+import (
+	"context"
+	"log/slog"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/budget"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+)
+
+// backlogRun has a backlog in partition 0. Partition 1 is on the same broker.
+type backlogRun struct {
+	perBatch time.Duration // the time that the handler takes
+	budget   int
+	trickle  bool // partition 1 gets records too
+}
+
+// run returns the time that each batch of the backlog took, and the longest wait of a record of partition 1.
+func (c backlogRun) run(t *testing.T) (perBatch, latency time.Duration) {
+	const batches = 100
+	faketest.Bubble(t, func(t *testing.T) {
+		w := newWideCluster(t, 1, 2, 2)
+		producer := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(0))
+		for range batches {
+			require.NoError(t, producer.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Value: make([]byte, 32<<10)}).FirstErr())
+		}
+		m, err := persistence.New(persistence.Stateless(), persistence.TransactionalIDPrefix("g"), persistence.Logger(slog.New(slog.DiscardHandler)),
+			budget.Option(budget.New(c.budget)).(persistence.Option),
+			persistence.Kafka(kgo.SeedBrokers(w.Brokers...), kgo.Dialer(w.Dial), kgo.ConsumerGroup("g"), kgo.ConsumeTopics(w.Input)))
+		require.NoError(t, err)
+		var handled atomic.Int32
+		var began time.Time
+		ended := make(chan error, 1)
+		go func() {
+			ended <- m.Run(w.Ctx, func(ctx context.Context, p *persistence.Partition) error {
+				for {
+					records, err := p.Poll(ctx)
+					if err != nil {
+						return err
+					}
+					for _, r := range records {
+						if r.Partition == 1 {
+							latency = max(latency, time.Since(r.Timestamp))
+							continue
+						}
+						if r.Offset == 0 {
+							began = time.Now()
+						}
+						time.Sleep(c.perBatch)
+						perBatch = time.Since(began) / time.Duration(handled.Add(1))
+					}
+				}
+			})
+		}()
+		for handled.Load() < batches && w.Ctx.Err() == nil {
+			if time.Sleep(170 * time.Millisecond); c.trickle && handled.Load() > 10 {
+				producer.Produce(w.Ctx, &kgo.Record{Topic: w.Input, Partition: 1}, nil)
+			}
+		}
+		require.NoError(t, m.Close(w.Ctx))
+		require.NoError(t, <-ended)
+	})
+	return perBatch, latency
+}
+
+// A fetch that lacks the paused partition would take kgo.FetchMaxWait, which is longer than these buffers last.
+func TestAnIdlePartitionDoesNotSlowABacklogWithASmallBudget(t *testing.T) {
+	for _, c := range []backlogRun{{perBatch: 110 * time.Millisecond, budget: 256 << 10}, {perBatch: 40 * time.Millisecond, budget: 1 << 20}} {
+		perBatch, _ := c.run(t)
+		require.Less(t, perBatch, c.perBatch*4/3, "%+v", c)
+	}
+}
+
+// The budget leaves room for both partitions in a response, because kfake, unlike Kafka, does not let them take turns.
+func TestABacklogDelaysAnotherPartitionByAtMostTwoPolls(t *testing.T) {
+	for _, millis := range []time.Duration{20, 40, 80, 400} {
+		_, latency := backlogRun{perBatch: millis * time.Millisecond, budget: 1 << 20, trickle: true}.run(t)
+		require.LessOrEqual(t, latency, 501*time.Millisecond) // timestamps are rounded down
+	}
+}
