@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/commit"
 	"github.com/kafkafence/persistence/internal/consumer"
 	"github.com/kafkafence/persistence/internal/errdefs"
@@ -59,7 +60,7 @@ func withTracker(t *testing.T, test func(f *fixture)) {
 		},
 	})
 	defer own.Terminate(errdefs.ErrClosed)
-	poller := &consumer.Poller{Client: client, Log: own.Log, Fail: own.Fail,
+	poller := &consumer.Poller{Client: client, Budget: budget.New(budget.MinBytes), Log: own.Log, Fail: own.Fail,
 		Find: func(int32) (*consumer.Inputs, error) { return own.Inputs, nil },
 		All:  func() []*consumer.Inputs { return []*consumer.Inputs{own.Inputs} },
 	}

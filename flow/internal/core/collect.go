@@ -30,6 +30,7 @@ func (c *Core) Flush() { c.flushUntil = c.inbox.lastPosition() }
 // Collect returns the next transaction, for Committed. It has the changes that are due and may commit. If there are none,
 // it only moves the offset. No other transaction may be in flight. An error ends the flow.
 func (c *Core) Collect(now time.Time) (*Transaction, error) {
+	c.buffer.checkFlushThreshold() // a rollback may have undone the last flush, and then no commit follows
 	releasing := !c.releaseBy.IsZero()
 	if releasing {
 		c.Flush()
