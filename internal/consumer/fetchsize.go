@@ -46,7 +46,7 @@ func (l fetchLimits) sizes(expansion float64, batchBytes int) (partition, respon
 	if expansion > 0 {
 		most = max(most, min(maxFetchBytes, l.responseBytes/2/l.inputs))
 	}
-	least := max(min(batchBytes+batchBytes/8, defaultFetchBytes), minFetchBytes, l.minBytes)
+	least := max(min(batchBytes+batchBytes/8, defaultFetchBytes), min(minFetchBytes, onWire(minFetchBytes*assumedExpansion)), l.minBytes, 1)
 	partition = min(max(onWire(min(l.inputMemory, maxFetchMemory)), least), most, l.responseBytes)
 	response = max(onWire(l.moduleMemory), partition)
 	if partition > least { // the partitions' sizes keep the budget, so leave room for those without a backlog
@@ -65,11 +65,12 @@ type fetchSizer struct {
 	largestBatch        atomic.Int64 // on the wire, since the last sample
 	unpolledWire        atomic.Int64 // bytes on the wire since the last poll
 	partition, response atomic.Int32 // the sizes that resize has set
+	minBytes            atomic.Int32 // see fetchLimits
 
-	// A raised size is a prediction, which fails when the records change. So decoding stops once the records that
+	// A size is a prediction, which fails if the records compress better. So decoding stops once the records that
 	// wait for a poll exceed limit, and the rest is fetched again with a corrected size.
 	unpolled atomic.Int64 // memory of the records that were decoded since the last poll
-	limit    atomic.Int64 // 0 until the size has been raised
+	limit    atomic.Int64 // 0 if the user has chosen the size
 
 	expansion   float64 // see fetchLimits.sizes; rises at once and falls slowly, because partitions differ
 	batchBytes  int     // the size of a large batch; rises and falls in the same way
@@ -89,7 +90,9 @@ func (p *Poller) OnFetchBatchRead(_ kgo.BrokerMetadata, _ string, _ int32, m kgo
 	p.sizer.decoded.Add(memory)
 	if p.sizer.unpolled.Add(memory); p.sizer.overLimit() {
 		// kgo sends its next fetch during the poll, before the Poller can resize it.
-		p.Client.UpdateFetchMaxBytes(p.sizer.response.Load(), min(defaultFetchBytes, p.sizer.partition.Load()))
+		fitting := max(p.sizer.unpolledWire.Load()/2, 2*int64(p.sizer.minBytes.Load()), 1)
+		response := int32(min(fitting, int64(p.sizer.response.Load())))
+		p.Client.UpdateFetchMaxBytes(response, min(defaultFetchBytes, p.sizer.partition.Load(), response))
 	}
 }
 
@@ -129,12 +132,12 @@ func (s *fetchSizer) resize(cl *kgo.Client, limits fetchLimits) {
 	}
 	partition, response := limits.sizes(s.expansion, max(s.batchBytes, int(s.largestBatch.Load())))
 	s.inputMemory = limits.inputMemory
+	s.minBytes.Store(int32(limits.minBytes))
 	s.partition.Store(int32(partition))
 	s.response.Store(int32(response))
-	if s.largest = max(s.largest, partition); s.largest > defaultFetchBytes {
-		expected := int64(float64(limits.inputs) * float64(partition) * s.expansion)
-		s.limit.Store(2 * max(expected, maxFetchMemory))
-	}
+	s.largest = max(s.largest, partition)
+	expected := float64(limits.inputs) * float64(partition) * cmp.Or(s.expansion, assumedExpansion)
+	s.limit.Store(2 * max(int64(expected), int64(min(limits.moduleMemory, maxFetchMemory))))
 	cl.UpdateFetchMaxBytes(int32(response), int32(partition))
 }
 

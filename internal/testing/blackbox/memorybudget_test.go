@@ -59,10 +59,14 @@ func (h *heldBytes) OnFetchRecordBuffered(r *kgo.Record) {
 // No event finishes, so every record that was fetched is still in memory, or was discarded.
 func TestBuffersDoNotGrowWithTheBacklogThePartitionsOrTheSteps(t *testing.T) {
 	const limit, recordBytes = 4 << 20, 4 << 10
-	for _, c := range []struct{ mebibytes, partitions, steps int }{{3, 2, 2}, {30, 2, 2}, {8, 20, 2}, {4, 2, 20}} {
+	none := kgo.NoCompression()
+	for _, c := range []struct {
+		mebibytes, partitions, steps int
+		compression                  kgo.CompressionCodec
+	}{{3, 2, 2, none}, {30, 2, 2, none}, {8, 20, 2, none}, {4, 2, 20, none}, {30, 8, 1, kgo.GzipCompression()}} {
 		faketest.Bubble(t, func(t *testing.T) {
 			w := newWideCluster(t, 1, 2, int32(c.partitions))
-			producer := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchMaxBytes(16<<10), kgo.ProducerBatchCompression(kgo.NoCompression()))
+			producer := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchMaxBytes(16<<10), kgo.ProducerBatchCompression(c.compression))
 			value := make([]byte, recordBytes)
 			for i := range c.mebibytes << 20 / recordBytes {
 				producer.Produce(w.Ctx, &kgo.Record{Topic: w.Input, Partition: int32(i % c.partitions), Key: []byte("k"), Value: value}, nil)
