@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
@@ -154,4 +156,20 @@ func TestTheMethodsOfAnAggregateApplyBetweenAllEvents(t *testing.T) {
 		require.NoError(s, aggregateSeries(s, stream.Config{}, 8, func(n int) int { return 8 - n }, window.Tumbling(time.Hour, 0), keepLowest, stream.StateCodec(codec)))
 		require.Equal(s, []string{`[1,2,3]`}, s.outputs())
 	})
+}
+
+func TestAnEventThatCountsInALaterWindowIsReported(t *testing.T) {
+	for behind, reports := range map[time.Duration]int{time.Second: 0, 10 * time.Second: 1} {
+		atSite(t, 1, func(s *site) {
+			job := stream.NewJob("j", stream.Config{Bounded: true})
+			in := stream.By(stream.From(job, "visits", stream.Source[int]{}), func(n int) int { return n })
+			stream.Count("n", in, window.Tumbling(time.Minute, 0)).To("out", nil, nil)
+			newest := s.epoch.Truncate(time.Minute).Add(65 * time.Second)
+			for _, at := range []time.Time{newest, newest.Add(-behind), newest.Add(-behind)} {
+				require.NoError(s, s.Client().ProduceSync(s.Ctx, &kgo.Record{Topic: "visits", Value: []byte("1"), Timestamp: at}).FirstErr())
+			}
+			require.NoError(s, s.start(job).wait())
+			require.Equal(s, reports, strings.Count(s.logged(), "counts in a later window"))
+		})
+	}
 }

@@ -160,6 +160,7 @@ func linker(s untyped, keyOf func(event) ([]byte, error)) func(*step, string, bo
 				if err != nil {
 					return fmt.Errorf("stream: encoding a %T for step %q: %w", e.Value, to.Name, err)
 				}
+				to.reportShift(c.linkTime.UnixMilli(), c.shift)
 				if c.shift != 0 && to.leadsToJoin {
 					record.Headers = append(slices.Clip(record.Headers), kgo.RecordHeader{Key: format.StreamShift, Value: strconv.AppendInt(nil, c.shift, 10)})
 				}

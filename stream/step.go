@@ -1,10 +1,12 @@
 package stream
 
 import (
+	"log/slog"
 	"maps"
 	"reflect"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -47,6 +49,8 @@ type step struct {
 
 	// build returns a new flow. layout is Step, apart from the changes of Job.withStoredLayout.
 	build func(layout Step) (program, error)
+
+	shiftLog atomic.Pointer[slog.Logger] // for reportShift; nil once that has logged
 }
 
 // sourcePrefix starts the name of a source's step.

@@ -114,7 +114,8 @@ func (s *step) aggregateWindows(u *usage, readers map[string]reader, windows win
 			return program{}, fmt.Errorf("windows %v: the grace period must be 0, because the source decides which events are late; set Source.Grace", windows)
 		}
 		fold := spec.Fold
-		foldRecords(s, &spec, s.readEvents(readers, func(ctx context.Context, k stepKey, record *kgo.Record, e event, _ arrival) error {
+		foldRecords(s, &spec, s.readEvents(readers, func(ctx context.Context, k stepKey, record *kgo.Record, e event, a arrival) error {
+			s.reportShift(a.own, a.shift)
 			if s.Kind == kindAggregate {
 				r := &eventRecord{ctx, *record, e}
 				r.record.Context, record = r, &r.record
