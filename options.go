@@ -151,7 +151,7 @@ func MaxBytesPerTransaction(n int) Option {
 // The default, which 0 selects, is 256 MiB, or a quarter of GOMEMLIMIT or of the container's memory limit if that is less. The
 // minimum is 1 MiB. A smaller budget means smaller fetches and transactions, and never stops a partition.
 //
-// The limit is soft: each input partition can always hold about two record batches, or two fetches if
+// The limit is soft: each input partition can always hold a few record batches, or as many fetches if
 // kgo.FetchMaxPartitionBytes or kgo.FetchMinBytes is set. It does not cover the state, garbage, or the records that the
 // program has polled; see [MaxOutstandingRecords].
 func MemoryBudget(bytes int) Option {
