@@ -76,7 +76,7 @@ func (w workload) run(ctx context.Context, env bench.Env) (err error) {
 			err = errors.Join(err, in.Close())
 		}
 	}()
-	c := contest.Contest{Name: w.name, Unit: "events/s", TrialEvents: w.trialEvents, Prepare: func(ctx context.Context, events int) error {
+	c := contest.Contest{Name: w.name, Unit: "events/s", TrialEvents: w.trialEvents, Interleaved: true, Prepare: func(ctx context.Context, events int) error {
 		if inputs[events] != nil {
 			return nil
 		}

@@ -34,7 +34,7 @@ func (in *input) measure(ctx context.Context, c contestant) (sample contest.Samp
 	isJob := in.want.states == digest{}
 	outputs, want := c.outputs(in.want)
 	err = c.serve(ctx, spec, func(ctx context.Context, p *peer.Process) (err error) {
-		sample, err = contest.Measure(p.Pid(), in.events, func() error {
+		sample, err = contest.Measure(ctx, p.Pid(), in.events, func() error {
 			if isJob { // its input's offsets say nothing about its later steps
 				if err := awaitRows(ctx, t.Client, spec.Output(), outputs, want); err != nil {
 					return err

@@ -20,7 +20,7 @@ func measureFold(ctx context.Context, c *session) error {
 	}); err != nil {
 		return err
 	}
-	folds := contest.Contest{Name: c.name, Unit: "events/s", TrialEvents: 250_000}
+	folds := contest.Contest{Name: c.name, Unit: "events/s", TrialEvents: 250_000, Interleaved: true}
 	for _, name := range c.contestants {
 		folds.Contestants = append(folds.Contestants, contest.Contestant{Name: name, WarmsUp: true, Run: c.services[name].fold})
 	}
@@ -51,7 +51,7 @@ func (s *service) fold(ctx context.Context, events int) (round contest.Sample, e
 	if err := flush(ctx, producer); err != nil {
 		return round, err
 	}
-	return contest.Measure(s.members[0].pid(), events, func() error {
+	return contest.Measure(ctx, s.members[0].pid(), events, func() error {
 		if err := producer.EndTransaction(ctx, kgo.TryCommit); err != nil {
 			return fmt.Errorf("committing the events: %w", err)
 		}

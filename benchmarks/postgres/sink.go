@@ -40,7 +40,7 @@ func (r run) measureSink(ctx context.Context, events int) (sample contest.Sample
 	}
 	if err := r.while(ctx, func(ctx context.Context, p *peer.Process) (err error) {
 		if _, err = p.ReadLine(ctx); err == nil {
-			sample, err = contest.Measure(p.Pid(), orders.records, func() error { return r.awaitTotals(ctx, p) })
+			sample, err = contest.Measure(ctx, p.Pid(), orders.records, func() error { return r.awaitTotals(ctx, p) })
 		}
 		return err
 	}); err != nil {

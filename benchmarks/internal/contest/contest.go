@@ -1,9 +1,8 @@
 // Package contest runs the rounds of every throughput case.
 //
 // Each contestant first processes a trial input, repeatedly if it has to warm up. Its rate there decides how many events
-// it gets in a round, so that a round takes each contestant about ten seconds. The contestants then take turns, and their
-// order is reversed from round to round. A ratio compares runs that followed each other, so that drift in the machine's
-// speed affects both alike.
+// it gets in a round, so that a round takes each contestant about ten seconds. The contestants then take turns, so that drift in
+// the machine's speed affects all alike: each second if the contest is interleaved, and otherwise after each run.
 package contest
 
 import (
@@ -11,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/bench"
@@ -36,6 +36,8 @@ type Contest struct {
 	Name, Unit  string
 	TrialEvents int          // at scale 1; enough for two or three seconds
 	Contestants []Contestant // the first is this library
+	// Interleaved runs the contestants of a round concurrently, and lets one of their processes run at a time.
+	Interleaved bool
 	// Prepare, if set, is called before the first run of each size, and perhaps again.
 	Prepare func(ctx context.Context, events int) error
 }
@@ -43,10 +45,9 @@ type Contest struct {
 // entrant is a contestant with its measurements.
 type entrant struct {
 	Contestant
-	events   int // in a round
-	enlarged bool
-	warmUp   *result.WarmUp
-	rounds   []Sample
+	events int // in a round
+	warmUp *result.WarmUp
+	rounds []Sample
 }
 
 // session is one run of a contest.
@@ -55,6 +56,7 @@ type session struct {
 	env       bench.Env
 	roundTime time.Duration
 	entrants  []*entrant
+	enlarged  bool // a round was repeated
 }
 
 // Run measures the contestants that env selects. For each peer it writes three comparisons: NAME, NAME-cpu and NAME-memory.
@@ -74,10 +76,8 @@ func (c Contest) Run(ctx context.Context, env bench.Env) error {
 	var last time.Duration
 	for round := 0; round < env.Rounds && anotherRound(round, last, time.Now(), env.Deadline); round++ {
 		began := time.Now()
-		for _, e := range order {
-			if err := s.takeTurn(ctx, e); err != nil {
-				return err
-			}
+		if err := s.runRound(ctx, order); err != nil {
+			return err
 		}
 		slices.Reverse(order)
 		last = time.Since(began)
@@ -131,21 +131,40 @@ func (s *session) try(ctx context.Context, e *entrant) (best Sample, err error) 
 	}
 }
 
-// takeTurn adds a round to a contestant's measurements. The first that is too short is repeated with more events.
-func (s *session) takeTurn(ctx context.Context, e *entrant) error {
-	sample, err := s.run(ctx, e, fmt.Sprint("round ", len(e.rounds)+1), e.events)
+// runRound adds a round to the contestants' measurements. The first that is too short is repeated with more events.
+func (s *session) runRound(ctx context.Context, order []*entrant) (err error) {
+	samples := make([]Sample, len(order))
+	run := func(ctx context.Context, i int) (err error) {
+		samples[i], err = s.run(ctx, order[i], fmt.Sprint("round ", len(order[i].rounds)+1), order[i].events)
+		return err
+	}
+	if s.Interleaved {
+		err = interleave(ctx, len(order), syscall.Kill, run)
+	} else {
+		for i := 0; i < len(order) && err == nil; i++ {
+			err = run(ctx, i)
+		}
+	}
 	if err != nil {
 		return err
 	}
-	if s.env.Events > 0 || e.enlarged || !tooShort(sample.Took, s.roundTime) {
-		e.rounds = append(e.rounds, sample)
+	isShort := func(sample Sample) bool { return tooShort(sample.Took, s.roundTime) }
+	if s.env.Events > 0 || s.enlarged || !slices.ContainsFunc(samples, isShort) {
+		for i, e := range order {
+			e.rounds = append(e.rounds, samples[i])
+		}
 		return nil
 	}
-	e.events, e.enlarged = eventsFor(sample, s.roundTime), true
-	if err := s.prepare(ctx, e.events); err != nil {
-		return err
+	s.enlarged = true
+	for i, e := range order {
+		if isShort(samples[i]) {
+			e.events = eventsFor(samples[i], s.roundTime)
+			if err := s.prepare(ctx, e.events); err != nil {
+				return err
+			}
+		}
 	}
-	return s.takeTurn(ctx, e)
+	return s.runRound(ctx, order)
 }
 
 func (s *session) prepare(ctx context.Context, events int) error {
@@ -156,12 +175,11 @@ func (s *session) prepare(ctx context.Context, events int) error {
 }
 
 func (s *session) run(ctx context.Context, e *entrant, stage string, events int) (Sample, error) {
-	began := time.Now()
 	sample, err := e.Run(ctx, events)
 	if err != nil {
 		return sample, fmt.Errorf("%s, %s: %w", e.Name, stage, err)
 	}
-	s.env.Progress("%s: %-7s %-16.16s %v; %.1f s to set up and check", s.Name, stage, e.Name, sample, (time.Since(began) - sample.Took).Seconds())
+	s.env.Progress("%s: %-7s %-16.16s %v", s.Name, stage, e.Name, sample)
 	return sample, nil
 }
 

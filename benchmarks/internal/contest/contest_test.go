@@ -100,7 +100,7 @@ func TestAFailedRunFailsTheContest(t *testing.T) {
 
 func TestPeakMemoryCoversOnlyTheRun(t *testing.T) {
 	peak := func(size int) int64 {
-		s, err := Measure(os.Getpid(), 1, func() error {
+		s, err := Measure(t.Context(), os.Getpid(), 1, func() error {
 			runtime.KeepAlive(bytes.Repeat([]byte{1}, size))
 			debug.FreeOSMemory()
 			return nil

@@ -1,6 +1,7 @@
 package contest
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"runtime"
@@ -37,17 +38,17 @@ func Quiesce(events int) {
 	}
 }
 
-// Measure measures a process until wait returns. The process must still be running then.
-func Measure(pid, events int, wait func() error) (Sample, error) {
-	began := time.Now()
+// Measure measures a process until wait returns. The process must still be running then. ctx is that of Contestant.Run.
+func Measure(ctx context.Context, pid, events int, wait func() error) (Sample, error) {
+	defer awaitOthers(ctx)
 	before, err := cpuTime(pid)
 	if err = errors.Join(err, child.ResetPeakMemory(pid)); err != nil {
 		return Sample{}, err
 	}
-	if err := wait(); err != nil {
+	took, err := clock(ctx, pid, wait)
+	if err != nil {
 		return Sample{}, err
 	}
-	took := time.Since(began)
 	after, cpuErr := cpuTime(pid)
 	peak, err := child.PeakMemoryWithoutFiles(pid)
 	const tick = 10 * time.Millisecond // of the CPU clock, which a tiny run may not advance

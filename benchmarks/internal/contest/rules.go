@@ -35,7 +35,7 @@ func shareSizes(sizes []int) []int {
 }
 
 // tooShort reports whether a run ended so early that it does not count as a round.
-func tooShort(took, round time.Duration) bool { return took < round*3/4 }
+func tooShort(took, round time.Duration) bool { return took < round*2/3 }
 
 // anotherRound reports whether a round that takes as long as the last one would be half over at the deadline. The first two
 // always run, because their opposite orders cancel a steady drift.

@@ -38,6 +38,7 @@ final class StreamsApplication implements AutoCloseable {
         Peer.TUNED_CONSUMER.forEach((name, value) -> p.put(StreamsConfig.consumerPrefix(name), value));
         Peer.tunedProducer(partitions).forEach((name, value) -> p.put(StreamsConfig.producerPrefix(name), value));
         p.put(StreamsConfig.producerPrefix("linger.ms"), 5); // fuller batches, and a commit does not wait for it
+        p.put(StreamsConfig.producerPrefix("transaction.timeout.ms"), 40_000); // the process is suspended while its peers run
         // A fetch that waits at the end of a restored partition delays the requests for the other partitions.
         p.put(StreamsConfig.restoreConsumerPrefix("fetch.max.wait.ms"), 10);
         p.put(StreamsConfig.BUFFERED_RECORDS_PER_PARTITION_CONFIG, 80_000 / Math.max(partitions, 4));
