@@ -3,6 +3,7 @@ package postgres_test
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"log"
 	"os"
@@ -10,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"syscall"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -62,6 +64,29 @@ func applyOrders(ctx context.Context, tx *postgres.Tx, orders []*kgo.Record) err
 		}
 		b.Queue(`INSERT INTO totals (customer, cents) VALUES ($1, $2)
 			ON CONFLICT (customer) DO UPDATE SET cents = totals.cents + EXCLUDED.cents`, string(order.Key), cents)
+	}
+	return tx.SendBatch(ctx, &b).Close()
+}
+
+// This sink stores the results of a job's stream.Count. It needs a Pool, a module that consumes the job's output, and this table:
+//
+//	CREATE TABLE sold (product text, hour timestamptz, count bigint NOT NULL, PRIMARY KEY (product, hour))
+func ExampleSink_jobOutput() {
+	_ = postgres.Sink{Name: "sold", Apply: applyCounts}
+}
+
+func applyCounts(ctx context.Context, tx *postgres.Tx, results []*kgo.Record) error {
+	var b pgx.Batch
+	for _, result := range results {
+		var sold struct { // or stream.Windowed[string, int64]
+			Key   string
+			Start time.Time
+			Value int64
+		}
+		if err := json.Unmarshal(result.Value, &sold); err != nil {
+			return err
+		}
+		b.Queue(`INSERT INTO sold (product, hour, count) VALUES ($1, $2, $3)`, sold.Key, sold.Start, sold.Value)
 	}
 	return tx.SendBatch(ctx, &b).Close()
 }
