@@ -388,15 +388,9 @@ func (p *Partition) checkOutput(r *kgo.Record) (int, error) {
 // maximum size of a snapshot.
 func (p *Partition) refusedRecords(b Batch, limit int) error {
 	e := new(RefusedError)
-	add := func(r RefusedRecord) {
-		if sizeErr, ok := errors.AsType[*topics.SizeError](r.Err); ok {
-			r.Size, r.Limit = sizeErr.Size, sizeErr.Limit
-		}
-		e.Records = append(e.Records, r)
-	}
 	for i := range b.Snapshots {
 		if _, err := p.checkSnapshot(&b.Snapshots[i], limit); err != nil {
-			add(RefusedRecord{Snapshot: i, Output: -1, Topic: p.m.cfg.snapshotTopic, Key: b.Snapshots[i].Key, Err: err})
+			e.add(RefusedRecord{Snapshot: i, Output: -1, Topic: p.m.cfg.snapshotTopic, Key: b.Snapshots[i].Key, Err: err})
 		}
 	}
 	for i, r := range b.Outputs {
@@ -405,10 +399,43 @@ func (p *Partition) refusedRecords(b Batch, limit int) error {
 			if r != nil {
 				refused.Topic, refused.Key = r.Topic, r.Key
 			}
-			add(refused)
+			e.add(refused)
 		}
 	}
 	return e
+}
+
+// checkBrokerLimits returns a *RefusedError that lists the records of a valid batch that exceed max.message.bytes.
+func (p *Partition) checkBrokerLimits(ctx context.Context, b *Batch) error {
+	var e RefusedError
+	limits, snapshotTopic := p.m.topics.BrokerLimits, p.m.cfg.snapshotTopic
+	for i := range b.Snapshots {
+		if s := &b.Snapshots[i]; topics.RecordSize(s.Key, s.Value, s.Headers) > topics.SmallRecord {
+			r := kgo.Record{Topic: snapshotTopic, Key: s.Key, Value: s.Value, Headers: s.Headers}
+			if err := limits.Check(ctx, &r, commit.MaxHeaderOverhead*len(p.m.topics.Inputs())); err != nil {
+				e.add(RefusedRecord{Snapshot: i, Output: -1, Topic: r.Topic, Key: r.Key, Err: err})
+			}
+		}
+	}
+	for i, r := range b.Outputs {
+		if topics.RecordSize(r.Key, r.Value, r.Headers) > topics.SmallRecord {
+			if err := limits.Check(ctx, r, 0); err != nil {
+				e.add(RefusedRecord{Snapshot: -1, Output: i, Topic: r.Topic, Key: r.Key, Err: err})
+			}
+		}
+	}
+	if len(e.Records) == 0 {
+		return nil
+	}
+	return &RefusedError{Records: e.Records}
+}
+
+// add appends r, with the size and the limit that its error has.
+func (e *RefusedError) add(r RefusedRecord) {
+	if sizeErr, ok := errors.AsType[*topics.SizeError](r.Err); ok {
+		r.Size, r.Limit = sizeErr.Size, sizeErr.Limit
+	}
+	e.Records = append(e.Records, r)
 }
 
 var (

@@ -219,15 +219,16 @@ func RevokeTimeout(d time.Duration) Option {
 	return option(func(c *config) { c.revokeTimeout = d })
 }
 
-// HandlerTimeout enables the detection of stuck handlers, and sets what to do about them. A handler
-// is stuck if records are waiting for Poll or Done and it has not polled, advanced or had a write in
+// HandlerTimeout sets when a handler counts as stuck, and what to do about it. By default, a stuck handler is reported
+// as a stall after 5 minutes plus [ProgressTimeout], and keeps its partition. d replaces the 5 minutes.
+//
+// A handler is stuck if records are waiting for Poll or Done and it has not polled, advanced or had a write in
 // flight for d, or if an item of its background work has been running for d (see [Partition.Watch]).
 // The same applies to each partition under [Module.Poll], except while the loop is finishing records that it
 // received earlier. It corresponds to max.poll.interval.ms,
 // which franz-go does not have.
 //
-// d must be at least 100 ms, and should exceed the slowest fold or tick. By default a stuck handler is
-// only reported as a stall (see [ProgressTimeout]), and keeps its partition until the process exits.
+// d must be at least 100 ms, and should exceed the slowest fold or tick.
 func HandlerTimeout(d time.Duration, onStuck StuckChoice) Option {
 	return option(func(c *config) { c.handlerTimeout, c.stuckChoice, c.handlerTimeoutSet = d, onStuck, true })
 }

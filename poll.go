@@ -143,7 +143,7 @@ func (p *Partition) Done(record *kgo.Record) error {
 // submitted in order, their offsets commit together with their batches, so outputs are produced exactly once even
 // without snapshots. A revocation and [Module.Close] commit what was submitted.
 //
-// Submit blocks only while the partition has 64 MiB of uncommitted batches or its share of the [MemoryBudget],
+// Submit blocks while the partition has 64 MiB of uncommitted batches or its share of the [MemoryBudget],
 // or a [LocalStore] is behind. If the
 // context of the last [Module.Poll] has ended, it waits for at most a tenth of [RevokeTimeout]. It then accepts batches
 // beyond those limits, so that the loop can stop, and the next Poll waits instead.
@@ -156,9 +156,12 @@ func (p *Partition) Done(record *kgo.Record) error {
 // owner continues from the last commit. Unless the cause is that the partition has moved, the module fails too:
 // Poll, Run, Flush and Close return a *SubmitError, and the ownership's other calls ErrNotOwned.
 //
-// A record that only the broker refuses, for example for its topic's max.message.bytes, therefore stops the module
-// after every restart too. Set kgo.ProducerBatchMaxBytesFn below each topic's limit, so that Submit itself rejects a
-// record that is too large. Or pass a doubtful batch to Apply, whose [*RefusedError] does not end the ownership.
+// Submit itself rejects a record that exceeds its topic's max.message.bytes after compression, with [ErrRecordTooLarge].
+// It requests that limit for the topic's first record over 512 bytes and before a rejection, and waits up to 2 s for it.
+// Without the DescribeConfigs ACL, only the broker checks the size.
+//
+// A record that only the broker refuses, such as one without a key for a compacted topic, stops the module after every
+// restart too. Correct the record or the topic, or pass the batch to Apply, whose [*RefusedError] does not end the ownership.
 func (m *Module) Submit(record *kgo.Record, b Batch) error {
 	if record == nil {
 		return errors.New("persistence: Submit: the record is nil")
@@ -209,6 +212,9 @@ func (p *Partition) submit(record *kgo.Record, b *Batch) error {
 func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch, through []offsets.Position) (err error) {
 	submission := commit.Submission{Through: through}
 	if _, submission.OutputBytes, err = p.checkRecords(b); err != nil {
+		return err
+	}
+	if err = p.checkBrokerLimits(event, b); err != nil {
 		return err
 	}
 	var few [2]commit.Sized // saves an allocation

@@ -52,6 +52,16 @@ func maxEncodedSize(r *kgo.Record) int {
 	return n
 }
 
+// MaxBatchSize returns an upper bound of BatchSize, without encoding the record.
+func MaxBatchSize(r *kgo.Record) int { return batchHeader + maxEncodedSize(r) }
+
+// BatchSize returns the size of a batch of only r, which a broker compares with max.message.bytes. compressor may be nil.
+func BatchSize(r kgo.Record, compressor kgo.Compressor) int {
+	b := batch{records: []*kgo.Record{&r}, size: MaxBatchSize(&r)}
+	defer b.release()
+	return len(b.encode(wire.Producer{}, compressor))
+}
+
 // batcher partitions the records of one Produce call and groups them into batches.
 type batcher struct {
 	p              *Producer

@@ -47,13 +47,14 @@ type Config struct {
 // Set holds a module's input topics and its snapshot topic. It is safe for concurrent use once
 // Preflight has returned.
 type Set struct {
-	Limits   *Limits
-	cfg      *Config
-	Reader   *kgo.Client
-	adm      *kadm.Client
-	List     wire.Lister
-	ordered  atomic.Pointer[[]*InputTopic] // the inputs; Preflight moves the primary one to the front
-	Snapshot wire.Topic                    // Preflight sets its ID
+	Limits       *Limits
+	BrokerLimits *BrokerLimits
+	cfg          *Config
+	Reader       *kgo.Client
+	adm          *kadm.Client
+	List         wire.Lister
+	ordered      atomic.Pointer[[]*InputTopic] // the inputs; Preflight moves the primary one to the front
+	Snapshot     wire.Topic                    // Preflight sets its ID
 	// TombstoneRetention is the snapshot topic's delete.retention.ms, or Kafka's default if Preflight
 	// cannot read it.
 	TombstoneRetention time.Duration
@@ -71,6 +72,7 @@ type Set struct {
 // for lookups.
 func NewSet(cfg *Config, consumer, reader *kgo.Client) *Set {
 	s := &Set{cfg: cfg, Limits: &Limits{cfg: cfg}, Reader: reader, adm: kadm.NewClient(reader), List: wire.NewLister(reader), Snapshot: wire.Topic{Name: cfg.SnapshotTopic}, TombstoneRetention: 24 * time.Hour}
+	s.BrokerLimits = &BrokerLimits{adm: s.adm, compressor: cfg.User.Compressor, requesting: make(chan struct{}, 1)}
 	var inputs []*InputTopic
 	for _, name := range cfg.User.Topics {
 		// A lister has one request in flight, so with a shared one the topics would wait for each other.

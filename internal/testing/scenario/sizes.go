@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -18,6 +19,7 @@ import (
 var sizeScenarios = []Scenario{
 	{Name: "SmallRecordsThatAreTooLargeTogetherCommitInSeveralBatches", Run: dividedBatch},
 	{Name: "AStateThatIsSmallOnceCompressedIsWritten", Run: smallOnceCompressed},
+	{Name: "SubmitRejectsExactlyTheOutputsThatExceedTheTopicsLimit", Run: submitTooLarge},
 	{Name: "AnOutputWaitsForItsTopic", Run: outputBeforeItsTopic},
 }
 
@@ -46,6 +48,23 @@ func smallOnceCompressed(w *Env) {
 	large := string(bytes.Repeat([]byte("state "), 20_000))
 	require.NoError(w, o.Write(w.Ctx, snapshot("a", large, 0), snapshot("b", "1", 0)))
 	require.Equal(w, map[string]string{"a": large, "b": "1"}, w.Values(0))
+}
+
+func submitTooLarge(w *Env) {
+	out := w.outputTopic(1, map[string]string{"max.message.bytes": "2000"})
+	w.Produce(0, "k")
+	m := w.Start(false)
+	o := m.Own()
+	event := o.Events(w, 1)[0]
+	batch := func(size int) persistence.Batch {
+		return persistence.Batch{Outputs: []*kgo.Record{{Topic: out, Value: incompressible(size)}, {Topic: out, Value: make([]byte, 10_000)}}}
+	}
+	const largest = 1930
+	require.ErrorIs(w, o.Apply(w.Ctx, batch(largest+1)), kerr.MessageTooLarge)
+	require.ErrorIs(w, m.Module.Submit(event, batch(largest+1)), persistence.ErrRecordTooLarge)
+	require.NoError(w, m.Module.Submit(event, batch(largest)))
+	require.NoError(w, m.Module.Flush(event.Context))
+	require.Len(w, w.Read(out, 0), 2)
 }
 
 func outputBeforeItsTopic(w *Env) {

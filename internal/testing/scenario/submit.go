@@ -81,6 +81,7 @@ func submitRefused(w *Env) {
 		case 1:
 			end.Await()
 		case 2:
+			n.All(kmsg.DescribeConfigs, kit.LoseRequest) // so that only the broker knows the limit
 			b.Outputs = append(b.Outputs, &kgo.Record{Topic: out, Value: incompressible(5000)})
 		}
 	})
