@@ -2,7 +2,6 @@ package main
 
 import (
 	"regexp"
-	"slices"
 	"strings"
 
 	"github.com/kafkafence/persistence/benchmarks/internal/result"
@@ -40,7 +39,7 @@ var groups = map[string][]row{
 }
 
 // summaryRows are the README's figures.
-var summaryRows = slices.Concat(rows(kafkaStreams, "local/fold", "local/disk-fold", "local/job-defaults", "local/job-running-total"), rows("", "local/submit"))
+var summaryRows = rows(kafkaStreams, "local/fold", "local/job-defaults", "local/job-running-total")
 
 // comparison returns the row's result, if the run has one.
 func (r *report) comparison(of row) (result.Compared, bool) {

@@ -18,7 +18,7 @@ type Fold struct {
 // Run runs the service until ctx is canceled.
 func (f Fold) Run(ctx context.Context, opts ...persistence.Option) error { return f.run(ctx, opts...) }
 
-// Submit runs the README's function with Submit in one goroutine until ctx is canceled, and closes the module.
+// Submit runs the embedding page's function with Submit in one goroutine until ctx is canceled, and closes the module.
 func Submit(ctx context.Context, m *persistence.Module) error {
 	return consumeInOrder(ctx, m, func(order *kgo.Record) error { return count(m, order) })
 }
