@@ -114,7 +114,8 @@ func (s Service) validate() error {
 //
 // For a job of package stream, a scenario whose fault strikes one transaction or topic has a subtest for each step. Check
 // compares the state of all steps, and the late records and dead letters too. It fails if the events never reach one
-// of the steps, and if the job is bounded.
+// of the steps, and if the job is bounded. Events that still wait for their time are not compared. A subtest waits until
+// its step has work, and is skipped with a reason if its fault cannot apply to that step.
 func Check(t *testing.T, s Service) {
 	t.Helper()
 	want, ok := expectedOutcome(t, s)

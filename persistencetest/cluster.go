@@ -413,7 +413,7 @@ const (
 // contents left by the member that stopped or crashed last, as after a restart on the same disk. It is empty if
 // there is no such member, or another one has taken its contents. To choose the store yourself, add
 // [persistence.LocalStore] after opts. In a job, each step that has a store from Config.StepOptions gets its own
-// in memory, always.
+// in memory, always. To exercise a codec, choose store.Memory(0): it has no cache, so nearly every event decodes a state.
 func (c *Cluster) Start(run Run) *Member {
 	c.env.Helper()
 	net := c.env.NewNetwork()

@@ -44,7 +44,8 @@
 // events, not on when they are processed. It runs the service twice to verify that.
 // If the service has wall-clock timers, set Service.Rest.
 //
-// Check adds events while the service runs, so it refuses a bounded job. Use [Bubble].
+// Check adds events while the service runs, so it refuses a bounded job. Check the job
+// without Bounded, or use [Bubble] and produce all events before Start.
 //
 // Events that a service emits to its own inputs interleave with the others differently
 // in each run. Its results must not depend on that order, or on those inputs' offsets.

@@ -21,7 +21,11 @@ import (
 // Results have the event's time and headers. For name, see [Fold].
 //
 // A row that comes too late for some events still applies to the later ones, unless its source has [Source.Time] or
-// [Source.Grace] and its key has had a newer row. For that comparison, the time of a deletion stays stored.
+// [Source.Grace] and its key has had a newer row. For that comparison, the time of a deletion stays stored. The row
+// applies from its partition's time on, and the step logs that.
+//
+// On a source without Grace, an event that is behind its partition is late only if its row was replaced meanwhile, or may
+// have been deleted.
 //
 // An event waits until the table's time has passed it, so a table that rarely changes needs [Source.IdleTimeout].
 func AsOf[K comparable, L, R any](name string, events Keyed[K, L], table Keyed[K, R], deleted func(R) bool) Stream[Pair[L, R]] {

@@ -31,7 +31,9 @@ import (
 //
 // A new step starts only if the newest records of each partition comply. From then on, an event that does not comply stops the
 // job before it takes effect, even with [Config.DeadLetters]. Other partitions may have emitted results without it by then.
-// Adding or removing CoPartitioned, or changing partitioner, needs a new name for the step.
+// The job must then start over under a new name, without CoPartitioned.
+//
+// Adding or removing CoPartitioned, or changing partitioner, needs a new name for the step. Joins always use internal topics.
 func CoPartitioned[K comparable, T any](in Keyed[K, T], partitioner kgo.PartitionerHasher) Keyed[K, T] {
 	return Keyed[K, T]{keyed: in.keyed.coPartitioned(partitioner)}
 }

@@ -1,9 +1,11 @@
-// Package stream builds typed jobs of several steps, whose results are exactly-once and the same in every replay.
+// Package stream builds typed jobs of several steps, with exactly-once results. Live traffic, a backlog and every replay
+// give the same results, except as described at [Source.IdleTimeout] and [AnyOrder].
 //
 // A [Job] reads topics with [From], transforms the events with [Stream.Filter], [Map], [TryMap], [FlatMap] and [Merge],
 // and writes them with [Stream.To]. A step keeps state per key: group a stream with [By] or [ByRecordKey], and pass it to
-// [Fold], [Count], [Aggregate], [Join] or [AsOf]. Each step is a flow with its own consumer group. The job creates the
-// topics between them, and runs them as one service. docs/build/jobs.md is the manual page.
+// [Fold], [Count], [Aggregate], [Join] or [AsOf]. Each step is a flow with its own consumer group, and a source is a step too.
+// The job creates the topics between the steps, and runs all steps together. docs/build/jobs.md is the guide, and
+// docs/operate/jobs.md covers running, changing and recovering a job.
 //
 // # Your functions
 //
@@ -11,12 +13,24 @@
 // failure. They must not modify an event or what it points to, because other consumers of the stream see it too. A panic
 // counts as an error.
 //
+// # Order
+//
+// Each key of a Fold, Aggregate or AsOf sees its events and timers in time order. At the same time, timers come first, and
+// then the events of steps and sources in the order in which they were merged. The results of one key keep the order in
+// which they were emitted, unless their step has AnyOrder. A step stores each event until its time has come, unless it has
+// AnyOrder, or itself reads a source without [Source.Grace].
+//
 // # Bad records
 //
 // A record that cannot be decoded, has an invalid time or makes a function fail stops the job, unless
-// [Config.DeadLetters] is set, or the error matches [persistence.ErrTransient]. An event that comes too late for a step is
-// written to the topic JOB.late; see [Source.Grace]. Both kinds of record say which steps and outputs have missed them, and
-// "fencectl redrive" passes them only to those.
+// [Config.DeadLetters] is set. Then only the steps and outputs behind the failed operation miss it. A call whose error
+// matches [persistence.ErrTransient] is retried until it succeeds.
+//
+// An event that comes too late for a step is written to the topic JOB.late, even if a filter would have dropped it; see
+// [Source.Grace]. The outputs of stateless operations still get it.
+//
+// So for each step and output that an event is routed to, it either takes effect or is in one of those two topics. Their
+// records say which steps and outputs have missed them, and "fencectl redrive" passes them only to those.
 //
 // # Testing
 //

@@ -28,8 +28,9 @@ type Sold = stream.Windowed[string, int64]
 func bestSellers() *stream.Job {
 	job := stream.NewJob("best-sellers", stream.Config{})
 	sales := stream.From(job, "sales", stream.Source[Sale]{
-		Time:  func(e stream.Event[Sale]) (time.Time, error) { return e.Value.At, nil },
-		Grace: time.Minute,
+		Time:        func(e stream.Event[Sale]) (time.Time, error) { return e.Value.At, nil },
+		Grace:       time.Minute,
+		IdleTimeout: time.Minute,
 	})
 	hours := window.Tumbling(time.Hour, 0)
 	sold := stream.Count("sold", stream.By(sales, func(s Sale) string { return s.Product }), hours)

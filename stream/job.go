@@ -33,7 +33,8 @@ type Config struct {
 	DeadLetters bool
 
 	// Bounded processes the sources up to their present end, closes all windows, and returns from Run. The end is final;
-	// see [flow.Spec.Bounded].
+	// see [flow.Spec.Bounded]. Once the run has begun, adding a To or a step behind an existing one is refused. A finished
+	// run leaves its topics and groups for you to delete.
 	Bounded bool
 
 	// Partitions is the partition count of the internal topics that the job creates. The default is the highest count
@@ -49,6 +50,7 @@ type Config struct {
 
 	// Removed names the steps that an earlier version of the job had. Their state, open windows and unprocessed events
 	// are abandoned, and their names cannot be used again. Without an entry, Run refuses a job that lacks a step.
+	// The entry is needed for one deploy. Only a source can return after its removal, and it resumes at its old offsets.
 	Removed []string
 
 	// RestoreDefinition makes Run accept existing state that the topic JOB.definition does not describe, and links and
@@ -57,7 +59,8 @@ type Config struct {
 	RestoreDefinition bool
 
 	// StepOptions returns further options for the module of one step. Use it for what modules cannot share, such as
-	// [persistence.LocalStore]. A step that gets [persistence.Kafka] options here shares no connections with the others.
+	// [persistence.LocalStore] or a kgo hook that registers metrics. A step that gets [persistence.Kafka] options here
+	// shares no connections with the others.
 	StepOptions func(step string) []persistence.Option
 }
 

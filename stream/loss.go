@@ -14,7 +14,7 @@ import (
 // This file keeps a job from continuing as if nothing had happened after a topic was lost.
 
 const (
-	seeRecovery = `see "Recovering a job" in docs/build/jobs.md`
+	seeRecovery = `see "Recovering a job" in docs/operate/jobs.md`
 	noRebuild   = "Rebuild is not available for a step with links, which keep only recent events; " + seeRecovery
 )
 

@@ -21,6 +21,9 @@ type stepOptions struct {
 // AnyOrder passes events to a step as they arrive, instead of storing each until its time has come. That is several times
 // faster. Results are then the same in every replay only if they do not depend on the order, as with a sum or a maximum.
 // A timer still fires after all events before its time, but later events can come before it.
+//
+// A step that has run in time order keeps that order if AnyOrder is added, because stored events may be waiting. AnyOrder
+// cannot be removed from a Fold with timers that itself reads a source with [Source.Grace].
 func AnyOrder() StepOption { return func(o *stepOptions) { o.anyOrder = true } }
 
 // StateCodec sets the codec of a fold's state or of an aggregate. The default is JSON, version 1.

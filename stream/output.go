@@ -44,6 +44,9 @@ func (s Stream[T]) To(topic string, codec flow.Codec[T], key func(T) []byte) {
 
 // ToWith writes the events to a topic, which must exist. A nil value that stands for a tombstone is written as one; see
 // [Source.Tombstone].
+//
+// The topic is not a link and carries no watermarks, so in a backlog its records can be hours out of time order. Keep the
+// steps that need event time in one job.
 func (s Stream[T]) ToWith(topic string, config Output[T]) {
 	o := &output{topic: topic, codec: eraseCodec(config.Codec)}
 	if config.Key != nil {

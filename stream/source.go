@@ -32,12 +32,12 @@ type Source[T any] struct {
 	// Time of its argument.
 	Time func(Event[T]) (time.Time, error)
 
-	// Grace is how far an event may be behind the newest one of its partition. An older event is late. Results wait
-	// for this long in event time. It can be changed in a rolling deploy.
+	// Grace is how far an event may be behind the newest one of its partition. An older event is late. Results are delayed
+	// by this long in event time. It can be changed in a rolling deploy.
 	//
 	// Without Grace and Time, steps take the records in the order of the log, and one that is up to a minute behind gets
 	// the time of its partition, except in a join. Beyond that, and with Time alone, an event is late only for a step that could get it
-	// wrong, such as one whose window has closed; see docs/build/jobs.md.
+	// wrong, such as one whose window has closed; see docs/reference/jobs.md.
 	Grace time.Duration
 
 	// MaxClockSkew is how far an event's time may be in the future. A later event is a bad record, and moves no clock.
@@ -48,7 +48,8 @@ type Source[T any] struct {
 	MaxClockSkew time.Duration
 
 	// IdleTimeout lets the time of a quiet partition follow the wall clock; see [flow.Spec.IdleTimeout]. Results then
-	// depend on when events arrive. By default, one quiet partition holds all later windows open.
+	// depend on when events arrive. By default, one quiet partition delays all later results until its next event,
+	// except those that a [Fold] with [AnyOrder] emits for its events.
 	IdleTimeout time.Duration
 }
 

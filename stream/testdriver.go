@@ -18,6 +18,9 @@ import (
 // goroutine, and each call returns when all steps have processed its effects. States and the events between steps pass
 // through their codecs. An error that would end [Job.Run] stops the driver, and every later call returns it.
 //
+// With its one partition, the driver can order events of the same time differently from a cluster. Give events distinct
+// times if the expected result depends on their order.
+//
 // A TestDriver needs no cleanup and is not safe for concurrent use. It ignores [Source.IdleTimeout].
 type TestDriver struct {
 	job     *Job

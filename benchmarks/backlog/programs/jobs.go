@@ -31,7 +31,7 @@ type payment struct {
 	Cents   int64
 }
 
-// runningTotal is the first job of docs/build/jobs.md.
+// runningTotal is the job of stream/total_example_test.go.
 func (s Spec) runningTotal(ctx context.Context) error {
 	job := stream.NewJob(s.Name, stream.Config{})
 	payments := stream.From(job, s.Input, stream.Source[payment]{})
