@@ -63,8 +63,14 @@ var (
 	// the key was written before this one was looked at. The state then lacks this record, and the error is
 	// also fatal for the module.
 	//
-	// A sequential loop may fold while its last write is in flight, if it remembers that write's values. It
-	// declares its order with Batch.Through.
+	// Several writes from one Recover are allowed. Writes of keys that the record has not recovered are not
+	// checked, nor are records that were done before their Recover. So a finished record's context can still
+	// be used, for example to delete an expired key.
+	//
+	// A sequential loop may fold while its last Write or Apply is in flight. Recover does not return that write
+	// yet, so the loop must remember its values, which is not checked, and wait for it before the next write. It
+	// must also set Batch.Through to the last record that it has folded, unless it folds on the polling
+	// goroutine and writes once per poll. Module.Submit needs none of this.
 	ErrKeyOrder = keyorder.ErrRule
 
 	// ErrRecordTooLarge means that a record exceeds the size limit of the topic or the client. Only the

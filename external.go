@@ -47,7 +47,9 @@ type PositionLoader func(ctx context.Context, p *Partition, group []Position) ([
 // [InputRecreated], [OffsetBelowInput] or [OffsetAboveInput], whose Committed is the loaded offset. [OnMismatch] does not
 // apply; correct the stored position instead.
 //
-// RunFrom is a hook for sinks. Package postgres calls it for its users.
+// RunFrom is a hook for sinks. Package postgres calls it for its users. A sink for another database also needs
+// [Partition.Positions] to store its position while the input is idle, [RetakePartition] to start over if the database
+// rejects the owner or has gone back, and [Partition.ReportExternal] to report lag and outages.
 func (m *Module) RunFrom(ctx context.Context, load PositionLoader) error {
 	switch {
 	case load == nil:

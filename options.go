@@ -297,6 +297,27 @@ func RecoveryMaxBytes(n int) Option {
 // The store holds only committed snapshots, read back from Kafka. A copy that may be wrong is discarded and
 // restored, and any other error of the store ends Run. [Partition.Recover] delivers each key's newest
 // snapshot, in key order. By default there is no store. New rejects one together with [Stateless].
+//
+// A copy is discarded in the following cases. A running owner then gets [ErrLost], and takes the partition over again.
+//
+//   - Compaction has removed unread records, and the copy is older than half of delete.retention.ms.
+//   - The topic was recreated or truncated, is in another cluster, or starts above the copy's position.
+//   - The state may have been rebuilt since.
+//   - An input that had events of a deleted key was rewound or removed.
+//   - The leader changed during the first restore, because replicas are compacted independently.
+//   - A file is damaged or missing, or has an unknown layout. All copies are then discarded.
+//   - The member has restarted, and the brokers have no topic IDs (before Kafka 2.8).
+//
+// If snapshots are deleted from the log, a running owner keeps those keys until its ownership ends, and logs a
+// warning. If all are deleted, the ownership ends, and the takeover reports [SnapshotsEmptied].
+//
+// Some rare cases cost more time or memory:
+//
+//   - A takeover that finds a mismatch scans the snapshot topic, and [Rebuild] keeps one partition's keys in memory.
+//   - If a copy has ever had a codec version that the service cannot read, each takeover scans its rows.
+//   - While the offset waits for a stuck key, a flow keeps the source offsets of evicted keys in memory. At 1/16 of
+//     the cache, the partition pauses and is reported as stalled.
+//   - Once the log start has risen, loading a key that the owner has not written counts the entries of its collections.
 func LocalStore(s store.Store) Option {
 	return option(func(c *config) {
 		substitute, isSubstitute := s.(replica.Substitute)
@@ -321,6 +342,14 @@ func KeepUnusedCopies(d time.Duration) Option { return option(func(c *config) { 
 // copies. When members join or stop gracefully, a partition moves once its recipient's copy is warm; see
 // [WarmUpTimeout] and [HandoverTimeout]. With kgo.Rack, copies are spread over racks. This takes effect
 // when all members have the option. If their values differ, the lowest applies.
+//
+// A copy is warm if it was complete within the last second, or within five seconds and lacks at most 10,000 offsets.
+// A member warms up at most [RecoveryConcurrency] copies at a time. If an owner discards its copy, the partition goes
+// to a warm standby, unless the restore ends within a second. A standby moves without waiting for its replacement,
+// so a failover in that time reads more. Above about 25,000 copies in a group, members omit their positions so that
+// the group's data fits in one record; if no copy is warm, any complete one may then take over.
+//
+// A handler that calls [Partition.Recover] still loads the whole state at each takeover, from the local copy.
 //
 // With kgo.ServerSideBalancer (KIP-848), brokers assign partitions without knowing the copies, so n must be
 // [AllMembers]. A member then warms up before it joins.

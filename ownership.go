@@ -35,6 +35,11 @@ import (
 // own goroutine after the takeover. The handler should pass ctx to Recover, Poll and all writes. ctx
 // identifies the ownership, so it also works with [Module.Recover] and [Module.Write].
 //
+// A typical handler builds its state with [Partition.Recover], folds the events of [Partition.Poll], and commits
+// with [Partition.Apply] and Batch.Through. If it uses [Partition.Write] and [Partition.Done] instead, the committed
+// offset trails the snapshots, so it must skip events at or below their key's SourceOffset. A handler that calls
+// [Module.Submit] for each event has nothing to flush.
+//
 // The handler must return when the partition is released. If Poll returns an error or
 // [Partition.Revoked] is closed, it should flush and return: after a revocation and during a
 // graceful shutdown, writes work until [RevokeTimeout] expires. If ctx is canceled, the partition

@@ -7,7 +7,13 @@
 //
 // Both need the tables that [Migrate] creates, in the same database as yours. They wait for a database that is
 // unavailable, and report that in [persistence.Module.Health]. They keep no session state, so they work through PgBouncer in
-// transaction mode. docs/build/postgres.md covers grants, restores and failovers.
+// transaction mode. docs/build/postgres.md is the guide, and docs/operate/postgres.md covers grants, restores and failovers.
+//
+// # Testing
+//
+// persistencetest.Check works against a real PostgreSQL server. For a sink, set Service.Stateless. Empty your tables and
+// persistence.positions in Service.Setup, and return your rows from Service.External. Create and close the pool inside each of
+// these functions and Service.Run, because every run has its own virtual clock. That clock stops while a statement waits for a lock.
 package postgres
 
 import "errors"

@@ -15,6 +15,12 @@ import (
 
 // Relay publishes each row of the outbox exactly once for read_committed consumers, and then deletes it. Each record gets the
 // header "outbox.id" with the ID of its row. Do not change the fields after calling Run.
+//
+// One member publishes a schema's outbox, so use several schemas for more throughput.
+//
+// A long database transaction delays no other's records, but keeps PostgreSQL from vacuuming the deleted rows. The relay skips
+// those by their column seq, for which it reads pg_locks. Keep that column's sequence at CACHE 1, and stop the relay before you
+// set the sequence back.
 type Relay struct {
 	Pool   *pgxpool.Pool // required; Run does not close it
 	Schema Schema
@@ -27,12 +33,14 @@ type Relay struct {
 	PollInterval time.Duration
 	// Retention is how long Kafka keeps the receipt of a batch, and so how far a restore may take the database back. The default
 	// is one hour. Receipts take about 240 bytes per batch and 16 per row, and each takeover reads them. While there are more than
-	// a million, the relay pauses after each batch that is not full, for a millionth of Retention and at most 1 s.
+	// a million, the relay pauses after each batch that is not full, for a millionth of Retention and at most 1 s. That limits
+	// their number only if batches are rarely full, so keep MaxBatch large if Retention is long.
 	Retention time.Duration
 	// Timeout limits each statement, and the wait for its connection. The default is 30 s.
 	Timeout time.Duration
 	// SetAside makes the relay continue after a row that the brokers refuse, such as one that is too large. The row stays in the
 	// outbox with its error column set, and later rows of its key overtake it. By default such a row ends Run.
+	// To retry the row, set that column to null, which the relay notices within a minute. A missing topic always ends Run.
 	SetAside bool
 }
 

@@ -20,6 +20,9 @@ import (
 )
 
 // Sink applies each event of a module's inputs to the database exactly once. Do not change the fields after calling Run.
+//
+// Several inputs need the same partition count, and are merged by timestamp. That does not guarantee that a parent row precedes
+// its child, so put events that a foreign key relates into one topic, under one key.
 type Sink struct {
 	// Name identifies the sink's positions in the database. It is required, and must never change.
 	Name string
@@ -36,17 +39,32 @@ type Sink struct {
 	// An event may be passed again, in a batch of any size, but only one transaction with it commits. So Apply must have no
 	// effect outside tx. It must return the error of any failed statement, wrapped only with %w.
 	//
-	// A lost connection, a timeout and a deadlock are retried. A missing table or permission ends Run. After a violated
-	// constraint, invalid data, an error of your own or a panic, the batch is halved until one bad event is left.
+	// A lost connection, a timeout, a deadlock and [persistence.ErrTransient] are retried. A missing table or permission ends Run,
+	// and so does a COMMIT or a full ROLLBACK. After a violated constraint, invalid data, an error of your own or a panic, the
+	// batch is halved until one bad event is left.
+	//
+	// If partitions write the same rows, sort the events by the rows' key, with a stable sort. Otherwise they deadlock, which costs
+	// the server's deadlock_timeout each time. The sink then cuts its batches to a sixteenth, and doubles them every 3 s. It logs
+	// deadlocks and serialization failures, and counts them in [persistence.ExternalHealth].Conflicts.
+	//
+	// Apply runs at the connection's default isolation level. The sink's other writes, and the relay, use read committed.
 	Apply func(ctx context.Context, tx *Tx, events []*kgo.Record) error
 
 	// DeadLetters is the topic for bad events. They get there through the outbox, so a [Relay] must run. By default, a bad event
-	// ends Run, after all events before it have been applied. Set [persistence.DeadLetterLimit] too.
+	// ends Run, after all events before it have been applied. If a dead letter is too large for Kafka, the relay omits its content,
+	// and a redrive reads the original from the input. With Relay.SetAside, it sets the whole row aside instead.
+	//
+	// Set [persistence.DeadLetterLimit] too. Successful tombstones do not hide the failures of events with values. At the limit,
+	// the partition retries its event every second until it succeeds. If that event is at fault, restart the member.
 	DeadLetters string
 	// MaxBatch limits the events of one transaction. The default is 500. The sink never waits to fill a batch.
 	MaxBatch int
 	// Timeout limits a transaction, and the wait for its connection. The default is 30 s. The server also ends a transaction
 	// that is idle for this long.
+	//
+	// A batch that exceeds Timeout or the server's statement_timeout is halved. For the next 100 times that duration, batches grow
+	// only as far as their measured speed allows; lower MaxBatch to avoid the wasted attempts. The member is not ready if the smaller
+	// batch fails too, or if Apply has not returned a second after the timeout. [persistence.HandlerTimeout] applies to such a call.
 	Timeout time.Duration
 	// AllowCompacted permits inputs with cleanup.policy=compact, from which a sink that lags or replays gets only each key's
 	// last event. Set it if Apply needs no others, and delete.retention.ms exceeds any lag and the age of any backup.

@@ -83,6 +83,8 @@ func (t *Tx) CopyFrom(ctx context.Context, table pgx.Identifier, columns []strin
 //
 // The row's ID depends only on the event, on how many outputs it has had, and on the output's topic, key and value. So if a restore
 // makes the sink apply the event again, the relay recognizes the outputs that it has published. If they differ now, it holds.
+// That can happen to outputs that depend on the time, or on events of other partitions or inputs. The number of an event's
+// outputs includes those that were undone.
 func (t *Tx) Emit(event, output *kgo.Record) {
 	t.open()
 	if t.emitted == nil {

@@ -44,7 +44,9 @@ type DB interface {
 }
 
 // MultiGetter is an optional interface of a [DB] that reads several keys faster than one Get for each. A flow
-// uses it for the keys of the events that it is about to fold, and calls Get if a DB lacks it.
+// uses it for the keys of the events that it is about to fold, and calls Get if a DB lacks it. So a wrapper
+// around a DB must forward the method. One read ahead covers up to 1,024 keys, and stops after about 50 ms. Each key
+// counts as one cache miss.
 type MultiGetter interface {
 	// GetMany calls each once for every key, in order, until it returns false. The keys are distinct and
 	// ascending, and GetMany does not retain them. The results include all writes that returned before the
