@@ -60,7 +60,7 @@ type Spec[S any] struct {
 	LinkDelay time.Duration
 
 	// Collections lists the maps that each key has beside its state; see [Map]. Setting it switches the
-	// snapshot topic to a format that earlier releases of the library refuse; see docs/operate/upgrades.md.
+	// snapshot topic to a format that earlier releases of the library refuse; see docs/operate/changes.md.
 	Collections []Collection
 
 	// Timer is called when a timer set with [Key.SetTimer] is due. It never runs concurrently with a
@@ -144,7 +144,7 @@ type Spec[S any] struct {
 	// Waiting events are stored with their key, and are invisible until they are folded; [Key.Delete] keeps them.
 	// They keep their topic, partition, offset, timestamp, key, value and headers. Poison applies when they are
 	// folded. As with Collections, earlier releases refuse the snapshot topic, and so does a flow without InOrder
-	// while events wait; see docs/operate/upgrades.md.
+	// while events wait; see docs/operate/changes.md.
 	InOrder bool
 
 	// Grace is how far an event may be behind the time of its own input. With InOrder, an older event is not

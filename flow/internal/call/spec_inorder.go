@@ -138,7 +138,7 @@ func (s *Spec) tieRanks(inputs []persistence.Input, mergeOrder []string) ([]int,
 }
 
 var errWaitingEvents = errors.New("flow: the partition has events that wait to be folded in time order, but Spec.InOrder is not set; " +
-	"set it again until they are folded (see docs/operate/upgrades.md)")
+	"set it again until they are folded (see docs/operate/changes.md)")
 
 // checkWaitingTag is CheckEntryTag for a waiting event.
 func (s *Spec) checkWaitingTag(tag string) error {
