@@ -27,14 +27,16 @@ import (
 // Check must accept the patterns of the pages in docs/build.
 
 func countPerMinute() (*flow.Flow[window.State], error) {
-	spec, err := window.Count(window.Tumbling(time.Minute, 10*time.Second), window.Final,
+	const size, grace = time.Minute, time.Minute
+	spec, err := window.Count(window.Tumbling(size, grace), window.Final,
 		func(r window.Result[int64]) (*kgo.Record, error) {
 			return &kgo.Record{Topic: "counts", Value: fmt.Appendf(nil, "%s %d", r.Start.Format(time.RFC3339), r.Value)}, nil
 		})
 	if err != nil {
 		return nil, err
 	}
-	spec.LateTopic = "late-events"
+	spec.IdleTimeout = 5 * time.Minute // closes the windows of a quiet partition
+	spec.LateTopic = "late-events"     // keeps the events that miss their window
 	return flow.New(spec)
 }
 
@@ -126,7 +128,7 @@ func payments() []*kgo.Record {
 	for i, r := range all {
 		r.Timestamp = start.Add(time.Duration(i) * 25 * time.Second)
 	}
-	all[7].Timestamp = start
+	all[7].Timestamp = start.Add(-time.Minute)
 	return all
 }
 
@@ -186,7 +188,7 @@ func TestCheckAcceptsThePatternsOfTheManual(t *testing.T) {
 	}
 	var sink, totals, mailer database
 	for name, s := range map[string]Service{
-		"windows": {Run: service(countPerMinute), Outputs: []string{"counts", "late-events"}},
+		"windows": {Run: service(countPerMinute), Outputs: []string{"counts", "late-events"}, Rest: 6 * time.Minute},
 		"state TTL": {Run: jsonFlow(flow.Spec[int]{Clock: flow.StreamClock, Fold: func(ctx context.Context, k key, e *kgo.Record) error {
 			k.ExpireAt(k.Now().Add(80 * time.Second))
 			return add(ctx, k, e)
