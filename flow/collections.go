@@ -60,6 +60,9 @@ func init() {
 
 // NewMap declares a map whose values are serialized by codec. The name is stored with each entry, and must
 // have 1 to 64 ASCII letters, digits, '.', '_' or '-'. [New] validates both.
+//
+// Values evolve like states, through the codec's version. To change K between strings, signed and unsigned
+// integers, use a new name; otherwise the partition is refused.
 func NewMap[K MapKey, V any](name string, codec Codec[V]) *Map[K, V] {
 	return &Map[K, V]{collection.Define(name, codec, reflect.TypeFor[K](), reflect.TypeFor[V]()), codec}
 }

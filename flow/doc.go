@@ -28,13 +28,13 @@
 // # Concurrency and ordering
 //
 // Keys are processed concurrently, up to Spec.Workers at a time; order is preserved
-// per key. A slow fold delays only its key, ticks and the committed offset, until
-// Spec.MaxInFlight events or 32 MiB are queued behind it and the partition pauses.
-// Under an event-time clock, the later outputs of other keys wait for it too, for
-// about five seconds at most.
+// per key. A slow fold delays its key, ticks and the committed offset. Under an
+// event-time clock, it also delays the later outputs of the partition's other keys,
+// for up to about five seconds. The partition pauses once Spec.MaxInFlight events or
+// 32 MiB are queued behind the fold.
 //
-// With [persistence.HandlerTimeout], a stuck fold is reported, and no longer counts
-// against Spec.Workers.
+// A stuck fold is reported as a stall, and keeps its partition. One that exceeds the
+// optional [persistence.HandlerTimeout] stops counting against Spec.Workers.
 //
 // # Error handling
 //
@@ -68,6 +68,7 @@
 // exceptions. Spec.Timestamp extracts the time from an event, and [Rekey]
 // carries it through a repartition topic. Package window builds tumbling, hopping and
 // session windows, windowed joins and deduplication on that clock.
+// docs/reference/event-time.md has the rules for links, backlogs and the order of outputs.
 //
 // # Collections
 //

@@ -16,6 +16,9 @@ type ErrorPolicy struct {
 }
 
 // Stop ends Run with the fold's error. The event is folded again when the service restarts.
+//
+// An error that wraps [persistence.ErrTransient] is still retried. Under Stop, a flow keeps no copy to undo a
+// call with, so the first such error makes it recover the partition.
 func Stop() ErrorPolicy { return ErrorPolicy{} }
 
 // Retry folds the event again up to retries times, and applies the policy then if it still fails.
@@ -46,6 +49,11 @@ func Retry(retries int, backoff time.Duration, then ErrorPolicy) ErrorPolicy {
 //	flow.attempts                 decimal text
 //	flow.timer                    the timer's name, for a timer
 //	flow.omitted                  the parts omitted because the record was too large
+//
+// [persistence.DeadLetterLimit] limits a run of failures. Each input, the timers, each stateless operation of a
+// job and the writes to each topic count separately. A run can pass the limit in two cases. Records that the
+// brokers reject count after their dead letters have committed. And because keys are processed concurrently,
+// failures of fewer than 10 keys with gaps between their offsets count only once they have lasted for 5 s.
 func DeadLetters(topic string) ErrorPolicy { return ErrorPolicy{failure.DeadLetters(topic)} }
 
 // ErrNoKey is the error for an event without a key, which has no state to be folded into.

@@ -92,7 +92,10 @@ func (k *Key[S]) Skip() { k.call.Skip() }
 // again if the group's offset is lost or reset to an earlier one. Unchanged has no effect in a timer
 // or tick, or if the call deletes the key or changes a timer or a collection.
 //
-// The snapshot may still be written if another key holds back the committed offset.
+// The snapshot may still be written if another key delays the committed offset.
+//
+// If a reset must not repeat the outputs, for example because they are counted under another key, keep a small
+// state with [Key.ExpireAt] instead.
 func (k *Key[S]) Unchanged() { k.call.Unchanged() }
 
 // Emit produces records to any topics, in order per key, in the transaction that commits the effect
@@ -100,12 +103,16 @@ func (k *Key[S]) Unchanged() { k.call.Unchanged() }
 func (k *Key[S]) Emit(records ...*kgo.Record) { k.call.Emit(records...) }
 
 // EventID returns [EventID] for the current event, with an index that starts at 0 and increases with
-// each call. It returns "" in a timer or tick.
+// each call, so a fold must make its calls in a fixed order. It returns "" in a timer or tick; use the
+// key and a counter in the state there.
 func (k *Key[S]) EventID() string { return k.call.EventID() }
 
 // EventID returns an idempotency key for an event, made of its topic, partition and offset and an
 // index that distinguishes several side effects of one event. It is the same on every replay, so an
 // external system that deduplicates by it applies each side effect once.
+//
+// The format is "topic/partition/offset/index". A side effect remains if its event then becomes a dead letter,
+// and a replayed dead letter has another offset and therefore another ID.
 func EventID(event *kgo.Record, index int) string { return call.EventID(event, index) }
 
 // SetTimer schedules a call of Spec.Timer at or soon after the given time. Timers fire only once the
@@ -118,7 +125,12 @@ func (k *Key[S]) SetTimer(name string, at time.Time) { k.call.SetTimer(name, at)
 
 // TimerRecords returns a collection that lets a key have any number of timers. By default they are all part of its
 // snapshot, which each commit writes and which must fit into one record. With this in Spec.Collections, a key with
-// more than 128 timers stores them in records of their own. Release 0.4 refuses a partition while it has such records.
+// more than 128 timers stores them in records of their own.
+//
+// A snapshot has room for about 45,000 timers with short names. With TimerRecords, each timer takes two records,
+// and a commit writes only the changed ones. Adding the collection keeps existing timers. If it is removed, a key
+// keeps its records until it has no timers left. Such records prevent a rollback of the library, so upgrade all
+// members first; see docs/operate/upgrades.md. For a job's Fold, pass the collection to stream.Collections.
 func TimerRecords() Collection { return timerRecords }
 
 // timerRecords only marks a spec, and never has entries.
@@ -136,7 +148,7 @@ func (k *Key[S]) ExpireAt(at time.Time) { k.call.ExpireAt(at) }
 // and a time in 1970 in a tick that runs before the partition has any. With [WatermarkClock], it returns
 // the time of the event's own input in a fold, and the watermark in a tick. With Spec.InOrder, it returns the
 // event's time in a fold, and the time up to which events are due in a tick. The time of a tick is never
-// after that of an event or timer that is still queued, unless a slow call holds that one up.
+// after that of an event or timer that is still queued, unless a slow call delays that one.
 func (k *Key[S]) Now() time.Time { return k.call.Now() }
 
 // EventTime returns the time of the current event in whole milliseconds: the result of Spec.Timestamp, or else

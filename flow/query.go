@@ -62,6 +62,9 @@ func publicAnswers[S any](answers iter.Seq2[engine.Answer, error]) iter.Seq2[Ans
 // partitioner, which may query the brokers ([persistence.Placement.Verify]). If that fails, the
 // error matches both ErrElsewhere and [persistence.ErrPartitioner]; call [Flow.Find] on all members
 // instead.
+//
+// With a [persistence.LocalStore], queries read the store without filling the flow's cache. If the store fails,
+// the error is ErrElsewhere with the cause.
 func (f *Flow[S]) Get(ctx context.Context, key string) (Answer[S], error) {
 	a, err := f.engine.Get(ctx, key)
 	return publicAnswer[S](a), err

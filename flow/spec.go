@@ -61,6 +61,10 @@ type Spec[S any] struct {
 
 	// Collections lists the maps that each key has beside its state; see [Map]. Setting it switches the
 	// snapshot topic to a format that earlier releases of the library refuse; see docs/operate/changes.md.
+	//
+	// The entries of a map that is removed from the list stay until their key is deleted, unless a tick has cleared
+	// them before. With collections, Poison handles an event whose key starts with the reserved bytes
+	// "\xffkfence\x00".
 	Collections []Collection
 
 	// Timer is called when a timer set with [Key.SetTimer] is due. It never runs concurrently with a
@@ -145,6 +149,14 @@ type Spec[S any] struct {
 	// They keep their topic, partition, offset, timestamp, key, value and headers. Poison applies when they are
 	// folded. As with Collections, earlier releases refuse the snapshot topic, and so does a flow without InOrder
 	// while events wait; see docs/operate/changes.md.
+	//
+	// Offsets commit while events wait. An event that outlasts a commit costs a record and a tombstone in the
+	// snapshot topic, where fencectl shows it in the collection "flow:waiting". Large events are split, so any event
+	// that fits its input can wait. An event that is in order and already due when it is polled is not stored.
+	// [Key.Skip] and [Key.Unchanged] keep the state, but the snapshot may still be written.
+	//
+	// The final results of windows are reproducible without InOrder. With it, their updates are too, but windows
+	// close one more Grace later, and an event beyond Grace is late even if its window is open.
 	InOrder bool
 
 	// Grace is how far an event may be behind the time of its own input. With InOrder, an older event is not
@@ -153,13 +165,14 @@ type Spec[S any] struct {
 
 	// TieOrder lists the inputs whose events come first among those of the same time, such as the table of a
 	// join. It requires InOrder. The other inputs follow as described at [persistence.MergeTieOrder]. Events of
-	// one input keep the order of their offsets, or for a link, an order derived from the original events.
+	// one input keep the order of their offsets, or for a link, an order derived from the original events. If the
+	// link's sender has InOrder too, what one of its keys emits at one time keeps the order of emission.
 	TieOrder []string
 
 	// IdleTimeout lets quiet inputs advance under [WatermarkClock]. While an input is fully processed and
 	// has had no event for this long, its time follows the wall clock minus IdleTimeout. Results then depend
-	// on when events arrive: older ones are late. It must be at least 1 s. By default a quiet input holds
-	// the watermark back. For a rekeyed topic, the sending service's setting applies. If the wall clock steps
+	// on when events arrive: older ones are late. It must be at least 1 s. By default the watermark waits
+	// for a quiet input. For a rekeyed topic, the sending service's setting applies. If the wall clock steps
 	// forward, idle inputs follow once the step has lasted for five minutes.
 	IdleTimeout time.Duration
 
@@ -173,16 +186,33 @@ type Spec[S any] struct {
 	// partition's first takeover commits its ends, so a restart continues the same run, and a finished service
 	// returns at once. Later records are not processed.
 	//
-	// Ticks stop at the end, timers of the [WallClock] that have not fired stay stored, and IdleTimeout is
-	// ignored. A timer fails once its key's timers have set new ones 1,000 times after the newest event.
+	// A link ends when its sender does; see LinkInputs. Any other input ends at its high watermark, so what the flow
+	// writes to it comes after the end. The run waits for a transaction that is open there, and processes only its
+	// records before the end. Run logs its progress every 10 s, and ignores IdleTimeout.
 	//
-	// Under an event-time clock the end is final: only a rebuild lets the service process more events. Earlier
-	// releases of the library refuse the partitions. See docs/build/chains.md.
+	// At the end, ticks stop without a last call, and timers of the [WallClock] that have not fired stay stored. A
+	// timer fails once its key's timers have set new ones 1,000 times after the newest event; a key with over 128
+	// timers gets 100 more for each. If a timer is due in the future, its outputs' timestamps up to that time become
+	// the present, because Kafka 4 rejects those over an hour ahead. Links keep the event time.
+	//
+	// Without an event-time clock, a later run that is not bounded continues after the end. With one, such a run
+	// fails, because every event would be late. To process more events, rebuild the service and the later steps, and
+	// delete the records of their links. If the group's offsets expire or are reset, the end stays in force only if
+	// a timer has fired there, so that the snapshots show it.
+	//
+	// A receiver that is not bounded closes its windows when a link ends, passes the end on, logs a warning and
+	// keeps running. Any later event of that input fails with [ErrTimestamp].
+	//
+	// See docs/build/chains.md for the procedure, docs/operate/upgrades.md for rollbacks, and [TestDriver.EndInput]
+	// for unit tests.
 	Bounded bool
 
 	// LinkInputs names the inputs that other services write as links or rekeyed topics. A bounded run needs it,
 	// because such an input ends when its sender does, and may still be empty at the start. The run fails if
-	// another input turns out to be a link.
+	// another input turns out to be a link, and warns if one was empty. The flow's own rekeyed topics need no entry.
+	//
+	// If the run starts reading after a link's end, or the link's records were deleted, it fails after a minute
+	// without a sender.
 	LinkInputs []string
 
 	// Workers limits how many folds run in parallel across all of the member's partitions. The default
@@ -278,14 +308,14 @@ const (
 	// fire when the watermark, the lowest time of all inputs, reaches them. So an event that is not late by
 	// Key.Now always comes before the timer that closes its window.
 	//
-	// An input without events holds all timers back; see Spec.IdleTimeout. Event times are validated before
+	// All timers wait for an input without events; see Spec.IdleTimeout. Event times are validated before
 	// they move the clock; see [ErrTimestamp]. Package window builds on this clock.
 	WatermarkClock
 )
 
-// ErrTimestamp is the error for an event whose time is missing, cannot be extracted, or is further in the
-// future than Spec.MaxClockSkew. Spec.Poison handles it like a failed fold, without retries. The event moves no
-// clock.
+// ErrTimestamp is the error for an event whose time is missing, is before 1970, cannot be extracted, or is further
+// in the future than Spec.MaxClockSkew. Spec.Poison handles it like a failed fold, without retries. The event
+// moves no clock.
 var ErrTimestamp = call.ErrTimestamp
 
 // Rekey forwards the events of an input to another topic under a new key, exactly once, like selectKey followed
@@ -319,7 +349,7 @@ type Persist struct {
 func EveryEvent() Persist { return Persist{call.EveryEvent()} }
 
 // EveryN writes a key's state after n of its events. All changed keys are also written every 5 s,
-// because an unwritten key holds back the committed offset. EveryN(0) writes only at that interval.
+// because an unwritten key delays the committed offset. EveryN(0) writes only at that interval.
 func EveryN(n int) Persist { return Persist{call.EveryN(n)} }
 
 // Every writes the state of all changed keys at an interval of at least 1 ms. Every(0) is

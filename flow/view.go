@@ -38,6 +38,9 @@ type ViewConfig[S any] struct {
 	// replaced or deleted are ignored. If it returns nil, the key is absent from the view until it is
 	// written again. If it returns an error, or is not set, [View.Run] fails. Calls are sequential, and
 	// are repeated when a partition is reloaded.
+	//
+	// An undecodable entry of a collection fails only the call that reads it. A record kind that the library does
+	// not know always ends Run.
 	Undecodable func(key string, err error) error
 	// MaxStaleness makes View.Ready fail while ViewStatus.Staleness is above it. It must be at least 10 seconds. The
 	// default, 0, is no limit.
@@ -83,6 +86,27 @@ type ViewStatus struct {
 //
 // Its methods are safe for concurrent use and may be called from a fold. Lookups are not repeatable:
 // an event that is folded again after a crash may see newer rows than the first time.
+//
+// A transaction's rows and entries become visible one by one. A key's entries may be ahead of its state, and
+// incomplete while "fencectl repartition" moves them.
+//
+// # Reloads
+//
+// A view drops the rows that retention or DeleteRecords removes. It reloads a partition if the log was truncated
+// or recreated, or if compaction may have removed an unread tombstone. That is possible once the view is behind
+// by half of delete.retention.ms. A view cannot detect that this setting was lowered and raised again while it
+// was disconnected.
+//
+// During a reload the old rows stay visible, so the view needs memory for both copies. ViewConfig.Changed is then
+// called for all rows of the partition.
+//
+// # Added partitions
+//
+// A view loads added partitions. If a key then has records in several, the later timestamp wins, and then the
+// higher partition. A tombstone that this library wrote deletes only its own partition's row, because "fencectl
+// repartition" may have moved the key. Another tombstone hides the other partitions' rows only until it expires,
+// so write one to each partition that has the key. A tombstone that hides no row is forgotten after a minute or
+// two, and does not hide an older row that is written to another partition after that.
 type View[S any] struct {
 	_    [0]*S // prevents conversions to a view of another type
 	view *views.Memory
@@ -107,6 +131,9 @@ func NewView[S any](t ViewConfig[S]) (*View[S], error) {
 // Broker errors are retried; see [View.Status]. Run fails on the errors of
 // [persistence.Table.Follow], on an undecodable row (for example [ErrNewerSnapshot] or
 // [ErrOtherCodec]), and on a panic in ViewConfig.Changed.
+//
+// A view fetches from leaders, regardless of kgo.Rack. It asks each for up to 8 MiB, or kgo.FetchMaxBytes if that
+// is less, and does not call kgo's per-record fetch hooks.
 func (v *View[S]) Run(ctx context.Context, kafka ...kgo.Opt) error { return v.view.Run(ctx, kafka) }
 
 // Ready blocks until the view contains everything that was committed when Run started. It fails if
@@ -151,7 +178,9 @@ func (v *View[S]) readEntries(_ context.Context, key string, q entries.Query) ([
 }
 
 // StoredView is a [View] that keeps its rows in a store, usually on disk. Its memory use does not depend on
-// the number of keys, and after a restart it reads only the records that the store lacks.
+// the number of keys, and after a restart it reads only the records that the store lacks, if the brokers have topic
+// IDs (Kafka 2.8). Rows that retention has removed disappear at once, but stay on disk until the log start has risen
+// by an eighth of the log's length.
 //
 // Its reads can block and fail. They wait while the copy is incomplete: until the view is first ready, and
 // while a discarded copy is loaded again. A key is never reported as absent because of a reload or an error.
@@ -167,6 +196,9 @@ type StoredView[S any] struct {
 // pebblestore.New. Each view needs its own store. Call [StoredView.Run] to open it.
 //
 // t.Changed must be nil, because a restart does not deliver the stored rows again.
+//
+// If a new codec rejects a stored row, t.Undecodable applies when that row is first read. Each key that it skips
+// takes memory.
 func NewStoredView[S any](t ViewConfig[S], s store.Store) (*StoredView[S], error) {
 	v, err := views.NewStored(internalViewConfig(t), s)
 	if err != nil {

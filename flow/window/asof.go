@@ -34,8 +34,8 @@ type AsOfSpec struct {
 // AsOfJoin returns a spec for an as-of join. Results depend only on the two logs, and each key's results are in the
 // order of their times. It stores one row for each key of the table. The error lists all invalid fields.
 //
-// The spec has flow.Spec.InOrder, so a record waits until both inputs have passed its time. An input without
-// traffic therefore holds the join back, which the log and Health report. For a table that rarely changes, set
+// The spec has flow.Spec.InOrder, so a record waits until both inputs have passed its time. The join therefore
+// waits for an input without traffic, which the log and Health report. For a table that rarely changes, set
 // IdleTimeout in the returned spec to more than the longest delay of the table's producer.
 func AsOfJoin(j AsOfSpec) (flow.Spec[State], error) {
 	var p problems

@@ -34,7 +34,7 @@ type Deduplication struct {
 // invalid fields.
 //
 // With one input that is not rekeyed, the first event to arrive is forwarded at once. With several
-// sources, the order of arrival varies. Each event is then held until the watermark exceeds both its
+// sources, the order of arrival varies. Each event then waits until the watermark exceeds both its
 // time plus Grace and the time of its input when it arrived. The first to be released is forwarded:
 // among events within the grace period, that is the earliest. A hash of the content breaks ties.
 func Deduplicate(d Deduplication) (flow.Spec[State], error) {

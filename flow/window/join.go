@@ -28,7 +28,8 @@ type JoinSpec struct {
 	// Before and After may be zero.
 	Before, After time.Duration
 	// Grace is how long a window stays open after its end. Events that are at most that far behind the
-	// time of their own inputs get all pairs with each other.
+	// time of their own inputs get all pairs with each other. An older event misses the pairs of closed
+	// windows, and is reported only if it is late.
 	Grace time.Duration
 	// Output builds the record for a pair; see "Output functions" in the package documentation. The
 	// default timestamp is the later of the two event times. For an unmatched event of a [LeftJoin] or

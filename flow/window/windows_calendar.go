@@ -11,7 +11,9 @@ import (
 // when the next day starts, so it can have 23 or 25 hours. Closing and lateness are as for [Tumbling].
 //
 // Snapshots record the zone's name and each open window's date, but not its bounds. After an update of the time
-// zone database, open windows therefore end by the new rules. Results are reproducible only under the same rules.
+// zone database, open windows therefore end by the new rules. Results are reproducible only under the same rules,
+// so give all members the same database. A window that an update shortens may still close, and be timestamped, as
+// by the old rules.
 func Days(zone *time.Location, grace time.Duration) Windows {
 	return Windows{kind: days, zone: zone, grace: grace}
 }
