@@ -312,8 +312,8 @@ func TestConfigurationPageIsComplete(t *testing.T) {
 	}
 }
 
-// Every fragment in a "Message" column of the troubleshooting page must occur in
-// a string literal of the library or of fencectl.
+// Every fragment in a "Message" column of the troubleshooting page or the error
+// reference must occur in a string literal of the library or of fencectl.
 func TestTroubleshootingQuotesRealMessages(t *testing.T) {
 	notProduct := regexp.MustCompile(`_test\.go$|^(benchmarks|examples|integration|internal/testing)/`)
 	var literals strings.Builder
@@ -326,12 +326,15 @@ func TestTroubleshootingQuotesRealMessages(t *testing.T) {
 			}
 		}
 	}
-	tables := regexp.MustCompile(`(?m)^\| Message .*\n(\|.*\n)+`).FindAllString(readText(t, "docs/operate/troubleshooting.md"), -1)
-	fragments := firstColumnCode(strings.Join(tables, ""))
-	require.NotEmpty(t, fragments)
-	for _, fragment := range fragments {
-		if !strings.Contains(literals.String(), fragment) {
-			t.Errorf("docs/operate/troubleshooting.md quotes %q, which no message contains", fragment)
+	table := regexp.MustCompile(`(?m)^\| Message .*\n(\|.*\n)+`)
+	quotes := 0
+	for _, page := range []string{"docs/operate/troubleshooting.md", "docs/reference/errors.md"} {
+		for _, fragment := range firstColumnCode(strings.Join(table.FindAllString(readText(t, page), -1), "")) {
+			quotes++
+			if !strings.Contains(literals.String(), fragment) {
+				t.Errorf("%s quotes %q, which no message contains", page, fragment)
+			}
 		}
 	}
+	require.NotZero(t, quotes)
 }
