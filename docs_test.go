@@ -40,7 +40,6 @@ var (
 	k        *flow.Key[int]
 	reminders flow.Spec[int]
 	e        *kgo.Record
-	session  *kgo.GroupTransactSession
 	amount   func(*kgo.Record) int
 	mail     func(*kgo.Record) []byte
 	receiver func(*kgo.Record) []byte

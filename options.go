@@ -87,7 +87,7 @@ func SnapshotTopic(topic string) Option {
 //   - min.insync.replicas=2 if it has three or more replicas, and unclean.leader.election.enable=false
 //     if the cluster's default is true, so that acknowledged snapshots survive the loss of a broker.
 //   - segment.bytes of 64 MiB and segment.ms of 4 hours, because Kafka does not compact the newest
-//     segment and a restore must read all of it.
+//     segment and a restore must read all of it. segment.bytes is left out if max.message.bytes exceeds it.
 //
 // A longer delete.retention.ms or a higher min.insync.replicas in the cluster's defaults is kept. Reading those
 // defaults needs the DescribeConfigs ACL on the topic. If the brokers reject one of these settings, the topic is
@@ -225,8 +225,7 @@ func RevokeTimeout(d time.Duration) Option {
 // A handler is stuck if records are waiting for Poll or Done and it has not polled, advanced or had a write in
 // flight for d, or if an item of its background work has been running for d (see [Partition.Watch]).
 // The same applies to each partition under [Module.Poll], except while the loop is finishing records that it
-// received earlier. It corresponds to max.poll.interval.ms,
-// which franz-go does not have.
+// received earlier. The option corresponds to max.poll.interval.ms, which franz-go does not have.
 //
 // d must be at least 100 ms, and should exceed the slowest fold or tick.
 func HandlerTimeout(d time.Duration, onStuck StuckChoice) Option {

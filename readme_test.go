@@ -36,7 +36,7 @@ func TestDocumentedProgramsRun(t *testing.T) {
 		discounts []string
 	}{
 		// Each customer earns three discounts, and the rebuild emits them again.
-		"flow":    {gettingStartedFiles(t)[0], slices.Repeat([]string{"ann", "bob"}, 6)},
+		"flow":    {programFiles(t, "docs/start/getting-started.md")[0], slices.Repeat([]string{"ann", "bob"}, 6)},
 		"handler": {exampleToMain.Replace(readText(t, "run_example_test.go")), nil},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -77,26 +77,28 @@ func TestDocumentedProgramsRun(t *testing.T) {
 	}
 }
 
-// The tests on the getting-started page must pass against the service on that page.
-func TestGettingStartedTestsPass(t *testing.T) {
+// The tests on a page must pass against the program on that page.
+func TestDocumentedTestsPass(t *testing.T) {
 	if testing.Short() {
 		t.Skip("-short: runs the compiler")
 	}
 	t.Parallel()
-	sources := gettingStartedFiles(t)
-	dir := t.TempDir()
-	service, tests := filepath.Join(dir, "main.go"), filepath.Join(dir, "main_test.go")
-	require.NoError(t, os.WriteFile(service, []byte(sources[0]), 0o600))
-	require.NoError(t, os.WriteFile(tests, []byte(sources[1]), 0o600))
-	out, err := exec.Command("go", "test", "-vet=off", service, tests).CombinedOutput()
-	require.NoError(t, err, "%s", out)
+	for _, page := range []string{"docs/start/getting-started.md", "docs/build/jobs.md"} {
+		sources := programFiles(t, page)
+		dir := t.TempDir()
+		service, tests := filepath.Join(dir, "main.go"), filepath.Join(dir, "main_test.go")
+		require.NoError(t, os.WriteFile(service, []byte(sources[0]), 0o600))
+		require.NoError(t, os.WriteFile(tests, []byte(sources[1]), 0o600))
+		out, err := exec.Command("go", "test", "-vet=off", service, tests).CombinedOutput()
+		require.NoError(t, err, "%s: %s", page, out)
+	}
 }
 
-// gettingStartedFiles returns main.go and main_test.go of the getting-started page.
-func gettingStartedFiles(t *testing.T) (sources []string) {
+// programFiles returns main.go and main_test.go of a page.
+func programFiles(t *testing.T, page string) (sources []string) {
 	t.Helper()
-	for _, block := range fencedBlock.FindAllStringSubmatch(readText(t, "docs/start/getting-started.md"), -1) {
-		if block[1] == "go" {
+	for _, block := range fencedBlock.FindAllStringSubmatch(readText(t, page), -1) {
+		if strings.HasPrefix(block[2], "package ") {
 			formatted, err := format.Source([]byte(block[2]))
 			require.NoError(t, err)
 			require.Equal(t, string(formatted), block[2])

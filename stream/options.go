@@ -22,7 +22,7 @@ type stepOptions struct {
 // faster. Results are then the same in every replay only if they do not depend on the order, as with a sum or a maximum.
 // A timer still fires after all events before its time, but later events can come before it.
 //
-// A step that has run in time order keeps that order if AnyOrder is added, because stored events may be waiting. AnyOrder
+// AnyOrder can be added in a rolling deploy; events that the step has stored by then still wait for their time. It
 // cannot be removed from a Fold with timers that itself reads a source with [Source.Grace].
 func AnyOrder() StepOption { return func(o *stepOptions) { o.anyOrder = true } }
 

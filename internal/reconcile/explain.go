@@ -104,7 +104,7 @@ func (f Finding) repair() string {
 			return "stop all members and set the group's offset to the next event to process"
 		}
 		return "on a mirrored cluster " + failoverAdvice + "; on the original cluster, stop all members, copy the snapshots to a new snapshot topic without the headers flow.sources and persistence.*, and set the group's offsets to the first events that are not in the snapshots; " +
-			"this keeps the state and continues with this input's events"
+			"the header persistence.kind must stay, because it marks the records of collections; this keeps the state and continues with this input's events"
 	}
 	if f.Foreign > 0 {
 		return "stop the other program and all members, make sure that the group has the offsets at which that program stopped, and start once with OnMismatch(OffsetAhead, Accept)"

@@ -215,13 +215,15 @@ func restore(w *Env, _ *persistence.MismatchError, backup []*kgo.Record) []persi
 	return nil
 }
 
-const withoutOrigin = "stop all members, copy the snapshots to a new snapshot topic without the headers flow.sources and persistence.*, and set the group's offsets to the first events that are not in the snapshots"
+const withoutOrigin = "stop all members, copy the snapshots to a new snapshot topic without the headers flow.sources and persistence.*, and set the group's offsets to the first events that are not in the snapshots; the header persistence.kind must stay"
 
 func forgetOrigin(next int64) func(*Env, *persistence.MismatchError, []*kgo.Record) []persistence.Option {
 	return func(w *Env, _ *persistence.MismatchError, _ []*kgo.Record) []persistence.Option {
 		all := w.Read(w.State, 0)
 		for _, r := range all {
-			r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool { return strings.HasPrefix(h.Key, "persistence.") })
+			r.Headers = slices.DeleteFunc(r.Headers, func(h kgo.RecordHeader) bool {
+				return strings.HasPrefix(h.Key, "persistence.") && h.Key != "persistence.kind"
+			})
 		}
 		w.State += "-new"
 		w.CreateTopic(w.State, 1, map[string]string{"cleanup.policy": "compact"})
