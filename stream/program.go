@@ -152,6 +152,7 @@ func (s *step) foldRecord(ctx context.Context, k stepKey, record *kgo.Record, fo
 // readEvents returns a recordFold that passes the events which no filter drops to fold. Their time is their place, unless
 // the step has no order and no timers.
 func (s *step) readEvents(readers map[string]reader, fold func(context.Context, stepKey, *kgo.Record, event, arrival) error) recordFold {
+	splits := s.newSplitDetector()
 	return func(ctx context.Context, k stepKey, record *kgo.Record, a arrival, times jobstep.Times) error {
 		e, keep, err := readers[record.Topic](record, utc(times.Own))
 		if err != nil || !keep {
@@ -160,6 +161,9 @@ func (s *step) readEvents(readers map[string]reader, fold func(context.Context, 
 		}
 		if len(record.Key) == 0 {
 			return flow.ErrNoKey
+		}
+		if splits != nil && a.leniency != redriven {
+			splits.observe(ctx, record)
 		}
 		e.Time = utc(a.own)
 		if s.InOrder || s.hasTimer {

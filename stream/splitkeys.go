@@ -1,0 +1,63 @@
+package stream
+
+import (
+	"context"
+	"fmt"
+	"hash/maphash"
+	"sync/atomic"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/ownerctx"
+)
+
+// splitDetector warns once if a step that reads its source through ByRecordKey gets a key in two partitions. It assumes no
+// partitioner, and sees only the partitions that this member processes. It is safe for concurrent use.
+//
+// Each slot keeps the key with the lowest hash. So all partitions sample the same keys, however far apart they are read, and
+// slots are rarely written.
+type splitDetector struct {
+	seed   maphash.Seed
+	warned atomic.Bool
+	slots  [256]atomic.Pointer[sampledKey]
+}
+
+type sampledKey struct {
+	hash      uint64
+	partition int32
+}
+
+// newSplitDetector returns nil if a link or CoPartitioned ensures that each key of the step has one partition.
+func (s *step) newSplitDetector() *splitDetector {
+	if s.source == nil || s.partitioner != nil {
+		return nil
+	}
+	return &splitDetector{seed: maphash.MakeSeed()}
+}
+
+// observe takes a record that no filter has dropped, and the context of its call.
+func (d *splitDetector) observe(ctx context.Context, record *kgo.Record) {
+	hash := maphash.Bytes(d.seed, record.Key)
+	slot := &d.slots[hash%uint64(len(d.slots))]
+	for !d.warned.Load() {
+		seen := slot.Load()
+		if seen != nil && (seen.hash < hash || *seen == sampledKey{hash, record.Partition}) {
+			return
+		}
+		// A waiting event keeps its old partition number when fencectl repartition moves it, so the owner's number counts.
+		switch p := ownerctx.Handle[persistence.Partition](ctx); {
+		case p == nil: // in a test driver
+			return
+		case seen == nil || hash < seen.hash:
+			slot.CompareAndSwap(seen, &sampledKey{hash, p.ID()})
+		case seen.partition == p.ID():
+			return
+		case !d.warned.Swap(true):
+			p.Logger().Warn("a key has events in two partitions, so ByRecordKey splits its state and each result covers only some of them; "+
+				"the producers use different partitioners, as Java and librdkafka do by default, or partitions were added; "+
+				"group the events with By and run the job under a new name, which repeats its outputs",
+				"key", fmt.Sprintf("%.100s", record.Key), "partitions", []int32{min(seen.partition, p.ID()), max(seen.partition, p.ID())})
+		}
+	}
+}
