@@ -40,8 +40,18 @@ func IsFinal(err error) bool {
 	return ok && !code.Retriable || errors.Is(err, kgo.ErrClientClosed)
 }
 
+// settlingTime is how long the brokers may take to agree on a new topic or leader before [Retry] reports that.
+const settlingTime = 5 * time.Second
+
+// isSettling reports whether err is normal just after a topic was created.
+func isSettling(err error) bool {
+	return errors.Is(err, kerr.NotLeaderForPartition) || errors.Is(err, kerr.LeaderNotAvailable) ||
+		errors.Is(err, kerr.UnknownTopicOrPartition) || errors.Is(err, kerr.UnknownTopicID)
+}
+
 // Retry calls try until it succeeds, fails permanently, or has failed for too long. Before each pause it calls report,
-// with the text of an error from [Waitf] as the reason, or with "" after a failed request. If ctx ends, it returns its error.
+// with the text of an error from [Waitf] as the reason, or with "" after a failed request, unless a topic or its leader has only
+// been missing briefly. If ctx ends, it returns its error.
 func Retry(ctx context.Context, try func() error, report func(reason string, err error)) error {
 	since := make(map[string]time.Time) // by reason
 	for pause := 5 * time.Millisecond; ; pause = min(2*pause, time.Second) {
@@ -62,7 +72,9 @@ func Retry(ctx context.Context, try func() error, report func(reason string, err
 			if time.Since(since[reason]) >= patience {
 				return err
 			}
-			report(reason, err)
+			if !isSettling(err) || time.Since(since[reason]) >= settlingTime {
+				report(reason, err)
+			}
 		}
 		if !wait.Sleep(ctx, pause) {
 			return ctx.Err()
