@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
 	"github.com/kafkafence/persistence/stream"
@@ -165,4 +166,82 @@ func TestErrorsNameTheSettingsOfAJob(t *testing.T) {
 	}
 	require.NoError(t, run(source{Time: present}, time.UnixMilli(-1), stream.Collections(seen)))
 	require.NoError(t, run(source{Time: present, MaxClockSkew: 2 * time.Hour}, now.Add(-time.Hour), stream.Collections(seen)))
+}
+
+// echoJob passes the visits through a fold behind a link.
+func echoJob(config stream.Config, source stream.Source[string], check func(string) error, options ...stream.StepOption) *stream.Job {
+	j := stream.NewJob("j", config)
+	stream.Fold("echo", stream.By(stream.From(j, "visits", source), strings.ToLower), func(k *stream.Key[string, int, string], e stream.Event[string]) error {
+		k.Emit(e.Value)
+		return check(e.Value)
+	}, nil, options...).To("out", nil, nil)
+	return j
+}
+
+func neverFail(string) error { return nil }
+
+func TestAdviceForAFoldBehindAQuietPartition(t *testing.T) {
+	atSite(t, 2, func(s *site) {
+		m := s.start(echoJob(stream.Config{}, stream.Source[string]{}, neverFail)).ready()
+		s.send("visits", 0, 0, "a")
+		s.awaitAdvice("the watermark is not advancing")
+		require.Regexp(s, "so events and timers wait.*Source.IdleTimeout.*Fold.*AnyOrder", s.logged())
+		m.stop()
+		m = s.start(echoJob(stream.Config{}, stream.Source[string]{}, neverFail, stream.AnyOrder()))
+		s.send("visits", 0, 1, "b")
+		s.expect("b")
+		m.stop()
+		s.start(echoJob(stream.Config{}, stream.Source[string]{IdleTimeout: time.Minute}, neverFail))
+		s.expect("a", "b")
+	})
+}
+
+func TestAdviceForALateEventOfAnUnorderedFold(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		m := s.start(echoJob(stream.Config{}, stream.Source[string]{Grace: time.Second}, neverFail, stream.AnyOrder())).ready()
+		s.send("visits", 0, 10, "a")
+		s.send("visits", 0, 0, "late")
+		s.awaitAdvice("an event came too late")
+		require.Regexp(s, "too late.*AnyOrder.*remove Source.Grace", s.logged())
+		require.NotRegexp(s, "too late.*window", s.logged())
+		m.stop()
+		s.start(echoJob(stream.Config{}, stream.Source[string]{}, neverFail, stream.AnyOrder()))
+		s.send("visits", 0, 0, "delayed")
+		s.expect("a", "delayed")
+	})
+}
+
+func TestMessageOfATransientErrorNamesTheKey(t *testing.T) {
+	fail := func(string) error { return persistence.ErrTransient }
+	failTime := func(stream.Event[string]) (time.Time, error) { return time.Time{}, persistence.ErrTransient }
+	for _, source := range []stream.Source[string]{{}, {Time: failTime}} {
+		atSite(t, 1, func(s *site) {
+			s.start(echoJob(stream.Config{DeadLetters: true}, source, fail, stream.AnyOrder())).ready()
+			s.send("visits", 0, 0, "a")
+			s.awaitAdvice("a transient error")
+			require.Regexp(s, `a transient error.* event \d+ .* key \\"a\\"`, s.logged())
+		})
+	}
+}
+
+func TestMessageOfAKeylessEventNamesItsInputAndARemedy(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		s.send("visits", 0, 0, "")
+		require.NoError(s, s.start(siteJob(stream.Config{DeadLetters: true, Bounded: true}, "direct")).wait())
+		require.Regexp(s, `"dead letter".* input=visits .*the event has no key; .*stream.By`, s.logged())
+	})
+}
+
+func TestMessageOfAnUnwritableWindowShowsItsTime(t *testing.T) {
+	for want, value := range map[string]string{"encoded": "\xff", "written": strings.Repeat("a", 3<<20)} {
+		for _, windows := range []window.Windows{window.Tumbling(time.Minute, 0), window.Sessions(time.Minute, 0)} {
+			atSite(t, 1, func(s *site) {
+				j := stream.NewJob("j", stream.Config{})
+				stream.Aggregate("a", stream.ByRecordKey(stream.From(j, "visits", stream.Source[string]{})), windows,
+					func(string, stream.Event[string]) (string, error) { return value, nil }).To("out", nil, nil)
+				s.send("visits", 0, 0, "a")
+				require.Regexp(s, fmt.Sprintf(`entry %d\b.* cannot be %s`, s.epoch.UnixMilli(), want), s.start(j).wait())
+			})
+		}
+	}
 }

@@ -52,7 +52,11 @@ func (c *Call) runAttempts(ctx context.Context, policy *failure.Policy, code fun
 		}
 	}
 	pause := func(d time.Duration) bool { return !c.partPolicy.revoked && c.host.Pause(d) }
-	c.Attempts, c.err = policy.Attempt(c.env.Waits, pause, c.env.OnTransient, func() error {
+	var onTransient func(int, error)
+	if c.env.OnTransient != nil {
+		onTransient = func(calls int, err error) { c.env.OnTransient(calls, c.AsError(calls, err)) }
+	}
+	c.Attempts, c.err = policy.Attempt(c.env.Waits, pause, onTransient, func() error {
 		fatalErr = c.decode(c.env.RollbackEnabled)
 		if fatalErr != nil {
 			return fatalErr // retried, but never a dead letter

@@ -28,7 +28,7 @@ type Env struct {
 	Stored    entries.Store    // nil without a local store
 
 	RollbackEnabled  bool                     // the flow continues after failures, so calls must be undoable
-	OnTransient      func(error)              // see failure.Policy.Attempt
+	OnTransient      func(int, error)         // see failure.Policy.Attempt
 	OnLate           func(*Task)              // counts and logs a late event
 	OnOvertakenTimer func(*Task, timer.Timer) // see Call.checkOvertakenTimers
 
@@ -71,6 +71,6 @@ func (env *Env) FailureOf(key string, t *Task, cause *failure.Cause) *failure.Fa
 	}
 	f.Topic = env.inputOf(t).Topic
 	f.Offset = t.Source.Offset
-	f.Key = env.Spec.reportedKey(f.Key, t.Event)
+	f.Key = env.Spec.ReportedKey(f.Key, t.Event)
 	return f
 }

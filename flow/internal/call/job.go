@@ -101,8 +101,8 @@ func (k *Key) missed(d jobstep.Delivery) (*kgo.Record, []kgo.RecordHeader) {
 	return m.Result, m.Address
 }
 
-// reportedKey returns the key for an event's Failure. A step without state folds all records under one placeholder.
-func (s *Spec) reportedKey(key []byte, event *kgo.Record) []byte {
+// ReportedKey returns the key for an event's Failure. A step without state folds all records under one placeholder.
+func (s *Spec) ReportedKey(key []byte, event *kgo.Record) []byte {
 	if s.Step != nil && event != nil && len(event.Key) > 0 {
 		return slices.Clone(event.Key)
 	}

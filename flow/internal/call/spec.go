@@ -66,6 +66,7 @@ type Map interface{ Name() string }
 type Collection struct {
 	Map       Map                           // nil if the element is nil
 	Check     func() error                  // validates the Map
+	KeyType   func() string                 // see format.EntryTag
 	VersionOf func(tag string) (int, error) // codecs.VersionOf for the tag of an entry
 	Codec     any                           // replaces the Map's codec in a step of a job; otherwise nil
 }
@@ -119,6 +120,17 @@ func (s *Spec) checkCollections(invalid func(string, ...any)) {
 			names[c.Map.Name()] = true
 		}
 	}
+}
+
+// KeyTypeOf returns the key type of the collection that an entry's record belongs to, or "" if the spec does not list it.
+func (s *Spec) KeyTypeOf(recordKey []byte) string {
+	id, _, _ := format.ParseKey(format.KindEntry, recordKey)
+	for _, c := range s.Collections {
+		if c.Map.Name() == id.Name && c.KeyType != nil {
+			return c.KeyType()
+		}
+	}
+	return ""
 }
 
 // CheckEntryTag fails if an entry belongs to one of the collections, and that cannot decode it. The entries

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
+	"github.com/kafkafence/persistence/flow/internal/failure"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/internal/usercode"
@@ -50,6 +51,9 @@ func Define(name string, codec codecs.Info, key, value reflect.Type) Definition 
 
 // Name returns the name that was passed to Define.
 func (d *Definition) Name() string { return d.name }
+
+// KeyType returns the key type as in format.EntryTag.
+func (d *Definition) KeyType() string { return d.keyType }
 
 var validName = regexp.MustCompile(`^[A-Za-z0-9._-]{1,64}$`)
 
@@ -133,7 +137,7 @@ func (d *Definition) Decode(row entries.Row, decode func(data []byte, version in
 		row.Value = bytes.Clone(row.Value)
 	}
 	if err := usercode.Guard(func() error { return decode(row.Value, version) }); err != nil {
-		return fmt.Errorf("entry %.64q cannot be decoded: %w", row.Subkey, err)
+		return fmt.Errorf("entry %s cannot be decoded: %w", failure.FormatSubkey(d.keyType, row.Subkey), err)
 	}
 	return nil
 }
@@ -142,7 +146,7 @@ func (d *Definition) Decode(row entries.Row, decode func(data []byte, version in
 func (d *Definition) encode(subkey string, encode func() (data []byte, version int, err error)) (entries.Row, error) {
 	data, version, err := encode()
 	if err != nil {
-		return entries.Row{}, fmt.Errorf("collection %q: entry %.64q cannot be encoded: %w", d.name, subkey, err)
+		return entries.Row{}, fmt.Errorf("collection %q: entry %s cannot be encoded: %w", d.name, failure.FormatSubkey(d.keyType, subkey), err)
 	}
 	row := entries.Row{Subkey: subkey, Value: data, Tag: d.tag}
 	if data == nil {

@@ -139,6 +139,7 @@ func (t *Transaction) attribute(e *persistence.RefusedError) (map[int][]failure.
 			record := failure.RejectedRecord{RefusedRecord: r, Output: failure.RejectedSnapshot}
 			if r.Snapshot+1 < len(t.snapshotWrites) && t.snapshotWrites[r.Snapshot+1] == i { // a write's snapshot comes last
 				record.Output = failure.RejectedEntry
+				record.KeyType = t.env.Spec.KeyTypeOf(r.Key)
 			}
 			rejected[i] = append(rejected[i], record)
 			continue

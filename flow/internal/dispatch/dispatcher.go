@@ -198,9 +198,14 @@ func (d *Dispatcher) checkPlacement(t *call.Task) error {
 
 // prepareAgain repeats prepare while user code fails with a transient error.
 func (d *Dispatcher) prepareAgain(t call.Task, now time.Time) call.Task {
+	calls := 1
 	d.Retry(func() error {
+		calls++
 		d.prepare(&t, now)
-		return t.Err
+		if t.Err == nil {
+			return nil
+		}
+		return d.Spec.AsError(failure.OfEvent(t.Event, d.Spec.ReportedKey(t.Key, t.Event), calls, t.Err))
 	})
 	return t
 }

@@ -183,6 +183,8 @@ func (m *timeMonitor) logWatermark(s *timeStatus, now time.Time) {
 	}
 	problem, end := m.heldBack.update(verdict == watermark.HeldBack, now)
 	switch {
+	case problem && s.DelaysEvents():
+		detailed().Warn("the watermark is not advancing, so events and timers wait", "remedy", s.Remedy())
 	case problem:
 		detailed().Warn("the watermark is not advancing, so windows stay open", "remedy", s.Remedy())
 	case end:

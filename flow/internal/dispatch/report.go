@@ -63,6 +63,7 @@ func (d *Dispatcher) checkEventTime(now time.Time) {
 		SinceNewest: sinceNewest,
 		Wall:        d.Machine.Wall(now).UnixMilli(),
 		HasLinks:    len(d.Spec.Links) > 0,
+		InOrder:     d.Spec.InOrder,
 		IdleTimeout: d.Spec.IdleTimeout,
 		Step:        d.Spec.Step,
 	}}

@@ -49,10 +49,10 @@ type driver struct {
 	progress chan struct{}  // wakes the loop
 
 	waits           limits.Waits
-	persistWait     *stall.Wait     // the current Persist interval
-	tickStart       wait.AtomicTime // when the running Spec.Tick began; zero if none is running
-	orderLogged     time.Time       // see logLostOrder
-	onTransientTick func(error)     // see failure.Policy.Attempt
+	persistWait     *stall.Wait      // the current Persist interval
+	tickStart       wait.AtomicTime  // when the running Spec.Tick began; zero if none is running
+	orderLogged     time.Time        // see logLostOrder
+	onTransientTick func(int, error) // see failure.Policy.Attempt
 }
 
 // loopState tracks the asynchronous operations of the driver's loop.

@@ -59,16 +59,17 @@ func (p Policy) DeadLetters(err error) bool {
 // Attempt calls try until it succeeds or the retries are exhausted. pause waits before each retry,
 // and returns false to stop early; attempts is then at most p.Retries. Each pause is reported to waits.
 //
-// If onTransient is not nil, transient errors are passed to it and retried without a limit, and do not count as attempts.
-func (p Policy) Attempt(waits *limits.Waits, pause func(time.Duration) bool, onTransient func(error), try func() error) (attempts int, err error) {
+// If onTransient is not nil, transient errors are passed to it with the number of calls so far. They are retried without a
+// limit, and do not count as attempts.
+func (p Policy) Attempt(waits *limits.Waits, pause func(time.Duration) bool, onTransient func(calls int, err error), try func() error) (attempts int, err error) {
 	backoff, transientBackoff := p.backoff, minTransientBackoff
 	var firstFailure time.Time
-	for {
+	for calls := 1; ; calls++ {
 		delay := backoff
 		err = try()
 		switch {
 		case err != nil && onTransient != nil && IsTransient(err):
-			onTransient(err)
+			onTransient(calls, err)
 			delay = transientBackoff
 			transientBackoff = min(2*delay, maxTransientBackoff)
 		case err == nil || attempts >= p.Retries:
@@ -90,7 +91,7 @@ func (p Policy) Attempt(waits *limits.Waits, pause func(time.Duration) bool, onT
 }
 
 // ErrNoKey is flow.ErrNoKey.
-var ErrNoKey = errors.New("the event has no key")
+var ErrNoKey = errors.New("the event has no key; produce it with one, or derive one with stream.By in a job or Rekey in a flow")
 
 // Failure has the fields of flow.FoldError. It is not an error itself, so that it cannot reach the user without
 // call.Spec.AsError.

@@ -14,7 +14,8 @@ import (
 // RejectedRecord is a snapshot or output of a change that the brokers will never accept.
 type RejectedRecord struct {
 	persistence.RefusedRecord
-	Output int // index in the change's outputs, or RejectedSnapshot or RejectedEntry
+	Output  int    // index in the change's outputs, or RejectedSnapshot or RejectedEntry
+	KeyType string // of a RejectedEntry; see FormatSubkey
 }
 
 // Values of RejectedRecord.Output for records that are not outputs.
@@ -31,7 +32,7 @@ func (r RejectedRecord) Reason() error {
 	}
 	if r.Output == RejectedEntry {
 		id, subkey, _ := format.ParseKey(format.KindEntry, r.Key)
-		return UnwritableError{fmt.Errorf("collection %q: entry %.64q%s cannot be written: %w", id.Name, subkey, size, r.Err), ""}
+		return UnwritableError{fmt.Errorf("collection %q: entry %s%s cannot be written: %w", id.Name, FormatSubkey(r.KeyType, string(subkey)), size, r.Err), ""}
 	}
 	if r.Output < 0 {
 		return UnwritableError{fmt.Errorf("state%s cannot be written: %w", size, r.Err), ""}

@@ -36,11 +36,11 @@ func (f *Transient) report(log *slog.Logger, err error) {
 }
 
 // Reporter returns the argument onTransient of Policy.Attempt.
-func (f *Transient) Reporter(log *slog.Logger, canUndo bool) func(error) {
+func (f *Transient) Reporter(log *slog.Logger, canUndo bool) func(int, error) {
 	if !canUndo {
 		return nil
 	}
-	return func(err error) { f.report(log, err) }
+	return func(_ int, err error) { f.report(log, err) }
 }
 
 // Retake returns the result of a handler. After a transient error it pauses, and asks for a new takeover.

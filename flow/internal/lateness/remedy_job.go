@@ -8,7 +8,10 @@ import (
 
 // jobRemedy is Remedy for a job's step, as a text for jobstep.Rules.Say. Only the settings of a source decide what is late.
 func (s Settings) jobRemedy(c Cause, e Event) string {
-	grace := fmt.Sprintf("raise Source.Grace of {source} to %v, which reopens no closed window", e.Behind())
+	grace := fmt.Sprintf("raise Source.Grace of {source} to %v, which helps only with times that have not closed yet", e.Behind())
+	if s.Grace > 0 && s.Step.AnyOrder { // also true for a source's step, which judges events for the steps behind it
+		grace += "; or, if {source} feeds only Folds with AnyOrder and no timer function, remove Source.Grace, and they take events of any age"
+	}
 	switch ahead := duration(e.InputTime - e.Wall); {
 	case ahead > max(s.Grace, jobstep.ResetTolerance):
 		return fmt.Sprintf("event time is %v in the future, so current events stay late until the clock catches up; to recover sooner, %s; %s",

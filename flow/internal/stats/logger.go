@@ -36,7 +36,7 @@ func (l *DeadLetterLogger) report(log *slog.Logger, callback func(*failure.Failu
 	defer l.mu.Unlock()
 	l.unlogged++
 	l.logLatest = func() {
-		log.Warn("dead letter", "error", l.AsError(e), "letters", l.unlogged)
+		log.Warn("dead letter", "input", e.Topic, "error", l.AsError(e), "letters", l.unlogged)
 		l.nextLog = time.Now().Add(deadLetterLogInterval)
 		l.unlogged = 0
 	}

@@ -35,7 +35,7 @@ import (
 // When the partition is released, the finished prefix is committed and the rest is left to the next
 // owner.
 type driver struct {
-	onTransient func(error)      // see failure.Policy.Attempt
+	onTransient func(int, error) // see failure.Policy.Attempt
 	failing     *failing.Tracker // nil without dead letters
 
 	t         *Transformer

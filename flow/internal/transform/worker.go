@@ -124,7 +124,13 @@ func (d *driver) transform(ctx context.Context, l *lane, j *job, now time.Time) 
 		l.hasSlot.Store(held)
 		return proceed
 	}
-	attempts, err := poison.Attempt(&d.waits, pause, d.onTransient, func() error {
+	var onTransient func(int, error)
+	if d.onTransient != nil {
+		onTransient = func(calls int, err error) {
+			d.onTransient(calls, d.t.spec.AsError(d.jobFailure(j, &failure.Cause{Err: err, Attempts: calls})))
+		}
+	}
+	attempts, err := poison.Attempt(&d.waits, pause, onTransient, func() error {
 		if l.startedAt.Load().IsZero() { // this is a retry
 			l.startedAt.Store(time.Now())
 		}

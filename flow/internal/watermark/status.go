@@ -75,6 +75,7 @@ type Status struct {
 	SinceNewest time.Duration // how long ago it arrived
 	Wall        int64         // the member's clock
 	HasLinks    bool          // later steps wait for the watermark, and their timers are not known
+	InOrder     bool
 	IdleTimeout time.Duration
 	Step        *jobstep.Rules // nil unless the flow is a job's step
 }
@@ -141,6 +142,19 @@ func (s Status) Verdict() Verdict {
 
 // Remedy says what to do about a watermark that is held back.
 func (s Status) Remedy() string {
+	if s.DelaysEvents() {
+		return s.inputRemedy() + "; if the step is a Fold whose results do not depend on the order of its events, add AnyOrder, so that further events do not wait"
+	}
+	return s.inputRemedy()
+}
+
+// DelaysEvents reports whether the flow is a job's step that stores its events until the watermark passes them.
+func (s Status) DelaysEvents() bool {
+	return s.InOrder && s.Step != nil && !s.Step.AnyOrder && !s.Step.IsJoin
+}
+
+// inputRemedy says how to make the slowest input advance.
+func (s Status) inputRemedy() string {
 	switch in := s.Slowest(); {
 	case s.Step != nil && in.Link:
 		return s.Step.Say("", s.jobLinkRemedy(in))

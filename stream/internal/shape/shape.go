@@ -57,6 +57,9 @@ func add(kinds map[string]string, path string, t reflect.Type, parents []reflect
 	case t.Kind() == reflect.Struct:
 		kinds[path] = "object"
 		return addFields(kinds, path, t, parents)
+	case t.Kind() == reflect.Interface:
+		kinds[path] = t.Kind().String()
+		return fmt.Errorf("%s: JSON does not restore a value of type %v; use a concrete type, json.RawMessage for arbitrary JSON, or another codec", path, t)
 	default:
 		kinds[path] = t.Kind().String()
 		return fmt.Errorf("%s: JSON does not restore a value of type %v; use a concrete type, or another codec", path, t)

@@ -36,6 +36,7 @@ func TestOfRefusesTypesThatLoseData(t *testing.T) {
 	for want, value := range map[string]any{
 		"$[]: JSON does not restore":    []any{},
 		"$.C: JSON does not restore":    struct{ C complex64 }{},
+		"json.RawMessage":               map[string]any{},
 		"$[].hidden: JSON drops":        []struct{ hidden int }{{hidden: 1}},
 		"no map keys of type [1]int":    map[[1]int]int{},
 		"$.P: JSON restores a pointer":  struct{ P *[]int }{},
