@@ -123,8 +123,8 @@ func chaos(ctx context.Context, cfg config, w *env, cluster *kafkatest.Cluster, 
 			if time.Since(reported) >= 10*time.Second {
 				reported = time.Now()
 				l := r.logs()
-				logf("%v of %v: %d inputs, %d outputs and %d dead letters committed, %d kills, %d pauses", time.Since(began).Round(time.Second), cfg.duration,
-					f.count(), len(l.outputs), len(l.dead), injected.kills, injected.pauses)
+				logf("%v of %v: %d inputs, %d outputs and %d dead letters committed, %d results of the job, %d kills, %d pauses", time.Since(began).Round(time.Second), cfg.duration,
+					f.count(), len(l.outputs), len(l.dead), len(r.Records(w.jobOutput())), injected.kills, injected.pauses)
 			}
 		}
 	})

@@ -57,6 +57,7 @@ type result struct {
 	ahead                []string // committed offsets ahead of what was persisted
 	outputs, deadLetters int
 	disk                 *diskCounts // nil without -store
+	job                  *jobCounts  // nil if no job runs
 }
 
 // check compares the logs with a sequential model of the inputs.
@@ -154,6 +155,9 @@ func (v result) String() string {
 		status, v.inputs, v.kills+v.pauses, len(v.lost), len(v.duplicated), len(v.wrong), len(v.ahead), v.outputs, v.deadLetters, v.pauses, v.others)
 	if v.disk != nil {
 		fmt.Fprint(&b, " ", v.disk)
+	}
+	if v.job != nil {
+		fmt.Fprint(&b, " ", v.job)
 	}
 	return b.String()
 }

@@ -38,35 +38,43 @@ func (noTest) Cleanup(func()) {}
 func (w *env) operatorAction(ctx context.Context, rng *rand.Rand, r *reader) (what string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
+	groups, topics := []string{w.group}, []string{w.input, w.state, w.output}
+	if w.job != nil {
+		step := w.job.Steps[rng.IntN(len(w.job.Steps))]
+		groups, topics = append(groups, step.Group), append(topics, step.Inputs[0].Topic, step.StateTopic)
+	}
 	switch rng.IntN(3) {
 	case 0:
-		return "evicting a member from the group", w.evict(ctx, rng)
+		for _, group := range groups {
+			err = errors.Join(err, w.evict(ctx, rng, group))
+		}
+		return fmt.Sprint("evicting a member from each of ", groups), err
 	case 1:
-		return "moving partition leaders", w.moveLeaders(ctx, rng)
+		return "moving partition leaders", w.moveLeaders(ctx, rng, topics)
 	default:
 		return "deleting processed inputs", w.deleteProcessed(ctx, r)
 	}
 }
 
-func (w *env) evict(ctx context.Context, rng *rand.Rand) error {
-	groups, err := w.adm.DescribeGroups(ctx, w.group)
-	if err != nil || len(groups[w.group].Members) == 0 {
+func (w *env) evict(ctx context.Context, rng *rand.Rand, group string) error {
+	groups, err := w.adm.DescribeGroups(ctx, group)
+	if err != nil || len(groups[group].Members) == 0 {
 		return err
 	}
-	all := groups[w.group].Members
+	all := groups[group].Members
 	m := kmsg.NewLeaveGroupRequestMember()
 	m.MemberID = all[rng.IntN(len(all))].MemberID
 	r := kmsg.NewPtrLeaveGroupRequest()
-	r.Group, r.Members = w.group, append(r.Members, m)
+	r.Group, r.Members = group, append(r.Members, m)
 	_, err = r.RequestWith(ctx, w.client)
 	return err
 }
 
 // moveLeaders makes another replica the preferred one, and elects it.
-func (w *env) moveLeaders(ctx context.Context, rng *rand.Rand) error {
+func (w *env) moveLeaders(ctx context.Context, rng *rand.Rand, names []string) error {
 	var to kadm.AlterPartitionAssignmentsReq
 	var topics kadm.TopicsSet
-	for _, topic := range []string{w.input, w.state, w.output} {
+	for _, topic := range names {
 		id, first := rng.Int32N(partitions), rng.Int32N(3)
 		to.Assign(topic, id, []int32{first, (first + 1) % 3, (first + 2) % 3})
 		topics.Add(topic, id)

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/integration/internal/soaktest"
+	"github.com/kafkafence/persistence/stream"
 )
 
 const (
@@ -25,6 +26,8 @@ type env struct {
 	brokers                    []string
 	input, state, output, dead string
 	group                      string
+	job                        *stream.Description // nil if no job runs
+	checked                    []string            // the topics that are read during the run
 	keys                       int
 	client                     *kgo.Client
 	adm                        *kadm.Client
@@ -37,13 +40,21 @@ func newEnv(ctx context.Context, cfg config, brokers []string) (*env, error) {
 	if cfg.store != "" {
 		w.keys, replicas, inSync = diskKeys, 1, "1"
 	}
+	w.checked = []string{w.input, w.output, w.dead}
+	if cfg.fence && cfg.store == "" { // as in memberMain
+		job, err := w.newJob(persistPolicy(cfg.persist)).Describe()
+		if err != nil {
+			return nil, err
+		}
+		w.job, w.checked = &job, append(w.checked, w.jobInput(), w.jobOutput(), job.LateTopic)
+	}
 	var err error
 	if w.client, err = kgo.NewClient(append(soaktest.ClientOptions(brokers), kgo.RecordPartitioner(kgo.ManualPartitioner()))...); err != nil {
 		return nil, err
 	}
 	w.adm = kadm.NewClient(w.client)
 	compact := "compact"
-	for _, topic := range []string{w.input, w.state, w.output, w.dead} {
+	for _, topic := range append([]string{w.state}, w.checked...) {
 		configs := map[string]*string{"min.insync.replicas": &inSync}
 		if topic == w.state {
 			configs["cleanup.policy"] = &compact

@@ -57,6 +57,9 @@ func (f *feed) run(ctx context.Context, w *env, rate int) {
 						f.acked[n] = struct{}{}
 					}
 				})
+			if w.job != nil {
+				w.client.Produce(context.Background(), w.jobRecord(n%partitions, n), nil) // checkJob notices a failure
+			}
 		}
 	}
 }

@@ -3,6 +3,9 @@
 // exactly once, in the outputs, dead letters and state. The last line of its output begins
 // with "ok" or "failed".
 //
+// The same processes run a job with links, whose results must equal those of a model.
+// It does not run with -store or -fence off.
+//
 // With -store DIR, the members keep their state on disk and have standbys. There is
 // then one broker, and the only fault is SIGKILL of members, -kills times.
 //
@@ -17,6 +20,8 @@
 //	feed.go     produces numbered inputs
 //	reader.go   reads committed records as they arrive
 //	check.go    compares the logs with a model, without I/O
+//	job.go      the job: a fold in time order, and a count that a second window rolls up
+//	jobcheck.go compares the job's results with a model, without I/O
 package main
 
 import (
@@ -170,7 +175,7 @@ func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, logf func
 			return result{}, err
 		}
 	}
-	reader, err := w.read(ctx, w.input, w.output, w.dead)
+	reader, err := w.read(ctx, w.checked...)
 	if err != nil {
 		return result{}, err
 	}
@@ -190,6 +195,11 @@ func soak(ctx context.Context, cfg config, cluster *kafkatest.Cluster, logf func
 
 	logf("fault injection has ended; waiting until all inputs are committed")
 	feed.stop()
+	if w.job != nil {
+		if err := w.awaitJob(ctx, members, reader, logf); err != nil {
+			return result{}, err
+		}
+	}
 	if err := w.awaitCommitted(ctx, members, logf); err != nil {
 		return result{}, err
 	}
@@ -219,5 +229,8 @@ func checkResults(ctx context.Context, w *env, reader *reader, feed *feed, injec
 	v := check(logs)
 	v.kills, v.pauses, v.others, v.ahead = injected.kills, injected.pauses, injected.others, reader.ahead(injected.suspects)
 	v.disk = injected.disk
+	if w.job != nil {
+		v.checkJob(reader.jobLogs())
+	}
 	return v, nil
 }

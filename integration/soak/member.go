@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -50,12 +51,12 @@ func memberMain() {
 		instance, options := diskOptions(os.Getenv(storeEnv))
 		err = runFenced(ctx, w, every, instance, options...)
 	case fence == "true":
-		err = runFenced(ctx, w, every, faultyNetwork(ctx, seed, faultInterval))
+		err = runFlowAndJob(ctx, w, every, func() kgo.Opt { return faultyNetwork(ctx, seed, faultInterval) })
 	default:
 		err = runNaive(ctx, w)
 	}
 	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
+		fmt.Fprintln(os.Stderr, strings.ReplaceAll(err.Error(), "\n", "; ")) // the parent reports only the last line
 		if errors.As(err, new(*persistence.UnflushedError)) {
 			os.Exit(exitUnflushed)
 		}
@@ -64,11 +65,51 @@ func memberMain() {
 	os.Exit(0)
 }
 
-// groupOptions uses short timeouts, so that other members take over quickly.
+// runFlowAndJob runs both until either ends. Each has its own network, so that a fault for the next request hits both.
+func runFlowAndJob(ctx context.Context, w env, every time.Duration, newNetwork func() kgo.Opt) error {
+	ctx, cancel := context.WithCancel(ctx)
+	ended := make(chan error)
+	go func() { ended <- runFenced(ctx, w, every, newNetwork()) }()
+	go func() {
+		ended <- w.newJob(persistPolicy(every)).Run(ctx, moduleOptions(append(consumerOptions(w), newNetwork()))...)
+	}()
+	first := <-ended
+	cancel()
+	second := <-ended
+	// An UnflushedError is allowed, so it must not hide another error.
+	if unflushed := new(*persistence.UnflushedError); errors.As(first, unflushed) && !errors.As(second, unflushed) {
+		return cmp.Or(second, first)
+	}
+	return cmp.Or(first, second)
+}
+
+// groupOptions returns the options of a consumer in the flow's group.
 func groupOptions(w env) []kgo.Opt {
-	return append(soaktest.ClientOptions(w.brokers), kgo.ConsumerGroup(w.group), kgo.ConsumeTopics(w.input),
+	return append(consumerOptions(w), kgo.ConsumerGroup(w.group), kgo.ConsumeTopics(w.input))
+}
+
+// consumerOptions uses short timeouts, so that other members take over quickly.
+func consumerOptions(w env) []kgo.Opt {
+	return append(soaktest.ClientOptions(w.brokers),
 		kgo.SessionTimeout(3*time.Second), kgo.RebalanceTimeout(3*time.Second), kgo.HeartbeatInterval(500*time.Millisecond),
 		kgo.FetchMaxWait(200*time.Millisecond), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()))
+}
+
+// moduleOptions returns the options that the flow and the job have in common.
+func moduleOptions(kafka []kgo.Opt) []persistence.Option {
+	return []persistence.Option{
+		persistence.Kafka(kafka...),
+		persistence.TransactionTimeout(10 * time.Second),
+		persistence.CommitInterval(500 * time.Millisecond),
+		persistence.Logger(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))),
+	}
+}
+
+func persistPolicy(every time.Duration) flow.Persist {
+	if every > 0 {
+		return flow.Every(every)
+	}
+	return flow.EveryEvent()
 }
 
 var errPoison = errors.New("poison input")
@@ -79,15 +120,11 @@ type paddedState struct {
 	Padding string `json:",omitempty"`
 }
 
-// runFenced runs a member that uses the library. disk is empty if its state is in memory.
+// runFenced runs a member of the flow. disk is empty if its state is in memory.
 func runFenced(ctx context.Context, w env, every time.Duration, kafka kgo.Opt, disk ...persistence.Option) error {
-	policy := flow.EveryEvent()
-	if every > 0 {
-		policy = flow.Every(every)
-	}
 	f, err := flow.New(flow.Spec[paddedState]{
 		Codec:   flow.JSON[paddedState](1),
-		Persist: policy,
+		Persist: persistPolicy(every),
 		Poison:  flow.DeadLetters(w.dead),
 		Fold: func(_ context.Context, k *flow.Key[paddedState], e *kgo.Record) error {
 			number := numberOf(e.Value)
@@ -104,13 +141,9 @@ func runFenced(ctx context.Context, w env, every time.Duration, kafka kgo.Opt, d
 	if err != nil {
 		return err
 	}
-	module, err := persistence.New(append(disk,
-		persistence.Kafka(append(groupOptions(w), kafka)...),
+	module, err := persistence.New(append(slices.Concat(disk, moduleOptions(append(groupOptions(w), kafka))),
 		persistence.SnapshotTopic(w.state),
 		persistence.TransactionalIDPrefix(w.group),
-		persistence.TransactionTimeout(10*time.Second),
-		persistence.CommitInterval(500*time.Millisecond),
-		persistence.Logger(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn}))),
 	)...)
 	if err != nil {
 		return err

@@ -33,7 +33,7 @@ func soakWith(t *testing.T, args ...string) (last string, status int) {
 func TestSoak(t *testing.T) {
 	last, status := soakWith(t, "-for", "30s", "-pace", "2s")
 	require.Zero(t, status)
-	require.Regexp(t, `^ok: inputs=[0-9]+ kills=[0-9]+ lost=0 duplicated=0 `, last)
+	require.Regexp(t, `^ok: inputs=[0-9]+ kills=[0-9]+ lost=0 duplicated=0 .* job_rollups=[1-9][0-9]* job_late=0$`, last)
 }
 
 func TestSoakOnDisk(t *testing.T) {
