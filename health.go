@@ -135,7 +135,8 @@ func (h Health) Ready() error {
 
 // Alive is the liveness check. It returns an error if Run has failed, a recovery has failed with a
 // [*RecoveryStalledError], or a handler is stuck (see [HandlerTimeout]). A long recovery that is
-// making progress counts as alive.
+// making progress counts as alive. Read the error before you restart a member by hand, because a restart does not
+// fix a cause in the cluster.
 func (h Health) Alive() error {
 	if h.Err != nil {
 		return h.Err

@@ -239,6 +239,8 @@ func HandlerTimeout(d time.Duration, onStuck StuckChoice) Option {
 // Intended waits do not count: the [CommitInterval], a flow's persist interval, and time in the application's code
 // up to [HandlerTimeout], or else up to 5 min or 100 ms for each record of a poll, whichever is longer. Further calls
 // and ownerships without progress can only double that time.
+//
+// A rebalance callback that blocks is reported too, by default after 6 min, even if the member has no partitions.
 func ProgressTimeout(d time.Duration) Option {
 	return option(func(c *config) { c.progressTimeout = d })
 }

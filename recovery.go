@@ -33,7 +33,8 @@ import (
 // If the key is deleted or was never written, the result is false, and the snapshot has a nil Value.
 // [Snapshot.Contains] and [Snapshot.Update] work in every case.
 //
-// Process the records of one key in order, one at a time; see [ErrKeyOrder].
+// Process the records of one key in order, one at a time; see [ErrKeyOrder]. Call Recover before a delete too: a write
+// without it is repeated in a replay, and so are the key's later records and their outputs.
 //
 // Each ownership runs [Partition.Recover] once, and keeps the snapshots in memory or in the [LocalStore].
 // [RecoverAtTakeover] describes when that starts. Recover blocks until it has finished or ctx ends; the

@@ -25,7 +25,7 @@ type Spec[S any] struct {
 	// Fold processes one event by updating k.State and emitting outputs. Keys are processed
 	// concurrently; order is preserved per key. An event's effects commit exactly once, but Fold may run
 	// for it more than once, for example after a crash. Each such call starts from the state before the
-	// event.
+	// event. Only one of them commits, so exactly-once processing does not need a deterministic Fold.
 	//
 	// Errors and panics are handled according to Poison. runtime.Goexit, which a test's FailNow calls,
 	// stops Run.

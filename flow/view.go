@@ -229,7 +229,8 @@ func (v *StoredView[S]) Sync(ctx context.Context) error { return v.view.Sync(ctx
 // copy of each partition, and decodes the row on every call.
 //
 // Get waits while the copy is incomplete, and while the key's row is undecodable and a correction may still
-// follow in the log. It fails if ctx ends during such a wait, if the store fails, or if Run has returned.
+// follow in the log. It fails if ctx ends during such a wait, if the store fails, or if Run has returned. A fold
+// should return that error: [Retry] applies, and then the flow stops without a dead letter.
 func (v *StoredView[S]) Get(ctx context.Context, key string) (state S, ok bool, err error) {
 	p, ok, err := v.view.Get(ctx, key)
 	return codecs.Value[S](p), ok, err

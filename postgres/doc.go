@@ -5,6 +5,9 @@
 //
 // [Enqueue] adds records to an outbox in your own database transaction, and a [Relay] publishes them.
 //
+// Let one store decide, and the other follow. Either a flow decides, and emits its results to a topic that a sink applies. Or
+// a sink decides from your tables, and the relay publishes what it emits.
+//
 // Both need the tables that [Migrate] creates, in the same database as yours. They wait for a database that is
 // unavailable, and report that in [persistence.Module.Health]. They keep no session state, so they work through PgBouncer in
 // transaction mode. docs/build/postgres.md is the guide, and docs/operate/postgres.md covers grants, restores and failovers.

@@ -16,7 +16,7 @@ import (
 // Relay publishes each row of the outbox exactly once for read_committed consumers, and then deletes it. Each record gets the
 // header "outbox.id" with the ID of its row. Do not change the fields after calling Run.
 //
-// One member publishes a schema's outbox, so use several schemas for more throughput.
+// One member publishes a schema's outbox, so use several schemas for more throughput, each with its own group and topics.
 //
 // A long database transaction delays no other's records, but keeps PostgreSQL from vacuuming the deleted rows. The relay skips
 // those by their column seq, for which it reads pg_locks. Keep that column's sequence at CACHE 1, and stop the relay before you

@@ -65,6 +65,8 @@ func (s Schema) Migrate(ctx context.Context, pool *pgxpool.Pool) error {
 // and never changes. Run each once, in a transaction. For the default schema, the scripts are also in this module's
 // migrations directory. If the schema exists and the role may not create schemas, omit the first line of the first script.
 // Migrations fails only for an invalid name.
+//
+// When you upgrade the library, run any new scripts before you deploy.
 func (s Schema) Migrations() ([]string, error) {
 	if err := s.validate(); err != nil {
 		return nil, err

@@ -1,5 +1,5 @@
 // Package stream builds typed jobs of several steps, with exactly-once results. Live traffic, a backlog and every replay
-// give the same results, except as described at [Source.IdleTimeout] and [AnyOrder].
+// give the same results, except as described at [Source.IdleTimeout], [Source.MaxClockSkew] and [AnyOrder].
 //
 // A [Job] reads topics with [From], transforms the events with [Stream.Filter], [Map], [TryMap], [FlatMap] and [Merge],
 // and writes them with [Stream.To]. A step keeps state per key: group a stream with [By] or [ByRecordKey], and pass it to
@@ -17,7 +17,7 @@
 //
 // Each key of a Fold, Aggregate or AsOf sees its events and timers in time order. At the same time, timers come first, and
 // then the events of steps and sources in the order in which they were merged. The results of one key keep the order in
-// which they were emitted, unless their step has AnyOrder. A step stores each event until its time has come, unless it has
+// which they were emitted, unless their step has AnyOrder. Such a step stores each event until its time has come, unless it has
 // AnyOrder, or itself reads a source without [Source.Grace].
 //
 // # Bad records

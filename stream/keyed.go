@@ -56,8 +56,8 @@ func (s untyped) by(hasFunction bool, keyOf func(event) ([]byte, error)) keyed {
 // ByRecordKey groups a stream by [Event.Key], which must not be empty.
 //
 // [Fold], [Count] and [Aggregate] then read the source's topic themselves, without an internal topic, if only Filter, Map
-// and TryMap lie in between. All records of a key must then be in one partition, with whichever partitioner, and even
-// those that a filter drops must have a key.
+// and TryMap lie in between. All records of a key must then be in one partition, with whichever partitioner, and each
+// record that passes the filters must have a key.
 //
 // A member samples the keys, and logs a warning if it finds one in two of the partitions that it processes. Use [By] then.
 func ByRecordKey[T any](s Stream[T]) Keyed[string, T] {

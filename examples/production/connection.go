@@ -16,6 +16,7 @@ import (
 
 // connectionOptions returns the broker, TLS and SASL options from the environment. Password and
 // certificate files are read for each new connection, so they can be rotated without a restart.
+// While the pod and the brokers have different credentials, the service waits as in an outage.
 //
 //	KAFKA_BROKERS                     host:port,...
 //	KAFKA_CA                          PEM file with the CA certificate; enables TLS

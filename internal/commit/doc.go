@@ -20,8 +20,8 @@
 //	complete every write
 //
 // Offsets are sent before records. From transaction.version 2 on, producing first is several times slower,
-// because the leader waits for the previous transaction's markers in steps of 20 ms. On a slow network, the
-// records may be sent before the offset commit has its response; see overlap.go.
+// because the leader waits for the previous transaction's markers in steps of 20 ms, whereas an offset commit can be
+// retried at once. On a slow network, the records may be sent before the offset commit has its response; see overlap.go.
 //
 // # Invariants
 //
