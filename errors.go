@@ -151,7 +151,7 @@ func withRestartAdvice(err error) error {
 	}
 	advice := "pass such a batch to Module.Apply, which returns the refusal and lets the program continue"
 	if errors.Is(err, kerr.MessageTooLarge) {
-		advice += ", or set kgo.ProducerBatchMaxBytesFn below the limit, so that Submit rejects the batch at once"
+		advice += ", or allow DescribeConfigs on the topic or set kgo.ProducerBatchMaxBytesFn below the limit, so that Submit rejects the batch at once"
 	}
 	advised := *write
 	advised.Err = fmt.Errorf("%w; a restart fails in the same way until the record or the limit changes; to skip the record, %s", write.Err, advice)

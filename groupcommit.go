@@ -412,7 +412,7 @@ func (p *Partition) checkBrokerLimits(ctx context.Context, b *Batch) error {
 	for i := range b.Snapshots {
 		if s := &b.Snapshots[i]; topics.RecordSize(s.Key, s.Value, s.Headers) > topics.SmallRecord {
 			r := kgo.Record{Topic: snapshotTopic, Key: s.Key, Value: s.Value, Headers: s.Headers}
-			if err := limits.Check(ctx, &r, commit.MaxHeaderOverhead*len(p.m.topics.Inputs())); err != nil {
+			if err := limits.Check(ctx, &r, p.snapshotHeaderBytes()); err != nil {
 				e.add(RefusedRecord{Snapshot: i, Output: -1, Topic: r.Topic, Key: r.Key, Err: err})
 			}
 		}
@@ -428,6 +428,15 @@ func (p *Partition) checkBrokerLimits(ctx context.Context, b *Batch) error {
 		return nil
 	}
 	return &RefusedError{Records: e.Records}
+}
+
+// snapshotHeaderBytes returns an upper bound of what the library's headers add to the last snapshot of a transaction.
+func (p *Partition) snapshotHeaderBytes() int {
+	n := commit.MaxHeaderOverhead
+	for _, in := range p.m.topics.Inputs()[1:] {
+		n += commit.MaxHeaderOverhead + 3*len(in.Name) // its offset, topic ID and stream time each name it
+	}
+	return n
 }
 
 // add appends r, with the size and the limit that its error has.

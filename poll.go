@@ -158,7 +158,7 @@ func (p *Partition) Done(record *kgo.Record) error {
 //
 // Submit itself rejects a record that exceeds its topic's max.message.bytes after compression, with [ErrRecordTooLarge].
 // It requests that limit for the topic's first record over 512 bytes and before a rejection, and waits up to 2 s for it.
-// Without the DescribeConfigs ACL, for ten minutes after a failed first request, and if the limit was lowered since the last
+// Without the DescribeConfigs ACL, for a minute after a failed first request, and if the limit was lowered since the last
 // request, only the broker notices that a record is too large.
 //
 // A record that only the broker refuses, such as one without a key for a compacted topic, stops the module after every

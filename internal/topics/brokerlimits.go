@@ -20,7 +20,7 @@ const (
 
 	limitRequestTimeout = 2 * time.Second
 	// unknownLimitTTL is how long a failed request is not repeated. The ACLs may deny it for good.
-	unknownLimitTTL = 10 * time.Minute
+	unknownLimitTTL = time.Minute
 	// exceededLimitTTL is how old a limit may be when it rejects a record. It may have been raised.
 	exceededLimitTTL = time.Second
 )
@@ -69,15 +69,15 @@ func (l *BrokerLimits) read(ctx context.Context, topic string, maxAge time.Durat
 	if limit := l.cached(topic); time.Since(limit.readAt) < maxAge {
 		return limit
 	}
-	l.requesting <- struct{}{}
+	// The result serves all partitions, so the end of the caller's ownership must not fail the request.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), limitRequestTimeout)
+	defer cancel()
+	l.requesting <- struct{}{} // earlier callers have earlier deadlines
 	defer func() { <-l.requesting }()
 	limit := l.cached(topic)
 	if time.Since(limit.readAt) < maxAge {
 		return limit
 	}
-	// The result serves all partitions, so the end of the caller's ownership must not fail the request.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), limitRequestTimeout)
-	defer cancel()
 	all, _ := l.adm.DescribeTopicConfigs(ctx, topic)
 	described, _ := all.On(topic, nil)
 	for _, c := range described.Configs {

@@ -514,7 +514,7 @@ func TestFlushFailsOnceARecordWasTurnedAway(t *testing.T) {
 	}
 }
 
-// The error names two ways for a program to get past the record. Each runs after a restart.
+// The error names three ways for a program to get past the record. Each runs after a restart.
 func TestGettingPastARecordThatOnlyTheBrokerRefuses(t *testing.T) {
 	const limit = 2000
 	tooLarge := &kgo.Record{Topic: "small", Key: []byte("k"), Value: incompressible(limit)}
@@ -535,13 +535,16 @@ func TestGettingPastARecordThatOnlyTheBrokerRefuses(t *testing.T) {
 	}{
 		"Submit": {"kgo.ProducerBatchMaxBytesFn", []kgo.Opt{lowerLimit}, poller.Submit},
 		"Apply":  {"Module.Apply", nil, apply},
+		"ACL":    {"DescribeConfigs", nil, poller.Submit},
 	} {
 		t.Run(name, func(t *testing.T) {
 			pollTest(t, func(t *testing.T, w *kit.Env) {
 				w.CreateTopic("small", 1, map[string]string{"max.message.bytes": fmt.Sprint(limit)})
 				w.Produce(0, "k", "k")
-				p := newPoller(w, nil)
+				network := w.NewNetwork()
+				p := newPoller(w, []kgo.Opt{network.Opt()})
 				r := p.take(2)
+				network.All(kmsg.DescribeConfigs, kit.LoseRequest) // so that only the broker knows the limit
 				require.NoError(t, p.Submit(r[0], p.next(r[0], tooLarge)))
 				err := p.Flush(r[0].Context)
 				requireSubmitError(t, err, r[0])
