@@ -68,3 +68,33 @@ func TestAdviceAfterGraceWasRaised(t *testing.T) {
 		require.NotContains(s, s.logged(), "raise Source.Grace")
 	})
 }
+
+func TestAdviceForARecordThatCannotBeDecoded(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		require.NoError(s, s.Client().ProduceSync(context.Background(), &kgo.Record{Topic: "visits", Value: []byte("1.0")}).FirstErr())
+		require.Regexp(s, `change the type or set Source.Codec.*set Config.DeadLetters`, s.start(lengthsJob()).wait())
+	})
+}
+
+func TestAdviceForUnsortedHistory(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		s.send("visits", 0, 0, "a")
+		s.send("visits", 0, -600, "a")
+		s.start(twoCounts(stream.Config{}, stream.Source[string]{Grace: time.Minute}))
+		s.awaitAdvice("under a new name with that Grace and Config.Bounded")
+	})
+}
+
+func TestTheLastAdviceForAnUnsortedTableCoversAllItsRows(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		j := stream.NewJob("j", stream.Config{Bounded: true})
+		stream.AsOf("lookup", stream.ByRecordKey(wordsOf(j, "clicks", 0)), stream.ByRecordKey(wordsOf(j, "visits", 0)), nil).To("out", nil, nil)
+		s.send("visits", 0, 10, "a")
+		s.send("visits", 0, 8, "b")
+		s.send("visits", 0, 7, "c")
+		s.send("visits", 0, 0, "d")
+		require.NoError(s, s.start(j).wait())
+		require.Contains(s, s.logged(), "raise_grace_by=20m0s")
+		require.LessOrEqual(s, strings.Count(s.logged(), "raise_grace_by="), 2)
+	})
+}

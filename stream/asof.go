@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -39,8 +39,11 @@ func AsOf[K comparable, L, R any](name string, events Keyed[K, L], table Keyed[K
 // asOfStep is the logic that a job adds to window.AsOfJoin.
 type asOfStep struct {
 	joinSides
-	deleted     func(any) bool
-	lastWarning atomic.Int64 // in Unix seconds
+	deleted func(any) bool
+
+	mu          sync.Mutex
+	lastWarning time.Time
+	advisedRise time.Duration // of Source.Grace, in the last warning
 }
 
 func asOf(name string, events, table keyed, types joinTypes, deleted func(any) bool) untyped {
@@ -144,12 +147,18 @@ func (a *asOfStep) rowOf(ctx context.Context, record *kgo.Record, arrived arriva
 	return record, err
 }
 
-// warnOfDelay logs, at most every ten minutes, that some events have not met a row.
+// warnOfDelay logs that some events have not met a row: every ten minutes, and whenever the last advice does not cover the
+// row. It advises twice the delay, so that an unsorted table causes few warnings.
 func (a *asOfStep) warnOfDelay(ctx context.Context, row arrival) {
 	p := ownerctx.Handle[persistence.Partition](ctx) // nil in a test driver
-	now, last := time.Now().Unix(), a.lastWarning.Load()
-	if p != nil && now-last >= 600 && a.lastWarning.CompareAndSwap(last, now) {
-		p.Logger().Warn("a table's row is behind others of its partition, so the events between these two times do not meet it; if there are any, raise the table's Source.Grace by the difference",
-			"row_time", utc(row.own), "applies_from", utc(row.place))
+	delay := utc(row.place).Sub(utc(row.own))
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if p == nil || delay <= a.advisedRise && time.Since(a.lastWarning) < 10*time.Minute {
+		return
 	}
+	a.lastWarning, a.advisedRise = time.Now(), max(delay, 2*delay) // the product can overflow
+	p.Logger().Warn("a table's row is behind others of its partition, so the events between these two times get the previous row or none; "+
+		"write the table in time order, or raise the table's Source.Grace, which delays results by as much; to correct past results, also run the job under a new name",
+		"row_time", utc(row.own), "applies_from", utc(row.place), "raise_grace_by", a.advisedRise)
 }

@@ -261,10 +261,18 @@ func (m *Member) runStep(ctx context.Context, s MemberStep) (err error) {
 			return s.program.Load().Handle(jobstep.WithLinks(ctx, &m.tails), p)
 		})
 	}
+	if failed, ok := errors.AsType[*flow.FoldError](err); ok && failed.Offset >= 0 && !m.job.config.DeadLetters {
+		err = withDeadLetterAdvice(err)
+	}
 	if err != nil {
 		return fmt.Errorf("step %q: %w", s.Name, s.explainMismatch(err))
 	}
 	return nil
+}
+
+// withDeadLetterAdvice adds a remedy to the error of a record that has stopped the job.
+func withDeadLetterAdvice(err error) error {
+	return fmt.Errorf("%w; to set the record aside and continue, set Config.DeadLetters", err)
 }
 
 // maintain purges the links soon after the start and then every minute, until ctx ends or the member is outdated.

@@ -17,7 +17,8 @@ type Output[T any] struct {
 	// Codec encodes the values. The default is that of the stream; see [Stream.WithCodec].
 	Codec flow.Codec[T]
 
-	// Key returns a record's key. If it or its result is nil, the key is [Event.Key].
+	// Key returns a record's key. If it or its result is nil, the key is [Event.Key]. For a step's result, that is the
+	// encoded key of the step, in which an empty string is "\x00empty\x00".
 	Key func(T) []byte
 
 	// Time returns a record's timestamp, or the zero time for the time of writing. The default is the event's time. Kafka's

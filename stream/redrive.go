@@ -50,7 +50,7 @@ func (m *Member) runRedrives(ctx context.Context) error {
 		err = errors.Join(module.Run(ctx, f.Handle), module.Close(context.Background()))
 	}
 	if _, isRecord := errors.AsType[*flow.FoldError](err); isRecord && !m.job.config.DeadLetters {
-		err = fmt.Errorf("%w; to set the record aside and continue, set Config.DeadLetters", err)
+		err = withDeadLetterAdvice(err)
 	}
 	if err != nil {
 		return fmt.Errorf("replaying topic %s: %w", s.Inputs[0].Topic, err)

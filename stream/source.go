@@ -12,6 +12,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/stream/internal/exactjson"
@@ -203,6 +204,8 @@ func (s *source) read(record *kgo.Record, at time.Time) (e event, keep bool, err
 		err = fmt.Errorf("the record has no value; to accept it, set Source.Tombstone: %w", err)
 	} else if s.tombstone != nil && errors.Is(err, exactjson.ErrNull) { // release 0.4 wrote null for a tombstone
 		e.Value, err = s.tombstone(record.Key)
+	} else if err != nil && !errors.Is(err, exactjson.ErrNull) && !errors.Is(err, persistence.ErrTransient) {
+		err = fmt.Errorf("%w; to accept such records, change the type or set Source.Codec", err)
 	}
 	if err != nil {
 		return e, false, fmt.Errorf("stream: decoding a %v: %w", s.codec.valueType, err)

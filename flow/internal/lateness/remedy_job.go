@@ -2,6 +2,7 @@ package lateness
 
 import (
 	"fmt"
+	"time"
 
 	"github.com/kafkafence/persistence/internal/jobstep"
 )
@@ -9,6 +10,9 @@ import (
 // jobRemedy is Remedy for a job's step, as a text for jobstep.Rules.Say. Only the settings of a source decide what is late.
 func (s Settings) jobRemedy(c Cause, e Event) string {
 	grace := fmt.Sprintf("raise Source.Grace of {source} to %v, which helps only with times that have not closed yet", e.Behind())
+	if e.Behind() >= time.Hour {
+		grace += " and delays results by as much; for history, sort it by time, or run the job under a new name with that Grace and Config.Bounded"
+	}
 	if s.Grace > 0 && s.Step.AnyOrder { // also true for a source's step, which judges events for the steps behind it
 		grace += "; or, if {source} feeds only Folds with AnyOrder and no timer function, remove Source.Grace, and they take events of any age"
 	}
