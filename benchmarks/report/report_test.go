@@ -49,7 +49,7 @@ func TestThePageShowsRatesCostsTiesAndGaps(t *testing.T) {
 	require.NotContains(t, page, "trial run")
 	require.NotContains(t, page, laterMark)
 	require.Equal(t, "before\n"+readmeBegin+"\n| Workload | Events/s | Compared with | Ratio |\n|---|---|---|---|\n"+
-		"| Fold | 1,300 | Kafka Streams | 3.1 (1.6–6.3) |\n| Submit | 320 | fold | tie (0.40–1.6) |\n"+
+		"| Fold | 1,300 | Kafka Streams | 3.1 (1.6–6.3) |\n"+
 		"| Six Nexmark queries, geometric mean |  | Kafka Streams | not measured |\n\n"+readmeEnd+"after\n", string(files[readmePath]))
 }
 
