@@ -40,16 +40,10 @@ var (
 	k        *flow.Key[int]
 	reminders flow.Spec[int]
 	e        *kgo.Record
-	amount   func(*kgo.Record) int
 	mail     func(*kgo.Record) []byte
-	receiver func(*kgo.Record) []byte
 	transform func(*kgo.Record) *kgo.Record
 	db       interface {
 		InsertOnce(ctx context.Context, id string, row []byte) error
-		AddUpTo(ctx context.Context, key []byte, offset int64, amount int) error
-	}
-	mailer interface {
-		Send(ctx context.Context, id string, mail []byte) error
 	}
 )`
 

@@ -36,7 +36,7 @@ func TestSubmitFollowsARaisedTopicLimit(t *testing.T) {
 		require.Equal(t, 1, s.network.Count(mark, kmsg.DescribeConfigs))
 
 		setMaxMessageBytes(w, "receipts", "6000")
-		time.Sleep(time.Second)
+		time.Sleep(time.Second) // in virtual time; a cached limit may reject records for this long
 		require.NoError(t, s.Submit(r, b))
 		require.NoError(t, s.Close(w.Ctx))
 		require.Len(t, w.Read("receipts", 0), 2)
