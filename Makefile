@@ -22,7 +22,7 @@ MODULES = $(IN_PROCESS_MODULES) integration benchmarks
 PUBLIC_MODULES = . metrics tracing pebblestore postgres integration examples/protobuf
 
 # Programs that were written against one of RELEASES keep working.
-RELEASES = 1b02e0b eb5b0df fb028ac 8b36b3f
+RELEASES = 1b02e0b eb5b0df fb028ac 8b36b3f 44f733c
 
 # These tests of the integration module start clusters of their own, run long, or build releases before the newest.
 # The integration target leaves them to integration-slow.

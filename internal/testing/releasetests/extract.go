@@ -31,12 +31,24 @@ var (
 	testOnlyDirs = []string{"flow/internal/chaintest", "internal/testing/blackbox"}
 	// repositoryTests are the files and functions that test the manual and the source layout instead of the API.
 	repositoryTests = []string{"docs_test.go", "flow/layout_test.go", "layout_test.go", "readme_test.go",
-		"TestFlowsMatchTheManual", "TestOnlyThePublicAPIOfFlowIsImported", "TestStreamImportsOnlyThePublicAPI"}
+		"TestFlowsMatchTheManual", "TestOnlyThePublicAPIOfFlowIsImported", "TestOnlyThePublicAPIOfFlowAndItsCodecsAreImported",
+		"TestStreamImportsOnlyThePublicAPI", "TestStreamImportsOnlyThePublicAPIAndTheHooksForJobs"}
 	// privateNames give access to the inside of the library. A test that uses one is not a public-API test.
-	privateNames = []string{"InMemory", "Overridden", "SteppableClock", "flowhooks", "ownerctx", "replica"}
+	privateNames = []string{"InMemory", "Overridden", "SteppableClock", "UnreadRecords", "flowhooks", "jobstep", "ownerctx", "replica",
+		// These need a memory budget of their own; see budgetStandIn.
+		"TestABacklogDelaysAnotherPartitionByAtMostTwoPolls", "TestAnIdlePartitionDoesNotSlowABacklogWithASmallBudget"}
 
 	testName = regexp.MustCompile(`^(Test|Example)`)
 )
+
+// budgetStandIn is added to a release's copy of package budget. The library sets the hook Option only in its own copy.
+// Randomized tests call the hook in some of their runs, which now get the default budget instead of a nil function.
+const budgetStandIn = `package budget
+
+import "` + module + `"
+
+func init() { Option = func(*Budget) any { return persistence.Kafka() } }
+`
 
 // extract writes a release below work, without the library, so that its tests import the working tree's.
 // It keeps the public-API tests that keep accepts.
@@ -76,6 +88,9 @@ func extract(release, work string, keep func(id testID, fingerprint string) bool
 		case path.Ext(name) != ".go" || strings.HasPrefix(name, "internal/"):
 			files[name] = content
 		}
+	}
+	if files["internal/budget/budget.go"] != nil {
+		files["internal/budget/standin.go"] = []byte(budgetStandIn)
 	}
 	for dir, group := range tests {
 		private := privateFunctions(group)
