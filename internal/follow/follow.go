@@ -24,6 +24,7 @@ import (
 )
 
 // Sink holds the copy. Calls for one partition are sequential, calls for different partitions concurrent.
+// For the effect of a slow call on other partitions, see tasks.go.
 type Sink interface {
 	// Apply receives committed records in order. They are valid until it returns. Its error ends Run.
 	Apply(partition int32, records []*kgo.Record) error
@@ -33,7 +34,7 @@ type Sink interface {
 	Discard(partition int32)
 	// Loaded ends a load.
 	Loaded(partition int32)
-	// Progress is called for a new partition, and after every response or error.
+	// Progress is called after every response or error and, without Config.Select, for a new partition.
 	Progress(partition int32, p Progress)
 	// Ready is called once, when no partition is loading or resuming for the first time.
 	Ready()
@@ -70,7 +71,8 @@ type Config struct {
 	StallTimeout time.Duration // how long to retry without progress before Sink.Ready
 
 	// MaxBytes limits the bytes that have been requested but not yet applied, for all leaders together. A response
-	// has at least one batch, however large. The default is 32 MiB.
+	// has at least one batch, however large, and a task that was left behind can hold another allowance of its
+	// leader. The default is 32 MiB.
 	MaxBytes int
 	// Resume returns the copies that the sink already has. They are loaded only if Check discards them.
 	Resume func() map[int32]Checkpoint
@@ -112,13 +114,16 @@ const (
 
 type follower struct {
 	Config
-	ctx     context.Context
-	fail    context.CancelCauseFunc
-	refresh chan struct{} // requests a metadata refresh
+	ctx      context.Context
+	fail     context.CancelCauseFunc
+	refresh  chan struct{}  // requests a metadata refresh
+	tasks    sync.WaitGroup // they can outlive their fetch loops
+	backlogs *budget        // also covers the loans that the tasks of earlier loops hold
 
 	// These change only while no fetch loop runs.
-	layout     layout
+	layout     layout // tasks read its Identity, which changes only while none runs
 	partitions map[int32]*partition
+	retiring   []*partition    // those of partitions that are no longer selected, but were still busy
 	selected   map[int32]int64 // the last result of Select
 
 	described time.Time // when the metadata was last refreshed; only run's goroutine uses it
@@ -134,6 +139,11 @@ type follower struct {
 // fix and after StallTimeout. From then on it retries all broker errors and reports them as Progress.
 func Run(ctx context.Context, cfg Config) error {
 	f := &follower{Config: cfg, refresh: make(chan struct{}, 1), partitions: make(map[int32]*partition)}
+	// Half of MaxBytes is lent for backlogs. A quarter covers each leader's allowance in two fetches, and the rest is
+	// for decoded records.
+	f.MaxBytes = cmp.Or(f.MaxBytes, defaultMaxBytes)
+	f.backlogs = newBudget(int64(f.MaxBytes / 2))
+
 	f.ready.Store(cfg.Select != nil)
 	f.ctx, f.fail = context.WithCancelCause(ctx)
 	defer f.fail(nil)
@@ -141,6 +151,7 @@ func Run(ctx context.Context, cfg Config) error {
 	var wg sync.WaitGroup
 	f.spawn(&wg, func() { f.fail(f.run(f.ctx)) })
 	wg.Wait()
+	f.tasks.Wait()
 	return context.Cause(f.ctx)
 }
 
@@ -160,16 +171,26 @@ func (f *follower) run(ctx context.Context) error {
 // adopt makes the partitions match a layout and the selection.
 func (f *follower) adopt(next layout) {
 	recreated := next.Identity != f.layout.Identity || len(next.leaders) < len(f.layout.leaders)
-	f.layout = next
+	if recreated {
+		f.tasks.Wait() // every copy is about to be discarded
+		f.layout.Identity = next.Identity
+	}
+	f.layout.leaders, f.layout.requested = next.leaders, next.requested
+
 	var stored map[int32]Checkpoint
 	if f.Resume != nil {
 		stored = f.Resume()
 	}
 	wanted := f.selection(stored)
+	f.retiring = nil
 	for id, p := range f.partitions {
-		if _, ok := wanted[id]; !ok {
+		_, isWanted := wanted[id]
+		switch {
+		case !isWanted && p.busy.Load():
+			f.retiring = append(f.retiring, p)
+		case !isWanted:
 			p.leave()
-		} else if recreated {
+		case recreated:
 			p.discard("the topic was recreated")
 		}
 	}
@@ -182,7 +203,7 @@ func (f *follower) adopt(next layout) {
 			f.partitions[id] = newPartition(f, id, stored)
 		}
 		if p := f.partitions[id]; int(id) < len(next.leaders) {
-			p.assign(next.leaders[id], wanted[id])
+			p.route = route{next.leaders[id], wanted[id]}
 		} else {
 			p.remove()
 		}
@@ -225,22 +246,20 @@ func (f *follower) startLoops(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	byLeader := make(map[int32][]*partition)
 	for _, p := range f.sorted() {
-		byLeader[p.leader.id] = append(byLeader[p.leader.id], p)
+		if !slices.Contains(f.retiring, p) {
+			byLeader[p.route.leader.id] = append(byLeader[p.route.leader.id], p)
+		}
 	}
 	var wg sync.WaitGroup
-	// Half of MaxBytes is lent for backlogs. A quarter covers each leader's allowance in two fetches, and the rest is
-	// for decoded records.
-	maxBytes := int64(cmp.Or(f.MaxBytes, defaultMaxBytes))
-	backlogs := newBudget(maxBytes / 2)
 	for _, partitions := range byLeader {
-		f.spawn(&wg, func() { newFetchLoop(f, partitions, backlogs, maxBytes/8/int64(len(byLeader))).run(ctx) })
+		f.spawn(&wg, func() { newFetchLoop(f, partitions, f.backlogs, int64(f.MaxBytes/8/len(byLeader))).run(ctx) })
 	}
 	wg.Go(func() { f.logStaleness(ctx) })
 	return func() { cancel(); wg.Wait() }
 }
 
-// awaitChange blocks until the metadata or the selection has changed, or ctx ends. It returns the layout
-// to use.
+// awaitChange blocks until the metadata or the selection has changed, a partition can retire, or ctx ends. It
+// returns the layout to use.
 func (f *follower) awaitChange(ctx context.Context) layout {
 	ctx, cancel := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
@@ -248,8 +267,16 @@ func (f *follower) awaitChange(ctx context.Context) layout {
 	defer cancel()
 	watcher.Go(func() {
 		defer cancel()
+		var check <-chan time.Time
+		if len(f.retiring) > 0 {
+			check = time.Tick(busyCheckTime)
+		}
 		for {
 			select {
+			case <-check:
+				if f.canRetire() {
+					return
+				}
 			case <-f.Reselect:
 				if !maps.Equal(f.Select(), f.selected) {
 					return

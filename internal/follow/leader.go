@@ -3,7 +3,6 @@ package follow
 import (
 	"context"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -28,6 +27,8 @@ const (
 type fetchLoop struct {
 	f         *follower
 	lanes     []*lane // the backlog that has waited longest comes first
+	list      wire.Lister
+	decoding  chan struct{} // has an element for each task that holds a response
 	backlogs  *budget
 	allowance int64
 	maxWait   time.Duration
@@ -41,6 +42,7 @@ type fetchLoop struct {
 // lane is a partition's place in a fetchLoop.
 type lane struct {
 	*partition
+	joined     bool // the partition has taken its route, which it cannot while a task of an earlier loop runs
 	crowdedOut bool // see cursor.Polled
 }
 
@@ -65,7 +67,8 @@ type poll struct {
 }
 
 func newFetchLoop(f *follower, partitions []*partition, backlogs *budget, allowance int64) *fetchLoop {
-	l := &fetchLoop{f: f, backlogs: backlogs, allowance: allowance, maxWait: maxPollWait, maxBytes: int64(min(maxPollBytes, partitions[0].cursor.MaxPollBytes()))}
+	l := &fetchLoop{f: f, list: wire.NewLister(f.Client), decoding: make(chan struct{}, concurrency), backlogs: backlogs, allowance: allowance, maxWait: maxPollWait}
+	l.maxBytes = int64(min(maxPollBytes, f.newCursor(partitions[0].id).MaxPollBytes())) // the partition's own cursor may be in use
 	if wait, ok := f.Client.OptValue(kgo.FetchMaxWait).(time.Duration); ok {
 		l.maxWait = min(l.maxWait, wait)
 	}
@@ -73,21 +76,21 @@ func newFetchLoop(f *follower, partitions []*partition, backlogs *budget, allowa
 		l.maxBytes = min(l.maxBytes, int64(bytes))
 	}
 	l.bytes = l.maxBytes
-	list := wire.NewLister(f.Client)
 	for _, p := range partitions {
-		p.list = list
 		l.lanes = append(l.lanes, &lane{partition: p})
 	}
 	return l
 }
 
-// run returns when ctx ends. It keeps its loans then, because the budget ends with ctx.
+// run returns when ctx ends. It releases its loans, except those of the tasks that it has left behind.
 func (l *fetchLoop) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		l.round(ctx)
 	}
+	l.backlogs.release(l.requested)
 	if l.ahead != nil {
 		<-l.ahead.done
+		l.backlogs.release(l.ahead.loan)
 	}
 }
 
@@ -99,7 +102,7 @@ func (l *fetchLoop) round(ctx context.Context) {
 			return
 		}
 	}
-	defer l.backlogs.release(current.loan)
+	releaseLoan := func() { l.backlogs.release(current.loan) }
 	<-current.done
 	l.adapt(current)
 
@@ -110,18 +113,21 @@ func (l *fetchLoop) round(ctx context.Context) {
 		if w := current.wants[i]; !d.fetchable() || w.Cursor != d.cursor || w.Position != d.position() {
 			continue
 		}
-		if current.err != nil {
-			d.endAttempt(ctx, current.err)
-		} else if d.crowdedOut = current.results[i].CrowdedOut; !d.crowdedOut {
+		if current.err == nil {
+			d.crowdedOut = current.results[i].CrowdedOut
+		}
+		if current.err != nil || !d.crowdedOut {
 			active, indexes = append(active, d.partition), append(indexes, i)
 		}
 	}
 	if current.err != nil {
+		l.each(ctx, active, l.decoding, func(_ int, p *partition) { p.endAttempt(ctx, current.err) }, releaseLoan)
 		return
 	}
+
 	l.rotate(current)
 	l.readAhead(ctx, current, indexes)
-	l.each(active, concurrency, func(i int, p *partition) {
+	l.each(ctx, active, l.decoding, func(i int, p *partition) {
 		polled := current.results[indexes[i]]
 		if polled.Err == nil && !polled.Usable() {
 			p.cursor.SetMaxBytes(current.wants[indexes[i]].MaxBytes) // its own fetch takes the place of its share
@@ -129,31 +135,45 @@ func (l *fetchLoop) round(ctx context.Context) {
 		err := p.consume(ctx, polled, current.sent, current.received)
 		p.cursor.Use(cursor.Polled{}) // an undecoded rest would keep the whole response in memory
 		p.endAttempt(ctx, err)
-	})
+	}, releaseLoan)
 }
 
 // prepare starts loads and validates interrupted copies. All run at once, so that their ListOffsets are merged.
 func (l *fetchLoop) prepare(ctx context.Context) {
 	var waiting []*partition
 	for _, p := range l.lanes {
+		if p.busy.Load() {
+			continue
+		}
+		if !p.joined {
+			p.takeRoute(l.list)
+			p.joined = true
+		}
 		if !p.prepared && !p.retryAt.After(time.Now()) {
 			waiting, p.crowdedOut = append(waiting, p.partition), false
 		}
 	}
-	l.each(waiting, len(waiting), func(_ int, p *partition) {
+	l.each(ctx, waiting, make(chan struct{}, len(waiting)), func(_ int, p *partition) {
 		if err := p.prepare(ctx); err != nil {
 			p.endAttempt(ctx, err)
 		}
-	})
+	}, func() {})
 }
 
-func (p *lane) fetchable() bool { return p.prepared && !p.retryAt.After(time.Now()) }
+// available reports whether the loop may use the partition's state. Only the loop itself makes that false again.
+func (p *lane) available() bool { return p.joined && !p.busy.Load() }
+
+func (p *lane) fetchable() bool { return p.available() && p.prepared && !p.retryAt.After(time.Now()) }
 
 // demands returns the partitions to fetch, and how long the broker may hold the request. A response is usable
 // only once all of it has arrived, so a fetch for a takeover leaves out the partitions that may have a backlog.
 func (l *fetchLoop) demands() (all []demand, wait time.Duration) {
 	wait = l.maxWait
 	for _, p := range l.lanes {
+		if !p.available() {
+			wait = min(wait, busyCheckTime)
+			continue
+		}
 		if !p.fetchable() {
 			wait = min(wait, max(time.Until(p.retryAt), 0)+time.Millisecond)
 			continue
@@ -305,22 +325,4 @@ func allot(demands []demand, allowance, lent, batch int64) (chosen []demand, wan
 		wants = append(wants, cursor.Want{Cursor: d.cursor, Position: d.from, MaxBytes: int32(share)})
 	}
 	return chosen, wants
-}
-
-// each calls do for the partitions on up to limit goroutines, and waits.
-func (l *fetchLoop) each(partitions []*partition, limit int, do func(int, *partition)) {
-	queue := make(chan int, len(partitions))
-	for i := range partitions {
-		queue <- i
-	}
-	close(queue)
-	var wg sync.WaitGroup
-	for range min(limit, len(partitions)) {
-		l.f.spawn(&wg, func() {
-			for i := range queue {
-				do(i, partitions[i])
-			}
-		})
-	}
-	wg.Wait()
 }

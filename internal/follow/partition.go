@@ -31,13 +31,18 @@ type Owned interface {
 	// Unfit is called when a copy has passed a validation. It returns why the copy must be loaded again all the same,
 	// or "". newHistory is set if Checkpoint.History is about to change.
 	Unfit(partition int32, newHistory bool) (reason string)
+	// SetReading is called with true before all other calls for a partition, and with false when they have ended after
+	// Config.Select has dropped it. In between, nothing else may change the copy. It must not block.
+	SetReading(partition int32, reading bool)
 }
 
-// partition reads one partition. One goroutine uses it at a time; others read only id and published.
+// partition reads one partition. One goroutine uses it at a time; others use only id, route, busy and published.
 type partition struct {
 	f         *follower
 	id        int32
 	log       *slog.Logger
+	route     route       // changes only while no fetch loop runs; tasks do not use it
+	busy      atomic.Bool // a task is running; see tasks.go
 	leader    leader
 	list      wire.Lister // shared per leader, so that an unreachable broker delays no other
 	published atomic.Pointer[health]
@@ -48,6 +53,12 @@ type partition struct {
 	requested int64 // the number of the Validation that Config.Select has requested
 	pause     time.Duration
 	retryAt   time.Time
+}
+
+// route is what the follower has decided for a partition. It takes effect between two of the partition's tasks.
+type route struct {
+	leader     leader
+	validation int64 // the partition's value in Config.Select
 }
 
 // reading is the state that a discard resets.
@@ -105,8 +116,20 @@ func newPartition(f *follower, id int32, stored map[int32]Checkpoint) *partition
 	if p.incomplete() {
 		f.loading.Add(1)
 	}
-	p.publish()
+
+	p.setReading(true)
+	if f.Select == nil {
+		p.publish() // the sink must know of all partitions before one is complete
+	} else {
+		p.published.Store(new(p.health)) // a slow sink would delay all partitions here
+	}
 	return p
+}
+
+func (p *partition) setReading(reading bool) {
+	if owned, ok := p.f.Sink.(Owned); ok {
+		owned.SetReading(p.id, reading)
+	}
 }
 
 // incomplete reports whether the partition has yet to reach its target, and so delays Sink.Ready.
@@ -114,11 +137,18 @@ func (p *partition) incomplete() bool { return p.Loading || p.resuming }
 
 func (p *partition) reset() {
 	p.reading = reading{Checkpoint: Checkpoint{Loading: true}, target: Unknown}
-	p.cursor = cursor.New(p.f.Client, wire.Topic{Name: p.f.Topic, ID: p.f.layout.TopicID}, p.id, ownFetchBytes)
+	p.cursor = p.f.newCursor(p.id)
 	p.cursor.Pin(p.leader.id, p.leader.epoch)
 }
 
-func (p *partition) assign(l leader, validation int64) {
+func (f *follower) newCursor(id int32) *cursor.Cursor {
+	return cursor.New(f.Client, wire.Topic{Name: f.Topic, ID: f.layout.TopicID}, id, ownFetchBytes)
+}
+
+// takeRoute makes the partition use its route. list is the lister for the route's leader.
+func (p *partition) takeRoute(list wire.Lister) {
+	p.list = list
+	l, validation := p.route.leader, p.route.validation
 	if l != p.leader || validation != p.requested {
 		p.leader, p.requested, p.prepared, p.retryAt = l, validation, false, time.Time{}
 		p.cursor.Pin(l.id, l.epoch)
@@ -150,6 +180,7 @@ func (p *partition) leave() {
 		p.f.loading.Add(-1)
 	}
 	delete(p.f.partitions, p.id)
+	p.setReading(false)
 }
 
 func (p *partition) recounting() bool { return p.recount != nil }

@@ -28,6 +28,7 @@ type localCopy struct {
 	changed     chan struct{} // closed and replaced whenever progress changes
 	leases      map[*Lease]struct{}
 	standby     bool
+	reading     bool  // the follower may still change the copy, even if nobody needs it any more
 	listed      bool  // the follower reports the partition; only with Config.All
 	validation  int64 // the number of validations requested
 	unusedSince time.Time
@@ -165,6 +166,13 @@ func (s *Set) save(c *localCopy, next follow.Checkpoint) error {
 func (c *localCopy) commit(next follow.Checkpoint) error {
 	c.saved, c.unpublished = next, true
 	return c.writer.commit(next)
+}
+
+// SetReading implements follow.Owned.
+func (s sink) SetReading(id int32, reading bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.copyLocked(id).reading = reading
 }
 
 func (sink) Loaded(int32) {}

@@ -366,7 +366,7 @@ func (l *Lease) Timers(after *Timer, limit int) (timers []Timer, err error) {
 	return timers, l.check(err)
 }
 
-// Summary returns the summary of the stored rows, which the caller must not modify.
+// Summary returns the summary of the stored rows, which the caller must not modify. It never waits for the store.
 func (l *Lease) Summary() Summary {
 	l.set.mu.Lock()
 	defer l.set.mu.Unlock()

@@ -88,7 +88,7 @@ type Set struct {
 	misses    atomic.Int64
 	reader    atomic.Pointer[Reader] // changes under mu; see Set.Reader
 
-	mu     sync.Mutex
+	mu     sync.Mutex // never held during a call of the store
 	copies map[int32]*localCopy
 }
 
@@ -153,7 +153,7 @@ func (s *Set) clear(reason error) error {
 		c.writing.Lock()
 		s.mu.Lock()
 		s.resetLocked(c)
-		c.listed = false
+		c.listed, c.reading = false, false
 		s.mu.Unlock()
 		c.writer, c.saved, c.unpublished = writer{db: s.db, id: c.id, summary: newSummary()}, follow.Checkpoint{}, false
 		c.writing.Unlock()
@@ -314,12 +314,23 @@ func (s *Set) Standby(partitions []int32) {
 	wait.Notify(s.selection)
 }
 
+func (s *Set) isUnusedLocked(c *localCopy) bool {
+	return c.stored && !c.reading && !s.followedLocked(c) && time.Since(c.unusedSince) >= s.cfg.KeepUnused
+}
+
 // removeUnused deletes the copies that have not been followed for KeepUnused.
 func (s *Set) removeUnused() {
 	for _, c := range s.all() {
+		s.mu.Lock()
+		candidate := s.isUnusedLocked(c)
+		s.mu.Unlock()
+		if !candidate {
+			continue // change would wait for the copy's writer, and delay the flush of all copies
+		}
+
 		_ = s.change(c.id, func(c *localCopy) error {
 			s.mu.Lock()
-			unused := c.stored && !s.followedLocked(c) && time.Since(c.unusedSince) >= s.cfg.KeepUnused
+			unused := s.isUnusedLocked(c)
 			if unused {
 				c.stored = false // under the same lock, so that the follower cannot resume the copy
 			}
