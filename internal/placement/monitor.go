@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"iter"
 	"log/slog"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -28,7 +29,7 @@ const (
 
 // Config describes a member's topics.
 type Config struct {
-	Assumed    Func // calls are serialized
+	Assumed    Func // user code, which is called concurrently and without a lock
 	Inputs     []string
 	Snapshots  string     // empty without state
 	Partitions func() int // 0: not known yet
@@ -50,8 +51,7 @@ type source struct {
 	Sample
 	topic    string
 	mismatch *Mismatch
-	changed  bool     // since mismatch was computed
-	inBatch  int      // records seen in the current batch
+	judged   int      // the number of misplaced keys from which mismatch was computed
 	splitBy  []string // the inputs whose sample has one of this input's keys in another partition
 }
 
@@ -70,8 +70,6 @@ func (m *Monitor) PartitionOf(key []byte) int {
 	if n == 0 || key == nil {
 		return Unknown
 	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
 	return m.cfg.Assumed(key, n)
 }
 
@@ -84,68 +82,100 @@ func (m *Monitor) ObserveRecords(records []*kgo.Record) {
 	if n < 2 || len(records) == 0 || m.disabled.Load() {
 		return
 	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	s := &m.sources[0]
-	for _, r := range records {
-		if len(m.cfg.Inputs) > 1 && r.Topic != s.topic {
-			s = &m.sources[slices.Index(m.cfg.Inputs, r.Topic)]
-		}
-		if s.inBatch++; s.inBatch <= sampleHead || s.inBatch%sampleStride == 0 {
-			s.changed = s.Add(m.cfg.Assumed, r.Key, int(r.Partition), n) || s.changed
-			m.findSplit(s, r)
-		}
-	}
-	m.evaluate(n)
-}
 
-// findSplit looks a record of s up in the samples of the other inputs. The caller holds mu.
-func (m *Monitor) findSplit(s *source, r *kgo.Record) {
-	for i := range m.cfg.Inputs {
-		if other := &m.sources[i]; other != s && other.hasElsewhere(r.Key, int(r.Partition)) && !slices.Contains(s.splitBy, other.topic) {
-			s.splitBy, s.changed = append(s.splitBy, other.topic), true
+	for input, topic := range m.cfg.Inputs {
+		chunk := make([]observation, 0, chunkSize)
+		seen := 0
+		for _, r := range records {
+			if len(m.cfg.Inputs) > 1 && r.Topic != topic {
+				continue
+			}
+			seen++
+			if seen > sampleHead && seen%sampleStride != 0 {
+				continue
+			}
+			chunk = append(chunk, observation{r.Key, int(r.Partition), expectedPartition(m.cfg.Assumed, r.Key, n)})
+			if len(chunk) == chunkSize {
+				m.record(input, chunk, n)
+				chunk = chunk[:0]
+			}
 		}
+		m.record(input, chunk, n)
 	}
 }
 
 // ObserveStates checks keys that have a state in a partition.
 func (m *Monitor) ObserveStates(partition int32, keys iter.Seq[string]) {
-	n, s := m.cfg.Partitions(), &m.sources[len(m.cfg.Inputs)]
+	n, snapshots := m.cfg.Partitions(), len(m.cfg.Inputs)
 	if n < 2 {
 		return
 	}
-	var buffer []byte
-	chunk := make([]string, 0, 256) // other partitions must not wait for millions of keys
-	flush := func() {
-		m.mu.Lock()
-		defer m.mu.Unlock()
-		for _, key := range chunk {
-			buffer = append(buffer[:0], key...)
-			s.changed = s.Add(m.cfg.Assumed, buffer, int(partition), n) || s.changed
-		}
-		chunk = chunk[:0]
-		m.evaluate(n)
-	}
+
+	var buffer []byte // holds the keys of chunk
+	chunk := make([]observation, 0, chunkSize)
 	for key := range keys {
-		if chunk = append(chunk, key); len(chunk) == cap(chunk) {
-			flush()
+		buffer = append(buffer, key...)
+		copied := buffer[len(buffer)-len(key):]
+		chunk = append(chunk, observation{copied, int(partition), expectedPartition(m.cfg.Assumed, copied, n)})
+		if len(chunk) == chunkSize {
+			m.record(snapshots, chunk, n)
+			chunk, buffer = chunk[:0], buffer[:0]
 		}
 	}
-	flush()
+	m.record(snapshots, chunk, n)
 }
 
-// evaluate ends a batch of observations: it updates the report, and logs it if it is new. The caller holds mu.
-func (m *Monitor) evaluate(n int) {
+// observation is a key with the partition in which it was found, and the result of expectedPartition.
+type observation struct {
+	key                 []byte
+	partition, expected int
+}
+
+// chunkSize is the number of observations that are recorded at a time. Other partitions must not wait for millions.
+const chunkSize = 256
+
+// record adds observations to the sample of one of m.sources, and updates the report.
+func (m *Monitor) record(index int, chunk []observation, n int) {
+	s, isInput := &m.sources[index], index < len(m.cfg.Inputs)
 	changed := false
-	for i := range m.sources {
-		s := &m.sources[i]
-		if s.changed {
-			s.mismatch, changed = s.Mismatch(m.cfg.Assumed, n), true
+	m.mu.Lock()
+	for _, o := range chunk {
+		changed = s.add(o.key, o.partition, o.expected) || changed
+		if isInput {
+			changed = m.findSplit(s, o) || changed
 		}
-		s.changed, s.inBatch = false, 0
 	}
-	if !changed {
-		return
+	m.mu.Unlock()
+
+	if changed {
+		m.evaluate(s, n)
+	}
+}
+
+// findSplit looks a key of s up in the samples of the other inputs, and reports whether that added to s.splitBy. The
+// caller holds mu.
+func (m *Monitor) findSplit(s *source, o observation) (found bool) {
+	for i := range m.cfg.Inputs {
+		if other := &m.sources[i]; other != s && other.hasElsewhere(o.key, o.partition) && !slices.Contains(s.splitBy, other.topic) {
+			s.splitBy = append(s.splitBy, other.topic)
+			found = true
+		}
+	}
+	return found
+}
+
+// evaluate updates the report after s has changed, and logs it if it is new.
+func (m *Monitor) evaluate(s *source, n int) {
+	m.mu.Lock()
+	evidence := Sample{misplaced: maps.Clone(s.misplaced)}
+	m.mu.Unlock()
+
+	mismatch := evidence.Mismatch(m.cfg.Assumed, n)
+
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if evidence.Misplaced() >= s.judged { // a concurrent call may have judged more keys
+		s.mismatch, s.judged = mismatch, evidence.Misplaced()
 	}
 	before, now := m.Mismatch(), describe(m.sources, n)
 	m.report.Store(&now)

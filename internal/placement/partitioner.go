@@ -5,6 +5,7 @@ package placement
 import (
 	"hash/crc32"
 	"hash/fnv"
+	"sync"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 )
@@ -54,22 +55,31 @@ func FNV1a(key []byte, n int) int {
 }
 
 // FromProducer returns how a producer's partitioner would place the keys of a topic. It falls back to Murmur2 for a
-// partitioner that does not decide by the key. The result is not safe for concurrent use.
+// partitioner that does not decide by the key. The result is safe for concurrent use.
 func FromProducer(producer kgo.Partitioner, topic func() string) Func {
-	var by kgo.TopicPartitioner
-	var record kgo.Record
+	// A TopicPartitioner takes one record at a time, so each concurrent call has its own.
+	type instance struct {
+		by     kgo.TopicPartitioner
+		record kgo.Record
+	}
+	idle := sync.Pool{New: func() any { return new(instance) }}
+
 	place := Checked(func(key []byte, n int) int {
-		if name := topic(); by == nil || name != record.Topic {
-			by, record.Topic = producer.ForTopic(name), name
+		in := idle.Get().(*instance)
+		defer idle.Put(in)
+		record := &in.record
+		if name := topic(); in.by == nil || name != record.Topic {
+			in.by, record.Topic = producer.ForTopic(name), name
 		}
+
 		record.Key, record.Partition = key, Unknown // which kgo.ManualPartitioner returns
-		if !by.RequiresConsistency(&record) {
+		if !in.by.RequiresConsistency(record) {
 			return Unknown
 		}
-		if by, ok := by.(kgo.TopicBackupPartitioner); ok {
-			return by.PartitionByBackup(&record, n, noBacklog{})
+		if by, ok := in.by.(kgo.TopicBackupPartitioner); ok {
+			return by.PartitionByBackup(record, n, noBacklog{})
 		}
-		return by.Partition(&record, n)
+		return in.by.Partition(record, n)
 	})
 	return func(key []byte, n int) int {
 		if p := place(key, n); p != Unknown {

@@ -19,19 +19,27 @@ type Sample struct {
 	matching, misplaced map[string]int // the partition in which each key was found
 }
 
-// Add records that a key was found in one of n partitions, and reports whether that changed the sample. It copies
-// the key.
-func (s *Sample) Add(assumed Func, key []byte, partition, n int) (changed bool) {
-	if len(key) == 0 || n < 2 || len(s.misplaced) == sampleSize { // librdkafka places empty keys at random
-		return false
+// expectedPartition returns the partition among n in which a key should be found, or Unknown if the key is no evidence.
+func expectedPartition(assumed Func, key []byte, n int) int {
+	if len(key) == 0 || n < 2 { // librdkafka places empty keys at random
+		return Unknown
 	}
 	if format.HasKeyPrefix(key) { // a record of a collection is in the partition of the key that owns it
+		return Unknown
+	}
+	return assumed(key, n)
+}
+
+// add records that a key was found in a partition, and reports whether that changed the sample. expected is the result
+// of expectedPartition. It copies the key.
+func (s *Sample) add(key []byte, partition, expected int) (changed bool) {
+	if len(s.misplaced) == sampleSize {
 		return false
 	}
 	if s.matching == nil {
 		s.matching, s.misplaced = make(map[string]int), make(map[string]int)
 	}
-	switch assumed(key, n) {
+	switch expected {
 	case Unknown:
 		return false
 	case partition:

@@ -12,10 +12,14 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
+func (s *Sample) observe(assumed Func, key []byte, partition, n int) (changed bool) {
+	return s.add(key, partition, expectedPartition(assumed, key, n))
+}
+
 func TestRecordsOfCollectionsAreNoEvidence(t *testing.T) {
 	var s Sample
 	for i := range 100 {
-		require.False(t, s.Add(Murmur2, format.CollectionID{Key: "k", Name: "items"}.EntryKey(fmt.Sprint(i)), 0, 4))
+		require.False(t, s.observe(Murmur2, format.CollectionID{Key: "k", Name: "items"}.EntryKey(fmt.Sprint(i)), 0, 4))
 	}
 }
 
@@ -31,7 +35,7 @@ func TestSampleOfRandomTopics(t *testing.T) {
 		var s Sample
 		for range 400 {
 			key := fmt.Append(nil, random.Uint64())
-			if s.Add(assumed.Place, key, actual.Place(key, counts[random.IntN(len(counts))]), n) && actual == assumed && s.Misplaced()%8 == 0 {
+			if s.observe(assumed.Place, key, actual.Place(key, counts[random.IntN(len(counts))]), n) && actual == assumed && s.Misplaced()%8 == 0 {
 				require.Nil(t, s.Mismatch(assumed.Place, n), "seed %d", seed)
 			}
 		}
@@ -45,7 +49,7 @@ func TestSampleOfRandomTopics(t *testing.T) {
 func TestRoundRobinFitsNoPartitioner(t *testing.T) {
 	var s Sample
 	for i := range 200 {
-		s.Add(Murmur2, fmt.Append(nil, i), i%6, 6)
+		s.observe(Murmur2, fmt.Append(nil, i), i%6, 6)
 	}
 	require.Equal(t, &Mismatch{}, s.Mismatch(Murmur2, 6))
 }
@@ -53,7 +57,7 @@ func TestRoundRobinFitsNoPartitioner(t *testing.T) {
 func TestRepeatedKeyConfirmsNothing(t *testing.T) {
 	var s Sample
 	for range 100 {
-		s.Add(Murmur2, []byte("hot"), Murmur2([]byte("hot"), 4), 4)
+		s.observe(Murmur2, []byte("hot"), Murmur2([]byte("hot"), 4), 4)
 	}
 	require.False(t, s.Confirmed(4))
 }
