@@ -14,12 +14,12 @@ import (
 type DeadLetterLogger struct {
 	AsError func(*failure.Failure) error // see call.Spec.AsError
 
-	mu         sync.Mutex
+	mu         sync.Mutex // not held while logging, which calls the methods of a user's error
 	nextLog    time.Time
 	unlogged   int
-	logLatest  func()      // logs the latest dead letter and the unlogged count
-	flushTimer *time.Timer // calls Flush at the end of the interval
-	partitions int         // number of partitions being processed
+	logLatest  func(letters int) // logs the latest dead letter with a count
+	flushTimer *time.Timer       // calls Flush at the end of the interval
+	partitions int               // number of partitions being processed
 }
 
 const deadLetterLogInterval = 10 * time.Second
@@ -32,32 +32,51 @@ func (l *DeadLetterLogger) report(log *slog.Logger, callback func(*failure.Failu
 			log.Error("DeadLettered failed", "error", err)
 		}
 	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.unlogged++
-	l.logLatest = func() {
-		log.Warn("dead letter", "input", e.Topic, "error", l.AsError(e), "letters", l.unlogged)
-		l.nextLog = time.Now().Add(deadLetterLogInterval)
-		l.unlogged = 0
+	logThis := func(letters int) {
+		log.Warn("dead letter", "input", e.Topic, "error", l.AsError(e), "letters", letters)
 	}
+
+	l.mu.Lock()
+	l.unlogged++
+	l.logLatest = logThis
+	letters := 0
 	if wait := time.Until(l.nextLog); wait <= 0 {
-		l.logLatest()
+		letters = l.takeUnloggedLocked()
 	} else if l.flushTimer == nil {
 		l.flushTimer = time.AfterFunc(wait, l.Flush)
+	}
+	l.mu.Unlock()
+
+	if letters > 0 {
+		logThis(letters)
 	}
 }
 
 // Flush logs the summary of any unlogged dead letters.
 func (l *DeadLetterLogger) Flush() {
 	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.unlogged > 0 {
-		l.logLatest()
-	}
+	letters := l.takeUnloggedLocked()
+	logLatest := l.logLatest
 	if l.flushTimer != nil {
 		l.flushTimer.Stop()
 		l.flushTimer = nil
 	}
+	l.mu.Unlock()
+
+	if letters > 0 {
+		logLatest(letters)
+	}
+}
+
+// takeUnloggedLocked returns the number of dead letters that the caller must log. If there are any, it starts the
+// next interval.
+func (l *DeadLetterLogger) takeUnloggedLocked() int {
+	letters := l.unlogged
+	if letters > 0 {
+		l.unlogged = 0
+		l.nextLog = time.Now().Add(deadLetterLogInterval)
+	}
+	return letters
 }
 
 // addPartition registers a partition until remove is called. Removing the last partition flushes the

@@ -3,7 +3,9 @@ package stats
 import (
 	"errors"
 	"log/slog"
+	"maps"
 	"math/bits"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -69,7 +71,7 @@ func (h *Histogram) AddTo(to *Durations) {
 // Registry aggregates Stats over the current and past partitions of a flow or transform. It is safe
 // for concurrent use.
 type Registry struct {
-	mu          sync.Mutex
+	mu          sync.Mutex           // not held while a function of live runs, which may wait for its partition's lock
 	released    Durations            // call durations of partitions that are no longer owned
 	live        map[int]func(*Stats) // per owned partition, a function that adds its metrics
 	nextID      int
@@ -78,7 +80,7 @@ type Registry struct {
 }
 
 // AddPartition includes a partition's metrics until remove is called. Its call durations are kept
-// afterwards.
+// afterwards. A concurrent Stats may still call add after remove has returned.
 func (r *Registry) AddPartition(add func(*Stats)) (remove func()) {
 	removeFromLogger := r.Logger.addPartition()
 	r.mu.Lock()
@@ -91,11 +93,12 @@ func (r *Registry) AddPartition(add func(*Stats)) (remove func()) {
 	r.live[id] = add
 	return func() {
 		defer removeFromLogger()
+		var last Stats
+		add(&last)
+
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		delete(r.live, id)
-		var last Stats
-		add(&last)
 		r.released.Add(last.Calls)
 	}
 }
@@ -133,12 +136,14 @@ func (r *Registry) count(e *failure.Failure) {
 // Stats returns the current totals.
 func (r *Registry) Stats() Stats {
 	r.mu.Lock()
-	defer r.mu.Unlock()
 	s := Stats{Calls: r.released, DeadLetters: make(map[string]uint64)}
 	for _, cause := range deadLetterCauses {
 		s.DeadLetters[cause] = r.deadLetters[cause]
 	}
-	for _, add := range r.live {
+	live := slices.Collect(maps.Values(r.live))
+	r.mu.Unlock()
+
+	for _, add := range live {
 		add(&s)
 	}
 	return s
