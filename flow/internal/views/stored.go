@@ -127,7 +127,7 @@ func (v *Stored) visibleRow(ctx context.Context, r *replica.Reader, key string) 
 	}
 	state, err := v.decode(&latest.Row)
 	if err != nil {
-		return nil, nil, v.undecodableRows.confirmSkipped(ctx, r, key)
+		return nil, nil, v.undecodableRows.confirmSkipped(ctx, r, key, latest)
 	}
 	return state, latest, nil
 }

@@ -178,9 +178,9 @@ func (u *undecodableRows) watch(key string, v skippedRow) {
 	u.watched[key] = v
 }
 
-// confirmSkipped returns nil if a key that a read could not decode is to be reported as absent. It checks
+// confirmSkipped returns nil if a key whose row a read could not decode is to be reported as absent. It checks
 // the key itself, because a row that an earlier run stored with another codec is not in the index.
-func (u *undecodableRows) confirmSkipped(ctx context.Context, r *replica.Reader, key string) error {
+func (u *undecodableRows) confirmSkipped(ctx context.Context, r *replica.Reader, key string, row *replica.Located) error {
 	select {
 	case u.lock <- struct{}{}:
 	default:
@@ -191,6 +191,10 @@ func (u *undecodableRows) confirmSkipped(ctx context.Context, r *replica.Reader,
 		}
 	}
 	defer func() { <-u.lock }()
+
+	if u.watched[key] == (skippedRow{true, row.Partition, row.Offset}) {
+		return nil // check would call the store and the codec again, while all partitions wait for the lock
+	}
 	if err := u.check(r, key); err != nil || u.watched[key].skipped {
 		return err
 	}
