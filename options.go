@@ -187,6 +187,9 @@ func TransactionLinger(d time.Duration) Option { return option(func(c *config) {
 // SharedTransactions sets when several partitions of a member commit in one transaction. Most of a
 // transaction's cost is fixed, so sharing greatly reduces the load on the brokers. It affects the
 // latency of writes, but not their guarantees. The default is [ShareWhenBusy].
+//
+// A shared transaction calls kgo.RecordPartitioner and kgo's produce hooks for all its partitions on one
+// goroutine. If they can block, use [ShareNever].
 func SharedTransactions(s Sharing) Option { return option(func(c *config) { c.sharing = s }) }
 
 // Sharing selects when the partitions of a member share a transaction; see [SharedTransactions].
@@ -433,7 +436,7 @@ func Address(address string) Option {
 // InputPartitioner sets how the inputs' producers choose a key's partition: Murmur2, CRC32, FNV1a, AnyPartition, or a
 // pure function that does not retain the key. Locate and queries rely on it; it does not affect outputs. The default,
 // also for nil, is kgo.RecordPartitioner if that decides by the key, and otherwise Murmur2. Incoming keys are sampled
-// against it: see Health.Partitioner.
+// against it: see Health.Partitioner. Calls may be concurrent.
 func InputPartitioner(partitioner kgo.PartitionerHasher) Option {
 	return option(func(c *config) { c.inputPartitioner = partitioner })
 }

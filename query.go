@@ -183,7 +183,8 @@ func newPlacement(cfg *config, t *topics.Set) *Placement {
 // ready-made in-memory copy. A Table omits the entries of a flow's collections.
 //
 // Callbacks run sequentially for one partition and concurrently for different partitions. A slow
-// callback delays other partitions.
+// callback delays the other partitions of its leader by up to a second for each fetch, or for longer
+// if several partitions are slow at once.
 type Table struct {
 	Topic string // required
 	// Each receives the committed records of a partition, oldest first. A later record of a key replaces

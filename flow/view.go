@@ -37,7 +37,7 @@ type ViewConfig[S any] struct {
 	// Undecodable is called for a key whose latest row the codec cannot decode. Rows that were already
 	// replaced or deleted are ignored. If it returns nil, the key is absent from the view until it is
 	// written again. If it returns an error, or is not set, [View.Run] fails. Calls are sequential, and
-	// are repeated when a partition is reloaded.
+	// are repeated when a partition is reloaded. It must return quickly, because it blocks updates of all partitions.
 	//
 	// An undecodable entry of a collection fails only the call that reads it. A record kind that the library does
 	// not know always ends Run.
