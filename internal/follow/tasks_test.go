@@ -43,7 +43,7 @@ func TestAHungSinkStopsNoOtherPartitionOfItsLeader(t *testing.T) {
 		s := newSpreadTopic(t, 1, 2)
 		release := s.hang(0)
 		s.produce(0, 20, 100_000)
-		s.follow(Config{MaxBytes: 4 << 20})
+		s.follow(Config{MaxBytes: 8 << 20}) // the hung partition keeps its loan, so the budget must cover a second one
 		time.Sleep(2 * time.Second)
 
 		s.produce(1, 20, 100_000)
