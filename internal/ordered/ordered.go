@@ -40,17 +40,25 @@ func (m Map[V]) Len() int { return m.len }
 
 // Get returns a key's value.
 func (m Map[V]) Get(key string) (value V, ok bool) {
+	if p := m.Find(key); p != nil {
+		return *p, true
+	}
+	return value, false
+}
+
+// Find returns the address of a key's value, or nil. Other maps may share that value, unless the latest Batch has set it.
+func (m Map[V]) Find(key string) *V {
 	for n := m.root; n != nil; {
 		switch strings.Compare(key, n.key) {
 		case 0:
-			return n.value, true
+			return &n.value
 		case -1:
 			n = n.left
 		default:
 			n = n.right
 		}
 	}
-	return value, false
+	return nil
 }
 
 // Bound is a lower bound of keys.

@@ -69,8 +69,8 @@ func (c *Call) runAttempts(ctx context.Context, policy *failure.Policy, code fun
 				fatalErr = err
 			}
 		}
-		if err == nil && c.env.RollbackEnabled {
-			err = c.encodeResult()
+		if err == nil {
+			err = c.encodeResult(c.env.RollbackEnabled)
 		}
 		if err != nil {
 			c.undoAttempt()
@@ -109,10 +109,17 @@ func (c *Call) decode(preserveBytes bool) error {
 	return c.env.Codec.Decode(c.Key, c.Entry, preserveBytes)
 }
 
-// encodeResult encodes the state that an attempt has produced, so that an encoding error counts as its failure.
-func (c *Call) encodeResult() (err error) {
+// encodeResult encodes the state that an attempt has produced, if the attempt is undoable or c.Measures is set. An encoding
+// error fails only an undoable attempt. Otherwise it counts when the state is written, and a later call may still repair it.
+func (c *Call) encodeResult(undoable bool) (err error) {
+	if !undoable && !c.Measures {
+		return nil
+	}
 	if !c.k.deleted && c.k.hasEffect() && !c.k.readOnly() {
 		c.Encoded, err = c.env.Codec.Encode(c.k.State, c.Version)
+	}
+	if !undoable {
+		return nil
 	}
 	return err
 }

@@ -28,6 +28,9 @@ type Call struct {
 	Known  keystate.Encoded    // the state's encoding before the call, if that is known
 	Cause  *failure.Cause      // why the call is dead-lettered; set in advance when a rejected one is repeated
 
+	Pending  *Encoding // a commit or query needs the state from before the call; nil if none does
+	Measures bool      // the cache needs the size of the resulting state, so the call encodes it
+
 	Result
 
 	env        *Env
@@ -103,6 +106,8 @@ func (c *Call) Checkpoint() *keystate.Checkpoint {
 
 // Run runs the call, including its retries.
 func (c *Call) Run(ctx context.Context, host Host) {
+	c.runPendingEncoding()
+
 	c.host = host
 	c.scope.timer = c.Timer
 	c.scope.journal = &c.journal
@@ -123,6 +128,13 @@ func (c *Call) Run(ctx context.Context, host Host) {
 		c.journal.Undo(0)
 	} else if c.env.links != nil {
 		c.continueSequence()
+	}
+}
+
+// runPendingEncoding must precede any use of the key's state or collections. An error is left to the commit or query.
+func (c *Call) runPendingEncoding() {
+	if c.Pending != nil {
+		c.Pending.Run()
 	}
 }
 

@@ -9,6 +9,8 @@ import (
 // Visit runs a tick's visitor instead of Call.Run. If it reports a change, Call.ApplyVisit must follow. With undoable, a state that
 // cannot be encoded is an error of the visit.
 func (c *Call) Visit(visitor func(k *Key) error, undoable bool) (changed bool, err error) {
+	c.runPendingEncoding()
+
 	e, codec := c.Entry, c.env.Codec
 	if err := codec.CopyState(c.Key, e, c.Known, &c.Before); err != nil {
 		return false, err
@@ -27,10 +29,8 @@ func (c *Call) Visit(visitor func(k *Key) error, undoable bool) (changed bool, e
 	if err := c.scope.run(func() error { return visitor(c.k) }); err != nil {
 		return false, err
 	}
-	if undoable {
-		if err := c.encodeResult(); err != nil {
-			return false, fmt.Errorf("the state of key %q cannot be encoded: %w", c.Key, err)
-		}
+	if err := c.encodeResult(undoable); err != nil {
+		return false, fmt.Errorf("the state of key %q cannot be encoded: %w", c.Key, err)
 	}
 	succeeded = true
 	return c.k.hasEffect(), nil

@@ -24,11 +24,15 @@ type Cache interface {
 	Use(e *keystate.Entry, event int64)
 	// Advanced says that a key's source offsets have moved.
 	Advanced(e *keystate.Entry)
-	// Changed follows a step that has added to a key's change, which has the given number of steps and may be due. If the
-	// state is not encoded, the cache may encode it.
-	Changed(e *keystate.Entry, encoded *keystate.Encoded, steps int, due bool)
+	// NeedsSize reports whether a key's next step should encode the state, which is the only way to learn its size. With that
+	// step, the key's change has the given number of steps and may be due.
+	NeedsSize(e *keystate.Entry, steps int, due bool) bool
+	// Changed follows a step that has added to a key's change. encoded has no data unless the state's encoding is known.
+	Changed(e *keystate.Entry, encoded keystate.Encoded)
 	// BeginWrite says that a key's change was collected. Its snapshot is optional if the change is read-only.
-	BeginWrite(e *keystate.Entry, stateBytes int, optional bool)
+	BeginWrite(e *keystate.Entry, optional bool)
+	// Measured gives the size of the state in such a change. The key may be busy.
+	Measured(e *keystate.Entry, stateBytes int)
 	// EndWrite says that such a change was committed, with entries that may be nil, or rejected.
 	EndWrite(e *keystate.Entry, committed bool, written *entries.Write)
 	// Committed says that all positions below before are committed. done has the last committed offset of each input.
@@ -48,15 +52,27 @@ type Load interface {
 // allInMemory is the Cache of a flow without a local store.
 type allInMemory struct{}
 
-func (allInMemory) LoadKey(*call.Task, iter.Seq[*call.Task]) Load         { return nil }
-func (allInMemory) LoadTimers(int64) Load                                 { return nil }
-func (allInMemory) Full() bool                                            { return false }
-func (allInMemory) Use(*keystate.Entry, int64)                            {}
-func (allInMemory) Advanced(*keystate.Entry)                              {}
-func (allInMemory) Changed(*keystate.Entry, *keystate.Encoded, int, bool) {}
-func (allInMemory) BeginWrite(*keystate.Entry, int, bool)                 {}
-func (allInMemory) EndWrite(*keystate.Entry, bool, *entries.Write)        {}
-func (allInMemory) Committed(int64, []int64)                              {}
+func (allInMemory) LoadKey(*call.Task, iter.Seq[*call.Task]) Load  { return nil }
+func (allInMemory) LoadTimers(int64) Load                          { return nil }
+func (allInMemory) Full() bool                                     { return false }
+func (allInMemory) Use(*keystate.Entry, int64)                     {}
+func (allInMemory) Advanced(*keystate.Entry)                       {}
+func (allInMemory) NeedsSize(*keystate.Entry, int, bool) bool      { return false }
+func (allInMemory) Changed(*keystate.Entry, keystate.Encoded)      {}
+func (allInMemory) BeginWrite(*keystate.Entry, bool)               {}
+func (allInMemory) Measured(*keystate.Entry, int)                  {}
+func (allInMemory) EndWrite(*keystate.Entry, bool, *entries.Write) {}
+func (allInMemory) Committed(int64, []int64)                       {}
+
+// cacheNeedsSize is Cache.NeedsSize for a step that begins now. ch is the key's pending change, or nil.
+func (c *Core) cacheNeedsSize(e *keystate.Entry, ch *change) bool {
+	steps, due := 1, false
+	if ch != nil {
+		steps += ch.stepCount
+		due = ch.ready
+	}
+	return c.Cache.NeedsSize(e, steps, due || c.spec.Persist.ShouldFlush(steps, 0))
+}
 
 // isMissing reports whether a step needs a load first.
 func (c *Core) isMissing(next *choice) bool {

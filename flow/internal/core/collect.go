@@ -27,7 +27,7 @@ func (c *Core) Release(now time.Time) {
 // Flush makes all changes so far due, whatever Spec.Persist says.
 func (c *Core) Flush() { c.flushUntil = c.inbox.lastPosition() }
 
-// Collect returns the next transaction, for Committed. It has the changes that are due and may commit. If there are none,
+// Collect returns the next transaction, for Encoded and Committed. It has the changes that are due and may commit. If there are none,
 // it only moves the offset. No other transaction may be in flight. An error ends the flow.
 func (c *Core) Collect(now time.Time) (*Transaction, error) {
 	c.buffer.checkFlushThreshold() // a rollback may have undone the last flush, and then no commit follows
@@ -70,7 +70,7 @@ func (c *Core) CollectOffset() (*Transaction, error) {
 	return t, nil
 }
 
-// collectChanges encodes the given changes, which outputOrder has released. Up to limit writes, it adds the other changes that
+// collectChanges takes the given changes, which outputOrder has released. Up to limit writes, it adds the other changes that
 // are due or were created up to the position until.
 func (c *Core) collectChanges(outputs []*change, until int64, limit int) (*Transaction, error) {
 	if c.err != nil {
@@ -94,7 +94,7 @@ func (c *Core) collectChanges(outputs []*change, until int64, limit int) (*Trans
 
 	take := func(ch *change) {
 		switch {
-		case ch.ordered || c.err != nil:
+		case ch.ordered:
 		case written[ch.entry]:
 			t.More = true
 		case c.running.busy(ch.entry):
@@ -102,11 +102,7 @@ func (c *Core) collectChanges(outputs []*change, until int64, limit int) (*Trans
 			b.releaseBytes(ch)           // so that a stuck call does not throttle other keys
 			b.overFlushThreshold = false // no commit may follow that would check it again
 		default:
-			write, err := c.takeWrite(ch)
-			if err != nil {
-				c.Fail(err)
-			}
-			t.writes = append(t.writes, write)
+			t.writes = append(t.writes, c.takeWrite(ch))
 		}
 	}
 	hasRoom := func() bool {
@@ -134,51 +130,49 @@ func (c *Core) collectChanges(outputs []*change, until int64, limit int) (*Trans
 	if len(b.ready) == 0 {
 		b.ready = nil
 	}
-	if c.err != nil {
-		return nil, c.err
-	}
 	c.addOffset(t)
 	return t, nil
 }
 
-// takeWrite encodes a pending change, and marks it as in flight.
-func (c *Core) takeWrite(ch *change) (pendingWrite, error) {
+// takeWrite turns the pending change of a free key into records, and marks it as in flight.
+func (c *Core) takeWrite(ch *change) pendingWrite {
 	e := ch.entry
-	snapshot, err := c.Store.Snapshot(ch.key, e, &ch.encoded)
-	if err != nil {
-		return pendingWrite{}, ch.asError(c.Env, err)
-	}
 	c.buffer.markInFlight(ch)
+
+	snapshot := c.Store.Snapshot(ch.key, e)
 	if e.Sequence != nil && len(c.spec.Links) > 0 {
 		snapshot.Headers = append(snapshot.Headers, kgo.RecordHeader{Key: format.FlowSequence, Value: e.Sequence.Bytes()})
 	}
+
 	collections := c.Store.CollectionsOf(e)
 	ch.manyTimers = collections.Len(entries.Unwritten) > 0
-	changes, err := collections.Take(ch.key, c.Store.Partial)
-	if err != nil {
-		return pendingWrite{}, ch.asError(c.Env, err)
-	}
+	changes := collections.Take(ch.key, c.Store.Partial)
 	if changes != nil {
 		c.Store.SetCollections(e, changes.Next)
 		if changes.Header != nil {
 			snapshot.Headers = append(snapshot.Headers, kgo.RecordHeader{Key: format.FlowCollections, Value: changes.Header})
 		}
 	}
-	c.Cache.BeginWrite(e, len(snapshot.Value), ch.readOnly)
-	return pendingWrite{ch, snapshot, c.Store.SecondaryOffsets(e), changes}, nil
+	c.Cache.BeginWrite(e, ch.readOnly)
+
+	if e.Encoded != nil && ch.encoded.Data == nil { // only timers or source offsets have changed, so no codec is needed
+		ch.encoded = *e.Encoded.Clone()
+	}
+	encoding := c.encodingForWrite(ch, changes)
+	stateIsEncoded := encoding == nil || encoding.State == nil
+	if e.Exists() && stateIsEncoded {
+		c.Store.Codec.SetState(&snapshot, ch.encoded)
+		c.Cache.Measured(e, len(snapshot.Value))
+	}
+	return pendingWrite{ch, snapshot, c.Store.SecondaryOffsets(e), changes, encoding}
 }
 
-// takeDeferredWrite encodes a change, which may be nil, if a collection has passed it over during the step that has just ended.
+// takeDeferredWrite takes a change, which may be nil, if a collection has passed it over during the step that has just ended.
 // Otherwise a hot key could be busy at every collection.
-func (c *Core) takeDeferredWrite(ch *change) error {
-	if ch == nil || !ch.collectAfterCall {
-		return nil
+func (c *Core) takeDeferredWrite(ch *change) {
+	if ch != nil && ch.collectAfterCall {
+		c.buffer.deferred = append(c.buffer.deferred, c.takeWrite(ch))
 	}
-	write, err := c.takeWrite(ch)
-	if err == nil {
-		c.buffer.deferred = append(c.buffer.deferred, write)
-	}
-	return err
 }
 
 // addOffset completes a transaction that has its writes.

@@ -19,6 +19,7 @@ type Core struct {
 	running    runningSteps
 	overdue    overdueKeys
 	buffer     writeBuffer
+	encodings  pendingEncodings
 	offset     inputOffset
 	order      outputOrder
 	rejections rejections
@@ -65,6 +66,7 @@ func New(config Config) *Core {
 		running:    runningSteps{detached: make(map[*keystate.Entry]*Step)},
 		overdue:    overdueKeys{timers: &config.Store.Timers},
 		buffer:     newWriteBuffer(config.Charge),
+		encodings:  make(pendingEncodings),
 		rejections: newRejections(),
 		flushUntil: -1,
 		offset:     inputOffset{first: config.Store.Inputs.FirstPosition(), committed: -1},
@@ -127,10 +129,7 @@ func (c *Core) Finish(s *Step) error {
 	}
 	c.tick.stepEnded(s)
 	c.Queries.afterStep(s.Key, s.Entry)
-	if err := c.takeDeferredWrite(s.change); err != nil {
-		c.Fail(err)
-		return err
-	}
+	c.takeDeferredWrite(s.change)
 	c.Queries.retry()
 	c.running.recycle(s)
 	return nil
@@ -236,7 +235,7 @@ func (c *Core) storeResult(s *Step) {
 	if c.eventTime && s.Timer != "" {
 		c.noteFiredTimer(s)
 	}
-	c.Cache.Changed(e, &ch.encoded, ch.stepCount, ch.ready)
+	c.Cache.Changed(e, ch.encoded)
 	c.rejections.countStep(s)
 }
 

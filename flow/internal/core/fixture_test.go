@@ -100,6 +100,10 @@ func (c fixture) collect() *Transaction {
 func (c fixture) collectDue() *Transaction {
 	tx, err := c.Collect(time.Now())
 	require.NoError(c.t, err)
+	for _, encoding := range tx.Encodings() {
+		encoding.Run()
+	}
+	require.NoError(c.t, c.Encoded(tx))
 	return tx
 }
 

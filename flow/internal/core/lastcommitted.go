@@ -1,6 +1,7 @@
 package core
 
 import (
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/keystate"
 	"github.com/kafkafence/persistence/internal/format"
@@ -8,11 +9,14 @@ import (
 
 // committedState is a key's state in the last transaction that has written it.
 type committedState struct {
-	known   bool // false if the key was changed before tracking began, or its state could not be encoded
+	known   bool // false if the key was changed before tracking began
 	changed bool // a change of the key is not committed yet
 	source  int64
 	state   codecs.Pointer    // see keystate.Checkpoint
 	encoded *keystate.Encoded // never modified
+
+	encoding *call.Encoding  // replaces state and encoded if only the codec can copy the state
+	entry    *keystate.Entry // the key that encoding reads
 }
 
 func writtenState(write *pendingWrite) committedState {
@@ -25,7 +29,13 @@ func writtenState(write *pendingWrite) committedState {
 
 // result returns the answer to a query, given that all events below offset are committed.
 func (s committedState) result(offset int64) QueryResult {
-	result := QueryResult{Exists: s.state != nil || s.encoded != nil, copied: s.state, Offset: max(offset, s.source+1)}
+	result := QueryResult{
+		Exists:   s.state != nil || s.encoded != nil || s.encoding != nil,
+		Offset:   max(offset, s.source+1),
+		copied:   s.state,
+		encoding: s.encoding,
+		entry:    s.entry,
+	}
 	if s.encoded != nil {
 		result.Encoded = s.encoded.Clone()
 	}
@@ -44,7 +54,7 @@ func (qs *Queries) LastCommitted(key string) (result QueryResult, known bool) {
 	}
 	s, ok := qs.committed[key]
 	if !ok {
-		s, _ = qs.currentState(key, qs.core.Store.Get(key)) // after an error, it is not known
+		s = qs.currentState(key, qs.core.Store.Get(key))
 	}
 	return s.result(qs.committedOffset), s.known
 }
@@ -72,14 +82,24 @@ func (qs *Queries) tracksCommitted() bool {
 }
 
 // currentState copies the state of a free key. e may be nil.
-func (qs *Queries) currentState(key string, e *keystate.Entry) (committedState, error) {
+func (qs *Queries) currentState(key string, e *keystate.Entry) committedState {
 	if e == nil {
-		return committedState{known: true, source: -1}, nil
+		return committedState{known: true, source: -1}
 	}
-	var s keystate.Checkpoint
-	qs.core.Store.Describe(e, &s)
-	err := qs.core.Store.Codec.CopyState(key, e, keystate.Encoded{}, &s)
-	return committedState{known: err == nil, source: s.Source, state: s.State, encoded: s.Encoded}, err
+
+	c := qs.core
+	s := committedState{known: true, source: e.Source}
+	switch {
+	case e.Encoded != nil:
+		s.encoded = e.Encoded
+	case e.State == nil:
+	case c.Store.Codec.ShallowCopySafe:
+		s.state = c.spec.Codec.Clone(e.State)
+	default:
+		s.encoding = c.encodingForQuery(key, e)
+		s.entry = e
+	}
+	return s
 }
 
 // beforeStep keeps the committed state of a key that a step may change.
@@ -90,7 +110,7 @@ func (qs *Queries) beforeStep(key string, e *keystate.Entry) {
 	if _, ok := qs.committed[key]; ok {
 		return
 	}
-	s, _ := qs.currentState(key, e) // after an error, it is not known
+	s := qs.currentState(key, e)
 	if e.Encoded != nil && !qs.core.Store.Codec.ShallowCopySafe {
 		s.encoded = s.encoded.Clone() // a decoded state may alias these bytes, and be modified in place
 	}

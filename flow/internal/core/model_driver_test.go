@@ -38,6 +38,7 @@ func newSimDriver(w *world) *simDriver {
 	w.log("take over at %d", d.polled)
 	inputs := &keystate.Inputs{All: []persistence.Input{{Topic: "in", Resume: int64(d.polled)}}}
 	d.store = keystate.NewStore(inputs, keystate.NewCodec(d.spec.Codec, d.spec.StoredDelay()))
+	d.store.Codec.ShallowCopySafe = w.oneIn(2) // otherwise the state is treated like a map, which only the codec can copy
 	restorer := keystate.NewRestorer(d.store)
 	for _, s := range w.ledger.snapshots {
 		mustSucceed(restorer.Apply(s))
@@ -176,14 +177,8 @@ func (d *simDriver) query() {
 		if d.ended || r.Stored {
 			return
 		}
-		mustSucceed(r.Err)
-		var state codecs.Pointer
-		if r.Exists {
-			state, _ = r.State(d.spec.Codec)
-		}
-		if got, want := effectIn(codecs.Value[string](state)), d.ledger.key(q.Key).state; got != want {
-			violated("a query of %s sees state %d, but %d is committed", q.Key, got, want)
-		}
+		want := d.ledger.key(q.Key).state
+		d.after(d.upTo(20*time.Millisecond), func() { d.checkAnswer(q.Key, r, want) }) // the key may have changed by then
 	}
 	if d.oneIn(2) {
 		d.keepsCommitted = true
@@ -194,6 +189,22 @@ func (d *simDriver) query() {
 	}
 	d.queries = append(d.queries, q)
 	d.core.Queries.Submit(q)
+}
+
+func (d *simDriver) checkAnswer(key string, r core.QueryResult, want int) {
+	if r.NeedsEncoding() {
+		r = r.Encode()
+		d.core.Queries.Release(r)
+	}
+	mustSucceed(r.Err)
+
+	var state codecs.Pointer
+	if r.Exists {
+		state, _ = r.State(d.spec.Codec)
+	}
+	if got := effectIn(codecs.Value[string](state)); got != want {
+		violated("a query of %s sees state %d, but %d was committed", key, got, want)
+	}
 }
 
 func (d *simDriver) wake() {
@@ -239,6 +250,14 @@ func (d *simDriver) plan() {
 
 // commit sends a transaction until it is accepted. It announces no time after firedUntil.
 func (d *simDriver) commit(t *core.Transaction, firedUntil int64, then func()) {
+	if len(t.Encodings()) > 0 { // steps continue while the codec runs
+		d.after(d.upTo(oneOf(d.world, time.Millisecond, d.commitTime)), func() {
+			d.encode(t)
+			d.unlock()
+			d.commit(t, firedUntil, then)
+		})
+		return
+	}
 	done := []int64{max(t.Through.Offset, d.store.Inputs.All[0].Resume-1)}
 	batch := t.Batch(done)
 	send := func() {
@@ -263,6 +282,13 @@ func (d *simDriver) commit(t *core.Transaction, firedUntil int64, then func()) {
 	}
 	d.log("send %d snapshots and %d outputs through %d", len(batch.Snapshots), len(batch.Outputs), done[0])
 	d.after(d.upTo(oneOf(d.world, time.Millisecond, d.commitTime)), send)
+}
+
+func (d *simDriver) encode(t *core.Transaction) {
+	for _, encoding := range t.Encodings() {
+		encoding.Run()
+	}
+	mustSucceed(d.core.Encoded(t))
 }
 
 func (d *simDriver) planTick() {
@@ -303,10 +329,10 @@ func (d *simDriver) tick() {
 	for _, key := range slices.Sorted(slices.Values(d.store.AppendKeys(nil))) {
 		if e := d.store.Get(key); e.Exists() && d.oneIn(2) {
 			s := pause.BeginVisit(key, e, now)
-			changed, err := s.Visit(func(k *call.Key) error {
+			changed, err := pause.Visit(s, func(k *call.Key) error {
 				d.perform(k, effect{}, oneOf(d.world, "", "out"))
 				return nil
-			}, d.failures)
+			})
 			mustSucceed(err)
 			mustSucceed(pause.EndVisit(s, changed))
 		}
@@ -315,6 +341,7 @@ func (d *simDriver) tick() {
 		var rejected *core.Transaction
 		if d.oneIn(2) {
 			rejected, _ = d.core.CollectAll(false)
+			d.encode(rejected)
 		}
 		d.log("undo the tick")
 		pause.Undo(rejected)

@@ -170,14 +170,16 @@ type simCache struct {
 func (c *simCache) LoadKey(t *call.Task, _ iter.Seq[*call.Task]) core.Load {
 	return simLoad{c.store, string(t.Key)}
 }
-func (c *simCache) LoadTimers(int64) core.Load                            { return nil }
-func (c *simCache) Full() bool                                            { return c.writes > 2 }
-func (c *simCache) Use(*keystate.Entry, int64)                            {}
-func (c *simCache) Advanced(*keystate.Entry)                              {}
-func (c *simCache) Changed(*keystate.Entry, *keystate.Encoded, int, bool) {}
-func (c *simCache) BeginWrite(*keystate.Entry, int, bool)                 { c.writes++ }
-func (c *simCache) EndWrite(*keystate.Entry, bool, *entries.Write)        { c.writes-- }
-func (c *simCache) Committed(int64, []int64)                              {}
+func (c *simCache) LoadTimers(int64) core.Load                          { return nil }
+func (c *simCache) Full() bool                                          { return c.writes > 2 }
+func (c *simCache) Use(*keystate.Entry, int64)                          {}
+func (c *simCache) Advanced(*keystate.Entry)                            {}
+func (c *simCache) NeedsSize(_ *keystate.Entry, steps int, _ bool) bool { return steps == 2 }
+func (c *simCache) Changed(*keystate.Entry, keystate.Encoded)           {}
+func (c *simCache) BeginWrite(*keystate.Entry, bool)                    { c.writes++ }
+func (c *simCache) Measured(*keystate.Entry, int)                       {}
+func (c *simCache) EndWrite(*keystate.Entry, bool, *entries.Write)      { c.writes-- }
+func (c *simCache) Committed(int64, []int64)                            {}
 
 type simLoad struct {
 	store *keystate.Store

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/entries"
 	"github.com/kafkafence/persistence/flow/internal/keystate"
@@ -55,7 +56,29 @@ type QueryResult struct {
 	Collections *entries.Set // valid only without a local store
 	Offset      int64
 	Err         error
+
+	encoding *call.Encoding  // see NeedsEncoding
+	entry    *keystate.Entry // the key that encoding reads
 }
+
+// NeedsEncoding reports whether the state can be copied only through the codec. The receiver then calls Encode if it wants the
+// state, and Queries.Release in any case.
+func (r QueryResult) NeedsEncoding() bool { return r.encoding != nil }
+
+// Encode returns the result with Encoded or Err set. It runs the codec, so the caller must not hold the core's lock.
+func (r QueryResult) Encode() QueryResult {
+	r.encoding.Run()
+	encoded, err := r.encoding.Result()
+	if err != nil {
+		r.Err = fmt.Errorf("flow: key %q: %w", r.encoding.Key, err)
+		return r
+	}
+	r.Encoded = encoded.Clone()
+	return r
+}
+
+// Release is described at QueryResult.NeedsEncoding.
+func (qs *Queries) Release(r QueryResult) { qs.core.encodings.release(r.entry, r.encoding) }
 
 // Size returns the length of the encoded state, or 0 if it is not encoded.
 func (r QueryResult) Size() int {
@@ -133,11 +156,9 @@ func (qs *Queries) tryAnswer(q *Query) bool {
 		}
 		return false
 	default:
-		s, err := qs.currentState(q.Key, e)
-		result := s.result(qs.committedOffset)
+		result := qs.currentState(q.Key, e).result(qs.committedOffset)
 		result.Collections = c.Store.CollectionsOf(e)
 		result.Exists = e.Exists()
-		result.Err = err
 		q.Reply(result)
 	}
 	return true

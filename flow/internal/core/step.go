@@ -36,6 +36,8 @@ func (s *Step) init(c *Core, key string, e *keystate.Entry, ch *change, at stamp
 	if ch != nil {
 		s.Known = ch.encoded
 	}
+	s.Pending = c.encodings.take(e)
+	s.Measures = c.Store.Partial && key != "" && c.cacheNeedsSize(e, ch)
 }
 
 // isEvent reports whether the step has an event from the inbox.

@@ -4,6 +4,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/kafkafence/persistence/flow/internal/call"
 	"github.com/kafkafence/persistence/flow/internal/keystate"
 )
 
@@ -86,13 +87,23 @@ func (p Pause) BeginAttempt(undoable bool) (now int64) {
 	return c.tick.at.time
 }
 
-// BeginVisit returns the step for call.Call.Visit, which EndVisit must follow.
+// BeginVisit returns the step for Visit, which EndVisit must follow.
 func (p Pause) BeginVisit(key string, e *keystate.Entry, now int64) *Step {
 	c, s := p.c, new(Step)
 	c.Queries.beforeStep(key, e)
 	s.init(c, key, e, c.buffer.get(e), c.tick.at)
 	s.Clock = now
 	return s
+}
+
+// Visit runs a visitor and computes its result, which may read the local store. It needs no lock, because only the tick changes
+// keys while it runs.
+func (p Pause) Visit(s *Step, visitor func(*call.Key) error) (changed bool, err error) {
+	changed, err = s.Visit(visitor, p.c.tick.undoable)
+	if changed {
+		s.ApplyVisit(p.c.Store.CollectionsOf(s.Entry))
+	}
+	return changed, err
 }
 
 // EndVisit stores the result of a visit if it has changed the key. An error ends the flow.
@@ -103,7 +114,6 @@ func (p Pause) EndVisit(s *Step, changed bool) error {
 		return nil
 	}
 	s.change = c.buffer.get(s.Entry) // a nested visit may have changed the key
-	s.ApplyVisit(c.Store.CollectionsOf(s.Entry))
 	if s.FatalErr != nil {
 		c.Fail(s.FatalErr) // the tick may ignore the error
 		return s.FatalErr

@@ -37,12 +37,13 @@ type Transaction struct {
 	unsortedOutputs  []int             // for each output of the writes in the batch, its index before sortOutputs; nil if that is the same
 }
 
-// pendingWrite is a collected change with its encoded snapshot.
+// pendingWrite is a collected change with its records.
 type pendingWrite struct {
 	change    *change
 	snapshot  persistence.Snapshot
 	secondary keystate.SourceOffsets
 	entries   *entries.Write // nil if the key has no collections
+	encoding  *call.Encoding // what snapshot and entries lack until Core.Encoded; nil if they are complete
 }
 
 // containsEntry reports whether one of the writes is for the given key.

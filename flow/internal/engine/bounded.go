@@ -73,7 +73,7 @@ func (d *driver) advanceBounded(state *loopState) (finished bool) {
 		if processed {
 			ends[i] = end
 		} else if fetched {
-			d.locked(d.core.Flush) // Spec.Persist may be waiting for more events
+			d.runner.Do(d.core.Flush) // Spec.Persist may be waiting for more events
 		}
 	}
 	if slices.Contains(ends, format.Unknown) {
@@ -86,7 +86,7 @@ func (d *driver) advanceBounded(state *loopState) (finished bool) {
 	}
 	d.endInputs(ends)
 	settled := false
-	d.locked(func() {
+	d.runner.Do(func() {
 		d.core.Flush()
 		settled = d.core.Status().IsSettled()
 	})
@@ -105,6 +105,6 @@ func (d *driver) endInputs(ends []int64) {
 	if d.f.spec.Clock.FollowsEvents() {
 		d.dispatcher.EndInputs(ends)
 	} else if !slices.Contains(ends, format.Unknown) {
-		d.locked(d.core.Stop) // timers of the wall clock never run out
+		d.runner.Do(d.core.Stop) // timers of the wall clock never run out
 	}
 }

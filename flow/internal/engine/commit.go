@@ -36,6 +36,9 @@ func (d *driver) newCommit(t *core.Transaction) *commit {
 func (d *driver) prepareCommit(t *core.Transaction, cleansUp bool) (*commit, error) {
 	c := d.newCommit(t)
 	if cleansUp && d.cleaner.Len() > 0 {
+		d.waits.Loop.Store(limits.WaitStoredGarbage)
+		defer d.waits.Loop.Store(nil)
+
 		_, written := t.Size() // deleting at least as many lets the cleanup keep up
 		var err error
 		if t.Cleanup, err = d.cleaner.Next(minCleanupRecords + written); err != nil {
@@ -57,6 +60,10 @@ const (
 // run commits the transaction. Unless that is atomic, it has the core roll back the keys whose records are rejected, and tries
 // again with the rest. If the transaction is empty, run only moves the offsets, and does not wait for the brokers.
 func (c *commit) run(ctx context.Context) error {
+	if err := c.encode(ctx); err != nil {
+		return err
+	}
+
 	d := c.d
 	for {
 		err := c.send(ctx)
@@ -74,6 +81,21 @@ func (c *commit) run(ctx context.Context) error {
 		c.events, c.done = d.dispatcher.OffsetsAt(c.Through)
 		c.reviseAnnouncements()
 	}
+}
+
+// encode runs the user's codecs for the transaction's records, while the partition's steps continue.
+func (c *commit) encode(ctx context.Context) error {
+	encodings := c.Encodings()
+	if len(encodings) == 0 {
+		return nil
+	}
+	if err := c.d.runner.Encode(ctx, encodings); err != nil {
+		return err
+	}
+
+	c.d.runner.Lock()
+	defer c.d.runner.Unlock()
+	return c.d.core.Encoded(c.Transaction)
 }
 
 func (c *commit) send(ctx context.Context) error {

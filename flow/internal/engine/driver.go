@@ -90,7 +90,7 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 	var state loopState
 	for {
 		d.alignment.Report()
-		d.waits.Loop.Store(limits.WaitCollect) // the lock is held while the codec runs
+		d.waits.Loop.Store(nil)
 		next, err := d.plan(&state)
 		if err == nil {
 			err = d.carryOut(ctx, &state, next)
@@ -98,7 +98,6 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 		if err != nil {
 			return err
 		}
-		d.waits.Loop.Store(nil)
 		if next.reviewAfter > 0 {
 			reviewDue.Reset(next.reviewAfter)
 		}
@@ -123,10 +122,10 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 		case <-reviewDue.C:
 		case <-d.links.Due():
 		case <-persistDue:
-			d.locked(d.core.Flush)
+			d.runner.Do(d.core.Flush)
 			d.persistWait = limits.PersistWait(spec.Persist.Interval)
 		case <-shrinkDue:
-			d.locked(d.storage.shrink)
+			d.runner.Do(d.storage.shrink)
 		case <-watermarkDue:
 			if quiet, ok := d.dispatcher.MaintainWatermark(); ok {
 				d.running.Go(func() { idle <- d.dispatcher.KeepProcessed(ctx, quiet) })
@@ -151,12 +150,6 @@ func (d *driver) run(ctx context.Context, polled <-chan owned.PollResult) error 
 // wake makes the loop plan again. It does not block.
 func (d *driver) wake() { wait.Notify(d.progress) }
 
-// locked is runner.Runner.Do for the loop, which tells the stall detection that it may wait for the codec.
-func (d *driver) locked(f func()) {
-	d.waits.Loop.Store(limits.WaitCollect)
-	d.runner.Do(f)
-}
-
 // receive dispatches the events of a poll.
 func (d *driver) receive(state *loopState, got owned.PollResult) error {
 	if owned.IsReleased(got.Err) {
@@ -176,13 +169,13 @@ func (d *driver) receive(state *loopState, got owned.PollResult) error {
 }
 
 func (d *driver) offer(events []call.Task, clock int64, last keystate.Position) {
-	d.locked(func() { d.core.Offer(events, clock, last) })
+	d.runner.Do(func() { d.core.Offer(events, clock, last) })
 }
 
 func (d *driver) release(state *loopState, reason error) {
 	if state.releaseErr == nil {
 		state.releaseErr = reason
-		d.locked(func() { d.core.Release(d.f.clock.Now()) })
+		d.runner.Do(func() { d.core.Release(d.f.clock.Now()) })
 	}
 }
 
@@ -210,7 +203,7 @@ func (d *driver) plan(state *loopState) (next action, err error) {
 		next.commit, err = d.core.CollectOffset()
 	default:
 		d.flushIfPollWaits()
-		d.encoding(func() { next.commit, err = d.core.Collect(now) })
+		next.commit, err = d.core.Collect(now)
 	}
 	next.pollLimit = d.pollLimit()
 	if next.pollLimit == limits.WaitMemberLoad && (next.reviewAfter <= 0 || next.reviewAfter > budgetInterval) {

@@ -157,7 +157,6 @@ func TestCanceledQueryIsRemoved(t *testing.T) {
 	require.Len(t, other.result, 1)
 }
 
-// A codec that hangs holds the partition's lock.
 func TestTheWatchdogDoesNotWaitForTheLock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		proceed := make(chan struct{})

@@ -34,7 +34,7 @@ func (d *driver) addStats(s *stats.Stats) {
 
 // timeProgress implements dispatch.Config.Progress.
 func (d *driver) timeProgress() (taken []int64, nextTimer int64) {
-	d.locked(func() {
+	d.runner.Do(func() {
 		taken = d.core.Status().Taken()
 		nextTimer = d.store.Timers.Earliest()
 	})

@@ -27,8 +27,27 @@ func (d *driver) submitQuery(key string) pendingQuery {
 	return pendingQuery{q, d, result}
 }
 
+// cancel withdraws the query, or drops its result.
 func (q pendingQuery) cancel() {
-	q.driver.runner.Do(func() { q.driver.core.Queries.Cancel(q.Query) })
+	d := q.driver
+	d.runner.Lock()
+	defer d.runner.Unlock()
+
+	select {
+	case result := <-q.result:
+		d.core.Queries.Release(result)
+	default:
+		d.core.Queries.Cancel(q.Query)
+	}
+}
+
+// complete does the part of a query that must not hold the lock: it runs the codec, or reads the local store.
+func (d *driver) complete(key string, result core.QueryResult) core.QueryResult {
+	if !result.NeedsEncoding() {
+		return d.storage.complete(key, result)
+	}
+	defer d.runner.Do(func() { d.core.Queries.Release(result) })
+	return result.Encode()
 }
 
 // size returns the encoded size of the result if it has arrived, and otherwise 0. It does not
@@ -51,11 +70,11 @@ func (q pendingQuery) answer(ctx context.Context) (a Answer, size int, err error
 	return a, result.Size(), err
 }
 
-// await waits for the result, and reads it from the local store if the key is not cached.
+// await waits for the result, and completes it.
 func (q pendingQuery) await(ctx context.Context) (core.QueryResult, error) {
 	select {
 	case result := <-q.result:
-		result = q.driver.storage.complete(q.Key, result)
+		result = q.driver.complete(q.Key, result)
 		return result, result.Err
 	case <-ctx.Done():
 		q.cancel()
@@ -81,7 +100,12 @@ func (d *driver) lastCommitted(ctx context.Context, key string) (Answer, error) 
 	if !known {
 		return d.get(ctx, key)
 	}
-	return d.answerOf(key, d.storage.complete(key, result))
+
+	result = d.complete(key, result)
+	if result.NeedsEncoding() && result.Err != nil { // the codec has failed, but the key's next commit may have a state
+		return d.get(ctx, key)
+	}
+	return d.answerOf(key, result)
 }
 
 // lacks is core.Queries.Lacks with the lock.

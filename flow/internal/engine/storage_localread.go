@@ -62,6 +62,10 @@ func (l *localStorage) visitAll(t *tickCall, visit func(k *call.Key) error) erro
 
 // visit visits a key in the cache, or else in its row. A row stays in memory only if it is changed.
 func (l *localStorage) visit(t *tickCall, row replica.Row, visitor func(k *call.Key) error) (err error) {
+	if err := l.lease.Recount(&row); err != nil { // may read the store, so it precedes the lock
+		return t.fail(err)
+	}
+
 	var e *keystate.Entry
 	var cached bool
 	var counted int64 // what an earlier change of the key has added to t.changedBytes

@@ -117,9 +117,7 @@ func (d *driver) serve(ctx context.Context) (err error) {
 	defer cancel()
 
 	d.reportWaits()
-	p.Watch(d.oldestCall, func(since time.Time) {
-		go d.runner.GiveUpOn(since) // the watchdog must not wait for the lock, which a hung codec would hold
-	})
+	p.Watch(d.oldestCall, d.runner.GiveUpOn)
 	polled := make(chan owned.PollResult)
 	d.spawn(func() { owned.Poll(ctx, p, polled) }, blame("Timestamp"))
 	d.serveBounded(ctx)
@@ -152,14 +150,6 @@ func (d *driver) spawn(do func(), callback blame) {
 		wait.OnGoexit(do, func() {
 			d.fail(fmt.Errorf("flow: partition %d of %s: %s: %w", d.p.ID(), d.p.Topic(), callback, wait.ErrExited))
 		})
-	})
-}
-
-// encoding runs a collection, and blames the codec for a call of runtime.Goexit. The caller holds the lock.
-func (d *driver) encoding(collect func()) {
-	wait.OnGoexit(collect, func() {
-		d.core.Fail(runner.ErrCodecExited)
-		d.fail(runner.ErrCodecExited)
 	})
 }
 

@@ -41,7 +41,7 @@ func (d *driver) planTick(state *loopState, now time.Time) bool {
 func (d *driver) endTick(state *loopState) {
 	state.ticking = false
 	state.tickDue = false
-	d.locked(func() {
+	d.runner.Do(func() {
 		d.core.PauseForTick().End()
 		d.storage.shrink()
 		d.runner.PromiseBurst()
@@ -52,9 +52,7 @@ func (d *driver) endTick(state *loopState) {
 func (d *driver) collectAll(onlyDue bool) (*commit, error) {
 	var t *core.Transaction
 	var err error
-	d.runner.Do(func() {
-		d.encoding(func() { t, err = d.core.CollectAll(onlyDue) })
-	})
+	d.runner.Do(func() { t, err = d.core.CollectAll(onlyDue) })
 	if err != nil {
 		return nil, err
 	}
@@ -199,5 +197,5 @@ func (t *tickCall) visit(key string, e *keystate.Entry, visitor func(k *call.Key
 		err = cmp.Or(err, t.pause.EndVisit(s, changed))
 		t.changed = t.changed || changed
 	})
-	return s.Visit(visitor, t.undoable)
+	return t.pause.Visit(s, visitor)
 }

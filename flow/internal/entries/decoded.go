@@ -40,7 +40,7 @@ func (e *Editor) Keep(name string, r Row, d *Decoded) error {
 	return e.put(name, r, d)
 }
 
-// Defer sets an entry to d, which is encoded only when the entry is read or taken. The row's value stands in for it
+// Defer sets an entry to d, which is encoded only when the entry is read or written. The row's value stands in for it
 // until then, and must not be nil. Later updates of d cannot be undone.
 func (e *Editor) Defer(name string, r Row, d *Decoded) error {
 	d.deferred = true
@@ -56,10 +56,13 @@ func (e *Editor) Defer(name string, r Row, d *Decoded) error {
 // Updates returns how often Borrow has returned d.
 func (d *Decoded) Updates() int { return int(d.revision) }
 
+// isDeferred reports whether the bytes of a change are outdated.
+func (v *change) isDeferred() bool { return v.decoded != nil && v.decoded.deferred }
+
 // encoded returns the present value of a change.
 func (v *change) encoded() (_ value, err error) {
 	present := v.value
-	if v.decoded != nil && v.decoded.deferred {
+	if v.isDeferred() {
 		present.data, present.tag, err = v.decoded.Encode()
 	}
 	return present, err

@@ -95,7 +95,8 @@ func TestRandomEditsInPlaceMatchAModel(t *testing.T) {
 			}
 			switch n := r.IntN(8); {
 			case n == 0 && now.set != nil:
-				w, err := now.set.Take("key", false)
+				w := now.set.Take("key", false)
+				err := w.Encode()
 				if err != nil {
 					t.Fatal(err)
 				}

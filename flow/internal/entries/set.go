@@ -174,17 +174,51 @@ type Write struct {
 	Next    *Set                   // the collections as they are written
 	Garbage []Garbage              // for Cleaner.Add, once the transaction has committed
 
-	layers []*layer
+	layers    []*layer
+	unencoded []unencodedEntry
+}
+
+// unencodedEntry is an entry of a Write whose bytes are outdated; see Editor.Defer.
+type unencodedEntry struct {
+	decoded *Decoded
+	record  int    // its index in Write.Records
+	written *value // its value in Write.Next
+}
+
+// NeedsEncoding reports whether Encode has anything to do. w may be nil.
+func (w *Write) NeedsEncoding() bool { return w != nil && len(w.unencoded) > 0 }
+
+// Encode calls the codecs of the entries whose encoding was deferred. Until it has succeeded, the values in w.Records and w.Next
+// must not be read. w may be nil.
+func (w *Write) Encode() error {
+	if !w.NeedsEncoding() {
+		return nil
+	}
+	for _, entry := range w.unencoded {
+		data, tag, err := entry.decoded.Encode()
+		if err != nil {
+			return err
+		}
+
+		record := &w.Records[entry.record]
+		record.Value = data
+		if tag != entry.written.tag {
+			record.Headers = entryHeaders(tag)
+		}
+		*entry.written = value{data, tag}
+	}
+	w.unencoded = nil
+	return nil
 }
 
 // maxStoredLow limits the bytes of format.Collection.Low in a header. A prefix is still a lower bound.
 const maxStoredLow = 48
 
 // Take returns the records for the changes since the last Take. It returns nil for a nil set. stored says
-// whether the flow has a Store. Errors come from encoding a Decoded value.
-func (s *Set) Take(key string, stored bool) (*Write, error) {
+// whether the flow has a Store. Take calls no codec, so Write.Encode must follow.
+func (s *Set) Take(key string, stored bool) *Write {
 	if s == nil {
-		return nil, nil
+		return nil
 	}
 	w := &Write{Garbage: s.dropped}
 	next := make([]collection, 0, len(s.collections))
@@ -194,9 +228,7 @@ func (s *Set) Take(key string, stored bool) (*Write, error) {
 			continue
 		}
 		if c.changed.Len() > 0 {
-			if err := w.addChanges(key, &c, stored); err != nil {
-				return nil, err
-			}
+			w.addChanges(key, &c, stored)
 		}
 		if c.Len > 0 {
 			head := c.Collection
@@ -211,7 +243,7 @@ func (s *Set) Take(key string, stored bool) (*Write, error) {
 	if len(next) > 0 {
 		w.Next = &Set{collections: next}
 	}
-	return w, nil
+	return w
 }
 
 var (
@@ -219,12 +251,16 @@ var (
 	entryTombstone = []kgo.RecordHeader{format.KindEntry.Header()}
 )
 
+func entryHeaders(tag string) []kgo.RecordHeader {
+	return []kgo.RecordHeader{entryTombstone[0], {Key: format.FlowCodec, Value: []byte(tag)}}
+}
+
 func record(key, value []byte, headers []kgo.RecordHeader) persistence.Snapshot {
 	return persistence.Snapshot{Key: key, Value: value, SourceOffset: format.Unknown, Headers: headers}
 }
 
 // addChanges adds a record for each changed entry, and moves the changes down in c.
-func (w *Write) addChanges(key string, c *collection, stored bool) error {
+func (w *Write) addChanges(key string, c *collection, stored bool) {
 	id, batch := c.id(key), ordered.NewBatch()
 	below := &c.base
 	if stored {
@@ -236,14 +272,11 @@ func (w *Write) addChanges(key string, c *collection, stored bool) error {
 	w.Records = slices.Grow(w.Records, c.changed.Len())
 	var tagged []kgo.RecordHeader
 	for subkey, change := range c.changed.From("") {
-		v, err := change.encoded()
-		if err != nil {
-			return err
-		}
+		v := change.value
 		headers := entryTombstone
 		if v.data != nil {
 			if tagged == nil || string(tagged[1].Value) != v.tag {
-				tagged = []kgo.RecordHeader{entryTombstone[0], {Key: format.FlowCodec, Value: []byte(v.tag)}}
+				tagged = entryHeaders(v.tag)
 			}
 			headers = tagged
 		}
@@ -253,10 +286,12 @@ func (w *Write) addChanges(key string, c *collection, stored bool) error {
 		} else {
 			*below = below.With(batch, subkey, v)
 		}
+		if change.isDeferred() {
+			w.unencoded = append(w.unencoded, unencodedEntry{change.decoded, len(w.Records) - 1, below.Find(subkey)})
+		}
 	}
 	c.written = true
 	c.changed, c.changedBytes = ordered.Map[change]{}, 0
-	return nil
 }
 
 // uncommitted returns the layers that are not committed, without spare capacity. Layers commit in order, so

@@ -109,40 +109,56 @@ func (c *Cache) Use(e *keystate.Entry, event int64) {
 // Advanced records that a key's source offsets are ahead of its snapshot.
 func (c *Cache) Advanced(e *keystate.Entry) { c.item(e).advanced = true }
 
-// Changed updates the size of a key. The length of a state is known only when it is encoded, so a new state, and one that has had
-// many steps without a write, is encoded now. The snapshot reuses the result unless the key changes again.
-func (c *Cache) Changed(e *keystate.Entry, encoded *keystate.Encoded, steps int, due bool) {
+// NeedsSize asks for the size of a new state, and of one that has had many steps without a write. The snapshot reuses the
+// encoding unless the key changes again.
+func (c *Cache) NeedsSize(e *keystate.Entry, steps int, due bool) bool {
+	isNew := steps == 1 && c.item(e).stateBytes == 0
+	stepsHaveDoubled := steps&(steps-1) == 0
+	return isNew || (!due && stepsHaveDoubled)
+}
+
+// Changed updates the size of a key.
+func (c *Cache) Changed(e *keystate.Entry, encoded keystate.Encoded) {
 	it := c.item(e)
 	if it.list == &c.ahead { // a tick may have canceled the timer that it was read for
 		c.touch(it)
 	}
 	stateBytes := int(it.stateBytes)
-	if encoded.Data == nil && e.State != nil && (steps == 1 && stateBytes == 0 || !due && steps&(steps-1) == 0) {
-		*encoded, _ = c.Store.Codec.Encode(e.State, c.Store.NewerVersion(e)) // an error counts only when the state is written
-	}
 	if encoded.Data != nil || !e.Exists() {
 		stateBytes = len(encoded.Data)
 	}
 	c.resize(it, stateBytes)
 }
 
-// resize estimates an item's memory. A decoded state is assumed to take twice the bytes of its encoding.
+// decodedSizeFactor is the assumed ratio of a decoded state's memory to the length of its encoding.
+const decodedSizeFactor = 2
+
+// resize estimates an item's memory.
 func (c *Cache) resize(it *cacheItem, stateBytes int) {
 	e := &it.entry
 	optional := timerBytes*len(e.Timers()) + secondaryBytes*len(c.Store.SecondaryOffsets(e)) + c.Store.CollectionsOf(e).Bytes()
-	size := int64(cacheItemBytes + c.stateSize + len(it.key) + 2*stateBytes + optional)
+	size := int64(cacheItemBytes + c.stateSize + len(it.key) + decodedSizeFactor*stateBytes + optional)
 	it.list.bytes += size - it.size
 	it.size = size
 	it.stateBytes = int32(stateBytes)
 }
 
 // BeginWrite pins a key until Cache.EndWrite.
-func (c *Cache) BeginWrite(e *keystate.Entry, stateBytes int, optional bool) {
+func (c *Cache) BeginWrite(e *keystate.Entry, optional bool) {
 	it := c.item(e)
 	c.writing[it] = struct{}{}
 	it.writes++
 	it.advanced = it.advanced && optional
-	c.resize(it, stateBytes)
+	c.resize(it, int(it.stateBytes))
+}
+
+// Measured updates the size of a key's state. It reads nothing that a running call may modify.
+func (c *Cache) Measured(e *keystate.Entry, stateBytes int) {
+	it := c.item(e)
+	growth := decodedSizeFactor * (int64(stateBytes) - int64(it.stateBytes))
+	it.list.bytes += growth
+	it.size += growth
+	it.stateBytes = int32(stateBytes)
 }
 
 // EndWrite reverses Cache.BeginWrite, and frees the written entries of collections, which may be nil.

@@ -187,11 +187,8 @@ func (l *timerLoad) Install() error {
 	return nil
 }
 
-// Borrow adds the current row of a key that is not cached, for a tick.
+// Borrow adds the current row of a key that is not cached, for a tick. Lease.Recount must have corrected it.
 func (c *Cache) Borrow(row replica.Row) (*keystate.Entry, error) {
-	if err := c.Lease.Recount(&row); err != nil {
-		return nil, err
-	}
 	it, err := c.install(row)
 	if err != nil {
 		return nil, call.ClassifyRecoveryError(err)

@@ -35,40 +35,40 @@ func NewCodec(c codecs.Untyped, timerDelay []byte) Codec {
 	}
 }
 
-// Snapshot encodes the state and timers of a key, or a tombstone if it has neither state nor waiting events. If known has
-// data, that is the state's encoding, and otherwise it receives it.
-func (s *Store) Snapshot(key string, e *Entry, known *Encoded) (snapshot persistence.Snapshot, err error) {
+// Snapshot returns the snapshot of a key, or a tombstone if it has neither state nor waiting events. If the key has a state,
+// Codec.SetState must add it.
+func (s *Store) Snapshot(key string, e *Entry) persistence.Snapshot {
 	sc := &s.Codec
-	snapshot = persistence.Snapshot{Key: []byte(key), SourceOffset: e.Source}
-	if e.onlyWaits() {
-		snapshot.Value = []byte{}
-		snapshot.Headers = sc.withTimers([]kgo.RecordHeader{{Key: format.FlowCodec}}, e.Timers())
+	snapshot := persistence.Snapshot{Key: []byte(key), SourceOffset: e.Source}
+	if !e.Live() {
+		return snapshot
 	}
-	if !e.Exists() {
-		return snapshot, nil
-	}
-	switch {
-	case known.Data != nil:
-	case e.Encoded != nil: // only timers or source offsets changed, so the codec is not needed
-		*known = *e.Encoded.Clone()
+
+	snapshot.Value = []byte{}
+	switch timers := e.Timers(); {
+	case e.onlyWaits():
+		snapshot.Headers = sc.withTimers([]kgo.RecordHeader{{Key: format.FlowCodec}}, timers)
+	case len(timers) > 0:
+		snapshot.Headers = sc.withTimers(sc.headers, timer.InHeader(timers, s.CollectionsOf(e)))
 	default:
-		*known, err = sc.Encode(e.State, s.NewerVersion(e))
-		if err != nil {
-			return snapshot, fmt.Errorf("state cannot be encoded: %w", err)
-		}
+		snapshot.Headers = slices.Clip(sc.headers) // the caller may append
 	}
-	snapshot.Value = known.Data
-	if snapshot.Value == nil {
-		snapshot.Value = []byte{} // nil would delete the key
+	return snapshot
+}
+
+// SetState completes a result of Store.Snapshot with the key's encoded state.
+func (sc *Codec) SetState(snapshot *persistence.Snapshot, state Encoded) {
+	if state.Data != nil { // a nil value would delete the key
+		snapshot.Value = state.Data
 	}
-	snapshot.Headers = slices.Clip(sc.headers) // the caller may append
-	if known.Version != sc.Untyped.Version() {
-		snapshot.Headers = []kgo.RecordHeader{{Key: format.FlowCodec, Value: codecs.Tag(sc.Untyped, known.Version)}}
+	if state.Version == sc.Untyped.Version() {
+		return
 	}
-	if timers := e.Timers(); len(timers) > 0 {
-		snapshot.Headers = sc.withTimers(snapshot.Headers, timer.InHeader(timers, s.CollectionsOf(e)))
-	}
-	return snapshot, nil
+
+	// The first header has the tag of the current version, and may end in format.WaitingSuffix.
+	suffix := bytes.TrimPrefix(snapshot.Headers[0].Value, sc.headers[0].Value)
+	snapshot.Headers = slices.Clone(snapshot.Headers)
+	snapshot.Headers[0].Value = slices.Concat(codecs.Tag(sc.Untyped, state.Version), suffix)
 }
 
 // withTimers returns a copy of a snapshot's codec header, followed by the headers for the key's timers.

@@ -42,11 +42,11 @@ var (
 
 // Reasons for which the driver commits no events.
 var (
-	WaitDispatch     = &stall.Wait{Reason: stall.Handler, For: "polled events to be dispatched, which calls Spec.Key and Spec.Timestamp"}
-	WaitStepDispatch = &stall.Wait{Reason: stall.Handler, For: "polled events to be dispatched, which calls Source.Codec and Source.Time"}
-	WaitCollect      = &stall.Wait{Reason: stall.Handler, For: "the next transaction to be built, which calls the codec"}
-	WaitDeadLettered = &stall.Wait{Reason: stall.Handler, For: "DeadLettered to return"}
-	WaitCleanup      = backpressure("dropped collections to be deleted, because other writes are paused at the limit on their number")
+	WaitDispatch      = &stall.Wait{Reason: stall.Handler, For: "polled events to be dispatched, which calls Spec.Key and Spec.Timestamp"}
+	WaitStepDispatch  = &stall.Wait{Reason: stall.Handler, For: "polled events to be dispatched, which calls Source.Codec and Source.Time"}
+	WaitStoredGarbage = &stall.Wait{Reason: stall.Store, For: "the local store to return the entries of a dropped collection"}
+	WaitDeadLettered  = &stall.Wait{Reason: stall.Handler, For: "DeadLettered to return"}
+	WaitCleanup       = backpressure("dropped collections to be deleted, because other writes are paused at the limit on their number")
 )
 
 // CurrentWait holds what one goroutine is waiting for, or nil.

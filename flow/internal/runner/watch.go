@@ -9,9 +9,10 @@ import (
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
-// watch is what the module's watchdog reads. It must not wait for the runner's lock, which a codec that never returns would hold.
+// watch is what the module's watchdog reads. The watchdog serves all partitions, so it does not wait for the lock of one.
 type watch struct {
-	events, timers atomic.Int64 // see core.Status.Progress
+	events, timers atomic.Int64            // see core.Status.Progress
+	encoder        atomic.Pointer[encoder] // nil outside Runner.Encode
 
 	mu      sync.Mutex
 	workers []*worker
@@ -69,13 +70,14 @@ func older(a, b activity) activity {
 	return a
 }
 
-// OldestCall returns the start and the description of the longest-running slow call, or the zero time. A stuck call is reported
-// until it returns, unless another one has become stuck too. It does not block.
+// OldestCall returns the start and the description of the longest-running slow call or encoding, or the zero time. A stuck
+// call is reported until it returns, unless another one has become stuck too. It does not block.
 func (r *Runner) OldestCall() (time.Time, string) {
 	x := &r.watch
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	var running, stuck activity
+	var stuck activity
+	running := x.encoder.Load().activity()
 	for _, w := range x.workers {
 		switch description := w.description.Load(); {
 		case description == nil:

@@ -217,12 +217,9 @@ func (w *worker) Adopt(t *call.Task) {
 	}
 }
 
-// ErrCodecExited ends a flow whose codec has called runtime.Goexit outside a call.
-var ErrCodecExited = fmt.Errorf("flow: encoding state: %w", wait.ErrExited)
-
-// onGoexit ends the flow after user code has called runtime.Goexit, in a call or else in the codec.
+// onGoexit ends the flow after user code has called runtime.Goexit, in a call or else in the local store.
 func (w *worker) onGoexit() {
-	err := ErrCodecExited
+	err := fmt.Errorf("flow: reading the local store: %w", wait.ErrExited)
 	if w.step != nil {
 		err = w.step.AsError(1, wait.ErrExited)
 	}

@@ -35,7 +35,7 @@ func TestAnOverflowAgreesWithAList(t *testing.T) {
 			set = editor.Result()
 			header := Format(InHeader(list, set))
 			require.Len(t, header, Set{&keyTimers{timers: list}}.HeaderSize(set))
-			if write, _ := set.Take("k", false); write != nil && i%3 == 0 {
+			if write := set.Take("k", false); write != nil && i%3 == 0 {
 				if set = write.Next; !records {
 					require.Equal(t, Format(want), header)
 					require.Empty(t, write.Records)
