@@ -31,7 +31,8 @@
 // per key. A slow fold delays its key, ticks and the committed offset. Under an
 // event-time clock, it also delays the later outputs of the partition's other keys,
 // for up to about five seconds. The partition pauses once Spec.MaxInFlight events or
-// 32 MiB are queued behind the fold.
+// 32 MiB are queued behind the fold, or while slow folds use all workers that it may have.
+// A slow codec or local store delays the commits or reads of its own partition.
 //
 // A stuck fold is reported as a stall, and keeps its partition. One that exceeds the
 // optional [persistence.HandlerTimeout] stops counting against Spec.Workers.

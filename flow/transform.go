@@ -47,7 +47,7 @@ type Transform struct {
 	LinkInputs []string
 
 	// Workers limits the concurrent calls of Each across all partitions of the member. The default is
-	// GOMAXPROCS. Raise it if Each waits for I/O.
+	// GOMAXPROCS. Raise it if Each waits for I/O. Partitions share the workers as described at Spec.Workers.
 	Workers int
 
 	// MaxInFlight limits the polled but uncommitted events per partition. The default is 250,000.

@@ -280,3 +280,45 @@ func TestALongRunOfDueTimersIsNoStall(t *testing.T) {
 		c.Settle(m.Member)
 	})
 }
+
+// Event time jumps, and each key's timer then sets another that is due at once, for longer than any allowance.
+func TestTimersThatCatchUpAreAStallOnlyIfTheirTimeDoesNotAdvance(t *testing.T) {
+	for name, test := range map[string]struct {
+		keys         int
+		call, period time.Duration
+	}{
+		"slow calls":                        {keys: 2, call: time.Second, period: time.Minute},
+		"fast calls":                        {keys: 2, call: 2 * time.Millisecond, period: time.Second},
+		"many keys at the same time":        {keys: 50, call: time.Second, period: time.Minute},
+		"a timer that repeats its own time": {keys: 1, call: time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(c *persistencetest.Cluster) {
+				spec := counter(func(k *flow.Key[int], _ *kgo.Record) error {
+					k.SetTimer("t", k.Now().Add(time.Minute))
+					return nil
+				})
+				spec.Clock = flow.StreamClock
+				spec.Workers = 1
+				spec.Persist = flow.Every(time.Second)
+				spec.Timer = func(_ context.Context, k *flow.Key[int], _ string) error {
+					time.Sleep(test.call)
+					k.SetTimer("t", k.Now().Add(test.period))
+					return nil
+				}
+				for i := range test.keys {
+					c.Produce(&kgo.Record{Key: []byte(numberedKey(i)), Timestamp: time.Now().Add(-24 * time.Hour).Truncate(time.Hour)})
+				}
+				c.Produce(keyed("now", ""))
+				m := startWatched(c, must(flow.New(spec)))
+
+				stalled := false
+				for range 40 {
+					time.Sleep(time.Second)
+					stalled = stalled || m.stall() != nil
+				}
+				require.Equal(t, test.period == 0, stalled)
+			})
+		})
+	}
+}

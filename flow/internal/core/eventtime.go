@@ -137,18 +137,18 @@ func (o *overdueKeys) reindex() {
 	o.keys = nil
 }
 
-// dueTimers tells a long run of timers, which ends, from timers that keep setting due timers.
+// dueTimers tells a long run of timers, which ends, from timers that keep setting timers in their own past. A timer that is set
+// to a later time is progress, even if it is due at once: a periodic timer that catches up reaches the clock eventually.
 type dueTimers struct {
-	now   int64 // the time up to which timers are firing
-	added int   // how far the number of due timers is above its lowest since the last event
-	lows  int64 // how often that number has reached a new low
+	added int   // the timers that were set in the past, less those that have fired, since the last event or low
+	lows  int64 // how often more timers have fired than were set in the past
 }
 
 // noteFiredTimer follows the step of a timer or of a waiting event. With links, its change is due whatever Spec.Persist says,
 // because announcements wait for it.
 func (c *Core) noteFiredTimer(s *Step) {
 	d := &c.dueTimers
-	d.added += s.TimersSetUntil(d.now) - 1
+	d.added += s.TimersSetUntil(s.Clock) - 1
 	if d.added < 0 || s.Timer == timer.Waiting {
 		d.added = 0
 		d.lows++

@@ -177,7 +177,6 @@ func (c *Core) beginEvent(next *choice) *Step {
 func (c *Core) beginTimer(next *choice) *Step {
 	e := next.entry
 	c.Cache.Use(e, -1)
-	c.dueTimers.now = next.now
 	s := c.begin(next.key, e, c.buffer.get(e), next.at)
 	t := e.Timers()[0]
 	s.Timer = t.Name

@@ -31,6 +31,7 @@ type driver struct {
 	p         owned.Partition
 	placement *persistence.Placement // nil until the partition is served
 	env       *call.Env
+	slots     *limits.Slots
 
 	runner *runner.Runner // its lock guards core and store
 	core   *core.Core

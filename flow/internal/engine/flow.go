@@ -23,7 +23,7 @@ import (
 // Flow implements flow.Flow. It holds what the partitions of one member share.
 type Flow struct {
 	spec      call.Spec
-	slots     *limits.Slots // semaphore that limits concurrent folds to Spec.Workers
+	slots     *limits.SlotPool // limits concurrent folds to Spec.Workers
 	stats     stats.Registry
 	notices   dispatch.Notices
 	serving   queryRegistry
@@ -44,7 +44,7 @@ func New(spec call.Spec) (*Flow, error) {
 	if err := spec.Prepare(); err != nil {
 		return nil, err
 	}
-	f := &Flow{spec: spec, slots: limits.NewSlots(spec.Workers), customKey: customKey, codecLoss: codecs.CheckLossless(spec.Codec)}
+	f := &Flow{spec: spec, slots: limits.NewSlotPool(spec.Workers), customKey: customKey, codecLoss: codecs.CheckLossless(spec.Codec)}
 	f.retention = newRetentionMonitor(&spec)
 	f.stats.Logger.AsError = spec.AsError
 	f.clock.Bounds(time.Now()) // a first reading, so that a step before the first takeover is noticed

@@ -74,7 +74,14 @@ func (d *driver) reportWaits() {
 		folding := events != eventsBefore
 		draining := working && !folding && timers != timersBefore
 		eventsBefore, timersBefore = events, timers
-		waits := d.waits.List(d.p.HandlerAllowance(), d.f.slots)
+		switch {
+		case draining:
+			d.waits.TimersAdvancedAt.Store(time.Now())
+		case folding: // the run has ended
+			d.waits.TimersAdvancedAt.Store(time.Time{})
+		}
+
+		waits := d.waits.List(d.p.HandlerAllowance(), d.slots)
 		// A long Persist interval must not hide that folding has stopped for another reason.
 		calling, _ := d.oldestCall()
 		if persist := d.waits.Persist.Load(); persist != nil && (folding || len(waits) == 0 && calling.IsZero()) {

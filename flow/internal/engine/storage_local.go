@@ -55,7 +55,7 @@ func (l *localStorage) open(ctx context.Context) (hasCollections bool, err error
 	}
 	d.cleaner.Store = l.lease
 	d.env.Stored = l.lease
-	l.keys = keycache.New(keycache.Config{Lease: l.lease, Store: d.store, Slots: d.f.slots, Owner: l})
+	l.keys = keycache.New(keycache.Config{Lease: l.lease, Store: d.store, Slots: d.slots, Owner: l})
 	return summary.HasCollections, nil
 }
 

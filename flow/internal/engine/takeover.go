@@ -28,6 +28,13 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 		p.Logger().Warn("a part of the state is not stored, and is empty after a recovery", "error", f.codecLoss)
 	}
 	d := &driver{f: f, p: p, load: p.OpenAccount(), progress: make(chan struct{}, 1), failed: make(chan error, 1)}
+	d.slots = f.slots.Join(p.Assigned())
+	defer func() {
+		if err != nil { // otherwise the runner leaves when it stops
+			d.slots.Leave()
+		}
+	}()
+
 	d.store = keystate.NewStore(&keystate.Inputs{All: p.Inputs()}, keystate.NewCodec(spec.Codec, spec.StoredDelay()))
 	d.env = &call.Env{
 		Spec: spec, Partition: p.ID(), Inputs: d.store.Inputs, Codec: &d.store.Codec, Clock: &f.clock,
@@ -53,7 +60,7 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 		Recycle: dispatch.RecycleTasks, OnFlush: d.wake, KeepsCommitted: f.keepCommitted.Load,
 	})
 	d.runner = runner.New(runner.Config{
-		Core: d.core, Clock: &f.clock, Slots: f.slots, Waits: &d.waits, Revoked: p.Revoked(),
+		Core: d.core, Clock: &f.clock, Slots: d.slots, Waits: &d.waits, Revoked: p.Revoked(),
 		AfterBurst: d.storage.trim, OnProgress: d.wake, Fail: d.fail,
 	})
 	d.dispatcher, err = dispatch.New(dispatch.Config{

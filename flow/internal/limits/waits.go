@@ -9,6 +9,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow/internal/align"
 	"github.com/kafkafence/persistence/internal/stall"
+	"github.com/kafkafence/persistence/internal/wait"
 )
 
 // This file has the reasons for which a flow or transform waits. The module reports them if the partition stalls.
@@ -54,12 +55,15 @@ type CurrentWait = atomic.Pointer[stall.Wait]
 
 // Waits holds the current waits of one partition. It is safe for concurrent use.
 type Waits struct {
-	Step    CurrentWait  // why the next step does not begin
-	Polling CurrentWait  // why polling is paused
-	Loop    CurrentWait  // the work of the driver's loop that may block
-	Order   CurrentWait  // WaitEarlierSteps, if outputs wait for them
-	Cleanup CurrentWait  // WaitCleanup, if it applies
-	Persist CurrentWait  // the Persist interval, if it alone holds the offset back
+	Step    CurrentWait // why the next step does not begin
+	Polling CurrentWait // why polling is paused
+	Loop    CurrentWait // the work of the driver's loop that may block
+	Order   CurrentWait // WaitEarlierSteps, if outputs wait for them
+	Cleanup CurrentWait // WaitCleanup, if it applies
+	Persist CurrentWait // the Persist interval, if it alone holds the offset back
+
+	TimersAdvancedAt wait.AtomicTime // when a run of due timers was last seen to near its end
+
 	forSlot atomic.Int32 // number of goroutines that wait for a slot
 
 	mu   sync.Mutex
@@ -99,19 +103,27 @@ func AlignmentWait(input string, now time.Time) *stall.Wait {
 // List returns the current waits except Persist. allowance is owned.Partition.HandlerAllowance.
 func (s *Waits) List(allowance time.Duration, slots *Slots) (waits []stall.Wait) {
 	all := []*stall.Wait{s.Step.Load(), s.Polling.Load(), s.Loop.Load(), s.Order.Load(), s.Cleanup.Load()}
-	if s.forSlot.Load() > 0 { // intended as long as the calls that hold the slots keep returning
-		all = append(all, &stall.Wait{Reason: stall.Handler, For: "one of the Workers, which other partitions are using", Allowed: allowance, Since: slots.takenAt.Load()})
+	// The wait for a slot is intended as long as the calls that hold the slots keep returning. A partition that has one waits
+	// for its own calls, and the progress of others must not hide that those are stuck.
+	if s.forSlot.Load() > 0 && slots.holdsNone() {
+		all = append(all, &stall.Wait{Reason: stall.Handler, For: "one of the Workers, which other partitions are using", Allowed: allowance, Since: slots.pool.takenAt.Load()})
 	}
 	s.mu.Lock()
 	all = append(all, s.rare...)
 	s.mu.Unlock()
 	for _, w := range all {
-		if w == WaitDueTimers || w != nil && w.Reason == stall.Handler && !w.Since.IsZero() {
-			w = &stall.Wait{Reason: w.Reason, For: w.For, Allowed: max(w.Allowed, allowance), Since: w.Since}
+		if w == nil {
+			continue
 		}
-		if w != nil {
-			waits = mergeWait(waits, *w)
+		current := *w
+		switch {
+		case w == WaitDueTimers:
+			current.Allowed = allowance
+			current.Since = s.TimersAdvancedAt.Load()
+		case w.Reason == stall.Handler && !w.Since.IsZero():
+			current.Allowed = max(w.Allowed, allowance)
 		}
+		waits = mergeWait(waits, current)
 	}
 	return waits
 }

@@ -3,4 +3,6 @@
 // One worker, the leader, takes the steps one after the other. If its call turns out to be slow, or recent calls were, it
 // resigns and another worker continues. Each needs one of the member's Spec.Workers slots. At most one new worker for each
 // partition waits for a slot, and an idle partition has none.
+//
+// The codecs of a transaction run beside the workers; see [Runner.Encode].
 package runner

@@ -44,7 +44,7 @@ type Runner struct {
 type Config struct {
 	Core    *core.Core
 	Clock   *call.MachineClock
-	Slots   *limits.Slots // shared by the member's partitions
+	Slots   *limits.Slots // Runner.Stop leaves their pool
 	Waits   *limits.Waits
 	Revoked <-chan struct{}
 
@@ -91,8 +91,9 @@ func (r *Runner) Stop() {
 	r.active = false
 	r.wakeup.Stop()
 	for _, w := range r.watch.list() {
-		w.releaseSlot()
+		w.hasSlot = false
 	}
+	r.Slots.Leave()
 }
 
 // Wait blocks until the calls that are not stuck have returned. The runner must be stopped, and its context canceled.

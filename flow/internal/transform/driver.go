@@ -42,6 +42,7 @@ type driver struct {
 	p         owned.Partition
 	inputs    *keystate.Inputs
 	lanes     []*lane
+	slots     *limits.Slots
 	scheduler scheduler
 	nextLane  int             // the lane of the next event without a key
 	jobs      []*job          // dispatched and uncommitted jobs, in order

@@ -21,7 +21,7 @@ type lane struct {
 	offset    atomic.Int64    // that of the latest job
 	startedAt wait.AtomicTime // start of the running attempt, or zero
 	durations stats.Histogram
-	hasSlot   atomic.Bool // the lane's worker holds one of Transformer.slots
+	hasSlot   atomic.Bool // the lane's worker holds one of driver.slots
 }
 
 // maxReservedBytes limits scheduler.reserved, so that a single busy partition has room for the events of two full transactions.

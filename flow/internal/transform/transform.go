@@ -38,7 +38,7 @@ type Spec struct {
 // Transformer implements flow.Transformer. It holds what the partitions of one member share.
 type Transformer struct {
 	spec      Spec
-	slots     *limits.Slots
+	slots     *limits.SlotPool
 	pool      pool
 	stats     stats.Registry
 	links     *link.Outputs // nil without Transform.Links
@@ -62,7 +62,7 @@ func New(spec Spec) (*Transformer, error) {
 	if len(errs) > 0 {
 		return nil, fmt.Errorf("flow: invalid Transform:\n%w", errors.Join(errs...))
 	}
-	t := &Transformer{spec: spec, slots: limits.NewSlots(spec.Workers), pool: pool{maxIdle: spec.Workers}}
+	t := &Transformer{spec: spec, slots: limits.NewSlotPool(spec.Workers), pool: pool{maxIdle: spec.Workers}}
 	t.stats.Logger.AsError = spec.AsError
 	if len(spec.Links) > 0 {
 		t.links = &link.Outputs{Links: spec.Links}
@@ -114,12 +114,9 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	defer t.stats.AddPartition(d.addStats)()
 	defer running.Wait()
 	defer d.alignment.Leave()
-	defer func() {
-		cancel()
-		for _, l := range d.lanes { // free the slots now, because a call may never return
-			d.returnSlot(l)
-		}
-	}()
+	d.slots = t.slots.Join(p.Assigned())
+	defer d.slots.Leave() // before the wait for the calls, which may never return
+	defer cancel()
 	worker := task{done: work.Done(), run: func() {
 		defer running.Done()
 		d.work(work)
@@ -130,7 +127,7 @@ func (t *Transformer) handle(ctx context.Context, p owned.Partition) error {
 	}}
 	polls := make(chan owned.PollResult)
 	p.Watch(d.oldestCall, nil)
-	p.ReportWaits(func() stall.Flow { return stall.Flow{Waits: d.waits.List(p.HandlerAllowance(), t.slots)} })
+	p.ReportWaits(func() stall.Flow { return stall.Flow{Waits: d.waits.List(p.HandlerAllowance(), d.slots)} })
 	running.Go(func() { owned.Poll(work, p, polls) })
 	if d.bounded != nil {
 		running.Go(func() {

@@ -36,11 +36,11 @@ type job struct {
 func (d *driver) work(ctx context.Context) {
 	for {
 		// After a revocation the jobs are only abandoned, which needs no slot.
-		hasSlot := d.t.slots.Take(ctx, d.p.Revoked(), &d.waits)
+		hasSlot := d.slots.Take(ctx, d.p.Revoked(), &d.waits)
 		l := d.scheduler.claim()
 		if l == nil {
 			if hasSlot {
-				d.t.slots.Release()
+				d.slots.Release()
 			}
 			return
 		}
@@ -90,7 +90,7 @@ func (d *driver) burst(ctx context.Context, l *lane, jobs []*job) int {
 // returnSlot releases a lane's slot, if it holds one.
 func (d *driver) returnSlot(l *lane) {
 	if l.hasSlot.Swap(false) {
-		d.t.slots.Release()
+		d.slots.Release()
 	}
 }
 
@@ -120,7 +120,7 @@ func (d *driver) transform(ctx context.Context, l *lane, j *job, now time.Time) 
 		if !l.hasSlot.Swap(false) {
 			return limits.SleepUnlessRevoked(ctx, d.p.Revoked(), backoff)
 		}
-		proceed, held := d.t.slots.Sleep(ctx, d.p.Revoked(), backoff, &d.waits)
+		proceed, held := d.slots.Sleep(ctx, d.p.Revoked(), backoff, &d.waits)
 		l.hasSlot.Store(held)
 		return proceed
 	}
