@@ -168,3 +168,24 @@ func TestTheFirstRedriveIsPromptAndKeepsInvalidText(t *testing.T) {
 		require.Less(f, time.Since(began), 10*time.Second)
 	})
 }
+
+// One of the sources is the step's secondary input, whose commits do not show which release has written them.
+func TestRedriveReachesEachSourceOfACoPartitionedStep(t *testing.T) {
+	withJobFixture(t, 1, func(f *jobFixture) {
+		f.CreateTopic("clicks", 1, nil)
+		job := stream.NewJob("j", stream.Config{})
+		source := stream.Source[string]{Grace: time.Second}
+		both := stream.Merge(stream.From(job, "visits", source), stream.From(job, "clicks", source))
+		runningTotal("direct", stream.CoPartitioned(stream.ByRecordKey(both), nil)).To("out", nil, nil)
+		f.start(job)
+
+		for _, minute := range []int{5, 0} {
+			f.visit(0, minute, "a")
+			f.produce(&kgo.Record{Topic: "clicks", Key: []byte("a"), Value: []byte(`"a"`), Timestamp: f.minute(minute)})
+		}
+		f.awaitRecords("j.late", 2)
+
+		require.Contains(f, f.call(exitOK, redriveLate), "2 replayed")
+		f.expect("out", "direct a 1", "direct a 2", "direct a 3", "direct a 4")
+	})
+}

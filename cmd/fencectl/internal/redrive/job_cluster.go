@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -78,8 +77,7 @@ func (p *Plan) checkReaders(ctx context.Context, job stream.Description, source 
 		if err != nil {
 			return err
 		}
-		commits := slices.Collect(maps.Values(committed[source]))
-		if len(commits) == 0 || slices.ContainsFunc(commits, mayBeOlderRelease) {
+		if mayBeOlderRelease(committed, source) {
 			p.Problems = append(p.Problems, fmt.Errorf("step %s of job %s may run release 0.4, which would count the records replayed to topic %s twice: "+
 				"run all members with a later release, and wait until they are ready", step.Name, job.Job, source))
 		}
@@ -87,9 +85,18 @@ func (p *Plan) checkReaders(ctx context.Context, job stream.Description, source 
 	return nil
 }
 
-func mayBeOlderRelease(commit kadm.OffsetResponse) bool {
-	m, _ := format.ParseMetadata(commit.Metadata)
-	return m.Grace == nil
+// mayBeOlderRelease reports whether release 0.4 may read a partition of a step's source. Later releases commit a grace period.
+func mayBeOlderRelease(committed kadm.OffsetResponses, source string) bool {
+	for partition, commit := range committed[source] {
+		m, _ := format.ParseMetadata(commit.Metadata)
+		if m.Primary != "" { // only the commit of the step's primary input has the grace period
+			m, _ = format.ParseMetadata(committed[m.Primary][partition].Metadata)
+		}
+		if m.Grace == nil {
+			return true
+		}
+	}
+	return len(committed[source]) == 0
 }
 
 // createRedriveTopic creates a topic with the limits of the dead-letter topic, and waits until it has a leader. Its records
