@@ -32,7 +32,7 @@ SLOW_TESTS = TestARecoverySurvivesClusterDisruptions TestAServiceContinuesAfterA
 	TestMarkersSkippedForLeaderlessPartitionsAreRestored TestMovingFromAStreamsGroupAsDocumented \
 	TestNexmarkGivesTheSameResultsLiveFromABacklogAndWithTwoMembers TestRecoveryNamesATransactionThatHangs \
 	TestRegisteringPartitionsKeepsTransactionVersion2AfterACoordinatorRestart \
-	TestRelease1b02e0b TestReleaseEb5b0df TestReleaseFb028ac
+	TestRelease1b02e0b TestReleaseEb5b0df TestReleaseFb028ac TestRelease8b36b3f
 SLOW_PATTERN = $(call named,$(SLOW_TESTS))'|^TestScenarios$$/^TransactionVersion0$$'
 
 # These tests start JVMs or containers to check the test tools instead of the library. Only the harness target runs them.

@@ -59,6 +59,13 @@ func buildMember(t *testing.T, commit, module string, files ...string) string {
 	return filepath.Join(nested, "bin", "member")
 }
 
+// buildFencectl builds fencectl from the source tree in dir, and returns the binary.
+func buildFencectl(t *testing.T, dir string) string {
+	binary := filepath.Join(t.TempDir(), "fencectl")
+	run(t, dir, "go", "build", "-trimpath", "-buildvcs=false", "-o", binary, "./cmd/fencectl")
+	return binary
+}
+
 // currentMember returns the binary of testdata/member with the current code. All tests share one build.
 func currentMember(t *testing.T) string {
 	require.NoError(t, buildCurrentMember())

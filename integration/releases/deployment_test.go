@@ -26,6 +26,7 @@ type deployment struct {
 	flags    []string // for every process
 	members  []*member
 	rounds   int
+	redriven int          // the last round whose dead letters were replayed
 	outputs  []string     // expected so far
 	restores atomic.Int64 // fetches from the start of a snapshot partition
 }
@@ -46,10 +47,13 @@ func newDeployment(t *testing.T, program string) *deployment {
 	d.CreateTopic("out", 1, nil)
 	d.CreateTopic("rekeyed", partitions, nil)
 	d.countRestores(d.State)
-	if program == "disorder" {
+	switch program {
+	case "disorder":
 		d.CreateTopic(pricesTopic, partitions, nil)
+	case "shop":
+		d.createShopTopics()
 	}
-	if program == "job" || program == "disorder" { // a job names its groups itself
+	if program == "job" || program == "disorder" || program == "shop" { // a job names its groups itself
 		d.Group = d.jobSource().group()
 	}
 	return d
@@ -132,8 +136,12 @@ func (d *deployment) written() (outputs []string) {
 func (d *deployment) check() {
 	d.Helper()
 	d.awaitInput()
-	if d.program == "disorder" {
+	switch d.program {
+	case "disorder":
 		checkDisorder(d)
+		return
+	case "shop":
+		checkShop(d)
 		return
 	}
 	var outputs []string

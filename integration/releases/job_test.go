@@ -33,24 +33,17 @@ func testJob(t *testing.T, old, current string) {
 		}
 		require.False(d, d.restoresDuring(func() { d.finishJob(d.start(current, "-disk", disk)) }), "the copies are kept")
 	})
-	deploy(t, "job", "expired offsets after a rollback", func(d *deployment) { testExpiredJobOffsets(d, old, current) })
 	deploy(t, "job", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 }
 
-// The current code resumes from its own positions, but not once the release has run after it.
+// The current code resumes from its own positions, but not once release 8b36b3f has run after it.
 func testExpiredJobOffsets(d *deployment, old, current string) {
 	admin := kadm.NewClient(d.Admin)
-	expire := func() {
-		description, err := stream.ReadDescription(d.Ctx, d.Admin, "job")
-		require.NoError(d, err)
-		deleted, err := admin.DeleteGroups(d.Ctx, description.Groups()...)
-		require.NoError(d, errors.Join(err, deleted.Error()))
-	}
 	d.interruptJob(d.start(current))
-	expire()
+	d.expireJobOffsets()
 	d.finishJob(d.start(current))
 	d.finishJob(d.start(old, "-disk", d.TempDir()))
-	expire()
+	d.expireJobOffsets()
 	refused := d.start(current)
 	<-refused.exited
 	require.Error(d, refused.err)
@@ -59,6 +52,20 @@ func testExpiredJobOffsets(d *deployment, old, current string) {
 	require.NoError(d, err)
 	require.NoError(d, admin.CommitAllOffsets(d.Ctx, d.Group, ends.Offsets()))
 	d.finishJob(d.start(current))
+}
+
+// expireJobOffsets deletes the groups of all steps.
+func (d *deployment) expireJobOffsets() {
+	d.Helper()
+	description, err := stream.ReadDescription(d.Ctx, d.Admin, "job")
+	require.NoError(d, err)
+	d.deleteGroups(description.Groups()...)
+}
+
+func (d *deployment) deleteGroups(groups ...string) {
+	d.Helper()
+	deleted, err := kadm.NewClient(d.Admin).DeleteGroups(d.Ctx, groups...)
+	require.NoError(d, errors.Join(err, deleted.Error()))
 }
 
 // jobStep is the name of a step of the program "job".
@@ -77,8 +84,11 @@ type jobLink struct {
 
 func (l jobLink) topic() string { return fmt.Sprint(l.receiver.group(), ".", l.side, ".", l.sender) }
 
-// jobState lists what each step holds in mid-run, as a header of its snapshot records and a part of the header's value.
-var jobState = map[jobStep][]struct{ what, header, part string }{
+// storedHeader identifies what a step holds, by a header of its snapshot records and a part of the header's value.
+type storedHeader struct{ what, header, part string }
+
+// jobState lists what each step holds in mid-run.
+var jobState = map[jobStep][]storedHeader{
 	"ranks":  {{"waiting events", "flow.codec", "entry flow:waiting "}, {"timers", "flow.timers", "-new-timer="}},
 	"counts": {{"open windows", "flow.timers", "close="}},
 	"lists":  {{"open windows", "flow.codec", "entry windows "}},
@@ -112,8 +122,8 @@ func (d *deployment) interruptJob(m *member) {
 		for _, link := range append(later, first) {
 			d.requireUnreadEvents(link, id)
 		}
-		for step := range jobState {
-			d.requireJobState(step, id)
+		for step, state := range jobState {
+			d.requireJobState(step, id, state...)
 		}
 	}
 }
@@ -164,16 +174,22 @@ func (d *deployment) requireJobDefinition() {
 	require.ElementsMatch(d, groups, description.Groups())
 }
 
+func (d *deployment) committedOffset(group, topic string, partition int32) int64 {
+	d.Helper()
+	commit, err := wire.StableOffset(d.Ctx, d.Admin, group, d.Topic(topic), partition)
+	require.NoError(d, err)
+	return commit.Offset
+}
+
 func (d *deployment) requireUnreadEvents(link jobLink, partition int32) {
 	d.Helper()
-	commit, err := wire.StableOffset(d.Ctx, d.Admin, link.receiver.group(), d.Topic(link.topic()), partition)
-	require.NoError(d, err)
-	require.Positive(d, commit.Offset, "partition %d of %s was read in part", partition, link.topic())
-	isUnreadEvent := func(r *kgo.Record) bool { return r.Offset >= commit.Offset && r.Key != nil } // a watermark has no key
+	committed := d.committedOffset(link.receiver.group(), link.topic(), partition)
+	require.Positive(d, committed, "partition %d of %s was read in part", partition, link.topic())
+	isUnreadEvent := func(r *kgo.Record) bool { return r.Offset >= committed && r.Key != nil } // a watermark has no key
 	require.True(d, slices.ContainsFunc(d.Read(link.topic(), partition), isUnreadEvent), "partition %d of %s has unread events", partition, link.topic())
 }
 
-func (d *deployment) requireJobState(step jobStep, partition int32) {
+func (d *deployment) requireJobState(step jobStep, partition int32, state ...storedHeader) {
 	d.Helper()
 	headers := map[string][]kgo.RecordHeader{} // of the keys that are not deleted
 	for _, r := range d.Read(step.stateTopic(), partition) {
@@ -184,7 +200,7 @@ func (d *deployment) requireJobState(step jobStep, partition int32) {
 		}
 	}
 	all := slices.Concat(slices.Collect(maps.Values(headers))...)
-	for _, want := range jobState[step] {
+	for _, want := range state {
 		matches := func(h kgo.RecordHeader) bool {
 			return h.Key == want.header && strings.Contains(string(h.Value), want.part)
 		}

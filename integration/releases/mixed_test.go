@@ -26,11 +26,26 @@ func TestReleaseFb028ac(t *testing.T) {
 func TestRelease8b36b3f(t *testing.T) {
 	t.Parallel()
 	old, current := buildMember(t, "8b36b3f", "integration", "main.go", "submit.go", "job.go", "disorder.go", "postgres.go"), currentMember(t)
+	testModulesJobsAndSinks(t, old, current)
+	deploy(t, "job", "expired offsets after a rollback", func(d *deployment) { testExpiredJobOffsets(d, old, current) })
+	testDisorder(t, old, current)
+}
+
+func TestRelease44f733c(t *testing.T) {
+	t.Parallel()
+	old := buildMember(t, "44f733c", "integration", "main.go", "submit.go", "job.go", "disorder.go", "postgres.go", "shop.go")
+	current := currentMember(t)
+	testModulesJobsAndSinks(t, old, current)
+	deploy(t, "disorder", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
+	testShop(t, version{old, buildFencectl(t, checkOut(t, "44f733c"))}, version{current, buildFencectl(t, "../..")})
+}
+
+// testModulesJobsAndSinks has the tests that apply to every release from 8b36b3f on.
+func testModulesJobsAndSinks(t *testing.T, old, current string) {
 	testModules(t, old, current, "collections", "windows", "poll", "submit")
 	deploy(t, "submit", "a store without tombstones", func(d *deployment) { testStoreWithoutTombstones(d, old, current) })
 	deploy(t, "submit", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 	testJob(t, old, current)
-	testDisorder(t, old, current)
 	testPostgres(t, old, current)
 }
 

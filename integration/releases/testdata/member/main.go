@@ -1,6 +1,6 @@
 // Command member has programs that the tests build with a release and with the current code. This file is written
-// against release fb028ac, and the others against 8b36b3f. A member prints its Health as lines of JSON, and stops
-// gracefully when its standard input is closed.
+// against release fb028ac, and the others against 8b36b3f unless they say otherwise. A member prints its Health as
+// lines of JSON, and stops gracefully when its standard input is closed.
 package main
 
 import (
