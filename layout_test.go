@@ -20,7 +20,7 @@ func TestRootHoldsOnlyThePublicAPI(t *testing.T) {
 
 // layers lists the internal packages from the bottom up. A package may import only lower layers.
 var layers = [][]string{
-	{"budget", "cachepool", "errdefs", "failing", "format", "jobstep", "keyorder", "ordered", "snapshotcache", "usercode", "wait"},
+	{"budget", "cachepool", "errdefs", "failing", "format", "jobstep", "jsoncompat", "keyorder", "ordered", "snapshotcache", "usercode", "wait"},
 	{"memwatch", "stall", "wire"},
 	{"cursor", "kafkaopts", "offsets", "ownerctx"},
 	{"diagnose", "follow", "interleave", "placement"},

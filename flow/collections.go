@@ -44,7 +44,7 @@ func internalCollection(c Collection) call.Collection {
 	}
 	d := c.untyped()
 	inStep, _ := c.(stepCollection)
-	return call.Collection{Map: d, Check: d.Check, KeyType: d.KeyType, VersionOf: d.VersionOf, Codec: inStep.codec}
+	return call.Collection{Map: d, Check: d.Check, Portable: d.CheckPortable, KeyType: d.KeyType, VersionOf: d.VersionOf, Codec: inStep.codec}
 }
 
 // stepCollection is a Map with the codec that a step of a job uses for it.

@@ -98,13 +98,11 @@ func (c *valueCodec) checkingUTF8() *valueCodec {
 		if err != nil {
 			return nil, err
 		}
-		return data, exactjson.CheckUTF8(data, func() ([]byte, error) {
-			decoded, err := c.decode(data, c.Version())
-			if err != nil {
-				return nil, err
-			}
-			return c.encode(decoded)
-		})
+		decode := func() (any, error) { return c.decode(data, c.Version()) }
+		if exactjson.EncoderLosesText(value, data, decode) {
+			return nil, exactjson.ErrInvalidUTF8
+		}
+		return data, nil
 	}
 	return &checking
 }

@@ -46,7 +46,9 @@ func TestJSONRefusesOnlyInvalidUTF8(t *testing.T) {
 		Text string
 		Raw  json.RawMessage
 	}
-	for _, values := range []linkValues{newLinkValues(defaultValueCodec(reflect.TypeFor[value]())), newLinkValues(eraseCodec(flow.JSON[value](2)))} {
+	ownEncoder := flow.WriteOlder(flow.JSON[value](2), func(v value) ([]byte, error) { return json.Marshal(v) })
+	for _, codec := range []*valueCodec{defaultValueCodec(reflect.TypeFor[value]()), eraseCodec(flow.JSON[value](2)), eraseCodec(ownEncoder)} {
+		values := newLinkValues(codec)
 		for text, want := range map[string]error{"\ufffd": nil, `\ufffd`: nil, "a\xffb": exactjson.ErrInvalidUTF8} {
 			_, err := values.encode(value{text, json.RawMessage(`"\ufffd"`)}, nil)
 			require.ErrorIs(t, err, want, "%q", text)

@@ -90,6 +90,7 @@ func (s Step) inputTopics() (topics []string) {
 func encodingOf(s *step, codec *valueCodec, remedy string) *Encoding {
 	e := &Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.newest}
 	if e.Codec == plainJSON.ID() {
+		s.jsonTypes = append(s.jsonTypes, codec.valueType)
 		e.Upgrades = e.Reads > 1 && hasUpgrades(codec)
 		var err error
 		if e.Fields, err = shape.Of(codec.valueType); err != nil {

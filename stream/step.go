@@ -38,6 +38,7 @@ type step struct {
 	receivers   map[string]*intake    // by link in Links
 	results     *branch               // before any stateless operation
 	resultType  reflect.Type
+	jsonTypes   []reflect.Type  // of the state and the incoming links, where those are JSON
 	windows     *window.Windows // of a count or aggregate
 	hasTimer    bool            // it is a fold with a timer function
 	tiesFixed   bool            // see fixTieOrder

@@ -6,12 +6,18 @@ import (
 	"time"
 
 	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/internal/jsoncompat"
 )
 
 // logWarnings reports the parts of a job that are right only for some inputs or functions.
 func (j *Job) logWarnings(log *slog.Logger) {
 	for _, s := range j.steps {
 		s.shiftLog.Store(log)
+		for _, t := range s.jsonTypes {
+			if err := jsoncompat.Check(t); err != nil {
+				log.Warn(jsoncompat.Warning, "step", s.Name, "error", err)
+			}
+		}
 		if s.Kind == kindSource && s.source.leniency() == unsorted && s.feedsEvents() {
 			log.Warn("a source has Source.Time but no Source.Grace, so an event that is behind another of its partition can be late; "+
 				"unless the topic is sorted by that time, set Source.Grace to the longest delay of its producers", "source", s.source.topic)

@@ -66,6 +66,7 @@ type Map interface{ Name() string }
 type Collection struct {
 	Map       Map                           // nil if the element is nil
 	Check     func() error                  // validates the Map
+	Portable  func() error                  // codecs.CheckPortable for the Map
 	KeyType   func() string                 // see format.EntryTag
 	VersionOf func(tag string) (int, error) // codecs.VersionOf for the tag of an entry
 	Codec     any                           // replaces the Map's codec in a step of a job; otherwise nil
@@ -131,6 +132,15 @@ func (s *Spec) KeyTypeOf(recordKey []byte) string {
 		}
 	}
 	return ""
+}
+
+// CheckPortable is codecs.CheckPortable for the state and the collections of a prepared spec.
+func (s *Spec) CheckPortable() error {
+	errs := []error{codecs.CheckPortable(s.Codec)}
+	for _, c := range s.Collections {
+		errs = append(errs, c.Portable())
+	}
+	return errors.Join(errs...)
 }
 
 // CheckEntryTag fails if an entry belongs to one of the collections, and that cannot decode it. The entries

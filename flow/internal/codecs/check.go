@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/kafkafence/persistence/internal/jsoncompat"
 )
 
 // Check validates a codec's ID, version and functions.
@@ -42,6 +44,17 @@ func CheckLossless(c Info) error {
 		if err := checkJSON(builtin.jsonType); err != nil {
 			return fmt.Errorf("Codec: JSON: %w", err)
 		}
+	}
+	return nil
+}
+
+// CheckPortable returns an error if the codec is JSON whose form depends on the version of Go.
+func CheckPortable(c Info) error {
+	if b, ok := unwrap(c).(olderWriter); ok {
+		return CheckPortable(b.newer())
+	}
+	if builtin := builtinOf(c); builtin != nil && builtin.jsonType != nil {
+		return jsoncompat.Check(builtin.jsonType)
 	}
 	return nil
 }

@@ -71,6 +71,9 @@ func (d *Definition) Check() error {
 	return nil
 }
 
+// CheckPortable is codecs.CheckPortable for the map's values.
+func (d *Definition) CheckPortable() error { return codecs.CheckPortable(d.codec) }
+
 // Describe implements jobstep.DescribeCollection. d may be nil.
 func (d *Definition) Describe() *jobstep.Collection {
 	if d.Check() != nil {

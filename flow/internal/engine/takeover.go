@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/flow/internal/limits"
 	"github.com/kafkafence/persistence/flow/internal/owned"
 	"github.com/kafkafence/persistence/flow/internal/runner"
+	"github.com/kafkafence/persistence/internal/jsoncompat"
 	"github.com/kafkafence/persistence/internal/wait"
 )
 
@@ -26,6 +27,9 @@ func (f *Flow) takeOver(ctx context.Context, p owned.Partition) (_ *driver, err 
 	}
 	if f.codecLoss != nil {
 		p.Logger().Warn("a part of the state is not stored, and is empty after a recovery", "error", f.codecLoss)
+	}
+	if err := spec.CheckPortable(); err != nil {
+		p.Logger().Warn(jsoncompat.Warning, "error", err)
 	}
 	d := &driver{f: f, p: p, load: p.OpenAccount(), progress: make(chan struct{}, 1), failed: make(chan error, 1)}
 	d.slots = f.slots.Join(p.Assigned())

@@ -70,7 +70,7 @@ func (c comparison) compare(before, after reflect.Value) *change {
 		return nil
 	}
 	bothNaN := !before.Equal(before) && !after.Equal(after)
-	isEmptyNumber := n.Type == reflect.TypeFor[json.Number]() && before.IsZero() // written as 0
+	isEmptyNumber := n.Type == numberType && before.IsZero() // written as 0
 	return c.require(before.Equal(after) || bothNaN || isEmptyNumber || isFloatError(before, after), before, after)
 }
 
@@ -225,23 +225,29 @@ func (seen visited) again(v reflect.Value) bool {
 
 // hasString reports whether any string in v matches.
 func (seen visited) hasString(v reflect.Value, matches func(string) bool) bool {
+	return seen.hasPart(v, func(part reflect.Value) bool { return part.Kind() == reflect.String && matches(part.String()) })
+}
+
+// hasPart reports whether v or any value in it matches.
+func (seen visited) hasPart(v reflect.Value, matches func(reflect.Value) bool) bool {
 	if seen.again(v) {
 		return false
 	}
+	if matches(v) {
+		return true
+	}
 	switch v.Kind() {
-	case reflect.String:
-		return matches(v.String())
 	case reflect.Pointer, reflect.Interface:
-		return seen.hasString(v.Elem(), matches)
+		return seen.hasPart(v.Elem(), matches)
 	case reflect.Slice, reflect.Array, reflect.Map:
 		for key, elem := range v.Seq2() {
-			if seen.hasString(key, matches) || seen.hasString(elem, matches) {
+			if seen.hasPart(key, matches) || seen.hasPart(elem, matches) {
 				return true
 			}
 		}
 	case reflect.Struct:
 		for _, part := range v.Fields() {
-			if seen.hasString(part, matches) {
+			if seen.hasPart(part, matches) {
 				return true
 			}
 		}

@@ -11,7 +11,6 @@ import (
 	"reflect"
 	"slices"
 	"strings"
-	"unicode/utf8"
 )
 
 // ErrInvalidUTF8 means that a value has a string that JSON cannot hold.
@@ -38,7 +37,7 @@ func For(t reflect.Type) (External, Stored) {
 
 // Marshal fails if the JSON would lack or misstate a part of the value that its type does not omit on purpose.
 func (e External) Marshal(value any) ([]byte, error) {
-	data, err := marshal(e.root, value, json.Marshal)
+	data, err := marshal(value, json.Marshal)
 	if err != nil || e.root.isPlain || value == nil {
 		return data, err
 	}
@@ -123,7 +122,7 @@ func normalize(data []byte, root *node) []byte {
 
 // Marshal fails if Unmarshal would not restore the value.
 func (s Stored) Marshal(value any) ([]byte, error) {
-	data, err := marshal(s.root, value, marshalShort)
+	data, err := marshal(value, marshalShort)
 	if err != nil || s.root.isPlain || value == nil {
 		return data, err
 	}
@@ -174,7 +173,7 @@ func (s Stored) readBack(data []byte, target any) (err error) {
 // MarshalDecoded is like Marshal, for a value that External.Unmarshal has decoded from original. It returns that document
 // unless the value's own encoding restores all of it, even what its methods have put into omitted fields.
 func (s Stored) MarshalDecoded(value any, original []byte) ([]byte, error) {
-	data, err := marshal(s.root, value, marshalShort)
+	data, err := marshal(value, marshalShort)
 	if len(data) > len(original)+maxGrowth { // as with many fields that the document omits
 		if forwarded := normalize(original, s.root); forwarded != nil {
 			return forwarded, nil
@@ -193,11 +192,7 @@ func (s Stored) MarshalDecoded(value any, original []byte) ([]byte, error) {
 	return s.Marshal(value)
 }
 
-var (
-	byteOrderMark = []byte("\xef\xbb\xbf")
-	// encoding/json writes this escape for an invalid byte, but not for the character that it decodes to.
-	replacement = []byte(`\ufffd`)
-)
+var byteOrderMark = []byte("\xef\xbb\xbf")
 
 // maxGrowth is by how many bytes a value may exceed its source's record, and still fit the topics of a job.
 const maxGrowth = 16 << 10
@@ -215,44 +210,21 @@ func marshalShort(value any) ([]byte, error) {
 	return bytes.TrimSuffix(short.Bytes(), []byte("\n")), err
 }
 
-// marshal is encode, except for strings that are not valid UTF-8.
-func marshal(root *node, value any, encode func(any) ([]byte, error)) ([]byte, error) {
+// marshal is encode, except for strings that are not valid UTF-8: it keeps those in keys, and refuses all others.
+func marshal(value any, encode func(any) ([]byte, error)) ([]byte, error) {
 	data, err := encode(value)
-	if err != nil || !bytes.Contains(data, replacement) {
+	if err != nil || !mayHaveReplacement(data) || !losesText(reflect.ValueOf(value)) {
 		return data, err
 	}
-	marked := beforeMarshal.copyOf(reflect.ValueOf(value), nodeOf(reflect.TypeOf(value)))
-	hasMarks := bytes.Contains(data, []byte(keyMarker)) // MarshalVerbatim expands its own
-	data, err = encode(marked.Interface())
-	if err != nil {
-		return nil, err
-	}
-	isInvalid := func(s string) bool { return !utf8.ValidString(s) }
-	if bytes.Contains(data, replacement) && (visited{}).hasString(marked, isInvalid) {
+
+	marked := beforeMarshal.copyOf(reflect.ValueOf(value), nodeOf(reflect.TypeOf(value))).Interface()
+	if losesText(reflect.ValueOf(marked)) {
 		return nil, ErrInvalidUTF8
 	}
-	err = CheckUTF8(data, func() ([]byte, error) { // a method can make a string from bytes
-		decoded := reflect.New(root.Type)
-		if err := json.Unmarshal(data, decoded.Interface()); err != nil {
-			return nil, err
-		}
-		return json.Marshal(decoded.Elem().Interface())
-	})
+
+	data, err = encode(marked)
 	if err != nil {
 		return nil, err
 	}
-	if hasMarks {
-		return data, nil
-	}
 	return expandBinaryKeys(data), nil
-}
-
-// CheckUTF8 returns ErrInvalidUTF8 if encoding/json has replaced invalid UTF-8 in data. reencode decodes data and encodes the result.
-func CheckUTF8(data []byte, reencode func() ([]byte, error)) error {
-	if n := bytes.Count(data, replacement); n > 0 {
-		if again, err := reencode(); err == nil && bytes.Count(again, replacement) < n {
-			return ErrInvalidUTF8
-		}
-	}
-	return nil
 }

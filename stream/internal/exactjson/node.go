@@ -17,8 +17,9 @@ import (
 // This file finds out, once for each type, how encoding/json treats it.
 
 var (
-	timeType = reflect.TypeFor[time.Time]()
-	rawType  = reflect.TypeFor[json.RawMessage]()
+	timeType   = reflect.TypeFor[time.Time]()
+	numberType = reflect.TypeFor[json.Number]()
+	rawType    = reflect.TypeFor[json.RawMessage]()
 )
 
 // node describes a type. It is immutable once nodeOf has returned it.
@@ -77,11 +78,12 @@ func (g graph) add(t reflect.Type) *node {
 	}
 	n := &node{Type: t, kind: t.Kind()}
 	g[t] = n
-	if t.Kind() != reflect.Pointer && t.Kind() != reflect.Interface {
+	// A json.Number has methods only in some versions of Go, and is encoded alike in all.
+	if t.Kind() != reflect.Pointer && t.Kind() != reflect.Interface && t != numberType {
 		pointer := reflect.PointerTo(t)
-		n.marshals = implements[json.Marshaler, encoding.TextMarshaler](t)
-		n.pointerMarshals = implements[json.Marshaler, encoding.TextMarshaler](pointer)
-		n.unmarshals = implements[json.Unmarshaler, encoding.TextUnmarshaler](pointer)
+		n.marshals = isMarshaler(t)
+		n.pointerMarshals = isMarshaler(pointer)
+		n.unmarshals = isUnmarshaler(pointer)
 	}
 	switch t.Kind() {
 	case reflect.Map:
@@ -93,6 +95,24 @@ func (g graph) add(t reflect.Type) *node {
 		n.setFields(g.candidates(t, nil, nil))
 	}
 	return n
+}
+
+// callsV2Methods tells whether encoding/json also calls the methods that encoding/json/v2 knows, as it does from Go 1.27 on.
+var callsV2Methods = string(encode(reflect.ValueOf(appenderProbe{}))) == `""`
+
+type appenderProbe struct{}
+
+func (appenderProbe) AppendText(b []byte) ([]byte, error) { return b, nil }
+
+func isMarshaler(t reflect.Type) bool {
+	_, writesToStream := t.MethodByName("MarshalJSONTo")
+	hasV2Method := writesToStream || t.Implements(reflect.TypeFor[encoding.TextAppender]())
+	return implements[json.Marshaler, encoding.TextMarshaler](t) || callsV2Methods && hasV2Method
+}
+
+func isUnmarshaler(t reflect.Type) bool {
+	_, hasV2Method := t.MethodByName("UnmarshalJSONFrom")
+	return implements[json.Unmarshaler, encoding.TextUnmarshaler](t) || callsV2Methods && hasV2Method
 }
 
 func implements[A, B any](t reflect.Type) bool {
@@ -176,7 +196,7 @@ func (n *node) needsChecks(seen map[*node]bool) bool {
 }
 
 func isEmbeddedMarshaler(f reflect.StructField) bool {
-	return f.Anonymous && implements[json.Marshaler, encoding.TextMarshaler](reflect.PointerTo(indirect(f.Type)))
+	return f.Anonymous && isMarshaler(reflect.PointerTo(indirect(f.Type)))
 }
 
 // marshalsItself reports whether encoding/json calls a method of v, which has the node's type.

@@ -3,11 +3,13 @@
 package keys
 
 import (
+	"encoding/hex"
 	"fmt"
 	"reflect"
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 )
 
 // emptyString stands for the empty string, because a record with an empty key has no state.
@@ -77,7 +79,7 @@ func appendValue(b []byte, v reflect.Value) (_ []byte, err error) {
 	case v.Type() == timeType:
 		return v.Interface().(time.Time).UTC().AppendText(b)
 	case v.Kind() == reflect.String:
-		return strconv.AppendQuoteToASCII(b, v.String()), nil // unlike Quote, independent of the Unicode version
+		return appendQuoted(b, v.String()), nil
 	case v.Kind() == reflect.Bool:
 		return strconv.AppendBool(b, v.Bool()), nil
 	case v.CanInt():
@@ -95,6 +97,31 @@ func appendValue(b []byte, v reflect.Value) (_ []byte, err error) {
 		}
 	}
 	return append(b, ']'), nil
+}
+
+// appendQuoted appends a Go string literal in ASCII. Package strconv does not promise which escapes it chooses, and another
+// escape would be another key.
+func appendQuoted(b []byte, s string) []byte {
+	const special, escapes = "\a\b\f\n\r\t\v\"\\", `abfnrtv"\`
+
+	b = append(b, '"')
+	for len(s) > 0 {
+		r, size := utf8.DecodeRuneInString(s)
+		switch i := strings.IndexByte(special, s[0]); {
+		case i >= 0:
+			b = append(b, '\\', escapes[i])
+		case r >= ' ' && r <= '~':
+			b = append(b, s[0])
+		case size == 1: // a control character or an invalid byte
+			b = hex.AppendEncode(append(b, `\x`...), []byte{s[0]})
+		case r <= 0xffff:
+			b = hex.AppendEncode(append(b, `\u`...), []byte{byte(r >> 8), byte(r)})
+		default:
+			b = hex.AppendEncode(append(b, `\U`...), []byte{0, byte(r >> 16), byte(r >> 8), byte(r)})
+		}
+		s = s[size:]
+	}
+	return append(b, '"')
 }
 
 // parts returns the elements of an array or the fields of a struct.
