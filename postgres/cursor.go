@@ -2,7 +2,6 @@ package postgres
 
 import (
 	"context"
-	"errors"
 	"maps"
 	"math"
 	"slices"
@@ -22,7 +21,7 @@ type cursor struct {
 	drawn     int64               // the seq of the last row that was read; the sequence has handed out all lower ones
 	inserters map[string]inserter // by virtual transaction ID
 	nextSweep time.Time
-	isBlind   bool // the role may not read pg_locks, or the sequence is cached, so the floor cannot rise
+	isBlind   bool // the role may not read pg_locks, so the floor cannot rise
 
 	relayRow pgtype.Text // the last known ctid of the relay's row, whose old versions pile up in the same way
 }
@@ -107,9 +106,6 @@ func (c *cursor) read(ctx context.Context, db *database, want selection) (outbox
 		case sqlState(err) == "42501": // insufficient privilege
 			c.isBlind = true
 			db.p.Logger().Warn("the relay will slow down while any transaction stays open; let its role read pg_locks, and restart it", "error", err)
-		case errors.Is(err, errCachedSequence):
-			c.isBlind = true
-			db.p.Logger().Warn("the relay will slow down while any transaction stays open; set the sequence back to CACHE 1, and restart the relay", "error", err)
 		case err != nil:
 			return outboxState{}, err
 		default:
@@ -125,16 +121,20 @@ func (c *cursor) read(ctx context.Context, db *database, want selection) (outbox
 	if isSweep { // sweeps get 1% of the time
 		c.nextSweep = time.Now().Add(min(max(100*time.Since(start), time.Second), time.Minute))
 	}
-	if err == nil && planned.isContradicted(state.rows, state.ended) {
+
+	// Unless rows are numbered in order, a new one can be below any floor, so the cursor has to stay at the start.
+	mayMove := state.order == orderKept
+	mustReturn := !mayMove && c.drawn > math.MinInt64
+	if err == nil && (mustReturn || planned.isContradicted(state.rows, state.ended)) {
 		*c = newCursor()
 		return c.read(ctx, db, want)
 	}
-	c.observe(state.rows, state.ended)
+	if mayMove {
+		c.observe(state.rows, state.ended)
+	}
 	c.relayRow = state.relayRow
 	return state, err
 }
-
-var errCachedSequence = errors.New("the outbox's column seq has a cached sequence, so the rows of different sessions are not numbered in order")
 
 // readInserters returns the current inserters, without floors. pg_locks has only the low 32 bits of transaction IDs, and also
 // those of subtransactions, which are higher than their parent's.
@@ -142,9 +142,7 @@ func (db *database) readInserters(ctx context.Context) (map[string]inserter, err
 	current := map[string]inserter{}
 	var b pgx.Batch
 	requirePrimary(&b)
-	outbox, isCached := db.schema.sql(`"persistence".outbox`), false
-	b.Queue(`SELECT EXISTS (SELECT FROM pg_catalog.pg_sequence WHERE seqrelid = (SELECT pg_get_serial_sequence($1, 'seq')::regclass) AND seqcache > 1)`, outbox).
-		QueryRow(func(r pgx.Row) error { return r.Scan(&isCached) })
+	outbox := db.schema.sql(`"persistence".outbox`)
 	b.Queue(`SELECT virtualtransaction, bool_or(pid IS NULL),
 			coalesce(min(recent + (transactionid::text::bigint - recent)::bit(32)::integer) FILTER (WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock'), 0)
 		FROM pg_catalog.pg_locks, txid_snapshot_xmax(txid_current_snapshot()) recent WHERE granted GROUP BY virtualtransaction
@@ -159,8 +157,6 @@ func (db *database) readInserters(ctx context.Context) (map[string]inserter, err
 		})
 		return err
 	})
-	if err := db.send(ctx, &b); err != nil || !isCached {
-		return current, err
-	}
-	return nil, errCachedSequence
+	err := db.send(ctx, &b)
+	return current, err
 }

@@ -22,7 +22,8 @@ type database struct {
 	timeout time.Duration
 	p       *persistence.Partition
 
-	prepareAgain bool // the next call of use first discards the prepared statements of its connection
+	prepareAgain     bool // the next call of use first discards the prepared statements of its connection
+	mayReadSequences bool // the relay's role may read pg_sequence
 
 	health   persistence.ExternalHealth
 	pause    time.Duration // the last pause before a retry; 0 after a success

@@ -140,6 +140,7 @@ type outboxState struct {
 	isFull    bool          // a limit of the batch was reached
 	ended     []int64       // the transactions of the scan that had ended
 	relayRow  pgtype.Text   // the ctid of the relay's row
+	order     sequenceOrder
 }
 
 // selection says which of the waiting rows to read.
@@ -169,6 +170,7 @@ func (db *database) readOutbox(ctx context.Context, start scan, relayRow pgtype.
 	var b pgx.Batch
 	b.Queue(useIndexes)
 	requirePrimary(&b)
+	db.querySequenceOrder(&b, &s.order)
 	b.Queue(db.schema.sql(query), args...).Query(s.scan)
 	err := db.send(ctx, &b)
 	slices.SortFunc(s.rows, func(a, b *row) int { return cmp.Compare(a.seq, b.seq) }) // cheaper here than in the query

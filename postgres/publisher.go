@@ -34,6 +34,8 @@ type publisher struct {
 	ahead       *readAhead // the result of the next read; may be nil
 	fitting     int        // the rows of the last batch if it was full, or else 0
 	lowered     int        // replaces defaultRelayBatch unless it is 0
+
+	orderLoggedAt time.Time // see reportBrokenOrder
 }
 
 // recover reads the series and its receipts.
@@ -46,6 +48,8 @@ func (o *publisher) recover(ctx context.Context) error {
 			}
 			var b pgx.Batch
 			b.Queue(o.Schema.sql(`SELECT coalesce(max(batch), 0) FROM "persistence".relay`)).QueryRow(func(r pgx.Row) error { return r.Scan(&deleted) })
+			b.Queue(`SELECT has_table_privilege('pg_catalog.pg_sequence', 'SELECT')`).
+				QueryRow(func(r pgx.Row) error { return r.Scan(&o.db.mayReadSequences) })
 			return sendOn(ctx, conn, &b)
 		})
 	})
@@ -53,6 +57,11 @@ func (o *publisher) recover(ctx context.Context) error {
 		return err
 	}
 	o.db.succeeded()
+	if !o.db.mayReadSequences {
+		o.p.Logger().Warn("the relay cannot check that the outbox's sequence keeps rows in order, and will slow down while any " +
+			"transaction stays open; let its role read pg_sequence, and restart it")
+	}
+
 	_, err = o.p.Recover(ctx, func(s persistence.Snapshot) (err error) {
 		if string(s.Key) != seriesKey {
 			return o.receipts.add(s.Key, s.Value, deleted)
@@ -91,6 +100,10 @@ func (o *publisher) serve(ctx context.Context) error {
 			return err
 		}
 		o.db.succeeded()
+		if state.order == orderBroken {
+			o.reportBrokenOrder()
+		}
+
 		switch pause = 0; {
 		case state.batch < o.last: // the rows were read before the published ones were deleted
 		case len(state.rows) == 0:

@@ -19,8 +19,10 @@ import (
 // One member publishes a schema's outbox, so use several schemas for more throughput, each with its own group and topics.
 //
 // A long database transaction delays no other's records, but keeps PostgreSQL from vacuuming the deleted rows. The relay skips
-// those by their column seq, for which it reads pg_locks. Keep that column's sequence at CACHE 1, and stop the relay before you
-// set the sequence back.
+// those by their column seq, for which it reads pg_locks. Stop the relay before you set that column's sequence back.
+//
+// Rows are published in the order of seq, so keep the sequence at CACHE 1. The relay checks it with each read. While it is cached
+// or descending, the relay keeps publishing, and logs an error every minute.
 type Relay struct {
 	Pool   *pgxpool.Pool // required; Run does not close it
 	Schema Schema
