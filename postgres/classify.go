@@ -1,8 +1,10 @@
 package postgres
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"runtime/debug"
 	"strings"
 
 	"github.com/jackc/pgx/v5/pgconn"
@@ -38,8 +40,7 @@ func retake(format string, args ...any) error {
 	return classifiedError{persistence.RetakePartition(fmt.Errorf(format, args...)), fatal}
 }
 
-// classify returns the class of an error from the database or its connection. A server error that is not known to be transient
-// or caused by data is fatal, so that it never turns valid events into dead letters.
+// classify returns the class of an error from the database or its connection.
 func classify(err error) failure {
 	if e, ok := errors.AsType[classifiedError](err); ok {
 		return e.class
@@ -48,37 +49,7 @@ func classify(err error) failure {
 	if !ok {
 		return outage
 	}
-	switch {
-	case e.Code == "40001", e.Code == deadlockDetected: // the first is a serialization failure
-		return conflict
-	case e.Code == "25006", e.Code == "25P03", e.Code == "25P04": // a standby, and two timeouts of transactions
-		return outage
-	case e.Code == "0A000" && e.Routine == "RevalidateCachedQuery": // ALTER TABLE has outdated a prepared statement
-		return outage
-	case e.Code == "0A000" && e.Routine == "GetSerializableTransactionSnapshot": // a standby with a serializable default
-		return outage
-	case e.Code == "23514" && e.Routine == "ExecFindPartition": // the table that is missing is a partition
-		return fatal
-	case e.Code == "57014" && e.Routine == "CopyGetData": // the client could not provide a row
-		return badData
-	case e.Routine == "exec_stmt_raise" && e.Code >= "I" && e.Code < "XX": // the application's own code
-		return badData
-	case e.Code == "2200H": // an exhausted sequence would fail every event
-		return fatal
-	case e.Code == "08P01" && e.Routine != "": // a malformed statement; PgBouncer uses this code for outages, and names no routine
-		return fatal
-	}
-	switch e.Code[:min(len(e.Code), 2)] {
-	case "08", "40", "53", "57", "58":
-		return outage
-	case "55": // also an object that is not in the required state, which needs an operator
-		if e.Code == lockNotAvailable || e.SeverityUnlocalized == "FATAL" {
-			return outage
-		}
-	case "21", "22", "23", "44", "54", "P0":
-		return badData
-	}
-	return fatal
+	return classifyServerError(e)
 }
 
 // mayDependOnEvent reports whether a batch has failed permanently in a way that one of its events may have caused.
@@ -98,9 +69,10 @@ func isTimeout(err error) bool {
 func isPoolerError(err error) bool { return sqlState(err) == "42P05" || sqlState(err) == "26000" }
 
 const (
-	lockNotAvailable = "55P03"
-	deadlockDetected = "40P01"
-	divisionByZero   = "22012"
+	serializationFailure = "40001"
+	lockNotAvailable     = "55P03"
+	deadlockDetected     = "40P01"
+	divisionByZero       = "22012"
 )
 
 // sqlState returns the SQLSTATE in err, or "".
@@ -115,20 +87,25 @@ func sqlState(err error) string {
 type connState struct {
 	closed, busy bool
 	txStatus     byte // 'T' in a transaction, 'E' in a failed one, 'I' outside
+	batchFailed  bool // a statement of the last batch has failed, which txStatus does not show while the connection is busy
 }
 
 // judgeApply returns the outcome of a call of Sink.Apply that has returned err: nil if its transaction can commit, and
 // otherwise an error for classify.
 func judgeApply(err error, conn connState) error {
+	_, hasPanicked := errors.AsType[panicError](err)
 	switch {
-	case errors.Is(err, persistence.ErrTransient) && conn.txStatus != 'I' && !conn.busy:
+	case isTransient(err) && conn.txStatus != 'I' && !conn.busy:
 		return classifiedError{err, outage}
 	case sqlState(err) != "" && (conn.closed || conn.txStatus != 'I' || conn.busy):
 		return err
-	case conn.closed && err != nil && strings.Contains(err.Error(), "error preprocessing batch (build)"):
-		return classifiedError{err, badData} // pgx closes the connection if it cannot encode an argument of a batch
+	case conn.closed && isUnencodableBatch(err):
+		return classifiedError{err, badData}
 	case conn.closed:
 		return classifiedError{errors.Join(errors.New("the connection was closed"), err), outage}
+	case conn.busy && hasPanicked && conn.txStatus == 'T' && !conn.batchFailed:
+		// After a panic in an encoder or in a batch's callback, Apply has no way to close the query.
+		return classifiedError{err, badData}
 	case conn.busy:
 		return misuse("has left a query open; close all Rows and BatchResults", err)
 	case conn.txStatus == 'I':
@@ -139,6 +116,42 @@ func judgeApply(err error, conn connState) error {
 		return classifiedError{err, badData}
 	}
 	return nil
+}
+
+// isTransient reports whether an error of Sink.Apply shows an outage, even if the transaction's connection is intact.
+func isTransient(err error) bool {
+	_, cannotConnect := errors.AsType[*pgconn.ConnectError](err) // Apply may read through another connection
+	isUnreachable := cannotConnect && sqlState(err) == ""
+	isPastDeadline := pgconn.Timeout(err) && errors.Is(err, context.DeadlineExceeded)
+	return errors.Is(err, persistence.ErrTransient) || isUnreachable || isPastDeadline
+}
+
+// isUnencodableBatch reports whether pgx could not encode a batch's arguments. It then closes the connection, and only the
+// error's text tells that from an outage.
+func isUnencodableBatch(err error) bool {
+	if err == nil {
+		return false
+	}
+	text := err.Error()
+	return strings.Contains(text, "error preprocessing batch (build)") || strings.Contains(text, "write failed: too many parameter")
+}
+
+// panicError is a panic of the application's code.
+type panicError struct{ error }
+
+func (e panicError) Unwrap() error { return e.error }
+
+// recoverInto turns a panic into a panicError. It must be deferred directly.
+func recoverInto(err *error) {
+	v := recover()
+	if v == nil {
+		return
+	}
+	cause, ok := v.(error)
+	if !ok {
+		cause = fmt.Errorf("%v", v)
+	}
+	*err = panicError{fmt.Errorf("panic: %w\n%s", cause, debug.Stack())}
 }
 
 const endedTransaction = "has ended the transaction, so its events may be partly applied; never run COMMIT or ROLLBACK"

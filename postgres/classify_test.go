@@ -41,6 +41,21 @@ func TestClassify(t *testing.T) {
 	}
 }
 
+func TestClassifyTellsTheCausesOfOneCodeApart(t *testing.T) {
+	for want, origins := range map[failure]string{
+		outage:  "54000/varsup.c 54000/multixact.c 54000/async.c 54000/bufmgr.c 54000/md.c 53200/numeric.c",
+		badData: "54000/nbtutils.c 54000/extension.c 08P01/pqformat.c 0A000/numeric.c 42601/tsquery.c XX000/hstore_io.c",
+		fatal:   "08P01/postgres.c 0A000/analyze.c 42601/scan.l 42883/arrayfuncs.c XX000/heapam.c 45000/extension.c",
+	} {
+		for origin := range strings.FieldsSeq(origins) {
+			code, file, _ := strings.Cut(origin, "/")
+			if got := classify(&pgconn.PgError{Code: code, File: file, Routine: "any"}); got != want {
+				t.Errorf("%s has class %d, want %d", origin, got, want)
+			}
+		}
+	}
+}
+
 func TestJudgeApply(t *testing.T) {
 	own, duplicate, missing := errors.New("own"), &pgconn.PgError{Code: "23505"}, &pgconn.PgError{Code: "42P01"}
 	open, failed, ended, closed := connState{txStatus: 'T'}, connState{txStatus: 'E'}, connState{txStatus: 'I'}, connState{closed: true, txStatus: 'T'}
@@ -65,6 +80,8 @@ func TestJudgeApply(t *testing.T) {
 		{"COMMIT", nil, ended, fatal, false},
 		{"error after COMMIT", duplicate, ended, fatal, false},
 		{"open query", own, connState{busy: true, txStatus: 'T'}, fatal, false},
+		{"panic in a batch", panicError{own}, connState{busy: true, txStatus: 'T'}, badData, true},
+		{"panic that hides a batch's error", panicError{own}, connState{busy: true, txStatus: 'T', batchFailed: true}, fatal, false},
 		{"lost connection", own, closed, outage, false},
 		{"swallowed lost connection", nil, closed, outage, false},
 		{"unencodable argument", errors.New("error preprocessing batch (build): too large"), closed, badData, true},

@@ -39,9 +39,9 @@ type Sink struct {
 	// An event may be passed again, in a batch of any size, but only one transaction with it commits. So Apply must have no
 	// effect outside tx. It must return the error of any failed statement, wrapped only with %w.
 	//
-	// A lost connection, a timeout, a deadlock and [persistence.ErrTransient] are retried. A missing table or permission ends Run,
-	// and so does a COMMIT or a full ROLLBACK. After a violated constraint, invalid data, an error of your own or a panic, the
-	// batch is halved until one bad event is left.
+	// A lost connection, a timeout, a deadlock, a limit of the whole server (such as its wraparound guard) and
+	// [persistence.ErrTransient] are retried. A missing table or permission ends Run, and so does a COMMIT or a full ROLLBACK.
+	// After a violated constraint, invalid data, an error of your own or a panic, the batch is halved until one bad event is left.
 	//
 	// If partitions write the same rows, sort the events by the rows' key, with a stable sort. Otherwise they deadlock, which costs
 	// the server's deadlock_timeout each time. The sink then cuts its batches to a sixteenth, and doubles them every 3 s. It logs

@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -9,6 +10,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -24,6 +26,8 @@ type Tx struct {
 	fence   *fence
 	emitted map[*kgo.Record]int // the number of outputs of each event; nil until the first Emit
 	err     error               // the first misuse, or failure to write outputs
+
+	badOutput error // an event has an output that the outbox cannot store
 
 	outbox       pgx.Batch  // the outputs that are not written yet
 	afterFailure pgx.Batch  // those emitted between a failed statement and its rollback, which they outlast
@@ -75,11 +79,17 @@ func (t *Tx) SendBatch(ctx context.Context, b *pgx.Batch) pgx.BatchResults {
 
 // CopyFrom is like [pgx.Conn.CopyFrom].
 func (t *Tx) CopyFrom(ctx context.Context, table pgx.Identifier, columns []string, rows pgx.CopyFromSource) (int64, error) {
-	return t.open().CopyFrom(ctx, table, columns, rows)
+	source := &copySource{rows: rows}
+	copied, err := t.open().CopyFrom(ctx, table, columns, source)
+	if isTransient(source.err) {
+		err = errors.Join(err, source.err)
+	}
+	return copied, err
 }
 
 // Emit is like [Enqueue] for an output of one of Apply's events. It copies the output and does not block. An invalid argument
-// ends Run. A rollback to an earlier savepoint undoes the output, unless a statement had already failed when it was emitted.
+// ends Run, except that a Timestamp outside PostgreSQL's range makes the event a bad one.
+// A rollback to an earlier savepoint undoes the output, unless a statement had already failed when it was emitted.
 //
 // The row's ID depends only on the event, on how many outputs it has had, and on the output's topic, key and value. So if a restore
 // makes the sink apply the event again, the relay recognizes the outputs that it has published. If they differ now, it holds.
@@ -98,13 +108,25 @@ func (t *Tx) Emit(event, output *kgo.Record) {
 	if !isEvent {
 		err = errors.New("the first argument is not one of the events that Apply has received; pass the same pointer")
 	}
-	if err == nil {
+
+	switch {
+	case err != nil:
+		t.err = cmp.Or(t.err, permanent("Tx.Emit: %w", err))
+	case output.Timestamp.Before(firstTimestamp) || !output.Timestamp.Before(endOfTimestamps):
+		// The time often comes from the event, whereas a failure to write the outbox is never blamed on one.
+		err = fmt.Errorf("Tx.Emit: the output's Timestamp is %v; use a time from 4713 BC to 294276 AD, or none", output.Timestamp)
+		t.badOutput = classifiedError{err, badData}
+	default:
 		t.emitted[event]++
 		t.enqueue(event, index, output)
-	} else if t.err == nil {
-		t.err = permanent("Tx.Emit: %w", err)
 	}
 }
+
+// The range of PostgreSQL's timestamptz.
+var (
+	firstTimestamp  = time.Date(-4713, time.November, 24, 0, 0, 0, 0, time.UTC)
+	endOfTimestamps = time.Date(294277, time.January, 1, 0, 0, 0, 0, time.UTC)
+)
 
 // deadLetterIndex keeps the ID of an event's dead letter apart from those of its outputs.
 const deadLetterIndex = -1

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime/debug"
 	"slices"
 	"time"
 
@@ -182,7 +181,8 @@ func (w *writer) write(ctx context.Context, batch []*kgo.Record) error {
 		}
 		err := w.callApply(ctx, tx, events)
 		conn := tx.conn.PgConn()
-		return cmp.Or(tx.err, judgeApply(err, connState{closed: conn.IsClosed(), busy: conn.IsBusy(), txStatus: conn.TxStatus()}))
+		state := connState{closed: conn.IsClosed(), busy: conn.IsBusy(), txStatus: conn.TxStatus(), batchFailed: tx.seen.hasFailed()}
+		return cmp.Or(tx.err, judgeApply(err, state), tx.badOutput)
 	})
 }
 
@@ -193,15 +193,7 @@ func isWatermark(r *kgo.Record) bool {
 
 // callApply turns a panic into an error.
 func (w *writer) callApply(ctx context.Context, tx *Tx, events []*kgo.Record) (err error) {
-	defer func() {
-		if v := recover(); v != nil {
-			cause, ok := v.(error)
-			if !ok {
-				cause = fmt.Errorf("%v", v)
-			}
-			err = fmt.Errorf("panic: %w\n%s", cause, debug.Stack())
-		}
-	}()
+	defer recoverInto(&err)
 	defer w.watchApply(ctx)()
 	return w.Apply(ctx, tx, events)
 }

@@ -149,7 +149,7 @@ func TestSinkNamesTheEventOfAnErrorThatEndsRun(t *testing.T) {
 	inVirtualTime(t, 1, func(t *testing.T, f *fixture) {
 		f.exec(createApplied)
 		f.Produce(0, "a", "b", "query", "c")
-		sink := postgres.Sink{DeadLetters: "dead", Apply: applyWith(map[string]sinkStep{"query": sinkExec(`SELECT to_tsquery($1)`, "a & &")})}
+		sink := postgres.Sink{DeadLetters: "dead", Apply: applyWith(map[string]sinkStep{"query": sinkExec(`SELECT FROM missing`)})}
 		require.ErrorContains(t, f.newMember().startSink(sink).wait(), "applying offset 2 ")
 		require.Equal(t, []string{"a", "b"}, f.applied())
 	})
