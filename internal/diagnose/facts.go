@@ -139,18 +139,29 @@ func DescribeTopic(ctx context.Context, cl *kgo.Client, topic string) (TopicMeta
 	return TopicMetadata{}, err
 }
 
+// lookUpBounds asks the broker that the diagnosis names as the leader. kgo would choose the broker from its own
+// metadata, and Unreachable could then be the error of another one.
 func (c *factCollector) lookUpBounds(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, wire.LookupTimeout)
 	defer cancel()
+
 	var err error
-	if c.Bounds, err = wire.ReadBounds(ctx, c.list, c.Topic, c.Partition); err == nil {
+	c.Bounds, err = wire.ReadBounds(ctx, wire.BrokerLister(c.cl, c.Leader), c.Topic, c.Partition)
+	if err == nil {
 		return
 	}
-	if brokerErr := (*kerr.Error)(nil); errors.As(err, &brokerErr) {
-		c.addNote("the log's bounds", err)
+	brokerErr, responded := errors.AsType[*kerr.Error](err)
+	if !responded {
+		c.Unreachable = err
 		return
 	}
-	c.Unreachable = err
+
+	if brokerErr.Retriable { // the leadership may be changing, which kgo follows
+		c.Bounds, err = wire.ReadBounds(ctx, c.list, c.Topic, c.Partition)
+	}
+	if err != nil {
+		c.addNote("the log's bounds", brokerErr)
+	}
 }
 
 // lookUpEpochEnd looks up the end offset of TargetEpoch after a leader change. An end below the

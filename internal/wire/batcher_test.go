@@ -110,7 +110,7 @@ func TestEachPartitionHasItsOwnResult(t *testing.T) {
 	b := newFixture(t)
 	results := map[topicPartition]result[listedOffset]{{"in", 0}: {}, {"in", 1}: {}, {"in", 2}: {}, {"state", 0}: {}, {"state", 7}: {}}
 	b.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.ListOffsets}, Topic: "in", Partitions: []int32{1}, Err: kerr.TopicAuthorizationFailed})
-	listOffsets(b.Ctx, b.cl, LogEnd, false, results)
+	listOffsets(b.Ctx, b.cl.RequestSharded, LogEnd, false, results)
 	require.Len(t, results, 5)
 	for at, r := range results {
 		switch at {

@@ -104,7 +104,7 @@ func NewLister(cl *kgo.Client) Lister {
 		defer mu.Unlock()
 		if batchers[k] == nil {
 			batchers[k] = newBatcher(func(results map[topicPartition]result[listedOffset]) {
-				listOffsets(cl.Context(), cl, k.timestamp, k.committed, results)
+				listOffsets(cl.Context(), cl.RequestSharded, k.timestamp, k.committed, results)
 			})
 		}
 		return batchers[k]
@@ -112,6 +112,27 @@ func NewLister(cl *kgo.Client) Lister {
 	return func(ctx context.Context, topic string, partition int32, timestamp int64, committed bool) (int64, int32, error) {
 		l, err := batcherFor(kind{timestamp, committed}).get(ctx, topicPartition{topic, partition})
 		return l.offset, l.epoch, err
+	}
+}
+
+// BrokerLister returns a Lister that asks one broker, whichever leader kgo has cached. So its errors concern that broker.
+func BrokerLister(cl *kgo.Client, broker int32) Lister {
+	to := cl.Broker(int(broker))
+	send := func(ctx context.Context, r kmsg.Request) []kgo.ResponseShard {
+		resp, err := to.Request(ctx, r)
+		if kgo.IsRetryableBrokerErr(err) && ctx.Err() == nil {
+			// The connection may have been stale. RetriableRequest would also repeat a refused dial until ctx ends.
+			resp, err = to.Request(ctx, r)
+		}
+		return []kgo.ResponseShard{{Req: r, Resp: resp, Err: err}}
+	}
+
+	return func(ctx context.Context, topic string, partition int32, timestamp int64, committed bool) (int64, int32, error) {
+		at := topicPartition{topic, partition}
+		results := map[topicPartition]result[listedOffset]{at: {}}
+		listOffsets(ctx, send, timestamp, committed, results)
+		listed := results[at]
+		return listed.answer.offset, listed.answer.epoch, listed.err
 	}
 }
 
@@ -131,9 +152,12 @@ type listedOffset struct {
 	epoch  int32
 }
 
+// sendFunc sends a request, and returns the response of each broker that got a part of it.
+type sendFunc func(context.Context, kmsg.Request) []kgo.ResponseShard
+
 // listOffsets queries the leaders of the partitions that are the keys of results, and stores a
 // result for each.
-func listOffsets(ctx context.Context, cl *kgo.Client, timestamp int64, committed bool, results map[topicPartition]result[listedOffset]) {
+func listOffsets(ctx context.Context, send sendFunc, timestamp int64, committed bool, results map[topicPartition]result[listedOffset]) {
 	r := kmsg.NewPtrListOffsetsRequest()
 	r.ReplicaID = -1
 	if committed {
@@ -154,7 +178,7 @@ func listOffsets(ctx context.Context, cl *kgo.Client, timestamp int64, committed
 	for _, t := range topics {
 		r.Topics = append(r.Topics, *t)
 	}
-	for _, s := range cl.RequestSharded(ctx, r) {
+	for _, s := range send(ctx, r) {
 		if s.Err != nil {
 			for _, t := range s.Req.(*kmsg.ListOffsetsRequest).Topics {
 				for _, p := range t.Partitions {
