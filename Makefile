@@ -31,6 +31,7 @@ SLOW_TESTS = TestARecoverySurvivesClusterDisruptions TestAServiceContinuesAfterA
 	TestCompactedLogsOnARealBroker TestCountsAreExactAfterBrokerRestarts TestDiagnoseReportsThatTheOnlyReplicaIsDown \
 	TestMarkersSkippedForLeaderlessPartitionsAreRestored TestMovingFromAStreamsGroupAsDocumented \
 	TestNexmarkGivesTheSameResultsLiveFromABacklogAndWithTwoMembers TestRecoveryNamesATransactionThatHangs \
+	TestTheWriteLoopSurvivesTheLossOfEachRole \
 	TestRegisteringPartitionsKeepsTransactionVersion2AfterACoordinatorRestart \
 	TestRelease1b02e0b TestReleaseEb5b0df TestReleaseFb028ac TestRelease8b36b3f
 SLOW_PATTERN = $(call named,$(SLOW_TESTS))'|^TestScenarios$$/^TransactionVersion0$$'

@@ -493,7 +493,7 @@ func Resolve(opts ...Option) Settings {
 		s.Choices[Mismatch(m.Mismatch)] = Choice(m.Choice)
 	}
 	if valid, err := newConfig(opts); err == nil {
-		s.Partitioner, s.Kafka = valid.user.Partitioner, valid.user.ReaderOptions()
+		s.Partitioner, s.Kafka = valid.user.Partitioner, valid.user.ReusableOptions()
 	}
 	return s
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/jobstep"
 	"github.com/kafkafence/persistence/internal/wait"
+	"github.com/kafkafence/persistence/internal/wire"
 	"github.com/kafkafence/persistence/stream/internal/admin"
 )
 
@@ -109,7 +110,8 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 		}
 		if err == nil && m.client == nil { // a definition that is written twice counts once, so it needs no idempotence
 			m.client, err = kgo.NewClient(append(persistence.Resolve(all...).Kafka, kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.DisableIdempotentWrite(),
-				kgo.RecordDeliveryTimeout(admin.Patience), kgo.WithCompressor(nil), kgo.ProducerBatchCompression(kgo.NoCompression()))...)
+				kgo.RecordDeliveryTimeout(admin.Patience), kgo.WithCompressor(nil), kgo.ProducerBatchCompression(kgo.NoCompression()),
+				new(wire.BrokerWatch).Option())...)
 		}
 		if err != nil {
 			return nil, errors.Join(j.wrap(fmt.Errorf("step %q: %w", s.Name, err)), m.Close())

@@ -1,6 +1,7 @@
 package consumer
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -26,7 +27,7 @@ const (
 
 // OnBrokerConnect implements kgo.HookBrokerConnect. kgo does not report an unreachable leader as a fetch error.
 func (p *Poller) OnBrokerConnect(b kgo.BrokerMetadata, took time.Duration, _ net.Conn, err error) {
-	if err == nil {
+	if err == nil || errors.Is(err, context.Canceled) {
 		return
 	}
 	for _, ins := range p.All() {
@@ -44,7 +45,7 @@ type errorStreak struct {
 	err             error
 	firstAt, lastAt time.Time
 	loggedAt        time.Time
-	dialTime        time.Duration // duration of the last failed connection attempt
+	dialTime        time.Duration // duration of the longest failed connection attempt; a request can cut its attempt short
 }
 
 // maxGap returns the longest time between two errors of the same streak.

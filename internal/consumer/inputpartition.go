@@ -267,7 +267,7 @@ func (in *InputPartition) handleErrorLocked(err error, now time.Time) {
 func (in *InputPartition) recordConnectError(err error, dialTime time.Duration) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.allErrors.dialTime = dialTime
+	in.mu.allErrors.dialTime = max(in.mu.allErrors.dialTime, dialTime)
 	if lasted := in.mu.allErrors.add(err, time.Now()); in.mu.allErrors.shouldLog() {
 		in.log.Warn("the input partition's leader is unreachable; retrying", "error", err, "since", lasted)
 	}

@@ -10,19 +10,22 @@ import (
 	"github.com/kafkafence/persistence/internal/wire"
 )
 
-// This file derives the options of a module's clients from the user's.
+// This file derives the options of a module's clients from the user's. Except for those of ReusableOptions, the
+// options that one call returns are for one client.
 
 // keepOptions stores the options from which u was read.
 func (u *User) keepOptions(opts []kgo.Opt) {
 	// The clients must outlive the user's context to flush, commit and leave the group.
 	u.consumerOpts = append(slices.Clone(opts), kgo.WithContext(context.WithoutCancel(u.Context)))
 	u.otherOpts = trafficOnly(u.consumerOpts, u.Hooks)
+	u.brokers = new(wire.BrokerWatch)
 }
 
 // ConsumerOptions returns the options of the consumer group client. The client starts without
 // topics, so it joins the group only when Run adds the inputs.
 func (u *User) ConsumerOptions(mergeWait time.Duration) []kgo.Opt {
 	return slices.Concat(u.consumerOpts, []kgo.Opt{
+		u.brokers.Option(),
 		kgo.FetchMaxWait(u.InputFetchWait(mergeWait)),
 		kgo.ConsumeTopics(),
 		kgo.DisableAutoCommit(),
@@ -69,6 +72,11 @@ func (u *User) nonConsumerOptions() []kgo.Opt {
 
 // ReaderOptions returns the options of the clients used for lookups and recovery.
 func (u *User) ReaderOptions() []kgo.Opt {
+	return append(u.ReusableOptions(), u.brokers.Option())
+}
+
+// ReusableOptions returns ReaderOptions without the wire.BrokerWatch, so any number of clients can use the result.
+func (u *User) ReusableOptions() []kgo.Opt {
 	return append(u.nonConsumerOptions(),
 		// kgo caches a topic's leaders for this long, unless a leader rejects a request. Taking over many
 		// partitions looks them up thousands of times, and each metadata response lists all partitions.
@@ -78,5 +86,5 @@ func (u *User) ReaderOptions() []kgo.Opt {
 // ProducerOptions returns the options of the clients that the partitions' producers share. The
 // cluster's transaction.version determines their request versions.
 func (u *User) ProducerOptions(transactionVersion int16) []kgo.Opt {
-	return append(u.nonConsumerOptions(), kgo.MaxVersions(wire.PinVersions(u.MaxVersions, transactionVersion)))
+	return append(u.nonConsumerOptions(), u.brokers.Option(), kgo.MaxVersions(wire.PinVersions(u.MaxVersions, transactionVersion)))
 }

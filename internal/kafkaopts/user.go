@@ -54,8 +54,9 @@ type User struct {
 	MetadataMaxAge        time.Duration
 	ServerSide            bool // kgo.ServerSideBalancer (KIP-848) is set
 
-	consumerOpts []kgo.Opt // the user's options, for the consumer
-	otherOpts    []kgo.Opt // the same for all other clients
+	consumerOpts []kgo.Opt         // the user's options, for the consumer
+	otherOpts    []kgo.Opt         // the same for all other clients
+	brokers      *wire.BrokerWatch // has all clients of the module
 }
 
 // Sentinel values that Read applies before the user's options. An option that still has its sentinel

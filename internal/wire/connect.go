@@ -26,9 +26,14 @@ func ConnectTransactions(cl *kgo.Client, ids ...string) {
 // DiscoverBrokers loads the list of brokers into a new client, which would otherwise request it only after it has
 // found its first coordinator.
 func DiscoverBrokers(cl *kgo.Client) {
+	go cl.Request(cl.Context(), brokersRequest())
+}
+
+// brokersRequest returns a request for the list of brokers alone.
+func brokersRequest() *kmsg.MetadataRequest {
 	r := kmsg.NewPtrMetadataRequest()
 	r.Topics = []kmsg.MetadataRequestTopic{} // nil would request all topics
-	go cl.Request(cl.Context(), r)
+	return r
 }
 
 // ConnectLeaders loads a topic's metadata into cl's cache, and connects cl to the leaders of the given partitions.

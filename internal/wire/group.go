@@ -91,9 +91,9 @@ func fetchCommittedOffsets(ctx context.Context, cl *kgo.Client, group string, to
 			results[id] = result[Commit]{err: err}
 		}
 	}
-	// Refresh the metadata first. For OffsetFetch, unlike other requests, kgo replaces an unreachable
-	// coordinator only once that broker is gone from its metadata. The error can be ignored, because
-	// OffsetFetch reports topic errors too.
+	// Refresh the metadata first. For OffsetFetch, kgo replaces an unreachable coordinator only once that
+	// broker is gone from its metadata, and a caller's own client has no BrokerWatch. The error can be ignored,
+	// because OffsetFetch reports topic errors too.
 	_, _, _ = Describe(ctx, cl, topic.Name, 0)
 	r := kmsg.NewPtrOffsetFetchRequest()
 	r.RequireStable = stable

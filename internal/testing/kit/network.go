@@ -36,6 +36,9 @@ type Network struct {
 	bandwidth    int // bytes per second and connection; 0: unlimited
 	emptyFetches []emptyFetchFault
 	roundTrip    time.Duration // see SetRoundTrip
+
+	brokers  map[string]BrokerState // by address
+	unlisted []string               // see Unlist
 }
 
 // Exchange is a recorded request and its response.
@@ -81,7 +84,7 @@ type Fault struct {
 // NewNetwork returns a network; pass its Opt to clients. At cleanup it fails the test if any offset
 // commit lacked a member ID or generation, because such a commit bypasses fencing.
 func (env *Env) NewNetwork() *Network {
-	n := &Network{env: env, open: make(map[*conn]struct{})}
+	n := &Network{env: env, open: make(map[*conn]struct{}), brokers: make(map[string]BrokerState)}
 	env.Cleanup(func() {
 		for _, e := range n.Log(0) {
 			switch r := e.Request.(type) {
@@ -104,6 +107,9 @@ func (n *Network) checkMembership(member string, generation int32) {
 // Opt returns the option that routes a client's connections through the network.
 func (n *Network) Opt() kgo.Opt {
 	return kgo.Dialer(func(ctx context.Context, network, host string) (net.Conn, error) {
+		if err := n.dialError(ctx, host); err != nil {
+			return nil, err
+		}
 		dial := n.env.Dial
 		if dial == nil {
 			dial = new(net.Dialer).DialContext
@@ -112,7 +118,7 @@ func (n *Network) Opt() kgo.Opt {
 		if err != nil {
 			return nil, err
 		}
-		wrapped := &conn{Conn: c, n: n, closed: make(chan struct{}), inFlight: make(map[int32]int), responseFaults: make(map[int32]*Fault)}
+		wrapped := &conn{Conn: c, n: n, address: host, closed: make(chan struct{}), inFlight: make(map[int32]int), responseFaults: make(map[int32]*Fault)}
 		n.mu.Lock()
 		cut, roundTrip := n.cut || n.disconnects > 0, n.roundTrip
 		if !cut {
@@ -314,6 +320,7 @@ func connResetError(op string) error {
 type conn struct {
 	net.Conn
 	n        *Network
+	address  string // of the broker
 	readMu   sync.Mutex
 	frame    bytes.Buffer // the rest of the response frame that the client is reading
 	received bytes.Buffer // the part of the next response frame that has arrived
@@ -331,6 +338,9 @@ type conn struct {
 }
 
 func (c *conn) Write(b []byte) (int, error) {
+	if state := c.n.brokerState(c.address); state == Frozen || state == Unplugged {
+		return len(b), nil
+	}
 	correlation, req := parseRequest(b)
 	c.n.mu.Lock()
 	var f *Fault
@@ -442,6 +452,7 @@ func (c *conn) Read(b []byte) (int, error) {
 				delete(c.inFlight, correlation)
 				e := &c.n.log[i]
 				e.Response = parseLoggedResponse(e.Request, response)
+				response = c.n.omitUnlisted(e.Request, response)
 				response, delay = c.n.degrade(e.Request, response)
 			}
 		}
