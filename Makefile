@@ -18,6 +18,25 @@ MAKEFLAGS += --no-print-directory
 IN_PROCESS_MODULES = . metrics tracing pebblestore postgres examples/postgres examples/protobuf examples/schemaregistry examples/production
 MODULES = $(IN_PROCESS_MODULES) integration benchmarks
 
+# On a fresh machine, compiling and linking take longer than the short tests. So the test target covers only the library, and
+# leaves the nested modules and LONG_PACKAGES to test-long: the tools, the examples and the randomized test harnesses.
+LONG_PACKAGES = ./cmd/... ./examples/... ./persistencetest/... \
+	$(addprefix ./internal/testing/,buildcost chains explore kit logcheck longtests releasetests)
+QUICK_PACKAGES = $(filter-out $(shell $(GO) list $(LONG_PACKAGES)),$(shell $(GO) list ./...))
+
+# These tests take seconds of CPU time each, so the test target leaves them to test-long. They ignore -short, because the race
+# detector should run them.
+LONG_TESTS = TestAdviceForAQuietPartition TestAReceiverThatRestartsLearnsTheTimesOfIdlePartitions \
+	TestBuffersDoNotGrowWithTheBacklogThePartitionsOrTheSteps TestChangingTheGracePeriodReopensNoWindow \
+	TestFlowSurvivesRandomOutages TestGetReturnsTheLatestCommittedState TestHighMemoryUseIsLoggedOnce \
+	TestIdleOffsetsOfEveryInputAreRefreshed TestKeysThatAreReadAheadAreNeverStale \
+	TestLaterStepsSeeAKeysResultsInTheOrderOfEmission TestPartitionsMoveToWarmMembers TestQueriesUnderRandomPartitioners \
+	TestSlowReadsOfOnePartitionOverlapUpToWorkers TestSourcesThatAreNotCoPartitionedStopTheJob \
+	TestTheOrderOfEmissionSurvivesRestartsOfADeletedKey
+
+# go.mod has the oldest supported version of Go. The go command downloads this one as a module.
+NEWEST_GO = go1.27.3
+
 # Each of PUBLIC_MODULES can be installed alone.
 PUBLIC_MODULES = . metrics tracing pebblestore postgres integration examples/protobuf
 
@@ -55,7 +74,7 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # The checks are limited by CPU, and much of that is garbage collection in the compiler and in the tests.
-build check test ci nightly lint api race: export GOGC = 400
+build check test test-long newest-go newest-go-values ci nightly lint api race: export GOGC = 400
 
 # Go's cache skips the packages that a change does not affect.
 .PHONY: check
@@ -69,12 +88,34 @@ else
 endif
 
 .PHONY: test unit
-test: ## run the in-process tests once; needs only Go
-	@tools/summarize.sh $(MAKE) -k -j 2 test-root test-nested
-	@echo "the sink and the relay were NOT tested on PostgreSQL so far: make postgres does that"
+test: ## run the library's short in-process tests; needs only Go
+	@tools/summarize.sh $(TEST) -short -skip $(call named,$(LONG_TESTS)) -p $(PACKAGES) $(QUICK_PACKAGES)
+	@echo "the long tests, the tools, the examples and the nested modules were NOT tested so far: make test-long does that"
 unit: test
 
-# Fills the build cache for test.
+.PHONY: test-long test-long-packages test-unshortened
+test-long: ## run the in-process tests that test skips or shortens; needs only Go
+	@tools/summarize.sh $(MAKE) -k -j 2 test-unshortened test-long-packages test-nested PACKAGES=2
+	@echo "the sink and the relay were NOT tested on PostgreSQL so far: make postgres does that"
+test-long-packages:
+	@$(TEST) -p $(PACKAGES) $(LONG_PACKAGES)
+test-unshortened:
+	@arguments=$$($(GO) run ./internal/testing/longtests -also "$(LONG_TESTS)" $(QUICK_PACKAGES:$(shell $(GO) list -m)%=.%)) && \
+		$(TEST) -p $(PACKAGES) $$arguments
+
+.PHONY: newest-go newest-go-values
+newest-go: ## run test and test-long on the newest supported Go
+	@GOTOOLCHAIN=$(NEWEST_GO) MAKE=$(MAKE) tools/targets.sh test test-long
+
+# Another toolchain compiles everything again, and these tests are brief, so optimizing would cost more than it saves.
+VALUE_TEST = GOTOOLCHAIN=$(NEWEST_GO) tools/summarize.sh $(TEST) -gcflags='all=-N -l -dwarf=false'
+VALUE_FILES = $(patsubst %,stream/%_test.go,codec goversions tolerance types values)
+
+newest-go-values: $(VALUE_FILES) ## run the tests of values and keys on the newest supported Go
+	@$(VALUE_TEST) ./internal/jsoncompat ./flow/internal/codecs $(addprefix ./stream/internal/,exactjson keys shape)
+	@$(VALUE_TEST) -run $(call named,$(shell grep -Eoh '^func Test[[:alnum:]_]+' $^ | cut -d ' ' -f 2)) ./stream
+
+# Fills the build cache for test and test-long.
 .PHONY: build
 build:
 	@$(GO) list -test -export ./... >/dev/null
@@ -90,7 +131,8 @@ test-nested:
 # Tests with real-time deadlines run one target at a time, so that they do not starve each other. CPU-bound work runs
 # beside them at low priority, in the time that they leave unused.
 .PHONY: ci ci-servers ci-background
-ci: test ## the required checks: test, then integration, postgres, lint, api for the newest release, and race-quick
+ci: test ## the required checks: test, test-long, integration, postgres, lint, api for the newest release, newest-go-values and race-quick
+	@MAKE=$(MAKE) tools/targets.sh test-long
 	@$(MAKE) -j 2 ci-servers ci-background
 	@MAKE=$(MAKE) tools/targets.sh race-quick
 	@command -v prometheus >/dev/null || echo "the dashboard and the alerts were NOT tested: install prometheus and promtool"
@@ -98,9 +140,9 @@ ci: test ## the required checks: test, then integration, postgres, lint, api for
 ci-servers:
 	@MAKE=$(MAKE) tools/targets.sh suites postgres
 ci-background:
-	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest race-build
+	@MAKE=$(MAKE) nice -n 19 tools/targets.sh lint api-newest newest-go-values race-build
 
-NIGHTLY_TARGETS = integration-slow bench-short postgres-race postgres-versions harness docker browser release-tests race
+NIGHTLY_TARGETS = integration-slow bench-short postgres-race postgres-versions harness docker browser release-tests race newest-go
 
 .PHONY: nightly nightly-servers nightly-background
 nightly: ## the checks that ci leaves out, which a release requires; runs all of them even if one fails
@@ -175,7 +217,7 @@ race-quick: ## like race, but from the slowest packages only the scenarios and t
 race-build:
 	@$(GO) list -race -test -export $(RACE_PACKAGES) >/dev/null
 
-# test runs the first 20 random programs.
+# test-long runs the first 20 random programs.
 .PHONY: explore
 explore: ## run randomized fault histories in virtual time: EXPLORE="-seed 1 -seeds 10000", or -help
 	@cd internal/testing/explore && $(TEST) -tags synctests -timeout 24h -run 'Explore|AreFound' -args $(EXPLORE)

@@ -32,7 +32,9 @@ jobs:
       matrix:
         include:
           - targets: test
+          - targets: test-long
             prometheus: true
+          - targets: newest-go-values # the go command downloads that toolchain
           - targets: lint api-newest
           - targets: race-quick
           - targets: vulncheck
@@ -66,7 +68,7 @@ jobs:
     name: make nightly
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v4
         with:
