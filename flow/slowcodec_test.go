@@ -54,7 +54,7 @@ func TestTheCallsOfASlowCodecOverlap(t *testing.T) {
 
 func TestAHungCodecIsReportedAndItsSnapshotHasNoLaterEvent(t *testing.T) {
 	bubble(t, func(c *persistencetest.Cluster) {
-		hold, release := context.WithCancel(t.Context())
+		hold, release := context.WithCancel(context.Background())
 		defer release()
 		f, err := flow.New(countingInPlace(func(countsByKey) { <-hold.Done() }))
 		require.NoError(t, err)
@@ -81,7 +81,7 @@ func TestACodecThatHangsInAQueryBlocksOnlyItsKey(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(c *persistencetest.Cluster) {
-				hold, release := context.WithCancel(t.Context())
+				hold, release := context.WithCancel(context.Background())
 				defer release()
 				var hangsNext atomic.Bool
 				f, err := flow.New(countingInPlace(func(countsByKey) {
@@ -97,7 +97,7 @@ func TestACodecThatHangsInAQueryBlocksOnlyItsKey(t *testing.T) {
 				hangsNext.Store(true)
 				answered := make(chan countsByKey, 1)
 				go func() {
-					answer, _ := query(f, t.Context(), "a")
+					answer, _ := query(f, context.Background(), "a")
 					answered <- answer.State
 				}()
 				c.Eventually("the query is in the codec", func() bool { return !hangsNext.Load() })
