@@ -144,15 +144,25 @@ func (e *SubmitError) Error() string {
 func (e *SubmitError) Unwrap() error { return e.Err }
 
 // withRestartAdvice adds the ways to get past a submitted batch to its *WriteError, if a record was refused.
-func withRestartAdvice(err error) error {
-	write, ok := err.(*WriteError)
-	if _, refused := errors.AsType[*RefusedError](err); !ok || !refused {
+// isLimitUnreadable reports whether Submit has failed to read a topic's max.message.bytes.
+func withRestartAdvice(err error, isLimitUnreadable func(topic string) bool) error {
+	write, isWrite := err.(*WriteError)
+	refused, isRefused := errors.AsType[*RefusedError](err)
+	if !isWrite || !isRefused {
 		return err
 	}
+
 	advice := "pass such a batch to Module.Apply, which returns the refusal and lets the program continue"
 	if errors.Is(err, kerr.MessageTooLarge) {
-		advice += ", or allow DescribeConfigs on the topic or set kgo.ProducerBatchMaxBytesFn below the limit, so that Submit rejects the batch at once"
+		advice += ", or set kgo.ProducerBatchMaxBytesFn below the limit, so that Submit rejects the batch at once"
 	}
+	for _, r := range refused.Records {
+		if errors.Is(r.Err, kerr.MessageTooLarge) && isLimitUnreadable(r.Topic) {
+			advice += "; Submit could not read the limit of " + r.Topic + ", so check that the ACLs allow DescribeConfigs on the topic"
+			break
+		}
+	}
+
 	advised := *write
 	advised.Err = fmt.Errorf("%w; a restart fails in the same way until the record or the limit changes; to skip the record, %s", write.Err, advice)
 	return &advised

@@ -294,7 +294,7 @@ func PlaceBy(output *kgo.Record, key []byte) { producer.PlaceBy(output, key) }
 // construction needs large stack frames, so it is kept in separate functions that return before the
 // write is submitted.
 func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
-	snapshotBytes, outputBytes, err := p.checkRecords(&b)
+	snapshotBytes, outputBytes, err := p.checkRecords(&b, p.m.topics.Limits.Record)
 	if err != nil {
 		return nil, err
 	}
@@ -315,13 +315,14 @@ func (p *Partition) newWrite(b Batch) (*commit.Write, error) {
 }
 
 // checkRecords validates the snapshots and outputs of a batch, and returns their approximate sizes.
-func (p *Partition) checkRecords(b *Batch) (snapshotBytes, outputBytes int, err error) {
+// snapshotLimit returns the maximum size of a record in the snapshot topic.
+func (p *Partition) checkRecords(b *Batch, snapshotLimit func(topic string) int) (snapshotBytes, outputBytes int, err error) {
 	limit := 0
 	if len(b.Snapshots) > 0 {
 		if p.m.cfg.stateless {
 			return 0, 0, ErrStateless
 		}
-		limit = p.m.topics.Limits.Record(p.m.cfg.snapshotTopic)
+		limit = snapshotLimit(p.m.cfg.snapshotTopic)
 	}
 	for i := range b.Snapshots {
 		n, err := p.checkSnapshot(&b.Snapshots[i], limit)
@@ -405,21 +406,21 @@ func (p *Partition) refusedRecords(b Batch, limit int) error {
 	return e
 }
 
-// checkBrokerLimits returns a *RefusedError that lists the records of a valid batch that exceed max.message.bytes.
-func (p *Partition) checkBrokerLimits(ctx context.Context, b *Batch) error {
+// checkBrokerLimits returns a *RefusedError that lists the records of a valid batch that are sure to exceed
+// max.message.bytes if the batch commits by itself.
+func (p *Partition) checkBrokerLimits(b *Batch) error {
 	var e RefusedError
-	limits, snapshotTopic := p.m.topics.BrokerLimits, p.m.cfg.snapshotTopic
 	for i := range b.Snapshots {
 		if s := &b.Snapshots[i]; topics.RecordSize(s.Key, s.Value, s.Headers) > topics.SmallRecord {
-			r := kgo.Record{Topic: snapshotTopic, Key: s.Key, Value: s.Value, Headers: s.Headers}
-			if err := limits.Check(ctx, &r, p.snapshotHeaderBytes()); err != nil {
-				e.add(RefusedRecord{Snapshot: i, Output: -1, Topic: r.Topic, Key: r.Key, Err: err})
+			isLast := i == len(b.Snapshots)-1
+			if err := p.checkSnapshotLimit(s, isLast); err != nil {
+				e.add(RefusedRecord{Snapshot: i, Output: -1, Topic: p.m.cfg.snapshotTopic, Key: s.Key, Err: err})
 			}
 		}
 	}
 	for i, r := range b.Outputs {
 		if topics.RecordSize(r.Key, r.Value, r.Headers) > topics.SmallRecord {
-			if err := limits.Check(ctx, r, 0); err != nil {
+			if err := p.m.topics.BrokerLimits.Check(r); err != nil {
 				e.add(RefusedRecord{Snapshot: -1, Output: i, Topic: r.Topic, Key: r.Key, Err: err})
 			}
 		}
@@ -428,6 +429,22 @@ func (p *Partition) checkBrokerLimits(ctx context.Context, b *Batch) error {
 		return nil
 	}
 	return &RefusedError{Records: e.Records}
+}
+
+// checkSnapshotLimit checks a snapshot, with the library's headers, against max.message.bytes. isLast is true for the
+// last snapshot of a batch.
+func (p *Partition) checkSnapshotLimit(s *Snapshot, isLast bool) error {
+	limits := p.m.topics.BrokerLimits
+	r := kgo.Record{Topic: p.m.cfg.snapshotTopic, Key: s.Key, Value: s.Value, Headers: s.Headers}
+	if !limits.MayReject(&r, p.snapshotHeaderBytes()) {
+		return nil // saves building the headers
+	}
+
+	r.Headers = format.NewHeaders(1).WithSource(s.Headers, s.SourceOffset)
+	if isLast {
+		r.Headers = p.own.Commit.AppendCurrentProgress(r.Headers)
+	}
+	return limits.Check(&r)
 }
 
 // snapshotHeaderBytes returns an upper bound of what the library's headers add to the last snapshot of a transaction.

@@ -156,10 +156,16 @@ func (p *Partition) Done(record *kgo.Record) error {
 // owner continues from the last commit. Unless the cause is that the partition has moved, the module fails too:
 // Poll, Run, Flush and Close return a *SubmitError, and the ownership's other calls ErrNotOwned.
 //
-// Submit itself rejects a record that exceeds its topic's max.message.bytes after compression, with [ErrRecordTooLarge].
-// It requests that limit for the topic's first record over 512 bytes and before a rejection, and waits up to 2 s for it.
-// Without the DescribeConfigs ACL, for a minute after a failed first request, and if the limit was lowered since the last
-// request, only the broker notices that a record is too large.
+// Submit itself returns [ErrRecordTooLarge] if the batch could not commit by itself, because a record exceeds its topic's
+// max.message.bytes. The size includes the library's headers, and counts after compression unless the topic has
+// compression.type=uncompressed. Submit waits up to 2 s for these settings at the topic's first record over 512 bytes, and
+// before a rejection if they are over a second old. A failed request is repeated in the background, about once a minute
+// if it keeps failing. Submit leaves a record to the broker if:
+//
+//   - the settings cannot be read, for example without the DescribeConfigs ACL;
+//   - the limit was lowered since it was read;
+//   - the record is too large only in the topic's own codec, or with what hooks or longer offsets add to its headers;
+//   - it consists of nearly the same bytes as a recent record that fit, so that Submit does not compress it.
 //
 // A record that only the broker refuses, such as one without a key for a compacted topic, stops the module after every
 // restart too. Correct the record or the topic, or pass the batch to Apply, whose [*RefusedError] does not end the ownership.
@@ -212,10 +218,10 @@ func (p *Partition) submit(record *kgo.Record, b *Batch) error {
 // enqueue validates the batch of a polled record, and passes it to the tracker. event is the record's Context.
 func (p *Partition) enqueue(c *consumer.Polled, event context.Context, b *Batch, through []offsets.Position) (err error) {
 	submission := commit.Submission{Through: through}
-	if _, submission.OutputBytes, err = p.checkRecords(b); err != nil {
+	if _, submission.OutputBytes, err = p.checkRecords(b, p.m.topics.Limits.SubmittedRecord); err != nil {
 		return err
 	}
-	if err = p.checkBrokerLimits(event, b); err != nil {
+	if err = p.checkBrokerLimits(b); err != nil {
 		return err
 	}
 	var few [2]commit.Sized // saves an allocation
@@ -265,7 +271,7 @@ func (p *Partition) submitFailed(origin commit.Origin, err error) error {
 		failure.Err = p.markIfReleased(err)
 		return failure
 	}
-	failure.Err = withRestartAdvice(err)
+	failure.Err = withRestartAdvice(err, p.m.topics.BrokerLimits.IsUnreadable)
 	p.m.submitFailure.CompareAndSwap(nil, failure)
 	p.tracker.FailSubmitted(failure)
 	return failure

@@ -113,6 +113,16 @@ func (b *recordBuilder) all(yield func(*kgo.Record) bool) {
 	}
 }
 
+// AppendCurrentProgress adds the headers that a transaction's last snapshot would get now. Offsets and times only grow,
+// so those of a later transaction are at least as long. Any goroutine may call it.
+func (g *GroupCommit) AppendCurrentProgress(headers []kgo.RecordHeader) []kgo.RecordHeader {
+	positions := make([]offsets.Position, len(g.Offsets))
+	for i, input := range g.Offsets {
+		positions[i] = input.Committable()
+	}
+	return g.appendProgress(headers, positions)
+}
+
 // appendProgress adds the headers that only the last snapshot of a transaction has: the committed
 // offset, topic ID and stream time of each input.
 func (g *GroupCommit) appendProgress(headers []kgo.RecordHeader, positions []offsets.Position) []kgo.RecordHeader {

@@ -66,6 +66,11 @@ func (b *batch) handleRejection(p *Producer, code error, result *kmsg.ProduceRes
 			b.err = fmt.Errorf("topic %s rejected a batch of %d records and up to %d bytes (%v); retrying with smaller batches", b.topic.Name, len(b.records), b.size, code)
 			return
 		}
+		if b.metrics.CompressedBytes < b.metrics.UncompressedBytes {
+			// The size as sent may be below the limit, and would then not explain the refusal.
+			detailed = fmt.Errorf("%w (%d bytes before compression; the limit also applies after the broker has converted the record to the topic's compression.type)",
+				detailed, batchHeader+b.metrics.UncompressedBytes)
+		}
 		b.rejected = []*RecordError{{Record: b.records[0], Size: batchHeader + b.metrics.CompressedBytes, Err: detailed}}
 	case kerr.InvalidTopicException: // an internal topic of Kafka
 		for _, r := range b.records {

@@ -61,6 +61,16 @@ func (l *Limits) Record(topic string) int {
 	return int(l.Batch(topic)) - BatchOverhead
 }
 
+// SubmittedRecord is like Record, for a snapshot that BrokerLimits checks too. That knows the topic's current limit, so
+// the one from startup is left out.
+func (l *Limits) SubmittedRecord(topic string) int {
+	atStartup := int(l.Snapshot.Load())
+	if atStartup < SmallRecord+BatchOverhead {
+		return l.Record(topic) // BrokerLimits does not see all records that exceed such a low limit
+	}
+	return int(l.cfg.batchMaxBytes(topic)) - BatchOverhead
+}
+
 // TooLarge returns a *SizeError that names the setting behind the limit.
 func (l *Limits) TooLarge(topic string, size, limit int) error {
 	setting := "kgo.ProducerBatchMaxBytes, which counts before compression"

@@ -72,7 +72,7 @@ type Set struct {
 // for lookups.
 func NewSet(cfg *Config, consumer, reader *kgo.Client) *Set {
 	s := &Set{cfg: cfg, Limits: &Limits{cfg: cfg}, Reader: reader, adm: kadm.NewClient(reader), List: wire.NewLister(reader), Snapshot: wire.Topic{Name: cfg.SnapshotTopic}, TombstoneRetention: 24 * time.Hour}
-	s.BrokerLimits = &BrokerLimits{adm: s.adm, compressor: cfg.User.Compressor, requesting: make(chan struct{}, 1)}
+	s.BrokerLimits = newBrokerLimits(reader, cfg.User.Compressor)
 	var inputs []*InputTopic
 	for _, name := range cfg.User.Topics {
 		// A lister has one request in flight, so with a shared one the topics would wait for each other.

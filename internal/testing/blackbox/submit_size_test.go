@@ -1,12 +1,18 @@
 package blackbox
 
 import (
+	"bytes"
 	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -75,5 +81,217 @@ func TestTheLargestSnapshotThatSubmitAcceptsCommits(t *testing.T) {
 		require.NoError(t, s.Close(w.Ctx))
 		require.Equal(t, map[string]string{"k": string(value)}, w.Values(0))
 		require.Greater(t, len(value), 1700)
+	})
+}
+
+func outputTo(topic string, value []byte) persistence.Batch {
+	return persistence.Batch{Outputs: []*kgo.Record{{Topic: topic, Value: value}}}
+}
+
+func TestSubmitAndTheBrokerAgreeOnTheLargestSnapshot(t *testing.T) {
+	for name, c := range map[string]struct {
+		secondary []string
+		following []persistence.Snapshot
+	}{
+		"alone":           {},
+		"with two inputs": {secondary: []string{"zzz"}},
+		"before another":  {following: []persistence.Snapshot{state("other", []byte("1"))}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			pollTest(t, func(t *testing.T, w *kit.Env) {
+				w.Secondary = c.secondary
+				for _, topic := range c.secondary {
+					w.CreateTopic(topic, 1, nil)
+				}
+				setMaxMessageBytes(w, w.State, "2000")
+				w.Produce(0, "k")
+				p := newPoller(w, []kgo.Opt{kgo.ProducerBatchCompression(kgo.NoCompression())})
+				r := p.take(1)[0]
+				batch := func(size int) persistence.Batch {
+					return persistence.Batch{Snapshots: append([]persistence.Snapshot{state("k", make([]byte, size))}, c.following...)}
+				}
+
+				size := 2000
+				for errors.Is(p.Submit(r, batch(size)), persistence.ErrRecordTooLarge) {
+					size--
+				}
+				require.NoError(t, p.Flush(r.Context))
+				require.Len(t, w.Values(0)["k"], size)
+				require.ErrorIs(t, p.Apply(r.Context, batch(size+1)), kerr.MessageTooLarge)
+			})
+		})
+	}
+}
+
+func TestSubmitFollowsARaisedSnapshotLimitWithoutCompression(t *testing.T) {
+	pollTest(t, func(t *testing.T, w *kit.Env) {
+		setMaxMessageBytes(w, w.State, "2000")
+		w.Produce(0, "k")
+		p := newPoller(w, []kgo.Opt{kgo.ProducerBatchCompression(kgo.NoCompression())})
+		r := p.take(1)[0]
+		b := persistence.Batch{Snapshots: []persistence.Snapshot{state("k", make([]byte, 5000))}}
+		require.ErrorIs(t, p.Submit(r, b), persistence.ErrRecordTooLarge)
+
+		setMaxMessageBytes(w, w.State, "6000")
+		time.Sleep(time.Second)
+		require.NoError(t, p.Submit(r, b))
+		require.NoError(t, p.Flush(r.Context))
+	})
+}
+
+func TestSubmitRejectsNothingByALimitThatItCannotConfirm(t *testing.T) {
+	pollTest(t, func(t *testing.T, w *kit.Env) {
+		w.CreateTopic("receipts", 1, map[string]string{"max.message.bytes": "2000"})
+		w.Produce(0, "k")
+		s := newSubmitter(w)
+		r := s.take(1)[0]
+		b := outputTo("receipts", incompressible(5000))
+		require.ErrorIs(t, s.Submit(r, b), persistence.ErrRecordTooLarge)
+
+		setMaxMessageBytes(w, "receipts", "6000")
+		s.network.All(kmsg.DescribeConfigs, kit.LoseRequest)
+		time.Sleep(time.Second)
+		require.NoError(t, s.Submit(r, b))
+		require.NoError(t, s.Flush(r.Context))
+	})
+}
+
+func TestSubmitWaitsOnceForBrokersThatDoNotAnswer(t *testing.T) {
+	pollTest(t, func(t *testing.T, w *kit.Env) {
+		outputs := []string{"a", "b", "c"}
+		for _, topic := range append(outputs, "unused") {
+			w.CreateTopic(topic, 1, map[string]string{"max.message.bytes": "2000"})
+		}
+		w.Produce(0, slices.Repeat([]string{"k"}, 7)...)
+		s := newSubmitter(w)
+		records := s.take(7)
+
+		outage := s.network.All(kmsg.DescribeConfigs, kit.LoseRequest)
+		var waited time.Duration
+		for i, r := range records[:6] {
+			began := time.Now()
+			require.NoError(t, s.Submit(r, outputTo(outputs[i%len(outputs)], incompressible(1000))))
+			waited += time.Since(began)
+			time.Sleep(25 * time.Second)
+		}
+		require.LessOrEqual(t, waited, 2*time.Second)
+
+		outage.Release()
+		time.Sleep(65 * time.Second)
+		for _, topic := range append(outputs, "unused") {
+			require.ErrorIs(t, s.Submit(records[6], outputTo(topic, incompressible(5000))), persistence.ErrRecordTooLarge, topic)
+		}
+	})
+}
+
+func TestSubmitRequestsADeniedLimitAgainOnlyInTheBackground(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w, cluster := virtualEnv(t)
+		w.CreateTopic("denied", 1, nil)
+		w.CreateTopic("granted", 1, nil)
+		w.Produce(0, "k", "k", "k", "k")
+		s := newSubmitter(w)
+		records := s.take(4)
+		var isGranted atomic.Bool
+		cluster.ControlKey(kmsg.DescribeConfigs.Int16(), func(req kmsg.Request) (kmsg.Response, error, bool) {
+			cluster.KeepControl()
+			resp := req.ResponseKind().(*kmsg.DescribeConfigsResponse)
+			for _, asked := range req.(*kmsg.DescribeConfigsRequest).Resources {
+				answer := kmsg.DescribeConfigsResponseResource{ResourceType: asked.ResourceType, ResourceName: asked.ResourceName}
+				if asked.ResourceName == "granted" && isGranted.Load() {
+					answer.Configs = []kmsg.DescribeConfigsResponseResourceConfig{{Name: "max.message.bytes", Value: new("2000")}}
+				} else {
+					answer.ErrorCode = kerr.TopicAuthorizationFailed.Code
+				}
+				resp.Resources = append(resp.Resources, answer)
+			}
+			return resp, nil, true
+		})
+		value := incompressible(5000)
+		require.NoError(t, s.Submit(records[0], outputTo("denied", value)))
+		require.NoError(t, s.Submit(records[1], outputTo("granted", value)))
+
+		time.Sleep(90 * time.Second)
+		mark := s.network.Mark()
+		require.NoError(t, s.Submit(records[2], outputTo("denied", value)))
+		require.Zero(t, s.network.Count(mark, kmsg.DescribeConfigs))
+
+		isGranted.Store(true)
+		time.Sleep(time.Minute)
+		require.Equal(t, 1, s.network.Count(mark, kmsg.DescribeConfigs), "one request for all topics")
+		require.ErrorIs(t, s.Submit(records[3], outputTo("granted", value)), persistence.ErrRecordTooLarge)
+	})
+}
+
+type countingCompressor struct {
+	kgo.Compressor
+	calls atomic.Int64
+}
+
+func (c *countingCompressor) Compress(dst *bytes.Buffer, src []byte, flags ...kgo.CompressFlag) ([]byte, kgo.CompressionCodecType) {
+	c.calls.Add(1)
+	return c.Compressor.Compress(dst, src, flags...)
+}
+
+func TestSubmitDoesNotCompressSimilarRecordsAgain(t *testing.T) {
+	pollTest(t, func(t *testing.T, w *kit.Env) {
+		setMaxMessageBytes(w, w.State, "5000")
+		w.CreateTopic("receipts", 1, map[string]string{"max.message.bytes": "5000"})
+		w.Produce(0, slices.Repeat([]string{"a", "b"}, 21)...)
+		snappy, err := kgo.DefaultCompressor(kgo.SnappyCompression())
+		require.NoError(t, err)
+		compressor := &countingCompressor{Compressor: snappy}
+		s := &submitter{network: w.NewNetwork()}
+		s.poller = newPoller(w, []kgo.Opt{s.network.Opt(), kgo.WithCompressor(compressor)})
+		records := s.take(42)
+
+		end := s.hold(records[0]) // so that no transaction compresses
+		compressor.calls.Store(0)
+		for _, r := range records[1:41] {
+			value := fmt.Append(bytes.Repeat(r.Key, 10_000), r.Offset)
+			b := outputTo("receipts", value)
+			b.Snapshots = []persistence.Snapshot{s.state(r).Update(r, value)}
+			require.NoError(t, s.Submit(r, b))
+		}
+		calls := compressor.calls.Load()
+		end.Release()
+		require.EqualValues(t, 4, calls, "two kinds of value in two topics")
+
+		require.ErrorIs(t, s.Submit(records[41], outputTo("receipts", incompressible(10_000))), persistence.ErrRecordTooLarge)
+		require.NoError(t, s.Flush(records[41].Context))
+	})
+}
+
+func TestSubmitCountsTheFullSizeForAnUncompressedTopic(t *testing.T) {
+	pollTest(t, func(t *testing.T, w *kit.Env) {
+		w.CreateTopic("receipts", 1, map[string]string{"max.message.bytes": "2000", "compression.type": "uncompressed"})
+		w.Produce(0, "k")
+		s := newSubmitter(w)
+		r := s.take(1)[0]
+		b := outputTo("receipts", make([]byte, 5000))
+		require.ErrorContains(t, s.Submit(r, b), "compression.type=uncompressed")
+
+		_, err := kadm.NewClient(w.Admin).AlterTopicConfigs(w.Ctx, []kadm.AlterConfig{{Name: "compression.type", Value: new("producer")}}, "receipts")
+		require.NoError(t, err)
+		time.Sleep(time.Second)
+		require.NoError(t, s.Submit(r, b))
+		require.NoError(t, s.Flush(r.Context))
+	})
+}
+
+func TestSubmitDoesNotBlameTheACLsForALoweredLimit(t *testing.T) {
+	pollTest(t, func(t *testing.T, w *kit.Env) {
+		w.CreateTopic("receipts", 1, nil)
+		w.Produce(0, "k", "k")
+		s := newSubmitter(w)
+		records := s.take(2)
+		require.NoError(t, s.Submit(records[0], outputTo("receipts", incompressible(1000))))
+
+		setMaxMessageBytes(w, "receipts", "2000")
+		require.NoError(t, s.Submit(records[1], outputTo("receipts", incompressible(5000))))
+		err := s.Flush(records[1].Context)
+		require.ErrorIs(t, err, persistence.ErrRecordTooLarge)
+		require.NotContains(t, err.Error(), "DescribeConfigs")
 	})
 }
