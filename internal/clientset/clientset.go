@@ -1,5 +1,5 @@
-// Package clientset opens a module's clients that join no group. The steps of a job share them if they have the same
-// Kafka options.
+// Package clientset opens a module's clients that join no group. The steps of a job that have the same Kafka options
+// use the clients for recoveries and transactions in turn.
 package clientset
 
 import (
@@ -13,36 +13,36 @@ import (
 
 // Set holds the clients. It is safe for concurrent use.
 type Set struct {
-	Reader    *kgo.Client // for lookups; it never produces
+	Reader    *kgo.Client // for lookups; it never produces, and serves only this module
 	Recovery  *restore.Pool
-	Producers *producer.Pool // nil unless the set is shared; see producer.Config.Common
+	Producers *producer.Pool // nil unless the pools are shared; see producer.Config.Common
 }
 
 // Open returns a module's clients, without connecting. step is nil outside a job. The caller must call Release.
 func Open(user *kafkaopts.User, step *jobstep.Module) (*Set, error) {
-	isShared := step != nil && step.Shared != nil
-	if isShared && step.Shared.Clients != nil {
-		return step.Shared.Clients.(*Set), nil
-	}
 	newReader := func() (*kgo.Client, error) { return kgo.NewClient(user.ReaderOptions()...) }
 	reader, err := newReader()
 	if err != nil {
 		return nil, err
 	}
-	if !isShared {
+	if step == nil || step.Shared == nil {
 		return &Set{Reader: reader, Recovery: restore.NewPool(reader, newReader)}, nil
 	}
-	s := &Set{Reader: reader, Recovery: restore.NewSharedPool(newReader), Producers: new(producer.Pool)}
-	*step.Shared = jobstep.Shared{Clients: s, Close: func() {
-		s.Recovery.Close()
-		reader.Close()
-	}}
-	return s, nil
+
+	if step.Shared.Clients == nil {
+		pools := Set{Recovery: restore.NewSharedPool(newReader), Producers: new(producer.Pool)}
+		*step.Shared = jobstep.Shared{Clients: pools, Close: pools.Recovery.Close}
+	}
+	s := step.Shared.Clients.(Set)
+	s.Reader = reader
+	return &s, nil
 }
 
-// Release closes the clients, unless they are shared. The job's member closes those.
+// Release closes the clients that are not shared. The job's member closes the others.
 func (s *Set) Release() {
 	if s.Producers == nil {
 		s.Recovery.Close() // it owns Reader
+	} else {
+		s.Reader.Close()
 	}
 }

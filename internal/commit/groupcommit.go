@@ -113,6 +113,12 @@ type GroupCommit struct {
 	// lastCommitSession is the shared session of the last committed transaction, or nil for the
 	// partition's own producer.
 	lastCommitSession *producerSession
+	// lastProduceSlow keeps the partition out of shared transactions until it has produced records in the usual time.
+	// A shared request does not show whose records delayed it, so all participants then try alone, and only the slow ones
+	// stay out.
+	lastProduceSlow bool
+	// offsetCommitTime is the duration of the last offset commit that did not overlap with its records.
+	offsetCommitTime time.Duration
 	// session is the shared session whose transactions the partition may join, or nil.
 	session *producerSession
 	// sharedID is the shared transactional ID that the committed metadata names or may name.

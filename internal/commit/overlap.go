@@ -14,10 +14,11 @@ import (
 type recordSender struct {
 	recordBuilder
 	txn     Txn
-	minEnd  int64   // the snapshot log's end after these records, if nothing is missing from it
-	sent    bool    // the open transaction has been sent the records
-	errs    []error // the result of sending them
-	aborted bool    // see abortIfStale
+	minEnd  int64         // the snapshot log's end after these records, if nothing is missing from it
+	sent    bool          // the open transaction has been sent the records
+	errs    []error       // the result of sending them
+	took    time.Duration // the time for sending them
+	aborted bool          // see abortIfStale
 }
 
 var errRecordsAborted = errors.New("the records were aborted while the member waited for a new generation")
@@ -27,6 +28,14 @@ func (s *recordSender) commitOffsets(ctx context.Context, m wire.Member, commits
 	if s.aborted {
 		return errRecordsAborted
 	}
+
+	began := time.Now()
+	defer func() {
+		if !s.sent { // otherwise the time includes the records
+			s.g.offsetCommitTime = time.Since(began)
+		}
+	}()
+
 	if s.txn.CommitOffsetsWhile == nil || countRecords(s.batch) == 0 {
 		return s.txn.CommitOffsets(ctx, m, commits)
 	}
@@ -40,7 +49,10 @@ func (s *recordSender) commitOffsets(ctx context.Context, m wire.Member, commits
 // produce sends the records, unless there are none or that has been done, and returns their errors.
 func (s *recordSender) produce(ctx context.Context) []error {
 	if !s.sent && countRecords(s.batch) > 0 {
-		s.sent, s.errs = true, s.txn.Produce(ctx, s.all, s.g.isolateRecords)
+		began := time.Now()
+		s.errs = s.txn.Produce(ctx, s.all, s.g.isolateRecords)
+		s.sent = true
+		s.took = time.Since(began)
 	}
 	return s.errs
 }

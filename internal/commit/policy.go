@@ -20,6 +20,8 @@ const (
 	// slowExclusion is how long a partition commits separately after its leader delayed a shared
 	// transaction.
 	slowExclusion = 30 * time.Second
+	// minSlowProduce is the time that a transaction's records may always take; see isSlowProduce.
+	minSlowProduce = 100 * time.Millisecond
 	// SlowLeaderTimeout is how long a shared transaction waits for the remaining leaders after the first
 	// leader has responded to all its requests.
 	SlowLeaderTimeout = time.Second
@@ -53,6 +55,12 @@ func (s Sharing) applies(activePartitions float64, bytes int) bool {
 		return false
 	}
 	return activePartitions >= minActivePartitions && bytes <= maxParticipantBytes
+}
+
+// isSlowProduce reports whether a transaction's records took much longer than its offset commit. Both are replicated writes,
+// so a slow network or cluster delays them alike.
+func isSlowProduce(produce, offsetCommit time.Duration) bool {
+	return produce > max(8*offsetCommit, minSlowProduce)
 }
 
 // sharedStats describes recent shared transactions.

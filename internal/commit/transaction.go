@@ -110,7 +110,11 @@ func (g *GroupCommit) attempt(ctx context.Context, batch []*Write, deadline time
 		return a
 	}
 
-	if errs := records.produce(bounded); len(errs) > 0 {
+	errs := records.produce(bounded)
+	if records.sent {
+		g.lastProduceSlow = isSlowProduce(records.took, g.offsetCommitTime)
+	}
+	if len(errs) > 0 {
 		// Prefer a producer-fenced error, so that the retry checks for a newer owner before InitProducerID
 		// bumps the epoch.
 		fail(stageProduce, errs[max(0, slices.IndexFunc(errs, errdefs.IsProducerFenced))])
@@ -186,7 +190,8 @@ func (g *GroupCommit) chooseTxn(batch []*Write) (Txn, *producerSession) {
 		}
 		g.session = nil
 	}
-	if g.Shared == nil || !g.Shared.shouldShare(g.Partition, batch) || g.session == nil || g.isolateRecords || !g.Broker.KnowsAssignment() {
+	mustBeAlone := g.isolateRecords || g.lastProduceSlow
+	if g.Shared == nil || !g.Shared.shouldShare(g.Partition, batch) || g.session == nil || mustBeAlone || !g.Broker.KnowsAssignment() {
 		return g.Broker.Txn, nil
 	}
 	return g.Shared.newTxn(current, g.Partition, countBytes(batch), g.Broker.CheckOwned), current

@@ -14,11 +14,9 @@
 package producer
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -34,7 +32,7 @@ import (
 type Config struct {
 	// Options returns the client options for the given transaction.version.
 	Options func(transactionVersion int16) []kgo.Opt
-	// Common has the clients that quiet producers share with other modules, which must have the same Options. It may be nil.
+	// Common has the clients that the module uses in turn with others, which must have the same Options. It may be nil.
 	Common *Pool
 	Topics *wire.LeaderCache
 	// Guard checks partitions for hanging transactions; nil disables the checks.
@@ -60,9 +58,8 @@ type Config struct {
 	Hooks                 []kgo.Hook
 }
 
-// Slots is the number of clients over which partitions are spread, by partition number. A broker
-// handles a connection's requests one at a time, so with fewer clients busy partitions would wait
-// for each other. More clients gain nothing, because the broker is then the bottleneck.
+// Slots is the number of slots over which partitions are spread, by partition number. Each has at least one client.
+// More would not raise the throughput, because the broker is then the bottleneck.
 const Slots = 32
 
 // NoPartition is the partition number of the producer of shared transactions, which gets a separate
@@ -70,7 +67,7 @@ const Slots = 32
 const NoPartition = -1
 
 // Clients is the pool of kgo clients that a module's producers share. A client is created on first
-// use and closed with its last producer. Clients is safe for concurrent use.
+// use and closed at the latest with its slot's last producer. Clients is safe for concurrent use.
 type Clients struct {
 	Config
 	Pool
@@ -78,14 +75,6 @@ type Clients struct {
 	learnedLimits map[string]learnedLimit // by topic
 	denials       map[string]denial
 	logStarts     map[topicPartition]int64 // see LogStart
-}
-
-// Pool holds a client for each slot. The zero value is ready for concurrent use.
-type Pool struct {
-	slotsMu sync.Mutex
-	slots   [Slots + 1]*client
-	// unanswered is used only in a common pool. All clients between which a slot's producers move share one count.
-	unanswered [Slots + 1]atomic.Int64
 }
 
 // learnedLimit is a topic's batch size limit, estimated from a batch that was rejected as too large.
@@ -122,79 +111,14 @@ func (s *Clients) learnLimit(topic string, bytes int) {
 	s.learnedLimits[topic] = learnedLimit{bytes, time.Now()}
 }
 
-// client is shared by the producers of a slot.
+// client is a kgo client that a slot lends to its producers.
 type client struct {
+	*slot
 	kafka   *kgo.Client
-	pool    *Pool
-	version int16     // transaction.version
-	users   int       // guarded by Pool.slotsMu
+	loans   loans
 	connect sync.Once // see Factory.connect
 	closing atomic.Bool
 	closed  chan struct{} // closed once kafka.Close has returned
-	// unanswered counts the tries of transactional requests that got no response. Below
-	// transaction.version 2 such a request may still be in flight and take effect in a later transaction
-	// of the same producer epoch, even if its retry succeeded.
-	unanswered *atomic.Int64
-	// roundTrip is the shortest time that any request has taken, or math.MaxInt64. It estimates the network's share.
-	roundTrip atomic.Int64
-}
-
-// acquire returns the client of a partition's slot. It creates one if the slot is empty or its
-// client is closed or has another transaction.version. The caller must release it.
-func (s *Clients) acquire(partition int32, version int16) (*client, error) {
-	return s.acquireFrom(cmp.Or(s.Common, &s.Pool), partition, version)
-}
-
-func (s *Clients) acquireFrom(pool *Pool, partition int32, version int16) (*client, error) {
-	pool.slotsMu.Lock()
-	defer pool.slotsMu.Unlock()
-	index := partition % Slots
-	if partition == NoPartition {
-		index = Slots
-	}
-	slot := &pool.slots[index]
-	if c := *slot; c == nil || c.version != version || c.closing.Load() {
-		c = &client{pool: pool, version: version, closed: make(chan struct{}), unanswered: new(atomic.Int64)}
-		if s.Common != nil {
-			c.unanswered = &s.Common.unanswered[index]
-		}
-		c.roundTrip.Store(math.MaxInt64)
-		var err error
-		if c.kafka, err = kgo.NewClient(append(s.Options(version), kgo.WithHooks(c))...); err != nil {
-			return nil, err
-		}
-		*slot = c
-	}
-	(*slot).users++
-	return *slot, nil
-}
-
-// retain adds a user to a client that the caller has acquired, and returns it.
-func (c *client) retain() *client {
-	c.pool.slotsMu.Lock()
-	defer c.pool.slotsMu.Unlock()
-	c.users++
-	return c
-}
-
-// release undoes acquire or retain, and closes the client if it has no other user. c may be nil.
-func (c *client) release() {
-	if c == nil {
-		return
-	}
-	s := c.pool
-	s.slotsMu.Lock()
-	c.users--
-	last := c.users == 0
-	for i := range s.slots {
-		if last && s.slots[i] == c {
-			s.slots[i] = nil
-		}
-	}
-	s.slotsMu.Unlock()
-	if last {
-		c.close()
-	}
 }
 
 // close closes the connections and blocks until nothing more can be written. It may be called

@@ -35,8 +35,10 @@ func (f *Factory) ForPartition(ctx context.Context, partition int32) (*Producer,
 		return f.initProducer(ctx, id, partition)
 	}
 	// The version rarely changes, so the client for the last one connects during the lookup.
-	if c, err := f.acquire(partition, last.usable); err == nil {
-		defer c.release()
+	slot := f.acquire(partition, last.usable)
+	defer slot.release()
+	if c, err := slot.borrow(f.Clients, forCoordinators); err == nil {
+		defer c.giveBack(forCoordinators)
 		f.connect(c, id)
 	}
 	if time.Since(last.at) < versionMaxAge {
@@ -64,9 +66,6 @@ func (f *Factory) Reopen(ctx context.Context, id string, partition int32, owned 
 	if err := f.Guard.CheckOffsets(ctx, next.ID(), owned); err != nil {
 		next.Close()
 		return nil, err
-	}
-	if partition != NoPartition { // the failed request may block its connection again
-		next.isolate()
 	}
 	return next, nil
 }

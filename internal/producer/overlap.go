@@ -80,7 +80,9 @@ func (c *offsetCommit) await() error {
 // That happens only from transaction.version 2 on, where a leader checks the epoch with the coordinator, so that a
 // fenced producer cannot leave a hanging transaction.
 func (p *Producer) CommitOffsetsWhile(ctx context.Context, m wire.Member, offsets []wire.Offsets, produce func()) error {
-	p.begin()
+	if err := p.begin(); err != nil {
+		return err
+	}
 	delay, ok := p.offsetHistory.recordsDelay(m, time.Duration(p.client.roundTrip.Load()), time.Now())
 	if !ok || p.client.version < 2 {
 		return p.CommitOffsets(ctx, m, offsets)

@@ -30,15 +30,18 @@ func (f *Factory) Preconnect(ctx context.Context, partitions int) {
 	}
 	var slots sync.WaitGroup
 	defer slots.Wait()
-	for slot := range int32(min(partitions, Slots)) {
+	for first := range int32(min(partitions, Slots)) {
 		slots.Go(func() {
-			c, err := f.acquire(slot, last.usable)
+			slot := f.acquire(first, last.usable)
+			defer slot.release()
+			c, err := slot.borrow(f.Clients, forCoordinators)
 			if err != nil {
 				return // New will report the error
 			}
-			defer c.release()
+			c.giveBack(forCoordinators) // these requests only read, so they need no client to themselves
+
 			var ids []string
-			for p := slot; int(p) < partitions; p += Slots {
+			for p := first; int(p) < partitions; p += Slots {
 				ids = append(ids, format.TransactionalID(f.Prefix, p))
 			}
 			if !f.connect(c, ids...) && f.Common != nil { // another module has other coordinators

@@ -49,11 +49,20 @@ func (c *client) maxWrite() int {
 // the broker appends the first records of a large transaction while the last are being built.
 // Otherwise the partitions are registered first; see register.
 func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) (failed []error) {
+	if p.client.closing.Load() {
+		return []error{errConnectionsClosed} // the transaction could not commit
+	}
+	c, err := p.slot.borrow(p.clients, forProduce)
+	if err != nil {
+		return []error{err}
+	}
+	defer c.giveBack(forProduce)
+
 	now := time.Now()
 	batches := batcher{p: p, openBatches: make(map[topicPartition]*batch), isolateRecords: isolateRecords}
 	sendCtx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	out := leaderStreams{p: p, ctx: sendCtx, cancel: cancel, queues: make(map[int32]chan []*batch)}
+	out := leaderStreams{p: p, client: c, ctx: sendCtx, cancel: cancel, queues: make(map[int32]chan []*batch)}
 	for r, routing := range p.route(ctx, records) {
 		if r.Timestamp.IsZero() {
 			r.Timestamp = now

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -16,11 +17,13 @@ import (
 // concurrent use, except for Close.
 type Producer struct {
 	clients           *Clients
-	client            *client
+	slot              *slot
+	client            *client                  // of the current or last transaction
 	partition         int32                    // input partition, or NoPartition
 	id                wire.Producer            // producer ID and epoch of the current or next transaction
 	maxRequest        int                      // bytes available for batches in one request
 	txnMayBeOpen      bool                     // set from CommitOffsets until EndTxn succeeds
+	idleSince         time.Time                // the end of the last transaction, or the producer's creation
 	sequences         map[topicPartition]int32 // next sequence number for each partition
 	partitioners      map[string]kgo.TopicPartitioner
 	backlog           backlog                 // reused by choosePartition
@@ -31,7 +34,12 @@ type Producer struct {
 	checks            checks
 	offsetHistory     offsetHistory
 	offsetInFlight    *offsetCommit // set while CommitOffsetsWhile calls produce
-	lease             lease
+
+	mu struct {
+		sync.Mutex
+		borrowed *client // nil between transactions
+		closed   bool
+	}
 }
 
 // topicPartition identifies a partition that records are produced to.
@@ -43,12 +51,17 @@ type topicPartition struct {
 // New creates a producer with InitProducerID, which fences earlier producers of the transactional
 // ID. It blocks until their open transaction has ended, and does not retry on failure.
 func (s *Clients) New(ctx context.Context, transactionalID string, partition int32, transactionVersion int16) (*Producer, error) {
-	c, err := s.acquire(partition, transactionVersion)
-	if err != nil {
+	p := &Producer{clients: s, partition: partition, sequences: make(map[topicPartition]int32), partitioners: make(map[string]kgo.TopicPartitioner)}
+	p.idleSince = time.Now()
+	p.slot = s.acquire(partition, transactionVersion)
+	if err := p.borrowClient(); err != nil {
+		p.Close()
 		return nil, err
 	}
-	p := &Producer{client: c, clients: s, partition: partition, maxRequest: c.maxWrite() - len(transactionalID), sequences: make(map[topicPartition]int32), partitioners: make(map[string]kgo.TopicPartitioner)}
-	p.lease.usual = c
+	defer p.returnClient()
+
+	c := p.client
+	p.maxRequest = c.maxWrite() - len(transactionalID)
 	timeout := s.TransactionTimeout
 	if partition == NoPartition {
 		timeout, p.slowLeaderTimeout = min(timeout, s.SharedTimeout), s.SlowLeaderTimeout
@@ -84,7 +97,63 @@ func (p *Producer) ID() wire.Producer { return p.id }
 
 // Close releases the producer's client. It does not abort an open transaction or wait for calls in
 // progress, and may be called more than once.
-func (p *Producer) Close() { p.lease.release(&p.lease.usual, &p.lease.own, &p.lease.current) }
+func (p *Producer) Close() {
+	p.mu.Lock()
+	wasClosed := p.mu.closed
+	p.mu.closed = true
+	p.mu.Unlock()
+
+	if !wasClosed {
+		p.returnClient()
+		p.slot.release()
+	}
+}
+
+// borrowClient sets p.client to a client that no other module uses until returnClient.
+func (p *Producer) borrowClient() error {
+	c, err := p.slot.borrowWithin(p.clients, clientWait(time.Since(p.idleSince)))
+	if err != nil {
+		return err
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.mu.closed {
+		c.giveBack(forCoordinators)
+		return errConnectionsClosed
+	}
+	p.client = c
+	p.mu.borrowed = c
+	return nil
+}
+
+func (p *Producer) returnClient() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.mu.borrowed != nil {
+		p.mu.borrowed.giveBack(forCoordinators)
+		p.mu.borrowed = nil
+	}
+}
+
+// begin notes that a transaction may be open, and chooses its client.
+func (p *Producer) begin() error {
+	if p.txnMayBeOpen {
+		return nil
+	}
+	if err := p.borrowClient(); err != nil {
+		return err
+	}
+	p.txnMayBeOpen = true
+	return nil
+}
+
+// finish notes that the transaction, if any, has ended.
+func (p *Producer) finish() {
+	p.txnMayBeOpen = false
+	p.idleSince = time.Now()
+	p.returnClient()
+}
 
 // abortTimeout is how long AbortLast waits for a response.
 const abortTimeout = time.Second
@@ -96,21 +165,28 @@ func (p *Producer) AbortLast() {
 	if !p.txnMayBeOpen {
 		return
 	}
-	c, err := p.clients.acquireFrom(p.client.pool, p.partition, p.client.version) // a canceled request may have closed p.client
+
+	// Close or a canceled request may have closed p.client.
+	slot := p.clients.acquire(p.partition, p.slot.version)
+	defer slot.release()
+	c, err := slot.borrow(p.clients, forCoordinators)
 	if err != nil {
 		return
 	}
-	defer c.release()
+	defer c.giveBack(forCoordinators)
+
 	ctx, cancel := context.WithTimeout(context.Background(), abortTimeout)
 	defer cancel()
 	_, _ = wire.EndTxn(ctx, c, p.id, false)
-	p.txnMayBeOpen = false
+	p.finish()
 }
 
 // CommitOffsets adds consumer group offsets to the transaction, opening it if necessary. The group
 // coordinator validates m's member ID and generation.
 func (p *Producer) CommitOffsets(ctx context.Context, m wire.Member, offsets []wire.Offsets) error {
-	p.begin()
+	if err := p.begin(); err != nil {
+		return err
+	}
 	if p.client.version < 2 {
 		if err := wire.AddOffsetsToTxn(ctx, p.client, p.id, m.Group); err != nil {
 			return err
@@ -146,8 +222,8 @@ func (p *Producer) IsSlow(r *kgo.Record) bool { return p.slow[topicPartition{r.T
 func (p *Producer) BumpsEpochPerTxn() bool { return p.client.version >= 2 }
 
 // HasUnansweredRequest reports whether, since the previous call, a request got no response and could
-// still take effect in a later transaction. The request may be that of another producer on the same
-// client.
+// still take effect in a later transaction. The request may be that of another producer in the same
+// slot.
 func (p *Producer) HasUnansweredRequest() bool {
 	unanswered := p.client.unanswered.Load()
 	changed := unanswered != p.seenUnanswered

@@ -60,6 +60,7 @@ func pack(batches []*batch, maxBytes int) (requests []*request) {
 // leaderStreams sends the batches of one Produce call, in order, with one goroutine per leader.
 type leaderStreams struct {
 	p              *Producer
+	client         *client
 	ctx            context.Context
 	queues         map[int32]chan []*batch
 	leaders        sync.WaitGroup
@@ -134,7 +135,7 @@ func (s *leaderStreams) run(leader int32, queue <-chan []*batch) {
 			previous = r
 			inFlight.Go(func() {
 				defer r.markWritten() // in case kgo failed before writing it
-				s.p.sendRequest(s.ctx, leader, r)
+				s.sendRequest(leader, r)
 			})
 		}
 	}
@@ -157,7 +158,7 @@ func (s *leaderStreams) resend(leader int32, batches []*batch) {
 		}
 		for _, r := range pack(pending, min(maxRequest, s.p.maxRequest)) {
 			s.p.encode(r)
-			s.p.sendRequest(s.ctx, leader, r)
+			s.sendRequest(leader, r)
 			if slices.ContainsFunc(r.batches, func(b *batch) bool { return b.err != nil }) {
 				break // later requests would have a sequence gap
 			}
@@ -183,15 +184,15 @@ func (p *Producer) encode(r *request) {
 }
 
 // sendRequest sends a Produce request, waits for the response and stores the result in each batch.
-func (p *Producer) sendRequest(ctx context.Context, leader int32, r *request) {
+func (s *leaderStreams) sendRequest(leader int32, r *request) {
 	start := time.Now()
-	raw, err := p.client.send(ctx, p.client.kafka.Broker(int(leader)), r)
+	raw, err := s.client.send(s.ctx, s.client.kafka.Broker(int(leader)), r)
 	for _, b := range r.batches {
 		b.leader = leader
 		b.took += time.Since(start)
 	}
 	if err != nil {
-		p.client.kafka.ForceMetadataRefresh() // the broker may have moved
+		s.client.kafka.ForceMetadataRefresh() // the broker may have moved
 		for _, b := range r.batches {
 			b.err = err
 		}
@@ -200,6 +201,6 @@ func (p *Producer) sendRequest(ctx context.Context, leader int32, r *request) {
 	resp := raw.(*kmsg.ProduceResponse)
 	for _, b := range r.batches {
 		b.release()
-		b.handleResponse(p, leader, resp)
+		b.handleResponse(s.p, leader, resp)
 	}
 }

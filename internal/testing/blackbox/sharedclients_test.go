@@ -17,7 +17,7 @@ import (
 	"github.com/kafkafence/persistence/internal/testing/faketest"
 )
 
-// The broker does not answer a request of one step, and another step's transaction waits behind it on the same connection.
+// The broker does not answer a request of one step, on a connection that another step has used before.
 // Closing the first step closes that connection.
 func TestAStepOutlivesAnotherThatClosesDuringARequest(t *testing.T) {
 	for _, version := range []int{1, 2} {
@@ -63,7 +63,7 @@ func closeStepDuring(w wideCluster, key kmsg.Key) {
 	<-unanswered
 	send("surviving")
 	time.Sleep(time.Second)
-	require.Len(w, w.Read("surviving-out", 0), 1, "the steps share a connection")
+	require.Len(w, w.Read("surviving-out", 0), 2, "the other step takes another connection")
 	ended, cancel := context.WithCancel(w.Ctx)
 	cancel()
 	_ = closing.Close(ended) // it cannot flush

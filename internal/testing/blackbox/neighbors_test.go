@@ -1,0 +1,109 @@
+package blackbox
+
+import (
+	"bytes"
+	"context"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/jobstep"
+	"github.com/kafkafence/persistence/internal/producer"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+	"github.com/kafkafence/persistence/internal/wait"
+)
+
+// delayRequests makes the brokers delay the requests of one kind that contain a text, and with them their connections.
+func (w wideCluster) delayRequests(key kmsg.Key, text string, delay time.Duration) {
+	ctx, cancel := context.WithCancel(w.Ctx)
+	w.Cleanup(func() {
+		cancel()
+		time.Sleep(time.Second) // kfake deadlocks if it is closed while several requests sleep
+	})
+	w.cluster.ControlKey(int16(key), func(r kmsg.Request) (kmsg.Response, error, bool) {
+		w.cluster.KeepControl()
+		if ctx.Err() == nil && bytes.Contains(r.AppendTo(nil), []byte(text)) {
+			w.cluster.SleepControl(func() { wait.Sleep(ctx, delay) })
+		}
+		return nil, nil, false
+	})
+}
+
+func TestAStepDoesNotWaitForAnotherStepsRequest(t *testing.T) {
+	for _, key := range []kmsg.Key{kmsg.TxnOffsetCommit, kmsg.Produce, kmsg.EndTxn} {
+		t.Run(key.Name(), func(t *testing.T) {
+			faketest.Bubble(t, func(t *testing.T) {
+				w := newWideCluster(t, 1, 2, 1)
+				var shared jobstep.Shared
+				slow, healthy := startCountingStep(w, "slow", &shared), startCountingStep(w, "healthy", &shared)
+				defer shared.Close()
+				defer slow.Close(w.Ctx)
+				defer healthy.Close(w.Ctx)
+				time.Sleep(5 * time.Second)
+
+				w.delayRequests(key, "slow", 3*time.Second)
+				client := w.Client()
+				for _, step := range []string{"slow", "healthy"} {
+					require.NoError(t, client.ProduceSync(w.Ctx, &kgo.Record{Topic: step, Key: []byte("k")}).FirstErr())
+					time.Sleep(200 * time.Millisecond)
+				}
+				time.Sleep(time.Second)
+				require.Len(t, w.Read("healthy-out", 0), 1)
+				time.Sleep(10 * time.Second)
+				require.Len(t, w.Read("slow-out", 0), 1)
+			})
+		})
+	}
+}
+
+// Two partitions write without pause, to the same leader. The writes of one wait for a slow replica.
+func TestAPartitionKeepsItsRateBesideOneWithSlowWrites(t *testing.T) {
+	for name, c := range map[string]struct {
+		healthy int32
+		sharing persistence.Sharing
+		delay   time.Duration
+	}{
+		"same slot":                       {producer.Slots, persistence.ShareNever, 2 * time.Second},
+		"same transaction":                {1, persistence.ShareAlways, 2 * time.Second},
+		"same transaction, which expires": {1, persistence.ShareAlways, 6 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			faketest.Bubble(t, func(t *testing.T) {
+				w := newWideCluster(t, 1, 2, c.healthy+1)
+				turn, written := make(chan struct{}), make(chan error)
+				w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+					for p.ID() == 0 {
+						if err := p.Write(ctx, persistence.Snapshot{Key: []byte("slow key"), Value: []byte("v")}); err != nil {
+							return err
+						}
+					}
+					if p.ID() == c.healthy {
+						for range turn {
+							written <- p.Write(ctx, persistence.Snapshot{Key: []byte("k"), Value: []byte("v")})
+						}
+					}
+					_, err := p.Poll(ctx)
+					return err
+				}, []kgo.Opt{w.distant(), kgo.ProducerBatchCompression(kgo.NoCompression())}, persistence.SharedTransactions(c.sharing))
+				defer close(turn)
+				perSecond := func(seconds int) int {
+					writes := 0
+					for began := time.Now(); time.Since(began) < time.Duration(seconds)*time.Second; writes++ {
+						turn <- struct{}{}
+						require.NoError(t, <-written)
+					}
+					return writes / seconds
+				}
+
+				perSecond(1) // waits for the takeover
+				usual := perSecond(2)
+				w.delayRequests(kmsg.Produce, "slow key", c.delay)
+				require.Greater(t, perSecond(25), usual*2/3)
+			})
+		})
+	}
+}
