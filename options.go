@@ -47,7 +47,8 @@ func init() {
 // share groups, and protocol versions older than Apache Kafka 2.5.
 //
 // The module sets kgo.DisableAutoCommit and read_committed itself. kgo.FetchMaxWait defaults to 500
-// ms; with several inputs it is capped at half of [MergeWait], but not below 20 ms. The
+// ms; with several inputs it is capped at half of [MergeWait], but not below 20 ms. A longer wait
+// than 500 ms applies to the inputs only if kgo.FetchMinBytes is above 1. The
 // application's partition callbacks run after the module's.
 //
 // Records are partitioned, compressed and batched according to the options, and an output without a
@@ -145,7 +146,8 @@ func MaxBytesPerTransaction(n int) Option {
 }
 
 // MemoryBudget limits the bytes in a member's buffers: fetched records, the events that flows and transforms have not
-// finished, their uncommitted outputs, and the batches of [Module.Submit]. Partitions share it by demand. All modules that are
+// finished, their uncommitted outputs, and the batches of [Module.Submit]. Partitions share it by demand, and most of it
+// goes only to those that make progress. All modules that are
 // given the same Option value share one budget, as the steps of a job do.
 //
 // The default, which 0 selects, is 256 MiB, or a quarter of GOMEMLIMIT or of the container's memory limit if that is less. The

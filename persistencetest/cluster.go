@@ -420,7 +420,7 @@ func (c *Cluster) Start(run Run) *Member {
 	// The heartbeats and fetches of an idle member determine the CPU cost of virtual time, so keep them
 	// infrequent.
 	opts := c.env.Options([]kgo.Opt{net.Opt(), kgo.SessionTimeout(sessionTimeout), kgo.RebalanceTimeout(sessionTimeout),
-		kgo.HeartbeatInterval(heartbeatInterval), kgo.FetchMaxWait(time.Second)})
+		kgo.HeartbeatInterval(heartbeatInterval), kgo.FetchMaxWait(time.Second), kgo.FetchMinBytes(2)}) // without a minimum, the wait is capped
 	// The finalizer of kgo's zstd decoder crashes the process if the decoder was created in a bubble.
 	// Each member needs its own option, because kgo reorders the codecs in place.
 	opts = append(opts, persistence.Kafka(kgo.ProducerBatchCompression(kgo.SnappyCompression())))

@@ -180,7 +180,7 @@ type siteMember struct {
 
 func (s *site) options(more ...persistence.Option) []persistence.Option {
 	return slices.Concat([]persistence.Option{persistence.Logger(slog.New(slog.NewTextHandler(s, nil))), persistence.Kafka(s.dialer...),
-		persistence.Kafka(kgo.SeedBrokers(s.Brokers...), kgo.FetchMaxWait(2*time.Second), kgo.DisableClientMetrics())}, more)
+		persistence.Kafka(kgo.SeedBrokers(s.Brokers...), kgo.FetchMaxWait(2*time.Second), kgo.FetchMinBytes(2), kgo.DisableClientMetrics())}, more)
 }
 
 func (s *site) start(j *stream.Job, opts ...persistence.Option) *siteMember {

@@ -29,7 +29,7 @@ type Budget struct {
 	// Work holds the unfinished events and the uncommitted results.
 	Work Pool
 
-	// Backlogs counts the inputs for which the brokers have more records.
+	// Backlogs counts the inputs for which the brokers have more records, except the paused ones.
 	Backlogs atomic.Int64
 	// Recoveries counts the recoveries that are reading.
 	Recoveries atomic.Int64
@@ -42,15 +42,22 @@ func New(bytes int) *Budget {
 }
 
 // FetchShare returns the memory for the next fetch of one input, and for those of all inputs of its module, of which
-// backlogs have a backlog. Those divide FetchBytes. A module without any gets only an equal share, because all modules may
-// receive records at once.
+// backlogs count in Backlogs.
+//
+// Each input gets an equal share, because all may receive records at once. Those with a backlog may divide all of FetchBytes
+// instead. An input that gets stuck keeps its last fetches, so for that the budget must have room, and eight fetches of
+// that size must have been consumed recently.
 func (b *Budget) FetchShare(inputs, backlogs int) (input, module int) {
-	own, all := backlogs, b.Backlogs.Load()
+	inputs = max(inputs, 1)
+	equal := b.FetchBytes / max(int(b.Fetched.accounts.Load()), inputs)
 	if backlogs == 0 {
-		own, all = max(inputs, 1), b.Fetched.accounts.Load()
+		return equal, equal * inputs
 	}
-	input = b.FetchBytes / max(int(all), own)
-	return input, input * own
+
+	unused := b.FetchBytes + b.Fetched.free() + b.Work.free()
+	room := min(b.FetchBytes, unused, b.Fetched.recentlyReleased()/8)
+	input = max(equal, room/max(int(b.Backlogs.Load()), backlogs))
+	return input, max(equal*inputs, input*backlogs)
 }
 
 // Option returns the persistence.Option that makes modules use a budget, for tests that need less than MinBytes. The root

@@ -4,6 +4,8 @@ import (
 	"math"
 	"math/rand/v2"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -45,12 +47,13 @@ func TestRandomBuffersStayWithinThePoolAndKeepAShare(t *testing.T) {
 			a.Close()
 		}
 		require.Zero(t, pool.Used())
+		require.Zero(t, pool.onCredit.Load())
 		require.Zero(t, pool.accounts.Load())
 	}
 }
 
 func TestIdleBuffersLeaveTheirShareToABusyOne(t *testing.T) {
-	pool := Pool{capacity: 1000}
+	pool := Pool{capacity: 3500}
 	for range 100 {
 		pool.Open()
 	}
@@ -61,4 +64,43 @@ func TestIdleBuffersLeaveTheirShareToABusyOne(t *testing.T) {
 	require.True(t, busy.Full(501))
 	other.Close()
 	require.False(t, busy.Full(501))
+}
+
+// keepBusy drains and refills accounts for ten seconds, and leaves them full.
+func keepBusy(accounts ...*Account) {
+	for range 100 {
+		time.Sleep(100 * time.Millisecond)
+		for _, a := range accounts {
+			a.Set(a.Set(0))
+		}
+	}
+}
+
+func TestStuckBuffersLeaveMemoryToOneThatDrains(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const capacity = 1 << 20
+		sizeBeside := func(stuck int, fill func(...*Account)) int {
+			pool := Pool{capacity: capacity}
+			accounts := make([]*Account, 24)
+			for i := range accounts {
+				accounts[i] = pool.Open()
+			}
+			fill(accounts[1 : 1+stuck]...)
+			keepBusy(accounts[0])
+			require.LessOrEqual(t, pool.Used(), capacity)
+			return accounts[0].bytes
+		}
+		fillOnce := func(accounts ...*Account) {
+			for _, a := range accounts {
+				a.Set(a.Set(0))
+			}
+		}
+
+		alone := sizeBeside(0, fillOnce)
+		require.Greater(t, alone, capacity/2)
+		for _, stuck := range []int{3, 20} {
+			require.Greater(t, sizeBeside(stuck, fillOnce), alone*2/3)
+			require.Greater(t, sizeBeside(stuck, keepBusy), capacity/10, "they got stuck at full speed")
+		}
+	})
 }

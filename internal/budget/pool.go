@@ -4,20 +4,49 @@ import (
 	"math"
 	"sync"
 	"sync/atomic"
+	"time"
 )
 
 // Pool is memory that buffers share by demand. It is safe for concurrent use.
+//
+// Memory cannot be taken back from a buffer that is stuck, so most of it goes only to buffers that drain. An account's limit is
+// the sum of its baseLimit and its creditLimit.
 type Pool struct {
 	capacity       int
 	used, accounts atomic.Int64
+	onCredit       atomic.Int64 // the part of used that accounts hold under their creditLimit
+
+	mu       sync.Mutex
+	released recentBytes // by all accounts
 }
 
-// limit returns the size up to which one of a pool's accounts may grow while the others hold the given bytes. A fifth of the
-// capacity is reserved in equal shares, so that stuck buffers leave some to all. Of the rest, an account may take three
-// quarters of what the others leave. That keeps room for a newcomer, and busy accounts converge to equal sizes.
-func limit(capacity, accounts, others int) int {
-	reserved := capacity / 5
-	return max((capacity-reserved-others)/4*3, reserved/max(accounts, 1), 1)
+// baseLimit returns the size up to which any account may grow while the others hold the given bytes without credit. A fifth of
+// the capacity is reserved in equal shares. Of another fifth, an account may take three quarters of what the others leave. That
+// keeps room for a newcomer, and busy accounts converge to equal sizes.
+func baseLimit(capacity, accounts, others int) int {
+	fifth := capacity / 5
+	return max((fifth-others)/4*3, fifth/max(accounts, 1), 1)
+}
+
+// creditLimit returns how much of the remaining three fifths an account may hold while the others hold the given bytes of them.
+// released and allReleased are the bytes that the account and the whole pool have released recently.
+//
+// An account gets at most half of what it has released, so a stuck one gets nothing, and a slow one little. Of what the others
+// leave, it gets its share of all releases. Many busy accounts therefore leave half unused, which serves the rest
+// if most get stuck.
+func creditLimit(capacity, others int, released, allReleased float64) int {
+	free := max(capacity/5*3-others, 0)
+	share := min(released/max(allReleased, 1), 0.75)
+	return int(min(released/2, share*float64(free)))
+}
+
+// free returns the unused capacity. It is negative if the last items of the buffers have exceeded that.
+func (p *Pool) free() int { return p.capacity - p.Used() }
+
+func (p *Pool) recentlyReleased() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return int(p.released.at(time.Now()))
 }
 
 // Used returns the total size of the open accounts.
@@ -33,10 +62,13 @@ func (p *Pool) Open() *Account {
 type Account struct {
 	pool *Pool
 
-	mu     sync.Mutex
-	bytes  int
-	full   bool
-	closed bool
+	mu        sync.Mutex
+	bytes     int
+	onCredit  int // see Pool.onCredit
+	released  recentBytes
+	nextCheck int // the size at which Full computes the limit again
+	full      bool
+	closed    bool
 }
 
 // Set records the buffer's size, and returns the size at which it must stop growing. That is positive.
@@ -57,18 +89,59 @@ func (a *Account) Full(bytes int) bool {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
+	// Transforms call this for each event, so a small growth avoids the clock and the pool's lock.
+	isSmallGrowth := bytes >= a.bytes && bytes < a.nextCheck
+	if isSmallGrowth && !a.full && !a.closed {
+		a.pool.used.Add(int64(bytes - a.bytes))
+		a.bytes = bytes
+		return false
+	}
+
 	mayBeFull := a.full || bytes > a.bytes
 	a.full = bytes >= a.setLocked(bytes) && mayBeFull
 	return a.full
 }
 
 func (a *Account) setLocked(bytes int) int {
-	p := a.pool
-	if bytes != a.bytes && !a.closed {
-		p.used.Add(int64(bytes - a.bytes))
-		a.bytes = bytes
+	if a.closed {
+		bytes = 0
 	}
-	return limit(p.capacity, int(p.accounts.Load()), p.Used()-a.bytes)
+
+	p := a.pool
+	othersOnCredit := int(p.onCredit.Load()) - a.onCredit
+	base := baseLimit(p.capacity, int(p.accounts.Load()), p.Used()-a.bytes-othersOnCredit)
+	released, allReleased := a.countReleaseLocked(a.bytes - bytes)
+	credit := creditLimit(p.capacity, othersOnCredit, released, allReleased)
+
+	// Credit stays in use until the buffer shrinks. The item that exceeds the limit is not on credit, or the last items of a few
+	// stuck buffers could use it all up.
+	onCredit := min(max(bytes-base, 0), max(credit, a.onCredit))
+	a.resizeLocked(bytes, onCredit)
+
+	limit := base + credit
+	a.nextCheck = bytes + (limit-bytes)/64
+	return limit
+}
+
+// countReleaseLocked adds bytes, if positive, to the recent releases of the account and of its pool, and returns both.
+func (a *Account) countReleaseLocked(bytes int) (own, all float64) {
+	p := a.pool
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	now := time.Now()
+	if bytes > 0 {
+		a.released = a.released.plus(bytes, now)
+		p.released = p.released.plus(bytes, now)
+	}
+	return a.released.at(now), p.released.at(now)
+}
+
+func (a *Account) resizeLocked(bytes, onCredit int) {
+	a.pool.used.Add(int64(bytes - a.bytes))
+	a.pool.onCredit.Add(int64(onCredit - a.onCredit))
+	a.bytes = bytes
+	a.onCredit = onCredit
 }
 
 // Close returns the account's memory to the pool. Later sizes do not count. It may be called more than once.
@@ -79,7 +152,7 @@ func (a *Account) Close() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if !a.closed {
-		a.setLocked(0)
+		a.resizeLocked(0, 0)
 		a.closed = true
 		a.pool.accounts.Add(-1)
 	}

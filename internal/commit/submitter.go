@@ -16,6 +16,10 @@ import (
 // maxSubmittedMemory is the most that one ownership's uncommitted batches take from the budget.
 const maxSubmittedMemory = 64 << 20
 
+// maxOverdraft is how far the batches of the records that a poll loop has already received may exceed an ownership's share of
+// the budget. It is enough for two polls with 4 KiB for each record.
+const maxOverdraft = 4 << 20
+
 // Submitter queues batches whose callers do not wait for the commit, and answers lookups from them until then.
 // They share the Queue with all other writes, and so commit in one order with those.
 //
@@ -43,6 +47,8 @@ type Submitter struct {
 	memory atomic.Int64
 	// full is set while memory is at its limit.
 	full atomic.Bool
+	// overdrawn is set while memory is maxOverdraft above its limit, or at maxSubmittedMemory.
+	overdrawn atomic.Bool
 
 	// Queue.mu guards the remaining fields.
 	writes  []*merged           // the pending ones, oldest first
@@ -73,12 +79,16 @@ type Submission struct {
 // HasRoom reports whether the uncommitted batches are below their memory limit.
 func (s *Submitter) HasRoom() bool { return !s.full.Load() }
 
+// MayOverdraw is like HasRoom, for a caller that takes no more records of this partition while there is no room.
+func (s *Submitter) MayOverdraw() bool { return !s.overdrawn.Load() }
+
 // addMemoryLocked changes the memory of the uncommitted batches. Growth is charged in steps, because all partitions share the budget.
 func (s *Submitter) addMemoryLocked(bytes int) {
 	memory := int(s.memory.Add(int64(bytes)))
 	if bytes < 0 || memory-s.charged >= s.limit/64 || memory >= s.limit {
 		s.charged, s.limit = memory, min(s.Account.Set(memory), maxSubmittedMemory)
 		s.full.Store(memory >= s.limit)
+		s.overdrawn.Store(memory >= min(s.limit+maxOverdraft, maxSubmittedMemory))
 	}
 }
 

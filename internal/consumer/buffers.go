@@ -26,7 +26,7 @@ const (
 // bufferUsage counts inputs by the state of their buffers.
 type bufferUsage struct {
 	inputs, empty, paused int
-	backlogs              int // the brokers have more records
+	backlogs              int // not paused, and the brokers have more records
 	starved               int // empty despite a backlog
 	draining              int // at their share of the budget, but not paused yet
 }

@@ -70,7 +70,7 @@ func TestTheBuffersOfAMemberAreBounded(t *testing.T) {
 
 func TestThePollerWaitsOnlyWhileNoHandlerNeedsRecords(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		member := memberBuffers{budget: budget.New(256 << 20)}
+		member := memberBuffers{budget: budget.New(1 << 30)}
 		inputs := activeInputs(t, &member, 2)
 		waited := func() time.Duration {
 			began := time.Now()

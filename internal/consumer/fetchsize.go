@@ -69,7 +69,7 @@ type fetchSizer struct {
 
 	// A size is a prediction, which fails if the records compress better. So decoding stops once the records that
 	// wait for a poll exceed limit, and the rest is fetched again with a corrected size.
-	unpolled atomic.Int64 // memory of the records that were decoded since the last poll
+	unpolled unpolledMemory
 	limit    atomic.Int64 // 0 if the user has chosen the size
 
 	expansion   float64 // see fetchLimits.sizes; rises at once and falls slowly, because partitions differ
@@ -79,7 +79,7 @@ type fetchSizer struct {
 }
 
 // OnFetchBatchRead implements kgo.HookFetchBatchRead.
-func (p *Poller) OnFetchBatchRead(_ kgo.BrokerMetadata, _ string, _ int32, m kgo.FetchBatchMetrics) {
+func (p *Poller) OnFetchBatchRead(broker kgo.BrokerMetadata, _ string, _ int32, m kgo.FetchBatchMetrics) {
 	memory := int64(m.UncompressedBytes + m.NumRecords*offsets.RecordOverhead)
 	size := int64(m.CompressedBytes + batchHeaderBytes)
 	p.sizer.fetched.Add(size)
@@ -88,7 +88,8 @@ func (p *Poller) OnFetchBatchRead(_ kgo.BrokerMetadata, _ string, _ int32, m kgo
 		p.sizer.largestBatch.Store(size)
 	}
 	p.sizer.decoded.Add(memory)
-	if p.sizer.unpolled.Add(memory); p.sizer.overLimit() {
+	p.sizer.unpolled.add(broker.NodeID, memory)
+	if p.sizer.overLimit() {
 		// kgo sends its next fetch during the poll, before the Poller can resize it.
 		fitting := max(p.sizer.unpolledWire.Load()/2, 2*int64(p.sizer.minBytes.Load()), 1)
 		response := int32(min(fitting, int64(p.sizer.response.Load())))
@@ -98,7 +99,7 @@ func (p *Poller) OnFetchBatchRead(_ kgo.BrokerMetadata, _ string, _ int32, m kgo
 
 func (s *fetchSizer) overLimit() bool {
 	limit := s.limit.Load()
-	return limit > 0 && s.unpolled.Load() > limit
+	return limit > 0 && s.unpolled.total.Load() > limit
 }
 
 // LimitDecoding returns the decompressor for the Poller's client, which wraps the given one.
@@ -107,7 +108,7 @@ func (p *Poller) LimitDecoding(d kgo.Decompressor) kgo.Decompressor {
 }
 
 // errDecodingLimit ends the decoding of a response. kgo keeps a partition's earlier batches, and fetches the
-// failed batch again. It reports the error only if there was no earlier record.
+// failed batch again. If there was no earlier record, it reports the error and backs off.
 var errDecodingLimit = errors.New("too many fetched records are waiting for a poll")
 
 // limitedDecompressor fails while the sizer is over its limit. kgo has no other way to stop decoding.

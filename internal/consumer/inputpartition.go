@@ -159,7 +159,7 @@ func (in *InputPartition) reportUsageLocked() {
 	var usage bufferUsage
 	if !in.mu.closed && !in.mu.end.reached {
 		usage = bufferUsage{inputs: 1, empty: 1 - min(in.mu.records, 1), paused: min(in.mu.pausedAt, 1)}
-		if in.mu.hasBacklog {
+		if in.mu.hasBacklog && in.mu.pausedAt == 0 {
 			usage.backlogs, usage.starved = 1, usage.empty
 		}
 		if in.mu.draining {

@@ -86,7 +86,7 @@ func (p *Poller) Run(ctx context.Context) {
 		if p.AfterFetch != nil && !fetches.Empty() && p.AfterFetch(ctx) != nil {
 			return
 		}
-		p.sizer.unpolled.Store(0)
+		p.sizer.unpolled.forgetAll()
 		p.resizeFetches()
 		unpin(fetches, int(p.sizer.unpolledWire.Swap(0)))
 		p.dispatchAll(fetches)

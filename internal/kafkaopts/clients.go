@@ -40,14 +40,21 @@ func (u *User) ConsumerOptions(mergeWait time.Duration) []kgo.Opt {
 	})
 }
 
-// InputFetchWait returns the user's kgo.FetchMaxWait, capped if there are several inputs. A partition
-// that starts or resumes is missing from the fetches in flight, and the events of the other inputs
-// wait until those fetches return.
+// defaultFetchMaxWait replaces kgo's default of 5 s.
+const defaultFetchMaxWait = 500 * time.Millisecond
+
+// InputFetchWait returns the consumer's kgo.FetchMaxWait. A partition that starts or resumes is missing from the fetches in
+// flight, which kgo cannot interrupt. So the user's value is capped: the partition's buffer must last until those fetches
+// return, and the events of other inputs wait for them too.
 func (u *User) InputFetchWait(mergeWait time.Duration) time.Duration {
-	if len(u.Topics) < 2 || mergeWait == 0 {
-		return u.FetchMaxWait
+	wait := u.FetchMaxWait
+	if u.fetchMinBytes <= 1 { // with kgo.FetchMinBytes, the user wants records to wait
+		wait = min(wait, defaultFetchMaxWait)
 	}
-	return min(u.FetchMaxWait, max(20*time.Millisecond, mergeWait/2))
+	if len(u.Topics) > 1 && mergeWait != 0 {
+		wait = min(wait, max(20*time.Millisecond, mergeWait/2))
+	}
+	return wait
 }
 
 // nonConsumerOptions returns the options common to all clients except the consumer. They still name

@@ -47,7 +47,8 @@ type User struct {
 	SessionTimeout        time.Duration
 	RebalanceTimeout      time.Duration
 	HeartbeatInterval     time.Duration
-	FetchMaxWait          time.Duration    // defaults to 500 ms
+	FetchMaxWait          time.Duration // defaults to 500 ms
+	fetchMinBytes         int32
 	AdaptiveFetchMaxBytes int              // kgo.FetchMaxBytes, or 0 if kgo.FetchMaxPartitionBytes is set
 	Decompressor          kgo.Decompressor // for the inputs; never nil
 	MetadataMinAge        time.Duration
@@ -82,7 +83,7 @@ func Read(opts []kgo.Opt) (User, error) {
 		kgo.TransactionTimeout(unsetTxnTimeout),
 		kgo.Balancers(unsetBalancer{kgo.RangeBalancer()}),
 		kgo.FetchMaxPartitionBytes(unsetFetchBytes),
-		kgo.FetchMaxWait(500 * time.Millisecond),
+		kgo.FetchMaxWait(defaultFetchMaxWait),
 	}
 	cl, err := Inspect(slices.Concat(defaults, []kgo.Opt{kgo.ConsumerGroup(unsetGroup)}, opts))
 	if err != nil {
@@ -146,6 +147,7 @@ func Read(opts []kgo.Opt) (User, error) {
 	u.SessionTimeout, _ = cl.OptValue(kgo.SessionTimeout).(time.Duration)
 	u.RebalanceTimeout, _ = cl.OptValue(kgo.RebalanceTimeout).(time.Duration)
 	u.HeartbeatInterval, _ = cl.OptValue(kgo.HeartbeatInterval).(time.Duration)
+	u.fetchMinBytes, _ = cl.OptValue(kgo.FetchMinBytes).(int32)
 	u.FetchMaxWait, _ = cl.OptValue(kgo.FetchMaxWait).(time.Duration)
 	if size, _ := cl.OptValue(kgo.FetchMaxPartitionBytes).(int32); size == unsetFetchBytes {
 		limit, _ := cl.OptValue(kgo.FetchMaxBytes).(int32)

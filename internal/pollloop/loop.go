@@ -116,7 +116,14 @@ func (l *Loop) Serve(ctx context.Context, t *Tracker, closing, shutdown <-chan s
 	l.serving.Store(t, nil)
 	defer l.serving.Delete(t)
 	t.order.Follow(&l.calls)
-	err := l.handoff.Load().Offer(t.Outstanding, func(max int) ([]*kgo.Record, error) { return t.Poll(ctx, max) })
+	err := l.handoff.Load().Offer(t.Outstanding, func(max int) ([]*kgo.Record, error) {
+		if !t.submitter.HasRoom() { // Submit would block the loop, which also serves the other partitions
+			owned, cancel := t.own.UntilReleased(ctx)
+			t.submitter.AwaitRoom(owned)
+			cancel()
+		}
+		return t.Poll(ctx, max)
+	})
 	if t.own.ReleaseReason() == nil {
 		return err
 	}

@@ -72,7 +72,10 @@ func (t *Tracker) awaitRoomOrStop(snapshots int) error {
 	if snapshots == 0 {
 		lease = nil
 	}
-	if t.submitter.HasRoom() && (lease == nil || lease.HasRoom()) || loop.overfull.Load() && loop.mayBeStopping() {
+
+	// Blocking a poll loop would stop all partitions, so Loop.Serve holds back this one's next records instead.
+	hasRoom := t.submitter.HasRoom() || loop.IsStarted() && t.submitter.MayOverdraw()
+	if hasRoom && (lease == nil || lease.HasRoom()) || loop.overfull.Load() && loop.mayBeStopping() {
 		return nil
 	}
 	ctx, cancel := context.WithCancel(t.own.HandlerCtx)

@@ -20,6 +20,7 @@ type backlogRun struct {
 	perBatch time.Duration // the time that the handler takes
 	budget   int
 	trickle  bool // partition 1 gets records too
+	kafka    []kgo.Opt
 }
 
 // run returns the time that each batch of the backlog took, and the longest wait of a record of partition 1.
@@ -32,7 +33,7 @@ func (c backlogRun) run(t *testing.T) (perBatch, latency time.Duration) {
 			require.NoError(t, producer.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input, Value: make([]byte, 32<<10)}).FirstErr())
 		}
 		m, err := persistence.New(persistence.Stateless(), persistence.TransactionalIDPrefix("g"), persistence.Logger(slog.New(slog.DiscardHandler)),
-			budget.Option(budget.New(c.budget)).(persistence.Option),
+			budget.Option(budget.New(c.budget)).(persistence.Option), persistence.Kafka(c.kafka...),
 			persistence.Kafka(kgo.SeedBrokers(w.Brokers...), kgo.Dialer(w.Dial), kgo.ConsumerGroup("g"), kgo.ConsumeTopics(w.Input)))
 		require.NoError(t, err)
 		var handled atomic.Int32
@@ -76,6 +77,41 @@ func TestAnIdlePartitionDoesNotSlowABacklogWithASmallBudget(t *testing.T) {
 		perBatch, _ := c.run(t)
 		require.Less(t, perBatch, c.perBatch*4/3, "%+v", c)
 	}
+}
+
+// The handler is so slow that its input is paused, and so misses a fetch that waits for the idle partition.
+func TestALongFetchMaxWaitDoesNotSlowABacklogWithASmallBudget(t *testing.T) {
+	c := backlogRun{perBatch: 300 * time.Millisecond, budget: 1 << 20, kafka: []kgo.Opt{kgo.FetchMaxWait(5 * time.Second)}}
+	perBatch, _ := c.run(t)
+	require.Less(t, perBatch, c.perBatch*4/3)
+}
+
+// Aborted records are decoded but never polled. If they counted toward the limit on decoding, kgo would back off each time
+// that they reach it.
+func TestALargeAbortedTransactionIsSkippedWithoutRepeatedBackoffs(t *testing.T) {
+	faketest.Bubble(t, func(t *testing.T) {
+		const backoff = 10 * time.Second
+		w := newWideCluster(t, 1, 2, 1)
+		upstream := w.Client(kgo.TransactionalID("upstream"), kgo.ProducerBatchMaxBytes(64<<10), kgo.ProducerBatchCompression(kgo.SnappyCompression()))
+		require.NoError(t, upstream.BeginTransaction())
+		value := make([]byte, 16<<10)
+		for range 1000 {
+			upstream.Produce(w.Ctx, &kgo.Record{Topic: w.Input, Value: value}, nil)
+		}
+		require.NoError(t, upstream.Flush(w.Ctx))
+		require.NoError(t, upstream.EndTransaction(w.Ctx, kgo.TryAbort))
+		require.NoError(t, w.Admin.ProduceSync(w.Ctx, &kgo.Record{Topic: w.Input}).FirstErr())
+
+		took := make(chan time.Duration, 1)
+		w.Handle(func(ctx context.Context, p *persistence.Partition) error {
+			began := time.Now()
+			_, _ = p.Poll(ctx)
+			took <- time.Since(began)
+			_, err := p.Poll(ctx)
+			return err
+		}, []kgo.Opt{w.distant(), kgo.RetryBackoffFn(func(int) time.Duration { return backoff })}, persistence.MemoryBudget(4<<20))
+		require.Less(t, <-took, 2*backoff, "only the first fetch, whose size is a guess, may exceed the limit")
+	})
 }
 
 // The budget leaves room for both partitions in a response, because kfake, unlike Kafka, does not let them take turns.

@@ -39,7 +39,7 @@ func quietOptions(serverSide bool, more ...kgo.Opt) []kgo.Opt {
 	if serverSide {
 		more = append(more, kgo.ServerSideBalancer())
 	}
-	return append(more, kgo.HeartbeatInterval(3*time.Second), kgo.FetchMaxWait(5*time.Second))
+	return append(more, kgo.HeartbeatInterval(3*time.Second), kgo.FetchMaxWait(5*time.Second), kgo.FetchMinBytes(2))
 }
 
 // outageConn fails like a connection to a stopped broker while down is set.

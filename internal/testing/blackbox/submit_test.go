@@ -397,7 +397,7 @@ func TestSubmitBlocksWhileTooManyBytesAreUncommitted(t *testing.T) {
 	pollTest(t, func(t *testing.T, w *kit.Env) {
 		const records = 100
 		w.Produce(0, slices.Repeat([]string{"k"}, records)...)
-		s := newSubmitter(w)
+		s := newSubmitter(w, persistence.MemoryBudget(1<<30)) // so that its share is not the limit
 		r := s.take(records)
 		end, value := s.hold(r[0]), bytes.Repeat([]byte("x"), 900<<10)
 		submitted := inBackground(func() (err error) {

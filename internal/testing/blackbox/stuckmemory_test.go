@@ -1,0 +1,161 @@
+package blackbox
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/testing/faketest"
+)
+
+// stuckRun forwards a backlog in partition 0, after other partitions have filled their buffers. Only round trips take time,
+// so its rate is proportional to the memory that it gets.
+type stuckRun struct {
+	program    string // "flow", "transform" or "loop"
+	hungOutput bool   // the other partitions wait for their outputs' leader instead of their own code
+	otherStep  bool   // they belong to another module with the same budget, as in a job
+}
+
+func TestAHealthyPartitionKeepsItsRateBesideStuckOnes(t *testing.T) {
+	const missedFetch = 500 * time.Millisecond // the cost of one pause, which depends on the goroutines' order
+	runs := []stuckRun{
+		{program: "flow"},
+		{program: "flow", hungOutput: true},
+		{program: "flow", otherStep: true},
+		{program: "transform"},
+		{program: "transform", hungOutput: true},
+		{program: "loop", hungOutput: true},
+	}
+	if testing.Short() {
+		runs = runs[:1]
+	}
+	for _, c := range runs {
+		t.Run(fmt.Sprintf("%+v", c), func(t *testing.T) {
+			alone, few, many := c.measure(t, 0), c.measure(t, 3), c.measure(t, 20)
+			t.Logf("alone %v, beside 3 %v, beside 20 %v", alone, few, many)
+			require.Less(t, max(few, many), 2*alone+missedFetch)
+		})
+	}
+}
+
+// measure returns the time that partition 0 takes at its full rate, beside the given number of stuck partitions.
+func (c stuckRun) measure(t *testing.T, stuck int) (took time.Duration) {
+	const partitions, budgetBytes, recordBytes = 21, 4 << 20, 4 << 10
+	const healthyEvents, stuckEvents = 4 * budgetBytes / recordBytes, 2 * budgetBytes / recordBytes
+	faketest.Bubble(t, func(t *testing.T) {
+		w := newWideCluster(t, 1, 2, partitions)
+		w.CreateTopic("out", partitions, nil)
+		client := w.Client(kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchMaxBytes(20<<10), kgo.ProducerBatchCompression(kgo.NoCompression()))
+		value := make([]byte, recordBytes)
+		send := func(topic string, partition, events int) {
+			for range events {
+				client.Produce(w.Ctx, &kgo.Record{Topic: topic, Partition: int32(partition), Key: []byte("k"), Value: value}, nil)
+			}
+			require.NoError(t, client.Flush(w.Ctx))
+		}
+
+		var forwarded atomic.Int64
+		release := make(chan struct{})
+		forward := func(e *kgo.Record) *kgo.Record {
+			output := &kgo.Record{Topic: "out", Partition: e.Partition, Value: e.Value}
+			switch {
+			case e.Partition == 0:
+				forwarded.Add(1)
+			case c.hungOutput:
+				output.Key = []byte("stuck key")
+			default:
+				<-release
+			}
+			return output
+		}
+		if c.hungOutput {
+			w.delayRequests(kmsg.Produce, "stuck key", time.Minute)
+		}
+
+		shared, stuckInput := persistence.MemoryBudget(budgetBytes), w.Input
+		defer c.start(w, w.Input, shared, forward)()
+		if c.otherStep {
+			stuckInput = "other"
+			w.CreateTopic(stuckInput, partitions, nil)
+			defer c.start(w, stuckInput, shared, forward)()
+		}
+		defer close(release)
+
+		time.Sleep(5 * time.Second)
+		for p := range stuck {
+			send(stuckInput, 1+p, stuckEvents/stuck)
+		}
+		time.Sleep(8 * time.Second)
+
+		timeUntil := func(events int64) time.Duration {
+			began := time.Now()
+			for forwarded.Load() < events && time.Since(began) < 5*time.Second {
+				time.Sleep(wideRoundTrip)
+			}
+			return time.Since(began)
+		}
+		send(w.Input, 0, healthyEvents)
+		require.Less(t, timeUntil(healthyEvents/4), 4*time.Second, "its buffers grow as they drain")
+		took = timeUntil(healthyEvents)
+	})
+	return took
+}
+
+// start runs the program. Stopping it abandons the uncommitted outputs.
+func (c stuckRun) start(w wideCluster, input string, budget persistence.Option, forward func(*kgo.Record) *kgo.Record) (stop func()) {
+	const workers = 32
+	opts := []persistence.Option{persistence.Stateless()}
+	var run func(context.Context, *persistence.Module) error
+	switch c.program {
+	case "flow":
+		f, err := flow.New(flow.Spec[int]{Codec: flow.JSON[int](1), Workers: workers, Fold: func(_ context.Context, k *flow.Key[int], e *kgo.Record) error {
+			k.Emit(forward(e))
+			return nil
+		}})
+		require.NoError(w, err)
+		run = f.Run
+		opts = []persistence.Option{persistence.SnapshotTopic(input + "-snapshots"), persistence.CreateSnapshotTopic(1, nil)}
+	case "transform":
+		f, err := flow.NewTransform(flow.Transform{Workers: workers, Each: func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
+			return []*kgo.Record{forward(e)}, nil
+		}})
+		require.NoError(w, err)
+		run = f.Run
+	case "loop":
+		run = func(ctx context.Context, m *persistence.Module) error {
+			for {
+				records, err := m.Poll(ctx)
+				for _, r := range records {
+					err = errors.Join(err, m.Submit(r, persistence.Batch{Outputs: []*kgo.Record{forward(r)}}))
+				}
+				if err != nil {
+					return err
+				}
+			}
+		}
+	}
+
+	m, err := persistence.New(append(opts, budget, persistence.TransactionalIDPrefix(input), persistence.Logger(slog.New(slog.DiscardHandler)),
+		persistence.Kafka(kgo.SeedBrokers(w.Brokers...), w.distant(), kgo.ConsumerGroup(input), kgo.ConsumeTopics(input),
+			kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(kgo.NoCompression())))...)
+	require.NoError(w, err)
+	ctx, cancel := context.WithCancel(w.Ctx)
+	ended := make(chan error)
+	go func() { ended <- run(ctx, m) }()
+	return func() {
+		cancel()
+		_ = m.Close(ctx)
+		<-ended
+		time.Sleep(time.Second) // for the connections to close
+	}
+}
