@@ -318,7 +318,7 @@ func TestATransformContinuesWhileATransactionIsInFlight(t *testing.T) {
 		m := c.Start(transform(flow.Transform{Each: func(_ context.Context, e *kgo.Record) ([]*kgo.Record, error) {
 			calls.Add(1)
 			return []*kgo.Record{{Topic: "out"}}, nil
-		}}, persistence.Kafka(kgo.WithHooks(held))))
+		}}, persistence.Kafka(kgo.WithHooks(held)), persistence.MemoryBudget(1<<30))) // so that its share is not the limit
 		time.Sleep(10 * time.Second)
 		require.EqualValues(t, events, calls.Load())
 		release()
