@@ -112,3 +112,30 @@ func TestACodecThatHangsInAQueryBlocksOnlyItsKey(t *testing.T) {
 		})
 	}
 }
+
+func TestACallThatWaitsForAHungCodecLeavesItsWorkerToOtherPartitions(t *testing.T) {
+	storeTest(t, 2, func(c *persistencetest.Cluster) {
+		hold, release := context.WithCancel(context.Background())
+		defer release()
+		var isHung atomic.Bool
+		spec := countingInPlace(func(state countsByKey) {
+			if state["hung"] > 0 {
+				isHung.Store(true)
+				<-hold.Done()
+			}
+		})
+		spec.Workers = 1
+		m := c.Start(service(spec))
+
+		c.Produce(events("hung=")...)
+		c.Eventually("the codec hangs", isHung.Load)
+		c.Produce(events("hung=")...)
+		time.Sleep(time.Second) // lets the key's second call begin
+		produceKeys(t, c, 10)
+		c.Eventually("the other partition commits", func() bool { return len(c.State()) > 0 })
+
+		release()
+		c.Settle(m)
+		require.Equal(t, `{"hung":2}`, c.State()["hung"])
+	})
+}

@@ -18,6 +18,8 @@ type watch struct {
 	workers []*worker
 	// timeout is the age of the last call that the watchdog found stuck, and so approximates persistence.HandlerTimeout.
 	timeout time.Duration
+	// stuckEncoding is the start of the last encoding that the watchdog found stuck. It must not hide calls that hang later.
+	stuckEncoding time.Time
 }
 
 // watched is the part of a worker that can be read without the runner's lock.
@@ -76,8 +78,13 @@ func (r *Runner) OldestCall() (time.Time, string) {
 	x := &r.watch
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	var stuck activity
-	running := x.encoder.Load().activity()
+
+	var running, stuck activity
+	if encoding := x.encoder.Load().activity(); encoding.since.Equal(x.stuckEncoding) {
+		stuck = encoding
+	} else {
+		running = encoding
+	}
 	for _, w := range x.workers {
 		switch description := w.description.Load(); {
 		case description == nil:
@@ -101,6 +108,9 @@ func (r *Runner) GiveUpOn(since time.Time) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.timeout = time.Since(since)
+	if x.encoder.Load().activity().since.Equal(since) {
+		x.stuckEncoding = since
+	}
 	for _, w := range x.workers {
 		if w.description.Load() != nil && !w.stuck.Load() && w.startedAt.Load().Equal(since) {
 			w.stuck.Store(true)

@@ -13,11 +13,12 @@ import (
 // worker is a goroutine that runs steps. The runner's lock guards its fields, and it holds that lock except during a call, a
 // load, or a wait for a slot.
 type worker struct {
-	r       *Runner
-	step    *core.Step // the running step, or nil
-	hasSlot bool
-	overran bool        // the burst has exceeded maxBurstTime
-	timer   *time.Timer // calls overrun
+	r        *Runner
+	step     *core.Step // the running step, or nil
+	hasSlot  bool
+	encoding bool        // the step waits for call.Call.Pending
+	overran  bool        // the burst has exceeded maxBurstTime
+	timer    *time.Timer // calls overrun
 	watched
 }
 
@@ -142,6 +143,16 @@ func (w *worker) call(s *core.Step, began time.Time) (end time.Duration) {
 	if r.slowness > 0 {
 		w.resign()
 	}
+	if s.Pending != nil {
+		proceed := w.runPendingEncoding()
+		if !proceed {
+			s.Outcome = call.Interrupted
+			w.step = nil
+			w.description.Store(nil)
+			return time.Since(began)
+		}
+	}
+
 	var start time.Duration
 	w.unlocked(func() { // waiting for the lock must not make a call look slow
 		start = time.Since(began)
@@ -159,6 +170,22 @@ func (w *worker) call(s *core.Step, began time.Time) (end time.Duration) {
 		r.Durations.Observe(end - start)
 	}
 	return end
+}
+
+// runPendingEncoding runs the encoding that must precede the step's call, or waits for it. If that is slow, overrun gives the slot
+// away, and the call needs a new one. It returns false if the ownership ends first.
+func (w *worker) runPendingEncoding() (proceed bool) {
+	w.encoding = true
+	w.startedAt.Store(time.Now())
+	w.unlocked(w.step.Pending.Run)
+	w.startedAt.Store(time.Time{})
+	w.encoding = false
+
+	if w.hasSlot || w.stuck.Load() { // a stuck call no longer counts against Spec.Workers
+		return true
+	}
+	w.takeSlot(w.r.Revoked)
+	return w.hasSlot
 }
 
 func (w *worker) load(l core.Load) error {
@@ -179,6 +206,9 @@ func (w *worker) overrun() {
 	defer r.Unlock()
 	w.overran = true
 	w.resign()
+	if w.encoding {
+		w.releaseSlot()
+	}
 	if w.step != nil {
 		w.description.Store(new(w.step.Describe()))
 		r.slowness = max(r.slowness, maxBurstTime-limits.BurstTime)
