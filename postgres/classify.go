@@ -60,9 +60,17 @@ func mayDependOnEvent(err error) bool {
 
 var errTimeout = errors.New("not finished within the Timeout")
 
-// isTimeout reports whether Timeout, statement_timeout or transaction_timeout has ended a transaction.
+// isTimeout reports whether Timeout, a deadline of Sink.Apply, statement_timeout or transaction_timeout has ended a transaction.
 func isTimeout(err error) bool {
-	return errors.Is(err, errTimeout) || classify(err) == outage && (sqlState(err) == "57014" || sqlState(err) == "25P04")
+	if errors.Is(err, errTimeout) || isPastDeadline(err) {
+		return true
+	}
+	return classify(err) == outage && (sqlState(err) == "57014" || sqlState(err) == "25P04")
+}
+
+// isPastDeadline reports whether pgx has ended or refused a call because of its context's deadline.
+func isPastDeadline(err error) bool {
+	return pgconn.Timeout(err) && errors.Is(err, context.DeadlineExceeded)
 }
 
 // isPoolerError reports whether a prepared statement exists already or is missing, as happens if a pooler switches sessions.
@@ -122,8 +130,7 @@ func judgeApply(err error, conn connState) error {
 func isTransient(err error) bool {
 	_, cannotConnect := errors.AsType[*pgconn.ConnectError](err) // Apply may read through another connection
 	isUnreachable := cannotConnect && sqlState(err) == ""
-	isPastDeadline := pgconn.Timeout(err) && errors.Is(err, context.DeadlineExceeded)
-	return errors.Is(err, persistence.ErrTransient) || isUnreachable || isPastDeadline
+	return errors.Is(err, persistence.ErrTransient) || isUnreachable || isPastDeadline(err)
 }
 
 // isUnencodableBatch reports whether pgx could not encode a batch's arguments. It then closes the connection, and only the
