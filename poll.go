@@ -145,7 +145,7 @@ func (p *Partition) Done(record *kgo.Record) error {
 //
 // Submit blocks while the partition has 64 MiB of uncommitted batches or its share of the [MemoryBudget],
 // or a [LocalStore] is behind. [Module.Poll] leaves out a partition that is at its share, and its loop may exceed that
-// by 4 MiB, so that the other partitions continue. If the
+// by 4 MiB while the budget lasts, so that the other partitions continue. If the
 // context of the last [Module.Poll] has ended, it waits for at most a tenth of [RevokeTimeout]. It then accepts batches
 // beyond those limits, so that the loop can stop, and the next Poll waits instead.
 //

@@ -103,6 +103,14 @@ func (a *Account) Full(bytes int) bool {
 	return a.full
 }
 
+// PoolExcess returns by how many bytes the accounts of a's pool exceed its capacity.
+func (a *Account) PoolExcess() int {
+	if a == nil {
+		return 0
+	}
+	return max(-a.pool.free(), 0)
+}
+
 func (a *Account) setLocked(bytes int) int {
 	if a.closed {
 		bytes = 0

@@ -79,8 +79,11 @@ type Submission struct {
 // HasRoom reports whether the uncommitted batches are below their memory limit.
 func (s *Submitter) HasRoom() bool { return !s.full.Load() }
 
-// MayOverdraw is like HasRoom, for a caller that takes no more records of this partition while there is no room.
-func (s *Submitter) MayOverdraw() bool { return !s.overdrawn.Load() }
+// MayOverdraw is like HasRoom, for a caller that takes no more records of this partition while there is no room. All
+// partitions together may exceed the budget by only one overdraft.
+func (s *Submitter) MayOverdraw() bool {
+	return !s.overdrawn.Load() && s.Account.PoolExcess() < maxOverdraft
+}
 
 // addMemoryLocked changes the memory of the uncommitted batches. Growth is charged in steps, because all partitions share the budget.
 func (s *Submitter) addMemoryLocked(bytes int) {

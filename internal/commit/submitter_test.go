@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/budget"
 	"github.com/kafkafence/persistence/internal/errdefs"
 	"github.com/kafkafence/persistence/internal/offsets"
 	"github.com/kafkafence/persistence/internal/testing/faketest"
@@ -250,4 +251,21 @@ func TestAnOutcomeThatANewOwnerHidesEndsTheOwnershipBeforeTheBatchFails(t *testi
 		require.ErrorIs(t, reason, errdefs.ErrFenced)
 		require.NotErrorIs(t, reason, errdefs.ErrUnknownOutcome, "later calls have a known outcome")
 	})
+}
+
+// No commit ends, and each partition submits for as long as a poll loop could.
+func TestOverdraftsDoNotGrowWithThePartitions(t *testing.T) {
+	const budgetBytes, batchBytes = 32 << 20, 4 << 10
+	pool := &budget.New(budgetBytes).Work
+	submitters := make([]Submitter, 200)
+	for i := range submitters {
+		submitters[i].Account = pool.Open()
+	}
+
+	for i := range submitters {
+		for s := &submitters[i]; s.HasRoom() || s.MayOverdraw(); {
+			s.addMemoryLocked(batchBytes)
+		}
+	}
+	require.Less(t, pool.Used(), budgetBytes)
 }

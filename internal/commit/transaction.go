@@ -190,7 +190,7 @@ func (g *GroupCommit) chooseTxn(batch []*Write) (Txn, *producerSession) {
 		}
 		g.session = nil
 	}
-	mustBeAlone := g.isolateRecords || g.lastProduceSlow
+	mustBeAlone := g.isolateRecords || (g.lastProduceSlow && countRecords(batch) > 0)
 	if g.Shared == nil || !g.Shared.shouldShare(g.Partition, batch) || g.session == nil || mustBeAlone || !g.Broker.KnowsAssignment() {
 		return g.Broker.Txn, nil
 	}

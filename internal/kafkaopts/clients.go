@@ -95,3 +95,6 @@ func (u *User) ReusableOptions() []kgo.Opt {
 func (u *User) ProducerOptions(transactionVersion int16) []kgo.Opt {
 	return append(u.nonConsumerOptions(), u.brokers.Option(), kgo.MaxVersions(wire.PinVersions(u.MaxVersions, transactionVersion)))
 }
+
+// ShareBrokerWatch makes u's later clients learn of a silent broker from those of another module, and the other way round.
+func (u *User) ShareBrokerWatch(other *User) { u.brokers = other.brokers }

@@ -49,6 +49,9 @@ func (c *client) maxWrite() int {
 // the broker appends the first records of a large transaction while the last are being built.
 // Otherwise the partitions are registered first; see register.
 func (p *Producer) Produce(ctx context.Context, records iter.Seq[*kgo.Record], isolateRecords bool) (failed []error) {
+	if err := p.begin(); err != nil { // a transaction need not have offsets
+		return []error{err}
+	}
 	if p.client.closing.Load() {
 		return []error{errConnectionsClosed} // the transaction could not commit
 	}

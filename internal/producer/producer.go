@@ -22,7 +22,7 @@ type Producer struct {
 	partition         int32                    // input partition, or NoPartition
 	id                wire.Producer            // producer ID and epoch of the current or next transaction
 	maxRequest        int                      // bytes available for batches in one request
-	txnMayBeOpen      bool                     // set from CommitOffsets until EndTxn succeeds
+	txnMayBeOpen      bool                     // set from CommitOffsets or Produce until EndTxn succeeds
 	idleSince         time.Time                // the end of the last transaction, or the producer's creation
 	sequences         map[topicPartition]int32 // next sequence number for each partition
 	partitioners      map[string]kgo.TopicPartitioner

@@ -38,6 +38,7 @@ type BrokerLimits struct {
 	client     *kgo.Client
 	compressor kgo.Compressor // nil if compression is off
 	byTopic    sync.Map       // of *limitedTopic
+	outage     chan struct{}  // tells retryUnknown that unanswered was set
 
 	mu         sync.Mutex
 	unknown    map[string]bool // topics whose limits retryUnknown requests
@@ -61,7 +62,7 @@ type brokerLimit struct {
 }
 
 func newBrokerLimits(client *kgo.Client, compressor kgo.Compressor) *BrokerLimits {
-	return &BrokerLimits{client: client, compressor: compressor, unknown: make(map[string]bool)}
+	return &BrokerLimits{client: client, compressor: compressor, outage: make(chan struct{}, 1), unknown: make(map[string]bool)}
 }
 
 // MayReject reports whether Check could reject r if r were larger by extra bytes. It does not encode the record.
@@ -163,6 +164,7 @@ func (l *BrokerLimits) refresh(t *limitedTopic) *brokerLimit {
 	defer l.mu.Unlock()
 	if err != nil {
 		l.unanswered = true
+		wait.Notify(l.outage)
 	}
 	l.store(names, limits)
 	if len(l.unknown) > 0 && !l.isRetrying {
@@ -175,7 +177,16 @@ func (l *BrokerLimits) refresh(t *limitedTopic) *brokerLimit {
 // retryUnknown requests the unknown limits together, until all are known or the client is closed.
 func (l *BrokerLimits) retryUnknown() {
 	delay := minLimitRetryDelay
-	for wait.Sleep(l.client.Context(), delay) {
+	for {
+		select {
+		case <-time.After(delay):
+		case <-l.outage: // no limit is confirmed until a retry is answered, so the delay of a denied topic is too long
+			delay = minLimitRetryDelay
+			continue
+		case <-l.client.Context().Done():
+			return
+		}
+
 		l.mu.Lock()
 		names := slices.Collect(maps.Keys(l.unknown))
 		l.mu.Unlock()
