@@ -114,7 +114,7 @@ func TestStreamImportsOnlyThePublicAPIAndTheHooksForJobs(t *testing.T) {
 		for _, path := range pkg.Imports {
 			if strings.HasPrefix(path, module) && !strings.HasPrefix(path, module+"/stream/internal/") {
 				require.Contains(t, []string{module, module + "/flow", module + "/flow/window", module + "/internal/cursor", module + "/internal/format", module + "/internal/jobstep", module + "/internal/ownerctx",
-					module + "/internal/jsoncompat", module + "/internal/placement", module + "/internal/usercode", module + "/internal/wait"}, path, "imported by %s", dir)
+					module + "/internal/jsoncompat", module + "/internal/placement", module + "/internal/usercode", module + "/internal/wait", module + "/internal/wire"}, path, "imported by %s", dir)
 			}
 		}
 	}
