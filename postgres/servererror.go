@@ -35,6 +35,8 @@ func isCausedByData(e *pgconn.PgError) bool {
 		return false
 	case "23514": // check violation, which is also the code for a table partition that is missing
 		return e.Routine != "ExecFindPartition"
+	case "39000": // an external routine has failed; pgcrypto says so of a value that it cannot decrypt
+		return e.Routine == "px_THROW_ERROR"
 	case "57014": // canceled, which is also the code for a row that the client could not provide
 		return e.Routine == "CopyGetData"
 	}

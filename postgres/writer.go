@@ -94,6 +94,10 @@ func (w *writer) writeNext(ctx context.Context) error {
 		if len(batch) > 1 && isTimeout(err) {
 			err = fmt.Errorf("%w; if the batch is too large for that time, lower Sink.MaxBatch", err)
 		}
+		if mayDependOnEvent(err) {
+			err = fmt.Errorf("%w; this is not treated as a bad event, because the schema, a permission or the SQL may be at fault; "+
+				"correct that, or check for such events in Apply and return an error of your own", err)
+		}
 		return fmt.Errorf("applying offset %d of partition %d of %s, in a batch of %d: %w", first.Offset, first.Partition, first.Topic, len(batch), err)
 	}
 	w.hasFailed = false

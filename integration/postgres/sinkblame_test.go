@@ -62,7 +62,7 @@ func TestSinkBlamesEventsForValuesThatTheServerRefuses(t *testing.T) {
 		incompressible.WriteString(rand.Text())
 	}
 	inEachQueryMode(t, func(t *testing.T, f *fixture, m *member) {
-		f.exec(`CREATE EXTENSION hstore; CREATE EXTENSION ltree; CREATE TABLE names (name text UNIQUE)`)
+		f.exec(`CREATE EXTENSION hstore; CREATE EXTENSION ltree; CREATE EXTENSION pgcrypto; CREATE TABLE names (name text UNIQUE)`)
 		m.requireDeadLetters(map[string]sinkStep{
 			"NUL":                   sinkExec(`SELECT $1::text`, "a\x00b"),
 			"NUL in a batch":        sinkBatch(`SELECT $1::text`, "a", "a\x00b"),
@@ -77,6 +77,7 @@ func TestSinkBlamesEventsForValuesThatTheServerRefuses(t *testing.T) {
 			"jsonpath":              sinkExec(`SELECT $1::text::jsonpath`, "$.a ? ("),
 			"hstore":                sinkExec(`SELECT $1::text::hstore`, "a b"),
 			"ltree":                 sinkExec(`SELECT $1::text::ltree`, "a..b"),
+			"corrupt ciphertext":    sinkExec(`SELECT pgp_sym_decrypt($1::text::bytea, 'key')`, "plain"),
 			"long label":            sinkExec(`SELECT $1::text::ltree`, strings.Repeat("a", 3000)),
 			"no branch of a CASE":   sinkExec(`DO $$BEGIN CASE 1 WHEN 2 THEN NULL; END CASE; END$$`),
 			"own numeric code":      sinkExec(`DO $$BEGIN RAISE USING errcode = '45000'; END$$`),
