@@ -644,6 +644,7 @@ func TestSharedClientClosesWithItsLastProducer(t *testing.T) {
 func TestAbandonedRequestClosesItsClient(t *testing.T) {
 	b := newFixture(t, 2)
 	mine, other := b.producer(1), b.producer(1+Slots)
+	require.NoError(t, other.begin()) // between transactions, it would move to a new client
 	hold := make(chan struct{})
 	arrived, once := make(chan struct{}), new(sync.Once)
 	b.ControlKey(kmsg.EndTxn.Int16(), func(kmsg.Request) (kmsg.Response, error, bool) {
