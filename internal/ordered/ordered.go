@@ -40,14 +40,15 @@ func (m Map[V]) Len() int { return m.len }
 
 // Get returns a key's value.
 func (m Map[V]) Get(key string) (value V, ok bool) {
-	if p := m.Find(key); p != nil {
+	if p := Find(m, key); p != nil {
 		return *p, true
 	}
 	return value, false
 }
 
 // Find returns the address of a key's value, or nil. Other maps may share that value, unless the latest Batch has set it.
-func (m Map[V]) Find(key string) *V {
+// It is not a method, because users' programs compile each method again.
+func Find[V any](m Map[V], key string) *V {
 	for n := m.root; n != nil; {
 		switch strings.Compare(key, n.key) {
 		case 0:

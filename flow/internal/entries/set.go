@@ -287,7 +287,7 @@ func (w *Write) addChanges(key string, c *collection, stored bool) {
 			*below = below.With(batch, subkey, v)
 		}
 		if change.isDeferred() {
-			w.unencoded = append(w.unencoded, unencodedEntry{change.decoded, len(w.Records) - 1, below.Find(subkey)})
+			w.unencoded = append(w.unencoded, unencodedEntry{change.decoded, len(w.Records) - 1, ordered.Find(*below, subkey)})
 		}
 	}
 	c.written = true

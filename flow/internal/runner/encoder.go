@@ -27,8 +27,8 @@ func (r *Runner) Encode(ctx context.Context, encodings []*call.Encoding) error {
 		cancel(errCodecExited)
 	}}
 	e.startedAt.Store(time.Now())
-	r.watch.encoder.Store(e)
-	defer r.watch.encoder.Store(nil)
+	r.watch.setEncoder(e)
+	defer r.watch.setEncoder(nil)
 
 	e.run(ctx, r.Slots.Size())
 	return context.Cause(ctx)

@@ -11,11 +11,11 @@ import (
 
 // watch is what the module's watchdog reads. The watchdog serves all partitions, so it does not wait for the lock of one.
 type watch struct {
-	events, timers atomic.Int64            // see core.Status.Progress
-	encoder        atomic.Pointer[encoder] // nil outside Runner.Encode
+	events, timers atomic.Int64 // see core.Status.Progress
 
 	mu      sync.Mutex
 	workers []*worker
+	encoder *encoder // nil outside Runner.Encode
 	// timeout is the age of the last call that the watchdog found stuck, and so approximates persistence.HandlerTimeout.
 	timeout time.Duration
 	// stuckEncoding is the start of the last encoding that the watchdog found stuck. It must not hide calls that hang later.
@@ -46,6 +46,12 @@ func (x *watch) list() []*worker {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return slices.Clone(x.workers)
+}
+
+func (x *watch) setEncoder(e *encoder) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.encoder = e
 }
 
 func (x *watch) setProgress(events, timers int64) {
@@ -80,7 +86,7 @@ func (r *Runner) OldestCall() (time.Time, string) {
 	defer x.mu.Unlock()
 
 	var running, stuck activity
-	if encoding := x.encoder.Load().activity(); encoding.since.Equal(x.stuckEncoding) {
+	if encoding := x.encoder.activity(); encoding.since.Equal(x.stuckEncoding) {
 		stuck = encoding
 	} else {
 		running = encoding
@@ -108,7 +114,7 @@ func (r *Runner) GiveUpOn(since time.Time) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.timeout = time.Since(since)
-	if x.encoder.Load().activity().since.Equal(since) {
+	if x.encoder.activity().since.Equal(since) {
 		x.stuckEncoding = since
 	}
 	for _, w := range x.workers {
