@@ -215,13 +215,14 @@ type Spec[S any] struct {
 	// without a sender.
 	LinkInputs []string
 
-	// Workers limits how many folds run in parallel across all of the member's partitions. The default
-	// is GOMAXPROCS. Raise it if folds block on I/O. Folds that take only microseconds run in parallel
-	// only if they belong to different partitions.
+	// Workers limits how many folds run in parallel across all of the member's partitions. Raise it if folds
+	// block on I/O. Folds that take only microseconds run in parallel only if they belong to different partitions.
 	//
-	// So that slow or hung folds in one partition do not stop the others, one worker is kept for each partition that
-	// has none: up to a quarter of Workers, but at least one. A busy partition among many idle ones thus gets 6 of 8
-	// workers, or 1 of 2. Each partition also encodes up to Workers states at a time for a commit, outside this limit.
+	// So that slow or hung folds in one partition do not stop the others, one worker is reserved for each partition
+	// that has none: up to a quarter of Workers, but at least one. A busy partition among many idle ones thus gets
+	// 6 of 8 workers. The default is GOMAXPROCS plus that reserve: 3 on two processors and 10 on eight, but 1 on one.
+	//
+	// Each partition also encodes up to Workers states at a time for a commit, outside this limit.
 	Workers int
 
 	// MaxInFlight limits the events per partition that have been polled but not yet folded. The default

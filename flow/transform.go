@@ -46,8 +46,8 @@ type Transform struct {
 	// Spec.LinkInputs.
 	LinkInputs []string
 
-	// Workers limits the concurrent calls of Each across all partitions of the member. The default is
-	// GOMAXPROCS. Raise it if Each waits for I/O. Partitions share the workers as described at Spec.Workers.
+	// Workers limits the concurrent calls of Each across all partitions of the member. Raise it if Each
+	// waits for I/O. Spec.Workers describes the default, and how partitions share the workers.
 	Workers int
 
 	// MaxInFlight limits the polled but uncommitted events per partition. The default is 250,000.

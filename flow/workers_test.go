@@ -3,8 +3,10 @@ package flow_test
 import (
 	"context"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"runtime"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -164,5 +166,30 @@ func TestSlowReadsOfOnePartitionOverlapUpToWorkers(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+// Keeping workers for other partitions must cost a busy partition nothing unless the program has chosen a limit.
+func TestByDefaultOnePartitionRunsAFoldOnEachProcessorAndLeavesAWorker(t *testing.T) {
+	for _, processors := range []int{2, 8} {
+		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(processors))
+		persistencetest.Bubble(t, 4, func(c *persistencetest.Cluster) {
+			hold, release := context.WithCancel(context.Background())
+			defer release()
+			var hung atomic.Int64
+			c.Start(service(counter(func(_ *flow.Key[int], e *kgo.Record) error {
+				if e.Partition == 0 {
+					hung.Add(1)
+					<-hold.Done()
+				}
+				return nil
+			})))
+
+			produceKeys(t, c, 100)
+			c.Eventually("partition 0 has its workers", func() bool { return hung.Load() == int64(processors) })
+			produceKeys(t, c, 100)
+			c.Eventually("other partitions continue", func() bool { return slices.Contains(slices.Collect(maps.Values(c.State())), "2") })
+			require.EqualValues(t, processors, hung.Load())
+		})
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/flow/internal/codecs"
 	"github.com/kafkafence/persistence/flow/internal/failure"
+	"github.com/kafkafence/persistence/flow/internal/limits"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/jobstep"
 )
@@ -94,10 +95,10 @@ func (s *Spec) checkTick() error {
 // CheckBounds validates Workers and MaxInFlight of a flow or transform, and applies their defaults.
 func CheckBounds(invalid func(string, ...any), workers, inFlight *int, defaultInFlight int) {
 	if *workers == 0 {
-		*workers = runtime.GOMAXPROCS(0)
+		*workers = limits.DefaultSlots(runtime.GOMAXPROCS(0))
 	}
 	if *workers < 1 {
-		invalid("Workers %d: must be at least 1, or 0 for GOMAXPROCS", *workers)
+		invalid("Workers %d: must be at least 1, or 0 for the default", *workers)
 	}
 	if *inFlight == 0 {
 		*inFlight = defaultInFlight

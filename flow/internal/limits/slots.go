@@ -37,6 +37,18 @@ func reservedSlots(size, partitionsWithout int) int {
 	return min(partitionsWithout, max(size/4, 1))
 }
 
+// DefaultSlots returns the size of a pool in which one partition can use all processors, in spite of the reserve.
+func DefaultSlots(processors int) int {
+	if processors == 1 {
+		return 1 // the program may rely on calls that never overlap
+	}
+	size := processors
+	for size-reservedSlots(size, size) < processors {
+		size++
+	}
+	return size
+}
+
 // NewSlotPool returns n free slots.
 func NewSlotPool(n int) *SlotPool { return &SlotPool{size: n, free: n} }
 
