@@ -153,8 +153,8 @@ func alignForward(t *testing.T, link string, cost func(*kgo.Record) time.Duratio
 		}})
 }
 
-// Each case runs a backlog of n events for each partition, ten to a window, and one that is ten times as long. Without
-// alignment, the second peak is about ten times the first.
+// Each case runs a backlog of n events for each partition, ten to a window, and one that is five times as long. Without
+// alignment, the second peak is about five times the first.
 func TestStateDoesNotGrowWithTheBacklog(t *testing.T) {
 	const every = 100 * time.Millisecond
 	windows := func(t *testing.T, c *persistencetest.Cluster, open *alignGauge, inputs ...string) {
@@ -217,7 +217,7 @@ func TestStateDoesNotGrowWithTheBacklog(t *testing.T) {
 				t.Skip("runs only without -short")
 			}
 			var peaks []int
-			for _, n := range []int{1500, 15_000} {
+			for _, n := range []int{3000, 15_000} { // a shorter backlog can end before the state has reached its steady size
 				persistencetest.Bubble(t, test.partitions, func(c *persistencetest.Cluster) {
 					c.SetInputs("in", "other", "link")
 					var g alignGauge
