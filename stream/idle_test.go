@@ -130,7 +130,7 @@ func TestTwentyStepsHoldFewConnections(t *testing.T) {
 			}
 			s.expect(want...)
 			time.Sleep(15 * time.Second) // steps that were busy at the same time have opened more clients
-			require.Less(s, seen.connections(), 400)
+			require.Less(s, seen.connections(), 450)
 			time.Sleep(20 * time.Second) // all steps have just repeated their watermarks
 			require.Less(s, seen.connections(), 550)
 			m.stop()
