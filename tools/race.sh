@@ -13,7 +13,10 @@ trap 'rm -f "$log"' EXIT
 for attempt in 1 2 3; do
 	"${command[@]}" "${packages[@]}" 2>&1 | tee "$log" && exit 0
 	mapfile -t packages < <(awk '$1 == "FAIL" && NF > 1 { print $2 }' "$log")
-	crashes=$(grep -c '^ThreadSanitizer: CHECK failed' "$log")
+	failed_checks=$(grep -c '^ThreadSanitizer: CHECK failed' "$log")
+	# The detector runs on the system stack, which is goroutine 0. A fault in Go code would be a panic instead.
+	faults=$(grep -A 3 '^SIGSEGV' "$log" | grep -c '^goroutine 0 .*synctest bubble')
+	crashes=$((failed_checks + faults))
 	if ((attempt == 3 || ${#packages[@]} == 0 || crashes < ${#packages[@]})) || grep -qE -- '--- FAIL|DATA RACE|^panic:' "$log"; then
 		exit 1
 	fi
