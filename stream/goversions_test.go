@@ -108,6 +108,10 @@ func TestEachGoVersionStoresTheSameBytes(t *testing.T) {
 			}
 		}
 
+		minutes := s.Copy()
+		minutes.Group = "j.minutes"
+		minutes.Input = "visits"
+
 		var totals []string
 		sendAll(0)
 		for run := 1; run <= 2; run++ {
@@ -117,6 +121,8 @@ func TestEachGoVersionStoresTheSameBytes(t *testing.T) {
 				totals = append(totals, fmt.Sprintf("%x %d", key, run))
 			}
 			s.expect(totals...)
+			// Partition 0 has two keys, and the event of the first already closes both windows.
+			s.Eventually("the last event is committed", func() bool { return minutes.Committed(0).Offset == s.End("visits", 0) })
 			m.stop()
 		}
 
