@@ -23,7 +23,7 @@ func JSONStoresNothing(t reflect.Type) bool {
 
 // value is a type in a position. json.Marshal calls pointer methods only on addressable values.
 type value struct {
-	reflect.Type
+	Type        reflect.Type
 	addressable bool
 }
 
@@ -42,8 +42,8 @@ func (v value) hasOwnFormat() bool {
 
 // element returns the content of a pointer, slice, array or map.
 func (v value) element() value {
-	elem := value{Type: v.Elem()}
-	switch v.Kind() {
+	elem := value{Type: v.Type.Elem()}
+	switch v.Type.Kind() {
 	case reflect.Pointer, reflect.Slice:
 		elem.addressable = true
 	case reflect.Array:
@@ -73,7 +73,7 @@ func (seen visited) check(v value, path string) error {
 	if v.hasOwnFormat() {
 		return nil
 	}
-	switch v.Kind() {
+	switch v.Type.Kind() {
 	case reflect.Pointer:
 		return seen.check(v.element(), path)
 	case reflect.Slice, reflect.Array, reflect.Map:
@@ -118,7 +118,7 @@ func (seen visited) survives(v value) bool {
 	if v.hasOwnFormat() {
 		return true
 	}
-	switch v.Kind() {
+	switch v.Type.Kind() {
 	case reflect.Pointer, reflect.Slice, reflect.Array, reflect.Map:
 		return seen.survives(v.element())
 	case reflect.Struct:

@@ -235,7 +235,7 @@ func encode(v reflect.Value) []byte {
 type visited map[reference]bool
 
 type reference struct {
-	reflect.Type
+	Type    reflect.Type
 	address uintptr
 }
 

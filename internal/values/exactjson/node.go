@@ -23,7 +23,7 @@ var (
 
 // node describes a type. It is immutable once nodeOf has returned it.
 type node struct {
-	reflect.Type
+	Type reflect.Type
 	kind reflect.Kind
 
 	marshals        bool // encoding/json calls a method to encode any value of the type
@@ -119,7 +119,7 @@ func (g graph) addFields(n *node) {
 
 	members := slices.Concat(n.fields, n.ambiguous)
 	n.hasTwins = hasTwins(members)
-	for f := range n.Fields() {
+	for f := range n.Type.Fields() {
 		if isEmbeddedMarshaler(f) {
 			n.embedsMarshaler = true
 		}
@@ -188,5 +188,5 @@ func (n *node) refusesNull(data []byte) bool {
 	case reflect.Pointer, reflect.Interface, reflect.Map, reflect.Slice:
 		return false
 	}
-	return !n.unmarshals && n.Size() > 0 && string(bytes.TrimSpace(data)) == "null"
+	return !n.unmarshals && n.Type.Size() > 0 && string(bytes.TrimSpace(data)) == "null"
 }
