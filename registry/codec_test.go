@@ -252,7 +252,7 @@ func TestAnUnknownIDIsRememberedBriefly(t *testing.T) {
 		require.EqualValues(t, 1, s.requests.Load())
 
 		s.SeedSchema("imported", 1, 77, sr.Schema{Schema: `"int"`})
-		time.Sleep(2 * time.Second)
+		time.Sleep(2 * time.Second) // until the cached "not found" has expired, in virtual time
 		require.EqualValues(t, 1, must(codec.Decode(frame(77, "\x02"), 1)))
 	})
 }

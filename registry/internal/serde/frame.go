@@ -1,10 +1,11 @@
 package serde
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
+
+	"github.com/twmb/franz-go/pkg/sr"
 )
 
 // A frame is a zero byte, a schema ID of four bytes, and the payload. That of Protobuf begins with the index of its message.
@@ -13,50 +14,40 @@ const headerSize = 5
 // IsFramed reports whether data begins like a frame. No encoding for storage does.
 func IsFramed(data []byte) bool { return len(data) > 0 && data[0] == 0 }
 
-func header(id int) []byte { return binary.BigEndian.AppendUint32([]byte{0}, uint32(id)) }
+var wireFormat sr.ConfluentHeader
+
+func header(id int) []byte {
+	data, _ := wireFormat.AppendEncode(nil, id, nil) // never fails
+	return data
+}
 
 func cutID(data []byte) (id int, payload []byte, err error) {
-	if len(data) < headerSize || !IsFramed(data) || data[1] >= 0x80 { // an ID is not negative
+	id, payload, err = wireFormat.DecodeID(data)
+	if err != nil || int32(id) < 0 {
 		return 0, nil, fmt.Errorf("registry: the bytes begin with %.8q, not with a zero byte and a schema ID; write them with a "+
 			"registry's serializer that puts the ID there and not in a header, or use another codec", data)
 	}
-	return int(binary.BigEndian.Uint32(data[1:])), data[headerSize:], nil
+	return id, payload, nil
 }
 
 // EncodeIndex encodes the path to a message in its .proto file.
 func EncodeIndex(path []int) []byte {
-	if slices.Equal(path, []int{0}) {
-		return []byte{0}
-	}
-
-	data := binary.AppendVarint(nil, int64(len(path)))
-	for _, i := range path {
-		data = binary.AppendVarint(data, int64(i))
-	}
-	return data
+	data, _ := wireFormat.AppendEncode(nil, 0, path) // never fails
+	return data[headerSize:]
 }
 
 var errIndex = errors.New("the schema ID is not followed by the index of a Protobuf message")
 
 // CutIndex splits a payload into the index, as EncodeIndex writes it, and the message.
 func CutIndex(payload []byte) (index, message []byte, err error) {
-	count, n := binary.Varint(payload)
-	if n <= 0 || count < 0 {
-		return nil, nil, errIndex
-	}
-	if count == 0 && n == 1 {
+	isFirstMessage := len(payload) > 0 && payload[0] == 0
+	if isFirstMessage { // the usual case needs no allocation
 		return payload[:1], payload[1:], nil
 	}
 
-	var path []int
-	message = payload[n:]
-	for range count {
-		i, n := binary.Varint(message)
-		if n <= 0 || i < 0 {
-			return nil, nil, errIndex
-		}
-		path = append(path, int(i))
-		message = message[n:]
+	path, message, err := wireFormat.DecodeIndex(payload, len(payload))
+	if err != nil || slices.Min(path) < 0 {
+		return nil, nil, errIndex
 	}
 	return EncodeIndex(path), message, nil
 }

@@ -1,10 +1,10 @@
 package serde
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"github.com/twmb/franz-go/pkg/sr"
 )
 
 func FuzzFraming(f *testing.F) {
@@ -23,9 +23,9 @@ func FuzzFraming(f *testing.F) {
 		if err != nil {
 			return
 		}
-		path, rest, err := new(sr.ConfluentHeader).DecodeIndex(payload, len(payload))
+		again, rest, err := CutIndex(slices.Concat(index, message))
 		require.NoError(t, err)
-		require.Equal(t, string(rest), string(message))
-		require.Equal(t, EncodeIndex(path), index)
+		require.Equal(t, index, again)
+		require.Equal(t, string(message), string(rest))
 	})
 }
