@@ -142,8 +142,8 @@ func Regroup[K, G comparable, V, A any](name string, t Table[K, V], group func(K
 // deleted, also those of windows which take no more events. Stored results are not computed again, so a change of what foreignKey
 // or join return needs a new name.
 //
-// If one row has over 64 changes of its foreign key under way, or 128 KiB of them, its result skips some. A [Lookup] can then see an
-// earlier result until the join has caught up.
+// Each change of a row's foreign key waits for the matching right row. If over 64 changes of one row wait at once, or 128 KiB of
+// them, its result skips some. A [Lookup] can then see an earlier result until the join has caught up.
 func JoinTables[K, F comparable, L, R, U any](name string, left Table[K, L], right Table[F, R], foreignKey func(K, L) (F, bool),
 	join func(L, *R) (U, bool), options ...StepOption) Table[K, U] {
 	op := left.table.begin("JoinTables", name, foreignKey != nil && join != nil, options)

@@ -128,7 +128,7 @@ func (u *Update[V]) haveSameValue(a, b entries.Row) bool {
 	switch {
 	case bytes.Equal(a.Value, b.Value):
 		return true
-	case len(a.Value) != len(b.Value), d.valueIsPlain, codec.ID() == "json":
+	case len(a.Value) != len(b.Value), d.valueIsPlain, codec.ID() == codecs.JSONID:
 		return false
 	}
 

@@ -25,10 +25,13 @@ type Info interface {
 	Version() int
 }
 
+// JSONID is the ID of the codecs that JSON returns.
+const JSONID = "json"
+
 // JSON implements flow.JSON.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
 	return &codec[S]{
-		builtin: builtin{id: "json", version: version, upgrades: upgrades, jsonType: reflect.TypeFor[S]()},
+		builtin: builtin{id: JSONID, version: version, upgrades: upgrades, jsonType: reflect.TypeFor[S]()},
 		encode:  func(s S) ([]byte, error) { return json.Marshal(s) },
 		decode: func(data []byte) (s S, err error) {
 			err = json.Unmarshal(data, &s)

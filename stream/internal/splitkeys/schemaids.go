@@ -14,9 +14,9 @@ import (
 	"github.com/kafkafence/persistence/internal/values/codecs"
 )
 
-// SchemaIDs warns once if the keys of a step differ in the frame of a schema registry. It is safe for concurrent use.
+// SchemaIDs warns once if the keys of a step differ in their schema registry IDs. It is safe for concurrent use.
 //
-// The first key of an input decides whether that has frames, because some of many binary keys look like one by chance.
+// It checks an input only if its first key has a schema ID, because other binary keys can begin with the same bytes by chance.
 type SchemaIDs struct {
 	inputs []string
 	first  []atomic.Pointer[[]byte] // for each input
