@@ -11,7 +11,7 @@ import (
 
 // testFormatSwitch switches a release's job that has waiting events and unread links. The release must then refuse it by each of
 // its three marks: the definition, the commits and the position records.
-func testFormatSwitch(d *deployment, old, current string) {
+func testFormatSwitch(d *deployment, old, current, errorWithoutOffsets string) {
 	d.interruptJob(d.start(old))
 	d.finishJob(d.start(current, "-format", "2"))
 	d.requireJobState("ranks", 0, storedHeader{"a ledger", "flow.codec", "entry flow:ledger "})
@@ -24,7 +24,7 @@ func testFormatSwitch(d *deployment, old, current string) {
 	d.requireRefusal("job format 2: upgrade the library", old, "-restore")
 
 	d.expireJobOffsets()
-	d.requireRefusal("unknown record kind", old)
+	d.requireRefusal(errorWithoutOffsets, old)
 
 	d.finishJob(d.start(current, "-format", "2"))
 }

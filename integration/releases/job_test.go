@@ -33,7 +33,6 @@ func testJob(t *testing.T, old, current string) {
 		}
 		require.False(d, d.restoresDuring(func() { d.finishJob(d.start(current, "-disk", disk)) }), "the copies are kept")
 	})
-	deploy(t, "job", "switch to format 2", func(d *deployment) { testFormatSwitch(d, old, current) })
 	deploy(t, "job", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 }
 

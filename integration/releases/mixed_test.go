@@ -29,6 +29,9 @@ func TestRelease8b36b3f(t *testing.T) {
 	testModulesJobsAndSinks(t, old, current)
 	deploy(t, "job", "expired offsets after a rollback", func(d *deployment) { testExpiredJobOffsets(d, old, current) })
 	testDisorder(t, old, current)
+
+	// This release reads no position records, so it refuses every job that has lost its offsets.
+	deploy(t, "job", "switch to format 2", func(d *deployment) { testFormatSwitch(d, old, current, "has lost its offsets") })
 }
 
 func TestRelease44f733c(t *testing.T) {
@@ -37,6 +40,7 @@ func TestRelease44f733c(t *testing.T) {
 	current := currentMember(t)
 	testVisits(t, old, current)
 	testModulesJobsAndSinks(t, old, current)
+	deploy(t, "job", "switch to format 2", func(d *deployment) { testFormatSwitch(d, old, current, "unknown record kind") })
 	deploy(t, "disorder", "one group", func(d *deployment) { testRollingDeploy(d, old, current) })
 	testShop(t, version{old, buildFencectl(t, checkOut(t, "44f733c"))}, version{current, buildFencectl(t, "../..")})
 }
