@@ -150,8 +150,8 @@ func MaxBytesPerTransaction(n int) Option {
 // minimum is 1 MiB. A smaller budget means smaller fetches and transactions, and never stops a partition.
 //
 // The limit is soft: each input partition can always hold a few record batches, or as many fetches if
-// kgo.FetchMaxPartitionBytes or kgo.FetchMinBytes is set. It does not cover the state, garbage, or the records that the
-// program has polled; see [MaxOutstandingRecords].
+// kgo.FetchMaxPartitionBytes or kgo.FetchMinBytes is set. It can also hold one oversized fetch if its records compress far better than
+// expected. The limit does not cover the state, garbage, or the records that the program has polled; see [MaxOutstandingRecords].
 func MemoryBudget(bytes int) Option {
 	shared := budget.New(cmp.Or(bytes, budget.Default(memwatch.Limit())))
 	return option(func(c *config) { c.budget, c.budgetBytes = shared, bytes })

@@ -131,3 +131,12 @@ func TestAFewRecordsDoNotPinALargeResponse(t *testing.T) {
 	require.NotSame(t, &response[0], &quiet.Value[0])
 	require.Same(t, &response[10], &busy.Value[0])
 }
+
+func TestTheFirstDecodingLimitDoesNotGrowWithTheInputs(t *testing.T) {
+	const memory = 512 << 10
+	for _, inputs := range []int{1, 8, 1000} {
+		limits := fetchLimits{inputs: inputs, inputMemory: memory / inputs, moduleMemory: memory, responseBytes: 50 << 20, minBytes: 1}
+		partition, _ := limits.sizes(0, 0)
+		require.EqualValues(t, 2*memory, limits.decodingLimit(0, partition), "%d inputs", inputs)
+	}
+}

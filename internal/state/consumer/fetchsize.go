@@ -58,6 +58,19 @@ func (l fetchLimits) sizes(expansion float64, batchBytes int) (partition, respon
 	return partition, min(response, l.responseBytes)
 }
 
+// decodingLimit returns the memory at which to stop decoding fetches that asked for partitionBytes. See sizes for expansion.
+func (l fetchLimits) decodingLimit(expansion float64, partitionBytes int) int64 {
+	perInput := int64(float64(partitionBytes) * cmp.Or(expansion, assumedExpansion))
+	expected := int64(l.inputs) * perInput
+	if expansion == 0 {
+		// The minimum sizes of many inputs add up to more than the module's share. If the assumed expansion is far too low,
+		// the first input in the response would take all of that.
+		expected = min(expected, max(int64(l.moduleMemory), perInput))
+	}
+
+	return 2 * max(expected, int64(min(l.moduleMemory, maxFetchMemory)))
+}
+
 // fetchSizer measures how much fetched records expand, and sets the client's fetch size. Only the
 // Poller's goroutine uses the fields that are not atomic.
 type fetchSizer struct {
@@ -137,8 +150,7 @@ func (s *fetchSizer) resize(cl *kgo.Client, limits fetchLimits) {
 	s.partition.Store(int32(partition))
 	s.response.Store(int32(response))
 	s.largest = max(s.largest, partition)
-	expected := float64(limits.inputs) * float64(partition) * cmp.Or(s.expansion, assumedExpansion)
-	s.limit.Store(2 * max(int64(expected), int64(min(limits.moduleMemory, maxFetchMemory))))
+	s.limit.Store(limits.decodingLimit(s.expansion, partition))
 	cl.UpdateFetchMaxBytes(int32(response), int32(partition))
 }
 
