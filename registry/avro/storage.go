@@ -15,6 +15,9 @@ import (
 	"sync/atomic"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/registry/avro/internal/binding"
+	"github.com/kafkafence/persistence/registry/avro/internal/resolve"
+	"github.com/kafkafence/persistence/registry/avro/internal/schema"
 	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
@@ -28,15 +31,15 @@ const (
 )
 
 // namedPrefix does not use Avro's fingerprint, which ignores logical types.
-func namedPrefix(schema string) []byte {
-	hash := sha256.Sum256([]byte(schema))
+func namedPrefix(text string) []byte {
+	hash := sha256.Sum256([]byte(text))
 	return append([]byte{kindNamed}, hash[:hashSize]...)
 }
 
-func embeddedPrefix(schema string) []byte {
+func embeddedPrefix(text string) []byte {
 	var compressed bytes.Buffer
 	w, _ := flate.NewWriter(&compressed, flate.BestCompression) // the level is valid, and a buffer does not fail
-	_, _ = io.WriteString(w, schema)
+	_, _ = io.WriteString(w, text)
 	_ = w.Close()
 	return append(binary.AppendUvarint([]byte{kindEmbedded}, uint64(compressed.Len())), compressed.Bytes()...)
 }
@@ -68,36 +71,38 @@ func (f *format) newStorage() serde.Storage { return &storage{format: f} }
 func (s *storage) Schema() string { return s.text }
 
 func (s *storage) Compare(writer, reader string) (lost string, _ error) {
-	w, writerErr := parse(writer)
-	r, readerErr := parse(reader)
+	w, writerErr := schema.Parse(writer)
+	r, readerErr := schema.Parse(reader)
 	if err := cmp.Or(writerErr, readerErr); err != nil {
 		return "", err
 	}
-	c := compare(w, r)
-	return c.lost, c.refusal()
+
+	findings := resolve.New(w, r).Findings
+	return findings.Lost, findings.Refusal()
 }
 
-func (s *storage) Learn(schema string, mayRead bool) {
-	prefix := string(namedPrefix(schema))
+func (s *storage) Learn(text string, mayRead bool) {
+	prefix := string(namedPrefix(text))
 	if !mayRead {
 		s.withheld.Store(prefix, true)
 	}
 	if _, known := s.stored.Load(prefix); !known {
-		_, _ = s.remember(prefix, schema) // the job has refused a schema that cannot be read
+		_, _ = s.remember(prefix, text) // the job has refused a schema that cannot be read
 	}
-	if schema == s.text {
+	if text == s.text {
 		s.isDefined.Store(true)
 	}
 }
 
-func (s *storage) remember(prefix, schema string) (*reader, error) {
-	writer, err := parse(schema)
+func (s *storage) remember(prefix, text string) (*reader, error) {
+	writer, err := schema.Parse(text)
 	if err != nil {
 		return nil, err
 	}
-	r, err := s.newReader(writer)
-	if err != nil {
-		return nil, cannotReadStored(err)
+
+	r := s.newReader(writer)
+	if r.Misspelled != nil {
+		return nil, cannotReadStored(r.Misspelled)
 	}
 	s.stored.Store(prefix, r)
 	return r, nil
@@ -105,9 +110,9 @@ func (s *storage) remember(prefix, schema string) (*reader, error) {
 
 func (s *storage) Marshal(value any) ([]byte, error) {
 	if s.isDefined.Load() {
-		return s.append(slices.Clip(s.named), value)
+		return s.binding.Append(slices.Clip(s.named), value)
 	}
-	return s.append(slices.Clip(s.embedded), value)
+	return s.binding.Append(slices.Clip(s.embedded), value)
 }
 
 func cannotReadStored(err error) error {
@@ -125,10 +130,10 @@ func (s *storage) CheckState(data []byte, mayErase bool) error {
 	switch {
 	case err != nil:
 		return err
-	case r.refusal() != nil:
-		return cannotReadStored(r.refusal())
-	case r.lost != "" && !mayErase:
-		return serde.Setupf("%s of the stored state would be erased; run the newer program or, if that is intended, raise registry.Version", r.lost)
+	case r.Refusal() != nil:
+		return cannotReadStored(r.Refusal())
+	case r.Lost != "" && !mayErase:
+		return serde.Setupf("%s of the stored state would be erased; run the newer program or, if that is intended, raise registry.Version", r.Lost)
 	}
 	return nil
 }
@@ -143,8 +148,12 @@ func (s *storage) Unmarshal(data []byte) (any, error) {
 		return nil, err
 	}
 
+	// A value that fitted the schema that stored it is not at fault.
 	value, err := r.decode(payload)
-	if err != nil && r.convert != nil { // the value fitted the schema that stored it, so it is not at fault
+	switch {
+	case errors.Is(err, binding.ErrLostBranch):
+		return nil, serde.Setupf("reading a stored value: %w", err)
+	case err != nil && r.Incompatible != nil:
 		return nil, cannotReadStored(err)
 	}
 	return value, err
@@ -170,9 +179,9 @@ func (s *storage) readerOf(prefix, compressed []byte) (*reader, error) {
 		return nil, fmt.Errorf("registry: Avro schema %x is known only to the job that stored the value; read an output of that job", prefix[1:])
 	}
 
-	var schema strings.Builder
-	if _, err := io.Copy(&schema, io.LimitReader(flate.NewReader(bytes.NewReader(compressed)), maxSchemaSize)); err != nil {
+	var text strings.Builder
+	if _, err := io.Copy(&text, io.LimitReader(flate.NewReader(bytes.NewReader(compressed)), maxSchemaSize)); err != nil {
 		return nil, fmt.Errorf("registry: reading the Avro schema of a stored value: %w", err)
 	}
-	return s.remember(string(prefix), schema.String())
+	return s.remember(string(prefix), text.String())
 }

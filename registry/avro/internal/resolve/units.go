@@ -1,10 +1,11 @@
-package avro
+package resolve
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
-	"github.com/twmb/avro"
+	"github.com/kafkafence/persistence/registry/avro/internal/schema"
 )
 
 // debeziumTypes has the meaning of the types that Debezium marks only with the property connect.name.
@@ -21,18 +22,12 @@ var debeziumTypes = map[string]string{
 var nanosPerUnit = map[string]int64{"millis": 1e6, "micros": 1e3, "nanos": 1}
 
 // meaning returns a logical type or its equivalent, or "".
-func meaning(n *avro.SchemaNode) string {
-	if n.OkLogicalType() {
-		return n.LogicalType
-	}
-	name, _ := n.Props["connect.name"].(string)
-	return debeziumTypes[name]
-}
+func meaning(t *schema.Type) string { return cmp.Or(t.Logical, debeziumTypes[t.ConnectName]) }
 
 // units returns the sizes of the writer's and the reader's unit. It fails if their meanings differ in more than that.
-func units(w, r *avro.SchemaNode, path string) (from, to int64, _ error) {
+func units(w, r *schema.Type, path string) (from, to int64, _ error) {
 	written, read := meaning(w), meaning(r)
-	if !w.OkLogicalType() || !r.OkLogicalType() { // Debezium's timestamps have no zone, so they fit both kinds
+	if w.Logical == "" || r.Logical == "" { // Debezium's timestamps have no zone, so they fit both kinds
 		written, read = strings.TrimPrefix(written, "local-"), strings.TrimPrefix(read, "local-")
 	}
 	if written == "" || read == "" || written == read {
@@ -47,8 +42,8 @@ func units(w, r *avro.SchemaNode, path string) (from, to int64, _ error) {
 	return from, to, nil
 }
 
-// rescale converts a time between units, rounding down. ok is false after an overflow.
-func rescale(n, from, to int64) (_ int64, ok bool) {
+// convertUnit converts a time between units, rounding down. ok is false after an overflow.
+func convertUnit(n, from, to int64) (_ int64, ok bool) {
 	if from >= to {
 		factor := from / to
 		return n * factor, n*factor/factor == n

@@ -1,0 +1,157 @@
+package binding
+
+import (
+	"encoding"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+
+	"github.com/twmb/avro"
+
+	"github.com/kafkafence/persistence/registry/avro/internal/schema"
+)
+
+// This file walks a Go type and a schema together. It checks that they fit, and builds the nodes that layout.go converts.
+
+// use is a part of the schema with the Go type that it has in some place.
+type use struct {
+	goType reflect.Type
+	schema *schema.Type
+}
+
+type binder struct {
+	bound          map[use]*node // of records, which can be used many times and within themselves
+	names          int           // how many have been generated
+	problem        error         // the first one; the walk goes on, because a codec may be unchecked
+	hasUnionStruct bool
+}
+
+func (b *binder) failf(format string, args ...any) {
+	if b.problem == nil {
+		b.problem = fmt.Errorf(format, args...)
+	}
+}
+
+// newName returns a name for a record of the layout. A valid Avro name has no "#".
+func (b *binder) newName(base string) string {
+	b.names++
+	return fmt.Sprint(base, "#", b.names)
+}
+
+// bind returns the node for a Go type in one place. path names that place in messages.
+func (b *binder) bind(goType reflect.Type, t *schema.Type, path string) *node {
+	if t.Kind == schema.Union {
+		return b.bindUnion(goType, t, path, canBeNil(goType))
+	}
+
+	goType = indirect(goType)
+	kind := goType.Kind()
+	holdsElements := (t.Kind == schema.Array && (kind == reflect.Slice || kind == reflect.Array)) || (t.Kind == schema.Map && kind == reflect.Map)
+	holdsAnyRecord := kind == reflect.Interface || kind == reflect.Map || kind == reflect.Slice
+
+	switch {
+	case t.Kind == schema.Record && kind == reflect.Struct:
+		return b.bindRecord(goType, t, path)
+	case holdsElements:
+		element := b.bind(goType.Elem(), t.Element, path+"[]")
+		return &node{schema: t, layout: &schema.Type{Kind: t.Kind, Element: element.layout}, parts: []*node{element}}
+	case t.Kind == schema.Record && !holdsAnyRecord, refusesZero(goType, t):
+		b.failf("%s is a %v, which cannot hold an Avro %s; change one of them", path, goType, t.Kind)
+	}
+	return leaf(t)
+}
+
+func (b *binder) bindRecord(goType reflect.Type, record *schema.Type, path string) *node {
+	if n, isBound := b.bound[use{goType, record}]; isBound {
+		return n
+	}
+	n := &node{schema: record, layout: &schema.Type{Kind: schema.Record, Name: b.newName(record.Name)}}
+	b.bound[use{goType, record}] = n
+
+	unused := fieldsOf(goType)
+	for _, field := range record.Fields {
+		goField, isFound := unused[field.Name]
+		delete(unused, field.Name)
+
+		part := leaf(field.Type)
+		if isFound {
+			part = b.bindField(goField, field.Type, path+"."+goField.Name)
+		} else {
+			b.failf("%s lacks the schema's field %q; tag a field with `avro:%[2]q`, or remove it from the schema", path, field.Name)
+		}
+
+		// Encoding a struct uses a default only in place of an omitted zero. That of a union would not suit the layout of its struct.
+		if !hasOption(goField, "omitzero") || part.unionStruct != nil {
+			field.Default = nil
+		}
+		field.Type = part.layout
+		n.layout.Fields = append(n.layout.Fields, field)
+		n.parts = append(n.parts, part)
+	}
+
+	if names := slices.Sorted(maps.Keys(unused)); len(names) > 0 {
+		b.failf("the schema has no field %q, so %s.%s would stay zero; add it to the schema, or tag it with `avro:\"-\"`",
+			names[0], path, unused[names[0]].Name)
+	}
+	return n
+}
+
+func (b *binder) bindField(goField reflect.StructField, t *schema.Type, path string) *node {
+	if t.Kind == schema.Union && hasOption(goField, "omitzero") {
+		return b.bindUnion(goField.Type, t, path, true)
+	}
+	return b.bind(goField.Type, t, path)
+}
+
+// bindUnion is told whether the Go type has a value that stands for null.
+func (b *binder) bindUnion(goType reflect.Type, union *schema.Type, path string, holdsNull bool) *node {
+	if isUnionStruct(indirect(goType), union) {
+		return b.bindUnionStruct(indirect(goType), union, path)
+	}
+
+	if union.NullBranch() >= 0 && !holdsNull {
+		b.failf("%s can be null, which would become a zero; make it a *%v, or add the tag option omitzero", path, goType)
+	}
+
+	if len(union.Alternatives()) != 1 {
+		// Decoding fails for a branch that does not fit, and branchCheck finds one that would be lost.
+		if holdsNoBranch(indirect(goType), union) {
+			b.failf("%s is a %v, which can hold no branch of its union; declare it as %s", path, goType, declaration(union))
+		}
+		return leaf(union)
+	}
+
+	n := &node{schema: union, layout: &schema.Type{Kind: schema.Union}}
+	for _, branch := range union.Branches {
+		part := leaf(branch)
+		if branch.Kind != schema.Null {
+			part = b.bind(goType, branch, path)
+		}
+		n.layout.Branches = append(n.layout.Branches, part.layout)
+		n.parts = append(n.parts, part)
+	}
+	return n
+}
+
+// refusesZero reports whether decoding a zero or empty value shows that a type is wrong.
+func refusesZero(goType reflect.Type, t *schema.Type) bool {
+	switch t.Kind {
+	case schema.Null, schema.Fixed, schema.Record:
+		return false
+	case schema.String, schema.Bytes, schema.Enum:
+		parsesText := reflect.PointerTo(goType).Implements(reflect.TypeFor[encoding.TextUnmarshaler]())
+		if parsesText || t.Logical != "" || goType.Kind() == reflect.Array { // these may refuse only the empty value
+			return false
+		}
+	case schema.Array, schema.Map:
+		t = &schema.Type{Kind: t.Kind, Element: &schema.Type{Kind: schema.Null}} // an empty one has no elements to describe
+	}
+
+	codec, err := avro.Parse(t.Text(), avro.WithLaxNames(nil))
+	if err != nil {
+		return false
+	}
+	_, err = codec.Decode(make([]byte, 8), reflect.New(goType).Interface())
+	return err != nil
+}

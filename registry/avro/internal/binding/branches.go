@@ -1,0 +1,193 @@
+package binding
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+
+	"github.com/twmb/avro"
+
+	"github.com/kafkafence/persistence/registry/avro/internal/schema"
+)
+
+// A Go type other than a union's struct does not record a value's branch. Encoding takes the first branch that accepts the value,
+// so a Withdrawal in an any could become a Deposit. This file finds such a value when it is decoded, by encoding it again.
+
+// ErrLostBranch begins the error for a value whose branch the Go type cannot hold.
+var ErrLostBranch = errors.New("avro: the Go type cannot hold the branch of a union")
+
+// wholeValue is the place of a union that is in no record.
+const wholeValue = "the value"
+
+type branchCheck struct {
+	schema      *schema.Type
+	codec       *avro.Schema
+	isRecursive bool
+}
+
+// newBranchCheck returns nil if no union of a schema has several branches besides null.
+func newBranchCheck(t *schema.Type, codec *avro.Schema) *branchCheck {
+	hasAlternatives := func(part *schema.Type) bool { return len(part.Alternatives()) > 1 }
+	if !t.Contains(hasAlternatives) {
+		return nil
+	}
+	return &branchCheck{schema: t, codec: codec, isRecursive: t.IsRecursive()}
+}
+
+// check takes a value and the result of decoding it.
+func (c *branchCheck) check(data []byte, decoded any) error {
+	if c.isRecursive {
+		if err := limitAttempts(c.tag(data), 1, wholeValue); err != nil {
+			return err
+		}
+	}
+
+	again, err := c.codec.Encode(decoded)
+	if err != nil { // a type that can only be read changes nothing in silence
+		return nil
+	}
+	if bytes.Equal(data, again) {
+		return nil
+	}
+
+	// The bytes also differ for another order of a map, or a zero that is omitted.
+	return compareBranches(c.tag(data), c.tag(again), wholeValue)
+}
+
+// tagged is a decoded value in which each union other than null is a map from the label of its branch to its value.
+type tagged struct {
+	schema *schema.Type
+	value  any
+}
+
+func (c *branchCheck) tag(data []byte) tagged {
+	t := tagged{schema: c.schema}
+	_, _ = c.codec.Decode(data, &t.value, avro.TaggedUnions()) // the codec has already decoded or encoded these bytes
+	return t
+}
+
+// branch returns the value within a union. Its schema is nil for null.
+func (t tagged) branch() tagged {
+	byLabel, _ := t.value.(map[string]any)
+	for _, branch := range t.schema.Branches {
+		if value, isFound := byLabel[branch.Label()]; isFound {
+			return tagged{branch, value}
+		}
+	}
+	return tagged{}
+}
+
+// parts returns the fields or elements of a value, by their names, keys or indexes.
+func (t tagged) parts() map[any]tagged {
+	members, _ := t.value.(map[string]any)
+	items, _ := t.value.([]any)
+
+	parts := map[any]tagged{}
+	switch t.schema.Kind {
+	case schema.Record:
+		for _, field := range t.schema.Fields {
+			parts[field.Name] = tagged{field.Type, members[field.Name]}
+		}
+	case schema.Map:
+		for key, value := range members {
+			parts[key] = tagged{t.schema.Element, value}
+		}
+	case schema.Array:
+		for i, item := range items {
+			parts[i] = tagged{t.schema.Element, item}
+		}
+	}
+	return parts
+}
+
+// placeOf returns the name of one of the parts for messages. It leaves out the outer fields, whose number has no bound.
+func (t tagged) placeOf(key any, place string) string {
+	if t.schema.Kind == schema.Record {
+		return fmt.Sprint("the field ", key)
+	}
+	return place
+}
+
+// compareBranches takes two values of one schema.
+func compareBranches(written, again tagged, place string) error {
+	if written.schema.Kind != schema.Union {
+		partsAgain := again.parts()
+		for key, part := range written.parts() {
+			partAgain, isFound := partsAgain[key]
+			if !isFound {
+				continue
+			}
+			if err := compareBranches(part, partAgain, written.placeOf(key, place)); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+
+	before, after := written.branch(), again.branch()
+	switch {
+	case before.schema == nil, after.schema == nil: // the tag option omitzero says that null and zero are the same
+		return nil
+	case before.schema == after.schema:
+		return compareBranches(before, after, place)
+	case isSameNumber(before, after): // the program has asked for one type of number, as in a promotion
+		return nil
+	}
+	return fmt.Errorf("%w: %s is a %s, which would be written again as a %s; declare it as %s",
+		ErrLostBranch, place, before.schema.Label(), after.schema.Label(), declaration(written.schema))
+}
+
+func isSameNumber(a, b tagged) bool {
+	isPlainNumber := func(t tagged) bool { return t.schema.Kind.IsNumber() && t.schema.Logical == "" }
+	asFloat := func(t tagged) float64 { return reflect.ValueOf(t.value).Convert(reflect.TypeFor[float64]()).Float() }
+	return isPlainNumber(a) && isPlainNumber(b) && asFloat(a) == asFloat(b)
+}
+
+// maxAttempts is how often encoding may have to visit one part of a value.
+const maxAttempts = 1024
+
+// limitAttempts refuses a value that would take too long to encode. An earlier branch with some of the same fields can fail after
+// it has encoded those, so the work multiplies with each level of a recursive type. attempts is the product so far.
+func limitAttempts(t tagged, attempts int, place string) error {
+	if t.schema.Kind != schema.Union {
+		for key, part := range t.parts() {
+			if err := limitAttempts(part, attempts, t.placeOf(key, place)); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+
+	chosen := t.branch()
+	if chosen.schema == nil {
+		return nil
+	}
+
+	rivals := 0
+	for _, earlier := range t.schema.Branches[:slices.Index(t.schema.Branches, chosen.schema)] {
+		if mayRepeatWork(earlier, chosen.schema) {
+			rivals++
+		}
+	}
+	attempts *= 1 + rivals
+	if attempts > maxAttempts {
+		return fmt.Errorf("%w: %s is nested too deeply among similar records to find its branch again; declare it as %s",
+			ErrLostBranch, place, declaration(t.schema))
+	}
+	return limitAttempts(chosen, attempts, place)
+}
+
+// mayRepeatWork reports whether an attempt to encode a value of chosen as earlier can descend into a nested value.
+func mayRepeatWork(earlier, chosen *schema.Type) bool {
+	canNest := func(t *schema.Type) bool { return t.Fields != nil || t.Element != nil || t.Branches != nil }
+	isChosenField := func(name string) bool {
+		return chosen.Kind == schema.Map || slices.ContainsFunc(chosen.Fields, func(f schema.Field) bool { return f.Name == name })
+	}
+
+	if earlier.Kind == schema.Map {
+		return chosen.Kind == schema.Record && canNest(earlier.Element)
+	}
+	return slices.ContainsFunc(earlier.Fields, func(f schema.Field) bool { return canNest(f.Type) && isChosenField(f.Name) })
+}

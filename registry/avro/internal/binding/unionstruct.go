@@ -1,0 +1,160 @@
+package binding
+
+import (
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+	"unicode"
+
+	"github.com/kafkafence/persistence/registry/avro/internal/schema"
+)
+
+// This file recognizes a union's struct, which has a field for each branch other than null. The field of a value's branch is set,
+// and the others are nil.
+
+// tagsOf returns the Avro names that the field for a branch may have, the shortest first.
+func tagsOf(branch, union *schema.Type) []string {
+	short := schema.ShortName(branch.Label())
+	isShared := slices.ContainsFunc(union.Branches, func(other *schema.Type) bool {
+		return other != branch && schema.ShortName(other.Label()) == short
+	})
+	if isShared {
+		return []string{branch.Label()}
+	}
+	return []string{short, branch.Label()}
+}
+
+// isUnionStruct reports whether a type has a field that is named after a branch. The struct for a record does not count, even if
+// that record has such a field.
+func isUnionStruct(goType reflect.Type, union *schema.Type) bool {
+	if goType.Kind() != reflect.Struct {
+		return false
+	}
+
+	fields := fieldsOf(goType)
+	for _, branch := range union.Branches {
+		for _, field := range branch.Fields {
+			delete(fields, field.Name)
+		}
+	}
+
+	return slices.ContainsFunc(union.Alternatives(), func(branch *schema.Type) bool {
+		_, isFound := takeField(fields, tagsOf(branch, union))
+		return isFound
+	})
+}
+
+// takeField removes the first field with one of the names, and returns its name.
+func takeField(fields map[string]reflect.StructField, names []string) (_ string, isFound bool) {
+	for _, name := range names {
+		if _, isFound := fields[name]; isFound {
+			delete(fields, name)
+			return name, true
+		}
+	}
+	return "", false
+}
+
+// holdsNoBranch reports whether a struct was probably meant for a union of records, but has the wrong names.
+func holdsNoBranch(goType reflect.Type, union *schema.Type) bool {
+	if goType.Kind() != reflect.Struct {
+		return false
+	}
+
+	fields := fieldsOf(goType)
+	isMissing := func(field schema.Field) bool { return fields[field.Name].Type == nil }
+	mayHold := func(branch *schema.Type) bool {
+		return branch.Kind != schema.Record || !slices.ContainsFunc(branch.Fields, isMissing)
+	}
+	return !slices.ContainsFunc(union.Alternatives(), mayHold)
+}
+
+func (b *binder) bindUnionStruct(goType reflect.Type, union *schema.Type, path string) *node {
+	b.hasUnionStruct = true
+	record := &schema.Type{Kind: schema.Record, Name: b.newName("union")}
+	n := &node{schema: union, layout: record, unionStruct: goType}
+	if union.NullBranch() >= 0 {
+		n.layout = nullable(record)
+	}
+
+	fields := fieldsOf(goType)
+	unused := maps.Clone(fields)
+	for _, branch := range union.Branches {
+		if branch.Kind == schema.Null {
+			n.parts = append(n.parts, leaf(branch))
+			continue
+		}
+
+		tags := tagsOf(branch, union)
+		name, isFound := takeField(unused, tags)
+		part := leaf(branch)
+		switch field := fields[name]; {
+		case !isFound:
+			name = tags[0]
+			b.failf("%s lacks a field for the branch %s of its union; add a pointer with the tag `avro:%q`", path, branch.Label(), name)
+		case !canBeNil(field.Type):
+			b.failf("%s.%s must be nil for the other branches of its union; make it a *%v", path, field.Name, field.Type)
+		default:
+			part = b.bind(field.Type, branch, path+"."+field.Name)
+		}
+
+		record.Fields = append(record.Fields, schema.Field{Name: name, Type: nullable(part.layout)})
+		n.parts = append(n.parts, part)
+	}
+
+	if names := slices.Sorted(maps.Keys(unused)); len(names) > 0 {
+		b.failf("the union has no branch %q, so %s.%s would stay nil; add it to the schema, or tag it with `avro:\"-\"`",
+			names[0], path, unused[names[0]].Name)
+	}
+	return n
+}
+
+func nullable(t *schema.Type) *schema.Type {
+	return &schema.Type{Kind: schema.Union, Branches: []*schema.Type{{Kind: schema.Null}, t}}
+}
+
+// declaration returns the Go code of a struct for a union, for messages.
+func declaration(union *schema.Type) string {
+	var fields []string
+	for _, branch := range union.Alternatives() {
+		tag := tagsOf(branch, union)[0]
+		fields = append(fields, fmt.Sprintf("%s *%s `avro:%q`", exportedName(tag), usualGoType(branch), tag))
+	}
+	return fmt.Sprintf("struct{ %.1000s }", strings.Join(fields, "; "))
+}
+
+// exportedName turns "bank.Opened" into "BankOpened".
+func exportedName(name string) string {
+	var exported []rune
+	for part := range strings.SplitSeq(name, ".") {
+		for i, letter := range part {
+			if i == 0 {
+				letter = unicode.ToUpper(letter)
+			}
+			exported = append(exported, letter)
+		}
+	}
+	return string(exported)
+}
+
+var usualGoTypes = map[schema.Kind]string{
+	schema.Boolean: "bool", schema.Int: "int32", schema.Long: "int64", schema.Float: "float32", schema.Double: "float64",
+	schema.String: "string", schema.Enum: "string", schema.Bytes: "[]byte", schema.Fixed: "[]byte",
+	schema.Array: "[]any", schema.Map: "map[string]any",
+}
+
+func usualGoType(t *schema.Type) string {
+	switch {
+	case t.Kind == schema.Record:
+		return exportedName(schema.ShortName(t.Name))
+	case strings.Contains(t.Logical, schema.Decimal):
+		return "big.Rat"
+	case t.Logical == "date", strings.Contains(t.Logical, "timestamp"):
+		return "time.Time"
+	case strings.HasPrefix(t.Logical, "time-"):
+		return "time.Duration"
+	}
+	return usualGoTypes[t.Kind]
+}

@@ -1,0 +1,110 @@
+package schema
+
+import (
+	"maps"
+	"slices"
+)
+
+// This file finds the logical types. Like Avro, it ignores one that is unknown or does not suit its kind.
+
+func (t *Type) setMeaning(o object) {
+	t.ConnectName, _ = o["connect.name"].(string)
+
+	logical, _ := o["logicalType"].(string)
+	if !t.allows(logical) {
+		return
+	}
+	t.Logical = logical
+
+	// A decimal keeps its scale even if its precision is invalid. As plain bytes, it would be read with the reader's scale.
+	if logical == Decimal {
+		precision, _ := integerOf(o["precision"])
+		t.Precision = max(precision, 0)
+		t.Scale = scaleOf(o["scale"])
+	}
+}
+
+// InvalidScale is the Scale of a decimal whose schema has something other than an integer there.
+const InvalidScale = 1<<31 - 1
+
+func scaleOf(node any) int {
+	if node == nil {
+		return 0
+	}
+	scale, isInteger := integerOf(node)
+	if !isInteger {
+		return InvalidScale
+	}
+	return scale
+}
+
+func (t *Type) allows(logical string) bool {
+	switch logical {
+	case Decimal:
+		return t.Kind == Bytes || t.Kind == Fixed
+	case "big-decimal":
+		return t.Kind == Bytes
+	case "uuid":
+		return t.Kind == String || (t.Kind == Fixed && t.Size == 16)
+	case "duration":
+		return t.Kind == Fixed && t.Size == 12
+	case "date", "time-millis":
+		return t.Kind == Int
+	case "time-micros", "timestamp-millis", "timestamp-micros", "timestamp-nanos",
+		"local-timestamp-millis", "local-timestamp-micros", "local-timestamp-nanos":
+		return t.Kind == Long
+	}
+	return false
+}
+
+// typeOfField returns the JSON of a field's type. It follows github.com/twmb/avro in accepting two common mistakes: a field that
+// has the attributes of its complex type, and one that has the logical type of its first branch other than null.
+func typeOfField(field object) any {
+	if isFlat(field) {
+		flat := maps.Clone(field)
+		delete(flat, "default") // these two belong to the field
+		delete(flat, "aliases")
+		return flat
+	}
+
+	if logical, _ := field["logicalType"].(string); logical == "" {
+		return field["type"]
+	}
+	branches, isUnion := field["type"].([]any)
+	if !isUnion {
+		return withLogicalType(field["type"], field)
+	}
+
+	branches = slices.Clone(branches)
+	if i := slices.IndexFunc(branches, func(branch any) bool { return asObject(branch)["type"] != "null" }); i >= 0 {
+		branches[i] = withLogicalType(branches[i], field)
+	}
+	return branches
+}
+
+// definingKeys has the attribute that each complex type requires.
+var definingKeys = map[Kind]string{Record: "fields", Enum: "symbols", Fixed: "size", Array: "items", Map: "values"}
+
+func isFlat(field object) bool {
+	name, _ := field["type"].(string)
+	key, isComplex := definingKeys[kindOf(name)]
+	return isComplex && field[key] != nil
+}
+
+// withLogicalType copies those attributes of a field's logical type that its type lacks.
+func withLogicalType(node any, field object) object {
+	merged := object{}
+	for _, key := range []string{"logicalType", "precision", "scale"} {
+		merged[key] = field[key]
+	}
+	maps.Copy(merged, asObject(node))
+	return merged
+}
+
+// asObject returns the long form of a type.
+func asObject(node any) object {
+	if o, isObject := node.(object); isObject {
+		return o
+	}
+	return object{"type": node}
+}

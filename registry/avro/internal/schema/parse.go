@@ -1,0 +1,249 @@
+package schema
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Parse returns the type of the last text. The texts before it define the names that it refers to.
+//
+// It fails only if it cannot tell how values are encoded. Registries have accepted invalid defaults, names and logical types, and
+// the records that were written under them stay in their topics. Package github.com/twmb/avro refuses such schemas. For any that it
+// accepts, both must see the same types.
+func Parse(texts ...string) (*Type, error) {
+	p := parser{defined: map[string]definition{}}
+
+	var root *Type
+	for _, text := range texts {
+		node, err := decodeJSON(text)
+		if err != nil {
+			return nil, fmt.Errorf("the schema is not JSON: %w", err)
+		}
+		if err := p.parse(node, "", &root); err != nil {
+			return nil, err
+		}
+		if err := p.resolveForwardReferences(); err != nil {
+			return nil, err
+		}
+	}
+	return root, nil
+}
+
+// object is a JSON object.
+type object = map[string]any
+
+func decodeJSON(text string) (node any, _ error) {
+	decoder := json.NewDecoder(strings.NewReader(text))
+	decoder.UseNumber() // a default may have more digits than a float64
+	if err := decoder.Decode(&node); err != nil {
+		return nil, err
+	}
+	if _, err := decoder.Token(); err != io.EOF {
+		return nil, errors.New("text follows its end")
+	}
+	return node, nil
+}
+
+type parser struct {
+	defined map[string]definition // by full name
+	forward []reference           // to names that were not defined yet
+}
+
+type definition struct {
+	*Type
+	source object
+}
+
+type reference struct {
+	name, namespace string
+	target          **Type
+}
+
+var primitives = []Kind{Null, Boolean, Int, Long, Float, Double, Bytes, String}
+
+// parse sets *target to the type of a JSON value, at the latest in resolveForwardReferences.
+func (p *parser) parse(node any, namespace string, target **Type) error {
+	switch node := node.(type) {
+	case string:
+		return p.parseObject(object{"type": node}, namespace, target)
+	case []any:
+		return p.parseUnion(node, namespace, target)
+	case object:
+		return p.parseObject(node, namespace, target)
+	}
+	return fmt.Errorf("the schema has %.50v in place of a type", fmt.Sprint(node))
+}
+
+func (p *parser) parseUnion(branches []any, namespace string, target **Type) error {
+	union := &Type{Kind: Union, Branches: make([]*Type, len(branches))}
+	*target = union
+
+	for i, branch := range branches {
+		if err := p.parse(branch, namespace, &union.Branches[i]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p *parser) parseObject(o object, namespace string, target **Type) error {
+	name, isName := o["type"].(string)
+	if !isName { // some generators wrap a type in a second object
+		return p.parse(o["type"], namespace, target)
+	}
+
+	t := &Type{Kind: kindOf(name)}
+	if t.Kind == "" {
+		p.refer(reference{name, namespace, target})
+		return nil
+	}
+	*target = t
+
+	if t.Kind == Fixed {
+		size, isInteger := integerOf(o["size"])
+		if !isInteger || size < 0 {
+			return fmt.Errorf("the fixed type %.100q has no valid size", o["name"])
+		}
+		t.Size = size
+	}
+	t.setMeaning(o)
+
+	switch {
+	case t.Kind == Array:
+		return p.parse(o["items"], namespace, &t.Element)
+	case t.Kind == Map:
+		return p.parse(o["values"], namespace, &t.Element)
+	case t.Kind.IsNamed():
+		return p.define(t, o, namespace, target)
+	}
+	return nil
+}
+
+// kindOf returns "" for the name of a user's type.
+func kindOf(name string) Kind {
+	switch kind := Kind(name); {
+	case kind == "error":
+		return Record
+	case kind.IsNamed(), kind == Array, kind == Map, slices.Contains(primitives, kind):
+		return kind
+	}
+	return ""
+}
+
+// define completes a named type.
+func (p *parser) define(t *Type, o object, enclosing string, target **Type) error {
+	t.Name = fullName(o, enclosing)
+	t.Aliases = stringsOf(o["aliases"])
+
+	if first, isDefined := p.defined[t.Name]; isDefined {
+		// Two referenced schemas may each have their own copy of a type.
+		if !reflect.DeepEqual(first.source, o) {
+			return fmt.Errorf("the schema has two different definitions of %.100q", t.Name)
+		}
+		*target = first.Type
+		return nil
+	}
+	p.defined[t.Name] = definition{t, o}
+
+	switch t.Kind {
+	case Enum:
+		t.Symbols = stringsOf(o["symbols"])
+		t.DefaultSymbol, _ = o["default"].(string)
+	case Record:
+		t.Dropped = stringsOf(o["dropped"])
+		return p.parseFields(t, o)
+	}
+	return nil
+}
+
+func fullName(o object, enclosing string) string {
+	name, _ := o["name"].(string)
+	namespace, isExplicit := o["namespace"].(string)
+	if !isExplicit {
+		namespace = enclosing
+	}
+	return qualify(name, namespace)
+}
+
+// qualify returns the full name for a name in a namespace. A leading dot stands for the empty namespace.
+func qualify(name, namespace string) string {
+	switch lastDot := strings.LastIndexByte(name, '.'); {
+	case lastDot == 0:
+		return name[1:]
+	case lastDot > 0, namespace == "":
+		return name
+	}
+	return namespace + "." + name
+}
+
+func (p *parser) parseFields(record *Type, o object) error {
+	nodes, isList := o["fields"].([]any)
+	if !isList {
+		return fmt.Errorf("the record %.100q has no list of fields", record.Name)
+	}
+
+	record.Fields = make([]Field, len(nodes))
+	for i, node := range nodes {
+		source, _ := node.(object)
+		field := &record.Fields[i]
+		field.Name, _ = source["name"].(string)
+		field.Aliases = stringsOf(source["aliases"])
+		if value, hasDefault := source["default"]; hasDefault {
+			field.Default, _ = json.Marshal(value) // it was decoded from JSON
+		}
+
+		if err := p.parse(typeOfField(source), namespaceOf(record.Name), &field.Type); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p *parser) refer(r reference) {
+	if !p.resolve(r) {
+		p.forward = append(p.forward, r)
+	}
+}
+
+// resolve looks for a name in the enclosing namespace first, and then in the empty one.
+func (p *parser) resolve(r reference) (isFound bool) {
+	for _, name := range []string{qualify(r.name, r.namespace), r.name} {
+		if found, isDefined := p.defined[name]; isDefined {
+			*r.target = found.Type
+			return true
+		}
+	}
+	return false
+}
+
+func (p *parser) resolveForwardReferences() error {
+	for _, r := range p.forward {
+		if !p.resolve(r) {
+			return fmt.Errorf("the schema does not define the type %.100q", r.name)
+		}
+	}
+	p.forward = nil
+	return nil
+}
+
+// stringsOf returns the items of a JSON list. One that is no string becomes empty, so that the others keep their positions.
+func stringsOf(node any) (texts []string) {
+	items, _ := node.([]any)
+	for _, item := range items {
+		text, _ := item.(string)
+		texts = append(texts, text)
+	}
+	return texts
+}
+
+// integerOf also accepts digits in quotes.
+func integerOf(node any) (_ int, ok bool) {
+	n, err := strconv.ParseInt(fmt.Sprint(node), 10, 32)
+	return int(n), err == nil
+}

@@ -1,0 +1,96 @@
+package schema
+
+import (
+	"encoding/json"
+	"strings"
+)
+
+// Text returns a schema that has all that a reader needs to know about a writer, and defines each name that it uses.
+func (t *Type) Text() string { return writeText(t, false) }
+
+// TextWithDefaults is Text with the defaults of the fields.
+func (t *Type) TextWithDefaults() string { return writeText(t, true) }
+
+func writeText(t *Type, withDefaults bool) string {
+	w := textWriter{isDefined: map[*Type]bool{}, withDefaults: withDefaults}
+	text, _ := json.Marshal(w.node(t, "")) // it has only strings, numbers and parsed JSON
+	return string(text)
+}
+
+type textWriter struct {
+	isDefined    map[*Type]bool
+	withDefaults bool
+}
+
+// node returns the JSON value for a type.
+func (w textWriter) node(t *Type, namespace string) any {
+	if t.Kind == Union {
+		branches := []any{}
+		for _, branch := range t.Branches {
+			branches = append(branches, w.node(branch, namespace))
+		}
+		return branches
+	}
+	if w.isDefined[t] {
+		return nameWithin(t, namespace)
+	}
+
+	o := object{"type": t.Kind}
+	if t.Kind.IsNamed() {
+		w.isDefined[t] = true
+		o["name"] = nameWithin(t, namespace)
+	}
+	addMeaning(o, t)
+
+	switch t.Kind {
+	case Record:
+		o["fields"] = w.fields(t)
+	case Enum:
+		o["symbols"] = append([]string{}, t.Symbols...) // a list even if it is empty
+	case Fixed:
+		o["size"] = t.Size
+	case Array:
+		o["items"] = w.node(t.Element, namespace)
+	case Map:
+		o["values"] = w.node(t.Element, namespace)
+	}
+
+	if len(o) == 1 {
+		return t.Kind
+	}
+	return o
+}
+
+func addMeaning(o object, t *Type) {
+	if t.ConnectName != "" {
+		o["connect.name"] = t.ConnectName
+	}
+	if t.Logical != "" {
+		o["logicalType"] = t.Logical
+	}
+	if t.Logical == Decimal {
+		o["precision"] = t.Precision
+		o["scale"] = t.Scale
+	}
+}
+
+func (w textWriter) fields(record *Type) []object {
+	fields := []object{}
+	for _, field := range record.Fields {
+		o := object{"name": field.Name, "type": w.node(field.Type, namespaceOf(record.Name))}
+		if w.withDefaults && field.Default != nil {
+			o["default"] = field.Default
+		}
+		fields = append(fields, o)
+	}
+	return fields
+}
+
+// nameWithin returns a name that does not take on the enclosing namespace, and cannot be mistaken for a kind.
+func nameWithin(t *Type, namespace string) string {
+	hasNamespace := strings.Contains(t.Name, ".")
+	if hasNamespace || (namespace == "" && kindOf(t.Name) == "") {
+		return t.Name
+	}
+	return "." + t.Name
+}

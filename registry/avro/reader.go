@@ -1,0 +1,73 @@
+package avro
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/sr"
+
+	"github.com/kafkafence/persistence/registry/avro/internal/binding"
+	"github.com/kafkafence/persistence/registry/avro/internal/resolve"
+	"github.com/kafkafence/persistence/registry/avro/internal/schema"
+	"github.com/kafkafence/persistence/registry/avro/internal/wire"
+	"github.com/kafkafence/persistence/registry/internal/serde"
+)
+
+func (f *format) Reader(schemas []sr.Schema) (serde.Reader, error) {
+	writer, err := f.link(schemas)
+	if err != nil {
+		return nil, err
+	}
+
+	r := &topicReader{reader: f.newReader(writer), isBytes: isBytes(writer)}
+	if r.Misspelled != nil {
+		return nil, fmt.Errorf("the codec's schema cannot read it: %w", serde.Setupf("%w", r.Misspelled))
+	}
+	if r.Lost != "" {
+		r.embedded = embeddedPrefix(writer.Text())
+	}
+	return r, nil
+}
+
+// reader decodes the values of one writer's schema.
+type reader struct {
+	*resolve.Resolution
+	binding *binding.Binding
+}
+
+func (f *format) newReader(writer *schema.Type) *reader {
+	return &reader{resolve.New(writer, f.schema), f.binding}
+}
+
+func (r *reader) decode(data []byte) (any, error) {
+	converted, err := r.Convert(data)
+	if err != nil {
+		return nil, err
+	}
+	return r.binding.Decode(converted)
+}
+
+// topicReader implements serde.Reader.
+type topicReader struct {
+	*reader
+	isBytes  bool
+	embedded []byte // the prefix for the writer's schema; nil if the codec's schema loses nothing of it
+}
+
+func (r *topicReader) Decode(payload []byte, isKey bool) (any, error) {
+	if isKey && r.Lost != "" {
+		return nil, serde.Setupf("the key has %s, without which different keys could become one; add it to the codec's schema", r.Lost)
+	}
+	if r.isBytes {
+		payload = wire.AppendBytes(nil, payload)
+	}
+	return r.decode(payload)
+}
+
+// Unframe keeps the writer's schema only if it has more than the codec's, because that takes room in each row.
+func (r *topicReader) Unframe(payload []byte) ([]byte, error) {
+	if r.embedded == nil {
+		return nil, nil
+	}
+	return slices.Concat(r.embedded, payload), nil
+}
