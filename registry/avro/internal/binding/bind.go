@@ -25,6 +25,7 @@ type binder struct {
 	names          int           // how many have been generated
 	problem        error         // the first one; the walk goes on, because a codec may be unchecked
 	hasUnionStruct bool
+	hasMarks       bool // see untyped.go
 }
 
 func (b *binder) failf(format string, args ...any) {
@@ -54,12 +55,16 @@ func (b *binder) bind(goType reflect.Type, t *schema.Type, path string) *node {
 	case t.Kind == schema.Record && kind == reflect.Struct:
 		return b.bindRecord(goType, t, path)
 	case holdsElements:
-		element := b.bind(goType.Elem(), t.Element, path+"[]")
-		return &node{schema: t, layout: &schema.Type{Kind: t.Kind, Element: element.layout}, parts: []*node{element}}
+		return container(t, b.bind(goType.Elem(), t.Element, path+"[]"))
 	case t.Kind == schema.Record && !holdsAnyRecord, refusesZero(goType, t):
 		b.failf("%s is a %v, which cannot hold an Avro %s; change one of them", path, goType, t.Kind)
 	}
-	return leaf(t)
+	return b.bindUntyped(t)
+}
+
+// container returns the node for an array or a map.
+func container(t *schema.Type, element *node) *node {
+	return &node{schema: t, layout: &schema.Type{Kind: t.Kind, Element: element.layout}, parts: []*node{element}}
 }
 
 func (b *binder) bindRecord(goType reflect.Type, record *schema.Type, path string) *node {
@@ -74,10 +79,11 @@ func (b *binder) bindRecord(goType reflect.Type, record *schema.Type, path strin
 		goField, isFound := unused[field.Name]
 		delete(unused, field.Name)
 
-		part := leaf(field.Type)
+		var part *node
 		if isFound {
 			part = b.bindField(goField, field.Type, path+"."+goField.Name)
 		} else {
+			part = b.bindUntyped(field.Type)
 			b.failf("%s lacks the schema's field %q; tag a field with `avro:%[2]q`, or remove it from the schema", path, field.Name)
 		}
 
@@ -114,22 +120,27 @@ func (b *binder) bindUnion(goType reflect.Type, union *schema.Type, path string,
 		b.failf("%s can be null, which would become a zero; make it a *%v, or add the tag option omitzero", path, goType)
 	}
 
-	if len(union.Alternatives()) != 1 {
-		// Decoding fails for a branch that does not fit, and branchCheck finds one that would be lost.
-		if holdsNoBranch(indirect(goType), union) {
-			b.failf("%s is a %v, which can hold no branch of its union; declare it as %s", path, goType, declaration(union))
-		}
-		return leaf(union)
+	switch kind := indirect(goType).Kind(); {
+	case len(union.Alternatives()) == 1:
+		return b.bindBranches(union, func(branch *schema.Type) *node { return b.bind(goType, branch, path) })
+	case kind == reflect.Interface, kind == reflect.Map:
+		return b.bindUntyped(union)
+	case holdsNoBranch(indirect(goType), union):
+		b.failf("%s is a %v, which can hold no branch of its union; declare it as %s", path, goType, declaration(union))
 	}
 
+	// Decoding fails for a branch that does not fit, and branchCheck finds one that would be lost.
+	return b.bindBranches(union, b.bindUntyped)
+}
+
+// bindBranches returns the node for a union whose layout has the same branches.
+func (b *binder) bindBranches(union *schema.Type, bind func(branch *schema.Type) *node) *node {
 	n := &node{schema: union, layout: &schema.Type{Kind: schema.Union}}
-	for _, branch := range union.Branches {
-		part := leaf(branch)
-		if branch.Kind != schema.Null {
-			part = b.bind(goType, branch, path)
-		}
-		n.layout.Branches = append(n.layout.Branches, part.layout)
+	for i, branch := range union.Branches {
+		part := bind(branch)
 		n.parts = append(n.parts, part)
+		n.variants = append(n.variants, variant{branch: i})
+		n.layout.Branches = append(n.layout.Branches, part.layout)
 	}
 	return n
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // A Go type other than a union's struct does not record a value's branch. Encoding takes the first branch that accepts the value,
-// so a Withdrawal in an any could become a Deposit. This file finds such a value when it is decoded, by encoding it again.
+// so a Withdrawal could become a Deposit. This file finds such a value when it is decoded, by encoding it again.
 
 // ErrLostBranch begins the error for a value whose branch the Go type cannot hold.
 var ErrLostBranch = errors.New("avro: the Go type cannot hold the branch of a union")
@@ -186,7 +186,10 @@ func mayRepeatWork(earlier, chosen *schema.Type) bool {
 		return chosen.Kind == schema.Map || slices.ContainsFunc(chosen.Fields, func(f schema.Field) bool { return f.Name == name })
 	}
 
-	if earlier.Kind == schema.Map {
+	switch {
+	case isMarked(earlier): // it fails at its first field
+		return false
+	case earlier.Kind == schema.Map:
 		return chosen.Kind == schema.Record && canNest(earlier.Element)
 	}
 	return slices.ContainsFunc(earlier.Fields, func(f schema.Field) bool { return canNest(f.Type) && isChosenField(f.Name) })

@@ -3,6 +3,7 @@ package binding
 import (
 	"fmt"
 	"reflect"
+	"slices"
 
 	"github.com/kafkafence/persistence/registry/avro/internal/schema"
 	"github.com/kafkafence/persistence/registry/avro/internal/wire"
@@ -14,16 +15,28 @@ import (
 //	schema: ["null", A, B]
 //	layout: ["null", record{A: ["null", A], B: ["null", B]}]
 //
-// This file converts values between the two. The layout never leaves the process.
+// The layout of an untyped union differs too; see untyped.go.
+//
+// This file converts values between a schema and its layout. The layout never leaves the process.
 
 // node is a part of the schema in one place of the Go type.
 type node struct {
 	schema, layout *schema.Type
-	parts          []*node      // for the results of schema.Parts; nil if the layout is the schema itself
-	unionStruct    reflect.Type // set if the node is a union with a struct
+	parts          []*node // for the results of schema.Parts
+
+	unionStruct reflect.Type // of a union that has one
+	variants    []variant    // of any other union, for each branch of its layout
+	marked      *schema.Type // the marked variant of an untyped record
 }
 
-func leaf(t *schema.Type) *node { return &node{schema: t, layout: t} }
+// variant is a branch of a layout.
+type variant struct {
+	branch   int // its index in the schema
+	isMarked bool
+}
+
+// converter is one of the three conversions of a node: toLayout, toMarkedLayout and fromLayout.
+type converter func(n *node, out []byte, in *wire.Input) []byte
 
 // The branches of the layout's nullable types.
 const (
@@ -33,10 +46,43 @@ const (
 )
 
 func (n *node) toLayout(out []byte, in *wire.Input) []byte {
-	if n.unionStruct == nil {
-		return n.convertParts(out, in, (*node).toLayout)
+	switch {
+	case n.unionStruct != nil:
+		return n.toUnionStruct(out, in, (*node).toLayout)
+	case n.schema.Kind == schema.Union:
+		return n.toVariant(out, in, false, (*node).toLayout)
+	}
+	return n.convertParts(out, in, (*node).toLayout)
+}
+
+// toMarkedLayout is toLayout with the marked variant of each record that has one.
+func (n *node) toMarkedLayout(out []byte, in *wire.Input) []byte {
+	switch {
+	case n.unionStruct != nil:
+		return n.toUnionStruct(out, in, (*node).toMarkedLayout)
+	case n.schema.Kind == schema.Union:
+		return n.toVariant(out, in, true, (*node).toMarkedLayout)
+	}
+	return n.convertParts(out, in, (*node).toMarkedLayout)
+}
+
+func (n *node) toVariant(out []byte, in *wire.Input, prefersMark bool, convert converter) []byte {
+	branch, ok := in.Index(len(n.parts))
+	if !ok {
+		return out
 	}
 
+	if marked := slices.Index(n.variants, variant{branch, true}); prefersMark && marked >= 0 {
+		const onlySymbol = 0
+		out = wire.AppendIndex(out, marked)
+		out = wire.AppendIndex(out, onlySymbol)
+	} else {
+		out = wire.AppendIndex(out, slices.Index(n.variants, variant{branch, false}))
+	}
+	return convert(n.parts[branch], out, in)
+}
+
+func (n *node) toUnionStruct(out []byte, in *wire.Input, convert converter) []byte {
 	branch, ok := in.Index(len(n.parts))
 	if !ok {
 		return out
@@ -54,7 +100,7 @@ func (n *node) toLayout(out []byte, in *wire.Input) []byte {
 		switch i {
 		case null: // it has no field
 		case branch:
-			out = part.toLayout(wire.AppendIndex(out, isSet), in)
+			out = convert(part, wire.AppendIndex(out, isSet), in)
 		default:
 			out = wire.AppendIndex(out, isNull)
 		}
@@ -63,10 +109,29 @@ func (n *node) toLayout(out []byte, in *wire.Input) []byte {
 }
 
 func (n *node) fromLayout(out []byte, in *wire.Input) []byte {
-	if n.unionStruct == nil {
-		return n.convertParts(out, in, (*node).fromLayout)
+	switch {
+	case n.unionStruct != nil:
+		return n.fromUnionStruct(out, in)
+	case n.schema.Kind == schema.Union:
+		return n.fromVariant(out, in)
+	}
+	return n.convertParts(out, in, (*node).fromLayout)
+}
+
+func (n *node) fromVariant(out []byte, in *wire.Input) []byte {
+	i, ok := in.Index(len(n.variants))
+	if !ok {
+		return out
 	}
 
+	v := n.variants[i]
+	if v.isMarked {
+		in.Long() // the mark's symbol
+	}
+	return n.parts[v.branch].fromLayout(wire.AppendIndex(out, v.branch), in)
+}
+
+func (n *node) fromUnionStruct(out []byte, in *wire.Input) []byte {
 	null := n.schema.NullBranch()
 	if null >= 0 && !readIsSet(in) {
 		return wire.AppendIndex(out, null)
@@ -94,22 +159,15 @@ func readIsSet(in *wire.Input) bool {
 	return ok && branch == isSet
 }
 
-// convertParts copies a value whose own encoding is the same on both sides, and calls convert for its parts.
-func (n *node) convertParts(out []byte, in *wire.Input, convert func(*node, []byte, *wire.Input) []byte) []byte {
-	switch {
-	case n.parts == nil:
-		return in.Copy(out, n.schema)
-	case n.schema.Kind == schema.Record:
+// convertParts copies a value other than a union, and calls convert for its parts.
+func (n *node) convertParts(out []byte, in *wire.Input, convert converter) []byte {
+	switch n.schema.Kind {
+	case schema.Record:
 		in.Record(len(n.parts), func(i int) { out = convert(n.parts[i], out, in) })
 		return out
-	case n.schema.Kind == schema.Union:
-		branch, ok := in.Index(len(n.parts))
-		if !ok {
-			return out
-		}
-		return convert(n.parts[branch], wire.AppendIndex(out, branch), in)
+	case schema.Array, schema.Map:
+		convertElement := func(out []byte, in *wire.Input) []byte { return convert(n.parts[0], out, in) }
+		return in.ConvertElements(out, n.schema.Kind, convertElement)
 	}
-
-	convertElement := func(out []byte, in *wire.Input) []byte { return convert(n.parts[0], out, in) }
-	return in.ConvertElements(out, n.schema.Kind, convertElement)
+	return in.Copy(out, n.schema)
 }

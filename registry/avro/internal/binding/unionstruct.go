@@ -83,23 +83,23 @@ func (b *binder) bindUnionStruct(goType reflect.Type, union *schema.Type, path s
 	unused := maps.Clone(fields)
 	for _, branch := range union.Branches {
 		if branch.Kind == schema.Null {
-			n.parts = append(n.parts, leaf(branch))
+			n.parts = append(n.parts, b.bindUntyped(branch))
 			continue
 		}
 
 		tags := tagsOf(branch, union)
 		name, isFound := takeField(unused, tags)
-		part := leaf(branch)
-		switch field := fields[name]; {
+		field := fields[name]
+		switch {
 		case !isFound:
 			name = tags[0]
+			field.Type = reflect.TypeFor[any]() // so that the walk can go on
 			b.failf("%s lacks a field for the branch %s of its union; add a pointer with the tag `avro:%q`", path, branch.Label(), name)
 		case !canBeNil(field.Type):
 			b.failf("%s.%s must be nil for the other branches of its union; make it a *%v", path, field.Name, field.Type)
-		default:
-			part = b.bind(field.Type, branch, path+"."+field.Name)
 		}
 
+		part := b.bind(field.Type, branch, path+"."+field.Name)
 		record.Fields = append(record.Fields, schema.Field{Name: name, Type: nullable(part.layout)})
 		n.parts = append(n.parts, part)
 	}
@@ -118,7 +118,7 @@ func nullable(t *schema.Type) *schema.Type {
 // declaration returns the Go code of a struct for a union, for messages.
 func declaration(union *schema.Type) string {
 	var fields []string
-	for _, branch := range union.Alternatives() {
+	for _, branch := range slices.DeleteFunc(union.Alternatives(), isMarked) {
 		tag := tagsOf(branch, union)[0]
 		fields = append(fields, fmt.Sprintf("%s *%s `avro:%q`", exportedName(tag), usualGoType(branch), tag))
 	}

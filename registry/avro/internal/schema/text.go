@@ -32,13 +32,16 @@ func (w textWriter) node(t *Type, namespace string) any {
 		return branches
 	}
 	if w.isDefined[t] {
-		return nameWithin(t, namespace)
+		return referenceTo(t, namespace)
 	}
 
 	o := object{"type": t.Kind}
 	if t.Kind.IsNamed() {
 		w.isDefined[t] = true
-		o["name"] = nameWithin(t, namespace)
+		o["name"] = t.Name
+	}
+	if t.Kind.IsNamed() && namespaceOf(t.Name) == "" && namespace != "" {
+		o["namespace"] = "" // it would take on the enclosing one
 	}
 	addMeaning(o, t)
 
@@ -86,8 +89,8 @@ func (w textWriter) fields(record *Type) []object {
 	return fields
 }
 
-// nameWithin returns a name that does not take on the enclosing namespace, and cannot be mistaken for a kind.
-func nameWithin(t *Type, namespace string) string {
+// referenceTo returns a name that does not take on the enclosing namespace, and cannot be mistaken for a kind.
+func referenceTo(t *Type, namespace string) string {
 	hasNamespace := strings.Contains(t.Name, ".")
 	if hasNamespace || (namespace == "" && kindOf(t.Name) == "") {
 		return t.Name
