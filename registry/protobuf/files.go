@@ -56,6 +56,10 @@ func parseFiles(schemas []sr.Schema) (*files, error) {
 		if err != nil {
 			return nil, serde.Setupf("parsing the Protobuf schema: %w", err)
 		}
+		if !hasBoundedNames(file.MessageType, len(file.GetPackage()), 1) {
+			return nil, serde.Setupf("the Protobuf schema nests more than %d messages, or has a full name of more than %d bytes; simplify it",
+				maxNesting, maxNameSize)
+		}
 		f.add(file)
 
 		if _, err := base64.StdEncoding.DecodeString(s.Schema); err == nil {
@@ -66,6 +70,23 @@ func parseFiles(schemas []sr.Schema) (*files, error) {
 		}
 	}
 	return f, nil
+}
+
+// Each type repeats the name and the index of the message around it, so these limits keep the memory in proportion to a schema.
+const (
+	maxNesting  = 32
+	maxNameSize = 1024
+)
+
+// hasBoundedNames applies the limits to the messages at one depth, whose scope has a name of scopeSize bytes.
+func hasBoundedNames(messages []*descriptorpb.DescriptorProto, scopeSize, depth int) bool {
+	for _, message := range messages {
+		size := scopeSize + len(".") + len(message.GetName())
+		if depth > maxNesting || !hasBoundedNames(message.NestedType, size, depth+1) {
+			return false
+		}
+	}
+	return scopeSize <= maxNameSize
 }
 
 // parseFile reads the text of a .proto file, or a descriptor in base64, which some clients register instead.
@@ -120,9 +141,14 @@ func (f *files) resolve(scope, name string) string {
 	if absolute, ok := strings.CutPrefix(name, "."); ok {
 		return absolute
 	}
+
+	var full []byte // reused, because a name can have hundreds of scopes
 	for ; scope != ""; scope = string(protoreflect.FullName(scope).Parent()) {
-		if full := qualify(scope, name); f.messages[full] != nil || f.enums[full] {
-			return full
+		full = append(full[:0], scope...)
+		full = append(full, '.')
+		full = append(full, name...)
+		if f.messages[string(full)] != nil || f.enums[string(full)] {
+			return string(full)
 		}
 	}
 	return name

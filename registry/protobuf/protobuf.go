@@ -19,7 +19,7 @@ import (
 )
 
 // Codec returns a codec for a message behind a schema registry, such as *pb.Price. It refuses a record whose message has another
-// full name, or a field that M would misread. It writes the version of its subject that has all fields of M.
+// full name, a field that M would misread, or a value that M cannot hold. It writes the version of its subject that has all fields of M.
 func Codec[M proto.Message](r *registry.Registry, options ...registry.Option) flow.Codec[M] {
 	same := func(m M) M { return m }
 	return Key(r, same, same, options...)
@@ -90,7 +90,8 @@ func (f *format) find(schemas []sr.Schema) (*files, position, error) {
 	}
 	p, found := files.positions[f.shape.Root]
 	if !found {
-		return nil, p, fmt.Errorf("it has the messages %q, but the codec is for %s", slices.Sorted(maps.Keys(files.positions)), f.shape.Root)
+		names := slices.Sorted(maps.Keys(files.positions))
+		return nil, p, fmt.Errorf("it has the messages %.500s, but the codec is for %s", fmt.Sprintf("%q", names), f.shape.Root)
 	}
 	return files, p, nil
 }
@@ -118,8 +119,8 @@ func (f *format) Reader(schemas []sr.Schema) (serde.Reader, error) {
 	if err != nil {
 		return nil, err
 	}
-	_, err = compare(files.shapeOf(f.shape.Root), f.shape)
-	return &reader{f, p, files.positions}, err
+	narrowed, err := compareForReading(files.shapeOf(f.shape.Root), f.shape)
+	return &reader{f, p, files.positions, narrowed}, err
 }
 
 func (f *format) Marshal(value any) ([]byte, error)  { return deterministic.Marshal(f.toMessage(value)) }
@@ -186,6 +187,7 @@ type reader struct {
 	format    *format
 	position  position            // of the codec's message in the writer's file
 	positions map[string]position // of all messages there
+	narrowed  messageCheck        // nil if the Go type holds all values
 }
 
 func (r *reader) Decode(payload []byte, isKey bool) (any, error) {
@@ -197,6 +199,18 @@ func (r *reader) Decode(payload []byte, isKey bool) (any, error) {
 }
 
 func (r *reader) Unframe(payload []byte) ([]byte, error) {
+	message, err := r.cutIndex(payload)
+	if err != nil || r.narrowed == nil {
+		return message, err
+	}
+	if err := r.narrowed.check(message, 0); err != nil {
+		return nil, fmt.Errorf("registry: %w", err)
+	}
+	return message, nil
+}
+
+// cutIndex returns the message in a payload, if it has the codec's type.
+func (r *reader) cutIndex(payload []byte) ([]byte, error) {
 	index, message, err := serde.CutIndex(payload)
 	if err != nil || string(index) == r.position.inText {
 		return message, err

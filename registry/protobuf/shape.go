@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/types/descriptorpb"
 )
 
@@ -101,46 +102,71 @@ func compare(writer, reader shape) (unknown string, err error) {
 		return "", fmt.Errorf("a %s would be read as a %s", writer.Root, reader.Root)
 	}
 
-	c := comparison{writer: writer, reader: reader, seen: map[[2]string]bool{}}
-	err = c.messages(writer.Root, reader.Root)
+	c := comparison{writer: writer, reader: reader, checks: map[[2]string]messageCheck{}}
+	_, err = c.messages(writer.Root, reader.Root)
 	return c.unknown, err
+}
+
+// compareForReading is like compare, but accepts the fields of which reader can hold only some values. If there are any, it returns
+// the check that each message needs.
+func compareForReading(writer, reader shape) (messageCheck, error) {
+	c := comparison{writer: writer, reader: reader, checks: map[[2]string]messageCheck{}, mayNarrow: true}
+	check, err := c.messages(writer.Root, reader.Root)
+	if !c.narrows {
+		return nil, err
+	}
+	return check, err
 }
 
 type comparison struct {
 	writer, reader shape
-	seen           map[[2]string]bool
-	unknown        string
+	mayNarrow      bool
+
+	checks  map[[2]string]messageCheck // for each pair of messages so far
+	unknown string
+	narrows bool
 }
 
-func (c *comparison) messages(writer, reader string) error {
+func (c *comparison) messages(writer, reader string) (messageCheck, error) {
 	written, read := c.writer.Messages[writer], c.reader.Messages[reader]
-	if written == nil || read == nil || c.seen[[2]string{writer, reader}] {
-		return nil
+	check := c.checks[[2]string{writer, reader}]
+	if written == nil || read == nil || check != nil {
+		return check, nil
 	}
-	c.seen[[2]string{writer, reader}] = true
+	check = messageCheck{}
+	c.checks[[2]string{writer, reader}] = check
 
 	oneofs := map[string]field{} // a written field for each oneof of the reader
 	for _, r := range read {
 		if i := slices.IndexFunc(written, func(w field) bool { return w.Name == r.Name && w.Number != r.Number }); i >= 0 {
-			return fmt.Errorf("in %s, %q would be read as %q", reader, written[i], r)
+			return nil, fmt.Errorf("in %s, %q would be read as %q", reader, written[i], r)
 		}
 
 		w, isWritten := numbered(written, r.Number)
+		isNarrowed := c.mayNarrow && isWritten && !r.reads(w) && r.readsSome(w)
 		rival, hasRival := oneofs[r.Oneof]
 		switch {
 		case r.Required && !w.Required:
-			return fmt.Errorf("in %s, %q is required, but is not always written", reader, r)
+			return nil, fmt.Errorf("in %s, %q is required, but is not always written", reader, r)
 		case !isWritten:
 			continue
-		case !r.reads(w):
-			return fmt.Errorf("in %s, %q would be read as %q", reader, w, r)
+		case !r.reads(w) && !isNarrowed:
+			return nil, fmt.Errorf("in %s, %q would be read as %q", reader, w, r)
 		case hasRival && (w.Oneof == "" || w.Oneof != rival.Oneof):
-			return fmt.Errorf("in %s, %q and %q can both be written, but would be read as a oneof", reader, rival, w)
+			return nil, fmt.Errorf("in %s, %q and %q can both be written, but would be read as a oneof", reader, rival, w)
 		case r.Oneof != "":
 			oneofs[r.Oneof] = w
 		}
-		if err := c.messages(w.Type, r.Type); err != nil {
-			return err
+
+		inner, err := c.messages(w.Type, r.Type)
+		if err != nil {
+			return nil, err
+		}
+		if isNarrowed {
+			c.narrows = true
+		}
+		if isNarrowed || inner != nil {
+			check[protowire.Number(r.Number)] = fieldCheck{reader, w, r, inner}
 		}
 	}
 
@@ -149,7 +175,7 @@ func (c *comparison) messages(writer, reader string) error {
 			c.unknown = cmp.Or(c.unknown, writer+"."+w.Name)
 		}
 	}
-	return nil
+	return check, nil
 }
 
 func numbered(fields []field, number int32) (field, bool) {
