@@ -18,6 +18,10 @@ import (
 // JSON returns a codec for JSON behind a schema ID. It treats the documents as a job treats plain JSON, and does not validate them
 // against their JSON Schema. It writes a version whose properties and their types fit T. In links
 // and state, it is [flow.JSON].
+//
+// Many readers take only the properties that a schema lists. So a version does not fit if they would find no value of T, in any
+// letter case. If they would miss a field that differs from its property only in case, "_" or "-", or a whole nested struct, the codec
+// reports that once: to the log and the Misreads of a job, or else to the default logger of log/slog.
 func JSON[T any](r *Registry, options ...Option) flow.Codec[T] {
 	o := serde.Apply(options)
 	external, _ := exactjson.For(reflect.TypeFor[T]())
@@ -25,7 +29,7 @@ func JSON[T any](r *Registry, options ...Option) flow.Codec[T] {
 	return serde.New[T]((*serde.Registry)(r), jsonFormat{external, reflect.TypeFor[T]()}, o, storage)
 }
 
-// jsonFormat implements serde.Format and serde.Reader.
+// jsonFormat implements serde.Format, serde.Reviewer and serde.Reader.
 type jsonFormat struct {
 	json   exactjson.External
 	goType reflect.Type
@@ -45,12 +49,31 @@ func (f jsonFormat) Fit(schemas []sr.Schema) ([]byte, error) {
 		return nil, nil
 	}
 
-	fit := jsonFit{seen: map[jsonReference]bool{}}
-	err := json.Unmarshal([]byte(schemas[len(schemas)-1].Schema), &fit.root)
+	schema, err := parseJSONSchema(schemas[len(schemas)-1].Schema)
 	if err != nil {
 		return nil, err
 	}
-	return nil, fit.check(f.goType, fit.root, "$")
+
+	misfit := checkJSONFit(f.goType, schema)
+	findings, isVisible := compareJSONNames(f.goType, schema)
+	losesAll := !isVisible && len(findings) > 0 // without a finding, no tag would help
+	if misfit == nil && losesAll {
+		misfit = serde.ErrInvisible
+	}
+	if misfit == nil {
+		return nil, nil
+	}
+
+	for _, finding := range findings { // a spelling can also be why the schema does not allow a field
+		misfit = fmt.Errorf("%w; %s", misfit, finding.Problem)
+	}
+	return nil, misfit
+}
+
+func (f jsonFormat) Review(registered sr.Schema) []serde.Finding {
+	schema, _ := parseJSONSchema(registered.Schema) // a text that is no JSON has no findings
+	findings, _ := compareJSONNames(f.goType, schema)
+	return findings
 }
 
 func (f jsonFormat) Append(header []byte, value any) ([]byte, error) {

@@ -1,7 +1,6 @@
 package registry
 
 import (
-	"cmp"
 	"encoding/json"
 	"fmt"
 	"reflect"
@@ -11,123 +10,114 @@ import (
 	"github.com/kafkafence/persistence/internal/values/jsontype"
 )
 
-// jsonFit compares a Go type with a JSON Schema. It accepts all that only a value can decide, such as nulls, ranges and alternatives.
+// This file decides whether the values of a Go type are valid under a JSON Schema. The answer selects the schema ID in each key, so
+// it must not change between releases.
+
+// checkJSONFit accepts all that only a value can decide, such as nulls, ranges and alternatives.
+func checkJSONFit(t reflect.Type, s *jsonSchema) error {
+	f := jsonFit{seen: map[jsonPair]bool{}, fields: map[reflect.Type][]jsontype.Field{}}
+	return f.checkAt("$", t, s)
+}
+
 type jsonFit struct {
-	root any
-	seen map[jsonReference]bool // ends a recursion
+	seen   map[jsonPair]bool // ends a recursion, and bounds the work
+	fields map[reflect.Type][]jsontype.Field
+	path   []string // joined only for an error, because it can be as long as the schema
 }
 
-type jsonReference struct {
+type jsonPair struct {
 	goType reflect.Type
-	target string
+	schema *jsonSchema
 }
 
-func asObject(value any) map[string]any {
-	object, _ := value.(map[string]any)
-	return object
+func (f *jsonFit) place() string { return strings.Join(f.path, "") }
+
+// checkAt is check one step further down the path.
+func (f *jsonFit) checkAt(step string, t reflect.Type, s *jsonSchema) error {
+	f.path = append(f.path, step)
+	err := f.check(t, s)
+	f.path = f.path[:len(f.path)-1]
+	return err
 }
 
-func asList(value any) []any {
-	list, _ := value.([]any)
-	return list
-}
-
-func (f jsonFit) check(t reflect.Type, node any, path string) error {
-	if node == false {
-		return fmt.Errorf("the schema does not allow %s", path)
-	}
-	t = jsontype.Indirect(t)
-	schema, kind := asObject(node), jsonKind(t)
-	if schema == nil || kind == "" {
+func (f *jsonFit) check(t reflect.Type, s *jsonSchema) error {
+	if s == nil || f.seen[jsonPair{t, s}] {
 		return nil
 	}
+	f.seen[jsonPair{t, s}] = true
+	if s.allowsNothing {
+		return fmt.Errorf("the schema does not allow %s", f.place())
+	}
 
-	for _, part := range f.parts(t, schema) {
-		if err := f.check(t, part, path); err != nil {
+	t = jsontype.Indirect(t)
+	kind := jsonKind(t)
+	if kind == "" {
+		return nil
+	}
+	for _, part := range s.parts {
+		if err := f.check(t, part); err != nil {
 			return err
 		}
 	}
 
 	switch {
-	case !allowsKind(schema["type"], kind):
-		return fmt.Errorf("%s is written as %s, but the schema has %v", path, kind, schema["type"])
-	case kind == "array" && schema["prefixItems"] == nil:
-		return f.check(t.Elem(), schema["items"], path+"[]")
-	case t.Kind() == reflect.Map && schema["properties"] == nil:
-		return f.check(t.Elem(), otherProperties(schema), path+"[]")
+	case !s.allows(kind):
+		return fmt.Errorf("%s is written as %s, but the schema has %v", f.place(), kind, s.types)
 	case t.Kind() == reflect.Struct:
-		return f.checkFields(t, schema, path)
+		return f.checkFields(t, s)
+	case kind == "array", kind == "object":
+		return f.checkAt("[]", t.Elem(), s.element(t.Kind()))
 	}
 	return nil
 }
 
-// parts returns the other schemas that each value must match too, unless it is null.
-func (f jsonFit) parts(t reflect.Type, schema map[string]any) []any {
-	parts := slices.Clone(asList(schema["allOf"]))
-	isNull := func(branch any) bool { return asObject(branch)["type"] == "null" }
-	for _, keyword := range []string{"anyOf", "oneOf"} {
-		if branches := slices.DeleteFunc(slices.Clone(asList(schema[keyword])), isNull); len(branches) == 1 {
-			parts = append(parts, branches[0])
-		}
+func (f *jsonFit) checkFields(t reflect.Type, s *jsonSchema) error {
+	fields, found := f.fields[t]
+	if !found {
+		fields = jsonFields(t)
+		f.fields[t] = fields
 	}
 
-	target, _ := schema["$ref"].(string)
-	names := strings.Split(target, "/")
-	if names[0] != "#" || f.seen[jsonReference{t, target}] {
-		return parts
-	}
-	f.seen[jsonReference{t, target}] = true
-
-	node := f.root
-	for _, name := range names[1:] {
-		node = asObject(node)[name]
-	}
-	return append(parts, node)
-}
-
-func (f jsonFit) checkFields(t reflect.Type, schema map[string]any, path string) error {
-	fields, _ := jsontype.Resolve(jsontype.Flatten(t, jsontype.IsIgnored))
-	for _, name := range asList(schema["required"]) {
+	for _, name := range s.required {
 		i := slices.IndexFunc(fields, func(field jsontype.Field) bool { return field.JSONName == name })
 		if i < 0 {
-			return fmt.Errorf("the schema requires %s.%v, but no field has exactly that name or tag", path, name)
+			return fmt.Errorf("the schema requires %s.%v, but no field has exactly that name or the tag `json:\"%[2]v\"`", f.place(), name)
 		}
-		omitsEmpty := hasOption(fields[i], "omitempty") && fields[i].Type.Kind() != reflect.Struct
-		if omitsEmpty || hasOption(fields[i], "omitzero") {
-			return fmt.Errorf("the schema requires %s.%v, so its tag must have neither omitempty nor omitzero", path, name)
+		if mayBeOmitted(fields[i]) {
+			return fmt.Errorf("the schema requires %s.%v, so its tag must have neither omitempty nor omitzero", f.place(), name)
 		}
 	}
 
 	for _, field := range fields {
-		written := field.Type
-		isQuotable := slices.Contains([]string{"boolean", "integer", "number"}, jsonKind(jsontype.Indirect(written)))
-		if isQuotable && hasOption(field, "string") {
-			written = reflect.TypeFor[string]()
-		}
-		property := cmp.Or(asObject(schema["properties"])[field.JSONName], otherProperties(schema))
-		if err := f.check(written, property, path+"."+field.JSONName); err != nil {
+		if err := f.checkAt("."+field.JSONName, writtenType(field), s.property(field.JSONName)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
+// jsonFields returns the fields that encoding/json writes.
+func jsonFields(t reflect.Type) []jsontype.Field {
+	fields, _ := jsontype.Resolve(jsontype.Flatten(t, jsontype.IsIgnored))
+	return fields
+}
+
+func mayBeOmitted(field jsontype.Field) bool {
+	omitsEmpty := hasOption(field, "omitempty") && field.Type.Kind() != reflect.Struct
+	return omitsEmpty || hasOption(field, "omitzero")
+}
+
+// writtenType applies the option "string" to the type of a field.
+func writtenType(field jsontype.Field) reflect.Type {
+	isQuotable := slices.Contains([]string{"boolean", "integer", "number"}, jsonKind(jsontype.Indirect(field.Type)))
+	if isQuotable && hasOption(field, "string") {
+		return reflect.TypeFor[string]()
+	}
+	return field.Type
+}
+
 func hasOption(field jsontype.Field, option string) bool {
 	return slices.Contains(jsontype.TagOf(field.StructField).Options, option)
-}
-
-// otherProperties returns the schema of the properties that are not listed, or nil if that depends on their names.
-func otherProperties(schema map[string]any) any {
-	if schema["patternProperties"] != nil {
-		return nil
-	}
-	return schema["additionalProperties"]
-}
-
-// allowsKind interprets the keyword "type", which is absent, a name or a list of names.
-func allowsKind(types any, kind string) bool {
-	allows := func(name any) bool { return name == kind || (name == "number" && kind == "integer") }
-	return types == nil || allows(types) || slices.ContainsFunc(asList(types), allows)
 }
 
 // jsonKind returns the JSON Schema type as which t is written, or "" if that is not known.

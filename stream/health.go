@@ -22,7 +22,8 @@ type Health struct {
 	Err error `json:",omitempty"`
 	// Purge is why the last attempt to delete processed records from the links has failed. It does not affect Ready or Alive.
 	Purge error `json:",omitempty"`
-	// Misreads has what this member seems to read wrongly from the job's sources and tables. It does not affect Ready or Alive.
+	// Misreads has what this member seems to read wrongly from the job's sources and tables, and then what the readers of its
+	// outputs may miss. It does not affect Ready or Alive.
 	Misreads []Misread `json:",omitempty"`
 	// Steps has the order of [Member.Steps].
 	Steps []StepHealth
@@ -31,6 +32,8 @@ type Health struct {
 // Misread says that records are decoded without an error, but probably not as their producer meant them: JSON has a field in
 // another spelling, none of a struct's fields, or an envelope around them, or event times seem to have the wrong unit.
 // A member finds that in samples, logs a warning, and processes the records as usual.
+//
+// For an output with a JSON Schema, it says that a field is not written under the name of its property.
 type Misread struct {
 	Topic string
 	// Field is a Go field such as "main.Payment.AmountCents", "main.Payment.*" for a whole struct, "Source.Time" or "Record.Timestamp".
@@ -39,8 +42,8 @@ type Misread struct {
 	Problem string
 }
 
-func misreadsOf(monitor *misread.Monitor) (all []Misread) {
-	for _, finding := range monitor.Findings() {
+func misreadsOf(inputs *misread.Monitor, outputs *misread.Outputs) (all []Misread) {
+	for _, finding := range append(inputs.Findings(), outputs.Findings()...) {
 		all = append(all, Misread(finding))
 	}
 	return all
@@ -57,7 +60,7 @@ type StepHealth struct {
 // Health returns the member's status. It does not block or send requests.
 func (m *Member) Health() Health {
 	own := m.running.Health()
-	h := Health{Starting: own.Starting, Stopped: own.Stopped, Misreads: misreadsOf(m.running.Misreads())}
+	h := Health{Starting: own.Starting, Stopped: own.Stopped, Misreads: misreadsOf(m.running.Misreads(), m.missedFields)}
 	if own.Err != nil {
 		h.Err = textError{own.Err}
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/stream/internal/coding"
 	"github.com/kafkafence/persistence/stream/internal/definition"
+	"github.com/kafkafence/persistence/stream/internal/misread"
 )
 
 // Job is the definition of a job. Build it in one goroutine. Mistakes are collected, and reported by [Job.Run] and
@@ -29,6 +30,8 @@ type Job struct {
 
 	knownCodecs []*coding.Codec // of sources, states, links and outputs; see codecFor
 	tableTopics []*tableTopic
+
+	missedFields *misread.Outputs
 }
 
 // Config holds the settings of a whole job. All are optional.
@@ -78,7 +81,7 @@ type Config struct {
 // NewJob returns an empty job. Its name is the prefix of its consumer groups, transactional IDs and internal topics, and
 // must be unique in the cluster. It may have up to 60 ASCII letters, digits, '-' and '_'.
 func NewJob(name string, config Config) *Job {
-	j := &Job{name: name, config: config, codecs: make(map[string][]*coding.Codec)}
+	j := &Job{name: name, config: config, codecs: make(map[string][]*coding.Codec), missedFields: new(misread.Outputs)}
 	j.checkName("job", name)
 	if config.Partitions < 0 || config.Replication < 0 {
 		j.failf("Config: Partitions %d and Replication %d: must not be negative; use 0 for the default", config.Partitions, config.Replication)

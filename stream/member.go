@@ -30,6 +30,8 @@ func (j *Job) Run(ctx context.Context, opts ...persistence.Option) error {
 type Member struct {
 	declared definition.Description
 	running  *member.Member
+
+	missedFields *misread.Outputs
 }
 
 // MemberStep is a member's part of one step. Use its module to observe it, but do not run or close it.
@@ -60,7 +62,7 @@ func (j *Job) NewMember(opts ...persistence.Option) (*Member, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Member{declared: description, running: running}, nil
+	return &Member{declared: description, running: running, missedFields: j.missedFields}, nil
 }
 
 // forMember returns all that deploying and running the job may know of it.

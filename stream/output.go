@@ -109,6 +109,7 @@ func (s untyped) to(o *output) {
 	o.verbatim = o.verbatim || (o.codec == nil && s.forwardsByDefault())
 	o.codec = j.bind(cmp.Or(o.codec, s.codec), o.topic, false)
 	j.checkMessages(o.topic, o.codec)
+	j.watchFields(o.topic, o.codec)
 	j.codecs[o.topic] = append(j.codecs[o.topic], o.codec)
 	j.knownCodecs = append(j.knownCodecs, o.codec)
 	for _, b := range s.branches {
@@ -154,6 +155,13 @@ func (j *Job) checkMessages(topic string, codec *coding.Codec) {
 	}
 }
 
+// watchFields makes the job report the fields that an output's readers may miss. codec is a result of bind, and may be nil.
+func (j *Job) watchFields(topic string, codec *coding.Codec) {
+	if codec != nil {
+		j.missedFields.Watch(topic, codec.Info)
+	}
+}
+
 // keyFunc returns what TextKey, EncodedKey or the key codec of b make of an event's key, or nil if it stays.
 func (o *output) keyFunc(j *Job, b *branch) func(event) ([]byte, error) {
 	stepKey := b.keyType
@@ -163,6 +171,8 @@ func (o *output) keyFunc(j *Job, b *branch) func(event) ([]byte, error) {
 	} else if o.textKey && stepKey != nil {
 		key.codec = j.naturalKey(stepKey, "To "+o.topic, "set Output.EncodedKey instead of TextKey")
 	}
+	j.watchFields(o.topic, key.codec)
+
 	encode := func(typed any) ([]byte, error) {
 		data, err := key.codec.Encode(typed)
 		return append([]byte{}, data...), err // nil would mean no key

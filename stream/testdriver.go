@@ -275,7 +275,7 @@ func (d *TestDriver) DeadLetters() (causes []*flow.FoldError) {
 // warns of each one in the default logger of log/slog, when results are read, the input ends or a step fails.
 func (d *TestDriver) Misreads() []Misread {
 	d.misreads.Conclude()
-	return misreadsOf(d.misreads)
+	return misreadsOf(d.misreads, d.job.missedFields)
 }
 
 func (d *TestDriver) take(topic string) []*kgo.Record {

@@ -17,6 +17,8 @@ import (
 
 // logWarnings reports the parts of a job that are right only for some inputs or functions.
 func (j *Job) logWarnings(log *slog.Logger) {
+	j.missedFields.LogTo(log)
+
 	for topic, codecs := range j.codecs {
 		for _, codec := range codecs {
 			if codec.MessageAsJSON() != nil {

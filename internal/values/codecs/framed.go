@@ -19,6 +19,15 @@ type Framed interface {
 	Unframe(data []byte) ([]byte, error)
 }
 
+// Reporter is a result of Framed.ForTopic that notices the fields that it writes, but that the topic's readers may miss.
+type Reporter interface {
+	// ReportTo makes Encode pass each such field to report, once, instead of logging it. Call it before Encode.
+	ReportTo(report func(field, problem string))
+}
+
+// MissedFieldWarning is the log message for such a field.
+const MissedFieldWarning = "an output differs from its schema, so its readers may miss a field"
+
 type storable interface {
 	// ForStorage returns a new Codec of the same type, for links and state.
 	ForStorage() Info

@@ -7,6 +7,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"strings"
+	"sync"
 
 	"github.com/twmb/franz-go/pkg/sr"
 
@@ -68,6 +69,8 @@ type shared struct {
 
 	readers cache[int, verdict]
 	headers cache[target, []byte]
+
+	findings sync.Map // from a schema ID to the result of Reviewer.Review
 }
 
 // verdict is the result of Format.Reader. A schema never changes, so a refusal is remembered too.
@@ -79,12 +82,13 @@ type verdict struct {
 // Codec implements flow.Codec and codecs.Framed.
 type Codec[T any] struct {
 	*shared
+	reporter
 	target target
 }
 
 // New returns a codec. storage implements its method ForStorage.
 func New[T any](r *Registry, format Format, o Options, storage func() codecs.Info) *Codec[T] {
-	return &Codec[T]{newShared(r, format, o, storage), target{o.Subject, strings.HasSuffix(o.Subject, "-key")}}
+	return &Codec[T]{shared: newShared(r, format, o, storage), target: target{o.Subject, strings.HasSuffix(o.Subject, "-key")}}
 }
 
 func newShared(r *Registry, format Format, o Options, storage func() codecs.Info) *shared {
@@ -101,7 +105,9 @@ func newShared(r *Registry, format Format, o Options, storage func() codecs.Info
 	return c
 }
 
-func (c *Codec[T]) Encode(value T) ([]byte, error) { return c.encode(c.target, value) }
+func (c *Codec[T]) Encode(value T) ([]byte, error) {
+	return c.encodeAndReport(c.target, &c.reporter, value)
+}
 
 func (c *Codec[T]) Decode(data []byte, _ int) (T, error) {
 	decoded, err := c.decode(data, c.target.isKey)
@@ -135,7 +141,7 @@ func (c *shared) ForTopic(topic string, isKey bool) codecs.Codec[any] {
 	if isKey {
 		subject = topic + "-key"
 	}
-	return &Codec[any]{c, target{cmp.Or(c.options.Subject, subject), isKey}}
+	return &Codec[any]{shared: c, target: target{cmp.Or(c.options.Subject, subject), isKey}}
 }
 
 func (c *shared) Unframe(data []byte) ([]byte, error) {

@@ -25,6 +25,7 @@ const registerRemedy = "register the schema, pass registry.Register() to the cod
 func (c *shared) findHeader(t target) ([]byte, error) {
 	switch {
 	case c.registry.isOffline:
+		c.review(0, c.options.Schema)
 		index, err := c.format.Fit(nil)
 		return append(header(0), index...), err
 	case t.subject == "":
@@ -51,6 +52,9 @@ func (c *shared) findHeader(t target) ([]byte, error) {
 		index, err := c.fit(schemas)
 		if err == nil {
 			return c.checkedHeader(registered.ID, index)
+		}
+		if err := refuseInvisibleKey(t, number, err); err != nil {
+			return nil, err
 		}
 		problem = cmp.Or(problem, fmt.Sprintf("has no version that fits the codec (version %d: %v)", number, err))
 	}
@@ -99,7 +103,8 @@ func (c *shared) exactHeader(subject string, schema sr.Schema) ([]byte, error) {
 
 // checkedHeader fails if a schema has rules for writing. The registry can add those even to one that the codec has registered.
 func (c *shared) checkedHeader(id int, index []byte) ([]byte, error) {
-	_, err := c.registry.schemaByID(id, sr.SchemaRuleModeWrite)
+	schema, err := c.registry.schemaByID(id, sr.SchemaRuleModeWrite)
+	c.review(id, schema)
 	if errors.Is(err, errUnknownID) { // one server is behind another
 		err = fmt.Errorf("registry: %w: schema %d is in its subject, but cannot be fetched yet", persistence.ErrTransient, id)
 	}
