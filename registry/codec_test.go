@@ -70,7 +70,11 @@ func (s *server) RoundTrip(request *http.Request) (*http.Response, error) {
 }
 
 func (s *server) connect() *registry.Registry {
-	return registry.New(must(sr.NewClient(sr.URLs("http://registry.invalid"), sr.HTTPClient(&http.Client{Transport: s}))))
+	return registry.New(must(sr.NewClient(s.options()...)))
+}
+
+func (s *server) options() []sr.ClientOpt {
+	return []sr.ClientOpt{sr.URLs("http://registry.invalid"), sr.HTTPClient(&http.Client{Transport: s})}
 }
 
 func (s *server) delete(path string) {

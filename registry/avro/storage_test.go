@@ -2,6 +2,7 @@ package avro
 
 import (
 	"reflect"
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -29,4 +30,29 @@ func TestStoredBytes(t *testing.T) {
 	value, err := s.Unmarshal([]byte("\x02\x0a\x01\x05\x00\xfa\xff\"int\"\x06"))
 	require.NoError(t, err)
 	require.Equal(t, int64(3), value)
+}
+
+func FuzzConvertedValues(f *testing.F) {
+	const (
+		amount = `{"name":"amount","type":{"type":"bytes","logicalType":"decimal","precision":9,"scale":`
+		kinds  = `{"name":"kinds","type":{"type":"map","values":["null","Row","long",{"type":"record","name":"Twin","fields":[]}]}}`
+		writer = `{"type":"record","name":"Row","fields":[` + amount + `2}},{"name":"unread","type":{"type":"array","items":"null"}},` + kinds + `]}`
+		reader = `{"type":"record","name":"Row","fields":[` + kinds + `,` + amount + `1}}]}`
+	)
+	storage := newFormat(reader, reflect.TypeFor[any](), false).newStorage()
+	prefix := embeddedPrefix(writer)
+
+	f.Add([]byte("\x02\x0a\x06\x00\x04\x02a\x06\x02b\x02\x02\x00\x00\x00\x00"))
+	f.Fuzz(func(t *testing.T, payload []byte) {
+		value, err := storage.Unmarshal(slices.Concat(prefix, payload))
+		if err != nil {
+			return
+		}
+
+		stored, err := storage.Marshal(value)
+		require.NoError(t, err)
+		again, err := storage.Unmarshal(stored)
+		require.NoError(t, err)
+		require.Equal(t, value, again)
+	})
 }

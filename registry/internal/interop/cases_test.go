@@ -99,6 +99,26 @@ type unions struct {
 	Payment any                `avro:"payment"`
 }
 
+type amount struct {
+	Cents int64 `avro:"cents"`
+}
+
+// entry is a union of records with equal fields, a string and null.
+type entry struct {
+	Deposit    *amount `avro:"Deposit"`
+	Withdrawal *amount `avro:"Withdrawal"`
+	Note       *string `avro:"string"`
+}
+
+type ledger[E any] struct {
+	Entries []E `avro:"entries"`
+}
+
+type revenue struct {
+	Gross *big.Rat `avro:"gross"`
+	Tax   *big.Rat `avro:"tax"`
+}
+
 type logical struct {
 	Day    time.Time     `avro:"day"`
 	Clock  time.Duration `avro:"clock"`
@@ -133,6 +153,11 @@ type account struct {
 	Owner customer `json:"owner"`
 }
 
+const (
+	depositSchema    = `{"type":"record","name":"shop.Deposit","fields":[{"name":"cents","type":"long"}]}`
+	withdrawalSchema = `{"type":"record","name":"shop.Withdrawal","fields":[{"name":"cents","type":"long"}]}`
+)
+
 func testdata(t *testing.T, name string) string {
 	t.Helper()
 	data, err := os.ReadFile(filepath.Join("testdata", name))
@@ -146,9 +171,14 @@ func allCases(t *testing.T) []testCase {
 	orderSchema := testdata(t, "order.avsc")
 	moneyFile := registry.Schema(testdata(t, "shop/money.proto"))
 	priceFile := registry.Schema(testdata(t, "shop/price.proto"), sr.SchemaReference{Name: "shop/money.proto", Subject: "shop/money.proto", Version: 1})
-	amount := &shop.Money{Cents: -250, Currency: "EUR"}
+	money := &shop.Money{Cents: -250, Currency: "EUR"}
 
-	withRegion := &shop.Price{Sku: "tea", Amount: amount}
+	ledgerSchema := testdata(t, "ledger.avsc")
+	revenueSchema := testdata(t, "revenue.avsc")
+	five := amount{5}
+	refund := revenue{Gross: big.NewRat(-128, 100), Tax: big.NewRat(9999999, 10)}
+
+	withRegion := &shop.Price{Sku: "tea", Amount: money}
 	withRegion.ProtoReflect().SetUnknown(protowire.AppendString(protowire.AppendTag(nil, 10, protowire.BytesType), "north"))
 
 	return []testCase{
@@ -162,6 +192,15 @@ func allCases(t *testing.T) []testCase {
 			Zero: new(int64), Mixed: []any{nil, int64(3), "3", true},
 			Weights: map[string]float64{"a": 0.1}, Payment: map[string]any{"iban": "CH93"},
 		}),
+		avroCase("avro-branches", ledgerSchema, ledger[entry]{[]entry{
+			{Withdrawal: &five}, {Deposit: &five}, {}, {Note: new("fee")},
+		}}),
+		avroCase("avro-marked-branch", ledgerSchema, ledger[any]{[]any{map[string]any{"cents": int64(5), "-type": "shop.Withdrawal"}}}),
+		avroCase("avro-kinds", "["+depositSchema+","+withdrawalSchema+"]", struct{ Deposit, Withdrawal *amount }{Withdrawal: &five}).onlyPeersSchema(),
+		avroCase("avro-one-kind", withdrawalSchema, five).onlyPeersSchema(),
+		avroCase("avro-narrower-decimals", revenueSchema, refund).onlyRead(),
+		avroCase("avro-decimals", revenueSchema, refund),
+		avroCase("avro-wider-decimals", revenueSchema, refund).onlyRead(),
 		avroCase("avro-logical", testdata(t, "logical.avsc"), logical{
 			Day: time.Date(1969, 12, 31, 0, 0, 0, 0, time.UTC), Clock: 13*time.Hour + time.Microsecond,
 			Millis: noon.Truncate(time.Millisecond), Micros: new(noon.Truncate(time.Microsecond)),
@@ -169,10 +208,10 @@ func allCases(t *testing.T) []testCase {
 		}),
 		avroCase("avro-references", testdata(t, "route.avsc"), route{place{city{"Bern"}}, place{city{"Oslo"}}}),
 
-		protobufCase("protobuf-plain", moneyFile, amount),
+		protobufCase("protobuf-plain", moneyFile, money),
 		protobufCase("protobuf-key", priceFile, &shop.Key{Sku: "tea"}),
 		protobufCase("protobuf-second", priceFile, &shop.Price{
-			Sku: "tea", Amount: amount, Since: timestamppb.New(noon), Valid: durationpb.New(1500 * time.Millisecond),
+			Sku: "tea", Amount: money, Since: timestamppb.New(noon), Valid: durationpb.New(1500 * time.Millisecond),
 			Stock: wrapperspb.Int64(0), Labels: map[string]string{"kind": "green"},
 			Tiers: []*shop.Price_Tier{{Quantity: 10}}, Discount: &shop.Price_Percent{},
 		}),

@@ -67,7 +67,7 @@ func Check(t *schema.Type, data []byte) error {
 }
 
 // NeedsCheck reports whether a decoder that trusts the lengths of arrays could use far more memory than a value of t takes. That
-// is so if elements can be empty, or if arrays can be nested without end, each claiming the rest of the input.
+// is so if elements or whole records can be empty, or if arrays can be nested without end, each claiming the rest of the input.
 func NeedsCheck(t *schema.Type) bool {
 	if t.IsRecursive() {
 		return true
@@ -85,5 +85,10 @@ func NeedsCheck(t *schema.Type) bool {
 		}
 		return known[t]
 	}
-	return t.Contains(func(part *schema.Type) bool { return part.Kind == schema.Array && !takesBytes(part.Element) })
+
+	return t.Contains(func(part *schema.Type) bool {
+		hasEmptyElements := part.Kind == schema.Array && !takesBytes(part.Element)
+		hasOnlyEmptyFields := len(part.Fields) > 0 && !takesBytes(part)
+		return hasEmptyElements || hasOnlyEmptyFields
+	})
 }

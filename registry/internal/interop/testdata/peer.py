@@ -55,6 +55,12 @@ def avro(subject, schema, value, references=()):
     return Case(subject, value, serializer, lambda client: AvroDeserializer(client, conf=TOPIC_NAMES))
 
 
+def avro_with_branches(subject, schema, value, references=()):
+    """For a value that gives each record of a union as a tuple of its name and its value."""
+    case = avro(subject, schema, value, references)
+    return case._replace(deserializer=lambda client: AvroDeserializer(client, return_record_name=True, conf=TOPIC_NAMES))
+
+
 def framed_json(subject, schema, value, references=()):
     return Case(
         subject,
@@ -109,6 +115,11 @@ def status(*symbols):
     return {"type": "enum", "name": "Status", "symbols": symbols}
 
 
+def revenue(precision, scale):
+    decimal = {"logicalType": "decimal", "precision": precision, "scale": scale}
+    return record("Revenue", gross={"type": "bytes", **decimal}, tax=["null", {"type": "fixed", "name": "Tax", "size": 9, **decimal}])
+
+
 def avro_cases():
     older = record("Order", id="string", amount="int", status=status("PAID"))
     newer = record(
@@ -117,6 +128,11 @@ def avro_cases():
     )
     city = ("shop.City", record("City", name="string"), [])
     diamond = [(f"shop.{name}", record(name, city="shop.City"), [city]) for name in ("Depot", "Store")]
+
+    deposit, withdrawal = ("shop.Deposit", {"cents": 5}), ("shop.Withdrawal", {"cents": 5})
+    kinds = [(f"shop.{name}", record(name, cents="long"), []) for name in ("Deposit", "Withdrawal")]
+    transfer = avro_with_branches("transfers-value", ["shop.Deposit", "shop.Withdrawal"], withdrawal, kinds)
+    refund = {"gross": Decimal("-1.28"), "tax": Decimal("999999.9")}
 
     return {
         "avro-string-key": avro("orders-key", "string", "Zürich ☕"),
@@ -128,6 +144,15 @@ def avro_cases():
         "avro-unions": avro("unions-value", load("unions.avsc"), {
             "absent": None, "zero": 0, "mixed": [None, 3, "3", True], "weights": {"a": 0.1}, "payment": {"iban": "CH93"},
         }),
+        "avro-branches": avro_with_branches("ledgers-value", load("ledger.avsc"), {
+            "entries": [withdrawal, deposit, None, "fee"],
+        }),
+        "avro-marked-branch": avro_with_branches("ledgers-value", load("ledger.avsc"), {"entries": [withdrawal]}),
+        "avro-kinds": transfer,
+        "avro-one-kind": transfer,
+        "avro-narrower-decimals": avro("revenues-value", revenue(12, 2), refund),
+        "avro-decimals": avro("revenues-value", load("revenue.avsc"), refund),
+        "avro-wider-decimals": avro("revenues-value", revenue(20, 6), refund),
         "avro-logical": avro("logical-value", load("logical.avsc"), {
             "day": date(1969, 12, 31),
             "clock": time(13, 0, 0, 1),
