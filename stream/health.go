@@ -30,7 +30,8 @@ type Health struct {
 }
 
 // Misread says that records are decoded without an error, but probably not as their producer meant them: JSON has a field in
-// another spelling, none of a struct's fields, or an envelope around them, or event times seem to have the wrong unit.
+// another spelling or none of a struct's fields, only the JSON or only the type has an envelope, a field holds Debezium's
+// placeholder for an unchanged value, or event times seem to have the wrong unit.
 // A member finds that in samples, logs a warning, and processes the records as usual.
 //
 // For an output with a JSON Schema, it says that a field is not written under the name of its property.

@@ -119,3 +119,27 @@ func TestARefusalNamesTheFieldOrTheFraming(t *testing.T) {
 	timed := stream.Source[remittance]{Time: func(e stream.Event[remittance]) (time.Time, error) { return e.Value.PaidAt, nil }}
 	require.ErrorContains(t, refusal(timed, documentIn("visits", `{"paid_at":"2025-05-01T12:00:00Z"}`)), "`json:\"paid_at\"`")
 }
+
+func TestAMemberReportsOnePlaceholderLateInATopic(t *testing.T) {
+	atSite(t, 1, func(s *site) {
+		var records []*kgo.Record
+		for _, topic := range []string{"visits", "clicks"} {
+			for i := range 200 {
+				note := "none"
+				if i == 150 {
+					note = "__debezium_unavailable_value"
+				}
+				records = append(records, documentIn(topic, `{"note":"`+note+`"}`))
+			}
+		}
+		s.produceAll(records...)
+
+		m := s.start(remittanceJob(stream.Config{}, stream.Source[remittance]{})).ready()
+		s.Eventually("both topics are reported", func() bool { return len(m.Health().Misreads) == 2 })
+		require.NoError(s, m.Health().Ready())
+		for _, misread := range m.Health().Misreads {
+			require.Equal(s, "stream_test.remittance.Note", misread.Field)
+			require.Contains(s, misread.Problem, "REPLICA IDENTITY FULL")
+		}
+	})
+}

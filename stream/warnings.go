@@ -62,7 +62,13 @@ func (s *step) sampleSources(spec *call.Spec, monitor *misread.Monitor) {
 			}
 			return codec.Document(record.Value)
 		}
-		sampler := monitor.Sampler(misread.Reader{Topic: in.source.topic, Type: codec.ValueType, Document: document, HasTimeFunction: in.source.timeOf != nil})
+		sampler := monitor.Sampler(misread.Reader{
+			Topic:           in.source.topic,
+			Type:            codec.ValueType,
+			Document:        document,
+			Decode:          codec.SampleDecoder(),
+			HasTimeFunction: in.source.timeOf != nil,
+		})
 
 		if isTable {
 			fold := spec.Fold

@@ -1,6 +1,11 @@
 package coding
 
-import "github.com/kafkafence/persistence/stream/internal/misread"
+import (
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence/internal/base/usercode"
+	"github.com/kafkafence/persistence/stream/internal/misread"
+)
 
 // Document returns the JSON in data that the codec decodes into its type, or nil if it is not known to decode JSON.
 func (c *Codec) Document(data []byte) []byte {
@@ -11,6 +16,23 @@ func (c *Codec) Document(data []byte) []byte {
 		return nil
 	}
 	return data
+}
+
+// SampleDecoder returns the function misread.Reader.Decode. It is nil for a codec of the user's, which may have side effects.
+func (c *Codec) SampleDecoder() func(*kgo.Record) any {
+	if c.stored == nil && !c.HasSchema() {
+		return nil
+	}
+	return func(record *kgo.Record) (value any) {
+		err := usercode.Guard(func() (err error) {
+			value, err = c.Decode(record.Value, c.Newest)
+			return err
+		})
+		if err != nil { // the step reports it
+			return nil
+		}
+		return value
+	}
 }
 
 // ExplainRefusal returns what to append to the error for data that the codec cannot decode. It may be empty.

@@ -2,7 +2,6 @@ package misread
 
 import (
 	"fmt"
-	"maps"
 	"reflect"
 	"slices"
 	"strings"
@@ -64,6 +63,16 @@ func (e evidence) addStruct(n *node, members object) {
 		}
 	}
 
+	// These signs belong to one field, so that the other kinds of events in a topic, which never have it, cannot outweigh them.
+	if f, problem := n.fieldInCloudEvent(members, unread, read); f != nil {
+		e.add(f.label, sign{suspect, problem})
+		return
+	}
+	if f, problem := n.missingEnvelope(members, read); f != nil {
+		e.add(f.label, sign{suspect, problem})
+		return
+	}
+
 	allFields := n.name + ".*"
 	switch envelope := n.envelope(members, unread, read); {
 	case envelope.problem != "":
@@ -121,64 +130,4 @@ func list(names []string) string {
 		return fmt.Sprintf("%.40q and %d more", names[:limit], len(names)-limit)
 	}
 	return fmt.Sprintf("%.40q", names)
-}
-
-// payloadNames are the members in which Kafka Connect, Debezium, CloudEvents and EventBridge put their payloads.
-var payloadNames = []string{"payload", "after", "data", "detail"}
-
-// envelope judges whether the struct's fields are inside one of the unread members. If not, the sign has no problem.
-func (n *node) envelope(members object, unread []string, read map[string]any) sign {
-	var path []string
-	var most int
-	consider := func(inner object, names ...string) {
-		found, lacksRequired := n.countMissingIn(inner, read)
-		// An envelope can share names such as "id" with its payload, but so can any object with its parts.
-		isPlausible := len(read) == 0 || (slices.Contains(payloadNames, names[0]) && !lacksRequired)
-		if isPlausible && found > most {
-			path, most = names, found
-		}
-	}
-	for _, name := range unread {
-		inner, _ := members[name].(object)
-		consider(inner, name)
-		for _, innerName := range slices.Sorted(maps.Keys(inner)) {
-			innermost, _ := inner[innerName].(object)
-			consider(innermost, name, innerName)
-		}
-	}
-	if path == nil {
-		return sign{}
-	}
-
-	wrapper := n.name
-	for _, name := range slices.Backward(path) {
-		wrapper = fmt.Sprintf("struct{ Value %s `json:%.40q` }", wrapper, name)
-	}
-	problem := fmt.Sprintf("fields of %s stay empty, because documents have them in an envelope, under %.80q; read a %s instead",
-		n.name, strings.Join(path, "."), wrapper)
-
-	if _, hasSchema := members["schema"]; hasSchema && path[0] == "payload" {
-		return sign{wrong, problem + "; Kafka Connect adds \"payload\" unless schemas.enable is false"}
-	}
-	return sign{suspect, problem}
-}
-
-// countMissingIn counts the fields that have not been read, and that inner has in any spelling. Optional fields count only if
-// nothing has been read.
-func (n *node) countMissingIn(inner object, read map[string]any) (found int, lacksRequired bool) {
-	spellings := make(map[string]bool)
-	for name := range inner {
-		spellings[spellingOf(name)] = true
-	}
-
-	for _, f := range n.fields {
-		switch _, isRead := read[f.label]; {
-		case isRead, f.isOptional && len(read) > 0:
-		case spellings[f.spelling]:
-			found++
-		case !f.isOptional:
-			lacksRequired = true
-		}
-	}
-	return found, lacksRequired
 }

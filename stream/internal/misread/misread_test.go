@@ -1,6 +1,7 @@
 package misread
 
 import (
+	"encoding/json"
 	"log/slog"
 	"reflect"
 	"strings"
@@ -117,12 +118,25 @@ type feed struct {
 func newFeed() *feed {
 	m := New()
 	m.SetLogger(slog.New(slog.DiscardHandler))
-	return &feed{Sampler: m.Sampler(Reader{Type: orderType, Document: func(r *kgo.Record) []byte { return r.Value }})}
+	return &feed{Sampler: m.Sampler(Reader{Type: orderType, Document: valueOf, Decode: decoderOf(orderType)})}
+}
+
+func valueOf(record *kgo.Record) []byte { return record.Value }
+
+func decoderOf(t reflect.Type) func(*kgo.Record) any {
+	return func(record *kgo.Record) any {
+		value := reflect.New(t)
+		if json.Unmarshal(record.Value, value.Interface()) != nil {
+			return nil
+		}
+		return value.Elem().Interface()
+	}
 }
 
 // send takes a letter for each record and a dot for each second. It returns "!" for each second with a finding, and else ".".
 func (f *feed) send(script string) (alarms string) {
-	values := map[rune]string{'f': `{"id":"a"}`, 's': `{"x":1}`, 'w': `{"_id":"a"}`, 'b': `{"id":"a","_id":"a"}`, 'i': `{"id":"a","_id":"b"}`}
+	values := map[rune]string{'f': `{"id":"a"}`, 's': `{"x":1}`, 'w': `{"_id":"a"}`, 'b': `{"id":"a","_id":"a"}`, 'i': `{"id":"a","_id":"b"}`,
+		'p': `{"id":"__debezium_unavailable_value"}`, 'u': `{"id":"a","unread":"__debezium_unavailable_value"}`}
 	for _, c := range script {
 		if c == '.' {
 			time.Sleep(time.Second) // one tick of the monitor
@@ -149,6 +163,9 @@ func TestWhenAMisreadIsReported(t *testing.T) {
 		"a last event of another kind":   {"fs......", "......"},
 		"a change of all fields":         {times("f", 100) + "." + times("sss.", 6), ".....!!"},
 		"a change within a backlog":      {times("f", 100) + times("w", 10_000) + ".", "!"},
+		"one placeholder in a backlog":   {times("f", 100) + "p" + times("f", 100) + ".", "!"},
+		"placeholders that have ended":   {"p" + times(".", 300) + "f.", times("!", 300) + "."},
+		"placeholders in another column": {times("u", 100) + ".", "."},
 		"one of two producers":           {"f.wf.f.", ".!!"},
 		"a corrected producer":           {"w" + times(".", 300) + "f.", times("!", 300) + "."},
 		"a field that is renamed":        {"b.w.", ".!"},
@@ -164,6 +181,10 @@ func TestABusyTopicCostsFewSamplesAndAQuietOneNoTimer(t *testing.T) {
 		f.send(strings.Repeat(strings.Repeat("f", 10_000)+".", 3))
 		require.EqualValues(t, 3*samplesPerTick+3, f.samples)
 		require.Nil(t, f.monitor.timer)
+
+		f = newFeed()
+		f.send(strings.Repeat("u", 1000) + ".")
+		require.EqualValues(t, 2*samplesPerTick, f.samples, "with a placeholder in each record")
 	})
 }
 

@@ -24,7 +24,9 @@ type Reader struct {
 	Topic string
 	Type  reflect.Type
 	// Document returns the JSON that is decoded into Type, or nil if the record has none.
-	Document        func(*kgo.Record) []byte
+	Document func(*kgo.Record) []byte
+	// Decode returns the value of a record, or nil if it has none. It is nil for a codec that should not be called twice.
+	Decode          func(*kgo.Record) any
 	HasTimeFunction bool
 }
 
@@ -97,7 +99,7 @@ func (m *Monitor) onTick() {
 	}
 
 	for _, s := range m.samplers {
-		s.allowance.Store(samplesPerTick)
+		s.renew()
 	}
 
 	now := time.Now()
@@ -138,17 +140,30 @@ func (m *Monitor) findingsAt(at time.Time) (findings []Finding) {
 
 // Sampler examines some of the records that one step reads from one topic.
 type Sampler struct {
-	monitor     *Monitor
-	reader      Reader
-	root        *node
-	allowance   atomic.Int64
-	hasSearched bool // guarded by the monitor's lock
+	monitor *Monitor
+	reader  Reader
+	root    *node
+
+	allowance atomic.Int64
+	// placeholderAllowance is for further records that seem to have a placeholder, because those can be rare.
+	placeholderAllowance atomic.Int64
+
+	// The monitor's lock guards these.
+	hasSearched    bool
+	hadPlaceholder map[string]bool // by place
+}
+
+func (s *Sampler) renew() {
+	s.allowance.Store(samplesPerTick)
+	if s.reader.Decode != nil {
+		s.placeholderAllowance.Store(samplesPerTick)
+	}
 }
 
 // Sampler adds a sampler.
 func (m *Monitor) Sampler(reader Reader) *Sampler {
-	s := &Sampler{monitor: m, reader: reader, root: nodeOf(reader.Type)}
-	s.allowance.Store(samplesPerTick)
+	s := &Sampler{monitor: m, reader: reader, root: nodeOf(reader.Type), hadPlaceholder: make(map[string]bool)}
+	s.renew()
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -159,23 +174,35 @@ func (m *Monitor) Sampler(reader Reader) *Sampler {
 	return s
 }
 
-// Wants reports whether a record is a sample. It reads no clock and writes nothing, because it gets every record.
+// Wants reports whether to examine a record. It reads no clock and writes nothing, because it gets every record.
 func (s *Sampler) Wants(record *kgo.Record) bool {
-	return (s.allowance.Load() > 0 || record.Offset%sampleStride == 0) && record.Topic == s.reader.Topic && record.Value != nil
+	if record.Topic != s.reader.Topic || record.Value == nil {
+		return false
+	}
+	return s.isSample(record) || (s.placeholderAllowance.Load() > 0 && mayHaveUsualPlaceholder(record.Value))
 }
 
-// Examine takes a sample with its event time, which is zero if it has none.
+func (s *Sampler) isSample(record *kgo.Record) bool {
+	return s.allowance.Load() > 0 || record.Offset%sampleStride == 0
+}
+
+// Examine takes a wanted record with its event time, which is zero if it has none.
 func (s *Sampler) Examine(record *kgo.Record, at time.Time) {
 	now := time.Now()
+	isSample := s.isSample(record)
 	e := evidence{}
-	e.addTime(at, record.Timestamp, now, s.reader.HasTimeFunction)
-	if s.root.isStruct() || s.root.elem != nil {
-		e.addValue(s.root, parse(s.reader.Document(record)))
+	if isSample { // the other records are not typical of their topic
+		e.addTime(at, record.Timestamp, now, s.reader.HasTimeFunction)
+		if s.root.isStruct() || s.root.elem != nil {
+			e.addValue(s.root, parse(s.reader.Document(record)))
+		}
 	}
+	placeholders := s.placeholdersIn(record)
 
 	m := s.monitor
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	s.mergePlaceholders(e, placeholders)
 	places := m.topics[s.reader.Topic]
 	for place, sign := range e {
 		if places[place] == nil {
@@ -192,8 +219,36 @@ func (s *Sampler) Examine(record *kgo.Record, at time.Time) {
 		return
 	}
 
-	s.allowance.Add(-int64(1 + len(record.Value)/sampleBytes))
+	cost := int64(1 + len(record.Value)/sampleBytes)
+	if isSample {
+		s.allowance.Add(-cost)
+	} else {
+		s.placeholderAllowance.Add(-cost)
+	}
 	if m.timer == nil {
 		m.timer = time.AfterFunc(tick, m.onTick)
+	}
+}
+
+// placeholdersIn returns a sign for each field that holds a placeholder. It decodes few records.
+func (s *Sampler) placeholdersIn(record *kgo.Record) evidence {
+	found := evidence{}
+	if s.reader.Decode != nil && mayHavePlaceholder(record.Value) {
+		found.addPlaceholders(reflect.ValueOf(s.reader.Decode(record)), s.root, s.root.name, 0)
+	}
+	return found
+}
+
+// mergePlaceholders adds the placeholders of a record to its evidence. A place that had one earlier fits otherwise, so that its
+// finding can end even if records are not JSON. The monitor's lock must be held.
+func (s *Sampler) mergePlaceholders(e, placeholders evidence) {
+	for place, sign := range placeholders {
+		s.hadPlaceholder[place] = true
+		e.add(place, sign)
+	}
+	for place := range s.hadPlaceholder {
+		if _, hasSign := e[place]; !hasSign {
+			e.add(place, sign{verdict: fits})
+		}
 	}
 }

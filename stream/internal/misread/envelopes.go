@@ -1,0 +1,239 @@
+package misread
+
+import (
+	"encoding/base64"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+)
+
+// This file finds an envelope that only the documents have, or only their type.
+
+// payloadNames are the members in which Kafka Connect, Debezium, CloudEvents and EventBridge put their payloads.
+var payloadNames = []string{"payload", "after", "data", "detail"}
+
+// envelope judges whether the struct's fields are inside one of the unread members. If not, the sign has no problem.
+func (n *node) envelope(members object, unread []string, read map[string]any) sign {
+	var path []string
+	var most int
+	consider := func(inner object, names ...string) {
+		found, lacksRequired := n.countMissingIn(inner, read)
+		// An envelope can share names such as "id" with its payload, but so can any object with its parts.
+		isPlausible := len(read) == 0 || (slices.Contains(payloadNames, names[0]) && !lacksRequired)
+		if isPlausible && found > most {
+			path, most = names, found
+		}
+	}
+	for _, name := range unread {
+		inner, _ := members[name].(object)
+		consider(inner, name)
+		for _, innerName := range slices.Sorted(maps.Keys(inner)) {
+			innermost, _ := inner[innerName].(object)
+			consider(innermost, name, innerName)
+		}
+	}
+	if path == nil {
+		return sign{}
+	}
+
+	problem := fmt.Sprintf("fields of %s stay empty, because documents have them in an envelope, under %.80q; read a %s instead",
+		n.name, strings.Join(path, "."), wrapperOf(n.name, path))
+
+	if _, hasSchema := members["schema"]; hasSchema && path[0] == "payload" {
+		return sign{wrong, problem + "; Kafka Connect adds \"payload\" unless schemas.enable is false"}
+	}
+	return sign{suspect, problem}
+}
+
+// wrapperOf returns the declaration of a type that reads the named type at a path.
+func wrapperOf(typeName string, path []string) string {
+	for _, name := range slices.Backward(path) {
+		typeName = fmt.Sprintf("struct{ Value %s `json:%.40q` }", typeName, name)
+	}
+	return typeName
+}
+
+// countMissingIn counts the fields that have not been read, and that inner has in any spelling. Optional fields count only if
+// nothing has been read.
+func (n *node) countMissingIn(inner object, read map[string]any) (found int, lacksRequired bool) {
+	spellings := spellingsIn(inner)
+	for _, f := range n.fields {
+		switch _, isRead := read[f.label]; {
+		case isRead, f.isOptional && len(read) > 0:
+		case spellings[f.spelling]:
+			found++
+		case !f.isOptional:
+			lacksRequired = true
+		}
+	}
+	return found, lacksRequired
+}
+
+func spellingsIn(members object) map[string]bool {
+	spellings := make(map[string]bool, len(members))
+	for name := range members {
+		spellings[spellingOf(name)] = true
+	}
+	return spellings
+}
+
+// cloudEventAttributes are those of the specification. A type may be meant to read them, even where an event omits them.
+var cloudEventAttributes = []string{"specversion", "id", "source", "type", "subject", "time", "datacontenttype", "dataschema"}
+
+func isCloudEvent(members object) bool {
+	_, hasVersion := members["specversion"].(string)
+	return hasVersion && members["type"] != nil
+}
+
+// fieldInCloudEvent returns a field that stays empty because it is in the data of a CloudEvent, or nil.
+func (n *node) fieldInCloudEvent(members object, unread []string, read map[string]any) (_ *field, problem string) {
+	knowsFormat := n.fieldFor("specversion") != nil
+	if !isCloudEvent(members) || knowsFormat {
+		return nil, ""
+	}
+
+	for _, p := range n.payloadsOf(members, unread) {
+		if f := n.fieldOnlyIn(p.members, read); f != nil {
+			return f, fmt.Sprintf("%s stays empty, because documents are CloudEvents that have it under %q; "+
+				"fields such as an ID come from the event instead of its data; %s", f.label, strings.Join(p.path, "."), p.remedy)
+		}
+	}
+	return nil, ""
+}
+
+// payload is an object in a CloudEvent, with the way to read it.
+type payload struct {
+	members object
+	path    []string
+	remedy  string
+}
+
+// payloadsOf returns the objects in the unread data of a CloudEvent that the struct may be meant for.
+func (n *node) payloadsOf(event object, unread []string) (all []payload) {
+	inText := func(text []byte, name, typeName string) {
+		members, _ := parse(text).(object)
+		path := []string{name}
+		all = append(all, payload{members, path, fmt.Sprintf("read a %s instead, and decode the JSON in it", wrapperOf(typeName, path))})
+	}
+
+	if encoded, ok := event["data_base64"].(string); ok && slices.Contains(unread, "data_base64") {
+		text, _ := base64.StdEncoding.DecodeString(encoded) // otherwise it has no members
+		inText(text, "data_base64", "[]byte")
+	}
+	if !slices.Contains(unread, "data") {
+		return all
+	}
+	if text, ok := event["data"].(string); ok {
+		inText([]byte(text), "data", "string")
+	}
+
+	// Debezium puts its own envelope into the data.
+	for _, path := range [][]string{{"data"}, {"data", "after"}, {"data", "payload"}, {"data", "payload", "after"}} {
+		members := event
+		for _, name := range path {
+			members, _ = members[name].(object)
+		}
+		all = append(all, payload{members, path, fmt.Sprintf("read a %s instead", wrapperOf(n.name, path))})
+	}
+	return all
+}
+
+// fieldOnlyIn returns a field that has not been read, and that the data of a CloudEvent has. An optional one may be meant for an
+// extension attribute, so it counts only if the data also has all that has been read.
+func (n *node) fieldOnlyIn(data object, read map[string]any) (optional *field) {
+	spellings := spellingsIn(data)
+	hasAllRead := true
+	for i := range n.fields {
+		f := &n.fields[i]
+		switch _, isRead := read[f.label]; {
+		case isRead:
+			hasAllRead = hasAllRead && spellings[f.spelling]
+		case !spellings[f.spelling], slices.Contains(cloudEventAttributes, f.spelling):
+		case !f.isOptional:
+			return f
+		case optional == nil:
+			optional = f
+		}
+	}
+
+	if !hasAllRead {
+		return nil
+	}
+	return optional
+}
+
+// missingEnvelope returns a field for an envelope's payload that stays empty because the object is that payload itself, or nil.
+func (n *node) missingEnvelope(members object, read map[string]any) (_ *field, problem string) {
+	if isCloudEvent(members) { // one without data
+		return nil, ""
+	}
+
+	for _, f := range n.payloadFields() {
+		if _, isRead := read[f.label]; isRead {
+			return nil, ""
+		}
+	}
+	for _, f := range n.payloadFields() {
+		candidates := append([]*field{f}, f.node.payloadFields()...) // as in payload.after
+		for _, candidate := range candidates {
+			if candidate.node.describes(members, n) {
+				return f, fmt.Sprintf("%s stays empty, because documents have no envelope with %q, but the fields of %s at their top; "+
+					"read that type instead, or make the producer keep the envelope, which Debezium's ExtractNewRecordState removes",
+					f.label, f.JSONName, candidate.node.name)
+			}
+		}
+	}
+	return nil, ""
+}
+
+// payloadFields returns the fields whose names and types are those of an envelope's payload.
+func (n *node) payloadFields() (fields []*field) {
+	for i := range n.fields {
+		if f := &n.fields[i]; slices.Contains(payloadNames, f.spelling) && f.node.typ.Kind() == reflect.Struct {
+			fields = append(fields, f)
+		}
+	}
+	return fields
+}
+
+// describes reports whether an object is a value of the struct, and not of the outer one that contains it. An envelope without
+// its payload, such as that of a deletion, can share a few names with the payload.
+func (n *node) describes(members object, outer *node) bool {
+	var shared, own int // the members that both structs read, and those that only this one reads
+	for name, value := range members {
+		_, isObject := value.(object)
+		isPayload := isObject && (name == rowBeforeChange || slices.Contains(payloadNames, name))
+		isInner, isOuter := n.spelledLike(name) != nil, outer.fieldFor(name) != nil
+
+		switch {
+		case isInner && isOuter:
+			shared++
+		case isInner:
+			own++
+		case isOuter, isPayload:
+			return false
+		}
+	}
+
+	spellings := spellingsIn(members)
+	var present, absent int // of the required fields
+	for _, f := range n.fields {
+		switch {
+		case f.isOptional:
+		case spellings[f.spelling]:
+			present++
+		default:
+			absent++
+		}
+	}
+
+	if shared > 0 { // the outer struct has got something, so its payload may just be optional
+		return own > 1 && absent == 0
+	}
+	return own > 0 && (absent == 0 || present > absent)
+}
+
+// rowBeforeChange is the member of Debezium's envelope that has the earlier row.
+const rowBeforeChange = "before"
