@@ -113,7 +113,7 @@ newest-go: ## run test and test-long on the newest supported Go
 
 # Another toolchain compiles everything again, and these tests are brief, so optimizing would cost more than it saves.
 VALUE_TEST = GOTOOLCHAIN=$(NEWEST_GO) tools/summarize.sh $(TEST) -gcflags='all=-N -l -dwarf=false'
-VALUE_FILES = $(patsubst %,stream/%_test.go,goversions misread tolerance types values)
+VALUE_FILES = $(patsubst %,stream/%_test.go,goversions misread rawmessage tolerance types values)
 
 newest-go-values: $(VALUE_FILES) ## run the tests of values and keys on the newest supported Go
 	@$(VALUE_TEST) ./internal/values/... ./stream/internal/coding

@@ -81,6 +81,12 @@ func (f jsonFormat) Append(header []byte, value any) ([]byte, error) {
 	return append(header, data...), err
 }
 
+// ForKeys returns the format that writes the keys of records.
+func (f jsonFormat) ForKeys() serde.Format {
+	f.json = f.json.ForKeys()
+	return f
+}
+
 func (f jsonFormat) Decode(payload []byte, isKey bool) (any, error) {
 	value, err := f.json.Decode(payload)
 	if err != nil || !isKey {

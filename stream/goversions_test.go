@@ -49,7 +49,7 @@ var mixed = mixedValue{
 	Wait:    time.Second,
 	Numbers: map[int]json.Number{9: "1.0", 10: "1e3"},
 	Hosts:   map[netip.Addr]*big.Int{netip.IPv6Loopback(): big.NewInt(7)},
-	Raw:     json.RawMessage(`[ "\ufffd" ]`),
+	Raw:     json.RawMessage(`["\ufffd"]`),
 }
 
 // mixedJob counts by record key and minute, and then writes each key's total from a fold with a composite key.

@@ -3,9 +3,10 @@
 package codecs
 
 import (
-	"encoding/json"
 	"fmt"
 	"reflect"
+
+	"github.com/kafkafence/persistence/internal/values/exactjson"
 )
 
 // Codec has the methods of flow.Codec.
@@ -30,11 +31,16 @@ const JSONID = "json"
 
 // JSON implements flow.JSON.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
+	t := reflect.TypeFor[S]()
+	return newJSON[S](builtin{id: JSONID, version: version, upgrades: upgrades, jsonType: t}, exactjson.StandardFor(t))
+}
+
+func newJSON[S any](b builtin, j JSONFunctions) *codec[S] {
 	return &codec[S]{
-		builtin: builtin{id: JSONID, version: version, upgrades: upgrades, jsonType: reflect.TypeFor[S]()},
-		encode:  func(s S) ([]byte, error) { return json.Marshal(s) },
+		builtin: b,
+		encode:  func(s S) ([]byte, error) { return j.Marshal(s) },
 		decode: func(data []byte) (s S, err error) {
-			err = json.Unmarshal(data, &s)
+			err = j.Unmarshal(data, &s)
 			return s, err
 		},
 	}
@@ -70,14 +76,7 @@ func (c *codec[S]) withJSON(j JSONFunctions) Info {
 	if c.jsonType == nil {
 		return nil
 	}
-	return &codec[S]{
-		builtin: c.builtin,
-		encode:  func(s S) ([]byte, error) { return j.Marshal(s) },
-		decode: func(data []byte) (s S, err error) {
-			err = j.Unmarshal(data, &s)
-			return s, err
-		},
-	}
+	return newJSON[S](c.builtin, j)
 }
 
 // builtin is the part of a codec that does not depend on the state type.

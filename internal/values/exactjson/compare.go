@@ -41,6 +41,7 @@ func (c comparison) compare(before, after reflect.Value) *change {
 	if c.onlyNumbers && (before.IsZero() || after.IsZero() || n.marshalsItself(before)) {
 		return nil
 	}
+	// A json.RawMessage differs only if a marshal method has written it, and then still has the same meaning.
 	if n.Type == rawType || c.seen.again(before) {
 		return nil
 	}

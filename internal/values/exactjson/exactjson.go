@@ -1,6 +1,6 @@
 // Package exactjson is encoding/json without its silent changes: a value is kept, or the error says what would change and
 // what to do. Each verdict depends on that value alone. Values that encoding/json keeps have the same bytes here,
-// except that large Stored values have no HTML escapes.
+// except that large Stored values have no HTML escapes. A json.RawMessage keeps its bytes, unless a marshal method writes it.
 package exactjson
 
 import (
@@ -24,7 +24,10 @@ var ErrNull = errors.New("the value is null")
 
 // External encodes and decodes the values of one type that a job exchanges with other programs. They need not
 // survive a round trip. It is safe for concurrent use.
-type External struct{ root *node }
+type External struct {
+	root  *node
+	isKey bool
+}
 
 // Stored is like External, for the values that a job reads back.
 type Stored struct{ root *node }
@@ -32,12 +35,32 @@ type Stored struct{ root *node }
 // For returns the encodings of a type.
 func For(t reflect.Type) (External, Stored) {
 	root := nodeOf(t)
-	return External{root}, Stored{root}
+	return External{root: root}, Stored{root}
+}
+
+// ForKeys returns the encoding for the keys of records. It writes a json.RawMessage as encoding/json does, because other bytes
+// would be another key.
+func (e External) ForKeys() External { return External{root: e.root, isKey: true} }
+
+func (e External) encode(value any) ([]byte, error) {
+	data, err := json.Marshal(value)
+	if err != nil || e.isKey || !e.root.mayHaveRaw() {
+		return data, err
+	}
+	return keepRaw(data, value, false), nil
+}
+
+func (s Stored) encode(value any) ([]byte, error) {
+	data, err := marshalShort(value)
+	if err != nil || !s.root.hasRaw { // an interface is never read back as a json.RawMessage
+		return data, err
+	}
+	return keepRaw(data, value, true), nil
 }
 
 // Marshal fails if the JSON would lack or misstate a part of the value that its type does not omit on purpose.
 func (e External) Marshal(value any) ([]byte, error) {
-	data, err := e.root.marshal(value, json.Marshal)
+	data, err := e.root.marshal(value, e.encode)
 	if err != nil || e.root.isPlain || value == nil {
 		return data, err
 	}
@@ -145,7 +168,7 @@ func normalize(data []byte, root *node) []byte {
 
 // Marshal fails if Unmarshal would not restore the value.
 func (s Stored) Marshal(value any) ([]byte, error) {
-	data, err := s.root.marshal(value, marshalShort)
+	data, err := s.root.marshal(value, s.encode)
 	if err != nil || s.root.isPlain || value == nil {
 		return data, err
 	}
@@ -171,12 +194,21 @@ func (s Stored) Unmarshal(data []byte, target any) error {
 	if s.root.quick.Decode(data, target) {
 		return nil
 	}
+	err := s.unmarshalUnusual(data, target)
+	if err == nil {
+		restoreRaw(bytes.TrimPrefix(data, byteOrderMark), target, s.root)
+	}
+	return err
+}
+
+// unmarshalUnusual decodes a document on which package quickjson has given up.
+func (s Stored) unmarshalUnusual(data []byte, target any) error {
 	err := json.Unmarshal(data, target)
 	if err != nil && bytes.Contains(data, []byte(binaryKeyStart)) {
-		return External(s).Unmarshal(data, target)
+		return External{root: s.root}.Unmarshal(data, target)
 	}
 	if err == nil && !isValidText(data) {
-		if exact := reflect.New(s.root.Type); External(s).Unmarshal(data, exact.Interface()) == nil { // or else a method has written it
+		if exact := reflect.New(s.root.Type); (External{root: s.root}).Unmarshal(data, exact.Interface()) == nil { // or else a method has written it
 			reflect.ValueOf(target).Elem().Set(exact.Elem())
 		}
 	}
@@ -196,7 +228,7 @@ func (s Stored) readBack(data []byte, target any) (err error) {
 // MarshalDecoded is like Marshal, for a value that External.Unmarshal has decoded from original. It returns that document
 // unless the value's own encoding restores all of it, even what its methods have put into omitted fields.
 func (s Stored) MarshalDecoded(value any, original []byte) ([]byte, error) {
-	data, err := s.root.marshal(value, marshalShort)
+	data, err := s.root.marshal(value, s.encode)
 	if len(data) > len(original)+maxGrowth { // as with many fields that the document omits
 		if forwarded := normalize(original, s.root); forwarded != nil {
 			return forwarded, nil
@@ -234,7 +266,7 @@ func marshalShort(value any) ([]byte, error) {
 }
 
 // marshal is encode, except for strings that are not valid UTF-8: it keeps those in keys, and refuses all others.
-// encode is json.Marshal or marshalShort, which agree up to maxGrowth.
+// encode must agree with json.Marshal up to maxGrowth, for a type without a json.RawMessage.
 func (n *node) marshal(value any, encode func(any) ([]byte, error)) ([]byte, error) {
 	if data := n.quick.Encode(value); data != nil && len(data) <= maxGrowth {
 		return data, nil

@@ -115,7 +115,7 @@ func TestAValueIsKeptOrRefused(t *testing.T) {
 			Err   error `json:"-"`
 			Raw   json.RawMessage
 			cache int
-		}{1, []int{}, errors.New("x"), json.RawMessage(` "<\ufffd"`), 2}},
+		}{1, []int{}, errors.New("x"), json.RawMessage(`"\ufffd"`), 2}},
 		{struct{ Price cents }{1250}, "$.Price (exactjson.cents) would change from 1250 to 125000", "to 125000"},
 		{[]any{cents(1)}, "$[] (exactjson.cents)", "to 100"},
 		{seconds{now}, "", "cannot be read back"},

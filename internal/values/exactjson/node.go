@@ -39,6 +39,9 @@ type node struct {
 	isOpaque  bool           // a struct with only unexported fields
 	isPlain   bool           // every value survives, apart from invalid UTF-8 and omitted fields
 
+	hasRaw       bool // the type is or contains a json.RawMessage
+	hasInterface bool // the type is or contains an interface
+
 	// Only the results of nodeOf have these.
 	quick   *quickjson.Codec // may be nil
 	targets *sync.Pool       // of pointers to zero values
@@ -53,6 +56,8 @@ type field struct {
 	name  string // in JSON
 	index []int  // for reflect.Value.FieldByIndex
 	isKey bool
+
+	hasEmbedOption bool // Go 1.27 and later write its members in its place
 }
 
 var nodes sync.Map // by reflect.Type
@@ -67,6 +72,8 @@ func nodeOf(t reflect.Type) *node {
 	root := all.add(t)
 	for _, n := range all {
 		n.isPlain = !n.needsChecks(map[*node]bool{})
+		n.hasRaw = n.contains(func(part *node) bool { return part.Type == rawType }, map[*node]bool{})
+		n.hasInterface = n.contains(func(part *node) bool { return part.Kind() == reflect.Interface }, map[*node]bool{})
 	}
 
 	root.quick = quickjson.For(t)
@@ -131,7 +138,8 @@ func (g graph) addFields(n *node) {
 }
 
 func (g graph) newField(f jsontype.Field) field {
-	return field{node: g.add(f.Type), name: f.JSONName, index: f.Index, isKey: isKey(f.StructField)}
+	hasEmbedOption := slices.Contains(jsontype.TagOf(f.StructField).Options, "embed")
+	return field{node: g.add(f.Type), name: f.JSONName, index: f.Index, isKey: isKey(f.StructField), hasEmbedOption: hasEmbedOption}
 }
 
 // hasTwins reports whether the names of two fields differ only in letter case.
@@ -172,6 +180,22 @@ func (n *node) needsChecks(seen map[*node]bool) bool {
 	}
 	return slices.ContainsFunc(n.fields, func(f field) bool { return f.needsChecks(seen) })
 }
+
+// contains reports whether the type or one of its parts in JSON matches.
+func (n *node) contains(matches func(*node) bool, seen map[*node]bool) bool {
+	if n == nil || seen[n] {
+		return false
+	}
+	seen[n] = true
+
+	if matches(n) || n.elem.contains(matches, seen) {
+		return true
+	}
+	return slices.ContainsFunc(n.fields, func(f field) bool { return f.contains(matches, seen) })
+}
+
+// mayHaveRaw reports whether a value of the type can hold a json.RawMessage.
+func (n *node) mayHaveRaw() bool { return n.hasRaw || n.hasInterface }
 
 func isEmbeddedMarshaler(f reflect.StructField) bool {
 	return f.Anonymous && jsontype.CallsMarshaler(reflect.PointerTo(jsontype.Indirect(f.Type)))

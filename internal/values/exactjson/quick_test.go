@@ -95,7 +95,7 @@ func requireSameAsComplete(t *testing.T, data []byte) (wasQuick bool) {
 		requireCanonicalOnlyIfSame(t, quick, data)
 		complete := *quick
 		complete.quick = nil
-		for _, unmarshal := range []func([]byte, any) error{json.Unmarshal, External{&complete}.Unmarshal, Stored{&complete}.Unmarshal} {
+		for _, unmarshal := range []func([]byte, any) error{json.Unmarshal, External{root: &complete}.Unmarshal, Stored{&complete}.Unmarshal} {
 			want := reflect.New(quick.Type)
 			require.NoError(t, unmarshal(data, want.Interface()), "%q", data)
 			require.Equal(t, want.Interface(), got.Interface(), "%q", data)
@@ -108,7 +108,7 @@ func requireSameAsComplete(t *testing.T, data []byte) (wasQuick bool) {
 var stringLiteral = regexp.MustCompile(`"(\\.|[^"\\])*"`)
 
 func requireCanonicalOnlyIfSame(t *testing.T, root *node, data []byte) {
-	value, isCanonical, err := External{root}.DecodeCanonical(data)
+	value, isCanonical, err := External{root: root}.DecodeCanonical(data)
 	require.NoError(t, err)
 	if !isCanonical {
 		return

@@ -172,7 +172,12 @@ func (c *shared) encode(t target, value any) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.format.Append(append(make([]byte, 0, typicalSize), header...), value)
+
+	format := c.format
+	if keyed, ok := format.(interface{ ForKeys() Format }); ok && t.isKey {
+		format = keyed.ForKeys()
+	}
+	return format.Append(append(make([]byte, 0, typicalSize), header...), value)
 }
 
 func (c *shared) decode(data []byte, isKey bool) (any, error) {

@@ -20,6 +20,7 @@ type Codec struct {
 	Encode      func(value any) ([]byte, error)
 	Decode      func(data []byte, version int) (any, error)
 	stored      *Codec // the same codec with exactjson.Stored; nil unless it is the default or comes from flow.JSON
+	forKeys     *Codec // the same codec with exactjson.External.ForKeys; nil unless it comes from flow.JSON
 
 	// decodeCanonical is exactjson.External.DecodeCanonical for the newest version. It is nil if stored is.
 	decodeCanonical func(data []byte) (value any, isCanonical bool, err error)
@@ -48,6 +49,8 @@ func Erase[T any](c flow.Codec[T]) *Codec {
 	if isJSON {
 		c, _ = codecs.WithJSON(c, stored)
 		erased.setJSON(external, EraseUnchanged(c))
+		c, _ = codecs.WithJSON(c, external.ForKeys())
+		erased.forKeys = EraseUnchanged(c)
 	}
 	return erased.Behind(original)
 }

@@ -23,6 +23,11 @@ func (c *Codec) ForStorage() *Codec { return cmp.Or(c.storage, c) }
 
 // ForTopic returns the codec for the keys or values of one of the user's topics.
 func (c *Codec) ForTopic(topic string, isKey bool) *Codec {
+	if isKey && c.forKeys != nil {
+		bound := *c
+		bound.Encode = c.forKeys.Encode
+		return &bound
+	}
 	if c.framed == nil {
 		return c
 	}

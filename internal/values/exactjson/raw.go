@@ -1,0 +1,335 @@
+package exactjson
+
+import (
+	"bytes"
+	"encoding"
+	"encoding/json"
+	"reflect"
+	"slices"
+	"strconv"
+)
+
+// This file keeps the bytes of a json.RawMessage. json.Marshal removes their white space, escapes HTML in them, and writes null
+// for nil. So the document is corrected afterwards: each message gets its own bytes, and a field that is nil is left out.
+
+// fence is white space that marks what json.Unmarshal would not restore: it surrounds a message that has white space at an end, or
+// that is null behind a pointer. Without a second fence, the null after it stands for nil. Other readers ignore it, and no
+// formatter writes it. It is stored; see docs/reference/format.md.
+const fence = "\r\t\r\r \t\t\r"
+
+const whiteSpace = " \t\r\n"
+
+// Standard is encoding/json, except that it keeps each json.RawMessage as Stored does. It checks nothing else.
+type Standard struct{ root *node }
+
+// StandardFor returns that encoding of a type.
+func StandardFor(t reflect.Type) Standard { return Standard{nodeOf(t)} }
+
+// Marshal encodes a value of the type.
+func (s Standard) Marshal(value any) ([]byte, error) {
+	data, err := json.Marshal(value)
+	if err != nil || !s.root.hasRaw {
+		return data, err
+	}
+	return keepRaw(data, value, true), nil
+}
+
+// Unmarshal decodes a result of Marshal into a pointer to a zero value.
+func (s Standard) Unmarshal(data []byte, target any) error {
+	err := json.Unmarshal(data, target)
+	if err == nil {
+		restoreRaw(data, target, s.root)
+	}
+	return err
+}
+
+// keepRaw corrects the document that encoding/json has written for a value. Only one that is read back gets fences.
+func keepRaw(data []byte, value any, isStored bool) []byte {
+	v := reflect.ValueOf(value)
+	if !v.IsValid() {
+		return data
+	}
+	root := nodeOf(v.Type())
+	if !mayChangeRaw(v, root) {
+		return data
+	}
+
+	w := rawWalker{scanner: scanner{data: data}, isStored: isStored}
+	w.walk(v, root, rawPlace{})
+	corrected, _ := w.apply() // these edits have no errors
+	return corrected
+}
+
+// restoreRaw corrects the messages that have fences in data, from which json.Unmarshal has decoded target.
+func restoreRaw(data []byte, target any, root *node) {
+	if !root.hasRaw || !bytes.Contains(data, []byte(fence)) {
+		return
+	}
+	v := reflect.ValueOf(target).Elem()
+	w := rawWalker{scanner: scanner{data: data}, isReading: true}
+	w.walk(v, nodeOf(v.Type()), rawPlace{})
+}
+
+// mayChangeRaw is a quick test that spares a value the walk through its document, if all of its messages are compact.
+func mayChangeRaw(v reflect.Value, n *node) bool {
+	if n.Type == rawType {
+		raw := v.Bytes()
+		return len(raw) == 0 || raw[0] == 'n' || slices.ContainsFunc(raw, mayBeRewritten)
+	}
+	if !n.mayHaveRaw() || n.marshalsItself(v) {
+		return n.mayPromoteRaw(v)
+	}
+
+	switch n.Kind() {
+	case reflect.Interface:
+		return !v.IsNil() && mayChangeRaw(v.Elem(), nodeOf(v.Elem().Type()))
+	case reflect.Pointer:
+		return !v.IsNil() && mayChangeRaw(v.Elem(), n.elem)
+	case reflect.Slice, reflect.Array, reflect.Map:
+		for _, elem := range v.Seq2() {
+			if mayChangeRaw(elem, n.elem) {
+				return true
+			}
+		}
+	case reflect.Struct:
+		for _, f := range n.fields {
+			if part, err := v.FieldByIndexErr(f.index); err == nil && mayChangeRaw(part, f.node) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func mayBeRewritten(c byte) bool {
+	const startOfLineSeparator = 0xe2 // U+2028 and U+2029
+	return c <= ' ' || c == '<' || c == '>' || c == '&' || c == startOfLineSeparator
+}
+
+// rawWalker reads a valid document along with its value, and stops at each json.RawMessage.
+type rawWalker struct {
+	scanner
+	isReading bool // it changes the value; otherwise it adds edits
+	isStored  bool
+}
+
+// rawPlace describes the surroundings of a part of a value.
+type rawPlace struct {
+	behindPointer bool // directly
+	inUnmarshaler bool // at any depth
+}
+
+// walk reads the part of the document that stands for v. If a flow.Upgrade has changed it, the two may not correspond.
+func (w *rawWalker) walk(v reflect.Value, n *node, place rawPlace) {
+	first := w.next()
+	if !v.IsValid() {
+		w.skip()
+		return
+	}
+	inner := rawPlace{inUnmarshaler: place.inUnmarshaler || n.unmarshals}
+
+	switch kind := n.Kind(); {
+	case n.Type == rawType && w.isReading:
+		w.read(v)
+	case n.Type == rawType:
+		w.write(v.Bytes(), place)
+	case n.mayPromoteRaw(v) && !w.isReading:
+		w.writePromoted(v)
+	case !n.mayHaveRaw() || n.marshalsItself(v):
+		w.skip()
+	case kind == reflect.Interface && !v.IsNil():
+		w.walk(v.Elem(), nodeOf(v.Elem().Type()), inner)
+	case kind == reflect.Pointer:
+		isDropped := w.isReading && v.IsNil() && n.pointsToRaw() && w.followsFence()
+		if isDropped && v.CanSet() {
+			v.Set(reflect.New(n.elem.Type))
+		}
+		inner.behindPointer = true
+		w.walk(v.Elem(), n.elem, inner)
+	case kind == reflect.Struct && first == '{':
+		w.walkFields(v, n, inner)
+	case kind == reflect.Map && first == '{':
+		w.walkMap(v, n, inner)
+	case (kind == reflect.Slice || kind == reflect.Array) && first == '[':
+		w.walkList(v, n, inner)
+	default:
+		w.skip()
+	}
+}
+
+// pointsToRaw reports whether the type is one or more pointers to a json.RawMessage.
+func (n *node) pointsToRaw() bool {
+	return n.Kind() == reflect.Pointer && n.hasRaw && (n.elem.Type == rawType || n.elem.pointsToRaw())
+}
+
+func (w *rawWalker) skip() { w.value(nil, false) }
+
+func (w *rawWalker) walkList(v reflect.Value, n *node, place rawPlace) {
+	w.at++
+	for i := 0; w.next() != ']'; i++ {
+		if i < v.Len() {
+			w.walk(v.Index(i), n.elem, place)
+		} else {
+			w.skip()
+		}
+	}
+	w.at++
+}
+
+func (w *rawWalker) walkMap(v reflect.Value, n *node, place rawPlace) {
+	keys := keysByName(v)
+	for w.at++; w.next() != '}'; {
+		quoted, _ := w.text()
+		key := keys[string(unquote(quoted))] // with the bytes of invalid text
+		switch {
+		case !key.IsValid():
+			w.skip()
+		case w.isReading: // an element cannot be changed in its map
+			elem := addressOf(v.MapIndex(key)).Elem()
+			w.walk(elem, n.elem, place)
+			v.SetMapIndex(key, elem)
+		default:
+			w.walk(v.MapIndex(key), n.elem, place)
+		}
+	}
+	w.at++
+}
+
+func (w *rawWalker) walkFields(v reflect.Value, n *node, place rawPlace) {
+	keepsEarlier := false
+	previous := -1
+	for w.at++; w.next() != '}'; {
+		start := w.at
+		i, isExact := n.match(w.name(), previous+1)
+		if !isExact || n.fields[i].hasEmbedOption {
+			w.skip()
+			keepsEarlier = true
+			continue
+		}
+		previous = i
+		f := n.fields[i]
+		part, _ := v.FieldByIndexErr(f.index) // not valid behind a nil pointer
+
+		isNil := f.Type == rawType && part.IsValid() && part.IsNil()
+		mayBeRequired := w.isStored && place.inUnmarshaler // the method has always got this member
+		if isNil && !mayBeRequired && !w.isReading {
+			w.skip()
+			w.removeMember(start, keepsEarlier)
+			continue
+		}
+
+		w.walk(part, f.node, place)
+		keepsEarlier = true
+	}
+	w.at++
+}
+
+// removeMember removes the member that has just been read from a compact document, with one of the commas beside it.
+func (w *rawWalker) removeMember(start int, keepsEarlier bool) {
+	removal := edit{start: start, end: w.at}
+	if keepsEarlier {
+		removal.start--
+	} else if w.data[w.at] == ',' {
+		removal.end++
+	}
+	w.edits = append(w.edits, removal)
+}
+
+// write replaces the next value of the document with the message for which it was written.
+func (w *rawWalker) write(raw []byte, place rawPlace) {
+	start := w.at
+	w.skip()
+
+	isPadded := len(bytes.Trim(raw, whiteSpace)) < len(raw)
+	dropsPointer := place.behindPointer && string(raw) == "null"
+	var text string
+	switch {
+	case raw == nil && w.isStored:
+		text = fence + "null"
+	case w.isStored && (isPadded || dropsPointer):
+		text = fence + string(raw) + fence
+	case raw == nil, bytes.Equal(raw, w.data[start:w.at]):
+		return
+	default:
+		text = string(raw)
+	}
+	w.edits = append(w.edits, edit{start: start, end: w.at, text: text})
+}
+
+// mayPromoteRaw reports whether v may be written by the method of a json.RawMessage that it embeds.
+func (n *node) mayPromoteRaw(v reflect.Value) bool {
+	return n.hasRaw && n.embedsMarshaler && n.marshalsItself(v) && v.CanInterface()
+}
+
+// writePromoted replaces the next value of the document with what the method of v returns.
+func (w *rawWalker) writePromoted(v reflect.Value) {
+	var text []byte
+	if marshaler, ok := reflect.TypeAssert[json.Marshaler](addressOf(v)); ok {
+		text, _ = marshaler.MarshalJSON() // it has succeeded for json.Marshal
+	}
+
+	if json.Valid(text) {
+		w.write(bytes.Trim(text, whiteSpace), rawPlace{})
+	} else {
+		w.skip()
+	}
+}
+
+// read sets a message to the next value of the document, if that follows a fence.
+func (w *rawWalker) read(v reflect.Value) {
+	isFenced := w.followsFence()
+	start := w.startOfWhiteSpace()
+	w.skip()
+	if !isFenced || !v.CanSet() {
+		return
+	}
+
+	end := len(w.data) - len(bytes.TrimLeft(w.data[w.at:], whiteSpace))
+	raw, isClosed := bytes.CutSuffix(w.data[start+len(fence):end], []byte(fence))
+	if isClosed {
+		v.SetBytes(bytes.Clone(raw))
+	} else if string(raw) == "null" {
+		v.SetZero()
+	}
+}
+
+// followsFence reports whether the white space before the current token starts with a fence.
+func (w *rawWalker) followsFence() bool {
+	return bytes.HasPrefix(w.data[w.startOfWhiteSpace():], []byte(fence))
+}
+
+func (w *rawWalker) startOfWhiteSpace() int { return len(bytes.TrimRight(w.data[:w.at], whiteSpace)) }
+
+// keysByName returns the keys of a map by their names in JSON. A name that several keys have gets none.
+func keysByName(v reflect.Value) map[string]reflect.Value {
+	keys := make(map[string]reflect.Value, v.Len())
+	for key := range v.Seq() {
+		name, ok := nameOfKey(key)
+		if _, isTaken := keys[name]; ok && isTaken {
+			keys[name] = reflect.Value{}
+		} else if ok {
+			keys[name] = key
+		}
+	}
+	return keys
+}
+
+func nameOfKey(key reflect.Value) (name string, ok bool) {
+	if key.Kind() == reflect.String {
+		return key.String(), true
+	}
+	if key.Kind() == reflect.Pointer && key.IsNil() {
+		return "", true
+	}
+	if marshaler, isText := reflect.TypeAssert[encoding.TextMarshaler](key); isText {
+		text, err := marshaler.MarshalText()
+		return string(text), err == nil
+	}
+	if key.CanInt() {
+		return strconv.FormatInt(key.Int(), 10), true
+	}
+	if key.CanUint() {
+		return strconv.FormatUint(key.Uint(), 10), true
+	}
+	return "", false
+}
