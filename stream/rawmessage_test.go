@@ -14,7 +14,9 @@ import (
 	"github.com/kafkafence/persistence/stream"
 )
 
-type webhook struct{ Body json.RawMessage }
+type webhook struct {
+	Body json.RawMessage `json:",omitempty"`
+}
 
 // webhookDocuments are as an output writes them.
 var webhookDocuments = []string{`{}`, `{"Body":null}`, `{"Body":{"q": "a&b<\u0063\/",` + "\n" + `"n": 1.0}}`}
@@ -121,16 +123,35 @@ func TestARawMessageKeepsItsBytesInAnOutputButIsCompactInAKey(t *testing.T) {
 			values = append(values, string(record.Value))
 		}
 		require.Equal(s, webhookDocuments, values)
-		require.Equal(s, []string{`{"Body":null}`, `{"Body":null}`, `{"Body":{"q":"a\u0026b\u003c\u0063\/","n":1.0}}`}, keys)
+		require.Equal(s, []string{`{}`, `{"Body":null}`, `{"Body":{"q":"a\u0026b\u003c\u0063\/","n":1.0}}`}, keys)
 	})
 }
 
 func TestTheJSONCodecOfAFlowKeepsARawMessage(t *testing.T) {
-	codec := flow.JSON[[]webhook](1)
-	state := []webhook{{}, {json.RawMessage("null")}, {json.RawMessage(`[1, "&"]` + "\n")}}
+	type call struct{ Body json.RawMessage }
+	codec := flow.JSON[[]call](1)
+	state := []call{{}, {json.RawMessage("null")}, {json.RawMessage(`[1, "&"]` + "\n")}}
 	data, err := codec.Encode(state)
 	require.NoError(t, err)
 	got, err := codec.Decode(data, 1)
 	require.NoError(t, err)
 	require.Equal(t, state, got)
+}
+
+func TestAnAbsentRawMessageCrossesALinkAndIsNullInAnOutput(t *testing.T) {
+	type call struct {
+		Body     json.RawMessage
+		IsAbsent bool
+	}
+	j := stream.NewJob("j", stream.Config{})
+	calls := stream.By(stream.From(j, "in", stream.Source[call]{}), func(call) string { return "a" })
+	stream.Fold("f", calls, func(k *stream.Key[string, bool, call], e stream.Event[call]) error {
+		k.Emit(call{e.Value.Body, e.Value.Body == nil})
+		return nil
+	}, nil, stream.AnyOrder()).To("out", nil, nil)
+
+	d := driverOf(t, j)
+	require.NoError(t, d.SendRecords(documentIn("in", `{}`), documentIn("in", `{"body":null}`)))
+	null := json.RawMessage("null")
+	require.Equal(t, []call{{null, true}, {null, false}}, valuesOf[call](t, d, "out"))
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // This file keeps the bytes of a json.RawMessage. json.Marshal removes their white space, escapes HTML in them, and writes null
-// for nil. So the document is corrected afterwards: each message gets its own bytes, and a field that is nil is left out.
+// for nil. So the document is corrected afterwards: each message gets its own bytes. Nil stays null, as other readers expect.
 
 // fence is white space that marks what json.Unmarshal would not restore: it surrounds a message that has white space at an end, or
 // that is null behind a pointer. Without a second fence, the null after it stands for nil. Other readers ignore it, and no
@@ -55,7 +55,7 @@ func keepRaw(data []byte, value any, isStored bool) []byte {
 	}
 
 	w := rawWalker{scanner: scanner{data: data}, isStored: isStored}
-	w.walk(v, root, rawPlace{})
+	w.walk(v, root, false)
 	corrected, _ := w.apply() // these edits have no errors
 	return corrected
 }
@@ -67,7 +67,7 @@ func restoreRaw(data []byte, target any, root *node) {
 	}
 	v := reflect.ValueOf(target).Elem()
 	w := rawWalker{scanner: scanner{data: data}, isReading: true}
-	w.walk(v, nodeOf(v.Type()), rawPlace{})
+	w.walk(v, nodeOf(v.Type()), false)
 }
 
 // mayChangeRaw is a quick test that spares a value the walk through its document, if all of its messages are compact.
@@ -113,45 +113,38 @@ type rawWalker struct {
 	isStored  bool
 }
 
-// rawPlace describes the surroundings of a part of a value.
-type rawPlace struct {
-	behindPointer bool // directly
-	inUnmarshaler bool // at any depth
-}
-
 // walk reads the part of the document that stands for v. If a flow.Upgrade has changed it, the two may not correspond.
-func (w *rawWalker) walk(v reflect.Value, n *node, place rawPlace) {
+// isPointedTo says that a pointer leads directly to v.
+func (w *rawWalker) walk(v reflect.Value, n *node, isPointedTo bool) {
 	first := w.next()
 	if !v.IsValid() {
 		w.skip()
 		return
 	}
-	inner := rawPlace{inUnmarshaler: place.inUnmarshaler || n.unmarshals}
 
 	switch kind := n.Kind(); {
 	case n.Type == rawType && w.isReading:
 		w.read(v)
 	case n.Type == rawType:
-		w.write(v.Bytes(), place)
+		w.write(v.Bytes(), isPointedTo)
 	case n.mayPromoteRaw(v) && !w.isReading:
 		w.writePromoted(v)
 	case !n.mayHaveRaw() || n.marshalsItself(v):
 		w.skip()
 	case kind == reflect.Interface && !v.IsNil():
-		w.walk(v.Elem(), nodeOf(v.Elem().Type()), inner)
+		w.walk(v.Elem(), nodeOf(v.Elem().Type()), false)
 	case kind == reflect.Pointer:
 		isDropped := w.isReading && v.IsNil() && n.pointsToRaw() && w.followsFence()
 		if isDropped && v.CanSet() {
 			v.Set(reflect.New(n.elem.Type))
 		}
-		inner.behindPointer = true
-		w.walk(v.Elem(), n.elem, inner)
+		w.walk(v.Elem(), n.elem, true)
 	case kind == reflect.Struct && first == '{':
-		w.walkFields(v, n, inner)
+		w.walkFields(v, n)
 	case kind == reflect.Map && first == '{':
-		w.walkMap(v, n, inner)
+		w.walkMap(v, n)
 	case (kind == reflect.Slice || kind == reflect.Array) && first == '[':
-		w.walkList(v, n, inner)
+		w.walkList(v, n)
 	default:
 		w.skip()
 	}
@@ -164,11 +157,11 @@ func (n *node) pointsToRaw() bool {
 
 func (w *rawWalker) skip() { w.value(nil, false) }
 
-func (w *rawWalker) walkList(v reflect.Value, n *node, place rawPlace) {
+func (w *rawWalker) walkList(v reflect.Value, n *node) {
 	w.at++
 	for i := 0; w.next() != ']'; i++ {
 		if i < v.Len() {
-			w.walk(v.Index(i), n.elem, place)
+			w.walk(v.Index(i), n.elem, false)
 		} else {
 			w.skip()
 		}
@@ -176,7 +169,7 @@ func (w *rawWalker) walkList(v reflect.Value, n *node, place rawPlace) {
 	w.at++
 }
 
-func (w *rawWalker) walkMap(v reflect.Value, n *node, place rawPlace) {
+func (w *rawWalker) walkMap(v reflect.Value, n *node) {
 	keys := keysByName(v)
 	for w.at++; w.next() != '}'; {
 		quoted, _ := w.text()
@@ -186,62 +179,39 @@ func (w *rawWalker) walkMap(v reflect.Value, n *node, place rawPlace) {
 			w.skip()
 		case w.isReading: // an element cannot be changed in its map
 			elem := addressOf(v.MapIndex(key)).Elem()
-			w.walk(elem, n.elem, place)
+			w.walk(elem, n.elem, false)
 			v.SetMapIndex(key, elem)
 		default:
-			w.walk(v.MapIndex(key), n.elem, place)
+			w.walk(v.MapIndex(key), n.elem, false)
 		}
 	}
 	w.at++
 }
 
-func (w *rawWalker) walkFields(v reflect.Value, n *node, place rawPlace) {
-	keepsEarlier := false
+func (w *rawWalker) walkFields(v reflect.Value, n *node) {
 	previous := -1
 	for w.at++; w.next() != '}'; {
-		start := w.at
 		i, isExact := n.match(w.name(), previous+1)
 		if !isExact || n.fields[i].hasEmbedOption {
 			w.skip()
-			keepsEarlier = true
 			continue
 		}
 		previous = i
+
 		f := n.fields[i]
 		part, _ := v.FieldByIndexErr(f.index) // not valid behind a nil pointer
-
-		isNil := f.Type == rawType && part.IsValid() && part.IsNil()
-		mayBeRequired := w.isStored && place.inUnmarshaler // the method has always got this member
-		if isNil && !mayBeRequired && !w.isReading {
-			w.skip()
-			w.removeMember(start, keepsEarlier)
-			continue
-		}
-
-		w.walk(part, f.node, place)
-		keepsEarlier = true
+		w.walk(part, f.node, false)
 	}
 	w.at++
 }
 
-// removeMember removes the member that has just been read from a compact document, with one of the commas beside it.
-func (w *rawWalker) removeMember(start int, keepsEarlier bool) {
-	removal := edit{start: start, end: w.at}
-	if keepsEarlier {
-		removal.start--
-	} else if w.data[w.at] == ',' {
-		removal.end++
-	}
-	w.edits = append(w.edits, removal)
-}
-
 // write replaces the next value of the document with the message for which it was written.
-func (w *rawWalker) write(raw []byte, place rawPlace) {
+func (w *rawWalker) write(raw []byte, isPointedTo bool) {
 	start := w.at
 	w.skip()
 
 	isPadded := len(bytes.Trim(raw, whiteSpace)) < len(raw)
-	dropsPointer := place.behindPointer && string(raw) == "null"
+	dropsPointer := isPointedTo && string(raw) == "null"
 	var text string
 	switch {
 	case raw == nil && w.isStored:
@@ -269,7 +239,7 @@ func (w *rawWalker) writePromoted(v reflect.Value) {
 	}
 
 	if json.Valid(text) {
-		w.write(bytes.Trim(text, whiteSpace), rawPlace{})
+		w.write(bytes.Trim(text, whiteSpace), false)
 	} else {
 		w.skip()
 	}

@@ -86,7 +86,7 @@ func (g rawGenerator) places() *rawPlaces {
 	return p
 }
 
-// requireSameMeaning compares what another program reads from two documents, if it takes null for an absent member.
+// requireSameMeaning compares what another program reads from two documents.
 func requireSameMeaning(t *testing.T, value any, data []byte) {
 	decoded := reflect.New(reflect.TypeOf(value))
 	require.NoError(t, json.Unmarshal(data, decoded.Interface()), "%q", data)
@@ -144,17 +144,6 @@ func TestARawMessageSurvivesBesideBinaryKeysAndInvalidText(t *testing.T) {
 	}
 }
 
-// demanding fails without its member.
-type demanding struct{ Body raw }
-
-func (d *demanding) UnmarshalJSON(data []byte) error {
-	type plain demanding
-	if err := json.Unmarshal(data, (*plain)(d)); err != nil {
-		return err
-	}
-	return json.Unmarshal(d.Body, new(any))
-}
-
 // The stored bytes are in Kafka; see docs/reference/format.md.
 func TestRawMessagesHaveTheseEncodings(t *testing.T) {
 	type three struct{ A, B, C raw }
@@ -166,12 +155,9 @@ func TestRawMessagesHaveTheseEncodings(t *testing.T) {
 		external, stored string // with | for a fence
 	}{
 		{signed, `{"q": "a&b"}`, `{"q": "a&b"}`},
-		{three{}, `{}`, `{}`},
-		{three{B: raw("null")}, `{"B":null}`, `{"B":null}`},
-		{three{A: signed, C: raw("1")}, `{"A":{"q": "a&b"},"C":1}`, `{"A":{"q": "a&b"},"C":1}`},
+		{three{A: signed, B: raw("null")}, `{"A":{"q": "a&b"},"B":null,"C":null}`, `{"A":{"q": "a&b"},"B":null,"C":|null}`},
 		{[]raw{nil, raw("null"), raw("1\n")}, "[null,null,1\n]", "[|null,null,|1\n|]"},
 		{[]*raw{nil, new(raw("null"))}, `[null,null]`, `[null,|null|]`},
-		{demanding{}, `{}`, `{"Body":|null}`},
 		{embedding{signed}, `{"q": "a&b"}`, `{"q": "a&b"}`},
 		{map[string]any{"<": signed}, `{"\u003c":{"q": "a&b"}}`, `{"\u003c":{"q":"a\u0026b"}}`},
 	} {
