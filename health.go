@@ -188,7 +188,7 @@ type PartitionHealth struct {
 	Merge     *MergeHealth  `json:",omitempty"` // the merge of several inputs; nil with one input
 	Stall     *StallInfo    `json:",omitempty"` // nil unless the partition is stalled
 	Outage    *OutageInfo   `json:",omitempty"` // nil unless a transient fault of the cluster holds the partition up
-	Failing   *FailingInfo  `json:",omitempty"` // nil unless nearly all events become dead letters
+	Failing   *FailingInfo  `json:",omitempty"` // nil unless nearly all events fail, or many have unknown schema IDs
 
 	// SlowCall is nil unless a call of the application's code has been running for a sixth of [ProgressTimeout].
 	SlowCall *SlowCallInfo `json:",omitempty"`
@@ -336,6 +336,9 @@ type SlowCallInfo struct {
 
 // FailingInfo describes a run of at least 20 dead letters, in which more than 2 in 3 attempts have failed. At most 12
 // successes in a row end it. It affects neither readiness nor liveness; see [DeadLetterLimit].
+//
+// It also describes 20 or more dead letters with an unknown schema ID, however many events succeed, until there has been none
+// for five minutes. Err then names the likely causes.
 type FailingInfo struct {
 	What     string // such as "events of orders" or "timers"; the wording may change
 	Since    time.Time

@@ -39,6 +39,10 @@ type ViewConfig[S any] struct {
 	// written again. If it returns an error, or is not set, [View.Run] fails. Calls are sequential, and
 	// are repeated when a partition is reloaded. It must return quickly, because it blocks updates of all partitions.
 	//
+	// A row with an unknown schema ID may be valid, so it does not remove its key. A [View] keeps the key's earlier row, and
+	// fails if it would lack most of its rows, and at least 20. A [StoredView] fails the reads of that key with
+	// [persistence.ErrTransient], unless the ID is too large to be one.
+	//
 	// An undecodable entry of a collection fails only the call that reads it. A record kind that the library does
 	// not know always ends Run.
 	Undecodable func(key string, err error) error
@@ -50,8 +54,8 @@ type ViewConfig[S any] struct {
 }
 
 func internalViewConfig[S any](t ViewConfig[S]) views.Config {
-	config := views.Config{Topic: t.Topic, Codec: codecs.Erase[S](t.Codec), Logger: t.Logger, Undecodable: t.Undecodable,
-		MaxStaleness: t.MaxStaleness, StallTimeout: t.StallTimeout, StateCodec: codecs.Erase[S](codecs.ForStorage(t.Codec))}
+	config := views.Config{Topic: t.Topic, Codec: codecs.Erase[S](codecs.ForReading(t.Codec, t.Topic)), Logger: t.Logger,
+		Undecodable: t.Undecodable, MaxStaleness: t.MaxStaleness, StallTimeout: t.StallTimeout, StateCodec: codecs.Erase[S](codecs.ForStorage(t.Codec))}
 	if changed := t.Changed; changed != nil {
 		config.Changed = func(key string, state codecs.Pointer, ok bool) { changed(key, codecs.Value[S](state), ok) }
 	}

@@ -2,6 +2,7 @@ package stream
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"reflect"
@@ -11,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/format"
 	"github.com/kafkafence/persistence/internal/values/exactjson"
@@ -45,17 +47,28 @@ func By[K comparable, T any](s Stream[T], key func(T) K) Keyed[K, T] {
 	return Keyed[K, T]{keyed: s.untyped.by("By", key != nil, func(e event) ([]byte, error) { return keys.Encode(key(coding.As[T](e.Value))) })}
 }
 
-func (s untyped) by(operation string, hasFunction bool, keyOf func(event) ([]byte, error)) keyed {
+// keyFunc returns the encoded key of an event.
+type keyFunc = func(event) ([]byte, error)
+
+func (s untyped) by(operation string, hasFunction bool, keyOf keyFunc) keyed {
+	return s.bySource(operation, hasFunction, func(*source) keyFunc { return keyOf })
+}
+
+// bySource is by with a function for each source. The source is nil for the results of other steps.
+func (s untyped) bySource(operation string, hasFunction bool, keyFuncFor func(*source) keyFunc) keyed {
 	j := s.usage.consume(operation)
 	j.require(hasFunction, operation, "the function")
-	inputs := thenAll(s.direct, func(e event) (_ event, keep bool, err error) {
-		e.Key, err = keyOf(e)
-		return e, true, err
-	})
-	for i := range inputs {
+
+	inputs := slices.Clone(s.direct)
+	for i, in := range inputs {
+		keyOf := keyFuncFor(in.source)
+		inputs[i] = thenAll([]direct{in}, func(e event) (_ event, keep bool, err error) {
+			e.Key, err = keyOf(e)
+			return e, true, err
+		})[0]
 		inputs[i].computesKey = true
 	}
-	return keyed{usage: j.newUsage(operation), codec: s.codec, direct: inputs, link: linker(s, keyOf)}
+	return keyed{usage: j.newUsage(operation), codec: s.codec, direct: inputs, link: linker(s, keyFuncFor)}
 }
 
 // ByRecordKey groups a stream by [Event.Key], which must not be empty. It compares bytes, so for keys from a schema registry,
@@ -70,14 +83,17 @@ func ByRecordKey[T any](s Stream[T]) Keyed[string, T] {
 	return Keyed[string, T]{keyed: s.untyped.byRecordKey()}
 }
 
+func recordKey(e event) ([]byte, error) {
+	if len(e.Key) == 0 {
+		return nil, flow.ErrNoKey
+	}
+	return e.Key, nil
+}
+
 func (s untyped) byRecordKey() keyed {
 	j := s.usage.consume("ByRecordKey")
-	grouped := keyed{usage: j.newUsage("ByRecordKey"), codec: s.codec, direct: s.direct, skipsLink: s.direct != nil && !s.isMerged, link: linker(s, func(e event) ([]byte, error) {
-		if len(e.Key) == 0 {
-			return nil, flow.ErrNoKey
-		}
-		return e.Key, nil
-	})}
+	link := linker(s, func(*source) keyFunc { return recordKey })
+	grouped := keyed{usage: j.newUsage("ByRecordKey"), codec: s.codec, direct: s.direct, skipsLink: s.direct != nil && !s.isMerged, link: link}
 
 	var keyCodec *coding.Codec
 	for _, b := range s.branches {
@@ -104,9 +120,19 @@ func (s untyped) byDecodedKey(t *keyType, codec *coding.Codec) keyed {
 		codec = j.naturalKey(t.goType, "ByDecodedKey", "pass a codec")
 	}
 	j.checkCodec("ByDecodedKey", codec)
-	codec = codec.ForTopic("", true) // only encoding needs the topic
+	codec = codec.ForTopic("", true)
 
-	grouped := s.by("ByDecodedKey", true, func(e event) ([]byte, error) {
+	grouped := s.bySource("ByDecodedKey", true, func(from *source) keyFunc {
+		if from == nil {
+			return decodedKey(t, codec)
+		}
+		return decodedKey(t, codec.ForTopic(from.topic, true)) // the topic decides which schema an ID stands for
+	})
+	return grouped.withKeyCodec(codec)
+}
+
+func decodedKey(t *keyType, codec *coding.Codec) keyFunc {
+	return func(e event) ([]byte, error) {
 		if e.Key == nil {
 			return nil, flow.ErrNoKey
 		}
@@ -114,13 +140,15 @@ func (s untyped) byDecodedKey(t *keyType, codec *coding.Codec) keyed {
 		if failure.SparesRecord(err) {
 			return nil, err
 		}
+		if errors.Is(err, errdefs.ErrUnknownSchema) {
+			return nil, fmt.Errorf("decoding the key %.100q: %w", e.Key, err)
+		}
 		if err != nil {
 			return nil, fmt.Errorf("decoding the key %.100q as a %v: %w%s; change the type or the codec of ByDecodedKey",
 				e.Key, t.goType, err, codec.ExplainRefusal(e.Key))
 		}
 		return t.encode(key)
-	})
-	return grouped.withKeyCodec(codec)
+	}
 }
 
 // withKeyCodec passes a codec, which may be nil, on to the results of the steps that read in. Of two sides, the left one counts.
@@ -204,7 +232,7 @@ func mapReaders(readers map[string]reader, f func(event) any) map[string]reader 
 }
 
 // linker returns the function keyed.link.
-func linker(s untyped, keyOf func(event) ([]byte, error)) func(*step, string, bool) map[string]reader {
+func linker(s untyped, keyFuncFor func(*source) keyFunc) func(*step, string, bool) map[string]reader {
 	return func(to *step, side string, withValues bool) map[string]reader {
 		whole := coding.NewLink(s.codec)
 		var values coding.Link
@@ -214,6 +242,7 @@ func linker(s untyped, keyOf func(event) ([]byte, error)) func(*step, string, bo
 		}
 		readers := make(map[string]reader)
 		for _, b := range s.branches {
+			keyOf := keyFuncFor(b.step.source)
 			topic := to.addLink(b.step, side, encoding)
 			readers[topic] = linkReader(values.WithTombstones(b.step.tombstoneFunc(s.codec.ValueType)))
 			b.subscribe(topic, func(c *fanOut, e event, _ *branch) (err error) {

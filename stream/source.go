@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence/flow"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
@@ -313,7 +314,7 @@ func (s *source) undecodable(record *kgo.Record, err error) (any, error) {
 		return nil, fmt.Errorf("the record has no value; to accept it, set Source.Tombstone: %w", err)
 	case s.tombstone != nil && errors.Is(err, exactjson.ErrNull): // release 0.4 wrote null for a tombstone
 		return s.tombstone(record.Key)
-	case errors.Is(err, exactjson.ErrNull), failure.SparesRecord(err):
+	case errors.Is(err, exactjson.ErrNull), failure.SparesRecord(err), errors.Is(err, errdefs.ErrUnknownSchema):
 		return nil, err
 	}
 	return nil, fmt.Errorf("%w%s; to accept such records, change the type or set Source.Codec", err, s.codec.ExplainRefusal(record.Value))

@@ -11,6 +11,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 	"github.com/kafkafence/persistence/internal/base/usercode"
 	"github.com/kafkafence/persistence/internal/engine/call"
 	"github.com/kafkafence/persistence/internal/engine/failure"
@@ -138,7 +139,11 @@ func (t *tableTopic) take(s *step, k *call.Key, record *kgo.Record) (row, error)
 		return r, err
 	}
 	if err != nil && !s.job.config.DeadLetters {
-		return r, fmt.Errorf("%w; to set the record aside and delete its row, set Config.DeadLetters", err)
+		effect := "delete"
+		if errors.Is(err, errdefs.ErrUnknownSchema) {
+			effect = "keep"
+		}
+		return r, fmt.Errorf("%w; to set the record aside and %s its row, set Config.DeadLetters", err, effect)
 	}
 
 	if err != nil {
@@ -153,7 +158,8 @@ func (t *tableTopic) take(s *step, k *call.Key, record *kgo.Record) (row, error)
 	return r, nil
 }
 
-// read returns the change in a record. With an error, that is a deletion, which has no key if that is at fault.
+// read returns the change in a record. With an error, that is a deletion, which has no key if that is at fault,
+// or if the row must stay.
 func (t *tableTopic) read(record *kgo.Record) (row, error) {
 	r, err := t.readKey(record)
 	if err != nil || record.Value == nil {
@@ -182,6 +188,8 @@ func (t *tableTopic) read(record *kgo.Record) (row, error) {
 		return r, nil
 	case failure.SparesRecord(err):
 		return r, err
+	case errors.Is(err, errdefs.ErrUnknownSchema): // the registry may be hiding the schema of a valid row
+		return row{}, fmt.Errorf("stream: decoding a %v: %w", codec.ValueType, err)
 	case err != nil:
 		return r, fmt.Errorf("stream: decoding a %v: %w%s; to accept such rows, change the type or set TableTopic.Codec",
 			codec.ValueType, err, codec.ExplainRefusal(record.Value))
@@ -206,6 +214,9 @@ func (t *tableTopic) readKey(record *kgo.Record) (row, error) {
 	})
 	if failure.SparesRecord(err) {
 		return r, err
+	}
+	if errors.Is(err, errdefs.ErrUnknownSchema) {
+		return r, fmt.Errorf("stream: decoding the key %.100q: %w", record.Key, err)
 	}
 	if err != nil {
 		return r, fmt.Errorf("stream: decoding the key %.100q as a %v: %w%s; change the type or set TableTopic.KeyCodec",

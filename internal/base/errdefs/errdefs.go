@@ -20,3 +20,7 @@ var (
 	ErrInput             = errors.New("input offset is not in the partition's log")
 	ErrInputUnreadable   = errors.New("the input partition cannot be read")
 )
+
+// ErrUnknownSchema is matched by a codec's error for a schema ID that its registry does not know. The record can become a dead
+// letter. It must not delete a row, because a registry can hide a schema that exists.
+var ErrUnknownSchema = errors.New("there is no schema")

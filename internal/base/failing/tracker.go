@@ -46,6 +46,9 @@ type Tracker struct {
 	mu      sync.Mutex
 	runs    map[Subject]*run
 	nextLog time.Time
+
+	unknown        unknownSchemas
+	nextUnknownLog time.Time
 }
 
 // Count records a success if cause is nil, and otherwise a dead letter. It returns an error if that exceeds the limit.
@@ -61,6 +64,10 @@ func (t *Tracker) Count(s Subject, at Origin, cause error) error {
 	if mustLog {
 		t.Log.Warn("nearly everything becomes a dead letter; look for a cause outside the events",
 			"what", s.String(), "failures", r.failures, "error", cause)
+	}
+
+	if isUnknownSchema(s, cause) {
+		t.countUnknownSchema(cause)
 	}
 
 	if t.Limit > 0 && r.general && r.failures > int64(t.Limit) {
@@ -98,7 +105,24 @@ func (t *Tracker) update(s Subject, at Origin, cause error) (_ run, mustLog bool
 	return *r, mustLog
 }
 
-// Report describes the longest run that is worth reporting, or returns nil.
+// countUnknownSchema adds a dead letter to the series of unknown schema IDs, and logs that series at intervals.
+func (t *Tracker) countUnknownSchema(cause error) {
+	now := time.Now()
+	t.mu.Lock()
+	t.unknown.add(now, cause)
+	report := t.unknown.current(now)
+	mustLog := report != nil && !now.Before(t.nextUnknownLog)
+	if mustLog {
+		t.nextUnknownLog = now.Add(logInterval)
+	}
+	t.mu.Unlock()
+
+	if mustLog {
+		t.Log.Warn("many records have an unknown schema ID, and become dead letters", "failures", report.Failures, "error", cause)
+	}
+}
+
+// Report describes the longest run that is worth reporting, or else a series of unknown schema IDs, or returns nil.
 func (t *Tracker) Report() (longest *Report) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -112,6 +136,10 @@ func (t *Tracker) Report() (longest *Report) {
 		if longest == nil || r.failures > longest.Failures || winsTie {
 			longest = &Report{s.String(), r.since, r.failures, r.last}
 		}
+	}
+
+	if longest == nil {
+		return t.unknown.current(time.Now())
 	}
 	return longest
 }

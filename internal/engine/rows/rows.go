@@ -8,9 +8,12 @@ package rows
 
 import (
 	"cmp"
+	"errors"
 	"maps"
 	"slices"
 	"time"
+
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 )
 
 // Record is a key's last record in one partition.
@@ -140,12 +143,15 @@ func (t *Table[S]) FinalErrors() map[string]Record[S] {
 	return records
 }
 
-// Skip hides a key that FinalErrors returned, unless its record was replaced since.
+// Skip hides a key that FinalErrors returned, unless its record was replaced since. After an unknown schema ID, the key keeps
+// its visible row.
 func (t *Table[S]) Skip(key string, r Record[S]) {
 	if current := Winner(t.candidates[key]); current.Err != nil && current.Partition == r.Partition && current.Offset == r.Offset {
 		delete(t.undecided, key)
 		t.skipped[key] = struct{}{}
-		t.hide(key)
+		if !errors.Is(current.Err, errdefs.ErrUnknownSchema) {
+			t.hide(key)
+		}
 	}
 }
 

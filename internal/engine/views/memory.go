@@ -116,7 +116,13 @@ func (v *Memory) applyUndecodablePolicy() bool {
 	if _, loading := v.oldestAsOf(); !loading && v.failureCtx.Err() == nil { // a loading partition may have the correction
 		final = v.rows.FinalErrors()
 	}
+	present := v.rows.Len()
 	v.mu.RUnlock()
+
+	if key, err := checkUnknownSchemas(final, present); err != nil {
+		v.fail("Decode", key, err)
+		return false
+	}
 	for key, r := range final {
 		if !v.maySkip(key, r.Partition, r.Offset, r.Err) {
 			break

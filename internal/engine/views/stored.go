@@ -134,7 +134,7 @@ func (v *Stored) visibleRow(ctx context.Context, r *replica.Reader, key string) 
 		return nil, nil, err
 	}
 	if err != nil {
-		return nil, nil, v.undecodableRows.confirmSkipped(ctx, r, key, latest)
+		return nil, nil, cmp.Or(v.undecodableRows.confirmSkipped(ctx, r, key, latest), hiddenRowError(&latest.Row, err))
 	}
 	return state, latest, nil
 }

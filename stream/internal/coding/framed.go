@@ -15,7 +15,7 @@ func (c *Codec) Behind(original any) *Codec {
 		return c
 	}
 	front := &Codec{ValueType: c.ValueType, framed: framed, storage: c}
-	return front.ForTopic("", false) // only encoding needs the topic
+	return front.ForTopic("", false) // a source, table or output adds its topic
 }
 
 // ForStorage returns the codec for links and state.
@@ -35,6 +35,9 @@ func (c *Codec) ForTopic(topic string, isKey bool) *Codec {
 	inTopic := c.framed.ForTopic(topic, isKey)
 	bound := *c
 	bound.Info = inTopic
+	if framed, ok := inTopic.(codecs.Framed); ok { // the topic decides which schema an ID stands for
+		bound.framed = framed
+	}
 	bound.Newest = inTopic.Version()
 	bound.Encode = inTopic.Encode
 	bound.Decode = inTopic.Decode
