@@ -8,7 +8,11 @@
 // access, unless it has the option [Register]. Links and state never use the registry.
 //
 // During an outage, errors match persistence.ErrTransient, so jobs, flows and views wait. See also [ErrSetup]. Any other error
-// is the record's fault, such as an unknown ID or an incompatible schema. Schema IDs in record headers are not supported.
+// makes a record bad, as for an incompatible schema. So does an unknown ID, but that deletes no row of a table or view, because
+// a registry can hide a schema from a client without permission. Schema IDs in record headers are not supported.
+//
+// The codecs of one [Registry] share their requests. After 20 unknown IDs in a second, a call with a new ID blocks for the rest
+// of that second. It fails at once if the ID is millions above all those that the registry lists.
 package registry
 
 import (
@@ -39,6 +43,9 @@ type Option = serde.Option
 //
 // A value gets the newest version that fits the codec. A key gets the oldest, even a soft-deleted one, so that its bytes and its
 // partition stay the same when the subject gains versions.
+//
+// The subject also decides in which context the codec reads schema IDs. A name such as ":.eu:pay-value" has its own. For any
+// other name, and for the topic's default in a job or view, the registry searches the contexts that have that subject.
 func Subject(name string) Option { return func(o *serde.Options) { o.Subject = name } }
 
 // Register lets the codec add its schema to the subject that it writes, if no version fits. Protobuf and JSON also need [Schema].

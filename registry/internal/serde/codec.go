@@ -67,10 +67,22 @@ type shared struct {
 	own      sr.Schema
 	mistake  error
 
-	readers cache[int, verdict]
+	sources sync.Map // from a subject to its *source
 	headers cache[target, []byte]
 
-	findings sync.Map // from a schema ID to the result of Reviewer.Review
+	findings sync.Map // from a schemaID to the result of Reviewer.Review
+}
+
+// source reads the records of one subject, which may be empty. The same ID can stand for another schema in another subject.
+type source struct {
+	*shared
+	subject string
+	readers cache[int, verdict]
+}
+
+func (c *shared) sourceFor(subject string) *source {
+	s, _ := c.sources.LoadOrStore(subject, &source{shared: c, subject: subject})
+	return s.(*source)
 }
 
 // verdict is the result of Format.Reader. A schema never changes, so a refusal is remembered too.
@@ -81,14 +93,14 @@ type verdict struct {
 
 // Codec implements flow.Codec and codecs.Framed.
 type Codec[T any] struct {
-	*shared
+	*source
 	reporter
 	target target
 }
 
 // New returns a codec. storage implements its method ForStorage.
 func New[T any](r *Registry, format Format, o Options, storage func() codecs.Info) *Codec[T] {
-	return &Codec[T]{shared: newShared(r, format, o, storage), target: target{o.Subject, strings.HasSuffix(o.Subject, "-key")}}
+	return &Codec[T]{source: newShared(r, format, o, storage).sourceFor(o.Subject), target: target{o.Subject, strings.HasSuffix(o.Subject, "-key")}}
 }
 
 func newShared(r *Registry, format Format, o Options, storage func() codecs.Info) *shared {
@@ -137,14 +149,26 @@ func (c *shared) CodecMistake() error     { return c.mistake }
 func (c *shared) ForStorage() codecs.Info { return c.storage() }
 
 func (c *shared) ForTopic(topic string, isKey bool) codecs.Codec[any] {
-	subject := topic + "-value"
-	if isKey {
-		subject = topic + "-key"
-	}
-	return &Codec[any]{shared: c, target: target{cmp.Or(c.options.Subject, subject), isKey}}
+	subject := c.subjectOf(topic, isKey)
+	return &Codec[any]{source: c.sourceFor(subject), target: target{subject, isKey}}
 }
 
-func (c *shared) Unframe(data []byte) ([]byte, error) {
+// ForReading implements the method that codecs.ForReading looks for.
+func (c *Codec[T]) ForReading(topic string) codecs.Info {
+	return &Codec[T]{source: c.sourceFor(c.subjectOf(topic, false)), target: c.target}
+}
+
+func (c *shared) subjectOf(topic string, isKey bool) string {
+	switch {
+	case c.options.Subject != "" || topic == "":
+		return c.options.Subject
+	case isKey:
+		return topic + "-key"
+	}
+	return topic + "-value"
+}
+
+func (c *source) Unframe(data []byte) ([]byte, error) {
 	reader, payload, err := c.open(data)
 	if err != nil {
 		return nil, err
@@ -180,7 +204,7 @@ func (c *shared) encode(t target, value any) ([]byte, error) {
 	return format.Append(append(make([]byte, 0, typicalSize), header...), value)
 }
 
-func (c *shared) decode(data []byte, isKey bool) (any, error) {
+func (c *source) decode(data []byte, isKey bool) (any, error) {
 	reader, payload, err := c.open(data)
 	if err != nil {
 		return nil, err
@@ -189,7 +213,7 @@ func (c *shared) decode(data []byte, isKey bool) (any, error) {
 }
 
 // open returns the payload of a frame, and its reader.
-func (c *shared) open(data []byte) (Reader, []byte, error) {
+func (c *source) open(data []byte) (Reader, []byte, error) {
 	id, payload, err := cutID(data)
 	if err := cmp.Or(c.mistake, err); err != nil {
 		return nil, nil, err
@@ -202,7 +226,7 @@ func (c *shared) open(data []byte) (Reader, []byte, error) {
 	return v.reader, payload, err
 }
 
-func (c *shared) findReader(id int) (v verdict, _ error) {
+func (c *source) findReader(id int) (v verdict, _ error) {
 	if c.registry.isOffline {
 		if id != 0 {
 			return v, Setupf("registry.ForTests has no schema %d; use registry.New", id)
@@ -211,14 +235,16 @@ func (c *shared) findReader(id int) (v verdict, _ error) {
 		return v, nil
 	}
 
-	schema, err := c.registry.schemaByID(id, sr.SchemaRuleModeRead)
+	found, err := c.registry.schemaByID(c.subject, id, sr.SchemaRuleModeRead)
 	if err != nil {
 		return v, err
 	}
-	if err := c.checkType(schema); err != nil {
+	schema, err := found.schema()
+	if err := cmp.Or(err, c.checkType(schema)); err != nil {
 		return verdict{err: err}, nil
 	}
-	schemas, err := c.registry.withReferences(schema, map[version]bool{})
+
+	schemas, err := c.registry.withReferences(found.Subject, schema, map[version]bool{})
 	if err != nil {
 		return v, err
 	}

@@ -34,7 +34,7 @@ func refuseInvisibleKey(t target, number int, misfit error) error {
 }
 
 // review remembers the findings for a schema that the codec is going to write.
-func (c *shared) review(id int, schema sr.Schema) {
+func (c *shared) review(id schemaID, schema sr.Schema) {
 	if reviewer, ok := c.format.(Reviewer); ok && schema.Schema != "" {
 		c.findings.Store(id, reviewer.Review(schema))
 	}
@@ -60,7 +60,7 @@ func (c *shared) encodeAndReport(t target, r *reporter, value any) ([]byte, erro
 	}
 
 	id, _, _ := cutID(data) // encode has written it
-	stored, _ := c.findings.Load(id)
+	stored, _ := c.findings.Load(schemaID{t.subject, id})
 	findings, _ := stored.([]Finding)
 	for _, f := range findings {
 		if r.report != nil {

@@ -17,13 +17,13 @@ type StateChecker interface {
 
 // NewEvolving is New for a format that has a Storage.
 func NewEvolving[T any](r *Registry, format Format, o Options, newStorage func() Storage) (c *Codec[T]) {
-	return New[T](r, format, o, func() codecs.Info { return &stored[T]{Storage: newStorage(), codec: c.shared} })
+	return New[T](r, format, o, func() codecs.Info { return &stored[T]{Storage: newStorage(), codec: c.source} })
 }
 
 // stored implements flow.Codec and codecs.Evolving.
 type stored[T any] struct {
 	Storage
-	codec   *shared
+	codec   *source
 	checker StateChecker // set only for the state of a flow
 }
 

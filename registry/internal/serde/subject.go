@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/sr"
 
 	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/internal/base/errdefs"
 )
 
 // This file finds the schema ID that a codec writes.
@@ -25,7 +26,7 @@ const registerRemedy = "register the schema, pass registry.Register() to the cod
 func (c *shared) findHeader(t target) ([]byte, error) {
 	switch {
 	case c.registry.isOffline:
-		c.review(0, c.options.Schema)
+		c.review(schemaID{t.subject, 0}, c.options.Schema)
 		index, err := c.format.Fit(nil)
 		return append(header(0), index...), err
 	case t.subject == "":
@@ -34,7 +35,7 @@ func (c *shared) findHeader(t target) ([]byte, error) {
 		return c.exactHeader(t.subject, c.options.Schema)
 	}
 
-	numbers, err := c.registry.candidates(t.subject, t.isKey)
+	numbers, err := c.registry.candidates(t)
 	if err != nil {
 		return nil, err
 	}
@@ -44,14 +45,14 @@ func (c *shared) findHeader(t target) ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
-		schemas, err := c.registry.withReferences(registered.Schema, map[version]bool{})
+		schemas, err := c.registry.withReferences(t.subject, registered.Schema, map[version]bool{})
 		if err != nil {
 			return nil, err
 		}
 
 		index, err := c.fit(schemas)
 		if err == nil {
-			return c.checkedHeader(registered.ID, index)
+			return c.checkedHeader(t.subject, registered.ID, index)
 		}
 		if err := refuseInvisibleKey(t, number, err); err != nil {
 			return nil, err
@@ -62,7 +63,7 @@ func (c *shared) findHeader(t target) ([]byte, error) {
 	if c.options.Register {
 		return c.exactHeader(t.subject, c.own)
 	}
-	return nil, Setupf("subject %q %s; %s", t.subject, cmp.Or(problem, "does not exist"), registerRemedy)
+	return nil, Setupf("subject %q %s; %s", t.subject, cmp.Or(problem, "does not exist, or the sr.Client lacks the permission to read it"), registerRemedy)
 }
 
 func (c *shared) fit(schemas []sr.Schema) (index []byte, _ error) {
@@ -74,7 +75,7 @@ func (c *shared) fit(schemas []sr.Schema) (index []byte, _ error) {
 
 func (c *shared) exactHeader(subject string, schema sr.Schema) ([]byte, error) {
 	schema.Type = c.own.Type
-	schemas, err := c.registry.withReferences(schema, map[version]bool{})
+	schemas, err := c.registry.withReferences(subject, schema, map[version]bool{})
 	if err != nil {
 		return nil, err
 	}
@@ -83,29 +84,30 @@ func (c *shared) exactHeader(subject string, schema sr.Schema) ([]byte, error) {
 		return nil, Setupf("the text of registry.Schema does not fit the codec: %w", err)
 	}
 
-	id, err := request(fmt.Sprintf("looking up the schema in subject %q", subject), func(ctx context.Context) (int, error) {
+	isID := func(id int) bool { return id > 0 }
+	id, err := request(fmt.Sprintf("looking up the schema in subject %q", subject), isID, func(ctx context.Context) (int, error) {
 		found, err := c.registry.client.LookupSchema(ctx, subject, schema)
 		return found.ID, err
 	})
 	switch {
 	case isMissing(err) && c.options.Register:
-		id, err = request(fmt.Sprintf("registering the schema in subject %q", subject), func(ctx context.Context) (int, error) {
+		id, err = request(fmt.Sprintf("registering the schema in subject %q", subject), isID, func(ctx context.Context) (int, error) {
 			return c.registry.client.RegisterSchema(ctx, subject, schema, -1, -1)
 		})
 	case isMissing(err):
-		err = Setupf("subject %q lacks the text of registry.Schema; %s", subject, registerRemedy)
+		err = Setupf("subject %q lacks the text of registry.Schema, or the sr.Client lacks the permission to read it; %s", subject, registerRemedy)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return c.checkedHeader(id, index)
+	return c.checkedHeader(subject, id, index)
 }
 
 // checkedHeader fails if a schema has rules for writing. The registry can add those even to one that the codec has registered.
-func (c *shared) checkedHeader(id int, index []byte) ([]byte, error) {
-	schema, err := c.registry.schemaByID(id, sr.SchemaRuleModeWrite)
-	c.review(id, schema)
-	if errors.Is(err, errUnknownID) { // one server is behind another
+func (c *shared) checkedHeader(subject string, id int, index []byte) ([]byte, error) {
+	found, err := c.registry.schemaByID(subject, id, sr.SchemaRuleModeWrite)
+	c.review(schemaID{subject, id}, sr.Schema{Schema: found.Text, Type: c.own.Type})
+	if errors.Is(err, errdefs.ErrUnknownSchema) { // one server is behind another
 		err = fmt.Errorf("registry: %w: schema %d is in its subject, but cannot be fetched yet", persistence.ErrTransient, id)
 	}
 	return append(header(id), index...), err
