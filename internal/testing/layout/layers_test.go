@@ -32,8 +32,8 @@ type layer struct {
 // layers lists the library from the bottom up. No package may import a higher layer.
 var layers = []layer{
 	{dir: "internal/base", levels: [][]string{
-		{"budget", "cachepool", "errdefs", "failing", "ordered", "sealed", "txnsize", "usercode", "wait"},
-		{"memwatch", "outage", "stall"},
+		{"budget", "cachepool", "errdefs", "ordered", "sealed", "txnsize", "usercode", "wait"},
+		{"failing", "memwatch", "outage", "stall"},
 	}},
 	{dir: "internal/format"},
 	{dir: "internal/kafka", levels: [][]string{
@@ -74,7 +74,7 @@ var layers = []layer{
 		{"member"},
 		{"stream"},
 	}},
-	{dir: "registry", only: []string{".", "flow", "internal/engine", "internal/values"}},
+	{dir: "registry", only: []string{".", "flow", "internal/base", "internal/engine", "internal/values"}},
 }
 
 // layerOf returns the index of the layer with the longest directory that holds dir, or -1.
