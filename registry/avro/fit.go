@@ -1,6 +1,7 @@
 package avro
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/twmb/avro"
@@ -9,38 +10,35 @@ import (
 	"github.com/kafkafence/persistence/registry/avro/internal/resolve"
 	"github.com/kafkafence/persistence/registry/avro/internal/schema"
 	"github.com/kafkafence/persistence/registry/avro/internal/wire"
+	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
 // This file decides under which registered schemas the codec can write.
 
-// Fit accepts a valid schema with the same names, types and logical types as the codec's.
+// Fit accepts a schema with the same names, types and logical types as the codec's. It fits loosely if it is invalid in other ways,
+// or if it is only a branch of the registered union. A value then begins with the index of that branch.
 func (f *format) Fit(schemas []sr.Schema) ([]byte, error) {
-	registered, err := f.link(schemas)
-	if err != nil {
-		return nil, err
+	if schemas == nil {
+		return nil, nil
 	}
-	if err := f.difference(registered); err != nil {
-		return nil, err
-	}
-
-	// Release 0.6 passes over an invalid version, and a key must keep the ID that it got there.
-	return nil, validate(schemas)
-}
-
-// FitLoosely also accepts an invalid schema, and a union that has the codec's schema as a branch. A value then begins with the index
-// of that branch.
-func (f *format) FitLoosely(schemas []sr.Schema) ([]byte, error) {
 	registered, err := f.link(schemas)
 	if err != nil {
 		return nil, err
 	}
 
 	hasLabel := func(branch *schema.Type) bool { return branch.Label() == f.schema.Label() }
-	i := slices.IndexFunc(registered.Branches, hasLabel)
-	if i < 0 || isBytes(f.schema) { // Append leaves out a length that a branch needs
-		return nil, f.difference(registered)
+	branch := slices.IndexFunc(registered.Branches, hasLabel)
+	if branch >= 0 && !isBytes(f.schema) { // Append leaves out the length that a branch of bytes needs
+		return wire.AppendIndex(nil, branch), cmp.Or(f.difference(registered.Branches[branch]), serde.ErrLooseFit)
 	}
-	return wire.AppendIndex(nil, i), f.difference(registered.Branches[i])
+
+	if err := f.difference(registered); err != nil {
+		return nil, err
+	}
+	if !isValid(schemas) {
+		return nil, serde.ErrLooseFit
+	}
+	return nil, nil
 }
 
 func (f *format) difference(registered *schema.Type) error {
@@ -50,12 +48,12 @@ func (f *format) difference(registered *schema.Type) error {
 	return resolve.New(f.schema, registered).Incompatible // the units of Debezium's times can still differ
 }
 
-func validate(schemas []sr.Schema) error {
+func isValid(schemas []sr.Schema) bool {
 	var cache avro.SchemaCache
 	for _, s := range schemas {
 		if _, err := cache.Parse(s.Schema, avro.WithLaxNames(nil)); err != nil {
-			return err
+			return false
 		}
 	}
-	return nil
+	return true
 }

@@ -31,7 +31,7 @@ func (c *cache[K, V]) get(key K, request func(K) (V, error)) (V, error) {
 	})
 }
 
-// flights has the requests that are under way.
+// flights has the requests that have not returned yet.
 type flights[K comparable, V any] struct{ byKey sync.Map }
 
 // flight is nil until its request has returned.
@@ -54,8 +54,8 @@ const (
 // and waiting for a mutex stops virtual time.
 func (f *flights[K, V]) share(key K, request func() (V, error)) (V, error) {
 	own := new(flight[V])
-	other, isUnderWay := f.byKey.LoadOrStore(key, own)
-	if !isUnderWay {
+	other, isInFlight := f.byKey.LoadOrStore(key, own)
+	if !isInFlight {
 		defer f.byKey.Delete(key)
 		value, err := request()
 		own.Store(&outcome[V]{value, err})

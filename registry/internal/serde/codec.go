@@ -22,6 +22,7 @@ type Format interface {
 	// Reader fails if the Go type would misread the values of a schema.
 	Reader(schemas []sr.Schema) (Reader, error)
 	// Fit fails unless the results of Append are values of a schema. It returns what goes between the ID and a value.
+	// See also ErrLooseFit.
 	Fit(schemas []sr.Schema) (index []byte, err error)
 	// Identity is equal for two formats that fit the same schemas. Jobs store its hash, so it must not change between releases.
 	Identity() string

@@ -39,7 +39,9 @@ func (c *shared) findHeader(t target) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var problem string
+	var fallback *fittingVersion
 	for _, number := range numbers {
 		registered, err := c.registry.schemaByVersion(t.subject, number)
 		if err != nil {
@@ -51,19 +53,36 @@ func (c *shared) findHeader(t target) ([]byte, error) {
 		}
 
 		index, err := c.fit(schemas)
-		if err == nil {
+		switch {
+		case err == nil:
 			return c.checkedHeader(t.subject, registered.ID, index)
+		case errors.Is(err, ErrLooseFit):
+			fallback = cmp.Or(fallback, &fittingVersion{registered.ID, index})
+			continue
 		}
+
 		if err := refuseInvisibleKey(t, number, err); err != nil {
 			return nil, err
 		}
 		problem = cmp.Or(problem, fmt.Sprintf("has no version that fits the codec (version %d: %v)", number, err))
 	}
 
-	if c.options.Register {
+	switch {
+	case fallback != nil:
+		return c.checkedHeader(t.subject, fallback.id, fallback.index)
+	case c.options.Register:
 		return c.exactHeader(t.subject, c.own)
 	}
 	return nil, Setupf("subject %q %s; %s", t.subject, cmp.Or(problem, "does not exist, or the sr.Client lacks the permission to read it"), registerRemedy)
+}
+
+// ErrLooseFit is the error of Format.Fit, along with an index, for a version that is used only if no other one fits. Release 0.6
+// passes over such a version, and a key must keep the ID that it got there.
+var ErrLooseFit = errors.New("another version is preferred")
+
+type fittingVersion struct {
+	id    int
+	index []byte
 }
 
 func (c *shared) fit(schemas []sr.Schema) (index []byte, _ error) {
@@ -80,7 +99,7 @@ func (c *shared) exactHeader(subject string, schema sr.Schema) ([]byte, error) {
 		return nil, err
 	}
 	index, err := c.format.Fit(schemas)
-	if err != nil {
+	if err != nil && !errors.Is(err, ErrLooseFit) {
 		return nil, Setupf("the text of registry.Schema does not fit the codec: %w", err)
 	}
 
