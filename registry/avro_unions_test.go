@@ -1,11 +1,13 @@
 package registry_test
 
 import (
+	"encoding/json"
 	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	decoder "github.com/twmb/avro"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/sr"
 
@@ -155,6 +157,9 @@ func TestARecordInAnAnyIsMarkedOnlyIfItsBranchWouldBeLost(t *testing.T) {
 		require.Equal(t, frame(0, payload), must(codec.Encode(want)))
 	}
 
+	unknown := map[string]any{"cents": 5, "-type": "other.Withdrawal"}
+	require.ErrorContains(t, errorOf(codec.Encode(unknown)), `"other.Withdrawal", but is no record of that full name`)
+
 	byName := map[string]any{"bank.Withdrawal": map[string]any{"cents": 5}}
 	require.Equal(t, frame(0, withdrawal), must(codec.Encode(byName)))
 }
@@ -167,8 +172,10 @@ func TestOnlyAValueWhoseBranchWouldChangeIsRefused(t *testing.T) {
 	require.Equal(t, Amount{5}, must(avro.Codec[Amount](reg, transferSchema).Decode(frame(0, deposit), 1)))
 	require.Equal(t, "RED", must(avro.Codec[any](reg, colorOrText).Decode(frame(0, "\x02\x06RED"), 1)))
 	require.EqualValues(t, 5, must(avro.Codec[float64](reg, `["long","double"]`).Decode(frame(0, "\x00\x0a"), 1)))
+	require.NoError(t, errorOf(avro.Codec[float64](reg, `["float","double"]`).Decode(frame(0, "\x00\x00\x00\xc0\x7f"), 1)), "NaN")
 
 	for want, err := range map[string]error{
+		"a long, which would be written again as a double":                  errorOf(avro.Codec[json.Number](reg, `["double","long"]`).Decode(frame(0, "\x02"+varint(1<<53+1)), 1)),
 		"a bank.Withdrawal, which would be written again as a bank.Deposit": errorOf(avro.Codec[Amount](reg, transferSchema).Decode(frame(0, withdrawal), 1)),
 		"struct{ Color *string `avro:\"Color\"`; String *string":            errorOf(avro.Codec[any](reg, colorOrText).Decode(frame(0, "\x00\x00"), 1)),
 		"Long *time.Time": errorOf(avro.Codec[any](reg, dayOrTime).Decode(frame(0, "\x02\x0a"), 1)),
@@ -205,4 +212,55 @@ func TestSimilarRecordsInAnAnyCanBeNestedDeeply(t *testing.T) {
 	data := frame(0, strings.Repeat("\x04", depth)+"\x00"+strings.Repeat("\x02", depth+1))
 
 	require.Equal(t, data, must(codec.Encode(must(codec.Decode(data, 1)))))
+}
+
+func TestAnOmittedZeroKeepsItsNestedDefaultsBesideAUnion(t *testing.T) {
+	type limits struct {
+		Retries int64 `avro:"retries"`
+	}
+	type request[K any] struct {
+		Kind   K      `avro:"kind"`
+		Limits limits `avro:"limits,omitzero"`
+	}
+	schema := recordOf("kind "+transferSchema+`,"default":{"cents":1}`,
+		`limits {"type":"record","name":"Limits","fields":[{"name":"retries","type":"long","default":3}]},"default":{}`)
+	reg := registry.ForTests()
+	want := frame(0, withdrawal+"\x06")
+
+	marked := map[string]any{"cents": 5, "-type": "bank.Withdrawal"}
+	require.Equal(t, want, must(avro.Codec[request[any]](reg, schema).Encode(request[any]{Kind: marked})))
+	require.Equal(t, want, must(avro.Codec[request[Transfer]](reg, schema).Encode(request[Transfer]{Kind: Transfer{Withdrawal: &Amount{5}}})))
+
+	type omitting struct {
+		Kind   Transfer `avro:"kind,omitzero"`
+		Limits limits   `avro:"limits"`
+	}
+	require.ErrorContains(t, mistakeOf[omitting](schema), "remove the tag option omitzero")
+}
+
+func TestAValueWithoutMarksTakesNoMarkedBranch(t *testing.T) {
+	schema := `[` + depositSchema + `,` + recordOf(`a "long"`, `b "long"`) + `]`
+	require.Equal(t, frame(0, "\x02\x00\x0a"), must(avro.Codec[any](registry.ForTests(), schema).Encode(decoder.ArrayRecord{0, 5})))
+}
+
+func TestAFieldMayHaveTheNameOfItsRecord(t *testing.T) {
+	const emailSchema = `{"type":"record","name":"email","fields":[{"name":"email","type":"string"}]}`
+	type email struct {
+		Address string `avro:"email"`
+	}
+	type contact struct {
+		Email *email `avro:"email"`
+		Phone *int64 `avro:"long"`
+	}
+	reg := registry.ForTests()
+	data := frame(0, "\x00\x02a")
+
+	require.Equal(t, contact{Email: &email{"a"}}, must(avro.Codec[contact](reg, `[`+emailSchema+`,"long"]`).Decode(data, 1)))
+	require.Equal(t, &email{"a"}, must(avro.Codec[*email](reg, `[`+emailSchema+`,"null"]`).Decode(data, 1)))
+
+	type extended struct {
+		Amount
+		Deposit map[string]any
+	}
+	require.EqualValues(t, 5, must(avro.Codec[*extended](reg, `[`+depositSchema+`,"null"]`, avro.Unchecked()).Decode(frame(0, deposit), 1)).Cents)
 }

@@ -171,6 +171,7 @@ func TestAShortAvroValueCannotClaimMuchMemory(t *testing.T) {
 	for name, test := range map[string]struct{ schema, payload string }{
 		"arrays of nulls": {`{"type":"array","items":{"type":"array","items":"null"}}`, varint(5000) + strings.Repeat(varint(4000)+"\x00", 5000) + "\x00"},
 		"nested lengths":  {recordOf(`all {"type":"array","items":"R"}`), strings.Repeat(varint(50_000), 300) + strings.Repeat("\x00", 50_000)},
+		"nested arrays":   {recordOf("all " + strings.Repeat(`{"type":"array","items":`, 300) + `"R"` + strings.Repeat("}", 300)), strings.Repeat("\x02", 200_000)},
 		"empty records":   {doubling, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -178,4 +179,9 @@ func TestAShortAvroValueCannotClaimMuchMemory(t *testing.T) {
 			require.Less(t, allocated, fewMegabytes)
 		})
 	}
+}
+
+func TestAWritersNamesAreLimited(t *testing.T) {
+	long := strings.Replace(recordOf(), `"n"`, `"`+strings.Repeat("n", 2000)+`"`, 1)
+	require.ErrorContains(t, errorOf(readAs[any](long, recordOf(), "")), "at most 1024 are allowed")
 }

@@ -35,7 +35,8 @@ import (
 //		Note       *string     `avro:"string"`
 //	}
 //
-// In an any, a record is a map. If that would be encoded as another branch, it also gets its full name under the key "-type".
+// In an any, a record is a map. If that would be encoded as another branch, each record in the value's unions
+// also gets its full name under the key "-type".
 // Decoding refuses any other value whose branch its Go type would change, unless it stays the same number.
 func Codec[T any](r *registry.Registry, schema string, options ...registry.Option) flow.Codec[T] {
 	o := serde.Apply(options)

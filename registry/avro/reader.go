@@ -23,9 +23,15 @@ func (f *format) Reader(schemas []sr.Schema) (serde.Reader, error) {
 	if r.Misspelled != nil {
 		return nil, fmt.Errorf("the codec's schema cannot read it: %w", serde.Setupf("%w", r.Misspelled))
 	}
-	if r.Lost != "" {
-		r.embedded = embeddedPrefix(writer.Text())
+	if r.Lost == "" {
+		return r, nil
 	}
+
+	text := writer.Text()
+	if len(text) > maxSchemaSize { // a table could not read its row again
+		return nil, fmt.Errorf("it has %d bytes with its references, but at most %d are allowed", len(text), maxSchemaSize)
+	}
+	r.embedded = embeddedPrefix(text)
 	return r, nil
 }
 

@@ -21,11 +21,49 @@ type use struct {
 }
 
 type binder struct {
-	bound          map[use]*node // of records, which can be used many times and within themselves
-	names          int           // how many have been generated
-	problem        error         // the first one; the walk goes on, because a codec may be unchecked
+	addsMarks bool          // see untyped.go
+	bound     map[use]*node // of records, which can be used many times and within themselves
+	names     int           // how many have been generated
+	defaults  []fieldDefault
+
+	// These are the results.
+	root           *node
+	problem        error // the first one; the walk goes on, because a codec may be unchecked
 	hasUnionStruct bool
-	hasMarks       bool // see untyped.go
+	hasMarks       bool
+}
+
+// fieldDefault is a field of a struct's layout that has a default.
+type fieldDefault struct {
+	field     *schema.Field
+	path      string
+	omitsZero bool
+}
+
+func bindAll(goType reflect.Type, t *schema.Type, addsMarks bool) *binder {
+	b := &binder{addsMarks: addsMarks, bound: map[use]*node{}}
+	b.root = b.bind(goType, t, goType.String())
+	if b.hasUnionStruct {
+		b.dropUnsuitableDefaults()
+	}
+	return b
+}
+
+// dropUnsuitableDefaults removes the defaults that would be invalid in the layout of a union's struct. Encoding a struct uses a
+// default only in place of an omitted zero.
+func (b *binder) dropUnsuitableDefaults() {
+	for _, d := range b.defaults {
+		value := string(d.field.Default)
+		isEmpty := value == "null" || (d.field.Type.Element != nil && (value == "[]" || value == "{}"))
+		if isEmpty || !d.field.Type.Contains(isUnionStructLayout) {
+			continue
+		}
+
+		d.field.Default = nil
+		if d.omitsZero {
+			b.failf("%s has a union's struct, so it cannot stand for its default; remove the tag option omitzero", d.path)
+		}
+	}
 }
 
 func (b *binder) failf(format string, args ...any) {
@@ -73,9 +111,10 @@ func (b *binder) bindRecord(goType reflect.Type, record *schema.Type, path strin
 	}
 	n := &node{schema: record, layout: &schema.Type{Kind: schema.Record, Name: b.newName(record.Name)}}
 	b.bound[use{goType, record}] = n
+	n.layout.Fields = slices.Clone(record.Fields)
 
 	unused := fieldsOf(goType)
-	for _, field := range record.Fields {
+	for i, field := range record.Fields {
 		goField, isFound := unused[field.Name]
 		delete(unused, field.Name)
 
@@ -87,13 +126,11 @@ func (b *binder) bindRecord(goType reflect.Type, record *schema.Type, path strin
 			b.failf("%s lacks the schema's field %q; tag a field with `avro:%[2]q`, or remove it from the schema", path, field.Name)
 		}
 
-		// Encoding a struct uses a default only in place of an omitted zero. That of a union would not suit the layout of its struct.
-		if !hasOption(goField, "omitzero") || part.unionStruct != nil {
-			field.Default = nil
-		}
-		field.Type = part.layout
-		n.layout.Fields = append(n.layout.Fields, field)
+		n.layout.Fields[i].Type = part.layout
 		n.parts = append(n.parts, part)
+		if field.Default != nil {
+			b.defaults = append(b.defaults, fieldDefault{&n.layout.Fields[i], path + "." + goField.Name, hasOption(goField, "omitzero")})
+		}
 	}
 
 	if names := slices.Sorted(maps.Keys(unused)); len(names) > 0 {

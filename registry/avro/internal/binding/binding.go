@@ -5,7 +5,6 @@ package binding
 
 import (
 	"errors"
-	"fmt"
 	"reflect"
 
 	"github.com/twmb/avro"
@@ -17,38 +16,30 @@ import (
 // Binding is a codec for values in a schema's encoding. It is safe for concurrent use.
 type Binding struct {
 	goType reflect.Type
-	codec  *avro.Schema
-
-	// root is set if a union has a struct or marked variants. The codec then has the schema root.layout; see layout.go.
-	root     *node
-	hasMarks bool
-
-	// branches is set if the Go type has any other type for a union of several branches besides null.
-	branches *branchCheck
+	plain  *codec
+	marked *codec // for the values that have or need marks; nil if none can
 }
 
 // New binds a type to a schema, which parsed also describes. It fails if the type cannot hold the schema's values or has a field that
 // they would never set, unless isUnchecked is true.
-func New(goType reflect.Type, t *schema.Type, parsed *avro.Schema, isUnchecked bool) (*Binding, error) {
-	binder := binder{bound: map[use]*node{}}
-	root := binder.bind(goType, t, goType.String())
-	if binder.problem != nil && !isUnchecked {
-		return nil, binder.problem
+func New(goType reflect.Type, t *schema.Type, parsed *avro.Schema, isUnchecked bool) (_ *Binding, err error) {
+	plain := bindAll(goType, t, false)
+	if plain.problem != nil && !isUnchecked {
+		return nil, plain.problem
 	}
 
-	b := &Binding{goType: goType, codec: parsed, hasMarks: binder.hasMarks}
-	if binder.hasUnionStruct || binder.hasMarks {
-		codec, err := avro.Parse(root.layout.TextWithDefaults(), avro.WithLaxNames(nil))
+	b := &Binding{goType: goType, plain: &codec{avro: parsed, branches: newBranchCheck(t, parsed)}}
+	if plain.hasUnionStruct {
+		b.plain, err = newLayoutCodec(plain.root)
 		if err != nil {
-			return nil, fmt.Errorf("%v has a union's struct within a field with a default; remove that field's tag option omitzero: %w", goType, err)
+			return nil, err
 		}
-		b.codec = codec
-		b.root = root
-		t = root.layout
 	}
 
-	b.branches = newBranchCheck(t, b.codec)
-	return b, nil
+	if marked := bindAll(goType, t, true); marked.hasMarks {
+		b.marked, err = newLayoutCodec(marked.root)
+	}
+	return b, err
 }
 
 // Append appends the encoding of a value of the Go type.
@@ -57,46 +48,67 @@ func (b *Binding) Append(prefix []byte, value any) ([]byte, error) {
 	if value != nil {
 		pointer.Elem().Set(reflect.ValueOf(value))
 	}
-	if b.root == nil {
-		return b.codec.AppendEncode(prefix, pointer.Interface())
-	}
 
-	laidOut, err := b.codec.Encode(pointer.Interface())
-	if err != nil {
-		return nil, err
+	if b.marked != nil && mayHaveMark(pointer, 0) {
+		return b.marked.append(prefix, pointer.Interface())
 	}
-	data, err := wire.Conversion(b.root.fromLayout).Apply(laidOut)
-	return append(prefix, data...), err
+	return b.plain.append(prefix, pointer.Interface())
 }
 
 // Decode returns a value of the Go type, which shares no memory with data. The error matches ErrLostBranch if the value is valid,
 // but encoding it again would change the branch of a union.
 func (b *Binding) Decode(data []byte) (any, error) {
-	if b.root == nil {
-		return b.decode(data)
+	value, plainErr := b.plain.decode(data, b.goType)
+	if b.marked == nil || !errors.Is(plainErr, ErrLostBranch) {
+		return value, plainErr
 	}
 
 	// Only a value that needs marks gets them, because a program may not expect another key in its maps.
-	value, err := b.convertAndDecode(b.root.toLayout, data)
-	if b.hasMarks && errors.Is(err, ErrLostBranch) {
-		if marked, err := b.convertAndDecode(b.root.toMarkedLayout, data); err == nil || errors.Is(err, ErrLostBranch) {
-			return marked, err
-		}
+	value, err := b.marked.decode(data, b.goType)
+	if err != nil && !errors.Is(err, ErrLostBranch) { // the Go type has no room for a mark
+		return nil, plainErr
 	}
 	return value, err
 }
 
-func (b *Binding) convertAndDecode(convert wire.Conversion, data []byte) (any, error) {
-	laidOut, err := convert.Apply(data)
+// codec applies either the schema itself, or one of its layouts.
+type codec struct {
+	avro     *avro.Schema
+	root     *node        // nil for the schema itself
+	branches *branchCheck // nil if no branch can be lost
+}
+
+func newLayoutCodec(root *node) (*codec, error) {
+	parsed, err := avro.Parse(root.layout.TextWithDefaults(), avro.WithLaxNames(nil))
 	if err != nil {
 		return nil, err
 	}
-	return b.decode(laidOut)
+	return &codec{avro: parsed, root: root, branches: newBranchCheck(root.layout, parsed)}, nil
 }
 
-func (b *Binding) decode(data []byte) (any, error) {
-	pointer := reflect.New(b.goType)
-	rest, err := b.codec.Decode(data, pointer.Interface())
+func (c *codec) append(prefix []byte, pointer any) ([]byte, error) {
+	if c.root == nil {
+		return c.avro.AppendEncode(prefix, pointer)
+	}
+
+	laidOut, err := c.avro.Encode(pointer)
+	if err != nil {
+		return nil, err
+	}
+	data, err := wire.Conversion(c.root.fromLayout).Apply(laidOut)
+	return append(prefix, data...), err
+}
+
+func (c *codec) decode(data []byte, goType reflect.Type) (_ any, err error) {
+	if c.root != nil {
+		data, err = wire.Conversion(c.root.toLayout).Apply(data)
+		if err != nil {
+			return nil, err
+		}
+	}
+
+	pointer := reflect.New(goType)
+	rest, err := c.avro.Decode(data, pointer.Interface())
 	if err != nil {
 		return nil, err
 	}
@@ -104,8 +116,8 @@ func (b *Binding) decode(data []byte) (any, error) {
 		return nil, err
 	}
 
-	if b.branches != nil {
-		if err := b.branches.check(data, pointer.Interface()); err != nil {
+	if c.branches != nil {
+		if err := c.branches.check(data, pointer.Interface()); err != nil {
 			return nil, err
 		}
 	}

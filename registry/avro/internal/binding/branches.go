@@ -4,8 +4,10 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"math"
 	"reflect"
 	"slices"
+	"strconv"
 
 	"github.com/twmb/avro"
 
@@ -22,9 +24,9 @@ var ErrLostBranch = errors.New("avro: the Go type cannot hold the branch of a un
 const wholeValue = "the value"
 
 type branchCheck struct {
-	schema      *schema.Type
-	codec       *avro.Schema
-	isRecursive bool
+	schema    *schema.Type
+	codec     *avro.Schema
+	hasRivals bool // see limitAttempts
 }
 
 // newBranchCheck returns nil if no union of a schema has several branches besides null.
@@ -33,12 +35,16 @@ func newBranchCheck(t *schema.Type, codec *avro.Schema) *branchCheck {
 	if !t.Contains(hasAlternatives) {
 		return nil
 	}
-	return &branchCheck{schema: t, codec: codec, isRecursive: t.IsRecursive()}
+
+	hasRivals := func(union *schema.Type) bool {
+		return slices.ContainsFunc(union.Branches, func(branch *schema.Type) bool { return countRivals(union, branch) > 0 })
+	}
+	return &branchCheck{schema: t, codec: codec, hasRivals: t.Contains(hasRivals)}
 }
 
 // check takes a value and the result of decoding it.
 func (c *branchCheck) check(data []byte, decoded any) error {
-	if c.isRecursive {
+	if c.hasRivals {
 		if err := limitAttempts(c.tag(data), 1, wholeValue); err != nil {
 			return err
 		}
@@ -141,15 +147,26 @@ func compareBranches(written, again tagged, place string) error {
 
 func isSameNumber(a, b tagged) bool {
 	isPlainNumber := func(t tagged) bool { return t.schema.Kind.IsNumber() && t.schema.Logical == "" }
-	asFloat := func(t tagged) float64 { return reflect.ValueOf(t.value).Convert(reflect.TypeFor[float64]()).Float() }
-	return isPlainNumber(a) && isPlainNumber(b) && asFloat(a) == asFloat(b)
+	return isPlainNumber(a) && isPlainNumber(b) && exactText(a.value) == exactText(b.value)
 }
 
-// maxAttempts is how often encoding may have to visit one part of a value.
-const maxAttempts = 1024
+// exactText returns the same text for equal numbers of any type, and for all NaNs.
+func exactText(number any) string {
+	v := reflect.ValueOf(number)
+	if v.CanInt() {
+		return strconv.FormatInt(v.Int(), 10)
+	}
+	if f := v.Float(); f == math.Trunc(f) {
+		return strconv.FormatFloat(f, 'f', 0, 64)
+	}
+	return strconv.FormatFloat(v.Float(), 'g', -1, 64)
+}
 
-// limitAttempts refuses a value that would take too long to encode. An earlier branch with some of the same fields can fail after
-// it has encoded those, so the work multiplies with each level of a recursive type. attempts is the product so far.
+// maxAttempts is how often encoding may have to start a union with rivals.
+const maxAttempts = 16
+
+// limitAttempts refuses a value that would take too long to encode. A rival is an earlier branch with some of the same fields. It can
+// fail after it has encoded those, so the work multiplies with each level of such unions. attempts is the product so far.
 func limitAttempts(t tagged, attempts int, place string) error {
 	if t.schema.Kind != schema.Union {
 		for key, part := range t.parts() {
@@ -165,18 +182,21 @@ func limitAttempts(t tagged, attempts int, place string) error {
 		return nil
 	}
 
-	rivals := 0
-	for _, earlier := range t.schema.Branches[:slices.Index(t.schema.Branches, chosen.schema)] {
-		if mayRepeatWork(earlier, chosen.schema) {
-			rivals++
-		}
-	}
-	attempts *= 1 + rivals
-	if attempts > maxAttempts {
+	rivals := countRivals(t.schema, chosen.schema)
+	if rivals > 0 && attempts > maxAttempts {
 		return fmt.Errorf("%w: %s is nested too deeply among similar records to find its branch again; declare it as %s",
 			ErrLostBranch, place, declaration(t.schema))
 	}
-	return limitAttempts(chosen, attempts, place)
+	return limitAttempts(chosen, attempts*(1+rivals), place)
+}
+
+func countRivals(union, chosen *schema.Type) (rivals int) {
+	for _, earlier := range union.Branches[:slices.Index(union.Branches, chosen)] {
+		if mayRepeatWork(earlier, chosen) {
+			rivals++
+		}
+	}
+	return rivals
 }
 
 // mayRepeatWork reports whether an attempt to encode a value of chosen as earlier can descend into a nested value.

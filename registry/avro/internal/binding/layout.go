@@ -31,12 +31,12 @@ type node struct {
 
 // variant is a branch of a layout.
 type variant struct {
-	branch   int // its index in the schema
+	branch   int // its index in the schema, or noBranch
 	isMarked bool
 }
 
-// converter is one of the three conversions of a node: toLayout, toMarkedLayout and fromLayout.
-type converter func(n *node, out []byte, in *wire.Input) []byte
+// noBranch is the branch of the variant for a mark that does not fit.
+const noBranch = -1
 
 // The branches of the layout's nullable types.
 const (
@@ -48,41 +48,31 @@ const (
 func (n *node) toLayout(out []byte, in *wire.Input) []byte {
 	switch {
 	case n.unionStruct != nil:
-		return n.toUnionStruct(out, in, (*node).toLayout)
+		return n.toUnionStruct(out, in)
 	case n.schema.Kind == schema.Union:
-		return n.toVariant(out, in, false, (*node).toLayout)
+		return n.toVariant(out, in)
 	}
 	return n.convertParts(out, in, (*node).toLayout)
 }
 
-// toMarkedLayout is toLayout with the marked variant of each record that has one.
-func (n *node) toMarkedLayout(out []byte, in *wire.Input) []byte {
-	switch {
-	case n.unionStruct != nil:
-		return n.toUnionStruct(out, in, (*node).toMarkedLayout)
-	case n.schema.Kind == schema.Union:
-		return n.toVariant(out, in, true, (*node).toMarkedLayout)
-	}
-	return n.convertParts(out, in, (*node).toMarkedLayout)
-}
-
-func (n *node) toVariant(out []byte, in *wire.Input, prefersMark bool, convert converter) []byte {
+// toVariant takes the marked variant of a branch that has one.
+func (n *node) toVariant(out []byte, in *wire.Input) []byte {
 	branch, ok := in.Index(len(n.parts))
 	if !ok {
 		return out
 	}
 
-	if marked := slices.Index(n.variants, variant{branch, true}); prefersMark && marked >= 0 {
+	if marked := slices.Index(n.variants, variant{branch, true}); marked >= 0 {
 		const onlySymbol = 0
 		out = wire.AppendIndex(out, marked)
 		out = wire.AppendIndex(out, onlySymbol)
 	} else {
 		out = wire.AppendIndex(out, slices.Index(n.variants, variant{branch, false}))
 	}
-	return convert(n.parts[branch], out, in)
+	return n.parts[branch].toLayout(out, in)
 }
 
-func (n *node) toUnionStruct(out []byte, in *wire.Input, convert converter) []byte {
+func (n *node) toUnionStruct(out []byte, in *wire.Input) []byte {
 	branch, ok := in.Index(len(n.parts))
 	if !ok {
 		return out
@@ -100,7 +90,7 @@ func (n *node) toUnionStruct(out []byte, in *wire.Input, convert converter) []by
 		switch i {
 		case null: // it has no field
 		case branch:
-			out = convert(part, wire.AppendIndex(out, isSet), in)
+			out = part.toLayout(wire.AppendIndex(out, isSet), in)
 		default:
 			out = wire.AppendIndex(out, isNull)
 		}
@@ -125,6 +115,11 @@ func (n *node) fromVariant(out []byte, in *wire.Input) []byte {
 	}
 
 	v := n.variants[i]
+	if v.branch == noBranch {
+		in.Fail(fmt.Errorf("avro: a map has the %q %.100q, but is no record of that full name in its union; declare the union as %s",
+			markKey, in.Bytes(), declaration(n.schema)))
+		return out
+	}
 	if v.isMarked {
 		in.Long() // the mark's symbol
 	}
@@ -160,7 +155,7 @@ func readIsSet(in *wire.Input) bool {
 }
 
 // convertParts copies a value other than a union, and calls convert for its parts.
-func (n *node) convertParts(out []byte, in *wire.Input, convert converter) []byte {
+func (n *node) convertParts(out []byte, in *wire.Input, convert func(*node, []byte, *wire.Input) []byte) []byte {
 	switch n.schema.Kind {
 	case schema.Record:
 		in.Record(len(n.parts), func(i int) { out = convert(n.parts[i], out, in) })

@@ -26,24 +26,40 @@ func tagsOf(branch, union *schema.Type) []string {
 	return []string{short, branch.Label()}
 }
 
-// isUnionStruct reports whether a type has a field that is named after a branch. The struct for a record does not count, even if
-// that record has such a field.
+// isUnionStruct reports whether a type has a field that is named after a branch, and is not the struct for one of the records.
 func isUnionStruct(goType reflect.Type, union *schema.Type) bool {
 	if goType.Kind() != reflect.Struct {
 		return false
 	}
 
 	fields := fieldsOf(goType)
-	for _, branch := range union.Branches {
-		for _, field := range branch.Fields {
-			delete(fields, field.Name)
-		}
+	isForRecord := func(branch *schema.Type) bool { return len(branch.Fields) > 0 && holdsRecord(fields, branch) }
+	if slices.ContainsFunc(union.Branches, isForRecord) {
+		return false
 	}
 
 	return slices.ContainsFunc(union.Alternatives(), func(branch *schema.Type) bool {
 		_, isFound := takeField(fields, tagsOf(branch, union))
 		return isFound
 	})
+}
+
+// holdsRecord reports whether the fields of a struct include those of a record.
+func holdsRecord(goFields map[string]reflect.StructField, record *schema.Type) bool {
+	for _, field := range record.Fields {
+		goField, isFound := goFields[field.Name]
+		if !isFound {
+			return false
+		}
+
+		// A record "email" may have a field "email". The Go field of that name can stand for either.
+		inner := indirect(goField.Type)
+		isNamesake := field.Name == schema.ShortName(record.Name) && inner.Kind() == reflect.Struct
+		if isNamesake && fieldsOf(inner)[field.Name].Type != nil {
+			return false
+		}
+	}
+	return true
 }
 
 // takeField removes the first field with one of the names, and returns its name.
@@ -64,16 +80,18 @@ func holdsNoBranch(goType reflect.Type, union *schema.Type) bool {
 	}
 
 	fields := fieldsOf(goType)
-	isMissing := func(field schema.Field) bool { return fields[field.Name].Type == nil }
-	mayHold := func(branch *schema.Type) bool {
-		return branch.Kind != schema.Record || !slices.ContainsFunc(branch.Fields, isMissing)
-	}
+	mayHold := func(branch *schema.Type) bool { return branch.Kind != schema.Record || holdsRecord(fields, branch) }
 	return !slices.ContainsFunc(union.Alternatives(), mayHold)
 }
 
+// unionStructName begins the name of the record in the layout of a union's struct.
+const unionStructName = "#union"
+
+func isUnionStructLayout(t *schema.Type) bool { return strings.HasPrefix(t.Name, unionStructName) }
+
 func (b *binder) bindUnionStruct(goType reflect.Type, union *schema.Type, path string) *node {
 	b.hasUnionStruct = true
-	record := &schema.Type{Kind: schema.Record, Name: b.newName("union")}
+	record := &schema.Type{Kind: schema.Record, Name: b.newName(unionStructName)}
 	n := &node{schema: union, layout: record, unionStruct: goType}
 	if union.NullBranch() >= 0 {
 		n.layout = nullable(record)

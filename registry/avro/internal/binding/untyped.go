@@ -1,6 +1,7 @@
 package binding
 
 import (
+	"reflect"
 	"slices"
 
 	"github.com/kafkafence/persistence/registry/avro/internal/schema"
@@ -8,11 +9,12 @@ import (
 
 // This file builds the layout for a value in an any, whose records are maps.
 //
-// Two records of a union can have the same fields. To keep them apart, the layout has a marked variant of each, whose map has the
-// record's name under markKey. The variants come first, because encoding takes the first branch that accepts a map:
+// Two records of a union can have the same fields. To keep them apart, a second layout has a marked variant of each, whose map has the
+// record's name under markKey. The variants come first, because encoding takes the first branch that accepts a map. The next branch
+// catches a map whose mark does not fit:
 //
 //	schema: ["null", A, B]
-//	layout: ["null", marked A, marked B, A, B]
+//	layout: ["null", marked A, marked B, any mark, A, B]
 
 // markKey is the key that fastavro, and so Confluent's Python client, has for the same purpose. It is no valid name of a field.
 const markKey = "-type"
@@ -55,23 +57,67 @@ func (b *binder) bindUntypedRecord(record *schema.Type) *node {
 }
 
 func (b *binder) addMarkedVariants(union *node) *node {
-	if len(union.schema.Alternatives()) < 2 {
+	alternatives := union.schema.Alternatives()
+	hasKind := func(kind schema.Kind) bool {
+		return slices.ContainsFunc(alternatives, func(branch *schema.Type) bool { return branch.Kind == kind })
+	}
+	if !b.addsMarks || len(alternatives) < 2 || !hasKind(schema.Record) {
 		return union
 	}
+	b.hasMarks = true
 
 	position := 0
 	if union.schema.NullBranch() == 0 { // a leading null is the default of its field, so it stays in front
 		position = 1
 	}
+	prepend := func(v variant, layout *schema.Type) {
+		union.variants = slices.Insert(union.variants, position, v)
+		union.layout.Branches = slices.Insert(union.layout.Branches, position, layout)
+	}
+
+	if !hasKind(schema.Map) { // a map may have any key
+		anyMark := []schema.Field{{Name: markKey, Type: &schema.Type{Kind: schema.String}}}
+		prepend(variant{branch: noBranch, isMarked: true}, &schema.Type{Kind: schema.Record, Name: b.newName("mark"), Fields: anyMark})
+	}
 	for i, part := range union.parts {
-		if part.marked == nil {
-			continue
+		if part.marked != nil {
+			prepend(variant{branch: i, isMarked: true}, part.marked)
 		}
-		b.hasMarks = true
-		union.variants = slices.Insert(union.variants, position, variant{branch: i, isMarked: true})
-		union.layout.Branches = slices.Insert(union.layout.Branches, position, part.marked)
 	}
 	return union
 }
 
 func isMarked(t *schema.Type) bool { return len(t.Fields) > 0 && t.Fields[0].Name == markKey }
+
+// maxSearchDepth is beyond what can be encoded. It ends the search of a value that contains itself.
+const maxSearchDepth = 4000
+
+// mayHaveMark reports whether a value has a map with markKey, or is too deep to tell.
+func mayHaveMark(v reflect.Value, depth int) bool {
+	if depth > maxSearchDepth {
+		return true
+	}
+
+	switch v.Kind() {
+	case reflect.Pointer, reflect.Interface:
+		return mayHaveMark(v.Elem(), depth+1)
+	case reflect.Struct:
+		for field, part := range v.Fields() {
+			isEncoded := (field.IsExported() || field.Anonymous) && field.Tag.Get("avro") != "-"
+			if isEncoded && mayHaveMark(part, depth+1) {
+				return true
+			}
+		}
+	case reflect.Map, reflect.Slice, reflect.Array:
+		if v.Kind() != reflect.Map && v.Type().Elem().Kind() == reflect.Uint8 {
+			return false
+		}
+		for key, element := range v.Seq2() {
+			isMark := key.Kind() == reflect.String && key.String() == markKey
+			if isMark || mayHaveMark(element, depth+1) {
+				return true
+			}
+		}
+	}
+	return false
+}

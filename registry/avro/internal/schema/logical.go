@@ -92,7 +92,11 @@ func isFlat(field object) bool {
 }
 
 // withLogicalType copies those attributes of a field's logical type that its type lacks.
-func withLogicalType(node any, field object) object {
+func withLogicalType(node any, field object) any {
+	if name, isName := node.(string); isName && !slices.Contains(primitives, Kind(name)) { // a reference takes none
+		return name
+	}
+
 	merged := object{}
 	for _, key := range []string{"logicalType", "precision", "scale"} {
 		merged[key] = field[key]

@@ -71,6 +71,10 @@ var primitives = []Kind{Null, Boolean, Int, Long, Float, Double, Bytes, String}
 func (p *parser) parse(node any, namespace string, target **Type) error {
 	switch node := node.(type) {
 	case string:
+		if !slices.Contains(primitives, Kind(node)) { // a user's type may be called "error" or "map"
+			p.refer(reference{node, namespace, target})
+			return nil
+		}
 		return p.parseObject(object{"type": node}, namespace, target)
 	case []any:
 		return p.parseUnion(node, namespace, target)
@@ -87,6 +91,9 @@ func (p *parser) parseUnion(branches []any, namespace string, target **Type) err
 	for i, branch := range branches {
 		if err := p.parse(branch, namespace, &union.Branches[i]); err != nil {
 			return err
+		}
+		if parsed := union.Branches[i]; parsed != nil && parsed.Kind == Union { // the limit on a value's depth does not count unions
+			return errors.New("the schema has a union directly within another")
 		}
 	}
 	return nil
@@ -108,7 +115,7 @@ func (p *parser) parseObject(o object, namespace string, target **Type) error {
 	if t.Kind == Fixed {
 		size, isInteger := integerOf(o["size"])
 		if !isInteger || size < 0 {
-			return fmt.Errorf("the fixed type %.100q has no valid size", o["name"])
+			return fmt.Errorf("the fixed type %.100q has no valid size", fullName(o, namespace))
 		}
 		t.Size = size
 	}
@@ -136,10 +143,16 @@ func kindOf(name string) Kind {
 	return ""
 }
 
+// maxNameSize limits a namespace too, which each of its types repeats.
+const maxNameSize = 1024
+
 // define completes a named type.
 func (p *parser) define(t *Type, o object, enclosing string, target **Type) error {
 	t.Name = fullName(o, enclosing)
 	t.Aliases = stringsOf(o["aliases"])
+	if len(t.Name) > maxNameSize {
+		return fmt.Errorf("the name %.100q has %d bytes with its namespace, but at most %d are allowed", t.Name, len(t.Name), maxNameSize)
+	}
 
 	if first, isDefined := p.defined[t.Name]; isDefined {
 		// Two referenced schemas may each have their own copy of a type.

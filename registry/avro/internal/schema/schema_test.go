@@ -17,6 +17,7 @@ func FuzzParseAgreesWithTheDecoder(f *testing.F) {
 		`{"type":"record","name":"R","fields":[{"name":"flat","type":"enum","symbols":["A"],"default":"A"},{"name":"l","type":"array","items":"flat"}]}`,
 		`{"type":"record","name":"R","fields":[{"name":"at","type":["null","long"],"logicalType":"timestamp-micros"}]}`,
 		`{"type":"record","name":"R","fields":[{"name":"d","type":{"type":"bytes","scale":2},"logicalType":"decimal","precision":5}]}`,
+		`{"type":"record","name":"error","fields":[{"name":"cause","type":["null","error"],"logicalType":"date"}]}`,
 		`{"type":"map","values":{"type":"bytes","logicalType":"decimal","precision":5}}`,
 	} {
 		_, err := avro.Parse(seed)

@@ -2,7 +2,6 @@ package schema
 
 import (
 	"encoding/json"
-	"strings"
 )
 
 // Text returns a schema that has all that a reader needs to know about a writer, and defines each name that it uses.
@@ -38,7 +37,7 @@ func (w textWriter) node(t *Type, namespace string) any {
 	o := object{"type": t.Kind}
 	if t.Kind.IsNamed() {
 		w.isDefined[t] = true
-		o["name"] = t.Name
+		o["name"] = shortestName(t, namespace)
 	}
 	if t.Kind.IsNamed() && namespaceOf(t.Name) == "" && namespace != "" {
 		o["namespace"] = "" // it would take on the enclosing one
@@ -89,11 +88,18 @@ func (w textWriter) fields(record *Type) []object {
 	return fields
 }
 
-// referenceTo returns a name that does not take on the enclosing namespace, and cannot be mistaken for a kind.
-func referenceTo(t *Type, namespace string) string {
-	hasNamespace := strings.Contains(t.Name, ".")
-	if hasNamespace || (namespace == "" && kindOf(t.Name) == "") {
-		return t.Name
+// shortestName leaves out a namespace that is the enclosing one.
+func shortestName(t *Type, namespace string) string {
+	if short := ShortName(t.Name); namespaceOf(t.Name) == namespace && kindOf(short) == "" {
+		return short
 	}
-	return "." + t.Name
+	return t.Name
+}
+
+// referenceTo uses a leading dot for a name without a namespace, if that would otherwise take on the enclosing one.
+func referenceTo(t *Type, namespace string) string {
+	if namespaceOf(t.Name) == "" && namespace != "" {
+		return "." + t.Name
+	}
+	return shortestName(t, namespace)
 }

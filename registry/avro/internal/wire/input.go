@@ -10,14 +10,14 @@ import (
 
 // The limits for one value. A null or an empty record takes no bytes, so a short value could stand for any number of them.
 const (
-	maxDepth           = 1000 // of records within records
+	maxDepth           = 1000 // of records, arrays and maps
 	maxEmptyParts      = 1 << 16
 	emptyPartsForAByte = 4 // allowed on top of maxEmptyParts
 )
 
 var (
 	errMalformed = errors.New("avro: the value is malformed")
-	errTooDeep   = fmt.Errorf("avro: the value is nested more than %d records deep", maxDepth)
+	errTooDeep   = fmt.Errorf("avro: the value is nested more than %d levels deep", maxDepth)
 	errTooMany   = errors.New("avro: the value is malformed, or has too many nulls and empty records for its size")
 )
 
@@ -99,11 +99,7 @@ func (in *Input) Index(count int) (_ int, ok bool) {
 
 // Record calls read for each of a record's fields.
 func (in *Input) Record(fields int, read func(i int)) {
-	if in.depth == maxDepth {
-		in.Fail(errTooDeep)
-	}
-
-	in.depth++
+	in.descend()
 	for i := 0; i < fields && in.err == nil; i++ {
 		before := len(in.data)
 		read(i)
@@ -112,8 +108,16 @@ func (in *Input) Record(fields int, read func(i int)) {
 	in.depth--
 }
 
+func (in *Input) descend() {
+	in.depth++
+	if in.depth > maxDepth {
+		in.Fail(errTooDeep)
+	}
+}
+
 // Blocks reads an array or a map. It calls begin with the length of each block, the last of which is empty, and read for each element.
 func (in *Input) Blocks(begin func(length int64), read func()) {
+	in.descend()
 	for in.err == nil {
 		length := in.Long()
 		if length < 0 { // the block's size in bytes follows
@@ -126,7 +130,7 @@ func (in *Input) Blocks(begin func(length int64), read func()) {
 
 		begin(length)
 		if length == 0 {
-			return
+			break
 		}
 		for ; length > 0 && in.err == nil; length-- {
 			before := len(in.data)
@@ -134,6 +138,7 @@ func (in *Input) Blocks(begin func(length int64), read func()) {
 			in.countIfEmpty(before)
 		}
 	}
+	in.depth--
 }
 
 // countIfEmpty follows a field or element, before which the input had that length.
