@@ -25,7 +25,7 @@ type Codec[S any] interface {
 type Upgrade func(data []byte) ([]byte, error)
 
 // JSON returns a codec that uses encoding/json and writes the given schema version.
-// Unlike encoding/json, it keeps the bytes of a json.RawMessage, and one that is nil stays nil.
+// In a state, it keeps the bytes of a json.RawMessage, and one that is nil stays nil.
 //
 // For schema evolution, pass one upgrade per version step, starting with 1 to 2. Without upgrades,
 // older versions are decoded unchanged, which is enough if fields were only added. Increment the

@@ -39,8 +39,8 @@ type ViewConfig[S any] struct {
 	// written again. If it returns an error, or is not set, [View.Run] fails. Calls are sequential, and
 	// are repeated when a partition is reloaded. It must return quickly, because it blocks updates of all partitions.
 	//
-	// A row with an unknown schema ID may be valid, so it does not remove its key. A [View] keeps the key's earlier row, and
-	// fails if it would lack most of its rows, and at least 20. A [StoredView] fails the reads of that key with
+	// A row with an unknown schema ID may be valid, so it does not remove its key. A [View] keeps the key's earlier row until
+	// the registry has the schema, and fails if it finds 20 such rows and has no other. A [StoredView] fails the reads of that key with
 	// [persistence.ErrTransient], unless the ID is too large to be one.
 	//
 	// An undecodable entry of a collection fails only the call that reads it. A record kind that the library does

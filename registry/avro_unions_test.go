@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/sr"
 
+	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/registry"
 	"github.com/kafkafence/persistence/registry/avro"
@@ -167,18 +168,18 @@ func TestARecordInAnAnyIsMarkedOnlyIfItsBranchWouldBeLost(t *testing.T) {
 func TestOnlyAValueWhoseBranchWouldChangeIsRefused(t *testing.T) {
 	const colorOrText = `[{"type":"enum","name":"Color","symbols":["RED"]},"string"]`
 	const dayOrTime = `[{"type":"int","logicalType":"date"},{"type":"long","logicalType":"timestamp-millis"}]`
-	reg := registry.ForTests()
+	reg, writes := registry.ForTests(), registry.Subject("out-value")
 
-	require.Equal(t, Amount{5}, must(avro.Codec[Amount](reg, transferSchema).Decode(frame(0, deposit), 1)))
-	require.Equal(t, "RED", must(avro.Codec[any](reg, colorOrText).Decode(frame(0, "\x02\x06RED"), 1)))
-	require.EqualValues(t, 5, must(avro.Codec[float64](reg, `["long","double"]`).Decode(frame(0, "\x00\x0a"), 1)))
-	require.NoError(t, errorOf(avro.Codec[float64](reg, `["float","double"]`).Decode(frame(0, "\x00\x00\x00\xc0\x7f"), 1)), "NaN")
+	require.Equal(t, Amount{5}, must(avro.Codec[Amount](reg, transferSchema, writes).Decode(frame(0, deposit), 1)))
+	require.Equal(t, "RED", must(avro.Codec[any](reg, colorOrText, writes).Decode(frame(0, "\x02\x06RED"), 1)))
+	require.EqualValues(t, 5, must(avro.Codec[float64](reg, `["long","double"]`, writes).Decode(frame(0, "\x00\x0a"), 1)))
+	require.NoError(t, errorOf(avro.Codec[float64](reg, `["float","double"]`, writes).Decode(frame(0, "\x00\x00\x00\xc0\x7f"), 1)), "NaN")
 
 	for want, err := range map[string]error{
-		"a long, which would be written again as a double":                  errorOf(avro.Codec[json.Number](reg, `["double","long"]`).Decode(frame(0, "\x02"+varint(1<<53+1)), 1)),
-		"a bank.Withdrawal, which would be written again as a bank.Deposit": errorOf(avro.Codec[Amount](reg, transferSchema).Decode(frame(0, withdrawal), 1)),
-		"struct{ Color *string `avro:\"Color\"`; String *string":            errorOf(avro.Codec[any](reg, colorOrText).Decode(frame(0, "\x00\x00"), 1)),
-		"Long *time.Time": errorOf(avro.Codec[any](reg, dayOrTime).Decode(frame(0, "\x02\x0a"), 1)),
+		"a long, which its Go type would write again as a double":                  errorOf(avro.Codec[json.Number](reg, `["double","long"]`, writes).Decode(frame(0, "\x02"+varint(1<<53+1)), 1)),
+		"a bank.Withdrawal, which its Go type would write again as a bank.Deposit": errorOf(avro.Codec[Amount](reg, transferSchema, writes).Decode(frame(0, withdrawal), 1)),
+		"struct{ Color *string `avro:\"Color\"`; String *string":                   errorOf(avro.Codec[any](reg, colorOrText, writes).Decode(frame(0, "\x00\x00"), 1)),
+		"Long *time.Time": errorOf(avro.Codec[any](reg, dayOrTime, writes).Decode(frame(0, "\x02\x0a"), 1)),
 	} {
 		require.ErrorContains(t, err, want)
 		require.NotErrorIs(t, err, registry.ErrSetup)
@@ -188,7 +189,7 @@ func TestOnlyAValueWhoseBranchWouldChangeIsRefused(t *testing.T) {
 func TestAStoredValueWhoseBranchWouldChangeIsAWrongSetup(t *testing.T) {
 	reg := registry.ForTests()
 	stored := must(codecs.ForStorage(avro.Codec[Transfer](reg, transferSchema)).Encode(Transfer{Withdrawal: &Amount{5}}))
-	require.ErrorIs(t, errorOf(codecs.ForStorage(avro.Codec[Amount](reg, transferSchema)).Decode(stored, 1)), registry.ErrSetup)
+	require.ErrorIs(t, errorOf(codecs.ForStorage(avro.Codec[Amount](reg, transferSchema, registry.Subject("out-value"))).Decode(stored, 1)), registry.ErrSetup)
 }
 
 func TestAKindFromAnotherNamespaceIsNotTakenForOurs(t *testing.T) {
@@ -263,4 +264,44 @@ func TestAFieldMayHaveTheNameOfItsRecord(t *testing.T) {
 		Deposit map[string]any
 	}
 	require.EqualValues(t, 5, must(avro.Codec[*extended](reg, `[`+depositSchema+`,"null"]`, avro.Unchecked()).Decode(frame(0, deposit), 1)).Cents)
+}
+
+// passWithdrawal sends one through a job, and returns the job's error.
+func passWithdrawal[T any](schema string, rest func(values stream.Stream[T], output flow.Codec[T])) error {
+	job := stream.NewJob("j", stream.Config{})
+	values := stream.From(job, "in", stream.Source[T]{Codec: avro.Codec[T](registry.ForTests(), schema)})
+	rest(values, avro.Codec[T](registry.ForTests(), schema)) // an output may use another registry
+	return must(stream.NewTestDriver(job)).SendRecords(&kgo.Record{Topic: "in", Value: frame(0, withdrawal)})
+}
+
+func filter[T any](values stream.Stream[T], _ flow.Codec[T]) {
+	values.Filter(func(T) bool { return true }).To("out", nil, nil)
+}
+
+func link[T any](values stream.Stream[T], _ flow.Codec[T]) {
+	ignore := func(*stream.Key[string, bool, bool], stream.Event[T]) error { return nil }
+	stream.Fold("f", stream.By(values, func(T) string { return "k" }), ignore, nil).To("out", nil, nil)
+}
+
+func write[T any](values stream.Stream[T], output flow.Codec[T]) { values.To("out", output, nil) }
+
+func TestALostBranchIsRefusedOnlyIfTheProgramCouldChangeTheValue(t *testing.T) {
+	const remedy = "declare it as struct{ Deposit"
+	require.NoError(t, passWithdrawal(transferSchema, filter[Amount]))
+	require.NoError(t, passWithdrawal(transferSchema, link[Amount]))
+	require.ErrorContains(t, passWithdrawal(transferSchema, write[Amount]), remedy)
+
+	// As a Deposit, a value of this type loses its field.
+	type either struct {
+		In  int64 `avro:"in"`
+		Out int64 `avro:"out"`
+	}
+	schema := `[` + strings.Replace(depositSchema, "cents", "in", 1) + `,` + strings.Replace(withdrawalSchema, "cents", "out", 1) + `]`
+	require.NoError(t, passWithdrawal(schema, filter[either]))
+	require.ErrorContains(t, passWithdrawal(schema, link[either]), remedy)
+
+	codec := avro.Codec[either](registry.ForTests(), schema)
+	require.Equal(t, either{Out: 5}, must(codec.Decode(frame(0, withdrawal), 1)))
+	codecs.ForFlowState(codec)
+	require.ErrorContains(t, errorOf(codec.Decode(frame(0, withdrawal), 1)), remedy)
 }

@@ -139,3 +139,36 @@ func TestAViewReadsTheContextOfItsTopic(t *testing.T) {
 		require.Equal(t, span{1, 2}, row)
 	})
 }
+
+// copying returns what a job makes of oneTwo, as the readers of its output see it.
+func copying(t *testing.T, codec flow.Codec[span], from, to string, output flow.Codec[span]) span {
+	job := stream.NewJob("j", stream.Config{})
+	stream.From(job, from, stream.Source[span]{Codec: codec}).To(to, output, nil)
+
+	d := must(stream.NewTestDriver(job))
+	require.NoError(t, d.SendRecords(&kgo.Record{Topic: from, Value: oneTwo}))
+	return must(stream.Results[span](d, to))[0].Value
+}
+
+func TestAnIDIsNotForwardedIntoAnotherContext(t *testing.T) {
+	p := newContexts()
+	p.SeedSchema("copy-value", 1, spanID+1, sr.Schema{Schema: spanSchema + " "})
+	codec := avro.Codec[span](p.connect(), spanSchema)
+
+	require.Equal(t, span{1, 2}, copying(t, codec, "abroad", "copy", nil))
+	require.Equal(t, span{2, 1}, copying(t, codec, "home", "no-subject", nil))
+}
+
+func TestTheContextOfAnOutputsSubjectDoesNotApplyToASource(t *testing.T) {
+	codec := avro.Codec[span](newContexts().connect(), spanSchema, registry.Subject(":.eu:abroad-value"))
+	require.Equal(t, span{2, 1}, copying(t, codec, "home", "abroad", codec))
+}
+
+func TestRejectedCredentialsDoNotLeadToTheDefaultContext(t *testing.T) {
+	p := newContexts()
+	p.answer = func(w http.ResponseWriter, r *http.Request) bool {
+		return r.URL.Query().Has("subject") && respond(w, 401, `{"error_code":40101}`)
+	}
+	codec := avro.Codec[span](p.connect(), spanSchema, registry.Subject("abroad-value"))
+	require.ErrorIs(t, errorOf(codec.Decode(oneTwo, 1)), registry.ErrSetup)
+}

@@ -219,6 +219,7 @@ func TestAnUnknownIDDeletesNoRowOfAView(t *testing.T) {
 		c.CreateTable("rows",
 			&kgo.Record{Key: []byte("k"), Value: frame(longID, "\x02")},
 			&kgo.Record{Key: []byte("k"), Value: frame(hiddenID, "\x04")},
+			&kgo.Record{Key: []byte("later"), Value: frame(longID, "\x06")},
 			&kgo.Record{Key: []byte("junk"), Value: []byte("\x00unframed")})
 		config := skippingView(p.connect())
 		inMemory, stored := must(flow.NewView(config)), must(flow.NewStoredView(config, store.Memory(1<<20)))
@@ -236,6 +237,14 @@ func TestAnUnknownIDDeletesNoRowOfAView(t *testing.T) {
 		require.NoError(t, err)
 		require.False(t, found)
 
+		var visited []string
+		err = stored.Range(context.Background(), func(key string, _ int64) bool {
+			visited = append(visited, key)
+			return true
+		})
+		require.ErrorIs(t, err, persistence.ErrTransient)
+		require.Equal(t, []string{"later"}, visited)
+
 		isHidden.Store(false)
 		c.Eventually("the stored view has the row again", func() bool {
 			row, _, _ := stored.Get(context.Background(), "k")
@@ -244,7 +253,7 @@ func TestAnUnknownIDDeletesNoRowOfAView(t *testing.T) {
 	})
 }
 
-func TestAViewDoesNotStartWithoutMostOfItsRows(t *testing.T) {
+func TestAViewDoesNotStartIfAllItsRowsAreHidden(t *testing.T) {
 	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
 		p, _ := newHidingProxy()
 		var rows []*kgo.Record
@@ -257,6 +266,29 @@ func TestAViewDoesNotStartWithoutMostOfItsRows(t *testing.T) {
 		member := runView(c, view.Run)
 		require.Error(t, view.Ready(context.Background()))
 		require.ErrorContains(t, member.Wait(), "permission")
+	})
+}
+
+func TestAViewSkipsManyUnknownIDsAndReadsThemWhenTheyReturn(t *testing.T) {
+	persistencetest.Bubble(t, 1, func(c *persistencetest.Cluster) {
+		rows := []*kgo.Record{{Key: []byte("0"), Value: frame(longID, "\x02")}}
+		for i := range 30 {
+			rows = append(rows, &kgo.Record{Key: fmt.Append(nil, i), Value: frame(hiddenID, "\x04")})
+		}
+		rows = append(rows, &kgo.Record{Key: []byte("1")}, &kgo.Record{Key: []byte("readable"), Value: frame(longID, "\x02")})
+		c.CreateTable("rows", rows...)
+
+		p, isHidden := newHidingProxy()
+		view := must(flow.NewView(skippingView(p.connect())))
+		runView(c, view.Run)
+		require.NoError(t, view.Ready(context.Background()))
+		require.Equal(t, 2, view.Len())
+
+		isHidden.Store(false)
+		c.Eventually("the view has all rows but the deleted one", func() bool { return view.Len() == 30 })
+		row, _ := view.Get("0")
+		require.EqualValues(t, 2, row)
+		require.Zero(t, view.Status().Undecodable)
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"math/big"
 	"runtime"
 	"strings"
 	"sync"
@@ -86,6 +87,7 @@ func TestTheNamesOfAJSONOutputAreComparedWithItsSchema(t *testing.T) {
 		Next       *chain
 		TotalCents int64
 	}
+	type money struct{ Sum *big.Rat }
 	nestedSchema := func(sum string) string {
 		return `{"properties":{"ID":{},"Sums":{"additionalProperties":{"items":` + sum + `}}}}`
 	}
@@ -95,15 +97,17 @@ func TestTheNamesOfAJSONOutputAreComparedWithItsSchema(t *testing.T) {
 		encode                    func(*server, string) ([]byte, error)
 		schema, refusal, reported string
 	}{
-		"no property":      {encodeZero[sum], sumSchema, sumTag, ""},
-		"no similar name":  {encodeZero[sum], other, `["other"]`, ""},
-		"closed":           {encodeZero[bill], `{"additionalProperties":false,` + billSchema[1:], sumTag, ""},
-		"slice":            {encodeZero[[]sum], `{"items":` + sumSchema + `}`, sumTag, ""},
-		"map":              {encodeZero[map[string]*sum], `{"additionalProperties":` + sumSchema + `}`, sumTag, ""},
-		"reference":        {encodeZero[sum], `{"$ref":"#/$defs/s","$defs":{"s":` + sumSchema + `}}`, sumTag, ""},
-		"allOf":            {encodeZero[sum], `{"allOf":[` + other + `,` + sumSchema + `]}`, sumTag, ""},
-		"nullable wrapper": {encodeZero[wrapper], `{"properties":{"Sum":{"oneOf":[{"type":"null"},` + sumSchema + `]}}}`, sumTag, ""},
-		"only links":       {encodeZero[chain], `{"properties":{"Next":{"$ref":"#"},"total_cents":{}}}`, sumTag, ""},
+		"no property":             {encodeZero[sum], sumSchema, sumTag, ""},
+		"a fraction for a number": {encodeZero[money], `{"properties":{"Sum":{"oneOf":[{"type":"null"},{"type":"number"}]}}}`, "", "json.Number"},
+		"a fraction for a text":   {encodeZero[money], `{"properties":{"Sum":{"oneOf":[{"type":"number"},{"type":"string"}]}}}`, "", ""},
+		"no similar name":         {encodeZero[sum], other, `["other"]`, ""},
+		"closed":                  {encodeZero[bill], `{"additionalProperties":false,` + billSchema[1:], sumTag, ""},
+		"slice":                   {encodeZero[[]sum], `{"items":` + sumSchema + `}`, sumTag, ""},
+		"map":                     {encodeZero[map[string]*sum], `{"additionalProperties":` + sumSchema + `}`, sumTag, ""},
+		"reference":               {encodeZero[sum], `{"$ref":"#/$defs/s","$defs":{"s":` + sumSchema + `}}`, sumTag, ""},
+		"allOf":                   {encodeZero[sum], `{"allOf":[` + other + `,` + sumSchema + `]}`, sumTag, ""},
+		"nullable wrapper":        {encodeZero[wrapper], `{"properties":{"Sum":{"oneOf":[{"type":"null"},` + sumSchema + `]}}}`, sumTag, ""},
+		"only links":              {encodeZero[chain], `{"properties":{"Next":{"$ref":"#"},"total_cents":{}}}`, sumTag, ""},
 
 		"letter case":       {encodeZero[sum], `{"properties":{"totalCents":{}}}`, "", "`json:\"totalCents\"`"},
 		"underscore":        {encodeZero[bill], billSchema, "", sumTag},

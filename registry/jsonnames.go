@@ -2,11 +2,13 @@ package registry
 
 import (
 	"cmp"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"reflect"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/kafkafence/persistence/internal/values/jsontype"
 	"github.com/kafkafence/persistence/registry/internal/serde"
@@ -40,9 +42,11 @@ type jsonPlace struct {
 	fields           []*jsonPlace // of a struct
 	element          *jsonPlace   // of a slice, an array or a map
 
-	applied map[*jsonSchema]bool
-	listed  map[string]bool // the names of the properties
-	isOpen  bool            // readers may know more than is listed, here or further down
+	applied         map[*jsonSchema]bool
+	listed          map[string]bool // the names of the properties
+	hasAlternatives bool            // from then on, a schema may not apply to each value
+	refusesText     bool            // a schema that always applies allows no string
+	isOpen          bool            // readers may know more than is listed, here or further down
 }
 
 type jsonNames struct {
@@ -91,6 +95,13 @@ func (p *jsonPlace) apply(s *jsonSchema) {
 	describesAllFields := s.describesOthers && len(p.fields) > 0
 	if s.isIncomplete || describesAllFields || len(s.alternatives) > 0 {
 		p.isOpen = true
+	}
+
+	if !s.allows("string") && !p.hasAlternatives {
+		p.refusesText = true
+	}
+	if len(s.alternatives) > 0 {
+		p.hasAlternatives = true
 	}
 
 	for _, part := range slices.Concat(s.parts, s.alternatives) {
@@ -168,6 +179,13 @@ func (p *jsonPlace) findings() (findings []serde.Finding) {
 			problem := fmt.Sprintf("%s is written as %q, but the schema has %q; add the tag `json:%[3]q`", name, field.jsonName, property)
 			findings = append(findings, serde.Finding{Field: name, Problem: problem})
 		}
+
+		if field.refusesText && marshalsAsText(field.goType) {
+			name := fmt.Sprintf("%v.%s", p.goType, field.goName)
+			problem := fmt.Sprintf("%s is a %v, which is written as a string, but the schema has another type; convert it, "+
+				"such as a big.Rat to a json.Number with FloatString, or a time to an int64 with UnixMilli", name, field.goType)
+			findings = append(findings, serde.Finding{Field: name, Problem: problem})
+		}
 	}
 
 	hasNoProperty := len(names) > 0 && !p.isOpen && !slices.ContainsFunc(p.fields, p.lists)
@@ -177,6 +195,14 @@ func (p *jsonPlace) findings() (findings []serde.Finding) {
 		findings = append(findings, serde.Finding{Field: fmt.Sprintf("%v.*", p.goType), Problem: problem})
 	}
 	return findings
+}
+
+// marshalsAsText reports whether a type's own method is known to write a string. That does not make a version unfit, because release 0.6
+// writes it.
+func marshalsAsText(t reflect.Type) bool {
+	pointer := reflect.PointerTo(t)
+	hasOnlyText := jsontype.HasMarshalText(pointer) && !pointer.Implements(reflect.TypeFor[json.Marshaler]())
+	return hasOnlyText || t == reflect.TypeFor[time.Time]()
 }
 
 var withoutSeparators = strings.NewReplacer("_", "", "-", "")

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -27,6 +28,10 @@ func refuseListing(status int) func(http.ResponseWriter, *http.Request) bool {
 	}
 }
 
+func listNothing(w http.ResponseWriter, r *http.Request) bool {
+	return r.URL.Path == "/schemas" && respond(w, http.StatusOK, "[]")
+}
+
 // ignoreListingParameters answers like Karapace, whose list has no prefix and no pages.
 func ignoreListingParameters(_ http.ResponseWriter, r *http.Request) bool {
 	if r.URL.Path == "/schemas" {
@@ -46,6 +51,7 @@ func TestUnknownIDsCostFewRequestsAndHideNoValidOne(t *testing.T) {
 		"a list without parameters": {farID, ignoreListingParameters, true},
 		"near the registry's":       {1000, nil, false},
 		"a denied list":             {farID, refuseListing(403), false},
+		"an empty list":             {farID, listNothing, false},
 		"a page instead of a list":  {farID, refuseListing(200), false},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -207,4 +213,29 @@ func TestTheReferencesOfManyVersionsNeedFewRequests(t *testing.T) {
 	data := must(avro.Codec[value](p.connect(), cart+orderSchema+`}]}`, registry.Subject("carts")).Encode(value{}))
 	require.Equal(t, frame(201, ""), data[:5])
 	require.LessOrEqual(t, p.seen.Load(), int32(10))
+}
+
+func TestASlowListOfSchemasIsGivenUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newProxy()
+		var pages atomic.Int32
+		p.answer = func(w http.ResponseWriter, r *http.Request) bool {
+			if r.URL.Path != "/schemas" {
+				return false
+			}
+			select {
+			case <-time.After(2 * time.Second):
+				return respond(w, http.StatusOK, fmt.Sprintf(`[{"subject":"s","version":%d,"id":1}]`, pages.Add(1)))
+			case <-r.Context().Done():
+				return respond(w, http.StatusGatewayTimeout, "")
+			}
+		}
+		codec := avro.Codec[int64](p.connect(), `"long"`)
+
+		began := time.Now()
+		for i := range uint32(30) {
+			require.Error(t, errorOf(codec.Decode(frame(1<<30+i, "\x02"), 1)))
+		}
+		require.Less(t, time.Since(began), 10*time.Second)
+	})
 }

@@ -161,6 +161,8 @@ func mirror[To any](from any) (to To) {
 func encodingOf(s *step, codec *coding.Codec, remedy string) *definition.Encoding {
 	s.job.checkCodec(fmt.Sprintf("step %q", s.Name), codec)
 	codec = codec.ForStorage()
+	s.job.uses.stored = append(s.job.uses.stored, codec)
+
 	e := &definition.Encoding{Codec: codec.ID(), Version: codec.Version(), Reads: codec.Newest}
 	e.SetSchema(codec.Info)
 	if e.Codec == coding.PlainJSON.ID() {

@@ -32,6 +32,7 @@ type Job struct {
 	tableTopics []*tableTopic
 
 	missedFields *misread.Outputs
+	uses         codecUses
 }
 
 // Config holds the settings of a whole job. All are optional.
@@ -129,7 +130,10 @@ func (j *Job) bind(codec *coding.Codec, topic string, isKey bool) *coding.Codec 
 		return nil
 	}
 	j.checkCodec("topic "+topic, codec)
-	return codec.ForTopic(topic, isKey)
+
+	bound := codec.ForTopic(topic, isKey)
+	j.uses.topics = append(j.uses.topics, bound)
+	return bound
 }
 
 func (j *Job) checkCodec(place string, codec *coding.Codec) {
@@ -205,7 +209,28 @@ func (j *Job) build() (steps []*step, specs []call.Spec, err error) {
 	if len(mistakes) > 0 {
 		return nil, nil, fmt.Errorf("stream: job %q: %w", j.name, errors.Join(mistakes...))
 	}
+
+	j.uses.guardBranches()
 	return steps, specs, nil
+}
+
+// codecUses has a job's codecs by what it does with them.
+type codecUses struct {
+	topics  []*coding.Codec // of the user's topics
+	outputs []*coding.Codec // those of topics that encode values
+	stored  []*coding.Codec // of links and states
+}
+
+// guardBranches makes the codecs refuse a value whose branch of a union the job could change.
+func (u *codecUses) guardBranches() {
+	for _, decoder := range slices.Concat(u.topics, u.stored) {
+		for _, encoder := range u.outputs {
+			codecs.GuardBranches(decoder.Info, encoder.Info, true)
+		}
+		for _, encoder := range u.stored {
+			codecs.GuardBranches(decoder.Info, encoder.Info, false)
+		}
+	}
 }
 
 // checkGraph returns the mistakes that only the complete definition shows.

@@ -73,6 +73,7 @@ type output struct {
 	headers func(event) []kgo.RecordHeader
 
 	verbatim   bool
+	forwards   bool // like verbatim, for the values whose schema ID means the same in this topic
 	textKey    bool
 	encodedKey *outputKey
 }
@@ -106,10 +107,12 @@ func (s untyped) to(o *output) {
 	j.checkTopic("To", o.topic)
 	o.check(j, s)
 
-	o.verbatim = o.verbatim || (o.codec == nil && s.forwardsByDefault())
+	o.forwards = o.codec == nil && s.forwardsByDefault()
 	o.codec = j.bind(cmp.Or(o.codec, s.codec), o.topic, false)
 	j.checkMessages(o.topic, o.codec)
-	j.watchFields(o.topic, o.codec)
+	if !o.verbatim && !o.forwards {
+		j.watchOutput(o.topic, o.codec)
+	}
 	j.codecs[o.topic] = append(j.codecs[o.topic], o.codec)
 	j.knownCodecs = append(j.knownCodecs, o.codec)
 	for _, b := range s.branches {
@@ -155,9 +158,10 @@ func (j *Job) checkMessages(topic string, codec *coding.Codec) {
 	}
 }
 
-// watchFields makes the job report the fields that an output's readers may miss. codec is a result of bind, and may be nil.
-func (j *Job) watchFields(topic string, codec *coding.Codec) {
+// watchOutput notes a codec that encodes an output, and reports the fields that its readers may miss. codec is a result of bind, and may be nil.
+func (j *Job) watchOutput(topic string, codec *coding.Codec) {
 	if codec != nil {
+		j.uses.outputs = append(j.uses.outputs, codec)
 		j.missedFields.Watch(topic, codec.Info)
 	}
 }
@@ -171,7 +175,7 @@ func (o *output) keyFunc(j *Job, b *branch) func(event) ([]byte, error) {
 	} else if o.textKey && stepKey != nil {
 		key.codec = j.naturalKey(stepKey, "To "+o.topic, "set Output.EncodedKey instead of TextKey")
 	}
-	j.watchFields(o.topic, key.codec)
+	j.watchOutput(o.topic, key.codec)
 
 	encode := func(typed any) ([]byte, error) {
 		data, err := key.codec.Encode(typed)
@@ -245,6 +249,11 @@ func (o *output) write(c *fanOut, b *branch, keyOf func(event) ([]byte, error), 
 func (o *output) encode(c *fanOut, b *branch, value any) ([]byte, error) {
 	if o.verbatim {
 		return slices.Clone(c.original), nil
+	}
+	if o.forwards {
+		if mayForward, err := b.sourceCodec.MayForward(c.original); mayForward || err != nil {
+			return slices.Clone(c.original), err
+		}
 	}
 
 	isForwarded := b.sourceCodec != nil

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/flow"
 	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/values/codecs"
 	"github.com/kafkafence/persistence/stream"
 )
 
@@ -127,15 +128,20 @@ func TestARawMessageKeepsItsBytesInAnOutputButIsCompactInAKey(t *testing.T) {
 	})
 }
 
-func TestTheJSONCodecOfAFlowKeepsARawMessage(t *testing.T) {
+func TestTheJSONCodecOfAFlowKeepsARawMessageInAState(t *testing.T) {
 	type call struct{ Body json.RawMessage }
-	codec := flow.JSON[[]call](1)
+	public := flow.JSON[[]call](1)
+	codec := codecs.ForFlowState(public)
 	state := []call{{}, {json.RawMessage("null")}, {json.RawMessage(`[1, "&"]` + "\n")}}
 	data, err := codec.Encode(state)
 	require.NoError(t, err)
 	got, err := codec.Decode(data, 1)
 	require.NoError(t, err)
 	require.Equal(t, state, got)
+
+	key, err := public.Encode(state)
+	require.NoError(t, err)
+	require.Equal(t, `[{"Body":null},{"Body":null},{"Body":[1,"\u0026"]}]`, string(key), "a program may make its keys with Encode")
 }
 
 func TestAnAbsentRawMessageCrossesALinkAndIsNullInAnOutput(t *testing.T) {

@@ -242,8 +242,8 @@ func (t table) to(name string, keyCodec, codec *coding.Codec) {
 	topic := j.newTableTopic("To", name, t.keys, cmp.Or(keyCodec, t.keyCodec), codec)
 	topic.isOutput = true
 	j.checkMessages(name, codec)
-	j.watchFields(name, topic.keyCodec)
-	j.watchFields(name, topic.values.Codec)
+	j.watchOutput(name, topic.keyCodec)
+	j.watchOutput(name, topic.values.Codec)
 	j.codecs[name] = append(j.codecs[name], topic.values.Codec)
 
 	s := t.sharedSender()

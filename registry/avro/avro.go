@@ -37,7 +37,8 @@ import (
 //
 // In an any, a record is a map. If that would be encoded as another branch, each record in the value's unions
 // also gets its full name under the key "-type".
-// Decoding refuses any other value whose branch its Go type would change, unless it stays the same number.
+// Any other value whose branch its Go type would change is refused when it is decoded, if the program could write or store it
+// changed. A codec with a [registry.Subject] counts as one that writes. A number may change its branch if it stays the same number.
 func Codec[T any](r *registry.Registry, schema string, options ...registry.Option) flow.Codec[T] {
 	o := serde.Apply(options)
 	f := newFormat(schema, reflect.TypeFor[T](), o.Unchecked)
@@ -124,3 +125,6 @@ func (f *format) Append(header []byte, value any) ([]byte, error) {
 	}
 	return data, err
 }
+
+// LossyBranches implements serde.Brancher.
+func (f *format) LossyBranches() []string { return f.binding.LossyBranches() }

@@ -15,7 +15,6 @@ import (
 	"sync/atomic"
 
 	"github.com/kafkafence/persistence"
-	"github.com/kafkafence/persistence/registry/avro/internal/binding"
 	"github.com/kafkafence/persistence/registry/avro/internal/resolve"
 	"github.com/kafkafence/persistence/registry/avro/internal/schema"
 	"github.com/kafkafence/persistence/registry/internal/serde"
@@ -150,8 +149,9 @@ func (s *storage) Unmarshal(data []byte) (any, error) {
 
 	// A value that fitted the schema that stored it is not at fault.
 	value, err := r.decode(payload)
+	_, losesBranch := errors.AsType[*serde.LostBranches](err)
 	switch {
-	case errors.Is(err, binding.ErrLostBranch):
+	case losesBranch:
 		return nil, serde.Setupf("reading a stored value: %w", err)
 	case err != nil && r.Incompatible != nil:
 		return nil, cannotReadStored(err)

@@ -155,6 +155,21 @@ func (t *Table[S]) Skip(key string, r Record[S]) {
 	}
 }
 
+// SkippedIn returns the skipped records of a partition by their keys. It returns none while the partition is reloaded.
+func (t *Table[S]) SkippedIn(partition int32) map[string]Record[S] {
+	records := map[string]Record[S]{}
+	if t.staged[partition] != nil {
+		return records
+	}
+
+	for key := range t.skipped {
+		if r := Winner(t.candidates[key]); r.Partition == partition {
+			records[key] = r
+		}
+	}
+	return records
+}
+
 // ExpireTombstones frees the tombstones that arrived before a time and hide no row. All partitions must have been read up
 // to that time.
 func (t *Table[S]) ExpireTombstones(before time.Time) {

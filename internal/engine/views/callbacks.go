@@ -19,30 +19,34 @@ import (
 func decodeRow(ctx context.Context, v *core, cfg *Config, key string, value []byte, headers []kgo.RecordHeader) (state codecs.Pointer, err error) {
 	v.observeRow(key)
 
-	tag := codecs.TagIn(headers)
-	codec := cfg.Codec
-	if tag != "" && cfg.StateCodec != nil {
-		codec = cfg.StateCodec
-	}
-	decode := func() error {
-		version, err := codecs.VersionOf(codec, tag)
-		if err == nil {
-			state, err = codec.Decode(value, version)
-		}
-		return err
-	}
-
-	err = v.guard("Decode", key, decode)
+	state, err = decodeOnce(v, cfg, key, value, headers)
 	backoff := wait.Backoff{First: 100 * time.Millisecond, Max: 5 * time.Second}
 	for failure.IsTransient(err) && backoff.Sleep(ctx) {
 		if v.transient.Due(time.Now()) {
 			v.log().Warn("decoding a row has failed with a transient error; retrying until it succeeds", "error", err)
 		}
-		err = v.guard("Decode", key, decode)
+		state, err = decodeOnce(v, cfg, key, value, headers)
 	}
 	if failure.IsFatal(err) {
 		v.fail("Decode", key, err)
 	}
+	return state, err
+}
+
+func decodeOnce(v *core, cfg *Config, key string, value []byte, headers []kgo.RecordHeader) (state codecs.Pointer, err error) {
+	tag := codecs.TagIn(headers)
+	codec := cfg.Codec
+	if tag != "" && cfg.StateCodec != nil {
+		codec = cfg.StateCodec
+	}
+
+	err = v.guard("Decode", key, func() error {
+		version, err := codecs.VersionOf(codec, tag)
+		if err == nil {
+			state, err = codec.Decode(value, version)
+		}
+		return err
+	})
 	return state, err
 }
 

@@ -27,6 +27,7 @@ type Memory struct {
 	notifying      map[string][]rowChange // keys with a call of Changed in progress, and their later changes
 	pendingChanges []rowChange            // changes that the current update must pass to Changed
 	lastExpiry     time.Time              // when tombstones were last expired
+	lastRetry      map[int32]time.Time    // by partition; see retryUnknownSchemas
 }
 
 // NewMemory validates cfg and returns an empty view.
@@ -36,6 +37,7 @@ func NewMemory(cfg Config) (*Memory, error) {
 		return nil, err
 	}
 	v := &Memory{core: c, cfg: cfg, policyLock: make(chan struct{}, 1), notifying: make(map[string][]rowChange)}
+	v.lastRetry = make(map[int32]time.Time)
 	v.rows = rows.New(v.queueChange)
 	v.countUndecodable = v.rows.Undecodable
 	return v, nil
@@ -116,10 +118,10 @@ func (v *Memory) applyUndecodablePolicy() bool {
 	if _, loading := v.oldestAsOf(); !loading && v.failureCtx.Err() == nil { // a loading partition may have the correction
 		final = v.rows.FinalErrors()
 	}
-	present := v.rows.Len()
+	key, err := checkUnknownSchemas(v.rows, final)
 	v.mu.RUnlock()
 
-	if key, err := checkUnknownSchemas(final, present); err != nil {
+	if err != nil {
 		v.fail("Decode", key, err)
 		return false
 	}

@@ -55,6 +55,7 @@ func (v memorySink) applySnapshot(partition int32, r *kgo.Record) {
 		if failure.SparesRecord(row.Err) {                                                          // the view is stopping
 			return
 		}
+		row.Err = keepForRetry(row.Err, r)
 		collections = format.LastHeader(r.Headers, format.FlowCollections)
 	}
 	v.update(func() {
@@ -88,6 +89,7 @@ func (v memorySink) Loaded(partition int32) {
 }
 
 func (v memorySink) Progress(partition int32, p follow.Progress) {
+	v.retryUnknownSchemas(partition)
 	v.recordProgress(partition, persistence.TableProgress{Position: p.Next, End: p.End, AsOf: p.AsOf, Loading: p.Loading, Removed: p.Removed, Err: p.Err})
 }
 

@@ -139,8 +139,10 @@ func (v *Stored) visibleRow(ctx context.Context, r *replica.Reader, key string) 
 	return state, latest, nil
 }
 
-// Range calls each for the keys in bytewise order, until it returns false. It holds no lock during the calls.
+// Range calls each for the keys in bytewise order, until it returns false. It holds no lock during the calls. A row with an
+// unknown schema ID fails it only after all other rows.
 func (v *Stored) Range(ctx context.Context, each func(key string, state codecs.Pointer) bool) error {
+	var hidden error
 	for after := []byte(nil); ctx.Err() == nil; {
 		var page [][]replica.Located
 		err := v.read(ctx, func(r *replica.Reader) (err error) {
@@ -148,7 +150,7 @@ func (v *Stored) Range(ctx context.Context, each func(key string, state codecs.P
 			return err
 		})
 		if err != nil || len(page) == 0 {
-			return err
+			return cmp.Or(err, hidden)
 		}
 		for _, candidates := range page {
 			after = candidates[0].Key
@@ -158,9 +160,14 @@ func (v *Stored) Range(ctx context.Context, each func(key string, state codecs.P
 			}
 			state, err := v.decode(ctx, &latest.Row)
 			if err != nil {
-				if state, exists, err = v.Get(ctx, string(after)); err != nil {
-					return err
-				}
+				state, exists, err = v.Get(ctx, string(after))
+			}
+			if hasUnknownSchema(err) {
+				hidden = cmp.Or(hidden, err)
+				continue
+			}
+			if err != nil {
+				return err
 			}
 			if exists && !each(string(after), state) {
 				return nil

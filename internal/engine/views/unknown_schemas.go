@@ -1,11 +1,17 @@
 package views
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/kafkafence/persistence"
 	"github.com/kafkafence/persistence/internal/base/errdefs"
+	"github.com/kafkafence/persistence/internal/engine/failure"
 	"github.com/kafkafence/persistence/internal/engine/rows"
 	"github.com/kafkafence/persistence/internal/state/replica"
 	"github.com/kafkafence/persistence/internal/values/codecs"
@@ -19,9 +25,12 @@ const manyUnknown = 20
 
 func hasUnknownSchema(decodeErr error) bool { return errors.Is(decodeErr, errdefs.ErrUnknownSchema) }
 
-// checkUnknownSchemas fails if skipping the undecodable rows would leave a view in memory without most of its table, as when it
-// starts without a permission. present is the number of its rows.
-func checkUnknownSchemas(undecodable map[string]rows.Record[codecs.Pointer], present int) (key string, _ error) {
+// checkUnknownSchemas fails if a view in memory would skip many rows and have none, as when it starts without a permission.
+func checkUnknownSchemas(table *rows.Table[codecs.Pointer], undecodable map[string]rows.Record[codecs.Pointer]) (key string, _ error) {
+	if table.Len() > 0 {
+		return "", nil
+	}
+
 	unknown := 0
 	for k, r := range undecodable {
 		if hasUnknownSchema(r.Err) {
@@ -29,12 +38,78 @@ func checkUnknownSchemas(undecodable map[string]rows.Record[codecs.Pointer], pre
 			key = k
 		}
 	}
-
-	if unknown < manyUnknown || unknown <= present {
+	if unknown < manyUnknown {
 		return "", nil
 	}
-	return key, fmt.Errorf("%d rows have an unknown schema ID, and only %d can be read, so the view does not skip them: %w",
-		unknown, present, undecodable[key].Err)
+	return key, fmt.Errorf("%d rows have an unknown schema ID, and none can be read, so the view does not skip them: %w", unknown, undecodable[key].Err)
+}
+
+// retriableError is the error of a row with an unknown schema ID in a view in memory. It keeps the record for retryUnknownSchemas.
+type retriableError struct {
+	error
+	record *kgo.Record
+}
+
+func (e retriableError) Unwrap() error { return e.error }
+
+// keepForRetry returns the error to store for a record, which may be nil.
+func keepForRetry(decodeErr error, r *kgo.Record) error {
+	if !hasUnknownSchema(decodeErr) || !codecs.HasPlausibleID(r.Value) {
+		return decodeErr
+	}
+
+	// The copy does not keep the whole fetch in memory.
+	kept := &kgo.Record{Key: bytes.Clone(r.Key), Value: bytes.Clone(r.Value), Offset: r.Offset, Timestamp: r.Timestamp}
+	for _, h := range r.Headers {
+		kept.Headers = append(kept.Headers, kgo.RecordHeader{Key: strings.Clone(h.Key), Value: bytes.Clone(h.Value)})
+	}
+	return retriableError{decodeErr, kept}
+}
+
+const (
+	retryUnknownEvery = 30 * time.Second
+	// idsPerRetry keeps junk with many IDs from delaying a partition. Each retry tries others, because the order of a map is random.
+	idsPerRetry = 4
+)
+
+// retryUnknownSchemas applies a partition's skipped rows whose schemas the registry has by now. It must not run concurrently with
+// Apply for that partition.
+func (v memorySink) retryUnknownSchemas(partition int32) {
+	var skipped map[string]rows.Record[codecs.Pointer]
+	v.mu.Lock()
+	if time.Since(v.lastRetry[partition]) >= retryUnknownEvery {
+		v.lastRetry[partition] = time.Now()
+		skipped = v.rows.SkippedIn(partition)
+	}
+	v.mu.Unlock()
+
+	byID := map[string][]*kgo.Record{}
+	for _, row := range skipped {
+		if retriable, ok := errors.AsType[retriableError](row.Err); ok {
+			id := string(codecs.FrameOf(retriable.record.Value))
+			byID[id] = append(byID[id], retriable.record)
+		}
+	}
+
+	stillUnknown := 0
+	for _, records := range byID {
+		first := records[0]
+		_, err := decodeOnce(v.core, &v.cfg, string(first.Key), bytes.Clone(first.Value), first.Headers)
+		switch {
+		case failure.SparesRecord(err): // the view needs no registry to go on
+			return
+		case hasUnknownSchema(err):
+			stillUnknown++
+		default:
+			for _, r := range records {
+				v.applySnapshot(partition, r)
+			}
+		}
+
+		if stillUnknown == idsPerRetry {
+			return
+		}
+	}
 }
 
 // hiddenRowError returns the error of a read that finds a skipped row in a store, or nil if the key counts as absent.

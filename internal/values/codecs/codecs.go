@@ -3,6 +3,7 @@
 package codecs
 
 import (
+	"encoding/json"
 	"fmt"
 	"reflect"
 
@@ -32,7 +33,12 @@ const JSONID = "json"
 // JSON implements flow.JSON.
 func JSON[S any](version int, upgrades ...Upgrade) Codec[S] {
 	t := reflect.TypeFor[S]()
-	return newJSON[S](builtin{id: JSONID, version: version, upgrades: upgrades, jsonType: t}, exactjson.StandardFor(t))
+	c := newJSON[S](builtin{id: JSONID, version: version, upgrades: upgrades, jsonType: t}, exactjson.StandardFor(t))
+
+	// A program may make its keys with Encode, so that keeps the bytes of encoding/json.
+	c.encodeState = c.encode
+	c.encode = func(s S) ([]byte, error) { return json.Marshal(s) }
+	return c
 }
 
 func newJSON[S any](b builtin, j JSONFunctions) *codec[S] {
@@ -60,6 +66,16 @@ type codec[S any] struct {
 	builtin
 	encode func(S) ([]byte, error)
 	decode func([]byte) (S, error)
+
+	encodeState func(S) ([]byte, error) // if it is set, it replaces encode in the state of a flow
+}
+
+// forFlowState implements the method that ForFlowState looks for.
+func (c *codec[S]) forFlowState() Info {
+	if c.encodeState == nil {
+		return c
+	}
+	return &codec[S]{builtin: c.builtin, encode: c.encodeState, decode: c.decode}
 }
 
 func (c *codec[S]) Encode(s S) ([]byte, error) { return c.encode(s) }

@@ -17,12 +17,32 @@ type Framed interface {
 	// Unframe converts a topic's value to the encoding of ForStorage. It keeps the fields that the codec's type lacks. It may
 	// return nil if encoding the decoded value would lose nothing.
 	Unframe(data []byte) ([]byte, error)
+	// MayForward reports whether a value of the codec's topic has the same meaning in another topic.
+	MayForward(data []byte) (bool, error)
 }
 
 // Reporter is a result of Framed.ForTopic that notices the fields that it writes, but that the topic's readers may miss.
 type Reporter interface {
 	// ReportTo makes Encode pass each such field to report, once, instead of logging it. Call it before Encode.
 	ReportTo(report func(field, problem string))
+}
+
+// Branching is a codec whose Go type may be unable to hold the branch of a union.
+type Branching interface {
+	// LossyBranches returns the names of the branches that Encode may confuse.
+	LossyBranches() []string
+	// GuardBranches says that the program encodes such branches, for an output or else for a link or state. Decode then refuses the
+	// values that this would change.
+	GuardBranches(branches []string, isOutput bool)
+}
+
+// GuardBranches tells a codec about another one that may get its values.
+func GuardBranches(decoder, encoder Info, isOutput bool) {
+	from, decodesUnions := decoder.(Branching)
+	to, encodesUnions := encoder.(Branching)
+	if decodesUnions && encodesUnions {
+		from.GuardBranches(to.LossyBranches(), isOutput)
+	}
 }
 
 // MissedFieldWarning is the log message for such a field.
@@ -46,6 +66,9 @@ func ForFlowState[C any](c C) C {
 	c = ForStorage(c)
 	if g, ok := any(c).(interface{ GuardState() }); ok {
 		g.GuardState()
+	}
+	if builtin, ok := any(c).(interface{ forFlowState() Info }); ok {
+		return builtin.forFlowState().(C)
 	}
 	return c
 }

@@ -13,3 +13,6 @@ func ForReading[C any](c C, topic string) C {
 func HasPlausibleID(value []byte) bool {
 	return len(value) >= frameSize && value[0] == 0 && value[1] == 0
 }
+
+// FrameOf returns the zero byte and the ID of a value for which HasPlausibleID holds.
+func FrameOf(value []byte) []byte { return value[:frameSize] }

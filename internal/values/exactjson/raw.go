@@ -45,17 +45,13 @@ func (s Standard) Unmarshal(data []byte, target any) error {
 
 // keepRaw corrects the document that encoding/json has written for a value. Only one that is read back gets fences.
 func keepRaw(data []byte, value any, isStored bool) []byte {
-	v := reflect.ValueOf(value)
-	if !v.IsValid() {
-		return data
-	}
-	root := nodeOf(v.Type())
-	if !mayChangeRaw(v, root) {
+	if !mayChangeRawIn(value) {
 		return data
 	}
 
+	v := reflect.ValueOf(value)
 	w := rawWalker{scanner: scanner{data: data}, isStored: isStored}
-	w.walk(v, root, false)
+	w.walk(v, nodeOf(v.Type()), false)
 	corrected, _ := w.apply() // these edits have no errors
 	return corrected
 }
@@ -70,6 +66,26 @@ func restoreRaw(data []byte, target any, root *node) {
 	w.walk(v, nodeOf(v.Type()), false)
 }
 
+// mayChangeRawIn is mayChangeRaw for a value of any type. It needs no reflection for what json.Unmarshal puts into an any.
+func mayChangeRawIn(value any) bool {
+	switch value := value.(type) {
+	case nil, bool, float64, string, json.Number:
+		return false
+	case []any:
+		return slices.ContainsFunc(value, mayChangeRawIn)
+	case map[string]any:
+		for _, member := range value {
+			if mayChangeRawIn(member) {
+				return true
+			}
+		}
+		return false
+	}
+
+	v := reflect.ValueOf(value)
+	return mayChangeRaw(v, nodeOf(v.Type()))
+}
+
 // mayChangeRaw is a quick test that spares a value the walk through its document, if all of its messages are compact.
 func mayChangeRaw(v reflect.Value, n *node) bool {
 	if n.Type == rawType {
@@ -82,7 +98,7 @@ func mayChangeRaw(v reflect.Value, n *node) bool {
 
 	switch n.Kind() {
 	case reflect.Interface:
-		return !v.IsNil() && mayChangeRaw(v.Elem(), nodeOf(v.Elem().Type()))
+		return !v.CanInterface() || mayChangeRawIn(v.Interface())
 	case reflect.Pointer:
 		return !v.IsNil() && mayChangeRaw(v.Elem(), n.elem)
 	case reflect.Slice, reflect.Array, reflect.Map:

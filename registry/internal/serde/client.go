@@ -35,6 +35,8 @@ type Registry struct {
 	schemas cache[schemaID, ruledSchema]
 	unknown unknownIDs
 
+	branches encodedBranches
+
 	numbers  flights[target, []int]
 	versions cache[version, sr.SubjectSchema]
 	subjects sync.Map // from a subject to its *subjectHistory
@@ -100,6 +102,12 @@ func isForeignAnswer(err error) bool {
 	_, isNoJSON := errors.AsType[*json.SyntaxError](err)
 	_, isOtherJSON := errors.AsType[*json.UnmarshalTypeError](err)
 	return isNoJSON || isOtherJSON || errors.Is(err, errNoAnswer)
+}
+
+// isUnauthenticated reports whether the credentials were rejected, which says nothing about the subject of the request.
+func isUnauthenticated(err error) bool {
+	response, ok := errors.AsType[*sr.ResponseError](err)
+	return ok && (response.StatusCode == http.StatusUnauthorized || response.StatusCode == http.StatusProxyAuthRequired)
 }
 
 var missingCodes = []int{sr.ErrSubjectNotFound.Code, sr.ErrVersionNotFound.Code, sr.ErrSchemaNotFound.Code}

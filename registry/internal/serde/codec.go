@@ -77,8 +77,9 @@ type shared struct {
 // source reads the records of one subject, which may be empty. The same ID can stand for another schema in another subject.
 type source struct {
 	*shared
-	subject string
-	readers cache[int, verdict]
+	subject     string
+	readers     cache[int, verdict]
+	forwardable cache[int, bool]
 }
 
 func (c *shared) sourceFor(subject string) *source {
@@ -115,6 +116,10 @@ func newShared(r *Registry, format Format, o Options, storage func() codecs.Info
 	case o.Register && own.Schema == "" && o.Schema.Schema == "":
 		c.mistake = Setupf("registry.Register needs the text of the %v schema; also pass registry.Schema", own.Type)
 	}
+
+	if o.Subject != "" { // the program can call Encode
+		c.GuardBranches(c.LossyBranches(), true)
+	}
 	return c
 }
 
@@ -150,23 +155,27 @@ func (c *shared) CodecMistake() error     { return c.mistake }
 func (c *shared) ForStorage() codecs.Info { return c.storage() }
 
 func (c *shared) ForTopic(topic string, isKey bool) codecs.Codec[any] {
-	subject := c.subjectOf(topic, isKey)
-	return &Codec[any]{source: c.sourceFor(subject), target: target{subject, isKey}}
+	written := cmp.Or(c.options.Subject, subjectOfTopic(topic, isKey))
+	return &Codec[any]{source: c.sourceOfTopic(topic, isKey), target: target{written, isKey}}
 }
 
 // ForReading implements the method that codecs.ForReading looks for.
 func (c *Codec[T]) ForReading(topic string) codecs.Info {
-	return &Codec[T]{source: c.sourceFor(c.subjectOf(topic, false)), target: c.target}
+	return &Codec[T]{source: c.sourceOfTopic(topic, false), target: c.target}
 }
 
-func (c *shared) subjectOf(topic string, isKey bool) string {
-	switch {
-	case c.options.Subject != "" || topic == "":
-		return c.options.Subject
-	case isKey:
-		return topic + "-key"
+func (c *shared) sourceOfTopic(topic string, isKey bool) *source {
+	return c.sourceFor(subjectToRead(c.options.Subject, subjectOfTopic(topic, isKey)))
+}
+
+// MayForward is false for an ID that the registry has found in another context by the topic's name. The readers of another topic
+// would look in the default context.
+func (c *source) MayForward(data []byte) (bool, error) {
+	id, _, err := cutID(data)
+	if err != nil || c.registry.isOffline || contextOf(c.subject) != "" { // a tombstone has no ID
+		return true, nil
 	}
-	return topic + "-value"
+	return c.forwardable.get(id, func(id int) (bool, error) { return c.registry.isInDefaultContext(c.subject, id) })
 }
 
 func (c *source) Unframe(data []byte) ([]byte, error) {
@@ -210,7 +219,7 @@ func (c *source) decode(data []byte, isKey bool) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return reader.Decode(payload, isKey)
+	return c.excuse(reader.Decode(payload, isKey))
 }
 
 // open returns the payload of a frame, and its reader.

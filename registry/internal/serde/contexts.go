@@ -19,6 +19,28 @@ func contextOf(subject string) string {
 	return ":." + name + ":"
 }
 
+// subjectOfTopic returns the default subject, or "" without a topic.
+func subjectOfTopic(topic string, isKey bool) string {
+	switch {
+	case topic == "":
+		return ""
+	case isKey:
+		return topic + "-key"
+	}
+	return topic + "-value"
+}
+
+// subjectToRead chooses the subject that decides on the context of a topic's IDs. Either argument may be empty. One codec can serve
+// a source and an output, so an option that names the subject of another topic says nothing about this one.
+func subjectToRead(option, ofTopic string) string {
+	name := strings.TrimPrefix(option, contextOf(option))
+	isOfATopic := strings.HasSuffix(name, "-value") || strings.HasSuffix(name, "-key")
+	if option == "" || (isOfATopic && ofTopic != "" && name != ofTopic) {
+		return ofTopic
+	}
+	return option
+}
+
 // qualify returns the full name of a subject that a schema of the subject parent refers to.
 func qualify(subject, parent string) string {
 	if contextOf(subject) != "" {

@@ -59,11 +59,25 @@ func (r *Registry) findID(key schemaID) (ruledSchema, error) {
 	}
 
 	schema, err := r.fetchID(key.subject, key.id)
-	if errors.Is(err, ErrSetup) {
+	if errors.Is(err, ErrSetup) && !isUnauthenticated(err) {
 		// The ID can be another subject's. A registry refuses that in a client's context, or if the named subject is denied.
 		return r.fetchID("", key.id)
 	}
 	return schema, err
+}
+
+// isInDefaultContext reports whether an ID has the same schema for a reader that names no subject.
+func (r *Registry) isInDefaultContext(subject string, id int) (bool, error) {
+	own, err := r.schemaByID(subject, id, sr.SchemaRuleModeRead)
+	if err != nil {
+		return false, err
+	}
+
+	usual, err := r.schemas.get(schemaID{"", id}, r.lookUpID)
+	if errors.Is(err, errdefs.ErrUnknownSchema) {
+		return false, nil
+	}
+	return usual.Text == own.Text && slices.Equal(usual.References, own.References), err
 }
 
 func (r *Registry) fetchID(subject string, id int) (ruledSchema, error) {

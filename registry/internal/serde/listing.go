@@ -13,7 +13,9 @@ import (
 
 const (
 	pageSize = 1000 // the most that Confluent's registry sends by default
-	maxPages = 100
+	// maxListingTime leaves those who share a listing no reason to start their own; see maxSharedWait.
+	maxListingTime = requestTimeout / 2
+	maxPages       = 100
 )
 
 var errLongList = errors.New("the list of schemas is too long")
@@ -24,8 +26,11 @@ func (r *Registry) list(prefix string, each func(sr.SubjectSchema) bool) error {
 	var previous version // the first of the previous page
 	offset := 0
 
+	ctx, cancel := context.WithTimeout(context.Background(), maxListingTime)
+	defer cancel()
+
 	for range maxPages {
-		page, err := request("listing schemas", isList, func(ctx context.Context) ([]sr.SubjectSchema, error) {
+		page, err := request("listing schemas", isList, func(context.Context) ([]sr.SubjectSchema, error) {
 			return r.client.AllSchemas(sr.WithParams(ctx, sr.SubjectPrefix(prefix), sr.ShowDeleted, sr.Offset(offset), sr.Limit(pageSize)))
 		})
 		if err != nil || len(page) == 0 { // a short page need not be the last, because a registry can have a lower limit

@@ -28,7 +28,16 @@ type stored[T any] struct {
 }
 
 // GuardState implements the method that codecs.ForFlowState looks for.
-func (s *stored[T]) GuardState() { s.checker, _ = s.Storage.(StateChecker) }
+func (s *stored[T]) GuardState() {
+	s.checker, _ = s.Storage.(StateChecker)
+	s.GuardBranches(s.LossyBranches(), false)
+}
+
+func (s *stored[T]) LossyBranches() []string { return s.codec.LossyBranches() }
+
+func (s *stored[T]) GuardBranches(branches []string, isOutput bool) {
+	s.codec.GuardBranches(branches, isOutput)
+}
 
 func (s *stored[T]) ID() string                     { return s.codec.ID() }
 func (s *stored[T]) Version() int                   { return s.codec.options.Version }
@@ -47,7 +56,7 @@ func (s *stored[T]) Decode(data []byte, version int) (value T, err error) {
 	if IsFramed(data) { // stored by a codec of the user's, which this one has replaced
 		decoded, err = s.codec.decode(data, false)
 	} else {
-		decoded, err = s.Unmarshal(data)
+		decoded, err = s.codec.excuse(s.Unmarshal(data))
 	}
 	value, _ = decoded.(T)
 	return value, err

@@ -44,6 +44,14 @@ func (c *Codec) ForTopic(topic string, isKey bool) *Codec {
 	return &bound
 }
 
+// MayForward is like that of codecs.Framed, and true for any other codec.
+func (c *Codec) MayForward(data []byte) (bool, error) {
+	if c.framed == nil {
+		return true, nil
+	}
+	return c.framed.MayForward(data)
+}
+
 // unframe converts a value of a topic, and its version, for the codec of ForStorage. After nil, the decoded value must be encoded.
 func (c *Codec) unframe(data []byte, version int) ([]byte, int, error) {
 	if c.framed == nil {

@@ -55,7 +55,7 @@ func (e evidence) addPlaceholders(v reflect.Value, n *node, label string, depth 
 		e.add(label, sign{wrong, fmt.Sprintf("%s holds Debezium's placeholder %s instead of a large value that an UPDATE has not changed; "+
 			"give the table REPLICA IDENTITY FULL, or use Debezium's ReselectColumnsPostProcessor; "+
 			"if your code handles the placeholder, give the field a type with an UnmarshalText method", label, placeholder)})
-	case n.elem != nil:
+	case n.elem != nil && !isDeletedMap(v):
 		for key, elem := range v.Seq2() {
 			if key.Kind() != reflect.String || key.String() != rowBeforeChange {
 				e.addPlaceholders(elem, n.elem, label, depth+1)
@@ -63,7 +63,7 @@ func (e evidence) addPlaceholders(v reflect.Value, n *node, label string, depth 
 		}
 	case kind == reflect.Struct && !n.isDeletedRow(v):
 		for _, f := range n.fields {
-			if f.spelling != rowBeforeChange { // its consumers expect no more than the key there
+			if !f.isCalled(rowBeforeChange) { // its consumers expect no more than the key there
 				part, _ := v.FieldByIndexErr(f.Index) // not valid behind a nil pointer
 				e.addPlaceholders(part, f.node, f.label, depth+1)
 			}
@@ -99,6 +99,21 @@ func isPlaceholder(v reflect.Value) bool {
 func (n *node) isDeletedRow(v reflect.Value) bool {
 	return slices.ContainsFunc(n.fields, func(f field) bool {
 		part, _ := v.FieldByIndexErr(f.Index)
-		return f.spelling == "deleted" && strings.EqualFold(fmt.Sprint(reflect.Indirect(part)), "true")
+		return f.isCalled("deleted") && isTrue(part)
 	})
+}
+
+// isDeletedMap is isDeletedRow for a map.
+func isDeletedMap(v reflect.Value) bool {
+	key := reflect.ValueOf("__deleted")
+	return v.Kind() == reflect.Map && v.Type().Key() == key.Type() && isTrue(v.MapIndex(key))
+}
+
+// isTrue also accepts the text, as which Debezium writes its mark.
+func isTrue(v reflect.Value) bool { return strings.EqualFold(fmt.Sprint(reflect.Indirect(v)), "true") }
+
+// isCalled reports whether a field has a spelling in JSON or in Avro.
+func (f *field) isCalled(spelling string) bool {
+	inAvro, _, _ := strings.Cut(f.Tag.Get("avro"), ",")
+	return f.spelling == spelling || spellingOf(inAvro) == spelling
 }

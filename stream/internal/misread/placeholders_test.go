@@ -56,6 +56,9 @@ func TestAHarmlessPlaceholderRaisesNoAlarm(t *testing.T) {
 		V       string
 		Deleted string `json:"__deleted"`
 	}
+	type taggedForAvro struct {
+		Old *column[string] `avro:"before"`
+	}
 	deletion := `{"op":"d","before":{"shop":` + unavailable + `},"after":null}`
 
 	for name, got := range map[string]string{
@@ -67,6 +70,8 @@ func TestAHarmlessPlaceholderRaisesNoAlarm(t *testing.T) {
 		"a record that is refused":  inColumn[int](unavailable),
 		"a deletion":                problemsOf[change](deletion),
 		"a deletion in a map":       problemsOf[map[string]any](deletion),
+		"an Avro tag":               problemsOf[taggedForAvro](`{"old":{"v":` + unavailable + `}}`),
+		"a rewritten map":           problemsOf[map[string]any](`{"v":` + unavailable + `,"__deleted":"true"}`),
 		"a rewritten deletion":      problemsOf[rewritten](`{"v":` + unavailable + `,"__deleted":"true"}`),
 	} {
 		assert.Empty(t, got, name)

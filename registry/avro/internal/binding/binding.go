@@ -11,6 +11,7 @@ import (
 
 	"github.com/kafkafence/persistence/registry/avro/internal/schema"
 	"github.com/kafkafence/persistence/registry/avro/internal/wire"
+	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
 // Binding is a codec for values in a schema's encoding. It is safe for concurrent use.
@@ -55,20 +56,33 @@ func (b *Binding) Append(prefix []byte, value any) ([]byte, error) {
 	return b.plain.append(prefix, pointer.Interface())
 }
 
-// Decode returns a value of the Go type, which shares no memory with data. The error matches ErrLostBranch if the value is valid,
+// Decode returns a value of the Go type, which shares no memory with data. The error is a *serde.LostBranches if the value is valid,
 // but encoding it again would change the branch of a union.
 func (b *Binding) Decode(data []byte) (any, error) {
 	value, plainErr := b.plain.decode(data, b.goType)
-	if b.marked == nil || !errors.Is(plainErr, ErrLostBranch) {
+	if b.marked == nil || !losesBranch(plainErr) {
 		return value, plainErr
 	}
 
 	// Only a value that needs marks gets them, because a program may not expect another key in its maps.
 	value, err := b.marked.decode(data, b.goType)
-	if err != nil && !errors.Is(err, ErrLostBranch) { // the Go type has no room for a mark
+	if err != nil && !losesBranch(err) { // the Go type has no room for a mark
 		return nil, plainErr
 	}
 	return value, err
+}
+
+func losesBranch(err error) bool {
+	_, isLost := errors.AsType[*serde.LostBranches](err)
+	return isLost
+}
+
+// LossyBranches returns the names that a serde.LostBranches can have.
+func (b *Binding) LossyBranches() []string {
+	if b.plain.branches == nil {
+		return nil
+	}
+	return b.plain.branches.names
 }
 
 // codec applies either the schema itself, or one of its layouts.
@@ -117,7 +131,7 @@ func (c *codec) decode(data []byte, goType reflect.Type) (_ any, err error) {
 	}
 
 	if c.branches != nil {
-		if err := c.branches.check(data, pointer.Interface()); err != nil {
+		if err := c.branches.check(data, pointer); err != nil {
 			return nil, err
 		}
 	}

@@ -2,23 +2,21 @@ package binding
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"math"
 	"reflect"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/twmb/avro"
 
 	"github.com/kafkafence/persistence/registry/avro/internal/schema"
+	"github.com/kafkafence/persistence/registry/internal/serde"
 )
 
 // A Go type other than a union's struct does not record a value's branch. Encoding takes the first branch that accepts the value,
 // so a Withdrawal could become a Deposit. This file finds such a value when it is decoded, by encoding it again.
-
-// ErrLostBranch begins the error for a value whose branch the Go type cannot hold.
-var ErrLostBranch = errors.New("avro: the Go type cannot hold the branch of a union")
 
 // wholeValue is the place of a union that is in no record.
 const wholeValue = "the value"
@@ -26,31 +24,47 @@ const wholeValue = "the value"
 type branchCheck struct {
 	schema    *schema.Type
 	codec     *avro.Schema
-	hasRivals bool // see limitAttempts
+	names     []string // of the branches that can be lost
+	hasRivals bool     // see limitAttempts
 }
 
 // newBranchCheck returns nil if no union of a schema has several branches besides null.
 func newBranchCheck(t *schema.Type, codec *avro.Schema) *branchCheck {
-	hasAlternatives := func(part *schema.Type) bool { return len(part.Alternatives()) > 1 }
-	if !t.Contains(hasAlternatives) {
+	var names []string
+	for _, part := range t.All() {
+		if alternatives := part.Alternatives(); len(alternatives) > 1 {
+			for _, branch := range alternatives {
+				names = append(names, nameOf(branch))
+			}
+		}
+	}
+	if names == nil {
 		return nil
 	}
 
 	hasRivals := func(union *schema.Type) bool {
 		return slices.ContainsFunc(union.Branches, func(branch *schema.Type) bool { return countRivals(union, branch) > 0 })
 	}
-	return &branchCheck{schema: t, codec: codec, hasRivals: t.Contains(hasRivals)}
+	return &branchCheck{schema: t, codec: codec, names: names, hasRivals: t.Contains(hasRivals)}
 }
 
-// check takes a value and the result of decoding it.
-func (c *branchCheck) check(data []byte, decoded any) error {
+// nameOf leaves out the namespace, which may differ between an input and an output, and what a layout has added.
+func nameOf(branch *schema.Type) string {
+	name, _, _ := strings.Cut(branch.Label(), "#")
+	return schema.ShortName(name)
+}
+
+// check takes a value, and a pointer to the result of decoding it.
+func (c *branchCheck) check(data []byte, decoded reflect.Value) error {
+	lost := &serde.LostBranches{Value: decoded.Elem().Interface()}
 	if c.hasRivals {
-		if err := limitAttempts(c.tag(data), 1, wholeValue); err != nil {
-			return err
+		if lost.Err = limitAttempts(c.tag(data), 1, wholeValue); lost.Err != nil {
+			lost.Branches = c.names
+			return lost
 		}
 	}
 
-	again, err := c.codec.Encode(decoded)
+	again, err := c.codec.Encode(decoded.Interface())
 	if err != nil { // a type that can only be read changes nothing in silence
 		return nil
 	}
@@ -59,7 +73,15 @@ func (c *branchCheck) check(data []byte, decoded any) error {
 	}
 
 	// The bytes also differ for another order of a map, or a zero that is omitted.
-	return compareBranches(c.tag(data), c.tag(again), wholeValue)
+	compareBranches(c.tag(data), c.tag(again), wholeValue, lost)
+	if lost.Err == nil {
+		return nil
+	}
+
+	decodedAgain := reflect.New(decoded.Type().Elem()).Interface()
+	_, err = c.codec.Decode(again, decodedAgain)
+	lost.KeepsValue = err == nil && reflect.DeepEqual(decoded.Interface(), decodedAgain)
+	return lost
 }
 
 // tagged is a decoded value in which each union other than null is a map from the label of its branch to its value.
@@ -116,33 +138,29 @@ func (t tagged) placeOf(key any, place string) string {
 	return place
 }
 
-// compareBranches takes two values of one schema.
-func compareBranches(written, again tagged, place string) error {
+// compareBranches takes two values of one schema, and adds the branches that differ to lost.
+func compareBranches(written, again tagged, place string, lost *serde.LostBranches) {
 	if written.schema.Kind != schema.Union {
 		partsAgain := again.parts()
 		for key, part := range written.parts() {
-			partAgain, isFound := partsAgain[key]
-			if !isFound {
-				continue
-			}
-			if err := compareBranches(part, partAgain, written.placeOf(key, place)); err != nil {
-				return err
+			if partAgain, isFound := partsAgain[key]; isFound {
+				compareBranches(part, partAgain, written.placeOf(key, place), lost)
 			}
 		}
-		return nil
+		return
 	}
 
 	before, after := written.branch(), again.branch()
 	switch {
 	case before.schema == nil, after.schema == nil: // the tag option omitzero says that null and zero are the same
-		return nil
 	case before.schema == after.schema:
-		return compareBranches(before, after, place)
+		compareBranches(before, after, place, lost)
 	case isSameNumber(before, after): // the program has asked for one type of number, as in a promotion
-		return nil
+	case !slices.Contains(lost.Branches, nameOf(before.schema)):
+		lost.Branches = append(lost.Branches, nameOf(before.schema))
+		lost.Err = fmt.Errorf("avro: %s is a %s, which its Go type would write again as a %s; declare it as %s",
+			place, before.schema.Label(), after.schema.Label(), declaration(written.schema))
 	}
-	return fmt.Errorf("%w: %s is a %s, which would be written again as a %s; declare it as %s",
-		ErrLostBranch, place, before.schema.Label(), after.schema.Label(), declaration(written.schema))
 }
 
 func isSameNumber(a, b tagged) bool {
@@ -184,8 +202,8 @@ func limitAttempts(t tagged, attempts int, place string) error {
 
 	rivals := countRivals(t.schema, chosen.schema)
 	if rivals > 0 && attempts > maxAttempts {
-		return fmt.Errorf("%w: %s is nested too deeply among similar records to find its branch again; declare it as %s",
-			ErrLostBranch, place, declaration(t.schema))
+		return fmt.Errorf("avro: %s is nested too deeply among similar records to find its branch again; declare it as %s",
+			place, declaration(t.schema))
 	}
 	return limitAttempts(chosen, attempts*(1+rivals), place)
 }

@@ -129,7 +129,7 @@ func (p *planner) noteLost(what string) {
 // canRead reports whether r can read at least some values of w. Neither is a union.
 func canRead(w, r *schema.Type) bool {
 	switch {
-	case w.Logical == schema.Decimal && r.Logical == schema.Decimal:
+	case w.IsDecimal() && r.Logical == schema.Decimal:
 		return true // a wider column may also need a longer fixed type, with another name
 	case w.Kind != r.Kind:
 		return isPromotion(w, r)
@@ -155,7 +155,7 @@ var promotions = map[schema.Kind][]schema.Kind{
 
 func isPromotion(w, r *schema.Type) bool {
 	// Avro would take the text "12.34" for the bytes of a decimal's integer, and those bytes for a text.
-	isDecimal := func(t *schema.Type) bool { return t.Logical == schema.Decimal || t.Logical == "big-decimal" }
+	isDecimal := func(t *schema.Type) bool { return t.IsDecimal() || t.Logical == "big-decimal" }
 	if isDecimal(w) || isDecimal(r) {
 		return false
 	}

@@ -15,7 +15,7 @@ func (p *planner) planScalar(w, r *schema.Type, path string) wire.Conversion {
 	switch {
 	case err != nil:
 		return p.refuse(err)
-	case w.Logical == schema.Decimal && r.Logical == schema.Decimal:
+	case w.IsDecimal() && r.Logical == schema.Decimal:
 		return p.planDecimal(w, r, path)
 	case from != to:
 		p.noteIncompatible(fmt.Errorf("%s is written as %s, but would be read as %s (keep the unit; input records are converted to it)",

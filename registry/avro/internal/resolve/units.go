@@ -8,7 +8,7 @@ import (
 	"github.com/kafkafence/persistence/registry/avro/internal/schema"
 )
 
-// debeziumTypes has the meaning of the types that Debezium marks only with the property connect.name.
+// debeziumTypes has the meaning of the types that Debezium and old versions of Kafka Connect mark only with the property connect.name.
 var debeziumTypes = map[string]string{
 	"io.debezium.time.Date":           "date",
 	"io.debezium.time.Time":           "time-millis",
@@ -17,6 +17,10 @@ var debeziumTypes = map[string]string{
 	"io.debezium.time.Timestamp":      "timestamp-millis",
 	"io.debezium.time.MicroTimestamp": "timestamp-micros",
 	"io.debezium.time.NanoTimestamp":  "timestamp-nanos",
+
+	"org.apache.kafka.connect.data.Date":      "date",
+	"org.apache.kafka.connect.data.Time":      "time-millis",
+	"org.apache.kafka.connect.data.Timestamp": "timestamp-millis",
 }
 
 var nanosPerUnit = map[string]int64{"millis": 1e6, "micros": 1e3, "nanos": 1}

@@ -18,7 +18,7 @@ func (m matcher) difference(own, other *Type, path string) error {
 	if own.Describe() != other.Describe() {
 		return fmt.Errorf("at %s it has %.200s, but the codec's schema has %.200s", path, other.Describe(), own.Describe())
 	}
-	if m[own] {
+	if m[own] || own == other {
 		return nil
 	}
 	m[own] = true

@@ -9,6 +9,9 @@ import (
 
 func (t *Type) setMeaning(o object) {
 	t.ConnectName, _ = o["connect.name"].(string)
+	if t.IsDecimal() {
+		t.Scale = scaleOf(asObject(o["connect.parameters"])["scale"])
+	}
 
 	logical, _ := o["logicalType"].(string)
 	if !t.allows(logical) {
@@ -24,8 +27,13 @@ func (t *Type) setMeaning(o object) {
 	}
 }
 
-// InvalidScale is the Scale of a decimal whose schema has something other than an integer there.
-const InvalidScale = 1<<31 - 1
+// IsDecimal reports whether a type has a scale. Old versions of Kafka Connect give that only in their own properties.
+func (t *Type) IsDecimal() bool {
+	return t.Logical == Decimal || (t.Kind == Bytes && t.ConnectName == "org.apache.kafka.connect.data.Decimal")
+}
+
+// invalidScale is the Scale of a decimal whose schema has something other than an integer there.
+const invalidScale = 1<<31 - 1
 
 func scaleOf(node any) int {
 	if node == nil {
@@ -33,7 +41,7 @@ func scaleOf(node any) int {
 	}
 	scale, isInteger := integerOf(node)
 	if !isInteger {
-		return InvalidScale
+		return invalidScale
 	}
 	return scale
 }

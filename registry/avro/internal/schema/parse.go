@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,7 +16,7 @@ import (
 // the records that were written under them stay in their topics. Package github.com/twmb/avro refuses such schemas. For any that it
 // accepts, both must see the same types.
 func Parse(texts ...string) (*Type, error) {
-	p := parser{defined: map[string]definition{}}
+	p := parser{defined: map[string]*Type{}}
 
 	var root *Type
 	for _, text := range texts {
@@ -30,6 +29,12 @@ func Parse(texts ...string) (*Type, error) {
 		}
 		if err := p.resolveForwardReferences(); err != nil {
 			return nil, err
+		}
+	}
+
+	for _, t := range p.repeated {
+		if err := Difference(p.defined[t.Name], t); err != nil {
+			return nil, fmt.Errorf("the schema has two different definitions of %.100q", t.Name)
 		}
 	}
 	return root, nil
@@ -51,13 +56,9 @@ func decodeJSON(text string) (node any, _ error) {
 }
 
 type parser struct {
-	defined map[string]definition // by full name
-	forward []reference           // to names that were not defined yet
-}
-
-type definition struct {
-	*Type
-	source object
+	defined  map[string]*Type // by full name
+	forward  []reference      // to names that were not defined yet
+	repeated []*Type          // further definitions of a name
 }
 
 type reference struct {
@@ -156,13 +157,11 @@ func (p *parser) define(t *Type, o object, enclosing string, target **Type) erro
 
 	if first, isDefined := p.defined[t.Name]; isDefined {
 		// Two referenced schemas may each have their own copy of a type.
-		if !reflect.DeepEqual(first.source, o) {
-			return fmt.Errorf("the schema has two different definitions of %.100q", t.Name)
-		}
-		*target = first.Type
-		return nil
+		p.repeated = append(p.repeated, t)
+		*target = first
+	} else {
+		p.defined[t.Name] = t
 	}
-	p.defined[t.Name] = definition{t, o}
 
 	switch t.Kind {
 	case Enum:
@@ -228,7 +227,7 @@ func (p *parser) refer(r reference) {
 func (p *parser) resolve(r reference) (isFound bool) {
 	for _, name := range []string{qualify(r.name, r.namespace), r.name} {
 		if found, isDefined := p.defined[name]; isDefined {
-			*r.target = found.Type
+			*r.target = found
 			return true
 		}
 	}

@@ -104,19 +104,23 @@ func (t *Type) Parts() []*Type {
 	return parts
 }
 
-// Contains reports whether t or any type within it matches.
-func (t *Type) Contains(matches func(*Type) bool) bool {
-	seen := map[*Type]bool{}
-	var search func(*Type) bool
-	search = func(t *Type) bool {
-		if seen[t] {
-			return false
+// All returns t and each type within it, once.
+func (t *Type) All() []*Type {
+	all := []*Type{t}
+	isSeen := map[*Type]bool{t: true}
+	for i := 0; i < len(all); i++ {
+		for _, part := range all[i].Parts() {
+			if !isSeen[part] {
+				isSeen[part] = true
+				all = append(all, part)
+			}
 		}
-		seen[t] = true
-		return matches(t) || slices.ContainsFunc(t.Parts(), search)
 	}
-	return search(t)
+	return all
 }
+
+// Contains reports whether t or any type within it matches.
+func (t *Type) Contains(matches func(*Type) bool) bool { return slices.ContainsFunc(t.All(), matches) }
 
 // IsRecursive reports whether t or any type within it contains itself.
 func (t *Type) IsRecursive() bool {

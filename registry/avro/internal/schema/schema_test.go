@@ -77,6 +77,12 @@ func TestReferencesMayRepeatADefinitionButNotChangeIt(t *testing.T) {
 	require.NoError(t, err)
 	require.Same(t, pair.Fields[0].Type, pair.Fields[1].Type)
 
+	holder := func(part string) string {
+		return `{"type":"record","name":"Holder","fields":[{"name":"a","type":` + part + `}]}`
+	}
+	_, err = Parse(color, holder(`"Color"`), holder(color))
+	require.NoError(t, err, "one copy may expand a reference of the other")
+
 	_, err = Parse(color, `{"type":"enum","name":"Color","symbols":["BLUE"]}`)
 	require.ErrorContains(t, err, `two different definitions of "Color"`)
 }

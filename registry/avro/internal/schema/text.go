@@ -2,6 +2,7 @@ package schema
 
 import (
 	"encoding/json"
+	"strconv"
 )
 
 // Text returns a schema that has all that a reader needs to know about a writer, and defines each name that it uses.
@@ -73,6 +74,8 @@ func addMeaning(o object, t *Type) {
 	if t.Logical == Decimal {
 		o["precision"] = t.Precision
 		o["scale"] = t.Scale
+	} else if t.IsDecimal() {
+		o["connect.parameters"] = object{"scale": strconv.Itoa(t.Scale)}
 	}
 }
 

@@ -1,0 +1,75 @@
+package serde
+
+import (
+	"errors"
+	"slices"
+	"sync"
+)
+
+// A Go type may be unable to hold the branch of a union. That changes a value only if the program encodes it again, and a program
+// that only reads or filters it has a right result. This file tells the two apart, by what the program has declared before it reads.
+
+// Brancher is a Format whose Go type can lose the branch of a union.
+type Brancher interface {
+	// LossyBranches returns the names of the branches of all such unions.
+	LossyBranches() []string
+}
+
+// LostBranches is the error of a Reader or Storage for a valid value that would be encoded as another one.
+type LostBranches struct {
+	Err      error    // says what to declare
+	Value    any      // as it was decoded
+	Branches []string // the names of the lost branches
+
+	// KeepsValue says that encoding and decoding give the same Go value, so only the readers of a topic would see the change.
+	KeepsValue bool
+}
+
+func (e *LostBranches) Error() string { return e.Err.Error() }
+
+// encodedBranches has the names of the lossy branches that the program encodes.
+type encodedBranches struct{ written, stored sync.Map }
+
+// excuse takes the results of decoding. It returns the value of LostBranches that the program cannot change.
+func (c *shared) excuse(value any, err error) (any, error) {
+	if err == nil {
+		return value, nil
+	}
+	lost, isLost := errors.AsType[*LostBranches](err)
+	if !isLost || c.mistake != nil {
+		return value, err
+	}
+
+	wouldChange := func(branch string) bool {
+		_, isWritten := c.registry.branches.written.Load(branch)
+		_, isStored := c.registry.branches.stored.Load(branch)
+		return isWritten || (isStored && !lost.KeepsValue)
+	}
+	if slices.ContainsFunc(lost.Branches, wouldChange) {
+		return nil, err
+	}
+	return lost.Value, nil
+}
+
+// LossyBranches implements codecs.Branching.
+func (c *shared) LossyBranches() []string {
+	if brancher, ok := c.format.(Brancher); ok && c.mistake == nil {
+		return brancher.LossyBranches()
+	}
+	return nil
+}
+
+// GuardBranches implements codecs.Branching. It applies to all codecs of the registry, because a fold may call any of them.
+func (c *shared) GuardBranches(branches []string, isOutput bool) {
+	if c.mistake != nil {
+		return
+	}
+
+	guarded := &c.registry.branches.stored
+	if isOutput {
+		guarded = &c.registry.branches.written
+	}
+	for _, branch := range branches {
+		guarded.Store(branch, true)
+	}
+}
