@@ -291,6 +291,14 @@ func TestALostBranchIsRefusedOnlyIfTheProgramCouldChangeTheValue(t *testing.T) {
 	require.NoError(t, passWithdrawal(transferSchema, link[Amount]))
 	require.ErrorContains(t, passWithdrawal(transferSchema, write[Amount]), remedy)
 
+	renamed := func(values stream.Stream[Amount], _ flow.Codec[Amount]) {
+		write(values, avro.Codec[Amount](registry.ForTests(), strings.ReplaceAll(transferSchema, "bank.", "bank.New")))
+	}
+	require.ErrorContains(t, passWithdrawal(transferSchema, renamed), remedy)
+
+	keys := avro.Codec[Amount](registry.ForTests(), transferSchema).(codecs.Framed).ForTopic("in", true)
+	require.ErrorContains(t, errorOf(keys.Decode(frame(0, withdrawal), 1)), remedy)
+
 	// As a Deposit, a value of this type loses its field.
 	type either struct {
 		In  int64 `avro:"in"`

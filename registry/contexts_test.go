@@ -141,13 +141,15 @@ func TestAViewReadsTheContextOfItsTopic(t *testing.T) {
 }
 
 // copying returns what a job makes of oneTwo, as the readers of its output see it.
-func copying(t *testing.T, codec flow.Codec[span], from, to string, output flow.Codec[span]) span {
+func copying(codec flow.Codec[span], from, to string, output flow.Codec[span]) (span, error) {
 	job := stream.NewJob("j", stream.Config{})
 	stream.From(job, from, stream.Source[span]{Codec: codec}).To(to, output, nil)
 
 	d := must(stream.NewTestDriver(job))
-	require.NoError(t, d.SendRecords(&kgo.Record{Topic: from, Value: oneTwo}))
-	return must(stream.Results[span](d, to))[0].Value
+	if err := d.SendRecords(&kgo.Record{Topic: from, Value: oneTwo}); err != nil {
+		return span{}, err
+	}
+	return must(stream.Results[span](d, to))[0].Value, nil
 }
 
 func TestAnIDIsNotForwardedIntoAnotherContext(t *testing.T) {
@@ -155,13 +157,15 @@ func TestAnIDIsNotForwardedIntoAnotherContext(t *testing.T) {
 	p.SeedSchema("copy-value", 1, spanID+1, sr.Schema{Schema: spanSchema + " "})
 	codec := avro.Codec[span](p.connect(), spanSchema)
 
-	require.Equal(t, span{1, 2}, copying(t, codec, "abroad", "copy", nil))
-	require.Equal(t, span{2, 1}, copying(t, codec, "home", "no-subject", nil))
+	require.Equal(t, span{2, 1}, must(copying(codec, "home", "no-subject", nil)))
+	require.ErrorContains(t, errorOf(copying(codec, "abroad", "copy", nil)), "pass a codec to To")
+	require.Equal(t, span{1, 2}, must(copying(codec, "abroad", "copy", codec)))
 }
 
-func TestTheContextOfAnOutputsSubjectDoesNotApplyToASource(t *testing.T) {
+func TestTheSubjectOfAnotherTopicAppliesOnlyToATopicWithoutItsOwn(t *testing.T) {
 	codec := avro.Codec[span](newContexts().connect(), spanSchema, registry.Subject(":.eu:abroad-value"))
-	require.Equal(t, span{2, 1}, copying(t, codec, "home", "abroad", codec))
+	require.Equal(t, span{2, 1}, must(copying(codec, "home", "abroad", codec)))
+	require.Equal(t, span{1, 2}, must(copying(codec, "mirror.abroad", "abroad", codec)))
 }
 
 func TestRejectedCredentialsDoNotLeadToTheDefaultContext(t *testing.T) {

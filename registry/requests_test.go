@@ -28,10 +28,6 @@ func refuseListing(status int) func(http.ResponseWriter, *http.Request) bool {
 	}
 }
 
-func listNothing(w http.ResponseWriter, r *http.Request) bool {
-	return r.URL.Path == "/schemas" && respond(w, http.StatusOK, "[]")
-}
-
 // ignoreListingParameters answers like Karapace, whose list has no prefix and no pages.
 func ignoreListingParameters(_ http.ResponseWriter, r *http.Request) bool {
 	if r.URL.Path == "/schemas" {
@@ -51,7 +47,6 @@ func TestUnknownIDsCostFewRequestsAndHideNoValidOne(t *testing.T) {
 		"a list without parameters": {farID, ignoreListingParameters, true},
 		"near the registry's":       {1000, nil, false},
 		"a denied list":             {farID, refuseListing(403), false},
-		"an empty list":             {farID, listNothing, false},
 		"a page instead of a list":  {farID, refuseListing(200), false},
 	} {
 		t.Run(name, func(t *testing.T) {

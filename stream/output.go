@@ -73,7 +73,7 @@ type output struct {
 	headers func(event) []kgo.RecordHeader
 
 	verbatim   bool
-	forwards   bool // like verbatim, for the values whose schema ID means the same in this topic
+	forwards   bool // like verbatim, but by default, so each schema ID must mean the same in this topic
 	textKey    bool
 	encodedKey *outputKey
 }
@@ -251,9 +251,7 @@ func (o *output) encode(c *fanOut, b *branch, value any) ([]byte, error) {
 		return slices.Clone(c.original), nil
 	}
 	if o.forwards {
-		if mayForward, err := b.sourceCodec.MayForward(c.original); mayForward || err != nil {
-			return slices.Clone(c.original), err
-		}
+		return slices.Clone(c.original), b.sourceCodec.CheckForwarding(c.original)
 	}
 
 	isForwarded := b.sourceCodec != nil

@@ -17,8 +17,8 @@ type Framed interface {
 	// Unframe converts a topic's value to the encoding of ForStorage. It keeps the fields that the codec's type lacks. It may
 	// return nil if encoding the decoded value would lose nothing.
 	Unframe(data []byte) ([]byte, error)
-	// MayForward reports whether a value of the codec's topic has the same meaning in another topic.
-	MayForward(data []byte) (bool, error)
+	// CheckForwarding fails unless a value of the codec's topic has the same meaning in another topic.
+	CheckForwarding(data []byte) error
 }
 
 // Reporter is a result of Framed.ForTopic that notices the fields that it writes, but that the topic's readers may miss.
@@ -29,7 +29,7 @@ type Reporter interface {
 
 // Branching is a codec whose Go type may be unable to hold the branch of a union.
 type Branching interface {
-	// LossyBranches returns the names of the branches that Encode may confuse.
+	// LossyBranches returns the kinds of the branches that Encode may confuse.
 	LossyBranches() []string
 	// GuardBranches says that the program encodes such branches, for an output or else for a link or state. Decode then refuses the
 	// values that this would change.

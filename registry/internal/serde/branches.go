@@ -11,7 +11,7 @@ import (
 
 // Brancher is a Format whose Go type can lose the branch of a union.
 type Brancher interface {
-	// LossyBranches returns the names of the branches of all such unions.
+	// LossyBranches returns the kinds of the branches of all such unions. Their names may differ between an input and an output.
 	LossyBranches() []string
 }
 
@@ -19,7 +19,7 @@ type Brancher interface {
 type LostBranches struct {
 	Err      error    // says what to declare
 	Value    any      // as it was decoded
-	Branches []string // the names of the lost branches
+	Branches []string // the kinds of the lost branches
 
 	// KeepsValue says that encoding and decoding give the same Go value, so only the readers of a topic would see the change.
 	KeepsValue bool
@@ -27,7 +27,7 @@ type LostBranches struct {
 
 func (e *LostBranches) Error() string { return e.Err.Error() }
 
-// encodedBranches has the names of the lossy branches that the program encodes.
+// encodedBranches has the kinds of the lossy branches that the program encodes.
 type encodedBranches struct{ written, stored sync.Map }
 
 // excuse takes the results of decoding. It returns the value of LostBranches that the program cannot change.

@@ -74,18 +74,22 @@ type shared struct {
 	findings sync.Map // from a schemaID to the result of Reviewer.Review
 }
 
-// source reads the records of one subject, which may be empty. The same ID can stand for another schema in another subject.
+// source reads the records of one topic. The same ID can stand for another schema in another topic.
 type source struct {
 	*shared
-	subject     string
+	subjects    cache[subjectChoice, string] // has only the result for choice
+	choice      subjectChoice
 	readers     cache[int, verdict]
 	forwardable cache[int, bool]
 }
 
-func (c *shared) sourceFor(subject string) *source {
-	s, _ := c.sources.LoadOrStore(subject, &source{shared: c, subject: subject})
+// sourceFor takes the default subject of a topic, or "".
+func (c *shared) sourceFor(ofTopic string) *source {
+	s, _ := c.sources.LoadOrStore(ofTopic, &source{shared: c, choice: subjectChoice{c.options.Subject, ofTopic}})
 	return s.(*source)
 }
+
+func (c *source) subject() (string, error) { return c.subjects.get(c.choice, c.registry.subjectToRead) }
 
 // verdict is the result of Format.Reader. A schema never changes, so a refusal is remembered too.
 type verdict struct {
@@ -102,7 +106,7 @@ type Codec[T any] struct {
 
 // New returns a codec. storage implements its method ForStorage.
 func New[T any](r *Registry, format Format, o Options, storage func() codecs.Info) *Codec[T] {
-	return &Codec[T]{source: newShared(r, format, o, storage).sourceFor(o.Subject), target: target{o.Subject, strings.HasSuffix(o.Subject, "-key")}}
+	return &Codec[T]{source: newShared(r, format, o, storage).sourceFor(""), target: target{o.Subject, strings.HasSuffix(o.Subject, "-key")}}
 }
 
 func newShared(r *Registry, format Format, o Options, storage func() codecs.Info) *shared {
@@ -156,26 +160,36 @@ func (c *shared) ForStorage() codecs.Info { return c.storage() }
 
 func (c *shared) ForTopic(topic string, isKey bool) codecs.Codec[any] {
 	written := cmp.Or(c.options.Subject, subjectOfTopic(topic, isKey))
-	return &Codec[any]{source: c.sourceOfTopic(topic, isKey), target: target{written, isKey}}
+	return &Codec[any]{source: c.sourceFor(subjectOfTopic(topic, isKey)), target: target{written, isKey}}
 }
 
 // ForReading implements the method that codecs.ForReading looks for.
 func (c *Codec[T]) ForReading(topic string) codecs.Info {
-	return &Codec[T]{source: c.sourceOfTopic(topic, false), target: c.target}
+	return &Codec[T]{source: c.sourceFor(subjectOfTopic(topic, false)), target: c.target}
 }
 
-func (c *shared) sourceOfTopic(topic string, isKey bool) *source {
-	return c.sourceFor(subjectToRead(c.options.Subject, subjectOfTopic(topic, isKey)))
-}
-
-// MayForward is false for an ID that the registry has found in another context by the topic's name. The readers of another topic
+// CheckForwarding refuses an ID that the registry has found in another context by the topic's name. The readers of another topic
 // would look in the default context.
-func (c *source) MayForward(data []byte) (bool, error) {
+func (c *source) CheckForwarding(data []byte) error {
 	id, _, err := cutID(data)
-	if err != nil || c.registry.isOffline || contextOf(c.subject) != "" { // a tombstone has no ID
-		return true, nil
+	if err != nil || c.registry.isOffline { // a tombstone has no ID
+		return nil
 	}
-	return c.forwardable.get(id, func(id int) (bool, error) { return c.registry.isInDefaultContext(c.subject, id) })
+
+	mayForward, err := c.forwardable.get(id, c.mayForward)
+	if err == nil && !mayForward {
+		return Setupf("schema %d is not in the default context, so the readers of another topic would take it for another schema; "+
+			"pass a codec to To, which then encodes each value, or name the context with registry.Subject", id)
+	}
+	return err
+}
+
+func (c *source) mayForward(id int) (bool, error) {
+	subject, err := c.subject()
+	if err != nil || contextOf(subject) != "" { // the program has chosen that context for its outputs too
+		return err == nil, err
+	}
+	return c.registry.isInDefaultContext(subject, id)
 }
 
 func (c *source) Unframe(data []byte) ([]byte, error) {
@@ -219,7 +233,10 @@ func (c *source) decode(data []byte, isKey bool) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	return c.excuse(reader.Decode(payload, isKey))
+	if isKey { // without its branch, it could become another key
+		return reader.Decode(payload, true)
+	}
+	return c.excuse(reader.Decode(payload, false))
 }
 
 // open returns the payload of a frame, and its reader.
@@ -245,7 +262,11 @@ func (c *source) findReader(id int) (v verdict, _ error) {
 		return v, nil
 	}
 
-	found, err := c.registry.schemaByID(c.subject, id, sr.SchemaRuleModeRead)
+	subject, err := c.subject()
+	if err != nil {
+		return v, err
+	}
+	found, err := c.registry.schemaByID(subject, id, sr.SchemaRuleModeRead)
 	if err != nil {
 		return v, err
 	}

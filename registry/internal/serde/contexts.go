@@ -1,6 +1,8 @@
 package serde
 
 import (
+	"cmp"
+	"errors"
 	"reflect"
 	"strings"
 
@@ -30,15 +32,27 @@ func subjectOfTopic(topic string, isKey bool) string {
 	return topic + "-value"
 }
 
-// subjectToRead chooses the subject that decides on the context of a topic's IDs. Either argument may be empty. One codec can serve
-// a source and an output, so an option that names the subject of another topic says nothing about this one.
-func subjectToRead(option, ofTopic string) string {
-	name := strings.TrimPrefix(option, contextOf(option))
+// subjectChoice has the subjects that can decide on the context of a topic's IDs. Either may be empty.
+type subjectChoice struct{ option, ofTopic string }
+
+// subjectToRead prefers the option. But one codec can serve a source and an output in another context, so an option with the
+// subject of another topic does not apply to a topic that has its own.
+func (r *Registry) subjectToRead(choice subjectChoice) (string, error) {
+	name := strings.TrimPrefix(choice.option, contextOf(choice.option))
 	isOfATopic := strings.HasSuffix(name, "-value") || strings.HasSuffix(name, "-key")
-	if option == "" || (isOfATopic && ofTopic != "" && name != ofTopic) {
-		return ofTopic
+	isOfAnotherTopic := isOfATopic && choice.ofTopic != "" && name != choice.ofTopic
+	if !isOfAnotherTopic {
+		return cmp.Or(choice.option, choice.ofTopic), nil
 	}
-	return option
+
+	versions, err := r.candidates(target{subject: choice.ofTopic})
+	switch {
+	case len(versions) > 0:
+		return choice.ofTopic, nil
+	case errors.Is(err, ErrSetup): // reading needs no permission for the topic's subject
+		return choice.option, nil
+	}
+	return choice.option, err
 }
 
 // qualify returns the full name of a subject that a schema of the subject parent refers to.

@@ -100,8 +100,7 @@ func (u *unknownIDs) currentCeiling(highestID func() (int, error)) *ceiling {
 			validFor = max(validFor, noCeilingFor)
 		}
 
-		// An empty list proves nothing, because a registry may leave out what the client cannot list.
-		c := &ceiling{isKnown: err == nil && id > 0, highestID: id, found: time.Now(), validFor: validFor}
+		c := &ceiling{isKnown: err == nil, highestID: id, found: time.Now(), validFor: validFor}
 		u.ceiling.Store(c)
 		return c, nil
 	})

@@ -44,12 +44,12 @@ func (c *Codec) ForTopic(topic string, isKey bool) *Codec {
 	return &bound
 }
 
-// MayForward is like that of codecs.Framed, and true for any other codec.
-func (c *Codec) MayForward(data []byte) (bool, error) {
+// CheckForwarding is like that of codecs.Framed, and accepts the values of any other codec.
+func (c *Codec) CheckForwarding(data []byte) error {
 	if c.framed == nil {
-		return true, nil
+		return nil
 	}
-	return c.framed.MayForward(data)
+	return c.framed.CheckForwarding(data)
 }
 
 // unframe converts a value of a topic, and its version, for the codec of ForStorage. After nil, the decoded value must be encoded.

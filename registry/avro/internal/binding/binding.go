@@ -77,12 +77,12 @@ func losesBranch(err error) bool {
 	return isLost
 }
 
-// LossyBranches returns the names that a serde.LostBranches can have.
+// LossyBranches returns the kinds that a serde.LostBranches can have.
 func (b *Binding) LossyBranches() []string {
 	if b.plain.branches == nil {
 		return nil
 	}
-	return b.plain.branches.names
+	return b.plain.branches.kinds
 }
 
 // codec applies either the schema itself, or one of its layouts.

@@ -7,7 +7,6 @@ import (
 	"reflect"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/twmb/avro"
 
@@ -24,34 +23,28 @@ const wholeValue = "the value"
 type branchCheck struct {
 	schema    *schema.Type
 	codec     *avro.Schema
-	names     []string // of the branches that can be lost
+	kinds     []string // the kinds of the branches that can be lost
 	hasRivals bool     // see limitAttempts
 }
 
 // newBranchCheck returns nil if no union of a schema has several branches besides null.
 func newBranchCheck(t *schema.Type, codec *avro.Schema) *branchCheck {
-	var names []string
+	var kinds []string
 	for _, part := range t.All() {
 		if alternatives := part.Alternatives(); len(alternatives) > 1 {
 			for _, branch := range alternatives {
-				names = append(names, nameOf(branch))
+				kinds = append(kinds, string(branch.Kind))
 			}
 		}
 	}
-	if names == nil {
+	if kinds == nil {
 		return nil
 	}
 
 	hasRivals := func(union *schema.Type) bool {
 		return slices.ContainsFunc(union.Branches, func(branch *schema.Type) bool { return countRivals(union, branch) > 0 })
 	}
-	return &branchCheck{schema: t, codec: codec, names: names, hasRivals: t.Contains(hasRivals)}
-}
-
-// nameOf leaves out the namespace, which may differ between an input and an output, and what a layout has added.
-func nameOf(branch *schema.Type) string {
-	name, _, _ := strings.Cut(branch.Label(), "#")
-	return schema.ShortName(name)
+	return &branchCheck{schema: t, codec: codec, kinds: kinds, hasRivals: t.Contains(hasRivals)}
 }
 
 // check takes a value, and a pointer to the result of decoding it.
@@ -59,7 +52,7 @@ func (c *branchCheck) check(data []byte, decoded reflect.Value) error {
 	lost := &serde.LostBranches{Value: decoded.Elem().Interface()}
 	if c.hasRivals {
 		if lost.Err = limitAttempts(c.tag(data), 1, wholeValue); lost.Err != nil {
-			lost.Branches = c.names
+			lost.Branches = c.kinds
 			return lost
 		}
 	}
@@ -156,8 +149,8 @@ func compareBranches(written, again tagged, place string, lost *serde.LostBranch
 	case before.schema == after.schema:
 		compareBranches(before, after, place, lost)
 	case isSameNumber(before, after): // the program has asked for one type of number, as in a promotion
-	case !slices.Contains(lost.Branches, nameOf(before.schema)):
-		lost.Branches = append(lost.Branches, nameOf(before.schema))
+	case !slices.Contains(lost.Branches, string(before.schema.Kind)):
+		lost.Branches = append(lost.Branches, string(before.schema.Kind))
 		lost.Err = fmt.Errorf("avro: %s is a %s, which its Go type would write again as a %s; declare it as %s",
 			place, before.schema.Label(), after.schema.Label(), declaration(written.schema))
 	}
