@@ -9,8 +9,8 @@ replace (
 
 require (
 	github.com/jackc/pgx/v5 v5.13.0
-	github.com/kafkafence/persistence v0.0.0-20261228230258-2f237f4629e4
-	github.com/kafkafence/persistence/postgres v0.0.0-20261228230258-2f237f4629e4
+	github.com/kafkafence/persistence v0.0.0-20261229074543-e57389e95057
+	github.com/kafkafence/persistence/postgres v0.0.0-20261229074543-e57389e95057
 	github.com/twmb/franz-go v1.22.4
 )
 
