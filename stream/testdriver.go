@@ -67,12 +67,17 @@ const advanceKey = "\x00advance\x00"
 
 func isAdvance(record *kgo.Record) bool { return string(record.Key) == advanceKey }
 
-func (d *TestDriver) newStepDriver(s *step, spec call.Spec) (*testdriver.Driver, error) {
-	spec.DeadLettered = func(cause *failure.Failure) { d.deadLetters = append(d.deadLetters, (*flow.FoldError)(cause)) }
+func forTestDriver(s *step, spec call.Spec) call.Spec {
 	spec.IdleTimeout = 0
 	spec.Wait.DoubtsJumps = false
 	spec.Bounded = false
 	spec.Wait.EndsOnWallClock = spec.Wait.Period > 0 && s.source.wait == 0 // also in a bounded job
+	return spec
+}
+
+func (d *TestDriver) newStepDriver(s *step, spec call.Spec) (*testdriver.Driver, error) {
+	spec.DeadLettered = func(cause *failure.Failure) { d.deadLetters = append(d.deadLetters, (*flow.FoldError)(cause)) }
+	spec = forTestDriver(s, spec)
 	if s.source != nil {
 		fold := spec.Fold
 		spec.Fold = func(ctx context.Context, k *call.Key, record *kgo.Record) error {

@@ -1,0 +1,250 @@
+package stream
+
+import (
+	"crypto/sha256"
+	"flag"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/kafkafence/persistence"
+	"github.com/kafkafence/persistence/flow/window"
+	"github.com/kafkafence/persistence/internal/engine/call"
+	"github.com/kafkafence/persistence/stream/internal/definition"
+)
+
+var updateTiming = flag.Bool("timing.update", false, "write testdata/timing.golden")
+
+// Stored timers, snapshots and links depend on how each step treats time, so a change of this file can break a running job. It
+// lists each treatment once, and ends with a hash of which step has which.
+func TestTheTimeOfEachStepStaysTheSame(t *testing.T) {
+	uses := map[string]int{}
+	assignment := sha256.New()
+	for _, plan := range allTimingPlans() {
+		for _, line := range plan.describe(t) {
+			uses[line]++
+			fmt.Fprintln(assignment, plan, line)
+		}
+	}
+
+	var got strings.Builder
+	for _, line := range slices.Sorted(maps.Keys(uses)) {
+		fmt.Fprintf(&got, "%s (%d)\n", line, uses[line])
+	}
+	fmt.Fprintf(&got, "%x\n", assignment.Sum(nil))
+
+	const golden = "testdata/timing.golden"
+	if *updateTiming {
+		require.NoError(t, os.WriteFile(golden, []byte(got.String()), 0o644))
+	}
+	want, err := os.ReadFile(golden)
+	require.NoError(t, err)
+	require.Equal(t, string(want), got.String())
+}
+
+// timingPlan is a job of one operation, and maybe a second one behind it.
+type timingPlan struct {
+	source, input, operation, follower string
+	isBounded, isAnyOrder              bool
+}
+
+var timingSources = map[string]Source[string]{
+	"default":       {},
+	"idle":          {IdleTimeout: time.Minute},
+	"grace":         {Grace: 7 * time.Second},
+	"shorter grace": {Grace: 2 * time.Second},
+	"wait":          {Wait: 3 * time.Second},
+	"wait and idle": {Wait: 3 * time.Second, IdleTimeout: time.Minute},
+}
+
+var timingOperations = []string{
+	"fold", "timers", "aggregate", "count", "sessions", "updating", "latest", "deletions", "join", "left join", "as of", "lookup", "rows",
+}
+
+// The first operations take the option AnyOrder, and some more can read two sources without a link.
+const (
+	operationsWithOptions   = 3
+	coPartitionedOperations = 6
+)
+
+func allTimingPlans() (plans []timingPlan) {
+	for i, operation := range timingOperations {
+		hasOption := i < operationsWithOptions
+		for _, source := range slices.Sorted(maps.Keys(timingSources)) {
+			for _, input := range []string{"one log", "two logs", "link"} {
+				for _, follower := range []string{"", "fold", "count", "updating"} {
+					plan := timingPlan{source: source, input: input, operation: operation, follower: follower}
+					bounded, anyOrder := plan, plan
+					bounded.isBounded = true
+					anyOrder.isAnyOrder = true
+
+					plans = append(plans, plan)
+					if source == "default" {
+						plans = append(plans, bounded)
+					}
+					if hasOption {
+						plans = append(plans, anyOrder)
+					}
+				}
+			}
+		}
+	}
+	return plans
+}
+
+func (p timingPlan) job() *Job {
+	j := NewJob("j", Config{Bounded: p.isBounded, DeadLetters: true})
+	keyed := func(topic string) Keyed[string, string] {
+		events := From(j, topic, timingSources[p.source])
+		switch p.input {
+		case "one log":
+			return ByRecordKey(events)
+		case "two logs":
+			both := ByRecordKey(Merge(events, From(j, topic+"2", timingSources[p.source])))
+			if slices.Index(timingOperations, p.operation) >= coPartitionedOperations {
+				return both
+			}
+			return CoPartitioned(both, kgo.SaramaCompatHasher(func([]byte) uint32 { return 0 }))
+		}
+		return By(events, func(v string) string { return v })
+	}
+
+	results, hasTime := p.addOperation(j, keyed)
+	next := func() Keyed[string, string] { return By(results, func(v string) string { return v }) }
+	switch {
+	case p.follower == "fold":
+		Fold("next", next(), ignoreEvent, nil).To("out", nil, nil)
+	case p.follower == "count" && hasTime:
+		Count("next", next(), window.Tumbling(time.Minute, 0)).To("out", nil, nil)
+	case p.follower == "updating" && hasTime:
+		UpdatingCount("next", next(), window.Tumbling(time.Minute, 0)).To("out", nil)
+	default:
+		results.To("out", nil, nil)
+	}
+	return j
+}
+
+func ignoreEvent(*Key[string, int, string], Event[string]) error { return nil }
+
+func asText[T any](s Stream[T]) Stream[string] { return Map(s, func(T) string { return "" }) }
+
+func (p timingPlan) addOperation(j *Job, keyed func(topic string) Keyed[string, string]) (results Stream[string], hasTime bool) {
+	var options []StepOption
+	if p.isAnyOrder {
+		options = append(options, AnyOrder())
+	}
+	minutes := window.Tumbling(time.Minute, 0)
+	isEmpty := func(v string) bool { return v == "" }
+	table := func() Table[string, string] { return FromTable(j, "rows", TableTopic[string, string]{}) }
+
+	switch p.operation {
+	case "fold":
+		return Fold("s", keyed("a"), ignoreEvent, nil, options...), true
+	case "timers":
+		return Fold("s", keyed("a"), ignoreEvent, func(*Key[string, int, string], string) error { return nil }, options...), true
+	case "aggregate":
+		return asText(Aggregate("s", keyed("a"), minutes, func(n int, _ Event[string]) (int, error) { return n, nil }, options...)), true
+	case "count":
+		return asText(Count("s", keyed("a"), minutes)), true
+	case "sessions":
+		return asText(Count("s", keyed("a"), window.Sessions(time.Minute, 0))), true
+	case "updating":
+		return asText(UpdatingCount("s", keyed("a"), minutes).Rows()), false
+	case "latest":
+		return asText(Latest("s", keyed("a"), nil).Rows()), false
+	case "deletions":
+		return asText(Latest("s", keyed("a"), isEmpty).Rows()), false
+	case "join":
+		return asText(Join("s", keyed("a"), keyed("b"), Within{After: time.Minute})), true
+	case "left join":
+		return asText(LeftJoin("s", keyed("a"), keyed("b"), Within{After: time.Minute})), true
+	case "as of":
+		return asText(AsOf("s", keyed("a"), keyed("b"), isEmpty)), true
+	case "lookup":
+		return asText(Lookup("s", keyed("a"), table())), true
+	}
+
+	group := func(string, string) (string, bool) { return "", true }
+	return asText(Regroup("s", table(), group, func(n int, _ string, sign int) int { return n + sign }).Rows()), false
+}
+
+// describe returns a line for each step of the job: when it is new, in a test driver, and after earlier versions have stored their layouts.
+func (p timingPlan) describe(t *testing.T) (lines []string) {
+	j := p.job()
+	description, err := j.describe()
+	require.NoError(t, err, p)
+
+	steps := j.activeSteps()
+	traits := map[string]definition.Traits{}
+	for _, s := range steps {
+		traits[s.Name] = s.traits()
+	}
+
+	otherGrace, otherOrder := p, p
+	otherGrace.source = "shorter grace"
+	otherOrder.isAnyOrder = !p.isAnyOrder
+	otherOrder.follower = "fold" // it makes a join sort its events
+
+	for _, earlier := range []timingPlan{p, otherGrace, otherOrder} {
+		stored, err := earlier.job().describe()
+		require.NoError(t, err, earlier)
+		continued, err := description.WithStoredLayout(stored, traits)
+		if err != nil {
+			lines = append(lines, "refused")
+			continue
+		}
+
+		for i, s := range steps {
+			spec, err := s.build(continued.Steps[i], definition.Format2)
+			require.NoError(t, err, p)
+			lines = append(lines, describeTime(t, s, spec))
+			if earlier == p {
+				lines = append(lines, describeTime(t, s, forTestDriver(s, spec)))
+			}
+		}
+	}
+	return lines
+}
+
+func describeTime(t *testing.T, s *step, spec call.Spec) string {
+	require.NoError(t, spec.Prepare())
+	words := []string{s.Kind + ":"}
+	add := func(isPresent bool, format string, args ...any) {
+		if isPresent {
+			words = append(words, fmt.Sprintf(format, args...))
+		}
+	}
+
+	add(spec.Untimed, "rows")
+	add(spec.ReadsOneLog, "one-log")
+	add(!spec.JudgesLateness(), "never-late")
+	add(spec.InOrder, "in-order")
+	add(spec.InOrder && spec.StopsStoring, "draining")
+	add(spec.TieOrder != nil, "ties")
+	add(spec.HoldsAdmitted, "holds")
+	add(spec.KeepsClosed, "keeps-closed")
+	add(spec.Expiry.Period > 0, "expiry=%v", spec.Expiry.Period)
+	add(spec.Expiry.DropsWindows, "drops-windows")
+	add(spec.TimerPoison.Topic == "", "timers-must-succeed")
+
+	add(spec.Grace > 0, "grace=%v", spec.Grace)
+	add(spec.Wait.Period > 0, "wait=%v", spec.Wait.Period)
+	add(spec.Wait.EndsOnWallClock, "ends-on-wall-clock")
+	add(spec.Wait.OnlyLinks != nil, "only-links=%d", len(spec.Wait.OnlyLinks))
+	add(spec.Wait.IgnoresFuture, "ignores-future")
+	add(spec.Wait.DoubtsJumps, "doubts-jumps")
+
+	add(spec.TimerDelay() != 0, "timer-delay=%d", spec.TimerDelay())
+	add(spec.StoredDelay() != nil, "stored-delay=%s", spec.StoredDelay())
+	for _, target := range spec.LinkTargets([]persistence.Input{{Topic: s.Inputs[0].Topic}}) {
+		add(true, "link(lag=%d delay=%d untimed=%v)", target.Lag, target.Delay, target.Untimed)
+	}
+	return strings.Join(words, " ")
+}
